@@ -16,7 +16,7 @@ fn parse_commands(stream: &[u8], chunk_bytes: usize) -> (Vec<Vec<Vec<u8>>>, Opti
                 Err(error) => return (parsed, Some(error)),
             }
         }
-        requests.release_if_empty();
+        requests.release_consumed();
         assert!(
             requests.capacity() <= 2 * stream.len() + 64,
             "memory use must depend on the bytes received, not on declared lengths"

@@ -1,31 +1,45 @@
 //! Memory budget for the request and reply buffers of all clients together.
+//!
+//! The budget never rejects a charge, because the size of a reply is known only once it has arrived. It reports a
+//! [`Pressure`] instead, and each level stops one more source of growth.
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
+use std::collections::VecDeque;
 use std::rc::Rc;
+use std::time::Duration;
 
-/// Error reply for a request that would exceed the budget.
-pub const BUDGET_EXCEEDED_REPLY: &[u8] = b"-NOTAPPLIED proxy buffer memory limit reached; retry later\r\n";
+/// How much of the budget is in use.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Pressure {
+    /// Less than half. Only the limits per client apply.
+    Low,
+    /// At least half. A client's next commands wait until it has read nearly all of its replies.
+    High,
+    /// At least three quarters. Clients take turns with large values, and stalled clients are disconnected.
+    Critical,
+    /// All of it. Large replies from Redis servers stay in their sockets.
+    Full,
+}
 
 /// Counts the bytes buffered for all clients against one limit.
 #[derive(Debug)]
 pub struct MemoryBudget {
     used_bytes: Cell<usize>,
     max_bytes: usize,
+    /// The IDs of the clients that wait for memory, oldest first. The first one may proceed: all memory may belong to
+    /// incomplete commands and replies, and none would be freed if every client waited.
+    turns: RefCell<VecDeque<u64>>,
 }
 
 impl MemoryBudget {
     /// Creates an empty budget with a limit of `max_bytes`.
     pub fn new(max_bytes: usize) -> Rc<MemoryBudget> {
-        Rc::new(MemoryBudget { used_bytes: Cell::new(0), max_bytes })
+        Rc::new(MemoryBudget { used_bytes: Cell::new(0), max_bytes, turns: RefCell::default() })
     }
 
     /// Replaces a charge of `old_bytes` with one of `new_bytes`.
-    ///
-    /// Returns false if the charge grew and the total is now above the limit. The new charge is recorded even then, so
-    /// the caller must still release it.
-    pub fn update(&self, old_bytes: usize, new_bytes: usize) -> bool {
+    pub fn update(&self, old_bytes: usize, new_bytes: usize) {
         self.used_bytes.set(self.used_bytes.get() - old_bytes + new_bytes);
-        new_bytes <= old_bytes || self.used_bytes.get() <= self.max_bytes
     }
 
     /// Returns the number of bytes currently charged.
@@ -33,37 +47,42 @@ impl MemoryBudget {
         self.used_bytes.get()
     }
 
-    /// Creates an empty reservation in this budget.
-    pub fn reservation(self: &Rc<MemoryBudget>) -> Reservation {
-        Reservation { budget: self.clone(), bytes: 0 }
+    /// Returns the current pressure.
+    pub fn pressure(&self) -> Pressure {
+        self.pressure_without(0)
     }
-}
 
-/// A charge against a [`MemoryBudget`] that is released on drop.
-#[derive(Debug)]
-pub struct Reservation {
-    budget: Rc<MemoryBudget>,
-    bytes: usize,
-}
-
-impl Reservation {
-    /// Reserves `bytes` more. Returns false, and changes nothing, if that would exceed the limit.
-    pub fn try_grow(&mut self, bytes: usize) -> bool {
-        let new_bytes = self.bytes + bytes;
-        let fits = self.budget.update(self.bytes, new_bytes);
-        if fits {
-            self.bytes = new_bytes;
-        } else {
-            self.budget.update(new_bytes, self.bytes);
+    /// Returns the pressure that would remain if a charge of `own_bytes` were released.
+    pub fn pressure_without(&self, own_bytes: usize) -> Pressure {
+        match self.used_bytes.get() - own_bytes {
+            used if used < self.max_bytes / 2 => Pressure::Low,
+            used if used < self.max_bytes / 4 * 3 => Pressure::High,
+            used if used < self.max_bytes => Pressure::Critical,
+            _ => Pressure::Full,
         }
-        fits
+    }
+
+    /// Adds `client`, which must not be waiting already, to the end of the queue for memory.
+    pub fn join_queue(&self, client: u64) {
+        self.turns.borrow_mut().push_back(client);
+    }
+
+    /// Returns whether `client` is the first in the queue for memory.
+    pub fn is_turn_of(&self, client: u64) -> bool {
+        self.turns.borrow().front() == Some(&client)
+    }
+
+    /// Removes `client` from the queue for memory.
+    pub fn leave_queue(&self, client: u64) {
+        self.turns.borrow_mut().retain(|waiting| *waiting != client);
     }
 }
 
-impl Drop for Reservation {
-    fn drop(&mut self) {
-        self.budget.update(self.bytes, 0);
-    }
+/// Returns the delay before a task that has `waited` for memory checks again: 1 ms at first, and at most 50 ms.
+///
+/// Tasks poll, because a notification would wake all of them whenever any client writes a reply.
+pub fn poll_delay(waited: Duration) -> Duration {
+    (waited / 4).clamp(Duration::from_millis(1), Duration::from_millis(50))
 }
 
 #[cfg(test)]
@@ -71,12 +90,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn reservations_respect_the_limit_and_are_released_on_drop() {
-        let budget = MemoryBudget::new(10);
-        let (mut one, mut two) = (budget.reservation(), budget.reservation());
-        assert!(one.try_grow(4) && two.try_grow(5) && !two.try_grow(2) && one.try_grow(1));
-        assert_eq!(budget.used_bytes(), 10);
-        drop(two);
-        assert_eq!(budget.used_bytes(), 5);
+    fn pressure_follows_the_charges() {
+        let budget = MemoryBudget::new(100);
+        for (bytes, pressure) in
+            [(49, Pressure::Low), (50, Pressure::High), (75, Pressure::Critical), (200, Pressure::Full)]
+        {
+            budget.update(budget.used_bytes(), bytes);
+            assert_eq!(budget.pressure(), pressure);
+        }
+        assert_eq!(budget.pressure_without(160), Pressure::Low);
     }
 }

@@ -1,40 +1,46 @@
 //! The task that serves one client connection.
 //!
 //! The task reads and dispatches commands, writes replies from the client's [`Outbox`], and enforces the per-client
-//! limits. It applies backpressure by not reading from the socket while commands are waiting to be dispatched.
+//! timeouts. It applies backpressure by not reading from the socket while commands are waiting to be dispatched, unless
+//! they wait for the client itself: many client libraries write a whole pipeline before they read any reply.
 
-use crate::budget::BUDGET_EXCEEDED_REPLY;
-use crate::limits::{PENDING_BYTES_MAX, PENDING_MAX, READ_BYTES};
+mod close;
+
+pub use close::CloseReason;
+
+use crate::budget::{Pressure, poll_delay};
+use crate::limits::{DEADLOCK_TIMEOUT, EVICTION_TIMEOUT, READ_BYTES, SMALL_BYTES};
 use crate::listener::Shared;
-use crate::local::ConnState;
+use crate::local::state::{Closing, ConnState};
 use crate::outbox::Outbox;
 use crate::resp::requests::RequestDecoder;
 use crate::resp::{Version, write};
 use crate::ring::link::zero_if_would_block;
+use rustix::net::SendFlags;
 use std::io;
 use std::pin::pin;
 use std::rc::Rc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
 use tokio::sync::watch;
+use tokio::time::Instant;
 
 /// Maximum time that a lingering close waits for the client to close its side.
 const LINGER: Duration = Duration::from_secs(1);
+/// Interval between the checks of a client that has unwritten replies or a large incomplete command.
+const STALL_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
-/// The reason that a connection was closed.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum CloseReason {
-    /// The client closed its side or sent `QUIT`, or the proxy is shutting down. All replies were written.
-    Done,
-    /// The client violated the protocol.
-    Protocol,
-    /// The client neither sent a complete command nor read a reply within the idle timeout.
-    Idle,
-    /// The client exceeded its output limit or the shared memory budget.
-    Memory,
-    /// A socket operation failed.
-    Socket,
+/// Whether the task reads from the socket, or why it does not.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Input {
+    Open,
+    /// Reading has ended, or earlier commands wait for the backend.
+    Paused,
+    /// Earlier commands wait for the client to read, and no more of them may be buffered.
+    Full,
+    /// The rest of a large command waits for the shared budget.
+    AwaitsMemory,
 }
 
 /// The state of one client connection.
@@ -43,33 +49,34 @@ struct Conn {
     shared: Rc<Shared>,
     outbox: Rc<Outbox>,
     requests: RequestDecoder,
-    /// Capacity of `requests` as last charged to the memory budget.
+    /// Size of `requests` as last charged to the memory budget.
     charged_bytes: usize,
     state: ConnState,
     /// Protocol version of the pending commands. After a version switch, later commands wait for these: each version
     /// uses its own server connection, so they could otherwise overtake.
     pending_version: Version,
+    /// The chunk of replies that is being written. It is empty unless the socket would block.
     write_buf: Vec<u8>,
     sent: usize,
-    /// Bytes of commands dispatched since the last time that no command was pending.
-    pending_bytes: usize,
-    /// Reading has stopped because of end of stream, `QUIT`, shutdown or a protocol error.
-    read_closed: bool,
-    protocol_error: bool,
+    /// Set when reading has ended. The connection closes for this reason once all replies are written.
+    closing: Option<CloseReason>,
     /// `requests` may contain complete commands that have not been dispatched.
     has_input: bool,
-    /// The last time that a command was dispatched or reply bytes were written.
-    last_activity: Instant,
+    /// The last time that a command was dispatched, or was delayed by the proxy.
+    last_command: Instant,
+    last_read: Instant,
+    last_write: Instant,
 }
 
 /// Serves one client until its connection closes, and returns the reason.
 ///
 /// When `drain` changes, the task stops reading, replies to the commands already read, and closes the connection.
 pub async fn serve(stream: TcpStream, id: u64, shared: Rc<Shared>, drain: watch::Receiver<bool>) -> CloseReason {
-    if stream.set_nodelay(true).is_err() {
-        return CloseReason::Socket;
+    if let Err(error) = stream.set_nodelay(true) {
+        return error.into();
     }
-    let outbox = Outbox::new(shared.limits.output_bytes, shared.budget.clone(), shared.metrics.clone());
+    let outbox = Outbox::new(id, shared.limits.output_bytes, shared.budget.clone(), shared.metrics.clone());
+    let now = Instant::now();
     let mut conn = Conn {
         stream,
         outbox: outbox.clone(),
@@ -79,65 +86,116 @@ pub async fn serve(stream: TcpStream, id: u64, shared: Rc<Shared>, drain: watch:
         pending_version: Version::default(),
         write_buf: Vec::new(),
         sent: 0,
-        pending_bytes: 0,
-        read_closed: false,
-        protocol_error: false,
+        closing: None,
         has_input: false,
-        last_activity: Instant::now(),
+        last_command: now,
+        last_read: now,
+        last_write: now,
         shared: shared.clone(),
     };
-    let reason = conn.run(drain).await;
-    if matches!(reason, CloseReason::Done | CloseReason::Protocol) {
+    let Err(reason) = conn.run(drain).await;
+    outbox.close();
+    conn.requests = RequestDecoder::default();
+    shared.budget.update(conn.charged_bytes, 0);
+    if matches!(reason, CloseReason::Done | CloseReason::Protocol(_) | CloseReason::Http) {
         // The result does not matter: the connection is closed after a timeout or an error too.
         let _ = tokio::time::timeout(LINGER, conn.linger()).await;
     }
-    outbox.close();
-    shared.budget.update(conn.charged_bytes, 0);
     reason
 }
 
 impl Conn {
-    async fn run(&mut self, mut drain: watch::Receiver<bool>) -> CloseReason {
+    async fn run(&mut self, mut drain: watch::Receiver<bool>) -> Result<std::convert::Infallible, CloseReason> {
         let mut timer = pin!(tokio::time::sleep(self.shared.limits.idle_timeout));
         loop {
             self.dispatch_commands();
-            if let Err(reason) = self.write_replies() {
-                return reason;
+            let held_bytes = self.requests.held_bytes();
+            self.shared.budget.update(std::mem::replace(&mut self.charged_bytes, held_bytes), held_bytes);
+            self.write_replies()?;
+            if self.can_dispatch() {
+                // The write has made room. Yield, so that this client cannot starve the others.
+                tokio::task::yield_now().await;
+                continue;
             }
-            // Backpressure: do not read while commands are waiting to be dispatched.
-            let wants_read = !self.read_closed && !self.has_input;
-            let (stream, outbox) = (&self.stream, &self.outbox);
-            let wants_write = self.sent < self.write_buf.len();
-            let wakeup = tokio::select! {
-                ready = stream.readable(), if wants_read => ready.is_ok().then_some(Wakeup::Read),
-                ready = stream.writable(), if wants_write => ready.is_ok().then_some(Wakeup::Write),
-                () = outbox.wake.notified() => Some(Wakeup::Write),
-                () = &mut timer => Some(Wakeup::Timer),
-                // The sender outlives the accept loop and the drain, so this fires only on shutdown.
-                _ = drain.changed(), if !self.read_closed => Some(Wakeup::Drain),
+            let (input, wants_write) = (self.input(), !self.write_buf.is_empty());
+            let is_finished = !self.has_input && !wants_write && self.outbox.pending() == 0;
+            if let Some(reason) = self.closing.take_if(|_| is_finished) {
+                return Err(reason);
+            }
+            let check_after = match input {
+                Input::AwaitsMemory => Some(poll_delay(self.last_read.elapsed())),
+                _ => (wants_write || self.has_large_partial_command()).then_some(STALL_CHECK_INTERVAL),
             };
-            match wakeup {
-                None => return CloseReason::Socket,
-                Some(Wakeup::Write) => {}
-                Some(Wakeup::Drain) => self.read_closed = true,
-                Some(Wakeup::Read) => match self.receive() {
-                    Err(reason) => return reason,
-                    // A full buffer suggests more input. Yield, so that this client cannot starve the others.
-                    Ok(bytes) if bytes == READ_BYTES => tokio::task::yield_now().await,
-                    Ok(_) => {}
-                },
-                Some(Wakeup::Timer) => {
-                    // Activity does not reset the timer, so compute the actual idle time now.
-                    // A client that is waiting for the backend is never idle.
-                    let remaining = self.shared.limits.idle_timeout.saturating_sub(self.last_activity.elapsed());
-                    let has_pending = self.outbox.pending() > 0;
-                    if remaining.is_zero() && !has_pending {
-                        return CloseReason::Idle;
-                    }
-                    let delay = if remaining.is_zero() { self.shared.limits.idle_timeout } else { remaining };
-                    timer.as_mut().reset(tokio::time::Instant::now() + delay);
-                }
+            if let Some(at) = check_after.map(|delay| Instant::now() + delay).filter(|at| *at < timer.deadline()) {
+                timer.as_mut().reset(at);
             }
+            tokio::select! {
+                ready = self.stream.readable(), if input == Input::Open => {
+                    // A full buffer suggests more input. Yield, so that this client cannot starve the others.
+                    if ready.and_then(|()| self.receive())? == READ_BYTES {
+                        tokio::task::yield_now().await;
+                    }
+                }
+                ready = self.stream.writable(), if wants_write => ready?,
+                () = self.outbox.wake.notified() => {}
+                () = &mut timer => timer.set(tokio::time::sleep(self.check_timeouts(input)?)),
+                // The sender outlives the accept loop and the drain, so this fires only on shutdown.
+                _ = drain.changed(), if self.closing.is_none() => self.closing = Some(CloseReason::Done),
+            }
+        }
+    }
+
+    fn input(&self) -> Input {
+        let may_read_ahead = || {
+            self.requests.waiting_bytes() < self.shared.limits.output_bytes
+                && self.outbox.pressure() < Pressure::Critical
+        };
+        match () {
+            () if self.closing.is_some() || (self.has_input && self.write_buf.is_empty()) => Input::Paused,
+            () if self.has_input && !may_read_ahead() => Input::Full,
+            () if self.has_large_partial_command() && !self.outbox.may_grow() => Input::AwaitsMemory,
+            () => Input::Open,
+        }
+    }
+
+    fn has_large_partial_command(&self) -> bool {
+        !self.has_input && self.requests.waiting_bytes() > SMALL_BYTES
+    }
+
+    /// Fails if the client has been inactive for too long. Otherwise returns the time until it could be idle.
+    fn check_timeouts(&mut self, input: Input) -> Result<Duration, CloseReason> {
+        // If the proxy itself was stalled, input may have arrived together with the timer.
+        if input == Input::Open {
+            self.receive()?;
+        }
+        let wants_write = !self.write_buf.is_empty();
+        if wants_write {
+            // The kernel reports a socket as writable only when much of its buffer is free, which takes a slow reader
+            // many seconds. A direct write detects smaller progress.
+            let rest = self.write_buf.get(self.sent..).unwrap_or_default();
+            let written = rustix::net::send(&self.stream, rest, SendFlags::NOSIGNAL).map_err(io::Error::from);
+            self.record_written(zero_if_would_block(written)?);
+        }
+        // A client that is waiting for the backend or for memory is not inactive.
+        if input == Input::AwaitsMemory || (self.outbox.pending() > 0 && !wants_write) {
+            self.last_command = Instant::now();
+        }
+        let stalled_for = match () {
+            () if wants_write => self.last_write.elapsed(),
+            () if self.has_large_partial_command() => self.last_read.max(self.last_command).elapsed(),
+            () => Duration::ZERO,
+        };
+        let holds_memory = self.outbox.reply_bytes() + self.charged_bytes > SMALL_BYTES;
+        let idle_for = self.last_command.max(self.last_write).elapsed();
+        match self.shared.limits.idle_timeout.saturating_sub(idle_for) {
+            _ if stalled_for >= EVICTION_TIMEOUT && holds_memory && self.outbox.pressure() >= Pressure::Critical => {
+                Err(CloseReason::Memory)
+            }
+            remaining if input == Input::Full && (stalled_for >= DEADLOCK_TIMEOUT || remaining.is_zero()) => {
+                Err(CloseReason::NotReading)
+            }
+            Duration::ZERO => Err(CloseReason::Idle),
+            remaining => Ok(remaining),
         }
     }
 
@@ -157,114 +215,101 @@ impl Conn {
     }
 
     /// Reads once from the socket into `requests`, without blocking. Returns the number of bytes read.
-    fn receive(&mut self) -> Result<usize, CloseReason> {
+    fn receive(&mut self) -> io::Result<usize> {
         let mut scratch = self.shared.scratch.borrow_mut();
         let bytes = match self.stream.try_read(&mut scratch) {
             Ok(0) => {
-                self.read_closed = true;
+                self.closing = Some(CloseReason::Done);
                 return Ok(0);
             }
-            read => zero_if_would_block(read).map_err(|_| CloseReason::Socket)?,
+            read => zero_if_would_block(read)?,
         };
-        self.shared.metrics.bytes_in.inc_by(bytes as u64);
-        self.requests.push(scratch.get(..bytes).unwrap_or_default());
-        self.has_input = bytes > 0;
+        if bytes > 0 {
+            self.shared.metrics.bytes_in.inc_by(bytes as u64);
+            self.requests.push(scratch.get(..bytes).unwrap_or_default());
+            (self.has_input, self.last_read) = (true, Instant::now());
+        }
         Ok(bytes)
     }
 
-    /// Dispatches buffered commands until a pending limit is reached, the protocol version changes or the client quits.
+    fn can_dispatch(&self) -> bool {
+        self.has_input
+            && self.shared.backend.is_ready(&self.outbox)
+            && self.outbox.accepts_commands()
+            && (self.state.version == self.pending_version || self.outbox.pending() == 0)
+    }
+
+    /// Dispatches buffered commands until the outbox accepts no more, the protocol version changes or the client quits.
     fn dispatch_commands(&mut self) {
-        if !self.has_input || !self.shared.backend.is_ready(&self.outbox) {
+        if !self.can_dispatch() {
             return;
         }
-        if self.outbox.pending() == 0 {
-            (self.pending_bytes, self.pending_version) = (0, self.state.version);
-        }
         let (shared, outbox, state) = (&*self.shared, &self.outbox, &mut self.state);
-        let mut dispatcher = shared.backend.dispatcher(self.pending_version, &shared.budget);
-        let (mut dispatched, mut bytes) = (0, 0);
-        let fits = |bytes| outbox.pending() < PENDING_MAX && self.pending_bytes + bytes < PENDING_BYTES_MAX;
-        while fits(bytes) && state.version == self.pending_version && !state.quitting {
+        self.pending_version = state.version;
+        let mut dispatcher = shared.backend.dispatcher(self.pending_version);
+        let mut dispatched = 0;
+        while self.has_input && outbox.accepts_commands() && state.version == self.pending_version {
             let next = self.requests.next(|command| {
-                bytes += command.raw.len();
-                match state.handle_local(command, shared) {
+                let reply = state.handle_local(command, || shared.info());
+                outbox.muted.set(state.next_reply_is_muted());
+                match reply {
                     Some(reply) => outbox.push_reply(&reply),
-                    None => dispatcher.dispatch(command, outbox),
+                    None => {
+                        outbox.add_request(command.raw.len());
+                        dispatcher.dispatch(command, outbox);
+                    }
                 }
             });
-            match next {
-                Ok(true) => dispatched += 1,
-                Ok(false) => {
-                    self.has_input = false;
-                    break;
-                }
-                Err(error) => {
+            dispatched += u64::from(next == Ok(true));
+            let closing = match (next, state.closing) {
+                (Ok(true), None) => continue,
+                (Ok(false), _) => self.closing.take(),
+                (Ok(true), Some(Closing::Quit)) => Some(CloseReason::Done),
+                (Ok(true), Some(Closing::Http)) => Some(CloseReason::Http),
+                (Err(error), _) => {
                     outbox.push_reply(&write::error_reply(&format!("ERR Protocol error: {error}")));
-                    (self.has_input, self.read_closed, self.protocol_error) = (false, true, true);
-                    break;
+                    Some(CloseReason::Protocol(error))
                 }
-            }
+            };
+            (self.has_input, self.closing) = (false, closing);
         }
         dispatcher.send(outbox);
-        if self.state.quitting {
-            (self.has_input, self.read_closed) = (false, true);
-        }
-        self.pending_bytes += bytes;
         self.shared.metrics.commands.inc_by(dispatched);
         if dispatched > 0 {
-            self.last_activity = Instant::now();
+            self.last_command = Instant::now();
         }
-        self.requests.release_if_empty();
-        // Charge the request buffer, which may hold an incomplete command. Disconnect the client if it does not fit.
-        if !self.shared.budget.update(self.charged_bytes, self.requests.capacity()) {
-            self.outbox.push_reply(BUDGET_EXCEEDED_REPLY);
-            self.outbox.abort();
-        }
-        self.charged_bytes = self.requests.capacity();
+        self.requests.release_consumed();
     }
 
-    /// Writes replies until none is ready or the socket would block. Returns `Err` if the connection should now close.
-    fn write_replies(&mut self) -> Result<(), CloseReason> {
+    /// Writes replies until none is ready or the socket would block.
+    fn write_replies(&mut self) -> io::Result<()> {
         loop {
             if self.sent == self.write_buf.len() {
-                self.write_buf.clear();
-                self.write_buf.shrink_to(READ_BYTES);
-                self.sent = 0;
-                self.outbox.take_output(&mut self.write_buf);
+                (self.write_buf, self.sent) = (self.outbox.take_output(), 0);
             }
             if self.write_buf.is_empty() {
-                // Free the buffer, so that an idle connection holds no memory for replies.
-                self.write_buf = Vec::new();
-                break;
+                return Ok(());
             }
             let rest = self.write_buf.get(self.sent..).unwrap_or_default();
-            let written = zero_if_would_block(self.stream.try_write(rest)).map_err(|_| CloseReason::Socket)?;
-            if written == 0 {
-                break;
+            match zero_if_would_block(self.stream.try_write(rest))? {
+                0 => return Ok(()),
+                written => self.record_written(written),
             }
-            self.sent += written;
-            self.last_activity = Instant::now();
-            self.shared.metrics.bytes_out.inc_by(written as u64);
-        }
-        match () {
-            () if self.outbox.is_aborted() => Err(CloseReason::Memory),
-            () if !self.read_closed || self.has_input || self.outbox.pending() > 0 || !self.write_buf.is_empty() => {
-                Ok(())
-            }
-            () => Err(if self.protocol_error { CloseReason::Protocol } else { CloseReason::Done }),
         }
     }
-}
 
-/// The event that woke the connection task.
-enum Wakeup {
-    Read,
-    Write,
-    Timer,
-    Drain,
+    fn record_written(&mut self, bytes: usize) {
+        if bytes > 0 {
+            self.sent += bytes;
+            self.last_write = Instant::now();
+            self.shared.metrics.bytes_out.inc_by(bytes as u64);
+        }
+    }
 }
 
 /// Sends the error reply for the connection limit, if that is possible without blocking.
 pub fn reject(stream: &TcpStream) -> io::Result<()> {
-    zero_if_would_block(stream.try_write(b"-ERR max number of clients reached\r\n")).map(drop)
+    // The runtime has not yet seen the new socket become writable, so `try_write` would send nothing.
+    rustix::net::send(stream, b"-ERR max number of clients reached\r\n", SendFlags::NOSIGNAL)?;
+    Ok(())
 }

@@ -12,13 +12,24 @@ pub const LINE_BYTES_MAX: usize = 64 << 10;
 pub const DEPTH_MAX: usize = 32;
 /// Maximum size of a reply from a Redis server. A larger reply is replaced by an error.
 pub const REPLY_BYTES_MAX: usize = 64 << 20;
-/// Maximum number of pending commands per client. At the limit, dispatch pauses and at most [`READ_BYTES`] more are
-/// read.
+/// Maximum number of pending commands per client. At the limit, dispatch pauses.
 pub const PENDING_MAX: usize = 1024;
 /// Maximum size of one client's pending commands. At the limit, dispatch pauses until all of them have replies.
 pub const PENDING_BYTES_MAX: usize = 8 << 20;
-/// Maximum size of the unsent commands on one server connection. Further commands are rejected with `NOTAPPLIED`.
-pub const QUEUE_BYTES_MAX: usize = 64 << 20;
+/// Expected size of the replies that one client may have requested from the backend and not yet received.
+pub const WINDOW_BYTES: usize = 4 << 20;
+/// Commands and replies up to this size never wait for the shared memory budget.
+pub const SMALL_BYTES: usize = 64 << 10;
+/// A client that holds memory while the shared budget is short is disconnected after this time without any transfer.
+pub const EVICTION_TIMEOUT: Duration = Duration::from_secs(3);
+/// Maximum time for which a lack of memory delays other clients' replies on a server connection.
+///
+/// It exceeds [`EVICTION_TIMEOUT`], so that clients that do not read are disconnected before any reply is dropped.
+pub const LINK_WAIT_MAX: Duration = Duration::from_secs(5);
+/// A client whose request and reply buffers are both full is disconnected after this time without reading.
+pub const DEADLOCK_TIMEOUT: Duration = Duration::from_secs(10);
+/// Timeout for the `AUTH` and `HELLO` commands that open a server connection.
+pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum size of one socket read.
 pub const READ_BYTES: usize = 64 << 10;
 /// Timeout for connecting to a Redis server, and for one health probe.
@@ -45,9 +56,9 @@ pub struct Limits {
     /// A client is disconnected after this time without a complete command or a reply read, unless a command is
     /// pending.
     pub idle_timeout: Duration,
-    /// Maximum bytes of replies buffered for one client. A client that exceeds it is disconnected.
+    /// Bytes of unread replies at which a client's next commands wait. As many bytes of commands may wait.
     pub output_bytes: usize,
-    /// Maximum bytes of requests and replies buffered for all clients together.
+    /// Budget for the requests and replies that are buffered for all clients together.
     pub total_bytes: usize,
     /// Maximum time that shutdown waits for clients to receive their replies.
     pub drain_timeout: Duration,

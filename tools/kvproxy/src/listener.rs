@@ -11,6 +11,7 @@ use crate::resp::requests::Command;
 use crate::ring::Router;
 use std::cell::RefCell;
 use std::fmt::Write;
+use std::net::SocketAddr;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 use tokio::net::{TcpListener, TcpStream};
@@ -48,10 +49,10 @@ impl Backend {
     }
 
     /// Creates a dispatcher for one group of commands, whose replies are encoded in `version`.
-    pub fn dispatcher(&self, version: Version, budget: &Rc<MemoryBudget>) -> Dispatcher<'_> {
+    pub fn dispatcher(&self, version: Version) -> Dispatcher<'_> {
         match self {
             Backend::Ring(router) => Dispatcher::Ring(router, version),
-            Backend::Cluster(cluster) => Dispatcher::Cluster(cluster.pipeline(version, budget)),
+            Backend::Cluster(cluster) => Dispatcher::Cluster(cluster.pipeline(version)),
         }
     }
 }
@@ -139,11 +140,11 @@ pub async fn serve(listener: TcpListener, shared: Rc<Shared>, stop: impl Future<
         tokio::select! {
             () = &mut stop => break,
             accepted = listener.accept() => match accepted {
-                Ok((stream, _)) if clients.len() >= shared.limits.max_connections => reject(&stream, &shared),
+                Ok((stream, from)) if clients.len() >= shared.limits.max_connections => reject(&stream, from, &shared),
                 Ok((stream, from)) => {
                     tracing::debug!(client = next, %from, "client connected");
                     shared.metrics.connections.inc();
-                    clients.spawn_local(serve_client(stream, next, shared.clone(), draining.clone()));
+                    clients.spawn_local(serve_client(stream, from, next, shared.clone(), draining.clone()));
                     next += 1;
                 }
                 Err(error) => {
@@ -161,24 +162,32 @@ pub async fn serve(listener: TcpListener, shared: Rc<Shared>, stop: impl Future<
     drain.send_replace(true);
     let all = async { while clients.join_next().await.is_some() {} };
     if tokio::time::timeout(shared.limits.drain_timeout, all).await.is_err() {
-        tracing::warn!(clients = clients.len(), "drain timeout expired; closing connections with undelivered replies");
+        (0..clients.len()).for_each(|_| shared.metrics.record_disconnect("shutdown"));
+        tracing::warn!(
+            "disconnected {} clients that had not received their replies when the time for the shutdown ended; \
+             raise --drain-timeout-s to wait longer",
+            clients.len()
+        );
     }
 }
 
-async fn serve_client(stream: TcpStream, id: u64, shared: Rc<Shared>, draining: watch::Receiver<bool>) {
-    let end = conn::serve(stream, id, shared.clone(), draining).await;
-    tracing::debug!(client = id, ?end, "client disconnected");
-    match end {
-        CloseReason::Done => {}
-        CloseReason::Protocol => shared.metrics.record_disconnect("protocol"),
-        CloseReason::Idle => shared.metrics.record_disconnect("idle"),
-        CloseReason::Memory => shared.metrics.record_disconnect("memory"),
-        CloseReason::Socket => shared.metrics.record_disconnect("socket"),
+async fn serve_client(stream: TcpStream, from: SocketAddr, id: u64, shared: Rc<Shared>, drain: watch::Receiver<bool>) {
+    let reason = conn::serve(stream, id, shared.clone(), drain).await;
+    match reason {
+        CloseReason::Done | CloseReason::Socket(_) => tracing::debug!("client {id} at {from} left: {reason}"),
+        CloseReason::Idle => tracing::info!("disconnected a client at {}: {reason}", from.ip()),
+        _ => tracing::warn!("disconnected a client at {}: {reason}", from.ip()),
     }
+    reason.label().into_iter().for_each(|label| shared.metrics.record_disconnect(label));
 }
 
-fn reject(stream: &TcpStream, shared: &Shared) {
+fn reject(stream: &TcpStream, from: SocketAddr, shared: &Shared) {
     shared.metrics.rejected.inc();
+    tracing::warn!(
+        "rejected a client at {}: {} clients are connected; raise --max-connections",
+        from.ip(),
+        shared.limits.max_connections
+    );
     if let Err(error) = conn::reject(stream) {
         tracing::debug!(%error, "cannot send the connection limit error to a rejected client");
     }

@@ -12,8 +12,8 @@ use kvproxy::cluster::Cluster;
 use kvproxy::limits::Limits;
 use kvproxy::listener::{self, Backend, Shared};
 use kvproxy::metrics::Metrics;
-use kvproxy::ring::servers::Server;
-use kvproxy::ring::{Router, show};
+use kvproxy::ring::credentials::CredentialArgs;
+use kvproxy::ring::{OnServerDown, Router, servers, show};
 use kvproxy::scrape;
 use ringkv::cli::Seeds;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
@@ -44,8 +44,15 @@ enum Command {
 #[derive(Debug, Args)]
 struct ServeArgs {
     /// Redis servers, separated by commas. The default weight is 100; a weight of 200 gets twice as many keys.
-    #[arg(long, value_delimiter = ',', value_name = "HOST:PORT[*WEIGHT]", conflicts_with = "seeds")]
-    redis: Vec<Server>,
+    /// A server may also be a URL: `redis://USER:PASSWORD@HOST:PORT`.
+    // The servers are parsed later, because clap would print an invalid value with its password.
+    #[arg(long, value_name = "HOST:PORT[*WEIGHT]", conflicts_with = "seeds")]
+    redis: Vec<String>,
+    #[command(flatten)]
+    credentials: CredentialArgs,
+    /// What happens to the keys of a Redis server that is down.
+    #[arg(long, value_enum, default_value_t = OnServerDown::Reroute, value_name = "ACTION", requires = "redis")]
+    on_server_down: OnServerDown,
     /// Addresses of one or more nodes of a ringkv cluster, separated by commas
     /// [default: $RINGKV_SEEDS, or else 127.0.0.1:7400].
     #[arg(long, value_delimiter = ',', value_name = "HOST:PORT")]
@@ -71,10 +78,10 @@ struct ServeArgs {
     /// Disconnect a client that neither sends a complete command nor reads a reply for this many seconds.
     #[arg(long, default_value_t = 300, value_name = "S", value_parser = clap::value_parser!(u64).range(1..))]
     idle_timeout_s: u64,
-    /// Maximum size of the replies buffered for one client, in MiB. A client that exceeds it is disconnected.
+    /// Size of one client's unread replies at which its next commands wait, in MiB.
     #[arg(long, default_value_t = 64, value_name = "MIB", value_parser = clap::value_parser!(u32).range(1..))]
     output_buffer_mib: u32,
-    /// Maximum size of the requests and replies buffered for all clients together, in MiB.
+    /// Budget for the requests and replies buffered for all clients together, in MiB.
     #[arg(long, default_value_t = 512, value_name = "MIB", value_parser = clap::value_parser!(u32).range(1..))]
     total_buffer_mib: u32,
     /// Maximum time to wait for clients to receive their replies after SIGTERM or SIGINT, in seconds.
@@ -85,11 +92,11 @@ struct ServeArgs {
 #[derive(Debug, Args)]
 struct RingArgs {
     /// Redis servers, separated by commas, each with an optional weight (default 100).
-    #[arg(long, required = true, value_delimiter = ',', value_name = "HOST:PORT[*WEIGHT]")]
-    redis: Vec<Server>,
+    #[arg(long, required = true, value_name = "HOST:PORT[*WEIGHT]")]
+    redis: Vec<String>,
     /// Server whose join is simulated. The default is a new server of weight 100.
     #[arg(long, value_name = "HOST:PORT[*WEIGHT]")]
-    join: Option<Server>,
+    join: Option<String>,
     /// Also list every virtual node.
     #[arg(long)]
     tokens: bool,
@@ -117,7 +124,8 @@ fn main() -> ExitCode {
 }
 
 fn print_ring(args: RingArgs) -> anyhow::Result<()> {
-    let report = show::report(&args.redis, args.join, args.tokens)?;
+    let joining = args.join.as_deref().map(str::parse).transpose()?;
+    let report = show::report(&servers::parse_list(&args.redis.join(","))?, joining, args.tokens)?;
     if args.json {
         print_line(serde_json::to_string_pretty(&report)?)
     } else {
@@ -160,7 +168,8 @@ async fn run(args: ServeArgs) -> anyhow::Result<()> {
         }
     };
     let backend = if !args.redis.is_empty() {
-        Backend::Ring(Router::start(&args.redis, &metrics).await?)
+        let servers = args.credentials.apply(servers::parse_list(&args.redis.join(","))?)?;
+        Backend::Ring(Router::start(&servers, args.on_server_down, &metrics).await?)
     } else {
         let seeds = Seeds::from_flag_or_env(&args.seeds);
         let builder = ringkv::Client::builder().seeds(seeds.addresses()).keyspace(&args.keyspace);
@@ -210,9 +219,7 @@ mod tests {
     fn arguments_are_checked() {
         Cli::command().debug_assert();
         let parsed = |line: &str| Cli::try_parse_from(std::iter::once("kvproxy").chain(line.split_whitespace()));
-        for bad in
-            ["--redis a", "--redis a:1 --seeds b:1", "ring", "ring --redis a:1*0", "--redis a:1 --idle-timeout-s 0"]
-        {
+        for bad in ["--on-server-down fail", "--redis a:1 --seeds b:1", "ring", "--redis a:1 --idle-timeout-s 0"] {
             assert!(parsed(bad).is_err(), "{bad}");
         }
         for good in

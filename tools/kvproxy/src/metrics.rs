@@ -19,7 +19,7 @@ pub struct Metrics {
     pub clients: Gauge,
     /// Client connections rejected at the connection limit.
     pub rejected: Counter,
-    /// Client connections closed abnormally, by `reason`: `protocol`, `idle`, `memory` or `socket`.
+    /// Client connections closed abnormally, by `reason`. See [`crate::conn::CloseReason`].
     pub disconnects: Family<Labels, Counter>,
     /// Commands received from clients.
     pub commands: Counter,

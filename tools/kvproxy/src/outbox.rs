@@ -1,17 +1,26 @@
-//! Per-client reorder buffer for replies.
+//! Per-client reorder buffer for replies, and the flow control that bounds it.
 //!
-//! Each command reserves a slot. Backends fill the slots in any order, and replies are released in command order. All
-//! buffered bytes count against the client's output limit and the shared memory budget.
+//! Each command reserves a slot. Backends fill the slots in any order, and replies are released in command order.
+//!
+//! The outbox never rejects a reply. It stops the growth earlier, at two points: [`Outbox::accepts_commands`] before a
+//! command is dispatched, and [`Outbox::has_room`] before a backend fetches or reads the reply.
 
-use crate::budget::MemoryBudget;
+pub mod window;
+
+use crate::budget::{MemoryBudget, Pressure};
+use crate::limits::{PENDING_BYTES_MAX, PENDING_MAX, SMALL_BYTES, WINDOW_BYTES};
 use crate::metrics::Metrics;
 use crate::resp::replies::Reply;
 use crate::ring::fan_out::Gather;
-use bytes::Bytes;
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
 use std::rc::Rc;
 use tokio::sync::Notify;
+use window::ValueSizes;
+
+/// Minimum share of the window for a reply of unknown size. At most 256 such replies are then in flight, which limits
+/// the excess if a client turns from small values to large ones.
+const EXPECTED_BYTES_MIN: usize = WINDOW_BYTES / 256;
 
 /// The state of one command's reply.
 #[derive(Debug)]
@@ -19,9 +28,20 @@ enum SlotState {
     /// The reply has not arrived.
     Waiting,
     /// The reply is complete, but an earlier command has no reply yet.
-    Ready(Bytes),
+    Ready(Vec<u8>),
     /// The command was split across servers, and some partial replies have not arrived.
     Gather(Box<Gather>),
+}
+
+#[derive(Debug)]
+struct Slot {
+    state: SlotState,
+    /// Number of values of unknown size in the reply.
+    values: usize,
+    /// The slot's share of [`Inner::expected_bytes`].
+    expected_bytes: usize,
+    /// The client does not want the reply.
+    muted: bool,
 }
 
 /// Identifies the slot that a command's reply belongs in.
@@ -43,113 +63,201 @@ impl ReplySlot {
 #[derive(Debug)]
 pub struct Outbox {
     inner: RefCell<Inner>,
-    /// Wakes the connection task when there are bytes to write or a memory limit was exceeded.
+    /// Wakes the connection task when a reply was released.
     pub wake: Notify,
+    /// The sizes of the values that the client has read.
+    pub value_sizes: Cell<ValueSizes>,
+    /// While this is set, the replies of new slots are discarded.
+    pub muted: Cell<bool>,
+    client: u64,
+    max_bytes: usize,
+    budget: Rc<MemoryBudget>,
     metrics: Rc<Metrics>,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct Inner {
     /// Sequence number of the command at the front of `slots`.
     first_seq: u64,
-    slots: VecDeque<SlotState>,
-    /// Replies that are ready to be written, in command order.
-    out: Vec<u8>,
+    slots: VecDeque<Slot>,
+    /// Replies that are ready to be written, in command order. They are in chunks, which are freed one by one.
+    out: VecDeque<Vec<u8>>,
+    /// Bytes in `out`, plus `taken_bytes`.
+    unwritten_bytes: usize,
+    /// Size of the chunk that the connection task has taken and may still be writing.
+    taken_bytes: usize,
     /// Bytes held in `slots`: replies that arrived early, and partial replies.
     out_of_order_bytes: usize,
-    /// Bytes that the connection task has taken and may still be writing.
-    in_flight_bytes: usize,
-    max_bytes: usize,
-    budget: Rc<MemoryBudget>,
-    /// Bytes currently charged to `budget`.
+    /// Estimated size of the replies that have not arrived.
+    expected_bytes: usize,
+    /// Size of the commands dispatched since the last time that no command was pending.
+    request_bytes: usize,
+    /// See [`Outbox::update_fetched`].
+    fetched_bytes: usize,
+    /// Bytes currently charged to the budget.
     charged_bytes: usize,
-    /// A memory limit was exceeded or the connection has closed. Further replies are discarded.
-    aborted: bool,
+    /// If the client is in the budget's queue: the value of `first_seq` when it joined.
+    queued_at: Option<u64>,
+    /// See [`Outbox::fence`].
+    fenced: bool,
+    /// The connection has closed. Further replies are discarded.
+    closed: bool,
 }
 
 impl Outbox {
-    /// Creates an outbox that aborts when it buffers more than `max_bytes`, or when its growth exceeds `budget`.
-    pub fn new(max_bytes: usize, budget: Rc<MemoryBudget>, metrics: Rc<Metrics>) -> Rc<Outbox> {
-        let inner = Inner {
-            first_seq: 0,
-            slots: VecDeque::new(),
-            out: Vec::new(),
-            out_of_order_bytes: 0,
-            in_flight_bytes: 0,
-            max_bytes,
-            budget,
-            charged_bytes: 0,
-            aborted: false,
-        };
-        Rc::new(Outbox { inner: RefCell::new(inner), wake: Notify::new(), metrics })
+    /// Creates the outbox of the connection with the ID `client`. It accepts commands until `max_bytes` are buffered.
+    pub fn new(client: u64, max_bytes: usize, budget: Rc<MemoryBudget>, metrics: Rc<Metrics>) -> Rc<Outbox> {
+        let (inner, wake, value_sizes, muted) = Default::default();
+        Rc::new(Outbox { inner, wake, value_sizes, muted, client, max_bytes, budget, metrics })
     }
 
-    /// Reserves the slot for the next command's reply.
-    pub fn reserve(&self) -> ReplySlot {
-        self.push_slot(SlotState::Waiting)
+    /// Returns whether the client may dispatch another command. It always may if nothing is pending or buffered.
+    pub fn accepts_commands(&self) -> bool {
+        let (inner, (request_bytes_max, reply_bytes_max)) = (self.inner.borrow(), self.limits());
+        !inner.fenced
+            && inner.slots.len() < PENDING_MAX
+            && inner.expected_bytes < WINDOW_BYTES
+            && inner.request_bytes < request_bytes_max
+            && inner.reply_bytes() < reply_bytes_max
     }
 
-    /// Reserves the slot for the next command's reply, which `gather` assembles from partial replies.
-    pub fn reserve_gather(&self, gather: Gather) -> ReplySlot {
-        self.push_slot(SlotState::Gather(Box::new(gather)))
+    /// Returns whether the backend should deliver the reply for `slot` now, or wait until the client has read more.
+    ///
+    /// Replies that keep to their estimate always have room. So does the oldest one once the client has read all
+    /// earlier replies, because the later ones cannot be written before it.
+    pub fn has_room(&self, slot: ReplySlot) -> bool {
+        let inner = self.inner.borrow();
+        inner.reply_bytes() < self.limits().1 + 2 * WINDOW_BYTES
+            || (slot.seq == inner.first_seq && inner.unwritten_bytes == 0)
     }
 
-    fn push_slot(&self, state: SlotState) -> ReplySlot {
+    /// Returns the current limits on the bytes of pending commands, and on the bytes of buffered replies.
+    fn limits(&self) -> (usize, usize) {
+        match self.budget.pressure() {
+            Pressure::Low => (PENDING_BYTES_MAX, self.max_bytes),
+            _ => (SMALL_BYTES, SMALL_BYTES),
+        }
+    }
+
+    /// Returns whether the budget lets the client take in more of a large command or reply.
+    ///
+    /// Under critical pressure, the call puts the client in the budget's queue, and the caller must repeat it. The
+    /// client's turn ends when it has completed a command and read all of its replies.
+    pub fn may_grow(&self) -> bool {
         let mut inner = self.inner.borrow_mut();
-        inner.slots.push_back(state);
+        if inner.closed || self.budget.pressure() < Pressure::Critical {
+            return true;
+        }
+        if inner.queued_at.is_none() {
+            inner.queued_at = Some(inner.first_seq);
+            self.budget.join_queue(self.client);
+        }
+        self.budget.is_turn_of(self.client)
+    }
+
+    /// Returns the pressure on the budget.
+    pub fn pressure(&self) -> Pressure {
+        self.budget.pressure()
+    }
+
+    /// Returns whether the client is connected, and other clients have used up the budget.
+    pub fn is_budget_used_by_others(&self) -> bool {
+        let inner = self.inner.borrow();
+        !inner.closed && self.budget.pressure_without(inner.charged_bytes) == Pressure::Full
+    }
+
+    /// Accepts no further command until all pending ones have their replies.
+    pub fn fence(&self) {
+        let mut inner = self.inner.borrow_mut();
+        inner.fenced = !inner.slots.is_empty();
+    }
+
+    /// Charges a command of `bytes` that is about to be dispatched. The charge lasts until no command is pending.
+    pub fn add_request(&self, bytes: usize) {
+        let mut inner = self.inner.borrow_mut();
+        inner.request_bytes += bytes;
+        self.update_budget(&mut inner);
+    }
+
+    /// Replaces a charge of `old_bytes` for values that the backend holds or fetches for this client with `new_bytes`.
+    pub fn update_fetched(&self, old_bytes: usize, new_bytes: usize) {
+        let mut inner = self.inner.borrow_mut();
+        inner.fetched_bytes = inner.fetched_bytes - old_bytes + new_bytes;
+        self.update_budget(&mut inner);
+    }
+
+    /// Reserves the slot for the next command's reply. Its `values` values of unknown size count against the window.
+    pub fn reserve(&self, values: usize) -> ReplySlot {
+        self.push_slot(SlotState::Waiting, values)
+    }
+
+    /// Like [`Outbox::reserve`], for a reply that `gather` assembles from partial replies.
+    pub fn reserve_gather(&self, gather: Gather, values: usize) -> ReplySlot {
+        self.push_slot(SlotState::Gather(Box::new(gather)), values)
+    }
+
+    fn push_slot(&self, state: SlotState, values: usize) -> ReplySlot {
+        let expected_bytes = match values {
+            0 => 0,
+            _ => (values * self.value_sizes.get().estimate_bytes()).max(EXPECTED_BYTES_MIN),
+        };
+        let mut inner = self.inner.borrow_mut();
+        inner.expected_bytes += expected_bytes;
+        inner.slots.push_back(Slot { state, values, expected_bytes, muted: self.muted.get() });
         ReplySlot { seq: inner.first_seq + inner.slots.len() as u64 - 1, part: 0 }
+    }
+
+    /// Records that the client has read `values` values, of which the largest had `bytes` bytes.
+    pub fn record_values(&self, values: usize, bytes: usize) {
+        let mut sizes = self.value_sizes.get();
+        sizes.record(values, bytes);
+        self.value_sizes.set(sizes);
     }
 
     /// Queues the encoded `reply` for the next command.
     pub fn push_reply(&self, reply: &[u8]) {
-        let slot = self.reserve();
-        self.complete(slot, Reply::Complete(reply));
+        self.complete(self.reserve(0), Reply::Complete(reply));
     }
 
     /// Fills `reply_slot` with a reply or a partial reply, and releases the replies that are now in order.
     ///
-    /// Does nothing if the slot is already filled or the outbox is aborted.
+    /// Does nothing if the slot is already filled or the outbox is closed.
     pub fn complete(&self, reply_slot: ReplySlot, reply: Reply<'_>) {
         let inner = &mut *self.inner.borrow_mut();
-        let Some(at) = reply_slot.seq.checked_sub(inner.first_seq).filter(|_| !inner.aborted) else { return };
+        let Some(at) = reply_slot.seq.checked_sub(inner.first_seq) else { return };
+        let Some(slot) = inner.slots.get_mut(at as usize) else { return };
         let bytes = match reply {
             Reply::Complete(bytes) => bytes,
             Reply::TooLong => b"-ERR server reply exceeds the proxy's reply size limit\r\n",
         };
-        let Some(state) = inner.slots.get_mut(at as usize) else { return };
         let combined;
-        let bytes = match state {
+        let bytes = match &mut slot.state {
             SlotState::Ready(_) => return,
             SlotState::Waiting => bytes,
             SlotState::Gather(gather) => {
                 let before = gather.buffered_bytes();
                 let done = gather.add_part(reply_slot.part as usize, bytes);
                 inner.out_of_order_bytes = inner.out_of_order_bytes - before + gather.buffered_bytes();
-                let Some(done) = done else {
-                    if !inner.update_budget() {
-                        self.wake.notify_one();
-                    }
-                    return;
-                };
+                let Some(done) = done else { return self.update_budget(inner) };
                 combined = done;
                 &combined[..]
             }
         };
         self.metrics.record_reply(bytes);
+        inner.expected_bytes -= slot.expected_bytes;
+        if let Some(value_bytes) = bytes.len().checked_div(slot.values) {
+            self.record_values(slot.values, value_bytes);
+        }
+        let bytes = if slot.muted { &[] } else { bytes };
         // A reply that is not at the front of the queue waits in its slot for the earlier ones.
         if at > 0 {
-            *state = SlotState::Ready(Bytes::copy_from_slice(bytes));
+            slot.state = SlotState::Ready(bytes.to_vec());
             inner.out_of_order_bytes += bytes.len();
         } else {
-            inner.out.extend_from_slice(bytes);
-            inner.slots.pop_front();
-            inner.first_seq += 1;
-            inner.drain_ready();
+            inner.release_front(bytes);
             self.wake.notify_one();
         }
-        if !inner.update_budget() {
-            self.wake.notify_one();
-        }
+        self.update_budget(inner);
     }
 
     /// Returns the number of commands whose replies have not been released.
@@ -157,141 +265,85 @@ impl Outbox {
         self.inner.borrow().slots.len()
     }
 
-    /// Returns whether the outbox is aborted, in which case the connection must close.
-    pub fn is_aborted(&self) -> bool {
-        self.inner.borrow().aborted
+    /// Returns the size of the buffered replies.
+    pub fn reply_bytes(&self) -> usize {
+        self.inner.borrow().reply_bytes()
     }
 
-    /// Aborts the outbox. The connection closes after writing as much as it can without blocking.
-    pub fn abort(&self) {
-        self.inner.borrow_mut().aborted = true;
+    /// Returns whether the connection has closed.
+    pub fn is_closed(&self) -> bool {
+        self.inner.borrow().closed
     }
 
-    /// Swaps the released replies into `empty`, which must be an empty buffer.
+    /// Returns the next chunk of released replies, which is empty if there are none.
     ///
-    /// The bytes count against the limits until the next call.
-    pub fn take_output(&self, empty: &mut Vec<u8>) {
-        let mut inner = self.inner.borrow_mut();
-        std::mem::swap(&mut inner.out, empty);
-        inner.in_flight_bytes = empty.len();
-        inner.update_budget();
+    /// The chunk counts against the limits until the next call.
+    pub fn take_output(&self) -> Vec<u8> {
+        let inner = &mut *self.inner.borrow_mut();
+        let chunk = inner.out.pop_front().unwrap_or_default();
+        inner.unwritten_bytes -= std::mem::replace(&mut inner.taken_bytes, chunk.len());
+        let is_served = chunk.is_empty() && inner.slots.is_empty();
+        if inner.queued_at.take_if(|seq| is_served && *seq < inner.first_seq).is_some() {
+            self.budget.leave_queue(self.client);
+        }
+        self.update_budget(inner);
+        chunk
     }
 
     /// Discards all replies, including future ones, and releases their memory. Called when the connection has closed.
+    ///
+    /// The commands that a backend still holds stay charged until the backend drops the outbox.
     pub fn close(&self) {
-        let mut inner = self.inner.borrow_mut();
-        inner.aborted = true;
-        inner.slots.clear();
-        inner.out = Vec::new();
-        (inner.out_of_order_bytes, inner.in_flight_bytes) = (0, 0);
-        inner.update_budget();
+        let inner = &mut *self.inner.borrow_mut();
+        if inner.queued_at.is_some() {
+            self.budget.leave_queue(self.client);
+        }
+        let Inner { request_bytes, fetched_bytes, charged_bytes, .. } = *inner;
+        *inner = Inner { request_bytes, fetched_bytes, charged_bytes, closed: true, ..Inner::default() };
+        self.update_budget(inner);
+    }
+
+    fn update_budget(&self, inner: &mut Inner) {
+        let bytes = inner.reply_bytes() + inner.request_bytes + inner.fetched_bytes;
+        self.budget.update(std::mem::replace(&mut inner.charged_bytes, bytes), bytes);
+    }
+}
+
+impl Drop for Outbox {
+    fn drop(&mut self) {
+        self.budget.update(self.inner.get_mut().charged_bytes, 0);
     }
 }
 
 impl Inner {
-    /// Moves the complete replies at the front of `slots` to `out`.
-    fn drain_ready(&mut self) {
-        while let Some(SlotState::Ready(bytes)) = self.slots.front() {
-            self.out.extend_from_slice(bytes);
-            self.out_of_order_bytes -= bytes.len();
-            self.slots.pop_front();
-            self.first_seq += 1;
+    fn reply_bytes(&self) -> usize {
+        self.unwritten_bytes + self.out_of_order_bytes
+    }
+
+    /// Releases `reply`, which belongs to the first slot, and the complete replies that follow it.
+    fn release_front(&mut self, reply: &[u8]) {
+        self.pop_slot(reply);
+        while let Some(Slot { state: SlotState::Ready(reply), .. }) = self.slots.front_mut() {
+            let reply = std::mem::take(reply);
+            self.out_of_order_bytes -= reply.len();
+            self.pop_slot(&reply);
+        }
+        if self.slots.is_empty() {
+            (self.request_bytes, self.fenced) = (0, false);
         }
     }
 
-    /// Updates the charge to the budget. Aborts the outbox and returns false if either limit is exceeded.
-    fn update_budget(&mut self) -> bool {
-        let bytes = self.out.len() + self.out_of_order_bytes + self.in_flight_bytes;
-        let fits = self.budget.update(self.charged_bytes, bytes) && bytes <= self.max_bytes;
-        self.charged_bytes = bytes;
-        self.aborted |= !fits;
-        fits
-    }
-}
-
-impl Drop for Inner {
-    fn drop(&mut self) {
-        self.budget.update(self.charged_bytes, 0);
+    fn pop_slot(&mut self, reply: &[u8]) {
+        self.slots.pop_front();
+        self.first_seq += 1;
+        self.unwritten_bytes += reply.len();
+        match self.out.back_mut() {
+            Some(chunk) if chunk.len() + reply.len() <= SMALL_BYTES => chunk.extend_from_slice(reply),
+            _ if reply.is_empty() => {}
+            _ => self.out.push_back(reply.to_vec()),
+        }
     }
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::ring::fan_out::Combine;
-
-    fn outbox(max_bytes: usize, total: usize) -> (Rc<Outbox>, Rc<MemoryBudget>) {
-        let budget = MemoryBudget::new(total);
-        (Outbox::new(max_bytes, budget.clone(), Rc::default()), budget)
-    }
-
-    fn take_text(outbox: &Outbox) -> String {
-        let mut out = Vec::new();
-        outbox.take_output(&mut out);
-        String::from_utf8(out).unwrap()
-    }
-
-    #[test]
-    fn replies_are_sent_in_command_order() {
-        let (outbox, budget) = outbox(100, 100);
-        let slots = [outbox.reserve(), outbox.reserve(), outbox.reserve()];
-        outbox.complete(slots[2], Reply::Complete(b"3"));
-        outbox.complete(slots[2], Reply::Complete(b"3 again"));
-        outbox.complete(slots[1], Reply::Complete(b"2"));
-        assert_eq!((take_text(&outbox).as_str(), budget.used_bytes()), ("", 2));
-        outbox.complete(slots[0], Reply::Complete(b"1"));
-        outbox.push_reply(b"4");
-        assert_eq!((take_text(&outbox).as_str(), outbox.pending()), ("1234", 0));
-        outbox.complete(slots[1], Reply::Complete(b"again"));
-        assert_eq!((take_text(&outbox).as_str(), budget.used_bytes()), ("", 0));
-    }
-
-    #[test]
-    fn client_over_its_limit_is_aborted_and_releases_its_budget() {
-        let (outbox, budget) = outbox(10, 100);
-        outbox.push_reply(&[b'x'; 10]);
-        assert!(!outbox.is_aborted());
-        outbox.push_reply(b"y");
-        assert!(outbox.is_aborted());
-        outbox.close();
-        outbox.push_reply(b"z");
-        assert_eq!((budget.used_bytes(), take_text(&outbox).as_str()), (0, ""));
-    }
-
-    #[test]
-    fn bytes_count_until_they_are_written() {
-        let (outbox, budget) = outbox(10, 100);
-        outbox.push_reply(&[b'x'; 6]);
-        assert_eq!((take_text(&outbox).len(), budget.used_bytes()), (6, 6));
-        outbox.push_reply(&[b'y'; 4]);
-        assert!(!outbox.is_aborted());
-        assert_eq!((take_text(&outbox).len(), budget.used_bytes()), (4, 4), "written bytes are released");
-        outbox.push_reply(&[b'z'; 7]);
-        assert!(outbox.is_aborted());
-    }
-
-    #[test]
-    fn partial_replies_count_against_the_limit() {
-        let (outbox, budget) = outbox(20, 100);
-        let gather = || Gather::new(Combine::Elements(vec![vec![0], vec![1]]), 2, false);
-        let slots = [outbox.reserve_gather(gather()), outbox.reserve_gather(gather())];
-        outbox.complete(slots[0].with_part(1), Reply::Complete(b"*1\r\n:2\r\n"));
-        assert_eq!((budget.used_bytes(), outbox.pending()), (8, 2));
-        outbox.complete(slots[0].with_part(0), Reply::Complete(b"*1\r\n:1\r\n"));
-        assert_eq!((take_text(&outbox).as_str(), take_text(&outbox).as_str()), ("*2\r\n:1\r\n:2\r\n", ""));
-        assert_eq!((budget.used_bytes(), outbox.pending()), (0, 1));
-        outbox.complete(slots[1].with_part(0), Reply::Complete(b"*1\r\n$100\r\n..............."));
-        assert!(outbox.is_aborted(), "a partial reply alone can exceed the limit");
-    }
-
-    #[test]
-    fn shared_budget_aborts_the_client_that_exceeds_it() {
-        let budget = MemoryBudget::new(15);
-        let [one, two] = [0, 1].map(|_| Outbox::new(10, budget.clone(), Rc::default()));
-        one.push_reply(&[b'x'; 10]);
-        two.push_reply(&[b'x'; 10]);
-        assert!(!one.is_aborted() && two.is_aborted());
-        drop((one, two));
-        assert_eq!(budget.used_bytes(), 0);
-    }
-}
+mod tests;

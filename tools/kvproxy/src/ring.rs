@@ -1,8 +1,10 @@
 //! Ring mode: shards keys over independent Redis servers by consistent hashing.
 //!
-//! A key belongs to the first server clockwise from its position that is up. Commands are forwarded over a shared
-//! [`link`] per server, and [`health`] probes decide which servers are up.
+//! A key belongs to the first server clockwise from its position. Commands are forwarded over a shared [`link`] per
+//! server. [`health`] probes decide which servers are up, and [`OnServerDown`] what happens to the keys of the others.
 
+pub mod credentials;
+pub mod dial;
 pub mod fan_out;
 pub mod health;
 pub mod key_specs;
@@ -11,9 +13,10 @@ pub mod servers;
 pub mod show;
 
 use crate::metrics::Metrics;
-use crate::outbox::Outbox;
+use crate::outbox::{Outbox, ReplySlot};
 use crate::resp::requests::Command;
 use crate::resp::{Version, write};
+use dial::ServerError;
 use fan_out::{Combine, Gather};
 use health::{Health, Probe, ProbeResult};
 use key_specs::{Routing, Split};
@@ -22,14 +25,20 @@ use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
 use ringkv_wire::ring::placement::Ring;
 use servers::{Server, ServersError};
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::task::spawn_local;
 
-/// Error reply for a command that arrives while all servers are down.
-const NO_SERVER_UP: &str = "NOTAPPLIED no server is up";
+/// What happens to the keys of a server that is down.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+pub enum OnServerDown {
+    /// Route the keys to the next servers on the ring. Old and deleted values can reappear, so use this for caches.
+    Reroute,
+    /// Answer errors for the keys. A key never changes its server, so an outage leaves no stale copies.
+    Fail,
+}
 
 /// Routes commands to the Redis servers that own their keys.
 pub struct Router {
@@ -39,29 +48,67 @@ pub struct Router {
 
 /// The connections, health and metrics of one Redis server.
 struct Upstream {
-    name: String,
+    server: Rc<Server>,
+    on_down: OnServerDown,
     health: Cell<Health>,
+    /// The error of the most recent probe that failed.
+    last_error: RefCell<String>,
     /// One link per protocol version: RESP2, then RESP3.
-    links: [Rc<Link>; 2],
+    links: [Link; 2],
     sent: Counter,
     up: Gauge,
     failed: Rc<Notify>,
 }
 
 impl Upstream {
-    fn new(server: &Server, metrics: &Metrics) -> Rc<Upstream> {
+    fn new(server: &Server, on_down: OnServerDown, metrics: &Metrics) -> Rc<Upstream> {
         let label = [("server", server.name.clone())];
-        let failed = Rc::new(Notify::new());
-        let links = [Version::Two, Version::Three].map(|version| Link::new(&server.name, version, failed.clone()));
+        let (server, failed) = (Rc::new(server.clone()), Rc::new(Notify::new()));
+        let links = [Version::Two, Version::Three].map(|version| Link::new(server.clone(), version, failed.clone()));
         let (sent, up) =
             (metrics.server_commands.get_or_create(&label).clone(), metrics.server_up.get_or_create(&label).clone());
-        Rc::new(Upstream { name: server.name.clone(), health: Cell::default(), links, sent, up, failed })
+        let last_error = RefCell::new("it has not answered the first probe yet".into());
+        Rc::new(Upstream { server, on_down, health: Cell::default(), last_error, links, sent, up, failed })
     }
 
-    fn link(&self, version: Version) -> &Link {
+    fn send(&self, command: &[u8], version: Version, outbox: &Rc<Outbox>, slot: ReplySlot) {
+        self.sent.inc();
         match version {
-            Version::Two => &self.links[0],
-            Version::Three => &self.links[1],
+            Version::Two => self.links[0].send(command, outbox, slot),
+            Version::Three => self.links[1].send(command, outbox, slot),
+        }
+    }
+
+    /// Returns whether the server's keys belong to it now, and not to its successors.
+    ///
+    /// A server that denies access keeps its keys. That state lasts until an operator acts, and proxies with the right
+    /// credentials still use the server.
+    fn keeps_keys(&self) -> bool {
+        let health = self.health.get();
+        health.up || health.denied || self.on_down == OnServerDown::Fail
+    }
+
+    fn down_text(&self) -> String {
+        format!("server {} is down: {}", self.server.name, self.last_error.borrow())
+    }
+
+    /// Records the result of a probe, and logs a change of the server's state or of the reason why it is down.
+    fn record_probe(&self, result: Result<(), ServerError>) {
+        let before = self.health.get();
+        let health = before.after_probe(result.as_ref().map_or_else(|error| error.kind, |()| ProbeResult::Healthy));
+        self.health.set(health);
+        self.up.set(i64::from(health.up));
+        let is_new_error = result.err().map(|error| self.last_error.replace(error.text.clone()) != error.text);
+        match is_new_error {
+            None if !before.up => tracing::info!("server {} is up and receives its keys", self.server.name),
+            Some(is_new) if !health.up && (is_new || before.up) => {
+                let effect = match self.keeps_keys() {
+                    true => "commands on its keys fail",
+                    false => "its keys go to the other servers, which leaves stale copies (see --on-server-down)",
+                };
+                tracing::warn!("{}; until it is up, {effect}", self.down_text());
+            }
+            _ => {}
         }
     }
 
@@ -71,21 +118,14 @@ impl Upstream {
     async fn monitor_health(self: Rc<Upstream>) {
         let mut probe = Probe::default();
         loop {
-            let before = self.health.get();
-            let result = probe.check(&self.name).await;
-            let health = before.after_probe(result);
-            self.health.set(health);
-            self.up.set(i64::from(health.up));
-            if before.up != health.up {
-                match health.up {
-                    true => tracing::info!(server = self.name, "server is up; routing its keys to it"),
-                    false => tracing::warn!(server = self.name, "server is down; routing its keys to its successors"),
-                }
-            }
-            match result {
-                ProbeResult::Healthy => self.links.iter().for_each(|link| link.check_stalled()),
-                _ if !health.up => self.links.iter().for_each(|link| link.abort()),
-                _ => {}
+            let result = probe.check(&self.server).await;
+            let answered = result.is_ok();
+            self.record_probe(result);
+            let health = self.health.get();
+            if answered {
+                self.links.iter().for_each(Link::check_stalled);
+            } else if !health.up {
+                self.links.iter().for_each(|link| link.abort(&self.last_error.borrow()));
             }
             tokio::select! {
                 () = tokio::time::sleep(health.probe_delay(rand::random())) => {}
@@ -96,16 +136,20 @@ impl Upstream {
 }
 
 impl Router {
-    /// Spawns the link and probe tasks on the current `LocalSet`, then waits up to 1 s for all servers to be up.
+    /// Spawns the probe tasks on the current `LocalSet`, then waits up to 1 s for all servers to be up.
     ///
     /// # Errors
     /// If `servers` is empty, or contains a duplicate or a hash collision.
-    pub async fn start(servers: &[Server], metrics: &Metrics) -> Result<Rc<Router>, ServersError> {
+    pub async fn start(
+        servers: &[Server],
+        on_down: OnServerDown,
+        metrics: &Metrics,
+    ) -> Result<Rc<Router>, ServersError> {
         let ring = servers::ring(servers)?;
-        let upstreams: Vec<Rc<Upstream>> = servers.iter().map(|server| Upstream::new(server, metrics)).collect();
+        let upstreams: Vec<Rc<Upstream>> =
+            servers.iter().map(|server| Upstream::new(server, on_down, metrics)).collect();
         for upstream in &upstreams {
             spawn_local(upstream.clone().monitor_health());
-            upstream.links.iter().for_each(|link| drop(spawn_local(link.clone().run())));
         }
         for _ in 0..100 {
             if upstreams.iter().all(|upstream| upstream.health.get().up) {
@@ -118,23 +162,39 @@ impl Router {
 
     /// Returns each server's name and whether it is up.
     pub fn server_states(&self) -> impl Iterator<Item = (&str, bool)> {
-        self.servers.iter().map(|upstream| (upstream.name.as_str(), upstream.health.get().up))
+        self.servers.iter().map(|upstream| (upstream.server.name.as_str(), upstream.health.get().up))
     }
 
-    /// Returns the index of the server that currently owns `key`, or `None` if all servers are down.
-    fn owner(&self, key: &[u8]) -> Option<usize> {
-        let up = |at: usize| self.servers.get(at).is_some_and(|upstream| upstream.health.get().up);
-        self.ring.first_successor(servers::key_position(key).1, up)
+    /// Returns the server that currently owns `key`, or the text of an error reply if that server is down.
+    fn owner(&self, key: &[u8]) -> Result<&Upstream, String> {
+        let position = servers::key_position(key).1;
+        let first = |accept: fn(&Upstream) -> bool| {
+            let at = self.ring.first_successor(position, |at| self.servers.get(at).is_some_and(|next| accept(next)))?;
+            self.servers.get(at)
+        };
+        match first(Upstream::keeps_keys) {
+            Some(owner) if owner.health.get().up => Ok(owner),
+            Some(owner) => Err(format!("NOTAPPLIED {}", owner.down_text())),
+            None => {
+                let cause = first(|_| true).map(|owner| owner.down_text()).unwrap_or_default();
+                Err(format!("NOTAPPLIED no server is up; {cause}"))
+            }
+        }
     }
 
     /// Routes `command`. Its reply goes to `outbox`, as does the error if it cannot be routed.
+    ///
+    /// The router finds the owners of all keys before it sends any part of the command.
     pub fn dispatch(&self, command: &Command<'_>, version: Version, outbox: &Rc<Outbox>) {
-        let result = match key_specs::routing(command.name()) {
-            Some(Routing::Split(split)) => self.route_split(split, command, version, outbox),
-            Some(Routing::Unsupported(reason)) => {
+        let result = match key_specs::spec(command.name()).map(|spec| (spec.routing, spec.reply_values(command.args())))
+        {
+            Some((Routing::Split(split), values)) => self.route_split(split, command, values, version, outbox),
+            Some((Routing::Unsupported(reason), _)) => {
                 Err(format!("ERR {} is not supported by this proxy: {reason}", printable(command.name())))
             }
-            Some(routing) => self.route_single(routing, command, version, outbox),
+            Some((routing, values)) => self.single_owner(routing, command).map(|owner| {
+                owner.send(command.raw, version, outbox, outbox.reserve(values));
+            }),
             None => Err(format!("ERR unknown command '{}'", printable(command.name()))),
         };
         if let Err(text) = result {
@@ -142,29 +202,18 @@ impl Router {
         }
     }
 
-    /// Forwards a command whose keys must all belong to one server.
-    fn route_single(
-        &self,
-        routing: Routing,
-        command: &Command<'_>,
-        version: Version,
-        outbox: &Rc<Outbox>,
-    ) -> Result<(), String> {
+    /// Returns the owner of a command whose keys must all belong to one server.
+    fn single_owner(&self, routing: Routing, command: &Command<'_>) -> Result<&Upstream, String> {
         let number = |at| std::str::from_utf8(command.arg(at)?).ok()?.parse().ok();
-        let keys =
-            routing.key_positions(command.args().len(), number).ok_or_else(|| wrong_arguments(command.name()))?;
-        let mut owner = None;
-        for at in keys {
-            let key_owner = self.owner(command.arg(at).unwrap_or_default()).ok_or(NO_SERVER_UP)?;
-            if owner.is_some_and(|owner| owner != key_owner) {
+        let mut owner: Option<&Upstream> = None;
+        for at in routing.key_positions(command.args().len(), number).into_iter().flatten() {
+            let key_owner = self.owner(command.arg(at).unwrap_or_default())?;
+            if owner.is_some_and(|owner| !std::ptr::eq(owner, key_owner)) {
                 return Err("CROSSSLOT keys belong to different servers; use a hash tag {...} to colocate them".into());
             }
             owner = Some(key_owner);
         }
-        let upstream = owner.and_then(|at| self.servers.get(at)).ok_or(NO_SERVER_UP)?;
-        upstream.sent.inc();
-        upstream.link(version).send(command.raw, outbox, outbox.reserve());
-        Ok(())
+        owner.ok_or_else(|| wrong_arguments(command.name()))
     }
 
     /// Splits a multi-key command into one subcommand per server, and reserves a slot that combines the replies.
@@ -172,6 +221,7 @@ impl Router {
         &self,
         split: Split,
         command: &Command<'_>,
+        reply_values: usize,
         version: Version,
         outbox: &Rc<Outbox>,
     ) -> Result<(), String> {
@@ -180,36 +230,33 @@ impl Router {
         if rest.is_empty() || !rest.len().is_multiple_of(step) {
             return Err(wrong_arguments(command.name()));
         }
-        // Group the keys by owner. Each part holds a server index and the positions of its keys in the command.
-        let mut parts: Vec<(usize, Vec<u32>)> = Vec::new();
+        // Group the keys by owner. Each part holds a server and the positions of its keys in the command.
+        let mut parts: Vec<(&Upstream, Vec<u32>)> = Vec::new();
         for (position, key) in rest.iter().step_by(step).enumerate() {
-            let owner = self.owner(key).ok_or(NO_SERVER_UP)?;
-            match parts.iter_mut().find(|(server, _)| *server == owner) {
+            let owner = self.owner(key)?;
+            match parts.iter_mut().find(|(server, _)| std::ptr::eq(*server, owner)) {
                 Some((_, positions)) => positions.push(position as u32),
                 None => parts.push((owner, vec![position as u32])),
             }
         }
         // If one server owns all keys, forward the command unchanged.
-        if let [(server, _)] = parts[..] {
-            let Some(upstream) = self.servers.get(server) else { return Err(NO_SERVER_UP.into()) };
-            upstream.sent.inc();
-            upstream.link(version).send(command.raw, outbox, outbox.reserve());
+        if let [(owner, _)] = parts[..] {
+            owner.send(command.raw, version, outbox, outbox.reserve(reply_values));
             return Ok(());
         }
         let writes = matches!(split, Split::Mset | Split::Remove);
-        let commands: Vec<Vec<u8>> =
-            parts.iter().map(|(_, positions)| build_subcommand(command.name(), rest, positions, step)).collect();
-        let owners: Vec<usize> = parts.iter().map(|(server, _)| *server).collect();
+        let commands: Vec<(&Upstream, Vec<u8>)> = parts
+            .iter()
+            .map(|(owner, positions)| (*owner, build_subcommand(command.name(), rest, positions, step)))
+            .collect();
         let combine = match split {
             Split::Mget => Combine::Elements(parts.into_iter().map(|(_, positions)| positions).collect()),
             Split::Mset => Combine::Ok,
             Split::Remove | Split::Count => Combine::Sum,
         };
-        let slot = outbox.reserve_gather(Gather::new(combine, owners.len(), writes));
-        for (part, (owner, command)) in owners.into_iter().zip(commands).enumerate() {
-            let Some(upstream) = self.servers.get(owner) else { continue };
-            upstream.sent.inc();
-            upstream.link(version).send(&command, outbox, slot.with_part(part as u32));
+        let slot = outbox.reserve_gather(Gather::new(combine, commands.len(), writes), reply_values);
+        for (part, (owner, command)) in commands.into_iter().enumerate() {
+            owner.send(&command, version, outbox, slot.with_part(part as u32));
         }
         Ok(())
     }

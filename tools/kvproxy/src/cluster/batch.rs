@@ -7,16 +7,21 @@
 //! of this client could read the intermediate values.
 
 use super::op::Op;
-use crate::resp::{Version, write};
+use super::reader::{Reader, Reads};
+use crate::limits::SMALL_BYTES;
+use crate::outbox::{Outbox, ReplySlot};
+use crate::resp::write;
 use bytes::Bytes;
 use futures_util::future::join_all;
-use ringkv::{Advice, Client, Error, Outcome, Value, WriteAck};
+use ringkv::{Advice, Client, Error, Outcome, WriteAck};
 use std::collections::HashMap;
+use tokio::sync::Semaphore;
 
 /// Maximum number of keys in one `get_many` or `put_many` call, and of concurrent deletes.
-const KEYS_PER_CALL_MAX: usize = 1024;
-/// Error reply for a command whose values exceed the reply size limit.
-const REPLY_TOO_LARGE: &str = "ERR values exceed the proxy's reply size limit; request fewer keys at a time";
+pub const KEYS_PER_CALL_MAX: usize = 1024;
+/// Maximum size of the large writes that all clients together have in flight. Further ones wait, where the ringkv
+/// client would fail them as overloaded.
+pub const PUT_BYTES_MAX: usize = 64 << 20;
 
 /// How a batch uses a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -29,9 +34,9 @@ enum Access {
 /// The deduplicated reads, sets and removes of commands that run concurrently.
 #[derive(Debug, Default)]
 pub struct Batch {
-    /// Maps each key to its kind of access and its index in `reads`, `sets` or `removes`.
+    /// Maps each key to its kind of access and its index in `reads.keys`, `sets` or `removes`.
     accesses: HashMap<Bytes, (Access, usize)>,
-    reads: Vec<Bytes>,
+    reads: Reads,
     sets: Vec<(Bytes, Bytes)>,
     removes: Vec<Bytes>,
 }
@@ -79,10 +84,11 @@ impl Batch {
     }
 
     fn read(&mut self, key: &Bytes) {
-        if !self.accesses.contains_key(key) {
-            self.accesses.insert(key.clone(), (Access::Read, self.reads.len()));
-            self.reads.push(key.clone());
-        }
+        let (_, at) = self.accesses.entry(key.clone()).or_insert_with(|| {
+            self.reads.keys.push(key.clone());
+            (Access::Read, self.reads.keys.len() - 1)
+        });
+        self.reads.uses.push(*at);
     }
 
     fn set(&mut self, key: &Bytes, value: &Bytes) {
@@ -95,47 +101,32 @@ impl Batch {
         }
     }
 
-    /// Executes the reads, sets and removes concurrently.
+    /// Executes the sets, the removes and the first window of reads concurrently. The reader supplies further windows.
     ///
-    /// Reading stops once the values fetched exceed `max_reply_bytes` in total.
-    pub async fn run(self, client: &Client, max_reply_bytes: usize) -> BatchResults {
-        let (reads, written, removed) = tokio::join!(
-            fetch(client, self.reads, max_reply_bytes),
-            put(client, self.sets),
-            remove(client, self.removes, max_reply_bytes)
+    /// `first_slot` is the slot in `outbox` of the batch's first command. `put_bytes` has [`PUT_BYTES_MAX`] permits.
+    pub async fn run<'a>(
+        self,
+        client: &'a Client,
+        outbox: &'a Outbox,
+        first_slot: ReplySlot,
+        put_bytes: &Semaphore,
+    ) -> (Reader<'a>, WriteResults) {
+        let mut reader = Reader::new(client, outbox, self.reads);
+        let ((), written, removed) = tokio::join!(
+            reader.fill(first_slot, 0),
+            put(client, self.sets, put_bytes),
+            remove(client, self.removes, outbox, first_slot)
         );
-        BatchResults { accesses: self.accesses, reads, written, removed, max_reply_bytes }
+        (reader, WriteResults { accesses: self.accesses, written, removed })
     }
 }
 
-/// The result of reading one key.
-#[derive(Debug)]
-enum ReadResult {
-    Fetched(Result<Option<Value>, Error>),
-    /// The key was not read, because the values fetched before it already exceed the limit.
-    OverLimit,
-}
-
-/// Reads `keys` and returns one result per key, in order.
-///
-/// The size limit is checked only between calls, so the last call can exceed it by [`KEYS_PER_CALL_MAX`] values.
-async fn fetch(client: &Client, keys: Vec<Bytes>, max_reply_bytes: usize) -> Vec<ReadResult> {
-    let (mut results, mut bytes, mut keys) = (Vec::with_capacity(keys.len()), 0, &keys[..]);
-    while !keys.is_empty() {
-        let (chunk, rest) = keys.split_at(keys.len().min(KEYS_PER_CALL_MAX));
-        if bytes > max_reply_bytes {
-            results.extend(chunk.iter().map(|_| ReadResult::OverLimit));
-        } else {
-            let values = client.get_many(chunk).await;
-            bytes += values.iter().map(|value| value.ok().flatten().map_or(0, |v| v.len())).sum::<usize>();
-            results.extend(values.into_iter().map(ReadResult::Fetched));
-        }
-        keys = rest;
-    }
-    results
-}
-
-async fn put(client: &Client, mut pairs: Vec<(Bytes, Bytes)>) -> Vec<Result<WriteAck, Error>> {
+async fn put(client: &Client, mut pairs: Vec<(Bytes, Bytes)>, put_bytes: &Semaphore) -> Vec<Result<WriteAck, Error>> {
+    let bytes: usize = pairs.iter().map(|(key, value)| key.len() + value.len()).sum();
+    let _permit = match bytes {
+        0..=SMALL_BYTES => None,
+        _ => put_bytes.acquire_many(bytes.min(PUT_BYTES_MAX) as u32).await.ok(),
+    };
     let mut written = Vec::with_capacity(pairs.len());
     while !pairs.is_empty() {
         let rest = pairs.split_off(pairs.len().min(KEYS_PER_CALL_MAX));
@@ -148,14 +139,15 @@ async fn put(client: &Client, mut pairs: Vec<(Bytes, Bytes)>) -> Vec<Result<Writ
 /// Reads `keys`, deletes those that exist, and returns for each key whether it existed.
 ///
 /// The read and the delete are not atomic. Two clients that remove a key concurrently may both be told that it existed.
-async fn remove(client: &Client, keys: Vec<Bytes>, max_reply_bytes: usize) -> Vec<Result<bool, Error>> {
-    let found = fetch(client, keys.clone(), max_reply_bytes).await;
-    let remove_one = |(key, found): (Bytes, ReadResult)| async move {
-        let exists = match found {
-            ReadResult::Fetched(found) => found?.is_some(),
-            ReadResult::OverLimit => client.get(key.clone()).await?.is_some(),
-        };
-        if exists { client.delete(key).await.map(|_| true) } else { Ok(false) }
+async fn remove(client: &Client, keys: Vec<Bytes>, outbox: &Outbox, slot: ReplySlot) -> Vec<Result<bool, Error>> {
+    let mut reader = Reader::new(client, outbox, Reads { keys: keys.clone(), uses: (0..keys.len()).collect() });
+    let mut found = Vec::with_capacity(keys.len());
+    for _ in &keys {
+        found.push(reader.next(slot, 0).await.map(|value| value.is_some()).map_err(Error::clone));
+    }
+    drop(reader);
+    let remove_one = |(key, exists): (Bytes, Result<bool, Error>)| async move {
+        if exists? { client.delete(key).await.map(|_| true) } else { Ok(false) }
     };
     let mut removed = Vec::with_capacity(found.len());
     let mut remaining = keys.into_iter().zip(found);
@@ -168,24 +160,18 @@ async fn remove(client: &Client, keys: Vec<Bytes>, max_reply_bytes: usize) -> Ve
     }
 }
 
-/// The results of an executed [`Batch`], indexed like its lists of keys.
+/// The results of the writes of an executed [`Batch`], indexed like its lists of keys.
 #[derive(Debug)]
-pub struct BatchResults {
+pub struct WriteResults {
     accesses: HashMap<Bytes, (Access, usize)>,
-    reads: Vec<ReadResult>,
     written: Vec<Result<WriteAck, Error>>,
     removed: Vec<Result<bool, Error>>,
-    /// Limit on the total size of the values in one reply. It is checked again during encoding, because a repeated key
-    /// is fetched once but appears in the reply many times.
-    max_reply_bytes: usize,
 }
 
-impl BatchResults {
+impl WriteResults {
     /// Returns whether any key failed because the keyspace was dropped.
     pub fn found_keyspace_dropped(&self) -> bool {
-        let is_dropped = |error: &Error| matches!(error, Error::KeyspaceDropped { .. });
-        self.reads.iter().any(|read| matches!(read, ReadResult::Fetched(Err(error)) if is_dropped(error)))
-            || self.write_errors().flatten().any(is_dropped)
+        self.write_errors().flatten().any(|error| matches!(error, Error::KeyspaceDropped { .. }))
     }
 
     /// Returns whether every set and remove failed, and was definitely not applied.
@@ -199,30 +185,13 @@ impl BatchResults {
         written.chain(self.removed.iter().map(|result| result.as_ref().err()))
     }
 
-    /// Appends the reply to `op`, which must be a command of this batch. On failure, appends only an error reply.
-    pub fn write_reply(&self, op: &Op, version: Version, out: &mut Vec<u8>) {
-        let start = out.len();
-        if let Err(text) = self.try_write_reply(op, version, out) {
-            out.truncate(start);
-            write::error(out, &text);
-        }
-    }
-
-    fn try_write_reply(&self, op: &Op, version: Version, out: &mut Vec<u8>) -> Result<(), String> {
+    /// Appends the reply to `op`, which must be a write command of this batch.
+    ///
+    /// # Errors
+    /// The text of the error reply, if a key was not written.
+    pub fn write_reply(&self, op: &Op, out: &mut Vec<u8>) -> Result<(), String> {
         match op {
-            Op::Get(key) => self.write_values(std::slice::from_ref(key), version, out)?,
-            Op::Strlen(key) => write::integer(out, self.value_of(key)?.map_or(0, |value| value.len() as i64)),
-            Op::Mget(keys) => {
-                write::array(out, keys.len());
-                self.write_values(keys, version, out)?;
-            }
-            Op::Exists(keys) => {
-                let mut count = 0;
-                for key in keys {
-                    count += i64::from(self.value_of(key)?.is_some());
-                }
-                write::integer(out, count);
-            }
+            Op::Get(_) | Op::Strlen(_) | Op::Mget(_) | Op::Exists(_) => {}
             Op::Set(pairs) => {
                 let result_of = |key: &Bytes| self.written.get(self.index_of(key)?);
                 check_write_errors(pairs.len(), pairs.iter().filter_map(|(key, _)| result_of(key)?.as_ref().err()))?;
@@ -242,32 +211,8 @@ impl BatchResults {
         Ok(())
     }
 
-    fn write_values(&self, keys: &[Bytes], version: Version, out: &mut Vec<u8>) -> Result<(), String> {
-        let mut bytes = 0;
-        for key in keys {
-            let stored = self.value_of(key)?;
-            bytes += stored.map_or(0, |value| value.len());
-            if bytes > self.max_reply_bytes {
-                return Err(REPLY_TOO_LARGE.into());
-            }
-            match stored {
-                Some(stored) => write::bulk(out, stored),
-                None => write::null(out, version),
-            }
-        }
-        Ok(())
-    }
-
     fn index_of(&self, key: &Bytes) -> Option<usize> {
         self.accesses.get(key).map(|(_, at)| *at)
-    }
-
-    fn value_of(&self, key: &Bytes) -> Result<Option<&Value>, String> {
-        match self.index_of(key).and_then(|at| self.reads.get(at)) {
-            Some(ReadResult::Fetched(Ok(found))) => Ok(found.as_ref()),
-            Some(ReadResult::Fetched(Err(error))) => Err(error_text(error)),
-            Some(ReadResult::OverLimit) | None => Err(REPLY_TOO_LARGE.into()),
-        }
     }
 }
 
@@ -291,7 +236,7 @@ fn check_write_errors<'e>(keys: usize, errors: impl Iterator<Item = &'e Error>) 
 }
 
 /// Formats `error` with the Redis error code that gives its outcome: `ERR`, `NOTAPPLIED` or `UNKNOWN`.
-fn error_text(error: &Error) -> String {
+pub fn error_text(error: &Error) -> String {
     match (error.advice(), error.outcome()) {
         (Advice::FixRequest, _) if matches!(error, Error::KeyspaceDropped { .. }) => {
             "ERR the proxy's keyspace was dropped; create it again with `kvctl keyspace create`".into()

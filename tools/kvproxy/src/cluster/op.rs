@@ -3,6 +3,8 @@
 use crate::resp::requests::Command;
 use crate::ring::{printable, wrong_arguments};
 use bytes::Bytes;
+use ringkv::Error;
+use ringkv_wire::limits::{KEY_BYTES_MAX, VALUE_BYTES_MAX};
 
 /// A parsed command, with owned keys and values.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -21,6 +23,17 @@ pub enum Op {
     Remove(Vec<Bytes>),
 }
 
+impl Op {
+    /// Returns the keys of a read command, and nothing for a write.
+    pub fn read_keys(&self) -> &[Bytes] {
+        match self {
+            Op::Get(key) | Op::Strlen(key) => std::slice::from_ref(key),
+            Op::Mget(keys) | Op::Exists(keys) => keys,
+            Op::Set(_) | Op::Remove(_) => &[],
+        }
+    }
+}
+
 /// Parses `command`. Returns `None` if it is not supported, and the text of an error reply if its arguments are
 /// invalid.
 pub fn parse(command: &Command<'_>) -> Option<Result<Op, String>> {
@@ -31,7 +44,7 @@ pub fn parse(command: &Command<'_>) -> Option<Result<Op, String>> {
     let keys = || command.args().iter().skip(1).map(|key| Bytes::copy_from_slice(key)).collect();
     let arity_error = || Err(wrong_arguments(command.name()));
     let arguments = command.args().len() - 1;
-    Some(match (&*upper, arguments) {
+    let op = match (&*upper, arguments) {
         (b"GET", 1) => Ok(Op::Get(command.arg_owned(1))),
         (b"SET", 2) => Ok(Op::Set(vec![(command.arg_owned(1), command.arg_owned(2))])),
         (b"SET", 3..) => {
@@ -47,7 +60,24 @@ pub fn parse(command: &Command<'_>) -> Option<Result<Op, String>> {
         }
         (b"GET" | b"SET" | b"STRLEN" | b"MGET" | b"EXISTS" | b"DEL" | b"UNLINK" | b"MSET", _) => arity_error(),
         _ => return None,
-    })
+    };
+    Some(op.and_then(|op| check_sizes(&op).map(|()| op).map_err(|error| format!("ERR {error}"))))
+}
+
+/// Checks all keys and values of `op`. The client checks each key on its own, and would apply the valid ones.
+fn check_sizes(op: &Op) -> Result<(), Error> {
+    let check_key = |key: &Bytes| match key.len() {
+        1..=KEY_BYTES_MAX => Ok(()),
+        bytes => Err(Error::KeySize { bytes }),
+    };
+    match op {
+        Op::Get(key) | Op::Strlen(key) => check_key(key),
+        Op::Mget(keys) | Op::Exists(keys) | Op::Remove(keys) => keys.iter().try_for_each(check_key),
+        Op::Set(pairs) => pairs.iter().try_for_each(|(key, value)| match value.len() {
+            0..=VALUE_BYTES_MAX => check_key(key),
+            bytes => Err(Error::ValueSize { bytes }),
+        }),
+    }
 }
 
 #[cfg(test)]

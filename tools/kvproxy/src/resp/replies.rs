@@ -33,6 +33,11 @@ impl Default for ReplyDecoder {
 }
 
 impl ReplyDecoder {
+    /// Returns the number of bytes that are buffered of the current, incomplete reply.
+    pub fn partial_bytes(&self) -> usize {
+        self.partial.len()
+    }
+
     /// Consumes `input` and calls `on_reply` for each reply that it completes. RESP3 push messages are skipped.
     ///
     /// # Errors

@@ -2,7 +2,7 @@
 
 use super::framer::Framer;
 use super::{ProtocolError, inline};
-use crate::limits::COMMAND_BYTES_MAX;
+use crate::limits::{COMMAND_BYTES_MAX, SMALL_BYTES};
 use bytes::Bytes;
 use redis_protocol::resp2::decode::decode_range;
 use redis_protocol::resp2::types::RangeFrame;
@@ -76,10 +76,24 @@ impl RequestDecoder {
         self.bytes.capacity()
     }
 
-    /// Frees the buffer if all input has been consumed. Call it after taking the available commands.
-    pub fn release_if_empty(&mut self) {
+    /// Returns the number of bytes in the buffer, including those of commands that were already taken.
+    pub fn held_bytes(&self) -> usize {
+        self.bytes.len()
+    }
+
+    /// Returns the number of bytes that [`RequestDecoder::next`] has not yet returned as commands.
+    pub fn waiting_bytes(&self) -> usize {
+        self.bytes.len() - self.start
+    }
+
+    /// Frees the consumed input if it is all of the buffer, or most of a large one. Call it after taking commands.
+    pub fn release_consumed(&mut self) {
         if self.start == self.bytes.len() {
             self.clear();
+        } else if self.start > SMALL_BYTES.max(self.bytes.len() / 2) {
+            self.bytes = self.bytes.split_off(self.start);
+            self.scanned -= self.start;
+            self.start = 0;
         }
     }
 
@@ -151,7 +165,7 @@ mod tests {
             while requests.next(|command| {
                 found.push(command.args().iter().map(|arg| String::from_utf8_lossy(arg).into_owned()).collect());
             })? {}
-            requests.release_if_empty();
+            requests.release_consumed();
         }
         assert_eq!(requests.capacity(), 0, "the buffer is freed once all input is consumed");
         Ok(found)

@@ -15,6 +15,19 @@ pub fn map(out: &mut Vec<u8>, version: Version, pairs: usize) {
     }
 }
 
+/// Appends the header of an out-of-band message with `elements` values: a push in RESP3, and an array in RESP2.
+pub fn push(out: &mut Vec<u8>, version: Version, elements: usize) {
+    header(out, if version == Version::Three { b'>' } else { b'*' }, elements);
+}
+
+/// Returns the command that consists of `words`.
+pub fn command(words: &[&[u8]]) -> Vec<u8> {
+    let mut out = Vec::new();
+    array(&mut out, words.len());
+    words.iter().for_each(|word| bulk(&mut out, word));
+    out
+}
+
 /// Appends a bulk string, which may contain any bytes.
 pub fn bulk(out: &mut Vec<u8>, text: &[u8]) {
     header(out, b'$', text.len());

@@ -2,18 +2,20 @@
 //!
 //! A probe sends `PING` on a dedicated connection, so that it does not queue behind large client commands or replies.
 
+use super::dial::{self, ServerError};
+use super::servers::Server;
 use crate::limits::{BACKOFF_MAX, BACKOFF_MIN, PROBE_INTERVAL, PROBE_TIMEOUT, PROBES_MISSED_MAX};
-use std::io;
+use crate::resp::Version;
 use std::time::Duration;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
-use tokio::time::timeout;
 
 /// The health of a server: a pure function of its probe results. A server starts as down.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Health {
     /// Whether commands are routed to the server.
     pub up: bool,
+    /// Whether the last probe was [`ProbeResult::Denied`].
+    pub denied: bool,
     /// Number of consecutive failed probes.
     missed: u32,
 }
@@ -27,6 +29,8 @@ pub enum ProbeResult {
     Unresponsive,
     /// The connection was refused.
     Refused,
+    /// The server denied access: credentials are missing or wrong, or the server is in protected mode.
+    Denied,
 }
 
 impl Health {
@@ -34,9 +38,10 @@ impl Health {
     pub fn after_probe(self, result: ProbeResult) -> Health {
         let missed = self.missed.saturating_add(1);
         match result {
-            ProbeResult::Healthy => Health { up: true, missed: 0 },
-            ProbeResult::Unresponsive => Health { up: self.up && missed < PROBES_MISSED_MAX, missed },
-            ProbeResult::Refused => Health { up: false, missed },
+            ProbeResult::Healthy => Health { up: true, denied: false, missed: 0 },
+            ProbeResult::Unresponsive => Health { up: self.up && missed < PROBES_MISSED_MAX, denied: false, missed },
+            ProbeResult::Refused => Health { up: false, denied: false, missed },
+            ProbeResult::Denied => Health { up: false, denied: true, missed },
         }
     }
 
@@ -59,52 +64,30 @@ pub struct Probe {
 }
 
 impl Probe {
-    /// Probes `server` (`host:port`) once, with a timeout of [`PROBE_TIMEOUT`].
-    pub async fn check(&mut self, server: &str) -> ProbeResult {
-        let outcome = timeout(PROBE_TIMEOUT, self.ping(server)).await.map_err(io::Error::from).flatten();
-        match outcome {
-            Ok(true) => ProbeResult::Healthy,
-            Ok(false) => ProbeResult::Unresponsive,
-            Err(error) => {
-                self.stream = None;
-                // `ping` has already replaced a broken connection, so this error describes the server.
-                if error.kind() == io::ErrorKind::ConnectionRefused {
-                    ProbeResult::Refused
-                } else {
-                    ProbeResult::Unresponsive
-                }
-            }
-        }
-    }
-
-    /// Returns whether the server replies `PONG`. A server that is loading its data does not.
+    /// Probes `server` once, with a timeout of [`PROBE_TIMEOUT`].
     ///
-    /// If the existing connection fails, the probe is repeated once on a new one.
-    async fn ping(&mut self, server: &str) -> io::Result<bool> {
-        if let Some(stream) = &mut self.stream
-            && let Ok(healthy) = exchange(stream).await
-        {
-            return Ok(healthy);
-        }
-        let mut stream = TcpStream::connect(server).await?;
-        let healthy = exchange(&mut stream).await?;
-        self.stream = Some(stream);
-        Ok(healthy)
+    /// # Errors
+    /// Unless the server replies `PONG`. A server that is loading its data does not.
+    pub async fn check(&mut self, server: &Server) -> Result<(), ServerError> {
+        // If the existing connection fails, the probe is repeated on a new one, whose error describes the server.
+        let probe = async {
+            if let Some(stream) = self.stream.take()
+                && let Ok(stream) = ping(stream).await
+            {
+                return Ok(stream);
+            }
+            ping(dial::connect(server, Version::Two).await?).await
+        };
+        self.stream = Some(dial::within(PROBE_TIMEOUT, probe).await?);
+        Ok(())
     }
 }
 
-async fn exchange(stream: &mut TcpStream) -> io::Result<bool> {
-    stream.write_all(b"*1\r\n$4\r\nPING\r\n").await?;
-    let (mut line, mut byte) = (Vec::new(), [0]);
-    while line.len() < 256 && !line.ends_with(b"\n") {
-        stream.read_exact(&mut byte).await?;
-        line.push(byte[0]);
+async fn ping(mut stream: TcpStream) -> Result<TcpStream, ServerError> {
+    match dial::request(&mut stream, &[b"PING"]).await?.as_slice() {
+        b"+PONG\r\n" => Ok(stream),
+        reply => Err(ServerError::from_reply(reply)),
     }
-    if !line.ends_with(b"\n") {
-        // Drop the connection: the rest of the line would be read as the next reply.
-        return Err(io::ErrorKind::InvalidData.into());
-    }
-    Ok(line == b"+PONG\r\n")
 }
 
 #[cfg(test)]

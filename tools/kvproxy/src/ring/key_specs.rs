@@ -6,6 +6,26 @@
 use std::collections::HashMap;
 use std::sync::LazyLock;
 
+/// The table's entry for one command.
+#[derive(Clone, Copy, Debug)]
+pub struct Spec {
+    /// How the command is routed.
+    pub routing: Routing,
+    short_reply: bool,
+}
+
+impl Spec {
+    /// Returns the number of values of unknown size in the reply to the command `args`. A collection counts as one.
+    pub fn reply_values(self, args: &[&[u8]]) -> usize {
+        match args {
+            [_, keys @ ..] if self.routing == Routing::Split(Split::Mget) => keys.len(),
+            // `SET key value GET` returns the old value.
+            [_, _, _, options @ ..] if options.iter().any(|option| option.eq_ignore_ascii_case(b"GET")) => 1,
+            _ => usize::from(!self.short_reply),
+        }
+    }
+}
+
 /// How a command is routed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Routing {
@@ -69,17 +89,19 @@ const NUMKEYS_WITH_DEST: &str = "ZDIFFSTORE ZINTERSTORE ZUNIONSTORE";
 /// Commands that are split as [`Split::Remove`].
 const REMOVE: &str = "DEL UNLINK TOUCH";
 
+/// Frequent commands whose reply is a status or a number. Flow control assumes that any other reply can be large.
+const SHORT_REPLY: &str =
+    "APPEND DECR DECRBY DEL EXISTS EXPIRE EXPIREAT HDEL HEXISTS HINCRBY HLEN HMSET HSET HSETNX INCR INCRBY LLEN LPUSH
+    LREM LTRIM MSET MSETNX PERSIST PEXPIRE PEXPIREAT PFADD PSETEX PTTL RESTORE RPUSH SADD SCARD SET SETBIT SETEX SETNX
+    SETRANGE SISMEMBER SREM STRLEN TOUCH TTL TYPE UNLINK XADD ZADD ZCARD ZINCRBY ZREM ZSCORE";
+
 /// Rejected commands, as pairs of a reason and a list of names.
-const UNSUPPORTED: [(&str, &str); 6] = [
+const UNSUPPORTED: [(&str, &str); 5] = [
     (
         "a blocking command would stall a shared server connection",
         "BLMOVE BLMPOP BLPOP BRPOP BRPOPLPUSH BZMPOP BZPOPMAX BZPOPMIN WAIT WAITAOF XREAD XREADGROUP",
     ),
-    ("transactions need a dedicated server connection", "MULTI EXEC DISCARD WATCH UNWATCH"),
-    (
-        "subscriptions need a dedicated server connection",
-        "SUBSCRIBE PSUBSCRIBE SSUBSCRIBE UNSUBSCRIBE PUNSUBSCRIBE SUNSUBSCRIBE PUBLISH SPUBLISH PUBSUB MONITOR",
-    ),
+    ("subscriptions need a dedicated server connection", "PUBLISH SPUBLISH PUBSUB"),
     (
         "the command has no key by which to choose a server",
         "DBSIZE FLUSHALL FLUSHDB KEYS RANDOMKEY SCAN SWAPDB MOVE TIME LASTSAVE SCRIPT FUNCTION",
@@ -90,14 +112,15 @@ const UNSUPPORTED: [(&str, &str); 6] = [
     ),
     (
         "the command applies to one server; send it to that server directly",
-        "ACL AUTH BGREWRITEAOF BGSAVE CLUSTER DEBUG FAILOVER LATENCY MEMORY MODULE PSYNC READONLY READWRITE REPLICAOF ROLE SAVE SHUTDOWN SLAVEOF SLOWLOG SYNC",
+        "ACL BGREWRITEAOF BGSAVE CLUSTER DEBUG FAILOVER LATENCY MEMORY MODULE PSYNC REPLICAOF ROLE SAVE SHUTDOWN SLAVEOF SLOWLOG SYNC",
     ),
 ];
 
-static TABLE: LazyLock<HashMap<&'static str, Routing>> = LazyLock::new(|| {
+static TABLE: LazyLock<HashMap<&'static str, Spec>> = LazyLock::new(|| {
     let mut table = HashMap::new();
     let mut add = |names: &'static str, routing: Routing| {
-        table.extend(names.split_whitespace().map(|name| (name, routing)));
+        let spec = |name| Spec { routing, short_reply: SHORT_REPLY.split_whitespace().any(|short| short == name) };
+        table.extend(names.split_whitespace().map(|name| (name, spec(name))));
     };
     let keys = |first, last, step| Routing::Keys { first, last, step };
     add(SINGLE_KEY, keys(1, 1, 1));
@@ -118,8 +141,8 @@ static TABLE: LazyLock<HashMap<&'static str, Routing>> = LazyLock::new(|| {
     table
 });
 
-/// Returns the routing of command `name` (case-insensitive), or `None` if the command is unknown.
-pub fn routing(name: &[u8]) -> Option<Routing> {
+/// Returns the entry of command `name` (case-insensitive), or `None` if the command is unknown.
+pub fn spec(name: &[u8]) -> Option<Spec> {
     let mut upper = [0; 24];
     let upper = upper.get_mut(..name.len())?;
     upper.copy_from_slice(name);
@@ -157,7 +180,7 @@ mod tests {
     fn keys(line: &str) -> Option<Vec<String>> {
         let words: Vec<&str> = line.split(' ').collect();
         let number = |at: usize| words.get(at)?.parse().ok();
-        let positions = routing(words[0].as_bytes())?.key_positions(words.len(), number)?;
+        let positions = spec(words[0].as_bytes())?.routing.key_positions(words.len(), number)?;
         Some(positions.map(|at| words[at].to_owned()).collect())
     }
 

@@ -1,5 +1,6 @@
 //! Parses the list of Redis servers, and places servers and keys on the hash ring.
 
+use super::credentials::Credentials;
 use ringkv_wire::ids::{KeyspaceId, NodeId, Position};
 use ringkv_wire::ring::hash::{Routing, key_hash, position};
 use ringkv_wire::ring::placement::Ring;
@@ -9,16 +10,20 @@ use std::str::FromStr;
 
 /// The default weight, which gives a server 150 virtual nodes.
 const DEFAULT_WEIGHT: u16 = 100;
+/// The port of a URL that names none.
+const DEFAULT_PORT: u16 = 6379;
 /// The keyspace ID used for hashing. Redis servers have no keyspaces, and those of a ringkv cluster start at 1.
 const KEYSPACE: KeyspaceId = KeyspaceId(0);
 
-/// A Redis server, parsed from `host:port` or `host:port*weight`.
+/// A Redis server, parsed from `host:port` or `redis://[user:password@]host[:port]`, with an optional `*weight`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Server {
     /// The address as `host:port`. This exact text also determines the positions of the server's virtual nodes.
     pub name: String,
     /// Relative share of the keys, 1 to 10,000. The default is 100.
     pub weight: u16,
+    /// What the proxy sends in `AUTH`, if anything.
+    pub credentials: Option<Credentials>,
 }
 
 /// An invalid server or server list.
@@ -27,6 +32,13 @@ pub enum ServersError {
     /// The text is not `host:port` or `host:port*weight`.
     #[error("invalid server '{0}': expected host:port or host:port*weight")]
     Syntax(String),
+    /// A text that may contain a password is invalid. The error therefore does not quote it.
+    #[error(
+        "invalid server (not shown, because it may contain a password): expected host:port or \
+         redis://[user:password@]host[:port][/0], with an optional *weight; write a comma in a password as %2C; \
+         TLS and databases other than 0 are not supported"
+    )]
+    Url,
     /// The weight is not a number from 1 to 10,000.
     #[error("invalid weight for server '{0}': expected 1 to 10000 (the default is 100)")]
     Weight(String),
@@ -45,20 +57,57 @@ impl FromStr for Server {
     type Err = ServersError;
 
     fn from_str(text: &str) -> Result<Server, ServersError> {
-        let (name, weight) = match text.split_once('*') {
-            None => (text, Some(DEFAULT_WEIGHT)),
-            Some((name, weight)) => (name, weight.parse().ok().filter(|weight| (1..=10_000).contains(weight))),
-        };
-        let weight = weight.ok_or_else(|| ServersError::Weight(name.into()))?;
-        let port = name.rsplit_once(':').filter(|(host, _)| !host.is_empty()).and_then(|(_, port)| port.parse().ok());
-        match port {
-            Some(1..=u16::MAX) => Ok(Server { name: name.to_owned(), weight }),
-            _ => Err(ServersError::Syntax(text.into())),
+        match text.strip_prefix("redis://") {
+            Some(url) => parse_url(url).ok_or(ServersError::Url),
+            None if may_hold_password(text) => Err(ServersError::Url),
+            None => {
+                let (name, weight) = split_weight(text)?;
+                Server::new(name, weight).ok_or_else(|| ServersError::Syntax(text.into()))
+            }
         }
     }
 }
 
+/// Parses servers that are separated by commas.
+///
+/// # Errors
+/// If a server is invalid. The error quotes nothing from a list that may contain a password.
+pub fn parse_list(list: &str) -> Result<Vec<Server>, ServersError> {
+    let servers: Result<_, _> = list.split(',').map(str::parse).collect();
+    servers.map_err(|error| if may_hold_password(list) { ServersError::Url } else { error })
+}
+
+fn may_hold_password(text: &str) -> bool {
+    text.contains(['@', '/', '?', '='])
+}
+
+/// Parses the part of a URL after `redis://`.
+fn parse_url(url: &str) -> Option<Server> {
+    let (credentials, rest) = match url.rsplit_once('@') {
+        Some((user_info, rest)) => (Some(Credentials::from_url(user_info)?), rest),
+        None => (None, url),
+    };
+    let (rest, weight) = split_weight(rest).ok()?;
+    let address = rest.strip_suffix("/0").or(rest.strip_suffix('/')).unwrap_or(rest);
+    let has_port = address.contains(':') && !address.ends_with(']');
+    let name = if has_port { address.to_owned() } else { format!("{address}:{DEFAULT_PORT}") };
+    Some(Server { credentials, ..Server::new(&name, weight).filter(|_| !may_hold_password(address))? })
+}
+
+fn split_weight(text: &str) -> Result<(&str, u16), ServersError> {
+    let Some((name, weight)) = text.split_once('*') else { return Ok((text, DEFAULT_WEIGHT)) };
+    let weight = weight.parse().ok().filter(|weight| (1..=10_000).contains(weight));
+    Ok((name, weight.ok_or_else(|| ServersError::Weight(name.into()))?))
+}
+
 impl Server {
+    /// Returns a server without credentials, or `None` if `name` is not `host:port`.
+    fn new(name: &str, weight: u16) -> Option<Server> {
+        let (host, port) = name.rsplit_once(':')?;
+        let is_valid = !host.is_empty() && matches!(port.parse(), Ok(1..=u16::MAX));
+        is_valid.then(|| Server { name: name.to_owned(), weight, credentials: None })
+    }
+
     /// Returns the node ID, a hash of the name alone.
     ///
     /// Placement is therefore independent of list order, and a join or leave moves no other server's virtual nodes.
@@ -120,13 +169,39 @@ mod tests {
 
     #[test]
     fn server_lists_are_validated() {
-        assert_eq!("a:1*50".parse(), Ok(Server { name: "a:1".into(), weight: 50 }));
-        assert_eq!("[::1]:6379".parse(), Ok(Server { name: "[::1]:6379".into(), weight: 100 }));
+        assert_eq!("a:1*50".parse(), Ok(Server { name: "a:1".into(), weight: 50, credentials: None }));
+        assert_eq!("[::1]:6379".parse(), Ok(Server { name: "[::1]:6379".into(), weight: 100, credentials: None }));
         for bad in ["a", ":1", "a:0", "a:99999", "a:x", "a:1*0", "a:1*x", "a:1*70000", ""] {
             assert!(bad.parse::<Server>().is_err(), "{bad}");
         }
         assert_eq!(ring(&servers("a:1,b:1,a:1*50")).err(), Some(ServersError::Duplicate("a:1".into())));
         assert_eq!(ring(&[]).err(), Some(ServersError::Empty));
+    }
+
+    #[test]
+    fn urls_carry_credentials_that_affect_neither_names_nor_errors() {
+        for (url, name, weight, auth) in [
+            ("redis://a", "a:6379", 100, None),
+            ("redis://:se*c@ret@[::1]/0*50", "[::1]:6379", 50, Some("se*c@ret")),
+            ("redis://me:se%2Cc:ret@a:1/", "a:1", 100, Some("me se,c:ret")),
+        ] {
+            let server: Server = url.parse().unwrap();
+            let words = server.credentials.as_ref().map(|found| found.auth_command()[1..].join(&b' '));
+            assert_eq!((&*server.name, server.weight, words.as_deref()), (name, weight, auth.map(str::as_bytes)));
+            assert!(!format!("{server:?}").contains("ret"));
+        }
+        for bad in [
+            "redis://:secret@a:x",
+            "redis://:secret@a:1/2",
+            "redis://:secret@a:1*0",
+            "rediss://:secret@a:1",
+            "redis://secret@a:1",
+            "redis://me:1,secret,x@a:1",
+            "redis://a?password=secret",
+            "me:secret@a:1",
+        ] {
+            assert_eq!(parse_list(bad), Err(ServersError::Url), "{bad}");
+        }
     }
 
     #[test]

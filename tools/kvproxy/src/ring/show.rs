@@ -69,7 +69,7 @@ pub struct Token {
 /// If `servers` is empty, or if it has a duplicate or a hash collision, with or without the joining server.
 pub fn report(servers: &[Server], joining: Option<Server>, tokens: bool) -> Result<RingReport, ServersError> {
     let ring = servers::ring(servers)?;
-    let candidates = || (1..).map(|n| Server { name: format!("new-server:{n}"), weight: 100 });
+    let candidates = || (1..).map(|n| Server { name: format!("new-server:{n}"), weight: 100, credentials: None });
     let is_unused = |server: &Server| servers.iter().all(|other| other.name != server.name);
     let joining = joining.or_else(|| candidates().find(is_unused)).ok_or(ServersError::Empty)?;
     let mut changes = Vec::new();

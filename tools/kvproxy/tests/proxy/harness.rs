@@ -10,6 +10,7 @@ use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
+use tempfile::NamedTempFile;
 
 /// Maximum time to wait for an expected event.
 pub const TIMEOUT: Duration = Duration::from_secs(30);
@@ -56,8 +57,17 @@ impl Process {
 
     /// Returns the current resident set size in KiB.
     pub fn memory_kib(&self) -> u64 {
+        self.status_kib("VmRSS:")
+    }
+
+    /// Returns the largest resident set size so far, in KiB.
+    pub fn peak_memory_kib(&self) -> u64 {
+        self.status_kib("VmHWM:")
+    }
+
+    fn status_kib(&self, field: &str) -> u64 {
         let status = std::fs::read_to_string(format!("/proc/{}/status", self.0.id())).unwrap();
-        let line = status.lines().find(|line| line.starts_with("VmRSS:")).unwrap();
+        let line = status.lines().find(|line| line.starts_with(field)).unwrap();
         line.split_whitespace().nth(1).unwrap().parse().unwrap()
     }
 }
@@ -76,19 +86,34 @@ pub struct Proxy {
     pub address: SocketAddr,
     /// Address of the metrics endpoint, if `--metrics` was given.
     pub metrics: Option<SocketAddr>,
+    log: NamedTempFile,
+}
+
+impl Drop for Proxy {
+    fn drop(&mut self) {
+        if std::thread::panicking() {
+            eprintln!("log of the proxy:\n{}", self.log());
+        }
+    }
 }
 
 impl Proxy {
     pub fn start(args: &[&str]) -> Proxy {
+        Proxy::start_with_env(args, &[])
+    }
+
+    pub fn start_with_env(args: &[&str], variables: &[(&str, &str)]) -> Proxy {
+        let log = NamedTempFile::new().unwrap();
         let mut command = Command::new(env!("CARGO_BIN_EXE_kvproxy"));
+        command.envs(variables.iter().copied()).stderr(log.reopen().unwrap());
         command.args(["--listen", "127.0.0.1:0"]).args(args).env_remove("RUST_LOG").stdout(Stdio::piped());
         let mut process = Process::start(&mut command);
         let mut lines = BufReader::new(process.0.stdout.take().unwrap()).lines();
         let mut metrics = None;
         loop {
-            let line = lines.next().expect("the proxy should print its listen address").unwrap();
+            let line = lines.next().unwrap_or_else(|| panic!("no start: {:?}", std::fs::read_to_string(&log))).unwrap();
             if let Some(address) = line.strip_prefix("listening on ") {
-                return Proxy { process, address: address.parse().unwrap(), metrics };
+                return Proxy { process, address: address.parse().unwrap(), metrics, log };
             }
             let endpoint = line.strip_prefix("metrics at http://").and_then(|rest| rest.strip_suffix("/metrics"));
             metrics = endpoint.map(|address| address.parse().unwrap());
@@ -97,6 +122,21 @@ impl Proxy {
 
     pub fn connect(&self) -> Client {
         Client::connect(self.address)
+    }
+
+    /// Returns what the proxy has logged so far.
+    pub fn log(&self) -> String {
+        std::fs::read_to_string(&self.log).unwrap_or_default()
+    }
+
+    pub fn wait_for_log(&self, text: &str) {
+        wait_until(&format!("the log contains '{text}'"), || self.log().contains(text));
+    }
+
+    /// Returns the bytes that count against the shared budget.
+    pub fn buffered_bytes(&self) -> usize {
+        let info = self.connect().request_and_quit("INFO");
+        info.lines().find_map(|line| line.strip_prefix("buffered_bytes:")).unwrap().parse().unwrap()
     }
 
     /// Scrapes the proxy and returns the value of the metric whose line starts with `prefix`.
@@ -118,6 +158,7 @@ impl Client {
     pub fn connect(to: SocketAddr) -> Client {
         let stream = TcpStream::connect(to).unwrap();
         stream.set_read_timeout(Some(TIMEOUT)).unwrap();
+        stream.set_write_timeout(Some(TIMEOUT)).unwrap();
         stream.set_nodelay(true).unwrap();
         Client(stream)
     }
@@ -131,6 +172,17 @@ impl Client {
         let mut found = vec![0; bytes.len()];
         let read = self.0.read_exact(&mut found);
         assert_eq!(String::from_utf8_lossy(&found), bytes, "{read:?}");
+    }
+
+    /// Asserts that the next bytes received are `reply`, `count` times. Suits replies that are too long to print.
+    pub fn expect_repeated(&mut self, reply: &str, count: usize) {
+        let mut found = vec![0; reply.len()];
+        for at in 0..count {
+            self.0.read_exact(&mut found[..1]).unwrap();
+            assert!(found[0] != b'-', "reply {at} of {count} is an error: {}", self.read_line());
+            self.0.read_exact(&mut found[1..]).unwrap();
+            assert!(found == reply.as_bytes(), "reply {at} of {count} is wrong");
+        }
     }
 
     /// Asserts that nothing arrives for 300 ms.
@@ -155,15 +207,6 @@ impl Client {
             line.push(byte[0]);
         }
         String::from_utf8(line).unwrap().trim_end().to_owned()
-    }
-
-    /// Reads one line, or the part of it that arrives before the connection closes.
-    pub fn read_line_or_eof(&mut self) -> String {
-        let (mut line, mut byte) = (Vec::new(), [0]);
-        while !line.ends_with(b"\r\n") && self.0.read(&mut byte).is_ok_and(|bytes| bytes > 0) {
-            line.push(byte[0]);
-        }
-        String::from_utf8_lossy(&line).trim_end().to_owned()
     }
 
     /// Sends `line` as an inline command and returns the first line of the reply.
@@ -192,6 +235,16 @@ impl Client {
         }
         String::from_utf8_lossy(&rest).into_owned()
     }
+}
+
+/// Encodes `text` as a RESP bulk string.
+pub fn bulk(text: &str) -> String {
+    format!("${}\r\n{text}\r\n", text.len())
+}
+
+/// Encodes `words` as a RESP array.
+pub fn command(words: &[&str]) -> String {
+    format!("*{}\r\n{}", words.len(), words.iter().map(|word| bulk(word)).collect::<String>())
 }
 
 /// Returns the path of binary `name` in the build directory of this test.

@@ -2,4 +2,5 @@
 
 mod bytes;
 mod drain;
+mod flow;
 mod many_connections;

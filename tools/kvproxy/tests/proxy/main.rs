@@ -6,3 +6,4 @@ mod cluster;
 mod harness;
 mod limits;
 mod ring;
+mod state;

@@ -1,5 +1,6 @@
 //! Tests of ring mode against real and fake Redis servers.
 
+mod access;
 mod commands;
 mod links;
 mod scenario;

@@ -40,4 +40,10 @@ try:
     sys.exit("INCR should have been rejected")
 except redis.ResponseError as error:
     assert "unknown command" in str(error), error
+try:
+    client.pipeline(transaction=True).set("py:t", "1").execute()
+    sys.exit("the transaction should have been rejected")
+except redis.ResponseError as error:
+    assert "MULTI is not supported" in str(error), error
+assert client.get("py:t") is None
 print("ok")

@@ -30,7 +30,7 @@ fn commands_on_different_keys_share_a_batch() {
         (0..64).map(|n| if n % 2 == 0 { get(&n.to_string()) } else { set(&n.to_string(), "x") }).collect();
     assert_eq!(batch_sizes(&ops), [64]);
     let (batch, _) = next(&ops);
-    assert_eq!((batch.reads.len(), batch.sets.len()), (32, 32));
+    assert_eq!((batch.reads.keys.len(), batch.sets.len()), (32, 32));
 }
 
 #[test]
@@ -51,12 +51,12 @@ fn repeated_sets_and_gets_of_a_key_are_coalesced() {
     let (batch, count) = next(&ops);
     assert_eq!(count, 5);
     assert_eq!(batch.sets, [(b("a"), b("3")), (b("b"), b("2"))]);
-    assert_eq!(batch.reads, [b("c")]);
+    assert_eq!((batch.reads.keys, batch.reads.uses), (vec![b("c")], vec![0, 0]));
 }
 
-fn reply_text(done: &BatchResults, op: &Op) -> String {
+fn reply_text(done: &WriteResults, op: &Op) -> String {
     let mut out = Vec::new();
-    done.write_reply(op, Version::Two, &mut out);
+    done.write_reply(op, &mut out).unwrap_or_else(|text| write::error(&mut out, &text));
     String::from_utf8(out).unwrap()
 }
 
@@ -69,13 +69,7 @@ fn write_errors_report_the_outcome() {
     let ops = [set("a", "1"), set("b", "1"), Op::Set(vec![(b("a"), b("1")), (b("b"), b("1"))])];
     let replies = |results: [Result<WriteAck, Error>; 2]| {
         let (batch, _) = next(&ops);
-        let done = BatchResults {
-            accesses: batch.accesses,
-            reads: vec![],
-            written: results.into(),
-            removed: vec![],
-            max_reply_bytes: 0,
-        };
+        let done = WriteResults { accesses: batch.accesses, written: results.into(), removed: vec![] };
         ops.each_ref().map(|op| reply_text(&done, op).split(' ').next().unwrap().trim().to_owned())
     };
     let written = || Ok(WriteAck { version: 1 });
@@ -99,37 +93,10 @@ fn removed_keys_are_counted_once() {
     let op = Op::Remove(vec![b("a"), b("b"), b("a"), b("c")]);
     let (batch, _) = next(std::slice::from_ref(&op));
     assert_eq!(batch.removes, [b("a"), b("b"), b("c")]);
-    let done = |removed| BatchResults {
-        accesses: next(std::slice::from_ref(&op)).0.accesses,
-        reads: vec![],
-        written: vec![],
-        removed,
-        max_reply_bytes: 0,
-    };
+    let done =
+        |removed| WriteResults { accesses: next(std::slice::from_ref(&op)).0.accesses, written: vec![], removed };
     assert_eq!(reply_text(&done(vec![Ok(true), Ok(false), Ok(true)]), &op), ":2\r\n");
     assert!(
         reply_text(&done(vec![Ok(true), closed(Outcome::NotApplied), Ok(true)]), &op).starts_with("-UNKNOWN 2 of 3")
     );
-}
-
-#[test]
-fn read_replies_match_the_command_and_respect_the_limit() {
-    let value = |text: &str| ReadResult::Fetched(Ok(Some(Value { value: b(text), version: 1 })));
-    let ops = [Op::Mget(vec![b("a"), b("b")]), Op::Strlen(b("a")), Op::Exists(vec![b("a"), b("b"), b("a")])];
-    let (batch, _) = next(&ops);
-    let done = BatchResults {
-        accesses: batch.accesses,
-        reads: vec![value("xyz"), ReadResult::Fetched(Ok(None))],
-        written: vec![],
-        removed: vec![],
-        max_reply_bytes: 6,
-    };
-    assert_eq!(reply_text(&done, &ops[0]), "*2\r\n$3\r\nxyz\r\n$-1\r\n");
-    assert_eq!(reply_text(&done, &ops[1]), ":3\r\n");
-    assert_eq!(reply_text(&done, &ops[2]), ":2\r\n");
-    let repeated_mget = |times| Op::Mget(vec![b("a"); times]);
-    assert_eq!(reply_text(&done, &repeated_mget(2)), "*2\r\n$3\r\nxyz\r\n$3\r\nxyz\r\n");
-    assert!(reply_text(&done, &repeated_mget(3)).starts_with("-ERR "), "each repetition counts toward the limit");
-    let done = BatchResults { reads: vec![value("xyz"), ReadResult::OverLimit], ..done };
-    assert!(reply_text(&done, &ops[0]).starts_with("-ERR "), "the error replaces the partial reply");
 }

@@ -1,9 +1,7 @@
 //! Tests of the commands, pipelining and memory limits of cluster mode.
 
 use crate::harness::cluster::Cluster;
-use crate::harness::{Client, wait_until};
-use rustix::process::Signal;
-use std::io::Write;
+use crate::harness::{Client, command, wait_until};
 
 #[test]
 fn commands_match_redis_or_are_reported_as_unknown() {
@@ -22,7 +20,7 @@ fn commands_match_redis_or_are_reported_as_unknown() {
     client.assert_reply("EXISTS a b c", ":0\r\n");
     client.assert_reply("SET e \"\"", "+OK\r\n");
     client.assert_reply("GET e", "$0\r\n\r\n");
-    for unknown in ["INCR a", "EXPIRE a 5", "SETNX a 1", "KEYS *", "MULTI"] {
+    for unknown in ["INCR a", "EXPIRE a 5", "SETNX a 1", "KEYS *"] {
         assert!(client.request(unknown).starts_with("-ERR unknown command"), "{unknown}");
     }
     assert!(client.request("SET a 1 NX").starts_with("-ERR SET: option 'NX' is not supported"));
@@ -53,38 +51,42 @@ fn reply_size_is_bounded_when_keys_repeat() {
     let mut client = proxy.connect();
     client.send(format!("*3\r\n$3\r\nSET\r\n$1\r\na\r\n$1048576\r\n{}\r\n", "x".repeat(1 << 20)).as_bytes());
     client.expect("+OK\r\n");
-    let reply = client.request(&format!("MGET {}", "a ".repeat(1000)));
+    let reply = client.request(&format!("MGET {}\r\nMGET b b", "a ".repeat(1000)));
     assert!(reply.starts_with("-ERR values exceed the proxy's reply size limit"), "{reply}");
-    client.assert_reply("MGET b b", "*2\r\n$-1\r\n$-1\r\n");
+    client.expect("*2\r\n$-1\r\n$-1\r\n");
     let five = (0..5).map(|at| format!(" a{at} ")).collect::<String>();
     for key in five.split_whitespace() {
         client.send(format!("*3\r\n$3\r\nSET\r\n$2\r\n{key}\r\n$1048576\r\n{}\r\n", "x".repeat(1 << 20)).as_bytes());
         client.expect("+OK\r\n");
     }
     let more = (0..1500).map(|at| format!(" none{at}")).collect::<String>();
-    let reply = client.request(&format!("EXISTS{five}{more}"));
-    assert!(
-        reply.starts_with("-ERR values exceed the proxy's reply size limit"),
-        "fetched values are limited too: {reply}"
-    );
+    client.assert_reply(&format!("EXISTS{five}{more}"), ":5\r\n");
     client.assert_reply(&format!("DEL{five}{more}"), ":5\r\n");
     assert!(proxy.process.memory_kib() < 100 << 10, "{} KiB", proxy.process.memory_kib());
 }
 
 #[test]
-fn in_flight_commands_count_against_the_shared_budget() {
+fn command_with_an_invalid_argument_changes_nothing() {
     let cluster = Cluster::start();
-    let proxy = cluster.proxy(&["--total-buffer-mib", "24", "--timeout-ms", "3000"]);
-    cluster.signal(Signal::STOP);
-    let set = format!("*3\r\n$3\r\nSET\r\n$1\r\na\r\n$4194304\r\n{}\r\n", "x".repeat(4 << 20));
-    let mut clients: Vec<Client> = (0..20).map(|_| proxy.connect()).collect();
-    // Ignore write errors: a client that is disconnected while sending counts as rejected.
-    clients.iter_mut().for_each(|client| drop(client.0.write_all(set.as_bytes())));
-    let replies: Vec<String> = clients.iter_mut().map(Client::read_line_or_eof).collect();
-    cluster.signal(Signal::CONT);
-    let accepted = replies.iter().filter(|reply| reply.contains("deadline exceeded")).count();
-    assert!((1..=6).contains(&accepted), "{accepted} of 20: {replies:?}");
-    wait_until("writes succeed again", || proxy.connect().request("SET b 1") == "+OK");
+    let proxy = cluster.proxy(&[]);
+    let mut client = proxy.connect();
+    client.assert_reply("SET k old", "+OK\r\n");
+    let (long_key, long_value) = ("k".repeat(65_536), "v".repeat((16 << 20) + 1));
+    for (words, error) in [
+        (&["MSET", "k", "new", "", "x"][..], "-ERR key is 0 bytes"),
+        (&["MSET", "k", "new", &long_key, "x"], "-ERR key is 65536 bytes"),
+        (&["MSET", "k", "new", "other", &long_value], "-ERR value is 16777217 bytes"),
+        (&["MSET", "k", "new", "other"], "-ERR wrong number"),
+        (&["DEL", "k", ""], "-ERR key is 0 bytes"),
+        (&["UNLINK", "k", &long_key], "-ERR key is 65536 bytes"),
+        (&["MGET", "k", ""], "-ERR key is 0 bytes"),
+        (&["SET", "k", "new", "EX", "5"], "-ERR SET: option"),
+    ] {
+        client.send(command(words).as_bytes());
+        let reply = client.read_line();
+        assert!(reply.starts_with(error), "{}: {reply}", words[0]);
+        client.assert_reply("GET k", "$3\r\nold\r\n");
+    }
 }
 
 fn check_connection_commands(client: &mut Client) {
@@ -93,6 +95,7 @@ fn check_connection_commands(client: &mut Client) {
     client.assert_reply("ECHO hi", "$2\r\nhi\r\n");
     client.assert_reply("SELECT 0", "+OK\r\n");
     assert!(client.request("SELECT 1").starts_with("-ERR DB index is out of range"));
+    client.assert_reply("SELECT 0", "+OK\r\n");
     client.assert_reply("CLIENT GETNAME", "$-1\r\n");
     client.assert_reply("CLIENT SETNAME me", "+OK\r\n");
     assert!(client.request(&format!("CLIENT SETNAME {}", "n".repeat(257))).starts_with("-ERR invalid client name"));
@@ -109,7 +112,7 @@ fn check_connection_commands(client: &mut Client) {
     (0..12).for_each(|_| drop(client.read_line()));
     assert!(client.request("CONFIG SET a b").starts_with("-ERR "));
     assert_eq!(client.request("HELLO 4"), "-NOPROTO unsupported protocol version");
-    assert!(client.request("HELLO 3 AUTH a b").starts_with("-ERR HELLO"));
+    assert!(client.request("HELLO 3 FAST").starts_with("-ERR HELLO"));
     assert_eq!(client.request("HELLO 3"), "%7");
     (0..25).for_each(|_| drop(client.read_line()));
     client.assert_reply("GET none", "_\r\n");

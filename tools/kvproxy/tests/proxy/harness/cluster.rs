@@ -3,7 +3,6 @@
 use crate::harness::{Process, Proxy, TIMEOUT, binary_path, free_ports, wait_until};
 use ringkv_net::{Dialer, admin};
 use ringkv_wire::msg::admin::{self as message, InitOptions};
-use rustix::process::Signal;
 use std::process::{Command, Stdio};
 
 /// Three `kvnode` processes and their data directory.
@@ -37,11 +36,6 @@ impl Cluster {
     /// Kills node `at` with SIGKILL.
     pub fn kill(&mut self, at: usize) {
         self.nodes[at].kill();
-    }
-
-    /// Sends `signal` to all nodes.
-    pub fn signal(&self, signal: Signal) {
-        self.nodes.iter().for_each(|node| node.signal(signal));
     }
 
     /// Restarts node `at`, which must have been killed.

@@ -16,9 +16,13 @@ impl Redis {
     }
 
     pub fn start_on(port: u16) -> Redis {
+        Redis::start_with(port, &[])
+    }
+
+    pub fn start_with(port: u16, extra_args: &[&str]) -> Redis {
         let mut command = Command::new("redis-server");
         command.args(["--port", &port.to_string(), "--bind", "127.0.0.1", "--save", "", "--appendonly", "no"]);
-        let process = Process::start(command.stdout(Stdio::null()));
+        let process = Process::start(command.args(extra_args).stdout(Stdio::null()));
         let address = SocketAddr::from(([127, 0, 0, 1], port));
         wait_until("redis-server accepts connections", || TcpStream::connect(address).is_ok());
         Redis { process, address }

@@ -1,6 +1,6 @@
 //! Tests with malformed input, incomplete commands, and clients that do not read their replies.
 
-use crate::harness::{Client, Proxy, TIMEOUT, wait_until};
+use crate::harness::{Client, Proxy, TIMEOUT, bulk, wait_until};
 use std::io::{ErrorKind, Write};
 use std::time::{Duration, Instant};
 
@@ -43,6 +43,8 @@ fn protocol_error_closes_only_the_offending_connection() {
         neighbor.assert_reply("PING", "+PONG\r\n");
     }
     assert!(proxy.metric("kvproxy_disconnects_total{reason=\"protocol\"}") >= 11.0);
+    proxy.wait_for_log("violated the Redis protocol (invalid multibulk length)");
+    proxy.wait_for_log("sent an HTTP request");
 }
 
 #[test]
@@ -80,6 +82,7 @@ fn trickled_bytes_do_not_reset_the_idle_timeout() {
     }
     assert!(started.elapsed() > Duration::from_secs(1));
     assert!(proxy.metric("kvproxy_disconnects_total{reason=\"idle\"}") >= 1.0);
+    proxy.wait_for_log("it was idle");
 }
 
 #[test]
@@ -96,7 +99,7 @@ fn partial_command_allocates_only_the_bytes_received() {
 }
 
 #[test]
-fn non_reading_client_is_disconnected_at_its_output_limit() {
+fn client_that_only_writes_is_disconnected_when_both_buffers_are_full() {
     let proxy = proxy(&["--output-buffer-mib", "2"]);
     let mut client = proxy.connect();
     client.0.set_write_timeout(Some(TIMEOUT)).unwrap();
@@ -106,7 +109,8 @@ fn non_reading_client_is_disconnected_at_its_output_limit() {
     assert!(matches!(error, ErrorKind::ConnectionReset | ErrorKind::BrokenPipe), "{error}");
     assert!(proxy.process.memory_kib() < 50 << 10, "{} KiB", proxy.process.memory_kib());
     proxy.connect().assert_reply("PING", "+PONG\r\n");
-    wait_until("the disconnect is counted", || proxy.metric(MEMORY_DISCONNECTS) >= 1.0);
+    assert_eq!(proxy.metric("kvproxy_disconnects_total{reason=\"not_reading\"}"), 1.0);
+    proxy.wait_for_log("does not read their replies");
 }
 
 /// Returns an `ECHO` command with a payload of `bytes` bytes.
@@ -114,24 +118,24 @@ fn echo(bytes: usize) -> Vec<u8> {
     format!("*2\r\n$4\r\nECHO\r\n${bytes}\r\n{}\r\n", "x".repeat(bytes)).into_bytes()
 }
 
-#[test]
-fn unread_replies_count_against_the_shared_budget() {
+/// Lets 3 clients send `input` and then stall, which together exceeds the budget. A fourth must still be served.
+fn check_stalled_clients_are_evicted(input: &[u8]) {
     let proxy = proxy(&["--total-buffer-mib", "24"]);
-    let mut clients: Vec<Client> = Vec::new();
-    let echo = echo(8 << 20);
-    for _ in 0..40 {
-        let mut client = proxy.connect();
-        // Ignore write errors: the client may be disconnected while it is still sending.
-        let _ = client.0.write_all(&echo);
-        clients.push(client);
-    }
-    wait_until("most clients are disconnected", || proxy.metric(MEMORY_DISCONNECTS) >= 36.0);
-    assert!(proxy.process.memory_kib() < 128 << 10, "{} KiB", proxy.process.memory_kib());
-    proxy.connect().assert_reply("PING", "+PONG\r\n");
-    drop(clients);
-    wait_until("all buffers are released", || {
-        proxy.connect().request_and_quit("INFO").contains("buffered_bytes:0\r\n")
-    });
+    let mut stalled: Vec<Client> = (0..3).map(|_| proxy.connect()).collect();
+    stalled.iter_mut().for_each(|client| client.send(input));
+    let mut active = proxy.connect();
+    active.assert_reply("PING", "+PONG\r\n");
+    active.send(&echo(16 << 20));
+    active.expect_repeated(&bulk(&"x".repeat(16 << 20)), 1);
+    assert!(proxy.metric(MEMORY_DISCONNECTS) >= 1.0);
+    proxy.wait_for_log("while buffer memory was short");
+    drop(stalled);
+    wait_until("all buffers are released", || proxy.buffered_bytes() == 0);
+}
+
+#[test]
+fn clients_that_do_not_read_are_evicted_when_the_budget_is_short() {
+    check_stalled_clients_are_evicted(&echo(16 << 20));
 }
 
 #[test]
@@ -144,16 +148,6 @@ fn idle_scraper_does_not_block_the_next_scrape() {
 }
 
 #[test]
-fn request_buffers_count_against_the_shared_budget() {
-    let proxy = proxy(&["--total-buffer-mib", "8"]);
-    let header = b"*2\r\n$4\r\nECHO\r\n$30000000\r\n";
-    let mut clients: Vec<Client> = (0..10).map(|_| proxy.connect()).collect();
-    let mut disconnected = 0;
-    for client in &mut clients {
-        let sent = client.0.write_all(header).and_then(|()| client.0.write_all(&vec![b'x'; 4 << 20]));
-        disconnected += usize::from(sent.is_err());
-    }
-    assert!(proxy.process.memory_kib() < 100 << 10, "{} KiB", proxy.process.memory_kib());
-    wait_until("some clients are disconnected", || proxy.metric(MEMORY_DISCONNECTS) + disconnected as f64 >= 5.0);
-    proxy.connect().assert_reply("PING", "+PONG\r\n");
+fn clients_with_incomplete_commands_are_evicted_when_the_budget_is_short() {
+    check_stalled_clients_are_evicted(&echo(20 << 20)[..16 << 20]);
 }

@@ -80,9 +80,9 @@ fn drained_client_gets_its_replies_despite_unread_input() {
     let mut proxy = Proxy::start(&["--redis", &fake.address.to_string()]);
     let mut client = connect_with_small_buffer(&proxy);
     // Send more commands than the pending limit, so that the rest stays unread in the socket.
-    client.send(&b"GET a\r\n".repeat(12_000));
+    client.send(&b"TTL a\r\n".repeat(12_000));
     let mut link = fake.accept_link();
-    link.expect(&"*2\r\n$3\r\nGET\r\n$1\r\na\r\n".repeat(1024));
+    link.expect(&"*2\r\n$3\r\nTTL\r\n$1\r\na\r\n".repeat(1024));
     link.expect_silence();
     proxy.process.signal(Signal::TERM);
     wait_until("the proxy stops listening", || TcpStream::connect(proxy.address).is_err());
@@ -97,7 +97,7 @@ fn drained_client_gets_its_replies_despite_unread_input() {
 fn reply_to_all(link: &mut Client, reply: &str) -> usize {
     let mut count = 1024;
     link.send(reply.repeat(count).as_bytes());
-    let next = "*2\r\n$3\r\nGET\r\n$1\r\na\r\n";
+    let next = "*2\r\n$3\r\nTTL\r\n$1\r\na\r\n";
     let mut requests = vec![0; next.len()];
     while std::io::Read::read_exact(&mut link.0, &mut requests).is_ok() {
         assert_eq!(String::from_utf8_lossy(&requests), next);

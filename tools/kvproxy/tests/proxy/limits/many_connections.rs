@@ -28,6 +28,7 @@ fn ten_thousand_connections_are_served_and_the_next_is_rejected() {
     let bytes_per_client = (proxy.process.memory_kib() - before) * 1024 / count;
     assert!(bytes_per_client < 8192, "{bytes_per_client} bytes for each idle client");
     assert!(proxy.connect().read_to_end().starts_with("-ERR max number of clients reached"));
+    proxy.wait_for_log("raise --max-connections");
     clients.truncate(10);
     clients[0].assert_reply("PING", "+PONG\r\n");
 }

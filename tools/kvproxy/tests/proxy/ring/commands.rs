@@ -63,7 +63,7 @@ fn keyed_commands_are_forwarded_and_unroutable_ones_rejected() {
     let keys: Vec<String> = (0..20).map(|key| format!("s{key}")).collect();
     assert!(client.request(&format!("SUNION {}", keys.join(" "))).starts_with("-CROSSSLOT "));
     for unsupported in
-        ["KEYS *", "MULTI", "BLPOP l 0", "SUBSCRIBE c", "EVAL x 0", "FLUSHALL", "WAIT 1 0", "XREAD STREAMS a 0"]
+        ["KEYS *", "WATCH l", "BLPOP l 0", "PUBLISH c m", "EVAL x 0", "FLUSHALL", "WAIT 1 0", "XREAD STREAMS a 0"]
     {
         let reply = client.request(unsupported);
         assert!(reply.starts_with("-ERR ") && reply.contains("not supported"), "{unsupported}: {reply}");

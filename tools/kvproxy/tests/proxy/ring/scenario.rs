@@ -97,6 +97,32 @@ fn hung_server_is_marked_down_and_its_commands_fail_as_unknown() {
 
 #[test]
 #[cfg_attr(not(have_redis), ignore = "redis-server is not installed")]
+fn keys_of_a_down_server_fail_instead_of_moving_if_so_configured() {
+    let (mut servers, list) = start_three();
+    let proxy = Proxy::start(&["--redis", &list, "--metrics", "127.0.0.1:0", "--on-server-down", "fail"]);
+    let mut client = proxy.connect();
+    set_and_get_all(&mut client);
+    let key_counts = servers.each_ref().map(Redis::key_count);
+    servers[0].process.kill();
+    wait_until("the server is down", || !is_up(&proxy, &servers[0]));
+    let error = format!("-NOTAPPLIED server {} is down: ", servers[0].address);
+    let pairs: String = (0..KEYS).map(|key| format!(" key:{key} new")).collect();
+    assert!(client.request(&format!("MSET{pairs}")).starts_with(&error));
+    let mut failed = 0;
+    for key in 0..KEYS {
+        match client.request(&format!("GETSET key:{key} newer")) {
+            reply if reply.starts_with(&error) => failed += 1,
+            _ => assert_eq!(client.read_line(), key.to_string(), "no part of the MSET may run"),
+        }
+    }
+    assert_eq!([failed, servers[1].key_count(), servers[2].key_count()], key_counts);
+    servers[0] = Redis::start_on(servers[0].address.port());
+    set_and_get_all(&mut client);
+    assert_eq!(servers.each_ref().map(Redis::key_count), key_counts);
+}
+
+#[test]
+#[cfg_attr(not(have_redis), ignore = "redis-server is not installed")]
 fn commands_are_rejected_when_no_server_is_up() {
     let server = Redis::start();
     let address = server.address.to_string();

@@ -1,0 +1,168 @@
+//! Reads the values of a batch one window at a time, at the pace at which the client takes the replies.
+
+use super::batch::{KEYS_PER_CALL_MAX, error_text};
+use super::op::Op;
+use crate::budget::poll_delay;
+use crate::limits::{SMALL_BYTES, WINDOW_BYTES};
+use crate::outbox::{Outbox, ReplySlot};
+use crate::resp::{Version, write};
+use bytes::Bytes;
+use ringkv::{CallOptions, Client, Error, Value};
+use std::time::Duration;
+
+/// Size at which one call ends early, because its values are much larger than their estimate.
+const CALL_BYTES_MAX: u32 = 2 * WINDOW_BYTES as u32;
+
+/// The reads of a batch.
+#[derive(Debug, Default)]
+pub struct Reads {
+    /// The distinct keys.
+    pub keys: Vec<Bytes>,
+    /// For each occurrence of a key in the commands, in order: its index in `keys`.
+    pub uses: Vec<usize>,
+}
+
+/// A cursor over [`Reads::uses`] that fetches values on demand.
+pub struct Reader<'a> {
+    client: &'a Client,
+    outbox: &'a Outbox,
+    reads: Reads,
+    /// Index in `reads.uses` of the next value.
+    next: usize,
+    /// The results of the last call, indexed like `reads.keys`.
+    results: Vec<Option<Result<Option<Value>, Error>>>,
+    /// The indexes of the keys of the last call.
+    window: Vec<usize>,
+    /// Bytes that may still be returned from `results`. A repeated key is fetched once, but fills the outbox each time.
+    credit_bytes: usize,
+    /// Bytes currently charged to `outbox`.
+    charged_bytes: usize,
+}
+
+impl<'a> Reader<'a> {
+    /// Creates a reader whose values count against the limits of `outbox`.
+    pub fn new(client: &'a Client, outbox: &'a Outbox, reads: Reads) -> Reader<'a> {
+        let results = vec![None; reads.keys.len()];
+        Reader { client, outbox, reads, next: 0, results, window: Vec::new(), credit_bytes: 0, charged_bytes: 0 }
+    }
+
+    /// Returns whether a key of the last call failed because the keyspace was dropped.
+    pub fn found_keyspace_dropped(&self) -> bool {
+        self.results.iter().any(|result| matches!(result, Some(Err(Error::KeyspaceDropped { .. }))))
+    }
+
+    /// Fetches the next window of values, unless the next value is at hand or there is none.
+    ///
+    /// The value is for the reply in `slot`, of which the caller holds `reply_bytes`.
+    pub async fn fill(&mut self, slot: ReplySlot, reply_bytes: usize) {
+        while let Some(at) = self.reads.uses.get(self.next)
+            && (self.credit_bytes == 0 || self.results.get(*at).is_some_and(Option::is_none))
+        {
+            // Boxing keeps the futures of the callers small.
+            Box::pin(self.fetch(slot, reply_bytes)).await;
+        }
+    }
+
+    /// Returns the next value. The arguments are those of [`Reader::fill`].
+    pub async fn next(&mut self, slot: ReplySlot, reply_bytes: usize) -> Result<Option<&Value>, &Error> {
+        self.fill(slot, reply_bytes).await;
+        let result = self.reads.uses.get(self.next).and_then(|at| self.results.get(*at)?.as_ref());
+        self.next += 1;
+        let value = result.map_or(Ok(None), |result| result.as_ref().map(Option::as_ref))?;
+        self.credit_bytes = self.credit_bytes.saturating_sub(value.map_or(0, |value| value.len()));
+        Ok(value)
+    }
+
+    /// Drops the values at hand, waits until there is memory for the next window, and makes one call.
+    async fn fetch(&mut self, slot: ReplySlot, reply_bytes: usize) {
+        self.window.drain(..).for_each(|at| self.results[at] = None);
+        self.charge(reply_bytes);
+        let sizes = self.outbox.value_sizes.get();
+        self.window.extend(self.reads.uses.iter().skip(self.next).take(sizes.window_values().min(KEYS_PER_CALL_MAX)));
+        let uses = self.window.len();
+        self.window.sort_unstable();
+        self.window.dedup();
+        let expected_bytes = self.window.len() * sizes.latest_bytes();
+        let is_small = reply_bytes + expected_bytes <= SMALL_BYTES;
+        let mut waited = Duration::ZERO;
+        while !(self.outbox.has_room(slot) && (is_small || self.outbox.may_grow())) {
+            tokio::time::sleep(poll_delay(waited)).await;
+            waited += poll_delay(waited);
+        }
+        self.charge(reply_bytes + expected_bytes);
+        let keys = self.window.iter().map(|at| &self.reads.keys[*at]);
+        let values = self.client.get_many_with(keys, &CallOptions::new().max_result_bytes(CALL_BYTES_MAX)).await;
+        let lengths = values.iter().flatten().flatten().map(|value| value.len());
+        let (bytes, largest) = lengths.fold((0, 0), |(sum, largest), bytes| (sum + bytes, bytes.max(largest)));
+        // If the cluster does not answer, open the window: each further call would take another timeout.
+        let has_failed = values.iter().all(|value| value.is_err());
+        self.outbox.record_values(if has_failed { KEYS_PER_CALL_MAX } else { uses }, largest);
+        // Values that are unexpectedly large were not admitted by the budget. They are read again once they are.
+        if bytes > SMALL_BYTES + 2 * expected_bytes && !self.outbox.may_grow() {
+            return;
+        }
+        for (at, result) in self.window.iter().zip(values) {
+            self.results[*at] = Some(result).filter(|result| !matches!(result, Err(Error::ResultLimit)));
+        }
+        self.credit_bytes = bytes + WINDOW_BYTES;
+        self.charge(reply_bytes + bytes);
+    }
+
+    fn charge(&mut self, bytes: usize) {
+        self.outbox.update_fetched(std::mem::replace(&mut self.charged_bytes, bytes), bytes);
+    }
+
+    /// Writes the reply to `op`, the batch's next read command, into the empty buffer `out`.
+    ///
+    /// # Errors
+    /// The text of the error reply, if a key cannot be read or the values exceed `max_bytes`.
+    pub async fn write_reply(
+        &mut self,
+        op: &Op,
+        slot: ReplySlot,
+        version: Version,
+        max_bytes: usize,
+        out: &mut Vec<u8>,
+    ) -> Result<(), String> {
+        let end = self.next + op.read_keys().len();
+        let (mut found, mut bytes) = (0, 0);
+        if let Op::Mget(keys) = op {
+            write::array(out, keys.len());
+        }
+        while self.next < end {
+            let value = self.next(slot, out.len()).await;
+            found += i64::from(matches!(value, Ok(Some(_))));
+            bytes += value.ok().flatten().map_or(0, |value| value.len());
+            let error = match (op, value) {
+                (_, Err(error)) => Some(error_text(error)),
+                (Op::Exists(_) | Op::Strlen(_), _) => None,
+                _ if bytes > max_bytes => {
+                    Some("ERR values exceed the proxy's reply size limit; request fewer keys at a time".into())
+                }
+                (_, Ok(value)) => {
+                    match value {
+                        Some(value) => write::bulk(out, value),
+                        None => write::null(out, version),
+                    }
+                    None
+                }
+            };
+            if let Some(text) = error {
+                self.next = end;
+                return Err(text);
+            }
+        }
+        match op {
+            Op::Exists(_) => write::integer(out, found),
+            Op::Strlen(_) => write::integer(out, bytes as i64),
+            _ => {}
+        }
+        Ok(())
+    }
+}
+
+impl Drop for Reader<'_> {
+    fn drop(&mut self) {
+        self.charge(0);
+    }
+}

@@ -1,0 +1,50 @@
+//! The reasons for which a client connection closes, with their log texts and metric labels.
+
+use crate::resp::ProtocolError;
+use std::io;
+
+/// The reason that a connection was closed.
+#[derive(Debug, thiserror::Error)]
+pub enum CloseReason {
+    /// The client closed its side or sent `QUIT`, or the proxy is shutting down. All replies were written.
+    #[error("it has received all of its replies")]
+    Done,
+    /// The client violated the protocol.
+    #[error("it violated the Redis protocol ({0}); check that it is a Redis client and does not use TLS")]
+    Protocol(ProtocolError),
+    /// The client sent an HTTP request.
+    #[error("it sent an HTTP request, which may be an attack by a web page; metrics are served only on --metrics")]
+    Http,
+    /// The client neither sent a complete command nor read a reply within the idle timeout.
+    #[error("it was idle, without sending a complete command or reading a reply, for --idle-timeout-s")]
+    Idle,
+    /// The client does not read, and its replies and further commands have both reached their limit.
+    #[error(
+        "it keeps sending commands and does not read their replies; \
+         let it read while it writes, shorten its pipelines, or raise --output-buffer-mib"
+    )]
+    NotReading,
+    /// The client held memory without any transfer while the shared budget was short.
+    #[error(
+        "it stopped reading its replies or sending its command while buffer memory was short; \
+         raise --total-buffer-mib"
+    )]
+    Memory,
+    /// A socket operation failed.
+    #[error("its connection failed: {0}")]
+    Socket(#[from] io::Error),
+}
+
+impl CloseReason {
+    /// Returns the `reason` label of the disconnect metric, or `None` for a normal close.
+    pub fn label(&self) -> Option<&'static str> {
+        Some(match self {
+            CloseReason::Done => return None,
+            CloseReason::Protocol(_) | CloseReason::Http => "protocol",
+            CloseReason::Idle => "idle",
+            CloseReason::NotReading => "not_reading",
+            CloseReason::Memory => "memory",
+            CloseReason::Socket(_) => "socket",
+        })
+    }
+}

@@ -1,0 +1,143 @@
+//! The state machine of one client connection.
+//!
+//! A command runs only in the state that the client asked for. A pipelining client sends `SELECT 1` and `SET` before it
+//! sees the error for `SELECT`, so an error alone does not protect database 0. The connection therefore remembers each
+//! refused [`Mode`], and refuses all commands on keys until the client withdraws the request.
+
+use crate::resp::Version;
+use bytes::Bytes;
+
+/// The connection's position in a `MULTI` block.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Transaction {
+    /// Commands run as they arrive.
+    #[default]
+    None,
+    /// `MULTI` was refused. Commands are refused until `EXEC`, `DISCARD` or `RESET`.
+    Refused,
+}
+
+/// A connection state that changes the meaning of later commands, and that the proxy cannot provide.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Mode {
+    /// A database other than 0.
+    Database,
+    /// An authenticated user.
+    User,
+    /// The protocol version of a `HELLO` that failed.
+    Protocol,
+    /// A RESP2 subscriber, whose commands on keys Redis does not run.
+    Subscription,
+    /// A monitor, whose commands on keys Redis does not run.
+    Monitor,
+    /// Client-side caching. The client would cache values and never receive their invalidation.
+    Tracking,
+    /// Reads that do not count as an access for eviction.
+    NoTouch,
+}
+
+impl Mode {
+    /// Returns why the proxy refuses the mode.
+    pub(super) fn reason(self) -> &'static str {
+        match self {
+            Mode::Database => "DB index is out of range: SELECT accepts only database 0",
+            Mode::User => "AUTH is not supported by this proxy: connect without a user and password",
+            Mode::Protocol => "HELLO did not switch to the requested protocol version",
+            Mode::Subscription => "SUBSCRIBE is not supported by this proxy",
+            Mode::Monitor => "MONITOR is not supported by this proxy",
+            Mode::Tracking => "CLIENT TRACKING is not supported by this proxy",
+            Mode::NoTouch => "CLIENT NO-TOUCH is not supported by this proxy",
+        }
+    }
+
+    /// Returns the commands that withdraw the request for the mode.
+    fn remedy(self) -> &'static str {
+        match self {
+            Mode::Database => "SELECT 0",
+            Mode::User | Mode::Monitor => "RESET",
+            Mode::Protocol => "HELLO 2 or HELLO 3",
+            Mode::Subscription => "UNSUBSCRIBE",
+            Mode::Tracking => "CLIENT TRACKING OFF",
+            Mode::NoTouch => "CLIENT NO-TOUCH OFF",
+        }
+    }
+}
+
+/// Which replies the client wants (`CLIENT REPLY`).
+///
+/// The proxy implements this mode, because a client that expects no reply would take a refusal for the reply to a later
+/// command.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Replies {
+    /// All replies.
+    #[default]
+    On,
+    /// No replies.
+    Off,
+    /// All replies except those to `CLIENT REPLY SKIP` itself and to the command after it.
+    SkipTwo,
+    /// All replies except the next.
+    SkipOne,
+}
+
+/// The command that ends a connection. The connection closes after the pending replies are written.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Closing {
+    /// The client sent `QUIT`.
+    Quit,
+    /// The client sent part of an HTTP request.
+    Http,
+}
+
+/// Per-connection state that local commands read and change.
+#[derive(Debug, Default)]
+pub struct ConnState {
+    /// The connection ID, as reported by `CLIENT ID` and `HELLO`.
+    pub id: u64,
+    /// The protocol version in which replies are encoded.
+    pub version: Version,
+    /// Set once no further command may run.
+    pub closing: Option<Closing>,
+    pub(super) name: Bytes,
+    pub(super) transaction: Transaction,
+    pub(super) replies: Replies,
+    /// The modes that the client has requested and not withdrawn, each at most once.
+    refused: Vec<Mode>,
+}
+
+impl ConnState {
+    /// Creates the initial state of connection `id`: RESP2, without a name.
+    pub fn new(id: u64) -> ConnState {
+        ConnState { id, ..ConnState::default() }
+    }
+
+    /// Returns whether the reply to the current command is discarded. Call it once, after [`ConnState::handle_local`].
+    pub fn next_reply_is_muted(&mut self) -> bool {
+        let muted = self.replies != Replies::On;
+        self.replies = match self.replies {
+            Replies::SkipTwo => Replies::SkipOne,
+            Replies::SkipOne => Replies::On,
+            lasting => lasting,
+        };
+        muted
+    }
+
+    /// Records that the client requested `mode`, and returns the text of the error reply.
+    pub(super) fn refuse(&mut self, mode: Mode) -> String {
+        if !self.refused.contains(&mode) {
+            self.refused.push(mode);
+        }
+        format!("ERR {}; commands on keys are refused until {}", mode.reason(), mode.remedy())
+    }
+
+    /// Records that the client no longer requests `mode`.
+    pub(super) fn withdraw(&mut self, mode: Mode) {
+        self.refused.retain(|refused| *refused != mode);
+    }
+
+    /// Returns the text of the error reply for a command on keys, or `None` if such a command may run.
+    pub(super) fn refusal(&self) -> Option<String> {
+        let mode = self.refused.first()?;
+        Some(format!("ERR command not run after an earlier error ({}); send {} first", mode.reason(), mode.remedy()))
+    }
+}
