@@ -35,7 +35,7 @@ struct Waiter {
 /// Why the connection should not read the next reply yet.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Wait {
-    /// The client has no room, and the wait delays nobody else.
+    /// The client has no room, and the wait delays no other client.
     ForClient,
     /// The budget has no room, and the wait may delay other clients. It lasts at most [`LINK_WAIT_MAX`].
     ForMemory,
@@ -176,7 +176,7 @@ impl Connection {
     /// Retires the connection if that reply's client has no room. The replies of other clients may be behind it, so the
     /// connection continues to read for their sake while the budget allows.
     fn wait_before_read(&self, partial_bytes: usize) -> Option<Wait> {
-        // A reply that is under way is completed, because the budget does not cover the decoder's buffer.
+        // The connection completes a reply that it has begun to read, because the budget does not cover the decoder's buffer.
         if partial_bytes > SMALL_BYTES + READ_BYTES {
             return None;
         }

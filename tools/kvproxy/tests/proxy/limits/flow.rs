@@ -4,6 +4,8 @@ use crate::harness::cluster::Cluster;
 use crate::harness::fake::FakeRedis;
 use crate::harness::redis::{Redis, start_three};
 use crate::harness::{Client, Proxy, bulk, command, wait_until};
+use std::io::Read;
+use std::time::Duration;
 
 /// A small limit per client, so that the tests exceed it with little data.
 const SMALL_LIMIT: [&str; 2] = ["--output-buffer-mib", "2"];
@@ -144,8 +146,22 @@ fn slow_client_is_left_alone_on_its_server_connection() {
 fn slow_client_cannot_hold_up_others_when_the_budget_is_short() {
     let fake = FakeRedis::start();
     let proxy = Proxy::start(&["--redis", &fake.address.to_string(), "--total-buffer-mib", "16"]);
-    let (_slow, mut other, mut link, reply) = queue_behind_unexpected_replies(&fake, &proxy);
-    link.send((reply.repeat(64) + "+b\r\n").as_bytes());
-    other.expect("+b\r\n");
-    assert!(proxy.buffered_bytes() < 16 << 20);
+    let (mut slow, mut other, mut link, reply) = queue_behind_unexpected_replies(&fake, &proxy);
+    let received = std::thread::scope(|scope| {
+        let served = scope.spawn(|| {
+            link.send((reply.repeat(64) + "+b\r\n").as_bytes());
+            other.expect("+b\r\n");
+        });
+        // The client reads at most 640 KiB per second, until the other client has its reply.
+        let mut received = Vec::new();
+        while !served.is_finished() {
+            (&slow.0).take(32 << 10).read_to_end(&mut received).unwrap();
+            std::thread::sleep(Duration::from_millis(50));
+        }
+        String::from_utf8(received).unwrap() + &slow.request_and_quit("PING")
+    });
+    let (values, dropped) = (received.matches("$524288\r\n").count(), received.matches("-UNKNOWN ").count());
+    assert!(values + dropped == 64 && dropped > 0, "{values} values, {dropped} errors");
+    assert!(received.ends_with("+PONG\r\n+OK\r\n"), "a client that reads keeps its connection");
+    proxy.wait_for_log("replaced a large reply by an error");
 }
