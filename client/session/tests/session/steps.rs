@@ -316,7 +316,7 @@ fn get_many_ends_with_the_value_that_exceeds_its_size_limit() {
     w.poll();
     let Some(Completion::GetMany(results)) = w.done.remove(&call) else { panic!("call did not complete") };
     assert_eq!(results.iter().flatten().count(), 3);
-    assert_eq!(results.iter().filter(|result| *result == Err(&Error::ResultLimit)).count(), 97);
+    assert_eq!(results.iter().filter(|result| *result == Err(&ringkv_session::Error::ResultLimit)).count(), 97);
 }
 
 #[test]

@@ -176,7 +176,7 @@ impl Connection {
     /// Retires the connection if that reply's client has no room. The replies of other clients may be behind it, so the
     /// connection continues to read for their sake while the budget allows.
     fn wait_before_read(&self, partial_bytes: usize) -> Option<Wait> {
-        // The connection completes a reply that it has begun to read, because the budget does not cover the decoder's buffer.
+        // The connection finishes a reply that it has begun, because the budget does not cover the decoder.
         if partial_bytes > SMALL_BYTES + READ_BYTES {
             return None;
         }
