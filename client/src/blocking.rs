@@ -1,7 +1,7 @@
 //! A blocking client for programs that do not use async code.
 //!
-//! The client has no I/O thread. A calling thread does the network I/O while it waits, which avoids two thread wake-ups
-//! per call.
+//! The client needs no I/O thread. A calling thread does the network I/O while it waits, which avoids two thread
+//! wake-ups per call.
 //!
 //! ```no_run
 //! # fn example() -> Result<(), ringkv::Error> {
@@ -12,12 +12,19 @@
 //! # Ok(()) }
 //! ```
 
+mod connection;
+
+use crate::client::batch;
+use crate::fork::PerProcess;
 use crate::{
-    AdminError, Builder, CallOptions, ClusterMap, Error, IntoBytes, MultiGetResults, NodeId, Outcome, SessionStats,
+    AdminError, Builder, CallOptions, ClusterMap, Error, IntoBytes, KeyspaceId, MultiGetResults, NodeId, SessionStats,
     StoreId, Value, WriteAck, client,
 };
+use connection::{Connection, Waiter};
+use ringkv_session::SessionConfig;
+use std::fmt;
 use std::sync::Arc;
-use tokio::runtime::Runtime;
+use std::time::Duration;
 
 /// A blocking client for one keyspace. Its methods have the same semantics and errors as those of [`crate::Client`].
 ///
@@ -25,31 +32,27 @@ use tokio::runtime::Runtime;
 /// waiting threads does the I/O for all of them. No I/O happens between calls, so the client notices a closed
 /// connection only during the next call.
 ///
-/// # Panics
-/// Methods panic if called from an async task. Use [`crate::Client`] there.
-#[derive(Clone, Debug)]
+/// In a child process after `fork`, the first call opens new connections under a new client ID. The parent is not
+/// affected. The child keeps the inherited descriptors open until it exits or calls `exec`.
+///
+/// A call from a thread of a tokio runtime blocks that thread, and starts an I/O thread for the client. Prefer
+/// [`crate::Client`] there.
+#[derive(Clone)]
 pub struct Client {
-    inner: client::Client,
-    runtime: Arc<OwnedRuntime>,
+    shared: Arc<Shared>,
+    keyspace: KeyspaceId,
 }
 
-/// The single-threaded tokio runtime that hosts the driver task and its sockets.
-#[derive(Debug)]
-struct OwnedRuntime(Option<Runtime>);
-
-impl OwnedRuntime {
-    fn block_on<T>(&self, future: impl Future<Output = T>) -> T {
-        match &self.0 {
-            Some(runtime) => runtime.block_on(future),
-            None => unreachable!("the runtime is taken only on drop"),
-        }
-    }
+struct Shared {
+    connection: PerProcess<Connection>,
+    /// The settings with which a forked child connects.
+    config: SessionConfig,
+    spin: Duration,
 }
 
-impl Drop for OwnedRuntime {
-    fn drop(&mut self) {
-        // A normal shutdown blocks, which would panic if the last clone were dropped in an async task.
-        self.0.take().into_iter().for_each(Runtime::shutdown_background);
+impl fmt::Debug for Client {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Client").field("keyspace", &self.keyspace).finish_non_exhaustive()
     }
 }
 
@@ -57,49 +60,66 @@ impl Client {
     /// Connects to the cluster with the settings of `builder`.
     ///
     /// # Errors
-    /// The errors of [`Builder::connect`], or [`Error::Closed`] if the internal tokio runtime cannot be created.
+    /// The errors of [`Builder::connect`]. [`Error::Runtime`] means that the internal tokio runtime cannot be created.
     pub fn connect(builder: Builder) -> Result<Client, Error> {
-        let runtime = match tokio::runtime::Builder::new_current_thread().enable_io().enable_time().build() {
-            Ok(runtime) => runtime,
-            Err(error) => {
-                tracing::error!(%error, "cannot create the tokio runtime for the blocking client");
-                return Err(Error::Closed { outcome: Outcome::NotApplied });
-            }
-        };
-        let owned = OwnedRuntime(Some(runtime));
-        let inner = owned.block_on(builder.connect())?;
-        Ok(Client { inner, runtime: Arc::new(owned) })
+        let (mut config, spin, connection) = (builder.config()?, builder.spin, PerProcess::new());
+        let first = connection.get_or_try_init(|| Connection::start(config.clone(), spin))?;
+        let (client, map) = first.waiter()?.block_on(builder.open(first.calls.clone()))?;
+        // A forked child must reach the same cluster, in which its keyspace ID is valid, even if the seeds are gone.
+        config.cluster = map.cluster;
+        config.seeds.extend(map.nodes.iter().map(|node| node.client_address.as_ref().unwrap_or(&node.address).clone()));
+        Ok(Client { shared: Arc::new(Shared { connection, config, spin }), keyspace: client.keyspace })
+    }
+
+    /// Returns the async client of this process, and the means to wait for one of its calls.
+    fn prepare(&self) -> Result<(client::Client, Waiter<'_>), Error> {
+        let Shared { connection, config, spin } = &*self.shared;
+        let connection = connection.get_or_try_init(|| Connection::start(config.clone(), *spin))?;
+        Ok((client::Client::new(connection.calls.clone(), self.keyspace), connection.waiter()?))
+    }
+
+    /// Runs a call. The arguments must be converted before: the driver does not run while this thread runs the
+    /// application's iterator or [`IntoBytes`] code inside the runtime.
+    fn run<T>(&self, call: impl AsyncFnOnce(&client::Client) -> Result<T, Error>) -> Result<T, Error> {
+        let (client, waiter) = self.prepare()?;
+        waiter.block_on(call(&client))
+    }
+
+    fn administer(&self, call: impl AsyncFnOnce(&client::Client) -> Result<(), AdminError>) -> Result<(), AdminError> {
+        let (client, waiter) = self.prepare().map_err(|e| AdminError::Unreachable(format!("the cluster: {e}")))?;
+        waiter.block_on(call(&client))
     }
 
     /// Returns a client for another keyspace. See [`crate::Client::keyspace`].
     pub fn keyspace(&self, name: &str) -> Result<Client, Error> {
-        let inner = self.runtime.block_on(self.inner.keyspace(name))?;
-        Ok(Client { inner, runtime: self.runtime.clone() })
+        let keyspace = self.run(async |client| client.keyspace(name).await)?.keyspace;
+        Ok(Client { keyspace, ..self.clone() })
     }
 
     /// Creates an empty keyspace. See [`crate::Client::create_keyspace`].
     pub fn create_keyspace(&self, name: &str) -> Result<(), AdminError> {
-        self.runtime.block_on(self.inner.create_keyspace(name))
+        self.administer(async |client| client.create_keyspace(name).await)
     }
 
     /// Drops a keyspace and its data. See [`crate::Client::drop_keyspace`].
     pub fn drop_keyspace(&self, name: &str) -> Result<(), AdminError> {
-        self.runtime.block_on(self.inner.drop_keyspace(name))
+        self.administer(async |client| client.drop_keyspace(name).await)
     }
 
     /// Reads a key. See [`crate::Client::get`].
     pub fn get(&self, key: impl IntoBytes) -> Result<Option<Value>, Error> {
-        self.runtime.block_on(self.inner.get(key))
+        self.get_with(key, &CallOptions::DEFAULT)
     }
 
     /// Reads a key with per-call options. See [`crate::Client::get_with`].
     pub fn get_with(&self, key: impl IntoBytes, options: &CallOptions) -> Result<Option<Value>, Error> {
-        self.runtime.block_on(self.inner.get_with(key, options))
+        let key = key.into_bytes();
+        self.run(async |client| client.get_with(key, options).await)
     }
 
     /// Sets a key. See [`crate::Client::put`].
     pub fn put(&self, key: impl IntoBytes, value: impl IntoBytes) -> Result<WriteAck, Error> {
-        self.runtime.block_on(self.inner.put(key, value))
+        self.put_with(key, value, &CallOptions::DEFAULT)
     }
 
     /// Sets a key with per-call options. See [`crate::Client::put_with`].
@@ -109,22 +129,24 @@ impl Client {
         value: impl IntoBytes,
         options: &CallOptions,
     ) -> Result<WriteAck, Error> {
-        self.runtime.block_on(self.inner.put_with(key, value, options))
+        let (key, value) = (key.into_bytes(), value.into_bytes());
+        self.run(async |client| client.put_with(key, value, options).await)
     }
 
     /// Deletes a key. See [`crate::Client::delete`].
     pub fn delete(&self, key: impl IntoBytes) -> Result<WriteAck, Error> {
-        self.runtime.block_on(self.inner.delete(key))
+        self.delete_with(key, &CallOptions::DEFAULT)
     }
 
     /// Deletes a key with per-call options. See [`crate::Client::delete_with`].
     pub fn delete_with(&self, key: impl IntoBytes, options: &CallOptions) -> Result<WriteAck, Error> {
-        self.runtime.block_on(self.inner.delete_with(key, options))
+        let key = key.into_bytes();
+        self.run(async |client| client.delete_with(key, options).await)
     }
 
     /// Reads several keys. See [`crate::Client::get_many`].
     pub fn get_many<K: AsRef<[u8]>>(&self, keys: impl IntoIterator<Item = K>) -> MultiGetResults {
-        self.runtime.block_on(self.inner.get_many(keys))
+        self.get_many_with(keys, &CallOptions::DEFAULT)
     }
 
     /// Reads several keys with per-call options. See [`crate::Client::get_many_with`].
@@ -133,7 +155,11 @@ impl Client {
         keys: impl IntoIterator<Item = K>,
         options: &CallOptions,
     ) -> MultiGetResults {
-        self.runtime.block_on(self.inner.get_many_with(keys, options))
+        let keys = batch::keys(keys);
+        match self.prepare() {
+            Ok((client, waiter)) => waiter.block_on(client.get_batch(keys, options)),
+            Err(error) => MultiGetResults::failed(keys.map_or_else(|count| count, |keys| keys.len()), &error),
+        }
     }
 
     /// Sets several keys, not atomically. See [`crate::Client::put_many`].
@@ -141,7 +167,7 @@ impl Client {
         &self,
         pairs: impl IntoIterator<Item = (K, V)>,
     ) -> Vec<Result<WriteAck, Error>> {
-        self.runtime.block_on(self.inner.put_many(pairs))
+        self.put_many_with(pairs, &CallOptions::DEFAULT)
     }
 
     /// Sets several keys with per-call options. See [`crate::Client::put_many_with`].
@@ -150,31 +176,35 @@ impl Client {
         pairs: impl IntoIterator<Item = (K, V)>,
         options: &CallOptions,
     ) -> Vec<Result<WriteAck, Error>> {
-        self.runtime.block_on(self.inner.put_many_with(pairs, options))
+        let pairs = batch::pairs(pairs);
+        match self.prepare() {
+            Ok((client, waiter)) => waiter.block_on(client.put_batch(pairs, options)),
+            Err(error) => vec![Err(error); pairs.map_or_else(|count| count, |pairs| pairs.len())],
+        }
     }
 
     /// Returns the cached cluster map. See [`crate::Client::map`].
     pub fn map(&self) -> Result<Arc<ClusterMap>, Error> {
-        self.runtime.block_on(self.inner.map())
+        self.run(async |client| client.map().await)
     }
 
     /// Asks a store for a newer cluster map. See [`crate::Client::refresh_map`].
     pub fn refresh_map(&self) -> Result<Arc<ClusterMap>, Error> {
-        self.runtime.block_on(self.inner.refresh_map())
+        self.run(async |client| client.refresh_map().await)
     }
 
     /// Returns the client's counters. See [`crate::Client::stats`].
     pub fn stats(&self) -> Result<SessionStats, Error> {
-        self.runtime.block_on(self.inner.stats())
+        self.run(async |client| client.stats().await)
     }
 
     /// Fetches the status report of a node's first store. See [`crate::Client::status`].
     pub fn status(&self, node: NodeId) -> Result<String, Error> {
-        self.runtime.block_on(self.inner.status(node))
+        self.run(async |client| client.status(node).await)
     }
 
     /// Fetches a store's status report. See [`crate::Client::store_status`].
     pub fn store_status(&self, store: StoreId) -> Result<String, Error> {
-        self.runtime.block_on(self.inner.store_status(store))
+        self.run(async |client| client.store_status(store).await)
     }
 }

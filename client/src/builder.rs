@@ -1,15 +1,19 @@
 //! Client configuration and the initial connection to the cluster.
 
-use crate::admin::AdminSettings;
-use crate::client::Client;
-use crate::driver;
-use ringkv_net::{DialError, Dialer};
+use crate::call_queue::CallSender;
+use crate::call_queue::watchdog::Watchdog;
+use crate::client::{Client, TimeLimit};
+use crate::{ClusterMap, driver};
 use ringkv_session::{
-    Address, Call, Cause, ClientId, Command, Completion, Error, KeyspaceId, Outcome, ReadLevel, SessionConfig,
+    Address, ClientId, Command, ConnectionError, Error, HandshakeStatus, KeyspaceId, ReadLevel, SessionConfig,
 };
 use ringkv_wire::ring::topology::DEFAULT_KEYSPACE;
+use std::sync::Arc;
 use std::time::Duration;
+use tokio::runtime::Handle;
 
+/// Maximum number of seeds.
+const SEEDS_MAX: usize = 1024;
 /// The ID that [`DEFAULT_KEYSPACE`] has in a new cluster.
 const FIRST_KEYSPACE: KeyspaceId = KeyspaceId(1);
 
@@ -36,7 +40,7 @@ pub struct Builder {
     attempt_timeout: Duration,
     read_level: ReadLevel,
     connections: usize,
-    spin: Duration,
+    pub(crate) spin: Duration,
 }
 
 impl Default for Builder {
@@ -55,7 +59,7 @@ impl Default for Builder {
 }
 
 impl Builder {
-    /// Adds the `host:port` addresses of any cluster nodes.
+    /// Adds the `host:port` addresses of any cluster nodes, at most 1,024 in total.
     ///
     /// The first seed that replies provides the map of the whole cluster. One seed is enough, but several let the
     /// client connect while some nodes are down. The host is a name, an IPv4 address, or an IPv6 address in brackets.
@@ -63,7 +67,9 @@ impl Builder {
     /// The client resolves a name anew for every connection, and tries all of its IP addresses. It returns to the seeds
     /// whenever no known node answers, so it finds a cluster that has moved if a seed's name follows the nodes.
     pub fn seeds<S: ToString>(mut self, seeds: impl IntoIterator<Item = S>) -> Builder {
-        self.seeds.extend(seeds.into_iter().map(|s| s.to_string()));
+        // One seed above the limit is enough for `connect` to fail, and the iterator may be endless.
+        let room = (SEEDS_MAX + 1).saturating_sub(self.seeds.len());
+        self.seeds.extend(seeds.into_iter().take(room).map(|s| s.to_string()));
         self
     }
 
@@ -123,40 +129,38 @@ impl Builder {
     /// The client spawns a task on the current tokio runtime. The task ends when the client's last clone is dropped.
     ///
     /// # Errors
-    /// - [`Error::Seed`] at once if no seed was given or a seed is malformed. After the connect timeout if every seed
-    ///   has a name that does not resolve, or speaks another protocol.
+    /// - [`Error::Seed`] at once if no seed or more than 1,024 were given, or a seed is malformed. After the connect
+    ///   timeout if every seed has a name that does not resolve, or speaks another protocol.
     /// - [`Error::NoCluster`] after the connect timeout if the seeds still wait for `kvctl cluster init`.
     /// - [`Error::Deadline`] if no seed provides the cluster map within the connect timeout for another reason.
+    ///   [`crate::Failure::unreachable`] has the last reason of each seed.
     /// - [`Error::NoKeyspace`] if the keyspace that [`Builder::keyspace`] has set does not exist.
-    ///
-    /// # Panics
-    /// Panics if called outside a tokio runtime, or on a runtime without I/O and timers enabled.
+    /// - [`Error::Runtime`] outside a tokio runtime, or on a runtime without I/O and timers.
     pub async fn connect(self) -> Result<Client, Error> {
         let config = self.config()?;
-        let seeds = config.seeds.clone();
-        // The session enforces the timeout of each connect.
-        let dialer = Dialer::new(Duration::MAX);
-        let (calls, driver) = driver::start(config, dialer.clone(), self.spin);
-        tokio::spawn(driver);
-        let completion = calls.submit(map_call(self.connect_timeout)).await;
-        let Some(Completion::Map(map)) = completion else { return Err(Error::Closed { outcome: Outcome::NotApplied }) };
-        let map = map.map_err(|error| match &error {
-            Error::Deadline(failure) if failure.cause == Cause::NoCluster => Error::NoCluster,
-            Error::Deadline(_) => explain_unusable_seeds(&dialer, &seeds).map_or(error, Error::Seed),
-            _ => error,
-        })?;
-        let default = map.keyspace(DEFAULT_KEYSPACE).map_or(FIRST_KEYSPACE, |keyspace| keyspace.id);
-        let admin = AdminSettings { seeds, connect_timeout: self.attempt_timeout, call_timeout: self.call_timeout };
-        let client = Client::new(calls, default, admin);
+        let outside = |_| Error::Runtime("it is outside a tokio runtime; use one, or the blocking client".into());
+        let calls = driver::spawn(&Handle::try_current().map_err(outside)?, config, self.spin, Some(Watchdog::get()?));
+        Ok(self.open(calls).await?.0)
+    }
+
+    /// Waits for the first map of a new driver. Returns the client for the builder's keyspace, and the map.
+    pub(crate) async fn open(&self, calls: CallSender) -> Result<(Client, Arc<ClusterMap>), Error> {
+        let (mut client, limit) = (Client::new(calls, FIRST_KEYSPACE), TimeLimit::start(self.connect_timeout));
+        let map = client.map_within(Command::Map, limit).await.map_err(classify)?;
+        client.keyspace = map.keyspace(DEFAULT_KEYSPACE).map_or(FIRST_KEYSPACE, |keyspace| keyspace.id);
         match &self.keyspace {
-            Some(name) => client.keyspace(name).await,
-            None => Ok(client),
+            Some(name) => Ok((client.keyspace_within(name, limit).await?, map)),
+            None => Ok((client, map)),
         }
     }
 
-    fn config(&self) -> Result<SessionConfig, Error> {
+    /// Returns the session's settings, without its client ID.
+    pub(crate) fn config(&self) -> Result<SessionConfig, Error> {
         if self.seeds.is_empty() {
             return Err(Error::Seed("none was given; specify the host:port of at least one node".into()));
+        }
+        if self.seeds.len() > SEEDS_MAX {
+            return Err(Error::Seed(format!("more than {SEEDS_MAX} were given; a few nodes are enough")));
         }
         let seeds: Result<Vec<Address>, _> = self.seeds.iter().map(|seed| seed.parse()).collect();
         let seeds = seeds.map_err(|error| Error::Seed(error.to_string()))?;
@@ -166,23 +170,22 @@ impl Builder {
             attempt_timeout_ms: ms(self.attempt_timeout),
             read_level: self.read_level,
             connections: self.connections,
-            ..SessionConfig::new(seeds, ClientId(rand::random()))
+            ..SessionConfig::new(seeds, ClientId::default())
         })
     }
 }
 
-fn map_call(timeout: Duration) -> Call {
-    let timeout_ms = u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX);
-    Call { timeout_ms: Some(timeout_ms), ..Call::new(Command::Map) }
-}
-
-/// Describes the last error of each seed. Returns `None` if a seed may merely be down or slow.
-fn explain_unusable_seeds(dialer: &Dialer, seeds: &[Address]) -> Option<String> {
-    let explain = |seed: &Address| match dialer.last_error(seed)? {
-        DialError::Io(_) => None,
-        error => Some(format!("{seed}: {error}")),
-    };
-    seeds.iter().map(explain).collect::<Option<Vec<_>>>().map(|errors| errors.join("; "))
+/// Turns the timeout of a connect into a more specific error, if the seeds are not merely down, slow or busy.
+fn classify(error: Error) -> Error {
+    let Some(failure) = error.failure().filter(|failure| !failure.unreachable.is_empty()) else { return error };
+    let mut reasons = failure.unreachable.iter().map(|(_, reason)| reason);
+    if reasons.clone().any(|reason| *reason == ConnectionError::Rejected(HandshakeStatus::NoCluster)) {
+        return Error::NoCluster(failure.describe_unreachable());
+    }
+    if reasons.all(|reason| matches!(reason, ConnectionError::Unusable(_))) {
+        return Error::Seed(failure.describe_unreachable());
+    }
+    error
 }
 
 #[cfg(test)]

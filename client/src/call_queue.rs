@@ -4,23 +4,51 @@
 //! it twice (to submit and to collect), and the driver locks it once per batch. The lock is held briefly and never
 //! across an `await`. Slots are reused, so a call does not allocate.
 
-use ringkv_session::{Call, CallId, Completion, ConnKey};
+pub(crate) mod watchdog;
+
+use crate::clock;
+use crate::fork::Process;
+use ringkv_net::DialError;
+use ringkv_session::{Call, CallId, Completion, ConnKey, SessionConfig};
 use ringkv_wire::hello::Hello;
 use ringkv_wire::prefetch::{prefetch, prefetch_all_lines};
 use std::collections::VecDeque;
 use std::future::poll_fn;
-use std::io;
 use std::mem;
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, Wake, Waker};
 use tokio::net::TcpStream;
+use watchdog::{WAKE_TICKS, Watchdog};
 
 /// When all slots are free, the slot table is deallocated if it has more entries than this.
 const SLOTS_RETAINED: usize = 16_384;
 /// Maximum number of completions delivered per lock acquisition, so that callers are not locked out for long.
 const COMPLETIONS_PER_LOCK: usize = 32;
+
+/// The result of a call: its completion, or the reason why the driver has delivered none.
+pub(crate) type Reply = Result<Completion, Interrupted>;
+
+/// The end of a call without a completion.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Interrupted {
+    pub reason: Reason,
+    /// Whether the driver may have taken the call.
+    pub maybe_sent: bool,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Reason {
+    /// The driver was dropped with its runtime.
+    Closed,
+    /// The driver has exited, because its runtime has no I/O or no timers.
+    UnfitRuntime,
+    /// The call's deadline has passed while the driver was not running.
+    Stalled,
+    /// The driver belongs to an ancestor of this process.
+    Forked,
+}
 
 /// The callers' end of the queue. The driver exits when the last clone is dropped.
 #[derive(Clone, Debug)]
@@ -31,6 +59,9 @@ struct SenderGuard(Arc<CallQueue>);
 
 impl Drop for SenderGuard {
     fn drop(&mut self) {
+        if !self.0.process.is_current() {
+            return;
+        }
         let mut inner = self.0.lock();
         inner.senders_dropped = true;
         let driver = inner.driver.take();
@@ -39,8 +70,12 @@ impl Drop for SenderGuard {
     }
 }
 
-#[derive(Default)]
 struct CallQueue {
+    /// The process of the driver. Another process must not even take the lock; see [`crate::fork`].
+    process: Process,
+    config: SessionConfig,
+    /// `None` if the callers themselves run the driver.
+    watchdog: Option<Watchdog>,
     state: Mutex<QueueState>,
     /// True if `QueueState::abandoned` may be non-empty. The driver checks this without taking the lock.
     any_abandoned: AtomicBool,
@@ -52,24 +87,43 @@ impl CallQueue {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Queues a call and wakes the driver. Returns the call's slot, or `None` if the driver has exited.
-    fn submit(&self, call: Call, waker: Waker) -> Option<usize> {
+    /// Queues a call and wakes the driver. Returns the call's slot. Fails if the driver has exited.
+    fn submit(self: &Arc<Self>, call: Call, waker: Waker) -> Result<usize, Reason> {
+        let now_ns = clock::coarse_ns();
+        let deadline_ns = now_ns.saturating_add(self.config.timeout_ms(&call).saturating_mul(1_000_000));
         let mut inner = self.lock();
-        if inner.closed {
-            return None;
+        if let Some(reason) = inner.closed {
+            return Err(reason);
         }
-        let slot = inner.allocate_slot(waker);
-        inner.events.calls.push_back((call, SlotId(slot)));
-        let driver = inner.driver.take();
+        let slot = inner.allocate_slot(SlotState::Waiting { waker, deadline_ns });
+        inner.events.calls.push_back((call, SlotId(slot), now_ns));
+        let (driver, was_watched) = (inner.driver.take(), mem::replace(&mut inner.is_watched, true));
         drop(inner);
         driver.into_iter().for_each(Waker::wake);
-        Some(slot)
+        if !was_watched && let Some(watchdog) = &self.watchdog {
+            watchdog.watch(Arc::downgrade(self));
+        }
+        Ok(slot)
+    }
+
+    /// Ends the caller's use of a slot, and returns the slot's state. The driver cancels a call that it still has.
+    fn release(&self, mut inner: MutexGuard<'_, QueueState>, slot: usize) -> SlotState {
+        let is_settled = matches!(
+            inner.slots[slot],
+            SlotState::Done(_) | SlotState::Interrupted(Interrupted { maybe_sent: false, .. })
+        );
+        if is_settled || inner.closed.is_some() {
+            return inner.free_slot(slot);
+        }
+        inner.abandoned.push(slot);
+        self.any_abandoned.store(true, Ordering::Release);
+        mem::replace(&mut inner.slots[slot], SlotState::Abandoned)
     }
 
     /// Adds an event using `push` and wakes the driver. Does nothing if the driver has exited.
     fn notify(&self, push: impl FnOnce(&mut Events)) {
         let mut inner = self.lock();
-        if inner.closed {
+        if inner.closed.is_some() {
             return;
         }
         push(&mut inner.events);
@@ -86,12 +140,13 @@ impl std::fmt::Debug for CallQueue {
 }
 
 /// The result of a connection attempt: the peer's handshake reply and the stream.
-pub(crate) type ConnectResult = io::Result<(Hello, TcpStream)>;
+pub(crate) type ConnectResult = Result<(Hello, TcpStream), DialError>;
 
 /// Events that the driver has not processed yet.
 #[derive(Default)]
 pub(crate) struct Events {
-    pub calls: VecDeque<(Call, SlotId)>,
+    /// The calls, each with its submission time on the coarse clock.
+    pub calls: VecDeque<(Call, SlotId, u64)>,
     /// Finished connection attempts.
     pub connected: Vec<(ConnKey, ConnectResult)>,
     /// Sockets that may be readable or writable. A socket appears at most twice, once per direction.
@@ -127,22 +182,44 @@ struct QueueState {
     driver: Option<Waker>,
     /// True once the last [`CallSender`] has been dropped.
     senders_dropped: bool,
-    /// True once the [`CallReceiver`] has been dropped.
-    closed: bool,
+    /// Set once the [`CallReceiver`] has been dropped.
+    closed: Option<Reason>,
+    /// Whether the watchdog checks this queue.
+    is_watched: bool,
+    /// The number of the watchdog's checks since the driver last looked for events.
+    silent_ticks: u32,
 }
 
 /// The state of the slot through which one call receives its completion.
 enum SlotState {
     Free,
-    Waiting(Waker),
+    /// The deadline is on the coarse clock, and only the watchdog uses it.
+    Waiting {
+        waker: Waker,
+        deadline_ns: u64,
+    },
     Done(Completion),
+    /// The caller has been woken to give up. A completion that arrives before it does still takes precedence.
+    Interrupted(Interrupted),
     /// The caller dropped its future, and the driver has not cancelled the call yet.
     Abandoned,
 }
 
+impl SlotState {
+    /// Interrupts the call if it is waiting, and returns its waker.
+    fn interrupt(&mut self, interrupted: Interrupted) -> Option<Waker> {
+        match mem::replace(self, SlotState::Interrupted(interrupted)) {
+            SlotState::Waiting { waker, .. } => Some(waker),
+            other => {
+                *self = other;
+                None
+            }
+        }
+    }
+}
+
 impl QueueState {
-    fn allocate_slot(&mut self, waker: Waker) -> usize {
-        let waiting = SlotState::Waiting(waker);
+    fn allocate_slot(&mut self, waiting: SlotState) -> usize {
         if let Some(slot) = self.free.pop() {
             self.slots[slot] = waiting;
             return slot;
@@ -169,17 +246,21 @@ impl QueueState {
             return None;
         }
         match mem::replace(&mut self.slots[slot], SlotState::Done(completion)) {
-            SlotState::Waiting(waker) => Some(waker),
+            SlotState::Waiting { waker, .. } => Some(waker),
             _ => None,
         }
     }
 }
 
 impl CallSender {
-    /// Returns a future that submits `call` to the driver. It resolves to `None` if the driver has exited. Dropping the
-    /// future cancels the call.
+    /// Returns a future that submits `call` to the driver. Dropping the future cancels the call.
     pub fn submit(&self, call: Call) -> CallFuture<'_> {
         CallFuture { queue: &self.0.0, call: Some(call), slot: None }
+    }
+
+    /// Returns the settings with which the session was created.
+    pub fn config(&self) -> &SessionConfig {
+        &self.0.0.config
     }
 }
 
@@ -188,50 +269,48 @@ impl CallSender {
 /// It is written by hand to stay small. Each nested `async fn` would hold its own copy of the call, and thousands of
 /// such futures would not fit in the CPU caches.
 pub(crate) struct CallFuture<'a> {
-    queue: &'a CallQueue,
+    queue: &'a Arc<CallQueue>,
     call: Option<Call>,
     slot: Option<usize>,
 }
 
 impl Future for CallFuture<'_> {
-    type Output = Option<Completion>;
+    type Output = Reply;
 
-    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Completion>> {
-        let Some(slot) = self.slot else {
-            self.slot = self.call.take().and_then(|call| self.queue.submit(call, cx.waker().clone()));
-            return if self.slot.is_some() { Poll::Pending } else { Poll::Ready(None) };
-        };
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Reply> {
+        if !self.queue.process.is_current() {
+            return Poll::Ready(Err(Interrupted { reason: Reason::Forked, maybe_sent: self.call.is_none() }));
+        }
+        if let Some(call) = self.call.take() {
+            let submitted = self.queue.submit(call, cx.waker().clone());
+            self.slot = Some(submitted.map_err(|reason| Interrupted { reason, maybe_sent: false })?);
+            return Poll::Pending;
+        }
+        let ended = Interrupted { reason: Reason::Closed, maybe_sent: true };
+        let slot = self.slot.ok_or(ended)?;
         let mut inner = self.queue.lock();
-        if !inner.closed
-            && let SlotState::Waiting(waker) = &mut inner.slots[slot]
-        {
+        if let SlotState::Waiting { waker, .. } = &mut inner.slots[slot] {
             let before = (!waker.will_wake(cx.waker())).then(|| mem::replace(waker, cx.waker().clone()));
             // Unlock first: dropping a waker can run arbitrary code.
             drop(inner);
             drop(before);
             return Poll::Pending;
         }
-        let state = inner.free_slot(slot);
-        drop(inner);
         self.slot = None;
-        Poll::Ready(if let SlotState::Done(completion) = state { Some(completion) } else { None })
+        Poll::Ready(match self.queue.release(inner, slot) {
+            SlotState::Done(completion) => Ok(completion),
+            SlotState::Interrupted(interrupted) => Err(interrupted),
+            _ => Err(ended),
+        })
     }
 }
 
 impl Drop for CallFuture<'_> {
     fn drop(&mut self) {
-        let Some(slot) = self.slot else { return };
-        let mut inner = self.queue.lock();
-        let state = if inner.closed || matches!(inner.slots[slot], SlotState::Done(_)) {
-            inner.free_slot(slot)
-        } else {
-            inner.abandoned.push(slot);
-            self.queue.any_abandoned.store(true, Ordering::Release);
-            mem::replace(&mut inner.slots[slot], SlotState::Abandoned)
-        };
-        // Unlock first: the state may hold a waker, and dropping it can run arbitrary code.
-        drop(inner);
-        drop(state);
+        if let Some(slot) = self.slot.filter(|_| self.queue.process.is_current()) {
+            // The state is dropped after the unlock: it may hold a waker, and dropping that can run arbitrary code.
+            drop(self.queue.release(self.queue.lock(), slot));
+        }
     }
 }
 
@@ -258,7 +337,7 @@ impl Wake for SocketWaker {
     }
 }
 
-/// The driver's end of the queue. Dropping it resolves all pending calls to `None`.
+/// The driver's end of the queue. Dropping it interrupts all pending calls.
 pub(crate) struct CallReceiver {
     queue: Arc<CallQueue>,
     /// Maps a session slot ([`CallId::slot`]) to the call that occupies it and that call's queue slot.
@@ -267,14 +346,23 @@ pub(crate) struct CallReceiver {
     session_slots: Vec<usize>,
     /// A scratch buffer for `complete`, kept to avoid allocations.
     wakers: Vec<Waker>,
+    /// The reason that the callers learn when the receiver is dropped.
+    pub exit_reason: Reason,
 }
 
 /// Creates a queue and returns its two ends.
-pub(crate) fn channel() -> (CallSender, CallReceiver) {
-    let queue = Arc::new(CallQueue::default());
+pub(crate) fn channel(config: SessionConfig, watchdog: Option<Watchdog>) -> (CallSender, CallReceiver) {
+    let (process, state, any_abandoned) = (Process::current(), Mutex::default(), AtomicBool::new(false));
+    let queue = Arc::new(CallQueue { process, config, watchdog, state, any_abandoned });
     (
         CallSender(Arc::new(SenderGuard(queue.clone()))),
-        CallReceiver { queue, waiting: Vec::new(), session_slots: Vec::new(), wakers: Vec::new() },
+        CallReceiver {
+            queue,
+            waiting: Vec::new(),
+            session_slots: Vec::new(),
+            wakers: Vec::new(),
+            exit_reason: Reason::Closed,
+        },
     )
 }
 
@@ -284,10 +372,11 @@ pub(crate) struct SlotId(usize);
 
 impl CallReceiver {
     /// Waits for events and appends them to `events`. Returns false if there are none and all senders are dropped.
+    /// Also returns when the watchdog asks for a sign of the driver.
     pub async fn recv(&self, events: &mut Events) -> bool {
         poll_fn(|cx| {
             let mut inner = self.queue.lock();
-            if !inner.events.is_empty() {
+            if mem::take(&mut inner.silent_ticks) >= WAKE_TICKS || !inner.events.is_empty() {
                 events.append(&mut inner.events);
                 return Poll::Ready(true);
             }
@@ -302,7 +391,9 @@ impl CallReceiver {
 
     /// Appends any queued events to `events` without waiting.
     pub fn try_recv(&self, events: &mut Events) {
-        events.append(&mut self.queue.lock().events);
+        let mut inner = self.queue.lock();
+        inner.silent_ticks = 0;
+        events.append(&mut inner.events);
     }
 
     /// Creates the waker for the socket of connection `key`.
@@ -313,7 +404,7 @@ impl CallReceiver {
     /// Returns true if [`CallReceiver::recv`] would wait.
     pub fn is_idle(&self) -> bool {
         let inner = self.queue.lock();
-        inner.events.is_empty() && !inner.senders_dropped
+        inner.events.is_empty() && !inner.senders_dropped && inner.silent_ticks < WAKE_TICKS
     }
 
     /// Associates the ID that the session assigned to a call with the call's queue slot.
@@ -378,11 +469,13 @@ impl CallReceiver {
 impl Drop for CallReceiver {
     fn drop(&mut self) {
         let mut inner = self.queue.lock();
-        inner.closed = true;
+        inner.closed = Some(self.exit_reason);
         let events = mem::take(&mut inner.events);
-        let waker_of =
-            |state: &SlotState| if let SlotState::Waiting(waker) = state { Some(waker.clone()) } else { None };
-        let wakers: Vec<Waker> = inner.slots.iter().filter_map(waker_of).collect();
+        let interrupt =
+            |slot: &mut SlotState, maybe_sent| slot.interrupt(Interrupted { reason: self.exit_reason, maybe_sent });
+        let mut wakers: Vec<Waker> =
+            events.calls.iter().filter_map(|(_, SlotId(slot), _)| interrupt(&mut inner.slots[*slot], false)).collect();
+        wakers.extend(inner.slots.iter_mut().filter_map(|slot| interrupt(slot, true)));
         drop(inner);
         drop(events);
         wakers.into_iter().for_each(Waker::wake);
@@ -390,25 +483,32 @@ impl Drop for CallReceiver {
 }
 
 #[cfg(test)]
-mod tests {
+pub(crate) mod tests {
     use super::*;
-    use crate::clock;
-    use ringkv_session::{ClientId, Command, Session, SessionConfig};
+    use ringkv_session::{ClientId, Command, Session};
     use std::pin::pin;
 
     fn poll<T>(future: Pin<&mut impl Future<Output = T>>) -> Poll<T> {
         future.poll(&mut Context::from_waker(Waker::noop()))
     }
 
+    fn config() -> SessionConfig {
+        SessionConfig::new(Vec::new(), ClientId([1; 16]))
+    }
+
+    pub(crate) fn channel() -> (CallSender, CallReceiver) {
+        super::channel(config(), None)
+    }
+
     fn session() -> Session {
-        Session::new(SessionConfig::new(Vec::new(), ClientId([1; 16])), clock::now(), 0)
+        Session::new(config(), clock::now(), 0)
     }
 
     /// Submits all queued calls to the session and returns their IDs.
     fn submit_queued(receiver: &mut CallReceiver, session: &mut Session) -> Vec<CallId> {
         let mut events = Events::default();
         receiver.try_recv(&mut events);
-        let id = |(call, slot_id)| {
+        let id = |(call, slot_id, _)| {
             let id = session.submit(clock::now(), call);
             receiver.register(id, slot_id);
             id
@@ -427,7 +527,7 @@ mod tests {
             assert!(poll(future.as_mut()).is_pending());
             receiver.complete(&mut vec![(ids[0], Completion::Get(Ok(None)))]);
             assert_eq!(free(&calls), 0, "the slot holds the completion");
-            assert!(matches!(poll(future.as_mut()), Poll::Ready(Some(Completion::Get(Ok(None))))));
+            assert!(matches!(poll(future.as_mut()), Poll::Ready(Ok(Completion::Get(Ok(None))))));
         }
         assert_eq!(free(&calls), 1);
         for completed in [true, false] {
@@ -481,9 +581,9 @@ mod tests {
         submit_queued(&mut receiver, &mut session);
         assert!(poll(queued.as_mut()).is_pending());
         drop(receiver);
-        assert!(matches!(poll(registered.as_mut()), Poll::Ready(None)));
-        assert!(matches!(poll(queued.as_mut()), Poll::Ready(None)));
-        assert!(matches!(poll(pin!(calls.submit(Call::new(Command::Map)))), Poll::Ready(None)), "new calls must fail");
+        let closed = |maybe_sent| Poll::Ready(Err(Interrupted { reason: Reason::Closed, maybe_sent }));
+        assert_eq!((poll(registered.as_mut()), poll(queued.as_mut())), (closed(true), closed(false)));
+        assert_eq!(poll(pin!(calls.submit(Call::new(Command::Map)))), closed(false), "new calls must fail");
     }
 
     #[test]

@@ -57,9 +57,11 @@ impl Seeds {
     pub fn explain(&self, error: &Error) -> String {
         let (source, remedy) = self.source_and_remedy();
         let reason = match error {
-            Error::Deadline(_) => format!("no node answered in time; is kvnode running? Start it, or {remedy}"),
+            Error::Deadline(failure) if !failure.unreachable.is_empty() => {
+                return self.explain_cause(&failure.describe_unreachable());
+            }
             Error::NoKeyspace(_) => return format!("{error}; choose another with --keyspace, or {remedy}"),
-            Error::NoCluster => format!("{error}, or {remedy}"),
+            Error::NoCluster(_) => format!("{error}, or {remedy}"),
             _ => format!("{error}; {remedy}"),
         };
         format!("cannot connect to {} ({source}): {reason}", self.addresses.join(", "))

@@ -1,16 +1,19 @@
 //! The async client handle.
 
-use crate::admin::AdminSettings;
+mod admin;
+pub(crate) mod batch;
+mod results;
+
 use crate::bytes::IntoBytes;
 use crate::call_queue::{CallFuture, CallSender};
 use crate::options::CallOptions;
-use crate::{
-    Builder, ClusterMap, Error, KeyspaceId, MultiGetResults, NodeId, Outcome, SessionStats, StoreId, Value, WriteAck,
-};
+use crate::{Builder, ClusterMap, Error, KeyspaceId, MultiGetResults, NodeId, SessionStats, StoreId, Value, WriteAck};
+use batch::Batch;
 use bytes::Bytes;
 use futures_util::FutureExt;
-use ringkv_session::{Command, Completion, Keys};
+use ringkv_session::{Command, Keys};
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 /// An async client for one keyspace of a ringkv cluster. Create one with [`Client::builder`].
 ///
@@ -21,8 +24,7 @@ use std::sync::Arc;
 #[derive(Clone, Debug)]
 pub struct Client {
     calls: CallSender,
-    keyspace: KeyspaceId,
-    pub(crate) admin: Arc<AdminSettings>,
+    pub(crate) keyspace: KeyspaceId,
 }
 
 impl Client {
@@ -37,8 +39,8 @@ impl Client {
         Builder::default()
     }
 
-    pub(crate) fn new(calls: CallSender, keyspace: KeyspaceId, admin: AdminSettings) -> Client {
-        Client { calls, keyspace, admin: Arc::new(admin) }
+    pub(crate) fn new(calls: CallSender, keyspace: KeyspaceId) -> Client {
+        Client { calls, keyspace }
     }
 
     /// Returns a client for the keyspace `name` that shares this client's connections.
@@ -57,9 +59,13 @@ impl Client {
     /// # Errors
     /// [`Error::NoKeyspace`] if the cluster has no keyspace with this name, and the errors of [`Client::refresh_map`].
     pub async fn keyspace(&self, name: &str) -> Result<Client, Error> {
-        let mut map = self.map().await?;
+        self.keyspace_within(name, self.time_limit()).await
+    }
+
+    pub(crate) async fn keyspace_within(&self, name: &str, limit: TimeLimit) -> Result<Client, Error> {
+        let mut map = self.map_within(Command::Map, limit).await?;
         if map.keyspace(name).is_none() {
-            map = self.refresh_map().await?;
+            map = self.map_within(Command::RefreshMap { min_epoch: 0 }, limit).await?;
         }
         let found = map.keyspace(name).ok_or_else(|| Error::NoKeyspace(name.into()))?;
         Ok(Client { keyspace: found.id, ..self.clone() })
@@ -86,7 +92,7 @@ impl Client {
     /// - [`Error::Rejected`] if the store cannot serve the read, for example because the data is unreadable.
     /// - [`Error::KeyspaceDropped`] if the keyspace was dropped.
     /// - [`Error::Overloaded`] if the client's pending calls exceed its memory limit.
-    /// - [`Error::Closed`] if the client's runtime has shut down.
+    /// - [`Error::Closed`] if the client's runtime has shut down, and [`Error::Forked`] in a forked child.
     pub fn get(&self, key: impl IntoBytes) -> impl Future<Output = Result<Option<Value>, Error>> {
         self.get_with(key, &CallOptions::DEFAULT)
     }
@@ -97,7 +103,7 @@ impl Client {
         key: impl IntoBytes,
         options: &CallOptions,
     ) -> impl Future<Output = Result<Option<Value>, Error>> {
-        self.submit(Command::Get { keyspace: self.keyspace, key: key.into_bytes() }, options).map(get_result)
+        self.submit(Command::Get { keyspace: self.keyspace, key: key.into_bytes() }, options).map(results::get)
     }
 
     /// Sets `key` to `value` and returns the version of the write.
@@ -122,7 +128,7 @@ impl Client {
     /// - [`Error::ResultEvicted`] if the write was applied but its version is no longer known.
     /// - [`Error::KeyspaceDropped`] if the keyspace was dropped.
     /// - [`Error::Overloaded`] if the client's pending calls exceed its memory limit.
-    /// - [`Error::Closed`] if the client's runtime has shut down.
+    /// - [`Error::Closed`] if the client's runtime has shut down, and [`Error::Forked`] in a forked child.
     pub fn put(&self, key: impl IntoBytes, value: impl IntoBytes) -> impl Future<Output = Result<WriteAck, Error>> {
         self.put_with(key, value, &CallOptions::DEFAULT)
     }
@@ -135,7 +141,7 @@ impl Client {
         options: &CallOptions,
     ) -> impl Future<Output = Result<WriteAck, Error>> {
         let (keyspace, key, value) = (self.keyspace, key.into_bytes(), value.into_bytes());
-        self.submit(Command::Put { keyspace, key, value }, options).map(write_result)
+        self.submit(Command::Put { keyspace, key, value }, options).map(results::write)
     }
 
     /// Deletes `key`. Succeeds even if the key is absent.
@@ -161,13 +167,14 @@ impl Client {
         key: impl IntoBytes,
         options: &CallOptions,
     ) -> impl Future<Output = Result<WriteAck, Error>> {
-        self.submit(Command::Delete { keyspace: self.keyspace, key: key.into_bytes() }, options).map(write_result)
+        self.submit(Command::Delete { keyspace: self.keyspace, key: key.into_bytes() }, options).map(results::write)
     }
 
     /// Reads several keys and returns one result per key, in input order.
     ///
     /// Each key is read linearizably, but the results are not a snapshot across keys. The client splits the keys into
-    /// requests as needed. Each key can fail on its own, with the errors of [`Client::get`].
+    /// requests as needed. Each key can fail on its own, with the errors of [`Client::get`]. A call above the
+    /// [size limit](crate#limits) fails as a whole.
     ///
     /// ```no_run
     /// # async fn example(client: ringkv::Client) {
@@ -191,15 +198,22 @@ impl Client {
         keys: impl IntoIterator<Item = K>,
         options: &CallOptions,
     ) -> MultiGetResults {
-        let keys: Keys = keys.into_iter().collect();
+        self.get_batch(batch::keys(keys), options).await
+    }
+
+    pub(crate) async fn get_batch(&self, keys: Batch<Keys>, options: &CallOptions) -> MultiGetResults {
+        let keys = match keys {
+            Ok(keys) => keys,
+            Err(count) => return MultiGetResults::failed(count, &Error::CallSize),
+        };
         let count = keys.len();
-        get_many_result(self.submit(Command::GetMany { keyspace: self.keyspace, keys }, options).await, count)
+        results::get_many(self.submit(Command::GetMany { keyspace: self.keyspace, keys }, options).await, count)
     }
 
     /// Sets several keys and returns one result per pair, in input order.
     ///
     /// The call is not atomic: each pair can fail on its own, with the errors of [`Client::put`]. If a key appears
-    /// twice, either value may win.
+    /// twice, either value may win. A call above the [size limit](crate#limits) fails as a whole.
     ///
     /// ```no_run
     /// # async fn example(client: ringkv::Client) {
@@ -224,9 +238,20 @@ impl Client {
         pairs: impl IntoIterator<Item = (K, V)>,
         options: &CallOptions,
     ) -> Vec<Result<WriteAck, Error>> {
-        let pairs: Vec<(Bytes, Bytes)> = pairs.into_iter().map(|(k, v)| (k.into_bytes(), v.into_bytes())).collect();
+        self.put_batch(batch::pairs(pairs), options).await
+    }
+
+    pub(crate) async fn put_batch(
+        &self,
+        pairs: Batch<Vec<(Bytes, Bytes)>>,
+        options: &CallOptions,
+    ) -> Vec<Result<WriteAck, Error>> {
+        let pairs = match pairs {
+            Ok(pairs) => pairs,
+            Err(count) => return vec![Err(Error::CallSize); count],
+        };
         let count = pairs.len();
-        write_many_result(self.submit(Command::PutMany { keyspace: self.keyspace, pairs }, options).await, count)
+        results::write_many(self.submit(Command::PutMany { keyspace: self.keyspace, pairs }, options).await, count)
     }
 
     /// Returns the client's cached cluster map: the nodes, keyspaces and shards. Does not contact the cluster.
@@ -241,7 +266,7 @@ impl Client {
     /// # Errors
     /// [`Error::Closed`] if the client's runtime has shut down.
     pub async fn map(&self) -> Result<Arc<ClusterMap>, Error> {
-        map(self.submit(Command::Map, &CallOptions::new()).await)
+        self.map_within(Command::Map, self.time_limit()).await
     }
 
     /// Asks a store for its cluster map, and returns the newer of that map and the cached one.
@@ -252,12 +277,16 @@ impl Client {
     /// # Errors
     /// [`Error::Deadline`] if no store replies before the call timeout, and the error of [`Client::map`].
     pub async fn refresh_map(&self) -> Result<Arc<ClusterMap>, Error> {
-        self.map_since(0).await
+        self.map_within(Command::RefreshMap { min_epoch: 0 }, self.time_limit()).await
     }
 
-    /// Refreshes the map until it has at least the epoch `min_epoch`.
-    pub(crate) async fn map_since(&self, min_epoch: u64) -> Result<Arc<ClusterMap>, Error> {
-        map(self.submit(Command::RefreshMap { min_epoch }, &CallOptions::new()).await)
+    /// Runs a command that returns the map.
+    pub(crate) async fn map_within(&self, command: Command, limit: TimeLimit) -> Result<Arc<ClusterMap>, Error> {
+        results::map(self.submit(command, &CallOptions::new().timeout(limit.left())).await)
+    }
+
+    fn time_limit(&self) -> TimeLimit {
+        TimeLimit::start(Duration::from_millis(self.calls.config().call_timeout_ms))
     }
 
     /// Returns the counters and latency breakdown of this client and all of its clones.
@@ -272,7 +301,7 @@ impl Client {
     /// # Errors
     /// [`Error::Closed`] if the client's runtime has shut down.
     pub async fn stats(&self) -> Result<SessionStats, Error> {
-        stats(self.submit(Command::Stats, &CallOptions::new()).await)
+        results::stats(self.submit(Command::Stats, &CallOptions::new()).await)
     }
 
     /// Fetches the status report of the first store of `node`, as JSON text.
@@ -294,9 +323,9 @@ impl Client {
     /// # Errors
     /// - [`Error::Rejected`] if the store is not in the cluster map or rejects the request.
     /// - [`Error::Deadline`] if the store does not reply before the call timeout.
-    /// - [`Error::Closed`] if the client's runtime has shut down.
+    /// - [`Error::Closed`] if the client's runtime has shut down, and [`Error::Forked`] in a forked child.
     pub async fn store_status(&self, store: StoreId) -> Result<String, Error> {
-        status(self.submit(Command::Status { store }, &CallOptions::new()).await)
+        results::status(self.submit(Command::Status { store }, &CallOptions::new()).await)
     }
 
     fn submit(&self, command: Command, options: &CallOptions) -> CallFuture<'_> {
@@ -304,54 +333,19 @@ impl Client {
     }
 }
 
-// These functions extract each method's result from a completion. `None` means that the driver was dropped with its
-// runtime. A write may have been sent by then, so its outcome is unknown.
-
-fn get_result(completion: Option<Completion>) -> Result<Option<Value>, Error> {
-    match completion {
-        Some(Completion::Get(result)) => result,
-        _ => Err(Error::Closed { outcome: Outcome::NotApplied }),
-    }
+/// The timeout of a method that makes several calls.
+#[derive(Clone, Copy)]
+pub(crate) struct TimeLimit {
+    start: Instant,
+    timeout: Duration,
 }
 
-fn write_result(completion: Option<Completion>) -> Result<WriteAck, Error> {
-    match completion {
-        Some(Completion::Write(result)) => result,
-        _ => Err(Error::Closed { outcome: Outcome::Unknown }),
+impl TimeLimit {
+    pub fn start(timeout: Duration) -> TimeLimit {
+        TimeLimit { start: Instant::now(), timeout }
     }
-}
 
-fn get_many_result(completion: Option<Completion>, count: usize) -> MultiGetResults {
-    match completion {
-        Some(Completion::GetMany(results)) => results,
-        _ => MultiGetResults::failed(count, &Error::Closed { outcome: Outcome::NotApplied }),
-    }
-}
-
-fn write_many_result(completion: Option<Completion>, count: usize) -> Vec<Result<WriteAck, Error>> {
-    match completion {
-        Some(Completion::WriteMany(results)) => results,
-        _ => vec![Err(Error::Closed { outcome: Outcome::Unknown }); count],
-    }
-}
-
-fn map(completion: Option<Completion>) -> Result<Arc<ClusterMap>, Error> {
-    match completion {
-        Some(Completion::Map(result)) => result,
-        _ => Err(Error::Closed { outcome: Outcome::NotApplied }),
-    }
-}
-
-fn stats(completion: Option<Completion>) -> Result<SessionStats, Error> {
-    match completion {
-        Some(Completion::Stats(result)) => result.map(|stats| *stats),
-        _ => Err(Error::Closed { outcome: Outcome::NotApplied }),
-    }
-}
-
-fn status(completion: Option<Completion>) -> Result<String, Error> {
-    match completion {
-        Some(Completion::Status(result)) => result,
-        _ => Err(Error::Closed { outcome: Outcome::NotApplied }),
+    fn left(self) -> Duration {
+        self.timeout.saturating_sub(self.start.elapsed())
     }
 }

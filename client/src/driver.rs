@@ -3,17 +3,21 @@
 //! The driver feeds calls and socket events to the session and carries out the resulting actions. It does the I/O of
 //! all connections itself, and contains no protocol logic.
 
-use crate::call_queue::{self, CallReceiver, CallSender, ConnectResult, Events};
+use crate::call_queue::watchdog::Watchdog;
+use crate::call_queue::{self, CallReceiver, CallSender, ConnectResult, Events, Reason};
 use crate::clock;
+use crate::fork::ProcessLocal;
 use crate::socket::Socket;
 use bytes::Bytes;
-use ringkv_net::Dialer;
-use ringkv_session::{Actions, ConnKey, Now, Session, SessionConfig};
+use ringkv_net::{DialError, Dialer, unique_id};
+use ringkv_session::{Actions, ClientId, ConnKey, ConnectionError, Now, Session, SessionConfig};
 use std::collections::BTreeMap;
 use std::future::poll_fn;
 use std::pin::pin;
 use std::task::Poll;
 use std::time::Duration;
+use tokio::net::UnixDatagram;
+use tokio::runtime::Handle;
 use tokio::time::Instant;
 
 /// Maximum number of consecutive reads from one socket, so that other sockets are not starved.
@@ -23,31 +27,36 @@ const READS_PER_POLL: usize = 16;
 /// Slicing finishes started calls while their state is still in the CPU caches. Starting a whole backlog at once would
 /// lower throughput just when the client needs to catch up.
 const SLICE_KEYS: usize = 512;
-/// Target for the mean time that calls wait in the backlog. Neither their timeout nor the session's memory limit
-/// applies until they are submitted, so this wait needs its own bound.
+/// Target for the mean time that calls wait in the backlog. The session enforces neither their timeout nor its memory
+/// limit until they are submitted, so this wait needs its own bound.
 const QUEUE_DELAY_TARGET_NS: u64 = 50_000_000;
 /// Maximum sleep time. It bounds the error from a system suspend, during which tokio's clock may stop.
 const SLEEP_MAX: Duration = Duration::from_secs(3600);
 
-/// Creates a session. Returns its call queue and the driver future, which runs until the last [`CallSender`] is
-/// dropped.
+/// Creates a session with a new client ID, and spawns its driver on `runtime`. The driver runs until the last
+/// [`CallSender`] is dropped.
 ///
 /// The driver busy-polls for `spin` before it sleeps; see [`crate::Builder::spin`].
-pub(crate) fn start(
-    config: SessionConfig,
-    dialer: Dialer,
-    spin: Duration,
-) -> (CallSender, impl Future<Output = ()> + Send + 'static) {
-    let (calls, receiver) = call_queue::channel();
+pub(crate) fn spawn(runtime: &Handle, config: SessionConfig, spin: Duration, watchdog: Option<Watchdog>) -> CallSender {
+    let client = ClientId((u128::from(unique_id()) << 64 | u128::from(unique_id())).to_le_bytes());
+    let config = SessionConfig { client, ..config };
+    let (calls, receiver) = call_queue::channel(config.clone(), watchdog);
     let driver = Driver {
-        session: Session::new(config, clock::now(), rand::random()),
+        session: Session::new(config, clock::now(), unique_id()),
         receiver,
-        dialer,
+        // The session enforces the timeout of each connect.
+        dialer: Dialer::new(Duration::MAX),
         sockets: BTreeMap::new(),
         actions: Actions::default(),
         spin,
     };
-    (calls, driver.run())
+    runtime.spawn(ProcessLocal::new(Box::pin(driver.run())));
+    calls
+}
+
+/// Returns whether the current runtime has timers and I/O. Tokio tells that only by panicking.
+fn is_runtime_fit() -> bool {
+    std::panic::catch_unwind(|| drop((tokio::time::sleep(Duration::ZERO), UnixDatagram::unbound()))).is_ok()
 }
 
 /// Yields to the tasks that are ready to run. Unlike `tokio::task::yield_now`, this does not make the runtime poll for
@@ -83,6 +92,10 @@ struct Driver {
 
 impl Driver {
     async fn run(mut self) {
+        if !is_runtime_fit() {
+            self.receiver.exit_reason = Reason::UnfitRuntime;
+            return;
+        }
         let (mut events, mut sliced_ns) = (Events::default(), 0);
         let (mut timer, mut timer_ns) = (pin!(tokio::time::sleep(Duration::ZERO)), u64::MAX);
         self.poll_session(clock::now());
@@ -133,22 +146,26 @@ impl Driver {
     /// Submits the oldest calls to the session, until both [`SLICE_KEYS`] keys and `min_calls` calls are reached.
     fn submit_slice(&mut self, now: Now, events: &mut Events, min_calls: usize) {
         let (mut calls, mut keys) = (0, 0);
+        let coarse_ns = clock::coarse_ns().saturating_sub(clock::COARSE_STEP_NS);
         while (keys < SLICE_KEYS || calls < min_calls)
-            && let Some((call, slot_id)) = events.calls.pop_front()
+            && let Some((call, slot_id, submitted_ns)) = events.calls.pop_front()
         {
             (calls, keys) = (calls + 1, keys + call.command.key_count());
-            let id = self.session.submit(now, call);
+            // A call's timeout includes its wait for the driver.
+            let boot_ns = now.boot_ns.saturating_sub(coarse_ns.saturating_sub(submitted_ns));
+            let id = self.session.submit(Now { boot_ns, ..now }, call);
             self.receiver.register(id, slot_id);
         }
     }
 
-    /// Busy-polls the runtime until an event arrives or the spin time has passed.
+    /// Busy-polls the runtime until an event arrives, the spin time has passed or the session has work.
     async fn spin(&self) {
         if self.spin.is_zero() {
             return;
         }
-        let since = Instant::now();
-        while self.receiver.is_idle() && since.elapsed() < self.spin {
+        let until_due = Duration::from_nanos(self.session.next_deadline_ns().saturating_sub(clock::now().boot_ns));
+        let (since, limit) = (Instant::now(), self.spin.min(until_due));
+        while self.receiver.is_idle() && since.elapsed() < limit {
             tokio::task::yield_now().await;
         }
     }
@@ -173,10 +190,8 @@ impl Driver {
                 self.session.opened(now, key, &hello);
                 self.poll_socket(now, key);
             }
-            Err(error) => {
-                tracing::debug!(conn = key.0, %error, "cannot connect");
-                self.on_closed(now, key, "cannot connect");
-            }
+            Err(error @ DialError::Io(_)) => self.on_closed(now, key, ConnectionError::Io(error.to_string().into())),
+            Err(error) => self.on_closed(now, key, ConnectionError::Unusable(error.to_string().into())),
         }
     }
 
@@ -188,16 +203,18 @@ impl Driver {
             match socket.receive() {
                 Poll::Pending => return,
                 Poll::Ready(Ok(bytes)) => self.session.received(now, key, bytes),
-                Poll::Ready(Err(reason)) => return self.on_closed(now, key, reason),
+                Poll::Ready(Err(error)) => {
+                    return self.on_closed(now, key, ConnectionError::Io(format!("connection lost: {error}").into()));
+                }
             }
         }
         socket.reschedule();
     }
 
-    fn on_closed(&mut self, now: Now, key: ConnKey, reason: &'static str) {
-        tracing::debug!(conn = key.0, reason, "connection closed");
+    fn on_closed(&mut self, now: Now, key: ConnKey, error: ConnectionError) {
+        tracing::debug!(conn = key.0, %error, "connection closed");
         self.sockets.remove(&key);
-        self.session.closed(now, key);
+        self.session.failed(now, key, error);
     }
 
     /// Polls the session and carries out its actions.
@@ -227,7 +244,8 @@ impl Driver {
 
     fn send(&mut self, now: Now, key: ConnKey, bytes: Bytes) {
         if self.sockets.get_mut(&key).is_some_and(|socket| !socket.send(bytes)) {
-            self.on_closed(now, key, "send backlog limit exceeded: the store or the network is too slow");
+            let reason = "send backlog limit exceeded: the store or the network is too slow";
+            self.on_closed(now, key, ConnectionError::Io(reason.into()));
         }
     }
 }

@@ -52,20 +52,32 @@
 //! ```
 //!
 //! # Timeouts and cancellation
-//! A call times out after 10 s by default; see [`Builder::call_timeout`] and [`CallOptions::timeout`]. If calls arrive
-//! faster than the client's thread can process them, they first wait in a backlog, for less than 50 ms on average. A
-//! call's timeout starts when it leaves the backlog.
+//! A call times out after 10 s by default; see [`Builder::call_timeout`] and [`CallOptions::timeout`]. The error names
+//! the addresses that the client has tried, and the last reason for each.
+//!
+//! [`Client`] does its I/O in a task on the runtime on which it was connected. Any executor can await its calls. If
+//! that runtime is blocked or no longer driven, a watchdog thread ends the calls with [`Cause::DriverStalled`], about
+//! 30 ms after their deadline. The watchdog needs 200 ms to recognize the stall.
 //!
 //! A call does nothing until its future is first polled. Dropping the future stops the retries, but a write that was
 //! already sent may still be applied.
+//!
+//! # Forks and cloned machines
+//! After `fork`, a [`blocking::Client`] in the child connects again by itself. A [`Client`] fails there with
+//! [`Error::Forked`], because a tokio runtime does not survive a fork: the child must build a new runtime and connect
+//! on it. The child may drop either client, and the parent goes on undisturbed.
+//!
+//! The copies of a client in a cloned virtual machine share an ID. The stores notice that, and never acknowledge one
+//! copy's write in place of another's. The client then takes a new ID.
 //!
 //! # Limits
 //! - Keys are 1 to 65,535 bytes, and values are at most 16 MiB. The client checks both before it sends anything.
 //! - The pending calls of a client and its clones hold at most 256 MiB. Further calls fail with [`Error::Overloaded`].
 //!   A single larger call is accepted if no other call is pending.
+//! - One multi-key call holds at most 1 GiB, counting keys, values and 128 bytes per key. The client stops reading the
+//!   iterator of a larger call, sends nothing, and returns only [`Error::CallSize`] results, maybe fewer than keys.
 //! - The cluster does not yet support scans, compare-and-set, TTLs, transactions or authentication.
 
-mod admin;
 pub mod blocking;
 mod builder;
 mod bytes;
@@ -74,6 +86,7 @@ pub mod cli;
 mod client;
 mod clock;
 mod driver;
+mod fork;
 mod options;
 mod socket;
 
@@ -84,7 +97,7 @@ pub use client::Client;
 pub use options::CallOptions;
 pub use ringkv_net::admin::AdminError;
 pub use ringkv_session::{
-    Address, Advice, Cause, Error, Failure, KeyspaceId, LatencyBreakdown, MultiGetResults, NodeId, Outcome, ReadLevel,
-    SessionStats, ShardId, Status, StoreId, Value, ValueRef, WriteAck,
+    Address, Advice, Cause, ConnectionError, Error, Failure, HandshakeStatus, KeyspaceId, LatencyBreakdown,
+    MultiGetResults, NodeId, Outcome, ReadLevel, SessionStats, ShardId, Status, StoreId, Value, ValueRef, WriteAck,
 };
 pub use ringkv_wire::ring::topology::ClusterMap;

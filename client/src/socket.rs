@@ -4,11 +4,13 @@
 //! the I/O they hand over. Only the lookup, the connect and the handshake run in a separate task.
 
 use crate::call_queue::{ConnectResult, SocketWaker};
+use crate::fork::ProcessLocal;
 use bytes::{Buf, Bytes, BytesMut};
 use ringkv_net::Dialer;
 use ringkv_wire::address::Address;
 use ringkv_wire::hello::Hello;
 use rustix::net::sockopt::set_tcp_user_timeout;
+use rustix::net::{Shutdown, shutdown};
 use std::collections::VecDeque;
 use std::io;
 use std::pin::pin;
@@ -44,6 +46,8 @@ pub(crate) struct Socket {
 impl Drop for Socket {
     fn drop(&mut self) {
         self.connecting.abort();
+        // A forked child keeps the descriptor open, so closing it would not end the connection.
+        let _ = self.stream.as_ref().map(|stream| shutdown(stream, Shutdown::Both));
     }
 }
 
@@ -51,7 +55,8 @@ impl Socket {
     /// Spawns a task that connects, performs the handshake and reports to `notifier`. The session enforces the timeout.
     pub fn connect(dialer: Dialer, to: Address, hello: Hello, notifier: Arc<SocketWaker>) -> Socket {
         let waker = Waker::from(notifier.clone());
-        let connecting = tokio::spawn(async move { notifier.connected(open(&dialer, &to, hello).await) });
+        let connect = async move { notifier.connected(open(&dialer, &to, hello).await) };
+        let connecting = tokio::spawn(ProcessLocal::new(Box::pin(connect)));
         Socket { connecting, stream: None, waker, read: BytesMut::new(), unsent: VecDeque::new(), unsent_bytes: 0 }
     }
 
@@ -104,22 +109,22 @@ impl Socket {
 
     /// Returns received bytes, or `Pending` after registering a wake-up. An error gives the reason that the connection
     /// ended.
-    pub fn receive(&mut self) -> Poll<Result<Bytes, &'static str>> {
+    pub fn receive(&mut self) -> Poll<io::Result<Bytes>> {
         let Some(stream) = &mut self.stream else { return Poll::Pending };
         if self.read.capacity() - self.read.len() < READ_BYTES_MIN {
             self.read.reserve(READ_BYTES);
         }
         let reading = pin!(stream.read_buf(&mut self.read));
         Poll::Ready(match ready!(reading.poll(&mut Context::from_waker(&self.waker))) {
-            Ok(0) => Err("closed by the store"),
+            Ok(0) => Err(io::Error::other("closed by the store")),
             Ok(_) => Ok(self.read.split().freeze()),
-            Err(_) => Err("read failed"),
+            Err(error) => Err(error),
         })
     }
 }
 
 async fn open(dialer: &Dialer, to: &Address, hello: Hello) -> ConnectResult {
-    let (stream, reply) = dialer.dial(to, hello).await.map_err(io::Error::other)?;
+    let (stream, reply) = dialer.dial(to, hello).await?;
     if let Err(error) = set_tcp_user_timeout(&stream, USER_TIMEOUT_MS) {
         tracing::debug!(%to, %error, "cannot set TCP_USER_TIMEOUT; only attempt timeouts will detect a dead store");
     }
@@ -140,7 +145,7 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("bind to a free port");
         let stream = TcpStream::connect(listener.local_addr().expect("bound")).await.expect("connected");
         let (other, _) = listener.accept().await.expect("accepted");
-        let (calls, receiver) = call_queue::channel();
+        let (calls, receiver) = call_queue::tests::channel();
         let waker = Waker::from(receiver.socket_waker(ConnKey(7)));
         let connecting = tokio::spawn(async {});
         let socket = Socket {
@@ -198,6 +203,6 @@ mod tests {
         assert!(socket.receive().is_pending());
         drop(store);
         assert_eq!(woken_sockets(&receiver).await, [ConnKey(7)]);
-        assert_eq!(socket.receive(), Poll::Ready(Err("closed by the store")));
+        assert!(matches!(socket.receive(), Poll::Ready(Err(error)) if error.to_string() == "closed by the store"));
     }
 }

@@ -368,6 +368,7 @@ async fn seed_without_a_cluster_names_the_remedy() {
         }
     });
     let error = builder.connect_timeout(Duration::from_secs(1)).connect().await.expect_err("there is no cluster");
-    assert_eq!((&error, error.advice()), (&Error::NoCluster, Advice::Retry));
+    assert!(matches!(&error, Error::NoCluster(text) if text.starts_with("127.0.0.1:")), "{error}");
+    assert_eq!(error.advice(), Advice::Retry);
     assert!(error.to_string().contains("kvctl cluster init"), "{error}");
 }

@@ -7,6 +7,7 @@ use crate::codec::{Put, Reader, WireError, check_zeros, expect_end};
 use crate::ids::{ClientId, Generation, KeyspaceId, ShardId};
 use crate::limits;
 use bytes::Bytes;
+use xxhash_rust::xxh3::xxh3_64_with_seed;
 use zerocopy::little_endian::{U16, U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
@@ -175,6 +176,23 @@ pub struct Operation<B = Bytes> {
     pub key: B,
     /// The value, at most 16 MiB. Empty for a delete.
     pub value: B,
+}
+
+impl<B: AsRef<[u8]>> Operation<B> {
+    /// Returns a checksum of all fields but the sequence number. The session table uses it to tell a retry from another
+    /// operation with the same number (PROTOCOL.md §8).
+    pub fn checksum(&self) -> u64 {
+        let mut fields = [0; 13];
+        fields[..8].copy_from_slice(&self.expiry_ms.to_le_bytes());
+        fields[8..12].copy_from_slice(&self.keyspace.0.to_le_bytes());
+        fields[12] = self.kind as u8;
+        chained_hash(&fields, self.key.as_ref(), self.value.as_ref())
+    }
+}
+
+/// Hashes three parts with XXH3-64. The hash of each part is the seed of the next.
+fn chained_hash(first: &[u8; 13], second: &[u8], third: &[u8]) -> u64 {
+    xxh3_64_with_seed(third, xxh3_64_with_seed(second, xxh3_64_with_seed(first, 0)))
 }
 
 #[derive(Clone, Copy, FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned)]

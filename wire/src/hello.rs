@@ -4,6 +4,7 @@ use crate::codec::{WireError, check_zeros};
 use crate::entry::check_crc;
 use crate::ids::{ClientId, ClusterId, NodeId, StoreId};
 use crate::limits;
+use std::fmt;
 use zerocopy::little_endian::{U16, U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
@@ -59,6 +60,31 @@ pub enum HandshakeStatus {
     Busy = 7,
     /// The accepting side is still starting.
     Starting = 8,
+}
+
+/// Explains the accepting side's answer to a user, with a remedy where there is one.
+impl fmt::Display for HandshakeStatus {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            HandshakeStatus::None => "the reply is not that of a ringkv node; check the address",
+            HandshakeStatus::Accepted => "the node accepted the connection",
+            HandshakeStatus::UnsupportedVersion => {
+                "the node uses another protocol version; run the same ringkv release on both sides"
+            }
+            HandshakeStatus::WrongCluster => "the node belongs to another cluster; check the seeds",
+            HandshakeStatus::WrongStore => {
+                "the node at this address does not run that store; check the nodes' --advertise addresses"
+            }
+            HandshakeStatus::Removed => "the connecting node was removed from the cluster",
+            HandshakeStatus::NoCluster => {
+                "the node belongs to no cluster yet; run `kvctl cluster init` once to found one"
+            }
+            HandshakeStatus::Busy => {
+                "the node has too many clients; close idle connections, or raise the node's `ulimit -n`"
+            }
+            HandshakeStatus::Starting => "the node is still starting; retry later",
+        })
+    }
 }
 
 /// A decoded hello. Fields that do not apply to the sender's role are zero.

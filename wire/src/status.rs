@@ -1,5 +1,7 @@
 //! Reply status codes, and the outcome that each one implies for an operation (PROTOCOL.md §6.6).
 
+use std::fmt;
+
 /// Status of a request or of one operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 #[repr(u8)]
@@ -36,6 +38,8 @@ pub enum Status {
     UnknownKeyspace = 14,
     /// The store is still starting.
     Starting = 15,
+    /// The sequence number is recorded for a different operation, so two clients use the same ID.
+    IdentityConflict = 16,
 }
 
 /// Whether an operation took effect.
@@ -51,7 +55,7 @@ pub enum Outcome {
 
 impl Status {
     /// All status codes, in numeric order.
-    pub const ALL: [Status; 16] = [
+    pub const ALL: [Status; 17] = [
         Status::Ok,
         Status::NotLeader,
         Status::Moved,
@@ -68,6 +72,7 @@ impl Status {
         Status::ResultEvicted,
         Status::UnknownKeyspace,
         Status::Starting,
+        Status::IdentityConflict,
     ];
 
     /// Returns the status with code `v`, or `None` if this build does not know it. Treat `None` as [`Status::Unknown`].
@@ -97,5 +102,31 @@ impl Status {
                 | Status::Unreadable
                 | Status::Starting
         )
+    }
+}
+
+/// Explains the status to a user, with a remedy where there is one.
+impl fmt::Display for Status {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Status::Ok => "the request succeeded",
+            Status::NotLeader => "found no leader; check the cluster with `kvctl status`",
+            Status::Moved => "the store has no replica of the shard; check the cluster with `kvctl status`",
+            Status::Busy => "the store is busy; retry later or lower the load",
+            Status::Expired => "the request expired before the store could start it; raise the timeout",
+            Status::ExpiryWindow => "the write's retry token is outside its time window; check the nodes' clocks",
+            Status::StaleSequence | Status::IdentityConflict => {
+                "another client uses this client's ID, as after a process or virtual machine is cloned"
+            }
+            Status::DiskFull => "disk full; free space on the node or add a node",
+            Status::StoreFailed => "the store has stopped after a storage error; check it with `kvctl status`",
+            Status::Unknown => "the leader stepped down before the write was committed",
+            Status::Malformed => "the store found the request malformed; run the same ringkv release on both sides",
+            Status::TooLarge => "the request is too large",
+            Status::Unreadable => "the data is unreadable; check the store with `kvctl status`",
+            Status::ResultEvicted => "the store no longer has the write's result",
+            Status::UnknownKeyspace => "the store does not know the keyspace; check `kvctl keyspace list`",
+            Status::Starting => "the store is still starting or repairing its replica; retry later",
+        })
     }
 }

@@ -1,6 +1,8 @@
 //! Sends admin commands, map requests and status requests to nodes, each on a connection of its own
 //! (`wire/PROTOCOL.md` §6.7).
 //!
+//! The connections have the admin role, for which a node reserves room when clients have used up its connections.
+//!
 //! All functions are cancel-safe, and need a tokio runtime with I/O and timers.
 
 use crate::Dialer;
@@ -8,16 +10,17 @@ use ringkv_wire::address::Address;
 use ringkv_wire::frame::{self, Decoder, Kind, Message};
 use ringkv_wire::hello::{ANY_STORE, HandshakeStatus, Hello, Role};
 use ringkv_wire::ids::{ClientId, ClusterId, StoreId};
-use ringkv_wire::limits::MESSAGE_BYTES_MAX;
+use ringkv_wire::limits::{ADMIN_REQUEST_BYTES_MAX, MESSAGE_BYTES_MAX};
 use ringkv_wire::msg::admin::{AdminReply, AdminRequest, Command};
 use ringkv_wire::msg::node::{decode_map_reply, decode_status_reply, encode_map_request};
 use ringkv_wire::ring::topology::ClusterMap;
 use ringkv_wire::status::Status;
+use std::collections::BTreeMap;
 use std::io;
 use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
-use tokio::time::{Instant, sleep_until, timeout_at};
+use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
 /// The time limit of one attempt, including the lookup. A store answers within about 5 s.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -25,6 +28,10 @@ const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(10);
 const INIT_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(75);
 /// The pause between two passes over the seeds.
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
+/// How long a map or status request waits for a store that is opening its files or has no room.
+const STARTING_TIMEOUT: Duration = Duration::from_secs(2);
+/// The pause between two connections to such a store.
+const STARTING_INTERVAL: Duration = Duration::from_millis(20);
 /// A longer timeout is shortened to this one, so that the deadline cannot overflow.
 const TIMEOUT_MAX: Duration = Duration::from_secs(365 * 86_400);
 /// The target of a hello that any store may answer.
@@ -42,7 +49,7 @@ pub enum AdminError {
     /// The node at this address belongs to another cluster than the requested one.
     #[error("{0} belongs to another cluster; check the seeds")]
     WrongCluster(Address),
-    /// No node accepted the request. Holds the last address and its error.
+    /// No node accepted the request. Holds each address that was tried, with its last error.
     #[error("cannot reach {0}")]
     Unreachable(String),
     /// The command was sent, but no definite reply arrived. Holds the last address and its error.
@@ -52,8 +59,8 @@ pub enum AdminError {
 
 /// Sends `command` to the cluster of `seeds`, and returns [`AdminReply::Done`] or [`AdminReply::Plan`].
 ///
-/// The function tries the seeds in turn until `timeout` has passed. `id` must be 64 random bits. Every attempt repeats
-/// it, so the cluster applies the command at most once.
+/// The function tries the seeds in turn until `timeout` has passed. `id` comes from [`crate::unique_id`]. Every attempt
+/// repeats it, so the cluster applies the command at most once.
 ///
 /// ```no_run
 /// # use ringkv_wire::msg::admin::Command;
@@ -61,14 +68,14 @@ pub enum AdminError {
 /// # async fn example() -> Result<(), Box<dyn std::error::Error>> {
 /// let (dialer, seeds) = (ringkv_net::Dialer::new(Duration::from_secs(2)), ["db1:7400".parse()?]);
 /// let command = Command::DropKeyspace { name: "sessions".into() };
-/// ringkv_net::admin::call(&dialer, &seeds, rand::random(), command, Duration::from_secs(30)).await?;
+/// ringkv_net::admin::call(&dialer, &seeds, ringkv_net::unique_id(), command, Duration::from_secs(30)).await?;
 /// # Ok(()) }
 /// ```
 ///
 /// # Errors
 /// [`AdminError::Refused`] at once, and [`AdminError::NoCluster`] as soon as every seed has said so. After `timeout`:
 /// [`AdminError::OutcomeUnknown`] if any attempt may have been applied, and otherwise the reply of a seed or the last
-/// connection error.
+/// connection error of each seed.
 pub async fn call(
     dialer: &Dialer,
     seeds: &[Address],
@@ -89,6 +96,7 @@ pub async fn call_cluster(
 ) -> Result<AdminReply, AdminError> {
     let deadline = Instant::now() + timeout.min(TIMEOUT_MAX);
     let mut worst = AdminError::Unreachable("the cluster, because no seed was given".into());
+    let mut unreachable = BTreeMap::new();
     while !seeds.is_empty() {
         let mut without_cluster = 0;
         for seed in seeds {
@@ -98,6 +106,14 @@ pub async fn call_cluster(
                 Ok(AdminReply::Refused(reason)) => return Err(AdminError::Refused(reason)),
                 Ok(AdminReply::Unavailable(reason)) => AdminError::OutcomeUnknown(format!("{seed}: {reason}")),
                 Ok(AdminReply::NoCluster) => AdminError::NoCluster(seed.clone()),
+                Err(error @ AdminError::Refused(_)) => return Err(error),
+                Err(AdminError::Unreachable(cause)) => {
+                    // An attempt that the deadline has cut short says less than an earlier one.
+                    if Instant::now() < deadline || !unreachable.contains_key(seed) {
+                        unreachable.insert(seed, cause);
+                    }
+                    AdminError::Unreachable(unreachable.values().cloned().collect::<Vec<_>>().join(", or "))
+                }
                 Err(error) => error,
             };
             without_cluster += usize::from(matches!(error, AdminError::NoCluster(_)));
@@ -129,8 +145,8 @@ pub async fn call_cluster(
 /// [`Command::Init`].
 ///
 /// # Errors
-/// [`AdminError::WrongCluster`] or [`AdminError::Unreachable`] if the request was not sent, and
-/// [`AdminError::OutcomeUnknown`] if no valid reply arrived.
+/// [`AdminError::Refused`] if the request exceeds 64 KiB, [`AdminError::WrongCluster`] or [`AdminError::Unreachable`]
+/// if it was not sent, and [`AdminError::OutcomeUnknown`] if no valid reply arrived.
 pub async fn request(
     dialer: &Dialer,
     to: &Address,
@@ -161,7 +177,7 @@ pub async fn fetch_store_map(
     store: StoreId,
 ) -> Result<ClusterMap, AdminError> {
     let deadline = Instant::now() + ATTEMPT_TIMEOUT;
-    let (mut socket, _) = connect(dialer, to, Role::Client, cluster, store, deadline).await?;
+    let mut socket = connect_to_store(dialer, to, cluster, store, deadline).await?;
     let mut body = Vec::new();
     encode_map_request(0, &mut body);
     let failed = |cause: String| AdminError::Unreachable(format!("{to}: {cause}"));
@@ -169,7 +185,7 @@ pub async fn fetch_store_map(
     match decode_map_reply(reply.body).map_err(|e| failed(e.to_string()))? {
         (_, Some(map)) if is_same_cluster(cluster, map.cluster) => Ok(map),
         (_, Some(_)) => Err(AdminError::WrongCluster(to.clone())),
-        (header, None) => Err(failed(format!("the reply has no cluster map (status {:?})", header.status))),
+        (header, None) => Err(failed(format!("the reply has no cluster map: {}", header.status))),
     }
 }
 
@@ -184,12 +200,12 @@ pub async fn fetch_status(
     store: StoreId,
 ) -> Result<String, AdminError> {
     let deadline = Instant::now() + ATTEMPT_TIMEOUT;
-    let (mut socket, _) = connect(dialer, to, Role::Client, cluster, store, deadline).await?;
+    let mut socket = connect_to_store(dialer, to, cluster, store, deadline).await?;
     let failed = |cause: String| AdminError::Unreachable(format!("{to}: {cause}"));
     let reply = exchange(&mut socket, Kind::Status, &[], deadline).await.map_err(|e| failed(e.to_string()))?;
     match decode_status_reply(reply.body).map_err(|e| failed(e.to_string()))? {
         (header, json) if header.status == Status::Ok => Ok(json),
-        (header, _) => Err(failed(format!("the store refused the request with status {:?}", header.status))),
+        (header, _) => Err(failed(header.status.to_string())),
     }
 }
 
@@ -221,45 +237,70 @@ async fn attempt(
     request: &AdminRequest,
     deadline: Instant,
 ) -> Result<AdminReply, AdminError> {
-    let (mut socket, hello) = connect(dialer, to, Role::Admin, *cluster, ANY, deadline).await?;
+    let mut body = Vec::new();
+    request.encode(&mut body);
+    if body.len() > ADMIN_REQUEST_BYTES_MAX {
+        let (bytes, limit) = (body.len(), ADMIN_REQUEST_BYTES_MAX);
+        return Err(AdminError::Refused(format!("the command has {bytes} bytes, but the limit is {limit}")));
+    }
+    let (mut socket, hello) = dial(dialer, to, *cluster, ANY, deadline).await?;
+    check_reply(to, *cluster, &hello)?;
     if *cluster == ClusterId::default() {
         *cluster = hello.cluster;
     }
-    let mut body = Vec::new();
-    request.encode(&mut body);
     let unknown = |cause: String| AdminError::OutcomeUnknown(format!("{to}: {cause}"));
     let reply = exchange(&mut socket, Kind::Admin, &body, deadline).await.map_err(|e| unknown(e.to_string()))?;
     match reply.kind {
         Kind::AdminReply => AdminReply::decode(&reply.body).map_err(|e| unknown(e.to_string())),
-        Kind::Refused => Err(AdminError::Unreachable(format!("{to}: the node refused the request"))),
+        Kind::Refused => Err(AdminError::Unreachable(format!("{to}: {}", Status::Busy))),
         kind => Err(unknown(format!("unexpected reply of kind {kind:?}"))),
     }
 }
 
-async fn connect(
+/// Connects to a store of a cluster. Waits briefly for a store that is opening its files or has no room.
+async fn connect_to_store(
     dialer: &Dialer,
     to: &Address,
-    role: Role,
+    cluster: ClusterId,
+    store: StoreId,
+    deadline: Instant,
+) -> Result<TcpStream, AdminError> {
+    let patience = Instant::now() + STARTING_TIMEOUT;
+    loop {
+        let (socket, reply) = dial(dialer, to, cluster, store, deadline).await?;
+        if matches!(reply.status, HandshakeStatus::Starting | HandshakeStatus::Busy) && Instant::now() < patience {
+            sleep(STARTING_INTERVAL).await;
+            continue;
+        }
+        check_reply(to, cluster, &reply)?;
+        // A node without a cluster accepts the admin role too, but has no store.
+        return if reply.cluster == ClusterId::default() { Err(AdminError::NoCluster(to.clone())) } else { Ok(socket) };
+    }
+}
+
+async fn dial(
+    dialer: &Dialer,
+    to: &Address,
     cluster: ClusterId,
     store: StoreId,
     deadline: Instant,
 ) -> Result<(TcpStream, Hello), AdminError> {
     let failed = |cause: &str| AdminError::Unreachable(format!("{to}: {cause}"));
-    let hello = Hello { role, cluster, ..Hello::client(ClientId(rand::random()), store) };
+    let hello = Hello { role: Role::Admin, cluster, ..Hello::client(ClientId::default(), store) };
     let dialed = timeout_at(deadline, dialer.dial(to, hello)).await.map_err(|_| failed("the connection timed out"))?;
-    let (socket, reply) = dialed.map_err(|e| failed(&e.to_string()))?;
+    dialed.map_err(|e| failed(&e.to_string()))
+}
+
+fn check_reply(to: &Address, cluster: ClusterId, reply: &Hello) -> Result<(), AdminError> {
     match reply.status {
-        HandshakeStatus::Accepted if is_same_cluster(cluster, reply.cluster) => Ok((socket, reply)),
+        HandshakeStatus::Accepted if is_same_cluster(cluster, reply.cluster) => Ok(()),
         HandshakeStatus::Accepted | HandshakeStatus::WrongCluster => Err(AdminError::WrongCluster(to.clone())),
         HandshakeStatus::NoCluster => Err(AdminError::NoCluster(to.clone())),
-        HandshakeStatus::Starting => Err(failed("the node is still starting")),
-        HandshakeStatus::WrongStore => Err(failed("the node at this address does not run that store")),
-        HandshakeStatus::Busy => Err(failed("the node has too many connections")),
-        status => Err(failed(&format!("the node rejected the handshake with status {status:?}"))),
+        status => Err(AdminError::Unreachable(format!("{to}: {status}"))),
     }
 }
 
-/// Sends one message and returns the first message that arrives.
+/// Sends one message and returns its reply.
 async fn exchange(socket: &mut TcpStream, kind: Kind, body: &[u8], deadline: Instant) -> io::Result<Message> {
     let round_trip = async {
         let mut request = Vec::new();
@@ -268,8 +309,10 @@ async fn exchange(socket: &mut TcpStream, kind: Kind, body: &[u8], deadline: Ins
         let mut decoder = Decoder::new(MESSAGE_BYTES_MAX);
         let mut chunk = vec![0; 64 << 10];
         loop {
-            if let Some(message) = decoder.next().map_err(io::Error::other)? {
-                return Ok(message);
+            match decoder.next().map_err(io::Error::other)? {
+                Some(message) if message.kind == Kind::Progress => continue,
+                Some(message) => return Ok(message),
+                None => {}
             }
             match socket.read(&mut chunk).await? {
                 0 => return Err(io::Error::other("the connection closed before the reply")),

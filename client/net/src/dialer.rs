@@ -85,11 +85,6 @@ impl Dialer {
         result
     }
 
-    /// Returns the error of the last finished dial to `address`, or `None` if it succeeded or there was none.
-    pub fn last_error(&self, address: &Address) -> Option<DialError> {
-        self.errors().get(address).cloned()
-    }
-
     async fn race(&self, mut candidates: Vec<SocketAddr>, hello: Hello) -> Result<(TcpStream, Hello), DialError> {
         // A caller may give up before the last candidate starts. In random order, its retries still reach them all.
         candidates.shuffle(&mut rand::rng());
@@ -150,10 +145,20 @@ async fn handshake(to: SocketAddr, hello: Hello) -> Result<(TcpStream, Hello), D
 /// # Errors
 /// [`DialError::Io`] on an I/O error or EOF, and [`DialError::Protocol`] if the bytes are not a valid hello.
 pub async fn read_hello(stream: &mut TcpStream) -> Result<Hello, DialError> {
-    let mut bytes = [0; HELLO_BYTES];
-    match stream.read_exact(&mut bytes).await {
-        Ok(_) => Ok(Hello::decode(&bytes)?),
-        Err(e) => Err(DialError::Io(format!("the connection ended during the handshake ({e})"))),
+    let (mut bytes, mut filled) = ([0; HELLO_BYTES], 0);
+    loop {
+        let ended = |reason| DialError::Io(format!("the connection ended during the handshake ({reason})"));
+        match stream.read(&mut bytes[filled..]).await {
+            Ok(0) => return Err(ended("closed by the other side".to_owned())),
+            Ok(read) => filled += read,
+            Err(e) => return Err(ended(e.to_string())),
+        }
+        match Hello::decode(&bytes) {
+            decoded if filled == HELLO_BYTES => return Ok(decoded?),
+            // A server of another protocol may send a short error message, and then nothing more.
+            Err(error @ WireError::BadMagic { .. }) if filled >= size_of::<u32>() => return Err(error.into()),
+            _ => {}
+        }
     }
 }
 
@@ -208,11 +213,10 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn last_error_follows_the_name() {
+    async fn error_follows_the_name() {
         let results = Arc::default();
         let dialer = dialer(&results);
-        assert!(dialer.dial(&name(), hello()).await.is_err());
-        assert!(matches!(dialer.last_error(&name()), Some(DialError::Lookup(_))));
+        assert!(matches!(dialer.dial(&name(), hello()).await, Err(DialError::Lookup(_))));
         let newer = server(Hello { versions: (VERSION + 1, VERSION + 1), ..hello() }).await;
         *results.lock().unwrap() = vec![newer];
         let message = dialer.dial(&name(), hello()).await.unwrap_err().to_string();
@@ -220,6 +224,6 @@ mod tests {
         let accepting = server(Hello { status: HandshakeStatus::Accepted, ..hello() }).await;
         *results.lock().unwrap() = vec![accepting];
         assert!(dialer.dial(&name(), hello()).await.is_ok());
-        assert_eq!(dialer.last_error(&name()), None);
+        assert!(dialer.errors().is_empty());
     }
 }

@@ -6,6 +6,8 @@
 pub mod admin;
 mod dialer;
 mod resolver;
+mod unique;
 
 pub use dialer::{DialError, Dialer, read_hello};
 pub use resolver::Resolver;
+pub use unique::unique_id;

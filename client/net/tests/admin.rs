@@ -113,3 +113,19 @@ async fn map_request_tells_a_wrong_cluster_from_none() {
     assert_eq!(admin::fetch_map(&dialer, &waiting, ours).await, Err(AdminError::NoCluster(waiting)));
     assert!(matches!(admin::fetch_map(&dialer, &unreachable(), ours).await, Err(AdminError::Unreachable(_))));
 }
+
+#[tokio::test]
+async fn error_names_every_seed_and_its_reason() {
+    let listener = TcpListener::bind("127.0.0.1:0").await.expect("bind to a free port");
+    let other_protocol: Address = listener.local_addr().expect("local address").into();
+    tokio::spawn(async move {
+        let mut open = Vec::new();
+        while let Ok((mut stream, _)) = listener.accept().await {
+            let _ = stream.write_all(b"-ERR unknown command\r\n").await;
+            open.push(stream);
+        }
+    });
+    let text = drain(&[&other_protocol, &unreachable()], 2 * SHORT).await.expect_err("no seed is a node").to_string();
+    assert!(text.contains("127.0.0.1:1: Connection refused"), "{text}");
+    assert!(text.contains(&format!("{other_protocol}: bad magic number")), "{text}");
+}

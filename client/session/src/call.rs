@@ -15,6 +15,11 @@ use ringkv_wire::msg::client::ReadLevel;
 use ringkv_wire::ring::topology::ClusterMap;
 use std::sync::Arc;
 
+/// Approximate bookkeeping memory per key, in bytes. It counts toward the memory limits of calls.
+pub const KEY_OVERHEAD_BYTES: usize = 128;
+/// The most bytes that a driver lets one call hold, counting keys, values and [`KEY_OVERHEAD_BYTES`].
+pub const CALL_BYTES_MAX: usize = 1 << 30;
+
 /// Identifies a call within its session. IDs are not reused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct CallId(pub u64);

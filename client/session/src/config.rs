@@ -1,7 +1,8 @@
 //! Session configuration.
 
+use crate::call::Call;
 use ringkv_wire::address::Address;
-use ringkv_wire::ids::{ClientId, Now};
+use ringkv_wire::ids::{ClientId, ClusterId, Now};
 use ringkv_wire::msg::client::ReadLevel;
 
 /// The settings of a [`crate::Session`], fixed at creation.
@@ -10,7 +11,9 @@ pub struct SessionConfig {
     /// Addresses of any nodes. The first seed that replies provides the cluster map. The session returns to the seeds
     /// whenever it has no open connection, or its stores have no newer map although it needs one.
     pub seeds: Vec<Address>,
-    /// The ID of this session in the stores' session tables. Must be 128 fresh random bits for each session.
+    /// The cluster to which the seeds must belong. The default, zero, accepts the first cluster that replies.
+    pub cluster: ClusterId,
+    /// The first ID of this session in the stores' session tables. Must be 128 fresh random bits for each session.
     pub client: ClientId,
     /// Default timeout of a call in milliseconds, including retries.
     pub call_timeout_ms: u64,
@@ -40,6 +43,7 @@ impl SessionConfig {
     pub fn new(seeds: Vec<Address>, client: ClientId) -> SessionConfig {
         SessionConfig {
             seeds,
+            cluster: ClusterId::default(),
             client,
             call_timeout_ms: 10_000,
             attempt_timeout_ms: 1_000,
@@ -51,6 +55,12 @@ impl SessionConfig {
             read_level: ReadLevel::Linearizable,
         }
     }
+
+    /// Returns the time that `call` may take, in milliseconds.
+    pub fn timeout_ms(&self, call: &Call) -> u64 {
+        call.timeout_ms.unwrap_or(self.call_timeout_ms)
+    }
+
     /// Returns the timeout for a request header: the time until `deadline_ns`, from 1 ms up to the attempt timeout.
     pub(crate) fn remaining_ms(&self, now: Now, deadline_ns: u64) -> u32 {
         let left_ms = deadline_ns.saturating_sub(now.boot_ns).div_ceil(1_000_000);

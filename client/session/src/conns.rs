@@ -5,6 +5,7 @@
 
 use crate::call::queued_key::ShardBatch;
 use crate::coalesce::Coalescer;
+use crate::diagnosis::Endpoint;
 use ringkv_wire::frame::Decoder;
 use ringkv_wire::ids::{ClusterId, StoreId};
 use ringkv_wire::limits;
@@ -16,6 +17,7 @@ pub struct ConnKey(pub u64);
 
 /// The state of one connection.
 pub(crate) struct Conn {
+    pub dialed: Endpoint,
     /// The store at the other end. For a seed, it is known only after the handshake.
     pub store: Option<StoreId>,
     /// The store's cluster, known after the handshake.
@@ -104,14 +106,16 @@ impl Conns {
         Conns { table: BTreeMap::new(), stores: BTreeMap::new(), last_key: 0 }
     }
 
-    /// Adds a connection in the connecting state. `store` is `None` for a seed.
-    pub fn add(&mut self, store: Option<StoreId>, connect_deadline_ns: u64) -> ConnKey {
+    /// Adds a connection in the connecting state.
+    pub fn add(&mut self, dialed: Endpoint, connect_deadline_ns: u64) -> ConnKey {
+        let store = dialed.store;
         self.last_key += 1;
         let key = ConnKey(self.last_key);
         // Allow a partial reply of maximum size for each of the up to 64 requests in flight. The decoder allocates
         // memory only as bytes arrive.
         let decoder = Decoder::new(64 * limits::MESSAGE_BYTES_MAX);
         let conn = Conn {
+            dialed,
             store,
             cluster: ClusterId::default(),
             is_seed: store.is_none(),

@@ -1,9 +1,13 @@
 //! Client errors. Every error has an outcome (applied, not applied or unknown) and a recommended action.
 
+use crate::call::CALL_BYTES_MAX;
+use ringkv_wire::address::Address;
+use ringkv_wire::hello::HandshakeStatus;
 use ringkv_wire::ids::{KeyspaceId, ShardId, StoreId};
 use ringkv_wire::limits;
 use ringkv_wire::status::{Outcome, Status};
 use std::fmt;
+use std::sync::Arc;
 
 /// The reason that a call, or one key of a multi-key call, did not succeed.
 ///
@@ -23,8 +27,11 @@ pub enum Error {
         /// The length of the value.
         bytes: usize,
     },
-    /// No seed was given, a seed is not a valid `host:port`, or no seed has a name that resolves to a node with this
-    /// client's protocol version. Holds the explanation.
+    /// A multi-key call holds more than 1 GiB, counting keys, values and 128 bytes per key. Nothing was sent.
+    #[error("the call holds more than {} bytes, counting 128 per key; split it into smaller calls", CALL_BYTES_MAX)]
+    CallSize,
+    /// No seed or more than 1,024 were given, a seed is not a valid `host:port`, or no seed has a name that resolves to
+    /// a node with this client's protocol version. Holds the explanation.
     #[error("cannot use the seeds: {0}")]
     Seed(String),
     /// The cluster map has no keyspace with this name or ID. Nothing was sent.
@@ -42,9 +49,9 @@ pub enum Error {
         /// Unknown for a write that may have been applied before the drop. Its data is gone either way.
         outcome: Outcome,
     },
-    /// The seeds that replied before the connect timeout have not founded or joined a cluster.
-    #[error("the node belongs to no cluster yet; run `kvctl cluster init` once to found one")]
-    NoCluster,
+    /// A seed has not founded or joined a cluster, and no other has provided a map in time. Holds each seed's answer.
+    #[error("{0}")]
+    NoCluster(String),
     /// The client's pending calls exceed its memory limit. Nothing was sent.
     #[error("client overloaded: pending calls hold {held} bytes, above the limit of {limit}; retry later")]
     Overloaded {
@@ -56,8 +63,25 @@ pub enum Error {
     /// The key was not read, because the values of other keys exceeded the size limit that the caller set for the call.
     #[error("the values of the call exceed its size limit; read this key in another call")]
     ResultLimit,
-    /// The client shut down before the call completed, for example because its runtime was dropped.
-    #[error("client is closed ({})", outcome_text(*outcome))]
+    /// The client cannot start its I/O, because it has no suitable tokio runtime or cannot start a thread. Nothing was
+    /// sent. Holds the explanation.
+    #[error("the client cannot start: {0}")]
+    Runtime(String),
+    /// The async client was inherited through `fork`. Its connections and its runtime belong to the parent process.
+    #[error(
+        "the client was created before this process forked ({}); connect a new client on a new runtime, or use the \
+         blocking client",
+        outcome_text(*outcome)
+    )]
+    Forked {
+        /// Not applied, except for a write that was pending at the fork: the parent process goes on with it.
+        outcome: Outcome,
+    },
+    /// The tokio runtime on which the client was connected has shut down.
+    #[error(
+        "client is closed, because its tokio runtime has shut down ({}); connect a new client",
+        outcome_text(*outcome)
+    )]
     Closed {
         /// Whether the write was applied.
         outcome: Outcome,
@@ -82,10 +106,50 @@ pub struct Failure {
     pub shard: Option<ShardId>,
     /// The target of the last attempt, or `None` if there was no attempt.
     pub store: Option<StoreId>,
+    /// The address of `store`.
+    pub address: Option<Address>,
     /// The number of times that the key was sent.
     pub attempts: u16,
     /// How the last attempt ended.
     pub cause: Cause,
+    /// The status with which a store last refused the key, if `cause` is not that refusal itself.
+    pub refusal: Option<Status>,
+    /// The addresses that the call needed and could not use, each with the last reason. At most 9 are listed.
+    pub unreachable: Vec<(Address, ConnectionError)>,
+}
+
+impl Failure {
+    /// Creates the failure of a key about which only the outcome and the cause are known.
+    pub fn new(outcome: Outcome, cause: Cause) -> Failure {
+        let (shard, store, address, refusal) = (None, None, None, None);
+        Failure { outcome, shard, store, address, attempts: 0, cause, refusal, unreachable: Vec::new() }
+    }
+
+    /// Describes [`Failure::unreachable`] as `address: reason`, separated by semicolons.
+    pub fn describe_unreachable(&self) -> String {
+        self.unreachable.iter().map(|(address, error)| format!("{address}: {error}")).collect::<Vec<_>>().join("; ")
+    }
+}
+
+/// Why the client has no usable connection to an address.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum ConnectionError {
+    /// The name does not resolve, or the other side uses another protocol or version. Holds the explanation.
+    #[error("{0}")]
+    Unusable(Arc<str>),
+    /// The connection was refused or has ended. Holds the explanation.
+    #[error("{0}")]
+    Io(Arc<str>),
+    /// The name lookup, the connect, the handshake or a request got no answer in time.
+    #[error("timed out without an answer; check the address, the network, and that kvnode runs there")]
+    TimedOut,
+    /// The node rejected the handshake.
+    #[error("{0}")]
+    Rejected(HandshakeStatus),
+    /// The node accepted the connection, but refused the request for the cluster map.
+    #[error("{0}")]
+    Refused(Status),
 }
 
 /// How the last attempt ended, or why there was none.
@@ -96,8 +160,10 @@ pub enum Cause {
     NotSent,
     /// No seed has provided the cluster map.
     NoMap,
-    /// No seed has provided the cluster map, and at least one has not founded or joined a cluster.
-    NoCluster,
+    /// The cluster map does not list the requested store.
+    NoSuchStore,
+    /// The client's I/O task did not run, because nothing drives its tokio runtime or other tasks block it.
+    DriverStalled,
     /// The request was still waiting for its reply.
     NoReply,
     /// No reply arrived within the attempt timeout.
@@ -130,7 +196,7 @@ impl Error {
     pub fn outcome(&self) -> Outcome {
         match self {
             Error::Deadline(f) | Error::Rejected(f) | Error::ResultEvicted(f) => f.outcome,
-            Error::Closed { outcome } | Error::KeyspaceDropped { outcome, .. } => *outcome,
+            Error::Closed { outcome } | Error::Forked { outcome } | Error::KeyspaceDropped { outcome, .. } => *outcome,
             _ => Outcome::NotApplied,
         }
     }
@@ -143,16 +209,16 @@ impl Error {
             (Error::KeySize { .. } | Error::ValueSize { .. } | Error::Seed(_) | Error::NoKeyspace(_), _) => {
                 Advice::FixRequest
             }
-            (Error::KeyspaceDropped { .. }, _) => Advice::FixRequest,
+            (Error::KeyspaceDropped { .. } | Error::CallSize | Error::Forked { .. }, _) => Advice::FixRequest,
             (Error::Rejected(f), _) => match f.cause {
-                Cause::Replied(Status::Malformed | Status::TooLarge) => Advice::FixRequest,
+                Cause::Replied(Status::Malformed | Status::TooLarge) | Cause::NoSuchStore => Advice::FixRequest,
                 _ => Advice::Retry,
             },
             _ => Advice::Retry,
         }
     }
 
-    /// Returns the shard, store, attempt count and last cause, for the variants that carry them.
+    /// Returns the shard, address, attempt count and last cause, for the variants that carry them.
     pub fn failure(&self) -> Option<&Failure> {
         match self {
             Error::Deadline(f) | Error::Rejected(f) | Error::ResultEvicted(f) => Some(f),
@@ -178,16 +244,34 @@ impl fmt::Display for Failure {
         if let Some(store) = self.store {
             write!(f, ", store {store}")?;
         }
-        write!(f, ", {} attempt{}, ", self.attempts, if self.attempts == 1 { "" } else { "s" })?;
-        match self.cause {
-            Cause::NotSent => write!(f, "never sent, because no replica was reachable or all were busy"),
-            Cause::NoMap => write!(f, "no seed provided the cluster map"),
-            Cause::NoCluster => write!(f, "{}", Error::NoCluster),
-            Cause::NoReply => write!(f, "no reply yet"),
-            Cause::TimedOut => write!(f, "last attempt timed out"),
-            Cause::Disconnected => write!(f, "connection lost"),
-            Cause::Replied(Status::NotLeader) => write!(f, "found no leader; check the cluster with `kvctl status`"),
-            Cause::Replied(status) => write!(f, "store replied {status:?}"),
+        if let Some(address) = &self.address {
+            write!(f, " at {address}")?;
         }
+        if self.attempts > 0 {
+            write!(f, ", {} attempt{}", self.attempts, if self.attempts == 1 { "" } else { "s" })?;
+        }
+        match self.cause {
+            Cause::NotSent if !self.unreachable.is_empty() => write!(f, ", no replica was reachable"),
+            Cause::NotSent => write!(f, ", still queued behind other calls; raise the timeout or lower the load"),
+            Cause::NoMap => write!(f, ", no node provided the cluster map"),
+            Cause::NoSuchStore => write!(f, ", the cluster map has no such store; see `kvctl node list`"),
+            Cause::DriverStalled => write!(
+                f,
+                ", the client's driver task is not running, because the tokio runtime on which the client was \
+                 connected is blocked or no longer driven; connect on a runtime that keeps running, or use the \
+                 blocking client"
+            ),
+            Cause::NoReply => write!(f, ", no reply yet"),
+            Cause::TimedOut => write!(f, ", last attempt timed out"),
+            Cause::Disconnected => write!(f, ", connection lost"),
+            Cause::Replied(status) => write!(f, ", {status}"),
+        }?;
+        if let Some(status) = self.refusal {
+            write!(f, " (an earlier attempt was refused: {status})")?;
+        }
+        if !self.unreachable.is_empty() {
+            write!(f, " ({})", self.describe_unreachable())?;
+        }
+        Ok(())
     }
 }

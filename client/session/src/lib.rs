@@ -19,11 +19,16 @@
 //! A write gets a *token*, consisting of a sequence number and an expiry time, when it is first sent. Retries carry the
 //! same token, so the stores can detect duplicates (`wire/PROTOCOL.md` §8; Raft dissertation §6.3). A write that the
 //! session gives up is never sent again, so the stores may discard its recorded result.
+//!
+//! A store reports a sequence number that another write has used, as happens when a virtual machine is cloned. The
+//! session then takes a new client ID. It sends the writes that were definitely refused again, and reports the other
+//! unanswered ones as unknown.
 
 mod call;
 mod coalesce;
 mod config;
 mod conns;
+mod diagnosis;
 mod error;
 mod retry;
 mod sequence;
@@ -33,15 +38,16 @@ mod stats;
 
 pub use call::keys::Keys;
 pub use call::multi_get::{Iter, MultiGetResults, ValueRef};
-pub use call::{Call, CallId, Command, Completion, Value, WriteAck};
+pub use call::{CALL_BYTES_MAX, Call, CallId, Command, Completion, KEY_OVERHEAD_BYTES, Value, WriteAck};
 pub use config::SessionConfig;
 pub use conns::ConnKey;
-pub use error::{Advice, Cause, Error, Failure};
+pub use error::{Advice, Cause, ConnectionError, Error, Failure};
 pub use session::{Actions, Session};
 pub use stats::queue_depths::QueueDepths;
 pub use stats::{LatencyBreakdown, SessionStats};
 
 pub use ringkv_wire::address::Address;
+pub use ringkv_wire::hello::HandshakeStatus;
 pub use ringkv_wire::ids::{ClientId, KeyspaceId, NodeId, Now, ShardId, StoreId};
 pub use ringkv_wire::msg::client::ReadLevel;
 pub use ringkv_wire::status::{Outcome, Status};

@@ -12,6 +12,8 @@ const QUICK_CONNECTS: u32 = 24;
 pub(crate) enum RetryDecision {
     /// Fail the key, because a retry cannot succeed.
     GiveUp,
+    /// Retry under a new client ID. Allowed only if every earlier attempt was definitely rejected.
+    NewIdentity,
     /// Retry with a new expiry time. Allowed only if every earlier attempt was definitely rejected.
     NewExpiry,
     /// Retry at the same store after a backoff.
@@ -33,9 +35,9 @@ pub(crate) fn retry_decision(status: Status) -> RetryDecision {
             RetryDecision::Backoff
         }
         Status::ExpiryWindow => RetryDecision::NewExpiry,
-        Status::Ok | Status::ResultEvicted | Status::StaleSequence | Status::Malformed | Status::TooLarge => {
-            RetryDecision::GiveUp
-        }
+        // The session never sends a number below its own first open one, so a copy of it has raised that bound.
+        Status::IdentityConflict | Status::StaleSequence => RetryDecision::NewIdentity,
+        Status::Ok | Status::ResultEvicted | Status::Malformed | Status::TooLarge => RetryDecision::GiveUp,
     }
 }
 

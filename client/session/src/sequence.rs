@@ -12,17 +12,29 @@ pub(crate) struct Sequences {
     first_open_seq: u64,
     /// Whether each sequence number from `first_open_seq` on is finished. The first entry is always false.
     finished: VecDeque<bool>,
+    /// The first number that belongs to the current client ID. The numbering goes on when the ID changes.
+    identity_seq: u64,
 }
 
 impl Sequences {
     pub fn new() -> Sequences {
-        Sequences { first_open_seq: 1, finished: VecDeque::new() }
+        Sequences { first_open_seq: 1, finished: VecDeque::new(), identity_seq: 1 }
     }
 
     /// Opens and returns the next sequence number.
     pub fn allocate(&mut self) -> u64 {
         self.finished.push_back(false);
         self.first_open_seq + self.finished.len() as u64 - 1
+    }
+
+    /// Marks all numbers allocated so far as belonging to a former client ID.
+    pub fn retire_all(&mut self) {
+        self.identity_seq = self.first_open_seq + self.finished.len() as u64;
+    }
+
+    /// Returns whether `seq` was allocated under a former client ID. 0 (unassigned) was not.
+    pub fn is_retired(&self, seq: u64) -> bool {
+        (1..self.identity_seq).contains(&seq)
     }
 
     /// Returns the lowest open sequence number or, if none is open, the next one to be allocated.

@@ -13,10 +13,10 @@ use crate::call::keys::Keys;
 use crate::call::multi_get::MultiGetResults;
 use crate::call::queued_key::QueuedKey;
 use crate::call::table::{CallTable, CallTimes, Payload};
-use crate::call::{Call, CallId, Command, Completion};
+use crate::call::{Call, CallId, Command, Completion, KEY_OVERHEAD_BYTES};
 use crate::config::SessionConfig;
 use crate::conns::{ConnKey, Conns};
-use crate::error::{Cause, Error};
+use crate::error::{Cause, ConnectionError, Error};
 use crate::retry::{RetryBudget, Rng};
 use crate::slab::Slab;
 use crate::stats::SessionStats;
@@ -40,8 +40,6 @@ const PURGE_INTERVAL_NS: u64 = 100_000_000;
 const ATTEMPT_MAX_MS: u64 = 3_600_000;
 /// Upper bound on the configured number of connections per store.
 const CONNECTIONS_MAX: usize = 16;
-/// Approximate bookkeeping memory per key, charged against `pending_bytes_max`.
-const KEY_OVERHEAD_BYTES: usize = 128;
 
 /// The output of [`Session::poll`]. The driver carries out the lists in field order and empties them.
 #[derive(Debug, Default)]
@@ -163,7 +161,7 @@ impl Session {
     /// Keys that violate a limit fail immediately and individually. Even if all keys fail, the completion is delivered
     /// by the next poll.
     pub fn submit(&mut self, now: Now, call: Call) -> CallId {
-        let timeout_ms = call.timeout_ms.unwrap_or(self.config.call_timeout_ms);
+        let timeout_ms = self.config.timeout_ms(&call);
         let deadline_ns = now.boot_ns.saturating_add(timeout_ms.saturating_mul(1_000_000));
         let times = CallTimes { start_ns: now.boot_ns, deadline_ns };
         let level = call.level.unwrap_or(self.config.read_level);
@@ -214,6 +212,7 @@ impl Session {
                     times,
                     self.initial_cause(),
                 );
+                self.calls.progress(id, 0).into_iter().for_each(|progress| progress.set_store(store));
                 self.status_calls.push((store, id));
                 id
             }
@@ -299,17 +298,25 @@ impl Session {
     /// not the requested store, or belongs to another cluster. There, the same IDs would refer to different stores.
     pub fn opened(&mut self, now: Now, key: ConnKey, hello: &Hello) {
         let Some(conn) = self.conns.table.get_mut(&key) else { return };
-        let foreign = self.map.current.as_ref().is_some_and(|map| map.cluster != hello.cluster);
-        let wrong_store = conn.store.is_some_and(|store| store != hello.from);
-        if hello.status != HandshakeStatus::Accepted || !hello.is_version_compatible() || foreign || wrong_store {
-            match hello.status {
-                HandshakeStatus::WrongStore => self.map.refresh(Refresh::Urgent),
-                HandshakeStatus::NoCluster => self.on_seed_without_cluster(),
-                _ => {}
+        let status = match hello.status {
+            _ if !hello.is_version_compatible() => HandshakeStatus::UnsupportedVersion,
+            HandshakeStatus::Accepted if self.map.current.as_ref().is_some_and(|map| map.cluster != hello.cluster) => {
+                HandshakeStatus::WrongCluster
             }
+            HandshakeStatus::Accepted if conn.store.is_some_and(|store| store != hello.from) => {
+                HandshakeStatus::WrongStore
+            }
+            status => status,
+        };
+        if status != HandshakeStatus::Accepted {
+            if hello.status == HandshakeStatus::WrongStore {
+                self.map.refresh(Refresh::Urgent);
+            }
+            self.record_conn_error(key, ConnectionError::Rejected(status));
             self.close_conn(now, key, Cause::Disconnected);
             return;
         }
+        self.calls.diagnosis.on_open(&conn.dialed);
         (conn.open, conn.last_received_ns, conn.cluster) = (true, now.boot_ns, hello.cluster);
         if conn.is_seed && hello.from.node.0 != 0 {
             conn.store = Some(hello.from);
@@ -327,8 +334,14 @@ impl Session {
         self.map.end_backoff();
     }
 
-    /// Reports that a connection was lost or could not be established.
+    /// Reports that a connection was lost or could not be established, for an unknown reason.
     pub fn closed(&mut self, now: Now, key: ConnKey) {
+        self.failed(now, key, ConnectionError::Io("the connection was closed".into()));
+    }
+
+    /// Like [`Session::closed`], with the reason. The calls that fail for lack of the connection report it.
+    pub fn failed(&mut self, now: Now, key: ConnKey, error: ConnectionError) {
+        self.record_conn_error(key, error);
         self.on_conn_lost(now, key, Cause::Disconnected);
     }
 
@@ -344,7 +357,8 @@ impl Session {
                 Ok(Some(message)) => self.on_reply(now, key, message),
                 Err(error) => Err(error),
             };
-            if result.is_err() {
+            if let Err(error) = result {
+                self.record_conn_error(key, ConnectionError::Io(format!("invalid reply: {error}").into()));
                 self.close_conn(now, key, Cause::Disconnected);
             }
         }

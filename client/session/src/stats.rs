@@ -21,10 +21,10 @@ impl LatencyBreakdown {
     /// Returns the increase since the earlier snapshot `before`.
     pub fn since(self, before: LatencyBreakdown) -> LatencyBreakdown {
         LatencyBreakdown {
-            keys: self.keys - before.keys,
-            queued_ns: self.queued_ns - before.queued_ns,
-            round_trip_ns: self.round_trip_ns - before.round_trip_ns,
-            store_ns: self.store_ns - before.store_ns,
+            keys: self.keys.saturating_sub(before.keys),
+            queued_ns: self.queued_ns.saturating_sub(before.queued_ns),
+            round_trip_ns: self.round_trip_ns.saturating_sub(before.round_trip_ns),
+            store_ns: self.store_ns.saturating_sub(before.store_ns),
         }
     }
 }
@@ -47,15 +47,26 @@ pub struct SessionStats {
     pub map_refetches: u64,
     /// Extra connections started because a store's connection was saturated.
     pub extra_connects: u64,
+    /// Changes of the client ID, because a copy of the client, such as a cloned virtual machine, had used it.
+    pub new_identities: u64,
     /// Latency by stage.
     pub stages: LatencyBreakdown,
 }
 
 impl SessionStats {
     /// Returns each counter with its metric name. The latency breakdown is not included.
-    pub fn named(&self) -> [(&'static str, u64); 7] {
-        let SessionStats { redirects, retries, lost, late_replies, unknown, map_refetches, extra_connects, stages: _ } =
-            *self;
+    pub fn named(&self) -> [(&'static str, u64); 8] {
+        let SessionStats {
+            redirects,
+            retries,
+            lost,
+            late_replies,
+            unknown,
+            map_refetches,
+            extra_connects,
+            new_identities,
+            stages: _,
+        } = *self;
         [
             ("client_redirects", redirects),
             ("client_retries", retries),
@@ -64,6 +75,7 @@ impl SessionStats {
             ("client_unknown", unknown),
             ("client_map_refetches", map_refetches),
             ("client_extra_connects", extra_connects),
+            ("client_new_identities", new_identities),
         ]
     }
 }

@@ -4,6 +4,9 @@
 //! accepted expiry. An outcome is dropped when the first open sequence passes it or when it expires. The client's
 //! record is dropped only when log time reaches its highest expiry. Nothing is evicted by count or size.
 //!
+//! Each outcome keeps a checksum of its operation. A forked process or a cloned virtual machine reuses the client's ID
+//! and sequence numbers for other operations, and the table must not take those for retries.
+//!
 //! The table depends only on the applied entries and their log times, so it is identical on every replica. Expired data
 //! becomes invisible immediately; its memory is freed slightly later, one time bucket at a time.
 
@@ -11,6 +14,7 @@ mod codec;
 mod record;
 
 use record::{Outcome, Record};
+use ringkv_wire::entry::Operation;
 use ringkv_wire::ids::ClientId;
 use ringkv_wire::limits::EXPIRY_WINDOW_MS;
 use ringkv_wire::msg::client::WriteResult;
@@ -25,7 +29,8 @@ pub enum ProposeDecision {
     Propose,
     /// The operation was already applied. Reply with this recorded result.
     Duplicate(WriteResult),
-    /// Reject the operation with `ExpiryWindow`, `StaleSequence`, or `Busy` (the table has reached its memory budget).
+    /// Reject the operation with a status of [`ApplyDecision::Reject`], or with `Busy` if the table has reached its
+    /// memory budget.
     Reject(Status),
 }
 
@@ -36,7 +41,7 @@ pub enum ApplyDecision {
     Execute,
     /// The operation was already applied. Skip it and reply with this recorded result.
     Duplicate(WriteResult),
-    /// Skip the operation and reply with `ExpiryWindow` or `StaleSequence`.
+    /// Skip the operation and reply with `ExpiryWindow`, `StaleSequence` or `IdentityConflict`.
     Reject(Status),
 }
 
@@ -70,12 +75,11 @@ impl Sessions {
         &self,
         client: ClientId,
         first_open_seq: u64,
-        seq: u64,
-        expiry_ms: u64,
+        op: &Operation<impl AsRef<[u8]>>,
         log_time_ms: u64,
     ) -> ProposeDecision {
         let now = log_time_ms.max(self.log_time_ms);
-        match decide(self.clients.get(&client), first_open_seq, seq, expiry_ms, now) {
+        match decide(self.clients.get(&client), first_open_seq, op, now) {
             ApplyDecision::Duplicate(result) => ProposeDecision::Duplicate(result),
             ApplyDecision::Reject(status) => ProposeDecision::Reject(status),
             ApplyDecision::Execute if self.bytes >= self.budget_bytes => ProposeDecision::Reject(Status::Busy),
@@ -107,15 +111,14 @@ impl Sessions {
     pub fn apply_one(
         &mut self,
         client: ClientId,
-        seq: u64,
-        expiry_ms: u64,
+        op: &Operation<impl AsRef<[u8]>>,
         log_time_ms: u64,
         index: u64,
     ) -> ApplyDecision {
         let now = self.log_time_ms.max(log_time_ms);
         let entry = self.clients.entry(client);
         let existing = if let Entry::Occupied(record) = &entry { Some(record.get()) } else { None };
-        let decision = decide(existing, existing.map_or(0, |record| record.first_open_seq), seq, expiry_ms, now);
+        let decision = decide(existing, existing.map_or(0, |record| record.first_open_seq), op, now);
         if decision != ApplyDecision::Execute {
             return decision;
         }
@@ -124,8 +127,8 @@ impl Sessions {
             self.bytes += record::RECORD_BYTES;
             Record::default()
         });
-        self.bytes += record.insert(Outcome { seq, expiry_ms, result });
-        let bucket = expiry_ms / EXPIRY_BUCKET_MS;
+        self.bytes += record.insert(Outcome { seq: op.seq, expiry_ms: op.expiry_ms, checksum: op.checksum(), result });
+        let bucket = op.expiry_ms / EXPIRY_BUCKET_MS;
         // Consecutive operations usually share a bucket, so most of them skip the set insertion.
         if record.last_bucket != bucket {
             record.last_bucket = bucket;
@@ -181,15 +184,24 @@ impl Sessions {
     }
 }
 
-/// Classifies an operation. The checks run in this order: stale sequence, duplicate, expiry window.
-fn decide(record: Option<&Record>, first_open_seq: u64, seq: u64, expiry_ms: u64, now_ms: u64) -> ApplyDecision {
+/// Classifies an operation. The checks run in this order: stale sequence, duplicate or conflict, expiry window.
+fn decide(
+    record: Option<&Record>,
+    first_open_seq: u64,
+    op: &Operation<impl AsRef<[u8]>>,
+    now_ms: u64,
+) -> ApplyDecision {
+    let Operation { seq, expiry_ms, .. } = *op;
     let record = record.filter(|record| record.highest_expiry_ms > now_ms);
     if seq < record.map_or(first_open_seq, |record| record.first_open_seq.max(first_open_seq)) {
         return ApplyDecision::Reject(Status::StaleSequence);
     }
     let existing = record.and_then(|record| record.get(seq)).filter(|outcome| outcome.expiry_ms > now_ms);
     if let Some(outcome) = existing {
-        return ApplyDecision::Duplicate(outcome.result);
+        return match outcome.checksum == op.checksum() {
+            true => ApplyDecision::Duplicate(outcome.result),
+            false => ApplyDecision::Reject(Status::IdentityConflict),
+        };
     }
     // The expiry must be in (log time, log time + window].
     if expiry_ms <= now_ms || expiry_ms - now_ms > EXPIRY_WINDOW_MS {

@@ -2,7 +2,8 @@
 
 use proptest::prelude::*;
 use ringkv_core::sessions::{ApplyDecision, ProposeDecision, Sessions};
-use ringkv_wire::ids::ClientId;
+use ringkv_wire::entry::{OpKind, Operation};
+use ringkv_wire::ids::{ClientId, KeyspaceId};
 use ringkv_wire::msg::client::WriteResult;
 use ringkv_wire::status::Status;
 
@@ -11,6 +12,10 @@ const BOB: ClientId = ClientId([2; 16]);
 
 fn table() -> Sessions {
     Sessions::new(1 << 20)
+}
+
+fn op(seq: u64, expiry_ms: u64) -> Operation<&'static str> {
+    Operation { seq, expiry_ms, keyspace: KeyspaceId(1), kind: OpKind::Put, key: "key", value: "" }
 }
 
 /// Applies an entry that contains one operation.
@@ -24,7 +29,7 @@ fn put(
     index: u64,
 ) -> ApplyDecision {
     table.begin_entry(client, first_open_seq, now);
-    table.apply_one(client, seq, expiry, now, index)
+    table.apply_one(client, &op(seq, expiry), now, index)
 }
 
 fn ok(version: u64) -> WriteResult {
@@ -34,11 +39,46 @@ fn ok(version: u64) -> WriteResult {
 #[test]
 fn duplicate_operation_returns_the_recorded_result() {
     let mut t = table();
-    assert_eq!(t.check(ALICE, 1, 1, 61_000, 1_000), ProposeDecision::Propose);
+    assert_eq!(t.check(ALICE, 1, &op(1, 61_000), 1_000), ProposeDecision::Propose);
     assert_eq!(put(&mut t, ALICE, 1, 1, 61_000, 1_000, 7), ApplyDecision::Execute);
-    assert_eq!(t.check(ALICE, 1, 1, 61_000, 1_500), ProposeDecision::Duplicate(ok(7)));
+    assert_eq!(t.check(ALICE, 1, &op(1, 61_000), 1_500), ProposeDecision::Duplicate(ok(7)));
     assert_eq!(put(&mut t, ALICE, 1, 1, 61_000, 2_000, 9), ApplyDecision::Duplicate(ok(7)));
     assert_eq!(put(&mut t, BOB, 1, 1, 61_000, 2_000, 10), ApplyDecision::Execute, "sequence numbers are per client");
+}
+
+#[test]
+fn other_operation_with_a_recorded_sequence_is_a_conflict() {
+    let (mut live, first) = (table(), op(1, 61_000));
+    put(&mut live, ALICE, 1, 1, 61_000, 1_000, 7);
+    let restored = Sessions::decode(&live.encode(), 1 << 20).expect("an encoded table decodes");
+    for mut t in [live, restored] {
+        let before = t.encode();
+        for other in [
+            Operation { key: "kez", ..first },
+            Operation { value: "v", ..first },
+            Operation { key: "ke", value: "y", ..first },
+            Operation { kind: OpKind::Delete, ..first },
+            Operation { keyspace: KeyspaceId(2), ..first },
+            Operation { expiry_ms: 61_001, ..first },
+        ] {
+            assert_eq!(t.check(ALICE, 1, &other, 1_000), ProposeDecision::Reject(Status::IdentityConflict));
+            assert_eq!(t.apply_one(ALICE, &other, 1_000, 8), ApplyDecision::Reject(Status::IdentityConflict));
+        }
+        assert_eq!(t.encode(), before, "a conflict must change nothing");
+        assert_eq!(t.apply_one(ALICE, &first, 1_000, 9), ApplyDecision::Duplicate(ok(7)));
+    }
+}
+
+#[test]
+fn outcome_without_a_checksum_is_never_confirmed_or_executed_again() {
+    let mut t = table();
+    put(&mut t, ALICE, 1, 1, 61_000, 1_000, 7);
+    let mut version_1 = t.encode();
+    let checksum = version_1.split_off(version_1.len() - 8);
+    assert_eq!(checksum, op(1, 61_000).checksum().to_le_bytes());
+    version_1[0] = 1;
+    let mut t = Sessions::decode(&version_1, 1 << 20).expect("version 1 is still read");
+    assert_eq!(put(&mut t, ALICE, 1, 1, 61_000, 1_000, 8), ApplyDecision::Reject(Status::IdentityConflict));
 }
 
 #[test]
@@ -46,7 +86,7 @@ fn expiry_window_excludes_its_start_and_includes_its_end() {
     let mut t = table();
     for (expiry, fits) in [(10_000, false), (10_001, true), (130_000, true), (130_001, false), (u64::MAX, false)] {
         let seq = expiry;
-        let checked = t.check(ALICE, 0, seq, expiry, 10_000);
+        let checked = t.check(ALICE, 0, &op(seq, expiry), 10_000);
         let applied = put(&mut t, ALICE, 0, seq, expiry, 10_000, 5);
         match fits {
             true => assert_eq!((checked, applied), (ProposeDecision::Propose, ApplyDecision::Execute)),
@@ -63,7 +103,7 @@ fn stale_sequence_is_rejected() {
     let mut t = table();
     put(&mut t, ALICE, 1, 5, 50_000, 1_000, 1);
     put(&mut t, ALICE, 6, 6, 50_000, 1_000, 2);
-    assert_eq!(t.check(ALICE, 1, 5, 50_000, 1_000), ProposeDecision::Reject(Status::StaleSequence));
+    assert_eq!(t.check(ALICE, 1, &op(5, 50_000), 1_000), ProposeDecision::Reject(Status::StaleSequence));
     assert_eq!(
         put(&mut t, ALICE, 1, 5, 50_000, 1_000, 3),
         ApplyDecision::Reject(Status::StaleSequence),
@@ -85,11 +125,11 @@ fn outcomes_expire_individually_and_the_record_with_the_last() {
     assert_eq!(put(&mut t, ALICE, 3, 3, 20_000, 19_999, 3), ApplyDecision::Duplicate(ok(1)));
     assert_eq!(put(&mut t, ALICE, 3, 3, 20_000, 20_000, 4), ApplyDecision::Reject(Status::ExpiryWindow));
     assert_eq!(
-        t.check(ALICE, 0, 2, 100_000, 89_999),
+        t.check(ALICE, 0, &op(2, 100_000), 89_999),
         ProposeDecision::Reject(Status::StaleSequence),
         "the record has not expired yet"
     );
-    assert_eq!(t.check(ALICE, 0, 2, 100_000, 90_000), ProposeDecision::Propose, "the record has expired");
+    assert_eq!(t.check(ALICE, 0, &op(2, 100_000), 90_000), ProposeDecision::Propose, "the record has expired");
     t.set_log_time(90_000);
     assert_eq!(t.encode(), {
         let mut empty = table();
@@ -124,11 +164,11 @@ fn full_table_rejects_new_operations_but_serves_duplicates() {
             "apply must ignore the memory budget"
         );
     }
-    assert_eq!(t.check(ALICE, 1, index + 1, 50_000, 1_000), ProposeDecision::Reject(Status::Busy));
-    assert_eq!(t.check(ALICE, 1, 1, 50_000, 1_000), ProposeDecision::Duplicate(ok(1)));
+    assert_eq!(t.check(ALICE, 1, &op(index + 1, 50_000), 1_000), ProposeDecision::Reject(Status::Busy));
+    assert_eq!(t.check(ALICE, 1, &op(1, 50_000), 1_000), ProposeDecision::Duplicate(ok(1)));
     put(&mut t, ALICE, index + 1, index + 1, 50_000, 1_000, index + 1);
     assert_eq!(
-        t.check(ALICE, 1, index + 2, 50_000, 1_000),
+        t.check(ALICE, 1, &op(index + 2, 50_000), 1_000),
         ProposeDecision::Propose,
         "raising the first open sequence frees memory"
     );
@@ -138,7 +178,7 @@ fn full_table_rejects_new_operations_but_serves_duplicates() {
 fn log_time_is_monotonic() {
     let mut t = table();
     t.set_log_time(50_000);
-    assert_eq!(t.check(ALICE, 1, 1, 50_000, 1_000), ProposeDecision::Reject(Status::ExpiryWindow));
+    assert_eq!(t.check(ALICE, 1, &op(1, 50_000), 1_000), ProposeDecision::Reject(Status::ExpiryWindow));
     assert_eq!(put(&mut t, ALICE, 1, 1, 50_000, 1_000, 1), ApplyDecision::Reject(Status::ExpiryWindow));
 }
 
@@ -202,7 +242,7 @@ proptest! {
         let at = at % bytes.len();
         bytes[at] ^= with;
         if let Ok(mut read) = Sessions::decode(&bytes, 1 << 20) {
-            prop_assert_eq!(read.encode(), bytes.clone(), "accepted input must re-encode to the same bytes");
+            prop_assert!(bytes[0] == 1 || read.encode() == bytes, "accepted input must re-encode to the same bytes");
             read.set_log_time(u64::MAX);
         }
         bytes.truncate(cut % (bytes.len() + 1));

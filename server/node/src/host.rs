@@ -16,6 +16,7 @@ use crate::host::core_thread::{CoreConfig, StoreExit, StoreFactory};
 use std::io;
 use std::thread::JoinHandle;
 use std::time::Duration;
+use tokio::sync::Semaphore;
 
 #[cfg(doc)]
 use ringkv_shard::host::Host;
@@ -27,6 +28,9 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long to wait for the remote end to close after the local end has. Dropping a socket with unread bytes sends a
 /// TCP reset, which can make the remote end discard the last bytes that were sent to it.
 const LINGER_TIMEOUT: Duration = Duration::from_secs(1);
+/// Permits for rejected connections to linger, for the whole node. A rejected connection without a permit is closed at
+/// once, so that a flood of clients cannot take the descriptors of tables, peers and administration.
+static LINGER_PERMITS: Semaphore = Semaphore::const_new(4);
 
 /// The available I/O backends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -28,7 +28,7 @@ use tokio::task::LocalSet;
 /// How long the stores may take to shut down. Durability does not depend on a graceful shutdown.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum number of connections that wait for one core. A stalled core would otherwise use up all file descriptors.
-const HANDOVERS_MAX: usize = 1024;
+const HANDOVERS_MAX: usize = 2048;
 
 /// Supervises a node whose cores have been started.
 pub struct Supervisor {
@@ -40,7 +40,7 @@ pub struct Supervisor {
     pub cores: Vec<CorePlan>,
     /// The mailbox of each core, in the order of `cores`.
     pub mailboxes: Vec<Mailbox<CoreMessage>>,
-    /// The connection limits. Only `handshakes_max` applies to the listener.
+    /// The connection limits.
     pub limits: ConnLimits,
     /// The requests to shut down.
     pub signals: ShutdownSignals,
@@ -58,6 +58,8 @@ struct Dispatcher {
     opening: RefCell<BTreeSet<u16>>,
     next: Cell<usize>,
     cluster: ClusterId,
+    /// The length of a core's mailbox from which clients are rejected.
+    client_handovers_max: usize,
 }
 
 impl Dispatcher {
@@ -76,22 +78,26 @@ impl Dispatcher {
 
     fn dispatch(&self, stream: TcpStream, hello: Hello) {
         let Some(store) = self.pick(&hello) else { return };
+        let mailbox = &self.stores[usize::from(store)];
         if hello.role == Role::Admin && self.opening.borrow().contains(&store) {
             // Recovery may take long. A new node that took the silence for a missing seed might found a second cluster.
-            // A hello always fits the empty send buffer, so the write does not block.
-            let reply = listener::rejection(HandshakeStatus::Starting, self.cluster).encode();
-            let _ = stream.into_std().and_then(|mut socket| socket.write_all(&reply));
-            return;
+            return self.reject(stream, HandshakeStatus::Starting);
         }
-        let mailbox = &self.stores[usize::from(store)];
-        if mailbox.queued() >= HANDOVERS_MAX {
-            tracing::debug!(store, "closing a new connection: the store's core is not taking connections");
-            return;
+        // Clients get only a part of the queue, so that they cannot keep peers and administration out.
+        let queued_max = if hello.role == Role::Client { self.client_handovers_max } else { HANDOVERS_MAX };
+        if mailbox.queued() >= queued_max {
+            return self.reject(stream, HandshakeStatus::Busy);
         }
         match stream.into_std() {
             Ok(socket) => mailbox.post(CoreMessage::Adopt { store, socket, hello }),
             Err(e) => tracing::warn!(error = %e, "cannot hand over an accepted connection"),
         }
+    }
+
+    fn reject(&self, stream: TcpStream, status: HandshakeStatus) {
+        // A hello always fits the empty send buffer, so the write does not block.
+        let reply = listener::rejection(status, self.cluster).encode();
+        let _ = stream.into_std().and_then(|mut socket| socket.write_all(&reply));
     }
 }
 
@@ -118,7 +124,8 @@ impl Supervisor {
         let stores = (0..count).map(|store| self.mailboxes[core_of(store as u16)].clone()).collect();
         let running: RefCell<BTreeSet<u16>> = RefCell::new((0..count as u16).collect());
         let (opening, cluster) = (running.clone(), self.map.membership().cluster);
-        Dispatcher { stores, running, opening, next: Cell::new(0), cluster }
+        let client_handovers_max = self.limits.clients_max.min(HANDOVERS_MAX / 2);
+        Dispatcher { stores, running, opening, next: Cell::new(0), cluster, client_handovers_max }
     }
 
     async fn serve(

@@ -287,7 +287,7 @@ fn many_connections_are_served() {
 }
 
 #[test]
-fn client_limit_rejects_clients_but_admits_peers() {
+fn client_limit_rejects_clients_but_admits_peers_and_administration() {
     for kind in available_hosts() {
         let core = TestCore::start(kind, 1, ConnLimits { clients_max: 2, ..ConnLimits::default() });
         let first = Client::connect(core.addresses[0]);
@@ -300,8 +300,9 @@ fn client_limit_rejects_clients_but_admits_peers() {
         std::thread::sleep(Duration::from_millis(50));
         assert_eq!(third.read_hello().status, HandshakeStatus::Busy);
         drop(third);
-        let (_, reply) = Client::handshake(core.addresses[0], Role::Store);
-        assert_eq!(reply.status, HandshakeStatus::Accepted);
+        for role in [Role::Store, Role::Admin] {
+            assert_eq!(Client::handshake(core.addresses[0], role).1.status, HandshakeStatus::Accepted);
+        }
         drop(first);
         core.wait_closed(1);
         wait_until(|| Client::handshake(core.addresses[0], Role::Client).1.status == HandshakeStatus::Accepted);

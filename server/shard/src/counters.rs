@@ -49,6 +49,8 @@ counters! {
     expired,
     /// Operations rejected because their client had already abandoned their sequence number.
     stale_sequence,
+    /// Operations rejected because a copy of their client, such as a cloned VM, had used their sequence number.
+    identity_conflicts,
     /// Event-loop iterations that deferred client input to a later iteration.
     ingress_deferred,
     /// Messages that violate the protocol.

@@ -217,7 +217,9 @@ fn sessions() -> Vec<u8> {
     for (client, seq) in [(1u8, 1u64), (1, 2), (2, 1)] {
         let client = ClientId([client; 16]);
         table.begin_entry(client, 1, 1_000);
-        let _runs = table.apply_one(client, seq, 60_000 + seq, 1_000, 10 + seq);
+        let (keyspace, kind) = (KeyspaceId(1), OpKind::Put);
+        let op = Operation { seq, expiry_ms: 60_000 + seq, keyspace, kind, key: "key", value: "value" };
+        let _runs = table.apply_one(client, &op, 1_000, 10 + seq);
     }
     table.encode()
 }

@@ -218,7 +218,8 @@ pub fn operations(bytes: &[u8]) {
 /// Decodes a shard's session table.
 pub fn sessions(bytes: &[u8]) {
     if let Ok(mut table) = Sessions::decode(bytes, BUDGET_BYTES) {
-        assert_eq!(table.encode(), bytes, "round trip changed the bytes");
+        // Version 1 is read but never written.
+        assert!(bytes[0] == 1 || table.encode() == bytes, "round trip changed the bytes");
         table.set_log_time(u64::MAX);
     }
 }

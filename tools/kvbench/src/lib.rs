@@ -28,7 +28,7 @@ pub use measure::latency::{Latencies, Percentiles};
 pub use report::environment::Environment;
 pub use report::{PhaseReport, RateStep, Report, SecondReport, micros, thousands};
 pub use runner::threads::{Bench, ThreadConfig};
-pub use targets::{Connector, Failure, NullConnector, NullTarget, ReadResult, Target, VersionedValue};
+pub use targets::{Connector, Failure, NullConnector, NullTarget, ReadResult, Target, VersionedValue, last_error};
 #[cfg(feature = "etcd")]
 pub use targets::{Etcd, EtcdConnector};
 #[cfg(feature = "redis")]

@@ -37,7 +37,8 @@ fn main() -> ExitCode {
     match measure(&Args::parse()) {
         Ok(0) => ExitCode::SUCCESS,
         Ok(errors) => {
-            eprintln!("kvbench: operations on {errors} keys failed");
+            let reason = kvbench::last_error().map(|error| format!("; the last error was: {error}"));
+            eprintln!("kvbench: operations on {errors} keys failed{}", reason.unwrap_or_default());
             ExitCode::from(1)
         }
         Err(error) => {

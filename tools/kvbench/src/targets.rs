@@ -1,6 +1,8 @@
 //! The [`Target`] and [`Connector`] traits, which abstract the key-value store under test.
 
+use std::fmt::Display;
 use std::future::Future;
+use std::sync::{Mutex, PoisonError};
 use std::time::Instant;
 
 use ::ringkv::SessionStats;
@@ -20,6 +22,21 @@ pub use self::etcd::{Etcd, EtcdConnector};
 #[cfg(feature = "redis")]
 pub use self::redis::{Redis, RedisConnector};
 pub use null::{NullConnector, NullTarget};
+
+/// The message of the last call that failed, on any thread.
+static LAST_ERROR: Mutex<String> = Mutex::new(String::new());
+
+/// Logs the error of a call, and keeps it for [`last_error`].
+fn record_error(error: &impl Display) {
+    let message = error.to_string();
+    tracing::info!("a call failed: {message}");
+    *LAST_ERROR.lock().unwrap_or_else(PoisonError::into_inner) = message;
+}
+
+/// Returns the message of the last call that a target has failed in this process, if any.
+pub fn last_error() -> Option<String> {
+    Some(LAST_ERROR.lock().unwrap_or_else(PoisonError::into_inner).clone()).filter(|message| !message.is_empty())
+}
 
 /// A value and its version, as returned by a read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -81,7 +81,7 @@ fn unreachable(args: &ClusterArgs, cause: &str) -> anyhow::Error {
 
 /// Fetches the map of `seed`. A seed that cannot be reached may be starting, so it is tried until `deadline`.
 pub async fn probe(dialer: &Dialer, seed: &Address, deadline: Instant) -> Result<ClusterMap, AdminError> {
-    let mut last = AdminError::Unreachable(format!("{seed}: no answer in time; is kvnode running?"));
+    let mut last = AdminError::Unreachable(format!("{seed}: timed out without an answer; is kvnode running?"));
     loop {
         match timeout_at(deadline, admin::fetch_map(dialer, seed, ClusterId::default())).await {
             Ok(Err(error @ AdminError::Unreachable(_))) if Instant::now() < deadline => last = error,
@@ -121,30 +121,35 @@ impl Admin {
         }
         match errors.iter().find(|error| matches!(error, AdminError::NoCluster(_))) {
             Some(no_cluster) => Err(no_cluster.clone().into()),
-            None => Err(unreachable(args, &errors.pop().map(cause).unwrap_or_default())),
+            None => Err(unreachable(args, &errors.into_iter().map(cause).collect::<Vec<_>>().join("; "))),
         }
     }
 
     /// Fetches a map of at least `epoch`, unless [`Admin::map`] is that new.
     pub async fn refresh(&mut self, epoch: u64) -> anyhow::Result<()> {
         let deadline = Instant::now() + self.args.timeout();
+        let mut last = "no node has answered".to_owned();
         while self.map.epoch < epoch {
             let Some(address) = self.addresses.first().filter(|_| Instant::now() < deadline) else {
-                bail!("no node has sent the map of epoch {epoch} in time; check the cluster with `kvctl status`");
+                bail!("cannot fetch the map of epoch {epoch} in time ({last}); check the cluster with `kvctl status`");
             };
-            match timeout_at(deadline, admin::fetch_map(&self.dialer, address, self.map.cluster)).await {
-                Ok(Ok(map)) if map.epoch >= epoch => self.map = map,
-                _ => {
-                    self.addresses.rotate_left(1);
-                    sleep(RETRY_INTERVAL).await;
+            last = match timeout_at(deadline, admin::fetch_map(&self.dialer, address, self.map.cluster)).await {
+                Ok(Ok(map)) if map.epoch >= epoch => {
+                    self.map = map;
+                    break;
                 }
-            }
+                Ok(Ok(map)) => format!("{address} has only epoch {}", map.epoch),
+                Ok(Err(error)) => cause(error),
+                Err(_) => format!("{address}: timed out without an answer"),
+            };
+            self.addresses.rotate_left(1);
+            sleep(RETRY_INTERVAL).await;
         }
         Ok(())
     }
 
     async fn call(&self, command: Command) -> Result<AdminReply, AdminError> {
-        admin::call(&self.dialer, &self.addresses, rand::random(), command, self.args.meta_timeout()).await
+        admin::call(&self.dialer, &self.addresses, ringkv_net::unique_id(), command, self.args.meta_timeout()).await
     }
 
     /// Applies `command` at most once, and returns the epoch of a map that reflects it.

@@ -131,7 +131,7 @@ pub async fn found(args: &ClusterArgs, options: InitOptions) -> anyhow::Result<C
     drop(probes);
     // Only one node ever receives the command. After an unknown outcome, a second node would found a second cluster.
     seeds.truncate(1);
-    ringkv_net::admin::call(&dialer, &seeds, rand::random(), Command::Init(options), INIT_TIMEOUT).await?;
+    ringkv_net::admin::call(&dialer, &seeds, ringkv_net::unique_id(), Command::Init(options), INIT_TIMEOUT).await?;
     Ok(ClusterArgs { seeds: seeds.iter().map(ToString::to_string).collect(), ..args.clone() })
 }
 

@@ -30,9 +30,9 @@ fn invalid_arguments_exit_with_2_and_an_explanation() {
 fn unreachable_cluster_is_reported() {
     // The listener is dropped at once, so the port is closed.
     let port = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
-    let output = kvctl(&["get", "--seeds", &port.to_string(), "--timeout-ms", "300", "key"]);
+    let output = kvctl(&["get", "--seeds", &port.to_string(), "--timeout-ms", "2000", "key"]);
     assert_eq!(output.status.code(), Some(2));
-    for part in ["(from --seeds)", "is kvnode running?"] {
+    for part in ["(from --seeds)", &format!("{port}: Connection refused"), "is kvnode running?"] {
         assert!(stderr(&output).contains(part), "{}", stderr(&output));
     }
     for (seeds, command) in [(port.to_string(), "status"), ("127.0.0.1:port".to_owned(), "ring")] {

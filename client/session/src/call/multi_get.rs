@@ -1,6 +1,6 @@
 //! Zero-copy results of a multi-key read.
 
-use crate::call::Value;
+use crate::call::{CALL_BYTES_MAX, KEY_OVERHEAD_BYTES, Value};
 use crate::error::Error;
 use bytes::Bytes;
 use ringkv_wire::msg::client::value_at;
@@ -99,8 +99,9 @@ impl MultiGetResults {
         self.room_bytes.is_some_and(i64::is_negative)
     }
 
-    /// Creates `keys` results that all hold `error`.
+    /// Creates `keys` results that all hold `error`, but no more than the 8,388,608 that a call can have.
     pub fn failed(keys: usize, error: &Error) -> MultiGetResults {
+        let keys = keys.min(CALL_BYTES_MAX / KEY_OVERHEAD_BYTES);
         MultiGetResults { errors: vec![error.clone()], ..MultiGetResults::new(keys) }
     }
 

@@ -4,12 +4,13 @@ use crate::call::keys::Keys;
 use crate::call::multi_get::{ValueRef, value_ref_at};
 use crate::call::queued_key::QueuedKey;
 use crate::call::{CallId, Completion, WriteAck};
+use crate::diagnosis::Diagnosis;
 use crate::error::{Cause, Error, Failure};
 use crate::slab::Slab;
 use bytes::Bytes;
 use ringkv_wire::entry::Operation;
 use ringkv_wire::ids::{KeyspaceId, NodeId, ShardId, StoreId};
-use ringkv_wire::status::Outcome;
+use ringkv_wire::status::{Outcome, Status};
 use smallvec::{SmallVec, smallvec};
 use std::collections::BTreeMap;
 
@@ -21,10 +22,12 @@ const NO_SHARD: ShardId = ShardId(u32::MAX);
 pub(crate) struct KeyProgress {
     /// The key's shard, or [`NO_SHARD`] if the key has not been routed.
     pub shard: ShardId,
-    /// The target of the last attempt. Meaningful only if `attempts > 0`.
+    /// The target of the last attempt. The node ID is 0 if there is none.
     last_store: (NodeId, u16),
     pub attempts: u16,
     pub cause: Cause,
+    /// The last refusal before the latest attempt. A deadline often cuts that attempt short.
+    refusal: Option<Status>,
     /// True while an attempt is waiting for its reply.
     pub in_flight: bool,
     /// True if an attempt ended without a definite rejection.
@@ -35,14 +38,22 @@ const _: () = assert!(size_of::<Option<KeyProgress>>() <= 20);
 
 impl KeyProgress {
     fn new(cause: Cause) -> KeyProgress {
-        let last_store = Default::default();
-        KeyProgress { shard: NO_SHARD, last_store, attempts: 0, cause, in_flight: false, maybe_applied: false }
+        let (last_store, refusal) = Default::default();
+        KeyProgress { shard: NO_SHARD, last_store, attempts: 0, cause, refusal, in_flight: false, maybe_applied: false }
+    }
+
+    /// Records the store that the key is meant for.
+    pub fn set_store(&mut self, store: StoreId) {
+        self.last_store = (store.node, store.store);
     }
 
     /// Records an attempt sent to `store`. Returns the number of earlier attempts.
     pub fn begin_attempt(&mut self, store: StoreId) -> u16 {
         let before = self.attempts;
         (self.last_store, self.attempts) = ((store.node, store.store), before.saturating_add(1));
+        if let Cause::Replied(status) = self.cause {
+            self.refusal = Some(status);
+        }
         (self.cause, self.in_flight) = (Cause::NoReply, true);
         before
     }
@@ -50,11 +61,11 @@ impl KeyProgress {
     fn failure(&self, writes: bool) -> Box<Failure> {
         let unknown = writes && (self.in_flight || self.maybe_applied);
         Box::new(Failure {
-            outcome: if unknown { Outcome::Unknown } else { Outcome::NotApplied },
             shard: (self.shard != NO_SHARD).then_some(self.shard),
-            store: (self.attempts > 0).then_some(StoreId { node: self.last_store.0, store: self.last_store.1 }),
+            store: (self.last_store.0.0 > 0).then_some(StoreId { node: self.last_store.0, store: self.last_store.1 }),
             attempts: self.attempts,
-            cause: self.cause,
+            refusal: self.refusal.filter(|&status| self.cause != Cause::Replied(status)),
+            ..Failure::new(if unknown { Outcome::Unknown } else { Outcome::NotApplied }, self.cause)
         })
     }
 }
@@ -131,6 +142,8 @@ pub(crate) struct CallTable {
     /// The number of keys that failed with an unknown outcome.
     unknown_outcomes: u64,
     done: Vec<(CallId, Completion)>,
+    /// The connection errors, which explain why calls fail.
+    pub diagnosis: Diagnosis,
 }
 
 impl CallTable {
@@ -141,6 +154,7 @@ impl CallTable {
             pending_bytes: 0,
             unknown_outcomes: 0,
             done: Vec::new(),
+            diagnosis: Diagnosis::default(),
         }
     }
 
@@ -318,7 +332,9 @@ impl CallTable {
     /// Describes a pending key's progress as a [`Failure`].
     pub fn failure(&self, call: CallId, at: u32) -> Option<Box<Failure>> {
         let state = self.table.get(call.0)?;
-        Some(state.progress.get(at as usize)?.as_ref()?.failure(state.is_write()))
+        let mut failure = state.progress.get(at as usize)?.as_ref()?.failure(state.is_write());
+        self.diagnosis.explain(&mut failure);
+        Some(failure)
     }
 
     /// Fails the calls whose deadline has passed. Returns true if there were any.

@@ -10,7 +10,8 @@ use super::Session;
 use super::requests::{Request, RequestKind};
 use crate::call::{CallId, Completion};
 use crate::conns::ConnKey;
-use crate::error::Cause;
+use crate::diagnosis::Endpoint;
+use crate::error::{Cause, ConnectionError};
 use crate::retry::connect_backoff_ns;
 use ringkv_wire::address::Address;
 use ringkv_wire::codec::WireError;
@@ -159,6 +160,11 @@ impl Session {
             (self.map.wanted_ns, self.map.announced) = (u64::MAX, None);
             self.map.requests += 1;
             self.stats.map_refetches += u64::from(self.map.current.is_some());
+            if let Some(store) = self.conns.table.get(&conn).and_then(|c| c.store).filter(|_| self.map.epoch() > 0) {
+                for waiting in &self.map_calls {
+                    self.calls.progress(waiting.call, 0).into_iter().for_each(|progress| progress.set_store(store));
+                }
+            }
             self.send_request(now, Request::new(conn, now, RequestKind::Map), Kind::Map, &body);
             return;
         }
@@ -172,11 +178,10 @@ impl Session {
     /// Starts a connection to any store of the next seed or node.
     fn dial_seed(&mut self, now: Now) {
         let Some(address) = self.map.next_address(&self.config.seeds) else { return };
-        let cluster = self.map.current.as_ref().map(|map| map.cluster).unwrap_or_default();
+        let cluster = self.map.current.as_ref().map_or(self.config.cluster, |map| map.cluster);
         let any = StoreId { node: NodeId(0), store: ANY_STORE };
         let hello = Hello { cluster, ..Hello::client(self.config.client, any) };
-        let key = self.conns.add(None, now.boot_ns + self.config.attempt_timeout_ms * 1_000_000);
-        self.out.connect.push((key, address, hello));
+        self.dial(now, Endpoint { store: None, address }, hello);
     }
 
     /// Schedules a retry after a map request failed.
@@ -186,9 +191,12 @@ impl Session {
     }
 
     /// Handles a map reply. Installs the map if it is the first one, or a newer map of the same cluster.
-    pub(super) fn on_map_reply(&mut self, now: Now, body: bytes::Bytes) -> Result<(), WireError> {
+    pub(super) fn on_map_reply(&mut self, now: Now, key: ConnKey, body: bytes::Bytes) -> Result<(), WireError> {
         let (header, map) = node::decode_map_reply(body)?;
         if header.status != Status::Ok || (map.is_none() && self.map.current.is_none()) {
+            if self.map.current.is_none() {
+                self.record_conn_error(key, ConnectionError::Refused(header.status));
+            }
             self.on_map_failure(now);
             return Ok(());
         }
@@ -222,10 +230,12 @@ impl Session {
         self.finder = map.shard_locator();
         self.map.announced.take_if(|(epoch, _)| *epoch <= map.epoch);
         let has_drops = previous.is_some_and(|previous| previous.keyspaces.iter().any(|old| map.is_dropped(old.id)));
+        self.calls.diagnosis.set_map(map.clone());
         self.map.current = Some(map);
         self.reroute_removed_shards();
         if has_drops {
-            self.fail_keys_of_dropped_keyspaces();
+            // Such keys would make stores reject the requests that they share with other keys.
+            self.requeue_all();
         }
         for item in std::mem::take(&mut self.unrouted) {
             self.route(item);
@@ -254,18 +264,6 @@ impl Session {
             } else if self.calls.progress(waiting.call, 0).is_some() {
                 self.map.refresh(Refresh::Urgent);
                 self.map_calls.push(waiting);
-            }
-        }
-    }
-
-    /// Makes the calls that wait for the first map report that a seed has no cluster, should they time out.
-    pub(super) fn on_seed_without_cluster(&mut self) {
-        if self.map.current.is_some() {
-            return;
-        }
-        for waiting in &self.map_calls {
-            if let Some(progress) = self.calls.progress(waiting.call, 0) {
-                progress.cause = Cause::NoCluster;
             }
         }
     }

@@ -14,7 +14,8 @@ use super::Session;
 use super::discovery::Refresh;
 use super::requests::Request;
 use crate::conns::{Conn, ConnKey, ConnState};
-use crate::error::Cause;
+use crate::diagnosis::Endpoint;
+use crate::error::{Cause, ConnectionError};
 use crate::retry::connect_backoff_ns;
 use ringkv_wire::hello::Hello;
 use ringkv_wire::ids::{Now, StoreId};
@@ -78,9 +79,29 @@ impl Session {
             return None;
         };
         let hello = Hello { cluster: map.cluster, epoch: map.epoch, ..Hello::client(self.config.client, store) };
-        let key = self.conns.add(Some(store), now.boot_ns + self.config.attempt_timeout_ms * 1_000_000);
-        self.out.connect.push((key, address, hello));
-        Some(key)
+        Some(self.dial(now, Endpoint { store: Some(store), address }, hello))
+    }
+
+    /// Adds a connection, and tells the driver to open it.
+    pub(super) fn dial(&mut self, now: Now, to: Endpoint, hello: Hello) -> ConnKey {
+        let key = self.conns.add(to.clone(), now.boot_ns + self.config.attempt_timeout_ms * 1_000_000);
+        self.out.connect.push((key, to.address.clone(), hello));
+        if !self.is_spare(&to) {
+            self.calls.diagnosis.on_dial(to);
+        }
+        key
+    }
+
+    /// Returns whether a dial of `to` may fail without harm, because the store has an open connection.
+    fn is_spare(&self, to: &Endpoint) -> bool {
+        to.store.is_some_and(|store| self.conns.open_to(store).next().is_some())
+    }
+
+    /// Records why a connection is about to be removed.
+    pub(super) fn record_conn_error(&mut self, key: ConnKey, error: ConnectionError) {
+        if let Some(conn) = self.conns.table.get(&key).filter(|conn| conn.open || !self.is_spare(&conn.dialed)) {
+            self.calls.diagnosis.on_error(conn.dialed.clone(), error);
+        }
     }
 
     /// Chooses the connection for the next read or write request of shard `s`, and grows the pool if it is saturated.
@@ -182,6 +203,9 @@ impl Session {
     /// Tells the driver to close a connection, and handles it as lost.
     pub(super) fn close_conn(&mut self, now: Now, key: ConnKey, cause: Cause) {
         if self.conns.table.contains_key(&key) {
+            if cause == Cause::TimedOut {
+                self.record_conn_error(key, ConnectionError::TimedOut);
+            }
             self.out.close.push(key);
             self.on_conn_lost(now, key, cause);
         }

@@ -77,7 +77,7 @@ impl Session {
             }
             (RequestKind::Map, Kind::MapReply | Kind::Refused) => {
                 self.finish_request(message.id);
-                let result = self.on_map_reply(now, message.body);
+                let result = self.on_map_reply(now, key, message.body);
                 if result.is_err() {
                     self.on_map_failure(now);
                 }
@@ -154,6 +154,9 @@ impl Session {
         };
         item.maybe_applied |= result.status == Status::Unknown;
         self.record_attempt(item.call, item.index, cause, item.maybe_applied);
+        if decision == RetryDecision::NewIdentity && !self.shards[s].sequences.is_retired(item.seq) {
+            self.take_new_identity(now);
+        }
         if decision == RetryDecision::GiveUp {
             self.shards[s].sequences.finish(item.seq);
             self.calls.fail_with(item.call, item.index, Error::Rejected);
@@ -168,6 +171,19 @@ impl Session {
             decision
         };
         Some((item, decision))
+    }
+
+    /// Replaces the client ID, which a copy of this session also uses. [`Session::requeue`] settles the writes that
+    /// have a token of the old ID.
+    #[cold]
+    fn take_new_identity(&mut self, now: Now) {
+        // The copy may draw the same random numbers, but hardly at the same nanosecond.
+        self.rng.add_entropy(now.boot_ns);
+        let bits = u128::from(self.rng.next_u64()) << 64 | u128::from(self.rng.next_u64());
+        self.config.client.0 = (u128::from_le_bytes(self.config.client.0) ^ bits).to_le_bytes();
+        self.stats.new_identities += 1;
+        self.shards.iter_mut().for_each(|shard| shard.sequences.retire_all());
+        self.requeue_all();
     }
 
     fn has_expired(&self, write: &QueuedKey, log_time_ms: u64) -> bool {
@@ -308,7 +324,7 @@ impl Session {
             }
             RetryDecision::NewExpiry => return,
             // Delay only this kind of request: a store whose disk or memtables are full still serves reads.
-            RetryDecision::Backoff | RetryDecision::GiveUp => {
+            RetryDecision::Backoff | RetryDecision::NewIdentity | RetryDecision::GiveUp => {
                 let ready_ns = self.next_retry_ns(now, s);
                 self.shards[s].key_queue(writes).ready_ns = ready_ns;
                 return;

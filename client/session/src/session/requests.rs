@@ -484,6 +484,7 @@ impl Session {
                 continue;
             }
             if self.map.current.as_ref().is_some_and(|m| m.address(store).is_none()) {
+                self.calls.progress(call, 0).into_iter().for_each(|progress| progress.cause = Cause::NoSuchStore);
                 self.calls.fail_with(call, 0, Error::Rejected);
                 continue;
             }

@@ -31,9 +31,8 @@ impl Session {
         s
     }
 
-    /// Fails the queued keys whose keyspace the new map no longer lists. They would make stores reject the requests
-    /// that they share with other keys.
-    pub(super) fn fail_keys_of_dropped_keyspaces(&mut self) {
+    /// Passes all queued keys through [`Session::requeue`], after a keyspace was dropped or the client ID has changed.
+    pub(super) fn requeue_all(&mut self) {
         for s in self.active_shards.clone() {
             for write in [true, false] {
                 let queue = std::mem::take(&mut self.shards[s].key_queue(write).queue);
@@ -108,7 +107,8 @@ impl Session {
     }
 
     /// Returns keys to the front of the queue of shard `s`, in order. Drops keys that are no longer pending, fails
-    /// those of dropped keyspaces, and reroutes the keys if the shard was removed.
+    /// those of dropped keyspaces, takes back the tokens of a former client ID, and reroutes the keys if the shard was
+    /// removed.
     pub(super) fn requeue(&mut self, s: usize, items: Vec<QueuedKey>) {
         for mut item in items.into_iter().rev() {
             if self.calls.progress(item.call, item.index).is_none() || self.fail_if_dropped(&item) {
@@ -116,23 +116,26 @@ impl Session {
                 continue;
             }
             let shard = &mut self.shards[s];
-            if !shard.removed {
-                let queue = &mut shard.key_queue(item.is_write()).queue;
-                // Sequence numbers must increase within a request (`wire/PROTOCOL.md` §4), so insert the key after the
-                // requeued writes with lower numbers.
-                let position = queue.partition_point(|i| (1..item.seq).contains(&i.seq));
-                queue.insert(position, item);
-                shard.mark_active(s, &mut self.active_shards);
+            // A token is valid only in its shard and under its client ID. A write may get a new one only if it was
+            // definitely not applied.
+            if shard.removed || shard.sequences.is_retired(item.seq) {
+                shard.sequences.finish(std::mem::take(&mut item.seq));
+                if item.maybe_applied {
+                    self.calls.fail_with(item.call, item.index, Error::Rejected);
+                    continue;
+                }
+            }
+            if shard.removed {
+                self.route(item);
                 continue;
             }
-            // A token is valid only in its shard. A write may get a new one only if it was definitely not applied.
-            shard.sequences.finish(item.seq);
-            if item.maybe_applied {
-                self.calls.fail_with(item.call, item.index, Error::Rejected);
-                continue;
-            }
-            item.seq = 0;
-            self.route(item);
+            let queue = &mut shard.key_queue(item.is_write()).queue;
+            // Sequence numbers must increase within a request (`wire/PROTOCOL.md` §4), so insert the key after the
+            // requeued writes with lower numbers. A write without a number gets a higher one than all of them.
+            let seq = if item.seq == 0 { u64::MAX } else { item.seq };
+            let position = queue.partition_point(|i| (1..seq).contains(&i.seq));
+            queue.insert(position, item);
+            shard.mark_active(s, &mut self.active_shards);
         }
     }
 

@@ -2,10 +2,12 @@
 
 mod chaos;
 mod coalesce;
+mod identity;
 mod map_changes;
 mod memory;
 mod outcomes;
 mod pool;
+mod reasons;
 mod rebalance;
 mod seeds;
 mod steps;

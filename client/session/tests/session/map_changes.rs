@@ -338,6 +338,6 @@ fn seed_without_a_cluster_is_retried_and_then_reported() {
     }
     assert!((10..60).contains(&dials), "{dials} dials");
     let Some((id, Completion::Map(Err(error)))) = actions.done.pop() else { panic!("the call must fail") };
-    assert_eq!((id, error.failure().map(|failure| failure.cause)), (call, Some(Cause::NoCluster)));
+    assert_eq!((id, error.failure().map(|failure| failure.cause)), (call, Some(Cause::NoMap)));
     assert!(error.to_string().contains("kvctl cluster init"), "{error}");
 }

@@ -160,7 +160,7 @@ impl World {
         let Some(node) = node else { return };
         let store =
             StoreId { node: node.id, store: if hello.target.store == ANY_STORE { 0 } else { hello.target.store } };
-        assert_eq!(hello.client, CLIENT);
+        assert_eq!(hello.client == CLIENT, self.session.stats().new_identities == 0);
         if self.unresponsive.contains(&store) {
             return;
         }

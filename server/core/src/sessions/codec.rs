@@ -11,11 +11,13 @@ use ringkv_wire::ids::ClientId;
 use ringkv_wire::msg::client::WriteResult;
 use ringkv_wire::status::Status;
 
-const VERSION: u32 = 1;
+const VERSION: u32 = 2;
+/// The earlier version, whose outcomes have no checksum. A retry of such an operation is refused as a conflict.
+const VERSION_WITHOUT_CHECKSUMS: u32 = 1;
 /// Encoded size of a client without outcomes: ID, first open sequence, highest expiry, outcome count.
 const CLIENT_BYTES: usize = 16 + 8 + 8 + 4;
-/// Encoded size of an outcome: sequence, expiry, version, status.
-const OUTCOME_BYTES: usize = 8 + 8 + 8 + 1;
+/// Minimum encoded size of an outcome: sequence, expiry, version, status.
+const OUTCOME_BYTES_MIN: usize = 8 + 8 + 8 + 1;
 
 impl Sessions {
     /// Serializes the table. Logically equal tables produce equal bytes.
@@ -30,12 +32,7 @@ impl Sessions {
             out.put_u64(record.first_open_seq);
             out.put_u64(record.highest_expiry_ms);
             out.put_u32(outcomes().count() as u32);
-            for outcome in outcomes() {
-                out.put_u64(outcome.seq);
-                out.put_u64(outcome.expiry_ms);
-                out.put_u64(outcome.result.version);
-                out.put_u8(outcome.result.status as u8);
-            }
+            outcomes().for_each(|outcome| outcome.encode(&mut out));
         }
         out
     }
@@ -43,18 +40,18 @@ impl Sessions {
     /// Deserializes a table and gives it a memory budget of `budget_bytes`.
     ///
     /// # Errors
-    /// Returns a [`WireError`] for any input that [`Sessions::encode`] cannot produce: another version, unsorted or
-    /// expired items, truncated input, or trailing bytes.
+    /// Returns a [`WireError`] for any input that [`Sessions::encode`] cannot produce: an unknown version, unsorted
+    /// or expired items, truncated input, or trailing bytes.
     pub fn decode(bytes: &[u8], budget_bytes: usize) -> Result<Sessions, WireError> {
         let mut r = Reader::new(Bytes::copy_from_slice(bytes));
         let version = r.u32()?;
-        if version != VERSION {
+        if ![VERSION, VERSION_WITHOUT_CHECKSUMS].contains(&version) {
             return Err(WireError::InvalidValue { what: "session table version", got: u64::from(version) });
         }
         let mut table = Sessions::new(budget_bytes);
         table.log_time_ms = r.u64()?;
         for _ in 0..r.count("session table client count", CLIENT_BYTES)? {
-            let (client, record) = decode_record(&mut r, table.log_time_ms)?;
+            let (client, record) = decode_record(&mut r, version, table.log_time_ms)?;
             if table.clients.last_key_value().is_some_and(|(last, _)| *last >= client) {
                 return Err(WireError::InvalidValue {
                     what: "session table client order",
@@ -80,7 +77,25 @@ impl Sessions {
     }
 }
 
-fn decode_record(r: &mut Reader, log_time_ms: u64) -> Result<(ClientId, Record), WireError> {
+impl Outcome {
+    fn encode(&self, out: &mut Vec<u8>) {
+        out.put_u64(self.seq);
+        out.put_u64(self.expiry_ms);
+        out.put_u64(self.result.version);
+        out.put_u8(self.result.status as u8);
+        out.put_u64(self.checksum);
+    }
+
+    fn decode(r: &mut Reader, format: u32) -> Result<Outcome, WireError> {
+        let (seq, expiry_ms, version, status) = (r.u64()?, r.u64()?, r.u64()?, r.u8()?);
+        let known = Status::from_u8(status);
+        let status = known.ok_or(WireError::InvalidValue { what: "session outcome status", got: u64::from(status) })?;
+        let checksum = if format == VERSION_WITHOUT_CHECKSUMS { 0 } else { r.u64()? };
+        Ok(Outcome { seq, expiry_ms, checksum, result: WriteResult { status, version } })
+    }
+}
+
+fn decode_record(r: &mut Reader, format: u32, log_time_ms: u64) -> Result<(ClientId, Record), WireError> {
     let mut client = ClientId::default();
     client.0.copy_from_slice(&r.take(16)?);
     let (first_open_seq, highest) = (r.u64()?, r.u64()?);
@@ -89,17 +104,15 @@ fn decode_record(r: &mut Reader, log_time_ms: u64) -> Result<(ClientId, Record),
         return Err(WireError::InvalidValue { what: "highest expiry of a session", got: highest });
     }
     let mut next = record.first_open_seq;
-    for _ in 0..r.count("session outcome count", OUTCOME_BYTES)? {
-        let (seq, expiry_ms, version, status) = (r.u64()?, r.u64()?, r.u64()?, r.u8()?);
+    for _ in 0..r.count("session outcome count", OUTCOME_BYTES_MIN)? {
+        let outcome @ Outcome { seq, expiry_ms, .. } = Outcome::decode(r, format)?;
         if seq < next {
             return Err(WireError::InvalidValue { what: "session outcome order", got: seq });
         }
         if expiry_ms <= log_time_ms || expiry_ms > highest {
             return Err(WireError::InvalidValue { what: "session outcome expiry", got: expiry_ms });
         }
-        let known = Status::from_u8(status);
-        let status = known.ok_or(WireError::InvalidValue { what: "session outcome status", got: u64::from(status) })?;
-        record.insert(Outcome { seq, expiry_ms, result: WriteResult { status, version } });
+        record.insert(outcome);
         next = seq.saturating_add(1);
     }
     Ok((client, record))

@@ -13,6 +13,8 @@ const OUTCOME_BYTES: usize = size_of::<Outcome>() + 8;
 pub(super) struct Outcome {
     pub seq: u64,
     pub expiry_ms: u64,
+    /// The operation's [checksum](ringkv_wire::entry::Operation::checksum).
+    pub checksum: u64,
     pub result: WriteResult,
 }
 

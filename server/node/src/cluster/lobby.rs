@@ -25,7 +25,7 @@ use tokio::time::timeout;
 pub(super) const WAITING_WINDOW: Duration = Duration::from_secs(3);
 /// Maximum number of waiting nodes that are remembered. Further nodes join after the cluster is founded.
 const WAITING_MAX: usize = 1024;
-/// Maximum number of open connections. Further ones are closed at once.
+/// Maximum number of open admin connections. Further ones are closed at once.
 const CONNECTIONS_MAX: u32 = 512;
 
 pub(super) struct Lobby {
@@ -55,7 +55,9 @@ impl Lobby {
     pub fn admit(self: &Rc<Lobby>, stream: TcpStream, hello: Hello) {
         let lobby = self.clone();
         tokio::task::spawn_local(async move {
-            let Ok(_permit) = lobby.connections.try_acquire() else { return };
+            // Other roles are rejected at once, and must not take the permits of administration.
+            let permit = (hello.role == Role::Admin).then(|| lobby.connections.try_acquire());
+            let Ok(_permit) = permit.transpose() else { return };
             if let Err(e) = lobby.serve(stream, hello).await {
                 tracing::debug!(error = %e, "closing a connection");
             }

@@ -44,7 +44,8 @@ pub struct CoreConfig {
 pub struct ConnLimits {
     /// Maximum number of the whole node's connections without a hello. At the limit, the oldest one is closed.
     pub handshakes_max: usize,
-    /// Maximum number of client and admin connections. Further handshakes are rejected as `Busy`.
+    /// Maximum number of client connections. Further handshakes are rejected as `Busy`. Admin connections count toward
+    /// this limit, but may exceed it by [`ADMIN_CONNS_RESERVED`].
     pub clients_max: usize,
     /// A connection is closed when its unsent bytes exceed this.
     pub backlog_bytes_max: usize,
@@ -56,13 +57,16 @@ pub struct ConnLimits {
 
 /// Maximum number of peer connections per store: two in each direction per peer, plus some that are closing.
 const PEER_CONNS_MAX: usize = 8192;
+/// Connections per store that clients cannot take, so that `kvctl` and joining nodes get in. Each carries one request.
+pub const ADMIN_CONNS_RESERVED: usize = 8;
 
 impl ConnLimits {
     /// Returns whether a new connection with `role` is allowed, given `total` open ones of which `clients` are clients.
     pub fn admits(&self, role: Role, clients: usize, total: usize) -> bool {
         match role {
             Role::Store => total - clients < PEER_CONNS_MAX,
-            Role::Client | Role::Admin => clients < self.clients_max,
+            Role::Client => clients < self.clients_max,
+            Role::Admin => clients < self.clients_max.saturating_add(ADMIN_CONNS_RESERVED),
         }
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! It serves the node's only port, and must run on a `LocalSet`.
 
-use crate::host::LINGER_TIMEOUT;
+use crate::host::{LINGER_PERMITS, LINGER_TIMEOUT};
 use ringkv_net::{DialError, read_hello};
 use ringkv_wire::codec::WireError;
 use ringkv_wire::hello::{HandshakeStatus, Hello, Role};
@@ -15,10 +15,13 @@ use std::rc::Rc;
 use std::time::Duration;
 use tokio::io::AsyncWriteExt;
 use tokio::net::{TcpListener, TcpStream};
-use tokio::task::AbortHandle;
+use tokio::task::{AbortHandle, yield_now};
+use tokio::time::Instant;
 
 /// The pause after a failed accept, such as `EMFILE`. The listener stays readable, so an immediate retry would spin.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
+/// The least time that a connection has for its hello before a newer connection may displace it.
+const HELLO_GRACE: Duration = Duration::from_millis(5);
 /// How long a new connection may take to send its hello.
 pub const HELLO_TIMEOUT: Duration = Duration::from_millis(HELLO_TIMEOUT_MS);
 
@@ -28,13 +31,27 @@ struct PendingHandshakes {
     next_id: u64,
     /// The number of hellos so far that had an unsupported protocol version.
     unsupported: u64,
-    tasks: BTreeMap<u64, AbortHandle>,
+    /// The task that reads each hello, and the time of the accept.
+    tasks: BTreeMap<u64, (AbortHandle, Instant)>,
 }
 
-impl PendingHandshakes {
-    fn close_oldest(&mut self) -> bool {
-        self.tasks.pop_first().map(|(_, task)| task.abort()).is_some()
+/// Closes the oldest pending connection, unless its hello arrives within [`HELLO_GRACE`]. Returns false if there is
+/// none.
+async fn displace_oldest(pending: &RefCell<PendingHandshakes>) -> bool {
+    let oldest = pending.borrow().tasks.first_key_value().map(|(&id, &(_, accepted))| (id, accepted));
+    let Some((id, accepted)) = oldest else { return false };
+    if accepted.elapsed() < HELLO_GRACE {
+        tokio::time::sleep_until(accepted + HELLO_GRACE).await;
     }
+    // Let the task read a hello that has arrived. In a burst of accepts, it has not run yet.
+    yield_now().await;
+    let silent = pending.borrow_mut().tasks.remove(&id);
+    if let Some((task, _)) = silent {
+        task.abort();
+        // The socket closes only when the runtime drops the task.
+        yield_now().await;
+    }
+    true
 }
 
 /// Accepts connections forever, and passes each to `on_hello` after reading exactly its hello.
@@ -55,15 +72,16 @@ pub async fn accept_loop(listener: TcpListener, handshakes_max: usize, on_hello:
                 if failures.is_power_of_two() {
                     tracing::warn!(error = %e, failures, "cannot accept connections");
                 }
-                pending.borrow_mut().close_oldest();
-                tokio::time::sleep(ACCEPT_BACKOFF).await;
+                if !displace_oldest(&pending).await {
+                    tokio::time::sleep(ACCEPT_BACKOFF).await;
+                }
                 continue;
             }
         };
-        let mut list = pending.borrow_mut();
-        while list.tasks.len() >= handshakes_max.max(1) {
-            list.close_oldest();
+        if pending.borrow().tasks.len() >= handshakes_max {
+            displace_oldest(&pending).await;
         }
+        let mut list = pending.borrow_mut();
         let id = list.next_id;
         list.next_id += 1;
         let (pending, on_hello) = (pending.clone(), on_hello.clone());
@@ -75,7 +93,7 @@ pub async fn accept_loop(listener: TcpListener, handshakes_max: usize, on_hello:
                 Err(e) => tracing::debug!(error = %e, "handshake failed"),
             }
         });
-        list.tasks.insert(id, task.abort_handle());
+        list.tasks.insert(id, (task.abort_handle(), Instant::now()));
     }
 }
 
@@ -109,6 +127,7 @@ pub fn rejection(status: HandshakeStatus, cluster: ClusterId) -> Hello {
 pub async fn reject(mut stream: TcpStream, status: HandshakeStatus, cluster: ClusterId) -> io::Result<()> {
     let exchange = async {
         stream.write_all(&rejection(status, cluster).encode()).await?;
+        let Ok(_permit) = LINGER_PERMITS.try_acquire() else { return Ok(()) };
         stream.shutdown().await?;
         tokio::io::copy(&mut stream, &mut tokio::io::sink()).await.map(drop)
     };

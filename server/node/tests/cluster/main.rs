@@ -6,6 +6,7 @@ mod bootstrap;
 mod faults;
 mod gossip;
 mod healing;
+mod identity;
 mod limits;
 mod membership;
 mod nodes;

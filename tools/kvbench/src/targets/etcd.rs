@@ -22,13 +22,13 @@ pub struct Etcd {
 }
 
 fn read_failed(error: &Error) -> Failure {
-    tracing::info!(%error, "a read failed");
+    super::record_error(error);
     Failure::NotApplied
 }
 
 /// Classifies a failed write. Its outcome is always treated as unknown.
 fn write_failed(error: &Error) -> Failure {
-    tracing::info!(%error, "a write failed");
+    super::record_error(error);
     Failure::Unknown
 }
 

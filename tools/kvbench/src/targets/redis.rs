@@ -30,7 +30,7 @@ pub struct Redis {
 
 /// Classifies a failed write. A server error means not applied, and a network error or timeout means unknown.
 fn write_failed(error: &RedisError) -> Failure {
-    tracing::info!(%error, "a call failed");
+    super::record_error(error);
     if error.is_io_error() || error.is_timeout() || error.is_connection_dropped() {
         Failure::Unknown
     } else {
@@ -97,7 +97,7 @@ impl Target for Redis {
 }
 
 fn read_failed(error: &RedisError) -> Failure {
-    tracing::info!(%error, "a read failed");
+    super::record_error(error);
     Failure::NotApplied
 }
 

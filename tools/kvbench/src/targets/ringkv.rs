@@ -11,7 +11,7 @@ use crate::workload::keys::Key;
 
 impl From<&Error> for Failure {
     fn from(error: &Error) -> Failure {
-        tracing::info!(%error, "a call failed");
+        super::record_error(error);
         match error.outcome() {
             Outcome::NotApplied => Failure::NotApplied,
             Outcome::Applied => Failure::Applied,

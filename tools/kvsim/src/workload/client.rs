@@ -58,6 +58,11 @@ impl Client {
         if attempt_timeout_ms.is_none() && id[0].is_multiple_of(4) {
             config.window_bytes = SMALL_WINDOW_BYTES;
         }
+        Client::with_config(host, config)
+    }
+
+    /// Like [`Client::new`], with the given settings and client ID.
+    pub fn with_config(host: VirtualHost, config: SessionConfig) -> Client {
         let session = Session::new(config, host.now(), host.random());
         let inner = Inner { host, session: RefCell::new(session), calls: RefCell::default() };
         let client = Client(Rc::new(inner));

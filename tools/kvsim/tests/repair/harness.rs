@@ -110,7 +110,7 @@ impl Harness {
     }
 
     /// Runs the simulation until `future` completes, and returns its output.
-    fn run<T: 'static>(&self, future: impl Future<Output = T> + 'static) -> T {
+    pub fn run<T: 'static>(&self, future: impl Future<Output = T> + 'static) -> T {
         let result = Rc::new(RefCell::new(None));
         let done = result.clone();
         self.cluster.exec.spawn(self.group, async move {

@@ -1,9 +1,11 @@
 //! Scripted cluster tests for table corruption. A store must detect it, never return corrupt data, and repair the
 //! tables from a peer.
 //!
-//! The submodules use the same harness to test flush scheduling, snapshot catch-up, long outages and address changes.
+//! The submodules use the same harness to test flush scheduling, snapshot catch-up, long outages, address changes and
+//! cloned clients.
 
 mod addresses;
+mod cloned_clients;
 mod flush_schedule;
 mod harness;
 mod lagging_follower;

@@ -1,5 +1,6 @@
 //! Outbound connections and handshake rejection for the epoll host.
 
+use crate::host::LINGER_PERMITS;
 use crate::host::epoll::Inner;
 use crate::host::epoll::conn::{self, Conn};
 use crate::host::listener::HELLO_TIMEOUT;
@@ -31,5 +32,7 @@ pub(super) async fn dial(host: Rc<Inner>, conn: Rc<Conn>, to: Address, hello: He
 pub(super) async fn reject(mut stream: TcpStream, hello: Hello, status: HandshakeStatus) {
     let sent = tokio::time::timeout(HELLO_TIMEOUT, stream.write_all(&rejection(hello, status).encode())).await;
     tracing::debug!(?status, sent = sent.is_ok(), "rejected a connection");
-    conn::linger(&mut stream).await;
+    if let Ok(_permit) = LINGER_PERMITS.try_acquire() {
+        conn::linger(&mut stream).await;
+    }
 }

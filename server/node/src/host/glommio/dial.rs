@@ -1,11 +1,11 @@
 //! Outbound connections and handshake rejection for the glommio host.
 
-use crate::host::LINGER_TIMEOUT;
 use crate::host::glommio::conn::Conn;
 use crate::host::glommio::socket::{self, SharedFd};
 use crate::host::glommio::{Inner, with_timeout};
 use crate::host::listener::HELLO_TIMEOUT;
 use crate::host::socket::rejection;
+use crate::host::{LINGER_PERMITS, LINGER_TIMEOUT};
 use ringkv_shard::host::NetEvent;
 use ringkv_wire::address::Address;
 use ringkv_wire::hello::{HandshakeStatus, Hello};
@@ -32,6 +32,7 @@ pub(super) async fn reject(host: Rc<Inner>, socket: SharedFd, hello: Hello, stat
     let sending = socket::write_hello(&host.reactor.uring, &socket, rejection(hello, status));
     let sent = matches!(with_timeout(HELLO_TIMEOUT, sending).await, Some(Ok(())));
     tracing::debug!(?status, sent, "rejected a connection");
+    let Ok(_permit) = LINGER_PERMITS.try_acquire() else { return };
     // After a timeout the socket is dropped, which may reset the connection.
     let _ = with_timeout(LINGER_TIMEOUT, socket::linger(&host.reactor.uring, &socket)).await;
 }

@@ -82,8 +82,7 @@ impl<H: Host> Store<H> {
         let mut results = Vec::with_capacity(body.ops.len());
         // The iterator is lazy: `write_batch` drives it, which also fills `results`.
         let to_execute = body.ops.iter().filter(|op| {
-            let decision =
-                state.replica.sessions.apply_one(body.client, op.seq, op.expiry_ms, entry.log_time_ms, entry.index);
+            let decision = state.replica.sessions.apply_one(body.client, op, entry.log_time_ms, entry.index);
             results.push(match decision {
                 ApplyDecision::Execute => WriteResult { status: Status::Ok, version: entry.index },
                 ApplyDecision::Duplicate(result) => result,

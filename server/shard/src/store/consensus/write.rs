@@ -70,13 +70,11 @@ impl<H: Host> Store<H> {
         let log_time_ms = replica.raft.log_time_now(now);
         let mut results = Vec::new();
         for op in &ops.ops {
-            results.push(
-                match replica.sessions.check(ops.client, ops.first_open_seq, op.seq, op.expiry_ms, log_time_ms) {
-                    ProposeDecision::Propose => return Ok(()),
-                    ProposeDecision::Duplicate(result) => result,
-                    ProposeDecision::Reject(status) => WriteResult { status, version: 0 },
-                },
-            );
+            results.push(match replica.sessions.check(ops.client, ops.first_open_seq, op, log_time_ms) {
+                ProposeDecision::Propose => return Ok(()),
+                ProposeDecision::Duplicate(result) => result,
+                ProposeDecision::Reject(status) => WriteResult { status, version: 0 },
+            });
         }
         Err(results)
     }
@@ -87,6 +85,7 @@ impl<H: Host> Store<H> {
             Status::Ok => self.counters.duplicates += 1,
             Status::ExpiryWindow => self.counters.expired += 1,
             Status::StaleSequence => self.counters.stale_sequence += 1,
+            Status::IdentityConflict => self.counters.identity_conflicts += 1,
             Status::Busy => self.counters.busy += 1,
             _ => {}
         }

@@ -1,18 +1,12 @@
 //! The client's calls that create and drop keyspaces.
 
 use crate::{Address, AdminError, Client};
-use ringkv_net::{Dialer, admin};
+use ringkv_net::{Dialer, admin, unique_id};
+use ringkv_session::Command as ClientCommand;
 use ringkv_wire::msg::admin::{AdminReply, AdminRequest, Command};
 use ringkv_wire::ring::hash::Routing;
 use std::time::Duration;
-
-/// The settings with which a client sends admin commands. They use connections of their own.
-#[derive(Debug)]
-pub(crate) struct AdminSettings {
-    pub seeds: Vec<Address>,
-    pub connect_timeout: Duration,
-    pub call_timeout: Duration,
-}
+use tokio::sync::oneshot;
 
 impl Client {
     /// Creates an empty keyspace with the default replica count and routing. `kvctl keyspace create` has more options.
@@ -51,15 +45,41 @@ impl Client {
 
     /// Sends `command`, and waits until the cached map reflects it.
     async fn administer(&self, command: Command) -> Result<(), AdminError> {
-        let map = self.map().await.map_err(|error| AdminError::Unreachable(format!("the cluster: {error}")))?;
+        let (limit, config) = (self.time_limit(), self.calls.config());
+        let map = self.map_within(ClientCommand::Map, limit).await;
+        let map = map.map_err(|error| AdminError::Unreachable(format!("the cluster: {error}")))?;
         let nodes = map.nodes.iter().map(|node| node.client_address.as_ref().unwrap_or(&node.address));
-        let addresses: Vec<Address> = nodes.chain(&self.admin.seeds).cloned().collect();
-        let (dialer, request) = (Dialer::new(self.admin.connect_timeout), AdminRequest { id: rand::random(), command });
-        let reply = admin::call_cluster(&dialer, &addresses, map.cluster, &request, self.admin.call_timeout).await?;
-        if let AdminReply::Done { epoch } = reply {
+        let addresses: Vec<Address> = nodes.chain(&config.seeds).cloned().collect();
+        let dialer = Dialer::new(Duration::from_millis(config.attempt_timeout_ms));
+        let request = AdminRequest { id: unique_id(), command };
+        let call = async move { admin::call_cluster(&dialer, &addresses, map.cluster, &request, limit.left()).await };
+        if let AdminReply::Done { epoch } = run_on_own_thread(call).await? {
             // The command is applied even if the map does not arrive, and later calls fetch the map themselves.
-            let _ = self.map_since(epoch).await;
+            let _ = self.map_within(ClientCommand::RefreshMap { min_epoch: epoch }, limit).await;
         }
         Ok(())
     }
+}
+
+/// Runs `call` on a thread and a runtime of its own, because the caller's executor may have no timers or sockets.
+/// Dropping the future cancels the call.
+async fn run_on_own_thread(
+    call: impl Future<Output = Result<AdminReply, AdminError>> + Send + 'static,
+) -> Result<AdminReply, AdminError> {
+    let cannot_start = |error| AdminError::Unreachable(format!("the cluster, because a thread cannot start: {error}"));
+    let (mut sender, receiver) = oneshot::channel();
+    let run = move || {
+        let result = match tokio::runtime::Builder::new_current_thread().enable_io().enable_time().build() {
+            Ok(runtime) => runtime.block_on(async {
+                tokio::select! {
+                    result = call => Some(result),
+                    () = sender.closed() => None,
+                }
+            }),
+            Err(error) => Some(Err(cannot_start(error))),
+        };
+        let _ = result.map(|result| sender.send(result));
+    };
+    std::thread::Builder::new().name("ringkv-admin".into()).spawn(run).map_err(cannot_start)?;
+    receiver.await.unwrap_or_else(|_| Err(AdminError::OutcomeUnknown("the command's thread has exited".into())))
 }

@@ -1,0 +1,69 @@
+//! The last connection error of each store and seed, from which a failed call learns the addresses and the reasons.
+
+use crate::error::{Cause, ConnectionError, Failure};
+use ringkv_wire::address::Address;
+use ringkv_wire::ids::StoreId;
+use ringkv_wire::limits::REPLICAS_MAX;
+use ringkv_wire::ring::topology::ClusterMap;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+/// The target of a connection. The stores of a node share its address, but each has its own client limit.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Endpoint {
+    /// The store, or `None` for a seed.
+    pub store: Option<StoreId>,
+    pub address: Address,
+}
+
+/// The endpoints without a usable connection. They are at most the seeds, and the nodes and stores of the current map.
+#[derive(Debug, Default)]
+pub(crate) struct Diagnosis {
+    map: Option<Arc<ClusterMap>>,
+    errors: BTreeMap<Endpoint, ConnectionError>,
+}
+
+impl Diagnosis {
+    /// Follows a new map, and forgets the seeds and the stores that have moved or left.
+    pub fn set_map(&mut self, map: Arc<ClusterMap>) {
+        self.errors.retain(|to, _| to.store.and_then(|store| map.client_address(store)) == Some(&to.address));
+        self.map = Some(map);
+    }
+
+    /// Records the start of a dial. A call may end before the dial does, and then reports the previous error if there
+    /// is one.
+    pub fn on_dial(&mut self, to: Endpoint) {
+        self.errors.entry(to).or_insert(ConnectionError::TimedOut);
+    }
+
+    /// Records an accepted handshake. Before the first map, a seed has yet to answer the request for it.
+    pub fn on_open(&mut self, to: &Endpoint) {
+        match self.map {
+            Some(_) => self.errors.remove(to),
+            None => self.errors.insert(to.clone(), ConnectionError::TimedOut),
+        };
+    }
+
+    pub fn on_error(&mut self, to: Endpoint, error: ConnectionError) {
+        self.errors.insert(to, error);
+    }
+
+    /// Adds the address of the failure's store, and the errors of the endpoints that could have served the key.
+    pub fn explain(&self, failure: &mut Failure) {
+        let address = |store| self.map.as_ref()?.client_address(store).cloned();
+        let error_of = |store| self.errors.get_key_value(&Endpoint { store: Some(store), address: address(store)? });
+        failure.address = failure.store.and_then(address);
+        let shard = failure.shard.and_then(|shard| self.map.as_ref()?.shard(shard));
+        let errors: &mut dyn Iterator<Item = _> = match (shard, failure.store) {
+            (Some(shard), _) => &mut shard.stores().filter_map(error_of),
+            (None, Some(store)) if failure.cause != Cause::NoMap => &mut error_of(store).into_iter(),
+            (None, _) => &mut self.errors.iter(),
+        };
+        for (to, error) in errors {
+            let is_listed = failure.unreachable.iter().any(|(listed, _)| *listed == to.address);
+            if !is_listed && failure.unreachable.len() < REPLICAS_MAX.into() {
+                failure.unreachable.push((to.address.clone(), error.clone()));
+            }
+        }
+    }
+}

@@ -1,0 +1,95 @@
+//! The runtime and the driver behind a blocking client. Each process has its own.
+
+use crate::call_queue::CallSender;
+use crate::{Error, driver};
+use ringkv_session::SessionConfig;
+use std::pin::pin;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::task::{Context, Poll, Wake, Waker};
+use std::thread::{self, Thread};
+use std::time::Duration;
+use tokio::runtime::{Handle, Runtime};
+use tokio::sync::oneshot;
+use tokio::task::unconstrained;
+
+/// A driver, and the single-threaded tokio runtime that hosts it and its sockets.
+pub(super) struct Connection {
+    pub calls: CallSender,
+    runtime: Arc<OwnedRuntime>,
+    /// Keeps the I/O thread running, once a caller has needed one.
+    io_thread: Mutex<Option<oneshot::Sender<()>>>,
+}
+
+struct OwnedRuntime(Option<Runtime>);
+
+impl OwnedRuntime {
+    fn block_on<T>(&self, future: impl Future<Output = T>) -> T {
+        match &self.0 {
+            Some(runtime) => runtime.block_on(future),
+            None => unreachable!("the runtime is taken only on drop"),
+        }
+    }
+}
+
+impl Drop for OwnedRuntime {
+    fn drop(&mut self) {
+        // A normal shutdown blocks, which would panic if the last clone were dropped in an async task.
+        self.0.take().into_iter().for_each(Runtime::shutdown_background);
+    }
+}
+
+/// The way in which the current thread can wait for a call.
+pub(super) struct Waiter<'a>(Option<&'a OwnedRuntime>);
+
+impl Connection {
+    /// Starts a session with a new client ID. It connects during its first call.
+    pub fn start(config: SessionConfig, spin: Duration) -> Result<Connection, Error> {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_io().enable_time().build();
+        let runtime =
+            runtime.map_err(|e| Error::Runtime(format!("cannot create a runtime: {e}; check `ulimit -n`")))?;
+        // The driver needs no watchdog, because it runs whenever a caller waits.
+        let calls = driver::spawn(runtime.handle(), config, spin, None);
+        Ok(Connection { calls, runtime: Arc::new(OwnedRuntime(Some(runtime))), io_thread: Mutex::default() })
+    }
+
+    /// Prepares the current thread to wait. A thread of another tokio runtime must not run this one, so the first such
+    /// caller starts an I/O thread.
+    pub fn waiter(&self) -> Result<Waiter<'_>, Error> {
+        if Handle::try_current().is_err_and(|error| error.is_missing_context()) {
+            return Ok(Waiter(Some(&self.runtime)));
+        }
+        let mut io_thread = self.io_thread.lock().unwrap_or_else(PoisonError::into_inner);
+        if io_thread.is_none() {
+            let ((keep_running, stopped), runtime) = (oneshot::channel(), self.runtime.clone());
+            let started = thread::Builder::new().name("ringkv-io".into()).spawn(move || runtime.block_on(stopped));
+            started.map_err(|error| Error::Runtime(format!("cannot start a thread: {error}; raise `ulimit -u`")))?;
+            *io_thread = Some(keep_running);
+        }
+        Ok(Waiter(None))
+    }
+}
+
+impl Waiter<'_> {
+    /// Blocks the thread until `call` completes.
+    pub fn block_on<T>(self, call: impl Future<Output = T>) -> T {
+        if let Some(runtime) = self.0 {
+            return runtime.block_on(call);
+        }
+        // The calling task cannot yield here, so its tokio budget must not apply.
+        let (mut call, waker) = (pin!(unconstrained(call)), Waker::from(Arc::new(Unparker(thread::current()))));
+        loop {
+            match call.as_mut().poll(&mut Context::from_waker(&waker)) {
+                Poll::Ready(result) => return result,
+                Poll::Pending => thread::park(),
+            }
+        }
+    }
+}
+
+struct Unparker(Thread);
+
+impl Wake for Unparker {
+    fn wake(self: Arc<Self>) {
+        self.0.unpark();
+    }
+}
