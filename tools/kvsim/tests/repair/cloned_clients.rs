@@ -6,7 +6,7 @@ use kvsim::workload::client::Client;
 use kvsim::world::clock::MachineClock;
 use kvsim::world::host::{HostParts, VirtualHost};
 use kvsim::world::rng::{SimRng, Stream};
-use ringkv_session::{ClientId, Command, Completion, KeyspaceId, SessionConfig};
+use ringkv_session::{ClientId, Command, Completion, KeyspaceId, Outcome, SessionConfig};
 use ringkv_storage::disk::fault::FaultDisk;
 use std::rc::Rc;
 
@@ -38,7 +38,14 @@ fn acknowledged_writes_of_cloned_clients_are_stored() {
     let clones = [(); 3].map(|()| start_clone(&harness));
     let put_and_get = |clone: usize, n: usize| {
         let (keyspace, key) = (KEYSPACE, Bytes::from(format!("clone {clone}, key {n}")));
-        let put = call(&harness, &clones[clone], Command::Put { keyspace, key: key.clone(), value: key.clone() });
+        let command = Command::Put { keyspace, key: key.clone(), value: key.clone() };
+        let put = match call(&harness, &clones[clone], command.clone()) {
+            // The conflict has followed an attempt that an election left without a definite reply.
+            Completion::Write(Err(error)) if error.outcome() == Outcome::Unknown => {
+                call(&harness, &clones[clone], command)
+            }
+            put => put,
+        };
         assert!(matches!(put, Completion::Write(Ok(_))), "{put:?}");
         let found = call(&harness, &clones[clone], Command::Get { keyspace, key: key.clone() });
         assert!(matches!(&found, Completion::Get(Ok(Some(found))) if found.value == key), "{key:?}: {found:?}");
