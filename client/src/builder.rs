@@ -36,7 +36,7 @@ pub struct Builder {
     seeds: Vec<String>,
     keyspace: Option<String>,
     connect_timeout: Duration,
-    call_timeout: Duration,
+    call_timeout: Option<Duration>,
     attempt_timeout: Duration,
     read_level: ReadLevel,
     connections: usize,
@@ -49,7 +49,7 @@ impl Default for Builder {
             seeds: Vec::new(),
             keyspace: None,
             connect_timeout: Duration::from_secs(10),
-            call_timeout: Duration::from_secs(10),
+            call_timeout: None,
             attempt_timeout: Duration::from_secs(1),
             read_level: ReadLevel::Linearizable,
             connections: 4,
@@ -86,11 +86,12 @@ impl Builder {
         Builder { connect_timeout: timeout, ..self }
     }
 
-    /// Sets how long a call may take, including retries. The default is 10 s.
+    /// Sets how long a call may take, including retries, whatever its size.
     ///
+    /// The default is 10 s, plus 0.42 s for each MiB that the call writes, which is enough for a link of 100 Mbit/s.
     /// [`crate::CallOptions::timeout`] overrides this for one call.
     pub fn call_timeout(self, timeout: Duration) -> Builder {
-        Builder { call_timeout: timeout, ..self }
+        Builder { call_timeout: Some(timeout), ..self }
     }
 
     /// Sets how long the client waits for a reply or a connection before it retries. The default is 1 s.
@@ -165,12 +166,14 @@ impl Builder {
         let seeds: Result<Vec<Address>, _> = self.seeds.iter().map(|seed| seed.parse()).collect();
         let seeds = seeds.map_err(|error| Error::Seed(error.to_string()))?;
         let ms = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX).max(1);
+        let defaults = SessionConfig::new(seeds, ClientId::default());
         Ok(SessionConfig {
-            call_timeout_ms: ms(self.call_timeout),
+            call_timeout_ms: self.call_timeout.map_or(defaults.call_timeout_ms, ms),
+            call_timeout_ms_per_mib: self.call_timeout.map_or(defaults.call_timeout_ms_per_mib, |_| 0),
             attempt_timeout_ms: ms(self.attempt_timeout),
             read_level: self.read_level,
             connections: self.connections,
-            ..SessionConfig::new(seeds, ClientId::default())
+            ..defaults
         })
     }
 }
@@ -200,5 +203,16 @@ mod tests {
         let config = builder.config().expect("a seed is given");
         assert_eq!((config.connections, config.read_level), (7, ReadLevel::ReadIndex));
         assert_eq!((config.call_timeout_ms, config.attempt_timeout_ms), (3_000, 1));
+    }
+
+    #[test]
+    fn only_the_default_timeout_grows_with_the_size_of_a_write() {
+        let timeout_ms = |builder: Builder, bytes: usize| {
+            let (keyspace, key, value) = (Default::default(), "k".into(), vec![0; bytes].into());
+            let call = ringkv_session::Call::new(ringkv_session::Command::Put { keyspace, key, value });
+            builder.seeds(["db1:7400"]).config().expect("a seed is given").timeout_ms(&call)
+        };
+        assert_eq!([100, 16 << 20].map(|bytes| timeout_ms(Client::builder(), bytes)), [10_000, 16_720]);
+        assert_eq!(timeout_ms(Client::builder().call_timeout(Duration::from_secs(1)), 16 << 20), 1_000);
     }
 }

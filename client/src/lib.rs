@@ -52,8 +52,8 @@
 //! ```
 //!
 //! # Timeouts and cancellation
-//! A call times out after 10 s by default; see [`Builder::call_timeout`] and [`CallOptions::timeout`]. The error names
-//! the addresses that the client has tried, and the last reason for each.
+//! A call times out after 10 s by default, and a large write later; see [`Builder::call_timeout`] and
+//! [`CallOptions::timeout`]. The error names the addresses that the client has tried, and the last reason for each.
 //!
 //! [`Client`] does its I/O in a task on the runtime on which it was connected. Any executor can await its calls. If
 //! that runtime is blocked or no longer driven, a watchdog thread ends the calls with [`Cause::DriverStalled`], about

@@ -1,6 +1,6 @@
 //! Session configuration.
 
-use crate::call::Call;
+use crate::call::{Call, Command};
 use ringkv_wire::address::Address;
 use ringkv_wire::ids::{ClientId, ClusterId, Now};
 use ringkv_wire::msg::client::ReadLevel;
@@ -17,6 +17,8 @@ pub struct SessionConfig {
     pub client: ClientId,
     /// Default timeout of a call in milliseconds, including retries.
     pub call_timeout_ms: u64,
+    /// Milliseconds that the default timeout grows for each full MiB of values that a call writes.
+    pub call_timeout_ms_per_mib: u64,
     /// Timeout of one attempt or one connect in milliseconds. Values above 1 hour are clamped.
     pub attempt_timeout_ms: u64,
     /// Maximum number of connections per store, 1 to 16.
@@ -46,6 +48,8 @@ impl SessionConfig {
             cluster: ClusterId::default(),
             client,
             call_timeout_ms: 10_000,
+            // At 100 Mbit/s, 1 MiB takes 84 ms to the leader and to each of up to 4 followers.
+            call_timeout_ms_per_mib: 420,
             attempt_timeout_ms: 1_000,
             connections: 4,
             window_requests: 64,
@@ -58,7 +62,14 @@ impl SessionConfig {
 
     /// Returns the time that `call` may take, in milliseconds.
     pub fn timeout_ms(&self, call: &Call) -> u64 {
-        call.timeout_ms.unwrap_or(self.call_timeout_ms)
+        call.timeout_ms.unwrap_or_else(|| {
+            let bytes = match &call.command {
+                Command::Put { value, .. } => value.len(),
+                Command::PutMany { pairs, .. } => pairs.iter().map(|(_, value)| value.len()).sum(),
+                _ => 0,
+            };
+            self.call_timeout_ms.saturating_add(self.call_timeout_ms_per_mib.saturating_mul(bytes as u64 >> 20))
+        })
     }
 
     /// Returns the timeout for a request header: the time until `deadline_ns`, from 1 ms up to the attempt timeout.

@@ -114,9 +114,9 @@ pub struct Args {
     /// Time that a client busy-polls for replies before its thread sleeps, in us. Use it only with a dedicated core.
     #[arg(long, default_value_t = 0, value_name = "US", help_heading = "Client")]
     pub spin_us: u64,
-    /// Timeout of each call, in ms.
-    #[arg(long, default_value_t = 10_000, value_name = "MS", help_heading = "Client")]
-    pub timeout_ms: u64,
+    /// Timeout of each call, in ms [default: 10000, plus 420 per MiB of values in flight].
+    #[arg(long, value_name = "MS", help_heading = "Client")]
+    pub timeout_ms: Option<u64>,
 
     /// Prints throughput and latency once per second.
     #[arg(long, help_heading = "Output")]
@@ -222,7 +222,9 @@ impl Args {
 
     /// Returns the timeout of each call.
     pub fn timeout(&self) -> Duration {
-        Duration::from_millis(self.timeout_ms)
+        let call_bytes = self.value_bytes.saturating_mul(self.batch) as u64;
+        let in_flight_mib = call_bytes.saturating_mul(self.tasks.unwrap_or(64) as u64) >> 20;
+        Duration::from_millis(self.timeout_ms.unwrap_or(10_000 + 420 * in_flight_mib.min(256)))
     }
 
     /// Applies the defaults and returns the validated workload.

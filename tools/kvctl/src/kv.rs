@@ -2,6 +2,7 @@
 
 use std::io::{self, IsTerminal, Read, Write};
 use std::process::ExitCode;
+use std::time::Duration;
 
 use anyhow::{Context, anyhow};
 use ringkv::Client;
@@ -27,8 +28,11 @@ pub struct KeyArgs {
 async fn connect(args: &KeyArgs) -> anyhow::Result<Client> {
     let seeds = Seeds::from_flag_or_env(&args.cluster.seeds);
     let builder = Client::builder().seeds(seeds.addresses()).keyspace(args.keyspace.as_str());
-    let timeout = args.cluster.timeout();
-    let client = builder.connect_timeout(timeout).call_timeout(timeout).connect().await;
+    let mut builder = builder.connect_timeout(args.cluster.timeout());
+    if let Some(timeout_ms) = args.cluster.timeout_ms {
+        builder = builder.call_timeout(Duration::from_millis(timeout_ms.into()));
+    }
+    let client = builder.connect().await;
     client.map_err(|error| anyhow!(seeds.explain(&error)))
 }
 

@@ -131,8 +131,8 @@ struct ClusterArgs {
     #[arg(long, global = true, display_order = 100)]
     #[arg(value_delimiter = ',', value_name = "HOST:PORT", value_parser = parse_seed)]
     seeds: Vec<String>,
-    /// Timeout for connecting and for each call, in milliseconds [default: 5000, or 15000 for a call that needs the
-    /// meta group].
+    /// Timeout for connecting and for each call, in milliseconds [default: 5000; 10000 plus 420 per MiB for a key;
+    /// 15000 for a call that needs the meta group].
     #[arg(long, global = true, display_order = 101, value_name = "MS")]
     #[arg(value_parser = clap::value_parser!(u32).range(1..))]
     timeout_ms: Option<u32>,

@@ -60,9 +60,9 @@ struct ServeArgs {
     /// Keyspace to use in the cluster.
     #[arg(long, default_value = "default", conflicts_with = "redis")]
     keyspace: String,
-    /// Timeout for one call to the cluster, in milliseconds.
-    #[arg(long, default_value_t = 10_000, value_name = "MS", conflicts_with = "redis")]
-    timeout_ms: u64,
+    /// Timeout for one call to the cluster, in milliseconds [default: 10000, plus 420 per MiB written].
+    #[arg(long, value_name = "MS", conflicts_with = "redis")]
+    timeout_ms: Option<u64>,
     /// Address on which to accept clients.
     #[arg(long, default_value = "127.0.0.1:6380", value_name = "IP:PORT")]
     listen: SocketAddr,
@@ -172,8 +172,11 @@ async fn run(args: ServeArgs) -> anyhow::Result<()> {
         Backend::Ring(Router::start(&servers, args.on_server_down, &metrics).await?)
     } else {
         let seeds = Seeds::from_flag_or_env(&args.seeds);
-        let builder = ringkv::Client::builder().seeds(seeds.addresses()).keyspace(&args.keyspace);
-        let client = builder.call_timeout(Duration::from_millis(args.timeout_ms)).connect().await;
+        let mut builder = ringkv::Client::builder().seeds(seeds.addresses()).keyspace(&args.keyspace);
+        if let Some(timeout_ms) = args.timeout_ms {
+            builder = builder.call_timeout(Duration::from_millis(timeout_ms));
+        }
+        let client = builder.connect().await;
         Backend::Cluster(Cluster::new(
             client.map_err(|error| anyhow!(seeds.explain(&error)))?,
             args.keyspace,
