@@ -147,12 +147,17 @@
 //! | [`Error::InUse`], [`Error::InvalidOption`], [`Error::InvalidSize`], [`Error::NotACounter`] | Nothing was changed. | Correct the call, or close the other open instance. |
 //! | [`Error::TreeRemoved`] | The tree was removed. Nothing was changed. | Drop the handle; [`Db::tree`] creates a new, empty tree. |
 //! | [`StorageError::DiskFull`], [`DiskError::NoSpace`] | The write was not applied. Reads still work. | Free disk space and retry; flushes and compactions retry automatically. Deleting keys frees space only through compaction, which itself needs space. |
-//! | [`StorageError::Poisoned`] | A sync failed, so the state of unsynced writes on disk is unknown. Further writes are rejected. Reads still work. | Reopen the database, which recovers the data that reached the disk. |
+//! | [`StorageError::Poisoned`] | A sync failed, so the state of unsynced writes on disk is unknown, or the journal is gone (see below). Further writes are rejected. Reads still work. | Reopen the database, which recovers the data that reached the disk. |
 //! | corruption ([`StorageError::is_corruption`]) during a read | Stored bytes failed verification and are not returned. Keys in other blocks are unaffected. | Restore the last checkpoint, or copy out the readable data. |
 //! | corruption while opening | The journal or manifest is corrupt. No file was changed. | Restore the last checkpoint. |
 //! | [`StorageError::UnsupportedVersion`] | A newer ringkv wrote the files. Nothing was changed. | Use the newer version. |
 //! | [`Error::BackgroundFailed`] | The background thread has exited; the error names the cause. Reads still work. | Reopen the database. |
 //! | any other [`StorageError`] | An I/O operation failed; the message names the file and the cause. A write was not applied, unless only its sync failed. | Follow the message. |
+//!
+//! If the directory, its lock file or the journal's current segment is deleted, renamed or replaced, writes fail with
+//! [`StorageError::Poisoned`]. No synced write succeeds without its segment, and a background thread stops buffered
+//! writes within about 50 ms. New directories have mode 0700 and new files 0600. Opening a database also removes other
+//! users' permissions from its existing files.
 //!
 //! Every block, journal record and table section has a checksum that is verified before the bytes are used.
 //!
@@ -296,6 +301,7 @@ impl Db {
                     return Err(error.into());
                 }
             };
+        journal.watch_lock_file(lock.file());
         let StartedThread { opened, job_sender, core_sender, thread } = started;
         let next_seq = last.max(opened.flushed_seq) + 1;
         let view = replay.super_version(opened.tables);

@@ -9,11 +9,13 @@
 pub mod blocking_thread;
 #[cfg(test)]
 mod conformance;
+pub mod displaced;
 pub(crate) mod eager_future;
 pub mod files;
 mod huge_buffers;
 pub mod mapped;
 pub mod posix;
+pub mod private;
 pub mod uring;
 
 use crate::error::DiskError;
@@ -90,6 +92,15 @@ pub trait Disk: Clone + 'static {
     async fn remove_dir(&self, path: &str) -> Result<(), DiskError>;
     /// Returns the names in a directory, sorted, without `.` and `..`.
     async fn list(&self, path: &str) -> Result<Vec<String>, DiskError>;
+    /// Checks that `path` still exists and, if `file` is given, that it leads to that file. The call needs no I/O.
+    ///
+    /// The default implementation suits a disk whose files no other process can change.
+    ///
+    /// # Errors
+    /// [`DiskError::Displaced`] if the file or one of its directories was deleted, renamed or replaced.
+    fn check_path(&self, _path: &str, _file: Option<&Self::File>) -> Result<(), DiskError> {
+        Ok(())
+    }
     /// Loads `range` of an immutable file into memory and checks it once with `verify`.
     ///
     /// The bytes are locked in memory or copied, so the kernel cannot evict a page and later reread it unverified.

@@ -300,6 +300,15 @@ impl<D: Disk> Engine<D> {
         Tree::new(self.0.clone(), state.clone())
     }
 
+    /// Checks that the manifest and the directory of the tables are still in place.
+    ///
+    /// # Errors
+    /// [`DiskError::Displaced`](crate::error::DiskError::Displaced) if one was deleted, renamed or replaced.
+    pub fn check_files(&self) -> Result<(), StorageError> {
+        self.0.disk.check_path(&self.0.tables_dir, None)?;
+        Ok(self.0.manifest.check_files()?)
+    }
+
     /// Returns the shards that have a tree in the manifest or in memory, in ascending order.
     pub fn shards(&self) -> Vec<ShardId> {
         self.0.trees.borrow().keys().copied().collect()

@@ -12,6 +12,12 @@ pub enum DiskError {
         /// The file's path, relative to the disk's root.
         path: String,
     },
+    /// A file or directory that is in use no longer has its name, so a restart would not find its data.
+    #[error("{} was deleted, renamed or replaced while it was in use", .path.display())]
+    Displaced {
+        /// The absolute path.
+        path: std::path::PathBuf,
+    },
     /// The file system is full, or a quota is exceeded.
     #[error("{path}: no space left on the disk; free space or raise the quota")]
     NoSpace {
@@ -41,7 +47,11 @@ pub enum DiskError {
         bytes: u64,
     },
     /// Any other I/O error.
-    #[error("{path}: {what}{}: {source}", .offset.map_or_else(String::new, |offset| format!(" at {offset}")))]
+    #[error(
+        "{path}: {what}{}: {source}{}",
+        .offset.map_or_else(String::new, |offset| format!(" at {offset}")),
+        remedy(.source)
+    )]
     Io {
         /// The file's path.
         path: String,
@@ -52,6 +62,16 @@ pub enum DiskError {
         /// The error from the operating system.
         source: Arc<std::io::Error>,
     },
+}
+
+/// Returns the remedy for an error that the process's environment causes, with its separator, or an empty string.
+pub fn remedy(error: &std::io::Error) -> &'static str {
+    match error.kind() {
+        std::io::ErrorKind::FileTooLarge => "; raise the limit on file sizes (`ulimit -f`)",
+        std::io::ErrorKind::PermissionDenied => "; give the user of this process access to the directory and its files",
+        std::io::ErrorKind::ReadOnlyFilesystem => "; mount the file system for writing",
+        _ => "",
+    }
 }
 
 /// Linux error numbers that indicate corrupt or unreadable data, in this order:
@@ -83,6 +103,16 @@ impl DiskError {
 }
 
 impl StorageError {
+    /// Returns the path of the file or directory if the cause of the error is [`DiskError::Displaced`].
+    pub fn displaced_path(&self) -> Option<&std::path::Path> {
+        let cause = match self {
+            StorageError::Disk(cause) => cause,
+            StorageError::Poisoned { cause } => cause,
+            _ => return None,
+        };
+        if let DiskError::Displaced { path } = cause { Some(path) } else { None }
+    }
+
     /// Returns whether stored data is corrupt, missing, or unreadable by the device.
     ///
     /// A full disk, a missing permission and a newer format version are not corruption.

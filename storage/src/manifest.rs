@@ -148,6 +148,15 @@ impl<D: Disk> Manifest<D> {
         self.0.state.borrow().trees.clone()
     }
 
+    /// Checks that the manifest's files are still in place. See [`Disk::check_path`].
+    pub(crate) fn check_files(&self) -> Result<(), DiskError> {
+        let (inner, state) = (&self.0, self.0.state.borrow());
+        // During an edit or a switch, a later check covers the files.
+        let Some(open) = &state.open else { return Ok(()) };
+        inner.disk.check_path(&inner.manifest_path(open.current.number), Some(&open.file))?;
+        inner.disk.check_path(&join(&inner.dir, CURRENT), None)
+    }
+
     /// Returns whether the file holds exactly the acknowledged edits. Only then may unreferenced SSTables be removed.
     pub fn is_consistent(&self) -> bool {
         let state = self.0.state.borrow();

@@ -300,7 +300,7 @@ impl<D: Disk> Wal<D> {
         assert!(options.segment_bytes >= segment::SEGMENT_BYTES_MIN, "segment_bytes must be at least 128 KiB");
         assert!(options.segment_bytes.is_multiple_of(4096));
         let (state, recovered) = recover::recover(&disk, dir, options).await?;
-        tracing::info!(dir, report = %recovered.report, "WAL opened");
+        tracing::debug!("opened the WAL in {dir}: {}", recovered.report);
         let shared = Shared {
             disk,
             dir: dir.to_owned(),
@@ -364,6 +364,16 @@ impl<D: Disk> Wal<D> {
             .shards
             .get(&shard)
             .map_or(1, |log| log.state.compacted_index.saturating_add(1))
+    }
+
+    /// Checks that the segments with records that may be needed are still in place. Each append checks only its own.
+    ///
+    /// # Errors
+    /// [`DiskError::Displaced`](crate::error::DiskError::Displaced) if a segment was deleted, renamed or replaced.
+    pub fn check_files(&self) -> Result<(), StorageError> {
+        let state = self.shared.state.borrow();
+        let mut needed = state.segments.range(state.oldest..).map(|(_, segment)| &segment.handle);
+        Ok(needed.try_for_each(|handle| state.disk.check_path(&handle.path, Some(&handle.file)))?)
     }
 
     /// Returns whether [`Wal::maintain`] has work to do. Appends and [`Wal::set_flushed_index`] can create such work.

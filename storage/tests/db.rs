@@ -8,6 +8,7 @@ mod db {
     mod basics;
     mod budget;
     mod child;
+    mod environment;
     mod full;
     mod kill;
     mod limits;

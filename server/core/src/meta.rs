@@ -47,6 +47,8 @@ pub struct Output {
     pub replies: Vec<(StoreId, u64, AdminReply)>,
     /// Descriptions of the proposed changes, for the log.
     pub events: Vec<String>,
+    /// The same for the moves that the map starts. They are many, and must not displace the other events in a log.
+    pub moves: Vec<String>,
 }
 
 /// A request that the map of `epoch` carries out.
@@ -176,7 +178,7 @@ impl Controller {
         let has_reset = next.nodes.iter().flat_map(|node| &node.resets).any(|reset| reset.epoch == next.epoch);
         let is_known = health.is_complete && !has_command && !has_reset;
         let should_plan = is_known && (self.planned.as_ref() != Some(&health) || differs(&next));
-        let is_waiting = should_plan && moves::start(&mut next, &health, &self.reports, &mut out.events);
+        let is_waiting = should_plan && moves::start(&mut next, &health, &self.reports, &mut out.moves);
         let stores: u64 = next.nodes.iter().map(|node| u64::from(node.stores)).sum();
         let interval_ns = EPOCH_INTERVAL_MIN_NS + stores * next.shards.len() as u64 * EPOCH_INTERVAL_PER_ENTRY_NS;
         self.next_epoch_ns = now.boot_ns + interval_ns;

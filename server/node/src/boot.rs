@@ -21,8 +21,8 @@ use crate::host::listener::HELLO_TIMEOUT;
 use crate::host::mailbox::Mailbox;
 use crate::supervisor::Supervisor;
 use crate::sys::affinity;
-use crate::sys::signals::ShutdownSignals;
 use ringkv_net::Dialer;
+use ringkv_process::signals::ShutdownSignals;
 use ringkv_wire::limits::STORES_MAX;
 use std::io;
 use std::net::{SocketAddr, TcpListener};
@@ -51,9 +51,11 @@ pub fn run(config: Config) -> Result<(), NodeError> {
     plan::host(config.io_backend, &probes, plan::memlock_per_core(&config, &probes, &[], cores.len()))?;
     let listener = listen(config.listen, BIND_TIMEOUT)?;
 
+    let watch = dir.watch();
     let entered = LocalSet::new().block_on(&runtime, async {
         tokio::select! {
             entered = cluster::enter(&config, &mut dir, &listener, limits.handshakes_max) => Ok(entered),
+            displaced = watch.displaced() => Ok(Err(displaced.into())),
             reason = signals.next() => Err(reason),
         }
     });
@@ -116,7 +118,11 @@ impl CoreLauncher<'_> {
     fn start(&self, number: usize, core: &CorePlan) -> io::Result<Mailbox<CoreMessage>> {
         match self.start_on(self.host.kind, number, core) {
             Err(e) if self.host.may_fall_back => {
-                tracing::warn!("core {number} cannot start on {}; falling back to epoll: {e}", self.host.kind);
+                tracing::warn!(
+                    "core {number} uses epoll, which is slower, because it cannot start on {}: {e}; allow io_uring \
+                     and raise `ulimit -l`, or pass --io-backend epoll",
+                    self.host.kind
+                );
                 self.start_on(HostKind::Epoll, number, core)
             }
             started => started,

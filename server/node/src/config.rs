@@ -8,6 +8,7 @@ mod retired;
 pub use flags::Flags;
 
 use ringkv_core::gossip;
+use ringkv_process::log;
 use ringkv_shard::config::StoreLimits;
 use ringkv_wire::address::Address;
 use ringkv_wire::ids::Incarnation;
@@ -95,6 +96,8 @@ pub struct Config {
     pub store_limits: StoreLimits,
     /// The gossip interval and fan-out.
     pub gossip: gossip::Settings,
+    /// The log settings of the file. The flags stay apart, because `RUST_LOG` ranks between the two.
+    pub log: log::Settings,
 }
 
 impl Config {
@@ -196,6 +199,7 @@ fn apply_flags(flags: Flags, file: file::ConfigFile) -> Result<Config, ConfigErr
         exit_on_stdin_close: flags.exit_on_stdin_close,
         store_limits: file.tables.apply(file.memory.resolve()),
         gossip: file.gossip.resolve(),
+        log: log::Settings { format: file.log_format, level: file.log_level },
     })
 }
 

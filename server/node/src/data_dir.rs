@@ -5,14 +5,23 @@
 
 mod identity;
 pub mod saved_map;
+mod watch;
 
 pub use identity::{Identity, Membership};
+pub use watch::Watch;
 
+use ringkv_storage::disk::private;
+use ringkv_storage::error::remedy;
 use ringkv_wire::ids::Incarnation;
 use ringkv_wire::ring::topology::ClusterMap;
+use std::cell::Cell;
 use std::fs::File;
 use std::io::{self, Read, Seek, Write};
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
+use std::rc::Rc;
+
+const LOCK_FILE: &str = "LOCK";
 
 /// The reason why a data directory cannot be used.
 #[derive(Debug, thiserror::Error)]
@@ -68,8 +77,22 @@ pub enum DirError {
         /// A description of the problem.
         what: String,
     },
+    /// The directory has no identity file, and holds something that a node did not create.
+    #[error("{dir} holds `{name}`, but no ringkv node's data; give --data-dir an empty or a new directory")]
+    Foreign {
+        /// The directory.
+        dir: PathBuf,
+        /// The name of one of its entries.
+        name: String,
+    },
+    /// The path is relative, and the working directory is gone.
+    #[error("cannot resolve {path}, because the working directory was deleted; give --data-dir an absolute path")]
+    NoWorkingDir {
+        /// The configured path.
+        path: PathBuf,
+    },
     /// A file system operation failed.
-    #[error("{path}: cannot {what}: {source}")]
+    #[error("{path}: cannot {what}: {source}{}", remedy(.source))]
     Io {
         /// The file or directory.
         path: PathBuf,
@@ -80,12 +103,12 @@ pub enum DirError {
     },
 }
 
-/// An open data directory. The lock is held until this value is dropped.
+/// An open data directory. The lock is held until this value and its [`Watch`] are dropped.
 #[derive(Debug)]
 pub struct DataDir {
     path: PathBuf,
     identity: Identity,
-    _lock: File,
+    watch: Watch,
 }
 
 impl DataDir {
@@ -94,16 +117,21 @@ impl DataDir {
     /// `stores` is the configured store count. If it is `None`, a new directory gets `default_stores`.
     ///
     /// # Errors
-    /// Fails if the directory is locked or inaccessible, or if its identity is corrupt, of another version or has
-    /// another store count.
+    /// Fails if the directory is locked, inaccessible or in use for something else, or if its identity is corrupt, of
+    /// another version or has another store count.
     pub fn open(path: &Path, stores: Option<u16>, default_stores: u16) -> Result<DataDir, DirError> {
         let fail = |what, path: &Path| {
             let path = path.to_owned();
             move |source| DirError::Io { path, what, source }
         };
-        std::fs::create_dir_all(path).map_err(fail("create the data directory", path))?;
+        if path.is_relative() && std::env::current_dir().is_err_and(|e| e.kind() == io::ErrorKind::NotFound) {
+            return Err(DirError::NoWorkingDir { path: path.to_owned() });
+        }
+        private::create_dir_all(path).map_err(fail("create the data directory", path))?;
         let path = path.canonicalize().map_err(fail("resolve", path))?;
-        let lock = lock(&path)?;
+        // This check comes before the lock, whose file another program may use too.
+        reject_foreign_content(&path)?;
+        let lock = Rc::new(lock(&path)?);
         let identity = match Identity::read(&path)? {
             Some(identity) => identity,
             None => {
@@ -123,7 +151,14 @@ impl DataDir {
         if let Some(configured) = stores.filter(|&stores| stores != identity.stores) {
             return Err(DirError::StoresChanged { dir: path, recorded: identity.stores, configured });
         }
-        Ok(DataDir { path, identity, _lock: lock })
+        private::restrict_dir(&path, is_own_entry);
+        let watch = Watch { dir: path.clone(), lock, incarnation: Rc::new(Cell::new(identity.incarnation)) };
+        Ok(DataDir { path, identity, watch })
+    }
+
+    /// Returns the check that the directory is still in place.
+    pub fn watch(&self) -> Watch {
+        self.watch.clone()
     }
 
     /// Returns the directory's identity.
@@ -192,6 +227,7 @@ impl DataDir {
             let failed = |source| DirError::Io { path: self.path.clone(), what: "write the identity file", source };
             identity.write(&self.path).map_err(failed)?;
             self.identity = identity;
+            self.watch.incarnation.set(identity.incarnation);
         }
         Ok(())
     }
@@ -205,7 +241,7 @@ pub fn store_dir(store: u16) -> String {
 /// Replaces the file `name` in `dir` atomically and durably: write, fsync, rename, fsync the directory.
 fn replace_file(dir: &Path, name: &str, content: &[u8]) -> io::Result<()> {
     let temporary = dir.join(format!("{name}.new"));
-    let mut file = File::create(&temporary)?;
+    let mut file = File::options().write(true).create(true).truncate(true).mode(private::FILE_MODE).open(&temporary)?;
     file.write_all(content)?;
     file.sync_all()?;
     std::fs::rename(&temporary, dir.join(name))?;
@@ -213,13 +249,14 @@ fn replace_file(dir: &Path, name: &str, content: &[u8]) -> io::Result<()> {
 }
 
 fn lock(dir: &Path) -> Result<File, DirError> {
-    let path = dir.join("LOCK");
+    let path = dir.join(LOCK_FILE);
     let fail = |what| {
         let path = path.clone();
         move |source| DirError::Io { path, what, source }
     };
     let mut options = File::options();
-    let mut file = options.read(true).write(true).create(true).truncate(false).open(&path).map_err(fail("open"))?;
+    options.read(true).write(true).create(true).truncate(false).mode(private::FILE_MODE);
+    let mut file = options.open(&path).map_err(fail("open"))?;
     match rustix::fs::flock(&file, rustix::fs::FlockOperation::NonBlockingLockExclusive) {
         Ok(()) => {}
         Err(rustix::io::Errno::WOULDBLOCK) => {
@@ -236,13 +273,41 @@ fn lock(dir: &Path) -> Result<File, DirError> {
     Ok(file)
 }
 
+/// Returns whether a node creates an entry called `name` in its directory.
+fn is_own_entry(name: &str) -> bool {
+    let stem = name.strip_suffix(".new").unwrap_or(name);
+    matches!(stem, LOCK_FILE | identity::FILE_NAME | "map") || name.starts_with("store-") || name.starts_with(".probe-")
+}
+
+/// Fails if `dir` has no identity file and holds other data, which suggests a mistyped path.
+///
+/// A mount point, a service user's home directory, and the node's configuration, log and PID files are expected.
+fn reject_foreign_content(dir: &Path) -> Result<(), DirError> {
+    let entries =
+        std::fs::read_dir(dir).map_err(|source| DirError::Io { path: dir.to_owned(), what: "list", source })?;
+    let names: Vec<String> = entries.flatten().map(|entry| entry.file_name().to_string_lossy().into_owned()).collect();
+    let is_expected = |name: &str| {
+        let is_companion = [".toml", ".log", ".pid"].iter().any(|suffix| name.ends_with(suffix));
+        is_own_entry(name) || is_companion || name == "lost+found" || name.starts_with('.')
+    };
+    match names.iter().find(|name| !is_expected(name)) {
+        Some(name) if !names.iter().any(|name| name == identity::FILE_NAME) => {
+            Err(DirError::Foreign { dir: dir.to_owned(), name: name.clone() })
+        }
+        _ => Ok(()),
+    }
+}
+
 /// Fails if `dir` has stores. Their identity file was lost, and their WALs would not open under a new incarnation.
 fn reject_orphan_stores(dir: &Path) -> Result<(), DirError> {
     let names = std::fs::read_dir(dir).map_err(|source| DirError::Io { path: dir.to_owned(), what: "list", source })?;
     for name in names.flatten() {
         let name = name.file_name().to_string_lossy().into_owned();
         if name.starts_with("store-") {
-            let what = format!("{name} exists, but the identity file is missing");
+            let what = format!(
+                "{name} exists, but the identity file is missing; move that file back, or empty the directory to start \
+                 as a new node"
+            );
             return Err(DirError::Corruption { dir: dir.to_owned(), what });
         }
     }

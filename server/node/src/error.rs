@@ -5,6 +5,7 @@ use crate::data_dir::DirError;
 use ringkv_wire::ids::NodeId;
 use std::io;
 use std::net::SocketAddr;
+use std::path::PathBuf;
 
 /// The reason why a node failed to start or stopped serving.
 #[derive(Debug, thiserror::Error)]
@@ -16,7 +17,7 @@ pub enum NodeError {
     #[error("cannot use the data directory: {0}")]
     Dir(#[from] DirError),
     /// A listening socket cannot be bound.
-    #[error("cannot listen on {address}: {source}")]
+    #[error("cannot listen on {address}: {source}; give --listen a free port and an IP address of this machine")]
     Listen {
         /// The address to bind.
         address: SocketAddr,
@@ -24,7 +25,7 @@ pub enum NodeError {
         source: io::Error,
     },
     /// A core thread, the main thread's runtime or the listener cannot be started.
-    #[error("cannot start {what}: {source}")]
+    #[error("cannot start {what}: {source}; check the limits of the process (`ulimit -a`)")]
     Start {
         /// The component that failed to start.
         what: &'static str,
@@ -43,7 +44,7 @@ pub enum NodeError {
 }
 
 /// The reason why a node may no longer take part in its cluster.
-#[derive(Clone, Copy, Debug, thiserror::Error)]
+#[derive(Clone, Debug, thiserror::Error)]
 pub enum Exclusion {
     /// The cluster has removed the node.
     #[error("node {0} was removed from the cluster; delete its data directory to join again as a new node")]
@@ -60,6 +61,12 @@ pub enum Exclusion {
         /// The boot count of the other process.
         boot: u32,
     },
+    /// The data directory, or the file in it with this path, was deleted, renamed or replaced.
+    #[error(
+        "{0} was deleted, renamed or replaced while the node was running, so the node has stopped; move it back if it \
+         still exists, and start the node again; a cluster rebuilds lost data from the other replicas"
+    )]
+    Displaced(PathBuf),
 }
 
 impl NodeError {

@@ -84,7 +84,9 @@ pub fn start(runtime: &Handle, config: &Config, map: SharedMap, boot: Result<u32
                 let socket = bind(listen, &handle).await;
                 // With the dialer's resolver, names that hang would use up the lookups that the stores need.
                 let names = Names::new(Resolver::system(), listen.is_ipv6());
-                Task { gossip, details, map, socket, names, handle, socket_errors: 0 }.run().await;
+                Task { gossip, details, map, socket, names, handle, socket_errors: 0, down: BTreeSet::new() }
+                    .run()
+                    .await;
             });
         }
         Err(reason) => handle.publish_stop(reason),
@@ -100,7 +102,9 @@ async fn bind(address: SocketAddr, handle: &GossipHandle) -> UdpSocket {
             Ok(socket) => {
                 // `try_send_to` fails until the runtime has seen that the socket is writable.
                 let _ = socket.writable().await;
-                tracing::info!("gossiping on UDP {address}");
+                if reported {
+                    tracing::info!("gossip has started on UDP {address}");
+                }
                 return socket;
             }
             Err(e) if !reported => {
@@ -122,6 +126,8 @@ struct Task {
     names: Names,
     handle: GossipHandle,
     socket_errors: u64,
+    /// The nodes that the log has reported as down.
+    down: BTreeSet<NodeId>,
 }
 
 impl Task {
@@ -190,34 +196,41 @@ impl Task {
 
     fn on_socket_error(&mut self, message: std::fmt::Arguments<'_>) {
         self.socket_errors += 1;
-        // Rate-limit this warning: a firewall fails every send.
-        if self.socket_errors.is_power_of_two() {
-            tracing::warn!(count = self.socket_errors, "{message}; check the routes and the firewall's UDP rules");
-        }
+        tracing::warn!("{message}; check the routes and the firewall's UDP rules");
     }
 
-    fn log_state(&self, node: NodeId, state: State) {
+    fn log_state(&mut self, node: NodeId, state: State) {
         let Some(status) = self.gossip.node(clock::now(), node) else { return };
         let (id, address) = (node.0, &status.details.address);
+        let name = self.map.get().node(node).map(|info| info.name.clone()).filter(|name| *name != address.to_string());
+        let name = name.as_deref().unwrap_or("it");
         match state {
             State::Unknown => {}
-            State::Alive => tracing::info!("node {id} at {address} is alive"),
-            State::Suspect => tracing::info!("node {id} at {address} is suspect: its gossip heartbeats are missing"),
-            State::Down => tracing::warn!(
-                "node {id} at {address} is down: it does not answer gossip; start it, or if it is running, allow UDP \
-                 to and from its port"
-            ),
+            // Only a return is news. Every node of a starting cluster becomes alive.
+            State::Alive if self.down.remove(&node) => tracing::info!("node {id} at {address} is alive again"),
+            State::Alive => tracing::debug!("node {id} at {address} is alive"),
+            State::Suspect => tracing::debug!("node {id} at {address} is suspect: its gossip heartbeats are missing"),
+            State::Down => {
+                self.down.insert(node);
+                tracing::warn!(
+                    "node {id} at {address} is down: {name} does not answer gossip; start it, or if it is running, \
+                     allow UDP to and from its port"
+                );
+            }
         }
     }
 
     fn log_details(&self, node: NodeId) {
         let Some(status) = self.gossip.node(clock::now(), node) else { return };
         let (id, address) = (node.0, &status.details.address);
-        let failed: Vec<u16> = status.details.failed_stores.iter().collect();
+        let failed: Vec<String> = status.details.failed_stores.iter().map(|store| store.to_string()).collect();
         if failed.is_empty() {
-            tracing::info!("node {id} at {address} has boot count {}", status.boot);
+            tracing::debug!("node {id} at {address} has boot count {}", status.boot);
         } else {
-            tracing::warn!("node {id} at {address} has the failed stores {failed:?}; see its log and check its disk");
+            tracing::warn!(
+                "node {id} at {address} has failed stores ({}); see its log and check its disk",
+                failed.join(", ")
+            );
         }
     }
 }

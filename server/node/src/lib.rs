@@ -4,6 +4,9 @@
 //! per core, each with a [`host`] per store. The main thread then runs the [`supervisor`] and [`gossip`] until
 //! shutdown. `docs/operations.md` describes how to run a cluster.
 
+// A print could block a serving thread.
+#![cfg_attr(not(test), deny(clippy::print_stdout, clippy::print_stderr))]
+
 pub mod boot;
 pub mod cluster;
 pub mod config;

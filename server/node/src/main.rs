@@ -1,4 +1,4 @@
-//! The `kvnode` binary: sets up the allocator, logging and the panic hook, then runs the node.
+//! The `kvnode` binary: sets up the allocator, the signals, the log and the panic hook, then runs the node.
 
 mod allocator;
 
@@ -6,39 +6,25 @@ use clap::Parser;
 use kvnode::boot;
 use kvnode::config::{Config, Flags};
 use kvnode::error::NodeError;
-use std::io::IsTerminal;
+use ringkv_process::{log, signals};
+use rustix::fs::Mode;
 use std::process::ExitCode;
-use tracing_subscriber::EnvFilter;
 
 fn main() -> ExitCode {
     // SAFETY: no other thread exists yet.
     unsafe { allocator::disable_purge() };
+    signals::ignore_nonfatal();
+    // An inherited umask could also take the owner's permissions from new files.
+    rustix::process::umask(Mode::RWXG | Mode::RWXO);
     let flags = Flags::parse();
-    let filter = EnvFilter::try_from_default_env().unwrap_or_else(|_| EnvFilter::new("info"));
-    let log = tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr).with_target(false);
-    // Drop log lines that cannot be written. Reporting the failure on the same stream would panic and abort the node,
-    // for example when the disk is full.
-    log.log_internal_errors(false).with_ansi(std::io::stderr().is_terminal()).init();
-    abort_on_panic();
-    let result = Config::load(flags).map_err(NodeError::from).and_then(boot::run);
-    match result {
+    let (log_flags, config) = (flags.log, Config::load(flags));
+    let _flush_on_exit = log::start(log_flags, config.as_ref().map(|c| c.log).unwrap_or_default(), log::Level::Info);
+    log::abort_on_panic();
+    match config.map_err(NodeError::from).and_then(boot::run) {
         Ok(()) => ExitCode::SUCCESS,
         Err(e) => {
-            tracing::error!("{e}");
+            log::fatal(&e);
             ExitCode::from(e.exit_code())
         }
     }
-}
-
-/// Makes every panic abort the process. In-memory state cannot be trusted after a bug, so the next start recovers from
-/// disk.
-///
-/// `tools/chaos` searches node logs for the text `a panic in thread`.
-fn abort_on_panic() {
-    let print = std::panic::take_hook();
-    std::panic::set_hook(Box::new(move |panic| {
-        print(panic);
-        tracing::error!("aborting after a panic in thread {:?}", std::thread::current().name().unwrap_or("?"));
-        std::process::abort();
-    }));
 }

@@ -2,7 +2,8 @@
 //!
 //! The supervisor reads the hello of each connection to the node's port and hands the socket to a store's core. Its
 //! runtime also runs the stores' dials. SIGTERM or SIGINT starts a graceful shutdown. A second signal, or a timeout of
-//! 10 s, ends the wait for the stores. A node that is excluded from its cluster also shuts down.
+//! 10 s, ends the wait for the stores. A node also shuts down if it is excluded from its cluster, or if its data
+//! directory is taken away.
 
 use crate::boot::plan::CorePlan;
 use crate::cluster::SharedMap;
@@ -11,7 +12,7 @@ use crate::error::NodeError;
 use crate::host::core_thread::{ConnLimits, CoreMessage, StoreExit};
 use crate::host::listener;
 use crate::host::mailbox::Mailbox;
-use crate::sys::signals::ShutdownSignals;
+use ringkv_process::signals::ShutdownSignals;
 use ringkv_wire::hello::{ANY_STORE, HandshakeStatus, Hello, Role};
 use ringkv_wire::ids::ClusterId;
 use std::cell::{Cell, RefCell};
@@ -86,11 +87,17 @@ impl Dispatcher {
         // Clients get only a part of the queue, so that they cannot keep peers and administration out.
         let queued_max = if hello.role == Role::Client { self.client_handovers_max } else { HANDOVERS_MAX };
         if mailbox.queued() >= queued_max {
+            tracing::warn!(
+                "rejected a connection, because store {store} does not take new ones fast enough; if this lasts, \
+                 check the disk and the CPU load"
+            );
             return self.reject(stream, HandshakeStatus::Busy);
         }
         match stream.into_std() {
             Ok(socket) => mailbox.post(CoreMessage::Adopt { store, socket, hello }),
-            Err(e) => tracing::warn!(error = %e, "cannot hand over an accepted connection"),
+            Err(e) => {
+                tracing::warn!("closed a new connection that cannot be handed to its store: {e}; check the free memory")
+            }
         }
     }
 
@@ -108,7 +115,7 @@ impl Supervisor {
     ///
     /// # Errors
     /// [`NodeError::NoStores`] if all stores exit without a shutdown request. [`NodeError::Excluded`] if the node was
-    /// removed or is a clone. [`NodeError::Start`] if the listener cannot be set up.
+    /// removed, is a clone or has lost its directory. [`NodeError::Start`] if the listener cannot be set up.
     pub fn run(
         self,
         runtime: &Runtime,
@@ -141,19 +148,24 @@ impl Supervisor {
         let dispatch = move |stream, hello| acceptor.dispatch(stream, hello);
         tokio::task::spawn_local(listener::accept_loop(socket, self.limits.handshakes_max, dispatch));
 
+        let (watch, map) = (self.dir.watch(), self.map.clone());
+        tokio::task::spawn_local(async move { map.exclude(watch.displaced().await) });
+
         let (mut last_error, mut stopping) = (String::new(), false);
         let mut deadline = std::pin::pin!(tokio::time::sleep(Duration::MAX));
         while !dispatcher.running.borrow().is_empty() {
             let request = async {
                 tokio::select! {
                     reason = self.signals.next() => reason,
-                    () = self.map.excluded(), if !stopping => "the node is excluded from its cluster",
+                    () = self.map.excluded(), if !stopping => "the node must stop; the last line of this log gives the reason",
                 }
             };
             tokio::select! {
                 reason = request => {
                     if stopping {
-                        tracing::warn!("{reason} during shutdown; exiting immediately");
+                        tracing::warn!(
+                            "{reason} during shutdown; exiting immediately, which loses no acknowledged write"
+                        );
                         break;
                     }
                     tracing::info!("shutting down: {reason}");
@@ -172,17 +184,29 @@ impl Supervisor {
                     let Some(exit) = exit else { break };
                     dispatcher.running.borrow_mut().remove(&exit.store);
                     if let Err(e) = exit.result {
-                        tracing::error!("store {} exited with an error: {e}", exit.store);
+                        tracing::error!(
+                            "store {} exited with an error: {e}; remove the cause, then restart the node",
+                            exit.store
+                        );
                         last_error = e;
                     }
                 }
                 () = &mut deadline => {
                     let running = dispatcher.running.borrow().len();
-                    tracing::warn!("{running} stores did not shut down within {} s", SHUTDOWN_TIMEOUT.as_secs());
+                    tracing::warn!(
+                        "{running} stores did not shut down within {} s, so the node exits without them; check the \
+                         disk",
+                        SHUTDOWN_TIMEOUT.as_secs()
+                    );
                     break;
                 }
             }
         }
+        self.outcome(stopping, last_error)
+    }
+
+    /// Returns the result of a node whose stores have exited. `stopping` tells whether a shutdown was requested.
+    fn outcome(&self, stopping: bool, last_error: String) -> Result<(), NodeError> {
         if let Some(exclusion) = self.map.exclusion() {
             return Err(exclusion.into());
         }
@@ -197,7 +221,7 @@ impl Supervisor {
         match self.dir.mark_initialized() {
             Ok(()) => tracing::info!("all stores are open"),
             // Not fatal: the next start treats a missing WAL as a first boot, just as this start did.
-            Err(e) => tracing::error!("{e}"),
+            Err(e) => tracing::error!("cannot record that all stores are open: {e}; check the disk"),
         }
     }
 }

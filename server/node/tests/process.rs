@@ -1,6 +1,12 @@
 //! Tests of the `kvnode` process: startup, rejected settings, exit codes and shutdown.
 
 mod node;
+mod process {
+    #![expect(clippy::unwrap_used, reason = "test code: a panic fails the test")]
+
+    mod environment;
+    mod logging;
+}
 
 use kvnode::data_dir::Identity;
 use node::{IO_BACKENDS, Node, NodeEnv, handshake};

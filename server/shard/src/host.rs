@@ -66,6 +66,10 @@ pub trait Host: Clone + 'static {
     fn send(&self, conn: ConnId, bytes: Bytes);
     /// Returns the number of queued bytes that the kernel has not accepted yet.
     fn backlog_bytes(&self, conn: ConnId) -> usize;
+    /// Returns the IP address of an inbound connection's remote side, for the log. The default is `None`.
+    fn remote_ip(&self, _conn: ConnId) -> Option<std::net::IpAddr> {
+        None
+    }
     /// Closes the connection once its queued bytes are sent or cannot be sent. [`NetEvent::Closed`] follows.
     fn close(&self, conn: ConnId);
     /// Makes the current or the next [`Host::wait`] return.

@@ -25,4 +25,9 @@ pub trait NodeContext {
 
     /// Returns the `gossip` field of the store's status reply.
     fn gossip_status(&self) -> Option<serde_json::Value>;
+
+    /// Returns the number of lines that the node's log has dropped, for the status reply. The default is 0.
+    fn dropped_log_lines(&self) -> u64 {
+        0
+    }
 }

@@ -14,13 +14,14 @@
 //! - `shard_state`: the state of each shard.
 //! - `loop_timing`: the loop's clock, lag and periodic tick.
 //!
-//! `lookup` serves reads from a tree, `open` recovers the store, and `status` reports on it.
+//! `lookup` serves reads from a tree, `open` recovers the store, `status` reports on it, and `names` words its log.
 
 mod background;
 mod cluster;
 mod consensus;
 mod lookup;
 mod loop_timing;
+mod names;
 mod net;
 mod open;
 mod shard_state;
@@ -141,12 +142,14 @@ struct Store<H: Host> {
 /// meta leader resets it, unless the cluster has only one node.
 ///
 /// # Errors
-/// [`StoreError::Removed`] if the node was removed from the cluster. Another [`StoreError`] if recovery fails.
+/// [`StoreError::Removed`] if the node was removed from the cluster. [`StoreError::Storage`] if the store's files are
+/// deleted, renamed or replaced while it runs. Another [`StoreError`] if recovery fails.
 pub async fn run<H: Host>(host: H, config: StoreConfig, handle: StoreHandle) -> Result<(), StoreError> {
     while let Some(store) = open::open(&host, config.clone(), &handle).await? {
         match serve(&host, store, &handle).await {
             None => break,
             Some(Exit::Reopen) => {}
+            Some(Exit::Displaced(source)) => return Err(StoreError::Storage { store: config.id, source }),
             Some(Exit::Removed) => return Err(StoreError::Removed { store: config.id }),
         }
     }
@@ -171,7 +174,7 @@ async fn serve<H: Host>(host: &H, store: Store<H>, handle: &StoreHandle) -> Opti
         host.wait(until).await;
         let mut store = store.borrow_mut();
         store.run_once();
-        if let Some(exit) = store.cluster.exit {
+        if let Some(exit) = store.cluster.exit.clone() {
             store.net.close(host);
             break Some(exit);
         }
@@ -283,6 +286,9 @@ impl<H: Host> Store<H> {
                 self.balance_leaders(now);
                 self.propose_time_advances(now);
                 self.cluster_periodic_tick(now);
+                if let Err(error) = self.wal.storage.check_files().and_then(|()| self.engine.check_files()) {
+                    self.fail(now, error);
+                }
             }
         }
         if self.handle.is_stopping() {
@@ -301,7 +307,17 @@ impl<H: Host> Store<H> {
         if self.failed.is_some() {
             return;
         }
-        tracing::error!(store = %self.config.id, %error, "fatal storage error; not serving until restarted");
+        if error.displaced_path().is_some() {
+            // The node reports the cause once for all stores, and exits.
+            self.cluster.exit = Some(Exit::Displaced(error.clone()));
+        } else {
+            let cause =
+                if let StorageError::Poisoned { cause } = &error { cause.to_string() } else { error.to_string() };
+            tracing::error!(
+                "store {} has stopped serving after a storage error: {cause}; check the disk, then restart the node",
+                self.config.id
+            );
+        }
         self.failed = Some(error);
         self.counters.failed += 1;
         self.handle.report_failure();

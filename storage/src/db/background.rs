@@ -145,7 +145,7 @@ fn run(root: Root, options: &DbOptions, mailbox: Receiver<Job>, opened: &OpenedS
             let _ = uring.shutdown();
         }
         Err(uring_error) => {
-            tracing::info!(%uring_error, "io_uring is unavailable; the database uses blocking system calls");
+            tracing::info!("the database uses blocking system calls, because io_uring is unavailable: {uring_error}");
             match PosixDisk::with_root(root.clone()) {
                 Ok(disk) => {
                     let last = disk.clone();
@@ -238,6 +238,9 @@ fn preallocate_segments(journal: &journal::JournalState, flushed: &AtomicU64, st
     journal.add_preallocator(thread::current());
     let (mut fails, mut released) = (false, 0);
     while !stop.load(Ordering::Acquire) {
+        if let Err(error) = journal.check_files() {
+            return tracing::error!("the database rejects all writes: {error}; close it, and restore its directory");
+        }
         prefault_journal(journal);
         fails = prepare_segments(journal, fails);
         let flushed = flushed.load(Ordering::Acquire);
@@ -251,7 +254,7 @@ fn preallocate_segments(journal: &journal::JournalState, flushed: &AtomicU64, st
 /// Prefaults journal pages and logs a failure.
 fn prefault_journal(journal: &journal::JournalState) {
     if let Err(error) = journal.prefault() {
-        tracing::warn!(%error, "cannot prefault journal pages");
+        tracing::warn!("cannot load the pages of the database's journal: {error}; check the disk and the free memory");
     }
 }
 
@@ -260,7 +263,7 @@ fn prepare_segments(journal: &journal::JournalState, failed_before: bool) -> boo
     match journal.prepare() {
         Ok(()) => false,
         Err(error) if !failed_before => {
-            tracing::warn!(%error, "cannot prepare a journal segment; will retry");
+            tracing::warn!("writes to the database will fail until it can create a journal segment: {error}");
             true
         }
         Err(_) => true,
@@ -270,7 +273,7 @@ fn prepare_segments(journal: &journal::JournalState, failed_before: bool) -> boo
 /// Releases the journal segments that hold only records up to `flushed`, and logs a failure.
 fn release_segments(journal: &journal::JournalState, flushed: u64) {
     if let Err(error) = journal.release(flushed) {
-        tracing::warn!(%error, "cannot release flushed journal segments");
+        tracing::warn!("cannot free the flushed journal segments of the database: {error}; check the disk");
     }
 }
 

@@ -4,17 +4,20 @@ use crate::db::error::Error;
 use crate::db::journal::{self, Segment, SyncPages};
 use crate::db::{AsyncDb, Db};
 use crate::disk::files::Root;
+use crate::disk::private::{self, FILE_MODE};
 use crate::engine::{EngineOptions, block_cache_bytes};
 use crate::sst::block::compression::Compression;
 use rand::RngExt;
 use std::fs::{File, OpenOptions, TryLockError};
 use std::num::NonZero;
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use super::background::unix_time_ms;
 use super::state::MEMTABLES_MAX;
 
-const LOCK_FILE: &str = "LOCK";
+pub(super) const LOCK_FILE: &str = "LOCK";
 /// Minimum memtable budget and minimum cache budget.
 const MEMORY_BYTES_MIN: usize = 1 << 20;
 /// Maximum memtable budget, because positions within a memtable are 32 bits wide.
@@ -154,6 +157,7 @@ impl Builder {
         }
         let root = Root::open(path)?;
         let lock = DirLock::acquire(root.path())?;
+        private::restrict_dir(root.path(), is_database_entry);
         let root = if self.direct_io { root } else { root.buffered() };
         let options = DbOptions { seed: rand::rng().random(), path: root.path().to_path_buf(), builder: self };
         Db::start(options, root, lock, sync_pages)
@@ -215,9 +219,14 @@ fn segment_bytes(memtable_bytes: usize) -> u64 {
     (memtable_bytes / 4).clamp(SEGMENT_BYTES.0, SEGMENT_BYTES.1).next_multiple_of(4096) as u64
 }
 
+/// Returns whether a database creates an entry called `name` in its directory.
+fn is_database_entry(name: &str) -> bool {
+    matches!(name, LOCK_FILE | "log" | "tables") || name.starts_with("CURRENT") || name.starts_with("MANIFEST-")
+}
+
 /// An exclusive lock on the database directory, released on drop.
 #[derive(Debug)]
-pub(crate) struct DirLock(File);
+pub(crate) struct DirLock(Arc<File>);
 
 impl Drop for DirLock {
     /// Unlocks explicitly. Closing is not enough, because a forked child shares the descriptor until it calls `exec`.
@@ -227,13 +236,17 @@ impl Drop for DirLock {
 }
 
 impl DirLock {
+    pub fn file(&self) -> Arc<File> {
+        self.0.clone()
+    }
+
     fn acquire(dir: &Path) -> Result<DirLock, Error> {
         let failed = |what| move |error| crate::error::DiskError::io(LOCK_FILE, what, error);
         let mut options = OpenOptions::new();
-        let file =
-            options.write(true).create(true).truncate(false).open(dir.join(LOCK_FILE)).map_err(failed("open"))?;
+        options.write(true).create(true).truncate(false).mode(FILE_MODE);
+        let file = options.open(dir.join(LOCK_FILE)).map_err(failed("open"))?;
         match file.try_lock() {
-            Ok(()) => Ok(DirLock(file)),
+            Ok(()) => Ok(DirLock(Arc::new(file))),
             Err(TryLockError::WouldBlock) => Err(Error::InUse { path: dir.to_path_buf() }),
             Err(TryLockError::Error(error)) => Err(failed("lock")(error).into()),
         }

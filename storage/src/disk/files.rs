@@ -2,12 +2,15 @@
 //!
 //! Each disk decides how and on which thread its I/O is issued.
 
+use crate::disk::displaced::is_displaced;
+use crate::disk::private::{self, FILE_MODE};
 use crate::disk::{ALIGN, HUGE_BUF_BYTES, OpenMode};
 use crate::error::DiskError;
 use std::fs::{File, OpenOptions};
 use std::io;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 /// Maximum number of bytes that one [`OpenFile::zero_step`] writes.
@@ -21,6 +24,8 @@ static ZEROS: Zeros = Zeros([0; ZERO_STEP_BYTES as usize]);
 #[derive(Clone, Debug)]
 pub struct Root {
     path: PathBuf,
+    /// The directory itself, by which a replacement at `path` is recognized. `None` if the root is read-only.
+    dir: Option<Arc<File>>,
     direct: bool,
     read_only: bool,
 }
@@ -40,10 +45,11 @@ impl Root {
     /// Opens the directory `path`, creating it if necessary. Probes for `O_DIRECT` support with a real write.
     pub fn open(path: &Path) -> Result<Root, DiskError> {
         let display_path = path.display().to_string();
-        std::fs::create_dir_all(path).map_err(|e| DiskError::io(&display_path, "create directory", e))?;
+        private::create_dir_all(path).map_err(|e| DiskError::io(&display_path, "create directory", e))?;
         let path = path.canonicalize().map_err(|e| DiskError::io(&display_path, "resolve", e))?;
         let direct = supports_direct_io(&path);
-        Ok(Root { path, direct, read_only: false })
+        let dir = File::open(&path).map_err(|e| DiskError::io(&display_path, "open directory", e))?;
+        Ok(Root { path, dir: Some(Arc::new(dir)), direct, read_only: false })
     }
 
     /// Opens the existing directory `path` for inspection. Does not probe, and rejects every modification.
@@ -51,7 +57,7 @@ impl Root {
     /// Files are opened with `O_DIRECT` where possible, so that reads show the data on the device.
     pub fn read_only(path: &Path) -> Result<Root, DiskError> {
         let resolved = path.canonicalize().map_err(|e| DiskError::io(&path.display().to_string(), "resolve", e))?;
-        Ok(Root { path: resolved, direct: true, read_only: true })
+        Ok(Root { path: resolved, dir: None, direct: true, read_only: true })
     }
 
     /// Disables `O_DIRECT`, for file systems on which it is unreliable and for tests.
@@ -74,7 +80,9 @@ impl Root {
     ///
     /// # Errors
     /// If `path` is absolute, contains a NUL byte, or has a component that is empty, `.` or `..`.
+    /// [`DiskError::Displaced`] if the root is gone. A directory that has taken its place belongs to somebody else.
     pub fn join(&self, path: &str) -> Result<PathBuf, DiskError> {
+        self.check_root()?;
         if path.is_empty() {
             return Ok(self.path.clone());
         }
@@ -85,6 +93,25 @@ impl Root {
             return Err(DiskError::io(path, "open", e));
         }
         Ok(self.path.join(path))
+    }
+
+    fn check_root(&self) -> Result<(), DiskError> {
+        if self.dir.as_deref().is_some_and(|dir| is_displaced(&self.path, Some(dir))) {
+            return Err(DiskError::Displaced { path: self.path.clone() });
+        }
+        Ok(())
+    }
+
+    /// Checks a path as specified by [`crate::disk::Disk::check_path`].
+    pub fn check_path(&self, path: &str, file: Option<&File>) -> Result<(), DiskError> {
+        let path = self.path.join(path);
+        if !is_displaced(&path, file) {
+            return Ok(());
+        }
+        self.check_root()?;
+        // Name the outermost directory that is missing.
+        let missing = path.ancestors().take_while(|dir| is_displaced(dir, None)).last();
+        Err(DiskError::Displaced { path: missing.unwrap_or(&path).to_owned() })
     }
 
     /// Like [`Root::join`], but fails if the root is read-only.
@@ -99,7 +126,7 @@ impl Root {
     pub fn open_file(&self, path: &str, mode: OpenMode) -> Result<OpenFile, DiskError> {
         let full_path = if mode == OpenMode::Read { self.join(path)? } else { self.join_writable(path, "open")? };
         let mut options = OpenOptions::new();
-        options.read(true).write(mode != OpenMode::Read).create_new(mode == OpenMode::Create);
+        options.read(true).write(mode != OpenMode::Read).create_new(mode == OpenMode::Create).mode(FILE_MODE);
         let mut open = |direct: bool| {
             options.custom_flags(libc::O_NOFOLLOW | if direct { libc::O_DIRECT } else { 0 });
             options.open(&full_path)
@@ -121,7 +148,7 @@ impl Root {
 
     /// Creates a directory and any missing parents. Succeeds if the directory exists.
     pub fn create_dir(&self, path: &str) -> Result<(), DiskError> {
-        std::fs::create_dir_all(self.join_writable(path, "create directory")?)
+        private::create_dir_all(&self.join_writable(path, "create directory")?)
             .map_err(|e| DiskError::io(path, "create directory", e))
     }
 
@@ -160,7 +187,7 @@ pub fn supports_direct_io(dir: &Path) -> bool {
     let name = format!(".probe-{}-{}", std::process::id(), NEXT.fetch_add(1, Ordering::Relaxed));
     let path = dir.join(name);
     let mut options = OpenOptions::new();
-    options.read(true).write(true).create_new(true).custom_flags(libc::O_NOFOLLOW | libc::O_DIRECT);
+    options.read(true).write(true).create_new(true).mode(FILE_MODE).custom_flags(libc::O_NOFOLLOW | libc::O_DIRECT);
     let works = options.open(&path).and_then(|file| {
         let mut buf = crate::disk::DiskBuf::zeroed(ALIGN);
         file.write_at(&ZEROS.0[..ALIGN], 0)?;
@@ -303,7 +330,7 @@ impl OpenFile {
     /// Truncates the file to `size` after a failed allocation, to free the blocks. A failure is only logged.
     pub fn undo_allocation(&self, size: u64) {
         if let Err(e) = self.file.set_len(size) {
-            tracing::warn!(path = self.path, error = %e, "cannot free the blocks of a failed allocation");
+            tracing::warn!("cannot free the space of {} after a failed allocation: {e}; check the disk", self.path);
         }
     }
 

@@ -202,6 +202,10 @@ impl Disk for PosixDisk {
         self.run(path, move |root| root.list(&name)).await
     }
 
+    fn check_path(&self, path: &str, file: Option<&PosixFile>) -> Result<(), DiskError> {
+        self.root.check_path(path, file.map(|open| &open.file))
+    }
+
     async fn map(
         &self,
         file: &PosixFile,

@@ -13,6 +13,7 @@ pub mod provided;
 
 use crate::disk::files::{OpenFile, Root, ZERO_STEP_BYTES};
 use crate::disk::mapped::{Section, UnloadedMap};
+use crate::disk::private::FILE_MODE;
 use crate::disk::{ALIGN, Disk, DiskBuf, Mapped, OpenMode};
 use crate::error::DiskError;
 use driver::{Op, Uring, to_result};
@@ -147,7 +148,7 @@ impl UringDisk {
         // SAFETY: The entry points only at the path, which the operation owns.
         let opened = unsafe {
             self.uring.op_with_fd_result(name, |name| {
-                opcode::OpenAt::new(Fd(libc::AT_FDCWD), name.as_ptr()).flags(flags).mode(0o644).build()
+                opcode::OpenAt::new(Fd(libc::AT_FDCWD), name.as_ptr()).flags(flags).mode(FILE_MODE).build()
             })
         };
         let raw = opened.await.ok().map_err(|error| DiskError::io(path, "open", error))?;
@@ -289,6 +290,10 @@ impl Disk for UringDisk {
 
     async fn list(&self, path: &str) -> Result<Vec<String>, DiskError> {
         self.root.list(path)
+    }
+
+    fn check_path(&self, path: &str, file: Option<&UringFile>) -> Result<(), DiskError> {
+        self.root.check_path(path, file.map(|open| &open.file))
     }
 
     async fn map(

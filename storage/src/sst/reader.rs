@@ -538,7 +538,7 @@ impl TableState {
             Some(bytes) => drop(self.keep_recovered_index(bytes.clone(), error)),
             None if section == Some(&self.footer.filter) => {
                 self.shared.filter_corruption.get_or_init(|| {
-                    tracing::warn!(path = self.path, %error, "SSTable filter is corrupt; continuing without it");
+                    tracing::warn!("reads continue without the corrupt filter of an SSTable: {error}; check the disk");
                     error.clone()
                 });
             }
@@ -549,7 +549,7 @@ impl TableState {
     /// Keeps the intact index `bytes` in place of the corrupt index on disk, and returns the kept copy.
     fn keep_recovered_index(&self, bytes: Mapped, error: &StorageError) -> Mapped {
         let (_, bytes) = self.shared.recovered_index.get_or_init(|| {
-            tracing::warn!(path = self.path, %error, "SSTable index is corrupt; continuing with an in-memory copy");
+            tracing::warn!("reads continue with a copy of the corrupt index of an SSTable: {error}; check the disk");
             (error.clone(), bytes)
         });
         bytes.clone()

@@ -298,7 +298,7 @@ async fn preallocate<D: Disk>(wal: &Wal<D>, target_bytes: u64) -> Result<bool, S
         Err(_) if target_bytes < bytes => Ok(false),
         Err(error) => {
             let no_space = matches!(error, DiskError::NoSpace { .. });
-            tracing::warn!(%error, "cannot prepare the next WAL segment; rejecting writes until a retry succeeds");
+            tracing::warn!("the store rejects writes until it can create its next WAL segment: {error}");
             wal.shared.state.borrow_mut().prepare_error = Some(error.clone());
             let mut pool = wal.shared.retired.borrow_mut();
             pool.skip_calls = pool.backoff_calls;

@@ -269,7 +269,6 @@ impl<D: Disk> State<D> {
 
     /// Fails all pending and future appends. Only reopening the WAL clears this state.
     pub(crate) fn poison(&mut self, cause: DiskError) {
-        tracing::error!(error = %cause, "WAL poisoned by a failed write or sync; restart the node to recover");
         self.poisoned = Some(Arc::new(cause));
         self.stats.poisoned = true;
         self.in_flight.clear();
@@ -307,7 +306,11 @@ impl<D: Disk> State<D> {
     fn start_write(&mut self, batch: SealedBatch<D::File>) {
         let SealedBatch { number, handle, offset, buf } = batch;
         let disk = self.disk.clone();
-        let write = Box::pin(async move { disk.write_durable(&handle.file, offset, buf).await.0 });
+        let write = Box::pin(async move {
+            disk.write_durable(&handle.file, offset, buf).await.0?;
+            // A write to a deleted segment succeeds, but is not durable. A check before the write would leave a gap.
+            disk.check_path(&handle.path, Some(&handle.file))
+        });
         self.in_flight.push_back(InFlightWrite { number, write, started: false, written: false });
     }
 

@@ -1,5 +1,8 @@
 //! The `kvbench` command: measures throughput and latency of a ringkv cluster, Redis or etcd.
 
+// These macros panic on a closed pipe.
+#![cfg_attr(not(test), deny(clippy::print_stdout, clippy::print_stderr))]
+
 use std::collections::BTreeMap;
 use std::process::ExitCode;
 use std::time::Duration;
@@ -13,9 +16,9 @@ use kvbench::{
 };
 use ringkv::cli::Seeds;
 use ringkv::{Client, ReadLevel};
+use ringkv_process::{errln, log};
 use ringkv_wire::ring::topology::ClusterMap;
 use serde_json::Value;
-use tracing_subscriber::EnvFilter;
 
 mod args;
 mod output;
@@ -32,17 +35,16 @@ fn main() -> ExitCode {
     // latency.
     // SAFETY: no other thread exists yet, so nothing reads the option concurrently.
     unsafe { libmimalloc_sys::mi_option_set_default(PURGE_DELAY, -1) };
-    let filter = EnvFilter::try_from_default_env().unwrap_or_else(|_| EnvFilter::new("warn"));
-    tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr).init();
+    let _flush_on_exit = log::start(log::Settings::default(), log::Settings::default(), log::Level::Warn);
     match measure(&Args::parse()) {
         Ok(0) => ExitCode::SUCCESS,
         Ok(errors) => {
             let reason = kvbench::last_error().map(|error| format!("; the last error was: {error}"));
-            eprintln!("kvbench: operations on {errors} keys failed{}", reason.unwrap_or_default());
+            errln!("kvbench: operations on {errors} keys failed{}", reason.unwrap_or_default());
             ExitCode::from(1)
         }
         Err(error) => {
-            eprintln!("kvbench: {error:#}");
+            errln!("kvbench: {error:#}");
             ExitCode::from(2)
         }
     }
@@ -152,7 +154,7 @@ async fn run_on<S: Connector>(
         let print_second = move |name: &str, rate: Option<f64>, second: &SecondReport| {
             let line = format_second(name, rate, second);
             // A failure to print progress must not end the run.
-            bar.suspend(|| if to_stderr { eprintln!("{line}") } else { drop(output::print(&format!("{line}\n"))) });
+            bar.suspend(|| if to_stderr { errln!("{line}") } else { drop(output::print(&format!("{line}\n"))) });
         };
         Box::new(print_second) as kvbench::SecondCallback
     });

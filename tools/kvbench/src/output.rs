@@ -62,7 +62,7 @@ pub fn write_results(
     }
     let json = serde_json::to_string_pretty(report)?;
     if is_json_on_stdout(args) {
-        eprint!("{text}");
+        ringkv_process::stream::print_to_stderr(text);
         print(&format!("{json}\n")).context("writing to standard output")?;
     } else {
         print(&text).context("writing to standard output")?;

@@ -101,7 +101,7 @@ async fn init(args: &ClusterArgs, options: InitOptions) -> anyhow::Result<ExitCo
     match wait_until_ready(&founder).await {
         Ok(admin) => print_founded(args, &admin.map),
         Err(error) => {
-            eprintln!("kvctl: the cluster was founded, but is not ready: {error:#}");
+            ringkv_process::errln!("kvctl: the cluster was founded, but is not ready: {error:#}");
             return Ok(ExitCode::from(EXIT_UNFINISHED));
         }
     }

@@ -14,11 +14,13 @@ mod summary;
 mod writers;
 
 use std::fs::{self, File};
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use anyhow::{Context, anyhow, bail};
 use clap::{Args, ValueEnum};
+use ringkv_storage::disk::private;
 use rustix::fs::{FlockOperation, flock};
 use serde::Serialize;
 
@@ -161,13 +163,21 @@ fn data_dir(args: &DemoArgs) -> anyhow::Result<(PathBuf, File)> {
             demos.join(format!("{}-{}", if args.keep { "kept" } else { "run" }, std::process::id()))
         }
     };
-    fs::create_dir_all(&dir).with_context(|| format!("cannot create {}", dir.display()))?;
+    private::create_dir_all(&dir).with_context(|| format!("cannot create {}", dir.display()))?;
     if fs::read_dir(&dir)?.next().is_some() {
         bail!("{} is not empty; pass an empty or new directory to --data-dir", dir.display());
     }
-    let lock = File::create(dir.join(LOCK_FILE))?;
+    private::restrict_dir(&dir, |_| true);
+    let lock = private_file().open(dir.join(LOCK_FILE))?;
     flock(&lock, FlockOperation::NonBlockingLockExclusive)?;
     Ok((dir, lock))
+}
+
+/// Returns the options that append to a file, and create it for its owner alone.
+fn private_file() -> fs::OpenOptions {
+    let mut options = File::options();
+    options.create(true).append(true).mode(private::FILE_MODE);
+    options
 }
 
 /// Removes the directories of demos that are no longer running, except those started with `--keep`.

@@ -189,7 +189,8 @@ fn confirm_drop(map: &ClusterMap, name: &str) -> anyhow::Result<()> {
     if map.keyspace(name).is_none() {
         return Err(refused(format!("keyspace {name} does not exist; `kvctl keyspace list` shows those that do")));
     }
-    eprint!("This deletes all keys of keyspace {name} for good. Type its name to confirm: ");
+    let prompt = format!("This deletes all keys of keyspace {name} for good. Type its name to confirm: ");
+    ringkv_process::stream::print_to_stderr(prompt);
     let mut answer = String::new();
     io::stdin().read_line(&mut answer)?;
     if answer.trim() == name { Ok(()) } else { Err(refused(format!("not confirmed; keyspace {name} is unchanged"))) }

@@ -41,7 +41,7 @@ async fn connect(args: &KeyArgs) -> anyhow::Result<Client> {
 /// In JSON, a value that is not UTF-8 is an array of bytes.
 pub async fn get(args: KeyArgs) -> anyhow::Result<ExitCode> {
     let Some(value) = connect(&args).await?.get(args.key).await? else {
-        eprintln!("kvctl: key not found");
+        ringkv_process::errln!("kvctl: key not found");
         return Ok(ExitCode::from(1));
     };
     if args.cluster.json {
@@ -50,11 +50,10 @@ pub async fn get(args: KeyArgs) -> anyhow::Result<ExitCode> {
         return Ok(ExitCode::SUCCESS);
     }
     let mut out = io::stdout().lock();
-    out.write_all(&value.value)?;
-    if io::stdout().is_terminal() {
-        out.write_all(b"\n")?;
-    }
-    out.flush()?;
+    let end: &[u8] = if out.is_terminal() { b"\n" } else { b"" };
+    crate::exit_unless_written(
+        out.write_all(&value.value).and_then(|()| out.write_all(end)).and_then(|()| out.flush()),
+    );
     Ok(ExitCode::SUCCESS)
 }
 

@@ -1,6 +1,9 @@
 //! `kvctl`: the command-line client and administration tool for ringkv, with a demo and offline tools for a store's
 //! files.
 
+// These macros panic on a closed pipe.
+#![cfg_attr(not(test), deny(clippy::print_stdout, clippy::print_stderr))]
+
 mod admin;
 mod cluster;
 mod demo;
@@ -22,7 +25,7 @@ use std::time::Duration;
 use clap::{Args, Parser, Subcommand};
 use ringkv::Outcome;
 use ringkv_net::admin::AdminError;
-use tracing_subscriber::EnvFilter;
+use ringkv_process::{errln, log};
 
 /// Exit code of a command that the cluster or kvctl refused. Nothing has changed.
 const EXIT_REFUSED: u8 = 1;
@@ -171,13 +174,12 @@ impl ClusterArgs {
 }
 
 fn main() -> ExitCode {
-    let filter = EnvFilter::try_from_default_env().unwrap_or_else(|_| EnvFilter::new("error"));
-    tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr).init();
+    let _flush_on_exit = log::start(log::Settings::default(), log::Settings::default(), log::Level::Error);
     let cli = Cli::parse();
     let runtime = match tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build() {
         Ok(runtime) => runtime,
         Err(error) => {
-            eprintln!("kvctl: cannot start the async runtime: {error}");
+            errln!("kvctl: cannot start the async runtime: {error}");
             return ExitCode::from(EXIT_FAILED);
         }
     };
@@ -185,7 +187,7 @@ fn main() -> ExitCode {
     // A name lookup that is still running must not delay the exit.
     runtime.shutdown_background();
     result.unwrap_or_else(|error| {
-        eprintln!("kvctl: {error:#}");
+        errln!("kvctl: {error:#}");
         ExitCode::from(exit_code(&error))
     })
 }
@@ -223,14 +225,19 @@ async fn run(command: Command) -> anyhow::Result<ExitCode> {
 }
 
 /// Prints a line of the command's main output, and exits if that fails.
+fn print_or_exit(line: impl std::fmt::Display) {
+    exit_unless_written(writeln!(io::stdout(), "{line}"));
+}
+
+/// Exits if a write to standard output has failed.
 ///
 /// A closed pipe, as in `kvctl sst dump | head`, exits with code 0. Any other error exits with code 2.
-fn print_or_exit(line: impl std::fmt::Display) {
-    if let Err(error) = writeln!(io::stdout(), "{line}") {
+fn exit_unless_written(result: io::Result<()>) {
+    if let Err(error) = result {
         if error.kind() == io::ErrorKind::BrokenPipe {
             std::process::exit(0);
         }
-        eprintln!("kvctl: cannot write to standard output: {error}");
+        errln!("kvctl: cannot write to standard output: {error}");
         std::process::exit(2);
     }
 }

@@ -78,7 +78,9 @@ pub async fn run(command: NodeCommand, args: &ClusterArgs) -> anyhow::Result<Exi
         }
         NodeCommand::Drain { timeout, .. } => {
             admin.apply(Command::Drain(id)).await?;
-            eprintln!("Draining {name}. Ctrl-C ends the wait, and `kvctl node drain --cancel {id}` the drain.");
+            ringkv_process::errln!(
+                "Draining {name}. Ctrl-C ends the wait, and `kvctl node drain --cancel {id}` the drain."
+            );
             if let Err(code) = watch(&mut admin, Goal::Drained(id), timeout).await {
                 return Ok(code);
             }

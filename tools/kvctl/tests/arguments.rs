@@ -52,3 +52,12 @@ fn non_empty_data_dir_is_rejected() {
     assert!(stderr(&output).contains("is not empty"), "{}", stderr(&output));
     assert_eq!(std::fs::read(dir.path().join("mine")).unwrap(), b"precious");
 }
+
+#[test]
+fn error_on_a_closed_pipe_keeps_its_exit_code() {
+    let (reader, writer) = std::io::pipe().unwrap();
+    drop(reader);
+    let mut command = Command::new(env!("CARGO_BIN_EXE_kvctl"));
+    command.args(["demo", "--replicas", "1"]).stdout(writer.try_clone().unwrap()).stderr(writer);
+    assert_eq!(command.status().unwrap().code(), Some(2));
+}

@@ -6,6 +6,9 @@
 //! - [`ring`] routes each key to a Redis server, over connections that all clients share.
 //! - [`cluster`] turns a client's pipeline into multi-key calls of the ringkv client.
 
+// A print could block the serving thread.
+#![cfg_attr(not(test), deny(clippy::print_stdout, clippy::print_stderr))]
+
 pub mod budget;
 pub mod cluster;
 pub mod conn;

@@ -112,6 +112,7 @@ impl Shared {
             ("total_connections_received", self.metrics.connections.get()),
             ("rejected_connections", self.metrics.rejected.get()),
             ("total_commands_processed", self.metrics.commands.get()),
+            ("log_lines_dropped", ringkv_process::log::dropped_lines()),
         ];
         for (name, number) in numbers {
             // Writing to a `String` cannot fail.
@@ -148,7 +149,7 @@ pub async fn serve(listener: TcpListener, shared: Rc<Shared>, stop: impl Future<
                     next += 1;
                 }
                 Err(error) => {
-                    tracing::warn!(%error, "cannot accept a client connection; retrying");
+                    tracing::warn!("cannot accept connections: {error}; raise `ulimit -n`, or lower --max-connections");
                     tokio::time::sleep(ACCEPT_BACKOFF).await;
                 }
             },

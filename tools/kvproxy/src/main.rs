@@ -1,6 +1,5 @@
 //! The `kvproxy` binary: parses the command line, then runs the proxy or prints a ring report.
 
-use std::io::IsTerminal;
 use std::net::SocketAddr;
 use std::process::ExitCode;
 use std::rc::Rc;
@@ -16,11 +15,12 @@ use kvproxy::ring::credentials::CredentialArgs;
 use kvproxy::ring::{OnServerDown, Router, servers, show};
 use kvproxy::scrape;
 use ringkv::cli::Seeds;
+use ringkv_process::signals::{self, ShutdownSignals};
+use ringkv_process::{errln, log, stream};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::net::TcpListener;
-use tokio::signal::unix::{SignalKind, signal};
+use tokio::sync::Notify;
 use tokio::task::{LocalSet, spawn_local};
-use tracing_subscriber::EnvFilter;
 
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
@@ -87,6 +87,8 @@ struct ServeArgs {
     /// Maximum time to wait for clients to receive their replies after SIGTERM or SIGINT, in seconds.
     #[arg(long, default_value_t = 10, value_name = "S")]
     drain_timeout_s: u64,
+    #[command(flatten)]
+    log: log::Settings,
 }
 
 #[derive(Debug, Args)]
@@ -106,21 +108,16 @@ struct RingArgs {
 }
 
 fn main() -> ExitCode {
-    let filter = EnvFilter::try_from_default_env().unwrap_or_else(|_| EnvFilter::new("info"));
-    let ansi = std::io::stderr().is_terminal();
-    tracing_subscriber::fmt().with_env_filter(filter).with_ansi(ansi).with_writer(std::io::stderr).init();
     let cli = Cli::parse();
-    let result = match cli.command {
-        Some(Command::Ring(args)) => print_ring(args),
-        None => serve(cli.serve),
-    };
-    match result {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(error) => {
-            eprintln!("kvproxy: {error:#}");
-            ExitCode::from(2)
-        }
+    if let Some(Command::Ring(args)) = cli.command {
+        let printed = print_ring(args).inspect_err(|error| errln!("kvproxy: {error:#}"));
+        return ExitCode::from(if printed.is_ok() { 0 } else { 2 });
     }
+    signals::ignore_nonfatal();
+    let _flush_on_exit = log::start(cli.serve.log, log::Settings::default(), log::Level::Info);
+    log::abort_on_panic();
+    let served = serve(cli.serve).inspect_err(|error| log::fatal(format_args!("{error:#}")));
+    ExitCode::from(if served.is_ok() { 0 } else { 2 })
 }
 
 fn print_ring(args: RingArgs) -> anyhow::Result<()> {
@@ -146,10 +143,31 @@ fn serve(args: ServeArgs) -> anyhow::Result<()> {
     raise_file_limit(args.max_connections);
     let runtime =
         tokio::runtime::Builder::new_current_thread().enable_all().build().context("cannot start the async runtime")?;
-    LocalSet::new().block_on(&runtime, run(args))
+    let result = LocalSet::new().block_on(&runtime, run_until_signal(args));
+    // A name lookup that is still running must not delay the exit.
+    runtime.shutdown_background();
+    result
 }
 
-async fn run(args: ServeArgs) -> anyhow::Result<()> {
+/// Runs the proxy. The first signal starts a graceful shutdown, and the second one ends it.
+async fn run_until_signal(args: ServeArgs) -> anyhow::Result<()> {
+    let mut signals = ShutdownSignals::listen(false).context("cannot install the signal handlers")?;
+    let stop = Notify::new();
+    let second_signal = async {
+        signals.next().await;
+        stop.notify_one();
+        signals.next().await
+    };
+    tokio::select! {
+        result = run(args, stop.notified()) => result,
+        signal = second_signal => {
+            tracing::warn!("{signal} during shutdown; exiting immediately, so clients may miss their replies");
+            Ok(())
+        }
+    }
+}
+
+async fn run(args: ServeArgs, stop: impl Future<Output = ()>) -> anyhow::Result<()> {
     let mib = |mib: u32| mib as usize * (1 << 20);
     let limits = Limits {
         max_connections: args.max_connections,
@@ -159,14 +177,6 @@ async fn run(args: ServeArgs) -> anyhow::Result<()> {
         drain_timeout: Duration::from_secs(args.drain_timeout_s),
     };
     let (metrics, registry) = Metrics::new();
-    // Install the signal handlers before accepting clients, so that a signal always triggers a graceful shutdown.
-    let (mut term, mut int) = (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
-    let stop = async move {
-        tokio::select! {
-            _ = term.recv() => {}
-            _ = int.recv() => {}
-        }
-    };
     let backend = if !args.redis.is_empty() {
         let servers = args.credentials.apply(servers::parse_list(&args.redis.join(","))?)?;
         Backend::Ring(Router::start(&servers, args.on_server_down, &metrics).await?)
@@ -184,13 +194,14 @@ async fn run(args: ServeArgs) -> anyhow::Result<()> {
             metrics.clone(),
         ))
     };
+    let mut addresses = String::new();
     if let Some(address) = args.metrics {
         let listener = TcpListener::bind(address).await.with_context(|| format!("cannot listen on {address}"))?;
-        print_line(format_args!("metrics at http://{}/metrics", listener.local_addr()?));
+        addresses = format!("metrics at http://{}/metrics\n", listener.local_addr()?);
         spawn_local(scrape::serve(listener, Rc::new(registry)));
     }
     let listener = TcpListener::bind(args.listen).await.with_context(|| format!("cannot listen on {}", args.listen))?;
-    print_line(format_args!("listening on {}", listener.local_addr()?));
+    stream::print_detached(format!("{addresses}listening on {}\n", listener.local_addr()?));
     listener::serve(listener, Shared::new(backend, limits, metrics), stop).await;
     Ok(())
 }
@@ -202,7 +213,10 @@ fn raise_file_limit(connections: usize) {
     if limit.current.is_some_and(|current| current < wanted) {
         let current = Some(limit.maximum.map_or(wanted, |max| max.min(wanted)));
         if setrlimit(Resource::Nofile, Rlimit { current, maximum: limit.maximum }).is_err() || current < Some(wanted) {
-            tracing::warn!(wanted, ?current, "open file limit is too low for --max-connections; raise `ulimit -n`");
+            tracing::warn!(
+                "the limit on open files is too low for {connections} connections; raise `ulimit -n` to {wanted}, or \
+                 lower --max-connections"
+            );
         }
     }
 }

@@ -1,7 +1,9 @@
 //! The proxy's metrics, exported to Prometheus and in part through `INFO`.
 
 use prometheus_client::encoding::text::encode;
-use prometheus_client::metrics::counter::Counter;
+use prometheus_client::encoding::{EncodeMetric, MetricEncoder};
+use prometheus_client::metrics::MetricType;
+use prometheus_client::metrics::counter::{ConstCounter, Counter};
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
@@ -56,6 +58,7 @@ impl Metrics {
         registry.register("server_up", "1 if the Redis server is up, otherwise 0", metrics.server_up.clone());
         registry.register("server_commands", "Commands routed to the Redis server", metrics.server_commands.clone());
         registry.register("pipelines", "Pipelines sent to the cluster", metrics.pipelines.clone());
+        registry.register("log_lines_dropped", "Log lines that standard error did not take", DroppedLogLines);
         (Rc::new(metrics), registry)
     }
 
@@ -73,6 +76,20 @@ impl Metrics {
             () => "other",
         };
         self.errors.get_or_create(&[("kind", kind.to_owned())]).inc();
+    }
+}
+
+/// A counter that reads the log's own count at each scrape.
+#[derive(Debug)]
+struct DroppedLogLines;
+
+impl EncodeMetric for DroppedLogLines {
+    fn encode(&self, encoder: MetricEncoder<'_>) -> std::fmt::Result {
+        ConstCounter::new(ringkv_process::log::dropped_lines()).encode(encoder)
+    }
+
+    fn metric_type(&self) -> MetricType {
+        MetricType::Counter
     }
 }
 

@@ -4,7 +4,7 @@ use anyhow::Context;
 use clap::Parser;
 use lincheck::{Mutation, Op, Report};
 use std::fs::File;
-use std::io::{self, BufReader};
+use std::io::{self, BufReader, Write};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
@@ -39,7 +39,7 @@ fn main() -> ExitCode {
         let code = match result {
             Ok(code) => code,
             Err(error) => {
-                eprintln!("lincheck: {error:#}");
+                let _ = writeln!(io::stderr(), "lincheck: {error:#}");
                 2
             }
         };
@@ -69,7 +69,7 @@ fn check_canaries(file: &Path) -> anyhow::Result<u8> {
             Some(false) => (1, "ACCEPTED"),
             None => (2, "no suitable operation"),
         };
-        println!("{name}: canary {mutation:?}: {verdict}");
+        print(format_args!("{name}: canary {mutation:?}: {verdict}"));
         worst = if worst == 1 || code == 1 { 1 } else { worst.max(code) };
     }
     Ok(worst)
@@ -90,23 +90,31 @@ fn check_file(file: &Path, show: usize, json: bool) -> anyhow::Result<u8> {
         let line = serde_json::json!({
             "file": file, "operations": operations, "keys": keys, "verdict": verdict, "findings": findings,
         });
-        println!("{line}");
+        print(line);
         return Ok(code);
     }
     print_report(&file.display().to_string(), &report, show, started.elapsed());
     Ok(code)
 }
 
+/// Prints a line. A closed pipe must not change the exit code, so errors are ignored.
+fn print(line: impl std::fmt::Display) {
+    let _ = writeln!(io::stdout(), "{line}");
+}
+
 fn print_report(name: &str, report: &Report, show: usize, elapsed: Duration) {
     let (operations, keys) = (report.operations, report.keys);
     if report.is_ok() {
-        return println!("{name}: OK: {operations} operations on {keys} keys are linearizable ({elapsed:.1?})");
+        return print(format_args!(
+            "{name}: OK: {operations} operations on {keys} keys are linearizable ({elapsed:.1?})"
+        ));
     }
-    println!("{name}: {} findings in {operations} operations on {keys} keys ({elapsed:.1?})", report.findings.len());
+    let findings = report.findings.len();
+    print(format_args!("{name}: {findings} findings in {operations} operations on {keys} keys ({elapsed:.1?})"));
     for finding in report.findings.iter().take(show) {
-        print!("{finding}");
+        print(finding.to_string().trim_end());
     }
     if let Some(more) = report.findings.len().checked_sub(show).filter(|&more| more > 0) {
-        println!("... and {more} more");
+        print(format_args!("... and {more} more"));
     }
 }

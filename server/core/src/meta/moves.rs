@@ -121,6 +121,7 @@ pub(super) fn start(map: &mut ClusterMap, health: &Health, reports: &Reports, ev
 
 fn describe(step: &Move) -> String {
     let what = match (step.from, step.to) {
+        (Some(from), Some(to)) if from == to => format!("is rebuilt on {to}"),
         (Some(from), Some(to)) => format!("moves from {from} to {to}"),
         (Some(from), None) => format!("leaves {from}"),
         (None, to) => format!("is added on {}", to.unwrap_or_default()),

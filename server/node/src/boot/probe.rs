@@ -72,7 +72,7 @@ pub fn raise_open_files() -> u64 {
     if limit.current != limit.maximum {
         let raised = Rlimit { current: limit.maximum, maximum: limit.maximum };
         if let Err(e) = setrlimit(Resource::Nofile, raised) {
-            tracing::warn!(error = %e, "cannot raise the limit on open files");
+            tracing::warn!("cannot raise the limit on open files: {e}; start the node with a higher `ulimit -n`");
         }
     }
     getrlimit(Resource::Nofile).current.unwrap_or(u64::from(u32::MAX))

@@ -64,6 +64,10 @@ impl NodeContext for StoreContext {
     fn gossip_status(&self) -> Option<serde_json::Value> {
         serde_json::to_value(&*self.gossip.view()).ok()
     }
+
+    fn dropped_log_lines(&self) -> u64 {
+        ringkv_process::log::dropped_lines()
+    }
 }
 
 impl StoreFactory for NodeStoreFactory {
@@ -91,6 +95,9 @@ impl StoreFactory for NodeStoreFactory {
                 Ok(()) => {}
                 // The supervisor reports the removal once, for all stores.
                 Err(StoreError::Removed { store }) => context.map.exclude(Exclusion::Removed(store.node)),
+                Err(StoreError::Storage { ref source, .. }) if let Some(path) = source.displaced_path() => {
+                    context.map.exclude(Exclusion::Displaced(path.to_owned()));
+                }
                 Err(error) => {
                     context.gossip.report_failed_store(store);
                     return Err(error.to_string());

@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 /// The pause between two rounds.
 const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 /// The time between two log lines that say what the node waits for.
-const LOG_INTERVAL: Duration = Duration::from_secs(10);
+const LOG_INTERVAL: Duration = Duration::from_secs(60);
 /// The same, if the cause has changed.
 const LOG_CHANGE_INTERVAL: Duration = Duration::from_secs(2);
 

@@ -62,12 +62,13 @@ impl SharedMap {
 
     /// Records that the node may no longer take part in its cluster. The supervisor then ends the process.
     pub fn exclude(&self, reason: Exclusion) {
-        self.exclusion.send_replace(Some(reason));
+        // The first reason is the cause of any later one.
+        self.exclusion.send_modify(|first| _ = first.get_or_insert(reason));
     }
 
-    /// Returns the reason that was passed to [`SharedMap::exclude`], if any.
+    /// Returns the first reason that was passed to [`SharedMap::exclude`], if any.
     pub fn exclusion(&self) -> Option<Exclusion> {
-        *self.exclusion.borrow()
+        self.exclusion.borrow().clone()
     }
 
     /// Waits until [`SharedMap::exclude`] has been called. Cancel-safe.

@@ -2,6 +2,7 @@
 
 use crate::config::{ConfigError, Cores, parse, retired};
 use ringkv_core::gossip;
+use ringkv_process::log;
 use ringkv_shard::config::StoreLimits;
 use ringkv_storage::sst::block::compression::Compression;
 use serde::Deserialize;
@@ -25,6 +26,8 @@ pub struct ConfigFile {
     pub io_backend: Option<String>,
     pub seeds: Vec<String>,
     pub insecure: bool,
+    pub log_format: Option<log::Format>,
+    pub log_level: Option<log::Level>,
     pub memory: MemoryEntry,
     pub tables: TablesEntry,
     pub gossip: GossipEntry,
@@ -99,7 +102,13 @@ impl ConfigFile {
         let path_display = path.display();
         let text =
             std::fs::read_to_string(path).map_err(|e| ConfigError(format!("cannot read {path_display}: {e}")))?;
-        let invalid = |e| ConfigError(format!("cannot parse {path_display}: {e}"));
+        let invalid = |e: toml::de::Error| {
+            // The error's own text has several lines, and a log entry has one.
+            let before = e.span().and_then(|span| text.get(..span.start));
+            let number = before.map(|before| before.matches('\n').count());
+            let line = number.and_then(|at| Some(format!(", line {} (`{}`)", at + 1, text.lines().nth(at)?.trim())));
+            ConfigError(format!("cannot parse {path_display}{}: {}", line.unwrap_or_default(), e.message()))
+        };
         retired::reject_keys(&toml::from_str(&text).map_err(invalid)?)?;
         toml::from_str(&text).map_err(invalid)
     }

@@ -10,7 +10,8 @@ use std::path::PathBuf;
 ///
 /// Exit codes: 0 after a requested shutdown; 1 after a failure at startup or at run time, or if the cluster refuses the
 /// node; 2 if the configuration is invalid; 3 if the node was removed from its cluster, or if the data directory is
-/// inaccessible, locked, corrupt, a copy, of another version or made for another number of stores.
+/// inaccessible, locked, corrupt, a copy, of another version, made for another number of stores, in use for something
+/// else, or deleted while the node runs.
 #[derive(Clone, Debug, Default, clap::Parser)]
 #[command(name = "kvnode", version)]
 pub struct Flags {
@@ -62,6 +63,9 @@ pub struct Flags {
     /// Shut down gracefully when stdin closes, e.g. when the parent process exits
     #[arg(long)]
     pub exit_on_stdin_close: bool,
+    /// The log's format and level
+    #[command(flatten)]
+    pub log: ringkv_process::log::Settings,
     /// Flags of earlier versions, which are refused
     #[command(flatten)]
     pub retired: RetiredFlags,

@@ -10,7 +10,7 @@ use std::path::Path;
 
 /// The format version that this build reads and writes.
 const VERSION: i64 = 3;
-const FILE_NAME: &str = "identity";
+pub(super) const FILE_NAME: &str = "identity";
 
 /// The identity of a data directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -79,11 +79,11 @@ impl Identity {
         };
         let corrupt =
             |what: String| DirError::Corruption { dir: dir.to_owned(), what: format!("invalid identity file: {what}") };
-        let first: VersionOnly = toml::from_str(&text).map_err(|e| corrupt(e.to_string()))?;
+        let first: VersionOnly = toml::from_str(&text).map_err(|e| corrupt(e.message().to_owned()))?;
         if first.version != VERSION {
             return Err(DirError::UnsupportedVersion { dir: dir.to_owned(), got: first.version, known: VERSION });
         }
-        let text: IdentityFile = toml::from_str(&text).map_err(|e| corrupt(e.to_string()))?;
+        let text: IdentityFile = toml::from_str(&text).map_err(|e| corrupt(e.message().to_owned()))?;
         let hex = |what: &str, digits: &str, length: usize| match u128::from_str_radix(digits, 16) {
             Ok(n) if digits.len() == length && n != 0 => Ok(n),
             _ => Err(corrupt(format!("{what} {digits:?} must be {length} hex digits and not all zero"))),

@@ -32,12 +32,11 @@ pub(super) struct Names {
     ipv6: bool,
     entries: BTreeMap<Address, Entry>,
     lookups: JoinSet<(Address, Result<Vec<SocketAddr>, String>)>,
-    failures: u64,
 }
 
 impl Names {
     pub fn new(resolver: Resolver, ipv6: bool) -> Names {
-        Names { resolver, ipv6, entries: BTreeMap::new(), lookups: JoinSet::new(), failures: 0 }
+        Names { resolver, ipv6, entries: BTreeMap::new(), lookups: JoinSet::new() }
     }
 
     /// Returns where to send `datagram` now, and starts a lookup if one is due.
@@ -77,14 +76,7 @@ impl Names {
             entry.is_resolving = false;
             match answer.and_then(|targets| usable(targets, self.ipv6)) {
                 Ok(targets) => entry.targets = targets,
-                Err(e) => {
-                    self.failures += 1;
-                    // Rate-limit this warning: a missing name fails every 2 s.
-                    if self.failures.is_power_of_two() {
-                        let count = self.failures;
-                        tracing::warn!(count, "gossip cannot resolve {address}: {e}; check its DNS record");
-                    }
-                }
+                Err(e) => tracing::warn!("gossip cannot resolve {address}: {e}; check its DNS record"),
             }
             if let Some(datagram) = entry.waiting.take() {
                 return Some((entry.targets.clone(), datagram));
@@ -135,7 +127,6 @@ mod tests {
             assert_eq!((names.targets(at(now_ns), &name, b""), names.lookups.len()), (port(expected), lookups));
             assert_eq!(names.next_resolved().await, None);
         }
-        assert_eq!(names.failures, 1);
     }
 
     #[tokio::test]

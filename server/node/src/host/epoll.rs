@@ -20,6 +20,7 @@ use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::future::poll_fn;
 use std::io;
+use std::net::IpAddr;
 use std::rc::Rc;
 use std::task::{Poll, Waker};
 use std::thread::JoinHandle;
@@ -110,6 +111,7 @@ impl EpollHost {
             return;
         }
         let conn = inner.new_conn(hello.role != Role::Store);
+        conn.remote_ip.set(super::socket::remote_ip(&stream));
         inner.push_event(NetEvent::Opened { conn: conn.id, hello, inbound: true });
         spawn_local(conn::run(inner.clone(), conn, stream));
     }
@@ -119,7 +121,9 @@ impl OsHost for EpollHost {
     fn adopt(&self, socket: std::net::TcpStream, hello: Hello) {
         match tokio::net::TcpStream::from_std(socket) {
             Ok(stream) => self.admit(stream, hello),
-            Err(e) => tracing::warn!(error = %e, "cannot adopt an accepted connection"),
+            Err(e) => {
+                tracing::warn!("closed a new connection that its store cannot take over: {e}; check the free memory")
+            }
         }
     }
 
@@ -210,7 +214,7 @@ impl Host for EpollHost {
         if let Some(conn) = self.0.conn(conn) {
             let backlog = conn.queue(bytes);
             if backlog > self.0.limits.backlog_bytes_max {
-                tracing::debug!(conn = conn.id.0, backlog, "closing connection: send backlog limit exceeded");
+                super::socket::log_backlog_limit(conn.remote_ip.get());
                 conn.kill();
             }
         }
@@ -218,6 +222,10 @@ impl Host for EpollHost {
 
     fn backlog_bytes(&self, conn: ConnId) -> usize {
         self.0.conn(conn).map_or(0, |conn| conn.backlog_bytes())
+    }
+
+    fn remote_ip(&self, conn: ConnId) -> Option<IpAddr> {
+        self.0.conn(conn)?.remote_ip.get()
     }
 
     fn close(&self, conn: ConnId) {

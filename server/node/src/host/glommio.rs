@@ -34,6 +34,7 @@ use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::future::poll_fn;
 use std::io;
+use std::net::IpAddr;
 use std::net::TcpStream;
 use std::rc::Rc;
 use std::sync::mpsc::sync_channel;
@@ -117,7 +118,6 @@ pub fn start<T: StoreFactory>(
                 let _ = ready_tx.send(Ok(()));
                 let panic_guard = PanicGuard::new(&core, exit_tx.clone());
                 if let Err(e) = executor.run(run_core(core, root, reactor, factory, exit_tx)) {
-                    tracing::error!(error = %e, "the core's io_uring instance failed");
                     panic_guard.report_exit(&format!("the core's io_uring instance failed: {e}"));
                 }
             }
@@ -221,7 +221,9 @@ impl OsHost for GlommioHost {
     fn adopt(&self, socket: TcpStream, hello: Hello) {
         match socket::adopt(socket) {
             Ok(socket) => self.0.admit(socket, hello),
-            Err(e) => tracing::warn!(error = %e, "cannot adopt an accepted connection"),
+            Err(e) => {
+                tracing::warn!("closed a new connection that its store cannot take over: {e}; check the free memory")
+            }
         }
     }
 
@@ -249,6 +251,7 @@ impl Inner {
             return;
         }
         let conn = self.new_conn(hello.role != Role::Store);
+        conn.remote_ip.set(super::socket::remote_ip(&socket));
         self.push_event(NetEvent::Opened { conn: conn.id, hello, inbound: true });
         conn.start(socket);
     }
@@ -367,7 +370,7 @@ impl Host for GlommioHost {
         if let Some(conn) = self.0.conn(conn) {
             let backlog = conn.queue(bytes);
             if backlog > self.0.limits.backlog_bytes_max {
-                tracing::debug!(conn = conn.id.0, backlog, "closing connection: send backlog limit exceeded");
+                super::socket::log_backlog_limit(conn.remote_ip.get());
                 conn.kill();
             }
         }
@@ -375,6 +378,10 @@ impl Host for GlommioHost {
 
     fn backlog_bytes(&self, conn: ConnId) -> usize {
         self.0.conn(conn).map_or(0, |conn| conn.backlog_bytes())
+    }
+
+    fn remote_ip(&self, conn: ConnId) -> Option<IpAddr> {
+        self.0.conn(conn)?.remote_ip.get()
     }
 
     fn close(&self, conn: ConnId) {

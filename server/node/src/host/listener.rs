@@ -11,6 +11,7 @@ use ringkv_wire::limits::HELLO_TIMEOUT_MS;
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::io;
+use std::net::IpAddr;
 use std::rc::Rc;
 use std::time::Duration;
 use tokio::io::AsyncWriteExt;
@@ -29,8 +30,6 @@ pub const HELLO_TIMEOUT: Duration = Duration::from_millis(HELLO_TIMEOUT_MS);
 #[derive(Default)]
 struct PendingHandshakes {
     next_id: u64,
-    /// The number of hellos so far that had an unsupported protocol version.
-    unsupported: u64,
     /// The task that reads each hello, and the time of the accept.
     tasks: BTreeMap<u64, (AbortHandle, Instant)>,
 }
@@ -60,18 +59,13 @@ async fn displace_oldest(pending: &RefCell<PendingHandshakes>) -> bool {
 pub async fn accept_loop(listener: TcpListener, handshakes_max: usize, on_hello: impl Fn(TcpStream, Hello) + 'static) {
     let pending = Rc::new(RefCell::new(PendingHandshakes::default()));
     let on_hello = Rc::new(on_hello);
-    let mut failures = 0u64;
     loop {
-        let stream = match listener.accept().await {
-            Ok((stream, _)) => stream,
+        let (stream, from) = match listener.accept().await {
+            Ok(accepted) => accepted,
             // The remote end disconnected before the accept.
             Err(e) if e.kind() == io::ErrorKind::ConnectionAborted => continue,
             Err(e) => {
-                // Log only when the count is a power of two, so that a connection flood does not flood the log.
-                failures += 1;
-                if failures.is_power_of_two() {
-                    tracing::warn!(error = %e, failures, "cannot accept connections");
-                }
+                tracing::warn!("cannot accept connections: {e}; raise `ulimit -n`, or close unused clients");
                 if !displace_oldest(&pending).await {
                     tokio::time::sleep(ACCEPT_BACKOFF).await;
                 }
@@ -86,7 +80,7 @@ pub async fn accept_loop(listener: TcpListener, handshakes_max: usize, on_hello:
         list.next_id += 1;
         let (pending, on_hello) = (pending.clone(), on_hello.clone());
         let task = tokio::task::spawn_local(async move {
-            let hello = await_hello(stream, &pending).await;
+            let hello = await_hello(stream, from.ip()).await;
             pending.borrow_mut().tasks.remove(&id);
             match hello {
                 Ok((stream, hello)) => on_hello(stream, hello),
@@ -97,22 +91,45 @@ pub async fn accept_loop(listener: TcpListener, handshakes_max: usize, on_hello:
     }
 }
 
-async fn await_hello(mut stream: TcpStream, pending: &RefCell<PendingHandshakes>) -> io::Result<(TcpStream, Hello)> {
-    match tokio::time::timeout(HELLO_TIMEOUT, read_hello(&mut stream)).await? {
+/// Reads the hello of a connection from `from`. One that ends in silence, as a health check does, gets no warning.
+async fn await_hello(mut stream: TcpStream, from: IpAddr) -> io::Result<(TcpStream, Hello)> {
+    let read = async {
+        // A request of another protocol may be shorter than a hello, and would only time out.
+        let mut start = [0; 4];
+        let count = stream.peek(&mut start).await?;
+        if let Some(what) = foreign_protocol(&start[..count]) {
+            tracing::warn!("closed a connection from {from}, which sent {what}");
+            return Err(DialError::Io("the connection uses another protocol".to_owned()));
+        }
+        read_hello(&mut stream).await
+    };
+    match tokio::time::timeout(HELLO_TIMEOUT, read).await? {
         Ok(hello) if hello.status == HandshakeStatus::None => Ok((stream, hello)),
         Ok(_) => Err(io::Error::other("expected an initial hello, got a reply")),
-        Err(error @ DialError::Protocol(WireError::UnsupportedVersion { .. })) => {
-            // Rate-limit this warning: a peer that reconnects in a loop would flood the log.
-            let total = pending.borrow().unsupported + 1;
-            pending.borrow_mut().unsupported = total;
-            if total.is_power_of_two() {
-                tracing::warn!(total, "rejected a connection from {}: {error}", stream.peer_addr()?);
-            }
+        Err(DialError::Protocol(error @ WireError::UnsupportedVersion { .. })) => {
+            tracing::warn!("rejected a connection from {from}: {error}");
             reject(stream, HandshakeStatus::UnsupportedVersion, ClusterId::default()).await?;
+            Err(io::Error::other(error))
+        }
+        Err(DialError::Protocol(error)) => {
+            tracing::warn!("closed a connection from {from}, which sent an invalid hello; check its ringkv release");
             Err(io::Error::other(error))
         }
         Err(error) => Err(io::Error::other(error)),
     }
+}
+
+/// Describes the protocol of a connection by its first bytes, with a remedy. Returns `None` if they may begin a hello.
+fn foreign_protocol(start: &[u8]) -> Option<&'static str> {
+    Some(match start {
+        _ if Hello::client(Default::default(), Default::default()).encode().starts_with(start) => return None,
+        b"GET " | b"HEAD" | b"POST" | b"PUT " | b"OPTI" | b"PRI " => {
+            "an HTTP request; this port speaks only the ringkv protocol, so use `kvctl status` or a TCP health check"
+        }
+        [0x16, 0x03, ..] => "a TLS handshake; this port has no encryption, so connect without TLS",
+        [b'*', b'0'..=b'9', ..] | b"PING" => "a Redis command; point Redis clients at kvproxy",
+        _ => "data of another protocol; check the port that it is configured to use",
+    })
 }
 
 /// Returns the hello with which the node itself, and not a store, rejects a handshake. `cluster` may be zero.

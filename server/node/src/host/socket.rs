@@ -22,6 +22,17 @@ pub fn set_options(socket: &impl AsFd) {
     }
 }
 
+/// Returns the IP address of the socket's remote side, or `None` if the connection has ended.
+pub fn remote_ip(socket: &impl AsFd) -> Option<std::net::IpAddr> {
+    Some(socket2::SockRef::from(socket).peer_addr().ok()?.as_socket()?.ip())
+}
+
+/// Logs that a connection is closed because of its unsent bytes. `remote_ip` is `None` for an outbound connection.
+pub fn log_backlog_limit(remote_ip: Option<std::net::IpAddr>) {
+    let to = remote_ip.map_or_else(|| "another node".to_owned(), |ip| ip.to_string());
+    tracing::warn!("closed a connection to {to}, which does not read fast enough; check its load and the network");
+}
+
 /// Returns the reply that rejects `hello` with `status`.
 pub fn rejection(hello: Hello, status: HandshakeStatus) -> Hello {
     Hello { status, from: hello.target, target: hello.from, ..hello }

@@ -7,7 +7,7 @@ pub fn allowed_cpus() -> Vec<usize> {
     match sched_getaffinity(None) {
         Ok(set) => (0..CpuSet::MAX_CPU).filter(|cpu| set.is_set(*cpu)).collect(),
         Err(e) => {
-            tracing::warn!(error = %e, "cannot read the CPU affinity mask; assuming one CPU");
+            tracing::warn!("the node assumes one CPU, because it cannot read its CPU affinity: {e}; pass --cores");
             vec![0]
         }
     }
@@ -18,6 +18,6 @@ pub fn pin_current_thread(cpu: usize) {
     let mut set = CpuSet::new();
     set.set(cpu);
     if let Err(e) = sched_setaffinity(None, &set) {
-        tracing::warn!(cpu, error = %e, "cannot pin the thread; continuing unpinned");
+        tracing::warn!("a core runs unpinned, because it cannot be pinned to CPU {cpu}: {e}; correct --pin");
     }
 }

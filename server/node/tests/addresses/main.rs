@@ -166,7 +166,7 @@ fn named_nodes_restart_with_swapped_ip_addresses() {
         drop(nodes);
         let nodes = start_nodes(sandbox, ["127.0.0.2:7400", "127.0.0.3:7400", "127.0.0.1:7400"], names, "db1:7400");
         // Until the records change, every name leads to another node.
-        nodes.iter().for_each(|node| node.wait_for_log("WrongStore"));
+        nodes.iter().for_each(|node| node.wait_for_log("that address leads to another node"));
         sandbox.set_hosts("127.0.0.2 db1\n127.0.0.3 db2\n127.0.0.1 db3");
         assert_all_present(&client, "before");
         put_all(&client, "after");

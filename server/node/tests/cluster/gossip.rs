@@ -59,7 +59,7 @@ fn killed_node_is_down_and_returns_with_a_higher_boot_count() {
     wait_for_states(&cluster, &[1, 2], &[("alive", 1), ("alive", 1), ("down", 1)]);
     cluster.boot(3);
     wait_for_states(&cluster, &[1, 2, 3], &[("alive", 1), ("alive", 1), ("alive", 2)]);
-    assert!(cluster.log(1).contains(&format!("node 3 at {} is down", cluster.address(3))));
+    cluster.wait_for_log(1, &format!("node 3 at {} is down", cluster.address(3)));
 }
 
 #[test]

@@ -67,7 +67,7 @@ fn invalid_frames_close_the_connection() {
     let reply = Hello::decode(&reply).unwrap();
     assert_eq!((reply.status, reply.versions), (HandshakeStatus::UnsupportedVersion, (VERSION, VERSION)));
     assert_eq!(bytes_until_close(stream), 0);
-    assert!(cluster.log(1).contains(&format!("the peer uses protocol version {}", VERSION + 9)));
+    cluster.wait_for_log(1, &format!("the peer uses protocol version {}", VERSION + 9));
     let mut valid = Vec::new();
     frame::encode(Kind::Read, 1, &raw_client.read_body(b"key"), &mut valid);
     for (what, at, bytes) in [
@@ -141,7 +141,7 @@ fn corrupt_table_returns_errors_never_wrong_data() {
     }
     assert!(unreadable > 0 && correct > 0, "{unreadable} unreadable, {correct} correct");
     assert!(cluster.alive(1));
-    assert!(cluster.log(1).contains("corrupt at offset"), "the log must report the offset of the corruption");
+    cluster.wait_for_log(1, "corrupt at offset");
     raw_client.put(b"still", b"here", None);
     assert_eq!(raw_client.get(b"still", None).as_deref(), Some(&b"here"[..]));
 }

@@ -61,9 +61,14 @@ impl Node {
 
     /// Like [`Node::start`], but with a limit of `files` open files.
     pub fn start_with_fd_limit(node_env: &NodeEnv, files: u32) -> Node {
+        Node::spawn_in_shell(node_env, &format!("ulimit -n {files}"), &[]).wait_ready(node_env)
+    }
+
+    /// Like [`Node::spawn`], but the process first runs the shell commands `setup`.
+    pub fn spawn_in_shell(node_env: &NodeEnv, setup: &str, extra_args: &[&str]) -> Node {
         let mut shell = Command::new("sh");
-        shell.args(["-c", &format!("ulimit -n {files}; exec \"$0\" \"$@\""), env!("CARGO_BIN_EXE_kvnode")]);
-        Node::run(shell, node_env, &[]).wait_ready(node_env)
+        shell.args(["-c", &format!("{setup}; exec \"$0\" \"$@\""), env!("CARGO_BIN_EXE_kvnode")]);
+        Node::run(shell, node_env, extra_args)
     }
 
     fn run(mut command: Command, node_env: &NodeEnv, extra_args: &[&str]) -> Node {
@@ -85,7 +90,7 @@ impl Node {
         Node { child: command.spawn().unwrap(), log }
     }
 
-    fn wait_ready(mut self, node_env: &NodeEnv) -> Node {
+    pub fn wait_ready(mut self, node_env: &NodeEnv) -> Node {
         for _ in 0..1000 {
             let up = |store| handshake(node_env.address(), StoreId::new(1, store)).is_some();
             if (0..node_env.stores).all(up)
@@ -120,10 +125,13 @@ impl Node {
         drop(self.child.stdin.take());
     }
 
+    pub fn signal(&self, signal: rustix::process::Signal) {
+        rustix::process::kill_process(rustix::process::Pid::from_child(&self.child), signal).unwrap();
+    }
+
     /// Sends SIGTERM and returns the exit code and the log. Asserts that all stores shut down in time.
     pub fn terminate(self) -> (i32, String) {
-        let pid = rustix::process::Pid::from_child(&self.child);
-        rustix::process::kill_process(pid, rustix::process::Signal::TERM).unwrap();
+        self.signal(rustix::process::Signal::TERM);
         let (code, log) = self.wait();
         assert!(!log.contains("did not shut down"), "{log}");
         (code, log)

@@ -22,6 +22,7 @@ use crate::host::{ConnId, Host};
 use crate::map_file::{DirectoryState, MapFiles};
 use crate::store::Store;
 use bytes::Bytes;
+use ringkv_storage::error::StorageError;
 use ringkv_wire::ids::{Now, ShardId, StoreId};
 use ringkv_wire::msg::meta::MetaMessage;
 use std::collections::BTreeSet;
@@ -30,12 +31,14 @@ use std::collections::BTreeSet;
 const RECONCILE_INTERVAL_NS: u64 = 20_000_000;
 
 /// The reason why a store ends its event loop without a shutdown request.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug)]
 pub(super) enum Exit {
     /// The store was reset, and opens another directory.
     Reopen,
     /// The store's node was removed from the cluster.
     Removed,
+    /// A file of the store was deleted, renamed or replaced.
+    Displaced(StorageError),
 }
 
 pub(super) struct Cluster {
@@ -136,7 +139,7 @@ impl<H: Host> Store<H> {
             Ok(_) if self.failed.is_some() || from == self.config.id => {}
             Ok(message) => self.on_meta_message(now, from, message),
             Err(error) => {
-                tracing::warn!(%from, %error, "closing connection: malformed meta message from peer");
+                self.log_malformed(from, "meta", error);
                 self.counters.bad_frames += 1;
                 self.host.close(conn);
             }

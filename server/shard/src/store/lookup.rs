@@ -129,7 +129,10 @@ impl<H: Host> Store<H> {
                 // The client retries at the next leader or after the repair. `check_corruption` logs the error once.
                 Err(error) if has_peers && error.is_corruption() => (ReadResult::Retry, false),
                 Err(error) => {
-                    tracing::error!(store = %id, shard = %header.shard, %error, "cannot read key from disk");
+                    tracing::error!(
+                        "store {id} cannot read a key of shard {}: {error}; check the disk and `kvctl status`",
+                        header.shard
+                    );
                     (ReadResult::Unreadable, false)
                 }
             };

@@ -41,7 +41,11 @@ pub(super) async fn open<H: Host>(
                 if handle.is_stopping() {
                     return Ok(None);
                 }
-                tracing::warn!(store = %config.id, path, "cannot open store: disk is full; retrying");
+                tracing::warn!(
+                    "store {} cannot open, because the disk has no space for {path}; free some space, and the store \
+                     will start",
+                    config.id
+                );
                 let until_ns = host.now().boot_ns + OPEN_RETRY_NS;
                 let mut events = Vec::new();
                 while host.now().boot_ns < until_ns && !handle.is_stopping() {
@@ -94,7 +98,10 @@ async fn try_open<H: Host>(host: H, config: StoreConfig, handle: StoreHandle) ->
         }
         // A single node has no peers from which it could rebuild anything.
         Err(error @ StorageError::Corruption { .. }) if stored.map.nodes.len() > 1 => {
-            tracing::error!(store = %id, %error, "the store is corrupt; it is reset once its shards can do without it");
+            tracing::error!(
+                "store {id} does not serve, because the store is corrupt: {error}; check the disk; the cluster resets \
+                 the store once its shards can do without it"
+            );
             let token = if let DirectoryState::Unknown(token) = stored.directory { token } else { host.random() };
             (open_scratch(&host, &config).await.map_err(storage_error)?, Some(token))
         }

@@ -126,7 +126,9 @@ impl<H: Host> Store<H> {
     /// Returns the counters of the store, its WAL and its replicas.
     pub(super) fn all_counters(&self) -> CounterMap {
         let rafts = self.shards.iter().map(|state| state.replica.counters());
-        counters::named(&self.counters, &self.wal.storage.stats(), rafts)
+        let mut all = counters::named(&self.counters, &self.wal.storage.stats(), rafts);
+        all.extend(self.context.as_ref().map(|context| ("log_lines_dropped", context.dropped_log_lines())));
+        all
     }
 
     pub(super) fn on_status_request(&mut self, reply_to: ReplyTo) {

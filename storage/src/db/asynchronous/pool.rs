@@ -51,7 +51,9 @@ pub(super) fn push(job: Job) {
         drop(queue);
         let started = thread::Builder::new().name("ringkv-db-pool".to_owned()).spawn(|| POOL.worker_loop());
         if let Err(error) = started {
-            tracing::error!(%error, "cannot start a thread for the async pool; check the process's thread limit");
+            tracing::error!(
+                "cannot start a thread for asynchronous database calls: {error}; raise the thread limit (`ulimit -u`)"
+            );
             drop(POOL.on_spawn_failed());
         }
     }

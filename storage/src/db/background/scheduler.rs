@@ -212,7 +212,9 @@ impl<D: Disk> Scheduler<D> {
             // Memtables fill up while a flush runs or awaits a retry, so `maintain` must update the throttle often.
             let timeout = if self.flush.is_some() || !self.queue.is_empty() { THROTTLE_INTERVAL } else { PARK_TIMEOUT };
             if let Err(error) = self.executor.poll_io(timeout) {
-                tracing::error!(%error, "the background thread exits after an I/O error; reopen the database");
+                tracing::error!(
+                    "the database rejects writes after an I/O error in its background thread: {error}; reopen it"
+                );
                 core.memtable_pool.set_flush_error(error);
                 return;
             }
@@ -414,7 +416,10 @@ impl<D: Disk> Scheduler<D> {
                     let result = result.and(published);
                     let last_backoff = self.compaction_retry.take().map_or(Duration::ZERO, |(_, backoff)| backoff);
                     if let Err(error) = &result {
-                        tracing::error!(%error, "compaction failed; will retry with backoff");
+                        tracing::error!(
+                            "a compaction of the database in {} failed and will be retried: {error}",
+                            core.options.path.display()
+                        );
                         let backoff = (2 * last_backoff).clamp(RETRY_DELAY, COMPACTION_RETRY_MAX);
                         self.compaction_retry = Some((now + backoff, backoff));
                         self.needs_drop |= self.is_dropping;
@@ -435,7 +440,10 @@ impl<D: Disk> Scheduler<D> {
 
     /// Reports a failed flush to waiting callers and writers, and queues `job` for a retry.
     fn on_flush_failed(&mut self, core: &Core, job: QueuedJob, error: StorageError, now: Instant) {
-        tracing::error!(%error, "flush failed; will retry");
+        tracing::error!(
+            "a flush of the database in {} failed and will be retried: {error}",
+            core.options.path.display()
+        );
         self.flush_retry_at = Some(now + RETRY_DELAY);
         self.fail_waiters(&error);
         // No checkpoint is queued any more, so drop removed trees now. That may free the space that the flush needs.
@@ -445,7 +453,9 @@ impl<D: Disk> Scheduler<D> {
         if self.flusher.is_finished() {
             match start_flusher(&self.root, &self.engine, &self.executor) {
                 Ok(another) => self.flusher = another,
-                Err(error) => tracing::error!(%error, "cannot restart the flush thread; will retry"),
+                Err(error) => tracing::error!(
+                    "cannot restart the database's flush thread yet: {error}; check `ulimit -u` and `ulimit -n`"
+                ),
             }
         }
     }

@@ -241,6 +241,11 @@ impl Segment {
         self.file.write_at(at as u64, frame)
     }
 
+    /// Checks that the segment's path under `root` still leads to its file.
+    pub fn check_path(&self, root: &Root) -> Result<(), DiskError> {
+        root.check_path(&self.path, Some(&self.file.file))
+    }
+
     /// Returns the file size.
     pub fn bytes(&self) -> usize {
         self.map.len()

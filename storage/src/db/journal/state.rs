@@ -6,10 +6,12 @@ use super::header::HEADER_BYTES;
 use super::segment::{Segment, SyncPages};
 use super::{JournalOptions, Position, SEGMENT_BYTES_MIN};
 use crate::db::background::sleep;
+use crate::db::options::LOCK_FILE;
 use crate::disk::files::Root;
 use crate::error::{DiskError, StorageError};
 use crate::util::hash::mix;
 use std::collections::VecDeque;
+use std::fs::File;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock, PoisonError, TryLockError};
 use std::thread::Thread;
@@ -89,6 +91,7 @@ pub(crate) struct JournalState {
     /// All records up to this sequence number are durable.
     synced: AtomicU64,
     poison: OnceLock<Arc<DiskError>>,
+    lock_file: OnceLock<Arc<File>>,
     /// The sync lock: true while a thread syncs. `sync_done` wakes all waiters at once, whereas a plain mutex would
     /// hand over from one to the next, with one wake-up latency each.
     syncing: Mutex<bool>,
@@ -124,6 +127,7 @@ impl JournalState {
             appended: AtomicU64::new(last_seq),
             synced: AtomicU64::new(last_seq),
             poison: OnceLock::new(),
+            lock_file: OnceLock::new(),
             syncing: Mutex::default(),
             sync_done: Condvar::new(),
             next_number: Mutex::new(next_number),
@@ -207,11 +211,28 @@ impl JournalState {
             assert!(from < to, "a segment's synced offset is past its end");
             let synced = (self.sync_pages)(&segment, from..to);
             synced.map_err(|e| self.poison(DiskError::io(&segment.path, "sync", e)))?;
+            // A sync of a deleted segment succeeds, but makes nothing durable.
+            segment.check_path(&self.root).map_err(|cause| self.poison(cause))?;
             segment.synced.store(to, Ordering::Release);
             segment.syncs.fetch_add(1, Ordering::Relaxed);
         }
         self.synced.store(appended, Ordering::Release);
         Ok(())
+    }
+
+    /// Poisons the journal if the writer's segment or the database's lock file was deleted, renamed or replaced.
+    ///
+    /// A buffered append makes no system call, so a background thread calls this method periodically.
+    pub fn check_files(&self) -> Result<(), DiskError> {
+        // The guard keeps the segment from being released and renamed during the check.
+        let segment = lock(&self.segments).last().map_or(Ok(()), |last| last.check_path(&self.root));
+        let lock_file = || self.lock_file.get().map_or(Ok(()), |file| self.root.check_path(LOCK_FILE, Some(file)));
+        segment.and_then(|()| lock_file()).inspect_err(|cause| drop(self.poison(cause.clone())))
+    }
+
+    /// Includes the database's lock file in [`JournalState::check_files`]. Without its name, a second open succeeds.
+    pub fn watch_lock_file(&self, file: Arc<File>) {
+        self.lock_file.get_or_init(|| file);
     }
 
     /// Makes all further appends and syncs fail. After a failed sync or write the on-disk state is unknown, and a

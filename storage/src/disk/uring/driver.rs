@@ -491,7 +491,7 @@ impl Drop for Inner {
     fn drop(&mut self) {
         if let Err(error) = self.shutdown() {
             // The kernel may still use buffers in the slab, so leaking them and the instance is the only safe option.
-            tracing::error!(%error, "cannot shut down io_uring; leaking its buffers");
+            tracing::error!("cannot shut down io_uring: {error}; its buffers stay allocated until the process exits");
             return;
         }
         let state = self.state.get_mut();

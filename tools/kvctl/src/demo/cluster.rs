@@ -1,7 +1,8 @@
 //! Starts, kills and stops the demo's `kvnode` child processes.
 
-use std::fs::{self, File};
+use std::fs;
 use std::io;
+use std::io::Write;
 use std::net::{SocketAddr, TcpListener, UdpSocket};
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
@@ -64,7 +65,8 @@ impl Cluster {
     pub fn start(config: ClusterConfig) -> anyhow::Result<Cluster> {
         let kvnode_path = kvnode_path()?;
         let file = config.dir.join(NODE_CONFIG_FILE);
-        fs::write(&file, NODE_CONFIG).with_context(|| format!("cannot write {}", file.display()))?;
+        let written = super::private_file().open(&file).and_then(|mut file| file.write_all(NODE_CONFIG.as_bytes()));
+        written.with_context(|| format!("cannot write {}", file.display()))?;
         // The additional port is for `Cluster::add`.
         let first = free_ports(config.nodes + 1)?;
         let ports = first..first + config.nodes;
@@ -80,7 +82,7 @@ impl Cluster {
     pub fn launch(&mut self, port: u16) -> anyhow::Result<()> {
         let seeds: Vec<String> = self.seeds().iter().map(ToString::to_string).collect();
         let log = self.log_path(port);
-        let log = File::options().create(true).append(true).open(&log).with_context(|| log.display().to_string())?;
+        let log = super::private_file().open(&log).with_context(|| log.display().to_string())?;
         let mut command = Command::new(&self.kvnode_path);
         command.arg("--config").arg(self.config.dir.join(NODE_CONFIG_FILE)).arg("--data-dir").arg(self.data_dir(port));
         command.args(["--listen", &self.node(port)?.address().to_string(), "--seeds", &seeds.join(",")]);

@@ -46,7 +46,8 @@ impl Progress {
 
     /// Prints `text` unchanged.
     pub fn line(&self, text: &str) {
-        self.spinner.suspend(|| if self.to_stderr { eprintln!("{text}") } else { crate::print_best_effort(text) });
+        self.spinner
+            .suspend(|| if self.to_stderr { ringkv_process::errln!("{text}") } else { crate::print_best_effort(text) });
     }
 
     /// Returns the seconds since [`Progress::start`].

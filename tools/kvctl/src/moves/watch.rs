@@ -55,7 +55,7 @@ pub async fn watch(admin: &mut Admin, goal: Goal, timeout: Option<Duration>) -> 
         },
     };
     drop(display);
-    eprintln!("kvctl: {}", message.trim_end());
+    ringkv_process::errln!("kvctl: {}", message.trim_end());
     Err(ExitCode::from(code))
 }
 
@@ -119,7 +119,7 @@ impl Display {
         let is_due = self.last_line.is_none_or(|last| last.elapsed() >= LINE_INTERVAL);
         if is_due && totals != self.last_totals {
             if self.area.is_hidden() {
-                eprintln!("{totals}");
+                ringkv_process::errln!("{totals}");
             }
             (self.last_totals, self.last_line) = (totals, Some(Instant::now()));
         }
@@ -145,7 +145,7 @@ impl Display {
     /// Prints those of `remarks` that did not hold at the last poll.
     fn remark(&mut self, remarks: Vec<String>) {
         for remark in remarks.iter().filter(|remark| !self.remarks.contains(remark)) {
-            self.area.suspend(|| eprintln!("{remark}"));
+            self.area.suspend(|| ringkv_process::errln!("{remark}"));
         }
         self.remarks = remarks;
     }

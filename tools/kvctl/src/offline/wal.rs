@@ -75,7 +75,11 @@ async fn dump(args: &StoreArgs, shard: Option<ShardId>, from: u64, limit: u64, j
     match read(&dir, print).await? {
         Ok(inspected) => {
             if let Some(tail) = tail_json(&inspected) {
-                if json { crate::print_or_exit(tail) } else { eprintln!("kvctl: {}", describe_tail(&inspected)) }
+                if json {
+                    crate::print_or_exit(tail)
+                } else {
+                    ringkv_process::errln!("kvctl: {}", describe_tail(&inspected))
+                }
             }
             Ok(ExitCode::SUCCESS)
         }
@@ -83,7 +87,7 @@ async fn dump(args: &StoreArgs, shard: Option<ShardId>, from: u64, limit: u64, j
             if json {
                 crate::print_or_exit(corruption.to_json())
             } else {
-                eprintln!("kvctl: {corruption}")
+                ringkv_process::errln!("kvctl: {corruption}")
             }
             Ok(Corruption::exit_code())
         }

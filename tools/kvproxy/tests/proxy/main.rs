@@ -5,5 +5,6 @@
 mod cluster;
 mod harness;
 mod limits;
+mod process;
 mod ring;
 mod state;

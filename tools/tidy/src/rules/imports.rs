@@ -10,28 +10,30 @@ use crate::{Finding, Tree};
 
 /// For each product crate: its directory, its name in code, its allowed dependencies, and the additional ones for
 /// tests.
-const CRATES: [(&str, &str, &[&str], &[&str]); 8] = [
+const CRATES: [(&str, &str, &[&str], &[&str]); 9] = [
     ("wire", "ringkv_wire", &[], &[]),
     ("client/net", "ringkv_net", &["ringkv_wire"], &[]),
     ("storage", "ringkv_storage", &["ringkv_wire"], &[]),
     ("server/core", "ringkv_core", &["ringkv_wire"], &[]),
     ("server/shard", "ringkv_shard", &["ringkv_wire", "ringkv_storage", "ringkv_core"], &["ringkv_session"]),
+    ("server/process", "ringkv_process", &[], &[]),
     (
         "server/node",
         "kvnode",
-        &["ringkv_wire", "ringkv_net", "ringkv_storage", "ringkv_core", "ringkv_shard"],
+        &["ringkv_wire", "ringkv_net", "ringkv_storage", "ringkv_core", "ringkv_shard", "ringkv_process"],
         &["ringkv", "ringkv_session", "lincheck"],
     ),
     ("client/session", "ringkv_session", &["ringkv_wire"], &[]),
     ("client", "ringkv", &["ringkv_wire", "ringkv_net", "ringkv_session"], &[]),
 ];
 /// The workspace crates whose use is checked. Tools and benchmarks may import all of them except `kvnode`.
-const WORKSPACE_CRATES: [&str; 9] = [
+const WORKSPACE_CRATES: [&str; 10] = [
     "ringkv_wire",
     "ringkv_net",
     "ringkv_storage",
     "ringkv_core",
     "ringkv_shard",
+    "ringkv_process",
     "ringkv_session",
     "ringkv",
     "kvnode",

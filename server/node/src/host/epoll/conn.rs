@@ -9,6 +9,7 @@ use ringkv_shard::host::{ConnId, NetEvent};
 use std::cell::{Cell, RefCell};
 use std::future::poll_fn;
 use std::io::IoSlice;
+use std::net::IpAddr;
 use std::pin::{Pin, pin};
 use std::rc::Rc;
 use std::task::{Poll, Waker, ready};
@@ -36,6 +37,8 @@ pub(super) struct Conn {
     pub id: ConnId,
     /// Whether the client limits apply: true for inbound client and admin connections.
     pub is_client: bool,
+    /// The remote address of an inbound connection, for the log.
+    pub remote_ip: Cell<Option<IpAddr>>,
     state: Cell<State>,
     out: RefCell<Outbox>,
     task: RefCell<Option<Waker>>,
@@ -46,7 +49,7 @@ pub(super) struct Conn {
 impl Conn {
     pub fn new(id: ConnId, is_client: bool) -> Conn {
         let (state, out, task) = (Cell::new(State::Open), RefCell::default(), RefCell::default());
-        Conn { id, is_client, state, out, task, delivered: Cell::default() }
+        Conn { id, is_client, remote_ip: Cell::default(), state, out, task, delivered: Cell::default() }
     }
 
     /// Queues `bytes` and returns the backlog in bytes. The connection's task sends them when the store yields.

@@ -18,6 +18,7 @@ use std::cell::{Cell, OnceCell, RefCell, UnsafeCell};
 use std::collections::VecDeque;
 use std::future::poll_fn;
 use std::mem::MaybeUninit;
+use std::net::IpAddr;
 use std::rc::Rc;
 use std::task::{Poll, Waker};
 use std::time::Duration;
@@ -53,6 +54,8 @@ pub(super) struct Conn {
     pub id: ConnId,
     /// Whether the client limits apply: true for inbound client and admin connections.
     pub is_client: bool,
+    /// The remote address of an inbound connection, for the log.
+    pub remote_ip: Cell<Option<IpAddr>>,
     host: Rc<Inner>,
     socket: OnceCell<SharedFd>,
     state: Cell<State>,
@@ -99,6 +102,7 @@ impl Conn {
         Conn {
             id,
             is_client,
+            remote_ip: Cell::default(),
             host,
             socket: OnceCell::new(),
             state: Cell::new(State::Open),

@@ -88,7 +88,11 @@ impl<H: Host> Store<H> {
                 self.shards[slot].maintenance.compacting_fully = false;
                 self.shards[slot].maintenance.purged_round = 0;
                 self.shards[slot].maintenance.compact_from_ns = now.boot_ns + COMPACTION_RETRY_NS;
-                tracing::error!(store = %self.config.id, shard = %key.shard, %error, "compaction failed; retrying later");
+                tracing::error!(
+                    "store {} cannot compact shard {}, and will try again: {error}; if this lasts, check the disk",
+                    self.config.id,
+                    key.shard
+                );
                 self.check_corruption(now, slot);
             }
         }

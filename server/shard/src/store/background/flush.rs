@@ -147,7 +147,11 @@ impl<H: Host> Store<H> {
             Err(error) => {
                 self.background.on_write_error(now, &error);
                 self.shards[slot].maintenance.flush_from_ns = now.boot_ns + FLUSH_RETRY_NS;
-                tracing::warn!(store = %self.config.id, shard = %key.shard, %error, "flush failed; retrying later");
+                tracing::warn!(
+                    "store {} cannot flush shard {}, and will try again: {error}; if this lasts, check the disk",
+                    self.config.id,
+                    key.shard
+                );
             }
         }
     }

@@ -57,9 +57,9 @@ impl<H: Host> Store<H> {
     /// acknowledged that entry. Its votes may be lost too.
     pub(crate) fn on_rollback(&mut self, now: Now, shard: ShardId, index: u64) {
         tracing::error!(
-            store = %self.config.id, %shard, index,
-            "the store has lost acknowledged entries: its directory is an older copy, or its disk has dropped writes; \
-             it is reset once its shards can do without it"
+            "store {} has lost acknowledged entries (index {index} of shard {shard}): its directory is an older copy, \
+             or its disk has dropped writes; check the disk, and wait for the cluster to reset the store",
+            self.config.id
         );
         self.counters.rollbacks_detected += 1;
         self.stop_replicas(now);
@@ -97,7 +97,10 @@ impl<H: Host> Store<H> {
             Ok(stored) => stored,
             Err(error) => {
                 maps.save_from_ns = now.boot_ns + SAVE_RETRY_NS;
-                return tracing::warn!(store = %self.config.id, %error, "cannot save the cluster map; retrying");
+                return tracing::warn!(
+                    "store {} cannot save the cluster map, and will try again: {error}; if this lasts, check the disk",
+                    self.config.id
+                );
             }
         };
         let is_current = directory == maps.directory;
@@ -105,7 +108,10 @@ impl<H: Host> Store<H> {
         if map.reset_epoch(self.config.id) != self.map.reset_epoch(self.config.id)
             && directory == DirectoryState::Unused
         {
-            tracing::warn!(store = %self.config.id, "the store was reset; its peers rebuild its replicas");
+            tracing::warn!(
+                "store {} was reset and starts again empty; `kvctl moves` shows how its peers rebuild its replicas",
+                self.config.id
+            );
             // No further save may run beside the ones of the reopened store.
             (maps.files, self.cluster.exit) = (None, Some(Exit::Reopen));
             return;

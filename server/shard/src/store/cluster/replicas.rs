@@ -130,7 +130,11 @@ impl<H: Host> Store<H> {
                     Ok(()) => _ = changes.orphans.remove(&shard),
                     Err(error) => {
                         changes.drop_from_ns = now.boot_ns + DROP_RETRY_NS;
-                        tracing::warn!(store = %self.config.id, %shard, %error, "cannot delete a replica; retrying");
+                        tracing::warn!(
+                            "store {} cannot delete its former replica of shard {shard}, and will try again: {error}; \
+                             if this lasts, check the disk",
+                            self.config.id
+                        );
                     }
                 }
             }

@@ -72,7 +72,12 @@ impl<H: Host> Store<H> {
         let state = &mut self.shards[slot];
         // This should not fail: the leader decoded the body before proposing it, and every copy is checksummed.
         let Ok(body) = Operations::decode_borrowed(&entry.body) else {
-            tracing::error!(shard = %entry.shard, index = entry.index, "skipping undecodable committed entry");
+            tracing::error!(
+                "store {} skips the committed entry {} of shard {}, which it cannot decode; please report this bug",
+                self.config.id,
+                entry.index,
+                entry.shard
+            );
             return Vec::new();
         };
         if entry.generation != state.generation {

@@ -103,12 +103,16 @@ impl<H: Host> Store<H> {
     /// Spawns a task that reads entries from the WAL for a follower, because Raft no longer has them in memory.
     fn fetch_entries(&self, key: ReplicaKey, fetch: Fetch) {
         let entries = self.wal.storage.read_entries(key.shard, fetch.from, fetch.max_bytes);
-        let mailbox = self.mailbox.clone();
+        let (id, mailbox) = (self.config.id, self.mailbox.clone());
         self.host.spawn(async move {
             match entries.await {
                 Ok(entries) => mailbox.post(TaskResult::Fetched { key, to: fetch.to, entries }),
                 Err(error) => {
-                    tracing::error!(shard = %key.shard, %error, "cannot read WAL entries for a follower");
+                    tracing::error!(
+                        "store {id} cannot read entries of shard {} from its WAL for a follower: {error}; check the \
+                         disk",
+                        key.shard
+                    );
                     if error.is_corruption() {
                         // Report corrupt entries as missing, so that Raft sends a snapshot. After other errors, Raft
                         // repeats the fetch.

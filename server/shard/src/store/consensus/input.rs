@@ -32,7 +32,7 @@ impl<H: Host> Store<H> {
         let messages = match PeerMessage::decode_all(body) {
             Ok(messages) => messages,
             Err(error) => {
-                tracing::warn!(%from, %error, "closing connection: malformed Raft message from peer");
+                self.log_malformed(from, "Raft", error);
                 self.counters.bad_frames += 1;
                 self.host.close(conn);
                 return;

@@ -34,7 +34,12 @@ impl<H: Host> Store<H> {
         // This should not fail: the leader decoded the body before proposing it, and every copy is checksummed.
         let map = ClusterMap::decode(entry.body.clone()).ok().filter(|_| entry.shard == ShardId::META);
         let Some(map) = map.map(Arc::new) else {
-            return tracing::error!(shard = %entry.shard, index = entry.index, "skipping an invalid map entry");
+            return tracing::error!(
+                "store {} skips the invalid cluster map in entry {} of shard {}; please report this bug",
+                self.config.id,
+                entry.index,
+                entry.shard
+            );
         };
         self.shards[slot].tree.put(entry.index, INTERNAL_KEYSPACE, MAP_KEY, Bytes::copy_from_slice(&entry.body));
         let now = self.timing.iteration_start();
@@ -98,14 +103,18 @@ impl<H: Host> Store<H> {
             // No other store can have a newer map than the only voter, so its own map file replaces the corrupt key.
             Err(error) if error.is_corruption() && !self.shards[slot].replica.has_peers() => None,
             Err(error) => {
-                tracing::warn!(store = %self.config.id, %error, "the meta leader cannot read the map; retrying");
+                tracing::warn!(
+                    "store {} leads the meta group but cannot read the cluster map, and will try again: {error}; if \
+                     this lasts, check the disk",
+                    self.config.id
+                );
                 self.consensus.meta = MetaLeader::Inactive;
                 return self.check_corruption(now, slot);
             }
         };
         let map = stored.into_iter().chain([self.newest_map()]).max_by_key(|map| map.epoch);
         let map = map.unwrap_or_else(|| self.map.clone());
-        tracing::info!(store = %self.config.id, term, epoch = map.epoch, "this store leads the meta group");
+        tracing::info!("store {} leads the meta group in term {term}, at map epoch {}", self.config.id, map.epoch);
         self.consensus.meta = MetaLeader::Active(term, Box::new(Controller::new(map.clone(), now)));
         for store in map.nodes.iter().flat_map(NodeInfo::store_ids) {
             self.send_meta(store, MetaMessage::Leader(Some(self.config.id)));
@@ -129,10 +138,15 @@ impl<H: Host> Store<H> {
         map.encode(&mut body);
         let body = Bytes::from(body);
         let is_valid = ClusterMap::decode(body.clone())
-            .inspect_err(|error| tracing::error!(%error, "the controller has built an invalid map; please report this"))
+            .inspect_err(|error| {
+                tracing::error!(
+                    "the meta leader discards the cluster map that it has built: {error}; please report this bug"
+                )
+            })
             .is_ok();
         if is_valid && self.propose_internal(now, slot, EntryKind::Map, body) {
-            out.events.iter().for_each(|event| tracing::info!(epoch = map.epoch, "{event}"));
+            out.events.iter().for_each(|event| tracing::info!("map epoch {}: {event}", map.epoch));
+            out.moves.iter().for_each(|event| tracing::info!("map epoch {}: {event}", map.epoch));
         } else if let Some(controller) = self.controller() {
             controller.on_rejected();
         }

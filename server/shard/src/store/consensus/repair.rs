@@ -44,7 +44,11 @@ impl<H: Host> Store<H> {
         };
         state.replica.repair.reported = true;
         let (shard, has_peers) = (state.shard, state.replica.has_peers());
-        tracing::error!(store = %self.config.id, %shard, %error, has_peers, "tree is corrupt");
+        let remedy = if has_peers { "another replica repairs it" } else { "stop the node and run `kvctl repair`" };
+        tracing::error!(
+            "the tree of shard {shard} on store {} is corrupt: {error}; check the disk; {remedy}",
+            self.config.id
+        );
         self.counters.corruptions_found += 1;
         if has_peers {
             self.transfer_to_healthy_peer(now, slot);

@@ -221,7 +221,12 @@ impl<H: Host> Store<H> {
             SnapshotTaskResult::ChunksWritten { key, snapshot, result: Err(error) }
                 if self.is_fetching(key, snapshot) =>
             {
-                tracing::warn!(shard = %key.shard, %error, "cannot store a received table; aborting the transfer");
+                tracing::warn!(
+                    "store {} cannot write a snapshot of shard {}, so the transfer starts again: {error}; if this \
+                     lasts, check the disk",
+                    self.config.id,
+                    key.shard
+                );
                 self.background.on_write_error(now, &error);
                 self.abort_snapshot(now, key);
             }

@@ -67,8 +67,6 @@ pub(crate) struct Conns {
     iteration_reply_bytes: usize,
     /// Bytes reserved for partially received messages, at their full length.
     total_partial_bytes: usize,
-    /// Number of rejected handshakes.
-    rejected_handshakes: u64,
 }
 
 impl Conn {
@@ -251,12 +249,7 @@ impl<H: Host> Store<H> {
     fn on_handshake(&mut self, conn: ConnId, hello: &Hello) {
         let status = self.validate_handshake(hello);
         if status != HandshakeStatus::Accepted {
-            // Rate-limit this warning: a peer that reconnects in a loop would flood the log.
-            self.net.conns.rejected_handshakes += 1;
-            if self.net.conns.rejected_handshakes.is_power_of_two() {
-                let total = self.net.conns.rejected_handshakes;
-                tracing::warn!(?conn, ?status, from = %hello.from, role = ?hello.role, total, "handshake rejected");
-            }
+            self.log_rejected_hello(conn, hello, status);
             self.host.send(conn, Bytes::copy_from_slice(&self.local_hello(status).encode()));
             self.host.close(conn);
             return;
@@ -319,14 +312,22 @@ impl<H: Host> Store<H> {
             match open.decoder.next() {
                 Ok(None) if self.net.conns.update_partial_bytes(conn) => return,
                 Ok(None) => {
-                    tracing::warn!(?conn, "closing connection: memory limit for partial requests exceeded");
+                    tracing::warn!(
+                        "disconnected a client at {}, because the incomplete requests of all clients exceed the \
+                         memory limit; send fewer large values at once",
+                        self.remote_name(conn)
+                    );
                     self.net.conns.remove(conn);
                     self.host.close(conn);
                     return;
                 }
                 Ok(Some(message)) => self.on_message(now, conn, message),
                 Err(error) => {
-                    tracing::warn!(?conn, %error, "closing connection: protocol violation");
+                    tracing::warn!(
+                        "closed a connection from {}, which sent an invalid frame: {error}; check its ringkv release \
+                         and the network",
+                        self.remote_name(conn)
+                    );
                     self.counters.bad_frames += 1;
                     self.net.conns.remove(conn);
                     self.host.close(conn);
@@ -359,7 +360,12 @@ impl<H: Host> Store<H> {
                 }
             }
             _ => {
-                tracing::warn!(?conn, kind = ?message.kind, "closing connection: unexpected message kind");
+                tracing::warn!(
+                    "closed a connection from {}, which sent a message of kind {} that it may not send; run the same \
+                     ringkv release on both sides",
+                    self.remote_name(conn),
+                    message.kind as u8
+                );
                 self.net.conns.remove(conn);
                 self.host.close(conn);
             }

@@ -24,8 +24,6 @@ use std::sync::Arc;
 const RETRY_MIN_NS: u64 = 20_000_000;
 /// Maximum reconnect backoff, ns.
 const RETRY_MAX_NS: u64 = 500_000_000;
-/// A link that keeps failing logs one rejected handshake in this many attempts, which is about one in 6 s.
-const FAILURES_PER_WARNING: u32 = 16;
 /// Interval at which a link with queued messages checks whether the host's backlog has shrunk, ns.
 const QUEUE_POLL_NS: u64 = 2_000_000;
 /// The links to each peer.
@@ -302,13 +300,11 @@ impl<H: Host> Store<H> {
         if hello.status == HandshakeStatus::Removed && hello.cluster == self.map.cluster {
             self.cluster.exit = Some(Exit::Removed);
         }
-        // A new node is expected at the address of a replaced one, and a founder waits briefly for its cluster.
+        // A new node is expected at the address of a replaced one, and a founder waits a few seconds for its cluster.
         let is_expected = self.map.node(peer.node).is_some_and(|node| node.state == NodeState::Replaced)
-            || (hello.status == HandshakeStatus::NoCluster && peer_link.failures == 0);
-        // Rate-limit this warning: the link is retried for as long as the peer's address leads to another node.
-        if peer_link.failures % FAILURES_PER_WARNING == 0 && !is_expected {
-            let (store, status, reached) = (self.config.id, hello.status, hello.from);
-            tracing::warn!(%store, %peer, %reached, ?status, "peer handshake failed");
+            || (hello.status == HandshakeStatus::NoCluster && peer_link.failures < 16);
+        if !is_expected {
+            self.log_failed_link(peer, hello);
         }
         self.host.close(conn);
         self.net.links.on_closed(now, conn, self.host.random());

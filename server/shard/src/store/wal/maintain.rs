@@ -64,7 +64,11 @@ impl<H: Host> Store<H> {
             return self.fail(now, error);
         }
         if let Err(error) = &result {
-            tracing::warn!(store = %self.config.id, %error, "cannot prepare the next WAL segment; retrying");
+            tracing::warn!(
+                "store {} cannot prepare its next WAL segment, and will try again: {error}; if this lasts, check the \
+                 disk",
+                self.config.id
+            );
         }
         let pause_ns = if result.is_ok() { WAL_MAINTENANCE_NS } else { WAL_MAINTENANCE_RETRY_NS };
         self.after_wal_maintenance(now, pause_ns, self.wal.storage.needs_maintenance());

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io::{ErrorKind, Read};
+use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
 use anyhow::Context;
@@ -27,9 +28,16 @@ const CHUNK_BYTES: usize = 1 << 20;
 
 /// Rebuilds `trees` from their readable blocks. The caller must hold the data directory's lock exclusively.
 pub async fn rewrite(store: &StoreDir, trees: &[&TreeAssessment]) -> anyhow::Result<()> {
+    // The new files are private to their owner, so the node could not read those of another user, such as root.
+    let owner = fs::metadata(&store.path).with_context(|| store.path.display().to_string())?.uid();
+    anyhow::ensure!(
+        owner == rustix::process::geteuid().as_raw(),
+        "{} belongs to user {owner}, so nothing was changed; run the repair as that user (`sudo -u '#{owner}'`)",
+        store.path.display()
+    );
     // Preserve the corrupt files durably before the engine can delete them.
     let folder = store.path.join(LOST_AND_FOUND);
-    fs::create_dir_all(&folder).with_context(|| folder.display().to_string())?;
+    ringkv_storage::disk::private::create_dir_all(&folder).with_context(|| folder.display().to_string())?;
     for (file, health) in trees.iter().flat_map(|tree| &tree.tables) {
         if let TableHealth::Partial { table, .. } = health {
             preserve_link(Path::new(&file.display_path()), &folder.join(format!("{}.sst", table.id())))?;

@@ -27,7 +27,12 @@ impl<H: Host> Store<H> {
         let state = &self.shards[slot];
         let local_term = state.replica.raft.term_at(index);
         if local_term.is_some_and(|local_term| local_term != term) {
-            tracing::error!(shard = %state.shard, index, term, ?local_term, "peer's tables contradict the local log");
+            tracing::error!(
+                "store {} cannot repair shard {}: a peer's tables end at index {index} in term {term}, which \
+                 contradicts the local Raft log; please report this bug",
+                self.config.id,
+                state.shard
+            );
             return false;
         }
         state.replica.repair.is_corrupt() && index >= state.replica.wal_flushed_index && local_term.is_some()
@@ -104,13 +109,19 @@ impl<H: Host> Store<H> {
                 state.replica.repair = Repair::replaying();
                 self.counters.corruptions_repaired += 1;
                 let (id, index) = (self.config.id, at.index);
-                tracing::info!(store = %id, %shard, %from, index, "replaced corrupt tree with a peer's tables");
+                tracing::info!(
+                    "store {id} has repaired shard {shard} with the tables of {}",
+                    self.node_name(from.store.node)
+                );
                 self.update_flushed_index(slot);
                 let body = SnapshotBody::Installed { index };
                 self.send_snapshot_message(key, from, snapshot, body);
             }
             Err(error) => {
-                tracing::warn!(store = %self.config.id, %shard, %error, installed_new, "tree repair failed; retrying");
+                tracing::warn!(
+                    "store {} cannot repair shard {shard}, and will try again: {error}; if this lasts, check the disk",
+                    self.config.id
+                );
                 // If the tables were replaced, the state in memory no longer matches them. Only another repair can
                 // restore it.
                 state.replica.repair.state_lost |= installed_new;

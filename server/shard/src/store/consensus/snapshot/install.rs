@@ -88,7 +88,12 @@ impl<H: Host> Store<H> {
             Err(error) if state.tree.flushed().is_some_and(|f| f.index == at.index) => return self.fail(now, error),
             Err(error) => {
                 self.counters.snapshots_interrupted += 1;
-                tracing::warn!(shard = %key.shard, %error, "cannot install snapshot; aborting the transfer");
+                tracing::warn!(
+                    "store {} cannot install a snapshot of shard {}, so the transfer starts again: {error}; if this \
+                     lasts, check the disk",
+                    self.config.id,
+                    key.shard
+                );
                 return self.send_snapshot_aborted(key, from, snapshot);
             }
         };
@@ -123,7 +128,7 @@ impl<H: Host> Store<H> {
         }
         self.keep_tables(now, slot, None, Some(from), Some(round));
         self.counters.snapshots_installed += 1;
-        tracing::info!(store = %self.config.id, shard = %key.shard, index, "snapshot installed");
+        tracing::debug!(store = %self.config.id, shard = %key.shard, index, "snapshot installed");
         let body = SnapshotBody::Installed { index };
         self.send_snapshot_message(key, from, snapshot, body);
     }

@@ -115,7 +115,7 @@ impl<H: Host> Store<H> {
         receiver.retain(&tables);
         let round = Round::after(previous, missing_bytes(&receiver, &tables));
         let Round { bytes, speedup } = round;
-        tracing::info!(store = %self.config.id, shard = %key.shard, %from, index, bytes, speedup, "fetching snapshot");
+        tracing::debug!(store = %self.config.id, shard = %key.shard, %from, index, bytes, speedup, "fetching snapshot");
         let mut encoded = Vec::new();
         config.encode(&mut encoded);
         let incoming = IncomingSnapshot {

@@ -244,7 +244,12 @@ impl<H: Host> Store<H> {
         let (at, list) = (tables.flush_point(), tables.list());
         let usable = !state.replica.repair.is_corrupt() && at.index >= state.replica.raft.compacted().0 && at.index > 0;
         let (Ok(config), true) = (Configuration::decode(at.config.clone()), usable) else {
-            tracing::error!(shard = %key.shard, index = at.index, "cannot offer snapshot: tables are corrupt or too old");
+            tracing::error!(
+                "store {} cannot send shard {} to {}, because its tables are corrupt or too old; see `kvctl status`",
+                self.config.id,
+                key.shard,
+                self.node_name(to.store.node)
+            );
             return false;
         };
         let (snapshot, table_bytes) = (self.host.random(), list.iter().map(|table| table.bytes).sum());
@@ -338,7 +343,11 @@ impl<H: Host> Store<H> {
                 SnapshotBody::Chunk { table: at.0, offset: at.1, bytes }
             }
             Err(error) => {
-                tracing::error!(shard = %route.0.shard, %error, "cannot read a table for snapshot transfer");
+                tracing::error!(
+                    "store {} cannot read a table of shard {} for a snapshot transfer: {error}; check the disk",
+                    self.config.id,
+                    route.0.shard
+                );
                 self.check_corruption(now, slot);
                 self.end_round(now, slot, route, 0);
                 SnapshotBody::Unavailable

@@ -1,0 +1,49 @@
+//! The check that a running node still has its data directory. Each store checks its own files.
+
+use crate::data_dir::{DirError, Identity, LOCK_FILE};
+use crate::error::Exclusion;
+use ringkv_storage::disk::displaced::is_displaced;
+use ringkv_wire::ids::Incarnation;
+use std::cell::Cell;
+use std::fs::File;
+use std::path::PathBuf;
+use std::rc::Rc;
+use std::time::Duration;
+
+/// The time between two checks.
+const CHECK_INTERVAL: Duration = Duration::from_millis(250);
+
+/// Watches a data directory, its lock file and its identity file. It runs on the thread that writes the identity file.
+#[derive(Clone, Debug)]
+pub struct Watch {
+    pub(super) dir: PathBuf,
+    /// The file whose lock keeps other processes out. They would get in if its name were gone.
+    pub(super) lock: Rc<File>,
+    /// The incarnation in the identity file.
+    pub(super) incarnation: Rc<Cell<Incarnation>>,
+}
+
+impl Watch {
+    /// Waits until a check fails, and returns [`Exclusion::Displaced`]. Cancel-safe.
+    pub async fn displaced(&self) -> Exclusion {
+        loop {
+            tokio::time::sleep(CHECK_INTERVAL).await;
+            if let Some(path) = self.find_displaced() {
+                return Exclusion::Displaced(path);
+            }
+        }
+    }
+
+    fn find_displaced(&self) -> Option<PathBuf> {
+        let lock = self.dir.join(LOCK_FILE);
+        if is_displaced(&lock, Some(&self.lock)) {
+            return Some(if is_displaced(&self.dir, None) { self.dir.clone() } else { lock });
+        }
+        let is_intact = match Identity::read(&self.dir) {
+            Ok(found) => found.is_some_and(|found| found.incarnation == self.incarnation.get()),
+            // A lack of file descriptors, for example, says nothing about the file.
+            Err(error) => matches!(error, DirError::Io { .. }),
+        };
+        (!is_intact).then(|| self.dir.join(super::identity::FILE_NAME))
+    }
+}

@@ -1,0 +1,87 @@
+//! The words with which a store's log names peers and clients, and explains a failed handshake.
+
+use crate::host::{ConnId, Host};
+use crate::store::Store;
+use ringkv_wire::hello::{HandshakeStatus, Hello, Role};
+use ringkv_wire::ids::{NodeId, StoreId};
+
+impl<H: Host> Store<H> {
+    /// Returns `node n2 (db2 at 10.0.0.2:7400)`, with the parts that the map has.
+    pub(super) fn node_name(&self, id: NodeId) -> String {
+        match self.map.node(id) {
+            Some(node) if node.name == node.address.to_string() => format!("node {id} at {}", node.address),
+            Some(node) => format!("node {id} ({} at {})", node.name, node.address),
+            None => format!("node {id}"),
+        }
+    }
+
+    /// Returns the IP address of an inbound connection. It has no port, so that reconnects log the same text.
+    pub(super) fn remote_name(&self, conn: ConnId) -> String {
+        self.host.remote_ip(conn).map_or_else(|| "an unknown address".to_owned(), |ip| ip.to_string())
+    }
+
+    /// Logs that `peer` has sent an invalid message of the kind `what`.
+    pub(super) fn log_malformed(&self, peer: StoreId, what: &str, error: impl std::fmt::Display) {
+        tracing::warn!(
+            "closed a connection from {}, which sent an invalid {what} message: {error}; run the same ringkv release \
+             on all nodes",
+            self.node_name(peer.node)
+        );
+    }
+
+    /// Logs why this store rejects `hello` with `status`.
+    pub(super) fn log_rejected_hello(&self, conn: ConnId, hello: &Hello, status: HandshakeStatus) {
+        let (sender, own) = (if hello.role == Role::Store { "a node" } else { "a client" }, self.config.id);
+        let cause = match status {
+            HandshakeStatus::WrongCluster => format!(
+                "it belongs to cluster {}, but this node belongs to cluster {}; correct the seeds or the DNS records \
+                 that it uses",
+                hello.cluster, self.map.cluster
+            ),
+            // The stores of a node stop one by one, and a store that fails logs its own error.
+            HandshakeStatus::WrongStore if hello.target.node == own.node => return,
+            HandshakeStatus::WrongStore => format!(
+                "it asked for {}, but this is node {}; unless this node replaces that one, correct the DNS record or \
+                 the port forwarding",
+                self.node_name(hello.target.node),
+                own.node
+            ),
+            HandshakeStatus::Removed => {
+                format!("it is node {}, which was removed from the cluster; stop that process", hello.from.node)
+            }
+            _ => "it uses another protocol version; run the same ringkv release on both sides".to_owned(),
+        };
+        tracing::warn!("rejected {sender} at {}: {cause}", self.remote_name(conn));
+    }
+
+    /// Logs why `reply` does not open a link to `peer`.
+    pub(super) fn log_failed_link(&self, peer: StoreId, reply: &Hello) {
+        let cause = match reply.status {
+            // A node that is starting accepts a later attempt.
+            HandshakeStatus::Starting => return,
+            HandshakeStatus::UnsupportedVersion => {
+                "it uses another protocol version; run the same ringkv release on all nodes".to_owned()
+            }
+            HandshakeStatus::WrongCluster => format!(
+                "the node at that address belongs to cluster {}, not to cluster {}; start the right node there, or \
+                 correct the DNS record",
+                reply.cluster, self.map.cluster
+            ),
+            HandshakeStatus::NoCluster => {
+                "the node at that address has no cluster yet; if this lasts, check its --data-dir and --seeds"
+                    .to_owned()
+            }
+            HandshakeStatus::Removed => {
+                "the cluster has removed this node; delete the data directory to join again".to_owned()
+            }
+            HandshakeStatus::Busy => "it has too many connections; raise its `ulimit -n`".to_owned(),
+            // The node is stopping, or gossip reports its failed store.
+            _ if reply.from.node == peer.node => return,
+            _ => format!(
+                "that address leads to another node, {}; correct the DNS record or the port forwarding",
+                reply.from.node
+            ),
+        };
+        tracing::warn!("cannot connect to {}: {cause}", self.node_name(peer.node));
+    }
+}
