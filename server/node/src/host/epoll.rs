@@ -107,6 +107,7 @@ impl EpollHost {
     fn admit(&self, stream: tokio::net::TcpStream, hello: Hello) {
         let inner = &self.0;
         if !inner.limits.admits(hello.role, inner.clients.get(), inner.conns.borrow().len()) {
+            super::socket::log_connection_limit(&stream);
             spawn_local(dial::reject(stream, hello, HandshakeStatus::Busy));
             return;
         }

@@ -247,6 +247,7 @@ impl Inner {
             return;
         }
         if !self.limits.admits(hello.role, self.clients.get(), self.conns.borrow().len()) {
+            super::socket::log_connection_limit(&socket);
             glommio::spawn_local(dial::reject(self.clone(), socket, hello, HandshakeStatus::Busy)).detach();
             return;
         }

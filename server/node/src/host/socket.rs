@@ -27,6 +27,12 @@ pub fn remote_ip(socket: &impl AsFd) -> Option<std::net::IpAddr> {
     Some(socket2::SockRef::from(socket).peer_addr().ok()?.as_socket()?.ip())
 }
 
+/// Logs that `socket` is rejected because its store has no room for another connection.
+pub fn log_connection_limit(socket: &impl AsFd) {
+    let from = remote_ip(socket).map_or_else(|| "an unknown address".to_owned(), |ip| ip.to_string());
+    tracing::warn!("rejected {from}: a store has too many connections; close unused clients, or raise `ulimit -n`");
+}
+
 /// Logs that a connection is closed because of its unsent bytes. `remote_ip` is `None` for an outbound connection.
 pub fn log_backlog_limit(remote_ip: Option<std::net::IpAddr>) {
     let to = remote_ip.map_or_else(|| "another node".to_owned(), |ip| ip.to_string());
