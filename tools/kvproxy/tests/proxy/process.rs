@@ -1,7 +1,7 @@
 //! Tests of the proxy's standard streams and signals.
 
 use crate::harness::fake::FakeRedis;
-use crate::harness::{Process, Proxy, free_ports, wait_until};
+use crate::harness::{Process, free_ports, wait_until};
 use rustix::fs::{OFlags, fcntl_setfl};
 use rustix::process::Signal;
 use std::io::{Read, Write};
@@ -61,7 +61,10 @@ fn dropped_log_lines_are_a_metric() {
     let process = Process::start(command.stdout(Stdio::null()).stderr(full_disk).env_remove("RUST_LOG"));
     wait_until("the proxy listens", || TcpStream::connect(&metrics).is_ok());
     process.signal(Signal::HUP);
-    let metrics = metrics.parse().unwrap();
-    let proxy = Proxy { process, address: metrics, metrics: Some(metrics) };
-    wait_until("a line is dropped", || proxy.metric("kvproxy_log_lines_dropped_total") > 0.0);
+    wait_until("a line is dropped", || {
+        let (mut stream, mut page) = (TcpStream::connect(&metrics).unwrap(), String::new());
+        stream.write_all(b"GET /metrics HTTP/1.1\r\nHost: x\r\n\r\n").unwrap();
+        stream.read_to_string(&mut page).unwrap();
+        page.lines().any(|line| line.strip_prefix("kvproxy_log_lines_dropped_total ").is_some_and(|count| count != "0"))
+    });
 }
