@@ -35,6 +35,8 @@ const BLOCK_OVERHEAD_BYTES: usize = 160;
 const SLOT_BYTES: usize = 4096;
 /// Number of slots in a chunk, the unit of allocation. A chunk is one 2 MiB huge page.
 const CHUNK_SLOTS: usize = 512;
+/// The first chunk moves to a huge page once this many slots are in use. Until then, only the used slots take memory.
+const SPARSE_SLOTS: u32 = 128;
 
 /// Maximum number of queued hits. Further hits are not reported to the map.
 const PENDING_HITS_MAX: usize = 1024;
@@ -200,6 +202,8 @@ struct Slots {
     chunks: Vec<Pages>,
     /// A chunk that was prefaulted in the background, used by the next [`Slots::grow`].
     spare_chunk: Option<Pages>,
+    /// Whether the only chunk is still in small pages. See [`SPARSE_SLOTS`].
+    is_sparse: bool,
     /// Key of the block in each slot.
     keys: Vec<Key>,
     /// Table of the block in each slot, or `None` once the orphan check has found the table closed.
@@ -220,7 +224,9 @@ impl Slots {
     /// Adds a chunk. Returns its first slot for immediate use, and adds the other slots to `free`.
     fn grow(&mut self, free: &mut Vec<u32>) -> u32 {
         let first = self.keys.len();
-        self.chunks.push(self.spare_chunk.take().unwrap_or_else(new_chunk));
+        self.is_sparse = first == 0;
+        let sparse = self.is_sparse.then(|| Pages::sparse(CHUNK_SLOTS * SLOT_BYTES / size_of::<u64>()));
+        self.chunks.push(sparse.or_else(|| self.spare_chunk.take()).unwrap_or_else(new_chunk));
         self.keys.resize(first + CHUNK_SLOTS, (0, 0));
         self.tables.resize(first + CHUNK_SLOTS, None);
         self.hit.resize_with(first + CHUNK_SLOTS, Cell::default);
@@ -276,6 +282,12 @@ impl Slots {
 
     /// Copies `block` into slot `number`, and records its key and table.
     fn store(&mut self, number: u32, key: Key, table: &Arc<BlockSlots>, block: &Block) {
+        if self.is_sparse && number >= SPARSE_SLOTS {
+            let mut chunk = new_chunk();
+            let used = ..SPARSE_SLOTS as usize * SLOT_BYTES;
+            chunk.bytes_mut()[used].copy_from_slice(&self.chunks[0].bytes()[used]);
+            (self.chunks[0], self.is_sparse) = (chunk, false);
+        }
         let (base, prefix_bytes, count) = block.layout();
         let header = SlotHeader {
             base_version: U64::new(base),

@@ -49,7 +49,7 @@
 //! | a synced write, [`Db::sync`], [`Db::remove_tree`] | also one disk sync, or two if one has just started |
 //! | [`Db::flush`], [`Db::checkpoint`] | all flushes requested earlier, or the first one that fails |
 //! | [`Db::wait_for_compaction`], [`Db::compact`] | also compactions; the latter compacts all data |
-//! | [`Builder::open`] | replaying the journal records that are not in tables yet |
+//! | [`Builder::open`] | replaying the journal records that are not in tables yet; a flush or compaction if many short sessions have left many files |
 //!
 //! The methods of [`Db`], [`Tree`], [`Snapshot`] and [`Range`] block the calling thread.
 //!
@@ -118,9 +118,17 @@
 //! - a batch or value larger than a third of `memtable_bytes`, until it is flushed;
 //! - journal pages, which are in the kernel's page cache.
 //!
-//! A journal segment is 25% of `memtable_bytes`, clamped to between 2 and 16 MiB. A lightly used database has 2
-//! segments. Under heavy writes it keeps up to 8 empty ones in addition to those with unflushed records. Closing
-//! removes the empty segments and truncates the current one.
+//! The budgets are limits, and memory is taken only as data arrives: a database with a few keys holds about 1 MiB.
+//!
+//! Journal segments start at 64 KiB after each open, and grow with the writes to 25% of `memtable_bytes`, clamped to
+//! between 2 and 16 MiB. A lightly used database has 2 segments. Under heavy writes it keeps up to 8 empty ones in
+//! addition to those with unflushed records. Closing removes the empty segments and truncates the current one.
+//!
+//! # File descriptors
+//! An idle database holds 7 descriptors, and a busy one up to about 15, or more if the limit allows. The tables of all
+//! databases in a process share a cache of at most 25% of the soft limit (`ulimit -n`), so the limit does not restrict
+//! the amount of data. The library never changes the limit. While the process has no free descriptor, calls may fail;
+//! they succeed again afterwards.
 //!
 //! # Limits
 //! Keys and tree names are 1 to 65,535 bytes, and values at most 16 MiB. A batch is at most 1 GiB in the journal, which
@@ -128,8 +136,7 @@
 //! writes nothing.
 //!
 //! All trees share the same settings. About 2^32 trees can be created over the lifetime of a database, including
-//! removed ones; after that, creation fails with [`Error::NoMoreTrees`]. Each table takes 2 file descriptors, so above
-//! about 50 GB the process needs more than the usual 1,024 (`ulimit -n`). Only Linux is supported.
+//! removed ones; after that, creation fails with [`Error::NoMoreTrees`]. Only Linux is supported.
 //!
 //! # Snapshots and checkpoints
 //! Taking a [`Snapshot`] copies nothing and takes no lock. A snapshot keeps its memtables in memory after they are
@@ -146,7 +153,7 @@
 //! |---|---|---|
 //! | [`Error::InUse`], [`Error::InvalidOption`], [`Error::InvalidSize`], [`Error::NotACounter`] | Nothing was changed. | Correct the call, or close the other open instance. |
 //! | [`Error::TreeRemoved`] | The tree was removed. Nothing was changed. | Drop the handle; [`Db::tree`] creates a new, empty tree. |
-//! | [`StorageError::DiskFull`], [`DiskError::NoSpace`] | The write was not applied. Reads still work. | Free disk space and retry; flushes and compactions retry automatically. Deleting keys frees space only through compaction, which itself needs space. |
+//! | [`StorageError::DiskFull`], [`DiskError::NoSpace`] | The write was not applied. Opening and reads still work. | Free disk space and retry; flushes and compactions retry automatically. Deletes are accepted for longer than puts. [`Db::remove_tree`] needs almost no space; deleted keys need [`Db::compact`], which needs space for its output. |
 //! | [`StorageError::Poisoned`] | A sync failed, so the state of unsynced writes on disk is unknown, or the journal is gone (see below). Further writes are rejected. Reads still work. | Reopen the database, which recovers the data that reached the disk. |
 //! | corruption ([`StorageError::is_corruption`]) during a read | Stored bytes failed verification and are not returned. Keys in other blocks are unaffected. | Restore the last checkpoint, or copy out the readable data. |
 //! | corruption while opening | The journal or manifest is corrupt. No file was changed. | Restore the last checkpoint. |
@@ -225,6 +232,10 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::thread::JoinHandle;
 use super_version::{ReaderTables, SuperVersion};
+
+/// An open flushes if it recovers more journal segments than this. Each open adds a segment, and only a flush releases
+/// them.
+const RECOVERED_SEGMENTS_MAX: usize = 6;
 
 /// The kind of failure that a write survives once its call has returned.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -318,6 +329,7 @@ impl Db {
                 next_seq,
                 delay_debt_ns: 0.0,
                 dropped: None,
+                is_reserve: false,
             }),
             memtable_pool: MemtablePool::new(options.memtable_bytes(), frozen.len()),
             job_sender,
@@ -336,6 +348,10 @@ impl Db {
         }));
         db.load_catalog()?;
         frozen.into_iter().for_each(|(memtable, last_seq)| core.job_sender.send(Job::Flush { memtable, last_seq }));
+        if core.journal.recovered_segments() > RECOVERED_SEGMENTS_MAX {
+            // The database must open even if it cannot flush. The scheduler logs the error and retries.
+            let _ = db.flush();
+        }
         Ok(db)
     }
 
@@ -410,6 +426,7 @@ impl Db {
     /// # Errors
     /// As [`Db::flush`], and any error of a compaction.
     pub fn compact(&self) -> Result<(), Error> {
+        self.free_spare_space();
         self.rotate_memtable()?;
         job_result(self.core().job_sender.request(Job::CompactAll).wait())
     }
@@ -432,8 +449,26 @@ impl Db {
     /// Queues the active memtable for flushing, unless it is empty.
     fn rotate_memtable(&self) -> Result<(), Error> {
         let core = self.core();
-        let mut writer = core.writer();
-        if writer.memtable_writer.memtable().entries() == 0 { Ok(()) } else { core.rotate_memtable(&mut writer, 0, 0) }
+        let rotate = || {
+            let mut writer = core.writer();
+            let is_empty = writer.memtable_writer.memtable().entries() == 0;
+            if is_empty { Ok(()) } else { core.rotate_memtable(&mut writer, 0, 0) }
+        };
+        match rotate() {
+            // The error is that of the last flush. The caller may have removed its cause since then.
+            Err(Error::Storage(_)) => {
+                job_result(core.job_sender.request(Job::WaitForFlush).wait()).and_then(|()| rotate())
+            }
+            rotated => rotated,
+        }
+    }
+
+    /// Gives up the journal's empty segments if a flush or compaction has ever failed. The disk may be full, and the
+    /// work that frees space needs some first.
+    fn free_spare_space(&self) {
+        if self.stats().failures > 0 {
+            self.core().journal.remove_unused();
+        }
     }
 
     /// Returns current sizes, and counters since the database was opened.
@@ -479,7 +514,9 @@ impl Replay<'_> {
         let bytes = state::op_record_bytes(op);
         if !self.writer.has_capacity(1, bytes) {
             let size = MemtableMemory::size_for(1, bytes).max(self.options.memtable_bytes());
-            let (_, memtable_writer) = ConcurrentMemtable::new(MemtableMemory::new(size), self.options.seed);
+            let mut memory = MemtableMemory::new(size);
+            memory.use_huge_pages();
+            let (_, memtable_writer) = ConcurrentMemtable::new(memory, self.options.seed);
             let previous = std::mem::replace(&mut self.writer, memtable_writer);
             self.frozen.push((previous.memtable().clone(), seq - 1));
         }

@@ -11,6 +11,7 @@ pub mod blocking_thread;
 mod conformance;
 pub mod displaced;
 pub(crate) mod eager_future;
+pub mod file_cache;
 pub mod files;
 mod huge_buffers;
 pub mod mapped;
@@ -36,6 +37,9 @@ pub(crate) const HUGE_BUF_BYTES: usize = 256 << 10;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum OpenMode {
     /// Opens an existing file for reading only.
+    ///
+    /// The handle does not occupy a descriptor: the [`file_cache`] may close the file and open its path again. The
+    /// caller must therefore not rename or remove the file while it still reads from the handle.
     Read,
     /// Opens an existing file for reading and writing.
     Write,
@@ -86,13 +90,13 @@ pub trait Disk: Clone + 'static {
     async fn create_dir(&self, path: &str) -> Result<(), DiskError>;
     /// Renames a file, replacing `to` atomically. The rename is durable after [`Disk::sync_dir`] on the directory.
     async fn rename(&self, from: &str, to: &str) -> Result<(), DiskError>;
-    /// Removes a file. Open handles can still read it.
+    /// Removes a file. Handles that are open for writing can still read it.
     async fn remove(&self, path: &str) -> Result<(), DiskError>;
     /// Removes an empty directory. The removal is durable after [`Disk::sync_dir`] on the parent.
     async fn remove_dir(&self, path: &str) -> Result<(), DiskError>;
     /// Returns the names in a directory, sorted, without `.` and `..`.
     async fn list(&self, path: &str) -> Result<Vec<String>, DiskError>;
-    /// Checks that `path` still exists and, if `file` is given, that it leads to that file. The call needs no I/O.
+    /// Checks that `path` still exists and, if `file` is open for writing, that it leads to that file. It needs no I/O.
     ///
     /// The default implementation suits a disk whose files no other process can change.
     ///
@@ -114,6 +118,10 @@ pub trait Disk: Clone + 'static {
         range: Range<u64>,
         verify: &dyn Fn(&[u8]) -> bool,
     ) -> Result<Mapped, DiskError>;
+    /// Returns how many files a flush or compaction may keep open to run faster, beyond the one that it writes.
+    fn extra_files_max(&self) -> usize {
+        usize::MAX
+    }
 }
 
 /// Durably removes the directory `path` and everything in it. Succeeds if the directory does not exist.

@@ -70,8 +70,15 @@ pub fn remedy(error: &std::io::Error) -> &'static str {
         std::io::ErrorKind::FileTooLarge => "; raise the limit on file sizes (`ulimit -f`)",
         std::io::ErrorKind::PermissionDenied => "; give the user of this process access to the directory and its files",
         std::io::ErrorKind::ReadOnlyFilesystem => "; mount the file system for writing",
+        _ if is_exhausted(error) => "; raise the limit on open files (`ulimit -n`), or close other files",
         _ => "",
     }
+}
+
+/// Returns whether `error` means that the process or the system has no free file descriptor.
+pub(crate) fn is_exhausted(error: &std::io::Error) -> bool {
+    // `ENFILE` and `EMFILE`.
+    matches!(error.raw_os_error(), Some(23 | 24))
 }
 
 /// Linux error numbers that indicate corrupt or unreadable data, in this order:

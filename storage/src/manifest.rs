@@ -13,7 +13,7 @@ mod sector;
 pub use inspect::read_trees;
 pub use record::{Bounds, FlushPoint, TableEntry, TreeRecord};
 
-use crate::disk::{Disk, DiskBuf, OpenMode};
+use crate::disk::{ALIGN, Disk, DiskBuf, OpenMode};
 use crate::error::{DiskError, StorageError, corruption};
 use crate::util::async_mutex::{AsyncMutex, AsyncMutexGuard, LockFuture};
 use current::Current;
@@ -160,7 +160,8 @@ impl<D: Disk> Manifest<D> {
     /// Returns whether the file holds exactly the acknowledged edits. Only then may unreferenced SSTables be removed.
     pub fn is_consistent(&self) -> bool {
         let state = self.0.state.borrow();
-        state.open.is_some() && !state.switching
+        // No file is open after an open on a full disk. Removing the orphans may be the only way to get space then.
+        (state.open.is_some() || state.in_doubt.is_empty()) && !state.switching
     }
 
     /// Returns the highest manifest number used.
@@ -341,7 +342,7 @@ impl<D: Disk> Inner<D> {
 struct LoadedManifest {
     path: String,
     trees: BTreeMap<ShardId, TreeRecord>,
-    /// Offset and bytes of the last edit.
+    /// Offset and bytes of the last edit, followed by a page of zeros if the file has space for one.
     last_edit: (u64, DiskBuf),
 }
 
@@ -358,15 +359,15 @@ impl LoadedManifest {
         };
         let recovered = recover::recover(&bytes, current.seed(), &path)?;
         let range = recovered.last_range;
-        let mut last = DiskBuf::zeroed(range.len());
-        last.copy_from_slice(&bytes[range.clone()]);
+        let mut last = DiskBuf::zeroed((range.len() + ALIGN).min(bytes.len() - range.start));
+        last[..range.len()].copy_from_slice(&bytes[range.clone()]);
         Ok(LoadedManifest { path, trees: recovered.trees, last_edit: (range.start as u64, last) })
     }
 
     /// Makes the loaded state durable without allocating space.
     ///
     /// The last edit and `CURRENT` may have been read before their syncs completed. The edit is written again in place,
-    /// and the directory is synced.
+    /// and the directory is synced. The zeros after it ensure that no later recovery accepts a further edit.
     async fn make_durable<D: Disk>(self, disk: &D, dir: &str) -> Result<(), StorageError> {
         let file = disk.open(&self.path, OpenMode::Write).await?;
         disk.write_durable(&file, self.last_edit.0, self.last_edit.1).await.0?;

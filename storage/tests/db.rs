@@ -8,7 +8,9 @@ mod db {
     mod basics;
     mod budget;
     mod child;
+    mod descriptors;
     mod environment;
+    mod footprint;
     mod full;
     mod kill;
     mod limits;

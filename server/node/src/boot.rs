@@ -44,7 +44,7 @@ pub fn run(config: Config) -> Result<(), NodeError> {
     let allowed = affinity::allowed_cpus();
     let default_stores = plan::requested_cores(&config, &allowed).clamp(1, STORES_MAX.into()) as u16;
     let mut dir = DataDir::open(&config.data_dir, config.stores, default_stores)?;
-    let limits = plan::limits(probe::raise_open_files(), dir.identity().stores);
+    let limits = plan::limits(ringkv_process::raise_open_files_limit(), dir.identity().stores);
     let probes = Probes::run(dir.path());
     let cores = plan::cores(&config, dir.identity().stores, &allowed)?;
     // A node that cannot start its cores must fail before a cluster counts on it.

@@ -7,3 +7,18 @@
 pub mod log;
 pub mod signals;
 pub mod stream;
+
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+
+/// Raises the soft limit on open files to the hard limit, and returns the resulting soft limit.
+///
+/// Only a program may call this, at its start. The usual soft limit of 1,024 protects programs that use `select`.
+pub fn raise_open_files_limit() -> u64 {
+    let limit = getrlimit(Resource::Nofile);
+    if limit.current != limit.maximum
+        && let Err(error) = setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit })
+    {
+        tracing::warn!("cannot raise the limit on open files: {error}; raise `ulimit -n` before starting the program");
+    }
+    getrlimit(Resource::Nofile).current.unwrap_or(u64::from(u32::MAX))
+}

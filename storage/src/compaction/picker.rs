@@ -37,11 +37,12 @@ const TRIGGER_FLUSHES: RangeInclusive<u64> = 2..=6;
 const TABLES_PER_TREE: u64 = 16;
 /// Upper limit of the target table size, in bytes.
 const TARGET_TABLE_BYTES_MAX: u64 = 256 << 20;
-/// Number of last-level tables above which small adjacent tables are joined.
+/// Range of the number of last-level tables above which small adjacent tables are joined. Within the range, the limit
+/// grows by 2 for each [`CompactionOptions::table_bytes`] of data.
 ///
-/// Each table costs file descriptors and memory. Sequential writes add one table per flush, and no other compaction
-/// would ever touch these tables.
-const LAST_LEVEL_TABLES_MAX: usize = 4 * TABLES_PER_TREE as usize;
+/// Each table costs a file and memory. Sequential writes add one table per flush, and no other compaction would ever
+/// touch these tables.
+const LAST_LEVEL_TABLES_MAX: RangeInclusive<u64> = 8..=4 * TABLES_PER_TREE;
 
 /// The properties of a table that the picker uses.
 #[derive(Clone, Copy, Debug)]
@@ -164,28 +165,30 @@ pub fn pick_compaction(tables: &[TableMeta<'_>], options: &CompactionOptions) ->
     urgent.or_else(|| pick_small_tables(tables, options))
 }
 
-/// Joins small adjacent tables if the last level has more than [`LAST_LEVEL_TABLES_MAX`] tables.
+/// Joins small adjacent tables if the last level has more tables than [`LAST_LEVEL_TABLES_MAX`] allows.
 ///
 /// Picks the longest sequence of readable tables that fits the target table size. No table may make up more than half
 /// of the sequence, or the same table would be rewritten for each new neighbor.
 fn pick_small_tables(tables: &[TableMeta<'_>], options: &CompactionOptions) -> Option<Compaction> {
     let mut last: Vec<_> = tables.iter().filter(|t| t.level == LAST_LEVEL).collect();
-    if last.len() <= LAST_LEVEL_TABLES_MAX {
+    let tables_max = LAST_LEVEL_TABLES_MAX.start() + total_bytes(&last) / (options.table_bytes / 2).max(1);
+    if last.len() as u64 <= tables_max.min(*LAST_LEVEL_TABLES_MAX.end()) {
         return None;
     }
     last.sort_by_key(|t| t.smallest);
     let target = target_table_bytes(total_bytes(&last), options);
-    // Slide the window `from..=at` over the tables. An unreadable table empties the window.
-    let (mut best, mut from, mut bytes) = (0..0, 0, 0);
-    for (at, table) in last.iter().enumerate() {
-        bytes += table.bytes;
-        while from <= at && (bytes > target || !table.readable) {
-            bytes -= last[from].bytes;
-            from += 1;
-        }
-        let largest = last[from..=at].iter().map(|t| t.bytes).max().unwrap_or(0);
-        if at + 1 - from > best.len() && 2 * largest <= bytes {
-            best = from..at + 1;
+    // Try every start for each end. A shorter sequence may qualify where a longer one includes a large table.
+    let mut best = 0..0;
+    for end in 1..=last.len() {
+        let (mut bytes, mut largest) = (0, 0);
+        for (start, table) in last[..end].iter().enumerate().rev() {
+            (bytes, largest) = (bytes + table.bytes, largest.max(table.bytes));
+            if bytes > target || !table.readable {
+                break;
+            }
+            if end - start > best.len() && 2 * largest <= bytes {
+                best = start..end;
+            }
         }
     }
     let joined = last.get(best).filter(|joined| joined.len() > 1)?;

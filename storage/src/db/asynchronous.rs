@@ -146,6 +146,9 @@ impl AsyncDb {
     /// # Errors
     /// As [`Db::compact`].
     pub async fn compact(&self) -> Result<(), Error> {
+        let db = self.0.clone();
+        // Without a pool thread, the next step fails too.
+        let _ = pool::run(move || db.free_spare_space()).await;
         self.rotate_and_request(Job::CompactAll).await
     }
 

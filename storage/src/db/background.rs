@@ -11,6 +11,7 @@ mod bulk_load;
 mod checkpoint;
 mod executor;
 mod file_purge;
+mod fragmentation;
 mod full_compaction;
 mod scheduler;
 mod subcompaction;
@@ -27,6 +28,7 @@ use crate::disk::uring::UringDisk;
 use crate::disk::uring::driver::{Uring, UringOptions};
 use crate::error::{DiskError, StorageError};
 use crate::memtable::concurrent::ConcurrentMemtable;
+use std::ops::RangeInclusive;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -34,14 +36,14 @@ use std::sync::mpsc::{Receiver, Sender, SyncSender, channel, sync_channel};
 use std::thread::{self, JoinHandle, Thread};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use crate::db::background::executor::DutyCycle;
 use crate::db::error::Error;
 use crate::db::state::{Core, THREAD_EXITED};
 use crate::db::super_version::DroppedKeyspaces;
 use crate::db::{DbOptions, journal};
 
-/// Distance ahead of the writer at which memtable memory is prefaulted.
-const PREFAULT_AHEAD_BYTES: usize = 16 << 20;
+/// Range of the distance ahead of the writer at which memtable memory is prefaulted. The distance is the amount written
+/// since the open. Below the range nothing is prefaulted, so that a small database stays small.
+const PREFAULT_AHEAD_BYTES: RangeInclusive<u64> = 512 << 10..=16 << 20;
 /// How often a preallocator thread checks for work when it is not woken.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -136,7 +138,7 @@ type OpenedSender = SyncSender<Result<OpenedEngine, StorageError>>;
 fn run(root: Root, options: &DbOptions, mailbox: Receiver<Job>, opened: &OpenedSender, core: &Receiver<Arc<Core>>) {
     match Uring::new(UringOptions { submissions: 64, completions: 256 }) {
         Ok(uring) => {
-            let executor = LocalExecutor::new(Some(uring.clone()), DutyCycle::default());
+            let executor = LocalExecutor::new(Some(uring.clone()));
             let disk = UringDisk::with_root(root.clone(), uring.clone());
             Scheduler::open(disk, root, options, executor, opened)
                 .iter_mut()
@@ -149,15 +151,12 @@ fn run(root: Root, options: &DbOptions, mailbox: Receiver<Job>, opened: &OpenedS
             match PosixDisk::with_root(root.clone()) {
                 Ok(disk) => {
                     let last = disk.clone();
-                    Scheduler::open(disk, root, options, LocalExecutor::new(None, DutyCycle::default()), opened)
+                    Scheduler::open(disk, root, options, LocalExecutor::new(None), opened)
                         .iter_mut()
                         .for_each(|scheduler| scheduler.run(core, &mailbox));
                     // The disk's I/O thread runs requests in order, so this sync is a barrier: all earlier requests
                     // finish before the directory is unlocked.
-                    let _ = scheduler::run_to_completion(
-                        &LocalExecutor::new(None, DutyCycle::default()),
-                        last.sync_dir(""),
-                    );
+                    let _ = scheduler::run_to_completion(&LocalExecutor::new(None), last.sync_dir(""));
                 }
                 Err(error) => drop(opened.send(Err(error.into()))),
             }
@@ -224,7 +223,10 @@ fn preallocate_memory(core: &Core, stop: &AtomicBool) {
             (view.active.clone(), view.tables.tables().map(|table| table.table_ref().bytes).sum());
         drop(view);
         prefault_journal(&core.journal);
-        active.populate_ahead(PREFAULT_AHEAD_BYTES);
+        let written = core.written_bytes.load(Ordering::Relaxed).max(active.bytes() as u64);
+        if written >= *PREFAULT_AHEAD_BYTES.start() {
+            active.populate_ahead(written.min(*PREFAULT_AHEAD_BYTES.end()) as usize);
+        }
         core.memtable_pool.preallocate(active.bytes());
         drop(active);
         // Prepare at most one cache chunk per iteration, because the writer's memory has priority.

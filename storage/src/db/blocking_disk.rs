@@ -2,7 +2,8 @@
 //!
 //! A reader therefore waits only for its own I/O, never for another thread's work.
 
-use crate::disk::files::{OpenFile, Root};
+use crate::disk::file_cache::FileHandle;
+use crate::disk::files::Root;
 use crate::disk::mapped::Section;
 use crate::disk::{Disk, DiskBuf, Mapped, OpenMode};
 use crate::error::DiskError;
@@ -21,11 +22,6 @@ impl BlockingDisk {
     pub fn new(root: Root) -> BlockingDisk {
         BlockingDisk(Arc::new(root))
     }
-
-    /// Opens a file for reading.
-    pub fn open_blocking(&self, path: &str) -> Result<Arc<OpenFile>, DiskError> {
-        Ok(Arc::new(self.0.open_file(path, OpenMode::Read)?))
-    }
 }
 
 /// Polls `future` in a loop until it completes. Use it only for futures that may yield but never wait for an event.
@@ -43,33 +39,28 @@ fn read_only_error<T>(path: &str) -> Result<T, DiskError> {
 }
 
 impl Disk for BlockingDisk {
-    type File = Arc<OpenFile>;
+    type File = FileHandle;
 
-    async fn open(&self, path: &str, mode: OpenMode) -> Result<Arc<OpenFile>, DiskError> {
-        if mode == OpenMode::Read { self.open_blocking(path) } else { read_only_error(path) }
+    async fn open(&self, path: &str, mode: OpenMode) -> Result<FileHandle, DiskError> {
+        if mode == OpenMode::Read { FileHandle::open(&self.0, path, mode) } else { read_only_error(path) }
     }
-    async fn size(&self, file: &Arc<OpenFile>) -> Result<u64, DiskError> {
-        file.size()
+    async fn size(&self, file: &FileHandle) -> Result<u64, DiskError> {
+        file.file()?.size()
     }
-    async fn read_at(
-        &self,
-        file: &Arc<OpenFile>,
-        offset: u64,
-        mut buf: DiskBuf,
-    ) -> (Result<usize, DiskError>, DiskBuf) {
-        (file.read_at(offset, &mut buf), buf)
+    async fn read_at(&self, file: &FileHandle, offset: u64, mut buf: DiskBuf) -> (Result<usize, DiskError>, DiskBuf) {
+        (file.file().and_then(|file| file.read_at(offset, &mut buf)), buf)
     }
-    async fn write_at(&self, file: &Arc<OpenFile>, _: u64, buf: DiskBuf) -> (Result<(), DiskError>, DiskBuf) {
-        (read_only_error(&file.path), buf)
+    async fn write_at(&self, file: &FileHandle, _: u64, buf: DiskBuf) -> (Result<(), DiskError>, DiskBuf) {
+        (read_only_error(file.path()), buf)
     }
-    async fn write_durable(&self, file: &Arc<OpenFile>, _: u64, buf: DiskBuf) -> (Result<(), DiskError>, DiskBuf) {
-        (read_only_error(&file.path), buf)
+    async fn write_durable(&self, file: &FileHandle, _: u64, buf: DiskBuf) -> (Result<(), DiskError>, DiskBuf) {
+        (read_only_error(file.path()), buf)
     }
-    async fn sync(&self, file: &Arc<OpenFile>) -> Result<(), DiskError> {
-        read_only_error(&file.path)
+    async fn sync(&self, file: &FileHandle) -> Result<(), DiskError> {
+        read_only_error(file.path())
     }
-    async fn allocate(&self, file: &Arc<OpenFile>, _: u64) -> Result<(), DiskError> {
-        read_only_error(&file.path)
+    async fn allocate(&self, file: &FileHandle, _: u64) -> Result<(), DiskError> {
+        read_only_error(file.path())
     }
     async fn sync_dir(&self, path: &str) -> Result<(), DiskError> {
         read_only_error(path)
@@ -91,11 +82,11 @@ impl Disk for BlockingDisk {
     }
     async fn map(
         &self,
-        file: &Arc<OpenFile>,
+        file: &FileHandle,
         range: Range<u64>,
         verify: &dyn Fn(&[u8]) -> bool,
     ) -> Result<Mapped, DiskError> {
         // Copy the range: it serves a single scan, which does not justify mapping the file.
-        Section::load_copy(file, range)?.verify(verify)
+        Section::load_copy(&*file.file()?, range)?.verify(verify)
     }
 }

@@ -146,6 +146,7 @@ impl Db {
         ];
         // Sync the removal first, because dropping table data cannot be undone.
         self.core().write_blocking(&ops, Durability::Synced, None)?;
+        self.free_spare_space();
         lock(&catalog.keyspaces).remove(name.as_bytes());
         let view = self.core().super_version.load();
         let dropped = view.dropped.iter().flat_map(|dropped| dropped.iter().copied()).chain([id]);

@@ -34,6 +34,11 @@ pub(crate) struct Op<'a> {
     pub expiry_ms: u64,
 }
 
+/// Returns whether `ops` delete keys and store no value bytes. The removal of a tree is such a batch.
+pub(crate) fn is_deletion(ops: &[Op<'_>]) -> bool {
+    ops.iter().any(|op| op.value.is_none()) && ops.iter().all(|op| op.value.is_none_or(<[u8]>::is_empty))
+}
+
 /// The journal position just after the record with this sequence number. Records count from 1, so 0 is the start.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Position(pub u64);
@@ -41,8 +46,8 @@ pub(crate) struct Position(pub u64);
 /// Journal settings.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct JournalOptions {
-    /// Size of a segment file: a multiple of 4,096 and at least [`SEGMENT_BYTES_MIN`]. A segment is grown for a batch
-    /// that would not fit.
+    /// Standard size of a segment file: a multiple of 4,096 and at least [`SEGMENT_BYTES_MIN`]. The first segments
+    /// after an open are smaller, and a segment is grown for a batch that would not fit.
     pub segment_bytes: u64,
     /// Number of empty segments to keep ready. More are prepared under heavy writes.
     pub prepared_segments: usize,

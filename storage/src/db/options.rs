@@ -3,6 +3,7 @@
 use crate::db::error::Error;
 use crate::db::journal::{self, Segment, SyncPages};
 use crate::db::{AsyncDb, Db};
+use crate::disk::file_cache::with_free_descriptor;
 use crate::disk::files::Root;
 use crate::disk::private::{self, FILE_MODE};
 use crate::engine::{EngineOptions, block_cache_bytes};
@@ -244,7 +245,7 @@ impl DirLock {
         let failed = |what| move |error| crate::error::DiskError::io(LOCK_FILE, what, error);
         let mut options = OpenOptions::new();
         options.write(true).create(true).truncate(false).mode(FILE_MODE);
-        let file = options.open(dir.join(LOCK_FILE)).map_err(failed("open"))?;
+        let file = with_free_descriptor(|| options.open(dir.join(LOCK_FILE))).map_err(failed("open"))?;
         match file.try_lock() {
             Ok(()) => Ok(DirLock(Arc::new(file))),
             Err(TryLockError::WouldBlock) => Err(Error::InUse { path: dir.to_path_buf() }),

@@ -5,7 +5,7 @@
 
 use crate::db::background::{Job, JobSender, sleep};
 use crate::db::error::Error;
-use crate::db::journal::{self, Op, Position};
+use crate::db::journal::{self, Op, Position, is_deletion};
 use crate::db::sharded_cache::ShardedCache;
 use crate::db::super_version::{DroppedKeyspaces, SuperVersion};
 use crate::db::{DbOptions, Durability};
@@ -61,6 +61,8 @@ pub(crate) struct Writer {
     pub delay_debt_ns: f64,
     /// Keyspaces of removed trees, or `None` if there are none.
     pub dropped: Option<Arc<DroppedKeyspaces>>,
+    /// Whether the active memtable exceeds the pool's limit and takes only deletions. See [`Core::make_room`].
+    pub is_reserve: bool,
 }
 
 impl Writer {
@@ -162,6 +164,12 @@ impl MemtablePool {
         Ok(MemtableMemory::new(bytes))
     }
 
+    /// Allocates a memtable even though the pool is exhausted.
+    fn acquire_reserve(&self) -> MemtableMemory {
+        self.pool().allocated += 1;
+        MemtableMemory::new(self.memtable_bytes)
+    }
+
     /// Prefaults the next memtable if none is free and `used_bytes`, the active one's size, exceeds 50%.
     pub fn preallocate(&self, used_bytes: usize) {
         let is_needed = || {
@@ -183,7 +191,7 @@ impl MemtablePool {
     pub fn release(&self, flushed: Arc<ConcurrentMemtable>) {
         let unwrapped = Arc::try_unwrap(flushed);
         let held = unwrapped.as_ref().err().map(Arc::downgrade);
-        let memory = unwrapped.ok().map(ConcurrentMemtable::into_memory);
+        let memory = unwrapped.ok().filter(ConcurrentMemtable::is_reusable).map(ConcurrentMemtable::into_memory);
         let mut pool = self.pool();
         pool.held_by_readers.extend(held);
         // Journal replay can create more than `MEMTABLES_MAX` memtables. The excess is freed.
@@ -269,7 +277,7 @@ impl Core {
             Err(TryLockError::Poisoned(poisoned)) => poisoned.into_inner(),
             Err(TryLockError::WouldBlock) => return Ok(None),
         };
-        if !self.has_capacity(&writer.memtable_writer, ops.len(), bytes) || !writer.journal.has_capacity(ops) {
+        if !self.has_capacity(&writer, ops, bytes) || !writer.journal.has_capacity(ops) {
             return Ok(None);
         }
         self.write_locked(&mut writer, ops, bytes, precondition).map(Some)
@@ -295,13 +303,14 @@ impl Core {
         Ok(Some(AppliedWrite { position, delay_ns: self.write_delay_ns(writer, bytes) }))
     }
 
-    /// Returns whether the memtable can take `records` more records with a total size of `bytes`.
+    /// Returns whether the memtable can take `ops`, whose records have a total size of `bytes`.
     ///
     /// A memtable that was enlarged for a big batch counts as full at the standard size. It should be flushed soon,
     /// because writers may be waiting for its slot in the pool.
-    fn has_capacity(&self, memtable_writer: &MemtableWriter, records: usize, bytes: usize) -> bool {
-        memtable_writer.has_capacity(records, bytes)
-            && memtable_writer.memtable().bytes() < self.options.memtable_bytes()
+    fn has_capacity(&self, writer: &Writer, ops: &[Op<'_>], bytes: usize) -> bool {
+        writer.memtable_writer.has_capacity(ops.len(), bytes)
+            && writer.memtable_writer.memtable().bytes() < self.options.memtable_bytes()
+            && (!writer.is_reserve || is_deletion(ops))
     }
 
     fn is_expired(&self, expiry_ms: u64) -> bool {
@@ -309,8 +318,8 @@ impl Core {
     }
 
     fn append(&self, writer: &mut Writer, ops: &[Op<'_>], bytes: usize) -> Result<Position, Error> {
-        if !self.has_capacity(&writer.memtable_writer, ops.len(), bytes) {
-            self.rotate_memtable(writer, ops.len(), bytes)?;
+        if !self.has_capacity(writer, ops, bytes) {
+            self.make_room(writer, ops, bytes)?;
         }
         let position = writer.journal.append(writer.next_seq, ops)?;
         match ops {
@@ -322,10 +331,34 @@ impl Core {
         Ok(position)
     }
 
+    /// Rotates the memtable for `ops`. If flushes are failing, deletions get one extra memtable, because removing data
+    /// may be the only way to free the disk space that the flushes need.
+    #[cold]
+    fn make_room(&self, writer: &mut Writer, ops: &[Op<'_>], bytes: usize) -> Result<(), Error> {
+        let fits = MemtableMemory::size_for(ops.len(), bytes) <= self.options.memtable_bytes();
+        match self.rotate_memtable(writer, ops.len(), bytes) {
+            Err(Error::Storage(_)) if fits && !writer.is_reserve && is_deletion(ops) => {
+                self.install_memtable(writer, self.memtable_pool.acquire_reserve());
+                writer.is_reserve = true;
+                Ok(())
+            }
+            rotated => rotated,
+        }
+    }
+
     /// Freezes the active memtable, queues its flush, and installs a new one with space for `records` and `bytes`.
     pub fn rotate_memtable(&self, writer: &mut Writer, records: usize, bytes: usize) -> Result<(), Error> {
-        let memory =
+        let mut memory =
             self.memtable_pool.acquire(MemtableMemory::size_for(records, bytes).max(self.options.memtable_bytes()))?;
+        if writer.memtable_writer.memtable().is_prefaulted() {
+            memory.use_huge_pages();
+        }
+        self.install_memtable(writer, memory);
+        writer.is_reserve = false;
+        Ok(())
+    }
+
+    fn install_memtable(&self, writer: &mut Writer, memory: MemtableMemory) {
         let (memtable, memtable_writer) = ConcurrentMemtable::new(memory, self.options.seed);
         writer.memtable_writer = memtable_writer;
         let last_seq = writer.next_seq - 1;
@@ -334,7 +367,6 @@ impl Core {
             SuperVersion { active: memtable.clone(), frozen, ..(**view).clone() }
         });
         self.job_sender.send(Job::Flush { memtable: before.active.clone(), last_seq });
-        Ok(())
     }
 
     /// Hides the `dropped` trees from readers and writers at once. Their table data goes once `last_seq` is flushed.

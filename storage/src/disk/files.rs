@@ -3,6 +3,7 @@
 //! Each disk decides how and on which thread its I/O is issued.
 
 use crate::disk::displaced::is_displaced;
+use crate::disk::file_cache::with_free_descriptor;
 use crate::disk::private::{self, FILE_MODE};
 use crate::disk::{ALIGN, HUGE_BUF_BYTES, OpenMode};
 use crate::error::DiskError;
@@ -48,7 +49,8 @@ impl Root {
         private::create_dir_all(path).map_err(|e| DiskError::io(&display_path, "create directory", e))?;
         let path = path.canonicalize().map_err(|e| DiskError::io(&display_path, "resolve", e))?;
         let direct = supports_direct_io(&path);
-        let dir = File::open(&path).map_err(|e| DiskError::io(&display_path, "open directory", e))?;
+        let dir = with_free_descriptor(|| File::open(&path))
+            .map_err(|e| DiskError::io(&display_path, "open directory", e))?;
         Ok(Root { path, dir: Some(Arc::new(dir)), direct, read_only: false })
     }
 
@@ -129,7 +131,7 @@ impl Root {
         options.read(true).write(mode != OpenMode::Read).create_new(mode == OpenMode::Create).mode(FILE_MODE);
         let mut open = |direct: bool| {
             options.custom_flags(libc::O_NOFOLLOW | if direct { libc::O_DIRECT } else { 0 });
-            options.open(&full_path)
+            with_free_descriptor(|| options.open(&full_path))
         };
         let opened = match open(self.direct) {
             // A read-only root could not probe for `O_DIRECT`, so fall back to buffered I/O here.
@@ -142,7 +144,9 @@ impl Root {
 
     /// Makes a directory's entries durable. `""` is the root.
     pub fn sync_dir(&self, path: &str) -> Result<(), DiskError> {
-        let dir = File::open(self.join(path)?).map_err(|e| DiskError::io(path, "open directory", e))?;
+        let full_path = self.join(path)?;
+        let dir =
+            with_free_descriptor(|| File::open(&full_path)).map_err(|e| DiskError::io(path, "open directory", e))?;
         dir.sync_all().map_err(|e| DiskError::io(path, "sync directory", e))
     }
 
@@ -172,8 +176,8 @@ impl Root {
     /// Returns the names in a directory, sorted. Names that are not UTF-8 cannot be ringkv's and are skipped.
     pub fn list(&self, path: &str) -> Result<Vec<String>, DiskError> {
         let failed = |e| DiskError::io(path, "list", e);
-        let mut names = Vec::new();
-        for entry in std::fs::read_dir(self.join(path)?).map_err(failed)? {
+        let (full_path, mut names) = (self.join(path)?, Vec::new());
+        for entry in with_free_descriptor(|| std::fs::read_dir(&full_path)).map_err(failed)? {
             names.extend(entry.map_err(failed)?.file_name().into_string().ok());
         }
         names.sort_unstable();
@@ -188,7 +192,7 @@ pub fn supports_direct_io(dir: &Path) -> bool {
     let path = dir.join(name);
     let mut options = OpenOptions::new();
     options.read(true).write(true).create_new(true).mode(FILE_MODE).custom_flags(libc::O_NOFOLLOW | libc::O_DIRECT);
-    let works = options.open(&path).and_then(|file| {
+    let works = with_free_descriptor(|| options.open(&path)).and_then(|file| {
         let mut buf = crate::disk::DiskBuf::zeroed(ALIGN);
         file.write_at(&ZEROS.0[..ALIGN], 0)?;
         file.read_at(&mut buf, 0)

@@ -1,10 +1,43 @@
-//! Loads sections of immutable files into memory: as a locked file mapping, or as a copy if `mlock` fails.
+//! Loads sections of immutable files into memory: as a locked file mapping, or else as a copy on the heap.
 
 use crate::disk::files::OpenFile;
-use crate::disk::{ALIGN, Mapped};
+use crate::disk::{ALIGN, DiskBuf, Mapped};
 use crate::error::DiskError;
-use memmap2::{Advice, Mmap, MmapMut, MmapOptions};
-use std::ops::Range;
+use memmap2::{Advice, Mmap, MmapOptions};
+use std::ops::{Deref, Range};
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+/// Maximum number of mapped sections in the process. Further sections are copied.
+///
+/// Linux limits the mappings of a process (`vm.max_map_count`, usually 65,530). At that limit, memory allocation and
+/// thread creation fail too.
+pub(super) const MAPPINGS_MAX: usize = 4096;
+
+static MAPPINGS: AtomicUsize = AtomicUsize::new(0);
+
+/// A file mapping that counts toward [`MAPPINGS_MAX`].
+#[derive(Debug)]
+struct Mapping(Mmap);
+
+impl Mapping {
+    fn new(map: Mmap) -> Option<Mapping> {
+        let mapping = Mapping(map);
+        (MAPPINGS.fetch_add(1, Ordering::Relaxed) < MAPPINGS_MAX).then_some(mapping)
+    }
+}
+
+impl Deref for Mapping {
+    type Target = Mmap;
+    fn deref(&self) -> &Mmap {
+        &self.0
+    }
+}
+
+impl Drop for Mapping {
+    fn drop(&mut self) {
+        MAPPINGS.fetch_sub(1, Ordering::Relaxed);
+    }
+}
 
 /// A section of a file that is in memory but not yet verified. Only [`Section::verify`] gives access to the bytes.
 #[derive(Debug)]
@@ -15,16 +48,17 @@ pub struct Section {
 }
 
 #[derive(Debug)]
-struct Pages {
-    map: Option<Mmap>,
-    skip: usize,
-    length: usize,
-    locked: bool,
+enum Pages {
+    Locked(Mapping),
+    Copied(Vec<u8>),
 }
 
 impl AsRef<[u8]> for Pages {
     fn as_ref(&self) -> &[u8] {
-        self.map.as_deref().map_or(&[], |map| &map[self.skip..self.skip + self.length])
+        match self {
+            Pages::Locked(map) => map,
+            Pages::Copied(bytes) => bytes,
+        }
     }
 }
 
@@ -34,15 +68,16 @@ const PREFETCH_BYTES: usize = 128 << 10;
 
 /// A file mapping whose pages have not been read yet.
 pub struct UnloadedMap {
-    map: Mmap,
+    map: Mapping,
     path: String,
     offset: u64,
 }
 
 impl UnloadedMap {
-    /// Maps `range` of an immutable file. Returns `None` if the range is empty or out of bounds, or if `mmap` fails.
+    /// Maps `range` of an immutable file. Returns `None` if the range is empty or out of bounds, if the process has
+    /// mapped too many sections, or if `mmap` fails.
     pub fn map(file: &OpenFile, range: &Range<u64>) -> Option<UnloadedMap> {
-        let map = map_range(file, range)?;
+        let map = Mapping::new(map_range(file, range)?)?;
         // Disable readahead on page faults, which could read megabytes of the surrounding data blocks. If the call
         // fails, the only cost is the extra reads.
         let _ = map.advise(Advice::Random);
@@ -74,9 +109,7 @@ impl UnloadedMap {
     /// fails.
     pub fn lock(self) -> Option<Section> {
         self.map.lock().ok()?;
-        let length = self.map.len();
-        let bytes = Pages { map: Some(self.map), skip: 0, length, locked: true };
-        Some(Section { bytes, path: self.path, offset: self.offset })
+        Some(Section { bytes: Pages::Locked(self.map), path: self.path, offset: self.offset })
     }
 }
 
@@ -93,25 +126,20 @@ impl Section {
             .map_or_else(|| Section::load_copy(file, range), Ok)
     }
 
-    /// Copies `range` into a read-only anonymous mapping with `pread`. Blocks the calling thread.
+    /// Copies `range` to the heap with `pread`. Blocks the calling thread.
     pub fn load_copy(file: &OpenFile, range: Range<u64>) -> Result<Section, DiskError> {
         let size = file.size()?;
         if range.start > range.end || range.end > size {
             let got = size.saturating_sub(range.start);
             return Err(out_of_bounds(file, &range, got));
         }
-        let (path, offset) = (file.path.clone(), range.start);
-        if range.is_empty() {
-            let bytes = Pages { map: None, skip: 0, length: 0, locked: false };
-            return Ok(Section { bytes, path, offset });
-        }
-        let bytes = copy_range(file, &range)?;
-        Ok(Section { bytes, path, offset })
+        let bytes = if range.is_empty() { Vec::new() } else { copy_range(file, &range)? };
+        Ok(Section { bytes: Pages::Copied(bytes), path: file.path.clone(), offset: range.start })
     }
 
     /// Returns true if the bytes are locked pages of the file, and false if they are a copy.
     pub fn is_locked(&self) -> bool {
-        self.bytes.locked
+        matches!(self.bytes, Pages::Locked(_))
     }
 
     /// Returns the bytes if `check` accepts them, and [`DiskError::Section`] otherwise.
@@ -119,7 +147,7 @@ impl Section {
         if check(self.bytes.as_ref()) {
             return Ok(Mapped::new(self.bytes));
         }
-        Err(DiskError::Section { path: self.path, offset: self.offset, bytes: self.bytes.length as u64 })
+        Err(DiskError::Section { path: self.path, offset: self.offset, bytes: self.bytes.as_ref().len() as u64 })
     }
 }
 
@@ -136,18 +164,17 @@ fn map_range(file: &OpenFile, range: &Range<u64>) -> Option<Mmap> {
     unsafe { options.map(&file.file) }.ok()
 }
 
-fn copy_range(file: &OpenFile, range: &Range<u64>) -> Result<Pages, DiskError> {
+fn copy_range(file: &OpenFile, range: &Range<u64>) -> Result<Vec<u8>, DiskError> {
     // Read whole aligned blocks, because the file may be open with `O_DIRECT`.
     let from = range.start - range.start % ALIGN as u64;
     let skip = (range.start - from) as usize;
     let wanted = (range.end - from) as usize;
-    let mut map = MmapMut::map_anon(wanted.next_multiple_of(ALIGN)).map_err(|e| file.error("map", e))?;
-    let got = file.read_at(from, &mut map)?;
+    let mut buf = DiskBuf::zeroed(wanted);
+    let got = file.read_at(from, &mut buf)?;
     if got < wanted {
         return Err(out_of_bounds(file, range, got.saturating_sub(skip) as u64));
     }
-    let map = map.make_read_only().map_err(|e| file.error("map", e))?;
-    Ok(Pages { map: Some(map), skip, length: wanted - skip, locked: false })
+    Ok(buf[skip..wanted].to_vec())
 }
 
 fn out_of_bounds(file: &OpenFile, range: &Range<u64>, got: u64) -> DiskError {

@@ -4,6 +4,7 @@
 //! `fdatasync` (group commit).
 
 use crate::disk::blocking_thread::{BlockingThread, OneshotSender, oneshot};
+use crate::disk::file_cache::{FileHandle, extra_descriptors};
 use crate::disk::files::{OpenFile, Root};
 use crate::disk::mapped::Section;
 use crate::disk::{ALIGN, Disk, DiskBuf, Mapped, OpenMode};
@@ -23,9 +24,6 @@ pub struct PosixDisk {
     thread: BlockingThread<Job>,
 }
 
-/// Handle to an open file of a [`PosixDisk`].
-pub type PosixFile = Arc<OpenFile>;
-
 type WriteResult = (Result<(), DiskError>, DiskBuf);
 
 enum Job {
@@ -34,7 +32,7 @@ enum Job {
 }
 
 struct DurableWrite {
-    file: PosixFile,
+    file: Arc<OpenFile>,
     offset: u64,
     buf: DiskBuf,
     reply_to: OneshotSender<WriteResult>,
@@ -111,60 +109,63 @@ fn write_and_sync(group: Vec<DurableWrite>) {
 }
 
 impl Disk for PosixDisk {
-    type File = PosixFile;
+    type File = FileHandle;
 
-    async fn open(&self, path: &str, mode: OpenMode) -> Result<PosixFile, DiskError> {
+    async fn open(&self, path: &str, mode: OpenMode) -> Result<FileHandle, DiskError> {
         let name = path.to_owned();
-        self.run(path, move |root| root.open_file(&name, mode).map(Arc::new)).await
+        self.run(path, move |root| FileHandle::open(root, &name, mode)).await
     }
 
-    async fn size(&self, file: &PosixFile) -> Result<u64, DiskError> {
-        file.size()
+    async fn size(&self, file: &FileHandle) -> Result<u64, DiskError> {
+        file.file()?.size()
     }
 
-    async fn read_at(&self, file: &PosixFile, offset: u64, buf: DiskBuf) -> (Result<usize, DiskError>, DiskBuf) {
+    async fn read_at(&self, file: &FileHandle, offset: u64, buf: DiskBuf) -> (Result<usize, DiskError>, DiskBuf) {
         check_aligned(file, offset);
         let (done, reply) = oneshot();
         let (from, mut buf) = (file.clone(), buf);
         self.thread.push(Job::Run(Box::new(move || {
-            let got = from.read_at(offset, &mut buf);
+            let got = from.file().and_then(|from| from.read_at(offset, &mut buf));
             done.send((got, buf));
         })));
-        reply.await.unwrap_or_else(|| (Err(thread_died(&file.path)), DiskBuf::zeroed(0)))
+        reply.await.unwrap_or_else(|| (Err(thread_died(file.path())), DiskBuf::zeroed(0)))
     }
 
-    async fn write_at(&self, file: &PosixFile, offset: u64, buf: DiskBuf) -> WriteResult {
+    async fn write_at(&self, file: &FileHandle, offset: u64, buf: DiskBuf) -> WriteResult {
         check_aligned(file, offset);
         let (done, reply) = oneshot();
         let to = file.clone();
         self.thread.push(Job::Run(Box::new(move || {
-            let written = to.write_at(offset, &buf);
+            let written = to.file().and_then(|to| to.write_at(offset, &buf));
             done.send((written, buf));
         })));
-        reply.await.unwrap_or_else(|| (Err(thread_died(&file.path)), DiskBuf::zeroed(0)))
+        reply.await.unwrap_or_else(|| (Err(thread_died(file.path())), DiskBuf::zeroed(0)))
     }
 
-    async fn write_durable(&self, file: &PosixFile, offset: u64, buf: DiskBuf) -> WriteResult {
+    async fn write_durable(&self, file: &FileHandle, offset: u64, buf: DiskBuf) -> WriteResult {
         check_aligned(file, offset);
+        let open = match file.file() {
+            Ok(open) => open,
+            Err(error) => return (Err(error), buf),
+        };
         let (reply_to, reply) = oneshot();
-        self.thread.push(Job::WriteDurable(DurableWrite { file: file.clone(), offset, buf, reply_to }));
-        reply.await.unwrap_or_else(|| (Err(thread_died(&file.path)), DiskBuf::zeroed(0)))
+        self.thread.push(Job::WriteDurable(DurableWrite { file: open, offset, buf, reply_to }));
+        reply.await.unwrap_or_else(|| (Err(thread_died(file.path())), DiskBuf::zeroed(0)))
     }
 
-    async fn sync(&self, file: &PosixFile) -> Result<(), DiskError> {
-        let (path, file) = (file.path.clone(), file.clone());
-        self.run(&path, move |_| file.sync()).await
+    async fn sync(&self, file: &FileHandle) -> Result<(), DiskError> {
+        let open = file.file()?;
+        self.run(file.path(), move |_| open.sync()).await
     }
 
     /// Runs each zero-fill step as a separate job, so that durable writes need not wait for the whole allocation.
-    async fn allocate(&self, file: &PosixFile, bytes: u64) -> Result<(), DiskError> {
-        let size = file.size()?;
+    async fn allocate(&self, file: &FileHandle, bytes: u64) -> Result<(), DiskError> {
+        let open = file.file()?;
+        let size = open.size()?;
         let zeroed = self.zero_fill(file, bytes).await;
         if zeroed.is_err() {
-            let file = file.clone();
-            let path = file.path.clone();
-            self.run(&path, move |_| {
-                file.undo_allocation(size);
+            self.run(file.path(), move |_| {
+                open.undo_allocation(size);
                 Ok(())
             })
             .await?;
@@ -202,35 +203,39 @@ impl Disk for PosixDisk {
         self.run(path, move |root| root.list(&name)).await
     }
 
-    fn check_path(&self, path: &str, file: Option<&PosixFile>) -> Result<(), DiskError> {
-        self.root.check_path(path, file.map(|open| &open.file))
+    fn check_path(&self, path: &str, file: Option<&FileHandle>) -> Result<(), DiskError> {
+        self.root.check_path(path, file.and_then(FileHandle::held_file))
     }
 
     async fn map(
         &self,
-        file: &PosixFile,
+        file: &FileHandle,
         range: Range<u64>,
         verify: &dyn Fn(&[u8]) -> bool,
     ) -> Result<Mapped, DiskError> {
-        let (path, file) = (file.path.clone(), file.clone());
-        self.run(&path, move |_| Section::load(&file, range)).await?.verify(verify)
+        let from = file.clone();
+        self.run(file.path(), move |_| Section::load(&*from.file()?, range)).await?.verify(verify)
+    }
+
+    fn extra_files_max(&self) -> usize {
+        extra_descriptors()
     }
 }
 
 impl PosixDisk {
-    async fn zero_fill(&self, file: &PosixFile, bytes: u64) -> Result<(), DiskError> {
-        let step = file.clone();
-        let mut at = self.run(&file.path, move |_| step.reserve(bytes)).await?;
+    async fn zero_fill(&self, file: &FileHandle, bytes: u64) -> Result<(), DiskError> {
+        let step = file.file()?;
+        let mut at = self.run(file.path(), move |_| step.reserve(bytes)).await?;
         while at < bytes {
-            let step = file.clone();
-            at = self.run(&file.path, move |_| step.zero_step(at, bytes)).await?;
+            let step = file.file()?;
+            at = self.run(file.path(), move |_| step.zero_step(at, bytes)).await?;
         }
         self.sync(file).await
     }
 }
 
-fn check_aligned(file: &OpenFile, offset: u64) {
-    assert!(offset.is_multiple_of(ALIGN as u64), "{}: offset {offset} is not aligned", file.path);
+fn check_aligned(file: &FileHandle, offset: u64) {
+    assert!(offset.is_multiple_of(ALIGN as u64), "{}: offset {offset} is not aligned", file.path());
 }
 
 #[cfg(test)]

@@ -4,13 +4,15 @@
 //! `fdatasync` would be slower: the second entry starts only after this thread has processed the first completion, and
 //! on a busy machine that delay dominates.
 //!
-//! The [`driver`] owns every buffer in flight until its operation completes. Opening, renaming and removing files also
-//! go through io_uring, because each may wait for the file system's journal. Listing and creating directories, and the
-//! `mmap` and `mlock` calls of `map`, are rare and block the thread.
+//! The [`driver`] owns every buffer in flight until its operation completes. Creating, renaming and removing files also
+//! go through io_uring, because each may wait for the file system's journal. Opening a file for reading does not, so it
+//! is a plain system call. Listing and creating directories, and the `mmap` and `mlock` calls of `map`, are rare and
+//! block the thread.
 
 pub mod driver;
 pub mod provided;
 
+use crate::disk::file_cache::{Descriptor, FileHandle, extra_descriptors, make_room_after};
 use crate::disk::files::{OpenFile, Root, ZERO_STEP_BYTES};
 use crate::disk::mapped::{Section, UnloadedMap};
 use crate::disk::private::FILE_MODE;
@@ -27,6 +29,7 @@ use std::os::fd::{AsRawFd, FromRawFd};
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 use std::rc::Rc;
+use std::sync::Arc;
 
 /// Maximum length of one read or write entry, in bytes.
 const IO_BYTES_MAX: usize = 1 << 30;
@@ -40,8 +43,8 @@ pub struct UringDisk {
     uring: Uring,
 }
 
-/// Handle to an open file of a [`UringDisk`].
-pub type UringFile = Rc<OpenFile>;
+/// A descriptor, which stays open while an operation holds it.
+type UringFile = Arc<OpenFile>;
 
 type InFlight = (UringFile, DiskBuf);
 
@@ -144,6 +147,15 @@ impl UringDisk {
     }
 
     async fn open_raw(&self, path: &str, flags: i32) -> Result<OpenFile, DiskError> {
+        loop {
+            match self.open_once(path, flags).await {
+                Err(DiskError::Io { source, .. }) if make_room_after(&source) => {}
+                opened => return opened,
+            }
+        }
+    }
+
+    async fn open_once(&self, path: &str, flags: i32) -> Result<OpenFile, DiskError> {
         let name = self.c_path(path)?;
         // SAFETY: The entry points only at the path, which the operation owns.
         let opened = unsafe {
@@ -169,7 +181,7 @@ impl UringDisk {
 
     async fn zero_fill(&self, file: &UringFile, bytes: u64) -> Result<(), DiskError> {
         let mut at = file.reserve(bytes)?;
-        let mut zeros = DiskBuf::for_writing(ZERO_STEP_BYTES as usize);
+        let mut zeros = DiskBuf::for_writing(bytes.saturating_sub(at).min(ZERO_STEP_BYTES) as usize);
         while at < bytes {
             let step = (bytes.next_multiple_of(ALIGN as u64) - at).min(ZERO_STEP_BYTES);
             let (written, returned) = self.write_part(file, at, zeros, 0..step as usize).await;
@@ -177,16 +189,20 @@ impl UringDisk {
             zeros = returned;
             at += step;
         }
-        self.sync(file).await
+        self.fsync(file).await
+    }
+
+    async fn fsync(&self, file: &UringFile) -> Result<(), DiskError> {
+        self.run_file_op(file, "sync", opcode::Fsync::new(fd(file)).build()).await
     }
 }
 
 impl Disk for UringDisk {
-    type File = UringFile;
+    type File = FileHandle;
 
-    async fn open(&self, path: &str, mode: OpenMode) -> Result<UringFile, DiskError> {
+    async fn open(&self, path: &str, mode: OpenMode) -> Result<FileHandle, DiskError> {
         let access = match mode {
-            OpenMode::Read => libc::O_RDONLY,
+            OpenMode::Read => return FileHandle::open(&self.root, path, mode),
             OpenMode::Write => libc::O_RDWR,
             OpenMode::Create => libc::O_RDWR | libc::O_CREAT | libc::O_EXCL,
         };
@@ -195,18 +211,25 @@ impl Disk for UringDisk {
         // `O_NOATIME` saves the access-time update on reads, but only the file's owner may use it.
         match self.open_raw(path, flags | libc::O_NOATIME).await {
             Err(DiskError::Io { source, .. }) if source.raw_os_error() == Some(libc::EPERM) => {
-                Ok(Rc::new(self.open_raw(path, flags).await?))
+                self.open_raw(path, flags).await.map(FileHandle::held)
             }
-            opened => Ok(Rc::new(opened?)),
+            opened => opened.map(FileHandle::held),
         }
     }
 
-    async fn size(&self, file: &UringFile) -> Result<u64, DiskError> {
-        file.size()
+    async fn size(&self, file: &FileHandle) -> Result<u64, DiskError> {
+        file.file()?.size()
     }
 
-    async fn read_at(&self, file: &UringFile, offset: u64, mut buf: DiskBuf) -> (Result<usize, DiskError>, DiskBuf) {
+    async fn read_at(&self, file: &FileHandle, offset: u64, mut buf: DiskBuf) -> (Result<usize, DiskError>, DiskBuf) {
         check_aligned(file, offset);
+        let file = &match file.descriptor() {
+            Ok(Descriptor { file, is_excess: false }) => file,
+            // Reads in flight hold all cached descriptors. A blocking read needs only one more, and cannot deadlock
+            // with a readahead whose future is not being polled.
+            Ok(Descriptor { file, is_excess: true }) => return (file.read_at(offset, &mut buf), buf),
+            Err(error) => return (Err(error), buf),
+        };
         let mut at = 0;
         while at < buf.len() {
             let done = self.read(file, offset, buf, at).await;
@@ -225,8 +248,12 @@ impl Disk for UringDisk {
         (Ok(at), buf)
     }
 
-    async fn write_at(&self, file: &UringFile, offset: u64, buf: DiskBuf) -> (Result<(), DiskError>, DiskBuf) {
+    async fn write_at(&self, file: &FileHandle, offset: u64, buf: DiskBuf) -> (Result<(), DiskError>, DiskBuf) {
         check_aligned(file, offset);
+        let file = &match file.file() {
+            Ok(file) => file,
+            Err(error) => return (Err(error), buf),
+        };
         let bytes = buf.len();
         let (written, buf) = self.write_part(file, offset, buf, 0..bytes).await;
         if written.is_ok() && !file.direct {
@@ -235,8 +262,12 @@ impl Disk for UringDisk {
         (written, buf)
     }
 
-    async fn write_durable(&self, file: &UringFile, offset: u64, buf: DiskBuf) -> (Result<(), DiskError>, DiskBuf) {
+    async fn write_durable(&self, file: &FileHandle, offset: u64, buf: DiskBuf) -> (Result<(), DiskError>, DiskBuf) {
         check_aligned(file, offset);
+        let file = &match file.file() {
+            Ok(file) => file,
+            Err(error) => return (Err(error), buf),
+        };
         let wanted = buf.len();
         assert!(wanted <= IO_BYTES_MAX, "{}: durable write of {wanted} bytes exceeds the 1 GiB limit", file.path);
         // SAFETY: The entry points into the buffer's memory and at the file's descriptor. The operation owns both.
@@ -247,11 +278,12 @@ impl Disk for UringDisk {
         (check_durable_write(file, offset, wanted, done.result), done.resources.1)
     }
 
-    async fn sync(&self, file: &UringFile) -> Result<(), DiskError> {
-        self.run_file_op(file, "sync", opcode::Fsync::new(fd(file)).build()).await
+    async fn sync(&self, file: &FileHandle) -> Result<(), DiskError> {
+        self.fsync(&file.file()?).await
     }
 
-    async fn allocate(&self, file: &UringFile, bytes: u64) -> Result<(), DiskError> {
+    async fn allocate(&self, file: &FileHandle, bytes: u64) -> Result<(), DiskError> {
+        let file = &file.file()?;
         let size = file.size()?;
         let zeroed = self.zero_fill(file, bytes).await;
         if zeroed.is_err() {
@@ -261,7 +293,7 @@ impl Disk for UringDisk {
     }
 
     async fn sync_dir(&self, path: &str) -> Result<(), DiskError> {
-        let dir = Rc::new(self.open_raw(path, libc::O_RDONLY | libc::O_DIRECTORY | libc::O_CLOEXEC).await?);
+        let dir = Arc::new(self.open_raw(path, libc::O_RDONLY | libc::O_DIRECTORY | libc::O_CLOEXEC).await?);
         self.run_file_op(&dir, "sync directory", opcode::Fsync::new(fd(&dir)).build()).await
     }
 
@@ -292,26 +324,31 @@ impl Disk for UringDisk {
         self.root.list(path)
     }
 
-    fn check_path(&self, path: &str, file: Option<&UringFile>) -> Result<(), DiskError> {
-        self.root.check_path(path, file.map(|open| &open.file))
+    fn check_path(&self, path: &str, file: Option<&FileHandle>) -> Result<(), DiskError> {
+        self.root.check_path(path, file.and_then(FileHandle::held_file))
     }
 
     async fn map(
         &self,
-        file: &UringFile,
+        file: &FileHandle,
         range: Range<u64>,
         verify: &dyn Fn(&[u8]) -> bool,
     ) -> Result<Mapped, DiskError> {
         // Let a kernel worker read the pages, so that this thread does not block on page faults.
-        let read = match UnloadedMap::map(file, &range) {
+        let unloaded = UnloadedMap::map(&*file.file()?, &range);
+        let read = match unloaded {
             Some(unloaded) => self.populate(unloaded).await.lock(),
             None => None,
         };
         match read {
             Some(section) => section,
-            None => Section::load_copy(file, range)?,
+            None => Section::load_copy(&*file.file()?, range)?,
         }
         .verify(verify)
+    }
+
+    fn extra_files_max(&self) -> usize {
+        extra_descriptors()
     }
 }
 
@@ -336,8 +373,8 @@ fn is_retryable(error: &io::Error) -> bool {
     matches!(error.raw_os_error(), Some(libc::EINTR | libc::EAGAIN))
 }
 
-fn check_aligned(file: &OpenFile, offset: u64) {
-    assert!(offset.is_multiple_of(ALIGN as u64), "{}: offset {offset} is not aligned", file.path);
+fn check_aligned(file: &FileHandle, offset: u64) {
+    assert!(offset.is_multiple_of(ALIGN as u64), "{}: offset {offset} is not aligned", file.path());
 }
 
 #[cfg(test)]

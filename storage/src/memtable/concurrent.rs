@@ -34,8 +34,6 @@ const PREFETCH_LINES: usize = 3;
 
 /// Words in the smallest memory page.
 const PAGE_WORDS: usize = 4096 / size_of::<u64>();
-/// The index is prefaulted once the prefaulted part of the arena exceeds this number of words.
-const INDEX_PREFAULT_WORDS: usize = 1 << 16;
 /// Minimum number of index slots.
 const SLOTS_MIN: usize = 1 << 10;
 
@@ -58,6 +56,8 @@ pub(crate) struct ConcurrentMemtable {
     entries: AtomicUsize,
     /// Arena words that are known to be prefaulted.
     populated: AtomicUsize,
+    /// Whether the memory was sparse when the memtable was created.
+    is_sparse: bool,
     /// Sort order of the records that existed when the last iterator was created.
     order: Mutex<SortedRuns>,
 }
@@ -76,14 +76,17 @@ pub(crate) struct MemtableMemory {
     slots: Pages,
     /// Whether all pages have been faulted in.
     is_prefaulted: bool,
+    /// Whether the memory uses small pages, so that only the written ones are resident.
+    is_sparse: bool,
 }
 
 impl MemtableMemory {
-    /// Allocates memory for `bytes` of records, headers included.
+    /// Allocates memory for `bytes` of records, headers included. The memory starts sparse.
     pub fn new(bytes: usize) -> MemtableMemory {
         assert!(arena_words(bytes) < 1 << 32, "memtable of {bytes} bytes exceeds 32-bit offsets");
         let slots = (bytes / BYTES_PER_SLOT).next_power_of_two().max(SLOTS_MIN);
-        MemtableMemory { arena: Pages::zeroed(arena_words(bytes)), slots: Pages::zeroed(slots), is_prefaulted: false }
+        let (arena, slots) = (Pages::sparse(arena_words(bytes)), Pages::sparse(slots));
+        MemtableMemory { arena, slots, is_prefaulted: false, is_sparse: true }
     }
 
     /// Returns the size to pass to [`MemtableMemory::new`] so that `records` records totaling `bytes` fit.
@@ -96,8 +99,17 @@ impl MemtableMemory {
         self.arena.words().len() == arena_words(bytes)
     }
 
+    /// Backs the memory with huge pages, which suits a memtable that will be filled.
+    pub fn use_huge_pages(&mut self) {
+        if std::mem::take(&mut self.is_sparse) {
+            self.arena.use_huge_pages();
+            self.slots.use_huge_pages();
+        }
+    }
+
     /// Faults in all pages now, so that the writer does not wait for the kernel to zero them.
     pub fn prefaulted(mut self) -> MemtableMemory {
+        self.use_huge_pages();
         for pages in [&mut self.arena, &mut self.slots] {
             pages.words_mut().iter_mut().step_by(PAGE_WORDS).for_each(|word| *word = 0);
         }
@@ -147,6 +159,7 @@ impl ConcurrentMemtable {
             factor: mix(seed) | 1,
             entries: AtomicUsize::new(0),
             populated: AtomicUsize::new(if memory.is_prefaulted { usize::MAX } else { 0 }),
+            is_sparse: memory.is_sparse,
             order: Mutex::default(),
         });
         (memtable.clone(), MemtableWriter { memtable, used: 1, entries: 0 })
@@ -156,7 +169,7 @@ impl ConcurrentMemtable {
     pub fn into_memory(self) -> MemtableMemory {
         let mut slots = self.slots.into_pages();
         slots.words_mut().fill(0);
-        MemtableMemory { arena: self.arena.into_pages(), slots, is_prefaulted: true }
+        MemtableMemory { arena: self.arena.into_pages(), slots, is_prefaulted: true, is_sparse: false }
     }
 
     /// Prefaults the arena up to `bytes` past the write position, so that the writer does not wait for the kernel to
@@ -164,13 +177,26 @@ impl ConcurrentMemtable {
     pub fn populate_ahead(&self, bytes: usize) {
         let (from, all) = (self.populated.load(Ordering::Relaxed), self.arena.words().len());
         let end = (self.used.load(Ordering::Relaxed) + bytes / size_of::<u64>()).min(all);
-        if from == 0 && end > INDEX_PREFAULT_WORDS {
+        if from == 0 {
+            self.arena.use_huge_pages();
+            self.slots.use_huge_pages();
             self.slots.populate(0..self.slots.words().len());
         }
         if end > from {
             self.arena.populate(from..end);
             self.populated.store(end, Ordering::Relaxed);
         }
+    }
+
+    /// Returns whether any of the memory has been prefaulted.
+    pub fn is_prefaulted(&self) -> bool {
+        self.populated.load(Ordering::Relaxed) > 0
+    }
+
+    /// Returns whether the memory is worth reusing. Memory that started sparse is not: it has small pages, and clearing
+    /// its index would make all of them resident.
+    pub fn is_reusable(&self) -> bool {
+        !self.is_sparse
     }
 
     /// Returns the number of distinct keys.

@@ -347,14 +347,9 @@ impl<D: Disk> Table<D> {
         DetachedTable { state: self.state.clone(), file_ref: self.file_ref.clone() }
     }
 
-    /// Returns whether `other` has the same [`TableState`], which implies the same table and the same pinning.
-    pub(crate) fn shares_state_with<E: Disk>(&self, other: &Table<E>) -> bool {
-        Arc::ptr_eq(&self.state, &other.state)
-    }
-
-    /// Returns a handle that combines this file handle with the state of `other`, which must be the same table.
-    pub(crate) fn with_state_of<E: Disk>(&self, other: &Table<E>) -> Arc<Table<D>> {
-        Arc::new(self.with_state(other.state.clone()))
+    /// Returns a handle that shares this table's file handle and state, and reads through `disk`.
+    pub(crate) fn with_disk<E: Disk<File = D::File>>(&self, disk: E) -> Arc<Table<E>> {
+        self.detach().attach(disk, self.file.clone())
     }
 
     /// Marks the table as removed from the manifest. Its file is queued for deletion when the last handle is dropped.
@@ -669,6 +664,15 @@ async fn read_properties<D: Disk>(
     properties.ok_or_else(|| corruption(path, range.start, "properties", "none"))
 }
 
+/// Converts the error of a read from an open table. The disk may have closed the file, and finds out only now that it
+/// is missing.
+fn read_error(error: DiskError) -> StorageError {
+    match error {
+        DiskError::NotFound { path } => corruption(&path, 0, "a table", "no file"),
+        error => error.into(),
+    }
+}
+
 struct BufOwner(DiskBuf);
 
 impl AsRef<[u8]> for BufOwner {
@@ -688,7 +692,7 @@ pub(crate) async fn read_span<D: Disk>(
     let start = offset / ALIGN as u64 * ALIGN as u64;
     let skip = (offset - start) as usize;
     let (read, buf) = disk.read_at(file, start, DiskBuf::for_reading(skip + bytes)).await;
-    let got = read?;
+    let got = read.map_err(read_error)?;
     if got < skip + bytes {
         return Err(corruption(path, offset, format!("{bytes} bytes"), format!("{} bytes", got.saturating_sub(skip))));
     }

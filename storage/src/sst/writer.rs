@@ -73,7 +73,8 @@ impl<D: Disk> TableWriter<D> {
     ) -> Result<TableWriter<D>, StorageError> {
         let temp_file = TempFile::new(path.clone(), obsolete);
         let file = disk.open(&path, OpenMode::Create).await?;
-        let pending_write = EagerFuture::Done((Ok(()), DiskBuf::for_writing(WRITE_BYTES)));
+        // The first write allocates the buffer, so that a small table does not take a huge page.
+        let pending_write = EagerFuture::Done((Ok(()), DiskBuf::zeroed(0)));
         Ok(TableWriter { disk, file, id, number, builder, pending_write, written_bytes: 0, yielder, temp_file })
     }
 
@@ -117,7 +118,7 @@ impl<D: Disk> TableWriter<D> {
     async fn start_write(&mut self) -> Result<(), StorageError> {
         let buf = self.wait_for_write().await?;
         let bytes = self.builder.pending_bytes().min(WRITE_BYTES);
-        let mut buf = if buf.len() <= bytes { buf } else { DiskBuf::for_writing(bytes) };
+        let mut buf = if (1..=bytes).contains(&buf.len()) { buf } else { DiskBuf::for_writing(bytes) };
         let taken = self.builder.take(&mut buf);
         assert_eq!(taken, buf.len(), "pending output must fill the write buffer");
         let (disk, file, at) = (self.disk.clone(), self.file.clone(), self.written_bytes);

@@ -111,16 +111,21 @@ impl<D: Disk> OpenedTables<D> {
 const SYNCS_MAX: usize = 8;
 
 /// Finished tables, whose fsyncs run while the next table is being built.
-#[derive(Default)]
 struct SyncQueue {
+    /// Maximum length of `syncing`. Each entry holds a file descriptor.
+    syncs_max: usize,
     synced: Vec<(TableRef, TempFile)>,
     syncing: VecDeque<SyncingTable>,
 }
 
 impl SyncQueue {
+    fn new(disk: &impl Disk) -> SyncQueue {
+        SyncQueue { syncs_max: SYNCS_MAX.min(disk.extra_files_max()), synced: Vec::new(), syncing: VecDeque::new() }
+    }
+
     async fn add(&mut self, finished: SyncingTable) -> Result<(), StorageError> {
         self.syncing.push_back(finished);
-        self.drain_to(SYNCS_MAX).await
+        self.drain_to(self.syncs_max).await
     }
 
     /// Waits until at most `left` fsyncs are in flight.
@@ -148,7 +153,8 @@ pub(crate) async fn write_tables<D: Disk>(
 ) -> Result<UninstalledTables, StorageError> {
     let kind = if output.is_flush { JobKind::Flush } else { JobKind::Compaction };
     let yielder = YieldBudget::for_job(&factory.shares, kind);
-    let (mut writer, mut syncs, mut splitter) = (None, SyncQueue::default(), OutputSplitter::new(output, yielder));
+    let (mut writer, mut syncs, mut splitter) =
+        (None, SyncQueue::new(&factory.disk), OutputSplitter::new(output, yielder));
     let mut any = records.next().await?;
     while let Some(current) = records.current().filter(|_| any) {
         match splitter.put(current, &mut writer) {

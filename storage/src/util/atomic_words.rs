@@ -72,6 +72,11 @@ impl AtomicWords {
         self.pages.populate(words);
     }
 
+    /// See [`Pages::use_huge_pages`].
+    pub fn use_huge_pages(&self) {
+        self.pages.use_huge_pages();
+    }
+
     /// Returns the underlying pages for reuse.
     pub fn into_pages(self) -> Pages {
         self.pages

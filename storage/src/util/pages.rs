@@ -35,17 +35,34 @@ impl Clone for Pages {
 
 impl Pages {
     pub fn zeroed(words: usize) -> Pages {
+        // Page faults on small pages dominate the tail latency of puts.
+        Pages::with_advice(words, Advice::HugePage)
+    }
+
+    /// Like [`Pages::zeroed`], but only the 4 KiB pages that are written take memory.
+    pub fn sparse(words: usize) -> Pages {
+        Pages::with_advice(words, Advice::NoHugePage)
+    }
+
+    fn with_advice(words: usize, advice: Advice) -> Pages {
         let bytes = words * size_of::<u64>();
         if bytes < MAP_BYTES_MIN || cfg!(miri) {
             return Pages::Heap(vec![0; words]);
         }
         match MmapMut::map_anon(bytes) {
             Ok(map) => {
-                // Page faults on small pages dominate the tail latency of puts. A refusal only costs speed.
-                drop(map.advise(Advice::HugePage));
+                // A kernel without huge pages refuses the advice, which is harmless.
+                drop(map.advise(advice));
                 Pages::Mapped(map)
             }
             Err(_) => Pages::Heap(vec![0; words]),
+        }
+    }
+
+    /// Makes a sparse allocation use huge pages for the parts that are first written from now on.
+    pub fn use_huge_pages(&self) {
+        if let Pages::Mapped(map) = self {
+            drop(map.advise(Advice::HugePage));
         }
     }
 

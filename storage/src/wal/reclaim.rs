@@ -25,11 +25,19 @@ pub(crate) struct SegmentPool<F> {
     partial: Option<PartialSegment<F>>,
     skip_calls: u32,
     backoff_calls: u32,
+    /// Live segments below this sequence number are open for reading only.
+    read_only_below: u64,
 }
 
 impl<F> Default for SegmentPool<F> {
     fn default() -> SegmentPool<F> {
-        SegmentPool { retired: VecDeque::new(), partial: None, skip_calls: 0, backoff_calls: BACKOFF_CALLS.0 }
+        SegmentPool {
+            retired: VecDeque::new(),
+            partial: None,
+            skip_calls: 0,
+            backoff_calls: BACKOFF_CALLS.0,
+            read_only_below: 0,
+        }
     }
 }
 
@@ -165,7 +173,34 @@ pub(crate) async fn maintain<D: Disk>(wal: Wal<D>) -> Result<(), StorageError> {
         let obsolete = std::mem::replace(&mut state.segments, live);
         wal.shared.retired.borrow_mut().retired.extend(obsolete.into_values().map(|segment| segment.handle));
     }
+    release_descriptors(&wal).await;
     prepare_and_wake(&wal).await
+}
+
+/// Number of the newest live segments that stay open for writing.
+const WRITABLE_SEGMENTS: u64 = 2;
+
+/// Reopens the older live segments for reading only, so that a long WAL does not hold one descriptor per segment.
+///
+/// No sync error can be lost, because each write to a segment is durable by itself. A later call retries a segment that
+/// is in use or cannot be opened.
+async fn release_descriptors<D: Disk>(wal: &Wal<D>) {
+    loop {
+        let (sequence, path, bytes) = {
+            let state = wal.shared.state.borrow();
+            let next = state.segments.range(wal.shared.retired.borrow().read_only_below..).next();
+            match next.filter(|(sequence, _)| **sequence + WRITABLE_SEGMENTS <= state.current_sequence()) {
+                Some((sequence, segment)) => (*sequence, segment.handle.path.clone(), segment.handle.bytes),
+                None => return,
+            }
+        };
+        let Ok(file) = wal.shared.disk.open(&path, OpenMode::Read).await else { return };
+        let mut state = wal.shared.state.borrow_mut();
+        let unused = state.segments.get_mut(&sequence).and_then(|segment| Rc::get_mut(&mut segment.handle));
+        let Some(handle) = unused else { return };
+        *handle = SegmentFile { file, sequence, path, bytes };
+        wal.shared.retired.borrow_mut().read_only_below = sequence + 1;
+    }
 }
 
 /// Prepares segments, then wakes the appends that may be waiting for a segment or for a preallocation error.

@@ -17,7 +17,7 @@ use super::segment::sector::Seed;
 use super::segment::{self, HeaderEnd, Segment, SegmentFile};
 use super::writer::State;
 use super::{Recovered, RecoveredShard, RecoveryReport, WalOptions, reclaim};
-use crate::disk::{Disk, DiskBuf, OpenMode};
+use crate::disk::{Disk, DiskBuf};
 use crate::error::StorageError;
 use analyze::{Analysis, ScannedSegment, analyze};
 use ringkv_wire::entry::Entry;
@@ -39,7 +39,7 @@ pub(super) async fn recover<D: Disk>(
 ) -> Result<(State<D>, Recovered), StorageError> {
     prepare_dir(disk, dir).await?;
     let seed = Seed::new(&options.store_identity);
-    let source = SegmentDir { disk, dir, seed, mode: OpenMode::Write };
+    let source = SegmentDir { disk, dir, seed };
     let files = source.list().await?;
     let analysis = analyze(&source, &files, &mut |_| {}).await?;
     let stream = BatchStream { next_number: analysis.max_batch + BATCH_NUMBER_GAP, chain: 0, seed };

@@ -190,6 +190,22 @@ impl Drop for ChildProcess {
     }
 }
 
+/// Returns true if the calling test is the only one in this process. Otherwise runs the test in a new process, asserts
+/// that it passes, and returns false.
+pub fn is_own_process() -> bool {
+    const TEST_ENV: &str = "RINGKV_DB_TEST";
+    if std::env::var_os(TEST_ENV).is_some() {
+        return true;
+    }
+    // The test harness names each thread after its test.
+    let name = std::thread::current().name().unwrap().to_owned();
+    let mut command = Command::new(std::env::current_exe().unwrap());
+    command.args([&name, "--exact", "--nocapture"]).env(TEST_ENV, "1");
+    let output = command.stdin(Stdio::null()).stderr(Stdio::inherit()).output().unwrap();
+    assert!(String::from_utf8_lossy(&output.stdout).contains("ok. 1 passed"), "the test failed; see its stderr");
+    false
+}
+
 /// Entry point of the child process. It does nothing in a normal test run.
 #[test]
 fn child_main() {

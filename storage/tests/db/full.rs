@@ -4,6 +4,7 @@ use ringkv_storage::db::{Db, Durability};
 use ringkv_storage::disk::fault::testing::skipped;
 use std::path::Path;
 use std::process::Command;
+use std::time::Duration;
 
 /// A size-limited tmpfs that is unmounted on drop.
 struct SmallTmpfs(tempfile::TempDir);
@@ -39,6 +40,31 @@ fn fill(file: &Path) {
 }
 
 #[test]
+fn database_opens_without_free_space_and_removes_unfinished_tables() {
+    let disk = match SmallTmpfs::mount("size=8m") {
+        Ok(disk) => disk,
+        Err(error) => return skipped("open on a full disk", format!("cannot mount a tmpfs: {error}")),
+    };
+    let (db_dir, ballast) = (disk.path().join("db"), disk.path().join("ballast"));
+    let open = || Db::open(&db_dir).unwrap();
+    let db = open();
+    db.tree("t").unwrap().put(b"flushed", b"1").unwrap();
+    db.wait_for_compaction().unwrap();
+    db.tree("t").unwrap().put(b"journaled", b"2").unwrap();
+    drop(db);
+    for _ in 0..2 {
+        fill(&ballast);
+        let tree = open().tree("t").unwrap();
+        assert_eq!(tree.range(..).map(Result::unwrap).count(), 2);
+        assert!(tree.put(b"rejected", b"3").is_err());
+    }
+    // The ballast now looks like the output of a compaction that a crash interrupted.
+    std::fs::rename(&ballast, db_dir.join("tables/00000000000000ff.sst")).unwrap();
+    open().tree("t").unwrap().put_synced(b"accepted", b"4").unwrap();
+    assert_eq!(open().tree("t").unwrap().range(..).map(Result::unwrap).count(), 3);
+}
+
+#[test]
 fn full_disk_returns_errors_and_recovers_when_space_is_freed() {
     let disk = match SmallTmpfs::mount("size=200m") {
         Ok(disk) => disk,
@@ -71,15 +97,18 @@ fn full_disk_returns_errors_and_recovers_when_space_is_freed() {
             assert!(!disk.path().join("copy.partial").exists(), "a failed checkpoint must be removed");
             // The failed flush is retried automatically, which unblocks writes.
             while tree.put(&written.to_be_bytes(), &[written as u8; 1000]).is_err() {
-                std::thread::sleep(std::time::Duration::from_millis(10));
+                std::thread::sleep(Duration::from_millis(10));
             }
             written += 1;
-            db.flush().unwrap();
+            // The first call may still receive the error of a retry that was already running.
+            db.flush().or_else(|_| db.flush()).unwrap();
             let mut batch = db.batch();
             (written..written + 5000).for_each(|n| batch.put(&tree, &n.to_be_bytes(), &[n as u8; 1000]));
             db.write(batch, Durability::Synced).unwrap();
             written += 5000;
             db.compact().unwrap();
+            // This releases the journal's segments now, so that no space appears after the disk is filled again.
+            db.flush().unwrap();
         }
     }
     let tree = open().tree("t").unwrap();

@@ -36,6 +36,7 @@ fn main() -> ExitCode {
     // SAFETY: no other thread exists yet, so nothing reads the option concurrently.
     unsafe { libmimalloc_sys::mi_option_set_default(PURGE_DELAY, -1) };
     let _flush_on_exit = log::start(log::Settings::default(), log::Settings::default(), log::Level::Warn);
+    ringkv_process::raise_open_files_limit();
     match measure(&Args::parse()) {
         Ok(0) => ExitCode::SUCCESS,
         Ok(errors) => {

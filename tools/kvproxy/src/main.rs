@@ -17,7 +17,6 @@ use kvproxy::scrape;
 use ringkv::cli::Seeds;
 use ringkv_process::signals::{self, ShutdownSignals};
 use ringkv_process::{errln, log, stream};
-use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::net::TcpListener;
 use tokio::sync::Notify;
 use tokio::task::{LocalSet, spawn_local};
@@ -140,7 +139,7 @@ fn serve(args: ServeArgs) -> anyhow::Result<()> {
              pass --insecure to allow it"
         );
     }
-    raise_file_limit(args.max_connections);
+    let args = ServeArgs { max_connections: fit_file_limit(args.max_connections), ..args };
     let runtime =
         tokio::runtime::Builder::new_current_thread().enable_all().build().context("cannot start the async runtime")?;
     let result = LocalSet::new().block_on(&runtime, run_until_signal(args));
@@ -206,19 +205,18 @@ async fn run(args: ServeArgs, stop: impl Future<Output = ()>) -> anyhow::Result<
     Ok(())
 }
 
-/// Raises the soft limit on open files to `connections` plus a reserve. Logs a warning if that is not possible.
-fn raise_file_limit(connections: usize) {
-    let limit = getrlimit(Resource::Nofile);
-    let wanted = connections as u64 + 256;
-    if limit.current.is_some_and(|current| current < wanted) {
-        let current = Some(limit.maximum.map_or(wanted, |max| max.min(wanted)));
-        if setrlimit(Resource::Nofile, Rlimit { current, maximum: limit.maximum }).is_err() || current < Some(wanted) {
-            tracing::warn!(
-                "the limit on open files is too low for {connections} connections; raise `ulimit -n` to {wanted}, or \
-                 lower --max-connections"
-            );
-        }
+/// Raises the soft limit on open files to the hard limit, and returns how many of `connections` clients fit in it.
+///
+/// Up to 256 descriptors stay free, so that clients cannot keep the proxy from connecting to its back end.
+fn fit_file_limit(connections: usize) -> usize {
+    let files = ringkv_process::raise_open_files_limit();
+    let fitting = usize::try_from(files - (files / 2).min(256)).unwrap_or(usize::MAX);
+    if fitting < connections {
+        tracing::warn!(
+            "the limit of {files} open files allows only {fitting} of {connections} clients; raise `ulimit -n`"
+        );
     }
+    fitting.min(connections)
 }
 
 /// Prints a line to standard output. Unlike `println!`, it ignores errors such as a closed pipe.

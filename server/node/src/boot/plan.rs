@@ -4,13 +4,18 @@ use crate::boot::probe::Probes;
 use crate::config::{Config, ConfigError, Cores, IoBackendChoice, Pin};
 use crate::host::HostKind;
 use crate::host::core_thread::ConnLimits;
+use ringkv_storage::disk::file_cache;
 use ringkv_wire::ring::topology::{NodeInfo, NodeState};
 
 /// Locked memory per glommio executor, in bytes: the preferred amount, and below it the minimum.
 const MEMLOCK_BYTES: u64 = 2 << 20;
 const MEMLOCK_BYTES_MIN: u64 = 512 << 10;
-/// File descriptors reserved for data files, peer connections and admin connections.
-const DESCRIPTORS_RESERVED: u64 = 512;
+/// File descriptors of the main thread: the standard streams, its runtime, the listener, gossip and the directory lock.
+const NODE_DESCRIPTORS: u64 = 16;
+/// File descriptors of a store: its event loop, WAL and manifest, the tables that it writes, and admin connections.
+const STORE_DESCRIPTORS: u64 = 24;
+/// Minimum number of clients, and of pending handshakes, per store.
+const CONNS_MIN: usize = 4;
 
 /// The plan for one core thread.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -120,14 +125,18 @@ pub fn host(choice: IoBackendChoice, probes: &Probes, memlock_bytes: u64) -> Res
 
 /// Returns connection limits that fit the process's limit of `open_files` descriptors.
 ///
-/// Pending handshakes and clients each get half of a store's share, but at least 16 and at most the default.
-/// The node's listener gets the handshakes of all stores together.
+/// The file cache and the fixed needs of the stores come first. Of the rest, peers keep 25%, pending handshakes get
+/// 12.5%, and clients get the remainder. Both limits are at least 4 per store and at most the default. The node's
+/// listener gets the handshakes of all stores together.
 pub fn limits(open_files: u64, stores: u16) -> ConnLimits {
-    let per_store = open_files.saturating_sub(DESCRIPTORS_RESERVED) / u64::from(stores.max(1));
+    let stores = stores.max(1);
+    let shared = open_files.saturating_sub(file_cache::capacity(open_files) + NODE_DESCRIPTORS);
+    let sockets = (shared / u64::from(stores)).saturating_sub(STORE_DESCRIPTORS);
+    let sockets = usize::try_from(sockets).unwrap_or(usize::MAX);
     let limits = ConnLimits::default();
-    let fit = |n: usize| usize::try_from(per_store / 2).unwrap_or(n).clamp(16, n);
-    let handshakes_max = fit(limits.handshakes_max) * usize::from(stores.max(1));
-    ConnLimits { handshakes_max, clients_max: fit(limits.clients_max), ..limits }
+    let handshakes = (sockets / 8).clamp(CONNS_MIN, limits.handshakes_max);
+    let clients_max = (sockets - sockets / 4).saturating_sub(handshakes).clamp(CONNS_MIN, limits.clients_max);
+    ConnLimits { handshakes_max: handshakes * usize::from(stores), clients_max, ..limits }
 }
 
 #[cfg(test)]
@@ -188,7 +197,17 @@ mod tests {
     #[test]
     fn low_fd_limit_lowers_client_limit() {
         assert_eq!(limits(1 << 20, 1).clients_max, ConnLimits::default().clients_max);
-        assert_eq!(limits(1024, 2).clients_max, 128);
-        assert_eq!(limits(100, 2).clients_max, 16);
+        assert_eq!(limits(1024, 2).clients_max, 220);
+        assert_eq!(limits(0, 2).clients_max, CONNS_MIN);
+    }
+
+    #[test]
+    fn clients_leave_descriptors_for_tables_and_peers() {
+        for (open_files, stores) in [(256, 2), (1024, 1), (1024, 16), (20_000, 2), (65_536, 64)] {
+            let limits = limits(open_files, stores);
+            let clients = (limits.clients_max * usize::from(stores) + limits.handshakes_max) as u64;
+            let files = file_cache::capacity(open_files) + NODE_DESCRIPTORS + STORE_DESCRIPTORS * u64::from(stores);
+            assert!(clients <= (open_files - files) * 4 / 5, "{open_files} descriptors, {stores} stores");
+        }
     }
 }

@@ -64,16 +64,3 @@ fn lockable_bytes() -> Option<u64> {
     const CAP_IPC_LOCK: u32 = 14;
     (capabilities >> CAP_IPC_LOCK & 1 == 0).then_some(limit)
 }
-
-/// Raises the soft limit on open files to the hard limit, and returns the resulting soft limit.
-pub fn raise_open_files() -> u64 {
-    use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
-    let limit = getrlimit(Resource::Nofile);
-    if limit.current != limit.maximum {
-        let raised = Rlimit { current: limit.maximum, maximum: limit.maximum };
-        if let Err(e) = setrlimit(Resource::Nofile, raised) {
-            tracing::warn!("cannot raise the limit on open files: {e}; start the node with a higher `ulimit -n`");
-        }
-    }
-    getrlimit(Resource::Nofile).current.unwrap_or(u64::from(u32::MAX))
-}

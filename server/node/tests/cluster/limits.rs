@@ -107,6 +107,33 @@ fn tables(dir: &Path) -> Vec<PathBuf> {
 }
 
 #[test]
+fn node_serves_more_tables_than_it_has_descriptors() {
+    const OPEN_FILES: u32 = 64;
+    let memory = "memtable_mib = 1\nsegment_mib = 4";
+    let mut cluster =
+        Cluster::plan(ClusterSpec { nodes: 1, replicas: 1, shards: 64, memory, ..ClusterSpec::default() });
+    cluster.open_files = Some(OPEN_FILES);
+    cluster.boot(1);
+    cluster.init();
+    let (client, mut count) = (cluster.client(), 0);
+    let value = |n: usize| format!("{n:08}").repeat(500).into_bytes();
+    while tables(&cluster.data_dir(1)).len() <= OPEN_FILES as usize {
+        let results = client.put_many((count..count + 50).map(|n| (format!("k{n}"), value(n))));
+        assert!(results.iter().all(Result::is_ok), "{results:?}");
+        count += 50;
+    }
+    for io_backend in ["epoll", "auto"] {
+        cluster.kill(1);
+        cluster.boot_with(1, &["--io-backend", io_backend]);
+        let client = cluster.client();
+        for n in (0..count).step_by(3) {
+            assert!(client.get(format!("k{n}")).unwrap().as_deref() == Some(&value(n)[..]), "k{n}");
+        }
+        client.put("after", "restart").unwrap();
+    }
+}
+
+#[test]
 fn corrupt_table_returns_errors_never_wrong_data() {
     let mut cluster = one_node("memtable_mib = 1\ncache_mib = 1\n");
     let mut raw_client = RawClient::new(&cluster);

@@ -51,6 +51,8 @@ pub struct Cluster {
     pub spec: ClusterSpec,
     /// The seeds of the nodes that boot from now on.
     pub seeds: Vec<String>,
+    /// The hard limit on open files of the nodes that boot from now on.
+    pub open_files: Option<u32>,
     dir: tempfile::TempDir,
     /// The middle bytes of this cluster's loopback addresses. They are random, so tests do not compete for ports.
     subnet: [u8; 2],
@@ -65,7 +67,7 @@ impl Cluster {
         let config = format!("[gossip]\ninterval_ms = 100\nfanout = 2\n[memory]\n{}", spec.memory);
         std::fs::write(dir.path().join("node.toml"), config).unwrap();
         let (moved, children) = Default::default();
-        let mut cluster = Cluster { spec, seeds: Vec::new(), dir, subnet, moved, children };
+        let mut cluster = Cluster { spec, seeds: Vec::new(), open_files: None, dir, subnet, moved, children };
         cluster.seeds = (1..=spec.nodes).map(|node| cluster.address(node).to_string()).collect();
         cluster
     }
@@ -125,7 +127,9 @@ impl Cluster {
         .map(|pair| pair.map(str::to_owned));
         let usual = usual.iter().filter(|[flag, value]| !value.is_empty() && !flags.contains(&flag.as_str()));
         let log = std::fs::File::options().create(true).append(true).open(path(&format!("n{node}.log"))).unwrap();
-        let mut command = std::process::Command::new(env!("CARGO_BIN_EXE_kvnode"));
+        let ulimit = self.open_files.map_or(String::new(), |files| format!("ulimit -n {files};"));
+        let mut command = std::process::Command::new("sh");
+        command.args(["-c", &format!("{ulimit} exec \"$0\" \"$@\""), env!("CARGO_BIN_EXE_kvnode")]);
         command.arg("--exit-on-stdin-close").args(usual.flatten()).args(flags);
         let child = command.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(log).spawn().unwrap();
         assert!(self.children.insert(node, child).is_none(), "node {node} is already running");

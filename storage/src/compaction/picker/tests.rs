@@ -166,6 +166,16 @@ fn small_adjacent_tables_are_joined_when_idle() {
     assert_eq!(picked(&uneven), None, "one table would be more than half of the output");
 }
 
+#[test]
+fn tiny_tables_are_joined_early_even_next_to_a_larger_one() {
+    let keys: Vec<[u8; 1]> = (0..12).map(|n| [n]).collect();
+    let tiny = |n: usize| TableMeta { bytes: 8192, ..meta(n as u64, 6, 0, 0, (&keys[n], &keys[n])) };
+    let mut tables: Vec<_> = (0..12).map(tiny).collect();
+    tables[0].bytes = 4 * MIB;
+    assert_eq!(picked(&tables[..9]), None, "9 tables are within the limit for 4 MiB");
+    assert_eq!(picked(&tables), Some(((1..12).collect(), 6, true, false)));
+}
+
 /// Applies `compaction` to a model in which a table is `(level, run, number, one-byte keys)`.
 fn apply_compaction(tables: &mut Vec<(u8, u64, u64, Vec<u8>)>, compaction: &Compaction, next: &mut u64) {
     let mut keys = BTreeMap::new();

@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 const LOAD_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum number of deferred runs. The next read has to search all of them.
 const RUNS_MAX: usize = 64;
-/// Maximum number of tables. Each has 2 open files, and more during compaction. This limit is separate from the run
+/// Maximum number of tables. Each costs a file and memory. This limit is separate from the run
 /// limit because a flush above compacted tables is split into several tables that form one run.
 const TABLES_MAX: usize = 128;
 /// Maximum total table size. The eventual compaction needs the same amount of free disk space.

@@ -7,6 +7,7 @@ use crate::db::DbOptions;
 use crate::db::background::bulk_load::BulkLoadDetector;
 use crate::db::background::executor::PARK_TIMEOUT;
 use crate::db::background::file_purge::FilePurger;
+use crate::db::background::fragmentation::compact_while_fragmented;
 use crate::db::background::full_compaction::FullCompaction;
 use crate::db::background::worker::{TableInput, TableWorker};
 use crate::db::background::{
@@ -16,6 +17,7 @@ use crate::db::blocking_disk::BlockingDisk;
 use crate::db::state::Core;
 use crate::db::super_version::{DroppedKeyspaces, ReaderTables, SuperVersion};
 use crate::disk::Disk;
+use crate::disk::file_cache::FileHandle;
 use crate::disk::files::Root;
 use crate::engine::{Engine, EngineStats};
 use crate::error::StorageError;
@@ -28,7 +30,7 @@ use crate::tree::table_output::OutputOptions;
 use crate::tree::version::Version;
 use ringkv_wire::ids::ShardId;
 use std::cell::Cell;
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::path::PathBuf;
 use std::pin::Pin;
 use std::rc::Rc;
@@ -65,8 +67,6 @@ pub(crate) struct OpenedEngine {
 /// A job that waits for the flushes queued before it.
 enum QueuedJob {
     Flush(Arc<ConcurrentMemtable>, u64),
-    /// A flush whose tables are written but could not be published to readers yet.
-    Publish(Arc<ConcurrentMemtable>, u64),
     WaitForFlush(Reply),
     WaitForCompaction(Reply),
     CompactAll(Reply),
@@ -124,7 +124,7 @@ pub(crate) struct Scheduler<D: Disk> {
     last_throttle_update: (Instant, u64),
 }
 
-impl<D: Disk> Scheduler<D> {
+impl<D: Disk<File = FileHandle>> Scheduler<D> {
     /// Opens the engine and sends the outcome to `opened`. Returns `None` on failure.
     pub fn open(
         disk: D,
@@ -133,9 +133,13 @@ impl<D: Disk> Scheduler<D> {
         executor: LocalExecutor,
         opened: &OpenedSender,
     ) -> Option<Scheduler<D>> {
-        let opening = Engine::open(disk, "", options.engine_options());
+        let opening = async {
+            let engine = Engine::open(disk, "", options.engine_options()).await?;
+            compact_while_fragmented(&engine.tree(TREE)).await;
+            Ok(engine)
+        };
         let engine = run_to_completion(&executor, opening).and_then(|engine| engine);
-        let started = engine.and_then(|engine| Ok((start_flusher(&root, &engine, &executor)?, engine)));
+        let started = engine.and_then(|engine| Ok((start_flusher(&root, &engine)?, engine)));
         let (flusher, engine) = match started {
             Ok(started) => started,
             Err(error) => {
@@ -181,13 +185,8 @@ impl<D: Disk> Scheduler<D> {
             idle_since,
             last_throttle_update,
         };
-        let tables = scheduler.reader_tables(&ReaderTables::empty());
-        let result = tables.map(|tables| {
-            let flushed_seq = scheduler.flushed_seq;
-            OpenedEngine { tables, flushed_seq, stats: scheduler.engine.stats() }
-        });
-        let is_ok = result.is_ok();
-        (opened.send(result).is_ok() && is_ok).then_some(scheduler)
+        let result = OpenedEngine { tables: scheduler.reader_tables(), flushed_seq, stats: scheduler.engine.stats() };
+        opened.send(Ok(result)).is_ok().then_some(scheduler)
     }
 
     /// Waits for the shared [`Core`], then runs the event loop until [`Job::Stop`] arrives.
@@ -253,10 +252,6 @@ impl<D: Disk> Scheduler<D> {
                     self.bulk_load.sample_memtable(&self.tree, &memtable);
                     let work = self.flush_future(core, &memtable, last_seq);
                     self.flush = Some((work, memtable, last_seq));
-                    self.executor.waker.wake_by_ref();
-                }
-                Some(QueuedJob::Publish(memtable, last_seq)) => {
-                    self.flush = Some((Box::pin(std::future::ready(Ok(()))), memtable, last_seq));
                     self.executor.waker.wake_by_ref();
                 }
                 Some(QueuedJob::WaitForFlush(reply)) => {
@@ -341,10 +336,11 @@ impl<D: Disk> Scheduler<D> {
                 self.executor.waker.wake_by_ref();
             }
             let is_idle = self.idle_since.is_some_and(|since| now.duration_since(since) > IDLE_COMPACTION_DELAY);
-            let is_requested = |scheduler: &Scheduler<D>| is_idle || !scheduler.compaction_waiters.is_empty();
+            // A waiter must not depend on a pause between flushes, because a slow disk never has one.
+            let is_requested = is_idle && self.flush.is_none() || !self.compaction_waiters.is_empty();
             let replies = if !self.compact_all_waiters.is_empty() {
                 std::mem::take(&mut self.compact_all_waiters)
-            } else if self.flush.is_none() && is_requested(self) && self.tree.needs_full_compaction() {
+            } else if is_requested && self.tree.needs_full_compaction() {
                 self.idle_since = None;
                 // One full compaction serves all current waiters, even if more writes arrive meanwhile.
                 std::mem::take(&mut self.compaction_waiters)
@@ -355,9 +351,9 @@ impl<D: Disk> Scheduler<D> {
         }
     }
 
-    /// Queues the replies to the compaction waiters, unless a flush is running. Called when no compaction is due.
+    /// Queues the replies to the compaction waiters. Called when no compaction is due.
     fn notify_compaction_waiters(&mut self, core: &Core) {
-        if self.flush.is_none() && !self.compaction_waiters.is_empty() {
+        if !self.compaction_waiters.is_empty() {
             self.publish_stats(core, memtable_bytes(&core.super_version.load()));
             self.purger.reply_after_purge(self.compaction_waiters.drain(..), &Ok(()));
             self.executor.waker.wake_by_ref();
@@ -393,15 +389,11 @@ impl<D: Disk> Scheduler<D> {
                 }
                 Poll::Ready(Ok(())) => {
                     drop(work);
-                    match self.publish_tables(core, Some(&memtable)) {
-                        Ok(()) => {
-                            core.memtable_pool.release(memtable);
-                            self.idle_since = Some(now);
-                            self.flushed_seq = last_seq;
-                            preallocator.set_flushed_seq(last_seq);
-                        }
-                        Err(error) => self.on_flush_failed(core, QueuedJob::Publish(memtable, last_seq), error, now),
-                    }
+                    self.publish_tables(core, Some(&memtable));
+                    core.memtable_pool.release(memtable);
+                    self.idle_since = Some(now);
+                    self.flushed_seq = last_seq;
+                    preallocator.set_flushed_seq(last_seq);
                     waker.wake_by_ref();
                 }
             }
@@ -412,8 +404,7 @@ impl<D: Disk> Scheduler<D> {
                 Poll::Ready(result) => {
                     // Publish even after a failure: earlier steps may have replaced tables, and their space is freed
                     // only when readers drop them.
-                    let published = self.publish_tables(core, None);
-                    let result = result.and(published);
+                    self.publish_tables(core, None);
                     let last_backoff = self.compaction_retry.take().map_or(Duration::ZERO, |(_, backoff)| backoff);
                     if let Err(error) = &result {
                         tracing::error!(
@@ -451,7 +442,7 @@ impl<D: Disk> Scheduler<D> {
         core.memtable_pool.set_flush_error(error);
         self.queue.push_front(job);
         if self.flusher.is_finished() {
-            match start_flusher(&self.root, &self.engine, &self.executor) {
+            match start_flusher(&self.root, &self.engine) {
                 Ok(another) => self.flusher = another,
                 Err(error) => tracing::error!(
                     "cannot restart the database's flush thread yet: {error}; check `ulimit -u` and `ulimit -n`"
@@ -464,7 +455,7 @@ impl<D: Disk> Scheduler<D> {
     fn fail_waiters(&mut self, error: &StorageError) {
         for waiting in std::mem::take(&mut self.queue) {
             match waiting {
-                QueuedJob::Flush(..) | QueuedJob::Publish(..) => self.queue.push_back(waiting),
+                QueuedJob::Flush(..) => self.queue.push_back(waiting),
                 QueuedJob::WaitForFlush(reply) | QueuedJob::WaitForCompaction(reply) => reply.send(Err(error.clone())),
                 QueuedJob::CompactAll(reply) | QueuedJob::Checkpoint(_, reply) => reply.send(Err(error.clone())),
             }
@@ -473,8 +464,8 @@ impl<D: Disk> Scheduler<D> {
     }
 
     /// Installs a super version with the current tables and without the `flushed` memtable.
-    fn publish_tables(&mut self, core: &Core, flushed: Option<&Arc<ConcurrentMemtable>>) -> Result<(), StorageError> {
-        let tables = self.reader_tables(&core.super_version.load().tables)?;
+    fn publish_tables(&mut self, core: &Core, flushed: Option<&Arc<ConcurrentMemtable>>) {
+        let tables = self.reader_tables();
         let is_flushed =
             |memtable: &Arc<ConcurrentMemtable>| flushed.is_some_and(|flushed| Arc::ptr_eq(flushed, memtable));
         core.super_version.rcu(|view| {
@@ -482,29 +473,16 @@ impl<D: Disk> Scheduler<D> {
             SuperVersion { frozen, tables: tables.clone(), ..(**view).clone() }
         });
         core.cache.set_budget(core.options.block_cache_bytes(self.engine.stats().mapped_bytes));
-        Ok(())
     }
 
-    /// Opens the current tables for reader threads, and reuses the open files of `before`.
-    fn reader_tables(&self, before: &ReaderTables) -> Result<Arc<ReaderTables>, StorageError> {
-        let known: BTreeMap<u64, _> = before.tables().map(|table| (table.table_ref().number, table)).collect();
+    /// Returns the current tables for reader threads. They share the engine's file handles.
+    fn reader_tables(&self) -> Arc<ReaderTables> {
         let version = self.tree.current_version();
         let live_tables = version.live_tables().map(|live| {
-            let table = match &live.table {
-                Err(error) => Err(error.clone()),
-                Ok(table) => Ok(match known.get(&table.table_ref().number) {
-                    Some(&open) if open.shares_state_with(table) => open.clone(),
-                    // The pinned part of the table has changed.
-                    Some(&open) => open.with_state_of(table),
-                    None => {
-                        table.detach().attach(self.reader_disk.clone(), self.reader_disk.open_blocking(table.path())?)
-                    }
-                }),
-            };
-            Ok(LiveTable { entry: live.entry.clone(), table })
+            let table = live.table.clone().map(|table| table.with_disk(self.reader_disk.clone()));
+            LiveTable { entry: live.entry.clone(), table }
         });
-        let live_tables = live_tables.collect::<Result<Vec<_>, StorageError>>()?;
-        Ok(Arc::new(Version::of(version.flush_point.clone(), live_tables)))
+        Arc::new(Version::of(version.flush_point.clone(), live_tables.collect()))
     }
 
     /// Periodic work: updates the write delay, wakes the preallocator, checks pinning and publishes statistics.
@@ -540,8 +518,6 @@ impl<D: Disk> Scheduler<D> {
     fn update_idle_cpus(&self) {
         // Count one CPU each for this thread, the writers and a running flush.
         let busy = 1 + usize::from(self.has_recent_writes) + usize::from(self.flush.is_some());
-        // Only compaction enables the duty cycle. In a bulk load only flushes run, and writers wait for their memory.
-        self.executor.duty_cycle.set(self.has_recent_writes && self.compaction.is_some() && busy >= self.cpus);
         // Retry a failed compaction on one thread, because it may have run out of threads or file descriptors.
         let idle = if self.compaction_retry.is_some() { 0 } else { self.cpus.saturating_sub(busy) };
         self.idle_cpus.set(idle.min(SUBCOMPACTION_THREADS_MAX));
@@ -560,12 +536,8 @@ impl<D: Disk> Scheduler<D> {
 }
 
 /// Starts the worker thread that writes the tables of flushes.
-fn start_flusher<D: Disk>(
-    root: &Root,
-    engine: &Engine<D>,
-    executor: &LocalExecutor,
-) -> Result<TableWorker, StorageError> {
-    TableWorker::start("ringkv-db-flush", root.clone(), engine.0.factory_context(), executor.duty_cycle.clone())
+fn start_flusher<D: Disk>(root: &Root, engine: &Engine<D>) -> Result<TableWorker, StorageError> {
+    TableWorker::start("ringkv-db-flush", root.clone(), engine.0.factory_context())
 }
 
 /// Closes the memtable pool when the thread exits, even by panic. Writers would otherwise wait for memory forever.

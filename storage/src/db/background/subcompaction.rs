@@ -1,6 +1,5 @@
 //! Subcompactions: splits one compaction into key ranges that idle CPUs write in parallel.
 
-use crate::db::background::executor::DutyCycle;
 use crate::db::background::worker::{DetachedRun, TableInput, TableWorker};
 use crate::disk::Disk;
 use crate::disk::files::Root;
@@ -32,8 +31,9 @@ pub(super) async fn write<D: Disk>(
     let bytes: u64 = runs.iter().flat_map(|run| run.live_tables()).map(|live| live.entry.file.bytes).sum();
     // Estimate the number of output tables. A table is split only when it is somewhat larger than its target size.
     let tables = bytes / (output.table_bytes / 5 * 4).max(SUBCOMPACTION_BYTES_MIN);
-    let start =
-        |_| TableWorker::start("ringkv-compact", root.clone(), factory.context.clone(), DutyCycle::default()).ok();
+    let start = |_| TableWorker::start("ringkv-compact", root.clone(), factory.context.clone()).ok();
+    // Each worker needs descriptors for its io_uring instance and its output.
+    let extra_threads = extra_threads.min(factory.disk.extra_files_max());
     let workers: Vec<TableWorker> = (1..tables.min(1 + extra_threads as u64)).map_while(start).collect();
     let parts = 1 + workers.len() as u64;
     let split_offset = |part| part * tables / parts * bytes / tables.max(1);

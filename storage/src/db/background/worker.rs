@@ -3,7 +3,7 @@
 //! One permanent worker runs flushes, so that they never wait for a compaction. Temporary workers run subcompactions. A
 //! worker only writes files; the scheduler installs them in the manifest.
 
-use crate::db::background::executor::{DutyCycle, LocalExecutor, PARK_TIMEOUT};
+use crate::db::background::executor::{LocalExecutor, PARK_TIMEOUT};
 use crate::db::background::scheduler::run_to_completion;
 use crate::db::state::THREAD_EXITED;
 use crate::disk::blocking_thread::{OneshotSender, oneshot};
@@ -59,18 +59,13 @@ pub(super) struct TaskSender(Sender<Option<Task>>);
 
 impl TableWorker {
     /// Starts a worker thread called `name` for the database in `root`.
-    pub fn start(
-        name: &str,
-        root: Root,
-        common: FactoryContext,
-        duty_cycle: DutyCycle,
-    ) -> Result<TableWorker, StorageError> {
+    pub fn start(name: &str, root: Root, common: FactoryContext) -> Result<TableWorker, StorageError> {
         let (tasks, queue) = channel();
         let stop_flag = Arc::new(AtomicBool::new(false));
         let stop_clone = stop_flag.clone();
         let (ready, ready_rx) = sync_channel(1);
         let failed = |error| DiskError::io("", "start a table writer thread", error);
-        let work = move || run(root, common, duty_cycle, &queue, (&ready, &stop_clone));
+        let work = move || run(root, common, &queue, (&ready, &stop_clone));
         let thread = thread::Builder::new().name(name.to_owned()).spawn(work).map_err(failed)?;
         let worker = TableWorker { tasks: TaskSender(tasks), stop_flag, thread: Some(thread) };
         ready_rx.recv().unwrap_or(Err(THREAD_EXITED)).map(|()| worker)
@@ -122,7 +117,6 @@ impl Drop for TableWorker {
 fn run(
     root: Root,
     context: FactoryContext,
-    duty_cycle: DutyCycle,
     queue: &Receiver<Option<Task>>,
     (ready, stop_flag): (&SyncSender<Result<(), StorageError>>, &AtomicBool),
 ) {
@@ -131,7 +125,7 @@ fn run(
         Ok(uring) => {
             let _ = ready.send(Ok(()));
             let disk = UringDisk::with_root(root, uring.clone());
-            let executor = LocalExecutor::new(Some(uring.clone()), duty_cycle);
+            let executor = LocalExecutor::new(Some(uring.clone()));
             worker_loop(&TableFactory { disk, shares, context }, &executor, queue, stop_flag);
             // In-flight I/O must complete before its buffers are freed.
             let _ = uring.shutdown();
@@ -139,7 +133,7 @@ fn run(
         Err(_) => match PosixDisk::with_root(root) {
             Ok(disk) => {
                 let _ = ready.send(Ok(()));
-                let (last, executor) = (disk.clone(), LocalExecutor::new(None, duty_cycle));
+                let (last, executor) = (disk.clone(), LocalExecutor::new(None));
                 worker_loop(&TableFactory { disk, shares, context }, &executor, queue, stop_flag);
                 // The disk's I/O thread runs requests in order, so this sync is a barrier: all earlier requests finish
                 // before the directory is unlocked.

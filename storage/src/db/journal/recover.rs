@@ -64,7 +64,11 @@ pub(crate) fn create(root: &Root, last_seq: u64, options: JournalOptions) -> Res
     root.create_dir(DIR)?;
     // The minimum size is enough: this segment is never written, because every open starts a new one.
     let options = JournalOptions { segment_bytes: SEGMENT_BYTES_MIN, ..options };
-    start_journal(root.clone(), options, Box::new(Segment::sync_pages), last_seq, 1, Segments::default())?;
+    let (_, state, _) =
+        start_journal(root.clone(), options, Box::new(Segment::sync_pages), last_seq, 1, Segments::default())?;
+    if state.bytes() == 0 {
+        return Err(StorageError::DiskFull);
+    }
     root.sync_dir(DIR)?;
     Ok(root.sync_dir("")?)
 }
@@ -79,15 +83,17 @@ fn start_journal(
     segments: Segments,
 ) -> Result<(JournalWriter, Arc<JournalState>, u64), StorageError> {
     let state = Arc::new(JournalState::new(root, options, sync_pages, last_seq, next_number, segments));
-    let segment = match state.take_segment(SEGMENT_BYTES_MIN as usize) {
-        // Open even on a full disk, so that data can be read and a few writes, such as deletes, still fit.
-        Err(StorageError::DiskFull) => state.create_min_segment()?,
+    let segment = match state.take_segment(SEGMENT_BYTES_MIN as usize, true) {
+        // Open even on a full disk, so that data can be read. The first append that finds space starts the segment.
+        Err(StorageError::DiskFull) => {
+            return Ok((JournalWriter::new(Arc::clone(&state), None, last_seq + 1), state, last_seq));
+        }
         result => result?,
     };
     segment.populate()?;
     let tail = SegmentWriter::activate(segment, Activation { first_seq: last_seq + 1, synced: last_seq })?;
     state.push_live(&tail.segment, last_seq + 1);
     state.sync_all()?;
-    let writer = JournalWriter::new(Arc::clone(&state), tail, last_seq + 1);
+    let writer = JournalWriter::new(Arc::clone(&state), Some(tail), last_seq + 1);
     Ok((writer, state, last_seq))
 }

@@ -8,8 +8,8 @@ use crate::error::DiskError;
 use memmap2::{Advice, MmapRaw, UncheckedAdvice};
 use std::io;
 use std::ops::Range;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
 
 /// The journal's directory, relative to the database's.
 pub(super) const DIR: &str = "log";
@@ -52,7 +52,9 @@ pub(crate) struct Segment {
     pub number: u64,
     pub salt: u32,
     map: MmapRaw,
-    file: OpenFile,
+    root: Root,
+    /// `None` after [`Segment::close_file`].
+    file: Mutex<Option<Arc<OpenFile>>>,
     /// End offset of the frames. Only the writer advances it.
     pub end: AtomicUsize,
     /// Bytes before this offset are durable. It is advanced under the sync lock.
@@ -69,19 +71,33 @@ pub(crate) struct Segment {
 pub(crate) type SyncPages = Box<dyn Fn(&Segment, Range<usize>) -> io::Result<()> + Send + Sync>;
 
 impl Segment {
-    fn from_parts(file: OpenFile, map: MmapRaw, number: u64, salt: u32, is_written: bool) -> Segment {
+    fn from_parts(root: &Root, file: OpenFile, map: MmapRaw, number: u64, salt: u32, is_written: bool) -> Segment {
         Segment {
             path: file.path.clone(),
             number,
             salt,
             map,
-            file,
+            root: root.clone(),
+            file: Mutex::new(Some(Arc::new(file))),
             end: AtomicUsize::new(HEADER_BYTES),
             synced: AtomicUsize::new(0),
             syncs: AtomicUsize::new(0),
             blocks_written: AtomicBool::new(is_written),
             prefaulted: AtomicUsize::new(0),
         }
+    }
+
+    /// Closes the descriptor of a full segment, so that a long journal does not hold one per segment.
+    ///
+    /// No sync error is lost: syncs go through the mapping, which keeps the kernel's open file alive.
+    pub fn close_file(&self) {
+        self.file.lock().unwrap_or_else(PoisonError::into_inner).take();
+    }
+
+    /// Returns the descriptor, or a temporary one after [`Segment::close_file`].
+    fn file(&self) -> Result<Arc<OpenFile>, DiskError> {
+        let open = self.file.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        open.map_or_else(|| self.root.open_file(&self.path, OpenMode::Write).map(Arc::new), Ok)
     }
 
     /// Creates segment `number` with a size of `bytes`, and syncs it and its name. On error the file is removed.
@@ -123,24 +139,26 @@ impl Segment {
     fn try_recycle(self, root: &Root, number: u64, salt: u32) -> Result<Segment, DiskError> {
         assert_ne!(salt, self.salt, "reusing the salt would keep the old frames valid");
         // Invalidate the old records durably before the rename, so that they cannot pass as the new segment's.
-        self.write(0, &SegmentHeader { number, salt, activation: None }.encode())?;
-        self.sync_pages(0..HEADER_BYTES).map_err(|e| self.file.error("sync", e))?;
+        let file = root.open_file(&self.path, OpenMode::Write)?;
+        file.write_at(0, &SegmentHeader { number, salt, activation: None }.encode())?;
+        self.sync_pages(0..HEADER_BYTES).map_err(|e| file.error("sync", e))?;
         let holds_frames = self.end.load(Ordering::Relaxed) > HEADER_BYTES;
         if holds_frames {
             // The old frames fail their checksums. But their values are untrusted input and could contain forged
             // frames, each with a 1 in 2^32 chance of matching the new salt.
-            write_zeros(&self.file, self.map.len() as u64)?;
+            write_zeros(&file, self.map.len() as u64)?;
         }
         // If the old frames were not all synced, some blocks are still unwritten. Writing them is not worth the I/O.
-        Segment::rename_into_place(root, self.file, self.map, number, salt, holds_frames)
+        Segment::rename_into_place(root, file, self.map, number, salt, holds_frames)
     }
 
     /// Zeroes the frames of a released segment without disk writes, if the file system supports that.
     ///
     /// Otherwise a system-wide `sync` would write these dirty pages, and stall this process and the disk meanwhile.
     pub fn discard_frames(&self) -> Result<(), DiskError> {
-        if self.file.zero_range(PAGE_BYTES as u64, (self.bytes() - PAGE_BYTES) as u64)? {
-            write_zeros(&self.file, PAGE_BYTES as u64)?;
+        let file = self.file()?;
+        if file.zero_range(PAGE_BYTES as u64, (self.bytes() - PAGE_BYTES) as u64)? {
+            write_zeros(&file, PAGE_BYTES as u64)?;
             self.end.store(HEADER_BYTES, Ordering::Relaxed);
         }
         Ok(())
@@ -158,7 +176,7 @@ impl Segment {
         root.rename(&file.path, &path)?;
         root.sync_dir(DIR)?;
         file.path = path;
-        Ok(Segment::from_parts(file, map, number, salt, is_written))
+        Ok(Segment::from_parts(root, file, map, number, salt, is_written))
     }
 
     /// Extends this unused segment to at least `bytes` and maps it again. On error its size is unchanged.
@@ -166,13 +184,13 @@ impl Segment {
         let file = root.open_file(&self.path, OpenMode::Write)?;
         file.allocate(bytes.next_multiple_of(4096))?;
         let map = map(&file)?;
-        Ok(Segment::from_parts(file, map, self.number, self.salt, false))
+        Ok(Segment::from_parts(root, file, map, self.number, self.salt, false))
     }
 
     /// Populates the page cache of an unused segment with small folios, which suit frequent syncs, and prefaults it.
     pub fn populate(&self) -> Result<(), DiskError> {
         if !self.blocks_written.load(Ordering::Relaxed) {
-            write_zeros(&self.file, self.map.len() as u64)?;
+            write_zeros(&*self.file()?, self.map.len() as u64)?;
         }
         self.prefault(self.bytes())
     }
@@ -199,7 +217,7 @@ impl Segment {
             match self.map.advise_range(Advice::PopulateWrite, at, step) {
                 Ok(()) => yield_now(),
                 Err(e) if matches!(e.raw_os_error(), Some(libc::EFAULT | libc::EHWPOISON)) => {
-                    return Err(self.file.error("prefault", e));
+                    return Err(DiskError::io(&self.path, "prefault", e));
                 }
                 Err(e) => tracing::debug!(path = self.path, error = %e, "cannot prefault segment pages"),
             }
@@ -228,7 +246,7 @@ impl Segment {
     /// Truncates the file after its last frame, as recovery would, and returns its size. No store may follow.
     pub fn truncate(&self) -> Result<u64, DiskError> {
         let bytes = self.end.load(Ordering::Acquire).next_multiple_of(PAGE_BYTES) as u64;
-        self.file.file.set_len(bytes).map_err(|e| self.file.error("truncate", e))?;
+        self.file()?.file.set_len(bytes).map_err(|e| DiskError::io(&self.path, "truncate", e))?;
         Ok(bytes)
     }
 
@@ -238,12 +256,13 @@ impl Segment {
     /// every CPU that runs this process.
     fn write(&self, at: usize, frame: &[u8]) -> Result<(), DiskError> {
         assert!(at + frame.len() <= self.bytes(), "write exceeds the segment");
-        self.file.write_at(at as u64, frame)
+        self.file()?.write_at(at as u64, frame)
     }
 
-    /// Checks that the segment's path under `root` still leads to its file.
+    /// Checks that the segment's path under `root` still leads to its file, or to any file if it is closed.
     pub fn check_path(&self, root: &Root) -> Result<(), DiskError> {
-        root.check_path(&self.path, Some(&self.file.file))
+        let open = self.file.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        root.check_path(&self.path, open.as_ref().map(|open| &open.file))
     }
 
     /// Returns the file size.

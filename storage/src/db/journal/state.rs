@@ -31,6 +31,8 @@ const SEGMENT_POLL_INTERVAL: Duration = Duration::from_micros(100);
 const SAMPLE_DIVISOR: usize = 32;
 /// The journal counts as heavily used once more than 1/8 of a segment is written.
 const HEAVY_USE_DIVISOR: usize = 8;
+/// Size of the first segment after an open. See [`Segments::next_bytes`].
+const FIRST_SEGMENT_BYTES: u64 = 64 << 10;
 /// Extra prepared segments under heavy use. On a busy disk, creating one segment can take longer than filling two.
 const EXTRA_PREPARED: usize = 3;
 /// Distance ahead of the writer at which pages are prefaulted: about 80 ms of writes at the maximum rate.
@@ -55,6 +57,12 @@ pub(super) struct Segments {
     pub prepared: VecDeque<Arc<Segment>>,
     /// Released segments of the standard size, kept for recycling.
     pub spares: Vec<Segment>,
+    /// Released segments whose files could not be removed yet.
+    pub unremoved: Vec<String>,
+    /// Total size of the segments that the writer has taken since the open.
+    pub taken_bytes: u64,
+    /// Whether no empty segment is kept until the writer takes its next one. See [`JournalState::remove_unused`].
+    pub is_paused: bool,
 }
 
 impl Segments {
@@ -72,10 +80,18 @@ impl Segments {
             .is_some_and(|(open, end)| open.syncs.load(Ordering::Relaxed).saturating_mul(RARE_SYNC_BYTES) < end)
     }
 
-    /// Returns whether records span several segments, or fill more than 1/8 of the only one.
-    fn are_heavily_used(&self) -> bool {
-        self.live.len() > 1
-            || self.last().is_some_and(|last| last.end.load(Ordering::Relaxed) > last.bytes() / HEAVY_USE_DIVISOR)
+    /// Returns whether the writer's segment has reached `standard_bytes`, and records span several segments or fill
+    /// more than 1/8 of the only one.
+    fn are_heavily_used(&self, standard_bytes: u64) -> bool {
+        self.last().filter(|last| last.bytes() as u64 >= standard_bytes).is_some_and(|last| {
+            self.live.len() > 1 || last.end.load(Ordering::Relaxed) > last.bytes() / HEAVY_USE_DIVISOR
+        })
+    }
+
+    /// Returns the size of the next new segment: twice that of all earlier ones together, up to `standard_bytes`. The
+    /// journal's disk space and memory therefore grow with its use.
+    fn next_bytes(&self, standard_bytes: u64) -> u64 {
+        self.taken_bytes.saturating_mul(2).max(FIRST_SEGMENT_BYTES).min(standard_bytes)
     }
 }
 
@@ -277,20 +293,22 @@ impl JournalState {
 
     /// Keeps the configured number of segments prepared, plus [`EXTRA_PREPARED`] under heavy use.
     ///
-    /// A prepared segment has the standard size, reads as zeros after its header, and is durable under its final name.
-    /// A preallocator thread calls this method, and its next call retries any failure.
+    /// A prepared segment reads as zeros after its header, and is durable under its final name. A preallocator thread
+    /// calls this method, and its next call retries any failure, including failed removals of released segments.
     pub fn prepare(&self) -> Result<(), StorageError> {
+        let unremoved = std::mem::take(&mut lock(&self.segments).unremoved);
+        // The release has already reported the error.
+        unremoved.into_iter().for_each(|path| drop(self.remove_released(path)));
         loop {
             let mut next_number = lock(&self.next_number);
             let is_enough = |segments: &Segments| {
-                let wanted =
-                    self.options.prepared_segments + if segments.are_heavily_used() { EXTRA_PREPARED } else { 0 };
-                segments.prepared.len() >= wanted
+                let extra = if segments.are_heavily_used(self.options.segment_bytes) { EXTRA_PREPARED } else { 0 };
+                segments.is_paused || segments.prepared.len() >= self.options.prepared_segments + extra
             };
             if is_enough(&lock(&self.segments)) {
                 break;
             }
-            let segment = self.create_segment(&mut next_number)?;
+            let segment = self.create_segment(&mut next_number, false)?;
             let rarely_synced = lock(&self.segments).are_rarely_synced();
             let ready = if rarely_synced && segment.defer_populate() { Ok(()) } else { segment.populate() };
             if let Err(error) = ready {
@@ -370,26 +388,31 @@ impl JournalState {
         (number, (number as u32).wrapping_mul((seed >> 32) as u32 | 1).wrapping_add(seed as u32))
     }
 
-    /// Creates a segment of the minimum size, for a disk that has no space for a standard one.
-    pub(super) fn create_min_segment(&self) -> Result<Arc<Segment>, StorageError> {
-        let (number, salt) = self.next_number_and_salt(&mut lock(&self.next_number));
-        Segment::create(&self.root, number, salt, SEGMENT_BYTES_MIN).map(Arc::new).map_err(disk_full)
-    }
-
-    /// Creates the next segment, by recycling a spare if there is one.
-    fn create_segment(&self, next_number: &mut u64) -> Result<Segment, DiskError> {
+    /// Creates the next segment, by recycling a spare if there is one. See [`JournalState::take_segment`].
+    fn create_segment(&self, next_number: &mut u64, may_shrink: bool) -> Result<Segment, DiskError> {
         let (number, salt) = self.next_number_and_salt(next_number);
         let spare = lock(&self.segments).spares.pop();
-        match spare {
-            Some(old) => old.recycle(&self.root, number, salt),
-            None => Segment::create(&self.root, number, salt, self.options.segment_bytes),
+        if let Some(old) = spare {
+            return old.recycle(&self.root, number, salt);
+        }
+        let mut bytes = lock(&self.segments).next_bytes(self.options.segment_bytes);
+        loop {
+            match Segment::create(&self.root, number, salt, bytes) {
+                Err(DiskError::NoSpace { .. }) if may_shrink && bytes > SEGMENT_BYTES_MIN => {
+                    bytes = (bytes / 4).next_multiple_of(SEGMENT_BYTES_MIN);
+                }
+                created => return created,
+            }
         }
     }
 
     /// Returns a segment of at least `bytes` for the writer. Takes a prepared one or creates one, and grows it if
     /// needed.
-    pub(super) fn take_segment(&self, bytes: usize) -> Result<Arc<Segment>, StorageError> {
-        let segment = self.take_or_create().map_err(disk_full)?;
+    ///
+    /// With `may_shrink`, a nearly full disk yields a smaller segment instead of an error. Puts do not use that last
+    /// space, because deletions need it.
+    pub(super) fn take_segment(&self, bytes: usize, may_shrink: bool) -> Result<Arc<Segment>, StorageError> {
+        let segment = self.take_or_create(may_shrink).map_err(disk_full)?;
         if segment.bytes() >= bytes {
             return Ok(segment);
         }
@@ -400,7 +423,7 @@ impl JournalState {
         grown.map(Arc::new).map_err(disk_full)
     }
 
-    fn take_or_create(&self) -> Result<Arc<Segment>, DiskError> {
+    fn take_or_create(&self, may_shrink: bool) -> Result<Arc<Segment>, DiskError> {
         loop {
             if let Some(segment) = lock(&self.segments).prepared.pop_front() {
                 return Ok(segment);
@@ -410,9 +433,9 @@ impl JournalState {
                 Err(TryLockError::WouldBlock) => sleep(SEGMENT_POLL_INTERVAL),
                 // A segment became ready after the check above.
                 Ok(_) if !lock(&self.segments).prepared.is_empty() => {}
-                Ok(mut next_number) => return self.create_segment(&mut next_number).map(Arc::new),
+                Ok(mut next_number) => return self.create_segment(&mut next_number, may_shrink).map(Arc::new),
                 Err(TryLockError::Poisoned(poisoned)) => {
-                    return self.create_segment(&mut poisoned.into_inner()).map(Arc::new);
+                    return self.create_segment(&mut poisoned.into_inner(), may_shrink).map(Arc::new);
                 }
             }
         }
@@ -421,7 +444,12 @@ impl JournalState {
     /// Records that the writer has moved to `segment`, and wakes the preallocator threads.
     pub(super) fn push_live(&self, segment: &Arc<Segment>, first_seq: u64) {
         let (path, bytes) = (segment.path.clone(), segment.bytes() as u64);
-        lock(&self.segments).live.push_back(LiveSegment { path, first_seq, bytes, open: Some(Arc::clone(segment)) });
+        let mut segments = lock(&self.segments);
+        segments.last().into_iter().for_each(|full| full.close_file());
+        segments.taken_bytes += bytes;
+        segments.is_paused = false;
+        segments.live.push_back(LiveSegment { path, first_seq, bytes, open: Some(Arc::clone(segment)) });
+        drop(segments);
         lock(&self.preallocators).iter().for_each(Thread::unpark);
     }
 
@@ -464,13 +492,25 @@ impl JournalState {
     fn recycle(&self, live: LiveSegment) -> Result<(), DiskError> {
         // `None` if the segment is from before this open, is still referenced by another thread, or has another size.
         let open = live.open.and_then(Arc::into_inner).filter(|_| live.bytes == self.options.segment_bytes);
-        match open.filter(|_| lock(&self.segments).spares.len() <= EXTRA_PREPARED) {
+        let wants_spare = |segments: &Segments| !segments.is_paused && segments.spares.len() <= EXTRA_PREPARED;
+        match open.filter(|_| wants_spare(&lock(&self.segments))) {
             // Frequently synced frames are already on disk, so keep their written blocks. Discard the others.
             Some(open) if is_synced_often(&open) || open.discard_frames().is_ok() => {
                 lock(&self.segments).spares.push(open);
                 Ok(())
             }
-            _ => self.root.remove(&live.path),
+            _ => self.remove_released(live.path),
+        }
+    }
+
+    /// Removes the file of a released segment. After a failure, [`JournalState::prepare`] tries again.
+    fn remove_released(&self, path: String) -> Result<(), DiskError> {
+        match self.root.remove(&path) {
+            Ok(()) | Err(DiskError::NotFound { .. }) => Ok(()),
+            Err(error) => {
+                lock(&self.segments).unremoved.push(path);
+                Err(error)
+            }
         }
     }
 
@@ -479,16 +519,26 @@ impl JournalState {
     /// Errors are ignored, because the next open does the same cleanup.
     pub(super) fn trim_on_close(&self) {
         let _sync_guard = self.lock_sync();
-        let unused = {
-            let mut segments = lock(&self.segments);
-            if let Some(last) = segments.live.back_mut() {
-                // With its new size, the segment will not be recycled.
-                last.bytes = last.open.as_ref().and_then(|open| open.truncate().ok()).unwrap_or(last.bytes);
-            }
-            let spares = std::mem::take(&mut segments.spares).into_iter().map(Arc::new);
-            std::mem::take(&mut segments.prepared).into_iter().chain(spares)
-        };
-        unused.for_each(|segment| drop(self.root.remove(&segment.path)));
+        if let Some(last) = lock(&self.segments).live.back_mut() {
+            // With its new size, the segment will not be recycled.
+            last.bytes = last.open.as_ref().and_then(|open| open.truncate().ok()).unwrap_or(last.bytes);
+        }
+        self.remove_unused();
+    }
+
+    /// Removes the prepared and spare segments, and keeps none until the writer needs its next segment.
+    pub fn remove_unused(&self) {
+        let mut segments = lock(&self.segments);
+        segments.is_paused = true;
+        let spares = std::mem::take(&mut segments.spares).into_iter().map(Arc::new);
+        let unused = std::mem::take(&mut segments.prepared).into_iter().chain(spares);
+        drop(segments);
+        unused.for_each(|segment| drop(self.remove_released(segment.path.clone())));
+    }
+
+    /// Returns the number of segments from before this open that may hold unflushed records.
+    pub fn recovered_segments(&self) -> usize {
+        lock(&self.segments).live.iter().filter(|live| live.open.is_none()).count()
     }
 
     /// Returns the total file size of the segments that may hold unflushed records.

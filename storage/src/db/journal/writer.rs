@@ -4,7 +4,7 @@ use super::frame::{self, BATCH_BYTES_MAX, batch_bytes};
 use super::header::{Activation, HEADER_BYTES};
 use super::segment::SegmentWriter;
 use super::state::JournalState;
-use super::{Op, Position};
+use super::{Op, Position, is_deletion};
 use crate::error::StorageError;
 use std::sync::Arc;
 
@@ -15,7 +15,8 @@ const PWRITE_BYTES_MAX: usize = 256 << 10;
 /// Appends to the journal. Each open journal has exactly one writer.
 pub(crate) struct JournalWriter {
     state: Arc<JournalState>,
-    tail: SegmentWriter,
+    /// `None` if the disk had no space for a segment on open, and after [`JournalWriter::close`].
+    tail: Option<SegmentWriter>,
     next_seq: u64,
     /// The highest sync watermark that is stored in the journal itself.
     recorded_synced_seq: u64,
@@ -25,7 +26,7 @@ pub(crate) struct JournalWriter {
 
 impl JournalWriter {
     /// Creates a writer that continues with record `next_seq` in `tail`, which must be live in `state`.
-    pub(super) fn new(state: Arc<JournalState>, tail: SegmentWriter, next_seq: u64) -> JournalWriter {
+    pub(super) fn new(state: Arc<JournalState>, tail: Option<SegmentWriter>, next_seq: u64) -> JournalWriter {
         JournalWriter { state, tail, next_seq, recorded_synced_seq: next_seq - 1, frame: Vec::new() }
     }
 
@@ -47,19 +48,20 @@ impl JournalWriter {
         assert!(bytes <= BATCH_BYTES_MAX, "batch exceeds the size limit");
         let bytes = bytes as usize;
         self.state.check_poison()?;
-        if self.tail.remaining() < bytes {
-            self.rotate(bytes)?;
-        }
-        let (at, salt, synced) = (self.tail.offset, self.tail.segment.salt, self.state.synced_seq());
+        let tail = match &mut self.tail {
+            Some(tail) if tail.remaining() >= bytes => tail,
+            full => full.insert(next_segment(&self.state, first_seq, bytes, is_deletion(ops))?),
+        };
+        let (at, salt, synced) = (tail.offset, tail.segment.salt, self.state.synced_seq());
         if synced + 1 == first_seq && bytes <= PWRITE_BYTES_MAX {
             // All earlier records are durable, so this one will probably be synced soon. `pwrite` makes that cheaper.
             self.frame.resize(bytes, 0);
             frame::encode(&mut self.frame, at, salt, first_seq, synced, ops);
-            self.tail.write(&self.frame).map_err(|cause| self.state.poison(cause))?;
+            tail.write(&self.frame).map_err(|cause| self.state.poison(cause))?;
         } else {
-            frame::encode(self.tail.slice(at..at + bytes), at, salt, first_seq, synced, ops);
+            frame::encode(tail.slice(at..at + bytes), at, salt, first_seq, synced, ops);
         }
-        self.tail.advance(bytes);
+        tail.advance(bytes);
         self.recorded_synced_seq = synced;
         self.next_seq = first_seq + ops.len() as u64;
         let last = self.next_seq - 1;
@@ -76,23 +78,28 @@ impl JournalWriter {
             // A failure is harmless: the records are durable without this frame.
             let _ = self.append(self.next_seq, &[]);
         }
-        // Mark the segment as full, so that any later append rotates instead of storing to the truncated file.
-        self.tail.offset = self.tail.segment.bytes();
+        // Any later append must rotate instead of storing to the truncated file.
+        self.tail = None;
         self.state.trim_on_close();
     }
 
     /// Returns whether `ops` fit in the current segment, so that appending them needs no rotation.
     pub fn has_capacity(&self, ops: &[Op<'_>]) -> bool {
-        self.tail.remaining() as u64 >= batch_bytes(ops)
+        self.tail.as_ref().is_some_and(|tail| tail.remaining() as u64 >= batch_bytes(ops))
     }
+}
 
-    /// Switches to a new segment that has space for a frame of `bytes`.
-    #[cold]
-    fn rotate(&mut self, bytes: usize) -> Result<(), StorageError> {
-        let segment = self.state.take_segment(HEADER_BYTES + bytes)?;
-        let activation = Activation { first_seq: self.next_seq, synced: self.state.synced_seq() };
-        self.tail = SegmentWriter::activate(segment, activation).map_err(|cause| self.state.poison(cause))?;
-        self.state.push_live(&self.tail.segment, activation.first_seq);
-        Ok(())
-    }
+/// Starts a segment at record `first_seq` that has space for a frame of `bytes`. See [`JournalState::take_segment`].
+#[cold]
+fn next_segment(
+    state: &JournalState,
+    first_seq: u64,
+    bytes: usize,
+    may_shrink: bool,
+) -> Result<SegmentWriter, StorageError> {
+    let segment = state.take_segment(HEADER_BYTES + bytes, may_shrink)?;
+    let activation = Activation { first_seq, synced: state.synced_seq() };
+    let tail = SegmentWriter::activate(segment, activation).map_err(|cause| state.poison(cause))?;
+    state.push_live(&tail.segment, first_seq);
+    Ok(tail)
 }

@@ -3,7 +3,6 @@
 use crate::db::background::sleep;
 use crate::db::{Db, Durability};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::mpsc::channel;
 use std::thread;
 use std::time::Duration;
 
@@ -20,14 +19,19 @@ fn full_compaction_finishes_under_concurrent_writes() {
     let tree = db.tree("t").expect("open tree");
     let put = |number: u32| tree.put(&number.wrapping_mul(0x9e37_79b1).to_be_bytes(), &[7; 500]).expect("written");
     (0..8_000).for_each(put);
-    let (stop, (done, is_done)) = (AtomicBool::new(false), channel());
+    let stop = AtomicBool::new(false);
     thread::scope(|scope| {
-        scope.spawn(|| (8_000..).take_while(|_| !stop.load(Ordering::Relaxed)).for_each(put));
-        scope.spawn(|| drop(done.send((db.compact(), db.wait_for_compaction()))));
-        let finished = is_done.recv_timeout(Duration::from_secs(120));
+        // The writer overwrites the same keys, so a slow disk does not make the compactions larger. It gives up after
+        // far more flushes than the calls need.
+        let writer = scope.spawn(|| {
+            let may_write = |_: &u32| !stop.load(Ordering::Relaxed) && db.stats().flushes < 3_000;
+            (0..8_000).cycle().take_while(may_write).for_each(put);
+            stop.load(Ordering::Relaxed)
+        });
+        let compacted = db.compact().and_then(|()| db.wait_for_compaction());
         stop.store(true, Ordering::Relaxed);
-        let (compacted, waited) = finished.expect("compaction finishes despite continuous writes");
-        compacted.and(waited).expect("compacted");
+        compacted.expect("compacted");
+        assert!(writer.join().expect("no panic"), "compaction finished only after the writes had stopped");
     });
     db.compact().expect("compacted");
     assert_eq!(db.stats().runs_max, 1, "without concurrent writes, one run remains");

@@ -173,6 +173,25 @@ fn journal_is_kept_when_a_flush_fails() {
     assert_eq!(count(kill_image(dir.path()).path()), 100);
 }
 
+#[test]
+fn deletions_are_accepted_while_failing_flushes_block_puts() {
+    let dir = tempfile::tempdir().expect("temp dir");
+    let (tables, moved) = (dir.path().join("tables"), dir.path().join("away"));
+    let db = Db::builder().memtable_bytes(1 << 20).open(dir.path()).expect("opened");
+    let [tree, _] = ["t", "other"].map(|name| db.tree(name).expect("open tree"));
+    std::fs::rename(&tables, &moved).expect("renamed");
+    // Empty values fill the memtables completely.
+    let written = (0u32..).take_while(|n| tree.put(&n.to_be_bytes(), b"").is_ok()).count();
+    (0..10u32).for_each(|n| tree.delete(&n.to_be_bytes()).expect("deleted"));
+    tree.put(b"k", b"v").expect_err("the extra memtable takes only deletions");
+    assert!(db.remove_tree("other").expect("removed"));
+    std::fs::rename(&moved, &tables).expect("renamed");
+    // The first call may still receive the error of a retry that was already running.
+    db.flush().or_else(|_| db.flush()).expect("flushed");
+    tree.put(b"k", b"v").expect("written");
+    assert_eq!(tree.range(..).count(), written - 10 + 1);
+}
+
 /// The writes made during the flush span several segments.
 #[test]
 fn journal_keeps_writes_made_during_a_flush() {

@@ -1,6 +1,6 @@
 use super::*;
 use crate::disk::DiskBuf;
-use crate::disk::mapped::Section;
+use crate::disk::mapped::{MAPPINGS_MAX, Section};
 
 fn root() -> (tempfile::TempDir, Root) {
     let dir = tempfile::tempdir().unwrap();
@@ -129,6 +129,16 @@ fn sections_match_the_file_contents() {
         assert!(!copy.is_locked());
         assert_eq!(&copy.verify(&|got| got == expected).unwrap()[..], expected);
     }
+}
+
+#[test]
+fn sections_use_a_bounded_number_of_mappings() {
+    let (dir, root) = root();
+    std::fs::write(dir.path().join("table"), [7; ALIGN]).unwrap();
+    let file = root.buffered().open_file("table", OpenMode::Read).unwrap();
+    let sections: Vec<_> = (0..MAPPINGS_MAX + 10).map(|_| Section::load(&file, 1..9).unwrap()).collect();
+    assert!(sections.iter().filter(|section| section.is_locked()).count() <= MAPPINGS_MAX);
+    assert!(sections.into_iter().all(|section| section.verify(&|bytes| bytes == [7; 8]).is_ok()));
 }
 
 #[test]

@@ -46,6 +46,7 @@ fn durable_write_succeeds_only_if_all_bytes_were_written() {
     let dir = tempfile::tempdir().unwrap();
     let disk = UringDisk::open(dir.path(), uring.clone()).unwrap();
     let file = uring.block_on(disk.open("a", OpenMode::Create)).unwrap().unwrap();
+    let file = file.file().unwrap();
     let check = |result| check_durable_write(&file, 0, 4096, result);
     assert!(check(4096).is_ok());
     assert!(matches!(check(512), Err(DiskError::ShortWrite { wanted: 4096, got: 512, .. })));

@@ -129,7 +129,7 @@ impl<D: Disk> SectionLoader<'_, D> {
             (Err(DiskError::Section { .. }), Some((expected, got))) => {
                 Err(corruption(self.path, section.range.start, expected, got))
             }
-            (mapped, _) => Ok(mapped?),
+            (mapped, _) => mapped.map_err(super::read_error),
         }
     }
 }

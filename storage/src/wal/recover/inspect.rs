@@ -5,7 +5,7 @@ pub use crate::wal::record::{DiskRecord, RecoveryPoint};
 
 use super::analyze::analyze;
 use super::segment_reader::SegmentDir;
-use crate::disk::{Disk, OpenMode};
+use crate::disk::Disk;
 use crate::error::StorageError;
 use crate::wal::Recovered;
 use crate::wal::segment::sector::Seed;
@@ -60,7 +60,7 @@ pub async fn inspect<D: Disk>(
     store_identity: [u8; 16],
     mut on_record: impl FnMut(LocatedRecord<'_>),
 ) -> Result<Inspection, StorageError> {
-    let source = SegmentDir { disk, dir, seed: Seed::new(&store_identity), mode: OpenMode::Read };
+    let source = SegmentDir { disk, dir, seed: Seed::new(&store_identity) };
     let files = source.list().await?;
     let analysis = analyze(&source, &files, &mut on_record).await?;
     let live = analysis.scanned.iter().map(|scanned| LiveSegment {

@@ -14,8 +14,6 @@ pub(super) struct SegmentDir<'a, D: Disk> {
     pub(super) disk: &'a D,
     pub(super) dir: &'a str,
     pub(super) seed: Seed,
-    /// `Write` for recovery, which keeps using the files, and `Read` for inspection.
-    pub(super) mode: OpenMode,
 }
 
 impl<D: Disk> SegmentDir<'_, D> {
@@ -29,7 +27,7 @@ impl<D: Disk> SegmentDir<'_, D> {
 
     pub(super) async fn open(&self, sequence: u64) -> Result<SegmentReader<D>, DiskError> {
         let path = format!("{}/{}", self.dir, segment::file_name(sequence));
-        let file = self.disk.open(&path, self.mode).await?;
+        let file = self.disk.open(&path, OpenMode::Read).await?;
         let size = self.disk.size(&file).await?;
         let (disk, seed) = (self.disk.clone(), self.seed);
         Ok(SegmentReader { disk, file, path, sequence, size, bytes: Vec::new(), base: 0, seed })

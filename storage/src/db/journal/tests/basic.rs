@@ -72,6 +72,47 @@ fn reopening_without_writes_adds_no_segments() {
 }
 
 #[test]
+fn full_segments_hold_no_descriptor() {
+    let dir = tempfile::tempdir().expect("temp dir");
+    let (mut journal, _) = TestJournal::open(dir.path(), 0).expect("opened");
+    let last = (0..100).map(|_| journal.put(1000)).last().expect("not empty");
+    let descriptors = std::fs::read_dir("/proc/self/fd").expect("listed");
+    let paths = descriptors.filter_map(|entry| std::fs::read_link(entry.ok()?.path()).ok());
+    let root = dir.path().canonicalize().expect("resolved");
+    assert_eq!(paths.filter(|path| path.starts_with(&root)).count(), 1);
+    journal.state.sync_to(last).expect("synced");
+}
+
+#[test]
+fn failed_removal_of_a_released_segment_is_retried() {
+    let dir = tempfile::tempdir().expect("temp dir");
+    TestJournal::open(dir.path(), 0).expect("opened").0.put(10);
+    let (journal, _) = TestJournal::open(dir.path(), 0).expect("opened");
+    // A directory in the segment's place fails the removal.
+    let released = segment_files(dir.path()).remove(0);
+    std::fs::remove_file(&released).and_then(|()| std::fs::create_dir(&released)).expect("replaced");
+    assert!(journal.state.release(1).is_err());
+    std::fs::remove_dir(&released).and_then(|()| std::fs::write(&released, b"")).expect("restored");
+    journal.state.prepare().expect("prepared");
+    assert!(!released.exists());
+}
+
+#[test]
+fn removed_empty_segments_return_only_after_the_next_rotation() {
+    let dir = tempfile::tempdir().expect("temp dir");
+    let (mut journal, _) = TestJournal::open(dir.path(), 0).expect("opened");
+    journal.state.prepare().expect("prepared");
+    journal.state.remove_unused();
+    journal.state.prepare().expect("prepared");
+    assert_eq!(segment_files(dir.path()).len(), 1);
+    for _ in 0..20 {
+        journal.put(1000);
+    }
+    journal.state.prepare().expect("prepared");
+    assert!(journal.state.prepared_counts().0 > 0);
+}
+
+#[test]
 fn oversized_batch_gets_its_own_segment() {
     let dir = tempfile::tempdir().expect("temp dir");
     let (mut journal, _) = TestJournal::open(dir.path(), 0).expect("opened");

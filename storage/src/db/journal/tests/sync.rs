@@ -105,7 +105,8 @@ fn segment_is_prewritten_only_when_syncs_are_frequent() {
     let mut journal = TestJournal { writer, state, next_seq: 1 };
     journal.state.prepare().expect("prepare one segment");
     assert_eq!(journal.state.prepared_counts(), (1, 0));
-    for _ in 0..40 {
+    // The first 58 records fill the 3 segments that are smaller than the standard size.
+    for _ in 0..58 + 40 {
         journal.put(10_000);
     }
     journal.state.prepare().expect("prepare more segments");
@@ -122,7 +123,7 @@ fn segment_is_prewritten_only_when_syncs_are_frequent() {
     // The prewritten segment keeps its records and accepts new ones.
     let all: Vec<Position> = (0..80).map(|_| journal.put(10_000)).collect();
     journal.state.sync_to(all[79]).expect("synced");
-    assert_eq!(recover(dir.path(), 0).expect("no error").0.len(), 130);
+    assert_eq!(recover(dir.path(), 0).expect("no error").0.len(), 58 + 130);
 }
 
 #[test]
