@@ -321,6 +321,7 @@ impl Db {
             super_version: ArcSwap::from_pointee(view),
             visible_seq: AtomicU64::new(next_seq - 1),
             written_bytes: AtomicU64::new(0),
+            skipped_entries: AtomicU64::new(0),
             cache: Arc::new(ShardedCache::new(options.block_cache_bytes(opened.stats.mapped_bytes), options.seed)),
             journal,
             writer: Mutex::new(Writer {
@@ -420,8 +421,9 @@ impl Db {
 
     /// Flushes the memtable and runs a full compaction, which reads and rewrites nearly all data.
     ///
-    /// Afterwards each key is stored once and deleted keys are gone, as are most values that had expired by the last
-    /// flush. Reads and writes continue meanwhile, but concurrent writes may be left uncompacted.
+    /// Afterwards each key is stored once, and deleted keys and the values that had expired before the call are gone.
+    /// Reads and writes continue meanwhile, but concurrent writes may be left uncompacted. A [`Snapshot`] or [`Range`]
+    /// keeps its files until it is dropped. An idle database returns most of this space by itself, after about 20 s.
     ///
     /// # Errors
     /// As [`Db::flush`], and any error of a compaction.
@@ -475,7 +477,8 @@ impl Db {
     ///
     /// The figures are a few milliseconds old under load, and up to 50 ms old when the database is idle.
     pub fn stats(&self) -> Stats {
-        *self.core().stats.lock().unwrap_or_else(PoisonError::into_inner)
+        let skipped_entries = self.core().skipped_entries.load(Ordering::Relaxed);
+        Stats { skipped_entries, ..*self.core().stats.lock().unwrap_or_else(PoisonError::into_inner) }
     }
 
     /// Returns the total size of the journal segments that hold unflushed records. Prepared segments are not counted.

@@ -9,6 +9,7 @@ mod pinning;
 pub(crate) mod table_factory;
 
 use crate::cache::BlockCache;
+use crate::compaction::activity::Load;
 use crate::compaction::picker::CompactionOptions;
 use crate::disk::Disk;
 use crate::error::{DiskError, StorageError};
@@ -137,6 +138,8 @@ pub struct EngineStats {
     pub flushes: u64,
     /// Number of completed compactions.
     pub compactions: u64,
+    /// Number of dead entries that scans have skipped, not counting up to 2 before each live entry.
+    pub skipped_entries: u64,
     /// Number of failed flushes and compactions.
     pub failures: u64,
     /// Number of obsolete table files that await deletion.
@@ -172,6 +175,7 @@ impl EngineStats {
             ("compacted_bytes", self.compacted_bytes),
             ("compactions", self.compactions),
             ("runs_max", count(self.runs_max)),
+            ("skipped_entries", self.skipped_entries),
             ("spare_bytes", count(self.spare_bytes)),
             ("table_bytes", self.table_bytes),
             ("tables", count(self.tables)),
@@ -220,6 +224,7 @@ pub(crate) struct EngineState<D: Disk> {
     pub(crate) compacted_bytes: Cell<u64>,
     pub(crate) compactions: Cell<u64>,
     pub(crate) failures: Cell<u64>,
+    pub(crate) skipped_entries: Rc<Cell<u64>>,
     trees: RefCell<BTreeMap<ShardId, Rc<TreeState<D>>>>,
     /// The tables of unfinished snapshots that recovery found and no receiver has taken yet.
     pub(crate) received: ReceivedTables<D>,
@@ -278,6 +283,7 @@ impl<D: Disk> Engine<D> {
             compacted_bytes: Cell::new(0),
             compactions: Cell::new(0),
             failures: Cell::new(0),
+            skipped_entries: Rc::default(),
             trees: RefCell::default(),
             received: ReceivedTables::default(),
             ids,
@@ -391,6 +397,7 @@ impl<D: Disk> Engine<D> {
             flushes: state.flushes.get(),
             compactions: state.compactions.get(),
             failures: state.failures.get(),
+            skipped_entries: state.skipped_entries.get(),
             obsolete_files: state.context.obsolete.len(),
             manifest_bytes: state.manifest.bytes(),
             ..EngineStats::default()
@@ -501,13 +508,14 @@ impl<D: Disk> EngineState<D> {
         self.purge_obsolete_files().await;
     }
 
-    /// Returns the picker options for a regular compaction. The tree's version fills in the log time.
+    /// Returns the picker options for a regular compaction. The tree fills in the log time, the load and the hold.
     pub(crate) fn compaction_options(&self) -> CompactionOptions {
         CompactionOptions {
             runs_max: self.options.runs_max,
             table_bytes: self.options.table_bytes,
             full: false,
             log_time_ms: 0,
+            load: Load::Heavy,
             hold: None,
         }
     }

@@ -18,6 +18,7 @@
 pub(crate) mod block_fetch;
 mod cache_warmup;
 pub(crate) mod compact;
+pub(crate) mod dead_data;
 mod drop_keyspace;
 mod flush;
 mod hold;
@@ -34,11 +35,13 @@ pub use crate::key::Value;
 pub use crate::key::{Direction, KeyRange};
 pub use crate::manifest::FlushPoint;
 pub use crate::tree::iter::TreeIter;
+pub use compact::FullCompaction;
 pub use hold::CompactionHold;
 pub use scrub::ScrubCursor;
 pub use snapshot::{SnapshotReceiver, TableSet};
 
 use crate::compaction::picker::Hold;
+use crate::compaction::picker::dead_data::dead_bytes;
 use crate::disk::Disk;
 use crate::engine::EngineState;
 use crate::error::StorageError;
@@ -48,7 +51,8 @@ use crate::memtable::{BorrowedValue, Memtable, Probe};
 use crate::sst::reader::{GetResult, Table};
 use crate::throttle::LevelSizes;
 use crate::tree::block_fetch::CachedFetcher;
-use crate::tree::iter::MergeIter;
+use crate::tree::dead_data::DeadDataState;
+use crate::tree::iter::{MergeIter, SkipCounters};
 use crate::util::async_mutex::AsyncMutex;
 use crate::util::pages::PagePool;
 use bytes::Bytes;
@@ -140,8 +144,9 @@ pub(crate) struct TreeState<D: Disk> {
     frozen: RefCell<Vec<FrozenMemtable>>,
     next_frozen: Cell<u64>,
     version: RefCell<Rc<Version<D>>>,
-    /// Cached result of [`Tree::needs_compaction`], with the version's health score at that time.
-    compaction_due: Cell<Option<(usize, bool)>>,
+    /// Cached result of [`Tree::needs_compaction`], with the version's health and skip scores at that time.
+    compaction_due: Cell<Option<((usize, u64), bool)>>,
+    dead_data: DeadDataState,
     /// The newest compaction hold, while any of its `holders` exists.
     hold: Cell<Option<Hold>>,
     holders: Cell<usize>,
@@ -193,6 +198,7 @@ impl<D: Disk> TreeState<D> {
             lookups_since_flush: Cell::default(),
             version: RefCell::new(Rc::new(version)),
             compaction_due: Cell::default(),
+            dead_data: DeadDataState::default(),
             hold: Cell::default(),
             holders: Cell::default(),
             is_retired: Cell::default(),
@@ -501,15 +507,20 @@ impl<D: Disk> Tree<D> {
         self.state.version.borrow().flush_point.clone()
     }
 
-    /// Whether a compaction is due. The result is cached until the tables change or new corruption is found.
+    /// Returns the index of [`Tree::flushed`], or 0 if there is none.
+    pub fn flushed_index(&self) -> u64 {
+        self.state.version.borrow().flush_point.as_ref().map_or(0, |at| at.index)
+    }
+
+    /// Whether a compaction is due. The result is cached until an input of the picker changes.
     pub fn needs_compaction(&self) -> bool {
         let version = self.state.version();
-        let health = version.health_score();
+        let scores = (version.health_score(), version.skip_score());
         match self.state.compaction_due.get() {
-            Some((cached, due)) if cached == health => due,
+            Some((cached, due)) if cached == scores => due,
             _ => {
                 let due = version.pick_compaction(&self.compaction_options()).is_some();
-                self.state.compaction_due.set(Some((health, due)));
+                self.state.compaction_due.set(Some((scores, due)));
                 due
             }
         }
@@ -559,7 +570,12 @@ impl<D: Disk> Tree<D> {
         let version = self.state.version();
         let open_error = version.open_error_in(&range);
         let merge = MergeIter::new(&memtables, &version.runs, range, direction);
-        TreeIter::new(merge, open_error, self.state.key_filter(), self.state.log_time_ms())
+        let counters = SkipCounters {
+            entries: self.engine.skipped_entries.clone(),
+            memtable_cost: self.state.dead_data.memtable_skip_cost.clone(),
+            flushed_time_ms: version.log_time_ms(),
+        };
+        TreeIter::new(merge, open_error, self.state.key_filter(), self.state.log_time_ms(), counters)
     }
 
     /// Makes `version` current, and updates the log time and the throttle's inputs.
@@ -569,10 +585,12 @@ impl<D: Disk> Tree<D> {
         self.update_compaction_inputs();
     }
 
-    /// Updates the throttle's inputs after a change of the tables or of the hold.
+    /// Updates the throttle's inputs after a change of the tables, their dead data or the hold.
     fn update_compaction_inputs(&self) {
-        let (before, now) =
-            (self.state.level_sizes.get(), self.state.version().level_sizes(&self.compaction_options()));
+        let version = self.state.version();
+        let options = version.with_log_time(&self.compaction_options());
+        let (before, now) = (self.state.level_sizes.get(), version.level_sizes(&options));
+        self.state.dead_data.dead_bytes.set(dead_bytes(&version.table_metas(), &options));
         self.state.compaction_due.set(None);
         self.state.level_sizes.set(now);
         self.engine.update_level_sizes(before, now);

@@ -232,6 +232,8 @@ pub struct WalStats {
     pub prepared: u64,
     /// Total size of the live and prepared segments, in bytes.
     pub bytes: u64,
+    /// Total size of the batches, in bytes.
+    pub written_bytes: u64,
     /// Number of batches made durable.
     pub batches: u64,
     /// Number of completed syncs, one per batch.
@@ -441,6 +443,14 @@ impl<D: Disk> Wal<D> {
     /// Changes [`WalOptions::retention_bytes`].
     pub fn set_retention(&self, bytes: u64) {
         self.shared.state.borrow_mut().options.retention_bytes = bytes;
+    }
+
+    /// Sets whether the WAL is idle: it receives few appends, and no follower needs its flushed entries.
+    ///
+    /// An idle WAL has no retention, and [`Wal::maintain`] shrinks it to 2 segments: the current one and the reserve.
+    /// Appends still work, but the second prepared segment is then written at once instead of gradually.
+    pub fn set_idle(&self, is_idle: bool) {
+        self.shared.state.borrow_mut().is_idle = is_idle;
     }
 
     /// Returns whether preparing the next segment failed, in which case the caller should stop proposing and accepting

@@ -8,6 +8,7 @@ mod db {
     mod basics;
     mod budget;
     mod child;
+    mod dead_data;
     mod descriptors;
     mod environment;
     mod footprint;

@@ -48,6 +48,7 @@ fn commands() -> Vec<(Command, &'static str)> {
             Command::Configure(SettingsChange { paused: Some(true), ..SettingsChange::default() }),
             r#"{"configure":{"replace_after_ms":null,"move_bytes_per_s":null,"paused":true}}"#,
         ),
+        (Command::Compact, r#""compact""#),
         (Command::Plan(vec![Command::Drain(NodeId(2))]), r#"{"plan":[{"drain":2}]}"#),
     ]
 }

@@ -11,7 +11,7 @@ use ringkv_wire::frame::{self, Decoder, Kind, Message};
 use ringkv_wire::hello::{ANY_STORE, HandshakeStatus, Hello, Role};
 use ringkv_wire::ids::{ClientId, ClusterId, StoreId};
 use ringkv_wire::limits::{ADMIN_REQUEST_BYTES_MAX, MESSAGE_BYTES_MAX};
-use ringkv_wire::msg::admin::{AdminReply, AdminRequest, Command};
+use ringkv_wire::msg::admin::{AdminReply, AdminRequest, Command, CompactionReport};
 use ringkv_wire::msg::node::{decode_map_reply, decode_status_reply, encode_map_request};
 use ringkv_wire::ring::topology::ClusterMap;
 use ringkv_wire::status::Status;
@@ -102,7 +102,9 @@ pub async fn call_cluster(
         for seed in seeds {
             let limit = deadline.min(Instant::now() + attempt_timeout(&request.command));
             let error = match attempt(dialer, seed, &mut cluster, request, limit).await {
-                Ok(reply @ (AdminReply::Done { .. } | AdminReply::Plan(_))) => return Ok(reply),
+                Ok(reply @ (AdminReply::Done { .. } | AdminReply::Plan(_) | AdminReply::Compaction(_))) => {
+                    return Ok(reply);
+                }
                 Ok(AdminReply::Refused(reason)) => return Err(AdminError::Refused(reason)),
                 Ok(AdminReply::Unavailable(reason)) => AdminError::OutcomeUnknown(format!("{seed}: {reason}")),
                 Ok(AdminReply::NoCluster) => AdminError::NoCluster(seed.clone()),
@@ -206,6 +208,32 @@ pub async fn fetch_status(
     match decode_status_reply(reply.body).map_err(|e| failed(e.to_string()))? {
         (header, json) if header.status == Status::Ok => Ok(json),
         (header, _) => Err(failed(header.status.to_string())),
+    }
+}
+
+/// Sends [`Command::Compact`] to `store` of the node at `to`, in one attempt of at most 10 s, and returns the progress.
+///
+/// `id` must be 64 random bits. The first request with an ID starts the work, and later ones only report on it.
+///
+/// # Errors
+/// Those of [`fetch_map`], and [`AdminError::Refused`] if the store has failed. Repeating the request is always safe.
+pub async fn compact_store(
+    dialer: &Dialer,
+    to: &Address,
+    cluster: ClusterId,
+    store: StoreId,
+    id: u64,
+) -> Result<CompactionReport, AdminError> {
+    let deadline = Instant::now() + ATTEMPT_TIMEOUT;
+    let mut socket = connect_to_store(dialer, to, cluster, store, deadline).await?;
+    let mut body = Vec::new();
+    AdminRequest { id, command: Command::Compact }.encode(&mut body);
+    let failed = |cause: String| AdminError::Unreachable(format!("{to}: {cause}"));
+    let reply = exchange(&mut socket, Kind::Admin, &body, deadline).await.map_err(|e| failed(e.to_string()))?;
+    match AdminReply::decode(&reply.body) {
+        Ok(AdminReply::Compaction(report)) => Ok(report),
+        Ok(AdminReply::Refused(reason)) => Err(AdminError::Refused(reason)),
+        _ => Err(failed("the store did not accept the request".to_owned())),
     }
 }
 

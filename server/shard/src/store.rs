@@ -281,6 +281,7 @@ impl<H: Host> Store<H> {
             if self.timing.take_periodic_tick(now) {
                 self.shards.set_loop_lag(self.timing.decay_lag());
                 self.report_progress(now);
+                self.shards.slots().for_each(|slot| self.observe_activity(now, slot));
                 self.scrub_tick(now);
                 self.repair_tick(now);
                 self.balance_leaders(now);

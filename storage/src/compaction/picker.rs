@@ -8,13 +8,17 @@
 //! compactions instead of one that rewrites the whole level.
 //!
 //! Each candidate has a score in percent of its trigger, so 100 means due. The candidate with the highest score wins.
+//! [`dead_data`] adds the candidates that return space or speed up scans.
 
+pub mod dead_data;
 mod hold;
 
 pub use hold::Hold;
 
+use crate::compaction::activity::Load;
 use crate::key::TreeKey;
 use crate::limits::LAST_LEVEL;
+use crate::sst::properties::ExpiryStats;
 use crate::util::hash::mix;
 use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
@@ -33,6 +37,9 @@ const SMALL_BASE_FLUSHES: u64 = 4;
 /// Range of the per-group flush-count trigger. It is randomized because a store flushes its trees round-robin: with a
 /// fixed trigger, all trees would compact in the same round.
 const TRIGGER_FLUSHES: RangeInclusive<u64> = 2..=6;
+/// A group with too many runs merges them within level 0 if its base-level part is this many times larger. Small
+/// flushes would otherwise rewrite a large tree again and again.
+const TINY_LEVEL0_RATIO: u64 = 64;
 /// Target number of tables in the last level, subject to the limits on table size.
 const TABLES_PER_TREE: u64 = 16;
 /// Upper limit of the target table size, in bytes.
@@ -59,8 +66,14 @@ pub struct TableMeta<'v> {
     pub tombstones: u64,
     /// Estimated bytes that the tombstones free in older tables.
     pub reclaimable_bytes: u64,
-    /// Estimated log time at which half of the entries have expired, in milliseconds.
-    pub half_expired_ms: u64,
+    /// Measured bytes that the entries delete or overwrite in older tables, or 0 before the measurement.
+    pub hidden_bytes: u64,
+    /// Expiry statistics, or `None` if no entry expires.
+    pub expiring: Option<&'v ExpiryStats>,
+    /// Cost of the dead entries that scans have skipped at this table's keys. See [`dead_data`].
+    pub skip_cost: u64,
+    /// The skip cost of the tables from which this one was compacted within its level.
+    pub inherited_skip_cost: u64,
     /// Whether the table is open and has no known corruption. A degraded table is still readable.
     pub readable: bool,
     /// Whether the filter or the index is corrupt. Lookups then use no filter, or a rebuilt index.
@@ -76,6 +89,10 @@ impl TableMeta<'_> {
     fn compensated_bytes(&self) -> u64 {
         self.bytes + self.reclaimable_bytes
     }
+
+    fn expired_bytes(&self, options: &CompactionOptions) -> u64 {
+        self.expiring.map_or(0, |expiring| expiring.expired_bytes(self.bytes, options.log_time_ms))
+    }
 }
 
 /// Parameters of the picker.
@@ -85,10 +102,12 @@ pub struct CompactionOptions {
     pub runs_max: usize,
     /// Lower limit of the target table size, in bytes.
     pub table_bytes: u64,
-    /// Whether to ignore the triggers and compact everything into the last level (full compaction).
+    /// Whether to ignore the triggers and compact everything into the last level, and remove all dead data.
     pub full: bool,
     /// Log time against which expiry is checked, in milliseconds.
     pub log_time_ms: u64,
+    /// The write load, which decides how much dead data makes a compaction due.
+    pub load: Load,
     /// The tables that a snapshot transfer needs unchanged, if any.
     pub hold: Option<Hold>,
 }
@@ -157,10 +176,13 @@ pub fn pick_compaction(tables: &[TableMeta<'_>], options: &CompactionOptions) ->
         return hold.pick(tables, options);
     }
     let base = base_level(tables, options);
-    let groups =
-        overlap_groups(tables, base).into_iter().filter_map(|group| pick_level0(tables, &group, base, options));
+    let groups = overlap_groups(tables, base).into_iter().filter_map(|group| {
+        pick_level0(tables, &group, base, options).or_else(|| dead_data::pick_group(tables, &group, base, options))
+    });
     let levels = (base..LAST_LEVEL).filter_map(|level| pick_level(tables, level, options));
-    let rewrites = tables.iter().filter_map(|table| pick_rewrite(table, options));
+    let rewrites = tables
+        .iter()
+        .filter_map(|table| pick_rewrite(table, options).or_else(|| dead_data::pick_table(tables, table, options)));
     let urgent = groups.chain(levels).chain(rewrites).max_by_key(|(score, _)| *score).map(|(_, compaction)| compaction);
     urgent.or_else(|| pick_small_tables(tables, options))
 }
@@ -205,21 +227,20 @@ fn pick_small_tables(tables: &[TableMeta<'_>], options: &CompactionOptions) -> O
 
 /// Picks a rewrite of one table within its level.
 ///
-/// A degraded table is rewritten to restore its filter or index. A last-level table is rewritten when half of it has
-/// expired, because no other compaction may touch it for a long time.
+/// A degraded table is rewritten to restore its filter or index. A table is also rewritten to remove its own dead data,
+/// because no other compaction may touch it for a long time.
 fn pick_rewrite(table: &TableMeta<'_>, options: &CompactionOptions) -> Option<(u64, Compaction)> {
-    let is_last = table.level == LAST_LEVEL;
-    let is_due = table.readable && (table.degraded || is_last && table.half_expired_ms <= options.log_time_ms);
+    let score = if table.degraded { Some(100) } else { dead_data::rewrite_score(table, options) };
     let compaction = || Compaction {
         inputs: BTreeSet::from([table.number]),
         level: table.level,
         run: table.run,
-        bottommost: is_last,
+        bottommost: table.level == LAST_LEVEL,
         trivial_move: false,
         table_bytes: u64::MAX,
         input_bytes: table.bytes,
     };
-    is_due.then(|| (100, compaction()))
+    score.filter(|_| table.readable).map(|score| (score, compaction()))
 }
 
 /// Returns the estimated compaction debt in bytes: the inputs of all overlap groups that are due, plus the amount by
@@ -289,6 +310,9 @@ fn pick_level0(
     if above.is_empty() || (score < 100 && !options.full) {
         return None;
     }
+    if !options.full && runs.len() > 1 && weight_above.saturating_mul(TINY_LEVEL0_RATIO) < bytes_below {
+        return Some((score, merge_level0(&above)));
+    }
     let all = [above, below].concat();
     let older = |t: &&TableMeta<'_>| t.level > base && all.iter().any(|input| overlap(input, t));
     let bottommost = !tables.iter().any(|t| older(&t));
@@ -326,17 +350,20 @@ fn pick_intra_level0(
     let newer: Vec<&TableMeta<'_>> = above.iter().copied().filter(|t| t.run >= newest_corrupt).collect();
     let runs: BTreeSet<u64> = newer.iter().map(|t| t.run).collect();
     let many = if options.full { 1 } else { options.runs_max };
-    let run = runs.first().copied().filter(|_| runs.len() > many)?;
-    let compaction = Compaction {
-        inputs: newer.iter().map(|t| t.number).collect(),
+    (runs.len() > many).then(|| (runs_score, merge_level0(&newer)))
+}
+
+/// Returns the compaction that merges level-0 `tables` into one, in the oldest of their runs.
+fn merge_level0(tables: &[&TableMeta<'_>]) -> Compaction {
+    Compaction {
+        inputs: tables.iter().map(|t| t.number).collect(),
         level: 0,
-        run,
+        run: tables.iter().map(|t| t.run).min().unwrap_or_default(),
         bottommost: false,
         trivial_move: false,
         table_bytes: u64::MAX,
-        input_bytes: total_bytes(&newer),
-    };
-    Some((runs_score, compaction))
+        input_bytes: total_bytes(tables),
+    }
 }
 
 /// Returns the score of an oversized level, and the compaction that rewrites the fewest next-level bytes per input
@@ -349,29 +376,37 @@ fn pick_level(tables: &[TableMeta<'_>], level: u8, options: &CompactionOptions) 
     if level_size == 0 || (score <= 100 && !options.full) {
         return None;
     }
-    // Only the next level joins in. Newer versions of these keys stay in the levels above.
-    let below = |table: &TableMeta<'_>| -> Vec<&TableMeta<'_>> {
-        tables.iter().filter(|t| t.level == level + 1 && overlap(t, table)).collect()
-    };
-    let candidates = tables.iter().filter(|t| t.level == level && t.readable).map(|table| (table, below(table)));
-    let readable = candidates.filter(|(_, below)| below.iter().all(|t| t.readable));
+    let candidates = tables.iter().filter(|t| t.level == level);
+    let readable = candidates.filter_map(|table| Some((table, next_level_inputs(tables, table)?)));
     let cost =
         |table: &TableMeta<'_>, below: &[&TableMeta<'_>]| total_bytes(below) * 100 / table.compensated_bytes().max(1);
-    let (table, below) = readable.min_by_key(|(table, below)| (cost(table, below), table.number))?;
+    let (table, _) = readable.min_by_key(|(table, below)| (cost(table, below), table.number))?;
+    Some((score, push_down(tables, table, options)?))
+}
+
+/// Returns the tables of the next level that `table` overlaps, or `None` if it or one of them is unreadable.
+fn next_level_inputs<'t, 'v>(tables: &'t [TableMeta<'v>], table: &TableMeta<'_>) -> Option<Vec<&'t TableMeta<'v>>> {
+    let below: Vec<_> = tables.iter().filter(|t| t.level == table.level + 1 && overlap(t, table)).collect();
+    (table.readable && below.iter().all(|t| t.readable)).then_some(below)
+}
+
+/// Returns the compaction that merges `table` of an intermediate level into the next level. Newer versions of its keys
+/// stay in the levels above.
+fn push_down(tables: &[TableMeta<'_>], table: &TableMeta<'_>, options: &CompactionOptions) -> Option<Compaction> {
+    let (below, level) = (next_level_inputs(tables, table)?, table.level + 1);
     let older =
-        |t: &&TableMeta<'_>| t.level > level + 1 && (overlap(t, table) || below.iter().any(|input| overlap(input, t)));
+        |t: &&TableMeta<'_>| t.level > level && (overlap(t, table) || below.iter().any(|input| overlap(input, t)));
     let bottommost = !tables.iter().any(|t| older(&t));
     let input_bytes = table.bytes + total_bytes(&below);
-    let compaction = Compaction {
+    Some(Compaction {
         inputs: below.iter().map(|t| t.number).chain([table.number]).collect(),
-        level: level + 1,
+        level,
         run: 0,
         bottommost,
         trivial_move: below.is_empty() && (table.tombstones == 0 || !bottommost),
         table_bytes: output_table_bytes(tables, input_bytes, options),
         input_bytes,
-    };
-    Some((score, compaction))
+    })
 }
 
 /// Returns the size at which to split about `bytes` of output into equal tables. A margin of 25% avoids a tiny last

@@ -13,6 +13,7 @@ mod executor;
 mod file_purge;
 mod fragmentation;
 mod full_compaction;
+mod reclaim;
 mod scheduler;
 mod subcompaction;
 mod worker;
@@ -79,6 +80,11 @@ impl JobSender {
     /// Sends `job`. If the thread has exited, the job is dropped; see [`job_result`].
     pub fn send(&self, job: Job) {
         let _ = self.jobs.send(job);
+        self.wake();
+    }
+
+    /// Makes the thread check for due work now.
+    pub fn wake(&self) {
         self.thread.unpark();
     }
 

@@ -4,7 +4,8 @@ use crate::db::Db;
 use crate::db::blocking_disk::block_on;
 use crate::db::error::Error;
 use crate::db::super_version::{DbIter, SuperVersion};
-use crate::key::{Direction, KeyRange};
+use crate::key::{Direction, KeyRange, NEVER_MS};
+use crate::tree::dead_data::skips::SkipMeter;
 use bytes::{Bytes, BytesMut};
 use std::sync::Arc;
 
@@ -29,6 +30,7 @@ pub struct Range {
     now_ms: u64,
     /// Consecutive items share this buffer, which avoids one allocation per item.
     copy_buffer: BytesMut,
+    meter: SkipMeter,
     done: bool,
 }
 
@@ -44,6 +46,7 @@ impl Range {
             iter: None,
             now_ms,
             copy_buffer: BytesMut::new(),
+            meter: SkipMeter::default(),
             done: false,
         }
     }
@@ -76,6 +79,9 @@ impl Range {
         if !self.done {
             self.done = true;
             self.done = !self.advance()?;
+            if let Some(skipped) = self.meter.finish_step() {
+                self.db.core().record_skips(&self.view.active, skipped);
+            }
         }
         Ok(!self.done)
     }
@@ -91,7 +97,9 @@ impl Range {
             Some(any) => any,
             None => block_on(iter.next())?,
         } {
-            if iter.has_value(self.now_ms) {
+            let is_live = iter.has_value(self.now_ms);
+            iter.meter_skips(&mut self.meter, is_live, NEVER_MS);
+            if is_live {
                 return Ok(true);
             }
         }

@@ -3,6 +3,7 @@
 //! A write takes the writer lock, appends to the journal, inserts into the memtable, and then publishes its sequence
 //! number to readers. Syncing and throttling happen after the lock is released.
 
+use crate::compaction::picker::dead_data::is_flush_due_for_scans;
 use crate::db::background::{Job, JobSender, sleep};
 use crate::db::error::Error;
 use crate::db::journal::{self, Op, Position, is_deletion};
@@ -14,6 +15,7 @@ use crate::error::StorageError;
 use crate::key::{NEVER_MS, Value};
 use crate::memtable::concurrent::{ConcurrentMemtable, MemtableMemory, MemtableWriter, record_bytes};
 use crate::tree::LookupKey;
+use crate::tree::dead_data::skips::Skipped;
 use arc_swap::ArcSwap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError, TryLockError, Weak};
@@ -41,6 +43,8 @@ pub(crate) struct Core {
     pub visible_seq: AtomicU64,
     /// Total size of the records written since the open.
     pub written_bytes: AtomicU64,
+    /// Number of dead entries that scans have skipped since the open.
+    pub skipped_entries: AtomicU64,
     pub cache: Arc<ShardedCache>,
     pub journal: Arc<journal::JournalState>,
     pub writer: Mutex<Writer>,
@@ -235,6 +239,25 @@ impl Core {
         self.writer.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// Takes the writer lock, unless another thread holds it.
+    pub fn try_writer(&self) -> Option<MutexGuard<'_, Writer>> {
+        match self.writer.try_lock() {
+            Ok(writer) => Some(writer),
+            Err(TryLockError::Poisoned(poisoned)) => Some(poisoned.into_inner()),
+            Err(TryLockError::WouldBlock) => None,
+        }
+    }
+
+    /// Records the skips of a scan whose view has the memtable `active`. Wakes the scheduler when a flush becomes due.
+    pub fn record_skips(&self, active: &ConcurrentMemtable, skipped: Skipped) {
+        self.skipped_entries.fetch_add(skipped.entries, Ordering::Relaxed);
+        let before = active.skip_cost.fetch_add(skipped.memtable_cost, Ordering::Relaxed);
+        let is_due = |cost| is_flush_due_for_scans(cost, active.bytes());
+        if is_due(before + skipped.memtable_cost) && !is_due(before) {
+            self.job_sender.wake();
+        }
+    }
+
     /// Runs [`Core::write`], syncs if requested, and serves the throttling delay. Returns false if `precondition`
     /// fails.
     pub fn write_blocking(
@@ -272,11 +295,7 @@ impl Core {
         if bytes > INLINE_WRITE_BYTES_MAX {
             return Ok(None);
         }
-        let mut writer = match self.writer.try_lock() {
-            Ok(writer) => writer,
-            Err(TryLockError::Poisoned(poisoned)) => poisoned.into_inner(),
-            Err(TryLockError::WouldBlock) => return Ok(None),
-        };
+        let Some(mut writer) = self.try_writer() else { return Ok(None) };
         if !self.has_capacity(&writer, ops, bytes) || !writer.journal.has_capacity(ops) {
             return Ok(None);
         }

@@ -18,7 +18,8 @@ use crate::util::pages::Pages;
 use iter::SortedRuns;
 use ringkv_wire::ids::KeyspaceId;
 use ringkv_wire::prefetch::prefetch;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use ringkv_wire::ring::hash::key_hash;
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 
 /// Words in a record header: the version; the keyspace and the previous record's offset; the lengths and the kind.
@@ -60,6 +61,8 @@ pub(crate) struct ConcurrentMemtable {
     is_sparse: bool,
     /// Sort order of the records that existed when the last iterator was created.
     order: Mutex<SortedRuns>,
+    /// Cost of the dead entries in memtables that scans have skipped while this memtable was the active one.
+    pub skip_cost: AtomicU64,
 }
 
 /// Exclusive write access to a memtable. Each memtable has exactly one writer.
@@ -161,6 +164,7 @@ impl ConcurrentMemtable {
             populated: AtomicUsize::new(if memory.is_prefaulted { usize::MAX } else { 0 }),
             is_sparse: memory.is_sparse,
             order: Mutex::default(),
+            skip_cost: AtomicU64::new(0),
         });
         (memtable.clone(), MemtableWriter { memtable, used: 1, entries: 0 })
     }
@@ -242,10 +246,19 @@ impl ConcurrentMemtable {
         }
     }
 
-    /// Returns the keys in index order. That order is pseudo-random, so any prefix is a sample of the keys.
-    pub fn unordered_keys(&self) -> impl Iterator<Item = TreeKey<'_>> {
-        let offsets = self.slots.words().iter().map(|word| word.load(Ordering::Acquire) as u32);
-        offsets.filter(|offset| *offset != 0).map(|offset| self.at(offset).key)
+    /// Returns the keys of the records at `count` evenly spaced bytes, so a large record may appear several times. An
+    /// element is `None` if its record is a tombstone or was replaced.
+    pub fn sample_by_bytes(&self, count: usize) -> Vec<Option<TreeKey<'_>>> {
+        let (used, mut at, mut samples) = (self.used.load(Ordering::Acquire), 1, Vec::with_capacity(count));
+        while at < used {
+            let StoredRecord { version, key, record, words, .. } = self.at(at as u32);
+            at += words;
+            while samples.len() * (used - 1) < (at - 1) * count {
+                let is_newest = self.newest_version(key, key_hash(key.0, key.1)) == Some(version);
+                samples.push((is_newest && record.value.is_some()).then_some(key));
+            }
+        }
+        samples
     }
 
     /// Returns the newest record of `key` whose version is at most `version`. `hash` is the key's hash.

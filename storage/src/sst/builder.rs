@@ -8,7 +8,7 @@ use crate::sst::block::{BLOCK_TARGET_MAX, BlockBuilder};
 use crate::sst::filter::FilterBuilder;
 use crate::sst::footer::{FOOTER_BYTES, Footer, Section, TABLE_VERSION, TABLE_VERSION_NO_TTL};
 use crate::sst::index::{IndexBuilder, shared_prefix_len};
-use crate::sst::properties::Properties;
+use crate::sst::properties::{ExpirySampler, Properties};
 use ringkv_wire::ids::KeyspaceId;
 use ringkv_wire::ring::hash::key_hash;
 use std::cmp::Ordering;
@@ -34,6 +34,7 @@ pub struct TableBuilder {
     index: IndexBuilder,
     filter: FilterBuilder,
     properties: Properties,
+    expiries: ExpirySampler,
 }
 
 impl TableBuilder {
@@ -56,6 +57,7 @@ impl TableBuilder {
             index: IndexBuilder::default(),
             filter: FilterBuilder::default(),
             properties: Properties::default(),
+            expiries: ExpirySampler::default(),
         }
     }
 
@@ -83,6 +85,7 @@ impl TableBuilder {
         self.block.add_estimated(key, hash, record, estimate);
         self.filter.add(self.id.filter_hash(hash));
         self.properties.add_deferring_largest(key, record);
+        self.expiries.add(key.1.len() + record.value.map_or(0, <[u8]>::len), record.expiry_ms);
         if estimate.bytes > self.block_target_bytes {
             self.close_block();
         }
@@ -168,6 +171,9 @@ impl TableBuilder {
             let filter = std::mem::take(&mut builder.filter);
             filter_partitions = if blocks > 1 { filter.finish(out) } else { 0 };
         });
+        if let Some(expiring) = &mut self.properties.expiring {
+            expiring.quantiles_ms = self.expiries.quantiles_ms();
+        }
         let properties = self.append_section(|builder, out| builder.properties.encode(out));
         let end = (self.offset() + FOOTER_BYTES as u64).next_multiple_of(ALIGN as u64);
         let (id, file_bytes) = (self.id, end);

@@ -10,7 +10,7 @@ use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 /// Size of the footer in bytes.
 pub const FOOTER_BYTES: usize = size_of::<Layout>();
 /// Newest table format version that this build reads. It is written for tables with expiring entries.
-pub const TABLE_VERSION: u16 = 3;
+pub const TABLE_VERSION: u16 = 4;
 /// Format version written for tables without expiring entries.
 pub const TABLE_VERSION_NO_TTL: u16 = 2;
 const MAGIC: [u8; 4] = *b"RKST";

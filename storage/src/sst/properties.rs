@@ -1,5 +1,10 @@
 //! SSTable properties: the key range and summary statistics of a table (`FORMAT.md` §2.4).
 
+mod expiry;
+
+pub(crate) use expiry::ExpirySampler;
+pub use expiry::{ExpiryStats, QUANTILES};
+
 use crate::key::{NEVER_MS, Record, TreeKey};
 use ringkv_wire::ids::KeyspaceId;
 use zerocopy::little_endian::{U16, U32, U64};
@@ -24,6 +29,7 @@ struct Layout {
 const _: () = assert!(size_of::<Layout>() == 64);
 
 /// On-disk expiry statistics. They follow the two boundary keys, and are present only if some entry expires.
+/// From version 4 on, the quantiles follow them.
 #[derive(Clone, Copy, FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned)]
 #[repr(C)]
 struct ExpiryLayout {
@@ -33,17 +39,6 @@ struct ExpiryLayout {
 }
 
 const _: () = assert!(size_of::<ExpiryLayout>() == 24);
-
-/// Statistics about the entries of a table that have an expiry time.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct ExpiryStats {
-    /// Number of expiring entries.
-    pub entries: u64,
-    /// Earliest expiry time, in milliseconds of log time (see [`crate::key`]).
-    pub first_ms: u64,
-    /// Latest expiry time, in milliseconds of log time.
-    pub last_ms: u64,
-}
 
 /// The key range and summary statistics of a table.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -66,10 +61,16 @@ pub struct Properties {
     largest: (KeyspaceId, Vec<u8>),
 }
 
-impl ExpiryLayout {
-    fn read(self) -> ExpiryStats {
-        ExpiryStats { entries: self.entries.get(), first_ms: self.first_ms.get(), last_ms: self.last_ms.get() }
-    }
+/// Decodes the expiry statistics of a table with `table_entries` entries.
+fn decode_expiry(section: &[u8], table_entries: u64) -> Option<ExpiryStats> {
+    let (layout, rest) = ExpiryLayout::read_from_prefix(section).ok()?;
+    let [entries, first_ms, last_ms] = [layout.entries, layout.first_ms, layout.last_ms].map(U64::get);
+    let stats = ExpiryStats { entries, first_ms, last_ms, quantiles_ms: [NEVER_MS; QUANTILES] };
+    let quantiles_ms = match rest {
+        [] => stats.interpolated_quantiles(table_entries),
+        _ => <[U64; QUANTILES]>::read_from_bytes(rest).ok()?.map(U64::get),
+    };
+    Some(ExpiryStats { quantiles_ms, ..stats })
 }
 
 impl Properties {
@@ -80,7 +81,7 @@ impl Properties {
         (2 * self.tombstones).saturating_sub(self.entries)
     }
 
-    /// Accounts for one entry. The caller must add keys in ascending order.
+    /// Accounts for one entry, except in the expiry quantiles. The caller must add keys in ascending order.
     pub fn add(&mut self, key: TreeKey<'_>, record: &Record<'_>) {
         self.add_deferring_largest(key, record);
         self.set_largest(key);
@@ -103,7 +104,12 @@ impl Properties {
         self.key_bytes += key.1.len() as u64;
         self.value_bytes += value.map_or(0, <[u8]>::len) as u64;
         if record.expires() {
-            let all = self.expiring.get_or_insert(ExpiryStats { entries: 0, first_ms: expiry_ms, last_ms: expiry_ms });
+            let all = self.expiring.get_or_insert_with(|| ExpiryStats {
+                entries: 0,
+                first_ms: expiry_ms,
+                last_ms: expiry_ms,
+                quantiles_ms: [NEVER_MS; QUANTILES],
+            });
             all.entries += 1;
             all.first_ms = all.first_ms.min(expiry_ms);
             all.last_ms = all.last_ms.max(expiry_ms);
@@ -125,16 +131,6 @@ impl Properties {
     /// Returns the largest key.
     pub fn largest(&self) -> TreeKey<'_> {
         (self.largest.0, &self.largest.1)
-    }
-
-    /// Estimates the log time, in milliseconds, at which half of all entries have expired.
-    ///
-    /// The estimate assumes evenly spread expiry times. Returns [`NEVER_MS`] if fewer than half of the entries expire.
-    pub fn half_expired_ms(&self) -> u64 {
-        let half = self.entries.div_ceil(2);
-        let Some(all) = self.expiring.filter(|all| all.entries >= half) else { return NEVER_MS };
-        let span_ms = u128::from(all.last_ms - all.first_ms);
-        all.first_ms + (span_ms * u128::from(half) / u128::from(all.entries)) as u64
     }
 
     /// Returns whether `key` lies between the smallest and the largest key, inclusive.
@@ -160,9 +156,10 @@ impl Properties {
         out.extend_from_slice(layout.as_bytes());
         out.extend_from_slice(&self.smallest.1);
         out.extend_from_slice(&self.largest.1);
-        if let Some(ExpiryStats { entries, first_ms, last_ms }) = self.expiring {
+        if let Some(ExpiryStats { entries, first_ms, last_ms, quantiles_ms }) = self.expiring {
             let [entries, first_ms, last_ms] = [entries, first_ms, last_ms].map(U64::new);
             out.extend_from_slice(ExpiryLayout { entries, first_ms, last_ms }.as_bytes());
+            out.extend_from_slice(quantiles_ms.map(U64::new).as_bytes());
         }
     }
 
@@ -172,7 +169,7 @@ impl Properties {
         let (layout, keys) = Layout::read_from_prefix(section).ok()?;
         let (smallest, rest) = keys.split_at_checked(usize::from(layout.smallest_bytes.get()))?;
         let (largest, rest) = rest.split_at_checked(usize::from(layout.largest_bytes.get()))?;
-        let expiring = if rest.is_empty() { None } else { Some(ExpiryLayout::read_from_bytes(rest).ok()?.read()) };
+        let expiring = if rest.is_empty() { None } else { Some(decode_expiry(rest, layout.entries.get())?) };
         let properties = Properties {
             entries: layout.entries.get(),
             tombstones: layout.tombstones.get(),

@@ -30,6 +30,7 @@ use crate::sst::reader::pinned::{PinnedFilter, PinnedIndex, Pinning, SectionLoad
 use crate::sst::{TableId, format_v1};
 use bytes::Bytes;
 use std::ops::Deref;
+use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Mutex, OnceLock, PoisonError, Weak};
 
 /// The identity of a table file, as recorded in the manifest.
@@ -94,6 +95,18 @@ struct SharedState {
     ///
     /// The copy stays in memory while the table is open, even when the index is unpinned and not charged to the budget.
     recovered_index: OnceLock<(StorageError, Mapped)>,
+    dead_data: Arc<DeadData>,
+}
+
+/// What the engine has learned about a table's dead data since it opened the table.
+#[derive(Default)]
+pub(crate) struct DeadData {
+    /// Bytes of older tables that this table's entries delete or overwrite, once they are measured.
+    pub hidden_bytes: OnceLock<u64>,
+    /// Cost of the dead entries that scans have skipped at keys whose newest record is in this table.
+    pub skip_cost: AtomicU64,
+    /// The skip cost of the tables from which this one was compacted within its level.
+    pub inherited_skip_cost: AtomicU64,
 }
 
 /// An open table without a file handle, which can be sent to another thread.
@@ -352,6 +365,11 @@ impl<D: Disk> Table<D> {
         self.detach().attach(disk, self.file.clone())
     }
 
+    /// Returns the in-memory state. Holding it does not keep the file alive.
+    pub(crate) fn state(&self) -> Arc<TableState> {
+        self.state.clone()
+    }
+
     /// Marks the table as removed from the manifest. Its file is queued for deletion when the last handle is dropped.
     pub fn mark_obsolete(&self) {
         self.file_ref.mark_obsolete();
@@ -496,6 +514,10 @@ impl TableState {
     /// Returns the intact copy of the index, if the index on disk is corrupt and was recovered.
     pub(super) fn recovered_index(&self) -> Option<&Mapped> {
         self.shared.recovered_index.get().map(|(_, bytes)| bytes)
+    }
+    /// Returns the record of the table's dead data.
+    pub(crate) fn dead_data(&self) -> &Arc<DeadData> {
+        &self.shared.dead_data
     }
     /// Returns the decoded footer.
     pub(crate) fn footer(&self) -> &Footer {

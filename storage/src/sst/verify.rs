@@ -43,6 +43,10 @@ pub async fn verify_table<D: Disk>(table: &Arc<Table<D>>) -> Result<(), StorageE
         }
         yielder.consume(handle.bytes as usize).await;
     }
+    // The quantiles are estimates that only schedule compactions, so any values are valid.
+    if let (Some(counted), Some(stored)) = (&mut counted.expiring, &table.properties().expiring) {
+        counted.quantiles_ms = stored.quantiles_ms;
+    }
     if counted != *table.properties() {
         let expected = format!("{:?}", table.properties());
         return Err(corruption(table.path(), table.footer().properties.range.start, expected, format!("{counted:?}")));

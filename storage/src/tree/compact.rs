@@ -1,6 +1,7 @@
 //! Compaction job: runs the compaction that the picker chose, and installs its output.
 
-use crate::compaction::picker::{Compaction, CompactionOptions};
+use crate::compaction::picker::dead_data::inherited_skip_cost;
+use crate::compaction::picker::{Compaction, CompactionOptions, TableMeta};
 use crate::disk::Disk;
 use crate::error::StorageError;
 use crate::key::{Direction, KeyRange};
@@ -14,8 +15,10 @@ use crate::tree::iter::MergeIter;
 use crate::tree::run::{LiveTable, Run};
 use crate::tree::table_output::{OpenedTables, OutputOptions, UninstalledTables, write_tables};
 use crate::tree::version::Version;
+use std::cmp::Reverse;
 use std::rc::Rc;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 /// Ratio of upper-level bytes to last-level bytes above which an idle tree needs a full compaction.
 const FULL_COMPACTION_RATIO: f64 = 1.0 / 16.0;
@@ -31,6 +34,37 @@ impl<D: Disk, W> CompactionWriter<D> for W where
 {
 }
 
+/// The stop condition of a full compaction that runs concurrently with writes.
+#[derive(Clone, Copy, Debug)]
+pub struct FullCompaction {
+    /// The flushed index at the start.
+    start_index: u64,
+    /// Steps still allowed after a new flush. Without this limit, writes could prolong the compaction forever.
+    steps_left: usize,
+}
+
+impl FullCompaction {
+    /// Starts a full compaction of the current tables of `tree`.
+    pub fn new<D: Disk>(tree: &Tree<D>) -> FullCompaction {
+        let version = tree.state.version();
+        let may_need_step = |table: &&TableMeta<'_>| table.level < LAST_LEVEL || table.expiring.is_some();
+        let steps_left = version.table_metas().iter().filter(may_need_step).count();
+        FullCompaction { start_index: tree.flushed_index(), steps_left }
+    }
+
+    /// Whether `tree` was flushed since the start.
+    pub(crate) fn was_flushed<D: Disk>(&self, tree: &Tree<D>) -> bool {
+        tree.flushed_index() > self.start_index
+    }
+
+    /// Returns whether the caller should run [`Tree::compact_fully_step`] once more, and counts that step.
+    pub fn should_continue<D: Disk>(&mut self, tree: &Tree<D>) -> bool {
+        let Some(steps_left) = self.steps_left.checked_sub(usize::from(self.was_flushed(tree))) else { return false };
+        self.steps_left = steps_left;
+        tree.can_compact_fully()
+    }
+}
+
 impl<D: Disk> Tree<D> {
     /// Runs the most urgent compaction, if one is due.
     ///
@@ -44,11 +78,11 @@ impl<D: Disk> Tree<D> {
         self.compact_with(false, self.local_writer())
     }
 
-    /// Runs a full compaction. Afterward each key is in one table and no tombstones remain, unless a table is
-    /// unreadable.
+    /// Runs a full compaction. Afterward each key is in one table, and no tombstone remains and no value that had
+    /// expired at the flush point, unless a table is unreadable or held.
     ///
-    /// This may never finish under concurrent writes. In that case, call [`Tree::compact_fully_step`] in a loop with a
-    /// stop condition.
+    /// This may never finish under concurrent writes. In that case, call [`Tree::compact_fully_step`] while
+    /// [`FullCompaction::should_continue`] returns true.
     pub fn compact_fully(&self) -> impl Future<Output = Result<(), StorageError>> + 'static {
         let tree = self.clone();
         async move {
@@ -101,11 +135,6 @@ impl<D: Disk> Tree<D> {
         self.state.version().pick_compaction(&self.compaction_options().for_full_compaction()).is_some()
     }
 
-    /// Returns the number of tables above the last level.
-    pub(crate) fn upper_table_count(&self) -> usize {
-        self.state.version().live_tables().filter(|live| live.entry.level < LAST_LEVEL).count()
-    }
-
     /// Picks and runs one compaction. Returns false if none was due.
     fn pick_and_compact(
         &self,
@@ -150,14 +179,18 @@ impl<D: Disk> Tree<D> {
             // Under a hold, level-0 output is split like a flush. One table would join all overlap groups.
             let is_split = compaction.level == 0 && self.state.hold.get().is_some();
             let (boundaries, min_table_bytes) = if is_split { self.level0_split() } else { (Vec::new(), 0) };
+            let is_older = |entry: &TableEntry| {
+                let is_below = (entry.level, Reverse(entry.run)) >= (compaction.level, Reverse(compaction.run));
+                !compaction.bottommost && is_below && !compaction.inputs.contains(&entry.file.number)
+            };
             let output = OutputOptions {
                 is_flush: false,
                 level: compaction.level,
                 run: compaction.run,
-                bottommost: compaction.bottommost,
+                is_in_older_table: before.key_predicate(is_older),
                 table_bytes: compaction.table_bytes,
                 key_filter: self.state.key_filter(),
-                log_time_ms: before.log_time_ms(),
+                log_time_ms: before.with_log_time(&self.compaction_options()).log_time_ms,
                 boundaries,
                 min_table_bytes,
             };
@@ -179,6 +212,7 @@ impl<D: Disk> Tree<D> {
                 inputs.iter().flat_map(|run| run.live_tables()).map(|live| trivially_moved(live, &compaction)).collect()
             }
         };
+        pass_on_skip_cost(before, &compaction, &added);
         let version = current.with_edit(current.flush_point.clone(), &removed, added);
         edit.apply(self.state.shard, version.to_record()).await?;
         self.install_version(version);
@@ -188,6 +222,17 @@ impl<D: Disk> Tree<D> {
             before.mark_obsolete(&self.engine, |number| removed.contains(&number));
         }
         Ok(())
+    }
+}
+
+/// Gives the output of a compaction within one level the skip cost that the compaction could not remove.
+fn pass_on_skip_cost<D: Disk>(before: &Version<D>, compaction: &Compaction, output: &[LiveTable<D>]) {
+    let mut inputs = before.table_metas();
+    inputs.retain(|input| compaction.inputs.contains(&input.number));
+    if inputs.iter().all(|input| input.level == compaction.level)
+        && let Some(Ok(table)) = output.first().map(|live| &live.table)
+    {
+        table.dead_data().inherited_skip_cost.store(inherited_skip_cost(&inputs), Ordering::Relaxed);
     }
 }
 

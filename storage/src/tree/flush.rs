@@ -121,6 +121,7 @@ impl<D: Disk> Tree<D> {
         self.engine.flushed_bytes.set(self.engine.flushed_bytes.get() + opened.bytes());
         opened.keep();
         self.install_version(version);
+        self.state.dead_data.memtable_skip_cost.set(0);
         Ok(())
     }
 
@@ -169,7 +170,7 @@ impl<D: Disk> Tree<D> {
             is_flush: true,
             level: 0,
             run,
-            bottommost: false,
+            is_in_older_table: self.state.version().key_predicate(|_| true),
             key_filter: self.state.key_filter(),
             log_time_ms,
             table_bytes: u64::MAX,

@@ -24,9 +24,16 @@ impl<D: Disk> Tree<D> {
         CompactionHold { tree: self.clone() }
     }
 
+    /// Whether a hold exists. A full compaction may then leave dead data in the tree.
+    pub fn is_held(&self) -> bool {
+        self.state.hold.get().is_some()
+    }
+
     /// Returns the picker options for a regular compaction of this tree.
     pub(super) fn compaction_options(&self) -> CompactionOptions {
-        CompactionOptions { hold: self.state.hold.get(), ..self.engine.compaction_options() }
+        let (hold, dead_data) = (self.state.hold.get(), &self.state.dead_data);
+        let (load, log_time_ms) = (dead_data.load.get(), dead_data.expiry_time_ms.get());
+        CompactionOptions { hold, load, log_time_ms, ..self.engine.compaction_options() }
     }
 
     fn set_hold(&self, hold: Option<Hold>) {

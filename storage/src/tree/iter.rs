@@ -10,9 +10,11 @@ use crate::key::{CurrentEntry, Direction, KeyFilter, KeyRange, Record, TreeKey, 
 use crate::memtable::{Memtable, MemtableIter, concurrent};
 use crate::sst::iter::readahead::{AsyncReadahead, Readahead};
 use crate::throttle::yield_budget::YieldBudget;
+use crate::tree::dead_data::skips::SkipMeter;
 use crate::tree::run::{Run, RunIter};
 use bytes::Bytes;
 use ringkv_wire::ids::KeyspaceId;
+use std::cell::Cell;
 use std::cmp::Ordering;
 use std::convert::Infallible;
 use std::rc::Rc;
@@ -279,6 +281,33 @@ impl<D: Disk, M: LocalIter> MergeIter<D, M> {
         }
     }
 
+    /// Reports the entries of the current key that a scan skips: all older versions, and the newest unless `is_live`.
+    ///
+    /// A compaction cannot remove a value that expired after `flushed_time_ms`, so its cost asks for a flush.
+    #[inline]
+    pub(crate) fn meter_skips(&self, meter: &mut SkipMeter, is_live: bool, flushed_time_ms: u64) {
+        if !is_live || self.queue.get(1).is_some_and(|second| second.same_key) {
+            self.meter_skips_slow(meter, is_live, flushed_time_ms);
+        }
+    }
+
+    #[inline(never)]
+    fn meter_skips_slow(&self, meter: &mut SkipMeter, is_live: bool, flushed_time_ms: u64) {
+        let awaits_flush = |entry: CurrentEntry<'_>| entry.record.expires() && entry.record.expiry_ms > flushed_time_ms;
+        let table = match self.current_source() {
+            Some(Source::Run(run)) if is_live || !run.current().is_some_and(awaits_flush) => run.table(),
+            _ => None,
+        };
+        let versions = 1 + self.queue.iter().skip(1).take_while(|queued| queued.same_key).count();
+        for queued in self.queue.iter().take(versions).skip(usize::from(is_live)) {
+            let read_bytes = match &self.sources[queued.source] {
+                Source::Run(run) => run.current().and_then(|entry| entry.record.value).map_or(0, <[u8]>::len),
+                _ => 0,
+            };
+            meter.skip(table.map(|table| table.dead_data()), read_bytes);
+        }
+    }
+
     /// Returns the current value as owned bytes: a copy from a memtable, or a shared slice of a table's read buffer.
     pub(crate) fn value(&self) -> Option<Bytes> {
         match self.current_source()? {
@@ -320,7 +349,18 @@ impl<D: Disk, M: LocalIter> MergeIter<D, M> {
     }
 }
 
+/// The counters to which a [`TreeIter`] reports the dead entries that it skips.
+pub(crate) struct SkipCounters {
+    pub entries: Rc<Cell<u64>>,
+    pub memtable_cost: Rc<Cell<u64>>,
+    /// Log time of the tree's flush point.
+    pub flushed_time_ms: u64,
+}
+
 /// Iterator over a consistent view of a tree, as of the iterator's creation.
+///
+/// Skipping many dead entries makes [`Tree::needs_compaction`](super::Tree::needs_compaction) or
+/// [`Tree::needs_flush_for_scans`](super::Tree::needs_flush_for_scans) true.
 pub struct TreeIter<D: Disk> {
     merge: MergeIter<D>,
     /// Set if a table that overlaps the range could not be opened, so that the result would be incomplete.
@@ -330,6 +370,8 @@ pub struct TreeIter<D: Disk> {
     /// Log time at creation. Values that had expired by then are hidden.
     log_time_ms: u64,
     yielder: YieldBudget,
+    meter: SkipMeter,
+    counters: SkipCounters,
 }
 
 impl<D: Disk> TreeIter<D> {
@@ -338,8 +380,17 @@ impl<D: Disk> TreeIter<D> {
         open_error: Option<StorageError>,
         key_filter: Option<KeyFilter>,
         log_time_ms: u64,
+        counters: SkipCounters,
     ) -> TreeIter<D> {
-        TreeIter { merge, open_error, key_filter, log_time_ms, yielder: YieldBudget::default() }
+        TreeIter {
+            merge,
+            open_error,
+            key_filter,
+            log_time_ms,
+            yielder: YieldBudget::default(),
+            meter: SkipMeter::default(),
+            counters,
+        }
     }
 
     /// Returns the next key and its newest value, or `None` at the end.
@@ -353,12 +404,22 @@ impl<D: Disk> TreeIter<D> {
         if let Some(error) = &self.open_error {
             return Err(error.clone());
         }
+        let found = self.next_live().await;
+        if let Some(skipped) = self.meter.finish_step() {
+            self.counters.entries.update(|entries| entries + skipped.entries);
+            self.counters.memtable_cost.update(|cost| cost + skipped.memtable_cost);
+        }
+        found
+    }
+
+    async fn next_live(&mut self) -> Result<Option<(KeyspaceId, Bytes, Value)>, StorageError> {
         while self.merge.next().await? {
             let Some(entry) = self.merge.current() else { break };
             let (keyspace, bytes) = (entry.key.0, entry.key.1.len());
             let visible = self.key_filter.as_ref().is_none_or(|key_filter| key_filter(entry.key));
             let Record { version, value, expiry_ms } = entry.record.as_of(self.log_time_ms);
             let value = value.filter(|_| visible);
+            self.merge.meter_skips(&mut self.meter, value.is_some(), self.counters.flushed_time_ms);
             if let Some(value) = value.and_then(|_| self.merge.value()) {
                 let key = Bytes::copy_from_slice(self.merge.current().map_or(&[], |entry| entry.key.1));
                 self.yielder.consume(bytes).await;

@@ -206,6 +206,15 @@ impl<D: Disk, A: Readahead> RunIter<D, A> {
         self.iter.as_ref().is_some_and(|iter| iter.has_value(log_time_ms))
     }
 
+    /// Returns the table of the current entry.
+    pub(crate) fn table(&self) -> Option<&Arc<Table<D>>> {
+        let at = match self.direction {
+            Direction::Forward => self.tables_done.checked_sub(1)?,
+            Direction::Reverse => self.run.live_tables.len() - self.tables_done,
+        };
+        self.run.live_tables.get(at)?.table.as_ref().ok()
+    }
+
     /// Returns the current value, which shares the read buffer.
     pub(crate) fn value(&self) -> Option<Bytes> {
         self.iter.as_ref()?.value()

@@ -30,8 +30,8 @@ pub(crate) struct OutputOptions {
     pub(crate) level: u8,
     /// Output run.
     pub(crate) run: u64,
-    /// Whether no older table overlaps the output, so that tombstones are dropped.
-    pub(crate) bottommost: bool,
+    /// Tells whether a table older than the output may have a key. If none may, the key's tombstone is dropped.
+    pub(crate) is_in_older_table: KeyFilter,
     /// Selects the keys that the tree owns. Other keys are dropped. `None` keeps all keys.
     pub(crate) key_filter: Option<KeyFilter>,
     /// Values that have expired by this log time, in milliseconds, become tombstones.
@@ -221,7 +221,7 @@ impl<'s> OutputSplitter<'s> {
         let output = self.output;
         let record = current.record.as_of(output.log_time_ms);
         let is_foreign = output.key_filter.as_ref().is_some_and(|key_filter| !key_filter(current.key));
-        if is_foreign || (record.value.is_none() && output.bottommost) {
+        if is_foreign || (record.value.is_none() && !(output.is_in_older_table)(current.key)) {
             return if self.yielder.spend(current.key.1.len()) { PutOutcome::NeedsYield } else { PutOutcome::Done };
         }
         let passed = self.skip_boundaries(current.key);

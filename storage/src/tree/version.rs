@@ -8,7 +8,7 @@ use crate::compaction::picker::{Compaction, CompactionOptions, TableMeta, debt_b
 use crate::disk::Disk;
 use crate::engine::EngineState;
 use crate::error::StorageError;
-use crate::key::{KeyRange, NEVER_MS, Record};
+use crate::key::{KeyRange, Record};
 use crate::limits::LAST_LEVEL;
 use crate::manifest::{FlushPoint, TableEntry, TreeRecord};
 use crate::sst::index::Seek;
@@ -23,6 +23,9 @@ use std::sync::atomic::Ordering::Relaxed;
 
 /// Maximum number of keys in one batch of a multi-get.
 pub(crate) const LOOKUP_BATCH_KEYS: usize = 32;
+
+/// Growth of a table's skip cost after which the picker runs again.
+const SKIP_COST_STEP: u64 = 128 << 10;
 
 /// The opened form of a tree's manifest record.
 pub(crate) struct Version<D: Disk> {
@@ -154,6 +157,7 @@ impl<D: Disk> Version<D> {
         self.live_tables()
             .map(|live| {
                 let (entry, properties) = (&live.entry, live.table.as_ref().map(|table| table.properties()));
+                let dead_data = live.table.as_ref().ok().map(|table| table.dead_data());
                 TableMeta {
                     number: entry.file.number,
                     level: entry.level,
@@ -161,7 +165,13 @@ impl<D: Disk> Version<D> {
                     bytes: entry.file.bytes,
                     tombstones: properties.map_or(0, |properties| properties.tombstones),
                     reclaimable_bytes: properties.map_or(0, |properties| properties.surplus_tombstones() * entry_bytes),
-                    half_expired_ms: properties.map_or(NEVER_MS, |properties| properties.half_expired_ms()),
+                    hidden_bytes: dead_data
+                        .and_then(|dead| dead.hidden_bytes.get().copied())
+                        .filter(|_| entry.level < LAST_LEVEL)
+                        .unwrap_or(0),
+                    expiring: properties.ok().and_then(|properties| properties.expiring.as_ref()),
+                    skip_cost: dead_data.map_or(0, |dead| dead.skip_cost.load(Relaxed)),
+                    inherited_skip_cost: dead_data.map_or(0, |dead| dead.inherited_skip_cost.load(Relaxed)),
                     readable: live.is_readable(),
                     degraded: live.is_degraded(),
                     smallest: entry.bounds.smallest(),
@@ -198,7 +208,17 @@ impl<D: Disk> Version<D> {
 
     /// Returns the most urgent compaction, if one is due.
     pub(crate) fn pick_compaction(&self, options: &CompactionOptions) -> Option<Compaction> {
-        pick_compaction(&self.table_metas(), &CompactionOptions { log_time_ms: self.log_time_ms(), ..*options })
+        pick_compaction(&self.table_metas(), &self.with_log_time(options))
+    }
+
+    /// Returns `options` with a log time that is at least that of the flush point.
+    pub(crate) fn with_log_time(&self, options: &CompactionOptions) -> CompactionOptions {
+        CompactionOptions { log_time_ms: self.log_time_ms().max(options.log_time_ms), ..*options }
+    }
+
+    /// Returns a number that grows whenever scans have added noticeably to the skip cost of a table.
+    pub(crate) fn skip_score(&self) -> u64 {
+        self.tables().map(|table| table.dead_data().skip_cost.load(Relaxed) / SKIP_COST_STEP).sum()
     }
 
     /// Returns a number that decreases whenever a table is found corrupt or degraded.
@@ -417,7 +437,7 @@ fn get_from_cached_block<D: Disk>(
 }
 
 /// Looks up a key in a table by reading its block. If the index is not pinned, reads the necessary index pages first.
-async fn get_from_table<D: Disk>(
+pub(super) async fn get_from_table<D: Disk>(
     table: &Table<D>,
     cache: &impl BlockSource,
     block: Option<usize>,

@@ -2,7 +2,7 @@
 //!
 //! A segment is pinned while it holds an unflushed entry or the start of a partly written entry. Unpinned segments
 //! outside the retention window are retired oldest first. Once that decision is durable and no reader holds the file,
-//! it is renamed for reuse or removed.
+//! it is renamed for reuse or removed. An idle WAL shrinks to the size of a new one: see [`Wal::set_idle`].
 
 use super::index::{BatchPosition, LogMetadata};
 use super::record::DiskRecord;
@@ -51,8 +51,8 @@ impl<F> SegmentPool<F> {
 /// Returns the oldest segment within `retention_bytes` before the current one. Older segments may be retired unless
 /// pinned.
 fn first_retained<D: Disk>(state: &State<D>, retention_bytes: u64) -> u64 {
-    // On a full disk, retain nothing for lagging followers.
-    let retention_bytes = if state.prepare_error.is_some() { 0 } else { retention_bytes };
+    // On a full disk, retain nothing for lagging followers. An idle WAL has none.
+    let retention_bytes = if state.prepare_error.is_some() || state.is_idle { 0 } else { retention_bytes };
     let (mut retained, mut bytes) = (state.current_sequence(), 0);
     for (sequence, segment) in state.segments.iter().rev().skip(1) {
         bytes += segment.handle.bytes;
@@ -136,7 +136,37 @@ fn next_oldest<D: Disk>(state: &State<D>) -> Option<u64> {
 pub(crate) fn needs_maintenance<D: Disk>(state: &State<D>, pool: &SegmentPool<D::File>) -> bool {
     let ready =
         state.poisoned.is_none() && state.prepare_error.is_none() && preallocation_target(state) <= pool.zeroed_bytes();
-    !ready || !pool.retired.is_empty() || next_oldest(state).is_some()
+    let has_spare = state.prepared.len() > 1 || pool.partial.is_some();
+    !ready || !pool.retired.is_empty() || next_oldest(state).is_some() || (state.is_idle && has_spare)
+}
+
+/// Returns whether the WAL is idle and its current segment is less than half full, so that it needs only the reserve.
+fn needs_only_reserve<D: Disk>(state: &State<D>) -> bool {
+    let (free_bytes, total_bytes) = state.segment_space();
+    state.is_idle && 2 * free_bytes > total_bytes
+}
+
+/// Gets rid of the second prepared segment of an idle WAL.
+///
+/// If the current segment is half full, appends would soon need that segment. The WAL then switches to it at once, so
+/// that the current one can be retired instead.
+async fn shrink<D: Disk>(wal: &Wal<D>) -> Result<(), StorageError> {
+    let (only_reserve, has_second, is_idle, oldest) = {
+        let state = wal.shared.state.borrow();
+        (needs_only_reserve(&state), state.prepared.len() > 1, state.is_idle, state.oldest)
+    };
+    if only_reserve {
+        let second = if has_second { wal.shared.state.borrow_mut().prepared.pop_back() } else { None };
+        let partial = wal.shared.retired.borrow_mut().partial.take().map(|partial| Rc::new(partial.handle));
+        for handle in second.into_iter().chain(partial) {
+            remove(&wal.shared.disk, handle).await?;
+        }
+    } else if is_idle && has_second {
+        // Only an append switches segments. This one repeats the last retirement, which changes nothing.
+        wal.shared.state.borrow_mut().should_switch = true;
+        wal.retire_segments(oldest).await?;
+    }
+    Ok(())
 }
 
 /// Builds the records that retire the segments below `oldest`: the new compacted indexes, then the new oldest segment.
@@ -160,6 +190,7 @@ pub(crate) async fn maintain<D: Disk>(wal: Wal<D>) -> Result<(), StorageError> {
         // The retirement records below may themselves need a new segment.
         prepare_and_wake(&wal).await?;
     }
+    shrink(&wal).await?;
     let oldest = next_oldest(&wal.shared.state.borrow());
     if let Some(oldest) = oldest {
         // The records must be durable before any file changes, or recovery would report a missing segment.
@@ -225,6 +256,7 @@ fn preallocation_target<D: Disk>(state: &State<D>) -> u64 {
     let ((free_bytes, total_bytes), bytes) = (state.segment_space(), state.options.segment_bytes);
     match state.prepared.len() {
         0 => bytes,
+        1 if needs_only_reserve(state) => 0,
         1 => {
             let step = (bytes / GROWTH_STEPS).next_multiple_of(ALIGN as u64);
             let target_bytes = 2 * (total_bytes - free_bytes);
@@ -238,7 +270,10 @@ async fn prepare_segments<D: Disk>(wal: &Wal<D>) -> Result<(), StorageError> {
     loop {
         let (target_bytes, can_reuse) = {
             let state = wal.shared.state.borrow();
-            (preallocation_target(&state), state.prepared.len() < PREPARED_MAX)
+            (
+                preallocation_target(&state),
+                state.prepared.len() < if needs_only_reserve(&state) { 1 } else { PREPARED_MAX },
+            )
         };
         // Prefer recycling, even ahead of need: a rename is cheap, whereas a new segment is written twice (zeros, then
         // data).

@@ -81,6 +81,10 @@ pub(crate) struct State<D: Disk> {
     pub(crate) prepared: VecDeque<Rc<SegmentFile<D::File>>>,
     /// The error from the last attempt to prepare a segment, cleared when an attempt succeeds.
     pub(crate) prepare_error: Option<DiskError>,
+    /// See [`Wal::set_idle`](super::Wal::set_idle).
+    pub(crate) is_idle: bool,
+    /// Whether the next batch starts a new segment, although the current one has space.
+    pub(crate) should_switch: bool,
     pub(crate) stream: BatchStream,
     /// Entries to copy into the next segment's header.
     pub(crate) rewrites: PendingRewrites,
@@ -117,6 +121,8 @@ impl<D: Disk> State<D> {
             oldest,
             prepared: VecDeque::new(),
             prepare_error: None,
+            is_idle: false,
+            should_switch: false,
             rewrites: PendingRewrites::default(),
             pending_headers: VecDeque::new(),
             durable: stream.next_number - 1,
@@ -316,6 +322,9 @@ impl<D: Disk> State<D> {
 
     /// Builds one batch from the front of the queue, or switches to the next segment if nothing fits.
     fn build_batch(&mut self) -> BuildResult {
+        if std::mem::take(&mut self.should_switch) && self.prepared.len() > 1 {
+            return self.switch_segment();
+        }
         let max_bytes = segment::batch_bytes(self.options.segment_bytes) as u64;
         let free_bytes = self.segment_space().0;
         let reserved = self.reserved_bytes(self.queue.front().and_then(|append| append.items.front()));
@@ -479,6 +488,7 @@ impl<D: Disk> State<D> {
         let (handle, offset) = (segment.handle.clone(), segment.end);
         let buf = self.stream.seal(builder, handle.sequence, offset, synced, flags);
         segment.end += buf.len() as u64;
+        self.stats.written_bytes += buf.len() as u64;
         assert!(segment.end <= handle.bytes);
         self.ready.push_back(SealedBatch { number, handle, offset, buf });
     }

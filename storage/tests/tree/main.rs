@@ -3,6 +3,7 @@
 mod basic;
 mod corruption;
 mod crash;
+mod dead_data;
 mod drop_tree;
 mod expiry;
 mod faults;

@@ -15,7 +15,7 @@ use ringkv_net::Dialer;
 use ringkv_net::admin::{self, AdminError};
 use ringkv_wire::address::Address;
 use ringkv_wire::ids::ClusterId;
-use ringkv_wire::msg::admin::{AdminReply, Command, PlanReport};
+use ringkv_wire::msg::admin::{AdminReply, Command, CompactionReport, PlanReport};
 use ringkv_wire::ring::topology::NodeState;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
@@ -183,6 +183,12 @@ impl Admin {
     /// Fetches the map that a store of `map` has, in one attempt. The error is the cause.
     pub async fn store_map(&self, map: &ClusterMap, store: StoreId) -> Result<ClusterMap, String> {
         self.ask_store(map, store, async |to| admin::fetch_store_map(&self.dialer, to, map.cluster, store).await).await
+    }
+
+    /// Starts the compaction `id` on a store, or fetches its progress, in one attempt. The error is the cause.
+    pub async fn compact_store(&self, store: StoreId, id: u64) -> Result<CompactionReport, String> {
+        let ask = async |to: &Address| admin::compact_store(&self.dialer, to, self.map.cluster, store, id).await;
+        self.ask_store(&self.map, store, ask).await
     }
 
     async fn ask_store<T>(

@@ -6,6 +6,7 @@
 
 mod admin;
 mod cluster;
+mod compact;
 mod demo;
 mod keyspace;
 mod kv;
@@ -106,6 +107,12 @@ enum Command {
     /// The cluster is at rest when no move is running or pending.
     #[command(after_long_help = EXIT_CODES)]
     Moves(moves::MovesArgs),
+    /// Return the disk space of deleted and overwritten data now, on every replica.
+    ///
+    /// Each store flushes its replicas, compacts them fully and shrinks its WAL, while it keeps serving. This rewrites
+    /// up to all data. An idle cluster returns most of the space by itself within a minute.
+    #[command(after_long_help = compact::EXIT_CODES)]
+    Compact(compact::CompactArgs),
     /// Inspect the write-ahead log of a stopped node's store.
     #[command(subcommand)]
     Wal(offline::wal::WalCommand),
@@ -156,6 +163,7 @@ impl Command {
             | Command::Node(Group { cluster, .. }) => Some(cluster),
             Command::Plan(args) => Some(&args.cluster),
             Command::Moves(args) => Some(&args.cluster),
+            Command::Compact(args) => Some(&args.cluster),
             Command::Demo(_) | Command::Wal(_) | Command::Sst(_) | Command::Repair(_) => None,
         }
     }
@@ -219,6 +227,7 @@ async fn run(command: Command) -> anyhow::Result<ExitCode> {
         Command::Node(Group { command, cluster }) => node::run(command, &cluster).await,
         Command::Plan(args) => plan::run(args).await,
         Command::Moves(args) => moves::run(args).await,
+        Command::Compact(args) => compact::run(args).await,
         Command::Wal(command) => offline::wal::run(command).await,
         Command::Sst(command) => offline::sst::run(command).await,
         Command::Repair(args) => offline::repair::run(args).await,
@@ -325,6 +334,7 @@ mod tests {
             "moves pause --seeds a:1",
             "get --keyspace a key",
             "node list --counters",
+            "compact --node 1,db2 --node n3 --timeout 10m --json",
             "get --seeds 127.0.0.1:1,localhost:2,[::1]:3 key",
             "put --seeds 127.0.0.1:1 key -",
             "delete --seeds 127.0.0.1:1 key",

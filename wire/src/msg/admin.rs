@@ -1,6 +1,7 @@
 //! Commands that change or inspect a cluster, and their replies (PROTOCOL.md §6.7).
 //!
-//! The bodies are JSON. Any store accepts a request and forwards it to the leader of the meta group.
+//! The bodies are JSON. Any store accepts a request and forwards it to the leader of the meta group, except
+//! [`Command::Compact`].
 
 use crate::codec::{WireError, decode_json, encode_json};
 use crate::entry::check_limit;
@@ -62,6 +63,9 @@ pub enum Command {
     Configure(SettingsChange),
     /// Returns the moves that would follow these commands, and changes nothing. The list may be empty.
     Plan(Vec<Command>),
+    /// Removes all dead data from the replicas of the receiving store. The store replies at once, and works in the
+    /// background. A request with the same ID returns the progress.
+    Compact,
 }
 
 /// The options of a new cluster.
@@ -97,12 +101,31 @@ pub enum AdminReply {
     },
     /// The result of [`Command::Plan`].
     Plan(PlanReport),
+    /// The result of [`Command::Compact`].
+    Compaction(CompactionReport),
     /// The command was not applied, and a retry will not help. The text gives the cause and a remedy.
     Refused(String),
     /// The outcome is unknown, for the given reason. The sender should retry with the same request ID.
     Unavailable(String),
     /// The node has not founded or joined a cluster yet. The command was not applied.
     NoCluster,
+}
+
+/// The progress of [`Command::Compact`] on one store.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CompactionReport {
+    /// Whether the store has finished.
+    pub done: bool,
+    /// The number of replicas that the store had when the work started.
+    pub replicas: usize,
+    /// The number of those replicas that still wait or are being compacted.
+    pub replicas_left: usize,
+    /// The size of the store's tables and WAL when it first received the request, in bytes.
+    pub bytes_before: u64,
+    /// Their current size, in bytes.
+    pub bytes: u64,
+    /// The replicas that could not be compacted, each with its shard, the cause and a remedy.
+    pub skipped: Vec<String>,
 }
 
 /// The replica moves of a cluster.

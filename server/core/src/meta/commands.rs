@@ -102,6 +102,7 @@ pub(super) fn apply(map: &mut ClusterMap, command: &Command, health: &Health) ->
             Ok(format!("the settings are now {:?}", map.settings))
         }
         Command::Plan(_) => refuse("a plan cannot assume another plan"),
+        Command::Compact => refuse("a plan cannot assume a compaction, which moves no replicas"),
     }
 }
 

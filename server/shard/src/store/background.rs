@@ -12,16 +12,21 @@ mod compact;
 mod cpu_throttle;
 mod flush;
 mod flush_schedule;
+mod manual_compaction;
 mod purge;
+mod reclaim;
 mod scrub;
 mod write_throttle;
 
 use self::cpu_throttle::CpuThrottle;
+use self::manual_compaction::{ManualCompaction, ManualStep};
 use self::purge::DroppedKeyspaces;
+use self::reclaim::WalActivity;
 use self::scrub::Scrub;
 use self::write_throttle::WriteThrottle;
 use crate::host::Host;
 use crate::store::Store;
+use ringkv_storage::compaction::activity::Activity;
 use ringkv_storage::error::{DiskError, StorageError};
 use ringkv_wire::ids::Now;
 
@@ -32,6 +37,8 @@ const NO_SPACE_NS: u64 = 12_000_000_000;
 #[derive(Default)]
 pub(super) struct Background {
     scrub: Scrub,
+    manual: ManualCompaction,
+    wal_activity: WalActivity,
     pub(super) dropped: DroppedKeyspaces,
     /// The end of the WAL when the last flush of any shard started, bytes.
     flush_position: u64,
@@ -78,8 +85,10 @@ pub(super) struct Maintenance {
     flushing: bool,
     /// Earliest time to retry after a failed flush, boot ns.
     flush_from_ns: u64,
-    /// Time of the last flush, or of opening if there was none, boot ns.
-    last_flush_ns: u64,
+    /// The times of the last write and the last flush, on the boot clock.
+    activity: Activity,
+    /// The shard's part of a compaction that an operator requested, until it is finished.
+    manual: Option<ManualStep>,
     /// A compaction is running.
     compacting: bool,
     /// A full compaction is in progress. It consists of several steps, each a separate task.
@@ -93,7 +102,7 @@ pub(super) struct Maintenance {
 impl Maintenance {
     /// Creates the state of a shard that was opened at `now`.
     pub(super) fn new(now: Now) -> Maintenance {
-        Maintenance { last_flush_ns: now.boot_ns, ..Maintenance::default() }
+        Maintenance { activity: Activity::new(now.boot_ns / 1_000_000), ..Maintenance::default() }
     }
 
     pub(super) fn is_compacting(&self) -> bool {

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 const MIB: u64 = 1 << 20;
 const OPTIONS: CompactionOptions =
-    CompactionOptions { runs_max: 8, table_bytes: 8 * MIB, full: false, log_time_ms: 0, hold: None };
+    CompactionOptions { runs_max: 8, table_bytes: 8 * MIB, full: false, log_time_ms: 0, load: Load::Heavy, hold: None };
 
 fn meta<'v>(number: u64, level: u8, run: u64, mib: u64, keys: (&'v [u8], &'v [u8])) -> TableMeta<'v> {
     let key = |key| (KeyspaceId(1), key);
@@ -17,7 +17,10 @@ fn meta<'v>(number: u64, level: u8, run: u64, mib: u64, keys: (&'v [u8], &'v [u8
         bytes: mib * MIB,
         tombstones: 0,
         reclaimable_bytes: 0,
-        half_expired_ms: u64::MAX,
+        hidden_bytes: 0,
+        expiring: None,
+        skip_cost: 0,
+        inherited_skip_cost: 0,
         readable: true,
         degraded: false,
         smallest,
@@ -211,7 +214,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(128))]
     #[test]
     fn compaction_terminates_and_preserves_level_invariants(flushes in prop::collection::vec(prop::collection::btree_set(any::<u8>(), 1..20), 1..40)) {
-        let options = CompactionOptions { runs_max: 3, table_bytes: 3, full: false, log_time_ms: 0, hold: None };
+        let options = CompactionOptions { runs_max: 3, table_bytes: 3, full: false, log_time_ms: 0, load: Load::Heavy, hold: None };
         let (mut tables, mut next) = (Vec::new(), 0);
         for (run, flush) in (1u64..).zip(&flushes) {
             next += 1;
@@ -252,4 +255,52 @@ fn degraded_table_is_rewritten_in_its_level() {
     assert_eq!(picked(&[table, below]), Some((vec![4], 5, false, false)));
     table.readable = false;
     assert_eq!(picked(&[table, below]), None, "an unreadable table is not rewritten");
+}
+
+fn picked_at(load: Load, tables: &[TableMeta<'_>]) -> Option<(Vec<u64>, u8)> {
+    let compaction = pick_compaction(tables, &CompactionOptions { load, log_time_ms: 100, ..OPTIONS })?;
+    Some((compaction.inputs.into_iter().collect(), compaction.level))
+}
+
+#[test]
+fn hidden_bytes_must_pay_for_the_rewrite() {
+    let (low, high) = (meta(1, 6, 0, 200, (b"a", b"m")), meta(2, 6, 0, 200, (b"n", b"z")));
+    let hiding = |mib| [TableMeta { hidden_bytes: mib * MIB, ..meta(3, 0, 1, 1, (b"b", b"c")) }, low, high];
+    assert_eq!(picked_at(Load::Idle, &hiding(1)), None);
+    assert_eq!(picked_at(Load::Idle, &hiding(20)), Some((vec![1, 3], 6)));
+    assert_eq!(picked_at(Load::Light, &hiding(20)), None);
+    assert_eq!(picked_at(Load::Heavy, &hiding(120)), Some((vec![1, 3], 6)));
+    let intermediate = TableMeta { level: 5, run: 0, ..hiding(20)[0] };
+    assert_eq!(picked_at(Load::Idle, &[intermediate, low, high]), Some((vec![1, 3], 6)));
+    assert_eq!(picked_at(Load::Light, &[intermediate, low, high]), None);
+}
+
+#[test]
+fn expired_values_are_removed_within_their_level() {
+    let quantiles_ms = std::array::from_fn(|at| if at < 10 { 100 } else { u64::MAX });
+    let stats = ExpiryStats { entries: 1, first_ms: 100, last_ms: 100, quantiles_ms };
+    let base = meta(1, 6, 0, 200, (b"a", b"z"));
+    let above = TableMeta { expiring: Some(&stats), ..meta(2, 0, 1, 10, (b"a", b"z")) };
+    assert_eq!(picked_at(Load::Heavy, &[above, base]), None, "31% has expired");
+    assert_eq!(picked_at(Load::Light, &[above, base]), Some((vec![2], 0)));
+    assert_eq!(picked_at(Load::Idle, &[TableMeta { expiring: Some(&stats), ..base }]), Some((vec![1], 6)));
+}
+
+#[test]
+fn skip_cost_buys_the_cheapest_compaction_that_helps() {
+    let base = meta(1, 6, 0, 200, (b"a", b"z"));
+    let run = |run, cost_mib| TableMeta { skip_cost: cost_mib * MIB, ..meta(1 + run, 0, run, 1, (b"b", b"c")) };
+    assert_eq!(picked_at(Load::Heavy, &[run(2, 2), run(1, 0), base]), None);
+    assert_eq!(picked_at(Load::Heavy, &[run(2, 3), run(1, 0), base]), Some((vec![2, 3], 0)));
+    assert_eq!(picked_at(Load::Heavy, &[run(2, 0), run(1, 100), base]), None, "the oldest run hides base entries");
+    assert_eq!(dead_data::inherited_skip_cost(&[run(2, 3), run(1, 100)]), 100 * MIB);
+    let merged = TableMeta { inherited_skip_cost: 100 * MIB, ..run(1, 102) };
+    assert_eq!(picked_at(Load::Heavy, &[merged, base]), Some((vec![1, 2], 6)));
+}
+
+#[test]
+fn tiny_flushes_do_not_rewrite_a_large_base() {
+    let tiny = |run| TableMeta { bytes: 4096, ..meta(1 + run, 0, run, 0, (b"a", b"z")) };
+    let tables: Vec<_> = (1..=8).rev().map(tiny).chain([meta(1, 6, 0, 200, (b"a", b"z"))]).collect();
+    assert_eq!(picked(&tables), Some(((2..=9).collect(), 0, false, false)));
 }

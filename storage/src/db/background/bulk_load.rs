@@ -1,6 +1,6 @@
 //! Bulk-load detection, which defers compaction while a load is running.
 //!
-//! Compaction speeds up reads and reclaims the space of overwritten keys. A bulk load has neither reads nor overwrites.
+//! Compaction speeds up reads and reclaims the space of dead data. A bulk load has neither reads nor dead data.
 //! Compacting during a load would take CPU from the writer and from flushes, and the next compaction would rewrite the
 //! result. The load's sorted runs therefore accumulate, up to a limit, and are compacted once.
 
@@ -19,7 +19,9 @@ const RUNS_MAX: usize = 64;
 const TABLES_MAX: usize = 128;
 /// Maximum total table size. The eventual compaction needs the same amount of free disk space.
 const BYTES_MAX: u64 = 2 << 30;
-/// Number of keys per memtable that are checked against the tables' filters, to estimate the share of overwrites.
+/// Maximum share of the tables that may be deleted or expired data, in percent.
+const DEAD_PERCENT_MAX: u64 = 25;
+/// Number of samples per memtable that are checked against the tables' filters, to estimate the share of new bytes.
 const SAMPLES: usize = 128;
 /// Minimum number of new keys among the samples of a bulk load. A filter has a false-positive rate of 1/256, so 64 runs
 /// make about 28 of 128 new keys look present.
@@ -39,9 +41,9 @@ impl BulkLoadDetector {
     /// Samples the memtable that is about to be flushed, to decide whether it is part of a bulk load.
     pub fn sample_memtable<D: Disk>(&mut self, tree: &Tree<D>, memtable: &ConcurrentMemtable) {
         let tables = tree.current_version();
-        let samples = memtable.unordered_keys().take(SAMPLES).map(|(keyspace, key)| LookupKey::new(keyspace, key));
-        let (all, new) = samples.fold((0, 0), |(all, new), key| (all + 1, new + usize::from(!tables.may_contain(key))));
-        self.is_bulk_load = all == SAMPLES && new >= NEW_KEYS_MIN;
+        let samples = memtable.sample_by_bytes(SAMPLES).into_iter().flatten();
+        let new = samples.filter(|&(keyspace, key)| !tables.may_contain(LookupKey::new(keyspace, key))).count();
+        self.is_bulk_load = memtable.entries() >= SAMPLES && new >= NEW_KEYS_MIN;
     }
 
     /// Records whether `reader_tables` has been read since the previous call.
@@ -58,8 +60,9 @@ impl BulkLoadDetector {
             return false;
         }
         let tables = tree.current_version();
-        let bytes = tables.live_tables().map(|live| live.entry.file.bytes).sum();
-        within_defer_limits(tree.run_count(), tables.live_tables().count(), bytes)
+        let bytes: u64 = tables.live_tables().map(|live| live.entry.file.bytes).sum();
+        tree.dead_bytes() <= bytes / 100 * DEAD_PERCENT_MAX
+            && within_defer_limits(tree.run_count(), tables.live_tables().count(), bytes)
     }
 
     /// Returns how many of `runs` count toward write throttling.
@@ -83,12 +86,16 @@ mod tests {
     use crate::engine::{Engine, EngineOptions};
     use crate::key::NEVER_MS;
     use crate::memtable::concurrent::MemtableMemory;
+    use crate::sst::block::compression::Compression;
     use crate::tree::FlushPoint;
+    use crate::util::hash::mix;
     use bytes::Bytes;
     use ringkv_wire::ids::{KeyspaceId, ShardId};
     use std::sync::Arc;
 
     const KEYSPACE: KeyspaceId = KeyspaceId(1);
+    /// Milliseconds of a load per flush.
+    const ROUND: u64 = 200;
 
     fn memtable(keys: impl Iterator<Item = u32>) -> Arc<ConcurrentMemtable> {
         let (memtable, mut memtable_writer) = ConcurrentMemtable::new(MemtableMemory::new(1 << 20), 7);
@@ -135,6 +142,64 @@ mod tests {
         reader_tables.mark_read();
         detector.observe_reads(&reader_tables, now);
         assert!(!detector.should_defer(&tree, now, now), "a read ends the deferral");
+    }
+
+    /// Runs a load of 30 flushes without reads, as the scheduler would. `write` returns the writes of one
+    /// millisecond: a key, a value size or `None` for a delete, and an expiry.
+    ///
+    /// Returns the peak table size, and the bytes compacted.
+    fn run_load(write: impl Fn(u64) -> Vec<(u64, Option<usize>, u64)>) -> (u64, u64) {
+        let (compression, bottommost_compression) = (Compression::None, Compression::None);
+        let options = EngineOptions { compression, bottommost_compression, ..EngineOptions::default() };
+        let engine = block_on(Engine::open(FaultDisk::new(1), "e", options)).expect("opened");
+        let (tree, now, mut detector) = (engine.tree(ShardId(1)), Instant::now(), BulkLoadDetector::default());
+        let (mut seq, mut peak_bytes) = (0, 0);
+        for round in 0..30 {
+            let (memtable, mut writer) = ConcurrentMemtable::new(MemtableMemory::new(1 << 20), 7);
+            for (number, bytes, expiry_ms) in (round * ROUND..(round + 1) * ROUND).flat_map(&write) {
+                let (key, value) = (mix(number).to_be_bytes(), bytes.map(|bytes| Bytes::from(vec![7; bytes])));
+                seq += 1;
+                writer.write(seq, (KEYSPACE, &key), LookupKey::new(KEYSPACE, &key).hash, value.as_deref(), expiry_ms);
+                match value {
+                    Some(value) => tree.put_with_expiry(seq, KEYSPACE, &key, value, expiry_ms),
+                    None => tree.delete(seq, KEYSPACE, &key),
+                }
+            }
+            detector.sample_memtable(&tree, &memtable);
+            let at = FlushPoint { index: seq, log_time_ms: (round + 1) * ROUND, ..FlushPoint::default() };
+            block_on(tree.flush(at, Vec::new())).expect("flushed");
+            peak_bytes = peak_bytes.max(tree.table_bytes());
+            loop {
+                if tree.needs_compaction() && !detector.should_defer(&tree, now, now) {
+                    block_on(tree.compact()).expect("compacted");
+                } else if tree.needs_measurement() {
+                    block_on(tree.measure_hidden_bytes());
+                } else {
+                    break;
+                }
+            }
+        }
+        (peak_bytes, engine.stats().compacted_bytes)
+    }
+
+    #[test]
+    fn load_of_short_lived_data_keeps_a_small_multiple_of_the_live_bytes() {
+        // Each load keeps the large values of 2 rounds alive, which are about 400 kB. Without compaction it needs 6 MB.
+        const LIFE: u64 = 2 * ROUND;
+        let small = |n: u64| (0..3).map(move |at| ((n + 1) << 20 | at, Some(0), NEVER_MS));
+        let check = |name: &str, (peak_bytes, _)| assert!(peak_bytes < 2_400_000, "{name}: {peak_bytes} bytes");
+        check("TTL", run_load(|n| vec![(n, Some(1_000), n + LIFE)]));
+        check("mixed TTLs", run_load(|n| vec![(n, Some(1_000), n + if n % 20 == 0 { 1 << 40 } else { LIFE })]));
+        let deletes = |n: u64| n.checked_sub(LIFE).map(|old| (old, None, NEVER_MS));
+        check("deletes", run_load(|n| small(n).chain([(n, Some(1_000), NEVER_MS)]).chain(deletes(n)).collect()));
+        check("overwrites", run_load(|n| small(n).chain([(n % LIFE, Some(1_000), NEVER_MS)]).collect()));
+    }
+
+    #[test]
+    fn real_bulk_load_is_not_compacted_even_with_a_long_ttl() {
+        for expiry_ms in [NEVER_MS, 1 << 40] {
+            assert_eq!(run_load(|n| vec![(n, Some(1_000), expiry_ms)]).1, 0);
+        }
     }
 
     #[test]

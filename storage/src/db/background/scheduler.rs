@@ -3,12 +3,14 @@
 //! At most one flush and one compaction run at a time, concurrently. A worker thread writes the flush's tables. Between
 //! polls, the loop accepts jobs, publishes new tables to readers, and updates the write throttle and the statistics.
 
+use crate::compaction::activity::Load;
 use crate::db::DbOptions;
 use crate::db::background::bulk_load::BulkLoadDetector;
 use crate::db::background::executor::PARK_TIMEOUT;
 use crate::db::background::file_purge::FilePurger;
 use crate::db::background::fragmentation::compact_while_fragmented;
 use crate::db::background::full_compaction::FullCompaction;
+use crate::db::background::reclaim::Reclaimer;
 use crate::db::background::worker::{TableInput, TableWorker};
 use crate::db::background::{
     Job, LocalExecutor, OpenedSender, Preallocator, Reply, checkpoint, release_segments, subcompaction,
@@ -46,8 +48,6 @@ const TREE: ShardId = ShardId(0);
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 /// Limit of the exponential backoff for compactions. On a nearly full disk, every attempt fills the disk again.
 const COMPACTION_RETRY_MAX: Duration = Duration::from_secs(60);
-/// After this long without a flush, a full compaction starts if it would reclaim enough space.
-const IDLE_COMPACTION_DELAY: Duration = Duration::from_secs(30);
 /// Maximum number of extra threads per compaction. Each opens its own files and holds keys in memory.
 const SUBCOMPACTION_THREADS_MAX: usize = 3;
 /// Interval between updates of the write delay.
@@ -94,6 +94,7 @@ pub(crate) struct Scheduler<D: Disk> {
     full_compaction: Option<FullCompaction>,
     bulk_load: BulkLoadDetector,
     purger: FilePurger,
+    reclaimer: Reclaimer,
     /// Callers that wait until no compaction is pending.
     compaction_waiters: Vec<Reply>,
     /// Callers whose full compaction has not started yet.
@@ -171,6 +172,7 @@ impl<D: Disk<File = FileHandle>> Scheduler<D> {
             full_compaction,
             bulk_load: BulkLoadDetector::default(),
             purger: FilePurger::new(now),
+            reclaimer: Reclaimer::new(now),
             compaction_waiters,
             compact_all_waiters,
             pending_drops,
@@ -199,6 +201,8 @@ impl<D: Disk<File = FileHandle>> Scheduler<D> {
         };
         while self.drain_mailbox(mailbox) {
             let now = Instant::now();
+            // A full compaction keeps its expiry time. It would never end while values keep expiring.
+            self.reclaimer.tick(&core, &self.tree, self.full_compaction.is_none(), now);
             self.start_jobs(&core, now);
             if self.purger.start_if_due(&self.engine, now) {
                 self.executor.waker.wake_by_ref();
@@ -285,7 +289,8 @@ impl<D: Disk<File = FileHandle>> Scheduler<D> {
         }
     }
 
-    /// Fills the compaction slot. In order of priority: drop removed trees, repin, full compaction, normal compaction.
+    /// Fills the compaction slot. In order of priority: drop removed trees, repin, full compaction, normal compaction,
+    /// measure hidden bytes.
     fn start_compaction(&mut self, core: &Core, now: Instant) {
         // A flush may have just finished and freed a CPU.
         self.update_idle_cpus();
@@ -300,12 +305,19 @@ impl<D: Disk<File = FileHandle>> Scheduler<D> {
                 repin.await;
                 Ok(())
             })
-        } else if self.continue_full_compaction(core, now) {
+        } else if self.continue_full_compaction(core) {
             Box::pin(tree.compact_with(true, table_writer))
         } else if tree.needs_compaction() && !self.is_compaction_deferred(now) {
             Box::pin(tree.compact_with(false, table_writer))
         } else {
-            return self.notify_compaction_waiters(core);
+            self.notify_compaction_waiters(core);
+            if !tree.needs_measurement() {
+                return;
+            }
+            Box::pin(async move {
+                tree.measure_hidden_bytes().await;
+                Ok(())
+            })
         };
         // Any job but a repin triggers a new check. Otherwise an unreadable table would be retried forever.
         self.repin_checked_at = self.repin_checked_at.filter(|_| repin_now);
@@ -324,10 +336,10 @@ impl<D: Disk<File = FileHandle>> Scheduler<D> {
     ///
     /// Completes a finished full compaction and queues its replies. Starts a new one if a caller requested it, or if it
     /// is worthwhile and the database is idle or a caller waits for compaction.
-    fn continue_full_compaction(&mut self, core: &Core, now: Instant) -> bool {
+    fn continue_full_compaction(&mut self, core: &Core) -> bool {
         loop {
             if let Some(full_compaction) = &mut self.full_compaction {
-                if full_compaction.should_continue(&self.tree, self.flushed_seq) {
+                if full_compaction.should_continue(&self.tree) {
                     return true;
                 }
                 let done = self.full_compaction.take().into_iter().flat_map(|full_compaction| full_compaction.replies);
@@ -335,7 +347,7 @@ impl<D: Disk<File = FileHandle>> Scheduler<D> {
                 self.publish_stats(core, memtable_bytes(&core.super_version.load()));
                 self.executor.waker.wake_by_ref();
             }
-            let is_idle = self.idle_since.is_some_and(|since| now.duration_since(since) > IDLE_COMPACTION_DELAY);
+            let is_idle = self.idle_since.is_some() && self.reclaimer.load() != Load::Heavy;
             // A waiter must not depend on a pause between flushes, because a slow disk never has one.
             let is_requested = is_idle && self.flush.is_none() || !self.compaction_waiters.is_empty();
             let replies = if !self.compact_all_waiters.is_empty() {
@@ -347,7 +359,8 @@ impl<D: Disk<File = FileHandle>> Scheduler<D> {
             } else {
                 return false;
             };
-            self.full_compaction = Some(FullCompaction::new(&self.tree, self.flushed_seq, replies));
+            self.tree.set_expiry_time(core.options.now_ms());
+            self.full_compaction = Some(FullCompaction::new(&self.tree, replies));
         }
     }
 

@@ -514,6 +514,27 @@ impl JournalState {
         }
     }
 
+    /// Removes the prepared and spare segments. The next segments start small again, as after an open.
+    ///
+    /// Errors are ignored, because the next open removes empty segments too.
+    pub fn discard_unused(&self) {
+        let unused: Vec<Arc<Segment>> = {
+            let _creating = lock(&self.next_number);
+            let mut segments = lock(&self.segments);
+            segments.taken_bytes = 0;
+            let spares = std::mem::take(&mut segments.spares).into_iter().map(Arc::new);
+            std::mem::take(&mut segments.prepared).into_iter().chain(spares).collect()
+        };
+        unused.into_iter().for_each(|segment| drop(self.root.remove(&segment.path)));
+    }
+
+    /// Returns whether the journal is much larger than a new one.
+    pub fn can_shrink(&self) -> bool {
+        let segments = lock(&self.segments);
+        let unused = segments.prepared.iter().map(Arc::as_ref).chain(&segments.spares).map(|next| next.bytes() as u64);
+        segments.live.iter().map(|live| live.bytes).chain(unused).sum::<u64>() > 8 * FIRST_SEGMENT_BYTES
+    }
+
     /// Truncates the writer's segment after its last frame, and removes prepared and spare segments.
     ///
     /// Errors are ignored, because the next open does the same cleanup.

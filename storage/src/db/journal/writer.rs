@@ -83,6 +83,16 @@ impl JournalWriter {
         self.state.trim_on_close();
     }
 
+    /// Switches to a new segment, so that the current one can be released although it is not full.
+    ///
+    /// # Errors
+    /// As [`JournalWriter::append`].
+    pub fn start_segment(&mut self) -> Result<(), StorageError> {
+        self.state.check_poison()?;
+        self.tail = Some(next_segment(&self.state, self.next_seq, 0, false)?);
+        Ok(())
+    }
+
     /// Returns whether `ops` fit in the current segment, so that appending them needs no rotation.
     pub fn has_capacity(&self, ops: &[Op<'_>]) -> bool {
         self.tail.as_ref().is_some_and(|tail| tail.remaining() as u64 >= batch_bytes(ops))

@@ -126,6 +126,6 @@ fn footer_detects_bit_flips_and_unsupported_version() {
     newer[124..].copy_from_slice(&crc.to_le_bytes());
     assert!(matches!(
         Footer::decode(&newer, footer.file_bytes, "t"),
-        Err(StorageError::UnsupportedVersion { got: 4, known: 3, .. })
+        Err(StorageError::UnsupportedVersion { got: 5, known: 4, .. })
     ));
 }

@@ -116,7 +116,7 @@ fn run(engine: &Engine<FaultDisk>, layer: &Layer) -> Arc<Run<FaultDisk>> {
         is_flush: true,
         level: 0,
         run: 1,
-        bottommost: false,
+        is_in_older_table: Arc::new(|_| true),
         key_filter: None,
         log_time_ms: 0,
         table_bytes,

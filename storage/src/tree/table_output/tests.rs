@@ -23,7 +23,7 @@ fn output_options(boundaries: &[Key], min_table_bytes: u64) -> OutputOptions {
         is_flush: true,
         level: 0,
         run: 1,
-        bottommost: false,
+        is_in_older_table: Arc::new(|_| true),
         key_filter: None,
         log_time_ms: 0,
         table_bytes: u64::MAX,
@@ -100,7 +100,7 @@ fn output_splits_by_size_and_drops_only_bottommost_tombstones() {
     let compaction = OutputOptions { is_flush: false, level: 6, run: 0, table_bytes: 1200, ..output_options(&[], 0) };
     assert_eq!(tables(&keys, Some(600), &compaction), bounds(&[("a", "b"), ("c", "d"), ("e", "e")]));
     assert_eq!(tables(&keys, None, &compaction), bounds(&[("a", "e")]));
-    let bottommost = OutputOptions { bottommost: true, ..compaction };
+    let bottommost = OutputOptions { is_in_older_table: Arc::new(|_| false), ..compaction };
     assert_eq!(tables(&keys, None, &bottommost), bounds(&[]), "empty output creates no table");
     assert_eq!(tables(&keys, Some(0), &bottommost), bounds(&[("a", "e")]), "an empty value is not a tombstone");
 }

@@ -2,6 +2,7 @@
 
 #![expect(clippy::unwrap_used, reason = "test code: a panic fails the test")]
 
+mod compact;
 mod founding;
 mod harness;
 mod health;

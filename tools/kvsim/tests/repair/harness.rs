@@ -131,6 +131,12 @@ impl Harness {
         self.run(async move { caller.put(&key, bytes, timeout_ms).await })
     }
 
+    /// Returns whether a delete is acknowledged.
+    pub fn delete(&self, key: &str) -> bool {
+        let (caller, key) = (self.caller.clone(), key.to_owned());
+        self.run(async move { caller.delete(&key, TIMEOUT_MS).await })
+    }
+
     /// Returns whether a read of key number `n` succeeds within `timeout_ms`.
     pub fn get(&self, n: u64, timeout_ms: u64) -> bool {
         let caller = self.caller.clone();

@@ -8,6 +8,7 @@ mod addresses;
 mod cloned_clients;
 mod flush_schedule;
 mod harness;
+mod idle;
 mod lagging_follower;
 mod outage;
 

@@ -1,21 +1,20 @@
 //! Compaction scheduling: chooses the next tree to compact.
 //!
-//! A store runs one compaction at a time. Trees that are due for compaction come first. If there are none, a tree is
-//! purged of dropped keyspaces, or an idle tree gets a full compaction to reclaim space.
-//! The tree itself chooses the input tables.
+//! A store runs one compaction at a time. Trees that are due for compaction come first. If there are none, the store
+//! purges a tree of dropped keyspaces, runs a full compaction for an operator or for an idle tree, or measures a tree's
+//! dead data. The tree itself chooses the input tables.
 
 use crate::host::Host;
 use crate::store::shard_state::ShardState;
 use crate::store::slot::{ReplicaKey, Slot};
 use crate::store::{Store, TaskResult};
+use ringkv_storage::compaction::activity::Load;
 use ringkv_storage::error::StorageError;
 use ringkv_wire::ids::Now;
 use std::cmp::Reverse;
 
 /// Delay before a tree's failed compaction is retried, ns.
 const COMPACTION_RETRY_NS: u64 = 60_000_000_000;
-/// Time without a flush after which a tree is idle and eligible for a full compaction, ns.
-const FULL_COMPACTION_IDLE_NS: u64 = 30_000_000_000;
 
 impl<H: Host> Store<H> {
     /// Starts the most urgent compaction, unless one is running or the disk is full.
@@ -27,15 +26,30 @@ impl<H: Host> Store<H> {
         if let Some(slot) = self.pick_purge(now).filter(|_| urgent.is_none()) {
             return self.start_purge(slot);
         }
-        let Some(slot) = urgent.or_else(|| self.pick_full_compaction(now)) else { return };
+        let requested = urgent.or_else(|| self.pick_manual_compaction(now));
+        let Some(slot) = requested.or_else(|| self.pick_full_compaction(now)) else {
+            return self.start_measurement(now);
+        };
         let state = &mut self.shards[slot];
-        (state.maintenance.compacting, state.maintenance.compacting_fully) = (true, urgent.is_none());
+        (state.maintenance.compacting, state.maintenance.compacting_fully) = (true, requested.is_none());
         let (key, tree, mailbox) = (state.key(), state.tree.clone(), self.mailbox.clone());
         self.host.spawn(self.throttled(async move {
             // Run a single step, then pick again: another tree may have become more urgent.
             let compacted =
                 if urgent.is_some() { tree.compact().await.map(|()| true) } else { tree.compact_fully_step().await };
             mailbox.post(TaskResult::Compacted { key, compacted });
+        }));
+    }
+
+    fn start_measurement(&mut self, now: Now) {
+        let is_due = |&slot: &Slot| self.may_compact(now, slot) && self.shards[slot].tree.needs_measurement();
+        let Some(slot) = self.shards.slots().find(is_due) else { return };
+        let state = &mut self.shards[slot];
+        state.maintenance.compacting = true;
+        let (key, measurement, mailbox) = (state.key(), state.tree.measure_hidden_bytes(), self.mailbox.clone());
+        self.host.spawn(self.throttled(async move {
+            measurement.await;
+            mailbox.post(TaskResult::Compacted { key, compacted: Ok(false) });
         }));
     }
 
@@ -61,7 +75,7 @@ impl<H: Host> Store<H> {
     fn pick_full_compaction(&self, now: Now) -> Option<Slot> {
         self.shards.slots().find(|&slot| {
             let ShardState { tree, maintenance, .. } = &self.shards[slot];
-            let is_idle = now.boot_ns.saturating_sub(maintenance.last_flush_ns) > FULL_COMPACTION_IDLE_NS;
+            let is_idle = maintenance.activity.load() != Load::Heavy;
             is_idle && self.may_compact(now, slot) && (maintenance.compacting_fully || tree.needs_full_compaction())
         })
     }
@@ -86,6 +100,7 @@ impl<H: Host> Store<H> {
             }
             Err(error) => {
                 self.shards[slot].maintenance.compacting_fully = false;
+                self.skip_manual_compaction(slot, &format!("the compaction failed: {error}"));
                 self.shards[slot].maintenance.purged_round = 0;
                 self.shards[slot].maintenance.compact_from_ns = now.boot_ns + COMPACTION_RETRY_NS;
                 tracing::error!(

@@ -1,7 +1,8 @@
 //! Memtable flushes: when to start them, and how they are ordered with the WAL.
 //!
-//! A flush starts for one of three reasons: the memtables exceed their budget, a memtable pins old WAL segments, or a
-//! peer needs newer tables. Each flush also writes the shard's session table, at the same index.
+//! A flush starts for one of four reasons: the memtables exceed their budget, a memtable pins old WAL segments, a peer
+//! needs newer tables, or dead data should be removed. Each flush also writes the shard's session table, at the same
+//! index.
 
 use crate::host::Host;
 use crate::store::background::flush_schedule::FlushSchedule;
@@ -68,6 +69,23 @@ impl<H: Host> Store<H> {
             if age < schedule.min_age_bytes || self.flush_up_to(now, pin.shard, pin.index) {
                 return;
             }
+        }
+    }
+
+    /// Flushes a tree so that compaction can remove dead data: the tree is idle, scans skip many of its entries, or an
+    /// operator has asked. Only one such flush runs at a time, because trees tend to become idle together.
+    pub(crate) fn flush_for_dead_data(&mut self, now: Now) {
+        if self.lacks_space() || self.shards.iter().any(|state| state.maintenance.flushing) {
+            return;
+        }
+        let is_due = |&slot: &Slot| {
+            let ShardState { tree, maintenance, replica, .. } = &self.shards[slot];
+            let is_requested = maintenance.manual.is_some_and(|step| step.wants_flush(replica.applied()));
+            (is_requested || maintenance.activity.is_flush_due() || tree.needs_flush_for_scans())
+                && self.is_flushable(now, slot)
+        };
+        if let Some(slot) = self.shards.slots().find(is_due) {
+            self.flush(slot);
         }
     }
 
@@ -139,13 +157,14 @@ impl<H: Host> Store<H> {
             Ok(()) => {
                 self.counters.flushes += 1;
                 self.background.no_space_until_ns = 0;
-                self.shards[slot].maintenance.last_flush_ns = now.boot_ns;
+                self.observe_activity(now, slot);
                 tracing::debug!(store = %self.config.id, shard = %key.shard, index, "flushed");
                 self.update_flushed_index(slot);
                 self.start_compaction(now);
             }
             Err(error) => {
                 self.background.on_write_error(now, &error);
+                self.skip_manual_compaction(slot, &format!("the flush failed: {error}"));
                 self.shards[slot].maintenance.flush_from_ns = now.boot_ns + FLUSH_RETRY_NS;
                 tracing::warn!(
                     "store {} cannot flush shard {}, and will try again: {error}; if this lasts, check the disk",

@@ -41,6 +41,10 @@ impl<H: Host> Store<H> {
                 return self.send_admin_reply(reply_to, &AdminReply::Refused(reason));
             }
         };
+        if request.command == Command::Compact {
+            let reply = self.on_compact_request(request.id);
+            return self.send_admin_reply(reply_to, &reply);
+        }
         if let Some(reply) = self.answer_locally(&request) {
             return self.send_admin_reply(reply_to, &reply);
         }

@@ -70,13 +70,23 @@ impl<H: Host> Store<H> {
         }
     }
 
-    /// Proposes an `AdvanceTime` entry for each shard whose session table is filling up. Sessions expire by log time,
-    /// which advances only with new entries.
+    /// Proposes an `AdvanceTime` entry for each shard whose session table is filling up, or whose tables hold newly
+    /// expired values and are flushed. Both expire by log time, which advances only with new entries.
     pub(crate) fn propose_time_advances(&mut self, now: Now) {
         for slot in self.shards.slots() {
-            let replica = &mut self.shards[slot].replica;
+            let state = &mut self.shards[slot];
+            let (replica, tree) = (&mut state.replica, &state.tree);
+            // An entry before the flush would restart the wait for that flush.
+            let has_expired = || {
+                tree.flushed_index() == replica.raft.last_index()
+                    && tree.has_values_expiring_by(replica.log_time_now(now))
+            };
             let due = now.boot_ns >= replica.last_time_advance_ns + TIME_ADVANCE_INTERVAL_NS;
-            if due && !self.wal.is_disk_full() && replica.is_leader() && replica.sessions.needs_time_advance() {
+            if due
+                && !self.wal.is_disk_full()
+                && replica.is_leader()
+                && (replica.sessions.needs_time_advance() || has_expired())
+            {
                 replica.last_time_advance_ns = now.boot_ns;
                 self.propose_internal(now, slot, EntryKind::AdvanceTime, Bytes::new());
             }

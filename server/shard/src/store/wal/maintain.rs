@@ -79,7 +79,10 @@ impl<H: Host> Store<H> {
         self.wal.schedule_maintenance(now, pause_ns, more);
         self.wal.update_disk_full(&mut self.counters);
         self.retain_wal_for_followers();
+        self.update_wal_idleness(now);
+        self.advance_manual_compaction(now);
         self.flush_for_wal(now);
+        self.flush_for_dead_data(now);
         self.start_compaction(now);
         self.compact_raft_logs(now);
     }

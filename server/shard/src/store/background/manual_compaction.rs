@@ -1,0 +1,174 @@
+//! The compaction that an operator requests with `kvctl compact`.
+//!
+//! The store flushes each replica, compacts it fully, and then shrinks the WAL. Regular compactions keep their
+//! priority. The state is not durable: after a restart, the operator's next poll starts the work again.
+
+use crate::host::Host;
+use crate::store::Store;
+use crate::store::shard_state::ShardState;
+use crate::store::slot::Slot;
+use ringkv_storage::tree::FullCompaction;
+use ringkv_wire::ids::Now;
+use ringkv_wire::msg::admin::{AdminReply, CompactionReport};
+use std::collections::VecDeque;
+
+/// Number of request IDs that a store remembers.
+const REQUESTS_MAX: usize = 64;
+/// Longest wait for a replica to apply its log, and for the WAL to shrink, ns. Both may need a quorum.
+const WAIT_NS: u64 = 5_000_000_000;
+
+/// The store-wide state. Concurrent requests share it, and a new request starts the work again for all replicas.
+#[derive(Default)]
+pub(super) struct ManualCompaction {
+    /// The recent request IDs, each with the store's size at its arrival in bytes.
+    requests: VecDeque<(u64, u64)>,
+    phase: Phase,
+    replicas: usize,
+    skipped: Vec<String>,
+}
+
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+enum Phase {
+    #[default]
+    Done,
+    Trees,
+    /// The WAL shrinks, at most until this boot time in ns.
+    Wal {
+        until_ns: u64,
+    },
+}
+
+/// The next step for one replica.
+#[derive(Clone, Copy)]
+pub(super) enum ManualStep {
+    /// Flush the log up to `index`. From the boot time `until_ns` on, the applied part of that log is enough.
+    Flush {
+        index: u64,
+        until_ns: u64,
+    },
+    Compact(FullCompaction),
+}
+
+impl ManualCompaction {
+    pub(super) fn is_running(&self) -> bool {
+        self.phase != Phase::Done
+    }
+}
+
+impl ManualStep {
+    /// Whether a replica that has applied its log up to `applied` should be flushed now.
+    pub(super) fn wants_flush(self, applied: u64) -> bool {
+        matches!(self, ManualStep::Flush { index, .. } if index <= applied)
+    }
+}
+
+impl<H: Host> Store<H> {
+    /// Starts the work unless the request `id` is known, and returns the progress.
+    pub(crate) fn on_compact_request(&mut self, id: u64) -> AdminReply {
+        if let Some(error) = &self.failed {
+            return AdminReply::Refused(format!("the store has failed ({error}); restart its node"));
+        }
+        let bytes =
+            self.shards.iter().map(|state| state.tree.table_bytes()).sum::<u64>() + self.wal.storage.stats().bytes;
+        let known = self.background.manual.requests.iter().find(|request| request.0 == id).map(|request| request.1);
+        if known.is_none() {
+            self.start_manual_compaction(id, bytes);
+        }
+        let manual = &self.background.manual;
+        AdminReply::Compaction(CompactionReport {
+            done: !manual.is_running(),
+            replicas: manual.replicas,
+            replicas_left: self.shards.iter().filter(|state| state.maintenance.manual.is_some()).count(),
+            bytes_before: known.unwrap_or(bytes),
+            bytes,
+            skipped: manual.skipped.clone(),
+        })
+    }
+
+    fn start_manual_compaction(&mut self, id: u64, bytes: u64) {
+        let manual = &mut self.background.manual;
+        manual.requests.truncate(REQUESTS_MAX - 1);
+        manual.requests.push_front((id, bytes));
+        (manual.phase, manual.replicas, manual.skipped) = (Phase::Trees, self.shards.len(), Vec::new());
+        let until_ns = self.timing.iteration_start().boot_ns + WAIT_NS;
+        for slot in self.shards.slots() {
+            let ShardState { replica, maintenance, .. } = &mut self.shards[slot];
+            // A follower may hold acknowledged deletes that it has not applied yet.
+            let index = replica.applied() + replica.unapplied_entries();
+            (maintenance.manual, maintenance.compact_from_ns) = (Some(ManualStep::Flush { index, until_ns }), 0);
+        }
+        self.wal.request_maintenance();
+    }
+
+    /// Moves flushed replicas on to their compaction, skips those that cannot be compacted, and ends the work.
+    pub(crate) fn advance_manual_compaction(&mut self, now: Now) {
+        match self.background.manual.phase {
+            Phase::Done => return,
+            Phase::Trees => {
+                self.shards.slots().for_each(|slot| self.advance_manual_step(now, slot));
+                if self.shards.iter().all(|state| state.maintenance.manual.is_none()) {
+                    self.background.manual.phase = Phase::Wal { until_ns: now.boot_ns + WAIT_NS };
+                    self.background.wal_activity.assume_idle();
+                }
+            }
+            Phase::Wal { until_ns } => {
+                let wal = &self.wal.storage;
+                let is_pinned = !wal.unflushed_beyond(self.config.limits.wal_retention_bytes).is_empty();
+                let is_settled = !wal.needs_maintenance() && !is_pinned && !self.engine.has_obsolete_files();
+                if is_settled || now.boot_ns >= until_ns {
+                    self.background.manual.phase = Phase::Done;
+                }
+            }
+        }
+        self.wal.request_maintenance();
+    }
+
+    fn advance_manual_step(&mut self, now: Now, slot: Slot) {
+        let Some(step) = self.shards[slot].maintenance.manual else { return };
+        if let Some(obstacle) = self.compaction_obstacle(now, slot) {
+            return self.skip_manual_compaction(slot, obstacle);
+        }
+        let ShardState { tree, replica, maintenance, .. } = &mut self.shards[slot];
+        if let ManualStep::Flush { index, until_ns } = step {
+            let index = if now.boot_ns >= until_ns { index.min(replica.applied()) } else { index };
+            maintenance.manual = Some(match tree.flushed_index() >= index {
+                true => ManualStep::Compact(FullCompaction::new(tree)),
+                false => ManualStep::Flush { index, until_ns },
+            });
+        }
+    }
+
+    fn compaction_obstacle(&self, now: Now, slot: Slot) -> Option<&'static str> {
+        let tree = &self.shards[slot].tree;
+        if self.lacks_space() {
+            Some("the disk is full, and a compaction needs space first; free some, or drop a keyspace")
+        } else if tree.corruption().is_some() {
+            Some("a table is corrupt; see `kvctl status`")
+        } else if tree.is_held() || !self.may_compact(now, slot) {
+            Some("the replica is being copied or rebuilt; try again after `kvctl moves --wait`")
+        } else {
+            None
+        }
+    }
+
+    /// Picks a tree for the next step of its full compaction, and finishes the trees that need none. No compaction may
+    /// be running.
+    pub(super) fn pick_manual_compaction(&mut self, now: Now) -> Option<Slot> {
+        self.shards.slots().find(|&slot| {
+            self.advance_manual_step(now, slot);
+            let ShardState { tree, maintenance, .. } = &mut self.shards[slot];
+            let Some(ManualStep::Compact(steps)) = &mut maintenance.manual else { return false };
+            let continues = steps.should_continue(tree);
+            maintenance.manual = maintenance.manual.filter(|_| continues);
+            continues
+        })
+    }
+
+    /// Gives up the requested compaction of a replica, if it has one, and records the `cause` for the operator.
+    pub(super) fn skip_manual_compaction(&mut self, slot: Slot, cause: &str) {
+        let state = &mut self.shards[slot];
+        if state.maintenance.manual.take().is_some() {
+            self.background.manual.skipped.push(format!("shard {}: {cause}", state.shard));
+        }
+    }
+}

@@ -1,0 +1,98 @@
+//! Detects that trees and the WAL are idle, so that they return the space that they no longer need.
+//!
+//! Each replica decides for itself, whether it leads or follows. The policy for trees is in
+//! [`ringkv_storage::compaction::activity`].
+
+use crate::host::Host;
+use crate::store::Store;
+use crate::store::shard_state::ShardState;
+use crate::store::slot::Slot;
+use ringkv_core::raft::PeerStatus;
+use ringkv_storage::compaction::activity::{IDLE_MS, Progress};
+use ringkv_wire::ids::Now;
+
+/// The WAL becomes idle if it grows by less than this fraction of a segment within [`IDLE_MS`].
+const IDLE_GROWTH_DIVISOR: u64 = 32;
+/// The WAL stops being idle once it grows by this fraction of a segment within [`IDLE_MS`]. The gap between the two
+/// limits keeps a steady load from creating and removing a segment again and again.
+const ACTIVE_GROWTH_DIVISOR: u64 = 8;
+/// A compaction that an operator requested keeps no entries for a follower that has been silent this long, ns.
+const SILENT_NS: u64 = 5_000_000_000;
+
+/// Measures the growth of the WAL in windows of [`IDLE_MS`].
+#[derive(Default)]
+pub(super) struct WalActivity {
+    /// The start of the current window in boot ns, and the bytes written until then.
+    window: Option<(u64, u64)>,
+    is_idle: bool,
+}
+
+impl WalActivity {
+    /// Records that the WAL has written `written_bytes` in total at `now_ns`.
+    fn observe(&mut self, now_ns: u64, written_bytes: u64, segment_bytes: u64) {
+        let (start_ns, start_bytes) = *self.window.get_or_insert((now_ns, written_bytes));
+        let limit_bytes = segment_bytes / if self.is_idle { ACTIVE_GROWTH_DIVISOR } else { IDLE_GROWTH_DIVISOR };
+        let is_active = written_bytes - start_bytes >= limit_bytes;
+        if is_active || now_ns.saturating_sub(start_ns) >= IDLE_MS * 1_000_000 {
+            *self = WalActivity { window: Some((now_ns, written_bytes)), is_idle: !is_active };
+        }
+    }
+
+    /// Treats the WAL as idle from now on, until it grows again.
+    pub(super) fn assume_idle(&mut self) {
+        *self = WalActivity { window: None, is_idle: true };
+    }
+}
+
+impl<H: Host> Store<H> {
+    /// Records the progress of a tree's writes and flushes, and tells the tree its load.
+    pub(crate) fn observe_activity(&mut self, now: Now, slot: Slot) {
+        let ShardState { tree, replica, maintenance, .. } = &mut self.shards[slot];
+        let tree_bytes = tree.table_bytes() + tree.memtable_bytes() as u64;
+        let progress = Progress { written: replica.applied(), flushed: tree.flushed_index(), tree_bytes };
+        maintenance.activity.observe(now.boot_ns / 1_000_000, progress);
+        tree.set_load(maintenance.activity.load());
+    }
+
+    /// Lets the WAL shrink if it hardly grows and no follower needs its entries.
+    pub(crate) fn update_wal_idleness(&mut self, now: Now) {
+        let activity = &mut self.background.wal_activity;
+        activity.observe(now.boot_ns, self.wal.storage.stats().written_bytes, self.config.limits.segment_bytes);
+        let is_idle = activity.is_idle && !self.may_have_lagging_followers(now);
+        self.wal.storage.set_idle(is_idle);
+    }
+
+    /// Whether a follower may need entries that are flushed here. Without them, it would need a snapshot transfer.
+    fn may_have_lagging_followers(&self, now: Now) -> bool {
+        let is_forced = self.background.manual.is_running();
+        self.shards.iter().any(|ShardState { replica, .. }| {
+            let lags = |peer: &PeerStatus| {
+                let is_silent = now.boot_ns.saturating_sub(peer.last_contact_ns) >= SILENT_NS;
+                peer.matched < replica.applied() && !(is_forced && is_silent)
+            };
+            // A replica without a leader may win the next election.
+            (replica.leader_hint().is_none() && !is_forced) || replica.followers().iter().any(lags)
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn wal_is_idle_under_a_trickle_but_not_under_load() {
+        let (mut activity, mut second, mut written_bytes) = (WalActivity::default(), 0, 0);
+        let mut is_idle_after = |seconds: u64, bytes_per_s: u64| {
+            for _ in 0..seconds {
+                (second, written_bytes) = (second + 1, written_bytes + bytes_per_s);
+                activity.observe(second * 1_000_000_000, written_bytes, 32 << 20);
+            }
+            activity.is_idle
+        };
+        assert!(!is_idle_after(60, 100 << 10));
+        assert!(is_idle_after(21, 4 << 10));
+        assert!(is_idle_after(60, 100 << 10), "a load between the limits changes nothing");
+        assert!(!is_idle_after(1, 4 << 20));
+    }
+}
