@@ -54,7 +54,7 @@ wait_for_port() {
 # because the other stores also serve them from memory.
 start_ringkv() {
     local i seeds=() mib=$((keys * (value_bytes + 80) / (1 << 19) + 64))
-    printf '[memory]\nmemtable_mib = %d\ncache_mib = %d\n' "$mib" "$mib" >"$dir/data/kvnode.toml"
+    printf '[store]\nmemtable_mib = %d\n' "$mib" >"$dir/data/kvnode.toml"
     for i in $(seq 1 "$1"); do seeds+=("127.0.0.1:$((port + i))"); done
     for i in $(seq 1 "$1"); do
         spawn "kvnode-$i" "$bin/kvnode" --data-dir "$dir/data/$i" --listen "127.0.0.1:$((port + i))" --stores 1 \

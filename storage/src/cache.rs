@@ -9,6 +9,8 @@
 //! - **Admission.** A full cache admits a block only on its second recent miss, so blocks that are read once do not
 //!   evict others.
 
+pub(crate) mod fill;
+
 use crate::error::StorageError;
 use crate::sst::block::Block;
 use crate::sst::block::view::BlockView;
@@ -159,13 +161,16 @@ struct EntryWeighter;
 
 impl Weighter<Key, CacheEntry> for EntryWeighter {
     fn weight(&self, _: &Key, entry: &CacheEntry) -> u64 {
-        let bytes = match &entry.storage {
-            BlockStorage::Slot { .. } => SLOT_BYTES,
-            // The block may keep its whole page-aligned read buffer alive.
-            BlockStorage::Heap(block) => block.raw().len().next_multiple_of(crate::disk::ALIGN) + crate::disk::ALIGN,
-        };
-        (bytes + BLOCK_OVERHEAD_BYTES) as u64
+        match &entry.storage {
+            BlockStorage::Slot { .. } => (SLOT_BYTES + BLOCK_OVERHEAD_BYTES) as u64,
+            BlockStorage::Heap(block) => heap_weight(block.raw().len()),
+        }
     }
+}
+
+/// Returns the bytes charged for a block outside the slots. The block may keep its page-aligned read buffer alive.
+fn heap_weight(raw_bytes: usize) -> u64 {
+    (raw_bytes.next_multiple_of(crate::disk::ALIGN) + crate::disk::ALIGN + BLOCK_OVERHEAD_BYTES) as u64
 }
 
 /// Builds seeded hashers, so that the cache behaves identically in every run with the same seed.
@@ -348,6 +353,10 @@ pub trait BlockSource {
     ) -> impl Future<Output = Result<Block, StorageError>> {
         read
     }
+    /// Waits until a read of `bytes` bytes may start. The read counts as running until the result is dropped.
+    fn admit_read(&self, _bytes: usize) -> impl Future<Output = impl Sized> {
+        async {}
+    }
 }
 
 /// The interface through which iterators use a block cache.
@@ -401,11 +410,6 @@ impl BlockCache {
     /// Returns a guard for lookups. Inserting a block or changing the budget while the guard lives panics.
     pub fn reader(&self) -> CacheReader<'_> {
         CacheReader { cache: self, map: self.map.borrow(), slots: self.slots.borrow() }
-    }
-
-    /// Returns whether one more slot-sized block fits without an eviction.
-    pub fn has_capacity(&self) -> bool {
-        has_capacity(&self.map.borrow())
     }
 
     fn try_insert(&self, table: (u64, &Arc<BlockSlots>), number: usize, block: &Block) {

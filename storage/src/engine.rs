@@ -4,6 +4,7 @@
 //! polls the resulting futures. The engine tracks the memory and the compaction debt of all trees, which are inputs of
 //! the [throttle](crate::throttle). See `docs/design/storage-engine.md`.
 
+mod cache_size;
 mod drop_tree;
 mod pinning;
 pub(crate) mod table_factory;
@@ -27,6 +28,7 @@ use crate::tree::single_flight::InflightReads;
 use crate::tree::snapshot::ReceivedTables;
 use crate::tree::{Tree, TreeState};
 use crate::util::pages::PagePool;
+use cache_size::CacheSize;
 use pinning::RepinState;
 use ringkv_wire::ids::ShardId;
 use std::cell::{Cell, RefCell};
@@ -202,6 +204,7 @@ pub(crate) struct EngineState<D: Disk> {
     pub(crate) tables_dir: String,
     pub(crate) options: EngineOptions,
     pub(crate) cache: BlockCache,
+    cache_size: CacheSize,
     pub(crate) reads_in_flight: InflightReads,
     /// Memory of flushed memtables, kept for reuse.
     pub(crate) pool: Rc<PagePool>,
@@ -267,6 +270,7 @@ impl<D: Disk> Engine<D> {
             tables_dir,
             options,
             cache,
+            cache_size: CacheSize::default(),
             reads_in_flight: InflightReads::default(),
             pool,
             manifest,
@@ -502,6 +506,7 @@ impl<D: Disk> EngineState<D> {
 
     /// Deletes obsolete files and repins. Call it after every change to the set of tables.
     pub(crate) async fn purge_and_repin(&self) {
+        self.uncache_replaced_tables().await;
         self.purge_obsolete_files().await;
         self.repin().await;
         // The repin held a reference to every table, which may have delayed the deletion of some.
@@ -538,17 +543,11 @@ impl<D: Disk> EngineState<D> {
         self.resize_block_cache();
     }
 
-    /// Gives the block cache the part of `cache_bytes` that indexes and filters do not use.
-    fn resize_block_cache(&self) {
-        if self.options.caches_blocks {
-            self.cache.set_budget(block_cache_bytes(self.options.cache_bytes, self.context.budget.used_bytes()));
-        }
-    }
-
     pub(crate) fn count_memtable(&self, grown: isize) {
         self.memtable_bytes.set(
             self.memtable_bytes.get().checked_add_signed(grown).expect("released memtable bytes were counted before"),
         );
+        self.pool.trim(self.memtable_bytes.get());
     }
 }
 

@@ -16,7 +16,7 @@
 //! - `multi_get_pipelined` is used while all keys are found in the active memtable.
 
 pub(crate) mod block_fetch;
-mod cache_warmup;
+pub(crate) mod cache_warmup;
 pub(crate) mod compact;
 pub(crate) mod dead_data;
 mod drop_keyspace;
@@ -161,8 +161,8 @@ pub(crate) struct TreeState<D: Disk> {
     /// Whether to use the pipelined multi-get: the last batch found all its keys in the active memtable, with no frozen
     /// memtable and no key filter.
     all_hit_memtable: Cell<bool>,
-    /// Approximate number of keys looked up since the last flush. It decides whether a flush warms the cache.
-    lookups_since_flush: Cell<usize>,
+    /// Whether the tables have changed, or the block cache has grown, since [`Tree::warm_cache`] last started.
+    pub(crate) may_be_cold: Cell<bool>,
     /// Serializes flushes and snapshot installs, in call order.
     flush_lock: AsyncMutex,
     /// Serializes compactions.
@@ -195,7 +195,7 @@ impl<D: Disk> TreeState<D> {
             next_frozen: Cell::new(1),
             log_time_ms: Cell::new(version.flush_point.as_ref().map_or(0, |at| at.log_time_ms)),
             all_hit_memtable: Cell::default(),
-            lookups_since_flush: Cell::default(),
+            may_be_cold: Cell::new(true),
             version: RefCell::new(Rc::new(version)),
             compaction_due: Cell::default(),
             dead_data: DeadDataState::default(),
@@ -389,7 +389,6 @@ impl<D: Disk> Tree<D> {
     ) {
         let keys = keys.into_iter();
         let max_keys = keys.size_hint().1;
-        self.state.lookups_since_flush.set(self.state.lookups_since_flush.get().saturating_add(max_keys.unwrap_or(1)));
         // Initializing the arrays for a full batch would dominate the cost of a single lookup.
         match max_keys {
             Some(1) => self.multi_get_batched::<1>(keys, on_result),
@@ -581,6 +580,7 @@ impl<D: Disk> Tree<D> {
     /// Makes `version` current, and updates the log time and the throttle's inputs.
     fn install_version(&self, version: Version<D>) {
         self.set_log_time(version.log_time_ms());
+        self.state.may_be_cold.set(true);
         self.state.version.replace(Rc::new(version));
         self.update_compaction_inputs();
     }

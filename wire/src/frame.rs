@@ -7,7 +7,7 @@ use crate::codec::{Put, WireError, check_zeros};
 use crate::entry::{check_crc, check_limit};
 use crate::limits;
 use bytes::{Bytes, BytesMut};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use zerocopy::little_endian::{U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
@@ -18,6 +18,8 @@ const FLAG_MORE: u8 = 1;
 const FLAG_CONTINUED: u8 = 2;
 /// Maximum number of partially received messages per connection.
 const PARTIAL_MESSAGES_MAX: usize = 64;
+/// The decoder gives up its buffer after a message above this size, so that an idle connection holds little memory.
+const IDLE_BUFFER_BYTES_MAX: usize = 4 << 10;
 
 /// The type of a message (PROTOCOL.md §6).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -118,8 +120,7 @@ pub fn encode(kind: Kind, id: u64, body: &[u8], out: &mut Vec<u8>) {
     loop {
         let chunk = &body[sent..body.len().min(sent + FRAME_BODY_BYTES_MAX)];
         let last = sent + chunk.len() == body.len();
-        let flags = if last { 0 } else { FLAG_MORE } | if sent == 0 { 0 } else { FLAG_CONTINUED };
-        out.put_layout(&build_header(kind, id, flags, chunk, body.len()));
+        out.put_layout(&build_header(kind, id, chunk_flags(sent == 0, last), chunk, body.len()));
         out.put(chunk);
         sent += chunk.len();
         if last {
@@ -145,19 +146,40 @@ pub fn begin(out: &mut Vec<u8>) -> usize {
 }
 
 /// Completes the message that [`begin`] started at offset `start`. All bytes after the header form the body. A body
-/// that does not fit in one frame is copied and split into chunks.
+/// that does not fit in one frame is split into chunks in place.
 ///
 /// # Panics
 /// If the body is longer than [`limits::MESSAGE_BYTES_MAX`].
 pub fn finish(kind: Kind, id: u64, start: usize, out: &mut Vec<u8>) {
     let body = &out[start + FRAME_HEADER_BYTES..];
     if body.len() > FRAME_BODY_BYTES_MAX {
-        let body = out.split_off(start + FRAME_HEADER_BYTES);
-        out.truncate(start);
-        return encode(kind, id, &body, out);
+        return split_into_chunks(kind, id, start, out);
     }
     let header = build_header(kind, id, 0, body, body.len());
     out[start..start + FRAME_HEADER_BYTES].copy_from_slice(header.as_bytes());
+}
+
+/// Moves the chunks of the body apart, last one first, and writes a header before each.
+#[cold]
+fn split_into_chunks(kind: Kind, id: u64, start: usize, out: &mut Vec<u8>) {
+    let body_bytes = out.len() - start - FRAME_HEADER_BYTES;
+    assert!(body_bytes <= limits::MESSAGE_BYTES_MAX, "message too long: {body_bytes} bytes");
+    let chunks = body_bytes.div_ceil(FRAME_BODY_BYTES_MAX);
+    out.reserve_exact((chunks - 1) * FRAME_HEADER_BYTES);
+    out.resize(out.len() + (chunks - 1) * FRAME_HEADER_BYTES, 0);
+    for chunk in (0..chunks).rev() {
+        let offset = chunk * FRAME_BODY_BYTES_MAX;
+        let (from, bytes) = (start + FRAME_HEADER_BYTES + offset, FRAME_BODY_BYTES_MAX.min(body_bytes - offset));
+        let to = from + chunk * FRAME_HEADER_BYTES;
+        out.copy_within(from..from + bytes, to);
+        let flags = chunk_flags(chunk == 0, chunk + 1 == chunks);
+        let header = build_header(kind, id, flags, &out[to..to + bytes], body_bytes);
+        out[to - FRAME_HEADER_BYTES..to].copy_from_slice(header.as_bytes());
+    }
+}
+
+fn chunk_flags(is_first: bool, is_last: bool) -> u8 {
+    (if is_first { 0 } else { FLAG_CONTINUED }) | if is_last { 0 } else { FLAG_MORE }
 }
 
 fn build_header(kind: Kind, id: u64, flags: u8, chunk: &[u8], message_bytes: usize) -> FrameHeader {
@@ -180,7 +202,18 @@ fn build_header(kind: Kind, id: u64, flags: u8, chunk: &[u8], message_bytes: usi
 struct PartialMessage {
     kind: Kind,
     total_bytes: usize,
-    bytes: BytesMut,
+    bytes: Vec<u8>,
+}
+
+impl PartialMessage {
+    /// Appends a chunk. The capacity doubles, but never exceeds the length of the message.
+    fn append(&mut self, chunk: &[u8]) {
+        let (len, wanted) = (self.bytes.len(), self.bytes.len() + chunk.len());
+        if wanted > self.bytes.capacity() {
+            self.bytes.reserve_exact((2 * wanted).min(self.total_bytes) - len);
+        }
+        self.bytes.extend_from_slice(chunk);
+    }
 }
 
 /// Incremental decoder that turns the received bytes of one connection into messages.
@@ -196,22 +229,37 @@ pub struct Decoder {
     partial: BTreeMap<u64, PartialMessage>,
     reserved: usize,
     budget: usize,
+    /// While an accepted frame is incomplete, the length of the message that it starts, or 0 for a later chunk.
+    awaited_frame: Option<usize>,
+    /// IDs of the refused messages whose last chunk has not arrived.
+    refused: BTreeSet<u64>,
+    /// The rest of a refused frame, which the decoder discards as it arrives.
+    skip_bytes: usize,
 }
 
 impl Decoder {
     /// Creates a decoder that accepts partial messages with a total length of at most `budget` bytes.
     pub fn new(budget: usize) -> Decoder {
-        Decoder { buffered: BytesMut::new(), latest: Bytes::new(), partial: BTreeMap::new(), reserved: 0, budget }
+        Decoder {
+            buffered: BytesMut::new(),
+            latest: Bytes::new(),
+            partial: BTreeMap::new(),
+            reserved: 0,
+            budget,
+            awaited_frame: None,
+            refused: BTreeSet::new(),
+            skip_bytes: 0,
+        }
     }
 
     /// Returns whether a chunked message has started but is not complete.
     pub fn has_partial_message(&self) -> bool {
-        !self.partial.is_empty()
+        !self.partial.is_empty() || !self.refused.is_empty()
     }
 
-    /// Returns the total announced length of the partial messages, in bytes.
+    /// Returns the total announced length of the messages that have started to arrive, in bytes.
     pub fn reserved_bytes(&self) -> usize {
-        self.reserved
+        self.reserved + self.awaited_frame.unwrap_or(0)
     }
 
     /// Adds a copy of received bytes. Afterward, call [`Decoder::next`] until it returns `None`.
@@ -232,24 +280,86 @@ impl Decoder {
     /// connection.
     #[expect(clippy::should_implement_trait, reason = "not an iterator: more messages can follow `None`")]
     pub fn next(&mut self) -> Result<Option<Message>, WireError> {
+        self.next_within(usize::MAX, |_, _| {})
+    }
+
+    /// Like [`Decoder::next`], but refuses a new message that is longer than `room_bytes` and has not arrived
+    /// completely. The decoder discards such a message as it arrives, and calls `on_refused` with the kind and the ID
+    /// when the last frame starts. The connection stays usable.
+    ///
+    /// # Errors
+    /// See [`Decoder::next`].
+    pub fn next_within(
+        &mut self,
+        room_bytes: usize,
+        mut on_refused: impl FnMut(Kind, u64),
+    ) -> Result<Option<Message>, WireError> {
         loop {
+            if self.skip_bytes > 0 {
+                self.skip();
+            }
             let Some(head) = self.peek_contiguous(FRAME_HEADER_BYTES) else { return Ok(None) };
             let header = decode_header(head)?;
             let frame_bytes = FRAME_HEADER_BYTES + header.body_bytes.get() as usize;
+            let is_whole = header.flags == 0 && self.buffered.len() + self.latest.len() >= frame_bytes;
+            if !is_whole && self.awaited_frame.is_none() && !self.accept(&header, room_bytes, &mut on_refused)? {
+                self.skip_bytes = frame_bytes;
+                continue;
+            }
             if self.peek_contiguous(frame_bytes).is_none() {
+                self.buffered.reserve(frame_bytes - self.buffered.len());
                 return Ok(None);
             }
-            let mut frame = if self.buffered.is_empty() {
-                self.latest.split_to(frame_bytes)
-            } else {
-                self.buffered.split_to(frame_bytes).freeze()
-            };
-            let body = frame.split_off(FRAME_HEADER_BYTES);
+            self.awaited_frame = None;
+            let body = self.take_frame(&header, frame_bytes).split_off(FRAME_HEADER_BYTES);
             check_crc("frame body", header.body_crc.get(), crc32c::crc32c(&body))?;
             if let Some(message) = self.on_chunk(&header, body)? {
                 return Ok(Some(message));
             }
         }
+    }
+
+    /// Returns whether the frame of `header` is buffered rather than discarded.
+    fn accept(
+        &mut self,
+        header: &FrameHeader,
+        room_bytes: usize,
+        on_refused: &mut impl FnMut(Kind, u64),
+    ) -> Result<bool, WireError> {
+        let (id, is_first) = (header.id.get(), header.flags & FLAG_CONTINUED == 0);
+        let new_bytes = if is_first { header.message_bytes.max(header.body_bytes).get() as usize } else { 0 };
+        if new_bytes <= room_bytes && !self.refused.contains(&id) {
+            self.awaited_frame = Some(new_bytes);
+            return Ok(true);
+        }
+        if header.flags & FLAG_MORE == 0 {
+            self.refused.remove(&id);
+            on_refused(Kind::from_u8(header.kind)?, id);
+        } else {
+            self.refused.insert(id);
+            check_limit("partial messages", self.refused.len(), PARTIAL_MESSAGES_MAX)?;
+        }
+        Ok(false)
+    }
+
+    /// Discards the input that belongs to a refused frame.
+    fn skip(&mut self) {
+        self.skip_bytes -= self.buffered.split_to(self.skip_bytes.min(self.buffered.len())).len();
+        self.skip_bytes -= self.latest.split_to(self.skip_bytes.min(self.latest.len())).len();
+    }
+
+    /// Removes the next frame, which must be contiguous.
+    #[inline]
+    fn take_frame(&mut self, header: &FrameHeader, frame_bytes: usize) -> Bytes {
+        if self.buffered.is_empty() {
+            return self.latest.split_to(frame_bytes);
+        }
+        let frame = self.buffered.split_to(frame_bytes).freeze();
+        let ends_message = header.flags & FLAG_MORE == 0;
+        if ends_message && self.buffered.is_empty() && header.message_bytes.get() as usize > IDLE_BUFFER_BYTES_MAX {
+            self.buffered = BytesMut::new();
+        }
+        frame
     }
 
     /// Returns the next `wanted` bytes as one slice, or `None` if fewer have arrived. An incomplete remainder is
@@ -283,7 +393,7 @@ impl Decoder {
                 check_limit("partial messages", self.partial.len() + 1, PARTIAL_MESSAGES_MAX)?;
                 check_limit("partial message bytes", self.reserved + total_bytes, self.budget)?;
                 self.reserved += total_bytes;
-                self.partial.insert(id, PartialMessage { kind, total_bytes, bytes: BytesMut::from(&body[..]) });
+                self.partial.insert(id, PartialMessage { kind, total_bytes, bytes: body.to_vec() });
                 Ok(None)
             }
             // The last chunk, or a middle chunk (3: both flags are set).
@@ -293,7 +403,7 @@ impl Decoder {
                     return Err(bad_flags());
                 }
                 check_limit("message bytes", partial.bytes.len() + body.len(), total_bytes)?;
-                partial.bytes.extend_from_slice(&body);
+                partial.append(&body);
                 let last = header.flags == FLAG_CONTINUED;
                 if last != (partial.bytes.len() == total_bytes) {
                     return Err(bad_length);
@@ -302,7 +412,7 @@ impl Decoder {
                     return Ok(None);
                 }
                 self.reserved -= total_bytes;
-                let bytes = self.partial.remove(&id).ok_or_else(bad_flags)?.bytes.freeze();
+                let bytes = self.partial.remove(&id).ok_or_else(bad_flags)?.bytes.into();
                 Ok(Some(Message { kind, id, body: bytes }))
             }
             _ => Err(bad_flags()),

@@ -233,3 +233,36 @@ fn key_and_value_limits_are_enforced() {
         Err(WireError::InvalidValue { what: "value bytes of a delete", .. })
     ));
 }
+
+#[test]
+fn refused_messages_are_discarded_and_later_ones_arrive() {
+    let sizes = [700_000, 100, 200_000, 5_000, 600_000, 0];
+    let mut stream = Vec::new();
+    for (id, bytes) in sizes.into_iter().enumerate() {
+        encode_with(Kind::Write, id as u64, &mut stream, |body| body.extend(vec![id as u8; bytes]));
+    }
+    for piece_bytes in [7, 4_096, 100_000] {
+        let (mut decoder, mut refused, mut decoded) = (Decoder::new(1 << 20), Vec::new(), Vec::new());
+        for piece in stream.chunks(piece_bytes) {
+            decoder.feed(piece);
+            while let Some(message) = decoder.next_within(5_000, |_, id| refused.push(id)).unwrap() {
+                assert_eq!(message.body, vec![message.id as u8; sizes[message.id as usize]]);
+                decoded.push(message.id);
+            }
+            assert!(decoder.reserved_bytes() <= 5_000);
+        }
+        assert_eq!((refused, decoded), (vec![0, 2, 4], vec![1, 3, 5]), "pieces of {piece_bytes} bytes");
+    }
+}
+
+#[test]
+fn splitting_in_place_equals_encoding_a_copy() {
+    let chunk_bytes = limits::FRAME_BYTES_MAX - FRAME_HEADER_BYTES;
+    for bytes in [chunk_bytes, chunk_bytes + 1, 2 * chunk_bytes, 3 * chunk_bytes + 5] {
+        let body: Vec<u8> = (0..bytes).map(|n| (n % 251) as u8).collect();
+        let (mut copied, mut in_place) = (vec![9], vec![9]);
+        encode(Kind::ReadReply, 4, &body, &mut copied);
+        encode_with(Kind::ReadReply, 4, &mut in_place, |out| out.extend(&body));
+        assert!(copied == in_place, "a body of {bytes} bytes");
+    }
+}

@@ -19,14 +19,17 @@ use crate::host::core_thread::{ConnLimits, CoreConfig, CoreMessage, StoreExit};
 use crate::host::dial::CoreDialer;
 use crate::host::listener::HELLO_TIMEOUT;
 use crate::host::mailbox::Mailbox;
+use crate::memory::{Budget, NodeMemory};
 use crate::supervisor::Supervisor;
 use crate::sys::affinity;
+use ringkv_machine::Machine;
 use ringkv_net::Dialer;
 use ringkv_process::signals::ShutdownSignals;
-use ringkv_wire::limits::STORES_MAX;
+use ringkv_shard::config::StoreLimits;
 use std::io;
 use std::net::{SocketAddr, TcpListener};
 use std::path::Path;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::runtime::Handle;
 use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
@@ -42,11 +45,12 @@ pub fn run(config: Config) -> Result<(), NodeError> {
     let signals = runtime.block_on(async { ShutdownSignals::listen(config.exit_on_stdin_close) });
     let mut signals = signals.map_err(|source| NodeError::Start { what: "the signal handlers", source })?;
     let allowed = affinity::allowed_cpus();
-    let default_stores = plan::requested_cores(&config, &allowed).clamp(1, STORES_MAX.into()) as u16;
-    let mut dir = DataDir::open(&config.data_dir, config.stores, default_stores)?;
-    let limits = plan::limits(ringkv_process::raise_open_files_limit(), dir.identity().stores);
+    let usable_cpus = affinity::usable_cpus(&allowed);
+    let (mut dir, store_limits, memory) = open_within_budget(&config, usable_cpus, runtime.handle())?;
+    let limits =
+        plan::limits(ringkv_process::raise_open_files_limit(), dir.identity().stores).within(store_limits.buffer_bytes);
     let probes = Probes::run(dir.path());
-    let cores = plan::cores(&config, dir.identity().stores, &allowed)?;
+    let cores = plan::cores(&config, dir.identity().stores, &allowed, usable_cpus)?;
     // A node that cannot start its cores must fail before a cluster counts on it.
     plan::host(config.io_backend, &probes, plan::memlock_per_core(&config, &probes, &[], cores.len()))?;
     let listener = listen(config.listen, BIND_TIMEOUT)?;
@@ -78,9 +82,9 @@ pub fn run(config: Config) -> Result<(), NodeError> {
             local_address: config.local_address(),
             map: first_map,
             initialized: dir.identity().initialized,
-            limits: config.store_limits,
+            limits: store_limits,
             opened_tx,
-            context: StoreContext { gossip, map: map.clone() },
+            context: StoreContext { gossip, map: map.clone(), memory },
         },
         data_dir: dir.path(),
         host,
@@ -93,6 +97,28 @@ pub fn run(config: Config) -> Result<(), NodeError> {
     };
     let mailboxes = launcher.start_all(&cores).map_err(|source| NodeError::Start { what: "a core thread", source })?;
     Supervisor { dir, listener, cores, mailboxes, limits, signals, map }.run(&runtime, opened_rx, exit_rx)
+}
+
+/// Finds the memory budget, opens the data directory, and divides the budget among the directory's stores.
+fn open_within_budget(
+    config: &Config,
+    usable_cpus: usize,
+    runtime: &Handle,
+) -> Result<(DataDir, StoreLimits, Arc<NodeMemory>), NodeError> {
+    let machine = Machine::detect();
+    let budget = Budget::new(config.memory_bytes, machine.cgroup_limit_bytes(), machine.ram_bytes());
+    let new_stores = plan::new_stores(config, usable_cpus, budget);
+    // Check before a new directory records the store count. An existing one has at least one store.
+    budget.store_limits(config.stores.unwrap_or(1), &config.store)?;
+    let dir = DataDir::open(&config.data_dir, config.stores, new_stores)?;
+    let stores = dir.identity().stores;
+    let limits = budget.store_limits(stores, &config.store)?;
+    tracing::info!(
+        "the memory budget is {budget}; each store has up to {} MiB for memtables and {} MiB for its cache",
+        limits.memtable_bytes_max() >> 20,
+        limits.cache_bytes >> 20
+    );
+    Ok((dir, limits, NodeMemory::start(runtime, budget, stores, machine)))
 }
 
 /// The settings shared by all core threads.

@@ -9,7 +9,7 @@ pub use flags::Flags;
 
 use ringkv_core::gossip;
 use ringkv_process::log;
-use ringkv_shard::config::StoreLimits;
+use ringkv_storage::sst::block::compression::Compression;
 use ringkv_wire::address::Address;
 use ringkv_wire::ids::Incarnation;
 use ringkv_wire::ring::topology::NodeProfile;
@@ -50,13 +50,26 @@ pub enum Cores {
 /// The policy for pinning core threads to CPUs.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum Pin {
-    /// Pins the threads if there is an allowed CPU for each.
+    /// Pins the threads if there is an allowed CPU for each, unless the process seems to share its CPUs.
     #[default]
     Auto,
     /// Does not pin the threads.
     None,
     /// Pins the threads to these CPUs, in order.
     Cpus(Vec<usize>),
+}
+
+/// The settings of each store. `None` selects a default that suits the memory budget.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct StoreSettings {
+    /// The flush threshold of all memtables together.
+    pub memtable_bytes: Option<usize>,
+    /// The size of one WAL segment.
+    pub segment_bytes: Option<u64>,
+    /// The WAL that is kept for lagging followers and unflushed memtables.
+    pub wal_retention_bytes: Option<u64>,
+    /// The compression of the last level.
+    pub compression: Option<Compression>,
 }
 
 /// A node's validated configuration.
@@ -76,9 +89,10 @@ pub struct Config {
     pub advertise: Address,
     /// The address at which clients reach this node, if it differs from the one for other nodes.
     pub advertise_client: Option<Address>,
-    /// The number of stores. It is fixed at the first boot; if `None`, a new node has one per core.
+    /// The number of stores. It is fixed at the first boot; if `None`, a new node has one per core, as far as
+    /// the memory budget allows.
     pub stores: Option<u16>,
-    /// The core threads. `None` means one per allowed CPU.
+    /// The core threads. `None` means one per allowed CPU, within the CPU quota.
     pub cores: Option<Cores>,
     /// The CPU pinning policy.
     pub pin: Pin,
@@ -92,8 +106,10 @@ pub struct Config {
     pub insecure: bool,
     /// Whether the node shuts down when standard input closes.
     pub exit_on_stdin_close: bool,
-    /// Memory and file sizes of each store.
-    pub store_limits: StoreLimits,
+    /// The memory budget of the whole node. `None` means a share of the cgroup's limit or of the RAM.
+    pub memory_bytes: Option<u64>,
+    /// The settings of each store.
+    pub store: StoreSettings,
     /// The gossip interval and fan-out.
     pub gossip: gossip::Settings,
     /// The log settings of the file. The flags stay apart, because `RUST_LOG` ranks between the two.
@@ -141,15 +157,8 @@ impl Config {
     }
 
     fn validate(&self) -> Result<(), ConfigError> {
-        let invalid = |message: String| Err(ConfigError(message));
         self.validate_listen()?;
         self.profile(Incarnation(1), self.stores.unwrap_or(1)).validate().map_err(ConfigError)?;
-        if self.store_limits.segment_bytes < 4 << 20 {
-            return invalid("memory.segment_mib must be at least 4".into());
-        }
-        if self.store_limits.session_bytes == 0 {
-            return invalid("memory.session_mib must be at least 1: every write needs a session entry".into());
-        }
         self.gossip.validate().map_err(|e| ConfigError(e.to_string()))
     }
 
@@ -197,7 +206,8 @@ fn apply_flags(flags: Flags, file: file::ConfigFile) -> Result<Config, ConfigErr
         seeds: parse::seeds(if flags.seeds.is_empty() { &file.seeds } else { &flags.seeds })?,
         insecure: flags.insecure || file.insecure,
         exit_on_stdin_close: flags.exit_on_stdin_close,
-        store_limits: file.tables.apply(file.memory.resolve()),
+        memory_bytes: text(flags.memory, file.memory).map(|size| parse::memory(&size)).transpose()?,
+        store: file.store.resolve(&file.tables)?,
         gossip: file.gossip.resolve(),
         log: log::Settings { format: file.log_format, level: file.log_level },
     })

@@ -14,5 +14,6 @@ pub mod data_dir;
 pub mod error;
 pub mod gossip;
 pub mod host;
+pub mod memory;
 pub mod supervisor;
 pub mod sys;

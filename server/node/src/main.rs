@@ -12,7 +12,7 @@ use std::process::ExitCode;
 
 fn main() -> ExitCode {
     // SAFETY: no other thread exists yet.
-    unsafe { allocator::disable_purge() };
+    unsafe { allocator::defer_purge() };
     signals::ignore_nonfatal();
     // An inherited umask could also take the owner's permissions from new files.
     rustix::process::umask(Mode::RWXG | Mode::RWXO);

@@ -44,6 +44,10 @@ pub struct StoreLimits {
     /// Budget for the indexes and filters of all tables and for the block cache, which gets the remainder. Default: 64
     /// MiB.
     pub cache_bytes: usize,
+    /// Bound on each kind of request in progress: unsent replies, and writes that are not committed yet. Half as much
+    /// is allowed for partly received requests, and for the results of disk reads. One request may exceed each bound.
+    /// Further requests are rejected as busy. Default: 256 MiB.
+    pub buffer_bytes: usize,
     /// Minimum target size of the tables that compaction writes. Default: 8 MiB.
     pub table_bytes: u64,
     /// Compression of the tables in the last level. Default: LZ4.
@@ -90,6 +94,7 @@ impl Default for StoreLimits {
         StoreLimits {
             memtable_bytes: 64 << 20,
             cache_bytes: 64 << 20,
+            buffer_bytes: 256 << 20,
             table_bytes: 8 << 20,
             compression: Compression::Lz4,
             segment_bytes: 32 << 20,

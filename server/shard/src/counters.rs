@@ -27,6 +27,12 @@ macro_rules! counters {
 counters! {
     /// Keys read.
     reads,
+    /// The part of `reads` that found its block neither in a memtable nor in the block cache.
+    reads_from_disk,
+    /// Table bytes that were read to fill the block cache.
+    cache_warmed_bytes,
+    /// Client connections that were closed because they held buffers without progress while memory was short.
+    stalled_clients_closed,
     /// Write operations answered in a write reply, including duplicates.
     writes,
     /// Write replies that the throttle delayed because flushes or compactions were lagging.

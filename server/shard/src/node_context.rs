@@ -1,9 +1,24 @@
-//! The [`NodeContext`] trait: a store's access to its node's gossip view and shared cluster map.
+//! The [`NodeContext`] trait: a store's access to its node's gossip view, cluster map and memory.
 
 use ringkv_wire::address::Address;
 use ringkv_wire::ids::NodeId;
 use ringkv_wire::ring::topology::ClusterMap;
 use std::sync::Arc;
+
+/// What a store must do to keep its node within the memory budget.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct MemoryAdvice {
+    /// The most bytes that the store's block cache may use.
+    pub cache_bytes_max: usize,
+    /// Whether the node is close to its budget even so. The store then works on one large request at a time.
+    pub is_short: bool,
+}
+
+impl Default for MemoryAdvice {
+    fn default() -> MemoryAdvice {
+        MemoryAdvice { cache_bytes_max: usize::MAX, is_short: false }
+    }
+}
 
 /// The state that the stores of one node share, as seen by one store.
 ///
@@ -29,5 +44,16 @@ pub trait NodeContext {
     /// Returns the number of lines that the node's log has dropped, for the status reply. The default is 0.
     fn dropped_log_lines(&self) -> u64 {
         0
+    }
+
+    /// Takes the bytes that the block cache of `store` has allocated, and returns the advice for that store. A busy
+    /// store calls this every 5 ms.
+    fn advise_memory(&self, _store: u16, _cache_bytes: usize) -> MemoryAdvice {
+        MemoryAdvice::default()
+    }
+
+    /// Returns the `node_memory` field of the store's status reply.
+    fn memory_status(&self) -> Option<serde_json::Value> {
+        None
     }
 }

@@ -11,6 +11,7 @@
 //! - `consensus`: Raft replication, snapshot transfer and corruption repair.
 //! - `wal`: group commit and WAL maintenance.
 //! - `background`: flushes, compactions, scrubbing and the throttle.
+//! - `memory`: the store's part in the node's memory budget, and cache warm-up.
 //! - `shard_state`: the state of each shard.
 //! - `loop_timing`: the loop's clock, lag and periodic tick.
 //!
@@ -21,6 +22,7 @@ mod cluster;
 mod consensus;
 mod lookup;
 mod loop_timing;
+mod memory;
 mod names;
 mod net;
 mod open;
@@ -36,6 +38,7 @@ use self::consensus::Consensus;
 use self::consensus::snapshot::SnapshotTaskResult;
 use self::lookup::DiskReadResults;
 use self::loop_timing::LoopTiming;
+use self::memory::Memory;
 use self::net::{Net, ReplyTo};
 use self::shard_state::Shards;
 use self::slot::ReplicaKey;
@@ -78,6 +81,7 @@ enum TaskResult {
     Replica(ReplicaTaskResult),
     Snapshot(SnapshotTaskResult),
     Scrubbed { next: Option<ScrubCursor>, bytes: u64 },
+    Warmed { key: ReplicaKey, bytes: u64 },
     ReplayRead { key: ReplicaKey, result: Result<Vec<Entry>, StorageError> },
 }
 
@@ -124,6 +128,7 @@ struct Store<H: Host> {
     cluster: Cluster,
     consensus: Consensus<DiskOf<H>>,
     background: Background,
+    memory: Memory,
     timing: LoopTiming,
     counters: StoreCounters,
     /// Number of disk read tasks in flight.
@@ -197,6 +202,7 @@ impl<H: Host> Store<H> {
         }
         self.wal.update_disk_full(&mut self.counters);
         self.update_write_delay();
+        self.follow_memory_advice(now);
 
         // Feed all inputs to the replicas.
         self.process_net_events(now, events);
@@ -211,6 +217,7 @@ impl<H: Host> Store<H> {
 
         // Send the output, and update the delays that apply until the next iteration.
         self.send_due_replies(now);
+        self.send_due_refusals(now);
         self.net.send_buffered(now, &self.host);
         self.apply_batch_delay();
         self.update_cpu_share();
@@ -254,6 +261,7 @@ impl<H: Host> Store<H> {
                 TaskResult::Replica(task) => self.on_replica_task_result(now, task),
                 TaskResult::Snapshot(task) => self.on_snapshot_task_result(now, task),
                 TaskResult::Scrubbed { next, bytes } => self.on_scrubbed(now, next, bytes),
+                TaskResult::Warmed { key, bytes } => self.on_warmed(now, key, bytes),
                 TaskResult::ReplayRead { key, result } => {
                     if let Some(slot) = self.shards.slot_of(key) {
                         self.on_replay_read(slot, result);
@@ -283,6 +291,8 @@ impl<H: Host> Store<H> {
                 self.report_progress(now);
                 self.shards.slots().for_each(|slot| self.observe_activity(now, slot));
                 self.scrub_tick(now);
+                self.start_warming();
+                self.counters.stalled_clients_closed += self.net.conns.close_stalled(&self.host, now);
                 self.repair_tick(now);
                 self.balance_leaders(now);
                 self.propose_time_advances(now);

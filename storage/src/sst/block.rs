@@ -34,6 +34,8 @@ pub const TRAILER_BYTES: usize = size_of::<Trailer>();
 pub const BLOCK_TARGET_MAX: usize = 32_768;
 /// Maximum length in bytes of the shared key prefix that a block stores only once.
 pub const PREFIX_BYTES_MAX: usize = 1024;
+/// Readers and writers keep no buffer for a block above this size longer than they must. Such a block has one entry.
+pub(crate) const LARGE_BLOCK_BYTES: usize = 1 << 20;
 /// Maximum uncompressed size of a block: one entry of maximum size, plus its metadata.
 const RAW_BYTES_MAX: usize = KEY_BYTES_MAX + VALUE_BYTES_MAX + 64;
 
@@ -134,6 +136,9 @@ pub struct BlockBuilder {
     /// Total encoded size of all value lengths and expiry times.
     header_bytes: usize,
     version_range: Option<(u64, u64)>,
+    /// [`BlockBuilder::finish`] leaves an uncompressed copy in `copy` if the raw block has at most this size.
+    pub(super) copy_bytes_max: usize,
+    pub(super) copy: Option<Block>,
 }
 
 impl BlockBuilder {
@@ -210,7 +215,7 @@ impl BlockBuilder {
         self.last_offset = self.used;
         self.used += key_bytes + value_bytes.unwrap_or(0);
         if self.bytes.len() < self.used {
-            self.bytes.resize(self.used.next_power_of_two(), 0);
+            self.bytes.resize(self.used.next_power_of_two().min(self.used + BLOCK_TARGET_MAX), 0);
         }
         let (encoded, rest) = self.bytes[self.last_offset..self.used].split_at_mut(key_bytes);
         let (keyspace, encoded) = encoded.split_at_mut(KEYSPACE_BYTES);
@@ -232,13 +237,23 @@ impl BlockBuilder {
         let base = self.version_range.map_or(0, |(min, _)| min);
         let start = out.len();
         self.encode(prefix_bytes, base, out);
-        let raw_bytes = out.len() - start;
+        if self.bytes.len() > LARGE_BLOCK_BYTES {
+            self.bytes = Vec::new();
+        }
+        let (raw_bytes, count) = (out.len() - start, self.entries.len());
+        self.copy = (raw_bytes <= self.copy_bytes_max).then(|| Block {
+            raw: Bytes::copy_from_slice(&out[start..]),
+            base_version: base,
+            prefix_bytes,
+            count,
+        });
         let mut compression = Compression::None;
         if let Some((codec, compressed)) = compressor.compress(&out[start..]) {
             out.truncate(start);
             out.extend_from_slice(compressed);
             compression = codec;
         }
+        compressor.release_large_buffer();
         let mut trailer = Trailer {
             base_version: U64::new(base),
             raw_bytes: U32::new(u32::try_from(raw_bytes).expect("a block is smaller than 17 MiB")),
@@ -353,6 +368,11 @@ impl Block {
     pub(crate) fn from_view(view: BlockView<'_>) -> Block {
         let (raw, base_version, prefix_bytes, count) = view.copy_parts();
         Block { raw, base_version, prefix_bytes, count }
+    }
+
+    /// Returns a copy of the first `bytes` bytes. Only the key of its entry can be read.
+    pub(crate) fn truncated(&self, bytes: usize) -> Block {
+        Block { raw: Bytes::copy_from_slice(&self.raw[..bytes]), ..*self }
     }
 
     /// Returns the number of entries, which is at least 1 for a data block.

@@ -4,7 +4,7 @@ use crate::disk::ALIGN;
 use crate::key::{Record, TreeKey, compare_keys};
 use crate::sst::TableId;
 use crate::sst::block::compression::{Compression, Compressor};
-use crate::sst::block::{BLOCK_TARGET_MAX, BlockBuilder};
+use crate::sst::block::{BLOCK_TARGET_MAX, Block, BlockBuilder, LARGE_BLOCK_BYTES};
 use crate::sst::filter::FilterBuilder;
 use crate::sst::footer::{FOOTER_BYTES, Footer, Section, TABLE_VERSION, TABLE_VERSION_NO_TTL};
 use crate::sst::index::{IndexBuilder, shared_prefix_len};
@@ -35,6 +35,8 @@ pub struct TableBuilder {
     filter: FilterBuilder,
     properties: Properties,
     expiries: ExpirySampler,
+    /// Copies of finished blocks for the block cache, with their numbers.
+    copies: Vec<(usize, Block)>,
 }
 
 impl TableBuilder {
@@ -58,6 +60,7 @@ impl TableBuilder {
             filter: FilterBuilder::default(),
             properties: Properties::default(),
             expiries: ExpirySampler::default(),
+            copies: Vec::new(),
         }
     }
 
@@ -112,10 +115,25 @@ impl TableBuilder {
         }
         let offset = self.offset();
         let bytes = self.block.finish(&self.id, offset, &mut self.compressor, &mut self.out);
+        self.copies.extend(self.block.copy.take().map(|copy| (self.index.blocks(), copy)));
         let before = self.prev_block_last_key.as_ref().map(|(keyspace, key)| (*keyspace, key.as_slice()));
         self.index.add(before, (self.block_first_key.0, &self.block_first_key.1), offset, bytes);
         let (keyspace, key) = self.properties.largest();
         self.prev_block_last_key = Some((keyspace, key.to_vec()));
+    }
+
+    /// Ends the current block, so that [`TableBuilder::take_copies`] returns it.
+    pub(crate) fn end_block(&mut self) {
+        if !self.block.is_empty() {
+            self.close_block();
+        }
+    }
+
+    /// Removes the copies of the finished blocks, with their numbers. From now on, the builder copies each block of at
+    /// most `bytes_max` bytes. It copies none before the first call.
+    pub(crate) fn take_copies(&mut self, bytes_max: usize) -> impl Iterator<Item = (usize, Block)> {
+        self.block.copy_bytes_max = bytes_max;
+        self.copies.drain(..)
     }
 
     /// Returns the number of bytes produced so far, excluding the block being built.
@@ -137,6 +155,9 @@ impl TableBuilder {
         if self.taken_bytes >= self.out.len() / 2 {
             self.out.drain(..self.taken_bytes);
             self.drained_bytes += std::mem::take(&mut self.taken_bytes) as u64;
+            if self.out.capacity() > 4 * LARGE_BLOCK_BYTES {
+                self.out.shrink_to_fit();
+            }
         }
         bytes
     }
@@ -145,9 +166,7 @@ impl TableBuilder {
     ///
     /// Returns `false` when no work remains. The caller can yield between steps to keep [`TableBuilder::finish`] short.
     pub fn step(&mut self) -> bool {
-        if !self.block.is_empty() {
-            self.close_block();
-        }
+        self.end_block();
         // A table with one block gets no filter: it would save only that read, and cost as much memory as the block.
         self.index.blocks() > 1 && self.filter.step()
     }

@@ -11,7 +11,7 @@ use crate::disk::Disk;
 use crate::error::{StorageError, corruption};
 use crate::key::prefix::{KEY_PREFIX_BYTES, KeyPrefix};
 use crate::key::{CurrentEntry, Direction, KEYSPACE_BYTES, KeyRange, Record, TreeKey, decode_key};
-use crate::sst::block::Block;
+use crate::sst::block::{Block, LARGE_BLOCK_BYTES};
 use crate::sst::index::BlockHandle;
 use crate::sst::iter::readahead::Readahead;
 use crate::sst::reader::Table;
@@ -45,6 +45,9 @@ pub struct TableIter<D: Disk, A = Infallible> {
     /// The in-flight read of the next chunk: its file offset, its last block number, and the read itself.
     readahead: Option<(u64, usize, A)>,
     block: Option<Block>,
+    block_number: usize,
+    /// Whether `block` lacks its value. See [`TableIter::release_large_value`].
+    is_released: bool,
     /// Position of the current entry in `block`. `entry` and `key` hold the decoded entry and its encoded key.
     position: usize,
     entry: DecodedEntry,
@@ -104,6 +107,8 @@ impl<D: Disk, A: Readahead> TableIter<D, A> {
             buffer: (0, Bytes::new()),
             readahead: None,
             block: None,
+            block_number: 0,
+            is_released: false,
             position: 0,
             entry: DecodedEntry::default(),
             key: KeyBuf::default(),
@@ -196,6 +201,28 @@ impl<D: Disk, A: Readahead> TableIter<D, A> {
         Some(self.block.as_ref()?.slice(self.entry.value.clone()?))
     }
 
+    /// Frees the current value if it is large, and returns whether it did. The key stays readable, and the value reads
+    /// as empty until [`TableIter::restore_value`].
+    pub(crate) fn release_large_value(&mut self) -> bool {
+        let Some(block) = self.block.as_mut().filter(|block| block.count() == 1) else { return false };
+        let Some(value) = self.entry.value.as_mut().filter(|value| value.len() > LARGE_BLOCK_BYTES) else {
+            return false;
+        };
+        (*block, *value, self.is_released) = (block.truncated(value.start), 0..0, true);
+        true
+    }
+
+    /// Returns whether the current value is released.
+    pub(crate) fn is_released(&self) -> bool {
+        self.is_released
+    }
+
+    /// Reads a released value again.
+    pub(crate) async fn restore_value(&mut self) -> Result<(), StorageError> {
+        (self.next_block, self.buffer) = (Some(self.block_number), (0, Bytes::new()));
+        self.load_block().await.map(drop)
+    }
+
     /// Advances by one record. Returns `false` at the end.
     ///
     /// # Errors
@@ -236,7 +263,11 @@ impl<D: Disk, A: Readahead> TableIter<D, A> {
 
     /// Moves to the first record, in iteration order, of the next block. Returns `false` at the end.
     async fn load_block(&mut self) -> Result<bool, StorageError> {
-        self.block = self.next_block().await?.map(|(_, block)| block);
+        // Free the old block first, because both may be large.
+        (self.block, self.is_released) = (None, false);
+        if let Some((handle, block)) = self.next_block().await? {
+            (self.block_number, self.block) = (handle.number, Some(block));
+        }
         self.position = match (&self.block, self.direction) {
             (Some(block), Direction::Reverse) => block.count() - 1,
             _ => 0,
@@ -246,6 +277,11 @@ impl<D: Disk, A: Readahead> TableIter<D, A> {
         self.block_key_prefix = decode_key(prefix).map_or(KeyPrefix::default(), KeyPrefix::of);
         self.decode_entry();
         Ok(self.block.is_some())
+    }
+
+    /// Makes `number` the block that [`TableIter::next_block`] returns.
+    pub(crate) fn skip_to_block(&mut self, number: usize) {
+        self.next_block = Some(number);
     }
 
     /// Returns the next verified block, or `None` at the end. The current record does not change.
@@ -312,7 +348,11 @@ impl<D: Disk, A: Readahead> TableIter<D, A> {
         if self.buffer.1.len() < range.end {
             return Err(corruption(self.table.path(), handle.offset, "a block", "a truncated read"));
         }
-        self.table.verify_block(self.buffer.1.slice(range), handle)
+        let stored = self.buffer.1.slice(range);
+        if stored.len() > LARGE_BLOCK_BYTES {
+            self.buffer = (0, Bytes::new());
+        }
+        self.table.verify_block(stored, handle)
     }
 
     fn handle(&self, number: usize) -> Option<BlockHandle> {
@@ -321,7 +361,7 @@ impl<D: Disk, A: Readahead> TableIter<D, A> {
 
     /// Fills the buffer with the chunk that starts at block `first`, reusing a matching in-flight read.
     ///
-    /// From the second chunk of a long scan on, this also starts to read the following chunk.
+    /// From the second chunk of a long scan on, this also starts to read the following chunk, unless that is large.
     async fn fill_buffer(&mut self, first: BlockHandle, max_bytes: u64) -> Result<(), StorageError> {
         let is_sequential = !self.buffer.1.is_empty() && max_bytes == READAHEAD_BYTES;
         let (range, last) = self.chunk_from(first, max_bytes);
@@ -332,7 +372,8 @@ impl<D: Disk, A: Readahead> TableIter<D, A> {
             }
             _ => self.table.read_raw(range.start, (range.end - range.start) as usize).await?,
         };
-        if is_sequential && let Some(next) = self.block_after(last).and_then(|next| self.handle(next)) {
+        let next = self.block_after(last).and_then(|next| self.handle(next));
+        if let Some(next) = next.filter(|next| is_sequential && next.bytes as usize <= LARGE_BLOCK_BYTES) {
             let (range, last) = self.chunk_from(next, max_bytes);
             self.readahead = A::start(&self.table, range.clone()).await.map(|pending| (range.start, last, pending));
         }

@@ -402,6 +402,7 @@ impl<D: Disk> Table<D> {
     /// corrupt.
     pub async fn read_block(&self, handle: BlockHandle, cache: &impl BlockSource) -> Result<Block, StorageError> {
         let read = async {
+            let _permit = cache.admit_read(handle.bytes as usize).await;
             let block = match self.read_once(handle).await {
                 Ok(block) => block,
                 Err(_) => self.read_once(handle).await.inspect_err(|error| self.record_corruption(error))?,

@@ -114,6 +114,11 @@ impl<D: Disk> TableWriter<D> {
         self.builder.bytes()
     }
 
+    /// Returns the table's file number and its builder.
+    pub(crate) fn number_and_builder(&mut self) -> (u64, &mut TableBuilder) {
+        (self.number, &mut self.builder)
+    }
+
     /// Waits for the previous write, then starts the next one.
     async fn start_write(&mut self) -> Result<(), StorageError> {
         let buf = self.wait_for_write().await?;

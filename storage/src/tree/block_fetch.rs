@@ -19,6 +19,10 @@ pub(crate) trait FetchBlock {
         block_key: (u64, usize),
         read: impl Future<Output = Result<Block, StorageError>>,
     ) -> impl Future<Output = Result<Block, StorageError>>;
+    /// See [`BlockSource::admit_read`].
+    fn admit_read(&self, _bytes: usize) -> impl Future<Output = impl Sized> {
+        async {}
+    }
 }
 
 /// A block cache combined with a fetcher for its misses.
@@ -51,6 +55,10 @@ impl<C: BlockSource, B: FetchBlock> BlockSource for CachedFetcher<'_, C, B> {
         read: impl Future<Output = Result<Block, StorageError>>,
     ) -> impl Future<Output = Result<Block, StorageError>> {
         self.fetcher.fetch(block_key, read)
+    }
+
+    fn admit_read(&self, bytes: usize) -> impl Future<Output = impl Sized> {
+        self.fetcher.admit_read(bytes)
     }
 }
 

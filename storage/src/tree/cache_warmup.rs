@@ -1,43 +1,129 @@
-//! Block cache warm-up: loads new tables into the cache before they become visible to reads.
+//! Block cache warm-up: keeps the free part of the cache filled with table blocks.
 //!
-//! Until then, reads are served by the memtable or by the cached blocks that the new tables replace. Without warm-up,
-//! each new block would cost a separate disk read just when the disk is busiest with writes.
+//! A block that a lookup has to read costs about ten times the CPU time of a block that is loaded in bulk. Flushes and
+//! compactions therefore cache their blocks as they write them ([`OutputCache`]). [`Tree::warm_cache`] reads the other
+//! tables sequentially: those found at a restart, those of a snapshot, and those for which there was no room. Neither
+//! evicts a block, so both end when the cache is full.
 
-use crate::cache::BlockSource;
+use crate::cache::fill::provisional_id;
+use crate::cache::{BlockCache, BlockSlots};
 use crate::disk::Disk;
 use crate::sst::iter::TableIter;
 use crate::sst::iter::readahead::AsyncReadahead;
-use crate::throttle::yield_budget::{JobKind, YieldBudget};
+use crate::sst::reader::Table;
+use crate::sst::writer::TableWriter;
+use crate::throttle::yield_budget::{YieldBudget, yield_now};
 use crate::tree::Tree;
-use crate::tree::run::Run;
-use crate::tree::table_output::OpenedTables;
+use std::ops::Range;
 use std::sync::Arc;
 
-impl<D: Disk> Tree<D> {
-    /// Loads the blocks of tables that are not yet installed into the cache, while it has free space. A read error only
-    /// ends the warm-up of that table.
-    pub(super) async fn warm_cache(&self, opened: &OpenedTables<D>, kind: JobKind) {
-        let (cache, mut yielder) = (&self.engine.cache, YieldBudget::for_job(&self.engine.shares, kind));
-        for table in opened.live_tables().into_iter().filter_map(|live| live.table.ok()) {
-            let mut iter = TableIter::<D, AsyncReadahead>::from_block(table.clone(), 0);
-            while cache.has_capacity() {
-                let Ok(Some((handle, block))) = iter.next_block().await else { break };
-                cache.insert(table.cache_ref_shared(), handle.number, &iter.detach_block(handle, block));
-                yielder.consume(handle.bytes as usize).await;
-            }
+/// A warm-up starts only if 1/16 of the cache is free. Evictions always leave a little room, which is not worth it.
+const FREE_DIVISOR: usize = 16;
+/// Number of cache entries that a task changes between two yields.
+const ENTRIES_PER_SLICE: usize = 512;
+/// Number of blocks that a warm-up skips between two yields, because they are cached.
+const SKIPS_PER_SLICE: usize = 64 << 10;
+
+/// Splits the block numbers below `blocks` into time slices.
+pub(crate) fn block_slices(blocks: usize) -> impl Iterator<Item = Range<usize>> {
+    (0..blocks).step_by(ENTRIES_PER_SLICE).map(move |from| from..blocks.min(from + ENTRIES_PER_SLICE))
+}
+
+/// Owns the cached blocks of a job's output until the tables are open. If the job fails, the blocks become orphans.
+#[derive(Default)]
+pub(super) struct OutputCache(Option<Arc<BlockSlots>>);
+
+impl OutputCache {
+    /// Moves the blocks that `writer` has finished into `cache`, and tells the writer how much room is left.
+    pub(super) fn take_blocks<D: Disk>(&mut self, cache: Option<&BlockCache>, writer: &mut TableWriter<D>) {
+        let Some(cache) = cache else { return };
+        let (file_number, builder) = writer.number_and_builder();
+        for (number, block) in builder.take_copies(cache.fill_bytes_max()) {
+            cache.fill((provisional_id(file_number), self.0.get_or_insert_default()), number, &block);
+        }
+    }
+
+    /// Like [`OutputCache::take_blocks`], after the last record of the table.
+    pub(super) fn take_last_blocks<D: Disk>(&mut self, cache: Option<&BlockCache>, writer: &mut TableWriter<D>) {
+        writer.number_and_builder().1.end_block();
+        self.take_blocks(cache, writer);
+    }
+
+    /// Gives `table` its cached blocks.
+    pub(super) async fn hand_over<D: Disk>(&self, cache: &BlockCache, table: &Table<D>) {
+        for blocks in block_slices(self.0.as_ref().map_or(0, |_| table.footer().blocks as usize)) {
+            cache.adopt(provisional_id(table.table_ref().number), table.cache_ref_shared(), blocks);
+            yield_now().await;
         }
     }
 }
 
-/// Whether more than half of the blocks of `runs` are cached. If so, their compaction output is worth caching too.
-pub(super) fn are_mostly_cached<D: Disk>(runs: &[Arc<Run<D>>]) -> bool {
-    let (mut cached, mut all) = (0, 0);
-    for table in runs.iter().flat_map(|run| run.live_tables()).filter_map(|live| live.table.as_ref().ok()) {
-        let (blocks, (_, slots)) = (table.footer().blocks as usize, table.cache_ref());
-        cached += (0..blocks).filter(|block| slots.is_cached(*block)).count();
-        all += blocks;
+impl<D: Disk> Tree<D> {
+    /// Returns whether the block cache has room, and may lack blocks of this tree.
+    pub fn needs_warming(&self) -> bool {
+        let cache = &self.engine.cache;
+        let has_room = cache.fill_bytes_max() > 0 && cache.free_bytes() >= cache.budget_bytes() / FREE_DIVISOR;
+        has_room && self.state.may_be_cold.get() && !self.state.version().runs.is_empty()
     }
-    2 * cached > all
+
+    /// Reads the uncached blocks of the current tables into the free part of the cache, newest run first. Returns the
+    /// number of bytes read.
+    ///
+    /// A read error ends only the warm-up of its table, and [`Tree::corruption`] reports any corruption found. Tables
+    /// whose index is not pinned are skipped.
+    pub fn warm_cache(&self) -> impl Future<Output = u64> + 'static {
+        self.state.may_be_cold.set(false);
+        // Weak references let a compaction delete the tables that it replaces meanwhile.
+        let tables: Vec<_> = self.state.version().tables().map(Arc::downgrade).collect();
+        let tree = self.clone();
+        async move {
+            let (cache, mut bytes) = (&tree.engine.cache, 0);
+            for table in tables.iter().filter_map(std::sync::Weak::upgrade) {
+                if table.index().is_some() && !table.is_corrupt() {
+                    bytes += warm_table(cache, &table, || tree.has_table(&table)).await;
+                }
+                if cache.fill_bytes_max() == 0 {
+                    // The rest is loaded if the cache gets room again.
+                    tree.state.may_be_cold.set(true);
+                    break;
+                }
+            }
+            bytes
+        }
+    }
+
+    fn has_table(&self, table: &Arc<Table<D>>) -> bool {
+        !self.state.is_retired.get() && self.state.version().tables().any(|other| Arc::ptr_eq(other, table))
+    }
+}
+
+/// Loads the uncached blocks of `table` while they fit. Returns the number of bytes read.
+async fn warm_table<D: Disk>(cache: &BlockCache, table: &Arc<Table<D>>, is_live: impl Fn() -> bool) -> u64 {
+    let (blocks, slots) = (table.footer().blocks as usize, table.cache_ref().1);
+    let (mut iter, mut yielder, mut bytes) = (None, YieldBudget::default(), 0);
+    for number in (0..blocks).take_while(|_| cache.fill_bytes_max() > 0) {
+        let fits = || table.block_handle(number).is_ok_and(|handle| handle.bytes as usize <= cache.fill_bytes_max());
+        if slots.is_cached(number) || !fits() {
+            if number % SKIPS_PER_SLICE == 0 {
+                yield_now().await;
+            }
+            continue;
+        }
+        let iter = iter.get_or_insert_with(|| TableIter::<D, AsyncReadahead>::from_block(table.clone(), number));
+        iter.skip_to_block(number);
+        let Ok(Some((handle, block))) = iter.next_block().await else { break };
+        cache.fill(table.cache_ref_shared(), number, &iter.detach_block(handle, block));
+        bytes += u64::from(handle.bytes);
+        yielder.consume(handle.bytes as usize).await;
+    }
+    if bytes > 0 && !is_live() {
+        // A compaction has replaced the table meanwhile, and has already removed its other blocks.
+        for blocks in block_slices(blocks) {
+            cache.remove(table.cache_ref().0, blocks);
+            yield_now().await;
+        }
+    }
+    bytes
 }
 
 #[cfg(test)]
@@ -50,56 +136,101 @@ mod tests {
     use ringkv_wire::ids::{KeyspaceId, ShardId};
 
     const KEYSPACE: KeyspaceId = KeyspaceId(1);
+    const KEYS: u64 = 2_000;
 
-    fn keys() -> Vec<[u8; 8]> {
-        (0..2_000u64).map(u64::to_be_bytes).collect()
+    fn open(disk: &FaultDisk, cache_bytes: usize) -> (Engine<FaultDisk>, Tree<FaultDisk>) {
+        let options = EngineOptions { cache_bytes, ..EngineOptions::default() };
+        let engine = block_on(Engine::open(disk.clone(), "e", options)).expect("opens");
+        let tree = engine.tree(ShardId(1));
+        (engine, tree)
     }
 
-    /// Returns the number of keys whose lookup needs a disk read.
-    fn uncached_keys(tree: &Tree<FaultDisk>) -> usize {
-        let (keys, mut uncached) = (keys(), 0);
-        tree.multi_get_cached(keys.iter().map(|key| LookupKey::new(KEYSPACE, key)), |found| {
-            uncached += usize::from(found == Lookup::NeedsIo)
-        });
+    /// Every 100th value is too large for a cache slot.
+    fn value(key: u64, index: u64) -> Vec<u8> {
+        vec![(key + index) as u8; if key.is_multiple_of(100) { 10_000 } else { 500 }]
+    }
+
+    /// Returns the number of keys whose lookup needs a disk read. The others must have their value from `index`.
+    fn uncached_keys(tree: &Tree<FaultDisk>, index: u64) -> usize {
+        let mut uncached = 0;
+        for key in 0..KEYS {
+            tree.multi_get_cached([LookupKey::new(KEYSPACE, &key.to_be_bytes())], |found| match found {
+                Lookup::NeedsIo => uncached += 1,
+                found => assert_eq!(found, Lookup::Found { version: index, value: &value(key, index) }),
+            });
+        }
         uncached
     }
 
     fn write_and_flush(tree: &Tree<FaultDisk>, index: u64) {
-        keys().iter().for_each(|key| tree.put(index, KEYSPACE, key, Bytes::from(vec![index as u8; 50])));
+        (0..KEYS).for_each(|key| tree.put(index, KEYSPACE, &key.to_be_bytes(), Bytes::from(value(key, index))));
         block_on(tree.flush(FlushPoint { index, ..FlushPoint::default() }, Vec::new())).expect("flushes");
     }
 
     #[test]
-    fn hot_data_stays_cached_across_flush_and_compaction() {
-        let (disk, options) = (FaultDisk::new(3), EngineOptions::default());
-        let engine = block_on(Engine::open(disk.clone(), "e", options)).expect("opens");
-        let (read, cold) = (engine.tree(ShardId(1)), engine.tree(ShardId(2)));
-        assert_eq!(uncached_keys(&read), 0);
-        cold.multi_get_cached([LookupKey::new(KEYSPACE, b"one")], |_| {});
-        write_and_flush(&read, 1);
-        write_and_flush(&cold, 1);
-        assert_eq!((uncached_keys(&read), uncached_keys(&cold)), (0, 2_000));
-        write_and_flush(&read, 2);
-        block_on(read.compact_fully()).expect("compacts");
-        assert!(engine.stats().compactions > 0);
-        assert_eq!(uncached_keys(&read), 0);
+    fn flush_and_compaction_cache_their_output_and_free_their_input() {
+        let (engine, tree) = open(&FaultDisk::new(3), 64 << 20);
+        write_and_flush(&tree, 1);
+        let one_copy = engine.stats().cache_bytes;
+        assert_eq!(uncached_keys(&tree, 1), 0);
+        write_and_flush(&tree, 2);
+        block_on(tree.compact_fully()).expect("compacts");
+        assert_eq!((uncached_keys(&tree, 2), block_on(tree.warm_cache())), (0, 0));
+        assert!(engine.stats().compactions > 0 && engine.stats().cache_bytes < one_copy * 5 / 4);
     }
 
     #[test]
-    fn warmup_read_error_does_not_fail_the_flush() {
-        let mut harmless = 0;
-        for skip in 0..40 {
-            let disk = FaultDisk::new(4);
-            let engine = block_on(Engine::open(disk.clone(), "e", EngineOptions::default())).expect("opens");
-            let tree = engine.tree(ShardId(1));
-            assert_eq!(uncached_keys(&tree), 0);
-            disk.inject(Injection { path: ".sst".into(), skip, fault: Fault::Eio });
-            keys().iter().for_each(|key| tree.put(1, KEYSPACE, key, Bytes::from(vec![1; 50])));
-            let flushed = block_on(tree.flush(FlushPoint { index: 1, ..FlushPoint::default() }, Vec::new()));
-            harmless += usize::from(flushed.is_ok() && disk.pending_injections() == 0);
-            let found = block_on(tree.get(KEYSPACE, &keys()[7])).expect("the memtable or a table has the key");
-            assert_eq!(found.map(|value| value.version), Some(1));
+    fn reopened_tree_is_warmed_once_and_again_after_the_cache_has_regrown() {
+        let disk = FaultDisk::new(4);
+        write_and_flush(&open(&disk, 64 << 20).1, 1);
+        let (engine, tree) = open(&disk, 64 << 20);
+        for _ in 0..2 {
+            assert!(tree.needs_warming() && uncached_keys(&tree, 1) == KEYS as usize);
+            block_on(tree.warm_cache());
+            assert!(!tree.needs_warming() && uncached_keys(&tree, 1) == 0);
+            while !engine.limit_block_cache(0) {}
+            assert!(!tree.needs_warming() && engine.stats().cache_bytes == 0);
+            engine.limit_block_cache(usize::MAX);
         }
-        assert!(harmless > 0, "some injected errors must hit warm-up reads");
+    }
+
+    #[test]
+    fn warm_up_ends_when_the_data_exceeds_the_cache() {
+        let (disk, cache_bytes) = (FaultDisk::new(5), 256 << 10);
+        write_and_flush(&open(&disk, cache_bytes).1, 1);
+        let (_engine, tree) = open(&disk, cache_bytes);
+        assert!((1..=cache_bytes as u64).contains(&block_on(tree.warm_cache())));
+        for key in (0..3 * KEYS).map(|n| n * 7 % KEYS) {
+            block_on(tree.get(KEYSPACE, &key.to_be_bytes())).expect("reads");
+            assert!(!tree.needs_warming());
+        }
+    }
+
+    #[test]
+    fn read_errors_only_end_the_warm_up() {
+        let disk = FaultDisk::new(6);
+        write_and_flush(&open(&disk, 64 << 20).1, 1);
+        let (_engine, tree) = open(&disk, 64 << 20);
+        (0..2).for_each(|_| disk.inject(Injection { path: ".sst".into(), skip: 0, fault: Fault::Eio }));
+        block_on(tree.warm_cache());
+        let found = block_on(tree.get(KEYSPACE, &7u64.to_be_bytes())).expect("reads");
+        assert_eq!((found.map(|value| value.version), disk.pending_injections()), (Some(1), 0));
+    }
+
+    #[test]
+    fn merge_reads_released_large_values_again() {
+        let (_engine, tree) = open(&FaultDisk::new(7), 1 << 20);
+        let value = |key: u8, index: u64| vec![key + index as u8; if key % 3 == 2 { 9 } else { (1 << 20) + 1 }];
+        let mut expected = std::collections::BTreeMap::new();
+        for (index, keys) in [(1, [0, 2, 4, 6]), (2, [1, 2, 4, 5]), (3, [0, 3, 4, 8])] {
+            keys.iter().for_each(|&key| tree.put(index, KEYSPACE, &[key], Bytes::from(value(key, index))));
+            expected.extend(keys.map(|key| (key, index)));
+            block_on(tree.flush(FlushPoint { index, ..FlushPoint::default() }, Vec::new())).expect("flushes");
+        }
+        block_on(tree.compact_fully()).expect("compacts");
+        for (key, index) in expected {
+            let found = block_on(tree.get(KEYSPACE, &[key])).expect("reads").expect("the key exists");
+            assert!(found.value == value(key, index), "key {key}");
+        }
     }
 }

@@ -10,10 +10,9 @@ use crate::manifest::TableEntry;
 use crate::throttle::LevelSizes;
 use crate::throttle::yield_budget::JobKind;
 use crate::tree::Tree;
-use crate::tree::cache_warmup::are_mostly_cached;
 use crate::tree::iter::MergeIter;
 use crate::tree::run::{LiveTable, Run};
-use crate::tree::table_output::{OpenedTables, OutputOptions, UninstalledTables, write_tables};
+use crate::tree::table_output::{OpenedTables, OutputOptions, UninstalledTables, write_and_cache_tables};
 use crate::tree::version::Version;
 use std::cmp::Reverse;
 use std::rc::Rc;
@@ -113,12 +112,8 @@ impl<D: Disk> Tree<D> {
     pub(super) fn local_writer(&self) -> impl CompactionWriter<D> {
         let engine = self.engine.clone();
         async move |runs: Vec<Arc<Run<D>>>, output: OutputOptions| {
-            write_tables(
-                &engine.table_factory(),
-                MergeIter::new(&[], &runs, KeyRange::all(), Direction::Forward),
-                &output,
-            )
-            .await
+            let records = MergeIter::new(&[], &runs, KeyRange::all(), Direction::Forward);
+            write_and_cache_tables(&engine.table_factory(), records, &output, Some(&engine.cache)).await
         }
     }
 
@@ -194,11 +189,7 @@ impl<D: Disk> Tree<D> {
                 boundaries,
                 min_table_bytes,
             };
-            let opened = OpenedTables::open(&self.engine, write(inputs.clone(), output).await?).await?;
-            if are_mostly_cached(&inputs) {
-                self.warm_cache(&opened, JobKind::Compaction).await;
-            }
-            Some(opened)
+            Some(OpenedTables::open(&self.engine, write(inputs.clone(), output).await?).await?)
         };
         let edit = self.engine.manifest.edit().await;
         let current = self.state.version();

@@ -9,7 +9,7 @@ use crate::manifest::FlushPoint;
 use crate::memtable::Memtable;
 use crate::throttle::yield_budget::JobKind;
 use crate::tree::iter::MergeIter;
-use crate::tree::table_output::{OpenedTables, OutputOptions, UninstalledTables, write_tables};
+use crate::tree::table_output::{OpenedTables, OutputOptions, UninstalledTables, write_and_cache_tables};
 use crate::tree::{FrozenMemtable, Tree};
 use crate::util::async_mutex::AsyncMutexGuard;
 use bytes::Bytes;
@@ -78,7 +78,8 @@ impl<D: Disk> Tree<D> {
         memtables.insert(0, Rc::new(extra));
         let records = MergeIter::new(&memtables, &[], KeyRange::all(), Direction::Forward);
         let factory = self.engine.table_factory();
-        let write = async move |output| write_tables(&factory, records, &output).await;
+        let write =
+            async move |output| write_and_cache_tables(&factory, records, &output, Some(&self.engine.cache)).await;
         self.write_and_install(at, write).await?;
         drop(memtables);
         self.drop_frozen(newest).await;
@@ -111,10 +112,6 @@ impl<D: Disk> Tree<D> {
         let run = self.state.version().next_run();
         let written = write(self.flush_output_options(run, at.log_time_ms)).await?;
         let opened = OpenedTables::open(&self.engine, written).await?;
-        // Warm the cache only for a tree that is being read: with fewer lookups than blocks, most blocks go unused.
-        if self.state.lookups_since_flush.take() >= opened.blocks() {
-            self.warm_cache(&opened, JobKind::Flush).await;
-        }
         let edit = self.engine.manifest.edit().await;
         let version = self.state.version().with_edit(Some(at), &[], opened.live_tables());
         edit.apply(self.state.shard, version.to_record()).await?;

@@ -8,6 +8,7 @@ use crate::error::StorageError;
 use crate::key::prefix::KeyPrefix;
 use crate::key::{CurrentEntry, Direction, KeyFilter, KeyRange, Record, TreeKey, Value, compare_keys};
 use crate::memtable::{Memtable, MemtableIter, concurrent};
+use crate::sst::iter::TableIter;
 use crate::sst::iter::readahead::{AsyncReadahead, Readahead};
 use crate::throttle::yield_budget::YieldBudget;
 use crate::tree::dead_data::skips::SkipMeter;
@@ -92,6 +93,14 @@ impl<D: Disk, M: LocalIter> Source<D, M> {
         }
     }
 
+    fn table_iter(&mut self) -> Option<&mut TableIter<D, M::Readahead>> {
+        if let Source::Run(run) = self { run.table_iter() } else { None }
+    }
+
+    fn release_large_value(&mut self) -> bool {
+        self.table_iter().is_some_and(TableIter::release_large_value)
+    }
+
     async fn next(&mut self) -> Result<bool, StorageError> {
         match self {
             Source::Memtable(iter) => Ok(iter.next().await),
@@ -112,6 +121,9 @@ struct QueuedSource {
 }
 
 /// K-way merge that yields each key once, from the newest source that has it. Tombstones are included.
+///
+/// Only the source at the head keeps a value above 1 MiB in memory. The others release theirs, and read it again when
+/// they reach the head. The memory of a merge would otherwise be its number of runs times the largest value.
 pub struct MergeIter<D: Disk, M: LocalIter = MemtableIter> {
     /// Newest first.
     sources: Vec<Source<D, M>>,
@@ -124,6 +136,8 @@ pub struct MergeIter<D: Disk, M: LocalIter = MemtableIter> {
     is_unbounded: bool,
     /// Whether the queue has a head whose key is in the range.
     valid: bool,
+    /// Whether any source has released its value.
+    has_released: bool,
 }
 
 impl<D: Disk> MergeIter<D> {
@@ -154,7 +168,7 @@ impl<D: Disk, M: LocalIter> MergeIter<D, M> {
             Direction::Forward => range.end.is_none(),
             Direction::Reverse => range.start.is_empty(),
         };
-        MergeIter { sources, direction, range, queue, started: false, is_unbounded, valid: false }
+        MergeIter { sources, direction, range, queue, started: false, is_unbounded, valid: false, has_released: false }
     }
 
     /// Advances to the next key. Returns false at the end. The iterator must not be used after an error.
@@ -162,6 +176,7 @@ impl<D: Disk, M: LocalIter> MergeIter<D, M> {
         if !std::mem::replace(&mut self.started, true) {
             for (number, source) in self.sources.iter_mut().enumerate() {
                 source.next().await?;
+                self.has_released |= source.release_large_value();
                 self.queue.push(QueuedSource { source: number, prefix: KeyPrefix::default(), same_key: false });
             }
             (0..self.queue.len()).rev().for_each(|position| self.sift_down(position, self.prefix_at(position)));
@@ -173,15 +188,31 @@ impl<D: Disk, M: LocalIter> MergeIter<D, M> {
                 let number = self.queue[position].source;
                 self.sources[number].next().await?;
                 self.sift_down(position, self.prefix_at(position));
+                if position > 0 || self.queue.first().is_some_and(|head| head.source != number) {
+                    self.has_released |= self.sources[number].release_large_value();
+                }
             }
         }
-        Ok(self.update_valid())
+        if self.update_valid() && self.has_released {
+            Box::pin(self.restore_head()).await?;
+        }
+        Ok(self.valid)
+    }
+
+    /// Reads the value of the head again if it was released.
+    async fn restore_head(&mut self) -> Result<(), StorageError> {
+        let head = self.queue.first().and_then(|head| self.sources[head.source].table_iter());
+        if let Some(iter) = head.filter(|iter| iter.is_released()) {
+            iter.restore_value().await?;
+        }
+        self.has_released = self.sources.iter_mut().filter_map(Source::table_iter).any(|iter| iter.is_released());
+        Ok(())
     }
 
     /// Synchronous fast path of [`MergeIter::next`]. Returns `None`, without advancing, if the step may have to wait.
     #[inline]
     pub(crate) fn try_next(&mut self) -> Option<bool> {
-        if !self.valid || self.queue.get(1).is_some_and(|second| second.same_key) {
+        if !self.valid || self.has_released || self.queue.get(1).is_some_and(|second| second.same_key) {
             return None;
         }
         let moved = match &mut self.sources[self.queue.first()?.source] {

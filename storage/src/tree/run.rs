@@ -220,6 +220,11 @@ impl<D: Disk, A: Readahead> RunIter<D, A> {
         self.iter.as_ref()?.value()
     }
 
+    /// Returns the iterator of the current table.
+    pub(crate) fn table_iter(&mut self) -> Option<&mut TableIter<D, A>> {
+        self.iter.as_mut()
+    }
+
     /// Advances within the current block. Returns false, without moving, at the end of the block.
     #[inline]
     pub(crate) fn next_in_block(&mut self) -> bool {

@@ -1,17 +1,42 @@
 //! Single-flight block reads: concurrent lookups that need the same block share one disk read.
+//!
+//! The module also bounds the memory of the reads in flight.
 
 use crate::error::StorageError;
 use crate::sst::block::Block;
 use crate::tree::block_fetch::FetchBlock;
+use crate::util::async_mutex::AsyncMutex;
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::future::poll_fn;
 use std::rc::Rc;
 use std::task::{Poll, Waker};
 
-/// Block reads in flight, keyed by the table's cache id and the block number.
+/// A block up to this size is read at once. The number of lookups bounds the memory of such reads.
+const SMALL_READ_BYTES: usize = 8 << 10;
+/// A larger block waits while the large reads in flight have this many bytes.
+const LARGE_READS_BYTES_MAX: usize = 8 << 20;
+
+/// The block reads in flight.
 #[derive(Default)]
-pub(crate) struct InflightReads(RefCell<BTreeMap<(u64, usize), Rc<InflightRead>>>);
+pub(crate) struct InflightReads {
+    /// Keyed by the table's cache id and the block number.
+    reads: RefCell<BTreeMap<(u64, usize), Rc<InflightRead>>>,
+    large_bytes: Cell<usize>,
+    /// Orders the large reads that wait. The read that holds the lock registers `first_waiter`.
+    queue: AsyncMutex,
+    first_waiter: Cell<Option<Waker>>,
+}
+
+/// Counts a large read of this many bytes until it is dropped.
+struct LargeRead<'f>(&'f InflightReads, usize);
+
+impl Drop for LargeRead<'_> {
+    fn drop(&mut self) {
+        self.0.large_bytes.set(self.0.large_bytes.get() - self.1);
+        self.0.first_waiter.take().into_iter().for_each(Waker::wake);
+    }
+}
 
 #[derive(Default)]
 struct InflightRead {
@@ -43,7 +68,7 @@ struct ReadWaiter<'f> {
 
 impl InflightReads {
     fn join(&self, block_key: (u64, usize)) -> ReadWaiter<'_> {
-        let in_flight = self.0.borrow_mut().entry(block_key).or_default().clone();
+        let in_flight = self.reads.borrow_mut().entry(block_key).or_default().clone();
         ReadWaiter { reads: self, block_key, in_flight }
     }
 }
@@ -52,7 +77,7 @@ impl Drop for ReadWaiter<'_> {
     fn drop(&mut self) {
         // Only this waiter and the map hold the entry, so this is the last waiter.
         if Rc::strong_count(&self.in_flight) == 2 {
-            self.reads.0.borrow_mut().remove(&self.block_key);
+            self.reads.reads.borrow_mut().remove(&self.block_key);
         }
     }
 }
@@ -81,6 +106,23 @@ impl FetchBlock for &InflightReads {
         let read = read.await;
         in_flight.result.replace(Some(read.clone()));
         read
+    }
+
+    async fn admit_read(&self, bytes: usize) -> impl Sized {
+        if bytes <= SMALL_READ_BYTES {
+            return None;
+        }
+        let _turn = self.queue.lock().await;
+        poll_fn(|cx| {
+            if self.large_bytes.get() < LARGE_READS_BYTES_MAX {
+                return Poll::Ready(());
+            }
+            self.first_waiter.set(Some(cx.waker().clone()));
+            Poll::Pending
+        })
+        .await;
+        self.large_bytes.set(self.large_bytes.get() + bytes);
+        Some(LargeRead(self, bytes))
     }
 }
 
@@ -126,7 +168,7 @@ mod tests {
         let found = block_on(join_all(gets(&tree, &keys)));
         assert!(found.iter().zip(0..).all(|(found, key)| *found == Some(key as u8)), "{found:?}");
         assert_eq!(disk.pending_injections(), 1, "each block is read only once");
-        assert!(engine.0.reads_in_flight.0.borrow().is_empty(), "finished reads are removed");
+        assert!(engine.0.reads_in_flight.reads.borrow().is_empty(), "finished reads are removed");
     }
 
     #[test]
@@ -161,6 +203,6 @@ mod tests {
             drop(first);
             assert_eq!(second.await, Some(1));
         });
-        assert!(engine.0.reads_in_flight.0.borrow().is_empty());
+        assert!(engine.0.reads_in_flight.reads.borrow().is_empty());
     }
 }

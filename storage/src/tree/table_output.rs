@@ -3,6 +3,7 @@
 //! New tables pass through `UninstalledTables` (durable) and `OpenedTables` (verified) before a manifest edit installs
 //! them. Dropping either type discards the files.
 
+use crate::cache::BlockCache;
 use crate::disk::Disk;
 use crate::engine::EngineState;
 use crate::engine::table_factory::TableFactory;
@@ -13,6 +14,7 @@ use crate::sst::reader::TableRef;
 use crate::sst::reader::pinned::Pinning;
 use crate::sst::writer::{SyncingTable, TableWriter, TempFile};
 use crate::throttle::yield_budget::{JobKind, YieldBudget};
+use crate::tree::cache_warmup::OutputCache;
 use crate::tree::iter::MergeIter;
 use crate::tree::run::LiveTable;
 use std::cmp::Ordering;
@@ -49,6 +51,7 @@ pub(crate) struct UninstalledTables {
     level: u8,
     run: u64,
     tables: Vec<(TableRef, TempFile)>,
+    cached: OutputCache,
 }
 
 impl UninstalledTables {
@@ -70,7 +73,7 @@ impl<D: Disk> OpenedTables<D> {
         engine: &Rc<EngineState<D>>,
         written: UninstalledTables,
     ) -> Result<OpenedTables<D>, StorageError> {
-        let UninstalledTables { level, run, tables } = written;
+        let UninstalledTables { level, run, tables, cached } = written;
         let mut opened = OpenedTables { tables: Vec::with_capacity(tables.len()) };
         for (file, temp_file) in tables {
             let table = engine.open_table(file).await?;
@@ -78,6 +81,7 @@ impl<D: Disk> OpenedTables<D> {
                 // The install discards the inputs, so verify the index and filter now, even if they cannot stay pinned.
                 table.with_pinning(Pinning::All).await?.reject_degraded()?;
             }
+            cached.hand_over(&engine.cache, &table).await;
             let bounds = Bounds::new(table.properties().smallest(), table.properties().largest());
             let entry = Arc::new(TableEntry { file, level, run, bounds });
             opened.tables.push((LiveTable { entry, table: Ok(table) }, temp_file));
@@ -93,12 +97,6 @@ impl<D: Disk> OpenedTables<D> {
     /// Returns the total file size, in bytes.
     pub(crate) fn bytes(&self) -> u64 {
         self.tables.iter().map(|(live, _)| live.entry.file.bytes).sum()
-    }
-
-    /// Returns the total number of blocks.
-    pub(crate) fn blocks(&self) -> usize {
-        let tables = self.tables.iter().filter_map(|(live, _)| live.table.as_ref().ok());
-        tables.map(|table| table.footer().blocks as usize).sum()
     }
 
     /// Keeps the files. Call this once the manifest lists them.
@@ -148,9 +146,20 @@ impl SyncQueue {
 /// Writes the newest version of each key into new tables, and syncs the files and their directory.
 pub(crate) async fn write_tables<D: Disk>(
     factory: &TableFactory<D>,
-    mut records: MergeIter<D>,
+    records: MergeIter<D>,
     output: &OutputOptions,
 ) -> Result<UninstalledTables, StorageError> {
+    write_and_cache_tables(factory, records, output, None).await
+}
+
+/// Like [`write_tables`], and puts the new blocks into the free part of `cache`.
+pub(crate) async fn write_and_cache_tables<D: Disk>(
+    factory: &TableFactory<D>,
+    mut records: MergeIter<D>,
+    output: &OutputOptions,
+    cache: Option<&BlockCache>,
+) -> Result<UninstalledTables, StorageError> {
+    let mut cached = OutputCache::default();
     let kind = if output.is_flush { JobKind::Flush } else { JobKind::Compaction };
     let yielder = YieldBudget::for_job(&factory.shares, kind);
     let (mut writer, mut syncs, mut splitter) =
@@ -162,14 +171,16 @@ pub(crate) async fn write_tables<D: Disk>(
             PutOutcome::NeedsYield => splitter.yielder.yield_now().await,
             PutOutcome::NeedsWrite => {
                 if let Some(writer) = &mut writer {
+                    cached.take_blocks(cache, writer);
                     writer.write_and_yield().await?;
                 }
             }
             PutOutcome::NeedsNewTable => {
-                if let Some(full) = writer.take() {
+                if let Some(mut full) = writer.take() {
+                    cached.take_last_blocks(cache, &mut full);
                     syncs.add(full.finish().await?).await?;
                 }
-                writer = Some(factory.create_table(output.level, kind).await?);
+                cached.take_blocks(cache, writer.insert(factory.create_table(output.level, kind).await?));
                 continue;
             }
         }
@@ -178,14 +189,15 @@ pub(crate) async fn write_tables<D: Disk>(
             None => records.next().await?,
         };
     }
-    if let Some(last) = writer {
+    if let Some(mut last) = writer {
+        cached.take_last_blocks(cache, &mut last);
         syncs.add(last.finish().await?).await?;
     }
     let tables = syncs.finish().await?;
     if !tables.is_empty() {
         factory.disk.sync_dir(&factory.context.dir).await?;
     }
-    Ok(UninstalledTables { level: output.level, run: output.run, tables })
+    Ok(UninstalledTables { level: output.level, run: output.run, tables, cached })
 }
 
 /// Result of [`OutputSplitter::put`].

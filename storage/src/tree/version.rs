@@ -418,7 +418,10 @@ impl<D: Disk> Version<D> {
     pub(crate) fn mark_obsolete(&self, engine: &EngineState<D>, removed: impl Fn(u64) -> bool) {
         for live in self.live_tables().filter(|live| removed(live.entry.file.number)) {
             match &live.table {
-                Ok(table) => table.mark_obsolete(),
+                Ok(table) => {
+                    table.mark_obsolete();
+                    engine.uncache_later(table);
+                }
                 Err(_) => engine.context.obsolete.push(engine.table_path(live.entry.file.number)),
             }
         }

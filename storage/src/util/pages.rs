@@ -135,6 +135,16 @@ impl PagePool {
         pages
     }
 
+    /// Frees spare mappings while they and `used_bytes` exceed the limit. Large values, which take no mapping from the
+    /// pool, would otherwise add to a full pool.
+    #[inline]
+    pub fn trim(&self, used_bytes: usize) {
+        while used_bytes + self.spare_bytes.get() > self.max_bytes {
+            let Some(pages) = self.spare.borrow_mut().pop() else { return };
+            self.spare_bytes.set(self.spare_bytes.get() - pages.bytes().len());
+        }
+    }
+
     /// Zeroes `pages` incrementally and adds them to the pool. `used_bytes` is the memory in use outside the pool.
     ///
     /// Heap allocations, and mappings that would exceed the limit, are freed instead.

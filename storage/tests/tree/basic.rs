@@ -144,7 +144,10 @@ fn lookup_results_do_not_depend_on_earlier_lookups() {
     let tree = engine.tree(SHARD);
     let present_keys = 0..1000_u64;
     present_keys.clone().for_each(|n| put(&tree, n + 1, &format!("{n:04}"), "value"));
+    // Keep the flush from caching its blocks.
+    engine.limit_block_cache(0);
     block_on(tree.flush(flush_point(1000), vec![])).unwrap();
+    engine.limit_block_cache(usize::MAX);
     let absent = || present_keys.clone().map(|n| get_cached(&tree, K, format!("{n:04}x").as_bytes()));
     let present = || present_keys.clone().map(|n| get_cached(&tree, K, format!("{n:04}").as_bytes()));
     for _ in 0..2 {

@@ -42,9 +42,9 @@ stores = $stores
 cores = 1
 pin = "none"
 io_backend = "$io_backend"
-[memory]
+memory = "256MiB"
+[store]
 memtable_mib = $memtable_mib
-cache_mib = 4
 segment_mib = 4
 wal_retention_mib = $wal_retention_mib
 [gossip]

@@ -80,8 +80,10 @@ struct ServeArgs {
     /// Size of one client's unread replies at which its next commands wait, in MiB.
     #[arg(long, default_value_t = 64, value_name = "MIB", value_parser = clap::value_parser!(u32).range(1..))]
     output_buffer_mib: u32,
-    /// Budget for the requests and replies buffered for all clients together, in MiB.
-    #[arg(long, default_value_t = 512, value_name = "MIB", value_parser = clap::value_parser!(u32).range(1..))]
+    /// Budget for the requests and replies buffered for all clients together, in MiB. The default is 25% of the
+    /// cgroup's limit or of the RAM, and at most 512.
+    #[arg(long, default_value_t = default_total_buffer_mib(), value_name = "MIB")]
+    #[arg(value_parser = clap::value_parser!(u32).range(1..))]
     total_buffer_mib: u32,
     /// Maximum time to wait for clients to receive their replies after SIGTERM or SIGINT, in seconds.
     #[arg(long, default_value_t = 10, value_name = "S")]
@@ -104,6 +106,12 @@ struct RingArgs {
     /// Print JSON instead of tables.
     #[arg(long)]
     json: bool,
+}
+
+/// The budget is soft, so the default leaves room for the copies of large values.
+fn default_total_buffer_mib() -> u32 {
+    let machine = ringkv_machine::Machine::detect();
+    ((machine.cgroup_limit_bytes().unwrap_or(machine.ram_bytes()) / 4) >> 20).clamp(1, 512) as u32
 }
 
 fn main() -> ExitCode {

@@ -4,7 +4,9 @@ use crate::boot::probe::Probes;
 use crate::config::{Config, ConfigError, Cores, IoBackendChoice, Pin};
 use crate::host::HostKind;
 use crate::host::core_thread::ConnLimits;
+use crate::memory::Budget;
 use ringkv_storage::disk::file_cache;
+use ringkv_wire::limits::STORES_MAX;
 use ringkv_wire::ring::topology::{NodeInfo, NodeState};
 
 /// Locked memory per glommio executor, in bytes: the preferred amount, and below it the minimum.
@@ -26,23 +28,37 @@ pub struct CorePlan {
     pub stores: Vec<u16>,
 }
 
-/// Returns the configured number of core threads. The default is one per CPU in `allowed`.
-pub fn requested_cores(config: &Config, allowed: &[usize]) -> usize {
+/// Returns the configured number of core threads. The default is `usable_cpus`, the CPUs within the quota.
+fn requested_cores(config: &Config, usable_cpus: usize) -> usize {
     match &config.cores {
         Some(Cores::Count(n)) => *n,
         Some(Cores::Cpus(cpus)) => cpus.len(),
-        None => allowed.len(),
+        None => usable_cpus,
     }
+}
+
+/// Returns the store count of a new node: the configured one, or one per core as far as `budget` allows.
+pub fn new_stores(config: &Config, usable_cpus: usize, budget: Budget) -> u16 {
+    let default = requested_cores(config, usable_cpus).min(budget.default_stores_max());
+    config.stores.unwrap_or(default.clamp(1, STORES_MAX.into()) as u16)
 }
 
 /// Assigns `stores` stores to core threads round-robin and selects a CPU for each thread.
 ///
-/// The result has at most one thread per store. `allowed` lists the CPUs that the process may use.
+/// The result has at most one thread per store. `allowed` lists the CPUs that the process may use, and its
+/// quota covers `usable_cpus` of them. A node under a quota, or with fewer stores than CPUs, probably shares the
+/// machine. It is not pinned by default, because all such nodes would choose the same CPUs.
 ///
 /// # Errors
 /// Fails if the configured CPU list is too short or names a CPU that is not in `allowed`.
-pub fn cores(config: &Config, stores: u16, allowed: &[usize]) -> Result<Vec<CorePlan>, ConfigError> {
-    let count = requested_cores(config, allowed).clamp(1, usize::from(stores).max(1));
+pub fn cores(
+    config: &Config,
+    stores: u16,
+    allowed: &[usize],
+    usable_cpus: usize,
+) -> Result<Vec<CorePlan>, ConfigError> {
+    let count = requested_cores(config, usable_cpus).clamp(1, usize::from(stores).max(1));
+    let is_shared = usable_cpus < allowed.len() || (config.cores.is_none() && count < allowed.len());
     let cpus = match (&config.pin, &config.cores) {
         (Pin::None, _) => Vec::new(),
         (Pin::Cpus(cpus), _) | (Pin::Auto, Some(Cores::Cpus(cpus))) => {
@@ -54,7 +70,7 @@ pub fn cores(config: &Config, stores: u16, allowed: &[usize]) -> Result<Vec<Core
             }
             cpus.clone()
         }
-        (Pin::Auto, _) if count <= allowed.len() => allowed.to_vec(),
+        (Pin::Auto, _) if count <= allowed.len() && !is_shared => allowed.to_vec(),
         (Pin::Auto, _) => Vec::new(),
     };
     let stores_of = |core: usize| (0..stores).filter(|store| usize::from(*store) % count == core).collect();
@@ -151,7 +167,7 @@ mod tests {
     }
 
     fn plan(args: &str, stores: u16, allowed: &[usize]) -> Vec<(Option<usize>, Vec<u16>)> {
-        let plans = cores(&config(args), stores, allowed).unwrap();
+        let plans = cores(&config(args), stores, allowed, allowed.len()).unwrap();
         plans.into_iter().map(|p| (p.cpu, p.stores)).collect()
     }
 
@@ -171,8 +187,21 @@ mod tests {
         assert_eq!(plan("--cores 1,", 2, &[0, 1]), [(Some(1), vec![0, 1])]);
         // With more threads than CPUs, no thread is pinned.
         assert_eq!(plan("--cores 2", 2, &[0]), [(None, vec![0]), (None, vec![1])]);
-        assert!(cores(&config("--pin 1"), 2, &[0, 1]).is_err());
-        assert!(cores(&config("--pin 7"), 1, &[0, 1]).is_err());
+        assert!(cores(&config("--pin 1"), 2, &[0, 1], 2).is_err());
+        assert!(cores(&config("--pin 7"), 1, &[0, 1], 2).is_err());
+    }
+
+    #[test]
+    fn defaults_on_a_large_host_follow_the_quota_and_the_memory_limit() {
+        let allowed: Vec<usize> = (0..64).collect();
+        let threads_and_pins = |usable_cpus, limit_bytes| {
+            let stores = new_stores(&config(""), usable_cpus, Budget::new(None, limit_bytes, 256 << 30));
+            let plans = cores(&config(""), stores, &allowed, usable_cpus).unwrap();
+            (plans.len(), plans.iter().filter_map(|plan| plan.cpu).count())
+        };
+        assert_eq!(threads_and_pins(64, None), (64, 64));
+        assert_eq!(threads_and_pins(2, None), (2, 0));
+        assert_eq!(threads_and_pins(64, Some(512 << 20)), (1, 0));
     }
 
     #[test]

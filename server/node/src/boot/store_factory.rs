@@ -5,10 +5,11 @@ use crate::data_dir::store_dir;
 use crate::error::Exclusion;
 use crate::gossip::GossipHandle;
 use crate::host::core_thread::{RunningStore, StoreFactory};
+use crate::memory::NodeMemory;
 use ringkv_shard::config::{StoreConfig, StoreError, StoreLimits};
 use ringkv_shard::handle::StoreHandle;
 use ringkv_shard::host::Host;
-use ringkv_shard::node_context::NodeContext;
+use ringkv_shard::node_context::{MemoryAdvice, NodeContext};
 use ringkv_wire::address::Address;
 use ringkv_wire::ids::{NodeId, StoreId};
 use ringkv_wire::ring::topology::{ClusterMap, NodeProfile};
@@ -42,6 +43,8 @@ pub struct StoreContext {
     pub gossip: GossipHandle,
     /// The node's newest map.
     pub map: SharedMap,
+    /// The node's memory budget.
+    pub memory: Arc<NodeMemory>,
 }
 
 impl NodeContext for StoreContext {
@@ -67,6 +70,14 @@ impl NodeContext for StoreContext {
 
     fn dropped_log_lines(&self) -> u64 {
         ringkv_process::log::dropped_lines()
+    }
+
+    fn advise_memory(&self, store: u16, cache_bytes: usize) -> MemoryAdvice {
+        self.memory.advise(store, cache_bytes)
+    }
+
+    fn memory_status(&self) -> Option<serde_json::Value> {
+        Some(self.memory.status())
     }
 }
 

@@ -1,9 +1,8 @@
 //! The schema of the TOML configuration file, and its conversion to configuration types.
 
-use crate::config::{ConfigError, Cores, parse, retired};
+use crate::config::{ConfigError, Cores, StoreSettings, parse, retired};
 use ringkv_core::gossip;
 use ringkv_process::log;
-use ringkv_shard::config::StoreLimits;
 use ringkv_storage::sst::block::compression::Compression;
 use serde::Deserialize;
 use std::path::{Path, PathBuf};
@@ -28,7 +27,8 @@ pub struct ConfigFile {
     pub insecure: bool,
     pub log_format: Option<log::Format>,
     pub log_level: Option<log::Level>,
-    pub memory: MemoryEntry,
+    pub memory: Option<String>,
+    pub store: StoreEntry,
     pub tables: TablesEntry,
     pub gossip: GossipEntry,
 }
@@ -41,13 +41,11 @@ pub enum CoresEntry {
     List(String),
 }
 
-/// The `[memory]` table. Sizes are in MiB per store, except `session_mib`, which is per shard.
+/// The `[store]` table. Sizes are in MiB per store.
 #[derive(Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields, default)]
-pub struct MemoryEntry {
-    memtable_mib: Option<usize>,
-    cache_mib: Option<usize>,
-    session_mib: Option<usize>,
+pub struct StoreEntry {
+    memtable_mib: Option<u64>,
     segment_mib: Option<u64>,
     wal_retention_mib: Option<u64>,
 }
@@ -84,19 +82,6 @@ impl GossipEntry {
     }
 }
 
-impl TablesEntry {
-    /// Returns `limits` with the configured compression.
-    pub fn apply(&self, limits: StoreLimits) -> StoreLimits {
-        let compression = match self.compression {
-            None => limits.compression,
-            Some(CompressionEntry::None) => Compression::None,
-            Some(CompressionEntry::Lz4) => Compression::Lz4,
-            Some(CompressionEntry::Zstd) => Compression::Zstd,
-        };
-        StoreLimits { compression, ..limits }
-    }
-}
-
 impl ConfigFile {
     pub fn read(path: &Path) -> Result<ConfigFile, ConfigError> {
         let path_display = path.display();
@@ -123,16 +108,23 @@ impl CoresEntry {
     }
 }
 
-impl MemoryEntry {
-    pub fn resolve(&self) -> StoreLimits {
-        let mut limits = StoreLimits::default();
-        let set = |to: &mut usize, mib: Option<usize>| *to = mib.map_or(*to, |n| n << 20);
-        set(&mut limits.memtable_bytes, self.memtable_mib);
-        set(&mut limits.cache_bytes, self.cache_mib);
-        set(&mut limits.session_bytes, self.session_mib);
-        limits.segment_bytes = self.segment_mib.map_or(limits.segment_bytes, |n| n << 20);
-        limits.wal_retention_bytes =
-            self.wal_retention_mib.map_or(StoreLimits::wal_retention_for(limits.memtable_bytes), |n| n << 20);
-        limits
+impl StoreEntry {
+    pub fn resolve(&self, tables: &TablesEntry) -> Result<StoreSettings, ConfigError> {
+        let bytes = |key: &str, mib: Option<u64>, min: u64, max: u64| match mib {
+            Some(mib) if !(min..=max).contains(&mib) => {
+                Err(ConfigError(format!("store.{key} must be {min} to {max}, not {mib}")))
+            }
+            mib => Ok(mib.map(|mib| mib << 20)),
+        };
+        Ok(StoreSettings {
+            memtable_bytes: bytes("memtable_mib", self.memtable_mib, 1, 8 << 10)?.map(|bytes| bytes as usize),
+            segment_bytes: bytes("segment_mib", self.segment_mib, 4, 1 << 10)?,
+            wal_retention_bytes: bytes("wal_retention_mib", self.wal_retention_mib, 0, 1 << 20)?,
+            compression: tables.compression.map(|compression| match compression {
+                CompressionEntry::None => Compression::None,
+                CompressionEntry::Lz4 => Compression::Lz4,
+                CompressionEntry::Zstd => Compression::Zstd,
+            }),
+        })
     }
 }

@@ -42,13 +42,16 @@ pub struct Flags {
     /// Relative share of the replicas that this node hosts [default: 100]
     #[arg(long, value_name = "N")]
     pub weight: Option<u16>,
-    /// Number of stores, fixed at the first boot [default: one per core]
+    /// Most memory that the node uses, such as 512MiB or 4GiB [default: 70% of the cgroup's limit, else 50% of the RAM]
+    #[arg(long, value_name = "SIZE")]
+    pub memory: Option<String>,
+    /// Number of stores, fixed at the first boot [default: one per core, and at most one per 256 MiB of --memory]
     #[arg(long, value_name = "N")]
     pub stores: Option<u16>,
-    /// Number of core threads, or a list of CPUs for them (0,2 or 4-7) [default: one per allowed CPU]
+    /// Number of core threads, or a list of CPUs for them (0,2 or 4-7) [default: one per CPU, within the quota]
     #[arg(long, value_name = "N|LIST")]
     pub cores: Option<String>,
-    /// Pin core threads to CPUs: auto (if there is an allowed CPU for each), none, or a list of CPUs [default: auto]
+    /// Pin core threads to CPUs: auto (unless the CPUs seem to be shared), none, or a list of CPUs [default: auto]
     #[arg(long, value_name = "auto|none|LIST")]
     pub pin: Option<String>,
     /// Microseconds for which an idle core busy-polls before it sleeps [default: 0]

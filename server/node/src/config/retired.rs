@@ -1,4 +1,4 @@
-//! The flags and keys of the static member list of earlier versions. Each is refused with its replacement.
+//! The flags and keys of earlier versions. Each is refused with its replacement.
 
 use crate::config::ConfigError;
 
@@ -8,6 +8,7 @@ const CLUSTER: &str = "`kvctl cluster init` generates the cluster ID, and a node
 const REPLICAS: &str = "use `kvctl cluster init --replicas N` or `kvctl keyspace alter`";
 const SHARDS: &str = "use `kvctl cluster init --shards N`";
 const KEYSPACE: &str = "use `kvctl cluster init` for the default keyspace, and `kvctl keyspace create` for others";
+const MEMORY: &str = "set the node's budget with `memory = \"4GiB\"`; the memtable and WAL sizes are now in `[store]`";
 
 // The flags are parsed, because clap would otherwise report them without a remedy.
 #[derive(Clone, Debug, Default, clap::Args)]
@@ -43,6 +44,9 @@ impl RetiredFlags {
 
 /// Fails if the top level of a configuration file has a retired key.
 pub(super) fn reject_keys(file: &toml::Table) -> Result<(), ConfigError> {
+    if file.get("memory").is_some_and(toml::Value::is_table) {
+        return Err(ConfigError(format!("the table `[memory]` no longer exists: {MEMORY}")));
+    }
     let keys = [("member", MEMBER), ("node", NODE), ("cluster", CLUSTER), ("pool", KEYSPACE), ("keyspace", KEYSPACE)];
     match keys.into_iter().find(|(key, _)| file.contains_key(*key)) {
         Some((key, remedy)) => Err(ConfigError(format!("the key `{key}` no longer exists: {remedy}"))),

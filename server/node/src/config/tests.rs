@@ -46,8 +46,9 @@ fn flags_override_config_file() {
         pin = "none"
         spin_us = 5
         io_backend = "epoll"
-        [memory]
-        cache_mib = 8
+        memory = "1.5GiB"
+        [store]
+        memtable_mib = 8
         [tables]
         compression = "zstd"
         "#;
@@ -60,8 +61,8 @@ fn flags_override_config_file() {
         (Some(Cores::Count(4)), Pin::None, IoBackendChoice::Epoll)
     );
     assert_eq!(config.advertise_client, "outside:9002".parse().ok());
-    assert_eq!(config.store_limits.cache_bytes, 8 << 20);
-    assert_eq!(config.store_limits.compression, ringkv_storage::sst::block::compression::Compression::Zstd);
+    assert_eq!((config.memory_bytes, config.store.memtable_bytes), (Some(1536 << 20), Some(8 << 20)));
+    assert_eq!(config.store.compression, Some(Compression::Zstd));
     let config = load(&format!("--config {}", file.path().display())).unwrap();
     assert_eq!(config.cores, Some(Cores::Cpus(vec![0, 2, 3])));
 }
@@ -82,6 +83,7 @@ fn errors_name_the_invalid_flag() {
         ("--listen 0.0.0.0:7000", "--insecure"),
         ("--name=", "1 to 255 bytes"),
         (&format!("--rack {}", "r".repeat(256)), "1 to 255 bytes"),
+        ("--memory lots", "a size such as 512MiB"),
         ("--cores 0", "1 to 1024"),
         ("--cores 3-1", "not a list of distinct CPUs"),
         ("--pin 1,1", "not a list of distinct CPUs"),
@@ -103,7 +105,8 @@ fn errors_name_the_invalid_key() {
     let file = tempfile::NamedTempFile::new().unwrap();
     for (text, expected) in [
         ("nods = 2", "nods"),
-        ("[memory]\nsession_mib = 0", "session_mib"),
+        ("[memory]\ncache_mib = 8", "`[memory]` no longer exists: set the node's budget"),
+        ("[store]\nsegment_mib = 3", "store.segment_mib must be 4 to 1024"),
         ("node = 2", "`node` no longer exists: the cluster assigns node IDs"),
         ("cluster = '00'", "`cluster` no longer exists"),
         ("[[member]]\nid = 1", "--seeds"),

@@ -61,6 +61,11 @@ const PEER_CONNS_MAX: usize = 8192;
 pub const ADMIN_CONNS_RESERVED: usize = 8;
 
 impl ConnLimits {
+    /// Lowers the limit on received bytes to 25% of `buffer_bytes`, the store's bound on requests in progress.
+    pub fn within(self, buffer_bytes: usize) -> ConnLimits {
+        ConnLimits { received_bytes_pause: self.received_bytes_pause.min(buffer_bytes / 4), ..self }
+    }
+
     /// Returns whether a new connection with `role` is allowed, given `total` open ones of which `clients` are clients.
     pub fn admits(&self, role: Role, clients: usize, total: usize) -> bool {
         match role {

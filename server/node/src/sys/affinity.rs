@@ -13,6 +13,11 @@ pub fn allowed_cpus() -> Vec<usize> {
     }
 }
 
+/// Returns how many of the `allowed` CPUs the process can keep busy under its cgroup's CPU quota, at least 1.
+pub fn usable_cpus(allowed: &[usize]) -> usize {
+    std::thread::available_parallelism().map_or(allowed.len(), usize::from).min(allowed.len()).max(1)
+}
+
 /// Pins the calling thread to `cpu`. On failure, logs a warning and leaves the thread unpinned.
 pub fn pin_current_thread(cpu: usize) {
     let mut set = CpuSet::new();

@@ -1,5 +1,6 @@
-//! Tests on real processes of key and value size limits, invalid frames, and SSTable corruption at run time.
+//! Tests on real processes of key and value size limits, invalid frames, and SSTable corruption.
 
+use crate::memory::{incompressible, status_number};
 use crate::nodes::{Cluster, ClusterSpec, eventually};
 use crate::raw::{RawClient, decode_read};
 use ringkv_wire::frame::{self, Kind};
@@ -15,13 +16,13 @@ use std::time::Duration;
 
 const STORE: StoreId = StoreId::new(1, 0);
 
-fn one_node(memory: &'static str) -> Cluster {
-    Cluster::start(ClusterSpec { nodes: 1, replicas: 1, shards: 1, memory, ..ClusterSpec::default() })
+fn one_node(store: &'static str) -> Cluster {
+    Cluster::start(ClusterSpec { nodes: 1, replicas: 1, shards: 1, store, ..ClusterSpec::default() })
 }
 
 #[test]
 fn key_and_value_size_limits_are_enforced() {
-    let cluster = Cluster::start(ClusterSpec { memory: "", ..ClusterSpec::default() });
+    let cluster = Cluster::start(ClusterSpec { store: "", ..ClusterSpec::default() });
     let mut raw_client = RawClient::new(&cluster);
     let long: Vec<u8> = (0..KEY_BYTES_MAX).map(|n| n as u8).collect();
     let large: Vec<u8> = (0..VALUE_BYTES_MAX).map(|n| (n * 7) as u8).collect();
@@ -109,9 +110,8 @@ fn tables(dir: &Path) -> Vec<PathBuf> {
 #[test]
 fn node_serves_more_tables_than_it_has_descriptors() {
     const OPEN_FILES: u32 = 64;
-    let memory = "memtable_mib = 1\nsegment_mib = 4";
-    let mut cluster =
-        Cluster::plan(ClusterSpec { nodes: 1, replicas: 1, shards: 64, memory, ..ClusterSpec::default() });
+    let store = "memtable_mib = 1\nsegment_mib = 4";
+    let mut cluster = Cluster::plan(ClusterSpec { nodes: 1, replicas: 1, shards: 64, store, ..ClusterSpec::default() });
     cluster.open_files = Some(OPEN_FILES);
     cluster.boot(1);
     cluster.init();
@@ -135,24 +135,27 @@ fn node_serves_more_tables_than_it_has_descriptors() {
 
 #[test]
 fn corrupt_table_returns_errors_never_wrong_data() {
-    let mut cluster = one_node("memtable_mib = 1\ncache_mib = 1\n");
-    let mut raw_client = RawClient::new(&cluster);
-    let value = |n: usize| format!("{n}-").repeat(2_000 / (n.to_string().len() + 1)).into_bytes();
-    let (client, count) = (cluster.client(), 2_000);
+    let mut cluster = one_node("memtable_mib = 1");
+    let value = |n: usize| incompressible(n, 2_000);
+    let (client, count, damaged) = (cluster.client(), 2_000, 54);
     for first in (0..count).step_by(100) {
         let results = client.put_many((first..first + 100).map(|n| (format!("k{n}"), value(n))));
         assert!(results.iter().all(Result::is_ok), "{results:?}");
     }
-    eventually(|| if tables(&cluster.data_dir(1)).is_empty() { Err("no table exists") } else { Ok(()) });
-    // Corrupt the data blocks of every table: flip one bit per 512 bytes in the first 75% of each file.
+    // The first flush covers the first batch.
+    eventually(|| if status_number(&cluster, 1, "/engine/table_bytes") > 500_000 { Ok(()) } else { Err("no flush") });
+    // A stopped node runs no compaction, and has no cached copy of the block after its restart.
+    cluster.kill(1);
     for path in tables(&cluster.data_dir(1)) {
-        let mut bytes = std::fs::read(&path).unwrap();
-        let end = bytes.len() / 4 * 3;
-        bytes[..end].iter_mut().step_by(512).for_each(|byte| *byte ^= 0x10);
-        let mut file = std::fs::File::options().write(true).open(&path).unwrap();
-        file.write_all(&bytes).unwrap();
-        file.sync_all().unwrap();
+        let (mut bytes, pattern) = (std::fs::read(&path).unwrap(), value(damaged));
+        if let Some(at) = bytes.windows(32).position(|window| window == &pattern[..32]) {
+            bytes[at] ^= 0x10;
+            std::fs::write(&path, bytes).unwrap();
+        }
     }
+    cluster.boot(1);
+    let mut raw_client = eventually(|| cluster.status(1).map(|_| RawClient::new(&cluster)).ok_or("no status"));
+    raw_client.put(b"open", b"again", None);
     let (mut unreadable, mut correct) = (0, 0);
     for n in (0..count).rev().step_by(5) {
         let body = raw_client.read_body(format!("k{n}").as_bytes());

@@ -9,6 +9,7 @@ mod healing;
 mod identity;
 mod limits;
 mod membership;
+mod memory;
 mod nodes;
 mod raw;
 mod settings;

@@ -35,14 +35,16 @@ pub struct ClusterSpec {
     pub shards: u32,
     pub replace_after_ms: Option<u64>,
     pub io_backend: &'static str,
-    /// The keys of the `[memory]` table.
+    /// The value of `--memory`, or empty for the default.
     pub memory: &'static str,
+    /// The keys of the `[store]` table.
+    pub store: &'static str,
 }
 
 impl Default for ClusterSpec {
     fn default() -> ClusterSpec {
-        let (io_backend, memory) = ("auto", "segment_mib = 4");
-        ClusterSpec { nodes: 3, replicas: 3, stores: 1, shards: 2, replace_after_ms: None, io_backend, memory }
+        let (io_backend, memory, store) = ("auto", "", "segment_mib = 4");
+        ClusterSpec { nodes: 3, replicas: 3, stores: 1, shards: 2, replace_after_ms: None, io_backend, memory, store }
     }
 }
 
@@ -64,7 +66,7 @@ impl Cluster {
     /// Chooses the directories and addresses, but starts no node.
     pub fn plan(spec: ClusterSpec) -> Cluster {
         let (dir, subnet) = (tempfile::tempdir().unwrap(), [rand::random_range(64..255), rand::random()]);
-        let config = format!("[gossip]\ninterval_ms = 100\nfanout = 2\n[memory]\n{}", spec.memory);
+        let config = format!("[gossip]\ninterval_ms = 100\nfanout = 2\n[store]\n{}", spec.store);
         std::fs::write(dir.path().join("node.toml"), config).unwrap();
         let (moved, children) = Default::default();
         let mut cluster = Cluster { spec, seeds: Vec::new(), open_files: None, dir, subnet, moved, children };
@@ -121,6 +123,7 @@ impl Cluster {
             ["--name", &format!("n{node}")],
             ["--stores", &self.spec.stores.to_string()],
             ["--io-backend", self.spec.io_backend],
+            ["--memory", self.spec.memory],
             ["--cores", "1"],
             ["--pin", "none"],
         ]

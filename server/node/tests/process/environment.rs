@@ -16,7 +16,7 @@ pub fn connect(env: &NodeEnv) -> Client {
 /// Starts a node with small WAL segments.
 fn spawn(env: &NodeEnv, setup: &str, io_backend: &str) -> Node {
     let file = env.data_dir().with_file_name("node.toml");
-    fs::write(&file, "[memory]\nsegment_mib = 4\n").unwrap();
+    fs::write(&file, "[store]\nsegment_mib = 4\n").unwrap();
     Node::spawn_in_shell(env, setup, &["--io-backend", io_backend, "--config", file.to_str().unwrap()])
 }
 

@@ -16,7 +16,9 @@ use ringkv_wire::msg::client::{
     RESULT_HEADER_BYTES, ReadKeys, ReadResult, STATUS_HEADER_BYTES, StatusHeader, put_found, put_read_result,
 };
 use ringkv_wire::status::Status;
+use std::cell::Cell;
 use std::ops::Range;
+use std::rc::Rc;
 
 /// Maximum number of disk read tasks per store. Further reads that need the disk are rejected as busy.
 const DISK_READS_MAX: usize = 128;
@@ -42,8 +44,12 @@ enum CachedRead {
     Replied,
     /// A key does not belong to this shard, or the reply is too large for the current load.
     Rejected(Status),
-    /// At least one key needs a block from disk.
-    NeedsIo,
+    /// At least one key needs a block from disk. The values in memory of the first `keys` keys fit into one reply, and
+    /// take `bytes` bytes.
+    NeedsIo {
+        keys: usize,
+        bytes: usize,
+    },
 }
 
 impl<H: Host> Store<H> {
@@ -57,19 +63,26 @@ impl<H: Host> Store<H> {
             header.status = Status::Busy;
             return self.reject_with(read.reply_to, header);
         }
-        match self.reply_from_memory(slot, &header, &read) {
+        let (keys_max, bytes) = match self.reply_from_memory(slot, &header, &read) {
             CachedRead::Replied => return,
             CachedRead::Rejected(status) => {
                 header.status = status;
                 return self.reject_with(read.reply_to, header);
             }
-            CachedRead::NeedsIo => {}
-        }
-        if self.disk_reads >= DISK_READS_MAX {
+            CachedRead::NeedsIo { keys, bytes } => (keys, bytes),
+        };
+        let mut held = HeldBytes::new(self.memory.disk_read_bytes.clone(), self.buffer_bytes() / 2);
+        if self.disk_reads >= DISK_READS_MAX || !held.try_add(bytes) {
             header.status = Status::Busy;
             return self.reject_with(read.reply_to, header);
         }
-        self.read_from_disk(slot, header, read.reply_to, read.keys);
+        self.read_from_disk(
+            slot,
+            header,
+            read.reply_to,
+            in_lookup_order(&read.keys, keys_max),
+            (read.keys.len(), held),
+        );
     }
 
     /// Encodes the reply directly into the connection's buffer. The buffer is rolled back unless the result is
@@ -81,38 +94,59 @@ impl<H: Host> Store<H> {
         };
         let start = out.len();
         let mut rejected = None;
-        let mut needs_io = false;
+        // `bytes` includes the values that are not copied because the reply will be discarded.
+        let (mut misses, mut looked_up, mut first_retry, mut bytes) = (0, 0, None, STATUS_HEADER_BYTES);
         header.encode(read.keys.len() as u32, out);
         let keys = read.keys.iter().map(|(keyspace, key)| {
             let lookup_key = LookupKey::new(keyspace, key);
             rejected = rejected.or_else(|| state.check_ownership(map, read.epoch, lookup_key));
             lookup_key
         });
-        state.tree.multi_get_cached(keys, |found| match found {
-            Lookup::Found { version, value } if fits_in_reply(out.len() - start, value.len()) => {
-                put_found(version, value, out)
+        state.tree.multi_get_cached(keys, |found| {
+            match found {
+                Lookup::Found { version, value } if fits_in_reply(bytes, value.len()) => {
+                    bytes += RESULT_HEADER_BYTES + value.len();
+                    if misses == 0 && bytes <= max_bytes {
+                        put_found(version, value, out);
+                    }
+                }
+                Lookup::Found { .. } => {
+                    first_retry.get_or_insert(looked_up);
+                    put_read_result(&ReadResult::Retry, out);
+                }
+                Lookup::Absent => put_read_result(&ReadResult::Absent, out),
+                // Continue, so that the ownership of the remaining keys is checked.
+                Lookup::NeedsIo => misses += 1,
             }
-            Lookup::Found { .. } => put_read_result(&ReadResult::Retry, out),
-            Lookup::Absent => put_read_result(&ReadResult::Absent, out),
-            // Continue, so that the ownership of the remaining keys is checked.
-            Lookup::NeedsIo => needs_io = true,
+            looked_up += 1;
         });
-        if rejected.is_none() && !needs_io {
-            let bytes = out.len() - start;
+        if rejected.is_none() && misses == 0 {
             if bytes <= max_bytes {
-                self.net.conns.count_reply_bytes(bytes);
+                let encoded_bytes = out.len() - start;
+                self.net.conns.count_reply_bytes(encoded_bytes);
                 return CachedRead::Replied;
             }
             rejected = Some(Status::Busy);
         }
+        self.counters.reads_from_disk += misses;
         out.truncate(start);
         self.net.conns.add_in_flight(read.reply_to.conn, 1);
-        rejected.map_or(CachedRead::NeedsIo, CachedRead::Rejected)
+        rejected.map_or(CachedRead::NeedsIo { keys: first_retry.unwrap_or(looked_up), bytes }, CachedRead::Rejected)
     }
 
     /// Spawns a task that reads the keys from the tables. It sees the tree's current state or a later one, and both are
     /// linearizable for a confirmed read.
-    fn read_from_disk(&mut self, slot: Slot, header: StatusHeader, reply_to: ReplyTo, keys: ReadKeys) {
+    ///
+    /// The request has `count` keys, and those that are not in `keys` get `Retry`. `held` covers the values that the
+    /// lookups copy from the memtables at once.
+    fn read_from_disk(
+        &mut self,
+        slot: Slot,
+        header: StatusHeader,
+        reply_to: ReplyTo,
+        keys: Vec<(usize, (KeyspaceId, &[u8]))>,
+        (count, mut held): (usize, HeldBytes),
+    ) {
         self.disk_reads += 1;
         let tree = self.shards[slot].tree.clone();
         let mailbox = self.mailbox.clone();
@@ -121,7 +155,8 @@ impl<H: Host> Store<H> {
             let got = tree.get(keyspace, key);
             async move { (position, got.await) }
         };
-        let gets: Vec<_> = in_lookup_order(&keys).into_iter().map(get).collect();
+        let gets: Vec<_> = keys.into_iter().map(get).collect();
+        held.add(size_of_val(&gets[..]));
         self.host.spawn(async move {
             let result = |got: Result<Option<Value>, StorageError>| match got {
                 Ok(Some(found)) => (ReadResult::Found { value: found.value, version: found.version }, true),
@@ -136,7 +171,7 @@ impl<H: Host> Store<H> {
                     (ReadResult::Unreadable, false)
                 }
             };
-            let results = DiskReadResults::read(gets, result).await;
+            let results = DiskReadResults::read(gets, count, held, result).await;
             mailbox.post(TaskResult::DiskRead { reply_to, header, results });
         });
     }
@@ -157,11 +192,12 @@ impl<H: Host> Store<H> {
         self.reply_from_disk(reply_to, header, results);
     }
 
-    /// Sends the reply of a disk read, or rejects the read as busy if too much output is unsent.
+    /// Sends the reply of a disk read, or rejects the read as busy if there is no memory for it.
     fn reply_from_disk(&mut self, reply_to: ReplyTo, mut header: StatusHeader, results: &DiskReadResults) {
         header.store_us = reply_to.elapsed_us(self.host.now());
         let bytes = STATUS_HEADER_BYTES + results.encoded_bytes();
-        if self.net.conns.is_backlogged(&self.host, reply_to.conn) || bytes > self.net.conns.max_reply_bytes() {
+        let is_backlogged = self.net.conns.is_backlogged(&self.host, reply_to.conn);
+        if is_backlogged || bytes > self.net.conns.max_reply_bytes() || results.bytes.is_empty() {
             header.status = Status::Busy;
             return self.reject_with(reply_to, header);
         }
@@ -173,42 +209,78 @@ impl<H: Host> Store<H> {
     }
 }
 
-/// Returns the keys in lookup order, each with its position in the request.
+/// Returns the first `count` keys in lookup order, each with its position in the request.
 ///
 /// The first key stays first, so that a retried request always makes progress. The rest are sorted, so that keys in the
 /// same block are read concurrently and share one disk read.
-fn in_lookup_order(keys: &ReadKeys) -> Vec<(usize, (KeyspaceId, &[u8]))> {
-    let mut keys: Vec<_> = keys.iter().enumerate().collect();
+fn in_lookup_order(keys: &ReadKeys, count: usize) -> Vec<(usize, (KeyspaceId, &[u8]))> {
+    let mut keys: Vec<_> = keys.iter().take(count.max(1)).enumerate().collect();
     keys[1..].sort_unstable_by_key(|&(_, key)| key);
     keys
 }
 
+/// One task's part of the bytes that all disk read tasks hold. Dropping it releases them.
+struct HeldBytes {
+    all: Rc<Cell<usize>>,
+    all_max: usize,
+    own: usize,
+}
+
+impl HeldBytes {
+    fn new(all: Rc<Cell<usize>>, all_max: usize) -> HeldBytes {
+        HeldBytes { all, all_max, own: 0 }
+    }
+
+    fn add(&mut self, bytes: usize) {
+        self.own += bytes;
+        self.all.set(self.all.get() + bytes);
+    }
+
+    /// Adds `bytes` unless the other tasks exceed the limit. One task can therefore always proceed.
+    fn try_add(&mut self, bytes: usize) -> bool {
+        let has_room = self.all.get() - self.own <= self.all_max;
+        self.add(if has_room { bytes } else { 0 });
+        has_room
+    }
+}
+
+impl Drop for HeldBytes {
+    fn drop(&mut self) {
+        self.all.set(self.all.get() - self.own);
+    }
+}
+
 /// The results of one disk read task.
 pub(super) struct DiskReadResults {
-    /// The encoded results, in lookup order.
+    /// The encoded results, in the order of completion.
     bytes: Vec<u8>,
     /// The range of each key's result in `bytes`, in request order. An empty range means `Retry`.
     ranges: Vec<Range<usize>>,
     /// Number of keys whose lookup failed.
     unreadable: u64,
+    held: HeldBytes,
 }
 
 impl DiskReadResults {
-    /// Runs `gets`, each of which yields its position in the request, and stops when the reply is full. `result`
-    /// converts a lookup's output and tells whether the lookup succeeded.
+    /// Runs `gets`, each of which yields its position among the `count` keys of the request. Stops when the reply is
+    /// full or the tasks hold too much. `result` converts a lookup's output and tells whether the lookup succeeded.
     async fn read<G>(
         gets: Vec<impl Future<Output = (usize, G)>>,
+        count: usize,
+        held: HeldBytes,
         result: impl Fn(G) -> (ReadResult, bool),
     ) -> DiskReadResults {
-        let count = gets.len();
         let mut results =
-            DiskReadResults { bytes: Vec::with_capacity(128 * count), ranges: vec![0..0; count], unreadable: 0 };
+            DiskReadResults { bytes: Vec::with_capacity(128 * count), ranges: vec![0..0; count], unreadable: 0, held };
         let mut gets = gets.into_iter();
         let Some(first) = gets.next() else { return results };
         let (position, got) = first.await;
-        results.push(position, result(got));
+        if !results.push(position, result(got)) {
+            return results;
+        }
         let is_small = results.bytes.len() <= SMALL_VALUE_BYTES;
-        let mut others = stream::iter(gets).buffered(if is_small { CONCURRENT_GETS_MAX } else { 1 });
+        // Unordered, so that a finished lookup does not hold its value outside the account.
+        let mut others = stream::iter(gets).buffer_unordered(if is_small { CONCURRENT_GETS_MAX } else { 1 });
         while let Some((position, got)) = others.next().await {
             if !results.push(position, result(got)) {
                 break;
@@ -222,7 +294,10 @@ impl DiskReadResults {
         let start = self.bytes.len();
         let value_bytes = if let ReadResult::Found { value, .. } = &result { value.len() } else { 0 };
         self.unreadable += u64::from(!is_read);
-        let fits = fits_in_reply(STATUS_HEADER_BYTES + start, value_bytes);
+        // The first small result needs no room, so that every task that has started makes progress.
+        let is_exempt = start == 0 && value_bytes <= SMALL_VALUE_BYTES;
+        let fits =
+            fits_in_reply(STATUS_HEADER_BYTES + start, value_bytes) && (self.held.try_add(value_bytes) || is_exempt);
         if fits {
             put_read_result(&result, &mut self.bytes);
             self.ranges[position] = start..self.bytes.len();
@@ -265,7 +340,9 @@ mod tests {
             let value = vec![position as u8; bytes].into();
             (ReadResult::Found { value, version: 1 }, true)
         };
-        let answers = DiskReadResults::read(gets, result).now_or_never().expect("all lookups are ready");
+        let held = HeldBytes::new(Rc::default(), 0);
+        let answers =
+            DiskReadResults::read(gets, values.len(), held, result).now_or_never().expect("all lookups are ready");
         let mut reply = Vec::new();
         StatusHeader::new(Status::Ok).encode(values.len() as u32, &mut reply);
         answers.encode(&mut reply);
@@ -282,7 +359,7 @@ mod tests {
     fn first_key_is_read_first_and_the_rest_in_key_order() {
         let keys = ["c", "d", "a", "b"].map(|key| (KeyspaceId(16), key.as_bytes()));
         let positions: Vec<_> =
-            in_lookup_order(&ReadKeys::new(keys.into_iter())).into_iter().map(|(position, _)| position).collect();
+            in_lookup_order(&ReadKeys::new(keys.into_iter()), 4).into_iter().map(|(position, _)| position).collect();
         assert_eq!(positions, [0, 2, 3, 1]);
     }
 

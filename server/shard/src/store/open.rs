@@ -136,6 +136,7 @@ async fn try_open<H: Host>(host: H, config: StoreConfig, handle: StoreHandle) ->
         map: stored.map,
         consensus: Consensus::new(),
         background: Background::default(),
+        memory: Default::default(),
         timing: LoopTiming::new(now),
         counters,
         disk_reads: 0,

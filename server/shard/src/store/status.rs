@@ -64,7 +64,10 @@ struct StoreJson {
     disk_full: bool,
     connections: usize,
     memtable_bytes: usize,
+    /// The store's share for memtables, indexes, filters and blocks.
     memory_budget_bytes: usize,
+    /// The node's memory budget and its use, which are the same for all its stores.
+    node_memory: Option<serde_json::Value>,
     wal: String,
     engine: CounterMap,
     counters: CounterMap,
@@ -173,6 +176,7 @@ impl<H: Host> Store<H> {
             connections: self.net.conns.len(),
             memtable_bytes: engine.memtable_bytes,
             memory_budget_bytes: self.config.limits.memory_bytes(),
+            node_memory: self.context.as_ref().and_then(|context| context.memory_status()),
             wal: format!("{:?}", self.wal.storage.stats()),
             engine: engine.named().collect(),
             counters: self.all_counters(),

@@ -1,5 +1,7 @@
 //! Block compression with LZ4 or Zstandard. A block that shrinks by less than 12.5% is stored uncompressed.
 
+use crate::sst::block::LARGE_BLOCK_BYTES;
+
 /// Zstandard compression level: the fastest level whose ratio is clearly better than that of LZ4.
 const ZSTD_LEVEL: i32 = 1;
 /// Maximum number of blocks stored without a compression attempt after an incompressible block.
@@ -91,13 +93,21 @@ impl Compressor {
         Some((self.codec, &self.buf[..compressed]))
     }
 
+    /// Frees the output buffer if a large block has grown it.
+    pub(super) fn release_large_buffer(&mut self) {
+        if self.buf.len() > LARGE_BLOCK_BYTES {
+            self.buf = Vec::new();
+        }
+    }
+
     fn try_compress(&mut self, raw: &[u8]) -> Option<usize> {
         let max_bytes = match self.codec {
             Compression::Zstd => zstd::zstd_safe::compress_bound(raw.len()),
             Compression::None | Compression::Lz4 => lz4_flex::block::get_maximum_output_size(raw.len()),
         };
         if self.buf.len() < max_bytes {
-            self.buf.resize(max_bytes, 0);
+            // A new zeroed allocation takes no memory for the pages that the codec does not write.
+            self.buf = vec![0; max_bytes.next_power_of_two()];
         }
         match self.codec {
             Compression::None => None,

@@ -19,8 +19,11 @@ const FLUSH_RETRY_NS: u64 = 1_000_000_000;
 
 impl<H: Host> Store<H> {
     /// Returns whether the memtables exceed their hard limit. The store then accepts no entries until flushes catch up.
+    /// While the node is short of memory, the hard limit is the budget.
     pub(crate) fn is_memory_full(&self) -> bool {
-        self.engine.memtable_bytes() > self.config.limits.memtable_bytes_max()
+        let limits = &self.config.limits;
+        self.engine.memtable_bytes()
+            > if self.memory.is_short() { limits.memtable_bytes } else { limits.memtable_bytes_max() }
     }
 
     /// Flushes the largest memtable if the memtables together exceed their budget.

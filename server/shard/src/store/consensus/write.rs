@@ -13,6 +13,7 @@ use ringkv_core::sessions::ProposeDecision;
 use ringkv_storage::tree::LookupKey;
 use ringkv_wire::entry::{EntryKind, Operations};
 use ringkv_wire::ids::Now;
+use ringkv_wire::limits::FRAME_BYTES_MAX;
 use ringkv_wire::msg::client::{WriteRequest, WriteResult};
 use ringkv_wire::status::Status;
 
@@ -47,7 +48,7 @@ impl<H: Host> Store<H> {
         if self.wal.is_disk_full() {
             return self.reject_with(reply_to, self.status_header(Some(slot), Status::DiskFull));
         }
-        if self.is_overloaded(slot) {
+        if self.is_overloaded(slot) || self.has_too_many_proposals() {
             return self.reject_with(reply_to, self.status_header(Some(slot), Status::Busy));
         }
         self.propose(now, slot, reply_to, &request.body, ops.ops.len());
@@ -91,10 +92,12 @@ impl<H: Host> Store<H> {
         }
     }
 
-    fn propose(&mut self, now: Now, slot: Slot, reply_to: ReplyTo, body: &[u8], ops: usize) {
+    fn propose(&mut self, now: Now, slot: Slot, reply_to: ReplyTo, body: &Bytes, ops: usize) {
         let token = self.consensus.new_token();
         // Copy the body. The Raft log and the memtable keep it for long, and must not pin the whole receive buffer.
-        let body = Bytes::copy_from_slice(body);
+        // A message of several frames already has a buffer of its own.
+        let body = if body.len() > FRAME_BYTES_MAX { body.clone() } else { Bytes::copy_from_slice(body) };
+        self.memory.count_proposal(body.len());
         let body_crc = ringkv_wire::checksum(&body);
         self.wal.add_unsubmitted(body.len());
         self.shards[slot].replica.pending_writes.insert(token, (reply_to, ops));

@@ -1,7 +1,9 @@
 //! Inbound connections from clients and peers: handshake, request dispatch, replies and per-connection limits.
 //!
 //! Each connection has a frame decoder and an output buffer. Replies and rejections are encoded directly into that
-//! buffer. The limits below bound the memory that slow or misbehaving clients can use.
+//! buffer. The limits below, and those in `buffers`, bound the memory that slow or misbehaving clients can use.
+
+mod buffers;
 
 use crate::host::{ConnId, Host, NetEvent};
 use crate::store::Store;
@@ -20,12 +22,6 @@ use std::collections::BTreeMap;
 const PARTIAL_BYTES_MAX: usize = 2 * limits::MESSAGE_BYTES_MAX;
 /// Unsent bytes on one connection above which its requests are rejected as busy.
 const BACKLOG_BUSY_BYTES: usize = 8 << 20;
-/// Unsent bytes on all connections together above which the store is overloaded.
-const TOTAL_BACKLOG_BYTES_MAX: usize = 256 << 20;
-/// While the store is overloaded, reads are rejected if their reply or their connection's backlog exceeds this size.
-const BACKLOG_OVERLOADED_BYTES: usize = 64 << 10;
-/// Maximum bytes of partially received messages on all connections. Above it, a client that adds more is disconnected.
-const TOTAL_PARTIAL_BYTES_MAX: usize = 1 << 30;
 
 /// Maximum capacity reserved in advance for a connection's output buffer.
 const OUT_RESERVE_BYTES_MAX: usize = 256 << 10;
@@ -44,7 +40,7 @@ struct Conn {
     /// Time at which bytes last arrived, boot ns.
     received_ns: u64,
     decoder: Decoder,
-    /// This connection's contribution to `Conns::total_partial_bytes`.
+    /// This connection's contribution to `Conns::total_partial_bytes` or `Conns::peer_partial_bytes`.
     partial_bytes: usize,
     out: Vec<u8>,
     /// The unfinished read reply at the end of `out`, which accepts further parts: its message id and start offset.
@@ -53,6 +49,7 @@ struct Conn {
     last_out_bytes: usize,
     /// Number of unanswered requests. Each part of a read counts separately.
     in_flight: usize,
+    progress: buffers::Progress,
 }
 
 /// All inbound connections of a store.
@@ -61,12 +58,17 @@ pub(crate) struct Conns {
     open: BTreeMap<ConnId, Conn>,
     /// Connections with output in this iteration.
     unsent: Vec<ConnId>,
-    /// Upper bound on the unsent bytes of all connections. It is recomputed only when it exceeds its limit.
+    /// Upper bound on the unsent bytes of all connections. It is recomputed only above half of its limit.
     total_backlog_bytes: usize,
     /// Bytes of read replies buffered in this iteration.
     iteration_reply_bytes: usize,
-    /// Bytes reserved for partially received messages, at their full length.
+    /// Bytes reserved for the partially received messages of clients, at their full length.
     total_partial_bytes: usize,
+    /// The same for peers. Raft's flow control bounds it.
+    peer_partial_bytes: usize,
+    /// The bound on `total_backlog_bytes`, and twice the bound on `total_partial_bytes`.
+    buffer_bytes: usize,
+    refusals: buffers::Refusals,
 }
 
 impl Conn {
@@ -132,41 +134,13 @@ impl Conns {
             if !open.out.is_empty() {
                 open.last_out_bytes = open.out.len();
                 self.total_backlog_bytes += open.out.len();
+                open.progress.queued_bytes += open.out.len() as u64;
                 host.send(conn, Bytes::from(std::mem::take(&mut open.out)));
             }
         }
-        if self.is_overloaded() {
+        if self.total_backlog_bytes > self.buffer_bytes / 2 {
             self.total_backlog_bytes = self.open.keys().map(|conn| host.backlog_bytes(*conn)).sum();
         }
-    }
-
-    fn is_overloaded(&self) -> bool {
-        self.total_backlog_bytes.max(self.iteration_reply_bytes) > TOTAL_BACKLOG_BYTES_MAX
-    }
-
-    /// Counts a buffered read reply toward the overload limit.
-    pub(crate) fn count_reply_bytes(&mut self, bytes: usize) {
-        self.iteration_reply_bytes += bytes;
-    }
-
-    /// Updates the accounting of partial messages for `conn`. Returns `false` if a client grew the total beyond its
-    /// limit.
-    fn update_partial_bytes(&mut self, conn: ConnId) -> bool {
-        let Some(open) = self.open.get_mut(&conn) else { return true };
-        let (before, now) = (open.partial_bytes, open.decoder.reserved_bytes());
-        open.partial_bytes = now;
-        self.total_partial_bytes = self.total_partial_bytes - before + now;
-        now <= before || open.role == Role::Store || self.total_partial_bytes <= TOTAL_PARTIAL_BYTES_MAX
-    }
-
-    /// Returns whether `conn` has too much unsent output to be served another read.
-    pub(crate) fn is_backlogged<H: Host>(&self, host: &H, conn: ConnId) -> bool {
-        self.unsent_bytes(host, conn) > if self.is_overloaded() { BACKLOG_OVERLOADED_BYTES } else { BACKLOG_BUSY_BYTES }
-    }
-
-    /// Returns the size of the largest read reply that the current load allows.
-    pub(crate) fn max_reply_bytes(&self) -> usize {
-        if self.is_overloaded() { BACKLOG_OVERLOADED_BYTES } else { usize::MAX }
     }
 
     /// Returns the reply bytes of `conn` that are buffered here or in the host.
@@ -217,7 +191,8 @@ impl Conns {
     }
 
     fn remove(&mut self, conn: ConnId) {
-        self.total_partial_bytes -= self.open.remove(&conn).map_or(0, |open| open.partial_bytes);
+        self.set_partial_bytes(conn, 0);
+        self.open.remove(&conn);
         self.unsent.retain(|&c| c != conn);
     }
 }
@@ -267,6 +242,7 @@ impl<H: Host> Store<H> {
             open_reply: None,
             last_out_bytes: 0,
             in_flight: 0,
+            progress: Default::default(),
         };
         self.net.conns.open.insert(conn, open);
         self.host.send(conn, Bytes::copy_from_slice(&self.local_hello(status).encode()));
@@ -303,24 +279,18 @@ impl<H: Host> Store<H> {
             return;
         };
         open.received_ns = now.boot_ns;
+        open.progress.received_bytes += bytes.len() as u64;
         open.decoder.feed_shared(bytes);
-        if open.partial_bytes > 0 {
-            self.announce_large_input(now, self.net.conns.total_partial_bytes);
+        if open.partial_bytes > limits::FRAME_BYTES_MAX {
+            self.announce_large_input(now, self.net.conns.total_partial_bytes + self.net.conns.peer_partial_bytes);
         }
+        let mut refused = Vec::new();
         loop {
+            let client_room_bytes = self.net.conns.room_for_request();
             let Some(open) = self.net.conns.open.get_mut(&conn) else { return };
-            match open.decoder.next() {
-                Ok(None) if self.net.conns.update_partial_bytes(conn) => return,
-                Ok(None) => {
-                    tracing::warn!(
-                        "disconnected a client at {}, because the incomplete requests of all clients exceed the \
-                         memory limit; send fewer large values at once",
-                        self.remote_name(conn)
-                    );
-                    self.net.conns.remove(conn);
-                    self.host.close(conn);
-                    return;
-                }
+            let room_bytes = if open.role == Role::Store { usize::MAX } else { client_room_bytes };
+            match open.decoder.next_within(room_bytes, |_, id| refused.push(id)) {
+                Ok(None) => break,
                 Ok(Some(message)) => self.on_message(now, conn, message),
                 Err(error) => {
                     tracing::warn!(
@@ -334,6 +304,10 @@ impl<H: Host> Store<H> {
                     return;
                 }
             }
+        }
+        self.net.conns.update_partial_bytes(conn);
+        for id in refused {
+            self.refuse_for_memory(ReplyTo { conn, id, part: None, received_ns: now.boot_ns });
         }
     }
 

@@ -87,7 +87,8 @@ impl<H: Host> Store<H> {
             }
         }
         // Process one budget of client input, and more if the backlog would exceed its maximum.
-        let left = self.net.ingress.bytes.saturating_sub(budget_bytes).min(budget_bytes * BACKLOG_ITERATIONS_MAX);
+        let backlog_bytes_max = (budget_bytes * BACKLOG_ITERATIONS_MAX).min(self.buffer_bytes() / 4);
+        let left = self.net.ingress.bytes.saturating_sub(budget_bytes).min(backlog_bytes_max);
         while self.net.ingress.bytes > left {
             let Some(event) = self.net.ingress.pop() else { return };
             self.on_net_event(now, event);

@@ -1,0 +1,132 @@
+//! The node's memory budget, and its enforcement at run time. See `docs/design/memory.md`.
+//!
+//! [`Budget`] fixes each store's limits at startup. [`NodeMemory`] measures the process while it runs, and tells the
+//! stores to shrink their block caches when the node or the machine runs low.
+
+mod budget;
+mod governor;
+
+pub use budget::Budget;
+
+use governor::{Governor, Sample};
+use ringkv_machine::Machine;
+use ringkv_shard::node_context::MemoryAdvice;
+use std::fs::File;
+use std::os::unix::fs::FileExt;
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize};
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+use tokio::runtime::Handle;
+
+/// Minimum interval between two samples of the resident size.
+const SAMPLE_INTERVAL: Duration = Duration::from_millis(4);
+/// Interval at which the main thread reads how much memory the machine and the cgroups have left.
+const MACHINE_INTERVAL: Duration = Duration::from_millis(200);
+
+/// The memory state that the stores of a node share.
+///
+/// The stores take the samples themselves, so the samples keep pace with their allocations on an overloaded machine.
+#[derive(Debug)]
+pub struct NodeMemory {
+    budget: Budget,
+    started: Instant,
+    /// `/proc/self/statm`. It stays open, so that a sample needs no free file descriptor.
+    statm: Option<File>,
+    /// The governor, and the time of its next sample. A store that finds it locked uses the previous advice.
+    governor: Mutex<(Governor, Duration)>,
+    /// The size of each store's block cache.
+    cache_bytes: Vec<AtomicU64>,
+    /// The resident size at which the machine would run low.
+    ceiling_bytes: AtomicU64,
+    cache_bytes_max: AtomicUsize,
+    is_short: AtomicBool,
+}
+
+impl NodeMemory {
+    /// Creates the state for `stores` stores, and starts a task on `runtime` that watches `machine`.
+    pub fn start(runtime: &Handle, budget: Budget, stores: u16, machine: Machine) -> Arc<NodeMemory> {
+        let governor = Governor::new(budget.bytes, budget.headroom_bytes(stores), stores);
+        let memory = Arc::new(NodeMemory {
+            budget,
+            started: Instant::now(),
+            statm: File::open("/proc/self/statm").ok(),
+            governor: Mutex::new((governor, Duration::ZERO)),
+            cache_bytes: (0..stores).map(|_| AtomicU64::new(0)).collect(),
+            ceiling_bytes: AtomicU64::new(u64::MAX),
+            cache_bytes_max: AtomicUsize::new(usize::MAX),
+            is_short: AtomicBool::new(false),
+        });
+        runtime.spawn(memory.clone().watch(machine));
+        memory
+    }
+
+    async fn watch(self: Arc<NodeMemory>, machine: Machine) {
+        let mut has_warned = false;
+        loop {
+            // The node claims or gives up only half, because other nodes on the machine see the same number.
+            if let Some(spare_bytes) = machine.spare_bytes() {
+                self.ceiling_bytes.store(self.resident_bytes().saturating_add_signed(spare_bytes / 2), Relaxed);
+                if spare_bytes < 0 && !std::mem::replace(&mut has_warned, true) {
+                    tracing::warn!(
+                        "the machine or the cgroup is low on memory, so the node shrinks its caches and more reads use \
+                         the disk; add memory, or give each node on the machine its own --memory"
+                    );
+                }
+            }
+            tokio::time::sleep(MACHINE_INTERVAL).await;
+        }
+    }
+
+    /// Records the size of the block cache of `store`, takes a sample if one is due, and returns the current advice.
+    pub fn advise(&self, store: u16, cache_bytes: usize) -> MemoryAdvice {
+        self.cache_bytes.get(usize::from(store)).into_iter().for_each(|own| own.store(cache_bytes as u64, Relaxed));
+        let now = self.started.elapsed();
+        if let Ok(mut guard) = self.governor.try_lock()
+            && now >= guard.1
+        {
+            let (governor, next_sample) = &mut *guard;
+            let sample = Sample {
+                now_ns: now.as_nanos() as u64,
+                resident_bytes: self.resident_bytes(),
+                ceiling_bytes: self.ceiling_bytes.load(Relaxed),
+                cache_bytes: self.cache_bytes.iter().map(|bytes| bytes.load(Relaxed)).max().unwrap_or(0),
+            };
+            governor.update(sample, || {
+                purge_allocator();
+                self.resident_bytes()
+            });
+            *next_sample = now + SAMPLE_INTERVAL;
+            self.cache_bytes_max.store(governor.advice().cache_bytes_max, Relaxed);
+            self.is_short.store(governor.advice().is_short, Relaxed);
+        }
+        MemoryAdvice { cache_bytes_max: self.cache_bytes_max.load(Relaxed), is_short: self.is_short.load(Relaxed) }
+    }
+
+    /// Returns the budget and its use, for the status reply.
+    pub fn status(&self) -> serde_json::Value {
+        let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
+        let peak = status.lines().find_map(|line| line.strip_prefix("VmHWM:")?.split_whitespace().next());
+        serde_json::json!({
+            "budget_bytes": self.budget.bytes,
+            "resident_bytes": self.resident_bytes(),
+            "peak_resident_bytes": peak.and_then(|kib| kib.parse::<u64>().ok()).map(|kib| kib << 10),
+            "block_cache_bytes": self.cache_bytes.iter().map(|bytes| bytes.load(Relaxed)).sum::<u64>(),
+            "short": self.is_short.load(Relaxed),
+        })
+    }
+
+    /// Returns the resident size of the process, or 0 if `/proc` is not mounted.
+    fn resident_bytes(&self) -> u64 {
+        let mut text = [0; 128];
+        let bytes = self.statm.as_ref().and_then(|file| file.read_at(&mut text, 0).ok()).unwrap_or(0);
+        let pages = str::from_utf8(&text[..bytes]).ok().and_then(|text| text.split(' ').nth(1)?.parse::<u64>().ok());
+        pages.unwrap_or(0) * rustix::param::page_size() as u64
+    }
+}
+
+/// Returns the memory that the allocator holds for reuse to the kernel.
+pub fn purge_allocator() {
+    // SAFETY: `mi_collect` has no preconditions.
+    unsafe { libmimalloc_sys::mi_collect(true) };
+}

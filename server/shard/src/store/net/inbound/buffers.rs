@@ -1,0 +1,156 @@
+//! Bounds on the memory of all client connections together: partly received requests and unsent replies.
+//!
+//! A store below a bound accepts a request of any size, so that small requests cannot starve a large one. Above the
+//! bound it answers `Busy`, and closes the connections that hold memory without making progress.
+
+use super::{BACKLOG_BUSY_BYTES, Conns};
+use crate::host::{ConnId, Host};
+use crate::store::Store;
+use crate::store::net::ReplyTo;
+use ringkv_wire::hello::Role;
+use ringkv_wire::ids::Now;
+use ringkv_wire::limits::{FRAME_BYTES_MAX, MESSAGE_BYTES_MAX};
+use ringkv_wire::status::Status;
+use std::collections::VecDeque;
+
+/// While the store is overloaded, reads are rejected if their reply or their connection's backlog exceeds this size.
+const BACKLOG_OVERLOADED_BYTES: usize = 64 << 10;
+/// A request up to this size is always received. The number of connections bounds the memory of such requests.
+const SMALL_REQUEST_BYTES: usize = 4 << 10;
+/// Time without progress after which a client may lose its connection, ns.
+const STALL_NS: u64 = 5_000_000_000;
+/// Time after which the next iteration sends a delayed `Busy` in any case, ns.
+const REFUSAL_DELAY_NS: u64 = 1_000_000_000;
+/// Maximum number of delayed `Busy` replies.
+const REFUSALS_MAX: usize = 1024;
+
+/// The large requests that were discarded for lack of room, and whose `Busy` is delayed.
+///
+/// A client sends the whole request again soon after `Busy`. If all did so at once, the discarded bytes would take most
+/// of the network and the CPU from the requests that have room. One client is therefore told for each that finishes.
+#[derive(Default)]
+pub(super) struct Refusals {
+    waiting: VecDeque<ReplyTo>,
+    /// Number of large requests that have arrived completely since the last replies.
+    finished: usize,
+}
+
+/// The traffic of one connection, from which the store detects a stall.
+#[derive(Default)]
+pub(super) struct Progress {
+    pub(super) received_bytes: u64,
+    /// Bytes passed to the host, including those that it has not sent.
+    pub(super) queued_bytes: u64,
+    /// The bytes received and sent at the last check, and the time since which they have not changed, boot ns.
+    seen: Option<((u64, u64), u64)>,
+}
+
+impl Conns {
+    pub(crate) fn set_buffer_bytes(&mut self, bytes: usize) {
+        self.buffer_bytes = bytes;
+    }
+
+    /// Returns whether the unsent replies exceed their bound.
+    pub(super) fn is_overloaded(&self) -> bool {
+        self.total_backlog_bytes + self.iteration_reply_bytes > self.buffer_bytes
+    }
+
+    /// Counts a buffered read reply toward the overload limit.
+    pub(crate) fn count_reply_bytes(&mut self, bytes: usize) {
+        self.iteration_reply_bytes += bytes;
+    }
+
+    /// Returns whether `conn` has too much unsent output to be served another read.
+    pub(crate) fn is_backlogged<H: Host>(&self, host: &H, conn: ConnId) -> bool {
+        self.unsent_bytes(host, conn) > if self.is_overloaded() { BACKLOG_OVERLOADED_BYTES } else { BACKLOG_BUSY_BYTES }
+    }
+
+    /// Returns the size of the largest read reply that the current load allows.
+    pub(crate) fn max_reply_bytes(&self) -> usize {
+        if self.is_overloaded() { BACKLOG_OVERLOADED_BYTES } else { usize::MAX }
+    }
+
+    /// Returns the size of the largest request that a client may start to send. Requests of one frame have extra room,
+    /// so that they continue while large ones arrive.
+    pub(super) fn room_for_request(&self) -> usize {
+        match self.total_partial_bytes {
+            held if held <= self.buffer_bytes / 2 => usize::MAX,
+            held if held <= self.buffer_bytes + MESSAGE_BYTES_MAX => FRAME_BYTES_MAX,
+            _ => SMALL_REQUEST_BYTES,
+        }
+    }
+
+    /// Updates the accounting of partial messages for `conn`.
+    pub(super) fn update_partial_bytes(&mut self, conn: ConnId) {
+        self.set_partial_bytes(conn, self.open.get(&conn).map_or(0, |open| open.decoder.reserved_bytes()));
+    }
+
+    pub(super) fn set_partial_bytes(&mut self, conn: ConnId, bytes: usize) {
+        let Some(open) = self.open.get_mut(&conn).filter(|open| open.partial_bytes != bytes) else { return };
+        let before = std::mem::replace(&mut open.partial_bytes, bytes);
+        if open.role == Role::Store {
+            self.peer_partial_bytes = self.peer_partial_bytes - before + bytes;
+        } else {
+            self.total_partial_bytes = self.total_partial_bytes - before + bytes;
+            self.refusals.finished += usize::from(before > FRAME_BYTES_MAX);
+        }
+    }
+
+    /// Closes the client connections that have kept others waiting for memory for 5 s. Returns their number.
+    pub(crate) fn close_stalled<H: Host>(&mut self, host: &H, now: Now) -> u64 {
+        let (lacks_input_room, lacks_output_room) = (self.room_for_request() != usize::MAX, self.is_overloaded());
+        if !lacks_input_room && !lacks_output_room {
+            return 0;
+        }
+        let mut stalled = Vec::new();
+        for (&conn, open) in self.open.iter_mut().filter(|(_, open)| open.role != Role::Store) {
+            let (backlog_bytes, progress) = (host.backlog_bytes(conn), &mut open.progress);
+            let holds_input = lacks_input_room && open.partial_bytes > SMALL_REQUEST_BYTES;
+            let holds_output = lacks_output_room && backlog_bytes > BACKLOG_OVERLOADED_BYTES;
+            let sent_bytes = progress.queued_bytes.saturating_sub(backlog_bytes as u64);
+            let moved = (if holds_input { progress.received_bytes } else { 0 }, sent_bytes);
+            let since_ns = progress.seen.filter(|(before, _)| *before == moved).map_or(now.boot_ns, |(_, ns)| ns);
+            progress.seen = (holds_input || holds_output).then_some((moved, since_ns));
+            if progress.seen.is_some() && now.boot_ns - since_ns >= STALL_NS {
+                stalled.push(conn);
+            }
+        }
+        for &conn in &stalled {
+            tracing::warn!(
+                "closing a client's connection: it has stopped in the middle of a large request or reply for 5 s, and \
+                 other clients need the memory; check that client, or raise --memory"
+            );
+            self.remove(conn);
+            host.close(conn);
+        }
+        stalled.len() as u64
+    }
+}
+
+impl<H: Host> Store<H> {
+    /// Answers a discarded request with `Busy`: later if large requests are in its way, and otherwise now.
+    pub(super) fn refuse_for_memory(&mut self, reply_to: ReplyTo) {
+        let conns = &mut self.net.conns;
+        conns.add_in_flight(reply_to.conn, 1);
+        if conns.room_for_request() == FRAME_BYTES_MAX && conns.refusals.waiting.len() < REFUSALS_MAX {
+            conns.refusals.waiting.push_back(reply_to);
+        } else {
+            self.reject(reply_to, Status::Busy);
+        }
+    }
+
+    /// Sends the delayed `Busy` replies that are due.
+    pub(crate) fn send_due_refusals(&mut self, now: Now) {
+        let mut finished = std::mem::take(&mut self.net.conns.refusals.finished);
+        while let Some(reply_to) = self
+            .net
+            .conns
+            .refusals
+            .waiting
+            .pop_front_if(|first| finished > 0 || now.boot_ns >= first.received_ns + REFUSAL_DELAY_NS)
+        {
+            finished = finished.saturating_sub(1);
+            self.reject(reply_to, Status::Busy);
+        }
+    }
+}
