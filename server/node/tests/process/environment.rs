@@ -42,7 +42,8 @@ fn assert_stops(node: Node, what: &str) {
 
 #[test]
 fn no_write_is_acknowledged_after_its_wal_segment_is_displaced() {
-    let changes: [(&str, fn(&Path)); 4] = [
+    type Change = fn(&Path);
+    let changes: [(&str, Change); 4] = [
         ("deleted directory", |dir| while fs::remove_dir_all(dir).is_err() {}),
         ("renamed directory", rename_away),
         ("deleted segment", |dir| fs::remove_file(first_segment(dir)).unwrap()),
