@@ -123,8 +123,11 @@ fn closed_port_is_named_with_its_reason() {
     assert!(error.to_string().contains("127.0.0.1:1: Connection refused"), "{error}");
 }
 
+/// The name of a case, and the function that runs it.
+type Case<T> = (&'static str, fn(T));
+
 /// Runs each case on a thread, and checks that it returns.
-fn assert_all_return<T: Clone + Send + 'static>(input: &T, cases: &[(&str, fn(T))]) {
+fn assert_all_return<T: Clone + Send + 'static>(input: &T, cases: &[Case<T>]) {
     for &(name, case) in cases {
         let ((sender, returned), input) = (mpsc::channel(), input.clone());
         std::thread::spawn(move || {

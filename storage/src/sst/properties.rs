@@ -104,7 +104,7 @@ impl Properties {
         self.key_bytes += key.1.len() as u64;
         self.value_bytes += value.map_or(0, <[u8]>::len) as u64;
         if record.expires() {
-            let all = self.expiring.get_or_insert_with(|| ExpiryStats {
+            let all = self.expiring.get_or_insert(ExpiryStats {
                 entries: 0,
                 first_ms: expiry_ms,
                 last_ms: expiry_ms,
