@@ -25,6 +25,8 @@ pub enum Pressure {
 #[derive(Debug)]
 pub struct MemoryBudget {
     used_bytes: Cell<usize>,
+    /// The part of `used_bytes` that is replies.
+    reply_bytes: Cell<usize>,
     max_bytes: usize,
     /// The IDs of the clients that wait for memory, oldest first. The first one may proceed: all memory may belong to
     /// incomplete commands and replies, and none would be freed if every client waited.
@@ -34,12 +36,27 @@ pub struct MemoryBudget {
 impl MemoryBudget {
     /// Creates an empty budget with a limit of `max_bytes`.
     pub fn new(max_bytes: usize) -> Rc<MemoryBudget> {
-        Rc::new(MemoryBudget { used_bytes: Cell::new(0), max_bytes, turns: RefCell::default() })
+        Rc::new(MemoryBudget {
+            used_bytes: Cell::new(0),
+            reply_bytes: Cell::new(0),
+            max_bytes,
+            turns: RefCell::default(),
+        })
     }
 
     /// Replaces a charge of `old_bytes` with one of `new_bytes`.
     pub fn update(&self, old_bytes: usize, new_bytes: usize) {
         self.used_bytes.set(self.used_bytes.get() - old_bytes + new_bytes);
+    }
+
+    /// Records that `new_bytes` instead of `old_bytes` of the charges are replies.
+    pub fn update_replies(&self, old_bytes: usize, new_bytes: usize) {
+        self.reply_bytes.set(self.reply_bytes.get() - old_bytes + new_bytes);
+    }
+
+    /// Returns whether replies other than `own_bytes` take more than a quarter of the budget.
+    pub fn has_many_replies_without(&self, own_bytes: usize) -> bool {
+        self.reply_bytes.get() - own_bytes > self.max_bytes / 4
     }
 
     /// Returns the number of bytes currently charged.

@@ -64,7 +64,10 @@ struct Conn {
     has_input: bool,
     /// The last time that a command was dispatched, or was delayed by the proxy.
     last_command: Instant,
+    /// The last time that input made progress, and the bytes since then. A trickle is no progress: it would let a
+    /// client hold the memory of a large command for good.
     last_read: Instant,
+    trickled_bytes: usize,
     last_write: Instant,
 }
 
@@ -90,6 +93,7 @@ pub async fn serve(stream: TcpStream, id: u64, shared: Rc<Shared>, drain: watch:
         has_input: false,
         last_command: now,
         last_read: now,
+        trickled_bytes: 0,
         last_write: now,
         shared: shared.clone(),
     };
@@ -227,7 +231,10 @@ impl Conn {
         if bytes > 0 {
             self.shared.metrics.bytes_in.inc_by(bytes as u64);
             self.requests.push(scratch.get(..bytes).unwrap_or_default());
-            (self.has_input, self.last_read) = (true, Instant::now());
+            (self.has_input, self.trickled_bytes) = (true, self.trickled_bytes + bytes);
+            if self.trickled_bytes >= SMALL_BYTES || self.requests.waiting_bytes() <= SMALL_BYTES {
+                (self.trickled_bytes, self.last_read) = (0, Instant::now());
+            }
         }
         Ok(bytes)
     }

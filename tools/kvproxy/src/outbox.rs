@@ -96,6 +96,8 @@ struct Inner {
     fetched_bytes: usize,
     /// Bytes currently charged to the budget.
     charged_bytes: usize,
+    /// The part of that charge that is replies.
+    charged_reply_bytes: usize,
     /// If the client is in the budget's queue: the value of `first_seq` when it joined.
     queued_at: Option<u64>,
     /// See [`Outbox::fence`].
@@ -126,8 +128,18 @@ impl Outbox {
     /// Replies that keep to their estimate always have room. So does the oldest one once the client has read all
     /// earlier replies, because the later ones cannot be written before it.
     pub fn has_room(&self, slot: ReplySlot) -> bool {
+        self.has_room_within(slot, 2 * WINDOW_BYTES)
+    }
+
+    /// Like [`Outbox::has_room`], for a reply that has not been requested yet. Under pressure, the client gets no more
+    /// than its limit.
+    pub fn has_room_to_fetch(&self, slot: ReplySlot) -> bool {
+        self.has_room_within(slot, if self.pressure() == Pressure::Low { 2 * WINDOW_BYTES } else { 0 })
+    }
+
+    fn has_room_within(&self, slot: ReplySlot, slack_bytes: usize) -> bool {
         let inner = self.inner.borrow();
-        inner.reply_bytes() < self.limits().1 + 2 * WINDOW_BYTES
+        inner.reply_bytes() < self.limits().1 + slack_bytes
             || (slot.seq == inner.first_seq && inner.unwritten_bytes == 0)
     }
 
@@ -160,10 +172,14 @@ impl Outbox {
         self.budget.pressure()
     }
 
-    /// Returns whether the client is connected, and other clients have used up the budget.
+    /// Returns whether the client is connected, and other clients have used up the budget and can free some by reading.
+    ///
+    /// The memory of commands does not justify a wait: it is freed only after their servers' earlier replies are read.
     pub fn is_budget_used_by_others(&self) -> bool {
         let inner = self.inner.borrow();
-        !inner.closed && self.budget.pressure_without(inner.charged_bytes) == Pressure::Full
+        !inner.closed
+            && self.budget.pressure_without(inner.charged_bytes) == Pressure::Full
+            && self.budget.has_many_replies_without(inner.charged_reply_bytes)
     }
 
     /// Accepts no further command until all pending ones have their replies.
@@ -298,13 +314,22 @@ impl Outbox {
         if inner.queued_at.is_some() {
             self.budget.leave_queue(self.client);
         }
-        let Inner { request_bytes, fetched_bytes, charged_bytes, .. } = *inner;
-        *inner = Inner { request_bytes, fetched_bytes, charged_bytes, closed: true, ..Inner::default() };
+        let Inner { request_bytes, fetched_bytes, charged_bytes, charged_reply_bytes, .. } = *inner;
+        *inner = Inner {
+            request_bytes,
+            fetched_bytes,
+            charged_bytes,
+            charged_reply_bytes,
+            closed: true,
+            ..Inner::default()
+        };
         self.update_budget(inner);
     }
 
     fn update_budget(&self, inner: &mut Inner) {
-        let bytes = inner.reply_bytes() + inner.request_bytes + inner.fetched_bytes;
+        let reply_bytes = inner.reply_bytes();
+        self.budget.update_replies(std::mem::replace(&mut inner.charged_reply_bytes, reply_bytes), reply_bytes);
+        let bytes = reply_bytes + inner.request_bytes + inner.fetched_bytes;
         self.budget.update(std::mem::replace(&mut inner.charged_bytes, bytes), bytes);
     }
 }
@@ -312,6 +337,7 @@ impl Outbox {
 impl Drop for Outbox {
     fn drop(&mut self) {
         self.budget.update(self.inner.get_mut().charged_bytes, 0);
+        self.budget.update_replies(self.inner.get_mut().charged_reply_bytes, 0);
     }
 }
 

@@ -104,7 +104,7 @@ impl Upstream {
             Some(is_new) if !health.up && (is_new || before.up) => {
                 let effect = match self.keeps_keys() {
                     true => "commands on its keys fail",
-                    false => "its keys go to the other servers, which leaves stale copies (see --on-server-down)",
+                    false => "its keys go to any server that is up, which leaves stale copies (see --on-server-down)",
                 };
                 tracing::warn!("{}; until it is up, {effect}", self.down_text());
             }

@@ -2,7 +2,7 @@
 
 use super::batch::{KEYS_PER_CALL_MAX, error_text};
 use super::op::Op;
-use crate::budget::poll_delay;
+use crate::budget::{Pressure, poll_delay};
 use crate::limits::{SMALL_BYTES, WINDOW_BYTES};
 use crate::outbox::{Outbox, ReplySlot};
 use crate::resp::{Version, write};
@@ -85,7 +85,7 @@ impl<'a> Reader<'a> {
         let expected_bytes = self.window.len() * sizes.latest_bytes();
         let is_small = reply_bytes + expected_bytes <= SMALL_BYTES;
         let mut waited = Duration::ZERO;
-        while !(self.outbox.has_room(slot) && (is_small || self.outbox.may_grow())) {
+        while !(self.outbox.has_room_to_fetch(slot) && (is_small || self.outbox.may_grow())) {
             tokio::time::sleep(poll_delay(waited)).await;
             waited += poll_delay(waited);
         }
@@ -104,7 +104,8 @@ impl<'a> Reader<'a> {
         for (at, result) in self.window.iter().zip(values) {
             self.results[*at] = Some(result).filter(|result| !matches!(result, Err(Error::ResultLimit)));
         }
-        self.credit_bytes = bytes + WINDOW_BYTES;
+        // The copies of a repeated key are not charged in advance, so they need a budget that has plenty of room.
+        self.credit_bytes = if self.outbox.pressure() == Pressure::Low { bytes + WINDOW_BYTES } else { bytes.max(1) };
         self.charge(reply_bytes + bytes);
     }
 

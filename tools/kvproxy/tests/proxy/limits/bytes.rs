@@ -99,6 +99,15 @@ fn partial_command_allocates_only_the_bytes_received() {
 }
 
 #[test]
+fn client_that_trickles_a_large_command_cannot_keep_the_budget() {
+    let proxy = proxy(&["--total-buffer-mib", "4"]);
+    let mut client = proxy.connect();
+    client.send(&echo(16 << 20)[..5 << 20]);
+    wait_until("the client is disconnected", || client.0.write_all(b"x").is_err());
+    wait_until("all buffers are released", || proxy.buffered_bytes() == 0);
+}
+
+#[test]
 fn client_that_only_writes_is_disconnected_when_both_buffers_are_full() {
     let proxy = proxy(&["--output-buffer-mib", "2"]);
     let mut client = proxy.connect();

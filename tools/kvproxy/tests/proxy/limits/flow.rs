@@ -99,6 +99,19 @@ fn clients_take_turns_with_the_budget_in_cluster_mode() {
 }
 
 #[test]
+fn many_clients_that_repeat_a_key_and_do_not_read_stay_within_the_budget() {
+    let cluster = Cluster::start();
+    let proxy = cluster.proxy(&["--total-buffer-mib", "8", "--timeout-ms", "30000"]);
+    let mut other = proxy.connect();
+    let reply = load(&mut other, 1, 60_000);
+    let mut idle: Vec<Client> = (0..60).map(|_| proxy.connect()).collect();
+    idle.iter_mut().for_each(|client| client.send(gets(300, 1).as_bytes()));
+    wait_until("the replies fill the budget", || proxy.buffered_bytes() >= 4 << 20);
+    (0..20).for_each(|_| other.assert_reply("GET k0", &reply));
+    assert!(proxy.process.peak_memory_kib() < 100 << 10, "{} KiB", proxy.process.peak_memory_kib());
+}
+
+#[test]
 fn client_may_write_its_whole_pipeline_before_it_reads() {
     let proxy = Proxy::start(&["--redis", "127.0.0.1:1", "--output-buffer-mib", "40"]);
     let (mut client, text) = (proxy.connect(), "x".repeat(100_000));
