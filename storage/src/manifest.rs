@@ -199,10 +199,20 @@ impl<D: Disk> Edit<D> {
     }
 
     async fn write(&self, shard: ShardId, record: Option<TreeRecord>) -> Result<(), StorageError> {
-        self.manifest.state.borrow_mut().in_doubt.insert(shard);
-        self.append_or_rewrite(shard, record).await?;
-        self.manifest.state.borrow_mut().in_doubt.clear();
-        Ok(())
+        let (was_certain, was_closed) = {
+            let mut state = self.manifest.state.borrow_mut();
+            (state.in_doubt.insert(shard), state.open.is_none() && !state.switching)
+        };
+        let result = self.append_or_rewrite(shard, record).await;
+        let mut state = self.manifest.state.borrow_mut();
+        if result.is_ok() {
+            state.in_doubt.clear();
+        } else if was_certain && was_closed && !state.files.contains(&state.number) {
+            // The new manifest could not be created, so recovery cannot find the edit. On a full disk, the edit's
+            // tables must be removable.
+            state.in_doubt.remove(&shard);
+        }
+        result
     }
 
     async fn append_or_rewrite(&self, shard: ShardId, record: Option<TreeRecord>) -> Result<(), StorageError> {

@@ -50,8 +50,8 @@ impl Reclaimer {
             self.activity.observe(now.duration_since(self.opened_at).as_millis() as u64, progress);
             tree.set_load(self.load());
             let is_flushed = self.load() == Load::Idle && progress.written == progress.flushed;
-            if is_flushed && self.shrunk_at_seq.replace(progress.flushed) != Some(progress.flushed) {
-                shrink_journal(core, progress.flushed);
+            if is_flushed && self.shrunk_at_seq != Some(progress.flushed) && shrink_journal(core, progress.flushed) {
+                self.shrunk_at_seq = Some(progress.flushed);
             }
             if advances_time {
                 tree.set_expiry_time(core.options.now_ms());
@@ -64,9 +64,11 @@ impl Reclaimer {
 }
 
 /// Gives the journal the size of a new one. All writes up to `flushed_seq` must be in tables.
-fn shrink_journal(core: &Core, flushed_seq: u64) {
+///
+/// Returns `false` if the writer is in use, so that the caller should try again.
+fn shrink_journal(core: &Core, flushed_seq: u64) -> bool {
     if !core.journal.can_shrink() {
-        return;
+        return true;
     }
     let remove_unused = || {
         release_segments(&core.journal, flushed_seq);
@@ -74,10 +76,12 @@ fn shrink_journal(core: &Core, flushed_seq: u64) {
     };
     // The writer must not take one of the large segments that are ready.
     remove_unused();
-    if let Some(Err(error)) = core.try_writer().map(|mut writer| writer.journal.start_segment()) {
+    let Some(started) = core.try_writer().map(|mut writer| writer.journal.start_segment()) else { return false };
+    if let Err(error) = started {
         tracing::debug!(%error, "cannot start a journal segment; the idle database keeps its current one");
     }
     remove_unused();
+    true
 }
 
 /// Queues the active memtable for flushing, unless that would block. The scheduler must never wait for the writer lock

@@ -79,7 +79,7 @@ fn full_segments_hold_no_descriptor() {
     let descriptors = std::fs::read_dir("/proc/self/fd").expect("listed");
     let paths = descriptors.filter_map(|entry| std::fs::read_link(entry.ok()?.path()).ok());
     let root = dir.path().canonicalize().expect("resolved");
-    assert_eq!(paths.filter(|path| path.starts_with(&root)).count(), 1);
+    assert_eq!(paths.filter(|path| path.starts_with(&root) && !path.is_dir()).count(), 1);
     journal.state.sync_to(last).expect("synced");
 }
 
