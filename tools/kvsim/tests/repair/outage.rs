@@ -34,3 +34,16 @@ fn shard_without_quorum_does_not_pin_the_wal() {
     assert!(findings.is_empty(), "{}", findings[0]);
     harness.cluster.clear();
 }
+
+#[test]
+fn sole_replica_serves_reads_after_a_restart_on_a_full_disk() {
+    let harness = Harness::new(1, 1);
+    harness.fill(100);
+    harness.disk(0).set_capacity(Some(harness.disk(0).used()));
+    assert!((0..1_000).any(|n| !harness.put_with_timeout(&format!("filler{n}"), 100_000, 1_000)), "the disk must fill");
+    harness.restart(0, false);
+    harness.read_all();
+    harness.disk(0).set_capacity(None);
+    assert!(harness.put("k0", 10));
+    harness.verify();
+}

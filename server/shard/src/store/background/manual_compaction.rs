@@ -141,7 +141,7 @@ impl<H: Host> Store<H> {
     fn compaction_obstacle(&self, now: Now, slot: Slot) -> Option<&'static str> {
         let tree = &self.shards[slot].tree;
         if self.lacks_space() {
-            Some("the disk is full, and a compaction needs space first; free some, or drop a keyspace")
+            Some("the disk is full, and a compaction needs space first; free some, or enlarge the disk")
         } else if tree.corruption().is_some() {
             Some("a table is corrupt; see `kvctl status`")
         } else if tree.is_held() || !self.may_compact(now, slot) {

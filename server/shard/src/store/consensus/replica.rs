@@ -196,14 +196,15 @@ impl RaftReplica {
     /// Returns the time of the next tick, boot ns: Raft's deadline, postponed in three cases.
     ///
     /// - A replica that is installing a snapshot does not tick.
-    /// - With a full disk, only a leader ticks. A candidate could not append the first entry of its term.
+    /// - With a full disk, a follower does not tick, because it could not accept writes as the leader. A sole replica
+    ///   campaigns anyway, in order to serve reads. Its first entry fits into the WAL's reserve.
     /// - A replica with a corrupt tree campaigns late, so that a healthy peer wins the election.
     pub(crate) fn tick_deadline_ns(&self, now_ns: u64, disk_full: bool) -> u64 {
         let leads = self.is_leader();
         let delay_election = !leads && self.repair.is_corrupt() && self.has_peers();
         let election_delay_ns = if delay_election { ELECTION_DELAY_NS } else { 0 };
         let deadline_ns = self.raft.next_deadline_ns().saturating_add(election_delay_ns);
-        if self.installing || (disk_full && !leads) {
+        if self.installing || (disk_full && !leads && self.has_peers()) {
             return deadline_ns.max(now_ns + TICK_RETRY_NS);
         }
         deadline_ns
