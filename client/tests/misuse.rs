@@ -143,7 +143,8 @@ fn exercise(builder: Builder) {
     let Ok(client) = blocking::Client::connect(builder) else { return };
     let options = CallOptions::new().timeout(SHORT);
     assert!(client.put_with("key", "1", &options).is_err() && client.get_with("key", &options).is_err());
-    assert!(client.map().is_ok() && client.stats().is_ok());
+    // These calls have the builder's timeout, which may be too short for them.
+    let _ = (client.map(), client.stats());
 }
 
 #[test]

@@ -46,6 +46,10 @@ pub fn run(config: Config) -> Result<(), NodeError> {
     let mut signals = signals.map_err(|source| NodeError::Start { what: "the signal handlers", source })?;
     let allowed = affinity::allowed_cpus();
     let usable_cpus = affinity::usable_cpus(&allowed);
+    // A new directory records its store count for good, so a first start must not fail at the port afterwards. An
+    // existing directory is opened first, because its lock explains a second start better than the port does.
+    let is_new = !DataDir::exists(&config.data_dir);
+    let early_listener = is_new.then(|| listen(config.listen, BIND_TIMEOUT)).transpose()?;
     let (mut dir, store_limits, memory) = open_within_budget(&config, usable_cpus, runtime.handle())?;
     let limits =
         plan::limits(ringkv_process::raise_open_files_limit(), dir.identity().stores).within(store_limits.buffer_bytes);
@@ -53,7 +57,7 @@ pub fn run(config: Config) -> Result<(), NodeError> {
     let cores = plan::cores(&config, dir.identity().stores, &allowed, usable_cpus)?;
     // A node that cannot start its cores must fail before a cluster counts on it.
     plan::host(config.io_backend, &probes, plan::memlock_per_core(&config, &probes, &[], cores.len()))?;
-    let listener = listen(config.listen, BIND_TIMEOUT)?;
+    let listener = early_listener.map_or_else(|| listen(config.listen, BIND_TIMEOUT), Ok)?;
 
     let watch = dir.watch();
     let entered = LocalSet::new().block_on(&runtime, async {

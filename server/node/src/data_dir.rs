@@ -112,6 +112,11 @@ pub struct DataDir {
 }
 
 impl DataDir {
+    /// Returns whether `path` has an identity file.
+    pub fn exists(path: &Path) -> bool {
+        path.join(identity::FILE_NAME).exists()
+    }
+
     /// Opens and locks the directory at `path`. Creates the directory and its identity file if they do not exist.
     ///
     /// `stores` is the configured store count. If it is `None`, a new directory gets `default_stores`.

@@ -214,7 +214,7 @@ impl Task {
                 self.down.insert(node);
                 tracing::warn!(
                     "node {id} at {address} is down: {name} does not answer gossip; start it, or if it is running, \
-                     allow UDP to and from its port"
+                     allow UDP to and from its port, and check --advertise on both nodes"
                 );
             }
         }

@@ -176,6 +176,7 @@ fn bad_settings_and_used_ports_are_rejected() {
     let (code, log) = Node::spawn(&env, &[]).wait();
     assert_eq!(code, 1, "{log}");
     assert!(log.contains(&taken.local_addr().unwrap().to_string()), "{log}");
+    assert!(!env.data_dir().exists(), "a failed first start must not fix the store count");
 }
 
 #[test]

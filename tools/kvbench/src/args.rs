@@ -13,7 +13,8 @@ use kvbench::{Distribution, LoadMode, Phase, PhaseKind, RateRamp, ThreadConfig, 
 #[derive(Debug, Parser)]
 #[command(version, after_help = EXAMPLES)]
 pub struct Args {
-    /// Phases to run, in order. `mixed` uses --reads-percent. `verify` reads every key once. YCSB E is not available
+    /// Phases to run, in order. `mixed` uses --reads-percent. `put` and `delete` choose keys at random, and
+    /// `delete` ignores --batch. `verify` reads every key once. YCSB E is not available
     /// because it needs scans.
     #[arg(value_enum, default_values_t = [PhaseName::Load, PhaseName::Get], value_name = "PHASE")]
     pub phases: Vec<PhaseName>,

@@ -104,13 +104,20 @@ pub(super) async fn fetch_as_member(seeds: &Seeds, Membership { cluster, node }:
 struct Pacer {
     /// The last status that was logged, and when.
     logged: Option<(String, Instant)>,
+    /// The time of the first log line.
+    started: Option<Instant>,
 }
 
 impl Pacer {
     async fn pause(&mut self, status: String) {
         let interval = |last: &String| if *last == status { LOG_INTERVAL } else { LOG_CHANGE_INTERVAL };
         if self.logged.as_ref().is_none_or(|(last, at)| at.elapsed() >= interval(last)) {
-            tracing::info!("{status}");
+            // A short wait is normal, because the nodes of a new cluster start before it is founded.
+            if self.started.get_or_insert_with(Instant::now).elapsed() < LOG_INTERVAL {
+                tracing::info!("{status}");
+            } else {
+                tracing::warn!("{status}");
+            }
             self.logged = Some((status, Instant::now()));
         }
         tokio::time::sleep(RETRY_INTERVAL).await;

@@ -42,7 +42,7 @@ pub struct Flags {
     /// Relative share of the replicas that this node hosts [default: 100]
     #[arg(long, value_name = "N")]
     pub weight: Option<u16>,
-    /// Most memory that the node uses, such as 512MiB or 4GiB [default: 70% of the cgroup's limit, else 50% of the RAM]
+    /// Memory budget of the node, such as 512MiB or 4GiB [default: 70% of the cgroup's limit, else 50% of the RAM]
     #[arg(long, value_name = "SIZE")]
     pub memory: Option<String>,
     /// Number of stores, fixed at the first boot [default: one per core, and at most one per 256 MiB of --memory]

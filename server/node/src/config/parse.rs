@@ -26,8 +26,9 @@ pub fn cores(text: &str) -> Result<Cores, ConfigError> {
 /// Parses a size with a unit, such as `512MiB` or `4GB`, and returns it in bytes.
 pub fn memory(text: &str) -> Result<u64, ConfigError> {
     let size = text.trim().parse::<bytesize::ByteSize>();
-    size.map(|size| size.as_u64())
-        .map_err(|_| ConfigError(format!("memory: {text:?} must be a size such as 512MiB or 4GiB")))
+    // A small number without a unit is a mistake.
+    let bytes = size.map(|size| size.as_u64()).ok().filter(|bytes| *bytes >= 1 << 20);
+    bytes.ok_or_else(|| ConfigError(format!("memory: {text:?} must be a size such as 512MiB or 4GiB")))
 }
 
 /// Parses `auto`, `none` or a CPU list.

@@ -36,7 +36,7 @@ impl Budget {
     pub fn new(configured: Option<u64>, cgroup_limit_bytes: Option<u64>, ram_bytes: u64) -> Budget {
         let usable_bytes = cgroup_limit_bytes.unwrap_or(ram_bytes);
         let (bytes, origin) = match (configured, cgroup_limit_bytes) {
-            (Some(bytes), _) if bytes <= usable_bytes => (bytes, "set by --memory"),
+            (Some(bytes), _) if bytes <= usable_bytes => (bytes, "set by --memory or the file"),
             (Some(_), Some(limit)) => (limit / 100 * 85, "85% of the cgroup's limit, which --memory exceeds"),
             (Some(_), None) => (ram_bytes / 100 * 85, "85% of the RAM, which --memory exceeds"),
             (None, Some(limit)) => (limit / 100 * 70, "70% of the cgroup's limit"),
@@ -75,7 +75,8 @@ impl Budget {
         let memtable_bytes = settings.memtable_bytes.unwrap_or((share / 8).min(default.memtable_bytes));
         if memtable_bytes > share / 3 {
             return Err(ConfigError(format!(
-                "store.memtable_mib is too large for the memory budget of {self}: set it to at most {}, or raise --memory",
+                "store.memtable_mib is too large for the memory budget of {self}: set it to at most {}, or raise \
+                 --memory",
                 share as u64 / 3 / MIB
             )));
         }

@@ -110,7 +110,11 @@ fn healthy_node_logs_a_few_json_lines_although_rust_log_is_invalid() {
     node.wait_for_log("all stores are open");
     let log = node.terminate().1;
     let lines: Vec<serde_json::Value> = log.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
-    assert!(lines.len() <= 12 && lines[0]["message"].as_str().unwrap().contains("`debgu` in RUST_LOG"), "{log}");
+    let infos = lines.iter().filter(|line| line["level"] == "INFO").count();
+    assert!(
+        (1..=12).contains(&infos) && lines[0]["message"].as_str().unwrap().contains("`debgu` in RUST_LOG"),
+        "{log}"
+    );
     assert_eq!(lines.last().unwrap()["message"], "shutdown complete");
 }
 
