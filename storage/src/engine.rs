@@ -313,7 +313,7 @@ impl<D: Disk> Engine<D> {
     /// Checks that the manifest and the directory of the tables are still in place.
     ///
     /// # Errors
-    /// [`DiskError::Displaced`](crate::error::DiskError::Displaced) if one was deleted, renamed or replaced.
+    /// [`DiskError::Displaced`] if one was deleted, renamed or replaced.
     pub fn check_files(&self) -> Result<(), StorageError> {
         self.0.disk.check_path(&self.0.tables_dir, None)?;
         Ok(self.0.manifest.check_files()?)
