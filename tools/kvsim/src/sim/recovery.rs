@@ -14,6 +14,8 @@ use std::rc::Rc;
 
 /// Time after the last fault within which every shard must accept writes again.
 const LIVENESS_TIMEOUT_MS: u64 = 10_000;
+/// Timeout of each put that tests this, in milliseconds.
+const PROBE_TIMEOUT_MS: u64 = 2_500;
 /// Time after the last fault within which the operator must finish and the cluster must match its map.
 const SETTLE_TIMEOUT_NS: u64 = 120_000 * MS;
 /// Time for which the map of a settled cluster must not change. A shorter pause could be that between two moves.
@@ -70,10 +72,16 @@ impl Simulation {
         exec.spawn(self.harness_group, async move {
             let started_ns = cluster.exec.now_ns();
             for (shard, key) in key_per_shard(&cluster.map(), "probe") {
-                let left_ms = LIVENESS_TIMEOUT_MS.saturating_sub((cluster.exec.now_ns() - started_ns) / MS);
-                if !caller.put(&key, 1, left_ms.max(1)).await {
-                    let message = format!("{shard} accepts no writes {LIVENESS_TIMEOUT_MS} ms after the last fault");
-                    return cluster.checker.report_violation(message);
+                let left_ms = || LIVENESS_TIMEOUT_MS.saturating_sub((cluster.exec.now_ns() - started_ns) / MS);
+                // One put can fail on a healthy shard: after a clock jump, a write whose first attempt got no reply
+                // keeps an expiry that the shard rejects.
+                while !caller.put(&key, 1, left_ms().clamp(1, PROBE_TIMEOUT_MS)).await {
+                    if left_ms() == 0 {
+                        let message =
+                            format!("{shard} accepts no writes {LIVENESS_TIMEOUT_MS} ms after the last fault");
+                        return cluster.checker.report_violation(message);
+                    }
+                    cluster.exec.sleep(MS).await;
                 }
             }
             // Reads that need a corrupt table are allowed to fail.

@@ -58,6 +58,8 @@ struct PeerLink {
     sent_epoch: u64,
     /// The address of the last connection attempt.
     address: Option<Address>,
+    /// The address that gossip announced at that time.
+    announced: Option<Address>,
 }
 
 /// The links to all peers.
@@ -145,8 +147,15 @@ impl PeerLinks {
     }
 
     /// Connects the links that are down and whose backoff has ended.
-    /// `nearer` may return a better address than the map's, given the peer and the link's failures.
-    fn tick<H: Host>(&mut self, now: Now, host: &H, me: StoreId, nearer: impl Fn(StoreId, u32) -> Option<Address>) {
+    ///
+    /// `local` is the address of the other stores of this node, and `announced` returns a peer's address from gossip.
+    fn tick<H: Host>(
+        &mut self,
+        now: Now,
+        host: &H,
+        (me, local): (StoreId, &Address),
+        announced: impl Fn(StoreId) -> Option<Address>,
+    ) {
         if now.boot_ns < self.next_connect_ns {
             return;
         }
@@ -161,9 +170,12 @@ impl PeerLinks {
                 self.next_connect_ns = self.next_connect_ns.min(retry_ns);
                 continue;
             }
-            let Some(address) = nearer(peer, peer_link.failures).or_else(|| self.map.address(peer).cloned()) else {
-                continue;
-            };
+            // Gossip is usually ahead of the map, but it falls behind if UDP is blocked. So an attempt uses the
+            // announced address unless the previous attempt did.
+            peer_link.announced = announced(peer);
+            let untried = peer_link.announced.as_ref().filter(|&address| Some(address) != peer_link.address.as_ref());
+            let address = if peer.node == me.node { Some(local) } else { untried.or(self.map.address(peer)) };
+            let Some(address) = address.cloned() else { continue };
             let (cluster, epoch, to_peer) = (self.map.cluster, self.map.epoch, Hello::client(Default::default(), peer));
             let hello = Hello { cluster, role: Role::Store, link, from: me, epoch, ..to_peer };
             peer_link.state = LinkState::Opening { conn: host.connect(&address, hello) };
@@ -266,24 +278,23 @@ impl<H: Host> Store<H> {
     /// Connects the links that are due.
     pub(crate) fn connect_links(&mut self, now: Now) {
         let (config, context) = (&self.config, &self.context);
-        self.net.links.tick(now, &self.host, config.id, |peer, failures| {
-            if peer.node == config.id.node {
-                return Some(config.local_address.clone());
-            }
-            // Gossip is usually ahead of the map, but it falls behind if UDP is blocked. So the attempts alternate.
-            context.as_ref().filter(|_| failures % 2 == 0)?.announced_address(peer.node)
-        });
+        let announced = |peer: StoreId| context.as_ref()?.announced_address(peer.node);
+        self.net.links.tick(now, &self.host, (config.id, &config.local_address), announced);
     }
 
     /// Closes the connections to addresses that their nodes no longer advertise. Over such a connection, a node could
-    /// lead shards although no client can reach it.
+    /// lead shards although no client can reach it. Also abandons an attempt once gossip announces a new address,
+    /// because it could take seconds to time out.
     pub(crate) fn close_outdated_links(&self) {
         for (&(peer, _), peer_link) in &self.net.links.by_peer {
-            let (LinkState::Up { conn }, address) = (&peer_link.state, peer_link.address.as_ref()) else { continue };
-            let announced = || self.context.as_ref()?.announced_address(peer.node);
-            if peer.node != self.config.id.node && address != self.map.address(peer) && address != announced().as_ref()
-            {
-                self.host.close(*conn);
+            let (announced, address) = (|| self.context.as_ref()?.announced_address(peer.node), &peer_link.address);
+            let (conn, may_be_outdated) = match peer_link.state {
+                LinkState::Up { conn } => (conn, address.as_ref() != self.map.address(peer)),
+                LinkState::Opening { conn } => (conn, announced().is_some_and(|new| Some(new) != peer_link.announced)),
+                LinkState::New | LinkState::Down { .. } => continue,
+            };
+            if peer.node != self.config.id.node && may_be_outdated && *address != announced() {
+                self.host.close(conn);
             }
         }
     }

@@ -151,8 +151,14 @@ impl<H: Host> Store<H> {
     }
 
     /// Sends votes and acknowledgments whose state is durable.
+    ///
+    /// A deleted replica sends nothing, because its deletion may have discarded the records that were still queued.
     fn send_promises(&mut self, messages: Vec<(StoreId, PeerMessage)>) {
-        messages.into_iter().for_each(|(to, message)| self.net.links.send(to, Link::Control, message));
+        for (to, message) in messages {
+            if self.shards.slot_of(ReplicaKey { shard: message.shard, id: message.from }).is_some() {
+                self.net.links.send(to, Link::Control, message);
+            }
+        }
     }
 
     /// Releases the follow-up actions of all batches up to `batch_seq`. A WAL error is fatal for the store.
