@@ -63,7 +63,7 @@ fn reads(c: &mut Criterion) {
     let reply = |out: &mut Vec<u8>| {
         frame::encode_with(Kind::ReadReply, 1, out, |out| {
             status().encode(KEYS as u32, out);
-            (0..KEYS).for_each(|version| put_found(version, &value, out));
+            (0..KEYS).for_each(|version| put_found(version, &value, None, out));
         });
     };
     group.bench_function("reply encode, with framing", |b| {
@@ -96,7 +96,7 @@ fn writes(c: &mut Criterion) {
             Operations::decode(request.body)
         });
     });
-    let results: Vec<WriteResult> = (0..KEYS).map(|version| WriteResult { status: Status::Ok, version }).collect();
+    let results: Vec<WriteResult> = (0..KEYS).map(|version| WriteResult::new(Status::Ok, version)).collect();
     let mut reply = Vec::new();
     group.bench_function("reply encode", |b| {
         b.iter(|| {

@@ -140,14 +140,14 @@ fn encode_reply(map: &ClusterMap, value: &Bytes, message: Message, out: &mut Vec
                 for part in parts {
                     let keys = part.keys.len();
                     StatusHeader { shard: part.header.shard, ..header }.encode(keys as u32, out);
-                    (0..keys).for_each(|_| put_found(5, value, out));
+                    (0..keys).for_each(|_| put_found(5, value, None, out));
                 }
             });
         }
         Kind::Write => {
             let request = WriteRequest::decode(body).expect("the write request is valid");
             let count = Operations::decode(request.body).expect("the operations are valid").ops.len();
-            let results = vec![WriteResult { status: Status::Ok, version: 5 }; count];
+            let results = vec![WriteResult::new(Status::Ok, 5); count];
             frame::encode_with(Kind::WriteReply, id, out, |out| encode_write_reply(&header, &results, out));
         }
         other => panic!("unexpected frame kind {other:?}"),

@@ -1,8 +1,9 @@
 //! The async client handle.
 
 mod admin;
+pub(crate) mod atomic;
 pub(crate) mod batch;
-mod results;
+pub(crate) mod results;
 
 use crate::bytes::IntoBytes;
 use crate::call_queue::{CallFuture, CallSender};
@@ -125,7 +126,6 @@ impl Client {
     /// - [`Error::ValueSize`] if the value is longer than 16 MiB.
     /// - [`Error::Deadline`] if no leader acknowledged the write before the timeout.
     /// - [`Error::Rejected`] if the store rejected the write and an internal retry cannot help.
-    /// - [`Error::ResultEvicted`] if the write was applied but its version is no longer known.
     /// - [`Error::KeyspaceDropped`] if the keyspace was dropped.
     /// - [`Error::Overloaded`] if the client's pending calls exceed its memory limit.
     /// - [`Error::Closed`] if the client's runtime has shut down, and [`Error::Forked`] in a forked child.
@@ -133,7 +133,7 @@ impl Client {
         self.put_with(key, value, &CallOptions::DEFAULT)
     }
 
-    /// Like [`Client::put`], with a per-call timeout.
+    /// Like [`Client::put`], with a per-call timeout or a [TTL](CallOptions::ttl).
     pub fn put_with(
         &self,
         key: impl IntoBytes,
@@ -232,7 +232,7 @@ impl Client {
         self.put_many_with(pairs, &CallOptions::new()).await
     }
 
-    /// Like [`Client::put_many`], with a per-call timeout.
+    /// Like [`Client::put_many`], with a per-call timeout or a [TTL](CallOptions::ttl) for all keys.
     pub async fn put_many_with<K: IntoBytes, V: IntoBytes>(
         &self,
         pairs: impl IntoIterator<Item = (K, V)>,
@@ -328,7 +328,7 @@ impl Client {
         results::status(self.submit(Command::Status { store }, &CallOptions::new()).await)
     }
 
-    fn submit(&self, command: Command, options: &CallOptions) -> CallFuture<'_> {
+    pub(crate) fn submit(&self, command: Command, options: &CallOptions) -> CallFuture<'_> {
         self.calls.submit(options.call(command))
     }
 }

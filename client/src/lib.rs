@@ -94,8 +94,10 @@ pub use crate::bytes::IntoBytes;
 pub use ::bytes::Bytes;
 pub use builder::Builder;
 pub use client::Client;
+pub use client::atomic::{Atomic, Mismatch};
 pub use options::CallOptions;
 pub use ringkv_net::admin::AdminError;
+pub use ringkv_session::{Abort, AbortReason, Action, Check, Commit, Condition, KeyRange, Step, StepResult, TtlChange};
 pub use ringkv_session::{
     Address, Advice, Cause, ConnectionError, Error, Failure, HandshakeStatus, KeyspaceId, LatencyBreakdown,
     MultiGetResults, NodeId, Outcome, ReadLevel, SessionStats, ShardId, Status, StoreId, Value, ValueRef, WriteAck,

@@ -1,9 +1,10 @@
 //! Per-call options.
 
 use ringkv_session::{Call, Command, ReadLevel};
+use ringkv_wire::value::ttl_to_ms;
 use std::time::Duration;
 
-/// Overrides the client's timeout or read level for one call. Pass it to a `_with` method of the client.
+/// Sets the timeout, the read level or the TTL of one call. Pass it to a `_with` method of the client.
 ///
 /// ```no_run
 /// # async fn example(client: ringkv::Client) -> Result<(), ringkv::Error> {
@@ -19,10 +20,12 @@ pub struct CallOptions {
     timeout: Option<Duration>,
     level: Option<ReadLevel>,
     max_result_bytes: Option<u32>,
+    ttl_ms: Option<u64>,
 }
 
 impl CallOptions {
-    pub(crate) const DEFAULT: CallOptions = CallOptions { timeout: None, level: None, max_result_bytes: None };
+    pub(crate) const DEFAULT: CallOptions =
+        CallOptions { timeout: None, level: None, max_result_bytes: None, ttl_ms: None };
 
     /// Creates options that use the client's defaults.
     pub fn new() -> CallOptions {
@@ -42,6 +45,15 @@ impl CallOptions {
         CallOptions { level: Some(level), ..self }
     }
 
+    /// Lets the written keys expire after `ttl`, which is rounded up to milliseconds. Reads and deletes ignore it.
+    ///
+    /// A put sets this TTL, and a put without it removes the key's TTL. An increment or an append sets it only if the
+    /// key has none yet, so a counter expires a fixed time after its first increment. A TTL of zero or above 100 years
+    /// fails the call with [`crate::Error::Ttl`].
+    pub fn ttl(self, ttl: Duration) -> CallOptions {
+        CallOptions { ttl_ms: Some(ttl_to_ms(ttl)), ..self }
+    }
+
     /// Bounds the memory of a multi-key read whose value sizes are unknown. Other calls ignore it.
     ///
     /// The call ends with the value that takes the total above `bytes`, so it returns at least one value. The keys that
@@ -52,6 +64,6 @@ impl CallOptions {
 
     pub(crate) fn call(&self, command: Command) -> Call {
         let timeout_ms = self.timeout.map(|t| u64::try_from(t.as_millis()).unwrap_or(u64::MAX));
-        Call { command, timeout_ms, level: self.level, max_result_bytes: self.max_result_bytes }
+        Call { command, timeout_ms, level: self.level, max_result_bytes: self.max_result_bytes, ttl_ms: self.ttl_ms }
     }
 }

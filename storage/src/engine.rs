@@ -70,6 +70,9 @@ pub struct EngineOptions {
     /// It must be random and differ for every store and every opening, or two tables may get the same id. The simulator
     /// derives it from its own seed, the node and the boot count.
     pub seed: u64,
+    /// Number of low bits of a version that tell apart the writes of one log entry. The other bits are the entry's
+    /// index. With the default of 0, a version is an index.
+    pub version_bits: u32,
 }
 
 impl EngineOptions {
@@ -95,6 +98,7 @@ impl Default for EngineOptions {
             compression: Compression::Lz4,
             bottommost_compression: Compression::Lz4,
             seed: 0,
+            version_bits: 0,
         }
     }
 }

@@ -3,7 +3,7 @@
 //! - A *keyspace* is a numbered namespace within a tree. Keys sort by keyspace first, then bytewise.
 //! - An *encoded key* is the keyspace ID as 4 big-endian bytes, followed by the key. Encoded keys sort bytewise in the
 //!   same order.
-//! - A *version* identifies the write that stored a record. In a cluster, it is the Raft log index of that write.
+//! - A *version* identifies the write that stored a record. In a cluster, it is derived from the Raft log index.
 //! - *Log time* is the clock for expiry, in milliseconds. In a cluster it comes from the timestamps of Raft log
 //!   entries, so all replicas agree on which values have expired.
 
@@ -20,12 +20,12 @@ use std::sync::Arc;
 pub type TreeKey<'k> = (KeyspaceId, &'k [u8]);
 
 /// The expiry time of a record that never expires.
-pub const NEVER_MS: u64 = u64::MAX;
+pub const NEVER_MS: u64 = ringkv_wire::value::NEVER_MS;
 
 /// One version of a key: a borrowed value or a tombstone.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Record<'r> {
-    /// Version of the write. In a cluster, this is its Raft log index.
+    /// Version of the write.
     pub version: u64,
     /// The value, or `None` for a tombstone.
     pub value: Option<&'r [u8]>,
@@ -62,7 +62,7 @@ impl<'r> Record<'r> {
 pub struct Value {
     /// The value's bytes. Values from an iterator share the memory of a block, so copy them for long-term storage.
     pub value: Bytes,
-    /// Version of the write. In a cluster, this is its Raft log index.
+    /// Version of the write.
     pub version: u64,
     /// Log time in milliseconds from which the value counts as deleted, or [`NEVER_MS`].
     pub expiry_ms: u64,

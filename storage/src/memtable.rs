@@ -36,11 +36,21 @@ pub struct Probe {
     offset: u32,
 }
 
-/// A value that is a slice of `buffer`. The memtable takes a reference to the buffer only for a large value.
+/// A value that may be a slice of `buffer`. The memtable takes a reference to the buffer only for a large value.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct BorrowedValue<'v> {
     pub bytes: &'v [u8],
     pub buffer: &'v Bytes,
+}
+
+impl BorrowedValue<'_> {
+    /// Shares the buffer if the value lies in it, and copies the value otherwise.
+    fn to_bytes(self) -> Bytes {
+        match self.buffer.as_ptr_range().contains(&self.bytes.as_ptr()) {
+            true => self.buffer.slice_ref(self.bytes),
+            false => Bytes::copy_from_slice(self.bytes),
+        }
+    }
 }
 
 /// The writes of one tree that are not yet in a table.
@@ -116,9 +126,7 @@ impl Memtable {
             }
             _ => {
                 let offset = match &value {
-                    Some(value) if !fits(value) => {
-                        self.append_large(key, value.buffer.slice_ref(value.bytes), &payload)
-                    }
+                    Some(value) if !fits(value) => self.append_large(key, value.to_bytes(), &payload),
                     _ => self.append(kind, key, &payload, None),
                 };
                 match found {

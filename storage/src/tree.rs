@@ -1,7 +1,7 @@
 //! The LSM tree of one shard: an active memtable, frozen memtables that await their flush, and sorted runs of tables.
 //!
-//! The tree has no WAL of its own. Each write carries its Raft log index as its version, and each flush records a
-//! [`FlushPoint`]. After a restart, the owner replays the log from that point.
+//! The tree has no WAL of its own. Each write carries a version that is derived from its log index, and each flush
+//! records a [`FlushPoint`]. After a restart, the owner replays the log from that point.
 //!
 //! # Point lookups
 //!
@@ -91,15 +91,30 @@ impl<'k> LookupKey<'k> {
     }
 }
 
+/// One put or delete of [`Tree::write_batch`].
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Write<'w> {
+    /// The key.
+    pub key: LookupKey<'w>,
+    /// The value, or `None` to delete the key.
+    pub value: Option<&'w [u8]>,
+    /// Version of the write.
+    pub version: u64,
+    /// Log time in milliseconds at which the value expires, or [`NEVER_MS`].
+    pub expiry_ms: u64,
+}
+
 /// Result of a lookup that uses only memory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Lookup<'t> {
     /// The key has a value.
     Found {
-        /// Log index of the write.
+        /// Version of the write.
         version: u64,
         /// The value, borrowed from a memtable or the block cache.
         value: &'t [u8],
+        /// Log time in milliseconds at which the value expires, or [`NEVER_MS`].
+        expiry_ms: u64,
     },
     /// The key is absent, deleted or expired.
     Absent,
@@ -111,8 +126,8 @@ impl<'t> Lookup<'t> {
     /// Converts a record into a result, and treats a value that has expired at `log_time_ms` as absent.
     #[inline]
     pub(crate) fn of(record: Record<'t>, log_time_ms: u64) -> Lookup<'t> {
-        let Record { version, value, .. } = record.as_of(log_time_ms);
-        value.map_or(Lookup::Absent, |value| Lookup::Found { version, value })
+        let Record { version, value, expiry_ms } = record.as_of(log_time_ms);
+        value.map_or(Lookup::Absent, |value| Lookup::Found { version, value, expiry_ms })
     }
 }
 
@@ -282,25 +297,25 @@ impl<D: Disk> Tree<D> {
         Tree { engine, state }
     }
 
-    /// Writes a value at log index `index`, which must be above the flushed index and at least the index of every
-    /// earlier write.
+    /// Writes a value. `version` must belong to an [index](crate::engine::EngineOptions::version_bits) above the
+    /// flushed one, and be at least the version of every earlier write.
     ///
     /// # Panics
-    /// If `index` is at or below the index of [`Tree::flushed`], because the write would shadow newer data.
-    pub fn put(&self, index: u64, keyspace: KeyspaceId, key: &[u8], value: Bytes) {
-        self.write(index, (keyspace, key), Some(value), NEVER_MS);
+    /// If the version's index is at or below that of [`Tree::flushed`], because the write would shadow newer data.
+    pub fn put(&self, version: u64, keyspace: KeyspaceId, key: &[u8], value: Bytes) {
+        self.write(version, (keyspace, key), Some(value), NEVER_MS);
     }
 
     /// Like [`Tree::put`], for a value that expires when the log time reaches `expiry_ms`.
     ///
     /// From then on reads do not see the value, and a later compaction drops it. [`NEVER_MS`] means no expiry.
-    pub fn put_with_expiry(&self, index: u64, keyspace: KeyspaceId, key: &[u8], value: Bytes, expiry_ms: u64) {
-        self.write(index, (keyspace, key), Some(value), expiry_ms);
+    pub fn put_with_expiry(&self, version: u64, keyspace: KeyspaceId, key: &[u8], value: Bytes, expiry_ms: u64) {
+        self.write(version, (keyspace, key), Some(value), expiry_ms);
     }
 
-    /// Deletes a key at log index `index`. The rules of [`Tree::put`] apply.
-    pub fn delete(&self, index: u64, keyspace: KeyspaceId, key: &[u8]) {
-        self.write(index, (keyspace, key), None, NEVER_MS);
+    /// Deletes a key. The rules of [`Tree::put`] apply.
+    pub fn delete(&self, version: u64, keyspace: KeyspaceId, key: &[u8]) {
+        self.write(version, (keyspace, key), None, NEVER_MS);
     }
 
     /// Advances the log time, in milliseconds, against which reads check expiry. A lower value is ignored.
@@ -321,21 +336,15 @@ impl<D: Disk> Tree<D> {
         self.state.key_filter.replace(Some(Arc::new(move |(keyspace, key)| key_filter(keyspace, key))));
     }
 
-    /// Applies puts and deletes (`None`) in order, all at log index `index`, and prefetches memory for several keys at
-    /// a time.
+    /// Applies the writes of the log entry at `index` in order, and prefetches memory for several keys at a time.
     ///
-    /// Values must be slices of `buffer`. Values below 64 KiB are copied, and larger ones keep a reference to `buffer`.
+    /// A value of at least 64 KiB that is a slice of `buffer` keeps a reference to it. All other values are copied.
     ///
     /// # Panics
-    /// As for [`Tree::put`], if a large value is not a slice of `buffer`, or if the `writes` iterator uses the tree.
-    pub fn write_batch<'w>(
-        &self,
-        index: u64,
-        buffer: &Bytes,
-        writes: impl Iterator<Item = (LookupKey<'w>, Option<&'w [u8]>)>,
-    ) {
+    /// As for [`Tree::put`], or if the `writes` iterator uses the tree.
+    pub fn write_batch<'w>(&self, index: u64, buffer: &Bytes, writes: impl Iterator<Item = Write<'w>>) {
         let mut active = self.memtable_for_write(index);
-        let (mut writes, mut batch) = (writes, [(LookupKey::default(), None); WRITE_PREFETCH_KEYS]);
+        let (mut writes, mut batch) = (writes, [Write::default(); WRITE_PREFETCH_KEYS]);
         let (mut bytes, mut grown, mut count) = (0, 0, WRITE_PREFETCH_KEYS);
         while count == WRITE_PREFETCH_KEYS {
             // Run each step for the whole batch, because the CPU overlaps only prefetches that are issued back to back.
@@ -344,23 +353,28 @@ impl<D: Disk> Tree<D> {
                 *slot = write;
                 count += 1;
             }
-            batch[..count].iter().for_each(|(key, _)| active.prefetch_slot(key.hash));
-            for (key, _) in &batch[..count] {
-                active.probe(key.hash);
+            batch[..count].iter().for_each(|write| active.prefetch_slot(write.key.hash));
+            for write in &batch[..count] {
+                active.probe(write.key.hash);
             }
-            for (key, value) in &batch[..count] {
+            for &Write { key, value, version, expiry_ms } in &batch[..count] {
                 bytes += key.key.len() + value.map_or(0, <[u8]>::len);
                 let value = value.map(|bytes| BorrowedValue { bytes, buffer });
-                grown += active.write_borrowed(index, key.tree_key(), key.hash, value, NEVER_MS);
+                grown += active.write_borrowed(version, key.tree_key(), key.hash, value, expiry_ms);
             }
         }
         self.count_written(bytes, grown);
     }
 
-    fn write(&self, index: u64, key: TreeKey<'_>, value: Option<Bytes>, expiry_ms: u64) {
+    fn write(&self, version: u64, key: TreeKey<'_>, value: Option<Bytes>, expiry_ms: u64) {
         let bytes = key.1.len() + value.as_ref().map_or(0, Bytes::len);
-        let grown = self.memtable_for_write(index).write_with_expiry(index, key, value, expiry_ms);
+        let grown = self.memtable_for_write(self.index_of(version)).write_with_expiry(version, key, value, expiry_ms);
         self.count_written(bytes, grown);
+    }
+
+    /// Returns the log index that `version` belongs to.
+    fn index_of(&self, version: u64) -> u64 {
+        version >> self.engine.options.version_bits
     }
 
     /// Returns the active memtable, after checking that `index` is above the flushed index.
@@ -478,7 +492,7 @@ impl<D: Disk> Tree<D> {
         &self,
         keyspace: KeyspaceId,
         key: &[u8],
-    ) -> impl Future<Output = Result<Option<Value>, StorageError>> + 'static {
+    ) -> impl Future<Output = Result<Option<Value>, StorageError>> + use<D> {
         let lookup_key = LookupKey::new(keyspace, key);
         let memory =
             if self.state.owns(lookup_key.tree_key()) { self.state.get_from_memtables(lookup_key) } else { Some(None) };

@@ -4,6 +4,7 @@
 //! entry body, without re-encoding it.
 
 use crate::codec::{Put, Reader, WireError, check_zeros, expect_end};
+use crate::command::{Command, Weight};
 use crate::ids::{ClientId, Generation, KeyspaceId, ShardId};
 use crate::limits;
 use bytes::Bytes;
@@ -157,6 +158,14 @@ pub enum OpKind {
     Put = 1,
     /// Removes the key.
     Delete = 2,
+    /// Evaluates the encoded [`Command`] in the value. The key is the command's first key.
+    Command = 3,
+}
+
+impl OpKind {
+    fn value_bytes_max(self) -> usize {
+        if self == OpKind::Command { limits::COMMAND_BYTES_MAX } else { limits::VALUE_BYTES_MAX }
+    }
 }
 
 /// One write operation in an entry's body.
@@ -170,15 +179,21 @@ pub struct Operation<B = Bytes> {
     pub expiry_ms: u64,
     /// The keyspace of the key.
     pub keyspace: KeyspaceId,
-    /// Put or delete.
+    /// The type of the operation.
     pub kind: OpKind,
     /// The key, 1 to 65,535 bytes.
     pub key: B,
-    /// The value, at most 16 MiB. Empty for a delete.
+    /// The value of a put, at most 16 MiB, or an encoded command. Empty for a delete.
     pub value: B,
 }
 
 impl<B: AsRef<[u8]>> Operation<B> {
+    /// Returns the operation's share of an entry's limits.
+    #[inline]
+    pub fn weight(&self) -> Weight {
+        if self.kind == OpKind::Command { Weight::of_encoded(self.value.as_ref()) } else { Weight::PLAIN }
+    }
+
     /// Returns a checksum of all fields but the sequence number. The session table uses it to tell a retry from another
     /// operation with the same number (PROTOCOL.md §8).
     pub fn checksum(&self) -> u64 {
@@ -261,7 +276,7 @@ impl Operations {
         });
         for op in ops {
             assert!((1..=limits::KEY_BYTES_MAX).contains(&op.key.len()), "key length out of range: {}", op.key.len());
-            assert!(op.value.len() <= limits::VALUE_BYTES_MAX, "value too long: {} bytes", op.value.len());
+            assert!(op.value.len() <= op.kind.value_bytes_max(), "value too long: {} bytes", op.value.len());
             out.put_layout(&OperationHeader {
                 seq: U64::new(op.seq),
                 expiry_ms: U64::new(op.expiry_ms),
@@ -317,6 +332,25 @@ impl Operations {
     }
 }
 
+impl Operations<&[u8]> {
+    /// Decodes the commands among the operations, in order. `body` must be the buffer that the operations borrow.
+    ///
+    /// # Errors
+    /// Fails if a command is invalid, or if the operations together exceed the [limits](Weight) of an entry.
+    pub fn commands(&self, body: &Bytes) -> Result<Vec<Command>, WireError> {
+        let (mut commands, mut weight) = (Vec::new(), Weight::default());
+        for op in &self.ops {
+            if !weight.add_and_check(op.weight()) {
+                return Err(WireError::InvalidValue { what: "keys and value reads", got: weight.keys as u64 });
+            }
+            if op.kind == OpKind::Command {
+                commands.push(Command::decode(&body.slice_ref(op.key), body.slice_ref(op.value))?);
+            }
+        }
+        Ok(commands)
+    }
+}
+
 fn take<'b>(bytes: &mut &'b [u8], wanted: usize) -> Result<&'b [u8], WireError> {
     let left = bytes.len();
     bytes.split_off(..wanted).ok_or(WireError::Truncated { wanted, left })
@@ -332,6 +366,7 @@ fn read_operation<'b>(bytes: &mut &'b [u8]) -> Result<Operation<&'b [u8]>, WireE
     let kind = match header.kind {
         1 => OpKind::Put,
         2 => OpKind::Delete,
+        3 => OpKind::Command,
         got => return Err(WireError::InvalidValue { what: "operation kind", got: u64::from(got) }),
     };
     if header.flags != 0 {
@@ -342,7 +377,7 @@ fn read_operation<'b>(bytes: &mut &'b [u8]) -> Result<Operation<&'b [u8]>, WireE
     if header.keyspace.get() == 0 {
         return Err(WireError::InvalidValue { what: "keyspace", got: 0 });
     }
-    check_limit("value bytes", value_bytes, limits::VALUE_BYTES_MAX)?;
+    check_limit("value bytes", value_bytes, kind.value_bytes_max())?;
     if key_bytes == 0 {
         return Err(WireError::InvalidValue { what: "key bytes", got: 0 });
     }

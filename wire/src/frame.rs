@@ -49,6 +49,10 @@ pub enum Kind {
     AdminReply = 11,
     /// An empty message that tells a client or a peer that the store is busy with large values.
     Progress = 12,
+    /// A scan page or a watch poll for one shard.
+    Query = 13,
+    /// The result of a query.
+    QueryReply = 14,
     /// Raft messages between stores.
     Peer = 16,
     /// Snapshot messages between stores.
@@ -72,6 +76,8 @@ impl Kind {
             10 => Kind::Admin,
             11 => Kind::AdminReply,
             12 => Kind::Progress,
+            13 => Kind::Query,
+            14 => Kind::QueryReply,
             16 => Kind::Peer,
             17 => Kind::Snapshot,
             18 => Kind::Meta,

@@ -5,6 +5,7 @@
 
 pub mod address;
 pub mod codec;
+pub mod command;
 pub mod entry;
 pub mod frame;
 pub mod gossip;
@@ -13,8 +14,11 @@ pub mod ids;
 pub mod limits;
 pub mod msg;
 pub mod prefetch;
+pub mod range;
 pub mod ring;
 pub mod status;
+pub mod value;
+pub mod version;
 
 /// Returns the CRC-32C of `bytes`, the checksum used on the network and on disk.
 pub fn checksum(bytes: &[u8]) -> u32 {

@@ -1,7 +1,7 @@
 //! Limits and constants of the protocol. `wire/PROTOCOL.md` states the same values.
 
 /// The only protocol version that this build supports.
-pub const VERSION: u16 = 4;
+pub const VERSION: u16 = 5;
 /// Maximum key length, in bytes. The minimum is 1.
 pub const KEY_BYTES_MAX: usize = 65_535;
 /// Maximum value length, in bytes.
@@ -14,8 +14,18 @@ pub const DATAGRAM_BYTES_MAX: usize = 1200;
 pub const MESSAGE_BYTES_MAX: usize = 18 << 20;
 /// Maximum size of an entry body, in bytes.
 pub const ENTRY_BODY_BYTES_MAX: usize = 17 << 20;
-/// Maximum number of operations in one write, and of keys in one read.
+/// Maximum number of keys in one read, and of plain writes, conditions and steps in one write.
 pub const OPERATIONS_MAX: usize = 1024;
+/// Maximum size of an encoded command, in bytes. It leaves room for conditions beside a value of the maximum size.
+pub const COMMAND_BYTES_MAX: usize = VALUE_BYTES_MAX + (512 << 10);
+/// Maximum length of a stored value whose bytes a command may use.
+pub const READ_VALUE_BYTES_MAX: usize = 64 << 10;
+/// Maximum number of steps in one write that copy a stored value. All their values fit into one reply.
+pub const VALUE_READS_MAX: usize = 256;
+/// Maximum size of a command's output that the session table keeps for a retry, in bytes.
+pub const RECORDED_OUTPUT_BYTES_MAX: usize = 1 << 10;
+/// Maximum TTL, in ms: 100 years of 365.25 days. The minimum is 1.
+pub const TTL_MS_MAX: u64 = 36_525 * 86_400_000;
 /// Maximum distance from the shard's log time to an operation's expiry, in ms.
 pub const EXPIRY_WINDOW_MS: u64 = 120_000;
 /// Distance from the shard's log time to the expiry that a client chooses on the first attempt, in ms.

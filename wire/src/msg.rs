@@ -6,4 +6,5 @@ pub mod config;
 pub mod meta;
 pub mod node;
 pub mod peer;
+pub mod query;
 pub mod snapshot;

@@ -40,6 +40,8 @@ pub enum Status {
     Starting = 15,
     /// The sequence number is recorded for a different operation, so two clients use the same ID.
     IdentityConflict = 16,
+    /// A command has written nothing, because a condition or a step failed. The outcome is recorded, and thus final.
+    Aborted = 17,
 }
 
 /// Whether an operation took effect.
@@ -55,7 +57,7 @@ pub enum Outcome {
 
 impl Status {
     /// All status codes, in numeric order.
-    pub const ALL: [Status; 17] = [
+    pub const ALL: [Status; 18] = [
         Status::Ok,
         Status::NotLeader,
         Status::Moved,
@@ -73,6 +75,7 @@ impl Status {
         Status::UnknownKeyspace,
         Status::Starting,
         Status::IdentityConflict,
+        Status::Aborted,
     ];
 
     /// Returns the status with code `v`, or `None` if this build does not know it. Treat `None` as [`Status::Unknown`].
@@ -125,6 +128,7 @@ impl fmt::Display for Status {
             Status::TooLarge => "the request is too large",
             Status::Unreadable => "the data is unreadable; check the store with `kvctl status`",
             Status::ResultEvicted => "the store no longer has the write's result",
+            Status::Aborted => "a condition or a step of the command failed",
             Status::UnknownKeyspace => "the store does not know the keyspace; check `kvctl keyspace list`",
             Status::Starting => "the store is still starting or repairing its replica; retry later",
         })

@@ -10,9 +10,12 @@ use crate::call::multi_get::MultiGetResults;
 use crate::error::Error;
 use crate::stats::SessionStats;
 use bytes::Bytes;
+use ringkv_wire::command::{self, StepResult};
 use ringkv_wire::ids::{KeyspaceId, StoreId};
 use ringkv_wire::msg::client::ReadLevel;
+use ringkv_wire::msg::query::{Query, QueryReply};
 use ringkv_wire::ring::topology::ClusterMap;
+use ringkv_wire::value::Value;
 use std::sync::Arc;
 
 /// Approximate bookkeeping memory per key, in bytes. It counts toward the memory limits of calls.
@@ -44,6 +47,9 @@ pub struct Call {
     pub level: Option<ReadLevel>,
     /// Ends a [`Command::GetMany`] once its values exceed this size. The other keys get [`Error::ResultLimit`].
     pub max_result_bytes: Option<u32>,
+    /// TTL in milliseconds for each put that sets none itself. It also applies to an increment or an append whose key
+    /// has no TTL yet.
+    pub ttl_ms: Option<u64>,
 }
 
 /// An operation that a session can perform.
@@ -86,6 +92,15 @@ pub enum Command {
         /// The key, 1 to 65,535 bytes.
         key: Bytes,
     },
+    /// Checks conditions and runs steps on keys with the same routing key, atomically and at most once.
+    Atomic {
+        /// The keyspace of all keys.
+        keyspace: KeyspaceId,
+        /// The conditions and steps.
+        command: command::Command,
+    },
+    /// Sends a scan page or a watch poll to the leader of one shard.
+    Query(Query),
     /// Returns the cached cluster map, waiting for the first map if necessary.
     Map,
     /// Asks a store for a newer map, and returns the cached map after the reply. Stores are asked at most every 50 ms.
@@ -105,7 +120,7 @@ pub enum Command {
 impl Call {
     /// Creates a call with the session's default timeout and read level.
     pub fn new(command: Command) -> Call {
-        Call { command, timeout_ms: None, level: None, max_result_bytes: None }
+        Call { command, timeout_ms: None, level: None, max_result_bytes: None, ttl_ms: None }
     }
 }
 
@@ -116,32 +131,28 @@ impl Command {
             Command::Get { .. } | Command::Put { .. } | Command::Delete { .. } => 1,
             Command::GetMany { keys, .. } => keys.len(),
             Command::PutMany { pairs, .. } => pairs.len(),
-            Command::Map | Command::RefreshMap { .. } | Command::Stats | Command::Status { .. } => 0,
+            Command::Atomic { command, .. } => command.keys().count(),
+            Command::Query(_) | Command::Map | Command::RefreshMap { .. } | Command::Stats | Command::Status { .. } => {
+                0
+            }
         }
-    }
-}
-
-/// A value returned by a read, with its version. Dereferences to `[u8]`.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Value {
-    /// The value's bytes. They keep the buffer of the whole reply alive, so copy values that you retain for long.
-    pub value: Bytes,
-    /// The Raft log index, in the key's shard, of the write that stored this value.
-    pub version: u64,
-}
-
-impl std::ops::Deref for Value {
-    type Target = [u8];
-    fn deref(&self) -> &[u8] {
-        &self.value
     }
 }
 
 /// The acknowledgment of an applied write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct WriteAck {
-    /// The Raft log index, in the key's shard, at which the write was applied.
+    /// The key's new version. A later write to the key has a higher one.
     pub version: u64,
+}
+
+/// The result of an atomic command that did not abort.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Commit {
+    /// The new version of all keys that the command has written.
+    pub version: u64,
+    /// One result per step, in order.
+    pub results: Vec<StepResult>,
 }
 
 /// The result of a call. The variant corresponds to the call's [`Command`].
@@ -155,6 +166,10 @@ pub enum Completion {
     Write(Result<WriteAck, Error>),
     /// Results of [`Command::PutMany`]: one per pair, in input order.
     WriteMany(Vec<Result<WriteAck, Error>>),
+    /// Result of [`Command::Atomic`].
+    Atomic(Result<Commit, Error>),
+    /// Result of [`Command::Query`]. The reply has the status `Ok`.
+    Query(Result<Box<QueryReply>, Error>),
     /// Result of [`Command::Map`] or [`Command::RefreshMap`].
     Map(Result<Arc<ClusterMap>, Error>),
     /// Result of [`Command::Stats`].

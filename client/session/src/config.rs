@@ -66,6 +66,7 @@ impl SessionConfig {
             let bytes = match &call.command {
                 Command::Put { value, .. } => value.len(),
                 Command::PutMany { pairs, .. } => pairs.iter().map(|(_, value)| value.len()).sum(),
+                Command::Atomic { command, .. } => command.value_bytes(),
                 _ => 0,
             };
             self.call_timeout_ms.saturating_add(self.call_timeout_ms_per_mib.saturating_mul(bytes as u64 >> 20))

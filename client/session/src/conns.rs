@@ -29,6 +29,8 @@ pub(crate) struct Conn {
     pub connect_deadline_ns: u64,
     pub decoder: Decoder,
     pub requests: usize,
+    /// The number of queries in flight, which `requests` does not include.
+    pub queries: usize,
     pub bytes: usize,
     /// The time at which bytes last arrived.
     pub last_received_ns: u64,
@@ -123,6 +125,7 @@ impl Conns {
             connect_deadline_ns,
             decoder,
             requests: 0,
+            queries: 0,
             bytes: 0,
             last_received_ns: 0,
             progress_ns: None,

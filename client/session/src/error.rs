@@ -1,7 +1,9 @@
 //! Client errors. Every error has an outcome (applied, not applied or unknown) and a recommended action.
 
 use crate::call::CALL_BYTES_MAX;
+use bytes::Bytes;
 use ringkv_wire::address::Address;
+use ringkv_wire::command::{Abort, Invalid};
 use ringkv_wire::hello::HandshakeStatus;
 use ringkv_wire::ids::{KeyspaceId, ShardId, StoreId};
 use ringkv_wire::limits;
@@ -30,6 +32,28 @@ pub enum Error {
     /// A multi-key call holds more than 1 GiB, counting keys, values and 128 bytes per key. Nothing was sent.
     #[error("the call holds more than {} bytes, counting 128 per key; split it into smaller calls", CALL_BYTES_MAX)]
     CallSize,
+    /// A TTL is zero or longer than 100 years. Nothing was sent.
+    #[error("the TTL is {ms} ms; it must be at least 1 ms and at most 100 years")]
+    Ttl {
+        /// The TTL, rounded up to milliseconds.
+        ms: u64,
+    },
+    /// An atomic command is empty or exceeds a limit. Nothing was sent. Holds the explanation.
+    #[error("the command is invalid, because {0}")]
+    CommandSize(&'static str),
+    /// The keys of an atomic command have different routing keys. Nothing was sent.
+    ///
+    /// The keys may be in one shard today, but only keys with the same routing key are sure to stay together.
+    #[error(
+        "the keys \"{}\" and \"{}\" cannot be in one command; give them the same hash tag, as in {{user1}}a and \
+         {{user1}}b, or the same prefix if the keyspace routes by prefix",
+        .0[0].escape_ascii(),
+        .0[1].escape_ascii()
+    )]
+    CrossShard(Box<[Bytes; 2]>),
+    /// An atomic command has written nothing, because a condition or a step failed. The outcome is final.
+    #[error("the command wrote nothing, because {0}")]
+    Aborted(Abort),
     /// No seed or more than 1,024 were given, a seed is not a valid `host:port`, or no seed has a name that resolves to
     /// a node with this client's protocol version. Holds the explanation.
     #[error("cannot use the seeds: {0}")]
@@ -92,7 +116,7 @@ pub enum Error {
     /// The call was rejected, and the client does not retry it. [`Failure::cause`] has the store's status, if any.
     #[error("request rejected: {0}")]
     Rejected(Box<Failure>),
-    /// The write was applied, but the store has evicted its result, so the version is not known.
+    /// The write was applied, but its reply was lost and the store has not kept the result, which exceeded 1 KiB.
     #[error("write result is no longer available: {0}")]
     ResultEvicted(Box<Failure>),
 }
@@ -181,7 +205,7 @@ pub enum Advice {
     Proceed,
     /// The call had no effect. It is safe to retry after a delay.
     Retry,
-    /// The arguments are invalid, so the same call will fail again.
+    /// The arguments are invalid or do not fit the stored data, so the same call will fail again.
     FixRequest,
     /// The write may have been applied, or may still be applied later. Read the key before deciding to retry.
     VerifyByRead,
@@ -210,6 +234,9 @@ impl Error {
                 Advice::FixRequest
             }
             (Error::KeyspaceDropped { .. } | Error::CallSize | Error::Forked { .. }, _) => Advice::FixRequest,
+            (Error::Ttl { .. } | Error::CommandSize(_) | Error::CrossShard(_) | Error::Aborted(_), _) => {
+                Advice::FixRequest
+            }
             (Error::Rejected(f), _) => match f.cause {
                 Cause::Replied(Status::Malformed | Status::TooLarge) | Cause::NoSuchStore => Advice::FixRequest,
                 _ => Advice::Retry,
@@ -223,6 +250,17 @@ impl Error {
         match self {
             Error::Deadline(f) | Error::Rejected(f) | Error::ResultEvicted(f) => Some(f),
             _ => None,
+        }
+    }
+}
+
+impl From<Invalid> for Error {
+    fn from(invalid: Invalid) -> Error {
+        match invalid {
+            Invalid::KeyBytes(bytes) => Error::KeySize { bytes },
+            Invalid::ValueBytes(bytes) => Error::ValueSize { bytes },
+            Invalid::TtlMs(ms) => Error::Ttl { ms },
+            Invalid::Size(problem) => Error::CommandSize(problem),
         }
     }
 }

@@ -38,7 +38,7 @@ mod stats;
 
 pub use call::keys::Keys;
 pub use call::multi_get::{Iter, MultiGetResults, ValueRef};
-pub use call::{CALL_BYTES_MAX, Call, CallId, Command, Completion, KEY_OVERHEAD_BYTES, Value, WriteAck};
+pub use call::{CALL_BYTES_MAX, Call, CallId, Command, Commit, Completion, KEY_OVERHEAD_BYTES, WriteAck};
 pub use config::SessionConfig;
 pub use conns::ConnKey;
 pub use error::{Advice, Cause, ConnectionError, Error, Failure};
@@ -47,7 +47,10 @@ pub use stats::queue_depths::QueueDepths;
 pub use stats::{LatencyBreakdown, SessionStats};
 
 pub use ringkv_wire::address::Address;
+pub use ringkv_wire::command::{Abort, AbortReason, Action, Check, Condition, Step, StepResult, TtlChange};
 pub use ringkv_wire::hello::HandshakeStatus;
 pub use ringkv_wire::ids::{ClientId, KeyspaceId, NodeId, Now, ShardId, StoreId};
 pub use ringkv_wire::msg::client::ReadLevel;
+pub use ringkv_wire::range::KeyRange;
 pub use ringkv_wire::status::{Outcome, Status};
+pub use ringkv_wire::value::Value;

@@ -37,7 +37,9 @@ pub(crate) fn retry_decision(status: Status) -> RetryDecision {
         Status::ExpiryWindow => RetryDecision::NewExpiry,
         // The session never sends a number below its own first open one, so a copy of it has raised that bound.
         Status::IdentityConflict | Status::StaleSequence => RetryDecision::NewIdentity,
-        Status::Ok | Status::ResultEvicted | Status::Malformed | Status::TooLarge => RetryDecision::GiveUp,
+        Status::Ok | Status::Aborted | Status::ResultEvicted | Status::Malformed | Status::TooLarge => {
+            RetryDecision::GiveUp
+        }
     }
 }
 

@@ -2,12 +2,15 @@
 //!
 //! The submodules implement its parts: `discovery` fetches the cluster map, `pool` manages connections, `routing`
 //! queues keys at their shards, `requests` turns queued keys into requests, and `replies` handles replies and failures.
+//! `writes` turns write calls into operations, and `queries` carries scan pages and watch polls.
 
 mod discovery;
 mod pool;
+mod queries;
 mod replies;
 mod requests;
 mod routing;
+mod writes;
 
 use crate::call::keys::Keys;
 use crate::call::multi_get::MultiGetResults;
@@ -22,9 +25,10 @@ use crate::slab::Slab;
 use crate::stats::SessionStats;
 use bytes::Bytes;
 use discovery::{MapCall, MapState, Refresh};
+use queries::Queries;
 use requests::{Request, ShardState};
 use ringkv_wire::address::Address;
-use ringkv_wire::entry::{OpKind, Operation};
+use ringkv_wire::entry::OpKind;
 use ringkv_wire::hello::{HandshakeStatus, Hello};
 use ringkv_wire::ids::{KeyspaceId, Now, ShardId, StoreId};
 use ringkv_wire::limits;
@@ -82,6 +86,7 @@ pub struct Session {
     /// Status calls that are waiting to be sent.
     status_calls: Vec<(StoreId, CallId)>,
     map_calls: Vec<MapCall>,
+    queries: Queries,
     /// True if the queues may hold keys of cancelled or expired calls.
     needs_purge: bool,
     next_purge_ns: u64,
@@ -117,6 +122,7 @@ impl Session {
             unrouted: Vec::new(),
             status_calls: Vec::new(),
             map_calls: Vec::new(),
+            queries: Queries::default(),
             needs_purge: false,
             next_purge_ns: 0,
             retry_budget: RetryBudget::new(config.retries_per_s),
@@ -173,21 +179,24 @@ impl Session {
                 let results = MultiGetResults::new(keys.len()).with_limit(call.max_result_bytes);
                 self.submit_read(keyspace, keys, Completion::GetMany(results), level, times)
             }
-            Command::Put { keyspace, key, value } => self.submit_writes(
-                Completion::Write(Err(Error::PLACEHOLDER)),
-                keyspace,
-                OpKind::Put,
-                [(key, value)],
-                times,
-            ),
+            Command::Put { keyspace, key, value } => {
+                let ops = [writes::put(keyspace, key, value, call.ttl_ms)];
+                self.submit_writes(Completion::Write(Err(Error::PLACEHOLDER)), ops.into_iter(), times)
+            }
             Command::PutMany { keyspace, pairs } => {
                 let results = repeat_with(|| Err(Error::PLACEHOLDER)).take(pairs.len()).collect();
-                self.submit_writes(Completion::WriteMany(results), keyspace, OpKind::Put, pairs, times)
+                let ops = pairs.into_iter().map(|(key, value)| writes::put(keyspace, key, value, call.ttl_ms));
+                self.submit_writes(Completion::WriteMany(results), ops, times)
             }
             Command::Delete { keyspace, key } => {
-                let pairs = [(key, Bytes::new())];
-                self.submit_writes(Completion::Write(Err(Error::PLACEHOLDER)), keyspace, OpKind::Delete, pairs, times)
+                let ops = [writes::plain(keyspace, OpKind::Delete, key, Bytes::new())];
+                self.submit_writes(Completion::Write(Err(Error::PLACEHOLDER)), ops.into_iter(), times)
             }
+            Command::Atomic { keyspace, command } => {
+                let ops = [writes::atomic(keyspace, command, call.ttl_ms)];
+                self.submit_writes(Completion::Atomic(Err(Error::PLACEHOLDER)), ops.into_iter(), times)
+            }
+            Command::Query(query) => self.submit_query(query, level, times),
             Command::Map => self.submit_map_call(0, 0, times),
             Command::RefreshMap { min_epoch } => {
                 let request = self.map.refresh_for_call();
@@ -244,29 +253,6 @@ impl Session {
         let call = self.calls.open(Payload::Read(keyspace, keys), results, bytes, times, self.initial_cause());
         let overloaded = self.check_capacity(bytes).err();
         self.route_read(call, keyspace, level, overloaded.as_ref());
-        call
-    }
-
-    fn submit_writes(
-        &mut self,
-        results: Completion,
-        keyspace: KeyspaceId,
-        kind: OpKind,
-        pairs: impl AsRef<[(Bytes, Bytes)]> + IntoIterator<Item = (Bytes, Bytes)>,
-        times: CallTimes,
-    ) -> CallId {
-        let bytes = pairs.as_ref().iter().map(|(key, value)| key.len() + value.len() + KEY_OVERHEAD_BYTES).sum();
-        let count = pairs.as_ref().len() as u32;
-        let ops = pairs.into_iter().map(|(key, value)| Operation { seq: 0, expiry_ms: 0, keyspace, kind, key, value });
-        let call = self.calls.open(Payload::Write(ops.collect()), results, bytes, times, self.initial_cause());
-        let capacity = self.check_capacity(bytes);
-        for at in 0..count {
-            let Some(op) = self.calls.operation(call, at) else { break };
-            match check_key(&op.key).and(check_value(&op.value)).and(capacity.clone()) {
-                Ok(()) => self.route(QueuedKey::write(call, at)),
-                Err(error) => self.calls.fail(call, at, error),
-            }
-        }
         call
     }
 
@@ -380,6 +366,7 @@ impl Session {
         self.poll_map_refresh(now);
         self.send_status_calls(now);
         self.send_queued(now);
+        self.send_queries(now);
         for (&key, conn) in self.conns.table.iter_mut().filter(|(_, c)| !c.out.is_empty()) {
             self.out.send.push((key, Bytes::from(std::mem::take(&mut conn.out))));
         }
@@ -404,6 +391,7 @@ impl Session {
         let status_retry_ns = reaches.filter(|r| r.primary.is_none()).map(|r| r.retry_ns).min();
         [
             attempts,
+            self.queries.due_ns(),
             self.coalesce_deadline_ns,
             self.calls.next_deadline_ns(),
             self.conns.next_deadline_ns(),
@@ -420,9 +408,4 @@ impl Session {
 fn check_key(key: &[u8]) -> Result<(), Error> {
     let fits = (1..=limits::KEY_BYTES_MAX).contains(&key.len());
     if fits { Ok(()) } else { Err(Error::KeySize { bytes: key.len() }) }
-}
-
-fn check_value(value: &Bytes) -> Result<(), Error> {
-    let fits = value.len() <= limits::VALUE_BYTES_MAX;
-    if fits { Ok(()) } else { Err(Error::ValueSize { bytes: value.len() }) }
 }

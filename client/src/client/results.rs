@@ -2,7 +2,8 @@
 
 use crate::call_queue::{Interrupted, Reason, Reply};
 use crate::{Cause, ClusterMap, Error, Failure, MultiGetResults, Outcome, SessionStats, Value, WriteAck};
-use ringkv_session::Completion;
+use ringkv_session::{Commit, Completion};
+use ringkv_wire::msg::query::QueryReply;
 use std::sync::Arc;
 
 /// Returns the error for a reply that is not the expected completion.
@@ -32,6 +33,21 @@ pub(crate) fn write(reply: Reply) -> Result<WriteAck, Error> {
     match reply {
         Ok(Completion::Write(result)) => result,
         other => Err(error(other, true)),
+    }
+}
+
+pub(crate) fn atomic(reply: Reply) -> Result<Commit, Error> {
+    match reply {
+        Ok(Completion::Atomic(result)) => result,
+        other => Err(error(other, true)),
+    }
+}
+
+#[allow(dead_code)]
+pub(crate) fn query(reply: Reply) -> Result<QueryReply, Error> {
+    match reply {
+        Ok(Completion::Query(result)) => result.map(|reply| *reply),
+        other => Err(error(other, false)),
     }
 }
 

@@ -12,6 +12,7 @@ use ringkv_wire::msg::node;
 use ringkv_wire::ring::hash::Routing;
 use ringkv_wire::ring::topology::{ClusterMap, KeyspaceInfo, NodeInfo, PoolInfo};
 use ringkv_wire::status::Status;
+use ringkv_wire::value::Value;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -193,7 +194,9 @@ impl FakeCluster {
             for (keyspace, key) in read.keys.iter() {
                 let result = match state.data.get(&(keyspace, Bytes::copy_from_slice(key))) {
                     Some(_) if body.len() > limits::MESSAGE_BYTES_MAX - (17 << 20) => ReadResult::Retry,
-                    Some((value, version)) => ReadResult::Found { value: value.clone(), version: *version },
+                    Some((value, version)) => {
+                        ReadResult::Found(Value { value: value.clone(), version: *version, ttl: None })
+                    }
                     None => ReadResult::Absent,
                 };
                 put_read_result(&result, &mut body);
@@ -207,16 +210,17 @@ impl State {
     fn apply(&mut self, shard: ShardId, operations: Operations) -> Vec<WriteResult> {
         let client = operations.client;
         let one = |op: ringkv_wire::entry::Operation| {
-            if let Some(&known) = self.applied.get(&(client, shard, op.seq)) {
-                return known;
+            if let Some(known) = self.applied.get(&(client, shard, op.seq)) {
+                return known.clone();
             }
             self.applied_count += 1;
-            let result = WriteResult { status: Status::Ok, version: self.applied_count };
+            let result = WriteResult::new(Status::Ok, self.applied_count);
             match op.kind {
                 OpKind::Put => drop(self.data.insert((op.keyspace, op.key), (op.value, result.version))),
                 OpKind::Delete => drop(self.data.remove(&(op.keyspace, op.key))),
+                OpKind::Command => panic!("the fake store evaluates no commands"),
             }
-            self.applied.insert((client, shard, op.seq), result);
+            self.applied.insert((client, shard, op.seq), result.clone());
             result
         };
         operations.ops.into_iter().map(one).collect()

@@ -10,6 +10,7 @@
 //! This crate performs no I/O and reads no clock or global RNG. Time and random bits are arguments, so the simulator
 //! runs the same code as the server, deterministically.
 
+pub mod command;
 pub mod effects;
 pub mod gossip;
 pub mod meta;

@@ -46,7 +46,7 @@ const MS: u64 = 1_000_000;
 /// Largest accepted term. A message with a larger term is ignored, so term arithmetic cannot overflow.
 const TERM_MAX: u64 = 1 << 60;
 /// Largest accepted `prev_index` in an append, so index arithmetic cannot overflow.
-const INDEX_MAX: u64 = 1 << 60;
+const INDEX_MAX: u64 = 1 << 53;
 /// The disk counts as stalled when a WAL write has been pending for longer than this.
 const DISK_STALL_NS: u64 = 500 * MS;
 /// Additional time that a write may take per byte in the disk's backlog. It corresponds to 20 MB/s.
@@ -228,7 +228,11 @@ impl Raft {
                 self.on_append(from, term, append, out);
             }
             PeerBody::Heartbeat { round, commit } => self.on_heartbeat(from, term, round, commit, out),
-            PeerBody::AppendReply { round, accepted, index, term: hint, .. } if member => {
+            PeerBody::AppendReply { round, accepted, index, term: hint, wall_ms } if member => {
+                // This reply may confirm the term's first reads, which judge TTLs by log time.
+                if term == self.term && !self.log_time.has_clock_of(from) {
+                    self.record_peer_clock(from, wall_ms);
+                }
                 let result = if accepted { Ok(index) } else { Err((index, hint)) };
                 self.on_append_reply(from, term, round, result, out);
             }
@@ -391,6 +395,14 @@ impl Raft {
             Role::Leader => self.log_time.at(self.me, &self.active_config().1, now).max(seen),
             _ => seen,
         }
+    }
+
+    /// Returns whether this replica leads and its log time follows the voters' clocks.
+    ///
+    /// A new leader continues from the time of its last entry, which may be hours old, until a quorum has replied. A TTL
+    /// that started at such a time would run out at once.
+    pub fn is_log_time_current(&self, now: Now) -> bool {
+        self.role == Role::Leader && self.log_time.is_current(self.me, &self.active_config().1, now)
     }
 
     /// Returns the current term and the vote cast in it.

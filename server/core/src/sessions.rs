@@ -16,14 +16,14 @@ mod record;
 use record::{Outcome, Record};
 use ringkv_wire::entry::Operation;
 use ringkv_wire::ids::ClientId;
-use ringkv_wire::limits::EXPIRY_WINDOW_MS;
+use ringkv_wire::limits::{EXPIRY_WINDOW_MS, RECORDED_OUTPUT_BYTES_MAX};
 use ringkv_wire::msg::client::WriteResult;
 use ringkv_wire::status::Status;
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The leader's decision about an operation before proposing it. Returned by [`Sessions::check`].
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ProposeDecision {
     /// Propose the operation. The final decision is made when the entry is applied.
     Propose,
@@ -35,9 +35,9 @@ pub enum ProposeDecision {
 }
 
 /// The decision about an operation in a committed entry. Returned by [`Sessions::apply_one`].
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ApplyDecision {
-    /// Execute the operation. Its outcome (`Ok`, with the entry's index as version) is already recorded.
+    /// Execute the operation. Its outcome is recorded as `Ok`, unless [`Sessions::set_result`] replaces it.
     Execute,
     /// The operation was already applied. Skip it and reply with this recorded result.
     Duplicate(WriteResult),
@@ -105,7 +105,7 @@ impl Sessions {
         self.bytes -= record.advance_first_open_seq(first_open_seq);
     }
 
-    /// Decides whether to execute one operation of the entry at `index`, and records its outcome if so.
+    /// Decides whether to execute the operation with this `version`, and records its outcome if so.
     ///
     /// Call [`Sessions::begin_entry`] for the entry first. The memory budget does not apply here.
     pub fn apply_one(
@@ -113,7 +113,7 @@ impl Sessions {
         client: ClientId,
         op: &Operation<impl AsRef<[u8]>>,
         log_time_ms: u64,
-        index: u64,
+        version: u64,
     ) -> ApplyDecision {
         let now = self.log_time_ms.max(log_time_ms);
         let entry = self.clients.entry(client);
@@ -122,12 +122,13 @@ impl Sessions {
         if decision != ApplyDecision::Execute {
             return decision;
         }
-        let result = WriteResult { status: Status::Ok, version: index };
         let record = entry.or_insert_with(|| {
             self.bytes += record::RECORD_BYTES;
             Record::default()
         });
-        self.bytes += record.insert(Outcome { seq: op.seq, expiry_ms: op.expiry_ms, checksum: op.checksum(), result });
+        self.bytes -= record.bytes();
+        record.insert(Outcome::new(op.seq, op.expiry_ms, op.checksum(), version));
+        self.bytes += record.bytes();
         let bucket = op.expiry_ms / EXPIRY_BUCKET_MS;
         // Consecutive operations usually share a bucket, so most of them skip the set insertion.
         if record.last_bucket != bucket {
@@ -135,6 +136,23 @@ impl Sessions {
             self.expiry_buckets.entry(bucket).or_default().insert(client);
         }
         ApplyDecision::Execute
+    }
+
+    /// Replaces the recorded result of a command that was just executed. An output above 1 KiB is not kept, so a retry
+    /// gets `ResultEvicted`.
+    pub fn set_result(&mut self, client: ClientId, seq: u64, result: &WriteResult) {
+        let Some(record) = self.clients.get_mut(&client) else { return };
+        let Some(&Outcome { expiry_ms, checksum, .. }) = record.get(seq) else { return };
+        let mut outcome = Outcome::new(seq, expiry_ms, checksum, result.version);
+        match result.output.len() {
+            0..=RECORDED_OUTPUT_BYTES_MAX => {
+                (outcome.status, outcome.output) = (result.status, result.output[..].into())
+            }
+            _ => outcome.status = Status::ResultEvicted,
+        }
+        self.bytes -= record.bytes();
+        record.insert(outcome);
+        self.bytes += record.bytes();
     }
 
     /// Advances log time and frees expired data. Call it for every applied entry, including `AdvanceTime` entries. A
@@ -199,7 +217,7 @@ fn decide(
     let existing = record.and_then(|record| record.get(seq)).filter(|outcome| outcome.expiry_ms > now_ms);
     if let Some(outcome) = existing {
         return match outcome.checksum == op.checksum() {
-            true => ApplyDecision::Duplicate(outcome.result),
+            true => ApplyDecision::Duplicate(outcome.result()),
             false => ApplyDecision::Reject(Status::IdentityConflict),
         };
     }

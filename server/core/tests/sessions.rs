@@ -33,7 +33,7 @@ fn put(
 }
 
 fn ok(version: u64) -> WriteResult {
-    WriteResult { status: Status::Ok, version }
+    WriteResult::new(Status::Ok, version)
 }
 
 #[test]

@@ -29,6 +29,20 @@ counters! {
     reads,
     /// The part of `reads` that found its block neither in a memtable nor in the block cache.
     reads_from_disk,
+    /// Reads that waited for an entry to advance log time, because they found a key whose TTL had run out.
+    reads_awaiting_expiry,
+    /// Commands that this store evaluated, on all its replicas.
+    commands,
+    /// The part of `commands` that wrote nothing, because a condition or a step failed.
+    commands_aborted,
+    /// Retries that were answered with the recorded abort of their command.
+    aborts_repeated,
+    /// Times that applying waited for keys to be read from disk.
+    apply_loads,
+    /// Keys that were read again, because a flush had made the earlier result unusable.
+    apply_loads_invalidated,
+    /// Times that a replica stopped applying, because a command needed a corrupt block.
+    apply_corruptions,
     /// Table bytes that were read to fill the block cache.
     cache_warmed_bytes,
     /// Client connections that were closed because they held buffers without progress while memory was short.

@@ -19,8 +19,8 @@ pub struct Digest {
     pub log_time_ms: u64,
     /// Number of live keys.
     pub keys: u64,
-    /// Hash of every (keyspace, key, version, value), in key order. The internal keyspace is excluded, because its
-    /// contents depend on when the replica flushed.
+    /// Hash of every (keyspace, key, version, value, expiry), in key order. The internal keyspace is excluded, because
+    /// its contents depend on when the replica flushed.
     pub tree: u64,
     /// Checksum of the encoded session table.
     pub sessions: u32,
@@ -51,7 +51,7 @@ pub(crate) fn digest<D: Disk>(tree: &Tree<D>, internal: KeyspaceId, meta: Digest
             keys += 1;
             let name = u64::from(keyspace.0) << 32 | u64::from(checksum(&key));
             let content = (key.len() as u64) << 32 | u64::from(checksum(&value.value));
-            for part in [name, content, value.value.len() as u64, value.version] {
+            for part in [name, content, value.value.len() as u64, value.version, value.expiry_ms] {
                 tree = mix(tree, part);
             }
         }

@@ -15,7 +15,8 @@
 //! - `shard_state`: the state of each shard.
 //! - `loop_timing`: the loop's clock, lag and periodic tick.
 //!
-//! `lookup` serves reads from a tree, `open` recovers the store, `status` reports on it, and `names` words its log.
+//! `lookup` serves reads from a tree, and `query` serves scans and watches.
+//! `open` recovers the store, `status` reports on it, and `names` words its log.
 
 mod background;
 mod cluster;
@@ -26,6 +27,7 @@ mod memory;
 mod names;
 mod net;
 mod open;
+mod query;
 mod shard_state;
 mod slot;
 mod status;
@@ -35,11 +37,12 @@ mod wal;
 use self::background::Background;
 use self::cluster::{Cluster, Exit, ReplicaTaskResult};
 use self::consensus::Consensus;
+use self::consensus::apply::LoadResult;
 use self::consensus::snapshot::SnapshotTaskResult;
-use self::lookup::DiskReadResults;
+use self::lookup::DiskRead;
 use self::loop_timing::LoopTiming;
 use self::memory::Memory;
-use self::net::{Net, ReplyTo};
+use self::net::Net;
 use self::shard_state::Shards;
 use self::slot::ReplicaKey;
 use self::wal::WalState;
@@ -56,7 +59,6 @@ use ringkv_storage::error::StorageError;
 use ringkv_storage::tree::ScrubCursor;
 use ringkv_wire::entry::Entry;
 use ringkv_wire::ids::{MemberId, Now};
-use ringkv_wire::msg::client::StatusHeader;
 use ringkv_wire::ring::topology::ClusterMap;
 use std::cell::RefCell;
 use std::collections::VecDeque;
@@ -71,7 +73,8 @@ type DiskOf<H> = <H as Host>::Disk;
 /// The result of a spawned task.
 enum TaskResult {
     WalSynced { batch_seq: u64, result: Result<(), StorageError> },
-    DiskRead { reply_to: ReplyTo, header: StatusHeader, results: DiskReadResults },
+    DiskRead(DiskRead),
+    Loaded { key: ReplicaKey, result: LoadResult },
     Fetched { key: ReplicaKey, to: MemberId, entries: Vec<Entry> },
     Flushed { key: ReplicaKey, index: u64, result: Result<(), StorageError> },
     Compacted { key: ReplicaKey, compacted: Result<bool, StorageError> },
@@ -238,7 +241,8 @@ impl<H: Host> Store<H> {
             self.stop_by_ns.unwrap_or(u64::MAX),
         ];
         let earliest = deadlines.into_iter().min().unwrap_or(now).max(now);
-        let is_idle = self.mailbox.queue.borrow().is_empty() && !self.net.has_deferred_input();
+        let has_work = !self.mailbox.queue.borrow().is_empty() || !self.shards.dirty_slots().is_empty();
+        let is_idle = !has_work && !self.net.has_deferred_input();
         let until = if is_idle { earliest } else { now };
         self.timing.schedule_wake(until);
         until
@@ -249,9 +253,8 @@ impl<H: Host> Store<H> {
             let Some(task) = self.mailbox.queue.borrow_mut().pop_front() else { return };
             match task {
                 TaskResult::WalSynced { batch_seq, result } => self.on_wal_synced(now, batch_seq, result),
-                TaskResult::DiskRead { reply_to, header, results } => {
-                    self.on_disk_read(now, reply_to, header, &results);
-                }
+                TaskResult::DiskRead(done) => self.on_disk_read(now, done),
+                TaskResult::Loaded { key, result } => self.on_loaded(now, key, result),
                 TaskResult::Fetched { key, to, entries } => self.on_entries_fetched(now, key, to, entries),
                 TaskResult::Flushed { key, index, result } => self.on_flushed(now, key, index, result),
                 TaskResult::Compacted { key, compacted } => self.on_compacted(now, key, compacted),

@@ -156,7 +156,9 @@ mod tests {
         for key in 0..KEYS {
             tree.multi_get_cached([LookupKey::new(KEYSPACE, &key.to_be_bytes())], |found| match found {
                 Lookup::NeedsIo => uncached += 1,
-                found => assert_eq!(found, Lookup::Found { version: index, value: &value(key, index) }),
+                found => {
+                    assert_eq!(found, Lookup::Found { version: index, value: &value(key, index), expiry_ms: u64::MAX })
+                }
             });
         }
         uncached

@@ -25,7 +25,7 @@ impl<D: Disk> Tree<D> {
     /// Freezes the memtable immediately, and returns a future that writes it as a level-0 run with the flush point
     /// `at`.
     ///
-    /// `extra_records` are `(keyspace, key, value)` records that are written into the same run at version `at.index`.
+    /// `extra_records` are `(keyspace, key, value)` records for the same run. They get the first version of `at.index`.
     /// The future completes when the tables and the manifest edit are durable. Until then, reads use the frozen
     /// memtable.
     ///
@@ -70,10 +70,10 @@ impl<D: Disk> Tree<D> {
             return Ok(());
         }
         let highest = memtables.iter().map(|memtable| memtable.version_max()).max().unwrap_or(0);
-        assert!(highest <= at.index, "the flush point must cover every write in the flushed memtables");
+        assert!(self.index_of(highest) <= at.index, "the flush point must cover every write in the flushed memtables");
         let mut extra = Memtable::default();
         for (keyspace, key, value) in extra_records {
-            extra.write(at.index, (keyspace, &key), Some(value));
+            extra.write(at.index << self.engine.options.version_bits, (keyspace, &key), Some(value));
         }
         memtables.insert(0, Rc::new(extra));
         let records = MergeIter::new(&memtables, &[], KeyRange::all(), Direction::Forward);

@@ -323,10 +323,10 @@ impl<D: Disk> SnapshotReceiver<D> {
             let incoming = self.take_verified(*id).await?;
             let table = engine.open_table(incoming.table_ref).await?;
             self.incoming.borrow_mut().insert(*id, incoming);
-            if table.properties().version_max > at.index {
+            if tree.index_of(table.properties().version_max) > at.index {
                 return Err(transfer_error(
                     *id,
-                    format!("versions up to {}", at.index),
+                    format!("versions up to index {}", at.index),
                     table.properties().version_max,
                 ));
             }
@@ -345,6 +345,8 @@ impl<D: Disk> SnapshotReceiver<D> {
             }
         }
         tree.install_version(version);
+        // A repair installs older tables. Its replay must see the values that had not expired at each entry.
+        tree.state.log_time_ms.set(tree.state.version().log_time_ms());
         before.mark_obsolete(engine, |number| !kept.contains(&number));
         // The snapshot supersedes all unflushed writes.
         let newest = tree.state.freeze();

@@ -5,7 +5,7 @@ use bytes::Bytes;
 use ringkv_storage::disk::fault::{FaultDisk, block_on};
 use ringkv_storage::engine::{Engine, EngineOptions};
 use ringkv_storage::key::NEVER_MS;
-use ringkv_storage::tree::{FlushPoint, Lookup, LookupKey, Tree, Value};
+use ringkv_storage::tree::{FlushPoint, Lookup, LookupKey, Tree, Value, Write};
 use ringkv_wire::ids::{KeyspaceId, ShardId};
 
 const K: KeyspaceId = KeyspaceId(1);
@@ -173,7 +173,11 @@ fn write_batch_keeps_order_and_shares_only_large_values() {
             .iter()
             .enumerate()
             .map(|(n, key)| (LookupKey::new(K, key.as_bytes()), (n % 5 < 4).then(|| &buffer[n..2 * n])));
-        batched.write_batch(1, &buffer, writes.clone());
+        batched.write_batch(
+            1,
+            &buffer,
+            writes.clone().map(|(key, value)| Write { key, value, version: 1, expiry_ms: NEVER_MS }),
+        );
         writes.for_each(|(key, value)| match value {
             Some(value) => individual.put(1, K, key.key, Bytes::copy_from_slice(value)),
             None => individual.delete(1, K, key.key),
@@ -181,7 +185,9 @@ fn write_batch_keeps_order_and_shares_only_large_values() {
         keys.iter().for_each(|key| assert_eq!(get(&batched, key), get(&individual, key), "{key} of {count}"));
         assert_eq!(engines[0].memtable_bytes(), engines[1].memtable_bytes());
         assert!(buffer.is_unique());
-        batched.write_batch(2, &buffer, [(LookupKey::new(K, b"large"), Some(&buffer[7..]))].into_iter());
+        let large =
+            Write { key: LookupKey::new(K, b"large"), value: Some(&buffer[7..]), version: 2, expiry_ms: NEVER_MS };
+        batched.write_batch(2, &buffer, [large].into_iter());
         assert_eq!(get(&batched, "large"), Some((buffer[7..].to_vec(), 2)));
         assert!(!buffer.is_unique());
     }

@@ -38,6 +38,7 @@ pub fn options(seed: u64) -> EngineOptions {
         compression: Compression::Lz4,
         bottommost_compression: Compression::Zstd,
         seed,
+        version_bits: 0,
     }
 }
 
@@ -199,7 +200,7 @@ pub fn get_cached<D: Disk>(tree: &Tree<D>, keyspace: KeyspaceId, key: &[u8]) -> 
     let mut result = None;
     tree.multi_get_cached([LookupKey::new(keyspace, key)], |found| {
         result = Some(match found {
-            Lookup::Found { version, value } => CachedLookup::Found((version, Bytes::copy_from_slice(value))),
+            Lookup::Found { version, value, .. } => CachedLookup::Found((version, Bytes::copy_from_slice(value))),
             Lookup::Absent => CachedLookup::Absent,
             Lookup::NeedsIo => CachedLookup::NeedsIo,
         });

@@ -25,6 +25,7 @@ use ringkv_wire::msg::peer::{PeerBody, PeerMessage};
 use ringkv_wire::msg::snapshot::{OfferedTable, SnapshotBody, SnapshotMessage};
 use ringkv_wire::ring::hash::key_hash;
 use ringkv_wire::status::Status;
+use ringkv_wire::value::Value;
 
 const SHARD: ShardId = ShardId(0x0100_0005);
 
@@ -136,8 +137,8 @@ fn replies() -> Vec<Vec<u8>> {
         index: 77,
         store_us: 0,
     };
-    let results = [WriteResult { status: Status::Ok, version: 77 }, WriteResult { status: Status::Busy, version: 0 }];
-    let found = ReadResult::Found { value: Bytes::from_static(b"10"), version: 9 };
+    let results = [WriteResult::new(Status::Ok, 77), WriteResult::new(Status::Busy, 0)];
+    let found = ReadResult::Found(Value { value: Bytes::from_static(b"10"), version: 9, ttl: None });
     let read = [found, ReadResult::Absent, ReadResult::Retry, ReadResult::Unreadable];
     vec![
         encoded(|out| encode_write_reply(&header, &results, out)),

@@ -103,7 +103,7 @@ pub fn format_operation(op: &Op) -> String {
         None => text.push_str(": outcome unknown"),
     }
     if let Some(version) = op.version {
-        let _infallible = write!(text, ", index {version}");
+        let _infallible = write!(text, ", version {version}");
     }
     text
 }

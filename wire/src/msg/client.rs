@@ -5,7 +5,9 @@ use crate::entry::{Operations, check_limit};
 use crate::ids::{Generation, KeyspaceId, NodeId, ShardId, StoreId};
 use crate::limits;
 use crate::status::Status;
+use crate::value::{Value, ttl_to_ms};
 use bytes::Bytes;
+use std::time::Duration;
 
 /// The fields at the start of every request to a shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -23,14 +25,14 @@ pub struct RequestHeader {
 }
 
 impl RequestHeader {
-    fn encode(&self, out: &mut Vec<u8>) {
+    pub(crate) fn encode(&self, out: &mut Vec<u8>) {
         out.put_u32(self.shard.0);
         out.put_u32(self.generation.0);
         out.put_u64(self.epoch);
         out.put_u32(self.deadline_ms);
         out.put_u16(self.attempt);
     }
-    fn decode(r: &mut Reader) -> Result<RequestHeader, WireError> {
+    pub(crate) fn decode(r: &mut Reader) -> Result<RequestHeader, WireError> {
         Ok(RequestHeader {
             shard: ShardId(r.u32()?),
             generation: Generation(r.u32()?),
@@ -81,6 +83,16 @@ pub enum ReadLevel {
     Linearizable = 1,
     /// Always uses ReadIndex, which costs a round trip to a quorum but does not depend on clock rates.
     ReadIndex = 2,
+}
+
+impl ReadLevel {
+    pub(crate) fn from_u8(code: u8) -> Result<ReadLevel, WireError> {
+        match code {
+            1 => Ok(ReadLevel::Linearizable),
+            2 => Ok(ReadLevel::ReadIndex),
+            got => Err(WireError::InvalidValue { what: "read level", got: u64::from(got) }),
+        }
+    }
 }
 
 /// One *part* of a read message: the keys to read from one shard. A message has one part for each shard that it reads.
@@ -189,11 +201,7 @@ impl ReadRequest {
         loop {
             let mut r = Reader::new(body);
             let header = RequestHeader::decode(&mut r)?;
-            let level = match r.u8()? {
-                1 => ReadLevel::Linearizable,
-                2 => ReadLevel::ReadIndex,
-                got => return Err(WireError::InvalidValue { what: "read level", got: u64::from(got) }),
-            };
+            let level = ReadLevel::from_u8(r.u8()?)?;
             r.expect_zeros(1)?;
             let count = r.u32()? as usize;
             r.expect_zeros(4)?;
@@ -323,21 +331,29 @@ impl StatusHeader {
 }
 
 /// The result of one write operation.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WriteResult {
     /// The operation's status.
     pub status: Status,
-    /// The log index at which the operation was applied; 0 if it was not applied.
+    /// The operation's [version](crate::version); 0 if it was rejected.
     pub version: u64,
+    /// A command's encoded step results, or its encoded [`Abort`](crate::command::Abort). Otherwise empty.
+    pub output: Bytes,
+}
+
+impl WriteResult {
+    /// Creates a result without output.
+    #[inline]
+    pub const fn new(status: Status, version: u64) -> WriteResult {
+        WriteResult { status, version, output: Bytes::new() }
+    }
 }
 
 /// Appends a write reply to `out`.
 pub fn encode_write_reply(header: &StatusHeader, results: &[WriteResult], out: &mut Vec<u8>) {
     header.encode(results.len() as u32, out);
     for result in results {
-        out.put_u8(result.status as u8);
-        out.put(&[0; 7]);
-        out.put_u64(result.version);
+        put_item(result.status as u8, result.version, &result.output, out);
     }
 }
 
@@ -349,8 +365,10 @@ pub fn decode_write_reply(body: Bytes) -> Result<(StatusHeader, Vec<WriteResult>
     let mut results = Vec::with_capacity(items.min(r.remaining() / 16));
     for _ in 0..items {
         let status = Status::from_u8(r.u8()?).unwrap_or(Status::Unknown);
-        r.expect_zeros(7)?;
-        results.push(WriteResult { status, version: r.u64()? });
+        r.expect_zeros(3)?;
+        let (output_bytes, version) = (r.u32()? as usize, r.u64()?);
+        let output = if output_bytes == 0 { Bytes::new() } else { r.take(output_bytes)? };
+        results.push(WriteResult { status, version, output });
     }
     r.finish()?;
     Ok((header, results))
@@ -359,13 +377,8 @@ pub fn decode_write_reply(body: Bytes) -> Result<(StatusHeader, Vec<WriteResult>
 /// The result of reading one key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ReadResult {
-    /// The key exists.
-    Found {
-        /// The value, which shares the memory of the reply.
-        value: Bytes,
-        /// The log index of the write that set the value.
-        version: u64,
-    },
+    /// The key exists. The value shares the memory of the reply.
+    Found(Value),
     /// The key does not exist.
     Absent,
     /// The client must request this key again: the reply would exceed the message size limit, or the block is corrupt
@@ -375,18 +388,24 @@ pub enum ReadResult {
     Unreadable,
 }
 
-/// Returns the version and value of the result at offset `at` in `reply`, or `None` if that result has no value. `at`
-/// must come from [`ReadResults::offsets`].
+/// Returns the version, the value and the TTL of the result at offset `at` in `reply`, or `None` if that result has no
+/// value. `at` must come from [`ReadResults::offsets`].
 #[inline]
-pub fn value_at(reply: &[u8], at: usize) -> Option<(u64, &[u8])> {
+pub fn value_at(reply: &[u8], at: usize) -> Option<(u64, &[u8], Option<Duration>)> {
     let bytes = reply.get(at..)?;
-    match decode_result_header(bytes) {
-        Ok((ReadStatus::Found, version, value_bytes)) => {
-            Some((version, bytes.get(RESULT_HEADER_BYTES..RESULT_HEADER_BYTES + value_bytes)?))
-        }
-        _ => None,
+    let Ok((ReadStatus::Found, version, data_bytes)) = decode_result_header(bytes) else { return None };
+    let data = bytes.get(RESULT_HEADER_BYTES..RESULT_HEADER_BYTES + data_bytes)?;
+    if bytes[0] != FOUND_WITH_TTL {
+        return Some((version, data, None));
     }
+    let (value, ttl_ms) = data.split_last_chunk::<TTL_BYTES>()?;
+    Some((version, value, Some(Duration::from_millis(u64::from_le_bytes(*ttl_ms)))))
 }
+
+/// The code of a result whose value is followed by its TTL in ms.
+const FOUND_WITH_TTL: u8 = 4;
+/// Size of the TTL in such a result, in bytes.
+pub const TTL_BYTES: usize = 8;
 
 /// The variant of a [`ReadResult`], without its data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -401,7 +420,7 @@ pub enum ReadStatus {
 /// Appends one result of a read reply to `out`.
 pub fn put_read_result(result: &ReadResult, out: &mut Vec<u8>) {
     match result {
-        ReadResult::Found { value, version } => put_found(*version, value, out),
+        ReadResult::Found(Value { value, version, ttl }) => put_found(*version, value, *ttl, out),
         ReadResult::Absent => put_item(1, 0, &[], out),
         ReadResult::Retry => put_item(2, 0, &[], out),
         ReadResult::Unreadable => put_item(3, 0, &[], out),
@@ -409,8 +428,14 @@ pub fn put_read_result(result: &ReadResult, out: &mut Vec<u8>) {
 }
 
 /// Appends a [`ReadResult::Found`] result with a borrowed value to `out`.
-pub fn put_found(version: u64, value: &[u8], out: &mut Vec<u8>) {
-    put_item(0, version, value, out);
+#[inline]
+pub fn put_found(version: u64, value: &[u8], ttl: Option<Duration>, out: &mut Vec<u8>) {
+    let Some(ttl) = ttl else { return put_item(0, version, value, out) };
+    out.put_u32(FOUND_WITH_TTL.into());
+    out.put_u32((value.len() + TTL_BYTES) as u32);
+    out.put_u64(version);
+    out.put(value);
+    out.put_u64(ttl_to_ms(ttl));
 }
 
 fn put_item(status: u8, version: u64, value: &[u8], out: &mut Vec<u8>) {
@@ -445,7 +470,9 @@ fn decode_result_header(bytes: &[u8]) -> Result<(ReadStatus, u64, usize), WireEr
     check_zeros(&[a, b, c])?;
     let (value_bytes, version) = (u32::from_le_bytes([d, e, f, g]) as usize, u64::from_le_bytes(version));
     let status = match status {
-        0 if bytes.len() - RESULT_HEADER_BYTES < value_bytes => return Err(short(RESULT_HEADER_BYTES + value_bytes)),
+        0 | FOUND_WITH_TTL if bytes.len() - RESULT_HEADER_BYTES < value_bytes => {
+            return Err(short(RESULT_HEADER_BYTES + value_bytes));
+        }
         1..=3 if (value_bytes, version) != (0, 0) => {
             return Err(WireError::InvalidValue {
                 what: "value length of a not-found result",
@@ -453,6 +480,7 @@ fn decode_result_header(bytes: &[u8]) -> Result<(ReadStatus, u64, usize), WireEr
             });
         }
         0 => ReadStatus::Found,
+        FOUND_WITH_TTL if value_bytes >= TTL_BYTES => ReadStatus::Found,
         1 => ReadStatus::Absent,
         2 => ReadStatus::Retry,
         3 => ReadStatus::Unreadable,
@@ -506,7 +534,9 @@ impl ReadResults {
     /// Returns the results in request order.
     pub fn iter(&self) -> impl ExactSizeIterator<Item = ReadResult> {
         self.offsets().map(|(status, at)| match (status, value_at(&self.reply, at)) {
-            (_, Some((version, value))) => ReadResult::Found { value: self.reply.slice_ref(value), version },
+            (_, Some((version, value, ttl))) => {
+                ReadResult::Found(Value { value: self.reply.slice_ref(value), version, ttl })
+            }
             (ReadStatus::Retry, _) => ReadResult::Retry,
             (ReadStatus::Unreadable, _) => ReadResult::Unreadable,
             (ReadStatus::Absent | ReadStatus::Found, _) => ReadResult::Absent,

@@ -18,6 +18,7 @@ use ringkv_wire::msg::snapshot::{OfferedTable, SnapshotBody, SnapshotMessage};
 use ringkv_wire::ring::hash::Routing;
 use ringkv_wire::ring::topology::*;
 use ringkv_wire::status::Status;
+use ringkv_wire::value::Value;
 
 /// A sample of one wire format.
 pub struct Sample {
@@ -151,7 +152,7 @@ pub fn all() -> Vec<Sample> {
 
 fn connection() -> Vec<Sample> {
     let hello = Hello {
-        versions: (4, 4),
+        versions: (5, 5),
         cluster: ClusterId(series(0x10)),
         role: Role::Store,
         status: HandshakeStatus::Accepted,
@@ -231,8 +232,7 @@ fn unchecksummed(
 fn client() -> Vec<Sample> {
     let write = [hex(bytes::WRITE_HEADER), hex(bytes::OPERATIONS)].concat();
     let leader = Some(StoreId::new(2, 1));
-    let results =
-        [WriteResult { status: Status::Ok, version: 77 }, WriteResult { status: Status::StaleSequence, version: 0 }];
+    let results = [WriteResult::new(Status::Ok, 77), WriteResult::new(Status::StaleSequence, 0)];
     let write_round_trip = |b: Bytes| {
         let (header, results) = decode_write_reply(b)?;
         Ok(encoded(|out| encode_write_reply(&header, &results, out)))
@@ -290,7 +290,7 @@ fn reads() -> Vec<Sample> {
         read(RequestHeader { shard: other, ..header(0) }, ReadLevel::Linearizable, &[(KeyspaceId(1), b"a")]),
     ];
     let leader = Some(StoreId::new(2, 1));
-    let found = ReadResult::Found { value: Bytes::from_static(b"10"), version: 9 };
+    let found = ReadResult::Found(Value { value: Bytes::from_static(b"10"), version: 9, ttl: None });
     let results_of_read = [found, ReadResult::Absent, ReadResult::Retry, ReadResult::Unreadable];
     vec![
         unchecksummed("read", bytes::READ, reads.concat(), |b| {

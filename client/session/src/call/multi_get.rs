@@ -1,10 +1,12 @@
 //! Zero-copy results of a multi-key read.
 
-use crate::call::{CALL_BYTES_MAX, KEY_OVERHEAD_BYTES, Value};
+use crate::call::{CALL_BYTES_MAX, KEY_OVERHEAD_BYTES};
 use crate::error::Error;
 use bytes::Bytes;
 use ringkv_wire::msg::client::value_at;
+use ringkv_wire::value::Value;
 use std::ops::{Deref, Range};
+use std::time::Duration;
 
 /// The results of a multi-key read: one per key, in input order.
 ///
@@ -38,6 +40,7 @@ pub struct ValueRef<'a> {
     message: &'a Bytes,
     value: &'a [u8],
     version: u64,
+    ttl: Option<Duration>,
 }
 
 impl<'a> ValueRef<'a> {
@@ -46,14 +49,19 @@ impl<'a> ValueRef<'a> {
         self.value
     }
 
-    /// Returns the Raft log index, in the key's shard, of the write that stored this value.
+    /// Returns the version of the write that stored this value.
     pub fn version(self) -> u64 {
         self.version
     }
 
+    /// Returns the time that was left until the key expires, or `None` if it does not expire.
+    pub fn ttl(self) -> Option<Duration> {
+        self.ttl
+    }
+
     /// Returns an owned value that shares the reply buffer. No bytes are copied.
     pub fn to_value(self) -> Value {
-        Value { value: self.message.slice_ref(self.value), version: self.version }
+        Value { value: self.message.slice_ref(self.value), version: self.version, ttl: self.ttl }
     }
 }
 
@@ -75,7 +83,7 @@ impl Eq for ValueRef<'_> {}
 /// Decodes the read result at `offset` in `message`. Returns `None` if that result has no value.
 #[inline]
 pub(crate) fn value_ref_at(message: &Bytes, offset: usize) -> Option<ValueRef<'_>> {
-    value_at(message, offset).map(|(version, value)| ValueRef { message, value, version })
+    value_at(message, offset).map(|(version, value, ttl)| ValueRef { message, value, version, ttl })
 }
 
 impl MultiGetResults {
@@ -142,7 +150,7 @@ impl MultiGetResults {
             return;
         };
         if let Some(room_bytes) = &mut self.room_bytes {
-            *room_bytes -= value_at(message, offset).map_or(0, |(_, value)| value.len() as i64);
+            *room_bytes -= value_at(message, offset).map_or(0, |(_, value, _)| value.len() as i64);
         }
         // The results of one message are set consecutively, so only the last message can be the same one.
         if self.messages.last().is_none_or(|last| last.as_ptr() != message.as_ptr()) {
@@ -221,8 +229,8 @@ mod tests {
     #[test]
     fn results_are_returned_in_request_order() {
         let (mut one, mut other) = (Vec::new(), Vec::new());
-        put_found(7, b"first", &mut one);
-        put_found(9, b"", &mut other);
+        put_found(7, b"first", None, &mut one);
+        put_found(9, b"", None, &mut other);
         let (one, other) = (Bytes::from(one), Bytes::from(other));
         let mut results = MultiGetResults::new(4);
         results.set_value(0, &other, None);
@@ -240,7 +248,7 @@ mod tests {
         same.set_value(1, &other, None);
         assert_ne!(same, results);
         let owned: Vec<_> = results.into_iter().collect();
-        assert_eq!(owned[2], Ok(Some(Value { value: Bytes::from("first"), version: 7 })));
+        assert_eq!(owned[2], Ok(Some(Value { value: Bytes::from("first"), version: 7, ttl: None })));
         assert_eq!(owned[3], Err(Error::KeySize { bytes: 0 }));
     }
 }

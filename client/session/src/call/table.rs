@@ -3,13 +3,15 @@
 use crate::call::keys::Keys;
 use crate::call::multi_get::{ValueRef, value_ref_at};
 use crate::call::queued_key::QueuedKey;
-use crate::call::{CallId, Completion, WriteAck};
+use crate::call::{CallId, Commit, Completion, WriteAck};
 use crate::diagnosis::Diagnosis;
 use crate::error::{Cause, Error, Failure};
 use crate::slab::Slab;
 use bytes::Bytes;
+use ringkv_wire::command::{decode_results, step_count};
 use ringkv_wire::entry::Operation;
 use ringkv_wire::ids::{KeyspaceId, NodeId, ShardId, StoreId};
+use ringkv_wire::msg::client::WriteResult;
 use ringkv_wire::status::{Outcome, Status};
 use smallvec::{SmallVec, smallvec};
 use std::collections::BTreeMap;
@@ -84,7 +86,7 @@ pub(crate) enum Payload {
     Read(KeyspaceId, Keys),
     /// The operations of a write. A single operation is stored inline.
     Write(SmallVec<[Operation; 1]>),
-    /// A map, stats or status call. It is tracked as if it had one key.
+    /// A query, or a map, stats or status call. It is tracked as if it had one key.
     Other,
 }
 
@@ -278,7 +280,12 @@ impl CallTable {
     }
 
     /// Completes a write that was applied.
-    pub fn complete_write(&mut self, call: CallId, at: u32, ack: WriteAck) {
+    pub fn complete_write(&mut self, call: CallId, at: u32, result: &WriteResult) {
+        let Some(state) = self.table.get(call.0) else { return };
+        if matches!(state.results, Completion::Atomic(_)) {
+            return self.complete_atomic(call, result);
+        }
+        let ack = WriteAck { version: result.version };
         self.complete_key(call, at, |results| match results {
             Completion::Write(result) => *result = Ok(ack),
             Completion::WriteMany(results) => results[at as usize] = Ok(ack),
@@ -286,7 +293,23 @@ impl CallTable {
         });
     }
 
-    /// Completes a map, stats or status call.
+    fn complete_atomic(&mut self, call: CallId, result: &WriteResult) {
+        let steps = self.operation(call, 0).map_or(0, |op| step_count(&op.value));
+        match decode_results(result.output.clone(), steps) {
+            Ok(results) => self.complete(call, Completion::Atomic(Ok(Commit { version: result.version, results }))),
+            Err(_) => self.fail_applied(call, 0),
+        }
+    }
+
+    /// Fails a write that was applied, but whose result is not available.
+    pub fn fail_applied(&mut self, call: CallId, at: u32) {
+        if let Some(mut failure) = self.failure(call, at) {
+            (failure.outcome, failure.cause) = (Outcome::Applied, Cause::Replied(Status::ResultEvicted));
+            self.fail(call, at, Error::ResultEvicted(failure));
+        }
+    }
+
+    /// Completes a call that has a single result.
     pub fn complete(&mut self, call: CallId, completion: Completion) {
         self.complete_key(call, 0, |results| *results = completion);
     }
@@ -299,6 +322,8 @@ impl CallTable {
             Completion::GetMany(values) => values.set_error(at, error),
             Completion::Write(result) => *result = Err(error),
             Completion::WriteMany(results) => results[at as usize] = Err(error),
+            Completion::Atomic(result) => *result = Err(error),
+            Completion::Query(result) => *result = Err(error),
             Completion::Map(result) => *result = Err(error),
             Completion::Stats(result) => *result = Err(error),
             Completion::Status(result) => *result = Err(error),

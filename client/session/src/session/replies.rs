@@ -4,18 +4,21 @@ use super::Session;
 use super::discovery::Refresh;
 use super::requests::{Request, RequestKind};
 use crate::call::queued_key::{QueuedKey, ShardBatch};
-use crate::call::{Completion, WriteAck};
+use crate::call::{CallId, Completion};
 use crate::conns::ConnKey;
 use crate::error::{Cause, Error};
 use crate::retry::{RetryDecision, backoff_ns, retry_decision};
+use bytes::Bytes;
 use ringkv_wire::codec::WireError;
+use ringkv_wire::command::Abort;
 use ringkv_wire::frame::{Kind, Message};
 use ringkv_wire::ids::{Now, StoreId};
 use ringkv_wire::msg::client::{
     ReadResults, ReadStatus, StatusHeader, WriteResult, decode_read_reply, decode_write_reply,
 };
 use ringkv_wire::msg::node;
-use ringkv_wire::status::{Outcome, Status};
+use ringkv_wire::msg::query::QueryReply;
+use ringkv_wire::status::Status;
 
 /// Maximum number of consecutive redirects that are followed without a backoff.
 const REDIRECTS_MAX: u32 = 4;
@@ -25,10 +28,10 @@ const UNREADABLE_ATTEMPTS: u16 = 3;
 const EXPIRIES_MAX: u16 = 2;
 
 /// A reply's header, its sender, and the send time of its request.
-struct ReplyMeta {
-    header: StatusHeader,
+pub(super) struct ReplyMeta {
+    pub header: StatusHeader,
     conn: ConnKey,
-    from: Option<StoreId>,
+    pub from: Option<StoreId>,
     sent_ns: u64,
 }
 
@@ -75,6 +78,10 @@ impl Session {
                 let meta = ReplyMeta { header, conn: key, from, sent_ns };
                 parts.into_iter().for_each(|part| self.on_read_reply(now, part, &meta, &results));
             }
+            (RequestKind::Query(..), Kind::QueryReply | Kind::Refused) => {
+                let QueryReply { header, payload } = QueryReply::decode(message.body)?;
+                self.on_query_reply(now, message.id, &ReplyMeta { header, conn: key, from, sent_ns }, payload);
+            }
             (RequestKind::Map, Kind::MapReply | Kind::Refused) => {
                 self.finish_request(message.id);
                 let result = self.on_map_reply(now, key, message.body);
@@ -88,17 +95,21 @@ impl Session {
                 return result;
             }
             (RequestKind::Status(_, call), Kind::StatusReply | Kind::Refused) => {
-                let call = *call;
-                let (header, text) = node::decode_status_reply(message.body)?;
-                self.finish_request(message.id);
-                if header.status == Status::Ok {
-                    self.calls.complete(call, Completion::Status(Ok(text)));
-                } else {
-                    self.record_attempt(call, 0, Cause::Replied(header.status), false);
-                    self.calls.fail_with(call, 0, Error::Rejected);
-                }
+                return self.on_status_reply(message.id, *call, message.body);
             }
             _ => return Err(unexpected),
+        }
+        Ok(())
+    }
+
+    fn on_status_reply(&mut self, id: u64, call: CallId, body: Bytes) -> Result<(), WireError> {
+        let (header, text) = node::decode_status_reply(body)?;
+        self.finish_request(id);
+        if header.status == Status::Ok {
+            self.calls.complete(call, Completion::Status(Ok(text)));
+        } else {
+            self.record_attempt(call, 0, Cause::Replied(header.status), false);
+            self.calls.fail_with(call, 0, Error::Rejected);
         }
         Ok(())
     }
@@ -110,9 +121,9 @@ impl Session {
         self.record_latency(now, &meta, items.len(), queued_ns);
         self.apply_reply_header(now, s, &meta);
         let (mut retries, mut worst) = (Vec::new(), None);
+        let request_result = WriteResult::new(meta.header.status, 0);
         for (at, item) in items.into_iter().enumerate() {
-            let request_result = WriteResult { status: meta.header.status, version: 0 };
-            let result = results.get(at).copied().unwrap_or(request_result);
+            let result = results.get(at).unwrap_or(&request_result);
             if let Some((item, decision)) = self.handle_write_result(now, s, item, result, meta.header.log_time_ms) {
                 worst = worst.max(Some(decision));
                 retries.push(item);
@@ -127,23 +138,25 @@ impl Session {
         now: Now,
         s: usize,
         mut item: QueuedKey,
-        result: WriteResult,
+        result: &WriteResult,
         log_time_ms: u64,
     ) -> Option<(QueuedKey, RetryDecision)> {
         let cause = Cause::Replied(result.status);
         let decision = match result.status {
             Status::Ok => {
                 self.shards[s].sequences.finish(item.seq);
-                self.calls.complete_write(item.call, item.index, WriteAck { version: result.version });
+                self.calls.complete_write(item.call, item.index, result);
+                return None;
+            }
+            // The abort is recorded, so it also settles earlier attempts whose outcome was unknown.
+            Status::Aborted if let Ok(abort) = Abort::decode(result.output.clone(), result.version) => {
+                self.shards[s].sequences.finish(item.seq);
+                self.calls.fail(item.call, item.index, Error::Aborted(abort));
                 return None;
             }
             Status::ResultEvicted => {
                 self.shards[s].sequences.finish(item.seq);
-                self.record_attempt(item.call, item.index, cause, false);
-                if let Some(mut failure) = self.calls.failure(item.call, item.index) {
-                    failure.outcome = Outcome::Applied;
-                    self.calls.fail(item.call, item.index, Error::ResultEvicted(failure));
-                }
+                self.calls.fail_applied(item.call, item.index);
                 return None;
             }
             // A write that may have been applied must keep its token. If the token has expired, the outcome stays
@@ -262,7 +275,7 @@ impl Session {
     }
 
     /// Records how a key's last attempt ended.
-    fn record_attempt(&mut self, call: crate::call::CallId, at: u32, cause: Cause, maybe_applied: bool) {
+    pub(super) fn record_attempt(&mut self, call: CallId, at: u32, cause: Cause, maybe_applied: bool) {
         if let Some(progress) = self.calls.progress(call, at) {
             (progress.in_flight, progress.cause) = (false, cause);
             progress.maybe_applied |= maybe_applied;
@@ -270,7 +283,7 @@ impl Session {
     }
 
     /// Updates the session from a reply header: the map epoch, the shard's log time and its current leader.
-    fn apply_reply_header(&mut self, now: Now, s: usize, meta: &ReplyMeta) {
+    pub(super) fn apply_reply_header(&mut self, now: Now, s: usize, meta: &ReplyMeta) {
         self.stats.redirects += u64::from(meta.header.status == Status::NotLeader);
         self.map.observe_epoch(meta.header.epoch, meta.conn);
         let shard = &mut self.shards[s];
@@ -351,6 +364,7 @@ impl Session {
                 self.status_calls.push((store, call));
                 return;
             }
+            RequestKind::Query(s, pending) => self.fail_query(now, s, *pending, request.sent_ns, cause),
             RequestKind::Write(part) => self.fail_part(now, part, request.sent_ns, cause),
             RequestKind::Read(parts) => {
                 parts.into_iter().for_each(|part| self.fail_part(now, part, request.sent_ns, cause))

@@ -5,6 +5,7 @@
 //! requests in flight, and keys accumulate in the queues while a window is full.
 
 use super::Session;
+use super::queries::PendingQuery;
 use crate::call::CallId;
 use crate::call::queued_key::{QueuedKey, ShardBatch};
 use crate::call::table::PendingWrite;
@@ -12,6 +13,7 @@ use crate::coalesce::Coalescer;
 use crate::conns::{Conn, ConnKey, ConnState, ReadBatch};
 use crate::error::{Cause, Error};
 use crate::sequence::{LogClock, Sequences};
+use ringkv_wire::command::Weight;
 use ringkv_wire::entry::{OPERATION_HEADER_BYTES, Operation, Operations};
 use ringkv_wire::frame::{self, Kind};
 use ringkv_wire::ids::{Generation, Now, ShardId, StoreId};
@@ -130,7 +132,7 @@ impl ShardState {
     }
 
     /// Builds a request header for this shard.
-    fn header(&self, epoch: u64, deadline_ms: u32, attempt: u16) -> RequestHeader {
+    pub fn header(&self, epoch: u64, deadline_ms: u32, attempt: u16) -> RequestHeader {
         RequestHeader { shard: self.id, generation: self.generation, epoch, deadline_ms, attempt }
     }
 
@@ -156,17 +158,24 @@ pub(crate) enum RequestKind {
     /// One part per shard of the target store. Each part is removed when its reply arrives.
     Read(VecDeque<ShardBatch>),
     Write(ShardBatch),
+    /// A query, with the index of its shard.
+    Query(usize, Box<PendingQuery>),
     Map,
     Status(StoreId, CallId),
 }
 
 impl RequestKind {
+    /// Returns the count of requests in flight on `conn` to which this request belongs.
+    fn window<'c>(&self, conn: &'c mut Conn) -> &'c mut usize {
+        if matches!(self, RequestKind::Query(..)) { &mut conn.queries } else { &mut conn.requests }
+    }
+
     /// Returns the coalescer of `conn` that tracks this request, and the number of keys that have no reply yet.
     fn coalescer_and_keys<'c>(&self, conn: &'c mut Conn) -> Option<(&'c mut Coalescer, usize)> {
         match self {
             RequestKind::Read(parts) => Some((&mut conn.reads, parts.iter().map(|part| part.items.len()).sum())),
             RequestKind::Write(part) => Some((&mut conn.writes, part.items.len())),
-            RequestKind::Map | RequestKind::Status(..) => None,
+            RequestKind::Query(..) | RequestKind::Map | RequestKind::Status(..) => None,
         }
     }
 }
@@ -348,7 +357,7 @@ impl Session {
         let (target, expiry_ms) = (shard.target, shard.clock.expiry_ms(now));
         let queue = &mut shard.writes.queue;
         let mut items = Vec::with_capacity(queue.len().min(limits::OPERATIONS_MAX));
-        let (mut latest_ns, mut queued_ns, mut bytes) = (0, 0, 0);
+        let (mut latest_ns, mut queued_ns, mut bytes, mut weight) = (0, 0, 0, Weight::default());
         self.calls.prefetch(queue.iter().take(limits::OPERATIONS_MAX));
         while let Some(mut item) = queue.pop_front() {
             let Some(PendingWrite { times, progress, op }) = self.calls.pending_write(item.call, item.index) else {
@@ -356,7 +365,7 @@ impl Session {
                 continue;
             };
             bytes += OPERATION_HEADER_BYTES + op.key.len() + op.value.len();
-            if items.len() == limits::OPERATIONS_MAX || (bytes > REQUEST_BYTES_MAX && !items.is_empty()) {
+            if !weight.add_and_check(op.weight()) || (bytes > REQUEST_BYTES_MAX && !items.is_empty()) {
                 queue.push_front(item);
                 break;
             }
@@ -379,7 +388,7 @@ impl Session {
     pub(super) fn send_request(&mut self, now: Now, mut request: Request, kind: Kind, body: &[u8]) {
         let Some(conn) = self.conns.table.get_mut(&request.conn) else { return };
         request.bytes = body.len();
-        conn.requests += 1;
+        *request.kind.window(conn) += 1;
         conn.bytes += body.len();
         if let RequestKind::Write(part) = &request.kind {
             self.shards[part.shard].writes.in_flight_bytes += body.len();
@@ -402,7 +411,7 @@ impl Session {
         let request = self.requests.remove(id)?;
         self.timeouts.remove(&(request.deadline_ns, id));
         if let Some(conn) = self.conns.table.get_mut(&request.conn) {
-            conn.requests -= 1;
+            *request.kind.window(conn) -= 1;
             conn.bytes -= request.bytes;
             if let Some((coalescer, keys)) = request.kind.coalescer_and_keys(conn) {
                 coalescer.on_finished(id, keys);
@@ -415,7 +424,7 @@ impl Session {
                 writes.in_flight_bytes -= request.bytes;
             }
             RequestKind::Read(parts) => parts.iter().for_each(|part| self.shards[part.shard].reads.in_flight -= 1),
-            RequestKind::Map | RequestKind::Status(..) => {}
+            RequestKind::Query(..) | RequestKind::Map | RequestKind::Status(..) => {}
         }
         Some(request)
     }

@@ -2,6 +2,7 @@
 
 use super::discovery::{MapState, Refresh};
 use super::requests::ShardState;
+use super::writes::check_routing;
 use super::{Session, check_key};
 use crate::call::CallId;
 use crate::call::queued_key::QueuedKey;
@@ -83,12 +84,15 @@ impl Session {
 
     /// Queues a key at its shard, or in `unrouted` if there is no map yet.
     pub(super) fn route(&mut self, item: QueuedKey) {
-        if self.map.current.is_none() {
-            self.unrouted.push(item);
-            return;
-        }
+        let Some(map) = &self.map.current else { return self.unrouted.push(item) };
         let found = match item.is_write() {
-            true => self.calls.operation(item.call, item.index).map(|op| (op.keyspace, &op.key[..])),
+            true => {
+                let Some(op) = self.calls.operation(item.call, item.index) else { return };
+                if let Err(error) = check_routing(map, op) {
+                    return self.calls.fail(item.call, item.index, error);
+                }
+                Some((op.keyspace, &op.key[..]))
+            }
             false => self.calls.pending_read(item.call, item.index).map(|read| (read.keyspace, read.key)),
         };
         let Some((keyspace, key)) = found else { return };
@@ -151,7 +155,7 @@ impl Session {
 
 /// Returns the error for a new key whose keyspace the map does not list. Schedules a refresh if the ID may be new.
 #[cold]
-fn unknown_keyspace(map: &mut MapState, keyspace: KeyspaceId) -> Error {
+pub(super) fn unknown_keyspace(map: &mut MapState, keyspace: KeyspaceId) -> Error {
     if map.current.as_ref().is_some_and(|map| map.is_dropped(keyspace)) {
         return Error::KeyspaceDropped { keyspace, outcome: Outcome::NotApplied };
     }

@@ -42,7 +42,7 @@ impl ShardModel {
         self.outcomes
             .retain(|&seq, (expiry_ms, _)| seq >= first_open_seq.max(self.first_open_seq) && *expiry_ms > log_time_ms);
         self.first_open_seq = self.first_open_seq.max(first_open_seq);
-        let refuse = |status| WriteResult { status, version: 0 };
+        let refuse = |status| WriteResult::new(status, 0);
         if op.seq < self.first_open_seq {
             return refuse(Status::StaleSequence);
         }
@@ -50,12 +50,12 @@ impl ShardModel {
             return refuse(Status::ExpiryWindow);
         }
         if let Some((_, known)) = self.outcomes.get(&op.seq) {
-            return *known;
+            return known.clone();
         }
         self.index += 1;
         *applied.entry(op.value.clone()).or_default() += 1;
-        let result = WriteResult { status: Status::Ok, version: self.index };
-        self.outcomes.insert(op.seq, (op.expiry_ms, result));
+        let result = WriteResult::new(Status::Ok, self.index);
+        self.outcomes.insert(op.seq, (op.expiry_ms, result.clone()));
         result
     }
 }

@@ -53,7 +53,7 @@ fn get_returns_value_or_none() {
         w.reply_read(&request, &results);
     }
     w.poll();
-    assert_eq!(w.get_result(a), Ok(Some(Value { value: bytes("1"), version: 7 })));
+    assert_eq!(w.get_result(a), Ok(Some(Value { value: bytes("1"), version: 7, ttl: None })));
     assert_eq!(w.get_result(b), Ok(None));
     assert_eq!(w.get_result(c), Ok(None));
 }
@@ -247,7 +247,7 @@ fn multi_shard_read_gets_one_reply_per_shard() {
     w.reply_read(&request[1], &[found("2", 7)]);
     w.poll();
     let second = calls[usize::from(request[1].read().keys.iter().any(|(_, key)| key == other.as_bytes()))];
-    assert_eq!(w.get_result(second), Ok(Some(Value { value: bytes("2"), version: 7 })));
+    assert_eq!(w.get_result(second), Ok(Some(Value { value: bytes("2"), version: 7, ttl: None })));
     let elsewhere = w.replicas(&one).into_iter().find(|&store| store != request[0].store);
     w.reject(&request[0], Status::NotLeader, elsewhere);
     assert_eq!(w.session.queue_depths().requests, 0);
@@ -310,7 +310,7 @@ fn get_many_ends_with_the_value_that_exceeds_its_size_limit() {
     let call = w.session.submit(w.now, call);
     w.poll();
     while let Some(request) = w.requests.pop_front() {
-        let found = ReadResult::Found { value: bytes("0123456789"), version: 1 };
+        let found = ReadResult::Found(Value { value: bytes("0123456789"), version: 1, ttl: None });
         w.reply_read(&request, &vec![found; request.read().keys.len()]);
     }
     w.poll();
@@ -332,7 +332,7 @@ fn get_many_returns_per_key_results_in_order() {
             Some(b'1') => ReadResult::Absent,
             Some(b'2') if read.header.attempt == 0 => ReadResult::Retry,
             Some(b'3') => ReadResult::Unreadable,
-            _ => ReadResult::Found { value: Bytes::copy_from_slice(key), version: 1 },
+            _ => ReadResult::Found(Value { value: Bytes::copy_from_slice(key), version: 1, ttl: None }),
         };
         w.reply_read(&request, &read.keys.iter().map(|(_, k)| result_for(k)).collect::<Vec<_>>());
         w.advance_ms(60);
@@ -347,7 +347,7 @@ fn get_many_returns_per_key_results_in_order() {
                 let cause = result.expect_err("unreadable").failure().map(|f| (f.attempts, f.cause));
                 assert_eq!(cause, Some((3, Cause::Replied(Status::Unreadable))));
             }
-            _ => assert_eq!(result, Ok(Some(Value { value: key.clone(), version: 1 }))),
+            _ => assert_eq!(result, Ok(Some(Value { value: key.clone(), version: 1, ttl: None }))),
         }
     }
 }

@@ -268,7 +268,7 @@ impl World {
     pub fn reply_write(&mut self, request: &SentRequest, statuses: &[Status]) {
         let result = |(i, &status): (usize, &Status)| {
             let version = if status == Status::Ok { 100 + i as u64 } else { 0 };
-            WriteResult { status, version }
+            WriteResult::new(status, version)
         };
         let results: Vec<WriteResult> = statuses.iter().enumerate().map(result).collect();
         let mut body = Vec::new();
@@ -349,5 +349,5 @@ pub fn bytes(text: &str) -> Bytes {
 }
 
 pub fn found(value: &str, version: u64) -> ReadResult {
-    ReadResult::Found { value: bytes(value), version }
+    ReadResult::Found(Value { value: bytes(value), version, ttl: None })
 }

@@ -19,7 +19,7 @@ pub(super) struct LogTime {
     base_ms: u64,
     /// Boot time from which the half-rate advance is measured.
     base_boot_ns: u64,
-    /// Each peer's wall clock from its latest heartbeat reply in this term, with the local boot time of arrival.
+    /// Each peer's wall clock from its latest sample in this term, with the local boot time of arrival.
     peer_clocks: BTreeMap<MemberId, Now>,
     /// (boot time in ns, log time) of the last computation, valid for [`CACHE_TTL_NS`]. A boot time of 0 means empty.
     cached: Cell<(u64, u64)>,
@@ -35,10 +35,15 @@ impl LogTime {
         *self = LogTime { base_ms: log_time_ms, base_boot_ns: now.boot_ns, ..LogTime::default() };
     }
 
-    /// Records the wall clock from a heartbeat reply of this term.
+    /// Records the wall clock from a reply of this term.
     pub fn record_peer_clock(&mut self, from: MemberId, wall_ms: u64, now: Now) {
         self.peer_clocks.insert(from, Now { boot_ns: now.boot_ns, wall_ms });
         self.cached.set((0, 0));
+    }
+
+    /// Returns whether `peer` has reported its clock in this term.
+    pub fn has_clock_of(&self, peer: MemberId) -> bool {
+        self.peer_clocks.contains_key(&peer)
     }
 
     /// Forgets the clocks of peers that are not among `members`.
@@ -49,6 +54,11 @@ impl LogTime {
     /// Returns the log time that the leader `me` would stamp at `now`.
     pub fn at(&self, me: MemberId, config: &Configuration, now: Now) -> u64 {
         self.cached_or_compute(me, config, now).1
+    }
+
+    /// Returns whether a quorum has reported its clocks. Until then, log time may be far behind the wall clocks.
+    pub fn is_current(&self, me: MemberId, config: &Configuration, now: Now) -> bool {
+        self.median(me, config, now).is_some()
     }
 
     fn cached_or_compute(&self, me: MemberId, config: &Configuration, now: Now) -> (u64, u64) {

@@ -128,6 +128,15 @@ impl Raft {
         self.update_confirmed_round(out);
     }
 
+    /// Records the wall clock from a follower's reply in this term, if this replica leads.
+    pub(super) fn record_peer_clock(&mut self, from: MemberId, wall_ms: u64) {
+        if self.role == Role::Leader && self.leader_state.peers.contains_key(&from) {
+            // Fix the current log time as a lower bound first, because the new sample may lower the median.
+            self.log_time.stamp(self.me, &self.configs[self.configs.len() - 1].1, self.now);
+            self.log_time.record_peer_clock(from, wall_ms, self.now);
+        }
+    }
+
     /// Handles a heartbeat reply, which also drives retransmission. `wall_ms` is the follower's wall clock, or `None`
     /// if the follower rejected the heartbeat.
     pub(super) fn on_heartbeat_reply(
@@ -145,9 +154,7 @@ impl Raft {
         if !self.leader_state.peers.contains_key(&from) {
             return;
         }
-        // Fix the current log time as a lower bound first, because the new sample may lower the median.
-        self.log_time.stamp(self.me, &self.configs[self.configs.len() - 1].1, self.now);
-        self.log_time.record_peer_clock(from, wall_ms, self.now);
+        self.record_peer_clock(from, wall_ms);
         self.on_round_ack(from, round, out);
         self.with_peer(from, |raft, peer| {
             let (now, last) = (raft.now.boot_ns, raft.log.last_index());

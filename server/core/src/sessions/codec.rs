@@ -8,16 +8,13 @@ use super::{EXPIRY_BUCKET_MS, Sessions};
 use bytes::Bytes;
 use ringkv_wire::codec::{Put, Reader, WireError};
 use ringkv_wire::ids::ClientId;
-use ringkv_wire::msg::client::WriteResult;
 use ringkv_wire::status::Status;
 
-const VERSION: u32 = 2;
-/// The earlier version, whose outcomes have no checksum. A retry of such an operation is refused as a conflict.
-const VERSION_WITHOUT_CHECKSUMS: u32 = 1;
+const VERSION: u32 = 3;
 /// Encoded size of a client without outcomes: ID, first open sequence, highest expiry, outcome count.
 const CLIENT_BYTES: usize = 16 + 8 + 8 + 4;
-/// Minimum encoded size of an outcome: sequence, expiry, version, status.
-const OUTCOME_BYTES_MIN: usize = 8 + 8 + 8 + 1;
+/// Minimum encoded size of an outcome: sequence, expiry, version, status, checksum, output length.
+const OUTCOME_BYTES_MIN: usize = 8 + 8 + 8 + 1 + 8 + 2;
 
 impl Sessions {
     /// Serializes the table. Logically equal tables produce equal bytes.
@@ -45,13 +42,13 @@ impl Sessions {
     pub fn decode(bytes: &[u8], budget_bytes: usize) -> Result<Sessions, WireError> {
         let mut r = Reader::new(Bytes::copy_from_slice(bytes));
         let version = r.u32()?;
-        if ![VERSION, VERSION_WITHOUT_CHECKSUMS].contains(&version) {
+        if version != VERSION {
             return Err(WireError::InvalidValue { what: "session table version", got: u64::from(version) });
         }
         let mut table = Sessions::new(budget_bytes);
         table.log_time_ms = r.u64()?;
         for _ in 0..r.count("session table client count", CLIENT_BYTES)? {
-            let (client, record) = decode_record(&mut r, version, table.log_time_ms)?;
+            let (client, record) = decode_record(&mut r, table.log_time_ms)?;
             if table.clients.last_key_value().is_some_and(|(last, _)| *last >= client) {
                 return Err(WireError::InvalidValue {
                     what: "session table client order",
@@ -81,21 +78,23 @@ impl Outcome {
     fn encode(&self, out: &mut Vec<u8>) {
         out.put_u64(self.seq);
         out.put_u64(self.expiry_ms);
-        out.put_u64(self.result.version);
-        out.put_u8(self.result.status as u8);
+        out.put_u64(self.version);
+        out.put_u8(self.status as u8);
         out.put_u64(self.checksum);
+        out.put_u16(self.output.len() as u16);
+        out.put(&self.output);
     }
 
-    fn decode(r: &mut Reader, format: u32) -> Result<Outcome, WireError> {
+    fn decode(r: &mut Reader) -> Result<Outcome, WireError> {
         let (seq, expiry_ms, version, status) = (r.u64()?, r.u64()?, r.u64()?, r.u8()?);
         let known = Status::from_u8(status);
         let status = known.ok_or(WireError::InvalidValue { what: "session outcome status", got: u64::from(status) })?;
-        let checksum = if format == VERSION_WITHOUT_CHECKSUMS { 0 } else { r.u64()? };
-        Ok(Outcome { seq, expiry_ms, checksum, result: WriteResult { status, version } })
+        let (checksum, output_bytes) = (r.u64()?, r.u16()?);
+        Ok(Outcome { seq, expiry_ms, checksum, status, version, output: r.take(output_bytes.into())?[..].into() })
     }
 }
 
-fn decode_record(r: &mut Reader, format: u32, log_time_ms: u64) -> Result<(ClientId, Record), WireError> {
+fn decode_record(r: &mut Reader, log_time_ms: u64) -> Result<(ClientId, Record), WireError> {
     let mut client = ClientId::default();
     client.0.copy_from_slice(&r.take(16)?);
     let (first_open_seq, highest) = (r.u64()?, r.u64()?);
@@ -105,7 +104,7 @@ fn decode_record(r: &mut Reader, format: u32, log_time_ms: u64) -> Result<(Clien
     }
     let mut next = record.first_open_seq;
     for _ in 0..r.count("session outcome count", OUTCOME_BYTES_MIN)? {
-        let outcome @ Outcome { seq, expiry_ms, .. } = Outcome::decode(r, format)?;
+        let outcome @ Outcome { seq, expiry_ms, .. } = Outcome::decode(r)?;
         if seq < next {
             return Err(WireError::InvalidValue { what: "session outcome order", got: seq });
         }

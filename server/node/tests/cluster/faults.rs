@@ -9,6 +9,7 @@ use ringkv_wire::hello::HELLO_BYTES;
 use ringkv_wire::ids::StoreId;
 use ringkv_wire::msg::client::{ReadResult, decode_read_reply, decode_write_reply};
 use ringkv_wire::status::Status;
+use ringkv_wire::value::Value;
 use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::time::Duration;
@@ -44,7 +45,7 @@ fn check_no_stale_read_after_pause(io_backend: &'static str) {
         cluster.resume(leader.node.0);
         // A rejection or a closed connection is also correct: only a served read can be stale.
         if let Some((_, results)) = waiting.receive().ok().and_then(decode_read) {
-            let ReadResult::Found { value, .. } = &results[0] else { panic!("round {round}: {results:?}") };
+            let ReadResult::Found(Value { value, .. }) = &results[0] else { panic!("round {round}: {results:?}") };
             assert_eq!(&value[..], b"new", "round {round}: a stale read from {leader}");
         }
         assert_eq!(raw_client.get(key, None).as_deref(), Some(&b"new"[..]));

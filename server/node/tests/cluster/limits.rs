@@ -9,6 +9,7 @@ use ringkv_wire::ids::StoreId;
 use ringkv_wire::limits::{FRAME_BYTES_MAX, KEY_BYTES_MAX, VALUE_BYTES_MAX, VERSION};
 use ringkv_wire::msg::client::{ReadResult, decode_write_reply};
 use ringkv_wire::status::Status;
+use ringkv_wire::value::Value;
 use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::path::{Path, PathBuf};
@@ -162,7 +163,7 @@ fn corrupt_table_returns_errors_never_wrong_data() {
         let message = raw_client.request_to(STORE, Kind::Read, &body).unwrap();
         match &decode_read(message).expect("the read was rejected").1[0] {
             ReadResult::Unreadable => unreadable += 1,
-            ReadResult::Found { value: found, .. } => {
+            ReadResult::Found(Value { value: found, .. }) => {
                 assert!(found[..] == value(n)[..], "k{n}: wrong data");
                 correct += 1;
             }

@@ -11,6 +11,7 @@ use ringkv_wire::msg::client::{
 };
 use ringkv_wire::ring::topology::ClusterMap;
 use ringkv_wire::status::Status;
+use ringkv_wire::value::Value;
 use std::collections::BTreeMap;
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -188,7 +189,7 @@ impl RawClient {
             results.into_iter().next().filter(|r| *r != ReadResult::Unreadable)
         });
         match reply.0 {
-            ReadResult::Found { value, .. } => Some(value),
+            ReadResult::Found(Value { value, .. }) => Some(value),
             _ => None,
         }
     }

@@ -11,7 +11,7 @@
 //! - `balance` moves leadership between stores.
 //! - `membership` changes a group's voters to match the cluster map, and `meta_leader` proposes new maps.
 
-mod apply;
+pub(super) mod apply;
 mod balance;
 mod effects;
 mod input;

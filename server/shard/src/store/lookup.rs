@@ -5,7 +5,7 @@
 
 use crate::host::Host;
 use crate::store::net::ReplyTo;
-use crate::store::slot::Slot;
+use crate::store::slot::{ReplicaKey, Slot};
 use crate::store::{Store, TaskResult};
 use futures_util::stream::{self, StreamExt};
 use ringkv_storage::error::StorageError;
@@ -13,9 +13,12 @@ use ringkv_storage::tree::{Lookup, LookupKey, Value};
 use ringkv_wire::ids::{KeyspaceId, Now};
 use ringkv_wire::limits;
 use ringkv_wire::msg::client::{
-    RESULT_HEADER_BYTES, ReadKeys, ReadResult, STATUS_HEADER_BYTES, StatusHeader, put_found, put_read_result,
+    RESULT_HEADER_BYTES, ReadKeys, ReadResult, RequestHeader, STATUS_HEADER_BYTES, StatusHeader, put_found,
+    put_read_result,
 };
+use ringkv_wire::msg::query::Query;
 use ringkv_wire::status::Status;
+use ringkv_wire::value::{self, ttl_left};
 use std::cell::Cell;
 use std::ops::Range;
 use std::rc::Rc;
@@ -29,14 +32,39 @@ const SMALL_VALUE_BYTES: usize = 64 << 10;
 /// Maximum size of one shard's reply. Values that do not fit get `Retry`, and the client requests them again.
 const REPLY_BYTES_MAX: usize = limits::MESSAGE_BYTES_MAX - (1 << 20);
 
-/// One shard's part of a read request.
+/// One shard's part of a read request, or a query.
+#[derive(Clone)]
 pub(super) struct PendingRead {
     pub(super) reply_to: ReplyTo,
-    pub(super) keys: ReadKeys,
+    pub(super) target: ReadTarget,
     /// The epoch of the client's map.
     pub(super) epoch: u64,
     /// Whether the lease confirmed the read, instead of ReadIndex. The reply reports this.
     pub(super) lease: bool,
+    pub(super) on_expired: OnExpired,
+}
+
+#[derive(Clone)]
+pub(super) enum ReadTarget {
+    Keys(ReadKeys),
+    Query(Query),
+}
+
+/// The treatment of a key that has expired by the leader's clock, but not yet by applied log time.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum OnExpired {
+    /// Pass the read to [`Store::await_expiry`].
+    Await,
+    /// Return the key. The read has waited once, so the key had not expired when the read arrived.
+    Serve,
+    /// Let the client retry, because the leader cannot advance log time now.
+    Retry,
+}
+
+impl PendingRead {
+    pub(super) fn new(reply_to: ReplyTo, header: &RequestHeader, target: ReadTarget) -> PendingRead {
+        PendingRead { reply_to, target, epoch: header.epoch, lease: false, on_expired: OnExpired::Await }
+    }
 }
 
 /// The outcome of trying a read without disk I/O.
@@ -44,6 +72,8 @@ enum CachedRead {
     Replied,
     /// A key does not belong to this shard, or the reply is too large for the current load.
     Rejected(Status),
+    /// A key has expired by the leader's clock, at this log time.
+    AwaitsExpiry(u64),
     /// At least one key needs a block from disk. The values in memory of the first `keys` keys fit into one reply, and
     /// take `bytes` bytes.
     NeedsIo {
@@ -58,13 +88,15 @@ impl<H: Host> Store<H> {
         let mut header = self.status_header(Some(slot), Status::Ok);
         header.level = if read.lease { 1 } else { 2 };
         header.store_us = store_us;
-        self.counters.reads += read.keys.len() as u64;
         if self.net.conns.is_backlogged(&self.host, read.reply_to.conn) {
             header.status = Status::Busy;
             return self.reject_with(read.reply_to, header);
         }
-        let (keys_max, bytes) = match self.reply_from_memory(slot, &header, &read) {
+        let ReadTarget::Keys(keys) = &read.target else { return self.serve_query(slot, read, header) };
+        self.counters.reads += if read.on_expired == OnExpired::Await { keys.len() as u64 } else { 0 };
+        let (keys_max, bytes) = match self.reply_from_memory(slot, &header, &read, keys) {
             CachedRead::Replied => return,
+            CachedRead::AwaitsExpiry(expiry_ms) => return self.await_expiry(slot, read, expiry_ms),
             CachedRead::Rejected(status) => {
                 header.status = status;
                 return self.reject_with(read.reply_to, header);
@@ -76,18 +108,24 @@ impl<H: Host> Store<H> {
             header.status = Status::Busy;
             return self.reject_with(read.reply_to, header);
         }
-        self.read_from_disk(
-            slot,
-            header,
-            read.reply_to,
-            in_lookup_order(&read.keys, keys_max),
-            (read.keys.len(), held),
-        );
+        self.read_from_disk(slot, header, read.clone(), in_lookup_order(keys, keys_max), (keys.len(), held));
+    }
+
+    /// Returns the log time by which a reply with this `header` judges TTLs, ms.
+    pub(super) fn read_time_ms(&self, slot: Slot, header: &StatusHeader) -> u64 {
+        header.log_time_ms.max(self.shards[slot].replica.applied_log_time_ms())
     }
 
     /// Encodes the reply directly into the connection's buffer. The buffer is rolled back unless the result is
     /// `Replied`.
-    fn reply_from_memory(&mut self, slot: Slot, header: &StatusHeader, read: &PendingRead) -> CachedRead {
+    fn reply_from_memory(
+        &mut self,
+        slot: Slot,
+        header: &StatusHeader,
+        read: &PendingRead,
+        keys: &ReadKeys,
+    ) -> CachedRead {
+        let (now_ms, mut expired_ms) = (self.read_time_ms(slot, header), 0);
         let (state, map, max_bytes) = (&self.shards[slot], &self.map, self.net.conns.max_reply_bytes());
         let Some(out) = self.net.conns.read_reply_buffer(read.reply_to.conn, read.reply_to.id) else {
             return CachedRead::Replied;
@@ -96,18 +134,22 @@ impl<H: Host> Store<H> {
         let mut rejected = None;
         // `bytes` includes the values that are not copied because the reply will be discarded.
         let (mut misses, mut looked_up, mut first_retry, mut bytes) = (0, 0, None, STATUS_HEADER_BYTES);
-        header.encode(read.keys.len() as u32, out);
-        let keys = read.keys.iter().map(|(keyspace, key)| {
+        header.encode(keys.len() as u32, out);
+        let keys = keys.iter().map(|(keyspace, key)| {
             let lookup_key = LookupKey::new(keyspace, key);
             rejected = rejected.or_else(|| state.check_ownership(map, read.epoch, lookup_key));
             lookup_key
         });
         state.tree.multi_get_cached(keys, |found| {
             match found {
-                Lookup::Found { version, value } if fits_in_reply(bytes, value.len()) => {
+                Lookup::Found { expiry_ms, .. } if expiry_ms <= now_ms && read.on_expired != OnExpired::Serve => {
+                    expired_ms = expired_ms.max(expiry_ms);
+                    put_read_result(&ReadResult::Retry, out);
+                }
+                Lookup::Found { version, value, expiry_ms } if fits_in_reply(bytes, value.len()) => {
                     bytes += RESULT_HEADER_BYTES + value.len();
                     if misses == 0 && bytes <= max_bytes {
-                        put_found(version, value, out);
+                        put_found(version, value, ttl_left(expiry_ms, now_ms), out);
                     }
                 }
                 Lookup::Found { .. } => {
@@ -120,7 +162,8 @@ impl<H: Host> Store<H> {
             }
             looked_up += 1;
         });
-        if rejected.is_none() && misses == 0 {
+        let awaits_expiry = expired_ms > 0 && read.on_expired == OnExpired::Await;
+        if rejected.is_none() && misses == 0 && !awaits_expiry {
             if bytes <= max_bytes {
                 let encoded_bytes = out.len() - start;
                 self.net.conns.count_reply_bytes(encoded_bytes);
@@ -131,7 +174,11 @@ impl<H: Host> Store<H> {
         self.counters.reads_from_disk += misses;
         out.truncate(start);
         self.net.conns.add_in_flight(read.reply_to.conn, 1);
-        rejected.map_or(CachedRead::NeedsIo { keys: first_retry.unwrap_or(looked_up), bytes }, CachedRead::Rejected)
+        match rejected {
+            Some(status) => CachedRead::Rejected(status),
+            None if awaits_expiry => CachedRead::AwaitsExpiry(expired_ms),
+            None => CachedRead::NeedsIo { keys: first_retry.unwrap_or(looked_up), bytes },
+        }
     }
 
     /// Spawns a task that reads the keys from the tables. It sees the tree's current state or a later one, and both are
@@ -143,7 +190,7 @@ impl<H: Host> Store<H> {
         &mut self,
         slot: Slot,
         header: StatusHeader,
-        reply_to: ReplyTo,
+        read: PendingRead,
         keys: Vec<(usize, (KeyspaceId, &[u8]))>,
         (count, mut held): (usize, HeldBytes),
     ) {
@@ -157,9 +204,17 @@ impl<H: Host> Store<H> {
         };
         let gets: Vec<_> = keys.into_iter().map(get).collect();
         held.add(size_of_val(&gets[..]));
+        let (key, now_ms) = (self.shards[slot].key(), self.read_time_ms(slot, &header));
         self.host.spawn(async move {
+            let expired_ms = Cell::new(0);
             let result = |got: Result<Option<Value>, StorageError>| match got {
-                Ok(Some(found)) => (ReadResult::Found { value: found.value, version: found.version }, true),
+                Ok(Some(found)) if found.expiry_ms <= now_ms && read.on_expired != OnExpired::Serve => {
+                    expired_ms.set(expired_ms.get().max(found.expiry_ms));
+                    (ReadResult::Retry, true)
+                }
+                Ok(Some(Value { value, version, expiry_ms })) => {
+                    (ReadResult::Found(value::Value { value, version, ttl: ttl_left(expiry_ms, now_ms) }), true)
+                }
                 Ok(None) => (ReadResult::Absent, true),
                 // The client retries at the next leader or after the repair. `check_corruption` logs the error once.
                 Err(error) if has_peers && error.is_corruption() => (ReadResult::Retry, false),
@@ -172,24 +227,25 @@ impl<H: Host> Store<H> {
                 }
             };
             let results = DiskReadResults::read(gets, count, held, result).await;
-            mailbox.post(TaskResult::DiskRead { reply_to, header, results });
+            mailbox.post(TaskResult::DiskRead(DiskRead { key, read, header, results, expired_ms: expired_ms.get() }));
         });
     }
 
     /// Handles the result of a disk read task.
-    pub(super) fn on_disk_read(
-        &mut self,
-        now: Now,
-        reply_to: ReplyTo,
-        header: StatusHeader,
-        results: &DiskReadResults,
-    ) {
+    pub(super) fn on_disk_read(&mut self, now: Now, done: DiskRead) {
+        let DiskRead { key, read, header, results, expired_ms } = done;
         self.disk_reads -= 1;
         self.counters.unreadable += results.unreadable;
-        if let Some(slot) = self.shards.slot(header.shard).filter(|_| results.unreadable > 0) {
+        let slot = self.shards.slot_of(key);
+        if let Some(slot) = slot.filter(|_| results.unreadable > 0) {
             self.check_corruption(now, slot);
         }
-        self.reply_from_disk(reply_to, header, results);
+        match slot.filter(|&slot| self.shards[slot].replica.is_leader()) {
+            Some(slot) if expired_ms > 0 && read.on_expired == OnExpired::Await => {
+                self.await_expiry(slot, read, expired_ms)
+            }
+            _ => self.reply_from_disk(read.reply_to, header, &results),
+        }
     }
 
     /// Sends the reply of a disk read, or rejects the read as busy if there is no memory for it.
@@ -250,8 +306,18 @@ impl Drop for HeldBytes {
     }
 }
 
+/// A finished disk read task.
+pub(super) struct DiskRead {
+    key: ReplicaKey,
+    read: PendingRead,
+    header: StatusHeader,
+    results: DiskReadResults,
+    /// The latest expiry among the keys that have expired only by the leader's clock, or 0.
+    expired_ms: u64,
+}
+
 /// The results of one disk read task.
-pub(super) struct DiskReadResults {
+struct DiskReadResults {
     /// The encoded results, in the order of completion.
     bytes: Vec<u8>,
     /// The range of each key's result in `bytes`, in request order. An empty range means `Retry`.
@@ -292,7 +358,7 @@ impl DiskReadResults {
     /// Stores one result if it fits into the reply. Returns whether it fit.
     fn push(&mut self, position: usize, (result, is_read): (ReadResult, bool)) -> bool {
         let start = self.bytes.len();
-        let value_bytes = if let ReadResult::Found { value, .. } = &result { value.len() } else { 0 };
+        let value_bytes = if let ReadResult::Found(value) = &result { value.len() } else { 0 };
         self.unreadable += u64::from(!is_read);
         // The first small result needs no room, so that every task that has started makes progress.
         let is_exempt = start == 0 && value_bytes <= SMALL_VALUE_BYTES;
@@ -338,7 +404,7 @@ mod tests {
         let gets = values.iter().map(|&(position, bytes)| std::future::ready((position, (position, bytes)))).collect();
         let result = |(position, bytes)| {
             let value = vec![position as u8; bytes].into();
-            (ReadResult::Found { value, version: 1 }, true)
+            (ReadResult::Found(value::Value { value, version: 1, ttl: None }), true)
         };
         let held = HeldBytes::new(Rc::default(), 0);
         let answers =
@@ -349,7 +415,7 @@ mod tests {
         assert_eq!(reply.len(), STATUS_HEADER_BYTES + answers.encoded_bytes());
         let (_, results) = decode_read_reply(reply.into()).expect("the reply is well formed").remove(0);
         let summarize = |result| match result {
-            ReadResult::Found { value, .. } => Some((value.len(), value[0])),
+            ReadResult::Found(value) => Some((value.len(), value[0])),
             _ => None,
         };
         results.iter().map(summarize).collect()

@@ -246,7 +246,16 @@ async fn recover<H: Host>(
 fn engine_options(config: &StoreConfig, seed: u64) -> EngineOptions {
     let (cache_bytes, table_bytes) = (config.limits.cache_bytes, config.limits.table_bytes);
     let (memtable_bytes, bottommost_compression) = (config.limits.memtable_bytes_max(), config.limits.compression);
-    EngineOptions { cache_bytes, memtable_bytes, table_bytes, bottommost_compression, seed, ..EngineOptions::default() }
+    let version_bits = ringkv_wire::version::POSITION_BITS;
+    EngineOptions {
+        cache_bytes,
+        memtable_bytes,
+        table_bytes,
+        bottommost_compression,
+        seed,
+        version_bits,
+        ..EngineOptions::default()
+    }
 }
 
 fn wal_options(config: &StoreConfig) -> WalOptions {

@@ -12,7 +12,7 @@ use ringkv_storage::disk::Disk;
 use ringkv_storage::tree::{LookupKey, Tree};
 use ringkv_wire::ids::{Generation, KeyspaceId, Position, ShardId};
 use ringkv_wire::ring::hash::{key_hash, position};
-use ringkv_wire::ring::topology::{ClusterMap, ShardInfo};
+use ringkv_wire::ring::topology::{ClusterMap, KeyspaceInfo, ShardInfo};
 use ringkv_wire::status::Status;
 use std::collections::BTreeMap;
 use std::ops::{Index, IndexMut};
@@ -53,16 +53,30 @@ impl<D: Disk> ShardState<D> {
     /// Returns `None` if `key` belongs to this shard, otherwise the status for rejecting it. `epoch` is that of the
     /// client's map.
     pub(super) fn check_ownership(&self, map: &ClusterMap, epoch: u64, key: LookupKey<'_>) -> Option<Status> {
-        let Some(info) = map.keyspaces.iter().find(|info| info.id == key.keyspace && key.keyspace.0 != 0) else {
-            // `UnknownKeyspace` is final, so a store that has not heard of a new keyspace yet asks for a retry.
-            let is_behind = epoch > map.epoch && key.keyspace >= map.next_keyspace;
-            return Some(if is_behind { Status::Busy } else { Status::UnknownKeyspace });
+        let info = match self.check_keyspace(map, epoch, key.keyspace) {
+            Ok(info) => info,
+            Err(status) => return Some(status),
         };
         let part = info.routing.routing_key(key.key);
         // The routing key is usually the whole key, whose hash is already computed.
         let hash = if part.len() == key.key.len() { key.hash } else { key_hash(key.keyspace, part) };
-        let owned = info.pool == self.shard.pool() && (self.hash_range.0..=self.hash_range.1).contains(&position(hash));
-        (!owned).then_some(Status::Moved)
+        (!(self.hash_range.0..=self.hash_range.1).contains(&position(hash))).then_some(Status::Moved)
+    }
+
+    /// Returns a keyspace of this shard's pool, or the status for rejecting it. `epoch` is that of the client's map.
+    #[inline]
+    pub(super) fn check_keyspace<'m>(
+        &self,
+        map: &'m ClusterMap,
+        epoch: u64,
+        keyspace: KeyspaceId,
+    ) -> Result<&'m KeyspaceInfo, Status> {
+        let Some(info) = map.keyspaces.iter().find(|info| info.id == keyspace && keyspace.0 != 0) else {
+            // `UnknownKeyspace` is final, so a store that has not heard of a new keyspace yet asks for a retry.
+            let is_behind = epoch > map.epoch && keyspace >= map.next_keyspace;
+            return Err(if is_behind { Status::Busy } else { Status::UnknownKeyspace });
+        };
+        if info.pool == self.shard.pool() { Ok(info) } else { Err(Status::Moved) }
     }
 }
 

@@ -1,5 +1,6 @@
 //! Test fixtures: stores written by the real WAL and engine, and helpers that run `kvctl` on them.
 
+use ringkv_wire::version;
 use std::collections::BTreeMap;
 use std::fs;
 use std::os::unix::fs::FileExt;
@@ -35,7 +36,7 @@ impl Fixture {
     pub fn empty() -> Fixture {
         let dir = tempfile::tempdir().unwrap();
         let identity = format!(
-            "version = 3\ncluster = \"{:032x}\"\nnode = 3\nstores = 1\nincarnation = \"{INCARNATION:016x}\"\n\
+            "version = 4\ncluster = \"{:032x}\"\nnode = 3\nstores = 1\nincarnation = \"{INCARNATION:016x}\"\n\
              seeded = false\ninitialized = true\nboots = 1\n",
             1
         );
@@ -83,7 +84,7 @@ impl Fixture {
             let tree = fixture.tree().await;
             for key in 0..1000 {
                 tree.put(
-                    1 + key,
+                    version::new(1 + key, 0),
                     KeyspaceId(1),
                     format!("key {key:03}\n").as_bytes(),
                     incompressible_value(key).into(),
@@ -91,9 +92,14 @@ impl Fixture {
             }
             tree.flush(flush_point(1000, voters), session_records.clone()).await.unwrap();
             for key in (0..1000).step_by(10) {
-                tree.put(1001 + key, KeyspaceId(1), format!("key {key:03}\n").as_bytes(), vec![b'w'; 50].into());
+                tree.put(
+                    version::new(1001 + key, 0),
+                    KeyspaceId(1),
+                    format!("key {key:03}\n").as_bytes(),
+                    vec![b'w'; 50].into(),
+                );
             }
-            tree.delete(2000, KeyspaceId(1), b"key 005\n");
+            tree.delete(version::new(2000, 0), KeyspaceId(1), b"key 005\n");
             tree.flush(flush_point(2000, voters), session_records).await.unwrap();
         });
         fixture
@@ -113,7 +119,12 @@ impl Fixture {
                 for index in (first..=last).step_by(step) {
                     let key = index % 1000;
                     let value = if key < 500 { incompressible_value(index) } else { vec![b'w'; 100] };
-                    tree.put(1 + index, KeyspaceId(1), format!("key {key:03}\n").as_bytes(), value.into());
+                    tree.put(
+                        version::new(1 + index, 0),
+                        KeyspaceId(1),
+                        format!("key {key:03}\n").as_bytes(),
+                        value.into(),
+                    );
                 }
                 tree.flush(flush_point(1 + last, voters), session_records.clone()).await.unwrap();
             }
@@ -135,7 +146,7 @@ impl Fixture {
                     index += 1;
                     let key = if round < 2 { at } else { (round * 997 + at * 61) % 6000 };
                     tree.put(
-                        index,
+                        version::new(index, 0),
                         KeyspaceId(1),
                         format!("key {key:04}\n").as_bytes(),
                         incompressible_value(index).into(),
@@ -160,7 +171,7 @@ impl Fixture {
 
     async fn tree_with(&self, options: EngineOptions) -> Tree<PosixDisk> {
         let disk = PosixDisk::open(self.dir.path()).unwrap();
-        let options = EngineOptions { seed: rand::random(), ..options };
+        let options = EngineOptions { seed: rand::random(), version_bits: version::POSITION_BITS, ..options };
         Engine::open(disk, "store-0000", options).await.unwrap().tree(SHARDS[1])
     }
 

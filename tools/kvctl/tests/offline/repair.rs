@@ -2,6 +2,7 @@ use std::collections::BTreeMap;
 use std::fs;
 
 use ringkv_wire::ids::{KeyspaceId, StoreId};
+use ringkv_wire::version;
 
 use serde_json::Value;
 
@@ -11,13 +12,13 @@ const REPAIR: &[&str] = &["repair", "--store"];
 const ACCEPT: &[&str] = &["--accept-loss", "--json"];
 const ME: StoreId = StoreId::new(3, 0);
 
-/// Returns the tree's keys and their versions, as read by the engine.
+/// Returns the tree's keys and the log indexes of their versions, as read by the engine.
 fn content(fixture: &Fixture) -> BTreeMap<String, u64> {
     block_on(async {
         let (tree, mut content) = (fixture.tree().await, BTreeMap::new());
         let mut iter = tree.iter();
         while let Some((keyspace, key, value)) = iter.next().await.unwrap() {
-            content.insert(format!("{}:{}", keyspace.0, key.escape_ascii()), value.version);
+            content.insert(format!("{}:{}", keyspace.0, key.escape_ascii()), version::index_of(value.version));
         }
         content
     })
@@ -39,7 +40,10 @@ fn dry_run_reports_the_loss_and_changes_nothing() {
     let (tree, corruptions) = (&output.of_kind("tree")[0], output.of_kind("corruption"));
     assert_eq!((corruptions.len(), &tree["tree"], tree["refused"].is_null()), (2, &"s1.7".into(), true));
     assert_eq!(tree["may_show_older"], false, "the corrupt blocks are in the oldest table");
-    assert_eq!((&corruptions[0]["version_min"], &corruptions[0]["version_max"]), (&1.into(), &1000.into()));
+    assert_eq!(
+        (&corruptions[0]["version_min"], &corruptions[0]["version_max"]),
+        (&version::new(1, 0).into(), &version::new(1000, 0).into())
+    );
     let remaining =
         fixture.inspect_path(&["sst", "dump"], &fixture.tables()[0], &["--json"]).of_kind("value").len() as u64;
     assert_eq!(tree["records_lost"], 1001 - remaining);
@@ -94,7 +98,12 @@ fn run_over_last_level() -> Fixture {
     block_on(async {
         let tree = fixture.tree().await;
         for key in (0..1000).step_by(100) {
-            tree.put(1101 + key, KeyspaceId(1), format!("key {key:03}\n").as_bytes(), vec![b'x'; 50].into());
+            tree.put(
+                version::new(1101 + key, 0),
+                KeyspaceId(1),
+                format!("key {key:03}\n").as_bytes(),
+                vec![b'x'; 50].into(),
+            );
         }
         tree.flush(flush_point(2100, &[ME]), sessions()).await.unwrap();
     });
@@ -185,7 +194,12 @@ fn duplicated_session_table_survives_loss_of_one_copy() {
     block_on(async {
         let tree = fixture.tree().await;
         (0..100).for_each(|key| {
-            tree.put(2001 + key, KeyspaceId(1), format!("key {key:03}\n").as_bytes(), vec![key as u8; 200].into());
+            tree.put(
+                version::new(2001 + key, 0),
+                KeyspaceId(1),
+                format!("key {key:03}\n").as_bytes(),
+                vec![key as u8; 200].into(),
+            );
         });
         tree.flush(flush_point(2100, &[ME]), sessions_with_copy()).await.unwrap();
     });
@@ -199,7 +213,7 @@ fn duplicated_session_table_survives_loss_of_one_copy() {
     flip_bit(&newest, 10);
     assert_eq!(fixture.repair(ACCEPT).code, 0);
     let again = block_on(async { fixture.tree().await.get(KeyspaceId(0), b"again").await.unwrap() });
-    assert_eq!(again.map(|copy| copy.version), Some(2100), "the copy must survive the repair");
+    assert_eq!(again.map(|copy| copy.version), Some(version::new(2100, 0)), "the copy must survive the repair");
 }
 
 #[test]
@@ -300,5 +314,5 @@ fn interrupted_repair_can_be_rerun() {
     assert_eq!(fs::read_dir(fixture.store_dir().join("lost+found")).unwrap().count(), 1);
     let version =
         block_on(async { fixture.tree().await.get(KeyspaceId(1), b"key 000\n").await.unwrap().unwrap().version });
-    assert_eq!(version, 1001);
+    assert_eq!(version, version::new(1001, 0));
 }

@@ -21,8 +21,8 @@ fn stats_match_the_manifest_and_the_tables() {
     let of = |at: usize| {
         ["tree", "newer_runs", "entries", "tombstones", "version_min", "version_max"].map(|n| tables[at][n].to_string())
     };
-    assert_eq!(of(0), ["\"s1.7\"", "0", "101", "1", "1001", "2000"]);
-    assert_eq!(of(1), ["\"s1.7\"", "1", "1000", "0", "1", "1000"]);
+    assert_eq!(of(0), ["\"s1.7\"", "0", "101", "1", "1025024", "2048000"]);
+    assert_eq!(of(1), ["\"s1.7\"", "1", "1000", "0", "1024", "1024000"]);
     let (older, file) = (&tables[1], &fixture.tables()[0]);
     assert_eq!(older["file"].as_str(), file.to_str());
     assert_eq!(
@@ -66,7 +66,7 @@ fn dump_lists_all_records_in_order() {
     assert_eq!((output.code, records.len()), (0, 1000));
     let expected: Vec<String> = (0..1000).map(|key| format!("1:key {key:03}\\n")).collect();
     assert_eq!(keys(&records), expected);
-    assert_eq!((&records[7]["version"], &records[7]["value_bytes"]), (&8.into(), &100.into()));
+    assert_eq!((&records[7]["version"], &records[7]["value_bytes"]), (&8192.into(), &100.into()));
     assert!(records[7].get("value").is_none());
 
     let some = fixture.inspect_path(DUMP, &newer, &["--json", "--values", "--limit", "2"]).objects();

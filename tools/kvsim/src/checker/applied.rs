@@ -71,7 +71,7 @@ impl AppliedLog {
         let mut violations = Vec::new();
         for (op, result) in body.ops.iter().zip(results) {
             // A deduplicated retry returns the version of its first execution, so it has no effect at this index.
-            if result.status != Status::Ok || result.version != entry.index {
+            if result.status != Status::Ok || ringkv_wire::version::index_of(result.version) != entry.index {
                 continue;
             }
             let first = *self.applied_at.entry((body.client, op.seq)).or_insert(entry.index);

@@ -318,7 +318,7 @@ fn entry(index: u64, term: u64, seq: u64) -> Entry {
 }
 
 fn ok_result(index: u64) -> [WriteResult; 1] {
-    [WriteResult { status: Status::Ok, version: index }]
+    [WriteResult::new(Status::Ok, ringkv_wire::version::new(index, 0))]
 }
 
 #[test]

@@ -17,7 +17,6 @@ use crate::world::host::VirtualHost;
 use bytes::Bytes;
 use connections::Connections;
 use lincheck::{Kind, Outcome};
-use ringkv_session::Value;
 use ringkv_shard::host::Host;
 use ringkv_wire::entry::{OpKind, Operation, Operations};
 use ringkv_wire::frame::{self, Message};
@@ -185,8 +184,8 @@ impl StaleReadProbe {
     fn on_read_reply(&self, op_index: usize, reply: Bytes) {
         let (_, results) = decode_read_reply(reply).expect("a get must get a read reply").swap_remove(0);
         match results.iter().next() {
-            Some(ReadResult::Found { value, version }) => {
-                self.history.end_read(op_index, Ok(Some(Value { value, version })));
+            Some(ReadResult::Found(value)) => {
+                self.history.end_read(op_index, Ok(Some(value)));
             }
             Some(ReadResult::Absent) => drop(self.history.end_read(op_index, Ok(None))),
             Some(ReadResult::Retry | ReadResult::Unreadable) | None => {

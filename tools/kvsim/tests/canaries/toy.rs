@@ -20,6 +20,7 @@ use ringkv_wire::msg::client::{
 };
 use ringkv_wire::ring::topology::ShardInfo;
 use ringkv_wire::status::Status;
+use ringkv_wire::value::Value;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
@@ -85,9 +86,9 @@ impl ToyStore {
         self.index += 1;
         let mut results = Vec::new();
         for op in ops.ops {
-            let result = WriteResult { status: Status::Ok, version: self.index };
+            let result = WriteResult::new(Status::Ok, self.index);
             let seen = self.results.entry((shard, ops.client.0, op.seq)).or_insert(result);
-            results.push(*seen);
+            results.push(seen.clone());
             if seen.version != self.index || (self.flaw == Flaw::DropsWrites && self.host.random().is_multiple_of(10)) {
                 continue;
             }
@@ -97,6 +98,7 @@ impl ToyStore {
             match op.kind {
                 OpKind::Put => self.data.insert(op.key, (op.value, self.index)),
                 OpKind::Delete => self.data.remove(&op.key),
+                OpKind::Command => panic!("the toy store evaluates no commands"),
             };
         }
         encode_write_reply(&self.header(shard, Status::Ok), &results, out);
@@ -114,7 +116,9 @@ impl ToyStore {
             for (_, key) in part.keys.iter() {
                 let stale = self.flaw == Flaw::StaleReads && self.host.random().is_multiple_of(10);
                 let found = if stale { self.previous.get(key) } else { self.data.get(key) };
-                let found = found.map(|(value, version)| ReadResult::Found { value: value.clone(), version: *version });
+                let found = found.map(|(value, version)| {
+                    ReadResult::Found(Value { value: value.clone(), version: *version, ttl: None })
+                });
                 put_read_result(&found.unwrap_or(ReadResult::Absent), out);
             }
         }

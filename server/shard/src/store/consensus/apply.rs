@@ -1,34 +1,121 @@
 //! Applies committed entries to the tree, in index order.
 //!
 //! The session table filters each operation, so that a retried write takes effect once (Raft dissertation §6.3). The
-//! outcome depends only on the log, so all replicas compute the same results.
+//! outcome depends only on the log, so all replicas compute the same results. An entry applies whole, within one
+//! iteration. A replica that cannot read the keys of a command, or cannot decode an entry, does not apply it.
+//!
+//! - `queue` holds the entries that wait for a disk read, and `load` fetches the keys that commands need.
+//! - `operations` executes the operations of one entry.
+
+mod load;
+mod operations;
+mod queue;
+
+pub(crate) use load::LoadResult;
+pub(super) use queue::ApplyQueue;
 
 use crate::host::Host;
 use crate::store::Store;
+use crate::store::consensus::session_table::corruption_error;
 use crate::store::shard_state::ShardState;
 use crate::store::slot::Slot;
 use bytes::Bytes;
 use ringkv_core::effects::Committed;
-use ringkv_core::sessions::ApplyDecision;
-use ringkv_storage::tree::LookupKey;
+use ringkv_wire::codec::WireError;
+use ringkv_wire::command::Command;
 use ringkv_wire::entry::{Entry, EntryKind, OpKind, Operations};
+use ringkv_wire::ids::KeyspaceId;
 use ringkv_wire::msg::client::WriteResult;
+use ringkv_wire::ring::topology::ClusterMap;
 use ringkv_wire::status::Status;
+use ringkv_wire::version;
+use std::sync::Arc;
+
+/// The decoded body of an entry of client writes.
+pub(super) struct Batch<'e> {
+    pub(super) operations: Operations<&'e [u8]>,
+    /// One item per operation that is a command.
+    commands: Vec<Command>,
+}
+
+impl Batch<'_> {
+    pub(super) fn decode(body: &Bytes) -> Result<Batch<'_>, WireError> {
+        let operations = Operations::decode_borrowed(body)?;
+        Ok(Batch { commands: operations.commands(body)?, operations })
+    }
+
+    /// Iterates over the commands, each with its keyspace.
+    pub(super) fn commands(&self) -> impl Iterator<Item = (KeyspaceId, &Command)> {
+        let ops = self.operations.ops.iter().filter(|op| op.kind == OpKind::Command);
+        self.commands.iter().zip(ops).map(|(command, op)| (op.keyspace, command))
+    }
+}
+
+/// The reason that an entry was not applied.
+enum Blocked {
+    NeedsIo,
+    /// This build cannot decode the entry. Skipping it would make the replica diverge from one that can.
+    Undecodable(WireError),
+}
 
 impl<H: Host> Store<H> {
-    /// Applies a committed entry. While a repair has paused applying, the entry is left for the replay.
+    /// Applies or queues a committed entry. While a repair has paused applying, the entry is left for the replay.
     pub(super) fn apply(&mut self, slot: Slot, committed: Committed) {
         let Committed { entry, token } = committed;
         let replica = &mut self.shards[slot].replica;
         assert_eq!(entry.index, replica.last_delivered + 1, "Raft must deliver entries in order and without gaps");
         replica.last_delivered = entry.index;
-        if !replica.repair.apply_paused {
-            self.apply_entry(slot, &entry, token);
+        if replica.repair.apply_paused {
+            return self.fail_write(slot, token, Status::Unknown);
         }
+        self.apply_or_queue(slot, entry, token);
     }
 
-    /// Applies the next entry. A nonzero `token` identifies a local proposal whose client is waiting for the reply.
-    pub(super) fn apply_entry(&mut self, slot: Slot, entry: &Entry, token: u64) {
+    /// Applies the next entry, unless it is blocked. A blocked entry changes nothing.
+    ///
+    /// A nonzero `token` identifies a local proposal whose client is waiting for the reply.
+    fn try_apply(&mut self, slot: Slot, entry: &Entry, token: u64) -> Result<(), Blocked> {
+        match entry.kind {
+            EntryKind::Operations => return self.try_apply_batch(slot, entry, token),
+            EntryKind::Map => {
+                let map = ClusterMap::decode(entry.body.clone()).map_err(Blocked::Undecodable)?;
+                self.advance_applied(slot, entry);
+                self.apply_map(slot, entry, Arc::new(map));
+            }
+            EntryKind::Configuration => {
+                self.advance_applied(slot, entry);
+                // Copy the body, because it may share the buffer of a whole frame or WAL batch.
+                self.shards[slot].replica.applied_config = (entry.index, Bytes::copy_from_slice(&entry.body));
+            }
+            EntryKind::Empty | EntryKind::AdvanceTime => self.advance_applied(slot, entry),
+        }
+        self.report_applied(slot, entry, &[]);
+        Ok(())
+    }
+
+    fn try_apply_batch(&mut self, slot: Slot, entry: &Entry, token: u64) -> Result<(), Blocked> {
+        let batch = Batch::decode(&entry.body).map_err(Blocked::Undecodable)?;
+        let inputs = self.gather_inputs(slot, &batch).ok_or(Blocked::NeedsIo)?;
+        self.advance_applied(slot, entry);
+        let (mut results, written_bytes) = self.apply_operations(slot, entry, &batch, inputs);
+        self.report_applied(slot, entry, &results);
+        let Some(reply_to) = self.shards[slot].replica.take_write(token) else { return Ok(()) };
+        for (op, result) in batch.operations.ops.iter().zip(&mut results) {
+            // Each replica purges a dropped keyspace in its own time, so the command may have seen a part of the data.
+            if op.kind == OpKind::Command && self.map.is_dropped(op.keyspace) {
+                *result = WriteResult::new(Status::UnknownKeyspace, 0);
+            }
+            // Every replica computes the same results, so only the replying one counts them.
+            if version::index_of(result.version) != entry.index {
+                self.count_unexecuted(result);
+            }
+        }
+        self.send_or_delay_reply(slot, reply_to, results, written_bytes.max(entry.body.len()));
+        Ok(())
+    }
+
+    /// Moves the applied index and the log time to `entry`.
+    fn advance_applied(&mut self, slot: Slot, entry: &Entry) {
         let ShardState { tree, replica, .. } = &mut self.shards[slot];
         assert_eq!(entry.index, replica.applied + 1, "entries must be applied in order and without gaps");
         assert!(entry.log_time_ms >= replica.log_time_ms, "log time must not decrease");
@@ -37,69 +124,21 @@ impl<H: Host> Store<H> {
         replica.log_time_ms = entry.log_time_ms;
         replica.sessions.set_log_time(entry.log_time_ms);
         tree.set_log_time(entry.log_time_ms);
-        let replayed = entry.index <= replica.max_applied;
-        replica.max_applied = replica.max_applied.max(entry.index);
-        let results = match entry.kind {
-            EntryKind::Operations => self.apply_operations(slot, entry),
-            EntryKind::Configuration => {
-                // Copy the body, because it may share the buffer of a whole frame or WAL batch.
-                replica.applied_config = (entry.index, Bytes::copy_from_slice(&entry.body));
-                Vec::new()
-            }
-            EntryKind::Map => {
-                self.apply_map(slot, entry);
-                Vec::new()
-            }
-            EntryKind::Empty | EntryKind::AdvanceTime => Vec::new(),
-        };
-        if let Some(observer) = self.observer.as_ref().filter(|_| !replayed) {
-            observer.on_apply(entry, &results);
-        }
-        if token == 0 {
-            return;
-        }
-        if let Some(reply_to) = self.shards[slot].replica.take_write(token) {
-            // Every replica computes the same results, so only the replying one counts them.
-            for result in results.iter().filter(|r| (r.status, r.version) != (Status::Ok, entry.index)) {
-                self.count_unexecuted(result);
-            }
-            self.send_or_delay_reply(slot, reply_to, results, entry.body.len());
+    }
+
+    /// Reports an entry to the observer, unless a repair has applied it for the second time.
+    fn report_applied(&mut self, slot: Slot, entry: &Entry, results: &[WriteResult]) {
+        let replica = &mut self.shards[slot].replica;
+        if entry.index > replica.max_applied {
+            replica.max_applied = entry.index;
+            self.observer.iter().for_each(|observer| observer.on_apply(entry, results));
         }
     }
 
-    /// Executes the entry's operations that the session table accepts, and returns one result per operation.
-    fn apply_operations(&mut self, slot: Slot, entry: &Entry) -> Vec<WriteResult> {
-        let state = &mut self.shards[slot];
-        // This should not fail: the leader decoded the body before proposing it, and every copy is checksummed.
-        let Ok(body) = Operations::decode_borrowed(&entry.body) else {
-            tracing::error!(
-                "store {} skips the committed entry {} of shard {}, which it cannot decode; please report this bug",
-                self.config.id,
-                entry.index,
-                entry.shard
-            );
-            return Vec::new();
-        };
-        if entry.generation != state.generation {
-            return body.ops.iter().map(|_| WriteResult { status: Status::Moved, version: 0 }).collect();
-        }
-        state.replica.sessions.begin_entry(body.client, body.first_open_seq, entry.log_time_ms);
-        let mut results = Vec::with_capacity(body.ops.len());
-        // The iterator is lazy: `write_batch` drives it, which also fills `results`.
-        let to_execute = body.ops.iter().filter(|op| {
-            let decision = state.replica.sessions.apply_one(body.client, op, entry.log_time_ms, entry.index);
-            results.push(match decision {
-                ApplyDecision::Execute => WriteResult { status: Status::Ok, version: entry.index },
-                ApplyDecision::Duplicate(result) => result,
-                ApplyDecision::Reject(status) => WriteResult { status, version: 0 },
-            });
-            decision == ApplyDecision::Execute
-        });
-        let writes = to_execute.map(|op| match op.kind {
-            OpKind::Put => (LookupKey::new(op.keyspace, op.key), Some(op.value)),
-            OpKind::Delete => (LookupKey::new(op.keyspace, op.key), None),
-        });
-        state.tree.write_batch(entry.index, &entry.body, writes);
-        results
+    /// Stops the store at a committed entry that it cannot decode.
+    fn on_undecodable(&mut self, slot: Slot, index: u64, error: WireError) {
+        let expected = format!("a Raft log entry at index {index} that this ringkv release can decode");
+        let error = corruption_error(self.shards[slot].shard, &expected, error.to_string());
+        self.fail(self.timing.iteration_start(), error);
     }
 }

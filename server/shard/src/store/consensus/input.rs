@@ -51,7 +51,7 @@ impl<H: Host> Store<H> {
             if cannot_lead && message.body == PeerBody::TimeoutNow {
                 continue; // As leader, this replica could not append its first entry or serve reads.
             }
-            if with_entries && (full || self.wal.is_backlogged(&self.config.limits)) {
+            if with_entries && (full || self.wal.is_backlogged(&self.config.limits) || replica.apply_queue.is_full()) {
                 continue; // Backpressure: the leader will resend the entries.
             }
             if self.shards[slot].generation != message.generation || replica.installing {

@@ -73,7 +73,7 @@ impl<H: Host> Store<H> {
         if self.shards.is_dirty(slot) || self.shards[slot].maintenance.is_busy() {
             return false;
         }
-        // Only a replica that had paused applying can still have requests.
+        // Only a replica whose applying is behind can still have requests.
         while let Some((&token, _)) = self.shards[slot].replica.pending_writes.first_key_value() {
             self.fail_write(slot, token, Status::Unknown);
         }

@@ -30,18 +30,9 @@ pub(crate) enum MetaLeader {
 }
 
 impl<H: Host> Store<H> {
-    pub(super) fn apply_map(&mut self, slot: Slot, entry: &Entry) {
-        // This should not fail: the leader decoded the body before proposing it, and every copy is checksummed.
-        let map = ClusterMap::decode(entry.body.clone()).ok().filter(|_| entry.shard == ShardId::META);
-        let Some(map) = map.map(Arc::new) else {
-            return tracing::error!(
-                "store {} skips the invalid cluster map in entry {} of shard {}; please report this bug",
-                self.config.id,
-                entry.index,
-                entry.shard
-            );
-        };
-        self.shards[slot].tree.put(entry.index, INTERNAL_KEYSPACE, MAP_KEY, Bytes::copy_from_slice(&entry.body));
+    pub(super) fn apply_map(&mut self, slot: Slot, entry: &Entry, map: Arc<ClusterMap>) {
+        let version = ringkv_wire::version::new(entry.index, 0);
+        self.shards[slot].tree.put(version, INTERNAL_KEYSPACE, MAP_KEY, Bytes::copy_from_slice(&entry.body));
         let now = self.timing.iteration_start();
         if let Some(controller) = self.controller() {
             controller.on_committed(now, map.clone());

@@ -5,14 +5,16 @@
 
 use crate::host::Host;
 use crate::store::Store;
-use crate::store::lookup::PendingRead;
+use crate::store::lookup::{OnExpired, PendingRead, ReadTarget};
 use crate::store::net::ReplyTo;
 use crate::store::slot::Slot;
 use bytes::Bytes;
 use ringkv_core::effects::ReadState;
 use ringkv_core::raft::Input;
+use ringkv_wire::entry::EntryKind;
 use ringkv_wire::ids::Now;
-use ringkv_wire::msg::client::{ReadLevel, ReadRequest};
+use ringkv_wire::msg::client::{ReadLevel, ReadRequest, RequestHeader};
+use ringkv_wire::msg::query::QueryRequest;
 use ringkv_wire::status::Status;
 
 impl<H: Host> Store<H> {
@@ -22,25 +24,59 @@ impl<H: Host> Store<H> {
         self.net.conns.add_in_flight(reply_to.conn, parts.len() - 1);
         // Read the clock once for all parts.
         let store_us = reply_to.elapsed_us(self.host.now());
-        for part in parts {
-            self.read_part(now, ReplyTo { part: Some(part.header.shard), ..reply_to }, part, store_us);
+        for ReadRequest { header, level, keys } in parts {
+            let reply_to = ReplyTo { part: Some(header.shard), ..reply_to };
+            self.confirm_read(
+                now,
+                PendingRead::new(reply_to, &header, ReadTarget::Keys(keys)),
+                &header,
+                level,
+                store_us,
+            );
         }
     }
 
-    /// Serves one shard's part immediately if the lease allows it, without a Raft step. Otherwise queues it for
+    /// Handles a scan page or a watch poll.
+    pub(crate) fn on_query_request(&mut self, now: Now, reply_to: ReplyTo, body: Bytes) {
+        let Ok(QueryRequest { header, level, query }) = QueryRequest::decode(body) else {
+            return self.reject(reply_to, Status::Malformed);
+        };
+        let store_us = reply_to.elapsed_us(self.host.now());
+        self.confirm_read(now, PendingRead::new(reply_to, &header, ReadTarget::Query(query)), &header, level, store_us);
+    }
+
+    /// Serves a read of one shard immediately if the lease allows it, without a Raft step. Otherwise queues it for
     /// [`Store::submit_reads`].
-    fn read_part(&mut self, now: Now, reply_to: ReplyTo, request: ReadRequest, store_us: u32) {
-        let slot = match self.leader_slot(request.header.shard, request.header.generation) {
+    fn confirm_read(&mut self, now: Now, read: PendingRead, header: &RequestHeader, level: ReadLevel, store_us: u32) {
+        let slot = match self.leader_slot(header.shard, header.generation) {
             Ok(slot) => slot,
-            Err((slot, status)) => return self.reject_with(reply_to, self.status_header(slot, status)),
+            Err((slot, status)) => return self.reject_with(read.reply_to, self.status_header(slot, status)),
         };
         let replica = &mut self.shards[slot].replica;
-        let (keys, epoch) = (request.keys, request.header.epoch);
-        let read_index = request.level == ReadLevel::ReadIndex;
+        let read_index = level == ReadLevel::ReadIndex;
         if !read_index && !replica.installing && replica.raft.read_by_lease(now, replica.applied) {
-            return self.serve_read(slot, PendingRead { reply_to, keys, epoch, lease: true }, store_us);
+            return self.serve_read(slot, PendingRead { lease: true, ..read }, store_us);
         }
-        replica.reads_new[usize::from(read_index)].push(PendingRead { reply_to, keys, epoch, lease: false });
+        replica.reads_new[usize::from(read_index)].push(read);
+        self.shards.mark_dirty(slot);
+    }
+
+    /// Serves a confirmed read again, once log time has reached `expiry_ms` in an applied entry.
+    ///
+    /// The read has found a key whose TTL has run out by the leader's clock. Only applied log time may expire the key:
+    /// the next leader's clock may be lower, and the key would then return.
+    pub(crate) fn await_expiry(&mut self, slot: Slot, mut read: PendingRead, expiry_ms: u64) {
+        self.counters.reads_awaiting_expiry += 1;
+        let now = self.timing.iteration_start();
+        let replica = &self.shards[slot].replica;
+        let last = replica.raft.entry(replica.raft.last_index());
+        let is_in_log = replica.is_leader() && last.map_or(replica.log_time_ms, |entry| entry.log_time_ms) >= expiry_ms;
+        let will_advance = is_in_log
+            || (!self.wal.is_disk_full() && self.propose_internal(now, slot, EntryKind::AdvanceTime, Bytes::new()));
+        read.on_expired = if will_advance { OnExpired::Serve } else { OnExpired::Retry };
+        let replica = &mut self.shards[slot].replica;
+        let index = if will_advance { replica.raft.last_index() } else { 0 };
+        replica.reads_awaiting_apply.push((index, vec![read]));
         self.shards.mark_dirty(slot);
     }
 
@@ -93,6 +129,14 @@ impl<H: Host> Store<H> {
         let (applied, now) = (replica.applied, self.host.now());
         let waiting = std::mem::take(&mut replica.reads_awaiting_apply);
         for (index, reads) in waiting {
+            let replica = &self.shards[slot].replica;
+            // The entry that was to advance log time may never commit.
+            let is_in_vain = |read: &PendingRead| read.on_expired == OnExpired::Serve && !replica.is_leader();
+            if reads.first().is_some_and(is_in_vain) {
+                let header = self.status_header(Some(slot), Status::NotLeader);
+                reads.into_iter().for_each(|read| self.reject_with(read.reply_to, header));
+                continue;
+            }
             if index > applied {
                 self.shards[slot].replica.reads_awaiting_apply.push((index, reads));
                 continue;

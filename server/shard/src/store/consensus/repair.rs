@@ -65,9 +65,8 @@ impl<H: Host> Store<H> {
         for slot in self.shards.slots() {
             self.check_corruption(now, slot);
             self.update_flushed_index(slot);
-            let repair = &self.shards[slot].replica.repair;
-            if repair.apply_paused && !self.shards[slot].replica.is_busy() && !repair.state_lost && !repair.is_corrupt()
-            {
+            self.run_apply_queue(slot);
+            if self.shards[slot].replica.is_replay_waiting() && !self.shards[slot].replica.repair.is_corrupt() {
                 self.catch_up(slot);
             }
             if !self.shards[slot].replica.repair.is_corrupt() || !self.shards[slot].replica.has_peers() {

@@ -6,6 +6,7 @@ use crate::digest::DigestMeta;
 use crate::host::Host;
 use crate::observer::StoreObserver;
 use crate::store::Store;
+use crate::store::consensus::apply::ApplyQueue;
 use crate::store::consensus::session_table::session_records;
 use crate::store::lookup::PendingRead;
 use crate::store::net::ReplyTo;
@@ -43,8 +44,10 @@ pub(crate) struct RaftReplica {
     /// The highest index applied since the store was opened. It exceeds `applied` only during the replay after a
     /// repair.
     pub(super) max_applied: u64,
-    /// Index of the last committed entry that Raft delivered. It exceeds `applied` only while applying is paused.
+    /// Index of the last committed entry that Raft delivered. It exceeds `applied` only while entries are queued or
+    /// applying is paused.
     pub(super) last_delivered: u64,
+    pub(super) apply_queue: ApplyQueue,
     /// The flushed index last reported to the WAL, which may discard the entries up to it.
     pub(super) wal_flushed_index: u64,
     /// A snapshot is being installed. The replica receives no ticks or peer messages in the meantime.
@@ -102,6 +105,7 @@ impl RaftReplica {
             applied_config: (at.config_index, at.config.clone()),
             max_applied: at.index,
             last_delivered: at.index,
+            apply_queue: ApplyQueue::default(),
             wal_flushed_index: at.index,
             installing: false,
             repair: Repair::new(sessions_error),
@@ -163,6 +167,21 @@ impl RaftReplica {
     /// Returns whether a task is installing a snapshot or repairing the tree.
     pub(crate) fn is_busy(&self) -> bool {
         self.installing || self.repair.task_running
+    }
+
+    /// Returns whether the replay after a repair can go on, because no task is working on it.
+    pub(super) fn is_replay_waiting(&self) -> bool {
+        self.repair.apply_paused && !self.is_busy() && !self.repair.state_lost
+    }
+
+    /// Returns the index of the first entry that is neither applied nor queued.
+    pub(super) fn next_to_queue(&self) -> u64 {
+        self.applied + self.apply_queue.len() + 1
+    }
+
+    /// Returns the log time at the applied index, ms.
+    pub(crate) fn applied_log_time_ms(&self) -> u64 {
+        self.log_time_ms
     }
 
     /// Returns whether the tree may be flushed, which it may not while it is being replaced.
@@ -299,8 +318,8 @@ pub(super) struct Repair {
     pub(super) corruption: Option<StorageError>,
     /// Committed entries are held back, because the tree is being replaced, the replay is behind, or the state is lost.
     pub(super) apply_paused: bool,
-    /// The state in memory cannot be rebuilt locally: the session table or an entry needed for the replay is
-    /// unreadable.
+    /// The state in memory cannot be rebuilt locally: the session table, an entry needed for the replay, or a key that
+    /// a command needs is unreadable.
     pub(super) state_lost: bool,
     /// A task is replacing the tree or reading entries for the replay.
     pub(super) task_running: bool,

@@ -10,6 +10,7 @@ use ringkv_storage::disk::Disk;
 use ringkv_storage::error::StorageError;
 use ringkv_storage::tree::Tree;
 use ringkv_wire::ids::{KeyspaceId, ShardId};
+use ringkv_wire::version;
 
 /// The key of the session table's chunk count. The chunks are stored under `sessions/` followed by their number.
 const SESSIONS_KEY: &str = "sessions";
@@ -88,15 +89,17 @@ async fn load_sessions_at_key<D: Disk>(
     let Some(count) = tree.get(INTERNAL_KEYSPACE, name.as_bytes()).await? else { return Ok(None) };
     // Reject a stale table. One becomes visible if an offline repair dropped the newer one, or if the second copy dates
     // from before the replica had peers.
-    let (last, written_at) = (tree.flushed().map_or(0, |at| at.index), count.version);
+    let (last, written_at) = (tree.flushed().map_or(0, |at| at.index), version::index_of(count.version));
     if written_at != last {
         return Err(corrupt(format!("a table from index {written_at} instead of {last}")));
     }
     let count = <[u8; 4]>::try_from(&count.value[..]).map_err(|e| corrupt(e.to_string()))?;
     let mut bytes = Vec::new();
     for chunk in 0..u32::from_le_bytes(count) {
-        let stored =
-            tree.get(INTERNAL_KEYSPACE, &sessions_chunk_key(name, chunk)).await?.filter(|it| it.version == last);
+        let stored = tree
+            .get(INTERNAL_KEYSPACE, &sessions_chunk_key(name, chunk))
+            .await?
+            .filter(|it| version::index_of(it.version) == last);
         let stored = stored.ok_or_else(|| corrupt(format!("no chunk {chunk}")))?;
         bytes.extend_from_slice(&stored.value);
     }

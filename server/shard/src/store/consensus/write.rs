@@ -5,6 +5,7 @@
 
 use crate::host::Host;
 use crate::store::Store;
+use crate::store::consensus::apply::Batch;
 use crate::store::net::ReplyTo;
 use crate::store::slot::Slot;
 use bytes::Bytes;
@@ -28,9 +29,10 @@ impl<H: Host> Store<H> {
             Ok(slot) => slot,
             Err((slot, status)) => return self.reject_with(reply_to, self.status_header(slot, status)),
         };
-        let Ok(ops) = Operations::decode_borrowed(&request.body) else {
+        let Some(batch) = Batch::decode(&request.body).ok().filter(|batch| !self.has_foreign_key(batch)) else {
             return self.reject(reply_to, Status::Malformed);
         };
+        let ops = &batch.operations;
         if header.deadline_ms == 0 {
             return self.reject_with(reply_to, self.status_header(Some(slot), Status::Expired));
         }
@@ -41,23 +43,36 @@ impl<H: Host> Store<H> {
         }
         // Check for duplicates before checking the load, so that a retry learns its outcome even from an overloaded
         // store.
-        if let Err(results) = self.check_sessions(now, slot, &ops) {
+        if let Err(results) = self.check_sessions(now, slot, ops) {
             results.iter().for_each(|result| self.count_unexecuted(result));
             return self.send_write_reply(Some(slot), reply_to, &results);
         }
         if self.wal.is_disk_full() {
             return self.reject_with(reply_to, self.status_header(Some(slot), Status::DiskFull));
         }
-        if self.is_overloaded(slot) || self.has_too_many_proposals() {
+        // Commands depend on log time, which a new leader knows only after its first round trip.
+        let is_early = batch.commands().next().is_some() && !self.shards[slot].replica.raft.is_log_time_current(now);
+        if is_early || self.is_overloaded(slot) || self.has_too_many_proposals() {
             return self.reject_with(reply_to, self.status_header(Some(slot), Status::Busy));
         }
         self.propose(now, slot, reply_to, &request.body, ops.ops.len());
     }
 
-    /// Returns whether the memtables or the WAL are overloaded, or the pending writes may overflow the session table.
+    /// Returns whether a command has keys with different routing keys. Otherwise all its keys belong to the shard of
+    /// its first key, also after a split.
+    fn has_foreign_key(&self, batch: &Batch<'_>) -> bool {
+        batch.commands().any(|(keyspace, command)| {
+            let info = self.map.keyspaces.iter().find(|info| info.id == keyspace);
+            info.is_some_and(|info| command.foreign_key(info.routing).is_some())
+        })
+    }
+
+    /// Returns whether the memtables, the WAL or the apply queue are overloaded, or the pending writes may overflow the
+    /// session table.
     fn is_overloaded(&self, slot: Slot) -> bool {
         let replica = &self.shards[slot].replica;
         self.is_memory_full()
+            || replica.apply_queue.is_full()
             || self.wal.is_backlogged(&self.config.limits)
             || replica.sessions.bytes() + replica.pending_write_ops * OUTCOME_BYTES > self.config.limits.session_bytes
     }
@@ -74,7 +89,7 @@ impl<H: Host> Store<H> {
             results.push(match replica.sessions.check(ops.client, ops.first_open_seq, op, log_time_ms) {
                 ProposeDecision::Propose => return Ok(()),
                 ProposeDecision::Duplicate(result) => result,
-                ProposeDecision::Reject(status) => WriteResult { status, version: 0 },
+                ProposeDecision::Reject(status) => WriteResult::new(status, 0),
             });
         }
         Err(results)
@@ -83,7 +98,8 @@ impl<H: Host> Store<H> {
     /// Counts the result of an operation that was answered without being executed.
     pub(super) fn count_unexecuted(&mut self, result: &WriteResult) {
         match result.status {
-            Status::Ok => self.counters.duplicates += 1,
+            Status::Ok | Status::ResultEvicted => self.counters.duplicates += 1,
+            Status::Aborted => self.counters.aborts_repeated += 1,
             Status::ExpiryWindow => self.counters.expired += 1,
             Status::StaleSequence => self.counters.stale_sequence += 1,
             Status::IdentityConflict => self.counters.identity_conflicts += 1,

@@ -6,6 +6,7 @@ use ringkv_storage::manifest::Bounds;
 use ringkv_storage::tree::FlushPoint;
 use ringkv_wire::ids::{KeyspaceId, ShardId, StoreId};
 use ringkv_wire::msg::config::Configuration;
+use ringkv_wire::version;
 use serde_json::json;
 
 use crate::offline::Corruption;
@@ -140,8 +141,9 @@ impl TreeAssessment {
             while let Some((_, records)) =
                 blocks.next().await.filter(|(block, _)| table.first_keyspace(*block) == SYSTEM_KEYSPACE)
             {
-                let is_last =
-                    |record: &Record| record.keyspace == SYSTEM_KEYSPACE && record.version == self.flush_point.index;
+                let is_last = |record: &Record| {
+                    record.keyspace == SYSTEM_KEYSPACE && version::index_of(record.version) == self.flush_point.index
+                };
                 for record in records.into_iter().flatten().filter(is_last) {
                     match record.key.strip_prefix(SESSION_COPY_KEY) {
                         Some([]) => count = record.value.and_then(|value| <[u8; 4]>::try_from(&value[..]).ok()),
@@ -156,12 +158,12 @@ impl TreeAssessment {
 
     /// Returns whether table `at` may have lost part of the current session table.
     ///
-    /// Every flush writes the whole session table, with the flushed index as its version. Session records are therefore
+    /// Every flush writes the whole session table, with a version of the flushed index. Session records are therefore
     /// obsolete in a table with only lower versions, or where a newer run covers them with readable blocks.
     fn may_have_lost_sessions(&self, at: usize) -> bool {
         let (file, health) = &self.tables[at];
         let Some(listed) = file.listed().filter(|_| health.lost_system_keys()) else { return false };
-        if health.version_max().is_some_and(|version| version < self.flush_point.index) {
+        if health.version_max().is_some_and(|max| version::index_of(max) < self.flush_point.index) {
             return false;
         }
         let bounds = &listed.entry.bounds;

@@ -185,6 +185,7 @@ fn entry_details(entry: &Entry) -> Value {
                     [operations.ops.iter().min_by_key(|op| key(op)), operations.ops.iter().max_by_key(|op| key(op))];
                 json!({
                     "entry": "operations", "bytes": bytes, "puts": of(OpKind::Put), "deletes": of(OpKind::Delete),
+                    "commands": of(OpKind::Command),
                     "smallest_key": smallest.map(display), "largest_key": largest.map(display),
                 })
             }

@@ -58,8 +58,9 @@ impl<H: Host> Store<H> {
         let (at, from, snapshot) = (incoming.flush_point, incoming.from, incoming.snapshot);
         let ids: Vec<_> = incoming.tables.iter().map(|t| t.id).collect();
         let receiver = Rc::into_inner(incoming.receiver)?;
-        (state.replica.repair.apply_paused, state.replica.repair.task_running) = (true, true);
+        state.replica.repair.task_running = true;
         let (key, tree) = (state.key(), state.tree.clone());
+        self.pause_applying(slot);
         let budget = self.config.limits.session_bytes;
         let mailbox = self.mailbox.clone();
         // Wait until the tables' entries are durable in the WAL. Otherwise recovery would mistake the tables for an
@@ -138,14 +139,20 @@ impl<H: Host> Store<H> {
             return;
         }
         while let Some(entry) = self.next_replay_entry(slot) {
-            self.apply_entry(slot, &entry, 0);
+            self.apply_or_queue(slot, entry, 0);
         }
         let state = &mut self.shards[slot];
-        state.replica.repair.task_running = state.replica.applied < state.replica.last_delivered;
-        state.replica.repair.apply_paused = state.replica.repair.task_running;
-        if !state.replica.repair.task_running {
+        let replica = &mut state.replica;
+        let is_blocked = replica.apply_queue.len() > 0;
+        // The queue may never be empty under load, so it is enough to have reached the state before the repair.
+        if replica.next_to_queue() > replica.last_delivered && (!is_blocked || replica.applied == replica.max_applied) {
+            replica.repair.apply_paused = false;
             return self.shards.mark_dirty(slot);
         }
+        if is_blocked {
+            return; // `on_loaded` resumes the replay.
+        }
+        replica.repair.task_running = true;
         let (key, is_corrupt) = (state.key(), state.replica.repair.is_corrupt());
         if self.is_memory_full() && !is_corrupt {
             // `repair_tick` resumes the replay after a flush has freed memory.
@@ -164,8 +171,9 @@ impl<H: Host> Store<H> {
     /// Returns the next entry to replay, if Raft still has it in memory.
     fn next_replay_entry(&self, slot: Slot) -> Option<Entry> {
         let replica = &self.shards[slot].replica;
-        let next = replica.applied + 1;
-        replica.raft.entry(next).filter(|_| next <= replica.last_delivered).cloned()
+        let next = replica.next_to_queue();
+        let is_due = next <= replica.last_delivered && replica.apply_queue.bytes() < REPLAY_BATCH_BYTES;
+        replica.raft.entry(next).filter(|_| is_due).cloned()
     }
 
     /// Applies a batch of entries that was read from the WAL, and continues the replay.
@@ -186,8 +194,8 @@ impl<H: Host> Store<H> {
             Ok(entries) => {
                 for entry in entries {
                     let replica = &self.shards[slot].replica;
-                    if (replica.applied + 1..=replica.last_delivered).contains(&entry.index) {
-                        self.apply_entry(slot, &entry, 0);
+                    if (replica.next_to_queue()..=replica.last_delivered).contains(&entry.index) {
+                        self.apply_or_queue(slot, entry, 0);
                     }
                 }
             }

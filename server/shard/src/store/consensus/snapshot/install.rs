@@ -119,6 +119,7 @@ impl<H: Host> Store<H> {
         };
         // The tables are already durable. After a crash before this record, recovery finds them ahead of the WAL.
         self.wal.queue_records([Record::ShardState(record)]);
+        self.clear_apply_queue(slot);
         let (index, config) = (at.index, (at.config_index, config));
         let input = Input::SnapshotInstalled { index, term: at.term, log_time_ms: at.log_time_ms, config };
         self.step(slot, now, input);

@@ -1,0 +1,155 @@
+//! Queries: sends a scan page or a watch poll to its shard's leader, and retries it.
+//!
+//! Queries are not batched. They share the shard's presumed leader with its reads and writes, but each query has its
+//! own backoff, and they have their own window on each connection.
+
+use super::Session;
+use super::discovery::Refresh;
+use super::replies::ReplyMeta;
+use super::requests::{Request, RequestKind};
+use super::routing::unknown_keyspace;
+use crate::call::table::{CallTimes, Payload};
+use crate::call::{CallId, Completion, KEY_OVERHEAD_BYTES};
+use crate::error::{Cause, Error};
+use crate::retry::{RetryDecision, backoff_ns, retry_decision};
+use bytes::Bytes;
+use ringkv_wire::frame::Kind;
+use ringkv_wire::ids::Now;
+use ringkv_wire::msg::client::ReadLevel;
+use ringkv_wire::msg::query::{Query, QueryReply, QueryRequest};
+use ringkv_wire::status::Status;
+
+/// Maximum number of queries in flight per connection. With the parts of reads, it stays below a store's limit.
+const CONN_WINDOW: usize = 1024;
+/// Interval at which a query that waits for a connection checks whether it may dial again.
+const RECONNECT_CHECK_NS: u64 = 20_000_000;
+/// Number of attempts after which a query fails if the store reports a block as unreadable.
+const UNREADABLE_ATTEMPTS: u32 = 3;
+
+#[derive(Debug)]
+pub(crate) struct PendingQuery {
+    call: CallId,
+    query: Query,
+    level: ReadLevel,
+    deadline_ns: u64,
+    failures: u32,
+    /// Backoff: the query is not sent before this time.
+    ready_ns: u64,
+}
+
+/// The queries that are not in flight.
+#[derive(Debug, Default)]
+pub(super) struct Queries {
+    waiting: Vec<PendingQuery>,
+    /// The time at which a waiting query needs the next poll.
+    due_ns: Option<u64>,
+}
+
+impl Queries {
+    pub fn due_ns(&self) -> u64 {
+        self.due_ns.unwrap_or(u64::MAX)
+    }
+
+    fn wait(&mut self, pending: PendingQuery, until_ns: u64) {
+        self.due_ns = Some(self.due_ns().min(until_ns));
+        self.waiting.push(pending);
+    }
+}
+
+impl Session {
+    pub(super) fn submit_query(&mut self, query: Query, level: ReadLevel, times: CallTimes) -> CallId {
+        let (results, bytes) = (Completion::Query(Err(Error::PLACEHOLDER)), query.payload.len() + KEY_OVERHEAD_BYTES);
+        let call = self.calls.open(Payload::Other, results, bytes, times, self.initial_cause());
+        self.calls.progress(call, 0).into_iter().for_each(|progress| progress.shard = query.shard);
+        let pending = PendingQuery { call, query, level, deadline_ns: times.deadline_ns, failures: 0, ready_ns: 0 };
+        match self.check_capacity(bytes) {
+            Ok(()) => self.queries.waiting.push(pending),
+            Err(error) => self.calls.fail(call, 0, error),
+        }
+        call
+    }
+
+    /// Sends the waiting queries, as far as connections, windows and backoffs allow.
+    pub(super) fn send_queries(&mut self, now: Now) {
+        self.queries.due_ns = None;
+        for pending in std::mem::take(&mut self.queries.waiting) {
+            if self.calls.progress(pending.call, 0).is_some() {
+                self.send_query(now, pending);
+            }
+        }
+    }
+
+    fn send_query(&mut self, now: Now, pending: PendingQuery) {
+        let Some(map) = self.map.current.as_ref() else { return self.queries.wait(pending, u64::MAX) };
+        let (call, Query { shard, keyspace, .. }, ready_ns) = (pending.call, &pending.query, pending.ready_ns);
+        if !map.keyspaces.iter().any(|info| info.id == *keyspace) {
+            return self.calls.fail(call, 0, unknown_keyspace(&mut self.map, *keyspace));
+        }
+        let Some(s) = self.shard_of_id.get(shard).copied().filter(|&s| !self.shards[s].removed) else {
+            self.record_attempt(call, 0, Cause::Replied(Status::Moved), false);
+            return self.calls.fail_with(call, 0, Error::Rejected);
+        };
+        if ready_ns > now.boot_ns {
+            return self.queries.wait(pending, ready_ns);
+        }
+        let Some(key) = self.pick_connection(now, s) else {
+            return self.queries.wait(pending, now.boot_ns + RECONNECT_CHECK_NS);
+        };
+        if self.conns.table.get(&key).is_none_or(|conn| conn.queries >= CONN_WINDOW) {
+            return self.queries.wait(pending, u64::MAX);
+        }
+        let shard = &self.shards[s];
+        let attempt = self.calls.progress(call, 0).map_or(0, |progress| progress.begin_attempt(shard.target));
+        self.stats.retries += u64::from(attempt > 0);
+        let header = shard.header(self.map.epoch(), self.config.remaining_ms(now, pending.deadline_ns), attempt);
+        let mut body = Vec::new();
+        QueryRequest { header, level: pending.level, query: pending.query.clone() }.encode(&mut body);
+        self.send_request(now, Request::new(key, now, RequestKind::Query(s, Box::new(pending))), Kind::Query, &body);
+    }
+
+    /// Completes, fails or retries the query of request `id`.
+    pub(super) fn on_query_reply(&mut self, now: Now, id: u64, meta: &ReplyMeta, payload: Bytes) {
+        let Some(RequestKind::Query(s, pending)) = self.finish_request(id).map(|request| request.kind) else { return };
+        let (call, header) = (pending.call, meta.header);
+        self.apply_reply_header(now, s, meta);
+        if header.status == Status::Ok {
+            return self.calls.complete(call, Completion::Query(Ok(Box::new(QueryReply { header, payload }))));
+        }
+        self.record_attempt(call, 0, Cause::Replied(header.status), false);
+        let decision = retry_decision(header.status);
+        let exhausted = header.status == Status::Unreadable && pending.failures + 1 >= UNREADABLE_ATTEMPTS;
+        if exhausted || decision == RetryDecision::GiveUp {
+            return self.calls.fail_with(call, 0, Error::Rejected);
+        }
+        let mut has_hint = false;
+        if decision >= RetryDecision::RefreshMap {
+            let shard = &mut self.shards[s];
+            let hint = header.leader.filter(|&leader| Some(leader) != meta.from && shard.replicas.contains(&leader));
+            has_hint = hint.is_some();
+            if meta.from == Some(shard.target) {
+                shard.target = hint.unwrap_or_else(|| shard.next_replica(shard.target));
+            }
+            if decision == RetryDecision::RefreshMap || (!has_hint && header.epoch > self.map.epoch()) {
+                self.map.refresh(Refresh::Urgent);
+            }
+        }
+        let is_immediate = has_hint && pending.failures == 0;
+        self.retry_query(now, *pending, is_immediate);
+    }
+
+    /// Retries a query whose request timed out or lost its connection, at the shard's next replica.
+    pub(super) fn fail_query(&mut self, now: Now, s: usize, pending: PendingQuery, sent_ns: u64, cause: Cause) {
+        self.record_attempt(pending.call, 0, cause, false);
+        let shard = &mut self.shards[s];
+        if sent_ns >= shard.changed_ns {
+            (shard.changed_ns, shard.target) = (now.boot_ns, shard.next_replica(shard.target));
+        }
+        self.retry_query(now, pending, false);
+    }
+
+    fn retry_query(&mut self, now: Now, mut pending: PendingQuery, is_immediate: bool) {
+        pending.failures += 1;
+        let ready_ns = now.boot_ns + if is_immediate { 0 } else { backoff_ns(pending.failures, self.rng.next_u64()) };
+        self.queries.wait(PendingQuery { ready_ns, ..pending }, ready_ns);
+    }
+}

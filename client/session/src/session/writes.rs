@@ -1,0 +1,93 @@
+//! Turns write calls into operations, and checks their limits before anything is sent.
+
+use super::{Session, check_key};
+use crate::call::queued_key::QueuedKey;
+use crate::call::table::{CallTimes, Payload};
+use crate::call::{CallId, Completion, KEY_OVERHEAD_BYTES};
+use crate::error::Error;
+use bytes::Bytes;
+use ringkv_wire::command::{Action, Command, Step, TtlChange};
+use ringkv_wire::entry::{OpKind, Operation};
+use ringkv_wire::ids::KeyspaceId;
+use ringkv_wire::limits;
+use ringkv_wire::ring::topology::ClusterMap;
+use smallvec::SmallVec;
+
+/// Returns a put or a delete without a token.
+#[inline]
+pub(super) fn plain(keyspace: KeyspaceId, kind: OpKind, key: Bytes, value: Bytes) -> Result<Operation, Error> {
+    check_key(&key)?;
+    if value.len() > limits::VALUE_BYTES_MAX {
+        return Err(Error::ValueSize { bytes: value.len() });
+    }
+    Ok(Operation { seq: 0, expiry_ms: 0, keyspace, kind, key, value })
+}
+
+/// Returns a plain put, or a command if the put has a TTL.
+#[inline]
+pub(super) fn put(keyspace: KeyspaceId, key: Bytes, value: Bytes, ttl_ms: Option<u64>) -> Result<Operation, Error> {
+    if ttl_ms.is_none() {
+        return plain(keyspace, OpKind::Put, key, value);
+    }
+    let steps = vec![Step { key, action: Action::Put(value), ttl: TtlChange::Clear }];
+    atomic(keyspace, Command { conditions: Vec::new(), steps }, ttl_ms)
+}
+
+/// Returns the operation that carries `command`. See [`crate::Call::ttl_ms`] for the effect of `ttl_ms`.
+pub(super) fn atomic(keyspace: KeyspaceId, mut command: Command, ttl_ms: Option<u64>) -> Result<Operation, Error> {
+    for step in &mut command.steps {
+        step.ttl = match (&step.action, step.ttl, ttl_ms) {
+            (Action::Put(_), TtlChange::Clear, Some(ms)) => TtlChange::Set(ms),
+            (Action::Increment(_) | Action::Append(_), TtlChange::Keep, Some(ms)) => TtlChange::SetIfNone(ms),
+            (_, own, _) => own,
+        };
+    }
+    command.validate()?;
+    let (key, value) = command.encode();
+    Ok(Operation { seq: 0, expiry_ms: 0, keyspace, kind: OpKind::Command, key, value })
+}
+
+/// Checks that all keys of an operation have the same routing key in `map`.
+pub(super) fn check_routing(map: &ClusterMap, op: &Operation) -> Result<(), Error> {
+    if op.weight().keys == 1 {
+        return Ok(());
+    }
+    let info = map.keyspaces.iter().find(|info| info.id == op.keyspace);
+    let (Some(info), Ok(command)) = (info, Command::decode(&op.key, op.value.clone())) else { return Ok(()) };
+    match command.foreign_key(info.routing) {
+        Some(other) => Err(Error::CrossShard(Box::new([op.key.clone(), Bytes::copy_from_slice(other)]))),
+        None => Ok(()),
+    }
+}
+
+impl Session {
+    /// Opens a call with one slot in `results` per item of `ops`. An item that is an error fails at once.
+    pub(super) fn submit_writes(
+        &mut self,
+        results: Completion,
+        ops: impl ExactSizeIterator<Item = Result<Operation, Error>>,
+        times: CallTimes,
+    ) -> CallId {
+        let (count, mut bytes, mut invalid) = (ops.len() as u32, 0, Vec::new());
+        let mut valid = SmallVec::with_capacity(ops.len());
+        for (at, op) in (0..).zip(ops) {
+            let op = op.unwrap_or_else(|error| {
+                invalid.push((at, error));
+                let (keyspace, key, value) = Default::default();
+                Operation { seq: 0, expiry_ms: 0, keyspace, kind: OpKind::Delete, key, value }
+            });
+            bytes += op.key.len() + op.value.len() + KEY_OVERHEAD_BYTES;
+            valid.push(op);
+        }
+        let call = self.calls.open(Payload::Write(valid), results, bytes, times, self.initial_cause());
+        let (capacity, mut invalid) = (self.check_capacity(bytes), invalid.into_iter().peekable());
+        for at in 0..count {
+            match invalid.next_if(|(index, _)| *index == at).map(|(_, error)| error).or_else(|| capacity.clone().err())
+            {
+                None => self.route(QueuedKey::write(call, at)),
+                Some(error) => self.calls.fail(call, at, error),
+            }
+        }
+        call
+    }
+}

@@ -1,0 +1,151 @@
+//! Executes the operations of one entry: plain writes and commands, in order.
+
+use super::Batch;
+use super::load::Inputs;
+use crate::host::Host;
+use crate::store::Store;
+use crate::store::shard_state::ShardState;
+use crate::store::slot::Slot;
+use bytes::Bytes;
+use ringkv_core::command::{Stored, evaluate};
+use ringkv_core::sessions::{ApplyDecision, Sessions};
+use ringkv_storage::disk::Disk;
+use ringkv_storage::tree::{LookupKey, Tree, Write};
+use ringkv_wire::command::{Command, encode_results};
+use ringkv_wire::entry::{Entry, OpKind, Operation};
+use ringkv_wire::ids::{ClientId, KeyspaceId};
+use ringkv_wire::msg::client::WriteResult;
+use ringkv_wire::status::Status;
+use ringkv_wire::value::NEVER_MS;
+use ringkv_wire::version;
+
+impl<H: Host> Store<H> {
+    /// Executes the operations that the session table accepts. `inputs` has the state of all keys that the commands
+    /// read. Returns one result per operation, and the bytes of values that an entry with commands has written.
+    pub(super) fn apply_operations(
+        &mut self,
+        slot: Slot,
+        entry: &Entry,
+        batch: &Batch<'_>,
+        inputs: Inputs,
+    ) -> (Vec<WriteResult>, usize) {
+        let ShardState { tree, replica, generation, .. } = &mut self.shards[slot];
+        let (client, ops) = (batch.operations.client, &batch.operations.ops);
+        if entry.generation != *generation {
+            return (vec![WriteResult::new(Status::Moved, 0); ops.len()], 0);
+        }
+        replica.sessions.begin_entry(client, batch.operations.first_open_seq, entry.log_time_ms);
+        let mut admission =
+            Admission { sessions: &mut replica.sessions, client, entry, results: Vec::with_capacity(ops.len()) };
+        if batch.commands.is_empty() {
+            // The iterator is lazy: `write_to_tree` drives it, which also fills the results.
+            let writes = ops.iter().filter_map(|op| {
+                let version = admission.admit(op)?;
+                let value = (op.kind == OpKind::Put).then_some(op.value);
+                Some(Write { key: LookupKey::new(op.keyspace, op.key), value, version, expiry_ms: NEVER_MS })
+            });
+            write_to_tree(tree, entry, writes);
+            return (admission.results, 0);
+        }
+        let mut state = EntryState { inputs, writes: Vec::with_capacity(ops.len()) };
+        let mut commands = batch.commands.iter();
+        for op in ops {
+            let command = if op.kind == OpKind::Command { commands.next() } else { None };
+            let Some(version) = admission.admit(op) else { continue };
+            let Some(command) = command else {
+                let put =
+                    (op.kind == OpKind::Put).then(|| Stored::new(version, NEVER_MS, entry.body.slice_ref(op.value)));
+                state.write(op.keyspace, entry.body.slice_ref(op.key), version, put);
+                continue;
+            };
+            let result = state.execute(op.keyspace, command, version, entry.log_time_ms);
+            self.counters.commands += 1;
+            self.counters.commands_aborted += u64::from(result.status == Status::Aborted);
+            admission.set_result(op, result);
+        }
+        let writes = state.writes.iter().map(OwnedWrite::borrowed);
+        let written_bytes = writes.clone().filter_map(|write| write.value).map(<[u8]>::len).sum();
+        write_to_tree(tree, entry, writes);
+        (admission.results, written_bytes)
+    }
+}
+
+/// Passes the writes of an entry to the tree, in version order. All client writes reach a tree through this function.
+fn write_to_tree<'w, D: Disk>(tree: &Tree<D>, entry: &Entry, writes: impl Iterator<Item = Write<'w>>) {
+    tree.write_batch(entry.index, &entry.body, writes);
+}
+
+/// Passes the operations of an entry through the session table, and collects their results.
+struct Admission<'a> {
+    sessions: &'a mut Sessions,
+    client: ClientId,
+    entry: &'a Entry,
+    results: Vec<WriteResult>,
+}
+
+impl Admission<'_> {
+    /// Adds the result of the entry's next operation. Returns its version if the caller must execute it.
+    #[inline]
+    fn admit(&mut self, op: &Operation<&[u8]>) -> Option<u64> {
+        let version = version::new(self.entry.index, self.results.len());
+        let (result, executed) = match self.sessions.apply_one(self.client, op, self.entry.log_time_ms, version) {
+            ApplyDecision::Execute => (WriteResult::new(Status::Ok, version), Some(version)),
+            ApplyDecision::Duplicate(result) => (result, None),
+            ApplyDecision::Reject(status) => (WriteResult::new(status, 0), None),
+        };
+        self.results.push(result);
+        executed
+    }
+
+    /// Replaces the result of the command that was admitted last.
+    fn set_result(&mut self, op: &Operation<&[u8]>, result: WriteResult) {
+        // `admit` has already recorded a success without output.
+        if !result.output.is_empty() {
+            self.sessions.set_result(self.client, op.seq, &result);
+            self.results.pop();
+            self.results.push(result);
+        }
+    }
+}
+
+/// The writes of an entry so far, and the keys that its commands read with those writes applied.
+struct EntryState {
+    inputs: Inputs,
+    writes: Vec<OwnedWrite>,
+}
+
+struct OwnedWrite {
+    keyspace: KeyspaceId,
+    key: Bytes,
+    version: u64,
+    /// `None` deletes the key.
+    stored: Option<Stored>,
+}
+
+impl OwnedWrite {
+    fn borrowed(&self) -> Write<'_> {
+        Write {
+            key: LookupKey::new(self.keyspace, &self.key),
+            value: self.stored.as_ref().and_then(|stored| stored.value.as_deref()),
+            version: self.version,
+            expiry_ms: self.stored.as_ref().map_or(NEVER_MS, |stored| stored.expiry_ms),
+        }
+    }
+}
+
+impl EntryState {
+    fn execute(&mut self, keyspace: KeyspaceId, command: &Command, version: u64, log_time_ms: u64) -> WriteResult {
+        match evaluate(command, |key| self.inputs.get(keyspace, key), version, log_time_ms) {
+            Ok(evaluation) => {
+                evaluation.writes.into_iter().for_each(|(key, stored)| self.write(keyspace, key, version, stored));
+                WriteResult { status: Status::Ok, version, output: encode_results(&evaluation.results) }
+            }
+            Err(abort) => WriteResult { status: Status::Aborted, version, output: abort.encode() },
+        }
+    }
+
+    fn write(&mut self, keyspace: KeyspaceId, key: Bytes, version: u64, stored: Option<Stored>) {
+        self.inputs.update(keyspace, &key, stored.as_ref());
+        self.writes.push(OwnedWrite { keyspace, key, version, stored });
+    }
+}

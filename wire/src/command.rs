@@ -1,0 +1,344 @@
+//! Atomic commands: conditions and steps on keys that share a routing key (PROTOCOL.md §4.1).
+//!
+//! A command is one operation of a log entry. Every replica evaluates it when it applies the entry.
+
+mod outcome;
+
+pub use outcome::{Abort, AbortReason, StepResult, decode_results, encode_results};
+
+use crate::codec::{Put, Reader, WireError};
+use crate::entry::check_limit;
+use crate::limits;
+use crate::ring::hash::Routing;
+use bytes::Bytes;
+
+/// Size of the header before the conditions: the numbers of conditions, steps and value reads as u16, and 2 zero bytes.
+const HEADER_BYTES: usize = 8;
+/// Size of the header of each condition and step: kind u8, TTL kind u8, key length u16, data length u32, number u64.
+const ITEM_BYTES: usize = 16;
+
+/// Conditions and steps that take effect together or not at all.
+///
+/// The conditions see the state before the command. The steps run in order, and each sees the earlier ones.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Command {
+    /// The command aborts unless all of these hold.
+    pub conditions: Vec<Condition>,
+    /// The reads and writes.
+    pub steps: Vec<Step>,
+}
+
+/// A requirement on the state of one key. An expired key is absent.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Condition {
+    /// The key, 1 to 65,535 bytes.
+    pub key: Bytes,
+    /// The requirement.
+    pub check: Check,
+}
+
+/// The requirement of a [`Condition`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Check {
+    /// The key exists and has this version.
+    Version(u64),
+    /// The key exists and has this value, which is at most 64 KiB long.
+    Value(Bytes),
+    /// The key does not exist.
+    Absent,
+    /// The key exists.
+    Present,
+}
+
+/// One read or write of a command.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Step {
+    /// The key, 1 to 65,535 bytes.
+    pub key: Bytes,
+    /// The read or write.
+    pub action: Action,
+    /// The key's TTL after the step. A get and a delete ignore it.
+    pub ttl: TtlChange,
+}
+
+/// The operation of a [`Step`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Action {
+    /// Returns the value as [`StepResult::Value`]. Aborts if the value is longer than 64 KiB.
+    Get,
+    /// Sets the value, which is at most 16 MiB long. Returns [`StepResult::Done`].
+    Put(Bytes),
+    /// Removes the key. Returns whether it existed, as [`StepResult::Changed`].
+    Delete,
+    /// Adds to a decimal `i64`, and returns the sum as [`StepResult::Number`]. An absent key counts as 0.
+    Increment(i64),
+    /// Appends to the value, and returns the new length as [`StepResult::Number`]. An absent key counts as empty.
+    /// Aborts if the old value is longer than 64 KiB.
+    Append(Bytes),
+    /// Changes only the TTL of an existing key, and gives the key a new version. Returns [`StepResult::Changed`], which
+    /// is false if the key is absent or keeps its TTL. Otherwise aborts if the value is longer than 64 KiB.
+    Touch,
+}
+
+/// The effect of a [`Step`] on its key's TTL. A TTL is 1 ms to 100 years.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum TtlChange {
+    /// The key expires when it would have expired without the step.
+    Keep,
+    /// The key does not expire.
+    Clear,
+    /// The key expires after this number of milliseconds.
+    Set(u64),
+    /// Like `Set` if the key is absent or has no TTL, and like `Keep` otherwise.
+    SetIfNone(u64),
+}
+
+impl TtlChange {
+    /// Returns the TTL that the change may set, in ms.
+    pub fn ttl_ms(self) -> Option<u64> {
+        match self {
+            TtlChange::Set(ms) | TtlChange::SetIfNone(ms) => Some(ms),
+            TtlChange::Keep | TtlChange::Clear => None,
+        }
+    }
+}
+
+impl Action {
+    /// Returns whether the step copies the old value, which [`limits::VALUE_READS_MAX`] limits.
+    pub fn reads_value(&self) -> bool {
+        matches!(self, Action::Get | Action::Append(_) | Action::Touch)
+    }
+
+    fn data(&self) -> &[u8] {
+        if let Action::Put(data) | Action::Append(data) = self { data } else { &[] }
+    }
+}
+
+impl Check {
+    fn data(&self) -> &[u8] {
+        if let Check::Value(data) = self { data } else { &[] }
+    }
+}
+
+/// The limit that a command violates. Returned by [`Command::validate`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Invalid {
+    /// A key has this invalid length.
+    KeyBytes(usize),
+    /// A value has this excessive length.
+    ValueBytes(usize),
+    /// A TTL has this invalid number of milliseconds.
+    TtlMs(u64),
+    /// The command as a whole is empty or too large. Holds the explanation.
+    Size(&'static str),
+}
+
+/// The share of an entry's limits that operations take.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Weight {
+    /// Number of plain writes, conditions and steps.
+    pub keys: usize,
+    /// Number of steps that [read a value](Action::reads_value).
+    pub value_reads: usize,
+}
+
+impl Weight {
+    /// The weight of a plain put or delete.
+    pub const PLAIN: Weight = Weight { keys: 1, value_reads: 0 };
+
+    /// Reads the weight from the header of an encoded command.
+    pub fn of_encoded(command: &[u8]) -> Weight {
+        let [conditions, steps, value_reads] = header_counts(command);
+        Weight { keys: conditions + steps, value_reads }
+    }
+
+    /// Adds `other`, and returns whether the sum still fits into one entry.
+    #[inline]
+    pub fn add_and_check(&mut self, other: Weight) -> bool {
+        self.keys += other.keys;
+        self.value_reads += other.value_reads;
+        self.keys <= limits::OPERATIONS_MAX && self.value_reads <= limits::VALUE_READS_MAX
+    }
+}
+
+/// Returns the number of steps of an encoded command.
+pub fn step_count(command: &[u8]) -> usize {
+    header_counts(command)[1]
+}
+
+fn header_counts(command: &[u8]) -> [usize; 3] {
+    let header = command.first_chunk::<HEADER_BYTES>().copied().unwrap_or_default();
+    [0, 2, 4].map(|at| usize::from(u16::from_le_bytes([header[at], header[at + 1]])))
+}
+
+impl Command {
+    /// Iterates over the keys of the conditions and then of the steps. A key may appear several times.
+    pub fn keys(&self) -> impl Iterator<Item = &Bytes> {
+        self.conditions.iter().map(|condition| &condition.key).chain(self.steps.iter().map(|step| &step.key))
+    }
+
+    /// Returns a key whose routing key differs from that of the first key, if there is one.
+    pub fn foreign_key(&self, routing: Routing) -> Option<&Bytes> {
+        let mut keys = self.keys();
+        let first = keys.next()?;
+        keys.find(|&key| key != first && routing.routing_key(key) != routing.routing_key(first))
+    }
+
+    /// Returns the total length of the values, in bytes.
+    pub fn value_bytes(&self) -> usize {
+        let compared = self.conditions.iter().map(|condition| condition.check.data().len());
+        compared.chain(self.steps.iter().map(|step| step.action.data().len())).sum()
+    }
+
+    /// Checks the limits on keys, values, TTLs and the command as a whole.
+    pub fn validate(&self) -> Result<(), Invalid> {
+        if let Some(key) = self.keys().find(|key| !(1..=limits::KEY_BYTES_MAX).contains(&key.len())) {
+            return Err(Invalid::KeyBytes(key.len()));
+        }
+        for step in &self.steps {
+            if step.action.data().len() > limits::VALUE_BYTES_MAX {
+                return Err(Invalid::ValueBytes(step.action.data().len()));
+            }
+            if let Some(ms) = step.ttl.ttl_ms().filter(|ms| !(1..=limits::TTL_MS_MAX).contains(ms)) {
+                return Err(Invalid::TtlMs(ms));
+            }
+        }
+        let items = self.conditions.len() + self.steps.len();
+        let key_bytes: usize = self.keys().map(Bytes::len).sum();
+        // An increment carries 8 bytes that are not a value.
+        let header_bytes = HEADER_BYTES + items * (ITEM_BYTES + size_of::<i64>());
+        let problem = if items == 0 {
+            "it has no condition and no step"
+        } else if items > limits::OPERATIONS_MAX {
+            "it has more than 1,024 conditions and steps; split it"
+        } else if self.value_reads() > limits::VALUE_READS_MAX {
+            "it has more than 256 steps that get, append or change a TTL; split it"
+        } else if self.conditions.iter().any(|condition| condition.check.data().len() > limits::READ_VALUE_BYTES_MAX) {
+            "a condition compares more than 64 KiB; use a condition on the version"
+        } else if header_bytes + key_bytes + self.value_bytes() > limits::COMMAND_BYTES_MAX {
+            "its keys and values exceed 16.5 MiB; split it"
+        } else {
+            return Ok(());
+        };
+        Err(Invalid::Size(problem))
+    }
+
+    fn value_reads(&self) -> usize {
+        self.steps.iter().filter(|step| step.action.reads_value()).count()
+    }
+
+    /// Returns the key and the value of the operation that carries this command. The key is the command's first.
+    ///
+    /// The command must be [valid](Command::validate).
+    pub fn encode(&self) -> (Bytes, Bytes) {
+        let first = self.keys().next().cloned().unwrap_or_default();
+        let mut out = Vec::with_capacity(HEADER_BYTES + 2 * ITEM_BYTES + self.value_bytes());
+        [self.conditions.len(), self.steps.len(), self.value_reads(), 0].iter().for_each(|&n| out.put_u16(n as u16));
+        let mut put = |kinds: [u8; 2], key: &Bytes, data: &[u8], number: u64| {
+            let key = if *key == first { &[] } else { &key[..] };
+            out.put(&kinds);
+            out.put_u16(key.len() as u16);
+            out.put_u32(data.len() as u32);
+            out.put_u64(number);
+            out.put(key);
+            out.put(data);
+        };
+        for Condition { key, check } in &self.conditions {
+            let (kind, version) = match check {
+                Check::Version(version) => (1, *version),
+                Check::Value(_) => (2, 0),
+                Check::Absent => (3, 0),
+                Check::Present => (4, 0),
+            };
+            put([kind, 0], key, check.data(), version);
+        }
+        for Step { key, action, ttl } in &self.steps {
+            let (kind, data): (u8, &[u8]) = match action {
+                Action::Get => (1, &[]),
+                Action::Put(value) => (2, value),
+                Action::Delete => (3, &[]),
+                Action::Increment(delta) => (4, &delta.to_le_bytes()),
+                Action::Append(suffix) => (5, suffix),
+                Action::Touch => (6, &[]),
+            };
+            let ttl_kind = match ttl {
+                TtlChange::Keep => 0,
+                TtlChange::Clear => 1,
+                TtlChange::Set(_) => 2,
+                TtlChange::SetIfNone(_) => 3,
+            };
+            put([kind, ttl_kind], key, data, ttl.ttl_ms().unwrap_or(0));
+        }
+        (first, out.into())
+    }
+
+    /// Decodes and validates the command in an operation with this `key` and `value`.
+    ///
+    /// # Errors
+    /// Fails on truncated or trailing bytes, an unknown kind, a field that the kind does not use, or a violated limit.
+    pub fn decode(key: &Bytes, value: Bytes) -> Result<Command, WireError> {
+        let [conditions, steps, value_reads] = header_counts(&value);
+        check_limit("conditions and steps", conditions + steps, limits::OPERATIONS_MAX)?;
+        let mut r = Reader::new(value);
+        r.skip(HEADER_BYTES - 2)?;
+        r.expect_zeros(2)?;
+        let command = Command {
+            conditions: (0..conditions).map(|_| Item::decode(&mut r, key)?.condition()).collect::<Result<_, _>>()?,
+            steps: (0..steps).map(|_| Item::decode(&mut r, key)?.step()).collect::<Result<_, _>>()?,
+        };
+        r.finish()?;
+        if command.validate().is_err() || command.keys().next() != Some(key) || command.value_reads() != value_reads {
+            return Err(WireError::InvalidValue { what: "command", got: (conditions + steps) as u64 });
+        }
+        Ok(command)
+    }
+}
+
+/// The fields of an encoded condition or step.
+struct Item {
+    kind: u8,
+    ttl_kind: u8,
+    key: Bytes,
+    data: Bytes,
+    number: u64,
+}
+
+impl Item {
+    fn decode(r: &mut Reader, first_key: &Bytes) -> Result<Item, WireError> {
+        let (kind, ttl_kind, key_bytes, data_bytes, number) = (r.u8()?, r.u8()?, r.u16()?, r.u32()?, r.u64()?);
+        let key = if key_bytes == 0 { first_key.clone() } else { r.take(key_bytes.into())? };
+        let data = if data_bytes == 0 { Bytes::new() } else { r.take(data_bytes as usize)? };
+        Ok(Item { kind, ttl_kind, key, data, number })
+    }
+
+    fn condition(self) -> Result<Condition, WireError> {
+        let check = match (self.kind, self.ttl_kind, self.data.len(), self.number) {
+            (1, 0, 0, version) => Check::Version(version),
+            (2, 0, _, 0) => Check::Value(self.data),
+            (3, 0, 0, 0) => Check::Absent,
+            (4, 0, 0, 0) => Check::Present,
+            _ => return Err(WireError::InvalidValue { what: "condition", got: u64::from(self.kind) }),
+        };
+        Ok(Condition { key: self.key, check })
+    }
+
+    fn step(self) -> Result<Step, WireError> {
+        let action = match (self.kind, self.data.len()) {
+            (1, 0) => Action::Get,
+            (2, _) => Action::Put(self.data),
+            (3, 0) => Action::Delete,
+            (4, 8) => Action::Increment(Reader::new(self.data).u64()?.cast_signed()),
+            (5, _) => Action::Append(self.data),
+            (6, 0) => Action::Touch,
+            _ => return Err(WireError::InvalidValue { what: "step", got: u64::from(self.kind) }),
+        };
+        let ttl = match (self.ttl_kind, self.number) {
+            (0, 0) => TtlChange::Keep,
+            (1, 0) => TtlChange::Clear,
+            (2, ms) => TtlChange::Set(ms),
+            (3, ms) => TtlChange::SetIfNone(ms),
+            _ => return Err(WireError::InvalidValue { what: "TTL change", got: u64::from(self.ttl_kind) }),
+        };
+        Ok(Step { key: self.key, action, ttl })
+    }
+}

@@ -1,0 +1,96 @@
+//! Queries: reads of one shard that do not name single keys (PROTOCOL.md §6.10).
+//!
+//! Scan pages and watch polls share this envelope, and with it the routing, the retries and the confirmation of reads.
+
+use crate::codec::{Put, Reader, WireError};
+use crate::ids::{KeyspaceId, ShardId};
+use crate::msg::client::{ReadLevel, RequestHeader, StatusHeader};
+use bytes::Bytes;
+
+/// The type of a query's payload.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[repr(u8)]
+pub enum QueryKind {
+    /// One page of a scan.
+    Scan = 1,
+    /// One poll of a watch.
+    Watch = 2,
+}
+
+/// A query to one shard.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Query {
+    /// The shard to ask.
+    pub shard: ShardId,
+    /// The keyspace, which must be in the shard's pool.
+    pub keyspace: KeyspaceId,
+    /// The type of the payload.
+    pub kind: QueryKind,
+    /// The arguments.
+    pub payload: Bytes,
+}
+
+/// A query as it travels to a store.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct QueryRequest {
+    /// The deadline, and the shard of `query` with its generation.
+    pub header: RequestHeader,
+    /// The way to confirm the read.
+    pub level: ReadLevel,
+    /// The query.
+    pub query: Query,
+}
+
+impl QueryRequest {
+    /// Appends the request to `out`.
+    pub fn encode(&self, out: &mut Vec<u8>) {
+        self.header.encode(out);
+        out.put_u8(self.level as u8);
+        out.put_u8(self.query.kind as u8);
+        out.put_u32(self.query.keyspace.0);
+        out.put_u32(0);
+        out.put(&self.query.payload);
+    }
+
+    /// Decodes the request, without validating the payload.
+    ///
+    /// # Errors
+    /// Fails on a truncated header, an unknown level or kind, or a nonzero reserved field.
+    pub fn decode(body: Bytes) -> Result<QueryRequest, WireError> {
+        let mut r = Reader::new(body);
+        let (header, level) = (RequestHeader::decode(&mut r)?, ReadLevel::from_u8(r.u8()?)?);
+        let kind = match r.u8()? {
+            1 => QueryKind::Scan,
+            2 => QueryKind::Watch,
+            got => return Err(WireError::InvalidValue { what: "query kind", got: u64::from(got) }),
+        };
+        let keyspace = KeyspaceId(r.u32()?);
+        r.expect_zeros(4)?;
+        Ok(QueryRequest {
+            header,
+            level,
+            query: Query { shard: header.shard, keyspace, kind, payload: r.into_remaining() },
+        })
+    }
+}
+
+/// The reply to a query.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct QueryReply {
+    /// The status, and the applied index that the payload reflects.
+    pub header: StatusHeader,
+    /// The result. It is empty in a rejection.
+    pub payload: Bytes,
+}
+
+impl QueryReply {
+    /// Decodes a reply or a rejection: a status header without results, and then the payload.
+    ///
+    /// # Errors
+    /// Fails on a truncated header.
+    pub fn decode(body: Bytes) -> Result<QueryReply, WireError> {
+        let mut r = Reader::new(body);
+        let (header, _) = StatusHeader::decode(&mut r)?;
+        Ok(QueryReply { header, payload: r.into_remaining() })
+    }
+}
