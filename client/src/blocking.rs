@@ -12,7 +12,12 @@
 //! # Ok(()) }
 //! ```
 
+mod atomic;
 mod connection;
+mod lock;
+
+pub use atomic::Atomic;
+pub use lock::Lock;
 
 use crate::client::batch;
 use crate::fork::PerProcess;

@@ -2,8 +2,11 @@
 
 mod admin;
 pub(crate) mod atomic;
+pub(crate) mod attempts;
 pub(crate) mod batch;
 pub(crate) mod results;
+pub(crate) mod ttl;
+pub(crate) mod update;
 
 use crate::bytes::IntoBytes;
 use crate::call_queue::{CallFuture, CallSender};

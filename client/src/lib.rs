@@ -20,6 +20,24 @@
 //! same shard. The tag is the text between the first `{` and the next `}`. Keys that all have the same tag, such as
 //! JSON objects that start alike, therefore load one shard. Give them a keyspace that hashes the whole key.
 //!
+//! # Conditions, counters, TTLs and locks
+//! [`Client::atomic`] checks conditions and changes several keys with one hash tag, all or nothing.
+//! [`Client::compare_and_set`], [`Client::increment`] and [`Client::update`] are built on it, as is [`Client::lock`].
+//! [`CallOptions::ttl`] lets a written key expire, and [`Client::expire`] an existing one.
+//!
+//! ```no_run
+//! # async fn example(client: ringkv::Client) -> Result<(), ringkv::Error> {
+//! let minute = std::time::Duration::from_secs(60);
+//! client.put_with("{ada}:cart", "tea", &ringkv::CallOptions::new().ttl(minute)).await?;
+//! let checkout = client.atomic().if_present("{ada}:cart").delete("{ada}:cart").increment("{ada}:orders", 1);
+//! match checkout.commit().await {
+//!     Ok(commit) => println!("order number {:?}", commit.number(1)),
+//!     Err(error) if error.is_condition_failed() => println!("the cart has expired"),
+//!     Err(error) => return Err(error),
+//! }
+//! # Ok(()) }
+//! ```
+//!
 //! # Throughput
 //! **For high throughput, make calls concurrently, or use [`Client::get_many`] and [`Client::put_many`].** The client
 //! batches concurrent calls automatically: reads into one request per store, and writes into one request per shard.
@@ -76,7 +94,8 @@
 //!   A single larger call is accepted if no other call is pending.
 //! - One multi-key call holds at most 1 GiB, counting keys, values and 128 bytes per key. The client stops reading the
 //!   iterator of a larger call, sends nothing, and returns only [`Error::CallSize`] results, maybe fewer than keys.
-//! - The cluster does not yet support scans, compare-and-set, TTLs, transactions or authentication.
+//! - A TTL is 1 ms to 100 years. [`Atomic`] states the limits of a command.
+//! - The cluster does not yet support transactions across hash tags, or authentication.
 
 pub mod blocking;
 mod builder;
@@ -87,6 +106,7 @@ mod client;
 mod clock;
 mod driver;
 mod fork;
+mod lock;
 mod options;
 mod socket;
 
@@ -95,6 +115,8 @@ pub use ::bytes::Bytes;
 pub use builder::Builder;
 pub use client::Client;
 pub use client::atomic::{Atomic, Mismatch};
+pub use client::ttl::Ttl;
+pub use lock::Lock;
 pub use options::CallOptions;
 pub use ringkv_net::admin::AdminError;
 pub use ringkv_session::{Abort, AbortReason, Action, Check, Commit, Condition, KeyRange, Step, StepResult, TtlChange};

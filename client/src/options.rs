@@ -17,10 +17,10 @@ use std::time::Duration;
 /// ```
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct CallOptions {
-    timeout: Option<Duration>,
-    level: Option<ReadLevel>,
-    max_result_bytes: Option<u32>,
-    ttl_ms: Option<u64>,
+    pub(crate) timeout: Option<Duration>,
+    pub(crate) level: Option<ReadLevel>,
+    pub(crate) max_result_bytes: Option<u32>,
+    pub(crate) ttl_ms: Option<u64>,
 }
 
 impl CallOptions {

@@ -108,6 +108,9 @@ pub enum Command {
         /// The session keeps asking until its map has at least this epoch. With 0, any reply is enough.
         min_epoch: u64,
     },
+    /// Does nothing until its timeout, and then completes as [`Completion::Map`] with [`Error::Deadline`]. It is the
+    /// timer of a caller that backs off.
+    Sleep,
     /// Returns the session's counters.
     Stats,
     /// Fetches a store's status report as JSON text.
@@ -132,9 +135,12 @@ impl Command {
             Command::GetMany { keys, .. } => keys.len(),
             Command::PutMany { pairs, .. } => pairs.len(),
             Command::Atomic { command, .. } => command.keys().count(),
-            Command::Query(_) | Command::Map | Command::RefreshMap { .. } | Command::Stats | Command::Status { .. } => {
-                0
-            }
+            Command::Sleep
+            | Command::Query(_)
+            | Command::Map
+            | Command::RefreshMap { .. }
+            | Command::Stats
+            | Command::Status { .. } => 0,
         }
     }
 }
@@ -153,6 +159,25 @@ pub struct Commit {
     pub version: u64,
     /// One result per step, in order.
     pub results: Vec<StepResult>,
+}
+
+impl Commit {
+    /// Returns the value that the get at position `step` has read. Steps are numbered from 0, without the conditions.
+    ///
+    /// Returns `None` if the key was absent, or if that step is not a get.
+    pub fn value(&self, step: usize) -> Option<&Value> {
+        if let StepResult::Value(value) = self.results.get(step)? { value.as_ref() } else { None }
+    }
+
+    /// Returns the sum of the increment or the new length of the append at position `step`, and `None` for other steps.
+    pub fn number(&self, step: usize) -> Option<i64> {
+        if let StepResult::Number(number) = self.results.get(step)? { Some(*number) } else { None }
+    }
+
+    /// Returns whether the delete or the change of a TTL at position `step` had an effect, and `None` for other steps.
+    pub fn changed(&self, step: usize) -> Option<bool> {
+        if let StepResult::Changed(changed) = self.results.get(step)? { Some(*changed) } else { None }
+    }
 }
 
 /// The result of a call. The variant corresponds to the call's [`Command`].

@@ -3,7 +3,7 @@
 use crate::call::CALL_BYTES_MAX;
 use bytes::Bytes;
 use ringkv_wire::address::Address;
-use ringkv_wire::command::{Abort, Invalid};
+use ringkv_wire::command::{Abort, AbortReason, Invalid};
 use ringkv_wire::hello::HandshakeStatus;
 use ringkv_wire::ids::{KeyspaceId, ShardId, StoreId};
 use ringkv_wire::limits;
@@ -54,6 +54,15 @@ pub enum Error {
     /// An atomic command has written nothing, because a condition or a step failed. The outcome is final.
     #[error("the command wrote nothing, because {0}")]
     Aborted(Abort),
+    /// A read-modify-write has written nothing, because other writes kept changing the key until its timeout.
+    #[error("other writes kept changing the key until the timeout (not applied); retry, or raise the timeout")]
+    Contended,
+    /// Another owner held the lock until the timeout.
+    #[error("another owner holds the lock; retry later, or wait longer")]
+    LockHeld,
+    /// The lock has expired, or its key was deleted or overwritten. Another owner may hold it now.
+    #[error("the lock has expired or its key was changed; stop the work that it protects, and acquire it again")]
+    LockLost,
     /// No seed or more than 1,024 were given, a seed is not a valid `host:port`, or no seed has a name that resolves to
     /// a node with this client's protocol version. Holds the explanation.
     #[error("cannot use the seeds: {0}")]
@@ -237,12 +246,18 @@ impl Error {
             (Error::Ttl { .. } | Error::CommandSize(_) | Error::CrossShard(_) | Error::Aborted(_), _) => {
                 Advice::FixRequest
             }
+            (Error::LockLost, _) => Advice::FixRequest,
             (Error::Rejected(f), _) => match f.cause {
                 Cause::Replied(Status::Malformed | Status::TooLarge) | Cause::NoSuchStore => Advice::FixRequest,
                 _ => Advice::Retry,
             },
             _ => Advice::Retry,
         }
+    }
+
+    /// Returns whether an atomic command has written nothing because one of its conditions does not hold.
+    pub fn is_condition_failed(&self) -> bool {
+        matches!(self, Error::Aborted(Abort { reason: AbortReason::ConditionFailed, .. }))
     }
 
     /// Returns the shard, address, attempt count and last cause, for the variants that carry them.

@@ -30,6 +30,7 @@ mod config;
 mod conns;
 mod diagnosis;
 mod error;
+pub mod lock;
 mod retry;
 mod sequence;
 mod session;

@@ -202,6 +202,9 @@ impl Session {
                 let request = self.map.refresh_for_call();
                 self.submit_map_call(request, min_epoch, times)
             }
+            Command::Sleep => {
+                self.calls.open(Payload::Other, Completion::Map(Err(Error::PLACEHOLDER)), 0, times, Cause::NotSent)
+            }
             Command::Stats => {
                 let id = self.calls.open(
                     Payload::Other,

@@ -1,9 +1,11 @@
 //! Atomic commands, and the single-key calls that are built on them.
 
 use super::{Client, results};
+#[cfg(doc)]
+use crate::StepResult;
 use crate::bytes::IntoBytes;
 use crate::{Abort, AbortReason, Action, CallOptions, Cause, Check, Commit, Condition, Error, Failure, Outcome};
-use crate::{Status, Step, StepResult, TtlChange, WriteAck};
+use crate::{Status, Step, TtlChange, WriteAck};
 use ringkv_session::Command;
 use ringkv_wire::command;
 use ringkv_wire::value::ttl_to_ms;
@@ -15,9 +17,9 @@ use std::time::Duration;
 /// earlier ones. A command has at most 1,024 conditions and steps, of which at most 256 get, append or change a TTL.
 #[derive(Clone, Debug)]
 #[must_use = "a command does nothing until it is committed"]
-pub struct Atomic {
-    client: Client,
-    command: command::Command,
+pub struct Atomic<C = Client> {
+    pub(crate) client: C,
+    pub(crate) command: command::Command,
 }
 
 /// The reason that a compare-and-set wrote nothing: the key was not in the expected state.
@@ -38,90 +40,97 @@ impl std::fmt::Display for Mismatch {
 
 impl std::error::Error for Mismatch {}
 
-impl Atomic {
+impl<C> Atomic<C> {
     /// Requires that `key` exists and has this `version`.
-    pub fn if_version(self, key: impl IntoBytes, version: u64) -> Atomic {
+    pub fn if_version(self, key: impl IntoBytes, version: u64) -> Self {
         self.check(key, Check::Version(version))
     }
 
     /// Requires that `key` exists and has this `value`, which is at most 64 KiB long.
-    pub fn if_value(self, key: impl IntoBytes, value: impl IntoBytes) -> Atomic {
+    pub fn if_value(self, key: impl IntoBytes, value: impl IntoBytes) -> Self {
         self.check(key, Check::Value(value.into_bytes()))
     }
 
     /// Requires that `key` does not exist. An expired key does not exist.
-    pub fn if_absent(self, key: impl IntoBytes) -> Atomic {
+    pub fn if_absent(self, key: impl IntoBytes) -> Self {
         self.check(key, Check::Absent)
     }
 
     /// Requires that `key` exists.
-    pub fn if_present(self, key: impl IntoBytes) -> Atomic {
+    pub fn if_present(self, key: impl IntoBytes) -> Self {
         self.check(key, Check::Present)
     }
 
     /// Reads `key`, whose value must be at most 64 KiB long. The result is a [`StepResult::Value`].
-    pub fn get(self, key: impl IntoBytes) -> Atomic {
+    pub fn get(self, key: impl IntoBytes) -> Self {
         self.act(key, Action::Get, TtlChange::Keep)
     }
 
     /// Sets `key` to `value`, and removes its TTL. The result is [`StepResult::Done`].
-    pub fn put(self, key: impl IntoBytes, value: impl IntoBytes) -> Atomic {
+    pub fn put(self, key: impl IntoBytes, value: impl IntoBytes) -> Self {
         self.act(key, Action::Put(value.into_bytes()), TtlChange::Clear)
     }
 
     /// Sets `key` to `value`, which expires after `ttl` (1 ms to 100 years). The result is [`StepResult::Done`].
-    pub fn put_with_ttl(self, key: impl IntoBytes, value: impl IntoBytes, ttl: Duration) -> Atomic {
+    pub fn put_with_ttl(self, key: impl IntoBytes, value: impl IntoBytes, ttl: Duration) -> Self {
         self.act(key, Action::Put(value.into_bytes()), TtlChange::Set(ttl_to_ms(ttl)))
     }
 
     /// Deletes `key`. The result is a [`StepResult::Changed`] that tells whether the key existed.
-    pub fn delete(self, key: impl IntoBytes) -> Atomic {
+    pub fn delete(self, key: impl IntoBytes) -> Self {
         self.act(key, Action::Delete, TtlChange::Keep)
     }
 
     /// Adds `delta` to `key`, as [`Client::increment`] does. The result is the sum, as a [`StepResult::Number`].
-    pub fn increment(self, key: impl IntoBytes, delta: i64) -> Atomic {
+    pub fn increment(self, key: impl IntoBytes, delta: i64) -> Self {
         self.act(key, Action::Increment(delta), TtlChange::Keep)
     }
 
     /// Appends to the value of `key`, which must be at most 64 KiB long before. An absent key counts as empty, and the
     /// TTL stays. The result is the new length in bytes, as a [`StepResult::Number`].
-    pub fn append(self, key: impl IntoBytes, suffix: impl IntoBytes) -> Atomic {
+    pub fn append(self, key: impl IntoBytes, suffix: impl IntoBytes) -> Self {
         self.act(key, Action::Append(suffix.into_bytes()), TtlChange::Keep)
     }
 
     /// Lets `key` expire after `ttl`, and gives it a new version. Its value must be at most 64 KiB long. The result is
     /// a [`StepResult::Changed`] that tells whether the key exists.
-    pub fn expire(self, key: impl IntoBytes, ttl: Duration) -> Atomic {
+    pub fn expire(self, key: impl IntoBytes, ttl: Duration) -> Self {
         self.act(key, Action::Touch, TtlChange::Set(ttl_to_ms(ttl)))
+    }
+
+    /// Like [`Atomic::expire`], but a key that already has a TTL keeps it, and its result is false.
+    pub fn expire_if_none(self, key: impl IntoBytes, ttl: Duration) -> Self {
+        self.act(key, Action::Touch, TtlChange::SetIfNone(ttl_to_ms(ttl)))
     }
 
     /// Removes the TTL of `key`, whose value must be at most 64 KiB long. The result is a [`StepResult::Changed`] that
     /// tells whether the key had a TTL.
-    pub fn persist(self, key: impl IntoBytes) -> Atomic {
+    pub fn persist(self, key: impl IntoBytes) -> Self {
         self.act(key, Action::Touch, TtlChange::Clear)
     }
 
-    /// Adds any condition.
-    pub fn condition(mut self, condition: Condition) -> Atomic {
+    /// Adds any condition, such as [`Lock::condition`](crate::Lock::condition).
+    pub fn condition(mut self, condition: Condition) -> Self {
         self.command.conditions.push(condition);
         self
     }
 
     /// Adds any step, such as a put that keeps the key's TTL.
-    pub fn step(mut self, step: Step) -> Atomic {
+    pub fn step(mut self, step: Step) -> Self {
         self.command.steps.push(step);
         self
     }
 
-    fn check(self, key: impl IntoBytes, check: Check) -> Atomic {
+    fn check(self, key: impl IntoBytes, check: Check) -> Self {
         self.condition(Condition { key: key.into_bytes(), check })
     }
 
-    fn act(self, key: impl IntoBytes, action: Action, ttl: TtlChange) -> Atomic {
+    fn act(self, key: impl IntoBytes, action: Action, ttl: TtlChange) -> Self {
         self.step(Step { key: key.into_bytes(), action, ttl })
     }
+}
 
+impl Atomic {
     /// Sends the command, and returns the new version of the written keys with one result per step.
     ///
     /// The command is linearizable. It is applied at most once, even if the client retries it internally (Raft
@@ -139,8 +148,7 @@ impl Atomic {
 
     /// Like [`Atomic::commit`], with a per-call timeout, or a [TTL](CallOptions::ttl) for the steps that set none.
     pub async fn commit_with(self, options: &CallOptions) -> Result<Commit, Error> {
-        let Atomic { client, command } = self;
-        results::atomic(client.submit(Command::Atomic { keyspace: client.keyspace, command }, options).await)
+        self.client.run_command(self.command, options).await
     }
 }
 
@@ -260,9 +268,41 @@ impl Client {
 
     /// Like [`Client::increment`], with a per-call timeout, or a [TTL](CallOptions::ttl) for a key that has none.
     pub async fn increment_with(&self, key: impl IntoBytes, delta: i64, options: &CallOptions) -> Result<i64, Error> {
-        match self.atomic().increment(key, delta).commit_with(options).await?.results[..] {
-            [StepResult::Number(sum)] => Ok(sum),
-            _ => Err(missing_result()),
-        }
+        self.atomic().increment(key, delta).commit_with(options).await?.number(0).ok_or_else(missing_result)
+    }
+
+    /// Deletes `key` if it has the `expected` version. The inner result tells whether the key was deleted.
+    ///
+    /// ```no_run
+    /// # async fn example(client: ringkv::Client) -> Result<(), ringkv::Error> {
+    /// if let Some(job) = client.get("job:7").await? {
+    ///     let is_mine = client.compare_and_delete("job:7", job.version).await?.is_ok();
+    /// }
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// # Errors
+    /// The errors of [`Client::delete`].
+    pub async fn compare_and_delete(
+        &self,
+        key: impl IntoBytes,
+        expected: u64,
+    ) -> Result<Result<WriteAck, Mismatch>, Error> {
+        self.compare_and_delete_with(key, expected, &CallOptions::DEFAULT).await
+    }
+
+    /// Like [`Client::compare_and_delete`], with a per-call timeout.
+    pub async fn compare_and_delete_with(
+        &self,
+        key: impl IntoBytes,
+        expected: u64,
+        options: &CallOptions,
+    ) -> Result<Result<WriteAck, Mismatch>, Error> {
+        let key = key.into_bytes();
+        written_or_mismatch(self.atomic().if_version(&key, expected).delete(key).commit_with(options).await)
+    }
+
+    pub(crate) async fn run_command(&self, command: command::Command, options: &CallOptions) -> Result<Commit, Error> {
+        results::atomic(self.submit(Command::Atomic { keyspace: self.keyspace, command }, options).await)
     }
 }

@@ -1,52 +1,229 @@
-//! The `get`, `put` and `del` subcommands.
+//! The subcommands that read and write single keys, and the arguments that they share with `atomic` and `lock`.
+
+mod atomic;
+mod lock;
+mod ttl;
 
 use std::io::{self, IsTerminal, Read, Write};
 use std::process::ExitCode;
 use std::time::Duration;
 
-use anyhow::{Context, anyhow};
-use ringkv::Client;
+use anyhow::{Context, anyhow, ensure};
+use clap::{Args, Subcommand};
 use ringkv::cli::Seeds;
+use ringkv::{Bytes, CallOptions, Client, IntoBytes, Value};
+use ringkv_wire::command::{Action, Check, Command, Condition, Step, TtlChange};
+use ringkv_wire::limits::VALUE_BYTES_MAX;
 use ringkv_wire::ring::topology::DEFAULT_KEYSPACE;
+use ringkv_wire::value::ttl_to_ms;
 use serde_json::json;
 
-use crate::ClusterArgs;
 use crate::output::print_result;
+use crate::{ClusterArgs, EXIT_REFUSED};
 
-/// The arguments that select a key.
-#[derive(Debug, clap::Args)]
-pub struct KeyArgs {
-    /// The key.
-    key: String,
-    /// The keyspace of the key.
+/// The subcommands that work on keys.
+#[derive(Debug, Subcommand)]
+pub enum KeyCommand {
+    /// Print the value of a key, and with --json its version and TTL. Exits with 1 if the key is absent.
+    Get(KeyArgs),
+    /// Set a key. Exits with 4 if a condition fails, and with 5 if the write may or may not have been applied.
+    Put(PutArgs),
+    /// Delete a key. Exits with 4 if a condition fails, and with 5 if the write may or may not have been applied.
+    #[command(visible_alias = "delete")]
+    Del {
+        #[command(flatten)]
+        key: KeyArgs,
+        #[command(flatten)]
+        conditions: Conditions,
+    },
+    /// Add to a counter, and print the sum. Exits with 1 if the value is not a number, or the sum overflows.
+    ///
+    /// A counter is a signed 64-bit number in decimal. An absent key counts as 0.
+    #[command(visible_alias = "incr")]
+    Increment(IncrementArgs),
+    /// Append to a value, and print its new length. An absent key is created, and a TTL stays.
+    Append {
+        #[command(flatten)]
+        key: KeyArgs,
+        /// Bytes to append; `-` reads them from standard input.
+        #[arg(allow_negative_numbers = true)]
+        value: String,
+    },
+    /// Set the TTL of a key. Exits with 1 if the key is absent.
+    Expire {
+        #[command(flatten)]
+        key: KeyArgs,
+        /// Time until the key expires, for example 500ms, 30s or 7d.
+        #[arg(allow_hyphen_values = true, value_parser = ttl::parse)]
+        ttl: Duration,
+    },
+    /// Remove the TTL of a key. Exits with 1 if the key is absent.
+    Persist(KeyArgs),
+    /// Print the time until a key expires. Exits with 1 if the key is absent.
+    Ttl(KeyArgs),
+    /// Check conditions and change several keys with one hash tag, all or nothing.
+    #[command(after_help = atomic::SYNTAX)]
+    Atomic(atomic::AtomicArgs),
+    /// Run a program while holding a lock.
+    ///
+    /// kvctl renews the lock while the program runs, and releases it afterwards. The program finds the fencing token
+    /// in $RINGKV_LOCK_TOKEN, and the value of the lock's key in $RINGKV_LOCK_OWNER. If the lock is lost, the program
+    /// gets SIGTERM, and SIGKILL after 5 s.
+    #[command(after_help = lock::EXIT_CODES)]
+    Lock(lock::LockArgs),
+}
+
+/// The arguments that select a keyspace of a cluster.
+#[derive(Debug, Args)]
+pub struct KeyspaceArgs {
+    /// The keyspace to use.
     #[arg(long, default_value = DEFAULT_KEYSPACE, value_name = "NAME")]
     keyspace: String,
     #[command(flatten)]
     pub(crate) cluster: ClusterArgs,
 }
 
-async fn connect(args: &KeyArgs) -> anyhow::Result<Client> {
-    let seeds = Seeds::from_flag_or_env(&args.cluster.seeds);
-    let builder = Client::builder().seeds(seeds.addresses()).keyspace(args.keyspace.as_str());
-    let mut builder = builder.connect_timeout(args.cluster.timeout());
-    if let Some(timeout_ms) = args.cluster.timeout_ms {
-        builder = builder.call_timeout(Duration::from_millis(timeout_ms.into()));
-    }
-    let client = builder.connect().await;
-    client.map_err(|error| anyhow!(seeds.explain(&error)))
+/// The arguments that select a key.
+#[derive(Debug, Args)]
+pub struct KeyArgs {
+    /// The key.
+    key: String,
+    #[command(flatten)]
+    target: KeyspaceArgs,
 }
 
-/// Prints a key's value, or returns exit code 1 if the key is absent. A newline is added only on a terminal.
-///
-/// In JSON, a value that is not UTF-8 is an array of bytes.
-pub async fn get(args: KeyArgs) -> anyhow::Result<ExitCode> {
-    let Some(value) = connect(&args).await?.get(args.key).await? else {
-        ringkv_process::errln!("kvctl: key not found");
-        return Ok(ExitCode::from(1));
-    };
-    if args.cluster.json {
-        let text = str::from_utf8(&value.value).map_or_else(|_| json!(&value.value[..]), |text| json!(text));
-        crate::print_or_exit(json!({"value": text, "version": value.version}));
+/// The conditions that `put` and `del` share.
+#[derive(Debug, Args)]
+pub struct Conditions {
+    /// Write only if the key has this version, which `get --json` shows.
+    #[arg(long, value_name = "VERSION", allow_negative_numbers = true, value_parser = parse_version)]
+    if_version: Option<u64>,
+    /// Write only if the key has this value.
+    #[arg(long, value_name = "VALUE", allow_negative_numbers = true)]
+    if_value: Option<String>,
+}
+
+/// The arguments of `kvctl put`.
+#[derive(Debug, Args)]
+pub struct PutArgs {
+    #[command(flatten)]
+    key: KeyArgs,
+    /// Value to store; `-` reads it from standard input.
+    #[arg(allow_negative_numbers = true)]
+    value: String,
+    /// Time until the key expires, for example 500ms, 30s or 7d [default: never, even if the key had a TTL].
+    #[arg(long, value_name = "DURATION", allow_hyphen_values = true, value_parser = ttl::parse)]
+    ttl: Option<Duration>,
+    /// Write only if the key is absent.
+    #[arg(long, conflicts_with_all = ["if_version", "if_value"])]
+    if_absent: bool,
+    #[command(flatten)]
+    conditions: Conditions,
+}
+
+/// The arguments of `kvctl increment`.
+#[derive(Debug, Args)]
+pub struct IncrementArgs {
+    #[command(flatten)]
+    key: KeyArgs,
+    /// The number to add. It may be negative.
+    #[arg(default_value = "1", allow_negative_numbers = true, value_parser = parse_amount)]
+    amount: i64,
+    /// Give the counter this TTL if it has none, for example 60s [default: the TTL stays as it is].
+    #[arg(long, value_name = "DURATION", allow_hyphen_values = true, value_parser = ttl::parse)]
+    ttl: Option<Duration>,
+}
+
+impl KeyCommand {
+    pub fn target(&self) -> &KeyspaceArgs {
+        match self {
+            KeyCommand::Get(key)
+            | KeyCommand::Put(PutArgs { key, .. })
+            | KeyCommand::Del { key, .. }
+            | KeyCommand::Increment(IncrementArgs { key, .. })
+            | KeyCommand::Append { key, .. }
+            | KeyCommand::Expire { key, .. }
+            | KeyCommand::Persist(key)
+            | KeyCommand::Ttl(key)
+            | KeyCommand::Lock(lock::LockArgs { key, .. }) => &key.target,
+            KeyCommand::Atomic(args) => &args.target,
+        }
+    }
+
+    pub async fn run(self) -> anyhow::Result<ExitCode> {
+        match self {
+            KeyCommand::Get(key) => get(key).await,
+            KeyCommand::Put(args) => put(args).await,
+            KeyCommand::Del { key, conditions } => delete(key, conditions).await,
+            KeyCommand::Increment(args) => increment(args).await,
+            KeyCommand::Append { key, value } => append(key, value).await,
+            KeyCommand::Expire { key, ttl } => ttl::expire(key, ttl).await,
+            KeyCommand::Persist(key) => ttl::persist(key).await,
+            KeyCommand::Ttl(key) => ttl::show(key).await,
+            KeyCommand::Atomic(args) => atomic::run(args).await,
+            KeyCommand::Lock(args) => lock::run(args).await,
+        }
+    }
+}
+
+impl KeyspaceArgs {
+    pub async fn connect(&self) -> anyhow::Result<Client> {
+        let seeds = Seeds::from_flag_or_env(&self.cluster.seeds);
+        let builder = Client::builder().seeds(seeds.addresses()).keyspace(self.keyspace.as_str());
+        let mut builder = builder.connect_timeout(self.cluster.timeout());
+        if let Some(timeout_ms) = self.cluster.timeout_ms {
+            builder = builder.call_timeout(Duration::from_millis(timeout_ms.into()));
+        }
+        let client = builder.connect().await;
+        client.map_err(|error| anyhow!(seeds.explain(&error)))
+    }
+}
+
+impl Conditions {
+    fn of(self, key: &str) -> Vec<Condition> {
+        let checks = [self.if_version.map(Check::Version), self.if_value.map(|value| Check::Value(value.into()))];
+        checks.into_iter().flatten().map(|check| Condition { key: IntoBytes::into_bytes(key), check }).collect()
+    }
+}
+
+fn parse_version(text: &str) -> Result<u64, String> {
+    text.parse().map_err(|_| "a version is a positive whole number; `kvctl get --json` shows it".to_owned())
+}
+
+fn parse_amount(text: &str) -> Result<i64, String> {
+    text.parse().map_err(|_| format!("expected a whole number from {} to {}", i64::MIN, i64::MAX))
+}
+
+/// Returns the bytes of a value argument. The value `-` is read from standard input.
+fn read_value(argument: String) -> anyhow::Result<Bytes> {
+    if argument != "-" {
+        return Ok(argument.into());
+    }
+    let (mut input, mut bytes) = (io::stdin().lock().take(VALUE_BYTES_MAX as u64 + 1), Vec::new());
+    input.read_to_end(&mut bytes).context("cannot read the value from standard input")?;
+    ensure!(
+        bytes.len() <= VALUE_BYTES_MAX,
+        "standard input is too long; values must be at most {VALUE_BYTES_MAX} bytes"
+    );
+    Ok(bytes.into())
+}
+
+fn not_found() -> ExitCode {
+    ringkv_process::errln!("kvctl: key not found");
+    ExitCode::from(EXIT_REFUSED)
+}
+
+/// Returns a value with its version and TTL. A value that is not UTF-8 is an array of bytes.
+fn value_json(value: &Value) -> serde_json::Value {
+    let text = str::from_utf8(value).map_or_else(|_| json!(value[..]), |text| json!(text));
+    json!({"value": text, "version": value.version, "ttl_ms": value.ttl.map(ttl_to_ms)})
+}
+
+/// Prints a key's value. A newline is added only on a terminal.
+async fn get(args: KeyArgs) -> anyhow::Result<ExitCode> {
+    let Some(value) = args.target.connect().await?.get(args.key).await? else { return Ok(not_found()) };
+    if args.target.cluster.json {
+        crate::print_or_exit(value_json(&value));
         return Ok(ExitCode::SUCCESS);
     }
     let mut out = io::stdout().lock();
@@ -57,24 +234,49 @@ pub async fn get(args: KeyArgs) -> anyhow::Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Sets a key. The value `-` is read from standard input.
-pub async fn put(args: KeyArgs, value: String) -> anyhow::Result<ExitCode> {
-    let value = match value.as_str() {
-        "-" => {
-            let mut bytes = Vec::new();
-            io::stdin().lock().read_to_end(&mut bytes).context("cannot read the value from standard input")?;
-            bytes
-        }
-        _ => value.into_bytes(),
+async fn put(args: PutArgs) -> anyhow::Result<ExitCode> {
+    let (KeyArgs { key, target }, value) = (args.key, read_value(args.value)?);
+    let mut conditions = args.conditions.of(&key);
+    conditions.extend(args.if_absent.then(|| Condition { key: key.clone().into(), check: Check::Absent }));
+    let client = target.connect().await?;
+    let version = if conditions.is_empty() {
+        let options = args.ttl.map_or(CallOptions::new(), |ttl| CallOptions::new().ttl(ttl));
+        client.put_with(key, value, &options).await?.version
+    } else {
+        let ttl = args.ttl.map_or(TtlChange::Clear, |ttl| TtlChange::Set(ttl_to_ms(ttl)));
+        let steps = vec![Step { key: key.into(), action: Action::Put(value), ttl }];
+        atomic::commit(&client, &Command { conditions, steps }, &target.cluster).await?.version
     };
-    let version = connect(&args).await?.put(args.key, value).await?.version;
-    print_result(&args.cluster, json!({ "version": version }), format!("written, version {version}"));
+    print_result(&target.cluster, json!({ "version": version }), format!("written, version {version}"));
     Ok(ExitCode::SUCCESS)
 }
 
-/// Deletes a key.
-pub async fn delete(args: KeyArgs) -> anyhow::Result<ExitCode> {
-    let version = connect(&args).await?.delete(args.key).await?.version;
-    print_result(&args.cluster, json!({ "version": version }), format!("deleted, version {version}"));
+async fn delete(KeyArgs { key, target }: KeyArgs, conditions: Conditions) -> anyhow::Result<ExitCode> {
+    let (client, conditions) = (target.connect().await?, conditions.of(&key));
+    let version = if conditions.is_empty() {
+        client.delete(key).await?.version
+    } else {
+        let steps = vec![Step { key: key.into(), action: Action::Delete, ttl: TtlChange::Keep }];
+        atomic::commit(&client, &Command { conditions, steps }, &target.cluster).await?.version
+    };
+    print_result(&target.cluster, json!({ "version": version }), format!("deleted, version {version}"));
+    Ok(ExitCode::SUCCESS)
+}
+
+async fn increment(args: IncrementArgs) -> anyhow::Result<ExitCode> {
+    let KeyArgs { key, target } = args.key;
+    let ttl = args.ttl.map_or(TtlChange::Keep, |ttl| TtlChange::SetIfNone(ttl_to_ms(ttl)));
+    let steps = vec![Step { key: key.into(), action: Action::Increment(args.amount), ttl }];
+    let command = Command { conditions: Vec::new(), steps };
+    let commit = atomic::commit(&target.connect().await?, &command, &target.cluster).await?;
+    let sum = commit.number(0).context("the reply has no sum")?;
+    print_result(&target.cluster, json!({ "value": sum, "version": commit.version }), sum);
+    Ok(ExitCode::SUCCESS)
+}
+
+async fn append(KeyArgs { key, target }: KeyArgs, value: String) -> anyhow::Result<ExitCode> {
+    let value = read_value(value)?;
+    let length = target.connect().await?.append(key, value).await?;
+    print_result(&target.cluster, json!({ "length": length }), format!("appended, length {length}"));
     Ok(ExitCode::SUCCESS)
 }

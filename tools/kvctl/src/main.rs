@@ -34,6 +34,8 @@ const EXIT_REFUSED: u8 = 1;
 const EXIT_FAILED: u8 = 2;
 /// Exit code of a wait that ended before the moves did.
 const EXIT_UNFINISHED: u8 = 3;
+/// Exit code of a write whose condition failed. Nothing has changed.
+const EXIT_CONDITION_FAILED: u8 = 4;
 /// Exit code of a command or write that may or may not have been applied.
 const EXIT_UNKNOWN: u8 = 5;
 /// Exit code after Ctrl-C, as in a shell.
@@ -45,6 +47,7 @@ Exit codes, unless a command's help says otherwise:
   1    refused; nothing has changed
   2    invalid arguments, or the cluster cannot be reached; nothing has changed
   3    the wait ended before the moves did; they go on
+  4    a condition failed; nothing has changed
   5    outcome unknown: the command may or may not have been applied
   130  a wait was interrupted with Ctrl-C; the moves go on";
 
@@ -65,18 +68,8 @@ enum Command {
     /// replicas, and verifies every acknowledged write. Exit code: 0 if all checks pass, 1 if one fails, 2 if the demo
     /// cannot run.
     Demo(demo::DemoArgs),
-    /// Print the value of a key. Exits with 1 if the key is absent.
-    Get(kv::KeyArgs),
-    /// Set a key. Exits with 5 if the write may or may not have been applied.
-    Put {
-        #[command(flatten)]
-        key: kv::KeyArgs,
-        /// Value to store; `-` reads it from standard input.
-        value: String,
-    },
-    /// Delete a key. Exits with 5 if the write may or may not have been applied.
-    #[command(visible_alias = "delete")]
-    Del(kv::KeyArgs),
+    #[command(flatten)]
+    Key(kv::KeyCommand),
     /// Show the health of the shards, stores and meta group, with the cause of each problem and its remedy.
     ///
     /// A move, a drain, paused moves and a down node without replicas are reported, but are no faults.
@@ -155,7 +148,7 @@ impl Command {
     /// Returns the connection options, unless the command works without a running cluster.
     fn cluster_args(&self) -> Option<&ClusterArgs> {
         match self {
-            Command::Get(key) | Command::Put { key, .. } | Command::Del(key) => Some(&key.cluster),
+            Command::Key(command) => Some(&command.target().cluster),
             Command::Status { cluster, .. }
             | Command::Ring(cluster)
             | Command::Cluster(Group { cluster, .. })
@@ -205,6 +198,8 @@ fn exit_code(error: &anyhow::Error) -> u8 {
     match (error.downcast_ref::<AdminError>(), error.downcast_ref::<ringkv::Error>()) {
         (Some(AdminError::Refused(_)), _) => EXIT_REFUSED,
         (Some(AdminError::OutcomeUnknown(_)), _) => EXIT_UNKNOWN,
+        (_, Some(error)) if error.is_condition_failed() => EXIT_CONDITION_FAILED,
+        (_, Some(ringkv::Error::Aborted(_) | ringkv::Error::Contended)) => EXIT_REFUSED,
         (_, Some(error)) if error.outcome() == Outcome::Unknown => EXIT_UNKNOWN,
         _ => EXIT_FAILED,
     }
@@ -217,9 +212,7 @@ async fn run(command: Command) -> anyhow::Result<ExitCode> {
     match command {
         // The demo has its own exit codes, so its error must not keep the type that `exit_code` looks for.
         Command::Demo(args) => demo::run(args).await.map_err(|error| anyhow::anyhow!("{error:#}")),
-        Command::Get(key) => kv::get(key).await,
-        Command::Put { key, value } => kv::put(key, value).await,
-        Command::Del(key) => kv::delete(key).await,
+        Command::Key(command) => command.run().await,
         Command::Status { cluster, sections } => status::show(&cluster, &sections).await,
         Command::Ring(cluster) => ring::show(&cluster).await,
         Command::Cluster(Group { command, cluster }) => cluster::run(command, &cluster).await,

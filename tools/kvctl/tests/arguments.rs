@@ -18,6 +18,18 @@ fn invalid_arguments_exit_with_2_and_an_explanation() {
         (vec!["demo", "--input", "no-such-file.tsv"], "no-such-file.tsv"),
         (vec!["demo", "--io-backend", "windows"], "invalid value 'windows'"),
         (vec!["get", "--seeds", "127.0.0.1", "key"], "invalid value '127.0.0.1'"),
+        (vec!["put", "key", "1", "--ttl", "-5s"], "cannot be negative"),
+        (vec!["put", "key", "1", "--ttl", "0s"], "1ms to 100years"),
+        (vec!["put", "key", "1", "--ttl", "10"], "unit"),
+        (vec!["put", "key", "1", "--if-version", "-1"], "a version is a positive whole number"),
+        (vec!["put", "key", "1", "--if-version", "1", "--if-absent"], "cannot be used with"),
+        (vec!["expire", "key", "-1s"], "cannot be negative"),
+        (vec!["expire", "key", "101years"], "1ms to 100years"),
+        (vec!["increment", "key", "1.5"], "expected a whole number"),
+        (vec!["atomic", "put", "key"], "`put` lacks its value"),
+        (vec!["atomic", "set", "key", "1"], "`set` is not a condition or a step"),
+        (vec!["atomic", "get", "key", "if-absent", "key"], "put all conditions first"),
+        (vec!["lock", "key"], "<COMMAND>"),
         (vec!["fly"], "unrecognized subcommand"),
     ] {
         let output = kvctl(&args);

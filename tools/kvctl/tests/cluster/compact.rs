@@ -1,18 +1,6 @@
 //! Tests of `kvctl compact`.
 
-use std::path::Path;
-
-use crate::harness::{Cluster, column};
-
-/// Returns the total size of the tables under `dir`.
-fn table_bytes(dir: &Path) -> u64 {
-    let bytes = |entry: std::fs::DirEntry| match entry.metadata() {
-        Ok(metadata) if metadata.is_dir() => table_bytes(&entry.path()),
-        Ok(metadata) if entry.path().extension().is_some_and(|extension| extension == "sst") => metadata.len(),
-        _ => 0,
-    };
-    std::fs::read_dir(dir).unwrap().flatten().map(bytes).sum()
-}
+use crate::harness::{Cluster, column, table_bytes};
 
 #[test]
 fn compact_reaches_every_replica_and_names_the_nodes_that_are_down() {

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use serde_json::Value;
 
 /// The time after which a test gives up waiting.
-const PATIENCE: Duration = Duration::from_secs(60);
+pub const PATIENCE: Duration = Duration::from_secs(60);
 
 /// Nodes that are named `db1`, `db2` and so on. Dropping the cluster kills them.
 pub struct Cluster {
@@ -63,6 +63,11 @@ impl Cluster {
 
     fn seeds(&self) -> String {
         (1..=self.founders).map(|node| self.address(node)).collect::<Vec<_>>().join(",")
+    }
+
+    /// Returns the builder of a client that waits long enough for a slow machine.
+    pub fn client_builder(&self) -> ringkv::Builder {
+        ringkv::Client::builder().seeds(self.seeds().split(',')).connect_timeout(PATIENCE).call_timeout(PATIENCE)
     }
 
     pub fn data_dir(&self, node: u16) -> PathBuf {
@@ -189,4 +194,24 @@ impl Drop for Cluster {
 /// Returns one field of each object in an array.
 pub fn column(objects: &Value, field: &str) -> Vec<Value> {
     objects.as_array().into_iter().flatten().map(|object| object[field].clone()).collect()
+}
+
+/// Returns the total size of the tables under `dir`.
+pub fn table_bytes(dir: &Path) -> u64 {
+    let bytes = |entry: std::fs::DirEntry| match entry.metadata() {
+        Ok(metadata) if metadata.is_dir() => table_bytes(&entry.path()),
+        Ok(metadata) if entry.path().extension().is_some_and(|extension| extension == "sst") => metadata.len(),
+        _ => 0,
+    };
+    std::fs::read_dir(dir).unwrap().flatten().map(bytes).sum()
+}
+
+/// Repeats `is_done` until it returns true.
+#[track_caller]
+pub fn eventually(what: &str, mut is_done: impl FnMut() -> bool) {
+    let start = Instant::now();
+    while !is_done() {
+        assert!(start.elapsed() < PATIENCE, "timed out waiting until {what}");
+        std::thread::sleep(Duration::from_millis(20));
+    }
 }

@@ -14,7 +14,7 @@ fn keyspaces_are_created_used_and_dropped_on_a_single_node() {
 
     assert_eq!(cluster.json("keyspace create users --routing prefix::")["keyspace"]["routing"], "prefix::");
     let version = cluster.json("put --keyspace users key 10")["version"].clone();
-    assert_eq!(cluster.json("get --keyspace users key"), json!({"value": "10", "version": version}));
+    assert_eq!(cluster.json("get --keyspace users key"), json!({"value": "10", "version": version, "ttl_ms": null}));
     cluster.fails("get key", 1, &["not found"]);
     cluster.fails("get --keyspace nothing key", 2, &["does not exist"]);
 

@@ -3,6 +3,8 @@
 #![expect(clippy::unwrap_used, reason = "test code: a panic fails the test")]
 
 mod compact;
+mod data_api;
+mod examples;
 mod founding;
 mod harness;
 mod health;

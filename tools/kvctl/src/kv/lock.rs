@@ -1,0 +1,188 @@
+//! `kvctl lock`: runs a program while it holds and renews a lock.
+
+use std::ffi::OsString;
+use std::io::{self, IsTerminal};
+use std::os::unix::process::ExitStatusExt;
+use std::pin::pin;
+use std::process::{ExitCode, ExitStatus};
+use std::time::Duration;
+
+use anyhow::Context;
+use clap::Args;
+use ringkv::{CallOptions, Client, Error, Lock};
+use ringkv_process::errln;
+use rustix::process::{Pid, Signal, kill_process, kill_process_group, set_parent_process_death_signal};
+use serde_json::json;
+use tokio::process::{Child, Command};
+use tokio::signal::unix::{self, SignalKind};
+
+use super::{KeyArgs, ttl};
+use crate::{EXIT_CONDITION_FAILED, EXIT_FAILED};
+
+const EXIT_LOCK_LOST: u8 = 6;
+/// The exit codes of a shell for a program that cannot be executed, and for one that does not exist.
+const EXIT_CANNOT_RUN: u8 = 126;
+const EXIT_NOT_FOUND: u8 = 127;
+
+pub const EXIT_CODES: &str = "\
+Exit codes: that of the program, or 128 plus the signal that ended it. Otherwise:
+  2         invalid arguments, or the cluster cannot be reached; the program did not run
+  4         another owner held the lock until the end of --wait; the program did not run
+  6         the lock was lost while the program ran
+  126, 127  the program cannot be executed, or does not exist";
+
+/// The time between SIGTERM and SIGKILL after the lock is lost.
+const STOP_GRACE: Duration = Duration::from_secs(5);
+
+/// The arguments of `kvctl lock`.
+#[derive(Debug, Args)]
+pub struct LockArgs {
+    #[command(flatten)]
+    pub key: KeyArgs,
+    /// Time for which the lock outlives a crash of kvctl. Choose several seconds, so that it survives a failover.
+    #[arg(long, default_value = "10s", value_name = "DURATION", allow_hyphen_values = true, value_parser = ttl::parse)]
+    ttl: Duration,
+    /// Give up if the lock is still held after this time; 0s tries once [default: no limit].
+    #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
+    wait: Option<Duration>,
+    /// The program and its arguments.
+    #[arg(last = true, required = true, value_name = "COMMAND")]
+    command: Vec<OsString>,
+}
+
+/// The signals that would end kvctl. It passes them on to the program, and then releases the lock as usual.
+struct Signals([unix::Signal; 4]);
+
+impl Signals {
+    fn listen() -> io::Result<Signals> {
+        let kinds = [SignalKind::interrupt(), SignalKind::quit(), SignalKind::terminate(), SignalKind::hangup()];
+        let [interrupt, quit, terminate, hangup] = kinds.map(unix::signal);
+        Ok(Signals([interrupt?, quit?, terminate?, hangup?]))
+    }
+
+    async fn next(&mut self) -> Signal {
+        let [interrupt, quit, terminate, hangup] = &mut self.0;
+        tokio::select! {
+            _ = interrupt.recv() => Signal::INT,
+            _ = quit.recv() => Signal::QUIT,
+            _ = terminate.recv() => Signal::TERM,
+            _ = hangup.recv() => Signal::HUP,
+        }
+    }
+}
+
+/// The running program.
+struct Program {
+    child: Child,
+    /// The program's own process group, through which signals also reach its children. A program on a terminal stays in
+    /// kvctl's group, because another group could not read from the terminal.
+    group: Option<Pid>,
+}
+
+impl Program {
+    fn start(words: &[OsString], lock: &Lock) -> io::Result<Program> {
+        let (program, arguments) = words.split_first().ok_or(io::ErrorKind::NotFound)?;
+        let (mut command, has_own_group) = (Command::new(program), !io::stdin().is_terminal());
+        command.args(arguments).env("RINGKV_LOCK_TOKEN", lock.token().to_string());
+        command.env("RINGKV_LOCK_OWNER", &*String::from_utf8_lossy(lock.owner()));
+        if has_own_group {
+            command.process_group(0);
+        }
+        // Nothing renews the lock after kvctl is killed, so the program must not outlive it.
+        // SAFETY: the closure makes one system call, and neither allocates nor locks.
+        unsafe { command.pre_exec(|| Ok(set_parent_process_death_signal(Some(Signal::KILL))?)) };
+        let child = command.spawn()?;
+        Ok(Program { group: pid(&child).filter(|_| has_own_group), child })
+    }
+
+    fn signal(&self, signal: Signal) {
+        let _already_exited = match (self.group, pid(&self.child)) {
+            (Some(group), _) => kill_process_group(group, signal),
+            // The terminal sends these to the program too.
+            (None, Some(pid)) if signal != Signal::INT && signal != Signal::QUIT => kill_process(pid, signal),
+            (None, _) => Ok(()),
+        };
+    }
+
+    async fn stop(&mut self) {
+        self.signal(Signal::TERM);
+        let _ = tokio::time::timeout(STOP_GRACE, self.child.wait()).await;
+        self.signal(Signal::KILL);
+        let _ = self.child.wait().await;
+    }
+}
+
+fn pid(child: &Child) -> Option<Pid> {
+    Pid::from_raw(child.id()?.try_into().ok()?)
+}
+
+pub async fn run(args: LockArgs) -> anyhow::Result<ExitCode> {
+    let (client, key) = (args.key.target.connect().await?, &args.key.key);
+    let lock = match acquire(&client, &args).await {
+        Ok(lock) => lock,
+        Err(error) => {
+            errln!("kvctl: cannot lock {key}: {error}");
+            return Ok(ExitCode::from(if error == Error::LockHeld { EXIT_CONDITION_FAILED } else { EXIT_FAILED }));
+        }
+    };
+    let signals = Signals::listen().context("cannot install signal handlers")?;
+    if args.key.target.cluster.json {
+        // Standard output belongs to the program.
+        errln!("{}", json!({"key": key, "token": lock.token(), "owner": String::from_utf8_lossy(lock.owner())}));
+    }
+    let code = match Program::start(&args.command, &lock) {
+        Ok(program) => match supervise(program, &lock, signals, key).await? {
+            Some(status) => status.code().or(status.signal().map(|signal| 128 + signal)).unwrap_or(1) as u8,
+            None => return Ok(ExitCode::from(EXIT_LOCK_LOST)),
+        },
+        Err(error) => {
+            errln!("kvctl: cannot run {}: {error}", args.command[0].display());
+            if error.kind() == io::ErrorKind::NotFound { EXIT_NOT_FOUND } else { EXIT_CANNOT_RUN }
+        }
+    };
+    match lock.release().await {
+        Ok(()) => {}
+        Err(Error::LockLost) => {
+            errln!("kvctl: lost the lock {key} before the program ended with code {code}");
+            return Ok(ExitCode::from(EXIT_LOCK_LOST));
+        }
+        Err(error) => errln!("kvctl: cannot release the lock {key}, so it stays until its TTL ends: {error}"),
+    }
+    Ok(ExitCode::from(code))
+}
+
+async fn acquire(client: &Client, args: &LockArgs) -> Result<Lock, Error> {
+    // The first attempt has the usual timeout, so that an unavailable shard is reported even without `--wait`.
+    if let Some(lock) = client.try_lock(&args.key.key, args.ttl).await? {
+        return Ok(lock);
+    }
+    if args.wait == Some(Duration::ZERO) {
+        return Err(Error::LockHeld);
+    }
+    if !args.key.target.cluster.json {
+        errln!("kvctl: waiting for the lock {}", args.key.key);
+    }
+    client.lock_with(&args.key.key, args.ttl, &CallOptions::new().timeout(args.wait.unwrap_or(Duration::MAX))).await
+}
+
+/// Renews the lock until the program ends. Returns `None` after it has stopped the program, because the lock is lost.
+async fn supervise(
+    mut program: Program,
+    lock: &Lock,
+    mut signals: Signals,
+    key: &str,
+) -> io::Result<Option<ExitStatus>> {
+    let mut renewals = pin!(lock.keep_alive());
+    loop {
+        tokio::select! {
+            status = program.child.wait() => return status.map(Some),
+            signal = signals.next() => program.signal(signal),
+            error = &mut renewals => {
+                // The message comes second, because a write to standard error can block.
+                program.stop().await;
+                errln!("kvctl: stopped the program, because the lock {key} was not renewed: {error}");
+                return Ok(None);
+            }
+        }
+    }
+}

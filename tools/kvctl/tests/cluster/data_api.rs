@@ -1,0 +1,87 @@
+//! Commands, TTLs and locks, through both clients and kvctl. The checks share one cluster, which saves CPU time.
+
+mod cli;
+mod commands;
+mod failover;
+mod locks;
+
+use std::time::Duration;
+
+use ringkv::CallOptions;
+use ringkv::blocking::Client;
+
+use crate::harness::{Cluster, eventually, table_bytes};
+
+/// A TTL that no test outlasts.
+const HOUR: Duration = Duration::from_secs(3600);
+/// A TTL whose end a test waits for.
+const MOMENT: Duration = Duration::from_millis(50);
+
+fn with_ttl(ttl: Duration) -> CallOptions {
+    CallOptions::new().ttl(ttl)
+}
+
+#[test]
+fn commands_ttls_locks_and_examples_work_on_three_nodes() {
+    let mut cluster = Cluster::founded(3, "");
+    // These keyspaces share a pool with a single shard.
+    for (name, routing) in [("tag", "hash-tag"), ("prefix", "prefix:/"), ("whole", "whole")] {
+        cluster.ok(&format!("keyspace create {name} --shards 1 --routing {routing}"));
+    }
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    runtime.block_on(async {
+        let client = cluster.client_builder().connect().await.unwrap();
+        crate::examples::run_all(&client).await;
+        commands::concurrent_increments_are_exact_and_share_entries(&client).await;
+        commands::concurrent_updates_lose_no_write(&client).await;
+        locks::holders_exclude_each_other(&client).await;
+        locks::dropped_and_cancelled_locks_are_released(&client).await;
+    });
+    let client = Client::connect(cluster.client_builder()).unwrap();
+    commands::conditions_compare_versions(&client);
+    commands::bad_input_gets_a_typed_error_and_writes_nothing(&client);
+    commands::keys_need_one_routed_part_even_on_one_shard(&client);
+    commands::ttl_and_append_work_for_values_of_any_size(&client);
+    locks::blocking_lock_is_renewed_released_and_lost(&client);
+    cli::key_commands_report_their_outcome(&cluster);
+    cli::atomic_applies_all_steps_or_none(&cluster);
+    cli::lock_runs_a_program(&cluster, &client);
+    cli::lock_is_renewed_and_its_loss_stops_the_program(&cluster, &client);
+    failover::increments_and_ttls_survive_a_failover_and_a_restart(&mut cluster);
+}
+
+/// Starts one node whose tables hold 4 MB of values, which have just expired.
+fn node_with_expired_tables() -> Cluster {
+    let cluster = Cluster::founded(1, "--replicas 1");
+    let client = Client::connect(cluster.client_builder()).unwrap();
+    client.put("lasting", "1").unwrap();
+    // On a slow machine the values may expire before they are flushed, so each try has a longer TTL.
+    let mut ttl = Duration::from_secs(1);
+    eventually("the tables hold the values", || {
+        ttl *= 2;
+        let value = || std::iter::repeat_with(rand::random::<[u8; 32]>).take(1_250).flatten().collect::<Vec<u8>>();
+        let pairs: Vec<_> = (0..100).map(|key| (format!("{{expiring}}{key}"), value())).collect();
+        assert!(client.put_many_with(pairs, &with_ttl(ttl)).iter().all(Result::is_ok));
+        cluster.ok("compact");
+        table_bytes(&cluster.data_dir(1)) > 3_000_000
+    });
+    // A read of an expired key would advance the log time for the store.
+    std::thread::sleep(ttl);
+    cluster
+}
+
+#[test]
+fn compact_frees_expired_values() {
+    let cluster = node_with_expired_tables();
+    cluster.ok("compact");
+    eventually("the tables are deleted", || table_bytes(&cluster.data_dir(1)) < 200_000);
+    assert_eq!(cluster.ok("get lasting"), "1");
+}
+
+#[test]
+#[ignore = "waits until the store has been idle for 20 s; .ci/long runs it"]
+fn idle_store_frees_expired_values() {
+    let cluster = node_with_expired_tables();
+    eventually("the tables are deleted", || table_bytes(&cluster.data_dir(1)) < 200_000);
+    assert_eq!(cluster.ok("get lasting"), "1");
+}

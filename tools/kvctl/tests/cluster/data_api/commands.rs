@@ -1,0 +1,147 @@
+//! Atomic commands and the calls that are built on them.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use ringkv::blocking::Client;
+use ringkv::{AbortReason, Advice, CallOptions, Error, Outcome, Ttl, Value};
+
+use super::{HOUR, MOMENT, with_ttl};
+use crate::harness::eventually;
+
+pub async fn concurrent_increments_are_exact_and_share_entries(client: &ringkv::Client) {
+    const CALLERS: usize = 64;
+    const ROUNDS: usize = 20;
+    let caller = async |_| {
+        let mut commits = Vec::new();
+        for _ in 0..ROUNDS {
+            commits.push(client.atomic().increment("hits", 1).commit().await.unwrap());
+        }
+        commits
+    };
+    let commits = join_all((0..CALLERS).map(caller)).await.concat();
+    let sums: BTreeSet<i64> = commits.iter().map(|commit| commit.number(0).unwrap()).collect();
+    assert!(sums.into_iter().eq(1..=(CALLERS * ROUNDS) as i64));
+    let entries: BTreeSet<u64> = commits.iter().map(|commit| ringkv_wire::version::index_of(commit.version)).collect();
+    assert!(commits.len() >= 8 * entries.len(), "{} commands took {} entries", commits.len(), entries.len());
+}
+
+pub async fn concurrent_updates_lose_no_write(client: &ringkv::Client) {
+    let push = |byte: u8| client.update("list", move |old| Some([old.map_or(&[][..], |old| old), &[byte]].concat()));
+    assert!(join_all((0..16).map(push)).await.into_iter().all(|ack| ack.unwrap().is_some()));
+    let mut list = client.get("list").await.unwrap().unwrap().to_vec();
+    list.sort_unstable();
+    assert!(list.into_iter().eq(0..16));
+}
+
+pub fn conditions_compare_versions(client: &Client) {
+    let first = client.put_if_absent_with("cas", "1", &with_ttl(HOUR)).unwrap().unwrap().version;
+    assert_eq!(client.put_if_absent("cas", "2").unwrap().unwrap_err().current_version, Some(first));
+    assert_eq!(client.update("cas", |_| None::<&str>), Ok(None));
+    // The closure may use the client. Its first call here causes a conflict, so it runs again.
+    let mut seen = Vec::new();
+    let second = client.update("cas", |old| {
+        seen.push(old.unwrap().value.clone());
+        if seen.len() == 1 {
+            assert_eq!(client.increment("cas", -6), Ok(-5));
+        }
+        Some("2")
+    });
+    assert_eq!(seen, ["1", "-5"]);
+    assert!(client.ttl("cas").unwrap().remaining().is_some(), "increment and update keep the TTL");
+
+    let second = second.unwrap().unwrap().version;
+    assert!(client.compare_and_set("cas", Some(first), "3").unwrap().is_err());
+    let third = client.compare_and_set("cas", Some(second), "3").unwrap().unwrap().version;
+    assert_eq!(client.ttl("cas"), Ok(Ttl::Never));
+    assert_eq!(client.compare_and_delete("cas", second).unwrap().unwrap_err().current_version, Some(third));
+    assert!(client.compare_and_delete("cas", third).unwrap().is_ok());
+    assert_eq!(client.compare_and_delete("cas", third).unwrap().unwrap_err().current_version, None);
+
+    let overtaken = |_: Option<&Value>| client.put("cas", "other").ok().map(|_| "mine");
+    eventually("the update gives up", || {
+        client.update_with("cas", overtaken, &CallOptions::new().timeout(MOMENT)) == Err(Error::Contended)
+    });
+    assert_eq!(client.get("cas").unwrap().unwrap().value, "other");
+}
+
+pub fn bad_input_gets_a_typed_error_and_writes_nothing(client: &Client) {
+    let keys = ["{bad}text", "{bad}max", "{bad}min", "{bad}new"];
+    let [text, max, min, new] = keys;
+    client.atomic().put(text, "1.5").put(max, i64::MAX.to_string()).put(min, i64::MIN.to_string()).commit().unwrap();
+    let state = || keys.map(|key| client.get(key).unwrap());
+    let before = state();
+    let refused = |error: Error| {
+        assert_eq!((error.outcome(), error.advice()), (Outcome::NotApplied, Advice::FixRequest), "{error}");
+        error
+    };
+    let write = || client.atomic().put(new, "1");
+
+    let (not_a_number, overflow) = (AbortReason::NotANumber, AbortReason::Overflow);
+    for (key, amount, reason) in [(text, 1, not_a_number), (max, 1, overflow), (min, -1, overflow)] {
+        let error = refused(write().increment(key, amount).commit().unwrap_err());
+        assert!(matches!(error, Error::Aborted(abort) if abort.reason == reason && abort.at == 1), "{error}");
+        assert!(matches!(client.increment(key, amount), Err(Error::Aborted(abort)) if abort.reason == reason));
+    }
+    for ttl in [Duration::ZERO, HOUR * 24 * 366 * 101, Duration::MAX] {
+        let errors = [
+            client.put_with(new, "1", &with_ttl(ttl)).err(),
+            client.put_many_with([(new, "1")], &with_ttl(ttl)).remove(0).err(),
+            client.put_if_absent_with(new, "1", &with_ttl(ttl)).err(),
+            client.increment_with(new, 1, &with_ttl(ttl)).err(),
+            client.append_with(new, "1", &with_ttl(ttl)).err(),
+            client.update_with(new, |_| Some("1"), &with_ttl(ttl)).err(),
+            client.expire(text, ttl).err(),
+            client.lock(new, ttl).err(),
+            write().put_with_ttl(new, "1", ttl).commit().err(),
+        ];
+        errors.into_iter().for_each(|error| assert!(matches!(refused(error.unwrap()), Error::Ttl { .. })));
+    }
+    let oversized = [
+        client.atomic(),
+        (0..1024).fold(write(), |atomic, _| atomic.increment(new, 1)),
+        (0..257).fold(write(), |atomic, _| atomic.get(text)),
+        write().put(new, vec![0; 9 << 20]).put(text, vec![0; 9 << 20]),
+        write().if_value(text, vec![0; 65 << 10]),
+    ];
+    for atomic in oversized {
+        assert!(matches!(refused(atomic.commit().unwrap_err()), Error::CommandSize { .. }));
+    }
+    assert_eq!(refused(write().delete("").commit().unwrap_err()), Error::KeySize { bytes: 0 });
+    assert_eq!(client.append(new, vec![0; 17 << 20]), Err(Error::ValueSize { bytes: 17 << 20 }));
+    assert_eq!(state(), before);
+}
+
+pub fn keys_need_one_routed_part_even_on_one_shard(client: &Client) {
+    for (keyspace, key, related, unrelated) in
+        [("tag", "{a}/1", "2{a}", "{b}/1"), ("prefix", "a/{1}", "a/2", "b/{1}"), ("whole", "{a}/1", "{a}/1", "{a}/2")]
+    {
+        let client = client.keyspace(keyspace).unwrap();
+        let write = || client.atomic().put(key, "1");
+        for atomic in [write().put(unrelated, "1"), write().if_absent(unrelated), write().get(unrelated)] {
+            assert!(matches!(atomic.commit(), Err(Error::CrossShard { .. })), "{keyspace}");
+        }
+        assert_eq!((client.get(key), client.get(unrelated)), (Ok(None), Ok(None)));
+        let version = write().put(related, "2").commit().unwrap().version;
+        assert_eq!([key, related].map(|key| client.get(key).unwrap().unwrap().version), [version; 2]);
+    }
+}
+
+pub fn ttl_and_append_work_for_values_of_any_size(client: &Client) {
+    for bytes in [0, 64 << 10, (64 << 10) + 1] {
+        let key = &format!("sized{bytes}");
+        assert_eq!((client.expire(key, HOUR), client.persist(key)), (Ok(false), Ok(false)));
+        assert_eq!(client.ttl(key), Ok(Ttl::Absent));
+        assert_eq!(client.append(key, vec![7; bytes]), Ok(bytes));
+        assert_eq!((client.persist(key), client.expire(key, HOUR)), (Ok(false), Ok(true)));
+        assert_eq!((client.append(key, "a"), client.append(key, "b")), (Ok(bytes + 1), Ok(bytes + 2)));
+        let ttl = client.ttl(key).unwrap().remaining().unwrap();
+        assert!(HOUR / 2 < ttl && ttl <= HOUR, "{ttl:?}");
+        assert_eq!((client.persist(key), client.ttl(key)), (Ok(true), Ok(Ttl::Never)));
+        assert_eq!(client.get(key).unwrap().unwrap().value, [&vec![7; bytes], &b"ab"[..]].concat());
+        assert_eq!(client.expire(key, MOMENT), Ok(true));
+        eventually("the key expires", || client.ttl(key) == Ok(Ttl::Absent));
+        assert!(client.put_if_absent(key, "again").unwrap().is_ok());
+    }
+}

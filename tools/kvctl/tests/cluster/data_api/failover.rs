@@ -1,0 +1,83 @@
+//! Counters, TTLs and locks across the death of a leader and a restart of all nodes.
+
+use std::sync::Mutex;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use ringkv::blocking::Client;
+
+use super::{HOUR, with_ttl};
+use crate::harness::{Cluster, eventually};
+
+/// The only shard of the keyspace `tag`.
+const SHARD: &str = "s2.0";
+
+/// Returns the number of the node that leads [`SHARD`].
+fn leader(cluster: &Cluster, client: &Client) -> u16 {
+    let map = client.map().unwrap();
+    let leads = |node: &&ringkv_wire::ring::topology::NodeInfo| {
+        let status: serde_json::Value = serde_json::from_str(&client.status(node.id).unwrap()).unwrap();
+        status["shards"].as_array().unwrap().iter().any(|shard| shard["shard"] == SHARD && shard["role"] == "leader")
+    };
+    let mut found = None;
+    eventually("the shard has a leader", || {
+        found = map.nodes.iter().find(leads);
+        found.is_some()
+    });
+    (1..=3).find(|&node| cluster.address(node) == found.unwrap().address.to_string()).unwrap()
+}
+
+pub fn increments_and_ttls_survive_a_failover_and_a_restart(cluster: &mut Cluster) {
+    let client = Client::connect(cluster.client_builder().keyspace("tag")).unwrap();
+    let lock = client.lock("lock", HOUR).unwrap();
+    client.put_with("in a table", "1", &with_ttl(HOUR)).unwrap();
+    cluster.wait("compact", 0, |_| true);
+    client.put_with("in the log", "1", &with_ttl(HOUR)).unwrap();
+    let check_ttls = |short: &str| {
+        eventually("the short TTL ends", || client.get(short).unwrap().is_none());
+        // The end of the short TTL proves that the log time has advanced.
+        for key in ["in a table", "in the log"] {
+            let ttl = client.ttl(key).unwrap().remaining().unwrap();
+            assert!(HOUR / 2 < ttl && ttl < HOUR, "{key}: {ttl:?}");
+        }
+    };
+
+    let (sums, is_done, victim) = (Mutex::new(Vec::new()), AtomicBool::new(false), leader(cluster, &client));
+    let count = || sums.lock().unwrap().len();
+    std::thread::scope(|scope| {
+        let increment_until_done = || {
+            while !is_done.load(Ordering::Relaxed) {
+                let sum = client.increment("counter", 1).unwrap();
+                sums.lock().unwrap().push(sum);
+            }
+        };
+        let _stop = SetOnDrop(&is_done);
+        (0..8).for_each(|_| drop(scope.spawn(increment_until_done)));
+        eventually("increments succeed", || count() > 50);
+        client.put_with("short 1", "1", &with_ttl(Duration::from_millis(500))).unwrap();
+        cluster.kill(victim);
+        let before = count();
+        eventually("increments succeed again", || count() > before + 50);
+    });
+    let mut sums = sums.into_inner().unwrap();
+    sums.sort_unstable();
+    let total = sums.len() as i64;
+    assert!(sums.into_iter().eq(1..=total), "an increment was lost or repeated");
+    check_ttls("short 1");
+
+    client.put_with("short 2", "1", &with_ttl(Duration::from_millis(500))).unwrap();
+    (1..=3).filter(|&node| node != victim).for_each(|node| cluster.kill(node));
+    (1..=3).for_each(|node| cluster.start(node));
+    check_ttls("short 2");
+    assert_eq!(client.increment("counter", 0), Ok(total));
+    assert_eq!(lock.release(), Ok(()));
+}
+
+/// Stops the callers even if the test panics.
+struct SetOnDrop<'a>(&'a AtomicBool);
+
+impl Drop for SetOnDrop<'_> {
+    fn drop(&mut self) {
+        self.0.store(true, Ordering::Relaxed);
+    }
+}

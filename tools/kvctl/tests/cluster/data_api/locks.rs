@@ -1,0 +1,65 @@
+//! The locks of both clients.
+
+use std::cell::{Cell, RefCell};
+use std::pin::pin;
+
+use futures_util::future::{join_all, poll_immediate};
+use ringkv::{CallOptions, Client, Error, blocking};
+
+use super::{HOUR, MOMENT};
+use crate::harness::eventually;
+
+pub async fn holders_exclude_each_other(client: &Client) {
+    let (is_held, tokens) = (Cell::new(false), RefCell::new(Vec::new()));
+    let holder = async |_| {
+        let lock = client.lock("{mutex}lock", HOUR).await.unwrap();
+        assert!(!is_held.replace(true));
+        tokens.borrow_mut().push(lock.token());
+        client.atomic().condition(lock.condition()).increment("{mutex}count", 1).commit().await.unwrap();
+        is_held.set(false);
+        lock.release().await.unwrap();
+    };
+    join_all((0..6).map(holder)).await;
+    assert!(tokens.borrow().is_sorted_by(|earlier, later| earlier < later), "{tokens:?}");
+}
+
+pub async fn dropped_and_cancelled_locks_are_released(client: &Client) {
+    drop(client.lock("dropped", HOUR).await.unwrap());
+    client.lock("dropped", HOUR).await.unwrap().release().await.unwrap();
+    {
+        // The acquire is applied, but its future never sees the reply.
+        let mut acquire = pin!(client.lock("cancelled", HOUR));
+        assert!(poll_immediate(&mut acquire).await.is_none());
+        while client.get("cancelled").await.unwrap().is_none() {}
+    }
+    client.lock("cancelled", HOUR).await.unwrap().release().await.unwrap();
+
+    fn assert_send(_: impl Send) {}
+    assert_send(async { client.lock("key", HOUR).await.unwrap().keep_alive().await });
+    assert_send(async { (client.update("key", |_| Some("1")).await, client.append("key", "1").await) });
+}
+
+pub fn blocking_lock_is_renewed_released_and_lost(client: &blocking::Client) {
+    let key = "{blocking}lock";
+    let first = client.lock(key, HOUR).unwrap();
+    first.renew().unwrap();
+    let stored = client.get(key).unwrap().unwrap();
+    assert!(stored.value == first.owner() && stored.version > first.token() && stored.ttl.is_some());
+    assert!(client.try_lock(key, HOUR).unwrap().is_none());
+    eventually("the wait times out", || {
+        client.lock_with(key, HOUR, &CallOptions::new().timeout(MOMENT)).unwrap_err() == Error::LockHeld
+    });
+    drop(first);
+
+    let expired = client.lock(key, MOMENT).unwrap();
+    let current = client.lock(key, HOUR).unwrap();
+    assert!(current.token() > expired.token());
+    let guarded = |lock: &blocking::Lock| client.atomic().condition(lock.condition()).put("{blocking}a", "1").commit();
+    assert!(guarded(&expired).unwrap_err().is_condition_failed());
+    assert_eq!(expired.renew(), Err(Error::LockLost));
+    assert!(expired.remaining().is_zero() && !current.remaining().is_zero());
+    assert_eq!(expired.release(), Err(Error::LockLost));
+    guarded(&current).unwrap();
+    current.release().unwrap();
+    assert_eq!(client.get(key), Ok(None));
+}

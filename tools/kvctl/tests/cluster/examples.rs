@@ -1,0 +1,19 @@
+//! Runs the programs of `client/examples`, which assert their own results.
+
+#![expect(dead_code, reason = "each example has a `main`")]
+
+#[path = "../../../../client/examples/leader_election.rs"]
+mod leader_election;
+#[path = "../../../../client/examples/rate_limiter.rs"]
+mod rate_limiter;
+#[path = "../../../../client/examples/session_cache.rs"]
+mod session_cache;
+#[path = "../../../../client/examples/transfer.rs"]
+mod transfer;
+
+pub async fn run_all(client: &ringkv::Client) {
+    leader_election::run(client).await.unwrap();
+    rate_limiter::run(client).await.unwrap();
+    session_cache::run(client).await.unwrap();
+    transfer::run(client).await.unwrap();
+}
