@@ -4,6 +4,8 @@
 //! durable, the messages that each store sends to its peers, and the maps that each store uses. Property names such as
 //! Election Safety come from figure 3 of the Raft paper.
 //!
+//! The applied entries also feed the [model](crate::model), against which the replicas and the replies are checked.
+//!
 //! The checks are incremental. Their cost is proportional to the change, so a step that changes nothing costs one
 //! comparison.
 
@@ -17,7 +19,9 @@ mod lifecycle;
 pub mod lost_writes;
 mod maps;
 mod persist_before_send;
+mod replica_state;
 mod replica_view;
+mod replies;
 pub mod settled;
 mod step;
 mod store_status;
@@ -25,6 +29,7 @@ mod store_status;
 #[cfg(test)]
 mod tests;
 
+use crate::model::Model;
 use crate::report::events::Events;
 use crate::world::executor::Executor;
 use applied::AppliedLog;
@@ -33,6 +38,8 @@ use digests::Digests;
 use durability::DiskStates;
 use group::RaftGroup;
 use maps::MapHistory;
+pub use replies::PendingCall;
+use replies::Replies;
 use ringkv_core::raft::{Raft, Role};
 use ringkv_session::QueueDepths;
 use ringkv_shard::config::{StoreConfig, StoreLimits};
@@ -45,7 +52,7 @@ use ringkv_wire::msg::client::WriteResult;
 use ringkv_wire::msg::config::Configuration;
 use ringkv_wire::msg::peer::PeerMessage;
 use ringkv_wire::ring::topology::ClusterMap;
-use std::cell::RefCell;
+use std::cell::{Ref, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::sync::Arc;
@@ -76,6 +83,8 @@ pub struct Checker {
     exec: Executor,
     events: Rc<Events>,
     state: RefCell<State>,
+    model: RefCell<Model>,
+    replies: RefCell<Replies>,
     on_elected: RefCell<Option<ElectionCallback>>,
     config_watchers: RefCell<Vec<ConfigWatcher>>,
     /// Substrings of the violations that are discarded.
@@ -93,10 +102,20 @@ impl Checker {
     /// Creates a checker that records every change of role or term in `events`. `map` is the first map of the
     /// cluster. Violations that contain one of the `ignored` strings are discarded.
     pub fn new(exec: Executor, events: Rc<Events>, map: &ClusterMap, ignored: &'static [&'static str]) -> Checker {
-        let (on_elected, config_watchers) = Default::default();
-        let checker = Checker { exec, events, state: RefCell::default(), on_elected, config_watchers, ignored };
+        let (state, model, replies, on_elected, config_watchers) = Default::default();
+        let checker = Checker { exec, events, state, model, replies, on_elected, config_watchers, ignored };
         checker.state.borrow_mut().maps.record(StoreId::default(), map);
         checker
+    }
+
+    /// Returns the model. Drop the reference before the simulation goes on.
+    pub fn model(&self) -> Ref<'_, Model> {
+        self.model.borrow()
+    }
+
+    /// Ends the checks that compare log time with real time, because a fault has set a clock wrong.
+    pub fn mark_clocks_wrong(&self) {
+        self.replies.borrow_mut().has_wrong_clocks = true;
     }
 
     /// Adds a watcher of the proposed configurations.
@@ -233,9 +252,10 @@ impl Checker {
         self.report_violations(violations);
     }
 
-    /// Compares a replica's state digest with the first digest seen for the same shard and index. `map` is the store's
-    /// map at the start of the digest.
+    /// Compares a replica's state digest with the model, and with the first digest seen for the same shard and index.
+    /// `map` is the store's map at the start of the digest.
     pub fn on_digest(&self, store: StoreId, shard: ShardId, map: &ClusterMap, digest: Digest) {
+        self.check_contents(store, shard, map, &digest);
         let dropped = map.next_keyspace.0 as usize - 1 - map.keyspaces.len();
         let found = self.state.borrow_mut().digests.check(store, shard, dropped, digest);
         found.into_iter().for_each(|message| self.report_violation(message));
@@ -265,6 +285,13 @@ impl Checker {
 impl State {
     fn group(&mut self, shard: ShardId) -> (&mut RaftGroup, &mut DiskStates) {
         (self.groups.entry(shard).or_insert_with(|| RaftGroup::new(shard)), &mut self.disk_states)
+    }
+
+    /// Returns whether the replica of `shard` on `store` considered itself the leader after its latest step.
+    fn is_leader(&self, store: StoreId, shard: ShardId) -> bool {
+        let member = self.hosted.get(&(store, shard)).map(|&replica| MemberId { store, replica });
+        let replica = member.and_then(|member| self.groups.get(&shard)?.replicas.get(&member));
+        replica.is_some_and(|replica| replica.state.role == Role::Leader)
     }
 
     fn count(&mut self, name: &'static str) {
@@ -331,6 +358,8 @@ impl StoreObserver for CheckerHook {
         self.checker.exec.add_to_trace(entry.index << 32 | u64::from(entry.body_crc));
         let found = self.checker.state.borrow_mut().on_apply(self.run.0, entry, results);
         self.checker.report_violations(found);
+        let is_leader = self.checker.state.borrow().is_leader(self.run.0, entry.shard);
+        self.checker.check_results(self.run.0, is_leader, entry, results);
     }
 
     fn on_flush(&self, shard: ShardId, index: u64) {

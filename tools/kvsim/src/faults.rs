@@ -37,8 +37,8 @@ const MEMBERSHIP_GAP_NS: u64 = 5_000 * MS;
 /// A record of an injected fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct InjectedFault {
-    /// The fault's position in the seed's sequence of faults, counting skipped ones. An address or membership
-    /// fault that accompanies another fault has the same ID.
+    /// The fault's position in the seed's sequence of faults, counting skipped ones. A fault that accompanies
+    /// another one has the same ID.
     pub id: u32,
     /// The kind of fault.
     pub kind: FaultKind,
@@ -99,6 +99,10 @@ impl FaultInjector {
             if plan.address_faults && rng.ratio(1, 6) {
                 self.start(id, *rng.pick(&FaultKind::ADDRESS), rng, until_ns);
             }
+            let rng = SimRng::new(plan.seed, Stream::SlowReads, u64::from(id));
+            if plan.slow_reads && rng.ratio(1, 6) {
+                self.start(id, FaultKind::SlowReads, rng, until_ns);
+            }
             let rng = SimRng::new(plan.seed, Stream::MembershipFault, u64::from(id));
             if !plan.membership_faults.is_empty() && rng.ratio(plan.fault_gap_ns.1 / 2, MEMBERSHIP_GAP_NS) {
                 self.start(id, *rng.pick(&plan.membership_faults), rng, until_ns);
@@ -140,6 +144,7 @@ impl FaultInjector {
             cluster.set_lookup_failure(n, None);
             node.disk().heal();
             node.latency.set_slow((0, 0));
+            node.latency.set_slow_reads(0, 0);
             node.latency.hang_until(0);
             node.latency.clear_trigger();
             cluster.pause(n, false);
@@ -163,7 +168,9 @@ impl Fault {
             SwapAddresses => self.swap_addresses().await,
             ChangeAddress => self.change_addresses().await,
             FailedLookup => self.fail_lookups().await,
-            SlowDisk | HangDisk | FailedSync | TornWrite | Eio | BadRange | DiskFull => self.inject_disk_fault().await,
+            SlowDisk | SlowReads | HangDisk | FailedSync | TornWrite | Eio | BadRange | DiskFull => {
+                self.inject_disk_fault().await
+            }
             CorruptWal | CorruptTable | CorruptManifest | LostWrite | MisdirectedWrite | MisdirectedRead
             | CorruptStore | CorruptMap | DeleteStore => self.inject_silent_fault(),
             Join | Drain | Destroy | Wipe | LongOutage | AlterReplicas | PauseMoves | Keyspace => {

@@ -10,6 +10,7 @@
 //! - [`plan`] derives a run's parameters from its seed, and [`sim`] executes the run.
 //! - [`world`] simulates the executor, clocks, network and nodes.
 //! - [`workload`] drives the clients, [`faults`] injects faults, and [`checker`] checks invariants.
+//! - [`model`] interprets the logs on its own. Every result and every reply must equal the model's.
 //! - [`report`] formats the results, and [`shrink`] minimizes a failing run.
 //! - [`gossip`] is a separate simulation of gossip alone, with up to 1,000 nodes.
 //!
@@ -18,6 +19,7 @@
 pub mod checker;
 pub mod faults;
 pub mod gossip;
+pub mod model;
 pub mod plan;
 pub mod report;
 pub mod shrink;

@@ -40,6 +40,9 @@ pub struct Options {
     pub fixed_membership: bool,
     /// Omits the meta group, so that the first map never changes. This suits tests of a single shard's mechanisms.
     pub static_map: bool,
+    /// Limits the workload to plain gets, puts and deletes. The run of a seed then does not change with the other
+    /// workloads.
+    pub registers_only: bool,
     /// Substrings of violations to discard, so that a canary can reach the checker that it tests.
     pub ignored_violations: &'static [&'static str],
     /// Also enables faults outside the fault model. Errors and unavailability are then allowed; incorrect results are
@@ -85,6 +88,9 @@ pub struct Plan {
     /// Whether an address fault accompanies 1 in 6 faults. This holds for every fourth seed, unless the options list
     /// the kinds. Address faults have their own RNG streams, so they change neither the kinds nor the times of others.
     pub address_faults: bool,
+    /// Whether slow disk reads accompany 1 in 6 faults. This holds for three of four seeds that have commands, unless the
+    /// options list the kinds. Like address faults, they have their own RNG streams.
+    pub slow_reads: bool,
     /// The kinds of membership faults, one of which accompanies another fault about every 5 s. Every fourth seed has
     /// none, nor has a run whose options list the kinds. Like address faults, they have their own RNG streams.
     pub membership_faults: Vec<FaultKind>,
@@ -135,6 +141,7 @@ impl Plan {
             workload,
             faults: choose_faults(options, &rng),
             address_faults: seed % 4 == 3 && options.faults.is_none(),
+            slow_reads: seed % 4 != 1 && options.faults.is_none() && !options.registers_only,
             membership_faults: Vec::new(),
             replace_after_ms: 60_000,
             move_bytes_per_s: None,
@@ -187,7 +194,7 @@ fn choose_faults(options: &Options, rng: &SimRng) -> Vec<FaultKind> {
     let allowed = FaultKind::value_variants()
         .iter()
         .copied()
-        .filter(|kind| !FaultKind::ADDRESS.contains(kind) && !kind.is_membership())
+        .filter(|kind| !FaultKind::ADDRESS.contains(kind) && !kind.is_membership() && *kind != FaultKind::SlowReads)
         .filter(|kind| options.beyond_fault_model || !kind.is_beyond_fault_model());
     let selected = allowed.filter(|_| rng.ratio(share, 10)).collect();
     if options.no_faults { Vec::new() } else { options.faults.clone().unwrap_or(selected) }
@@ -239,9 +246,12 @@ mod tests {
     fn seeds_cover_every_fault_and_many_cluster_shapes() {
         let plans: Vec<Plan> = (0..200).map(|seed| Plan::new(seed, &Options::default())).collect();
         for kind in FaultKind::value_variants().iter().filter(|kind| !kind.is_beyond_fault_model()) {
-            let is_address = FaultKind::ADDRESS.contains(kind);
+            let accompanies = |p: &Plan| {
+                (p.address_faults && FaultKind::ADDRESS.contains(kind))
+                    || (p.slow_reads && *kind == FaultKind::SlowReads)
+            };
             let is_listed = |p: &Plan| p.faults.contains(kind) || p.membership_faults.contains(kind);
-            let n = plans.iter().filter(|p| is_listed(p) || (is_address && p.address_faults)).count();
+            let n = plans.iter().filter(|p| is_listed(p) || accompanies(p)).count();
             assert!((20..180).contains(&n), "{kind:?}: {n} of 200");
         }
         assert!(plans.iter().any(|p| p.workload.hot_key) && plans.iter().any(|p| p.workload.keys >= 1_000));

@@ -55,7 +55,7 @@ pub struct Outcome {
     pub polls: u64,
     /// Virtual time at the end of the run, in nanoseconds.
     pub virtual_ns: u64,
-    /// All client operations and their results.
+    /// The operations on registers, and their results.
     pub history: Vec<Op>,
 }
 
@@ -196,25 +196,23 @@ impl Simulation {
 
     fn build_outcome(&self) -> Outcome {
         let (cluster, plan) = (&self.cluster, &self.cluster.plan);
+        let [operations, load_operations] = [u64::MAX, plan.load_ns].map(|ns| self.history.count_operations(ns));
         let history = self.history.take();
         let mut violations = cluster.checker.take_violations();
         if !self.is_stopped() {
             violations.extend(lost_writes(&history));
             violations.extend(lincheck::check(&history).findings.iter().map(|finding| finding.to_string()));
         }
-        let acknowledged = |ops: &mut dyn Iterator<Item = &Op>| {
-            ops.fold((0, 0), |(n, ok), op| (n + 1, ok + usize::from(op.outcome == lincheck::Outcome::Ok)))
-        };
         let events =
             if violations.is_empty() { Vec::new() } else { report::recent_events(cluster, &history, &violations) };
         Outcome {
             trace: cluster.exec.trace(),
             violations,
-            operations: acknowledged(&mut history.iter()),
+            operations,
             elections: cluster.checker.elections(),
             faults: self.faults.injected(),
             load_ns: plan.load_ns,
-            load_operations: acknowledged(&mut history.iter().filter(|op| op.call < plan.load_ns)),
+            load_operations,
             clients: plan.workload.clients,
             counters: BTreeMap::new(),
             events,

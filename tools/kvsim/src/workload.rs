@@ -1,16 +1,23 @@
-//! The client workload: an open-loop generator of random puts, deletes and gets.
+//! The client workload: an open-loop generator of random calls.
 //!
-//! Calls start at a target rate, whether or not earlier calls have completed. Every operation is recorded in the
-//! [`History`] for the final checks.
+//! Calls start at a target rate, whether or not earlier calls have completed. Most are plain puts, deletes and gets of
+//! the *registers* `k0`, `k1` and so on, which the [`History`] records for `lincheck`. The others are the turns of the
+//! [`mix`], which use commands, TTLs and locks on other keys.
 
 pub mod client;
+mod commands;
+pub(crate) mod counters;
 pub mod history;
+mod lock;
+pub mod mix;
 pub mod processes;
 pub mod stale_read_probe;
+mod ttl;
 
 use crate::plan::Options;
 use crate::workload::client::{Client, value};
 use crate::workload::history::History;
+use crate::workload::mix::Turn;
 use crate::world::cluster::KEYSPACE;
 use crate::world::net::EventSink;
 use crate::world::rng::SimRng;
@@ -24,6 +31,8 @@ const SECOND_NS: u64 = 1_000_000_000;
 /// Maximum calls in flight across all clients. Further calls are skipped, so that they do not pile up while the cluster
 /// is unavailable.
 const IN_FLIGHT_MAX: u64 = 256;
+/// The percentage of the turns that go to the mix instead of the registers.
+const MIX_PERCENT: u64 = 40;
 /// The timeout of a call with a large value, in milliseconds.
 const LARGE_TIMEOUT_MS: u64 = 10_000;
 
@@ -40,6 +49,8 @@ pub struct Workload {
     pub hot_key: bool,
     /// Whether all reads use ReadIndex. Leases are unsafe when clocks may exceed their drift bound.
     pub no_lease: bool,
+    /// The percentage of the turns that go to the [`mix`].
+    pub mix_percent: u64,
     /// Whether a put of 0.25 to 16 MiB starts about every 5 s.
     pub large_values: bool,
     /// Sets of call timeouts in milliseconds. Client `n` picks each call's timeout from set `n % len`.
@@ -58,6 +69,7 @@ impl Workload {
             keys: *rng.pick(&[2, 8, 8, 40, 40, 1_000]),
             hot_key: rng.ratio(1, 4),
             no_lease: false,
+            mix_percent: if options.registers_only { 0 } else { MIX_PERCENT },
             large_values: options.slow_links,
             timeouts_ms: (0..4).map(|_| *rng.pick(&kinds)).collect(),
         }
@@ -151,8 +163,9 @@ impl Caller {
     pub async fn run_workload(self, rng: SimRng, workload: Rc<Workload>, until_ns: u64) {
         let host = self.client.host().clone();
         let (exec, clients) = (host.exec().clone(), workload.clients as u64);
-        // A call averages 1.2 operations, because 10% of the calls are batches of one to five keys.
-        let gap_ns = SECOND_NS * clients * 6 / (workload.ops_per_s * 5).max(1);
+        // A call on registers averages 1.2 operations, because 10% of the calls are batches of one to five keys.
+        let operations_per_10k = 120 * (100 - workload.mix_percent) + mix::operations_per_100() * workload.mix_percent;
+        let gap_ns = SECOND_NS * clients * operations_per_10k / (workload.ops_per_s * 10_000).max(1);
         let timeouts_ms = workload.timeouts_ms[(self.number % workload.timeouts_ms.len() as u64) as usize];
         let in_flight = Rc::new(Cell::new(0));
         let mut due_ns = exec.now_ns() + rng.between(0, gap_ns);
@@ -171,7 +184,11 @@ impl Caller {
                     let call_rng = rng.fork();
                     let timeout_ms = *rng.pick(&timeouts_ms);
                     exec.spawn(host.group(), async move {
-                        caller.random_call(&call_rng, &workload, timeout_ms).await;
+                        if workload.mix_percent > 0 && call_rng.ratio(workload.mix_percent, 100) {
+                            Turn { caller, rng: call_rng, workload, timeout_ms }.play().await;
+                        } else {
+                            caller.random_call(&call_rng, &workload, timeout_ms).await;
+                        }
                         in_flight.set(in_flight.get() - 1);
                     });
                 }

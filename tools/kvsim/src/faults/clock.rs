@@ -12,6 +12,9 @@ const DRIFT_PPM: u64 = 90_000;
 impl Fault {
     pub(super) fn inject_clock_fault(&self) {
         let (n, now) = (self.random_node(), self.cluster().exec.now_ns());
+        if self.kind != FaultKind::ClockDrift {
+            self.cluster().checker.mark_clocks_wrong();
+        }
         match self.kind {
             FaultKind::ClockDrift => {
                 self.nodes().iter().for_each(|node| node.clock.set_drift(now, self.random_signed(DRIFT_PPM)))

@@ -14,6 +14,12 @@ impl Fault {
                 self.sleep_between_ms(200, 5_000).await;
                 node.latency.set_slow((0, 0));
             }
+            FaultKind::SlowReads => {
+                // A flush can then overtake the reads that a queued command waits for.
+                node.latency.set_slow_reads(30, self.rng.between(30, 400) * MS);
+                self.sleep_between_ms(1_000, 6_000).await;
+                node.latency.set_slow_reads(0, 0);
+            }
             FaultKind::HangDisk => self.hang(n).await,
             FaultKind::DiskFull => {
                 // A store must survive a full disk without a restart. The free space may be smaller than a WAL segment

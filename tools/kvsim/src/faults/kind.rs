@@ -119,6 +119,8 @@ pub enum FaultKind {
     MonotonicJump,
     /// Outside the fault model: all wall clocks jump.
     WallClocks,
+    /// Some reads of a disk take very long, while its writes stay fast.
+    SlowReads,
 }
 
 impl FaultKind {
@@ -139,6 +141,6 @@ impl FaultKind {
     /// Returns whether the fault is outside the fault model. Such a fault may cause errors and unavailability, but must
     /// not cause incorrect results.
     pub fn is_beyond_fault_model(self) -> bool {
-        self >= FaultKind::ClockRate
+        (FaultKind::ClockRate..=FaultKind::WallClocks).contains(&self)
     }
 }

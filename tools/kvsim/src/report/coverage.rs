@@ -17,7 +17,7 @@ const MIN_ACKNOWLEDGED_PERCENT: u64 = 30;
 
 /// Each probe's name and the counters that add up to its hits. Counters come from stores, WALs, clients, disks and
 /// the checker, and are matched by name; an unknown name counts as 0.
-const PROBES: [(&str, &[&str]); 54] = [
+const PROBES: [(&str, &[&str]); 60] = [
     ("election won", &["elections_won"]),
     ("election timed out (split vote)", &["elections_timed_out"]),
     ("pre-vote rejected", &["pre_votes_rejected"]),
@@ -72,6 +72,12 @@ const PROBES: [(&str, &[&str]); 54] = [
     ("replica count changed", &["map_pools_resized"]),
     ("keyspace dropped", &["map_keyspaces_dropped"]),
     ("pool deleted", &["map_pools_deleted"]),
+    ("command aborted", &["commands_aborted"]),
+    ("recorded abort repeated", &["aborts_repeated"]),
+    ("apply waited for disk", &["apply_loads"]),
+    ("apply found corruption", &["apply_corruptions"]),
+    ("apply load invalidated by a flush", &["apply_loads_invalidated"]),
+    ("read waited for an expiry", &["reads_awaiting_expiry"]),
 ];
 
 /// Returns the number of hits of every probe in one run, including one probe per fault kind.

@@ -2,9 +2,11 @@
 
 use super::{MS, Simulation};
 use crate::checker::settled::find_unsettled;
-use crate::workload::Caller;
 use crate::workload::client::LONG_ATTEMPT_TIMEOUT_MS;
+use crate::workload::mix::Turn;
 use crate::workload::stale_read_probe::key_per_shard;
+use crate::workload::{Caller, counters};
+use crate::world::rng::{SimRng, Stream};
 use ringkv_core::raft::Role;
 use ringkv_session::ReadLevel;
 use ringkv_wire::ids::StoreId;
@@ -88,6 +90,11 @@ impl Simulation {
             let is_corrupt = cluster.nodes.iter().any(|node| node.corruption().tables);
             if let Some(key) = read_all(&caller, cluster.plan.workload.keys, is_corrupt).await {
                 cluster.checker.report_violation(format!("{key} is unreadable after all faults ended"));
+            }
+            if cluster.plan.workload.mix_percent > 0 {
+                let rng = SimRng::new(cluster.plan.seed, Stream::Client, caller.number << 8 | 1);
+                let workload = Rc::new(cluster.plan.workload.clone());
+                counters::audit(&Turn { caller, rng, workload, timeout_ms: PROBE_TIMEOUT_MS }).await;
             }
             done.set(true);
         });

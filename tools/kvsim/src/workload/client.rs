@@ -2,6 +2,7 @@
 //!
 //! The module also generates the workload's self-verifying values.
 
+use crate::checker::Checker;
 use crate::world::host::VirtualHost;
 use bytes::Bytes;
 use ringkv_session::{
@@ -9,7 +10,7 @@ use ringkv_session::{
     SessionConfig, SessionStats,
 };
 use ringkv_shard::host::{ConnId, Host, NetEvent};
-use std::cell::RefCell;
+use std::cell::{OnceCell, RefCell};
 use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::task::{Poll, Waker};
@@ -35,6 +36,7 @@ struct Inner {
     host: VirtualHost,
     session: RefCell<Session>,
     calls: RefCell<BTreeMap<CallId, CallState>>,
+    checker: OnceCell<Rc<Checker>>,
 }
 
 /// The request window of 25% of the clients. Even a light workload fills it, which makes the session open extra
@@ -64,7 +66,7 @@ impl Client {
     /// Like [`Client::new`], with the given settings and client ID.
     pub fn with_config(host: VirtualHost, config: SessionConfig) -> Client {
         let session = Session::new(config, host.now(), host.random());
-        let inner = Inner { host, session: RefCell::new(session), calls: RefCell::default() };
+        let inner = Inner { host, session: RefCell::new(session), calls: RefCell::default(), checker: OnceCell::new() };
         let client = Client(Rc::new(inner));
         let driver = client.clone();
         client.0.host.spawn(async move { driver.drive().await });
@@ -86,10 +88,27 @@ impl Client {
         &self.0.host
     }
 
-    /// Submits a call and waits for its completion.
+    /// Makes `checker` compare the results of all later calls with the model.
+    pub(crate) fn check_calls(&self, checker: &Rc<Checker>) {
+        self.0.checker.get_or_init(|| checker.clone());
+    }
+
+    /// Like [`Client::submit`], with default values for the call's other options.
     pub async fn call(&self, command: Command, timeout_ms: u64, level: Option<ReadLevel>) -> Completion {
+        self.submit(Call { timeout_ms: Some(timeout_ms), level, ..Call::new(command) }).await
+    }
+
+    /// Submits a call and waits for its completion.
+    pub async fn submit(&self, call: Call) -> Completion {
+        let Some(checker) = self.0.checker.get() else { return self.run(call).await };
+        let pending = checker.begin_call(&call);
+        let completion = self.run(call).await;
+        checker.end_call(pending, &completion);
+        completion
+    }
+
+    async fn run(&self, call: Call) -> Completion {
         let inner = &self.0;
-        let call = Call { timeout_ms: Some(timeout_ms), level, ..Call::new(command) };
         let id = inner.session.borrow_mut().submit(inner.host.now(), call);
         inner.calls.borrow_mut().insert(id, CallState::Waiting(None));
         inner.host.wake();

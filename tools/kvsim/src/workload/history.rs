@@ -1,7 +1,9 @@
-//! Records all client operations and their results, as input for the linearizability checker.
+//! Records the operations on registers and their results, as input for the linearizability checker. Other operations
+//! are only counted.
 
 use crate::checker::Checker;
 use crate::workload::client::{Client, verified_name};
+use crate::workload::mix::Ledgers;
 use crate::world::cluster::KEYSPACE;
 use crate::world::executor::Executor;
 use lincheck::{Kind, Op, Outcome};
@@ -19,6 +21,9 @@ pub struct History {
     map: Arc<ClusterMap>,
     checker: Rc<Checker>,
     ops: RefCell<Vec<Op>>,
+    /// The start time of each operation that is not in `ops`, and whether it was answered.
+    others: RefCell<Vec<(u64, bool)>>,
+    pub(super) ledgers: Ledgers,
     last_timestamp: Cell<u64>,
     name_count: Cell<u64>,
     clients: RefCell<Vec<Client>>,
@@ -27,8 +32,13 @@ pub struct History {
 impl History {
     /// Creates an empty history. Corrupt values and exceeded session bounds are reported to `checker`.
     pub fn new(exec: Executor, checker: Rc<Checker>) -> History {
-        let (ops, last_timestamp, name_count, clients) = Default::default();
-        History { exec, map: checker.newest_map(), checker, ops, last_timestamp, name_count, clients }
+        let (ops, others, ledgers, last_timestamp, name_count, clients) = Default::default();
+        History { exec, map: checker.newest_map(), checker, ops, others, ledgers, last_timestamp, name_count, clients }
+    }
+
+    /// Returns the run's checker.
+    pub fn checker(&self) -> &Rc<Checker> {
+        &self.checker
     }
 
     /// Returns the virtual time in nanoseconds, adjusted to increase strictly, so that events at one instant keep their
@@ -94,8 +104,29 @@ impl History {
         true
     }
 
-    /// Registers a client for the session checks and counters.
+    /// Counts the start of an operation that `lincheck` does not see, and returns its index among those.
+    pub(crate) fn begin_other(&self) -> usize {
+        self.others.borrow_mut().push((self.exec.now_ns(), false));
+        self.others.borrow().len() - 1
+    }
+
+    /// Records whether the cluster has answered an operation from [`History::begin_other`].
+    pub(crate) fn end_other(&self, op_index: usize, is_answered: bool) {
+        self.others.borrow_mut()[op_index].1 = is_answered;
+        self.exec.add_to_trace(self.exec.now_ns() ^ op_index as u64);
+    }
+
+    /// Returns the numbers of attempted and of acknowledged operations, of those that began before `until_ns`.
+    pub fn count_operations(&self, until_ns: u64) -> (usize, usize) {
+        let (ops, others) = (self.ops.borrow(), self.others.borrow());
+        let all = ops.iter().map(|op| (op.call, op.outcome == Outcome::Ok)).chain(others.iter().copied());
+        all.filter(|&(call_ns, _)| call_ns < until_ns)
+            .fold((0, 0), |(n, ok), (_, is_ok)| (n + 1, ok + usize::from(is_ok)))
+    }
+
+    /// Registers a client for the comparison with the model, the session checks and the counters.
     pub(crate) fn register_client(&self, client: &Client) {
+        client.check_calls(&self.checker);
         self.clients.borrow_mut().push(client.clone());
     }
 

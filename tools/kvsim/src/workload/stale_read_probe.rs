@@ -8,7 +8,7 @@
 
 mod connections;
 
-use crate::checker::Checker;
+use crate::checker::{Checker, PendingCall};
 use crate::workload::client::value;
 use crate::workload::history::History;
 use crate::workload::processes::Clients;
@@ -17,6 +17,7 @@ use crate::world::host::VirtualHost;
 use bytes::Bytes;
 use connections::Connections;
 use lincheck::{Kind, Outcome};
+use ringkv_session::{Call, Command, Completion, WriteAck};
 use ringkv_shard::host::Host;
 use ringkv_wire::entry::{OpKind, Operation, Operations};
 use ringkv_wire::frame::{self, Message};
@@ -62,7 +63,7 @@ pub struct StaleReadProbe {
     new_leaders: RefCell<Vec<(StoreId, ShardId)>>,
     conns: RefCell<Connections>,
     /// Element `i` is the request with ID `i + 1`, or `None` once its reply has arrived.
-    pending: RefCell<Vec<Option<PendingRequest>>>,
+    pending: RefCell<Vec<Option<(PendingRequest, PendingCall)>>>,
 }
 
 impl StaleReadProbe {
@@ -126,8 +127,9 @@ impl StaleReadProbe {
         let (name, key) = (self.history.unique_name(self.number), self.keys[&shard].clone());
         let value = value(&name, 1);
         let op_index = self.history.begin(self.number, &key_string(&key), Kind::Put, Some(name));
+        let call = Call::new(Command::Put { keyspace: KEYSPACE, key: key.clone(), value: value.clone() });
         let mut pending = self.pending.borrow_mut();
-        pending.push(Some(PendingRequest::Put(op_index, leader, shard)));
+        pending.push(Some((PendingRequest::Put(op_index, leader, shard), self.checker.begin_call(&call))));
         // The probe never retries, so it declares all earlier sequence numbers closed.
         let seq = pending.len() as u64;
         let expiry_ms = self.host.now().wall_ms + EXPIRY_DEFAULT_MS;
@@ -144,8 +146,9 @@ impl StaleReadProbe {
         }
         let key = self.keys[&shard.id].clone();
         let op_index = self.history.begin(self.number, &key_string(&key), Kind::Get, None);
+        let call = Call::new(Command::Get { keyspace: KEYSPACE, key: key.clone() });
         let mut pending = self.pending.borrow_mut();
-        pending.push(Some(PendingRequest::Get(op_index)));
+        pending.push(Some((PendingRequest::Get(op_index), self.checker.begin_call(&call))));
         let mut body = Vec::new();
         let keys = std::iter::once((KEYSPACE, &key[..]));
         ReadRequest::encode_from_iter(&self.header(shard), self.level, keys, &mut body);
@@ -155,18 +158,21 @@ impl StaleReadProbe {
     fn on_reply(&self, message: Message) {
         let pending = self.pending.borrow_mut().get_mut((message.id as usize).wrapping_sub(1)).and_then(Option::take);
         match pending {
-            Some(PendingRequest::Put(op_index, leader, shard)) => {
-                self.on_write_reply(op_index, leader, shard, message.body)
+            Some((PendingRequest::Put(op_index, leader, shard), call)) => {
+                self.on_write_reply(op_index, call, leader, shard, message.body)
             }
-            Some(PendingRequest::Get(op_index)) => self.on_read_reply(op_index, message.body),
+            Some((PendingRequest::Get(op_index), call)) => self.on_read_reply(op_index, call, message.body),
             None => {}
         }
     }
 
-    fn on_write_reply(&self, op_index: usize, leader: StoreId, shard: ShardId, reply: Bytes) {
+    fn on_write_reply(&self, op_index: usize, call: PendingCall, leader: StoreId, shard: ShardId, reply: Bytes) {
         let (header, results) = decode_write_reply(reply).expect("a put must get a write reply");
         let status = results.first().map_or(header.status, |result| result.status);
         let version = results.first().map(|result| result.version);
+        if let (Status::Ok, Some(version)) = (status, version) {
+            self.checker.end_call(call, &Completion::Write(Ok(WriteAck { version })));
+        }
         match status.outcome() {
             status::Outcome::Applied => self.history.end(op_index, Outcome::Ok, version),
             status::Outcome::NotApplied => self.history.end(op_index, Outcome::Failed, None),
@@ -181,17 +187,17 @@ impl StaleReadProbe {
         }
     }
 
-    fn on_read_reply(&self, op_index: usize, reply: Bytes) {
+    fn on_read_reply(&self, op_index: usize, call: PendingCall, reply: Bytes) {
         let (_, results) = decode_read_reply(reply).expect("a get must get a read reply").swap_remove(0);
-        match results.iter().next() {
-            Some(ReadResult::Found(value)) => {
-                self.history.end_read(op_index, Ok(Some(value)));
-            }
-            Some(ReadResult::Absent) => drop(self.history.end_read(op_index, Ok(None))),
+        let found = match results.iter().next() {
+            Some(ReadResult::Found(value)) => Some(value),
+            Some(ReadResult::Absent) => None,
             Some(ReadResult::Retry | ReadResult::Unreadable) | None => {
-                self.history.end(op_index, Outcome::Failed, None)
+                return self.history.end(op_index, Outcome::Failed, None);
             }
-        }
+        };
+        self.checker.end_call(call, &Completion::Get(Ok(found.clone())));
+        self.history.end_read(op_index, Ok(found));
     }
 }
 

@@ -6,6 +6,11 @@ use std::cell::Cell;
 /// Unix time at virtual time 0. The date is arbitrary.
 const EPOCH_MS: u64 = 1_700_000_000_000;
 
+/// Returns the true Unix time, in ms, at the virtual time `at_ns`.
+pub fn true_wall_ms(at_ns: u64) -> u64 {
+    EPOCH_MS + at_ns / 1_000_000
+}
+
 /// A machine's boot-time clock, which can drift, and its wall clock, which can be offset.
 pub struct MachineClock {
     /// A reference point: a virtual time and the boot-time clock's reading at that time, both in nanoseconds.
@@ -35,7 +40,7 @@ impl MachineClock {
         let (booted_at, base_ns) = self.booted.get();
         let boot_ns =
             base_ns.saturating_add(self.scale(at_ns - booted_at, 1_000_000 + self.drift_ppm.get(), 1_000_000));
-        let wall_ms = (EPOCH_MS + at_ns / 1_000_000).saturating_add_signed(self.wall_offset_ms.get());
+        let wall_ms = true_wall_ms(at_ns).saturating_add_signed(self.wall_offset_ms.get());
         Now { boot_ns, wall_ms }
     }
 

@@ -33,6 +33,8 @@ pub enum Stream {
     Tool = 1 << 43,
     /// The incarnations of the data directories.
     Incarnation = 1 << 44,
+    /// The slow reads that may accompany a fault, with one stream per fault ID.
+    SlowReads = 1 << 45,
 }
 
 /// One deterministic random number stream.

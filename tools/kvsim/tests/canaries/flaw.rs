@@ -37,6 +37,8 @@ pub trait Flaw {
     fn on_meta_send(&self, _to: StoreId, _message: &mut MetaMessage) {}
     /// Edits a client request before the store receives it.
     fn on_request(&self, _request: &mut Message) {}
+    /// Edits a message before it is sent to a client.
+    fn on_reply(&self, _reply: &mut Message) {}
     /// Returns whether to hold back peer input for one event-loop iteration, so that client input is handled first.
     fn delay_peers(&self) -> bool {
         false

@@ -98,7 +98,7 @@ impl Inner {
                 self.flaw.on_receive(from, &mut messages);
                 return encode_peer_frame(&messages, out);
             }
-            (Kind::Write | Kind::Read, None) => self.flaw.on_request(&mut message),
+            (Kind::Write | Kind::Read | Kind::Query, None) => self.flaw.on_request(&mut message),
             _ => {}
         }
         encode(message.kind, message.id, &message.body, out);
@@ -125,6 +125,7 @@ impl Inner {
                 meta.encode(&mut body);
                 message.body = Bytes::from(body);
             }
+            (_, None) => self.flaw.on_reply(&mut message),
             _ => {}
         }
         encode(message.kind, message.id, &message.body, out);

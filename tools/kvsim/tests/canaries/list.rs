@@ -1,6 +1,7 @@
 //! The list of canaries, each with its flaw, the violations that it must cause, and a seed known to catch it.
 
 use crate::clients::{OmitsSnapshotTable, TreatsRetryAsNew};
+use crate::commands::{self, SharesVersions, StripsConditions};
 use crate::data_at_rest;
 use crate::elections::{
     CommitsUnmatched, DuplicatesMessages, ForgesAcks, ReceivedMessages, ReplaysOldMessages, SwapsAdjacentEntries,
@@ -9,18 +10,39 @@ use crate::elections::{
 use crate::flaw::{Flaw, FlawFactory, NoFlaw, StoreContext, SyncMode, always};
 use crate::membership::{self, AltersMaps, NeverSettles, OffersOldConfig, SettlesEarly};
 use crate::time::{ClientsFirst, EndlessLease, LateReplies, LeaseStart, SlowClock};
+use kvsim::plan::Options;
 use std::rc::Rc;
+
+/// The workload and the checkers with which a canary runs.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Scope {
+    /// Only the plain registers, without the model. The known seed stays valid when other workloads change.
+    Registers,
+    /// All workloads, without the model. The canary tests a workload's own check.
+    Workloads,
+    /// All workloads and all checkers.
+    Model,
+}
 
 /// A store with a deliberately planted bug.
 pub struct Canary {
     /// A short description of the bug.
     pub name: &'static str,
+    /// The workload and the checkers.
+    pub scope: Scope,
     /// The seed and workload duration in seconds that the test tries first. `scan_quick` finds these values.
     pub known_seed: (u64, u64),
     /// Substrings of the violations that count as catching this canary. Other violations do not count.
     pub expected: &'static [&'static str],
     /// Creates the flaw factory for one run.
     pub factory: fn() -> FlawFactory,
+}
+
+impl Canary {
+    /// Returns the options of a run of `seconds` virtual seconds, in which all checkers report.
+    pub fn options(&self, seconds: u64) -> Options {
+        Options { seconds: Some(seconds), registers_only: self.scope == Scope::Registers, ..Options::default() }
+    }
 }
 
 struct SyncFlaw(SyncMode);
@@ -64,7 +86,7 @@ pub const BENIGN: &[Canary] = &[
 ];
 
 const fn benign(name: &'static str, factory: fn() -> FlawFactory) -> Canary {
-    Canary { name, known_seed: (0, 0), expected: &[], factory }
+    Canary { name, scope: Scope::Model, known_seed: (0, 0), expected: &[], factory }
 }
 
 /// The violation for a vote or acknowledgement sent before its state was durable.
@@ -78,27 +100,37 @@ const NEEDLESS_RESET: &str = "asks for a reset without a silent fault";
 /// The violations for a read that misses a write acknowledged before the read began.
 const STALE_READ: &[&str] = &["acknowledged write lost", "not linearizable"];
 
-/// Defines `CANARIES` and one test per canary. Each row has the test name, the description, the known seed and
-/// duration, the expected violations, and the flaw factory.
+/// The violation for a reply whose version belongs to another write, or to the call's write after an edit.
+const WRONG_VERSION: &[&str] = &["belongs to another operation"];
+/// The violations for a replica whose results or contents differ from the model's.
+const DIFFERS_FROM_MODEL: &[&str] = &["with another result", "has other contents"];
+
+/// Defines `CANARIES` and one test per canary. The rows are grouped by [`Scope`]. Each has the test name, the
+/// description, the known seed and duration, the expected violations, and the flaw factory.
 macro_rules! canaries {
-    ($($(#[$attribute:meta])* $name:ident, $label:literal, $known_seed:expr, $expected:expr, $factory:expr;)*) => {
+    ($([$scope:ident] $(
+        $(#[$attribute:meta])* $name:ident, $label:literal, $known_seed:expr, $expected:expr, $factory:expr;
+    )*)*) => {
         /// The canaries that the checkers must catch.
-        pub const CANARIES: &[Canary] = &[$(
-            Canary { name: $label, known_seed: $known_seed, expected: $expected, factory: $factory }
-        ),*];
+        pub const CANARIES: &[Canary] = &[$($(
+            Canary {
+                name: $label, scope: Scope::$scope, known_seed: $known_seed, expected: $expected, factory: $factory
+            },
+        )*)*];
         /// One test per canary.
         mod caught {
-            $(#[test]
+            $($(#[test]
             $(#[$attribute])*
             fn $name() {
                 let canary = super::CANARIES.iter().find(|canary| canary.name == $label);
                 crate::scan::assert_caught(canary.expect("the canary must be in CANARIES"));
-            })*
+            })*)*
         }
     };
 }
 
 canaries! {
+    [Registers]
     vote_not_persisted, "vote not persisted", (0, 8), &[LOST_ON_RESTART],
         || edit_on_restart(data_at_rest::erase_votes);
     two_votes_in_one_term, "two votes in one term", (5, 40), &[NOT_PERSISTED],
@@ -162,4 +194,24 @@ canaries! {
         || always(|| NeverSettles);
     tables_never_deleted, "tables never deleted", (1, 20), &["stray file"],
         || always(|| SyncFlaw(SyncMode::KeepTables));
+
+    [Workloads]
+    renewal_without_its_condition, "renewal without its condition", (0, 20), &["Fencing"],
+        || always(|| StripsConditions(commands::is_renewal));
+    transfer_without_its_conditions, "transfer without its conditions", (0, 20), &["Exact sum"],
+        || always(|| StripsConditions(|_| true));
+
+    [Model]
+    version_of_another_write, "version of another write", (0, 2), WRONG_VERSION,
+        || always(|| SharesVersions);
+    condition_stripped, "condition stripped", (0, 2), WRONG_VERSION,
+        || always(|| StripsConditions(|_| true));
+    retry_under_a_new_client_id, "retry under a new client ID", (0, 20), &["repeats a call"],
+        || with_context(|ctx| TreatsRetryAsNew::new(&ctx));
+    key_removed_from_a_table, "key removed from a table", (0, 20), DIFFERS_FROM_MODEL,
+        || edit_on_restart(commands::remove_cold_keys);
+    expiry_altered_in_a_table, "expiry altered in a table", (0, 20), DIFFERS_FROM_MODEL,
+        || edit_on_restart(commands::alter_expiries);
+    stale_read_against_the_model, "stale read against the model", (0, 20), &["had at no index"],
+        || with_context(EndlessLease::new);
 }

@@ -17,6 +17,7 @@
 //! the seeds. For `scan_all`, `SECONDS` sets the duration of a run and `ENOUGH` the number of detections.
 
 mod clients;
+mod commands;
 mod data_at_rest;
 mod disk;
 mod elections;

@@ -1,7 +1,8 @@
 //! Runs canaries, either until they are caught or over many seeds to measure their detection rate.
 
 use crate::host::flawed_runner;
-use crate::list::{BENIGN, CANARIES, Canary};
+use crate::list::{BENIGN, CANARIES, Canary, Scope};
+use kvsim::model::VIOLATION;
 use kvsim::plan::{Options, Plan};
 use kvsim::sim::{Outcome, run_with, silence_panics};
 use std::collections::BTreeMap;
@@ -13,7 +14,10 @@ const SECONDS: u64 = 120;
 
 /// Runs one seed with the canary's flaw.
 pub fn run_canary(canary: &Canary, seed: u64, seconds: u64) -> Outcome {
-    run_with(seed, &Options { seconds: Some(seconds), ..Options::default() }, flawed_runner((canary.factory)()))
+    // The model would often end the run before the checker under test has seen the bug.
+    let ignored_violations: &[&str] = if canary.scope == Scope::Model { &[] } else { &[VIOLATION] };
+    let options = Options { ignored_violations, ..canary.options(seconds) };
+    run_with(seed, &options, flawed_runner((canary.factory)()))
 }
 
 /// Returns the first violation that the canary expects, together with the substring that matched.
@@ -40,11 +44,8 @@ pub fn assert_caught(canary: &Canary) {
     let seeds = std::iter::once(canary.known_seed).chain((0..SEEDS).map(|seed| (seed, SECONDS)));
     let caught = seeds.into_iter().find(|&(seed, seconds)| run_and_match(canary, seed, seconds).is_some());
     let Some((seed, seconds)) = caught else { panic!("{}: not caught by {SEEDS} seeds", canary.name) };
-    assert_eq!(
-        run_canary(&BENIGN[0], seed, seconds).violations,
-        Vec::<String>::new(),
-        "seed {seed} also fails without the flaw"
-    );
+    let control = run_with(seed, &canary.options(seconds), flawed_runner((BENIGN[0].factory)()));
+    assert_eq!(control.violations, Vec::<String>::new(), "seed {seed} also fails without the flaw");
     if (seed, seconds) != canary.known_seed {
         println!("{}: caught by seed {seed}, {seconds} s; known seed {:?} is outdated", canary.name, canary.known_seed);
     }

@@ -219,7 +219,16 @@ fn toy_runner(flaw: Flaw) -> StoreRunner {
 }
 
 fn toy_options() -> Options {
-    Options { nodes: Some(3), seconds: Some(10), static_map: true, ..Options::default() }
+    // The toy store has no log to feed the model with.
+    let ignored_violations = &[kvsim::model::VIOLATION];
+    Options {
+        nodes: Some(3),
+        seconds: Some(10),
+        static_map: true,
+        registers_only: true,
+        ignored_violations,
+        ..Options::default()
+    }
 }
 
 fn run_toy(seed: u64, flaw: Flaw, no_faults: bool) -> Outcome {

@@ -1,8 +1,8 @@
 //! Scripted cluster tests for table corruption. A store must detect it, never return corrupt data, and repair the
 //! tables from a peer.
 //!
-//! The submodules use the same harness to test flush scheduling, snapshot catch-up, long outages, address changes and
-//! cloned clients.
+//! The submodules use the same harness to test flush scheduling, snapshot catch-up, long outages, address changes,
+//! cloned clients and commands on uncached keys.
 
 mod addresses;
 mod cloned_clients;
@@ -11,6 +11,7 @@ mod harness;
 mod idle;
 mod lagging_follower;
 mod outage;
+mod uncached_commands;
 
 use harness::{Harness, KEYS};
 

@@ -17,6 +17,9 @@ pub struct DiskLatency {
     rng: SimRng,
     /// Minimum and maximum extra latency per operation. `(0, 0)` adds none.
     extra_ns: Cell<(u64, u64)>,
+    /// The percentage of the reads that have a fixed latency, and that latency.
+    slow_reads: Cell<(u64, u64)>,
+    reads: Cell<u64>,
     /// Operations that start before this virtual time complete after it.
     hung_until_ns: Cell<u64>,
     /// The number of operations to skip, and the action to run at the next one.
@@ -26,7 +29,18 @@ pub struct DiskLatency {
 impl DiskLatency {
     /// Creates the model of a healthy disk.
     pub fn new(exec: Executor, rng: SimRng) -> DiskLatency {
-        DiskLatency { exec, rng, extra_ns: Cell::new((0, 0)), hung_until_ns: Cell::new(0), trigger: RefCell::default() }
+        let (extra_ns, slow_reads, reads, hung_until_ns, trigger) = Default::default();
+        DiskLatency { exec, rng, extra_ns, slow_reads, reads, hung_until_ns, trigger }
+    }
+
+    /// Makes a random `percent` of the later reads take `read_ns` nanoseconds. 0 percent restores the usual latency.
+    pub fn set_slow_reads(&self, percent: u64, read_ns: u64) {
+        self.slow_reads.set((percent, read_ns));
+    }
+
+    /// Returns the number of reads that have started.
+    pub fn reads(&self) -> u64 {
+        self.reads.get()
     }
 
     /// Adds a random latency between `slow_ns.0` and `slow_ns.1` to every later operation. `(0, 0)` removes it.
@@ -72,7 +86,10 @@ impl DiskLatency {
     }
 
     fn sample_ns(&self, kind: OpKind) -> u64 {
+        self.reads.update(|reads| reads + u64::from(kind == OpKind::Read));
+        let (slow_percent, slow_read_ns) = self.slow_reads.get();
         let base = match kind {
+            OpKind::Read if slow_percent > 0 && self.rng.ratio(slow_percent, 100) => slow_read_ns,
             OpKind::Sync => self.rng.between(100_000, 2_000_000),
             OpKind::Read | OpKind::Map | OpKind::Write => self.rng.between(20_000, 200_000),
             _ => self.rng.between(5_000, 100_000),

@@ -1,0 +1,244 @@
+//! Checks the result of every client call against the [model](crate::model).
+//!
+//! A write's version names its position in the log. The model must have executed this very operation there, with the
+//! same result, after the call started. A read must equal the model at an index that was current during the call.
+//! Together these rules imply linearizability, and they need no search because the log gives the order.
+
+use super::Checker;
+use crate::model::{ShardModel, VIOLATION, fingerprint};
+use crate::world::clock::true_wall_ms;
+use bytes::Bytes;
+use ringkv_session::{Call, Command, Completion, Error, Outcome, ReadLevel, Value};
+use ringkv_wire::command::{self, Action, Step, TtlChange, encode_results};
+use ringkv_wire::entry::OpKind;
+use ringkv_wire::ids::{KeyspaceId, ShardId};
+use ringkv_wire::msg::client::WriteResult;
+use ringkv_wire::status::Status;
+use ringkv_wire::value::ttl_to_ms;
+use ringkv_wire::version::index_of;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// The most that the log time of a read or a command may lag behind the start of its call while all wall clocks are
+/// right, in ms. The nodes' clocks are off by up to 200 ms, and a lease is up to 120 ms old.
+const LOG_TIME_LAG_MS: u64 = 500;
+
+/// What the checker remembers across calls.
+#[derive(Default)]
+pub(super) struct Replies {
+    /// For each fingerprint, the number of calls that were not refused, minus the number of executions.
+    unexecuted: BTreeMap<u64, i64>,
+    /// The versions that have been reported to a call.
+    reported: BTreeSet<(ShardId, u64)>,
+    /// Whether a fault has set a clock wrong, so that log time may be far from real time.
+    pub(super) has_wrong_clocks: bool,
+}
+
+impl Replies {
+    /// Counts an execution or a refusal of a write. Returns false if there are now more of these than calls.
+    pub(super) fn settle(&mut self, fingerprint: u64) -> bool {
+        self.unexecuted.get_mut(&fingerprint).is_none_or(|count| {
+            *count -= 1;
+            *count >= 0
+        })
+    }
+}
+
+/// A call that has started, with one element per result. The element is `None` if the keyspace does not exist.
+pub struct PendingCall(Vec<Option<PendingKey>>);
+
+/// One read or write of a call.
+struct PendingKey {
+    shard: ShardId,
+    keyspace: KeyspaceId,
+    key: Bytes,
+    /// The lowest index that may answer the call.
+    oldest_index: u64,
+    /// The lowest log time at which the call may be served, in ms, if the clocks are right.
+    oldest_time_ms: u64,
+    is_linearizable: bool,
+    /// The fingerprint of a write, or 0.
+    fingerprint: u64,
+    is_command: bool,
+}
+
+/// The kind, key and value of an operation. A read has no kind.
+type Request = (Option<OpKind>, Bytes, Bytes);
+
+/// Returns the operations that the session must send for `call`, in the order of its results.
+fn requests(call: &Call) -> Option<(KeyspaceId, Vec<Request>)> {
+    let atomic = |mut command: command::Command| {
+        for step in &mut command.steps {
+            step.ttl = match (call.ttl_ms, &step.action, step.ttl) {
+                (Some(ms), Action::Put(_), TtlChange::Clear) => TtlChange::Set(ms),
+                (Some(ms), Action::Increment(_) | Action::Append(_), TtlChange::Keep) => TtlChange::SetIfNone(ms),
+                (_, _, ttl) => ttl,
+            };
+        }
+        let (key, value) = command.encode();
+        (Some(OpKind::Command), key, value)
+    };
+    let put = |key: &Bytes, value: &Bytes| {
+        if call.ttl_ms.is_none() {
+            return (Some(OpKind::Put), key.clone(), value.clone());
+        }
+        let step = Step { key: key.clone(), action: Action::Put(value.clone()), ttl: TtlChange::Clear };
+        atomic(command::Command { conditions: Vec::new(), steps: vec![step] })
+    };
+    let get = |key: &[u8]| (None, Bytes::copy_from_slice(key), Bytes::new());
+    Some(match &call.command {
+        Command::Get { keyspace, key } => (*keyspace, vec![get(key)]),
+        Command::GetMany { keyspace, keys } => (*keyspace, keys.iter().map(get).collect()),
+        Command::Put { keyspace, key, value } => (*keyspace, vec![put(key, value)]),
+        Command::PutMany { keyspace, pairs } => (*keyspace, pairs.iter().map(|(key, value)| put(key, value)).collect()),
+        Command::Delete { keyspace, key } => (*keyspace, vec![(Some(OpKind::Delete), key.clone(), Bytes::new())]),
+        Command::Atomic { keyspace, command } => (*keyspace, vec![atomic(command.clone())]),
+        _ => return None,
+    })
+}
+
+impl Checker {
+    /// Records the start of a call. Pass the result to [`Checker::end_call`], unless the call is abandoned.
+    pub fn begin_call(&self, call: &Call) -> PendingCall {
+        let Some((keyspace, requests)) = requests(call) else { return PendingCall(Vec::new()) };
+        let (map, model, now_ns) = (self.newest_map(), self.model(), self.exec.now_ns());
+        let is_linearizable = matches!(call.level, None | Some(ReadLevel::Linearizable | ReadLevel::ReadIndex));
+        let begin = |(kind, key, value): Request| {
+            let shard = map.shard_of(keyspace, &key)?.id;
+            let fingerprint = kind.map_or(0, |kind| fingerprint(keyspace, kind, &key, &value));
+            let oldest_index = match kind {
+                Some(_) => {
+                    *self.replies.borrow_mut().unexecuted.entry(fingerprint).or_default() += 1;
+                    model.shard(shard).last_index() + 1
+                }
+                None if is_linearizable => model.shard(shard).index_at(now_ns),
+                None => 0,
+            };
+            let oldest_time_ms = if is_linearizable { true_wall_ms(now_ns) - LOG_TIME_LAG_MS } else { 0 };
+            let is_command = kind == Some(OpKind::Command);
+            Some(PendingKey {
+                shard,
+                keyspace,
+                key,
+                oldest_index,
+                oldest_time_ms,
+                is_linearizable,
+                fingerprint,
+                is_command,
+            })
+        };
+        PendingCall(requests.into_iter().map(begin).collect())
+    }
+
+    /// Checks the results of a call.
+    pub fn end_call(&self, call: PendingCall, completion: &Completion) {
+        let ack = |version| WriteResult::new(Status::Ok, version);
+        for (at, pending) in call.0.iter().enumerate() {
+            let Some(pending) = pending else { continue };
+            let checked = match completion {
+                Completion::Get(Ok(found)) => self.check_read(pending, found.as_ref()),
+                Completion::GetMany(results) => match results.get(at) {
+                    Some(Ok(found)) => self.check_read(pending, found.map(|found| found.to_value()).as_ref()),
+                    _ => Ok(()),
+                },
+                Completion::Write(result) => self.check_write(pending, result.as_ref().map(|ok| ack(ok.version))),
+                Completion::WriteMany(all) => self.check_write(pending, all[at].as_ref().map(|ok| ack(ok.version))),
+                Completion::Atomic(Err(Error::Aborted(abort))) => {
+                    let result =
+                        WriteResult { status: Status::Aborted, version: abort.version, output: abort.encode() };
+                    self.check_write(pending, Ok(result))
+                }
+                Completion::Atomic(result) => {
+                    let result = result.as_ref();
+                    let result =
+                        result.map(|ok| WriteResult { output: encode_results(&ok.results), ..ack(ok.version) });
+                    self.check_write(pending, result)
+                }
+                _ => Ok(()),
+            };
+            if let Err(problem) = checked {
+                let (shard, key) = (pending.shard, pending.key.escape_ascii());
+                self.report_violation(format!("{VIOLATION} {shard}: the call on {key} {problem}"));
+            }
+        }
+    }
+
+    fn check_write(&self, pending: &PendingKey, result: Result<WriteResult, &Error>) -> Result<(), String> {
+        let (mut model, mut replies) = (self.model.borrow_mut(), self.replies.borrow_mut());
+        let result = match result {
+            Ok(result) => result,
+            Err(error) if error.outcome() == Outcome::NotApplied && !replies.settle(pending.fingerprint) => {
+                return Err(format!("was executed, but failed as not applied: {error}"));
+            }
+            Err(_) => return Ok(()),
+        };
+        let (shard, version, index) = (model.shard_mut(pending.shard), result.version, index_of(result.version));
+        let execution = shard.execution(version).filter(|execution| execution.fingerprint == pending.fingerprint);
+        let Some(execution) = execution else {
+            return Err(format!("got version {version}, which belongs to another operation"));
+        };
+        if execution.result != result {
+            return Err(format!(
+                "got {:.300}, but the model has {:.300}",
+                describe(&result),
+                describe(&execution.result)
+            ));
+        }
+        if index < pending.oldest_index || !replies.reported.insert((pending.shard, version)) {
+            return Err(format!("got version {version}, which belongs to an earlier call"));
+        }
+        // A command with an outdated log time would see expired keys, and its own TTLs would end early.
+        let lag_ms = pending.oldest_time_ms.saturating_sub(shard.log_time_ms(index));
+        if pending.is_command && lag_ms > 0 && !replies.has_wrong_clocks {
+            return Err(format!("ran at index {index}, whose log time lags by {} ms", lag_ms + LOG_TIME_LAG_MS));
+        }
+        shard.publish(index, self.exec.now_ns());
+        Ok(())
+    }
+
+    fn check_read(&self, pending: &PendingKey, found: Option<&Value>) -> Result<(), String> {
+        let mut model = self.model.borrow_mut();
+        let shard = model.shard_mut(pending.shard);
+        let mut indexes = pending.oldest_index..=shard.last_index();
+        let explains = |&index: &u64| is_read_at(shard, pending, found, index);
+        // A linearizable read proves only the oldest index that explains it. For other reads, any index will do.
+        let index = if pending.is_linearizable { indexes.find(explains) } else { indexes.rfind(explains) };
+        let summary = || found.map(|found| (found.version, found.value.len(), found.ttl));
+        let Some(index) = index else {
+            let (oldest, newest) = (pending.oldest_index, shard.last_index());
+            let record = shard.get(pending.keyspace, &pending.key, oldest);
+            let expected = record.map(|record| (record.version, record.value.len(), record.expiry_ms));
+            return Err(format!(
+                "read (version, bytes, TTL) {:?}, which the key had at no index from {oldest} to {newest}; at the \
+                 first, it had (version, bytes, expiry) {expected:?} at log time {}",
+                summary(),
+                shard.log_time_ms(oldest)
+            ));
+        };
+        let expiry_ms = shard.get(pending.keyspace, &pending.key, index).and_then(|record| record.expiry_ms);
+        if let Some((expiry_ms, ttl)) = expiry_ms.zip(found.and_then(|found| found.ttl))
+            && expiry_ms - ttl_to_ms(ttl) < pending.oldest_time_ms
+            && !self.replies.borrow().has_wrong_clocks
+        {
+            let left_ms = expiry_ms.cast_signed() - (pending.oldest_time_ms + LOG_TIME_LAG_MS).cast_signed();
+            return Err(format!("read {:?}, although the key had {left_ms} ms left in real time", summary()));
+        }
+        if pending.is_linearizable {
+            shard.publish(index, self.exec.now_ns());
+        }
+        Ok(())
+    }
+}
+
+/// Returns whether a read of the state at `index` can return `found`.
+fn is_read_at(shard: &ShardModel, pending: &PendingKey, found: Option<&Value>, index: u64) -> bool {
+    match (shard.get(pending.keyspace, &pending.key, index), found) {
+        (Some(record), Some(found)) => record.matches(found, shard.log_time_ms(index)),
+        (None, None) => true,
+        _ => false,
+    }
+}
+
+/// Formats a result for a violation.
+pub(super) fn describe(result: &WriteResult) -> String {
+    format!("{:?} at version {} with output \"{}\"", result.status, result.version, result.output.escape_ascii())
+}

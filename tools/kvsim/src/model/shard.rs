@@ -1,0 +1,183 @@
+//! The model of one shard: its contents at every index, the result of every operation, and their real times.
+
+use super::deduplication::ClientHistory;
+use super::interpreter::{Changes, Interpreter};
+use super::keyspace::{KeyspaceHistory, Record, Write};
+use bytes::Bytes;
+use ringkv_wire::codec::WireError;
+use ringkv_wire::command::{Command, encode_results};
+use ringkv_wire::entry::{Entry, EntryKind, OpKind, Operation, Operations};
+use ringkv_wire::ids::{ClientId, KeyspaceId};
+use ringkv_wire::msg::client::WriteResult;
+use ringkv_wire::range::KeyRange;
+use ringkv_wire::status::Status;
+use ringkv_wire::version;
+use std::collections::BTreeMap;
+use std::ops::Range;
+
+/// An operation that was executed, as opposed to rejected or deduplicated. It may have aborted.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Execution {
+    /// The operation's [`fingerprint`].
+    pub fingerprint: u64,
+    /// The operation's result.
+    pub result: WriteResult,
+}
+
+/// Returns a hash of what an operation does. Unlike the operation's checksum, it ignores the retry token.
+pub fn fingerprint(keyspace: KeyspaceId, kind: OpKind, key: &[u8], value: &[u8]) -> u64 {
+    Operation { seq: 0, expiry_ms: 0, keyspace, kind, key, value }.checksum()
+}
+
+struct AppliedEntry {
+    log_time_ms: u64,
+    /// The virtual time at which the first replica applied the entry.
+    applied_ns: u64,
+    results: Vec<WriteResult>,
+}
+
+/// The model of one shard. Index 0 is the empty shard, and the methods accept any index up to the last one.
+#[derive(Default)]
+pub struct ShardModel {
+    /// Element `i` describes index `i + 1`.
+    entries: Vec<AppliedEntry>,
+    /// Element `i` is the virtual time at which index `i` ceased to be current.
+    superseded_ns: Vec<u64>,
+    keyspaces: BTreeMap<KeyspaceId, KeyspaceHistory>,
+    clients: BTreeMap<ClientId, ClientHistory>,
+    /// The executed operations by version.
+    executions: BTreeMap<u64, Execution>,
+}
+
+impl ShardModel {
+    /// Returns the highest index that any replica has applied.
+    pub fn last_index(&self) -> u64 {
+        self.entries.len() as u64
+    }
+
+    fn entry(&self, index: u64) -> Option<&AppliedEntry> {
+        self.entries.get(index.checked_sub(1)? as usize)
+    }
+
+    /// Returns the log time of the entry at `index`, in ms, or 0 if there is no such entry.
+    pub fn log_time_ms(&self, index: u64) -> u64 {
+        self.entry(index).map_or(0, |entry| entry.log_time_ms)
+    }
+
+    /// Returns the record of `key` after the entry at `index`. A key that has expired at that entry's log time is
+    /// absent.
+    pub fn get(&self, keyspace: KeyspaceId, key: &[u8], index: u64) -> Option<&Record> {
+        self.keyspaces.get(&keyspace)?.get(key, index).filter(|record| record.is_live(self.log_time_ms(index)))
+    }
+
+    /// Like [`ShardModel::get`], for all keys in `range`, in ascending order.
+    pub fn range<'m>(
+        &'m self,
+        keyspace: KeyspaceId,
+        range: &KeyRange,
+        index: u64,
+    ) -> impl Iterator<Item = (&'m Bytes, &'m Record)> + use<'m> {
+        let records = self.keyspaces.get(&keyspace).map(|history| history.records(range, index));
+        let log_time_ms = self.log_time_ms(index);
+        records.into_iter().flatten().filter(move |(_, record)| record.is_live(log_time_ms))
+    }
+
+    /// Returns the keyspaces that have received a write, including dropped ones, in ascending order.
+    pub fn keyspaces(&self) -> impl Iterator<Item = KeyspaceId> {
+        self.keyspaces.keys().copied()
+    }
+
+    /// Returns all writes to `keyspace`, sorted by version and then by key. Expiry is not a write. A plain delete is a
+    /// write even if the key is absent, but a command's delete is not.
+    pub fn writes(&self, keyspace: KeyspaceId) -> &[Write] {
+        self.keyspaces.get(&keyspace).map_or(&[], |history| &history.writes)
+    }
+
+    /// Returns the operation that was executed with `version`.
+    pub fn execution(&self, version: u64) -> Option<&Execution> {
+        self.executions.get(&version)
+    }
+
+    /// Returns the operations that the entry at `index` executed.
+    pub fn executions(&self, index: u64) -> impl Iterator<Item = &Execution> {
+        self.executions.range(version::new(index, 0)..version::new(index + 1, 0)).map(|(_, execution)| execution)
+    }
+
+    /// Returns the result of each operation of the entry at `index`.
+    pub fn results(&self, index: u64) -> &[WriteResult] {
+        self.entry(index).map_or(&[], |entry| &entry.results)
+    }
+
+    /// Returns the virtual time, in nanoseconds, during which a linearizable read may have seen `index`.
+    ///
+    /// The interval starts when the first replica applies `index`. It ends when a leader applies a later index, or a
+    /// linearizable reply shows one; until then the end is `u64::MAX`. Intervals overlap, because a follower can apply
+    /// an entry while the leader still serves reads without it.
+    pub fn current_ns(&self, index: u64) -> Range<u64> {
+        let start_ns = self.entry(index).map_or(0, |entry| entry.applied_ns);
+        start_ns..self.superseded_ns.get(index as usize).copied().unwrap_or(u64::MAX)
+    }
+
+    /// Returns the oldest index that is still [current](ShardModel::current_ns) at the virtual time `at_ns`.
+    pub fn index_at(&self, at_ns: u64) -> u64 {
+        self.superseded_ns.partition_point(|&superseded_ns| superseded_ns <= at_ns) as u64
+    }
+
+    /// Records that no linearizable read that starts after `now_ns` may see an index below `index`.
+    pub(crate) fn publish(&mut self, index: u64, now_ns: u64) {
+        self.superseded_ns.resize(self.superseded_ns.len().max(index as usize), now_ns);
+    }
+
+    /// Interprets the entry that follows the last one. The first replica has applied it at `now_ns`.
+    ///
+    /// # Errors
+    /// Fails if the entry's body is invalid.
+    pub(crate) fn append(&mut self, entry: &Entry, now_ns: u64) -> Result<(), WireError> {
+        assert_eq!(entry.index, self.last_index() + 1, "the model must get the entries in order");
+        self.entries.push(AppliedEntry { log_time_ms: entry.log_time_ms, applied_ns: now_ns, results: Vec::new() });
+        if entry.kind != EntryKind::Operations {
+            return Ok(());
+        }
+        let Operations { client, first_open_seq, ops } = Operations::decode(entry.body.clone())?;
+        let mut history = self.clients.remove(&client).unwrap_or_default();
+        history.begin_entry(first_open_seq, entry.log_time_ms);
+        for (position, op) in ops.into_iter().enumerate() {
+            let result = match history.answer(&op, entry.log_time_ms) {
+                Some(result) => result,
+                None => {
+                    let result = self.execute(&op, version::new(entry.index, position))?;
+                    history.record(op, &result);
+                    result
+                }
+            };
+            self.entries[entry.index as usize - 1].results.push(result);
+        }
+        self.clients.insert(client, history);
+        Ok(())
+    }
+
+    fn execute(&mut self, op: &Operation, version: u64) -> Result<WriteResult, WireError> {
+        let (index, mut result) = (self.last_index(), WriteResult::new(Status::Ok, version));
+        let mut changes = Changes::new();
+        match op.kind {
+            OpKind::Put | OpKind::Delete => {
+                let record = Record { value: op.value.clone(), version, expiry_ms: None };
+                changes.insert(op.key.clone(), (op.kind == OpKind::Put).then_some(record));
+            }
+            OpKind::Command => {
+                let before = |key: &[u8]| self.get(op.keyspace, key, index).cloned();
+                let interpreter = Interpreter { before: &before, version, now_ms: self.log_time_ms(index) };
+                match interpreter.run(&Command::decode(&op.key, op.value.clone())?) {
+                    Ok((results, written)) => (result.output, changes) = (encode_results(&results), written),
+                    Err(abort) => (result.status, result.output) = (Status::Aborted, abort.encode()),
+                }
+            }
+        }
+        for (key, record) in changes {
+            self.keyspaces.entry(op.keyspace).or_default().push(Write { key, version, record });
+        }
+        let fingerprint = fingerprint(op.keyspace, op.kind, &op.key, &op.value);
+        self.executions.insert(version, Execution { fingerprint, result: result.clone() });
+        Ok(result)
+    }
+}

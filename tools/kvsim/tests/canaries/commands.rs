@@ -1,0 +1,73 @@
+//! Flaws in the handling of commands, versions and TTLs.
+
+use crate::flaw::{Flaw, StoreContext};
+use crate::table_editor;
+use bytes::Bytes;
+use ringkv_wire::command::{Action, Command};
+use ringkv_wire::entry::{OpKind, Operations};
+use ringkv_wire::frame::{Kind, Message};
+use ringkv_wire::msg::client::{WriteRequest, decode_write_reply, encode_write_reply};
+use ringkv_wire::status::Status;
+
+/// Gives all successful writes of a reply the version of the first one, as if a version named only the entry.
+pub struct SharesVersions;
+
+impl Flaw for SharesVersions {
+    fn on_reply(&self, reply: &mut Message) {
+        if reply.kind != Kind::WriteReply {
+            return;
+        }
+        let (header, mut results) = decode_write_reply(reply.body.clone()).expect("the store must send a valid reply");
+        let mut applied = results.iter_mut().filter(|result| result.status == Status::Ok);
+        if let Some(first) = applied.next() {
+            applied.for_each(|result| result.version = first.version);
+        }
+        let mut body = Vec::new();
+        encode_write_reply(&header, &results, &mut body);
+        reply.body = Bytes::from(body);
+    }
+}
+
+/// Removes the conditions of the commands that the function selects. Commands without steps stay as they are.
+pub struct StripsConditions(pub fn(&Command) -> bool);
+
+/// Returns whether `command` renews the workload's lock.
+pub fn is_renewal(command: &Command) -> bool {
+    matches!(&command.steps[..], [step] if step.key == "{lock}" && step.action == Action::Touch)
+}
+
+impl Flaw for StripsConditions {
+    fn on_request(&self, request: &mut Message) {
+        if request.kind != Kind::Write {
+            return;
+        }
+        let write = WriteRequest::decode(request.body.clone()).expect("the client must send a valid write request");
+        let mut ops = Operations::decode(write.body).expect("the client must send valid operations");
+        for op in ops.ops.iter_mut().filter(|op| op.kind == OpKind::Command) {
+            let command = Command::decode(&op.key, op.value.clone()).expect("the client must send a valid command");
+            if !command.steps.is_empty() && self.0(&command) {
+                (op.key, op.value) = Command { conditions: Vec::new(), ..command }.encode();
+            }
+        }
+        let mut body = Vec::new();
+        WriteRequest::encode(&write.header, &ops, &mut body);
+        request.body = Bytes::from(body);
+    }
+}
+
+/// Turns the keys of the cold groups in node 1's tables into tombstones.
+pub fn remove_cold_keys(ctx: &StoreContext) {
+    if ctx.config.id.node.0 == 1 {
+        table_editor::edit(ctx, |item| {
+            *item.is_removed = item.key.starts_with(b"{cold");
+            *item.is_removed
+        });
+    }
+}
+
+/// Moves every expiry in node 1's tables by 1 ms.
+pub fn alter_expiries(ctx: &StoreContext) {
+    if ctx.config.id.node.0 == 1 {
+        table_editor::edit(ctx, |item| item.expiry.first_mut().map(|low_bits| *low_bits ^= 1).is_some());
+    }
+}

@@ -1,0 +1,66 @@
+//! Tests that replicas load the keys of commands concurrently, and keep their Raft group alive while they wait.
+
+use crate::harness::{Harness, TIMEOUT_MS};
+use bytes::Bytes;
+use futures_util::future::join_all;
+use kvsim::world::cluster::KEYSPACE;
+use ringkv_session::{Command as SessionCommand, Completion};
+use ringkv_shard::config::StoreLimits;
+use ringkv_wire::command::{Action, Check, Command, Condition, Step, TtlChange};
+
+const MS: u64 = 1_000_000;
+const KEYS: usize = 1_024;
+
+fn call_all(harness: &Harness, commands: Vec<SessionCommand>) -> Vec<Completion> {
+    let client = harness.caller.client.clone();
+    harness
+        .run(async move { join_all(commands.into_iter().map(|command| client.call(command, TIMEOUT_MS, None))).await })
+}
+
+/// Puts a value that fills a block under each key, and returns the versions.
+fn put_blocks(harness: &Harness, keys: &[Bytes]) -> Vec<u64> {
+    let put = |key: &Bytes| SessionCommand::Put { keyspace: KEYSPACE, key: key.clone(), value: vec![7; 3_000].into() };
+    let version = |completion| match completion {
+        Completion::Write(Ok(ack)) => ack.version,
+        other => panic!("{other:?}"),
+    };
+    keys.chunks(64).flat_map(|keys| call_all(harness, keys.iter().map(put).collect())).map(version).collect()
+}
+
+#[test]
+fn uncached_compare_and_sets_finish_in_200_ms_without_an_election() {
+    let limits = StoreLimits {
+        memtable_bytes: 512 << 10,
+        cache_bytes: 16 << 10,
+        scrub_bytes_per_s: 0,
+        ..StoreLimits::default()
+    };
+    let harness = Harness::with_limits((1, 3, 1), limits);
+    let (cluster, names) = (&harness.cluster, |name, count| (0..count).map(move |n| Bytes::from(format!("{name}{n}"))));
+    let keys: Vec<Bytes> = names("cold", KEYS).collect();
+    let versions = put_blocks(&harness, &keys);
+    // These writes push the keys out of the memtables.
+    put_blocks(&harness, &names("filler", 400).collect::<Vec<_>>());
+    harness.run_until(2_000, || false);
+    cluster.nodes.iter().for_each(|node| node.latency.set_slow_reads(100, MS));
+
+    let compare_and_set = |(key, version): (Bytes, u64)| {
+        let conditions = vec![Condition { key: key.clone(), check: Check::Version(version) }];
+        let steps = vec![Step { key, action: Action::Put("new".into()), ttl: TtlChange::Clear }];
+        SessionCommand::Atomic { keyspace: KEYSPACE, command: Command { conditions, steps } }
+    };
+    let reads = || cluster.nodes.iter().map(|node| node.latency.reads()).collect::<Vec<_>>();
+    let (started_ns, elections, reads_before) = (cluster.exec.now_ns(), cluster.checker.elections(), reads());
+    let completions = call_all(&harness, keys.into_iter().zip(versions).map(compare_and_set).collect());
+    let took_ms = (cluster.exec.now_ns() - started_ns) / MS;
+    assert!(completions.iter().all(|completion| matches!(completion, Completion::Atomic(Ok(_)))));
+    assert!(took_ms <= 200, "the commands took {took_ms} ms of virtual time");
+
+    harness.run_until(1_000, || false);
+    assert_eq!(cluster.checker.elections(), elections);
+    // Without this, a cache hit would pass the test too.
+    let reads: Vec<u64> = reads().iter().zip(reads_before).map(|(after, before)| after - before).collect();
+    assert!(reads.iter().all(|&count| count >= KEYS as u64 - 8), "the nodes made {reads:?} disk reads");
+    println!("{took_ms} ms, {reads:?} disk reads");
+    harness.verify();
+}
