@@ -307,6 +307,9 @@ impl Item {
     fn decode(r: &mut Reader, first_key: &Bytes) -> Result<Item, WireError> {
         let (kind, ttl_kind, key_bytes, data_bytes, number) = (r.u8()?, r.u8()?, r.u16()?, r.u32()?, r.u64()?);
         let key = if key_bytes == 0 { first_key.clone() } else { r.take(key_bytes.into())? };
+        if key_bytes > 0 && key == first_key {
+            return Err(WireError::InvalidValue { what: "length of a repeated first key", got: key_bytes.into() });
+        }
         let data = if data_bytes == 0 { Bytes::new() } else { r.take(data_bytes as usize)? };
         Ok(Item { kind, ttl_kind, key, data, number })
     }
@@ -340,5 +343,37 @@ impl Item {
             _ => return Err(WireError::InvalidValue { what: "TTL change", got: u64::from(self.ttl_kind) }),
         };
         Ok(Step { key: self.key, action, ttl })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn encoding_matches_the_specification_and_rejects_damage() {
+        let command = Command {
+            conditions: vec![Condition { key: "a".into(), check: Check::Version(0x401) }],
+            steps: vec![
+                Step { key: "a".into(), action: Action::Append("xy".into()), ttl: TtlChange::Keep },
+                Step { key: "b".into(), action: Action::Increment(-1), ttl: TtlChange::SetIfNone(5) },
+            ],
+        };
+        let expected: [&[u8]; 4] = [
+            b"\x01\0\x02\0\x01\0\0\0",
+            b"\x01\0\0\0\0\0\0\0\x01\x04\0\0\0\0\0\0",
+            b"\x05\0\0\0\x02\0\0\0\0\0\0\0\0\0\0\0xy",
+            b"\x04\x03\x01\0\x08\0\0\0\x05\0\0\0\0\0\0\0b\xff\xff\xff\xff\xff\xff\xff\xff",
+        ];
+        let (key, value) = command.encode();
+        assert_eq!((&key[..], &value[..]), (&b"a"[..], &expected.concat()[..]));
+        assert_eq!(Weight::of_encoded(&value), Weight { keys: 3, value_reads: 1 });
+        assert_eq!(Command::decode(&key, value.clone()).as_ref(), Ok(&command));
+        for at in 0..value.len() {
+            assert!(Command::decode(&key, value.slice(..at)).is_err(), "truncated at {at}");
+            let mut damaged = value.to_vec();
+            damaged[at] ^= 0x81;
+            assert_ne!(Command::decode(&key, damaged.into()).as_ref(), Ok(&command), "damaged at {at}");
+        }
     }
 }

@@ -17,7 +17,7 @@ pub const ENTRY_BODY_BYTES_MAX: usize = 17 << 20;
 /// Maximum number of keys in one read, and of plain writes, conditions and steps in one write.
 pub const OPERATIONS_MAX: usize = 1024;
 /// Maximum size of an encoded command, in bytes. It leaves room for conditions beside a value of the maximum size.
-pub const COMMAND_BYTES_MAX: usize = VALUE_BYTES_MAX + (512 << 10);
+pub const COMMAND_BYTES_MAX: usize = 16_896 << 10;
 /// Maximum length of a stored value whose bytes a command may use.
 pub const READ_VALUE_BYTES_MAX: usize = 64 << 10;
 /// Maximum number of steps in one write that copy a stored value. All their values fit into one reply.

@@ -178,3 +178,6 @@ fn parse_number(stored: &Stored) -> Option<i64> {
     let is_canonical = text == "0" || text.strip_prefix('-').unwrap_or(text).starts_with(|c| matches!(c, '1'..='9'));
     text.parse().ok().filter(|_| is_canonical)
 }
+
+#[cfg(test)]
+mod tests;

@@ -399,8 +399,8 @@ impl Raft {
 
     /// Returns whether this replica leads and its log time follows the voters' clocks.
     ///
-    /// A new leader continues from the time of its last entry, which may be hours old, until a quorum has replied. A TTL
-    /// that started at such a time would run out at once.
+    /// A new leader continues from the time of its last entry, which may be hours old, until a quorum has replied. A
+    /// TTL that started at such a time would run out at once.
     pub fn is_log_time_current(&self, now: Now) -> bool {
         self.role == Role::Leader && self.log_time.is_current(self.me, &self.active_config().1, now)
     }

@@ -70,15 +70,25 @@ fn other_operation_with_a_recorded_sequence_is_a_conflict() {
 }
 
 #[test]
-fn outcome_without_a_checksum_is_never_confirmed_or_executed_again() {
-    let mut t = table();
-    put(&mut t, ALICE, 1, 1, 61_000, 1_000, 7);
-    let mut version_1 = t.encode();
-    let checksum = version_1.split_off(version_1.len() - 8);
-    assert_eq!(checksum, op(1, 61_000).checksum().to_le_bytes());
-    version_1[0] = 1;
-    let mut t = Sessions::decode(&version_1, 1 << 20).expect("version 1 is still read");
-    assert_eq!(put(&mut t, ALICE, 1, 1, 61_000, 1_000, 8), ApplyDecision::Reject(Status::IdentityConflict));
+fn retry_gets_the_recorded_abort_or_output_unless_the_output_is_large() {
+    let result = |status, bytes: usize| WriteResult { status, version: 7, output: vec![9; bytes].into() };
+    for (first, repeated) in [
+        (result(Status::Aborted, 11), result(Status::Aborted, 11)),
+        (result(Status::Ok, 1024), result(Status::Ok, 1024)),
+        (result(Status::Ok, 1025), result(Status::ResultEvicted, 0)),
+    ] {
+        let mut live = table();
+        put(&mut live, ALICE, 1, 1, 61_000, 1_000, 7);
+        let without_output = live.bytes();
+        live.set_result(ALICE, 1, &first);
+        assert_eq!(live.bytes(), without_output + repeated.output.len());
+        let restored = Sessions::decode(&live.encode(), 1 << 20).expect("an encoded table decodes");
+        for mut t in [live, restored] {
+            assert_eq!(put(&mut t, ALICE, 1, 1, 61_000, 2_000, 8), ApplyDecision::Duplicate(repeated.clone()));
+            put(&mut t, ALICE, 2, 2, 61_000, 2_000, 9);
+            assert_eq!(t.bytes(), without_output, "the output must be freed with its outcome");
+        }
+    }
 }
 
 #[test]

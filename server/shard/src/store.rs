@@ -37,7 +37,7 @@ mod wal;
 use self::background::Background;
 use self::cluster::{Cluster, Exit, ReplicaTaskResult};
 use self::consensus::Consensus;
-use self::consensus::apply::LoadResult;
+use self::consensus::apply::{LoadResult, PreflightResult};
 use self::consensus::snapshot::SnapshotTaskResult;
 use self::lookup::DiskRead;
 use self::loop_timing::LoopTiming;
@@ -75,6 +75,7 @@ enum TaskResult {
     WalSynced { batch_seq: u64, result: Result<(), StorageError> },
     DiskRead(DiskRead),
     Loaded { key: ReplicaKey, result: LoadResult },
+    Preflight { key: ReplicaKey, result: PreflightResult },
     Fetched { key: ReplicaKey, to: MemberId, entries: Vec<Entry> },
     Flushed { key: ReplicaKey, index: u64, result: Result<(), StorageError> },
     Compacted { key: ReplicaKey, compacted: Result<bool, StorageError> },
@@ -255,6 +256,7 @@ impl<H: Host> Store<H> {
                 TaskResult::WalSynced { batch_seq, result } => self.on_wal_synced(now, batch_seq, result),
                 TaskResult::DiskRead(done) => self.on_disk_read(now, done),
                 TaskResult::Loaded { key, result } => self.on_loaded(now, key, result),
+                TaskResult::Preflight { key, result } => self.on_preflight(now, key, &result),
                 TaskResult::Fetched { key, to, entries } => self.on_entries_fetched(now, key, to, entries),
                 TaskResult::Flushed { key, index, result } => self.on_flushed(now, key, index, result),
                 TaskResult::Compacted { key, compacted } => self.on_compacted(now, key, compacted),

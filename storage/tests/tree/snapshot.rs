@@ -88,6 +88,20 @@ fn installed_snapshot_equals_the_leaders_tree() {
     follower.check();
 }
 
+/// A repair replays entries on the installed tables. Its commands must see the values that they saw the first time.
+#[test]
+fn install_takes_log_time_back_to_that_of_the_tables() {
+    let (mut leader, follower) = (leader(), follower());
+    let expiry_ms = crate::harness::log_time_ms(leader.index() + 100);
+    leader.write_with_expiry(1, b"session", Some(b"x"), expiry_ms);
+    leader.flush().unwrap();
+    follower.tree.set_log_time(expiry_ms);
+    let (set, receiver) = (leader.tree.tables(), follower.tree.receive());
+    assert!(transfer(&set, &receiver, usize::MAX).unwrap());
+    block_on(receiver.install(set.flush_point(), &ids(&set))).unwrap();
+    assert!(block_on(follower.tree.get(ringkv_wire::ids::KeyspaceId(1), b"session")).unwrap().is_some());
+}
+
 /// A follower that lags again fetches only the tables that it lacks.
 #[test]
 fn tables_from_an_earlier_snapshot_are_not_resent() {

@@ -11,6 +11,7 @@ use ringkv_storage::sst::block::compression::{Compression, Compressor};
 use ringkv_storage::sst::filter::FilterBuilder;
 use ringkv_storage::sst::index::IndexBuilder;
 use ringkv_storage::sst::properties::Properties;
+use ringkv_wire::command::{Action, Check, Condition, Step, TtlChange};
 use ringkv_wire::entry::{Entry, EntryKind, OpKind, Operation, Operations};
 use ringkv_wire::frame::{self, Kind};
 use ringkv_wire::hello::Hello;
@@ -97,7 +98,12 @@ fn operations() -> Operations {
         value: Bytes::from_static(b"10"),
     };
     let delete = Operation { seq: 8, kind: OpKind::Delete, value: Bytes::new(), ..put.clone() };
-    Operations { client: ClientId([0xa0; 16]), first_open_seq: 6, ops: vec![put, delete] }
+    let actions = [Action::Increment(-3), Action::Append("7".into()), Action::Touch, Action::Get];
+    let steps = actions.map(|action| Step { key: "1".into(), action, ttl: TtlChange::Set(500) }).into();
+    let conditions = vec![Condition { key: "1".into(), check: Check::Present }];
+    let (key, value) = ringkv_wire::command::Command { conditions, steps }.encode();
+    let command = Operation { seq: 9, kind: OpKind::Command, key, value, ..put.clone() };
+    Operations { client: ClientId([0xa0; 16]), first_open_seq: 6, ops: vec![put, delete, command] }
 }
 
 fn entry() -> Entry {

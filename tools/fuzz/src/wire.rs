@@ -1,8 +1,10 @@
 //! Fuzz targets for the wire protocol, the session table and `lincheck` histories.
 
 use bytes::Bytes;
+use ringkv_core::command::{Stored, evaluate};
 use ringkv_core::sessions::Sessions;
 use ringkv_wire::codec::{Reader, WireError};
+use ringkv_wire::command::{Command, decode_results, encode_results};
 use ringkv_wire::entry::{Entry, Operations};
 use ringkv_wire::frame::{self, Decoder, FRAME_HEADER_BYTES};
 use ringkv_wire::hello::{HELLO_BYTES, Hello};
@@ -211,6 +213,16 @@ pub fn operations(bytes: &[u8]) {
     if let Ok(entry) = Entry::decode(&mut reader) {
         assert_eq!(entry.encoded_bytes() + reader.remaining(), bytes.len());
         assert_round_trip(&bytes[..entry.encoded_bytes()], Ok(encoded(|out| entry.encode(out))));
+    }
+    for op in Operations::decode(body.clone()).iter().flat_map(|operations| &operations.ops) {
+        if let Ok(command) = Command::decode(&op.key, op.value.clone()) {
+            assert_eq!(command.encode(), (op.key.clone(), op.value.clone()));
+            // Evaluation must not panic, whatever the keys hold.
+            let stored = Stored::new(1, u64::MAX - 1, op.key.clone());
+            let results =
+                evaluate(&command, |_| Some(&stored), 2, op.expiry_ms).map(|it| it.results).unwrap_or_default();
+            assert_eq!(decode_results(encode_results(&results), results.len()), Ok(results));
+        }
     }
     assert_round_trip(bytes, Operations::decode(body).map(|operations| encoded(|out| operations.encode(out))));
 }

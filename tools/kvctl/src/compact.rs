@@ -87,10 +87,10 @@ pub async fn run(args: CompactArgs) -> anyhow::Result<ExitCode> {
     let stores: Vec<Vec<_>> = nodes.iter().map(|node| node.store_ids().map(start).collect()).collect();
     let results = || nodes.iter().zip(&stores).map(|(node, stores)| summarize(node, stores)).collect::<Vec<_>>();
 
-    let (id, patience) = (ringkv_net::unique_id(), args.cluster.timeout());
+    let (id, silence_max) = (ringkv_net::unique_id(), args.cluster.timeout());
     let follow_node = async |stores: &Vec<RefCell<StoreProgress>>| {
         let requests = Semaphore::new(REQUESTS_PER_NODE_MAX);
-        join_all(stores.iter().map(|store| follow(&admin, id, patience, &requests, store))).await
+        join_all(stores.iter().map(|store| follow(&admin, id, silence_max, &requests, store))).await
     };
     let unfinished = tokio::select! {
         _ = join_all(stores.iter().map(follow_node)) => None,
@@ -111,8 +111,14 @@ pub async fn run(args: CompactArgs) -> anyhow::Result<ExitCode> {
     Ok(ExitCode::from(unfinished.unwrap_or(if is_complete { 0 } else { EXIT_INCOMPLETE })))
 }
 
-/// Polls one store until it has finished, or has not answered for `patience`.
-async fn follow(admin: &Admin, id: u64, patience: Duration, requests: &Semaphore, progress: &RefCell<StoreProgress>) {
+/// Polls one store until it has finished, or has not answered for `silence_max`.
+async fn follow(
+    admin: &Admin,
+    id: u64,
+    silence_max: Duration,
+    requests: &Semaphore,
+    progress: &RefCell<StoreProgress>,
+) {
     let (store, mut answered_at) = (progress.borrow().store, Instant::now());
     loop {
         let permit = requests.acquire().await;
@@ -129,7 +135,7 @@ async fn follow(admin: &Admin, id: u64, patience: Duration, requests: &Semaphore
                 }
                 answered_at = Instant::now();
             }
-            Err(cause) if answered_at.elapsed() >= patience => return progress.borrow_mut().error = Some(cause),
+            Err(cause) if answered_at.elapsed() >= silence_max => return progress.borrow_mut().error = Some(cause),
             Err(_) => {}
         }
         sleep(POLL_INTERVAL).await;

@@ -22,7 +22,7 @@ use ringkv_wire::status::Status;
 
 /// Maximum number of consecutive redirects that are followed without a backoff.
 const REDIRECTS_MAX: u32 = 4;
-/// Number of attempts after which a read fails if the store reports the key's block as unreadable.
+/// Number of attempts after which a read or a command fails if the store reports a key's block as unreadable.
 const UNREADABLE_ATTEMPTS: u16 = 3;
 /// A write gets a new expiry time without a backoff only if it had fewer earlier attempts than this.
 const EXPIRIES_MAX: u16 = 2;
@@ -163,6 +163,7 @@ impl Session {
             // unknown. Otherwise the token is ahead of a new leader's log time, which soon catches up.
             Status::ExpiryWindow if item.maybe_applied && self.has_expired(&item, log_time_ms) => RetryDecision::GiveUp,
             Status::ExpiryWindow if item.maybe_applied => RetryDecision::Backoff,
+            Status::Unreadable if item.attempts.saturating_add(1) >= UNREADABLE_ATTEMPTS => RetryDecision::GiveUp,
             status => retry_decision(status),
         };
         item.maybe_applied |= result.status == Status::Unknown;

@@ -6,6 +6,7 @@
 
 mod addresses;
 mod cloned_clients;
+mod corrupt_commands;
 mod flush_schedule;
 mod harness;
 mod idle;

@@ -1,7 +1,8 @@
 //! The compaction that an operator requests with `kvctl compact`.
 //!
-//! The store flushes each replica, compacts it fully, and then shrinks the WAL. Regular compactions keep their
-//! priority. The state is not durable: after a restart, the operator's next poll starts the work again.
+//! The store advances each replica's log time, flushes it, compacts it fully, and then shrinks the WAL. Regular
+//! compactions keep their priority. The state is not durable: after a restart, the operator's next poll starts the work
+//! again.
 
 use crate::host::Host;
 use crate::store::Store;
@@ -16,6 +17,10 @@ use std::collections::VecDeque;
 const REQUESTS_MAX: usize = 64;
 /// Longest wait for a replica to apply its log, and for the WAL to shrink, ns. Both may need a quorum.
 const WAIT_NS: u64 = 5_000_000_000;
+/// Longest wait for the entry that advances log time, ns. A follower gets it only if its leader is compacting too.
+const TIME_WAIT_NS: u64 = 1_000_000_000;
+/// Log time counts as current if it is at most this far behind the request, ms. The leader's request may be earlier.
+const TIME_SLACK_MS: u64 = 100;
 
 /// The store-wide state. Concurrent requests share it, and a new request starts the work again for all replicas.
 #[derive(Default)]
@@ -41,6 +46,11 @@ enum Phase {
 /// The next step for one replica.
 #[derive(Clone, Copy)]
 pub(super) enum ManualStep {
+    /// Wait until log time has reached `time_ms`, or until the boot time `until_ns`. Values expire only by log time.
+    AdvanceTime {
+        time_ms: u64,
+        until_ns: u64,
+    },
     /// Flush the log up to `index`. From the boot time `until_ns` on, the applied part of that log is enough.
     Flush {
         index: u64,
@@ -90,12 +100,13 @@ impl<H: Host> Store<H> {
         manual.requests.truncate(REQUESTS_MAX - 1);
         manual.requests.push_front((id, bytes));
         (manual.phase, manual.replicas, manual.skipped) = (Phase::Trees, self.shards.len(), Vec::new());
-        let until_ns = self.timing.iteration_start().boot_ns + WAIT_NS;
+        let now = self.timing.iteration_start();
+        let (time_ms, until_ns) = (now.wall_ms.saturating_sub(TIME_SLACK_MS), now.boot_ns + TIME_WAIT_NS);
         for slot in self.shards.slots() {
-            let ShardState { replica, maintenance, .. } = &mut self.shards[slot];
-            // A follower may hold acknowledged deletes that it has not applied yet.
-            let index = replica.applied() + replica.unapplied_entries();
-            (maintenance.manual, maintenance.compact_from_ns) = (Some(ManualStep::Flush { index, until_ns }), 0);
+            self.advance_log_time(now, slot);
+            let maintenance = &mut self.shards[slot].maintenance;
+            (maintenance.manual, maintenance.compact_from_ns) =
+                (Some(ManualStep::AdvanceTime { time_ms, until_ns }), 0);
         }
         self.wal.request_maintenance();
     }
@@ -129,6 +140,13 @@ impl<H: Host> Store<H> {
             return self.skip_manual_compaction(slot, obstacle);
         }
         let ShardState { tree, replica, maintenance, .. } = &mut self.shards[slot];
+        if let ManualStep::AdvanceTime { time_ms, until_ns } = step
+            && (replica.applied_log_time_ms() >= time_ms || now.boot_ns >= until_ns)
+        {
+            // A follower may hold acknowledged deletes that it has not applied yet.
+            let index = replica.applied() + replica.unapplied_entries();
+            maintenance.manual = Some(ManualStep::Flush { index, until_ns: now.boot_ns + WAIT_NS });
+        }
         if let ManualStep::Flush { index, until_ns } = step {
             let index = if now.boot_ns >= until_ns { index.min(replica.applied()) } else { index };
             maintenance.manual = Some(match tree.flushed_index() >= index {

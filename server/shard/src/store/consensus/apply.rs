@@ -6,12 +6,16 @@
 //!
 //! - `queue` holds the entries that wait for a disk read, and `load` fetches the keys that commands need.
 //! - `operations` executes the operations of one entry.
+//! - `preflight` keeps a sole replica from committing a command that it could never apply.
 
 mod load;
 mod operations;
+mod preflight;
 mod queue;
 
 pub(crate) use load::LoadResult;
+pub(super) use preflight::Preflight;
+pub(crate) use preflight::PreflightResult;
 pub(super) use queue::ApplyQueue;
 
 use crate::host::Host;

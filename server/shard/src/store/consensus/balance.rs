@@ -5,6 +5,7 @@
 
 use crate::host::Host;
 use crate::store::Store;
+use crate::store::slot::Slot;
 use bytes::Bytes;
 use ringkv_core::raft::Input;
 use ringkv_wire::entry::EntryKind;
@@ -67,6 +68,13 @@ impl<H: Host> Store<H> {
             if self.shards[slot].replica.is_leader() {
                 self.step(slot, now, Input::TransferLeader { to: None });
             }
+        }
+    }
+
+    /// Proposes an `AdvanceTime` entry if this replica leads and has space for it.
+    pub(crate) fn advance_log_time(&mut self, now: Now, slot: Slot) {
+        if self.shards[slot].replica.is_leader() && !self.wal.is_disk_full() {
+            self.propose_internal(now, slot, EntryKind::AdvanceTime, Bytes::new());
         }
     }
 

@@ -77,6 +77,9 @@ impl<H: Host> Store<H> {
         while let Some((&token, _)) = self.shards[slot].replica.pending_writes.first_key_value() {
             self.fail_write(slot, token, Status::Unknown);
         }
+        while let Some((reply_to, _)) = self.shards[slot].replica.preflight.pop() {
+            self.reject(reply_to, Status::Moved);
+        }
         let reads = std::mem::take(&mut self.shards[slot].replica.reads_awaiting_apply);
         for read in reads.into_iter().flat_map(|(_, reads)| reads) {
             self.reject(read.reply_to, Status::Moved);

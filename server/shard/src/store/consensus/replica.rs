@@ -6,7 +6,7 @@ use crate::digest::DigestMeta;
 use crate::host::Host;
 use crate::observer::StoreObserver;
 use crate::store::Store;
-use crate::store::consensus::apply::ApplyQueue;
+use crate::store::consensus::apply::{ApplyQueue, Preflight};
 use crate::store::consensus::session_table::session_records;
 use crate::store::lookup::PendingRead;
 use crate::store::net::ReplyTo;
@@ -48,6 +48,7 @@ pub(crate) struct RaftReplica {
     /// applying is paused.
     pub(super) last_delivered: u64,
     pub(super) apply_queue: ApplyQueue,
+    pub(super) preflight: Preflight,
     /// The flushed index last reported to the WAL, which may discard the entries up to it.
     pub(super) wal_flushed_index: u64,
     /// A snapshot is being installed. The replica receives no ticks or peer messages in the meantime.
@@ -106,6 +107,7 @@ impl RaftReplica {
             max_applied: at.index,
             last_delivered: at.index,
             apply_queue: ApplyQueue::default(),
+            preflight: Preflight::default(),
             wal_flushed_index: at.index,
             installing: false,
             repair: Repair::new(sessions_error),

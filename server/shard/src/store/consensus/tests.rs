@@ -116,3 +116,13 @@ fn heartbeat_beyond_the_log_makes_the_store_await_a_reset_even_after_a_restart()
     let view = harness.restart().store.view();
     assert!(view.awaiting_reset && view.shards.is_empty());
 }
+
+#[test]
+fn store_stops_at_a_committed_entry_that_it_cannot_decode() {
+    for kind in [EntryKind::Operations, EntryKind::Map] {
+        let mut harness = Harness::new();
+        harness.deliver(&harness.next_append(kind, vec![7; 64], true));
+        assert_eq!(harness.shard().replica.applied, 0, "skipping the entry would make the replica diverge");
+        assert!(harness.store.failed.as_ref().is_some_and(|error| error.to_string().contains("index 1")));
+    }
+}

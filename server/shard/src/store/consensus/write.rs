@@ -24,6 +24,17 @@ const OUTCOME_BYTES: usize = 64;
 impl<H: Host> Store<H> {
     pub(crate) fn on_write_request(&mut self, now: Now, reply_to: ReplyTo, body: Bytes) {
         let Ok(request) = WriteRequest::decode(body) else { return self.reject(reply_to, Status::Malformed) };
+        self.handle_write(now, reply_to, request, false);
+    }
+
+    /// Answers or proposes a request. `has_passed_preflight` is true if the request arrives here for the second time.
+    pub(super) fn handle_write(
+        &mut self,
+        now: Now,
+        reply_to: ReplyTo,
+        request: WriteRequest,
+        has_passed_preflight: bool,
+    ) {
         let header = request.header;
         let slot = match self.leader_slot(header.shard, header.generation) {
             Ok(slot) => slot,
@@ -54,6 +65,9 @@ impl<H: Host> Store<H> {
         let is_early = batch.commands().next().is_some() && !self.shards[slot].replica.raft.is_log_time_current(now);
         if is_early || self.is_overloaded(slot) || self.has_too_many_proposals() {
             return self.reject_with(reply_to, self.status_header(Some(slot), Status::Busy));
+        }
+        if !has_passed_preflight && self.needs_preflight(slot, &batch) {
+            return self.start_preflight(slot, reply_to, request);
         }
         self.propose(now, slot, reply_to, &request.body, ops.ops.len());
     }

@@ -19,7 +19,7 @@ use ringkv_wire::ids::KeyspaceId;
 use std::collections::BTreeMap;
 
 /// Maximum number of concurrent lookups of one task.
-const CONCURRENT_GETS_MAX: usize = 16;
+pub(super) const CONCURRENT_GETS_MAX: usize = 16;
 
 /// A key that commands read, with the length up to which they need its value.
 pub(super) struct Wanted {
@@ -86,7 +86,7 @@ pub(crate) struct LoadResult {
 }
 
 impl Wanted {
-    fn name(&self) -> (KeyspaceId, Bytes) {
+    pub(super) fn name(&self) -> (KeyspaceId, Bytes) {
         (self.keyspace, self.key.clone())
     }
 
