@@ -115,7 +115,8 @@ impl Harness {
     fn new() -> Harness {
         let address: SocketAddr = ([127, 0, 0, 1], 1).into();
         let member = NodeInfo::new(NodeId(1), address.into(), 1);
-        let keyspace = KeyspaceInfo { id: KEYSPACE, name: "default".into(), pool: 1, routing: Routing::default() };
+        let keyspace =
+            KeyspaceInfo { id: KEYSPACE, name: "default".into(), pool: 1, routing: Routing::default(), watch: None };
         let pool = PoolInfo { id: 1, replicas: 1, shard_bits: SHARD_BITS };
         let map = Arc::new(ClusterMap::from_members(ClusterId([7; 16]), &[member], &[keyspace], &[pool]));
         let host = BenchHost::new();

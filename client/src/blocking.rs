@@ -15,9 +15,11 @@
 mod atomic;
 mod connection;
 mod lock;
+mod watch;
 
 pub use atomic::Atomic;
 pub use lock::Lock;
+pub use watch::Watch;
 
 use crate::client::batch;
 use crate::fork::PerProcess;
@@ -76,10 +78,15 @@ impl Client {
         Ok(Client { shared: Arc::new(Shared { connection, config, spin }), keyspace: client.keyspace })
     }
 
+    /// Returns the connection of this process.
+    fn connection(&self) -> Result<&Connection, Error> {
+        let Shared { connection, config, spin } = &*self.shared;
+        connection.get_or_try_init(|| Connection::start(config.clone(), *spin))
+    }
+
     /// Returns the async client of this process, and the means to wait for one of its calls.
     fn prepare(&self) -> Result<(client::Client, Waiter<'_>), Error> {
-        let Shared { connection, config, spin } = &*self.shared;
-        let connection = connection.get_or_try_init(|| Connection::start(config.clone(), *spin))?;
+        let connection = self.connection()?;
         Ok((client::Client::new(connection.calls.clone(), self.keyspace), connection.waiter()?))
     }
 
@@ -104,6 +111,11 @@ impl Client {
     /// Creates an empty keyspace. See [`crate::Client::create_keyspace`].
     pub fn create_keyspace(&self, name: &str) -> Result<(), AdminError> {
         self.administer(async |client| client.create_keyspace(name).await)
+    }
+
+    /// Turns the recording of a keyspace's changes on or off. See [`crate::Client::set_watch_retention`].
+    pub fn set_watch_retention(&self, name: &str, retention: Option<Duration>) -> Result<(), AdminError> {
+        self.administer(async |client| client.set_watch_retention(name, retention).await)
     }
 
     /// Drops a keyspace and its data. See [`crate::Client::drop_keyspace`].

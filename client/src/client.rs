@@ -27,7 +27,7 @@ use std::time::{Duration, Instant};
 /// See the [crate documentation](crate) for retries, timeouts and limits.
 #[derive(Clone, Debug)]
 pub struct Client {
-    calls: CallSender,
+    pub(crate) calls: CallSender,
     pub(crate) keyspace: KeyspaceId,
 }
 

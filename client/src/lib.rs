@@ -109,6 +109,7 @@ mod fork;
 mod lock;
 mod options;
 mod socket;
+mod watch;
 
 pub use crate::bytes::IntoBytes;
 pub use ::bytes::Bytes;
@@ -119,9 +120,11 @@ pub use client::ttl::Ttl;
 pub use lock::Lock;
 pub use options::CallOptions;
 pub use ringkv_net::admin::AdminError;
+pub use ringkv_session::watch::{Batch, Cursor, Event};
 pub use ringkv_session::{Abort, AbortReason, Action, Check, Commit, Condition, KeyRange, Step, StepResult, TtlChange};
 pub use ringkv_session::{
     Address, Advice, Cause, ConnectionError, Error, Failure, HandshakeStatus, KeyspaceId, LatencyBreakdown,
     MultiGetResults, NodeId, Outcome, ReadLevel, SessionStats, ShardId, Status, StoreId, Value, ValueRef, WriteAck,
 };
 pub use ringkv_wire::ring::topology::ClusterMap;
+pub use watch::Watch;

@@ -26,6 +26,8 @@ pub enum EntryKind {
     AdvanceTime = 4,
     /// The next [`ClusterMap`](crate::ring::topology::ClusterMap). Only the meta group has such entries.
     Map = 5,
+    /// Sets the keyspaces whose changes are recorded; see [`WatchedKeyspaces`](crate::msg::watch::WatchedKeyspaces).
+    Watch = 6,
 }
 
 impl EntryKind {
@@ -36,6 +38,7 @@ impl EntryKind {
             3 => Ok(EntryKind::Configuration),
             4 => Ok(EntryKind::AdvanceTime),
             5 => Ok(EntryKind::Map),
+            6 => Ok(EntryKind::Watch),
             _ => Err(WireError::InvalidValue { what: "entry kind", got: u64::from(v) }),
         }
     }

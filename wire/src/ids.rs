@@ -93,6 +93,16 @@ impl ShardId {
     }
 }
 
+impl KeyspaceId {
+    /// User keyspaces have lower IDs. The IDs from here on hold change logs.
+    pub const CHANGE_LOGS: KeyspaceId = KeyspaceId(1 << 31);
+
+    /// Returns the keyspace in which a shard's tree holds the change records of this keyspace.
+    pub const fn change_log(self) -> KeyspaceId {
+        KeyspaceId(self.0 | KeyspaceId::CHANGE_LOGS.0)
+    }
+}
+
 impl StoreId {
     /// Returns the ID of store number `store` on node `node`.
     pub const fn new(node: u32, store: u16) -> StoreId {

@@ -8,3 +8,4 @@ pub mod node;
 pub mod peer;
 pub mod query;
 pub mod snapshot;
+pub mod watch;

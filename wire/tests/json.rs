@@ -16,7 +16,13 @@ fn text(encode: impl FnOnce(&mut Vec<u8>)) -> String {
 
 fn commands() -> Vec<(Command, &'static str)> {
     let profile = NodeInfo::new(NodeId(5), "db1:7400".parse().expect("a valid address"), 2).profile();
-    let create = |routing| Command::CreateKeyspace { name: "k".into(), routing, replicas: Some(5), shards: None };
+    let create = |routing| Command::CreateKeyspace {
+        name: "k".into(),
+        routing,
+        replicas: Some(5),
+        shards: None,
+        watch_ms: None,
+    };
     vec![
         (
             Command::Init(InitOptions { nodes: Some(3), ..InitOptions::default() }),
@@ -42,6 +48,10 @@ fn commands() -> Vec<(Command, &'static str)> {
         (
             Command::AlterKeyspace { name: "k".into(), replicas: 5, whole_pool: true },
             r#"{"alter_keyspace":{"name":"k","replicas":5,"whole_pool":true}}"#,
+        ),
+        (
+            Command::WatchKeyspace { name: "k".into(), retention_ms: Some(1000) },
+            r#"{"watch_keyspace":{"name":"k","retention_ms":1000}}"#,
         ),
         (Command::DropKeyspace { name: "k".into() }, r#"{"drop_keyspace":{"name":"k"}}"#),
         (

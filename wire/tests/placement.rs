@@ -18,7 +18,8 @@ fn address(text: &str) -> Address {
 }
 
 fn map_of(members: &[NodeInfo], replicas: u8, shard_bits: u8) -> ClusterMap {
-    let keyspace = KeyspaceInfo { id: KeyspaceId(1), name: "default".into(), pool: 1, routing: Routing::Whole };
+    let keyspace =
+        KeyspaceInfo { id: KeyspaceId(1), name: "default".into(), pool: 1, routing: Routing::Whole, watch: None };
     let pool = PoolInfo { id: 1, replicas, shard_bits };
     ClusterMap::from_members(ClusterId([7; 16]), members, &[keyspace], &[pool])
 }
@@ -194,8 +195,20 @@ fn cluster_map_encoding_round_trips() {
     members[1].address = address("[2001:db8::1]:7000");
     members[2].client_address = Some(address("10.0.0.1:17000"));
     let mut map = map_of(&members, 3, 5);
-    map.keyspaces.push(KeyspaceInfo { id: KeyspaceId(2), name: "p".into(), pool: 1, routing: Routing::Prefix(b'/') });
-    map.keyspaces.push(KeyspaceInfo { id: KeyspaceId(3), name: "t".into(), pool: 1, routing: Routing::HashTag });
+    map.keyspaces.push(KeyspaceInfo {
+        id: KeyspaceId(2),
+        name: "p".into(),
+        pool: 1,
+        routing: Routing::Prefix(b'/'),
+        watch: None,
+    });
+    map.keyspaces.push(KeyspaceInfo {
+        id: KeyspaceId(3),
+        name: "t".into(),
+        pool: 1,
+        routing: Routing::HashTag,
+        watch: None,
+    });
     map.next_keyspace = KeyspaceId(4);
     let mut bytes = Vec::new();
     map.encode(&mut bytes);
@@ -218,7 +231,13 @@ fn cluster_map_encoding_round_trips() {
 
 #[test]
 fn shard_locator_agrees_with_the_map_in_every_pool() {
-    let keyspace = |id: u32, pool, routing| KeyspaceInfo { id: KeyspaceId(id), name: format!("k{id}"), pool, routing };
+    let keyspace = |id: u32, pool, routing| KeyspaceInfo {
+        id: KeyspaceId(id),
+        name: format!("k{id}"),
+        pool,
+        routing,
+        watch: None,
+    };
     let keyspaces = [
         keyspace(1, 1, Routing::Whole),
         keyspace(2, 4, Routing::Prefix(b'/')),

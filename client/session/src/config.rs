@@ -67,6 +67,7 @@ impl SessionConfig {
                 Command::Put { value, .. } => value.len(),
                 Command::PutMany { pairs, .. } => pairs.iter().map(|(_, value)| value.len()).sum(),
                 Command::Atomic { command, .. } => command.value_bytes(),
+                Command::Query(query) => return self.call_timeout_ms.saturating_add(query.kind.wait_ms()),
                 _ => 0,
             };
             self.call_timeout_ms.saturating_add(self.call_timeout_ms_per_mib.saturating_mul(bytes as u64 >> 20))

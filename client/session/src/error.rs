@@ -63,6 +63,9 @@ pub enum Error {
     /// The lock has expired, or its key was deleted or overwritten. Another owner may hold it now.
     #[error("the lock has expired or its key was changed; stop the work that it protects, and acquire it again")]
     LockLost,
+    /// The end of a key range is below its start. Nothing was sent.
+    #[error("the range ends before its start; keys sort bytewise, and the start must not be above the end")]
+    InvertedRange,
     /// No seed or more than 1,024 were given, a seed is not a valid `host:port`, or no seed has a name that resolves to
     /// a node with this client's protocol version. Holds the explanation.
     #[error("cannot use the seeds: {0}")]
@@ -81,6 +84,21 @@ pub enum Error {
         keyspace: KeyspaceId,
         /// Unknown for a write that may have been applied before the drop. Its data is gone either way.
         outcome: Outcome,
+    },
+    /// The keyspace does not record its changes, so it cannot be watched. Holds its name.
+    #[error("keyspace {0} does not record its changes; run `kvctl keyspace alter {0} --watch 1h` to watch it")]
+    WatchDisabled(String),
+    /// The cursor of a watch is invalid. Holds the explanation.
+    #[error("cannot resume the watch from this cursor: {0}; pass a cursor of the same watch, or start a new one")]
+    WatchCursor(&'static str),
+    /// A watch cannot continue without a gap, because its next changes are no longer kept.
+    #[error(
+        "the changes after the watch's cursor are no longer kept in shard {shard}: they are older than the keyspace's \
+         watch retention, or the recording was off in between; start a new watch and read the keys again"
+    )]
+    Compacted {
+        /// The shard that has reported the gap.
+        shard: ShardId,
     },
     /// A seed has not founded or joined a cluster, and no other has provided a map in time. Holds each seed's answer.
     #[error("{0}")]
@@ -247,6 +265,7 @@ impl Error {
                 Advice::FixRequest
             }
             (Error::LockLost, _) => Advice::FixRequest,
+            (Error::WatchDisabled(_) | Error::WatchCursor(_) | Error::Compacted { .. }, _) => Advice::FixRequest,
             (Error::Rejected(f), _) => match f.cause {
                 Cause::Replied(Status::Malformed | Status::TooLarge) | Cause::NoSuchStore => Advice::FixRequest,
                 _ => Advice::Retry,

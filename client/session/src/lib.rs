@@ -36,6 +36,7 @@ mod sequence;
 mod session;
 mod slab;
 mod stats;
+pub mod watch;
 
 pub use call::keys::Keys;
 pub use call::multi_get::{Iter, MultiGetResults, ValueRef};

@@ -58,6 +58,11 @@ impl Connection {
         if Handle::try_current().is_err_and(|error| error.is_missing_context()) {
             return Ok(Waiter(Some(&self.runtime)));
         }
+        self.start_io_thread().map(|()| Waiter(None))
+    }
+
+    /// Starts a thread that runs the driver between calls too, unless there is one.
+    pub fn start_io_thread(&self) -> Result<(), Error> {
         let mut io_thread = self.io_thread.lock().unwrap_or_else(PoisonError::into_inner);
         if io_thread.is_none() {
             let ((keep_running, stopped), runtime) = (oneshot::channel(), self.runtime.clone());
@@ -65,7 +70,7 @@ impl Connection {
             started.map_err(|error| Error::Runtime(format!("cannot start a thread: {error}; raise `ulimit -u`")))?;
             *io_thread = Some(keep_running);
         }
-        Ok(Waiter(None))
+        Ok(())
     }
 }
 

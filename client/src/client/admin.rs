@@ -1,4 +1,4 @@
-//! The client's calls that create and drop keyspaces.
+//! The client's calls that create, configure and drop keyspaces.
 
 use crate::{Address, AdminError, Client};
 use ringkv_net::{Dialer, admin, unique_id};
@@ -25,8 +25,25 @@ impl Client {
     /// - [`AdminError::OutcomeUnknown`] if no definite reply arrived within the call timeout.
     /// - Another variant if no node of the cluster received the command.
     pub async fn create_keyspace(&self, name: &str) -> Result<(), AdminError> {
-        let routing = Routing::default();
-        self.administer(Command::CreateKeyspace { name: name.into(), routing, replicas: None, shards: None }).await
+        let (name, routing) = (name.into(), Routing::default());
+        self.administer(Command::CreateKeyspace { name, routing, replicas: None, shards: None, watch_ms: None }).await
+    }
+
+    /// Makes a keyspace record its changes for `retention`, from 1 s to 365 days, so that clients can
+    /// [watch](Client::watch) it. `None` turns the recording off, which ends all watches and invalidates their cursors.
+    ///
+    /// ```no_run
+    /// # async fn example(client: ringkv::Client) -> Result<(), ringkv::AdminError> {
+    /// client.set_watch_retention("default", Some(std::time::Duration::from_secs(3600))).await?;
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// # Errors
+    /// [`AdminError::Refused`] if the keyspace does not exist or the retention is out of range, and the other errors of
+    /// [`Client::create_keyspace`].
+    pub async fn set_watch_retention(&self, name: &str, retention: Option<Duration>) -> Result<(), AdminError> {
+        let retention_ms = retention.map(|retention| u64::try_from(retention.as_millis()).unwrap_or(u64::MAX));
+        self.administer(Command::WatchKeyspace { name: name.into(), retention_ms }).await
     }
 
     /// Drops a keyspace and deletes its data for good. Its handles then fail with [`crate::Error::KeyspaceDropped`].

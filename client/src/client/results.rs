@@ -43,7 +43,6 @@ pub(crate) fn atomic(reply: Reply) -> Result<Commit, Error> {
     }
 }
 
-#[allow(dead_code)]
 pub(crate) fn query(reply: Reply) -> Result<QueryReply, Error> {
     match reply {
         Ok(Completion::Query(result)) => result.map(|reply| *reply),

@@ -85,8 +85,13 @@ impl FakeCluster {
             members.push(NodeInfo::new(NodeId(id), address.into(), 1));
             listeners.push(listener);
         }
-        let keyspace =
-            |id, name: &str| KeyspaceInfo { id: KeyspaceId(id), name: name.into(), pool: 1, routing: Routing::Whole };
+        let keyspace = |id, name: &str| KeyspaceInfo {
+            id: KeyspaceId(id),
+            name: name.into(),
+            pool: 1,
+            routing: Routing::Whole,
+            watch: None,
+        };
         let pool = PoolInfo { id: 1, replicas: 3, shard_bits: 4 };
         let keyspaces = [keyspace(1, "default"), keyspace(2, "other")];
         let map = ClusterMap::from_members(ClusterId([3; 16]), &members, &keyspaces, &[pool]);

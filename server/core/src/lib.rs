@@ -3,6 +3,7 @@
 //! - [`raft`] implements one replica of a Raft group, including log time, the replicated clock of a shard.
 //! - [`effects`] defines the work that a Raft step asks its caller to perform.
 //! - [`sessions`] deduplicates retried writes.
+//! - [`change_log`] records the writes to watched keyspaces.
 //! - [`meta`] computes the next cluster map on the leader of the meta group.
 //! - [`planner`] decides which replicas move when nodes join, drain or fail.
 //! - [`gossip`] detects failed nodes and spreads node addresses.
@@ -10,6 +11,7 @@
 //! This crate performs no I/O and reads no clock or global RNG. Time and random bits are arguments, so the simulator
 //! runs the same code as the server, deterministically.
 
+pub mod change_log;
 pub mod command;
 pub mod effects;
 pub mod gossip;

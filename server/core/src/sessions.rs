@@ -13,6 +13,7 @@
 mod codec;
 mod record;
 
+use crate::change_log::ChangeLogs;
 use record::{Outcome, Record};
 use ringkv_wire::entry::Operation;
 use ringkv_wire::ids::ClientId;
@@ -59,12 +60,15 @@ pub struct Sessions {
     /// Clients to check once log time has passed a bucket, keyed by expiry / [`EXPIRY_BUCKET_MS`]. A bucket may list a
     /// client that has nothing left to expire.
     expiry_buckets: BTreeMap<u64, BTreeSet<ClientId>>,
+    /// The shard's change logs. They are stored with the table, because both must match the flushed index exactly.
+    pub change_logs: ChangeLogs,
 }
 
 impl Sessions {
     /// Creates an empty table. Once it uses `budget_bytes` of memory, [`Sessions::check`] rejects new operations.
     pub fn new(budget_bytes: usize) -> Sessions {
-        Sessions { budget_bytes, bytes: 0, log_time_ms: 0, clients: BTreeMap::new(), expiry_buckets: BTreeMap::new() }
+        let (clients, expiry_buckets, change_logs) = Default::default();
+        Sessions { budget_bytes, bytes: 0, log_time_ms: 0, clients, expiry_buckets, change_logs }
     }
 
     /// Decides whether the leader should propose an operation. `log_time_ms` is the log time that it would stamp now.

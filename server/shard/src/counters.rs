@@ -43,6 +43,12 @@ counters! {
     apply_loads_invalidated,
     /// Times that a replica stopped applying, because a command needed a corrupt block.
     apply_corruptions,
+    /// Watch polls that were answered.
+    watch_polls,
+    /// The part of `watch_polls` whose changes were no longer kept.
+    watch_polls_compacted,
+    /// Tasks that read change records from disk for a poll.
+    watch_disk_reads,
     /// Table bytes that were read to fill the block cache.
     cache_warmed_bytes,
     /// Client connections that were closed because they held buffers without progress while memory was short.

@@ -22,7 +22,9 @@ pub struct Digest {
     /// Hash of every (keyspace, key, version, value, expiry), in key order. The internal keyspace is excluded, because
     /// its contents depend on when the replica flushed.
     pub tree: u64,
-    /// Checksum of the encoded session table.
+    /// The same hash of the change records, which `keys` and `tree` omit.
+    pub changes: u64,
+    /// Checksum of the encoded session table, with the ends of the change logs.
     pub sessions: u32,
 }
 
@@ -43,19 +45,21 @@ pub(crate) fn digest<D: Disk>(tree: &Tree<D>, internal: KeyspaceId, meta: Digest
     let mut iter = tree.iter();
     Box::pin(async move {
         let DigestMeta { index, log_time_ms, sessions } = meta;
-        let (mut keys, mut tree) = (0, 0);
+        let (mut keys, mut tree, mut changes) = (0, 0, 0);
         while let Some((keyspace, key, value)) = iter.next().await? {
             if keyspace == internal {
                 continue;
             }
-            keys += 1;
+            let is_change = keyspace >= KeyspaceId::CHANGE_LOGS;
+            keys += u64::from(!is_change);
+            let hash = if is_change { &mut changes } else { &mut tree };
             let name = u64::from(keyspace.0) << 32 | u64::from(checksum(&key));
             let content = (key.len() as u64) << 32 | u64::from(checksum(&value.value));
             for part in [name, content, value.value.len() as u64, value.version, value.expiry_ms] {
-                tree = mix(tree, part);
+                *hash = mix(*hash, part);
             }
         }
-        Ok(Digest { index, log_time_ms, keys, tree, sessions })
+        Ok(Digest { index, log_time_ms, keys, tree, changes, sessions })
     })
 }
 

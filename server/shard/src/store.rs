@@ -43,6 +43,7 @@ use self::lookup::DiskRead;
 use self::loop_timing::LoopTiming;
 use self::memory::Memory;
 use self::net::Net;
+use self::query::watch::{RecordsRead, Watches};
 use self::shard_state::Shards;
 use self::slot::ReplicaKey;
 use self::wal::WalState;
@@ -82,6 +83,7 @@ enum TaskResult {
     WalMaintained { result: Result<(), StorageError> },
     MapSaved { files: MapFiles, result: Result<StoredMap, StorageError> },
     MetaLoaded { term: u64, result: Result<Option<Bytes>, StorageError> },
+    RecordsRead(Box<RecordsRead>),
     Replica(ReplicaTaskResult),
     Snapshot(SnapshotTaskResult),
     Scrubbed { next: Option<ScrubCursor>, bytes: u64 },
@@ -133,6 +135,7 @@ struct Store<H: Host> {
     consensus: Consensus<DiskOf<H>>,
     background: Background,
     memory: Memory,
+    watches: Watches,
     timing: LoopTiming,
     counters: StoreCounters,
     /// Number of disk read tasks in flight.
@@ -238,6 +241,7 @@ impl<H: Host> Store<H> {
             self.net.links.next_deadline_ns(),
             self.consensus.next_deadline_ns(),
             self.background.next_deadline_ns(),
+            self.watches.next_deadline_ns(),
             if self.failed.is_some() { u64::MAX } else { housekeeping },
             self.stop_by_ns.unwrap_or(u64::MAX),
         ];
@@ -263,6 +267,7 @@ impl<H: Host> Store<H> {
                 TaskResult::WalMaintained { result } => self.on_wal_maintained(now, result),
                 TaskResult::MapSaved { files, result } => self.on_map_saved(now, files, result),
                 TaskResult::MetaLoaded { term, result } => self.on_meta_loaded(now, term, result),
+                TaskResult::RecordsRead(read) => self.on_records_read(now, *read),
                 TaskResult::Replica(task) => self.on_replica_task_result(now, task),
                 TaskResult::Snapshot(task) => self.on_snapshot_task_result(now, task),
                 TaskResult::Scrubbed { next, bytes } => self.on_scrubbed(now, next, bytes),
@@ -301,6 +306,7 @@ impl<H: Host> Store<H> {
                 self.repair_tick(now);
                 self.balance_leaders(now);
                 self.propose_time_advances(now);
+                self.shards.slots().for_each(|slot| self.propose_watch_settings(now, slot));
                 self.cluster_periodic_tick(now);
                 if let Err(error) = self.wal.storage.check_files().and_then(|()| self.engine.check_files()) {
                     self.fail(now, error);
@@ -311,6 +317,7 @@ impl<H: Host> Store<H> {
             self.stop_by_ns.get_or_insert(now.boot_ns + HANDOVER_NS);
             self.transfer_all_leaderships(now);
         }
+        self.run_watch_polls(now);
         // The calls above may have stepped replicas. Their effects must not wait for the next event.
         if !self.shards.dirty_slots().is_empty() {
             self.drain_effects(now);

@@ -17,7 +17,13 @@ fn node(id: u32) -> NodeInfo {
 
 /// Returns a map in which a store that was reset replaces its lost replica of the meta shard.
 pub fn cluster_map() -> ClusterMap {
-    let keyspace = KeyspaceInfo { id: KeyspaceId(1), name: "default".into(), pool: 1, routing: Routing::Prefix(b'/') };
+    let keyspace = KeyspaceInfo {
+        id: KeyspaceId(1),
+        name: "default".into(),
+        pool: 1,
+        routing: Routing::Prefix(b'/'),
+        watch: None,
+    };
     let pools = [0, 1].map(|id| PoolInfo { id, replicas: 3, shard_bits: id });
     let mut map = ClusterMap::from_members(ClusterId([1; 16]), &[1, 2, 3].map(node), &[keyspace], &pools);
     (map.epoch, map.requests) = (3, vec![7]);
@@ -34,7 +40,13 @@ fn requests() -> [AdminRequest; 7] {
     let commands = [
         Command::Init(InitOptions { nodes: Some(3), replicas: Some(3), shards: Some(16), settings }),
         Command::Join(node(4).profile()),
-        Command::CreateKeyspace { name: name(), routing: Routing::Prefix(b'/'), replicas: Some(5), shards: None },
+        Command::CreateKeyspace {
+            name: name(),
+            routing: Routing::Prefix(b'/'),
+            replicas: Some(5),
+            shards: None,
+            watch_ms: None,
+        },
         Command::AlterKeyspace { name: name(), replicas: 5, whole_pool: true },
         Command::DropKeyspace { name: name() },
         Command::Configure(settings),

@@ -2,11 +2,13 @@
 
 use std::io::{self, IsTerminal};
 use std::process::ExitCode;
+use std::time::Duration;
 
 use anyhow::bail;
 use ringkv::ClusterMap;
 use ringkv_wire::limits::REPLICAS_MAX;
 use ringkv_wire::msg::admin::Command;
+use ringkv_wire::msg::watch::RETENTION_MS;
 use ringkv_wire::ring::hash::Routing;
 use ringkv_wire::ring::topology::KeyspaceInfo;
 use serde::Serialize;
@@ -36,22 +38,31 @@ pub enum KeyspaceCommand {
         /// Cluster. `whole`: the whole key. `prefix:C`: the part before the first character C. It cannot change later.
         #[arg(long, value_name = "RULE", default_value = "hash-tag", value_parser = parse_routing)]
         routing: Routing,
+        /// Keep the keyspace's changes for this long, from 1s to 365d, so that clients can watch it.
+        #[arg(long, value_name = "DURATION", default_value = "off", value_parser = parse_retention)]
+        watch: Retention,
     },
-    /// List the keyspaces with their pools, replica counts, shard counts and routing rules.
+    /// List the keyspaces with their pools, replica counts, shard counts, routing rules and watch retentions.
     List,
-    /// Change the replica count of a keyspace. The cluster then adds or removes replicas in the background.
+    /// Change the replica count or the watch retention of a keyspace.
     ///
-    /// The count belongs to the keyspace's pool. If the pool has other keyspaces, the command names them, and needs
-    /// --whole-pool. `kvctl plan --keyspace NAME --replicas N` shows the moves beforehand.
+    /// The cluster adds or removes replicas in the background. The count belongs to the keyspace's pool. If the pool
+    /// has other keyspaces, the command names them, and needs --whole-pool. `kvctl plan --keyspace NAME --replicas N`
+    /// shows the moves beforehand.
+    #[command(group = clap::ArgGroup::new("change").required(true).args(["replicas", "watch"]))]
     Alter {
         /// The keyspace.
         name: String,
         /// Replicas per shard, from 1 to 9. A higher count needs that many active nodes.
         #[arg(long, value_name = "N", value_parser = parse_replicas)]
-        replicas: u8,
-        /// Also change the other keyspaces of the pool.
-        #[arg(long)]
+        replicas: Option<u8>,
+        /// Also change the replica count of the other keyspaces of the pool.
+        #[arg(long, conflicts_with = "watch")]
         whole_pool: bool,
+        /// Keep later changes for this long, from 1s to 365d, so that clients can watch the keyspace. `off` ends all
+        /// watches and invalidates their cursors.
+        #[arg(long, value_name = "DURATION", value_parser = parse_retention)]
+        watch: Option<Retention>,
     },
     /// Delete a keyspace and all its keys. This cannot be undone.
     ///
@@ -63,6 +74,28 @@ pub enum KeyspaceCommand {
         #[arg(long, short)]
         yes: bool,
     },
+}
+
+/// The value of `--watch`: milliseconds, or `None` for `off`.
+#[derive(Clone, Copy, Debug)]
+pub struct Retention(Option<u64>);
+
+fn parse_retention(text: &str) -> Result<Retention, &'static str> {
+    match humantime::parse_duration(text).map(|duration| u64::try_from(duration.as_millis())) {
+        Ok(Ok(ms)) if RETENTION_MS.contains(&ms) => Ok(Retention(Some(ms))),
+        _ if text == "off" => Ok(Retention(None)),
+        _ => Err("expected off, or a duration from 1s to 365d, e.g. 1h"),
+    }
+}
+
+fn retention_label(retention_ms: Option<u64>) -> String {
+    const DAY_MS: u64 = 86_400_000;
+    match retention_ms {
+        None => "off".to_owned(),
+        // `humantime` would split this into months of 30.44 days.
+        Some(ms) if ms % DAY_MS == 0 => format!("{}d", ms / DAY_MS),
+        Some(ms) => humantime::format_duration(Duration::from_millis(ms)).to_string(),
+    }
 }
 
 /// Parses a replica count.
@@ -115,6 +148,7 @@ struct Row {
     replicas_now: u8,
     shards: usize,
     routing: String,
+    watch_ms: Option<u64>,
 }
 
 impl Row {
@@ -128,18 +162,20 @@ impl Row {
             replicas_now: pool.map_or(0, |pool| map.wanted_replicas(pool)),
             shards: shard_count(map, keyspace.pool),
             routing: routing_label(keyspace.routing),
+            watch_ms: keyspace.watch.map(|setting| setting.retention_ms),
         }
     }
 }
 
 fn rows_table(rows: &[Row]) -> String {
-    let mut table = table(["keyspace", "id", "pool", "replicas", "shards", "routing"]);
-    for Row { name, id, pool, replicas, replicas_now, shards, routing } in rows {
+    let mut table = table(["keyspace", "id", "pool", "replicas", "shards", "routing", "watch"]);
+    for Row { name, id, pool, replicas, replicas_now, shards, routing, watch_ms } in rows {
         let replicas = match replicas_now < replicas {
             true => format!("{replicas} ({replicas_now} until more nodes join)"),
             false => replicas.to_string(),
         };
-        table.add_row([name as &dyn ToString, id, pool, &replicas, shards, routing].map(ToString::to_string));
+        let watch = retention_label(*watch_ms);
+        table.add_row([name as &dyn ToString, id, pool, &replicas, shards, routing, &watch].map(ToString::to_string));
     }
     table.trim_fmt()
 }
@@ -155,15 +191,22 @@ pub async fn run(command: KeyspaceCommand, args: &ClusterArgs) -> anyhow::Result
             let rows: Vec<Row> = admin.map.keyspaces.iter().map(|keyspace| Row::new(&admin.map, keyspace)).collect();
             print_result(args, json!({"epoch": admin.map.epoch, "keyspaces": rows}), rows_table(&rows));
         }
-        KeyspaceCommand::Create { name, replicas, shards, routing } => {
-            let epoch = admin.apply(Command::CreateKeyspace { name: name.clone(), routing, replicas, shards }).await?;
+        KeyspaceCommand::Create { name, replicas, shards, routing, watch: Retention(watch_ms) } => {
+            let create = Command::CreateKeyspace { name: name.clone(), routing, replicas, shards, watch_ms };
+            let epoch = admin.apply(create).await?;
             // The keyspace exists, so a failure to describe it must not fail the command.
             let _best_effort = admin.refresh(epoch).await;
             let row = admin.map.keyspace(&name).map(|keyspace| Row::new(&admin.map, keyspace));
             let text = format!("Created keyspace {name}.\n\n{}", rows_table(row.as_slice()));
             print_result(args, json!({"epoch": epoch, "keyspace": row}), text);
         }
-        KeyspaceCommand::Alter { name, replicas, whole_pool } => {
+        KeyspaceCommand::Alter { name, replicas: None, watch, .. } => {
+            let retention_ms = watch.and_then(|Retention(ms)| ms);
+            let epoch = admin.apply(Command::WatchKeyspace { name: name.clone(), retention_ms }).await?;
+            let text = format!("Set the watch retention of keyspace {name} to {}.", retention_label(retention_ms));
+            print_result(args, json!({"epoch": epoch, "watch_ms": retention_ms, "keyspaces": [name]}), text);
+        }
+        KeyspaceCommand::Alter { name, replicas: Some(replicas), whole_pool, .. } => {
             let epoch = admin.apply(Command::AlterKeyspace { name: name.clone(), replicas, whole_pool }).await?;
             let names = [vec![name.as_str()], others_in_pool(&admin.map, &name)].concat();
             let text = format!(

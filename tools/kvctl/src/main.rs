@@ -17,6 +17,7 @@ mod output;
 mod plan;
 mod ring;
 mod status;
+mod watch;
 
 use std::io::{self, Write};
 use std::path::PathBuf;
@@ -82,6 +83,12 @@ enum Command {
         #[command(flatten)]
         cluster: ClusterArgs,
     },
+    /// Print the writes to a key, a prefix or a range as JSON lines, until Ctrl-C.
+    ///
+    /// A line has the type `put`, `delete` or `cursor`. Pass the last cursor to --cursor to resume without a gap. The
+    /// keyspace must record its changes; see `kvctl keyspace alter --watch`.
+    #[command(after_help = watch::EXIT_CODES)]
+    Watch(watch::WatchArgs),
     /// Draw the hash ring, and show each node's share of its positions, replicas and leaders.
     Ring(ClusterArgs),
     /// Found a cluster, or show and change its settings.
@@ -157,6 +164,7 @@ impl Command {
             Command::Plan(args) => Some(&args.cluster),
             Command::Moves(args) => Some(&args.cluster),
             Command::Compact(args) => Some(&args.cluster),
+            Command::Watch(args) => Some(&args.target.cluster),
             Command::Demo(_) | Command::Wal(_) | Command::Sst(_) | Command::Repair(_) => None,
         }
     }
@@ -221,6 +229,7 @@ async fn run(command: Command) -> anyhow::Result<ExitCode> {
         Command::Plan(args) => plan::run(args).await,
         Command::Moves(args) => moves::run(args).await,
         Command::Compact(args) => compact::run(args).await,
+        Command::Watch(args) => watch::run(args).await,
         Command::Wal(command) => offline::wal::run(command).await,
         Command::Sst(command) => offline::sst::run(command).await,
         Command::Repair(args) => offline::repair::run(args).await,

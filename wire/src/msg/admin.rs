@@ -44,6 +44,16 @@ pub enum Command {
         replicas: Option<u8>,
         /// The shard count, a power of two. `None` accepts any count.
         shards: Option<u32>,
+        /// The retention of [`Command::WatchKeyspace`].
+        #[serde(skip_serializing_if = "Option::is_none")]
+        watch_ms: Option<u64>,
+    },
+    /// Turns the recording of a keyspace's changes on or off, or changes their retention.
+    WatchKeyspace {
+        /// The keyspace.
+        name: String,
+        /// The time for which later changes are kept, from 1 s to 365 days. `None` turns the recording off.
+        retention_ms: Option<u64>,
     },
     /// Changes the replica count of a keyspace's pool.
     AlterKeyspace {

@@ -17,6 +17,13 @@ pub enum QueryKind {
     Watch = 2,
 }
 
+impl QueryKind {
+    /// Returns the longest time for which a store holds such a query on purpose, ms.
+    pub fn wait_ms(self) -> u64 {
+        if self == QueryKind::Watch { super::watch::POLL_WAIT_MS } else { 0 }
+    }
+}
+
 /// A query to one shard.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Query {

@@ -8,7 +8,7 @@ use crate::limits::NAME_BYTES_MAX;
 use crate::ring::hash::Routing;
 use crate::ring::topology::{
     ClusterMap, ClusterSettings, KeyspaceInfo, META_POOL, NodeInfo, NodeState, PoolInfo, ReplicaInfo, ReplicaRole,
-    ShardInfo, ShardState, StoreReset,
+    ShardInfo, ShardState, StoreReset, WatchSetting,
 };
 use bytes::Bytes;
 
@@ -18,6 +18,8 @@ const KEYSPACE_BYTES_MIN: usize = 8;
 const POOL_BYTES: usize = 4;
 const SHARD_BYTES_MIN: usize = 25;
 const REPLICA_BYTES: usize = 15;
+/// A flag in a keyspace's routing byte: a watch setting follows the name.
+const WATCHED: u8 = 0x80;
 /// The highest valid epoch. The limit keeps epoch arithmetic from overflowing.
 const EPOCH_MAX: u64 = 1 << 60;
 /// Maximum number of listed replicas of one shard. A joint configuration of them fits a Raft configuration entry.
@@ -149,8 +151,9 @@ fn put_keyspace(keyspace: &KeyspaceInfo, out: &mut Vec<u8>) {
         Routing::HashTag => (3, 0),
     };
     out.put_u32(keyspace.id.0);
-    out.put(&[keyspace.pool, routing, delimiter]);
+    out.put(&[keyspace.pool, routing | keyspace.watch.map_or(0, |_| WATCHED), delimiter]);
     put_text(&keyspace.name, out);
+    keyspace.watch.iter().for_each(|setting| setting.encode(out));
 }
 
 fn put_shard(shard: &ShardInfo, out: &mut Vec<u8>) {
@@ -208,13 +211,15 @@ fn decode_node(r: &mut Reader) -> Result<NodeInfo, WireError> {
 fn decode_keyspace(r: &mut Reader) -> Result<KeyspaceInfo, WireError> {
     let (id, pool) = (KeyspaceId(r.u32()?), r.u8()?);
     let (routing, delimiter) = (r.u8()?, r.u8()?);
-    let routing = match (routing, delimiter) {
+    let is_watched = routing & WATCHED != 0;
+    let routing = match (routing & !WATCHED, delimiter) {
         (1, 0) => Routing::Whole,
         (2, delimiter) => Routing::Prefix(delimiter),
         (3, 0) => Routing::HashTag,
         _ => return Err(WireError::InvalidValue { what: "routing", got: u64::from(routing) }),
     };
-    Ok(KeyspaceInfo { id, pool, routing, name: decode_text(r, "keyspace name")? })
+    let name = decode_text(r, "keyspace name")?;
+    Ok(KeyspaceInfo { id, pool, routing, name, watch: is_watched.then(|| WatchSetting::decode(r)).transpose()? })
 }
 
 fn decode_pool(r: &mut Reader) -> Result<PoolInfo, WireError> {

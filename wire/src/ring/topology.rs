@@ -71,6 +71,17 @@ pub struct KeyspaceInfo {
     pub pool: u8,
     /// Selects the part of a key that is hashed.
     pub routing: Routing,
+    /// Set if the shards record the keyspace's changes, so that clients can watch it.
+    pub watch: Option<WatchSetting>,
+}
+
+/// The setting of a watched keyspace.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct WatchSetting {
+    /// The epoch of the map that turned the watch on. It tells the change logs from those of an earlier period.
+    pub since_epoch: u64,
+    /// The time for which a change is kept, ms.
+    pub retention_ms: u64,
 }
 
 /// A pool: a set of shards that covers the ring. Its keyspaces share one replication factor and placement rule.

@@ -119,7 +119,8 @@ pub fn map() -> ClusterMap {
         ReplicaInfo { store: one, id: ReplicaId(8), role: ReplicaRole::Joining },
     ];
     let upper_half = ShardInfo::new(ShardId::new(1, 1), Position(0x8000_0000), 8, []);
-    let keyspace = |id, name: &str, routing| KeyspaceInfo { id: KeyspaceId(id), name: name.into(), pool: 1, routing };
+    let keyspace =
+        |id, name: &str, routing| KeyspaceInfo { id: KeyspaceId(id), name: name.into(), pool: 1, routing, watch: None };
     ClusterMap {
         cluster: ClusterId(series(0x10)),
         epoch: 9,

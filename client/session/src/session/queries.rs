@@ -1,7 +1,8 @@
 //! Queries: sends a scan page or a watch poll to its shard's leader, and retries it.
 //!
 //! Queries are not batched. They share the shard's presumed leader with its reads and writes, but each query has its
-//! own backoff, and they have their own window on each connection.
+//! own backoff, and they have their own window on each connection. A watch poll spends its time waiting in the
+//! store, so it counts in no window. The store limits the number of polls that it holds.
 
 use super::Session;
 use super::discovery::Refresh;
@@ -35,6 +36,13 @@ pub(crate) struct PendingQuery {
     failures: u32,
     /// Backoff: the query is not sent before this time.
     ready_ns: u64,
+}
+
+impl PendingQuery {
+    /// Returns the longest time for which the store holds the query on purpose, ms.
+    pub fn wait_ms(&self) -> u64 {
+        self.query.kind.wait_ms()
+    }
 }
 
 /// The queries that are not in flight.
@@ -95,7 +103,7 @@ impl Session {
         let Some(key) = self.pick_connection(now, s) else {
             return self.queries.wait(pending, now.boot_ns + RECONNECT_CHECK_NS);
         };
-        if self.conns.table.get(&key).is_none_or(|conn| conn.queries >= CONN_WINDOW) {
+        if self.conns.table.get(&key).is_none_or(|conn| conn.queries >= CONN_WINDOW && pending.wait_ms() == 0) {
             return self.queries.wait(pending, u64::MAX);
         }
         let shard = &self.shards[s];

@@ -165,9 +165,17 @@ pub(crate) enum RequestKind {
 }
 
 impl RequestKind {
-    /// Returns the count of requests in flight on `conn` to which this request belongs.
-    fn window<'c>(&self, conn: &'c mut Conn) -> &'c mut usize {
-        if matches!(self, RequestKind::Query(..)) { &mut conn.queries } else { &mut conn.requests }
+    /// Returns the count of requests in flight on `conn` to which this request belongs. A long poll has none.
+    fn window<'c>(&self, conn: &'c mut Conn) -> Option<&'c mut usize> {
+        match self {
+            RequestKind::Query(..) => (self.wait_ms() == 0).then_some(&mut conn.queries),
+            _ => Some(&mut conn.requests),
+        }
+    }
+
+    /// Returns the longest time for which the store holds the request on purpose, ms.
+    fn wait_ms(&self) -> u64 {
+        if let RequestKind::Query(_, pending) = self { pending.wait_ms() } else { 0 }
     }
 
     /// Returns the coalescer of `conn` that tracks this request, and the number of keys that have no reply yet.
@@ -387,14 +395,17 @@ impl Session {
     /// Encodes a request into its connection's output buffer, records it as in flight, and starts its attempt timeout.
     pub(super) fn send_request(&mut self, now: Now, mut request: Request, kind: Kind, body: &[u8]) {
         let Some(conn) = self.conns.table.get_mut(&request.conn) else { return };
-        request.bytes = body.len();
-        *request.kind.window(conn) += 1;
-        conn.bytes += body.len();
+        if let Some(in_flight) = request.kind.window(conn) {
+            *in_flight += 1;
+            request.bytes = body.len();
+            conn.bytes += body.len();
+        }
         if let RequestKind::Write(part) = &request.kind {
             self.shards[part.shard].writes.in_flight_bytes += body.len();
         }
         // Extend the timeout by the time to transmit all of the connection's bytes in flight at 20 Mbit/s.
-        request.deadline_ns = now.boot_ns + self.config.attempt_timeout_ms * 1_000_000 + conn.bytes as u64 * 400;
+        let timeout_ms = self.config.attempt_timeout_ms + request.kind.wait_ms();
+        request.deadline_ns = now.boot_ns + timeout_ms * 1_000_000 + conn.bytes as u64 * 400;
         let due_ns = request.deadline_ns;
         let id = self.requests.insert(request);
         self.timeouts.insert((due_ns, id));
@@ -411,7 +422,7 @@ impl Session {
         let request = self.requests.remove(id)?;
         self.timeouts.remove(&(request.deadline_ns, id));
         if let Some(conn) = self.conns.table.get_mut(&request.conn) {
-            *request.kind.window(conn) -= 1;
+            request.kind.window(conn).into_iter().for_each(|in_flight| *in_flight -= 1);
             conn.bytes -= request.bytes;
             if let Some((coalescer, keys)) = request.kind.coalescer_and_keys(conn) {
                 coalescer.on_finished(id, keys);

@@ -40,7 +40,7 @@ pub fn add_keyspace(map: &mut ClusterMap, pool: u8) -> KeyspaceId {
     }
     let id = map.next_keyspace;
     map.next_keyspace.0 += 1;
-    map.keyspaces.push(KeyspaceInfo { id, name: format!("k{}", id.0), pool, routing: Routing::HashTag });
+    map.keyspaces.push(KeyspaceInfo { id, name: format!("k{}", id.0), pool, routing: Routing::HashTag, watch: None });
     id
 }
 

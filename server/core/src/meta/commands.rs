@@ -76,7 +76,7 @@ pub fn found(cluster: ClusterId, nodes: &[NodeProfile], options: &InitOptions) -
     check_shard_count(&nodes, &[pool]).or_else(refuse)?;
     let meta = PoolInfo { id: META_POOL, replicas: moves::meta_replicas(&nodes), shard_bits: 0 };
     let (id, name) = (KeyspaceId(1), DEFAULT_KEYSPACE.into());
-    let keyspace = KeyspaceInfo { id, name, pool: DEFAULT_POOL, routing: Routing::HashTag };
+    let keyspace = KeyspaceInfo { id, name, pool: DEFAULT_POOL, routing: Routing::HashTag, watch: None };
     let settings = changed_settings(ClusterSettings::default(), &options.settings)?;
     Ok(ClusterMap { settings, ..ClusterMap::from_members(cluster, &nodes, &[keyspace], &[meta, pool]) })
 }
@@ -92,9 +92,10 @@ pub(super) fn apply(map: &mut ClusterMap, command: &Command, health: &Health) ->
         Command::Drain(node) => drain(map, *node, health),
         Command::Activate(node) => activate(map, *node),
         Command::Remove(node) => remove(map, *node),
-        Command::CreateKeyspace { name, routing, replicas, shards } => {
-            keyspaces::create(map, name, *routing, (*replicas, *shards), health)
+        Command::CreateKeyspace { name, routing, replicas, shards, watch_ms } => {
+            keyspaces::create(map, name, (*routing, *watch_ms), (*replicas, *shards), health)
         }
+        Command::WatchKeyspace { name, retention_ms } => keyspaces::watch(map, name, *retention_ms),
         Command::AlterKeyspace { name, replicas, whole_pool } => keyspaces::alter(map, name, *replicas, *whole_pool),
         Command::DropKeyspace { name } => keyspaces::drop(map, name),
         Command::Configure(change) => {

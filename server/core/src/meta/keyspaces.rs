@@ -4,9 +4,12 @@ use super::commands::{Refusal, refuse};
 use super::health::Health;
 use ringkv_wire::ids::KeyspaceId;
 use ringkv_wire::limits::{NAME_BYTES_MAX, REPLICAS_MAX};
+use ringkv_wire::msg::watch::RETENTION_MS;
 use ringkv_wire::ring::hash::Routing;
 use ringkv_wire::ring::shard_count::{SHARD_BITS_MAX, check_shard_count, default_shard_bits};
-use ringkv_wire::ring::topology::{ClusterMap, DEFAULT_POOL, KeyspaceInfo, META_POOL, NodeInfo, NodeState, PoolInfo};
+use ringkv_wire::ring::topology::{
+    ClusterMap, DEFAULT_POOL, KeyspaceInfo, META_POOL, NodeInfo, NodeState, PoolInfo, WatchSetting,
+};
 
 /// Maximum number of keyspaces.
 const KEYSPACES_MAX: usize = 1024;
@@ -51,7 +54,7 @@ fn find(map: &ClusterMap, name: &str) -> Result<KeyspaceInfo, Refusal> {
 pub(super) fn create(
     map: &mut ClusterMap,
     name: &str,
-    routing: Routing,
+    (routing, watch_ms): (Routing, Option<u64>),
     (replicas, shards): (Option<u8>, Option<u32>),
     health: &Health,
 ) -> Result<String, Refusal> {
@@ -62,10 +65,10 @@ pub(super) fn create(
     if map.keyspace(name).is_some() {
         return refuse(format!("keyspace {name:?} exists already; choose another name, or drop it first"));
     }
-    let id = map.next_keyspace;
-    let Some(next_id) = id.0.checked_add(1).filter(|_| map.keyspaces.len() < KEYSPACES_MAX) else {
+    let (id, watch) = (map.next_keyspace, watch_setting(map.epoch, watch_ms)?);
+    if id >= KeyspaceId::CHANGE_LOGS || map.keyspaces.len() >= KEYSPACES_MAX {
         return refuse(format!("the cluster has its maximum of {KEYSPACES_MAX} keyspaces; drop one first"));
-    };
+    }
     let hosts = hosts(map);
     let count = replicas.or(map.pool(DEFAULT_POOL).map(|pool| pool.replicas)).unwrap_or(1);
     let wanted = new_pool(&hosts, 0, count, shards)?;
@@ -77,8 +80,8 @@ pub(super) fn create(
         Some(pool) => pool.id,
         None => add_pool(map, &hosts, wanted, health)?,
     };
-    map.next_keyspace = KeyspaceId(next_id);
-    map.keyspaces.push(KeyspaceInfo { id, name: name.into(), pool, routing });
+    map.next_keyspace = KeyspaceId(id.0 + 1);
+    map.keyspaces.push(KeyspaceInfo { id, name: name.into(), pool, routing, watch });
     Ok(format!("keyspace {name} was created in pool {pool}"))
 }
 
@@ -130,6 +133,26 @@ pub(super) fn alter(map: &mut ClusterMap, name: &str, replicas: u8, whole_pool: 
     }
     map.pools[at] = new;
     Ok(format!("pool {} now has {replicas} replicas", old.id))
+}
+
+fn watch_setting(since_epoch: u64, retention_ms: Option<u64>) -> Result<Option<WatchSetting>, Refusal> {
+    match retention_ms {
+        Some(ms) if !RETENTION_MS.contains(&ms) => {
+            refuse(format!("the watch retention must be 1 second to 365 days, not {ms} ms"))
+        }
+        _ => Ok(retention_ms.map(|retention_ms| WatchSetting { since_epoch, retention_ms })),
+    }
+}
+
+pub(super) fn watch(map: &mut ClusterMap, name: &str, retention_ms: Option<u64>) -> Result<String, Refusal> {
+    let KeyspaceInfo { id, watch: old, .. } = find(map, name)?;
+    // A new retention keeps the change logs, and with them the clients' cursors.
+    let new = watch_setting(old.map_or(map.epoch, |old| old.since_epoch), retention_ms)?;
+    map.keyspaces.iter_mut().filter(|keyspace| keyspace.id == id).for_each(|keyspace| keyspace.watch = new);
+    Ok(match retention_ms {
+        Some(ms) => format!("keyspace {name} now keeps its changes for {ms} ms"),
+        None => format!("keyspace {name} no longer records its changes"),
+    })
 }
 
 pub(super) fn drop(map: &mut ClusterMap, name: &str) -> Result<String, Refusal> {

@@ -5,6 +5,7 @@
 
 use super::record::{Outcome, Record};
 use super::{EXPIRY_BUCKET_MS, Sessions};
+use crate::change_log::ChangeLogs;
 use bytes::Bytes;
 use ringkv_wire::codec::{Put, Reader, WireError};
 use ringkv_wire::ids::ClientId;
@@ -31,6 +32,7 @@ impl Sessions {
             out.put_u32(outcomes().count() as u32);
             outcomes().for_each(|outcome| outcome.encode(&mut out));
         }
+        self.change_logs.encode(&mut out);
         out
     }
 
@@ -57,6 +59,7 @@ impl Sessions {
             }
             table.insert_decoded(client, record);
         }
+        table.change_logs = ChangeLogs::decode(&mut r)?;
         r.finish()?;
         Ok(table)
     }

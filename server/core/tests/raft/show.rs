@@ -22,6 +22,7 @@ pub fn entry(entry: &Entry) -> String {
         EntryKind::Configuration => "config".into(),
         EntryKind::AdvanceTime => "advance-time".into(),
         EntryKind::Map => "map".into(),
+        EntryKind::Watch => "watch".into(),
     };
     format!("{}@{} {payload}", entry.index, entry.term)
 }

@@ -6,6 +6,7 @@
 //! - `input` feeds events to Raft, and `effects` carries out Raft's output.
 //! - `write` proposes client writes, `apply` executes committed entries, and `read` makes reads linearizable.
 //! - `recover` builds a replica from its files, and `session_table` stores its sessions in the tree.
+//! - `change_logs` records the writes to watched keyspaces.
 //! - `retention` coordinates Raft log compaction with the WAL.
 //! - `snapshot` transfers tables to a peer, and `repair` uses that transfer to replace a corrupt tree.
 //! - `balance` moves leadership between stores.
@@ -13,6 +14,7 @@
 
 pub(super) mod apply;
 mod balance;
+mod change_logs;
 mod effects;
 mod input;
 mod membership;

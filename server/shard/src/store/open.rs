@@ -139,6 +139,7 @@ async fn try_open<H: Host>(host: H, config: StoreConfig, handle: StoreHandle) ->
         memory: Default::default(),
         timing: LoopTiming::new(now),
         counters,
+        watches: Default::default(),
         disk_reads: 0,
         failed: None,
         stop_by_ns: None,

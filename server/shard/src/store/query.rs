@@ -1,7 +1,7 @@
 //! Serves queries, after the replication layer has confirmed them like any other read.
 
 mod scan;
-mod watch;
+pub(super) mod watch;
 
 use crate::host::Host;
 use crate::store::Store;
@@ -27,7 +27,6 @@ impl<H: Host> Store<H> {
     }
 
     /// Replies to a query, or rejects it as busy if there is no memory for the reply.
-    #[allow(dead_code)]
     pub(super) fn send_query_reply(&mut self, reply_to: ReplyTo, mut header: StatusHeader, payload: &[u8]) {
         let bytes = STATUS_HEADER_BYTES + payload.len();
         if self.net.conns.is_backlogged(&self.host, reply_to.conn) || bytes > self.net.conns.max_reply_bytes() {

@@ -10,3 +10,4 @@ mod harness;
 mod health;
 mod keyspaces;
 mod membership;
+mod watch;

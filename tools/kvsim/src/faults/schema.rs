@@ -74,7 +74,16 @@ impl Fault {
         let has_own_pool = is_fragile || self.rng.ratio(1, 2);
         let replicas = has_own_pool.then_some(if is_fragile { 1 } else { 3 });
         let shards = has_own_pool.then(|| *self.rng.pick(&[1, 2, 4]));
-        if self.admin(Command::CreateKeyspace { name: name.clone(), routing: Routing::Whole, replicas, shards }).await {
+        if self
+            .admin(Command::CreateKeyspace {
+                name: name.clone(),
+                routing: Routing::Whole,
+                replicas,
+                shards,
+                watch_ms: None,
+            })
+            .await
+        {
             let keyspace = self.cluster().map().keyspace(&name).map(|keyspace| keyspace.id);
             self.use_keyspace(keyspace.expect("a created keyspace must be in the map")).await;
             self.insist(Command::DropKeyspace { name }).await;

@@ -22,7 +22,13 @@ fn dropped_keyspaces_leave_no_keys_and_free_their_space() {
     for cycle in 0..100u32 {
         // Every fourth keyspace has a pool of its own.
         let shards = (cycle % 4 == 1).then_some(1);
-        harness.admin(Command::CreateKeyspace { name: name.clone(), routing: Routing::Whole, replicas: None, shards });
+        harness.admin(Command::CreateKeyspace {
+            name: name.clone(),
+            routing: Routing::Whole,
+            replicas: None,
+            shards,
+            watch_ms: None,
+        });
         let map = harness.cluster.map();
         let keyspace = map.keyspace(&name).expect("the keyspace must exist").id;
         call(Call::RefreshMap { min_epoch: map.epoch });

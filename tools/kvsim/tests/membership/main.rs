@@ -9,3 +9,4 @@ mod moves;
 mod repair;
 mod slow_links;
 mod transfer;
+mod watch;

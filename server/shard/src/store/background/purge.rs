@@ -15,7 +15,7 @@ use std::sync::Arc;
 /// Maximum number of dropped keyspaces that are purged, the most recently created first.
 const DROPPED_MAX: usize = 1 << 16;
 
-/// The keyspaces that the store's map shows as dropped.
+/// The keyspaces that the store's map shows as dropped, and their change logs.
 #[derive(Default)]
 pub(crate) struct DroppedKeyspaces {
     pub(super) ids: Arc<BTreeSet<KeyspaceId>>,
@@ -36,7 +36,8 @@ impl DroppedKeyspaces {
 impl<H: Host> Store<H> {
     pub(crate) fn follow_dropped_keyspaces(&mut self) {
         let all = (1..self.map.next_keyspace.0).rev().map(KeyspaceId);
-        let ids: BTreeSet<_> = all.filter(|&id| self.map.is_dropped(id)).take(DROPPED_MAX).collect();
+        let ids = all.filter(|&id| self.map.is_dropped(id)).take(DROPPED_MAX);
+        let ids: BTreeSet<_> = ids.flat_map(|id| [id, id.change_log()]).collect();
         let dropped = &mut self.background.dropped;
         if ids != *dropped.ids {
             (dropped.ids, dropped.changes) = (Arc::new(ids), dropped.changes + 1);

@@ -30,6 +30,7 @@ use ringkv_wire::command::Command;
 use ringkv_wire::entry::{Entry, EntryKind, OpKind, Operations};
 use ringkv_wire::ids::KeyspaceId;
 use ringkv_wire::msg::client::WriteResult;
+use ringkv_wire::msg::watch::WatchedKeyspaces;
 use ringkv_wire::ring::topology::ClusterMap;
 use ringkv_wire::status::Status;
 use ringkv_wire::version;
@@ -85,6 +86,11 @@ impl<H: Host> Store<H> {
                 let map = ClusterMap::decode(entry.body.clone()).map_err(Blocked::Undecodable)?;
                 self.advance_applied(slot, entry);
                 self.apply_map(slot, entry, Arc::new(map));
+            }
+            EntryKind::Watch => {
+                let watched = WatchedKeyspaces::decode_entry(entry.body.clone()).map_err(Blocked::Undecodable)?;
+                self.advance_applied(slot, entry);
+                self.shards[slot].replica.sessions.change_logs.apply(&watched);
             }
             EntryKind::Configuration => {
                 self.advance_applied(slot, entry);

@@ -12,6 +12,7 @@ use crate::store::lookup::PendingRead;
 use crate::store::net::ReplyTo;
 use crate::store::slot::Slot;
 use bytes::Bytes;
+use ringkv_core::change_log::ChangeLogs;
 use ringkv_core::effects::Effects;
 use ringkv_core::raft::{PeerStatus, Raft, RaftCounters, Role};
 use ringkv_core::sessions::Sessions;
@@ -70,6 +71,8 @@ pub(crate) struct RaftReplica {
     pub(super) failed_transfers: u32,
     /// Time of the last `AdvanceTime` proposal, boot ns.
     pub(super) last_time_advance_ns: u64,
+    /// Earliest time of the next `Watch` proposal, boot ns.
+    pub(super) next_watch_proposal_ns: u64,
 }
 
 /// A copy of a replica's state, for status reports.
@@ -119,6 +122,7 @@ impl RaftReplica {
             last_transfer_ns: 0,
             failed_transfers: 0,
             last_time_advance_ns: 0,
+            next_watch_proposal_ns: 0,
         }
     }
 
@@ -154,6 +158,11 @@ impl RaftReplica {
     /// Returns the index of the last entry applied to the tree.
     pub(crate) fn applied(&self) -> u64 {
         self.applied
+    }
+
+    /// Returns the change logs as of the applied index.
+    pub(crate) fn change_logs(&self) -> &ChangeLogs {
+        &self.sessions.change_logs
     }
 
     /// Returns the number of log entries after the applied index, committed or not.
@@ -365,7 +374,7 @@ impl Repair {
 impl<H: Host> Store<H> {
     /// Returns the slot of `shard` if this store leads it and can serve it. Otherwise returns the status for the
     /// rejection, with the slot if there is one.
-    pub(super) fn leader_slot(&self, shard: ShardId, generation: Generation) -> Result<Slot, (Option<Slot>, Status)> {
+    pub(crate) fn leader_slot(&self, shard: ShardId, generation: Generation) -> Result<Slot, (Option<Slot>, Status)> {
         if self.failed.is_some() {
             return Err((None, Status::StoreFailed));
         }

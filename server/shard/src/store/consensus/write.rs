@@ -61,8 +61,10 @@ impl<H: Host> Store<H> {
         if self.wal.is_disk_full() {
             return self.reject_with(reply_to, self.status_header(Some(slot), Status::DiskFull));
         }
-        // Commands depend on log time, which a new leader knows only after its first round trip.
-        let is_early = batch.commands().next().is_some() && !self.shards[slot].replica.raft.is_log_time_current(now);
+        // Commands and change records depend on log time, which a new leader knows only after its first round trip.
+        let replica = &self.shards[slot].replica;
+        let needs_time = batch.commands().next().is_some() || !replica.change_logs().is_empty();
+        let is_early = needs_time && !replica.raft.is_log_time_current(now);
         if is_early || self.is_overloaded(slot) || self.has_too_many_proposals() {
             return self.reject_with(reply_to, self.status_header(Some(slot), Status::Busy));
         }

@@ -125,6 +125,13 @@ impl Conns {
         }
     }
 
+    /// Takes a request that another limit covers out of the count. Call [`Conns::add_in_flight`] before its reply.
+    pub(crate) fn remove_in_flight(&mut self, conn: ConnId) {
+        if let Some(open) = self.open.get_mut(&conn) {
+            open.in_flight = open.in_flight.saturating_sub(1);
+        }
+    }
+
     /// Passes this iteration's output to the host. The host closes connections whose remote side stops reading.
     pub(super) fn send_buffered<H: Host>(&mut self, host: &H) {
         self.iteration_reply_bytes = 0;
@@ -144,7 +151,7 @@ impl Conns {
     }
 
     /// Returns the reply bytes of `conn` that are buffered here or in the host.
-    fn unsent_bytes<H: Host>(&self, host: &H, conn: ConnId) -> usize {
+    pub(crate) fn unsent_bytes<H: Host>(&self, host: &H, conn: ConnId) -> usize {
         host.backlog_bytes(conn) + self.open.get(&conn).map_or(0, |open| open.out.len())
     }
 

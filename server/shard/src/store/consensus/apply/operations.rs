@@ -4,13 +4,13 @@ use super::Batch;
 use super::load::Inputs;
 use crate::host::Host;
 use crate::store::Store;
+use crate::store::consensus::change_logs::record_changes;
 use crate::store::shard_state::ShardState;
 use crate::store::slot::Slot;
 use bytes::Bytes;
 use ringkv_core::command::{Stored, evaluate};
 use ringkv_core::sessions::{ApplyDecision, Sessions};
-use ringkv_storage::disk::Disk;
-use ringkv_storage::tree::{LookupKey, Tree, Write};
+use ringkv_storage::tree::{LookupKey, Write};
 use ringkv_wire::command::{Command, encode_results};
 use ringkv_wire::entry::{Entry, OpKind, Operation};
 use ringkv_wire::ids::{ClientId, KeyspaceId};
@@ -35,16 +35,18 @@ impl<H: Host> Store<H> {
             return (vec![WriteResult::new(Status::Moved, 0); ops.len()], 0);
         }
         replica.sessions.begin_entry(client, batch.operations.first_open_seq, entry.log_time_ms);
+        let logs = &replica.sessions.change_logs;
+        let is_watched = !logs.is_empty() && ops.iter().any(|op| logs.get(op.keyspace).is_some());
         let mut admission =
             Admission { sessions: &mut replica.sessions, client, entry, results: Vec::with_capacity(ops.len()) };
-        if batch.commands.is_empty() {
-            // The iterator is lazy: `write_to_tree` drives it, which also fills the results.
+        if batch.commands.is_empty() && !is_watched {
+            // The iterator is lazy: `write_batch` drives it, which also fills the results.
             let writes = ops.iter().filter_map(|op| {
                 let version = admission.admit(op)?;
                 let value = (op.kind == OpKind::Put).then_some(op.value);
                 Some(Write { key: LookupKey::new(op.keyspace, op.key), value, version, expiry_ms: NEVER_MS })
             });
-            write_to_tree(tree, entry, writes);
+            tree.write_batch(entry.index, &entry.body, writes);
             return (admission.results, 0);
         }
         let mut state = EntryState { inputs, writes: Vec::with_capacity(ops.len()) };
@@ -65,14 +67,12 @@ impl<H: Host> Store<H> {
         }
         let writes = state.writes.iter().map(OwnedWrite::borrowed);
         let written_bytes = writes.clone().filter_map(|write| write.value).map(<[u8]>::len).sum();
-        write_to_tree(tree, entry, writes);
+        tree.write_batch(entry.index, &entry.body, writes.clone());
+        if is_watched {
+            record_changes(tree, &mut admission.sessions.change_logs, entry, writes);
+        }
         (admission.results, written_bytes)
     }
-}
-
-/// Passes the writes of an entry to the tree, in version order. All client writes reach a tree through this function.
-fn write_to_tree<'w, D: Disk>(tree: &Tree<D>, entry: &Entry, writes: impl Iterator<Item = Write<'w>>) {
-    tree.write_batch(entry.index, &entry.body, writes);
 }
 
 /// Passes the operations of an entry through the session table, and collects their results.

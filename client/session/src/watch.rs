@@ -1,0 +1,320 @@
+//! The client side of a watch, as a state machine on top of a [`Session`](crate::Session).
+//!
+//! A [`Watcher`] keeps one long poll open at each shard of its range. It polls a shard again only after the application
+//! has taken that shard's events, so it holds at most one reply or one entry per shard. Its driver repeats three steps:
+//!
+//! 1. It submits each call of [`Watcher::next_poll`] to the session.
+//! 2. It passes each result to [`Watcher::on_reply`].
+//! 3. It takes the output with [`Watcher::next_batch`] or [`Watcher::next_event`].
+
+mod cursor;
+
+#[cfg(test)]
+mod tests;
+
+pub use cursor::Cursor;
+
+use crate::call::{Call, Command};
+use crate::error::{Advice, Cause, Error, Failure};
+use bytes::Bytes;
+use cursor::Position;
+use ringkv_wire::codec::{Put, WireError};
+use ringkv_wire::ids::{KeyspaceId, Now, ShardId};
+use ringkv_wire::msg::client::ReadLevel;
+use ringkv_wire::msg::query::{Query, QueryKind};
+use ringkv_wire::msg::watch::{Change, Changes, PollReply, PollRequest};
+use ringkv_wire::range::KeyRange;
+use ringkv_wire::ring::hash::key_hash;
+use ringkv_wire::ring::topology::ClusterMap;
+use ringkv_wire::status::{Outcome, Status};
+use std::collections::VecDeque;
+use std::time::Duration;
+
+/// A watcher without events reports a moved cursor this many times per retention.
+const PROGRESS_REPORTS_PER_RETENTION: u64 = 4;
+
+/// One write to a watched key.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Event {
+    /// The key. Like the value, it keeps the buffer of a whole reply alive, so copy what you retain for long.
+    pub key: Bytes,
+    /// The new value, or `None` for a delete.
+    pub value: Option<Bytes>,
+    /// The version of the write. The writes of one atomic command share it.
+    pub version: u64,
+    /// The time for which the value lives, counted from the write. `None` if it does not expire.
+    pub ttl: Option<Duration>,
+    /// The key's shard. Versions are comparable only within a shard.
+    pub shard: ShardId,
+}
+
+/// Consecutive events of a watch. A batch never ends inside an atomic command.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Batch {
+    /// The events, in version order within each shard. The list is empty if the batch only renews the cursor.
+    pub events: Vec<Event>,
+    /// The position after the events. Save it once they are handled.
+    pub cursor: Cursor,
+}
+
+/// The state of one watch. See the [module documentation](self).
+#[derive(Debug)]
+pub struct Watcher {
+    keyspace_name: String,
+    range: KeyRange,
+    /// The position after the events that the application has taken.
+    cursor: Cursor,
+    /// Parallel to the cursor's positions.
+    shards: Vec<ShardWatch>,
+    /// The number of shards whose first position is not known yet.
+    starting: usize,
+    /// The indexes of the shards to poll.
+    due: Vec<usize>,
+    /// The indexes of the shards whose events may be taken, in the order of arrival.
+    ready: VecDeque<usize>,
+    /// An error that the application has not taken, or one that has ended the watch.
+    error: Option<Error>,
+    retention_ms: u64,
+    /// Whether the cursor has moved since the last batch.
+    has_moved: bool,
+    /// The time of the last batch, or of the first request for one, boot ns.
+    reported_ns: Option<u64>,
+}
+
+#[derive(Debug)]
+struct ShardWatch {
+    id: ShardId,
+    /// The position after `events`, from which the next poll reads. `None` until the shard has told its end.
+    received: Option<Position>,
+    events: VecDeque<Event>,
+    is_polling: bool,
+}
+
+impl Watcher {
+    /// Creates a watcher that starts at the current end of each shard's change log. It reports every write that begins
+    /// after [`Watcher::is_started`] has become true.
+    ///
+    /// # Errors
+    /// [`Error::InvertedRange`] or [`Error::KeyspaceDropped`].
+    pub fn new(map: &ClusterMap, keyspace: KeyspaceId, range: KeyRange) -> Result<Watcher, Error> {
+        let info = map.keyspaces.iter().find(|info| info.id == keyspace);
+        let info = info.ok_or(Error::KeyspaceDropped { keyspace, outcome: Outcome::NotApplied })?;
+        if range.is_inverted() {
+            return Err(Error::InvertedRange);
+        }
+        let only = info.routing.fixed_part(&range).and_then(|_| map.shard_of(keyspace, &range.start));
+        let in_pool = || map.shards.iter().map(|shard| shard.id).filter(|id| id.pool() == info.pool).collect();
+        let ids: Vec<ShardId> = only.map_or_else(in_pool, |shard| vec![shard.id]);
+        let mut scope = Vec::new();
+        range.encode(&mut scope);
+        ids.iter().for_each(|id| scope.put_u32(id.0));
+        let (scope, positions) = (key_hash(keyspace, &scope), vec![Position::default(); ids.len()]);
+        let shard = |&id| ShardWatch { id, received: None, events: VecDeque::new(), is_polling: false };
+        Ok(Watcher {
+            keyspace_name: info.name.clone(),
+            range,
+            cursor: Cursor { cluster: map.cluster, keyspace, scope, since_epoch: 0, positions },
+            shards: ids.iter().map(shard).collect(),
+            starting: ids.len(),
+            due: (0..ids.len()).collect(),
+            ready: VecDeque::new(),
+            error: None,
+            retention_ms: 0,
+            has_moved: false,
+            reported_ns: None,
+        })
+    }
+
+    /// Creates a watcher that reports the writes after `cursor`.
+    ///
+    /// # Errors
+    /// [`Error::WatchCursor`] if the cursor is from another watch, and the errors of [`Watcher::new`].
+    pub fn resume(map: &ClusterMap, keyspace: KeyspaceId, range: KeyRange, cursor: &Cursor) -> Result<Watcher, Error> {
+        let mut watcher = Watcher::new(map, keyspace, range)?;
+        if cursor.cluster != map.cluster {
+            return Err(Error::WatchCursor("it belongs to another cluster"));
+        }
+        if cursor.keyspace != keyspace {
+            return Err(Error::WatchCursor("it belongs to another keyspace, or to a dropped one of the same name"));
+        }
+        if (cursor.scope, cursor.positions.len()) != (watcher.cursor.scope, watcher.shards.len()) {
+            return Err(Error::WatchCursor("it belongs to another key range"));
+        }
+        watcher.shards.iter_mut().zip(&cursor.positions).for_each(|(shard, &at)| shard.received = Some(at));
+        Ok(Watcher { cursor: cursor.clone(), starting: 0, ..watcher })
+    }
+
+    /// Returns whether the watcher has a position in every shard.
+    pub fn is_started(&self) -> bool {
+        self.starting == 0
+    }
+
+    /// Returns whether an error has ended the watch, and all events before it were taken.
+    pub fn has_ended(&self) -> bool {
+        self.ready.is_empty() && self.error.as_ref().is_some_and(is_final)
+    }
+
+    /// Returns the position after the events that were taken. It has a meaning only once the watcher is started.
+    pub fn cursor(&self) -> &Cursor {
+        &self.cursor
+    }
+
+    /// Returns a call that the driver must submit, with the shard under which it reports the result.
+    pub fn next_poll(&mut self) -> Option<(ShardId, Call)> {
+        if self.error.is_some() {
+            return None;
+        }
+        let shard = &mut self.shards[self.due.pop()?];
+        shard.is_polling = true;
+        let (since_epoch, from) = shard.received.map_or((0, 0), |at| (self.cursor.since_epoch, at.record));
+        let mut payload = Vec::new();
+        PollRequest { since_epoch, from, may_wait: shard.events.is_empty(), range: self.range.clone() }
+            .encode(&mut payload);
+        let (shard, keyspace) = (shard.id, self.cursor.keyspace);
+        let call =
+            Call::new(Command::Query(Query { shard, keyspace, kind: QueryKind::Watch, payload: payload.into() }));
+        // The client's default level may allow a follower, whose log ends too early.
+        Some((shard, Call { level: Some(ReadLevel::Linearizable), ..call }))
+    }
+
+    /// Reports that the driver has cancelled all its calls. [`Watcher::next_poll`] returns them again.
+    pub fn on_polls_cancelled(&mut self) {
+        for (at, shard) in self.shards.iter_mut().enumerate().filter(|(_, shard)| shard.is_polling) {
+            shard.is_polling = false;
+            self.due.push(at);
+        }
+    }
+
+    /// Takes the result of the poll of `shard`: the payload of the reply, or the error of the call.
+    pub fn on_reply(&mut self, shard: ShardId, payload: Result<Bytes, Error>) {
+        let Ok(at) = self.shards.binary_search_by_key(&shard, |shard| shard.id) else { return };
+        if !std::mem::take(&mut self.shards[at].is_polling) {
+            return;
+        }
+        let result = payload.and_then(|payload| match PollReply::decode(payload).map_err(|_| malformed(shard))? {
+            PollReply::Changes(changes) => self.on_changes(at, &changes).map_err(|_| malformed(shard)),
+            PollReply::Disabled => Err(Error::WatchDisabled(self.keyspace_name.clone())),
+            PollReply::Compacted => Err(Error::Compacted { shard }),
+            PollReply::UnknownPosition => Err(Error::WatchCursor("the cluster has never had its position")),
+        });
+        if let Err(error) = result {
+            self.due.push(at);
+            if !self.error.as_ref().is_some_and(is_final) {
+                self.error = Some(error);
+            }
+        }
+    }
+
+    fn on_changes(&mut self, at: usize, changes: &Changes) -> Result<(), WireError> {
+        self.retention_ms = changes.setting.retention_ms;
+        let shard = &mut self.shards[at];
+        let Some(received) = &mut shard.received else {
+            self.on_log_end(at, changes);
+            return Ok(());
+        };
+        let events = decode_events(shard.id, &changes.encoded)?;
+        let repeated = received.delivered.min(events.len() as u64);
+        *received = Position { record: changes.next, delivered: received.delivered - repeated };
+        shard.events.extend(events.into_iter().skip(repeated as usize));
+        match (changes.is_partial, shard.events.is_empty()) {
+            (true, _) => self.due.push(at),
+            (false, true) => self.on_events_taken(at),
+            (false, false) => self.ready.push_back(at),
+        }
+        Ok(())
+    }
+
+    /// Takes the first position of a shard. The shards disagree if the logs are turned off and on during the start.
+    fn on_log_end(&mut self, at: usize, changes: &Changes) {
+        if changes.setting.since_epoch < self.cursor.since_epoch {
+            return self.due.push(at);
+        }
+        if changes.setting.since_epoch > self.cursor.since_epoch {
+            (self.cursor.since_epoch, self.starting) = (changes.setting.since_epoch, self.shards.len());
+            let outdated = self.shards.iter_mut().enumerate().filter_map(|(at, it)| it.received.take().map(|_| at));
+            self.due.extend(outdated);
+        }
+        self.cursor.positions[at] = Position { record: changes.next, delivered: 0 };
+        self.shards[at].received = Some(self.cursor.positions[at]);
+        self.starting -= 1;
+        if self.is_started() {
+            self.due.extend(0..self.shards.len());
+        }
+    }
+
+    fn on_events_taken(&mut self, at: usize) {
+        let received = self.shards[at].received.unwrap_or_default();
+        self.has_moved |= std::mem::replace(&mut self.cursor.positions[at], received) != received;
+        self.shards[at].events = VecDeque::new();
+        self.due.push(at);
+    }
+
+    /// Returns the error to report, if any.
+    ///
+    /// An error that a retry may cure is returned once, and the watcher then goes on without a gap. Any other error is
+    /// returned after the events that arrived before it, and from then on by every call.
+    pub fn take_error(&mut self) -> Option<Error> {
+        if self.has_ended() { self.error.clone() } else { self.error.take_if(|error| !is_final(error)) }
+    }
+
+    /// Returns the next event or [error](Watcher::take_error), or `None` if the driver must wait for a reply.
+    pub fn next_event(&mut self) -> Option<Result<Event, Error>> {
+        if let Some(error) = self.take_error() {
+            return Some(Err(error));
+        }
+        let at = *self.ready.front()?;
+        let event = self.shards[at].events.pop_front()?;
+        self.cursor.positions[at].delivered += 1;
+        if self.shards[at].events.is_empty() {
+            self.ready.pop_front();
+            self.on_events_taken(at);
+        }
+        Some(Ok(event))
+    }
+
+    /// Returns all events that have arrived or an [error](Watcher::take_error), or `None` if the driver must wait for a
+    /// reply.
+    ///
+    /// Writes to other keys move the cursor too. After a quarter of the retention with only such writes, the result is
+    /// an empty batch, so that the application's saved cursor stays within the retention.
+    pub fn next_batch(&mut self, now: Now) -> Option<Result<Batch, Error>> {
+        if let Some(error) = self.take_error() {
+            return Some(Err(error));
+        }
+        let quiet_ms = now.boot_ns.saturating_sub(*self.reported_ns.get_or_insert(now.boot_ns)) / 1_000_000;
+        let is_progress_due = self.has_moved && quiet_ms >= self.retention_ms / PROGRESS_REPORTS_PER_RETENTION;
+        if self.ready.is_empty() && !is_progress_due {
+            return None;
+        }
+        let mut events = Vec::new();
+        while let Some(at) = self.ready.pop_front() {
+            events.extend(self.shards[at].events.drain(..));
+            self.on_events_taken(at);
+        }
+        (self.has_moved, self.reported_ns) = (false, Some(now.boot_ns));
+        Some(Ok(Batch { events, cursor: self.cursor.clone() }))
+    }
+}
+
+/// Returns whether `error` ends a watch.
+fn is_final(error: &Error) -> bool {
+    error.advice() != Advice::Retry || matches!(error, Error::Closed { .. })
+}
+
+fn malformed(shard: ShardId) -> Error {
+    let failure = Failure::new(Outcome::NotApplied, Cause::Replied(Status::Malformed));
+    Error::Rejected(Box::new(Failure { shard: Some(shard), ..failure }))
+}
+
+fn decode_events(shard: ShardId, encoded: &Bytes) -> Result<Vec<Event>, WireError> {
+    let (mut rest, mut events) = (&encoded[..], Vec::new());
+    while !rest.is_empty() {
+        let change = Change::decode(&mut rest)?;
+        let value = change.take_value(&mut rest)?.map(|value| encoded.slice_ref(value));
+        let (key, ttl) = (encoded.slice_ref(change.key), change.ttl_ms.map(Duration::from_millis));
+        events.push(Event { key, value, version: change.version, ttl, shard });
+    }
+    Ok(events)
+}

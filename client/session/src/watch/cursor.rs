@@ -1,0 +1,77 @@
+//! The position of a watch, and its text form (PROTOCOL.md §6.12).
+
+use crate::error::Error;
+use ringkv_wire::ids::{ClusterId, KeyspaceId};
+use std::fmt;
+use std::str::FromStr;
+
+/// The first field of the text form. It changes with the format.
+const FORMAT: &str = "w1";
+
+/// The position from which a watch resumes. It is valid for one key range of one keyspace of one cluster.
+///
+/// `to_string` and `parse` convert it to and from ASCII text of about 70 bytes plus up to 17 per shard. The text has a
+/// checksum, which detects truncation and edits. It is not a secret and grants no access.
+///
+/// ```
+/// assert!("no cursor".parse::<ringkv_session::watch::Cursor>().is_err());
+/// ```
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Cursor {
+    pub(super) cluster: ClusterId,
+    pub(super) keyspace: KeyspaceId,
+    /// A hash of the key range and of the IDs of its shards.
+    pub(super) scope: u64,
+    /// Identifies the change logs. It is 0 until a shard has replied.
+    pub(super) since_epoch: u64,
+    /// One position per shard, in the order of the map.
+    pub(super) positions: Vec<Position>,
+}
+
+/// The position in one shard's change log.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct Position {
+    pub record: u64,
+    /// The number of matching changes from `record` on that the application already has.
+    pub delivered: u64,
+}
+
+impl fmt::Display for Cursor {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let position = |position: &Position| match *position {
+            Position { record, delivered: 0 } => format!("{record:x}"),
+            Position { record, delivered } => format!("{record:x}_{delivered:x}"),
+        };
+        let positions = self.positions.iter().map(position).collect::<Vec<_>>().join("-");
+        let Cursor { cluster, keyspace: KeyspaceId(keyspace), scope, since_epoch, .. } = self;
+        let text = format!("{FORMAT}.{cluster}.{keyspace:x}.{scope:x}.{since_epoch:x}.{positions}");
+        write!(f, "{text}.{:08x}", ringkv_wire::checksum(text.as_bytes()))
+    }
+}
+
+impl FromStr for Cursor {
+    type Err = Error;
+
+    /// Parses the text form. White space around it, such as the last newline of a file, is ignored.
+    fn from_str(text: &str) -> Result<Cursor, Error> {
+        // The comparison checks the format field and the checksum.
+        let cursor = parse_fields(text.trim()).filter(|cursor| cursor.to_string() == text.trim());
+        cursor.ok_or(Error::WatchCursor("it is truncated, edited, or not from a watch"))
+    }
+}
+
+fn parse_fields(text: &str) -> Option<Cursor> {
+    let number = |text: &str| u64::from_str_radix(text, 16).ok();
+    let position = |text: &str| {
+        let (record, delivered) = text.split_once('_').unwrap_or((text, "0"));
+        Some(Position { record: number(record)?, delivered: number(delivered)? })
+    };
+    let mut fields = text.split('.').skip(1);
+    Some(Cursor {
+        cluster: ClusterId(u128::from_str_radix(fields.next()?, 16).ok()?.to_be_bytes()),
+        keyspace: KeyspaceId(number(fields.next()?)?.try_into().ok()?),
+        scope: number(fields.next()?)?,
+        since_epoch: number(fields.next()?).filter(|&epoch| epoch != 0)?,
+        positions: fields.next()?.split('-').map(position).collect::<Option<_>>()?,
+    })
+}

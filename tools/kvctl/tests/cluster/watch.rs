@@ -1,0 +1,132 @@
+//! Watches on real processes, through both clients and `kvctl watch`.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use futures_util::{FutureExt, StreamExt};
+use ringkv::{Bytes, Client, Error, Event, KeyRange, Watch};
+use ringkv_wire::limits::{KEY_BYTES_MAX, VALUE_BYTES_MAX};
+use serde_json::{Value, json};
+
+use crate::harness::{Cluster, column};
+
+const PATIENCE: Duration = Duration::from_secs(120);
+
+fn builder(cluster: &Cluster, nodes: u16) -> ringkv::Builder {
+    let seeds = (1..=nodes).map(|node| cluster.address(node));
+    Client::builder().seeds(seeds).connect_timeout(PATIENCE).call_timeout(PATIENCE)
+}
+
+/// Returns the events of the batches up to the one that reaches `count`.
+async fn take(watch: &mut Watch, count: usize) -> Vec<Event> {
+    let mut events = Vec::new();
+    while events.len() < count {
+        events.extend(watch.next_batch_timeout(PATIENCE).await.unwrap().expect("events are missing").events);
+    }
+    events
+}
+
+/// Overwrites 20 keys 5 times, and checks that `watch` reports exactly these writes, in order for each key.
+async fn write_and_check(client: &Client, watch: &mut Watch) {
+    let (mut written, mut seen) = (BTreeMap::<Bytes, Vec<u64>>::new(), BTreeMap::<Bytes, Vec<u64>>::new());
+    for round in 0..5 {
+        let keys = (0..20).map(|n| Bytes::from(format!("k{n}")));
+        let acks = client.put_many(keys.clone().map(|key| (key, round.to_string()))).await;
+        keys.zip(acks).for_each(|(key, ack)| written.entry(key).or_default().push(ack.unwrap().version));
+    }
+    take(watch, 100).await.into_iter().for_each(|event| seen.entry(event.key).or_default().push(event.version));
+    assert_eq!(seen, written);
+    // This leaves polls open for the next fault, and cancels a read.
+    assert!(watch.next_batch().now_or_never().is_none());
+}
+
+#[tokio::test]
+async fn watch_has_no_gap_or_duplicate_across_kills_and_restarts() {
+    let mut cluster = Cluster::founded(3, "");
+    let client = builder(&cluster, 3).connect().await.unwrap();
+    // The client's map does not show this change.
+    cluster.ok("keyspace alter default --watch 1h");
+    let mut watch = client.watch(KeyRange::prefix("k")).await.unwrap();
+    let first = watch.cursor();
+    write_and_check(&client, &mut watch).await;
+    for node in 1..=2 {
+        cluster.kill(node);
+        write_and_check(&client, &mut watch).await;
+        cluster.start(node);
+    }
+    cluster.wait("status", 0, |_| true);
+    cluster.ok("compact");
+    (1..=3).for_each(|node| cluster.kill(node));
+    (1..=3).for_each(|node| cluster.start(node));
+    write_and_check(&client, &mut watch).await;
+    let mut replay = client.watch_from(KeyRange::prefix("k"), &first).await.unwrap();
+    assert_eq!(take(&mut replay, 400).await.len(), 400);
+
+    client.drop_keyspace("default").await.unwrap();
+    assert!(matches!(watch.next().await, Some(Err(Error::KeyspaceDropped { .. }))));
+    assert!(watch.next().await.is_none());
+}
+
+#[test]
+fn watch_works_from_kvctl_and_the_blocking_client() {
+    let mut cluster = Cluster::new(1, 1);
+    cluster.start_with(1, &[]);
+    cluster.wait("status", 0, |_| true);
+    cluster.fails("watch key", 1, &["kvctl keyspace alter default --watch"]);
+    for bad in ["--watch 0s", "--watch 999ms", "--watch 366d", "--watch on", "--watch 1h --replicas 1"] {
+        cluster.fails(&format!("keyspace alter default {bad}"), 2, &["--watch"]);
+    }
+    cluster.ok("keyspace create jobs --watch 2h");
+    cluster.ok("keyspace alter default --watch 1h");
+    assert_eq!(column(&cluster.json("keyspace list")["keyspaces"], "watch_ms"), [3_600_000, 7_200_000]);
+    check_kvctl(&cluster);
+    check_commands_and_large_writes(&ringkv::blocking::Client::connect(builder(&cluster, 1).keyspace("jobs")).unwrap());
+}
+
+fn check_kvctl(cluster: &Cluster) {
+    // Returns the events, and the flag that resumes after them.
+    let watch = |flags: &str| {
+        let output = cluster.ok(&format!("watch --prefix {{a}} {flags}"));
+        let lines = output.lines().map(|line| serde_json::from_str::<Value>(line).unwrap());
+        let (cursors, events): (Vec<_>, Vec<_>) = lines.partition(|line| line["type"] == "cursor");
+        (Value::from(events), format!("--cursor {}", cursors.last().unwrap()["cursor"].as_str().unwrap()))
+    };
+    let (_, start) = watch("--limit 0");
+    let version = cluster.json("put {a}1 one")["version"].clone();
+    cluster.ok("put other two");
+    cluster.ok("keyspace alter default --watch 3h");
+    cluster.ok("del {a}1");
+    let (events, middle) = watch(&format!("{start} --limit 1"));
+    let shard = &events[0]["shard"];
+    assert_eq!(events, json!([{"type": "put", "key": "{a}1", "value": "one", "version": version, "shard": shard}]));
+    let (events, end) = watch(&format!("{middle} --limit 1"));
+    assert_eq!(column(&events, "type"), ["delete"]);
+    assert_eq!(watch(&format!("{end} --for 50ms")).0, json!([]));
+
+    cluster.fails(&format!("watch --prefix b {end}"), 2, &["another key range"]);
+    cluster.fails(&format!("watch --prefix {{a}} --keyspace jobs {end}"), 2, &["another keyspace"]);
+    cluster.fails(&format!("watch --prefix {{a}} {}", &end[..end.len() - 1]), 2, &["truncated"]);
+    cluster.fails("watch --start b --end a", 2, &["range"]);
+    cluster.ok("keyspace alter default --watch off");
+    cluster.fails(&format!("watch --prefix {{a}} {end}"), 1, &["--watch"]);
+    cluster.ok("keyspace alter default --watch 1h");
+    cluster.fails(&format!("watch --prefix {{a}} {end}"), 7, &["no longer kept"]);
+}
+
+fn check_commands_and_large_writes(client: &ringkv::blocking::Client) {
+    let mut watch = client.watch(KeyRange::all()).unwrap();
+    assert_eq!(watch.next_batch_timeout(Duration::ZERO), Ok(None));
+    // The command needs several replies.
+    let command = (0..40).fold(client.atomic(), |command, n| command.put(format!("{{t}}{n}"), vec![n; 30_000]));
+    let version = command.increment("{t}count", 7).expire("{t}count", PATIENCE).commit().unwrap().version;
+    client.atomic().if_absent("{t}0").delete("{t}0").commit().unwrap_err();
+    let events = watch.next_batch().unwrap().events;
+    assert!(events.len() == 41 && events.iter().all(|event| event.version == version));
+    let count = events.iter().find(|event| event.key == "{t}count").unwrap();
+    assert_eq!((count.value.as_deref(), count.ttl), (Some(&b"7"[..]), Some(PATIENCE)));
+
+    let (key, value) = (Bytes::from(vec![b'k'; KEY_BYTES_MAX]), Bytes::from(vec![7; VALUE_BYTES_MAX]));
+    client.put(key.clone(), value.clone()).unwrap();
+    let event = watch.next().unwrap().unwrap();
+    assert!(event.key == key && event.value == Some(value));
+}

@@ -1,0 +1,147 @@
+//! Tests of watches that need virtual time: idle and absent watchers, thousands of polls, and rebuilt replicas.
+
+use crate::harness::{Harness, TIMEOUT_MS};
+use futures_util::future::join_all;
+use kvsim::workload::client::Client;
+use kvsim::world::net::EventSink;
+use ringkv_session::watch::{Batch, Cursor, Watcher};
+use ringkv_session::{Completion, Error, KeyRange, KeyspaceId};
+use ringkv_shard::host::Host;
+use ringkv_wire::msg::admin::Command;
+use std::cell::Cell;
+use std::rc::Rc;
+
+const KEYSPACE: KeyspaceId = KeyspaceId(1);
+/// The key that the tests watch. [`Harness::write_all`] writes other keys.
+const KEY: &str = "watched";
+
+fn set_retention(harness: &Harness, retention_ms: Option<u64>) {
+    harness.admin(Command::WatchKeyspace { name: "default".into(), retention_ms });
+}
+
+async fn poll_once(client: &Client, watcher: &mut Watcher) {
+    let (shard, call) = watcher.next_poll().expect("the watcher must have a poll or output");
+    let Completion::Query(reply) = client.call(call.command, TIMEOUT_MS / 2, call.level).await else {
+        panic!("a query must complete with a query result")
+    };
+    watcher.on_reply(shard, reply.map(|reply| reply.payload));
+}
+
+async fn next_batch(client: &Client, watcher: &mut Watcher) -> Result<Batch, Error> {
+    loop {
+        match watcher.next_batch(client.host().now()) {
+            Some(result) => return result,
+            None => poll_once(client, watcher).await,
+        }
+    }
+}
+
+fn start(harness: &Harness) -> Cursor {
+    let client = harness.caller.client.clone();
+    let mut watcher = Watcher::new(&harness.cluster.map(), KEYSPACE, KeyRange::key(KEY)).expect("a valid range");
+    harness.run(async move {
+        poll_once(&client, &mut watcher).await;
+        assert!(watcher.is_started(), "{:?}", watcher.take_error());
+        watcher.cursor().clone()
+    })
+}
+
+/// Returns a future of the first batch after `cursor`.
+fn resume(harness: &Harness, cursor: &Cursor) -> impl Future<Output = Result<Batch, Error>> + use<> {
+    let (client, map) = (harness.caller.client.clone(), harness.cluster.map());
+    let watcher = Watcher::resume(&map, KEYSPACE, KeyRange::key(KEY), cursor);
+    async move { next_batch(&client, &mut watcher?).await }
+}
+
+fn put(harness: &Harness, key: &'static str) {
+    let caller = harness.caller.clone();
+    assert!(harness.run(async move { caller.put(key, 100, 20_000).await }));
+}
+
+#[test]
+fn polling_keeps_a_cursor_fresh_and_an_absent_watcher_is_told_of_its_gap() {
+    let harness = Harness::new(3, 1, 60_000);
+    set_retention(&harness, Some(4_000));
+    let first = start(&harness);
+    let caller = harness.caller.clone();
+    let others = async move {
+        loop {
+            caller.put("other", 100, 20_000).await;
+            caller.client.host().exec().sleep(200_000_000).await;
+        }
+    };
+    harness.cluster.exec.spawn(harness.caller.client.host().group(), others);
+    let (mut saved, polls) = (first.clone(), harness.counter("watch_polls"));
+    for _ in 0..15 {
+        let batch = harness.run(resume(&harness, &saved)).expect("the saved cursor must stay valid");
+        assert!(batch.events.is_empty());
+        saved = batch.cursor;
+    }
+    assert!(harness.counter("watch_polls") - polls <= 30, "writes to other keys must not end a poll");
+    put(&harness, KEY);
+    assert_eq!(harness.run(resume(&harness, &saved)).map(|batch| batch.events.len()), Ok(1));
+    assert!(matches!(harness.run(resume(&harness, &first)), Err(Error::Compacted { .. })));
+
+    let before_pause = start(&harness);
+    set_retention(&harness, None);
+    assert!(matches!(harness.run(resume(&harness, &before_pause)), Err(Error::WatchDisabled(_))));
+    set_retention(&harness, Some(4_000));
+    assert!(matches!(harness.run(resume(&harness, &before_pause)), Err(Error::Compacted { .. })));
+    harness.cluster.clear();
+}
+
+#[test]
+fn thousands_of_polls_do_not_delay_other_calls_and_wake_promptly() {
+    const WATCHERS: usize = 5_000;
+    let harness = Harness::new(3, 1, 60_000);
+    set_retention(&harness, Some(60_000));
+    let (cursor, events, busy) = (start(&harness), Rc::new(Cell::new(0)), harness.counter("busy"));
+    let (batches, seen) = (join_all((0..WATCHERS).map(|_| resume(&harness, &cursor))), events.clone());
+    harness.cluster.exec.spawn(harness.caller.client.host().group(), async move {
+        seen.set(batches.await.into_iter().map(|batch| batch.expect("the watch must go on").events.len()).sum());
+    });
+    harness.sleep(2_500);
+    let start_ns = harness.cluster.exec.now_ns();
+    put(&harness, "other");
+    harness.read_all();
+    assert!(harness.cluster.exec.now_ns() - start_ns < 100_000_000, "virtual time");
+    put(&harness, KEY);
+    assert!(harness.run_until(200, || events.get() == WATCHERS));
+    assert_eq!(harness.counter("busy"), busy);
+    harness.verify();
+}
+
+#[test]
+fn change_records_reach_rebuilt_replicas_and_go_away_with_their_keyspace() {
+    let harness = Harness::new(3, 1, 1_000);
+    set_retention(&harness, Some(3_600_000));
+    let mut cursor = start(&harness);
+    // In the end, every replica has received its records through a snapshot or a later entry.
+    for n in 0..3 {
+        put(&harness, KEY);
+        harness.write_all();
+        harness.cluster.delete_store(n, 0, false);
+        harness.cluster.start(n);
+        harness.settle();
+    }
+    let mut versions = Vec::new();
+    while versions.len() < 3 {
+        let batch = harness.run(resume(&harness, &cursor)).expect("the records must be kept");
+        versions.extend(batch.events.iter().map(|event| event.version));
+        cursor = batch.cursor;
+    }
+    assert!(versions.len() == 3 && versions.is_sorted_by(|a, b| a < b), "{versions:?}");
+    assert!(harness.counter("snapshots_installed") >= 3);
+
+    let digest = || {
+        let view = harness.cluster.views().remove(0);
+        let shard = view.shards.last().expect("the store has replicas").shard;
+        let (_, digest) = harness.cluster.digest(view.id, shard).expect("the replica is consistent");
+        harness.run(digest).expect("the tables are readable").changes
+    };
+    assert_ne!(digest(), 0);
+    harness.admin(Command::DropKeyspace { name: "default".into() });
+    harness.settle();
+    assert_eq!(digest(), 0);
+    harness.cluster.clear();
+}

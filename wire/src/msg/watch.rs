@@ -1,0 +1,214 @@
+//! The payloads of a watch poll, and the entry that turns a shard's change logs on and off (PROTOCOL.md §6.12).
+//!
+//! A shard numbers the change records of each watched keyspace from 0, without gaps. A poll asks for the changes of a
+//! key range from one record on, and the leader holds it until there are some.
+
+use crate::codec::{Put, Reader, WireError};
+use crate::entry::check_limit;
+use crate::ids::KeyspaceId;
+use crate::range::KeyRange;
+use crate::ring::topology::WatchSetting;
+use bytes::Bytes;
+use std::ops::RangeInclusive;
+
+/// The longest time for which a leader holds a poll, ms.
+pub const POLL_WAIT_MS: u64 = 2_000;
+/// The valid retentions of a change log, ms: 1 second to 365 days.
+pub const RETENTION_MS: RangeInclusive<u64> = 1_000..=365 * 86_400_000;
+
+/// A request for the next changes of one keyspace in one shard.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct PollRequest {
+    /// The [`WatchSetting::since_epoch`] of the change log. 0 asks only for the current log and its end.
+    pub since_epoch: u64,
+    /// The number of the first record to read.
+    pub from: u64,
+    /// False if the client awaits the end of a command, and so needs even a reply without changes at once.
+    pub may_wait: bool,
+    /// The keys of interest.
+    pub range: KeyRange,
+}
+
+/// The answer to a [`PollRequest`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum PollReply {
+    /// The matching changes, which may be none.
+    Changes(Changes),
+    /// The keyspace records no changes.
+    Disabled,
+    /// The first record has expired, or the change log was turned off since.
+    Compacted,
+    /// The shard has never had the requested position.
+    UnknownPosition,
+}
+
+/// The matching changes of consecutive records.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Changes {
+    /// The setting of the change log.
+    pub setting: WatchSetting,
+    /// The number of the first record that the leader has not read.
+    pub next: u64,
+    /// Whether the record `next` has more writes of the last command that was read.
+    pub is_partial: bool,
+    /// The encoded [`Change`]s, in the order of their versions.
+    pub encoded: Bytes,
+}
+
+/// The part of an encoded change that precedes its value.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Change<'a> {
+    /// The version of the write.
+    pub version: u64,
+    /// The time for which the value lives from the write on, ms. `None` if it does not expire.
+    pub ttl_ms: Option<u64>,
+    /// The key, 1 to 65,535 bytes.
+    pub key: &'a [u8],
+    /// The length of the value, or `None` for a delete.
+    pub value_bytes: Option<u32>,
+}
+
+/// The body of an [`EntryKind::Watch`](crate::entry::EntryKind::Watch) entry.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct WatchedKeyspaces {
+    /// The epoch of the cluster map that has these settings.
+    pub epoch: u64,
+    /// All watched keyspaces of the shard's pool, sorted by ID.
+    pub keyspaces: Vec<(KeyspaceId, WatchSetting)>,
+}
+
+/// The value length that marks a delete.
+const DELETED: u32 = u32::MAX;
+
+impl PollRequest {
+    /// Appends the encoded request to `out`.
+    pub fn encode(&self, out: &mut Vec<u8>) {
+        out.put_u64(self.since_epoch);
+        out.put_u64(self.from);
+        out.put_u8(self.may_wait.into());
+        self.range.encode(out);
+    }
+
+    /// Decodes a request, which must take up all of `bytes`.
+    pub fn decode(bytes: Bytes) -> Result<PollRequest, WireError> {
+        let mut r = Reader::new(bytes);
+        let (since_epoch, from, may_wait) = (r.u64()?, r.u64()?, r.u8()?);
+        check_limit("wait flag", may_wait.into(), 1)?;
+        let request = PollRequest { since_epoch, from, may_wait: may_wait == 1, range: KeyRange::decode(&mut r)? };
+        r.finish().map(|()| request)
+    }
+}
+
+impl PollReply {
+    /// Appends the encoded reply to `out`.
+    pub fn encode(&self, out: &mut Vec<u8>) {
+        match self {
+            PollReply::Changes(Changes { setting, next, is_partial, encoded }) => {
+                out.put_u8(u8::from(*is_partial));
+                setting.encode(out);
+                out.put_u64(*next);
+                out.put(encoded);
+            }
+            PollReply::Disabled => out.put_u8(2),
+            PollReply::Compacted => out.put_u8(3),
+            PollReply::UnknownPosition => out.put_u8(4),
+        }
+    }
+
+    /// Decodes a reply, which must take up all of `bytes`. [`Change::decode`] checks the changes themselves.
+    pub fn decode(bytes: Bytes) -> Result<PollReply, WireError> {
+        let mut r = Reader::new(bytes);
+        let reply = match r.u8()? {
+            kind @ (0 | 1) => {
+                let (setting, next) = (WatchSetting::decode(&mut r)?, r.u64()?);
+                let encoded = r.into_remaining();
+                return Ok(PollReply::Changes(Changes { setting, next, is_partial: kind == 1, encoded }));
+            }
+            2 => PollReply::Disabled,
+            3 => PollReply::Compacted,
+            4 => PollReply::UnknownPosition,
+            got => return Err(WireError::InvalidValue { what: "kind of a poll reply", got: got.into() }),
+        };
+        r.finish().map(|()| reply)
+    }
+}
+
+impl<'a> Change<'a> {
+    /// Appends the change without its value to `out`. The value follows it.
+    pub fn encode(&self, out: &mut Vec<u8>) {
+        out.put_u64(self.version);
+        out.put_u64(self.ttl_ms.unwrap_or(0));
+        out.put_u32(self.value_bytes.unwrap_or(DELETED));
+        out.put_u16(self.key.len() as u16);
+        out.put(self.key);
+    }
+
+    /// Decodes a change from the start of `bytes`, and leaves `bytes` at its value.
+    pub fn decode(bytes: &mut &'a [u8]) -> Result<Change<'a>, WireError> {
+        let version = u64::from_le_bytes(take_array(bytes)?);
+        let ttl_ms = Some(u64::from_le_bytes(take_array(bytes)?)).filter(|&ms| ms != 0);
+        let value_bytes = Some(u32::from_le_bytes(take_array(bytes)?)).filter(|&length| length != DELETED);
+        let key_bytes = u16::from_le_bytes(take_array(bytes)?);
+        Ok(Change { version, ttl_ms, key: take(bytes, key_bytes.into())?, value_bytes })
+    }
+
+    /// Takes the change's value from the start of `bytes`. Returns `None` for a delete.
+    pub fn take_value(&self, bytes: &mut &'a [u8]) -> Result<Option<&'a [u8]>, WireError> {
+        self.value_bytes.map(|length| take(bytes, length as usize)).transpose()
+    }
+}
+
+impl WatchedKeyspaces {
+    /// Appends the encoded list to `out`.
+    pub fn encode(&self, out: &mut Vec<u8>) {
+        out.put_u64(self.epoch);
+        out.put_u32(self.keyspaces.len() as u32);
+        for (keyspace, setting) in &self.keyspaces {
+            out.put_u32(keyspace.0);
+            setting.encode(out);
+        }
+    }
+
+    /// Decodes the body of an entry.
+    pub fn decode_entry(body: Bytes) -> Result<WatchedKeyspaces, WireError> {
+        let mut r = Reader::new(body);
+        let watched = WatchedKeyspaces::decode(&mut r)?;
+        r.finish().map(|()| watched)
+    }
+
+    /// Decodes a list, and checks its epoch and its order.
+    pub fn decode(r: &mut Reader) -> Result<WatchedKeyspaces, WireError> {
+        let (epoch, count) = (r.u64()?, r.count("watched keyspaces", 20)?);
+        let keyspaces = (0..count).map(|_| Ok((KeyspaceId(r.u32()?), WatchSetting::decode(r)?)));
+        let keyspaces: Vec<_> = keyspaces.collect::<Result<_, WireError>>()?;
+        if epoch == 0 || !keyspaces.is_sorted_by(|a, b| a.0 < b.0) {
+            return Err(WireError::InvalidValue { what: "list of watched keyspaces of epoch", got: epoch });
+        }
+        Ok(WatchedKeyspaces { epoch, keyspaces })
+    }
+}
+
+impl WatchSetting {
+    pub(crate) fn encode(&self, out: &mut Vec<u8>) {
+        out.put_u64(self.since_epoch);
+        out.put_u64(self.retention_ms);
+    }
+
+    pub(crate) fn decode(r: &mut Reader) -> Result<WatchSetting, WireError> {
+        match (r.u64()?, r.u64()?) {
+            (0, _) => Err(WireError::InvalidValue { what: "epoch of a change log", got: 0 }),
+            (since_epoch, retention_ms) => Ok(WatchSetting { since_epoch, retention_ms }),
+        }
+    }
+}
+
+fn take<'a>(bytes: &mut &'a [u8], wanted: usize) -> Result<&'a [u8], WireError> {
+    let left = bytes.len();
+    bytes.split_off(..wanted).ok_or(WireError::Truncated { wanted, left })
+}
+
+fn take_array<const N: usize>(bytes: &mut &[u8]) -> Result<[u8; N], WireError> {
+    let (array, rest) = bytes.split_first_chunk().ok_or(WireError::Truncated { wanted: N, left: bytes.len() })?;
+    *bytes = rest;
+    Ok(*array)
+}
