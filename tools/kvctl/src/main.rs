@@ -208,7 +208,7 @@ fn exit_code(error: &anyhow::Error) -> u8 {
         (Some(AdminError::OutcomeUnknown(_)), _) => EXIT_UNKNOWN,
         (_, Some(error)) if error.is_condition_failed() => EXIT_CONDITION_FAILED,
         (_, Some(ringkv::Error::Aborted(_) | ringkv::Error::Contended)) => EXIT_REFUSED,
-        (_, Some(error)) if error.outcome() == Outcome::Unknown => EXIT_UNKNOWN,
+        (_, Some(error)) if error.outcome() != Outcome::NotApplied => EXIT_UNKNOWN,
         _ => EXIT_FAILED,
     }
 }

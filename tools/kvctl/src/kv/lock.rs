@@ -1,10 +1,12 @@
 //! `kvctl lock`: runs a program while it holds and renews a lock.
 
 use std::ffi::OsString;
+use std::future::poll_fn;
 use std::io::{self, IsTerminal};
 use std::os::unix::process::ExitStatusExt;
 use std::pin::pin;
 use std::process::{ExitCode, ExitStatus};
+use std::task::Poll;
 use std::time::Duration;
 
 use anyhow::Context;
@@ -51,23 +53,31 @@ pub struct LockArgs {
 }
 
 /// The signals that would end kvctl. It passes them on to the program, and then releases the lock as usual.
-struct Signals([unix::Signal; 4]);
+struct Signals(Vec<(Signal, unix::Signal)>);
 
 impl Signals {
+    /// Installs the handlers. A signal that is ignored, as under `nohup`, stays ignored for kvctl and the program.
     fn listen() -> io::Result<Signals> {
-        let kinds = [SignalKind::interrupt(), SignalKind::quit(), SignalKind::terminate(), SignalKind::hangup()];
-        let [interrupt, quit, terminate, hangup] = kinds.map(unix::signal);
-        Ok(Signals([interrupt?, quit?, terminate?, hangup?]))
+        let signals = [Signal::INT, Signal::QUIT, Signal::TERM, Signal::HUP].into_iter().filter(|&s| !is_ignored(s));
+        let listen = |signal: Signal| Ok((signal, unix::signal(SignalKind::from_raw(signal.as_raw()))?));
+        signals.map(listen).collect::<io::Result<_>>().map(Signals)
     }
 
     async fn next(&mut self) -> Signal {
-        let [interrupt, quit, terminate, hangup] = &mut self.0;
-        tokio::select! {
-            _ = interrupt.recv() => Signal::INT,
-            _ = quit.recv() => Signal::QUIT,
-            _ = terminate.recv() => Signal::TERM,
-            _ = hangup.recv() => Signal::HUP,
-        }
+        poll_fn(|cx| {
+            let received =
+                self.0.iter_mut().find_map(|(signal, source)| source.poll_recv(cx).is_ready().then_some(*signal));
+            received.map_or(Poll::Pending, Poll::Ready)
+        })
+        .await
+    }
+}
+
+fn is_ignored(signal: Signal) -> bool {
+    // SAFETY: all zeros are a valid `sigaction`, and without a new action the call only writes to it.
+    unsafe {
+        let mut action: libc::sigaction = std::mem::zeroed();
+        libc::sigaction(signal.as_raw(), std::ptr::null(), &mut action) == 0 && action.sa_sigaction == libc::SIG_IGN
     }
 }
 
@@ -180,7 +190,7 @@ async fn supervise(
             error = &mut renewals => {
                 // The message comes second, because a write to standard error can block.
                 program.stop().await;
-                errln!("kvctl: stopped the program, because the lock {key} was not renewed: {error}");
+                errln!("kvctl: stopped the program, because renewing {key} failed: {error}");
                 return Ok(None);
             }
         }

@@ -10,7 +10,7 @@ use std::time::Duration;
 use ringkv::CallOptions;
 use ringkv::blocking::Client;
 
-use crate::harness::{Cluster, eventually, table_bytes};
+use crate::harness::{Cluster, column, eventually, table_bytes};
 
 /// A TTL that no test outlasts.
 const HOUR: Duration = Duration::from_secs(3600);
@@ -74,14 +74,20 @@ fn node_with_expired_tables() -> Cluster {
 fn compact_frees_expired_values() {
     let cluster = node_with_expired_tables();
     cluster.ok("compact");
+    // The status shows the effect at once, whereas the files are deleted in the background.
+    let shards = cluster.run("status --json").json()["stores"][0]["shards"].clone();
+    let sizes: Vec<u64> = column(&shards, "table_bytes").iter().map(|bytes| bytes.as_u64().unwrap()).collect();
+    assert!(!sizes.is_empty() && sizes.iter().sum::<u64>() < 200_000, "{sizes:?}");
     eventually("the tables are deleted", || table_bytes(&cluster.data_dir(1)) < 200_000);
     assert_eq!(cluster.ok("get lasting"), "1");
 }
 
 #[test]
-#[ignore = "waits until the store has been idle for 20 s; .ci/long runs it"]
+#[ignore = "takes more than a minute; .ci/long runs it"]
 fn idle_store_frees_expired_values() {
     let cluster = node_with_expired_tables();
+    // The store needs about a minute, which would use up the patience of `eventually`.
+    std::thread::sleep(Duration::from_secs(50));
     eventually("the tables are deleted", || table_bytes(&cluster.data_dir(1)) < 200_000);
     assert_eq!(cluster.ok("get lasting"), "1");
 }
