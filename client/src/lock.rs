@@ -163,7 +163,7 @@ impl Lock {
     }
 
     /// Estimates the time until the lock expires, by this machine's clock. Returns zero once the lock is known to be
-    /// lost. The estimate is too high if the cluster's clock jumps forward, or somebody deletes the key.
+    /// lost. The estimate is too high if the cluster's clock jumps forward, or a client deletes the key.
     pub fn remaining(&self) -> Duration {
         let elapsed_ns = clock::now().boot_ns.saturating_sub(self.renewed_ns.load(Ordering::Relaxed));
         let is_over = self.is_over.load(Ordering::Relaxed);

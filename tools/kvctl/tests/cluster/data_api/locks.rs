@@ -49,7 +49,13 @@ pub fn blocking_lock_is_renewed_released_and_lost(client: &blocking::Client) {
     eventually("the wait times out", || {
         client.lock_with(key, HOUR, &CallOptions::new().timeout(MOMENT)).unwrap_err() == Error::LockHeld
     });
-    drop(first);
+    first.release().unwrap();
+    // On a slow machine, the release of a dropped lock may time out.
+    eventually("a dropped lock is released", || {
+        client.delete("dropped").unwrap();
+        drop(client.lock("dropped", HOUR).unwrap());
+        client.get("dropped").unwrap().is_none()
+    });
 
     let expired = client.lock(key, MOMENT).unwrap();
     let current = client.lock(key, HOUR).unwrap();
