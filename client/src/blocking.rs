@@ -15,10 +15,12 @@
 mod atomic;
 mod connection;
 mod lock;
+mod scan;
 mod watch;
 
 pub use atomic::Atomic;
 pub use lock::Lock;
+pub use scan::Scan;
 pub use watch::Watch;
 
 use crate::client::batch;

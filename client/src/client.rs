@@ -5,6 +5,7 @@ pub(crate) mod atomic;
 pub(crate) mod attempts;
 pub(crate) mod batch;
 pub(crate) mod results;
+pub(crate) mod scan;
 pub(crate) mod ttl;
 pub(crate) mod update;
 

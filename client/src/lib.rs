@@ -116,10 +116,12 @@ pub use ::bytes::Bytes;
 pub use builder::Builder;
 pub use client::Client;
 pub use client::atomic::{Atomic, Mismatch};
+pub use client::scan::Scan;
 pub use client::ttl::Ttl;
 pub use lock::Lock;
 pub use options::CallOptions;
 pub use ringkv_net::admin::AdminError;
+pub use ringkv_session::scan::{Page, Row, ScanError, ScanToken};
 pub use ringkv_session::watch::{Batch, Cursor, Event};
 pub use ringkv_session::{Abort, AbortReason, Action, Check, Commit, Condition, KeyRange, Step, StepResult, TtlChange};
 pub use ringkv_session::{

@@ -360,7 +360,7 @@ pub trait BlockSource {
 }
 
 /// The interface through which iterators use a block cache.
-pub(crate) trait IterCache: Send + Sync {
+pub trait IterCache {
     /// Returns block `number` of `table`, if it is cached.
     fn get_block(&self, table: (u64, &BlockSlots), number: usize) -> Option<Block>;
     /// Offers a block to the cache, like [`BlockSource::insert`].

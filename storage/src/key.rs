@@ -206,3 +206,34 @@ pub struct CurrentEntry<'h> {
     /// The key's version, value and expiry time.
     pub record: Record<'h>,
 }
+
+/// The bounds of one scan page. See [`Tree::page`](crate::tree::Tree::page).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct PageLimits {
+    /// The most rows, at least 1.
+    pub rows: usize,
+    /// The most bytes of keys and values in the rows.
+    pub bytes: usize,
+    /// The most keys that the page examines, including deleted and expired ones. At least 1.
+    pub records: usize,
+    /// Whether the rows leave out their values.
+    pub keys_only: bool,
+    /// Whether a row whose key is the start of the range may exceed `bytes`. The page then always makes progress.
+    pub oversized_start: bool,
+}
+
+impl PageLimits {
+    /// Returns the bytes that a key counts toward [`PageLimits::bytes`]: 0 if it has no value.
+    pub(crate) fn row_bytes(&self, key: &[u8], value: Option<&[u8]>) -> usize {
+        value.map_or(0, |value| key.len() + if self.keys_only { 0 } else { value.len() })
+    }
+}
+
+/// The first key that a scan page has not examined.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct PageEnd {
+    /// The key at which the next page starts.
+    pub next_key: Vec<u8>,
+    /// The size of that key's row in bytes, or 0 if the key is deleted or expired.
+    pub next_row_bytes: usize,
+}

@@ -1,15 +1,18 @@
 //! The memtable: the unflushed writes of one tree, as a hash index over an arena of records.
 //!
 //! Point reads and writes are several times faster than with an ordered map. The keys are sorted only when a flush or a
-//! scan iterates over the frozen memtable. The memtable keeps only the newest version of each key, and overwrites a
-//! record in place if the new value fits.
+//! scan needs their order. The memtable keeps only the newest version of each key, and overwrites a record in place
+//! if the new value fits.
 
 mod arena;
 pub(crate) mod concurrent;
+mod excerpt;
 mod index;
 mod iter;
+mod key_order;
 mod sort_prefix;
 
+pub(crate) use excerpt::Excerpt;
 pub(crate) use iter::MemtableIter;
 
 use crate::key::{NEVER_MS, Record, TreeKey};
@@ -18,8 +21,9 @@ use crate::util::pages::PagePool;
 use arena::{Arena, Payload, RecordKind, record_bytes};
 use bytes::Bytes;
 use index::HashIndex;
+use key_order::KeyOrder;
 use ringkv_wire::ring::hash::key_hash;
-use std::cell::OnceCell;
+use std::cell::{OnceCell, RefCell};
 use std::rc::Rc;
 
 /// Average index memory per entry, in bytes. A slot has 8 bytes, and the index is 25% to 50% full.
@@ -65,6 +69,8 @@ pub struct Memtable {
     version_max: u64,
     /// Record offsets in key order, computed by the first iterator.
     sorted: OnceCell<Rc<[u32]>>,
+    /// The key order for scan pages, which also exists while the memtable receives writes.
+    order: RefCell<KeyOrder>,
 }
 
 impl Memtable {

@@ -24,6 +24,7 @@ mod flush;
 mod hold;
 pub(crate) mod iter;
 mod multi_get;
+mod page;
 pub(crate) mod run;
 mod scrub;
 pub(crate) mod single_flight;
@@ -32,11 +33,12 @@ pub mod table_output;
 pub(crate) mod version;
 
 pub use crate::key::Value;
-pub use crate::key::{Direction, KeyRange};
+pub use crate::key::{Direction, KeyRange, PageEnd, PageLimits};
 pub use crate::manifest::FlushPoint;
 pub use crate::tree::iter::TreeIter;
 pub use compact::FullCompaction;
 pub use hold::CompactionHold;
+pub use page::Page;
 pub use scrub::ScrubCursor;
 pub use snapshot::{SnapshotReceiver, TableSet};
 
@@ -515,6 +517,11 @@ impl<D: Disk> Tree<D> {
         self.state.active.borrow().bytes() + frozen
     }
 
+    /// Returns the number of frozen memtables. A lookup that misses the active memtable probes each of them.
+    pub fn frozen_count(&self) -> usize {
+        self.state.frozen.borrow().len()
+    }
+
     /// Returns the flush point of the durable tables, or `None` before the first flush or snapshot install.
     pub fn flushed(&self) -> Option<FlushPoint> {
         self.state.version.borrow().flush_point.clone()
@@ -573,6 +580,8 @@ impl<D: Disk> Tree<D> {
     }
 
     /// Returns an iterator over `range` in `direction`. See [`Tree::iter`].
+    ///
+    /// The call freezes a large active memtable, so frequent scans should use [`Tree::page`].
     pub fn range(&self, range: KeyRange, direction: Direction) -> TreeIter<D> {
         let small = self.state.active.borrow().bytes() < COPY_BYTES_MAX;
         let copied = small.then(|| Rc::new(self.state.active.borrow().clone()));
@@ -583,12 +592,16 @@ impl<D: Disk> Tree<D> {
         let version = self.state.version();
         let open_error = version.open_error_in(&range);
         let merge = MergeIter::new(&memtables, &version.runs, range, direction);
-        let counters = SkipCounters {
+        let counters = self.skip_counters(&version);
+        TreeIter::new(merge, open_error, self.state.key_filter(), self.state.log_time_ms(), counters)
+    }
+
+    fn skip_counters(&self, version: &Version<D>) -> SkipCounters {
+        SkipCounters {
             entries: self.engine.skipped_entries.clone(),
             memtable_cost: self.state.dead_data.memtable_skip_cost.clone(),
             flushed_time_ms: version.log_time_ms(),
-        };
-        TreeIter::new(merge, open_error, self.state.key_filter(), self.state.log_time_ms(), counters)
+        }
     }
 
     /// Makes `version` current, and updates the log time and the throttle's inputs.

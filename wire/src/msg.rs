@@ -7,5 +7,6 @@ pub mod meta;
 pub mod node;
 pub mod peer;
 pub mod query;
+pub mod scan;
 pub mod snapshot;
 pub mod watch;

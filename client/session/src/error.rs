@@ -1,6 +1,7 @@
 //! Client errors. Every error has an outcome (applied, not applied or unknown) and a recommended action.
 
 use crate::call::CALL_BYTES_MAX;
+use crate::scan::ScanError;
 use bytes::Bytes;
 use ringkv_wire::address::Address;
 use ringkv_wire::command::{Abort, AbortReason, Invalid};
@@ -66,6 +67,9 @@ pub enum Error {
     /// The end of a key range is below its start. Nothing was sent.
     #[error("the range ends before its start; keys sort bytewise, and the start must not be above the end")]
     InvertedRange,
+    /// The page size or the resume token of a scan is invalid. Nothing was sent.
+    #[error("{0}")]
+    Scan(ScanError),
     /// No seed or more than 1,024 were given, a seed is not a valid `host:port`, or no seed has a name that resolves to
     /// a node with this client's protocol version. Holds the explanation.
     #[error("cannot use the seeds: {0}")]
@@ -265,6 +269,7 @@ impl Error {
                 Advice::FixRequest
             }
             (Error::LockLost, _) => Advice::FixRequest,
+            (Error::InvertedRange | Error::Scan(_), _) => Advice::FixRequest,
             (Error::WatchDisabled(_) | Error::WatchCursor(_) | Error::Compacted { .. }, _) => Advice::FixRequest,
             (Error::Rejected(f), _) => match f.cause {
                 Cause::Replied(Status::Malformed | Status::TooLarge) | Cause::NoSuchStore => Advice::FixRequest,

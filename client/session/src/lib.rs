@@ -32,6 +32,7 @@ mod diagnosis;
 mod error;
 pub mod lock;
 mod retry;
+pub mod scan;
 mod sequence;
 mod session;
 mod slab;

@@ -43,6 +43,10 @@ counters! {
     apply_loads_invalidated,
     /// Times that a replica stopped applying, because a command needed a corrupt block.
     apply_corruptions,
+    /// Pages that were read for scans.
+    scan_pages,
+    /// Rows in `scan_pages`.
+    scan_rows,
     /// Watch polls that were answered.
     watch_polls,
     /// The part of `watch_polls` whose changes were no longer kept.

@@ -43,6 +43,7 @@ use self::lookup::DiskRead;
 use self::loop_timing::LoopTiming;
 use self::memory::Memory;
 use self::net::Net;
+use self::query::scan::{ScanTaskResult, Scans};
 use self::query::watch::{RecordsRead, Watches};
 use self::shard_state::Shards;
 use self::slot::ReplicaKey;
@@ -86,6 +87,7 @@ enum TaskResult {
     RecordsRead(Box<RecordsRead>),
     Replica(ReplicaTaskResult),
     Snapshot(SnapshotTaskResult),
+    Scan(ScanTaskResult),
     Scrubbed { next: Option<ScrubCursor>, bytes: u64 },
     Warmed { key: ReplicaKey, bytes: u64 },
     ReplayRead { key: ReplicaKey, result: Result<Vec<Entry>, StorageError> },
@@ -135,6 +137,7 @@ struct Store<H: Host> {
     consensus: Consensus<DiskOf<H>>,
     background: Background,
     memory: Memory,
+    scans: Scans,
     watches: Watches,
     timing: LoopTiming,
     counters: StoreCounters,
@@ -270,6 +273,7 @@ impl<H: Host> Store<H> {
                 TaskResult::RecordsRead(read) => self.on_records_read(now, *read),
                 TaskResult::Replica(task) => self.on_replica_task_result(now, task),
                 TaskResult::Snapshot(task) => self.on_snapshot_task_result(now, task),
+                TaskResult::Scan(task) => self.on_scan_task_result(now, task),
                 TaskResult::Scrubbed { next, bytes } => self.on_scrubbed(now, next, bytes),
                 TaskResult::Warmed { key, bytes } => self.on_warmed(now, key, bytes),
                 TaskResult::ReplayRead { key, result } => {

@@ -154,7 +154,7 @@ impl SuperVersion {
             })
         });
         let run = |run: &Arc<Run<BlockingDisk>>| {
-            RunIter::new(run.clone(), key_range.clone(), direction).with_cache(cache.clone())
+            RunIter::<_, Infallible>::new(run.clone(), key_range.clone(), direction).with_cache(cache.clone())
         };
         let tables = self.tables.runs.iter().map(|each| Source::Run(Box::new(run(each))));
         Ok(MergeIter::from_sources(memory.chain(tables).collect(), key_range.clone(), direction))

@@ -143,6 +143,7 @@ pub(super) struct Arena {
     chunks: Vec<Pages>,
     /// Words used in the last chunk.
     used: usize,
+    records: usize,
     /// Words by which the fully grown first chunk is shorter than the others.
     stagger_words: usize,
     pool: Rc<PagePool>,
@@ -174,6 +175,7 @@ impl Arena {
         let capacity = payload.encoded_bytes();
         let words = record_words(key.1.len(), capacity);
         let offset = self.allocate(words);
+        self.records += 1;
         let mut header = RecordHeader {
             version: U64::new(version),
             keyspace: U32::new(key.0.0),
@@ -250,6 +252,11 @@ impl Arena {
             }
             (chunk, word) = (chunk + 1, 0);
         }
+    }
+
+    /// Returns the number of records, including superseded ones.
+    pub fn records(&self) -> usize {
+        self.records
     }
 
     /// Returns the chunks and their pool, so that the caller can free them one at a time.

@@ -31,7 +31,7 @@ const CACHED_BLOCKS_MAX: usize = 8;
 /// An iterator over the records of one table, in ascending or descending key order.
 ///
 /// The iterator yields every record, including tombstones and expired values. `A` selects the readahead strategy.
-pub struct TableIter<D: Disk, A = Infallible> {
+pub struct TableIter<D: Disk, A: Readahead = Infallible> {
     table: Arc<Table<D>>,
     direction: Direction,
     /// Number of the next block to load, or `None` after the last one.
@@ -39,7 +39,7 @@ pub struct TableIter<D: Disk, A = Infallible> {
     /// Last block, in iteration order, that can overlap the requested range.
     last_block: usize,
     /// The block cache, and the number of misses left before the iterator stops using it.
-    cache: Option<(Arc<dyn IterCache>, usize)>,
+    cache: Option<(A::Cache, usize)>,
     /// File offset and bytes of the most recently read chunk.
     buffer: (u64, Bytes),
     /// The in-flight read of the next chunk: its file offset, its last block number, and the read itself.
@@ -122,7 +122,7 @@ impl<D: Disk, A: Readahead> TableIter<D, A> {
         table: Arc<Table<D>>,
         range: &KeyRange,
         direction: Direction,
-        cache: Option<Arc<dyn IterCache>>,
+        cache: Option<A::Cache>,
     ) -> Result<TableIter<D, A>, StorageError> {
         let table = with_index(table).await?;
         let cache = cache.map(|cache| (cache, CACHED_BLOCKS_MAX));

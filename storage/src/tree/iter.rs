@@ -388,6 +388,17 @@ pub(crate) struct SkipCounters {
     pub flushed_time_ms: u64,
 }
 
+impl SkipCounters {
+    /// Ends a step of a scan, and adds the entries that it has skipped.
+    #[inline]
+    pub fn record(&self, meter: &mut SkipMeter) {
+        if let Some(skipped) = meter.finish_step() {
+            self.entries.update(|entries| entries + skipped.entries);
+            self.memtable_cost.update(|cost| cost + skipped.memtable_cost);
+        }
+    }
+}
+
 /// Iterator over a consistent view of a tree, as of the iterator's creation.
 ///
 /// Skipping many dead entries makes [`Tree::needs_compaction`](super::Tree::needs_compaction) or
@@ -436,10 +447,7 @@ impl<D: Disk> TreeIter<D> {
             return Err(error.clone());
         }
         let found = self.next_live().await;
-        if let Some(skipped) = self.meter.finish_step() {
-            self.counters.entries.update(|entries| entries + skipped.entries);
-            self.counters.memtable_cost.update(|cost| cost + skipped.memtable_cost);
-        }
+        self.counters.record(&mut self.meter);
         found
     }
 

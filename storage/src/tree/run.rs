@@ -3,7 +3,6 @@
 //! To find the table for a key, a run compares abbreviated keys: integers made of the keyspace and the 8 bytes after
 //! the run's shared prefix. It compares full keys only on a tie, or if the key lacks the shared prefix.
 
-use crate::cache::IterCache;
 use crate::disk::Disk;
 use crate::error::StorageError;
 use crate::key::prefix::KeyPrefix;
@@ -162,12 +161,12 @@ impl<D: Disk> Run<D> {
 }
 
 /// Iterator over the records of a run.
-pub(crate) struct RunIter<D: Disk, A = AsyncReadahead> {
+pub(crate) struct RunIter<D: Disk, A: Readahead = AsyncReadahead> {
     run: Arc<Run<D>>,
     range: Arc<KeyRange>,
     direction: Direction,
     /// Cache in which to look for the first blocks of each table.
-    cache: Option<Arc<dyn IterCache>>,
+    cache: Option<A::Cache>,
     /// Number of tables already entered or skipped.
     tables_done: usize,
     iter: Option<TableIter<D, A>>,
@@ -181,7 +180,7 @@ impl<D: Disk, A: Readahead> RunIter<D, A> {
     }
 
     /// Makes the iterator look for the first blocks of each table in `cache`.
-    pub(crate) fn with_cache(self, cache: Arc<dyn IterCache>) -> RunIter<D, A> {
+    pub(crate) fn with_cache(self, cache: A::Cache) -> RunIter<D, A> {
         RunIter { cache: Some(cache), ..self }
     }
 

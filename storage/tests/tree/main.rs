@@ -12,6 +12,7 @@ mod format_v1;
 mod harness;
 mod levels;
 mod model;
+mod pages;
 mod real_disk;
 mod repair;
 mod restrict_keys;

@@ -17,6 +17,7 @@ use ringkv_wire::msg::config::Configuration;
 use ringkv_wire::msg::meta::MetaMessage;
 use ringkv_wire::msg::node;
 use ringkv_wire::msg::peer::PeerMessage;
+use ringkv_wire::msg::scan::{ScanReply, ScanRequest};
 use ringkv_wire::msg::snapshot::SnapshotMessage;
 use ringkv_wire::ring::topology::ClusterMap;
 
@@ -94,7 +95,7 @@ pub fn hello(bytes: &[u8]) {
     }
 }
 
-/// Decodes the input as each client request: a write with its operations, a read, and a map request.
+/// Decodes the input as each client request: a write with its operations, a read, a scan and a map request.
 pub fn request(bytes: &[u8]) {
     let body = Bytes::copy_from_slice(bytes);
     let write = WriteRequest::decode(body.clone()).map(|request| {
@@ -105,6 +106,7 @@ pub fn request(bytes: &[u8]) {
         })
     });
     assert_round_trip(bytes, write);
+    assert_round_trip(bytes, ScanRequest::decode(body.clone()).map(|request| request.encode().to_vec()));
     let read = ReadRequest::decode_all(body.clone());
     assert_round_trip(bytes, read.map(|parts| encoded(|out| parts.iter().for_each(|part| part.encode(out)))));
     assert_round_trip(
@@ -117,6 +119,7 @@ pub fn request(bytes: &[u8]) {
 ///
 /// An unrecognized status code decodes as unknown, so the first round trip may change the bytes. The second must not.
 pub fn reply(bytes: &[u8]) {
+    assert_stable_encoding(bytes, |body| Ok(ScanReply::decode(body)?.encode().to_vec()));
     assert_stable_encoding(bytes, |body| {
         let (header, results) = decode_write_reply(body)?;
         Ok(encoded(|out| encode_write_reply(&header, &results, out)))

@@ -16,6 +16,7 @@ mod offline;
 mod output;
 mod plan;
 mod ring;
+mod scan;
 mod status;
 mod watch;
 
@@ -113,6 +114,8 @@ enum Command {
     /// up to all data. An idle cluster returns most of the space by itself within a minute.
     #[command(after_long_help = compact::EXIT_CODES)]
     Compact(compact::CompactArgs),
+    #[command(flatten)]
+    Scan(scan::ScanCommand),
     /// Inspect the write-ahead log of a stopped node's store.
     #[command(subcommand)]
     Wal(offline::wal::WalCommand),
@@ -161,6 +164,7 @@ impl Command {
             | Command::Cluster(Group { cluster, .. })
             | Command::Keyspace(Group { cluster, .. })
             | Command::Node(Group { cluster, .. }) => Some(cluster),
+            Command::Scan(command) => Some(command.cluster_args()),
             Command::Plan(args) => Some(&args.cluster),
             Command::Moves(args) => Some(&args.cluster),
             Command::Compact(args) => Some(&args.cluster),
@@ -226,6 +230,7 @@ async fn run(command: Command) -> anyhow::Result<ExitCode> {
         Command::Cluster(Group { command, cluster }) => cluster::run(command, &cluster).await,
         Command::Keyspace(Group { command, cluster }) => keyspace::run(command, &cluster).await,
         Command::Node(Group { command, cluster }) => node::run(command, &cluster).await,
+        Command::Scan(command) => command.run().await,
         Command::Plan(args) => plan::run(args).await,
         Command::Moves(args) => moves::run(args).await,
         Command::Compact(args) => compact::run(args).await,

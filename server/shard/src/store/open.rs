@@ -139,6 +139,7 @@ async fn try_open<H: Host>(host: H, config: StoreConfig, handle: StoreHandle) ->
         memory: Default::default(),
         timing: LoopTiming::new(now),
         counters,
+        scans: Default::default(),
         watches: Default::default(),
         disk_reads: 0,
         failed: None,

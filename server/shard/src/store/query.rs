@@ -1,6 +1,6 @@
 //! Serves queries, after the replication layer has confirmed them like any other read.
 
-mod scan;
+pub(super) mod scan;
 pub(super) mod watch;
 
 use crate::host::Host;

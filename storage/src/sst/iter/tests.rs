@@ -142,11 +142,11 @@ impl IterCache for NoCache {
 /// Readahead must not report an unreadable sector early, or at all if the sector is outside the requested range.
 #[test]
 fn iterator_fails_only_at_the_unreadable_block() {
-    check_fails_only_at_unreadable_block::<Infallible>();
-    check_fails_only_at_unreadable_block::<AsyncReadahead>();
+    check_fails_only_at_unreadable_block::<Infallible>(Arc::new(NoCache));
+    check_fails_only_at_unreadable_block::<AsyncReadahead>(Rc::new(NoCache));
 }
 
-fn check_fails_only_at_unreadable_block<A: Readahead>() {
+fn check_fails_only_at_unreadable_block<A: Readahead>(cache: A::Cache) {
     let keys: Vec<Key> = (0..200u8).map(|n| (KeyspaceId(1), vec![n; 4])).collect();
     let entries: Entries = keys.iter().map(|key| (key.clone(), (1, Some(vec![key.1[0]; 1500])))).collect();
     let disk = FaultDisk::new(1);
@@ -163,7 +163,7 @@ fn check_fails_only_at_unreadable_block<A: Readahead>() {
     };
     // Returns the number of keys that a scan yields, and whether the scan ends with an error.
     let iterate = |range: KeyRange, direction, cached: bool| {
-        let cached: Option<Arc<dyn IterCache>> = if cached { Some(Arc::new(NoCache)) } else { None };
+        let cached = cached.then(|| cache.clone());
         let Ok(mut iter) = block_on(TableIter::<_, A>::seek_with_cache(table.clone(), &range, direction, cached))
         else {
             return (0, true);

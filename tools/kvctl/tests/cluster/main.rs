@@ -10,4 +10,5 @@ mod harness;
 mod health;
 mod keyspaces;
 mod membership;
+mod scans;
 mod watch;

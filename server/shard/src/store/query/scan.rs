@@ -1,15 +1,189 @@
-//! Serves one page of a scan.
+//! Serves the pages of scans. See `docs/design/scans.md`.
+//!
+//! A confirmed page waits for its turn in a queue, and then for the key order of the memtables if that lags. The event
+//! loop fixes the page's view of the tree, and a task reads it. A state later than the confirmed one is equally valid.
 
 use crate::host::Host;
-use crate::store::Store;
-use crate::store::lookup::PendingRead;
-use crate::store::slot::Slot;
+use crate::store::lookup::{OnExpired, PendingRead};
+use crate::store::slot::{ReplicaKey, Slot};
+use crate::store::{Store, TaskResult};
+use ringkv_storage::disk::Disk;
+use ringkv_storage::error::StorageError;
+use ringkv_storage::tree::{Page, PageLimits};
+use ringkv_wire::ids::{KeyspaceId, Now};
+use ringkv_wire::limits::VALUE_BYTES_MAX;
 use ringkv_wire::msg::client::StatusHeader;
 use ringkv_wire::msg::query::Query;
+use ringkv_wire::msg::scan::{SCAN_BYTES_MAX, SCAN_ROWS_MAX, ScanNext, ScanRequest, ScanRow};
 use ringkv_wire::status::Status;
+use ringkv_wire::value::ttl_left;
+use std::collections::VecDeque;
+
+/// Maximum number of pages that a store reads at a time.
+const RUNNING_MAX: usize = 8;
+/// The memory that a running page may need, in bytes: the largest value, in its block and in the reply.
+const RUNNING_BYTES: usize = 2 * VALUE_BYTES_MAX;
+/// Maximum size of the waiting pages, in bytes. Each counts its payload and [`WAITING_OVERHEAD_BYTES`].
+const WAITING_BYTES_MAX: usize = 2 << 20;
+const WAITING_OVERHEAD_BYTES: usize = 1024;
+/// Maximum number of keys that one page examines.
+const RECORDS_MAX: usize = 8192;
+
+/// The scan pages of a store that are in progress.
+#[derive(Default)]
+pub(crate) struct Scans {
+    waiting: VecDeque<Box<PendingPage>>,
+    waiting_bytes: usize,
+    running: usize,
+}
+
+pub(crate) struct PendingPage {
+    replica: ReplicaKey,
+    read: PendingRead,
+    /// The header of a successful reply.
+    header: StatusHeader,
+    keyspace: KeyspaceId,
+    request: ScanRequest,
+    /// The page's part of [`Scans::waiting_bytes`].
+    bytes: usize,
+}
+
+/// The result of a task for one page.
+pub(crate) enum ScanTaskResult {
+    /// The memtables are in key order.
+    Ordered(Box<PendingPage>),
+    Read(Box<PendingPage>, Result<EncodedPage, StorageError>),
+}
+
+pub(crate) struct EncodedPage {
+    payload: Vec<u8>,
+    rows: u64,
+    /// The log time by which TTLs were judged, if that of a row had run out although the row has not expired yet.
+    overdue_at_ms: Option<u64>,
+}
 
 impl<H: Host> Store<H> {
-    pub(super) fn serve_scan(&mut self, _slot: Slot, read: PendingRead, header: StatusHeader, _query: Query) {
-        self.reject_with(read.reply_to, StatusHeader { status: Status::Malformed, ..header });
+    /// Queues a confirmed page, or rejects it as busy.
+    pub(super) fn serve_scan(&mut self, slot: Slot, read: PendingRead, header: StatusHeader, query: Query) {
+        let bytes = query.payload.len() + WAITING_OVERHEAD_BYTES;
+        let Ok(request) = ScanRequest::decode(query.payload) else {
+            return self.reject_with(read.reply_to, StatusHeader { status: Status::Malformed, ..header });
+        };
+        if self.scans.waiting_bytes + bytes > WAITING_BYTES_MAX {
+            return self.reject_with(read.reply_to, StatusHeader { status: Status::Busy, ..header });
+        }
+        let (replica, keyspace) = (self.shards[slot].key(), query.keyspace);
+        self.scans.waiting_bytes += bytes;
+        self.scans.waiting.push_back(Box::new(PendingPage { replica, read, header, keyspace, request, bytes }));
+        self.start_waiting_pages();
     }
+
+    /// Handles the result of a page's task.
+    pub(crate) fn on_scan_task_result(&mut self, now: Now, result: ScanTaskResult) {
+        self.scans.running -= 1;
+        match result {
+            // The page itself puts the few writes since the task in order.
+            ScanTaskResult::Ordered(pending) => self.start_page(pending, true),
+            ScanTaskResult::Read(pending, Ok(page)) => self.finish_page(*pending, &page),
+            ScanTaskResult::Read(pending, Err(error)) => self.fail_page(now, &pending, &error),
+        }
+        self.start_waiting_pages();
+    }
+
+    fn start_waiting_pages(&mut self) {
+        while self.scans.running < (self.buffer_bytes() / RUNNING_BYTES).clamp(1, RUNNING_MAX)
+            && let Some(pending) = self.scans.waiting.pop_front()
+        {
+            self.scans.waiting_bytes -= pending.bytes;
+            self.start_page(pending, false);
+        }
+    }
+
+    /// Spawns the next task of a page, or rejects the page.
+    fn start_page(&mut self, mut pending: Box<PendingPage>, is_ordered: bool) {
+        let slot = match self.check_page(&pending) {
+            Ok(slot) => slot,
+            Err(status) => return self.reject_page(&pending, status),
+        };
+        self.scans.running += 1;
+        let (state, mailbox) = (&self.shards[slot], self.mailbox.clone());
+        if !is_ordered && state.tree.needs_ordering() {
+            let tree = state.tree.clone();
+            return self.host.spawn(async move {
+                tree.order_memtables().await;
+                mailbox.post(TaskResult::Scan(ScanTaskResult::Ordered(pending)));
+            });
+        }
+        pending.header.index = state.replica.applied();
+        let ScanRequest { ref range, rows, bytes, keys_only, oversized_start } = pending.request;
+        let (rows, bytes) = (rows.min(SCAN_ROWS_MAX) as usize, bytes.min(SCAN_BYTES_MAX) as usize);
+        let limits = PageLimits { rows, bytes, records: RECORDS_MAX, keys_only, oversized_start };
+        let page = state.tree.page(pending.keyspace, &range.start, range.end.as_deref(), limits);
+        let now_ms = self.read_time_ms(slot, &pending.header);
+        self.host.spawn(async move {
+            let encoded = encode(page, now_ms).await;
+            mailbox.post(TaskResult::Scan(ScanTaskResult::Read(pending, encoded)));
+        });
+    }
+
+    /// Returns the slot of a page's replica, if that can still serve it. Otherwise the page could silently lack rows.
+    fn check_page(&self, pending: &PendingPage) -> Result<Slot, Status> {
+        let slot = self.shards.slot_of(pending.replica).ok_or(Status::Moved)?;
+        let state = &self.shards[slot];
+        state.check_keyspace(&self.map, pending.read.epoch, pending.keyspace)?;
+        // A repair takes the tree back to an earlier index.
+        if state.replica.is_rebuilding() || state.replica.applied() < pending.header.index {
+            return Err(Status::Starting);
+        }
+        if self.net.conns.is_backlogged(&self.host, pending.read.reply_to.conn) { Err(Status::Busy) } else { Ok(slot) }
+    }
+
+    fn finish_page(&mut self, pending: PendingPage, page: &EncodedPage) {
+        let Some(now_ms) = page.overdue_at_ms.filter(|_| pending.read.on_expired != OnExpired::Serve) else {
+            self.counters.scan_pages += 1;
+            self.counters.scan_rows += page.rows;
+            return self.send_query_reply(pending.read.reply_to, pending.header, &page.payload);
+        };
+        match self.shards.slot_of(pending.replica).filter(|&slot| self.shards[slot].replica.is_leader()) {
+            // Wait for all of `now_ms`, because further rows take the places of the expired ones.
+            Some(slot) if pending.read.on_expired == OnExpired::Await => self.await_expiry(slot, pending.read, now_ms),
+            Some(_) => self.reject_page(&pending, Status::Busy),
+            None => self.reject_page(&pending, Status::NotLeader),
+        }
+    }
+
+    fn fail_page(&mut self, now: Now, pending: &PendingPage, error: &StorageError) {
+        self.counters.unreadable += 1;
+        let Some(slot) = self.shards.slot_of(pending.replica) else { return self.reject_page(pending, Status::Moved) };
+        self.check_corruption(now, slot);
+        // The client retries at the next leader or after the repair. `check_corruption` logs the error once.
+        if error.is_corruption() && self.shards[slot].replica.has_peers() {
+            return self.reject_page(pending, Status::Starting);
+        }
+        let (id, shard) = (self.config.id, pending.header.shard);
+        tracing::error!("store {id} cannot scan shard {shard}: {error}; check the disk and `kvctl status`");
+        self.reject_page(pending, Status::Unreadable);
+    }
+
+    fn reject_page(&mut self, pending: &PendingPage, status: Status) {
+        let header = self.status_header(self.shards.slot_of(pending.replica), status);
+        self.reject_with(pending.read.reply_to, header);
+    }
+}
+
+/// Reads a page, and returns the payload of its reply with the TTLs that remain at log time `now_ms`.
+async fn encode<D: Disk>(page: Page<D>, now_ms: u64) -> Result<EncodedPage, StorageError> {
+    let mut encoded = EncodedPage { payload: Vec::new(), rows: 0, overdue_at_ms: None };
+    let read = page.read(|key, record| {
+        let ttl_ms = ttl_left(record.expiry_ms, now_ms).map_or(0, |ttl| ttl.as_millis() as u64);
+        let value = record.value.unwrap_or_default();
+        ScanRow { key, value, version: record.version, ttl_ms }.encode(&mut encoded.payload);
+        encoded.rows += 1;
+        if record.expiry_ms <= now_ms {
+            encoded.overdue_at_ms = Some(now_ms);
+        }
+    });
+    let next = read.await?.map(|end| ScanNext { key: end.next_key.into(), row_bytes: end.next_row_bytes as u32 });
+    ScanNext::encode_end(next.as_ref(), &mut encoded.payload);
+    Ok(encoded)
 }

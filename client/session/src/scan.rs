@@ -1,0 +1,318 @@
+//! The client's side of a scan: a k-way merge of the pages of all shards, as a pure state machine.
+//!
+//! A driver calls [`ScanMerge::step`] in a loop. It runs each [`Fetch`] as a query on a session, and passes the replies
+//! to [`ScanMerge::on_reply`]. The merge does not track queries in flight. A query that fails or is cancelled therefore
+//! needs no report: the next step asks for it again.
+
+mod cursor;
+mod token;
+
+pub use token::ScanToken;
+
+use crate::{Command, Error, Outcome};
+use bytes::Bytes;
+use cursor::Cursor;
+use ringkv_wire::ids::{KeyspaceId, ShardId};
+use ringkv_wire::msg::query::{Query, QueryKind};
+use ringkv_wire::msg::scan::{SCAN_BYTES_MAX, SCAN_ROWS_MAX, ScanReply, ScanRequest};
+use ringkv_wire::range::KeyRange;
+use ringkv_wire::ring::topology::ClusterMap;
+use std::cmp::Reverse;
+use std::collections::BinaryHeap;
+use std::collections::binary_heap::PeekMut;
+use std::time::Duration;
+
+/// A page ends once its rows take this much memory, in bytes.
+const PAGE_BYTES: usize = 4 << 20;
+/// The bytes of keys and values that the shards of a scan share for rows that are read ahead.
+const READAHEAD_BYTES: usize = 8 << 20;
+/// The most queries of one step.
+const FETCHES_MAX: usize = 64;
+
+/// The parameters of a scan.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ScanSpec {
+    /// The keys to read.
+    pub range: KeyRange,
+    /// The most rows in a page, at least 1. Default: 1,000.
+    pub page_size: usize,
+    /// The most rows in all pages together. Default: `u64::MAX`.
+    pub limit: u64,
+    /// Whether the rows have empty values.
+    pub keys_only: bool,
+    /// Whether the scan reads one shard after the other, instead of merging them.
+    pub unordered: bool,
+    /// The token of the page after which the scan starts.
+    pub resume: Option<ScanToken>,
+}
+
+impl ScanSpec {
+    /// Returns an ordered scan of all keys and values in `range`.
+    pub fn new(range: KeyRange) -> ScanSpec {
+        ScanSpec { range, page_size: 1000, limit: u64::MAX, keys_only: false, unordered: false, resume: None }
+    }
+}
+
+/// Why a scan cannot start. Nothing was sent.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum ScanError {
+    /// The page size is 0.
+    #[error("the page size is 0; use at least 1")]
+    PageSize,
+    /// The bytes or the text are not those of a token.
+    #[error("the resume token is damaged or is no scan token; pass the token of a page unchanged")]
+    MalformedToken,
+    /// The token was issued for another scan.
+    #[error(
+        "the resume token belongs to a scan of another cluster, keyspace, range or order; resume with the arguments of \
+         the first scan"
+    )]
+    ForeignToken,
+}
+
+/// A key that a scan has found.
+///
+/// The key and the value share the buffer of a reply of about 1 MiB. Copy them to keep a few rows for a long time.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Row {
+    /// The key.
+    pub key: Bytes,
+    /// The value. It is empty in a keys-only scan.
+    pub value: Bytes,
+    /// The version of the write that stored the value.
+    pub version: u64,
+    /// The remaining time to live when the store read the row, or `None` if the key does not expire.
+    pub ttl: Option<Duration>,
+}
+
+impl Row {
+    fn bytes(&self) -> usize {
+        self.key.len() + self.value.len()
+    }
+}
+
+/// Consecutive rows of a scan.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Page {
+    /// The rows, at least one. They are fewer than the page size only at the end, at the limit, or if they take 4 MiB.
+    pub rows: Vec<Row>,
+    token: Option<ScanToken>,
+}
+
+impl Page {
+    /// Returns the token with which another scan continues after this page, or `None` if the range is known to have no
+    /// further keys. The scan that a token starts may still find none.
+    pub fn resume_token(&self) -> Option<ScanToken> {
+        self.token.clone()
+    }
+}
+
+/// A query that the driver must run.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Fetch {
+    /// The keyspace to read.
+    pub keyspace: KeyspaceId,
+    /// The shard to ask.
+    pub shard: ShardId,
+    /// The payload of the query.
+    pub request: ScanRequest,
+}
+
+impl Fetch {
+    /// Returns the session command that runs the query.
+    pub fn command(&self) -> Command {
+        let Fetch { keyspace, shard, ref request } = *self;
+        Command::Query(Query { shard, keyspace, kind: QueryKind::Scan, payload: request.encode() })
+    }
+}
+
+/// The next thing that the driver of a scan must do.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum ScanStep {
+    /// Run these 1 to 64 queries, preferably at the same time.
+    Fetch(Vec<Fetch>),
+    /// Deliver this page.
+    Page(Page),
+    /// The scan has ended.
+    Done,
+}
+
+/// The state of one scan.
+#[derive(Debug)]
+pub struct ScanMerge {
+    spec: ScanSpec,
+    keyspace: KeyspaceId,
+    /// Identifies the scan in its tokens.
+    scope: u64,
+    /// The shards that may have further rows, in the order of their IDs.
+    cursors: Vec<Cursor>,
+    /// The rows of the next page so far, and their memory in bytes.
+    rows: Vec<Row>,
+    page_bytes: usize,
+    /// The rows that the limit still allows, including `rows`.
+    rows_left: u64,
+    /// The number of delivered pages.
+    pages: u64,
+}
+
+impl ScanMerge {
+    /// Starts a scan of `keyspace`.
+    ///
+    /// # Errors
+    /// [`Error::Scan`] for an invalid page size or token, [`Error::InvertedRange`], and [`Error::KeyspaceDropped`] or
+    /// [`Error::NoKeyspace`] if `map` lacks the keyspace.
+    pub fn new(map: &ClusterMap, keyspace: KeyspaceId, spec: ScanSpec) -> Result<ScanMerge, Error> {
+        if spec.page_size == 0 {
+            return Err(Error::Scan(ScanError::PageSize));
+        }
+        let scope = token::scope(map.cluster, keyspace, &spec);
+        let mut cursors: Vec<_> = shards(map, keyspace, &spec.range)?
+            .into_iter()
+            .map(|shard| Cursor::new(shard, spec.range.start.clone()))
+            .collect();
+        if let Some(token) = &spec.resume {
+            let last = token.last_key(scope, &spec.range).map_err(Error::Scan)?;
+            let after = Bytes::from([last, &[0]].concat());
+            // An unordered scan has finished the shards before that of its last key, and not begun the later ones.
+            let current = map.shard_of(keyspace, last).map(|shard| shard.id).filter(|_| spec.unordered);
+            cursors.retain(|cursor| Some(cursor.shard) >= current);
+            for cursor in cursors.iter_mut().filter(|cursor| current.is_none_or(|shard| shard == cursor.shard)) {
+                cursor.next = spec.range.contains(&after).then(|| after.clone());
+            }
+        }
+        Ok(ScanMerge {
+            rows_left: spec.limit,
+            spec,
+            keyspace,
+            scope,
+            cursors,
+            rows: Vec::new(),
+            page_bytes: 0,
+            pages: 0,
+        })
+    }
+
+    /// Returns the next page if it is complete, and otherwise the queries that it needs.
+    pub fn step(&mut self) -> ScanStep {
+        loop {
+            let before = self.cursors.len();
+            self.merge();
+            self.cursors.retain(|cursor| cursor.head().is_some());
+            // An unordered scan goes on with the next shard, which may have no keys left after a resume.
+            if self.cursors.len() == before {
+                break;
+            }
+        }
+        if !self.is_page_full() && !self.cursors.is_empty() {
+            return ScanStep::Fetch(self.fetches());
+        }
+        let Some(last) = self.rows.last() else { return ScanStep::Done };
+        let token = (!self.cursors.is_empty()).then(|| ScanToken::new(self.scope, &last.key));
+        self.rows_left -= self.rows.len() as u64;
+        (self.pages, self.page_bytes) = (self.pages + 1, 0);
+        ScanStep::Page(Page { rows: std::mem::take(&mut self.rows), token })
+    }
+
+    /// Takes the payload of the reply to `fetch`. A late or repeated reply is ignored.
+    ///
+    /// # Errors
+    /// [`Error::Rejected`] if the reply is malformed. The scan is then unchanged.
+    pub fn on_reply(&mut self, fetch: &Fetch, payload: Bytes) -> Result<(), Error> {
+        let reply = ScanReply::decode(payload).ok().filter(|reply| cursor::is_valid(reply, &fetch.request));
+        let reply = reply.ok_or_else(|| cursor::malformed_reply(fetch.shard))?;
+        if let Ok(at) = self.cursors.binary_search_by_key(&fetch.shard, |cursor| cursor.shard)
+            && self.cursors[at].next.as_ref() == Some(&fetch.request.range.start)
+        {
+            self.cursors[at].extend(reply, self.pages);
+        }
+        Ok(())
+    }
+
+    /// Returns the number of leading cursors that the scan reads now.
+    fn active(&self) -> usize {
+        self.cursors.len().min(if self.spec.unordered { 1 } else { usize::MAX })
+    }
+
+    /// Returns the number of rows that the current page should have.
+    fn page_rows(&self) -> usize {
+        self.spec.page_size.min(usize::try_from(self.rows_left).unwrap_or(usize::MAX))
+    }
+
+    fn is_page_full(&self) -> bool {
+        self.rows.len() >= self.page_rows() || self.page_bytes >= PAGE_BYTES
+    }
+
+    /// Moves rows to the page, until it is full or a shard must be asked whether it has a smaller key.
+    fn merge(&mut self) {
+        let head = |cursor: &Cursor, at: usize| Some(Reverse((cursor.head()?.clone(), cursor.rows.is_empty(), at)));
+        let mut heads: BinaryHeap<_> = (0..self.active()).filter_map(|at| head(&self.cursors[at], at)).collect();
+        while !self.is_page_full()
+            && let Some(mut smallest) = heads.peek_mut()
+        {
+            let Reverse((_, _, at)) = *smallest;
+            let Some(row) = self.cursors[at].pop() else { return };
+            self.page_bytes += row.bytes() + size_of::<Row>();
+            self.rows.push(row);
+            match head(&self.cursors[at], at) {
+                Some(next) => *smallest = next,
+                None => drop(PeekMut::pop(smallest)),
+            }
+        }
+    }
+
+    /// Returns the query for the shard that blocks the merge, and those for other shards that are running low.
+    fn fetches(&self) -> Vec<Fetch> {
+        let cursors = &self.cursors[..self.active()];
+        let (share_rows, max_rows) = match cursors.len() {
+            1 => (self.page_rows() - self.rows.len(), self.page_rows() - self.rows.len()),
+            shards => (share(self.page_rows(), shards), self.page_rows()),
+        };
+        let share_bytes = READAHEAD_BYTES / cursors.len();
+        let free_bytes = READAHEAD_BYTES.saturating_sub(cursors.iter().map(|cursor| cursor.bytes).sum());
+        let mut waiting: Vec<_> = cursors.iter().filter_map(|cursor| Some((cursor.next.as_ref()?, cursor))).collect();
+        waiting.sort_by_key(|(next, cursor)| (*next, !cursor.rows.is_empty()));
+        let fetch = |(position, (next, cursor)): (usize, (&Bytes, &Cursor))| {
+            // Only the blocking shard may exceed its share. Its row at the start goes to the page at once.
+            let is_blocking = position == 0;
+            let rows = share_rows.saturating_mul(cursor.boost).min(max_rows).min(SCAN_ROWS_MAX as usize);
+            let bytes = share_bytes.max(if is_blocking { free_bytes / 2 } else { 0 }).min(SCAN_BYTES_MAX as usize);
+            let range = KeyRange { start: next.clone(), end: self.spec.range.end.clone() };
+            let (keys_only, oversized_start) = (self.spec.keys_only, is_blocking);
+            let request = ScanRequest { range, rows: rows as u32, bytes: bytes as u32, keys_only, oversized_start };
+            let fetch = Fetch { keyspace: self.keyspace, shard: cursor.shard, request };
+            (is_blocking || cursor.has_room(rows, bytes)).then_some(fetch)
+        };
+        waiting.into_iter().enumerate().filter_map(fetch).take(FETCHES_MAX).collect()
+    }
+}
+
+/// Returns the rows to ask of each of `shards` for a page of `rows`. Hashing gives a shard a binomial part of the page,
+/// so the mean plus 2 standard deviations is usually enough.
+fn share(rows: usize, shards: usize) -> usize {
+    let mean = rows.div_ceil(shards);
+    mean + 2 * mean.isqrt()
+}
+
+/// Returns the shards that can have keys of `range`, in the order of their IDs.
+fn shards(map: &ClusterMap, keyspace: KeyspaceId, range: &KeyRange) -> Result<Vec<ShardId>, Error> {
+    if range.is_inverted() {
+        return Err(Error::InvertedRange);
+    }
+    let Some(info) = map.keyspaces.iter().find(|info| info.id == keyspace) else {
+        return Err(match map.is_dropped(keyspace) {
+            true => Error::KeyspaceDropped { keyspace, outcome: Outcome::NotApplied },
+            false => Error::NoKeyspace(keyspace.0.to_string()),
+        });
+    };
+    if range.end.as_ref() == Some(&range.start) {
+        return Ok(Vec::new());
+    }
+    if info.routing.fixed_part(range).is_some() {
+        return Ok(map.shard_of(keyspace, &range.start).map(|shard| shard.id).into_iter().collect());
+    }
+    Ok(map.shards.iter().map(|shard| shard.id).filter(|shard| shard.pool() == info.pool).collect())
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,76 @@
+//! The position of a scan in one shard, with the rows that it has read ahead.
+
+use super::Row;
+use crate::{Cause, Error, Failure, Outcome, Status};
+use bytes::Bytes;
+use ringkv_wire::ids::ShardId;
+use ringkv_wire::msg::scan::{SCAN_ROWS_MAX, ScanReply, ScanRequest, ScanRow};
+use std::collections::VecDeque;
+use std::time::Duration;
+
+#[derive(Debug)]
+pub(super) struct Cursor {
+    pub shard: ShardId,
+    /// The rows that no page has taken yet, and the bytes of their keys and values.
+    pub rows: VecDeque<Row>,
+    pub bytes: usize,
+    /// The key at which the shard's next query starts, or `None` if the shard has no further keys.
+    pub next: Option<Bytes>,
+    /// The size of the row at `next` in bytes, or 0 if it is unknown.
+    next_row_bytes: usize,
+    /// The factor by which the shard is asked for more than an even share of the rows.
+    pub boost: usize,
+    /// The number of the page during which the shard last returned rows.
+    replied_in_page: Option<u64>,
+}
+
+impl Cursor {
+    pub fn new(shard: ShardId, start: Bytes) -> Cursor {
+        let (rows, next) = (VecDeque::new(), Some(start));
+        Cursor { shard, rows, bytes: 0, next, next_row_bytes: 0, boost: 1, replied_in_page: None }
+    }
+
+    /// Returns a lower bound of the shard's remaining keys, or `None` if there are none.
+    pub fn head(&self) -> Option<&Bytes> {
+        self.rows.front().map(|row| &row.key).or(self.next.as_ref())
+    }
+
+    pub fn pop(&mut self) -> Option<Row> {
+        self.rows.pop_front().inspect(|row| self.bytes -= row.bytes())
+    }
+
+    /// Whether a query for `rows` and `bytes` is worthwhile before the merge needs it.
+    pub fn has_room(&self, rows: usize, bytes: usize) -> bool {
+        2 * self.rows.len() < rows && 2 * self.bytes < bytes && self.next_row_bytes <= bytes
+    }
+
+    /// Adds a reply that arrived while the scan was filling page number `page`.
+    pub fn extend(&mut self, reply: ScanReply, page: u64) {
+        // A shard that is asked twice for one page has more than its share of this part of the range.
+        if !reply.rows.is_empty() && self.replied_in_page.replace(page) == Some(page) {
+            self.boost = (2 * self.boost).min(SCAN_ROWS_MAX as usize);
+        }
+        for ScanRow { key, value, version, ttl_ms } in reply.rows {
+            let row = Row { key, value, version, ttl: (ttl_ms > 0).then(|| Duration::from_millis(ttl_ms)) };
+            self.bytes += row.bytes();
+            self.rows.push_back(row);
+        }
+        self.next_row_bytes = reply.next.as_ref().map_or(0, |next| next.row_bytes as usize);
+        self.next = reply.next.map(|next| next.key);
+    }
+}
+
+/// Whether the keys of `reply` ascend within the requested range, and the reply makes the progress that it must.
+pub(super) fn is_valid(reply: &ScanReply, request: &ScanRequest) -> bool {
+    let next = reply.next.as_ref();
+    let keys = reply.rows.iter().map(|row| &row.key).chain(next.map(|next| &next.key));
+    let is_stuck = next.is_some_and(|next| {
+        next.key == request.range.start && (request.oversized_start || next.row_bytes <= request.bytes)
+    });
+    keys.clone().is_sorted_by(|a, b| a < b) && keys.clone().all(|key| request.range.contains(key)) && !is_stuck
+}
+
+pub(super) fn malformed_reply(shard: ShardId) -> Error {
+    let failure = Failure::new(Outcome::NotApplied, Cause::Replied(Status::Malformed));
+    Error::Rejected(Box::new(Failure { shard: Some(shard), ..failure }))
+}

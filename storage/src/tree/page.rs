@@ -1,0 +1,168 @@
+//! Scan pages: bounded reads of a key range, each from one state of the tree.
+//!
+//! A page copies its part of the memtables and pins the current tables in one call. It freezes no memtable, and holds
+//! nothing once it has been read. `docs/design/scans.md` gives the reasons.
+
+use crate::cache::{BlockSlots, BlockSource, IterCache};
+use crate::disk::Disk;
+use crate::engine::EngineState;
+use crate::error::StorageError;
+use crate::key::{CurrentEntry, Direction, KeyFilter, KeyRange, PageEnd, PageLimits, Record};
+use crate::memtable::{Excerpt, Memtable};
+use crate::sst::block::Block;
+use crate::sst::iter::readahead::AsyncReadahead;
+use crate::throttle::yield_budget::{YieldBudget, yield_now};
+use crate::tree::Tree;
+use crate::tree::dead_data::skips::SkipMeter;
+use crate::tree::iter::{LocalIter, MergeIter, SkipCounters, Source};
+use crate::tree::run::RunIter;
+use ringkv_wire::ids::KeyspaceId;
+use std::ops::Bound;
+use std::rc::Rc;
+use std::sync::Arc;
+
+/// The number of memtable records that are put in order without yielding.
+const ORDER_SLICE_RECORDS: usize = 256;
+/// A page ends once the records that it has examined take this many bytes. Expired values can be large.
+const EXAMINED_BYTES_MAX: usize = 8 << 20;
+
+/// A page that is ready to be read. Later writes, flushes and compactions do not affect it. See [`Tree::page`].
+pub struct Page<D: Disk> {
+    merge: MergeIter<D, Excerpt>,
+    start: Vec<u8>,
+    /// The first memtable key that the page has not copied. The merge ends before it.
+    excerpt_end: Option<PageEnd>,
+    limits: PageLimits,
+    key_filter: Option<KeyFilter>,
+    log_time_ms: u64,
+    counters: SkipCounters,
+}
+
+impl<D: Disk> Tree<D> {
+    /// Whether the memtables have so many new records that [`Tree::page`] would block the thread for long. The caller
+    /// should then await [`Tree::order_memtables`] first.
+    pub fn needs_ordering(&self) -> bool {
+        self.unordered_records() > ORDER_SLICE_RECORDS
+    }
+
+    /// Puts the memtables' new records in key order, and yields regularly.
+    pub async fn order_memtables(&self) {
+        let mut written = 0;
+        loop {
+            // Each slice also covers the writes since the previous one, so that the task ends under any load.
+            let units = ORDER_SLICE_RECORDS + written;
+            self.with_memtables(|memtables| memtables.iter().fold(units, |left, one| one.extend_order(left)));
+            let left = self.unordered_records();
+            if left == 0 {
+                return;
+            }
+            yield_now().await;
+            written = self.unordered_records().saturating_sub(left);
+        }
+    }
+
+    fn unordered_records(&self) -> usize {
+        self.with_memtables(|memtables| memtables.iter().map(|memtable| memtable.unordered_records()).sum())
+    }
+
+    /// Calls `visit` with all memtables, newest first.
+    fn with_memtables<T>(&self, visit: impl FnOnce(&[&Memtable]) -> T) -> T {
+        let (active, frozen) = (self.state.active.borrow(), self.state.frozen.borrow());
+        let memtables: Vec<_> = [&*active].into_iter().chain(frozen.iter().map(|frozen| &*frozen.memtable)).collect();
+        visit(&memtables)
+    }
+
+    /// Returns the first page of the keys of `keyspace` from `start` to before `end`, as of this call.
+    ///
+    /// The call does no I/O. Its time is bounded by `limits`, unless [`Tree::needs_ordering`] is true.
+    pub fn page(&self, keyspace: KeyspaceId, start: &[u8], end: Option<&[u8]>, limits: PageLimits) -> Page<D> {
+        let range_to = |end: Option<&[u8]>| {
+            KeyRange::of(keyspace, Bound::Included(start), end.map_or(Bound::Unbounded, Bound::Excluded))
+        };
+        let (version, log_time_ms) = (self.state.version(), self.state.log_time_ms());
+        let (excerpt, excerpt_end) =
+            self.with_memtables(|memtables| Excerpt::copy(memtables, &range_to(end), &limits, log_time_ms));
+        let range = Arc::new(range_to(excerpt_end.as_ref().map(|end| &end.next_key[..]).or(end)));
+        let cache: Rc<dyn IterCache> = self.engine.clone();
+        let runs = version.runs.iter().map(|run| RunIter::new(run.clone(), range.clone(), Direction::Forward));
+        let runs = runs.map(|run: RunIter<D>| Source::Run(Box::new(run.with_cache(cache.clone()))));
+        let sources = [Source::Memtable(excerpt)].into_iter().chain(runs).collect();
+        Page {
+            merge: MergeIter::from_sources(sources, range, Direction::Forward),
+            start: start.to_vec(),
+            excerpt_end,
+            limits,
+            key_filter: self.state.key_filter(),
+            log_time_ms,
+            counters: self.skip_counters(&version),
+        }
+    }
+}
+
+impl<D: Disk> Page<D> {
+    /// Calls `on_row` with each key that has a value and has not expired, in ascending order, and yields regularly.
+    /// With [`PageLimits::keys_only`], the values are empty.
+    ///
+    /// Returns where the next page starts, or `None` at the end of the range. A page can end early without any row.
+    /// Skipped dead entries count toward a flush or compaction, as for a [`TreeIter`](super::TreeIter).
+    ///
+    /// # Errors
+    /// Fails on a disk error, or if a block or table that the page needs is corrupt or missing. The caller must then
+    /// discard the rows. [`Tree::corruption`] reports the damage.
+    pub async fn read(mut self, mut on_row: impl FnMut(&[u8], Record<'_>)) -> Result<Option<PageEnd>, StorageError> {
+        let (limits, mut meter, mut budget) = (self.limits, SkipMeter::default(), YieldBudget::default());
+        let (mut rows, mut row_bytes, mut examined, mut examined_bytes) = (0, 0, 0, 0);
+        let mut end = self.excerpt_end;
+        while match self.merge.try_next() {
+            Some(is_valid) => is_valid,
+            None => self.merge.next().await?,
+        } {
+            let Some(CurrentEntry { key, record }) = self.merge.current() else { break };
+            let is_owned = self.key_filter.as_ref().is_none_or(|key_filter| key_filter(key));
+            let value = record.as_of(self.log_time_ms).value.filter(|_| is_owned);
+            let bytes = limits.row_bytes(key.1, value);
+            let fits = row_bytes + bytes <= limits.bytes || (limits.oversized_start && key.1 == self.start);
+            let is_spent = rows >= limits.rows || examined >= limits.records || examined_bytes >= EXAMINED_BYTES_MAX;
+            if !fits || is_spent {
+                end = Some(PageEnd { next_key: key.1.to_vec(), next_row_bytes: bytes });
+                break;
+            }
+            self.merge.meter_skips(&mut meter, value.is_some(), self.counters.flushed_time_ms);
+            if value.is_some() {
+                on_row(key.1, Record { value: if limits.keys_only { Some(&[]) } else { value }, ..record });
+                (rows, row_bytes) = (rows + 1, row_bytes + bytes);
+                self.counters.record(&mut meter);
+            }
+            let read_bytes = key.1.len() + record.value.map_or(0, <[u8]>::len);
+            (examined, examined_bytes) = (examined + 1, examined_bytes + read_bytes);
+            if budget.spend(read_bytes) {
+                budget.yield_now().await;
+            }
+        }
+        self.counters.record(&mut meter);
+        Ok(end)
+    }
+}
+
+impl LocalIter for Excerpt {
+    type Readahead = AsyncReadahead;
+
+    #[inline]
+    fn current(&self) -> Option<CurrentEntry<'_>> {
+        self.entry()
+    }
+
+    async fn next(&mut self) -> bool {
+        self.advance()
+    }
+}
+
+impl<D: Disk> IterCache for EngineState<D> {
+    fn get_block(&self, table: (u64, &BlockSlots), number: usize) -> Option<Block> {
+        self.cache.with_block(table, number, Block::from_view)
+    }
+
+    fn put_block(&self, table: (u64, &Arc<BlockSlots>), number: usize, block: &Block) {
+        self.cache.insert(table, number, block);
+    }
+}

@@ -1,0 +1,86 @@
+//! The JSON line of one key, which `scan --json` and `export` write and `import` reads.
+
+use std::borrow::Cow;
+use std::io::{self, Write};
+use std::time::Duration;
+
+use anyhow::{anyhow, bail, ensure};
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use ringkv::{Bytes, Error, Row};
+use ringkv_wire::limits::{KEY_BYTES_MAX, TTL_MS_MAX, VALUE_BYTES_MAX};
+use serde::{Deserialize, Serialize};
+
+/// The longest valid line without spaces, in bytes. JSON needs 6 bytes for a control character.
+pub const LINE_BYTES_MAX: usize = 6 * (KEY_BYTES_MAX + VALUE_BYTES_MAX) + 1024;
+
+/// A key and a value are text if they are UTF-8, and otherwise base64 (RFC 4648 §4).
+#[derive(Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Line<'r> {
+    #[serde(skip_serializing_if = "Option::is_none")]
+    key: Option<Cow<'r, str>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    key_base64: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    value: Option<Cow<'r, str>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    value_base64: Option<String>,
+    /// An import ignores the version, because each write gets a new one.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    version: Option<u64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    ttl_ms: Option<u64>,
+}
+
+/// The write that a valid line asks for.
+pub struct Put {
+    pub key: Bytes,
+    pub value: Bytes,
+    pub ttl: Option<Duration>,
+}
+
+impl<'r> Line<'r> {
+    pub fn new(row: &'r Row, keys_only: bool) -> Line<'r> {
+        let encode = |bytes: &'r [u8]| match str::from_utf8(bytes) {
+            Ok(text) => (Some(text.into()), None),
+            Err(_) => (None, Some(STANDARD.encode(bytes))),
+        };
+        let (key, key_base64) = encode(&row.key);
+        let (value, value_base64) = if keys_only { (None, None) } else { encode(&row.value) };
+        Line { key, key_base64, value, value_base64, version: None, ttl_ms: row.ttl.map(|ttl| ttl.as_millis() as u64) }
+    }
+
+    pub fn with_version(self, version: u64) -> Line<'r> {
+        Line { version: Some(version), ..self }
+    }
+
+    pub fn write(&self, out: &mut impl Write) -> io::Result<()> {
+        serde_json::to_writer(&mut *out, self)?;
+        out.write_all(b"\n")
+    }
+}
+
+/// Parses a line, and checks all limits that would make the cluster refuse its write.
+pub fn parse(text: &[u8]) -> anyhow::Result<Put> {
+    ensure!(text.len() <= LINE_BYTES_MAX, "the line is longer than {LINE_BYTES_MAX} bytes");
+    // serde would also accept an array of the fields.
+    ensure!(text.trim_ascii().starts_with(b"{"), r#"expected an object such as {{"key":"a","value":"b"}}"#);
+    let line: Line<'_> = serde_json::from_slice(text.trim_ascii_end())
+        .map_err(|error| anyhow!("{:.300}", error.to_string().replace("at line 1 column", "at column")))?;
+    let (key, value) = (decode("key", line.key, line.key_base64)?, decode("value", line.value, line.value_base64)?);
+    ensure!((1..=KEY_BYTES_MAX).contains(&key.len()), "{}", Error::KeySize { bytes: key.len() });
+    ensure!(value.len() <= VALUE_BYTES_MAX, "{}", Error::ValueSize { bytes: value.len() });
+    ensure!(line.ttl_ms.is_none_or(|ms| (1..=TTL_MS_MAX).contains(&ms)), "`ttl_ms` must be 1 to {TTL_MS_MAX}");
+    Ok(Put { key, value, ttl: line.ttl_ms.map(Duration::from_millis) })
+}
+
+fn decode(field: &str, text: Option<Cow<'_, str>>, base64: Option<String>) -> anyhow::Result<Bytes> {
+    match (text, base64) {
+        (Some(text), None) => Ok(text.into_owned().into()),
+        (None, Some(base64)) => {
+            STANDARD.decode(base64).map(Bytes::from).map_err(|error| anyhow!("`{field}_base64` is invalid: {error}"))
+        }
+        _ => bail!("expected exactly one of `{field}` and `{field}_base64`"),
+    }
+}
