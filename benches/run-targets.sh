@@ -80,7 +80,7 @@ reads() {
     start_cluster 0 taskset -c 1 "$bin/kvbench" --pin 1
     peak=0
     run "get, 1 caller" get --tasks 1
-    [ "$store" = redis ] || run "get, 512 callers, read index" get --tasks 512 --read-level readindex
+    [ "$store" = redis ] || run "get, 512 callers, read index" get --tasks 512 --read-level read-index
     run "get, 512 callers" get --tasks 512
     run "get, open at 50%" get --rate $((peak / 2))
     peak=0

@@ -9,8 +9,8 @@ use ringkv_wire::entry::Operations;
 use ringkv_wire::frame::{self, Kind};
 use ringkv_wire::ids::{Generation, ShardId};
 use ringkv_wire::msg::client::{
-    ReadKeys, ReadLevel, ReadRequest, RequestHeader, StatusHeader, WriteRequest, WriteResult, decode_read_reply,
-    decode_write_reply, encode_write_reply, put_found,
+    ReadBasis, ReadKeys, ReadLevel, ReadRequest, RequestHeader, StatusHeader, WriteRequest, WriteResult,
+    decode_read_reply, decode_write_reply, encode_write_reply, put_found,
 };
 use ringkv_wire::status::Status;
 use std::hint::black_box;
@@ -26,7 +26,7 @@ fn status() -> StatusHeader {
         shard: ShardId(1),
         generation: Generation(1),
         status: Status::Ok,
-        level: 1,
+        basis: ReadBasis::Lease,
         leader: None,
         epoch: 1,
         log_time_ms: 1,
@@ -40,7 +40,7 @@ fn reads(c: &mut Criterion) {
     group.throughput(Throughput::Elements(KEYS));
     let names: Vec<Bytes> = (0..KEYS).map(key).collect();
     let keys = ReadKeys::new(names.iter().map(|name| (KEYSPACE, name.as_ref())));
-    let request = ReadRequest { header: header(), level: ReadLevel::Linearizable, keys };
+    let request = ReadRequest { header: header(), level: ReadLevel::Linearizable, min_index: 0, keys };
     let mut body = Vec::new();
     request.encode(&mut body);
     let body = Bytes::from(body);

@@ -11,7 +11,9 @@ use ringkv_wire::entry::Operations;
 use ringkv_wire::frame::{self, Decoder, Kind, Message};
 use ringkv_wire::hello::{HandshakeStatus, Hello};
 use ringkv_wire::ids::{ClusterId, Generation, ShardId};
-use ringkv_wire::msg::client::{ReadRequest, StatusHeader, WriteRequest, WriteResult, encode_write_reply, put_found};
+use ringkv_wire::msg::client::{
+    ReadBasis, ReadRequest, StatusHeader, WriteRequest, WriteResult, encode_write_reply, put_found,
+};
 use ringkv_wire::msg::node;
 use ringkv_wire::ring::hash::Routing;
 use ringkv_wire::ring::topology::{ClusterMap, KeyspaceInfo, NodeInfo, PoolInfo};
@@ -125,7 +127,7 @@ fn encode_reply(map: &ClusterMap, value: &Bytes, message: Message, out: &mut Vec
         shard: ShardId(0),
         generation: Generation(1),
         status: Status::Ok,
-        level: 1,
+        basis: ReadBasis::Lease,
         leader: None,
         epoch: map.epoch,
         log_time_ms: 0,

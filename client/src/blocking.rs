@@ -26,8 +26,8 @@ pub use watch::Watch;
 use crate::client::batch;
 use crate::fork::PerProcess;
 use crate::{
-    AdminError, Builder, CallOptions, ClusterMap, Error, IntoBytes, KeyspaceId, MultiGetResults, NodeId, SessionStats,
-    StoreId, Value, WriteAck, client,
+    AdminError, Builder, CallOptions, ClusterMap, Error, IntoBytes, KeyspaceId, MultiGetResults, NodeId, ReadSource,
+    SessionStats, StoreId, Value, WriteAck, client,
 };
 use connection::{Connection, Waiter};
 use ringkv_session::SessionConfig;
@@ -134,6 +134,16 @@ impl Client {
     pub fn get_with(&self, key: impl IntoBytes, options: &CallOptions) -> Result<Option<Value>, Error> {
         let key = key.into_bytes();
         self.run(async |client| client.get_with(key, options).await)
+    }
+
+    /// Reads a key, and tells which store served it and how old it may be. See [`crate::Client::get_with_source`].
+    pub fn get_with_source(
+        &self,
+        key: impl IntoBytes,
+        options: &CallOptions,
+    ) -> Result<(Option<Value>, ReadSource), Error> {
+        let key = key.into_bytes();
+        self.run(async |client| client.get_with_source(key, options).await)
     }
 
     /// Sets a key. See [`crate::Client::put`].

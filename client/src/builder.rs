@@ -39,6 +39,7 @@ pub struct Builder {
     call_timeout: Option<Duration>,
     attempt_timeout: Duration,
     read_level: ReadLevel,
+    rack: String,
     connections: usize,
     pub(crate) spin: Duration,
 }
@@ -52,6 +53,7 @@ impl Default for Builder {
             call_timeout: None,
             attempt_timeout: Duration::from_secs(1),
             read_level: ReadLevel::Linearizable,
+            rack: String::new(),
             connections: 4,
             spin: Duration::ZERO,
         }
@@ -104,8 +106,17 @@ impl Builder {
     /// Sets the consistency level of reads.
     ///
     /// The default, [`ReadLevel::Linearizable`], lets the leader serve reads from its lease when it holds one.
+    /// [`ReadLevel::Bounded`] and [`ReadLevel::Any`] let followers serve reads that may be out of date.
     pub fn read_level(self, level: ReadLevel) -> Builder {
         Builder { read_level: level, ..self }
+    }
+
+    /// Sets the rack or zone in which the client runs, as given to the nodes with `kvnode --rack`. The default is none.
+    ///
+    /// Reads at [`ReadLevel::Bounded`] and [`ReadLevel::Any`] then go to a replica in this rack while one can serve
+    /// them. An empty or unknown name has no effect. All other calls go to the leader, wherever it is.
+    pub fn rack(self, rack: impl Into<String>) -> Builder {
+        Builder { rack: rack.into(), ..self }
     }
 
     /// Sets the maximum number of connections per store, 1 to 16. The default is 4.
@@ -172,6 +183,7 @@ impl Builder {
             call_timeout_ms_per_mib: self.call_timeout.map_or(defaults.call_timeout_ms_per_mib, |_| 0),
             attempt_timeout_ms: ms(self.attempt_timeout),
             read_level: self.read_level,
+            rack: self.rack.clone(),
             connections: self.connections,
             ..defaults
         })

@@ -12,7 +12,9 @@ pub(crate) mod update;
 use crate::bytes::IntoBytes;
 use crate::call_queue::{CallFuture, CallSender};
 use crate::options::CallOptions;
-use crate::{Builder, ClusterMap, Error, KeyspaceId, MultiGetResults, NodeId, SessionStats, StoreId, Value, WriteAck};
+use crate::{
+    Builder, ClusterMap, Error, KeyspaceId, MultiGetResults, NodeId, ReadSource, SessionStats, StoreId, Value, WriteAck,
+};
 use batch::Batch;
 use bytes::Bytes;
 use futures_util::FutureExt;
@@ -80,7 +82,7 @@ impl Client {
 
     /// Reads the value of `key`. Returns `None` if the key is absent.
     ///
-    /// The read is linearizable: it reflects every write that was acknowledged before the call began.
+    /// By default the read is linearizable: it reflects every write that was acknowledged before the call began.
     ///
     /// ```no_run
     /// # async fn example(client: ringkv::Client) -> Result<(), ringkv::Error> {
@@ -109,6 +111,30 @@ impl Client {
         options: &CallOptions,
     ) -> impl Future<Output = Result<Option<Value>, Error>> {
         self.submit(Command::Get { keyspace: self.keyspace, key: key.into_bytes() }, options).map(results::get)
+    }
+
+    /// Like [`Client::get_with`], but also returns the store that served the read and the age that the result may have.
+    /// [`MultiGetResults::source`] does the same for several keys.
+    ///
+    /// ```no_run
+    /// # async fn example(client: ringkv::Client) -> Result<(), ringkv::Error> {
+    /// use ringkv::{CallOptions, ReadLevel};
+    ///
+    /// let recent = CallOptions::new().read_level(ReadLevel::Bounded(std::time::Duration::from_millis(200)));
+    /// let (value, source) = client.get_with_source("price", &recent).await?;
+    /// println!("{value:?} from store {}, at most {:?} old", source.store, source.staleness);
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// # Errors
+    /// The errors of [`Client::get`]. [`Error::Deadline`] means that no replica could serve the read at its level.
+    pub async fn get_with_source(
+        &self,
+        key: impl IntoBytes,
+        options: &CallOptions,
+    ) -> Result<(Option<Value>, ReadSource), Error> {
+        let command = Command::GetMany { keyspace: self.keyspace, keys: key.into_bytes().into() };
+        results::get_with_source(self.submit(command, options).await)
     }
 
     /// Sets `key` to `value` and returns the version of the write.
@@ -176,7 +202,7 @@ impl Client {
 
     /// Reads several keys and returns one result per key, in input order.
     ///
-    /// Each key is read linearizably, but the results are not a snapshot across keys. The client splits the keys into
+    /// By default each key is read linearizably, but the results are not a snapshot across keys. The client splits the keys into
     /// requests as needed. Each key can fail on its own, with the errors of [`Client::get`]. A call above the
     /// [size limit](crate#limits) fails as a whole.
     ///

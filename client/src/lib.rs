@@ -126,7 +126,8 @@ pub use ringkv_session::watch::{Batch, Cursor, Event};
 pub use ringkv_session::{Abort, AbortReason, Action, Check, Commit, Condition, KeyRange, Step, StepResult, TtlChange};
 pub use ringkv_session::{
     Address, Advice, Cause, ConnectionError, Error, Failure, HandshakeStatus, KeyspaceId, LatencyBreakdown,
-    MultiGetResults, NodeId, Outcome, ReadLevel, SessionStats, ShardId, Status, StoreId, Value, ValueRef, WriteAck,
+    MultiGetResults, NodeId, Outcome, ReadLevel, ReadSource, SessionStats, ShardId, Status, StoreId, Value, ValueRef,
+    WriteAck,
 };
 pub use ringkv_wire::ring::topology::ClusterMap;
 pub use watch::Watch;

@@ -39,8 +39,7 @@ impl CallOptions {
 
     /// Sets the consistency level of a read. Writes ignore it.
     ///
-    /// Both levels are linearizable. [`ReadLevel::ReadIndex`] does not rely on the leader's lease, and costs a round
-    /// trip from the leader to a majority (Raft dissertation §6.4).
+    /// [`ReadLevel`] states what each level promises. [`crate::Client::get_with_source`] shows how old a result may be.
     pub fn read_level(self, level: ReadLevel) -> CallOptions {
         CallOptions { level: Some(level), ..self }
     }

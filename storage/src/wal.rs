@@ -92,8 +92,8 @@ pub struct ShardState {
     pub compacted_term: u64,
     /// All entries up to this index are reflected in the SSTables of the shard's tree.
     pub flushed_index: u64,
-    /// The last index that the replica may have acknowledged. Meaningful only for [`ReplicaState::Corrupt`].
-    pub acknowledged_index: u64,
+    /// A lower bound of the replica's commit index; see [`Record::Committed`].
+    pub committed_index: u64,
     /// Log index of `config`.
     pub config_index: u64,
     /// The Raft configuration of the replica's creation or latest snapshot, encoded as in PROTOCOL.md §5. At most 4,096
@@ -113,7 +113,7 @@ impl ShardState {
             compacted_index: 0,
             compacted_term: 0,
             flushed_index: 0,
-            acknowledged_index: 0,
+            committed_index: 0,
             config_index: 0,
             config: Bytes::new(),
         }
@@ -140,6 +140,13 @@ pub enum Record {
     /// snapshot was installed. Later entries are then kept only if the log has an entry with that index and term (Raft
     /// §7). A lower compacted index or flushed index than before is ignored.
     ShardState(ShardState),
+    /// Raises [`ShardState::committed_index`]. The entries up to `index` must precede this record.
+    Committed {
+        /// The shard whose entries are committed.
+        shard: ShardId,
+        /// An index that Raft has committed.
+        index: u64,
+    },
     /// Removes the shard's state and entries from this store. A later [`Record::ShardState`] starts a new replica.
     ShardRemoved(ShardId),
 }

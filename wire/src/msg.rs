@@ -7,6 +7,7 @@ pub mod meta;
 pub mod node;
 pub mod peer;
 pub mod query;
+mod read_level;
 pub mod scan;
 pub mod snapshot;
 pub mod watch;

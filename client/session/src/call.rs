@@ -17,6 +17,7 @@ use ringkv_wire::msg::query::{Query, QueryReply};
 use ringkv_wire::ring::topology::ClusterMap;
 use ringkv_wire::value::Value;
 use std::sync::Arc;
+use std::time::Duration;
 
 /// Approximate bookkeeping memory per key, in bytes. It counts toward the memory limits of calls.
 pub const KEY_OVERHEAD_BYTES: usize = 128;
@@ -99,7 +100,7 @@ pub enum Command {
         /// The conditions and steps.
         command: command::Command,
     },
-    /// Sends a scan page or a watch poll to the leader of one shard.
+    /// Sends a scan page or a watch poll to one shard. A watch poll always goes to the leader.
     Query(Query),
     /// Returns the cached cluster map, waiting for the first map if necessary.
     Map,
@@ -143,6 +144,18 @@ impl Command {
             | Command::Status { .. } => 0,
         }
     }
+}
+
+/// The store that served a read, and the age that the result may have.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ReadSource {
+    /// The store that served the read.
+    pub store: StoreId,
+    /// The result reflects every write that was acknowledged this long before the call began.
+    ///
+    /// It is zero for a linearizable read, and at most the bound for a bounded read. It is `None` if the replica cannot
+    /// tell, which happens only at [`ReadLevel::Any`].
+    pub staleness: Option<Duration>,
 }
 
 /// The acknowledgment of an applied write.

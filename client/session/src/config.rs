@@ -38,6 +38,8 @@ pub struct SessionConfig {
     pub retries_per_s: u32,
     /// Default consistency level of reads.
     pub read_level: ReadLevel,
+    /// The client's rack, or empty for none. Reads that a follower may serve prefer the replicas in this rack.
+    pub rack: String,
 }
 
 impl SessionConfig {
@@ -57,6 +59,7 @@ impl SessionConfig {
             pending_bytes_max: 256 << 20,
             retries_per_s: 500,
             read_level: ReadLevel::Linearizable,
+            rack: String::new(),
         }
     }
 

@@ -41,7 +41,7 @@ pub mod watch;
 
 pub use call::keys::Keys;
 pub use call::multi_get::{Iter, MultiGetResults, ValueRef};
-pub use call::{CALL_BYTES_MAX, Call, CallId, Command, Commit, Completion, KEY_OVERHEAD_BYTES, WriteAck};
+pub use call::{CALL_BYTES_MAX, Call, CallId, Command, Commit, Completion, KEY_OVERHEAD_BYTES, ReadSource, WriteAck};
 pub use config::SessionConfig;
 pub use conns::ConnKey;
 pub use error::{Advice, Cause, ConnectionError, Error, Failure};

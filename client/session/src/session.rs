@@ -2,6 +2,7 @@
 //!
 //! The submodules implement its parts: `discovery` fetches the cluster map, `pool` manages connections, `routing`
 //! queues keys at their shards, `requests` turns queued keys into requests, and `replies` handles replies and failures.
+//! `stale_reads` chooses replicas for the reads that a follower may serve.
 //! `writes` turns write calls into operations, and `queries` carries scan pages and watch polls.
 
 mod discovery;
@@ -10,6 +11,7 @@ mod queries;
 mod replies;
 mod requests;
 mod routing;
+mod stale_reads;
 mod writes;
 
 use crate::call::keys::Keys;
@@ -154,7 +156,7 @@ impl Session {
     }
 
     pub(crate) fn queued_keys(&self) -> usize {
-        let queues = self.shards.iter().map(|shard| shard.reads.queue.len() + shard.writes.queue.len());
+        let queues = self.shards.iter().map(ShardState::queued_keys);
         self.unrouted.len() + queues.sum::<usize>()
     }
 
@@ -171,6 +173,7 @@ impl Session {
         let deadline_ns = now.boot_ns.saturating_add(timeout_ms.saturating_mul(1_000_000));
         let times = CallTimes { start_ns: now.boot_ns, deadline_ns };
         let level = call.level.unwrap_or(self.config.read_level);
+        let level = if level.allows_stale() { level.normalized() } else { level };
         match call.command {
             Command::Get { keyspace, key } => {
                 self.submit_read(keyspace, key.into(), Completion::Get(Ok(None)), level, times)
@@ -253,7 +256,7 @@ impl Session {
         times: CallTimes,
     ) -> CallId {
         let bytes = keys.bytes() + keys.len() * KEY_OVERHEAD_BYTES;
-        let call = self.calls.open(Payload::Read(keyspace, keys), results, bytes, times, self.initial_cause());
+        let call = self.calls.open(Payload::Read(keyspace, keys, level), results, bytes, times, self.initial_cause());
         let overloaded = self.check_capacity(bytes).err();
         self.route_read(call, keyspace, level, overloaded.as_ref());
         call

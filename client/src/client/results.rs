@@ -1,7 +1,7 @@
 //! Extracts the result of each client method from the driver's reply.
 
 use crate::call_queue::{Interrupted, Reason, Reply};
-use crate::{Cause, ClusterMap, Error, Failure, MultiGetResults, Outcome, SessionStats, Value, WriteAck};
+use crate::{Cause, ClusterMap, Error, Failure, MultiGetResults, Outcome, ReadSource, SessionStats, Value, WriteAck};
 use ringkv_session::{Commit, Completion};
 use ringkv_wire::msg::query::QueryReply;
 use std::sync::Arc;
@@ -27,6 +27,13 @@ pub(crate) fn get(reply: Reply) -> Result<Option<Value>, Error> {
         Ok(Completion::Get(result)) => result,
         other => Err(error(other, false)),
     }
+}
+
+pub(crate) fn get_with_source(reply: Reply) -> Result<(Option<Value>, ReadSource), Error> {
+    let results = get_many(reply, 1);
+    let source = results.source(0);
+    let value = results.into_iter().next().transpose()?;
+    value.zip(source).ok_or(Error::Closed { outcome: Outcome::NotApplied })
 }
 
 pub(crate) fn write(reply: Reply) -> Result<WriteAck, Error> {

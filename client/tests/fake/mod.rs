@@ -267,7 +267,7 @@ fn header(request: RequestHeader, status: Status) -> StatusHeader {
         shard: request.shard,
         generation: request.generation,
         status,
-        level: 1,
+        basis: ReadBasis::Lease,
         leader: None,
         epoch: 1,
         log_time_ms: 1_700_000_000_000,

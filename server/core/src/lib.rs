@@ -4,6 +4,7 @@
 //! - [`effects`] defines the work that a Raft step asks its caller to perform.
 //! - [`sessions`] deduplicates retried writes.
 //! - [`change_log`] records the writes to watched keyspaces.
+//! - [`freshness`] bounds the staleness of a follower's state.
 //! - [`meta`] computes the next cluster map on the leader of the meta group.
 //! - [`planner`] decides which replicas move when nodes join, drain or fail.
 //! - [`gossip`] detects failed nodes and spreads node addresses.
@@ -14,6 +15,7 @@
 pub mod change_log;
 pub mod command;
 pub mod effects;
+pub mod freshness;
 pub mod gossip;
 pub mod meta;
 pub mod planner;

@@ -166,6 +166,7 @@ impl Raft {
             Input::Message { from, term, body, .. } => self.on_message(from, term, body, out),
             Input::Propose { kind, body, body_crc, token } => self.on_propose(kind, body, body_crc, token, out),
             Input::Read { token, read_index } => self.on_read(token, read_index, out),
+            Input::Committed { index, term } => self.on_committed(index, term, out),
             Input::Persisted { persist_seq } => self.on_persisted(persist_seq, out),
             Input::Fetched { to, entries } => self.on_fetched(to, entries, out),
             Input::LogCompacted { index } => self.on_log_compacted(index),

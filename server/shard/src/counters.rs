@@ -53,6 +53,14 @@ counters! {
     watch_polls_compacted,
     /// Tasks that read change records from disk for a poll.
     watch_disk_reads,
+    /// The part of `reads` that a follower served.
+    follower_reads,
+    /// Bounded reads of one shard that a follower held until it had proven its freshness, or had given up.
+    follower_reads_held,
+    /// Stale reads of one shard that a replica refused, because it had no proof or no complete, intact state.
+    follower_reads_refused,
+    /// Read indexes that followers on this store have requested from their leaders.
+    read_index_requests,
     /// Table bytes that were read to fill the block cache.
     cache_warmed_bytes,
     /// Client connections that were closed because they held buffers without progress while memory was short.

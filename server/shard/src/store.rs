@@ -285,10 +285,11 @@ impl<H: Host> Store<H> {
         }
     }
 
-    /// Fires the timers that are due: reconnects, snapshot retries and Raft ticks.
+    /// Fires the timers that are due: reconnects, snapshot retries, held reads and Raft ticks.
     fn tick(&mut self, now: Now) {
         self.connect_links(now);
         self.snapshot_tick(now);
+        self.tick_held_reads(now);
         if self.failed.is_none() {
             self.tick_replicas(now);
         }
@@ -311,6 +312,7 @@ impl<H: Host> Store<H> {
                 self.balance_leaders(now);
                 self.propose_time_advances(now);
                 self.shards.slots().for_each(|slot| self.propose_watch_settings(now, slot));
+                self.record_commits();
                 self.cluster_periodic_tick(now);
                 if let Err(error) = self.wal.storage.check_files().and_then(|()| self.engine.check_files()) {
                     self.fail(now, error);
@@ -318,7 +320,10 @@ impl<H: Host> Store<H> {
             }
         }
         if self.handle.is_stopping() {
-            self.stop_by_ns.get_or_insert(now.boot_ns + HANDOVER_NS);
+            if self.stop_by_ns.is_none() {
+                self.stop_by_ns = Some(now.boot_ns + HANDOVER_NS);
+                self.record_commits();
+            }
             self.transfer_all_leaderships(now);
         }
         self.run_watch_polls(now);

@@ -168,7 +168,7 @@ impl DurableModel {
                 }
             }
             DiskRecord::ShardRemoved(shard) => drop(self.shards.remove(&shard)),
-            DiskRecord::Entry(_) => {}
+            DiskRecord::Entry(_) | DiskRecord::Committed { .. } => {}
             DiskRecord::RecoveryPoint(_) | DiskRecord::HeaderEnd { .. } | DiskRecord::OldestSegment(_) => {}
         }
     }

@@ -158,6 +158,10 @@ impl LogMetadata {
                 Some(log) => log.compact_to(*index, *term),
                 None => return false,
             },
+            DiskRecord::Committed { shard, index } => match self.shards.get_mut(shard) {
+                Some(log) => log.state.committed_index = log.state.committed_index.max(*index),
+                None => return false,
+            },
             DiskRecord::Entry(_)
             | DiskRecord::RecoveryPoint(_)
             | DiskRecord::HeaderEnd { .. }

@@ -57,7 +57,7 @@ struct ShardStateLayout {
     compacted_index: U64,
     compacted_term: U64,
     flushed_index: U64,
-    acknowledged_index: U64,
+    committed_index: U64,
     config_index: U64,
     kept_index: U64,
     replica: U64,
@@ -121,6 +121,13 @@ pub enum DiskRecord {
     },
     /// Removes the shard's state and entries.
     ShardRemoved(ShardId),
+    /// Raises a shard's committed index.
+    Committed {
+        /// The shard whose entries are committed.
+        shard: ShardId,
+        /// The new committed index.
+        index: u64,
+    },
     /// The point in the older segments from which this segment continues. Written only by recovery.
     RecoveryPoint(RecoveryPoint),
     /// The last record of a segment header.
@@ -174,6 +181,7 @@ impl DiskRecord {
             DiskRecord::HardState { .. } => 2,
             DiskRecord::Shard { .. } => 3,
             DiskRecord::ShardRemoved(_) => 4,
+            DiskRecord::Committed { .. } => 5,
             DiskRecord::RecoveryPoint(_) => 7,
             DiskRecord::HeaderEnd { .. } => 8,
             DiskRecord::Compacted { .. } => 9,
@@ -204,6 +212,10 @@ impl DiskRecord {
             }
             DiskRecord::Shard { state, kept_index } => encode_state(state, *kept_index, out),
             DiskRecord::ShardRemoved(shard) => out.put_u32(shard.0),
+            DiskRecord::Committed { shard, index } => {
+                out.put_u32(shard.0);
+                out.put_u64(*index);
+            }
             DiskRecord::RecoveryPoint(RecoveryPoint { batch, segment, chain }) => {
                 out.put_layout(&RecoveryPointLayout {
                     batch: U64::new(*batch),
@@ -240,6 +252,7 @@ impl DiskRecord {
             }
             3 => decode_state(&mut r)?,
             4 => DiskRecord::ShardRemoved(ShardId(r.u32()?)),
+            5 => DiskRecord::Committed { shard: ShardId(r.u32()?), index: r.u64()? },
             7 => {
                 let l: RecoveryPointLayout = r.layout()?;
                 DiskRecord::RecoveryPoint(RecoveryPoint {
@@ -272,7 +285,7 @@ fn encode_state(state: &ShardState, kept_index: u64, out: &mut Vec<u8>) {
         compacted_index: U64::new(state.compacted_index),
         compacted_term: U64::new(state.compacted_term),
         flushed_index: U64::new(state.flushed_index),
-        acknowledged_index: U64::new(state.acknowledged_index),
+        committed_index: U64::new(state.committed_index),
         config_index: U64::new(state.config_index),
         kept_index: U64::new(kept_index),
         replica: U64::new(state.replica.0),
@@ -301,7 +314,7 @@ fn decode_state(r: &mut Reader) -> Result<DiskRecord, WireError> {
         compacted_index: l.compacted_index.get(),
         compacted_term: l.compacted_term.get(),
         flushed_index: l.flushed_index.get(),
-        acknowledged_index: l.acknowledged_index.get(),
+        committed_index: l.committed_index.get(),
         config_index: l.config_index.get(),
         config,
     };

@@ -437,6 +437,9 @@ impl<D: Disk> State<D> {
                 DiskRecord::HardState { shard: *shard, generation: *generation, hard: *hard }
             }
             Record::ShardState(state) => self.validate_state(state)?,
+            Record::Committed { shard, index } => {
+                DiskRecord::Committed { shard: *shard, index: shard_log(*shard)?.last_index().min(*index) }
+            }
             Record::ShardRemoved(shard) => DiskRecord::ShardRemoved(*shard),
         })
     }

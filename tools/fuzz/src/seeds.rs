@@ -17,7 +17,7 @@ use ringkv_wire::frame::{self, Kind};
 use ringkv_wire::hello::Hello;
 use ringkv_wire::ids::{ClientId, Generation, KeyspaceId, MemberId, ReplicaId, ShardId, StoreId};
 use ringkv_wire::msg::client::{
-    ReadKeys, ReadLevel, ReadRequest, ReadResult, RequestHeader, StatusHeader, WriteRequest, WriteResult,
+    ReadBasis, ReadKeys, ReadLevel, ReadRequest, ReadResult, RequestHeader, StatusHeader, WriteRequest, WriteResult,
     encode_write_reply, put_read_result,
 };
 use ringkv_wire::msg::config::Configuration;
@@ -122,7 +122,7 @@ fn entry() -> Entry {
 
 fn requests() -> Vec<Vec<u8>> {
     let keys = ReadKeys::new([(KeyspaceId(1), b"key".as_slice()), (KeyspaceId(2), b"k")].into_iter());
-    let read = ReadRequest { header: header(), level: ReadLevel::ReadIndex, keys };
+    let read = ReadRequest { header: header(), level: ReadLevel::ReadIndex, min_index: 0, keys };
     vec![
         encoded(|out| WriteRequest::encode(&header(), &operations(), out)),
         encoded(|out| read.encode(out)),
@@ -136,7 +136,7 @@ fn replies() -> Vec<Vec<u8>> {
         shard: SHARD,
         generation: Generation(2),
         status: Status::Ok,
-        level: 1,
+        basis: ReadBasis::Lease,
         leader: Some(StoreId::new(2, 0)),
         epoch: 4,
         log_time_ms: 5,
@@ -169,6 +169,8 @@ fn peers() -> Vec<Vec<u8>> {
         PeerBody::Heartbeat { round: 13, commit: 8 },
         PeerBody::HeartbeatReply { round: 13, follows: true, wall_ms: 6 },
         PeerBody::TimeoutNow,
+        PeerBody::ReadIndex { id: 7 },
+        PeerBody::ReadIndexReply { id: 7, index: 9, log_time_ms: 1_000 },
     ];
     let message = |body| PeerMessage {
         shard: SHARD,

@@ -108,10 +108,13 @@ pub struct Args {
     /// connections are saturated.
     #[arg(long, default_value_t = 4, value_parser = clap::value_parser!(u8).range(1..=16), help_heading = "Client")]
     pub connections: u8,
-    /// How the leader confirms a read: with its lease if it has one, or always with a ReadIndex round to its followers.
-    /// Both are linearizable.
-    #[arg(long, value_enum, default_value_t = ReadMode::Lease, help_heading = "Client")]
-    pub read_level: ReadMode,
+    /// Consistency of reads from ringkv: linearizable, read-index, bounded:TIME (such as bounded:200ms) or any. The last
+    /// two let followers serve.
+    #[arg(long, visible_alias = "level", default_value_t, value_name = "LEVEL", help_heading = "Client")]
+    pub read_level: ringkv::ReadLevel,
+    /// Rack of the clients. Reads that a follower may serve prefer the replicas in it.
+    #[arg(long, value_name = "NAME", help_heading = "Client")]
+    pub rack: Option<String>,
     /// Time that a client busy-polls for replies before its thread sleeps, in us. Use it only with a dedicated core.
     #[arg(long, default_value_t = 0, value_name = "US", help_heading = "Client")]
     pub spin_us: u64,
@@ -150,14 +153,6 @@ pub struct Args {
     /// Adds a note to the report's conditions, such as `servers=pinned to CPU 0`. May be repeated.
     #[arg(long = "condition", value_name = "NAME=TEXT", value_parser = parse_condition, help_heading = "Output")]
     pub conditions: Vec<(String, String)>,
-}
-
-/// See [`Args::read_level`].
-#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
-pub enum ReadMode {
-    Lease,
-    #[value(name = "readindex")]
-    ReadIndex,
 }
 
 const EXAMPLES: &str = "Examples:

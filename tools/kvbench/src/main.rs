@@ -14,8 +14,8 @@ use kvbench::{
     Bench, Connector, NullConnector, Recorder, RedisConnector, Report, RunOptions, SecondReport, ThreadConfig,
     Workload, thousands,
 };
+use ringkv::Client;
 use ringkv::cli::Seeds;
-use ringkv::{Client, ReadLevel};
 use ringkv_process::{errln, log};
 use ringkv_wire::ring::topology::ClusterMap;
 use serde_json::Value;
@@ -23,7 +23,7 @@ use serde_json::Value;
 mod args;
 mod output;
 
-use args::{Args, ReadMode};
+use args::Args;
 
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
@@ -122,17 +122,17 @@ async fn run_ringkv(spec: &RunSpec<'_>, mut recorder: Option<&mut Recorder>) -> 
     let seeds = Seeds::from_flag_or_env(&spec.args.seeds);
     let builder = Client::builder().seeds(seeds.addresses()).keyspace(keyspace);
     let builder = builder.connect_timeout(timeout).call_timeout(timeout).connections(spec.args.connections.into());
-    let level = match spec.args.read_level {
-        ReadMode::Lease => ReadLevel::Linearizable,
-        ReadMode::ReadIndex => ReadLevel::ReadIndex,
-    };
+    let (level, builder) = (spec.args.read_level, builder.rack(spec.args.rack.clone().unwrap_or_default()));
+    if level.allows_stale() && recorder.is_some() {
+        anyhow::bail!("a history of reads at level {level} is not linearizable; omit --history or --read-level");
+    }
     let builder = builder.spin(Duration::from_micros(spec.args.spin_us)).read_level(level);
     let client = builder.clone().connect().await.map_err(|error| anyhow!(seeds.explain(&error)))?;
     let map = client.map().await.context("fetching the cluster map")?;
     drop(client);
     let mut report = run_on(&builder, spec, recorder.as_deref_mut()).await?;
     report.conditions.extra.extend(cluster_info(&map, spec.thread_config.clients * usize::from(spec.args.connections)));
-    report.conditions.extra.insert("read_level".to_owned(), Value::from(level as u8));
+    report.conditions.extra.insert("read_level".to_owned(), Value::from(level.to_string()));
     report.conditions.extra.insert("spin_us".to_owned(), Value::from(spec.args.spin_us));
     report.conditions.extra.insert("keyspace".to_owned(), Value::from(keyspace));
     if let Some(recorder) = recorder {

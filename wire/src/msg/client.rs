@@ -9,6 +9,8 @@ use crate::value::{Value, ttl_to_ms};
 use bytes::Bytes;
 use std::time::Duration;
 
+pub use super::read_level::{ReadBasis, ReadLevel};
+
 /// The fields at the start of every request to a shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RequestHeader {
@@ -74,34 +76,15 @@ impl WriteRequest {
     }
 }
 
-/// The way in which the leader confirms a read. Both levels are linearizable.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[repr(u8)]
-pub enum ReadLevel {
-    /// Uses the leader lease if it is valid, and ReadIndex otherwise.
-    #[default]
-    Linearizable = 1,
-    /// Always uses ReadIndex, which costs a round trip to a quorum but does not depend on clock rates.
-    ReadIndex = 2,
-}
-
-impl ReadLevel {
-    pub(crate) fn from_u8(code: u8) -> Result<ReadLevel, WireError> {
-        match code {
-            1 => Ok(ReadLevel::Linearizable),
-            2 => Ok(ReadLevel::ReadIndex),
-            got => Err(WireError::InvalidValue { what: "read level", got: u64::from(got) }),
-        }
-    }
-}
-
 /// One *part* of a read message: the keys to read from one shard. A message has one part for each shard that it reads.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ReadRequest {
     /// The target shard and the deadline.
     pub header: RequestHeader,
-    /// The way to confirm the read.
+    /// The required consistency.
     pub level: ReadLevel,
+    /// The highest index of the shard that the client has seen. Only a bounded read carries it; otherwise it is 0.
+    pub min_index: u64,
     /// 1 to 1,024 keys.
     pub keys: ReadKeys,
 }
@@ -182,9 +165,11 @@ fn put_key((keyspace, key): (KeyspaceId, &[u8]), out: &mut Vec<u8>) {
 impl ReadRequest {
     /// Appends this part to `out`. A read message is a concatenation of parts, each for a different shard.
     pub fn encode(&self, out: &mut Vec<u8>) {
-        ReadRequest::encode_from_iter(&self.header, self.level, self.keys.iter(), out);
+        let mut part = ReadPartWriter::begin(out);
+        self.keys.iter().for_each(|(keyspace, key)| part.add(keyspace, key));
+        part.end(&self.header, self.level, self.min_index);
     }
-    /// Like [`ReadRequest::encode`], but takes the keys from an iterator.
+    /// Like [`ReadRequest::encode`] with a `min_index` of 0, but takes the keys from an iterator.
     pub fn encode_from_iter<'k>(
         header: &RequestHeader,
         level: ReadLevel,
@@ -193,7 +178,7 @@ impl ReadRequest {
     ) {
         let mut part = ReadPartWriter::begin(out);
         keys.for_each(|(keyspace, key)| part.add(keyspace, key));
-        part.end(header, level);
+        part.end(header, level, 0);
     }
     /// Decodes all parts of a read message. It must have at least one part, and at most 1,024 keys in total.
     pub fn decode_all(mut body: Bytes) -> Result<Vec<ReadRequest>, WireError> {
@@ -201,14 +186,14 @@ impl ReadRequest {
         loop {
             let mut r = Reader::new(body);
             let header = RequestHeader::decode(&mut r)?;
-            let level = ReadLevel::from_u8(r.u8()?)?;
+            let code = r.u8()?;
             r.expect_zeros(1)?;
             let count = r.u32()? as usize;
-            r.expect_zeros(4)?;
+            let (level, min_index) = ReadLevel::decode(code, &mut r)?;
             keys += count;
             check_limit("keys", keys, limits::OPERATIONS_MAX)?;
             body = r.into_remaining();
-            parts.push(ReadRequest { header, level, keys: ReadKeys::decode(&mut body, count)? });
+            parts.push(ReadRequest { header, level, min_index, keys: ReadKeys::decode(&mut body, count)? });
             if body.is_empty() {
                 return Ok(parts);
             }
@@ -250,7 +235,7 @@ impl<'o> ReadPartWriter<'o> {
     ///
     /// # Panics
     /// If the part has more than [`limits::OPERATIONS_MAX`] keys.
-    pub fn end(self, header: &RequestHeader, level: ReadLevel) {
+    pub fn end(self, header: &RequestHeader, level: ReadLevel, min_index: u64) {
         let ReadPartWriter { out, start, keys } = self;
         assert!(keys <= limits::OPERATIONS_MAX, "too many keys in a read part: {keys}");
         if keys == 0 {
@@ -259,12 +244,15 @@ impl<'o> ReadPartWriter<'o> {
         // Encode the header at the end of the buffer, then move it into the reserved space.
         let end = out.len();
         header.encode(out);
-        out.put_u8(level as u8);
+        out.put_u8(level.to_wire().0);
         out.put_u8(0);
         out.put_u32(keys as u32);
-        out.put_u32(0);
-        out.copy_within(end.., start);
-        out.truncate(end);
+        level.encode_bound(min_index, out);
+        out.copy_within(end..end + PART_HEADER_BYTES, start);
+        out.drain(end..end + PART_HEADER_BYTES);
+        // The header of a bounded read is longer than the reserved space.
+        let extra_bytes = out.len() - end;
+        out[start + PART_HEADER_BYTES..].rotate_right(extra_bytes);
     }
 }
 
@@ -277,13 +265,13 @@ pub struct StatusHeader {
     pub generation: Generation,
     /// Status of the request as a whole. Result items follow only if it is `Ok`.
     pub status: Status,
-    /// The way in which a read was confirmed: 1 by lease, 2 by ReadIndex, 0 if not applicable.
-    pub level: u8,
+    /// The evidence for the freshness of a read.
+    pub basis: ReadBasis,
     /// The shard's leader, if the store knows it.
     pub leader: Option<StoreId>,
     /// Epoch of the store's cluster map.
     pub epoch: u64,
-    /// The log time that the leader would stamp now, in ms; 0 if unknown.
+    /// The log time that the leader would stamp now, in ms; 0 if unknown. It is not sent with a [`ReadBasis::Proof`].
     pub log_time_ms: u64,
     /// The applied index that the reply reflects.
     pub index: u64,
@@ -299,20 +287,21 @@ impl StatusHeader {
     /// Returns a header with `status`, no leader hint, and all other fields zero.
     pub fn new(status: Status) -> StatusHeader {
         let (shard, generation) = (ShardId::default(), Generation::default());
-        let (level, leader, epoch, log_time_ms, index, store_us) = (0, None, 0, 0, 0, 0);
-        StatusHeader { shard, generation, status, level, leader, epoch, log_time_ms, index, store_us }
+        let (basis, leader, epoch, log_time_ms, index, store_us) = (ReadBasis::None, None, 0, 0, 0, 0);
+        StatusHeader { shard, generation, status, basis, leader, epoch, log_time_ms, index, store_us }
     }
     /// Appends the header to `out`. `items` is the number of results that follow.
     pub fn encode(&self, items: u32, out: &mut Vec<u8>) {
         let hint = self.leader.unwrap_or(StoreId { node: NodeId(0), store: 0xffff });
+        let (basis, time) = self.basis.to_wire(self.log_time_ms);
         out.put_u32(self.shard.0);
         out.put_u32(self.generation.0);
         out.put_u8(self.status as u8);
-        out.put_u8(self.level);
+        out.put_u8(basis);
         out.put_u16(hint.store);
         out.put_u32(hint.node.0);
         out.put_u64(self.epoch);
-        out.put_u64(self.log_time_ms);
+        out.put_u64(time);
         out.put_u64(self.index);
         out.put_u32(items);
         out.put_u32(self.store_us);
@@ -321,12 +310,13 @@ impl StatusHeader {
     pub fn decode(r: &mut Reader) -> Result<(StatusHeader, usize), WireError> {
         let (shard, generation) = (ShardId(r.u32()?), Generation(r.u32()?));
         let status = Status::from_u8(r.u8()?).unwrap_or(Status::Unknown);
-        let level = r.u8()?;
+        let basis = r.u8()?;
         let (store, node) = (r.u16()?, NodeId(r.u32()?));
         let leader = (store != 0xffff).then_some(StoreId { node, store });
-        let (epoch, log_time_ms, index) = (r.u64()?, r.u64()?, r.u64()?);
+        let (epoch, time, index) = (r.u64()?, r.u64()?, r.u64()?);
+        let (basis, log_time_ms) = ReadBasis::from_wire(basis, time)?;
         let (items, store_us) = (r.u32()? as usize, r.u32()?);
-        Ok((StatusHeader { shard, generation, status, level, leader, epoch, log_time_ms, index, store_us }, items))
+        Ok((StatusHeader { shard, generation, status, basis, leader, epoch, log_time_ms, index, store_us }, items))
     }
 }
 

@@ -98,6 +98,20 @@ pub enum PeerBody {
     },
     /// Tells the target of a leadership transfer to start an election immediately (Raft dissertation §3.10).
     TimeoutNow,
+    /// A follower asks its leader for a read index, in order to serve reads (Raft dissertation §6.4).
+    ReadIndex {
+        /// A random number, echoed in the reply. It also tells the requests of different process lifetimes apart.
+        id: u64,
+    },
+    /// The leader's reply, sent after it has confirmed its leadership. A leader that cannot do so sends nothing.
+    ReadIndexReply {
+        /// The ID of the request.
+        id: u64,
+        /// The leader's commit index at some time after the request arrived. That entry has the message's term.
+        index: u64,
+        /// The log time that the leader would stamp now, in ms.
+        log_time_ms: u64,
+    },
 }
 
 const HEADER_BYTES: usize = 48;
@@ -182,6 +196,8 @@ impl PeerBody {
             PeerBody::Heartbeat { round, .. } => (7, false, round),
             PeerBody::HeartbeatReply { round, follows, .. } => (8, follows, round),
             PeerBody::TimeoutNow => (9, false, 0),
+            PeerBody::ReadIndex { id } => (10, false, id),
+            PeerBody::ReadIndexReply { id, .. } => (11, false, id),
         }
     }
 
@@ -206,7 +222,14 @@ impl PeerBody {
             }
             PeerBody::Heartbeat { commit, .. } => out.put_u64(*commit),
             PeerBody::HeartbeatReply { wall_ms, .. } => out.put_u64(*wall_ms),
-            PeerBody::PreVoteReply { .. } | PeerBody::VoteReply { .. } | PeerBody::TimeoutNow => {}
+            PeerBody::ReadIndexReply { index, log_time_ms, .. } => {
+                out.put_u64(*index);
+                out.put_u64(*log_time_ms);
+            }
+            PeerBody::PreVoteReply { .. }
+            | PeerBody::VoteReply { .. }
+            | PeerBody::TimeoutNow
+            | PeerBody::ReadIndex { .. } => {}
         }
     }
 
@@ -230,6 +253,8 @@ impl PeerBody {
             7 => PeerBody::Heartbeat { round, commit: r.u64()? },
             8 => PeerBody::HeartbeatReply { round, follows: flag, wall_ms: r.u64()? },
             9 => PeerBody::TimeoutNow,
+            10 => PeerBody::ReadIndex { id: round },
+            11 => PeerBody::ReadIndexReply { id: round, index: r.u64()?, log_time_ms: r.u64()? },
             got => return Err(WireError::InvalidValue { what: "peer message kind", got: u64::from(got) }),
         })
     }

@@ -42,8 +42,10 @@ pub struct Query {
 pub struct QueryRequest {
     /// The deadline, and the shard of `query` with its generation.
     pub header: RequestHeader,
-    /// The way to confirm the read.
+    /// The required consistency. A store serves a watch only as the leader, whatever the level.
     pub level: ReadLevel,
+    /// The highest index of the shard that the client has seen. Only a bounded read carries it; otherwise it is 0.
+    pub min_index: u64,
     /// The query.
     pub query: Query,
 }
@@ -52,10 +54,10 @@ impl QueryRequest {
     /// Appends the request to `out`.
     pub fn encode(&self, out: &mut Vec<u8>) {
         self.header.encode(out);
-        out.put_u8(self.level as u8);
+        out.put_u8(self.level.to_wire().0);
         out.put_u8(self.query.kind as u8);
         out.put_u32(self.query.keyspace.0);
-        out.put_u32(0);
+        self.level.encode_bound(self.min_index, out);
         out.put(&self.query.payload);
     }
 
@@ -65,17 +67,18 @@ impl QueryRequest {
     /// Fails on a truncated header, an unknown level or kind, or a nonzero reserved field.
     pub fn decode(body: Bytes) -> Result<QueryRequest, WireError> {
         let mut r = Reader::new(body);
-        let (header, level) = (RequestHeader::decode(&mut r)?, ReadLevel::from_u8(r.u8()?)?);
+        let (header, code) = (RequestHeader::decode(&mut r)?, r.u8()?);
         let kind = match r.u8()? {
             1 => QueryKind::Scan,
             2 => QueryKind::Watch,
             got => return Err(WireError::InvalidValue { what: "query kind", got: u64::from(got) }),
         };
         let keyspace = KeyspaceId(r.u32()?);
-        r.expect_zeros(4)?;
+        let (level, min_index) = ReadLevel::decode(code, &mut r)?;
         Ok(QueryRequest {
             header,
             level,
+            min_index,
             query: Query { shard: header.shard, keyspace, kind, payload: r.into_remaining() },
         })
     }

@@ -74,12 +74,12 @@ fn operations() -> Operations {
     Operations { client: ClientId(series(0xa0)), first_open_seq: 6, ops: vec![put, delete] }
 }
 
-fn status(status: Status, level: u8, leader: Option<StoreId>) -> StatusHeader {
+fn status(status: Status, basis: ReadBasis, leader: Option<StoreId>) -> StatusHeader {
     StatusHeader {
         shard: SHARD,
         generation: GENERATION,
         status,
-        level,
+        basis,
         leader,
         epoch: 4,
         log_time_ms: 0x18c0_ffee,
@@ -253,13 +253,13 @@ fn client() -> Vec<Sample> {
         unchecksummed(
             "write reply",
             bytes::WRITE_REPLY,
-            encoded(|out| encode_write_reply(&status(Status::Ok, 0, leader), &results, out)),
+            encoded(|out| encode_write_reply(&status(Status::Ok, ReadBasis::None, leader), &results, out)),
             write_round_trip,
         ),
         unchecksummed(
             "rejection",
             bytes::REJECTION,
-            encoded(|out| encode_write_reply(&status(Status::NotLeader, 0, None), &[], out)),
+            encoded(|out| encode_write_reply(&status(Status::NotLeader, ReadBasis::None, None), &[], out)),
             write_round_trip,
         ),
         unchecksummed("map request", bytes::MAP_REQUEST, encoded(|out| node::encode_map_request(4, out)), |b| {
@@ -283,12 +283,13 @@ fn client() -> Vec<Sample> {
 fn reads() -> Vec<Sample> {
     let read = |header, level, keys: &[(KeyspaceId, &[u8])]| {
         let keys = ReadKeys::new(keys.iter().copied());
-        encoded(|out| ReadRequest { header, level, keys }.encode(out))
+        encoded(|out| ReadRequest { header, level, min_index: 77, keys }.encode(out))
     };
-    let other = ShardId(SHARD.0 + 1);
+    let (other, bounded) = (ShardId(SHARD.0 + 1), ReadLevel::Bounded(std::time::Duration::from_millis(200)));
     let reads = [
         read(header(0), ReadLevel::ReadIndex, &[(KeyspaceId(1), b"key"), (KeyspaceId(2), b"k")]),
         read(RequestHeader { shard: other, ..header(0) }, ReadLevel::Linearizable, &[(KeyspaceId(1), b"a")]),
+        read(RequestHeader { shard: ShardId(SHARD.0 + 2), ..header(0) }, bounded, &[(KeyspaceId(1), b"b")]),
     ];
     let leader = Some(StoreId::new(2, 1));
     let found = ReadResult::Found(Value { value: Bytes::from_static(b"10"), version: 9, ttl: None });
@@ -302,8 +303,12 @@ fn reads() -> Vec<Sample> {
             "read reply",
             bytes::READ_REPLY,
             [
-                read_reply(&status(Status::Ok, 1, leader), &results_of_read),
-                read_reply(&StatusHeader { shard: other, ..status(Status::NotLeader, 0, leader) }, &[]),
+                read_reply(&status(Status::Ok, ReadBasis::Lease, leader), &results_of_read),
+                read_reply(&StatusHeader { shard: other, ..status(Status::NotLeader, ReadBasis::None, leader) }, &[]),
+                read_reply(
+                    &status(Status::Ok, ReadBasis::Proof { staleness_us: 1_000 }, leader),
+                    &[ReadResult::Absent],
+                ),
             ]
             .concat(),
             |b| {
@@ -353,6 +358,12 @@ fn peer() -> Vec<Sample> {
         ("heartbeat", bytes::HEARTBEAT, PeerBody::Heartbeat { round: 13, commit: 8 }),
         ("heartbeat reply", bytes::HEARTBEAT_REPLY, PeerBody::HeartbeatReply { round: 13, follows: true, wall_ms }),
         ("timeout now", bytes::TIMEOUT_NOW, PeerBody::TimeoutNow),
+        ("read index", bytes::READ_INDEX, PeerBody::ReadIndex { id: 7 }),
+        (
+            "read index reply",
+            bytes::READ_INDEX_REPLY,
+            PeerBody::ReadIndexReply { id: 7, index: 8, log_time_ms: 0x18c0_ffee },
+        ),
     ];
     let sample = |(name, golden, body)| {
         let message = PeerMessage { shard: SHARD, generation: GENERATION, from: FROM, to: TO, term: 3, body };

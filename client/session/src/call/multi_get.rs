@@ -1,6 +1,6 @@
 //! Zero-copy results of a multi-key read.
 
-use crate::call::{CALL_BYTES_MAX, KEY_OVERHEAD_BYTES};
+use crate::call::{CALL_BYTES_MAX, KEY_OVERHEAD_BYTES, ReadSource};
 use crate::error::Error;
 use bytes::Bytes;
 use ringkv_wire::msg::client::value_at;
@@ -16,7 +16,7 @@ use std::time::Duration;
 #[derive(Clone, Debug)]
 pub struct MultiGetResults {
     locations: Vec<Location>,
-    messages: Vec<Bytes>,
+    messages: Vec<(Bytes, ReadSource)>,
     errors: Vec<Error>,
     /// The call's size limit minus the size of the values so far, or `None` if the call has no limit.
     room_bytes: Option<i64>,
@@ -25,9 +25,9 @@ pub struct MultiGetResults {
 /// The location of one key's result.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Location {
-    /// An index into `messages`, or [`ABSENT`] or [`FAILED`].
+    /// An index into `messages`, or [`FAILED`].
     message: u32,
-    /// A byte offset into the message or, for [`FAILED`], an index into `errors`.
+    /// A byte offset into the message, or [`ABSENT`]. For [`FAILED`], an index into `errors`.
     offset: u32,
 }
 
@@ -130,10 +130,16 @@ impl MultiGetResults {
     pub fn get(&self, offset: usize) -> Option<Result<Option<ValueRef<'_>>, &Error>> {
         let Location { message, offset } = *self.locations.get(offset)?;
         match message {
-            ABSENT => Some(Ok(None)),
             FAILED => self.errors.get(offset as usize).map(Err),
-            _ => Some(Ok(value_ref_at(self.messages.get(message as usize)?, offset as usize))),
+            _ if offset == ABSENT => Some(Ok(None)),
+            _ => Some(Ok(value_ref_at(&self.messages.get(message as usize)?.0, offset as usize))),
         }
+    }
+
+    /// Returns the store that served the key at index `offset`, and the age that its result may have. An absent key
+    /// has a source too. Returns `None` if the key has failed or the index is out of range.
+    pub fn source(&self, offset: usize) -> Option<ReadSource> {
+        self.messages.get(self.locations.get(offset)?.message as usize).map(|&(_, source)| source)
     }
 
     /// Iterates over the results in input order.
@@ -143,20 +149,17 @@ impl MultiGetResults {
 
     /// Records that the value of key number `key` is at `offset` in `message`. `None` means that the key is absent.
     #[inline]
-    pub(crate) fn set_value(&mut self, key: u32, message: &Bytes, offset: Option<usize>) {
+    pub(crate) fn set_value(&mut self, key: u32, message: &Bytes, offset: Option<usize>, source: &ReadSource) {
         let Some(location) = self.locations.get_mut(key as usize) else { return };
-        let Some(offset) = offset else {
-            *location = Location { message: ABSENT, offset: 0 };
-            return;
-        };
-        if let Some(room_bytes) = &mut self.room_bytes {
+        if let (Some(room_bytes), Some(offset)) = (&mut self.room_bytes, offset) {
             *room_bytes -= value_at(message, offset).map_or(0, |(_, value, _)| value.len() as i64);
         }
         // The results of one message are set consecutively, so only the last message can be the same one.
-        if self.messages.last().is_none_or(|last| last.as_ptr() != message.as_ptr()) {
-            self.messages.push(message.clone());
+        if self.messages.last().is_none_or(|last| last.0.as_ptr() != message.as_ptr() || last.1 != *source) {
+            self.messages.push((message.clone(), *source));
         }
-        *location = Location { message: self.messages.len() as u32 - 1, offset: offset as u32 };
+        *location =
+            Location { message: self.messages.len() as u32 - 1, offset: offset.map_or(ABSENT, |offset| offset as u32) };
     }
 
     /// Records that key number `key` failed.
@@ -233,19 +236,21 @@ mod tests {
         put_found(9, b"", None, &mut other);
         let (one, other) = (Bytes::from(one), Bytes::from(other));
         let mut results = MultiGetResults::new(4);
-        results.set_value(0, &other, None);
-        results.set_value(2, &one, Some(0));
+        let source = ReadSource { store: Default::default(), staleness: None };
+        results.set_value(0, &other, None, &source);
+        results.set_value(2, &one, Some(0), &source);
         results.set_error(3, Error::KeySize { bytes: 0 });
-        results.set_value(1, &other, Some(0));
+        results.set_value(1, &other, Some(0), &source);
         let actual: Vec<_> =
             results.iter().map(|result| result.map(|found| found.map(|f| (f.version, f.value)))).collect();
         let (first, empty) = (Some((7, &b"first"[..])), Some((9, &b""[..])));
         assert_eq!(actual, [Ok(None), Ok(empty), Ok(first), Err(&Error::KeySize { bytes: 0 })]);
-        assert!(results.get(4).is_none() && results.messages.len() == 2);
+        assert!(results.get(4).is_none() && results.messages.len() == 3);
+        assert_eq!([0, 2, 3, 4].map(|at| results.source(at)), [Some(source), Some(source), None, None]);
         let mut same = results.clone();
-        same.messages[0] = [&one[..], b"and more"].concat().into();
+        same.messages[1].0 = [&one[..], b"and more"].concat().into();
         assert_eq!(same, results, "equality must ignore the rest of the message");
-        same.set_value(1, &other, None);
+        same.set_value(1, &other, None, &source);
         assert_ne!(same, results);
         let owned: Vec<_> = results.into_iter().collect();
         assert_eq!(owned[2], Ok(Some(Value { value: Bytes::from("first"), version: 7, ttl: None })));

@@ -3,7 +3,7 @@
 use crate::call::keys::Keys;
 use crate::call::multi_get::{ValueRef, value_ref_at};
 use crate::call::queued_key::QueuedKey;
-use crate::call::{CallId, Commit, Completion, WriteAck};
+use crate::call::{CallId, Commit, Completion, ReadSource, WriteAck};
 use crate::diagnosis::Diagnosis;
 use crate::error::{Cause, Error, Failure};
 use crate::slab::Slab;
@@ -11,7 +11,7 @@ use bytes::Bytes;
 use ringkv_wire::command::{decode_results, step_count};
 use ringkv_wire::entry::Operation;
 use ringkv_wire::ids::{KeyspaceId, NodeId, ShardId, StoreId};
-use ringkv_wire::msg::client::WriteResult;
+use ringkv_wire::msg::client::{ReadLevel, WriteResult};
 use ringkv_wire::status::{Outcome, Status};
 use smallvec::{SmallVec, smallvec};
 use std::collections::BTreeMap;
@@ -83,7 +83,7 @@ pub(crate) struct CallTimes {
 #[derive(Debug)]
 pub(crate) enum Payload {
     /// The keys of a read.
-    Read(KeyspaceId, Keys),
+    Read(KeyspaceId, Keys, ReadLevel),
     /// The operations of a write. A single operation is stored inline.
     Write(SmallVec<[Operation; 1]>),
     /// A query, or a map, stats or status call. It is tracked as if it had one key.
@@ -115,6 +115,7 @@ pub(crate) struct PendingRead<'c> {
     pub progress: &'c mut KeyProgress,
     pub keyspace: KeyspaceId,
     pub key: &'c [u8],
+    pub level: ReadLevel,
 }
 
 /// A view of a write that has no result yet.
@@ -172,7 +173,7 @@ impl CallTable {
         cause: Cause,
     ) -> CallId {
         let keys = match &payload {
-            Payload::Read(_, keys) => keys.len(),
+            Payload::Read(_, keys, _) => keys.len(),
             Payload::Write(ops) => ops.len(),
             Payload::Other => 1,
         };
@@ -235,7 +236,7 @@ impl CallTable {
     /// Returns the keyspace of a key whose call is pending.
     pub fn keyspace(&self, call: CallId, at: u32) -> Option<KeyspaceId> {
         match &self.table.get(call.0)?.payload {
-            Payload::Read(keyspace, _) => Some(*keyspace),
+            Payload::Read(keyspace, ..) => Some(*keyspace),
             Payload::Write(ops) => ops.get(at as usize).map(|op| op.keyspace),
             Payload::Other => None,
         }
@@ -245,16 +246,16 @@ impl CallTable {
     #[inline]
     pub fn pending_read(&mut self, call: CallId, at: u32) -> Option<PendingRead<'_>> {
         let CallState { times, payload, progress, .. } = self.table.get_mut(call.0)?;
-        let Payload::Read(keyspace, keys) = payload else { return None };
+        let Payload::Read(keyspace, keys, level) = payload else { return None };
         let (progress, key) = (progress.get_mut(at as usize)?.as_mut()?, keys.get(at as usize)?);
-        Some(PendingRead { times: *times, progress, keyspace: *keyspace, key })
+        Some(PendingRead { times: *times, progress, keyspace: *keyspace, key, level: *level })
     }
 
     /// Iterates over the keys of a read and their progress. Valid only while none of the keys has a result.
     pub fn pending_reads(&mut self, call: CallId) -> impl Iterator<Item = (&[u8], &mut KeyProgress)> {
         let state = self.table.get_mut(call.0);
         let reads = state.and_then(|CallState { payload, progress, .. }| match payload {
-            Payload::Read(_, keys) => Some(keys.iter().zip(progress.iter_mut().flatten())),
+            Payload::Read(_, keys, _) => Some(keys.iter().zip(progress.iter_mut().flatten())),
             Payload::Write(_) | Payload::Other => None,
         });
         reads.into_iter().flatten()
@@ -262,14 +263,21 @@ impl CallTable {
 
     /// Completes a read key with the value at `offset` in `message`. `None` means that the key is absent.
     #[inline]
-    pub fn complete_read(&mut self, call: CallId, at: u32, message: &Bytes, offset: Option<usize>) {
+    pub fn complete_read(
+        &mut self,
+        call: CallId,
+        at: u32,
+        message: &Bytes,
+        offset: Option<usize>,
+        source: &ReadSource,
+    ) {
         let mut exceeds_limit = false;
         self.complete_key(call, at, |results| match results {
             Completion::Get(result) => {
                 *result = Ok(offset.and_then(|at| value_ref_at(message, at)).map(ValueRef::to_value))
             }
             Completion::GetMany(values) => {
-                values.set_value(at, message, offset);
+                values.set_value(at, message, offset, source);
                 exceeds_limit = values.exceeds_limit();
             }
             _ => {}

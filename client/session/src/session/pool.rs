@@ -13,6 +13,7 @@
 use super::Session;
 use super::discovery::Refresh;
 use super::requests::Request;
+use crate::call::queued_key::Lane;
 use crate::conns::{Conn, ConnKey, ConnState};
 use crate::diagnosis::Endpoint;
 use crate::error::{Cause, ConnectionError};
@@ -107,8 +108,8 @@ impl Session {
     /// Chooses the connection for the next read or write request of shard `s`, and grows the pool if it is saturated.
     ///
     /// Returns `None` if the shard's writes must first finish on their previous connection.
-    pub(super) fn pick_from_pool(&mut self, now: Now, s: usize, write: bool, primary: ConnKey) -> Option<ConnKey> {
-        let store = self.shards[s].target;
+    pub(super) fn pick_from_pool(&mut self, now: Now, s: usize, lane: Lane, primary: ConnKey) -> Option<ConnKey> {
+        let (store, write) = (self.shards[s].target_of(lane), lane == Lane::Write);
         if self.is_saturated(store, self.conns.open_to(store)) {
             self.grow_pool(now, store);
         }

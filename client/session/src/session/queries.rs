@@ -1,23 +1,25 @@
-//! Queries: sends a scan page or a watch poll to its shard's leader, and retries it.
+//! Queries: sends a scan page or a watch poll to its shard, and retries it.
 //!
 //! Queries are not batched. They share the shard's presumed leader with its reads and writes, but each query has its
 //! own backoff, and they have their own window on each connection. A watch poll spends its time waiting in the
 //! store, so it counts in no window. The store limits the number of polls that it holds.
+//! A scan page that a follower may serve goes to the same replica as the shard's reads of that level.
 
 use super::Session;
 use super::discovery::Refresh;
 use super::replies::ReplyMeta;
 use super::requests::{Request, RequestKind};
 use super::routing::unknown_keyspace;
+use crate::call::queued_key::Lane;
 use crate::call::table::{CallTimes, Payload};
 use crate::call::{CallId, Completion, KEY_OVERHEAD_BYTES};
 use crate::error::{Cause, Error};
 use crate::retry::{RetryDecision, backoff_ns, retry_decision};
 use bytes::Bytes;
 use ringkv_wire::frame::Kind;
-use ringkv_wire::ids::Now;
+use ringkv_wire::ids::{Now, StoreId};
 use ringkv_wire::msg::client::ReadLevel;
-use ringkv_wire::msg::query::{Query, QueryReply, QueryRequest};
+use ringkv_wire::msg::query::{Query, QueryKind, QueryReply, QueryRequest};
 use ringkv_wire::status::Status;
 
 /// Maximum number of queries in flight per connection. With the parts of reads, it stays below a store's limit.
@@ -69,6 +71,8 @@ impl Session {
         let (results, bytes) = (Completion::Query(Err(Error::PLACEHOLDER)), query.payload.len() + KEY_OVERHEAD_BYTES);
         let call = self.calls.open(Payload::Other, results, bytes, times, self.initial_cause());
         self.calls.progress(call, 0).into_iter().for_each(|progress| progress.shard = query.shard);
+        let level =
+            if query.kind == QueryKind::Watch && level.allows_stale() { ReadLevel::Linearizable } else { level };
         let pending = PendingQuery { call, query, level, deadline_ns: times.deadline_ns, failures: 0, ready_ns: 0 };
         match self.check_capacity(bytes) {
             Ok(()) => self.queries.waiting.push(pending),
@@ -97,29 +101,36 @@ impl Session {
             self.record_attempt(call, 0, Cause::Replied(Status::Moved), false);
             return self.calls.fail_with(call, 0, Error::Rejected);
         };
+        let lane = Lane::of_read(pending.level);
+        let ready_ns = if lane.is_stale() { ready_ns.max(self.shards[s].key_queue(lane).ready_ns) } else { ready_ns };
         if ready_ns > now.boot_ns {
             return self.queries.wait(pending, ready_ns);
         }
-        let Some(key) = self.pick_connection(now, s) else {
+        let primary = if lane.is_stale() { self.pick_replica(now, s, lane) } else { self.pick_connection(now, s) };
+        let Some(key) = primary else {
             return self.queries.wait(pending, now.boot_ns + RECONNECT_CHECK_NS);
         };
         if self.conns.table.get(&key).is_none_or(|conn| conn.queries >= CONN_WINDOW && pending.wait_ms() == 0) {
             return self.queries.wait(pending, u64::MAX);
         }
+        if lane.is_stale() {
+            self.shards[s].stale_reads(lane).on_sent();
+        }
         let shard = &self.shards[s];
-        let attempt = self.calls.progress(call, 0).map_or(0, |progress| progress.begin_attempt(shard.target));
+        let attempt = self.calls.progress(call, 0).map_or(0, |progress| progress.begin_attempt(shard.target_of(lane)));
         self.stats.retries += u64::from(attempt > 0);
         let header = shard.header(self.map.epoch(), self.config.remaining_ms(now, pending.deadline_ns), attempt);
         let mut body = Vec::new();
-        QueryRequest { header, level: pending.level, query: pending.query.clone() }.encode(&mut body);
+        QueryRequest { header, level: pending.level, min_index: shard.seen_index, query: pending.query.clone() }
+            .encode(&mut body);
         self.send_request(now, Request::new(key, now, RequestKind::Query(s, Box::new(pending))), Kind::Query, &body);
     }
 
     /// Completes, fails or retries the query of request `id`.
     pub(super) fn on_query_reply(&mut self, now: Now, id: u64, meta: &ReplyMeta, payload: Bytes) {
         let Some(RequestKind::Query(s, pending)) = self.finish_request(id).map(|request| request.kind) else { return };
-        let (call, header) = (pending.call, meta.header);
-        self.apply_reply_header(now, s, meta);
+        let (call, header, lane) = (pending.call, meta.header, Lane::of_read(pending.level));
+        self.apply_reply_header(now, s, lane, meta);
         if header.status == Status::Ok {
             return self.calls.complete(call, Completion::Query(Ok(Box::new(QueryReply { header, payload }))));
         }
@@ -128,6 +139,11 @@ impl Session {
         let exhausted = header.status == Status::Unreadable && pending.failures + 1 >= UNREADABLE_ATTEMPTS;
         if exhausted || decision == RetryDecision::GiveUp {
             return self.calls.fail_with(call, 0, Error::Rejected);
+        }
+        if lane.is_stale() {
+            self.on_stale_read_refused(now, s, lane, decision, meta);
+            // The lane has its own backoff, for the case that all replicas refuse.
+            return self.retry_query(now, *pending, true);
         }
         let mut has_hint = false;
         if decision >= RetryDecision::RefreshMap {
@@ -146,10 +162,19 @@ impl Session {
     }
 
     /// Retries a query whose request timed out or lost its connection, at the shard's next replica.
-    pub(super) fn fail_query(&mut self, now: Now, s: usize, pending: PendingQuery, sent_ns: u64, cause: Cause) {
+    pub(super) fn fail_query(
+        &mut self,
+        now: Now,
+        s: usize,
+        pending: PendingQuery,
+        (sent_ns, store): (u64, StoreId),
+        cause: Cause,
+    ) {
         self.record_attempt(pending.call, 0, cause, false);
-        let shard = &mut self.shards[s];
-        if sent_ns >= shard.changed_ns {
+        let (shard, lane) = (&mut self.shards[s], Lane::of_read(pending.level));
+        if lane.is_stale() {
+            shard.stale_reads(lane).avoid(now, store);
+        } else if sent_ns >= shard.changed_ns {
             (shard.changed_ns, shard.target) = (now.boot_ns, shard.next_replica(shard.target));
         }
         self.retry_query(now, pending, false);

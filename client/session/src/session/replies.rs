@@ -3,8 +3,8 @@
 use super::Session;
 use super::discovery::Refresh;
 use super::requests::{Request, RequestKind};
-use crate::call::queued_key::{QueuedKey, ShardBatch};
-use crate::call::{CallId, Completion};
+use crate::call::queued_key::{Lane, QueuedKey, ShardBatch};
+use crate::call::{CallId, Completion, ReadSource};
 use crate::conns::ConnKey;
 use crate::error::{Cause, Error};
 use crate::retry::{RetryDecision, backoff_ns, retry_decision};
@@ -14,7 +14,7 @@ use ringkv_wire::command::Abort;
 use ringkv_wire::frame::{Kind, Message};
 use ringkv_wire::ids::{Now, StoreId};
 use ringkv_wire::msg::client::{
-    ReadResults, ReadStatus, StatusHeader, WriteResult, decode_read_reply, decode_write_reply,
+    ReadBasis, ReadResults, ReadStatus, StatusHeader, WriteResult, decode_read_reply, decode_write_reply,
 };
 use ringkv_wire::msg::node;
 use ringkv_wire::msg::query::QueryReply;
@@ -116,10 +116,10 @@ impl Session {
 
     fn on_write_reply(&mut self, now: Now, id: u64, meta: ReplyMeta, results: &[WriteResult]) {
         let Some(RequestKind::Write(part)) = self.finish_request(id).map(|request| request.kind) else { return };
-        let ShardBatch { shard: s, items, queued_ns } = part;
+        let ShardBatch { shard: s, lane, items, queued_ns } = part;
         self.calls.prefetch(&items);
         self.record_latency(now, &meta, items.len(), queued_ns);
-        self.apply_reply_header(now, s, &meta);
+        self.apply_reply_header(now, s, lane, &meta);
         let (mut retries, mut worst) = (Vec::new(), None);
         let request_result = WriteResult::new(meta.header.status, 0);
         for (at, item) in items.into_iter().enumerate() {
@@ -215,7 +215,7 @@ impl Session {
         check_count(header, results, parts[at].items.len())?;
         let part = parts.remove(at).ok_or_else(unknown_shard)?;
         let last = parts.is_empty();
-        self.shards[part.shard].reads.in_flight -= 1;
+        self.shards[part.shard].key_queue(part.lane).in_flight -= 1;
         if let Some(conn) = self.conns.table.get_mut(conn) {
             conn.reads.on_finished(id, part.items.len());
         }
@@ -227,18 +227,21 @@ impl Session {
 
     /// Completes, fails or requeues each key in one shard's part of a read.
     fn on_read_reply(&mut self, now: Now, part: ShardBatch, meta: &ReplyMeta, results: &ReadResults) {
-        let ShardBatch { shard: s, items, queued_ns } = part;
+        let ShardBatch { shard: s, lane, items, queued_ns } = part;
         self.calls.prefetch(&items);
         self.record_latency(now, meta, items.len(), queued_ns);
-        self.apply_reply_header(now, s, meta);
+        self.apply_reply_header(now, s, lane, meta);
+        let source = ReadSource { store: meta.from.unwrap_or_default(), staleness: meta.header.basis.staleness() };
         let (mut retries, mut worst) = (Vec::new(), None);
-        let has_results = results.retry_count() < results.len();
+        // A follower also answers `Retry` for a key that may have expired, and only the leader can decide that.
+        let needs_leader = lane == Lane::Bounded && matches!(meta.header.basis, ReadBasis::Proof { .. });
+        let has_results = results.retry_count() < results.len() && !needs_leader;
         let mut offsets = results.offsets();
         for item in items {
             let status = match offsets.next() {
                 Some((status @ (ReadStatus::Found | ReadStatus::Absent), offset)) => {
                     let offset = (status == ReadStatus::Found).then_some(offset);
-                    self.calls.complete_read(item.call, item.index, results.reply(), offset);
+                    self.calls.complete_read(item.call, item.index, results.reply(), offset, &source);
                     continue;
                 }
                 // The reply was full. The read made progress, so request the remaining keys without a backoff.
@@ -283,11 +286,20 @@ impl Session {
         }
     }
 
-    /// Updates the session from a reply header: the map epoch, the shard's log time and its current leader.
-    pub(super) fn apply_reply_header(&mut self, now: Now, s: usize, meta: &ReplyMeta) {
+    /// Updates the session from a reply header: the map epoch, and the shard's index, log time and current leader.
+    pub(super) fn apply_reply_header(&mut self, now: Now, s: usize, lane: Lane, meta: &ReplyMeta) {
         self.stats.redirects += u64::from(meta.header.status == Status::NotLeader);
         self.map.observe_epoch(meta.header.epoch, meta.conn);
         let shard = &mut self.shards[s];
+        if meta.header.status == Status::Ok {
+            shard.seen_index = shard.seen_index.max(meta.header.index);
+        }
+        if lane.is_stale() {
+            if meta.header.status == Status::Ok {
+                shard.stale_reads(lane).on_success();
+            }
+            return;
+        }
         // Only the leader's log time is current. A follower reports the time of its last entry, which may be old.
         if !matches!(meta.header.status, Status::NotLeader | Status::Moved | Status::UnknownKeyspace) {
             shard.clock.observe(meta.header.log_time_ms, now);
@@ -310,8 +322,11 @@ impl Session {
         if items.is_empty() {
             return;
         }
-        let writes = items[0].is_write();
+        let lane = items[0].lane;
         self.requeue(s, items);
+        if lane.is_stale() {
+            return worst.into_iter().for_each(|decision| self.on_stale_read_refused(now, s, lane, decision, meta));
+        }
         // Ignore a request that predates the shard's last change of target or backoff: that change already covers it.
         let Some(decision) = worst.filter(|_| meta.sent_ns >= self.shards[s].changed_ns) else { return };
         let named = meta.header.leader.filter(|&l| Some(l) != meta.from);
@@ -340,7 +355,7 @@ impl Session {
             // Delay only this kind of request: a store whose disk or memtables are full still serves reads.
             RetryDecision::Backoff | RetryDecision::NewIdentity | RetryDecision::GiveUp => {
                 let ready_ns = self.next_retry_ns(now, s);
-                self.shards[s].key_queue(writes).ready_ns = ready_ns;
+                self.shards[s].key_queue(lane).ready_ns = ready_ns;
                 return;
             }
         }
@@ -365,25 +380,29 @@ impl Session {
                 self.status_calls.push((store, call));
                 return;
             }
-            RequestKind::Query(s, pending) => self.fail_query(now, s, *pending, request.sent_ns, cause),
-            RequestKind::Write(part) => self.fail_part(now, part, request.sent_ns, cause),
+            RequestKind::Query(s, pending) => {
+                self.fail_query(now, s, *pending, (request.sent_ns, request.store), cause)
+            }
+            RequestKind::Write(part) => self.fail_part(now, part, (request.sent_ns, request.store), cause),
             RequestKind::Read(parts) => {
-                parts.into_iter().for_each(|part| self.fail_part(now, part, request.sent_ns, cause))
+                parts.into_iter().for_each(|part| self.fail_part(now, part, (request.sent_ns, request.store), cause))
             }
         }
         self.stats.lost += 1;
     }
 
     /// Requeues one shard's keys of a lost request, and moves the shard to its next replica after a backoff.
-    fn fail_part(&mut self, now: Now, part: ShardBatch, sent_ns: u64, cause: Cause) {
-        let ShardBatch { shard: s, mut items, .. } = part;
+    fn fail_part(&mut self, now: Now, part: ShardBatch, (sent_ns, store): (u64, StoreId), cause: Cause) {
+        let ShardBatch { shard: s, lane, mut items, .. } = part;
         for item in &mut items {
             item.maybe_applied = item.is_write();
             self.record_attempt(item.call, item.index, cause, item.maybe_applied);
         }
         self.requeue(s, items);
         let shard = &mut self.shards[s];
-        if sent_ns >= shard.changed_ns {
+        if lane.is_stale() {
+            shard.stale_reads(lane).avoid(now, store);
+        } else if sent_ns >= shard.changed_ns {
             shard.changed_ns = now.boot_ns;
             shard.target = shard.next_replica(shard.target);
             self.shards[s].ready_ns = self.next_retry_ns(now, s);

@@ -1,13 +1,14 @@
 //! Request building: batching the queued keys of each shard into requests.
 //!
-//! Each shard has a read queue and a write queue. A write request covers one shard, because it becomes one Raft log
+//! Each shard has one queue per [`Lane`]. A write request covers one shard, because it becomes one Raft log
 //! entry. A read request covers one store and has one part per shard. Per-shard and per-connection windows limit the
 //! requests in flight, and keys accumulate in the queues while a window is full.
 
 use super::Session;
 use super::queries::PendingQuery;
+use super::stale_reads::{Preference, StaleReads};
 use crate::call::CallId;
-use crate::call::queued_key::{QueuedKey, ShardBatch};
+use crate::call::queued_key::{Lane, QueuedKey, ShardBatch};
 use crate::call::table::PendingWrite;
 use crate::coalesce::Coalescer;
 use crate::conns::{Conn, ConnKey, ConnState, ReadBatch};
@@ -22,7 +23,7 @@ use ringkv_wire::msg::client::{ReadPartWriter, RequestHeader, WriteRequest};
 use ringkv_wire::prefetch::prefetch;
 use std::collections::VecDeque;
 
-/// Maximum number of requests in flight per shard, counted separately for reads and writes.
+/// Maximum number of requests in flight per shard, counted separately for each lane.
 const SHARD_WINDOW: usize = 4;
 /// A shard sends no further write request while this many bytes are in flight. Its leader would answer `Busy`, and the
 /// request would have to be uploaded again.
@@ -46,6 +47,11 @@ pub(crate) struct KeyQueue {
 }
 
 impl KeyQueue {
+    /// Returns the time at which the backoff of the queued keys ends, or `u64::MAX` if there is none.
+    fn due_ns(&self) -> u64 {
+        if self.ready_ns > 0 && !self.queue.is_empty() { self.ready_ns } else { u64::MAX }
+    }
+
     /// Frees the buffer of an empty queue that grew large during a burst.
     fn shrink(&mut self) {
         if self.queue.is_empty() && self.queue.capacity() > QUEUE_RETAINED_CAPACITY {
@@ -65,6 +71,12 @@ pub(crate) struct ShardState {
     pub target: StoreId,
     pub reads: KeyQueue,
     pub writes: KeyQueue,
+    /// The queues of bounded reads and of reads of any age. The shard's target and backoff do not apply to them.
+    pub stale: [StaleReads; 2],
+    /// The replicas, each with its suitability for stale reads.
+    pub ranked_replicas: Vec<(Preference, StoreId)>,
+    /// The highest applied index in any reply. A bounded read must not return an older state.
+    pub seen_index: u64,
     /// The connection assigned to the shard's writes.
     pub writes_conn: Option<ConnKey>,
     pub sequences: Sequences,
@@ -95,6 +107,9 @@ impl ShardState {
             target: StoreId::default(),
             reads: KeyQueue::default(),
             writes: KeyQueue::default(),
+            stale: Default::default(),
+            ranked_replicas: Vec::new(),
+            seen_index: 0,
             writes_conn: None,
             sequences: Sequences::new(),
             clock: LogClock::default(),
@@ -115,20 +130,39 @@ impl ShardState {
         }
     }
 
-    pub fn key_queue(&mut self, write: bool) -> &mut KeyQueue {
-        if write { &mut self.writes } else { &mut self.reads }
+    pub fn key_queue(&mut self, lane: Lane) -> &mut KeyQueue {
+        match lane {
+            Lane::Write => &mut self.writes,
+            Lane::Linearizable => &mut self.reads,
+            Lane::Bounded | Lane::Any => &mut self.stale_reads(lane).keys,
+        }
+    }
+
+    /// Returns the state of a lane that followers may serve.
+    pub fn stale_reads(&mut self, lane: Lane) -> &mut StaleReads {
+        &mut self.stale[usize::from(lane == Lane::Any)]
+    }
+
+    /// Returns the store to which the lane's requests go.
+    pub fn target_of(&self, lane: Lane) -> StoreId {
+        if lane.is_stale() { self.stale[usize::from(lane == Lane::Any)].target } else { self.target }
+    }
+
+    pub fn queued_keys(&self) -> usize {
+        self.reads.queue.len()
+            + self.writes.queue.len()
+            + self.stale[0].keys.queue.len()
+            + self.stale[1].keys.queue.len()
     }
 
     /// Returns the time at which a backoff ends and queued keys may be sent, or `u64::MAX` if there is no backoff.
     pub fn due_ns(&self) -> u64 {
-        let queues = [&self.reads, &self.writes]
-            .into_iter()
-            .filter(|key_queue| !key_queue.queue.is_empty() && key_queue.ready_ns > 0);
-        let retry = (self.retry_ns > 0).then_some(self.retry_ns);
-        match self.ready_ns {
-            0 => queues.map(|key_queue| key_queue.ready_ns).chain(retry).min().unwrap_or(u64::MAX),
+        let retry_ns = if self.retry_ns > 0 { self.retry_ns } else { u64::MAX };
+        let leader_ns = match self.ready_ns {
+            0 => self.reads.due_ns().min(self.writes.due_ns()).min(retry_ns),
             ready_ns => ready_ns,
-        }
+        };
+        leader_ns.min(self.stale[0].keys.due_ns()).min(self.stale[1].keys.due_ns())
     }
 
     /// Builds a request header for this shard.
@@ -147,6 +181,8 @@ impl ShardState {
 #[derive(Debug)]
 pub(crate) struct Request {
     pub conn: ConnKey,
+    /// The store at the other end of `conn`, if it is known.
+    pub store: StoreId,
     pub sent_ns: u64,
     deadline_ns: u64,
     bytes: usize,
@@ -190,7 +226,7 @@ impl RequestKind {
 
 impl Request {
     pub fn new(conn: ConnKey, now: Now, kind: RequestKind) -> Request {
-        Request { conn, sent_ns: now.boot_ns, deadline_ns: 0, bytes: 0, kind }
+        Request { conn, store: StoreId::default(), sent_ns: now.boot_ns, deadline_ns: 0, bytes: 0, kind }
     }
 }
 
@@ -220,18 +256,19 @@ impl Session {
             }
             if self.shards[s].ready_ns <= now.boot_ns {
                 self.shards[s].ready_ns = 0;
-                for write in [true, false] {
-                    let key_queue = self.shards[s].key_queue(write);
-                    if key_queue.ready_ns <= now.boot_ns {
-                        key_queue.ready_ns = 0;
-                        while self.send_one(now, s, write) {
-                            any = true;
-                        }
+            }
+            let is_leader_ready = self.shards[s].ready_ns == 0;
+            for lane in Lane::ALL.into_iter().filter(|lane| is_leader_ready || lane.is_stale()) {
+                let key_queue = self.shards[s].key_queue(lane);
+                if key_queue.ready_ns <= now.boot_ns {
+                    key_queue.ready_ns = 0;
+                    while !self.shards[s].key_queue(lane).queue.is_empty() && self.send_one(now, s, lane) {
+                        any = true;
                     }
                 }
             }
             let shard = &mut self.shards[s];
-            shard.active = !shard.reads.queue.is_empty() || !shard.writes.queue.is_empty();
+            shard.active = shard.queued_keys() > 0;
             shard.active
         });
         // Keep the shards that became active during the loop.
@@ -240,17 +277,22 @@ impl Session {
         any
     }
 
-    /// Takes one batch from the read or write queue of shard `s`. Writes are sent in their own request, and reads join
-    /// the read request for the shard's store. Returns false if the queue is empty or must wait.
-    fn send_one(&mut self, now: Now, s: usize, write: bool) -> bool {
-        let key_queue = self.shards[s].key_queue(write);
-        let queued = key_queue.queue.len();
-        if queued == 0 || key_queue.in_flight >= SHARD_WINDOW || key_queue.in_flight_bytes > SHARD_WINDOW_BYTES {
+    /// Takes one batch from a nonempty queue of shard `s`. Writes are sent in their own request, and reads join the
+    /// read request for the lane's store. Returns false if the queue must wait.
+    fn send_one(&mut self, now: Now, s: usize, lane: Lane) -> bool {
+        let key_queue = self.shards[s].key_queue(lane);
+        let (queued, write) = (key_queue.queue.len(), lane == Lane::Write);
+        if key_queue.in_flight >= SHARD_WINDOW || key_queue.in_flight_bytes > SHARD_WINDOW_BYTES {
             return false;
         }
-        let Some(key) = self.pick_connection(now, s).and_then(|first| self.pick_from_pool(now, s, write, first)) else {
-            return false;
-        };
+        let primary = if lane.is_stale() { self.pick_replica(now, s, lane) } else { self.pick_connection(now, s) };
+        let Some(key) = primary.and_then(|primary| self.pick_from_pool(now, s, lane, primary)) else { return false };
+        // Another lane of the shard may have a part in the request already, which must then leave first.
+        let has_other_lanes = lane.is_stale() || self.shards[s].stale.iter().any(|reads| reads.keys.in_flight > 0);
+        let has_part = |conn: &Conn| conn.read_batch.parts.iter().any(|part| part.shard == s);
+        if !write && has_other_lanes && self.conns.table.get(&key).is_some_and(has_part) {
+            self.send_read(now, key);
+        }
         let window = self.config.window_requests;
         let Some(conn) = self.conns.table.get(&key) else { return false };
         // Reads that join a request being assembled need no window slot and no coalescing delay.
@@ -266,7 +308,7 @@ impl Session {
         if write {
             self.send_write(now, s, key);
         } else {
-            self.batch_reads(now, s, key);
+            self.batch_reads(now, s, lane, key);
         }
         true
     }
@@ -288,18 +330,18 @@ impl Session {
         Operations::encode_from_iter(self.config.client, shard.sequences.first_open_seq(), ops.into_iter(), &mut body);
         shard.writes.in_flight += 1;
         shard.writes_conn = Some(key);
-        let part = ShardBatch { shard: s, items, queued_ns };
+        let part = ShardBatch { shard: s, lane: Lane::Write, items, queued_ns };
         self.send_request(now, Request::new(key, now, RequestKind::Write(part)), Kind::Write, &body);
         self.scratch = body;
     }
 
     /// Moves queued reads of shard `s` into the read request that connection `key` is assembling, and marks them as in
     /// flight. All keys of a part have the same read level.
-    fn batch_reads(&mut self, now: Now, s: usize, key: ConnKey) {
+    fn batch_reads(&mut self, now: Now, s: usize, lane: Lane, key: ConnKey) {
         let epoch = self.map.epoch();
         let Some(conn) = self.conns.table.get_mut(&key) else { return };
         let (shard, batch) = (&mut self.shards[s], &mut conn.read_batch);
-        let (target, queue) = (shard.target, &mut shard.reads.queue);
+        let (target, queue) = (shard.target_of(lane), &mut shard.key_queue(lane).queue);
         let max_keys = limits::OPERATIONS_MAX - batch.keys;
         self.calls.prefetch(queue.iter().take(max_keys));
         let mut items: Vec<QueuedKey> = Vec::with_capacity(queue.len().min(max_keys));
@@ -307,13 +349,14 @@ impl Session {
         let mut part = ReadPartWriter::begin(&mut batch.body);
         while let Some(mut item) = queue.pop_front() {
             let Some(read) = self.calls.pending_read(item.call, item.index) else { continue };
-            let fits =
-                items.len() < max_keys && item.level == level && part.bytes() + read.key.len() <= REQUEST_BYTES_MAX;
+            let fits = items.len() < max_keys
+                && Some(read.level) == level
+                && part.bytes() + read.key.len() <= REQUEST_BYTES_MAX;
             if !fits && !items.is_empty() {
                 queue.push_front(item);
                 break;
             }
-            level = item.level;
+            level = Some(read.level);
             latest_ns = read.times.deadline_ns.max(latest_ns);
             queued_ns += now.boot_ns - read.times.start_ns;
             item.attempts = read.progress.begin_attempt(target);
@@ -322,9 +365,10 @@ impl Session {
             part.add(read.keyspace, read.key);
             items.push(item);
         }
-        shard.reads.shrink();
+        shard.key_queue(lane).shrink();
         let keys = items.len();
-        part.end(&shard.header(epoch, self.config.remaining_ms(now, latest_ns), attempt), level.unwrap_or_default());
+        let header = shard.header(epoch, self.config.remaining_ms(now, latest_ns), attempt);
+        part.end(&header, level.unwrap_or_default(), shard.seen_index);
         if keys == 0 {
             return;
         }
@@ -332,13 +376,16 @@ impl Session {
             self.read_batch_conns.push(key);
         }
         batch.keys += keys;
-        batch.parts.push_back(ShardBatch { shard: s, items, queued_ns });
-        shard.reads.in_flight += 1;
+        batch.parts.push_back(ShardBatch { shard: s, lane, items, queued_ns });
+        shard.key_queue(lane).in_flight += 1;
+        if lane.is_stale() {
+            shard.stale_reads(lane).on_sent();
+        }
         // Send now if the request is full or the shard has more keys. A request may hold only one part per shard,
         // because a reply identifies its part by the shard ID.
         if batch.keys == limits::OPERATIONS_MAX
             || batch.body.len() >= REQUEST_BYTES_MAX
-            || !shard.reads.queue.is_empty()
+            || !shard.key_queue(lane).queue.is_empty()
         {
             self.send_read(now, key);
         }
@@ -395,6 +442,7 @@ impl Session {
     /// Encodes a request into its connection's output buffer, records it as in flight, and starts its attempt timeout.
     pub(super) fn send_request(&mut self, now: Now, mut request: Request, kind: Kind, body: &[u8]) {
         let Some(conn) = self.conns.table.get_mut(&request.conn) else { return };
+        request.store = conn.store.unwrap_or_default();
         if let Some(in_flight) = request.kind.window(conn) {
             *in_flight += 1;
             request.bytes = body.len();
@@ -434,7 +482,9 @@ impl Session {
                 writes.in_flight -= 1;
                 writes.in_flight_bytes -= request.bytes;
             }
-            RequestKind::Read(parts) => parts.iter().for_each(|part| self.shards[part.shard].reads.in_flight -= 1),
+            RequestKind::Read(parts) => {
+                parts.iter().for_each(|part| self.shards[part.shard].key_queue(part.lane).in_flight -= 1)
+            }
             RequestKind::Query(..) | RequestKind::Map | RequestKind::Status(..) => {}
         }
         Some(request)
@@ -482,7 +532,8 @@ impl Session {
         self.map_calls.retain(|waiting| calls.progress(waiting.call, 0).is_some());
         for &s in &self.active_shards {
             let shard = &mut self.shards[s];
-            for key_queue in [&mut shard.reads, &mut shard.writes] {
+            let stale = shard.stale.iter_mut().map(|reads| &mut reads.keys);
+            for key_queue in [&mut shard.reads, &mut shard.writes].into_iter().chain(stale) {
                 key_queue.queue.retain(|item| {
                     let pending = calls.progress(item.call, item.index).is_some();
                     if !pending {

@@ -2,10 +2,11 @@
 
 use super::discovery::{MapState, Refresh};
 use super::requests::ShardState;
+use super::stale_reads::rank_replicas;
 use super::writes::check_routing;
 use super::{Session, check_key};
 use crate::call::CallId;
-use crate::call::queued_key::QueuedKey;
+use crate::call::queued_key::{Lane, QueuedKey};
 use crate::error::{Cause, Error};
 use ringkv_wire::ids::{KeyspaceId, StoreId};
 use ringkv_wire::msg::client::ReadLevel;
@@ -27,6 +28,11 @@ impl Session {
         if !replicas.contains(&shard.target) {
             shard.target = replicas.first().copied().unwrap_or_default();
         }
+        let ranked = rank_replicas(map, info, &self.config.rack);
+        if ranked != shard.ranked_replicas {
+            shard.ranked_replicas = ranked;
+            shard.stale.iter_mut().for_each(|reads| reads.end_turn());
+        }
         // The shard may be waiting to dial a store that it no longer needs, or that has a new address.
         (shard.replicas, shard.ready_ns) = (replicas, 0);
         s
@@ -35,8 +41,8 @@ impl Session {
     /// Passes all queued keys through [`Session::requeue`], after a keyspace was dropped or the client ID has changed.
     pub(super) fn requeue_all(&mut self) {
         for s in self.active_shards.clone() {
-            for write in [true, false] {
-                let queue = std::mem::take(&mut self.shards[s].key_queue(write).queue);
+            for lane in Lane::ALL {
+                let queue = std::mem::take(&mut self.shards[s].key_queue(lane).queue);
                 self.requeue(s, queue.into());
             }
         }
@@ -46,9 +52,9 @@ impl Session {
     pub(super) fn reroute_removed_shards(&mut self) {
         let live: std::collections::BTreeSet<usize> = self.shard_slots.iter().copied().collect();
         for s in (0..self.shards.len()).filter(|s| !live.contains(s)) {
-            self.shards[s].removed = true;
-            for write in [true, false] {
-                let queue = std::mem::take(&mut self.shards[s].key_queue(write).queue);
+            (self.shards[s].removed, self.shards[s].seen_index) = (true, 0);
+            for lane in Lane::ALL {
+                let queue = std::mem::take(&mut self.shards[s].key_queue(lane).queue);
                 queue.into_iter().for_each(|item| self.requeue(s, [item].into()));
             }
         }
@@ -73,7 +79,7 @@ impl Session {
             } else if let Some(&s) = self.finder.find(keyspace, key).and_then(|at| self.shard_slots.get(at)) {
                 let shard = &mut self.shards[s];
                 progress.shard = shard.id;
-                shard.reads.queue.push_back(item);
+                shard.key_queue(item.lane).queue.push_back(item);
                 shard.mark_active(s, &mut self.active_shards);
             } else {
                 rejected.push((at, unknown_keyspace(&mut self.map, keyspace)));
@@ -106,7 +112,7 @@ impl Session {
                 progress.cause = Cause::NotSent;
             }
         }
-        shard.key_queue(item.is_write()).queue.push_back(item);
+        shard.key_queue(item.lane).queue.push_back(item);
         shard.mark_active(s, &mut self.active_shards);
     }
 
@@ -133,11 +139,13 @@ impl Session {
                 self.route(item);
                 continue;
             }
-            let queue = &mut shard.key_queue(item.is_write()).queue;
+            let queue = &mut shard.key_queue(item.lane).queue;
             // Sequence numbers must increase within a request (`wire/PROTOCOL.md` §4), so insert the key after the
             // requeued writes with lower numbers. A write without a number gets a higher one than all of them.
             let seq = if item.seq == 0 { u64::MAX } else { item.seq };
-            let position = queue.partition_point(|i| (1..seq).contains(&i.seq));
+            // A stale read goes to the back, so that it does not block reads with a larger bound during an outage.
+            let position =
+                if item.lane.is_stale() { queue.len() } else { queue.partition_point(|i| (1..seq).contains(&i.seq)) };
             queue.insert(position, item);
             shard.mark_active(s, &mut self.active_shards);
         }

@@ -240,7 +240,7 @@ impl World {
             shard: ShardId(0),
             generation: Generation(1),
             status,
-            level: 1,
+            basis: ReadBasis::Lease,
             leader: None,
             epoch: self.map.epoch,
             log_time_ms: self.now.wall_ms,

@@ -46,6 +46,13 @@ impl Raft {
         self.send(from, PeerBody::HeartbeatReply { round, follows, wall_ms: self.now.wall_ms }, out);
     }
 
+    /// A log that holds a committed entry also holds all earlier committed entries (Log Matching, Raft §5.3).
+    pub(super) fn on_committed(&mut self, index: u64, term: u64, out: &mut Effects) {
+        if self.role != Role::Leader && self.log.term_at(index) == Some(term) {
+            self.advance_commit(index, out);
+        }
+    }
+
     pub(super) fn on_append(&mut self, from: MemberId, term: u64, append: AppendRequest, out: &mut Effects) {
         if term < self.term {
             let hint = (self.log.last_index(), self.log.last_term());

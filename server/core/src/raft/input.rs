@@ -71,6 +71,14 @@ pub enum Input {
         /// Forces a ReadIndex round even if the lease is valid.
         read_index: bool,
     },
+    /// Reports that the entry at `index` is committed if it has `term`, as a read index reply or the WAL has shown.
+    /// The replica ignores this if it leads or if its log lacks that entry.
+    Committed {
+        /// Index of the entry.
+        index: u64,
+        /// Term of the entry.
+        term: u64,
+    },
     /// Reports that all writes up to and including `persist_seq` are durable.
     Persisted {
         /// A value of [`Effects::persist_seq`](crate::effects::Effects::persist_seq).

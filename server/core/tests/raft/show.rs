@@ -57,6 +57,7 @@ pub fn message(from: MemberId, to: MemberId, out: &Outgoing) -> String {
             format!("heartbeat r{round} {}", if *follows { "follows" } else { "does not follow" })
         }
         PeerBody::TimeoutNow => "timeout now".into(),
+        PeerBody::ReadIndex { .. } | PeerBody::ReadIndexReply { .. } => unreachable!("the store sends these"),
     };
     format!("{}->{} t{} {body}", node(from), node(to), out.term)
 }

@@ -5,6 +5,7 @@
 //!
 //! - `input` feeds events to Raft, and `effects` carries out Raft's output.
 //! - `write` proposes client writes, `apply` executes committed entries, and `read` makes reads linearizable.
+//! - `stale_read` serves reads on followers, and `commit_record` lets them do so after a restart.
 //! - `recover` builds a replica from its files, and `session_table` stores its sessions in the tree.
 //! - `change_logs` records the writes to watched keyspaces.
 //! - `retention` coordinates Raft log compaction with the WAL.
@@ -15,6 +16,7 @@
 pub(super) mod apply;
 mod balance;
 mod change_logs;
+mod commit_record;
 mod effects;
 mod input;
 mod membership;
@@ -26,6 +28,7 @@ pub(super) mod replica;
 mod retention;
 mod session_table;
 pub(super) mod snapshot;
+mod stale_read;
 mod write;
 
 #[cfg(test)]
@@ -43,11 +46,18 @@ pub(super) struct Consensus<D: Disk> {
     meta: MetaLeader,
     /// The last token issued.
     last_token: u64,
+    /// No held read must be refused before this time, boot ns.
+    hold_ends_ns: u64,
 }
 
 impl<D: Disk> Consensus<D> {
     pub(super) fn new() -> Consensus<D> {
-        Consensus { snapshots: SnapshotTransfers::default(), meta: MetaLeader::Inactive, last_token: 1 }
+        Consensus {
+            snapshots: SnapshotTransfers::default(),
+            meta: MetaLeader::Inactive,
+            last_token: 1,
+            hold_ends_ns: u64::MAX,
+        }
     }
 
     /// Returns a unique token that matches a proposal or a read with its outcome. It is never 0, which means "none".
@@ -56,9 +66,9 @@ impl<D: Disk> Consensus<D> {
         self.last_token
     }
 
-    /// Returns the time of the next snapshot retry or timeout, boot ns.
+    /// Returns the time of the next snapshot retry, or timeout of a snapshot or a held read, boot ns.
     pub(super) fn next_deadline_ns(&self) -> u64 {
-        self.snapshots.next_deadline_ns()
+        self.snapshots.next_deadline_ns().min(self.hold_ends_ns)
     }
 
     /// Handles a new link to `peer`.

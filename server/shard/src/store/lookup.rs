@@ -13,7 +13,7 @@ use ringkv_storage::tree::{Lookup, LookupKey, Value};
 use ringkv_wire::ids::{KeyspaceId, Now};
 use ringkv_wire::limits;
 use ringkv_wire::msg::client::{
-    RESULT_HEADER_BYTES, ReadKeys, ReadResult, RequestHeader, STATUS_HEADER_BYTES, StatusHeader, put_found,
+    RESULT_HEADER_BYTES, ReadBasis, ReadKeys, ReadResult, RequestHeader, STATUS_HEADER_BYTES, StatusHeader, put_found,
     put_read_result,
 };
 use ringkv_wire::msg::query::Query;
@@ -39,8 +39,8 @@ pub(super) struct PendingRead {
     pub(super) target: ReadTarget,
     /// The epoch of the client's map.
     pub(super) epoch: u64,
-    /// Whether the lease confirmed the read, instead of ReadIndex. The reply reports this.
-    pub(super) lease: bool,
+    /// The evidence for the read's freshness. The reply reports this.
+    pub(super) basis: ReadBasis,
     pub(super) on_expired: OnExpired,
 }
 
@@ -55,15 +55,15 @@ pub(super) enum ReadTarget {
 pub(super) enum OnExpired {
     /// Pass the read to [`Store::await_expiry`].
     Await,
-    /// Return the key. The read has waited once, so the key had not expired when the read arrived.
+    /// Return the key. The read accepts any age, or it has waited once, so the key had not expired when it arrived.
     Serve,
-    /// Let the client retry, because the leader cannot advance log time now.
+    /// Let the client retry, because this replica cannot advance log time now.
     Retry,
 }
 
 impl PendingRead {
     pub(super) fn new(reply_to: ReplyTo, header: &RequestHeader, target: ReadTarget) -> PendingRead {
-        PendingRead { reply_to, target, epoch: header.epoch, lease: false, on_expired: OnExpired::Await }
+        PendingRead { reply_to, target, epoch: header.epoch, basis: ReadBasis::None, on_expired: OnExpired::Await }
     }
 }
 
@@ -86,7 +86,10 @@ impl<H: Host> Store<H> {
     /// Serves `read` from memory or starts a disk read. `store_us` is the time that the request has spent in the store.
     pub(super) fn serve_read(&mut self, slot: Slot, read: PendingRead, store_us: u32) {
         let mut header = self.status_header(Some(slot), Status::Ok);
-        header.level = if read.lease { 1 } else { 2 };
+        header.basis = read.basis;
+        if let ReadBasis::Proof { .. } = read.basis {
+            header.log_time_ms = self.shards[slot].replica.estimate_log_time_ms(self.timing.iteration_start());
+        }
         header.store_us = store_us;
         if self.net.conns.is_backlogged(&self.host, read.reply_to.conn) {
             header.status = Status::Busy;

@@ -149,6 +149,7 @@ async fn try_open<H: Host>(host: H, config: StoreConfig, handle: StoreHandle) ->
         handle,
     };
     store.follow_map();
+    store.restore_commits(now);
     store.offer_map(store.config.map.clone());
     Ok(store)
 }

@@ -50,6 +50,7 @@ impl WalModel {
             }
             Record::ShardState(state) => self.apply_state(state),
             Record::ShardRemoved(shard) => drop(self.shards.remove(shard)),
+            Record::Committed { .. } => {}
         }
     }
 

@@ -16,7 +16,7 @@ use ringkv_wire::frame::{Decoder, Kind, Message, encode};
 use ringkv_wire::hello::{HandshakeStatus, Hello};
 use ringkv_wire::ids::ShardId;
 use ringkv_wire::msg::client::{
-    ReadRequest, ReadResult, StatusHeader, WriteRequest, WriteResult, encode_write_reply, put_read_result,
+    ReadBasis, ReadRequest, ReadResult, StatusHeader, WriteRequest, WriteResult, encode_write_reply, put_read_result,
 };
 use ringkv_wire::ring::topology::ShardInfo;
 use ringkv_wire::status::Status;
@@ -62,7 +62,7 @@ impl ToyStore {
             shard,
             generation: info.map(|i| i.generation).unwrap_or_default(),
             status,
-            level: u8::from(status == Status::Ok),
+            basis: if status == Status::Ok { ReadBasis::Lease } else { ReadBasis::None },
             leader: info.map(|i| i.replicas[0].store),
             epoch: self.config.map.epoch,
             log_time_ms: self.host.now().wall_ms,

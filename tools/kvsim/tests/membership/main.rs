@@ -6,6 +6,7 @@ mod crashes;
 mod harness;
 mod keyspaces;
 mod moves;
+mod read_levels;
 mod repair;
 mod slow_links;
 mod transfer;

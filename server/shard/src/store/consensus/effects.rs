@@ -70,6 +70,7 @@ impl<H: Host> Store<H> {
             self.on_read_state(slot, read_state);
         }
         self.serve_confirmed_reads(slot);
+        self.serve_held_reads(now, slot);
         for fetch in effects.fetch.drain(..) {
             if fetch.from == 1 && self.shards[slot].replica.raft.config().1.learners.contains(&fetch.to) {
                 // A new replica gets a snapshot unless the whole log is in memory, because only a snapshot obeys the

@@ -70,7 +70,14 @@ impl<H: Host> Store<H> {
                 self.wal.add_unsubmitted(entries.iter().map(|entry| entry.encoded_bytes()).sum());
             }
             let from = MemberId { store: from, replica: message.from };
-            self.step(slot, now, Input::Message { from, to: message.to, term: message.term, body: message.body });
+            let PeerMessage { to, term, body, .. } = message;
+            match body {
+                PeerBody::ReadIndex { id } => self.on_read_index_request(now, slot, from, id),
+                PeerBody::ReadIndexReply { id, index, log_time_ms } => {
+                    self.on_read_index_reply(now, slot, term, (id, index, log_time_ms));
+                }
+                body => self.step(slot, now, Input::Message { from, to, term, body }),
+            }
         }
     }
 

@@ -13,8 +13,8 @@ use ringkv_core::effects::ReadState;
 use ringkv_core::raft::Input;
 use ringkv_wire::entry::EntryKind;
 use ringkv_wire::ids::Now;
-use ringkv_wire::msg::client::{ReadLevel, ReadRequest, RequestHeader};
-use ringkv_wire::msg::query::QueryRequest;
+use ringkv_wire::msg::client::{ReadBasis, ReadLevel, ReadRequest, RequestHeader};
+use ringkv_wire::msg::query::{QueryKind, QueryRequest};
 use ringkv_wire::status::Status;
 
 impl<H: Host> Store<H> {
@@ -24,38 +24,53 @@ impl<H: Host> Store<H> {
         self.net.conns.add_in_flight(reply_to.conn, parts.len() - 1);
         // Read the clock once for all parts.
         let store_us = reply_to.elapsed_us(self.host.now());
-        for ReadRequest { header, level, keys } in parts {
+        for ReadRequest { header, level, min_index, keys } in parts {
             let reply_to = ReplyTo { part: Some(header.shard), ..reply_to };
-            self.confirm_read(
-                now,
-                PendingRead::new(reply_to, &header, ReadTarget::Keys(keys)),
-                &header,
-                level,
-                store_us,
-            );
+            let read = PendingRead::new(reply_to, &header, ReadTarget::Keys(keys));
+            self.confirm_read(now, read, &header, (level, min_index), store_us);
         }
     }
 
     /// Handles a scan page or a watch poll.
     pub(crate) fn on_query_request(&mut self, now: Now, reply_to: ReplyTo, body: Bytes) {
-        let Ok(QueryRequest { header, level, query }) = QueryRequest::decode(body) else {
+        let Ok(QueryRequest { header, level, min_index, query }) = QueryRequest::decode(body) else {
             return self.reject(reply_to, Status::Malformed);
         };
         let store_us = reply_to.elapsed_us(self.host.now());
-        self.confirm_read(now, PendingRead::new(reply_to, &header, ReadTarget::Query(query)), &header, level, store_us);
+        let level =
+            if query.kind == QueryKind::Watch && level.allows_stale() { ReadLevel::Linearizable } else { level };
+        let read = PendingRead::new(reply_to, &header, ReadTarget::Query(query));
+        self.confirm_read(now, read, &header, (level, min_index), store_us);
     }
 
     /// Serves a read of one shard immediately if the lease allows it, without a Raft step. Otherwise queues it for
     /// [`Store::submit_reads`].
-    fn confirm_read(&mut self, now: Now, read: PendingRead, header: &RequestHeader, level: ReadLevel, store_us: u32) {
+    fn confirm_read(
+        &mut self,
+        now: Now,
+        read: PendingRead,
+        header: &RequestHeader,
+        (level, min_index): (ReadLevel, u64),
+        store_us: u32,
+    ) {
+        if level.allows_stale()
+            && let Some(slot) = self.stale_read_slot(now, header, level)
+        {
+            return self.on_stale_read(now, slot, read, level, min_index);
+        }
         let slot = match self.leader_slot(header.shard, header.generation) {
             Ok(slot) => slot,
             Err((slot, status)) => return self.reject_with(read.reply_to, self.status_header(slot, status)),
         };
         let replica = &mut self.shards[slot].replica;
         let read_index = level == ReadLevel::ReadIndex;
-        if !read_index && !replica.installing && replica.raft.read_by_lease(now, replica.applied) {
-            return self.serve_read(slot, PendingRead { lease: true, ..read }, store_us);
+        // A follower may have shown the client a committed entry that this leader has not applied yet.
+        if !read_index
+            && !replica.installing
+            && replica.applied >= min_index
+            && replica.raft.read_by_lease(now, replica.applied)
+        {
+            return self.serve_read(slot, PendingRead { basis: ReadBasis::Lease, ..read }, store_us);
         }
         replica.reads_new[usize::from(read_index)].push(read);
         self.shards.mark_dirty(slot);
@@ -98,10 +113,13 @@ impl<H: Host> Store<H> {
 
     /// Handles Raft's decision on a batch of reads: a read index to wait for, or a rejection.
     pub(super) fn on_read_state(&mut self, slot: Slot, read_state: ReadState) {
-        let Some(mut reads) = self.shards[slot].replica.reads_awaiting_quorum.remove(&read_state.token) else { return };
+        let Some(mut reads) = self.shards[slot].replica.reads_awaiting_quorum.remove(&read_state.token) else {
+            return self.answer_read_index_request(slot, &read_state);
+        };
         match read_state.index {
             Ok(at) => {
-                reads.iter_mut().for_each(|read| read.lease = at.lease);
+                let basis = if at.lease { ReadBasis::Lease } else { ReadBasis::ReadIndex };
+                reads.iter_mut().for_each(|read| read.basis = basis);
                 self.shards[slot].replica.reads_awaiting_apply.push((at.index, reads));
             }
             Err(rejection) => {

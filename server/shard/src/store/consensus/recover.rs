@@ -120,7 +120,8 @@ impl<'a> ReplicaBuilder<'a> {
             log_time_ms: at.log_time_ms,
             entries,
         };
-        let replica = RaftReplica::new(Raft::new(initial, now, random), at, sessions, sessions_error);
+        let mut replica = RaftReplica::new(Raft::new(initial, now, random), at, sessions, sessions_error);
+        (replica.recovered_commit, replica.recorded_commit) = (state.committed_index, state.committed_index);
         Ok(ShardState::new(self.info, self.hash_range, tree, replica))
     }
 }

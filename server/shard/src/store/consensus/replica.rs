@@ -8,6 +8,7 @@ use crate::observer::StoreObserver;
 use crate::store::Store;
 use crate::store::consensus::apply::{ApplyQueue, Preflight};
 use crate::store::consensus::session_table::session_records;
+use crate::store::consensus::stale_read::StaleReads;
 use crate::store::lookup::PendingRead;
 use crate::store::net::ReplyTo;
 use crate::store::slot::Slot;
@@ -65,6 +66,11 @@ pub(crate) struct RaftReplica {
     pub(super) reads_awaiting_quorum: BTreeMap<u64, Vec<PendingRead>>,
     /// Confirmed reads, each batch with the index that must be applied first.
     pub(super) reads_awaiting_apply: Vec<(u64, Vec<PendingRead>)>,
+    pub(super) stale: StaleReads,
+    /// The commit index that recovery found in the WAL.
+    pub(super) recovered_commit: u64,
+    /// The commit index that was last written to the WAL.
+    pub(super) recorded_commit: u64,
     /// Time of the last balancing transfer, boot ns.
     pub(super) last_transfer_ns: u64,
     /// Number of consecutive balancing transfers after which the leadership soon returned.
@@ -119,6 +125,9 @@ impl RaftReplica {
             reads_new: [Vec::new(), Vec::new()],
             reads_awaiting_quorum: BTreeMap::new(),
             reads_awaiting_apply: Vec::new(),
+            stale: StaleReads::default(),
+            recovered_commit: 0,
+            recorded_commit: 0,
             last_transfer_ns: 0,
             failed_transfers: 0,
             last_time_advance_ns: 0,
@@ -372,9 +381,9 @@ impl Repair {
 }
 
 impl<H: Host> Store<H> {
-    /// Returns the slot of `shard` if this store leads it and can serve it. Otherwise returns the status for the
-    /// rejection, with the slot if there is one.
-    pub(crate) fn leader_slot(&self, shard: ShardId, generation: Generation) -> Result<Slot, (Option<Slot>, Status)> {
+    /// Returns the slot of `shard` if this store is in service and has a replica of it. Otherwise returns the status
+    /// for the rejection, with the slot if there is one.
+    pub(super) fn replica_slot(&self, shard: ShardId, generation: Generation) -> Result<Slot, (Option<Slot>, Status)> {
         if self.failed.is_some() {
             return Err((None, Status::StoreFailed));
         }
@@ -382,10 +391,16 @@ impl<H: Host> Store<H> {
             return Err((None, Status::Starting));
         }
         let Some(slot) = self.shards.slot(shard) else { return Err((None, Status::Moved)) };
-        let state = &self.shards[slot];
-        if state.generation != generation {
+        if self.shards[slot].generation != generation {
             return Err((Some(slot), Status::Moved));
         }
+        Ok(slot)
+    }
+
+    /// Like [`Store::replica_slot`], but the replica must also lead the shard and be able to serve it.
+    pub(crate) fn leader_slot(&self, shard: ShardId, generation: Generation) -> Result<Slot, (Option<Slot>, Status)> {
+        let slot = self.replica_slot(shard, generation)?;
+        let state = &self.shards[slot];
         if !state.replica.is_leader() {
             return Err((Some(slot), Status::NotLeader));
         }

@@ -40,6 +40,7 @@ impl Row {
             DiskRecord::HardState { hard, .. } => (Some(hard.term), None),
             DiskRecord::Shard { state, .. } => (Some(state.hard.term), None),
             DiskRecord::Compacted { index, term, .. } => (Some(*term), Some(*index)),
+            DiskRecord::Committed { index, .. } => (None, Some(*index)),
             _ => (None, None),
         };
         let details = record_details(record).as_object().cloned().unwrap_or_default();
@@ -114,6 +115,7 @@ fn kind(record: &DiskRecord) -> &'static str {
         DiskRecord::HardState { .. } => "hard state",
         DiskRecord::Shard { .. } => "shard state",
         DiskRecord::ShardRemoved(_) => "shard removed",
+        DiskRecord::Committed { .. } => "committed",
         DiskRecord::RecoveryPoint(_) => "recovery point",
         DiskRecord::HeaderEnd { .. } => "header end",
         DiskRecord::Compacted { .. } => "compacted",
@@ -124,9 +126,10 @@ fn kind(record: &DiskRecord) -> &'static str {
 fn shard_of(record: &DiskRecord) -> Option<ShardId> {
     match record {
         DiskRecord::Entry(entry) => Some(entry.shard),
-        DiskRecord::HardState { shard, .. } | DiskRecord::Compacted { shard, .. } | DiskRecord::ShardRemoved(shard) => {
-            Some(*shard)
-        }
+        DiskRecord::HardState { shard, .. }
+        | DiskRecord::Committed { shard, .. }
+        | DiskRecord::Compacted { shard, .. }
+        | DiskRecord::ShardRemoved(shard) => Some(*shard),
         DiskRecord::Shard { state, .. } => Some(state.shard),
         _ => None,
     }
@@ -151,7 +154,7 @@ fn record_details(record: &DiskRecord) -> Value {
             json!({ "states": states, "oldest_segment": oldest, "first_batch": first })
         }
         DiskRecord::OldestSegment(segment) => json!({ "oldest_segment": segment }),
-        DiskRecord::ShardRemoved(_) | DiskRecord::Compacted { .. } => json!({}),
+        DiskRecord::ShardRemoved(_) | DiskRecord::Committed { .. } | DiskRecord::Compacted { .. } => json!({}),
     }
 }
 
@@ -161,7 +164,7 @@ fn state_details(shard: &ShardState, kept: u64) -> Value {
         "generation": shard.generation.0,
         "compacted_index": shard.compacted_index, "compacted_term": shard.compacted_term,
         "flushed": shard.flushed_index,
-        "acknowledged": (shard.state == ReplicaState::Corrupt).then_some(shard.acknowledged_index),
+        "committed": shard.committed_index,
         "config_index": shard.config_index, "kept": if kept == u64::MAX { json!("all") } else { json!(kept) },
     })
 }

@@ -68,7 +68,7 @@ impl Node {
             name,
             client_address: None,
             weight: 100,
-            rack: String::new(),
+            rack: format!("rack{}", n + 1),
             stores: plan.stores as u16,
         };
         let (machine, listen) = (net.add_machine(), SocketAddr::from(([10, 0, 0, n as u8 + 1], PORT)));

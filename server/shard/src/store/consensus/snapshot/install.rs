@@ -113,7 +113,7 @@ impl<H: Host> Store<H> {
             compacted_index: at.index,
             compacted_term: at.term,
             flushed_index: at.index,
-            acknowledged_index: 0,
+            committed_index: 0,
             config_index: at.config_index,
             config: at.config.clone(),
         };
