@@ -1,10 +1,11 @@
 //! The subcommands that read and write single keys, and the arguments that they share with `atomic` and `lock`.
 
 mod atomic;
+mod get;
 mod lock;
 mod ttl;
 
-use std::io::{self, IsTerminal, Read, Write};
+use std::io::{self, Read};
 use std::process::ExitCode;
 use std::time::Duration;
 
@@ -25,7 +26,7 @@ use crate::{ClusterArgs, EXIT_REFUSED};
 #[derive(Debug, Subcommand)]
 pub enum KeyCommand {
     /// Print the value of a key, and with --json its version and TTL. Exits with 1 if the key is absent.
-    Get(KeyArgs),
+    Get(get::GetArgs),
     /// Set a key. Exits with 4 if a condition fails, and with 5 if the write may or may not have been applied.
     Put(PutArgs),
     /// Delete a key. Exits with 4 if a condition fails, and with 5 if the write may or may not have been applied.
@@ -137,7 +138,7 @@ pub struct IncrementArgs {
 impl KeyCommand {
     pub fn target(&self) -> &KeyspaceArgs {
         match self {
-            KeyCommand::Get(key)
+            KeyCommand::Get(get::GetArgs { key, .. })
             | KeyCommand::Put(PutArgs { key, .. })
             | KeyCommand::Del { key, .. }
             | KeyCommand::Increment(IncrementArgs { key, .. })
@@ -152,7 +153,7 @@ impl KeyCommand {
 
     pub async fn run(self) -> anyhow::Result<ExitCode> {
         match self {
-            KeyCommand::Get(key) => get(key).await,
+            KeyCommand::Get(args) => get::run(args).await,
             KeyCommand::Put(args) => put(args).await,
             KeyCommand::Del { key, conditions } => delete(key, conditions).await,
             KeyCommand::Increment(args) => increment(args).await,
@@ -168,8 +169,13 @@ impl KeyCommand {
 
 impl KeyspaceArgs {
     pub async fn connect(&self) -> anyhow::Result<Client> {
+        self.connect_in("").await
+    }
+
+    /// Connects a client that runs in `rack`, or in none if that is empty.
+    async fn connect_in(&self, rack: &str) -> anyhow::Result<Client> {
         let seeds = Seeds::from_flag_or_env(&self.cluster.seeds);
-        let builder = Client::builder().seeds(seeds.addresses()).keyspace(self.keyspace.as_str());
+        let builder = Client::builder().seeds(seeds.addresses()).keyspace(self.keyspace.as_str()).rack(rack);
         let mut builder = builder.connect_timeout(self.cluster.timeout());
         if let Some(timeout_ms) = self.cluster.timeout_ms {
             builder = builder.call_timeout(Duration::from_millis(timeout_ms.into()));
@@ -217,21 +223,6 @@ fn not_found() -> ExitCode {
 fn value_json(value: &Value) -> serde_json::Value {
     let text = str::from_utf8(value).map_or_else(|_| json!(value[..]), |text| json!(text));
     json!({"value": text, "version": value.version, "ttl_ms": value.ttl.map(ttl_to_ms)})
-}
-
-/// Prints a key's value. A newline is added only on a terminal.
-async fn get(args: KeyArgs) -> anyhow::Result<ExitCode> {
-    let Some(value) = args.target.connect().await?.get(args.key).await? else { return Ok(not_found()) };
-    if args.target.cluster.json {
-        crate::print_or_exit(value_json(&value));
-        return Ok(ExitCode::SUCCESS);
-    }
-    let mut out = io::stdout().lock();
-    let end: &[u8] = if out.is_terminal() { b"\n" } else { b"" };
-    crate::exit_unless_written(
-        out.write_all(&value.value).and_then(|()| out.write_all(end)).and_then(|()| out.flush()),
-    );
-    Ok(ExitCode::SUCCESS)
 }
 
 async fn put(args: PutArgs) -> anyhow::Result<ExitCode> {

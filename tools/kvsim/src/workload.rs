@@ -12,6 +12,7 @@ mod lock;
 pub mod mix;
 pub mod processes;
 pub mod stale_read_probe;
+mod stale_reads;
 mod ttl;
 
 use crate::plan::Options;

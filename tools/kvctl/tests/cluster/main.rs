@@ -10,5 +10,6 @@ mod harness;
 mod health;
 mod keyspaces;
 mod membership;
+mod read_levels;
 mod scans;
 mod watch;

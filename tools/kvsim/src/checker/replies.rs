@@ -3,6 +3,8 @@
 //! A write's version names its position in the log. The model must have executed this very operation there, with the
 //! same result, after the call started. A read must equal the model at an index that was current during the call.
 //! Together these rules imply linearizability, and they need no search because the log gives the order.
+//!
+//! For a stale read, the index may have been current earlier: by its bound, and by the staleness that it reports.
 
 use super::Checker;
 use crate::model::{ShardModel, VIOLATION, fingerprint};
@@ -17,6 +19,7 @@ use ringkv_wire::status::Status;
 use ringkv_wire::value::ttl_to_ms;
 use ringkv_wire::version::index_of;
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 /// The most that the log time of a read or a command may lag behind the start of its call while all wall clocks are
 /// right, in ms. The nodes' clocks are off by up to 200 ms, and a lease is up to 120 ms old.
@@ -55,6 +58,9 @@ struct PendingKey {
     oldest_index: u64,
     /// The lowest log time at which the call may be served, in ms, if the clocks are right.
     oldest_time_ms: u64,
+    started_ns: u64,
+    /// The greatest staleness that the call accepts, or `None` for any.
+    bound: Option<Duration>,
     is_linearizable: bool,
     /// The fingerprint of a write, or 0.
     fingerprint: u64,
@@ -102,6 +108,12 @@ impl Checker {
         let Some((keyspace, requests)) = requests(call) else { return PendingCall(Vec::new()) };
         let (map, model, now_ns) = (self.newest_map(), self.model(), self.exec.now_ns());
         let is_linearizable = matches!(call.level, None | Some(ReadLevel::Linearizable | ReadLevel::ReadIndex));
+        let bound = match call.level {
+            Some(ReadLevel::Any) => None,
+            Some(ReadLevel::Bounded(bound)) => Some(bound),
+            _ => Some(Duration::ZERO),
+        };
+        let since_ns = bound.map(|bound| earlier_ns(now_ns, bound));
         let begin = |(kind, key, value): Request| {
             let shard = map.shard_of(keyspace, &key)?.id;
             let fingerprint = kind.map_or(0, |kind| fingerprint(keyspace, kind, &key, &value));
@@ -110,10 +122,9 @@ impl Checker {
                     *self.replies.borrow_mut().unexecuted.entry(fingerprint).or_default() += 1;
                     model.shard(shard).last_index() + 1
                 }
-                None if is_linearizable => model.shard(shard).index_at(now_ns),
-                None => 0,
+                None => since_ns.map_or(0, |since_ns| model.shard(shard).index_at(since_ns)),
             };
-            let oldest_time_ms = if is_linearizable { true_wall_ms(now_ns) - LOG_TIME_LAG_MS } else { 0 };
+            let oldest_time_ms = since_ns.map_or(0, |since_ns| true_wall_ms(since_ns) - LOG_TIME_LAG_MS);
             let is_command = kind == Some(OpKind::Command);
             Some(PendingKey {
                 shard,
@@ -121,6 +132,8 @@ impl Checker {
                 key,
                 oldest_index,
                 oldest_time_ms,
+                started_ns: now_ns,
+                bound,
                 is_linearizable,
                 fingerprint,
                 is_command,
@@ -135,9 +148,12 @@ impl Checker {
         for (at, pending) in call.0.iter().enumerate() {
             let Some(pending) = pending else { continue };
             let checked = match completion {
-                Completion::Get(Ok(found)) => self.check_read(pending, found.as_ref()),
+                Completion::Get(Ok(found)) => self.check_read(pending, found.as_ref(), pending.bound),
                 Completion::GetMany(results) => match results.get(at) {
-                    Some(Ok(found)) => self.check_read(pending, found.map(|found| found.to_value()).as_ref()),
+                    Some(Ok(found)) => {
+                        let staleness = results.source(at).and_then(|source| source.staleness);
+                        self.check_read(pending, found.map(|found| found.to_value()).as_ref(), staleness)
+                    }
                     _ => Ok(()),
                 },
                 Completion::Write(result) => self.check_write(pending, result.as_ref().map(|ok| ack(ok.version))),
@@ -195,16 +211,26 @@ impl Checker {
         Ok(())
     }
 
-    fn check_read(&self, pending: &PendingKey, found: Option<&Value>) -> Result<(), String> {
+    fn check_read(
+        &self,
+        pending: &PendingKey,
+        found: Option<&Value>,
+        staleness: Option<Duration>,
+    ) -> Result<(), String> {
+        if pending.bound.is_some_and(|bound| staleness.is_none_or(|staleness| staleness > bound)) {
+            return Err(format!("reported a staleness of {staleness:?}, beyond its bound of {:?}", pending.bound));
+        }
         let mut model = self.model.borrow_mut();
         let shard = model.shard_mut(pending.shard);
-        let mut indexes = pending.oldest_index..=shard.last_index();
+        let claimed = staleness.map_or(0, |staleness| shard.index_at(earlier_ns(pending.started_ns, staleness)));
+        let oldest = if pending.is_linearizable { pending.oldest_index } else { pending.oldest_index.max(claimed) };
+        let mut indexes = oldest..=shard.last_index();
         let explains = |&index: &u64| is_read_at(shard, pending, found, index);
         // A linearizable read proves only the oldest index that explains it. For other reads, any index will do.
         let index = if pending.is_linearizable { indexes.find(explains) } else { indexes.rfind(explains) };
         let summary = || found.map(|found| (found.version, found.value.len(), found.ttl));
         let Some(index) = index else {
-            let (oldest, newest) = (pending.oldest_index, shard.last_index());
+            let newest = shard.last_index();
             let record = shard.get(pending.keyspace, &pending.key, oldest);
             let expected = record.map(|record| (record.version, record.value.len(), record.expiry_ms));
             return Err(format!(
@@ -224,9 +250,15 @@ impl Checker {
         }
         if pending.is_linearizable {
             shard.publish(index, self.exec.now_ns());
+        } else if index < shard.index_at(pending.started_ns) {
+            self.state.borrow_mut().count("outdated_reads");
         }
         Ok(())
     }
+}
+
+fn earlier_ns(at_ns: u64, by: Duration) -> u64 {
+    at_ns.saturating_sub(u64::try_from(by.as_nanos()).unwrap_or(u64::MAX))
 }
 
 /// Returns whether a read of the state at `index` can return `found`.

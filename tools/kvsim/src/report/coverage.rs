@@ -17,7 +17,7 @@ const MIN_ACKNOWLEDGED_PERCENT: u64 = 30;
 
 /// Each probe's name and the counters that add up to its hits. Counters come from stores, WALs, clients, disks and
 /// the checker, and are matched by name; an unknown name counts as 0.
-const PROBES: [(&str, &[&str]); 60] = [
+const PROBES: [(&str, &[&str]); 64] = [
     ("election won", &["elections_won"]),
     ("election timed out (split vote)", &["elections_timed_out"]),
     ("pre-vote rejected", &["pre_votes_rejected"]),
@@ -77,6 +77,10 @@ const PROBES: [(&str, &[&str]); 60] = [
     ("apply waited for disk", &["apply_loads"]),
     ("apply found corruption", &["apply_corruptions"]),
     ("apply load invalidated by a flush", &["apply_loads_invalidated"]),
+    ("follower served a read", &["follower_reads"]),
+    ("follower held a read for a proof", &["follower_reads_held"]),
+    ("replica refused a stale read", &["follower_reads_refused"]),
+    ("stale read returned an outdated value", &["outdated_reads"]),
     ("read waited for an expiry", &["reads_awaiting_expiry"]),
 ];
 

@@ -60,6 +60,8 @@ impl Client {
         if attempt_timeout_ms.is_none() && id[0].is_multiple_of(4) {
             config.window_bytes = SMALL_WINDOW_BYTES;
         }
+        // No node is in rack 0.
+        config.rack = format!("rack{}", id[1] % 4);
         Client::with_config(host, config)
     }
 

@@ -3,7 +3,7 @@
 //! Their calls do not enter the history for `lincheck`. The checker compares every result with the model, and some
 //! workloads also check an invariant of their own. To add a workload, write its function and add a row to `MIX`.
 
-use super::{Caller, Workload, commands, counters, lock, ttl};
+use super::{Caller, Workload, commands, counters, lock, stale_reads, ttl};
 use crate::model::Record;
 use crate::world::cluster::KEYSPACE;
 use crate::world::rng::SimRng;
@@ -32,6 +32,8 @@ const MIX: &[Row] = &[
     Row { weight: 6, operations: 3, play: |turn| Box::pin(counters::transfer(turn)) },
     Row { weight: 8, operations: 3, play: |turn| Box::pin(ttl::read_around_expiry(turn)) },
     Row { weight: 6, operations: 3, play: |turn| Box::pin(lock::hold(turn)) },
+    Row { weight: 25, operations: 1, play: |turn| Box::pin(stale_reads::read(turn)) },
+    Row { weight: 4, operations: 3, play: |turn| Box::pin(stale_reads::read_own_write(turn)) },
 ];
 
 /// Returns the typical number of operations in 100 turns.
@@ -136,6 +138,7 @@ impl Turn {
 fn is_answered(completion: &Completion) -> bool {
     match completion {
         Completion::Get(result) => result.is_ok(),
+        Completion::GetMany(results) => results.iter().all(|result| result.is_ok()),
         Completion::Write(result) => result.is_ok(),
         Completion::Atomic(result) => matches!(result, Ok(_) | Err(Error::Aborted(_))),
         _ => false,

@@ -9,6 +9,7 @@ use crate::elections::{
 };
 use crate::flaw::{Flaw, FlawFactory, NoFlaw, StoreContext, SyncMode, always};
 use crate::membership::{self, AltersMaps, NeverSettles, OffersOldConfig, SettlesEarly};
+use crate::stale_reads::ForgesReadIndex;
 use crate::time::{ClientsFirst, EndlessLease, LateReplies, LeaseStart, SlowClock};
 use kvsim::plan::Options;
 use std::rc::Rc;
@@ -212,6 +213,8 @@ canaries! {
         || edit_on_restart(commands::remove_cold_keys);
     expiry_altered_in_a_table, "expiry altered in a table", (0, 20), DIFFERS_FROM_MODEL,
         || edit_on_restart(commands::alter_expiries);
+    read_index_forged, "read index forged", (0, 5), &["had at no index"],
+        || always(|| ForgesReadIndex);
     stale_read_against_the_model, "stale read against the model", (0, 20), &["had at no index"],
         || with_context(EndlessLease::new);
 }

@@ -27,6 +27,7 @@ mod list;
 mod membership;
 mod scan;
 mod scripted;
+mod stale_reads;
 mod stress;
 mod table_editor;
 mod time;

@@ -54,9 +54,10 @@ fn idle_stores_return_the_space_of_deleted_values_and_become_quiet() {
 fn trickle_of_writes_does_not_keep_deleted_values() {
     let harness = loaded(2);
     delete_all(&harness);
-    for _ in 0..90 {
+    // A put writes 2 batches, for its entry and for the commit index. The small WAL is idle below 16 batches in 20 s.
+    for _ in 0..60 {
         assert!(harness.put("k0", 10));
-        harness.run_until(2_000, || false);
+        harness.run_until(3_000, || false);
     }
     assert!(used_bytes(&harness).iter().all(|bytes| *bytes < EMPTY_BYTES), "{:?}", used_bytes(&harness));
     harness.verify();
