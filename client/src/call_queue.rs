@@ -254,7 +254,7 @@ impl QueueState {
 
 impl CallSender {
     /// Returns a future that submits `call` to the driver. Dropping the future cancels the call.
-    pub fn submit(&self, call: Call) -> CallFuture<'_> {
+    pub fn submit<C>(&self, call: C) -> CallFuture<'_, C> {
         CallFuture { queue: &self.0.0, call: Some(call), slot: None }
     }
 
@@ -268,13 +268,13 @@ impl CallSender {
 ///
 /// It is written by hand to stay small. Each nested `async fn` would hold its own copy of the call, and thousands of
 /// such futures would not fit in the CPU caches.
-pub(crate) struct CallFuture<'a> {
+pub(crate) struct CallFuture<'a, C = Call> {
     queue: &'a Arc<CallQueue>,
-    call: Option<Call>,
+    call: Option<C>,
     slot: Option<usize>,
 }
 
-impl Future for CallFuture<'_> {
+impl<C: Into<Call> + Unpin> Future for CallFuture<'_, C> {
     type Output = Reply;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Reply> {
@@ -282,7 +282,7 @@ impl Future for CallFuture<'_> {
             return Poll::Ready(Err(Interrupted { reason: Reason::Forked, maybe_sent: self.call.is_none() }));
         }
         if let Some(call) = self.call.take() {
-            let submitted = self.queue.submit(call, cx.waker().clone());
+            let submitted = self.queue.submit(call.into(), cx.waker().clone());
             self.slot = Some(submitted.map_err(|reason| Interrupted { reason, maybe_sent: false })?);
             return Poll::Pending;
         }
@@ -305,7 +305,7 @@ impl Future for CallFuture<'_> {
     }
 }
 
-impl Drop for CallFuture<'_> {
+impl<C> Drop for CallFuture<'_, C> {
     fn drop(&mut self) {
         if let Some(slot) = self.slot.filter(|_| self.queue.process.is_current()) {
             // The state is dropped after the unlock: it may hold a waker, and dropping that can run arbitrary code.

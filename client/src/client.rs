@@ -11,7 +11,7 @@ pub(crate) mod update;
 
 use crate::bytes::IntoBytes;
 use crate::call_queue::{CallFuture, CallSender};
-use crate::options::CallOptions;
+use crate::options::{CallOptions, LazyCall};
 use crate::{
     Builder, ClusterMap, Error, KeyspaceId, MultiGetResults, NodeId, ReadSource, SessionStats, StoreId, Value, WriteAck,
 };
@@ -110,7 +110,8 @@ impl Client {
         key: impl IntoBytes,
         options: &CallOptions,
     ) -> impl Future<Output = Result<Option<Value>, Error>> {
-        self.submit(Command::Get { keyspace: self.keyspace, key: key.into_bytes() }, options).map(results::get)
+        let command = Command::Get { keyspace: self.keyspace, key: key.into_bytes() };
+        self.calls.submit(LazyCall(command, options)).map(results::get)
     }
 
     /// Like [`Client::get_with`], but also returns the store that served the read and the age that the result may have.
@@ -171,7 +172,7 @@ impl Client {
         options: &CallOptions,
     ) -> impl Future<Output = Result<WriteAck, Error>> {
         let (keyspace, key, value) = (self.keyspace, key.into_bytes(), value.into_bytes());
-        self.submit(Command::Put { keyspace, key, value }, options).map(results::write)
+        self.calls.submit(LazyCall(Command::Put { keyspace, key, value }, options)).map(results::write)
     }
 
     /// Deletes `key`. Succeeds even if the key is absent.
@@ -197,7 +198,8 @@ impl Client {
         key: impl IntoBytes,
         options: &CallOptions,
     ) -> impl Future<Output = Result<WriteAck, Error>> {
-        self.submit(Command::Delete { keyspace: self.keyspace, key: key.into_bytes() }, options).map(results::write)
+        let command = Command::Delete { keyspace: self.keyspace, key: key.into_bytes() };
+        self.calls.submit(LazyCall(command, options)).map(results::write)
     }
 
     /// Reads several keys and returns one result per key, in input order.

@@ -66,3 +66,12 @@ impl CallOptions {
         Call { command, timeout_ms, level: self.level, max_result_bytes: self.max_result_bytes, ttl_ms: self.ttl_ms }
     }
 }
+
+/// A call that borrows its options until it is submitted, which keeps the futures of single-key calls small.
+pub(crate) struct LazyCall<'o>(pub Command, pub &'o CallOptions);
+
+impl From<LazyCall<'_>> for Call {
+    fn from(LazyCall(command, options): LazyCall<'_>) -> Call {
+        options.call(command)
+    }
+}
