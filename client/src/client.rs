@@ -204,8 +204,8 @@ impl Client {
 
     /// Reads several keys and returns one result per key, in input order.
     ///
-    /// By default each key is read linearizably, but the results are not a snapshot across keys. The client splits the keys into
-    /// requests as needed. Each key can fail on its own, with the errors of [`Client::get`]. A call above the
+    /// By default each key is read linearizably, but the results are not a snapshot across keys. The client splits the
+    /// keys into requests as needed. Each key can fail on its own, with the errors of [`Client::get`]. A call above the
     /// [size limit](crate#limits) fails as a whole.
     ///
     /// ```no_run

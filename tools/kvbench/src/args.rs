@@ -108,8 +108,8 @@ pub struct Args {
     /// connections are saturated.
     #[arg(long, default_value_t = 4, value_parser = clap::value_parser!(u8).range(1..=16), help_heading = "Client")]
     pub connections: u8,
-    /// Consistency of reads from ringkv: linearizable, read-index, bounded:TIME (such as bounded:200ms) or any. The last
-    /// two let followers serve.
+    /// Consistency of reads from ringkv: linearizable, read-index, bounded:TIME (such as bounded:200ms) or any. The
+    /// last two let followers serve.
     #[arg(long, visible_alias = "level", default_value_t, value_name = "LEVEL", help_heading = "Client")]
     pub read_level: ringkv::ReadLevel,
     /// Rack of the clients. Reads that a follower may serve prefer the replicas in it.

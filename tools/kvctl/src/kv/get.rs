@@ -15,9 +15,9 @@ use super::{KeyArgs, not_found, value_json};
 pub struct GetArgs {
     #[command(flatten)]
     pub(super) key: KeyArgs,
-    /// Consistency of the read: linearizable, read-index, bounded:TIME (at most that old, such as bounded:200ms), or any
-    /// (of any age, even without a majority). A follower may serve the last two, and --json then shows the store and
-    /// the staleness.
+    /// Consistency of the read: linearizable, read-index, bounded:TIME (at most that old, such as bounded:200ms), or
+    /// any (of any age, even without a majority). A follower may serve the last two, and --json then shows the store
+    /// and the staleness.
     #[arg(long, visible_alias = "read-level", default_value_t, value_name = "LEVEL")]
     level: ReadLevel,
     /// Prefer a replica in this rack, at the levels that a follower may serve.
