@@ -26,6 +26,9 @@ const RUNNING_BYTES: usize = 2 * VALUE_BYTES_MAX;
 /// Maximum size of the waiting pages, in bytes. Each counts its payload and [`WAITING_OVERHEAD_BYTES`].
 const WAITING_BYTES_MAX: usize = 2 << 20;
 const WAITING_OVERHEAD_BYTES: usize = 1024;
+/// A page that has waited this long is rejected as busy, ns. After 1 s its client would close the connection and send
+/// the page again, and an overloaded store would read only pages that no client awaits.
+const WAIT_NS_MAX: u64 = 500_000_000;
 /// Maximum number of keys that one page examines.
 const RECORDS_MAX: usize = 8192;
 
@@ -46,6 +49,8 @@ pub(crate) struct PendingPage {
     request: ScanRequest,
     /// The page's part of [`Scans::waiting_bytes`].
     bytes: usize,
+    /// The time at which the page entered the queue, boot ns.
+    queued_ns: u64,
 }
 
 /// The result of a task for one page.
@@ -72,10 +77,11 @@ impl<H: Host> Store<H> {
         if self.scans.waiting_bytes + bytes > WAITING_BYTES_MAX {
             return self.reject_with(read.reply_to, StatusHeader { status: Status::Busy, ..header });
         }
-        let (replica, keyspace) = (self.shards[slot].key(), query.keyspace);
+        let (replica, keyspace, now) = (self.shards[slot].key(), query.keyspace, self.timing.iteration_start());
         self.scans.waiting_bytes += bytes;
-        self.scans.waiting.push_back(Box::new(PendingPage { replica, read, header, keyspace, request, bytes }));
-        self.start_waiting_pages();
+        let pending = PendingPage { replica, read, header, keyspace, request, bytes, queued_ns: now.boot_ns };
+        self.scans.waiting.push_back(Box::new(pending));
+        self.start_waiting_pages(now);
     }
 
     /// Handles the result of a page's task.
@@ -87,15 +93,19 @@ impl<H: Host> Store<H> {
             ScanTaskResult::Read(pending, Ok(page)) => self.finish_page(*pending, &page),
             ScanTaskResult::Read(pending, Err(error)) => self.fail_page(now, &pending, &error),
         }
-        self.start_waiting_pages();
+        self.start_waiting_pages(now);
     }
 
-    fn start_waiting_pages(&mut self) {
+    fn start_waiting_pages(&mut self, now: Now) {
         while self.scans.running < (self.buffer_bytes() / RUNNING_BYTES).clamp(1, RUNNING_MAX)
             && let Some(pending) = self.scans.waiting.pop_front()
         {
             self.scans.waiting_bytes -= pending.bytes;
-            self.start_page(pending, false);
+            if now.boot_ns.saturating_sub(pending.queued_ns) < WAIT_NS_MAX {
+                self.start_page(pending, false);
+            } else {
+                self.reject_page(&pending, Status::Busy);
+            }
         }
     }
 
