@@ -6,14 +6,15 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 
 fn main() {
-    println!("cargo::rustc-check-cfg=cfg(have_redis, have_python_redis, have_ioredis)");
+    println!(
+        "cargo::rustc-check-cfg=cfg(have_redis, have_python_redis, have_ioredis, have_connect_redis, have_django)"
+    );
     let manifest = std::env::var("CARGO_MANIFEST_DIR").unwrap_or_default();
-    let ioredis = Path::new(&manifest).join("../../target/peers/node_modules/ioredis");
+    let peers = Path::new(&manifest).join("../../target/peers");
     // Cargo reruns this script on every build while one of these paths is missing, so a later install is detected.
     for path in ["/usr/bin/redis-server", "/usr/lib/python3/dist-packages/redis", "build.rs"] {
         println!("cargo::rerun-if-changed={path}");
     }
-    println!("cargo::rerun-if-changed={}", ioredis.display());
     let redis = ["redis-server", "redis-cli", "redis-benchmark"];
     if redis.iter().all(|name| command_succeeds(name, &["--version"])) {
         println!("cargo::rustc-cfg=have_redis");
@@ -21,8 +22,15 @@ fn main() {
     if command_succeeds("/usr/bin/python3", &["-c", "import redis, hiredis"]) {
         println!("cargo::rustc-cfg=have_python_redis");
     }
-    if ioredis.is_dir() && command_succeeds("node", &["--version"]) {
-        println!("cargo::rustc-cfg=have_ioredis");
+    for (flag, package, program) in [
+        ("have_ioredis", "node_modules/ioredis", "node"),
+        ("have_connect_redis", "node_modules/connect-redis", "node"),
+        ("have_django", "python/django/apps/config.py", "/usr/bin/python3"),
+    ] {
+        println!("cargo::rerun-if-changed={}", peers.join(package).display());
+        if peers.join(package).exists() && command_succeeds(program, &["--version"]) {
+            println!("cargo::rustc-cfg={flag}");
+        }
     }
 }
 

@@ -1,119 +1,270 @@
 //! Cluster mode: executes Redis commands on a ringkv cluster.
 //!
 //! The commands that a client has sent together form a [`Pipeline`]. The pipeline is split into batches of commands
-//! that do not conflict on a key. The batches run one after another, each as multi-key calls of the ringkv client.
+//! that do not conflict on a key. The batches run one after another, each as concurrent calls of the ringkv client.
 
 mod batch;
-mod op;
+mod block;
+mod cursors;
+mod databases;
+mod failure;
 mod reader;
+pub mod session;
+mod sweep;
 
+pub use databases::DATABASES;
+
+use crate::budget::Pressure;
+use crate::commands::{Context, Op, Request, Sweep};
 use crate::limits::SMALL_BYTES;
 use crate::metrics::Metrics;
 use crate::outbox::{Outbox, ReplySlot};
 use crate::resp::replies::Reply;
 use crate::resp::requests::Command;
 use crate::resp::{Version, write};
-use crate::ring::printable;
-use op::Op;
+use block::KeyQueues;
+use cursors::Cursors;
+use databases::{Database, Databases};
+use failure::Failure;
+use reader::{Reader, Reads};
 use ringkv::Client;
 use ringkv_wire::limits::VALUE_BYTES_MAX;
+use session::{Dispatch, Session, Transaction, Watch};
 use std::cell::RefCell;
 use std::rc::Rc;
-use tokio::sync::Semaphore;
+use std::time::{Duration, SystemTime};
+use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::task::spawn_local;
+
+/// Maximum size of the large writes that all clients together have in flight. Further ones wait, where the ringkv
+/// client would fail them as overloaded.
+const WRITE_BYTES_MAX: usize = 64 << 20;
 
 /// The backend for a ringkv cluster.
 pub struct Cluster {
-    /// The name of the keyspace. The proxy follows the name if the keyspace is dropped and created again.
-    keyspace: String,
-    client: RefCell<Rc<Client>>,
+    databases: Databases,
     /// Limit on the total size of the values in one reply.
     max_reply_bytes: usize,
+    /// Limit on the time for which a command is repeated after conflicts.
+    timeout: Duration,
     /// One permit per byte of the large writes that may be in flight.
-    put_bytes: Semaphore,
+    write_bytes: Semaphore,
+    /// The permits for sweeps of a whole database, and for `SCAN`, which should not wait for those.
+    sweeps: [Semaphore; 2],
+    queues: KeyQueues,
+    cursors: RefCell<Cursors>,
     metrics: Rc<Metrics>,
 }
 
+/// A command that needs the cluster.
+#[derive(Debug)]
+pub enum Job {
+    /// A command on the keys that it names.
+    Op(Op),
+    /// `EXEC`.
+    Exec(Box<Transaction>),
+    /// `WATCH`, with all keys that the connection watches.
+    Watch(Vec<Rc<Watch>>),
+    /// `SELECT`, which creates the keyspace of the database if necessary.
+    Select,
+    /// A command on a whole database.
+    Sweep(Box<Sweep>),
+}
+
+impl From<Request> for Job {
+    fn from(request: Request) -> Job {
+        match request {
+            Request::Op(op) => Job::Op(op),
+            Request::Sweep(sweep) => Job::Sweep(sweep),
+        }
+    }
+}
+
+/// A job in a pipeline.
+#[derive(Debug)]
+struct Queued {
+    job: Job,
+    slot: ReplySlot,
+    database: u8,
+}
+
+/// The client for which jobs run, with the database and the protocol version that it had selected for them.
+#[derive(Clone, Copy)]
+struct Caller<'a> {
+    cluster: &'a Cluster,
+    outbox: &'a Outbox,
+    version: Version,
+    database: u8,
+}
+
+/// Returns the time since the Unix epoch, in ms.
+pub(crate) fn now_ms() -> i64 {
+    SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as i64
+}
+
 impl Cluster {
-    /// Creates a backend that uses `client`, whose keyspace has the name `keyspace`.
+    /// Creates a backend that uses `client`, with the keyspace named `keyspace` as database 0.
     ///
-    /// A reply whose values exceed both `max_reply_bytes` and the largest value, 16 MiB, is replaced by an error.
-    pub fn new(client: Client, keyspace: String, max_reply_bytes: usize, metrics: Rc<Metrics>) -> Rc<Cluster> {
-        let (client, put_bytes) = (RefCell::new(Rc::new(client)), Semaphore::new(batch::PUT_BYTES_MAX));
-        Rc::new(Cluster { keyspace, client, max_reply_bytes: max_reply_bytes.max(VALUE_BYTES_MAX), put_bytes, metrics })
+    /// A reply whose values exceed both `max_reply_bytes` and the largest value, 16 MiB, is replaced by an error. A
+    /// command that conflicts with other writers is repeated for at most `timeout`.
+    pub fn new(
+        client: Client,
+        keyspace: String,
+        max_reply_bytes: usize,
+        timeout: Duration,
+        metrics: Rc<Metrics>,
+    ) -> Rc<Cluster> {
+        // A longer time could overflow a deadline.
+        let timeout = timeout.min(Duration::from_secs(86_400));
+        Rc::new(Cluster {
+            databases: Databases::new(client, keyspace, timeout),
+            max_reply_bytes: max_reply_bytes.max(VALUE_BYTES_MAX),
+            timeout,
+            write_bytes: Semaphore::new(WRITE_BYTES_MAX),
+            sweeps: [sweep::CONCURRENT_MAX; 2].map(Semaphore::new),
+            queues: KeyQueues::default(),
+            cursors: RefCell::default(),
+            metrics,
+        })
     }
 
-    /// Runs the first batch of `ops`, and fills their `slots` in `outbox`. Returns the batch's number of commands.
+    /// Creates an empty pipeline whose replies are encoded in `version`.
+    pub fn pipeline(self: &Rc<Cluster>, version: Version) -> Pipeline {
+        Pipeline { cluster: self.clone(), jobs: Vec::new(), version, now_ms: now_ms() }
+    }
+
+    /// Waits until a write of `bytes` may be sent.
+    async fn admit_write(&self, bytes: usize) -> Option<SemaphorePermit<'_>> {
+        match bytes {
+            0..=SMALL_BYTES => None,
+            _ => self.write_bytes.acquire_many(bytes.min(WRITE_BYTES_MAX) as u32).await.ok(),
+        }
+    }
+}
+
+impl Caller<'_> {
+    fn context(self) -> Context {
+        Context { version: self.version, now_ms: now_ms() }
+    }
+
+    fn reply(self, slot: ReplySlot, result: Result<&[u8], &Failure>) {
+        match result {
+            Ok(reply) => self.outbox.complete(slot, Reply::Complete(reply)),
+            Err(failure) => self.outbox.complete(slot, Reply::Complete(&write::error_reply(&failure.text()))),
+        }
+    }
+
+    /// Runs the first of `jobs`, together with those that fit into its batch. Returns the number of jobs that ran.
+    async fn run_next(self, jobs: &[Queued]) -> usize {
+        let (Queued { job, slot, .. }, databases) = (&jobs[0], &self.cluster.databases);
+        let ok = || b"+OK\r\n".to_vec();
+        // Boxing keeps the future of a pipeline small.
+        let result = match job {
+            Job::Op(_) | Job::Exec(_) => return self.run_batch(jobs).await,
+            Job::Select => databases.open(self.database).await.map(|_| ok()),
+            Job::Watch(watches) => {
+                let watch = async |database: &Database| self.watch(database, watches, *slot).await;
+                Box::pin(databases.with(self.database, watch)).await.map(|()| ok())
+            }
+            Job::Sweep(sweep) => Box::pin(sweep::run(sweep, self, *slot)).await,
+        };
+        self.reply(*slot, result.as_deref());
+        1
+    }
+
+    /// Runs the first batch of `jobs`, and returns its number of jobs.
     ///
     /// If the keyspace was dropped and has a successor, the proxy switches to it. It repeats the batch there only if no
     /// write can have been applied before the drop.
-    async fn run_batch(&self, ops: &[Op], slots: &[ReplySlot], version: Version, outbox: &Outbox) -> usize {
-        let (client, (batch, count)) = (self.client.borrow().clone(), batch::next(ops));
-        let successor;
-        let (mut reader, mut writes) = batch.run(&client, outbox, slots[0], &self.put_bytes).await;
-        if (reader.found_keyspace_dropped() || writes.found_keyspace_dropped())
-            && let Ok(found) = Box::pin(client.keyspace(&self.keyspace)).await
-        {
-            successor = Rc::new(found);
-            self.client.replace(successor.clone());
-            if writes.had_no_effect() {
-                (reader, writes) =
-                    Box::pin(batch::next(ops).0.run(&successor, outbox, slots[0], &self.put_bytes)).await;
+    async fn run_batch(self, jobs: &[Queued]) -> usize {
+        let is_memory_short = self.outbox.pressure() > Pressure::Low;
+        let (batch, count) = batch::next(jobs, is_memory_short);
+        let jobs = &jobs[..count];
+        let database = match self.cluster.databases.open(self.database).await {
+            Ok(database) => database,
+            Err(failure) => {
+                jobs.iter().for_each(|queued| self.reply(queued.slot, Err(&failure)));
+                return count;
             }
+        };
+        let successor;
+        let (mut reader, mut writes) = batch.run(self, &database, jobs[0].slot).await;
+        if (reader.found_keyspace_dropped() || writes.found_keyspace_dropped())
+            && let Ok(found) = Box::pin(self.cluster.databases.reopen(self.database)).await
+            && writes.had_no_effect()
+        {
+            successor = found;
+            (reader, writes) = Box::pin(batch::next(jobs, is_memory_short).0.run(self, &successor, jobs[0].slot)).await;
         }
         let mut out = Vec::new();
-        // A client that has left needs no further values.
-        for (op, slot) in ops.iter().zip(slots).take(count).take_while(|_| !outbox.is_closed()) {
-            let result = match op {
-                Op::Set(_) | Op::Remove(_) => writes.write_reply(op, &mut out),
-                _ => reader.write_reply(op, *slot, version, self.max_reply_bytes, &mut out).await,
+        for Queued { job, slot, .. } in jobs {
+            let result = match job {
+                Job::Op(op @ (Op::Set(_) | Op::Remove(_))) => writes.write_reply(op, &mut out),
+                Job::Op(op @ (Op::Read(..) | Op::Mget(_) | Op::Exists(_))) => match self.outbox.is_closed() {
+                    // A client that has left needs no further values, but its writes still run.
+                    true => continue,
+                    false => reader.write_reply(op, *slot, self.version, self.cluster.max_reply_bytes, &mut out).await,
+                },
+                _ => writes.write_block_reply(self, matches!(job, Job::Exec(_)), *slot, &mut out).await,
             };
             if let Err(text) = result {
                 out = write::error_reply(&text);
             }
-            outbox.complete(*slot, Reply::Complete(&out));
+            self.reply(*slot, Ok(&out));
             out.clear();
             out.shrink_to(SMALL_BYTES);
         }
         count
     }
 
-    /// Creates an empty pipeline whose replies are encoded in `version`.
-    pub fn pipeline(self: &Rc<Cluster>, version: Version) -> Pipeline {
-        Pipeline { cluster: self.clone(), ops: Vec::new(), slots: Vec::new(), version }
+    /// Records the versions of the `watches` that have none yet.
+    async fn watch(self, database: &Database, watches: &[Rc<Watch>], slot: ReplySlot) -> Result<(), Failure> {
+        if watches.iter().any(|watch| watch.database != self.database) {
+            return Err(Failure::CROSS_SLOT);
+        }
+        database.check_one_slot(watches.iter().map(|watch| &watch.key))?;
+        let new: Vec<&Rc<Watch>> = watches.iter().filter(|watch| watch.seen.get().is_none()).collect();
+        let reads = Reads { keys: new.iter().map(|watch| watch.key.clone()).collect(), uses: (0..new.len()).collect() };
+        let mut reader = Reader::new(&database.client, self.outbox, reads);
+        for watch in new {
+            let found = reader.next(slot, 0).await.map_err(Clone::clone)?;
+            watch.seen.set(Some((database.id, found.map(|value| value.version))));
+        }
+        Ok(())
     }
 }
 
 /// Commands that were read together from one client, in order.
 pub struct Pipeline {
     cluster: Rc<Cluster>,
-    ops: Vec<Op>,
-    /// The reply slot of each of `ops`.
-    slots: Vec<ReplySlot>,
+    jobs: Vec<Queued>,
     version: Version,
+    /// The time at which the commands were read, in ms since the Unix epoch.
+    now_ms: i64,
 }
 
 impl Pipeline {
     /// Queues `command` and reserves its reply slot in `outbox`.
     ///
-    /// A command that is unknown or has an invalid argument gets an error reply at once instead.
-    pub fn push(&mut self, command: &Command<'_>, outbox: &Rc<Outbox>) {
-        match op::parse(command) {
-            Some(Ok(op)) => {
-                self.ops.push(op);
+    /// A command that is invalid, or that changes only the client's `session`, gets its reply at once instead.
+    pub fn push(&mut self, command: &Command<'_>, session: &mut Session, outbox: &Rc<Outbox>) {
+        match session.dispatch(command.args(), self.now_ms, outbox.pressure() < Pressure::Full) {
+            Ok(Dispatch::Run(Job::Op(Op::Reply(reply)))) => outbox.push_reply(&reply),
+            Ok(Dispatch::Run(job)) => {
+                if let Job::Exec(transaction) = &job {
+                    outbox.add_request(transaction.bytes);
+                }
                 // The reader applies the window when it fetches the values, so the slot takes no share of it.
-                self.slots.push(outbox.reserve(0));
+                self.jobs.push(Queued { job, slot: outbox.reserve(0), database: session.database });
             }
-            Some(Err(text)) => outbox.push_reply(&write::error_reply(&text)),
-            None => {
-                outbox.push_reply(&write::error_reply(&format!("ERR unknown command '{}'", printable(command.name()))));
-            }
+            Ok(Dispatch::Status(word)) => outbox.push_reply(format!("+{word}\r\n").as_bytes()),
+            Err(text) => outbox.push_reply(&write::error_reply(&text)),
         }
     }
 
     /// Spawns a local task that executes the queued commands and fills their reply slots in `outbox`.
     pub fn send(self, outbox: &Rc<Outbox>) {
-        if self.ops.is_empty() {
+        if self.jobs.is_empty() {
             return;
         }
         self.cluster.metrics.pipelines.inc();
@@ -122,9 +273,10 @@ impl Pipeline {
 
     /// Runs one batch at a time, so that a command sees the effect of earlier commands on the same key.
     async fn run(self, outbox: Rc<Outbox>) {
-        let mut done = 0;
-        while done < self.ops.len() {
-            done += self.cluster.run_batch(&self.ops[done..], &self.slots[done..], self.version, &outbox).await;
+        let mut jobs = &self.jobs[..];
+        while let Some(Queued { database, .. }) = jobs.first() {
+            let caller = Caller { cluster: &self.cluster, outbox: &outbox, version: self.version, database: *database };
+            jobs = &jobs[caller.run_next(jobs).await..];
         }
     }
 }

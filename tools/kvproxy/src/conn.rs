@@ -10,7 +10,7 @@ pub use close::CloseReason;
 
 use crate::budget::{Pressure, poll_delay};
 use crate::limits::{DEADLOCK_TIMEOUT, EVICTION_TIMEOUT, READ_BYTES, SMALL_BYTES};
-use crate::listener::Shared;
+use crate::listener::{Backend, Shared};
 use crate::local::state::{Closing, ConnState};
 use crate::outbox::Outbox;
 use crate::resp::requests::RequestDecoder;
@@ -49,7 +49,7 @@ struct Conn {
     shared: Rc<Shared>,
     outbox: Rc<Outbox>,
     requests: RequestDecoder,
-    /// Size of `requests` as last charged to the memory budget.
+    /// Size of `requests` and of the open transaction, as last charged to the memory budget.
     charged_bytes: usize,
     state: ConnState,
     /// Protocol version of the pending commands. After a version switch, later commands wait for these: each version
@@ -85,7 +85,7 @@ pub async fn serve(stream: TcpStream, id: u64, shared: Rc<Shared>, drain: watch:
         outbox: outbox.clone(),
         requests: RequestDecoder::default(),
         charged_bytes: 0,
-        state: ConnState::new(id),
+        state: ConnState::new(id, matches!(shared.backend, Backend::Cluster(_))),
         pending_version: Version::default(),
         write_buf: Vec::new(),
         sent: 0,
@@ -99,7 +99,7 @@ pub async fn serve(stream: TcpStream, id: u64, shared: Rc<Shared>, drain: watch:
     };
     let Err(reason) = conn.run(drain).await;
     outbox.close();
-    conn.requests = RequestDecoder::default();
+    (conn.requests, conn.state) = Default::default();
     shared.budget.update(conn.charged_bytes, 0);
     if matches!(reason, CloseReason::Done | CloseReason::Protocol(_) | CloseReason::Http) {
         // The result does not matter: the connection is closed after a timeout or an error too.
@@ -113,7 +113,7 @@ impl Conn {
         let mut timer = pin!(tokio::time::sleep(self.shared.limits.idle_timeout));
         loop {
             self.dispatch_commands();
-            let held_bytes = self.requests.held_bytes();
+            let held_bytes = self.requests.held_bytes() + self.state.session.held_bytes();
             self.shared.budget.update(std::mem::replace(&mut self.charged_bytes, held_bytes), held_bytes);
             self.write_replies()?;
             if self.can_dispatch() {
@@ -128,7 +128,7 @@ impl Conn {
             }
             let check_after = match input {
                 Input::AwaitsMemory => Some(poll_delay(self.last_read.elapsed())),
-                _ => (wants_write || self.has_large_partial_command()).then_some(STALL_CHECK_INTERVAL),
+                _ => (wants_write || self.holds_large_input()).then_some(STALL_CHECK_INTERVAL),
             };
             if let Some(at) = check_after.map(|delay| Instant::now() + delay).filter(|at| *at < timer.deadline()) {
                 timer.as_mut().reset(at);
@@ -166,6 +166,12 @@ impl Conn {
         !self.has_input && self.requests.waiting_bytes() > SMALL_BYTES
     }
 
+    /// Returns whether the client holds memory that only its further input can free.
+    fn holds_large_input(&self) -> bool {
+        self.has_large_partial_command()
+            || (self.state.session.held_bytes() > SMALL_BYTES && self.outbox.pending() == 0)
+    }
+
     /// Fails if the client has been inactive for too long. Otherwise returns the time until it could be idle.
     fn check_timeouts(&mut self, input: Input) -> Result<Duration, CloseReason> {
         // If the proxy itself was stalled, input may have arrived together with the timer.
@@ -186,7 +192,7 @@ impl Conn {
         }
         let stalled_for = match () {
             () if wants_write => self.last_write.elapsed(),
-            () if self.has_large_partial_command() => self.last_read.max(self.last_command).elapsed(),
+            () if self.holds_large_input() => self.last_read.max(self.last_command).elapsed(),
             () => Duration::ZERO,
         };
         let holds_memory = self.outbox.reply_bytes() + self.charged_bytes > SMALL_BYTES;
@@ -257,13 +263,13 @@ impl Conn {
         let mut dispatched = 0;
         while self.has_input && outbox.accepts_commands() && state.version == self.pending_version {
             let next = self.requests.next(|command| {
-                let reply = state.handle_local(command, || shared.info());
+                let reply = state.handle_local(command, || shared.info(), || outbox.pressure() < Pressure::Full);
                 outbox.muted.set(state.next_reply_is_muted());
                 match reply {
                     Some(reply) => outbox.push_reply(&reply),
                     None => {
                         outbox.add_request(command.raw.len());
-                        dispatcher.dispatch(command, outbox);
+                        dispatcher.dispatch(command, &mut state.session, outbox);
                     }
                 }
             });

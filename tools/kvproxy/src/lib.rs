@@ -4,13 +4,14 @@
 //! order. Commands on keys go to one of two backends:
 //!
 //! - [`ring`] routes each key to a Redis server, over connections that all clients share.
-//! - [`cluster`] turns a client's pipeline into multi-key calls of the ringkv client.
+//! - [`cluster`] turns a client's pipeline into calls of the ringkv client. [`commands`] has their semantics.
 
 // A print could block the serving thread.
 #![cfg_attr(not(test), deny(clippy::print_stdout, clippy::print_stderr))]
 
 pub mod budget;
 pub mod cluster;
+pub mod commands;
 pub mod conn;
 pub mod limits;
 pub mod listener;

@@ -1,9 +1,11 @@
 //! The accept loop, graceful shutdown, and the state that all client connections share.
 
 use crate::budget::MemoryBudget;
+use crate::cluster::session::Session;
 use crate::cluster::{Cluster, Pipeline};
 use crate::conn::{self, CloseReason};
 use crate::limits::{Limits, READ_BYTES};
+use crate::local::REDIS_VERSION;
 use crate::metrics::Metrics;
 use crate::outbox::Outbox;
 use crate::resp::Version;
@@ -59,10 +61,10 @@ impl Backend {
 
 impl Dispatcher<'_> {
     /// Dispatches a command that the proxy does not handle locally. Its reply goes to `outbox`.
-    pub fn dispatch(&mut self, command: &Command<'_>, outbox: &Rc<Outbox>) {
+    pub fn dispatch(&mut self, command: &Command<'_>, session: &mut Session, outbox: &Rc<Outbox>) {
         match self {
             Dispatcher::Ring(router, version) => router.dispatch(command, *version, outbox),
-            Dispatcher::Cluster(pipeline) => pipeline.push(command, outbox),
+            Dispatcher::Cluster(pipeline) => pipeline.push(command, session, outbox),
         }
     }
 
@@ -96,31 +98,36 @@ impl Shared {
         Rc::new(Shared { backend, limits, metrics, budget, scratch, started: Instant::now() })
     }
 
-    /// Returns the text of the `INFO` reply.
+    /// Returns all sections of the `INFO` reply.
     pub fn info(&self) -> String {
         let mode = match &self.backend {
             Backend::Ring(_) => "ring",
             Backend::Cluster(_) => "cluster",
         };
-        let mut text = format!("# Server\r\nkvproxy_version:{}\r\nmode:{mode}\r\n", env!("CARGO_PKG_VERSION"));
-        let numbers = [
-            ("uptime_in_seconds", self.started.elapsed().as_secs()),
-            ("process_id", u64::from(std::process::id())),
-            ("connected_clients", u64::try_from(self.metrics.clients.get()).unwrap_or(0)),
-            ("maxclients", self.limits.max_connections as u64),
-            ("buffered_bytes", self.budget.used_bytes() as u64),
-            ("total_connections_received", self.metrics.connections.get()),
-            ("rejected_connections", self.metrics.rejected.get()),
-            ("total_commands_processed", self.metrics.commands.get()),
-            ("log_lines_dropped", ringkv_process::log::dropped_lines()),
+        let (version, uptime_s, process) =
+            (env!("CARGO_PKG_VERSION"), self.started.elapsed().as_secs(), std::process::id());
+        let metrics = &self.metrics;
+        let lines = [
+            format!("# Server\nredis_version:{REDIS_VERSION}\nredis_mode:standalone\nkvproxy_version:{version}"),
+            format!("mode:{mode}\nuptime_in_seconds:{uptime_s}\nprocess_id:{process}"),
+            format!(
+                "# Clients\nconnected_clients:{}\nmaxclients:{}",
+                metrics.clients.get(),
+                self.limits.max_connections
+            ),
+            format!("# Memory\nbuffered_bytes:{}", self.budget.used_bytes()),
+            "# Persistence\nloading:0".into(),
+            format!("# Stats\ntotal_connections_received:{}", metrics.connections.get()),
+            format!("rejected_connections:{}", metrics.rejected.get()),
+            format!("total_commands_processed:{}", metrics.commands.get()),
+            format!("log_lines_dropped:{}", ringkv_process::log::dropped_lines()),
+            "# Replication\nrole:master\nconnected_slaves:0\n# Cluster\ncluster_enabled:0\n# Keyspace\n".into(),
         ];
-        for (name, number) in numbers {
-            // Writing to a `String` cannot fail.
-            let _ = write!(text, "{name}:{number}\r\n");
-        }
+        let mut text = lines.join("\n").replace('\n', "\r\n");
         if let Backend::Ring(router) = &self.backend {
             text.push_str("# Servers\r\n");
             for (name, up) in router.server_states() {
+                // Writing to a `String` cannot fail.
                 let _ = write!(text, "{name}={}\r\n", if up { "up" } else { "down" });
             }
         }

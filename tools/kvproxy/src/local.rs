@@ -4,12 +4,17 @@
 
 pub mod state;
 
+use crate::cluster::DATABASES;
+use crate::cluster::session::not_in_transaction;
+use crate::commands::{NOT_AN_INTEGER, integer};
 use crate::resp::requests::Command;
 use crate::resp::{Version, write};
 use crate::ring::{printable, wrong_arguments};
 use bytes::Bytes;
 use state::{Closing, ConnState, Mode, Replies, Transaction};
 
+/// The version of Redis whose replies the proxy follows. Client libraries choose their commands by it.
+pub const REDIS_VERSION: &str = "7.0.0";
 /// Maximum length of a connection name (`CLIENT SETNAME`).
 const NAME_BYTES_MAX: usize = 256;
 /// Error reply for a command between a refused `MULTI` and the end of its transaction.
@@ -19,14 +24,39 @@ const IN_REFUSED_TRANSACTION: &str =
 impl ConnState {
     /// Executes or refuses `command` and returns its encoded reply. Returns `None` if the backend must run it.
     ///
-    /// `info` supplies the text of the `INFO` reply.
-    pub fn handle_local(&mut self, command: &Command<'_>, info: impl FnOnce() -> String) -> Option<Vec<u8>> {
+    /// `info` supplies the text of the `INFO` reply. `has_memory` tells whether the budget lets a transaction grow.
+    pub fn handle_local(
+        &mut self,
+        command: &Command<'_>,
+        info: impl FnOnce() -> String,
+        has_memory: impl FnOnce() -> bool,
+    ) -> Option<Vec<u8>> {
+        use LocalCommand::{Discard, Exec, Multi, Select, Watch};
         let mut out = Vec::new();
         let result = match (self.transaction, parse_local(command.name())) {
             (Transaction::Refused, local) if !local.is_some_and(LocalCommand::runs_in_transaction) => {
                 Err(IN_REFUSED_TRANSACTION.into())
             }
             (_, None) => Err(self.refusal()?),
+            (Transaction::None, Some(local @ (Multi | Exec | Discard | Watch))) if self.is_cluster => {
+                let text = self.refusal()?;
+                if matches!(local, Multi) {
+                    self.transaction = Transaction::Refused;
+                }
+                Err(text)
+            }
+            (_, Some(local)) if self.session.is_in_transaction() && !local.runs_in_transaction() => {
+                let executed = match local.can_be_queued() {
+                    true => self.execute(local, command, info, &mut out),
+                    false => Err(not_in_transaction(command.name())),
+                };
+                let reply = std::mem::replace(&mut out, b"+QUEUED\r\n".to_vec());
+                executed
+                    .map_err(|text| self.session.refuse(text))
+                    .and_then(|()| self.session.queue_reply(reply, has_memory()))
+            }
+            // The backend answers a valid `SELECT`, because it may have to create the keyspace.
+            (_, Some(Select)) if self.is_cluster => Err(self.select(command).err()?),
             (_, Some(local)) => self.execute(local, command, info, &mut out),
         };
         Some(match result {
@@ -46,13 +76,14 @@ impl ConnState {
             LocalCommand::Ping => self.ping(command, out),
             LocalCommand::Echo => echo(command, out),
             LocalCommand::Hello => self.hello(command, out),
-            LocalCommand::Select => self.select(command, out),
+            LocalCommand::Select => self.select(command).and_then(|()| ok(out)),
             LocalCommand::Client => self.client(command, out),
             LocalCommand::Command => command_info(command, self.version, out),
             LocalCommand::Info => {
-                write::text(out, self.version, &info());
+                write::text(out, self.version, &info_sections(&info(), &command.args()[1..]));
                 Ok(())
             }
+            LocalCommand::Time => no_arguments(command).map(|()| time(out)),
             LocalCommand::Config => self.config(command, out),
             LocalCommand::Quit => {
                 self.closing = Some(Closing::Quit);
@@ -64,24 +95,26 @@ impl ConnState {
             }
             LocalCommand::Reset => {
                 no_arguments(command)?;
-                *self = ConnState::new(self.id);
+                *self = ConnState::new(self.id, self.is_cluster);
                 write::simple(out, "RESET");
                 Ok(())
             }
             LocalCommand::Multi => {
                 self.transaction = Transaction::Refused;
-                Err("ERR MULTI is not supported by this proxy; no command runs until EXEC or DISCARD".into())
+                Err("ERR MULTI is not supported in front of Redis servers; no command runs until EXEC or DISCARD"
+                    .into())
             }
             LocalCommand::Exec => match std::mem::take(&mut self.transaction) {
                 Transaction::None => Err("ERR EXEC without MULTI".into()),
-                Transaction::Refused => Err("EXECABORT Transaction discarded because MULTI is not supported".into()),
+                Transaction::Refused => Err("EXECABORT Transaction discarded because MULTI was refused".into()),
             },
             LocalCommand::Discard => match no_arguments(command).map(|()| std::mem::take(&mut self.transaction))? {
                 Transaction::None => Err("ERR DISCARD without MULTI".into()),
                 Transaction::Refused => ok(out),
             },
             // `WATCH` affects only `EXEC`, which never runs a command, so the refusal needs no state.
-            LocalCommand::Watch => Err("ERR WATCH is not supported by this proxy, which has no transactions".into()),
+            LocalCommand::Watch => Err("ERR WATCH is not supported in front of Redis servers".into()),
+            LocalCommand::Unwatch => no_arguments(command).map(|()| self.session.unwatch()).and_then(|()| ok(out)),
             LocalCommand::NoEffect => no_arguments(command).and_then(|()| ok(out)),
             LocalCommand::Auth => Err(self.refuse(Mode::User)),
             LocalCommand::Monitor => Err(self.refuse(Mode::Monitor)),
@@ -97,15 +130,21 @@ impl ConnState {
         }
     }
 
-    fn select(&mut self, command: &Command<'_>, out: &mut Vec<u8>) -> Result<(), String> {
-        match command.args() {
-            [_] => Err(wrong_arguments(command.name())),
-            [_, b"0"] => {
-                self.withdraw(Mode::Database);
-                ok(out)
-            }
-            _ => Err(self.refuse(Mode::Database)),
-        }
+    fn databases(&self) -> u8 {
+        if self.is_cluster { DATABASES } else { 1 }
+    }
+
+    fn select(&mut self, command: &Command<'_>) -> Result<(), String> {
+        let number = match command.args() {
+            [_] => return Err(wrong_arguments(command.name())),
+            [_, number] => integer(number).ok_or_else(|| NOT_AN_INTEGER.to_owned()),
+            _ => Err(wrong_arguments(command.name())),
+        };
+        let in_range = |number| u8::try_from(number).ok().filter(|number| *number < self.databases());
+        let number = number.and_then(|number| Ok(in_range(number).ok_or("ERR DB index is out of range")?));
+        self.session.database = number.inspect_err(|_| drop(self.refuse(Mode::Database)))?;
+        self.withdraw(Mode::Database);
+        Ok(())
     }
 
     /// Replies as Redis does to a client without subscriptions: once per channel, or once if none is named.
@@ -167,7 +206,7 @@ impl ConnState {
         }
         let version = self.version;
         write::map(out, version, 7);
-        for (key, value) in [("server", "kvproxy"), ("version", env!("CARGO_PKG_VERSION"))] {
+        for (key, value) in [("server", "kvproxy"), ("version", REDIS_VERSION)] {
             write::bulk(out, key.as_bytes());
             write::bulk(out, value.as_bytes());
         }
@@ -175,7 +214,7 @@ impl ConnState {
         write::integer(out, if version == Version::Three { 3 } else { 2 });
         write::bulk(out, b"id");
         write::integer(out, i64::try_from(self.id).unwrap_or(i64::MAX));
-        for (key, value) in [("mode", "proxy"), ("role", "master")] {
+        for (key, value) in [("mode", "standalone"), ("role", "master")] {
             write::bulk(out, key.as_bytes());
             write::bulk(out, value.as_bytes());
         }
@@ -221,7 +260,7 @@ impl ConnState {
         ok(out)
     }
 
-    /// Handles `CONFIG GET` for [`SETTINGS`]. A pattern is either `*` or an exact name.
+    /// Handles `CONFIG GET` for the settings that tools query. A pattern is either `*` or an exact name.
     fn config(&self, command: &Command<'_>, out: &mut Vec<u8>) -> Result<(), String> {
         let patterns = match command.args() {
             [_, get, patterns @ ..] if get.eq_ignore_ascii_case(b"GET") && !patterns.is_empty() => patterns,
@@ -229,7 +268,9 @@ impl ConnState {
             _ => return Err(wrong_arguments(command.name())),
         };
         let is_requested = |name: &str| patterns.iter().any(|w| w == b"*" || w.eq_ignore_ascii_case(name.as_bytes()));
-        let settings: Vec<_> = SETTINGS.iter().filter(|(name, _)| is_requested(name)).collect();
+        // The proxy itself persists nothing.
+        let settings = [("appendonly", "no"), ("databases", &self.databases().to_string()), ("save", "")];
+        let settings: Vec<_> = settings.iter().filter(|(name, _)| is_requested(name)).collect();
         write::map(out, self.version, settings.len());
         for (name, value) in settings {
             write::bulk(out, name.as_bytes());
@@ -238,9 +279,6 @@ impl ConnState {
         Ok(())
     }
 }
-
-/// The Redis settings that tools query and that are true of the proxy: it persists nothing and has one database.
-const SETTINGS: [(&str, &str); 3] = [("appendonly", "no"), ("databases", "1"), ("save", "")];
 
 #[derive(Clone, Copy)]
 enum LocalCommand {
@@ -251,6 +289,7 @@ enum LocalCommand {
     Client,
     Command,
     Info,
+    Time,
     Config,
     Quit,
     Reset,
@@ -258,12 +297,13 @@ enum LocalCommand {
     Exec,
     Discard,
     Watch,
+    Unwatch,
     Auth,
     Monitor,
     Subscribe,
     Unsubscribe,
-    /// A request that every connection already satisfies. No key is watched (`UNWATCH`), and reads are never stale,
-    /// which `READONLY` would permit and `READWRITE` forbids.
+    /// A request that every connection already satisfies. Reads are never stale, which `READONLY` would permit and
+    /// `READWRITE` forbids.
     NoEffect,
     /// Part of an HTTP request, which closes the connection. Any web page can send a request to a local port, and its
     /// body would otherwise run as inline commands (cross-protocol scripting).
@@ -274,6 +314,11 @@ impl LocalCommand {
     /// Returns whether the command runs at once between `MULTI` and `EXEC`.
     fn runs_in_transaction(self) -> bool {
         matches!(self, Self::Exec | Self::Discard | Self::Reset | Self::Quit | Self::Http)
+    }
+
+    /// Returns whether the command changes no state inside a transaction, so that its reply can be queued for `EXEC`.
+    fn can_be_queued(self) -> bool {
+        matches!(self, Self::Ping | Self::Echo | Self::Info | Self::Time | Self::Unwatch | Self::NoEffect)
     }
 }
 
@@ -307,7 +352,9 @@ fn parse_local(name: &[u8]) -> Option<LocalCommand> {
         b"MONITOR" => LocalCommand::Monitor,
         b"SUBSCRIBE" | b"PSUBSCRIBE" | b"SSUBSCRIBE" => LocalCommand::Subscribe,
         b"UNSUBSCRIBE" | b"PUNSUBSCRIBE" | b"SUNSUBSCRIBE" => LocalCommand::Unsubscribe,
-        b"UNWATCH" | b"READONLY" | b"READWRITE" => LocalCommand::NoEffect,
+        b"UNWATCH" => LocalCommand::Unwatch,
+        b"TIME" => LocalCommand::Time,
+        b"READONLY" | b"READWRITE" => LocalCommand::NoEffect,
         b"POST" | b"HOST:" => LocalCommand::Http,
         _ => return None,
     })
@@ -322,6 +369,21 @@ fn echo(command: &Command<'_>, out: &mut Vec<u8>) -> Result<(), String> {
     let [_, text] = command.args() else { return Err(wrong_arguments(command.name())) };
     write::bulk(out, text);
     Ok(())
+}
+
+fn time(out: &mut Vec<u8>) {
+    let now = std::time::SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
+    write::array(out, 2);
+    write::bulk(out, now.as_secs().to_string().as_bytes());
+    write::bulk(out, now.subsec_micros().to_string().as_bytes());
+}
+
+/// Returns the sections of the `INFO` text `all` that `names` selects, separated by empty lines.
+fn info_sections(all: &str, names: &[&[u8]]) -> String {
+    let is_named = |title: &str| names.iter().any(|name| name.eq_ignore_ascii_case(title.as_bytes()));
+    let wants_all = names.is_empty() || ["all", "default", "everything"].into_iter().any(is_named);
+    let sections = all.split("# ").skip(1).filter(|section| wants_all || section.lines().next().is_some_and(is_named));
+    sections.map(|section| format!("# {section}")).collect::<Vec<_>>().join("\r\n")
 }
 
 fn no_arguments(command: &Command<'_>) -> Result<(), String> {

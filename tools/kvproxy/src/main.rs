@@ -56,7 +56,7 @@ struct ServeArgs {
     /// [default: $RINGKV_SEEDS, or else 127.0.0.1:7400].
     #[arg(long, value_delimiter = ',', value_name = "HOST:PORT")]
     seeds: Vec<String>,
-    /// Keyspace to use in the cluster.
+    /// Keyspace of database 0. Database N is the keyspace `dbN` if this is `default`, and otherwise `KEYSPACE.dbN`.
     #[arg(long, default_value = "default", conflicts_with = "redis")]
     keyspace: String,
     /// Timeout for one call to the cluster, in milliseconds [default: 10000, plus 420 per MiB written].
@@ -198,6 +198,7 @@ async fn run(args: ServeArgs, stop: impl Future<Output = ()>) -> anyhow::Result<
             client.map_err(|error| anyhow!(seeds.explain(&error)))?,
             args.keyspace,
             limits.output_bytes,
+            Duration::from_millis(args.timeout_ms.unwrap_or(10_000)),
             metrics.clone(),
         ))
     };

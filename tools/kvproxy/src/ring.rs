@@ -12,6 +12,7 @@ pub mod link;
 pub mod servers;
 pub mod show;
 
+use crate::commands::{NOT_AN_INTEGER, integer};
 use crate::metrics::Metrics;
 use crate::outbox::{Outbox, ReplySlot};
 use crate::resp::requests::Command;
@@ -189,6 +190,7 @@ impl Router {
         let result = match key_specs::spec(command.name()).map(|spec| (spec.routing, spec.reply_values(command.args())))
         {
             Some((Routing::Split(split), values)) => self.route_split(split, command, values, version, outbox),
+            Some((Routing::Script, _)) => self.broadcast_script(command, version, outbox),
             Some((Routing::Unsupported(reason), _)) => {
                 Err(format!("ERR {} is not supported by this proxy: {reason}", printable(command.name())))
             }
@@ -213,7 +215,37 @@ impl Router {
             }
             owner = Some(key_owner);
         }
-        owner.ok_or_else(|| wrong_arguments(command.name()))
+        owner.ok_or_else(|| match command.arg(2).filter(|_| routing == Routing::SCRIPT_CALL).map(integer) {
+            None => wrong_arguments(command.name()),
+            Some(None) => NOT_AN_INTEGER.into(),
+            Some(Some(..0)) => "ERR Number of keys can't be negative".into(),
+            Some(Some(0)) => "ERR a script without keys is not supported by this proxy: pass its keys in KEYS".into(),
+            Some(Some(1..)) => "ERR Number of keys can't be greater than number of args".into(),
+        })
+    }
+
+    /// Sends a `SCRIPT` command to all servers that are up.
+    ///
+    /// A server that misses a script answers `NOSCRIPT` later, upon which client libraries load the script again.
+    fn broadcast_script(&self, command: &Command<'_>, version: Version, outbox: &Rc<Outbox>) -> Result<(), String> {
+        let subcommand = command.arg(1).ok_or_else(|| wrong_arguments(command.name()))?;
+        let combine = match subcommand.to_ascii_uppercase().as_slice() {
+            b"LOAD" | b"FLUSH" => Combine::First,
+            b"EXISTS" => Combine::All,
+            _ => {
+                let name = printable(subcommand);
+                return Err(format!("ERR SCRIPT {name} is not supported by this proxy: send it to a server directly"));
+            }
+        };
+        let up: Vec<&Rc<Upstream>> = self.servers.iter().filter(|server| server.health.get().up).collect();
+        if up.is_empty() {
+            return self.owner(b"").map(drop);
+        }
+        let slot = outbox.reserve_gather(Gather::new(combine, up.len(), subcommand.eq_ignore_ascii_case(b"FLUSH")), 0);
+        for (part, server) in up.into_iter().enumerate() {
+            server.send(command.raw, version, outbox, slot.with_part(part as u32));
+        }
+        Ok(())
     }
 
     /// Splits a multi-key command into one subcommand per server, and reserves a slot that combines the replies.

@@ -4,24 +4,30 @@
 //! writes it. Commands on one key therefore take effect in the order sent. Commands on different keys are not ordered.
 //!
 //! Consecutive sets of one key do not conflict. They are coalesced into one write of the last value, because no command
-//! of this client could read the intermediate values.
+//! of this client could read the intermediate values. Consecutive updates of one key, such as `INCR` and `EXPIRE`, join
+//! one [`Block`], so that they share a round trip.
 
-use super::op::Op;
-use super::reader::{Reader, Reads};
-use crate::limits::SMALL_BYTES;
-use crate::outbox::{Outbox, ReplySlot};
+use super::block::{Block, Progress};
+use super::databases::Database;
+use super::failure::{Failure, error_text};
+use super::reader::{Charge, Reader, Reads, wait_for_room};
+use super::{Caller, Job, Queued};
+use crate::commands::{Op, Update};
+use crate::limits::{SMALL_BYTES, WINDOW_BYTES};
+use crate::outbox::ReplySlot;
 use crate::resp::write;
 use bytes::Bytes;
 use futures_util::future::join_all;
-use ringkv::{Advice, Client, Error, Outcome, WriteAck};
+use ringkv::{Client, Error, Outcome, StepResult, WriteAck};
+use ringkv_wire::limits::READ_VALUE_BYTES_MAX;
 use std::collections::HashMap;
-use tokio::sync::Semaphore;
 
 /// Maximum number of keys in one `get_many` or `put_many` call, and of concurrent deletes.
 pub const KEYS_PER_CALL_MAX: usize = 1024;
-/// Maximum size of the large writes that all clients together have in flight. Further ones wait, where the ringkv
-/// client would fail them as overloaded.
-pub const PUT_BYTES_MAX: usize = 64 << 20;
+/// Maximum number of pipelined updates in one block. Their results fit into the 1 KiB that a store keeps for a retry.
+const JOINED_MAX: usize = 64;
+/// Maximum number of values that the blocks of a batch return. They fit into the window, whatever their size.
+const BLOCK_VALUES_MAX: usize = WINDOW_BYTES / READ_VALUE_BYTES_MAX;
 
 /// How a batch uses a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -29,50 +35,94 @@ enum Access {
     Read,
     Set,
     Remove,
+    /// The key belongs to a block that further updates may join.
+    Update,
+    /// The key belongs to any other block.
+    Exclusive,
 }
 
-/// The deduplicated reads, sets and removes of commands that run concurrently.
+/// The deduplicated reads, sets, removes and blocks of commands that run concurrently.
 #[derive(Debug, Default)]
-pub struct Batch {
-    /// Maps each key to its kind of access and its index in `reads.keys`, `sets` or `removes`.
+pub struct Batch<'a> {
+    /// Maps each key to its kind of access and its index in `reads.keys`, `sets`, `removes` or `blocks`.
     accesses: HashMap<Bytes, (Access, usize)>,
     reads: Reads,
     sets: Vec<(Bytes, Bytes)>,
     removes: Vec<Bytes>,
+    blocks: Vec<Block<'a>>,
+    /// For each job that is in a block, in order: the index of the block, and the job's index in the block.
+    places: Vec<(usize, usize)>,
+    /// The number of values that the blocks return.
+    block_values: usize,
 }
 
-/// Returns the batch for the longest conflict-free prefix of `ops`, and the length of that prefix.
+/// Returns the batch for the longest conflict-free prefix of `jobs`, and the length of that prefix.
 ///
-/// The length is at least 1 unless `ops` is empty.
-pub fn next(ops: &[Op]) -> (Batch, usize) {
-    let mut batch = Batch::default();
-    let mut count = 0;
-    while let Some(op) = ops.get(count).filter(|op| count == 0 || batch.can_add(op)) {
-        batch.add(op);
-        count += 1;
-    }
+/// The length is at least 1 if the first job is a command on keys or a transaction. If `is_memory_short`, the batch has
+/// at most one block that returns values.
+pub fn next(jobs: &[Queued], is_memory_short: bool) -> (Batch<'_>, usize) {
+    let (mut batch, values_max) = (Batch::default(), if is_memory_short { 0 } else { BLOCK_VALUES_MAX });
+    let count = jobs
+        .iter()
+        .take_while(|next| next.database == jobs[0].database && batch.try_add(&next.job, values_max))
+        .count();
     (batch, count)
 }
 
-impl Batch {
-    fn can_add(&self, op: &Op) -> bool {
+/// Returns whether the update `op` may share a block with other updates of its key: neither it nor its reply is large.
+fn can_join(op: &Op) -> bool {
+    let pads = matches!(op, Op::Update(_, update) if matches!(**update, Update::SetRange(SMALL_BYTES.., _)));
+    !pads && op.values_returned() == 0 && op.values().all(|value| value.len() <= SMALL_BYTES)
+}
+
+impl<'a> Batch<'a> {
+    /// Adds `job` unless it conflicts with the batch. `values_max` limits the values that the blocks return.
+    fn try_add(&mut self, job: &'a Job, values_max: usize) -> bool {
         let unused_or = |key: &Bytes, access: Access| self.accesses.get(key).is_none_or(|(used, _)| *used == access);
-        match op {
-            Op::Get(key) | Op::Strlen(key) => unused_or(key, Access::Read),
-            Op::Mget(keys) | Op::Exists(keys) => keys.iter().all(|key| unused_or(key, Access::Read)),
-            Op::Set(pairs) => pairs.iter().all(|(key, _)| unused_or(key, Access::Set)),
+        match job {
+            Job::Op(op @ (Op::Read(..) | Op::Mget(_) | Op::Exists(_))) => {
+                let fits = op.read_keys().iter().all(|key| unused_or(key, Access::Read));
+                fits.then(|| op.read_keys().iter().for_each(|key| self.read(key))).is_some()
+            }
+            Job::Op(Op::Set(pairs)) => {
+                let fits = pairs.iter().all(|(key, _)| unused_or(key, Access::Set));
+                fits.then(|| pairs.iter().for_each(|(key, value)| self.set(key, value))).is_some()
+            }
             // Removes of one key cannot be coalesced: the second must report that the key is absent.
-            Op::Remove(keys) => keys.iter().all(|key| !self.accesses.contains_key(key)),
+            Job::Op(Op::Remove(keys)) => {
+                let fits = keys.iter().all(|key| !self.accesses.contains_key(key));
+                fits.then(|| keys.iter().for_each(|key| self.remove(key))).is_some()
+            }
+            Job::Op(op @ Op::Update(key, _)) if can_join(op) => match self.accesses.get(key) {
+                None => self.try_add_block(Block { ops: vec![op], watches: &[] }, Access::Update, values_max),
+                Some(&(Access::Update, at)) if self.blocks[at].ops.len() < JOINED_MAX => {
+                    self.places.push((at, self.blocks[at].ops.len()));
+                    self.blocks[at].ops.push(op);
+                    true
+                }
+                Some(_) => false,
+            },
+            Job::Op(op) => self.try_add_block(Block { ops: vec![op], watches: &[] }, Access::Exclusive, values_max),
+            Job::Exec(transaction) => {
+                let block = Block { ops: transaction.ops.iter().collect(), watches: &transaction.watches };
+                self.try_add_block(block, Access::Exclusive, values_max)
+            }
+            Job::Watch(_) | Job::Select | Job::Sweep(_) => false,
         }
     }
 
-    fn add(&mut self, op: &Op) {
-        match op {
-            Op::Get(key) | Op::Strlen(key) => self.read(key),
-            Op::Mget(keys) | Op::Exists(keys) => keys.iter().for_each(|key| self.read(key)),
-            Op::Set(pairs) => pairs.iter().for_each(|(key, value)| self.set(key, value)),
-            Op::Remove(keys) => keys.iter().for_each(|key| self.remove(key)),
+    fn try_add_block(&mut self, block: Block<'a>, access: Access, values_max: usize) -> bool {
+        let keys = || block.keys().chain(block.watches.iter().map(|watch| &watch.key));
+        let values: usize = block.ops.iter().map(|op| op.values_returned()).sum();
+        let has_too_many_values = values > 0 && self.block_values > 0 && self.block_values + values > values_max;
+        if has_too_many_values || keys().any(|key| self.accesses.contains_key(key)) {
+            return false;
         }
+        self.accesses.extend(keys().map(|key| (key.clone(), (access, self.blocks.len()))));
+        self.block_values += values;
+        self.places.push((self.blocks.len(), 0));
+        self.blocks.push(block);
+        true
     }
 
     /// Adds a remove of `key`. A key that one command names twice is removed once.
@@ -101,32 +151,35 @@ impl Batch {
         }
     }
 
-    /// Executes the sets, the removes and the first window of reads concurrently. The reader supplies further windows.
+    /// Executes the sets, the removes, the plans of the blocks and the first window of reads concurrently. The reader
+    /// supplies further windows, and the results run the blocks that need values.
     ///
-    /// `first_slot` is the slot in `outbox` of the batch's first command. `put_bytes` has [`PUT_BYTES_MAX`] permits.
-    pub async fn run<'a>(
+    /// `first_slot` is the reply slot of the batch's first command.
+    pub async fn run(
         self,
-        client: &'a Client,
-        outbox: &'a Outbox,
+        caller: Caller<'a>,
+        database: &'a Database,
         first_slot: ReplySlot,
-        put_bytes: &Semaphore,
-    ) -> (Reader<'a>, WriteResults) {
-        let mut reader = Reader::new(client, outbox, self.reads);
-        let ((), written, removed) = tokio::join!(
+    ) -> (Reader<'a>, WriteResults<'a>) {
+        if self.block_values > 0 {
+            Box::pin(wait_for_room(caller.outbox, first_slot, self.block_values == 1)).await;
+        }
+        let mut reader = Reader::new(&database.client, caller.outbox, self.reads);
+        let ((), written, removed, progress) = tokio::join!(
             reader.fill(first_slot, 0),
-            put(client, self.sets, put_bytes),
-            remove(client, self.removes, outbox, first_slot)
+            put(caller, &database.client, self.sets),
+            remove(&database.client, self.removes),
+            join_all(self.blocks.iter().map(|block| block.run_planned(caller, database)))
         );
-        (reader, WriteResults { accesses: self.accesses, written, removed })
+        let reply_bytes = progress.iter().flatten().map(Progress::reply_bytes).sum();
+        let _charge = (reply_bytes > SMALL_BYTES).then(|| Charge::new(caller.outbox, reply_bytes));
+        let (blocks, places) = (self.blocks.into_iter().zip(progress).collect(), self.places.into_iter());
+        (reader, WriteResults { accesses: self.accesses, written, removed, blocks, places, _charge })
     }
 }
 
-async fn put(client: &Client, mut pairs: Vec<(Bytes, Bytes)>, put_bytes: &Semaphore) -> Vec<Result<WriteAck, Error>> {
-    let bytes: usize = pairs.iter().map(|(key, value)| key.len() + value.len()).sum();
-    let _permit = match bytes {
-        0..=SMALL_BYTES => None,
-        _ => put_bytes.acquire_many(bytes.min(PUT_BYTES_MAX) as u32).await.ok(),
-    };
+async fn put(caller: Caller<'_>, client: &Client, mut pairs: Vec<(Bytes, Bytes)>) -> Vec<Result<WriteAck, Error>> {
+    let _permit = caller.cluster.admit_write(pairs.iter().map(|(key, value)| key.len() + value.len()).sum()).await;
     let mut written = Vec::with_capacity(pairs.len());
     while !pairs.is_empty() {
         let rest = pairs.split_off(pairs.len().min(KEYS_PER_CALL_MAX));
@@ -136,47 +189,45 @@ async fn put(client: &Client, mut pairs: Vec<(Bytes, Bytes)>, put_bytes: &Semaph
     written
 }
 
-/// Reads `keys`, deletes those that exist, and returns for each key whether it existed.
-///
-/// The read and the delete are not atomic. Two clients that remove a key concurrently may both be told that it existed.
-async fn remove(client: &Client, keys: Vec<Bytes>, outbox: &Outbox, slot: ReplySlot) -> Vec<Result<bool, Error>> {
-    let mut reader = Reader::new(client, outbox, Reads { keys: keys.clone(), uses: (0..keys.len()).collect() });
-    let mut found = Vec::with_capacity(keys.len());
-    for _ in &keys {
-        found.push(reader.next(slot, 0).await.map(|value| value.is_some()).map_err(Error::clone));
-    }
-    drop(reader);
-    let remove_one = |(key, exists): (Bytes, Result<bool, Error>)| async move {
-        if exists? { client.delete(key).await.map(|_| true) } else { Ok(false) }
+/// Deletes `keys`, and returns for each key whether it existed.
+async fn remove(client: &Client, keys: Vec<Bytes>) -> Vec<Result<bool, Error>> {
+    let remove_one = async |key: &Bytes| {
+        let commit = client.atomic().delete(key).commit().await?;
+        Ok(commit.results.first() == Some(&StepResult::Changed(true)))
     };
-    let mut removed = Vec::with_capacity(found.len());
-    let mut remaining = keys.into_iter().zip(found);
-    loop {
-        let chunk = join_all(remaining.by_ref().take(KEYS_PER_CALL_MAX).map(remove_one)).await;
-        if chunk.is_empty() {
-            return removed;
-        }
-        removed.extend(chunk);
+    let mut removed = Vec::with_capacity(keys.len());
+    for chunk in keys.chunks(KEYS_PER_CALL_MAX) {
+        removed.extend(join_all(chunk.iter().map(remove_one)).await);
     }
+    removed
 }
 
-/// The results of the writes of an executed [`Batch`], indexed like its lists of keys.
-#[derive(Debug)]
-pub struct WriteResults {
+/// The results of the writes of an executed [`Batch`], indexed like its lists.
+#[derive(Default)]
+pub struct WriteResults<'a> {
     accesses: HashMap<Bytes, (Access, usize)>,
     written: Vec<Result<WriteAck, Error>>,
     removed: Vec<Result<bool, Error>>,
+    blocks: Vec<(Block<'a>, Result<Progress, Failure>)>,
+    /// The places of the jobs in blocks whose replies have not been written.
+    places: std::vec::IntoIter<(usize, usize)>,
+    _charge: Option<Charge<'a>>,
 }
 
-impl WriteResults {
+impl WriteResults<'_> {
     /// Returns whether any key failed because the keyspace was dropped.
     pub fn found_keyspace_dropped(&self) -> bool {
         self.write_errors().flatten().any(|error| matches!(error, Error::KeyspaceDropped { .. }))
+            || self.blocks.iter().any(|(_, progress)| progress.as_ref().is_err_and(Failure::is_keyspace_dropped))
     }
 
-    /// Returns whether every set and remove failed, and was definitely not applied.
+    /// Returns whether every write has failed or not started, and was definitely not applied.
     pub fn had_no_effect(&self) -> bool {
         self.write_errors().all(|error| error.is_some_and(|error| error.outcome() == Outcome::NotApplied))
+            && self.blocks.iter().all(|(_, progress)| match progress {
+                Ok(progress) => matches!(progress, Progress::NeedsValues | Progress::Done(None)),
+                Err(failure) => failure.had_no_effect(),
+            })
     }
 
     /// Returns the error of each set and remove, or `None` if it succeeded.
@@ -185,13 +236,42 @@ impl WriteResults {
         written.chain(self.removed.iter().map(|result| result.as_ref().err()))
     }
 
-    /// Appends the reply to `op`, which must be a write command of this batch.
+    /// Appends the reply to the next job that is in a block. The reply belongs in `slot`.
+    ///
+    /// Blocks that need values run here, one at a time, because their values can be large.
+    ///
+    /// # Errors
+    /// The text of the error reply, if the block has failed.
+    pub async fn write_block_reply(
+        &mut self,
+        caller: Caller<'_>,
+        is_exec: bool,
+        slot: ReplySlot,
+        out: &mut Vec<u8>,
+    ) -> Result<(), String> {
+        let Some((block_at, job_at)) = self.places.next() else { return Ok(()) };
+        let (block, progress) = &mut self.blocks[block_at];
+        if matches!(progress, Ok(Progress::NeedsValues)) {
+            let run = async |database: &Database| block.run_with_values(caller, database, slot).await;
+            *progress = Box::pin(caller.cluster.databases.with(caller.database, run)).await.map(Progress::Done);
+        }
+        match progress.as_mut().map_err(|failure| failure.text())? {
+            Progress::Done(Some(replies)) if is_exec => {
+                write::array(out, replies.len());
+                replies.drain(..).for_each(|reply| out.extend_from_slice(&reply));
+            }
+            Progress::Done(Some(replies)) => *out = std::mem::take(&mut replies[job_at]),
+            Progress::Done(None) | Progress::NeedsValues => write::null_array(out, caller.version),
+        }
+        Ok(())
+    }
+
+    /// Appends the reply to `op`, which must be a set or a remove of this batch.
     ///
     /// # Errors
     /// The text of the error reply, if a key was not written.
     pub fn write_reply(&self, op: &Op, out: &mut Vec<u8>) -> Result<(), String> {
         match op {
-            Op::Get(_) | Op::Strlen(_) | Op::Mget(_) | Op::Exists(_) => {}
             Op::Set(pairs) => {
                 let result_of = |key: &Bytes| self.written.get(self.index_of(key)?);
                 check_write_errors(pairs.len(), pairs.iter().filter_map(|(key, _)| result_of(key)?.as_ref().err()))?;
@@ -203,10 +283,11 @@ impl WriteResults {
                 indexes.dedup();
                 let results: Vec<_> = indexes.iter().filter_map(|at| self.removed.get(*at)).collect();
                 check_write_errors(results.len(), results.iter().filter_map(|result| result.as_ref().err()))?;
-                // Any remaining error belongs to a delete that was applied, so it counts as a removed key.
-                let count = results.iter().filter(|result| !matches!(result, Ok(false))).count();
-                write::integer(out, count as i64);
+                // Any remaining error belongs to a delete that was applied, and whose count is lost.
+                let count = results.iter().map(|result| result.as_ref().map(|existed| i64::from(*existed)));
+                write::integer(out, count.sum::<Result<_, _>>().map_err(error_text)?);
             }
+            _ => {}
         }
         Ok(())
     }
@@ -233,18 +314,6 @@ fn check_write_errors<'e>(keys: usize, errors: impl Iterator<Item = &'e Error>) 
     let done = keys - errors.len();
     let caveat = if unknown.is_some() { ", others may have been" } else { "" };
     Err(format!("UNKNOWN {done} of {keys} keys were written{caveat}: {}", unknown.unwrap_or(first)))
-}
-
-/// Formats `error` with the Redis error code that gives its outcome: `ERR`, `NOTAPPLIED` or `UNKNOWN`.
-pub fn error_text(error: &Error) -> String {
-    match (error.advice(), error.outcome()) {
-        (Advice::FixRequest, _) if matches!(error, Error::KeyspaceDropped { .. }) => {
-            "ERR the proxy's keyspace was dropped; create it again with `kvctl keyspace create`".into()
-        }
-        (Advice::FixRequest, _) => format!("ERR {error}"),
-        (_, Outcome::NotApplied) => format!("NOTAPPLIED {error}"),
-        (_, Outcome::Applied | Outcome::Unknown) => format!("UNKNOWN {error}"),
-    }
 }
 
 #[cfg(test)]

@@ -1,8 +1,11 @@
 //! Reads the values of a batch one window at a time, at the pace at which the client takes the replies.
 
-use super::batch::{KEYS_PER_CALL_MAX, error_text};
-use super::op::Op;
+use super::batch::KEYS_PER_CALL_MAX;
+use super::failure::error_text;
+use super::now_ms;
 use crate::budget::{Pressure, poll_delay};
+use crate::commands::view::View;
+use crate::commands::{Context, Op, REPLY_TOO_LARGE};
 use crate::limits::{SMALL_BYTES, WINDOW_BYTES};
 use crate::outbox::{Outbox, ReplySlot};
 use crate::resp::{Version, write};
@@ -22,6 +25,43 @@ pub struct Reads {
     pub uses: Vec<usize>,
 }
 
+/// Counts values that the backend holds against a client's memory, until it is dropped.
+pub struct Charge<'a> {
+    outbox: &'a Outbox,
+    bytes: usize,
+}
+
+impl<'a> Charge<'a> {
+    /// Charges `bytes` to `outbox`.
+    pub fn new(outbox: &'a Outbox, bytes: usize) -> Charge<'a> {
+        let mut charge = Charge { outbox, bytes: 0 };
+        charge.set(bytes);
+        charge
+    }
+
+    /// Changes the charge to `bytes`.
+    pub fn set(&mut self, bytes: usize) {
+        if bytes != self.bytes {
+            self.outbox.update_fetched(std::mem::replace(&mut self.bytes, bytes), bytes);
+        }
+    }
+}
+
+impl Drop for Charge<'_> {
+    fn drop(&mut self) {
+        self.set(0);
+    }
+}
+
+/// Waits until the client has room for the reply in `slot`. Unless that `is_small`, it needs the shared budget too.
+pub async fn wait_for_room(outbox: &Outbox, slot: ReplySlot, is_small: bool) {
+    let mut waited = Duration::ZERO;
+    while !(outbox.has_room_to_fetch(slot) && (is_small || outbox.may_grow())) {
+        tokio::time::sleep(poll_delay(waited)).await;
+        waited += poll_delay(waited);
+    }
+}
+
 /// A cursor over [`Reads::uses`] that fetches values on demand.
 pub struct Reader<'a> {
     client: &'a Client,
@@ -35,15 +75,16 @@ pub struct Reader<'a> {
     window: Vec<usize>,
     /// Bytes that may still be returned from `results`. A repeated key is fetched once, but fills the outbox each time.
     credit_bytes: usize,
-    /// Bytes currently charged to `outbox`.
-    charged_bytes: usize,
+    /// The time at which `results` arrived, in ms since the Unix epoch.
+    fetched_ms: i64,
+    charge: Charge<'a>,
 }
 
 impl<'a> Reader<'a> {
     /// Creates a reader whose values count against the limits of `outbox`.
     pub fn new(client: &'a Client, outbox: &'a Outbox, reads: Reads) -> Reader<'a> {
-        let results = vec![None; reads.keys.len()];
-        Reader { client, outbox, reads, next: 0, results, window: Vec::new(), credit_bytes: 0, charged_bytes: 0 }
+        let (results, charge) = (vec![None; reads.keys.len()], Charge::new(outbox, 0));
+        Reader { client, outbox, reads, next: 0, results, window: Vec::new(), credit_bytes: 0, fetched_ms: 0, charge }
     }
 
     /// Returns whether a key of the last call failed because the keyspace was dropped.
@@ -66,6 +107,10 @@ impl<'a> Reader<'a> {
     /// Returns the next value. The arguments are those of [`Reader::fill`].
     pub async fn next(&mut self, slot: ReplySlot, reply_bytes: usize) -> Result<Option<&Value>, &Error> {
         self.fill(slot, reply_bytes).await;
+        self.take()
+    }
+
+    fn take(&mut self) -> Result<Option<&Value>, &Error> {
         let result = self.reads.uses.get(self.next).and_then(|at| self.results.get(*at)?.as_ref());
         self.next += 1;
         let value = result.map_or(Ok(None), |result| result.as_ref().map(Option::as_ref))?;
@@ -76,20 +121,15 @@ impl<'a> Reader<'a> {
     /// Drops the values at hand, waits until there is memory for the next window, and makes one call.
     async fn fetch(&mut self, slot: ReplySlot, reply_bytes: usize) {
         self.window.drain(..).for_each(|at| self.results[at] = None);
-        self.charge(reply_bytes);
+        self.charge.set(reply_bytes);
         let sizes = self.outbox.value_sizes.get();
         self.window.extend(self.reads.uses.iter().skip(self.next).take(sizes.window_values().min(KEYS_PER_CALL_MAX)));
         let uses = self.window.len();
         self.window.sort_unstable();
         self.window.dedup();
         let expected_bytes = self.window.len() * sizes.latest_bytes();
-        let is_small = reply_bytes + expected_bytes <= SMALL_BYTES;
-        let mut waited = Duration::ZERO;
-        while !(self.outbox.has_room_to_fetch(slot) && (is_small || self.outbox.may_grow())) {
-            tokio::time::sleep(poll_delay(waited)).await;
-            waited += poll_delay(waited);
-        }
-        self.charge(reply_bytes + expected_bytes);
+        wait_for_room(self.outbox, slot, reply_bytes + expected_bytes <= SMALL_BYTES).await;
+        self.charge.set(reply_bytes + expected_bytes);
         let keys = self.window.iter().map(|at| &self.reads.keys[*at]);
         let values = self.client.get_many_with(keys, &CallOptions::new().max_result_bytes(CALL_BYTES_MAX)).await;
         let lengths = values.iter().flatten().flatten().map(|value| value.len());
@@ -106,11 +146,8 @@ impl<'a> Reader<'a> {
         }
         // The copies of a repeated key are not charged in advance, so they need a budget that has plenty of room.
         self.credit_bytes = if self.outbox.pressure() == Pressure::Low { bytes + WINDOW_BYTES } else { bytes.max(1) };
-        self.charge(reply_bytes + bytes);
-    }
-
-    fn charge(&mut self, bytes: usize) {
-        self.outbox.update_fetched(std::mem::replace(&mut self.charged_bytes, bytes), bytes);
+        self.charge.set(reply_bytes + bytes);
+        self.fetched_ms = now_ms();
     }
 
     /// Writes the reply to `op`, the batch's next read command, into the empty buffer `out`.
@@ -131,39 +168,26 @@ impl<'a> Reader<'a> {
             write::array(out, keys.len());
         }
         while self.next < end {
-            let value = self.next(slot, out.len()).await;
+            self.fill(slot, out.len()).await;
+            let (context, value) = (Context { version, now_ms: self.fetched_ms }, self.take());
             found += i64::from(matches!(value, Ok(Some(_))));
             bytes += value.ok().flatten().map_or(0, |value| value.len());
             let error = match (op, value) {
-                (_, Err(error)) => Some(error_text(error)),
-                (Op::Exists(_) | Op::Strlen(_), _) => None,
-                _ if bytes > max_bytes => {
-                    Some("ERR values exceed the proxy's reply size limit; request fewer keys at a time".into())
-                }
+                (_, Err(error)) => error_text(error),
+                (Op::Exists(_), _) => continue,
+                _ if bytes > max_bytes => REPLY_TOO_LARGE.into(),
                 (_, Ok(value)) => {
-                    match value {
-                        Some(value) => write::bulk(out, value),
-                        None => write::null(out, version),
-                    }
-                    None
+                    let view = if let Op::Read(_, view) = op { *view } else { View::Value };
+                    view.write(value.map(|found| (&found.value[..], found.ttl)), context, out);
+                    continue;
                 }
             };
-            if let Some(text) = error {
-                self.next = end;
-                return Err(text);
-            }
+            self.next = end;
+            return Err(error);
         }
-        match op {
-            Op::Exists(_) => write::integer(out, found),
-            Op::Strlen(_) => write::integer(out, bytes as i64),
-            _ => {}
+        if let Op::Exists(_) = op {
+            write::integer(out, found);
         }
         Ok(())
-    }
-}
-
-impl Drop for Reader<'_> {
-    fn drop(&mut self) {
-        self.charge(0);
     }
 }

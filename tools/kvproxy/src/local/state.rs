@@ -1,13 +1,14 @@
 //! The state machine of one client connection.
 //!
-//! A command runs only in the state that the client asked for. A pipelining client sends `SELECT 1` and `SET` before it
-//! sees the error for `SELECT`, so an error alone does not protect database 0. The connection therefore remembers each
-//! refused [`Mode`], and refuses all commands on keys until the client withdraws the request.
+//! A command runs only in the state that the client asked for. A pipelining client sends `SELECT 99` and `SET` before
+//! it sees the error for `SELECT`, so an error alone does not protect database 0. The connection therefore remembers
+//! each refused [`Mode`], and refuses all commands on keys until the client withdraws the request.
 
+use crate::cluster::session::Session;
 use crate::resp::Version;
 use bytes::Bytes;
 
-/// The connection's position in a `MULTI` block.
+/// The connection's position in a `MULTI` block that does not reach the backend.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Transaction {
     /// Commands run as they arrive.
@@ -20,7 +21,7 @@ pub enum Transaction {
 /// A connection state that changes the meaning of later commands, and that the proxy cannot provide.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Mode {
-    /// A database other than 0.
+    /// A database that does not exist.
     Database,
     /// An authenticated user.
     User,
@@ -40,7 +41,7 @@ impl Mode {
     /// Returns why the proxy refuses the mode.
     pub(super) fn reason(self) -> &'static str {
         match self {
-            Mode::Database => "DB index is out of range: SELECT accepts only database 0",
+            Mode::Database => "SELECT named a database that does not exist",
             Mode::User => "AUTH is not supported by this proxy: connect without a user and password",
             Mode::Protocol => "HELLO did not switch to the requested protocol version",
             Mode::Subscription => "SUBSCRIBE is not supported by this proxy",
@@ -98,6 +99,10 @@ pub struct ConnState {
     pub version: Version,
     /// Set once no further command may run.
     pub closing: Option<Closing>,
+    /// Cluster mode: the database and the transaction.
+    pub session: Session,
+    /// Whether the backend is a cluster, which has transactions and several databases.
+    pub(super) is_cluster: bool,
     pub(super) name: Bytes,
     pub(super) transaction: Transaction,
     pub(super) replies: Replies,
@@ -106,9 +111,9 @@ pub struct ConnState {
 }
 
 impl ConnState {
-    /// Creates the initial state of connection `id`: RESP2, without a name.
-    pub fn new(id: u64) -> ConnState {
-        ConnState { id, ..ConnState::default() }
+    /// Creates the initial state of connection `id`: RESP2, without a name. `is_cluster` tells the backend.
+    pub fn new(id: u64, is_cluster: bool) -> ConnState {
+        ConnState { id, is_cluster, ..ConnState::default() }
     }
 
     /// Returns whether the reply to the current command is discarded. Call it once, after [`ConnState::handle_local`].

@@ -56,6 +56,14 @@ pub fn null(out: &mut Vec<u8>, version: Version) {
     });
 }
 
+/// Appends a null in place of an array.
+pub fn null_array(out: &mut Vec<u8>, version: Version) {
+    out.extend_from_slice(match version {
+        Version::Two => b"*-1\r\n",
+        Version::Three => b"_\r\n",
+    });
+}
+
 /// Appends an integer.
 pub fn integer(out: &mut Vec<u8>, number: i64) {
     line(out, b':', number.to_string().as_bytes());

@@ -11,6 +11,10 @@ pub enum Combine {
     Sum,
     /// Replies `OK` if no part failed.
     Ok,
+    /// Takes the first reply, if no part failed.
+    First,
+    /// Combines arrays of 0 and 1. An element is 1 if it is 1 in all parts.
+    All,
 }
 
 /// Collects the partial replies of one command.
@@ -63,6 +67,14 @@ impl Gather {
         let mut out = Vec::new();
         match &self.combine {
             Combine::Ok => write::simple(&mut out, "OK"),
+            Combine::First => out.extend_from_slice(parts.first()?),
+            Combine::All => {
+                let arrays = parts.iter().map(|part| replies::elements(part)).collect::<Option<Vec<_>>>()?;
+                write::array(&mut out, arrays.first()?.len());
+                for at in 0..arrays.first()?.len() {
+                    write::integer(&mut out, arrays.iter().map(|array| replies::integer(array.get(at)?)).min()??);
+                }
+            }
             Combine::Sum => {
                 let numbers = parts.iter().map(|part| replies::integer(part));
                 write::integer(&mut out, numbers.sum::<Option<i64>>()?);

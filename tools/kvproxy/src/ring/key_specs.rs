@@ -47,6 +47,8 @@ pub enum Routing {
     },
     /// The command is split across servers, and the replies are combined.
     Split(Split),
+    /// `SCRIPT`, whose subcommands go to all servers.
+    Script,
     /// The command is rejected. Holds the reason for the error reply.
     Unsupported(&'static str),
 }
@@ -86,6 +88,8 @@ const ALL_KEYS: &str = "PFCOUNT PFMERGE SDIFF SDIFFSTORE SINTER SINTERSTORE SUNI
 const NUMKEYS: &str = "LMPOP SINTERCARD ZDIFF ZINTER ZINTERCARD ZMPOP ZUNION";
 /// Commands with a destination key followed by `numkeys`.
 const NUMKEYS_WITH_DEST: &str = "ZDIFFSTORE ZINTERSTORE ZUNIONSTORE";
+/// Commands with a script followed by `numkeys`.
+const SCRIPTS: &str = "EVAL EVALSHA EVAL_RO EVALSHA_RO";
 /// Commands that are split as [`Split::Remove`].
 const REMOVE: &str = "DEL UNLINK TOUCH";
 
@@ -104,11 +108,11 @@ const UNSUPPORTED: [(&str, &str); 5] = [
     ("subscriptions need a dedicated server connection", "PUBLISH SPUBLISH PUBSUB"),
     (
         "the command has no key by which to choose a server",
-        "DBSIZE FLUSHALL FLUSHDB KEYS RANDOMKEY SCAN SWAPDB MOVE TIME LASTSAVE SCRIPT FUNCTION",
+        "DBSIZE FLUSHALL FLUSHDB KEYS RANDOMKEY SCAN SWAPDB MOVE LASTSAVE FUNCTION",
     ),
     (
         "the command may access keys that it does not declare",
-        "EVAL EVALSHA EVAL_RO EVALSHA_RO FCALL FCALL_RO SORT SORT_RO GEORADIUS GEORADIUSBYMEMBER MIGRATE",
+        "FCALL FCALL_RO SORT SORT_RO GEORADIUS GEORADIUSBYMEMBER MIGRATE",
     ),
     (
         "the command applies to one server; send it to that server directly",
@@ -132,6 +136,8 @@ static TABLE: LazyLock<HashMap<&'static str, Spec>> = LazyLock::new(|| {
     add("MSETNX", keys(1, -1, 2));
     add(NUMKEYS, Routing::NumKeys { at: 1, target: false });
     add(NUMKEYS_WITH_DEST, Routing::NumKeys { at: 2, target: true });
+    add(SCRIPTS, Routing::SCRIPT_CALL);
+    add("SCRIPT", Routing::Script);
     add("MGET", Routing::Split(Split::Mget));
     add("MSET", Routing::Split(Split::Mset));
     add(REMOVE, Routing::Split(Split::Remove));
@@ -152,10 +158,13 @@ pub fn spec(name: &[u8]) -> Option<Spec> {
 }
 
 impl Routing {
+    /// The routing of `EVAL` and its variants.
+    pub const SCRIPT_CALL: Routing = Routing::NumKeys { at: 2, target: false };
+
     /// Returns the indexes of the keys in a command that has `count` arguments, including its name.
     ///
     /// `number` parses the argument at an index as an integer. Returns `None` if keys are missing or `numkeys` is
-    /// invalid, and for [`Routing::Split`] and [`Routing::Unsupported`].
+    /// invalid, and for the variants that do not describe the positions of keys.
     pub fn key_positions(
         self,
         count: usize,
@@ -167,7 +176,7 @@ impl Routing {
                 (false, first, last, step)
             }
             Routing::NumKeys { at, target } => (target, at + 1, at.checked_add(number(at).filter(|n| *n > 0)?)?, 1),
-            Routing::Split(_) | Routing::Unsupported(_) => return None,
+            Routing::Split(_) | Routing::Script | Routing::Unsupported(_) => return None,
         };
         let target = target.then_some(1);
         (first <= last && last < count).then(|| target.into_iter().chain((first..=last).step_by(step)))
@@ -196,6 +205,7 @@ mod tests {
             ("bitop and a b c", vec!["a", "b", "c"]),
             ("msetnx a 1 b 2", vec!["a", "b"]),
             ("zunion 2 a b WITHSCORES", vec!["a", "b"]),
+            ("eval x 2 a b c", vec!["a", "b"]),
             ("zunionstore a 2 b c", vec!["a", "b", "c"]),
         ] {
             assert_eq!(keys(line).unwrap(), expected, "{line}");
@@ -226,7 +236,8 @@ mod tests {
             NUMKEYS,
             NUMKEYS_WITH_DEST,
             REMOVE,
-            "BITOP MSETNX MGET MSET EXISTS",
+            SCRIPTS,
+            "SCRIPT BITOP MSETNX MGET MSET EXISTS",
         ];
         let names = lists.iter().flat_map(|list| list.split_whitespace());
         let unsupported = UNSUPPORTED.iter().flat_map(|(_, names)| names.split_whitespace());

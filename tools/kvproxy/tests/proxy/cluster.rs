@@ -1,5 +1,7 @@
 //! Tests of cluster mode against a real 3-node cluster.
 
+mod atomic;
 mod clients;
 mod commands;
+mod differential;
 mod killed;

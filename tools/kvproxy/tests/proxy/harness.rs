@@ -24,6 +24,14 @@ pub fn wait_until(description: &str, mut done: impl FnMut() -> bool) {
     }
 }
 
+/// Reports that a test is skipped: on standard error, and in the file that `RINGKV_SKIPPED` names.
+pub fn skip(reason: &str) {
+    eprintln!("skipped: {reason}");
+    if let Some(path) = std::env::var_os("RINGKV_SKIPPED") {
+        writeln!(std::fs::File::options().create(true).append(true).open(path).unwrap(), "{reason}").unwrap();
+    }
+}
+
 /// Returns the first of `count` consecutive free ports, below the kernel's ephemeral port range.
 pub fn free_ports(count: u16) -> u16 {
     let free = |port| TcpListener::bind(("127.0.0.1", port)).is_ok();

@@ -7,18 +7,30 @@ use crate::harness::redis::Redis;
 #[test]
 fn cluster_mode_runs_commands_only_in_the_requested_state() {
     let cluster = Cluster::start();
-    check_all(&cluster.proxy(&[]));
+    check_all(&cluster.proxy(&[]), &[]);
 }
 
 #[test]
 #[cfg_attr(not(have_redis), ignore = "redis-server is not installed")]
 fn ring_mode_runs_commands_only_in_the_requested_state() {
     let server = Redis::start();
-    check_all(&Proxy::start(&["--redis", &server.address.to_string()]));
+    check_all(
+        &Proxy::start(&["--redis", &server.address.to_string()]),
+        &[
+            ("MULTI", "DISCARD", "+OK"),
+            ("multi", "EXEC", "-EXECABORT "),
+            ("MULTI", "RESET", "+RESET"),
+            ("WATCH k\r\nMULTI\r\nMULTI\r\nPING\r\nDISCARD now", "EXEC", "-EXECABORT "),
+            ("SELECT 1", "SELECT 0", "+OK"),
+        ],
+    );
 }
 
-fn check_all(proxy: &Proxy) {
-    check_refused_states(proxy);
+/// The commands that enter a refused state, those that leave it, and the start of the latter's reply.
+type Refusal = (&'static str, &'static str, &'static str);
+
+fn check_all(proxy: &Proxy, further_refusals: &[Refusal]) {
+    check_refused_states(proxy, further_refusals);
     check_harmless_commands(proxy);
     check_muted_replies(proxy);
     for request in ["POST / HTTP/1.1", "PUT / HTTP/1.1\r\nhost:x", "MULTI\r\nHost: x\r\nDISCARD"] {
@@ -28,13 +40,9 @@ fn check_all(proxy: &Proxy) {
     proxy.connect().assert_reply("GET k", "$-1\r\n");
 }
 
-fn check_refused_states(proxy: &Proxy) {
-    for (enter, leave, left) in [
-        ("MULTI", "DISCARD", "+OK"),
-        ("multi", "EXEC", "-EXECABORT "),
-        ("MULTI", "RESET", "+RESET"),
-        ("WATCH k\r\nMULTI\r\nMULTI\r\nPING\r\nDISCARD now", "EXEC", "-EXECABORT "),
-        ("SELECT 1", "SELECT 0", "+OK"),
+fn check_refused_states(proxy: &Proxy, further_refusals: &[Refusal]) {
+    let refusals = [
+        ("SELECT 16", "SELECT 0", "+OK"),
         ("SELECT x\r\nEXEC", "RESET", "+RESET"),
         ("AUTH secret", "RESET", "+RESET"),
         ("HELLO 2 SETNAME me AUTH me secret", "RESET", "+RESET"),
@@ -45,7 +53,8 @@ fn check_refused_states(proxy: &Proxy) {
         ("MONITOR", "RESET", "+RESET"),
         ("CLIENT TRACKING on BCAST", "CLIENT TRACKING OFF", "+OK"),
         ("CLIENT NO-TOUCH on", "CLIENT NO-TOUCH off", "+OK"),
-    ] {
+    ];
+    for (enter, leave, left) in refusals.iter().chain(further_refusals) {
         let lines = format!("{enter}\r\nSET k 1\r\nGET k\r\n{leave}\r\nEXISTS k");
         let replies = proxy.connect().request_and_quit(&lines);
         let mut lines = replies.splitn(enter.lines().count() + 3, "\r\n").collect::<Vec<_>>();
@@ -55,7 +64,7 @@ fn check_refused_states(proxy: &Proxy) {
         assert!(!replies.contains("secret"), "{replies}");
     }
     // Leaving one state does not leave another.
-    let replies = proxy.connect().request_and_quit("SELECT 1\r\nMULTI\r\nSELECT 0\r\nDISCARD\r\nSET k 1");
+    let replies = proxy.connect().request_and_quit("SELECT 16\r\nMULTI\r\nSELECT 0\r\nDISCARD\r\nSET k 1");
     assert!(replies.ends_with("send SELECT 0 first\r\n+OK\r\n"), "{replies}");
 }
 
@@ -67,7 +76,6 @@ fn check_harmless_commands(proxy: &Proxy) {
         ("CLIENT NO-EVICT ON", "-ERR "),
         ("CLUSTER INFO", "-ERR "),
         ("READONLY", "+OK"),
-        ("WATCH k", "-ERR "),
         ("UNWATCH", "+OK"),
         ("DISCARD", "-ERR DISCARD without MULTI"),
     ] {

@@ -14,7 +14,8 @@ async function basics() {
   assert.deepEqual(replies, [[null, "OK"], [null, "4"], [null, 1], [null, 1]]);
   assert.equal(await client.del("js:a", "js:b", "js:none"), 2);
   assert.equal(await client.unlink("js:c", "js:d"), 2);
-  await assert.rejects(client.incr("js:a"), /unknown command/);
+  assert.deepEqual(await client.multi().incr("js:n").expire("js:n", 1000).exec(), [[null, 1], [null, 1]]);
+  await assert.rejects(client.llen("js:a"), /not supported/);
   client.disconnect();
   console.log("ok");
 }

@@ -24,7 +24,10 @@ assert client.strlen("py:a") == 4
 assert client.exists("py:a", "py:none") == 1
 assert client.client_getname() in ("basics", b"basics")
 assert client.info()["mode"] == "cluster"
-assert client.config_get("databases") == {"databases": "1"}
+assert client.info("server")["redis_version"] == "7.0.0"
+assert client.info("replication") == {"role": "master", "connected_slaves": 0}
+assert client.info()["loading"] == 0
+assert client.config_get("databases") == {"databases": "16"}
 pipeline = client.pipeline(transaction=False)
 for n in range(500):
     pipeline.set(f"py:{n}", n)
@@ -35,15 +38,11 @@ assert replies[:500] == [True] * 500
 assert replies[500:] == [str(n).encode() for n in range(500)]
 assert client.delete("py:a", "py:b", "py:none") == 2
 assert client.unlink("py:c") == 1
+assert client.pipeline().set("py:n", 1, ex=1000).incr("py:n").execute() == [True, 2]
 try:
-    client.incr("py:a")
-    sys.exit("INCR should have been rejected")
-except redis.ResponseError as error:
-    assert "unknown command" in str(error), error
-try:
-    client.pipeline(transaction=True).set("py:t", "1").execute()
+    client.pipeline().set("py:t", "1").set("py:u", "1").execute()
     sys.exit("the transaction should have been rejected")
 except redis.ResponseError as error:
-    assert "MULTI is not supported" in str(error), error
+    assert "same slot" in str(error), error
 assert client.get("py:t") is None
 print("ok")

@@ -1,5 +1,7 @@
 use super::*;
-use ringkv::Outcome;
+use crate::budget::MemoryBudget;
+use crate::commands::view::View;
+use crate::outbox::Outbox;
 
 fn b(text: &str) -> Bytes {
     Bytes::copy_from_slice(text.as_bytes())
@@ -10,14 +12,20 @@ fn set(key: &str, value: &str) -> Op {
 }
 
 fn get(key: &str) -> Op {
-    Op::Get(b(key))
+    Op::Read(b(key), View::Value)
+}
+
+fn jobs(ops: &[Op]) -> Vec<Queued> {
+    let outbox = Outbox::new(1, 1, MemoryBudget::new(1), Default::default());
+    ops.iter().map(|op| Queued { job: Job::Op(op.clone()), slot: outbox.reserve(0), database: 0 }).collect()
 }
 
 /// Returns the number of commands in each batch of `ops`.
-fn batch_sizes(mut ops: &[Op]) -> Vec<usize> {
-    let mut sizes = Vec::new();
+fn batch_sizes(ops: &[Op]) -> Vec<usize> {
+    let (jobs, mut sizes) = (jobs(ops), Vec::new());
+    let mut ops = &jobs[..];
     while !ops.is_empty() {
-        let (_, count) = next(ops);
+        let (_, count) = next(ops, false);
         sizes.push(count);
         ops = &ops[count..];
     }
@@ -29,7 +37,8 @@ fn commands_on_different_keys_share_a_batch() {
     let ops: Vec<Op> =
         (0..64).map(|n| if n % 2 == 0 { get(&n.to_string()) } else { set(&n.to_string(), "x") }).collect();
     assert_eq!(batch_sizes(&ops), [64]);
-    let (batch, _) = next(&ops);
+    let jobs = jobs(&ops);
+    let (batch, _) = next(&jobs, false);
     assert_eq!((batch.reads.keys.len(), batch.sets.len()), (32, 32));
 }
 
@@ -42,19 +51,30 @@ fn conflicting_command_starts_a_new_batch() {
         [2, 1, 1, 1]
     );
     assert_eq!(batch_sizes(&[set("a", "1"), Op::Exists(vec![b("b"), b("a")])]), [1, 1]);
-    assert_eq!(batch_sizes(&[remove("a"), set("a", "1"), Op::Strlen(b("a"))]), [1, 1, 1]);
+    assert_eq!(batch_sizes(&[remove("a"), set("a", "1"), get("a")]), [1, 1, 1]);
+}
+
+#[test]
+fn updates_of_one_key_share_a_round_trip_unless_they_return_values() {
+    let increment = Op::Update(b("a"), Box::new(Update::Increment(1)));
+    assert_eq!(batch_sizes(&vec![increment.clone(); 100]), [JOINED_MAX, 100 - JOINED_MAX]);
+    let take = |key: &str| Op::Update(b(key), Box::new(Update::GetAndExpire(Ok(crate::commands::Expiry::After(0)))));
+    assert_eq!(batch_sizes(&[increment.clone(), take("a"), increment, get("a")]), [1; 4]);
+    let takes: Vec<Op> = (0..100).map(|key| take(&key.to_string())).collect();
+    assert_eq!(batch_sizes(&takes), [BLOCK_VALUES_MAX, 100 - BLOCK_VALUES_MAX]);
 }
 
 #[test]
 fn repeated_sets_and_gets_of_a_key_are_coalesced() {
     let ops = [set("a", "1"), Op::Set(vec![(b("b"), b("1")), (b("b"), b("2"))]), set("a", "3"), get("c"), get("c")];
-    let (batch, count) = next(&ops);
+    let jobs = jobs(&ops);
+    let (batch, count) = next(&jobs, false);
     assert_eq!(count, 5);
     assert_eq!(batch.sets, [(b("a"), b("3")), (b("b"), b("2"))]);
     assert_eq!((batch.reads.keys, batch.reads.uses), (vec![b("c")], vec![0, 0]));
 }
 
-fn reply_text(done: &WriteResults, op: &Op) -> String {
+fn reply_text(done: &WriteResults<'_>, op: &Op) -> String {
     let mut out = Vec::new();
     done.write_reply(op, &mut out).unwrap_or_else(|text| write::error(&mut out, &text));
     String::from_utf8(out).unwrap()
@@ -68,8 +88,8 @@ fn closed<T>(outcome: Outcome) -> Result<T, Error> {
 fn write_errors_report_the_outcome() {
     let ops = [set("a", "1"), set("b", "1"), Op::Set(vec![(b("a"), b("1")), (b("b"), b("1"))])];
     let replies = |results: [Result<WriteAck, Error>; 2]| {
-        let (batch, _) = next(&ops);
-        let done = WriteResults { accesses: batch.accesses, written: results.into(), removed: vec![] };
+        let accesses = next(&jobs(&ops), false).0.accesses;
+        let done = WriteResults { accesses, written: results.into(), ..Default::default() };
         ops.each_ref().map(|op| reply_text(&done, op).split(' ').next().unwrap().trim().to_owned())
     };
     let written = || Ok(WriteAck { version: 1 });
@@ -91,10 +111,9 @@ fn write_errors_report_the_outcome() {
 #[test]
 fn removed_keys_are_counted_once() {
     let op = Op::Remove(vec![b("a"), b("b"), b("a"), b("c")]);
-    let (batch, _) = next(std::slice::from_ref(&op));
-    assert_eq!(batch.removes, [b("a"), b("b"), b("c")]);
-    let done =
-        |removed| WriteResults { accesses: next(std::slice::from_ref(&op)).0.accesses, written: vec![], removed };
+    let jobs = jobs(std::slice::from_ref(&op));
+    assert_eq!(next(&jobs, false).0.removes, [b("a"), b("b"), b("c")]);
+    let done = |removed| WriteResults { accesses: next(&jobs, false).0.accesses, removed, ..Default::default() };
     assert_eq!(reply_text(&done(vec![Ok(true), Ok(false), Ok(true)]), &op), ":2\r\n");
     assert!(
         reply_text(&done(vec![Ok(true), closed(Outcome::NotApplied), Ok(true)]), &op).starts_with("-UNKNOWN 2 of 3")

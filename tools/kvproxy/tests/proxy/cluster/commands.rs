@@ -4,9 +4,9 @@ use crate::harness::cluster::Cluster;
 use crate::harness::{Client, command, wait_until};
 
 #[test]
-fn commands_match_redis_or_are_reported_as_unknown() {
-    let cluster = Cluster::start();
-    let proxy = cluster.proxy(&["--metrics", "127.0.0.1:0"]);
+fn basic_commands_match_redis() {
+    let cluster = Cluster::shared();
+    let proxy = cluster.proxy_for_new_keyspace("basic", &["--metrics", "127.0.0.1:0"]);
     let mut client = proxy.connect();
     client.assert_reply("SET a 1", "+OK\r\n");
     client.assert_reply("GET a", "$1\r\n1\r\n");
@@ -20,10 +20,6 @@ fn commands_match_redis_or_are_reported_as_unknown() {
     client.assert_reply("EXISTS a b c", ":0\r\n");
     client.assert_reply("SET e \"\"", "+OK\r\n");
     client.assert_reply("GET e", "$0\r\n\r\n");
-    for unknown in ["INCR a", "EXPIRE a 5", "SETNX a 1", "KEYS *"] {
-        assert!(client.request(unknown).starts_with("-ERR unknown command"), "{unknown}");
-    }
-    assert!(client.request("SET a 1 NX").starts_with("-ERR SET: option 'NX' is not supported"));
     assert!(client.request("SET '' 1").starts_with("-ERR key is 0 bytes long"));
     check_connection_commands(&mut client);
     assert!(client.request_and_quit("INFO").contains("mode:cluster"));
@@ -35,8 +31,8 @@ fn commands_match_redis_or_are_reported_as_unknown() {
 
 #[test]
 fn pipelined_replies_use_the_version_active_at_each_command() {
-    let cluster = Cluster::start();
-    let proxy = cluster.proxy(&[]);
+    let cluster = Cluster::shared();
+    let proxy = cluster.proxy_for_new_keyspace("versions", &[]);
     let mut client = proxy.connect();
     client.send(b"GET none\r\nHELLO 3\r\nGET none\r\nRESET\r\nGET none\r\n");
     client.expect("$-1\r\n%7\r\n");
@@ -67,8 +63,8 @@ fn reply_size_is_bounded_when_keys_repeat() {
 
 #[test]
 fn command_with_an_invalid_argument_changes_nothing() {
-    let cluster = Cluster::start();
-    let proxy = cluster.proxy(&[]);
+    let cluster = Cluster::shared();
+    let proxy = cluster.proxy_for_new_keyspace("invalid", &[]);
     let mut client = proxy.connect();
     client.assert_reply("SET k old", "+OK\r\n");
     let (long_key, long_value) = ("k".repeat(65_536), "v".repeat((16 << 20) + 1));
@@ -80,7 +76,7 @@ fn command_with_an_invalid_argument_changes_nothing() {
         (&["DEL", "k", ""], "-ERR key is 0 bytes"),
         (&["UNLINK", "k", &long_key], "-ERR key is 65536 bytes"),
         (&["MGET", "k", ""], "-ERR key is 0 bytes"),
-        (&["SET", "k", "new", "EX", "5"], "-ERR SET: option"),
+        (&["SET", "k", "new", "EX", "0"], "-ERR invalid expire time"),
     ] {
         client.send(command(words).as_bytes());
         let reply = client.read_line();
@@ -94,7 +90,7 @@ fn check_connection_commands(client: &mut Client) {
     client.assert_reply("PING hi", "$2\r\nhi\r\n");
     client.assert_reply("ECHO hi", "$2\r\nhi\r\n");
     client.assert_reply("SELECT 0", "+OK\r\n");
-    assert!(client.request("SELECT 1").starts_with("-ERR DB index is out of range"));
+    assert!(client.request("SELECT 16").starts_with("-ERR DB index is out of range"));
     client.assert_reply("SELECT 0", "+OK\r\n");
     client.assert_reply("CLIENT GETNAME", "$-1\r\n");
     client.assert_reply("CLIENT SETNAME me", "+OK\r\n");

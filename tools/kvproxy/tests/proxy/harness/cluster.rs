@@ -4,6 +4,7 @@ use crate::harness::{Process, Proxy, TIMEOUT, binary_path, free_ports, wait_unti
 use ringkv_net::{Dialer, admin};
 use ringkv_wire::msg::admin::{self as message, InitOptions};
 use std::process::{Command, Stdio};
+use std::sync::{Arc, Mutex, PoisonError, Weak};
 
 /// Three `kvnode` processes and their data directory.
 pub struct Cluster {
@@ -23,6 +24,32 @@ impl Cluster {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
         runtime.block_on(admin::call(&dialer, &founder, rand::random(), init, TIMEOUT)).unwrap();
         cluster
+    }
+
+    /// Returns a cluster that overlapping tests share. It stops when the last of them ends.
+    pub fn shared() -> Arc<Cluster> {
+        static SHARED: Mutex<Weak<Cluster>> = Mutex::new(Weak::new());
+        let mut shared = SHARED.lock().unwrap_or_else(PoisonError::into_inner);
+        let cluster = shared.upgrade().unwrap_or_else(|| Arc::new(Cluster::start()));
+        *shared = Arc::downgrade(&cluster);
+        cluster
+    }
+
+    pub fn client(&self) -> ringkv::blocking::Client {
+        let builder = ringkv::Client::builder().seeds(&self.seeds).connect_timeout(TIMEOUT).call_timeout(TIMEOUT);
+        ringkv::blocking::Client::connect(builder).unwrap()
+    }
+
+    /// Like [`Cluster::proxy`], with a new keyspace, which keeps a test apart from the others on a shared cluster.
+    pub fn proxy_for_new_keyspace(&self, name: &str, extra_args: &[&str]) -> Proxy {
+        let client = self.client();
+        client.create_keyspace(name).unwrap();
+        // The proxy looks for the keyspace in the map of the first seed that answers.
+        let knows_keyspace = |seed: &String| {
+            ringkv::blocking::Client::connect(ringkv::Client::builder().seeds([seed]).keyspace(name)).is_ok()
+        };
+        wait_until("all nodes know the keyspace", || self.seeds.iter().all(knows_keyspace));
+        self.proxy(&[&["--keyspace", name], extra_args].concat())
     }
 
     fn launch(&self, at: usize) -> Process {

@@ -8,7 +8,7 @@ use std::net::TcpStream;
 
 #[test]
 fn sigterm_drains_pending_replies() {
-    let mut proxy = Proxy::start(&["--redis", "127.0.0.1:1"]);
+    let mut proxy = Proxy::start(&["--redis", "127.0.0.1:1", "--metrics", "127.0.0.1:0"]);
     let (mut busy, mut idle) = (proxy.connect(), proxy.connect());
     idle.assert_reply("PING", "+PONG\r\n");
     let text = "x".repeat(1 << 20);
@@ -16,6 +16,7 @@ fn sigterm_drains_pending_replies() {
         busy.send(format!("*2\r\n$4\r\nECHO\r\n${}\r\n{text}\r\n", text.len()).as_bytes());
     }
     busy.expect("$1048576\r\n");
+    wait_until("the proxy has read all commands", || proxy.metric("kvproxy_commands_total") == 9.0);
     proxy.process.signal(Signal::TERM);
     assert_eq!(idle.read_to_end(), "", "an idle client is disconnected");
     busy.expect(&text);

@@ -75,6 +75,28 @@ fn keyed_commands_are_forwarded_and_unroutable_ones_rejected() {
 
 #[test]
 #[cfg_attr(not(have_redis), ignore = "redis-server is not installed")]
+fn scripts_are_loaded_everywhere_and_run_on_the_server_of_their_keys() {
+    let (servers, list) = start_three();
+    let proxy = Proxy::start(&["--redis", &list]);
+    let (mut client, script) = (proxy.connect(), "\"return redis.call('incr', KEYS[1])\"");
+    assert_eq!(client.request(&format!("SCRIPT LOAD {script}")), "$40");
+    let hash = client.read_line();
+    for key in 0..40 {
+        let lines = format!("EVALSHA {hash} 1 k{key}\r\nEVAL {script} 1 k{key} argument\r\nINCR k{key}");
+        client.assert_reply(&lines, ":1\r\n:2\r\n:3\r\n");
+    }
+    let keys: String = (0..40).map(|key| format!(" k{key}")).collect();
+    assert!(client.request(&format!("EVALSHA {hash} 40{keys}")).starts_with("-CROSSSLOT "));
+    client.assert_reply("EVAL x 2 a", "-ERR Number of keys can't be greater than number of args\r\n");
+    assert!(client.request("SCRIPT LOAD (").starts_with("-ERR Error compiling script"));
+    client.assert_reply(&format!("SCRIPT EXISTS {hash} none"), "*2\r\n:1\r\n:0\r\n");
+    assert_eq!(servers[1].request("SCRIPT FLUSH"), "+OK");
+    client.assert_reply(&format!("SCRIPT EXISTS {hash}\r\nSCRIPT FLUSH"), "*1\r\n:0\r\n+OK\r\n");
+    assert!(client.request(&format!("EVALSHA {hash} 1 k0")).starts_with("-NOSCRIPT "));
+}
+
+#[test]
+#[cfg_attr(not(have_redis), ignore = "redis-server is not installed")]
 fn resp2_and_resp3_clients_work_concurrently() {
     let (_servers, list) = start_three();
     let proxy = Proxy::start(&["--redis", &list]);

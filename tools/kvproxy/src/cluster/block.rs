@@ -1,0 +1,234 @@
+//! Runs a sequence of Redis commands atomically, as one ringkv command.
+//!
+//! The first choice is a [`plan`], which needs no read and so never conflicts with other writers. The fallback reads
+//! the keys, interprets the commands, and commits on the condition that no key has changed. It repeats that after a
+//! conflict.
+
+use super::databases::Database;
+use super::failure::Failure;
+use super::reader::{Charge, wait_for_room};
+use super::session::Watch;
+use super::{Caller, now_ms};
+use crate::commands::Op;
+use crate::commands::interpret::{Workspace, unchanged};
+use crate::commands::plan::{Existence, Plan, plan};
+use crate::limits::SMALL_BYTES;
+use crate::outbox::ReplySlot;
+use bytes::Bytes;
+use ringkv::{CallOptions, Error, Outcome, StepResult, Value};
+use ringkv_wire::command::{AbortReason, Check, Command, Condition};
+use ringkv_wire::limits::OPERATIONS_MAX;
+use std::cell::RefCell;
+use std::collections::{BTreeSet, HashMap};
+use std::rc::{Rc, Weak};
+use std::time::Duration;
+use tokio::sync::Mutex;
+use tokio::time::{Instant, timeout_at};
+
+/// Number of plans that may guess wrongly before the fallback takes over.
+const GUESSES_MAX: usize = 3;
+/// Maximum delay before the fallback's next attempt.
+const BACKOFF_MAX: Duration = Duration::from_millis(32);
+const CONTENDED: &str = "NOTAPPLIED other clients changed the keys during every attempt until the timeout; retry later";
+const TOO_MANY_KEYS: &str = "ERR the command or transaction names and watches more than 1,024 keys; split it";
+
+/// The encoded reply to each command, or `None` if a watched key has changed.
+pub type Replies = Option<Vec<Vec<u8>>>;
+
+/// Commands that take effect together.
+#[derive(Debug)]
+pub struct Block<'a> {
+    /// The commands, in order.
+    pub ops: Vec<&'a Op>,
+    /// The keys that must not have changed.
+    pub watches: &'a [Rc<Watch>],
+}
+
+/// The state of a block that has not failed.
+#[derive(Debug)]
+pub enum Progress {
+    /// The block has run.
+    Done(Replies),
+    /// The block has had no effect, and needs [`Block::run_with_values`].
+    NeedsValues,
+}
+
+impl Progress {
+    /// Returns the size of the replies so far.
+    pub fn reply_bytes(&self) -> usize {
+        if let Progress::Done(Some(replies)) = self { replies.iter().map(Vec::len).sum() } else { 0 }
+    }
+}
+
+impl Block<'_> {
+    /// Returns the keys of the commands, with repetitions.
+    pub fn keys(&self) -> impl Iterator<Item = &Bytes> {
+        self.ops.iter().flat_map(|op| op.keys())
+    }
+
+    /// Returns the conditions for the watched keys, or `None` if a `WATCH` has failed or its keyspace is gone.
+    fn watch_conditions(&self, caller: Caller<'_>, database: &Database) -> Result<Option<Vec<Condition>>, Failure> {
+        if self.watches.iter().any(|watch| watch.database != caller.database) {
+            return Err(Failure::CROSS_SLOT);
+        }
+        database.check_one_slot(self.watches.iter().map(|watch| &watch.key).chain(self.keys()))?;
+        let condition = |watch: &Rc<Watch>| {
+            let (_, version) = watch.seen.get().filter(|(keyspace, _)| *keyspace == database.id)?;
+            Some(unchanged(&watch.key, version))
+        };
+        Ok(self.watches.iter().map(condition).collect())
+    }
+
+    /// Runs the block without reading first, if the steps of a ringkv command can express it.
+    ///
+    /// # Errors
+    /// If the keys have different hash tags, or the call fails.
+    pub async fn run_planned(&self, caller: Caller<'_>, database: &Database) -> Result<Progress, Failure> {
+        let Some(watched) = self.watch_conditions(caller, database)? else { return Ok(Progress::Done(None)) };
+        let (mut hints, mut proven) = (Existence::new(), None);
+        for _ in 0..GUESSES_MAX {
+            let Some(Plan { conditions, steps, answers }) = plan(&self.ops, &hints, now_ms()) else { break };
+            let done = |results: &[StepResult]| {
+                let context = caller.context();
+                Ok(Progress::Done(Some(answers.iter().map(|answer| answer.reply(results, context)).collect())))
+            };
+            let command = Command { conditions: [&watched[..], &conditions].concat(), steps };
+            // A refused `SET NX` has nothing left to do: the failed attempt has shown that the key exists.
+            if command.steps.is_empty() && command.conditions.iter().all(|needed| Some(needed) == proven.as_ref()) {
+                return done(&[]);
+            }
+            if command.validate().is_err() {
+                break;
+            }
+            match commit(caller, database, command).await {
+                Ok(results) => return done(&results),
+                Err(Error::Aborted(abort)) if abort.reason == AbortReason::ConditionFailed => {
+                    let guess = usize::from(abort.at).checked_sub(watched.len()).and_then(|at| conditions.get(at));
+                    let Some(Condition { key, check }) = guess else { return Ok(Progress::Done(None)) };
+                    let exists = *check == Check::Absent;
+                    hints.insert(key.clone(), exists);
+                    let check = if exists { Check::Present } else { Check::Absent };
+                    proven = Some(Condition { key: key.clone(), check }).filter(|_| watched.is_empty());
+                }
+                // A value is too large for a step, or one command fails and the others must still run.
+                Err(Error::Aborted(_)) => break,
+                Err(error) if error.outcome() == Outcome::Applied && !answers.iter().any(|a| a.needs_results()) => {
+                    return done(&[]);
+                }
+                Err(error) => return Err(error.into()),
+            }
+        }
+        Ok(Progress::NeedsValues)
+    }
+
+    /// Runs the block with optimistic concurrency control. Its first reply belongs in `slot`.
+    ///
+    /// # Errors
+    /// If a call fails, the block exceeds a limit, or every attempt until the timeout meets a conflict.
+    pub async fn run_with_values(
+        &self,
+        caller: Caller<'_>,
+        database: &Database,
+        slot: ReplySlot,
+    ) -> Result<Replies, Failure> {
+        let Some(watched) = self.watch_conditions(caller, database)? else { return Ok(None) };
+        let keys: Vec<&Bytes> = self.keys().collect::<BTreeSet<_>>().into_iter().collect();
+        if keys.len() + watched.len() > OPERATIONS_MAX {
+            return Err(TOO_MANY_KEYS.into());
+        }
+        let mut is_small = true;
+        loop {
+            // The wait depends on this client, so it must not hold a turn that others need.
+            wait_for_room(caller.outbox, slot, is_small).await;
+            let deadline = Instant::now() + caller.cluster.timeout;
+            let queue = caller.cluster.queues.join(caller.database, keys.first().copied());
+            let _turn = timeout_at(deadline, queue.turn.lock()).await.map_err(|_| CONTENDED)?;
+            let mut backoff = Duration::from_millis(1);
+            loop {
+                let values = read(caller, database, &keys).await?;
+                let bytes = values.iter().flatten().map(|value| value.len()).sum();
+                is_small = bytes <= SMALL_BYTES;
+                if !is_small && !caller.outbox.may_grow() {
+                    break;
+                }
+                let current = keys.iter().copied().cloned().zip(values);
+                let (workspace, _charge) =
+                    (Workspace::new(current, caller.context()), Charge::new(caller.outbox, bytes));
+                if let Some(replies) = self.attempt(caller, database, workspace, &watched).await? {
+                    return Ok(replies);
+                }
+                if Instant::now() >= deadline {
+                    return Err(CONTENDED.into());
+                }
+                tokio::time::sleep(backoff.mul_f64(rand::random())).await;
+                backoff = BACKOFF_MAX.min(backoff * 2);
+            }
+        }
+    }
+
+    /// Interprets the block and commits its writes. Returns `None` if a key has changed since it was read.
+    async fn attempt(
+        &self,
+        caller: Caller<'_>,
+        database: &Database,
+        mut workspace: Workspace,
+        watched: &[Condition],
+    ) -> Result<Option<Replies>, Failure> {
+        let replies = workspace.run(&self.ops, caller.cluster.max_reply_bytes)?;
+        let (conditions, steps) = workspace.into_command();
+        // The read of a single key is atomic by itself.
+        if steps.is_empty() && watched.is_empty() && conditions.len() <= 1 {
+            return Ok(Some(Some(replies)));
+        }
+        let command = Command { conditions: [watched, &conditions].concat(), steps };
+        let _charge = Charge::new(caller.outbox, command.value_bytes() + replies.iter().map(Vec::len).sum::<usize>());
+        match commit(caller, database, command).await {
+            Err(Error::Aborted(abort)) => Ok((usize::from(abort.at) < watched.len()).then_some(None)),
+            Err(error) if error.outcome() != Outcome::Applied => Err(error.into()),
+            _ => Ok(Some(Some(replies))),
+        }
+    }
+}
+
+async fn read(caller: Caller<'_>, database: &Database, keys: &[&Bytes]) -> Result<Vec<Option<Value>>, Failure> {
+    let options = CallOptions::new().max_result_bytes(caller.cluster.max_reply_bytes.try_into().unwrap_or(u32::MAX));
+    let values: Result<_, _> = database.client.get_many_with(keys, &options).await.into_iter().collect();
+    values.map_err(|error| match error {
+        Error::ResultLimit => "ERR the values of the transaction's keys exceed --output-buffer-mib; split it".into(),
+        other => other.into(),
+    })
+}
+
+async fn commit(caller: Caller<'_>, database: &Database, command: Command) -> Result<Vec<StepResult>, Error> {
+    let _permit = caller.cluster.admit_write(command.value_bytes()).await;
+    let atomic = command.conditions.into_iter().fold(database.client.atomic(), |atomic, next| atomic.condition(next));
+    let atomic = command.steps.into_iter().fold(atomic, |atomic, next| atomic.step(next));
+    Ok(atomic.commit().await?.results)
+}
+
+/// Lets the proxy's clients take turns with the fallback on one key. Of concurrent attempts, only one could succeed.
+#[derive(Debug, Default)]
+pub struct KeyQueues(RefCell<HashMap<(u8, Bytes), Weak<Mutex<()>>>>);
+
+struct QueuePlace<'a> {
+    queues: &'a KeyQueues,
+    id: (u8, Bytes),
+    turn: Rc<Mutex<()>>,
+}
+
+impl KeyQueues {
+    fn join(&self, database: u8, key: Option<&Bytes>) -> QueuePlace<'_> {
+        let (id, mut queues) = ((database, key.cloned().unwrap_or_default()), self.0.borrow_mut());
+        let turn = queues.get(&id).and_then(Weak::upgrade).unwrap_or_default();
+        queues.insert(id.clone(), Rc::downgrade(&turn));
+        QueuePlace { queues: self, id, turn }
+    }
+}
+
+impl Drop for QueuePlace<'_> {
+    fn drop(&mut self) {
+        if Rc::strong_count(&self.turn) == 1 {
+            self.queues.0.borrow_mut().remove(&self.id);
+        }
+    }
+}

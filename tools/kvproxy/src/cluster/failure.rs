@@ -1,0 +1,67 @@
+//! The errors of cluster mode, and their replies.
+
+use ringkv::{Advice, Error, Outcome};
+use std::borrow::Cow;
+
+/// The reason for an error reply.
+#[derive(Clone, Debug)]
+pub enum Failure {
+    /// A call to the cluster failed.
+    Call(Error),
+    /// The text of the reply, which starts with its error code.
+    Text(Cow<'static, str>),
+}
+
+impl From<Error> for Failure {
+    fn from(error: Error) -> Failure {
+        Failure::Call(error)
+    }
+}
+
+impl From<&'static str> for Failure {
+    fn from(text: &'static str) -> Failure {
+        Failure::Text(text.into())
+    }
+}
+
+const DROPPED: &str = "ERR the proxy's keyspace was dropped; create it again with `kvctl keyspace create`";
+
+impl Failure {
+    /// The keys of an atomic command differ in their hash tag or their database.
+    pub const CROSS_SLOT: Failure =
+        Failure::Text(Cow::Borrowed("CROSSSLOT Keys in request don't hash to the same slot"));
+    /// The keyspace of database 0 does not exist.
+    pub const DROPPED: Failure = Failure::Text(Cow::Borrowed(DROPPED));
+
+    /// Returns whether a call found its keyspace dropped.
+    pub fn is_keyspace_dropped(&self) -> bool {
+        matches!(self, Failure::Call(Error::KeyspaceDropped { .. }))
+    }
+
+    /// Returns whether the command has definitely written nothing.
+    pub fn had_no_effect(&self) -> bool {
+        match self {
+            Failure::Call(error) => error.outcome() == Outcome::NotApplied,
+            Failure::Text(text) => !text.starts_with("UNKNOWN"),
+        }
+    }
+
+    /// Returns the text of the error reply.
+    pub fn text(&self) -> String {
+        match self {
+            Failure::Call(error) => error_text(error),
+            Failure::Text(text) => text.to_string(),
+        }
+    }
+}
+
+/// Formats `error` with the Redis error code that gives its outcome: `ERR`, `NOTAPPLIED` or `UNKNOWN`.
+pub fn error_text(error: &Error) -> String {
+    match (error.advice(), error.outcome()) {
+        (Advice::FixRequest, _) if matches!(error, Error::KeyspaceDropped { .. }) => DROPPED.into(),
+        (Advice::FixRequest, _) => format!("ERR {error}"),
+        (_, Outcome::NotApplied) => format!("NOTAPPLIED {error}"),
+        (_, Outcome::Applied) => format!("UNKNOWN the command was applied, but its reply is lost: {error}"),
+        (_, Outcome::Unknown) => format!("UNKNOWN {error}"),
+    }
+}

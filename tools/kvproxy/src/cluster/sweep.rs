@@ -1,0 +1,181 @@
+//! The commands on a whole database: `SCAN`, `KEYS`, `DBSIZE`, `FLUSHDB` and `FLUSHALL`.
+//!
+//! Each is a scan of keys, so its time is linear and it is not atomic.
+
+use super::Caller;
+use super::batch::KEYS_PER_CALL_MAX;
+use super::cursors::CURSOR_LIMIT;
+use super::failure::Failure;
+use super::reader::{Charge, wait_for_room};
+use crate::budget::Pressure;
+use crate::commands::Sweep;
+use crate::commands::glob::Pattern;
+use crate::limits::{SMALL_BYTES, WINDOW_BYTES};
+use crate::outbox::ReplySlot;
+use crate::resp::write;
+use futures_util::future::join_all;
+use ringkv::{Client, Error, KeyRange, Outcome};
+
+/// Maximum number of keys that one `SCAN` examines.
+const SCAN_COUNT_MAX: usize = 100_000;
+/// Number of steps of pattern matching after which the other clients get the thread.
+const MATCH_STEPS_MAX: usize = 1 << 20;
+/// Maximum number of concurrent `SCAN`s, and of the other commands together. The pages that a scan has requested are
+/// not charged to the budget.
+pub const CONCURRENT_MAX: usize = 16;
+const BUSY: &str = "NOTAPPLIED too many other clients are scanning; retry later";
+const UNKNOWN_CURSOR: &str =
+    "ERR invalid cursor: it has expired, or belongs to another proxy or database; start again with cursor 0";
+
+/// Runs `sweep` and returns its encoded reply, which belongs in `slot`.
+///
+/// # Errors
+/// If a call fails, a cursor is unknown, or the reply to `KEYS` is too large.
+pub async fn run(sweep: &Sweep, caller: Caller<'_>, slot: ReplySlot) -> Result<Vec<u8>, Failure> {
+    let (databases, mut out) = (&caller.cluster.databases, Vec::new());
+    wait_for_room(caller.outbox, slot, true).await;
+    let permits = &caller.cluster.sweeps[usize::from(matches!(sweep, Sweep::Scan { .. }))];
+    let _permit = tokio::time::timeout(caller.cluster.timeout, permits.acquire()).await.map_err(|_| BUSY)?;
+    match sweep {
+        Sweep::Scan { cursor, pattern, count, wants_other_type } => {
+            let mut range = KeyRange::prefix(pattern.prefix());
+            if *cursor != 0 {
+                let start = caller.cluster.cursors.borrow().get(*cursor, caller.database).ok_or(UNKNOWN_CURSOR)?;
+                range.start = range.start.max(start);
+            }
+            let (mut keys, limit) = (KeyList::default(), Some(SCAN_COUNT_MAX.min(*count)));
+            if !wants_other_type && !range.is_inverted() {
+                keys = databases
+                    .with(caller.database, async |db| list(caller, &db.client, &range, pattern, limit).await)
+                    .await?;
+            }
+            let mut cursors = caller.cluster.cursors.borrow_mut();
+            cursors.mark_used(*cursor);
+            let mut candidates = std::iter::repeat_with(|| rand::random_range(1..CURSOR_LIMIT));
+            let next =
+                keys.next.as_ref().and_then(|key| candidates.find(|new| cursors.insert(*new, caller.database, key)));
+            write::array(&mut out, 2);
+            write::bulk(&mut out, next.unwrap_or(0).to_string().as_bytes());
+            keys.write(&mut out);
+        }
+        Sweep::Keys(pattern) => {
+            let range = KeyRange::prefix(pattern.prefix());
+            let keys =
+                databases.with(caller.database, async |db| list(caller, &db.client, &range, pattern, None).await);
+            keys.await?.write(&mut out);
+        }
+        Sweep::Count => {
+            write::integer(
+                &mut out,
+                databases.with(caller.database, async |db| count(caller, &db.client).await).await?,
+            );
+        }
+        Sweep::Flush => {
+            databases.with(caller.database, async |db| flush(std::slice::from_ref(&db.client)).await).await?;
+            write::simple(&mut out, "OK");
+        }
+        Sweep::FlushAll => {
+            flush(&databases.existing().await?).await?;
+            write::simple(&mut out, "OK");
+        }
+    }
+    Ok(out)
+}
+
+/// The keys of a reply.
+#[derive(Default)]
+struct KeyList {
+    count: usize,
+    /// The keys as bulk strings.
+    encoded: Vec<u8>,
+    /// The first key that was not examined, if there is one.
+    next: Option<Vec<u8>>,
+}
+
+impl KeyList {
+    fn write(&self, out: &mut Vec<u8>) {
+        write::array(out, self.count);
+        out.extend_from_slice(&self.encoded);
+    }
+}
+
+/// Lists the keys in `range` that match `pattern`. With a `limit`, it examines at most that many keys, in key order.
+async fn list(
+    caller: Caller<'_>,
+    client: &Client,
+    range: &KeyRange,
+    pattern: &Pattern,
+    limit: Option<usize>,
+) -> Result<KeyList, Failure> {
+    let scan = client.scan(range.clone()).keys_only();
+    // One further key tells whether the scan is complete.
+    let mut scan = match limit {
+        Some(limit) => scan.page_size(KEYS_PER_CALL_MAX.min(limit + 1)).limit(limit as u64 + 1),
+        None => scan.unordered(),
+    };
+    let (mut keys, mut examined, mut steps) = (KeyList::default(), 0, 0);
+    let mut charge = Charge::new(caller.outbox, 0);
+    while let Some(page) = scan.next_page().await?.filter(|_| !caller.outbox.is_closed()) {
+        for row in &page.rows {
+            let is_full = || keys.encoded.len() > SMALL_BYTES && caller.outbox.pressure() >= Pressure::Critical;
+            if limit.is_some_and(|limit| examined == limit || keys.encoded.len() > WINDOW_BYTES || is_full()) {
+                return Ok(KeyList { next: Some(row.key.to_vec()), ..keys });
+            }
+            if pattern.matches(&row.key) {
+                keys.count += 1;
+                write::bulk(&mut keys.encoded, &row.key);
+            }
+            (examined, steps) = (examined + 1, steps + pattern.cost(&row.key));
+            if steps > MATCH_STEPS_MAX {
+                steps = 0;
+                tokio::task::yield_now().await;
+            }
+        }
+        if keys.encoded.len() > caller.cluster.max_reply_bytes {
+            return Err("ERR the keys exceed the proxy's reply size limit; use SCAN".into());
+        }
+        charge.set(keys.encoded.len());
+        // Waiting for memory could deadlock: the client whose turn it is may need this command's permit.
+        if limit.is_none() && keys.encoded.len() > SMALL_BYTES && caller.outbox.pressure() == Pressure::Full {
+            return Err("NOTAPPLIED the proxy has no memory for so many keys now; use SCAN".into());
+        }
+    }
+    Ok(keys)
+}
+
+async fn count(caller: Caller<'_>, client: &Client) -> Result<i64, Failure> {
+    let (mut scan, mut keys) = (client.scan(KeyRange::all()).keys_only().unordered(), 0);
+    while let Some(page) = scan.next_page().await?.filter(|_| !caller.outbox.is_closed()) {
+        keys += page.rows.len() as i64;
+    }
+    Ok(keys)
+}
+
+/// Deletes all keys of the keyspaces of `clients`.
+async fn flush(clients: &[Client]) -> Result<(), Failure> {
+    let mut deleted = 0;
+    for client in clients {
+        match delete_all(client, &mut deleted).await {
+            Err(error) if deleted > 0 => {
+                let text =
+                    format!("UNKNOWN the command failed after it had deleted {deleted} keys; repeat it: {error}");
+                return Err(Failure::Text(text.into()));
+            }
+            result => result?,
+        }
+    }
+    Ok(())
+}
+
+/// Deletes the keys page by page, and counts them in `deleted`. Of a page's errors, it returns the least definite.
+async fn delete_all(client: &Client, deleted: &mut usize) -> Result<(), Error> {
+    let mut scan = client.scan(KeyRange::all()).keys_only().unordered().page_size(KEYS_PER_CALL_MAX);
+    while let Some(page) = scan.next_page().await? {
+        let results = join_all(page.rows.iter().map(|row| client.delete(&row.key))).await;
+        let mut errors: Vec<Error> = results.into_iter().filter_map(Result::err).collect();
+        errors.retain(|error| error.outcome() != Outcome::Applied);
+        *deleted += page.rows.len() - errors.len();
+        errors.into_iter().max_by_key(|error| error.outcome() == Outcome::Unknown).map_or(Ok(()), Err)?;
+    }
+    Ok(())
+}

@@ -1,0 +1,108 @@
+//! Tests of transactions, cursors and databases where Redis is no reference: concurrency, limits and refusals.
+
+use crate::harness::cluster::Cluster;
+use crate::harness::{Client, Proxy, command, wait_until};
+use redis::Commands;
+
+#[test]
+fn transactions_cursors_and_databases_keep_their_promises() {
+    let cluster = Cluster::shared();
+    let proxy = cluster.proxy_for_new_keyspace("atomic", &[]);
+    check_refusals(&mut proxy.connect());
+    check_large_transactions(&mut proxy.connect());
+    check_concurrent_updates([&proxy, &cluster.proxy(&["--keyspace", "atomic"])]);
+    check_cursors(&proxy);
+    let mut client = proxy.connect();
+    client.assert_reply("SELECT 2\r\nSET brief 1 PX 1\r\nSET a 1", "+OK\r\n+OK\r\n+OK\r\n");
+    wait_until("the key expires", || client.request("EXISTS brief") == ":0");
+    let admin = cluster.client();
+    assert_eq!(admin.keyspace("atomic.db2").unwrap().get("a").unwrap().as_deref(), Some(&b"1"[..]));
+    admin.drop_keyspace("atomic.db2").unwrap();
+    wait_until("the database is empty", || client.request("RENAME a a") == "-ERR no such key");
+    client.assert_reply("INCR a", ":1\r\n");
+}
+
+fn check_refusals(client: &mut Client) {
+    let cross_slot = "-CROSSSLOT Keys in request don't hash to the same slot\r\n";
+    client.assert_reply("MSETNX a 1 b 2\r\nRENAME a b", &cross_slot.repeat(2));
+    client.assert_reply("MULTI\r\nSET a 1\r\nSET b 1\r\nEXEC", &format!("+OK\r\n+QUEUED\r\n+QUEUED\r\n{cross_slot}"));
+    client.assert_reply("WATCH b\r\nMULTI\r\nSET a 1\r\nEXEC", &format!("+OK\r\n+OK\r\n+QUEUED\r\n{cross_slot}"));
+    client
+        .assert_reply("WATCH a b\r\nMULTI\r\nSET a 1\r\nEXEC", &format!("{cross_slot}+OK\r\n+QUEUED\r\n{cross_slot}"));
+    for (line, error) in [
+        ("HSET a f 1", "-ERR HSET is not supported by a ringkv cluster"),
+        ("eval x 0", "-ERR EVAL is not supported by a ringkv cluster: it runs no Lua"),
+        ("KEYS *", "-ERR KEYS is not supported inside MULTI"),
+        ("SELECT 1", "-ERR SELECT is not supported inside MULTI"),
+        ("SET '' 1", "-ERR key is 0 bytes"),
+    ] {
+        client.assert_reply("MULTI\r\nSET a 1", "+OK\r\n+QUEUED\r\n");
+        let reply = client.request(line);
+        assert!(reply.starts_with(error), "{line}: {reply}");
+        assert!(client.request("EXEC").starts_with("-EXECABORT "));
+    }
+    assert!(client.request("WATCH ''").starts_with("-ERR key is 0 bytes"));
+    client.assert_reply("MULTI\r\nSET a 1", "+OK\r\n+QUEUED\r\n");
+    assert!(client.request("EXEC").starts_with("-EXECABORT "));
+    assert!(client.request("SET a 1 EX 9999999999").contains("a TTL is at most 100 years"));
+    assert!(client.request("SETRANGE a 16777216 x").starts_with("-ERR string exceeds maximum allowed size"));
+    client.assert_reply("EXISTS a b", ":0\r\n");
+}
+
+fn check_large_transactions(client: &mut Client) {
+    // More steps than a ringkv command has, but on one key.
+    let sums: String = (1..=1500).map(|sum| format!(":{sum}\r\n")).collect();
+    let replies = format!("+OK\r\n{}*1500\r\n{sums}", "+QUEUED\r\n".repeat(1500));
+    client.assert_reply(&format!("MULTI\r\n{}EXEC", "INCR n\r\n".repeat(1500)), &replies);
+    let pairs: String = (0..600).map(|key| format!(" {{big}}{key} x")).collect();
+    assert!(client.request(&format!("MSETNX{pairs}")).starts_with("-ERR "));
+    client.assert_reply("MULTI", "+OK\r\n");
+    let set = command(&["SET", "{big}0", &"x".repeat(11 << 20)]);
+    (0..3).for_each(|_| client.send(set.as_bytes()));
+    client.expect("+QUEUED\r\n+QUEUED\r\n-ERR the transaction exceeds 32 MiB; split it\r\n");
+    assert!(client.request("EXEC").starts_with("-EXECABORT "));
+    client.assert_reply("KEYS {big}*", "*0\r\n");
+}
+
+fn connect(proxy: &Proxy) -> redis::Connection {
+    redis::Client::open(format!("redis://{}", proxy.address)).unwrap().get_connection().unwrap()
+}
+
+/// Clients of two proxies update the same keys through a plan, through the fallback, and with `WATCH`.
+fn check_concurrent_updates(proxies: [&Proxy; 2]) {
+    let work = |mut connection: redis::Connection| {
+        let mut wins = 0;
+        for round in 0..8 {
+            redis::pipe().atomic().incr("count", 1).expire("count", 1000).exec(&mut connection).unwrap();
+            let _: f64 = connection.incr("sum", 0.5).unwrap();
+            let () = redis::transaction(&mut connection, &["watched"], |connection, pipeline| {
+                let old: Option<u32> = connection.get("watched")?;
+                pipeline.set("watched", old.unwrap_or(0) + 1).ignore().query(connection)
+            })
+            .unwrap();
+            wins += connection.set_nx::<_, _, u32>(format!("once{round}"), 1).unwrap();
+            wins += connection.del::<_, u32>(format!("warm:{round}")).unwrap();
+        }
+        wins
+    };
+    let workers: Vec<_> = (0..4).map(|at| connect(proxies[at % 2])).collect();
+    let workers: Vec<_> = workers.into_iter().map(|connection| std::thread::spawn(move || work(connection))).collect();
+    assert_eq!(workers.into_iter().map(|worker| worker.join().unwrap()).sum::<u32>(), 16);
+    let totals: Vec<u32> = connect(proxies[0]).mget(&["count", "sum", "watched"]).unwrap();
+    assert_eq!(totals, [32, 16, 32]);
+}
+
+/// Each call of `SCAN` uses another connection, as it may in a client's pool.
+fn check_cursors(proxy: &Proxy) {
+    let (mut cursor, mut found, mut calls) = (0, Vec::new(), 0);
+    while cursor != 0 || calls == 0 {
+        let mut scan = redis::cmd("SCAN");
+        scan.arg(cursor).arg(&["MATCH", "warm:1?5", "COUNT", "30"]);
+        let (next, keys): (u64, Vec<String>) = scan.query(&mut connect(proxy)).unwrap();
+        found.extend(keys);
+        (cursor, calls) = (next, calls + 1);
+    }
+    assert_eq!(found, (0..10).map(|digit| format!("warm:1{digit}5")).collect::<Vec<_>>());
+    assert_eq!(calls, 4, "only the 110 keys with the prefix are examined");
+    assert!(proxy.connect().request("SCAN 12345").starts_with("-ERR invalid cursor"));
+}
