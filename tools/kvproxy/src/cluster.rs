@@ -164,7 +164,9 @@ impl Caller<'_> {
             Job::Select => databases.open(self.database).await.map(|_| ok()),
             Job::Watch(watches) => {
                 let watch = async |database: &Database| self.watch(database, watches, *slot).await;
-                Box::pin(databases.with(self.database, watch)).await.map(|()| ok())
+                let result = Box::pin(databases.with(self.database, watch)).await;
+                watches.iter().for_each(|watch| watch.was_tried.set(true));
+                result.map(|()| ok())
             }
             Job::Sweep(sweep) => Box::pin(sweep::run(sweep, self, *slot)).await,
         };
@@ -223,7 +225,8 @@ impl Caller<'_> {
             return Err(Failure::CROSS_SLOT);
         }
         database.check_one_slot(watches.iter().map(|watch| &watch.key))?;
-        let new: Vec<&Rc<Watch>> = watches.iter().filter(|watch| watch.seen.get().is_none()).collect();
+        let new: Vec<&Rc<Watch>> =
+            watches.iter().filter(|watch| !watch.was_tried.get() && watch.seen.get().is_none()).collect();
         let reads = Reads { keys: new.iter().map(|watch| watch.key.clone()).collect(), uses: (0..new.len()).collect() };
         let mut reader = Reader::new(&database.client, self.outbox, reads);
         for watch in new {

@@ -135,6 +135,10 @@ pub async fn run(args: LockArgs) -> anyhow::Result<ExitCode> {
             return Ok(ExitCode::from(if error == Error::LockHeld { EXIT_CONDITION_FAILED } else { EXIT_FAILED }));
         }
     };
+    if lock.remaining().is_zero() {
+        errln!("kvctl: lost the lock {key} before the program could start; raise --ttl");
+        return Ok(ExitCode::from(EXIT_LOCK_LOST));
+    }
     let signals = Signals::listen().context("cannot install signal handlers")?;
     if args.key.target.cluster.json {
         // Standard output belongs to the program.

@@ -8,6 +8,8 @@
 //!   its flushed index, so WAL replay continues from the same point.
 //! - A key from a lost block may be absent afterwards. If an older run contains the key, an older value may reappear,
 //!   even after a delete.
+//! - The replay evaluates the unflushed commands again. One that read a lost key may now have another outcome, which
+//!   also affects its other keys and the numbering of change records.
 //! - Corrupt files are first hard-linked into `lost+found`, and are never removed from there.
 //! - The new tree is installed like a received snapshot, by one manifest edit. A crash leaves either the old tree or
 //!   the new one.
@@ -68,6 +70,12 @@ pub async fn run(args: RepairArgs) -> anyhow::Result<ExitCode> {
         return Ok(ExitCode::SUCCESS);
     }
     let repairable: Vec<&TreeAssessment> = corrupt.iter().filter(|tree| tree.refusal.is_none()).collect();
+    if !args.json && repairable.iter().any(|tree| tree.records_lost() != Some(0)) {
+        crate::print_best_effort(
+            "a recent atomic command that read a lost key may have another outcome after the repair; if a keyspace \
+             has a watch retention, turn it off and on again afterwards, so that watchers notice the gap",
+        );
+    }
     if !args.accept_loss {
         if !args.json && !repairable.is_empty() {
             let command = format!("kvctl repair --store {} --accept-loss", dir.path.display());

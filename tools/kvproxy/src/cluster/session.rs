@@ -26,6 +26,8 @@ pub struct Watch {
     pub key: Bytes,
     /// Set once `WATCH` has read the key: its keyspace, and its version unless it was absent.
     pub seen: Cell<Option<(KeyspaceId, Option<u64>)>>,
+    /// Whether its `WATCH` has run. A later `WATCH` must not record a version where that one has failed.
+    pub was_tried: Cell<bool>,
 }
 
 /// The commands between `MULTI` and `EXEC`, and the keys that were watched before.
@@ -176,7 +178,12 @@ impl Session {
                 return Err(format!("ERR a connection can watch at most {WATCHES_MAX} keys"));
             }
             self.charge(memory_of(&[key]), has_memory)?;
-            let watch = Watch { database: self.database, key: Bytes::copy_from_slice(key), seen: Cell::new(None) };
+            let watch = Watch {
+                database: self.database,
+                key: Bytes::copy_from_slice(key),
+                seen: Cell::new(None),
+                was_tried: Cell::new(false),
+            };
             self.transaction.watches.push(Rc::new(watch));
         }
         Ok(Dispatch::Run(Job::Watch(self.transaction.watches.clone())))

@@ -17,6 +17,10 @@ use ringkv_wire::msg::client::{ReadBasis, ReadLevel, ReadRequest, RequestHeader}
 use ringkv_wire::msg::query::{QueryKind, QueryRequest};
 use ringkv_wire::status::Status;
 
+/// Longest time that a read waits for the entry that expires one of its keys, ns. Followers with full disks keep the
+/// lease alive, but cannot commit that entry. The read's other keys must not fail with it.
+const EXPIRY_WAIT_NS: u64 = 300_000_000;
+
 impl<H: Host> Store<H> {
     /// Handles a read request, which has one part per shard.
     pub(crate) fn on_read_request(&mut self, now: Now, reply_to: ReplyTo, body: Bytes) {
@@ -146,7 +150,7 @@ impl<H: Host> Store<H> {
         }
         let (applied, now) = (replica.applied, self.host.now());
         let waiting = std::mem::take(&mut replica.reads_awaiting_apply);
-        for (index, reads) in waiting {
+        for (mut index, mut reads) in waiting {
             let replica = &self.shards[slot].replica;
             // The entry that was to advance log time may never commit.
             let is_in_vain = |read: &PendingRead| read.on_expired == OnExpired::Serve && !replica.is_leader();
@@ -154,6 +158,13 @@ impl<H: Host> Store<H> {
                 let header = self.status_header(Some(slot), Status::NotLeader);
                 reads.into_iter().for_each(|read| self.reject_with(read.reply_to, header));
                 continue;
+            }
+            if let [read] = &mut reads[..]
+                && index > applied
+                && read.on_expired == OnExpired::Serve
+                && now.boot_ns > read.reply_to.received_ns + EXPIRY_WAIT_NS
+            {
+                (index, read.on_expired) = (applied, OnExpired::Retry);
             }
             if index > applied {
                 self.shards[slot].replica.reads_awaiting_apply.push((index, reads));

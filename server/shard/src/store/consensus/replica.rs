@@ -19,6 +19,7 @@ use ringkv_core::raft::{PeerStatus, Raft, RaftCounters, Role};
 use ringkv_core::sessions::Sessions;
 use ringkv_storage::error::StorageError;
 use ringkv_storage::tree::FlushPoint;
+use ringkv_wire::command::Weight;
 use ringkv_wire::ids::{Generation, KeyspaceId, Now, ReplicaId, ShardId, StoreId};
 use ringkv_wire::msg::config::Configuration;
 use ringkv_wire::status::Status;
@@ -56,10 +57,10 @@ pub(crate) struct RaftReplica {
     /// A snapshot is being installed. The replica receives no ticks or peer messages in the meantime.
     pub(super) installing: bool,
     pub(super) repair: Repair,
-    /// Proposals waiting to be applied, by token, each with its number of operations.
-    pub(super) pending_writes: BTreeMap<u64, (ReplyTo, usize)>,
-    /// Total operations in `pending_writes`. Applying them will grow the session table.
-    pub(super) pending_write_ops: usize,
+    /// Proposals waiting to be applied, by token, each with its weight.
+    pub(super) pending_writes: BTreeMap<u64, (ReplyTo, Weight)>,
+    /// Total weight of `pending_writes`. Applying them will grow the session table and copy values.
+    pub(super) pending_weight: Weight,
     /// Reads queued in this iteration: at 0 those that may use the lease, at 1 those that require ReadIndex.
     pub(super) reads_new: [Vec<PendingRead>; 2],
     /// Reads waiting for Raft's confirmation, by token.
@@ -121,7 +122,7 @@ impl RaftReplica {
             installing: false,
             repair: Repair::new(sessions_error),
             pending_writes: BTreeMap::new(),
-            pending_write_ops: 0,
+            pending_weight: Weight::default(),
             reads_new: [Vec::new(), Vec::new()],
             reads_awaiting_quorum: BTreeMap::new(),
             reads_awaiting_apply: Vec::new(),
@@ -309,8 +310,9 @@ impl RaftReplica {
 
     /// Removes a pending write and returns the destination of its reply.
     pub(super) fn take_write(&mut self, token: u64) -> Option<ReplyTo> {
-        let (reply_to, ops) = self.pending_writes.remove(&token)?;
-        self.pending_write_ops -= ops;
+        let (reply_to, weight) = self.pending_writes.remove(&token)?;
+        self.pending_weight.keys -= weight.keys;
+        self.pending_weight.value_reads -= weight.value_reads;
         Some(reply_to)
     }
 

@@ -12,9 +12,10 @@ use bytes::Bytes;
 use ringkv_core::raft::Input;
 use ringkv_core::sessions::ProposeDecision;
 use ringkv_storage::tree::LookupKey;
+use ringkv_wire::command::Weight;
 use ringkv_wire::entry::{EntryKind, Operations};
 use ringkv_wire::ids::Now;
-use ringkv_wire::limits::FRAME_BYTES_MAX;
+use ringkv_wire::limits::{FRAME_BYTES_MAX, READ_VALUE_BYTES_MAX};
 use ringkv_wire::msg::client::{WriteRequest, WriteResult};
 use ringkv_wire::status::Status;
 
@@ -65,13 +66,24 @@ impl<H: Host> Store<H> {
         let replica = &self.shards[slot].replica;
         let needs_time = batch.commands().next().is_some() || !replica.change_logs().is_empty();
         let is_early = needs_time && !replica.raft.is_log_time_current(now);
-        if is_early || self.is_overloaded(slot) || self.has_too_many_proposals() {
+        let value_reads = ops.ops.iter().map(|op| op.weight().value_reads).sum();
+        let lacks_memory = self.has_too_many_proposals() || self.may_copy_too_much(reply_to, value_reads);
+        if is_early || self.is_overloaded(slot) || lacks_memory {
             return self.reject_with(reply_to, self.status_header(Some(slot), Status::Busy));
         }
         if !has_passed_preflight && self.needs_preflight(slot, &batch) {
             return self.start_preflight(slot, reply_to, request);
         }
-        self.propose(now, slot, reply_to, &request.body, ops.ops.len());
+        self.propose(now, slot, reply_to, &request.body, Weight { keys: ops.ops.len(), value_reads });
+    }
+
+    /// Returns whether a request with this number of `value_reads` must wait. Such a step is a few bytes long, but may
+    /// copy 64 KiB into the reply or into the memtables of all replicas.
+    fn may_copy_too_much(&self, reply_to: ReplyTo, value_reads: usize) -> bool {
+        let pending = || self.shards.iter().map(|state| state.replica.pending_weight.value_reads).sum::<usize>();
+        value_reads > 0
+            && (pending() * READ_VALUE_BYTES_MAX > self.buffer_bytes()
+                || self.net.conns.is_backlogged(&self.host, reply_to.conn))
     }
 
     /// Returns whether a command has keys with different routing keys. Otherwise all its keys belong to the shard of
@@ -90,7 +102,7 @@ impl<H: Host> Store<H> {
         self.is_memory_full()
             || replica.apply_queue.is_full()
             || self.wal.is_backlogged(&self.config.limits)
-            || replica.sessions.bytes() + replica.pending_write_ops * OUTCOME_BYTES > self.config.limits.session_bytes
+            || replica.sessions.bytes() + replica.pending_weight.keys * OUTCOME_BYTES > self.config.limits.session_bytes
     }
 
     /// Returns `Ok` if any operation is new, or `Err` with all results if the session table can answer the whole
@@ -124,7 +136,7 @@ impl<H: Host> Store<H> {
         }
     }
 
-    fn propose(&mut self, now: Now, slot: Slot, reply_to: ReplyTo, body: &Bytes, ops: usize) {
+    fn propose(&mut self, now: Now, slot: Slot, reply_to: ReplyTo, body: &Bytes, weight: Weight) {
         let token = self.consensus.new_token();
         // Copy the body. The Raft log and the memtable keep it for long, and must not pin the whole receive buffer.
         // A message of several frames already has a buffer of its own.
@@ -132,8 +144,9 @@ impl<H: Host> Store<H> {
         self.memory.count_proposal(body.len());
         let body_crc = ringkv_wire::checksum(&body);
         self.wal.add_unsubmitted(body.len());
-        self.shards[slot].replica.pending_writes.insert(token, (reply_to, ops));
-        self.shards[slot].replica.pending_write_ops += ops;
+        self.shards[slot].replica.pending_writes.insert(token, (reply_to, weight));
+        self.shards[slot].replica.pending_weight.keys += weight.keys;
+        self.shards[slot].replica.pending_weight.value_reads += weight.value_reads;
         self.step(slot, now, Input::Propose { kind: EntryKind::Operations, body, body_crc, token });
     }
 }
