@@ -88,8 +88,8 @@ pub struct Plan {
     /// Whether an address fault accompanies 1 in 6 faults. This holds for every fourth seed, unless the options list
     /// the kinds. Address faults have their own RNG streams, so they change neither the kinds nor the times of others.
     pub address_faults: bool,
-    /// Whether slow disk reads accompany 1 in 6 faults. This holds for three of four seeds that have commands, unless the
-    /// options list the kinds. Like address faults, they have their own RNG streams.
+    /// Whether slow disk reads accompany 1 in 6 faults. This holds for three of four seeds that have commands, unless
+    /// the options list the kinds. Like address faults, they have their own RNG streams.
     pub slow_reads: bool,
     /// The kinds of membership faults, one of which accompanies another fault about every 5 s. Every fourth seed has
     /// none, nor has a run whose options list the kinds. Like address faults, they have their own RNG streams.

@@ -33,7 +33,9 @@ const SECOND_NS: u64 = 1_000_000_000;
 /// is unavailable.
 const IN_FLIGHT_MAX: u64 = 256;
 /// The percentage of the turns that go to the mix instead of the registers.
-const MIX_PERCENT: u64 = 40;
+const MIX_PERCENT: u64 = 35;
+/// The lowest rate that a seed draws, in operations per virtual second.
+const OPS_PER_S_MIN: u64 = 65;
 /// The timeout of a call with a large value, in milliseconds.
 const LARGE_TIMEOUT_MS: u64 = 10_000;
 
@@ -63,7 +65,9 @@ impl Workload {
     pub fn new(rng: &SimRng, options: &Options) -> Workload {
         let normal = [500, 2_000, 2_000, 10_000];
         let kinds = [normal, normal, [3_000, 5_000, 10_000, 30_000], [50, 100, 200, 400]];
-        let rate = *rng.pick(&[65, 70, 80, 80, 100, 100, 150, 250]);
+        let rate = *rng.pick(&[OPS_PER_S_MIN, 70, 80, 80, 100, 100, 150, 250]);
+        // An operation of the mix costs several times the CPU of a plain one, so lower rates keep a seed's cost.
+        let rate = if options.registers_only { rate } else { OPS_PER_S_MIN + (rate - OPS_PER_S_MIN) / 4 };
         Workload {
             ops_per_s: options.ops_per_s.unwrap_or(rate),
             clients: (rng.between(1, 4) as usize).min(options.clients.unwrap_or(usize::MAX)),

@@ -80,8 +80,16 @@ fn cluster_survives_address_faults() {
 /// Tiny limits must make flushes and compactions frequent.
 #[test]
 fn tiny_limits_cause_many_flushes_and_compactions() {
-    let outcome =
-        run(400, &Options { seconds: Some(60), tiny_limits: true, ops_per_s: Some(250), ..Options::default() });
+    let outcome = run(
+        400,
+        &Options {
+            seconds: Some(60),
+            tiny_limits: true,
+            ops_per_s: Some(250),
+            registers_only: true,
+            ..Options::default()
+        },
+    );
     assert_eq!(outcome.violations, Vec::<String>::new());
     let counter = |name: &str| outcome.counters.get(name).copied().unwrap_or_default();
     assert!(counter("flushes") > 2000 && counter("compactions") > 500, "{:?}", outcome.counters);
@@ -91,7 +99,12 @@ fn tiny_limits_cause_many_flushes_and_compactions() {
 #[test]
 fn full_disk_recovers_without_a_restart() {
     // The runs must be long enough to fill half a segment, because only then does the WAL allocate the next one.
-    let options = Options { seconds: Some(30), faults: Some(vec![FaultKind::DiskFull]), ..Options::default() };
+    let options = Options {
+        seconds: Some(30),
+        faults: Some(vec![FaultKind::DiskFull]),
+        registers_only: true,
+        ..Options::default()
+    };
     let mut refused = 0;
     for seed in (0..).filter(has_frequent_faults).take(5) {
         let outcome = run(seed, &options);

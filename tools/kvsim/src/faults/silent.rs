@@ -18,6 +18,10 @@ impl Fault {
         let Some(n) = self.pick_node(nodes.into_iter().filter(|&n| self.cluster().may_damage(n))) else { return };
         match self.kind {
             FaultKind::CorruptWal => self.flip_bits(n, "/log/"),
+            // A single flip is rarely first found by a command that is being applied.
+            FaultKind::CorruptTable if self.cluster().plan.workload.mix_percent > 0 && self.rng.ratio(1, 3) => {
+                self.flip_bits_in_all_blocks(n)
+            }
             FaultKind::CorruptTable => self.flip_bits(n, "/tables/"),
             FaultKind::CorruptManifest => self.flip_bits(n, MANIFEST[self.rng.below(2) as usize]),
             FaultKind::CorruptStore => {
@@ -62,6 +66,17 @@ impl Fault {
         self.cluster().mark_corrupt(n, path);
         for byte in 0..*self.rng.pick(&[1, 1, 8, 600]) {
             disk.flip_bit(path, at as u64 + byte, self.rng.below(8) as u8);
+        }
+    }
+
+    /// Flips one bit in every KiB of the first half of each table of node `n`. That half holds mostly data blocks.
+    fn flip_bits_in_all_blocks(&self, n: usize) {
+        let disk = self.nodes()[n].disk();
+        for path in disk.paths().into_iter().filter(|path| path.contains("/tables/")) {
+            self.cluster().mark_corrupt(n, &path);
+            for at in (0..disk.peek(&path).map_or(0, |bytes| bytes.len() as u64 / 2)).step_by(1 << 10) {
+                disk.flip_bit(&path, at, self.rng.below(8) as u8);
+            }
         }
     }
 

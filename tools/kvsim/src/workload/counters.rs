@@ -70,6 +70,8 @@ pub(super) async fn transfer(turn: &Turn) {
             let check = found.map_or(Check::Absent, |found| Check::Version(found.version));
             command.conditions.push(Condition { key, check });
         }
+        // The pause lets other transfers change the accounts first.
+        turn.sleep_ms(turn.rng.below(300)).await;
         command.steps.extend((0..ACCOUNTS).map(|n| step(&account(n), Action::Get)));
         match turn.atomic(command).await {
             Ok(Commit { results, .. }) => {

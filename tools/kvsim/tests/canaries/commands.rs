@@ -55,19 +55,15 @@ impl Flaw for StripsConditions {
     }
 }
 
-/// Turns the keys of the cold groups in node 1's tables into tombstones.
-pub fn remove_cold_keys(ctx: &StoreContext) {
-    if ctx.config.id.node.0 == 1 {
-        table_editor::edit(ctx, |item| {
-            *item.is_removed = item.key.starts_with(b"{cold");
-            *item.is_removed
-        });
-    }
+/// Turns the keys that commands use into tombstones, in the tables of the store that restarts.
+pub fn remove_keys(ctx: &StoreContext) {
+    table_editor::edit(ctx, |item| {
+        *item.is_removed = item.key.starts_with(b"{");
+        *item.is_removed
+    });
 }
 
-/// Moves every expiry in node 1's tables by 1 ms.
+/// Moves every expiry by 1 ms, in the tables of the store that restarts.
 pub fn alter_expiries(ctx: &StoreContext) {
-    if ctx.config.id.node.0 == 1 {
-        table_editor::edit(ctx, |item| item.expiry.first_mut().map(|low_bits| *low_bits ^= 1).is_some());
-    }
+    table_editor::edit(ctx, |item| item.expiry.first_mut().map(|low_bits| *low_bits ^= 1).is_some());
 }

@@ -210,7 +210,7 @@ canaries! {
     retry_under_a_new_client_id, "retry under a new client ID", (0, 20), &["repeats a call"],
         || with_context(|ctx| TreatsRetryAsNew::new(&ctx));
     key_removed_from_a_table, "key removed from a table", (0, 20), DIFFERS_FROM_MODEL,
-        || edit_on_restart(commands::remove_cold_keys);
+        || edit_on_restart(commands::remove_keys);
     expiry_altered_in_a_table, "expiry altered in a table", (0, 20), DIFFERS_FROM_MODEL,
         || edit_on_restart(commands::alter_expiries);
     read_index_forged, "read index forged", (0, 5), &["had at no index"],

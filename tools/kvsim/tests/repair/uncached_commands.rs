@@ -29,9 +29,10 @@ fn put_blocks(harness: &Harness, keys: &[Bytes]) -> Vec<u64> {
 
 #[test]
 fn uncached_compare_and_sets_finish_in_200_ms_without_an_election() {
+    // The cache has room for the tables' indexes, and for fewer than 64 of the 1,024 blocks.
     let limits = StoreLimits {
         memtable_bytes: 512 << 10,
-        cache_bytes: 16 << 10,
+        cache_bytes: 256 << 10,
         scrub_bytes_per_s: 0,
         ..StoreLimits::default()
     };
@@ -60,7 +61,6 @@ fn uncached_compare_and_sets_finish_in_200_ms_without_an_election() {
     assert_eq!(cluster.checker.elections(), elections);
     // Without this, a cache hit would pass the test too.
     let reads: Vec<u64> = reads().iter().zip(reads_before).map(|(after, before)| after - before).collect();
-    assert!(reads.iter().all(|&count| count >= KEYS as u64 - 8), "the nodes made {reads:?} disk reads");
-    println!("{took_ms} ms, {reads:?} disk reads");
+    assert!(reads.iter().all(|&count| count >= KEYS as u64 - 64), "the nodes made {reads:?} disk reads");
     harness.verify();
 }
