@@ -55,11 +55,13 @@ impl Flaw for StripsConditions {
     }
 }
 
-/// Turns the keys that commands use into tombstones, in the tables of the store that restarts.
+/// Removes the keys with a hash tag from the lookup structure of each block, in the tables of the store that restarts.
+/// Digests still see the keys, so only the results of commands and reads can show the loss.
 pub fn remove_keys(ctx: &StoreContext) {
     table_editor::edit(ctx, |item| {
-        *item.is_removed = item.key.starts_with(b"{");
-        *item.is_removed
+        let is_removed = item.key.starts_with(b"{");
+        *item.tag = item.tag.wrapping_add(u8::from(is_removed));
+        is_removed
     });
 }
 

@@ -19,8 +19,8 @@ pub struct BlockEntry<'b> {
     pub value: &'b mut [u8],
     /// The varint of the entry's expiry, which is empty if the entry has none.
     pub expiry: &'b mut [u8],
-    /// Setting this turns the entry into a tombstone.
-    pub is_removed: &'b mut bool,
+    /// The byte of the key's hash by which a lookup finds the entry.
+    pub tag: &'b mut u8,
 }
 
 fn read_le<const N: usize>(bytes: &[u8], at: usize) -> usize {
@@ -58,10 +58,8 @@ fn edit_block(block: &mut [u8], edit: &mut dyn FnMut(BlockEntry) -> bool) -> boo
     let mut changed = false;
     for entry in 0..count {
         let mut at = entries + read_le::<2>(block, offsets + 2 * entry);
-        let (start, head) = (at, varint(block, &mut at));
-        let head_end = at;
+        let head = varint(block, &mut at);
         let value = if head & 3 == 2 { 0 } else { varint(block, &mut at) };
-        let version_start = at;
         varint(block, &mut at);
         let expiry_start = at;
         if head & 3 == 3 {
@@ -70,15 +68,10 @@ fn edit_block(block: &mut [u8], edit: &mut dyn FnMut(BlockEntry) -> bool) -> boo
         let suffix_end = at + (head >> 2);
         let full_key = [&prefix, &block[at..suffix_end]].concat();
         let keyspace = u32::from_be_bytes(full_key[..4].try_into().expect("four bytes"));
-        let ((before, after), mut is_removed) = (block.split_at_mut(suffix_end), false);
-        let (value, expiry) = (&mut after[..value], &mut before[expiry_start..at]);
-        changed |= edit(BlockEntry { keyspace, key: &full_key[4..], value, expiry, is_removed: &mut is_removed });
-        if is_removed {
-            // A tombstone is shorter. Readers find each entry by its offset, and ignore the bytes that are left over.
-            let rest = [&block[version_start..expiry_start], &block[at..suffix_end]].concat();
-            block[start] = block[start] & !3 | 2;
-            block[head_end..head_end + rest.len()].copy_from_slice(&rest);
-        }
+        let (before, after) = block.split_at_mut(suffix_end);
+        let (before, expiry) = before[..at].split_at_mut(expiry_start);
+        let tag = &mut before[offsets + 2 * count + entry];
+        changed |= edit(BlockEntry { keyspace, key: &full_key[4..], value: &mut after[..value], expiry, tag });
     }
     changed
 }
