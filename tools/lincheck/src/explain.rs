@@ -1,11 +1,12 @@
-//! Counterexample minimization: reduces a non-linearizable history to a small window of operations.
+//! Counterexample minimization: reduces the non-linearizable history of a register to a small window of operations.
 //!
 //! The history is cut at its end, then at its start, and then thinned one operation at a time. Each step only relaxes
 //! constraints, so a violation in the window is also a violation in the original history.
 
 use crate::check::{Role, build_problem};
 use crate::history::{Kind, Op};
-use crate::search::{Verdict, decide};
+use crate::search::Verdict;
+use crate::search::register::decide;
 
 /// A window with more required operations than this is not thinned, because each operation costs one search.
 const MINIMIZE_OPS_MAX: usize = 2_000;

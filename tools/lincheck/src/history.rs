@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 use std::io::{self, BufRead, Write};
 
 /// The type of an operation.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Kind {
     /// Sets the key's value.
@@ -12,23 +12,45 @@ pub enum Kind {
     /// Deletes the key.
     Delete,
     /// Reads the key's value.
+    #[default]
     Get,
+    /// Compare-and-set: if the key meets [`Op::expect`], sets its value or, without a value, deletes it.
+    Cas,
+    /// Adds [`Op::delta`] to a decimal number. An absent key counts as 0.
+    Increment,
+    /// A watcher received the event of a write.
+    Event,
+}
+
+/// The condition of a compare-and-set.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Expect {
+    /// The key has no value.
+    Absent,
+    /// The key has this value.
+    Value(String),
+    /// The key has a value with this version.
+    Version(u64),
 }
 
 /// The outcome that the client observed.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Outcome {
     /// The operation succeeded, and its result is checked.
+    #[default]
     Ok,
-    /// The operation definitely had no effect.
+    /// A compare-and-set found that its condition did not hold, and changed nothing. That result is checked.
+    Mismatch,
+    /// The operation definitely had no effect, and says nothing about the key.
     Failed,
     /// The outcome is unknown. A write may take effect at any time after its call, or never.
     Unknown,
 }
 
 /// One operation of a history. The [crate documentation](crate) describes the fields in detail.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Op {
     /// ID of the client that issued the operation.
@@ -38,9 +60,15 @@ pub struct Op {
     /// The type of the operation.
     #[serde(rename = "op")]
     pub kind: Kind,
-    /// The value written or read. `None` for a delete, or for a get of an absent key.
+    /// The value written or read, or the sum of an increment. `None` for a delete, or for a get of an absent key.
     #[serde(default)]
     pub value: Option<String>,
+    /// The condition of a compare-and-set.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub expect: Option<Expect>,
+    /// The number that an increment adds.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub delta: Option<i64>,
     /// Invocation time.
     pub call: u64,
     /// Response time, if there was a response.
@@ -48,7 +76,7 @@ pub struct Op {
     pub ret: Option<u64>,
     /// The outcome that the client observed.
     pub outcome: Outcome,
-    /// Raft log index of this write, or of the write whose value was read.
+    /// Version of this write, or of the value that a get or a mismatch found.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub version: Option<u64>,
     /// ID of the key's shard, if recorded.
@@ -78,7 +106,17 @@ impl Op {
         match (self.kind, self.outcome) {
             (Kind::Put, _) if self.value.is_none() => Some("a put must have a value"),
             (Kind::Delete, _) if self.value.is_some() => Some("a delete must not have a value"),
-            (_, Outcome::Ok) if self.ret.is_none() => Some("outcome `ok` requires a return time"),
+            (kind, _) if (kind == Kind::Cas) != self.expect.is_some() => Some("a cas, and only a cas, has `expect`"),
+            (kind, _) if (kind == Kind::Increment) != self.delta.is_some() => {
+                Some("an increment, and only an increment, has `delta`")
+            }
+            (kind, Outcome::Mismatch) if kind != Kind::Cas => Some("only a cas can have the outcome `mismatch`"),
+            (Kind::Event, outcome) if outcome != Outcome::Ok || self.version().is_none() => {
+                Some("an event must have the outcome `ok` and a version")
+            }
+            (_, Outcome::Ok | Outcome::Mismatch) if self.ret.is_none() => {
+                Some("the outcomes `ok` and `mismatch` require a return time")
+            }
             _ if self.ret.is_some_and(|ret| ret < self.call) => Some("the return time is before the call time"),
             _ => None,
         }
@@ -87,6 +125,21 @@ impl Op {
     /// Returns the version, if it was recorded. Version 0 counts as not recorded.
     pub fn version(&self) -> Option<u64> {
         self.version.filter(|&v| v != 0)
+    }
+
+    /// Returns whether the operation is a write that was applied or may have been.
+    pub fn is_write(&self) -> bool {
+        !matches!(self.kind, Kind::Get | Kind::Event) && matches!(self.outcome, Outcome::Ok | Outcome::Unknown)
+    }
+
+    /// Returns whether the operation may have set the key to `value`.
+    pub(crate) fn may_write(&self, value: &Option<String>) -> bool {
+        self.is_write() && (self.value == *value || (self.kind == Kind::Increment && self.value.is_none()))
+    }
+
+    /// Returns whether the operation had taken effect before `other` was called.
+    pub(crate) fn precedes(&self, other: &Op) -> bool {
+        self.outcome != Outcome::Unknown && self.ret.is_some_and(|ret| ret < other.call)
     }
 
     /// Returns whether the two operations were concurrent.

@@ -9,7 +9,8 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
-/// Check that key-value histories are linearizable and that each write was applied exactly once.
+/// Check that key-value histories are linearizable, that each write was applied exactly once, and that
+/// watchers received exactly the applied writes.
 ///
 /// Exit code: 1 if any history has a violation; otherwise 2 if one is unreadable or undecided; otherwise 0.
 #[derive(Parser)]
@@ -21,8 +22,8 @@ struct Args {
     /// Maximum number of findings to print per file.
     #[arg(long, default_value_t = 5)]
     show: usize,
-    /// Test the checker: make copies of each valid history with one falsified result, and check the copies. Exit code:
-    /// 0 if all are rejected, 1 if one is accepted, 2 if a history is unreadable or has no operation to falsify.
+    /// Test the checker: make copies of each valid history with a falsified result or event, and check the copies. Exit
+    /// code: 0 if all are rejected, 1 if one is not, 2 if a history is unreadable or has nothing to falsify.
     #[arg(long)]
     canary: bool,
     /// Print one JSON object per file, with `file`, `operations`, `keys`, `verdict` (`ok`, `wrong` or `undecided`) and
@@ -59,20 +60,17 @@ fn read(file: &Path) -> anyhow::Result<Vec<Op>> {
     read.with_context(|| format!("{name}"))
 }
 
-/// Applies each [`Mutation`] to a history and checks that the result is rejected. Returns the exit code.
+/// Applies each suitable [`Mutation`] to a history and checks that the result is rejected. Returns the exit code.
 fn check_canaries(file: &Path) -> anyhow::Result<u8> {
     let (name, history) = (file.display(), read(file)?);
-    let mut worst = 0;
+    let mut worst = None;
     for mutation in Mutation::ALL {
-        let (code, verdict) = match mutation.apply(&history).map(|mutated| lincheck::check(&mutated).has_violation()) {
-            Some(true) => (0, "rejected"),
-            Some(false) => (1, "ACCEPTED"),
-            None => (2, "no suitable operation"),
-        };
+        let Some(mutated) = mutation.apply(&history) else { continue };
+        let (code, verdict) = if lincheck::check(&mutated).has_violation() { (0, "rejected") } else { (1, "ACCEPTED") };
         print(format_args!("{name}: canary {mutation:?}: {verdict}"));
-        worst = if worst == 1 || code == 1 { 1 } else { worst.max(code) };
+        worst = worst.max(Some(code));
     }
-    Ok(worst)
+    worst.with_context(|| format!("{name}: no operation is suitable for a canary; record a longer history"))
 }
 
 fn check_file(file: &Path, show: usize, json: bool) -> anyhow::Result<u8> {

@@ -1,9 +1,9 @@
 //! Exactly-once checks based on the recorded versions.
 //!
-//! A version is the Raft log index at which a write was applied. All operations in one request are applied at the same
-//! index. Two writes may therefore share a version only if they are concurrent writes of the same client.
+//! Each operation has a version of its own. Two writes may therefore share a version only if they are part of one
+//! command: concurrent writes of the same client to different keys.
 
-use crate::check::Finding;
+use crate::finding::Finding;
 use crate::history::{Kind, Op, Outcome};
 use std::collections::BTreeMap;
 
@@ -14,41 +14,33 @@ fn has_acked_version(op: &Op) -> bool {
 /// Checks the versions among the operations of one key.
 pub(crate) fn check_key(ops: &[&Op]) -> Vec<Finding> {
     let mut findings = Vec::new();
-    let writes = ops.iter().copied().filter(|op| has_acked_version(op) && op.kind != Kind::Get);
+    let writes = ops.iter().copied().filter(|op| has_acked_version(op) && op.is_write());
     let gets = ops.iter().copied().filter(|op| has_acked_version(op) && op.kind == Kind::Get && op.value.is_some());
-    find_shared_versions(writes.clone(), &mut findings);
-
-    let mut at: BTreeMap<u64, Vec<&Op>> = BTreeMap::new();
+    let mut first: BTreeMap<Option<u64>, &Op> = BTreeMap::new();
     for write in writes {
-        at.entry(write.version().unwrap_or(0)).or_default().push(write);
+        if let Some(other) = first.insert(write.version(), write) {
+            findings.push(Finding::SharedVersion { ops: pair(other, write) });
+        }
     }
-    // A get must agree with an acknowledged write of its version or, if there is none, with the first such get.
-    let mut seen: BTreeMap<u64, &Op> = BTreeMap::new();
+    // A get must agree with the acknowledged write of its version or, if there is none, with the first such get.
     for get in gets.clone() {
-        let version = get.version().unwrap_or(0);
-        let other = match at.get(&version) {
-            Some(writes) if writes.iter().any(|w| w.value == get.value) => None,
-            Some(writes) => writes.iter().copied().find(|w| !may_share_request(ops, w, get)),
-            None => Some(*seen.entry(version).or_insert(get)).filter(|first| first.value != get.value),
-        };
-        findings.extend(other.map(|other| Finding::ConflictingVersion { ops: pair(other, get) }));
+        let other = *first.entry(get.version()).or_insert(get);
+        if other.value != get.value && !other.may_write(&get.value) {
+            findings.push(Finding::ConflictingVersion { ops: pair(other, get) });
+        }
     }
-    find_applied_twice(ops, gets, &mut findings);
+    // An increment can produce a value again, so a value does not identify its write.
+    if ops.iter().all(|op| op.kind != Kind::Increment) {
+        find_applied_twice(ops, gets, &mut findings);
+    }
     findings.dedup();
     findings
-}
-
-/// Returns whether the value that `get` read may have been in the same request as `write`. That requires a concurrent
-/// put by the same client with an unknown outcome.
-fn may_share_request(ops: &[&Op], write: &Op, get: &Op) -> bool {
-    let lost = |op: &&&Op| op.kind == Kind::Put && op.outcome == Outcome::Unknown && op.value == get.value;
-    ops.iter().filter(lost).any(|put| put.client == write.client && put.overlaps(write))
 }
 
 /// Reports values that were put exactly once but observed with different versions.
 fn find_applied_twice<'o>(ops: &[&'o Op], gets: impl Iterator<Item = &'o Op>, findings: &mut Vec<Finding>) {
     let mut puts: BTreeMap<&str, Vec<&Op>> = BTreeMap::new();
-    for put in ops.iter().filter(|op| op.kind == Kind::Put && op.outcome != Outcome::Failed) {
+    for put in ops.iter().filter(|op| op.is_write() && op.value.is_some()) {
         puts.entry(put.value.as_deref().unwrap_or_default()).or_default().push(put);
     }
     let mut first: BTreeMap<&str, &Op> = BTreeMap::new();
@@ -73,32 +65,16 @@ fn find_applied_twice<'o>(ops: &[&'o Op], gets: impl Iterator<Item = &'o Op>, fi
 
 /// Checks for shared versions across the keys of each shard. Operations without a shard ID are ignored.
 pub(crate) fn check_shards(history: &[Op]) -> Vec<Finding> {
-    let mut shards: BTreeMap<u64, Vec<&Op>> = BTreeMap::new();
-    for op in history.iter().filter(|op| has_acked_version(op) && op.kind != Kind::Get) {
-        if let Some(shard) = op.shard {
-            shards.entry(shard).or_default().push(op);
+    let (mut first, mut findings) = (BTreeMap::new(), Vec::new());
+    for write in history.iter().filter(|op| has_acked_version(op) && op.is_write() && op.shard.is_some()) {
+        let other: &Op = first.entry((write.shard, write.version())).or_insert(write);
+        let is_one_command = other.client == write.client && other.overlaps(write);
+        // `check_key` reports pairs on the same key.
+        if other.key != write.key && !is_one_command {
+            findings.push(Finding::SharedVersion { ops: pair(other, write) });
         }
-    }
-    let mut findings = Vec::new();
-    for ops in shards.into_values() {
-        let mut shard_findings = Vec::new();
-        find_shared_versions(ops.into_iter(), &mut shard_findings);
-        // `check_key` already reports pairs on the same key.
-        shard_findings.retain(|f| !matches!(f, Finding::SharedVersion { ops } if ops[0].key == ops[1].key));
-        findings.append(&mut shard_findings);
     }
     findings
-}
-
-fn find_shared_versions<'o>(writes: impl Iterator<Item = &'o Op>, findings: &mut Vec<Finding>) {
-    let mut at: BTreeMap<u64, &Op> = BTreeMap::new();
-    for write in writes {
-        let first = *at.entry(write.version().unwrap_or(0)).or_insert(write);
-        let one_request = first.client == write.client && first.overlaps(write);
-        if !std::ptr::eq(first, write) && !one_request {
-            findings.push(Finding::SharedVersion { ops: pair(first, write) });
-        }
-    }
 }
 
 fn pair(a: &Op, b: &Op) -> Box<[Op; 2]> {

@@ -35,29 +35,6 @@ fn good_histories_are_accepted() {
     }
 }
 
-#[test]
-fn mutated_histories_are_rejected() {
-    let put = |client, value: &str, call, version| lincheck::Op {
-        client,
-        key: "k".to_owned(),
-        kind: lincheck::Kind::Put,
-        value: Some(value.to_owned()),
-        call,
-        ret: Some(call + 5),
-        outcome: lincheck::Outcome::Ok,
-        version: Some(version),
-        shard: Some(1),
-    };
-    let get = |value: &str, call, version| lincheck::Op { kind: lincheck::Kind::Get, ..put(9, value, call, version) };
-    let good = [put(1, "a", 0, 1), get("a", 10, 1), put(2, "b", 20, 2), get("b", 30, 2), put(1, "c", 32, 3)];
-    assert!(lincheck::check(&good).is_ok());
-    for mutation in lincheck::Mutation::ALL {
-        let mutated = mutation.apply(&good).unwrap();
-        assert!(lincheck::check(&mutated).has_violation(), "{mutation:?} was accepted: {mutated:?}");
-    }
-    assert_eq!(lincheck::Mutation::Stale.apply(&good[..2]), None, "there is no older value to return");
-}
-
 /// Of the history's 600 operations, only those that contradict each other are reported.
 #[test]
 fn counterexample_is_minimized() {
@@ -71,6 +48,13 @@ fn counterexample_is_minimized() {
 }
 
 #[test]
+fn dead_end_shows_the_conflicting_operations() {
+    let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("histories/bad/cas_by_version_ignores_a_rewrite.jsonl");
+    let text = lincheck::check(&read(&file)).findings[0].to_string();
+    assert!(text.contains("not linearizable") && text.contains(r#"set "b" if the version is 5"#), "{text}");
+}
+
+#[test]
 fn parse_errors_report_the_line_number() {
     for (text, line) in [
         ("{\"client\":1}", 1),
@@ -78,6 +62,10 @@ fn parse_errors_report_the_line_number() {
         (r#"{"client":1,"key":"k","op":"put","call":0,"return":1,"outcome":"ok"}"#, 1),
         (r#"{"client":1,"key":"k","op":"get","call":5,"return":1,"outcome":"ok"}"#, 1),
         (r#"{"client":1,"key":"k","op":"get","call":5,"outcome":"ok"}"#, 1),
+        (r#"{"client":1,"key":"k","op":"cas","value":"a","call":0,"outcome":"unknown"}"#, 1),
+        (r#"{"client":1,"key":"k","op":"increment","call":0,"outcome":"unknown"}"#, 1),
+        (r#"{"client":1,"key":"k","op":"delete","call":0,"return":1,"outcome":"mismatch"}"#, 1),
+        (r#"{"client":1,"key":"k","op":"event","call":0,"return":0,"outcome":"ok"}"#, 1),
     ] {
         let error = lincheck::read(text.as_bytes()).unwrap_err().to_string();
         assert!(error.starts_with(&format!("line {line}: ")), "{text}: {error}");
