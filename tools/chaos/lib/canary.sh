@@ -16,7 +16,7 @@ run_canary() {
     say "canary: seed $round_seed: $nodes nodes, I/O backend $io_backend"
     cluster_up || { say "$(cat "$dir/events.txt")"; return 1; }
     canary_placement
-    canary_history
+    canary_histories
     canary_lost_writes
     cluster_down
     ! grep 'finding:' "$dir/events.txt" >&3 || canary_failed=1
@@ -39,21 +39,35 @@ canary_placement() {
         is_filling s1.0 "$(jq -r '.shards[0].replicas[0].store' "$dir/status.json")" <"$dir/status.json"
 }
 
-# Records a valid history, and lets `lincheck --canary` falsify results in it.
-canary_history() {
-    { sleep 2; : >"$dir/stop"; } &
-    hot_load valid
-    rm "$dir/stop"
-    check_history valid
-    "$bin/lincheck" --canary "$dir/valid.jsonl" >"$dir/edited.txt" || canary_failed=1
+# Records valid histories, and lets `lincheck --canary` falsify results and events in them.
+canary_histories() {
+    start_loads
+    sleep 4
+    stop_loads
+    check_histories
+    must_reject_mutations hot Stale Lost Phantom SharedVersion
+    must_reject_mutations cold MissingEvent RepeatedEvent SwappedEvents UnappliedEvent
+    must_reject_mutations cas LostUpdate Stale MissingEvent
+    must_reject_mutations counter LostIncrement MissingEvent
+    must_reject_mutations lock TwoHolders FallingToken
+}
+
+# must_reject_mutations LOAD MUTATION..: lincheck must reject every mutation of the history, which must allow these.
+must_reject_mutations() {
+    local name=$1 mutation; shift
+    "$bin/lincheck" --canary "$dir/$name.jsonl" >"$dir/edited.txt" || canary_failed=1
     say "$(sed "s|^$dir/|    |" "$dir/edited.txt")"
+    for mutation in "$@"; do
+        grep -q "canary $mutation:" "$dir/edited.txt" || record "finding: the $name history does not allow $mutation"
+    done
 }
 
 # Copies all disks under load, writes more, and restores the copies. That loses acknowledged writes of every load.
 canary_lost_writes() {
-    local i hot cold
-    hot_load & hot=$!
-    cold_load & cold=$!
+    local i name
+    # The histories of `canary_histories` have used the keys, and a history must begin without them. Watchers would
+    # only wait for events that are gone.
+    key_prefix=2 watch_flag='' start_loads
     sleep 1.5
     for i in $(members); do node_kill "$i"; done
     for i in $(members); do cp -a --sparse=always "$dir/h$i/data" "$dir/h$i/copy"; node_start "$i"; done
@@ -63,9 +77,9 @@ canary_lost_writes() {
     for i in $(members); do node_kill "$i"; done
     for i in $(members); do rm -rf "$dir/h$i/data"; mv "$dir/h$i/copy" "$dir/h$i/data"; node_start "$i"; done
     await 30 "the second restart" is_settled
-    : >"$dir/stop"
-    wait "$hot" "$cold"
-    must_reject "all disks rolled back, hot keys" "$bin/lincheck" "$dir/hot.jsonl"
-    must_reject "all disks rolled back, cold keys" "$bin/lincheck" "$dir/cold.jsonl"
+    stop_loads
+    for name in "${recorded_loads[@]}"; do
+        must_reject "all disks rolled back, $name keys" "$bin/lincheck" "$dir/$name.jsonl"
+    done
     must_reject "all disks rolled back, base keys" base_load verify
 }

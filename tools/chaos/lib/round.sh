@@ -17,6 +17,8 @@ cluster_up() {
     kvctl cluster init --seeds "$(hosts=$nodes seeds)" --nodes "$nodes" --replicas "$replicas" --shards "$shards" \
         --replace-after "$replace_after" --move-rate "$move_rate" >"$dir/commands.log" 2>&1 ||
         { record "finding: kvctl cluster init failed: $(tail -n 1 "$dir/commands.log")"; return 1; }
+    { kvctl keyspace create watched && kvctl keyspace alter watched --watch 1h; } >>"$dir/commands.log" 2>&1 ||
+        { record "finding: cannot create the watched keyspace: $(tail -n 1 "$dir/commands.log")"; return 1; }
     await 30 "the new cluster" is_settled
 }
 
@@ -25,22 +27,19 @@ cluster_down() { stop_nodes; net_down; rm -f "$dir"/h*.pid; }
 # Runs the scenario and the faults under load. The load ends only after the cluster has settled, so its final reads see
 # the final replicas.
 run_under_load() {
-    local hot cold faults is_stuck=''
+    local faults is_stuck=''
     base_load load || { record "finding: cannot write the base keys: $(tail -n 1 "$dir/base.log")"; return; }
     load_start_us=${EPOCHREALTIME//[!0-9]/}
-    hot_load & hot=$!
-    cold_load & cold=$!
+    start_loads
     inject_faults & faults=$!
     "scenario_$scenario" || is_stuck=yes
     wait "$faults" || record "finding: fault injection failed"
     if [ -z "$is_stuck" ] && [ ${#plan[@]} -gt 0 ]; then await_settled "the last fault" || is_stuck=yes; fi
-    : >"$dir/stop"
-    wait "$hot" "$cold"
+    stop_loads
     base_load verify || record "finding: base keys are lost or unreadable: $(tail -n 1 "$dir/base.log")"
     [ -n "$is_stuck" ] || await 15 "the replicas to converge" has_converged
     check_processes
-    check_history hot
-    check_history cold
+    check_histories
 }
 
 # Checks that all members are running, and that the removed nodes have exited by themselves.
@@ -74,26 +73,40 @@ run_round() {
     keep_or_remove_files
 }
 
+# Prints a JSON object with the counts of each recorded load other than `hot`.
+load_counts() {
+    local name
+    for name in "${recorded_loads[@]:1}"; do
+        [ ! -s "$dir/$name.json" ] || jq --arg name "$name" '{($name): {calls: .phases[0].calls,
+            conflicts: (.phases[0].conflicts // 0), unknown: .phases[0].errors.unknown, events: .history.events,
+            resumptions: (.conditions.watch_resumptions // 0)}}' "$dir/$name.json"
+    done | jq -c -s 'add // {}'
+}
+
 # report_round SECONDS: prints the round's events and result.
 report_round() {
     local stats='{"operations":0,"acknowledged":0,"failed":0,"unknown":0,"longest_gap_ms":0,"longest_shard_gap_ms":0}'
     [ ! -s "$dir/hot.json" ] || stats=$(jq -c '.history' "$dir/hot.json")
+    local loads
+    loads=$(load_counts)
     if [ -n "$json" ]; then
         jq -c -n --arg scenario "$scenario" --argjson seed "$round_seed" --arg result "$result" \
             --argjson nodes "$nodes" --argjson replicas "$replicas" --arg host "$io_backend" \
             --arg disk "${disks:+$fs}" --argjson seconds "$1" --argjson history "$stats" \
-            --rawfile events "$dir/events.txt" '
+            --argjson loads "$loads" --rawfile events "$dir/events.txt" '
             ($events | split("\n") | map(select(. != ""))) as $lines
-            | {$scenario, $seed, $result, $nodes, $replicas, $host, $disk, $seconds, $history, events: $lines,
-               findings: [$lines[] | select(contains("finding:"))]}'
+            | {$scenario, $seed, $result, $nodes, $replicas, $host, $disk, $seconds, $history, $loads,
+               events: $lines, findings: [$lines[] | select(contains("finding:"))]}'
         return
     fi
     say "$(cat "$dir/events.txt")"
     say "$(jq -r '"    \(.operations) operations: \(.acknowledged) acknowledged, \(.failed) failed, "
         + "\(.unknown) unknown; longest gap \(.longest_gap_ms | round) ms, "
         + "within a shard \(.longest_shard_gap_ms | round) ms"' <<<"$stats")"
+    say "$(jq -r 'to_entries[] | "    \(.key): " + ([.value | to_entries[] | select(.value > 0)
+        | "\(.value) \(.key)"] | join(", "))' <<<"$loads")"
     case $result in
-        passed) say "    passed: linearizable, no write lost, $replicas voters per shard, healthy; $1 s" ;;
+        passed) say "    passed: linearizable, no write or event lost, tokens rise, $replicas voters per shard, healthy; $1 s" ;;
         missed) say "    not counted: all checks passed, but no kill hit a move; $1 s" ;;
         failed) say "    FAILED; $1 s" ;;
     esac

@@ -13,9 +13,7 @@ use kvbench::{Distribution, LoadMode, Phase, PhaseKind, RateRamp, ThreadConfig, 
 #[derive(Debug, Parser)]
 #[command(version, after_help = EXAMPLES)]
 pub struct Args {
-    /// Phases to run, in order. `mixed` uses --reads-percent. `put` and `delete` choose keys at random, and
-    /// `delete` ignores --batch. `verify` reads every key once. YCSB E is not available
-    /// because it needs scans.
+    /// Phases to run, in order.
     #[arg(value_enum, default_values_t = [PhaseName::Load, PhaseName::Get], value_name = "PHASE")]
     pub phases: Vec<PhaseName>,
     /// Comma-separated addresses of one or more nodes of a ringkv cluster
@@ -33,13 +31,15 @@ pub struct Args {
     /// Number of distinct keys. Each key has 16 bytes.
     #[arg(long, default_value_t = 100_000, help_heading = "Workload")]
     pub keys: u64,
-    /// Key prefix, at most 8 bytes [default: `k`; random with --history, whose keys must not exist yet].
+    /// Key prefix, at most 8 bytes [default: `k`; `n` for counters; `l` for locks; random with --history, whose keys
+    /// must not exist yet].
     #[arg(long, help_heading = "Workload")]
     pub prefix: Option<String>,
     /// Size of each value, in bytes.
     #[arg(long, default_value_t = 100, help_heading = "Workload")]
     pub value_bytes: usize,
-    /// Keys per call: 1 uses get and put, more uses get_many and put_many.
+    /// Keys per call: 1 uses get and put, more uses get_many and put_many. The phases delete, cas, increment, lock,
+    /// ycsb-e and ycsb-f always use 1.
     #[arg(long, default_value_t = 1, help_heading = "Workload")]
     pub batch: usize,
     /// Key distribution [default: latest for YCSB D, zipfian for the other YCSB phases, otherwise uniform].
@@ -147,6 +147,10 @@ pub struct Args {
     /// Records every call in this file as JSON lines, for lincheck.
     #[arg(long, value_name = "FILE", help_heading = "Output")]
     pub history: Option<PathBuf>,
+    /// Also watches the run's keys, and adds the events to the history. The watcher often resumes from its cursor. The
+    /// keyspace must allow watches: see `kvctl keyspace alter --watch`.
+    #[arg(long, requires = "history", conflicts_with = "target", help_heading = "Output")]
+    pub watch: bool,
     /// Directory for the fdatasync probe's file. It should be on the same disk as the nodes' data.
     #[arg(long, default_value = ".", value_name = "DIR", help_heading = "Output")]
     pub probe_dir: PathBuf,
@@ -164,18 +168,39 @@ const EXAMPLES: &str = "Examples:
   kvbench --compare old.json --with new.json          compare two earlier runs";
 
 /// Command-line name of a [`PhaseKind`].
-#[derive(Debug, Clone, Copy, ValueEnum)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum PhaseName {
+    /// Writes every key once
     Load,
+    /// Reads random keys
     Get,
+    /// Writes random keys
     Put,
+    /// Deletes random keys
     Delete,
+    /// Reads and writes random keys; see --reads-percent
     Mixed,
+    /// Compare-and-set on the version last seen, without a read; conflicts are retried and counted
+    Cas,
+    /// Adds 1 to random counters; combines only with get and verify
+    Increment,
+    /// Acquires a random lock, writes under it and releases it; combines with no other phase
+    Lock,
+    /// Reads --batch consecutive keys per call
+    Scan,
+    /// 50% reads, 50% updates
     YcsbA,
+    /// 95% reads, 5% updates
     YcsbB,
+    /// Only reads
     YcsbC,
+    /// 95% reads that favor the latest keys, 5% inserts
     YcsbD,
+    /// 95% scans of 1 to 100 keys, 5% inserts; a scan counts as one key
+    YcsbE,
+    /// 50% reads, 50% read-modify-writes by compare-and-set; conflicts are retried and counted
     YcsbF,
+    /// Reads every key once
     Verify,
 }
 
@@ -236,8 +261,13 @@ impl Args {
         if !(0.0..1e6).contains(&warmup) {
             bail!("warmup must be a number of seconds below 1,000,000");
         }
+        if self.watch && self.phases.contains(&PhaseName::Lock) {
+            bail!("--watch cannot check the lock phase, whose history does not have the owner IDs");
+        }
         let prefix = match (&self.prefix, &self.history) {
             (Some(prefix), _) => prefix.clone(),
+            (None, None) if self.phases.contains(&PhaseName::Increment) => "n".to_owned(),
+            (None, None) if self.phases.contains(&PhaseName::Lock) => "l".to_owned(),
             (None, None) => "k".to_owned(),
             (None, Some(_)) => format!("{:07x}-", rand::random::<u32>() >> 4),
         };
@@ -274,10 +304,15 @@ impl Args {
             PhaseName::Put => PhaseKind::Put,
             PhaseName::Delete => PhaseKind::Delete,
             PhaseName::Mixed => PhaseKind::Mixed { reads_percent: self.reads_percent },
+            PhaseName::Cas => PhaseKind::Cas,
+            PhaseName::Increment => PhaseKind::Increment,
+            PhaseName::Lock => PhaseKind::Lock,
+            PhaseName::Scan => PhaseKind::Scan,
             PhaseName::YcsbA => PhaseKind::Ycsb(Ycsb::A),
             PhaseName::YcsbB => PhaseKind::Ycsb(Ycsb::B),
             PhaseName::YcsbC => PhaseKind::Ycsb(Ycsb::C),
             PhaseName::YcsbD => PhaseKind::Ycsb(Ycsb::D),
+            PhaseName::YcsbE => PhaseKind::Ycsb(Ycsb::E),
             PhaseName::YcsbF => PhaseKind::Ycsb(Ycsb::F),
             PhaseName::Verify => PhaseKind::Verify,
         };

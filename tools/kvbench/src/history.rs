@@ -2,13 +2,13 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use lincheck::{Kind, Op, Outcome};
+use lincheck::{Expect, Kind, Op, Outcome};
 use serde::{Deserialize, Serialize};
 
-use crate::targets::{Failure, ReadResult};
+use crate::targets::{CasResult, Expected, Failure, HeldLock, ReadResult};
 
 /// Collects the operations of all worker threads into one history.
 #[derive(Debug)]
@@ -66,6 +66,15 @@ impl Recorder {
         }
     }
 
+    /// Returns the highest version that any operation has written or seen, for each key that has one.
+    pub(crate) fn highest_versions(&self) -> BTreeMap<String, u64> {
+        let mut highest = BTreeMap::new();
+        for (key, version) in self.ops.iter().filter_map(|op| Some((&op.key, op.version()?))) {
+            highest.entry(key.clone()).and_modify(|known| *known = version.max(*known)).or_insert(version);
+        }
+        highest
+    }
+
     /// Summarizes the operations recorded so far.
     pub fn summary(&self) -> HistorySummary {
         HistorySummary::from_ops(&self.ops)
@@ -116,17 +125,68 @@ impl WorkerHistory {
         self.ops.push(with_outcome(op, reply));
     }
 
+    /// Records a compare-and-set that writes the value with `tag`, or that deletes the key if there is no tag.
+    pub fn record_cas(
+        &mut self,
+        key: &[u8],
+        expected: &Expected,
+        tag: Option<String>,
+        span: CallSpan,
+        reply: &CasResult,
+    ) {
+        let expect = Some(match expected {
+            Expected::Absent => Expect::Absent,
+            Expected::Version(version) => Expect::Version(*version),
+            Expected::Value(value) => Expect::Value(tag_of(value)),
+        });
+        let op = Op { value: tag, expect, ..self.op(key, Kind::Cas, span) };
+        self.ops.push(match *reply {
+            Ok(Ok(version)) => with_outcome(op, &Ok(version)),
+            Ok(Err(version)) => Op { outcome: Outcome::Mismatch, version, ..op },
+            Err(failure) => with_outcome(op, &Err(failure)),
+        });
+    }
+
+    /// Records an increment by 1, with its sum and version.
+    pub fn record_increment(&mut self, key: &[u8], span: CallSpan, reply: &Result<(i64, u64), Failure>) {
+        let value = reply.ok().map(|(sum, _)| sum.to_string());
+        let op = Op { value, delta: Some(1), ..self.op(key, Kind::Increment, span) };
+        self.ops.push(with_outcome(op, &reply.map(|(_, version)| version)));
+    }
+
+    /// Records the acquire, the write, the release and the possible expiry of a lock as compare-and-sets of its key.
+    ///
+    /// The protected key is in the lock's shard, so its write can stand for a rewrite of the owner. `lincheck` then
+    /// requires its version to lie between this holder's token and the next holder's.
+    pub fn record_lock(&mut self, key: &[u8], owner: &str, ttl: Duration, span: CallSpan, lock: &HeldLock) {
+        let during = |invoked, completed| CallSpan { invoked, completed, ..span };
+        let (is_held, tag) = (Expected::Value(Bytes::from(owner.to_owned())), || Some(owner.to_owned()));
+        self.record_cas(key, &Expected::Absent, tag(), during(span.invoked, lock.acquired), &Ok(Ok(lock.token)));
+        self.record_cas(key, &is_held, tag(), during(lock.acquired, lock.written), &lock.write);
+        // After a failed release, the client tries again in the background.
+        let release = lock.release.map_err(|_| Failure::Unknown);
+        self.record_cas(key, &is_held, None, during(lock.written, span.completed), &release);
+        if !matches!(release, Ok(Ok(_))) {
+            // The cluster's clock may differ a little from this one.
+            let expiry = span.invoked + ttl * 9 / 10;
+            self.record_cas(key, &is_held, None, during(expiry, expiry), &Err(Failure::Unknown));
+        }
+    }
+
+    /// Records that the watcher received the event of a write, or of a delete if there is no `value`.
+    pub fn record_event(&mut self, key: &[u8], value: Option<&[u8]>, version: u64, arrived: Instant) {
+        let op = self.op(key, Kind::Event, CallSpan { client: 0, invoked: arrived, completed: arrived });
+        self.ops.push(Op { value: value.map(tag_of), version: Some(version), ..op });
+    }
+
     fn op(&self, key: &[u8], kind: Kind, span: CallSpan) -> Op {
         Op {
             client: span.client,
             key: String::from_utf8_lossy(key).into_owned(),
             kind,
-            value: None,
             call: self.elapsed_ns(span.invoked),
             ret: Some(self.elapsed_ns(span.completed)),
-            outcome: Outcome::Ok,
-            version: None,
-            shard: None,
+            ..Op::default()
         }
     }
 }
@@ -147,12 +207,15 @@ fn with_outcome(mut op: Op, reply: &Result<u64, Failure>) -> Op {
 pub struct HistorySummary {
     /// Number of operations. A batch counts once per key.
     pub operations: u64,
-    /// Operations that succeeded.
+    /// Operations that succeeded, or whose condition did not hold.
     pub acknowledged: u64,
     /// Operations that were definitely not applied.
     pub failed: u64,
     /// Operations with an unknown outcome.
     pub unknown: u64,
+    /// Number of events that the watcher received. They do not count as operations.
+    #[serde(default)]
+    pub events: u64,
     /// Longest time between two consecutive successful replies, in ms.
     pub longest_gap_ms: f64,
     /// Longest such gap within any one shard, in ms; 0 if shards were not recorded.
@@ -161,6 +224,7 @@ pub struct HistorySummary {
 
 impl HistorySummary {
     fn from_ops(ops: &[Op]) -> HistorySummary {
+        let (events, ops): (Vec<&Op>, Vec<&Op>) = ops.iter().partition(|op| op.kind == Kind::Event);
         let count = |outcome| ops.iter().filter(|op| op.outcome == outcome).count() as u64;
         let mut shards: BTreeMap<u64, Vec<u64>> = BTreeMap::new();
         let mut all = Vec::new();
@@ -172,9 +236,10 @@ impl HistorySummary {
         }
         HistorySummary {
             operations: ops.len() as u64,
-            acknowledged: count(Outcome::Ok),
+            acknowledged: count(Outcome::Ok) + count(Outcome::Mismatch),
             failed: count(Outcome::Failed),
             unknown: count(Outcome::Unknown),
+            events: events.len() as u64,
             longest_gap_ms: longest_gap_ms(all),
             longest_shard_gap_ms: shards.into_values().map(longest_gap_ms).fold(0.0, f64::max),
         }
@@ -192,7 +257,6 @@ fn longest_gap_ms(mut times: Vec<u64>) -> f64 {
 mod tests {
     use super::*;
     use crate::targets::VersionedValue;
-    use std::time::Duration;
 
     #[test]
     fn lincheck_reads_the_recorded_history() {
@@ -213,6 +277,28 @@ mod tests {
         assert_eq!(read[1].value.as_deref(), Some("3.1"));
         assert_eq!(read[2].ret, None);
         assert!(lincheck::check(&read).is_ok());
+    }
+
+    #[test]
+    fn lock_history_is_valid_only_with_exclusion_and_fencing() {
+        // The first holder acquires its lock of 100 ms at time 0 with token 10, and learns at 200 ms that it is lost.
+        let is_valid = |first_write: CasResult, second_ms: u64, second_token: u64| {
+            let mut history = Recorder::default().worker_history();
+            let start = history.started;
+            let t = |ms| start + Duration::from_millis(ms);
+            let mut hold = |owner, from, until, token, write, release| {
+                let lock = HeldLock { token, acquired: t(from + 1), write, written: t(until - 1), release };
+                let span = CallSpan { client: 1, invoked: t(from), completed: t(until) };
+                history.record_lock(b"k", owner, Duration::from_millis(100), span, &lock);
+            };
+            hold("first", 0, 200, 10, first_write, Ok(Err(None)));
+            hold("second", second_ms, second_ms + 5, second_token, Ok(Ok(21)), Ok(Ok(0)));
+            lincheck::check(&history.ops).is_ok()
+        };
+        assert!(is_valid(Ok(Ok(11)), 150, 20) && is_valid(Ok(Err(None)), 150, 20));
+        assert!(!is_valid(Ok(Ok(11)), 50, 20), "the second holder came before the expiry");
+        assert!(!is_valid(Ok(Err(None)), 150, 9), "the token fell");
+        assert!(!is_valid(Ok(Ok(22)), 150, 20), "the first holder wrote after the second");
     }
 
     #[test]

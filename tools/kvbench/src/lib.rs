@@ -1,9 +1,9 @@
 //! Load generator and latency benchmark for ringkv, Redis and etcd.
 //!
-//! A run is a sequence of load, read, write or mixed phases. It reports throughput and latency percentiles, can search
-//! for the highest sustainable rate, and can record a history for `lincheck`. A hiccup meter and an fdatasync probe
-//! measure host noise during every phase. The `kvbench` binary is a thin wrapper around this library, and `kvctl demo`
-//! calls [`run`].
+//! A run is a sequence of load, read, write, scan or mixed phases. It reports throughput and latency percentiles, can
+//! search for the highest sustainable rate, and can record a history for `lincheck`. A hiccup meter and an fdatasync
+//! probe measure host noise during every phase. The `kvbench` binary is a thin wrapper around this library, and
+//! `kvctl demo` calls [`run`].
 //!
 //! In a closed loop ([`LoadMode::Closed`]), each of the `tasks` callers waits for its reply before it makes the next
 //! call. A stall of the target also delays the calls that would have started during the stall, so the percentiles
@@ -19,6 +19,7 @@ mod measure;
 pub mod report;
 mod runner;
 mod targets;
+mod watch;
 mod workload;
 
 pub use history::{HistorySummary, Recorder};
@@ -28,11 +29,15 @@ pub use measure::latency::{Latencies, Percentiles};
 pub use report::environment::Environment;
 pub use report::{PhaseReport, RateStep, Report, SecondReport, micros, thousands};
 pub use runner::threads::{Bench, ThreadConfig};
-pub use targets::{Connector, Failure, NullConnector, NullTarget, ReadResult, Target, VersionedValue, last_error};
+pub use targets::{
+    CasResult, Connector, Expected, Failure, HeldLock, NullConnector, NullTarget, ReadResult, Rows, Target,
+    VersionedValue, last_error,
+};
 #[cfg(feature = "etcd")]
 pub use targets::{Etcd, EtcdConnector};
 #[cfg(feature = "redis")]
 pub use targets::{Redis, RedisConnector};
+pub use watch::Watcher;
 pub use workload::distribution::{Distribution, InsertStride, KeyChooser};
 pub use workload::keys::Key;
 pub use workload::{LoadMode, Phase, PhaseKind, RateRamp, Workload, WorkloadError, Ycsb};

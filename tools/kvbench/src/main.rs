@@ -11,7 +11,7 @@ use anyhow::{Context, anyhow, bail};
 use clap::Parser;
 use indicatif::{ProgressBar, ProgressStyle};
 use kvbench::{
-    Bench, Connector, NullConnector, Recorder, RedisConnector, Report, RunOptions, SecondReport, ThreadConfig,
+    Bench, Connector, NullConnector, Recorder, RedisConnector, Report, RunOptions, SecondReport, ThreadConfig, Watcher,
     Workload, thousands,
 };
 use ringkv::Client;
@@ -88,6 +88,7 @@ async fn run(spec: &RunSpec<'_>, recorder: Option<&mut Recorder>) -> anyhow::Res
             (run_on(&connector, spec, recorder).await?, BTreeMap::new())
         }
         url if url.starts_with("redis://") => {
+            check_phases::<RedisConnector>(&spec.workload)?;
             let connector = RedisConnector::new(url, spec.args.timeout())?;
             let server_info = connector.server_info().await?;
             (run_on(&connector, spec, recorder).await?, server_info)
@@ -100,10 +101,21 @@ async fn run(spec: &RunSpec<'_>, recorder: Option<&mut Recorder>) -> anyhow::Res
     Ok(report)
 }
 
+/// Checks that the target can run every phase.
+fn check_phases<S: Connector>(workload: &Workload) -> anyhow::Result<()> {
+    for phase in &workload.phases {
+        if let Some(reason) = S::refusal(phase.kind) {
+            bail!("cannot run the phase {} on this target: {reason}; leave the phase out", phase.kind.name());
+        }
+    }
+    Ok(())
+}
+
 type TargetReport = (Report, BTreeMap<String, String>);
 
 #[cfg(feature = "etcd")]
 async fn etcd(url: &str, spec: &RunSpec<'_>, recorder: Option<&mut Recorder>) -> anyhow::Result<TargetReport> {
+    check_phases::<kvbench::EtcdConnector>(&spec.workload)?;
     let connector = kvbench::EtcdConnector::new(url.trim_start_matches("etcd://"), spec.args.timeout());
     let server_info = connector.server_info().await?;
     Ok((run_on(&connector, spec, recorder).await?, server_info))
@@ -129,8 +141,13 @@ async fn run_ringkv(spec: &RunSpec<'_>, mut recorder: Option<&mut Recorder>) -> 
     let builder = builder.spin(Duration::from_micros(spec.args.spin_us)).read_level(level);
     let client = builder.clone().connect().await.map_err(|error| anyhow!(seeds.explain(&error)))?;
     let map = client.map().await.context("fetching the cluster map")?;
-    drop(client);
-    let mut report = run_on(&builder, spec, recorder.as_deref_mut()).await?;
+    let mut report = match recorder.as_deref_mut() {
+        Some(recorder) if spec.args.watch => run_watched(client, &builder, spec, recorder).await?,
+        recorder => {
+            drop(client);
+            run_on(&builder, spec, recorder).await?
+        }
+    };
     report.conditions.extra.extend(cluster_info(&map, spec.thread_config.clients * usize::from(spec.args.connections)));
     report.conditions.extra.insert("read_level".to_owned(), Value::from(level.to_string()));
     report.conditions.extra.insert("spin_us".to_owned(), Value::from(spec.args.spin_us));
@@ -140,6 +157,23 @@ async fn run_ringkv(spec: &RunSpec<'_>, mut recorder: Option<&mut Recorder>) -> 
         recorder.assign_shards(|key| Some(u64::from(map.shard_of(keyspace?, key)?.id.0)));
         report.history = Some(recorder.summary());
     }
+    Ok(report)
+}
+
+/// Runs the workload while `client` watches its keys.
+async fn run_watched(
+    client: Client,
+    builder: &ringkv::Builder,
+    spec: &RunSpec<'_>,
+    recorder: &mut Recorder,
+) -> anyhow::Result<Report> {
+    let mut watcher = Watcher::start(client, &spec.workload.prefix, recorder).await?;
+    let mut report = tokio::select! {
+        report = run_on(builder, spec, Some(recorder)) => report?,
+        error = watcher.follow() => return Err(error),
+    };
+    let resumptions = watcher.finish(recorder).await?;
+    report.conditions.extra.insert("watch_resumptions".to_owned(), Value::from(resumptions));
     Ok(report)
 }
 

@@ -48,6 +48,13 @@ pub struct PhaseReport {
     pub calls: u64,
     /// Number of keys in those calls.
     pub keys: u64,
+    /// Compare-and-sets whose condition did not hold, and attempts to acquire a held lock. They are not errors. A call
+    /// includes the retries of its compare-and-set.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub conflicts: u64,
+    /// Number of rows that scans returned.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub scanned_rows: u64,
     /// Calls per second.
     pub ops_per_s: f64,
     /// Keys per second.
@@ -209,7 +216,8 @@ impl PhaseReport {
         let seconds = interval.elapsed.as_secs_f64();
         let rate = |count: u64| if seconds > 0.0 { count as f64 / seconds } else { 0.0 };
         let unstalled = interval.counters.unstalled();
-        let Counters { latencies, calls, keys, errors, stages, retries, .. } = interval.counters;
+        let Counters { latencies, calls, keys, conflicts, scanned_rows, errors, stages, retries, .. } =
+            interval.counters;
         let in_order = kind.is_sequential();
         PhaseReport {
             phase: kind.name().to_owned(),
@@ -217,6 +225,8 @@ impl PhaseReport {
             seconds,
             calls,
             keys,
+            conflicts,
+            scanned_rows,
             ops_per_s: rate(calls),
             keys_per_s: rate(keys),
             latency_us: latencies.percentiles(),
@@ -275,6 +285,14 @@ impl fmt::Display for Report {
             column.set_cell_alignment(CellAlignment::Right);
         }
         write!(f, "{table}")?;
+        for phase in &self.phases {
+            for (count, name) in [(phase.conflicts, "conflicts"), (phase.scanned_rows, "scanned rows")] {
+                if count > 0 {
+                    let [count, calls] = [count, phase.calls].map(|number| thousands(number as f64));
+                    write!(f, "\n{}: {count} {name} in {calls} calls", phase.phase)?;
+                }
+            }
+        }
         self.phases.iter().filter(|phase| !phase.rates.is_empty()).try_for_each(|phase| fmt_knee_table(phase, f))
     }
 }

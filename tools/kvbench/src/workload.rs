@@ -109,13 +109,23 @@ pub enum PhaseKind {
         /// Percentage of calls that are reads.
         reads_percent: u8,
     },
+    /// Replaces the values of random keys by compare-and-set, without a read. The condition is the version that the
+    /// thread saw last, so its first write of an existing key is a conflict. Conflicts are retried.
+    Cas,
+    /// Adds 1 to random counters.
+    Increment,
+    /// Tries to acquire random locks. A holder makes one write on the condition that it still holds its lock, and
+    /// releases the lock.
+    Lock,
+    /// Reads one batch of consecutive keys per call, from a random key on.
+    Scan,
     /// One of YCSB's core workloads (Cooper et al. 2010).
     Ycsb(Ycsb),
     /// Reads every key once, in order.
     Verify,
 }
 
-/// The YCSB core workloads, except E, which needs scans.
+/// The YCSB core workloads.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Ycsb {
     /// 50% reads, 50% updates.
@@ -126,7 +136,9 @@ pub enum Ycsb {
     C,
     /// 95% reads that favor the latest keys, 5% inserts.
     D,
-    /// 50% reads, 50% read-modify-writes.
+    /// 95% scans of 1 to 100 keys, 5% inserts. A scan counts as one key.
+    E,
+    /// 50% reads, 50% read-modify-writes: a get and a compare-and-set, which are repeated after a conflict.
     F,
 }
 
@@ -138,8 +150,12 @@ pub(crate) enum WorkloadOp {
     Delete,
     /// A put of new keys.
     Insert,
-    /// A get followed by a put of the same keys.
+    /// A get followed by a compare-and-set.
     ReadModifyWrite,
+    Cas,
+    Increment,
+    Lock,
+    Scan,
 }
 
 impl PhaseKind {
@@ -151,10 +167,15 @@ impl PhaseKind {
             PhaseKind::Put => "put",
             PhaseKind::Delete => "delete",
             PhaseKind::Mixed { .. } => "mixed",
+            PhaseKind::Cas => "cas",
+            PhaseKind::Increment => "increment",
+            PhaseKind::Lock => "lock",
+            PhaseKind::Scan => "scan",
             PhaseKind::Ycsb(Ycsb::A) => "ycsb-a",
             PhaseKind::Ycsb(Ycsb::B) => "ycsb-b",
             PhaseKind::Ycsb(Ycsb::C) => "ycsb-c",
             PhaseKind::Ycsb(Ycsb::D) => "ycsb-d",
+            PhaseKind::Ycsb(Ycsb::E) => "ycsb-e",
             PhaseKind::Ycsb(Ycsb::F) => "ycsb-f",
             PhaseKind::Verify => "verify",
         }
@@ -165,10 +186,16 @@ impl PhaseKind {
         matches!(self, PhaseKind::Load | PhaseKind::Verify)
     }
 
+    /// Returns whether the phase's calls take [`Workload::batch`] keys, instead of one.
+    pub(crate) fn uses_batches(self) -> bool {
+        use PhaseKind::{Cas, Delete, Increment, Lock};
+        !matches!(self, Delete | Cas | Increment | Lock | PhaseKind::Ycsb(Ycsb::E | Ycsb::F))
+    }
+
     /// Returns whether the phase can write.
     pub fn writes(self) -> bool {
         // The highest draw selects a write if any draw does.
-        self.pick_op(0, || 99) != WorkloadOp::Get
+        !matches!(self.pick_op(0, || 99), WorkloadOp::Get | WorkloadOp::Scan)
     }
 
     /// Returns the phase's default key distribution.
@@ -186,6 +213,11 @@ impl PhaseKind {
             PhaseKind::Load | PhaseKind::Put => return WorkloadOp::Put,
             PhaseKind::Get | PhaseKind::Verify | PhaseKind::Ycsb(Ycsb::C) => return WorkloadOp::Get,
             PhaseKind::Delete => return WorkloadOp::Delete,
+            PhaseKind::Cas => return WorkloadOp::Cas,
+            PhaseKind::Increment => return WorkloadOp::Increment,
+            PhaseKind::Lock => return WorkloadOp::Lock,
+            PhaseKind::Scan => return WorkloadOp::Scan,
+            PhaseKind::Ycsb(Ycsb::E) => return if percent() < 95 { WorkloadOp::Scan } else { WorkloadOp::Insert },
             PhaseKind::Mixed { reads_percent } => reads_percent,
             PhaseKind::Ycsb(Ycsb::A | Ycsb::F) => 50,
             PhaseKind::Ycsb(Ycsb::B | Ycsb::D) => 95,
@@ -225,6 +257,9 @@ pub enum WorkloadError {
     /// The rate is below 1 key/s or not finite, or the p99 limit is not positive.
     #[error("rates must be at least 1 and finite, and the p99 limit must be above 0")]
     Rate,
+    /// The phases would use the same keys for different kinds of values.
+    #[error("`increment` combines only with `get` and `verify`, and `lock` with no other phase; use separate runs")]
+    Phases,
     /// There are fewer callers than worker threads.
     #[error("{tasks} tasks for {threads} threads: each thread needs at least one task")]
     TooFewTasks {
@@ -257,6 +292,11 @@ impl Workload {
         })
     }
 
+    /// Returns whether any phase is of this kind.
+    pub(crate) fn has_phase(&self, kind: PhaseKind) -> bool {
+        self.phases.iter().any(|phase| phase.kind == kind)
+    }
+
     /// Checks the parameters against their limits.
     ///
     /// # Errors
@@ -280,6 +320,11 @@ impl Workload {
             if got > max {
                 return Err(WorkloadError::TooLarge { name, got, max });
             }
+        }
+        let has_only = |kinds: &[PhaseKind]| self.phases.iter().all(|phase| kinds.contains(&phase.kind));
+        let counters = [PhaseKind::Increment, PhaseKind::Get, PhaseKind::Verify];
+        if [&counters[..], &[PhaseKind::Lock]].iter().any(|kinds| self.has_phase(kinds[0]) && !has_only(kinds)) {
+            return Err(WorkloadError::Phases);
         }
         let share = |share: f64| share > 0.0 && share < 1.0;
         match self.distribution {
@@ -356,6 +401,7 @@ mod tests {
         assert_eq!(shares(PhaseKind::Ycsb(Ycsb::B)), [95, 5, 0, 0, 0]);
         assert_eq!(shares(PhaseKind::Ycsb(Ycsb::C)), [100, 0, 0, 0, 0]);
         assert_eq!(shares(PhaseKind::Ycsb(Ycsb::D)), [95, 0, 0, 5, 0]);
+        assert_eq!(shares(PhaseKind::Ycsb(Ycsb::E)), [0, 0, 0, 5, 0], "the other 95 are scans");
         assert_eq!(shares(PhaseKind::Ycsb(Ycsb::F)), [50, 0, 0, 0, 50]);
     }
 }

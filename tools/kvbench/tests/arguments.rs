@@ -17,6 +17,10 @@ fn invalid_arguments_exit_with_2_and_an_explanation() {
         (vec!["--seeds", "127.0.0.1:1", "--rate", "0"], "rates must be at least 1"),
         (vec!["--seeds", "127.0.0.1:1", "--timeout-ms", "200"], "cannot connect to 127.0.0.1:1 (from --seeds)"),
         (vec!["--target", "redis://127.0.0.1:1", "--timeout-ms", "200"], "connecting to Redis"),
+        (vec!["--target", "redis://127.0.0.1:1", "ycsb-e"], "ycsb-e on this target: Redis cannot scan in key order"),
+        (vec!["--target", "redis://127.0.0.1:1", "ycsb-f"], "Redis has no versions"),
+        (vec!["--target", "null", "load", "increment"], "`increment` combines only with"),
+        (vec!["--target", "null", "lock", "verify"], "`lock` with no other phase"),
         (vec!["--target", "carrier-pigeon://loft"], "unknown target carrier-pigeon://loft"),
         (vec!["--target", "null", "--tasks", "2", "--threads", "3"], "2 tasks for 3 threads"),
         (vec!["--target", "null", "--pin", "99999"], "CPU 99999 does not exist"),
@@ -42,7 +46,14 @@ fn run_kvbench(args: &[&str]) -> (Option<i32>, String, serde_json::Value) {
 
 #[test]
 fn every_phase_kind_succeeds_on_the_null_target() {
-    let kinds = ["load", "get", "put", "delete", "mixed", "ycsb-a", "ycsb-b", "ycsb-c", "ycsb-d", "ycsb-f", "verify"];
+    let kinds = [
+        "load", "get", "put", "delete", "mixed", "cas", "scan", "ycsb-a", "ycsb-b", "ycsb-c", "ycsb-d", "ycsb-f",
+        "verify",
+    ];
+    for kind in ["ycsb-e", "increment", "lock"] {
+        let (code, printed, json) = run_kvbench(&[kind, "--ops", "300", "--batch", "16"]);
+        assert_eq!((code, &json["phases"][0]["calls"]), (Some(0), &300.into()), "{kind}: {printed}");
+    }
     let settings =
         [vec![], vec!["--batch", "16"], vec!["--threads", "2"], vec!["--rate", "1m"], vec!["--history", "h"]];
     for setting in settings {

@@ -7,8 +7,8 @@ use std::time::Instant;
 
 use bytes::Bytes;
 use kvbench::{
-    Bench, Connector, Distribution, Failure, Key, Phase, PhaseKind, ReadResult, Recorder, RunOptions, Target,
-    ThreadConfig, VersionedValue, Workload, Ycsb, run,
+    Bench, CasResult, Connector, Distribution, Expected, Failure, Key, Phase, PhaseKind, ReadResult, Recorder, Rows,
+    RunOptions, Target, ThreadConfig, VersionedValue, Workload, Ycsb, run,
 };
 
 /// An in-memory target. Every `fail_every`th write is applied but reports an unknown outcome.
@@ -18,6 +18,22 @@ struct MemoryTarget {
     writes: Arc<Mutex<u64>>,
     fail_every: Option<u64>,
     wrong_values: bool,
+    skips_rows: bool,
+}
+
+impl MemoryTarget {
+    /// Replaces the value of `key` by the result of `change`, if there is one, in one atomic step.
+    fn update(&self, key: Key, change: impl FnOnce(Option<&VersionedValue<Bytes>>) -> Option<Bytes>) -> CasResult {
+        let mut map = self.map.lock().unwrap();
+        let Some(bytes) = change(map.get(&key)) else { return Ok(Err(map.get(&key).map(|found| found.version))) };
+        let mut version = self.writes.lock().unwrap();
+        *version += 1;
+        map.insert(key, VersionedValue { bytes, version: *version });
+        match self.fail_every {
+            Some(every) if version.is_multiple_of(every) => Err(Failure::Unknown),
+            _ => Ok(Ok(*version)),
+        }
+    }
 }
 
 impl Target for MemoryTarget {
@@ -28,22 +44,13 @@ impl Target for MemoryTarget {
     }
 
     async fn put(&self, key: Key, value: Bytes) -> Result<u64, Failure> {
-        let version = {
-            let mut writes = self.writes.lock().unwrap();
-            *writes += 1;
-            *writes
-        };
-        self.map.lock().unwrap().insert(key, VersionedValue { bytes: value, version });
-        match self.fail_every {
-            Some(every) if version.is_multiple_of(every) => Err(Failure::Unknown),
-            _ => Ok(version),
-        }
+        self.update(key, |_| Some(value)).map(Result::unwrap)
     }
 
     async fn delete(&self, key: Key) -> Result<u64, Failure> {
-        let mut writes = self.writes.lock().unwrap();
+        let (mut map, mut writes) = (self.map.lock().unwrap(), self.writes.lock().unwrap());
         *writes += 1;
-        self.map.lock().unwrap().remove(&key);
+        map.remove(&key);
         Ok(*writes)
     }
 
@@ -72,6 +79,34 @@ impl Target for MemoryTarget {
             replies.push(self.put(key, value).await);
         }
         replies.into_iter()
+    }
+
+    async fn compare_and_set(&self, key: Key, expected: &Expected, value: Bytes) -> CasResult {
+        // Other callers can write between a caller's get and its compare-and-set.
+        tokio::task::yield_now().await;
+        self.update(key, |found| {
+            let holds = match expected {
+                Expected::Absent => found.is_none(),
+                Expected::Version(version) => found.is_some_and(|found| found.version == *version),
+                Expected::Value(old) => found.is_some_and(|found| found.bytes == *old),
+            };
+            holds.then_some(value)
+        })
+    }
+
+    async fn increment(&self, key: Key) -> Result<(i64, u64), Failure> {
+        let mut sum = 1;
+        let reply = self.update(key, |found| {
+            sum += found.map_or(0, |found| str::from_utf8(&found.bytes).unwrap().parse::<i64>().unwrap());
+            Some(sum.to_string().into())
+        });
+        Ok((sum, reply?.unwrap()))
+    }
+
+    async fn scan(&self, start: Key, end: Key, limit: u64) -> Result<Rows, Failure> {
+        let map = self.map.lock().unwrap();
+        let rows = map.range(start..end).skip(usize::from(self.skips_rows)).take(limit as usize);
+        Ok(rows.map(|(key, value)| (Bytes::copy_from_slice(key), value.clone())).collect())
     }
 }
 
@@ -190,6 +225,54 @@ async fn threads_insert_distinct_keys_and_share_one_history() {
     let clients: std::collections::BTreeSet<u64> = ops.iter().map(|op| op.client).collect();
     assert!(clients.len() >= 2);
     assert!(lincheck::check(&ops).is_ok());
+}
+
+/// Returns a workload of 1,000 keys in each of these phases, after a load phase if `is_loaded`.
+fn workload_of(keys: u64, is_loaded: bool, kinds: &[PhaseKind]) -> Workload {
+    let load = is_loaded.then_some(Phase { kind: PhaseKind::Load, keys, seconds: None });
+    let phases = load.into_iter().chain(kinds.iter().map(|&kind| Phase { kind, keys: 1_000, seconds: None }));
+    Workload { keys, phases: phases.collect(), ..workload(10) }
+}
+
+#[tokio::test]
+async fn conflicts_are_retried_and_counted() {
+    let (memory, mut recorder) = (MemoryTarget::default(), Recorder::default());
+    let workload = workload_of(3, true, &[PhaseKind::Cas, PhaseKind::Ycsb(Ycsb::F)]);
+    let report = run(&[memory], &workload, &RunOptions::default(), Some(&mut recorder)).await.unwrap();
+    let ops = recorder.into_ops();
+    let count = |kind, outcome| ops.iter().filter(|op| (op.kind, op.outcome) == (kind, outcome)).count() as u64;
+    let (cas, f) = (&report.phases[1], &report.phases[2]);
+    assert!(cas.conflicts > 0 && f.conflicts > 0 && report.errors() == 0, "{report}");
+    assert_eq!(count(lincheck::Kind::Cas, lincheck::Outcome::Mismatch), cas.conflicts + f.conflicts);
+    assert_eq!(count(lincheck::Kind::Get, lincheck::Outcome::Ok), 1_000 + f.conflicts, "a retry reads again");
+    assert!((1_400..1_600).contains(&count(lincheck::Kind::Cas, lincheck::Outcome::Ok)));
+    assert!(report.to_string().contains("conflicts in 1,000 calls"), "{report}");
+    assert!(lincheck::check(&ops).is_ok());
+}
+
+#[tokio::test]
+async fn history_of_counters_is_linearizable() {
+    let (memory, mut recorder) = (MemoryTarget { fail_every: Some(7), ..MemoryTarget::default() }, Recorder::default());
+    let workload = workload_of(1, false, &[PhaseKind::Increment, PhaseKind::Get]);
+    let report = run(&[memory], &workload, &RunOptions::default(), Some(&mut recorder)).await.unwrap();
+    assert_eq!((report.phases[0].errors.unknown, report.errors()), (142, 142));
+    let ops = recorder.into_ops();
+    assert_eq!(ops.last().unwrap().value.as_deref(), Some("1000"));
+    assert!(lincheck::check(&ops).is_ok());
+}
+
+#[tokio::test]
+async fn scans_count_their_rows_and_notice_a_gap() {
+    let (memory, options) = (MemoryTarget::default(), RunOptions::default());
+    let workload = workload_of(500, true, &[PhaseKind::Ycsb(Ycsb::E), PhaseKind::Scan]);
+    let report = run(std::slice::from_ref(&memory), &workload, &options, None).await.unwrap();
+    let (e, scan) = (&report.phases[1], &report.phases[2]);
+    assert_eq!((report.errors(), e.calls, scan.calls, scan.scanned_rows), (0, 1_000, 100, 1_000));
+    assert!((40_000..55_000).contains(&e.scanned_rows), "expected 950 scans of about 50 rows: {report}");
+    assert!((525..580).contains(&memory.map.lock().unwrap().len()), "expected about 50 inserts");
+    let faulty = MemoryTarget { skips_rows: true, ..memory };
+    let report = run(&[faulty], &workload_of(500, false, &[PhaseKind::Scan]), &options, None).await.unwrap();
+    assert_eq!(report.phases[0].errors.absent, 100);
 }
 
 #[tokio::test]

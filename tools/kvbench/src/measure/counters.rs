@@ -19,6 +19,10 @@ pub struct Counters {
     pub calls: u64,
     /// Number of keys in the completed calls.
     pub keys: u64,
+    /// Number of compare-and-sets whose condition did not hold, and of attempts to acquire a held lock.
+    pub conflicts: u64,
+    /// Number of rows that scans returned.
+    pub scanned_rows: u64,
     /// Error counts.
     pub errors: Errors,
     /// Latency by stage, if the client reports it.
@@ -67,6 +71,8 @@ impl Counters {
         }
         self.calls += other.calls;
         self.keys += other.keys;
+        self.conflicts += other.conflicts;
+        self.scanned_rows += other.scanned_rows;
         self.errors.add(&other.errors);
         self.add_stages(other.stages, other.retries);
     }
@@ -90,7 +96,7 @@ pub struct Errors {
     pub unknown: u64,
     /// Reads that did not find a key that should exist.
     pub absent: u64,
-    /// Reads that returned a value that does not belong to the key.
+    /// Reads that returned a value that does not belong to the key, and rows that a scan returned out of order.
     pub wrong: u64,
     /// Keys that were missing from a batch's reply.
     pub unanswered: u64,

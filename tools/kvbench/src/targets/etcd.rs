@@ -7,9 +7,12 @@ use std::time::{Duration, Instant};
 
 use anyhow::Context;
 use bytes::Bytes;
-use etcd_client::{Client, ConnectOptions, Error, KeyValue, KvClient, Txn, TxnOp, TxnOpResponse};
+use etcd_client::{
+    Client, Compare, CompareOp, ConnectOptions, Error, GetOptions, KeyValue, KvClient, Txn, TxnOp, TxnOpResponse,
+};
 
-use super::{Connector, Failure, ReadResult, Target, VersionedValue};
+use super::{CasResult, Connector, Expected, Failure, ReadResult, Rows, Target, VersionedValue};
+use crate::workload::PhaseKind;
 use crate::workload::keys::Key;
 
 /// etcd's default limit on the operations in one transaction (`--max-txn-ops`).
@@ -97,6 +100,28 @@ impl Target for Etcd {
         }
         replies.into_iter()
     }
+
+    async fn compare_and_set(&self, key: Key, expected: &Expected, value: Bytes) -> CasResult {
+        let condition = match expected {
+            // An absent key has the revision 0.
+            Expected::Absent => Compare::mod_revision(key, CompareOp::Equal, 0),
+            Expected::Version(version) => Compare::mod_revision(key, CompareOp::Equal, version.cast_signed()),
+            Expected::Value(old) => Compare::value(key, CompareOp::Equal, old.clone()),
+        };
+        let read = TxnOp::get(key, Some(GetOptions::new().with_keys_only()));
+        let txn = Txn::new().when([condition]).and_then([TxnOp::put(key, value, None)]).or_else([read]);
+        let done = self.client.clone().txn(txn).await.map_err(|error| write_failed(&error))?;
+        Ok(match done.op_responses().first() {
+            Some(TxnOpResponse::Get(got)) => Err(got.kvs().first().map(|pair| to_value(pair).version)),
+            _ => Ok(revision(done.header())),
+        })
+    }
+
+    async fn scan(&self, start: Key, end: Key, limit: u64) -> Result<Rows, Failure> {
+        let options = GetOptions::new().with_range(end).with_limit(limit.cast_signed());
+        let got = self.client.clone().get(start, Some(options)).await.map_err(|error| read_failed(&error))?;
+        Ok(got.kvs().iter().map(|pair| (Bytes::copy_from_slice(pair.key()), to_value(pair))).collect())
+    }
 }
 
 /// Connects to etcd.
@@ -133,6 +158,14 @@ impl EtcdConnector {
 
 impl Connector for EtcdConnector {
     type Target = Etcd;
+
+    fn refusal(kind: PhaseKind) -> Option<&'static str> {
+        match kind {
+            PhaseKind::Increment => Some("etcd has no increment"),
+            PhaseKind::Lock => Some("kvbench does not use etcd's locks"),
+            _ => None,
+        }
+    }
 
     async fn connect(&self) -> anyhow::Result<Etcd> {
         Ok(Etcd { client: self.client().await?.kv_client() })

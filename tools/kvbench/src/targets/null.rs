@@ -1,12 +1,12 @@
 //! The null target, which does no work and so measures the overhead of kvbench itself.
 
 use std::rc::Rc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use tokio::task::yield_now;
 
-use super::{Connector, Failure, ReadResult, Target, VersionedValue};
+use super::{CasResult, Connector, Expected, Failure, HeldLock, ReadResult, Rows, Target, VersionedValue};
 use crate::workload::keys::{Key, KeyFormatter};
 use crate::workload::values::Values;
 
@@ -64,6 +64,31 @@ impl Target for NullTarget {
     async fn put_many(&self, pairs: Vec<(Key, Bytes)>) -> impl Iterator<Item = Result<u64, Failure>> {
         yield_now().await;
         pairs.into_iter().map(|_| Ok(0))
+    }
+
+    async fn compare_and_set(&self, _key: Key, _expected: &Expected, _value: Bytes) -> CasResult {
+        yield_now().await;
+        Ok(Ok(0))
+    }
+
+    async fn increment(&self, _key: Key) -> Result<(i64, u64), Failure> {
+        yield_now().await;
+        Ok((1, 0))
+    }
+
+    async fn scan(&self, start: Key, _end: Key, limit: u64) -> Result<Rows, Failure> {
+        yield_now().await;
+        let row = |number| {
+            let value = VersionedValue { bytes: self.values.for_key(number), version: 0 };
+            (Bytes::copy_from_slice(&self.formatter.key(number)), value)
+        };
+        Ok((self.formatter.number(&start)..).take(limit as usize).map(row).collect())
+    }
+
+    async fn write_under_lock(&self, _key: Key, _ttl: Duration) -> Result<Option<HeldLock>, Failure> {
+        yield_now().await;
+        let now = Instant::now();
+        Ok(Some(HeldLock { token: 0, acquired: now, write: Ok(Ok(0)), written: now, release: Ok(Ok(0)) }))
     }
 }
 

@@ -14,6 +14,7 @@ use redis::{AsyncConnectionConfig, RedisError, cmd};
 
 use super::{Connector, Failure, ReadResult, Target, VersionedValue};
 use crate::workload::keys::Key;
+use crate::workload::{PhaseKind, Ycsb};
 
 /// Capacity of the connection's command queue. The default of 50 would block most callers.
 const PIPELINE_CAPACITY: usize = 4_096;
@@ -94,6 +95,12 @@ impl Target for Redis {
         let set = set.exec_async(&mut connection).await;
         repeat_n(set.map(|()| 0).map_err(|error| write_failed(&error)), pairs.len())
     }
+
+    async fn increment(&self, key: Key) -> Result<(i64, u64), Failure> {
+        let mut connection = self.connection.clone();
+        let sum = cmd("INCR").arg(key.as_ref()).query_async(&mut connection).await;
+        sum.map(|sum| (sum, 0)).map_err(|error| write_failed(&error))
+    }
 }
 
 fn read_failed(error: &RedisError) -> Failure {
@@ -139,6 +146,15 @@ impl RedisConnector {
 
 impl Connector for RedisConnector {
     type Target = Redis;
+
+    fn refusal(kind: PhaseKind) -> Option<&'static str> {
+        match kind {
+            PhaseKind::Scan | PhaseKind::Ycsb(Ycsb::E) => Some("Redis cannot scan in key order"),
+            PhaseKind::Cas | PhaseKind::Ycsb(Ycsb::F) => Some("Redis has no versions for a compare-and-set"),
+            PhaseKind::Lock => Some("Redis has no fencing tokens"),
+            _ => None,
+        }
+    }
 
     async fn connect(&self) -> anyhow::Result<Redis> {
         let config = AsyncConnectionConfig::new()

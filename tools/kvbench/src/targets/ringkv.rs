@@ -1,12 +1,12 @@
 //! The ringkv target, through the public client.
 
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures_util::FutureExt;
-use ringkv::{Client, Error, Outcome, SessionStats, WriteAck};
+use ringkv::{Client, Commit, Error, KeyRange, Outcome, SessionStats, StepResult, WriteAck};
 
-use super::{Connector, Failure, ReadResult, Target, VersionedValue};
+use super::{CasResult, Connector, Expected, Failure, HeldLock, ReadResult, Rows, Target, VersionedValue};
 use crate::workload::keys::Key;
 
 impl From<&Error> for Failure {
@@ -22,6 +22,14 @@ impl From<&Error> for Failure {
 
 fn version(reply: Result<WriteAck, Error>) -> Result<u64, Failure> {
     reply.map(|written| written.version).map_err(|error| Failure::from(&error))
+}
+
+fn cas_result(reply: Result<Commit, Error>) -> CasResult {
+    match reply {
+        Ok(commit) => Ok(Ok(commit.version)),
+        Err(Error::Aborted(abort)) => Ok(Err(abort.current_version)),
+        Err(error) => Err(Failure::from(&error)),
+    }
 }
 
 impl Target for Client {
@@ -61,6 +69,52 @@ impl Target for Client {
 
     async fn put_many(&self, pairs: Vec<(Key, Bytes)>) -> impl Iterator<Item = Result<u64, Failure>> {
         Client::put_many(self, pairs).await.into_iter().map(version)
+    }
+
+    async fn compare_and_set(&self, key: Key, expected: &Expected, value: Bytes) -> CasResult {
+        let version = match expected {
+            Expected::Absent => None,
+            Expected::Version(version) => Some(*version),
+            Expected::Value(old) => {
+                return cas_result(self.atomic().if_value(key, old.clone()).put(key, value).commit().await);
+            }
+        };
+        let reply = Client::compare_and_set(self, key, version, value).await.map_err(|error| Failure::from(&error))?;
+        Ok(reply.map(|written| written.version).map_err(|mismatch| mismatch.current_version))
+    }
+
+    async fn increment(&self, key: Key) -> Result<(i64, u64), Failure> {
+        // `Client::increment` sends the same command, but does not return the version.
+        let commit = self.atomic().increment(key, 1).commit().await.map_err(|error| Failure::from(&error))?;
+        match commit.results[..] {
+            [StepResult::Number(sum)] => Ok((sum, commit.version)),
+            _ => Err(Failure::Applied),
+        }
+    }
+
+    async fn scan(&self, start: Key, end: Key, limit: u64) -> Result<Rows, Failure> {
+        let range = KeyRange::new(start.to_vec(), end.to_vec());
+        let (mut scan, mut rows) = (Client::scan(self, range).page_size(limit as usize).limit(limit), Rows::new());
+        while let Some(page) = scan.next_page().await.map_err(|error| Failure::from(&error))? {
+            let page = page.rows.into_iter();
+            rows.extend(page.map(|row| (row.key, VersionedValue { bytes: row.value, version: row.version })));
+        }
+        Ok(rows)
+    }
+
+    async fn write_under_lock(&self, key: Key, ttl: Duration) -> Result<Option<HeldLock>, Failure> {
+        let Some(lock) = self.try_lock(key, ttl).await.map_err(|error| Failure::from(&error))? else { return Ok(None) };
+        let (token, acquired) = (lock.token(), Instant::now());
+        // The hash tag gives the protected key the routed part of the lock's key.
+        let protected = [b"{", &key[..], b"}"].concat();
+        let write = self.atomic().condition(lock.condition()).put(protected, token.to_string());
+        let (write, written) = (cas_result(write.commit().await), Instant::now());
+        let release = match lock.release().await {
+            Ok(()) => Ok(Ok(0)),
+            Err(Error::LockLost) => Ok(Err(None)),
+            Err(error) => Err(Failure::from(&error)),
+        };
+        Ok(Some(HeldLock { token, acquired, write, written, release }))
     }
 }
 

@@ -49,6 +49,11 @@ impl KeyFormatter {
         ((digits & self.digit_mask) | self.prefix).to_le_bytes()
     }
 
+    /// Returns a bound that sorts just after all keys with this prefix.
+    pub fn end(&self) -> Key {
+        ((u128::from_le_bytes([b'9' + 1; KEY_BYTES]) & self.digit_mask) | self.prefix).to_le_bytes()
+    }
+
     /// Parses the number from a key.
     pub fn number(&self, key: &[u8]) -> u64 {
         let digits = key.get(self.prefix_bytes..).unwrap_or_default();

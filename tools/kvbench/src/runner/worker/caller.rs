@@ -1,7 +1,7 @@
 //! A caller: a task that repeatedly takes a call from the schedule, makes it, and checks the result.
 //!
-//! The futures of batch calls are boxed. This keeps the caller's own future small, which matters with thousands of
-//! single-key callers.
+//! Only the futures of a single get, put or delete are not boxed. This keeps the caller's own future small, which
+//! matters with thousands of callers.
 
 use std::rc::Rc;
 use std::time::Instant;
@@ -13,8 +13,11 @@ use super::phase_state::PhaseState;
 use super::schedule::ScheduledCall;
 use crate::history::CallSpan;
 use crate::targets::{Failure, ReadResult, Target, VersionedValue};
-use crate::workload::WorkloadOp;
 use crate::workload::keys::Key;
+use crate::workload::{PhaseKind, WorkloadOp};
+
+mod atomic;
+mod scan;
 
 /// Identifies a caller and its client.
 #[derive(Debug, Clone, Copy)]
@@ -48,20 +51,28 @@ pub async fn run<T: Target>(state: Rc<PhaseState>, target: T, id: CallerId) {
         if slot.scheduled.is_some() {
             now = state.on_started(scheduled);
         }
+        let first = caller.key_numbers.first().copied().unwrap_or_default();
         let completed = match op {
             WorkloadOp::Get => caller.get(now).await,
             WorkloadOp::Put | WorkloadOp::Insert => caller.put(now).await,
-            WorkloadOp::Delete => caller.delete(now).await,
-            WorkloadOp::ReadModifyWrite => {
-                let read = caller.get(now).await;
-                caller.put(read).await
+            WorkloadOp::Delete => caller.delete(first, now).await,
+            WorkloadOp::ReadModifyWrite => Box::pin(caller.read_modify_write(first, now)).await,
+            WorkloadOp::Cas => Box::pin(caller.replace_last_seen(first, now)).await,
+            WorkloadOp::Increment => Box::pin(caller.increment(first, now)).await,
+            WorkloadOp::Lock => Box::pin(caller.lock(first, now)).await,
+            WorkloadOp::Scan => {
+                // YCSB E draws the length of each scan uniformly from 1 to 100.
+                let drawn = || 1 + u64::from(state.chooser.borrow_mut().percent());
+                let limit = if state.kind == PhaseKind::Scan { slot.count } else { drawn() };
+                Box::pin(caller.scan(first, limit, now)).await
             }
         };
         if op == WorkloadOp::Insert {
             let mut keys = state.chooser.borrow_mut();
             caller.key_numbers.iter().for_each(|number| keys.mark_inserted(*number));
         }
-        state.on_completed(caller.key_numbers.len() as u64, scheduled, completed);
+        let keys = if op == WorkloadOp::Scan { slot.count } else { caller.key_numbers.len() as u64 };
+        state.on_completed(keys, scheduled, completed);
         now = completed;
         if !think_time.is_zero() {
             Box::pin(tokio::time::sleep(think_time)).await;
@@ -82,12 +93,10 @@ impl<T: Target> Caller<T> {
                 self.key_numbers.extend((slot.first..slot.first + slot.count).map(|position| position % key_count));
             }
             WorkloadOp::Insert => self.key_numbers.extend((0..slot.count).map(|_| keys.next_insert())),
-            WorkloadOp::Delete => self.key_numbers.push(keys.choose()),
-            WorkloadOp::Get | WorkloadOp::Put | WorkloadOp::ReadModifyWrite => {
-                self.key_numbers.extend((0..slot.count).map(|_| keys.choose()))
-            }
+            WorkloadOp::Get | WorkloadOp::Put => self.key_numbers.extend((0..slot.count).map(|_| keys.choose())),
+            _ => self.key_numbers.push(keys.choose()),
         }
-        if op != WorkloadOp::Get && self.state.history.borrow().is_some() {
+        if op != WorkloadOp::Get && self.is_recording() {
             self.key_numbers.sort_unstable();
             self.key_numbers.dedup();
         }
@@ -95,6 +104,17 @@ impl<T: Target> Caller<T> {
 
     fn key(&self, number: u64) -> Key {
         self.state.formatter.key(number)
+    }
+
+    fn is_recording(&self) -> bool {
+        self.state.history.borrow().is_some()
+    }
+
+    /// Returns a tag that no other write of the run has.
+    fn next_tag(&mut self) -> String {
+        self.writes += 1;
+        let phase = self.state.kind.name().chars().next().unwrap_or('?');
+        format!("{}{phase}{}.{}", self.id.number, self.state.interval_id, self.writes)
     }
 
     fn pairs(&self) -> Vec<(Key, Bytes)> {
@@ -123,7 +143,7 @@ impl<T: Target> Caller<T> {
 
     /// Writes the chosen keys and returns the completion time.
     async fn put(&mut self, invoked: Instant) -> Instant {
-        if self.state.history.borrow().is_some() {
+        if self.is_recording() {
             return Box::pin(self.put_recorded(invoked)).await;
         }
         if let [number] = self.key_numbers[..] {
@@ -147,13 +167,9 @@ impl<T: Target> Caller<T> {
     /// Like `put`, but writes a unique value for each key and records the writes in the history.
     async fn put_recorded(&mut self, invoked: Instant) -> Instant {
         let mut pairs = Vec::new();
-        for number in &self.key_numbers {
-            self.writes += 1;
-            let phase = self.state.kind.name().chars().next().unwrap_or('?');
-            let name = self.key(*number);
-            let tag = format!("{}{phase}{}.{}", self.id.number, self.state.interval_id, self.writes);
-            let value = self.state.values.tagged(&tag, &name);
-            pairs.push((name, value));
+        for number in self.key_numbers.clone() {
+            let (key, tag) = (self.key(number), self.next_tag());
+            pairs.push((key, self.state.values.tagged(&tag, &key)));
         }
         let replies: Vec<_> = match pairs.as_slice() {
             [(key, value)] => vec![self.target.put(*key, value.clone()).await],
@@ -171,9 +187,8 @@ impl<T: Target> Caller<T> {
         completed
     }
 
-    /// Deletes the single chosen key and returns the completion time.
-    async fn delete(&mut self, invoked: Instant) -> Instant {
-        let Some(number) = self.key_numbers.first().copied() else { return invoked };
+    /// Deletes key `number` and returns the completion time.
+    async fn delete(&mut self, number: u64, invoked: Instant) -> Instant {
         let key = self.key(number);
         let reply = self.target.delete(key).await;
         let completed = Instant::now();
@@ -188,7 +203,7 @@ impl<T: Target> Caller<T> {
         CallSpan { client: self.id.client, invoked, completed }
     }
 
-    fn count_failed(&self, reply: &Result<u64, Failure>) {
+    fn count_failed<R>(&self, reply: &Result<R, Failure>) {
         if let Err(failure) = reply {
             self.state.counters.borrow_mut().errors.count(*failure);
         }
@@ -203,7 +218,10 @@ impl<T: Target> Caller<T> {
     fn check_read(&self, number: u64, span: CallSpan, reply: &ReadResult<'_>) {
         match reply {
             Ok(Some(value)) => {
-                let belongs = self.state.values.matches_key(value.bytes, number, || self.key(number));
+                let belongs = match self.state.has_counters {
+                    true => value.bytes.iter().all(u8::is_ascii_digit),
+                    false => self.state.values.matches_key(value.bytes, number, || self.key(number)),
+                };
                 if !belongs {
                     self.state.counters.borrow_mut().errors.wrong += 1;
                 }

@@ -1,6 +1,7 @@
 //! State that the callers of one worker share during an interval. They run on one thread, so it needs no locks.
 
 use std::cell::{Cell, RefCell};
+use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
@@ -29,6 +30,10 @@ pub struct PhaseState {
     stalls: Arc<Stalls>,
     /// Whether a read may find its key absent without counting as an error.
     pub allow_absent: bool,
+    /// Whether the values are counters.
+    pub has_counters: bool,
+    /// For the `cas` phase: the version of each key that this worker saw last, or `None` if the key was absent.
+    pub versions: RefCell<HashMap<u64, Option<u64>>>,
     /// Unique per interval.
     pub interval_id: u64,
     start_delay: RefCell<Latencies>,
@@ -48,8 +53,7 @@ impl PhaseState {
     ) -> PhaseState {
         let (workload, kind) = (command.workload, command.phase.kind);
         let (number, workers) = (number as u64, workers as u64);
-        // There is no batch delete.
-        let batch = if kind == PhaseKind::Delete { 1 } else { workload.batch as u64 };
+        let batch = if kind.uses_batches() { workload.batch as u64 } else { 1 };
         let quota = Quota::new(command.first_key, command.keys, batch, command.deadline);
         let schedule = match command.rate {
             None => Schedule::Closed(quota),
@@ -73,6 +77,8 @@ impl PhaseState {
             history: RefCell::new(command.history),
             stalls: command.stalls,
             allow_absent: workload.has_deletes(),
+            has_counters: workload.has_phase(PhaseKind::Increment),
+            versions: RefCell::default(),
             interval_id: command.interval_id,
             start_delay: RefCell::default(),
             cached_now: Cell::new(command.started),
@@ -148,5 +154,7 @@ fn stream(kind: PhaseKind) -> u64 {
         PhaseKind::Mixed { .. } => 3,
         PhaseKind::Delete => 4,
         PhaseKind::Ycsb(_) => 5,
+        PhaseKind::Cas | PhaseKind::Increment | PhaseKind::Lock => 6,
+        PhaseKind::Scan => 7,
     }
 }
