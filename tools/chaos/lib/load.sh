@@ -2,7 +2,7 @@
 #
 # - `base`: 4 MiB that are written before the faults and read after them. They give the moves data to copy.
 # - `hot`: concurrent puts, gets and deletes of 24 keys. They expose stale reads and repeated writes.
-# - `cold`: writes to many keys. Few are overwritten, so a lost write is still missing when all keys are read at the end.
+# - `cold`: writes to many keys. Few are overwritten, so a lost write is still missing in the final reads.
 # - `cas`: gets and compare-and-sets of 2 keys, by version and by value. They expose lost updates and false mismatches.
 # - `counter`: increments of 2 keys. They expose lost and repeated commands.
 # - `lock`: holders of 2 locks, who write under them. They expose a second holder, a falling token and a late write.

@@ -106,7 +106,7 @@ report_round() {
     say "$(jq -r 'to_entries[] | "    \(.key): " + ([.value | to_entries[] | select(.value > 0)
         | "\(.value) \(.key)"] | join(", "))' <<<"$loads")"
     case $result in
-        passed) say "    passed: linearizable, no write or event lost, tokens rise, $replicas voters per shard, healthy; $1 s" ;;
+        passed) say "    passed: linearizable, no write or event lost, $replicas voters per shard, healthy; $1 s" ;;
         missed) say "    not counted: all checks passed, but no kill hit a move; $1 s" ;;
         failed) say "    FAILED; $1 s" ;;
     esac

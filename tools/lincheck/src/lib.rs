@@ -45,9 +45,9 @@
 //! [`Finding`] lists the violations.
 //!
 //! # Locks
-//! A lock needs no operations of its own. Acquiring it is a `cas` from absent to the owner, whose version is the fencing
-//! token. Releasing it is a `cas` from the owner to no value. Its expiry is such a release with an unknown outcome,
-//! called when the TTL ends. The history is then valid only if the holders exclude each other and their tokens rise.
+//! A lock needs no operations of its own. Acquiring it is a `cas` from absent to the owner, whose version is the
+//! fencing token. Releasing it is a `cas` from the owner to no value. Its expiry is such a release with an unknown
+//! outcome, called when the TTL ends. The history is valid only if the holders exclude each other and tokens rise.
 //!
 //! # Events
 //! An `event` has the key, value and version of a write, the watcher as its `client`, and its arrival as both times.
