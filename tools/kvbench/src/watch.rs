@@ -36,7 +36,7 @@ impl Watcher {
     /// # Errors
     /// Returns an error if the keyspace does not allow watches, or if a shard is unavailable for 30 s.
     pub async fn start(client: Client, prefix: &str, recorder: &Recorder) -> anyhow::Result<Watcher> {
-        let (range, started) = (KeyRange::prefix(prefix.to_owned()), Instant::now());
+        let (range, started) = (KeyRange::prefix(prefix), Instant::now());
         let cursor = loop {
             match client.watch(range.clone()).await {
                 Err(error) if error.advice() == Advice::Retry && started.elapsed() < WAIT_MAX => {

@@ -93,7 +93,7 @@ impl Target for Client {
     }
 
     async fn scan(&self, start: Key, end: Key, limit: u64) -> Result<Rows, Failure> {
-        let range = KeyRange::new(start.to_vec(), end.to_vec());
+        let range = KeyRange::new(start, end);
         let (mut scan, mut rows) = (Client::scan(self, range).page_size(limit as usize).limit(limit), Rows::new());
         while let Some(page) = scan.next_page().await.map_err(|error| Failure::from(&error))? {
             let page = page.rows.into_iter();
