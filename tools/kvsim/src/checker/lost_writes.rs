@@ -57,7 +57,7 @@ mod tests {
             Kind::Delete => None,
         };
         let ret = (outcome != Outcome::Unknown).then_some(at + 1);
-        Op { client: 1, key: "k".into(), kind, value, call: at, ret, outcome, version, shard: None }
+        Op { client: 1, key: "k".into(), kind, value, call: at, ret, outcome, version, ..Op::default() }
     }
 
     #[test]

@@ -59,7 +59,7 @@ impl History {
         let shard = self.map.shard_of(KEYSPACE, key.as_bytes()).map(|s| u64::from(s.id.0));
         let (key, call) = (key.to_owned(), self.timestamp());
         let outcome = Outcome::Unknown;
-        let op = Op { client, key, kind, value, call, ret: None, outcome, version: None, shard };
+        let op = Op { client, key, kind, value, call, outcome, shard, ..Op::default() };
         self.ops.borrow_mut().push(op);
         self.ops.borrow().len() - 1
     }

@@ -85,18 +85,19 @@ impl ToyStore {
         let ops = Operations::decode(request.body).unwrap();
         self.index += 1;
         let mut results = Vec::new();
-        for op in ops.ops {
-            let result = WriteResult::new(Status::Ok, self.index);
+        for (op, position) in ops.ops.into_iter().zip(0..) {
+            let version = ringkv_wire::version::new(self.index, position);
+            let result = WriteResult::new(Status::Ok, version);
             let seen = self.results.entry((shard, ops.client.0, op.seq)).or_insert(result);
             results.push(seen.clone());
-            if seen.version != self.index || (self.flaw == Flaw::DropsWrites && self.host.random().is_multiple_of(10)) {
+            if seen.version != version || (self.flaw == Flaw::DropsWrites && self.host.random().is_multiple_of(10)) {
                 continue;
             }
             if let Some(old) = self.data.get(&op.key) {
                 self.previous.insert(op.key.clone(), old.clone());
             }
             match op.kind {
-                OpKind::Put => self.data.insert(op.key, (op.value, self.index)),
+                OpKind::Put => self.data.insert(op.key, (op.value, version)),
                 OpKind::Delete => self.data.remove(&op.key),
                 OpKind::Command => panic!("the toy store evaluates no commands"),
             };
