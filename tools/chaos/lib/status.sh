@@ -66,6 +66,12 @@ has_converged() {
         "$dir/status.json" >/dev/null
 }
 
+# Prints the state and CPU time of each node's threads, which tell a blocked store from one that loops.
+list_threads() {
+    local i
+    for i in $(members); do echo "h$i"; ps -L -o tid,stat,time,wchan:30,comm -p "$(node_pid "$i")" || true; done
+}
+
 # await SECONDS WHAT COMMAND..: waits until COMMAND succeeds. After SECONDS, records a finding, saves the cluster's
 # state, and returns 1.
 await() {
@@ -73,6 +79,6 @@ await() {
     : >"$dir/unsettled.txt"
     retry "$limit" "$@" && return 0
     record "finding: waited $limit s for $what: $(head -n 3 "$dir/unsettled.txt" | tr '\n' ';') see stuck.txt"
-    { kvctl status --shards; kvctl moves; kvctl node list; } >>"$dir/stuck.txt" 2>&1
+    { kvctl status --shards; kvctl moves; kvctl node list; list_threads; } >>"$dir/stuck.txt" 2>&1
     return 1
 }

@@ -162,7 +162,9 @@ impl WorkerHistory {
         let during = |invoked, completed| CallSpan { invoked, completed, ..span };
         let (is_held, tag) = (Expected::Value(Bytes::from(owner.to_owned())), || Some(owner.to_owned()));
         self.record_cas(key, &Expected::Absent, tag(), during(span.invoked, lock.acquired), &Ok(Ok(lock.token)));
-        self.record_cas(key, &is_held, tag(), during(lock.acquired, lock.written), &lock.write);
+        // A mismatch reports the real version of the lock's key, which this history does not follow.
+        let write = lock.write.map(|write| write.map_err(|_| None));
+        self.record_cas(key, &is_held, tag(), during(lock.acquired, lock.written), &write);
         // After a failed release, the client tries again in the background.
         let release = lock.release.map_err(|_| Failure::Unknown);
         self.record_cas(key, &is_held, None, during(lock.written, span.completed), &release);
@@ -295,7 +297,7 @@ mod tests {
             hold("second", second_ms, second_ms + 5, second_token, Ok(Ok(21)), Ok(Ok(0)));
             lincheck::check(&history.ops).is_ok()
         };
-        assert!(is_valid(Ok(Ok(11)), 150, 20) && is_valid(Ok(Err(None)), 150, 20));
+        assert!(is_valid(Ok(Ok(11)), 150, 20) && is_valid(Ok(Err(Some(23))), 150, 20));
         assert!(!is_valid(Ok(Ok(11)), 50, 20), "the second holder came before the expiry");
         assert!(!is_valid(Ok(Err(None)), 150, 9), "the token fell");
         assert!(!is_valid(Ok(Ok(22)), 150, 20), "the first holder wrote after the second");

@@ -29,6 +29,8 @@ use args::Args;
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 /// `mi_option_purge_delay` from mimalloc.h. The Rust bindings have no constant for it.
 const PURGE_DELAY: libmimalloc_sys::mi_option_t = 15;
+/// The shortest connect timeout of a run with `--history`.
+const HISTORY_CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
 
 fn main() -> ExitCode {
     // Never return memory to the kernel: a purge stalls a worker for milliseconds, which would be measured as target
@@ -133,7 +135,10 @@ async fn run_ringkv(spec: &RunSpec<'_>, mut recorder: Option<&mut Recorder>) -> 
     let (keyspace, timeout) = (spec.args.keyspace.as_str(), spec.args.timeout());
     let seeds = Seeds::from_flag_or_env(&spec.args.seeds);
     let builder = Client::builder().seeds(seeds.addresses()).keyspace(keyspace);
-    let builder = builder.connect_timeout(timeout).call_timeout(timeout).connections(spec.args.connections.into());
+    // A history is recorded to test faults, and the first fault can come before the clients have connected.
+    let connect_timeout = if recorder.is_some() { timeout.max(HISTORY_CONNECT_TIMEOUT) } else { timeout };
+    let builder =
+        builder.connect_timeout(connect_timeout).call_timeout(timeout).connections(spec.args.connections.into());
     let (level, builder) = (spec.args.read_level, builder.rack(spec.args.rack.clone().unwrap_or_default()));
     if level.allows_stale() && recorder.is_some() {
         anyhow::bail!("a history of reads at level {level} is not linearizable; omit --history or --read-level");
