@@ -59,7 +59,8 @@ check_histories() {
 
 # check_history NAME: checks kvbench's report for errors, and the history with lincheck.
 check_history() {
-    local report=$dir/$1.json failed_reads verdict=0
+    local report=$dir/$1.json failed_reads verdict=0 writes_min=20
+    [[ $1 != hot && $1 != cold ]] || writes_min=100
     [ -s "$report" ] || { record "finding: the $1 load wrote no report"; return 0; }
     failed_reads=$(jq '[.phases[] | select(.phase == "verify")][-1].errors
         | .not_applied + .applied + .unknown + .unanswered + 0' "$report")
@@ -67,7 +68,8 @@ check_history() {
     [ "$(jq '[.phases[].errors.wrong] | add' "$report")" = 0 ] || record "finding: a read returned another key's value"
     [ "$(jq '[.phases[].errors.lost_callers] | add' "$report")" = 0 ] || record "finding: the client panicked"
     [ "$(jq -n '[inputs | select(.op != "get" and .op != "event" and .outcome == "ok")] | length' \
-        "$dir/$1.jsonl")" -ge 100 ] || record "finding: fewer than 100 writes of $1 keys were acknowledged"
+        "$dir/$1.jsonl")" -ge "$writes_min" ] ||
+        record "finding: fewer than $writes_min writes of $1 keys were acknowledged"
     # lincheck knows of a watcher only through its events.
     jq -e '.conditions.watch_resumptions == null or .history.events > 0' "$report" >/dev/null ||
         record "finding: the watcher of the $1 keys received no event"

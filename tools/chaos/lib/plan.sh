@@ -46,7 +46,7 @@ plan_membership() {
     case $scenario in
         replace)
             random_of 3 3 5; nodes=${requested_nodes:-$REPLY} hosts=$((nodes + 1))
-            move_rate=512KiB # The moves then last for most of the faults.
+            move_rate=576KiB # The moves then last for most of the faults.
             random_of 3 5; [ "$nodes" != 5 ] || replicas=$REPLY ;;
         resize) nodes=3 hosts=5 ;;
         wipe) random_of 3 3 4; nodes=${requested_nodes:-$REPLY} hosts=$nodes ;;
