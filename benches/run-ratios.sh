@@ -32,7 +32,7 @@ read_ticks() {
 
 timed() { bench "$@" --warmup 0 --seconds "$seconds"; }
 put() { timed run put --tasks 256; }
-cas() { timed run cas --tasks 256; }
+cas() { timed run cas --tasks 256 && cp "$dir/run.log" "$dir/cas.log"; }
 get() { timed run get --tasks 256; }
 get_beside_scans() {
     timed scans scan --batch "$page_rows" --rate $((100 * page_rows)) --tasks 16 &
@@ -63,6 +63,8 @@ ratio() {
 
 bench load load --batch 16
 ratio cas put
+# A retry after a conflict adds to the cost of its call, so many conflicts lower the ratio.
+grep conflicts "$dir/cas.log" || true
 ratio get_beside_scans get
 for workload in ycsb-f ycsb-e; do
     bench ycsb "$workload" --seconds $((2 * seconds))
