@@ -54,7 +54,7 @@ mod tests {
         let value = match kind {
             Kind::Put => Some(format!("v{at}")),
             Kind::Get => version.map(|version| format!("w{version}")),
-            Kind::Delete => None,
+            _ => None,
         };
         let ret = (outcome != Outcome::Unknown).then_some(at + 1);
         Op { client: 1, key: "k".into(), kind, value, call: at, ret, outcome, version, ..Op::default() }
