@@ -22,9 +22,11 @@ mod persist_before_send;
 mod replica_state;
 mod replica_view;
 mod replies;
+pub mod scans;
 pub mod settled;
 mod step;
 mod store_status;
+pub mod watches;
 
 #[cfg(test)]
 mod tests;
@@ -159,7 +161,12 @@ impl Checker {
         }
     }
 
-    /// Returns the counts of the membership events that the checker has seen.
+    /// Counts an event of a workload, for the coverage probes.
+    pub fn count(&self, name: &'static str) {
+        self.state.borrow_mut().count(name);
+    }
+
+    /// Returns the counts of the events that the checker has seen.
     pub fn counters(&self) -> BTreeMap<&'static str, u64> {
         let state = self.state.borrow();
         let mut counters = state.counters.clone();

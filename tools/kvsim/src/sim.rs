@@ -13,6 +13,8 @@ use crate::report;
 use crate::workload::history::History;
 use crate::workload::processes::Clients;
 use crate::workload::stale_read_probe::StaleReadProbe;
+use crate::workload::watch::set_retentions;
+use crate::world::admin::AdminClient;
 use crate::world::cluster::{Cluster, StoreRunner, production_runner};
 use crate::world::executor::{Executor, TaskGroup};
 use lincheck::Op;
@@ -174,6 +176,10 @@ impl Simulation {
         (0..plan.nodes).for_each(|n| cluster.start(n));
         (0..plan.workload.clients).for_each(|n| self.clients.start(n));
         exec.spawn(self.harness_group, self.faults.clone().run(plan.load_ns));
+        if !plan.workload.watch.retentions_ms.is_empty() {
+            let host = cluster.tool_host(cluster.net.add_machine(), self.harness_group);
+            exec.spawn(self.harness_group, set_retentions(cluster.clone(), AdminClient::new(host, cluster.seeds())));
+        }
         self.run_until(plan.load_ns, || false);
         // Outside the fault model the cluster need not recover, but the history must still be correct.
         if !cluster.checker.has_violations() && !self.is_stopped() && !plan.beyond_fault_model {

@@ -2,7 +2,8 @@
 //!
 //! Calls start at a target rate, whether or not earlier calls have completed. Most are plain puts, deletes and gets of
 //! the *registers* `k0`, `k1` and so on, which the [`History`] records for `lincheck`. The others are the turns of the
-//! [`mix`], which use commands, TTLs and locks on other keys.
+//! [`mix`], which use commands, TTLs and locks on other keys, and scan them all. The subscribers of [`watch`] run
+//! beside them.
 
 pub mod client;
 mod commands;
@@ -11,14 +12,17 @@ pub mod history;
 mod lock;
 pub mod mix;
 pub mod processes;
+mod scan;
 pub mod stale_read_probe;
 mod stale_reads;
 mod ttl;
+pub mod watch;
 
 use crate::plan::Options;
 use crate::workload::client::{Client, value};
 use crate::workload::history::History;
 use crate::workload::mix::Turn;
+use crate::workload::watch::WatchPlan;
 use crate::world::cluster::KEYSPACE;
 use crate::world::net::EventSink;
 use crate::world::rng::SimRng;
@@ -58,6 +62,8 @@ pub struct Workload {
     pub large_values: bool,
     /// Sets of call timeouts in milliseconds. Client `n` picks each call's timeout from set `n % len`.
     pub timeouts_ms: Vec<[u64; 4]>,
+    /// The watches.
+    pub watch: WatchPlan,
 }
 
 impl Workload {
@@ -77,6 +83,12 @@ impl Workload {
             mix_percent: if options.registers_only { 0 } else { MIX_PERCENT },
             large_values: options.slow_links,
             timeouts_ms: (0..4).map(|_| *rng.pick(&kinds)).collect(),
+            // Only the meta group can set a retention.
+            watch: if options.registers_only || options.static_map {
+                WatchPlan::default()
+            } else {
+                WatchPlan::new(rng)
+            },
         }
     }
 

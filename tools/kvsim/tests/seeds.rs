@@ -19,7 +19,7 @@ fn assert_seeds_pass(seeds: std::ops::Range<u64>, options: &Options) {
         // The counters must include the process lifetimes that were killed.
         let counter = |name: &str| outcome.counters.get(name).copied().unwrap_or_default();
         assert!(counter("elections_won") >= outcome.elections as u64, "seed {seed}");
-        assert!(counter("writes") + counter("reads") >= acknowledged as u64, "seed {seed}");
+        assert!(counter("writes") + counter("reads") + counter("scan_pages") >= acknowledged as u64, "seed {seed}");
         let again = run(seed, options);
         assert_eq!(outcome.trace, again.trace, "seed {seed}: two runs differ");
         assert_eq!(outcome.counters, again.counters, "seed {seed}: two runs differ");

@@ -23,7 +23,7 @@ use std::time::Duration;
 
 /// The most that the log time of a read or a command may lag behind the start of its call while all wall clocks are
 /// right, in ms. The nodes' clocks are off by up to 200 ms, and a lease is up to 120 ms old.
-const LOG_TIME_LAG_MS: u64 = 500;
+pub(super) const LOG_TIME_LAG_MS: u64 = 500;
 
 /// What the checker remembers across calls.
 #[derive(Default)]

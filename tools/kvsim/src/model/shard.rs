@@ -9,6 +9,7 @@ use ringkv_wire::command::{Command, encode_results};
 use ringkv_wire::entry::{Entry, EntryKind, OpKind, Operation, Operations};
 use ringkv_wire::ids::{ClientId, KeyspaceId};
 use ringkv_wire::msg::client::WriteResult;
+use ringkv_wire::msg::watch::WatchedKeyspaces;
 use ringkv_wire::range::KeyRange;
 use ringkv_wire::status::Status;
 use ringkv_wire::version;
@@ -47,6 +48,8 @@ pub struct ShardModel {
     clients: BTreeMap<ClientId, ClientHistory>,
     /// The executed operations by version.
     executions: BTreeMap<u64, Execution>,
+    /// The watch settings, by the index of the entry that has set them.
+    watched: BTreeMap<u64, WatchedKeyspaces>,
 }
 
 impl ShardModel {
@@ -93,6 +96,13 @@ impl ShardModel {
         self.keyspaces.get(&keyspace).map_or(&[], |history| &history.writes)
     }
 
+    /// Returns the time for which the change records of the entry at `index` are kept, in ms, or `None` if `keyspace`
+    /// was not watched then.
+    pub fn retention_ms(&self, keyspace: KeyspaceId, index: u64) -> Option<u64> {
+        let (_, watched) = self.watched.range(..index).next_back()?;
+        watched.keyspaces.iter().find(|(id, _)| *id == keyspace).map(|(_, setting)| setting.retention_ms)
+    }
+
     /// Returns the operation that was executed with `version`.
     pub fn execution(&self, version: u64) -> Option<&Execution> {
         self.executions.get(&version)
@@ -135,6 +145,12 @@ impl ShardModel {
     pub(crate) fn append(&mut self, entry: &Entry, now_ns: u64) -> Result<(), WireError> {
         assert_eq!(entry.index, self.last_index() + 1, "the model must get the entries in order");
         self.entries.push(AppliedEntry { log_time_ms: entry.log_time_ms, applied_ns: now_ns, results: Vec::new() });
+        if entry.kind == EntryKind::Watch {
+            let watched = WatchedKeyspaces::decode_entry(entry.body.clone())?;
+            if self.watched.values().all(|earlier| earlier.epoch < watched.epoch) {
+                self.watched.insert(entry.index, watched);
+            }
+        }
         if entry.kind != EntryKind::Operations {
             return Ok(());
         }

@@ -17,7 +17,7 @@ const MIN_ACKNOWLEDGED_PERCENT: u64 = 30;
 
 /// Each probe's name and the counters that add up to its hits. Counters come from stores, WALs, clients, disks and
 /// the checker, and are matched by name; an unknown name counts as 0.
-const PROBES: [(&str, &[&str]); 64] = [
+const PROBES: &[(&str, &[&str])] = &[
     ("election won", &["elections_won"]),
     ("election timed out (split vote)", &["elections_timed_out"]),
     ("pre-vote rejected", &["pre_votes_rejected"]),
@@ -82,6 +82,14 @@ const PROBES: [(&str, &[&str]); 64] = [
     ("replica refused a stale read", &["follower_reads_refused"]),
     ("stale read returned an outdated value", &["outdated_reads"]),
     ("read waited for an expiry", &["reads_awaiting_expiry"]),
+    ("scan page served", &["scan_pages"]),
+    ("scan resumed from a token", &["scans_resumed"]),
+    ("scan continued after an error", &["scan_pages_after_errors"]),
+    ("watch read records from disk", &["watch_disk_reads"]),
+    ("watch resumed from a cursor", &["watches_resumed"]),
+    ("watch continued after an error", &["watches_continued_after_errors"]),
+    ("watch compacted by the retention", &["watches_compacted"]),
+    ("watch turned off", &["watches_turned_off"]),
 ];
 
 /// Returns the number of hits of every probe in one run, including one probe per fault kind.

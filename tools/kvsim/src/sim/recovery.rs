@@ -2,6 +2,7 @@
 
 use super::{MS, Simulation};
 use crate::checker::settled::find_unsettled;
+use crate::checker::watches::is_watched;
 use crate::workload::client::LONG_ATTEMPT_TIMEOUT_MS;
 use crate::workload::mix::Turn;
 use crate::workload::stale_read_probe::key_per_shard;
@@ -24,6 +25,8 @@ const SETTLE_TIMEOUT_NS: u64 = 120_000 * MS;
 const QUIET_NS: u64 = 2_500 * MS;
 /// Interval between checks for a settled cluster.
 const SETTLE_POLL_NS: u64 = 500 * MS;
+/// Time that the watches then have to report all writes. It allows for a poll that is lost with a half-open connection.
+const CATCH_UP_TIMEOUT_NS: u64 = 20_000 * MS;
 /// Time that the replicas then have to converge to the same state.
 const CONVERGE_TIMEOUT_NS: u64 = 10_000 * MS;
 /// Interval between checks for convergence.
@@ -44,6 +47,7 @@ impl Simulation {
             && (cluster.plan.static_map || self.check_settling(settle_by_ns))
             // The moves since the first reads must not have lost a write either.
             && (cluster.map().epoch == epoch || self.check_availability())
+            && self.check_watches()
             && self.check_convergence();
     }
 
@@ -118,6 +122,31 @@ impl Simulation {
             };
             Some(format!("the cluster did not settle: {problem}; running procedures: {procedures:?}"))
         })
+    }
+
+    /// Checks that every subscriber catches up, and that it then gets a new write.
+    fn check_watches(&self) -> bool {
+        let (cluster, exec, subscribers) = (&self.cluster, &self.cluster.exec, &self.clients.subscribers);
+        if subscribers.is_empty() {
+            return true;
+        }
+        (0..cluster.plan.workload.clients).for_each(|n| self.clients.start(n));
+        // A delayed attempt of an admin command can turn the recording off after a later command has turned it on.
+        let find_lag =
+            || subscribers.iter().find_map(|it| it.find_lag(&cluster.checker)).filter(|_| is_watched(&cluster.map()));
+        if !self.expect_by(exec.now_ns() + CATCH_UP_TIMEOUT_NS, CONVERGE_POLL_NS, find_lag) {
+            return false;
+        }
+        let caller = self.clients.new_caller(cluster.net.add_machine(), Some(LONG_ATTEMPT_TIMEOUT_MS));
+        let keys: BTreeSet<String> = subscribers.iter().map(|it| it.plan.key.to_owned()).collect();
+        let finished = Rc::new(Cell::new(false));
+        let done = finished.clone();
+        exec.spawn(self.harness_group, async move {
+            caller.put_many(&Vec::from_iter(keys), PROBE_TIMEOUT_MS).await;
+            done.set(true);
+        });
+        let find_problem = || if finished.get() { find_lag() } else { Some("the last writes timed out".to_owned()) };
+        self.expect_by(exec.now_ns() + CATCH_UP_TIMEOUT_NS, CONVERGE_POLL_NS, find_problem)
     }
 
     /// Checks that all replicas reach the same applied index, that the idle WALs shrink to their bound, and that the

@@ -3,7 +3,8 @@
 //! Their calls do not enter the history for `lincheck`. The checker compares every result with the model, and some
 //! workloads also check an invariant of their own. To add a workload, write its function and add a row to `MIX`.
 
-use super::{Caller, Workload, commands, counters, lock, stale_reads, ttl};
+use super::{Caller, Workload, commands, counters, lock, scan, stale_reads, ttl, watch};
+use crate::checker::Checker;
 use crate::model::Record;
 use crate::world::cluster::KEYSPACE;
 use crate::world::rng::SimRng;
@@ -32,6 +33,8 @@ const MIX: &[Row] = &[
     Row { weight: 6, operations: 3, play: |turn| Box::pin(counters::transfer(turn)) },
     Row { weight: 8, operations: 3, play: |turn| Box::pin(ttl::read_around_expiry(turn)) },
     Row { weight: 6, operations: 3, play: |turn| Box::pin(lock::hold(turn)) },
+    Row { weight: 3, operations: 7, play: |turn| Box::pin(scan::scan(turn)) },
+    Row { weight: 1, operations: 0, play: |turn| Box::pin(watch::write_large_command(turn)) },
     Row { weight: 25, operations: 1, play: |turn| Box::pin(stale_reads::read(turn)) },
     Row { weight: 4, operations: 3, play: |turn| Box::pin(stale_reads::read_own_write(turn)) },
 ];
@@ -76,6 +79,11 @@ impl Turn {
         }
     }
 
+    /// Returns the run's checker.
+    pub fn checker(&self) -> &Checker {
+        self.caller.history.checker()
+    }
+
     /// Returns a call with the turn's timeout, and with a read level that is linearizable in this run.
     pub fn new_call(&self, command: Command) -> Call {
         let use_lease = !self.workload.no_lease && self.rng.ratio(3, 4);
@@ -112,7 +120,7 @@ impl Turn {
 
     /// Returns the model's newest record of `key`. A workload uses it to build conditions that are likely to hold.
     pub fn peek(&self, key: &[u8]) -> Option<Record> {
-        let checker = self.caller.history.checker();
+        let checker = self.checker();
         let (shard, model) = (checker.newest_map().shard_of(KEYSPACE, key)?.id, checker.model());
         model.shard(shard).get(KEYSPACE, key, model.shard(shard).last_index()).cloned()
     }
@@ -130,7 +138,7 @@ impl Turn {
 
     /// Reports a violation of a workload's own invariant.
     pub fn report_violation(&self, message: String) {
-        self.caller.history.checker().report_violation(message);
+        self.checker().report_violation(message);
     }
 }
 
@@ -140,6 +148,7 @@ fn is_answered(completion: &Completion) -> bool {
         Completion::Get(result) => result.is_ok(),
         Completion::GetMany(results) => results.iter().all(|result| result.is_ok()),
         Completion::Write(result) => result.is_ok(),
+        Completion::Query(result) => result.is_ok(),
         Completion::Atomic(result) => matches!(result, Ok(_) | Err(Error::Aborted(_))),
         _ => false,
     }

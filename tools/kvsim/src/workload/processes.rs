@@ -2,6 +2,7 @@
 
 use crate::workload::client::Client;
 use crate::workload::history::History;
+use crate::workload::watch::Subscriber;
 use crate::workload::{Caller, Workload};
 use crate::world::clock::MachineClock;
 use crate::world::cluster::Cluster;
@@ -9,6 +10,7 @@ use crate::world::executor::TaskGroup;
 use crate::world::host::{HostParts, VirtualHost};
 use crate::world::net::{EventSink, Machine};
 use crate::world::rng::{SimRng, Stream};
+use ringkv_session::ReadLevel;
 use ringkv_storage::disk::fault::FaultDisk;
 use std::cell::Cell;
 use std::rc::Rc;
@@ -24,6 +26,7 @@ pub struct Clients {
     history: Rc<History>,
     workload: Rc<Workload>,
     slots: Vec<ClientSlot>,
+    pub(crate) subscribers: Vec<Rc<Subscriber>>,
     next_number: Cell<u64>,
 }
 
@@ -33,7 +36,8 @@ impl Clients {
         let slot = |_| ClientSlot { machine: cluster.net.add_machine(), process: Cell::new(None) };
         let slots = (0..cluster.plan.workload.clients).map(slot).collect();
         let workload = Rc::new(cluster.plan.workload.clone());
-        Clients { cluster, history, workload, slots, next_number: Cell::new(0) }
+        let subscribers = workload.watch.subscribers.iter().cloned().map(Subscriber::new).map(Rc::new).collect();
+        Clients { cluster, history, workload, slots, subscribers, next_number: Cell::new(0) }
     }
 
     /// Returns the clients' machines.
@@ -70,7 +74,7 @@ impl Clients {
         Caller { client, number, history: self.history.clone() }
     }
 
-    /// Starts client `n`, which issues calls until the workload ends. Does nothing if it is already running.
+    /// Starts client `n`, with its workload and its subscribers. Does nothing if it is already running.
     pub fn start(&self, n: usize) {
         let slot = &self.slots[n];
         if slot.process.get().is_some() {
@@ -81,6 +85,10 @@ impl Clients {
         slot.process.set(Some(group));
         let plan = &self.cluster.plan;
         let rng = SimRng::new(plan.seed, Stream::Client, caller.number << 8 | 1);
+        let level = if self.workload.no_lease { ReadLevel::ReadIndex } else { ReadLevel::Linearizable };
+        for subscriber in self.subscribers.iter().skip(n).step_by(self.slots.len()) {
+            self.cluster.exec.spawn(group, subscriber.clone().run(caller.clone(), rng.fork(), level, plan.load_ns));
+        }
         self.cluster.exec.spawn(group, caller.run_workload(rng, self.workload.clone(), plan.load_ns));
     }
 

@@ -9,6 +9,7 @@ use crate::elections::{
 };
 use crate::flaw::{Flaw, FlawFactory, NoFlaw, StoreContext, SyncMode, always};
 use crate::membership::{self, AltersMaps, NeverSettles, OffersOldConfig, SettlesEarly};
+use crate::queries::{self, Edit, EditsQueries};
 use crate::stale_reads::ForgesReadIndex;
 use crate::time::{ClientsFirst, EndlessLease, LateReplies, LeaseStart, SlowClock};
 use kvsim::plan::Options;
@@ -69,6 +70,11 @@ fn with_context<F: Flaw + 'static>(flaw: impl Fn(StoreContext) -> F + 'static) -
 /// Returns a factory that applies `flaw` to node 1 only.
 fn on_node_1<F: Flaw + Copy + 'static>(flaw: F) -> FlawFactory {
     Box::new(move |ctx| if ctx.config.id.node.0 == 1 { Rc::new(flaw) as Rc<dyn Flaw> } else { Rc::new(NoFlaw) })
+}
+
+/// Returns a factory that applies `edit` to the replies of every store.
+fn edit_queries(edit: Edit) -> FlawFactory {
+    always(move || EditsQueries::new(edit))
 }
 
 /// Delay between acknowledging a WAL write and syncing it.
@@ -201,8 +207,21 @@ canaries! {
         || always(|| StripsConditions(commands::is_renewal));
     transfer_without_its_conditions, "transfer without its conditions", (0, 20), &["Exact sum"],
         || always(|| StripsConditions(|_| true));
+    resume_key_moved_on, "resume key moved on", (0, 5), &["which existed throughout"],
+        || edit_queries(Edit::Page(queries::move_resume_key));
+    change_record_dropped, "change record dropped", (0, 5), &["skipped the write"],
+        || edit_queries(Edit::Poll(queries::drop_record));
+    compacted_turned_into_an_empty_reply, "compacted turned into an empty reply", (2, 10), &["skipped the write"],
+        || edit_queries(Edit::Poll(queries::hide_compacted::<1>));
+    #[cfg_attr(debug_assertions, ignore = "long simulation: release builds only")]
+    watch_stuck_at_a_compacted_record, "watch stuck at a compacted record", (2, 10), &["lacks the write"],
+        || edit_queries(Edit::Poll(queries::hide_compacted::<0>));
+    compacted_within_the_retention, "compacted within the retention", (0, 5), &["without a cause"],
+        || edit_queries(Edit::Poll(queries::lose_record));
 
     [Model]
+    row_dropped_from_a_page, "row dropped from a page", (0, 5), &["lacks the key"],
+        || edit_queries(Edit::Page(queries::drop_row));
     version_of_another_write, "version of another write", (0, 2), WRONG_VERSION,
         || always(|| SharesVersions);
     condition_stripped, "condition stripped", (0, 2), WRONG_VERSION,

@@ -25,6 +25,7 @@ mod flaw;
 mod host;
 mod list;
 mod membership;
+mod queries;
 mod scan;
 mod scripted;
 mod stale_reads;

@@ -1,0 +1,175 @@
+//! Checks scans against the [model](crate::model), at two levels.
+//!
+//! A page of one shard is a read at one index. It must equal the model's range there, and the index must respect real
+//! time. The merged scan is no snapshot, so [`ScanLedger`] checks the weaker promise that the application gets.
+
+use super::Checker;
+use super::replies::LOG_TIME_LAG_MS;
+use crate::model::{Model, Record, ShardModel, VIOLATION};
+use crate::world::clock::true_wall_ms;
+use crate::world::cluster::KEYSPACE;
+use bytes::Bytes;
+use ringkv_session::scan::{Fetch, Row, ScanSpec};
+use ringkv_session::{ReadLevel, Value};
+use ringkv_wire::ids::ShardId;
+use ringkv_wire::msg::query::QueryReply;
+use ringkv_wire::msg::scan::{ScanReply, ScanRequest, ScanRow};
+use ringkv_wire::range::KeyRange;
+use ringkv_wire::ring::topology::{ClusterMap, DEFAULT_POOL};
+use ringkv_wire::version::index_of;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+/// The oldest state that may answer a read.
+#[derive(Clone, Copy)]
+pub struct Freshness {
+    index: u64,
+    /// The lowest log time by which TTLs may be judged, in ms, if the clocks are right.
+    time_ms: u64,
+    is_linearizable: bool,
+}
+
+impl Checker {
+    /// Returns the oldest state of `shard` that may answer a read that starts now.
+    pub fn freshness(&self, shard: ShardId, level: ReadLevel) -> Freshness {
+        let bound = match level {
+            ReadLevel::Any => return Freshness { index: 0, time_ms: 0, is_linearizable: false },
+            ReadLevel::Bounded(bound) => bound,
+            _ => Duration::ZERO,
+        };
+        let since_ns = self.exec.now_ns().saturating_sub(u64::try_from(bound.as_nanos()).unwrap_or(u64::MAX));
+        let (index, time_ms) = (self.model().shard(shard).index_at(since_ns), true_wall_ms(since_ns) - LOG_TIME_LAG_MS);
+        Freshness { index, time_ms, is_linearizable: !level.allows_stale() }
+    }
+
+    /// Checks the page that answers `fetch`. `oldest` is the [freshness](Checker::freshness) at the start of the query.
+    pub fn check_page(&self, fetch: &Fetch, mut oldest: Freshness, reply: &QueryReply) {
+        let (mut model, index) = (self.model.borrow_mut(), reply.header.index);
+        let shard = model.shard_mut(fetch.shard);
+        if self.replies.borrow().has_wrong_clocks {
+            oldest.time_ms = 0;
+        }
+        match compare_page(shard, fetch, oldest, reply) {
+            Ok(()) if oldest.is_linearizable => shard.publish(index, self.exec.now_ns()),
+            Ok(()) => {}
+            Err(problem) => {
+                let Fetch { shard, request, .. } = fetch;
+                self.report_violation(format!("{VIOLATION} {shard}: the page at index {index} {problem}; {request:?}"));
+            }
+        }
+    }
+}
+
+fn compare_page(shard: &ShardModel, fetch: &Fetch, oldest: Freshness, reply: &QueryReply) -> Result<(), String> {
+    let (index, request) = (reply.header.index, &fetch.request);
+    if !(oldest.index..=shard.last_index()).contains(&index) {
+        return Err(format!("is outside the indexes {} to {} of its call", oldest.index, shard.last_index()));
+    }
+    let page = ScanReply::decode(reply.payload.clone()).map_err(|error| format!("is malformed: {error}"))?;
+    if exceeds_limits(&page.rows, request) {
+        return Err(format!("exceeds its limits with {} rows", page.rows.len()));
+    }
+    let covered = |key: &Bytes| page.next.as_ref().is_none_or(|next| *key < next.key);
+    let mut rows = page.rows.iter().peekable();
+    for (key, record) in shard.range(fetch.keyspace, &request.range, index).take_while(|(key, _)| covered(key)) {
+        let row = rows.next_if(|row| row.key <= key).ok_or_else(|| format!("lacks the key {key:?}"))?;
+        if row.key != key {
+            return Err(format!("has the extra key {:?}", row.key));
+        }
+        let ttl = (row.ttl_ms > 0).then(|| Duration::from_millis(row.ttl_ms));
+        let found = Value { value: row.value.clone(), version: row.version, ttl };
+        let expected = Record { value: row_value(record, request.keys_only), ..*record };
+        let is_overdue = record.expiry_ms.is_some_and(|ms| ms.saturating_sub(row.ttl_ms) < oldest.time_ms);
+        if is_overdue || !expected.matches(&found, shard.log_time_ms(index)) {
+            let got = (row.version, row.value.len(), ttl);
+            let (expected, time_ms) =
+                ((record.version, record.value.len(), record.expiry_ms), shard.log_time_ms(index));
+            return Err(format!(
+                "has (version, bytes, TTL) {got:?} for {key:?}, but the model has (version, bytes, expiry) \
+                 {expected:?} at log time {time_ms}, and the read must be at {} or later",
+                oldest.time_ms
+            ));
+        }
+    }
+    rows.next().map_or(Ok(()), |row| Err(format!("has the extra key {:?}", row.key)))
+}
+
+fn exceeds_limits(rows: &[ScanRow], request: &ScanRequest) -> bool {
+    let bytes: usize = rows.iter().map(|row| row.key.len() + row.value.len()).sum();
+    let may_be_oversized = request.oversized_start && matches!(rows, [row] if row.key == request.range.start);
+    rows.len() > request.rows as usize || (bytes > request.bytes as usize && !may_be_oversized)
+}
+
+fn row_value(record: &Record, keys_only: bool) -> Bytes {
+    if keys_only { Bytes::new() } else { record.value.clone() }
+}
+
+/// The place of a key in the order of a scan. An unordered scan sorts by shard first.
+type Place = (Option<ShardId>, Bytes);
+
+/// The rows that an application has got from one scan of the workload's keyspace, across all its resumptions.
+pub struct ScanLedger {
+    map: Arc<ClusterMap>,
+    range: KeyRange,
+    keys_only: bool,
+    unordered: bool,
+    /// The oldest index of each shard that the scan may see.
+    oldest: BTreeMap<ShardId, u64>,
+    seen: BTreeSet<Place>,
+}
+
+impl ScanLedger {
+    /// Records the start of a scan.
+    pub fn new(checker: &Checker, spec: &ScanSpec, level: ReadLevel) -> ScanLedger {
+        let map = checker.newest_map();
+        let shards = map.shards.iter().map(|shard| shard.id).filter(|shard| shard.pool() == DEFAULT_POOL);
+        let oldest = shards.map(|shard| (shard, checker.freshness(shard, level).index)).collect();
+        let ScanSpec { keys_only, unordered, .. } = *spec;
+        ScanLedger { map, range: spec.range.clone(), keys_only, unordered, oldest, seen: BTreeSet::new() }
+    }
+
+    fn place(&self, shard: ShardId, key: &Bytes) -> Place {
+        (self.unordered.then_some(shard), key.clone())
+    }
+
+    /// Checks that `row` follows the earlier rows, and that its key had its value during the scan.
+    pub fn on_row(&mut self, model: &Model, row: &Row) -> Result<(), String> {
+        let Row { key, version, .. } = row;
+        let id = self.map.shard_of(KEYSPACE, key).expect("the keyspace is never dropped").id;
+        let (shard, place) = (model.shard(id), self.place(id, key));
+        if !self.range.contains(key) {
+            return Err(format!("returned {key:?}, which is outside its range"));
+        }
+        if let Some((_, last)) = self.seen.last().filter(|last| **last >= place) {
+            return Err(format!("returned {key:?} after {last:?}"));
+        }
+        self.seen.insert(place);
+        // A record that was current at any index of the scan was also current at the first one at which it existed.
+        let index = self.oldest[&id].max(index_of(*version));
+        let record = shard.get(KEYSPACE, key, index).filter(|record| record.version == *version);
+        let is_equal = |record: &Record| {
+            row.value == row_value(record, self.keys_only) && row.ttl.is_some() == record.expiry_ms.is_some()
+        };
+        if !record.is_some_and(is_equal) {
+            return Err(format!("returned {key:?} at version {version}, with a value that it did not have meanwhile"));
+        }
+        Ok(())
+    }
+
+    /// Checks that the scan has returned every key that existed throughout: in the whole range if it `is_complete`, and
+    /// otherwise up to its last row.
+    pub fn finish(&self, model: &Model, is_complete: bool) -> Result<(), String> {
+        for (&id, &oldest) in &self.oldest {
+            let shard = model.shard(id);
+            let places = shard.range(KEYSPACE, &self.range, oldest).map(|(key, _)| self.place(id, key));
+            for place in places.take_while(|place| is_complete || Some(place) <= self.seen.last()) {
+                let exists_at = |index| shard.get(KEYSPACE, &place.1, index).is_some();
+                if !self.seen.contains(&place) && (oldest..=shard.last_index()).all(exists_at) {
+                    return Err(format!("missed {:?} of {id}, which existed throughout", place.1));
+                }
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,143 @@
+//! Checks the events that an application gets from a watch against the [model](crate::model).
+//!
+//! In each shard, the events must equal the model's writes to the range, in order. Only the start is open: it lies
+//! between the call and the moment at which the watch was established. The writes of one command may be in any order.
+
+use super::Checker;
+use crate::model::{Model, ShardModel, Write};
+use crate::world::cluster::KEYSPACE;
+use ringkv_session::watch::Event;
+use ringkv_wire::ids::ShardId;
+use ringkv_wire::range::KeyRange;
+use ringkv_wire::ring::topology::{ClusterMap, DEFAULT_POOL};
+use ringkv_wire::value::ttl_to_ms;
+use ringkv_wire::version::index_of;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+/// The progress of one watch of the workload's keyspace. A copy that is saved with a cursor checks the resumed watch.
+#[derive(Clone)]
+pub struct WatchLedger {
+    range: KeyRange,
+    /// The epoch of a map that the client had before the start, and in which the keyspace was watched.
+    epoch: u64,
+    shards: BTreeMap<ShardId, Progress>,
+}
+
+/// The progress in one shard. Its positions refer to [`ShardModel::writes`].
+#[derive(Clone)]
+struct Progress {
+    /// The position after the command of the last event, or of the first write that the watch may report.
+    next: usize,
+    /// The writes of that command that are still to be reported.
+    rest_of_command: Vec<usize>,
+    /// The writes before this position may precede the start of the watch. It is 0 after the first event.
+    optional_end: usize,
+    /// The first write whose change record the watch may still read. A cursor inside a reply needs the whole reply.
+    first_needed: usize,
+}
+
+/// Returns the number of writes in the entries up to `index`.
+fn writes_up_to(shard: &ShardModel, index: u64) -> usize {
+    shard.writes(KEYSPACE).partition_point(|write| index_of(write.version) <= index)
+}
+
+/// Returns whether the workload's keyspace records its changes in `map`.
+pub fn is_watched(map: &ClusterMap) -> bool {
+    map.keyspaces.iter().any(|info| info.id == KEYSPACE && info.watch.is_some())
+}
+
+impl WatchLedger {
+    /// Records that a watch of `range` starts now, on a client that has `map`.
+    pub fn new(checker: &Checker, map: &ClusterMap, range: KeyRange) -> WatchLedger {
+        let model = checker.model();
+        let progress = |id: ShardId| {
+            let next = writes_up_to(model.shard(id), model.shard(id).index_at(checker.exec.now_ns()));
+            (id, Progress { next, rest_of_command: Vec::new(), optional_end: 0, first_needed: next })
+        };
+        let shards = map.shards.iter().map(|shard| shard.id).filter(|shard| shard.pool() == DEFAULT_POOL);
+        WatchLedger { range, epoch: map.epoch, shards: shards.map(progress).collect() }
+    }
+
+    /// Records that the watch is established. It must report every write that no replica has applied yet.
+    pub fn on_established(&mut self, model: &Model) {
+        for (&id, progress) in &mut self.shards {
+            progress.optional_end = model.shard(id).writes(KEYSPACE).len();
+        }
+    }
+
+    /// Checks that `event` is the next write of its shard.
+    pub fn on_event(&mut self, model: &Model, event: &Event) -> Result<(), String> {
+        let (id, shard, range) = (event.shard, model.shard(event.shard), &self.range);
+        let progress = self.shards.get_mut(&id).ok_or_else(|| format!("got an event of the foreign shard {id}"))?;
+        let (writes, got) = (shard.writes(KEYSPACE), || format!("{:?} at version {}", event.key, event.version));
+        if progress.rest_of_command.is_empty() {
+            let is_due = |&at: &usize| {
+                range.contains(&writes[at].key) && (at >= progress.optional_end || writes[at].version >= event.version)
+            };
+            let first = (progress.next..writes.len()).find(is_due);
+            let first = first.ok_or_else(|| format!("got {} of {id}, but no further write is due", got()))?;
+            let end = first + writes[first..].iter().take_while(|write| write.version == writes[first].version).count();
+            progress.rest_of_command = (first..end).filter(|&at| range.contains(&writes[at].key)).collect();
+            (progress.next, progress.optional_end) = (end, 0);
+        }
+        let rest = &mut progress.rest_of_command;
+        let is_same = |&at: &usize| (&writes[at].key, writes[at].version) == (&event.key, event.version);
+        let Some(found) = rest.iter().position(is_same) else {
+            let due = &writes[rest[0]];
+            let problem = if due.version < event.version { "skipped" } else { "got a repeated or wrong event before" };
+            return Err(format!("{problem} {} of {id}; the event is {}", describe(due), got()));
+        };
+        let Write { record, version, .. } = &writes[rest.remove(found)];
+        let log_time_ms = shard.log_time_ms(index_of(*version));
+        let ttl_ms = record.as_ref().and_then(|record| Some(record.expiry_ms?.saturating_sub(log_time_ms)));
+        if event.value.as_ref() != record.as_ref().map(|record| &record.value) || event.ttl.map(ttl_to_ms) != ttl_ms {
+            return Err(format!("got {} of {id} with another value or TTL than the write", got()));
+        }
+        Ok(())
+    }
+
+    /// Checks the events of a batch, and that it does not end inside a command.
+    pub fn on_batch(&mut self, model: &Model, events: &[Event]) -> Result<(), String> {
+        events.iter().try_for_each(|event| self.on_event(model, event))?;
+        for event in events {
+            let progress = self.shards.get_mut(&event.shard).expect("the event was checked");
+            if let Some(&at) = progress.rest_of_command.first() {
+                let (id, write) = (event.shard, &model.shard(event.shard).writes(KEYSPACE)[at]);
+                return Err(format!("got a batch that ends inside a command, before {} of {id}", describe(write)));
+            }
+            progress.first_needed = progress.next;
+        }
+        Ok(())
+    }
+
+    /// Returns whether one of `maps` has turned the recording off since the start of the watch.
+    pub fn was_turned_off(&self, maps: &[Arc<ClusterMap>]) -> bool {
+        maps.iter().any(|map| map.epoch > self.epoch && !is_watched(map))
+    }
+
+    /// Returns whether the retention has ended, in log time, for a write to shard `id` that the watch may not have
+    /// passed. A write outside the range counts too, because a poll must read its record to know that.
+    pub fn has_expired(&self, model: &Model, id: ShardId) -> bool {
+        let (shard, first) = (model.shard(id), self.shards.get(&id).map_or(usize::MAX, |it| it.first_needed));
+        let now_ms = shard.log_time_ms(shard.last_index());
+        let mut indexes = shard.writes(KEYSPACE).iter().skip(first).map(|write| index_of(write.version));
+        indexes
+            .any(|index| shard.retention_ms(KEYSPACE, index).is_some_and(|ms| shard.log_time_ms(index) + ms <= now_ms))
+    }
+
+    /// Describes a write that the watch must still report.
+    pub fn find_unreported(&self, model: &Model) -> Option<String> {
+        self.shards.iter().find_map(|(&id, progress)| {
+            let writes = model.shard(id).writes(KEYSPACE);
+            let due =
+                progress.rest_of_command.iter().copied().chain(progress.next.max(progress.optional_end)..writes.len());
+            let write = due.map(|at| &writes[at]).find(|write| self.range.contains(&write.key))?;
+            Some(format!("{} of {id}", describe(write)))
+        })
+    }
+}
+
+fn describe(write: &Write) -> String {
+    format!("the write of {:?} at version {}", write.key, write.version)
+}

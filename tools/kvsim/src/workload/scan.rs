@@ -1,0 +1,143 @@
+//! Scans of random ranges in small pages, which drive the client's [`ScanMerge`].
+//!
+//! A scan goes on after errors, and often continues from a page's token in a new state machine. The checker compares
+//! each shard's pages with the model, and a [`ScanLedger`] checks the merged rows.
+
+use super::mix::Turn;
+use crate::checker::scans::ScanLedger;
+use crate::world::cluster::KEYSPACE;
+use futures_util::future::join_all;
+use ringkv_session::scan::{Fetch, Page, ScanMerge, ScanSpec, ScanStep};
+use ringkv_session::{Call, Completion, ReadLevel};
+use ringkv_wire::range::KeyRange;
+use std::time::Duration;
+
+/// A scan is abandoned once it has sent this many queries, which bounds its cost.
+const QUERIES_MAX: usize = 32;
+/// A scan is abandoned after this many steps with a failed query.
+const FAILURES_MAX: usize = 3;
+
+/// One scan, across all its resumptions.
+struct Scan<'t> {
+    turn: &'t Turn,
+    /// The arguments of the current state machine, with the rows that are left of the limit.
+    spec: ScanSpec,
+    level: ReadLevel,
+    /// The most bytes to ask of a shard. Lowering the merge's share lets small values reach the paths for large ones.
+    bytes_max: u32,
+    ledger: ScanLedger,
+}
+
+/// Scans a random range.
+pub(super) async fn scan(turn: &Turn) {
+    let rng = &turn.rng;
+    let spec = ScanSpec {
+        page_size: *rng.pick(&[1, 2, 3, 7, 20, 100, 1_000]),
+        limit: if rng.ratio(1, 4) { rng.below(30) } else { u64::MAX },
+        keys_only: rng.ratio(1, 4),
+        unordered: rng.ratio(1, 3),
+        ..ScanSpec::new(random_range(turn))
+    };
+    let level = match rng.below(8) {
+        0 => ReadLevel::Any,
+        // A proof of freshness needs the same clock rates as a lease.
+        1 if !turn.workload.no_lease => ReadLevel::Bounded(Duration::from_millis(*rng.pick(&[20, 300, 3_000]))),
+        2..=5 if !turn.workload.no_lease => ReadLevel::Linearizable,
+        _ => ReadLevel::ReadIndex,
+    };
+    let bytes_max = *rng.pick(&[u32::MAX, u32::MAX, 4_000, 100]);
+    let ledger = ScanLedger::new(turn.checker(), &spec, level);
+    let mut scan = Scan { turn, spec, level, bytes_max, ledger };
+    let result = scan.run().await.and_then(|is_complete| scan.ledger.finish(&turn.checker().model(), is_complete));
+    if let Err(problem) = result {
+        turn.report_violation(format!("Scan: client {} {problem}; {:?} at {level:?}", turn.caller.number, scan.spec));
+    }
+}
+
+fn random_range(turn: &Turn) -> KeyRange {
+    let rng = &turn.rng;
+    let key = || match rng.below(4) {
+        0 | 1 => format!("k{}", rng.below(turn.workload.keys)),
+        2 => format!("{{cold{}}}{}", rng.below(80), rng.below(3)),
+        _ => format!("{{hot{}}}{}", rng.below(3), rng.below(3)),
+    };
+    let (first, second) = (key(), key());
+    match rng.below(10) {
+        0 => KeyRange::all(),
+        1 => KeyRange::key(first),
+        2 => KeyRange::starting_at(first),
+        3 | 4 => KeyRange::new((&first).min(&second), (&first).max(&second)),
+        5 | 6 => KeyRange::prefix(&first[..first.len() - 1]),
+        _ => KeyRange::prefix(rng.pick(&["k", "k1", "ttl", "{hot", "{cold1", "{cold", "{bank}", "none"])),
+    }
+}
+
+impl Scan<'_> {
+    /// Runs the scan. Returns whether it has reached the end of its range, or the problem that a check has found.
+    async fn run(&mut self) -> Result<bool, String> {
+        let (rng, checker) = (&self.turn.rng, self.turn.checker());
+        let (mut merge, mut queries, mut failures) = (self.new_merge()?, 0, 0);
+        loop {
+            match merge.step() {
+                ScanStep::Done => return Ok(self.spec.limit > 0),
+                ScanStep::Fetch(_) if queries >= QUERIES_MAX || failures >= FAILURES_MAX => return Ok(false),
+                ScanStep::Fetch(fetches) => {
+                    queries += fetches.len();
+                    failures += usize::from(!self.fetch_all(&mut merge, fetches).await?);
+                }
+                ScanStep::Page(page) => {
+                    self.check_rows(&page)?;
+                    if failures > 0 {
+                        checker.count("scan_pages_after_errors");
+                    }
+                    let Some(token) = page.resume_token() else { return Ok(true) };
+                    if rng.ratio(1, 4) {
+                        let parsed = token.to_string().parse().map_err(|error| format!("got a bad token: {error}"))?;
+                        (self.spec.resume, self.spec.page_size) = (Some(parsed), *rng.pick(&[1, 4, 50]));
+                        merge = self.new_merge()?;
+                        checker.count("scans_resumed");
+                    }
+                    // Give writes, flushes and failovers time to happen between the pages.
+                    self.turn.sleep_ms(*rng.pick(&[0, 0, 10, 100, 500])).await;
+                }
+            }
+        }
+    }
+
+    fn new_merge(&self) -> Result<ScanMerge, String> {
+        let map = self.turn.checker().newest_map();
+        ScanMerge::new(&map, KEYSPACE, self.spec.clone()).map_err(|error| format!("cannot start: {error}"))
+    }
+
+    /// Runs the queries of one step at the same time. Returns whether all were answered.
+    async fn fetch_all(&self, merge: &mut ScanMerge, mut fetches: Vec<Fetch>) -> Result<bool, String> {
+        let (turn, level) = (self.turn, self.level);
+        fetches.iter_mut().for_each(|fetch| fetch.request.bytes = fetch.request.bytes.min(self.bytes_max));
+        let query = async |fetch: &Fetch| {
+            let oldest = turn.checker().freshness(fetch.shard, level);
+            let call = Call { level: Some(level), ..turn.new_call(fetch.command()) };
+            let Completion::Query(result) = turn.submit(call).await else {
+                unreachable!("a query must complete with its own result")
+            };
+            result.inspect(|reply| turn.checker().check_page(fetch, oldest, reply)).ok()
+        };
+        let replies = join_all(fetches.iter().map(|fetch| query(fetch))).await;
+        let is_answered = replies.iter().all(Option::is_some);
+        for (fetch, reply) in fetches.iter().zip(replies).filter_map(|(fetch, reply)| Some((fetch, reply?))) {
+            merge.on_reply(fetch, reply.payload).map_err(|error| format!("refused a page: {error}"))?;
+        }
+        Ok(is_answered)
+    }
+
+    fn check_rows(&mut self, page: &Page) -> Result<(), String> {
+        let (rows, rows_max) = (page.rows.len() as u64, self.spec.limit.min(self.spec.page_size as u64));
+        // Only large values can end a page early.
+        let may_be_short = page.resume_token().is_none() || self.turn.workload.large_values;
+        if rows == 0 || rows > rows_max || (rows < rows_max && !may_be_short) {
+            return Err(format!("got a page of {rows} rows instead of {rows_max}"));
+        }
+        self.spec.limit -= rows;
+        let model = self.turn.checker().model();
+        page.rows.iter().try_for_each(|row| self.ledger.on_row(&model, row))
+    }
+}
