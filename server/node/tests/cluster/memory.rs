@@ -3,10 +3,14 @@
 use crate::nodes::{Cluster, ClusterSpec, eventually};
 use crate::raw::RawClient;
 use ringkv::blocking::Client;
+use ringkv::{KeyRange, ReadLevel};
 use ringkv_wire::frame::{self, Kind};
 use ringkv_wire::ids::StoreId;
 use ringkv_wire::limits::{FRAME_BYTES_MAX, VALUE_BYTES_MAX};
+use ringkv_wire::msg::query::{Query, QueryKind, QueryRequest};
+use ringkv_wire::msg::watch::PollRequest;
 use std::io::Write;
+use std::time::Duration;
 
 const MIB: u64 = 1 << 20;
 
@@ -67,6 +71,36 @@ fn stalled_sender_does_not_block_large_writes_for_good() {
     eventually(|| client.put("large", value.clone()));
     let closed = || status_number(&cluster, 1, "/counters/stalled_clients_closed");
     eventually(|| if closed() > 0 { Ok(()) } else { Err("the stalled connection is open") });
+}
+
+#[test]
+fn watcher_that_never_reads_gets_few_replies() {
+    const POLLS: u64 = 2_000;
+    let cluster = small_node("256MiB");
+    let client = cluster.client();
+    client.set_watch_retention("default", Some(Duration::from_secs(3600))).unwrap();
+    let mut watch = client.watch(KeyRange::key("key")).unwrap();
+    for _ in 0..4 {
+        client.put("key", vec![7; 1 << 20]).unwrap();
+    }
+
+    // This connection asks for 2 GiB, and reads nothing.
+    let (raw, keyspace) = (RawClient::new(&cluster), cluster.map().keyspaces.remove(0));
+    let (header, mut payload, mut body) = (raw.header(b"key"), Vec::new(), Vec::new());
+    let since_epoch = keyspace.watch.unwrap().since_epoch;
+    PollRequest { since_epoch, from: 0, may_wait: true, range: KeyRange::all() }.encode(&mut payload);
+    let query = Query { shard: header.shard, keyspace: keyspace.id, kind: QueryKind::Watch, payload: payload.into() };
+    QueryRequest { header, level: ReadLevel::Linearizable, query }.encode(&mut body);
+    let mut stalled = raw.connect(StoreId::new(1, 0)).unwrap();
+    for _ in 0..POLLS {
+        stalled.send(Kind::Query, &body).unwrap();
+    }
+    let counter = |name| status_number(&cluster, 1, &format!("/counters/{name}"));
+    eventually(|| (counter("watch_polls") + counter("rejected") >= POLLS).then_some(()).ok_or("polls are waiting"));
+    assert!(counter("watch_polls") < 100, "only the socket buffers and one backlog may hold replies");
+
+    // A watch that was not read in the meantime has fetched nothing ahead, and has lost nothing.
+    (0..4).for_each(|_| assert_eq!(watch.next_batch().unwrap().events.len(), 1));
 }
 
 #[test]
