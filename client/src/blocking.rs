@@ -39,7 +39,7 @@ use std::time::Duration;
 ///
 /// Clones are cheap and share their connections. Concurrent calls from several threads are batched, and one of the
 /// waiting threads does the I/O for all of them. No I/O happens between calls, so the client notices a closed
-/// connection only during the next call.
+/// connection only during the next call. Reading a [`Watch`] starts an I/O thread, which changes that.
 ///
 /// In a child process after `fork`, the first call opens new connections under a new client ID. The parent is not
 /// affected. The child keeps the inherited descriptors open until it exits or calls `exec`.

@@ -80,6 +80,10 @@
 //! A call does nothing until its future is first polled. Dropping the future stops the retries, but a write that was
 //! already sent may still be applied.
 //!
+//! # Watches
+//! [`Client::watch`] reports the writes to a key or a range without gaps, and [`Client::watch_from`] resumes from a
+//! [`Cursor`]. The keyspace must record its changes; see [`Client::set_watch_retention`].
+//!
 //! # Forks and cloned machines
 //! After `fork`, a [`blocking::Client`] in the child connects again by itself. A [`Client`] fails there with
 //! [`Error::Forked`], because a tokio runtime does not survive a fork: the child must build a new runtime and connect

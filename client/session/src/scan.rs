@@ -169,6 +169,7 @@ impl ScanMerge {
         let scope = token::scope(map.cluster, keyspace, &spec);
         let mut cursors: Vec<_> = shards(map, keyspace, &spec.range)?
             .into_iter()
+            .filter(|_| spec.range.end.as_ref() != Some(&spec.range.start))
             .map(|shard| Cursor::new(shard, spec.range.start.clone()))
             .collect();
         if let Some(token) = &spec.resume {
@@ -295,7 +296,7 @@ fn share(rows: usize, shards: usize) -> usize {
 }
 
 /// Returns the shards that can have keys of `range`, in the order of their IDs.
-fn shards(map: &ClusterMap, keyspace: KeyspaceId, range: &KeyRange) -> Result<Vec<ShardId>, Error> {
+pub(crate) fn shards(map: &ClusterMap, keyspace: KeyspaceId, range: &KeyRange) -> Result<Vec<ShardId>, Error> {
     if range.is_inverted() {
         return Err(Error::InvertedRange);
     }
@@ -305,9 +306,6 @@ fn shards(map: &ClusterMap, keyspace: KeyspaceId, range: &KeyRange) -> Result<Ve
             false => Error::NoKeyspace(keyspace.0.to_string()),
         });
     };
-    if range.end.as_ref() == Some(&range.start) {
-        return Ok(Vec::new());
-    }
     if info.routing.fixed_part(range).is_some() {
         return Ok(map.shard_of(keyspace, &range.start).map(|shard| shard.id).into_iter().collect());
     }

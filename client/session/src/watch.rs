@@ -99,21 +99,15 @@ impl Watcher {
     /// # Errors
     /// [`Error::InvertedRange`] or [`Error::KeyspaceDropped`].
     pub fn new(map: &ClusterMap, keyspace: KeyspaceId, range: KeyRange) -> Result<Watcher, Error> {
+        let ids = crate::scan::shards(map, keyspace, &range)?;
         let info = map.keyspaces.iter().find(|info| info.id == keyspace);
-        let info = info.ok_or(Error::KeyspaceDropped { keyspace, outcome: Outcome::NotApplied })?;
-        if range.is_inverted() {
-            return Err(Error::InvertedRange);
-        }
-        let only = info.routing.fixed_part(&range).and_then(|_| map.shard_of(keyspace, &range.start));
-        let in_pool = || map.shards.iter().map(|shard| shard.id).filter(|id| id.pool() == info.pool).collect();
-        let ids: Vec<ShardId> = only.map_or_else(in_pool, |shard| vec![shard.id]);
         let mut scope = Vec::new();
         range.encode(&mut scope);
         ids.iter().for_each(|id| scope.put_u32(id.0));
         let (scope, positions) = (key_hash(keyspace, &scope), vec![Position::default(); ids.len()]);
         let shard = |&id| ShardWatch { id, received: None, events: VecDeque::new(), is_polling: false };
         Ok(Watcher {
-            keyspace_name: info.name.clone(),
+            keyspace_name: info.map(|info| info.name.clone()).unwrap_or_default(),
             range,
             cursor: Cursor { cluster: map.cluster, keyspace, scope, since_epoch: 0, positions },
             shards: ids.iter().map(shard).collect(),

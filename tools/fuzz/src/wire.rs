@@ -19,6 +19,7 @@ use ringkv_wire::msg::node;
 use ringkv_wire::msg::peer::PeerMessage;
 use ringkv_wire::msg::scan::{ScanReply, ScanRequest};
 use ringkv_wire::msg::snapshot::SnapshotMessage;
+use ringkv_wire::msg::watch::{PollReply, PollRequest};
 use ringkv_wire::ring::topology::ClusterMap;
 
 /// Memory budget for the frame decoder's incomplete messages, and for the session table.
@@ -95,7 +96,7 @@ pub fn hello(bytes: &[u8]) {
     }
 }
 
-/// Decodes the input as each client request: a write with its operations, a read, a scan and a map request.
+/// Decodes the input as each client request: a write with its operations, a read, a scan, a poll and a map request.
 pub fn request(bytes: &[u8]) {
     let body = Bytes::copy_from_slice(bytes);
     let write = WriteRequest::decode(body.clone()).map(|request| {
@@ -106,6 +107,7 @@ pub fn request(bytes: &[u8]) {
         })
     });
     assert_round_trip(bytes, write);
+    assert_round_trip(bytes, PollRequest::decode(body.clone()).map(|poll| encoded(|out| poll.encode(out))));
     assert_round_trip(bytes, ScanRequest::decode(body.clone()).map(|request| request.encode().to_vec()));
     let read = ReadRequest::decode_all(body.clone());
     assert_round_trip(bytes, read.map(|parts| encoded(|out| parts.iter().for_each(|part| part.encode(out)))));
@@ -119,6 +121,7 @@ pub fn request(bytes: &[u8]) {
 ///
 /// An unrecognized status code decodes as unknown, so the first round trip may change the bytes. The second must not.
 pub fn reply(bytes: &[u8]) {
+    assert_stable_encoding(bytes, |body| PollReply::decode(body).map(|reply| encoded(|out| reply.encode(out))));
     assert_stable_encoding(bytes, |body| Ok(ScanReply::decode(body)?.encode().to_vec()));
     assert_stable_encoding(bytes, |body| {
         let (header, results) = decode_write_reply(body)?;

@@ -40,9 +40,9 @@ pub enum ScanCommand {
     Import(import::ImportArgs),
 }
 
-/// The arguments that select keys.
+/// The arguments that bound a range of keys.
 #[derive(Debug, Args)]
-struct RangeArgs {
+pub struct Bounds {
     /// Only the keys that start with this text.
     #[arg(long, conflicts_with_all = ["start", "end"])]
     prefix: Option<OsString>,
@@ -52,6 +52,13 @@ struct RangeArgs {
     /// Only the keys before this one.
     #[arg(long, value_name = "KEY")]
     end: Option<OsString>,
+}
+
+/// The arguments that select the keys of a scan.
+#[derive(Debug, Args)]
+struct RangeArgs {
+    #[command(flatten)]
+    bounds: Bounds,
     /// Read one shard after the other, instead of in key order. This is cheaper with many shards.
     #[arg(long)]
     unordered: bool,
@@ -99,15 +106,21 @@ impl ScanCommand {
     }
 }
 
-impl RangeArgs {
-    async fn start_scan(&self) -> anyhow::Result<Scan> {
+impl Bounds {
+    /// Returns the range, which has all keys if no bound is given.
+    pub fn range(&self) -> KeyRange {
         let start = self.start.as_ref().map_or(&[][..], |start| start.as_bytes());
-        let range = match (&self.prefix, &self.end) {
+        match (&self.prefix, &self.end) {
             (Some(prefix), _) => KeyRange::prefix(prefix.as_bytes()),
             (None, Some(end)) => KeyRange::new(start, end.as_bytes()),
             (None, None) => KeyRange::starting_at(start),
-        };
-        let scan = self.target.connect().await?.scan(range);
+        }
+    }
+}
+
+impl RangeArgs {
+    async fn start_scan(&self) -> anyhow::Result<Scan> {
+        let scan = self.target.connect().await?.scan(self.bounds.range());
         Ok(if self.unordered { scan.unordered() } else { scan })
     }
 }

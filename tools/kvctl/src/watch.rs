@@ -16,6 +16,7 @@ use serde_json::{Value, json};
 
 use crate::EXIT_REFUSED;
 use crate::kv::KeyspaceArgs;
+use crate::scan::Bounds;
 
 /// Exit code of a watch whose next changes are no longer kept.
 const EXIT_COMPACTED: u8 = 7;
@@ -35,15 +36,8 @@ pub struct WatchArgs {
     /// The key to watch [default: all keys].
     #[arg(conflicts_with_all = ["prefix", "start", "end"])]
     key: Option<OsString>,
-    /// Watch the keys that start with this text.
-    #[arg(long, conflicts_with_all = ["start", "end"])]
-    prefix: Option<OsString>,
-    /// Watch the keys from this one on.
-    #[arg(long, value_name = "KEY")]
-    start: Option<OsString>,
-    /// Watch the keys below this one.
-    #[arg(long, value_name = "KEY")]
-    end: Option<OsString>,
+    #[command(flatten)]
+    bounds: Bounds,
     /// Resume after a cursor that a watch of the same keys has printed [default: start now].
     #[arg(long)]
     cursor: Option<Cursor>,
@@ -59,14 +53,10 @@ pub struct WatchArgs {
 
 impl WatchArgs {
     fn range(&self) -> Result<KeyRange, Error> {
-        let [key, prefix, start, end] =
-            [&self.key, &self.prefix, &self.start, &self.end].map(|text| text.as_deref().map(OsStr::as_bytes));
-        match (key, prefix, end) {
-            (Some(key), ..) if (1..=KEY_BYTES_MAX).contains(&key.len()) => Ok(KeyRange::key(key)),
-            (Some(key), ..) => Err(Error::KeySize { bytes: key.len() }),
-            (_, Some(prefix), _) => Ok(KeyRange::prefix(prefix)),
-            (.., Some(end)) => Ok(KeyRange::new(start.unwrap_or_default(), end)),
-            _ => Ok(KeyRange::starting_at(start.unwrap_or_default())),
+        match self.key.as_deref().map(OsStr::as_bytes) {
+            Some(key) if (1..=KEY_BYTES_MAX).contains(&key.len()) => Ok(KeyRange::key(key)),
+            Some(key) => Err(Error::KeySize { bytes: key.len() }),
+            None => Ok(self.bounds.range()),
         }
     }
 }

@@ -90,7 +90,7 @@ fn watcher_that_never_reads_gets_few_replies() {
     let since_epoch = keyspace.watch.unwrap().since_epoch;
     PollRequest { since_epoch, from: 0, may_wait: true, range: KeyRange::all() }.encode(&mut payload);
     let query = Query { shard: header.shard, keyspace: keyspace.id, kind: QueryKind::Watch, payload: payload.into() };
-    QueryRequest { header, level: ReadLevel::Linearizable, query }.encode(&mut body);
+    QueryRequest { header, level: ReadLevel::Linearizable, min_index: 0, query }.encode(&mut body);
     let mut stalled = raw.connect(StoreId::new(1, 0)).unwrap();
     for _ in 0..POLLS {
         stalled.send(Kind::Query, &body).unwrap();

@@ -2,6 +2,8 @@
 
 #![expect(dead_code, reason = "each example has a `main`")]
 
+#[path = "../../../../client/examples/config_watcher.rs"]
+mod config_watcher;
 #[path = "../../../../client/examples/leader_election.rs"]
 mod leader_election;
 #[path = "../../../../client/examples/rate_limiter.rs"]
@@ -16,4 +18,5 @@ pub async fn run_all(client: &ringkv::Client) {
     rate_limiter::run(client).await.unwrap();
     session_cache::run(client).await.unwrap();
     transfer::run(client).await.unwrap();
+    config_watcher::run(client).await.unwrap();
 }

@@ -8,14 +8,9 @@ use ringkv::{Bytes, Client, Error, Event, KeyRange, Watch};
 use ringkv_wire::limits::{KEY_BYTES_MAX, VALUE_BYTES_MAX};
 use serde_json::{Value, json};
 
-use crate::harness::{Cluster, column};
+use crate::harness::{Cluster, column, eventually};
 
 const PATIENCE: Duration = Duration::from_secs(120);
-
-fn builder(cluster: &Cluster, nodes: u16) -> ringkv::Builder {
-    let seeds = (1..=nodes).map(|node| cluster.address(node));
-    Client::builder().seeds(seeds).connect_timeout(PATIENCE).call_timeout(PATIENCE)
-}
 
 /// Returns the events of the batches up to the one that reaches `count`.
 async fn take(watch: &mut Watch, count: usize) -> Vec<Event> {
@@ -43,9 +38,11 @@ async fn write_and_check(client: &Client, watch: &mut Watch) {
 #[tokio::test]
 async fn watch_has_no_gap_or_duplicate_across_kills_and_restarts() {
     let mut cluster = Cluster::founded(3, "");
-    let client = builder(&cluster, 3).connect().await.unwrap();
+    let client = cluster.client_builder().connect().await.unwrap();
     // The client's map does not show this change.
     cluster.ok("keyspace alter default --watch 1h");
+    // The command waits only briefly for a slow store to receive the map.
+    eventually("every leader has the map", || cluster.run("watch --limit 0").code == 0);
     let mut watch = client.watch(KeyRange::prefix("k")).await.unwrap();
     let first = watch.cursor();
     write_and_check(&client, &mut watch).await;
@@ -80,7 +77,9 @@ fn watch_works_from_kvctl_and_the_blocking_client() {
     cluster.ok("keyspace alter default --watch 1h");
     assert_eq!(column(&cluster.json("keyspace list")["keyspaces"], "watch_ms"), [3_600_000, 7_200_000]);
     check_kvctl(&cluster);
-    check_commands_and_large_writes(&ringkv::blocking::Client::connect(builder(&cluster, 1).keyspace("jobs")).unwrap());
+    check_commands_and_large_writes(
+        &ringkv::blocking::Client::connect(cluster.client_builder().keyspace("jobs")).unwrap(),
+    );
 }
 
 fn check_kvctl(cluster: &Cluster) {

@@ -71,13 +71,13 @@ fn polling_keeps_a_cursor_fresh_and_an_absent_watcher_is_told_of_its_gap() {
         }
     };
     harness.cluster.exec.spawn(harness.caller.client.host().group(), others);
-    let (mut saved, polls) = (first.clone(), harness.counter("watch_polls"));
+    let (mut saved, polls) = (first.clone(), harness.cluster.running_counter("watch_polls"));
     for _ in 0..15 {
         let batch = harness.run(resume(&harness, &saved)).expect("the saved cursor must stay valid");
         assert!(batch.events.is_empty());
         saved = batch.cursor;
     }
-    assert!(harness.counter("watch_polls") - polls <= 30, "writes to other keys must not end a poll");
+    assert!(harness.cluster.running_counter("watch_polls") - polls <= 30, "writes to other keys must not end a poll");
     put(&harness, KEY);
     assert_eq!(harness.run(resume(&harness, &saved)).map(|batch| batch.events.len()), Ok(1));
     assert!(matches!(harness.run(resume(&harness, &first)), Err(Error::Compacted { .. })));
@@ -95,7 +95,7 @@ fn thousands_of_polls_do_not_delay_other_calls_and_wake_promptly() {
     const WATCHERS: usize = 5_000;
     let harness = Harness::new(3, 1, 60_000);
     set_retention(&harness, Some(60_000));
-    let (cursor, events, busy) = (start(&harness), Rc::new(Cell::new(0)), harness.counter("busy"));
+    let (cursor, events, busy) = (start(&harness), Rc::new(Cell::new(0)), harness.cluster.running_counter("busy"));
     let (batches, seen) = (join_all((0..WATCHERS).map(|_| resume(&harness, &cursor))), events.clone());
     harness.cluster.exec.spawn(harness.caller.client.host().group(), async move {
         seen.set(batches.await.into_iter().map(|batch| batch.expect("the watch must go on").events.len()).sum());
@@ -107,7 +107,7 @@ fn thousands_of_polls_do_not_delay_other_calls_and_wake_promptly() {
     assert!(harness.cluster.exec.now_ns() - start_ns < 100_000_000, "virtual time");
     put(&harness, KEY);
     assert!(harness.run_until(200, || events.get() == WATCHERS));
-    assert_eq!(harness.counter("busy"), busy);
+    assert_eq!(harness.cluster.running_counter("busy"), busy);
     harness.verify();
 }
 
@@ -116,7 +116,8 @@ fn change_records_reach_rebuilt_replicas_and_go_away_with_their_keyspace() {
     let harness = Harness::new(3, 1, 1_000);
     set_retention(&harness, Some(3_600_000));
     let mut cursor = start(&harness);
-    // In the end, every replica has received its records through a snapshot or a later entry.
+    // The Raft log outgrows the leader's memory, so that each rebuilt replica needs a snapshot.
+    (0..4).for_each(|_| harness.write_all());
     for n in 0..3 {
         put(&harness, KEY);
         harness.write_all();
@@ -131,7 +132,7 @@ fn change_records_reach_rebuilt_replicas_and_go_away_with_their_keyspace() {
         cursor = batch.cursor;
     }
     assert!(versions.len() == 3 && versions.is_sorted_by(|a, b| a < b), "{versions:?}");
-    assert!(harness.counter("snapshots_installed") >= 3);
+    assert!(harness.cluster.running_counter("snapshots_installed") >= 3);
 
     let digest = || {
         let view = harness.cluster.views().remove(0);
