@@ -11,7 +11,7 @@ use std::process::ExitCode;
 
 use clap::{Args, Subcommand};
 use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
-use ringkv::{KeyRange, Row, Scan, ScanToken};
+use ringkv::{CallOptions, KeyRange, ReadLevel, Row, Scan, ScanToken};
 use ringkv_process::errln;
 use serde_json::json;
 
@@ -62,6 +62,9 @@ struct RangeArgs {
     /// Read one shard after the other, instead of in key order. This is cheaper with many shards.
     #[arg(long)]
     unordered: bool,
+    /// Consistency of each page: linearizable, read-index, bounded:TIME or any, as for `kvctl get`.
+    #[arg(long, default_value_t, value_name = "LEVEL")]
+    level: ReadLevel,
     #[command(flatten)]
     target: KeyspaceArgs,
 }
@@ -120,7 +123,8 @@ impl Bounds {
 
 impl RangeArgs {
     async fn start_scan(&self) -> anyhow::Result<Scan> {
-        let scan = self.target.connect().await?.scan(self.bounds.range());
+        let scan =
+            self.target.connect().await?.scan(self.bounds.range()).options(&CallOptions::new().read_level(self.level));
         Ok(if self.unordered { scan.unordered() } else { scan })
     }
 }

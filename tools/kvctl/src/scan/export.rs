@@ -35,7 +35,10 @@ struct Totals {
 
 pub async fn run(args: ExportArgs) -> anyhow::Result<ExitCode> {
     let (scan, cluster) = (args.range.start_scan().await?, &args.range.target.cluster);
-    let is_file = fs::symlink_metadata(&args.file).map_or(true, |metadata| metadata.is_file());
+    // The file behind a symbolic link is replaced, unless the link names an open descriptor, as /dev/stdout does.
+    let is_descriptor = ["/dev/stdout", "/dev/stderr", "/dev/fd", "/proc"].iter().any(|dir| args.file.starts_with(dir));
+    let path = fs::canonicalize(&args.file).ok().filter(|_| !is_descriptor).unwrap_or_else(|| args.file.clone());
+    let is_file = fs::symlink_metadata(&path).map_or(true, |metadata| metadata.is_file());
     let is_stdout = args.file == Path::new("-");
     let bar = match is_stdout && io::stdout().is_terminal() {
         true => ProgressBar::hidden(),
@@ -43,9 +46,11 @@ pub async fn run(args: ExportArgs) -> anyhow::Result<ExitCode> {
     };
     let exported = match (is_stdout, is_file) {
         (true, _) => export(scan, io::stdout(), bar).await,
-        (false, true) => replace_file(scan, &args.file, bar).await,
-        // A rename would replace the device, pipe or symbolic link itself.
-        (false, false) => async { export(scan, File::create(&args.file)?, bar).await }.await,
+        (false, true) => replace_file(scan, &path, bar).await,
+        // A rename would replace the device, pipe or dangling link itself. Truncating would erase a redirected output.
+        (false, false) => {
+            async { export(scan, File::options().append(true).create(true).open(&path)?, bar).await }.await
+        }
     };
     let is_closed = |error: &io::Error| error.kind() == io::ErrorKind::BrokenPipe;
     if exported.as_ref().is_err_and(|error| error.downcast_ref().is_some_and(is_closed)) {

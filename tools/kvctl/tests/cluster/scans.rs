@@ -57,6 +57,9 @@ fn import_and_export(cluster: &Cluster) {
     let ttl_ms = std::mem::replace(&mut copied.last_mut().unwrap()["ttl_ms"], json!(3_600_000));
     assert!((1..=3_600_000).contains(&ttl_ms.as_u64().unwrap()) && copied == all, "{ttl_ms}");
     cluster.fails(&format!("export --start b --end a {}", output.display()), 2, &["range"]);
+    let link = output.with_extension("link");
+    std::os::unix::fs::symlink(&output, &link).unwrap();
+    cluster.fails(&format!("export --start b --end a {}", link.display()), 2, &["range"]);
     assert_eq!(lines(&std::fs::read_to_string(output).unwrap()).len(), all.len(), "the old export must stay");
 }
 

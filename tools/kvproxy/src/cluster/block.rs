@@ -9,15 +9,15 @@ use super::failure::Failure;
 use super::reader::{Charge, wait_for_room};
 use super::session::Watch;
 use super::{Caller, now_ms};
-use crate::commands::Op;
 use crate::commands::interpret::{Workspace, unchanged};
 use crate::commands::plan::{Existence, Plan, plan};
+use crate::commands::{Op, Update};
 use crate::limits::SMALL_BYTES;
 use crate::outbox::ReplySlot;
 use bytes::Bytes;
 use ringkv::{CallOptions, Error, Outcome, StepResult, Value};
 use ringkv_wire::command::{AbortReason, Check, Command, Condition};
-use ringkv_wire::limits::OPERATIONS_MAX;
+use ringkv_wire::limits::{OPERATIONS_MAX, VALUE_BYTES_MAX};
 use std::cell::RefCell;
 use std::collections::{BTreeSet, HashMap};
 use std::rc::{Rc, Weak};
@@ -146,7 +146,7 @@ impl Block<'_> {
             let mut backoff = Duration::from_millis(1);
             loop {
                 let values = read(caller, database, &keys).await?;
-                let bytes = values.iter().flatten().map(|value| value.len()).sum();
+                let bytes = values.iter().flatten().map(|value| value.len()).sum::<usize>() + self.padding_bytes();
                 is_small = bytes <= SMALL_BYTES;
                 if !is_small && !caller.outbox.may_grow() {
                     break;
@@ -164,6 +164,16 @@ impl Block<'_> {
                 backoff = BACKOFF_MAX.min(backoff * 2);
             }
         }
+    }
+
+    /// Returns the most bytes by which the block's `SETRANGE` commands can pad values. A request of 50 bytes can create
+    /// a value of 16 MiB.
+    fn padding_bytes(&self) -> usize {
+        let offsets = self.ops.iter().filter_map(|op| match op {
+            Op::Update(_, update) if let Update::SetRange(offset @ ..VALUE_BYTES_MAX, _) = **update => Some(offset),
+            _ => None,
+        });
+        offsets.sum::<usize>().min(2 * VALUE_BYTES_MAX)
     }
 
     /// Interprets the block and commits its writes. Returns `None` if a key has changed since it was read.
