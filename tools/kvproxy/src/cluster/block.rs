@@ -218,7 +218,10 @@ async fn commit(caller: Caller<'_>, database: &Database, command: Command) -> Re
 
 /// Lets the proxy's clients take turns with the fallback on one key. Of concurrent attempts, only one could succeed.
 #[derive(Debug, Default)]
-pub struct KeyQueues(RefCell<HashMap<(u8, Bytes), Weak<Mutex<()>>>>);
+pub struct KeyQueues(RefCell<HashMap<DatabaseKey, Weak<Mutex<()>>>>);
+
+/// The number of a database, and a key in it.
+type DatabaseKey = (u8, Bytes);
 
 struct QueuePlace<'a> {
     queues: &'a KeyQueues,

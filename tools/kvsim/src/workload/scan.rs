@@ -121,7 +121,7 @@ impl Scan<'_> {
             };
             result.inspect(|reply| turn.checker().check_page(fetch, oldest, reply)).ok()
         };
-        let replies = join_all(fetches.iter().map(|fetch| query(fetch))).await;
+        let replies = join_all(fetches.iter().map(&query)).await;
         let is_answered = replies.iter().all(Option::is_some);
         for (fetch, reply) in fetches.iter().zip(replies).filter_map(|(fetch, reply)| Some((fetch, reply?))) {
             merge.on_reply(fetch, reply.payload).map_err(|error| format!("refused a page: {error}"))?;

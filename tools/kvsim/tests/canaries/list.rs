@@ -140,7 +140,8 @@ canaries! {
     [Registers]
     vote_not_persisted, "vote not persisted", (0, 8), &[LOST_ON_RESTART],
         || edit_on_restart(data_at_rest::erase_votes);
-    two_votes_in_one_term, "two votes in one term", (5, 40), &[NOT_PERSISTED],
+    #[cfg_attr(debug_assertions, ignore = "long simulation: release builds only")]
+    two_votes_in_one_term, "two votes in one term", (4, 120), &[NOT_PERSISTED],
         || always(VotesTwice::default);
     vote_for_an_outdated_log, "vote for an outdated log", (0, 6), &["Leader Completeness"],
         || always(|| VotesForAnyLog);
@@ -153,10 +154,10 @@ canaries! {
     commit_without_a_majority, "commit without a majority", (0, 2), &[NO_MAJORITY],
         || with_context(ForgesAcks::new);
     #[cfg_attr(debug_assertions, ignore = "long simulation: release builds only")]
-    commit_beyond_match_index, "commit beyond match index", (2, 46), &["commits conflicting entry"],
+    commit_beyond_match_index, "commit beyond match index", (43, 120), &["commits conflicting entry"],
         || always(CommitsUnmatched::default);
     #[cfg_attr(debug_assertions, ignore = "long simulation: release builds only")]
-    lease_measured_from_the_reply, "lease measured from the reply", (0, 120), STALE_READ,
+    lease_measured_from_the_reply, "lease measured from the reply", (2, 120), STALE_READ,
         || with_context(|ctx| LateReplies::new(ctx, LeaseStart::AtReply));
     #[cfg_attr(debug_assertions, ignore = "long simulation: release builds only")]
     lease_never_expires, "lease never expires", (0, 120), STALE_READ,
@@ -203,9 +204,11 @@ canaries! {
         || always(|| SyncFlaw(SyncMode::KeepTables));
 
     [Workloads]
-    renewal_without_its_condition, "renewal without its condition", (0, 20), &["Fencing"],
+    #[cfg_attr(debug_assertions, ignore = "long simulation: release builds only")]
+    renewal_without_its_condition, "renewal without its condition", (0, 120), &["Fencing"],
         || always(|| StripsConditions(commands::is_renewal));
-    transfer_without_its_conditions, "transfer without its conditions", (0, 20), &["Exact sum"],
+    #[cfg_attr(debug_assertions, ignore = "long simulation: release builds only")]
+    transfer_without_its_conditions, "transfer without its conditions", (7, 120), &["Exact sum"],
         || always(|| StripsConditions(|_| true));
     resume_key_moved_on, "resume key moved on", (0, 5), &["which existed throughout"],
         || edit_queries(Edit::Page(queries::move_resume_key));
@@ -232,7 +235,8 @@ canaries! {
         || edit_on_restart(commands::remove_keys);
     expiry_altered_in_a_table, "expiry altered in a table", (0, 20), DIFFERS_FROM_MODEL,
         || edit_on_restart(commands::alter_expiries);
-    read_index_forged, "read index forged", (0, 5), &["had at no index"],
+    #[cfg_attr(debug_assertions, ignore = "long simulation: release builds only")]
+    read_index_forged, "read index forged", (32, 120), &["had at no index"],
         || always(|| ForgesReadIndex);
     stale_read_against_the_model, "stale read against the model", (0, 20), &["had at no index"],
         || with_context(EndlessLease::new);

@@ -64,13 +64,13 @@ impl Reader<'_> {
             unreachable!("a read must complete with read results")
         };
         let source = results.source(0);
-        Ok((results.into_iter().next().unwrap()?, source.unwrap()))
+        Ok((results.into_iter().next().expect("one key has one result")?, source.expect("a result has a source")))
     }
 
     /// Returns the value as text, and the index of the node that served it.
     #[track_caller]
     fn get(&self, key: &'static str, level: ReadLevel) -> (String, usize) {
-        let (value, source) = self.try_get(key, level).unwrap();
+        let (value, source) = self.try_get(key, level).expect("the read must succeed");
         if let ReadLevel::Bounded(bound) = level {
             assert!(source.staleness.is_some_and(|staleness| staleness <= bound), "{source:?}");
         }
