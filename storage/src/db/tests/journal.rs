@@ -146,11 +146,18 @@ fn write_rejected_by_the_journal_is_never_visible() {
     db.write(batch, Durability::Buffered).expect_err("no segment can be created");
     assert_invisible(0);
     std::fs::rename(&moved, &journal).expect("renamed");
+    // The periodic check of the files may have run while the directory was away. It then stops the journal for good.
+    let is_stopped = |result: Result<(), crate::db::Error>| match result {
+        Err(crate::db::Error::Storage(crate::error::StorageError::Poisoned { .. })) => true,
+        other => other.map(|()| false).expect("the journal works again"),
+    };
     for n in 0..3u32 {
-        tree.put(&(1 << 20 | n).to_be_bytes(), &VALUE).expect("written");
+        if is_stopped(tree.put(&(1 << 20 | n).to_be_bytes(), &VALUE).map(drop)) {
+            return assert_invisible(n as usize);
+        }
     }
     assert_invisible(3);
-    db.flush().expect("flushed");
+    is_stopped(db.flush().map(drop));
     assert_invisible(3);
     assert_eq!(count(kill_image(dir.path()).path()), rejected as usize + 3);
 }

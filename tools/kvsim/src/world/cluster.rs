@@ -37,6 +37,8 @@ use std::sync::Arc;
 
 /// The keyspace that the workload's clients use.
 pub const KEYSPACE: KeyspaceId = KeyspaceId(1);
+/// The size up to which a client batches writes into one entry.
+const COMMAND_BATCH_BYTES: u64 = 1 << 20;
 /// Time that a node has for a graceful shutdown before it is killed.
 const SHUTDOWN_TIMEOUT_NS: u64 = 3_000_000_000;
 
@@ -182,14 +184,21 @@ impl Cluster {
 
     /// Returns a violation for the first WAL that uses more disk space than an idle WAL may.
     pub fn oversized_wal(&self) -> Option<String> {
-        // A segment grows to hold a large entry.
+        // A segment grows to hold a large entry. A batch of commands with 64 KiB values outgrows a tiny segment too.
         let entry_bytes = if self.plan.workload.large_values { MESSAGE_BYTES_MAX as u64 } else { 0 };
         let limits = StoreLimits { segment_bytes: self.plan.limits.segment_bytes + entry_bytes, ..self.plan.limits };
+        let counted = |bytes: u64| bytes.min(limits.segment_bytes).max(bytes.saturating_sub(COMMAND_BATCH_BYTES));
         // Skip corrupt nodes: a store that is waiting for a repair keeps the entries that the new tables will lack.
         self.nodes.iter().filter(|node| !node.corruption().any).find_map(|node| {
             node.stores.borrow().iter().find_map(|RunningStore { run: (store, _), .. }| {
                 let dir = store_dir(store.store, self.map().reset_epoch(*store));
-                self.checker.check_idle_wal(*store, node.disk().used_by_prefix(&format!("{dir}/log/")), &limits)
+                let (disk, prefix) = (node.disk(), format!("{dir}/log/"));
+                let segments = disk.paths().into_iter().filter(|path| path.starts_with(&prefix));
+                self.checker.check_idle_wal(
+                    *store,
+                    segments.map(|path| counted(disk.used_by_prefix(&path))).sum(),
+                    &limits,
+                )
             })
         })
     }

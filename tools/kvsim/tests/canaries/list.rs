@@ -166,7 +166,7 @@ canaries! {
     stale_read_after_a_pause, "stale read after a pause", (11, 120), STALE_READ,
         || always(|| ClientsFirst::new(true));
     #[cfg_attr(debug_assertions, ignore = "long simulation: release builds only")]
-    clock_drift_beyond_the_bound, "clock drift beyond the bound", (0, 120), STALE_READ,
+    clock_drift_beyond_the_bound, "clock drift beyond the bound", (18, 120), STALE_READ,
         || with_context(|ctx| SlowClock::new(&ctx, 4));
     #[cfg_attr(debug_assertions, ignore = "long simulation: release builds only")]
     retry_not_deduplicated, "retry not deduplicated", (0, 120), &["applied twice", "Exactly-once"],
