@@ -73,7 +73,7 @@ fn dump_lists_all_records_in_order() {
     assert_eq!(keys(&some), ["1:key 000\\n", "1:key 005\\n"]);
     assert_eq!((some[0]["value"].as_str(), &some[1]["kind"]), (Some("w".repeat(50).as_str()), &"tombstone".into()));
     let text = fixture.inspect_path(DUMP, &newer, &["--limit", "2"]).stdout;
-    assert!(text.lines().count() == 3 && text.contains("2000 tombstone"), "{text}");
+    assert!(text.lines().count() == 3 && text.contains("2048000 tombstone"), "{text}");
     assert_eq!(
         fixture.inspect(DUMP, &["--json", "--limit", "102"]).objects().len(),
         102,

@@ -49,7 +49,11 @@ pub async fn rewrite(store: &StoreDir, trees: &[&TreeAssessment]) -> anyhow::Res
     // An interrupted repair may have left this file behind.
     remove(&store.path.join(SCRATCH_PATH))?;
     let disk = PosixDisk::open(&store.path)?;
-    let options = EngineOptions { seed: rand::random(), ..EngineOptions::default() };
+    let options = EngineOptions {
+        seed: rand::random(),
+        version_bits: ringkv_wire::version::POSITION_BITS,
+        ..EngineOptions::default()
+    };
     let engine = Engine::open(disk.clone(), "", options.clone()).await?;
     for tree in trees {
         let receiver = engine.tree(tree.shard).receive();
