@@ -1,6 +1,6 @@
 //! Applications that follow a range through the client's [`Watcher`], and the admin commands for the retention.
 //!
-//! A [`Subscriber`] runs in a workload client's process, and shares its session. Its saved cursor survives a kill of
+//! A `Subscriber` runs in a workload client's process, and shares its session. Its saved cursor survives a kill of
 //! the process. A [`WatchLedger`] checks every event, and the reason for which a watch has ended.
 
 use super::Caller;
