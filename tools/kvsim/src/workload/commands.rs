@@ -16,7 +16,7 @@ const KEYS_PER_GROUP: u64 = 3;
 /// The bytes that a get step adds to a command's output beside the value.
 const GET_OUTPUT_BYTES: usize = 21;
 
-/// Values at the edges of what an increment accepts.
+/// Boundary cases for the number format of an increment.
 const NUMBERS: [&str; 12] = [
     "0",
     "41",
