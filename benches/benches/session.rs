@@ -29,9 +29,15 @@ const POLL_INTERVAL_NS: u64 = 50_000;
 /// Returns a map of 3 nodes with 1 store each, and 16 shards.
 fn map() -> ClusterMap {
     let member = |node: u32| NodeInfo::new(NodeId(node), SocketAddr::from(([127, 0, 0, node as u8], 7000)).into(), 1);
-    let keyspace =
-        KeyspaceInfo { id: KEYSPACE, name: "default".into(), pool: 1, routing: Routing::default(), watch: None };
-    let pool = PoolInfo { id: 1, replicas: 3, shard_bits: 4 };
+    let keyspace = KeyspaceInfo {
+        id: KEYSPACE,
+        name: "default".into(),
+        pool: 1,
+        routing: Routing::default(),
+        watch: None,
+        eventual: None,
+    };
+    let pool = PoolInfo { id: 1, replicas: 3, shard_bits: 4, eventual: None };
     ClusterMap::from_members(ClusterId([1; 16]), &[member(1), member(2), member(3)], &[keyspace], &[pool])
 }
 

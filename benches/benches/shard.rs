@@ -115,9 +115,15 @@ impl Harness {
     fn new() -> Harness {
         let address: SocketAddr = ([127, 0, 0, 1], 1).into();
         let member = NodeInfo::new(NodeId(1), address.into(), 1);
-        let keyspace =
-            KeyspaceInfo { id: KEYSPACE, name: "default".into(), pool: 1, routing: Routing::default(), watch: None };
-        let pool = PoolInfo { id: 1, replicas: 1, shard_bits: SHARD_BITS };
+        let keyspace = KeyspaceInfo {
+            id: KEYSPACE,
+            name: "default".into(),
+            pool: 1,
+            routing: Routing::default(),
+            watch: None,
+            eventual: None,
+        };
+        let pool = PoolInfo { id: 1, replicas: 1, shard_bits: SHARD_BITS, eventual: None };
         let map = Arc::new(ClusterMap::from_members(ClusterId([7; 16]), &[member], &[keyspace], &[pool]));
         let host = BenchHost::new();
         let config = StoreConfig {

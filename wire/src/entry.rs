@@ -28,6 +28,8 @@ pub enum EntryKind {
     Map = 5,
     /// Sets the keyspaces whose changes are recorded; see [`WatchedKeyspaces`](crate::msg::watch::WatchedKeyspaces).
     Watch = 6,
+    /// The changes of an eventual replica; see [`Changes`](crate::eventual::log::Changes). Raft logs have none.
+    Objects = 7,
 }
 
 impl EntryKind {
@@ -39,6 +41,7 @@ impl EntryKind {
             4 => Ok(EntryKind::AdvanceTime),
             5 => Ok(EntryKind::Map),
             6 => Ok(EntryKind::Watch),
+            7 => Ok(EntryKind::Objects),
             _ => Err(WireError::InvalidValue { what: "entry kind", got: u64::from(v) }),
         }
     }

@@ -59,6 +59,12 @@ pub enum Kind {
     Snapshot = 17,
     /// A cluster map, a report or a forwarded command, between stores.
     Meta = 18,
+    /// Reads or writes for one shard of an eventual keyspace.
+    Eventual = 19,
+    /// Their results.
+    EventualReply = 20,
+    /// A message between the replicas of an eventual shard.
+    Replication = 21,
 }
 
 impl Kind {
@@ -81,6 +87,9 @@ impl Kind {
             16 => Kind::Peer,
             17 => Kind::Snapshot,
             18 => Kind::Meta,
+            19 => Kind::Eventual,
+            20 => Kind::EventualReply,
+            21 => Kind::Replication,
             got => return Err(WireError::InvalidValue { what: "message kind", got: u64::from(got) }),
         })
     }

@@ -74,6 +74,8 @@ pub struct Now {
 impl ShardId {
     /// The only shard of pool 0. Its Raft group, the *meta group*, replicates the cluster map.
     pub const META: ShardId = ShardId::new(0, 0);
+    /// The ID under which a store's WAL and manifest list its hints. No map has such a shard.
+    pub const HINTS: ShardId = ShardId::new(0, 1);
 
     /// Returns the ID of the shard with the initial hash range `range_index` in `pool`.
     ///

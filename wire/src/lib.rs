@@ -7,6 +7,7 @@ pub mod address;
 pub mod codec;
 pub mod command;
 pub mod entry;
+pub mod eventual;
 pub mod frame;
 pub mod gossip;
 pub mod hello;

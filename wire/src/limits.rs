@@ -1,7 +1,7 @@
 //! Limits and constants of the protocol. `wire/PROTOCOL.md` states the same values.
 
 /// The only protocol version that this build supports.
-pub const VERSION: u16 = 5;
+pub const VERSION: u16 = 6;
 /// Maximum key length, in bytes. The minimum is 1.
 pub const KEY_BYTES_MAX: usize = 65_535;
 /// Maximum value length, in bytes.
@@ -42,3 +42,20 @@ pub const STORES_MAX: u16 = 1024;
 pub const REPLICAS_MAX: u8 = 9;
 /// Maximum size of an admin request, in bytes.
 pub const ADMIN_REQUEST_BYTES_MAX: usize = 64 << 10;
+/// Maximum key length in an eventual keyspace, in bytes. A replica stores the key after a prefix of 8 bytes.
+pub const EVENTUAL_KEY_BYTES_MAX: usize = 65_527;
+/// Size of the values or elements of one key in an eventual keyspace beyond which a write may not grow them, in bytes.
+/// Each one after the first counts 16 bytes more than its length.
+pub const OBJECT_BYTES_MAX: usize = 1 << 20;
+/// Number of siblings beyond which a write may not add one.
+pub const SIBLINGS_MAX: usize = 64;
+/// Maximum number of actors in a context.
+pub const CONTEXT_ACTORS_MAX: usize = 4096;
+/// Maximum time for which the coordinator of an eventual request waits for other nodes, in ms.
+pub const QUORUM_WAIT_MS: u64 = 2_000;
+/// Number of inner nodes of a replica's Merkle tree, and of leaves below each of them.
+pub const MERKLE_FANOUT: usize = 64;
+/// Number of leaves of a replica's Merkle tree.
+pub const MERKLE_LEAVES: usize = 4096;
+/// Maximum number of objects in one message between eventual replicas.
+pub const PAGE_OBJECTS_MAX: usize = 4096;

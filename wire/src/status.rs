@@ -42,6 +42,22 @@ pub enum Status {
     IdentityConflict = 16,
     /// A command has written nothing, because a condition or a step failed. The outcome is recorded, and thus final.
     Aborted = 17,
+    /// The keyspace's mode or data type does not offer the operation.
+    WrongMode = 18,
+    /// R or W is not between 1 and the keyspace's replica count.
+    BadQuorum = 19,
+    /// The context is damaged, or belongs to another key.
+    BadContext = 20,
+    /// The write would give the key too many siblings or too many bytes.
+    ObjectFull = 21,
+    /// The write is durable on fewer than W nodes. It spreads to the other replicas later.
+    Underreplicated = 22,
+    /// Fewer than R replicas have answered the read.
+    NoQuorum = 23,
+    /// The context of a removal from a set covers additions that have not reached this replica.
+    ContextAhead = 24,
+    /// The increment would take the counter beyond the range of an `i64`.
+    Overflow = 25,
 }
 
 /// Whether an operation took effect.
@@ -57,7 +73,7 @@ pub enum Outcome {
 
 impl Status {
     /// All status codes, in numeric order.
-    pub const ALL: [Status; 18] = [
+    pub const ALL: [Status; 26] = [
         Status::Ok,
         Status::NotLeader,
         Status::Moved,
@@ -76,6 +92,14 @@ impl Status {
         Status::Starting,
         Status::IdentityConflict,
         Status::Aborted,
+        Status::WrongMode,
+        Status::BadQuorum,
+        Status::BadContext,
+        Status::ObjectFull,
+        Status::Underreplicated,
+        Status::NoQuorum,
+        Status::ContextAhead,
+        Status::Overflow,
     ];
 
     /// Returns the status with code `v`, or `None` if this build does not know it. Treat `None` as [`Status::Unknown`].
@@ -86,7 +110,7 @@ impl Status {
     /// Returns the outcome of the attempt that received this status.
     pub fn outcome(self) -> Outcome {
         match self {
-            Status::Ok | Status::ResultEvicted => Outcome::Applied,
+            Status::Ok | Status::ResultEvicted | Status::Underreplicated => Outcome::Applied,
             Status::Unknown => Outcome::Unknown,
             _ => Outcome::NotApplied,
         }
@@ -104,6 +128,8 @@ impl Status {
                 | Status::Unknown
                 | Status::Unreadable
                 | Status::Starting
+                | Status::NoQuorum
+                | Status::ContextAhead
         )
     }
 }
@@ -131,6 +157,16 @@ impl fmt::Display for Status {
             Status::Aborted => "a condition or a step of the command failed",
             Status::UnknownKeyspace => "the store does not know the keyspace; check `kvctl keyspace list`",
             Status::Starting => "the store is still starting or repairing its replica; retry later",
+            Status::WrongMode => "the keyspace's mode or type does not offer this call; check `kvctl keyspace list`",
+            Status::BadQuorum => "R and W must be between 1 and the keyspace's replica count",
+            Status::BadContext => "the context is damaged or belongs to another key; read the key again",
+            Status::ObjectFull => {
+                "the key would exceed 64 siblings or 1 MiB; read it and write with the context, or remove elements"
+            }
+            Status::Underreplicated => "the write is stored on fewer than W nodes, and spreads later; do not repeat it",
+            Status::NoQuorum => "fewer than R replicas answered; lower R, or check the cluster with `kvctl status`",
+            Status::ContextAhead => "the replica lacks additions that the context covers; read the key again",
+            Status::Overflow => "the counter would overflow a signed 64-bit integer",
         })
     }
 }

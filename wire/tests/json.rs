@@ -22,6 +22,7 @@ fn commands() -> Vec<(Command, &'static str)> {
         replicas: Some(5),
         shards: None,
         watch_ms: None,
+        eventual: None,
     };
     vec![
         (
@@ -114,6 +115,8 @@ fn meta_messages_match_their_golden_text() {
                 settled,
                 sizes,
                 incoming,
+                damaged: Vec::new(),
+                has_undelivered: false,
             }),
             r#"{"report":{"epoch":9,"profile":null,"reset_token":5,"settled":[[0,8]],"sizes":[[0,100]],
                 "incoming":[[0,1,2]]}}"#,

@@ -18,9 +18,15 @@ fn address(text: &str) -> Address {
 }
 
 fn map_of(members: &[NodeInfo], replicas: u8, shard_bits: u8) -> ClusterMap {
-    let keyspace =
-        KeyspaceInfo { id: KeyspaceId(1), name: "default".into(), pool: 1, routing: Routing::Whole, watch: None };
-    let pool = PoolInfo { id: 1, replicas, shard_bits };
+    let keyspace = KeyspaceInfo {
+        id: KeyspaceId(1),
+        name: "default".into(),
+        pool: 1,
+        routing: Routing::Whole,
+        watch: None,
+        eventual: None,
+    };
+    let pool = PoolInfo { id: 1, replicas, shard_bits, eventual: None };
     ClusterMap::from_members(ClusterId([7; 16]), members, &[keyspace], &[pool])
 }
 
@@ -201,6 +207,7 @@ fn cluster_map_encoding_round_trips() {
         pool: 1,
         routing: Routing::Prefix(b'/'),
         watch: None,
+        eventual: None,
     });
     map.keyspaces.push(KeyspaceInfo {
         id: KeyspaceId(3),
@@ -208,6 +215,7 @@ fn cluster_map_encoding_round_trips() {
         pool: 1,
         routing: Routing::HashTag,
         watch: None,
+        eventual: None,
     });
     map.next_keyspace = KeyspaceId(4);
     let mut bytes = Vec::new();
@@ -237,6 +245,7 @@ fn shard_locator_agrees_with_the_map_in_every_pool() {
         pool,
         routing,
         watch: None,
+        eventual: None,
     };
     let keyspaces = [
         keyspace(1, 1, Routing::Whole),
@@ -244,7 +253,8 @@ fn shard_locator_agrees_with_the_map_in_every_pool() {
         keyspace(9, 1, Routing::HashTag),
         keyspace(11, 7, Routing::Whole),
     ];
-    let pools = [(1, 3), (4, 0), (7, 5)].map(|(id, shard_bits)| PoolInfo { id, replicas: 3, shard_bits });
+    let pools =
+        [(1, 3), (4, 0), (7, 5)].map(|(id, shard_bits)| PoolInfo { id, replicas: 3, shard_bits, eventual: None });
     let mut map = ClusterMap::from_members(ClusterId([7; 16]), &uniform_members(1..=3), &keyspaces, &pools);
     // Make the hash ranges unequal, as after a shard merge.
     map.shards.retain(|shard| shard.id.range_index() != 3);

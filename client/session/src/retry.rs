@@ -27,6 +27,10 @@ pub(crate) enum RetryDecision {
 /// Maps a reply status to a retry decision.
 pub(crate) fn retry_decision(status: Status) -> RetryDecision {
     match status {
+        Status::WrongMode | Status::BadQuorum | Status::BadContext | Status::ObjectFull | Status::Overflow => {
+            RetryDecision::GiveUp
+        }
+        Status::Underreplicated | Status::NoQuorum | Status::ContextAhead => RetryDecision::GiveUp,
         Status::NotLeader | Status::StoreFailed | Status::Starting => RetryDecision::Redirect,
         // A store rejects a whole request for one unknown keyspace, and its map may be outdated. Only the session's own
         // map therefore decides which keys fail.

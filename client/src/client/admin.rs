@@ -26,7 +26,15 @@ impl Client {
     /// - Another variant if no node of the cluster received the command.
     pub async fn create_keyspace(&self, name: &str) -> Result<(), AdminError> {
         let (name, routing) = (name.into(), Routing::default());
-        self.administer(Command::CreateKeyspace { name, routing, replicas: None, shards: None, watch_ms: None }).await
+        self.administer(Command::CreateKeyspace {
+            name,
+            routing,
+            replicas: None,
+            shards: None,
+            watch_ms: None,
+            eventual: None,
+        })
+        .await
     }
 
     /// Makes a keyspace record its changes for `retention`, from 1 s to 365 days, so that clients can

@@ -91,8 +91,9 @@ impl FakeCluster {
             pool: 1,
             routing: Routing::Whole,
             watch: None,
+            eventual: None,
         };
-        let pool = PoolInfo { id: 1, replicas: 3, shard_bits: 4 };
+        let pool = PoolInfo { id: 1, replicas: 3, shard_bits: 4, eventual: None };
         let keyspaces = [keyspace(1, "default"), keyspace(2, "other")];
         let map = ClusterMap::from_members(ClusterId([3; 16]), &members, &keyspaces, &[pool]);
         let fake = FakeCluster { map: Arc::new(map), state: Arc::default() };

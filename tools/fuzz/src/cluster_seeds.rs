@@ -23,8 +23,9 @@ pub fn cluster_map() -> ClusterMap {
         pool: 1,
         routing: Routing::Prefix(b'/'),
         watch: None,
+        eventual: None,
     };
-    let pools = [0, 1].map(|id| PoolInfo { id, replicas: 3, shard_bits: id });
+    let pools = [0, 1].map(|id| PoolInfo { id, replicas: 3, shard_bits: id, eventual: None });
     let mut map = ClusterMap::from_members(ClusterId([1; 16]), &[1, 2, 3].map(node), &[keyspace], &pools);
     (map.epoch, map.requests) = (3, vec![7]);
     let meta = &mut map.shards[0];
@@ -46,6 +47,7 @@ fn requests() -> [AdminRequest; 7] {
             replicas: Some(5),
             shards: None,
             watch_ms: None,
+            eventual: None,
         },
         Command::AlterKeyspace { name: name(), replicas: 5, whole_pool: true },
         Command::DropKeyspace { name: name() },
@@ -81,6 +83,8 @@ pub fn meta() -> Vec<Vec<u8>> {
         settled: vec![(shard, 3)],
         sizes: vec![(shard, 100)],
         incoming: vec![(shard, 1, 2)],
+        damaged: Vec::new(),
+        has_undelivered: false,
     };
     let messages = [
         MetaMessage::Map(cluster_map().into()),

@@ -192,7 +192,8 @@ pub async fn run(command: KeyspaceCommand, args: &ClusterArgs) -> anyhow::Result
             print_result(args, json!({"epoch": admin.map.epoch, "keyspaces": rows}), rows_table(&rows));
         }
         KeyspaceCommand::Create { name, replicas, shards, routing, watch: Retention(watch_ms) } => {
-            let create = Command::CreateKeyspace { name: name.clone(), routing, replicas, shards, watch_ms };
+            let create =
+                Command::CreateKeyspace { name: name.clone(), routing, replicas, shards, watch_ms, eventual: None };
             let epoch = admin.apply(create).await?;
             // The keyspace exists, so a failure to describe it must not fail the command.
             let _best_effort = admin.refresh(epoch).await;

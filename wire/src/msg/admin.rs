@@ -1,10 +1,11 @@
 //! Commands that change or inspect a cluster, and their replies (PROTOCOL.md §6.7).
 //!
 //! The bodies are JSON. Any store accepts a request and forwards it to the leader of the meta group, except
-//! [`Command::Compact`].
+//! [`Command::Compact`] and [`Command::Repair`].
 
 use crate::codec::{WireError, decode_json, encode_json};
 use crate::entry::check_limit;
+use crate::eventual::EventualSetting;
 use crate::ids::{NodeId, ShardId, StoreId};
 use crate::limits::ADMIN_REQUEST_BYTES_MAX;
 use crate::ring::hash::Routing;
@@ -32,8 +33,11 @@ pub enum Command {
     Drain(NodeId),
     /// Cancels a drain.
     Activate(NodeId),
-    /// Removes a node that has no replicas. The node can never return under its ID.
+    /// Removes a node that has no replicas. The node can never return under its ID. In a cluster with eventual pools,
+    /// the node must also have reported that it holds no undelivered writes.
     Remove(NodeId),
+    /// Like [`Command::Remove`], but accepts the loss of the eventual writes that only this node holds.
+    ForceRemove(NodeId),
     /// Creates an empty keyspace, in the first pool that has the requested counts or else in a new pool.
     CreateKeyspace {
         /// 1 to 255 ASCII letters, digits, `_`, `-` and `.`.
@@ -47,6 +51,18 @@ pub enum Command {
         /// The retention of [`Command::WatchKeyspace`].
         #[serde(skip_serializing_if = "Option::is_none")]
         watch_ms: Option<u64>,
+        /// Makes the keyspace eventual instead of strong. Its routing must be [`Routing::Whole`].
+        #[serde(skip_serializing_if = "Option::is_none")]
+        eventual: Option<EventualSetting>,
+    },
+    /// Changes the default R and W of an eventual keyspace.
+    SetQuorums {
+        /// The keyspace.
+        name: String,
+        /// R, from 1 to the replica count. `None` means a majority.
+        read_quorum: Option<u8>,
+        /// W, from 1 to the replica count. `None` means a majority.
+        write_quorum: Option<u8>,
     },
     /// Turns the recording of a keyspace's changes on or off, or changes their retention.
     WatchKeyspace {
@@ -76,6 +92,9 @@ pub enum Command {
     /// Removes all dead data from the replicas of the receiving store. The store replies at once, and works in the
     /// background. A request with the same ID returns the progress.
     Compact,
+    /// Makes each eventual replica of the receiving store pull from all other owners now. The store replies at once.
+    /// [`ReplicaStatus::agreed_ms`](crate::eventual::status::ReplicaStatus::agreed_ms) shows the progress.
+    Repair,
 }
 
 /// The options of a new cluster.

@@ -3,7 +3,7 @@
 //! Any message may be lost or repeated. The senders retry.
 
 use crate::codec::{Put, Reader, WireError, decode_json, encode_json};
-use crate::ids::{ShardId, StoreId};
+use crate::ids::{ReplicaId, ShardId, StoreId};
 use crate::msg::admin::{AdminReply, AdminRequest};
 use crate::ring::topology::{ClusterMap, NodeProfile};
 use bytes::Bytes;
@@ -42,11 +42,18 @@ pub struct StoreReport {
     /// A random token if the store's files are corrupt. The store then hosts nothing and asks for a reset.
     pub reset_token: Option<u64>,
     /// The revisions that groups led by the store have reached, and that the store's map does not show as settled.
+    /// For an eventual shard, the store's replica has completed its part of the move.
     pub settled: Vec<(ShardId, u64)>,
     /// The size in bytes of each shard that the store leads.
     pub sizes: Vec<(ShardId, u64)>,
     /// The bytes received so far of each snapshot that the store is fetching, and the snapshot's size.
     pub incoming: Vec<(ShardId, u64, u64)>,
+    /// The eventual replicas that are damaged and ask to be replaced.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub damaged: Vec<(ShardId, ReplicaId)>,
+    /// Whether the store holds hints, or eventual replicas that its map no longer lists.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_undelivered: bool,
 }
 
 impl MetaMessage {

@@ -3,6 +3,7 @@
 use crate::address::Address;
 use crate::codec::{Put, Reader, WireError};
 use crate::entry::check_limit;
+use crate::eventual::{EventualPool, EventualSetting, Resolve};
 use crate::ids::{ClusterId, Generation, Incarnation, KeyspaceId, NodeId, Position, ReplicaId, ShardId, StoreId};
 use crate::limits::NAME_BYTES_MAX;
 use crate::ring::hash::Routing;
@@ -20,6 +21,8 @@ const SHARD_BYTES_MIN: usize = 25;
 const REPLICA_BYTES: usize = 15;
 /// A flag in a keyspace's routing byte: a watch setting follows the name.
 const WATCHED: u8 = 0x80;
+/// A flag in the same byte: the settings of an eventual keyspace come last.
+const EVENTUAL: u8 = 0x40;
 /// The highest valid epoch. The limit keeps epoch arithmetic from overflowing.
 const EPOCH_MAX: u64 = 1 << 60;
 /// Maximum number of listed replicas of one shard. A joint configuration of them fits a Raft configuration entry.
@@ -41,7 +44,7 @@ impl ClusterMap {
         put_list(&self.requests, out, |id, out| out.put_u64(*id));
         put_list(&self.nodes, out, put_node);
         put_list(&self.keyspaces, out, put_keyspace);
-        put_list(&self.pools, out, |pool, out| out.put(&[pool.id, pool.replicas, pool.shard_bits, 0]));
+        put_list(&self.pools, out, put_pool);
         put_list(&self.shards, out, put_shard);
     }
 
@@ -85,6 +88,10 @@ impl ClusterMap {
             let known = self.pools.binary_search_by_key(&keyspace.pool, |p| p.id).is_ok();
             ensure(known && keyspace.pool != META_POOL, "pool of a keyspace", u64::from(keyspace.pool))?;
             ensure(keyspace.id < self.next_keyspace, "keyspace ID", keyspace.id.0.into())?;
+            let in_eventual_pool = self.pool(keyspace.pool).is_some_and(|pool| pool.eventual.is_some());
+            let is_plain = keyspace.routing == Routing::Whole && keyspace.watch.is_none();
+            let fits = if keyspace.eventual.is_some() { in_eventual_pool && is_plain } else { !in_eventual_pool };
+            ensure(fits, "mode of keyspace", keyspace.id.0.into())?;
         }
         for pool in &self.pools {
             let first = self.shards.partition_point(|s| s.id.pool() < pool.id);
@@ -151,9 +158,18 @@ fn put_keyspace(keyspace: &KeyspaceInfo, out: &mut Vec<u8>) {
         Routing::HashTag => (3, 0),
     };
     out.put_u32(keyspace.id.0);
-    out.put(&[keyspace.pool, routing | keyspace.watch.map_or(0, |_| WATCHED), delimiter]);
+    let flags = keyspace.watch.map_or(0, |_| WATCHED) | keyspace.eventual.map_or(0, |_| EVENTUAL);
+    out.put(&[keyspace.pool, routing | flags, delimiter]);
     put_text(&keyspace.name, out);
     keyspace.watch.iter().for_each(|setting| setting.encode(out));
+    if let Some(EventualSetting { resolve, read_quorum, write_quorum }) = keyspace.eventual {
+        out.put(&[resolve as u8, read_quorum.unwrap_or(0), write_quorum.unwrap_or(0)]);
+    }
+}
+
+fn put_pool(pool: &PoolInfo, out: &mut Vec<u8>) {
+    out.put(&[pool.id, pool.replicas, pool.shard_bits, pool.eventual.map_or(0, |eventual| eventual.owners.max(1))]);
+    pool.eventual.iter().for_each(|eventual| out.put_u64(eventual.created_epoch));
 }
 
 fn put_shard(shard: &ShardInfo, out: &mut Vec<u8>) {
@@ -211,20 +227,28 @@ fn decode_node(r: &mut Reader) -> Result<NodeInfo, WireError> {
 fn decode_keyspace(r: &mut Reader) -> Result<KeyspaceInfo, WireError> {
     let (id, pool) = (KeyspaceId(r.u32()?), r.u8()?);
     let (routing, delimiter) = (r.u8()?, r.u8()?);
-    let is_watched = routing & WATCHED != 0;
-    let routing = match (routing & !WATCHED, delimiter) {
+    let (is_watched, is_eventual) = (routing & WATCHED != 0, routing & EVENTUAL != 0);
+    let routing = match (routing & !(WATCHED | EVENTUAL), delimiter) {
         (1, 0) => Routing::Whole,
         (2, delimiter) => Routing::Prefix(delimiter),
         (3, 0) => Routing::HashTag,
         _ => return Err(WireError::InvalidValue { what: "routing", got: u64::from(routing) }),
     };
     let name = decode_text(r, "keyspace name")?;
-    Ok(KeyspaceInfo { id, pool, routing, name, watch: is_watched.then(|| WatchSetting::decode(r)).transpose()? })
+    let watch = is_watched.then(|| WatchSetting::decode(r)).transpose()?;
+    Ok(KeyspaceInfo { id, pool, routing, name, watch, eventual: is_eventual.then(|| decode_eventual(r)).transpose()? })
+}
+
+fn decode_eventual(r: &mut Reader) -> Result<EventualSetting, WireError> {
+    let quorum = |count: u8| (count > 0).then_some(count);
+    Ok(EventualSetting { resolve: Resolve::decode(r)?, read_quorum: quorum(r.u8()?), write_quorum: quorum(r.u8()?) })
 }
 
 fn decode_pool(r: &mut Reader) -> Result<PoolInfo, WireError> {
-    let pool = PoolInfo { id: r.u8()?, replicas: r.u8()?, shard_bits: r.u8()? };
-    r.expect_zeros(1)?;
+    let [id, replicas, shard_bits, owners] = r.layout()?;
+    let eventual = if owners > 0 { Some(EventualPool { created_epoch: r.u64()?, owners }) } else { None };
+    ensure(id != META_POOL || eventual.is_none(), "mode of the meta pool", owners.into())?;
+    let pool = PoolInfo { id, replicas, shard_bits, eventual };
     check_limit("shard bits", usize::from(pool.shard_bits), 24)?;
     Ok(pool)
 }

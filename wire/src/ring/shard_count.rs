@@ -24,7 +24,7 @@ const SHARD_BITS_DEFAULT_MIN: u8 = 4;
 /// The shard count is the smallest power of two that gives the average store 8 replicas, and at least 16. It is lower
 /// if a node with few stores would otherwise exceed [`STORE_REPLICAS_MAX`]. [`check_shard_count`] has an example.
 pub fn default_shard_bits(nodes: &[NodeInfo], replicas: u8) -> u8 {
-    let pool = |shard_bits| PoolInfo { id: 0, replicas, shard_bits };
+    let pool = |shard_bits| PoolInfo { id: 0, replicas, shard_bits, eventual: None };
     let wanted = STORE_REPLICAS_DEFAULT * usable_stores(nodes);
     let enough = (SHARD_BITS_DEFAULT_MIN..SHARD_BITS_MAX).find(|&bits| total_replicas(nodes, &pool(bits)) >= wanted);
     let mut candidates = (SHARD_BITS_DEFAULT_MIN..=enough.unwrap_or(SHARD_BITS_MAX)).rev();
@@ -43,7 +43,7 @@ pub fn default_shard_bits(nodes: &[NodeInfo], replicas: u8) -> u8 {
 ///
 /// fn new_pool(nodes: &[NodeInfo], shard_bits: Option<u8>) -> Result<PoolInfo, String> {
 ///     let shard_bits = shard_bits.unwrap_or_else(|| default_shard_bits(nodes, 3));
-///     let pool = PoolInfo { id: 1, replicas: 3, shard_bits };
+///     let pool = PoolInfo { id: 1, replicas: 3, shard_bits, eventual: None };
 ///     check_shard_count(nodes, &[pool]).map_err(|error| error.to_string())?;
 ///     Ok(pool)
 /// }
@@ -135,7 +135,7 @@ mod tests {
     }
 
     fn pool(id: u8, shard_bits: u8) -> PoolInfo {
-        PoolInfo { id, replicas: 3, shard_bits }
+        PoolInfo { id, replicas: 3, shard_bits, eventual: None }
     }
 
     #[test]

@@ -4,6 +4,7 @@ pub use super::node::{NodeInfo, NodeProfile, NodeState, StoreReset};
 pub use super::shard::{ReplicaInfo, ReplicaRole, ShardInfo, ShardState};
 
 use crate::address::Address;
+use crate::eventual::{EventualPool, EventualSetting};
 use crate::ids::{ClusterId, KeyspaceId, NodeId, Position, ShardId, StoreId};
 use crate::ring::hash::{Routing, key_hash, position};
 use crate::ring::placement;
@@ -73,6 +74,8 @@ pub struct KeyspaceInfo {
     pub routing: Routing,
     /// Set if the shards record the keyspace's changes, so that clients can watch it.
     pub watch: Option<WatchSetting>,
+    /// Set if the keyspace is eventual instead of strong. Its pool is then eventual too, and its keys are routed whole.
+    pub eventual: Option<EventualSetting>,
 }
 
 /// The setting of a watched keyspace.
@@ -93,6 +96,8 @@ pub struct PoolInfo {
     pub replicas: u8,
     /// Base-2 logarithm of the pool's initial number of shards.
     pub shard_bits: u8,
+    /// Set if the pool's shards are replicated without a leader, instead of by Raft.
+    pub eventual: Option<EventualPool>,
 }
 
 impl PoolInfo {
@@ -171,6 +176,11 @@ impl ClusterMap {
     /// Returns the pool with this ID.
     pub fn pool(&self, id: u8) -> Option<&PoolInfo> {
         self.pools.iter().find(|pool| pool.id == id)
+    }
+
+    /// Returns the state of the pool of `shard`, if that pool exists and is eventual.
+    pub fn eventual_pool(&self, shard: ShardId) -> Option<EventualPool> {
+        self.pool(shard.pool())?.eventual
     }
 
     /// Returns the number of replicas that each shard of `pool` should have now: the pool's replica count, or the

@@ -119,8 +119,14 @@ pub fn map() -> ClusterMap {
         ReplicaInfo { store: one, id: ReplicaId(8), role: ReplicaRole::Joining },
     ];
     let upper_half = ShardInfo::new(ShardId::new(1, 1), Position(0x8000_0000), 8, []);
-    let keyspace =
-        |id, name: &str, routing| KeyspaceInfo { id: KeyspaceId(id), name: name.into(), pool: 1, routing, watch: None };
+    let keyspace = |id, name: &str, routing| KeyspaceInfo {
+        id: KeyspaceId(id),
+        name: name.into(),
+        pool: 1,
+        routing,
+        watch: None,
+        eventual: None,
+    };
     ClusterMap {
         cluster: ClusterId(series(0x10)),
         epoch: 9,
@@ -131,7 +137,10 @@ pub fn map() -> ClusterMap {
         requests: vec![0x1122_3344_5566_7788],
         nodes: vec![first, second],
         keyspaces: vec![keyspace(1, "default", Routing::HashTag), keyspace(2, "p", Routing::Prefix(b'/'))],
-        pools: vec![PoolInfo { id: 0, replicas: 3, shard_bits: 0 }, PoolInfo { id: 1, replicas: 2, shard_bits: 1 }],
+        pools: vec![
+            PoolInfo { id: 0, replicas: 3, shard_bits: 0, eventual: None },
+            PoolInfo { id: 1, replicas: 2, shard_bits: 1, eventual: None },
+        ],
         shards: vec![
             ShardInfo { state: ShardState::Settled, ..ShardInfo::new(ShardId::META, Position(0), 1, [one]) },
             ShardInfo::new(ShardId::new(1, 0), Position(0), 1, [one, two]),
@@ -153,7 +162,7 @@ pub fn all() -> Vec<Sample> {
 
 fn connection() -> Vec<Sample> {
     let hello = Hello {
-        versions: (5, 5),
+        versions: (6, 6),
         cluster: ClusterId(series(0x10)),
         role: Role::Store,
         status: HandshakeStatus::Accepted,

@@ -22,9 +22,16 @@ struct Shards {
 impl Shards {
     fn new(shard_bits: u8, data: impl IntoIterator<Item = (Bytes, Option<Bytes>)>) -> Shards {
         let node = NodeInfo::new(NodeId(1), "db1:7000".parse().unwrap(), 1);
-        let keyspace =
-            |id| KeyspaceInfo { id, name: format!("k{}", id.0), pool: 1, routing: Routing::HashTag, watch: None };
-        let (keyspaces, pool) = ([KEYSPACE, KeyspaceId(2)].map(keyspace), PoolInfo { id: 1, replicas: 1, shard_bits });
+        let keyspace = |id| KeyspaceInfo {
+            id,
+            name: format!("k{}", id.0),
+            pool: 1,
+            routing: Routing::HashTag,
+            watch: None,
+            eventual: None,
+        };
+        let (keyspaces, pool) =
+            ([KEYSPACE, KeyspaceId(2)].map(keyspace), PoolInfo { id: 1, replicas: 1, shard_bits, eventual: None });
         let map = ClusterMap::from_members(ClusterId([1; 16]), &[node], &keyspaces, &[pool]);
         let mut shards: BTreeMap<_, _> = map.shards.iter().map(|shard| (shard.id, BTreeMap::new())).collect();
         for (key, value) in data {

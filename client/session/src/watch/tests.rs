@@ -9,9 +9,15 @@ const RETENTION_MS: u64 = 4_000;
 /// Returns a map with two keyspaces in a pool of two shards.
 fn map() -> ClusterMap {
     let node = NodeInfo::new(NodeId(1), "db1:7400".parse().unwrap(), 1);
-    let keyspace =
-        |id| KeyspaceInfo { id: KeyspaceId(id), name: format!("k{id}"), pool: 1, routing: Routing::Whole, watch: None };
-    let pool = PoolInfo { id: 1, replicas: 1, shard_bits: 1 };
+    let keyspace = |id| KeyspaceInfo {
+        id: KeyspaceId(id),
+        name: format!("k{id}"),
+        pool: 1,
+        routing: Routing::Whole,
+        watch: None,
+        eventual: None,
+    };
+    let pool = PoolInfo { id: 1, replicas: 1, shard_bits: 1, eventual: None };
     ClusterMap::from_members(ClusterId([1; 16]), &[node], &[keyspace(1), keyspace(2)], &[pool])
 }
 

@@ -32,7 +32,7 @@ pub fn add_node(map: &mut ClusterMap) -> StoreId {
 /// Adds a keyspace to `pool`, which is created with 2 shards if it does not exist.
 pub fn add_keyspace(map: &mut ClusterMap, pool: u8) -> KeyspaceId {
     if map.pool(pool).is_none() {
-        let info = PoolInfo { id: pool, replicas: 3, shard_bits: 1 };
+        let info = PoolInfo { id: pool, replicas: 3, shard_bits: 1, eventual: None };
         map.shards.extend(info.place(&map.nodes, map.epoch));
         map.shards.sort_by_key(|shard| shard.id);
         map.pools.push(info);
@@ -40,7 +40,14 @@ pub fn add_keyspace(map: &mut ClusterMap, pool: u8) -> KeyspaceId {
     }
     let id = map.next_keyspace;
     map.next_keyspace.0 += 1;
-    map.keyspaces.push(KeyspaceInfo { id, name: format!("k{}", id.0), pool, routing: Routing::HashTag, watch: None });
+    map.keyspaces.push(KeyspaceInfo {
+        id,
+        name: format!("k{}", id.0),
+        pool,
+        routing: Routing::HashTag,
+        watch: None,
+        eventual: None,
+    });
     id
 }
 

@@ -117,7 +117,7 @@ impl Rebalance {
 
 fn run(seed: u64) -> [usize; 2] {
     let mut w = World::new(|config| config.seeds = vec![address("seed:7000")]);
-    let meta = PoolInfo { id: META_POOL, replicas: 3, shard_bits: 0 };
+    let meta = PoolInfo { id: META_POOL, replicas: 3, shard_bits: 0, eventual: None };
     w.map.shards.splice(0..0, meta.place(&w.map.nodes, 1));
     w.map.pools.insert(0, meta);
     w.aliases.insert(address("seed:7000"), address("db1:7000"));

@@ -75,8 +75,15 @@ pub struct World {
 /// Returns a map with 3 nodes of 2 stores each, and 8 shards with 3 replicas each.
 pub fn map() -> ClusterMap {
     let member = |id: u32| NodeInfo::new(NodeId(id), address(&format!("db{id}:7000")), 2);
-    let keyspace = KeyspaceInfo { id: KEYSPACE, name: "default".into(), pool: 1, routing: Routing::Whole, watch: None };
-    let pool = PoolInfo { id: 1, replicas: 3, shard_bits: 3 };
+    let keyspace = KeyspaceInfo {
+        id: KEYSPACE,
+        name: "default".into(),
+        pool: 1,
+        routing: Routing::Whole,
+        watch: None,
+        eventual: None,
+    };
+    let pool = PoolInfo { id: 1, replicas: 3, shard_bits: 3, eventual: None };
     ClusterMap::from_members(ClusterId([1; 16]), &[member(1), member(2), member(3)], &[keyspace], &[pool])
 }
 

@@ -74,9 +74,10 @@ pub fn found(cluster: ClusterId, nodes: &[NodeProfile], options: &InitOptions) -
     let nodes: Vec<_> = (1..).zip(nodes).map(|(id, node)| NodeInfo::from_profile(NodeId(id), node.clone())).collect();
     let pool = keyspaces::new_pool(&nodes, DEFAULT_POOL, options.replicas.unwrap_or(REPLICAS_DEFAULT), options.shards)?;
     check_shard_count(&nodes, &[pool]).or_else(refuse)?;
-    let meta = PoolInfo { id: META_POOL, replicas: moves::meta_replicas(&nodes), shard_bits: 0 };
+    let meta = PoolInfo { id: META_POOL, replicas: moves::meta_replicas(&nodes), shard_bits: 0, eventual: None };
     let (id, name) = (KeyspaceId(1), DEFAULT_KEYSPACE.into());
-    let keyspace = KeyspaceInfo { id, name, pool: DEFAULT_POOL, routing: Routing::HashTag, watch: None };
+    let keyspace =
+        KeyspaceInfo { id, name, pool: DEFAULT_POOL, routing: Routing::HashTag, watch: None, eventual: None };
     let settings = changed_settings(ClusterSettings::default(), &options.settings)?;
     Ok(ClusterMap { settings, ..ClusterMap::from_members(cluster, &nodes, &[keyspace], &[meta, pool]) })
 }
@@ -91,8 +92,8 @@ pub(super) fn apply(map: &mut ClusterMap, command: &Command, health: &Health) ->
         Command::Join(profile) => join(map, profile, health),
         Command::Drain(node) => drain(map, *node, health),
         Command::Activate(node) => activate(map, *node),
-        Command::Remove(node) => remove(map, *node),
-        Command::CreateKeyspace { name, routing, replicas, shards, watch_ms } => {
+        Command::Remove(node) | Command::ForceRemove(node) => remove(map, *node),
+        Command::CreateKeyspace { name, routing, replicas, shards, watch_ms, eventual: _ } => {
             keyspaces::create(map, name, (*routing, *watch_ms), (*replicas, *shards), health)
         }
         Command::WatchKeyspace { name, retention_ms } => keyspaces::watch(map, name, *retention_ms),
@@ -102,6 +103,8 @@ pub(super) fn apply(map: &mut ClusterMap, command: &Command, health: &Health) ->
             map.settings = changed_settings(map.settings, change)?;
             Ok(format!("the settings are now {:?}", map.settings))
         }
+        Command::SetQuorums { .. } => refuse("the keyspace is not eventual"),
+        Command::Repair => refuse("a plan cannot assume a repair, which moves no replicas"),
         Command::Plan(_) => refuse("a plan cannot assume another plan"),
         Command::Compact => refuse("a plan cannot assume a compaction, which moves no replicas"),
     }

@@ -24,7 +24,7 @@ pub(super) fn new_pool(nodes: &[NodeInfo], id: u8, replicas: u8, shards: Option<
         Some(shards) if shards.is_power_of_two() && shards <= 1 << SHARD_BITS_MAX => shards.ilog2() as u8,
         Some(shards) => return refuse(format!("the shard count must be a power of two up to 65536, not {shards}")),
     };
-    Ok(PoolInfo { id, replicas, shard_bits })
+    Ok(PoolInfo { id, replicas, shard_bits, eventual: None })
 }
 
 /// Returns the nodes that should host replicas.
@@ -81,7 +81,7 @@ pub(super) fn create(
         None => add_pool(map, &hosts, wanted, health)?,
     };
     map.next_keyspace = KeyspaceId(id.0 + 1);
-    map.keyspaces.push(KeyspaceInfo { id, name: name.into(), pool, routing, watch });
+    map.keyspaces.push(KeyspaceInfo { id, name: name.into(), pool, routing, watch, eventual: None });
     Ok(format!("keyspace {name} was created in pool {pool}"))
 }
 

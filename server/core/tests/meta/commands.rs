@@ -8,7 +8,14 @@ use ringkv_wire::ring::topology::NodeProfile;
 use std::collections::BTreeMap;
 
 pub fn create(name: &str, replicas: Option<u8>, shards: Option<u32>) -> Command {
-    Command::CreateKeyspace { name: name.into(), routing: Routing::HashTag, replicas, shards, watch_ms: None }
+    Command::CreateKeyspace {
+        name: name.into(),
+        routing: Routing::HashTag,
+        replicas,
+        shards,
+        watch_ms: None,
+        eventual: None,
+    }
 }
 
 pub fn alter(name: &str, replicas: u8, whole_pool: bool) -> Command {

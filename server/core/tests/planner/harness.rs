@@ -13,7 +13,7 @@ pub fn cluster_of(nodes: &[(&str, u16)], stores: usize, shard_bits: u8, replicas
         ..NodeInfo::new(NodeId(id), "127.0.0.1:7400".parse().expect("a valid address"), stores as u16)
     });
     let infos: Vec<NodeInfo> = infos.collect();
-    let pool = Pool::place(&infos, &PoolInfo { id: 1, replicas, shard_bits });
+    let pool = Pool::place(&infos, &PoolInfo { id: 1, replicas, shard_bits, eventual: None });
     Cluster { nodes: infos.iter().map(Node::from).collect(), pools: vec![pool] }
 }
 

@@ -19,8 +19,14 @@ fn keyspace_that_is_dropped_and_created_again_is_empty() {
     // The first keyspace shares the default pool, and the second has its own.
     for (name, replicas, pools) in [("shared", None, 2), ("separate", Some(2), 3)] {
         let shards = replicas.map(|_| 2);
-        let create =
-            Command::CreateKeyspace { name: name.into(), routing: Routing::Whole, replicas, shards, watch_ms: None };
+        let create = Command::CreateKeyspace {
+            name: name.into(),
+            routing: Routing::Whole,
+            replicas,
+            shards,
+            watch_ms: None,
+            eventual: None,
+        };
         cluster.admin(create.clone()).unwrap();
         refusal(cluster.admin(create.clone()));
         assert_eq!(cluster.map().pools.len(), pools);

@@ -97,7 +97,8 @@ fn rows(args: &RingArgs) -> anyhow::Result<Vec<Row>> {
     let RingArgs { nodes, replicas, .. } = *args;
     ensure!(nodes >= replicas.into(), "cannot place {replicas} replicas on {nodes} nodes; lower --replicas");
     let infos: Vec<NodeInfo> = (1..=nodes).map(|id| args.node(id)).collect();
-    let pool = Pool::place(&infos, &PoolInfo { id: 1, replicas, shard_bits: args.shards().ilog2() as u8 });
+    let pool =
+        Pool::place(&infos, &PoolInfo { id: 1, replicas, shard_bits: args.shards().ilog2() as u8, eventual: None });
     let initial = Cluster { nodes: infos.iter().map(Node::from).collect(), pools: vec![pool] };
     let (mut joined, mut drained, mut dead) = (initial.clone(), initial.clone(), initial.clone());
     joined.nodes.push(Node::from(&args.node(nodes + 1)));

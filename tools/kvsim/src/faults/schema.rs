@@ -81,6 +81,7 @@ impl Fault {
                 replicas,
                 shards,
                 watch_ms: None,
+                eventual: None,
             })
             .await
         {

@@ -28,6 +28,7 @@ fn dropped_keyspaces_leave_no_keys_and_free_their_space() {
             replicas: None,
             shards,
             watch_ms: None,
+            eventual: None,
         });
         let map = harness.cluster.map();
         let keyspace = map.keyspace(&name).expect("the keyspace must exist").id;

@@ -100,6 +100,8 @@ impl<H: Host> Store<H> {
                 .map(|state| (state.shard, state.tree.table_bytes() + state.tree.memtable_bytes() as u64))
                 .collect(),
             incoming: incoming.collect(),
+            damaged: Vec::new(),
+            has_undelivered: false,
         }
     }
 

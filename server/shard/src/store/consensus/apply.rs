@@ -97,7 +97,7 @@ impl<H: Host> Store<H> {
                 // Copy the body, because it may share the buffer of a whole frame or WAL batch.
                 self.shards[slot].replica.applied_config = (entry.index, Bytes::copy_from_slice(&entry.body));
             }
-            EntryKind::Empty | EntryKind::AdvanceTime => self.advance_applied(slot, entry),
+            EntryKind::Empty | EntryKind::AdvanceTime | EntryKind::Objects => self.advance_applied(slot, entry),
         }
         self.report_applied(slot, entry, &[]);
         Ok(())

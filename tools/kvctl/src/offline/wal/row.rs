@@ -172,6 +172,7 @@ fn state_details(shard: &ShardState, kept: u64) -> Value {
 fn entry_details(entry: &Entry) -> Value {
     let bytes = entry.body.len();
     match entry.kind {
+        EntryKind::Objects => json!({ "entry": "objects", "bytes": bytes }),
         EntryKind::Empty => json!({ "entry": "empty" }),
         EntryKind::AdvanceTime => json!({ "entry": "tick", "log_time_ms": entry.log_time_ms }),
         EntryKind::Configuration => json!({ "entry": "configuration", "bytes": bytes }),

@@ -19,7 +19,7 @@ pub(crate) struct Scene {
 impl Scene {
     /// Returns a healthy cluster with one store per node, in which the first replica of each shard leads.
     pub fn new(nodes: u32, replicas: u8, shard_bits: u8) -> Scene {
-        Scene::with_pools(nodes, &[PoolInfo { id: 1, replicas, shard_bits }])
+        Scene::with_pools(nodes, &[PoolInfo { id: 1, replicas, shard_bits, eventual: None }])
     }
 
     fn with_pools(nodes: u32, pools: &[PoolInfo]) -> Scene {
@@ -345,7 +345,7 @@ fn a_shard_is_under_replicated_until_it_has_the_replicas_that_the_nodes_allow() 
 
 #[test]
 fn a_meta_group_without_a_quorum_only_degrades_the_cluster() {
-    let pool = |id| PoolInfo { id, replicas: 3, shard_bits: 0 };
+    let pool = |id| PoolInfo { id, replicas: 3, shard_bits: 0, eventual: None };
     let mut scene = Scene::with_pools(3, &[pool(0), pool(1)]);
     scene.replica(0).role = "precandidate".to_owned();
     let health = scene.expect(Available, Verdict::Degraded, &[Cause::NoMetaQuorum]);

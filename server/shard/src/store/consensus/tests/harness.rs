@@ -78,7 +78,7 @@ impl Harness {
     fn open(disk: FaultDisk) -> Harness {
         let address: Address = "127.0.0.1:7400".parse().expect("a valid address");
         let nodes = STORES.map(|store| NodeInfo::new(store.node, address.clone(), 1));
-        let pool = PoolInfo { id: 1, replicas: 3, shard_bits: 0 };
+        let pool = PoolInfo { id: 1, replicas: 3, shard_bits: 0, eventual: None };
         let shards = vec![ShardInfo::new(SHARD, Position(0), 1, STORES)];
         let map = ClusterMap { shards, ..ClusterMap::from_members(ClusterId([7; 16]), &nodes, &[], &[pool]) };
         let config = StoreConfig {

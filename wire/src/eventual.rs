@@ -1,0 +1,95 @@
+//! The types of eventual keyspaces, which are replicated without a leader (PROTOCOL.md §11).
+//!
+//! - [`clock`] has dots and version vectors, and [`object`] the replicated state of one key.
+//! - [`context`] is the token with which a write names the values that it replaces.
+//! - [`request`] has the messages between a client and a replica, and [`peer`] those between replicas.
+//! - [`log`] is the body of a replica's log entries, and [`status`] its part of a status reply.
+//!
+//! The design follows DeCandia et al., "Dynamo" (2007), §4, with the dotted version vectors of Preguiça et al.,
+//! "Dotted Version Vectors: Logical Clocks for Optimistic Replication" (2010).
+
+pub mod clock;
+pub mod context;
+pub mod log;
+pub mod object;
+pub mod peer;
+pub mod request;
+pub mod status;
+mod varint;
+
+use crate::codec::{Reader, WireError};
+use serde::{Deserialize, Serialize};
+use std::fmt;
+
+/// The data type of an eventual keyspace, which decides what becomes of concurrent writes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+#[repr(u8)]
+pub enum Resolve {
+    /// All concurrent values are kept, and a read returns them.
+    Siblings = 1,
+    /// Last writer wins: the write with the highest timestamp is the value.
+    Lww = 2,
+    /// A set of byte strings, in which an addition wins over a concurrent removal.
+    Set = 3,
+    /// A signed 64-bit counter, to which all increments contribute.
+    Counter = 4,
+}
+
+impl Resolve {
+    /// All types.
+    pub const ALL: [Resolve; 4] = [Resolve::Siblings, Resolve::Lww, Resolve::Set, Resolve::Counter];
+
+    pub(crate) fn decode(r: &mut Reader) -> Result<Resolve, WireError> {
+        let got = r.u8()?;
+        let found = Resolve::ALL.into_iter().find(|&resolve| resolve as u8 == got);
+        found.ok_or(WireError::InvalidValue { what: "data type", got: got.into() })
+    }
+}
+
+impl fmt::Display for Resolve {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Resolve::Siblings => "siblings",
+            Resolve::Lww => "lww",
+            Resolve::Set => "set",
+            Resolve::Counter => "counter",
+        })
+    }
+}
+
+/// The settings of an eventual keyspace. N is the replica count of its pool.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct EventualSetting {
+    /// The data type. It never changes.
+    pub resolve: Resolve,
+    /// R: the number of replicas that a read asks by default, from 1 to N. `None` means a majority.
+    pub read_quorum: Option<u8>,
+    /// W: the number of nodes that store a write before it is acknowledged, from 1 to N. `None` means a majority.
+    pub write_quorum: Option<u8>,
+}
+
+/// The state of a pool of eventual shards.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct EventualPool {
+    /// The epoch that created the pool. The replicas with this ID start established, and all later ones with a copy.
+    pub created_epoch: u64,
+    /// The replica count that all shards have reached, at least 1. It is below N while the cluster has fewer nodes or
+    /// the pool is growing. The loss of a replica does not lower it.
+    pub owners: u8,
+}
+
+impl EventualPool {
+    /// Returns the default of R and W.
+    pub fn majority(&self) -> u8 {
+        self.owners / 2 + 1
+    }
+}
+
+/// Reads a byte that must be 0 or 1.
+fn decode_flag(r: &mut Reader, what: &'static str) -> Result<bool, WireError> {
+    match r.u8()? {
+        got @ 2.. => Err(WireError::InvalidValue { what, got: got.into() }),
+        flag => Ok(flag == 1),
+    }
+}

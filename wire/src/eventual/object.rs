@@ -1,0 +1,183 @@
+//! Objects, which are the replicated state of a key, and the keys under which replicas store them (PROTOCOL.md §11.1).
+
+use super::clock::{Dot, VersionVector};
+use super::{Resolve, varint};
+use crate::codec::{Put, Reader, WireError};
+use crate::entry::check_limit;
+use crate::ids::{KeyspaceId, Position};
+use crate::limits::{EVENTUAL_KEY_BYTES_MAX, VALUE_BYTES_MAX};
+use crate::ring::hash::{key_hash, position};
+use bytes::Bytes;
+
+/// Size of the position and the keyspace at the start of an [`ObjectKey`], bytes.
+const PREFIX_BYTES: usize = 8;
+
+/// A key with its ring position and its keyspace in front, both big-endian. Keys thus sort by position.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct ObjectKey(Bytes);
+
+impl ObjectKey {
+    /// Hashes the whole of `key`, which has 1 to [`EVENTUAL_KEY_BYTES_MAX`] bytes.
+    pub fn new(keyspace: KeyspaceId, key: &[u8]) -> ObjectKey {
+        let position = position(key_hash(keyspace, key));
+        ObjectKey([&position.0.to_be_bytes()[..], &keyspace.0.to_be_bytes(), key].concat().into())
+    }
+
+    /// Wraps the result of [`ObjectKey::as_bytes`].
+    ///
+    /// # Errors
+    /// Fails if the key is empty or too long.
+    pub fn from_bytes(bytes: Bytes) -> Result<ObjectKey, WireError> {
+        match bytes.len().checked_sub(PREFIX_BYTES) {
+            Some(1..=EVENTUAL_KEY_BYTES_MAX) => Ok(ObjectKey(bytes)),
+            _ => Err(WireError::InvalidValue { what: "object key of length", got: bytes.len() as u64 }),
+        }
+    }
+
+    /// Returns the key in a replica's tree.
+    pub fn as_bytes(&self) -> &Bytes {
+        &self.0
+    }
+
+    fn word(&self, at: usize) -> u32 {
+        u32::from_be_bytes([self.0[at], self.0[at + 1], self.0[at + 2], self.0[at + 3]])
+    }
+
+    /// Returns the position on the hash ring.
+    pub fn position(&self) -> Position {
+        Position(self.word(0))
+    }
+
+    /// Returns the keyspace.
+    pub fn keyspace(&self) -> KeyspaceId {
+        KeyspaceId(self.word(4))
+    }
+
+    /// Returns the key as the client gave it.
+    pub fn key(&self) -> &[u8] {
+        &self.0[PREFIX_BYTES..]
+    }
+
+    /// Returns the hash of this key with its `encoded` object, for Merkle leaves and for the comparison of a read.
+    pub fn hash_with(&self, encoded: &[u8]) -> u64 {
+        xxhash_rust::xxh3::xxh3_64_with_seed(encoded, xxhash_rust::xxh3::xxh3_64(&self.0))
+    }
+}
+
+/// What is left of one write.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Item {
+    /// The write.
+    pub dot: Dot,
+    /// For [`Resolve::Lww`], the hybrid logical clock of the write: Unix ms times 65,536, plus a counter. Otherwise 0.
+    pub timestamp: u64,
+    /// A value, an element of a set, or the total of one actor's increments as a little-endian `i64`. `None` is the
+    /// deletion marker of [`Resolve::Lww`].
+    pub value: Option<Bytes>,
+}
+
+/// The state of one key: the writes that it reflects, and the items of those that no later write has replaced.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Object {
+    /// The data type of the keyspace.
+    pub resolve: Resolve,
+    /// Covers every write that the object reflects, including deletes and the dots of all items.
+    pub clock: VersionVector,
+    /// The items, sorted by dot.
+    pub items: Vec<Item>,
+}
+
+impl Object {
+    /// Returns the state of a key that was never written.
+    pub fn new(resolve: Resolve) -> Object {
+        Object { resolve, clock: VersionVector::EMPTY, items: Vec::new() }
+    }
+
+    /// Returns the siblings or the elements of a set: the distinct values, in ascending order.
+    pub fn values(&self) -> Vec<Bytes> {
+        let mut values: Vec<Bytes> = self.items.iter().filter_map(|item| item.value.clone()).collect();
+        values.sort();
+        values.dedup();
+        values
+    }
+
+    /// Returns the last writer's item: the one with the highest timestamp, and among those with the highest dot.
+    pub fn winner(&self) -> Option<&Item> {
+        self.items.iter().max_by_key(|item| (item.timestamp, item.dot))
+    }
+
+    /// Returns the value of a counter. Concurrent increments can carry it beyond the range of an `i64`.
+    pub fn sum(&self) -> i128 {
+        self.items.iter().map(|item| i128::from(item.total())).sum()
+    }
+
+    /// Returns whether the key has no value, so that the object only records its deletion.
+    pub fn is_tombstone(&self) -> bool {
+        self.winner().is_none_or(|item| item.value.is_none())
+    }
+
+    /// Appends the object to `out`. Equal objects give equal bytes.
+    pub fn encode(&self, out: &mut Vec<u8>) {
+        out.put_u8(self.resolve as u8);
+        self.clock.encode(out);
+        varint::put_list(&self.items, out, |item, out| {
+            debug_assert!(self.clock.covers(item.dot), "the clock of an object covers its items");
+            varint::put(self.clock.position(item.dot.actor).unwrap_or(0) as u64, out);
+            varint::put(self.clock.get(item.dot.actor).saturating_sub(item.dot.counter), out);
+            if self.resolve == Resolve::Lww {
+                out.put_u64(item.timestamp);
+            }
+            varint::put(item.value.as_ref().map_or(0, |value| value.len() as u64 + 1), out);
+            out.put(item.value.as_deref().unwrap_or_default());
+        });
+    }
+
+    /// Returns the encoded object.
+    pub fn to_bytes(&self) -> Bytes {
+        let items: usize = self.items.iter().map(|item| 16 + item.value.as_ref().map_or(0, Bytes::len)).sum();
+        let mut out = Vec::with_capacity(8 + 14 * self.clock.dots().len() + items);
+        self.encode(&mut out);
+        out.into()
+    }
+
+    /// Decodes an object that takes up all of `bytes`. The values share the memory of `bytes`.
+    ///
+    /// # Errors
+    /// Fails on truncated input, more than 16 MiB, unsorted or uncovered items, or a value that does not fit the type.
+    pub fn decode(bytes: Bytes) -> Result<Object, WireError> {
+        check_limit("object bytes", bytes.len(), VALUE_BYTES_MAX)?;
+        let mut r = Reader::new(bytes);
+        let (resolve, clock) = (Resolve::decode(&mut r)?, VersionVector::decode(&mut r)?);
+        let items = varint::get_list(&mut r, ("items", usize::MAX), |r| Item::decode(r, resolve, &clock))?;
+        r.finish()?;
+        if !items.is_sorted_by(|a, b| a.dot < b.dot) {
+            return Err(WireError::InvalidValue { what: "order of items", got: 0 });
+        }
+        Ok(Object { resolve, clock, items })
+    }
+}
+
+impl Item {
+    /// Returns the total in an item of a counter, or 0 for any other item.
+    pub fn total(&self) -> i64 {
+        self.value.as_deref().and_then(|bytes| bytes.try_into().ok()).map_or(0, i64::from_le_bytes)
+    }
+
+    fn decode(r: &mut Reader, resolve: Resolve, clock: &VersionVector) -> Result<Item, WireError> {
+        let (position, age) = (varint::get(r)?, varint::get(r)?);
+        let newest = clock.dots().get(position as usize).filter(|newest| age < newest.counter);
+        let newest = newest.ok_or(WireError::InvalidValue { what: "dot of an item", got: position })?;
+        let timestamp = if resolve == Resolve::Lww { r.u64()? } else { 0 };
+        let length = varint::get(r)?.checked_sub(1);
+        let is_valid = match resolve {
+            Resolve::Lww => true,
+            Resolve::Counter => length == Some(8),
+            Resolve::Siblings | Resolve::Set => length.is_some(),
+        };
+        if !is_valid {
+            return Err(WireError::InvalidValue { what: "length of an item", got: length.unwrap_or(0) });
+        }
+        let value = length.map(|length| r.take(length as usize)).transpose()?;
+        Ok(Item { dot: Dot { counter: newest.counter - age, ..*newest }, timestamp, value })
+    }
+}

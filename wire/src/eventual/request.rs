@@ -1,0 +1,245 @@
+//! A client's requests to a replica of an eventual shard, and their replies (PROTOCOL.md §11.2).
+//!
+//! The replica that receives a request is its *coordinator*. A request is answered once, by a [`Reply`] or by a
+//! [`Kind::Refused`](crate::frame::Kind::Refused) message.
+
+use super::clock::Dot;
+use super::context::Context;
+use super::{Resolve, decode_flag, varint};
+use crate::codec::{Put, Reader, WireError};
+use crate::entry::check_limit;
+use crate::ids::KeyspaceId;
+use crate::limits::{EVENTUAL_KEY_BYTES_MAX, OBJECT_BYTES_MAX, OPERATIONS_MAX};
+use crate::msg::client::{RequestHeader, StatusHeader};
+use crate::status::Status;
+use bytes::Bytes;
+
+/// A change to one key. Values and elements have at most [`OBJECT_BYTES_MAX`] bytes.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Update {
+    /// For [`Resolve::Siblings`]: removes the values that the context covers, and adds the value if there is one.
+    Replace(Option<Bytes>, Context),
+    /// For [`Resolve::Lww`]: sets the value, or deletes the key.
+    Assign(Option<Bytes>),
+    /// For [`Resolve::Set`]: adds an element.
+    Add(Bytes),
+    /// For [`Resolve::Set`]: undoes the additions of an element that the context covers.
+    Remove(Bytes, Context),
+    /// For [`Resolve::Counter`]: adds to the counter. A repetition would count again, so a client sends it again only
+    /// after a status that means "not applied".
+    Increment(i64),
+}
+
+/// The 1 to 1,024 operations of a request. Each key has 1 to [`EVENTUAL_KEY_BYTES_MAX`] bytes.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Operations {
+    /// Reads the keys from R replicas.
+    Get(Vec<Bytes>),
+    /// Returns what this one replica holds, even if it does not serve. It repairs nothing.
+    Inspect(Vec<Bytes>),
+    /// Applies the updates in order. Each one succeeds or fails by itself.
+    Update(Vec<(Bytes, Update)>),
+}
+
+/// The body of a [`Kind::Eventual`](crate::frame::Kind::Eventual) message.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Request {
+    /// The shard of all keys, and the deadline.
+    pub header: RequestHeader,
+    /// The keyspace of all keys.
+    pub keyspace: KeyspaceId,
+    /// R for a read, or W for a write: 1 to N. `None` means the keyspace's default.
+    pub quorum: Option<u8>,
+    /// Whether only replicas count toward W. Otherwise the nodes that store hints count too.
+    pub is_strict: bool,
+    /// The operations.
+    pub operations: Operations,
+}
+
+/// The result of one operation.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum OpResult {
+    /// The key has no object.
+    Absent,
+    /// The key's encoded [`Object`](super::object::Object), which may be a tombstone.
+    Found(Bytes),
+    /// The update is durable, under this dot.
+    Written(Dot),
+    /// The operation had no effect. [`Status::Busy`] means that the request was too large to include it.
+    Failed(Status),
+}
+
+/// The body of a [`Kind::EventualReply`](crate::frame::Kind::EventualReply) message.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Reply {
+    /// The status is [`Status::Ok`], or [`Status::Underreplicated`] for writes with fewer than W copies.
+    pub header: StatusHeader,
+    /// The number of nodes that have stored the writes, or of replicas that the read reflects.
+    pub copies: u8,
+    /// R or W, as the coordinator applied it.
+    pub quorum: u8,
+    /// One result per operation.
+    pub results: Vec<OpResult>,
+}
+
+impl Update {
+    /// Returns the type of keyspace that accepts the update.
+    pub fn resolve(&self) -> Resolve {
+        match self {
+            Update::Replace(..) => Resolve::Siblings,
+            Update::Assign(_) => Resolve::Lww,
+            Update::Add(_) | Update::Remove(..) => Resolve::Set,
+            Update::Increment(_) => Resolve::Counter,
+        }
+    }
+
+    /// Returns the value or the element.
+    pub fn value(&self) -> Option<&Bytes> {
+        match self {
+            Update::Replace(value, _) | Update::Assign(value) => value.as_ref(),
+            Update::Add(element) | Update::Remove(element, _) => Some(element),
+            Update::Increment(_) => None,
+        }
+    }
+
+    /// Returns the context, if the update has one.
+    pub fn context(&self) -> Option<&Context> {
+        if let Update::Replace(_, context) | Update::Remove(_, context) = self { Some(context) } else { None }
+    }
+
+    fn encode(&self, out: &mut Vec<u8>) {
+        out.put_u8(match self {
+            Update::Replace(Some(_), _) => 1,
+            Update::Replace(None, _) => 2,
+            Update::Assign(Some(_)) => 3,
+            Update::Assign(None) => 4,
+            Update::Add(_) => 5,
+            Update::Remove(..) => 6,
+            Update::Increment(_) => 7,
+        });
+        self.value().into_iter().for_each(|value| varint::put_bytes(value, out));
+        self.context().into_iter().for_each(|context| context.encode(out));
+        if let Update::Increment(amount) = self {
+            out.put(&amount.to_le_bytes());
+        }
+    }
+
+    fn decode(r: &mut Reader) -> Result<Update, WireError> {
+        let update = match r.u8()? {
+            1 => Update::Replace(Some(varint::get_bytes(r)?), Context::decode(r)?),
+            2 => Update::Replace(None, Context::decode(r)?),
+            3 => Update::Assign(Some(varint::get_bytes(r)?)),
+            4 => Update::Assign(None),
+            5 => Update::Add(varint::get_bytes(r)?),
+            6 => Update::Remove(varint::get_bytes(r)?, Context::decode(r)?),
+            7 => Update::Increment(r.u64()? as i64),
+            got => return Err(WireError::InvalidValue { what: "update", got: got.into() }),
+        };
+        check_limit("value bytes", update.value().map_or(0, Bytes::len), OBJECT_BYTES_MAX)?;
+        Ok(update)
+    }
+}
+
+impl Request {
+    /// Appends the request to `out`.
+    pub fn encode(&self, out: &mut Vec<u8>) {
+        self.header.encode(out);
+        out.put_u32(self.keyspace.0);
+        let kind = match self.operations {
+            Operations::Get(_) => 1,
+            Operations::Inspect(_) => 2,
+            Operations::Update(_) => 3,
+        };
+        // A quorum of 0 must reach the coordinator as an error, and not as the default.
+        out.put(&[kind, self.quorum.map_or(0, |quorum| if quorum == 0 { u8::MAX } else { quorum })]);
+        out.put_u8(self.is_strict.into());
+        match &self.operations {
+            Operations::Get(keys) | Operations::Inspect(keys) => {
+                varint::put_list(keys, out, |key, out| varint::put_bytes(key, out));
+            }
+            Operations::Update(updates) => varint::put_list(updates, out, |(key, update), out| {
+                varint::put_bytes(key, out);
+                update.encode(out);
+            }),
+        }
+    }
+
+    /// Decodes a request.
+    ///
+    /// # Errors
+    /// Fails on malformed input, no operations or too many, or a key or a value of invalid length.
+    pub fn decode(body: Bytes) -> Result<Request, WireError> {
+        let mut r = Reader::new(body);
+        let (header, keyspace) = (RequestHeader::decode(&mut r)?, KeyspaceId(r.u32()?));
+        let (kind, quorum, is_strict) = (r.u8()?, r.u8()?, decode_flag(&mut r, "strict flag")?);
+        let operations = match kind {
+            1 => Operations::Get(decode_operations(&mut r, decode_key)?),
+            2 => Operations::Inspect(decode_operations(&mut r, decode_key)?),
+            3 => Operations::Update(decode_operations(&mut r, |r| Ok((decode_key(r)?, Update::decode(r)?)))?),
+            got => return Err(WireError::InvalidValue { what: "kind of request", got: got.into() }),
+        };
+        r.finish()?;
+        Ok(Request { header, keyspace, quorum: (quorum > 0).then_some(quorum), is_strict, operations })
+    }
+}
+
+fn decode_operations<T>(
+    r: &mut Reader,
+    decode: impl FnMut(&mut Reader) -> Result<T, WireError>,
+) -> Result<Vec<T>, WireError> {
+    let operations = varint::get_list(r, ("operations", OPERATIONS_MAX), decode)?;
+    if operations.is_empty() { Err(WireError::InvalidValue { what: "operations", got: 0 }) } else { Ok(operations) }
+}
+
+fn decode_key(r: &mut Reader) -> Result<Bytes, WireError> {
+    let key = varint::get_bytes(r)?;
+    match key.len() {
+        1..=EVENTUAL_KEY_BYTES_MAX => Ok(key),
+        length => Err(WireError::InvalidValue { what: "key bytes", got: length as u64 }),
+    }
+}
+
+impl Reply {
+    /// Appends the reply to `out`.
+    pub fn encode(&self, out: &mut Vec<u8>) {
+        self.header.encode(self.results.len() as u32, out);
+        out.put(&[self.copies, self.quorum]);
+        for result in &self.results {
+            match result {
+                OpResult::Absent => out.put_u8(1),
+                OpResult::Found(object) => {
+                    out.put_u8(2);
+                    varint::put_bytes(object, out);
+                }
+                OpResult::Written(dot) => {
+                    out.put_u8(3);
+                    dot.encode(out);
+                }
+                OpResult::Failed(status) => out.put(&[4, *status as u8]),
+            }
+        }
+    }
+
+    /// Decodes a reply, without validating its objects.
+    ///
+    /// # Errors
+    /// Fails on malformed input, or more than 1,024 results.
+    pub fn decode(body: Bytes) -> Result<Reply, WireError> {
+        let mut r = Reader::new(body);
+        let (header, count) = StatusHeader::decode(&mut r)?;
+        check_limit("results", count, OPERATIONS_MAX)?;
+        let (copies, quorum) = (r.u8()?, r.u8()?);
+        let result = |_| {
+            Ok(match r.u8()? {
+                1 => OpResult::Absent,
+                2 => OpResult::Found(varint::get_bytes(&mut r)?),
+                3 => OpResult::Written(Dot::decode(&mut r)?),
+                4 => OpResult::Failed(Status::from_u8(r.u8()?).unwrap_or(Status::Unknown)),
+                got => return Err(WireError::InvalidValue { what: "result", got: got.into() }),
+            })
+        };
+        let results = (0..count).map(result).collect::<Result<_, _>>()?;
+        r.finish()?;
+        Ok(Reply { header, copies, quorum, results })
+    }
+}

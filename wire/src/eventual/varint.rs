@@ -1,0 +1,60 @@
+//! Variable-length integers (unsigned LEB128), and the byte strings and lists that they prefix.
+
+use crate::codec::{Put, Reader, WireError};
+use bytes::Bytes;
+
+pub(super) fn put(mut value: u64, out: &mut Vec<u8>) {
+    while value >= 0x80 {
+        out.push(value as u8 | 0x80);
+        value >>= 7;
+    }
+    out.push(value as u8);
+}
+
+/// Reads an integer. Only the shortest encoding is valid, so that equal objects are equal bytes.
+pub(super) fn get(r: &mut Reader) -> Result<u64, WireError> {
+    let mut value = 0;
+    for shift in (0..64).step_by(7) {
+        let byte = r.u8()?;
+        if (byte == 0 && shift > 0) || (shift == 63 && byte > 1) {
+            break;
+        }
+        value |= u64::from(byte & 0x7f) << shift;
+        if byte < 0x80 {
+            return Ok(value);
+        }
+    }
+    Err(WireError::InvalidValue { what: "variable-length integer", got: value })
+}
+
+pub(super) fn put_bytes(bytes: &[u8], out: &mut Vec<u8>) {
+    put(bytes.len() as u64, out);
+    out.put(bytes);
+}
+
+pub(super) fn get_bytes(r: &mut Reader) -> Result<Bytes, WireError> {
+    let length = get(r)?;
+    r.take(length as usize)
+}
+
+pub(super) fn put_list<T>(items: &[T], out: &mut Vec<u8>, mut put_item: impl FnMut(&T, &mut Vec<u8>)) {
+    put(items.len() as u64, out);
+    items.iter().for_each(|item| put_item(item, out));
+}
+
+/// Reads a list of at most `max` items, each of which takes at least one byte.
+pub(super) fn get_list<T>(
+    r: &mut Reader,
+    (what, max): (&'static str, usize),
+    mut get_item: impl FnMut(&mut Reader) -> Result<T, WireError>,
+) -> Result<Vec<T>, WireError> {
+    let (count, limit) = (get(r)?, max.min(r.remaining()) as u64);
+    if count > limit {
+        return Err(WireError::LimitExceeded { what, got: count, limit });
+    }
+    let mut items = Vec::with_capacity(count.min(1024) as usize);
+    for _ in 0..count {
+        items.push(get_item(r)?);
+    }
+    Ok(items)
+}
