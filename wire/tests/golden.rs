@@ -1,5 +1,6 @@
 //! Checks every encoder and decoder against the golden bytes derived from PROTOCOL.md, and against corrupted input.
 
+mod eventual;
 mod samples;
 
 use bytes::Bytes;
@@ -7,6 +8,10 @@ use proptest::prelude::*;
 use ringkv_wire::codec::WireError;
 use ringkv_wire::ids::StoreId;
 use ringkv_wire::ring::topology::ClusterMap;
+use std::sync::LazyLock;
+
+/// The samples of the property tests, which would otherwise build them for every case.
+static SAMPLES: LazyLock<Vec<samples::Sample>> = LazyLock::new(samples::all);
 
 #[test]
 fn encoders_produce_the_golden_bytes() {
@@ -120,8 +125,7 @@ proptest! {
     /// Random input must either fail to decode or re-encode to the same bytes.
     #[test]
     fn random_bytes_are_rejected_or_round_trip(which in any::<prop::sample::Index>(), noise in prop::collection::vec(any::<u8>(), 0..200)) {
-        let samples = samples::all();
-        let sample = which.get(&samples);
+        let sample = which.get(&SAMPLES);
         if let Ok(reencoded) = (sample.round_trip)(noise.clone().into()) {
             prop_assert!(sample.name.ends_with("reply") || reencoded == noise, "{}", sample.name);
         }
@@ -130,8 +134,7 @@ proptest! {
     /// An arbitrary count or length field must not cause a panic or an allocation of that size.
     #[test]
     fn arbitrary_length_fields_never_panic(which in any::<prop::sample::Index>(), at in any::<prop::sample::Index>(), number in any::<u32>()) {
-        let samples = samples::all();
-        let sample = which.get(&samples);
+        let sample = which.get(&SAMPLES);
         let mut bad = sample.golden.clone();
         let at = at.index(bad.len() - 4);
         bad[at..at + 4].copy_from_slice(&number.to_le_bytes());

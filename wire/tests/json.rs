@@ -1,7 +1,8 @@
 //! Checks the admin and meta messages against the JSON texts of PROTOCOL.md §6.7 and §6.8.
 
 use ringkv_wire::codec::WireError;
-use ringkv_wire::ids::{NodeId, ShardId, StoreId};
+use ringkv_wire::eventual::{EventualSetting, Resolve};
+use ringkv_wire::ids::{NodeId, ReplicaId, ShardId, StoreId};
 use ringkv_wire::limits::ADMIN_REQUEST_BYTES_MAX;
 use ringkv_wire::msg::admin::*;
 use ringkv_wire::msg::meta::{MetaMessage, StoreReport};
@@ -64,13 +65,37 @@ fn commands() -> Vec<(Command, &'static str)> {
     ]
 }
 
+fn eventual_commands() -> Vec<(Command, &'static str)> {
+    let create = Command::CreateKeyspace {
+        name: "k".into(),
+        routing: Routing::Whole,
+        replicas: None,
+        shards: None,
+        watch_ms: None,
+        eventual: Some(EventualSetting { resolve: Resolve::Lww, read_quorum: None, write_quorum: Some(1) }),
+    };
+    vec![
+        (
+            create,
+            r#"{"create_keyspace":{"name":"k","routing":"whole","replicas":null,"shards":null,
+                "eventual":{"resolve":"lww","read_quorum":null,"write_quorum":1}}}"#,
+        ),
+        (
+            Command::SetQuorums { name: "k".into(), read_quorum: Some(3), write_quorum: None },
+            r#"{"set_quorums":{"name":"k","read_quorum":3,"write_quorum":null}}"#,
+        ),
+        (Command::ForceRemove(NodeId(2)), r#"{"force_remove":2}"#),
+        (Command::Repair, r#""repair""#),
+    ]
+}
+
 fn compact(golden: &str) -> String {
     golden.split_whitespace().collect()
 }
 
 #[test]
 fn admin_requests_match_their_golden_text() {
-    for (command, golden) in commands() {
+    for (command, golden) in commands().into_iter().chain(eventual_commands()) {
         let request = AdminRequest { id: u64::MAX, command };
         let golden = format!(r#"{{"id":18446744073709551615,"command":{}}}"#, compact(golden));
         assert_eq!(text(|out| request.encode(out)), golden);
@@ -120,6 +145,15 @@ fn meta_messages_match_their_golden_text() {
             }),
             r#"{"report":{"epoch":9,"profile":null,"reset_token":5,"settled":[[0,8]],"sizes":[[0,100]],
                 "incoming":[[0,1,2]]}}"#,
+        ),
+        (
+            MetaMessage::Report(StoreReport {
+                damaged: vec![(shard, ReplicaId(7))],
+                has_undelivered: true,
+                ..StoreReport::default()
+            }),
+            r#"{"report":{"epoch":0,"profile":null,"reset_token":null,"settled":[],"sizes":[],"incoming":[],
+                "damaged":[[0,7]],"has_undelivered":true}}"#,
         ),
         (MetaMessage::Leader(Some(StoreId::new(2, 0))), r#"{"leader":{"node":2,"store":0}}"#),
         (MetaMessage::Leader(None), r#"{"leader":null}"#),

@@ -1,6 +1,7 @@
 //! Seed inputs for the cluster map, and for the admin and meta messages.
 
 use crate::seeds::encoded;
+use ringkv_wire::eventual::{EventualPool, EventualSetting, Resolve};
 use ringkv_wire::ids::{ClusterId, KeyspaceId, NodeId, ReplicaId, ShardId, StoreId};
 use ringkv_wire::msg::admin::{AdminReply, AdminRequest, Command, InitOptions, MoveReport, PlanReport, SettingsChange};
 use ringkv_wire::msg::meta::{MetaMessage, StoreReport};
@@ -8,6 +9,8 @@ use ringkv_wire::ring::hash::Routing;
 use ringkv_wire::ring::topology::{
     ClusterMap, KeyspaceInfo, NodeInfo, PoolInfo, ReplicaInfo, ReplicaRole, ShardState, StoreReset,
 };
+
+const EVENTUAL: EventualSetting = EventualSetting { resolve: Resolve::Set, read_quorum: None, write_quorum: Some(1) };
 
 fn node(id: u32) -> NodeInfo {
     let address = std::net::SocketAddr::from(([127, 0, 0, id as u8], 7400)).into();
@@ -36,7 +39,15 @@ pub fn cluster_map() -> ClusterMap {
     map
 }
 
-fn requests() -> [AdminRequest; 7] {
+/// Returns the same map, but with an eventual pool and keyspace.
+pub fn eventual_map() -> ClusterMap {
+    let mut map = cluster_map();
+    (map.keyspaces[0].routing, map.keyspaces[0].eventual) = (Routing::Whole, Some(EVENTUAL));
+    map.pools[1].eventual = Some(EventualPool { created_epoch: 1, owners: 3 });
+    map
+}
+
+fn requests() -> [AdminRequest; 9] {
     let (name, settings) = (|| "users".to_owned(), SettingsChange { paused: Some(true), ..SettingsChange::default() });
     let commands = [
         Command::Init(InitOptions { nodes: Some(3), replicas: Some(3), shards: Some(16), settings }),
@@ -47,8 +58,10 @@ fn requests() -> [AdminRequest; 7] {
             replicas: Some(5),
             shards: None,
             watch_ms: None,
-            eventual: None,
+            eventual: Some(EVENTUAL),
         },
+        Command::SetQuorums { name: name(), read_quorum: Some(3), write_quorum: None },
+        Command::Plan(vec![Command::ForceRemove(NodeId(3)), Command::Repair]),
         Command::AlterKeyspace { name: name(), replicas: 5, whole_pool: true },
         Command::DropKeyspace { name: name() },
         Command::Configure(settings),
@@ -83,8 +96,8 @@ pub fn meta() -> Vec<Vec<u8>> {
         settled: vec![(shard, 3)],
         sizes: vec![(shard, 100)],
         incoming: vec![(shard, 1, 2)],
-        damaged: Vec::new(),
-        has_undelivered: false,
+        damaged: vec![(shard, ReplicaId(3))],
+        has_undelivered: true,
     };
     let messages = [
         MetaMessage::Map(cluster_map().into()),

@@ -15,6 +15,7 @@
 mod cluster_seeds;
 mod edits;
 mod embedded;
+mod eventual;
 mod fixed_checksums;
 mod gossip;
 mod resp;
@@ -35,7 +36,7 @@ pub struct Target {
 }
 
 /// All targets.
-pub const TARGETS: [Target; 22] = [
+pub const TARGETS: [Target; 27] = [
     Target { name: "frame", run: wire::frame },
     Target { name: "hello", run: wire::hello },
     Target { name: "request", run: wire::request },
@@ -46,6 +47,11 @@ pub const TARGETS: [Target; 22] = [
     Target { name: "admin", run: wire::admin },
     Target { name: "meta", run: wire::meta },
     Target { name: "gossip", run: gossip::gossip },
+    Target { name: "object", run: eventual::object },
+    Target { name: "context", run: eventual::context },
+    Target { name: "eventual", run: eventual::request },
+    Target { name: "replication", run: eventual::replication },
+    Target { name: "changes", run: eventual::changes },
     Target { name: "operations", run: wire::operations },
     Target { name: "sessions", run: wire::sessions },
     Target { name: "history", run: wire::history },

@@ -49,7 +49,16 @@ pub fn seeds(name: &str) -> Vec<Vec<u8>> {
         "reply" => replies(),
         "peer" => peers(),
         "snapshot" => snapshots(),
-        "map" => vec![encoded(|out| cluster_map().encode(out)), encoded(|out| configuration().encode(out))],
+        "map" => vec![
+            encoded(|out| cluster_map().encode(out)),
+            encoded(|out| cluster_seeds::eventual_map().encode(out)),
+            encoded(|out| configuration().encode(out)),
+        ],
+        "object" => crate::eventual::object_seeds(),
+        "context" => crate::eventual::context_seeds(),
+        "eventual" => crate::eventual::request_seeds(),
+        "replication" => crate::eventual::replication_seeds(),
+        "changes" => crate::eventual::changes_seeds(),
         "admin" => cluster_seeds::admin(),
         "meta" => cluster_seeds::meta(),
         "operations" => {
@@ -84,7 +93,7 @@ fn frames() -> Vec<Vec<u8>> {
     [126, 127].map(|mode| [&[mode], stream.as_slice()].concat()).to_vec()
 }
 
-fn header() -> RequestHeader {
+pub(crate) fn header() -> RequestHeader {
     RequestHeader { shard: SHARD, generation: Generation(2), epoch: 4, deadline_ms: 1500, attempt: 1 }
 }
 
@@ -131,8 +140,8 @@ fn requests() -> Vec<Vec<u8>> {
     ]
 }
 
-fn replies() -> Vec<Vec<u8>> {
-    let header = StatusHeader {
+pub(crate) fn status_header() -> StatusHeader {
+    StatusHeader {
         shard: SHARD,
         generation: Generation(2),
         status: Status::Ok,
@@ -142,7 +151,11 @@ fn replies() -> Vec<Vec<u8>> {
         log_time_ms: 5,
         index: 77,
         store_us: 0,
-    };
+    }
+}
+
+fn replies() -> Vec<Vec<u8>> {
+    let header = status_header();
     let results = [WriteResult::new(Status::Ok, 77), WriteResult::new(Status::Busy, 0)];
     let found = ReadResult::Found(Value { value: Bytes::from_static(b"10"), version: 9, ttl: None });
     let read = [found, ReadResult::Absent, ReadResult::Retry, ReadResult::Unreadable];

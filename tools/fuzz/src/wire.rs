@@ -26,7 +26,7 @@ use ringkv_wire::ring::topology::ClusterMap;
 const BUDGET_BYTES: usize = 1 << 20;
 
 /// Asserts that accepted input encodes back to `bytes`, or that the decoding error has a message.
-fn assert_round_trip(bytes: &[u8], reencoded: Result<Vec<u8>, WireError>) {
+pub(crate) fn assert_round_trip(bytes: &[u8], reencoded: Result<Vec<u8>, WireError>) {
     match reencoded {
         Ok(reencoded) => assert_eq!(reencoded, bytes, "round trip changed the bytes"),
         Err(error) => assert!(!error.to_string().is_empty()),
@@ -148,7 +148,7 @@ pub fn reply(bytes: &[u8]) {
     assert!(bytes.len() >= 48 || refusal.is_err(), "accepted a header of only {} bytes", bytes.len());
 }
 
-fn assert_stable_encoding(bytes: &[u8], reencode: impl Fn(Bytes) -> Result<Vec<u8>, WireError>) {
+pub(crate) fn assert_stable_encoding(bytes: &[u8], reencode: impl Fn(Bytes) -> Result<Vec<u8>, WireError>) {
     let Ok(once) = reencode(Bytes::copy_from_slice(bytes)) else { return };
     assert_eq!(once.len(), bytes.len(), "round trip changed the length");
     assert_eq!(reencode(Bytes::from(once.clone())), Ok(once), "the second round trip changed the bytes");

@@ -1,6 +1,7 @@
 //! Test samples of the wire formats. Each has golden bytes, the encoder's output, and a round-trip function.
 
 mod bytes;
+pub mod eventual;
 mod gossip;
 
 use ::bytes::Bytes;
@@ -157,6 +158,7 @@ pub fn all() -> Vec<Sample> {
     samples.extend(peer());
     samples.extend(snapshot());
     samples.push(gossip::sample());
+    samples.extend(eventual::samples());
     samples
 }
 
