@@ -14,11 +14,13 @@
 
 mod atomic;
 mod connection;
+mod eventual;
 mod lock;
 mod scan;
 mod watch;
 
 pub use atomic::Atomic;
+pub use eventual::{Counter, Lww, Set, Siblings};
 pub use lock::Lock;
 pub use scan::Scan;
 pub use watch::Watch;

@@ -97,7 +97,7 @@ impl Client {
     /// - [`Error::KeySize`] unless the key is 1 to 65,535 bytes long.
     /// - [`Error::Deadline`] if no leader served the read before the timeout.
     /// - [`Error::Rejected`] if the store cannot serve the read, for example because the data is unreadable.
-    /// - [`Error::KeyspaceDropped`] if the keyspace was dropped.
+    /// - [`Error::KeyspaceDropped`] if the keyspace was dropped, and [`Error::WrongMode`] if it is eventual.
     /// - [`Error::Overloaded`] if the client's pending calls exceed its memory limit.
     /// - [`Error::Closed`] if the client's runtime has shut down, and [`Error::Forked`] in a forked child.
     pub fn get(&self, key: impl IntoBytes) -> impl Future<Output = Result<Option<Value>, Error>> {
@@ -157,7 +157,7 @@ impl Client {
     /// - [`Error::ValueSize`] if the value is longer than 16 MiB.
     /// - [`Error::Deadline`] if no leader acknowledged the write before the timeout.
     /// - [`Error::Rejected`] if the store rejected the write and an internal retry cannot help.
-    /// - [`Error::KeyspaceDropped`] if the keyspace was dropped.
+    /// - [`Error::KeyspaceDropped`] if the keyspace was dropped, and [`Error::WrongMode`] if it is eventual.
     /// - [`Error::Overloaded`] if the client's pending calls exceed its memory limit.
     /// - [`Error::Closed`] if the client's runtime has shut down, and [`Error::Forked`] in a forked child.
     pub fn put(&self, key: impl IntoBytes, value: impl IntoBytes) -> impl Future<Output = Result<WriteAck, Error>> {

@@ -84,6 +84,20 @@
 //! [`Client::watch`] reports the writes to a key or a range without gaps, and [`Client::watch_from`] resumes from a
 //! [`Cursor`]. The keyspace must record its changes; see [`Client::set_watch_retention`].
 //!
+//! # Eventual keyspaces
+//! All of the above describes *strong* keyspaces. An *eventual* keyspace has no leaders. Any replica accepts a write,
+//! even during a partition, and the keyspace's data type merges concurrent writes. Each type has a handle:
+//! [`Siblings`], [`Lww`], [`Set`] and [`Counter`]. Their retries have no tokens, so their writes state their own rules.
+//! A call for the other mode or another type fails with [`Error::WrongMode`].
+//!
+//! ```no_run
+//! # async fn example(client: ringkv::Client) -> Result<(), ringkv::Error> {
+//! let carts = client.set("carts").await?.w(1);
+//! carts.add("alice", "milk").await?;
+//! println!("{:?}", carts.members("alice").await?.values);
+//! # Ok(()) }
+//! ```
+//!
 //! # Forks and cloned machines
 //! After `fork`, a [`blocking::Client`] in the child connects again by itself. A [`Client`] fails there with
 //! [`Error::Forked`], because a tokio runtime does not survive a fork: the child must build a new runtime and connect
@@ -98,6 +112,7 @@
 //!   A single larger call is accepted if no other call is pending.
 //! - One multi-key call holds at most 1 GiB, counting keys, values and 128 bytes per key. The client stops reading the
 //!   iterator of a larger call, sends nothing, and returns only [`Error::CallSize`] results, maybe fewer than keys.
+//! - In an eventual keyspace, keys are 1 to 65,527 bytes, and a key holds at most 1 MiB and 64 siblings.
 //! - A TTL is 1 ms to 100 years. [`Atomic`] states the limits of a command.
 //! - The cluster does not yet support transactions across hash tags, or authentication.
 
@@ -109,6 +124,7 @@ pub mod cli;
 mod client;
 mod clock;
 mod driver;
+mod eventual;
 mod fork;
 mod lock;
 mod options;
@@ -122,16 +138,18 @@ pub use client::Client;
 pub use client::atomic::{Atomic, Mismatch};
 pub use client::scan::Scan;
 pub use client::ttl::Ttl;
+pub use eventual::{Counter, Lww, ReplicaObject, Set, Siblings, Stored, Versioned};
 pub use lock::Lock;
 pub use options::CallOptions;
 pub use ringkv_net::admin::AdminError;
 pub use ringkv_session::scan::{Page, Row, ScanError, ScanToken};
 pub use ringkv_session::watch::{Batch, Cursor, Event};
 pub use ringkv_session::{Abort, AbortReason, Action, Check, Commit, Condition, KeyRange, Step, StepResult, TtlChange};
+pub use ringkv_session::{Actor, Context, Dot, Item, Object, ParseContextError, Resolve, VersionVector};
 pub use ringkv_session::{
     Address, Advice, Cause, ConnectionError, Error, Failure, HandshakeStatus, KeyspaceId, LatencyBreakdown,
     MultiGetResults, NodeId, Outcome, ReadLevel, ReadSource, SessionStats, ShardId, Status, StoreId, Value, ValueRef,
     WriteAck,
 };
-pub use ringkv_wire::ring::topology::ClusterMap;
+pub use ringkv_wire::ring::topology::{ClusterMap, ReplicaRole};
 pub use watch::Watch;

@@ -1,10 +1,12 @@
 //! Calls that a session accepts, and their results.
 
+pub(crate) mod eventual;
 pub(crate) mod keys;
 pub(crate) mod multi_get;
 pub(crate) mod queued_key;
 pub(crate) mod table;
 
+use crate::call::eventual::{EventualCall, EventualReply};
 use crate::call::keys::Keys;
 use crate::call::multi_get::MultiGetResults;
 use crate::error::Error;
@@ -100,6 +102,8 @@ pub enum Command {
         /// The conditions and steps.
         command: command::Command,
     },
+    /// Reads, inspects or updates one key of an eventual keyspace. All commands above need a strong keyspace.
+    Eventual(Box<EventualCall>),
     /// Sends a scan page or a watch poll to one shard. A watch poll always goes to the leader.
     Query(Query),
     /// Returns the cached cluster map, waiting for the first map if necessary.
@@ -132,7 +136,7 @@ impl Command {
     /// Returns the number of keys that the command reads or writes.
     pub fn key_count(&self) -> usize {
         match self {
-            Command::Get { .. } | Command::Put { .. } | Command::Delete { .. } => 1,
+            Command::Get { .. } | Command::Put { .. } | Command::Delete { .. } | Command::Eventual(_) => 1,
             Command::GetMany { keys, .. } => keys.len(),
             Command::PutMany { pairs, .. } => pairs.len(),
             Command::Atomic { command, .. } => command.keys().count(),
@@ -206,6 +210,8 @@ pub enum Completion {
     WriteMany(Vec<Result<WriteAck, Error>>),
     /// Result of [`Command::Atomic`].
     Atomic(Result<Commit, Error>),
+    /// Result of [`Command::Eventual`]. An update that fewer than W nodes have stored is not an error here.
+    Eventual(Result<Box<EventualReply>, Error>),
     /// Result of [`Command::Query`]. The reply has the status `Ok`.
     Query(Result<Box<QueryReply>, Error>),
     /// Result of [`Command::Map`] or [`Command::RefreshMap`].

@@ -29,8 +29,10 @@ pub(crate) struct Conn {
     pub connect_deadline_ns: u64,
     pub decoder: Decoder,
     pub requests: usize,
-    /// The number of queries in flight, which `requests` does not include.
+    /// The number of queries, eventual requests and probes in flight, which `requests` does not include.
     pub queries: usize,
+    /// Whether a liveness probe is in flight.
+    pub has_probe: bool,
     pub bytes: usize,
     /// The time at which bytes last arrived.
     pub last_received_ns: u64,
@@ -126,6 +128,7 @@ impl Conns {
             decoder,
             requests: 0,
             queries: 0,
+            has_probe: false,
             bytes: 0,
             last_received_ns: 0,
             progress_ns: None,

@@ -5,9 +5,11 @@ use crate::scan::ScanError;
 use bytes::Bytes;
 use ringkv_wire::address::Address;
 use ringkv_wire::command::{Abort, AbortReason, Invalid};
+use ringkv_wire::eventual::Resolve;
 use ringkv_wire::hello::HandshakeStatus;
-use ringkv_wire::ids::{KeyspaceId, ShardId, StoreId};
+use ringkv_wire::ids::{KeyspaceId, NodeId, ShardId, StoreId};
 use ringkv_wire::limits;
+use ringkv_wire::ring::topology::KeyspaceInfo;
 use ringkv_wire::status::{Outcome, Status};
 use std::fmt;
 use std::sync::Arc;
@@ -103,6 +105,69 @@ pub enum Error {
     Compacted {
         /// The shard that has reported the gap.
         shard: ShardId,
+    },
+    /// The keyspace's mode or data type does not offer the call. Nothing was sent.
+    #[error("{}", wrong_mode_text(keyspace, *resolve))]
+    WrongMode {
+        /// The keyspace's name.
+        keyspace: String,
+        /// The data type that the keyspace has, or `None` if it is strong.
+        resolve: Option<Resolve>,
+    },
+    /// R or W is 0 or above the keyspace's replica count. Nothing was sent.
+    #[error("R or W is {wanted}; it must be between 1 and the keyspace's replica count, {replicas}")]
+    BadQuorum {
+        /// R or W.
+        wanted: u8,
+        /// N, the keyspace's replica count.
+        replicas: u8,
+    },
+    /// The context is damaged, or belongs to another cluster, keyspace or key. Nothing was sent.
+    #[error("the context is damaged or belongs to another key; pass the context from a read of the same key")]
+    BadContext,
+    /// The key for an eventual keyspace is empty or longer than 65,527 bytes. Nothing was sent.
+    #[error(
+        "key is {bytes} bytes long; keys of an eventual keyspace must be 1 to {} bytes",
+        limits::EVENTUAL_KEY_BYTES_MAX
+    )]
+    EventualKeySize {
+        /// The length of the key.
+        bytes: usize,
+    },
+    /// The value or the element for an eventual keyspace is longer than 1 MiB. Nothing was sent.
+    #[error(
+        "value is {bytes} bytes long; values of an eventual keyspace must be at most {} bytes",
+        limits::OBJECT_BYTES_MAX
+    )]
+    EventualValueSize {
+        /// The length of the value or the element.
+        bytes: usize,
+    },
+    /// The node that was named as the coordinator has no replica of the key's shard. The call had no effect.
+    #[error("node {node} has no replica of the key's shard {shard}; name a node that `kvctl inspect` lists, or none")]
+    NoReplica {
+        /// The node.
+        node: NodeId,
+        /// The key's shard.
+        shard: ShardId,
+    },
+    /// A write to an eventual keyspace is durable on fewer than W nodes. It is applied, and spreads to the other
+    /// replicas once they are reachable.
+    #[error(
+        "the write is stored on only {copies} of {wanted} wanted nodes (applied); it spreads to the others when they \
+         are reachable, so do not repeat it"
+    )]
+    Underreplicated {
+        /// The number of nodes that have stored the write, at least 1.
+        copies: u8,
+        /// W.
+        wanted: u8,
+    },
+    /// Concurrent increments have carried a counter beyond the range of an `i64`.
+    #[error("the counter is {sum}, which does not fit a signed 64-bit integer; add to it until it is in range again")]
+    CounterRange {
+        /// The counter's value in decimal.
+        sum: String,
     },
     /// A seed has not founded or joined a cluster, and no other has provided a map in time. Holds each seed's answer.
     #[error("{0}")]
@@ -247,11 +312,17 @@ impl Error {
     /// safe.
     pub(crate) const PLACEHOLDER: Error = Error::Closed { outcome: Outcome::Unknown };
 
+    /// Returns the error for a call that does not fit the mode or the data type of the keyspace `info`.
+    pub fn wrong_mode(info: &KeyspaceInfo) -> Error {
+        Error::WrongMode { keyspace: info.name.clone(), resolve: info.eventual.map(|setting| setting.resolve) }
+    }
+
     /// Returns whether the write was applied, not applied, or has an unknown outcome. Reads are never applied.
     pub fn outcome(&self) -> Outcome {
         match self {
             Error::Deadline(f) | Error::Rejected(f) | Error::ResultEvicted(f) => f.outcome,
             Error::Closed { outcome } | Error::Forked { outcome } | Error::KeyspaceDropped { outcome, .. } => *outcome,
+            Error::Underreplicated { .. } => Outcome::Applied,
             _ => Outcome::NotApplied,
         }
     }
@@ -271,7 +342,12 @@ impl Error {
             (Error::LockLost, _) => Advice::FixRequest,
             (Error::InvertedRange | Error::Scan(_), _) => Advice::FixRequest,
             (Error::WatchDisabled(_) | Error::WatchCursor(_) | Error::Compacted { .. }, _) => Advice::FixRequest,
+            (Error::WrongMode { .. } | Error::BadQuorum { .. } | Error::BadContext, _) => Advice::FixRequest,
+            (Error::EventualKeySize { .. } | Error::EventualValueSize { .. }, _) => Advice::FixRequest,
+            (Error::NoReplica { .. } | Error::CounterRange { .. }, _) => Advice::FixRequest,
             (Error::Rejected(f), _) => match f.cause {
+                Cause::Replied(Status::WrongMode | Status::BadQuorum | Status::BadContext) => Advice::FixRequest,
+                Cause::Replied(Status::ObjectFull | Status::Overflow) => Advice::FixRequest,
                 Cause::Replied(Status::Malformed | Status::TooLarge) | Cause::NoSuchStore => Advice::FixRequest,
                 _ => Advice::Retry,
             },
@@ -282,6 +358,12 @@ impl Error {
     /// Returns whether an atomic command has written nothing because one of its conditions does not hold.
     pub fn is_condition_failed(&self) -> bool {
         matches!(self, Error::Aborted(Abort { reason: AbortReason::ConditionFailed, .. }))
+    }
+
+    /// Returns the status with which a store last refused the call, such as [`Status::NoQuorum`].
+    pub fn status(&self) -> Option<Status> {
+        let failure = self.failure()?;
+        if let Cause::Replied(status) = failure.cause { Some(status) } else { failure.refusal }
     }
 
     /// Returns the shard, address, attempt count and last cause, for the variants that carry them.
@@ -301,6 +383,19 @@ impl From<Invalid> for Error {
             Invalid::TtlMs(ms) => Error::Ttl { ms },
             Invalid::Size(problem) => Error::CommandSize(problem),
         }
+    }
+}
+
+fn wrong_mode_text(keyspace: &str, resolve: Option<Resolve>) -> String {
+    match resolve {
+        Some(resolve) => format!(
+            "keyspace {keyspace} is eventual with the type {resolve}, and does not offer this call; use the calls of \
+             `client.{resolve}(\"{keyspace}\")`"
+        ),
+        None => format!(
+            "keyspace {keyspace} is strong, and does not offer the calls of eventual keyspaces; use the calls of \
+             `client.keyspace(\"{keyspace}\")`"
+        ),
     }
 }
 

@@ -23,6 +23,10 @@
 //! A store reports a sequence number that another write has used, as happens when a virtual machine is cloned. The
 //! session then takes a new client ID. It sends the writes that were definitely refused again, and reports the other
 //! unanswered ones as unknown.
+//!
+//! # Eventual keyspaces
+//! A [`Command::Eventual`] goes to any replica of its shard, and has no token. Each attempt of an update is a write of
+//! its own, so the session repeats an increment only after a definite refusal.
 
 mod call;
 mod coalesce;
@@ -39,6 +43,7 @@ mod slab;
 mod stats;
 pub mod watch;
 
+pub use call::eventual::{EventualCall, EventualOp, EventualReply};
 pub use call::keys::Keys;
 pub use call::multi_get::{Iter, MultiGetResults, ValueRef};
 pub use call::{CALL_BYTES_MAX, Call, CallId, Command, Commit, Completion, KEY_OVERHEAD_BYTES, ReadSource, WriteAck};
@@ -51,6 +56,11 @@ pub use stats::{LatencyBreakdown, SessionStats};
 
 pub use ringkv_wire::address::Address;
 pub use ringkv_wire::command::{Abort, AbortReason, Action, Check, Condition, Step, StepResult, TtlChange};
+pub use ringkv_wire::eventual::Resolve;
+pub use ringkv_wire::eventual::clock::{Actor, Dot, VersionVector};
+pub use ringkv_wire::eventual::context::{Context, ParseContextError};
+pub use ringkv_wire::eventual::object::{Item, Object};
+pub use ringkv_wire::eventual::request::Update;
 pub use ringkv_wire::hello::HandshakeStatus;
 pub use ringkv_wire::ids::{ClientId, KeyspaceId, NodeId, Now, ShardId, StoreId};
 pub use ringkv_wire::msg::client::ReadLevel;

@@ -24,13 +24,15 @@ pub(crate) enum RetryDecision {
     Redirect,
 }
 
-/// Maps a reply status to a retry decision.
+/// Maps the status in a reply of a Raft replica to a retry decision.
 pub(crate) fn retry_decision(status: Status) -> RetryDecision {
     match status {
         Status::WrongMode | Status::BadQuorum | Status::BadContext | Status::ObjectFull | Status::Overflow => {
             RetryDecision::GiveUp
         }
-        Status::Underreplicated | Status::NoQuorum | Status::ContextAhead => RetryDecision::GiveUp,
+        // Only an eventual shard sends these; see `failover`.
+        Status::Underreplicated => RetryDecision::GiveUp,
+        Status::NoQuorum | Status::ContextAhead => RetryDecision::Backoff,
         Status::NotLeader | Status::StoreFailed | Status::Starting => RetryDecision::Redirect,
         // A store rejects a whole request for one unknown keyspace, and its map may be outdated. Only the session's own
         // map therefore decides which keys fail.
@@ -44,6 +46,28 @@ pub(crate) fn retry_decision(status: Status) -> RetryDecision {
         Status::Ok | Status::Aborted | Status::ResultEvicted | Status::Malformed | Status::TooLarge => {
             RetryDecision::GiveUp
         }
+    }
+}
+
+/// The next step for an operation that a replica of an eventual shard has refused.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Failover {
+    /// Fail the operation, because every owner would refuse it.
+    GiveUp,
+    /// Retry at the owners in turn until the deadline, because this owner does not serve at the moment.
+    NextOwner,
+    /// Retry once at each other owner that is reachable, because it may have other data or reach other nodes.
+    EachOwnerOnce,
+}
+
+/// Maps the status in a reply of an eventual replica to the next step.
+pub(crate) fn failover(status: Status) -> Failover {
+    match status {
+        Status::NoQuorum | Status::ContextAhead | Status::Unreadable => Failover::EachOwnerOnce,
+        // The store's map may be outdated, so only the session's own map decides that a keyspace is gone.
+        Status::UnknownKeyspace | Status::Expired => Failover::NextOwner,
+        _ if status.is_retryable() => Failover::NextOwner,
+        _ => Failover::GiveUp,
     }
 }
 

@@ -306,6 +306,9 @@ pub(crate) fn shards(map: &ClusterMap, keyspace: KeyspaceId, range: &KeyRange) -
             false => Error::NoKeyspace(keyspace.0.to_string()),
         });
     };
+    if info.eventual.is_some() {
+        return Err(Error::wrong_mode(info));
+    }
     if info.routing.fixed_part(range).is_some() {
         return Ok(map.shard_of(keyspace, &range.start).map(|shard| shard.id).into_iter().collect());
     }

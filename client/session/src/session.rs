@@ -4,8 +4,10 @@
 //! queues keys at their shards, `requests` turns queued keys into requests, and `replies` handles replies and failures.
 //! `stale_reads` chooses replicas for the reads that a follower may serve.
 //! `writes` turns write calls into operations, and `queries` carries scan pages and watch polls.
+//! `eventual` carries the calls to eventual keyspaces.
 
 mod discovery;
+mod eventual;
 mod pool;
 mod queries;
 mod replies;
@@ -27,6 +29,7 @@ use crate::slab::Slab;
 use crate::stats::SessionStats;
 use bytes::Bytes;
 use discovery::{MapCall, MapState, Refresh};
+use eventual::Eventual;
 use queries::Queries;
 use requests::{Request, ShardState};
 use ringkv_wire::address::Address;
@@ -89,6 +92,7 @@ pub struct Session {
     status_calls: Vec<(StoreId, CallId)>,
     map_calls: Vec<MapCall>,
     queries: Queries,
+    eventual: Eventual,
     /// True if the queues may hold keys of cancelled or expired calls.
     needs_purge: bool,
     next_purge_ns: u64,
@@ -125,6 +129,7 @@ impl Session {
             status_calls: Vec::new(),
             map_calls: Vec::new(),
             queries: Queries::default(),
+            eventual: Eventual::default(),
             needs_purge: false,
             next_purge_ns: 0,
             retry_budget: RetryBudget::new(config.retries_per_s),
@@ -157,7 +162,7 @@ impl Session {
 
     pub(crate) fn queued_keys(&self) -> usize {
         let queues = self.shards.iter().map(ShardState::queued_keys);
-        self.unrouted.len() + queues.sum::<usize>()
+        self.unrouted.len() + self.eventual.queued_ops() + queues.sum::<usize>()
     }
 
     pub(crate) fn connections(&self) -> impl Iterator<Item = &crate::conns::Conn> {
@@ -199,6 +204,7 @@ impl Session {
                 let ops = [writes::atomic(keyspace, command, call.ttl_ms)];
                 self.submit_writes(Completion::Atomic(Err(Error::PLACEHOLDER)), ops.into_iter(), times)
             }
+            Command::Eventual(request) => self.submit_eventual(request, times),
             Command::Query(query) => self.submit_query(query, level, times),
             Command::Map => self.submit_map_call(0, 0, times),
             Command::RefreshMap { min_epoch } => {
@@ -373,6 +379,7 @@ impl Session {
         self.send_status_calls(now);
         self.send_queued(now);
         self.send_queries(now);
+        self.send_eventual(now);
         for (&key, conn) in self.conns.table.iter_mut().filter(|(_, c)| !c.out.is_empty()) {
             self.out.send.push((key, Bytes::from(std::mem::take(&mut conn.out))));
         }
@@ -398,6 +405,7 @@ impl Session {
         [
             attempts,
             self.queries.due_ns(),
+            self.eventual.due_ns(),
             self.coalesce_deadline_ns,
             self.calls.next_deadline_ns(),
             self.conns.next_deadline_ns(),

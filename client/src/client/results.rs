@@ -2,7 +2,7 @@
 
 use crate::call_queue::{Interrupted, Reason, Reply};
 use crate::{Cause, ClusterMap, Error, Failure, MultiGetResults, Outcome, ReadSource, SessionStats, Value, WriteAck};
-use ringkv_session::{Commit, Completion};
+use ringkv_session::{Commit, Completion, EventualReply};
 use ringkv_wire::msg::query::QueryReply;
 use std::sync::Arc;
 
@@ -47,6 +47,13 @@ pub(crate) fn atomic(reply: Reply) -> Result<Commit, Error> {
     match reply {
         Ok(Completion::Atomic(result)) => result,
         other => Err(error(other, true)),
+    }
+}
+
+pub(crate) fn eventual(reply: Reply, is_write: bool) -> Result<Box<EventualReply>, Error> {
+    match reply {
+        Ok(Completion::Eventual(result)) => result,
+        other => Err(error(other, is_write)),
     }
 }
 

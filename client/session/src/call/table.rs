@@ -1,5 +1,6 @@
 //! The table of pending calls: their payloads, per-key progress, partial results and deadlines.
 
+use crate::call::eventual::EventualCall;
 use crate::call::keys::Keys;
 use crate::call::multi_get::{ValueRef, value_ref_at};
 use crate::call::queued_key::QueuedKey;
@@ -86,6 +87,8 @@ pub(crate) enum Payload {
     Read(KeyspaceId, Keys, ReadLevel),
     /// The operations of a write. A single operation is stored inline.
     Write(SmallVec<[Operation; 1]>),
+    /// The one operation of a call to an eventual keyspace.
+    Eventual(Box<EventualCall>),
     /// A query, or a map, stats or status call. It is tracked as if it had one key.
     Other,
 }
@@ -105,7 +108,11 @@ struct CallState {
 
 impl CallState {
     fn is_write(&self) -> bool {
-        matches!(self.payload, Payload::Write(_))
+        match &self.payload {
+            Payload::Write(_) => true,
+            Payload::Eventual(call) => call.update().is_some(),
+            Payload::Read(..) | Payload::Other => false,
+        }
     }
 }
 
@@ -175,7 +182,7 @@ impl CallTable {
         let keys = match &payload {
             Payload::Read(_, keys, _) => keys.len(),
             Payload::Write(ops) => ops.len(),
-            Payload::Other => 1,
+            Payload::Eventual(_) | Payload::Other => 1,
         };
         let progress = smallvec![Some(KeyProgress::new(cause)); keys];
         let id = self.table.insert(CallState { times, payload, results, progress, remaining: keys, bytes });
@@ -227,6 +234,13 @@ impl CallTable {
         Some(PendingWrite { times: *times, progress, op })
     }
 
+    /// Returns a call to an eventual keyspace, or `None` if it is no longer pending.
+    pub fn pending_eventual(&mut self, call: CallId) -> Option<(CallTimes, &mut KeyProgress, &EventualCall)> {
+        let CallState { times, payload, progress, .. } = self.table.get_mut(call.0)?;
+        let Payload::Eventual(request) = payload else { return None };
+        Some((*times, progress.first_mut()?.as_mut()?, request))
+    }
+
     /// Returns operation number `at` of a pending write call.
     pub fn operation(&self, call: CallId, at: u32) -> Option<&Operation> {
         let Payload::Write(ops) = &self.table.get(call.0)?.payload else { return None };
@@ -238,6 +252,7 @@ impl CallTable {
         match &self.table.get(call.0)?.payload {
             Payload::Read(keyspace, ..) => Some(*keyspace),
             Payload::Write(ops) => ops.get(at as usize).map(|op| op.keyspace),
+            Payload::Eventual(call) => Some(call.keyspace),
             Payload::Other => None,
         }
     }
@@ -256,7 +271,7 @@ impl CallTable {
         let state = self.table.get_mut(call.0);
         let reads = state.and_then(|CallState { payload, progress, .. }| match payload {
             Payload::Read(_, keys, _) => Some(keys.iter().zip(progress.iter_mut().flatten())),
-            Payload::Write(_) | Payload::Other => None,
+            Payload::Write(_) | Payload::Eventual(_) | Payload::Other => None,
         });
         reads.into_iter().flatten()
     }
@@ -331,6 +346,7 @@ impl CallTable {
             Completion::Write(result) => *result = Err(error),
             Completion::WriteMany(results) => results[at as usize] = Err(error),
             Completion::Atomic(result) => *result = Err(error),
+            Completion::Eventual(result) => *result = Err(error),
             Completion::Query(result) => *result = Err(error),
             Completion::Map(result) => *result = Err(error),
             Completion::Stats(result) => *result = Err(error),

@@ -240,6 +240,7 @@ impl Session {
         for item in std::mem::take(&mut self.unrouted) {
             self.route(item);
         }
+        self.reroute_eventual();
     }
 
     /// Closes the connections to the stores that `map` lists at another address than `previous`, or not at all.

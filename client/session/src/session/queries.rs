@@ -9,7 +9,7 @@ use super::Session;
 use super::discovery::Refresh;
 use super::replies::ReplyMeta;
 use super::requests::{Request, RequestKind};
-use super::routing::unknown_keyspace;
+use super::routing::not_strong;
 use crate::call::queued_key::Lane;
 use crate::call::table::{CallTimes, Payload};
 use crate::call::{CallId, Completion, KEY_OVERHEAD_BYTES};
@@ -94,8 +94,8 @@ impl Session {
     fn send_query(&mut self, now: Now, pending: PendingQuery) {
         let Some(map) = self.map.current.as_ref() else { return self.queries.wait(pending, u64::MAX) };
         let (call, Query { shard, keyspace, .. }, ready_ns) = (pending.call, &pending.query, pending.ready_ns);
-        if !map.keyspaces.iter().any(|info| info.id == *keyspace) {
-            return self.calls.fail(call, 0, unknown_keyspace(&mut self.map, *keyspace));
+        if !map.keyspaces.iter().any(|info| info.id == *keyspace && info.eventual.is_none()) {
+            return self.calls.fail(call, 0, not_strong(&mut self.map, *keyspace));
         }
         let Some(s) = self.shard_of_id.get(shard).copied().filter(|&s| !self.shards[s].removed) else {
             self.record_attempt(call, 0, Cause::Replied(Status::Moved), false);

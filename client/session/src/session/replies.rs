@@ -30,9 +30,9 @@ const EXPIRIES_MAX: u16 = 2;
 /// A reply's header, its sender, and the send time of its request.
 pub(super) struct ReplyMeta {
     pub header: StatusHeader,
-    conn: ConnKey,
+    pub conn: ConnKey,
     pub from: Option<StoreId>,
-    sent_ns: u64,
+    pub sent_ns: u64,
 }
 
 impl Session {
@@ -81,6 +81,10 @@ impl Session {
             (RequestKind::Query(..), Kind::QueryReply | Kind::Refused) => {
                 let QueryReply { header, payload } = QueryReply::decode(message.body)?;
                 self.on_query_reply(now, message.id, &ReplyMeta { header, conn: key, from, sent_ns }, payload);
+            }
+            (RequestKind::Eventual(_), Kind::EventualReply | Kind::Refused) => self.on_eventual_reply(now, message)?,
+            (RequestKind::Probe, Kind::MapReply | Kind::Refused) => {
+                self.finish_request(message.id).into_iter().for_each(|probe| self.on_probe_end(now, &probe, None))
             }
             (RequestKind::Map, Kind::MapReply | Kind::Refused) => {
                 self.finish_request(message.id);
@@ -267,7 +271,7 @@ impl Session {
     }
 
     /// Adds the keys of a successful reply to the latency breakdown.
-    fn record_latency(&mut self, now: Now, meta: &ReplyMeta, keys: usize, queued_ns: u64) {
+    pub(super) fn record_latency(&mut self, now: Now, meta: &ReplyMeta, keys: usize, queued_ns: u64) {
         if meta.header.status == Status::Ok {
             let (keys, stages) = (keys as u64, &mut self.stats.stages);
             let round_trip_ns = now.boot_ns.saturating_sub(meta.sent_ns);
@@ -375,6 +379,10 @@ impl Session {
         let Some(request) = self.finish_request(id) else { return };
         match request.kind {
             RequestKind::Map => return self.on_map_failure(now),
+            RequestKind::Probe => return self.on_probe_end(now, &request, Some(cause)),
+            RequestKind::Eventual(batch) => {
+                self.fail_eventual_batch(now, &batch, (request.sent_ns, request.store), cause)
+            }
             RequestKind::Status(store, call) => {
                 self.record_attempt(call, 0, cause, false);
                 self.status_calls.push((store, call));

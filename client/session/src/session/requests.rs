@@ -5,6 +5,7 @@
 //! requests in flight, and keys accumulate in the queues while a window is full.
 
 use super::Session;
+use super::eventual::EventualBatch;
 use super::queries::PendingQuery;
 use super::stale_reads::{Preference, StaleReads};
 use crate::call::CallId;
@@ -93,6 +94,8 @@ pub(crate) struct ShardState {
     pub changed_ns: u64,
     /// True if the current map no longer lists the shard.
     pub removed: bool,
+    /// True if the shard belongs to an eventual pool. The rest of this state is then unused.
+    pub is_eventual: bool,
     /// True if the shard is in `Session::active_shards`.
     active: bool,
 }
@@ -119,6 +122,7 @@ impl ShardState {
             retry_ns: 0,
             changed_ns: 0,
             removed: false,
+            is_eventual: false,
             active: false,
         }
     }
@@ -196,6 +200,9 @@ pub(crate) enum RequestKind {
     Write(ShardBatch),
     /// A query, with the index of its shard.
     Query(usize, Box<PendingQuery>),
+    Eventual(Box<EventualBatch>),
+    /// A map request that only checks whether the connection works.
+    Probe,
     Map,
     Status(StoreId, CallId),
 }
@@ -205,13 +212,19 @@ impl RequestKind {
     fn window<'c>(&self, conn: &'c mut Conn) -> Option<&'c mut usize> {
         match self {
             RequestKind::Query(..) => (self.wait_ms() == 0).then_some(&mut conn.queries),
+            // A coordinator may wait for other nodes, and must not fill the window of the strong requests meanwhile.
+            RequestKind::Eventual(_) | RequestKind::Probe => Some(&mut conn.queries),
             _ => Some(&mut conn.requests),
         }
     }
 
     /// Returns the longest time for which the store holds the request on purpose, ms.
     fn wait_ms(&self) -> u64 {
-        if let RequestKind::Query(_, pending) = self { pending.wait_ms() } else { 0 }
+        match self {
+            RequestKind::Query(_, pending) => pending.wait_ms(),
+            RequestKind::Eventual(batch) => batch.wait_ms,
+            _ => 0,
+        }
     }
 
     /// Returns the coalescer of `conn` that tracks this request, and the number of keys that have no reply yet.
@@ -219,7 +232,9 @@ impl RequestKind {
         match self {
             RequestKind::Read(parts) => Some((&mut conn.reads, parts.iter().map(|part| part.items.len()).sum())),
             RequestKind::Write(part) => Some((&mut conn.writes, part.items.len())),
-            RequestKind::Query(..) | RequestKind::Map | RequestKind::Status(..) => None,
+            RequestKind::Eventual(batch) if batch.is_write() => Some((&mut conn.writes, batch.op_count())),
+            RequestKind::Eventual(batch) => Some((&mut conn.reads, batch.op_count())),
+            RequestKind::Query(..) | RequestKind::Probe | RequestKind::Map | RequestKind::Status(..) => None,
         }
     }
 }
@@ -485,7 +500,7 @@ impl Session {
             RequestKind::Read(parts) => {
                 parts.iter().for_each(|part| self.shards[part.shard].key_queue(part.lane).in_flight -= 1)
             }
-            RequestKind::Query(..) | RequestKind::Map | RequestKind::Status(..) => {}
+            _ => {}
         }
         Some(request)
     }
@@ -529,6 +544,7 @@ impl Session {
     pub(super) fn purge_abandoned_keys(&mut self) {
         let calls = &mut self.calls;
         self.unrouted.retain(|item| calls.progress(item.call, item.index).is_some());
+        self.eventual.purge(calls);
         self.map_calls.retain(|waiting| calls.progress(waiting.call, 0).is_some());
         for &s in &self.active_shards {
             let shard = &mut self.shards[s];

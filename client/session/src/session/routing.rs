@@ -22,6 +22,7 @@ impl Session {
         });
         let (shard, replicas) = (&mut self.shards[s], likely_leaders(map, info));
         (shard.generation, shard.removed) = (info.generation, false);
+        shard.is_eventual = map.eventual_pool(info.id).is_some();
         if replicas != shard.replicas {
             (shard.failures, shard.redirects) = (0, 0);
         }
@@ -76,13 +77,15 @@ impl Session {
                 rejected.push((at, error));
             } else if !has_map {
                 self.unrouted.push(item);
-            } else if let Some(&s) = self.finder.find(keyspace, key).and_then(|at| self.shard_slots.get(at)) {
+            } else if let Some(&s) = self.finder.find(keyspace, key).and_then(|at| self.shard_slots.get(at))
+                && !self.shards[s].is_eventual
+            {
                 let shard = &mut self.shards[s];
                 progress.shard = shard.id;
                 shard.key_queue(item.lane).queue.push_back(item);
                 shard.mark_active(s, &mut self.active_shards);
             } else {
-                rejected.push((at, unknown_keyspace(&mut self.map, keyspace)));
+                rejected.push((at, not_strong(&mut self.map, keyspace)));
             }
         }
         rejected.into_iter().for_each(|(at, error)| self.calls.fail(call, at as u32, error));
@@ -102,8 +105,9 @@ impl Session {
             false => self.calls.pending_read(item.call, item.index).map(|read| (read.keyspace, read.key)),
         };
         let Some((keyspace, key)) = found else { return };
-        let Some(&s) = self.finder.find(keyspace, key).and_then(|at| self.shard_slots.get(at)) else {
-            return self.calls.fail(item.call, item.index, unknown_keyspace(&mut self.map, keyspace));
+        let slot = self.finder.find(keyspace, key).and_then(|at| self.shard_slots.get(at));
+        let Some(&s) = slot.filter(|&&s| !self.shards[s].is_eventual) else {
+            return self.calls.fail(item.call, item.index, not_strong(&mut self.map, keyspace));
         };
         let shard = &mut self.shards[s];
         if let Some(progress) = self.calls.progress(item.call, item.index) {
@@ -159,6 +163,13 @@ impl Session {
         self.calls.fail(item.call, item.index, Error::KeyspaceDropped { keyspace, outcome });
         true
     }
+}
+
+/// Returns the error for a strong call whose keyspace is eventual or unknown.
+#[cold]
+pub(super) fn not_strong(map: &mut MapState, keyspace: KeyspaceId) -> Error {
+    let info = map.current.as_ref().and_then(|map| map.keyspaces.iter().find(|info| info.id == keyspace));
+    info.map(Error::wrong_mode).unwrap_or_else(|| unknown_keyspace(map, keyspace))
 }
 
 /// Returns the error for a new key whose keyspace the map does not list. Schedules a refresh if the ID may be new.

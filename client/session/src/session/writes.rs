@@ -52,7 +52,8 @@ pub(super) fn check_routing(map: &ClusterMap, op: &Operation) -> Result<(), Erro
     if op.weight().keys == 1 {
         return Ok(());
     }
-    let info = map.keyspaces.iter().find(|info| info.id == op.keyspace);
+    // The caller reports a keyspace that is unknown or eventual.
+    let info = map.keyspaces.iter().find(|info| info.id == op.keyspace && info.eventual.is_none());
     let (Some(info), Ok(command)) = (info, Command::decode(&op.key, op.value.clone())) else { return Ok(()) };
     match command.foreign_key(info.routing) {
         Some(other) => Err(Error::CrossShard(Box::new([op.key.clone(), Bytes::copy_from_slice(other)]))),

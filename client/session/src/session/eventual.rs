@@ -1,0 +1,128 @@
+//! Calls to eventual keyspaces, whose shards have no leader: any replica can coordinate a request.
+//!
+//! This module checks a call and appends it to a queue. `queue` forms batches, `owners` chooses their coordinator,
+//! `requests` sends them, `replies` completes or retries their operations, and `probes` detects silent connections.
+
+mod owners;
+mod probes;
+mod queue;
+mod replies;
+mod requests;
+
+use super::Session;
+use super::discovery::Refresh;
+use super::routing::unknown_keyspace;
+use crate::call::eventual::{EventualCall, EventualOp};
+use crate::call::table::{CallTable, CallTimes, Payload};
+use crate::call::{CallId, Completion};
+use crate::error::{Cause, Error};
+use owners::{Owners, Route};
+use queue::{Queue, QueuedOp};
+pub(super) use requests::EventualBatch;
+use ringkv_wire::ids::ShardId;
+use ringkv_wire::status::Outcome;
+use std::collections::BTreeMap;
+
+/// The state of the calls to eventual keyspaces.
+#[derive(Debug, Default)]
+pub(super) struct Eventual {
+    /// The queues that have operations waiting or in flight.
+    queues: BTreeMap<(ShardId, Route), Queue>,
+    /// The operations that wait for the first cluster map.
+    unrouted: Vec<(QueuedOp, Route)>,
+    owners: Owners,
+    /// The number of calls so far.
+    submitted: u64,
+    /// Counts the polls with waiting operations, to rotate the queue that sends first.
+    turn: usize,
+    /// The time at which a waiting operation needs the next poll.
+    send_ns: Option<u64>,
+    /// The time of the next search for silent connections.
+    probe_ns: Option<u64>,
+}
+
+impl Eventual {
+    pub fn due_ns(&self) -> u64 {
+        self.send_ns.unwrap_or(u64::MAX).min(self.probe_ns.unwrap_or(u64::MAX))
+    }
+
+    pub fn queued_ops(&self) -> usize {
+        self.unrouted.len() + self.queues.values().map(|queue| queue.ops.len()).sum::<usize>()
+    }
+
+    /// Drops the queued operations of cancelled and expired calls.
+    pub fn purge(&mut self, calls: &mut CallTable) {
+        self.unrouted.retain(|(op, _)| calls.progress(op.call, 0).is_some());
+        self.queues.values_mut().for_each(|queue| queue.ops.retain(|op| calls.progress(op.call, 0).is_some()));
+    }
+
+    fn wake_at(&mut self, at_ns: u64) {
+        self.send_ns = Some(self.send_ns.map_or(at_ns, |before_ns| before_ns.min(at_ns)));
+    }
+}
+
+impl Session {
+    pub(super) fn submit_eventual(&mut self, request: Box<EventualCall>, times: CallTimes) -> CallId {
+        let route = match (&request.op, request.via) {
+            (EventualOp::Inspect(store), _) => Route::Store(*store),
+            (_, Some(node)) => Route::Node(node),
+            (_, None) => Route::Any,
+        };
+        self.eventual.submitted += 1;
+        let (op, bytes) = (QueuedOp::new(&request, self.eventual.submitted), request.bytes());
+        let results = Completion::Eventual(Err(Error::PLACEHOLDER));
+        let call = self.calls.open(Payload::Eventual(request), results, bytes, times, self.initial_cause());
+        match self.check_capacity(bytes) {
+            Ok(()) => self.route_eventual(QueuedOp { call, ..op }, route),
+            Err(error) => self.calls.fail(call, 0, error),
+        }
+        call
+    }
+
+    /// Checks a new or retried operation against the current map, and queues it at its shard.
+    fn route_eventual(&mut self, op: QueuedOp, route: Route) {
+        let Some(map) = &self.map.current else { return self.eventual.unrouted.push((op, route)) };
+        let Some((_, progress, request)) = self.calls.pending_eventual(op.call) else { return };
+        let info = map.keyspaces.iter().find(|info| info.id == request.keyspace);
+        let shard = self.finder.find(request.keyspace, &request.key).and_then(|at| map.shards.get(at));
+        let Some((info, shard)) = info.zip(shard) else {
+            let error = unknown_keyspace(&mut self.map, request.keyspace);
+            return self.fail_eventual(op.call, error);
+        };
+        if let Err(error) = request.check(map, info) {
+            if matches!(error, Error::BadQuorum { .. }) {
+                // The keyspace may have more replicas by now.
+                self.map.refresh(Refresh::Urgent);
+            }
+            return self.fail_eventual(op.call, error);
+        }
+        progress.shard = shard.id;
+        if progress.cause == Cause::NoMap {
+            progress.cause = Cause::NotSent;
+        }
+        self.eventual.queues.entry((shard.id, route)).or_default().insert(op);
+    }
+
+    /// Fails a call with an `error` whose outcome is "not applied", unless an earlier attempt may have been applied.
+    fn fail_eventual(&mut self, call: CallId, error: Error) {
+        let maybe_applied = self.calls.progress(call, 0).is_some_and(|progress| progress.maybe_applied);
+        match error {
+            error if !maybe_applied => self.calls.fail(call, 0, error),
+            Error::KeyspaceDropped { keyspace, .. } => {
+                self.calls.fail(call, 0, Error::KeyspaceDropped { keyspace, outcome: Outcome::Unknown })
+            }
+            _ => self.calls.fail_with(call, 0, Error::Rejected),
+        }
+    }
+
+    /// Checks and routes all waiting operations again, because the session has a new map.
+    pub(super) fn reroute_eventual(&mut self) {
+        let Some(map) = &self.map.current else { return };
+        self.eventual.owners.retain_listed(map);
+        let mut waiting = std::mem::take(&mut self.eventual.unrouted);
+        for ((_, route), queue) in &mut self.eventual.queues {
+            waiting.extend(queue.ops.drain(..).map(|op| (op, route.clone())));
+        }
+        waiting.into_iter().for_each(|(op, route)| self.route_eventual(op, route));
+    }
+}

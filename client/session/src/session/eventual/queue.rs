@@ -1,0 +1,143 @@
+//! The queue of one eventual shard, from which operations with equal settings leave in batches.
+//!
+//! An operation may overtake earlier ones to join a batch, but never one on the same key.
+
+use crate::call::CallId;
+use crate::call::eventual::{EventualCall, EventualOp};
+use ringkv_wire::eventual::request::Update;
+use ringkv_wire::ids::KeyspaceId;
+use ringkv_wire::ring::hash::key_hash;
+use std::collections::VecDeque;
+
+/// Maximum number of operations in a request.
+const BATCH_OPS_MAX: usize = 256;
+/// Maximum size of a request, unless a single operation is larger.
+const BATCH_BYTES_MAX: usize = 1 << 20;
+/// Maximum number of operations that a batch may overtake. It bounds the work of a poll.
+const OVERTAKEN_MAX: usize = 1024;
+/// Size of the bitmap of overtaken keys, in words. A collision only postpones an operation to a later batch.
+const BITMAP_WORDS: usize = 64;
+/// Maximum number of requests in flight per queue.
+const WINDOW_REQUESTS: usize = 16;
+/// A queue sends no further request while this many bytes are in flight.
+const WINDOW_BYTES: usize = 4 << 20;
+
+/// The kinds of operations. Each has its own requests.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum OpKind {
+    Get,
+    Inspect,
+    /// An update that may be applied twice.
+    Update,
+    /// An update that must be applied at most once.
+    Increment,
+}
+
+impl OpKind {
+    pub const ALL: [OpKind; 4] = [OpKind::Get, OpKind::Inspect, OpKind::Update, OpKind::Increment];
+
+    pub fn is_write(self) -> bool {
+        matches!(self, OpKind::Update | OpKind::Increment)
+    }
+}
+
+/// What all operations of a request have in common.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Settings {
+    pub keyspace: KeyspaceId,
+    pub kind: OpKind,
+    pub quorum: Option<u8>,
+    pub is_strict: bool,
+}
+
+/// An operation that is queued or in flight. Its key and value stay in the call table.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct QueuedOp {
+    pub call: CallId,
+    /// The position in the order of submission.
+    pub number: u64,
+    pub settings: Settings,
+    pub bytes: usize,
+    /// The key's bit in the bitmap of overtaken keys.
+    pub bit: usize,
+}
+
+impl QueuedOp {
+    /// Describes the operation of `request`. The caller sets `call`.
+    pub fn new(request: &EventualCall, number: u64) -> QueuedOp {
+        let kind = match request.op {
+            EventualOp::Get => OpKind::Get,
+            EventualOp::Inspect(_) => OpKind::Inspect,
+            EventualOp::Update(Update::Increment(_)) => OpKind::Increment,
+            EventualOp::Update(_) => OpKind::Update,
+        };
+        let (keyspace, quorum, is_strict) = (request.keyspace, request.quorum, request.is_strict && kind.is_write());
+        let (settings, bytes) = (Settings { keyspace, kind, quorum, is_strict }, request.bytes());
+        let bit = key_hash(keyspace, &request.key) as usize % (64 * BITMAP_WORDS);
+        QueuedOp { call: CallId(0), number, settings, bytes, bit }
+    }
+}
+
+/// The retry state of a queue's reads or writes. They are separate, because a store with a full disk serves reads.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Backoff {
+    /// Failures since the last success.
+    pub failures: u32,
+    /// The time of the last failure. The failure of a request that was sent before it does not count again.
+    pub failed_ns: u64,
+    /// Nothing is sent before this time.
+    pub ready_ns: u64,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Queue {
+    /// The waiting operations, in the order of submission.
+    pub ops: VecDeque<QueuedOp>,
+    pub in_flight: usize,
+    pub in_flight_bytes: usize,
+    backoff: [Backoff; 2],
+}
+
+impl Queue {
+    pub fn insert(&mut self, op: QueuedOp) {
+        match self.ops.back() {
+            Some(last) if last.number > op.number => {
+                self.ops.insert(self.ops.partition_point(|other| other.number < op.number), op)
+            }
+            _ => self.ops.push_back(op),
+        }
+    }
+
+    pub fn backoff(&mut self, kind: OpKind) -> &mut Backoff {
+        &mut self.backoff[usize::from(kind.is_write())]
+    }
+
+    /// Returns whether the queue has operations, and room in its window.
+    pub fn may_send(&self) -> bool {
+        !self.ops.is_empty() && self.in_flight < WINDOW_REQUESTS && self.in_flight_bytes <= WINDOW_BYTES
+    }
+
+    /// Removes the first operation whose kind `is_ready`, and the later ones that can share its request.
+    pub fn take_batch(&mut self, mut is_ready: impl FnMut(OpKind) -> bool) -> Vec<QueuedOp> {
+        let (mut batch, mut bytes) = (Vec::<QueuedOp>::new(), 0);
+        let (mut overtaken_keys, mut overtaken, mut visited) = ([0u64; BITMAP_WORDS], 0, 0);
+        while let Some(&op) = self.ops.get(visited).filter(|_| overtaken < OVERTAKEN_MAX) {
+            let (word, mask) = (&mut overtaken_keys[op.bit / 64], 1 << (op.bit % 64));
+            let matches =
+                batch.first().map_or_else(|| is_ready(op.settings.kind), |first| first.settings == op.settings);
+            if !matches || *word & mask != 0 {
+                *word |= mask;
+                self.ops[overtaken] = op;
+                overtaken += 1;
+            } else if batch.is_empty() || (batch.len() < BATCH_OPS_MAX && bytes + op.bytes <= BATCH_BYTES_MAX) {
+                bytes += op.bytes;
+                batch.push(op);
+            } else {
+                break;
+            }
+            visited += 1;
+        }
+        self.ops.drain(overtaken..visited);
+        batch
+    }
+}

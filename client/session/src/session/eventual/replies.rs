@@ -1,0 +1,197 @@
+//! Completes, fails or retries the operations of an eventual request.
+//!
+//! Eventual shards have no session table, so each attempt of an update is a write of its own. An increment would count
+//! twice, and is therefore sent again only after a definite refusal.
+
+use super::owners::Route;
+use super::queue::{OpKind, QueuedOp};
+use super::requests::EventualBatch;
+use crate::call::Completion;
+use crate::call::eventual::EventualReply;
+use crate::error::{Cause, Error};
+use crate::retry::{Failover, backoff_ns, failover};
+use crate::session::Session;
+use crate::session::discovery::Refresh;
+use crate::session::replies::ReplyMeta;
+use crate::session::requests::{Request, RequestKind};
+use ringkv_wire::codec::{Reader, WireError};
+use ringkv_wire::eventual::Resolve;
+use ringkv_wire::eventual::clock::Dot;
+use ringkv_wire::eventual::context::Context;
+use ringkv_wire::eventual::object::Object;
+use ringkv_wire::eventual::request::{OpResult, Reply};
+use ringkv_wire::frame::{Kind, Message};
+use ringkv_wire::ids::{Now, StoreId};
+use ringkv_wire::msg::client::StatusHeader;
+use ringkv_wire::status::{Outcome, Status};
+
+/// The result of one operation: the object of a read or the dot of an update, or else the reason for the refusal.
+type Decoded = Result<(Option<Object>, Option<Dot>), Status>;
+
+/// Decodes the reply to `batch`. Returns it without its results, and one result per operation.
+fn decode(message: Message, batch: &EventualBatch) -> Result<(Reply, Vec<Decoded>), WireError> {
+    let mut reply = match message.kind {
+        Kind::EventualReply => Reply::decode(message.body)?,
+        _ => {
+            let (header, _) = StatusHeader::decode(&mut Reader::new(message.body))?;
+            Reply { header, copies: 0, quorum: 0, results: Vec::new() }
+        }
+    };
+    let (status, results) = (reply.header.status, std::mem::take(&mut reply.results));
+    if status.outcome() != Outcome::Applied {
+        return Ok((reply, vec![Err(status); batch.ops.len()]));
+    }
+    if results.len() != batch.ops.len() {
+        return Err(WireError::InvalidValue { what: "result count", got: results.len() as u64 });
+    }
+    let decode_result = |result| match (result, batch.is_write()) {
+        (OpResult::Absent, false) => Ok(Ok((None, None))),
+        (OpResult::Found(bytes), false) => Ok(Ok((Some(Object::decode(bytes)?), None))),
+        (OpResult::Written(dot), true) => Ok(Ok((None, Some(dot)))),
+        (OpResult::Failed(status), _) if status.outcome() != Outcome::Applied => Ok(Err(status)),
+        _ => Err(WireError::InvalidValue { what: "kind of result", got: 0 }),
+    };
+    Ok((reply, results.into_iter().map(decode_result).collect::<Result<_, _>>()?))
+}
+
+impl Session {
+    pub(in crate::session) fn on_eventual_reply(&mut self, now: Now, message: Message) -> Result<(), WireError> {
+        let id = message.id;
+        let Some(Request { kind: RequestKind::Eventual(batch), .. }) = self.requests.get(id) else { return Ok(()) };
+        let (reply, results) = decode(message, batch)?;
+        let Some(Request { kind: RequestKind::Eventual(batch), conn, store, sent_ns, .. }) = self.finish_request(id)
+        else {
+            return Ok(());
+        };
+        let meta = ReplyMeta { header: reply.header, conn, from: Some(store), sent_ns };
+        self.record_latency(now, &meta, batch.ops.len(), batch.queued_ns);
+        self.map.observe_epoch(reply.header.epoch, conn);
+        self.release_batch(&batch);
+        if results.iter().any(Result::is_ok) {
+            self.on_batch_served(now, &batch, store, &reply);
+        }
+        let is_partial = results.iter().any(|result| *result != Err(Status::Busy));
+        let mut has_failed = false;
+        for (&op, result) in batch.ops.iter().zip(results) {
+            match result {
+                Ok(result) => self.complete_eventual(op, store, &reply, result),
+                // The reply was full. The request made progress, so the rest goes to the same owner at once.
+                Err(Status::Busy) if is_partial => {
+                    self.record_attempt(op.call, 0, Cause::NotSent, false);
+                    self.route_eventual(op, batch.queue.1.clone());
+                }
+                Err(status) => has_failed |= self.retry_eventual(op, &batch.queue.1, store, Cause::Replied(status)),
+            }
+        }
+        if matches!(reply.header.status, Status::Moved | Status::UnknownKeyspace | Status::BadQuorum) {
+            self.map.refresh(Refresh::Urgent);
+        }
+        if has_failed {
+            self.on_owner_failed(now, &batch, (sent_ns, store));
+        }
+        Ok(())
+    }
+
+    /// Handles a request that timed out or lost its connection.
+    pub(in crate::session) fn fail_eventual_batch(
+        &mut self,
+        now: Now,
+        batch: &EventualBatch,
+        (sent_ns, store): (u64, StoreId),
+        cause: Cause,
+    ) {
+        self.release_batch(batch);
+        for &op in &batch.ops {
+            self.retry_eventual(op, &batch.queue.1, store, cause);
+        }
+        self.on_owner_failed(now, batch, (sent_ns, store));
+    }
+
+    fn release_batch(&mut self, batch: &EventualBatch) {
+        if let Some(queue) = self.eventual.queues.get_mut(&batch.queue) {
+            (queue.in_flight, queue.in_flight_bytes) = (queue.in_flight - 1, queue.in_flight_bytes - batch.bytes);
+        }
+    }
+
+    fn complete_eventual(
+        &mut self,
+        op: QueuedOp,
+        store: StoreId,
+        &Reply { copies, quorum, .. }: &Reply,
+        (object, dot): (Option<Object>, Option<Dot>),
+    ) {
+        let (Some(map), Some((_, progress, call))) = (&self.map.current, self.calls.pending_eventual(op.call)) else {
+            return;
+        };
+        let context = match &object {
+            Some(Object { resolve: Resolve::Siblings | Resolve::Set, clock, .. }) => {
+                Context::new(map.cluster, call.keyspace, &call.key, clock.clone())
+            }
+            _ => Context::none(),
+        };
+        let reply = EventualReply { store, attempts: progress.attempts, copies, quorum, object, context, dot };
+        self.calls.complete(op.call, Completion::Eventual(Ok(Box::new(reply))));
+    }
+
+    /// Queues an operation again after its attempt at `store` has ended with `cause`, or else fails it. Returns whether
+    /// the cause lies with the owner, and not with the operation.
+    fn retry_eventual(&mut self, op: QueuedOp, route: &Route, store: StoreId, cause: Cause) -> bool {
+        let refusal = if let Cause::Replied(status) = cause { Some(status) } else { None };
+        let (kind, decision) = (op.settings.kind, refusal.map_or(Failover::NextOwner, failover));
+        let maybe_applied = kind.is_write() && refusal.is_none_or(|status| status == Status::Unknown);
+        self.record_attempt(op.call, 0, cause, maybe_applied);
+        let next_route = match (decision, route, refusal) {
+            _ if maybe_applied && kind == OpKind::Increment => None,
+            (Failover::GiveUp, ..) => None,
+            // An inspection reports what the store says.
+            (_, Route::Store(_), Some(status)) if status != Status::Busy => None,
+            (_, Route::Except(tried, first), _) => Some(Route::Except([&tried[..], &[store]].concat(), *first)),
+            (Failover::EachOwnerOnce, Route::Any, Some(status)) => Some(Route::Except(vec![store], status)),
+            (Failover::EachOwnerOnce, ..) => None,
+            (Failover::NextOwner, ..) => Some(route.clone()),
+        };
+        match next_route {
+            Some(route) => self.route_eventual(op, route),
+            None => self.calls.fail_with(op.call, 0, Error::Rejected),
+        }
+        decision == Failover::NextOwner
+    }
+
+    /// Ends the backoff of the batch's queue, and learns which nodes are cut off from the others.
+    fn on_batch_served(&mut self, now: Now, batch: &EventualBatch, store: StoreId, reply: &Reply) {
+        let ((shard, route), owners) = (&batch.queue, &mut self.eventual.owners);
+        if let Some(queue) = self.eventual.queues.get_mut(&batch.queue) {
+            queue.backoff(batch.settings.kind).failures = 0;
+        }
+        let majority = || self.map.current.as_ref()?.eventual_pool(*shard).map(|pool| pool.majority());
+        match route {
+            Route::Any if reply.copies < reply.quorum && Some(reply.copies) < majority() => {
+                owners.avoid_node(now, store.node)
+            }
+            Route::Any => owners.on_success(*shard, store),
+            // A refusal counts against its node only now, because all owners refuse if too many replicas are down.
+            Route::Except(tried, Status::NoQuorum) => {
+                tried.first().into_iter().for_each(|first| owners.avoid_node(now, first.node))
+            }
+            _ => {}
+        }
+    }
+
+    /// Moves the shard on to its next owner. The queue backs off once all owners have had a turn.
+    fn on_owner_failed(&mut self, now: Now, batch: &EventualBatch, (sent_ns, store): (u64, StoreId)) {
+        let (shard, route) = &batch.queue;
+        self.eventual.owners.avoid_replica(now, *shard, store);
+        let Some(queue) = self.eventual.queues.get_mut(&batch.queue) else { return };
+        let backoff = queue.backoff(batch.settings.kind);
+        if sent_ns < backoff.failed_ns {
+            return;
+        }
+        (backoff.failures, backoff.failed_ns) = (backoff.failures.saturating_add(1), now.boot_ns);
+        let listed = self.map.current.as_ref().and_then(|map| map.shard(*shard)).map_or(1, |info| info.replicas.len());
+        let owners = if *route == Route::Any { listed as u32 } else { 1 };
+        if let Some(rounds) = backoff.failures.checked_sub(owners) {
+            let wait_ns = backoff_ns(rounds + 1, self.rng.next_u64());
+            backoff.ready_ns = (now.boot_ns + wait_ns).max(self.retry_budget.take(now.boot_ns));
+        }
+    }
+}

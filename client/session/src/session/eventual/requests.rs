@@ -1,0 +1,200 @@
+//! Sends the queued operations of eventual shards, as far as windows, backoffs and coalescing allow.
+//!
+//! All requests to a store use its primary connection, so that they arrive in the order in which they were sent.
+
+use super::owners::{Choice, Route};
+use super::queue::{OpKind, Queue, QueuedOp, Settings};
+use crate::conns::ConnKey;
+use crate::error::{Cause, Error};
+use crate::session::Session;
+use crate::session::discovery::Refresh;
+use crate::session::requests::{Request, RequestKind};
+use ringkv_wire::eventual::request::{self, Operations};
+use ringkv_wire::frame::Kind;
+use ringkv_wire::ids::{Now, ShardId, StoreId};
+use ringkv_wire::msg::client::RequestHeader;
+use ringkv_wire::status::Status;
+
+/// Maximum number of requests in flight per connection. Queries share the count, and keep room beyond this limit.
+const CONN_WINDOW: usize = 256;
+/// An increment is sent only on a connection that has received something within this time. Otherwise it waits for a
+/// probe, because an increment that is lost on a dead connection has an unknown outcome and cannot be sent again.
+const IDLE_MAX_NS: u64 = 1_000_000_000;
+/// Maximum time for which the session waits for the reply to an increment, beyond the attempt timeout.
+const INCREMENT_WAIT_MAX_MS: u64 = 60_000;
+
+/// The operations of a request in flight.
+#[derive(Debug)]
+pub(crate) struct EventualBatch {
+    pub(super) queue: (ShardId, Route),
+    pub(super) settings: Settings,
+    pub(super) ops: Vec<QueuedOp>,
+    pub(super) bytes: usize,
+    /// The time that the operations have waited before they were sent, in total.
+    pub(super) queued_ns: u64,
+    /// The time by which the request's timeout exceeds the attempt timeout.
+    pub wait_ms: u64,
+}
+
+impl EventualBatch {
+    pub fn is_write(&self) -> bool {
+        self.settings.kind.is_write()
+    }
+
+    pub fn op_count(&self) -> usize {
+        self.ops.len()
+    }
+}
+
+impl Session {
+    pub(in crate::session) fn send_eventual(&mut self, now: Now) {
+        self.probe_silent_connections(now);
+        self.eventual.send_ns = None;
+        if self.eventual.queues.is_empty() {
+            return;
+        }
+        let mut queues = std::mem::take(&mut self.eventual.queues);
+        let mut waiting: Vec<_> = queues.iter_mut().filter(|(_, queue)| queue.may_send()).collect();
+        // The queues take turns in going first, because they share a connection's window.
+        self.eventual.turn = self.eventual.turn.wrapping_add(1);
+        let first = self.eventual.turn % waiting.len().max(1);
+        waiting.rotate_left(first);
+        // Operations that were held for coalescing join a request that a later queue has sent, in a second pass.
+        for _ in 0..2 {
+            self.eventual.send_ns = None;
+            if !waiting.iter_mut().fold(false, |any, (id, queue)| self.send_queue(now, id, queue) | any) {
+                break;
+            }
+        }
+        queues.retain(|_, queue| !queue.ops.is_empty() || queue.in_flight > 0);
+        self.eventual.queues = queues;
+    }
+
+    /// Sends batches from one queue. Returns whether there was any.
+    fn send_queue(&mut self, now: Now, id: &(ShardId, Route), queue: &mut Queue) -> bool {
+        if !queue.may_send() {
+            return false;
+        }
+        let (store, key) = match self.choose_owner(now, id.0, &id.1) {
+            Choice::Send(store, key) => (store, key),
+            Choice::Wait(until_ns) => {
+                self.eventual.wake_at(until_ns);
+                return false;
+            }
+            Choice::Exhausted => {
+                queue.ops.drain(..).for_each(|op| self.fail_without_owner(op, id));
+                return false;
+            }
+        };
+        let mut any = false;
+        while queue.may_send() {
+            let ops = self.take_ready_batch(now, queue, key);
+            if ops.is_empty() {
+                break;
+            }
+            if let Some(bytes) = self.send_batch(now, id, ops, (store, key)) {
+                (queue.in_flight, queue.in_flight_bytes) = (queue.in_flight + 1, queue.in_flight_bytes + bytes);
+                any = true;
+            }
+        }
+        any
+    }
+
+    /// Takes the next batch that may leave on connection `key`. If none may, arranges for the end of the wait.
+    fn take_ready_batch(&mut self, now: Now, queue: &mut Queue, key: ConnKey) -> Vec<QueuedOp> {
+        let Some(conn) = self.conns.table.get(&key) else { return Vec::new() };
+        if conn.queries >= CONN_WINDOW || (conn.bytes > 0 && conn.bytes >= self.config.window_bytes) {
+            return Vec::new();
+        }
+        let ready_ns = OpKind::ALL.map(|kind| {
+            let coalescer = if kind.is_write() { &conn.writes } else { &conn.reads };
+            coalescer.delay_until_ns(now.boot_ns, queue.ops.len()).unwrap_or(0).max(queue.backoff(kind).ready_ns)
+        });
+        let is_idle = conn.last_received_ns + IDLE_MAX_NS < now.boot_ns;
+        let (mut wake_ns, mut needs_probe) = (u64::MAX, false);
+        let ops = queue.take_batch(|kind| {
+            let (ready_ns, is_unsafe) = (ready_ns[kind as usize], kind == OpKind::Increment && is_idle);
+            needs_probe |= is_unsafe;
+            if ready_ns > now.boot_ns {
+                wake_ns = wake_ns.min(ready_ns);
+            }
+            ready_ns <= now.boot_ns && !is_unsafe
+        });
+        self.eventual.wake_at(wake_ns);
+        if needs_probe {
+            self.probe(now, key);
+        }
+        ops
+    }
+
+    /// Sends those of `ops` whose calls are still pending. Returns their size, or `None` if there are none.
+    fn send_batch(
+        &mut self,
+        now: Now,
+        id: &(ShardId, Route),
+        mut ops: Vec<QueuedOp>,
+        (store, key): (StoreId, ConnKey),
+    ) -> Option<usize> {
+        let (settings, generation) = (ops.first()?.settings, self.map.current.as_ref()?.shard(id.0)?.generation);
+        let (mut keys, mut updates) = (Vec::new(), Vec::new());
+        let (mut latest_ns, mut queued_ns, mut attempt, mut bytes) = (0, 0, 0, 0);
+        ops.retain(|op| {
+            let Some((times, progress, call)) = self.calls.pending_eventual(op.call) else { return false };
+            let earlier_attempts = progress.begin_attempt(store);
+            self.stats.retries += u64::from(earlier_attempts > 0);
+            (latest_ns, attempt) = (latest_ns.max(times.deadline_ns), attempt.max(earlier_attempts));
+            (queued_ns, bytes) = (queued_ns + (now.boot_ns - times.start_ns), bytes + op.bytes);
+            match call.update() {
+                Some(update) => updates.push((call.key.clone(), update.clone())),
+                None => keys.push(call.key.clone()),
+            }
+            true
+        });
+        ops.first()?;
+        // The coordinator waits for other replicas during half of the request's time, which is one attempt timeout.
+        let (attempt_ms, left_ms) = (self.config.attempt_timeout_ms, latest_ns.saturating_sub(now.boot_ns) / 1_000_000);
+        let deadline_ms = left_ms.min(2 * attempt_ms).max(1) as u32;
+        let header = RequestHeader { shard: id.0, generation, epoch: self.map.epoch(), deadline_ms, attempt };
+        let (operations, wait_ms) = match settings.kind {
+            OpKind::Get => (Operations::Get(keys), attempt_ms),
+            OpKind::Inspect => (Operations::Inspect(keys), 0),
+            OpKind::Update => (Operations::Update(updates), attempt_ms),
+            // A timeout could only make the outcome unknown.
+            OpKind::Increment => (Operations::Update(updates), left_ms.min(INCREMENT_WAIT_MAX_MS)),
+        };
+        let Settings { keyspace, quorum, is_strict, .. } = settings;
+        let mut body = std::mem::take(&mut self.scratch);
+        body.clear();
+        request::Request { header, keyspace, quorum, is_strict, operations }.encode(&mut body);
+        let batch = Box::new(EventualBatch { queue: id.clone(), settings, ops, bytes, queued_ns, wait_ms });
+        self.send_request(now, Request::new(key, now, RequestKind::Eventual(batch)), Kind::Eventual, &body);
+        self.scratch = body;
+        self.schedule_probes(now);
+        Some(bytes)
+    }
+
+    /// Fails an operation whose route has no owner left.
+    fn fail_without_owner(&mut self, op: QueuedOp, (shard, route): &(ShardId, Route)) {
+        let Some(progress) = self.calls.progress(op.call, 0) else { return };
+        match route {
+            Route::Any => {}
+            &Route::Node(node) => {
+                self.map.refresh(Refresh::Urgent);
+                return self.fail_eventual(op.call, Error::NoReplica { node, shard: *shard });
+            }
+            &Route::Store(store) => {
+                progress.set_store(store);
+                let map = self.map.current.as_ref();
+                if map.and_then(|map| map.replica_on(map.shard(*shard)?, store)).is_none() {
+                    progress.cause = Cause::Replied(Status::Moved);
+                }
+            }
+            // The first refusal is the cause, whatever became of the later attempts.
+            Route::Except(tried, status) => {
+                tried.first().into_iter().for_each(|&store| progress.set_store(store));
+                progress.cause = Cause::Replied(*status);
+            }
+        }
+        self.calls.fail_with(op.call, 0, Error::Rejected);
+    }
+}
