@@ -117,6 +117,15 @@ impl Client {
         self.administer(async |client| client.create_keyspace(name).await)
     }
 
+    /// Creates an empty eventual keyspace. See [`crate::Client::create_eventual_keyspace`].
+    pub fn create_eventual_keyspace(
+        &self,
+        name: &str,
+        resolve: ringkv_wire::eventual::Resolve,
+    ) -> Result<(), AdminError> {
+        self.administer(async |client| client.create_eventual_keyspace(name, resolve).await)
+    }
+
     /// Turns the recording of a keyspace's changes on or off. See [`crate::Client::set_watch_retention`].
     pub fn set_watch_retention(&self, name: &str, retention: Option<Duration>) -> Result<(), AdminError> {
         self.administer(async |client| client.set_watch_retention(name, retention).await)

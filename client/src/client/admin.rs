@@ -3,6 +3,7 @@
 use crate::{Address, AdminError, Client};
 use ringkv_net::{Dialer, admin, unique_id};
 use ringkv_session::Command as ClientCommand;
+use ringkv_wire::eventual::{EventualSetting, Resolve};
 use ringkv_wire::msg::admin::{AdminReply, AdminRequest, Command};
 use ringkv_wire::ring::hash::Routing;
 use std::time::Duration;
@@ -25,16 +26,28 @@ impl Client {
     /// - [`AdminError::OutcomeUnknown`] if no definite reply arrived within the call timeout.
     /// - Another variant if no node of the cluster received the command.
     pub async fn create_keyspace(&self, name: &str) -> Result<(), AdminError> {
-        let (name, routing) = (name.into(), Routing::default());
-        self.administer(Command::CreateKeyspace {
-            name,
-            routing,
-            replicas: None,
-            shards: None,
-            watch_ms: None,
-            eventual: None,
-        })
-        .await
+        self.create(name, Routing::default(), None).await
+    }
+
+    /// Creates an empty eventual keyspace of the data type `resolve`. N is the default replica count, and R and W are a
+    /// majority of it. `kvctl keyspace create --mode eventual` has more options.
+    ///
+    /// ```no_run
+    /// # async fn example(client: ringkv::Client) -> Result<(), ringkv::AdminError> {
+    /// client.create_eventual_keyspace("carts", ringkv::Resolve::Siblings).await?;
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// # Errors
+    /// Those of [`Client::create_keyspace`].
+    pub async fn create_eventual_keyspace(&self, name: &str, resolve: Resolve) -> Result<(), AdminError> {
+        let setting = EventualSetting { resolve, read_quorum: None, write_quorum: None };
+        self.create(name, Routing::Whole, Some(setting)).await
+    }
+
+    async fn create(&self, name: &str, routing: Routing, eventual: Option<EventualSetting>) -> Result<(), AdminError> {
+        let (name, replicas, shards) = (name.into(), None, None);
+        self.administer(Command::CreateKeyspace { name, routing, replicas, shards, watch_ms: None, eventual }).await
     }
 
     /// Makes a keyspace record its changes for `retention`, from 1 s to 365 days, so that clients can
@@ -47,8 +60,8 @@ impl Client {
     /// ```
     ///
     /// # Errors
-    /// [`AdminError::Refused`] if the keyspace does not exist or the retention is out of range, and the other errors of
-    /// [`Client::create_keyspace`].
+    /// [`AdminError::Refused`] if the keyspace does not exist or is eventual, or the retention is out of range, and the
+    /// other errors of [`Client::create_keyspace`].
     pub async fn set_watch_retention(&self, name: &str, retention: Option<Duration>) -> Result<(), AdminError> {
         let retention_ms = retention.map(|retention| u64::try_from(retention.as_millis()).unwrap_or(u64::MAX));
         self.administer(Command::WatchKeyspace { name: name.into(), retention_ms }).await

@@ -7,8 +7,10 @@
 //! - `health` judges nodes and stores by their reports.
 //! - `repair` marks nodes as dead and resets corrupt stores.
 //! - `moves` starts, reverses and finishes replica moves, with the [`planner`](crate::planner).
+//! - `eventual` finishes the moves of eventual shards, and unlists their lost, damaged and failed replicas.
 
 mod commands;
+mod eventual;
 mod health;
 mod keyspaces;
 mod moves;
@@ -47,7 +49,7 @@ pub struct Output {
     pub replies: Vec<(StoreId, u64, AdminReply)>,
     /// Descriptions of the proposed changes, for the log.
     pub events: Vec<String>,
-    /// The same for the moves that the map starts. They are many, and must not displace the other events in a log.
+    /// The same for the changes to single replicas. They are many, and must not displace the other events in a log.
     pub moves: Vec<String>,
 }
 
@@ -171,8 +173,9 @@ impl Controller {
         let has_command = self.apply_next_request(now, &health, &mut next, out);
         self.reports.settle(&mut next);
         repair::update_nodes(&mut next, &self.reports, &health, &mut out.events);
-        repair::reset_stores(&mut next, &mut self.reports, now, &mut out.events);
+        repair::reset_stores(&mut next, &mut self.reports, &health, now, &mut out.events);
         moves::reverse_failed(&mut next, &health, &mut out.events);
+        eventual::advance(&mut next, &health, &self.reports, now, &mut out.moves);
         let differs = |next: &ClusterMap| *next != ClusterMap { epoch: next.epoch, ..ClusterMap::clone(&self.map) };
         // The health of a node that has just joined, or of a store that was just reset, is not known yet.
         let has_reset = next.nodes.iter().flat_map(|node| &node.resets).any(|reset| reset.epoch == next.epoch);

@@ -73,7 +73,7 @@ pub enum Obstacle {
         /// The shards, in ring order.
         shards: Vec<ShardId>,
     },
-    /// Shards have no live majority, or would lose it in their next move.
+    /// Shards have no [quorum](Pool::quorum) of live replicas, or would lose it in their next move.
     #[error(
         "{} shards of pool {pool} have too few live replicas to move one; restart their nodes, or drop the pool's \
          keyspaces if those nodes are lost for good",
@@ -109,8 +109,8 @@ pub struct Plan {
 /// Returns the moves that repair and balance `cluster`. The planner assumes that the moves in progress will finish.
 ///
 /// The result does not depend on the order of the nodes, pools or shards, provided that their IDs are unique. No move
-/// puts a second replica of a shard on a node, or leaves a shard without a live majority. Once all moves are applied,
-/// the next plan has none. Every input is accepted: a replica on an unknown node or store counts as lost.
+/// puts a second replica of a shard on a node, or leaves a shard without a live [quorum](Pool::quorum). Once all moves
+/// are applied, the next plan has none. Every input is accepted: a replica on an unknown node or store counts as lost.
 ///
 /// ```
 /// use ringkv_core::planner::{self, Cluster, Node, NodeState, Pool, Reason, Shard};
@@ -119,7 +119,7 @@ pub struct Plan {
 /// let shard = Shard::new(ShardId::new(1, 0), Position(0), [1, 2, 3].map(|node| StoreId::new(node, 0)));
 /// let mut cluster = Cluster {
 ///     nodes: (1..=4).map(|id| Node::new(NodeId(id), 1)).collect(),
-///     pools: vec![Pool { id: 1, meta: false, replicas: 3, shards: vec![shard] }],
+///     pools: vec![Pool { id: 1, meta: false, eventual: false, replicas: 3, shards: vec![shard] }],
 /// };
 /// planner::check_drain(&cluster, NodeId(1))?;
 /// cluster.nodes[0].state = NodeState::Draining;

@@ -92,9 +92,13 @@ pub(super) fn apply(map: &mut ClusterMap, command: &Command, health: &Health) ->
         Command::Join(profile) => join(map, profile, health),
         Command::Drain(node) => drain(map, *node, health),
         Command::Activate(node) => activate(map, *node),
-        Command::Remove(node) | Command::ForceRemove(node) => remove(map, *node),
-        Command::CreateKeyspace { name, routing, replicas, shards, watch_ms, eventual: _ } => {
-            keyspaces::create(map, name, (*routing, *watch_ms), (*replicas, *shards), health)
+        Command::Remove(node) => remove(map, *node, Some(health)),
+        Command::ForceRemove(node) => remove(map, *node, None),
+        Command::CreateKeyspace { name, routing, replicas, shards, watch_ms, eventual } => {
+            keyspaces::create(map, name, (*routing, *watch_ms, *eventual), (*replicas, *shards), health)
+        }
+        Command::SetQuorums { name, read_quorum, write_quorum } => {
+            keyspaces::set_quorums(map, name, *read_quorum, *write_quorum)
         }
         Command::WatchKeyspace { name, retention_ms } => keyspaces::watch(map, name, *retention_ms),
         Command::AlterKeyspace { name, replicas, whole_pool } => keyspaces::alter(map, name, *replicas, *whole_pool),
@@ -103,7 +107,6 @@ pub(super) fn apply(map: &mut ClusterMap, command: &Command, health: &Health) ->
             map.settings = changed_settings(map.settings, change)?;
             Ok(format!("the settings are now {:?}", map.settings))
         }
-        Command::SetQuorums { .. } => refuse("the keyspace is not eventual"),
         Command::Repair => refuse("a plan cannot assume a repair, which moves no replicas"),
         Command::Plan(_) => refuse("a plan cannot assume another plan"),
         Command::Compact => refuse("a plan cannot assume a compaction, which moves no replicas"),
@@ -190,7 +193,8 @@ fn activate(map: &mut ClusterMap, id: NodeId) -> Result<String, Refusal> {
     Ok(format!("node {id} is active"))
 }
 
-fn remove(map: &mut ClusterMap, id: NodeId) -> Result<String, Refusal> {
+/// Removes a node. Without `health`, the removal is forced: it does not wait for undelivered writes.
+fn remove(map: &mut ClusterMap, id: NodeId, health: Option<&Health>) -> Result<String, Refusal> {
     let at = node_index(map, id)?;
     let replicas = moves::replicas_on(map, id);
     if replicas > 0 {
@@ -198,6 +202,34 @@ fn remove(map: &mut ClusterMap, id: NodeId) -> Result<String, Refusal> {
             "cannot remove node {id}: it still has {replicas} replicas; run `kvctl node drain {id}` and wait for it"
         ));
     }
+    if let Some(health) = health.filter(|_| map.pools.iter().any(|pool| pool.eventual.is_some())) {
+        check_delivered(&map.nodes[at], health)?;
+    }
     map.nodes.remove(at);
     Ok(format!("node {id} was removed"))
+}
+
+/// Checks that `node`, which has no replicas, holds no eventual write that the owners lack. A removed node is shut out,
+/// so it could never deliver such a write.
+fn check_delivered(node: &NodeInfo, health: &Health) -> Result<(), Refusal> {
+    let id = node.id;
+    let force = format!("run `kvctl node remove --force {id}`, which loses them");
+    if node.state == NodeState::Replaced || health.delivered.contains(&id) {
+        Ok(())
+    } else if health.silent.contains(&id) || node.store_ids().any(|store| health.failed.contains(&store)) {
+        refuse(format!(
+            "cannot remove node {id}: it is down or has a failed store, and may hold writes to eventual keyspaces that \
+             no other node has; restart it so that it delivers them, or {force}"
+        ))
+    } else if node.state == NodeState::Active {
+        refuse(format!(
+            "cannot remove node {id}: it is active, so it accepts hints for eventual keyspaces; run `kvctl node drain \
+             {id}` first"
+        ))
+    } else {
+        Err(Refusal::NotYet(format!(
+            "node {id} has not yet delivered all its writes to eventual keyspaces; wait, restart the nodes that are \
+             down, or {force}"
+        )))
+    }
 }

@@ -1,8 +1,10 @@
 //! The stores' latest reports, and the health of the nodes that follows from them.
 
-use ringkv_wire::ids::{NodeId, Now, ShardId, StoreId};
+use ringkv_wire::ids::{MemberId, NodeId, Now, ShardId, StoreId};
 use ringkv_wire::msg::meta::StoreReport;
-use ringkv_wire::ring::topology::{ClusterMap, NodeProfile, ReplicaRole, ShardState};
+use ringkv_wire::ring::topology::{
+    ClusterMap, NodeInfo, NodeProfile, NodeState, ReplicaInfo, ReplicaRole, ShardInfo, ShardState,
+};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// A store is *silent* when it has missed this many reports.
@@ -27,10 +29,22 @@ pub(super) struct Health {
     pub dead: BTreeSet<NodeId>,
     /// The stores that have not served for `replace_after`, although their node has been reporting.
     pub failed: BTreeSet<StoreId>,
+    /// The draining nodes that are silent and that gossip calls down. The operator does not want to wait for them.
+    pub abandoned: BTreeSet<NodeId>,
+    /// The eventual replicas that their stores report as damaged.
+    pub damaged: BTreeSet<(ShardId, MemberId)>,
+    /// The nodes that hold no undelivered eventual writes, and can receive none.
+    pub delivered: BTreeSet<NodeId>,
+}
+
+impl Health {
+    pub fn is_damaged(&self, shard: &ShardInfo, replica: &ReplicaInfo) -> bool {
+        self.damaged.contains(&(shard.id, replica.member()))
+    }
 }
 
 /// What the controller knows about one node. Times are in boot ns.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct NodeRecord {
     /// The time of the node's last report or, if there was none, the time since which it is expected.
     heard_ns: u64,
@@ -40,6 +54,8 @@ struct NodeRecord {
     epoch: u64,
     /// The node's profile, if its last report said that the map's is outdated.
     profile: Option<NodeProfile>,
+    /// The first epoch known to this leader since which the node has had no replicas and has not been active.
+    retired_epoch: Option<u64>,
 }
 
 /// What the controller knows about one store. Times are in boot ns.
@@ -61,7 +77,7 @@ pub(super) struct Reports {
     pub stores: BTreeMap<StoreId, StoreRecord>,
     /// The size of each shard, bytes.
     sizes: BTreeMap<ShardId, u64>,
-    /// The highest revision that each group is known to have reached.
+    /// The highest revision that each Raft group is known to have reached.
     settled: BTreeMap<ShardId, u64>,
     /// The time after which a store is silent, ns.
     timeout_ns: u64,
@@ -82,9 +98,12 @@ impl Reports {
         self.stores.retain(|store, _| map.node(store.node).is_some());
         self.sizes.retain(|&shard, _| map.shard(shard).is_some());
         self.settled.retain(|&shard, _| map.shard(shard).is_some_and(|shard| shard.state != ShardState::Settled));
+        let hosts: BTreeSet<NodeId> = map.shards.iter().flat_map(ShardInfo::stores).map(|store| store.node).collect();
         for node in &map.nodes {
-            let expected = NodeRecord { heard_ns: now.boot_ns, up_since_ns: now.boot_ns, epoch: 0, profile: None };
-            self.nodes.entry(node.id).or_insert(expected);
+            let expected = NodeRecord { heard_ns: now.boot_ns, up_since_ns: now.boot_ns, ..NodeRecord::default() };
+            let record = self.nodes.entry(node.id).or_insert(expected);
+            let is_retired = node.state != NodeState::Active && !hosts.contains(&node.id);
+            record.retired_epoch = is_retired.then(|| record.retired_epoch.unwrap_or(map.epoch));
         }
     }
 
@@ -96,7 +115,10 @@ impl Reports {
         (node.heard_ns, node.epoch, node.profile) = (now.boot_ns, node.epoch.max(report.epoch), report.profile.take());
         self.sizes.extend(report.sizes.drain(..).filter(|&(shard, _)| map.shard(shard).is_some()));
         let is_current = |&(shard, revision): &(ShardId, u64)| map.shard(shard).is_some_and(|s| s.revision == revision);
-        self.settled.extend(report.settled.drain(..).filter(is_current));
+        report.settled.retain(is_current);
+        // A leader speaks for its Raft group. An eventual replica speaks only for itself, so its entry stays here.
+        self.settled.extend(report.settled.extract_if(.., |(shard, _)| map.eventual_pool(*shard).is_none()));
+        report.damaged.retain(|&(shard, _)| map.eventual_pool(shard).is_some());
         report.incoming.retain(|&(shard, ..)| map.shard(shard).is_some());
         let store = self.stores.entry(from).or_default();
         if report.reset_token.is_none() {
@@ -132,6 +154,19 @@ impl Reports {
         })
     }
 
+    /// Returns whether the replica on `store` has completed its part in the current revision of the eventual `shard`.
+    pub fn has_settled(&self, store: StoreId, shard: &ShardInfo) -> bool {
+        self.stores.get(&store).is_some_and(|record| record.report.settled.contains(&(shard.id, shard.revision)))
+    }
+
+    /// Returns whether each store of a node had nothing to deliver when it knew that it would receive no more writes.
+    fn has_delivered(&self, info: &NodeInfo, node: &NodeRecord) -> bool {
+        let Some(epoch) = node.retired_epoch else { return false };
+        let is_empty = |report: &StoreReport| !report.has_undelivered && report.reset_token.is_none();
+        let report = |store| self.stores.get(&store).map(|record| &record.report);
+        info.store_ids().all(|store| report(store).is_some_and(|report| report.epoch >= epoch && is_empty(report)))
+    }
+
     /// Returns an epoch that all reporting stores have reached.
     pub fn lowest_live_epoch(&self, now: Now) -> u64 {
         let live = self.stores.values().filter(|store| self.is_reporting(store, now));
@@ -142,11 +177,17 @@ impl Reports {
         let elapsed = |since_ns: u64| now.boot_ns.saturating_sub(since_ns);
         let replace_after_ns = map.settings.replace_after_ms.saturating_mul(1_000_000).max(self.timeout_ns);
         let mut health = Health { is_complete: true, ..Health::default() };
+        for (&store, record) in &self.stores {
+            let damaged = record.report.damaged.iter();
+            health.damaged.extend(damaged.map(|&(shard, replica)| (shard, MemberId { store, replica })));
+        }
         for (info, node) in map.nodes.iter().filter_map(|info| Some((info, self.nodes.get(&info.id)?))) {
+            health.delivered.extend(self.has_delivered(info, node).then_some(info.id));
             if elapsed(node.heard_ns) > self.timeout_ns {
                 health.silent.insert(info.id);
                 health.down.insert(info.id);
                 health.dead.extend((elapsed(node.heard_ns) > replace_after_ns && is_down(info.id)).then_some(info.id));
+                health.abandoned.extend((info.state == NodeState::Draining && is_down(info.id)).then_some(info.id));
                 continue;
             }
             for store in info.store_ids().filter(|&store| !self.is_serving(store, now, 0)) {
@@ -168,15 +209,20 @@ impl Reports {
         health
     }
 
-    /// Finishes each move whose group has reached the shard's current revision. Only this unlists a replica.
+    /// Finishes each move whose Raft group has reached the shard's current revision. Only this unlists a Raft replica.
     pub fn settle(&self, map: &mut ClusterMap) {
         for (&shard, &revision) in &self.settled {
             let Some(shard) = map.shard_index(shard).map(|at| &mut map.shards[at]) else { continue };
             if shard.revision == revision {
-                shard.state = ShardState::Settled;
-                shard.replicas.retain(|replica| replica.role != ReplicaRole::Leaving);
-                shard.replicas.iter_mut().for_each(|replica| replica.role = ReplicaRole::Staying);
+                finish_move(shard);
             }
         }
     }
+}
+
+/// Settles `shard` on its wanted replicas.
+pub(super) fn finish_move(shard: &mut ShardInfo) {
+    shard.state = ShardState::Settled;
+    shard.replicas.retain(|replica| replica.role != ReplicaRole::Leaving);
+    shard.replicas.iter_mut().for_each(|replica| replica.role = ReplicaRole::Staying);
 }

@@ -2,13 +2,14 @@
 
 use super::commands::{Refusal, refuse};
 use super::health::Health;
+use ringkv_wire::eventual::{EventualPool, EventualSetting};
 use ringkv_wire::ids::KeyspaceId;
 use ringkv_wire::limits::{NAME_BYTES_MAX, REPLICAS_MAX};
 use ringkv_wire::msg::watch::RETENTION_MS;
 use ringkv_wire::ring::hash::Routing;
 use ringkv_wire::ring::shard_count::{SHARD_BITS_MAX, check_shard_count, default_shard_bits};
 use ringkv_wire::ring::topology::{
-    ClusterMap, DEFAULT_POOL, KeyspaceInfo, META_POOL, NodeInfo, NodeState, PoolInfo, WatchSetting,
+    ClusterMap, DEFAULT_POOL, KeyspaceInfo, META_POOL, NodeInfo, NodeState, PoolInfo, ShardState, WatchSetting,
 };
 
 /// Maximum number of keyspaces.
@@ -46,6 +47,30 @@ fn check_capacity(map: &ClusterMap, hosts: &[NodeInfo], pool: PoolInfo) -> Resul
     check_shard_count(hosts, &others.chain([pool]).collect::<Vec<_>>()).or_else(refuse)
 }
 
+/// Returns the name and the value of R and of W, leaving out one that is a majority.
+fn explicit_quorums(setting: &EventualSetting) -> impl Iterator<Item = (char, u8)> {
+    [('R', setting.read_quorum), ('W', setting.write_quorum)].into_iter().filter_map(|(what, n)| Some((what, n?)))
+}
+
+/// Checks that a pool with `replicas` replicas on `hosts` can reach a quorum.
+fn check_quorum((what, quorum): (char, u8), replicas: u8, hosts: &[NodeInfo]) -> Result<(), Refusal> {
+    if !(1..=replicas).contains(&quorum) {
+        return refuse(format!("{what} must be between 1 and the replica count, which is {replicas}, not {quorum}"));
+    }
+    match hosts.len() {
+        nodes if nodes >= usize::from(quorum) => Ok(()),
+        nodes => refuse(format!(
+            "{what} = {quorum} needs {quorum} active nodes, but the cluster has {nodes}; add nodes or lower {what}"
+        )),
+    }
+}
+
+fn refuse_watch<T>(name: &str) -> Result<T, Refusal> {
+    refuse(format!(
+        "the eventual keyspace {name:?} cannot be watched, because its writes have no order; use a strong one"
+    ))
+}
+
 fn find(map: &ClusterMap, name: &str) -> Result<KeyspaceInfo, Refusal> {
     let missing = || refuse(format!("keyspace {name:?} does not exist; `kvctl keyspace list` shows the keyspaces"));
     map.keyspace(name).cloned().map_or_else(missing, Ok)
@@ -54,7 +79,7 @@ fn find(map: &ClusterMap, name: &str) -> Result<KeyspaceInfo, Refusal> {
 pub(super) fn create(
     map: &mut ClusterMap,
     name: &str,
-    (routing, watch_ms): (Routing, Option<u64>),
+    (routing, watch_ms, eventual): (Routing, Option<u64>, Option<EventualSetting>),
     (replicas, shards): (Option<u8>, Option<u32>),
     health: &Health,
 ) -> Result<String, Refusal> {
@@ -69,23 +94,33 @@ pub(super) fn create(
     if id >= KeyspaceId::CHANGE_LOGS || map.keyspaces.len() >= KEYSPACES_MAX {
         return refuse(format!("the cluster has its maximum of {KEYSPACES_MAX} keyspaces; drop one first"));
     }
+    if eventual.is_some() && watch.is_some() {
+        return refuse_watch(name);
+    }
+    if eventual.is_some() && routing != Routing::Whole {
+        return refuse("an eventual keyspace hashes the whole key; use the routing `whole`, or a strong keyspace");
+    }
     let hosts = hosts(map);
     let count = replicas.or(map.pool(DEFAULT_POOL).map(|pool| pool.replicas)).unwrap_or(1);
-    let wanted = new_pool(&hosts, 0, count, shards)?;
+    let mut wanted = new_pool(&hosts, 0, count, shards)?;
     check_node_count(&hosts, replicas.unwrap_or(1))?;
+    eventual.iter().flat_map(explicit_quorums).try_for_each(|quorum| check_quorum(quorum, count, &hosts))?;
+    // The controller raises `owners` to the number of placed replicas in the same epoch.
+    wanted.eventual = eventual.map(|_| EventualPool { created_epoch: map.epoch, owners: 1 });
     let fits = |pool: &&PoolInfo| {
-        pool.id != META_POOL && pool.replicas == count && (shards.is_none() || pool.shard_bits == wanted.shard_bits)
+        let has_counts = pool.replicas == count && (shards.is_none() || pool.shard_bits == wanted.shard_bits);
+        pool.id != META_POOL && pool.eventual.is_some() == eventual.is_some() && has_counts
     };
     let pool = match map.pools.iter().find(fits) {
         Some(pool) => pool.id,
         None => add_pool(map, &hosts, wanted, health)?,
     };
     map.next_keyspace = KeyspaceId(id.0 + 1);
-    map.keyspaces.push(KeyspaceInfo { id, name: name.into(), pool, routing, watch, eventual: None });
+    map.keyspaces.push(KeyspaceInfo { id, name: name.into(), pool, routing, watch, eventual });
     Ok(format!("keyspace {name} was created in pool {pool}"))
 }
 
-/// Adds a pool with the counts of `wanted`, and returns its ID.
+/// Adds a pool with the mode and the counts of `wanted`, and returns its ID.
 fn add_pool(map: &mut ClusterMap, hosts: &[NodeInfo], wanted: PoolInfo, health: &Health) -> Result<u8, Refusal> {
     // The ID of a deleted pool returns as late as possible. Its new replicas have higher IDs in any case.
     let mut ids = (1..=u8::MAX).map(|step| map.last_pool.wrapping_add(step));
@@ -94,19 +129,28 @@ fn add_pool(map: &mut ClusterMap, hosts: &[NodeInfo], wanted: PoolInfo, health: 
     };
     let pool = PoolInfo { id, ..wanted };
     check_capacity(map, hosts, pool)?;
-    // A new shard cannot move before it has elected a leader, so all its replicas start on nodes that are up.
+    // A new Raft shard cannot move before it has elected a leader, so all its replicas start on nodes that are up.
     let has_failed_store = |node: &NodeInfo| node.store_ids().any(|store| health.failed.contains(&store));
     let up: Vec<NodeInfo> =
         hosts.iter().filter(|node| !health.down.contains(&node.id) && !has_failed_store(node)).cloned().collect();
-    if up.len() < hosts.len().min(pool.replicas.into()) {
+    let copies = hosts.len().min(pool.replicas.into());
+    let mut shards = if up.len() >= copies {
+        pool.place(&up, map.epoch)
+    } else if pool.eventual.is_some() && hosts.len() - up.len() < copies {
+        // Each shard gets a replica that is up, which is all that an eventual shard needs.
+        pool.place(hosts, map.epoch)
+    } else {
         let replicas = pool.replicas;
         let reason = format!("a new pool with {replicas} replicas cannot start while stores are down; restart them");
         return Err(Refusal::NotYet(reason));
+    };
+    if pool.eventual.is_some() {
+        shards.iter_mut().for_each(|shard| shard.state = ShardState::Settled);
     }
     map.last_pool = id;
     map.pools.push(pool);
     map.pools.sort_by_key(|pool| pool.id);
-    map.shards.extend(pool.place(&up, map.epoch));
+    map.shards.extend(shards);
     map.shards.sort_by_key(|shard| shard.id);
     Ok(id)
 }
@@ -117,7 +161,16 @@ pub(super) fn alter(map: &mut ClusterMap, name: &str, replicas: u8, whole_pool: 
         return refuse(format!("keyspace {name:?} has no pool"));
     };
     let old = map.pools[at];
-    let new = new_pool(&hosts, old.id, replicas, Some(1 << old.shard_bits))?;
+    let new = PoolInfo { eventual: old.eventual, ..new_pool(&hosts, old.id, replicas, Some(1 << old.shard_bits))? };
+    for other in map.keyspaces.iter().filter(|other| other.pool == old.id) {
+        if let Some((what, quorum)) = other.eventual.iter().flat_map(explicit_quorums).find(|(_, n)| *n > replicas) {
+            let (name, flag) = (&other.name, what.to_ascii_lowercase());
+            return refuse(format!(
+                "keyspace {name:?} has {what} = {quorum}, which is above the replica count {replicas}; run `kvctl \
+                 keyspace alter {name} -{flag} {replicas}` first"
+            ));
+        }
+    }
     if replicas > old.replicas {
         check_node_count(&hosts, replicas)?;
         check_capacity(map, &hosts, new)?;
@@ -135,6 +188,25 @@ pub(super) fn alter(map: &mut ClusterMap, name: &str, replicas: u8, whole_pool: 
     Ok(format!("pool {} now has {replicas} replicas", old.id))
 }
 
+pub(super) fn set_quorums(
+    map: &mut ClusterMap,
+    name: &str,
+    read_quorum: Option<u8>,
+    write_quorum: Option<u8>,
+) -> Result<String, Refusal> {
+    let KeyspaceInfo { id, pool, eventual: Some(old), .. } = find(map, name)? else {
+        return refuse(format!("keyspace {name:?} is strong; only an eventual keyspace has R and W"));
+    };
+    let new = EventualSetting { read_quorum, write_quorum, ..old };
+    let (replicas, hosts) = (map.pool(pool).map_or(0, |pool| pool.replicas), hosts(map));
+    // A value that stays is not checked again, so that the operator can lower the other one while a node is dead.
+    let mut changed = explicit_quorums(&new).filter(|quorum| explicit_quorums(&old).all(|kept| kept != *quorum));
+    changed.try_for_each(|quorum| check_quorum(quorum, replicas, &hosts))?;
+    map.keyspaces.iter_mut().filter(|keyspace| keyspace.id == id).for_each(|keyspace| keyspace.eventual = Some(new));
+    let label = |quorum: Option<u8>| quorum.map_or("majority".to_owned(), |quorum| quorum.to_string());
+    Ok(format!("keyspace {name} now has R = {} and W = {}", label(read_quorum), label(write_quorum)))
+}
+
 fn watch_setting(since_epoch: u64, retention_ms: Option<u64>) -> Result<Option<WatchSetting>, Refusal> {
     match retention_ms {
         Some(ms) if !RETENTION_MS.contains(&ms) => {
@@ -145,7 +217,10 @@ fn watch_setting(since_epoch: u64, retention_ms: Option<u64>) -> Result<Option<W
 }
 
 pub(super) fn watch(map: &mut ClusterMap, name: &str, retention_ms: Option<u64>) -> Result<String, Refusal> {
-    let KeyspaceInfo { id, watch: old, .. } = find(map, name)?;
+    let KeyspaceInfo { id, watch: old, eventual, .. } = find(map, name)?;
+    if eventual.is_some() && retention_ms.is_some() {
+        return refuse_watch(name);
+    }
     // A new retention keeps the change logs, and with them the clients' cursors.
     let new = watch_setting(old.map_or(map.epoch, |old| old.since_epoch), retention_ms)?;
     map.keyspaces.iter_mut().filter(|keyspace| keyspace.id == id).for_each(|keyspace| keyspace.watch = new);

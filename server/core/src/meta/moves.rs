@@ -1,5 +1,6 @@
 //! Starts and reverses replica moves in the map, and describes the map to the planner.
 
+use super::eventual::damage_obstacle;
 use super::health::{Health, Reports};
 use super::repair::has_majority;
 use crate::planner::{self, Move, Reason};
@@ -21,7 +22,7 @@ pub(super) fn replicas_on(map: &ClusterMap, node: NodeId) -> usize {
     map.shards.iter().flat_map(ShardInfo::stores).filter(|store| store.node == node).count()
 }
 
-fn with_role(shard: &ShardInfo, role: ReplicaRole) -> Option<&ReplicaInfo> {
+pub(super) fn with_role(shard: &ShardInfo, role: ReplicaRole) -> Option<&ReplicaInfo> {
     shard.replicas.iter().find(|replica| replica.role == role)
 }
 
@@ -30,7 +31,7 @@ fn state_of(map: &ClusterMap, replica: &ReplicaInfo) -> Option<NodeState> {
 }
 
 /// Returns whether the cluster no longer waits for `replica` to return.
-fn has_failed(map: &ClusterMap, health: &Health, replica: &ReplicaInfo) -> bool {
+pub(super) fn has_failed(map: &ClusterMap, health: &Health, replica: &ReplicaInfo) -> bool {
     map.is_lost(replica)
         || health.failed.contains(&replica.store)
         || health.dead.contains(&replica.store.node)
@@ -67,6 +68,7 @@ pub(super) fn planner_input(map: &ClusterMap, health: &Health, sizes: &BTreeMap<
     let pool = |info: &PoolInfo| planner::Pool {
         id: info.id,
         meta: info.id == META_POOL,
+        eventual: info.eventual.is_some(),
         replicas: map.wanted_replicas(info),
         shards: map.shards.iter().filter(|shard| shard.id.pool() == info.id).map(shard).collect(),
     };
@@ -146,12 +148,12 @@ fn balance_preferred_leaders(shards: &mut [ShardInfo]) {
     }
 }
 
-/// Reverses each move that can never finish: its joining replica leaves, and its leaving replica joins again unless it
+/// Reverses each Raft move that can never finish: its joining replica leaves, and its leaving one joins again unless it
 /// has failed. The group may have switched its voters already, so a failed replica must not be wanted again.
 pub(super) fn reverse_failed(map: &mut ClusterMap, health: &Health, events: &mut Vec<String>) {
     for at in 0..map.shards.len() {
         let shard = &map.shards[at];
-        if shard.state != ShardState::Moving {
+        if shard.state != ShardState::Moving || map.eventual_pool(shard.id).is_some() {
             continue;
         }
         let is_usable = |replica: &ReplicaInfo| !has_failed(map, health, replica);
@@ -190,8 +192,9 @@ pub(super) fn report(map: &mut ClusterMap, health: &Health, reports: &Reports) -
     };
     let corrupt = reports.stores.iter().filter(|(_, record)| record.report.reset_token.is_some()).map(|(store, _)| {
         format!(
-            "store {store} is corrupt; it is reset once each of its shards has a live majority elsewhere, and at most \
-             once per replacement delay; restart the nodes that are down, or drop keyspaces with fewer than 3 replicas"
+            "store {store} is corrupt; it is reset once each of its shards has a live majority elsewhere (an eventual \
+             shard: one live replica), and at most once per replacement delay; restart the nodes that are down, or \
+             drop keyspaces with too few replicas"
         )
     });
     let moving = map.shards.iter().filter(|shard| shard.state == ShardState::Moving);
@@ -202,14 +205,17 @@ pub(super) fn report(map: &mut ClusterMap, health: &Health, reports: &Reports) -
         running: moving.map(|shard| running_move(map, health, reports, shard)).collect(),
         pending: plan.moves.iter().map(pending).collect(),
         down: health.down.iter().copied().collect(),
-        obstacles: corrupt.chain(plan.obstacles.iter().map(ToString::to_string)).collect(),
+        obstacles: corrupt
+            .chain(damage_obstacle(map, health))
+            .chain(plan.obstacles.iter().map(ToString::to_string))
+            .collect(),
     }
 }
 
 fn running_move(map: &ClusterMap, health: &Health, reports: &Reports, shard: &ShardInfo) -> MoveReport {
     let (from, to) = (with_role(shard, ReplicaRole::Leaving), with_role(shard, ReplicaRole::Joining));
     let reason = match (from, to) {
-        (_, Some(to)) if to.id.0 != shard.revision => Reason::Cancel,
+        (_, Some(to)) if to.id.0 != shard.revision && map.eventual_pool(shard.id).is_none() => Reason::Cancel,
         (Some(from), _) if has_failed(map, health, from) => Reason::Lost,
         (Some(from), _) if state_of(map, from) == Some(NodeState::Draining) => Reason::Drain,
         (None, _) => Reason::Missing,

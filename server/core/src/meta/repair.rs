@@ -32,10 +32,16 @@ pub(super) fn update_nodes(map: &mut ClusterMap, reports: &Reports, health: &Hea
 }
 
 /// Grants the reset of each corrupt store whose shards can all do without it.
-pub(super) fn reset_stores(map: &mut ClusterMap, reports: &mut Reports, now: Now, events: &mut Vec<String>) {
+pub(super) fn reset_stores(
+    map: &mut ClusterMap,
+    reports: &mut Reports,
+    health: &Health,
+    now: Now,
+    events: &mut Vec<String>,
+) {
     let requests = reports.stores.iter().filter_map(|(&store, record)| Some((store, record.report.reset_token?)));
     for (store, token) in requests.collect::<Vec<_>>() {
-        if !may_reset(map, reports, now, store) {
+        if !may_reset(map, reports, health, now, store) {
             continue;
         }
         let epoch = map.epoch;
@@ -48,7 +54,7 @@ pub(super) fn reset_stores(map: &mut ClusterMap, reports: &mut Reports, now: Now
     }
 }
 
-fn may_reset(map: &ClusterMap, reports: &Reports, now: Now, store: StoreId) -> bool {
+fn may_reset(map: &ClusterMap, reports: &Reports, health: &Health, now: Now, store: StoreId) -> bool {
     let Some(record) = reports.stores.get(&store) else { return false };
     let reset_epoch = map.reset_epoch(store);
     // A disk that corrupts its files again and again is evacuated instead.
@@ -64,8 +70,10 @@ fn may_reset(map: &ClusterMap, reports: &Reports, now: Now, store: StoreId) -> b
     let is_intact = |replica: &ReplicaInfo| {
         !map.is_lost(replica) && reports.is_serving(replica.store, now, record.reset_requested_ns + 1)
     };
-    map.shards_on(store)
-        .all(|shard| has_majority(shard.previous(), is_intact) && has_majority(shard.wanted(), is_intact))
+    map.shards_on(store).all(|shard| match map.eventual_pool(shard.id) {
+        Some(_) => shard.previous().any(|replica| is_intact(replica) && !health.is_damaged(shard, replica)),
+        None => has_majority(shard.previous(), is_intact) && has_majority(shard.wanted(), is_intact),
+    })
 }
 
 /// Returns whether `is_counted` holds for more than half of `replicas`.

@@ -52,6 +52,8 @@ pub struct Pool {
     pub id: u8,
     /// Whether the pool stores the cluster's metadata. Its moves come before all others.
     pub meta: bool,
+    /// Whether the pool's shards are replicated without a leader, instead of by Raft.
+    pub eventual: bool,
     /// The number of replicas that each shard should have, at least 1.
     pub replicas: u8,
     /// The shards. Their IDs are unique in the cluster.
@@ -150,7 +152,13 @@ impl Pool {
         let shards = (0..).zip(shard_table(nodes, info)).map(|(range, stores)| {
             Shard::new(ShardId::new(info.id, range), range_start(range, info.shard_bits), stores)
         });
-        Pool { id: info.id, meta: false, replicas: info.replicas, shards: shards.collect() }
+        let eventual = info.eventual.is_some();
+        Pool { id: info.id, meta: false, eventual, replicas: info.replicas, shards: shards.collect() }
+    }
+
+    /// Returns how many of a shard's `replicas` must be live for a move: a majority, or 1 in an eventual pool.
+    pub fn quorum(&self, replicas: usize) -> usize {
+        if self.eventual { 1 } else { replicas / 2 + 1 }
     }
 }
 

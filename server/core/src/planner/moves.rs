@@ -162,7 +162,7 @@ impl<'a> Diff<'a> {
         let added = usize::from(step.to.is_some());
         let removed_live = usize::from(step.from.is_some_and(|from| is_live(&self.leaving[from])));
         let live = self.replicas().filter(|replica| is_live(replica)).count() + added - removed_live;
-        live > (self.size() + added - usize::from(step.from.is_some())) / 2
+        live >= self.target.pool.quorum(self.size() + added - usize::from(step.from.is_some()))
     }
 
     /// Carries out `step`, and returns its source store and its destination store.

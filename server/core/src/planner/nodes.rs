@@ -1,6 +1,6 @@
 //! The nodes of a cluster, indexed for planning. The planner identifies a node by its index in ID order.
 
-use super::{Node, NodeState, Replica, Shard};
+use super::{Node, NodeState, Pool, Replica, Shard};
 use ringkv_wire::ids::{NodeId, StoreId};
 use ringkv_wire::ring::placement::Ring;
 
@@ -45,8 +45,8 @@ impl<'a> Nodes<'a> {
         self.host(replica).is_some_and(|node| self.list[node].is_up())
     }
 
-    pub fn has_quorum(&self, replicas: &[Replica]) -> bool {
-        replicas.iter().filter(|replica| self.is_live(replica)).count() > replicas.len() / 2
+    pub fn has_quorum(&self, pool: &Pool, replicas: &[Replica]) -> bool {
+        replicas.iter().filter(|replica| self.is_live(replica)).count() >= pool.quorum(replicas.len())
     }
 
     /// Returns the destination of the shard's move in progress, if that move can never finish.

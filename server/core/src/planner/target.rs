@@ -28,7 +28,7 @@ pub struct ShardTarget<'a> {
     /// (node, store number) of each replica that may stay. Such a node can be a member without copying data.
     pub intact: SmallVec<[(usize, u16); 5]>,
     pub members: Members,
-    /// Whether the shard has the live majority that a change of its replicas needs.
+    /// Whether the shard has the live quorum that a change of its replicas needs.
     pub movable: bool,
 }
 
@@ -127,7 +127,7 @@ impl<'a> Target<'a> {
     fn push(&mut self, input: &'a Shard) {
         let (nodes, shard) = (self.nodes, self.shards.len());
         let replicas = nodes.expected_replicas(input);
-        let movable = nodes.has_quorum(&input.replicas) && nodes.has_quorum(&replicas);
+        let movable = nodes.has_quorum(self.pool, &input.replicas) && nodes.has_quorum(self.pool, &replicas);
         let hosts = replicas.iter().filter_map(|replica| Some((nodes.host(replica)?, replica.store.store)));
         let mut intact: SmallVec<[(usize, u16); 5]> = hosts.filter(|&(node, _)| nodes.eligible[node]).collect();
         intact.sort_unstable();

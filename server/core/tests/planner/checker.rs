@@ -18,9 +18,9 @@ fn working(cluster: &Cluster, store: StoreId) -> Option<&Node> {
     (works && node.state != NodeState::Evacuating).then_some(node)
 }
 
-fn has_quorum(cluster: &Cluster, replicas: &[Replica]) -> bool {
+fn has_quorum(cluster: &Cluster, is_eventual: bool, replicas: &[Replica]) -> bool {
     let live = replicas.iter().filter(|r| !r.lost && working(cluster, r.store).is_some_and(|node| !node.down));
-    live.count() * 2 > replicas.len()
+    if is_eventual { live.count() > 0 } else { live.count() * 2 > replicas.len() }
 }
 
 fn change(replicas: &mut Vec<Replica>, from: Option<StoreId>, to: Option<Replica>) -> bool {
@@ -40,12 +40,12 @@ pub fn check(cluster: &Cluster, plan: &Plan) -> Verdict {
             if let Some(moving) = shard.moving.filter(|_| !cancelled.contains(&shard.id)) {
                 change(&mut replicas, moving.from, moving.to);
             }
-            shards.insert(shard.id, (usize::from(pool.replicas), replicas));
+            shards.insert(shard.id, (usize::from(pool.replicas), pool.eventual, replicas));
         }
     }
     for step in plan.moves.iter().filter(|step| step.reason != Reason::Cancel) {
-        let (wanted, replicas) = shards.get_mut(&step.shard).ok_or("unknown shard")?;
-        require(has_quorum(cluster, replicas), "no quorum before a move")?;
+        let (wanted, is_eventual, replicas) = shards.get_mut(&step.shard).ok_or("unknown shard")?;
+        require(has_quorum(cluster, *is_eventual, replicas), "no quorum before a move")?;
         let to = step.to.map(|store| Replica { store, lost: false });
         require(change(replicas, step.from, to), "the source has no replica")?;
         require(step.to.is_some() || replicas.len() >= *wanted, "too few replicas")?;
@@ -55,7 +55,7 @@ pub fn check(cluster: &Cluster, plan: &Plan) -> Verdict {
             require(working(cluster, to).is_some_and(open), "unusable destination")?;
             require(replicas.iter().filter(|r| r.store.node == to.node).count() == 1, "two replicas on a node")?;
         }
-        require(has_quorum(cluster, replicas), "no quorum after a move")?;
+        require(has_quorum(cluster, *is_eventual, replicas), "no quorum after a move")?;
     }
     check_batch(cluster, plan)
 }

@@ -59,7 +59,7 @@ fn arbitrary_cluster() -> impl Strategy<Value = Cluster> {
                 replicas,
                 moving,
             });
-            Pool { id, meta: id == 1, replicas, shards: shards.collect() }
+            Pool { id, meta: id == 1, eventual: id == 2, replicas, shards: shards.collect() }
         });
         Cluster { nodes, pools: pools.collect() }
     })

@@ -219,7 +219,7 @@ fn pool_with_one_replica_per_store_keeps_at_most_one() {
 fn meta_pool_comes_first_and_then_the_most_urgent_reason() {
     let mut cluster = equal(6, 1, 6);
     let meta = Shard::new(ShardId::new(7, 0), Position(0), [2, 3, 4].map(|node| StoreId::new(node, 0)));
-    cluster.pools.push(Pool { id: 7, meta: true, replicas: 3, shards: vec![meta] });
+    cluster.pools.push(Pool { id: 7, meta: true, eventual: false, replicas: 3, shards: vec![meta] });
     cluster.nodes[0].state = NodeState::Evacuating;
     cluster.nodes[1].state = NodeState::Draining;
     (0..4).for_each(|_| _ = join(&mut cluster, "", 100));

@@ -1,0 +1,107 @@
+//! The controller's rules for eventual shards, which have no Raft group that could change its own members.
+//!
+//! A replica is *established* if it is staying or leaving: it has completed its copy, or was created with its pool.
+//! Unlisting a replica deletes no write, because its store keeps the replica until the owners have pulled from it.
+
+use super::health::{Health, Reports, finish_move};
+use super::moves::{has_failed, with_role};
+use ringkv_wire::eventual::EventualPool;
+use ringkv_wire::ids::Now;
+use ringkv_wire::ring::topology::{ClusterMap, PoolInfo, ReplicaInfo, ReplicaRole, ShardInfo, ShardState};
+
+/// Unlists the replicas that must go, finishes moves, and updates the owner counts in `map`, whose epoch is the one
+/// being built.
+pub(super) fn advance(map: &mut ClusterMap, health: &Health, reports: &Reports, now: Now, events: &mut Vec<String>) {
+    for at in 0..map.shards.len() {
+        let shard = &map.shards[at];
+        if map.eventual_pool(shard.id).is_none() {
+            continue;
+        }
+        let mut kept = Vec::new();
+        for replica in &shard.replicas {
+            match fault(map, health, shard, replica).filter(|_| may_unlist(map, health, reports, now, shard, replica)) {
+                Some(why) => {
+                    events.push(format!("the {why} replica of shard {} on {} leaves", shard.id, replica.store))
+                }
+                None => kept.push(*replica),
+            }
+        }
+        let shard = &mut map.shards[at];
+        if kept.len() < shard.replicas.len() {
+            (shard.replicas, shard.revision) = (kept, map.epoch);
+            // Without a successor, the shard needs its leaving replica again. The planner removes any surplus later.
+            if with_role(shard, ReplicaRole::Joining).is_none() {
+                shard.replicas.iter_mut().for_each(|replica| replica.role = ReplicaRole::Staying);
+            }
+        }
+        if shard.state != ShardState::Settled && is_finished(reports, shard) {
+            finish_move(shard);
+        }
+    }
+    for at in 0..map.pools.len() {
+        let pool = map.pools[at];
+        map.pools[at].eventual =
+            pool.eventual.map(|old| EventualPool { owners: owners(map, &pool, old.owners), ..old });
+    }
+}
+
+/// Returns why `replica` should be unlisted, if it should.
+fn fault(map: &ClusterMap, health: &Health, shard: &ShardInfo, replica: &ReplicaInfo) -> Option<&'static str> {
+    if map.is_lost(replica) {
+        return Some("lost");
+    }
+    if health.is_damaged(shard, replica) {
+        return Some("damaged");
+    }
+    // A move would wait for a failed replica forever. In a settled shard, such a replica blocks nothing and may return.
+    let is_gone = || has_failed(map, health, replica) || health.abandoned.contains(&replica.store.node);
+    (shard.state == ShardState::Moving && is_gone()).then_some("failed")
+}
+
+/// Returns whether `shard` can do without `replica`, which has a [`fault`].
+fn may_unlist(
+    map: &ClusterMap,
+    health: &Health,
+    reports: &Reports,
+    now: Now,
+    shard: &ShardInfo,
+    replica: &ReplicaInfo,
+) -> bool {
+    let mut serving = shard.previous().filter(|other| reports.is_serving(other.store, now, 0));
+    match replica.role {
+        // While no established replica serves, the joining one may be the last that has the data.
+        ReplicaRole::Joining => serving.next().is_some(),
+        _ => serving.any(|other| fault(map, health, shard, other).is_none()),
+    }
+}
+
+/// Returns whether the replicas that take over in the move of `shard` have all done so.
+fn is_finished(reports: &Reports, shard: &ShardInfo) -> bool {
+    let has_reported = |replica: &ReplicaInfo| reports.has_settled(replica.store, shard);
+    match with_role(shard, ReplicaRole::Joining) {
+        Some(joining) => has_reported(joining),
+        None => with_role(shard, ReplicaRole::Leaving).is_none() || shard.wanted().all(has_reported),
+    }
+}
+
+/// Returns the next value of [`EventualPool::owners`]. A failure must not lower it, or the default quorums would shrink
+/// and no longer overlap with earlier ones.
+fn owners(map: &ClusterMap, pool: &PoolInfo, old: u8) -> u8 {
+    let staying = |shard: &ShardInfo| shard.replicas.iter().filter(|r| r.role == ReplicaRole::Staying).count() as u8;
+    let fewest = map.shards.iter().filter(|shard| shard.id.pool() == pool.id).map(staying).min();
+    old.max(fewest.unwrap_or(0)).clamp(1, map.wanted_replicas(pool))
+}
+
+/// Describes the damaged replicas that `map` still lists, if there are any.
+pub(super) fn damage_obstacle(map: &ClusterMap, health: &Health) -> Option<String> {
+    let replicas = map.shards.iter().flat_map(|shard| shard.previous().map(move |replica| (shard, replica)));
+    let mut damaged = replicas.filter(|(shard, replica)| health.is_damaged(shard, replica));
+    let (shard, replica) = damaged.next()?;
+    Some(format!(
+        "{} damaged replicas, such as that of shard {} on {}, have no intact peer to be rebuilt from; restart the nodes \
+         that are down, or raise the replica count to copy what is readable",
+        damaged.count() + 1,
+        shard.id,
+        replica.store
+    ))
+}
