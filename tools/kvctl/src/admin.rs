@@ -93,7 +93,7 @@ pub async fn probe(dialer: &Dialer, seed: &Address, deadline: Instant) -> Result
 }
 
 /// Returns the cause in an error, without the words that suit only a whole command.
-fn cause(error: AdminError) -> String {
+pub fn cause(error: AdminError) -> String {
     match error {
         AdminError::Unreachable(cause) | AdminError::OutcomeUnknown(cause) => cause,
         other => other.to_string(),
@@ -158,6 +158,11 @@ impl Admin {
             AdminReply::Done { epoch } => Ok(epoch),
             other => Err(AdminError::OutcomeUnknown(format!("unexpected reply {other:?}")).into()),
         }
+    }
+
+    /// Checks that the cluster would accept `commands` now, in this order. Nothing changes.
+    pub async fn try_out(&self, commands: Vec<Command>) -> Result<(), AdminError> {
+        self.call(Command::Plan(commands)).await.map(drop)
     }
 
     /// Returns the moves that would follow the `assumed` commands, and fetches the map on which they are based.

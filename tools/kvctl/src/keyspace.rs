@@ -1,11 +1,14 @@
 //! `kvctl keyspace`: creates, lists, alters and drops keyspaces.
 
+mod eventual;
+
 use std::io::{self, IsTerminal};
 use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::bail;
 use ringkv::ClusterMap;
+use ringkv_wire::eventual::Resolve;
 use ringkv_wire::limits::REPLICAS_MAX;
 use ringkv_wire::msg::admin::Command;
 use ringkv_wire::msg::watch::RETENTION_MS;
@@ -16,52 +19,65 @@ use serde_json::json;
 
 use crate::ClusterArgs;
 use crate::admin::{Admin, refused};
-use crate::output::{count, print_result, table};
+use crate::output::{count, or_dash, print_result, table};
+use eventual::{Mode, ModeArgs, QuorumArgs};
+
+/// The options of `alter`, of which it needs at least one.
+const CHANGES: [&str; 4] = ["replicas", "read_quorum", "write_quorum", "watch"];
 
 #[derive(Debug, clap::Subcommand)]
 pub enum KeyspaceCommand {
     /// Create an empty keyspace.
     ///
-    /// A keyspace belongs to a pool, which is a set of shards with one replica count. The keyspace shares the first
-    /// pool that has the requested counts, or else gets a new pool.
+    /// A keyspace belongs to a pool, which is a set of shards with one mode and one replica count. The keyspace shares
+    /// the first pool that has the requested mode and counts, or else gets a new pool.
+    ///
+    /// Example: kvctl keyspace create carts --mode eventual --resolve set -n 3 -r 2 -w 2
     Create {
         /// 1 to 255 ASCII letters, digits, `_`, `-` and `.`.
         name: String,
+        #[command(flatten)]
+        mode: ModeArgs,
         /// Replicas per shard, from 1 to 9 [default: as in the cluster's first pool].
-        #[arg(long, value_name = "N", value_parser = parse_replicas)]
+        #[arg(long, short = 'n', value_name = "N", value_parser = parse_replicas)]
         replicas: Option<u8>,
         /// Number of shards, a power of two. It cannot change later [default: as in the shared pool, or else from the
         /// number of stores].
         #[arg(long, value_name = "N", value_parser = parse_shards)]
         shards: Option<u32>,
         /// The part of a key that selects its shard. `hash-tag`: the part in {braces} if there is one, as in Redis
-        /// Cluster. `whole`: the whole key. `prefix:C`: the part before the first character C. It cannot change later.
-        #[arg(long, value_name = "RULE", default_value = "hash-tag", value_parser = parse_routing)]
-        routing: Routing,
-        /// Keep the keyspace's changes for this long, from 1s to 365d, so that clients can watch it.
+        /// Cluster. `whole`: the whole key. `prefix:C`: the part before the first character C. It cannot change later
+        /// [default: hash-tag; an eventual keyspace always has `whole`].
+        #[arg(long, value_name = "RULE", value_parser = parse_routing)]
+        routing: Option<Routing>,
+        /// Keep a strong keyspace's changes for this long, from 1s to 365d, so that clients can watch it.
         #[arg(long, value_name = "DURATION", default_value = "off", value_parser = parse_retention)]
         watch: Retention,
     },
-    /// List the keyspaces with their pools, replica counts, shard counts, routing rules and watch retentions.
+    /// List the keyspaces with their pools, modes, data types, replica counts, R and W, shard counts, routing rules and
+    /// watch retentions.
     List,
-    /// Change the replica count or the watch retention of a keyspace.
+    /// Change the replica count, the default R and W, or the watch retention of a keyspace.
     ///
     /// The cluster adds or removes replicas in the background. The count belongs to the keyspace's pool. If the pool
     /// has other keyspaces, the command names them, and needs --whole-pool. `kvctl plan --keyspace NAME --replicas N`
     /// shows the moves beforehand.
-    #[command(group = clap::ArgGroup::new("change").required(true).args(["replicas", "watch"]))]
+    #[command(group = clap::ArgGroup::new("change").required(true).multiple(true).args(CHANGES))]
     Alter {
         /// The keyspace.
         name: String,
         /// Replicas per shard, from 1 to 9. A higher count needs that many active nodes.
-        #[arg(long, value_name = "N", value_parser = parse_replicas)]
+        #[arg(long, short = 'n', value_name = "N", value_parser = parse_replicas)]
         replicas: Option<u8>,
         /// Also change the replica count of the other keyspaces of the pool.
-        #[arg(long, conflicts_with = "watch")]
+        #[arg(long, requires = "replicas", conflicts_with = "watch")]
         whole_pool: bool,
+        #[command(flatten)]
+        quorums: QuorumArgs,
         /// Keep later changes for this long, from 1s to 365d, so that clients can watch the keyspace. `off` ends all
         /// watches and invalidates their cursors.
         #[arg(long, value_name = "DURATION", value_parser = parse_retention)]
+        #[arg(conflicts_with_all = ["replicas", "read_quorum", "write_quorum"])]
         watch: Option<Retention>,
     },
     /// Delete a keyspace and all its keys. This cannot be undone.
@@ -143,9 +159,17 @@ struct Row {
     name: String,
     id: u32,
     pool: u8,
+    mode: Mode,
+    resolve: Option<Resolve>,
     replicas: u8,
     /// Fewer than `replicas` while the cluster has too few nodes.
     replicas_now: u8,
+    /// R as it is now, if the keyspace is eventual.
+    read_quorum: Option<u8>,
+    /// Whether R is a majority, and thus follows the replica count.
+    read_majority: bool,
+    write_quorum: Option<u8>,
+    write_majority: bool,
     shards: usize,
     routing: String,
     watch_ms: Option<u64>,
@@ -153,13 +177,20 @@ struct Row {
 
 impl Row {
     fn new(map: &ClusterMap, keyspace: &KeyspaceInfo) -> Row {
-        let pool = map.pool(keyspace.pool);
+        let (pool, setting) = (map.pool(keyspace.pool), keyspace.eventual);
+        let majority = pool.and_then(|pool| pool.eventual).map(|pool| pool.majority());
         Row {
             name: keyspace.name.clone(),
             id: keyspace.id.0,
             pool: keyspace.pool,
+            mode: if setting.is_some() { Mode::Eventual } else { Mode::Strong },
+            resolve: setting.map(|setting| setting.resolve),
             replicas: pool.map_or(0, |pool| pool.replicas),
             replicas_now: pool.map_or(0, |pool| map.wanted_replicas(pool)),
+            read_quorum: setting.and_then(|setting| setting.read_quorum).or(majority),
+            read_majority: setting.is_some_and(|setting| setting.read_quorum.is_none()),
+            write_quorum: setting.and_then(|setting| setting.write_quorum).or(majority),
+            write_majority: setting.is_some_and(|setting| setting.write_quorum.is_none()),
             shards: shard_count(map, keyspace.pool),
             routing: routing_label(keyspace.routing),
             watch_ms: keyspace.watch.map(|setting| setting.retention_ms),
@@ -168,14 +199,26 @@ impl Row {
 }
 
 fn rows_table(rows: &[Row]) -> String {
-    let mut table = table(["keyspace", "id", "pool", "replicas", "shards", "routing", "watch"]);
-    for Row { name, id, pool, replicas, replicas_now, shards, routing, watch_ms } in rows {
+    let quorum = |count: Option<u8>, is_majority| or_dash(count) + if is_majority { " (majority)" } else { "" };
+    let mut table = table(["keyspace", "id", "pool", "mode", "type", "replicas", "R", "W", "shards", "routing", "watch"]);
+    for row @ Row { replicas, replicas_now, .. } in rows {
         let replicas = match replicas_now < replicas {
             true => format!("{replicas} ({replicas_now} until more nodes join)"),
             false => replicas.to_string(),
         };
-        let watch = retention_label(*watch_ms);
-        table.add_row([name as &dyn ToString, id, pool, &replicas, shards, routing, &watch].map(ToString::to_string));
+        table.add_row([
+            row.name.clone(),
+            row.id.to_string(),
+            row.pool.to_string(),
+            if row.mode == Mode::Eventual { "eventual" } else { "strong" }.to_owned(),
+            or_dash(row.resolve),
+            replicas,
+            quorum(row.read_quorum, row.read_majority),
+            quorum(row.write_quorum, row.write_majority),
+            row.shards.to_string(),
+            row.routing.clone(),
+            retention_label(row.watch_ms),
+        ]);
     }
     table.trim_fmt()
 }
@@ -185,15 +228,16 @@ pub async fn run(command: KeyspaceCommand, args: &ClusterArgs) -> anyhow::Result
     if matches!(command, KeyspaceCommand::Drop { yes: false, .. }) && !io::stdin().is_terminal() {
         bail!("dropping a keyspace deletes its keys, and there is no terminal to ask for confirmation; pass --yes");
     }
+    let eventual = if let KeyspaceCommand::Create { mode, .. } = &command { mode.setting()? } else { None };
     let mut admin = Admin::connect(args).await?;
     match command {
         KeyspaceCommand::List => {
             let rows: Vec<Row> = admin.map.keyspaces.iter().map(|keyspace| Row::new(&admin.map, keyspace)).collect();
             print_result(args, json!({"epoch": admin.map.epoch, "keyspaces": rows}), rows_table(&rows));
         }
-        KeyspaceCommand::Create { name, replicas, shards, routing, watch: Retention(watch_ms) } => {
-            let create =
-                Command::CreateKeyspace { name: name.clone(), routing, replicas, shards, watch_ms, eventual: None };
+        KeyspaceCommand::Create { name, replicas, shards, routing, watch: Retention(watch_ms), .. } => {
+            let routing = routing.unwrap_or(if eventual.is_some() { Routing::Whole } else { Routing::HashTag });
+            let create = Command::CreateKeyspace { name: name.clone(), routing, replicas, shards, watch_ms, eventual };
             let epoch = admin.apply(create).await?;
             // The keyspace exists, so a failure to describe it must not fail the command.
             let _best_effort = admin.refresh(epoch).await;
@@ -201,21 +245,13 @@ pub async fn run(command: KeyspaceCommand, args: &ClusterArgs) -> anyhow::Result
             let text = format!("Created keyspace {name}.\n\n{}", rows_table(row.as_slice()));
             print_result(args, json!({"epoch": epoch, "keyspace": row}), text);
         }
-        KeyspaceCommand::Alter { name, replicas: None, watch, .. } => {
-            let retention_ms = watch.and_then(|Retention(ms)| ms);
+        KeyspaceCommand::Alter { name, watch: Some(Retention(retention_ms)), .. } => {
             let epoch = admin.apply(Command::WatchKeyspace { name: name.clone(), retention_ms }).await?;
             let text = format!("Set the watch retention of keyspace {name} to {}.", retention_label(retention_ms));
             print_result(args, json!({"epoch": epoch, "watch_ms": retention_ms, "keyspaces": [name]}), text);
         }
-        KeyspaceCommand::Alter { name, replicas: Some(replicas), whole_pool, .. } => {
-            let epoch = admin.apply(Command::AlterKeyspace { name: name.clone(), replicas, whole_pool }).await?;
-            let names = [vec![name.as_str()], others_in_pool(&admin.map, &name)].concat();
-            let text = format!(
-                "Set {} per shard for: {}. `kvctl moves` shows the progress.",
-                count(replicas.into(), "replica"),
-                names.join(", ")
-            );
-            print_result(args, json!({"epoch": epoch, "replicas": replicas, "keyspaces": names}), text);
+        KeyspaceCommand::Alter { name, replicas, whole_pool, quorums, watch: None } => {
+            alter(&mut admin, &name, (replicas, whole_pool), &quorums, args).await?;
         }
         KeyspaceCommand::Drop { name, yes } => {
             if !yes {
@@ -227,6 +263,48 @@ pub async fn run(command: KeyspaceCommand, args: &ClusterArgs) -> anyhow::Result
         }
     }
     Ok(ExitCode::SUCCESS)
+}
+
+/// Changes N, or R and W, or all three.
+async fn alter(
+    admin: &mut Admin,
+    name: &str,
+    (replicas, whole_pool): (Option<u8>, bool),
+    quorums: &QuorumArgs,
+    args: &ClusterArgs,
+) -> anyhow::Result<()> {
+    let set_quorums = quorums.command(&admin.map, name);
+    let has_quorums = set_quorums.is_some();
+    let resize = replicas.map(|replicas| Command::AlterKeyspace { name: name.into(), replicas, whole_pool });
+    let mut commands: Vec<Command> = resize.into_iter().chain(set_quorums).collect();
+    // R and W must be at most N after each command.
+    if replicas < admin.map.keyspace(name).map(|keyspace| Row::new(&admin.map, keyspace).replicas) {
+        commands.reverse();
+    }
+    if commands.len() > 1 {
+        // The first command must not take effect if the cluster would refuse the second.
+        admin.plan(commands.clone()).await?;
+    }
+    let mut epoch = 0;
+    for command in commands {
+        epoch = admin.apply(command).await?;
+    }
+    let (mut json, mut parts) = (json!({"epoch": epoch, "keyspaces": [name]}), Vec::new());
+    if let Some(replicas) = replicas {
+        let names = [vec![name], others_in_pool(&admin.map, name)].concat();
+        let (copies, list) = (count(replicas.into(), "replica"), names.join(", "));
+        parts.push(format!("Set {copies} per shard for: {list}. `kvctl moves` shows the progress."));
+        (json["replicas"], json["keyspaces"]) = (json!(replicas), json!(names));
+    }
+    if has_quorums {
+        // The change is applied, so a failure to describe it must not fail the command.
+        let has_map = admin.refresh(epoch).await.is_ok();
+        let row = admin.map.keyspace(name).filter(|_| has_map).map(|keyspace| Row::new(&admin.map, keyspace));
+        parts.push(format!("Set R and W of keyspace {name}.\n\n{}", rows_table(row.as_slice())));
+        json["keyspace"] = json!(row);
+    }
+    print_result(args, json, parts.join("\n"));
+    Ok(())
 }
 
 fn confirm_drop(map: &ClusterMap, name: &str) -> anyhow::Result<()> {

@@ -1,9 +1,10 @@
 //! `kvctl node`: lists, drains and removes nodes. This module also finds the node that an argument names.
 
+mod delivery;
 mod list;
 
 use std::process::ExitCode;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use ringkv::{ClusterMap, NodeId};
 use ringkv_wire::address::Address;
@@ -36,6 +37,9 @@ pub enum NodeCommand {
     /// wait; run the command again to resume it. The node may be down. The drain is refused if fewer nodes would remain
     /// than a keyspace has replicas. `kvctl plan --drain NODE` shows the moves beforehand.
     ///
+    /// In a cluster with eventual keyspaces, the command also waits until a running node has delivered its hints and
+    /// the writes that only it holds.
+    ///
     /// Exit code: 0 if the node is empty, 1 if the drain is refused or someone cancels it, 2 if the cluster cannot be
     /// reached, 3 after --timeout, 5 if the drain may or may not have started, 130 after Ctrl-C.
     Drain {
@@ -55,15 +59,24 @@ pub enum NodeCommand {
     ///
     /// The node's process exits if it is running. Its data directory can never rejoin; with an empty directory, the
     /// machine joins as a new node.
+    ///
+    /// In a cluster with eventual keyspaces, the command first waits until the node has delivered its hints and the
+    /// writes that only it holds. A node that is down cannot do that; start it, or pass --force.
     Remove {
         /// The node's ID (4 or n4), name or address.
         node: String,
+        /// Do not wait for undelivered writes to eventual keyspaces. Those that only this node holds are lost.
+        #[arg(long)]
+        force: bool,
+        /// Stop waiting for undelivered writes after this time, e.g. 10m, and exit with 3. The node then stays.
+        #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration, conflicts_with = "force")]
+        timeout: Option<Duration>,
     },
 }
 
 /// Runs `kvctl node`.
 pub async fn run(command: NodeCommand, args: &ClusterArgs) -> anyhow::Result<ExitCode> {
-    let (NodeCommand::Drain { node, .. } | NodeCommand::Remove { node }) = &command else {
+    let (NodeCommand::Drain { node, .. } | NodeCommand::Remove { node, .. }) = &command else {
         return list::run(args, matches!(command, NodeCommand::List { counters: true })).await;
     };
     let mut admin = Admin::connect(args).await?;
@@ -81,15 +94,39 @@ pub async fn run(command: NodeCommand, args: &ClusterArgs) -> anyhow::Result<Exi
             ringkv_process::errln!(
                 "Draining {name}. Ctrl-C ends the wait, and `kvctl node drain --cancel {id}` the drain."
             );
-            if let Err(code) = watch(&mut admin, Goal::Drained(id), timeout).await {
-                return Ok(code);
-            }
-            (admin.map.epoch, "drained", format!("{name} is drained. Remove it with `kvctl node remove {id}`."))
+            let text = match wait_for_drain(&mut admin, id, timeout).await {
+                Ok(None) => format!("{name} is drained. Remove it with `kvctl node remove {id}`."),
+                Ok(Some(refusal)) => format!("{name} is drained, but is not ready for removal ({refusal})."),
+                Err(code) => return Ok(code),
+            };
+            (admin.map.epoch, "drained", text)
         }
-        _ => (admin.apply(Command::Remove(id)).await?, "removed", format!("Removed {name} from the cluster.")),
+        NodeCommand::Remove { force, timeout, .. } => {
+            if !force && delivery::is_needed(&admin.map) {
+                // Without a meta leader, the command fails here instead of waiting forever.
+                admin.plan(Vec::new()).await?;
+                // The command below reports a refusal.
+                if let Err(code) = delivery::wait(&admin, id, timeout).await {
+                    return Ok(code);
+                }
+            }
+            let remove = if force { Command::ForceRemove(id) } else { Command::Remove(id) };
+            (admin.apply(remove).await?, "removed", format!("Removed {name} from the cluster."))
+        }
+        NodeCommand::List { .. } => unreachable!("the list was shown above"),
     };
     print_result(args, json!({"epoch": epoch, "node": id, "state": state}), text);
     Ok(ExitCode::SUCCESS)
+}
+
+/// Waits until `node` has no replicas and, if it is running, no undelivered writes. See [`delivery::wait`].
+async fn wait_for_drain(admin: &mut Admin, node: NodeId, limit: Option<Duration>) -> Result<Option<String>, ExitCode> {
+    let start = Instant::now();
+    watch(admin, Goal::Drained(node), limit).await?;
+    if !delivery::is_needed(&admin.map) {
+        return Ok(None);
+    }
+    delivery::wait(admin, node, limit.map(|limit| limit.saturating_sub(start.elapsed()))).await
 }
 
 /// Returns the node's ID and name, as in `n4 (db4)`.

@@ -32,7 +32,7 @@ pub struct PlanArgs {
     #[arg(long, value_name = "NAME", requires = "replicas")]
     keyspace: Option<String>,
     /// The assumed replica count of --keyspace, from 1 to 9.
-    #[arg(long, value_name = "N", requires = "keyspace", value_parser = parse_replicas)]
+    #[arg(long, short = 'n', value_name = "N", requires = "keyspace", value_parser = parse_replicas)]
     replicas: Option<u8>,
     #[command(flatten)]
     pub(crate) cluster: ClusterArgs,

@@ -23,6 +23,8 @@ const POSITIONS: u64 = 1 << 32;
 #[derive(Debug, Serialize)]
 struct PoolRing {
     pool: u8,
+    /// Whether the pool's shards are eventual. They have no leaders.
+    eventual: bool,
     keyspaces: Vec<String>,
     /// All nodes, in the order of the map.
     nodes: Vec<NodeShare>,
@@ -111,7 +113,8 @@ impl PoolRing {
         };
         let keyspaces = map.keyspaces.iter().filter(|keyspace| keyspace.pool == pool.id);
         let keyspaces = keyspaces.map(|keyspace| keyspace.name.clone()).collect();
-        PoolRing { pool: pool.id, keyspaces, nodes: map.nodes.iter().map(share).collect(), shards }
+        let eventual = pool.eventual.is_some();
+        PoolRing { pool: pool.id, eventual, keyspaces, nodes: map.nodes.iter().map(share).collect(), shards }
     }
 
     /// Builds a table with one row per node.
@@ -121,6 +124,7 @@ impl PoolRing {
         let header = ["mark", "node", "name", "state", "rack", "weight", "positions held", "replicas", "leaders"];
         let mut table = table(header);
         for (at, node) in self.nodes.iter().enumerate() {
+            let leaders = format!("{} ({})", node.leaders, percent(node.leaders, self.shards.len() as u64));
             table.add_row([
                 drawing::mark(at).to_string(),
                 format!("n{}", node.node),
@@ -130,7 +134,7 @@ impl PoolRing {
                 node.weight.to_string(),
                 percent(node.positions, POSITIONS),
                 format!("{} ({})", node.replicas, percent(node.replicas, all_replicas)),
-                format!("{} ({})", node.leaders, percent(node.leaders, self.shards.len() as u64)),
+                if self.eventual { "-".to_owned() } else { leaders },
             ]);
         }
         table

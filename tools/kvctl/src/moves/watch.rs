@@ -135,8 +135,9 @@ impl Display {
         let mut remarks = hindrances(report);
         if self.left.1.elapsed() >= STUCK_AFTER {
             remarks.push(format!(
-                "No progress for {STUCK_AFTER:?}. A move needs a majority of its shard's replicas, and a destination \
-                 with free space; `kvctl status` shows what is missing."
+                "No progress for {STUCK_AFTER:?}. A move needs a destination with free space, and a majority of its \
+                 shard's replicas; an eventual shard waits for a replica that is down until its node is dead or \
+                 drained. `kvctl status` shows what is missing."
             ));
         }
         self.remark(remarks);

@@ -1,10 +1,12 @@
 //! Draws a pool's ring as concentric circles of characters: the leaders outside, and the other replicas inside.
 //!
+//! An eventual shard has no leader, so its first replica, which clients prefer, is outside.
+//!
 //! Each character shows the shard at its angle, so a pool with more than about 100 shards is only sampled.
 
 use std::f64::consts::TAU;
 
-use super::{POSITIONS, PoolRing};
+use super::{POSITIONS, PoolRing, ShardRange};
 
 /// The radius of the outer circle, in rows. A row is about as high as two columns are wide.
 const RADIUS: i32 = 11;
@@ -22,16 +24,17 @@ pub fn mark(index: usize) -> char {
 
 /// Returns the drawing, with a legend on its right. `color` adds ANSI escape codes.
 pub fn draw(ring: &PoolRing, color: bool) -> String {
+    let lacks_leader = ring.shards.iter().any(|shard| outer_node(ring, shard).is_none());
     let legend = [
-        format!("pool {}: {} shards", ring.pool, ring.shards.len()),
+        format!("pool {}: {} {}shards", ring.pool, ring.shards.len(), if ring.eventual { "eventual " } else { "" }),
         format!("keyspaces: {}", ring.keyspaces.join(", ")),
         String::new(),
         "Position 0 is at the top, and".to_owned(),
         "positions increase clockwise.".to_owned(),
         String::new(),
-        "outer circle: leaders".to_owned(),
+        format!("outer circle: {}", if ring.eventual { "preferred coordinators" } else { "leaders" }),
         "inner circles: other replicas".to_owned(),
-        if ring.shards.iter().any(|s| s.leader.is_none()) { format!("{NO_LEADER}: no leader") } else { String::new() },
+        if lacks_leader { format!("{NO_LEADER}: no leader") } else { String::new() },
     ];
     let line = |row: i32| {
         let circles: String = (-2 * RADIUS - 1..=2 * RADIUS + 1).map(|column| cell(ring, row, column, color)).collect();
@@ -41,6 +44,10 @@ pub fn draw(ring: &PoolRing, color: bool) -> String {
     (-RADIUS..=RADIUS).map(line).collect::<Vec<_>>().join("\n")
 }
 
+fn outer_node(ring: &PoolRing, shard: &ShardRange) -> Option<u32> {
+    if ring.eventual { shard.nodes.first().copied() } else { shard.leader }
+}
+
 /// Returns the character at a row and column, both counted from the center.
 fn cell(ring: &PoolRing, row: i32, column: i32, color: bool) -> String {
     let (right, up) = (f64::from(column) / 2.0, f64::from(-row));
@@ -48,12 +55,13 @@ fn cell(ring: &PoolRing, row: i32, column: i32, color: bool) -> String {
     let Some(shard) = ring.shards.get(ring.shards.partition_point(|shard| shard.end < position)) else {
         return " ".to_owned();
     };
+    let outer = outer_node(ring, shard);
     // The outer circle is 2 rows thick, and a gap of 1 row separates it from the inner ones.
     let node = match (f64::from(RADIUS) - right.hypot(up)).round() as i32 {
-        0 | 1 if shard.leader.is_none() => return NO_LEADER.to_string(),
-        0 | 1 => shard.leader,
+        0 | 1 if outer.is_none() => return NO_LEADER.to_string(),
+        0 | 1 => outer,
         depth @ 3.. => {
-            let others = shard.nodes.iter().filter(|&&node| Some(node) != shard.leader);
+            let others = shard.nodes.iter().filter(|&&node| Some(node) != outer);
             others.take(INNER_CIRCLES_MAX).nth(depth as usize - 3).copied()
         }
         _ => None,
