@@ -200,7 +200,8 @@ impl Row {
 
 fn rows_table(rows: &[Row]) -> String {
     let quorum = |count: Option<u8>, is_majority| or_dash(count) + if is_majority { " (majority)" } else { "" };
-    let mut table = table(["keyspace", "id", "pool", "mode", "type", "replicas", "R", "W", "shards", "routing", "watch"]);
+    let mut table =
+        table(["keyspace", "id", "pool", "mode", "type", "replicas", "R", "W", "shards", "routing", "watch"]);
     for row @ Row { replicas, replicas_now, .. } in rows {
         let replicas = match replicas_now < replicas {
             true => format!("{replicas} ({replicas_now} until more nodes join)"),

@@ -30,6 +30,13 @@ fn invalid_arguments_exit_with_2_and_an_explanation() {
         (vec!["atomic", "set", "key", "1"], "`set` is not a condition or a step"),
         (vec!["atomic", "get", "key", "if-absent", "key"], "put all conditions first"),
         (vec!["lock", "key"], "<COMMAND>"),
+        (vec!["keyspace", "create", "a", "--resolve", "set"], "add --mode eventual"),
+        (vec!["keyspace", "create", "a", "--mode", "strong", "-w", "1"], "has no R and W"),
+        (vec!["keyspace", "create", "a", "--mode", "eventual", "--resolve", "max"], "siblings, lww, set, counter"),
+        (vec!["keyspace", "create", "a", "--mode", "eventual", "-r", "0"], "from 1 to the replica count"),
+        (vec!["keyspace", "alter", "a", "-w", "-1"], "from 1 to the replica count"),
+        (vec!["keyspace", "alter", "a", "-r", "1", "--watch", "1h"], "cannot be used with"),
+        (vec!["keyspace", "alter", "a", "-r", "1", "--whole-pool"], "--replicas"),
         (vec!["fly"], "unrecognized subcommand"),
     ] {
         let output = kvctl(&args);

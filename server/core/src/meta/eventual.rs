@@ -98,7 +98,7 @@ pub(super) fn damage_obstacle(map: &ClusterMap, health: &Health) -> Option<Strin
     let mut damaged = replicas.filter(|(shard, replica)| health.is_damaged(shard, replica));
     let (shard, replica) = damaged.next()?;
     Some(format!(
-        "{} damaged replicas, such as that of shard {} on {}, have no intact peer to be rebuilt from; restart the nodes \
+        "{} damaged replicas, such as that of shard {} on {}, have no intact peer to copy from; restart the nodes \
          that are down, or raise the replica count to copy what is readable",
         damaged.count() + 1,
         shard.id,

@@ -203,7 +203,10 @@ fn failed_replicas_of_a_moving_shard_are_unlisted_together() {
     model.run(REPLACE_AFTER_S - 2);
     assert_eq!(shard(&model).replicas.len(), 4);
     model.run(4);
-    assert_eq!([Staying, Joining, Leaving].map(|role| nodes_in(&model, role)), [vec![staying[1]], vec![joining], vec![]]);
+    assert_eq!(
+        [Staying, Joining, Leaving].map(|role| nodes_in(&model, role)),
+        [vec![staying[1]], vec![joining], vec![]]
+    );
     let running = model.plan(Vec::new()).running;
     assert_eq!(running.iter().find(|step| step.shard == SHARD).unwrap().reason, "missing");
 }

@@ -1,6 +1,7 @@
 //! Tests of the controller against a model of the stores and their Raft groups.
 
 mod commands;
+mod eventual;
 mod model;
 mod random;
 mod repair;

@@ -1,10 +1,11 @@
 //! A controller with idealized stores. Each group switches its voters in one step, and reports one step later.
+//! An eventual replica does its part of a move in one step, if all replicas from which it must pull are live.
 
 use ringkv_core::meta::{self, Controller};
 use ringkv_wire::ids::{ClusterId, MemberId, NodeId, Now, ShardId, StoreId};
 use ringkv_wire::msg::admin::{AdminReply, AdminRequest, Command, InitOptions, PlanReport, SettingsChange};
 use ringkv_wire::msg::meta::StoreReport;
-use ringkv_wire::ring::topology::{ClusterMap, NodeInfo, NodeProfile, ReplicaInfo, ShardInfo, ShardState};
+use ringkv_wire::ring::topology::{ClusterMap, NodeInfo, NodeProfile, ReplicaInfo, ReplicaRole, ShardInfo, ShardState};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
@@ -25,6 +26,16 @@ pub struct Model {
     pub gossip_down: BTreeSet<NodeId>,
     /// The stores that ask for a reset, each with its token.
     pub corrupt: BTreeMap<StoreId, u64>,
+    /// The eventual replicas that report damage.
+    pub damaged: BTreeSet<(ShardId, MemberId)>,
+    /// The nodes whose eventual replicas complete no pull.
+    pub stalled: BTreeSet<NodeId>,
+    /// The nodes that report undelivered writes.
+    pub undelivered: BTreeSet<NodeId>,
+    /// Revisions that stores report as settled without a reason.
+    pub extra_settled: Vec<(StoreId, ShardId, u64)>,
+    /// The eventual replicas that have completed a move's pulls.
+    pulled: BTreeSet<(ShardId, MemberId)>,
     /// The revision and the voters that each group has committed.
     groups: BTreeMap<ShardId, (u64, Vec<MemberId>)>,
     /// The number of replicas that moves have added to data shards.
@@ -42,8 +53,24 @@ impl Model {
         let map = Arc::new(meta::found(ClusterId([7; 16]), &profiles, &options).expect("valid options"));
         let (now, stopped, gossip_down, corrupt, groups, replies) = Default::default();
         let controller = Controller::new(map.clone(), now);
-        let mut model =
-            Model { map, controller, now, stopped, gossip_down, corrupt, groups, copied: 0, last_id: 0, replies };
+        let (damaged, stalled, undelivered, extra_settled, pulled) = Default::default();
+        let mut model = Model {
+            map,
+            controller,
+            now,
+            stopped,
+            gossip_down,
+            corrupt,
+            damaged,
+            stalled,
+            undelivered,
+            extra_settled,
+            pulled,
+            groups,
+            copied: 0,
+            last_id: 0,
+            replies,
+        };
         model.run(2);
         model
     }
@@ -125,11 +152,21 @@ impl Model {
         let map = self.map.clone();
         self.corrupt.retain(|&store, token| map.last_reset(store).is_none_or(|reset| reset.token != *token));
         let mut settled: Vec<_> = self.groups.iter().map(|(&shard, group)| (shard, group.0)).collect();
-        map.shards.iter().for_each(|shard| self.advance_group(shard));
+        let mut completed = self.extra_settled.clone();
+        for shard in &map.shards {
+            match map.eventual_pool(shard.id) {
+                Some(_) => completed.extend(self.pull(shard).map(|store| (store, shard.id, shard.revision))),
+                None => self.advance_group(shard),
+            }
+        }
         for store in map.nodes.iter().flat_map(NodeInfo::store_ids).filter(|store| !self.stopped.contains(&store.node))
         {
-            let (reset_token, settled) = (self.corrupt.get(&store).copied(), std::mem::take(&mut settled));
-            let report = StoreReport { epoch: map.epoch, reset_token, settled, ..StoreReport::default() };
+            let (reset_token, mut settled) = (self.corrupt.get(&store).copied(), std::mem::take(&mut settled));
+            settled.extend(completed.iter().filter(|done| done.0 == store).map(|done| (done.1, done.2)));
+            let damaged = self.damaged.iter().filter(|(_, member)| member.store == store);
+            let damaged = damaged.map(|&(shard, member)| (shard, member.replica)).collect();
+            let (epoch, has_undelivered) = (map.epoch, self.undelivered.contains(&store.node));
+            let report = StoreReport { epoch, reset_token, settled, damaged, has_undelivered, ..Default::default() };
             self.controller.on_report(self.now, store, report);
         }
         let out = self.controller.poll(self.now, &|node| self.gossip_down.contains(&node));
@@ -150,13 +187,40 @@ impl Model {
         }
     }
 
+    /// Returns the stores whose replicas have done their part in the move of an eventual shard.
+    fn pull(&mut self, shard: &ShardInfo) -> impl Iterator<Item = StoreId> + use<> {
+        let with = |role| shard.replicas.iter().filter(|r| r.role == role).map(ReplicaInfo::member).collect::<Vec<_>>();
+        let [staying, joining, leaving] = [ReplicaRole::Staying, ReplicaRole::Joining, ReplicaRole::Leaving].map(with);
+        let sources = if leaving.is_empty() { &staying } else { &leaving };
+        let can_pull = shard.state == ShardState::Moving && sources.iter().all(|&source| self.is_live(source));
+        let mut done = if joining.is_empty() { staying } else { joining };
+        done.retain(|&member| can_pull && self.is_live(member) && !self.stalled.contains(&member.store.node));
+        self.pulled.extend(done.iter().map(|&member| (shard.id, member)));
+        done.into_iter().map(|member| member.store)
+    }
+
+    /// Checks the next entry of an eventual shard.
+    fn check_eventual(&self, next: &ClusterMap, shard: &ShardInfo, created_epoch: u64) {
+        let has_data = |r: &ReplicaInfo| r.id.0 == created_epoch || self.pulled.contains(&(shard.id, r.member()));
+        assert!(shard.previous().all(has_data), "a replica counts without a copy: {shard:?}");
+        assert!(shard.previous().any(|replica| !next.is_lost(replica)), "no established replica is left: {shard:?}");
+        assert!(shard.wanted().count() > 0, "{shard:?}");
+        let wanted = |shard: &ShardInfo| shard.wanted().map(ReplicaInfo::member).collect::<BTreeSet<_>>();
+        let is_changed = self.map.shard(shard.id).is_none_or(|old| wanted(old) != wanted(shard));
+        assert!(!is_changed || shard.revision == next.epoch, "the owners changed within a revision: {shard:?}");
+    }
+
     fn commit(&mut self, next: ClusterMap) {
         let mut bytes = Vec::new();
         next.encode(&mut bytes);
         assert_eq!(ClusterMap::decode(bytes.into()).as_ref(), Ok(&next));
         assert_eq!(next.epoch, self.map.epoch + 1);
         self.groups.retain(|&shard, _| next.shard(shard).is_some());
+        self.damaged.retain(|&(id, member)| {
+            next.shard(id).is_some_and(|shard| shard.replicas.iter().any(|replica| replica.member() == member))
+        });
         for shard in &next.shards {
+            next.eventual_pool(shard.id).inspect(|pool| self.check_eventual(&next, shard, pool.created_epoch));
             let is_listed = |voter: &MemberId| shard.replicas.iter().any(|replica| replica.member() == *voter);
             let voters = self.groups.get(&shard.id).map(|group| &group.1);
             assert!(voters.into_iter().flatten().all(is_listed), "a voter was unlisted: {voters:?}, {shard:?}");

@@ -292,3 +292,17 @@ fn large_cluster_follows_1000_different_weights() {
     let sources: BTreeSet<u32> = moves.iter().map(|step| node_of(step.from)).collect();
     assert!(!moves.is_empty() && moves.iter().all(|step| !sources.contains(&node_of(step.to))));
 }
+
+#[test]
+fn eventual_shard_needs_one_live_replica_instead_of_a_majority() {
+    for (eventual, dead, moves) in [(false, 2, 0), (true, 2, 2), (true, 3, 0)] {
+        let mut cluster = equal(9, 1, 0);
+        cluster.pools[0].eventual = eventual;
+        cluster.pools[0].shards =
+            vec![Shard::new(ShardId::new(1, 0), Position(0), [1, 2, 3].map(|n| StoreId::new(n, 0)))];
+        cluster.nodes[..dead].iter_mut().for_each(|node| node.state = NodeState::Evacuating);
+        let plan = settle(&mut cluster);
+        assert!(plan.moves.len() == moves && all_are(&plan.moves, Reason::Lost), "{plan:?}");
+        assert_eq!(matches!(plan.obstacles[..], [Obstacle::NoQuorum { .. }]), moves == 0);
+    }
+}

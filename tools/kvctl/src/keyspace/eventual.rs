@@ -64,7 +64,8 @@ fn resolve_parser() -> impl TypedValueParser<Value = Resolve> {
         PossibleValue::new("set").help("A set, in which an addition wins over a concurrent removal"),
         PossibleValue::new("counter").help("A counter, to which all increments contribute"),
     ];
-    let find = |name: String| Resolve::ALL.into_iter().find(|resolve| resolve.to_string() == name).ok_or("unknown type");
+    let find =
+        |name: String| Resolve::ALL.into_iter().find(|resolve| resolve.to_string() == name).ok_or("unknown type");
     PossibleValuesParser::new(values).try_map(find)
 }
 

@@ -43,7 +43,9 @@ pub async fn wait(admin: &Admin, node: NodeId, timeout: Option<Duration>) -> Res
     };
     let explain = async {
         sleep(EXPLAIN_AFTER).await;
-        errln!("Waiting until {node} has delivered its writes to eventual keyspaces. `kvctl status` shows what is left.");
+        errln!(
+            "Waiting until {node} has delivered its writes to eventual keyspaces. `kvctl status` shows what is left."
+        );
         std::future::pending().await
     };
     let (code, why) = tokio::select! {

@@ -4,7 +4,7 @@ use std::io::{BufRead, BufReader};
 use std::process::Stdio;
 
 use rustix::process::{Pid, Signal, kill_process};
-use serde_json::json;
+use serde_json::{Value, json};
 
 use crate::harness::{Cluster, column};
 
@@ -69,6 +69,37 @@ fn a_dead_node_is_a_fault_only_until_its_replicas_are_rebuilt() {
     assert!(cluster.run("status").stdout.contains("n2 (db2) is dead and has no replicas"));
     cluster.ok("node remove db2");
     cluster.check_keys();
+}
+
+#[test]
+fn eventual_keyspace_is_altered_and_its_nodes_are_removed_only_after_delivery() {
+    let mut cluster = Cluster::founded(4, "");
+    let settings = |keyspace: &Value| ["replicas", "read_quorum", "write_quorum"].map(|field| keyspace[field].clone());
+    let created = &cluster.json("keyspace create carts --mode eventual --shards 4 -w 3")["keyspace"];
+    assert_eq!((&created["mode"], &created["resolve"]), (&json!("eventual"), &json!("siblings")));
+    assert_eq!(settings(created), [3, 2, 3]);
+    for (line, word) in [
+        ("create a --mode eventual -n 2 -r 3", "between 1 and"),
+        ("create a --mode eventual --routing hash-tag", "whole"),
+        ("alter carts --watch 1h", "cannot be watched"),
+        ("alter default -r 1", "is strong"),
+        ("alter carts -n 2", "-w 2"),
+        ("alter carts -n 2 -r 3 -w 1", "R = 3"),
+    ] {
+        cluster.fails(&format!("keyspace {line}"), 1, &[word]);
+    }
+    assert_eq!(settings(&cluster.json("keyspace alter carts -r 1")["keyspace"]), [3, 1, 3]);
+    assert_eq!(settings(&cluster.json("keyspace alter carts -n 2 -w majority")["keyspace"]), [2, 1, 2]);
+    cluster.ok("moves --wait --timeout 60s");
+    assert!(cluster.ok("ring").contains("4 eventual shards"));
+
+    cluster.kill(4);
+    assert!(cluster.ok("node drain db4 --timeout 60s").contains("not ready for removal"));
+    cluster.fails("node remove db4", 1, &["--force"]);
+    cluster.start(4);
+    cluster.wait("node remove db4", 0, |_| true);
+    cluster.wait_for_exit(4);
+    cluster.ok("moves --wait --timeout 60s");
 }
 
 #[test]
