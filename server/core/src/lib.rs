@@ -7,6 +7,7 @@
 //! - [`freshness`] bounds the staleness of a follower's state.
 //! - [`meta`] computes the next cluster map on the leader of the meta group.
 //! - [`planner`] decides which replicas move when nodes join, drain or fail.
+//! - [`eventual`] replicates eventual keyspaces without a leader.
 //! - [`gossip`] detects failed nodes and spreads node addresses.
 //!
 //! This crate performs no I/O and reads no clock or global RNG. Time and random bits are arguments, so the simulator
@@ -15,6 +16,7 @@
 pub mod change_log;
 pub mod command;
 pub mod effects;
+pub mod eventual;
 pub mod freshness;
 pub mod gossip;
 pub mod meta;

@@ -8,9 +8,14 @@ use crate::digest::{DigestFn, DigestFuture};
 use crate::node_context::NodeContext;
 use crate::observer::StoreObserver;
 use ringkv_core::raft::Role;
+use ringkv_storage::error::StorageError;
+use ringkv_wire::eventual::log::ReplicaState;
+use ringkv_wire::eventual::peer::Objects;
+use ringkv_wire::eventual::status::EventualStatus;
 use ringkv_wire::ids::{Generation, ReplicaId, ShardId, StoreId};
 use ringkv_wire::ring::topology::ClusterMap;
 use std::cell::{Cell, RefCell};
+use std::pin::Pin;
 use std::rc::Rc;
 use std::sync::Arc;
 
@@ -77,13 +82,20 @@ pub struct StoreView {
     pub queues: StoreQueues,
     /// The store's replicas, in the order of their shard IDs.
     pub shards: Vec<ShardView>,
+    /// The eventual replicas, which `shards` omits, and the hints.
+    pub eventual: EventualStatus,
 }
 
 /// A callback that returns the current view of a store.
 pub type ViewFn = Rc<dyn Fn() -> StoreView>;
 
+/// A read of the state and of all objects of an eventual replica.
+pub type ObjectsFuture = Pin<Box<dyn Future<Output = Result<(ReplicaState, Objects), StorageError>>>>;
+type ObjectsFn = Rc<dyn Fn(ShardId) -> Option<ObjectsFuture>>;
+
 #[derive(Default)]
 struct Shared {
+    objects: RefCell<Option<ObjectsFn>>,
     stop: Cell<bool>,
     wake: RefCell<Option<Rc<dyn Fn()>>>,
     view: RefCell<Option<ViewFn>>,
@@ -134,6 +146,17 @@ impl StoreHandle {
     /// Called by the store to register its digest callback, until [`StoreHandle::detach`].
     pub fn attach_digest(&self, digest: DigestFn) {
         *self.0.digest.borrow_mut() = Some(digest);
+    }
+
+    /// Starts to read the eventual replica of `shard`, as of this call. Returns `None` if the store is not running, has
+    /// failed or has no such replica.
+    pub fn objects(&self, shard: ShardId) -> Option<ObjectsFuture> {
+        let objects = self.0.objects.borrow().clone();
+        objects.and_then(|objects| objects(shard))
+    }
+
+    pub(crate) fn attach_objects(&self, objects: ObjectsFn) {
+        *self.0.objects.borrow_mut() = Some(objects);
     }
 
     /// Returns the store's counters. After the store has exited, these are the final values. Before it has opened, the
@@ -202,6 +225,7 @@ impl StoreHandle {
         *self.0.wake.borrow_mut() = None;
         *self.0.view.borrow_mut() = None;
         *self.0.digest.borrow_mut() = None;
+        *self.0.objects.borrow_mut() = None;
     }
 
     /// Returns the observer, if one is set.

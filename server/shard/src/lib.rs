@@ -1,9 +1,9 @@
 //! The event loop of one ringkv store, generic over the host that it runs on.
 //!
 //! A *store* is a single-threaded unit with one write-ahead log (WAL), one storage engine, and replicas of many shards.
-//! Each replica is a member of a Raft group and keeps its data in an LSM tree. In each iteration, the event loop passes
-//! network input to the replicas, applies committed entries, writes one WAL batch for all shards, and sends the
-//! replies.
+//! Each replica belongs to a Raft group or to an eventual shard, and keeps its data in an LSM tree. In each iteration,
+//! the event loop passes network input to the replicas, applies committed entries, writes one WAL batch for all shards,
+//! and sends the replies.
 //!
 //! [`store::run`] runs a store with a [`config::StoreConfig`], and a [`handle::StoreHandle`] stops and inspects it. All
 //! I/O, time and randomness come from a [`host::Host`], so the simulator runs this code unchanged.

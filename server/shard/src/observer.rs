@@ -1,7 +1,11 @@
-//! Hooks for observing a store from inside its event loop. The simulator uses them to check Raft's invariants.
+//! Hooks for observing a store from inside its event loop. The simulator uses them to check invariants.
 
 use ringkv_core::raft::Raft;
 use ringkv_wire::entry::Entry;
+use ringkv_wire::eventual::clock::Dot;
+use ringkv_wire::eventual::log::ReplicaState;
+use ringkv_wire::eventual::object::{Object, ObjectKey};
+use ringkv_wire::eventual::request::Update;
 use ringkv_wire::ids::{ReplicaId, ShardId};
 use ringkv_wire::msg::client::WriteResult;
 use ringkv_wire::ring::topology::ClusterMap;
@@ -29,4 +33,27 @@ pub trait StoreObserver {
 
     /// Called before the store deletes a replica, at run time or while it opens. The replica takes no further steps.
     fn on_delete(&self, shard: ShardId, replica: ReplicaId);
+
+    /// Called with the last log index and the state of a recovered or new eventual replica, or of the hints.
+    fn on_eventual_open(&self, _shard: ShardId, _replica: ReplicaId, _index: u64, _state: &ReplicaState) {}
+
+    /// Called when a coordinator makes a write. The write is not durable yet, so a crash may take back its dot.
+    #[expect(clippy::too_many_arguments, reason = "a struct would only repeat the names")]
+    fn on_eventual_write(
+        &self,
+        _shard: ShardId,
+        _replica: ReplicaId,
+        _key: &ObjectKey,
+        _update: &Update,
+        _dot: Dot,
+        _before: Option<&Object>,
+        _after: &Object,
+    ) {
+    }
+
+    /// Called with each log entry of an eventual replica or of the hints, before it goes to the WAL.
+    fn on_eventual_entry(&self, _replica: ReplicaId, _entry: &Entry) {}
+
+    /// Called when the WAL has reported such entries as durable, up to `index`.
+    fn on_eventual_durable(&self, _shard: ShardId, _replica: ReplicaId, _index: u64) {}
 }

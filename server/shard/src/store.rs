@@ -9,6 +9,7 @@
 //! - `net`: client connections and peer links.
 //! - `cluster`: the cluster map, and the replicas that it creates and deletes.
 //! - `consensus`: Raft replication, snapshot transfer and corruption repair.
+//! - `eventual`: leaderless replication and hints.
 //! - `wal`: group commit and WAL maintenance.
 //! - `background`: flushes, compactions, scrubbing and the throttle.
 //! - `memory`: the store's part in the node's memory budget, and cache warm-up.
@@ -21,6 +22,7 @@
 mod background;
 mod cluster;
 mod consensus;
+mod eventual;
 mod lookup;
 mod loop_timing;
 mod memory;
@@ -39,6 +41,7 @@ use self::cluster::{Cluster, Exit, ReplicaTaskResult};
 use self::consensus::Consensus;
 use self::consensus::apply::{LoadResult, PreflightResult};
 use self::consensus::snapshot::SnapshotTaskResult;
+use self::eventual::{Eventual, EventualTaskResult};
 use self::lookup::DiskRead;
 use self::loop_timing::LoopTiming;
 use self::memory::Memory;
@@ -88,6 +91,7 @@ enum TaskResult {
     Replica(ReplicaTaskResult),
     Snapshot(SnapshotTaskResult),
     Scan(ScanTaskResult),
+    Eventual(Box<EventualTaskResult>),
     Scrubbed { next: Option<ScrubCursor>, bytes: u64 },
     Warmed { key: ReplicaKey, bytes: u64 },
     ReplayRead { key: ReplicaKey, result: Result<Vec<Entry>, StorageError> },
@@ -135,6 +139,7 @@ struct Store<H: Host> {
     net: Net,
     cluster: Cluster,
     consensus: Consensus<DiskOf<H>>,
+    eventual: Eventual<DiskOf<H>>,
     background: Background,
     memory: Memory,
     scans: Scans,
@@ -183,6 +188,8 @@ async fn serve<H: Host>(host: &H, store: Store<H>, handle: &StoreHandle) -> Opti
     let waker = host.clone();
     let for_digest = store.clone();
     handle.attach_digest(Rc::new(move |shard| for_digest.borrow().digest(shard)));
+    let for_objects = store.clone();
+    handle.attach_objects(Rc::new(move |shard| for_objects.borrow().objects(shard)));
     handle.attach(Rc::new(move || waker.wake()), view);
     let exit = loop {
         let until = store.borrow_mut().next_deadline_ns();
@@ -219,6 +226,7 @@ impl<H: Host> Store<H> {
         self.on_task_results(now);
         self.tick(now);
         self.submit_reads(now);
+        self.run_eventual(now);
 
         // Carry out their effects, with one WAL batch for all shards.
         self.drain_effects(now);
@@ -243,6 +251,7 @@ impl<H: Host> Store<H> {
             tick.unwrap_or(u64::MAX),
             self.net.links.next_deadline_ns(),
             self.consensus.next_deadline_ns(),
+            self.eventual.next_deadline_ns(),
             self.background.next_deadline_ns(),
             self.watches.next_deadline_ns(),
             if self.failed.is_some() { u64::MAX } else { housekeeping },
@@ -274,6 +283,7 @@ impl<H: Host> Store<H> {
                 TaskResult::Replica(task) => self.on_replica_task_result(now, task),
                 TaskResult::Snapshot(task) => self.on_snapshot_task_result(now, task),
                 TaskResult::Scan(task) => self.on_scan_task_result(now, task),
+                TaskResult::Eventual(task) => self.on_eventual_task_result(now, *task),
                 TaskResult::Scrubbed { next, bytes } => self.on_scrubbed(now, next, bytes),
                 TaskResult::Warmed { key, bytes } => self.on_warmed(now, key, bytes),
                 TaskResult::ReplayRead { key, result } => {
@@ -304,7 +314,8 @@ impl<H: Host> Store<H> {
             if self.timing.take_periodic_tick(now) {
                 self.shards.set_loop_lag(self.timing.decay_lag());
                 self.report_progress(now);
-                self.shards.slots().for_each(|slot| self.observe_activity(now, slot));
+                self.trees_mut().for_each(|state| state.observe_activity(now));
+                self.check_eventual_damage(now);
                 self.scrub_tick(now);
                 self.start_warming();
                 self.counters.stalled_clients_closed += self.net.conns.close_stalled(&self.host, now);
@@ -354,6 +365,7 @@ impl<H: Host> Store<H> {
         self.counters.failed += 1;
         self.handle.report_failure();
         self.stop_replicas(now);
+        self.stop_eventual(now);
     }
 
     /// Returns whether a requested shutdown is complete: all work has drained, the store failed, or time ran out.
@@ -361,7 +373,7 @@ impl<H: Host> Store<H> {
         let Some(deadline) = self.stop_by_ns else { return false };
         // A sole replica has no peer to transfer its leadership to.
         let leads = self.shards.iter().any(|s| s.replica.is_leader() && s.replica.has_peers());
-        let busy = self.shards.iter().any(|s| s.maintenance.is_busy() || s.replica.is_busy()) || self.disk_reads > 0;
+        let busy = self.trees().any(|s| s.maintenance.is_busy()) || self.shards.iter().any(|s| s.replica.is_busy()) || self.disk_reads > 0 || self.eventual.has_requests();
         let idle = self.wal.is_idle() && !leads && !busy && !self.background.has_delayed_replies();
         idle || self.failed.is_some() || self.host.now().boot_ns >= deadline
     }

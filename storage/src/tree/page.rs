@@ -76,6 +76,29 @@ impl<D: Disk> Tree<D> {
     ///
     /// The call does no I/O. Its time is bounded by `limits`, unless [`Tree::needs_ordering`] is true.
     pub fn page(&self, keyspace: KeyspaceId, start: &[u8], end: Option<&[u8]>, limits: PageLimits) -> Page<D> {
+        self.page_of(keyspace, (start, end), limits, |_| true)
+    }
+
+    /// Like [`Tree::page`], with one page for the memtables and one for each sorted run. A page may thus show records
+    /// that a newer one hides. A corrupt table fails only its own page, which lets the caller salvage the others.
+    pub fn pages_by_source(
+        &self,
+        keyspace: KeyspaceId,
+        start: &[u8],
+        end: Option<&[u8]>,
+        limits: PageLimits,
+    ) -> Vec<Page<D>> {
+        (0..=self.run_count()).map(|only| self.page_of(keyspace, (start, end), limits, |at| at == only)).collect()
+    }
+
+    /// Returns a page of the sources for which `is_used` is true. Source 0 is the memtables, and the runs follow.
+    fn page_of(
+        &self,
+        keyspace: KeyspaceId,
+        (start, end): (&[u8], Option<&[u8]>),
+        limits: PageLimits,
+        is_used: impl Fn(usize) -> bool,
+    ) -> Page<D> {
         let range_to = |end: Option<&[u8]>| {
             KeyRange::of(keyspace, Bound::Included(start), end.map_or(Bound::Unbounded, Bound::Excluded))
         };
@@ -86,7 +109,8 @@ impl<D: Disk> Tree<D> {
         let cache: Rc<dyn IterCache> = self.engine.clone();
         let runs = version.runs.iter().map(|run| RunIter::new(run.clone(), range.clone(), Direction::Forward));
         let runs = runs.map(|run: RunIter<D>| Source::Run(Box::new(run.with_cache(cache.clone()))));
-        let sources = [Source::Memtable(excerpt)].into_iter().chain(runs).collect();
+        let sources = [Source::Memtable(excerpt)].into_iter().chain(runs).enumerate();
+        let sources = sources.filter_map(|(at, source)| is_used(at).then_some(source)).collect();
         Page {
             merge: MergeIter::from_sources(sources, range, Direction::Forward),
             start: start.to_vec(),

@@ -83,6 +83,12 @@ impl Cluster {
         self.next_tick_ns
     }
 
+    /// Runs the store reconciler again, although the map has not changed.
+    pub(super) fn reconcile_again(&mut self) {
+        self.changes.reconciled_epoch = 0;
+        self.wake();
+    }
+
     /// Makes the next tick due now.
     pub(super) fn wake(&mut self) {
         self.next_tick_ns = 0;

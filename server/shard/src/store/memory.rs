@@ -78,8 +78,9 @@ impl<H: Host> Store<H> {
         if self.memory.warming || self.stop_by_ns.is_some() {
             return;
         }
-        let cold = self.shards.iter().filter(|state| state.tree.needs_warming());
-        let Some(state) = cold.min_by_key(|state| !state.replica.is_leader()) else { return };
+        let leads = |shard| self.shards.slot(shard).is_some_and(|slot| self.shards[slot].replica.is_leader());
+        let cold = self.trees().filter(|state| state.tree.needs_warming());
+        let Some(state) = cold.min_by_key(|state| !leads(state.shard)) else { return };
         let (key, warm, mailbox) = (state.key(), state.tree.warm_cache(), self.mailbox.clone());
         self.memory.warming = true;
         self.host.spawn(async move { mailbox.post(TaskResult::Warmed { key, bytes: warm.await }) });

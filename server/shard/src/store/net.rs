@@ -13,9 +13,10 @@ mod link_output;
 mod peers;
 mod progress;
 
+pub(super) use self::peers::PeerLinks;
+
 use self::inbound::Conns;
 use self::ingress::Ingress;
-use self::peers::PeerLinks;
 use crate::host::{ConnId, Host};
 use ringkv_wire::hello::Link;
 use ringkv_wire::ids::{Now, ShardId, StoreId};

@@ -12,9 +12,11 @@ use crate::store::background::{Background, Maintenance};
 use crate::store::cluster::{Cluster, delete_old_dirs};
 use crate::store::consensus::Consensus;
 use crate::store::consensus::recover::ReplicaBuilder;
+use crate::store::eventual::{self, Eventual, Leaderless};
+use crate::store::slot::ReplicaKey;
 use crate::store::loop_timing::LoopTiming;
 use crate::store::net::Net;
-use crate::store::shard_state::{ShardState, Shards};
+use crate::store::shard_state::{ShardState, Shards, TreeWriter};
 use crate::store::wal::WalState;
 use crate::store::{Mailbox, Store};
 use ringkv_storage::disk::{Disk, remove_dir_all};
@@ -78,6 +80,7 @@ struct Contents<D: Disk> {
     engine: Engine<D>,
     wal: Wal<D>,
     states: Vec<ShardState<D>>,
+    eventual: Vec<ShardState<D, Leaderless>>,
     /// The replicas that the WAL holds and that the map no longer lists.
     unlisted: Vec<(ShardId, ReplicaId)>,
     counters: StoreCounters,
@@ -109,7 +112,7 @@ async fn try_open<H: Host>(host: H, config: StoreConfig, handle: StoreHandle) ->
     };
     // The loaded map may not be durable yet, and the store is about to act on it.
     files.save(&disk, &stored).await.map_err(storage_error)?;
-    let Contents { engine, wal, mut states, unlisted, counters } = contents;
+    let Contents { engine, wal, mut states, eventual, unlisted, counters } = contents;
     if let Some(observer) = handle.observer() {
         observer.on_map(&stored.map);
         unlisted.iter().for_each(|&(shard, replica)| observer.on_delete(shard, replica));
@@ -122,8 +125,9 @@ async fn try_open<H: Host>(host: H, config: StoreConfig, handle: StoreHandle) ->
     let now = host.now();
     // Count each tree's idle time from the end of recovery, which may have taken long.
     states.iter_mut().for_each(|state| state.maintenance = Maintenance::new(now));
-    let shards = Shards::new(states);
-    let orphans = engine.shards().into_iter().filter(|&shard| shards.slot(shard).is_none()).collect();
+    let (shards, eventual) = (Shards::new(states), Eventual::new(eventual, handle.observer().is_some()));
+    let is_orphan = |shard: &ShardId| shards.slot(*shard).is_none() && !eventual.states.contains_key(shard);
+    let orphans = engine.shards().into_iter().filter(is_orphan).collect();
     let mut store = Store {
         observer: handle.observer(),
         context: handle.context(),
@@ -135,6 +139,7 @@ async fn try_open<H: Host>(host: H, config: StoreConfig, handle: StoreHandle) ->
         cluster: Cluster::new(files, stored.directory, reset_token, orphans),
         map: stored.map,
         consensus: Consensus::new(),
+        eventual,
         background: Background::default(),
         memory: Default::default(),
         timing: LoopTiming::new(now),
@@ -149,6 +154,7 @@ async fn try_open<H: Host>(host: H, config: StoreConfig, handle: StoreHandle) ->
         handle,
     };
     store.follow_map();
+    store.start_recovered_eventual(now);
     store.restore_commits(now);
     store.offer_map(store.config.map.clone());
     Ok(store)
@@ -225,12 +231,16 @@ async fn recover<H: Host>(
     let engine = Engine::open(disk.clone(), dir, engine_options(config, host.random())).await?;
     let (wal, recovered) = Wal::open(disk, &format!("{dir}/log"), wal_options(config)).await?;
     let mut counters = StoreCounters::from_recovery(&recovered.report);
-    let (mut states, mut unlisted, mut records) = (Vec::new(), Vec::new(), Vec::new());
+    let (mut states, mut eventual, mut unlisted, mut records) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
     for found in recovered.shards {
         let (shard, replica) = (found.state.shard, found.state.replica);
         if replica.0 > map.epoch {
             let (expected, got) = (format!("a map of epoch {} or later", replica.0), format!("epoch {}", map.epoch));
             return Err(StorageError::Corruption { path: format!("{}.map.0", config.dir), offset: 0, expected, got });
+        }
+        if eventual::is_eventual(map, ReplicaKey { shard, id: replica }) {
+            eventual.push(eventual::recover((map, config.id), found, (engine.tree(shard), &wal), || host.random()).await?);
+            continue;
         }
         let Some(builder) = ReplicaBuilder::new(config, map, shard).filter(|builder| builder.id() == replica) else {
             unlisted.push((shard, replica));
@@ -243,7 +253,7 @@ async fn recover<H: Host>(
     if !records.is_empty() {
         wal.append(records).await?;
     }
-    Ok(Contents { engine, wal, states, unlisted, counters })
+    Ok(Contents { engine, wal, states, eventual, unlisted, counters })
 }
 
 fn engine_options(config: &StoreConfig, seed: u64) -> EngineOptions {

@@ -1,18 +1,22 @@
-//! The state of one shard on this store, and the table of all such shards.
+//! The state of one shard on this store, and the table of its Raft shards.
 //!
 //! A [`ShardState`] separates three concerns: the data (`tree`), its flushes and compactions (`maintenance`), and its
-//! replication (`replica`). [`Shards`] indexes the shards by [`Slot`] and by id. It also keeps the dirty list and the
-//! tick timers, so that an iteration steps only the shards that have work.
+//! replication (`replica`). [`Shards`] indexes the Raft shards by [`Slot`] and by id. It also keeps the dirty list and
+//! the tick timers, so that an iteration steps only the shards that have work. Background jobs serve Raft and eventual
+//! shards alike, and see each as a [`TreeState`].
 
+use crate::host::Host;
+use crate::store::{DiskOf, Store};
+use bytes::Bytes;
 use crate::store::background::Maintenance;
 use crate::store::consensus::replica::RaftReplica;
 use crate::store::slot::{ReplicaKey, Slot};
 use crate::store::timers::TickTimers;
 use ringkv_storage::disk::Disk;
-use ringkv_storage::tree::{LookupKey, Tree};
-use ringkv_wire::ids::{Generation, KeyspaceId, Position, ShardId};
+use ringkv_storage::tree::{FlushPoint, LookupKey, Tree};
+use ringkv_wire::ids::{Generation, KeyspaceId, Position, ReplicaId, ShardId};
 use ringkv_wire::ring::hash::{key_hash, position};
-use ringkv_wire::ring::topology::{ClusterMap, KeyspaceInfo, ShardInfo};
+use ringkv_wire::ring::topology::{ClusterMap, KeyspaceInfo};
 use ringkv_wire::status::Status;
 use std::collections::BTreeMap;
 use std::ops::{Index, IndexMut};
@@ -20,8 +24,34 @@ use std::ops::{Index, IndexMut};
 /// The keyspace that holds the store's own records, such as the session table. Clients cannot access it.
 pub(super) const INTERNAL_KEYSPACE: KeyspaceId = KeyspaceId(0);
 
+/// What background jobs need from the replica that writes a tree.
+pub(super) trait TreeWriter {
+    fn id(&self) -> ReplicaId;
+    /// Returns the index of the last entry applied to the tree.
+    fn applied(&self) -> u64;
+    fn allows_flush(&self) -> bool;
+    fn allows_compaction(&self) -> bool;
+    /// Returns the flush point for a flush that starts now.
+    fn flush_point(&self) -> FlushPoint;
+    /// Returns the replica's own records, which the same flush must write.
+    fn flush_records(&self) -> Vec<(KeyspaceId, Bytes, Bytes)>;
+
+    /// Returns the log time at the applied index, ms. A tree without TTLs never waits for that time.
+    fn applied_log_time_ms(&self) -> u64 {
+        u64::MAX
+    }
+
+    /// Returns the number of log entries after the applied index.
+    fn unapplied_entries(&self) -> u64 {
+        0
+    }
+}
+
+/// A shard of either kind.
+pub(super) type TreeState<D> = ShardState<D, dyn TreeWriter>;
+
 /// One shard on this store.
-pub(super) struct ShardState<D: Disk> {
+pub(super) struct ShardState<D: Disk, R: ?Sized = RaftReplica> {
     pub(super) shard: ShardId,
     pub(super) generation: Generation,
     /// First and last position of the shard on the hash ring, both inclusive.
@@ -30,26 +60,56 @@ pub(super) struct ShardState<D: Disk> {
     /// Whether the shard is in the dirty list of [`Shards`].
     dirty: bool,
     pub(super) maintenance: Maintenance,
-    pub(super) replica: RaftReplica,
+    pub(super) replica: R,
 }
 
-impl<D: Disk> ShardState<D> {
-    pub(super) fn new(info: &ShardInfo, hash_range: (Position, Position), tree: Tree<D>, replica: RaftReplica) -> Self {
-        ShardState {
-            shard: info.id,
-            generation: info.generation,
-            hash_range,
-            tree,
-            dirty: false,
-            maintenance: Maintenance::default(),
-            replica,
-        }
+impl<D: Disk, R> ShardState<D, R> {
+    pub(super) fn new(
+        (shard, generation): (ShardId, Generation),
+        hash_range: (Position, Position),
+        tree: Tree<D>,
+        replica: R,
+    ) -> Self {
+        ShardState { shard, generation, hash_range, tree, dirty: false, maintenance: Maintenance::default(), replica }
     }
+}
 
+impl<D: Disk, R: TreeWriter + ?Sized> ShardState<D, R> {
     pub(super) fn key(&self) -> ReplicaKey {
         ReplicaKey { shard: self.shard, id: self.replica.id() }
     }
+}
 
+impl<H: Host> Store<H> {
+    /// Iterates over the Raft shards, and then over the eventual shards and the hints.
+    pub(super) fn trees(&self) -> impl Iterator<Item = &TreeState<DiskOf<H>>> {
+        let eventual = self.eventual.states.values().map(|state| state as &TreeState<_>);
+        self.shards.states.iter().map(|state| state as &TreeState<_>).chain(eventual)
+    }
+
+    pub(super) fn trees_mut(&mut self) -> impl Iterator<Item = &mut TreeState<DiskOf<H>>> {
+        let eventual = self.eventual.states.values_mut().map(|state| state as &mut TreeState<_>);
+        self.shards.states.iter_mut().map(|state| state as &mut TreeState<_>).chain(eventual)
+    }
+
+    pub(super) fn tree(&self, shard: ShardId) -> Option<&TreeState<DiskOf<H>>> {
+        match self.shards.slot(shard) {
+            Some(slot) => Some(&self.shards[slot]),
+            None => self.eventual.states.get(&shard).map(|state| state as &TreeState<_>),
+        }
+    }
+
+    /// Returns the shard of the replica `key`, or `None` if the store has no replica of the shard or a different one.
+    pub(super) fn tree_mut(&mut self, key: ReplicaKey) -> Option<&mut TreeState<DiskOf<H>>> {
+        let state: &mut TreeState<_> = match self.shards.slot(key.shard) {
+            Some(slot) => &mut self.shards[slot],
+            None => self.eventual.states.get_mut(&key.shard)?,
+        };
+        (state.key() == key).then_some(state)
+    }
+}
+
+impl<D: Disk> ShardState<D> {
     /// Returns `None` if `key` belongs to this shard, otherwise the status for rejecting it. `epoch` is that of the
     /// client's map.
     pub(super) fn check_ownership(&self, map: &ClusterMap, epoch: u64, key: LookupKey<'_>) -> Option<Status> {
@@ -76,11 +136,15 @@ impl<D: Disk> ShardState<D> {
             let is_behind = epoch > map.epoch && keyspace >= map.next_keyspace;
             return Err(if is_behind { Status::Busy } else { Status::UnknownKeyspace });
         };
-        if info.pool == self.shard.pool() { Ok(info) } else { Err(Status::Moved) }
+        match info.eventual {
+            _ if info.pool == self.shard.pool() => Ok(info),
+            Some(_) => Err(Status::WrongMode),
+            None => Err(Status::Moved),
+        }
     }
 }
 
-/// All shards of a store, in the order of their IDs.
+/// All Raft shards of a store, in the order of their IDs.
 pub(super) struct Shards<D: Disk> {
     states: Vec<ShardState<D>>,
     by_shard: BTreeMap<ShardId, Slot>,

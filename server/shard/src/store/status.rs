@@ -9,6 +9,7 @@ use crate::store::Store;
 use crate::store::net::ReplyTo;
 use crate::store::shard_state::INTERNAL_KEYSPACE;
 use ringkv_core::raft::{PeerStatus, ProgressState};
+use ringkv_wire::eventual::status::EventualStatus;
 use ringkv_wire::frame::{self, Kind};
 use ringkv_wire::ids::{MemberId, ShardId};
 use ringkv_wire::status::Status;
@@ -72,6 +73,7 @@ struct StoreJson {
     engine: CounterMap,
     counters: CounterMap,
     shards: Vec<ShardJson>,
+    eventual: EventualStatus,
     /// The node's gossip view, which is the same for all its stores.
     gossip: Option<serde_json::Value>,
 }
@@ -103,6 +105,7 @@ impl<H: Host> Store<H> {
             memtable_bytes: self.engine.memtable_bytes(),
             queues: self.queue_depths(),
             shards: shards.collect(),
+            eventual: self.eventual_status(),
         }
     }
 
@@ -130,6 +133,7 @@ impl<H: Host> Store<H> {
     pub(super) fn all_counters(&self) -> CounterMap {
         let rafts = self.shards.iter().map(|state| state.replica.counters());
         let mut all = counters::named(&self.counters, &self.wal.storage.stats(), rafts);
+        all.extend(self.eventual_counters().named());
         all.extend(self.context.as_ref().map(|context| ("log_lines_dropped", context.dropped_log_lines())));
         all
     }
@@ -182,6 +186,7 @@ impl<H: Host> Store<H> {
             counters: self.all_counters(),
             gossip: self.context.as_ref().and_then(|context| context.gossip_status()),
             shards: shards.collect(),
+            eventual: self.eventual_status(),
         };
         let mut body = Vec::new();
         self.status_header(None, Status::Ok).encode(0, &mut body);

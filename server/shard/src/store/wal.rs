@@ -1,4 +1,4 @@
-//! The store's use of its write-ahead log (WAL), which holds the Raft logs of all of its shards.
+//! The store's use of its write-ahead log (WAL), which holds the logs of all of its shards.
 //!
 //! - `group_commit` writes one batch for all shards, and releases the actions that wait for its sync.
 //! - `batch_delay` asks the host for a short pause under write load, so that batches are larger.

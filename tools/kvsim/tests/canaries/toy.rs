@@ -186,6 +186,7 @@ fn view(config: &StoreConfig, flaw: Flaw, term: u64) -> StoreView {
         raft_bytes: 0,
     });
     StoreView {
+        eventual: Default::default(),
         id: config.id,
         map: config.map.clone(),
         awaiting_reset: false,

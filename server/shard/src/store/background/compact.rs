@@ -5,9 +5,9 @@
 //! dead data. The tree itself chooses the input tables.
 
 use crate::host::Host;
-use crate::store::shard_state::ShardState;
-use crate::store::slot::{ReplicaKey, Slot};
-use crate::store::{Store, TaskResult};
+use crate::store::shard_state::{ShardState, TreeState};
+use crate::store::slot::ReplicaKey;
+use crate::store::{DiskOf, Store, TaskResult};
 use ringkv_storage::compaction::activity::Load;
 use ringkv_storage::error::StorageError;
 use ringkv_wire::ids::Now;
@@ -19,20 +19,20 @@ const COMPACTION_RETRY_NS: u64 = 60_000_000_000;
 impl<H: Host> Store<H> {
     /// Starts the most urgent compaction, unless one is running or the disk is full.
     pub(crate) fn start_compaction(&mut self, now: Now) {
-        if self.shards.iter().any(|state| state.maintenance.compacting) || self.wal.is_disk_full() {
+        if self.trees().any(|state| state.maintenance.compacting) || self.wal.is_disk_full() {
             return;
         }
         let urgent = self.pick_regular_compaction(now);
-        if let Some(slot) = self.pick_purge(now).filter(|_| urgent.is_none()) {
-            return self.start_purge(slot);
+        if let Some(key) = self.pick_purge(now).filter(|_| urgent.is_none()) {
+            return self.start_purge(key);
         }
         let requested = urgent.or_else(|| self.pick_manual_compaction(now));
-        let Some(slot) = requested.or_else(|| self.pick_full_compaction(now)) else {
+        let Some(key) = requested.or_else(|| self.pick_full_compaction(now)) else {
             return self.start_measurement(now);
         };
-        let state = &mut self.shards[slot];
+        let Some(state) = self.tree_mut(key) else { return };
         (state.maintenance.compacting, state.maintenance.compacting_fully) = (true, requested.is_none());
-        let (key, tree, mailbox) = (state.key(), state.tree.clone(), self.mailbox.clone());
+        let (tree, mailbox) = (state.tree.clone(), self.mailbox.clone());
         self.host.spawn(self.throttled(async move {
             // Run a single step, then pick again: another tree may have become more urgent.
             let compacted =
@@ -42,9 +42,8 @@ impl<H: Host> Store<H> {
     }
 
     fn start_measurement(&mut self, now: Now) {
-        let is_due = |&slot: &Slot| self.may_compact(now, slot) && self.shards[slot].tree.needs_measurement();
-        let Some(slot) = self.shards.slots().find(is_due) else { return };
-        let state = &mut self.shards[slot];
+        let due = self.trees().find(|state| self.may_compact(now, state) && state.tree.needs_measurement());
+        let Some(state) = due.map(ShardState::key).and_then(|key| self.tree_mut(key)) else { return };
         state.maintenance.compacting = true;
         let (key, measurement, mailbox) = (state.key(), state.tree.measure_hidden_bytes(), self.mailbox.clone());
         self.host.spawn(self.throttled(async move {
@@ -53,11 +52,11 @@ impl<H: Host> Store<H> {
         }));
     }
 
-    fn start_purge(&mut self, slot: Slot) {
+    fn start_purge(&mut self, key: ReplicaKey) {
         let (round, dropped) = (self.purge_round(), self.background.dropped.ids.clone());
-        let state = &mut self.shards[slot];
+        let Some(state) = self.tree_mut(key) else { return };
         (state.maintenance.compacting, state.maintenance.purged_round) = (true, round);
-        let (key, tree, mailbox) = (state.key(), state.tree.clone(), self.mailbox.clone());
+        let (tree, mailbox) = (state.tree.clone(), self.mailbox.clone());
         self.host.spawn(self.throttled(async move {
             let compacted = tree.drop_keyspaces(&dropped).await;
             mailbox.post(TaskResult::Compacted { key, compacted });
@@ -66,49 +65,50 @@ impl<H: Host> Store<H> {
 
     /// Picks the tree with the most sorted runs among those that are due. Always picking the first would starve the
     /// others under sustained writes.
-    fn pick_regular_compaction(&self, now: Now) -> Option<Slot> {
-        let is_due = |&slot: &Slot| self.may_compact(now, slot) && self.shards[slot].tree.needs_compaction();
-        self.shards.slots().filter(is_due).max_by_key(|&slot| (self.shards[slot].tree.run_count(), Reverse(slot)))
+    fn pick_regular_compaction(&self, now: Now) -> Option<ReplicaKey> {
+        let due = self.trees().filter(|state| self.may_compact(now, state) && state.tree.needs_compaction());
+        due.max_by_key(|state| (state.tree.run_count(), Reverse(state.shard))).map(ShardState::key)
     }
 
     /// Picks the first idle tree that needs a full compaction or is in the middle of one.
-    fn pick_full_compaction(&self, now: Now) -> Option<Slot> {
-        self.shards.slots().find(|&slot| {
-            let ShardState { tree, maintenance, .. } = &self.shards[slot];
+    fn pick_full_compaction(&self, now: Now) -> Option<ReplicaKey> {
+        let is_due = |state: &&TreeState<_>| {
+            let ShardState { tree, maintenance, .. } = state;
             let is_idle = maintenance.activity.load() != Load::Heavy;
-            is_idle && self.may_compact(now, slot) && (maintenance.compacting_fully || tree.needs_full_compaction())
-        })
+            is_idle && self.may_compact(now, state) && (maintenance.compacting_fully || tree.needs_full_compaction())
+        };
+        self.trees().find(is_due).map(ShardState::key)
     }
 
-    pub(super) fn may_compact(&self, now: Now, slot: Slot) -> bool {
-        let ShardState { maintenance, replica, .. } = &self.shards[slot];
+    pub(super) fn may_compact(&self, now: Now, state: &TreeState<DiskOf<H>>) -> bool {
         // An incoming snapshot reuses the tables that this tree already has, so a compaction must not remove them.
-        !self.consensus.is_receiving_snapshot(self.shards[slot].key())
-            && replica.allows_compaction()
-            && now.boot_ns >= maintenance.compact_from_ns
+        !self.consensus.is_receiving_snapshot(state.key())
+            && state.replica.allows_compaction()
+            && now.boot_ns >= state.maintenance.compact_from_ns
     }
 
     /// Handles a finished compaction and starts the next one. `Ok(false)` means that there was nothing to compact.
     pub(crate) fn on_compacted(&mut self, now: Now, key: ReplicaKey, compacted: Result<bool, StorageError>) {
-        let Some(slot) = self.shards.slot_of(key) else { return };
-        assert!(self.shards[slot].maintenance.compacting, "a compaction finished without being started");
-        self.shards[slot].maintenance.compacting = false;
+        let Some(ShardState { maintenance, .. }) = self.tree_mut(key) else { return };
+        assert!(maintenance.compacting, "a compaction finished without being started");
+        maintenance.compacting = false;
         match compacted {
             Ok(any) => {
+                maintenance.compacting_fully &= any;
                 self.counters.compactions += u64::from(any);
-                self.shards[slot].maintenance.compacting_fully &= any;
             }
             Err(error) => {
-                self.shards[slot].maintenance.compacting_fully = false;
-                self.skip_manual_compaction(slot, &format!("the compaction failed: {error}"));
-                self.shards[slot].maintenance.purged_round = 0;
-                self.shards[slot].maintenance.compact_from_ns = now.boot_ns + COMPACTION_RETRY_NS;
+                (maintenance.compacting_fully, maintenance.purged_round) = (false, 0);
+                maintenance.compact_from_ns = now.boot_ns + COMPACTION_RETRY_NS;
+                self.skip_manual_compaction(key, &format!("the compaction failed: {error}"));
                 tracing::error!(
                     "store {} cannot compact shard {}, and will try again: {error}; if this lasts, check the disk",
                     self.config.id,
                     key.shard
                 );
-                self.check_corruption(now, slot);
+                if let Some(slot) = self.shards.slot_of(key) {
+self.check_corruption(now, slot);
+}
             }
         }
         self.start_compaction(now);

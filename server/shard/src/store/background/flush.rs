@@ -1,14 +1,15 @@
 //! Memtable flushes: when to start them, and how they are ordered with the WAL.
 //!
 //! A flush starts for one of four reasons: the memtables exceed their budget, a memtable pins old WAL segments, a peer
-//! needs newer tables, or dead data should be removed. Each flush also writes the shard's session table, at the same
-//! index.
+//! needs newer tables, or dead data should be removed. Each flush also writes the shard's session table or checkpoint,
+//! at the same index.
 
 use crate::host::Host;
 use crate::store::background::flush_schedule::FlushSchedule;
-use crate::store::shard_state::ShardState;
+use crate::store::shard_state::{ShardState, TreeState};
 use crate::store::slot::{ReplicaKey, Slot};
 use crate::store::{Store, TaskResult};
+use ringkv_storage::disk::Disk;
 use ringkv_storage::error::StorageError;
 use ringkv_wire::ids::{Now, ShardId};
 
@@ -31,10 +32,9 @@ impl<H: Host> Store<H> {
         if self.engine.memtable_bytes() <= self.config.limits.memtable_bytes || !self.can_start_flush() {
             return;
         }
-        let eligible = self.shards.slots().filter(|&slot| self.is_flushable(now, slot));
-        let largest = eligible.max_by_key(|&slot| self.shards[slot].tree.memtable_bytes());
-        if let Some(slot) = largest {
-            self.flush(slot);
+        let largest = self.trees().filter(|state| is_flushable(now, state)).max_by_key(|state| state.tree.memtable_bytes());
+        if let Some(key) = largest.map(ShardState::key) {
+            self.flush(key);
         }
     }
 
@@ -50,20 +50,18 @@ impl<H: Host> Store<H> {
                 self.rewrite_unapplied_entries(shard, index);
             }
         }
-        let Some(schedule) = FlushSchedule::new(retention, self.config.limits.segment_bytes, self.shards.len()) else {
+        let Some(schedule) = FlushSchedule::new(retention, self.config.limits.segment_bytes, self.trees().count()) else {
             return;
         };
         let (end, mut pins) = (self.wal.storage.position(), self.wal.storage.oldest_unflushed());
         // Ignore trees that wait for a quorum or a snapshot. Neither more CPU nor other flushes would release their
         // WAL.
         pins.retain(|pin| {
-            self.shards.slot(pin.shard).is_some_and(|slot| {
-                self.shards[slot].maintenance.flushing || self.flush_would_release(now, slot, pin.index)
-            })
+            self.tree(pin.shard).is_some_and(|state| state.maintenance.flushing || would_release(now, state, pin.index))
         });
         let ages: Vec<u64> = pins.iter().map(|pin| end.saturating_sub(pin.position)).collect();
         self.background.cpu_throttle.set_flush_lag(schedule.flush_lag(&ages));
-        let is_idle = !any_overdue && self.shards.iter().all(|state| !state.maintenance.flushing);
+        let is_idle = !any_overdue && self.trees().all(|state| !state.maintenance.flushing);
         if !is_idle || !schedule.is_due(&ages, end.saturating_sub(self.background.flush_position)) {
             return;
         }
@@ -78,17 +76,18 @@ impl<H: Host> Store<H> {
     /// Flushes a tree so that compaction can remove dead data: the tree is idle, scans skip many of its entries, or an
     /// operator has asked. Only one such flush runs at a time, because trees tend to become idle together.
     pub(crate) fn flush_for_dead_data(&mut self, now: Now) {
-        if self.lacks_space() || self.shards.iter().any(|state| state.maintenance.flushing) {
+        if self.lacks_space() || self.trees().any(|state| state.maintenance.flushing) {
             return;
         }
-        let is_due = |&slot: &Slot| {
-            let ShardState { tree, maintenance, replica, .. } = &self.shards[slot];
+        let is_due = |state: &&TreeState<_>| {
+            let ShardState { tree, maintenance, replica, .. } = state;
             let is_requested = maintenance.manual.is_some_and(|step| step.wants_flush(replica.applied()));
             (is_requested || maintenance.activity.is_flush_due() || tree.needs_flush_for_scans())
-                && self.is_flushable(now, slot)
+                && is_flushable(now, state)
         };
-        if let Some(slot) = self.shards.slots().find(is_due) {
-            self.flush(slot);
+        let due = self.trees().find(is_due).map(ShardState::key);
+        if let Some(key) = due {
+            self.flush(key);
         }
     }
 
@@ -96,49 +95,36 @@ impl<H: Host> Store<H> {
     /// cannot start now, because the caller retries.
     pub(crate) fn flush_for_peer(&mut self, now: Now, slot: Slot) {
         self.background.cpu_throttle.boost(self.timing.iteration_start());
-        if self.is_flushable(now, slot) && self.can_start_flush() {
-            self.flush(slot);
+        if is_flushable(now, &self.shards[slot]) && self.can_start_flush() {
+            self.flush(self.shards[slot].key());
         }
     }
 
     /// Flushes `shard` if that is possible now and releases the WAL entry at `index`. Returns whether a flush started.
     fn flush_up_to(&mut self, now: Now, shard: ShardId, index: u64) -> bool {
-        let Some(slot) = self.shards.slot(shard) else { return false };
-        let allowed = self.flush_would_release(now, slot, index) && self.can_start_flush();
-        if allowed {
-            self.flush(slot);
-        }
-        allowed
-    }
-
-    /// Returns whether the tree can be flushed now, and the flush would release the WAL entry at `index`.
-    fn flush_would_release(&self, now: Now, slot: Slot, index: u64) -> bool {
-        let state = &self.shards[slot];
-        // During a repair, the WAL keeps entries that are already flushed. Flushing again would release nothing.
-        let holds = state.replica.applied() >= index && state.tree.flushed().is_none_or(|at| at.index < index);
-        holds && self.is_flushable(now, slot)
+        let state = self.tree(shard).filter(|state| would_release(now, state, index) && self.can_start_flush());
+        state.map(ShardState::key).is_some_and(|key| {
+            self.flush(key);
+            true
+        })
     }
 
     fn can_start_flush(&self) -> bool {
-        self.shards.iter().filter(|state| state.maintenance.flushing).count() < FLUSHES_MAX
-    }
-
-    /// Returns whether the shard has unflushed entries and may start a flush now.
-    fn is_flushable(&self, now: Now, slot: Slot) -> bool {
-        let ShardState { tree, maintenance, replica, .. } = &self.shards[slot];
-        let has_unflushed = tree.flushed().is_none_or(|at| at.index < replica.applied());
-        !maintenance.flushing && replica.allows_flush() && has_unflushed && now.boot_ns >= maintenance.flush_from_ns
+        self.trees().filter(|state| state.maintenance.flushing).count() < FLUSHES_MAX
     }
 
     /// Freezes the memtable now, and writes it once its entries are durable in the WAL. Otherwise a crash could leave
     /// the tree ahead of the WAL, which recovery would mistake for an installed snapshot.
-    fn flush(&mut self, slot: Slot) {
+    fn flush(&mut self, key: ReplicaKey) {
+        // An eventual replica writes its tree before its entries go to the WAL.
+        if self.eventual.states.contains_key(&key.shard) {
+            self.submit_wal_batch();
+        }
         self.background.flush_position = self.wal.storage.position();
-        let state = &mut self.shards[slot];
+        let Some(state) = self.tree_mut(key) else { return };
         assert!(!state.maintenance.flushing, "a shard may run only one flush at a time");
         state.maintenance.flushing = true;
-        let (key, at) = (state.key(), state.replica.flush_point());
-        let records = state.replica.session_records();
+        let (at, records) = (state.replica.flush_point(), state.replica.flush_records());
         let index = at.index;
         assert!(index <= state.replica.applied(), "a flush point must not exceed the applied index");
         assert!(state.tree.flushed().is_none_or(|last| last.index < index), "flush points must increase");
@@ -152,23 +138,26 @@ impl<H: Host> Store<H> {
     }
 
     pub(crate) fn on_flushed(&mut self, now: Now, key: ReplicaKey, index: u64, result: Result<(), StorageError>) {
-        let Some(slot) = self.shards.slot_of(key) else { return };
-        assert!(self.shards[slot].maintenance.flushing, "a flush finished without being started");
-        debug_assert!(index <= self.shards[slot].replica.applied(), "the applied index moved backward during a flush");
-        self.shards[slot].maintenance.flushing = false;
+        let Some(state) = self.tree_mut(key) else { return };
+        assert!(state.maintenance.flushing, "a flush finished without being started");
+        debug_assert!(index <= state.replica.applied(), "the applied index moved backward during a flush");
+        state.maintenance.flushing = false;
         match result {
             Ok(()) => {
+                state.observe_activity(now);
                 self.counters.flushes += 1;
                 self.background.no_space_until_ns = 0;
-                self.observe_activity(now, slot);
                 tracing::debug!(store = %self.config.id, shard = %key.shard, index, "flushed");
-                self.update_flushed_index(slot);
+                match self.shards.slot_of(key) {
+                    Some(slot) => self.update_flushed_index(slot),
+                    None => self.on_eventual_flushed(key, index),
+                }
                 self.start_compaction(now);
             }
             Err(error) => {
+                state.maintenance.flush_from_ns = now.boot_ns + FLUSH_RETRY_NS;
                 self.background.on_write_error(now, &error);
-                self.skip_manual_compaction(slot, &format!("the flush failed: {error}"));
-                self.shards[slot].maintenance.flush_from_ns = now.boot_ns + FLUSH_RETRY_NS;
+                self.skip_manual_compaction(key, &format!("the flush failed: {error}"));
                 tracing::warn!(
                     "store {} cannot flush shard {}, and will try again: {error}; if this lasts, check the disk",
                     self.config.id,
@@ -177,4 +166,17 @@ impl<H: Host> Store<H> {
             }
         }
     }
+}
+
+/// Returns whether the shard has unflushed entries and may start a flush now.
+fn is_flushable<D: Disk>(now: Now, ShardState { tree, maintenance, replica, .. }: &TreeState<D>) -> bool {
+    let has_unflushed = tree.flushed().is_none_or(|at| at.index < replica.applied());
+    !maintenance.flushing && replica.allows_flush() && has_unflushed && now.boot_ns >= maintenance.flush_from_ns
+}
+
+/// Returns whether the tree can be flushed now, and the flush would release the WAL entry at `index`.
+fn would_release<D: Disk>(now: Now, state: &TreeState<D>, index: u64) -> bool {
+    // During a repair, the WAL keeps entries that are already flushed. Flushing again would release nothing.
+    let holds = state.replica.applied() >= index && state.tree.flushed().is_none_or(|at| at.index < index);
+    holds && is_flushable(now, state)
 }

@@ -7,7 +7,7 @@
 use crate::host::Host;
 use crate::store::Store;
 use crate::store::shard_state::ShardState;
-use crate::store::slot::Slot;
+use crate::store::slot::ReplicaKey;
 use ringkv_storage::tree::FullCompaction;
 use ringkv_wire::ids::Now;
 use ringkv_wire::msg::admin::{AdminReply, CompactionReport};
@@ -79,7 +79,7 @@ impl<H: Host> Store<H> {
             return AdminReply::Refused(format!("the store has failed ({error}); restart its node"));
         }
         let bytes =
-            self.shards.iter().map(|state| state.tree.table_bytes()).sum::<u64>() + self.wal.storage.stats().bytes;
+            self.trees().map(|state| state.tree.table_bytes()).sum::<u64>() + self.wal.storage.stats().bytes;
         let known = self.background.manual.requests.iter().find(|request| request.0 == id).map(|request| request.1);
         if known.is_none() {
             self.start_manual_compaction(id, bytes);
@@ -88,7 +88,7 @@ impl<H: Host> Store<H> {
         AdminReply::Compaction(CompactionReport {
             done: !manual.is_running(),
             replicas: manual.replicas,
-            replicas_left: self.shards.iter().filter(|state| state.maintenance.manual.is_some()).count(),
+            replicas_left: self.trees().filter(|state| state.maintenance.manual.is_some()).count(),
             bytes_before: known.unwrap_or(bytes),
             bytes,
             skipped: manual.skipped.clone(),
@@ -96,15 +96,14 @@ impl<H: Host> Store<H> {
     }
 
     fn start_manual_compaction(&mut self, id: u64, bytes: u64) {
-        let manual = &mut self.background.manual;
+        let (replicas, manual) = (self.trees().count(), &mut self.background.manual);
         manual.requests.truncate(REQUESTS_MAX - 1);
         manual.requests.push_front((id, bytes));
-        (manual.phase, manual.replicas, manual.skipped) = (Phase::Trees, self.shards.len(), Vec::new());
+        (manual.phase, manual.replicas, manual.skipped) = (Phase::Trees, replicas, Vec::new());
         let now = self.timing.iteration_start();
         let (time_ms, until_ns) = (now.wall_ms.saturating_sub(TIME_SLACK_MS), now.boot_ns + TIME_WAIT_NS);
-        for slot in self.shards.slots() {
-            self.advance_log_time(now, slot);
-            let maintenance = &mut self.shards[slot].maintenance;
+        self.shards.slots().for_each(|slot| self.advance_log_time(now, slot));
+        for ShardState { maintenance, .. } in self.trees_mut() {
             (maintenance.manual, maintenance.compact_from_ns) =
                 (Some(ManualStep::AdvanceTime { time_ms, until_ns }), 0);
         }
@@ -116,8 +115,8 @@ impl<H: Host> Store<H> {
         match self.background.manual.phase {
             Phase::Done => return,
             Phase::Trees => {
-                self.shards.slots().for_each(|slot| self.advance_manual_step(now, slot));
-                if self.shards.iter().all(|state| state.maintenance.manual.is_none()) {
+                self.awaiting_manual_compaction().into_iter().for_each(|key| self.advance_manual_step(now, key));
+                if self.trees().all(|state| state.maintenance.manual.is_none()) {
                     self.background.manual.phase = Phase::Wal { until_ns: now.boot_ns + WAIT_NS };
                     self.background.wal_activity.assume_idle();
                 }
@@ -134,12 +133,16 @@ impl<H: Host> Store<H> {
         self.wal.request_maintenance();
     }
 
-    fn advance_manual_step(&mut self, now: Now, slot: Slot) {
-        let Some(step) = self.shards[slot].maintenance.manual else { return };
-        if let Some(obstacle) = self.compaction_obstacle(now, slot) {
-            return self.skip_manual_compaction(slot, obstacle);
+    fn awaiting_manual_compaction(&self) -> Vec<ReplicaKey> {
+        self.trees().filter(|state| state.maintenance.manual.is_some()).map(ShardState::key).collect()
+    }
+
+    fn advance_manual_step(&mut self, now: Now, key: ReplicaKey) {
+        if let Some(obstacle) = self.compaction_obstacle(now, key) {
+            return self.skip_manual_compaction(key, obstacle);
         }
-        let ShardState { tree, replica, maintenance, .. } = &mut self.shards[slot];
+        let Some(ShardState { tree, replica, maintenance, .. }) = self.tree_mut(key) else { return };
+        let Some(step) = maintenance.manual else { return };
         if let ManualStep::AdvanceTime { time_ms, until_ns } = step
             && (replica.applied_log_time_ms() >= time_ms || now.boot_ns >= until_ns)
         {
@@ -156,13 +159,13 @@ impl<H: Host> Store<H> {
         }
     }
 
-    fn compaction_obstacle(&self, now: Now, slot: Slot) -> Option<&'static str> {
-        let tree = &self.shards[slot].tree;
+    fn compaction_obstacle(&self, now: Now, key: ReplicaKey) -> Option<&'static str> {
+        let state @ ShardState { tree, .. } = self.tree(key.shard)?;
         if self.lacks_space() {
             Some("the disk is full, and a compaction needs space first; free some, or enlarge the disk")
         } else if tree.corruption().is_some() {
             Some("a table is corrupt; see `kvctl status`")
-        } else if tree.is_held() || !self.may_compact(now, slot) {
+        } else if tree.is_held() || !self.may_compact(now, state) {
             Some("the replica is being copied or rebuilt; try again after `kvctl moves --wait`")
         } else {
             None
@@ -171,10 +174,10 @@ impl<H: Host> Store<H> {
 
     /// Picks a tree for the next step of its full compaction, and finishes the trees that need none. No compaction may
     /// be running.
-    pub(super) fn pick_manual_compaction(&mut self, now: Now) -> Option<Slot> {
-        self.shards.slots().find(|&slot| {
-            self.advance_manual_step(now, slot);
-            let ShardState { tree, maintenance, .. } = &mut self.shards[slot];
+    pub(super) fn pick_manual_compaction(&mut self, now: Now) -> Option<ReplicaKey> {
+        self.awaiting_manual_compaction().into_iter().find(|&key| {
+            self.advance_manual_step(now, key);
+            let Some(ShardState { tree, maintenance, .. }) = self.tree_mut(key) else { return false };
             let Some(ManualStep::Compact(steps)) = &mut maintenance.manual else { return false };
             let continues = steps.should_continue(tree);
             maintenance.manual = maintenance.manual.filter(|_| continues);
@@ -183,10 +186,9 @@ impl<H: Host> Store<H> {
     }
 
     /// Gives up the requested compaction of a replica, if it has one, and records the `cause` for the operator.
-    pub(super) fn skip_manual_compaction(&mut self, slot: Slot, cause: &str) {
-        let state = &mut self.shards[slot];
-        if state.maintenance.manual.take().is_some() {
-            self.background.manual.skipped.push(format!("shard {}: {cause}", state.shard));
+    pub(super) fn skip_manual_compaction(&mut self, key: ReplicaKey, cause: &str) {
+        if self.tree_mut(key).is_some_and(|state| state.maintenance.manual.take().is_some()) {
+            self.background.manual.skipped.push(format!("shard {}: {cause}", key.shard));
         }
     }
 }

@@ -5,7 +5,7 @@
 
 use crate::host::Host;
 use crate::store::Store;
-use crate::store::slot::Slot;
+use crate::store::slot::ReplicaKey;
 use ringkv_storage::disk::Disk;
 use ringkv_storage::tree::Tree;
 use ringkv_wire::ids::{KeyspaceId, Now};
@@ -52,14 +52,16 @@ impl<H: Host> Store<H> {
     }
 
     /// Picks a tree that was not purged in this round. A running flush may still use the previous filter.
-    pub(super) fn pick_purge(&self, now: Now) -> Option<Slot> {
+    ///
+    /// An eventual tree keeps all its keyspaces in one, and removes the dropped ones itself.
+    pub(super) fn pick_purge(&self, now: Now) -> Option<ReplicaKey> {
         let ids = &self.background.dropped.ids;
-        self.shards.slots().filter(|_| !ids.is_empty()).find(|&slot| {
-            let state = &self.shards[slot];
+        let due = self.shards.iter().filter(|_| !ids.is_empty()).find(|&state| {
             state.maintenance.purged_round != self.purge_round()
                 && !state.maintenance.flushing
-                && self.may_compact(now, slot)
+                && self.may_compact(now, state)
                 && state.tree.may_hold_keyspaces(ids)
-        })
+        });
+        due.map(|state| state.key())
     }
 }

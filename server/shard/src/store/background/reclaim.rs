@@ -5,8 +5,8 @@
 
 use crate::host::Host;
 use crate::store::Store;
-use crate::store::shard_state::ShardState;
-use crate::store::slot::Slot;
+use crate::store::shard_state::{ShardState, TreeState};
+use ringkv_storage::disk::Disk;
 use ringkv_core::raft::PeerStatus;
 use ringkv_storage::compaction::activity::{IDLE_MS, Progress};
 use ringkv_wire::ids::Now;
@@ -44,16 +44,18 @@ impl WalActivity {
     }
 }
 
-impl<H: Host> Store<H> {
+impl<D: Disk> TreeState<D> {
     /// Records the progress of a tree's writes and flushes, and tells the tree its load.
-    pub(crate) fn observe_activity(&mut self, now: Now, slot: Slot) {
-        let ShardState { tree, replica, maintenance, .. } = &mut self.shards[slot];
+    pub(crate) fn observe_activity(&mut self, now: Now) {
+        let ShardState { tree, replica, maintenance, .. } = self;
         let tree_bytes = tree.table_bytes() + tree.memtable_bytes() as u64;
         let progress = Progress { written: replica.applied(), flushed: tree.flushed_index(), tree_bytes };
         maintenance.activity.observe(now.boot_ns / 1_000_000, progress);
         tree.set_load(maintenance.activity.load());
     }
+}
 
+impl<H: Host> Store<H> {
     /// Lets the WAL shrink if it hardly grows and no follower needs its entries.
     pub(crate) fn update_wal_idleness(&mut self, now: Now) {
         let activity = &mut self.background.wal_activity;

@@ -56,7 +56,7 @@ impl Scrub {
 impl<H: Host> Store<H> {
     /// Refills the credit, and continues the current pass or starts a new one if it is due.
     pub(crate) fn scrub_tick(&mut self, now: Now) {
-        let first = self.shards.iter().next().map(|state| state.key());
+        let first = self.trees().map(|state| state.key()).min();
         self.background.scrub.refill(now, self.scrub_step_bytes(), first);
         self.continue_scrub();
     }
@@ -66,17 +66,19 @@ impl<H: Host> Store<H> {
     }
 
     fn continue_scrub(&mut self) {
-        let scrub = &mut self.background.scrub;
+        let scrub = &self.background.scrub;
         let Some(current) = scrub.replica.filter(|_| !scrub.running) else { return };
         // If the replica was deleted, the pass continues with the next one.
-        let state = self.shards.iter().find(|state| state.key() >= current);
-        scrub.replica = state.map(|state| state.key());
-        if scrub.replica != Some(current) {
+        let state = self.trees().filter(|state| state.key() >= current).min_by_key(|state| state.key());
+        let (key, tree) = state.map(|state| (state.key(), state.tree.clone())).unzip();
+        let scrub = &mut self.background.scrub;
+        scrub.replica = key;
+        if key != Some(current) {
             scrub.position = ScrubCursor::default();
         }
-        let Some(state) = state else { return };
-        let Some(position) = self.background.scrub.begin_step() else { return };
-        let scrub = state.tree.scrub(position, self.scrub_step_bytes());
+        let Some(tree) = tree else { return };
+        let Some(position) = scrub.begin_step() else { return };
+        let scrub = tree.scrub(position, self.scrub_step_bytes());
         let mailbox = self.mailbox.clone();
         self.host.spawn(self.throttled(async move {
             let (next, bytes) = scrub.await;
@@ -91,7 +93,7 @@ impl<H: Host> Store<H> {
             self.check_corruption(now, slot);
         }
         if next.is_none() {
-            self.background.scrub.replica = self.shards.iter().map(|state| state.key()).find(|&other| other > key);
+            self.background.scrub.replica = self.trees().map(|state| state.key()).filter(|&other| other > key).min();
         }
         self.continue_scrub();
     }

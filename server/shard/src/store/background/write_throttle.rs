@@ -55,6 +55,11 @@ impl<H: Host> Store<H> {
             self.engine.write_delay_ns_per_byte(self.config.limits.memtable_bytes);
     }
 
+    /// Charges a write of `bytes` to an eventual tree. Returns the time until which the next one must wait, if any.
+    pub(crate) fn charge_write(&mut self, bytes: usize) -> Option<u64> {
+        self.background.write_throttle.charge(self.timing.iteration_start().boot_ns, bytes)
+    }
+
     /// Replies to an applied write of `bytes` bytes, or queues the reply until it is due.
     pub(crate) fn send_or_delay_reply(
         &mut self,

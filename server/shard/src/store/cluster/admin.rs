@@ -45,6 +45,10 @@ impl<H: Host> Store<H> {
             let reply = self.on_compact_request(request.id);
             return self.send_admin_reply(reply_to, &reply);
         }
+        if request.command == Command::Repair {
+            self.pull_soon(self.timing.iteration_start(), None);
+            return self.send_admin_reply(reply_to, &AdminReply::Done { epoch: self.map.epoch });
+        }
         if let Some(reply) = self.answer_locally(&request) {
             return self.send_admin_reply(reply_to, &reply);
         }

@@ -63,6 +63,7 @@ impl<H: Host> Store<H> {
         );
         self.counters.rollbacks_detected += 1;
         self.stop_replicas(now);
+        self.stop_eventual(now);
         let token = self.host.random();
         self.cluster.reset_token = Some(token);
         // The map is saved again, so that a restart does not trust the directory either.
@@ -122,6 +123,7 @@ impl<H: Host> Store<H> {
             observer.on_map(&self.map);
         }
         self.follow_map();
+        self.follow_map_in_eventual(now);
         self.cluster.reporter.report_now();
         if self.controller().is_some() {
             let map = self.map.clone();

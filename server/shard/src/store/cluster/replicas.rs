@@ -8,6 +8,7 @@ use crate::host::Host;
 use crate::map_file::split_path;
 use crate::store::background::Maintenance;
 use crate::store::consensus::recover::ReplicaBuilder;
+use crate::store::eventual;
 use crate::store::slot::ReplicaKey;
 use crate::store::{Store, TaskResult};
 use ringkv_storage::disk::{Disk, remove_dir_all};
@@ -27,7 +28,7 @@ pub(super) struct ReplicaChanges {
     /// Earliest time at which an orphan is dropped, boot ns.
     drop_from_ns: u64,
     /// The last epoch whose replicas the store had exactly.
-    reconciled_epoch: u64,
+    pub(super) reconciled_epoch: u64,
     /// A task is deleting unused files.
     deleting_files: bool,
     /// The directories of earlier resets are gone.
@@ -67,26 +68,29 @@ impl<H: Host> Store<H> {
                 self.remove_record(key);
             }
         }
+        let (obsolete, is_waiting) = self.take_obsolete_eventual(now);
+        obsolete.into_iter().for_each(|key| self.remove_record(key));
         let changes = &self.cluster.changes;
         let due = changes.orphans.difference(&changes.running).filter(|_| now.boot_ns >= changes.drop_from_ns);
         for shard in due.copied().collect::<Vec<_>>() {
             let drop_tree = self.engine.drop_tree(shard);
             self.spawn_change(shard, async move { ReplicaTaskResult::TreeDropped(shard, drop_tree.await) });
         }
-        let shards = map.shards_on(self.config.id).map(|info| info.id);
-        let missing: Vec<ShardId> = shards.filter(|&shard| self.shards.slot(shard).is_none()).collect();
+        let hints = map.pools.iter().any(|pool| pool.eventual.is_some()).then_some(ShardId::HINTS);
+        let shards = map.shards_on(self.config.id).map(|info| info.id).chain(hints);
+        let missing: Vec<ShardId> = shards.filter(|&shard| self.tree(shard).is_none()).collect();
         for &shard in &missing {
             let changes = &self.cluster.changes;
             let must_wait = changes.running.contains(&shard) || changes.orphans.contains(&shard);
-            let builder = ReplicaBuilder::new(&self.config, &map, shard);
-            let Some(builder) = builder.filter(|_| !must_wait && !self.wal.is_disk_full()) else { continue };
-            let record = builder.first_record();
+            let of_raft = || ReplicaBuilder::new(&self.config, &map, shard).map(|builder| builder.first_record());
+            let record = eventual::first_record(&map, self.config.id, shard).or_else(of_raft);
+            let Some(record) = record.filter(|_| !must_wait && !self.wal.is_disk_full()) else { continue };
             let append = self.wal.storage.append(vec![Record::ShardState(record.clone())]);
             self.spawn_change(shard, async move { ReplicaTaskResult::Recorded(record, append.await) });
         }
         let changes = &mut self.cluster.changes;
         let is_done =
-            unlisted.is_empty() && missing.is_empty() && changes.running.is_empty() && changes.orphans.is_empty();
+            !is_waiting && unlisted.is_empty() && missing.is_empty() && changes.running.is_empty() && changes.orphans.is_empty();
         if is_done {
             changes.reconciled_epoch = map.epoch;
         }
@@ -151,6 +155,10 @@ impl<H: Host> Store<H> {
             return;
         }
         let (key, map) = (ReplicaKey { shard: record.shard, id: record.replica }, self.map.clone());
+        if eventual::is_eventual(&map, key) {
+            self.counters.replicas_created += u64::from(key.shard != ShardId::HINTS);
+            return self.create_eventual(now, &record);
+        }
         let Some(builder) = ReplicaBuilder::new(&self.config, &map, key.shard).filter(|builder| builder.id() == key.id)
         else {
             return self.remove_record(key);

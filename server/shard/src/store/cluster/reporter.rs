@@ -35,7 +35,7 @@ impl Reporter {
         self.leader
     }
 
-    pub(super) fn report_now(&mut self) {
+    pub(crate) fn report_now(&mut self) {
         self.has_news = true;
     }
 
@@ -91,7 +91,7 @@ impl<H: Host> Store<H> {
             let (received, total) = self.consensus.incoming_progress(state.key())?;
             Some((state.shard, received, total))
         });
-        StoreReport {
+        let mut report = StoreReport {
             epoch: map.epoch,
             profile: (listed.as_ref() != Some(&self.config.profile)).then(|| self.config.profile.clone()),
             reset_token: self.cluster.reset_token,
@@ -102,7 +102,9 @@ impl<H: Host> Store<H> {
             incoming: incoming.collect(),
             damaged: Vec::new(),
             has_undelivered: false,
-        }
+        };
+        self.add_eventual_to_report(&mut report);
+        report
     }
 
     /// Passes a report to the controller if this store is the meta leader, and names the leader in any case.

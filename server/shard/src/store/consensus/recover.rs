@@ -122,7 +122,7 @@ impl<'a> ReplicaBuilder<'a> {
         };
         let mut replica = RaftReplica::new(Raft::new(initial, now, random), at, sessions, sessions_error);
         (replica.recovered_commit, replica.recorded_commit) = (state.committed_index, state.committed_index);
-        Ok(ShardState::new(self.info, self.hash_range, tree, replica))
+        Ok(ShardState::new((self.info.id, self.info.generation), self.hash_range, tree, replica))
     }
 }
 

@@ -11,6 +11,7 @@ use crate::store::consensus::session_table::session_records;
 use crate::store::consensus::stale_read::StaleReads;
 use crate::store::lookup::PendingRead;
 use crate::store::net::ReplyTo;
+use crate::store::shard_state::TreeWriter;
 use crate::store::slot::Slot;
 use bytes::Bytes;
 use ringkv_core::change_log::ChangeLogs;
@@ -175,11 +176,6 @@ impl RaftReplica {
         &self.sessions.change_logs
     }
 
-    /// Returns the number of log entries after the applied index, committed or not.
-    pub(crate) fn unapplied_entries(&self) -> u64 {
-        self.raft.last_index() - self.applied
-    }
-
     /// Returns the log time that a leader would give a new entry at `now`, ms.
     pub(crate) fn log_time_now(&self, now: Now) -> u64 {
         self.raft.log_time_now(now)
@@ -198,34 +194,6 @@ impl RaftReplica {
     /// Returns the index of the first entry that is neither applied nor queued.
     pub(super) fn next_to_queue(&self) -> u64 {
         self.applied + self.apply_queue.len() + 1
-    }
-
-    /// Returns the log time at the applied index, ms.
-    pub(crate) fn applied_log_time_ms(&self) -> u64 {
-        self.log_time_ms
-    }
-
-    /// Returns whether the tree may be flushed, which it may not while it is being replaced.
-    pub(crate) fn allows_flush(&self) -> bool {
-        // A replica that only replays entries into a repaired tree may flush, because the replay needs the memory.
-        let is_being_replaced = self.repair.apply_paused && (self.repair.state_lost || self.repair.is_corrupt());
-        !self.installing && !is_being_replaced && !self.is_stopped()
-    }
-
-    /// Returns whether the tree may be compacted. A corrupt tree is replaced instead, unless the replica has no peers.
-    pub(crate) fn allows_compaction(&self) -> bool {
-        !self.is_rebuilding() && !self.is_stopped() && (!self.repair.is_corrupt() || !self.has_peers())
-    }
-
-    /// Returns the flush point for a flush that starts now.
-    pub(crate) fn flush_point(&self) -> FlushPoint {
-        let (config_index, config) = self.applied_config.clone();
-        FlushPoint { index: self.applied, term: self.applied_term, log_time_ms: self.log_time_ms, config_index, config }
-    }
-
-    /// Returns the session table as records, to be written by the same flush as [`RaftReplica::flush_point`].
-    pub(crate) fn session_records(&self) -> Vec<(KeyspaceId, Bytes, Bytes)> {
-        session_records(&self.sessions, !self.has_peers())
     }
 
     /// Returns Raft's next deadline, boot ns. [`RaftReplica::tick_deadline_ns`] is never earlier.
@@ -333,6 +301,45 @@ impl RaftReplica {
     }
 }
 
+impl TreeWriter for RaftReplica {
+    fn id(&self) -> ReplicaId {
+        RaftReplica::id(self)
+    }
+
+    fn applied(&self) -> u64 {
+        self.applied
+    }
+
+    /// The tree may not be flushed while it is being replaced.
+    fn allows_flush(&self) -> bool {
+        // A replica that only replays entries into a repaired tree may flush, because the replay needs the memory.
+        let is_being_replaced = self.repair.apply_paused && (self.repair.state_lost || self.repair.is_corrupt());
+        !self.installing && !is_being_replaced && !self.is_stopped()
+    }
+
+    /// A corrupt tree is replaced instead, unless the replica has no peers.
+    fn allows_compaction(&self) -> bool {
+        !self.is_rebuilding() && !self.is_stopped() && (!self.repair.is_corrupt() || !self.has_peers())
+    }
+
+    fn flush_point(&self) -> FlushPoint {
+        let (config_index, config) = self.applied_config.clone();
+        FlushPoint { index: self.applied, term: self.applied_term, log_time_ms: self.log_time_ms, config_index, config }
+    }
+
+    fn flush_records(&self) -> Vec<(KeyspaceId, Bytes, Bytes)> {
+        session_records(&self.sessions, !self.has_peers())
+    }
+
+    fn applied_log_time_ms(&self) -> u64 {
+        self.log_time_ms
+    }
+
+    fn unapplied_entries(&self) -> u64 {
+        self.raft.last_index() - self.applied
+    }
+}
+
 /// The state of a replica's corruption repair.
 #[derive(Default)]
 pub(super) struct Repair {
@@ -392,7 +399,9 @@ impl<H: Host> Store<H> {
         if self.cluster.is_awaiting_reset() {
             return Err((None, Status::Starting));
         }
-        let Some(slot) = self.shards.slot(shard) else { return Err((None, Status::Moved)) };
+        let Some(slot) = self.shards.slot(shard) else {
+            return Err((None, if self.map.eventual_pool(shard).is_some() { Status::WrongMode } else { Status::Moved }));
+        };
         if self.shards[slot].generation != generation {
             return Err((Some(slot), Status::Moved));
         }

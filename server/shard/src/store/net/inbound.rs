@@ -327,7 +327,8 @@ impl<H: Host> Store<H> {
             (Kind::Snapshot, Role::Store) => self.on_snapshot_message(now, conn, peer, message.body),
             (Kind::Progress, Role::Store) => self.expect_large_input(message.id),
             (Kind::Meta, Role::Store) => self.on_meta_frame(now, conn, peer, message.body),
-            (Kind::Write | Kind::Read | Kind::Query | Kind::Map | Kind::Status | Kind::Admin, _) => {
+            (Kind::Replication, Role::Store) => self.on_replication_frame(conn, peer, message.body),
+            (Kind::Write | Kind::Read | Kind::Eventual | Kind::Query | Kind::Map | Kind::Status | Kind::Admin, _) => {
                 open.in_flight += 1;
                 let busy = open.in_flight > self.config.limits.in_flight_requests
                     || self.host.backlog_bytes(conn) + open.out.len() > BACKLOG_BUSY_BYTES;
@@ -336,6 +337,7 @@ impl<H: Host> Store<H> {
                     Kind::Write => self.on_write_request(now, reply_to, message.body),
                     Kind::Read => self.on_read_request(now, reply_to, message.body),
                     Kind::Query => self.on_query_request(now, reply_to, message.body),
+                    Kind::Eventual => self.on_eventual_request(now, reply_to, message.body),
                     Kind::Map => self.on_map_request(reply_to, message.body),
                     Kind::Admin => self.on_admin_request(reply_to, &message.body),
                     _ => self.on_status_request(reply_to),

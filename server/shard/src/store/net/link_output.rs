@@ -22,15 +22,15 @@ const META_BACKLOG_BYTES_MAX: usize = 16 << 20;
 
 enum Queued {
     Raft(PeerMessage),
-    /// The body of a snapshot message.
-    Snapshot(Vec<u8>),
+    /// The kind and the body of any other message.
+    Encoded(Kind, Vec<u8>),
 }
 
 impl Queued {
     fn bytes(&self) -> usize {
         let encoded_bytes = match self {
             Queued::Raft(message) => message.encoded_bytes(),
-            Queued::Snapshot(body) => body.len(),
+            Queued::Encoded(_, body) => body.len(),
         };
         encoded_bytes + QUEUED_OVERHEAD_BYTES
     }
@@ -68,11 +68,11 @@ impl LinkOutput {
         self.enqueue(Queued::Raft(message));
     }
 
-    pub(super) fn push_snapshot(&mut self, body: &[u8]) {
+    pub(super) fn push_encoded(&mut self, kind: Kind, body: &[u8]) {
         if self.has_room() && !self.has_queue() {
-            return self.encode(Kind::Snapshot, body);
+            return self.encode(kind, body);
         }
-        self.enqueue(Queued::Snapshot(body.to_vec()));
+        self.enqueue(Queued::Encoded(kind, body.to_vec()));
     }
 
     /// Adds a meta message ahead of the queue. Returns `false` if the message was dropped.
@@ -133,7 +133,7 @@ impl LinkOutput {
             self.queued_bytes -= queued.bytes();
             match queued {
                 Queued::Raft(message) => self.encode_raft(&message),
-                Queued::Snapshot(body) => self.encode(Kind::Snapshot, &body),
+                Queued::Encoded(kind, body) => self.encode(kind, &body),
             }
         }
         self.close_frame();

@@ -12,6 +12,7 @@ use crate::store::Store;
 use crate::store::cluster::Exit;
 use crate::store::net::link_output::LinkOutput;
 use ringkv_wire::address::Address;
+use ringkv_wire::frame::Kind;
 use ringkv_wire::hello::{HandshakeStatus, Hello, Link, Role};
 use ringkv_wire::ids::{Now, StoreId};
 use ringkv_wire::msg::peer::PeerMessage;
@@ -233,9 +234,19 @@ impl PeerLinks {
 
     /// Sends a snapshot message. It is dropped if the bulk link has failed.
     pub(crate) fn send_snapshot(&mut self, to: StoreId, body: &[u8]) {
-        if let Some(output) = self.usable_output(to, Link::Bulk) {
-            output.push_snapshot(body);
+        self.send_encoded(to, Link::Bulk, Kind::Snapshot, body);
+    }
+
+    /// Sends a message of any kind. It is dropped if the link has failed.
+    pub(crate) fn send_encoded(&mut self, to: StoreId, link: Link, kind: Kind, body: &[u8]) {
+        if let Some(output) = self.usable_output(to, link) {
+            output.push_encoded(kind, body);
         }
+    }
+
+    /// Returns whether the link would take a message, because it is established or has not been tried yet.
+    pub(crate) fn is_usable(&self, peer: StoreId, link: Link) -> bool {
+        self.by_peer.get(&(peer, link)).is_none_or(|peer_link| peer_link.failures == 0)
     }
 
     /// Sends a meta message. Returns `false` and drops it if the append link has failed or is congested.
@@ -306,6 +317,7 @@ impl<H: Host> Store<H> {
             (peer_link.state, peer_link.failures) = (LinkState::Up { conn }, 0);
             self.net.links.retry_now(peer);
             self.consensus.on_link_up(now, peer);
+            self.pull_soon(now, Some(peer));
             return self.compare_epochs(peer, hello.epoch);
         }
         if hello.status == HandshakeStatus::Removed && hello.cluster == self.map.cluster {

@@ -22,7 +22,7 @@ use std::pin::Pin;
 struct AfterSync {
     /// Size of the batch's entries.
     bytes: usize,
-    /// The sequence number to report as persisted to each shard's Raft replica.
+    /// The sequence number to report as persisted to each Raft replica, or the log index for an eventual one.
     persist_seqs: Vec<(ReplicaKey, u64)>,
     /// Messages that promise durability, such as votes and acknowledgments.
     messages: Vec<(StoreId, PeerMessage)>,
@@ -125,6 +125,7 @@ impl<H: Host> Store<H> {
     /// Submits the queued records as one batch. If there are none, the queued messages wait for the newest batch in
     /// flight, or are sent at once if there is no such batch.
     pub(crate) fn submit_wal_batch(&mut self) {
+        self.seal_eventual_entries();
         let bytes = std::mem::take(&mut self.wal.unsubmitted_bytes);
         let current = AfterSync { bytes, ..std::mem::take(&mut self.wal.batches.current) };
         let records = std::mem::take(&mut self.wal.batches.records);
@@ -135,7 +136,7 @@ impl<H: Host> Store<H> {
             assert!(current.persist_seqs.is_empty(), "a replica awaits a sync but queued no record");
             match self.wal.batches.pending.back_mut() {
                 Some((_, batch)) => batch.messages.extend(current.messages),
-                None => self.send_promises(current.messages),
+                None => self.send_synced_messages(current.messages),
             }
             return;
         }
@@ -153,7 +154,7 @@ impl<H: Host> Store<H> {
     /// Sends votes and acknowledgments whose state is durable.
     ///
     /// A deleted replica sends nothing, because its deletion may have discarded the records that were still queued.
-    fn send_promises(&mut self, messages: Vec<(StoreId, PeerMessage)>) {
+    fn send_synced_messages(&mut self, messages: Vec<(StoreId, PeerMessage)>) {
         for (to, message) in messages {
             if self.shards.slot_of(ReplicaKey { shard: message.shard, id: message.from }).is_some() {
                 self.net.links.send(to, Link::Control, message);
@@ -173,12 +174,13 @@ impl<H: Host> Store<H> {
 
         self.wal.request_maintenance();
         for batch in self.wal.batches.release_up_to(batch_seq) {
-            self.send_promises(batch.messages);
+            self.send_synced_messages(batch.messages);
             for task in batch.tasks {
                 self.host.spawn(task);
             }
             for (key, persist_seq) in batch.persist_seqs {
                 self.on_persisted(now, key, persist_seq);
+                self.on_eventual_durable(now, key, persist_seq);
             }
         }
     }

@@ -1,0 +1,129 @@
+//! The two operations on objects: a coordinator applies an update, and every replica merges.
+//!
+//! Siblings follow Preguiça et al., "Dotted Version Vectors" (2010), §5. Sets follow Bieniusa et al., "An Optimized
+//! Conflict-free Replicated Set" (2012). Timestamps follow Kulkarni et al., "Logical Physical Clocks" (2014).
+
+use bytes::Bytes;
+use ringkv_wire::eventual::clock::{Dot, VersionVector};
+use ringkv_wire::eventual::object::{Item, Object};
+use ringkv_wire::eventual::request::Update;
+use ringkv_wire::limits::{CONTEXT_ACTORS_MAX, OBJECT_BYTES_MAX, SIBLINGS_MAX};
+use ringkv_wire::status::Status;
+
+/// The bytes that each item after the first counts toward [`OBJECT_BYTES_MAX`], besides its value.
+const ITEM_OVERHEAD_BYTES: usize = 16;
+
+/// Merges `incoming` into `local`, the object of a replica that reflects all writes in `seen`. Also returns the number
+/// of items that only `seen` has shown to be outdated.
+///
+/// An item survives unless the other side covers its dot without holding it, which proves that a later write has
+/// replaced it. With an empty `seen`, the function is commutative, associative and idempotent. The result is `None` if
+/// the key has no object and needs none, because it was purged.
+///
+/// ```
+/// use ringkv_core::eventual::{apply, merge};
+/// use ringkv_wire::eventual::clock::{Actor, Dot, VersionVector};
+/// use ringkv_wire::eventual::{Resolve, context::Context, object::Object, request::Update};
+///
+/// let cart = |actor, value: &'static str| {
+///     let (dot, update) = (Dot { actor: Actor(actor), counter: 1 }, Update::Replace(Some(value.into()), Context::none()));
+///     apply(&Object::new(Resolve::Siblings), &update, (dot, 0), &VersionVector::EMPTY).unwrap()
+/// };
+/// let (merged, _) = merge(Some(&cart(1, "milk")), &cart(2, "eggs"), &VersionVector::EMPTY);
+/// assert_eq!(merged.unwrap().values(), ["eggs", "milk"]);
+/// ```
+pub fn merge(local: Option<&Object>, incoming: &Object, seen: &VersionVector) -> (Option<Object>, u64) {
+    let empty = Object::new(incoming.resolve);
+    let ours = local.unwrap_or(&empty);
+    if ours.resolve != incoming.resolve {
+        return (local.cloned(), 0);
+    }
+    let (mut items, mut dropped) = (Vec::with_capacity(ours.items.len().max(incoming.items.len())), 0);
+    for item in &ours.items {
+        match incoming.items.binary_search_by_key(&item.dot, |theirs| theirs.dot) {
+            // The items differ only if a replica was restored from an older copy. The replicas must still converge.
+            Ok(at) => items.push(item.max(&incoming.items[at]).clone()),
+            Err(_) if incoming.clock.covers(item.dot) => {}
+            Err(_) => items.push(item.clone()),
+        }
+    }
+    for item in incoming.items.iter().filter(|item| !ours.clock.covers(item.dot)) {
+        if seen.covers(item.dot) {
+            dropped += 1;
+        } else {
+            items.push(item.clone());
+        }
+    }
+    items.sort_by_key(|item| item.dot);
+    let mut clock = ours.clock.clone();
+    clock.merge(&incoming.clock);
+    let is_purged = local.is_none() && items.is_empty() && seen.covers_all(&clock);
+    ((!is_purged).then_some(Object { resolve: ours.resolve, clock, items }), dropped)
+}
+
+/// Returns `object` after `update`, as the write `dot` with `timestamp`, on a replica that reflects `seen`.
+///
+/// The update must fit the object's type, and `dot` must be the next one of its actor.
+///
+/// # Errors
+/// - [`Status::ObjectFull`] if the write grows the object beyond [`SIBLINGS_MAX`] siblings or [`OBJECT_BYTES_MAX`].
+/// - [`Status::ContextAhead`] if the context of a removal covers writes that the replica lacks.
+/// - [`Status::Overflow`] if the counter would leave the range of an `i64`.
+/// - [`Status::BadContext`] if a context names writes that the actor has not made yet.
+pub fn apply(
+    object: &Object,
+    update: &Update,
+    (dot, timestamp): (Dot, u64),
+    seen: &VersionVector,
+) -> Result<Object, Status> {
+    let mut next = object.clone();
+    let item = |value: &Bytes| Item { dot, timestamp: 0, value: Some(value.clone()) };
+    let added = match update {
+        Update::Replace(value, context) => {
+            next.items.retain(|item| !context.clock().covers(item.dot));
+            next.clock.merge(context.clock());
+            value.as_ref().map(item)
+        }
+        Update::Assign(value) => {
+            next.items.clear();
+            Some(Item { dot, timestamp, value: value.clone() })
+        }
+        Update::Add(element) => {
+            next.items.retain(|item| item.value.as_ref() != Some(element));
+            Some(item(element))
+        }
+        // The context must not enter the clock, because it also covers the other elements.
+        Update::Remove(element, context) => {
+            if !context.clock().dots().iter().all(|&dot| object.clock.covers(dot) || seen.covers(dot)) {
+                return Err(Status::ContextAhead);
+            }
+            next.items.retain(|item| item.value.as_ref() != Some(element) || !context.clock().covers(item.dot));
+            None
+        }
+        Update::Increment(amount) => {
+            let own = object.items.iter().find(|item| item.dot.actor == dot.actor).map_or(0, Item::total);
+            let (before, after) = (object.sum(), object.sum() + i128::from(*amount));
+            let fits = i64::try_from(after).is_ok() || after.abs() < before.abs();
+            let total = own.checked_add(*amount).filter(|_| fits).ok_or(Status::Overflow)?;
+            next.items.retain(|item| item.dot.actor != dot.actor);
+            Some(item(&Bytes::copy_from_slice(&total.to_le_bytes())))
+        }
+    };
+    let actors_max = (CONTEXT_ACTORS_MAX / 16).max(object.clock.dots().len());
+    // Only a forged context can cover the dot, and the other replicas would then discard the write. Invented actors must
+    // leave room for those that other coordinators accept at the same time.
+    if next.clock.covers(dot) || next.clock.dots().len() > actors_max {
+        return Err(Status::BadContext);
+    }
+    next.clock.add(dot);
+    if let Some(added) = added {
+        next.items.insert(next.items.partition_point(|item| item.dot < dot), added);
+    }
+    let has_too_many = matches!(update, Update::Replace(..)) && next.items.len() > SIBLINGS_MAX.max(object.items.len());
+    if has_too_many || size(&next) > OBJECT_BYTES_MAX.max(size(object)) { Err(Status::ObjectFull) } else { Ok(next) }
+}
+
+fn size(object: &Object) -> usize {
+    let values: usize = object.items.iter().map(|item| item.value.as_ref().map_or(0, Bytes::len)).sum();
+    values + ITEM_OVERHEAD_BYTES * object.items.len().saturating_sub(1)
+}

@@ -1,0 +1,336 @@
+//! One replica of an eventual shard.
+//!
+//! - `write` and `read` coordinate client requests, and `quorum` counts the replicas that have answered.
+//! - `objects` stores and merges objects.
+//! - `pull` is anti-entropy, and `source` is its other side.
+//! - `membership` follows the cluster map, and takes a replica through a move.
+//! - `purge` removes tombstones and the objects of dropped keyspaces.
+
+mod membership;
+mod objects;
+mod pull;
+mod purge;
+mod quorum;
+mod read;
+mod source;
+mod write;
+
+use self::membership::Membership;
+use self::pull::Puller;
+use self::purge::Purge;
+use self::read::PendingRead;
+use self::source::Source;
+use self::write::PendingWrite;
+use super::journal::Journal;
+use super::merkle::MerkleTree;
+use super::step::{Action, Local, Rows, ScanPurpose, Step};
+use bytes::Bytes;
+use ringkv_wire::eventual::clock::Actor;
+use ringkv_wire::eventual::log::{Change, Checkpoint, Phase, ReplicaState};
+use ringkv_wire::eventual::object::ObjectKey;
+use ringkv_wire::eventual::peer::{Body, Message};
+use ringkv_wire::eventual::request::{Operations, Request};
+use ringkv_wire::eventual::status::ReplicaStatus;
+use ringkv_wire::ids::{MemberId, Now, Position, ShardId, StoreId};
+use ringkv_wire::limits::{MERKLE_LEAVES, QUORUM_WAIT_MS};
+use ringkv_wire::status::Status;
+use std::collections::BTreeMap;
+
+/// Interval at which waiting requests are checked for resends and timeouts, ns.
+const REQUEST_TICK_NS: u64 = 20_000_000;
+
+/// A client's request with the keys that it needs.
+#[derive(Debug)]
+pub struct ClientRequest<T> {
+    /// Identifies the request in its [`Action::Reply`].
+    pub token: T,
+    request: Request,
+    keys: Vec<ObjectKey>,
+    /// The time after which the coordinator no longer waits for other nodes, boot ns.
+    deadline_ns: u64,
+}
+
+impl<T> ClientRequest<T> {
+    /// Hashes the keys of a request that has arrived at `now`.
+    pub fn new(token: T, request: Request, now: Now) -> ClientRequest<T> {
+        let key = |key: &Bytes| ObjectKey::new(request.keyspace, key);
+        let keys = match &request.operations {
+            Operations::Get(keys) | Operations::Inspect(keys) => keys.iter().map(key).collect(),
+            Operations::Update(updates) => updates.iter().map(|(name, _)| key(name)).collect(),
+        };
+        let wait_ms = QUORUM_WAIT_MS.min(u64::from(request.header.deadline_ms) / 2);
+        ClientRequest { token, request, keys, deadline_ns: now.boot_ns + wait_ms * 1_000_000 }
+    }
+}
+
+/// A request or a message for [`Replica::step`].
+#[derive(Debug)]
+pub enum Input<T> {
+    /// A client's request.
+    Client(ClientRequest<T>),
+    /// A message from a store.
+    Peer(StoreId, Message),
+}
+
+impl<T> Input<T> {
+    /// Returns the key at `position` among those that the step reads.
+    pub fn key(&self, position: usize) -> Option<&ObjectKey> {
+        match self {
+            Input::Client(client) => client.keys.get(position),
+            Input::Peer(_, message) => match &message.body {
+                Body::Replicate(objects) | Body::Page { objects, .. } => objects.get(position).map(|(key, _)| key),
+                Body::Compare(keys) => keys.get(position).map(|(key, _)| key),
+                _ => None,
+            },
+        }
+    }
+
+    /// Returns whether the step may add objects to the log. Such a step should wait while the store is overloaded.
+    pub fn adds_objects(&self) -> bool {
+        match self {
+            Input::Client(client) => matches!(client.request.operations, Operations::Update(_)),
+            Input::Peer(_, message) => match &message.body {
+                Body::Replicate(objects) | Body::Page { objects, .. } | Body::Hint { objects, .. } => {
+                    !objects.is_empty()
+                }
+                _ => false,
+            },
+        }
+    }
+}
+
+/// One replica of an eventual shard. `T` identifies a client's request.
+///
+/// The caller builds the replica with [`Replica::recover`] and [`Replica::replay`], and then calls
+/// [`Replica::follow_map`]. After each batch of steps it seals the [`Journal`], and appends the entries to the log.
+#[derive(Debug)]
+pub struct Replica<T> {
+    shard: ShardId,
+    me: MemberId,
+    journal: Journal<T>,
+    merkle: MerkleTree,
+    /// Whether the tree has a table that is known to be corrupt.
+    is_corrupt: bool,
+    membership: Membership,
+    /// The requests that wait for other nodes, by the ID of their messages.
+    writes: BTreeMap<u64, PendingWrite<T>>,
+    reads: BTreeMap<u64, PendingRead<T>>,
+    /// The ID that was issued last. It starts at a random value, so a reply from before a restart matches nothing.
+    last_id: u64,
+    /// Time of the next check of `writes` and `reads`, boot ns.
+    requests_due_ns: u64,
+    puller: Puller,
+    source: Source,
+    purge: Purge,
+}
+
+impl<T> Replica<T> {
+    /// Returns the checkpoint of a new replica. A founder of its shard has nothing to copy.
+    pub fn first_checkpoint(actor: Actor, is_founder: bool) -> Checkpoint {
+        let phase = if is_founder { Phase::Established } else { Phase::Copying };
+        Checkpoint { state: ReplicaState { actor, phase, ..ReplicaState::default() }, leaves: Vec::new() }
+    }
+
+    /// Builds the replica `me` of the shard with the inclusive `hash_range`, from its checkpoint at log index `index`.
+    pub fn recover(
+        (shard, me): (ShardId, MemberId),
+        hash_range: (Position, Position),
+        (checkpoint, index): (Checkpoint, u64),
+        random: u64,
+    ) -> Replica<T> {
+        let (mut merkle, mut purge) = (MerkleTree::new(hash_range), Purge::new());
+        for (leaf, hash, has_tombstone) in checkpoint.leaves {
+            let leaf = leaf % MERKLE_LEAVES as u16;
+            merkle.toggle(leaf, hash);
+            purge.on_change(leaf, has_tombstone);
+        }
+        Replica {
+            shard,
+            me,
+            journal: Journal::new(checkpoint.state, index),
+            merkle,
+            is_corrupt: false,
+            membership: Membership::default(),
+            writes: BTreeMap::new(),
+            reads: BTreeMap::new(),
+            last_id: random >> 1,
+            requests_due_ns: u64::MAX,
+            puller: Puller::new(random),
+            source: Source::default(),
+            purge,
+        }
+    }
+
+    /// Applies the next log entry during recovery. The caller writes the changes to the tree.
+    pub fn replay(&mut self, state: ReplicaState, changes: &[Change]) {
+        self.journal = Journal::new(state, self.journal.last_index() + 1);
+        changes.iter().for_each(|change| self.index_change(change));
+    }
+
+    /// Returns the record that a flush at the journal's last index must write.
+    pub fn checkpoint(&self) -> Checkpoint {
+        let leaves = (0..MERKLE_LEAVES as u16).map(|leaf| (leaf, self.merkle.leaf(leaf), self.purge.is_marked(leaf)));
+        let leaves = leaves.filter(|&(_, hash, is_marked)| hash != 0 || is_marked).collect();
+        Checkpoint { state: self.state().clone(), leaves }
+    }
+
+    /// Returns the replica's identity.
+    pub fn id(&self) -> MemberId {
+        self.me
+    }
+
+    /// Returns the log.
+    pub fn journal(&self) -> &Journal<T> {
+        &self.journal
+    }
+
+    /// Returns the log, for sealing its open entry.
+    pub fn journal_mut(&mut self) -> &mut Journal<T> {
+        &mut self.journal
+    }
+
+    fn state(&self) -> &ReplicaState {
+        self.journal.state()
+    }
+
+    /// Handles a request or a message. `locals` are the current objects of the input's first keys: all of them, or at
+    /// least one if all would take too much memory. Returns the rest of a message that needs another step.
+    pub fn step(&mut self, cx: &mut Step<'_, T>, input: Input<T>, locals: Vec<Local>) -> Option<Input<T>> {
+        match input {
+            Input::Client(client) => self.on_request(cx, client, locals),
+            Input::Peer(store, message) if message.to == self.me.replica => {
+                return self.on_message(cx, store, message, locals).map(|rest| Input::Peer(store, rest));
+            }
+            Input::Peer(..) => {}
+        }
+        None
+    }
+
+    fn on_request(&mut self, cx: &mut Step<'_, T>, client: ClientRequest<T>, locals: Vec<Local>) {
+        let (resolve, quorum) = match self.admit(cx, &client) {
+            Ok(admitted) => admitted,
+            Err(status) => return cx.out.actions.push(Action::Reply(client.token, Err(status))),
+        };
+        match client.request.operations {
+            Operations::Update(_) => self.start_write(cx, client, locals, (resolve, quorum)),
+            _ => self.start_read(cx, client, locals, (resolve, quorum)),
+        }
+        if !self.writes.is_empty() || !self.reads.is_empty() {
+            self.requests_due_ns = self.requests_due_ns.min(cx.now.boot_ns + REQUEST_TICK_NS);
+        }
+    }
+
+    fn on_message(
+        &mut self,
+        cx: &mut Step<'_, T>,
+        store: StoreId,
+        mut message: Message,
+        locals: Vec<Local>,
+    ) -> Option<Message> {
+        let (from, id) = (MemberId { store, replica: message.from }, message.id);
+        match message.body {
+            Body::Replicate(ref mut objects) => return self.on_replicate(cx, (from, id), objects, locals).then_some(message),
+            Body::Page { .. } => return self.on_page(cx, from, message, locals),
+            Body::Stored { counts } => self.on_stored(cx, from, id, counts),
+            Body::Compare(keys) => self.on_compare(cx, (from, id), &keys, locals),
+            Body::Differences { compared, objects } => self.on_differences(cx, (from, id), compared, objects),
+            Body::Refused => {
+                self.on_write_refused(cx, from, id);
+                self.on_read_refused(cx, from, id);
+                self.on_pull_refused(cx, from, id);
+            }
+            Body::Summary(summary) => self.on_summary(cx, (from, id), summary),
+            Body::Leaves(hashes) => self.on_leaves(cx, (from, id), &hashes),
+            Body::Offer => self.on_offer(from),
+            Body::Pulled => self.on_pulled(from, id),
+            request @ (Body::Begin { .. } | Body::GetLeaves { .. } | Body::Fetch { .. }) => {
+                self.on_pull_request(cx, (from, id), request);
+            }
+            Body::Hint { .. } => {}
+        }
+        None
+    }
+
+    /// Reports that the log is durable up to `index`.
+    pub fn on_durable(&mut self, cx: &mut Step<'_, T>, index: u64) {
+        self.journal.on_durable(index, cx.out);
+        self.replicate_durable_writes(cx);
+    }
+
+    /// Takes the rows of a [`Scan`](super::Scan), or `None` if the scan failed.
+    pub fn on_scanned(&mut self, cx: &mut Step<'_, T>, purpose: ScanPurpose, rows: Option<Rows>) {
+        match purpose {
+            ScanPurpose::Page { puller, id, seen } => self.send_page(cx, (puller, id), &seen, rows),
+            ScanPurpose::Purge(leaves) => self.purge_rows(cx, &leaves, rows),
+            ScanPurpose::Hints => {}
+        }
+    }
+
+    /// Returns the time at which [`Replica::tick`] is due, boot ns.
+    pub fn next_deadline_ns(&self) -> u64 {
+        self.requests_due_ns.min(self.puller.due_ns).min(self.purge.due_ns).min(self.membership.offer_due_ns)
+    }
+
+    /// Fires the timers that are due.
+    pub fn tick(&mut self, cx: &mut Step<'_, T>) {
+        if cx.now.boot_ns >= self.requests_due_ns {
+            self.tick_writes(cx);
+            self.tick_reads(cx);
+            let is_idle = self.writes.is_empty() && self.reads.is_empty();
+            self.requests_due_ns = if is_idle { u64::MAX } else { cx.now.boot_ns + REQUEST_TICK_NS };
+        }
+        self.tick_pull(cx);
+        self.tick_purge(cx);
+        self.tick_offer(cx);
+    }
+
+    /// Returns whether a request waits for the log or for other nodes.
+    pub fn has_requests(&self) -> bool {
+        !self.writes.is_empty() || !self.reads.is_empty() || self.journal.durable_index() < self.journal.last_index()
+    }
+
+    /// Rejects all waiting requests, because the replica is deleted or its store has failed.
+    pub fn abort_requests(&mut self, cx: &mut Step<'_, T>) {
+        let writes = std::mem::take(&mut self.writes).into_values().map(|write| (write.token, Status::Unknown));
+        let reads = std::mem::take(&mut self.reads).into_values().map(|read| read.token);
+        let reads = reads.chain(self.journal.take_requests()).map(|token| (token, Status::Moved));
+        cx.out.actions.extend(writes.chain(reads).map(|(token, status)| Action::Reply(token, Err(status))));
+    }
+
+    /// Returns the replica's part of a status reply, without the description of its damage.
+    pub fn status(&self, now: Now) -> ReplicaStatus {
+        let &ReplicaState { actor, phase, objects, tombstones, bytes, .. } = self.state();
+        ReplicaStatus {
+            shard: self.shard,
+            replica: self.me.replica,
+            actor: actor.0,
+            phase,
+            is_listed: self.is_listed(),
+            objects,
+            tombstones,
+            bytes,
+            root: self.merkle.root(),
+            agreed_ms: self.agreed_ms(now),
+            clock_skew_ms: self.membership.owners.iter().map(|owner| owner.clock_skew_ms).max().unwrap_or(0),
+            damage: None,
+        }
+    }
+
+    fn new_id(&mut self) -> u64 {
+        self.last_id += 1;
+        self.last_id
+    }
+
+    fn message(&self, (to, id): (MemberId, u64), body: Body) -> Action<T> {
+        Action::Send(to.store, Message { shard: self.shard, from: self.me.replica, to: to.replica, id, body })
+    }
+
+    fn refuse(&self, cx: &mut Step<'_, T>, (to, id): (MemberId, u64)) {
+        cx.out.actions.extend((id != 0).then(|| self.message((to, id), Body::Refused)));
+    }
+
+    /// Sends a message once everything that it may reveal is durable.
+    fn send_after_sync(&mut self, cx: &mut Step<'_, T>, to: (MemberId, u64), body: Body) {
+        self.journal.after_sync(self.message(to, body), cx.out);
+    }
+}

@@ -1,0 +1,166 @@
+//! Stores objects in the tree, and merges those of other replicas. Also detects that the replica has lost data.
+
+use super::Replica;
+use crate::eventual::object::merge;
+use crate::eventual::step::{Local, Step};
+use bytes::Bytes;
+use ringkv_wire::eventual::clock::Dot;
+use ringkv_wire::eventual::log::{Change, Phase};
+use ringkv_wire::eventual::object::{Object, ObjectKey};
+use ringkv_wire::eventual::peer::{Body, Objects};
+use ringkv_wire::ids::MemberId;
+use ringkv_wire::limits::VALUE_BYTES_MAX;
+use ringkv_wire::status::Status;
+use std::collections::BTreeMap;
+
+/// An object with its encoding.
+#[derive(Clone, Debug)]
+pub(super) struct Stored {
+    pub object: Object,
+    pub bytes: Bytes,
+}
+
+impl Stored {
+    pub fn new(object: Object) -> Stored {
+        Stored { bytes: object.to_bytes(), object }
+    }
+
+    pub fn decode(bytes: Bytes) -> Result<Stored, Status> {
+        Ok(Stored { object: Object::decode(bytes.clone()).map_err(|_| Status::Unreadable)?, bytes })
+    }
+}
+
+/// The objects that one step has written. They are newer than the step's `locals`, and a key may appear twice.
+#[derive(Default)]
+pub(super) struct Written(pub BTreeMap<ObjectKey, Stored>);
+
+impl Written {
+    /// Returns the current object of `key`.
+    pub fn current(&self, key: &ObjectKey, local: Local) -> Result<Option<Stored>, Status> {
+        match (self.0.get(key), local) {
+            (Some(stored), _) => Ok(Some(stored.clone())),
+            (None, Local::Found(bytes, _)) => Stored::decode(bytes).map(Some),
+            (None, Local::Absent) => Ok(None),
+            (None, Local::Unreadable) => Err(Status::Unreadable),
+        }
+    }
+}
+
+impl<T> Replica<T> {
+    /// Replaces the object of `key`. `None` stands for no object.
+    pub(super) fn store(&mut self, cx: &mut Step<'_, T>, key: &ObjectKey, old: Option<&Stored>, new: Option<&Stored>) {
+        self.journal.reserve(cx.out);
+        let hash = |stored: Option<&Stored>| stored.map_or(0, |stored| key.hash_with(&stored.bytes));
+        let size = |stored: Option<&Stored>| stored.map_or(0, |it| key.as_bytes().len() + it.bytes.len()) as u64;
+        let is_tombstone = |stored: Option<&Stored>| stored.is_some_and(|stored| stored.object.is_tombstone());
+        let state = self.journal.state_mut();
+        state.objects = (state.objects + u64::from(new.is_some())).saturating_sub(old.is_some().into());
+        state.tombstones = (state.tombstones + u64::from(is_tombstone(new))).saturating_sub(is_tombstone(old).into());
+        state.bytes = (state.bytes + size(new)).saturating_sub(size(old));
+        if let Some(new) = new {
+            state.timestamp = state.timestamp.max(new.object.winner().map_or(0, |item| item.timestamp));
+            if let Err(at) = state.keyspaces.binary_search(&key.keyspace()) {
+                state.keyspaces.insert(at, key.keyspace());
+            }
+        }
+        let change = Change {
+            key: key.as_bytes().clone(),
+            value: new.map(|new| new.bytes.clone()),
+            hash_change: hash(old) ^ hash(new),
+            is_tombstone: is_tombstone(new),
+        };
+        self.index_change(&change);
+        self.journal.push(change, cx.out);
+    }
+
+    /// Updates the Merkle tree and the marks of the purge.
+    pub(super) fn index_change(&mut self, change: &Change) {
+        if let Some(leaf) = self.merkle.leaf_of(&change.key) {
+            self.merkle.toggle(leaf, change.hash_change);
+            self.purge.on_change(leaf, change.is_tombstone);
+        }
+    }
+
+    /// Takes one object out of `objects` for each of `locals`, and merges it. Returns whether all could be merged.
+    pub(super) fn merge_objects(&mut self, cx: &mut Step<'_, T>, objects: &mut Objects, locals: Vec<Local>) -> bool {
+        let (mut written, mut is_complete) = (Written::default(), true);
+        for ((key, incoming), local) in objects.drain(..locals.len().min(objects.len())).zip(locals) {
+            // A keyspace that the map does not know *yet* is merged, or `seen` could cover what the replica lacks.
+            if cx.map.is_dropped(key.keyspace()) || self.merkle.leaf_of(key.as_bytes()).is_none() {
+                continue;
+            }
+            incoming.items.iter().for_each(|item| self.check_own_dot(cx, item.dot));
+            let (Ok(old), false) = (written.current(&key, local), self.has_untrusted_state()) else {
+                is_complete = false;
+                continue;
+            };
+            let old_object = old.as_ref().map(|old| &old.object);
+            let (merged, dropped) = merge(old_object, &incoming, &self.state().seen);
+            cx.out.counters.items_dropped_by_seen += dropped;
+            let Some(new) = merged.filter(|merged| Some(merged) != old_object).map(Stored::new) else { continue };
+            // A table cannot hold more. It takes the concurrent full objects of 16 actors to get here.
+            if new.bytes.len() > VALUE_BYTES_MAX {
+                is_complete = false;
+                continue;
+            }
+            cx.out.counters.objects_merged += 1;
+            self.store(cx, &key, old.as_ref(), Some(&new));
+            written.0.insert(key, new);
+        }
+        is_complete
+    }
+
+    /// Merges the objects of a write, a read repair or a hint. Returns whether some need another step.
+    pub(super) fn on_replicate(
+        &mut self,
+        cx: &mut Step<'_, T>,
+        from: (MemberId, u64),
+        objects: &mut Objects,
+        locals: Vec<Local>,
+    ) -> bool {
+        // During the copy `seen` is empty, so the replica would keep an old value whose tombstone is purged.
+        let accepts = matches!(self.state().phase, Phase::CatchingUp | Phase::Established);
+        if !accepts || !self.merge_objects(cx, objects, locals) {
+            self.refuse(cx, from);
+            return false;
+        }
+        if objects.is_empty() && from.1 != 0 {
+            self.send_after_sync(cx, from, Body::Stored { counts: self.check_serving().is_ok() });
+        }
+        !objects.is_empty()
+    }
+
+    /// Detects that the replica was restored from an older copy: another replica knows a write that it has forgotten.
+    ///
+    /// `dot` must come from an item or from a `seen`. A client can put any dot into a clock.
+    pub(super) fn check_own_dot(&mut self, cx: &mut Step<'_, T>, dot: Dot) {
+        if dot.actor == self.state().actor && !self.state().seen.covers(dot) {
+            self.on_data_lost(cx);
+            self.journal.state_mut().actor.0 = cx.random;
+        }
+    }
+
+    /// Records that the replica lacks objects that its `seen` or its Merkle tree claims.
+    pub fn on_data_lost(&mut self, cx: &mut Step<'_, T>) {
+        cx.out.counters.eventual_replicas_damaged += u64::from(!self.is_damaged());
+        self.journal.state_mut().has_lost_data = true;
+        self.purge.mark_all();
+    }
+
+    /// Records whether the tree has a corrupt table.
+    pub fn set_corrupt(&mut self, cx: &mut Step<'_, T>, is_corrupt: bool) {
+        cx.out.counters.eventual_replicas_damaged += u64::from(is_corrupt && !self.is_damaged());
+        self.is_corrupt = is_corrupt;
+    }
+
+    /// Returns whether the replica should be replaced. It cannot be repaired in place, because its `seen` would reject
+    /// the lost objects as outdated.
+    pub fn is_damaged(&self) -> bool {
+        self.is_corrupt || self.state().has_lost_data
+    }
+
+    /// Returns whether a merge could mistake a lost item for a replaced one, and spread that mistake to other owners.
+    pub(super) fn has_untrusted_state(&self) -> bool {
+        self.state().has_lost_data && !self.is_sole_owner()
+    }
+}

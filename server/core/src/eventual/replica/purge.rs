@@ -1,0 +1,197 @@
+//! Removes tombstones, and the objects of dropped keyspaces, in rate-limited passes over the marked Merkle leaves.
+//!
+//! A tombstone goes once the own `seen` and the report of every other owner cover its clock. No owner holds the old
+//! value then, and `seen` rejects any copy of it that is still under way. There is no grace period: an owner that is
+//! away only delays the purge. A pass also compares each leaf's hash with its objects.
+
+use super::Replica;
+use super::objects::Stored;
+use crate::eventual::merkle::LeafSet;
+use crate::eventual::step::{Action, Rows, Scan, ScanPurpose, Step};
+use bytes::Bytes;
+use ringkv_wire::eventual::clock::VersionVector;
+use ringkv_wire::eventual::log::Phase;
+use ringkv_wire::eventual::object::ObjectKey;
+use ringkv_wire::ids::KeyspaceId;
+
+/// Pause between two passes, ns.
+const INTERVAL_NS: u64 = 1_000_000_000;
+/// The rate at which all replicas of a store together read for their passes.
+const BYTES_PER_S: u64 = 16 << 20;
+/// Maximum number of leaves in one scan.
+const SCAN_LEAVES_MAX: usize = 256;
+
+#[derive(Debug)]
+pub(super) struct Purge {
+    /// Time of the next scan, boot ns. It is `u64::MAX` while one runs.
+    pub due_ns: u64,
+    /// The leaves that may hold something to remove.
+    marked: LeafSet,
+    /// The leaves that have changed since the scan began. Its rows for them may be outdated.
+    changed: LeafSet,
+    /// What the owners had all seen when the last pass began, unless a leaf was marked or skipped since then.
+    searched_with: Option<VersionVector>,
+    pass: Option<Pass>,
+}
+
+#[derive(Debug, Default)]
+struct Pass {
+    /// The leaf and the key at which the next scan starts.
+    leaf: u16,
+    start: Bytes,
+    /// The objects that remain of the part of `leaf` before `start`.
+    remains: Remains,
+    /// The keyspaces that were dropped before the pass began.
+    dropped: Vec<KeyspaceId>,
+    /// Whether the pass began with all leaves marked, because the replica had lost data.
+    verifies_all: bool,
+}
+
+#[derive(Debug, Default)]
+struct Remains {
+    hash: u64,
+    has_tombstone: bool,
+    is_outdated: bool,
+}
+
+impl Purge {
+    pub fn new() -> Purge {
+        Purge { due_ns: 0, marked: LeafSet::EMPTY, changed: LeafSet::EMPTY, searched_with: None, pass: None }
+    }
+
+    pub fn is_marked(&self, leaf: u16) -> bool {
+        self.marked.contains(leaf)
+    }
+
+    pub fn mark_all(&mut self) {
+        (self.marked, self.searched_with) = (LeafSet::ALL, None);
+    }
+
+    pub fn on_change(&mut self, leaf: u16, is_tombstone: bool) {
+        self.changed.insert(leaf);
+        if is_tombstone {
+            self.marked.insert(leaf);
+            self.searched_with = None;
+        }
+    }
+}
+
+impl<T> Replica<T> {
+    /// Returns the writes that every owner of the current revision is known to reflect durably.
+    fn seen_by_all(&self) -> Option<VersionVector> {
+        let mut reports = self.membership.owners.iter().map(|owner| owner.report.as_ref());
+        reports.try_fold(self.state().seen.clone(), |all, report| Some(all.intersection(&report?.0)))
+    }
+
+    fn may_purge(&self) -> bool {
+        let is_active = matches!(self.state().phase, Phase::CatchingUp | Phase::Established);
+        is_active && self.is_listed() && !self.is_corrupt && !self.has_untrusted_state()
+    }
+
+    pub(super) fn tick_purge(&mut self, cx: &mut Step<'_, T>) {
+        if cx.now.boot_ns < self.purge.due_ns {
+            return;
+        }
+        self.purge.due_ns = cx.now.boot_ns + INTERVAL_NS;
+        if !self.may_purge() || !cx.has_room {
+            return;
+        }
+        let Some(pass) = self.purge.pass.take().or_else(|| self.begin_pass(cx)) else { return };
+        let leaves: Vec<u16> = self.purge.marked.iter_from(pass.leaf).take(SCAN_LEAVES_MAX).collect();
+        if leaves.is_empty() {
+            return self.end_pass(&pass);
+        }
+        let ranges = self.merkle.key_ranges(&leaves, &pass.start);
+        cx.out.actions.push(Action::Scan(Scan { ranges, is_salvage: false, purpose: ScanPurpose::Purge(leaves) }));
+        let is_outdated = !pass.start.is_empty() && (pass.remains.is_outdated || self.purge.changed.contains(pass.leaf));
+        self.purge.pass = Some(Pass { remains: Remains { is_outdated, ..pass.remains }, ..pass });
+        (self.purge.due_ns, self.purge.changed) = (u64::MAX, LeafSet::EMPTY);
+    }
+
+    /// Returns a new pass, unless it could remove nothing more than the last one.
+    fn begin_pass(&mut self, cx: &Step<'_, T>) -> Option<Pass> {
+        let dropped: Vec<_> = self.state().keyspaces.iter().copied().filter(|&id| cx.map.is_dropped(id)).collect();
+        let (seen_by_all, verifies_all) = (self.seen_by_all(), self.state().has_lost_data);
+        if !dropped.is_empty() || verifies_all {
+            self.purge.mark_all();
+        } else if seen_by_all.is_none() || seen_by_all == self.purge.searched_with {
+            return None;
+        }
+        self.purge.searched_with = seen_by_all;
+        Some(Pass { dropped, verifies_all, ..Pass::default() })
+    }
+
+    fn end_pass(&mut self, pass: &Pass) {
+        if !pass.dropped.is_empty() {
+            self.journal.state_mut().keyspaces.retain(|keyspace| !pass.dropped.contains(keyspace));
+        }
+        // Only a sole owner gets here. No better copy exists, and its Merkle tree now matches what it has.
+        if pass.verifies_all {
+            self.journal.state_mut().has_lost_data = false;
+        }
+    }
+
+    /// Handles the rows of a scan of `leaves`.
+    pub(super) fn purge_rows(&mut self, cx: &mut Step<'_, T>, leaves: &[u16], rows: Option<Rows>) {
+        self.purge.due_ns = cx.now.boot_ns + INTERVAL_NS;
+        let rows = rows.filter(|_| self.may_purge());
+        let (Some(mut pass), Some(Rows { rows, next, read_bytes })) = (self.purge.pass.take(), rows) else {
+            return self.purge.searched_with = None;
+        };
+        // The owners may have changed during the scan.
+        let (seen_by_all, changed) = (self.seen_by_all(), self.purge.changed.clone());
+        let next_leaf = next.as_ref().and_then(|next| self.merkle.leaf_of(next));
+        let mut rows = rows.into_iter().peekable();
+        for &leaf in leaves.iter().take_while(|&&leaf| next_leaf.is_none_or(|next_leaf| leaf <= next_leaf)) {
+            pass.remains.is_outdated |= changed.contains(leaf);
+            let seen_by_all = seen_by_all.as_ref().filter(|_| !changed.contains(leaf));
+            while let Some(row) = rows.next_if(|(key, _)| self.merkle.leaf_of(key) == Some(leaf)) {
+                self.purge_row(cx, row, seen_by_all, &mut pass);
+            }
+            if next_leaf != Some(leaf) {
+                pass.verifies_all &= !pass.remains.is_outdated;
+                self.finish_leaf(cx, leaf, &std::mem::take(&mut pass.remains));
+            }
+        }
+        pass.leaf = next_leaf.unwrap_or(leaves.last().map_or(u16::MAX, |last| last + 1));
+        pass.start = next.unwrap_or_default();
+        (self.purge.pass, self.purge.changed) = (Some(pass), LeafSet::EMPTY);
+        self.purge.due_ns = cx.now.boot_ns + (read_bytes * cx.replicas) as u64 * (1_000_000_000 / BYTES_PER_S);
+    }
+
+    fn purge_row(
+        &mut self,
+        cx: &mut Step<'_, T>,
+        (key, value): (Bytes, Bytes),
+        seen_by_all: Option<&VersionVector>,
+        Pass { remains, dropped, .. }: &mut Pass,
+    ) {
+        let (Ok(key), Ok(stored)) = (ObjectKey::from_bytes(key), Stored::decode(value)) else { return };
+        let is_tombstone = stored.object.is_tombstone();
+        let is_purged = is_tombstone && seen_by_all.is_some_and(|seen| seen.covers_all(&stored.object.clock));
+        // The keys of these keyspaces have not changed since before the scan, even if their leaf has.
+        if is_purged || dropped.contains(&key.keyspace()) {
+            cx.out.counters.tombstones_purged += u64::from(is_purged);
+            self.store(cx, &key, Some(&stored), None);
+        } else {
+            remains.hash ^= key.hash_with(&stored.bytes);
+            remains.has_tombstone |= is_tombstone;
+        }
+    }
+
+    fn finish_leaf(&mut self, cx: &mut Step<'_, T>, leaf: u16, remains: &Remains) {
+        if remains.is_outdated {
+            return self.purge.searched_with = None;
+        }
+        let error = self.merkle.leaf(leaf) ^ remains.hash;
+        if error != 0 {
+            self.merkle.toggle(leaf, error);
+            if !self.state().has_lost_data {
+                self.on_data_lost(cx);
+            }
+        }
+        if !remains.has_tombstone {
+            self.purge.marked.remove(leaf);
+        }
+    }
+}

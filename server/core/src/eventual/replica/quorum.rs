@@ -1,0 +1,98 @@
+//! Admits client requests, and counts the owners that have answered one.
+
+use super::{ClientRequest, Replica};
+use crate::eventual::step::Step;
+use ringkv_wire::eventual::Resolve;
+use ringkv_wire::eventual::log::Phase;
+use ringkv_wire::eventual::request::Operations;
+use ringkv_wire::ids::MemberId;
+use ringkv_wire::ring::topology::ReplicaRole;
+use ringkv_wire::status::Status;
+
+/// Delay before a request is sent again to an owner that has not answered, ns. Its reply may have been lost.
+const RESEND_NS: u64 = 500_000_000;
+/// Delay before a request is sent again to an owner that has refused it, ns.
+const REFUSED_NS: u64 = 100_000_000;
+
+/// Another owner, as one request sees it.
+#[derive(Debug)]
+pub(super) struct Target {
+    pub member: MemberId,
+    pub role: ReplicaRole,
+    /// Time of the next send, boot ns.
+    pub due_ns: u64,
+    /// Whether the owner's reply counts toward R or W.
+    pub has_counted: bool,
+}
+
+impl Target {
+    /// Returns whether to send the request now, and if so schedules the next attempt.
+    pub fn take_due<T>(&mut self, cx: &Step<'_, T>) -> bool {
+        let is_due = !self.has_counted && cx.now.boot_ns >= self.due_ns && cx.peers.is_reachable(self.member.store);
+        if is_due {
+            self.due_ns = cx.now.boot_ns + RESEND_NS;
+        }
+        is_due
+    }
+
+    pub fn on_refused<T>(&mut self, cx: &Step<'_, T>) {
+        self.due_ns = cx.now.boot_ns + REFUSED_NS;
+    }
+}
+
+/// Counts the replicas with these roles. The two replicas of a move count as one, because only one of them remains.
+pub(super) fn count(roles: impl Iterator<Item = ReplicaRole>) -> u8 {
+    let (mut staying, mut has_moving) = (0u8, false);
+    for role in roles {
+        staying = staying.saturating_add((role == ReplicaRole::Staying).into());
+        has_moving |= role != ReplicaRole::Staying;
+    }
+    staying.saturating_add(has_moving.into())
+}
+
+impl<T> Replica<T> {
+    /// Returns `Ok` if the replica coordinates requests and counts toward R and W.
+    pub(super) fn check_serving(&self) -> Result<(), Status> {
+        match self.state().phase {
+            Phase::Stopped => Err(Status::Moved),
+            _ if !self.is_listed() => Err(Status::Moved),
+            Phase::Established if !self.has_untrusted_state() => Ok(()),
+            _ => Err(Status::Starting),
+        }
+    }
+
+    /// Validates a request. Returns the type of its keyspace, and its R or W.
+    pub(super) fn admit(&self, cx: &Step<'_, T>, client: &ClientRequest<T>) -> Result<(Resolve, u8), Status> {
+        let (request, map) = (&client.request, cx.map);
+        let Some(keyspace) = map.keyspaces.iter().find(|info| info.id == request.keyspace) else {
+            // `UnknownKeyspace` is final, so a store that has not heard of a new keyspace yet asks for a retry.
+            let is_behind = request.header.epoch > map.epoch && request.keyspace >= map.next_keyspace;
+            return Err(if is_behind { Status::Busy } else { Status::UnknownKeyspace });
+        };
+        let setting = keyspace.eventual.ok_or(Status::WrongMode)?;
+        let is_here = client.keys.iter().all(|key| self.merkle.leaf_of(key.as_bytes()).is_some());
+        let pool = map.pool(keyspace.pool).filter(|pool| is_here && pool.id == self.shard.pool());
+        let (replicas, eventual) = pool.and_then(|pool| Some((pool.replicas, pool.eventual?))).ok_or(Status::Moved)?;
+        if request.quorum.is_some_and(|quorum| quorum > replicas) {
+            return Err(Status::BadQuorum);
+        }
+        let default = match request.operations {
+            Operations::Inspect(_) => return Ok((setting.resolve, 1)),
+            Operations::Get(_) => setting.read_quorum,
+            Operations::Update(_) => setting.write_quorum,
+        };
+        self.check_serving()?;
+        Ok((setting.resolve, request.quorum.or(default).unwrap_or(eventual.majority())))
+    }
+
+    /// Returns this replica's role and the other owners. A request keeps them, even if the map changes meanwhile.
+    pub(super) fn targets(&self) -> (ReplicaRole, Vec<Target>) {
+        let target = |owner: &super::membership::Owner| Target {
+            member: owner.member,
+            role: owner.role,
+            due_ns: 0,
+            has_counted: false,
+        };
+        (self.membership.role.unwrap_or(ReplicaRole::Leaving), self.membership.owners.iter().map(target).collect())
+    }
+}

@@ -1,0 +1,225 @@
+//! Coordinates writes, with a sloppy quorum (Dynamo §4.5, §4.6).
+//!
+//! The coordinator logs the resulting objects first, and replicates them only when they are durable. An owner that
+//! seems down gets its copy through a hint on another node. Anti-entropy delivers whatever is lost here.
+
+use super::objects::{Stored, Written};
+use super::quorum::{Target, count};
+use super::{ClientRequest, Replica};
+use crate::eventual::object::apply;
+use crate::eventual::step::{Action, Answer, Coordinated, Local, Step};
+use ringkv_wire::eventual::Resolve;
+use ringkv_wire::eventual::clock::Dot;
+use ringkv_wire::eventual::object::{Object, ObjectKey};
+use ringkv_wire::eventual::peer::{Body, HINT_HOLDER, Objects};
+use ringkv_wire::eventual::request::{OpResult, Operations, Update};
+use ringkv_wire::ids::{MemberId, NodeId, StoreId};
+use ringkv_wire::ring::topology::{NodeState, ReplicaRole};
+use ringkv_wire::status::Status;
+
+/// Time without an answer after which an owner or a hint holder counts as down for one write, ns.
+const HINT_AFTER_NS: u64 = 250_000_000;
+/// The logged bytes after which the further updates of a request are refused as busy.
+const REQUEST_BYTES: usize = 4 << 20;
+
+/// A request whose updates are logged, and that waits for W copies.
+#[derive(Debug)]
+pub(super) struct PendingWrite<T> {
+    pub token: T,
+    results: Vec<OpResult>,
+    objects: Objects,
+    /// The log entry that holds the last of the objects.
+    index: u64,
+    quorum: u8,
+    is_strict: bool,
+    deadline_ns: u64,
+    /// The time at which the objects became durable here, boot ns.
+    durable_ns: Option<u64>,
+    role: ReplicaRole,
+    targets: Vec<Target>,
+    hints: Vec<SentHint>,
+}
+
+#[derive(Debug)]
+struct SentHint {
+    owner: MemberId,
+    holder: StoreId,
+    /// The time at which another holder is tried, boot ns. `None` once this holder has stored the hint.
+    expires_ns: Option<u64>,
+}
+
+impl<T> PendingWrite<T> {
+    fn copies(&self) -> u8 {
+        let is_hinted = |owner| self.hints.iter().any(|hint| hint.owner == owner && hint.expires_ns.is_none());
+        let has_copy = |target: &&Target| target.has_counted || (!self.is_strict && is_hinted(target.member));
+        count(self.targets.iter().filter(has_copy).map(|target| target.role).chain([self.role]))
+    }
+}
+
+impl<T> Replica<T> {
+    pub(super) fn start_write(
+        &mut self,
+        cx: &mut Step<'_, T>,
+        ClientRequest { token, request, keys, deadline_ns }: ClientRequest<T>,
+        locals: Vec<Local>,
+        (resolve, quorum): (Resolve, u8),
+    ) {
+        let Operations::Update(updates) = request.operations else { return };
+        let (mut written, mut logged_bytes, mut results) = (Written::default(), 0, Vec::with_capacity(keys.len()));
+        let count = keys.len();
+        for ((key, (_, update)), local) in keys.into_iter().zip(updates).zip(locals) {
+            if logged_bytes >= REQUEST_BYTES {
+                break;
+            }
+            let old = written.current(&key, local);
+            results.push(match old.and_then(|old| self.write(cx, &key, old, (update, resolve))) {
+                Ok((dot, new)) => {
+                    logged_bytes += new.bytes.len();
+                    written.0.insert(key, new);
+                    OpResult::Written(dot)
+                }
+                Err(status) => {
+                    cx.out.counters.objects_full += u64::from(status == Status::ObjectFull);
+                    OpResult::Failed(status)
+                }
+            });
+        }
+        results.resize(count, OpResult::Failed(Status::Busy));
+        if written.0.is_empty() {
+            let answer = Answer { status: Status::Ok, copies: 0, quorum, results };
+            return cx.out.actions.push(Action::Reply(token, Ok(answer)));
+        }
+        let ((role, targets), id) = (self.targets(), self.new_id());
+        let write = PendingWrite {
+            token,
+            results,
+            objects: written.0.into_iter().map(|(key, stored)| (key, stored.object)).collect(),
+            index: self.journal.last_index(),
+            quorum,
+            is_strict: request.is_strict,
+            deadline_ns,
+            durable_ns: None,
+            role,
+            targets,
+            hints: Vec::new(),
+        };
+        self.writes.insert(id, write);
+    }
+
+    /// Applies one update under a new dot, and logs the result.
+    fn write(
+        &mut self,
+        cx: &mut Step<'_, T>,
+        key: &ObjectKey,
+        old: Option<Stored>,
+        (update, resolve): (Update, Resolve),
+    ) -> Result<(Dot, Stored), Status> {
+        if update.resolve() != resolve {
+            return Err(Status::WrongMode);
+        }
+        if update.context().is_some_and(|context| !context.belongs_to(cx.map.cluster, key.keyspace(), key.key())) {
+            return Err(Status::BadContext);
+        }
+        let dot = Dot { actor: self.state().actor, counter: self.journal.reserve(cx.out) };
+        let timestamp = self.state().timestamp.saturating_add(1).max(cx.now.wall_ms.saturating_mul(1 << 16));
+        let empty = Object::new(resolve);
+        let before = old.as_ref().map_or(&empty, |old| &old.object);
+        let new = Stored::new(apply(before, &update, (dot, timestamp), &self.state().seen)?);
+        self.store(cx, key, old.as_ref(), Some(&new));
+        self.journal.state_mut().seen.add(dot);
+        cx.out.counters.eventual_writes += 1;
+        if let Some(coordinated) = &mut cx.out.coordinated {
+            let (key, before, after) = (key.clone(), old.map(|old| old.object), new.object.clone());
+            coordinated.push(Coordinated { key, update, dot, before, after });
+        }
+        Ok((dot, new))
+    }
+
+    /// Starts to replicate the writes that have just become durable.
+    pub(super) fn replicate_durable_writes(&mut self, cx: &mut Step<'_, T>) {
+        let waiting = self.writes.iter().rev().take_while(|(_, write)| write.durable_ns.is_none());
+        let durable = waiting.filter(|(_, write)| write.index <= self.journal.durable_index());
+        for id in durable.map(|(&id, _)| id).collect::<Vec<_>>().into_iter().rev() {
+            self.writes.entry(id).and_modify(|write| write.durable_ns = Some(cx.now.boot_ns));
+            self.advance_write(cx, id);
+        }
+    }
+
+    pub(super) fn tick_writes(&mut self, cx: &mut Step<'_, T>) {
+        for id in self.writes.keys().copied().collect::<Vec<_>>() {
+            self.advance_write(cx, id);
+        }
+    }
+
+    /// Sends the messages that are due, and answers the client at W copies or at the deadline.
+    fn advance_write(&mut self, cx: &mut Step<'_, T>, id: u64) {
+        let Some(durable_ns) = self.writes.get(&id).and_then(|write| write.durable_ns) else { return };
+        let Some(mut write) = self.writes.remove(&id) else { return };
+        let (now_ns, copies) = (cx.now.boot_ns, write.copies());
+        let is_late = copies < write.quorum && now_ns >= durable_ns + HINT_AFTER_NS;
+        for at in 0..write.targets.len() {
+            let target = &mut write.targets[at];
+            let owner = target.member;
+            let needs_hint = !target.has_counted && target.role != ReplicaRole::Joining;
+            if (copies < write.quorum || target.due_ns == 0) && target.take_due(cx) {
+                cx.out.actions.push(self.message((owner, id), Body::Replicate(write.objects.clone())));
+            }
+            if needs_hint && (is_late || !cx.is_live(owner.store)) {
+                self.send_hint(cx, (owner, id), &mut write);
+            }
+        }
+        // A slow local disk must not use up the time of the other nodes.
+        if copies < write.quorum && now_ns < write.deadline_ns.max(durable_ns + HINT_AFTER_NS) {
+            self.writes.insert(id, write);
+            return;
+        }
+        let PendingWrite { token, results, quorum, .. } = write;
+        let status = if copies < quorum { Status::Underreplicated } else { Status::Ok };
+        let written = || results.iter().filter(|result| matches!(result, OpResult::Written(_))).count() as u64;
+        cx.out.counters.writes_underreplicated += if copies < quorum { written() } else { 0 };
+        cx.out.actions.push(Action::Reply(token, Ok(Answer { status, copies, quorum, results })));
+    }
+
+    /// Sends a hint for `owner` to a node that has no copy of the write, unless such a hint is stored or on its way.
+    fn send_hint(&self, cx: &mut Step<'_, T>, (owner, id): (MemberId, u64), write: &mut PendingWrite<T>) {
+        let is_open = |hint: &SentHint| hint.owner == owner && hint.expires_ns.is_none_or(|at| cx.now.boot_ns < at);
+        if write.hints.iter().any(is_open) {
+            return;
+        }
+        let is_taken = |node: NodeId| {
+            node == self.me.store.node
+                || write.targets.iter().any(|target| target.member.store.node == node)
+                || write.hints.iter().any(|hint| hint.holder.node == node)
+        };
+        // Each shard starts at another node and store, so that the hints for one node spread over the cluster.
+        let (nodes, offset) = (&cx.map.nodes, self.shard.range_index() as usize);
+        let nodes = nodes.iter().cycle().skip(offset % nodes.len().max(1)).take(nodes.len());
+        let candidates = nodes.filter(|node| node.state == NodeState::Active && node.weight > 0 && !is_taken(node.id));
+        let mut stores = candidates.filter_map(|node| node.store_ids().nth(offset % usize::from(node.stores.max(1))));
+        let Some(holder) = stores.find(|&store| cx.is_live(store)) else { return };
+        write.hints.push(SentHint { owner, holder, expires_ns: Some(cx.now.boot_ns + HINT_AFTER_NS) });
+        let to = MemberId { store: holder, replica: HINT_HOLDER };
+        cx.out.actions.push(self.message((to, id), Body::Hint { owner, objects: write.objects.clone() }));
+    }
+
+    pub(super) fn on_stored(&mut self, cx: &mut Step<'_, T>, from: MemberId, id: u64, counts: bool) {
+        let Some(write) = self.writes.get_mut(&id) else { return };
+        if from.replica == HINT_HOLDER {
+            write.hints.iter_mut().filter(|hint| hint.holder == from.store).for_each(|hint| hint.expires_ns = None);
+        } else if let Some(target) = write.targets.iter_mut().find(|target| target.member == from) {
+            target.has_counted |= counts;
+            // A newcomer may count soon.
+            target.on_refused(cx);
+        }
+        self.advance_write(cx, id);
+    }
+
+    pub(super) fn on_write_refused(&mut self, cx: &mut Step<'_, T>, from: MemberId, id: u64) {
+        let Some(write) = self.writes.get_mut(&id) else { return };
+        write.targets.iter_mut().filter(|target| target.member == from).for_each(|target| target.on_refused(cx));
+        for hint in write.hints.iter_mut().filter(|hint| hint.holder == from.store) {
+            hint.expires_ns = hint.expires_ns.map(|_| 0);
+        }
+        self.advance_write(cx, id);
+    }
+}

@@ -1,0 +1,200 @@
+//! The arguments and the output of one step of a [`Replica`](super::Replica) or of [`Hints`](super::Hints).
+
+use bytes::Bytes;
+use ringkv_wire::eventual::clock::{Dot, VersionVector};
+use ringkv_wire::eventual::object::{Object, ObjectKey};
+use ringkv_wire::eventual::peer::Message;
+use ringkv_wire::eventual::request::{OpResult, Update};
+use ringkv_wire::ids::{MemberId, NodeId, Now, StoreId};
+use ringkv_wire::ring::topology::ClusterMap;
+use ringkv_wire::status::Status;
+
+/// What the store knows about other nodes. Wrong answers delay work, but never make it unsafe.
+pub trait Peers {
+    /// Returns whether a message to `store` may arrive, because the link to it has not failed.
+    fn is_reachable(&self, store: StoreId) -> bool;
+    /// Returns whether gossip has declared `node` down.
+    fn is_suspected(&self, node: NodeId) -> bool;
+}
+
+/// The surroundings of one step. `T` identifies a client's request.
+pub struct Step<'a, T> {
+    /// The current time.
+    pub now: Now,
+    /// 64 random bits.
+    pub random: u64,
+    /// The store's durable map.
+    pub map: &'a ClusterMap,
+    /// The state of the other nodes.
+    pub peers: &'a dyn Peers,
+    /// The number of eventual replicas on the store. They share its rate for background reads.
+    pub replicas: usize,
+    /// The number of those that are transferring objects in a pull.
+    pub transfers: usize,
+    /// Whether the store has the disk space and the memory for more writes.
+    pub has_room: bool,
+    /// The output.
+    pub out: &'a mut Effects<T>,
+}
+
+impl<T> Step<'_, T> {
+    /// Returns whether `store` is reachable and its node is not suspected.
+    pub(super) fn is_live(&self, store: StoreId) -> bool {
+        self.peers.is_reachable(store) && !self.peers.is_suspected(store.node)
+    }
+}
+
+/// What the tree holds for a key.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Local {
+    /// The key has no object.
+    Absent,
+    /// The key's encoded object, and the version of the change that wrote it.
+    Found(Bytes, u64),
+    /// The lookup failed. This must never count as absent.
+    Unreadable,
+}
+
+/// The output of steps.
+#[derive(Debug)]
+pub struct Effects<T> {
+    /// Writes to the tree, each with its version, key and value. The caller applies them before the next step.
+    pub writes: Vec<(u64, Bytes, Option<Bytes>)>,
+    /// Bodies of log entries with their indexes. The caller appends them, and reports when they are durable.
+    pub entries: Vec<(u64, Bytes)>,
+    /// Actions that may be carried out at once.
+    pub actions: Vec<Action<T>>,
+    /// If set, each write that a replica coordinates is added, for an observer.
+    pub coordinated: Option<Vec<Coordinated>>,
+    /// Event counts.
+    pub counters: Counters,
+}
+
+impl<T> Default for Effects<T> {
+    fn default() -> Effects<T> {
+        let (writes, entries, actions, coordinated, counters) = Default::default();
+        Effects { writes, entries, actions, coordinated, counters }
+    }
+}
+
+/// Work for the caller.
+#[derive(Debug)]
+pub enum Action<T> {
+    /// Sends a message to a store, which may be this one. The message may be lost.
+    Send(StoreId, Message),
+    /// Answers or rejects a client's request. Each request gets exactly one.
+    Reply(T, Result<Answer, Status>),
+    /// Reads ranges of the tree. The caller passes the rows to a later step.
+    Scan(Scan),
+}
+
+/// The content of a [`Reply`](ringkv_wire::eventual::request::Reply), whose fields have the same meaning.
+#[derive(Debug)]
+#[expect(missing_docs, reason = "the fields are documented on `Reply`")]
+pub struct Answer {
+    pub status: Status,
+    pub copies: u8,
+    pub quorum: u8,
+    pub results: Vec<OpResult>,
+}
+
+/// A request for the first rows of some key ranges.
+#[derive(Debug)]
+pub struct Scan {
+    /// Ascending ranges, each from its start to before its end. `None` is the end of the tree.
+    pub ranges: Vec<(Bytes, Option<Bytes>)>,
+    /// Whether to skip unreadable tables instead of failing. A key may then appear more than once.
+    pub is_salvage: bool,
+    /// What the rows are for. The caller hands it back with them.
+    pub purpose: ScanPurpose,
+}
+
+/// The use of a scan's rows.
+#[derive(Debug)]
+#[expect(missing_docs, reason = "each variant describes its fields")]
+pub enum ScanPurpose {
+    /// The page for the request `id` of `puller`, without the objects that `seen` covers.
+    Page { puller: MemberId, id: u64, seen: VersionVector },
+    /// The search of these Merkle leaves for objects to purge.
+    Purge(Vec<u16>),
+    /// The next hints to deliver.
+    Hints,
+}
+
+/// The result of a [`Scan`].
+#[derive(Debug, Default)]
+pub struct Rows {
+    /// At most [`PAGE_OBJECTS_MAX`](ringkv_wire::limits::PAGE_OBJECTS_MAX) keys with their values.
+    pub rows: Vec<(Bytes, Bytes)>,
+    /// The first key that the scan has not examined, unless it has reached the end.
+    pub next: Option<Bytes>,
+    /// The cost of the scan, for rate limits.
+    pub read_bytes: usize,
+}
+
+/// A write as its coordinator made it.
+#[derive(Debug)]
+pub struct Coordinated {
+    /// The key.
+    pub key: ObjectKey,
+    /// The client's update.
+    pub update: Update,
+    /// The name of the write.
+    pub dot: Dot,
+    /// The coordinator's object before the write.
+    pub before: Option<Object>,
+    /// The object after it.
+    pub after: Object,
+}
+
+macro_rules! counters {
+    ($($(#[doc = $doc:literal])* $name:ident,)*) => {
+        /// Event counts of all eventual replicas and of the hints of a store.
+        #[derive(Clone, Copy, Debug, Default)]
+        pub struct Counters {
+            $($(#[doc = $doc])* pub $name: u64,)*
+        }
+
+        impl Counters {
+            /// Iterates over all counters as (field name, value).
+            pub fn named(&self) -> impl Iterator<Item = (&'static str, u64)> {
+                [$((stringify!($name), self.$name),)*].into_iter()
+            }
+        }
+    };
+}
+
+counters! {
+    /// Keys read as the coordinator.
+    eventual_reads,
+    /// Writes made as the coordinator.
+    eventual_writes,
+    /// Objects from other replicas that changed a key.
+    objects_merged,
+    /// Reads that returned more than one sibling.
+    sibling_reads,
+    /// Objects that reads have sent to replicas that were behind.
+    read_repairs,
+    /// Writes that were answered with fewer than W copies.
+    writes_underreplicated,
+    /// Writes that were refused, because the key had too many siblings or bytes.
+    objects_full,
+    /// Objects accepted as hints.
+    hints_stored,
+    /// Hints deleted after their delivery.
+    hints_delivered,
+    /// Objects refused as hints.
+    hints_refused,
+    /// Outdated items that arrived after the tombstone that replaced them was purged.
+    items_dropped_by_seen,
+    /// Tombstones removed.
+    tombstones_purged,
+    /// Pulls that covered the whole shard.
+    pulls_completed,
+    /// Pulls that ended early, after the source had answered.
+    pulls_interrupted,
+    /// The size of the replies that pulls have received, including their hashes.
+    pull_bytes_received,
+    /// Replicas that were found damaged.
+    eventual_replicas_damaged,
+}

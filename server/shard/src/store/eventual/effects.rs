@@ -1,0 +1,173 @@
+//! Runs one step of an eventual replica or of the hints, and carries out its output.
+
+use super::{Machine, Token};
+use crate::host::Host;
+use crate::node_context::NodeContext;
+use crate::store::Store;
+use crate::store::net::PeerLinks;
+use crate::store::slot::ReplicaKey;
+use ringkv_core::eventual::{Action, Answer, Coordinated, Peers, Replica, Step};
+use ringkv_wire::entry::{Entry, EntryKind};
+use ringkv_wire::eventual::log::{OBJECTS, TERM};
+use ringkv_wire::eventual::peer::Message;
+use ringkv_wire::eventual::request::{OpResult, Reply};
+use ringkv_wire::frame::{self, Kind};
+use ringkv_wire::hello::Link;
+use ringkv_wire::ids::{NodeId, Now, ShardId, StoreId};
+use ringkv_wire::msg::client::StatusHeader;
+use ringkv_wire::ring::topology::ShardState;
+use ringkv_wire::status::Status;
+
+struct PeerView<'a> {
+    links: &'a PeerLinks,
+    context: Option<&'a dyn NodeContext>,
+}
+
+impl Peers for PeerView<'_> {
+    fn is_reachable(&self, store: StoreId) -> bool {
+        self.links.is_usable(store, Link::Append)
+    }
+
+    fn is_suspected(&self, node: NodeId) -> bool {
+        self.context.is_some_and(|context| context.is_down(node))
+    }
+}
+
+impl<H: Host> Store<H> {
+    /// Runs `step` on the state machine of `shard`. Returns `None` if there is none, or the store has stopped.
+    pub(super) fn step_machine<R>(
+        &mut self,
+        now: Now,
+        shard: ShardId,
+        step: impl FnOnce(&mut Machine, &mut Step<'_, Token>) -> R,
+    ) -> Option<R> {
+        let has_room = !self.wal.is_disk_full() && !self.is_memory_full();
+        let eventual = &mut self.eventual;
+        let replicas = eventual.states.len();
+        let state = eventual.states.get_mut(&shard).filter(|_| !eventual.is_stopped)?;
+        let (key, leaderless) = (state.key(), &mut state.replica);
+        let peers = PeerView { links: &self.net.links, context: self.context.as_deref() };
+        let (random, transfers, out) = (self.host.random(), eventual.transfers, &mut eventual.effects);
+        let mut cx = Step { now, random, map: &self.map, peers: &peers, replicas, transfers, has_room, out };
+        eventual.transfers -= usize::from(leaderless.replica().is_some_and(Replica::is_transferring));
+        let result = step(&mut leaderless.machine, &mut cx);
+        eventual.transfers += usize::from(leaderless.replica().is_some_and(Replica::is_transferring));
+        eventual.next_tick_ns = eventual.next_tick_ns.min(leaderless.next_deadline_ns());
+        if leaderless.journal().is_dirty() {
+            eventual.dirty.insert(shard);
+        }
+        let is_moving = |_: &u64| self.map.shard(shard).is_some_and(|info| info.state == ShardState::Moving);
+        if let Some(revision) = leaderless.replica().and_then(Replica::settled_revision).filter(is_moving) {
+            self.cluster.reporter.on_settled(shard, revision);
+            self.cluster.wake();
+        }
+        self.write_tree(key);
+        self.queue_entries(key);
+        self.run_actions(key);
+        Some(result)
+    }
+
+    /// Like [`Store::step_machine`], for a replica.
+    pub(super) fn step_replica<R>(
+        &mut self,
+        now: Now,
+        shard: ShardId,
+        step: impl FnOnce(&mut Replica<Token>, &mut Step<'_, Token>) -> R,
+    ) -> Option<R> {
+        self.step_machine(now, shard, |machine, cx| match machine {
+            Machine::Replica(replica) => Some(step(replica, cx)),
+            Machine::Hints(_) => None,
+        })?
+    }
+
+    fn write_tree(&mut self, key: ReplicaKey) {
+        let (effects, mut bytes) = (&mut self.eventual.effects, 0);
+        if let (Some(observer), Some(coordinated)) = (&self.observer, &mut effects.coordinated) {
+            for Coordinated { key: name, update, dot, before, after } in coordinated.drain(..) {
+                observer.on_eventual_write(key.shard, key.id, &name, &update, dot, before.as_ref(), &after);
+            }
+        }
+        let tree = &self.eventual.states[&key.shard].tree;
+        for (version, key, value) in effects.writes.drain(..) {
+            bytes += key.len() + value.as_ref().map_or(0, |value| value.len());
+            match value {
+                Some(value) => tree.put(version, OBJECTS, &key, value),
+                None => tree.delete(version, OBJECTS, &key),
+            }
+        }
+        if bytes > 0 {
+            self.wal.add_unsubmitted(bytes);
+            self.eventual.queues.resume_ns = self.charge_write(bytes).unwrap_or(0);
+        }
+    }
+
+    fn queue_entries(&mut self, key: ReplicaKey) {
+        let (shard, generation) = (key.shard, self.eventual.states[&key.shard].generation);
+        for (index, body) in self.eventual.effects.entries.drain(..) {
+            let (kind, body_crc) = (EntryKind::Objects, ringkv_wire::checksum(&body));
+            let entry = Entry { shard, generation, term: TERM, index, log_time_ms: 0, kind, body, body_crc };
+            if let Some(observer) = &self.observer {
+                observer.on_eventual_entry(key.id, &entry);
+            }
+            self.wal.queue_records([ringkv_storage::wal::Record::Entry(entry)]);
+            self.wal.notify_after_sync(key, index);
+        }
+    }
+
+    /// Adds the open log entries of all replicas to this iteration's WAL batch.
+    pub(crate) fn seal_eventual_entries(&mut self) {
+        while let Some(shard) = self.eventual.dirty.pop_first() {
+            let Some(state) = self.eventual.states.get_mut(&shard) else { continue };
+            let key = state.key();
+            match &mut state.replica.machine {
+                Machine::Replica(replica) => replica.journal_mut().seal(&mut self.eventual.effects),
+                Machine::Hints(hints) => hints.journal_mut().seal(&mut self.eventual.effects),
+            }
+            self.queue_entries(key);
+        }
+    }
+
+    fn run_actions(&mut self, key: ReplicaKey) {
+        let mut actions = std::mem::take(&mut self.eventual.effects.actions);
+        for action in actions.drain(..) {
+            match action {
+                Action::Send(store, message) => self.send_replication(store, message),
+                Action::Reply(token, answer) => self.send_eventual_reply(key.shard, token, answer),
+                Action::Scan(scan) => self.start_scan(key, scan),
+            }
+        }
+        self.eventual.effects.actions = actions;
+    }
+
+    pub(super) fn send_replication(&mut self, to: StoreId, message: Message) {
+        let mut body = Vec::new();
+        message.encode(&mut body);
+        if to == self.config.id {
+            return self.queue_message(to, message, body.len());
+        }
+        let link = if message.body.is_bulk() { Link::Bulk } else { Link::Append };
+        self.net.links.send_encoded(to, link, Kind::Replication, &body);
+    }
+
+    pub(super) fn send_eventual_reply(&mut self, shard: ShardId, token: Token, answer: Result<Answer, Status>) {
+        let Token { reply_to, bytes } = token;
+        self.eventual.request_bytes -= bytes;
+        let generation = self.eventual.states.get(&shard).map(|state| state.generation).unwrap_or_default();
+        let header = StatusHeader { shard, generation, ..self.status_header(None, Status::Ok) };
+        let Answer { status, copies, quorum, results } = match answer {
+            Ok(answer) => answer,
+            Err(status) => return self.reject_with(reply_to, StatusHeader { status, ..header }),
+        };
+        let size = |result: &OpResult| if let OpResult::Found(object) = result { object.len() } else { 0 };
+        let read_bytes: usize = results.iter().map(size).sum();
+        if read_bytes > 0 && self.net.conns.is_backlogged(&self.host, reply_to.conn) {
+            return self.reject_with(reply_to, StatusHeader { status: Status::Busy, ..header });
+        }
+        let header = StatusHeader { status, store_us: reply_to.elapsed_us(self.host.now()), ..header };
+        if let Some(out) = self.net.conns.reply_buffer(reply_to.conn) {
+            let reply = Reply { header, copies, quorum, results };
+            frame::encode_with(Kind::EventualReply, reply_to.id, out, |out| reply.encode(out));
+            self.net.conns.count_reply_bytes(read_bytes);
+        }
+    }
+}

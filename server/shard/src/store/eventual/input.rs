@@ -1,0 +1,264 @@
+//! Turns requests and messages into steps. A *job* waits while the store is overloaded, and while its keys are read.
+//!
+//! Every write and every merge reads its keys first. Jobs wait for the disk independently of each other, so a slow key
+//! does not hold up its shard.
+
+use super::{EventualTaskResult, Machine, Token};
+use crate::host::{ConnId, Host};
+use crate::store::net::ReplyTo;
+use crate::store::slot::ReplicaKey;
+use crate::store::{Store, TaskResult};
+use bytes::Bytes;
+use futures_util::stream::{self, StreamExt};
+use ringkv_core::eventual::{ClientRequest, Input, Local};
+use ringkv_storage::disk::Disk;
+use ringkv_storage::tree::{Lookup, LookupKey, Tree};
+use ringkv_wire::eventual::log::OBJECTS;
+use ringkv_wire::eventual::peer::{Body, HINT_HOLDER, Message};
+use ringkv_wire::eventual::request::Request;
+use ringkv_wire::ids::{Now, ShardId, StoreId};
+use ringkv_wire::status::Status;
+use std::collections::VecDeque;
+
+/// Size of the objects after which one step reads no further keys.
+const STEP_BYTES: usize = 1 << 20;
+/// Number of keys that are looked up together, in memory or on disk.
+const LOOKUP_KEYS: usize = 16;
+/// Maximum number of jobs that read from the disk at the same time.
+const LOADS_MAX: usize = 32;
+/// The bytes that a job counts besides its message.
+const JOB_OVERHEAD_BYTES: usize = 256;
+/// Interval at which queued writes check whether the WAL or the memtables have room again, ns.
+const POLL_NS: u64 = 1_000_000;
+
+/// An input for one replica, or for the hints.
+pub(crate) struct Job {
+    key: ReplicaKey,
+    input: Input<Token>,
+    /// The size of the message.
+    bytes: usize,
+}
+
+pub(super) struct Queues {
+    /// Jobs that only read, and jobs that add objects. Only the latter wait for the write throttle.
+    jobs: [VecDeque<Job>; 2],
+    /// The size of the jobs that are queued or are reading.
+    bytes: usize,
+    loads: usize,
+    /// The time until which the write throttle holds back the second queue, boot ns.
+    pub resume_ns: u64,
+    /// The time at which a queued job may be able to run, boot ns.
+    pub due_ns: u64,
+}
+
+impl Default for Queues {
+    fn default() -> Queues {
+        Queues { jobs: Default::default(), bytes: 0, loads: 0, resume_ns: 0, due_ns: u64::MAX }
+    }
+}
+
+impl<H: Host> Store<H> {
+    pub(crate) fn on_eventual_request(&mut self, now: Now, reply_to: ReplyTo, body: Bytes) {
+        let bytes = body.len() + JOB_OVERHEAD_BYTES;
+        let Ok(request) = Request::decode(body) else { return self.reject(reply_to, Status::Malformed) };
+        let (header, token) = (request.header, Token { reply_to, bytes });
+        self.eventual.request_bytes += bytes;
+        let state = self.eventual.states.get(&header.shard).filter(|state| state.replica.replica().is_some());
+        let status = match state.filter(|state| state.generation == header.generation) {
+            _ if self.failed.is_some() => Status::StoreFailed,
+            _ if self.cluster.is_awaiting_reset() => Status::Starting,
+            _ if header.deadline_ms == 0 => Status::Expired,
+            Some(_) if self.eventual.request_bytes - bytes > self.buffer_bytes() / 2 => Status::Busy,
+            Some(state) => {
+                let (key, input) = (state.key(), Input::Client(ClientRequest::new(token, request, now)));
+                return self.queue_job(Job { key, input, bytes });
+            }
+            None if self.shards.slot(header.shard).is_some() => Status::WrongMode,
+            None => Status::Moved,
+        };
+        self.send_eventual_reply(header.shard, token, Err(status));
+    }
+
+    pub(crate) fn on_replication_frame(&mut self, conn: ConnId, from: StoreId, body: Bytes) {
+        let bytes = body.len();
+        match Message::decode(body) {
+            Ok(message) => {
+                if matches!(message.body, Body::Summary(_) | Body::Leaves(_) | Body::Page { .. }) {
+                    self.eventual.effects.counters.pull_bytes_received += bytes as u64;
+                }
+                self.queue_message(from, message, bytes);
+            }
+            Err(error) => {
+                self.log_malformed(from, "replication", error);
+                self.counters.bad_frames += 1;
+                self.host.close(conn);
+            }
+        }
+    }
+
+    pub(super) fn queue_message(&mut self, from: StoreId, message: Message, bytes: usize) {
+        let key = match self.eventual.states.get(&ShardId::HINTS) {
+            Some(hints) if message.to == HINT_HOLDER => hints.key(),
+            _ => ReplicaKey { shard: message.shard, id: message.to },
+        };
+        self.queue_job(Job { key, input: Input::Peer(from, message), bytes: bytes + JOB_OVERHEAD_BYTES });
+    }
+
+    fn queue_job(&mut self, job: Job) {
+        let (adds_objects, is_client) = (job.input.adds_objects(), matches!(job.input, Input::Client(_)));
+        // A reply is small or was asked for, and it frees more than it takes.
+        let is_reply = !adds_objects && job.input.key(0).is_none();
+        let limit = self.buffer_bytes() / if is_client { 8 } else { 2 };
+        if self.eventual.is_stopped {
+            self.refuse_job(job, Status::StoreFailed);
+        } else if (self.eventual.queues.bytes > limit && !is_reply) || (is_client && adds_objects && self.is_memory_full()) {
+            self.refuse_job(job, Status::Busy);
+        } else {
+            let queues = &mut self.eventual.queues;
+            (queues.bytes, queues.due_ns) = (queues.bytes + job.bytes, 0);
+            queues.jobs[usize::from(adds_objects)].push_back(job);
+        }
+    }
+
+    fn refuse_job(&mut self, Job { key, input, .. }: Job, status: Status) {
+        match input {
+            Input::Client(client) => self.send_eventual_reply(key.shard, client.token, Err(status)),
+            Input::Peer(store, Message { shard, from, to, id, body }) => {
+                let is_request = matches!(body, Body::Replicate(_) | Body::Hint { .. } | Body::Compare(_));
+                if (is_request || matches!(body, Body::Begin { .. })) && id != 0 && store != self.config.id {
+                    self.send_replication(store, Message { shard, from: to, to: from, id, body: Body::Refused });
+                }
+            }
+        }
+    }
+
+    /// Refuses all queued jobs.
+    pub(super) fn refuse_queued_jobs(&mut self, status: Status) {
+        for job in std::mem::take(&mut self.eventual.queues.jobs).into_iter().flatten() {
+            self.eventual.queues.bytes -= job.bytes;
+            self.refuse_job(job, status);
+        }
+    }
+
+    pub(super) fn run_queued_jobs(&mut self, now: Now) {
+        if now.boot_ns < self.eventual.queues.due_ns {
+            return;
+        }
+        self.eventual.queues.due_ns = u64::MAX;
+        for queue in 0..2 {
+            // Only the end of a load makes room for the next one, and it wakes the queues.
+            while self.eventual.queues.loads < LOADS_MAX && !self.eventual.queues.jobs[queue].is_empty() {
+                let is_overloaded = self.is_memory_full() || self.wal.is_backlogged(&self.config.limits);
+                let queues = &mut self.eventual.queues;
+                let resume_ns = queues.resume_ns.max(if is_overloaded { now.boot_ns + POLL_NS } else { 0 });
+                if queue == 1 && resume_ns > now.boot_ns && !self.wal.is_disk_full() {
+                    queues.due_ns = queues.due_ns.min(resume_ns);
+                    break;
+                }
+                let Some(job) = queues.jobs[queue].pop_front() else { break };
+                self.run_job(now, job, Vec::new());
+            }
+        }
+    }
+
+    /// Steps the job's replica if the job's first keys are in memory or in `loaded`. Otherwise reads them from disk.
+    fn run_job(&mut self, now: Now, mut job: Job, loaded: Vec<Local>) {
+        let state = self.eventual.states.get(&job.key.shard).filter(|state| state.key() == job.key);
+        let state = match state.filter(|state| !state.replica.is_retiring) {
+            _ if self.eventual.is_stopped => Err(Status::StoreFailed),
+            _ if job.input.adds_objects() && self.wal.is_disk_full() => Err(Status::DiskFull),
+            state => state.ok_or(Status::Moved),
+        };
+        let locals = match state.map(|state| (state, look_up(&state.tree, &job.input, loaded))) {
+            Ok((_, Some(locals))) => locals,
+            Ok((state, None)) => {
+                let (tree, index, mailbox) = (state.tree.clone(), state.replica.journal().sealed_index(), self.mailbox.clone());
+                self.eventual.queues.loads += 1;
+                return self.host.spawn(async move {
+                    let locals = load(&tree, &job.input).await;
+                    mailbox.post(TaskResult::Eventual(Box::new(EventualTaskResult::Loaded(job, index, locals))));
+                });
+            }
+            Err(status) => {
+                self.eventual.queues.bytes -= job.bytes;
+                return self.refuse_job(job, status);
+            }
+        };
+        if let Input::Client(client) = &mut job.input {
+            let read_bytes: usize = locals.iter().map(size).sum();
+            client.token.bytes += read_bytes;
+            self.eventual.request_bytes += read_bytes;
+        }
+        let Job { key, input, bytes } = job;
+        let rest = self.step_machine(now, key.shard, |machine, cx| match (machine, input) {
+            (Machine::Replica(replica), input) => replica.step(cx, input, locals),
+            (Machine::Hints(hints), Input::Peer(store, message)) => {
+                hints.on_message(cx, store, message);
+                None
+            }
+            (Machine::Hints(_), Input::Client(_)) => None,
+        });
+        let queues = &mut self.eventual.queues;
+        match rest.flatten() {
+            Some(input) => {
+                queues.jobs[1].push_front(Job { key, input, bytes });
+                queues.due_ns = 0;
+            }
+            None => queues.bytes -= bytes,
+        }
+    }
+
+    /// Continues a job whose keys reflect its replica's log at least up to `index`.
+    pub(super) fn on_job_loaded(&mut self, now: Now, job: Job, index: u64, mut locals: Vec<Local>) {
+        (self.eventual.queues.loads, self.eventual.queues.due_ns) = (self.eventual.queues.loads - 1, 0);
+        // A key that has changed since then is found in a memtable, unless a flush has moved it to a table.
+        if self.eventual.states.get(&job.key.shard).is_some_and(|state| state.tree.flushed_index() > index) {
+            locals.clear();
+        }
+        self.run_job(now, job, locals);
+    }
+}
+
+fn size(local: &Local) -> usize {
+    if let Local::Found(object, _) = local { object.len() } else { 0 }
+}
+
+/// Returns the objects of the input's first keys, or `None` if a key is neither in memory nor in `loaded`.
+fn look_up<D: Disk>(tree: &Tree<D>, input: &Input<Token>, loaded: Vec<Local>) -> Option<Vec<Local>> {
+    let count = if loaded.is_empty() { usize::MAX } else { loaded.len() };
+    let (mut locals, mut loaded, mut bytes, mut needs_disk) = (Vec::new(), loaded.into_iter(), 0, false);
+    while bytes < STEP_BYTES && !needs_disk && locals.len() < count && input.key(locals.len()).is_some() {
+        let keys = (locals.len()..count.min(locals.len() + LOOKUP_KEYS)).map_while(|position| input.key(position));
+        tree.multi_get_cached(keys.map(|key| LookupKey::new(OBJECTS, key.as_bytes())), |found| {
+            let local = match (found, loaded.next()) {
+                _ if bytes >= STEP_BYTES || needs_disk => return,
+                (Lookup::Found { version, value, .. }, _) => Local::Found(Bytes::copy_from_slice(value), version),
+                (Lookup::Absent, _) => Local::Absent,
+                (Lookup::NeedsIo, Some(loaded)) => loaded,
+                (Lookup::NeedsIo, None) => return needs_disk = true,
+            };
+            bytes += size(&local);
+            locals.push(local);
+        });
+    }
+    (!needs_disk).then_some(locals)
+}
+
+/// Reads the objects of the input's first keys.
+async fn load<D: Disk>(tree: &Tree<D>, input: &Input<Token>) -> Vec<Local> {
+    let gets = (0..).map_while(|position| input.key(position)).map(|key| tree.get(OBJECTS, key.as_bytes()));
+    let (mut results, mut locals, mut bytes) = (stream::iter(gets).buffered(LOOKUP_KEYS), Vec::new(), 0);
+    while bytes < STEP_BYTES
+        && let Some(result) = results.next().await
+    {
+        let local = match result {
+            // The copy keeps the object from pinning its block.
+            Ok(Some(found)) => Local::Found(Bytes::copy_from_slice(&found.value), found.version),
+            Ok(None) => Local::Absent,
+            Err(_) => Local::Unreadable,
+        };
+        bytes += size(&local);
+        locals.push(local);
+    }
+    locals
+}

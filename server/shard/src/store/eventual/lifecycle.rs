@@ -1,0 +1,221 @@
+//! Recovers, creates and deletes eventual replicas and the hint tree, and notices their damage.
+
+use super::{Leaderless, Machine};
+use crate::host::Host;
+use crate::store::Store;
+use crate::store::background::Maintenance;
+use crate::store::shard_state::{INTERNAL_KEYSPACE, ShardState, TreeWriter};
+use crate::store::slot::ReplicaKey;
+use ringkv_core::eventual::{Hints, Replica};
+use ringkv_storage::disk::Disk;
+use ringkv_storage::error::StorageError;
+use ringkv_storage::tree::Tree;
+use ringkv_storage::wal::{HardState, RecoveredShard, ShardState as ShardRecord, Wal};
+use ringkv_wire::eventual::clock::Actor;
+use ringkv_wire::eventual::log::{CHECKPOINT_KEY, Changes, Checkpoint, OBJECTS, TERM};
+use ringkv_wire::ids::{Generation, MemberId, Now, Position, ReplicaId, ShardId, StoreId};
+use ringkv_wire::limits::{KEY_BYTES_MAX, VALUE_BYTES_MAX};
+use ringkv_wire::ring::topology::ClusterMap;
+use ringkv_wire::status::Status;
+use ringkv_wire::version;
+
+/// Returns whether `key` is the hint tree, or belongs to an eventual pool of `map`. The map need not list the replica.
+pub(crate) fn is_eventual(map: &ClusterMap, ReplicaKey { shard, id }: ReplicaKey) -> bool {
+    // A deleted pool may have had the same ID.
+    let is_in_pool = map.eventual_pool(shard).is_some_and(|pool| pool.created_epoch <= id.0);
+    shard == ShardId::HINTS || (is_in_pool && map.shard(shard).is_some())
+}
+
+/// Returns the first WAL record of the hint tree, or of the replica that `map` wants on `store` if it is eventual.
+pub(crate) fn first_record(map: &ClusterMap, store: StoreId, shard: ShardId) -> Option<ShardRecord> {
+    let (generation, replica) = match map.shard(shard) {
+        None if shard == ShardId::HINTS => (Generation(1), ReplicaId(map.epoch)),
+        info => info.and_then(|info| Some((info.generation, map.replica_on(info, store)?.id)))?,
+    };
+    let (hard, record) = (HardState { term: TERM, vote: None }, ShardRecord::new_voter(shard, generation));
+    is_eventual(map, ReplicaKey { shard, id: replica }).then_some(ShardRecord { replica, hard, ..record })
+}
+
+fn hash_range(map: &ClusterMap, shard: ShardId) -> (Position, Position) {
+    map.shard_index(shard).map(|at| (map.shards[at].start, map.range_end(at))).unwrap_or_default()
+}
+
+fn first_checkpoint(map: &ClusterMap, record: &ShardRecord, random: u64) -> Checkpoint {
+    let is_founder = map.eventual_pool(record.shard).is_none_or(|pool| pool.created_epoch == record.replica.0);
+    Replica::<()>::first_checkpoint(Actor(random), is_founder)
+}
+
+fn build<D: Disk>(
+    (map, store): (&ClusterMap, StoreId),
+    record: &ShardRecord,
+    tree: Tree<D>,
+    (checkpoint, index): (Checkpoint, u64),
+    random: u64,
+) -> ShardState<D, Leaderless> {
+    let (shard, id, range) = (record.shard, record.replica, hash_range(map, record.shard));
+    let machine = if shard == ShardId::HINTS {
+        Machine::Hints(Hints::recover(store.node, checkpoint.state, index, random))
+    } else {
+        let me = MemberId { store, replica: id };
+        Machine::Replica(Box::new(Replica::recover((shard, me), range, (checkpoint, index), random)))
+    };
+    let leaderless = Leaderless { id, machine, is_retiring: false, is_reported: false };
+    ShardState::new((shard, record.generation), range, tree, leaderless)
+}
+
+/// Builds a replica, or the hints, from its tree and its log. `random` supplies 64 random bits.
+pub(crate) async fn recover<D: Disk>(
+    (map, store): (&ClusterMap, StoreId),
+    RecoveredShard { state: record, entries }: RecoveredShard,
+    (tree, wal): (Tree<D>, &Wal<D>),
+    random: impl Fn() -> u64,
+) -> Result<ShardState<D, Leaderless>, StorageError> {
+    let (shard, flushed) = (record.shard, tree.flushed_index());
+    let corrupt = |expected: &str, got: String| {
+        StorageError::Corruption { path: format!("shard {shard}"), offset: 0, expected: expected.into(), got }
+    };
+    // A flush waits for the WAL, and no snapshot ever replaces the tree.
+    let (first, last) = (record.compacted_index.max(record.flushed_index), record.compacted_index + entries.len() as u64);
+    if !(first..=last).contains(&flushed) {
+        return Err(corrupt("tables that match the log", format!("index {flushed} outside {first} to {last}")));
+    }
+    wal.set_flushed_index(shard, flushed);
+    let found = match tree.get(INTERNAL_KEYSPACE, CHECKPOINT_KEY).await {
+        Err(error) if !error.is_corruption() => return Err(error),
+        found => found.ok().flatten().filter(|found| version::index_of(found.version) == flushed),
+    };
+    let found = found.and_then(|found| Checkpoint::decode(found.value).ok());
+    let has_lost_data = flushed > 0 && found.is_none();
+    // Without its checkpoint, a replica may have been established, and must deliver what it has.
+    let mut checkpoint = found.unwrap_or_else(|| match has_lost_data {
+        true => Replica::<()>::first_checkpoint(Actor(random()), true),
+        false => first_checkpoint(map, &record, random()),
+    });
+    checkpoint.state.has_lost_data |= has_lost_data;
+    let mut state = build((map, store), &record, tree, (checkpoint, flushed), random());
+    for entry in entries.into_iter().filter(|entry| entry.index > flushed) {
+        let Changes { state: mut after, changes } =
+            Changes::decode(entry.body).map_err(|error| corrupt("an entry with objects", error.to_string()))?;
+        after.has_lost_data |= has_lost_data;
+        match &mut state.replica.machine {
+            Machine::Replica(replica) => replica.replay(after, &changes),
+            Machine::Hints(hints) => *hints = Hints::recover(store.node, after, entry.index, random()),
+        }
+        for (position, change) in changes.into_iter().enumerate() {
+            let (version, key) = (version::new(entry.index, position), &change.key);
+            match change.value {
+                value if key.len() > KEY_BYTES_MAX || value.as_ref().is_some_and(|it| it.len() > VALUE_BYTES_MAX) => {
+                    return Err(corrupt("a change within the size limits", format!("a larger one at {version}")));
+                }
+                Some(value) => state.tree.put(version, OBJECTS, key, value),
+                None => state.tree.delete(version, OBJECTS, key),
+            }
+        }
+    }
+    Ok(state)
+}
+
+impl<H: Host> Store<H> {
+    /// Starts a replica, or the hints, whose first record is durable.
+    pub(crate) fn create_eventual(&mut self, now: Now, record: &ShardRecord) {
+        let checkpoint = (first_checkpoint(&self.map, record, self.host.random()), 0);
+        let tree = self.engine.tree(record.shard);
+        let state = build((&self.map, self.config.id), record, tree, checkpoint, self.host.random());
+        self.eventual.states.insert(record.shard, state);
+        self.start_eventual(now, record.shard);
+    }
+
+    /// Starts all recovered replicas.
+    pub(crate) fn start_recovered_eventual(&mut self, now: Now) {
+        self.eventual_shards().into_iter().for_each(|shard| self.start_eventual(now, shard));
+    }
+
+    fn start_eventual(&mut self, now: Now, shard: ShardId) {
+        let Some(state) = self.eventual.states.get_mut(&shard) else { return };
+        state.maintenance = Maintenance::new(now);
+        if let Some(observer) = &self.observer {
+            observer.on_eventual_open(shard, state.replica.id, state.replica.applied(), state.replica.journal().state());
+        }
+        self.step_replica(now, shard, Replica::follow_map);
+    }
+
+    /// Passes the store's new map to the replicas.
+    pub(crate) fn follow_map_in_eventual(&mut self, now: Now) {
+        for shard in self.eventual_shards() {
+            if is_eventual(&self.map, self.eventual.states[&shard].key()) {
+                self.step_replica(now, shard, Replica::follow_map);
+            } else {
+                self.retire_eventual(now, shard);
+            }
+        }
+    }
+
+    fn retire_eventual(&mut self, now: Now, shard: ShardId) {
+        self.step_replica(now, shard, Replica::abort_requests);
+        self.eventual.states.entry(shard).and_modify(|state| state.replica.is_retiring = true);
+    }
+
+    /// Removes the replicas that can be deleted now, and returns them. Also returns whether others must go later.
+    pub(crate) fn take_obsolete_eventual(&mut self, now: Now) -> (Vec<ReplicaKey>, bool) {
+        let (mut obsolete, mut is_waiting) = (Vec::new(), false);
+        for shard in self.eventual_shards() {
+            if self.eventual.states[&shard].replica.replica().is_some_and(|replica| !replica.is_listed()) {
+                is_waiting = true;
+                if self.step_replica(now, shard, |replica, cx| replica.may_delete(cx)) == Some(true) {
+                    self.retire_eventual(now, shard);
+                }
+            }
+            let state = &self.eventual.states[&shard];
+            is_waiting |= state.replica.is_retiring;
+            if state.replica.is_retiring && !state.maintenance.is_busy() {
+                obsolete.push(state.key());
+                self.eventual.transfers -= usize::from(state.replica.replica().is_some_and(Replica::is_transferring));
+                self.eventual.states.remove(&shard);
+            }
+        }
+        (obsolete, is_waiting)
+    }
+
+    /// Stops all replicas for good, because the store has failed or awaits its reset.
+    pub(crate) fn stop_eventual(&mut self, now: Now) {
+        self.eventual_shards().into_iter().for_each(|shard| self.retire_eventual(now, shard));
+        self.eventual.is_stopped = true;
+        self.refuse_queued_jobs(Status::StoreFailed);
+    }
+
+    /// Tells the replicas of the corruption that their trees have found, and logs new damage.
+    pub(crate) fn check_eventual_damage(&mut self, now: Now) {
+        for shard in self.eventual_shards() {
+            let is_corrupt = self.eventual.states[&shard].tree.corruption().is_some();
+            self.step_replica(now, shard, |replica, cx| replica.set_corrupt(cx, is_corrupt));
+            let Some(state) = self.eventual.states.get_mut(&shard) else { continue };
+            let damage = state.damage();
+            let is_new = !std::mem::replace(&mut state.replica.is_reported, damage.is_some());
+            let (Some(damage), true, store) = (damage, is_new, self.config.id) else { continue };
+            self.counters.corruptions_found += u64::from(is_corrupt);
+            if shard == ShardId::HINTS {
+                tracing::error!(
+                    "store {store} discards its hints, because they are damaged: {damage}; check the disk; \
+                     anti-entropy delivers the writes instead"
+                );
+                state.replica.is_retiring = true;
+                self.cluster.reconcile_again();
+            } else {
+                tracing::error!(
+                    "the replica of shard {shard} on store {store} is damaged: {damage}; check the disk; the cluster \
+                     rebuilds the replica if the shard has an intact one"
+                );
+                self.cluster.reporter.report_now();
+            }
+        }
+    }
+}
+
+impl<D: Disk> ShardState<D, Leaderless> {
+    /// Returns the reason why the replica should be replaced.
+    pub(super) fn damage(&self) -> Option<String> {
+        let lost = "it has lost writes, because its checkpoint is unreadable or its files are an older copy";
+        let has_lost_data = self.replica.journal().state().has_lost_data;
+        self.tree.corruption().map(|error| error.to_string()).or_else(|| has_lost_data.then(|| lost.into()))
+    }
+}

@@ -1,0 +1,54 @@
+//! Describes the eventual replicas and the hints: to the meta leader, in status replies, and to the simulator.
+
+use crate::handle::ObjectsFuture;
+use crate::host::Host;
+use crate::store::Store;
+use ringkv_core::eventual::Counters;
+use ringkv_wire::eventual::log::{OBJECTS, Phase};
+use ringkv_wire::eventual::object::{Object, ObjectKey};
+use ringkv_wire::eventual::status::{EventualStatus, ReplicaStatus};
+use ringkv_wire::ids::ShardId;
+use ringkv_wire::msg::meta::StoreReport;
+
+impl<H: Host> Store<H> {
+    pub(crate) fn add_eventual_to_report(&self, report: &mut StoreReport) {
+        for (&shard, state) in self.eventual.states.iter().filter(|_| !self.eventual.is_stopped) {
+            let held = state.replica.journal().state();
+            let Some(replica) = state.replica.replica().filter(|replica| replica.is_listed()) else {
+                report.has_undelivered |= shard != ShardId::HINTS || held.objects > 0;
+                continue;
+            };
+            report.damaged.extend(replica.is_damaged().then_some((shard, state.replica.id)));
+            report.incoming.extend(replica.copy_progress().map(|(copied, total)| (shard, copied, total)));
+            report.sizes.extend((held.phase == Phase::Established).then_some((shard, held.bytes)));
+        }
+    }
+
+    pub(crate) fn eventual_status(&self) -> EventualStatus {
+        let (now, states) = (self.host.now(), &self.eventual.states);
+        let hints = states.get(&ShardId::HINTS).map(|hints| hints.replica.journal().state());
+        let replicas = states.values().filter_map(|state| {
+            Some(ReplicaStatus { damage: state.damage(), ..state.replica.replica()?.status(now) })
+        });
+        let (hints, hint_bytes) = hints.map_or((0, 0), |hints| (hints.objects, hints.bytes));
+        EventualStatus { hints, hint_bytes, replicas: replicas.collect() }
+    }
+
+    pub(crate) fn eventual_counters(&self) -> &Counters {
+        &self.eventual.effects.counters
+    }
+
+    /// Starts to read all objects of the replica of `shard`. An object that cannot be decoded is left out.
+    pub(crate) fn objects(&self, shard: ShardId) -> Option<ObjectsFuture> {
+        let state = self.eventual.states.get(&shard).filter(|_| shard != ShardId::HINTS && !self.eventual.is_stopped)?;
+        let (held, mut iter) = (state.replica.journal().state().clone(), state.tree.iter());
+        Some(Box::pin(async move {
+            let mut objects = Vec::new();
+            while let Some((keyspace, key, found)) = iter.next().await? {
+                let object = ObjectKey::from_bytes(key).ok().zip(Object::decode(found.value).ok());
+                objects.extend(object.filter(|_| keyspace == OBJECTS));
+            }
+            Ok((held, objects))
+        }))
+    }
+}
