@@ -373,7 +373,10 @@ impl<H: Host> Store<H> {
         let Some(deadline) = self.stop_by_ns else { return false };
         // A sole replica has no peer to transfer its leadership to.
         let leads = self.shards.iter().any(|s| s.replica.is_leader() && s.replica.has_peers());
-        let busy = self.trees().any(|s| s.maintenance.is_busy()) || self.shards.iter().any(|s| s.replica.is_busy()) || self.disk_reads > 0 || self.eventual.has_requests();
+        let busy = self.trees().any(|s| s.maintenance.is_busy())
+            || self.shards.iter().any(|s| s.replica.is_busy())
+            || self.disk_reads > 0
+            || self.eventual.has_requests();
         let idle = self.wal.is_idle() && !leads && !busy && !self.background.has_delayed_replies();
         idle || self.failed.is_some() || self.host.now().boot_ns >= deadline
     }

@@ -1,4 +1,4 @@
-//! The log entries of an eventual replica, and of a store's hints (FORMAT.md §6).
+//! The log entries of an eventual replica, and of a store's hints (FORMAT.md §7).
 //!
 //! An entry holds resulting objects instead of operations, so replaying it reads nothing. Its term is always [`TERM`].
 

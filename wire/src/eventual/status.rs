@@ -36,8 +36,8 @@ pub struct ReplicaStatus {
     pub bytes: u64,
     /// The root of the Merkle tree. Replicas with the same objects have the same root.
     pub root: u64,
-    /// The replica has every write that any other owner had this many ms ago. It is 0 for a sole owner, and `None` until
-    /// the replica has pulled from every other owner since it opened and since the owners last changed.
+    /// The replica has every write that any other owner had this many ms ago. It is 0 for a sole owner, and `None`
+    /// until the replica has pulled from every other owner since it opened and since the owners last changed.
     pub agreed_ms: Option<u64>,
     /// The largest difference between the wall clocks of this node and of another owner's node, ms.
     pub clock_skew_ms: u64,

@@ -91,7 +91,8 @@ impl<T> Hints<T> {
         let Message { shard, from, id, body, .. } = message;
         let reply = |body| Action::Send(store, Message { shard, from: HINT_HOLDER, to: from, id, body });
         let sender = MemberId { store, replica: from };
-        let delivery = self.delivery.as_mut().filter(|delivery| id == self.last_id && delivery.targets.contains(&sender));
+        let delivery =
+            self.delivery.as_mut().filter(|delivery| id == self.last_id && delivery.targets.contains(&sender));
         match (body, delivery) {
             (Body::Hint { owner, objects }, _) => {
                 if self.store(cx, (owner, shard), &objects) {

@@ -229,7 +229,9 @@ impl<T> Replica<T> {
     ) -> Option<Message> {
         let (from, id) = (MemberId { store, replica: message.from }, message.id);
         match message.body {
-            Body::Replicate(ref mut objects) => return self.on_replicate(cx, (from, id), objects, locals).then_some(message),
+            Body::Replicate(ref mut objects) => {
+                return self.on_replicate(cx, (from, id), objects, locals).then_some(message);
+            }
             Body::Page { .. } => return self.on_page(cx, from, message, locals),
             Body::Stored { counts } => self.on_stored(cx, from, id, counts),
             Body::Compare(keys) => self.on_compare(cx, (from, id), &keys, locals),

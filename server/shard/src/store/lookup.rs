@@ -5,6 +5,7 @@
 
 use crate::host::Host;
 use crate::store::net::ReplyTo;
+use crate::store::shard_state::TreeWriter;
 use crate::store::slot::{ReplicaKey, Slot};
 use crate::store::{Store, TaskResult};
 use futures_util::stream::{self, StreamExt};

@@ -13,10 +13,10 @@ use crate::store::cluster::{Cluster, delete_old_dirs};
 use crate::store::consensus::Consensus;
 use crate::store::consensus::recover::ReplicaBuilder;
 use crate::store::eventual::{self, Eventual, Leaderless};
-use crate::store::slot::ReplicaKey;
 use crate::store::loop_timing::LoopTiming;
 use crate::store::net::Net;
 use crate::store::shard_state::{ShardState, Shards, TreeWriter};
+use crate::store::slot::ReplicaKey;
 use crate::store::wal::WalState;
 use crate::store::{Mailbox, Store};
 use ringkv_storage::disk::{Disk, remove_dir_all};
@@ -239,7 +239,8 @@ async fn recover<H: Host>(
             return Err(StorageError::Corruption { path: format!("{}.map.0", config.dir), offset: 0, expected, got });
         }
         if eventual::is_eventual(map, ReplicaKey { shard, id: replica }) {
-            eventual.push(eventual::recover((map, config.id), found, (engine.tree(shard), &wal), || host.random()).await?);
+            eventual
+                .push(eventual::recover((map, config.id), found, (engine.tree(shard), &wal), || host.random()).await?);
             continue;
         }
         let Some(builder) = ReplicaBuilder::new(config, map, shard).filter(|builder| builder.id() == replica) else {

@@ -6,12 +6,12 @@
 //! shards alike, and see each as a [`TreeState`].
 
 use crate::host::Host;
-use crate::store::{DiskOf, Store};
-use bytes::Bytes;
 use crate::store::background::Maintenance;
 use crate::store::consensus::replica::RaftReplica;
 use crate::store::slot::{ReplicaKey, Slot};
 use crate::store::timers::TickTimers;
+use crate::store::{DiskOf, Store};
+use bytes::Bytes;
 use ringkv_storage::disk::Disk;
 use ringkv_storage::tree::{FlushPoint, LookupKey, Tree};
 use ringkv_wire::ids::{Generation, KeyspaceId, Position, ReplicaId, ShardId};

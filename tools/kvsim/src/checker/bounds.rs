@@ -104,7 +104,16 @@ mod tests {
         };
         let (id, queues) = (StoreId::new(1, 0), StoreQueues::default());
         let map = ClusterMap::from_members(ClusterId::default(), &[], &[], &[]).into();
-        StoreView { id, map, awaiting_reset: false, failed: false, memtable_bytes: 0, queues, shards: vec![shard], eventual: Default::default() }
+        StoreView {
+            id,
+            map,
+            awaiting_reset: false,
+            failed: false,
+            memtable_bytes: 0,
+            queues,
+            shards: vec![shard],
+            eventual: Default::default(),
+        }
     }
 
     #[test]

@@ -320,7 +320,8 @@ impl<T> Replica<T> {
     fn pause_ns(&self, cx: &Step<'_, T>, bytes: u64) -> u64 {
         let stores = cx.map.node(self.me.store.node).map_or(1, |node| node.stores);
         let shares = u128::from(stores) * cx.transfers.max(1) as u128;
-        let pause_ns = (u128::from(bytes) * shares * 1_000_000_000).checked_div(cx.map.settings.move_bytes_per_s.into());
+        let pause_ns =
+            (u128::from(bytes) * shares * 1_000_000_000).checked_div(cx.map.settings.move_bytes_per_s.into());
         pause_ns.unwrap_or(0).min(600_000_000_000) as u64
     }
 

@@ -103,7 +103,8 @@ impl<T> Replica<T> {
         }
         let ranges = self.merkle.key_ranges(&leaves, &pass.start);
         cx.out.actions.push(Action::Scan(Scan { ranges, is_salvage: false, purpose: ScanPurpose::Purge(leaves) }));
-        let is_outdated = !pass.start.is_empty() && (pass.remains.is_outdated || self.purge.changed.contains(pass.leaf));
+        let is_outdated =
+            !pass.start.is_empty() && (pass.remains.is_outdated || self.purge.changed.contains(pass.leaf));
         self.purge.pass = Some(Pass { remains: Remains { is_outdated, ..pass.remains }, ..pass });
         (self.purge.due_ns, self.purge.changed) = (u64::MAX, LeafSet::EMPTY);
     }

@@ -201,9 +201,9 @@ impl<T> Replica<T> {
             let local = match &read.results[position] {
                 OpResult::Absent => None,
                 OpResult::Found(bytes) => match Object::decode(bytes.clone()) {
-Ok(object) => Some(object),
-Err(_) => continue,
-},
+                    Ok(object) => Some(object),
+                    Err(_) => continue,
+                },
                 _ => continue,
             };
             let incoming = others.iter().filter_map(|(_, object)| object.as_ref());

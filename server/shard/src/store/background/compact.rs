@@ -107,8 +107,8 @@ impl<H: Host> Store<H> {
                     key.shard
                 );
                 if let Some(slot) = self.shards.slot_of(key) {
-self.check_corruption(now, slot);
-}
+                    self.check_corruption(now, slot);
+                }
             }
         }
         self.start_compaction(now);

@@ -32,7 +32,8 @@ impl<H: Host> Store<H> {
         if self.engine.memtable_bytes() <= self.config.limits.memtable_bytes || !self.can_start_flush() {
             return;
         }
-        let largest = self.trees().filter(|state| is_flushable(now, state)).max_by_key(|state| state.tree.memtable_bytes());
+        let largest =
+            self.trees().filter(|state| is_flushable(now, state)).max_by_key(|state| state.tree.memtable_bytes());
         if let Some(key) = largest.map(ShardState::key) {
             self.flush(key);
         }
@@ -50,7 +51,8 @@ impl<H: Host> Store<H> {
                 self.rewrite_unapplied_entries(shard, index);
             }
         }
-        let Some(schedule) = FlushSchedule::new(retention, self.config.limits.segment_bytes, self.trees().count()) else {
+        let Some(schedule) = FlushSchedule::new(retention, self.config.limits.segment_bytes, self.trees().count())
+        else {
             return;
         };
         let (end, mut pins) = (self.wal.storage.position(), self.wal.storage.oldest_unflushed());

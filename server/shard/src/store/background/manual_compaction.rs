@@ -78,8 +78,7 @@ impl<H: Host> Store<H> {
         if let Some(error) = &self.failed {
             return AdminReply::Refused(format!("the store has failed ({error}); restart its node"));
         }
-        let bytes =
-            self.trees().map(|state| state.tree.table_bytes()).sum::<u64>() + self.wal.storage.stats().bytes;
+        let bytes = self.trees().map(|state| state.tree.table_bytes()).sum::<u64>() + self.wal.storage.stats().bytes;
         let known = self.background.manual.requests.iter().find(|request| request.0 == id).map(|request| request.1);
         if known.is_none() {
             self.start_manual_compaction(id, bytes);

@@ -6,9 +6,9 @@
 use crate::host::Host;
 use crate::store::Store;
 use crate::store::shard_state::{ShardState, TreeState};
-use ringkv_storage::disk::Disk;
 use ringkv_core::raft::PeerStatus;
 use ringkv_storage::compaction::activity::{IDLE_MS, Progress};
+use ringkv_storage::disk::Disk;
 use ringkv_wire::ids::Now;
 
 /// The WAL becomes idle if it grows by less than this fraction of a segment within [`IDLE_MS`].

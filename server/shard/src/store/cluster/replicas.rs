@@ -89,8 +89,11 @@ impl<H: Host> Store<H> {
             self.spawn_change(shard, async move { ReplicaTaskResult::Recorded(record, append.await) });
         }
         let changes = &mut self.cluster.changes;
-        let is_done =
-            !is_waiting && unlisted.is_empty() && missing.is_empty() && changes.running.is_empty() && changes.orphans.is_empty();
+        let is_done = !is_waiting
+            && unlisted.is_empty()
+            && missing.is_empty()
+            && changes.running.is_empty()
+            && changes.orphans.is_empty();
         if is_done {
             changes.reconciled_epoch = map.epoch;
         }

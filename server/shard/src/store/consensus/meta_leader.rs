@@ -5,6 +5,7 @@
 
 use crate::host::Host;
 use crate::store::shard_state::INTERNAL_KEYSPACE;
+use crate::store::shard_state::TreeWriter;
 use crate::store::slot::Slot;
 use crate::store::{Store, TaskResult};
 use bytes::Bytes;

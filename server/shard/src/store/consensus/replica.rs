@@ -400,7 +400,10 @@ impl<H: Host> Store<H> {
             return Err((None, Status::Starting));
         }
         let Some(slot) = self.shards.slot(shard) else {
-            return Err((None, if self.map.eventual_pool(shard).is_some() { Status::WrongMode } else { Status::Moved }));
+            return Err((
+                None,
+                if self.map.eventual_pool(shard).is_some() { Status::WrongMode } else { Status::Moved },
+            ));
         };
         if self.shards[slot].generation != generation {
             return Err((Some(slot), Status::Moved));

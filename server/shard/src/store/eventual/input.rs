@@ -111,7 +111,9 @@ impl<H: Host> Store<H> {
         let limit = self.buffer_bytes() / if is_client { 8 } else { 2 };
         if self.eventual.is_stopped {
             self.refuse_job(job, Status::StoreFailed);
-        } else if (self.eventual.queues.bytes > limit && !is_reply) || (is_client && adds_objects && self.is_memory_full()) {
+        } else if (self.eventual.queues.bytes > limit && !is_reply)
+            || (is_client && adds_objects && self.is_memory_full())
+        {
             self.refuse_job(job, Status::Busy);
         } else {
             let queues = &mut self.eventual.queues;
@@ -172,7 +174,8 @@ impl<H: Host> Store<H> {
         let locals = match state.map(|state| (state, look_up(&state.tree, &job.input, loaded))) {
             Ok((_, Some(locals))) => locals,
             Ok((state, None)) => {
-                let (tree, index, mailbox) = (state.tree.clone(), state.replica.journal().sealed_index(), self.mailbox.clone());
+                let (tree, index, mailbox) =
+                    (state.tree.clone(), state.replica.journal().sealed_index(), self.mailbox.clone());
                 self.eventual.queues.loads += 1;
                 return self.host.spawn(async move {
                     let locals = load(&tree, &job.input).await;

@@ -71,11 +71,15 @@ pub(crate) async fn recover<D: Disk>(
     random: impl Fn() -> u64,
 ) -> Result<ShardState<D, Leaderless>, StorageError> {
     let (shard, flushed) = (record.shard, tree.flushed_index());
-    let corrupt = |expected: &str, got: String| {
-        StorageError::Corruption { path: format!("shard {shard}"), offset: 0, expected: expected.into(), got }
+    let corrupt = |expected: &str, got: String| StorageError::Corruption {
+        path: format!("shard {shard}"),
+        offset: 0,
+        expected: expected.into(),
+        got,
     };
     // A flush waits for the WAL, and no snapshot ever replaces the tree.
-    let (first, last) = (record.compacted_index.max(record.flushed_index), record.compacted_index + entries.len() as u64);
+    let (first, last) =
+        (record.compacted_index.max(record.flushed_index), record.compacted_index + entries.len() as u64);
     if !(first..=last).contains(&flushed) {
         return Err(corrupt("tables that match the log", format!("index {flushed} outside {first} to {last}")));
     }
@@ -134,7 +138,12 @@ impl<H: Host> Store<H> {
         let Some(state) = self.eventual.states.get_mut(&shard) else { return };
         state.maintenance = Maintenance::new(now);
         if let Some(observer) = &self.observer {
-            observer.on_eventual_open(shard, state.replica.id, state.replica.applied(), state.replica.journal().state());
+            observer.on_eventual_open(
+                shard,
+                state.replica.id,
+                state.replica.applied(),
+                state.replica.journal().state(),
+            );
         }
         self.step_replica(now, shard, Replica::follow_map);
     }

@@ -27,9 +27,9 @@ impl<H: Host> Store<H> {
     pub(crate) fn eventual_status(&self) -> EventualStatus {
         let (now, states) = (self.host.now(), &self.eventual.states);
         let hints = states.get(&ShardId::HINTS).map(|hints| hints.replica.journal().state());
-        let replicas = states.values().filter_map(|state| {
-            Some(ReplicaStatus { damage: state.damage(), ..state.replica.replica()?.status(now) })
-        });
+        let replicas = states
+            .values()
+            .filter_map(|state| Some(ReplicaStatus { damage: state.damage(), ..state.replica.replica()?.status(now) }));
         let (hints, hint_bytes) = hints.map_or((0, 0), |hints| (hints.objects, hints.bytes));
         EventualStatus { hints, hint_bytes, replicas: replicas.collect() }
     }
@@ -40,7 +40,8 @@ impl<H: Host> Store<H> {
 
     /// Starts to read all objects of the replica of `shard`. An object that cannot be decoded is left out.
     pub(crate) fn objects(&self, shard: ShardId) -> Option<ObjectsFuture> {
-        let state = self.eventual.states.get(&shard).filter(|_| shard != ShardId::HINTS && !self.eventual.is_stopped)?;
+        let state =
+            self.eventual.states.get(&shard).filter(|_| shard != ShardId::HINTS && !self.eventual.is_stopped)?;
         let (held, mut iter) = (state.replica.journal().state().clone(), state.tree.iter());
         Some(Box::pin(async move {
             let mut objects = Vec::new();
