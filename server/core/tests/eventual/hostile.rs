@@ -1,0 +1,156 @@
+//! No message that decodes can make a replica or the hints panic, whatever its fields say.
+
+use bytes::Bytes;
+use rand::{RngExt, SeedableRng};
+use rand_chacha::ChaCha8Rng;
+use ringkv_core::eventual::{Action, ClientRequest, Effects, Hints, Input, Local, Peers, Replica, Rows, Step};
+use ringkv_wire::eventual::clock::{Actor, Dot, VersionVector};
+use ringkv_wire::eventual::log::ReplicaState;
+use ringkv_wire::eventual::object::{Item, Object, ObjectKey};
+use ringkv_wire::eventual::peer::{Body, Message, Summary};
+use ringkv_wire::eventual::request::{Operations, Request, Update};
+use ringkv_wire::eventual::{EventualPool, EventualSetting, Resolve};
+use ringkv_wire::ids::{ClusterId, KeyspaceId, NodeId, Now, Position, StoreId};
+use ringkv_wire::msg::client::RequestHeader;
+use ringkv_wire::ring::hash::Routing;
+use ringkv_wire::ring::topology::{ClusterMap, KeyspaceInfo, NodeInfo, PoolInfo};
+use std::collections::BTreeMap;
+
+const KEYSPACE: KeyspaceId = KeyspaceId(1);
+
+struct AllUp;
+
+impl Peers for AllUp {
+    fn is_reachable(&self, _: StoreId) -> bool {
+        true
+    }
+
+    fn is_suspected(&self, _: NodeId) -> bool {
+        false
+    }
+}
+
+fn map() -> ClusterMap {
+    let nodes: Vec<_> = (1..=4).map(|id| NodeInfo::new(NodeId(id), format!("n{id}:1").parse().unwrap(), 1)).collect();
+    let eventual = Some(EventualSetting { resolve: Resolve::Lww, read_quorum: None, write_quorum: None });
+    let keyspace =
+        KeyspaceInfo { id: KEYSPACE, name: "k".into(), pool: 1, routing: Routing::Whole, watch: None, eventual };
+    let pool =
+        PoolInfo { id: 1, replicas: 3, shard_bits: 0, eventual: Some(EventualPool { created_epoch: 1, owners: 3 }) };
+    ClusterMap::from_members(ClusterId([1; 16]), &nodes, &[keyspace], &[pool])
+}
+
+struct Generator(ChaCha8Rng);
+
+impl Generator {
+    fn pick<T: Clone>(&mut self, choices: &[T]) -> T {
+        choices[self.0.random_range(0..choices.len())].clone()
+    }
+
+    fn number(&mut self) -> u64 {
+        self.pick(&[1, 2, 3, 64, 4095, 1 << 40, u64::MAX])
+    }
+
+    fn list<T>(&mut self, lengths: &[usize], item: fn(&mut Generator) -> T) -> Vec<T> {
+        (0..self.pick(lengths)).map(|_| item(self)).collect()
+    }
+
+    fn clock(&mut self) -> VersionVector {
+        self.list(&[0, 1, 2], |it| Dot { actor: Actor(it.number()), counter: it.number() }).into_iter().collect()
+    }
+
+    fn object(&mut self) -> (ObjectKey, Object) {
+        let (clock, timestamp, value) = (self.clock(), self.number(), self.pick(&[None, Some(Bytes::new())]));
+        let items = clock.dots().iter().map(|&dot| Item { dot, timestamp, value: value.clone() }).collect();
+        let key = ObjectKey::new(KeyspaceId(self.pick(&[0, 1, 1, 1, 9])), self.pick(&[b"a", b"b"]));
+        (key, Object { resolve: Resolve::Lww, clock, items })
+    }
+
+    fn start(&mut self) -> Bytes {
+        self.pick(&[vec![1], vec![255; 3], vec![255; 70_000], vec![128; 9]]).into()
+    }
+
+    fn body(&mut self, map: &ClusterMap) -> Body {
+        let (objects, flag, seen) = (self.list(&[0, 1, 3], Generator::object), self.0.random(), self.clock());
+        match self.0.random_range(0..14) {
+            0 => Body::Replicate(objects),
+            1 => Body::Hint { owner: map.shards[0].replicas[1].member(), objects },
+            2 => Body::Stored { counts: flag },
+            3 => Body::Refused,
+            4 => Body::Compare(objects.into_iter().map(|(key, _)| (key, 1)).collect()),
+            5 => {
+                let objects = self.list(&[0, 2], |it| (it.pick(&[0, 1, u16::MAX]), Some(it.object().1)));
+                Body::Differences { compared: self.pick(&[0, 1, u16::MAX]), objects }
+            }
+            6 => Body::Begin { revision: 1, root: 0, seen, hand_over: flag },
+            7 => {
+                let (timestamp, wall_ms, inner) =
+                    (self.number(), self.number(), self.list(&[0, 3, 64], Generator::number));
+                Body::Summary(Summary { seen, timestamp, wall_ms, is_damaged: flag, inner })
+            }
+            8 => Body::GetLeaves { revision: 1, inner: self.number() },
+            9 => Body::Leaves(self.list(&[0, 64, 4096], Generator::number)),
+            10 => Body::Fetch { revision: 1, leaves: vec![0, 4094, 4095], start: self.start(), seen },
+            11 => Body::Page { objects, next: flag.then(|| self.start()), read_bytes: self.pick(&[0, u32::MAX]) },
+            12 => Body::Offer,
+            _ => Body::Pulled,
+        }
+    }
+
+    fn request(&mut self, map: &ClusterMap) -> Request {
+        let (shard, generation) = (map.shards[0].id, map.shards[0].generation);
+        let header = RequestHeader { shard, generation, epoch: 1, deadline_ms: self.pick(&[1, u32::MAX]), attempt: 0 };
+        let updates = vec![("a".into(), Update::Assign(None)), ("a".into(), Update::Increment(1))];
+        let operations = self.pick(&[Operations::Get(vec!["a".into(), "b".into()]), Operations::Update(updates)]);
+        Request {
+            header,
+            keyspace: KEYSPACE,
+            quorum: self.pick(&[None, Some(1), Some(255)]),
+            is_strict: false,
+            operations,
+        }
+    }
+}
+
+fn run(seed: u64, map: &ClusterMap) {
+    let (mut random, shard, out) =
+        (Generator(ChaCha8Rng::seed_from_u64(seed)), &map.shards[0], &mut Effects::default());
+    let (me, mut tree, mut asked) = (shard.replicas[0].member(), BTreeMap::<Bytes, Local>::new(), Vec::new());
+    let checkpoint = (Replica::<()>::first_checkpoint(Actor(random.pick(&[1, 7, 7, 7])), seed % 4 != 0), 0);
+    let mut replica = Replica::recover((shard.id, me), (Position(0), Position(u32::MAX)), checkpoint, seed);
+    let mut hints = Hints::recover(me.store.node, ReplicaState::default(), 0, seed);
+    for turn in 0..200 {
+        let now = Now { boot_ns: turn * 50_000_000, wall_ms: random.number() };
+        let mut cx =
+            Step { now, random: random.0.random(), map, peers: &AllUp, replicas: 1, transfers: 0, has_room: true, out };
+        replica.follow_map(&mut cx);
+        replica.tick(&mut cx);
+        let (store, id) =
+            random.pick(&[&asked[asked.len().saturating_sub(2)..], &[(shard.replicas[1].store, 1)]].concat());
+        let message = Message { shard: shard.id, from: me.replica, to: me.replica, id, body: random.body(map) };
+        hints.on_message(&mut Step { out: &mut Effects::<()>::default(), ..cx }, store, message.clone());
+        let request = ClientRequest::new((), random.request(map), now);
+        let input = if turn % 8 == 0 { Input::Client(request) } else { Input::Peer(store, message) };
+        let keys = (0..).map_while(|position| input.key(position));
+        let locals = keys.map(|key| tree.get(key.as_bytes()).cloned().unwrap_or(Local::Absent)).collect();
+        replica.step(&mut cx, input, locals);
+        replica.journal_mut().seal(cx.out);
+        replica.on_durable(&mut cx, replica.journal().last_index());
+        for (version, key, value) in cx.out.writes.drain(..) {
+            tree.insert(key, value.map_or(Local::Absent, |value| Local::Found(value, version)));
+        }
+        for action in std::mem::take(&mut cx.out.actions) {
+            match action {
+                Action::Send(store, message) => asked.push((store, message.id)),
+                Action::Scan(scan) => replica.on_scanned(&mut cx, scan.purpose, (turn % 4 == 0).then(Rows::default)),
+                Action::Reply(..) => {}
+            }
+        }
+    }
+}
+
+#[test]
+fn arbitrary_messages_cause_no_panic() {
+    let map = map();
+    (0..300).for_each(|seed| run(seed, &map));
+}
