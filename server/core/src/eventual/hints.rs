@@ -10,6 +10,7 @@ use ringkv_wire::codec::Reader;
 use ringkv_wire::eventual::log::{Change, ReplicaState};
 use ringkv_wire::eventual::peer::{Body, HINT_HOLDER, Message, Objects, get_objects, put_objects};
 use ringkv_wire::ids::{MemberId, NodeId, ReplicaId, ShardId, StoreId};
+use ringkv_wire::limits::VALUE_BYTES_MAX;
 use ringkv_wire::ring::topology::{NodeState, ReplicaInfo};
 
 /// Size of a store's hints above which it refuses new ones. Anti-entropy then delivers the writes.
@@ -119,13 +120,19 @@ impl<T> Hints<T> {
         let is_known = owner.replica.0 <= cx.map.epoch && cx.map.eventual_pool(shard).is_some();
         // A node that is about to be removed must be able to get rid of its hints.
         let is_active = cx.map.node(self.node).is_some_and(|node| node.state == NodeState::Active);
-        if !is_known || !is_active || self.journal.state().bytes >= BYTES_MAX {
+        let encode = |object| {
+            let mut value = Vec::new();
+            put_objects(object, &mut value);
+            value
+        };
+        let values: Vec<Vec<u8>> = objects.chunks(1).map(encode).collect();
+        let fits = self.journal.state().bytes < BYTES_MAX && values.iter().all(|value| value.len() <= VALUE_BYTES_MAX);
+        if !is_known || !is_active || !fits {
             return false;
         }
-        for object in objects.chunks(1) {
+        for value in values {
             let version = self.journal.reserve(cx.out);
-            let (key, mut value) = ([group_key(owner, shard), version.to_be_bytes().into()].concat(), Vec::new());
-            put_objects(object, &mut value);
+            let key = [group_key(owner, shard), version.to_be_bytes().into()].concat();
             let state = self.journal.state_mut();
             (state.objects, state.bytes) = (state.objects + 1, state.bytes + (key.len() + value.len()) as u64);
             let change = Change { key: key.into(), value: Some(value.into()), hash_change: 0, is_tombstone: false };

@@ -16,7 +16,7 @@ use std::collections::{BTreeMap, BTreeSet};
 /// Interval at which an unlisted replica asks the owners to pull from it, ns.
 const OFFER_INTERVAL_NS: u64 = 500_000_000;
 
-/// Another owner of the shard. All of this is forgotten when the shard's revision changes.
+/// Another owner of the shard. All of this is forgotten when the owners change.
 #[derive(Debug)]
 pub(super) struct Owner {
     pub member: MemberId,
@@ -67,7 +67,10 @@ impl<T> Replica<T> {
         let Some(info) = cx.map.shard(self.shard) else { return };
         let (me, membership) = (self.me, &mut self.membership);
         let is_new_revision = std::mem::replace(&mut membership.revision, info.revision) != info.revision;
-        let mut known = if is_new_revision { Vec::new() } else { std::mem::take(&mut membership.owners) };
+        let others = info.replicas.iter().filter(|info| info.member() != me);
+        // The end of a move keeps the revision. The reports from before it may lack the writes of the leaver.
+        let has_new_owners = is_new_revision || others.clone().count() != membership.owners.len();
+        let mut known = if has_new_owners { Vec::new() } else { std::mem::take(&mut membership.owners) };
         let owner = |info: &ReplicaInfo| match known.iter().position(|owner| owner.member == info.member()) {
             Some(at) => Owner { role: info.role, ..known.swap_remove(at) },
             None => {
@@ -75,18 +78,27 @@ impl<T> Replica<T> {
                 Owner { member, role: info.role, report: None, pull_due_ns: 0, differences, clock_skew_ms: 0 }
             }
         };
-        membership.owners = info.replicas.iter().filter(|info| info.member() != me).map(owner).collect();
+        membership.owners = others.map(owner).collect();
         membership.role = cx.map.replica_on(info, me.store).filter(|info| info.id == me.replica).map(|info| info.role);
         membership.offer_due_ns = if membership.role.is_none() { 0 } else { u64::MAX };
-        if is_new_revision {
-            membership.done_index = None;
+        membership.done_index.take_if(|_| is_new_revision);
+        let newcomer = membership.with_role(ReplicaRole::Joining).map(|owner| owner.member.replica.0);
+        let is_next_move = newcomer.is_some_and(|placed| placed > membership.stopped_revision);
+        if has_new_owners {
             self.abandon_pull(cx);
         }
         match (self.state().phase, self.membership.role) {
             (Phase::Established, None) => self.stop(),
+            (Phase::Established, Some(ReplicaRole::Joining)) => {
+                self.membership.done_index.get_or_insert(self.journal.last_index());
+            }
             // The newcomer has failed, and the move is off.
             (Phase::Stopped, Some(ReplicaRole::Staying)) => self.journal.state_mut().phase = Phase::Established,
             (Phase::Stopped, _) if self.membership.stopped_revision == 0 => self.stop(),
+            // The same, but the map already has another newcomer, to which this replica has not handed over.
+            (Phase::Stopped, Some(ReplicaRole::Leaving)) if is_next_move => {
+                self.journal.state_mut().phase = Phase::Established;
+            }
             _ => {}
         }
         // The first entry makes the actor durable.
@@ -182,9 +194,10 @@ impl<T> Replica<T> {
     pub fn may_delete(&self, cx: &Step<'_, T>) -> bool {
         let owners = self.membership.established();
         let has_successor = owners.clone().any(|owner| self.membership.pulled_by.contains(&(owner.member, true)));
-        // An owner that is down must not delay a rebuild on this store. It gets the writes from the other owners.
+        // An owner that is down or may have stopped must not delay a rebuild on this store.
+        let is_excused = |owner: &Owner| owner.role == ReplicaRole::Leaving || !cx.is_live(owner.member.store);
         let is_delivered = owners.clone().any(|owner| self.has_pulled(owner))
-            && owners.clone().all(|owner| self.has_pulled(owner) || !cx.is_live(owner.member.store));
+            && owners.clone().all(|owner| self.has_pulled(owner) || is_excused(owner));
         // No acknowledgment of a replica has counted before it was established.
         let was_established = self.state().phase == Phase::Stopped;
         !self.is_listed() && !self.has_requests() && (!was_established || has_successor || is_delivered)

@@ -70,6 +70,7 @@ impl<T> Replica<T> {
             is_tombstone: is_tombstone(new),
         };
         self.index_change(&change);
+        new.iter().filter(|_| change.is_tombstone).for_each(|new| self.purge.on_tombstone(&new.object.clock));
         self.journal.push(change, cx.out);
     }
 
@@ -144,7 +145,6 @@ impl<T> Replica<T> {
     pub fn on_data_lost(&mut self, cx: &mut Step<'_, T>) {
         cx.out.counters.eventual_replicas_damaged += u64::from(!self.is_damaged());
         self.journal.state_mut().has_lost_data = true;
-        self.purge.mark_all();
     }
 
     /// Records whether the tree has a corrupt table.

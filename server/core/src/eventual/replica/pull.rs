@@ -29,14 +29,21 @@ const TIMEOUT_NS: u64 = 2_000_000_000;
 /// Number of attempts of the first request of a pull, and of each later one.
 const BEGIN_ATTEMPTS: u32 = 2;
 const ATTEMPTS: u32 = 4;
-/// Number of routine pulls of a store that may transfer objects at the same time.
-const TRANSFERS_MAX: usize = 2;
+/// Number of a store's transfers at which a routine pull waits. The planner gives a store at most 2 copies at a time.
+const TRANSFERS_MAX: usize = 4;
 /// Maximum number of leaves in one fetch.
 const FETCH_LEAVES_MAX: usize = 256;
-/// A pull fetches leaves with about this many objects without the filter of `seen`, and at least 16 leaves.
-const UNFILTERED_OBJECTS: u64 = 512;
+/// A pull fetches leaves of about this total size without the filter of `seen`, and at least one leaf.
+const UNFILTERED_BYTES: u64 = 64 << 10;
 /// A byte that the source reads counts this many times less toward the rate limit than a byte that it sends.
 const READ_DISCOUNT: u64 = 4;
+/// Leaves also differ by the writes that are under way. A pull compares them again if they hold this many bytes.
+const RECOMPARE_BYTES: u64 = 256 << 10;
+/// Pause before such a comparison, ns.
+const RECOMPARE_NS: u64 = 50_000_000;
+/// The rate at which sources read for all routine pulls of a store, on average. It stretches the interval up to a limit.
+const ROUTINE_BYTES_PER_S: u64 = 16 << 20;
+const INTERVAL_MAX_NS: u64 = 30_000_000_000;
 /// Maximum number of remembered offers. An unlisted replica repeats its offer.
 const OFFERS_MAX: usize = 16;
 
@@ -72,8 +79,10 @@ struct Pull {
     /// The leaves that remain to be fetched with the filter of `seen`, and after them without it.
     filtered: Vec<u16>,
     unfiltered: Vec<u16>,
-    /// The bytes received so far.
+    /// The size of the part of the current page that is merged.
     bytes: u64,
+    /// The bytes that the source has read so far.
+    read_bytes: u64,
 }
 
 fn jitter<T>(cx: &Step<'_, T>, mean_ns: u64) -> u64 {
@@ -148,6 +157,7 @@ impl<T> Replica<T> {
             filtered: Vec::new(),
             unfiltered: Vec::new(),
             bytes: 0,
+            read_bytes: 0,
         });
         self.send_pull_request(cx);
     }
@@ -251,11 +261,22 @@ impl<T> Replica<T> {
             return self.fail_pull(cx, pull);
         }
         let differences = leaves_below(inner).zip(hashes).map(|(leaf, hash)| (leaf, hash ^ self.merkle.leaf(leaf)));
-        let differences: BTreeMap<u16, u64> = differences.filter(|&(_, difference)| difference != 0).collect();
+        // A leaf that has been equal at any time since the summary reflects S.
+        let before = std::mem::take(&mut pull.filtered);
+        let is_open = |leaf: &u16| before.is_empty() || before.binary_search(leaf).is_ok();
+        let differences: BTreeMap<u16, u64> = differences.filter(|(leaf, xor)| *xor != 0 && is_open(leaf)).collect();
         pull.filtered = differences.keys().copied().collect();
+        let is_costly = differences.len() as u64 * (self.state().bytes / MERKLE_LEAVES as u64) >= RECOMPARE_BYTES;
+        let may_shrink = before.is_empty() || differences.len() <= before.len() / 2;
+        // Where most leaves differ, the replica has missed writes.
+        if is_costly && may_shrink && differences.len() < MERKLE_LEAVES / 2 && !pull.hand_over {
+            let inner = differences.keys().fold(0, |inner, leaf| inner | 1 << (leaf / 64));
+            let request = Body::GetLeaves { revision: self.membership.revision, inner };
+            return self.request_next(cx, pull, request, RECOMPARE_NS);
+        }
         // A key that was written again after a purge can differ only in its clock, which `seen` covers on both sides.
         // Such a leaf shows the same difference twice in a row.
-        let limit = (UNFILTERED_OBJECTS * MERKLE_LEAVES as u64 / self.state().objects.max(1)).max(16) as usize;
+        let limit = (UNFILTERED_BYTES * MERKLE_LEAVES as u64 / self.state().bytes.max(1)).max(1) as usize;
         if let Some(owner) = self.membership.owner_mut(pull.source) {
             let stuck = differences.iter().filter(|(leaf, now)| owner.differences.get(leaf) == Some(now));
             let stuck: Vec<u16> = stuck.map(|(&leaf, _)| leaf).collect();
@@ -311,6 +332,7 @@ impl<T> Replica<T> {
         let leaves = if pull.filtered.is_empty() { &mut pull.unfiltered } else { &mut pull.filtered };
         leaves.drain(..fetched);
         let start = next.take().filter(|_| !leaves.is_empty()).unwrap_or_default();
+        pull.read_bytes += u64::from(*read_bytes);
         let cost = std::mem::take(&mut pull.bytes).max(u64::from(*read_bytes) / READ_DISCOUNT);
         self.fetch_next(cx, pull, start, self.pause_ns(cx, cost));
         None
@@ -326,7 +348,7 @@ impl<T> Replica<T> {
     }
 
     fn complete_pull(&mut self, cx: &mut Step<'_, T>, pull: Pull) {
-        let Pull { source, hand_over, began_ns, summary: Some(summary), .. } = pull else { return };
+        let Pull { source, hand_over, began_ns, summary: Some(summary), read_bytes, .. } = pull else { return };
         self.puller.due_ns = 0;
         if self.is_damaged() || self.state().phase == Phase::Stopped {
             return;
@@ -347,7 +369,10 @@ impl<T> Replica<T> {
             let is_leaver = self.leaver_to_relieve() == Some(source);
             if let Some(owner) = self.membership.owner_mut(source) {
                 owner.report = Some((summary.seen, began_ns));
-                owner.pull_due_ns *= u64::from(!is_leaver || hand_over);
+                let cost = read_bytes.saturating_mul(cx.replicas as u64);
+                let pause_ns = cost.saturating_mul(1_000_000_000 / ROUTINE_BYTES_PER_S).min(INTERVAL_MAX_NS);
+                let is_urgent = owner.pull_due_ns == 0 || (is_leaver && !hand_over);
+                owner.pull_due_ns = if is_urgent { 0 } else { owner.pull_due_ns.max(cx.now.boot_ns + pause_ns) };
             }
             self.on_pull_completed(source, hand_over);
         }

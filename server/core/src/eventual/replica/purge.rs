@@ -29,8 +29,10 @@ pub(super) struct Purge {
     marked: LeafSet,
     /// The leaves that have changed since the scan began. Its rows for them may be outdated.
     changed: LeafSet,
-    /// What the owners had all seen when the last pass began, unless a leaf was marked or skipped since then.
+    /// What the owners had all seen when the last pass began, unless that pass may have missed something.
     searched_with: Option<VersionVector>,
+    /// The leaves that were not compared with their objects since the replica has lost data.
+    unverified: Option<LeafSet>,
     pass: Option<Pass>,
 }
 
@@ -43,8 +45,6 @@ struct Pass {
     remains: Remains,
     /// The keyspaces that were dropped before the pass began.
     dropped: Vec<KeyspaceId>,
-    /// Whether the pass began with all leaves marked, because the replica had lost data.
-    verifies_all: bool,
 }
 
 #[derive(Debug, Default)]
@@ -56,14 +56,21 @@ struct Remains {
 
 impl Purge {
     pub fn new() -> Purge {
-        Purge { due_ns: 0, marked: LeafSet::EMPTY, changed: LeafSet::EMPTY, searched_with: None, pass: None }
+        Purge {
+            due_ns: 0,
+            marked: LeafSet::EMPTY,
+            changed: LeafSet::EMPTY,
+            searched_with: None,
+            unverified: None,
+            pass: None,
+        }
     }
 
     pub fn is_marked(&self, leaf: u16) -> bool {
         self.marked.contains(leaf)
     }
 
-    pub fn mark_all(&mut self) {
+    fn mark_all(&mut self) {
         (self.marked, self.searched_with) = (LeafSet::ALL, None);
     }
 
@@ -71,8 +78,12 @@ impl Purge {
         self.changed.insert(leaf);
         if is_tombstone {
             self.marked.insert(leaf);
-            self.searched_with = None;
         }
+    }
+
+    /// Makes the next pass due if it could purge a new tombstone with this clock.
+    pub fn on_tombstone(&mut self, clock: &VersionVector) {
+        self.searched_with.take_if(|seen| seen.covers_all(clock));
     }
 }
 
@@ -112,14 +123,17 @@ impl<T> Replica<T> {
     /// Returns a new pass, unless it could remove nothing more than the last one.
     fn begin_pass(&mut self, cx: &Step<'_, T>) -> Option<Pass> {
         let dropped: Vec<_> = self.state().keyspaces.iter().copied().filter(|&id| cx.map.is_dropped(id)).collect();
-        let (seen_by_all, verifies_all) = (self.seen_by_all(), self.state().has_lost_data);
-        if !dropped.is_empty() || verifies_all {
+        let (seen_by_all, has_lost_data) = (self.seen_by_all(), self.state().has_lost_data);
+        if has_lost_data && self.purge.unverified.is_none() {
+            self.purge.unverified = Some(LeafSet::ALL);
             self.purge.mark_all();
-        } else if seen_by_all.is_none() || seen_by_all == self.purge.searched_with {
+        } else if !dropped.is_empty() {
+            self.purge.mark_all();
+        } else if !has_lost_data && (seen_by_all.is_none() || seen_by_all == self.purge.searched_with) {
             return None;
         }
         self.purge.searched_with = seen_by_all;
-        Some(Pass { dropped, verifies_all, ..Pass::default() })
+        Some(Pass { dropped, ..Pass::default() })
     }
 
     fn end_pass(&mut self, pass: &Pass) {
@@ -127,7 +141,7 @@ impl<T> Replica<T> {
             self.journal.state_mut().keyspaces.retain(|keyspace| !pass.dropped.contains(keyspace));
         }
         // Only a sole owner gets here. No better copy exists, and its Merkle tree now matches what it has.
-        if pass.verifies_all {
+        if self.purge.unverified.take_if(|leaves| *leaves == LeafSet::EMPTY).is_some() {
             self.journal.state_mut().has_lost_data = false;
         }
     }
@@ -150,7 +164,6 @@ impl<T> Replica<T> {
                 self.purge_row(cx, row, seen_by_all, &mut pass);
             }
             if next_leaf != Some(leaf) {
-                pass.verifies_all &= !pass.remains.is_outdated;
                 self.finish_leaf(cx, leaf, &std::mem::take(&mut pass.remains));
             }
         }
@@ -184,6 +197,7 @@ impl<T> Replica<T> {
         if remains.is_outdated {
             return self.purge.searched_with = None;
         }
+        self.purge.unverified.iter_mut().for_each(|leaves| leaves.remove(leaf));
         let error = self.merkle.leaf(leaf) ^ remains.hash;
         if error != 0 {
             self.merkle.toggle(leaf, error);

@@ -82,7 +82,15 @@ impl<T> Replica<T> {
             Operations::Update(_) => setting.write_quorum,
         };
         self.check_serving()?;
-        Ok((setting.resolve, request.quorum.or(default).unwrap_or(eventual.majority())))
+        Ok((setting.resolve, request.quorum.or(default).unwrap_or_else(|| eventual.majority().max(self.majority()))))
+    }
+
+    /// Returns a majority of this shard's established owners, which may be more than the pool's while N changes. The
+    /// staying owners alone must be able to reach it.
+    fn majority(&self) -> u8 {
+        let roles = self.membership.owners.iter().map(|owner| owner.role).chain(self.membership.role);
+        let staying = count(roles.clone().filter(|&role| role == ReplicaRole::Staying));
+        staying.min(count(roles.filter(|&role| role != ReplicaRole::Joining)) / 2 + 1)
     }
 
     /// Returns this replica's role and the other owners. A request keeps them, even if the map changes meanwhile.

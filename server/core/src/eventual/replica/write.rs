@@ -14,6 +14,7 @@ use ringkv_wire::eventual::object::{Object, ObjectKey};
 use ringkv_wire::eventual::peer::{Body, HINT_HOLDER, Objects};
 use ringkv_wire::eventual::request::{OpResult, Operations, Update};
 use ringkv_wire::ids::{MemberId, NodeId, StoreId};
+use ringkv_wire::limits::VALUE_BYTES_MAX;
 use ringkv_wire::ring::topology::{NodeState, ReplicaRole};
 use ringkv_wire::status::Status;
 
@@ -74,7 +75,7 @@ impl<T> Replica<T> {
             let old = written.current(&key, local);
             results.push(match old.and_then(|old| self.write(cx, &key, old, (update, resolve))) {
                 Ok((dot, new)) => {
-                    logged_bytes += new.bytes.len();
+                    logged_bytes += key.as_bytes().len() + new.bytes.len();
                     written.0.insert(key, new);
                     OpResult::Written(dot)
                 }
@@ -125,6 +126,9 @@ impl<T> Replica<T> {
         let empty = Object::new(resolve);
         let before = old.as_ref().map_or(&empty, |old| &old.object);
         let new = Stored::new(apply(before, &update, (dot, timestamp), &self.state().seen)?);
+        if new.bytes.len() > VALUE_BYTES_MAX {
+            return Err(Status::ObjectFull);
+        }
         self.store(cx, key, old.as_ref(), Some(&new));
         self.journal.state_mut().seen.add(dot);
         cx.out.counters.eventual_writes += 1;

@@ -14,9 +14,13 @@ use ringkv_wire::eventual::request::{OpResult, Reply};
 use ringkv_wire::frame::{self, Kind};
 use ringkv_wire::hello::Link;
 use ringkv_wire::ids::{NodeId, Now, ShardId, StoreId};
+use ringkv_wire::limits::MESSAGE_BYTES_MAX;
 use ringkv_wire::msg::client::StatusHeader;
 use ringkv_wire::ring::topology::ShardState;
 use ringkv_wire::status::Status;
+
+/// An upper bound on the size of a reply without its objects.
+const REPLY_OVERHEAD_BYTES: usize = 64 << 10;
 
 struct PeerView<'a> {
     links: &'a PeerLinks,
@@ -25,7 +29,7 @@ struct PeerView<'a> {
 
 impl Peers for PeerView<'_> {
     fn is_reachable(&self, store: StoreId) -> bool {
-        self.links.is_usable(store, Link::Append)
+        self.links.is_usable(store, Link::Append) && self.links.is_usable(store, Link::Bulk)
     }
 
     fn is_suspected(&self, node: NodeId) -> bool {
@@ -146,7 +150,10 @@ impl<H: Host> Store<H> {
             return self.queue_message(to, message, body.len());
         }
         let link = if message.body.is_bulk() { Link::Bulk } else { Link::Append };
-        self.net.links.send_encoded(to, link, Kind::Replication, &body);
+        // Only several objects near the limit of a table exceed this. Anti-entropy sends those one by one.
+        if body.len() <= MESSAGE_BYTES_MAX {
+            self.net.links.send_encoded(to, link, Kind::Replication, &body);
+        }
     }
 
     pub(super) fn send_eventual_reply(&mut self, shard: ShardId, token: Token, answer: Result<Answer, Status>) {
@@ -160,6 +167,9 @@ impl<H: Host> Store<H> {
         };
         let size = |result: &OpResult| if let OpResult::Found(object) = result { object.len() } else { 0 };
         let read_bytes: usize = results.iter().map(size).sum();
+        if read_bytes + REPLY_OVERHEAD_BYTES > MESSAGE_BYTES_MAX {
+            return self.reject_with(reply_to, StatusHeader { status: Status::TooLarge, ..header });
+        }
         if read_bytes > 0 && self.net.conns.is_backlogged(&self.host, reply_to.conn) {
             return self.reject_with(reply_to, StatusHeader { status: Status::Busy, ..header });
         }

@@ -24,8 +24,8 @@ use std::collections::VecDeque;
 const STEP_BYTES: usize = 1 << 20;
 /// Number of keys that are looked up together, in memory or on disk.
 const LOOKUP_KEYS: usize = 16;
-/// Maximum number of jobs that read from the disk at the same time.
-const LOADS_MAX: usize = 32;
+/// Maximum number of jobs of one lane that read from the disk at the same time.
+const LOADS_MAX: usize = 16;
 /// The bytes that a job counts besides its message.
 const JOB_OVERHEAD_BYTES: usize = 256;
 /// Interval at which queued writes check whether the WAL or the memtables have room again, ns.
@@ -39,13 +39,33 @@ pub(crate) struct Job {
     bytes: usize,
 }
 
+/// The queues, in the order in which they run.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Lane {
+    /// Messages without keys, mostly replies. They never wait.
+    Control,
+    Read,
+    /// Jobs that add objects. They wait for the write throttle.
+    Write,
+}
+
+impl Job {
+    fn lane(&self) -> Lane {
+        match self.input.key(0) {
+            _ if self.input.adds_objects() => Lane::Write,
+            Some(_) => Lane::Read,
+            None => Lane::Control,
+        }
+    }
+}
+
 pub(super) struct Queues {
-    /// Jobs that only read, and jobs that add objects. Only the latter wait for the write throttle.
-    jobs: [VecDeque<Job>; 2],
+    jobs: [VecDeque<Job>; 3],
     /// The size of the jobs that are queued or are reading.
     bytes: usize,
-    loads: usize,
-    /// The time until which the write throttle holds back the second queue, boot ns.
+    /// The number of jobs of each lane that are reading from the disk.
+    loads: [usize; 3],
+    /// The time until which the write throttle holds back writes, boot ns.
     pub resume_ns: u64,
     /// The time at which a queued job may be able to run, boot ns.
     pub due_ns: u64,
@@ -53,7 +73,7 @@ pub(super) struct Queues {
 
 impl Default for Queues {
     fn default() -> Queues {
-        Queues { jobs: Default::default(), bytes: 0, loads: 0, resume_ns: 0, due_ns: u64::MAX }
+        Queues { jobs: Default::default(), bytes: 0, loads: [0; 3], resume_ns: 0, due_ns: u64::MAX }
     }
 }
 
@@ -68,7 +88,6 @@ impl<H: Host> Store<H> {
             _ if self.failed.is_some() => Status::StoreFailed,
             _ if self.cluster.is_awaiting_reset() => Status::Starting,
             _ if header.deadline_ms == 0 => Status::Expired,
-            Some(_) if self.eventual.request_bytes - bytes > self.buffer_bytes() / 2 => Status::Busy,
             Some(state) => {
                 let (key, input) = (state.key(), Input::Client(ClientRequest::new(token, request, now)));
                 return self.queue_job(Job { key, input, bytes });
@@ -105,20 +124,16 @@ impl<H: Host> Store<H> {
     }
 
     fn queue_job(&mut self, job: Job) {
-        let (adds_objects, is_client) = (job.input.adds_objects(), matches!(job.input, Input::Client(_)));
-        // A reply is small or was asked for, and it frees more than it takes.
-        let is_reply = !adds_objects && job.input.key(0).is_none();
-        let limit = self.buffer_bytes() / if is_client { 8 } else { 2 };
+        let (lane, is_client) = (job.lane(), matches!(job.input, Input::Client(_)));
+        let is_full = self.eventual.queues.bytes > self.buffer_bytes() / if is_client { 8 } else { 2 };
         if self.eventual.is_stopped {
             self.refuse_job(job, Status::StoreFailed);
-        } else if (self.eventual.queues.bytes > limit && !is_reply)
-            || (is_client && adds_objects && self.is_memory_full())
-        {
+        } else if (is_full && lane != Lane::Control) || (is_client && lane == Lane::Write && self.is_memory_full()) {
             self.refuse_job(job, Status::Busy);
         } else {
             let queues = &mut self.eventual.queues;
             (queues.bytes, queues.due_ns) = (queues.bytes + job.bytes, 0);
-            queues.jobs[usize::from(adds_objects)].push_back(job);
+            queues.jobs[lane as usize].push_back(job);
         }
     }
 
@@ -147,13 +162,14 @@ impl<H: Host> Store<H> {
             return;
         }
         self.eventual.queues.due_ns = u64::MAX;
-        for queue in 0..2 {
+        for lane in [Lane::Control, Lane::Read, Lane::Write] {
+            let queue = lane as usize;
             // Only the end of a load makes room for the next one, and it wakes the queues.
-            while self.eventual.queues.loads < LOADS_MAX && !self.eventual.queues.jobs[queue].is_empty() {
+            while self.eventual.queues.loads[queue] < LOADS_MAX && !self.eventual.queues.jobs[queue].is_empty() {
                 let is_overloaded = self.is_memory_full() || self.wal.is_backlogged(&self.config.limits);
                 let queues = &mut self.eventual.queues;
                 let resume_ns = queues.resume_ns.max(if is_overloaded { now.boot_ns + POLL_NS } else { 0 });
-                if queue == 1 && resume_ns > now.boot_ns && !self.wal.is_disk_full() {
+                if lane == Lane::Write && resume_ns > now.boot_ns && !self.wal.is_disk_full() {
                     queues.due_ns = queues.due_ns.min(resume_ns);
                     break;
                 }
@@ -165,10 +181,14 @@ impl<H: Host> Store<H> {
 
     /// Steps the job's replica if the job's first keys are in memory or in `loaded`. Otherwise reads them from disk.
     fn run_job(&mut self, now: Now, mut job: Job, loaded: Vec<Local>) {
+        // A small request can make its replica hold large objects until other nodes have answered.
+        let held_bytes = self.eventual.request_bytes.saturating_sub(self.eventual.queues.bytes);
+        let lacks_memory = matches!(job.input, Input::Client(_)) && held_bytes > self.buffer_bytes() / 4;
         let state = self.eventual.states.get(&job.key.shard).filter(|state| state.key() == job.key);
         let state = match state.filter(|state| !state.replica.is_retiring) {
             _ if self.eventual.is_stopped => Err(Status::StoreFailed),
             _ if job.input.adds_objects() && self.wal.is_disk_full() => Err(Status::DiskFull),
+            _ if lacks_memory => Err(Status::Busy),
             state => state.ok_or(Status::Moved),
         };
         let locals = match state.map(|state| (state, look_up(&state.tree, &job.input, loaded))) {
@@ -176,7 +196,7 @@ impl<H: Host> Store<H> {
             Ok((state, None)) => {
                 let (tree, index, mailbox) =
                     (state.tree.clone(), state.replica.journal().sealed_index(), self.mailbox.clone());
-                self.eventual.queues.loads += 1;
+                self.eventual.queues.loads[job.lane() as usize] += 1;
                 return self.host.spawn(async move {
                     let locals = load(&tree, &job.input).await;
                     mailbox.post(TaskResult::Eventual(Box::new(EventualTaskResult::Loaded(job, index, locals))));
@@ -204,7 +224,7 @@ impl<H: Host> Store<H> {
         let queues = &mut self.eventual.queues;
         match rest.flatten() {
             Some(input) => {
-                queues.jobs[1].push_front(Job { key, input, bytes });
+                queues.jobs[Lane::Write as usize].push_front(Job { key, input, bytes });
                 queues.due_ns = 0;
             }
             None => queues.bytes -= bytes,
@@ -213,7 +233,8 @@ impl<H: Host> Store<H> {
 
     /// Continues a job whose keys reflect its replica's log at least up to `index`.
     pub(super) fn on_job_loaded(&mut self, now: Now, job: Job, index: u64, mut locals: Vec<Local>) {
-        (self.eventual.queues.loads, self.eventual.queues.due_ns) = (self.eventual.queues.loads - 1, 0);
+        self.eventual.queues.loads[job.lane() as usize] -= 1;
+        self.eventual.queues.due_ns = 0;
         // A key that has changed since then is found in a memtable, unless a flush has moved it to a table.
         if self.eventual.states.get(&job.key.shard).is_some_and(|state| state.tree.flushed_index() > index) {
             locals.clear();

@@ -60,8 +60,10 @@ impl BatchDelay {
 impl<H: Host> Store<H> {
     /// Passes the delay to the host, at the end of an iteration.
     pub(crate) fn apply_batch_delay(&mut self) {
-        let delay_ns =
-            self.timing.batch_delay.take_delay_ns(self.timing.iteration_start().boot_ns, self.counters.reads);
+        let delay_ns = self.timing.batch_delay.take_delay_ns(
+            self.timing.iteration_start().boot_ns,
+            self.counters.reads + self.eventual_counters().eventual_reads,
+        );
         // Deferred input cancels the delay. The host then returns to reading clients round-robin in small quotas.
         self.host.delay_next_poll(delay_ns.filter(|_| !self.net.has_deferred_input()));
     }
