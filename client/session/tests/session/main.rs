@@ -2,6 +2,7 @@
 
 mod chaos;
 mod coalesce;
+mod eventual;
 mod identity;
 mod map_changes;
 mod memory;

@@ -2,10 +2,14 @@
 
 #![expect(dead_code, reason = "each example has a `main`")]
 
+#[path = "../../../../client/examples/cart.rs"]
+mod cart;
 #[path = "../../../../client/examples/config_watcher.rs"]
 mod config_watcher;
 #[path = "../../../../client/examples/leader_election.rs"]
 mod leader_election;
+#[path = "../../../../client/examples/like_counter.rs"]
+mod like_counter;
 #[path = "../../../../client/examples/rate_limiter.rs"]
 mod rate_limiter;
 #[path = "../../../../client/examples/session_cache.rs"]
@@ -19,4 +23,6 @@ pub async fn run_all(client: &ringkv::Client) {
     session_cache::run(client).await.unwrap();
     transfer::run(client).await.unwrap();
     config_watcher::run(client).await.unwrap();
+    cart::run(client).await.unwrap();
+    like_counter::run(client).await.unwrap();
 }

@@ -1,0 +1,46 @@
+//! A like counter that counts for as long as one replica is reachable.
+//!
+//! Run with `cargo run -p ringkv --example like_counter -- 127.0.0.1:7400`.
+
+use futures_util::future::join_all;
+use ringkv::{Client, Outcome, Resolve};
+use std::time::{Duration, SystemTime};
+
+const KEYSPACE: &str = "example-likes";
+
+pub async fn run(client: &Client) -> Result<(), Box<dyn std::error::Error>> {
+    if client.refresh_map().await?.keyspace(KEYSPACE).is_none() {
+        client.create_eventual_keyspace(KEYSPACE, Resolve::Counter).await?;
+    }
+    // One node is enough for a write and for a read. The replicas exchange their totals in the background.
+    let likes = client.counter(KEYSPACE).await?.w(1).r(1);
+    let post = format!("post:{}", SystemTime::UNIX_EPOCH.elapsed()?.as_micros());
+
+    let (mut counted, mut uncertain) = (0, 0);
+    for result in join_all((0..100).map(|_| likes.add(&post, 1))).await {
+        match result {
+            Ok(_) => counted += 1,
+            // The like may have been counted, so a repetition could count it twice.
+            Err(error) if error.outcome() == Outcome::Unknown => uncertain += 1,
+            Err(error) => return Err(error.into()),
+        }
+    }
+
+    // A read from one replica may lag behind the writes.
+    for _ in 0..300 {
+        let shown = likes.get(&post).await?;
+        assert!(shown <= counted + uncertain, "no like counts twice");
+        if shown >= counted {
+            println!("{post} has {shown} likes");
+            return Ok(());
+        }
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
+    Err("the replicas have not exchanged all likes; check the cluster with `kvctl status`".into())
+}
+
+#[tokio::main(flavor = "current_thread")]
+async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    let seed = std::env::args().nth(1).unwrap_or_else(|| "127.0.0.1:7400".into());
+    run(&Client::builder().seeds([seed]).connect().await?).await
+}

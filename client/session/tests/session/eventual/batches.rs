@@ -1,0 +1,82 @@
+//! Batching, and the order of the operations on one key.
+
+use super::*;
+
+fn sent_keys(w: &mut World) -> Vec<Vec<bytes::Bytes>> {
+    w.poll();
+    w.requests.drain(..).map(|request| keys(&request)).collect()
+}
+
+#[test]
+fn operations_with_equal_settings_share_a_request() {
+    let (mut w, _) = world();
+    let (w1, strict) =
+        (EventualCall { quorum: Some(1), ..put("e", "") }, EventualCall { is_strict: true, ..put("f", "") });
+    for call in [get("a"), put("b", ""), get("c"), put("d", ""), w1, strict, increment("g")] {
+        w.queue(call);
+    }
+    assert_eq!(sent_keys(&mut w), [&["a", "c"][..], &["b", "d"], &["e"], &["f"], &["g"]]);
+}
+
+#[test]
+fn operation_does_not_overtake_one_on_the_same_key() {
+    let (mut w, _) = world();
+    for call in
+        [put("a", "1"), EventualCall { quorum: Some(1), ..put("a", "2") }, get("a"), put("a", "3"), put("b", "")]
+    {
+        w.queue(call);
+    }
+    assert_eq!(sent_keys(&mut w), [&["a", "b"][..], &["a"], &["a"], &["a"]]);
+}
+
+#[test]
+fn batches_and_windows_are_bounded() {
+    let (mut w, _) = world();
+    (0..5_000).for_each(|i| _ = w.queue(get(&i.to_string())));
+    assert_eq!(sent_keys(&mut w).iter().map(Vec::len).collect::<Vec<_>>(), [256; 16]);
+
+    let (mut w, _) = world();
+    let value = "v".repeat(400 << 10);
+    (0..20).for_each(|i| _ = w.queue(put(&i.to_string(), &value)));
+    assert_eq!(sent_keys(&mut w).iter().map(Vec::len).collect::<Vec<_>>(), [2; 6]);
+}
+
+#[test]
+fn operations_wait_for_the_newest_request_under_load() {
+    let (mut w, [a, ..]) = world();
+    (0..8).for_each(|i| _ = w.queue(put(&i.to_string(), "")));
+    w.poll();
+    let first = w.request_at(a);
+    w.now.boot_ns += 1_000;
+    w.start(put("x", ""));
+    w.start(put("y", ""));
+    w.start(get("z"));
+    assert_eq!(sent_keys(&mut w), [["z"]], "held writes do not hold a read");
+    w.serve(&first, (2, 2));
+    assert_eq!(sent_keys(&mut w), [["x", "y"]]);
+}
+
+#[test]
+fn rest_of_a_full_reply_goes_to_the_same_owner_at_once() {
+    let (mut w, [a, ..]) = world();
+    let calls = [w.queue(get("a")), w.start(get("b"))];
+    let request = w.request_at(a);
+    w.answer(&request, (2, 2), vec![OpResult::Absent, OpResult::Failed(Status::Busy)]);
+    w.serve_at(a);
+    assert_eq!(calls.map(|call| w.result(call).unwrap().attempts), [1, 2]);
+}
+
+#[test]
+fn cancelled_calls_are_not_sent_and_leave_the_queue() {
+    let (mut w, owners) = world();
+    let call = w.queue(put("a", ""));
+    w.session.cancel(call);
+    assert!(sent_keys(&mut w).is_empty());
+
+    w.down.extend(owners);
+    w.open.keys().copied().collect::<Vec<_>>().into_iter().for_each(|conn| w.disconnect(conn));
+    let call = w.start(put("a", ""));
+    w.advance_ms(11_000);
+    assert_eq!(w.result(call).unwrap_err().failure().unwrap().unreachable.len(), 3);
+    assert_eq!(w.session.queue_depths().queued_keys, 0);
+}

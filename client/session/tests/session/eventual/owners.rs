@@ -1,0 +1,112 @@
+//! The choice of a coordinator, and failover.
+
+use super::*;
+use ringkv_wire::ring::topology::ReplicaRole;
+
+#[test]
+fn first_staying_replica_coordinates_until_it_is_unlisted() {
+    let (mut w, [a, _, c]) = world();
+    w.eventual_shard().replicas[0].role = ReplicaRole::Leaving;
+    w.eventual_shard().replicas[1].role = ReplicaRole::Joining;
+    w.publish_map();
+    w.start(put("k", "1"));
+    w.serve_at(c);
+    w.eventual_shard().replicas[0].role = ReplicaRole::Staying;
+    w.publish_map();
+    w.advance_ms(60_000);
+    w.start(put("k", "2"));
+    w.serve_at(c);
+    w.eventual_shard().replicas.pop();
+    w.publish_map();
+    w.start(put("k", "3"));
+    w.serve_at(a);
+}
+
+#[test]
+fn via_never_fails_over() {
+    let (mut w, [a, _, c]) = world();
+    let call = w.start(EventualCall { via: Some(c.node), ..get("k") });
+    w.refuse_at(c, Status::Starting);
+    w.advance_ms(10);
+    w.refuse_at(c, Status::NoQuorum);
+    assert_eq!(w.failure(call), (Some(Status::NoQuorum), Outcome::NotApplied));
+    w.start(get("k"));
+    w.serve_at(a);
+}
+
+#[test]
+fn silent_owner_is_found_by_a_probe_and_not_used_again() {
+    let (mut w, [a, b, _]) = world();
+    let (read, increment) = (w.start(get("k")), w.start(increment("k")));
+    w.auto_map_replies = false;
+    w.advance_ms(1_100);
+    let kinds: Vec<_> = w.requests.drain(..).map(|request| (request.store, request.kind)).collect();
+    assert_eq!(kinds, [(a, Kind::Eventual), (a, Kind::Eventual), (a, Kind::Map)]);
+    w.auto_map_replies = true;
+    w.advance_ms(100);
+    w.serve_at(b);
+    assert!(w.result(read).is_ok());
+    assert_eq!(w.failure(increment), (None, Outcome::Unknown));
+    w.advance_ms(60_000);
+    w.start(get("k"));
+    w.serve_at(b);
+}
+
+#[test]
+fn client_that_reaches_one_node_waits_for_the_others_only_once() {
+    let mut w = unpolled_world(4);
+    let stores = |nodes: [u32; 2]| nodes.into_iter().flat_map(|node| [0, 1].map(|store| StoreId::new(node, store)));
+    w.unresponsive.extend(stores([1, 3]));
+    let start_ns = w.now.boot_ns;
+    for i in 0..200 {
+        // The node is cut off too, so it cannot reach a quorum.
+        let call = w.start(put(&i.to_string(), "v"));
+        while w.requests.is_empty() {
+            w.advance_ms(1);
+        }
+        let request = w.next_request();
+        w.serve(&request, (1, 2));
+        assert_eq!(w.result(call).unwrap().store.node, NodeId(2));
+    }
+    assert!(w.now.boot_ns - start_ns <= 400_000_000, "100 ms for each of 4 stores");
+
+    w.advance_ms(1_000);
+    for i in 0..20 {
+        let call = w.start(get(&i.to_string()));
+        let request = w.next_request();
+        w.reject(&request, Status::NoQuorum, None);
+        w.poll();
+        assert_eq!(w.failure(call), (Some(Status::NoQuorum), Outcome::NotApplied));
+        w.advance_ms(3_000);
+    }
+}
+
+#[test]
+fn node_that_is_cut_off_loses_all_its_shards_at_once() {
+    let mut w = unpolled_world(4);
+    let mut failures = 0;
+    for i in 0..200 {
+        w.start(put(&i.to_string(), "v"));
+        let request = w.next_request();
+        let is_cut_off = request.store.node == NodeId(1);
+        failures += u32::from(is_cut_off);
+        w.serve(&request, (if is_cut_off { 1 } else { 2 }, 2));
+    }
+    assert_eq!(failures, 1);
+}
+
+#[test]
+fn inspection_reports_each_store_by_itself() {
+    let (mut w, [a, b, c]) = world();
+    w.unresponsive.insert(c);
+    let conns: Vec<_> = w.open.iter().filter(|(_, (store, _))| *store == c).map(|(&conn, _)| conn).collect();
+    conns.into_iter().for_each(|conn| w.disconnect(conn));
+    let inspect = |store| EventualCall::new(LWW, bytes("k"), EventualOp::Inspect(store));
+    let calls = [a, b, c, StoreId::new(9, 0)].map(|store| w.start(inspect(store)));
+    w.serve_at(a);
+    w.refuse_at(b, Status::Moved);
+    w.advance_ms(2_200);
+    assert_eq!(w.result(calls[0]).unwrap().object, None);
+    assert_eq!([calls[1], calls[3]].map(|call| w.failure(call).0), [Some(Status::Moved); 2]);
+    assert!(w.result(calls[2]).unwrap_err().to_string().contains("timed out"));
+}
