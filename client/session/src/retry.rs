@@ -64,6 +64,8 @@ pub(crate) enum Failover {
 pub(crate) fn failover(status: Status) -> Failover {
     match status {
         Status::NoQuorum | Status::ContextAhead | Status::Unreadable => Failover::EachOwnerOnce,
+        // The session has verified the checksum, so the context conflicts with the state of this one replica.
+        Status::BadContext => Failover::EachOwnerOnce,
         // The store's map may be outdated, so only the session's own map decides that a keyspace is gone.
         Status::UnknownKeyspace | Status::Expired => Failover::NextOwner,
         _ if status.is_retryable() => Failover::NextOwner,

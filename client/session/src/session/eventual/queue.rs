@@ -1,6 +1,8 @@
 //! The queue of one eventual shard, from which operations with equal settings leave in batches.
 //!
-//! An operation may overtake earlier ones to join a batch, but never one on the same key.
+//! An operation may overtake earlier ones to join a batch. The updates of one key keep their order: a store orders only
+//! the operations of one request, so an update waits while another request has an update of its key in flight. Reads
+//! and increments wait for nothing.
 
 use crate::call::CallId;
 use crate::call::eventual::{EventualCall, EventualOp};
@@ -15,8 +17,8 @@ const BATCH_OPS_MAX: usize = 256;
 const BATCH_BYTES_MAX: usize = 1 << 20;
 /// Maximum number of operations that a batch may overtake. It bounds the work of a poll.
 const OVERTAKEN_MAX: usize = 1024;
-/// Size of the bitmap of overtaken keys, in words. A collision only postpones an operation to a later batch.
-const BITMAP_WORDS: usize = 64;
+/// Size of a [`KeySet`], in words.
+const KEY_SET_WORDS: usize = 128;
 /// Maximum number of requests in flight per queue.
 const WINDOW_REQUESTS: usize = 16;
 /// A queue sends no further request while this many bytes are in flight.
@@ -58,8 +60,8 @@ pub(super) struct QueuedOp {
     pub number: u64,
     pub settings: Settings,
     pub bytes: usize,
-    /// The key's bit in the bitmap of overtaken keys.
-    pub bit: usize,
+    /// The key's bit in a [`KeySet`], if the operation must keep its order.
+    pub bit: Option<u16>,
 }
 
 impl QueuedOp {
@@ -73,8 +75,32 @@ impl QueuedOp {
         };
         let (keyspace, quorum, is_strict) = (request.keyspace, request.quorum, request.is_strict && kind.is_write());
         let (settings, bytes) = (Settings { keyspace, kind, quorum, is_strict }, request.bytes());
-        let bit = key_hash(keyspace, &request.key) as usize % (64 * BITMAP_WORDS);
+        let bit =
+            (kind == OpKind::Update).then(|| key_hash(keyspace, &request.key) as u16 % (64 * KEY_SET_WORDS) as u16);
         QueuedOp { call: CallId(0), number, settings, bytes, bit }
+    }
+}
+
+/// A bitmap of the hashes of keys. A collision only postpones an update to a later batch.
+#[derive(Clone, Debug)]
+struct KeySet([u64; KEY_SET_WORDS]);
+
+impl Default for KeySet {
+    fn default() -> KeySet {
+        KeySet([0; KEY_SET_WORDS])
+    }
+}
+
+impl KeySet {
+    fn contains(&self, op: &QueuedOp) -> bool {
+        op.bit.is_some_and(|bit| self.0[usize::from(bit / 64)] & (1 << (bit % 64)) != 0)
+    }
+
+    fn set(&mut self, op: &QueuedOp, is_member: bool) {
+        if let Some(bit) = op.bit {
+            let (word, mask) = (&mut self.0[usize::from(bit / 64)], 1 << (bit % 64));
+            *word = if is_member { *word | mask } else { *word & !mask };
+        }
     }
 }
 
@@ -93,8 +119,10 @@ pub(super) struct Backoff {
 pub(super) struct Queue {
     /// The waiting operations, in the order of submission.
     pub ops: VecDeque<QueuedOp>,
-    pub in_flight: usize,
-    pub in_flight_bytes: usize,
+    in_flight: usize,
+    in_flight_bytes: usize,
+    /// The keys of the updates in flight.
+    updating: KeySet,
     backoff: [Backoff; 2],
 }
 
@@ -120,13 +148,14 @@ impl Queue {
     /// Removes the first operation whose kind `is_ready`, and the later ones that can share its request.
     pub fn take_batch(&mut self, mut is_ready: impl FnMut(OpKind) -> bool) -> Vec<QueuedOp> {
         let (mut batch, mut bytes) = (Vec::<QueuedOp>::new(), 0);
-        let (mut overtaken_keys, mut overtaken, mut visited) = ([0u64; BITMAP_WORDS], 0, 0);
+        let (mut overtaken_keys, mut overtaken, mut visited) = (None::<KeySet>, 0, 0);
         while let Some(&op) = self.ops.get(visited).filter(|_| overtaken < OVERTAKEN_MAX) {
-            let (word, mask) = (&mut overtaken_keys[op.bit / 64], 1 << (op.bit % 64));
             let matches =
                 batch.first().map_or_else(|| is_ready(op.settings.kind), |first| first.settings == op.settings);
-            if !matches || *word & mask != 0 {
-                *word |= mask;
+            if !matches || overtaken_keys.as_ref().unwrap_or(&self.updating).contains(&op) {
+                if op.bit.is_some() {
+                    overtaken_keys.get_or_insert_with(|| self.updating.clone()).set(&op, true);
+                }
                 self.ops[overtaken] = op;
                 overtaken += 1;
             } else if batch.is_empty() || (batch.len() < BATCH_OPS_MAX && bytes + op.bytes <= BATCH_BYTES_MAX) {
@@ -139,5 +168,28 @@ impl Queue {
         }
         self.ops.drain(overtaken..visited);
         batch
+    }
+
+    /// Records that a request with `ops` is in flight.
+    pub fn on_sent(&mut self, ops: &[QueuedOp]) {
+        self.in_flight += 1;
+        for op in ops {
+            self.in_flight_bytes += op.bytes;
+            self.updating.set(op, true);
+        }
+    }
+
+    /// Records that the request with `ops` has ended. No other request in flight shares a bit with it.
+    pub fn on_finished(&mut self, ops: &[QueuedOp]) {
+        self.in_flight -= 1;
+        for op in ops {
+            self.in_flight_bytes -= op.bytes;
+            self.updating.set(op, false);
+        }
+    }
+
+    /// Returns whether no operation is waiting or in flight.
+    pub fn is_unused(&self) -> bool {
+        self.ops.is_empty() && self.in_flight == 0
     }
 }

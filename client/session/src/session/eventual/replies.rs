@@ -109,7 +109,7 @@ impl Session {
 
     fn release_batch(&mut self, batch: &EventualBatch) {
         if let Some(queue) = self.eventual.queues.get_mut(&batch.queue) {
-            (queue.in_flight, queue.in_flight_bytes) = (queue.in_flight - 1, queue.in_flight_bytes - batch.bytes);
+            queue.on_finished(&batch.ops);
         }
     }
 

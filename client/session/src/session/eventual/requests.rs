@@ -1,6 +1,4 @@
 //! Sends the queued operations of eventual shards, as far as windows, backoffs and coalescing allow.
-//!
-//! All requests to a store use its primary connection, so that they arrive in the order in which they were sent.
 
 use super::owners::{Choice, Route};
 use super::queue::{OpKind, Queue, QueuedOp, Settings};
@@ -29,7 +27,6 @@ pub(crate) struct EventualBatch {
     pub(super) queue: (ShardId, Route),
     pub(super) settings: Settings,
     pub(super) ops: Vec<QueuedOp>,
-    pub(super) bytes: usize,
     /// The time that the operations have waited before they were sent, in total.
     pub(super) queued_ns: u64,
     /// The time by which the request's timeout exceeds the attempt timeout.
@@ -66,7 +63,7 @@ impl Session {
                 break;
             }
         }
-        queues.retain(|_, queue| !queue.ops.is_empty() || queue.in_flight > 0);
+        queues.retain(|_, queue| !queue.is_unused());
         self.eventual.queues = queues;
     }
 
@@ -92,10 +89,7 @@ impl Session {
             if ops.is_empty() {
                 break;
             }
-            if let Some(bytes) = self.send_batch(now, id, ops, (store, key)) {
-                (queue.in_flight, queue.in_flight_bytes) = (queue.in_flight + 1, queue.in_flight_bytes + bytes);
-                any = true;
-            }
+            any |= self.send_batch(now, (id, queue), ops, (store, key)).is_some();
         }
         any
     }
@@ -127,23 +121,23 @@ impl Session {
         ops
     }
 
-    /// Sends those of `ops` whose calls are still pending. Returns their size, or `None` if there are none.
+    /// Sends those of `ops` whose calls are still pending. Returns `None` if there are none.
     fn send_batch(
         &mut self,
         now: Now,
-        id: &(ShardId, Route),
+        (id, queue): (&(ShardId, Route), &mut Queue),
         mut ops: Vec<QueuedOp>,
         (store, key): (StoreId, ConnKey),
-    ) -> Option<usize> {
+    ) -> Option<()> {
         let (settings, generation) = (ops.first()?.settings, self.map.current.as_ref()?.shard(id.0)?.generation);
         let (mut keys, mut updates) = (Vec::new(), Vec::new());
-        let (mut latest_ns, mut queued_ns, mut attempt, mut bytes) = (0, 0, 0, 0);
+        let (mut latest_ns, mut queued_ns, mut attempt) = (0, 0, 0);
         ops.retain(|op| {
             let Some((times, progress, call)) = self.calls.pending_eventual(op.call) else { return false };
             let earlier_attempts = progress.begin_attempt(store);
             self.stats.retries += u64::from(earlier_attempts > 0);
             (latest_ns, attempt) = (latest_ns.max(times.deadline_ns), attempt.max(earlier_attempts));
-            (queued_ns, bytes) = (queued_ns + (now.boot_ns - times.start_ns), bytes + op.bytes);
+            queued_ns += now.boot_ns - times.start_ns;
             match call.update() {
                 Some(update) => updates.push((call.key.clone(), update.clone())),
                 None => keys.push(call.key.clone()),
@@ -166,11 +160,12 @@ impl Session {
         let mut body = std::mem::take(&mut self.scratch);
         body.clear();
         request::Request { header, keyspace, quorum, is_strict, operations }.encode(&mut body);
-        let batch = Box::new(EventualBatch { queue: id.clone(), settings, ops, bytes, queued_ns, wait_ms });
+        queue.on_sent(&ops);
+        let batch = Box::new(EventualBatch { queue: id.clone(), settings, ops, queued_ns, wait_ms });
         self.send_request(now, Request::new(key, now, RequestKind::Eventual(batch)), Kind::Eventual, &body);
         self.scratch = body;
         self.schedule_probes(now);
-        Some(bytes)
+        Some(())
     }
 
     /// Fails an operation whose route has no owner left.

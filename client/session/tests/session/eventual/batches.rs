@@ -1,4 +1,4 @@
-//! Batching, and the order of the operations on one key.
+//! Batching, and the order of the updates of one key.
 
 use super::*;
 
@@ -19,14 +19,24 @@ fn operations_with_equal_settings_share_a_request() {
 }
 
 #[test]
-fn operation_does_not_overtake_one_on_the_same_key() {
-    let (mut w, _) = world();
-    for call in
-        [put("a", "1"), EventualCall { quorum: Some(1), ..put("a", "2") }, get("a"), put("a", "3"), put("b", "")]
-    {
-        w.queue(call);
+fn updates_of_a_key_keep_their_order_and_hold_up_nothing_else() {
+    let (mut w, [a, b, _]) = world();
+    let one = |call| EventualCall { quorum: Some(1), ..call };
+    let calls = [put("k", "1"), one(put("k", "2")), put("k", "3"), put("other", "")].map(|call| w.queue(call));
+    w.poll();
+    let first = w.request_at(a);
+    assert_eq!(keys(&first), ["k", "other"]);
+    for call in [get("k"), increment("k"), increment("k"), put("later", "")] {
+        w.start(call);
     }
-    assert_eq!(sent_keys(&mut w), [&["a", "b"][..], &["a"], &["a"], &["a"]]);
+    assert_eq!(sent_keys(&mut w), [["k"], ["k"], ["k"], ["later"]]);
+    w.reject(&first, Status::Busy, None);
+    w.poll();
+    for call in &calls[..3] {
+        assert_eq!(w.requests.len(), 1);
+        w.serve_at(b);
+        assert!(w.result(*call).is_ok());
+    }
 }
 
 #[test]

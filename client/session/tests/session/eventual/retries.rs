@@ -101,8 +101,12 @@ fn underreplicated_write_is_final() {
 #[test]
 fn each_owner_gets_one_attempt_and_the_error_names_the_cause() {
     let remove = update(SET, "k", Update::Remove(bytes("e"), Context::none()));
-    for (call, status) in [(get("k"), Status::NoQuorum), (get("k"), Status::Unreadable), (remove, Status::ContextAhead)]
-    {
+    for (call, status) in [
+        (get("k"), Status::NoQuorum),
+        (get("k"), Status::Unreadable),
+        (remove.clone(), Status::BadContext),
+        (remove, Status::ContextAhead),
+    ] {
         let (mut w, [a, b, c]) = world();
         let id = w.start(call.clone());
         for (store, status) in [(a, status), (b, status), (c, Status::Starting)] {
@@ -121,7 +125,7 @@ fn each_owner_gets_one_attempt_and_the_error_names_the_cause() {
 
 #[test]
 fn final_refusal_reports_the_outcome_of_all_attempts() {
-    for status in [Status::ObjectFull, Status::Overflow, Status::BadContext, Status::WrongMode] {
+    for status in [Status::ObjectFull, Status::Overflow, Status::BadQuorum, Status::WrongMode] {
         let (mut w, [a, b, _]) = world();
         let lost = w.start(put("k", "v"));
         let request = w.request_at(a);
