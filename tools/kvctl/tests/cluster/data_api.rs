@@ -2,6 +2,7 @@
 
 mod cli;
 mod commands;
+mod eventual;
 mod failover;
 mod locks;
 
@@ -43,6 +44,12 @@ fn commands_ttls_locks_and_examples_work_on_three_nodes() {
     commands::keys_need_one_routed_part_even_on_one_shard(&client);
     commands::ttl_and_append_work_for_values_of_any_size(&client);
     locks::blocking_lock_is_renewed_released_and_lost(&client);
+    eventual::handles_offer_the_calls_of_their_type(&client);
+    eventual::calls_of_another_mode_or_type_are_refused(&client);
+    runtime.block_on(async {
+        let client = cluster.client_builder().connect().await.unwrap();
+        eventual::concurrent_writes_of_one_client_keep_their_order(&client).await;
+    });
     cli::key_commands_report_their_outcome(&cluster);
     cli::atomic_applies_all_steps_or_none(&cluster);
     cli::lock_runs_a_program(&cluster, &client);
