@@ -99,7 +99,7 @@ pub(super) fn damage_obstacle(map: &ClusterMap, health: &Health) -> Option<Strin
     let (shard, replica) = damaged.next()?;
     Some(format!(
         "{} damaged replicas, such as that of shard {} on {}, have no intact peer to copy from; restart the nodes \
-         that are down, or raise the replica count to copy what is readable",
+         that are down, or else copy the readable keys to another keyspace and drop the keyspaces of that pool",
         damaged.count() + 1,
         shard.id,
         replica.store

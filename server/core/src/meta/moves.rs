@@ -54,15 +54,19 @@ pub(super) fn planner_input(map: &ClusterMap, health: &Health, sizes: &BTreeMap<
             .collect(),
         ..planner::Node::from(info)
     };
-    let replica = |info: &ReplicaInfo| planner::Replica { store: info.store, lost: map.is_lost(info) };
+    // No replica copies from a damaged one.
+    let replica = |shard: &ShardInfo, info: &ReplicaInfo| planner::Replica {
+        store: info.store,
+        lost: map.is_lost(info) || health.is_damaged(shard, info),
+    };
     let shard = |info: &ShardInfo| planner::Shard {
         id: info.id,
         start: info.start,
         bytes: sizes.get(&info.id).copied().unwrap_or(0),
-        replicas: info.previous().map(replica).collect(),
+        replicas: info.previous().map(|previous| replica(info, previous)).collect(),
         moving: (info.state != ShardState::Settled).then(|| planner::Moving {
             from: with_role(info, ReplicaRole::Leaving).map(|leaving| leaving.store),
-            to: with_role(info, ReplicaRole::Joining).map(replica),
+            to: with_role(info, ReplicaRole::Joining).map(|joining| replica(info, joining)),
         }),
     };
     let pool = |info: &PoolInfo| planner::Pool {
@@ -91,8 +95,8 @@ pub(super) fn start(map: &mut ClusterMap, health: &Health, reports: &Reports, ev
     for step in plan.batch.iter().filter(|_| !map.settings.paused) {
         let Some(at) = map.shards.binary_search_by_key(&step.shard, |shard| shard.id).ok() else { continue };
         let shard = &mut map.shards[at];
-        // `reverse_failed` cancels moves.
-        if shard.state != ShardState::Settled {
+        // `reverse_failed` cancels moves. A damaged replica is unlisted first, so that its store can take a successor.
+        if shard.state != ShardState::Settled || shard.replicas.iter().any(|listed| health.is_damaged(shard, listed)) {
             continue;
         }
         // A smaller group may depend on every replica that stays. A node that has just died still counts as up for a

@@ -274,6 +274,33 @@ fn damaged_replicas_are_rebuilt_on_their_stores_from_an_intact_one() {
 }
 
 #[test]
+fn shard_without_an_intact_replica_does_not_move() {
+    let mut model = with_one_shard(4, 1);
+    let (before, node) = (shard(&model), nodes_in(&model, Staying)[0]);
+    damage(&mut model, node);
+    model.apply(alter("carts", 2, false));
+    model.apply(Command::Drain(NodeId(node)));
+    model.run(10);
+    assert_eq!(shard(&model), before);
+    let plan = model.plan(Vec::new());
+    assert!(plan.pending.is_empty() && plan.obstacles[0].contains("damaged"), "{plan:?}");
+}
+
+#[test]
+fn damaged_replica_is_rebuilt_once_a_joining_one_has_become_established() {
+    let mut model = with_one_shard(3, 1);
+    model.stalled.extend([1, 2, 3].map(NodeId));
+    model.apply(alter("carts", 3, false));
+    model.run(2);
+    let node = nodes_in(&model, Staying)[0];
+    damage(&mut model, node);
+    model.stalled.clear();
+    model.run(10);
+    model.assert_at_rest();
+    assert!(model.damaged.is_empty());
+}
+
+#[test]
 fn store_is_reset_if_one_other_replica_is_intact() {
     for (replicas, is_damaged, is_reset) in [(2, false, true), (2, true, false), (1, false, false)] {
         let mut model = with_one_shard(3, replicas);

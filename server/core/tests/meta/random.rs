@@ -92,6 +92,8 @@ fn run_seeds(has_eventual_pools: bool) {
         }
         model.stopped.clone().into_iter().for_each(|NodeId(node)| model.revive(node));
         model.stalled.clear();
+        // A shard whose replicas are all damaged never moves again.
+        model.damaged.clear();
         model.apply(pause(false));
         model.run(4 * REPLACE_AFTER_S);
         model.assert_at_rest();
