@@ -9,39 +9,25 @@
 //! The checks are incremental. Their cost is proportional to the change, so a step that changes nothing costs one
 //! comparison.
 
-mod applied;
 mod bounds;
-mod configs;
-mod digests;
-mod durability;
-mod group;
-mod lifecycle;
-pub mod lost_writes;
+mod calls;
 mod maps;
-mod persist_before_send;
-mod replica_state;
-mod replica_view;
-mod replies;
-pub mod scans;
+mod raft;
 pub mod settled;
-mod step;
-mod store_status;
-pub mod watches;
-
-#[cfg(test)]
-mod tests;
 
 use crate::model::Model;
 use crate::report::events::Events;
 use crate::world::executor::Executor;
-use applied::AppliedLog;
 use bytes::Bytes;
-use digests::Digests;
-use durability::DiskStates;
-use group::RaftGroup;
+pub use calls::replies::PendingCall;
+use calls::replies::Replies;
+pub use calls::{lost_writes, scans, watches};
 use maps::MapHistory;
-pub use replies::PendingCall;
-use replies::Replies;
+use raft::applied::AppliedLog;
+use raft::digests::Digests;
+use raft::durability::DiskStates;
+use raft::group::RaftGroup;
+use raft::persist_before_send;
 use ringkv_core::raft::{Raft, Role};
 use ringkv_session::QueueDepths;
 use ringkv_shard::config::{StoreConfig, StoreLimits};

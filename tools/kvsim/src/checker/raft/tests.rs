@@ -1,7 +1,8 @@
 //! Unit tests of the checkers: valid histories pass, and each kind of invalid step is reported.
 
+use super::persist_before_send;
 use super::replica_view::{ReplicaSummary, ReplicaView};
-use super::{RaftGroup, ReplicaRun, State, persist_before_send};
+use crate::checker::{RaftGroup, ReplicaRun, State};
 use ringkv_core::raft::Role;
 use ringkv_storage::wal::HardState;
 use ringkv_storage::wal::durable_model::DurableLog;

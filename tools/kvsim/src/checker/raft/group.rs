@@ -3,10 +3,10 @@
 //! [`RaftGroup`] remembers the leader of each term, every entry that has appeared in any log, and the committed
 //! entries. Each replica's steps are checked against this global history.
 
-use super::ReplicaRun;
 use super::configs::ConfigHistory;
 use super::durability::{DiskStates, log_state};
 use super::replica_view::{ReplicaSummary, ReplicaView, is_majority};
+use crate::checker::ReplicaRun;
 use ringkv_core::raft::Role;
 use ringkv_storage::wal::HardState;
 use ringkv_storage::wal::durable_model::DurableLog;

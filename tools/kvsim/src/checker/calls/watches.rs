@@ -3,7 +3,7 @@
 //! In each shard, the events must equal the model's writes to the range, in order. Only the start is open: it lies
 //! between the call and the moment at which the watch was established. The writes of one command may be in any order.
 
-use super::Checker;
+use crate::checker::Checker;
 use crate::model::{Model, ShardModel, Write};
 use crate::world::cluster::KEYSPACE;
 use ringkv_session::watch::Event;

@@ -4,12 +4,17 @@
 //! configuration without it. A deleted replica never acts again.
 
 use super::replica_view::ReplicaView;
-use super::{ReplicaRun, State};
+use crate::checker::{ReplicaRun, State};
 use ringkv_wire::ids::{MemberId, ShardId};
 
 impl State {
     /// Checks a replica that a store has recovered or created.
-    pub(super) fn on_open(&mut self, run: ReplicaRun, shard: ShardId, view: &dyn ReplicaView) -> Vec<String> {
+    pub(in crate::checker) fn on_open(
+        &mut self,
+        run: ReplicaRun,
+        shard: ShardId,
+        view: &dyn ReplicaView,
+    ) -> Vec<String> {
         let member = run.0;
         let mut violations: Vec<String> = self.maps.check_epoch(member.store).into_iter().collect();
         if self.deleted.contains(&(shard, member)) {
@@ -43,7 +48,12 @@ impl State {
     }
 
     /// Checks one Raft step of a replica.
-    pub(super) fn on_step(&mut self, run: ReplicaRun, shard: ShardId, view: &dyn ReplicaView) -> Vec<String> {
+    pub(in crate::checker) fn on_step(
+        &mut self,
+        run: ReplicaRun,
+        shard: ShardId,
+        view: &dyn ReplicaView,
+    ) -> Vec<String> {
         let (group, disk_states) = self.group(shard);
         let violations = group.on_step(run, view, disk_states);
         // The group does not track a deleted replica, so each step of such a replica yields a violation.
@@ -54,7 +64,7 @@ impl State {
     }
 
     /// Checks that a store may delete `member`.
-    pub(super) fn on_delete(&mut self, shard: ShardId, member: MemberId) -> Option<String> {
+    pub(in crate::checker) fn on_delete(&mut self, shard: ShardId, member: MemberId) -> Option<String> {
         if self.deleted.insert((shard, member)) {
             self.count("replicas_deleted");
         }

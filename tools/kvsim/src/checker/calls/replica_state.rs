@@ -1,7 +1,7 @@
 //! Feeds the [model](crate::model), and compares the replicas' results and contents with it.
 
-use super::Checker;
 use super::replies::describe;
+use crate::checker::Checker;
 use crate::model::{Record, ShardModel, VIOLATION};
 use ringkv_shard::digest::Digest;
 use ringkv_wire::checksum;
@@ -15,7 +15,13 @@ use ringkv_wire::value::NEVER_MS;
 impl Checker {
     /// Compares the results that `store` has computed for `entry` with the model's. The model interprets the entry if
     /// no replica has applied it before.
-    pub(super) fn check_results(&self, store: StoreId, is_leader: bool, entry: &Entry, results: &[WriteResult]) {
+    pub(in crate::checker) fn check_results(
+        &self,
+        store: StoreId,
+        is_leader: bool,
+        entry: &Entry,
+        results: &[WriteResult],
+    ) {
         let (mut model, index, now_ns) = (self.model.borrow_mut(), entry.index, self.exec.now_ns());
         let report = |problem: String| {
             self.report_violation(format!("{VIOLATION} {store} applied {} index {index}{problem}", entry.shard));
@@ -48,7 +54,7 @@ impl Checker {
     }
 
     /// Compares a replica's digest with the model. `map` is the store's map at the start of the digest.
-    pub(super) fn check_contents(&self, store: StoreId, shard: ShardId, map: &ClusterMap, digest: &Digest) {
+    pub(in crate::checker) fn check_contents(&self, store: StoreId, shard: ShardId, map: &ClusterMap, digest: &Digest) {
         let (keys, hash) = contents(self.model().shard(shard), digest.index, map);
         if (digest.keys, digest.tree) != (keys, hash) {
             self.report_violation(format!(

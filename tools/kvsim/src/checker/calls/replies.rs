@@ -6,7 +6,7 @@
 //!
 //! For a stale read, the index may have been current earlier: by its bound, and by the staleness that it reports.
 
-use super::Checker;
+use crate::checker::Checker;
 use crate::model::{ShardModel, VIOLATION, fingerprint};
 use crate::world::clock::true_wall_ms;
 use bytes::Bytes;
@@ -23,22 +23,22 @@ use std::time::Duration;
 
 /// The most that the log time of a read or a command may lag behind the start of its call while all wall clocks are
 /// right, in ms. The nodes' clocks are off by up to 200 ms, and a lease is up to 120 ms old.
-pub(super) const LOG_TIME_LAG_MS: u64 = 500;
+pub(in crate::checker) const LOG_TIME_LAG_MS: u64 = 500;
 
 /// What the checker remembers across calls.
 #[derive(Default)]
-pub(super) struct Replies {
+pub(in crate::checker) struct Replies {
     /// For each fingerprint, the number of calls that were not refused, minus the number of executions.
     unexecuted: BTreeMap<u64, i64>,
     /// The versions that have been reported to a call.
     reported: BTreeSet<(ShardId, u64)>,
     /// Whether a fault has set a clock wrong, so that log time may be far from real time.
-    pub(super) has_wrong_clocks: bool,
+    pub(in crate::checker) has_wrong_clocks: bool,
 }
 
 impl Replies {
     /// Counts an execution or a refusal of a write. Returns false if there are now more of these than calls.
-    pub(super) fn settle(&mut self, fingerprint: u64) -> bool {
+    pub(in crate::checker) fn settle(&mut self, fingerprint: u64) -> bool {
         self.unexecuted.get_mut(&fingerprint).is_none_or(|count| {
             *count -= 1;
             *count >= 0
@@ -271,6 +271,6 @@ fn is_read_at(shard: &ShardModel, pending: &PendingKey, found: Option<&Value>, i
 }
 
 /// Formats a result for a violation.
-pub(super) fn describe(result: &WriteResult) -> String {
+pub(in crate::checker) fn describe(result: &WriteResult) -> String {
     format!("{:?} at version {} with output \"{}\"", result.status, result.version, result.output.escape_ascii())
 }

@@ -3,10 +3,10 @@
 //! The replica's new state is compared with the checker's copy of its previous state, so the cost is proportional to
 //! the change.
 
-use super::ReplicaRun;
 use super::durability::DiskStates;
 use super::group::{EntryFingerprint, RaftGroup};
 use super::replica_view::{ReplicaSummary, ReplicaView};
+use crate::checker::ReplicaRun;
 use ringkv_core::raft::Role;
 use ringkv_storage::wal::HardState;
 use ringkv_storage::wal::durable_model::DurableLog;

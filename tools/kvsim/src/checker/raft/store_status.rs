@@ -1,13 +1,13 @@
 //! Periodic checks of a store's reported status: one leader per term, and `applied <= commit <= last` for each replica.
 
 use super::group::RaftGroup;
-use super::{State, StoreRun};
+use crate::checker::{State, StoreRun};
 use ringkv_core::raft::Role;
 use ringkv_shard::handle::StoreView;
 use ringkv_wire::ids::MemberId;
 
 impl State {
-    pub(super) fn check_store(&mut self, run: StoreRun, view: &StoreView) -> Vec<String> {
+    pub(in crate::checker) fn check_store(&mut self, run: StoreRun, view: &StoreView) -> Vec<String> {
         let mut violations = Vec::new();
         for shard in &view.shards {
             if shard.role == Role::Leader {

@@ -3,8 +3,8 @@
 //! A page of one shard is a read at one index. It must equal the model's range there, and the index must respect real
 //! time. The merged scan is no snapshot, so [`ScanLedger`] checks the weaker promise that the application gets.
 
-use super::Checker;
 use super::replies::LOG_TIME_LAG_MS;
+use crate::checker::Checker;
 use crate::model::{Model, Record, ShardModel, VIOLATION};
 use crate::world::clock::true_wall_ms;
 use crate::world::cluster::KEYSPACE;
