@@ -6,11 +6,14 @@
 //!
 //! The applied entries also feed the [model](crate::model), against which the replicas and the replies are checked.
 //!
+//! Eventual keyspaces have no Raft groups and no common log, so they have a checker of their own: [`eventual`].
+//!
 //! The checks are incremental. Their cost is proportional to the change, so a step that changes nothing costs one
 //! comparison.
 
 mod bounds;
 mod calls;
+pub mod eventual;
 mod maps;
 mod raft;
 pub mod settled;
@@ -22,6 +25,7 @@ use bytes::Bytes;
 pub use calls::replies::PendingCall;
 use calls::replies::Replies;
 pub use calls::{lost_writes, scans, watches};
+use eventual::Eventual;
 use maps::MapHistory;
 use raft::applied::AppliedLog;
 use raft::digests::Digests;
@@ -35,6 +39,10 @@ use ringkv_shard::digest::Digest;
 use ringkv_shard::handle::StoreView;
 use ringkv_shard::observer::StoreObserver;
 use ringkv_wire::entry::{Entry, EntryKind};
+use ringkv_wire::eventual::clock::Dot;
+use ringkv_wire::eventual::log::ReplicaState;
+use ringkv_wire::eventual::object::{Object, ObjectKey};
+use ringkv_wire::eventual::request::Update;
 use ringkv_wire::ids::{MemberId, ReplicaId, ShardId, StoreId};
 use ringkv_wire::msg::client::WriteResult;
 use ringkv_wire::msg::config::Configuration;
@@ -73,6 +81,7 @@ pub struct Checker {
     state: RefCell<State>,
     model: RefCell<Model>,
     replies: RefCell<Replies>,
+    eventual: RefCell<Eventual>,
     on_elected: RefCell<Option<ElectionCallback>>,
     config_watchers: RefCell<Vec<ConfigWatcher>>,
     /// Substrings of the violations that are discarded.
@@ -91,7 +100,8 @@ impl Checker {
     /// cluster. Violations that contain one of the `ignored` strings are discarded.
     pub fn new(exec: Executor, events: Rc<Events>, map: &ClusterMap, ignored: &'static [&'static str]) -> Checker {
         let (state, model, replies, on_elected, config_watchers) = Default::default();
-        let checker = Checker { exec, events, state, model, replies, on_elected, config_watchers, ignored };
+        let eventual = RefCell::new(Eventual::new(Arc::new(map.clone())));
+        let checker = Checker { exec, events, state, model, replies, eventual, on_elected, config_watchers, ignored };
         checker.state.borrow_mut().maps.record(StoreId::default(), map);
         checker
     }
@@ -210,6 +220,7 @@ impl Checker {
     /// Records that the disk has made a write to a WAL file durable. `reset_epoch` identifies the store's directory.
     pub fn on_wal_synced(&self, (store, reset_epoch): (StoreId, u64), file: &str, offset: u64, bytes: &[u8]) {
         self.state.borrow_mut().disk_states.dir(store, reset_epoch).on_synced(file, offset, bytes);
+        self.follow_disk((store, reset_epoch));
     }
 
     /// Exempts one directory of a store from the durability checks, because its WAL or manifest was silently corrupted.
@@ -227,9 +238,11 @@ impl Checker {
         self.state.borrow_mut().maps.damaged.insert(store);
     }
 
-    /// Checks that the votes and acknowledgements in `frames` are durable on the sender's disk. `frames` must consist
-    /// of complete frames.
-    pub fn on_send(&self, from: StoreId, to: StoreId, frames: &Bytes) {
+    /// Checks that the votes and acknowledgements in `frames` are durable on the sender's disk, and likewise the
+    /// writes of eventual keyspaces. `to` is `None` for a reply to a client.
+    pub fn on_send(&self, from: StoreId, to: Option<StoreId>, frames: &Bytes) {
+        self.on_eventual_send(from, frames);
+        let Some(to) = to else { return };
         let promises = persist_before_send::votes_and_acks(frames);
         if promises.is_empty() {
             return;
@@ -351,6 +364,9 @@ impl StoreObserver for CheckerHook {
         self.checker.exec.add_to_trace(entry.index << 32 | u64::from(entry.body_crc));
         let found = self.checker.state.borrow_mut().on_apply(self.run.0, entry, results);
         self.checker.report_violations(found);
+        if entry.kind == EntryKind::Map {
+            self.checker.follow_maps(None);
+        }
         let is_leader = self.checker.state.borrow().is_leader(self.run.0, entry.shard);
         self.checker.check_results(self.run.0, is_leader, entry, results);
     }
@@ -366,11 +382,38 @@ impl StoreObserver for CheckerHook {
     fn on_map(&self, map: &ClusterMap) {
         let found = self.checker.state.borrow_mut().maps.on_map(self.run.0, map);
         self.checker.report_violations(found);
+        self.checker.follow_maps(Some((self.run.0, map)));
     }
 
     fn on_delete(&self, shard: ShardId, replica: ReplicaId) {
         self.checker.events.replica_deleted(self.run.0, shard);
         let found = self.checker.state.borrow_mut().on_delete(shard, self.member(replica));
         self.checker.report_violations(found.into_iter().collect());
+        self.checker.on_eventual_delete(shard, self.member(replica));
+    }
+
+    fn on_eventual_open(&self, shard: ShardId, replica: ReplicaId, index: u64, state: &ReplicaState) {
+        self.checker.on_eventual_open(shard, self.member(replica), index, state);
+    }
+
+    fn on_eventual_write(
+        &self,
+        shard: ShardId,
+        replica: ReplicaId,
+        key: &ObjectKey,
+        update: &Update,
+        dot: Dot,
+        before: Option<&Object>,
+        after: &Object,
+    ) {
+        self.checker.on_eventual_write((shard, self.member(replica)), (key, update, dot), (before, after));
+    }
+
+    fn on_eventual_entry(&self, replica: ReplicaId, entry: &Entry) {
+        self.checker.on_eventual_entry(self.member(replica), entry);
+    }
+
+    fn on_eventual_durable(&self, shard: ShardId, replica: ReplicaId, index: u64) {
+        self.checker.on_eventual_durable(shard, self.member(replica), index);
     }
 }

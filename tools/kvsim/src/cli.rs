@@ -37,6 +37,9 @@ pub struct SimArgs {
     /// not.
     #[arg(long)]
     beyond_fault_model: bool,
+    /// Add eventual keyspaces of all four types, beside a light strong workload. The default duration is then 30 s.
+    #[arg(long)]
+    eventual: bool,
     /// Never change the set of nodes, the replica counts or the keyspaces.
     #[arg(long)]
     fixed_membership: bool,
@@ -70,6 +73,7 @@ impl SimArgs {
             no_faults: self.no_faults,
             beyond_fault_model: self.beyond_fault_model,
             fixed_membership: self.fixed_membership,
+            eventual: self.eventual,
             tiny_limits: self.tiny_limits,
             slow_links: self.slow_links,
             faults: self.faults.clone(),

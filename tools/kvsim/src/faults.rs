@@ -10,6 +10,7 @@
 mod address;
 mod clock;
 mod disk;
+mod eventual;
 pub mod id_set;
 pub mod kind;
 mod membership;

@@ -6,6 +6,7 @@
 use crate::faults::id_set::IdSet;
 pub use crate::faults::kind::FaultKind;
 use crate::workload::Workload;
+use crate::workload::eventual::EventualPlan;
 use crate::world::net::LinkQuality;
 use crate::world::rng::{SimRng, Stream};
 use clap::ValueEnum;
@@ -24,7 +25,8 @@ pub struct Options {
     pub nodes: Option<usize>,
     /// Number of shards, rounded up to a power of two.
     pub shards: Option<usize>,
-    /// Duration of the workload and faults in virtual seconds, 120 by default. The final checks take additional time.
+    /// Duration of the workload and faults in virtual seconds, 120 by default, or 30 with `eventual`. The final checks
+    /// take additional time.
     pub seconds: Option<u64>,
     /// Total operations per virtual second across all clients.
     pub ops_per_s: Option<u64>,
@@ -43,6 +45,8 @@ pub struct Options {
     /// Limits the workload to plain gets, puts and deletes. The run of a seed then does not change with the other
     /// workloads.
     pub registers_only: bool,
+    /// Adds an eventual keyspace of each type, and reduces the strong workload to a few plain calls.
+    pub eventual: bool,
     /// Substrings of violations to discard, so that a canary can reach the checker that it tests.
     pub ignored_violations: &'static [&'static str],
     /// Also enables faults outside the fault model. Errors and unavailability are then allowed; incorrect results are
@@ -83,6 +87,8 @@ pub struct Plan {
     pub load_ns: u64,
     /// The client workload.
     pub workload: Workload,
+    /// The eventual keyspaces and their workload, if the run has any.
+    pub eventual: Option<EventualPlan>,
     /// The enabled fault kinds. If empty, no faults are injected.
     pub faults: Vec<FaultKind>,
     /// Whether an address fault accompanies 1 in 6 faults. This holds for every fourth seed, unless the options list
@@ -122,7 +128,9 @@ impl Plan {
     /// Derives the plan for `seed`, applying the overrides in `options`.
     pub fn new(seed: u64, options: &Options) -> Plan {
         let rng = SimRng::new(seed, Stream::Plan, 0);
-        let nodes = options.nodes.unwrap_or(*rng.pick(&[3, 3, 3, 4, 5])).max(1);
+        // Hints need a node that is no owner.
+        let node_counts = if options.eventual { [3, 4, 4, 5, 5] } else { [3, 3, 3, 4, 5] };
+        let nodes = options.nodes.unwrap_or(*rng.pick(&node_counts)).max(1);
         let replicas = if nodes >= 5 { *rng.pick(&[3, 5]) } else { nodes.min(3) as u8 };
         let bits = *rng.pick(&[0, 1, 1, 2, 3]);
         let shard_bits = options.shards.map_or(bits, |n| n.max(1).next_power_of_two().trailing_zeros() as u8);
@@ -139,6 +147,7 @@ impl Plan {
             replicas,
             load_ns: options.seconds.unwrap_or(120) * 1_000 * MS,
             workload,
+            eventual: None,
             faults: choose_faults(options, &rng),
             address_faults: seed % 4 == 3 && options.faults.is_none(),
             slow_reads: seed % 4 != 1 && options.faults.is_none() && !options.registers_only,
@@ -159,6 +168,9 @@ impl Plan {
             drift_ppm: *rng.pick(&[0, 100, 10_000]),
         };
         plan.choose_membership(options);
+        if options.eventual && !options.static_map {
+            plan.choose_eventual(options);
+        }
         if options.slow_links && SimRng::new(seed, Stream::Plan, 5).ratio(1, 2) {
             plan.lan.delay_ns = WAN_DELAY_NS;
         }
@@ -179,6 +191,20 @@ impl Plan {
             self.replace_after_ms = *rng.pick(&[1_000, 3_000, 10_000]);
             self.move_bytes_per_s = *rng.pick(&[None, None, Some(1 << 20)]);
         }
+    }
+
+    /// Adds the eventual keyspaces, and makes the run short and dense.
+    fn choose_eventual(&mut self, options: &Options) {
+        let rng = SimRng::new(self.seed, Stream::Plan, 6);
+        self.eventual = Some(EventualPlan::new(&rng, self.nodes));
+        self.load_ns = options.seconds.unwrap_or(30) * 1_000 * MS;
+        self.fault_gap_ns.1 /= 2;
+        // Raft's heartbeats would otherwise take most of the CPU time.
+        if options.shards.is_none() {
+            self.shard_bits = 0;
+        }
+        // The few small objects must reach tables too.
+        self.limits.memtable_bytes = self.limits.memtable_bytes.min(*rng.pick(&[8 << 10, 16 << 10, 64 << 10]));
     }
 
     /// Returns whether the run has membership faults.

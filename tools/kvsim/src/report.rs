@@ -30,6 +30,9 @@ pub fn command_line(subcommand: &str, seed: u64, options: &Options) -> String {
     number("virtual-seconds", options.seconds);
     number("clients", options.clients.map(|n| n as u64));
     number("ops", options.ops_per_s);
+    if options.eventual {
+        line.push_str(" --eventual");
+    }
     if options.no_faults {
         line.push_str(" --no-faults");
     }

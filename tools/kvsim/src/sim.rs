@@ -4,6 +4,7 @@
 //! and the cluster must become available, settle and converge. Finally the client history is checked for lost writes
 //! and linearizability. A violation ends the first two phases early.
 
+mod eventual;
 mod recovery;
 
 use crate::checker::lost_writes::lost_writes;
@@ -47,6 +48,8 @@ pub struct Outcome {
     pub load_ns: u64,
     /// Number of operations attempted and acknowledged, counting only those that began during the workload.
     pub load_operations: (usize, usize),
+    /// Whether the run had eventual keyspaces.
+    pub is_eventual: bool,
     /// Number of workload clients.
     pub clients: usize,
     /// Counters of the stores, WALs, clients and disks, summed across restarts.
@@ -90,6 +93,7 @@ pub fn run_with(seed: u64, options: &Options, runner: StoreRunner) -> Outcome {
                 virtual_ns: exec.now_ns(),
                 faults: faults.injected(),
                 load_ns: cluster.plan.load_ns,
+                is_eventual: cluster.plan.eventual.is_some(),
                 clients: cluster.plan.workload.clients,
                 ..Outcome::default()
             }
@@ -180,6 +184,11 @@ impl Simulation {
             let host = cluster.tool_host(cluster.net.add_machine(), self.harness_group);
             exec.spawn(self.harness_group, set_retentions(cluster.clone(), AdminClient::new(host, cluster.seeds())));
         }
+        if let Some(eventual) = plan.eventual.clone() {
+            let host = cluster.tool_host(cluster.net.add_machine(), self.harness_group);
+            let admin = AdminClient::new(host, cluster.seeds());
+            exec.spawn(self.harness_group, eventual.create_keyspaces(cluster.clone(), admin));
+        }
         self.run_until(plan.load_ns, || false);
         // Outside the fault model the cluster need not recover, but the history must still be correct.
         if !cluster.checker.has_violations() && !self.is_stopped() && !plan.beyond_fault_model {
@@ -219,6 +228,7 @@ impl Simulation {
             faults: self.faults.injected(),
             load_ns: plan.load_ns,
             load_operations,
+            is_eventual: plan.eventual.is_some(),
             clients: plan.workload.clients,
             counters: BTreeMap::new(),
             events,
@@ -247,7 +257,11 @@ fn log_status(cluster: &Cluster) {
             let (commit, last) = (s.commit, s.last_index);
             format!("{} {:?} t{} leader {leader} {}/{commit}/{last}", s.shard, s.role, s.term, s.applied)
         });
-        let shards: Vec<String> = shards.collect();
+        let eventual = view.eventual.replicas.iter().map(|r| {
+            format!("{} {:?} root {:x} agreed {:?} damage {:?}", r.shard, r.phase, r.root, r.agreed_ms, r.damage)
+        });
+        let hints = (view.eventual.hints > 0).then(|| format!("{} hints", view.eventual.hints));
+        let shards: Vec<String> = shards.chain(eventual).chain(hints).collect();
         let (epoch, failed, corrupt) = (view.map.epoch, view.failed, view.awaiting_reset);
         tracing::info!(
             target: "kvsim",

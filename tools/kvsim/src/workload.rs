@@ -3,11 +3,12 @@
 //! Calls start at a target rate, whether or not earlier calls have completed. Most are plain puts, deletes and gets of
 //! the *registers* `k0`, `k1` and so on, which the [`History`] records for `lincheck`. The others are the turns of the
 //! [`mix`], which use commands, TTLs and locks on other keys, and scan them all. The subscribers of [`watch`] run
-//! beside them.
+//! beside them, and so do the turns of the [`eventual`] workload.
 
 pub mod client;
 mod commands;
 pub(crate) mod counters;
+pub mod eventual;
 pub mod history;
 mod lock;
 pub mod mix;
@@ -40,6 +41,8 @@ const IN_FLIGHT_MAX: u64 = 256;
 const MIX_PERCENT: u64 = 35;
 /// The lowest rate that a seed draws, in operations per virtual second.
 const OPS_PER_S_MIN: u64 = 65;
+/// The rate on registers in a run with eventual keyspaces.
+const OPS_PER_S_BESIDE_EVENTUAL: u64 = 15;
 /// The timeout of a call with a large value, in milliseconds.
 const LARGE_TIMEOUT_MS: u64 = 10_000;
 
@@ -74,21 +77,19 @@ impl Workload {
         let rate = *rng.pick(&[OPS_PER_S_MIN, 70, 80, 80, 100, 100, 150, 250]);
         // An operation of the mix costs several times the CPU of a plain one, so lower rates keep a seed's cost.
         let rate = if options.registers_only { rate } else { OPS_PER_S_MIN + (rate - OPS_PER_S_MIN) / 4 };
+        let rate = if options.eventual { OPS_PER_S_BESIDE_EVENTUAL } else { rate };
+        let is_plain = options.registers_only || options.eventual;
         Workload {
             ops_per_s: options.ops_per_s.unwrap_or(rate),
             clients: (rng.between(1, 4) as usize).min(options.clients.unwrap_or(usize::MAX)),
             keys: *rng.pick(&[2, 8, 8, 40, 40, 1_000]),
             hot_key: rng.ratio(1, 4),
             no_lease: false,
-            mix_percent: if options.registers_only { 0 } else { MIX_PERCENT },
+            mix_percent: if is_plain { 0 } else { MIX_PERCENT },
             large_values: options.slow_links,
             timeouts_ms: (0..4).map(|_| *rng.pick(&kinds)).collect(),
             // Only the meta group can set a retention.
-            watch: if options.registers_only || options.static_map {
-                WatchPlan::default()
-            } else {
-                WatchPlan::new(rng)
-            },
+            watch: if is_plain || options.static_map { WatchPlan::default() } else { WatchPlan::new(rng) },
         }
     }
 

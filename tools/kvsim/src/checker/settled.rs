@@ -34,6 +34,9 @@ fn check_shard(cluster: &Cluster, map: &ClusterMap, shard: &ShardInfo) -> Option
         let (id, state, active, replicas) = (shard.id, shard.state, nodes.len(), replicas.join(", "));
         return Some(format!("{id} is {state:?} on {active} active nodes and wants {wanted} replicas: {replicas}"));
     }
+    if map.eventual_pool(shard.id).is_some() {
+        return None;
+    }
     let config = cluster.checker.committed_config(shard.id).unwrap_or_default();
     let listed: BTreeSet<MemberId> = shard.replicas.iter().map(|replica| replica.member()).collect();
     let is_final = config.outgoing.is_empty() && config.learners.is_empty();
@@ -53,8 +56,11 @@ fn check_replicas(cluster: &Cluster, map: &ClusterMap, store: StoreId, views: &[
         return Some(format!("{store} has epoch {} instead of {}", view.map.epoch, map.epoch));
     }
     let listed = listed_replicas(map, store);
-    let hosted: Vec<_> = view.shards.iter().map(|shard| (shard.shard, shard.replica)).collect();
-    let durable = cluster.checker.durable_replicas(store, map.reset_epoch(store)).unwrap_or_else(|| listed.clone());
+    let eventual = view.eventual.replicas.iter().map(|status| (status.shard, status.replica));
+    let mut hosted: Vec<_> = view.shards.iter().map(|shard| (shard.shard, shard.replica)).chain(eventual).collect();
+    hosted.sort();
+    let mut durable = cluster.checker.durable_replicas(store, map.reset_epoch(store)).unwrap_or_else(|| listed.clone());
+    durable.retain(|(shard, _)| *shard != ShardId::HINTS);
     (hosted != listed || durable != listed)
         .then(|| format!("{store} hosts {hosted:?} and its WAL holds {durable:?}, but the map lists {listed:?}"))
 }
@@ -83,7 +89,8 @@ fn check_node(node: &Node, map: &ClusterMap, store: StoreId) -> Option<String> {
     });
     let Some(trees) = trees else { return Some(format!("the manifest of {store} is unreadable")) };
     let listed = listed_replicas(map, store);
-    if let Some(shard) = trees.iter().find(|tree| listed.iter().all(|(shard, _)| shard != *tree)) {
+    let is_stray = |tree: &&ShardId| **tree != ShardId::HINTS && listed.iter().all(|(shard, _)| shard != *tree);
+    if let Some(shard) = trees.iter().find(is_stray) {
         return Some(format!("{store} has a stray tree of {shard}"));
     }
     let kept = copy.paths();

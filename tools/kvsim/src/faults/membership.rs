@@ -24,7 +24,7 @@ impl Fault {
 
     /// Claims a random member, and drains, destroys, wipes or stops it.
     pub(super) async fn take_node_away(&self) {
-        if self.kind == FaultKind::Drain && self.unclaimed(true).len() <= self.operator().needed_nodes.get() {
+        if self.kind == FaultKind::Drain && self.unclaimed(true).len() <= self.needed_nodes() {
             self.join().await;
         }
         let (cluster, members) = (self.cluster(), self.unclaimed(true));
@@ -39,6 +39,7 @@ impl Fault {
         self.operator().claim(Resource::Machine(n));
         match self.kind {
             FaultKind::Drain if self.has_capacity() => self.drain(n, id).await,
+            FaultKind::LongOutage if self.chooses_eventual(2, 3) => self.evacuate_during_partition(n).await,
             FaultKind::LongOutage => self.long_outage(n, id).await,
             _ if loses_disk => self.lose_disk(n).await,
             _ => {}
@@ -65,8 +66,14 @@ impl Fault {
         }
         if self.rng.ratio(1, 3) {
             self.disable(n);
+            // The cluster refuses to remove a node that may hold undelivered writes.
+            if self.cluster().plan.eventual.is_some() && !self.admin(Command::Remove(id)).await {
+                self.force_remove(id).await;
+            }
         }
-        self.insist(Command::Remove(id)).await;
+        if self.cluster().plan.eventual.is_none() || !self.cluster().map().is_removed(id) {
+            self.insist(Command::Remove(id)).await;
+        }
         self.retire(n).await;
     }
 
@@ -105,7 +112,8 @@ impl Fault {
             }
             // The cluster must refuse an early attempt.
             if !self.has_replicas(id) || self.rng.ratio(1, 50) {
-                self.admin(Command::Remove(id)).await;
+                self.admin(if self.chooses_eventual(1, 2) { Command::ForceRemove(id) } else { Command::Remove(id) })
+                    .await;
             }
             self.cluster().exec.sleep(POLL_NS).await;
         }

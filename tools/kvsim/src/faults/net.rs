@@ -48,7 +48,7 @@ impl Fault {
     }
 
     /// Cuts or heals every link between the two groups, in both directions.
-    fn set_partition(&self, one: &[Machine], other: &[Machine], cut: bool) {
+    pub(super) fn set_partition(&self, one: &[Machine], other: &[Machine], cut: bool) {
         for &a in one {
             for &b in other {
                 self.net().set_cut(a, b, cut);

@@ -25,6 +25,8 @@ pub(super) enum Resource {
     /// The machine with this index. It may leave the cluster, so it does not count as capacity.
     Machine(usize),
     ReplicaCount,
+    /// The replica count of an eventual pool.
+    Pool(u8),
     Pause,
     /// The name of a scratch keyspace.
     Keyspace(u64),
@@ -34,7 +36,7 @@ pub(super) struct Operator {
     pub machine: Machine,
     group: TaskGroup,
     claimed: RefCell<BTreeSet<Resource>>,
-    /// The number of nodes that the pools need, including a change of the replica count that is in flight.
+    /// The number of nodes that the strong pools need, including a change of the replica count that is in flight.
     pub needed_nodes: Cell<usize>,
     /// The procedures that have not completed.
     running: RefCell<Vec<FaultKind>>,
@@ -102,6 +104,7 @@ impl Fault {
         injector.cluster.exec.spawn(injector.operator.group, async move {
             match self.kind {
                 FaultKind::Join => self.join().await,
+                FaultKind::AlterReplicas if self.chooses_eventual(3, 4) => self.alter_eventual_replicas().await,
                 FaultKind::AlterReplicas => self.alter_replicas().await,
                 FaultKind::PauseMoves => self.pause_moves().await,
                 FaultKind::Keyspace => self.scratch_keyspace().await,
@@ -144,7 +147,13 @@ impl Fault {
 
     /// Returns whether the machines that will stay in the cluster suffice for all pools.
     pub(super) fn has_capacity(&self) -> bool {
-        self.unclaimed(true).len() >= self.operator().needed_nodes.get()
+        self.unclaimed(true).len() >= self.needed_nodes()
+    }
+
+    /// Returns the number of nodes that the pools need or may soon need.
+    pub(super) fn needed_nodes(&self) -> usize {
+        let eventual = self.cluster().plan.eventual.as_ref().map_or(0, |plan| plan.replicas_max.into());
+        self.operator().needed_nodes.get().max(eventual)
     }
 
     pub(super) fn has_replicas(&self, id: NodeId) -> bool {

@@ -54,13 +54,13 @@ impl Fault {
     }
 
     /// Rules out permanent faults until [`Fault::end_fragile`]. Returns false if a node is already damaged.
-    fn begin_fragile(&self) -> bool {
+    pub(super) fn begin_fragile(&self) -> bool {
         let is_intact = !self.nodes().iter().any(|node| node.is_damaged());
         self.cluster().fragile_pools.update(|pools| pools + usize::from(is_intact));
         is_intact
     }
 
-    fn end_fragile(&self) {
+    pub(super) fn end_fragile(&self) {
         self.cluster().fragile_pools.update(|pools| pools - 1);
     }
 
@@ -70,7 +70,12 @@ impl Fault {
         if !self.operator().claim(Resource::Keyspace(number)) {
             return;
         }
-        let (name, is_fragile) = (format!("scratch{number}"), self.rng.ratio(1, 6) && self.begin_fragile());
+        let name = format!("scratch{number}");
+        if self.chooses_eventual(3, 4) {
+            self.scratch_eventual_keyspace(name).await;
+            return self.operator().release(Resource::Keyspace(number));
+        }
+        let is_fragile = self.rng.ratio(1, 6) && self.begin_fragile();
         let has_own_pool = is_fragile || self.rng.ratio(1, 2);
         let replicas = has_own_pool.then_some(if is_fragile { 1 } else { 3 });
         let shards = has_own_pool.then(|| *self.rng.pick(&[1, 2, 4]));

@@ -16,10 +16,11 @@ impl Fault {
         // The frequent kinds often miss a node that is already damaged, and so leave it time to be repaired.
         let nodes = if self.kind.is_membership() { self.enabled_nodes() } else { vec![self.random_node()] };
         let Some(n) = self.pick_node(nodes.into_iter().filter(|&n| self.cluster().may_damage(n))) else { return };
+        let has_commands = self.cluster().plan.workload.mix_percent > 0;
         match self.kind {
             FaultKind::CorruptWal => self.flip_bits(n, "/log/"),
             // A single flip is rarely first found by a command that is being applied.
-            FaultKind::CorruptTable if self.cluster().plan.workload.mix_percent > 0 && self.rng.ratio(1, 3) => {
+            FaultKind::CorruptTable if self.chooses_eventual(1, 2) || (has_commands && self.rng.ratio(1, 3)) => {
                 self.flip_bits_in_all_blocks(n)
             }
             FaultKind::CorruptTable => self.flip_bits(n, "/tables/"),

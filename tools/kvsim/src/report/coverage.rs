@@ -92,11 +92,33 @@ const PROBES: &[(&str, &[&str])] = &[
     ("watch turned off", &["watches_turned_off"]),
 ];
 
+/// The probes of a run with eventual keyspaces. They replace the others, which its light strong workload rarely hits.
+const EVENTUAL_PROBES: &[(&str, &[&str])] = &[
+    ("read returned siblings", &["sibling_reads"]),
+    ("read repair", &["read_repairs"]),
+    ("write underreplicated", &["writes_underreplicated"]),
+    ("hint delivered", &["hints_delivered"]),
+    ("item dropped by seen", &["items_dropped_by_seen"]),
+    ("tombstone purged", &["tombstones_purged"]),
+    ("key recreated after a purge", &["keys_recreated_after_purge"]),
+    ("pull interrupted", &["pulls_interrupted"]),
+    ("replica handed over", &["eventual_handovers"]),
+    ("replica rebuilt without a hand-over", &["eventual_rebuilds"]),
+    ("damaged replica found", &["eventual_replicas_damaged"]),
+    ("evacuated replica delivered its writes", &["eventual_evacuations_delivered"]),
+    ("write taken back by a crash", &["eventual_writes_taken_back"]),
+    ("flush", &["flushes"]),
+    ("compaction", &["compactions"]),
+    ("replica count changed", &["map_pools_resized"]),
+    ("keyspace dropped", &["map_keyspaces_dropped"]),
+];
+
 /// Returns the number of hits of every probe in one run, including one probe per fault kind.
 pub fn probe_hits(outcome: &Outcome) -> BTreeMap<String, u64> {
     let count = |names: &[&str]| names.iter().map(|name| outcome.counters.get(*name).copied().unwrap_or(0)).sum();
+    let probes = if outcome.is_eventual { EVENTUAL_PROBES } else { PROBES };
     let mut all: BTreeMap<String, u64> =
-        PROBES.iter().map(|(probe, names)| ((*probe).to_owned(), count(names))).collect();
+        probes.iter().map(|(probe, names)| ((*probe).to_owned(), count(names))).collect();
     let in_model = FaultKind::value_variants().iter().filter(|kind| !kind.is_beyond_fault_model());
     all.extend(in_model.map(|kind| (fault_probe(*kind), 0)));
     for fault in &outcome.faults {

@@ -48,12 +48,13 @@ impl Simulation {
             // The moves since the first reads must not have lost a write either.
             && (cluster.map().epoch == epoch || self.check_availability())
             && self.check_watches()
+            && self.check_eventual()
             && self.check_convergence();
     }
 
     /// Runs until `find_problem` returns `None`, calling it every `poll_ns`. Reports the problem that remains at
     /// `deadline_ns`. Returns whether the run may go on.
-    fn expect_by(&self, deadline_ns: u64, poll_ns: u64, find_problem: impl Fn() -> Option<String>) -> bool {
+    pub(super) fn expect_by(&self, deadline_ns: u64, poll_ns: u64, find_problem: impl Fn() -> Option<String>) -> bool {
         let (exec, checker, next_ns) = (&self.cluster.exec, &self.cluster.checker, Cell::new(0));
         let is_done = || {
             let is_due = exec.now_ns() >= next_ns.get();
@@ -195,10 +196,10 @@ impl Simulation {
         remaining
     }
 
-    /// Describes the first shard whose intact replicas are not all open and at the same applied index.
+    /// Describes the first Raft shard whose intact replicas are not all open and at the same applied index.
     fn divergence(&self) -> Option<String> {
-        let views = self.cluster.views();
-        for shard in &self.cluster.map().shards {
+        let (views, map) = (self.cluster.views(), self.cluster.map());
+        for shard in map.shards.iter().filter(|shard| map.eventual_pool(shard.id).is_none()) {
             let of = views.iter().flat_map(|view| view.shards.iter().map(move |s| (view.id, s)));
             let replicas: Vec<_> = of.filter(|(_, s)| s.shard == shard.id).collect();
             // A corrupt replica may be down, and a corrupt leader may be unable to bring its followers up to date.

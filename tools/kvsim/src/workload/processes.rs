@@ -89,6 +89,10 @@ impl Clients {
         for subscriber in self.subscribers.iter().skip(n).step_by(self.slots.len()) {
             self.cluster.exec.spawn(group, subscriber.clone().run(caller.clone(), rng.fork(), level, plan.load_ns));
         }
+        if let Some(eventual) = plan.eventual.clone() {
+            let rng = SimRng::new(plan.seed, Stream::Eventual, caller.number);
+            self.cluster.exec.spawn(group, caller.clone().run_eventual(self.cluster.clone(), eventual, rng));
+        }
         self.cluster.exec.spawn(group, caller.run_workload(rng, self.workload.clone(), plan.load_ns));
     }
 

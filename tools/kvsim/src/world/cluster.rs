@@ -22,7 +22,7 @@ use process::RunningStore;
 use ringkv_shard::config::StoreLimits;
 use ringkv_shard::config::{StoreConfig, StoreError};
 use ringkv_shard::digest::DigestFuture;
-use ringkv_shard::handle::{StoreHandle, StoreView};
+use ringkv_shard::handle::{ObjectsFuture, StoreHandle, StoreView};
 use ringkv_storage::disk::fault::{Fault, FaultDisk};
 use ringkv_wire::address::Address;
 use ringkv_wire::ids::{ClusterId, KeyspaceId, NodeId, ShardId, StoreId};
@@ -208,6 +208,11 @@ impl Cluster {
     pub fn digest(&self, store: StoreId, shard: ShardId) -> Option<(Arc<ClusterMap>, DigestFuture)> {
         let running = self.running_stores().into_iter().find(|running| running.run.0 == store)?;
         Some((running.handle.observe()?.map, running.handle.digest(shard)?))
+    }
+
+    /// Starts to read all objects of an eventual replica. Returns `None` if the store is down or has no such replica.
+    pub fn objects(&self, store: StoreId, shard: ShardId) -> Option<ObjectsFuture> {
+        self.running_stores().into_iter().find(|running| running.run.0 == store)?.handle.objects(shard)
     }
 
     /// Returns the status of every open store.

@@ -45,14 +45,15 @@ struct Inner {
     waiter: RefCell<Option<Waker>>,
     /// The virtual time of the earliest armed timer.
     armed_ns: Cell<u64>,
-    /// Observes the bytes sent to other stores.
+    /// Observes the bytes that the host sends.
     send_hook: RefCell<Option<SendHook>>,
     /// The destination of each outgoing connection to another store.
     stores: RefCell<BTreeMap<ConnId, StoreId>>,
 }
 
-/// Callback that receives the destination store and the bytes of each send, before they reach the network.
-pub type SendHook = Rc<dyn Fn(StoreId, &Bytes)>;
+/// Callback that receives the destination and the bytes of each send, before they reach the network. The destination
+/// is `None` unless the host has opened the connection to another store.
+pub type SendHook = Rc<dyn Fn(Option<StoreId>, &Bytes)>;
 
 /// A handle to a simulated host. Cloning is cheap.
 #[derive(Clone)]
@@ -73,7 +74,7 @@ impl VirtualHost {
         }))
     }
 
-    /// Installs a hook that observes sends on the connections that this host opens to other stores from now on.
+    /// Installs a hook that observes all sends. Call this before the host opens a connection.
     pub fn set_send_hook(&self, hook: SendHook) {
         *self.0.send_hook.borrow_mut() = Some(hook);
     }
@@ -162,10 +163,8 @@ impl Host for VirtualHost {
     }
 
     fn send(&self, conn: ConnId, bytes: Bytes) {
-        if let Some(hook) = &*self.0.send_hook.borrow()
-            && let Some(&store) = self.0.stores.borrow().get(&conn)
-        {
-            hook(store, &bytes);
+        if let Some(hook) = &*self.0.send_hook.borrow() {
+            hook(self.0.stores.borrow().get(&conn).copied(), &bytes);
         }
         self.0.parts.net.send(conn, bytes);
     }

@@ -7,6 +7,7 @@
 //! For a stale read, the index may have been current earlier: by its bound, and by the staleness that it reports.
 
 use crate::checker::Checker;
+use crate::checker::eventual::PendingEventual;
 use crate::model::{ShardModel, VIOLATION, fingerprint};
 use crate::world::clock::true_wall_ms;
 use bytes::Bytes;
@@ -46,8 +47,12 @@ impl Replies {
     }
 }
 
-/// A call that has started, with one element per result. The element is `None` if the keyspace does not exist.
-pub struct PendingCall(Vec<Option<PendingKey>>);
+/// A call that has started.
+pub struct PendingCall {
+    /// One element per result of a strong call. The element is `None` if the keyspace does not exist.
+    keys: Vec<Option<PendingKey>>,
+    eventual: Option<PendingEventual>,
+}
 
 /// One read or write of a call.
 struct PendingKey {
@@ -105,7 +110,9 @@ fn requests(call: &Call) -> Option<(KeyspaceId, Vec<Request>)> {
 impl Checker {
     /// Records the start of a call. Pass the result to [`Checker::end_call`], unless the call is abandoned.
     pub fn begin_call(&self, call: &Call) -> PendingCall {
-        let Some((keyspace, requests)) = requests(call) else { return PendingCall(Vec::new()) };
+        let Some((keyspace, requests)) = requests(call) else {
+            return PendingCall { keys: Vec::new(), eventual: self.begin_eventual_call(call) };
+        };
         let (map, model, now_ns) = (self.newest_map(), self.model(), self.exec.now_ns());
         let is_linearizable = matches!(call.level, None | Some(ReadLevel::Linearizable | ReadLevel::ReadIndex));
         let bound = match call.level {
@@ -139,13 +146,14 @@ impl Checker {
                 is_command,
             })
         };
-        PendingCall(requests.into_iter().map(begin).collect())
+        PendingCall { keys: requests.into_iter().map(begin).collect(), eventual: None }
     }
 
     /// Checks the results of a call.
     pub fn end_call(&self, call: PendingCall, completion: &Completion) {
         let ack = |version| WriteResult::new(Status::Ok, version);
-        for (at, pending) in call.0.iter().enumerate() {
+        call.eventual.iter().for_each(|call| self.end_eventual_call(call, completion));
+        for (at, pending) in call.keys.iter().enumerate() {
             let Some(pending) = pending else { continue };
             let checked = match completion {
                 Completion::Get(Ok(found)) => self.check_read(pending, found.as_ref(), pending.bound),

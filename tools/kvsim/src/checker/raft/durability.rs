@@ -99,8 +99,7 @@ impl DiskState {
         self.model.on_durable_write(name, offset, bytes);
     }
 
-    /// Overwrites a shard's durable state, for tests of the other checkers.
-    #[cfg(test)]
+    /// Overwrites a shard's durable state, which is not compared with the earlier one.
     pub fn set_recovered(&mut self, shard: ShardId, durable_log: DurableLog) {
         self.model.set_recovered(shard, durable_log);
     }

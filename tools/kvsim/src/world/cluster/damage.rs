@@ -1,7 +1,8 @@
 //! Permanent damage to a node's disk, and the limit on it that the fault model sets.
 //!
-//! Damaged nodes must remain a minority of each shard's replicas. A node counts as damaged from the fault until the
-//! cluster has rebuilt the affected replicas, or for the rest of the run if the simulator cannot tell.
+//! Damaged nodes must remain a minority of each Raft shard's replicas, and each eventual shard must keep an intact
+//! owner. A node counts as damaged from the fault until the cluster has rebuilt the affected replicas, or for the rest
+//! of the run if the simulator cannot tell.
 
 use super::Cluster;
 use super::node::{DataDir, Node, parse_store_path, store_dir};
@@ -10,7 +11,7 @@ use ringkv_shard::handle::StoreView;
 use ringkv_storage::disk::fault::{FaultDisk, block_on};
 use ringkv_storage::disk::{Disk, remove_dir_all};
 use ringkv_wire::ids::{Incarnation, NodeId, StoreId};
-use ringkv_wire::ring::topology::{ClusterMap, ShardInfo};
+use ringkv_wire::ring::topology::{ClusterMap, ReplicaRole, ShardInfo};
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
@@ -70,9 +71,22 @@ impl Cluster {
         // The operator may lower the replica count to 3 at any time.
         let replicas = if self.plan.is_elastic() { self.plan.replicas.min(3) } else { self.plan.replicas };
         let lost = others + node.damage.borrow().wiped_ids.len();
-        let is_fragile = |shard: &ShardInfo| shard.wanted().count().min(shard.previous().count()) < 3;
-        let has_fragile_shard = self.fragile_pools.get() > 0 || self.map().shards.iter().any(is_fragile);
+        let map = self.map();
+        let is_fragile = |shard: &ShardInfo| match map.eventual_pool(shard.id) {
+            Some(_) => self.is_last_intact_owner(n, &map, shard),
+            None => shard.wanted().count().min(shard.previous().count()) < 3,
+        };
+        let has_fragile_shard = self.fragile_pools.get() > 0 || map.shards.iter().any(is_fragile);
         node.is_initialized() && !has_fragile_shard && lost < (usize::from(replicas) - 1) / 2
+    }
+
+    /// Returns whether no intact node but `n` keeps an established replica of the eventual `shard`. Such a shard needs no
+    /// majority, but a new replica needs one owner from which it can copy.
+    fn is_last_intact_owner(&self, n: usize, map: &ClusterMap, shard: &ShardInfo) -> bool {
+        let staying =
+            shard.replicas.iter().filter(|replica| replica.role == ReplicaRole::Staying && !map.is_lost(replica));
+        let mut nodes = staying.filter_map(|replica| self.index_of(replica.store.node));
+        !nodes.any(|other| other != n && !self.nodes[other].is_damaged())
     }
 
     /// Records silent damage to the file or directory `path` of node `n`.
@@ -88,7 +102,10 @@ impl Cluster {
             .and_modify(|epoch| *epoch = self.map().epoch.max(*epoch))
             .or_insert(self.map().epoch);
         match parse_store_path(path) {
-            Some((_, _, rest)) if rest.starts_with("tables/") => damage.corruption.tables = true,
+            Some((_, _, rest)) if rest.starts_with("tables/") => {
+                damage.corruption.tables = true;
+                self.checker.mark_tables_corrupt(StoreId { node: id, store }, false);
+            }
             Some((_, epoch, _)) => self.checker.mark_wal_corrupt(StoreId { node: id, store }, Some(epoch)),
             None => self.checker.mark_map_corrupt(StoreId { node: id, store }),
         }
@@ -101,8 +118,11 @@ impl Cluster {
         damage.corruption = Corruption { any: true, tables: true };
         for store in 0..self.plan.stores as u16 {
             damage.stores.insert(store, u64::MAX);
-            if let Some(node) = node.id().filter(|_| manifest) {
+            let Some(node) = node.id() else { continue };
+            if manifest {
                 self.checker.mark_wal_corrupt(StoreId { node, store }, None);
+            } else {
+                self.checker.mark_tables_corrupt(StoreId { node, store }, true);
             }
         }
     }
@@ -117,6 +137,10 @@ impl Cluster {
         let node = &self.nodes[n];
         self.kill(n, true);
         self.record(n, Event::Wiped);
+        // The cluster removes a node without force only if it holds no undelivered writes.
+        if let Some(id) = node.id().filter(|id| !self.map().is_removed(*id)) {
+            self.checker.mark_node_lost(id);
+        }
         let mut wiped_ids = node.damage.take().wiped_ids;
         wiped_ids.extend(node.id());
         node.damage.borrow_mut().wiped_ids = wiped_ids;

@@ -1,0 +1,183 @@
+//! Checks the recovery, the hand-over and the deletion of replicas, and follows the maps and the faults that end them.
+
+use super::entries::Finding;
+use super::replica::{Fate, LATEST, ReplicaLog};
+use super::write_set::WriteSet;
+use super::{Author, Dir, Eventual, ReplicaKey, is_listed, name};
+use ringkv_wire::eventual::log::{Phase, ReplicaState};
+use ringkv_wire::ids::MemberId;
+use ringkv_wire::ring::topology::{ClusterMap, ReplicaInfo, ReplicaRole, ShardInfo};
+use ringkv_wire::version::index_of;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+/// The history of a shard's owners, as far as it decides whether quorums must overlap.
+#[derive(Default)]
+pub struct Overlap {
+    /// The last epoch that has unlisted a replica without a hand-over to a successor.
+    broken_epoch: u64,
+    /// N in each epoch, or the number of owners if that is higher.
+    owners: BTreeMap<u64, usize>,
+}
+
+impl Overlap {
+    /// Returns whether quorums of `sum` replicas in total must overlap, if no coordinator's map is older than `epoch`.
+    pub fn is_promised(&self, sum: usize, epoch: u64) -> bool {
+        epoch >= self.broken_epoch && self.owners.range(epoch..).all(|(_, owners)| sum > *owners)
+    }
+}
+
+impl Eventual {
+    /// Records the next committed map.
+    pub(super) fn on_newest_map(&mut self, map: Arc<ClusterMap>) {
+        for shard in map.shards.iter().filter(|shard| map.eventual_pool(shard.id).is_some()) {
+            let is_broken = self.map.shard(shard.id).is_some_and(|old| !self.is_orderly(old, shard));
+            let wanted = map.pool(shard.id.pool()).map_or(0, |pool| usize::from(pool.replicas));
+            let overlap = self.overlaps.entry(shard.id).or_default();
+            overlap.owners.insert(map.epoch, wanted.max(shard.wanted().count()).max(shard.previous().count()));
+            if is_broken {
+                overlap.broken_epoch = map.epoch;
+            }
+        }
+        self.mark_destroyed(|(store, epoch)| epoch < map.reset_epoch(store));
+        self.map = map;
+    }
+
+    /// Returns whether a change of the owners unlists at most a stopped leaver that has an established successor.
+    fn is_orderly(&self, old: &ShardInfo, new: &ShardInfo) -> bool {
+        let is_in = |replica: &ReplicaInfo, role, phase| {
+            let log = self.replicas.get(&(old.id, replica.member()));
+            replica.role == role && log.is_some_and(|log| log.state(log.durable).phase == phase)
+        };
+        let has_successor = old.replicas.iter().any(|it| is_in(it, ReplicaRole::Joining, Phase::Established));
+        let mut unlisted = old.replicas.iter().filter(|old| new.replicas.iter().all(|it| it.member() != old.member()));
+        unlisted.all(|replica| has_successor && is_in(replica, ReplicaRole::Leaving, Phase::Stopped))
+    }
+
+    fn fates(&mut self, is_affected: impl Fn(Dir) -> bool + Copy) -> impl Iterator<Item = &mut Fate> {
+        let replicas = self.replicas.values_mut().filter(move |log| is_affected(log.dir)).map(|log| &mut log.fate);
+        let hints = self.hints.iter_mut().filter(move |(dir, _)| is_affected(**dir)).map(|(_, log)| &mut log.fate);
+        replicas.chain(hints).filter(|fate| fate.ended_at.is_none())
+    }
+
+    /// Records that a fault may have made some objects of the affected directories unreadable.
+    pub(super) fn mark_damaged(&mut self, is_affected: impl Fn(Dir) -> bool + Copy) {
+        self.fates(is_affected).for_each(|fate| fate.is_damaged = true);
+    }
+
+    /// Records that a fault has destroyed the affected directories.
+    pub(super) fn mark_destroyed(&mut self, is_affected: impl Fn(Dir) -> bool + Copy) {
+        let ended_at = Some(self.now);
+        self.fates(is_affected).for_each(|fate| *fate = Fate { is_damaged: true, ended_at });
+    }
+
+    /// Checks a replica that its store has created, or has recovered up to `index`.
+    pub(super) fn on_open(&mut self, replica: ReplicaKey, index: u64, state: &ReplicaState, is_corrupt: bool) {
+        let (dir, mut findings) = (self.dir_of(replica.1.store), Vec::new());
+        let fate = Fate { is_damaged: self.unreliable.contains(&dir.0), ended_at: None };
+        let log = self.replicas.entry(replica).or_insert_with(|| ReplicaLog::new(dir, state.clone(), fate));
+        let (durable, logged) = (log.durable, log.state(index).clone());
+        let essence = |state: &ReplicaState| (state.actor, state.phase, state.seen.clone(), state.timestamp);
+        if index < durable && is_corrupt {
+            log.fate.is_damaged = true;
+        } else if index < durable && !log.is_discharged {
+            findings.push(("Durability after restart", format!("was durable up to {durable}, but ends at {index}")));
+        } else if index > 0 && essence(&logged) != essence(state) {
+            findings.push(("Durability after restart", format!("has logged {logged:?}, but recovers {state:?}")));
+        }
+        if index == 0 {
+            *log = ReplicaLog::new(dir, state.clone(), log.fate);
+        }
+        log.truncate_after(index);
+        log.durable = index;
+        self.take_back_writes(&logged, index);
+        let author = self.actors.entry(state.actor).or_insert(Author { replica, writes: BTreeMap::new() });
+        if author.replica != replica {
+            findings.push(("Dot reused", format!("has the actor {} of {}", state.actor, author.replica.1)));
+        }
+        self.report(replica, findings);
+    }
+
+    /// Voids the writes of a replica after `index`, up to the last one that has left the store.
+    fn take_back_writes(&mut self, state: &ReplicaState, index: u64) {
+        let Some(author) = self.actors.get_mut(&state.actor) else { return };
+        while let Some(last) = author.writes.last_entry().filter(|last| index_of(*last.key()) > index) {
+            let (key, n) = last.get();
+            let write = &mut self.keys.get_mut(key).expect("the key has a history").writes[*n];
+            if write.is_sent {
+                return;
+            }
+            write.is_void = true;
+            self.counted.push("eventual_writes_taken_back");
+            last.remove();
+        }
+    }
+
+    /// Checks the change from one entry's phase to the next one's.
+    pub(super) fn on_phase(&mut self, replica: ReplicaKey, (old, new): (Phase, Phase)) -> Option<Finding> {
+        let (shard, member) = replica;
+        if old != new {
+            self.replicas.get_mut(&replica)?.stopped_at = (new == Phase::Stopped).then_some(self.now);
+        }
+        if old == new || new != Phase::Established {
+            return None;
+        }
+        let info = self.map_of(member.store).shard(shard)?.clone();
+        if old == Phase::Stopped {
+            let is_wanted = info.wanted().any(|wanted| wanted.member() == member);
+            return (!is_wanted).then(|| ("Stopped replica", "serves again, although it is leaving".to_owned()));
+        }
+        let has_leaver = info.replicas.iter().any(|it| it.role == ReplicaRole::Leaving);
+        self.counted.push(if has_leaver { "eventual_handovers" } else { "eventual_rebuilds" });
+        // A newer map may have let the leaver resume.
+        let is_current = self.map.shard(shard).is_some_and(|newest| newest.revision == info.revision);
+        let leaver = info.replicas.iter().find(|it| is_current && it.role == ReplicaRole::Leaving)?.member();
+        let (own, source) = (&self.replicas[&replica], self.replicas.get(&(shard, leaver))?);
+        if source.state(source.durable).phase != Phase::Stopped {
+            return Some(("Early hand-over", format!("serves before {leaver} has stopped")));
+        }
+        let missing = self.find_missing((shard, leaver), std::iter::once((own, LATEST)))?;
+        (!source.fate.is_damaged).then(|| ("Early hand-over", format!("serves without {missing} from {leaver}")))
+    }
+
+    /// Describes a write that `replica` durably reflects, and that none of the `heirs` reflects at its given index.
+    fn find_missing<'a>(
+        &self,
+        replica: ReplicaKey,
+        heirs: impl Iterator<Item = (&'a ReplicaLog, u64)> + Clone,
+    ) -> Option<String> {
+        self.keys_of(replica.0).find_map(|(key, history)| {
+            let add =
+                |all: WriteSet, (heir, index): (&ReplicaLog, u64)| all.union(&heir.reflected(key, history, index));
+            let inherited = heirs.clone().fold(history.purged.clone(), add);
+            let n = self.replicas[&replica].durably_reflected(key, history).without(&inherited).first()?;
+            Some(format!("{} of {}", history.describe(n), name(key)))
+        })
+    }
+
+    /// Checks that a store may delete a replica: the map must not list it, and another replica must have its writes.
+    pub(super) fn on_delete(&mut self, replica: ReplicaKey) {
+        let Some(log) = self.replicas.get(&replica).filter(|log| !log.is_discharged) else { return };
+        let stopped_at = log.stopped_at.unwrap_or(self.now);
+        // A fault may have ended the heir since it pulled from the stopped replica.
+        let is_heir = |(member, heir): &(MemberId, &ReplicaLog)| {
+            *member != replica.1 && heir.fate.ended_at.is_none_or(|at| heir.fate.is_damaged && at > stopped_at)
+        };
+        let heirs = self.replicas_of(replica.0).filter(is_heir).map(|(_, heir)| (heir, heir.durable));
+        // A copy is not delivered. It holds the last instance of a write only if a fault has destroyed its source.
+        let is_excused = log.fate.is_damaged || log.state(LATEST).phase == Phase::Copying;
+        let problem = if is_listed(&self.map, replica) {
+            Some("is deleted, although the map lists it".to_owned())
+        } else {
+            let missing = self.find_missing(replica, heirs).filter(|_| !is_excused);
+            missing.map(|write| format!("is deleted with the last copy of {write}"))
+        };
+        let log = self.replicas.get_mut(&replica).expect("the replica is open");
+        log.fate.ended_at.get_or_insert(self.now);
+        log.is_discharged = problem.is_none();
+        if log.has_written_unlisted {
+            self.counted.push("eventual_evacuations_delivered");
+        }
+        self.report(replica, problem.map(|problem| ("Premature deletion", problem)));
+    }
+}

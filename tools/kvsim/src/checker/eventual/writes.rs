@@ -1,0 +1,116 @@
+//! Records the writes that coordinators make, and derives what each one must add and what it supersedes.
+
+use super::history::{KeyHistory, Write, covers, describe_update};
+use super::replica::LATEST;
+use super::write_set::WriteSet;
+use super::{Eventual, ReplicaKey, is_listed, name};
+use bytes::Bytes;
+use ringkv_wire::eventual::clock::Dot;
+use ringkv_wire::eventual::object::{Item, Object, ObjectKey};
+use ringkv_wire::eventual::request::Update;
+
+/// A write as its coordinator reports it.
+pub struct Coordinated<'a> {
+    pub key: &'a ObjectKey,
+    pub update: &'a Update,
+    pub dot: Dot,
+    pub before: Option<&'a Object>,
+    pub after: &'a Object,
+}
+
+impl Eventual {
+    /// Records a write that is not durable yet.
+    pub(super) fn on_write(&mut self, replica: ReplicaKey, made: &Coordinated) {
+        let (&Coordinated { key, update, dot, .. }, (shard, member)) = (made, replica);
+        let epoch = self.map_of(member.store).epoch;
+        let history = self.keys.entry(key.clone()).or_insert_with(|| KeyHistory::new(shard));
+        let mut report = |property: &str, problem: String| {
+            let write = format!("{dot} ({}) of {}", describe_update(update), name(key));
+            self.violations.push(format!("{property}: {member} {shard}: the write {write} {problem}"));
+        };
+        let calls = history.calls_with(update);
+        calls.executed += 1;
+        if calls.admitted == 0 || (matches!(update, Update::Increment(_)) && calls.executed > calls.admitted) {
+            report("Extra write", format!("is number {} for {} such calls", calls.executed, calls.admitted));
+        }
+        let (Some(log), Some(author)) = (self.replicas.get_mut(&replica), self.actors.get_mut(&dot.actor)) else {
+            return report("Wrong write", "has an unknown actor".to_owned());
+        };
+        match author.writes.last_key_value() {
+            _ if author.replica != replica => report("Dot reused", format!("has the actor of {}", author.replica.1)),
+            Some((last, _)) if *last >= dot.counter => report("Dot reused", format!("follows the counter {last}")),
+            _ => {}
+        }
+        if log.is_discharged {
+            report("Deleted replica", "follows the deletion of its replica".to_owned());
+        }
+        log.has_written_unlisted |= !is_listed(&self.map, replica) && !self.map.is_dropped(key.keyspace());
+        let write = derive(history, made, epoch);
+        if let Err(problem) = check_result(history, &write, made, &log.reflected(key, history, LATEST)) {
+            report("Wrong write", problem);
+        }
+        if made.before.is_none() && !history.purged.is_empty() && update.value().is_some() {
+            self.counted.push("keys_recreated_after_purge");
+        }
+        author.writes.insert(dot.counter, (key.clone(), history.writes.len()));
+        history.writes.push(write);
+    }
+
+    /// Returns the key of the write that `dot` names, and the write's number in the history of that key.
+    pub(super) fn find_write(&self, dot: Dot) -> Option<(&ObjectKey, usize)> {
+        self.actors.get(&dot.actor)?.writes.get(&dot.counter).map(|(key, n)| (key, *n))
+    }
+}
+
+/// Derives a write from the client's update. Of the coordinator's result, it takes only the timestamp.
+fn derive(history: &KeyHistory, made: &Coordinated, epoch: u64) -> Write {
+    let Coordinated { update, dot, .. } = *made;
+    let is_local = |old: &Write| made.before.is_some_and(|object| object.items.iter().any(|item| item.dot == old.dot));
+    let is_own = |old: &Write| old.dot.actor == dot.actor;
+    let has = |old: &Write, element: &Bytes| old.update.value() == Some(element);
+    let supersedes = history.select(|old| match update {
+        Update::Replace(_, context) => covers(context.clock(), old.dot),
+        Update::Assign(_) => is_local(old),
+        Update::Add(element) => has(old, element) && is_local(old),
+        Update::Remove(element, context) => has(old, element) && covers(context.clock(), old.dot),
+        Update::Increment(_) => is_own(old),
+    });
+    let plain = |value: Bytes| Item { dot, timestamp: 0, value: Some(value) };
+    let item = match update {
+        Update::Replace(value, _) => value.clone().map(plain),
+        Update::Assign(value) => {
+            let timestamp = made.after.items.iter().find(|item| item.dot == dot).map_or(0, |item| item.timestamp);
+            Some(Item { dot, timestamp, value: value.clone() })
+        }
+        Update::Add(element) => Some(plain(element.clone())),
+        Update::Remove(..) => None,
+        Update::Increment(amount) => {
+            let amount_of = |n: usize| if let Update::Increment(old) = history.writes[n].update { old } else { 0 };
+            let total = supersedes.iter().map(amount_of).fold(*amount, i64::wrapping_add);
+            Some(plain(Bytes::copy_from_slice(&total.to_le_bytes())))
+        }
+    };
+    Write { dot, update: update.clone(), item, supersedes, epoch, is_void: false, is_sent: false, ack: None }
+}
+
+/// Compares the coordinator's result with `write`. The coordinator has reflected the writes `reflected` before.
+fn check_result(history: &KeyHistory, write: &Write, made: &Coordinated, reflected: &WriteSet) -> Result<(), String> {
+    let is_replaced = |item: &&Item| write.supersedes.iter().any(|n| history.writes[n].dot == item.dot);
+    let kept = made.before.into_iter().flat_map(|object| &object.items).filter(|item| !is_replaced(item));
+    let mut expected: Vec<&Item> = kept.chain(&write.item).collect();
+    expected.sort();
+    if !expected.iter().copied().eq(&made.after.items) {
+        let dots = |items: Vec<&Item>| items.iter().map(|item| item.dot.to_string()).collect::<Vec<_>>().join(", ");
+        let (found, expected) = (dots(made.after.items.iter().collect()), dots(expected));
+        return Err(format!("leaves the items [{found}] instead of [{expected}], or gives them other values"));
+    }
+    if !covers(&made.after.clock, write.dot) {
+        return Err(format!("is missing from the clock {}", made.after.clock));
+    }
+    let (Update::Assign(_), Some(item)) = (&write.update, &write.item) else { return Ok(()) };
+    let is_later = |n: &usize| history.writes[*n].item.as_ref().is_some_and(|old| old.timestamp >= item.timestamp);
+    match reflected.clone().union(&write.supersedes).iter().find(is_later) {
+        Some(old) => Err(format!("has no higher timestamp than the earlier {}", history.describe(old))),
+        None => Ok(()),
+    }
+}

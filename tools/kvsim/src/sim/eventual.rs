@@ -1,0 +1,74 @@
+//! The last checks of a run with eventual keyspaces.
+
+use super::{MS, Simulation};
+use crate::checker::eventual::{audit, find_divergence};
+use crate::workload::Caller;
+use crate::workload::client::LONG_ATTEMPT_TIMEOUT_MS;
+use crate::world::cluster::Cluster;
+use bytes::Bytes;
+use ringkv_wire::eventual::Resolve;
+use ringkv_wire::eventual::context::Context;
+use ringkv_wire::eventual::request::Update;
+use std::cell::Cell;
+use std::rc::Rc;
+
+/// Time that a settled cluster has to deliver its hints, to converge and to purge its tombstones.
+const CONVERGE_TIMEOUT_NS: u64 = 60_000 * MS;
+/// Time for the audit, and for the final reads and writes.
+const CALLS_TIMEOUT_NS: u64 = 60_000 * MS;
+const POLL_NS: u64 = 250 * MS;
+
+impl Simulation {
+    /// Checks that the owners converge without any read, that no write is lost, and that all owners then serve.
+    pub(super) fn check_eventual(&self) -> bool {
+        let (cluster, exec) = (self.cluster.clone(), &self.cluster.exec);
+        let Some(plan) = &self.cluster.plan.eventual else { return true };
+        // A client that is still waiting or retrying would write during the audit.
+        (0..cluster.plan.workload.clients).for_each(|n| self.clients.kill(n));
+        let find_missing = || Resolve::ALL.into_iter().find(|it| cluster.map().keyspace(&it.to_string()).is_none());
+        let find_problem = || match find_missing() {
+            Some(resolve) => Some(format!("the keyspace {resolve} cannot be created")),
+            None => find_divergence(&cluster),
+        };
+        if !self.expect_by(exec.now_ns() + CONVERGE_TIMEOUT_NS, POLL_NS, find_problem) {
+            return false;
+        }
+        let caller = self.clients.new_caller(cluster.net.add_machine(), Some(LONG_ATTEMPT_TIMEOUT_MS));
+        let (finished, keys) = (Rc::new(Cell::new(false)), plan.keys);
+        let done = finished.clone();
+        exec.spawn(self.harness_group, async move {
+            audit(cluster.clone()).await;
+            for resolve in Resolve::ALL {
+                if let Err(problem) = use_keyspace(&cluster, &caller, resolve, keys).await {
+                    cluster.checker.report_violation(format!("Eventual unavailability: keyspace {resolve}: {problem}"));
+                }
+            }
+            done.set(true);
+        });
+        let find_problem = || (!finished.get()).then(|| "the final eventual calls timed out".to_owned());
+        self.expect_by(exec.now_ns() + CALLS_TIMEOUT_NS, 0, find_problem)
+    }
+}
+
+/// Reads all keys of a keyspace from all their owners, and writes another key to all its owners.
+async fn use_keyspace(cluster: &Cluster, caller: &Caller, resolve: Resolve, keys: u64) -> Result<(), String> {
+    let map = cluster.map();
+    let keyspace = map.keyspace(&resolve.to_string()).ok_or("it does not exist")?;
+    let owners = map.pool(keyspace.pool).map_or(1, |pool| map.wanted_replicas(pool));
+    // A read may find a corrupt table, whose replica then leaves.
+    let quorum = if cluster.nodes.iter().any(|node| node.corruption().any) { 1 } else { owners };
+    let key = |name: &str| caller.eventual(keyspace.id, name).r(quorum).w(quorum).strict();
+    let keys: Vec<_> = (0..keys).map(|n| key(&format!("k{n}"))).collect();
+    let reads = futures_util::future::try_join_all(keys.iter().map(|key| key.get())).await;
+    reads.map_err(|error| format!("a read fails: {error}"))?;
+    let update = match resolve {
+        Resolve::Siblings => Update::Replace(Some(Bytes::new()), Context::none()),
+        Resolve::Lww => Update::Assign(Some(Bytes::new())),
+        Resolve::Set => Update::Add(Bytes::from("last")),
+        Resolve::Counter => Update::Increment(1),
+    };
+    match key("last").update(update).await.map_err(|error| format!("a write fails: {error}"))?.copies {
+        copies if copies < quorum => Err(format!("a write gets {copies} of {quorum} copies")),
+        _ => Ok(()),
+    }
+}
