@@ -48,6 +48,8 @@ pub(super) struct Eventual {
     map: Arc<ClusterMap>,
     /// The map on which each store acts.
     store_maps: BTreeMap<StoreId, Arc<ClusterMap>>,
+    /// The previous map of each store, and the virtual time at which it was replaced.
+    replaced_maps: BTreeMap<StoreId, (u64, Arc<ClusterMap>)>,
     keys: BTreeMap<ObjectKey, KeyHistory>,
     /// Every replica that has existed.
     replicas: BTreeMap<ReplicaKey, ReplicaLog>,
@@ -58,6 +60,7 @@ pub(super) struct Eventual {
     unreliable: BTreeSet<StoreId>,
     /// The number of events so far. It orders the stops and the ends of replicas.
     now: u64,
+    now_ns: u64,
     /// The violations and the coverage events that the [`Checker`](super::Checker) has not taken yet.
     violations: Vec<String>,
     counted: Vec<&'static str>,
@@ -73,7 +76,22 @@ struct Author {
 impl Eventual {
     pub(super) fn new(map: Arc<ClusterMap>) -> Eventual {
         let (store_maps, keys, replicas, hints, actors, overlaps, unreliable, violations, counted) = Default::default();
-        Eventual { map, store_maps, keys, replicas, hints, actors, overlaps, unreliable, now: 0, violations, counted }
+        let (replaced_maps, now, now_ns) = Default::default();
+        Eventual {
+            map,
+            store_maps,
+            replaced_maps,
+            now_ns,
+            keys,
+            replicas,
+            hints,
+            actors,
+            overlaps,
+            unreliable,
+            now,
+            violations,
+            counted,
+        }
     }
 
     fn map_of(&self, store: StoreId) -> &Arc<ClusterMap> {

@@ -20,6 +20,7 @@ impl Eventual {
         let (previous, old) = (log.last_index(), log.state(LATEST).clone());
         let has_seen_more = !foreign(&old.seen, old.actor).eq(foreign(&entry.state.seen, old.actor));
         let phases = (old.phase, entry.state.phase);
+        let has_new_loss = entry.state.has_lost_data && !old.has_lost_data;
         log.push_state(index, entry.state);
         let (mut findings, mut keys) = (Vec::new(), Vec::new());
         for change in &entry.changes {
@@ -37,6 +38,9 @@ impl Eventual {
             self.actors.get(&old.actor).is_some_and(|author| author.writes.range(counters).next().is_some());
         if has_write && ![phases.0, phases.1].contains(&Phase::Established) {
             findings.push(("Stopped replica", format!("coordinates a write in the phase {:?}", phases.1)));
+        }
+        if has_new_loss && !self.replicas[&replica].fate.is_damaged {
+            findings.push(("Data loss", "finds that it has lost data, although no fault has damaged it".to_owned()));
         }
         findings.extend(self.on_phase(replica, phases));
         self.report(replica, findings);
@@ -76,7 +80,10 @@ impl Eventual {
             let seen = log.map(|log| &log.state(if *owner == member { LATEST } else { log.durable }).seen);
             !seen.is_some_and(|seen| object.clock.dots().iter().all(|dot| covers(seen, *dot)))
         };
-        let behind = owners(self.map_of(member.store), shard).find(lacks_tombstone);
+        // The store may have purged earlier in the iteration in which it got a new map.
+        let replaced = self.replaced_maps.get(&member.store).filter(|(at_ns, _)| *at_ns == self.now_ns);
+        let was_safe = replaced.is_some_and(|(_, map)| !owners(map, shard).any(|owner| lacks_tombstone(&owner)));
+        let behind = owners(self.map_of(member.store), shard).find(lacks_tombstone).filter(|_| !was_safe);
         let history = self.keys.get_mut(key).expect("the key has a history");
         history.purged.add(&history.covered(&object.clock));
         let problem =

@@ -9,7 +9,7 @@ use ringkv_wire::codec::Reader;
 use ringkv_wire::eventual::log::Changes;
 use ringkv_wire::eventual::object::ObjectKey;
 use ringkv_wire::eventual::peer::get_objects;
-use ringkv_wire::ids::{MemberId, StoreId};
+use ringkv_wire::ids::{MemberId, ReplicaId, StoreId};
 use std::collections::BTreeMap;
 
 /// One object of a hint.
@@ -27,6 +27,8 @@ pub struct Hinted {
 /// All hints that one directory of a store has logged.
 #[derive(Default)]
 pub struct HintLog {
+    /// The ID of the tree in the WAL, or `None` after its deletion.
+    pub id: Option<ReplicaId>,
     pub objects: BTreeMap<ObjectKey, Vec<Hinted>>,
     /// The keys of the objects in each hint.
     keys: BTreeMap<Bytes, Vec<ObjectKey>>,
@@ -48,9 +50,10 @@ impl Eventual {
         self.hints.entry(dir).or_insert_with(|| HintLog { fate, ..HintLog::default() })
     }
 
-    /// Checks the hints that `store` has recovered up to `index`.
-    pub(super) fn on_hints_open(&mut self, store: StoreId, index: u64, is_corrupt: bool) {
+    /// Checks the hints that a store has recovered up to `index`.
+    pub(super) fn on_hints_open(&mut self, MemberId { store, replica }: MemberId, index: u64, is_corrupt: bool) {
         let log = self.hint_log(self.dir_of(store));
+        log.id = Some(replica);
         let durable = std::mem::replace(&mut log.durable, index);
         if index < durable && is_corrupt {
             log.fate.is_damaged = true;
@@ -60,6 +63,19 @@ impl Eventual {
         if index < durable {
             let problem = format!("were durable up to index {durable}, but now end at {index}");
             self.violations.push(format!("Durability after restart: the hints of {store} {problem}"));
+        }
+    }
+
+    /// Checks that `store` deletes its hints only if they are damaged. The log of its next hints starts again.
+    pub(super) fn on_hints_deleted(&mut self, store: StoreId) {
+        let log = self.hint_log(self.dir_of(store));
+        for objects in log.objects.values_mut() {
+            objects.retain(|hinted| hinted.index <= log.durable);
+            objects.iter_mut().for_each(|hinted| hinted.index = 0);
+        }
+        (log.id, log.durable) = (None, 0);
+        if !std::mem::take(&mut log.keys).is_empty() && !log.fate.is_damaged {
+            self.violations.push(format!("Undelivered hint: {store} deletes all its hints"));
         }
     }
 

@@ -21,7 +21,7 @@ impl Checker {
     /// Runs `action` as one event, and then collects its violations and counts.
     pub(super) fn with_eventual<T>(&self, action: impl FnOnce(&mut Eventual) -> T) -> T {
         let mut eventual = self.eventual.borrow_mut();
-        eventual.now += 1;
+        (eventual.now, eventual.now_ns) = (eventual.now + 1, self.exec.now_ns());
         let result = action(&mut eventual);
         eventual.counted.drain(..).for_each(|name| self.count(name));
         self.report_violations(std::mem::take(&mut eventual.violations));
@@ -61,7 +61,8 @@ impl Checker {
         self.with_eventual(|eventual| {
             if let Some((store, map)) = used {
                 let map = if map.epoch == newest.epoch { newest.clone() } else { Arc::new(map.clone()) };
-                eventual.store_maps.insert(store, map);
+                let replaced = eventual.store_maps.insert(store, map);
+                eventual.replaced_maps.extend(replaced.map(|map| (store, (eventual.now_ns, map))));
             }
             if newest.epoch > eventual.map.epoch {
                 eventual.on_newest_map(newest);
@@ -77,10 +78,9 @@ impl Checker {
             let synced = disk.durable_state(*shard, member.replica).map_or(0, DurableLog::last_index);
             log.durable = log.durable.max(synced);
         }
-        if let Some(log) = eventual.hints.get_mut(&dir)
-            && let Some((shard, replica)) = disk.replicas().find(|(shard, _)| *shard == ShardId::HINTS)
-        {
-            log.durable = log.durable.max(disk.durable_state(shard, replica).map_or(0, DurableLog::last_index));
+        if let Some(log) = eventual.hints.get_mut(&dir) {
+            let synced = log.id.and_then(|id| disk.durable_state(ShardId::HINTS, id));
+            log.durable = log.durable.max(synced.map_or(0, DurableLog::last_index));
         }
     }
 
@@ -104,7 +104,7 @@ impl Checker {
             disk.corrupt
         };
         self.with_eventual(|eventual| match shard {
-            ShardId::HINTS => eventual.on_hints_open(store, index, is_corrupt),
+            ShardId::HINTS => eventual.on_hints_open(member, index, is_corrupt),
             _ => eventual.on_open((shard, member), index, state, is_corrupt),
         });
     }
@@ -141,7 +141,10 @@ impl Checker {
     }
 
     pub(in crate::checker) fn on_eventual_delete(&self, shard: ShardId, member: MemberId) {
-        self.with_eventual(|eventual| eventual.on_delete((shard, member)));
+        self.with_eventual(|eventual| match shard {
+            ShardId::HINTS => eventual.on_hints_deleted(member.store),
+            _ => eventual.on_delete((shard, member)),
+        });
     }
 
     pub(in crate::checker) fn begin_eventual_call(&self, call: &Call) -> Option<PendingEventual> {

@@ -78,7 +78,7 @@ impl Eventual {
         let log = self.replicas.entry(replica).or_insert_with(|| ReplicaLog::new(dir, state.clone(), fate));
         let (durable, logged) = (log.durable, log.state(index).clone());
         let essence = |state: &ReplicaState| (state.actor, state.phase, state.seen.clone(), state.timestamp);
-        if index < durable && is_corrupt {
+        if (index < durable && is_corrupt) || (state.has_lost_data && log.fate.is_damaged) {
             log.fate.is_damaged = true;
         } else if index < durable && !log.is_discharged {
             findings.push(("Durability after restart", format!("was durable up to {durable}, but ends at {index}")));
@@ -90,6 +90,9 @@ impl Eventual {
         }
         log.truncate_after(index);
         log.durable = index;
+        if state.has_lost_data {
+            log.push_state(index, state.clone());
+        }
         self.take_back_writes(&logged, index);
         let author = self.actors.entry(state.actor).or_insert(Author { replica, writes: BTreeMap::new() });
         if author.replica != replica {
@@ -161,14 +164,15 @@ impl Eventual {
         let stopped_at = log.stopped_at.unwrap_or(self.now);
         // A fault may have ended the heir since it pulled from the stopped replica.
         let is_heir = |(member, heir): &(MemberId, &ReplicaLog)| {
-            *member != replica.1 && heir.fate.ended_at.is_none_or(|at| heir.fate.is_damaged && at > stopped_at)
+            let has_lasted = heir.fate.ended_at.is_none_or(|at| heir.fate.is_damaged && at > stopped_at);
+            *member != replica.1 && !is_newcomer(heir) && has_lasted
         };
-        let heirs = self.replicas_of(replica.0).filter(is_heir).map(|(_, heir)| (heir, heir.durable));
-        // A copy is not delivered. It holds the last instance of a write only if a fault has destroyed its source.
-        let is_excused = log.fate.is_damaged || log.state(LATEST).phase == Phase::Copying;
+        // A newcomer holds the last copy of a write only if a fault has destroyed the replica from which it came.
+        let is_excused = log.fate.is_damaged || is_newcomer(log);
         let problem = if is_listed(&self.map, replica) {
             Some("is deleted, although the map lists it".to_owned())
         } else {
+            let heirs = self.replicas_of(replica.0).filter(is_heir).map(|(_, heir)| (heir, heir.durable));
             let missing = self.find_missing(replica, heirs).filter(|_| !is_excused);
             missing.map(|write| format!("is deleted with the last copy of {write}"))
         };
@@ -180,4 +184,8 @@ impl Eventual {
         }
         self.report(replica, problem.map(|problem| ("Premature deletion", problem)));
     }
+}
+
+fn is_newcomer(log: &ReplicaLog) -> bool {
+    matches!(log.state(log.durable).phase, Phase::Copying | Phase::CatchingUp)
 }

@@ -47,6 +47,7 @@ impl Eventual {
                 let ahead = seen.dots().iter().find(|dot| !covers(&log.state(log.durable).seen, **dot));
                 self.report(replica, ahead.map(|dot| ("Seen ahead", format!("reports {dot} before its disk does"))));
             }
+            Body::Begin { seen, .. } | Body::Fetch { seen, .. } => self.on_dots_sent(store, seen.dots()),
             _ => {}
         }
     }

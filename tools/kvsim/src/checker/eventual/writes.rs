@@ -3,11 +3,12 @@
 use super::history::{KeyHistory, Write, covers, describe_update};
 use super::replica::LATEST;
 use super::write_set::WriteSet;
-use super::{Eventual, ReplicaKey, is_listed, name};
+use super::{Author, Eventual, ReplicaKey, is_listed, name};
 use bytes::Bytes;
 use ringkv_wire::eventual::clock::Dot;
 use ringkv_wire::eventual::object::{Item, Object, ObjectKey};
 use ringkv_wire::eventual::request::Update;
+use std::collections::BTreeMap;
 
 /// A write as its coordinator reports it.
 pub struct Coordinated<'a> {
@@ -33,9 +34,9 @@ impl Eventual {
         if calls.admitted == 0 || (matches!(update, Update::Increment(_)) && calls.executed > calls.admitted) {
             report("Extra write", format!("is number {} for {} such calls", calls.executed, calls.admitted));
         }
-        let (Some(log), Some(author)) = (self.replicas.get_mut(&replica), self.actors.get_mut(&dot.actor)) else {
-            return report("Wrong write", "has an unknown actor".to_owned());
-        };
+        let log = self.replicas.get_mut(&replica).expect("the replica is open");
+        // A replica that has lost data takes a new actor.
+        let author = self.actors.entry(dot.actor).or_insert(Author { replica, writes: BTreeMap::new() });
         match author.writes.last_key_value() {
             _ if author.replica != replica => report("Dot reused", format!("has the actor of {}", author.replica.1)),
             Some((last, _)) if *last >= dot.counter => report("Dot reused", format!("follows the counter {last}")),
