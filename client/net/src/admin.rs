@@ -224,14 +224,37 @@ pub async fn compact_store(
     store: StoreId,
     id: u64,
 ) -> Result<CompactionReport, AdminError> {
+    match command_store(dialer, to, cluster, store, AdminRequest { id, command: Command::Compact }).await? {
+        AdminReply::Compaction(report) => Ok(report),
+        _ => Err(AdminError::Unreachable(format!("{to}: the store sent no compaction report"))),
+    }
+}
+
+/// Sends [`Command::Repair`] to `store` of the node at `to`, in one attempt of at most 10 s.
+///
+/// # Errors
+/// Those of [`compact_store`].
+pub async fn repair_store(dialer: &Dialer, to: &Address, cluster: ClusterId, store: StoreId) -> Result<(), AdminError> {
+    let request = AdminRequest { id: crate::unique_id(), command: Command::Repair };
+    command_store(dialer, to, cluster, store, request).await.map(drop)
+}
+
+/// Sends a command that the receiving store answers itself, and returns the reply if the store has accepted it.
+async fn command_store(
+    dialer: &Dialer,
+    to: &Address,
+    cluster: ClusterId,
+    store: StoreId,
+    request: AdminRequest,
+) -> Result<AdminReply, AdminError> {
     let deadline = Instant::now() + ATTEMPT_TIMEOUT;
     let mut socket = connect_to_store(dialer, to, cluster, store, deadline).await?;
     let mut body = Vec::new();
-    AdminRequest { id, command: Command::Compact }.encode(&mut body);
+    request.encode(&mut body);
     let failed = |cause: String| AdminError::Unreachable(format!("{to}: {cause}"));
     let reply = exchange(&mut socket, Kind::Admin, &body, deadline).await.map_err(|e| failed(e.to_string()))?;
     match AdminReply::decode(&reply.body) {
-        Ok(AdminReply::Compaction(report)) => Ok(report),
+        Ok(reply @ (AdminReply::Compaction(_) | AdminReply::Done { .. })) => Ok(reply),
         Ok(AdminReply::Refused(reason)) => Err(AdminError::Refused(reason)),
         _ => Err(failed("the store did not accept the request".to_owned())),
     }

@@ -196,6 +196,11 @@ impl Admin {
         self.ask_store(&self.map, store, ask).await
     }
 
+    /// Starts anti-entropy on a store of `map`, in one attempt. The error is the cause.
+    pub async fn repair_store(&self, map: &ClusterMap, store: StoreId) -> Result<(), String> {
+        self.ask_store(map, store, async |to| admin::repair_store(&self.dialer, to, map.cluster, store).await).await
+    }
+
     async fn ask_store<T>(
         &self,
         map: &ClusterMap,

@@ -1,6 +1,7 @@
 //! The subcommands that read and write single keys, and the arguments that they share with `atomic` and `lock`.
 
 mod atomic;
+mod eventual;
 mod get;
 mod lock;
 mod ttl;
@@ -19,29 +20,83 @@ use ringkv_wire::ring::topology::DEFAULT_KEYSPACE;
 use ringkv_wire::value::ttl_to_ms;
 use serde_json::json;
 
-use crate::output::print_result;
+use crate::output::{bytes_json, print_result};
 use crate::{ClusterArgs, EXIT_REFUSED};
+use eventual::{ContextFlag, ElementArgs, Flags, Keyspace, ReadFlags, ViaFlag, WriteFlags, first_set};
+
+const WRITE_EXIT_CODES: &str = "\
+Exit codes:
+  0  written
+  1  the key is full, is not a number or would overflow; nothing has changed
+  2  invalid arguments, or the cluster cannot be reached; nothing has changed
+  3  only some elements of a set were written
+  4  a condition failed; nothing has changed
+  5  outcome unknown: the write may or may not have been applied
+  8  the write to an eventual keyspace is stored, but on fewer than W nodes; do not repeat it";
 
 /// The subcommands that work on keys.
 #[derive(Debug, Subcommand)]
 pub enum KeyCommand {
     /// Print the value of a key, and with --json its version and TTL. Exits with 1 if the key is absent.
+    ///
+    /// For siblings and sets, the command prints one line `value<TAB>VALUE` per value, escaped as by `kvctl scan`, and
+    /// then `context<TAB>CONTEXT`. A write with --context CONTEXT replaces exactly those values.
     Get(get::GetArgs),
     /// Set a key. Exits with 4 if a condition fails, and with 5 if the write may or may not have been applied.
+    ///
+    /// In a keyspace with siblings, the value replaces those that --context covers. Without --context, it replaces
+    /// nothing and becomes another sibling.
+    #[command(after_long_help = WRITE_EXIT_CODES)]
     Put(PutArgs),
     /// Delete a key. Exits with 4 if a condition fails, and with 5 if the write may or may not have been applied.
-    #[command(visible_alias = "delete")]
+    ///
+    /// For siblings and sets, the command reads the key and deletes what it has read, or else what --context covers.
+    /// Concurrent writes survive. An eventual counter cannot be deleted.
+    #[command(visible_alias = "delete", after_long_help = WRITE_EXIT_CODES)]
     Del {
         #[command(flatten)]
         key: KeyArgs,
         #[command(flatten)]
         conditions: Conditions,
+        #[command(flatten)]
+        flags: Flags,
     },
     /// Add to a counter, and print the sum. Exits with 1 if the value is not a number, or the sum overflows.
     ///
-    /// A counter is a signed 64-bit number in decimal. An absent key counts as 0.
-    #[command(visible_alias = "incr")]
+    /// A counter is a signed 64-bit number in decimal. An absent key counts as 0. In an eventual keyspace of
+    /// counters, the command prints the number of copies, and `kvctl get` prints the sum.
+    #[command(visible_alias = "incr", after_long_help = WRITE_EXIT_CODES)]
     Increment(IncrementArgs),
+    /// Add elements to a set in an eventual keyspace.
+    #[command(after_long_help = WRITE_EXIT_CODES)]
+    Add {
+        #[command(flatten)]
+        args: ElementArgs,
+        #[command(flatten)]
+        write: WriteFlags,
+        #[command(flatten)]
+        via: ViaFlag,
+    },
+    /// Remove elements from a set in an eventual keyspace.
+    ///
+    /// The command reads the set and undoes the additions that it has read, or else those that --context covers. A
+    /// concurrent addition survives.
+    #[command(after_long_help = WRITE_EXIT_CODES)]
+    Remove {
+        #[command(flatten)]
+        args: ElementArgs,
+        #[command(flatten)]
+        flags: Flags,
+    },
+    /// Print the elements of a set in an eventual keyspace, one per line, and with --json also the context.
+    Members {
+        #[command(flatten)]
+        key: KeyArgs,
+        #[command(flatten)]
+        read: ReadFlags,
+        #[command(flatten)]
+        via: ViaFlag,
+    },
     /// Append to a value, and print its new length. An absent key is created, and a TTL stays.
     Append {
         #[command(flatten)]
@@ -79,7 +134,7 @@ pub enum KeyCommand {
 pub struct KeyspaceArgs {
     /// The keyspace to use.
     #[arg(long, default_value = DEFAULT_KEYSPACE, value_name = "NAME")]
-    keyspace: String,
+    pub keyspace: String,
     #[command(flatten)]
     pub(crate) cluster: ClusterArgs,
 }
@@ -88,9 +143,9 @@ pub struct KeyspaceArgs {
 #[derive(Debug, Args)]
 pub struct KeyArgs {
     /// The key.
-    key: String,
+    pub key: String,
     #[command(flatten)]
-    target: KeyspaceArgs,
+    pub target: KeyspaceArgs,
 }
 
 /// The conditions that `put` and `del` share.
@@ -120,6 +175,12 @@ pub struct PutArgs {
     if_absent: bool,
     #[command(flatten)]
     conditions: Conditions,
+    #[command(flatten)]
+    context: ContextFlag,
+    #[command(flatten)]
+    write: WriteFlags,
+    #[command(flatten)]
+    via: ViaFlag,
 }
 
 /// The arguments of `kvctl increment`.
@@ -133,6 +194,10 @@ pub struct IncrementArgs {
     /// Give the counter this TTL if it has none, for example 60s [default: the TTL stays as it is].
     #[arg(long, value_name = "DURATION", allow_hyphen_values = true, value_parser = ttl::parse)]
     ttl: Option<Duration>,
+    #[command(flatten)]
+    write: WriteFlags,
+    #[command(flatten)]
+    via: ViaFlag,
 }
 
 impl KeyCommand {
@@ -142,6 +207,9 @@ impl KeyCommand {
             | KeyCommand::Put(PutArgs { key, .. })
             | KeyCommand::Del { key, .. }
             | KeyCommand::Increment(IncrementArgs { key, .. })
+            | KeyCommand::Add { args: ElementArgs { key, .. }, .. }
+            | KeyCommand::Remove { args: ElementArgs { key, .. }, .. }
+            | KeyCommand::Members { key, .. }
             | KeyCommand::Append { key, .. }
             | KeyCommand::Expire { key, .. }
             | KeyCommand::Persist(key)
@@ -155,8 +223,11 @@ impl KeyCommand {
         match self {
             KeyCommand::Get(args) => get::run(args).await,
             KeyCommand::Put(args) => put(args).await,
-            KeyCommand::Del { key, conditions } => delete(key, conditions).await,
+            KeyCommand::Del { key, conditions, flags } => delete(key, conditions, flags).await,
             KeyCommand::Increment(args) => increment(args).await,
+            KeyCommand::Add { args, write, via } => args.add(Flags { write, via, ..Flags::default() }).await,
+            KeyCommand::Remove { args, flags } => args.remove(flags).await,
+            KeyCommand::Members { key, read, via } => eventual::members(key, Flags { read, via, ..Flags::default() }).await,
             KeyCommand::Append { key, value } => append(key, value).await,
             KeyCommand::Expire { key, ttl } => ttl::expire(key, ttl).await,
             KeyCommand::Persist(key) => ttl::persist(key).await,
@@ -170,6 +241,15 @@ impl KeyCommand {
 impl KeyspaceArgs {
     pub async fn connect(&self) -> anyhow::Result<Client> {
         self.connect_in("").await
+    }
+
+    /// Connects a client for the subcommand `command`, which eventual keyspaces do not offer.
+    pub async fn connect_strong(&self, command: &str) -> anyhow::Result<Client> {
+        let client = self.connect().await?;
+        match client.map().await?.keyspace(&self.keyspace).and_then(|info| info.eventual) {
+            Some(setting) => Err(eventual::needs_strong(&format!("`kvctl {command}`"), &self.keyspace, setting.resolve)),
+            None => Ok(client),
+        }
     }
 
     /// Connects a client that runs in `rack`, or in none if that is empty.
@@ -186,6 +266,11 @@ impl KeyspaceArgs {
 }
 
 impl Conditions {
+    /// Returns the name of a flag that is set.
+    fn any(&self) -> Option<&'static str> {
+        first_set([("--if-version", self.if_version.is_some()), ("--if-value", self.if_value.is_some())])
+    }
+
     fn of(self, key: &str) -> Vec<Condition> {
         let checks = [self.if_version.map(Check::Version), self.if_value.map(|value| Check::Value(value.into()))];
         checks.into_iter().flatten().map(|check| Condition { key: IntoBytes::into_bytes(key), check }).collect()
@@ -220,16 +305,20 @@ fn not_found() -> ExitCode {
 }
 
 /// Returns a value with its version and TTL. A value that is not UTF-8 is an array of bytes.
-fn value_json(value: &Value) -> serde_json::Value {
-    let text = str::from_utf8(value).map_or_else(|_| json!(value[..]), |text| json!(text));
-    json!({"value": text, "version": value.version, "ttl_ms": value.ttl.map(ttl_to_ms)})
+pub fn value_json(value: &Value) -> serde_json::Value {
+    json!({"value": bytes_json(value), "version": value.version, "ttl_ms": value.ttl.map(ttl_to_ms)})
 }
 
 async fn put(args: PutArgs) -> anyhow::Result<ExitCode> {
     let (KeyArgs { key, target }, value) = (args.key, read_value(args.value)?);
+    let client = target.connect().await?;
+    let flags = Flags { context: args.context, write: args.write, via: args.via, ..Flags::default() };
+    let strong_flag = first_set([("--ttl", args.ttl.is_some()), ("--if-absent", args.if_absent)]);
+    if let Some(keyspace) = Keyspace::find(&client, &target, flags, strong_flag.or(args.conditions.any())).await? {
+        return keyspace.put(&key, value).await;
+    }
     let mut conditions = args.conditions.of(&key);
     conditions.extend(args.if_absent.then(|| Condition { key: key.clone().into(), check: Check::Absent }));
-    let client = target.connect().await?;
     let version = if conditions.is_empty() {
         let options = args.ttl.map_or(CallOptions::new(), |ttl| CallOptions::new().ttl(ttl));
         client.put_with(key, value, &options).await?.version
@@ -242,8 +331,12 @@ async fn put(args: PutArgs) -> anyhow::Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-async fn delete(KeyArgs { key, target }: KeyArgs, conditions: Conditions) -> anyhow::Result<ExitCode> {
-    let (client, conditions) = (target.connect().await?, conditions.of(&key));
+async fn delete(KeyArgs { key, target }: KeyArgs, conditions: Conditions, flags: Flags) -> anyhow::Result<ExitCode> {
+    let client = target.connect().await?;
+    if let Some(keyspace) = Keyspace::find(&client, &target, flags, conditions.any()).await? {
+        return keyspace.delete(&key).await;
+    }
+    let conditions = conditions.of(&key);
     let version = if conditions.is_empty() {
         client.delete(key).await?.version
     } else {
@@ -256,10 +349,14 @@ async fn delete(KeyArgs { key, target }: KeyArgs, conditions: Conditions) -> any
 
 async fn increment(args: IncrementArgs) -> anyhow::Result<ExitCode> {
     let KeyArgs { key, target } = args.key;
+    let (client, flags) = (target.connect().await?, Flags { write: args.write, via: args.via, ..Flags::default() });
+    if let Some(keyspace) = Keyspace::find(&client, &target, flags, args.ttl.map(|_| "--ttl")).await? {
+        return keyspace.increment(&key, args.amount).await;
+    }
     let ttl = args.ttl.map_or(TtlChange::Keep, |ttl| TtlChange::SetIfNone(ttl_to_ms(ttl)));
     let steps = vec![Step { key: key.into(), action: Action::Increment(args.amount), ttl }];
     let command = Command { conditions: Vec::new(), steps };
-    let commit = atomic::commit(&target.connect().await?, &command, &target.cluster).await?;
+    let commit = atomic::commit(&client, &command, &target.cluster).await?;
     let sum = commit.number(0).context("the reply has no sum")?;
     print_result(&target.cluster, json!({ "value": sum, "version": commit.version }), sum);
     Ok(ExitCode::SUCCESS)
@@ -267,7 +364,7 @@ async fn increment(args: IncrementArgs) -> anyhow::Result<ExitCode> {
 
 async fn append(KeyArgs { key, target }: KeyArgs, value: String) -> anyhow::Result<ExitCode> {
     let value = read_value(value)?;
-    let length = target.connect().await?.append(key, value).await?;
+    let length = target.connect_strong("append").await?.append(key, value).await?;
     print_result(&target.cluster, json!({ "length": length }), format!("appended, length {length}"));
     Ok(ExitCode::SUCCESS)
 }

@@ -8,6 +8,7 @@ mod admin;
 mod cluster;
 mod compact;
 mod demo;
+mod inspect;
 mod keyspace;
 mod kv;
 mod moves;
@@ -15,6 +16,7 @@ mod node;
 mod offline;
 mod output;
 mod plan;
+mod repair;
 mod ring;
 mod scan;
 mod status;
@@ -29,6 +31,7 @@ use clap::{Args, Parser, Subcommand};
 use ringkv::Outcome;
 use ringkv_net::admin::AdminError;
 use ringkv_process::{errln, log};
+use ringkv_wire::status::Status;
 
 /// Exit code of a command that the cluster or kvctl refused. Nothing has changed.
 const EXIT_REFUSED: u8 = 1;
@@ -40,6 +43,8 @@ const EXIT_UNFINISHED: u8 = 3;
 const EXIT_CONDITION_FAILED: u8 = 4;
 /// Exit code of a command or write that may or may not have been applied.
 const EXIT_UNKNOWN: u8 = 5;
+/// Exit code of a write to an eventual keyspace that is stored, but on fewer than W nodes.
+const EXIT_UNDERREPLICATED: u8 = 8;
 /// Exit code after Ctrl-C, as in a shell.
 const EXIT_INTERRUPTED: u8 = 130;
 
@@ -51,6 +56,7 @@ Exit codes, unless a command's help says otherwise:
   3    the wait ended before the moves did; they go on
   4    a condition failed; nothing has changed
   5    outcome unknown: the command may or may not have been applied
+  8    a write to an eventual keyspace is stored, but on fewer than W nodes; do not repeat it
   130  a wait was interrupted with Ctrl-C; the moves go on";
 
 /// Command-line client, administration tool, demo and offline inspection tool for ringkv.
@@ -72,6 +78,12 @@ enum Command {
     Demo(demo::DemoArgs),
     #[command(flatten)]
     Key(kv::KeyCommand),
+    /// Show what each replica holds for a key, with its version vector, and whether the replicas agree.
+    ///
+    /// The command repairs nothing. A dot, such as n1/0:2048, names a write by the replica that made it. In a strong
+    /// keyspace, the command shows the value and the log index that each replica has applied.
+    #[command(after_long_help = inspect::EXIT_CODES)]
+    Inspect(kv::KeyArgs),
     /// Show the health of the shards, stores and meta group, with the cause of each problem and its remedy.
     ///
     /// A move, a drain, paused moves and a down node without replicas are reported, but are no faults.
@@ -122,9 +134,12 @@ enum Command {
     /// Inspect SSTables offline.
     #[command(subcommand)]
     Sst(offline::sst::SstCommand),
-    /// Report the data that a corrupt single-replica shard has lost and, with --accept-loss, rebuild it from its
-    /// readable blocks.
-    Repair(offline::repair::RepairArgs),
+    /// Make the replicas of eventual keyspaces equal now; or with --store, salvage a corrupt shard of a stopped node.
+    ///
+    /// Each replica compares its Merkle tree with those of the others, and pulls what it lacks. The cluster also does
+    /// this by itself every few seconds. The command starts it at once, and waits until it is complete.
+    #[command(after_long_help = repair::EXIT_CODES)]
+    Repair(repair::RepairArgs),
 }
 
 /// A subcommand with subcommands of its own, all of which connect to a cluster.
@@ -169,7 +184,9 @@ impl Command {
             Command::Moves(args) => Some(&args.cluster),
             Command::Compact(args) => Some(&args.cluster),
             Command::Watch(args) => Some(&args.target.cluster),
-            Command::Demo(_) | Command::Wal(_) | Command::Sst(_) | Command::Repair(_) => None,
+            Command::Inspect(args) => Some(&args.target.cluster),
+            Command::Repair(args) => args.cluster_args(),
+            Command::Demo(_) | Command::Wal(_) | Command::Sst(_) => None,
         }
     }
 }
@@ -212,6 +229,7 @@ fn exit_code(error: &anyhow::Error) -> u8 {
         (Some(AdminError::OutcomeUnknown(_)), _) => EXIT_UNKNOWN,
         (_, Some(error)) if error.is_condition_failed() => EXIT_CONDITION_FAILED,
         (_, Some(ringkv::Error::Aborted(_) | ringkv::Error::Contended)) => EXIT_REFUSED,
+        (_, Some(error)) if matches!(error.status(), Some(Status::ObjectFull | Status::Overflow)) => EXIT_REFUSED,
         (_, Some(error)) if error.outcome() != Outcome::NotApplied => EXIT_UNKNOWN,
         _ => EXIT_FAILED,
     }
@@ -237,7 +255,8 @@ async fn run(command: Command) -> anyhow::Result<ExitCode> {
         Command::Watch(args) => watch::run(args).await,
         Command::Wal(command) => offline::wal::run(command).await,
         Command::Sst(command) => offline::sst::run(command).await,
-        Command::Repair(args) => offline::repair::run(args).await,
+        Command::Inspect(args) => inspect::run(args).await,
+        Command::Repair(args) => repair::run(args).await,
     }
 }
 
@@ -324,6 +343,11 @@ mod tests {
             "wal dump dir --shard seven",
             "sst stats",
             "repair --accept-loss",
+            "repair --accept-loss --keyspace a",
+            "repair --store dir --seeds a:1",
+            "get key -w 1",
+            "put key 1 -r 1",
+            "add key",
             "wal verify dir --incarnation 12",
         ] {
             assert!(parsed(bad).is_err(), "{bad}");

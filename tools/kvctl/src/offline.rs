@@ -4,6 +4,7 @@
 //! readers. All except `repair --accept-loss` use a read-only disk. This module defines their common corruption report.
 
 mod data_dir;
+mod objects;
 pub mod repair;
 pub mod sst;
 mod tables;

@@ -1,10 +1,16 @@
 //! Formatting that the online subcommands share.
 
 use std::fmt::Display;
+use std::io::{self, Write};
 
 use comfy_table::{Row, Table, TableStyle};
+use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
+use serde_json::json;
 
 use crate::ClusterArgs;
+
+/// The most stores or shards that one line names. The JSON names all.
+const NAMES_MAX: usize = 16;
 
 /// Prints the result of a command, as JSON if `--json` was given.
 ///
@@ -28,4 +34,45 @@ pub fn or_dash(value: Option<impl Display>) -> String {
 /// Returns a number with a regular noun, such as `1 shard` or `2 shards`.
 pub fn count(number: usize, noun: &str) -> String {
     format!("{number} {noun}{}", if number == 1 { "" } else { "s" })
+}
+
+/// Joins the first few names, and counts the others.
+pub fn names(items: impl IntoIterator<Item: Display>) -> String {
+    let mut names: Vec<String> = items.into_iter().map(|item| item.to_string()).collect();
+    if names.len() > NAMES_MAX {
+        let more = names.split_off(NAMES_MAX).len();
+        names.push(format!("and {more} more"));
+    }
+    names.join(" ")
+}
+
+/// Returns `bytes` as a string, or as an array of bytes if they are not UTF-8.
+pub fn bytes_json(bytes: &[u8]) -> serde_json::Value {
+    str::from_utf8(bytes).map_or_else(|_| json!(bytes), |text| json!(text))
+}
+
+/// Returns the text that [`write_escaped`] writes.
+pub fn escaped(bytes: &[u8]) -> String {
+    let mut text = Vec::new();
+    let _never_fails = write_escaped(bytes, &mut text);
+    String::from_utf8_lossy(&text).into_owned()
+}
+
+/// Writes `bytes` so that they cannot end a line or a column, or control a terminal.
+pub fn write_escaped(bytes: &[u8], out: &mut impl Write) -> io::Result<()> {
+    for chunk in bytes.utf8_chunks() {
+        let mut rest = chunk.valid();
+        while let Some((at, special)) = rest.match_indices(|c: char| c.is_control() || c == '\\').next() {
+            write!(out, "{}{}", &rest[..at], special.as_bytes().escape_ascii())?;
+            rest = &rest[at + special.len()..];
+        }
+        write!(out, "{rest}{}", chunk.invalid().escape_ascii())?;
+    }
+    Ok(())
+}
+
+/// Returns a progress bar on standard error. It shows only on a terminal, and disappears when it is dropped.
+pub fn progress_bar(length: Option<u64>, template: &str) -> ProgressBar {
+    let style = ProgressStyle::with_template(template).unwrap_or_else(|_| ProgressStyle::default_bar());
+    length.map_or_else(ProgressBar::no_length, ProgressBar::new).with_style(style).with_finish(ProgressFinish::AndClear)
 }

@@ -10,12 +10,13 @@ use std::os::unix::ffi::OsStrExt;
 use std::process::ExitCode;
 
 use clap::{Args, Subcommand};
-use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
+use indicatif::ProgressBar;
 use ringkv::{CallOptions, KeyRange, ReadLevel, Row, Scan, ScanToken};
 use ringkv_process::errln;
 use serde_json::json;
 
 use crate::kv::KeyspaceArgs;
+use crate::output::{progress_bar, write_escaped};
 use crate::{ClusterArgs, exit_unless_written};
 use line::Line;
 
@@ -122,16 +123,16 @@ impl Bounds {
 }
 
 impl RangeArgs {
-    async fn start_scan(&self) -> anyhow::Result<Scan> {
-        let scan =
-            self.target.connect().await?.scan(self.bounds.range()).options(&CallOptions::new().read_level(self.level));
+    async fn start_scan(&self, command: &str) -> anyhow::Result<Scan> {
+        let client = self.target.connect_strong(command).await?;
+        let scan = client.scan(self.bounds.range()).options(&CallOptions::new().read_level(self.level));
         Ok(if self.unordered { scan.unordered() } else { scan })
     }
 }
 
 async fn scan(args: ScanArgs) -> anyhow::Result<ExitCode> {
     let (is_json, mut token) = (args.range.target.cluster.json, args.resume.clone());
-    let mut scan = args.range.start_scan().await?.limit(args.limit.unwrap_or(u64::MAX));
+    let mut scan = args.range.start_scan("scan").await?.limit(args.limit.unwrap_or(u64::MAX));
     if args.keys_only || args.count {
         scan = scan.keys_only();
     }
@@ -177,21 +178,3 @@ fn write_row(row: &Row, keys_only: bool, is_json: bool, out: &mut impl Write) ->
     out.write_all(b"\n")
 }
 
-/// Writes `bytes` so that they cannot end a line or a column, or control a terminal.
-fn write_escaped(bytes: &[u8], out: &mut impl Write) -> io::Result<()> {
-    for chunk in bytes.utf8_chunks() {
-        let mut rest = chunk.valid();
-        while let Some((at, special)) = rest.match_indices(|c: char| c.is_control() || c == '\\').next() {
-            write!(out, "{}{}", &rest[..at], special.as_bytes().escape_ascii())?;
-            rest = &rest[at + special.len()..];
-        }
-        write!(out, "{rest}{}", chunk.invalid().escape_ascii())?;
-    }
-    Ok(())
-}
-
-/// Returns a progress bar on standard error. It shows only on a terminal, and disappears when it is dropped.
-fn progress_bar(length: Option<u64>, template: &str) -> ProgressBar {
-    let style = ProgressStyle::with_template(template).unwrap_or_else(|_| ProgressStyle::default_bar());
-    length.map_or_else(ProgressBar::no_length, ProgressBar::new).with_style(style).with_finish(ProgressFinish::AndClear)
-}

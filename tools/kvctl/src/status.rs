@@ -1,6 +1,7 @@
 //! `kvctl status`: fetches the report of every store, assesses the cluster's health, and prints the result.
 
 mod cause;
+pub mod eventual;
 pub mod health;
 pub mod notes;
 mod render;
@@ -11,7 +12,8 @@ use std::time::Duration;
 
 use futures_util::{StreamExt, stream};
 use ringkv::{ClusterMap, StoreId};
-use ringkv_wire::ring::topology::NodeInfo;
+use ringkv_wire::eventual::status::EventualStatus;
+use ringkv_wire::ring::topology::{NodeInfo, ReplicaRole};
 use serde::{Deserialize, Serialize};
 
 use crate::ClusterArgs;
@@ -44,8 +46,11 @@ pub struct StoreStatus {
     pub failed: Option<String>,
     /// Whether the store has run out of disk space, for its WAL or for a table.
     pub disk_full: bool,
-    /// The store's replicas.
+    /// The store's Raft replicas.
     pub shards: Vec<ShardStatus>,
+    /// The store's eventual replicas and hints.
+    #[serde(default)]
+    pub eventual: EventualStatus,
     /// All other fields, including `counters` and `engine`.
     #[serde(flatten)]
     pub more: BTreeMap<String, serde_json::Value>,
@@ -144,9 +149,10 @@ impl StoreStatus {
         counters.map_or_else(BTreeMap::new, |counters| counters.iter().filter_map(counted).collect())
     }
 
-    /// Returns the `writes` counter.
+    /// Returns the number of writes that the store has taken from clients, in both modes.
     pub fn writes(&self) -> u64 {
-        self.counters().get("writes").copied().unwrap_or_default()
+        let counters = self.counters();
+        ["writes", "eventual_writes"].iter().filter_map(|name| counters.get(*name)).fold(0, |a, b| b.saturating_add(a))
     }
 }
 
@@ -204,7 +210,7 @@ impl Survey {
 /// Optional sections of the status output.
 #[derive(Debug, clap::Args)]
 pub struct StatusSections {
-    /// Also show every replica of every shard.
+    /// Also show every replica of every shard, with its lag or the time since it last agreed with the others.
     #[arg(long)]
     shards: bool,
     /// Also show each store's storage engine statistics.
@@ -225,6 +231,9 @@ pub async fn show(args: &ClusterArgs, sections: &StatusSections) -> anyhow::Resu
         parts.push(render::summary(&map, &health, &replies));
         parts.push(render::stores_table(&map, &health, &replies).trim_fmt());
         parts.extend(sections.shards.then(|| render::shards_table(&health, &replies).trim_fmt()));
+        if sections.shards && health.shards.iter().any(|shard| shard.is_eventual) {
+            parts.push(eventual::render::shards_table(&health).trim_fmt());
+        }
         parts
             .extend(sections.engine.then(|| render::metrics_table(&replies, "engine", StoreStatus::engine).trim_fmt()));
         parts.extend(sections.counters.then(|| render::counters_table(&replies).trim_fmt()));
@@ -232,6 +241,15 @@ pub async fn show(args: &ClusterArgs, sections: &StatusSections) -> anyhow::Resu
     // A closed pipe, as in `kvctl status | head`, must not turn the exit code into 0.
     crate::print_best_effort(parts.join("\n\n"));
     Ok(ExitCode::from(health.verdict() as u8))
+}
+
+/// Returns the word for a replica's part in a move, if it has one.
+pub fn move_label(role: ReplicaRole) -> Option<&'static str> {
+    match role {
+        ReplicaRole::Staying => None,
+        ReplicaRole::Joining => Some("joining"),
+        ReplicaRole::Leaving => Some("leaving"),
+    }
 }
 
 /// Returns a sort key that orders `s1.9` before `s1.10`.

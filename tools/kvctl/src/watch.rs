@@ -63,7 +63,7 @@ impl WatchArgs {
 
 /// Runs `kvctl watch`.
 pub async fn run(args: WatchArgs) -> anyhow::Result<ExitCode> {
-    let (code, error) = match watch(&args.target.connect().await?, &args).await {
+    let (code, error) = match watch(&args.target.connect_strong("watch").await?, &args).await {
         Ok(()) => return Ok(ExitCode::SUCCESS),
         Err(error @ Error::Compacted { .. }) => (EXIT_COMPACTED, error),
         Err(error @ Error::WatchDisabled(_)) => (EXIT_REFUSED, error),

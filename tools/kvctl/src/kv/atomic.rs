@@ -44,7 +44,7 @@ pub struct AtomicArgs {
 
 pub async fn run(args: AtomicArgs) -> anyhow::Result<ExitCode> {
     let command = parse(&args.words)?;
-    let commit = commit(&args.target.connect().await?, &command, &args.target.cluster).await?;
+    let commit = commit(&args.target.connect_strong("atomic").await?, &command, &args.target.cluster).await?;
     let (mut text, mut results) = (format!("applied, version {}", commit.version), Vec::new());
     for (step, result) in command.steps.iter().zip(&commit.results) {
         let (shown, json) = describe_result(result);

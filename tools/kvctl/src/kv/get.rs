@@ -8,6 +8,7 @@ use ringkv::{CallOptions, ReadLevel};
 use ringkv_wire::value::ttl_to_ms;
 use serde_json::json;
 
+use super::eventual::{Flags, Keyspace, ReadFlags, ViaFlag, first_set};
 use super::{KeyArgs, not_found, value_json};
 
 /// The arguments of `kvctl get`.
@@ -17,18 +18,27 @@ pub struct GetArgs {
     pub(super) key: KeyArgs,
     /// Consistency of the read: linearizable, read-index, bounded:TIME (at most that old, such as bounded:200ms), or
     /// any (of any age, even without a majority). A follower may serve the last two, and --json then shows the store
-    /// and the staleness.
-    #[arg(long, visible_alias = "read-level", default_value_t, value_name = "LEVEL")]
-    level: ReadLevel,
+    /// and the staleness [default: linearizable].
+    #[arg(long, visible_alias = "read-level", value_name = "LEVEL")]
+    level: Option<ReadLevel>,
     /// Prefer a replica in this rack, at the levels that a follower may serve.
     #[arg(long, value_name = "NAME")]
     rack: Option<String>,
+    #[command(flatten)]
+    read: ReadFlags,
+    #[command(flatten)]
+    via: ViaFlag,
 }
 
-/// Prints a key's value. A newline is added only on a terminal.
-pub(super) async fn run(GetArgs { key: KeyArgs { key, target }, level, rack }: GetArgs) -> anyhow::Result<ExitCode> {
+/// Runs `kvctl get`.
+pub(super) async fn run(args: GetArgs) -> anyhow::Result<ExitCode> {
+    let GetArgs { key: KeyArgs { key, target }, level, rack, read, via } = args;
     let client = target.connect_in(rack.as_deref().unwrap_or_default()).await?;
-    let map = client.map().await?;
+    let strong_flag = first_set([("--level", level.is_some()), ("--rack", rack.is_some())]);
+    if let Some(keyspace) = Keyspace::find(&client, &target, Flags { read, via, ..Flags::default() }, strong_flag).await? {
+        return keyspace.get(&key).await;
+    }
+    let (map, level) = (client.map().await?, level.unwrap_or_default());
     if let Some(rack) = rack.filter(|rack| map.nodes.iter().all(|node| node.rack != *rack)) {
         ringkv_process::errln!("kvctl: no node is in rack {rack:?}, so --rack has no effect; see `kvctl node list`");
     }
@@ -44,9 +54,14 @@ pub(super) async fn run(GetArgs { key: KeyArgs { key, target }, level, rack }: G
     }
     let Some(value) = found else { return Ok(not_found()) };
     if !target.cluster.json {
-        let mut out = io::stdout().lock();
-        let end: &[u8] = if out.is_terminal() { b"\n" } else { b"" };
-        crate::exit_unless_written(out.write_all(&value).and_then(|()| out.write_all(end)).and_then(|()| out.flush()));
+        print_value(&value);
     }
     Ok(ExitCode::SUCCESS)
+}
+
+/// Prints the bytes of a value. A newline is added only on a terminal.
+pub(super) fn print_value(value: &[u8]) {
+        let mut out = io::stdout().lock();
+        let end: &[u8] = if out.is_terminal() { b"\n" } else { b"" };
+        crate::exit_unless_written(out.write_all(value).and_then(|()| out.write_all(end)).and_then(|()| out.flush()));
 }

@@ -127,7 +127,7 @@ fn pid(child: &Child) -> Option<Pid> {
 }
 
 pub async fn run(args: LockArgs) -> anyhow::Result<ExitCode> {
-    let (client, key) = (args.key.target.connect().await?, &args.key.key);
+    let (client, key) = (args.key.target.connect_strong("lock").await?, &args.key.key);
     let lock = match acquire(&client, &args).await {
         Ok(lock) => lock,
         Err(error) => {

@@ -24,7 +24,7 @@ pub fn parse(text: &str) -> Result<Duration, String> {
 }
 
 pub async fn expire(KeyArgs { key, target }: KeyArgs, ttl: Duration) -> anyhow::Result<ExitCode> {
-    if !target.connect().await?.expire(key, ttl).await? {
+    if !target.connect_strong("expire").await?.expire(key, ttl).await? {
         return Ok(not_found());
     }
     print_result(&target.cluster, json!({ "ttl_ms": ttl_to_ms(ttl) }), format!("expires in {}", format_duration(ttl)));
@@ -32,7 +32,7 @@ pub async fn expire(KeyArgs { key, target }: KeyArgs, ttl: Duration) -> anyhow::
 }
 
 pub async fn persist(KeyArgs { key, target }: KeyArgs) -> anyhow::Result<ExitCode> {
-    let client = target.connect().await?;
+    let client = target.connect_strong("persist").await?;
     let had_ttl = client.persist(&key).await?;
     if !had_ttl && client.ttl(key).await? == Ttl::Absent {
         return Ok(not_found());
@@ -43,7 +43,7 @@ pub async fn persist(KeyArgs { key, target }: KeyArgs) -> anyhow::Result<ExitCod
 }
 
 pub async fn show(KeyArgs { key, target }: KeyArgs) -> anyhow::Result<ExitCode> {
-    let ttl = target.connect().await?.ttl(key).await?;
+    let ttl = target.connect_strong("ttl").await?.ttl(key).await?;
     if ttl == Ttl::Absent {
         return Ok(not_found());
     }

@@ -1,4 +1,4 @@
-//! `kvctl repair`: salvages the corrupt LSM tree of a shard that has only one replica.
+//! `kvctl repair --store`: salvages the corrupt LSM tree of a shard that has only one replica.
 //!
 //! A replicated shard needs no offline repair: its peers replace a corrupt tree while the node runs. A single replica
 //! keeps serving its readable keys, and fails reads of the others with a corruption error. Discarding those keys is the
@@ -17,6 +17,8 @@
 //! Repair is refused where it could do more harm than good:
 //!
 //! - The shard has other replicas. This replica would silently diverge from them.
+//! - The tree is eventual. Its version vector would still cover the lost writes, so anti-entropy would never restore
+//!   them.
 //! - The session table and its copy may be lost. A retried write could then be applied twice.
 //! - A table exists but cannot be opened. Its blocks may all be intact.
 //! - A table's blocks have valid checksums but are inconsistent.
@@ -31,7 +33,6 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use anyhow::bail;
-use clap::Args;
 use serde_json::json;
 
 use super::Corruption;
@@ -39,45 +40,31 @@ use super::data_dir::{LockMode, StoreArgs, StoreDir};
 use super::tables::list_store_tables;
 use assess::{TableHealth, TreeAssessment};
 
-/// Arguments of `kvctl repair`.
-#[derive(Debug, Args)]
-pub struct RepairArgs {
-    /// The store's directory, e.g. `data/store-0000`, or `data/store-0000.57` after a reset. Its node must be stopped.
-    #[arg(long, value_name = "STORE_DIR")]
-    store: PathBuf,
-    /// Rebuild corrupt trees from their readable blocks. Without this flag, no file is changed.
-    #[arg(long)]
-    accept_loss: bool,
-    /// Print one JSON object per line.
-    #[arg(long)]
-    json: bool,
-}
-
-/// Runs `kvctl repair`. Returns exit code 4 if a tree is still corrupt at the end.
-pub async fn run(args: RepairArgs) -> anyhow::Result<ExitCode> {
-    let mode = if args.accept_loss { LockMode::Exclusive } else { LockMode::Shared };
-    let dir = StoreDir::find(&StoreArgs::from_path(args.store.clone()), mode)?;
+/// Assesses the directory `store`, and repairs it if `accept_loss`. Returns exit code 4 if a tree is still corrupt at the end.
+pub async fn run(store: PathBuf, accept_loss: bool, as_json: bool) -> anyhow::Result<ExitCode> {
+    let mode = if accept_loss { LockMode::Exclusive } else { LockMode::Shared };
+    let dir = StoreDir::find(&StoreArgs::from_path(store), mode)?;
     let trees = assess(&dir).await?;
     let print = |line: serde_json::Value, text: String| {
-        if args.json { crate::print_best_effort(line) } else { crate::print_best_effort(text) }
+        if as_json { crate::print_best_effort(line) } else { crate::print_best_effort(text) }
     };
     let corrupt: Vec<TreeAssessment> = trees.into_iter().filter(|tree| !tree.is_intact()).collect();
     for tree in &corrupt {
-        tree.print(args.json);
+        tree.print(as_json);
     }
     if corrupt.is_empty() {
         print(json!({ "kind": "intact" }), "no corrupt trees".to_owned());
         return Ok(ExitCode::SUCCESS);
     }
     let repairable: Vec<&TreeAssessment> = corrupt.iter().filter(|tree| tree.refusal.is_none()).collect();
-    if !args.json && repairable.iter().any(|tree| tree.records_lost() != Some(0)) {
+    if !as_json && repairable.iter().any(|tree| tree.records_lost() != Some(0)) {
         crate::print_best_effort(
             "a recent atomic command that read a lost key may have another outcome after the repair; if a keyspace \
              has a watch retention, turn it off and on again afterwards, so that watchers notice the gap",
         );
     }
-    if !args.accept_loss {
-        if !args.json && !repairable.is_empty() {
+    if !accept_loss {
+        if !as_json && !repairable.is_empty() {
             let command = format!("kvctl repair --store {} --accept-loss", dir.path.display());
             crate::print_best_effort(format_args!(
                 "nothing was changed; to discard the lost records and keep the rest, run: {command}"

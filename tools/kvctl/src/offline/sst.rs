@@ -212,6 +212,7 @@ fn format_record(record: &Record, file: &str, values: bool, as_json: bool) -> St
     let (key, Record { version, value, .. }) = (display_key(record.tree_key()), record);
     let (kind, bytes) = (if value.is_some() { "value" } else { "tombstone" }, value.as_ref().map_or(0, |v| v.len()));
     let content = value.as_ref().filter(|_| values).map(|value| value.escape_ascii().to_string());
+    let details = super::objects::record_details(record);
     if as_json {
         let mut object = json!({ "kind": kind, "file": file, "key": key, "version": version, "value_bytes": bytes });
         if record.as_sst_record().expires() {
@@ -220,12 +221,16 @@ fn format_record(record: &Record, file: &str, values: bool, as_json: bool) -> St
         if let Some(content) = content {
             object["value"] = json!(content);
         }
+        if let Some(details) = details {
+            object["object"] = details;
+        }
         return object.to_string();
     }
     let content = content.map_or_else(String::new, |content| format!("  {content}"));
     let expiry =
         if record.as_sst_record().expires() { format!("  expires at {} ms", record.expiry_ms) } else { String::new() };
-    format!("{version:>12} {kind:<9} {bytes:>8}  {key}{expiry}{content}")
+    let details = details.map_or_else(String::new, |details| format!("  object {details}"));
+    format!("{version:>12} {kind:<9} {bytes:>8}  {key}{expiry}{details}{content}")
 }
 
 async fn verify(args: &SstArgs) -> anyhow::Result<ExitCode> {

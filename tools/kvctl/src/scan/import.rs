@@ -87,7 +87,7 @@ pub async fn run(args: ImportArgs) -> anyhow::Result<ExitCode> {
     let name = if is_stdin { "standard input".to_owned() } else { args.file.display().to_string() };
     let unchanged = || format!("cannot import {name}, and nothing was written");
     let file = open(&args.file, is_stdin).with_context(unchanged)?;
-    let client = args.target.connect().await?;
+    let client = args.target.connect_strong("import").await?;
     let bytes = check(&file).with_context(unchanged)?;
     let mut import = Import::default();
     match import.write_all(&client, Lines::new(BufReader::new(&file), "importing", bytes)).await {

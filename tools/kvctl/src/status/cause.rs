@@ -15,14 +15,19 @@ pub enum Cause {
     Lost,
     Missing,
     Corrupt,
+    Damaged,
     Rebuilding,
     StaleLeader,
     Disconnected,
     Behind,
+    OutOfSync,
+    ClockSkew,
     TooFewReplicas,
     NoMetaQuorum,
     NoQuorum,
     NoLeader,
+    NoReadQuorum,
+    NoServingReplica,
     NoIntactReplica,
 }
 
@@ -95,6 +100,12 @@ const EXPLANATIONS: [(Cause, &str, &str, &str); Cause::NoIntactReplica as usize 
         "Check the disk. An intact replica supplies new tables automatically.",
     ),
     (
+        Cause::Damaged,
+        "damaged",
+        "A replica of an eventual shard has corrupt tables or has lost writes.",
+        "Check the disk, and wait for `kvctl moves`. The cluster builds a new replica from all that is readable.",
+    ),
+    (
         Cause::Rebuilding,
         "rebuilding",
         "A replica is being rebuilt from the tables of another.",
@@ -119,9 +130,21 @@ const EXPLANATIONS: [(Cause, &str, &str, &str); Cause::NoIntactReplica as usize 
         "Wait for it to catch up. If the lag grows, check the node's disk and CPU, or reduce the write load.",
     ),
     (
+        Cause::OutOfSync,
+        "out of sync",
+        "The replicas of an eventual shard are running, but have not completed anti-entropy for over a minute.",
+        "Check the network between the nodes. `kvctl repair` shows whether they make progress.",
+    ),
+    (
+        Cause::ClockSkew,
+        "clock skew",
+        "The nodes' clocks differ by over 10 s, so an earlier write can win in a last-writer-wins keyspace.",
+        "Synchronize the clocks, for example with NTP.",
+    ),
+    (
         Cause::TooFewReplicas,
         "too few replicas",
-        "A shard has fewer voting replicas than its pool needs.",
+        "A shard has fewer replicas than its pool needs.",
         "Wait for the new replicas. `kvctl moves` shows their progress, or why they cannot be placed.",
     ),
     (
@@ -143,10 +166,22 @@ const EXPLANATIONS: [(Cause, &str, &str, &str); Cause::NoIntactReplica as usize 
         "An election takes about 1 s. If this lasts, check for full disks, and the network to and between the nodes.",
     ),
     (
+        Cause::NoReadQuorum,
+        "no read quorum",
+        "An eventual shard has fewer serving replicas than the default R of a keyspace, so such reads fail.",
+        "Bring back the stores of its replicas. Until then, reads with R = 1 and writes with W = 1 succeed.",
+    ),
+    (
+        Cause::NoServingReplica,
+        "no serving replica",
+        "An eventual shard has no replica that is running, intact and complete.",
+        "Bring back the store of any of its replicas. If a replica is being rebuilt, wait for `kvctl moves`.",
+    ),
+    (
         Cause::NoIntactReplica,
         "no intact replica",
         "Some keys of a shard may be unreadable, because none of its connected replicas is intact.",
-        "Bring back an intact replica. If the shard has only one, stop its node and run `kvctl repair`.",
+        "Bring back an intact replica. If the shard has only one, stop its node and run `kvctl repair --store DIR`.",
     ),
 ];
 

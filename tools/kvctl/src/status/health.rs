@@ -3,10 +3,12 @@
 //! A replica's own claim to lead proves nothing, because a deposed leader keeps its role until it learns of the next
 //! term. A shard is therefore available only if the leader of its newest term is followed by a quorum of that
 //! leader's Raft configuration. The map only says which replicas exist, and how many the shard should have.
+//! [`super::eventual`] assesses the shards that have no leader.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use ringkv::{ClusterMap, ShardId, StoreId};
+use ringkv_wire::eventual::status::ReplicaStatus;
 use ringkv_wire::ring::topology::{NodeInfo, NodeState, ReplicaInfo, ReplicaRole, ShardInfo};
 use serde::Serialize;
 
@@ -64,6 +66,8 @@ pub struct Health {
 pub struct ShardHealth {
     pub id: ShardId,
     pub state: ShardState,
+    /// Whether the shard is replicated without a leader.
+    pub is_eventual: bool,
     /// The leader, if it answered and a majority follows it.
     pub leader: Option<StoreId>,
     /// Every replica, in the order of the map.
@@ -77,6 +81,8 @@ pub struct ReplicaHealth {
     pub role: ReplicaRole,
     /// Entries that the leader has committed and this replica has not applied. `None` without both reports.
     pub lag_entries: Option<u64>,
+    /// The report of an eventual replica.
+    pub eventual: Option<ReplicaStatus>,
     /// The replica's most serious problem.
     pub problem: Option<Cause>,
 }
@@ -123,7 +129,10 @@ pub fn assess(map: &ClusterMap, replies: &Replies) -> Health {
             problem.details.extend(detail.map(|detail| format!("{store}: {detail}")));
         }
     }
-    let groups = map.shards.iter().map(|shard| assess_shard(map, shard, replies, &mut problems));
+    let groups = map.shards.iter().map(|shard| match map.eventual_pool(shard.id) {
+        Some(pool) => super::eventual::assess_shard(map, shard, pool, replies, &mut problems),
+        None => assess_shard(map, shard, replies, &mut problems),
+    });
     let (mut meta, shards): (Vec<_>, _) = groups.partition(|shard| shard.id == ShardId::META);
     Health { meta: meta.pop(), shards, problems }
 }
@@ -167,7 +176,8 @@ fn assess_shard(
         }
         _ => (ShardState::Unavailable, Some(Cause::NoQuorum)),
     };
-    let mut health = ShardHealth { id: shard.id, state, leader: leader.map(|l| l.replica.id), replicas: Vec::new() };
+    let store = leader.map(|leader| leader.replica.id);
+    let mut health = ShardHealth { id: shard.id, state, is_eventual: false, leader: store, replicas: Vec::new() };
     let mut intact_voters = 0;
     for replica in &replicas {
         // A replica that a move is still filling, or has taken out of the group, is expected to be absent or behind.
@@ -185,7 +195,8 @@ fn assess_shard(
             problem.details.extend(detail.map(|detail| format!("{}, shard {}: {detail}", replica.id, shard.id)));
         }
         let lag_entries = leader.and_then(|leader| leader.lag_entries(replica));
-        health.replicas.push(ReplicaHealth { store: replica.id, role: replica.role, lag_entries, problem: cause });
+        let (store, role) = (replica.id, replica.role);
+        health.replicas.push(ReplicaHealth { store, role, lag_entries, eventual: None, problem: cause });
     }
     let wanted = map.pool(shard.id.pool()).map_or(1, |pool| map.wanted_replicas(pool));
     if state == ShardState::Available && intact_voters < wanted.into() {

@@ -23,6 +23,7 @@ pub fn notes(map: &ClusterMap, replies: &Replies) -> Vec<String> {
     if moving > 0 {
         notes.push(format!("replicas of {} are moving. `kvctl moves` shows the progress.", count(moving, "shard")));
     }
+    notes.extend(super::eventual::render::undelivered_note(replies));
     if map.settings.paused {
         notes.push("moves are paused. `kvctl moves resume` continues them.".to_owned());
     }

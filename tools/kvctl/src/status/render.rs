@@ -6,25 +6,23 @@ use std::fmt::Display;
 use bytesize::ByteSize;
 use comfy_table::Table;
 use ringkv::{ClusterMap, StoreId};
-use ringkv_wire::ring::topology::{self, ReplicaRole};
+use ringkv_wire::ring::topology;
 use serde_json::{Value, json};
 
 use super::cause::Cause;
 use super::health::{Health, ShardHealth, ShardState, Verdict, answers, store_problem};
 use super::notes::notes;
-use super::{Replies, StoreStatus};
+use super::{Replies, StoreStatus, eventual, move_label};
 use crate::node::replica_count;
-use crate::output::{or_dash as cell, table};
+use crate::output::{names, or_dash as cell, table};
 
-/// The most stores or shards that one line names. The JSON names all.
-const NAMES_MAX: usize = 16;
 /// The most error messages that the summary quotes for one cause.
 const DETAILS_MAX: usize = 3;
 
 const STATES: [ShardState; 4] =
     [ShardState::Available, ShardState::UnderReplicated, ShardState::RefusingWrites, ShardState::Unavailable];
 
-fn state_label(state: ShardState) -> &'static str {
+pub(super) fn state_label(state: ShardState) -> &'static str {
     match state {
         ShardState::Available => "available",
         ShardState::UnderReplicated => "under-replicated",
@@ -56,6 +54,7 @@ pub fn summary(map: &ClusterMap, health: &Health, replies: &Replies) -> String {
         let leader = meta.leader.map_or_else(|| "no leader".to_owned(), |leader| format!("leader {leader}"));
         lines.push(format!("\n  meta group: {state}, {leader}, replicas {stores}, map epoch {}", map.epoch));
     }
+    lines.extend(eventual::render::summary(map, health, replies));
     for (cause, problem) in &health.problems {
         lines.push(format!("\n{}", cause.explain().description));
         let fields = [("stores", names(&problem.stores)), ("shards", names(&problem.shards))];
@@ -69,15 +68,6 @@ pub fn summary(map: &ClusterMap, health: &Health, replies: &Replies) -> String {
 
 fn strings(items: impl IntoIterator<Item: Display>) -> Vec<String> {
     items.into_iter().map(|item| item.to_string()).collect()
-}
-
-fn names(items: impl IntoIterator<Item: Display>) -> String {
-    let mut names = strings(items);
-    if names.len() > NAMES_MAX {
-        let more = names.split_off(NAMES_MAX).len();
-        names.push(format!("and {more} more"));
-    }
-    names.join(" ")
 }
 
 /// Returns the assessment and the stores' reports as one object. `docs/operations.md` describes its fields.
@@ -113,33 +103,33 @@ pub fn json(map: &ClusterMap, health: &Health, replies: &Replies) -> Value {
         "nodes": Value::from_iter(nodes),
         "meta": health.meta.as_ref().map(shard_json),
         "shards": Value::from_iter(health.shards.iter().map(shard_json)),
+        "eventual": eventual::render::json(map, health, replies),
         "stores": replies.values().flatten().collect::<Vec<_>>(),
     })
 }
 
 fn shard_json(shard: &ShardHealth) -> Value {
     let replicas = shard.replicas.iter().map(|replica| {
-        json!({
+        let mut object = json!({
             "store": replica.store.to_string(),
             "move": move_label(replica.role),
             "lag_entries": replica.lag_entries,
             "problem": replica.problem,
-        })
+        });
+        if let Some(status) = &replica.eventual {
+            (object["phase"], object["agreed_ms"]) = (json!(status.phase), json!(status.agreed_ms));
+            (object["objects"], object["tombstones"]) = (json!(status.objects), json!(status.tombstones));
+        }
+        object
     });
     json!({
         "shard": shard.id.to_string(),
+        "mode": if shard.is_eventual { "eventual" } else { "strong" },
+        "agreed_ms": shard.agreed_ms(),
         "state": shard.state,
         "leader": shard.leader.map(|leader| leader.to_string()),
         "replicas": Value::from_iter(replicas),
     })
-}
-
-fn move_label(role: ReplicaRole) -> Option<&'static str> {
-    match role {
-        ReplicaRole::Staying => None,
-        ReplicaRole::Joining => Some("joining"),
-        ReplicaRole::Leaving => Some("leaving"),
-    }
 }
 
 /// The totals over one store's replicas.
@@ -163,11 +153,13 @@ pub fn stores_table(map: &ClusterMap, health: &Health, replies: &Replies) -> Tab
             store.problems.extend(replica.problem);
         }
     }
-    let mut table = table(["store", "node address", "state", "replicas", "leaders", "writes", "max lag (entries)"]);
+    let header = ["store", "node address", "state", "replicas", "leaders", "writes", "max lag (entries)"];
+    let shows_hints = health.shards.iter().any(|shard| shard.is_eventual);
+    let mut table = table(header.into_iter().chain(shows_hints.then_some("hints")));
     for (store, reply) in replies {
         let (totals, status) = (totals.remove(store).unwrap_or_default(), reply.as_ref().ok());
         let problem = store_problem(map, *store, replies).or(totals.problems.first().copied());
-        table.add_row([
+        let row = [
             store.to_string(),
             cell(map.node(store.node).map(|node| &node.address)),
             problem.map_or("up", |cause| cause.explain().label).to_owned(),
@@ -175,16 +167,17 @@ pub fn stores_table(map: &ClusterMap, health: &Health, replies: &Replies) -> Tab
             totals.leaders.to_string(),
             cell(status.map(StoreStatus::writes)),
             cell(totals.lag_entries_max),
-        ]);
+        ];
+        table.add_row(row.into_iter().chain(shows_hints.then(|| cell(status.map(|status| status.eventual.hints)))));
     }
     table
 }
 
-/// Builds a table with one row per replica.
+/// Builds a table with one row per Raft replica.
 pub fn shards_table(health: &Health, replies: &Replies) -> Table {
     let columns = "shard state store move role term compacted applied commit last lag size problem";
     let mut table = table(columns.split(' '));
-    for shard in health.groups() {
+    for shard in health.groups().filter(|shard| !shard.is_eventual) {
         let name = shard.id.to_string();
         for replica in &shard.replicas {
             let store = replies.get(&replica.store).and_then(|reply| reply.as_ref().ok());

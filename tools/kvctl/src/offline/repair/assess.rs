@@ -112,6 +112,14 @@ impl TreeAssessment {
         if self.is_intact() {
             return None;
         }
+        if self.shard == ShardId::HINTS {
+            return Some("it holds hints, whose writes are also on a replica; start the node".to_owned());
+        }
+        // Only the tree of an eventual replica is flushed without a Raft configuration.
+        if self.flush_point.config.is_empty() {
+            let advice = "start the node, and the cluster builds a new replica from all that is readable";
+            return Some(format!("it belongs to an eventual shard, which is never repaired in place; {advice}"));
+        }
         match Configuration::decode(Bytes::clone(&self.flush_point.config)) {
             Err(error) => return Some(format!("its Raft configuration cannot be decoded: {error}")),
             Ok(Configuration { voters, learners, outgoing, .. }) => {

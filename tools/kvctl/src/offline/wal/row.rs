@@ -7,7 +7,7 @@ use ringkv_wire::ids::{MemberId, ShardId};
 use ringkv_wire::ring::topology::ClusterMap;
 use serde_json::{Map, Value, json};
 
-use crate::offline::unquoted;
+use crate::offline::{objects, unquoted};
 
 /// Keys in text output are truncated to this many characters.
 const KEY_DISPLAY_CHARS: usize = 32;
@@ -172,7 +172,7 @@ fn state_details(shard: &ShardState, kept: u64) -> Value {
 fn entry_details(entry: &Entry) -> Value {
     let bytes = entry.body.len();
     match entry.kind {
-        EntryKind::Objects => json!({ "entry": "objects", "bytes": bytes }),
+        EntryKind::Objects => objects::entry_details(&entry.body),
         EntryKind::Empty => json!({ "entry": "empty" }),
         EntryKind::AdvanceTime => json!({ "entry": "tick", "log_time_ms": entry.log_time_ms }),
         EntryKind::Configuration => json!({ "entry": "configuration", "bytes": bytes }),

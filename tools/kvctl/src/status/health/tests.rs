@@ -22,7 +22,7 @@ impl Scene {
         Scene::with_pools(nodes, &[PoolInfo { id: 1, replicas, shard_bits, eventual: None }])
     }
 
-    fn with_pools(nodes: u32, pools: &[PoolInfo]) -> Scene {
+    pub fn with_pools(nodes: u32, pools: &[PoolInfo]) -> Scene {
         let node = |id| NodeInfo::new(NodeId(id), "127.0.0.1:7400".parse().unwrap(), 1);
         let nodes: Vec<NodeInfo> = (1..=nodes).map(node).collect();
         let map = ClusterMap::from_members(ClusterId([1; 16]), &nodes, &[], pools);
@@ -37,11 +37,11 @@ impl Scene {
     }
 
     /// Returns the store of replica number `at` of the first shard. Replica 0 leads.
-    fn id(&self, at: usize) -> StoreId {
+    pub fn id(&self, at: usize) -> StoreId {
         self.map.shards[0].replicas[at].store
     }
 
-    fn store(&mut self, at: usize) -> &mut StoreStatus {
+    pub fn store(&mut self, at: usize) -> &mut StoreStatus {
         self.replies.get_mut(&self.id(at)).unwrap().as_mut().unwrap()
     }
 
@@ -67,7 +67,7 @@ impl Scene {
     }
 
     /// Lists a move of replica number `from` to the store `to` in the map.
-    fn start_move(&mut self, from: usize, to: StoreId) {
+    pub fn start_move(&mut self, from: usize, to: StoreId) {
         let replicas = &mut self.map.shards[0].replicas;
         replicas[from].role = ReplicaRole::Leaving;
         replicas.push(ReplicaInfo { store: to, id: ReplicaId(3), role: ReplicaRole::Joining });
@@ -89,7 +89,7 @@ impl Scene {
 
     /// Asserts the state of the first shard, the verdict and all causes.
     #[track_caller]
-    fn expect(&self, state: ShardState, verdict: Verdict, causes: &[Cause]) -> Health {
+    pub fn expect(&self, state: ShardState, verdict: Verdict, causes: &[Cause]) -> Health {
         let health = assess(&self.map, &self.replies);
         let found: Vec<Cause> = health.problems.keys().copied().collect();
         assert_eq!((health.shards[0].state, health.verdict(), &found[..]), (state, verdict, causes));

@@ -1,0 +1,128 @@
+//! The writes to eventual keyspaces, and the report of how many nodes have stored them.
+
+use std::process::ExitCode;
+
+use anyhow::ensure;
+use futures_util::{StreamExt, stream};
+use ringkv::{Bytes, Error, Stored};
+use ringkv_process::errln;
+use ringkv_wire::eventual::Resolve;
+use ringkv_wire::eventual::context::Context;
+use serde_json::json;
+
+use super::{Keyspace, handle};
+use crate::output::{count, print_result};
+use crate::{EXIT_UNDERREPLICATED, EXIT_UNFINISHED};
+
+/// The most writes to elements that are in flight.
+const WRITES_MAX: usize = 1024;
+
+impl Keyspace<'_> {
+    /// Runs `kvctl put`.
+    pub async fn put(&self, key: &str, value: Bytes) -> anyhow::Result<ExitCode> {
+        let result = match (self.resolve, &self.flags.context.context) {
+            (Resolve::Siblings, context) => {
+                handle!(self, siblings).put(key, value, &context.clone().unwrap_or_default()).await
+            }
+            (Resolve::Lww, None) => handle!(self, lww).put(key, value).await,
+            (Resolve::Lww, Some(_)) => return Err(self.lacks_flag("--context")),
+            (Resolve::Set | Resolve::Counter, _) => return Err(self.lacks("`kvctl put`")),
+        };
+        self.report("written", vec![result])
+    }
+
+    /// Runs `kvctl del`. In a set, it removes each element that a read returns.
+    pub async fn delete(&self, key: &str) -> anyhow::Result<ExitCode> {
+        let given = &self.flags.context.context;
+        let results = match self.resolve {
+            Resolve::Siblings => {
+                let context = self.context_to_remove(key).await?;
+                vec![handle!(self, siblings).delete(key, &context).await]
+            }
+            Resolve::Lww if given.is_some() => return Err(self.lacks_flag("--context")),
+            Resolve::Lww if self.flags.read.read_quorum.is_some() => return Err(self.lacks_flag("-r")),
+            Resolve::Lww => vec![handle!(self, lww).delete(key).await],
+            Resolve::Set => {
+                let read = self.read_before_removal(key).await?;
+                self.remove_each(key, read.values, given.as_ref().unwrap_or(&read.context)).await?
+            }
+            Resolve::Counter => return Err(self.lacks("`kvctl del`")),
+        };
+        self.report("deleted", results)
+    }
+
+    /// Runs `kvctl increment`.
+    pub async fn increment(&self, key: &str, amount: i64) -> anyhow::Result<ExitCode> {
+        if self.resolve != Resolve::Counter {
+            return Err(self.lacks("`kvctl increment`"));
+        }
+        self.report(&format!("added {amount}"), vec![handle!(self, counter).add(key, amount).await])
+    }
+
+    pub(super) async fn add(&self, key: &str, elements: Vec<Bytes>) -> anyhow::Result<ExitCode> {
+        let set = handle!(self, set);
+        let writes = stream::iter(elements).map(|element| set.add(key, element));
+        self.report("added", writes.buffered(WRITES_MAX).collect().await)
+    }
+
+    pub(super) async fn remove(&self, key: &str, elements: Vec<Bytes>) -> anyhow::Result<ExitCode> {
+        let context = self.context_to_remove(key).await?;
+        self.report("removed", self.remove_each(key, elements, &context).await?)
+    }
+
+    async fn remove_each(
+        &self,
+        key: &str,
+        elements: Vec<Bytes>,
+        context: &Context,
+    ) -> Result<Vec<Result<Stored, Error>>, Error> {
+        let set = handle!(self, set);
+        let writes = stream::iter(elements).map(|element| set.remove(key, element, context));
+        Ok(writes.buffered(WRITES_MAX).collect().await)
+    }
+
+    /// Returns the context of `--context`, or else that of a read.
+    async fn context_to_remove(&self, key: &str) -> anyhow::Result<Context> {
+        let Some(context) = &self.flags.context.context else { return Ok(self.read_before_removal(key).await?.context) };
+        ensure!(self.flags.read.read_quorum.is_none(), "-r does not apply, because --context replaces the read");
+        Ok(context.clone())
+    }
+
+    fn lacks_flag(&self, flag: &str) -> anyhow::Error {
+        anyhow::anyhow!("{flag} does not apply to a write to {}, in which the last writer wins; leave it out", self.name)
+    }
+
+    /// Prints the lowest number of copies among the writes, and returns the exit code.
+    fn report(&self, verb: &str, results: Vec<Result<Stored, Error>>) -> anyhow::Result<ExitCode> {
+        let (all, mut stored, mut shortfall, mut errors) = (results.len(), Vec::new(), None, Vec::new());
+        for result in results {
+            match result {
+                Ok(Stored { copies, .. }) => stored.push(copies),
+                Err(Error::Underreplicated { copies, wanted, .. }) => {
+                    stored.push(copies);
+                    shortfall = Some(wanted);
+                }
+                Err(error) => errors.push(error),
+            }
+        }
+        // An unknown outcome must not hide behind a refusal.
+        match errors.into_iter().min_by_key(|error| error.outcome() == ringkv::Outcome::NotApplied) {
+            Some(error) if stored.is_empty() => return Err(error.into()),
+            Some(error) => {
+                errln!("kvctl: only {} of {all} elements were {verb}: {error}", stored.len());
+                return Ok(ExitCode::from(EXIT_UNFINISHED));
+            }
+            None => {}
+        }
+        let copies = stored.into_iter().min();
+        let nodes = count(copies.unwrap_or(0).into(), "node");
+        let text = if copies.is_some() { format!("{verb}, stored on {nodes}") } else { "the set is empty".to_owned() };
+        print_result(self.cluster, json!({"copies": copies, "underreplicated": shortfall.is_some()}), text);
+        let Some(wanted) = shortfall else { return Ok(ExitCode::SUCCESS) };
+        errln!(
+            "kvctl: the write is stored on only {nodes}, but W is {wanted}; it spreads when the other replicas are \
+             reachable, so do not repeat it; `kvctl status` shows which are missing"
+        );
+        Ok(ExitCode::from(EXIT_UNDERREPLICATED))
+    }
+}

@@ -1,0 +1,68 @@
+//! Eventual keyspaces on real processes. The checks share two clusters.
+
+mod bad_input;
+mod membership;
+mod outage;
+mod types;
+
+use serde_json::{Value, json};
+
+use crate::harness::{Cluster, column};
+
+/// The keyspaces of every cluster, with their data types. They share a pool of 4 shards.
+const KEYSPACES: [(&str, &str); 4] = [("carts", "siblings"), ("cache", "lww"), ("tags", "set"), ("likes", "counter")];
+
+#[test]
+fn eventual_keyspaces_serve_all_types_refuse_bad_input_and_outlast_outages() {
+    let mut cluster = founded();
+    types::check(&cluster);
+    bad_input::check(&cluster);
+    outage::check(&mut cluster);
+}
+
+#[test]
+fn eventual_data_survives_a_join_hints_a_drain_and_corruption_until_it_is_dropped() {
+    membership::check(&mut founded());
+}
+
+/// Returns a healthy cluster of three nodes with the [`KEYSPACES`].
+fn founded() -> Cluster {
+    let cluster = Cluster::founded(3, "");
+    assert!(cluster.ok("repair").contains("no eventual keyspace"));
+    for (name, resolve) in KEYSPACES {
+        cluster.ok(&format!("keyspace create {name} --mode eventual --resolve {resolve} --shards 4"));
+    }
+    cluster.wait("status", 0, |status| status["summary"]["available"] == 12);
+    cluster
+}
+
+/// Runs a write that must be stored. On a slow machine, the other replicas may acknowledge it too late for its reply.
+#[track_caller]
+fn write(cluster: &Cluster, line: &str) {
+    let output = cluster.run(line);
+    assert!(matches!(output.code, 0 | 8), "{line}: {output:?}");
+}
+
+/// Waits until all three replicas of `key`, which includes its `--keyspace`, hold `values`. It repairs nothing.
+#[track_caller]
+fn wait_for_copies(cluster: &Cluster, key: &str, values: Value) -> Value {
+    let expected = json!([values, values, values]);
+    cluster.wait(&format!("inspect {key}"), 0, |report| json!(column(&report["replicas"], "values")) == expected)
+}
+
+/// Returns a field of every eventual replica in the output of `kvctl status`.
+fn of_replicas(status: &Value, field: &str) -> Vec<Value> {
+    column(&status["stores"], "eventual").iter().flat_map(|store| column(&store["replicas"], field)).collect()
+}
+
+/// Returns the sum of a numeric field over all eventual replicas.
+fn total(status: &Value, field: &str) -> u64 {
+    of_replicas(status, field).iter().map(|number| number.as_u64().unwrap()).sum()
+}
+
+/// Waits until the cluster is healthy, all replicas agree, and no tombstone or hint is left.
+#[track_caller]
+fn settle(cluster: &Cluster) -> Value {
+    cluster.wait("repair", 0, |report| report["complete"] == true);
+    cluster.wait("status", 0, |status| total(status, "tombstones") == 0 && status["eventual"]["hints"] == 0)
+}

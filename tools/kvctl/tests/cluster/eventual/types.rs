@@ -1,0 +1,78 @@
+//! The key commands on each data type, and `kvctl inspect`, `repair` and `status` on a healthy cluster.
+
+use serde_json::json;
+
+use super::{wait_for_copies, write};
+use crate::harness::{Cluster, column};
+
+pub fn check(cluster: &Cluster) {
+    siblings(cluster);
+    last_writer_wins_and_counters(cluster);
+    sets(cluster);
+
+    let report = cluster.wait("repair --keyspace carts", 0, |_| true);
+    assert_eq!((&report["shards_repaired"], &report["replicas_repaired"]), (&json!(4), &json!(12)), "{report}");
+    let status = cluster.wait("status", 0, |_| true);
+    let shard = &status["shards"][8];
+    assert!(shard["mode"] == "eventual" && shard["leader"].is_null() && shard["agreed_ms"].is_u64(), "{shard}");
+    let text = cluster.run("status --shards").stdout;
+    assert!(["pending hints: 0", "replicas last agreed", "established"].iter().all(|part| text.contains(part)), "{text}");
+
+    cluster.ok("put strong 1");
+    let report = cluster.wait("inspect strong", 0, |report| report["value"] == "1");
+    assert_eq!(column(&report["replicas"], "has_value"), [true; 3]);
+}
+
+fn siblings(cluster: &Cluster) {
+    let key = "alice --keyspace carts";
+    cluster.fails(&format!("get {key}"), 1, &["not found"]);
+    write(cluster, &format!("put {key} milk --via db1"));
+    write(cluster, &format!("put {key} eggs --via db2 -w 3 --strict"));
+    let report = wait_for_copies(cluster, key, json!(["eggs", "milk"]));
+    let mut writers = column(&report["replicas"][2]["version_vector"], "store");
+    writers.sort_by_key(ToString::to_string);
+    assert_eq!(writers, ["n1/0", "n2/0"]);
+    let text = cluster.ok(&format!("inspect {key}"));
+    assert!(["{n1/0:", "\"milk\"", "All replicas agree"].iter().all(|part| text.contains(part)), "{text}");
+
+    let context = cluster.json(&format!("get {key}"))["context"].as_str().unwrap().to_owned();
+    assert_eq!(cluster.ok(&format!("get {key} -r 1")), format!("value\teggs\nvalue\tmilk\ncontext\t{context}\n"));
+    write(cluster, &format!("put {key} tea"));
+    write(cluster, &format!("put {key} eggs,milk --context {context}"));
+    wait_for_copies(cluster, key, json!(["eggs,milk", "tea"]));
+    write(cluster, &format!("del {key} --context {context}"));
+    assert_eq!(cluster.json(&format!("get {key} -r 3"))["values"], json!(["eggs,milk", "tea"]));
+    write(cluster, &format!("delete {key}"));
+    wait_for_copies(cluster, key, json!([]));
+}
+
+fn last_writer_wins_and_counters(cluster: &Cluster) {
+    let key = "page --keyspace cache";
+    write(cluster, &format!("put {key} old --via 1"));
+    write(cluster, &format!("put {key} new --via 1"));
+    assert_eq!(cluster.ok(&format!("get {key} -r 3")), "new");
+    write(cluster, &format!("del {key} --via 1"));
+    cluster.fails(&format!("get {key} -r 3"), 1, &["not found"]);
+
+    let key = "post --keyspace likes";
+    assert_eq!(cluster.ok(&format!("get {key}")), "0\n");
+    for flags in ["--via 1", "10 --via 2", "-3 --via 3 -w 1"] {
+        write(cluster, &format!("increment {key} {flags}"));
+    }
+    assert_eq!(cluster.json(&format!("get {key} -r 3")), json!({"value": 8}));
+}
+
+fn sets(cluster: &Cluster) {
+    let key = "post --keyspace tags";
+    write(cluster, &format!("add {key} rust raft lsm"));
+    let context = cluster.json(&format!("members {key} -r 3"))["context"].as_str().unwrap().to_owned();
+    write(cluster, &format!("add {key} rust"));
+    wait_for_copies(cluster, key, json!(["lsm", "raft", "rust"]));
+    // The context does not cover the second addition of `rust`.
+    write(cluster, &format!("remove {key} rust raft --context {context}"));
+    assert_eq!(cluster.ok(&format!("members {key} -r 3")), "lsm\nrust\n");
+    write(cluster, &format!("remove {key} rust"));
+    wait_for_copies(cluster, key, json!(["lsm"]));
+    write(cluster, &format!("del {key}"));
+    assert_eq!(cluster.ok(&format!("members {key} -r 3")), "");
+}
