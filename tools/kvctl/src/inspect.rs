@@ -136,7 +136,8 @@ impl View<'_> {
             items.push(["-", "-"].map(str::to_owned));
         }
         let node = self.map.node(replica.store.node).map(|node| node.name.clone()).unwrap_or_default();
-        let state = state(replica).to_owned() + &self.move_of(replica.store).map_or(String::new(), |m| format!(", {m}"));
+        let state =
+            state(replica).to_owned() + &self.move_of(replica.store).map_or(String::new(), |m| format!(", {m}"));
         let mut head = [replica.store.to_string(), node, state, clock];
         items.into_iter().map(|item| std::mem::take(&mut head).into_iter().chain(item).collect()).collect()
     }

@@ -227,7 +227,9 @@ impl KeyCommand {
             KeyCommand::Increment(args) => increment(args).await,
             KeyCommand::Add { args, write, via } => args.add(Flags { write, via, ..Flags::default() }).await,
             KeyCommand::Remove { args, flags } => args.remove(flags).await,
-            KeyCommand::Members { key, read, via } => eventual::members(key, Flags { read, via, ..Flags::default() }).await,
+            KeyCommand::Members { key, read, via } => {
+                eventual::members(key, Flags { read, via, ..Flags::default() }).await
+            }
             KeyCommand::Append { key, value } => append(key, value).await,
             KeyCommand::Expire { key, ttl } => ttl::expire(key, ttl).await,
             KeyCommand::Persist(key) => ttl::persist(key).await,
@@ -247,7 +249,9 @@ impl KeyspaceArgs {
     pub async fn connect_strong(&self, command: &str) -> anyhow::Result<Client> {
         let client = self.connect().await?;
         match client.map().await?.keyspace(&self.keyspace).and_then(|info| info.eventual) {
-            Some(setting) => Err(eventual::needs_strong(&format!("`kvctl {command}`"), &self.keyspace, setting.resolve)),
+            Some(setting) => {
+                Err(eventual::needs_strong(&format!("`kvctl {command}`"), &self.keyspace, setting.resolve))
+            }
             None => Ok(client),
         }
     }

@@ -1,6 +1,6 @@
 //! `kvctl node`: lists, drains and removes nodes. This module also finds the node that an argument names.
 
-mod delivery;
+pub mod delivery;
 mod list;
 
 use std::process::ExitCode;

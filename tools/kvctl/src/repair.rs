@@ -147,7 +147,8 @@ impl<'a> Repair<'a> {
                 return;
             }
             let Progress { repaired, replicas, .. } = self.progress;
-            let text = format!("{repaired} of {replicas} replicas repaired; {} received", ByteSize(self.traffic.bytes()));
+            let text =
+                format!("{repaired} of {replicas} replicas repaired; {} received", ByteSize(self.traffic.bytes()));
             if bar.is_hidden() && last_line.elapsed() >= LINE_INTERVAL {
                 errln!("{text}");
                 last_line = Instant::now();

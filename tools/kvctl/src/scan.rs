@@ -177,4 +177,3 @@ fn write_row(row: &Row, keys_only: bool, is_json: bool, out: &mut impl Write) ->
     }
     out.write_all(b"\n")
 }
-

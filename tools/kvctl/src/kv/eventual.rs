@@ -242,7 +242,11 @@ fn needs_eventual(feature: &str, name: &str, types: &str) -> anyhow::Error {
 pub async fn members(KeyArgs { key, target }: KeyArgs, flags: Flags) -> anyhow::Result<ExitCode> {
     let client = target.connect().await?;
     let read = Keyspace::of_sets(&client, &target, flags, "`kvctl members`").await?.read(&key).await?;
-    if target.cluster.json { print_or_exit(versioned_json(&read)) } else { print_lines("", &read.values) }
+    if target.cluster.json {
+        print_or_exit(versioned_json(&read))
+    } else {
+        print_lines("", &read.values)
+    }
     Ok(ExitCode::SUCCESS)
 }
 

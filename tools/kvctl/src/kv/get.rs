@@ -35,7 +35,9 @@ pub(super) async fn run(args: GetArgs) -> anyhow::Result<ExitCode> {
     let GetArgs { key: KeyArgs { key, target }, level, rack, read, via } = args;
     let client = target.connect_in(rack.as_deref().unwrap_or_default()).await?;
     let strong_flag = first_set([("--level", level.is_some()), ("--rack", rack.is_some())]);
-    if let Some(keyspace) = Keyspace::find(&client, &target, Flags { read, via, ..Flags::default() }, strong_flag).await? {
+    if let Some(keyspace) =
+        Keyspace::find(&client, &target, Flags { read, via, ..Flags::default() }, strong_flag).await?
+    {
         return keyspace.get(&key).await;
     }
     let (map, level) = (client.map().await?, level.unwrap_or_default());
@@ -61,7 +63,7 @@ pub(super) async fn run(args: GetArgs) -> anyhow::Result<ExitCode> {
 
 /// Prints the bytes of a value. A newline is added only on a terminal.
 pub(super) fn print_value(value: &[u8]) {
-        let mut out = io::stdout().lock();
-        let end: &[u8] = if out.is_terminal() { b"\n" } else { b"" };
-        crate::exit_unless_written(out.write_all(value).and_then(|()| out.write_all(end)).and_then(|()| out.flush()));
+    let mut out = io::stdout().lock();
+    let end: &[u8] = if out.is_terminal() { b"\n" } else { b"" };
+    crate::exit_unless_written(out.write_all(value).and_then(|()| out.write_all(end)).and_then(|()| out.flush()));
 }

@@ -71,8 +71,12 @@ pub(super) fn assess_shard(
         let is_first_of_store = problem.stores.insert(store);
         problem.shards.insert(shard.id);
         problem.details.extend(match cause {
-            Cause::Damaged => status.and_then(|s| s.damage.as_ref()).map(|d| format!("{store}, shard {}: {d}", shard.id)),
-            Cause::ClockSkew if is_first_of_store => skew_ms.map(|ms| format!("{store}: differs by {ms} ms from a peer")),
+            Cause::Damaged => {
+                status.and_then(|s| s.damage.as_ref()).map(|d| format!("{store}, shard {}: {d}", shard.id))
+            }
+            Cause::ClockSkew if is_first_of_store => {
+                skew_ms.map(|ms| format!("{store}: differs by {ms} ms from a peer"))
+            }
             _ => None,
         });
     }

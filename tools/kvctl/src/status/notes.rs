@@ -43,7 +43,11 @@ pub fn node_note(map: &ClusterMap, node: &NodeInfo, answers: bool) -> Option<Str
         (NodeState::Replaced, 0) => "was replaced by a new node. The cluster removes it by itself.".to_owned(),
         (state, 0) if !answers => {
             let state = if state == NodeState::Dead { "dead" } else { "down" };
-            format!("is {state} and has no replicas. Start it, or remove it with `kvctl node remove {id}`.")
+            let removal = match crate::node::delivery::is_needed(map) {
+                true => format!("`kvctl node remove --force {id}`, which loses the writes that it has not delivered"),
+                false => format!("`kvctl node remove {id}`"),
+            };
+            format!("is {state} and has no replicas. Start it, or remove it with {removal}.")
         }
         _ => return None,
     };

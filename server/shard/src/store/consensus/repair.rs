@@ -44,7 +44,8 @@ impl<H: Host> Store<H> {
         };
         state.replica.repair.reported = true;
         let (shard, has_peers) = (state.shard, state.replica.has_peers());
-        let remedy = if has_peers { "another replica repairs it" } else { "stop the node and run `kvctl repair`" };
+        let remedy =
+            if has_peers { "another replica repairs it" } else { "stop the node and run `kvctl repair --store DIR`" };
         tracing::error!(
             "the tree of shard {shard} on store {} is corrupt: {error}; check the disk; {remedy}",
             self.config.id

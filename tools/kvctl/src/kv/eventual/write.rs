@@ -83,13 +83,18 @@ impl Keyspace<'_> {
 
     /// Returns the context of `--context`, or else that of a read.
     async fn context_to_remove(&self, key: &str) -> anyhow::Result<Context> {
-        let Some(context) = &self.flags.context.context else { return Ok(self.read_before_removal(key).await?.context) };
+        let Some(context) = &self.flags.context.context else {
+            return Ok(self.read_before_removal(key).await?.context);
+        };
         ensure!(self.flags.read.read_quorum.is_none(), "-r does not apply, because --context replaces the read");
         Ok(context.clone())
     }
 
     fn lacks_flag(&self, flag: &str) -> anyhow::Error {
-        anyhow::anyhow!("{flag} does not apply to a write to {}, in which the last writer wins; leave it out", self.name)
+        anyhow::anyhow!(
+            "{flag} does not apply to a write to {}, in which the last writer wins; leave it out",
+            self.name
+        )
     }
 
     /// Prints the lowest number of copies among the writes, and returns the exit code.

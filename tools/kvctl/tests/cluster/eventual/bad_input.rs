@@ -59,7 +59,10 @@ const STRONG_ONLY: &[&str] = &[
 pub fn check(cluster: &Cluster) {
     let mut raw = Raw::connect(cluster);
     let sibling = |number: usize| ("full".into(), Update::Replace(Some(number.to_string().into()), Context::none()));
-    assert_eq!(raw.eventual("carts", Some(1), Operations::Update((0..SIBLINGS_MAX).map(sibling).collect())), Status::Ok);
+    assert_eq!(
+        raw.eventual("carts", Some(1), Operations::Update((0..SIBLINGS_MAX).map(sibling).collect())),
+        Status::Ok
+    );
     write(cluster, "put k v --keyspace carts");
     write(cluster, &format!("increment k {} --keyspace likes", i64::MAX));
     let roots = of_replicas(&settle(cluster), "root");

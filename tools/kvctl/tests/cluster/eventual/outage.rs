@@ -47,7 +47,8 @@ fn one_node_down(cluster: &mut Cluster) {
     // The two owners have pulled from each other many times, and must still keep the tombstone for the third.
     let is_degraded = |status: &Value| status["summary"]["under_replicated"] == 12;
     let pulls = counter(&cluster.wait("status", 1, is_degraded), "pulls_completed");
-    let status = cluster.wait("status", 1, |status| is_degraded(status) && counter(status, "pulls_completed") >= pulls + 16);
+    let status =
+        cluster.wait("status", 1, |status| is_degraded(status) && counter(status, "pulls_completed") >= pulls + 16);
     assert_eq!((total(&status, "tombstones"), &status["eventual"]["pools"][0]["tombstones"]), (2, &json!(1)));
 
     // Neither a read nor `kvctl repair` helps the returning replica.

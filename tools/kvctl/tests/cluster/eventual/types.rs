@@ -16,7 +16,10 @@ pub fn check(cluster: &Cluster) {
     let shard = &status["shards"][8];
     assert!(shard["mode"] == "eventual" && shard["leader"].is_null() && shard["agreed_ms"].is_u64(), "{shard}");
     let text = cluster.run("status --shards").stdout;
-    assert!(["pending hints: 0", "replicas last agreed", "established"].iter().all(|part| text.contains(part)), "{text}");
+    assert!(
+        ["pending hints: 0", "replicas last agreed", "established"].iter().all(|part| text.contains(part)),
+        "{text}"
+    );
 
     cluster.ok("put strong 1");
     let report = cluster.wait("inspect strong", 0, |report| report["value"] == "1");
