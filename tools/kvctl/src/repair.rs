@@ -30,7 +30,7 @@ const EXIT_INCOMPLETE: u8 = 4;
 
 pub const EXIT_CODES: &str = "\
 Exit codes:
-  0    every replica has all writes that any replica had at the start; with --store, no tree is corrupt
+  0    every replica has all writes that any had at the start; with --store, no tree is corrupt
   2    invalid arguments, or the cluster cannot be reached
   3    the wait timed out; the stores go on
   4    some replicas could not take part; with --store, a tree is still corrupt
@@ -202,7 +202,7 @@ impl<'a> Repair<'a> {
         let (bytes, seconds) = (self.traffic.bytes(), self.started.elapsed().as_secs_f64());
         let mut objects = Vec::new();
         for ((store, reason), shards) in problems {
-            errln!("kvctl: {store} {reason} (shards {})", names(shards));
+            errln!("kvctl: {store} {reason}. Shards: {}", names(shards));
             let shards: Vec<String> = shards.iter().map(ToString::to_string).collect();
             objects.push(json!({"store": store.to_string(), "reason": reason, "shards": shards}));
         }

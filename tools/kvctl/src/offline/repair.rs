@@ -40,7 +40,7 @@ use super::data_dir::{LockMode, StoreArgs, StoreDir};
 use super::tables::list_store_tables;
 use assess::{TableHealth, TreeAssessment};
 
-/// Assesses the directory `store`, and repairs it if `accept_loss`. Returns exit code 4 if a tree is still corrupt at the end.
+/// Assesses the directory `store`, and repairs it if `accept_loss`. Returns exit code 4 if a tree stays corrupt.
 pub async fn run(store: PathBuf, accept_loss: bool, as_json: bool) -> anyhow::Result<ExitCode> {
     let mode = if accept_loss { LockMode::Exclusive } else { LockMode::Shared };
     let dir = StoreDir::find(&StoreArgs::from_path(store), mode)?;

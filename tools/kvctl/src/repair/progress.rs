@@ -93,7 +93,7 @@ fn obstacle(
         (Ok(_), Some(damage)) => format!("its replica is damaged: {damage}"),
         (Ok(_), None) => store_problem(map, info.store, replies)?.explain().label.to_owned(),
     };
-    Some(format!("could not take part: {reason}; see `kvctl status`, and repeat the repair later"))
+    Some(format!("could not take part ({reason}); see `kvctl status`, and repeat the repair later"))
 }
 
 /// Returns the reason why a replica that can take part has not finished.

@@ -78,7 +78,7 @@ fn a_move_hints_and_an_unlisted_replica_are_reported_but_are_no_faults() {
     scene.map.shards[0].replicas.remove(0);
     let health = scene.expect(Available, Healthy, &[]);
     let text = crate::status::render::summary(&scene.map, &health, &scene.replies);
-    for part in ["pool 1 (cache)", "2 tombstones", "agreed: 0.9s ago", "pending hints: 5", "undelivered writes: s1.0@"]
+    for part in ["pool 1 (cache)", "2 tombstones", "at most 0.9s ago", "pending hints: 5", "undelivered writes: s1.0@"]
     {
         assert!(text.contains(part), "{part}: {text}");
     }
