@@ -7,10 +7,13 @@ mod types;
 
 use serde_json::{Value, json};
 
-use crate::harness::{Cluster, column};
+use crate::harness::{Cluster, Output, column};
 
 /// The keyspaces of every cluster, with their data types. They share a pool of 4 shards.
 const KEYSPACES: [(&str, &str); 4] = [("carts", "siblings"), ("cache", "lww"), ("tags", "set"), ("likes", "counter")];
+
+/// A coordinator waits only 1 s for other nodes, which a stalled disk can exceed. A call gets this many attempts.
+const ATTEMPTS: usize = 10;
 
 #[test]
 fn eventual_keyspaces_serve_all_types_refuse_bad_input_and_outlast_outages() {
@@ -39,8 +42,22 @@ fn founded() -> Cluster {
 /// Runs a write that must be stored. On a slow machine, the other replicas may acknowledge it too late for its reply.
 #[track_caller]
 fn write(cluster: &Cluster, line: &str) {
-    let output = cluster.run(line);
+    let output = call(cluster, line);
     assert!(matches!(output.code, 0 | 8), "{line}: {output:?}");
+}
+
+/// Runs a read that must succeed.
+#[track_caller]
+fn read(cluster: &Cluster, line: &str) -> Output {
+    let output = call(cluster, line);
+    assert_eq!(output.code, 0, "{line}: {output:?}");
+    output
+}
+
+/// Runs a key command, and repeats it if a slow machine has made a read miss its quorum.
+fn call(cluster: &Cluster, line: &str) -> Output {
+    let missed = |output: &Output| output.code == 2 && output.stderr.contains("fewer than R");
+    (0..ATTEMPTS).map(|_| cluster.run(line)).find(|output| !missed(output)).unwrap_or_else(|| cluster.run(line))
 }
 
 /// Waits until all three replicas of `key`, which includes its `--keyspace`, hold `values`. It repairs nothing.

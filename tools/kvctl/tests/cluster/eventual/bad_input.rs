@@ -16,7 +16,7 @@ use ringkv_wire::limits::{MESSAGE_BYTES_MAX, SIBLINGS_MAX};
 use ringkv_wire::msg::client::{ReadKeys, ReadLevel, ReadRequest, RequestHeader, StatusHeader, WriteRequest};
 use ringkv_wire::status::Status;
 
-use super::{of_replicas, settle, write};
+use super::{of_replicas, read, settle, write};
 use crate::harness::{Cluster, PATIENCE};
 
 /// Command lines that exit with 2, and words of their errors.
@@ -67,7 +67,7 @@ pub fn check(cluster: &Cluster) {
     write(cluster, &format!("increment k {} --keyspace likes", i64::MAX));
     let roots = of_replicas(&settle(cluster), "root");
 
-    let context = cluster.json("get k --keyspace carts")["context"].as_str().unwrap().to_owned();
+    let context = read(cluster, "get k --keyspace carts --json").json()["context"].as_str().unwrap().to_owned();
     let damaged = format!("{}{}", &context[..context.len() - 1], if context.ends_with('0') { 1 } else { 0 });
     for (line, words) in INVALID {
         cluster.fails(line, 2, &[words]);

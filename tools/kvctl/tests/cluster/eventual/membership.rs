@@ -6,7 +6,7 @@ use futures_util::future::join_all;
 use ringkv::{Client, Error};
 use serde_json::{Value, json};
 
-use super::{KEYSPACES, of_replicas, settle, total, write};
+use super::{KEYSPACES, of_replicas, read, settle, total, write};
 use crate::harness::{Cluster, column};
 
 const KEYS: u64 = 100;
@@ -106,8 +106,8 @@ fn drop_keyspaces(cluster: &Cluster) {
     cluster.wait("status", 0, |status| total(status, "objects") == 3);
     cluster.fails("get 1 --keyspace likes", 2, &["does not exist"]);
     cluster.ok("keyspace create likes --mode eventual --resolve counter --shards 4");
-    assert_eq!(cluster.ok("get 1 --keyspace likes -r 3"), "0\n");
-    assert_eq!(cluster.json("get alice --keyspace carts")["values"], json!(["milk"]));
+    assert_eq!(read(cluster, "get 1 --keyspace likes -r 3").stdout, "0\n");
+    assert_eq!(read(cluster, "get alice --keyspace carts --json").json()["values"], json!(["milk"]));
     for (name, _) in KEYSPACES {
         cluster.ok(&format!("keyspace drop {name} --yes"));
     }

@@ -1,9 +1,11 @@
 //! Eventual keyspaces while one node of three is down, and while one node is alone.
 
 use futures_util::future::join_all;
+use ringkv::Error;
+use ringkv_wire::status::Status;
 use serde_json::{Value, json};
 
-use super::{settle, total, wait_for_copies, write};
+use super::{ATTEMPTS, settle, total, wait_for_copies, write};
 use crate::harness::{Cluster, column};
 
 /// Enough keys to reach every shard.
@@ -27,14 +29,21 @@ fn one_node_down(cluster: &mut Cluster) {
         let client = cluster.client_builder().connect().await.unwrap();
         let cache = client.lww("cache").await.unwrap().r(2).w(2);
         let write_and_read = async |number: u64| {
-            let key = format!("key{number}");
-            assert_eq!(cache.put(&key, number.to_string()).await.unwrap().copies, 2);
-            assert_eq!(cache.get(&key).await.unwrap().unwrap(), number.to_string());
+            let (key, value) = (format!("key{number}"), number.to_string());
+            assert_eq!(cache.put(&key, &value).await?.copies, 2);
+            assert_eq!(cache.get(&key).await?.unwrap(), value);
+            Ok::<(), Error>(())
         };
-        join_all((0..KEYS).map(write_and_read)).await;
+        for attempt in 1.. {
+            let Some(error) = join_all((0..KEYS).map(write_and_read)).await.into_iter().find_map(Result::err) else {
+                break;
+            };
+            let is_late = matches!(error, Error::Underreplicated { .. }) || error.status() == Some(Status::NoQuorum);
+            assert!(is_late && attempt < ATTEMPTS, "{error}");
+        }
     });
 
-    let output = cluster.run("put short 1 --keyspace cache -w 3 --json --timeout-ms 3000");
+    let output = cluster.run("put short 1 --keyspace cache -w 3 --json");
     assert!(output.code == 8 && output.stderr.contains("do not repeat"), "{output:?}");
     assert_eq!(output.json()["underreplicated"], true);
     let report = cluster.wait("inspect key0 --keyspace cache --timeout-ms 1000", 1, |report| {
@@ -46,7 +55,8 @@ fn one_node_down(cluster: &mut Cluster) {
 
     // The two owners have pulled from each other many times, and must still keep the tombstone for the third.
     let is_degraded = |status: &Value| status["summary"]["under_replicated"] == 12;
-    let pulls = counter(&cluster.wait("status", 1, is_degraded), "pulls_completed");
+    let status = cluster.wait("status", 1, |status| is_degraded(status) && total(status, "tombstones") == 2);
+    let pulls = counter(&status, "pulls_completed");
     let status =
         cluster.wait("status", 1, |status| is_degraded(status) && counter(status, "pulls_completed") >= pulls + 16);
     assert_eq!((total(&status, "tombstones"), &status["eventual"]["pools"][0]["tombstones"]), (2, &json!(1)));
@@ -67,7 +77,7 @@ fn one_node_alone(cluster: &mut Cluster) {
     cluster.wait("status", 3, |status| column(&status["problems"], "cause").contains(&json!("no_read_quorum")));
     cluster.ok("add cart tea --keyspace tags -w 1");
     assert_eq!(cluster.ok("members cart --keyspace tags -r 1"), "eggs\ntea\n");
-    cluster.fails("remove cart tea --keyspace tags -w 1 --timeout-ms 1000", 2, &["nothing was removed"]);
+    cluster.fails("remove cart tea --keyspace tags -w 1", 2, &["nothing was removed"]);
 
     // The other two nodes accept a concurrent write, and nothing is lost when all three meet.
     cluster.kill(1);

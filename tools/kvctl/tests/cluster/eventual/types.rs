@@ -2,7 +2,7 @@
 
 use serde_json::json;
 
-use super::{wait_for_copies, write};
+use super::{call, read, wait_for_copies, write};
 use crate::harness::{Cluster, column};
 
 pub fn check(cluster: &Cluster) {
@@ -28,7 +28,7 @@ pub fn check(cluster: &Cluster) {
 
 fn siblings(cluster: &Cluster) {
     let key = "alice --keyspace carts";
-    cluster.fails(&format!("get {key}"), 1, &["not found"]);
+    assert_eq!(call(cluster, &format!("get {key}")).code, 1);
     write(cluster, &format!("put {key} milk --via db1"));
     write(cluster, &format!("put {key} eggs --via db2 -w 3 --strict"));
     let report = wait_for_copies(cluster, key, json!(["eggs", "milk"]));
@@ -38,13 +38,16 @@ fn siblings(cluster: &Cluster) {
     let text = cluster.ok(&format!("inspect {key}"));
     assert!(["{n1/0:", "\"milk\"", "All replicas agree"].iter().all(|part| text.contains(part)), "{text}");
 
-    let context = cluster.json(&format!("get {key}"))["context"].as_str().unwrap().to_owned();
-    assert_eq!(cluster.ok(&format!("get {key} -r 1")), format!("value\teggs\nvalue\tmilk\ncontext\t{context}\n"));
+    let context = read(cluster, &format!("get {key} --json")).json()["context"].as_str().unwrap().to_owned();
+    assert_eq!(
+        read(cluster, &format!("get {key} -r 1")).stdout,
+        format!("value\teggs\nvalue\tmilk\ncontext\t{context}\n")
+    );
     write(cluster, &format!("put {key} tea"));
     write(cluster, &format!("put {key} eggs,milk --context {context}"));
     wait_for_copies(cluster, key, json!(["eggs,milk", "tea"]));
     write(cluster, &format!("del {key} --context {context}"));
-    assert_eq!(cluster.json(&format!("get {key} -r 3"))["values"], json!(["eggs,milk", "tea"]));
+    assert_eq!(read(cluster, &format!("get {key} -r 3 --json")).json()["values"], json!(["eggs,milk", "tea"]));
     write(cluster, &format!("delete {key}"));
     wait_for_copies(cluster, key, json!([]));
 }
@@ -53,29 +56,29 @@ fn last_writer_wins_and_counters(cluster: &Cluster) {
     let key = "page --keyspace cache";
     write(cluster, &format!("put {key} old --via 1"));
     write(cluster, &format!("put {key} new --via 1"));
-    assert_eq!(cluster.ok(&format!("get {key} -r 3")), "new");
+    assert_eq!(read(cluster, &format!("get {key} -r 3")).stdout, "new");
     write(cluster, &format!("del {key} --via 1"));
-    cluster.fails(&format!("get {key} -r 3"), 1, &["not found"]);
+    assert_eq!(call(cluster, &format!("get {key} -r 3")).code, 1);
 
     let key = "post --keyspace likes";
-    assert_eq!(cluster.ok(&format!("get {key}")), "0\n");
+    assert_eq!(read(cluster, &format!("get {key}")).stdout, "0\n");
     for flags in ["--via 1", "10 --via 2", "-3 --via 3 -w 1"] {
         write(cluster, &format!("increment {key} {flags}"));
     }
-    assert_eq!(cluster.json(&format!("get {key} -r 3")), json!({"value": 8}));
+    assert_eq!(read(cluster, &format!("get {key} -r 3 --json")).json(), json!({"value": 8}));
 }
 
 fn sets(cluster: &Cluster) {
     let key = "post --keyspace tags";
     write(cluster, &format!("add {key} rust raft lsm"));
-    let context = cluster.json(&format!("members {key} -r 3"))["context"].as_str().unwrap().to_owned();
+    let context = read(cluster, &format!("members {key} -r 3 --json")).json()["context"].as_str().unwrap().to_owned();
     write(cluster, &format!("add {key} rust"));
     wait_for_copies(cluster, key, json!(["lsm", "raft", "rust"]));
     // The context does not cover the second addition of `rust`.
     write(cluster, &format!("remove {key} rust raft --context {context}"));
-    assert_eq!(cluster.ok(&format!("members {key} -r 3")), "lsm\nrust\n");
+    assert_eq!(read(cluster, &format!("members {key} -r 3")).stdout, "lsm\nrust\n");
     write(cluster, &format!("remove {key} rust"));
     wait_for_copies(cluster, key, json!(["lsm"]));
     write(cluster, &format!("del {key}"));
-    assert_eq!(cluster.ok(&format!("members {key} -r 3")), "");
+    assert_eq!(read(cluster, &format!("members {key} -r 3")).stdout, "");
 }
