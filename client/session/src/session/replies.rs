@@ -42,9 +42,9 @@ impl Session {
             self.conns.table.entry(key).and_modify(|conn| conn.progress_ns = Some(now.boot_ns));
             return Ok(());
         }
-        // A late reply to a request that already timed out is not an error.
+        // A late reply to a request that already timed out is not an error. That to a withdrawn probe is normal.
         let Some(request) = self.requests.get(message.id) else {
-            self.stats.late_replies += 1;
+            self.stats.late_replies += u64::from(message.kind != Kind::MapReply);
             return Ok(());
         };
         let unexpected = WireError::InvalidValue { what: "reply kind", got: message.kind as u64 };

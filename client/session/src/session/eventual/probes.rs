@@ -49,6 +49,16 @@ impl Session {
         }
     }
 
+    /// Withdraws the probe of a connection on which a reply has arrived. The blocking client does no I/O between calls,
+    /// so a probe that outlived its call would time out at the start of the next one.
+    pub(super) fn cancel_probe(&mut self, key: ConnKey) {
+        if self.conns.table.get_mut(&key).is_some_and(|conn| std::mem::take(&mut conn.has_probe)) {
+            let is_probe = |request: &Request| request.conn == key && matches!(request.kind, RequestKind::Probe);
+            let probe = self.requests.iter().find(|(_, request)| is_probe(request)).map(|(id, _)| id);
+            probe.and_then(|id| self.finish_request(id));
+        }
+    }
+
     /// Handles the end of a probe. `failure` is `None` if it got a reply.
     pub(in crate::session) fn on_probe_end(&mut self, now: Now, probe: &Request, failure: Option<Cause>) {
         match self.conns.table.get_mut(&probe.conn) {

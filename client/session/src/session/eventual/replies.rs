@@ -66,6 +66,7 @@ impl Session {
         let meta = ReplyMeta { header: reply.header, conn, from: Some(store), sent_ns };
         self.record_latency(now, &meta, batch.ops.len(), batch.queued_ns);
         self.map.observe_epoch(reply.header.epoch, conn);
+        self.cancel_probe(conn);
         self.release_batch(&batch);
         if results.iter().any(Result::is_ok) {
             self.on_batch_served(now, &batch, store, &reply);

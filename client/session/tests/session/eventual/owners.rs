@@ -53,6 +53,19 @@ fn silent_owner_is_found_by_a_probe_and_not_used_again() {
 }
 
 #[test]
+fn probe_does_not_outlive_its_call() {
+    let (mut w, [a, ..]) = world();
+    w.start(get("k"));
+    w.auto_map_replies = false;
+    w.advance_ms(200);
+    w.serve_at(a);
+    assert_eq!(w.request_at(a).kind, Kind::Map);
+    w.advance_ms(5_000);
+    w.start(get("k"));
+    w.serve_at(a);
+}
+
+#[test]
 fn client_that_reaches_one_node_waits_for_the_others_only_once() {
     let mut w = unpolled_world(4);
     let stores = |nodes: [u32; 2]| nodes.into_iter().flat_map(|node| [0, 1].map(|store| StoreId::new(node, store)));
