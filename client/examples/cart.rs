@@ -36,6 +36,7 @@ async fn load(carts: &Siblings, key: &str) -> Result<Versioned, Error> {
     }
 }
 
+/// Writes one cart from two devices, and merges the siblings.
 pub async fn run(client: &Client) -> Result<(), Box<dyn std::error::Error>> {
     if client.refresh_map().await?.keyspace(KEYSPACE).is_none() {
         client.create_eventual_keyspace(KEYSPACE, Resolve::Siblings).await?;

@@ -8,6 +8,7 @@ use std::time::{Duration, SystemTime};
 
 const KEYSPACE: &str = "example-likes";
 
+/// Sends 100 likes at once, and reads the count.
 pub async fn run(client: &Client) -> Result<(), Box<dyn std::error::Error>> {
     if client.refresh_map().await?.keyspace(KEYSPACE).is_none() {
         client.create_eventual_keyspace(KEYSPACE, Resolve::Counter).await?;
