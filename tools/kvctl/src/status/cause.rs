@@ -103,7 +103,7 @@ const EXPLANATIONS: [(Cause, &str, &str, &str); Cause::NoIntactReplica as usize 
         Cause::Damaged,
         "damaged",
         "A replica of an eventual shard has corrupt tables or has lost writes.",
-        "Check the disk, and wait for `kvctl moves`. The cluster builds a new replica from all that is readable.",
+        "Check the disk. The cluster builds a new replica; `kvctl moves` shows the progress, or why it cannot.",
     ),
     (
         Cause::Rebuilding,

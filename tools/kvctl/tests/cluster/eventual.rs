@@ -1,4 +1,4 @@
-//! Eventual keyspaces on real processes. The checks share two clusters.
+//! Eventual keyspaces on real processes. Many checks share one cluster.
 
 mod bad_input;
 mod membership;
@@ -24,8 +24,14 @@ fn eventual_keyspaces_serve_all_types_refuse_bad_input_and_outlast_outages() {
 }
 
 #[test]
-fn eventual_data_survives_a_join_hints_a_drain_and_corruption_until_it_is_dropped() {
+fn eventual_data_survives_a_join_hints_and_a_drain_until_it_is_dropped() {
     membership::check(&mut founded());
+}
+
+#[test]
+#[ignore = "the salvage of a corrupt table takes a minute on a busy machine; .ci/long runs it"]
+fn corrupt_eventual_replica_is_rebuilt() {
+    membership::check_rebuild(&mut founded());
 }
 
 /// Returns a healthy cluster of three nodes with the [`KEYSPACES`].

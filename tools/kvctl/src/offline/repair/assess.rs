@@ -117,7 +117,7 @@ impl TreeAssessment {
         }
         // Only the tree of an eventual replica is flushed without a Raft configuration.
         if self.flush_point.config.is_empty() {
-            let advice = "start the node, and the cluster builds a new replica from all that is readable";
+            let advice = "start the node, and `kvctl moves` shows its replacement, or what to do if it has no peer";
             return Some(format!("it belongs to an eventual shard, which is never repaired in place; {advice}"));
         }
         match Configuration::decode(Bytes::clone(&self.flush_point.config)) {

@@ -1,6 +1,6 @@
 //! Eventual keyspaces while nodes join and leave, with hints, compaction, the offline tools and a dropped keyspace.
 
-use std::os::unix::fs::FileExt;
+use std::fs;
 
 use futures_util::future::join_all;
 use ringkv::{Client, Error};
@@ -27,9 +27,26 @@ pub fn check(cluster: &mut Cluster) {
     cluster.wait_for_exit(1);
     expect_sums(cluster, 2);
 
-    corruption(cluster);
+    let (table, intact) = corrupt_offline(cluster);
+    fs::write(table, intact).unwrap();
+    cluster.start(3);
     expect_sums(cluster, 2);
     drop_keyspaces(cluster);
+}
+
+pub fn check_rebuild(cluster: &mut Cluster) {
+    add_to_all(cluster);
+    settle(cluster);
+    corrupt_offline(cluster);
+    let before = cluster.wait("status", 1, |_| true)["epoch"].as_u64();
+    cluster.start(3);
+    // A compaction reads the corrupt block, unless the store has found it already.
+    cluster.wait("status", 0, |status| {
+        cluster.run("compact --node db3");
+        of_replicas(status, "replica").iter().any(|replica| replica.as_u64() > before)
+    });
+    cluster.ok("moves --wait --timeout 60s");
+    expect_sums(cluster, 1);
 }
 
 fn with_client(cluster: &Cluster, run: impl AsyncFnOnce(Client)) {
@@ -68,8 +85,9 @@ fn hints(cluster: &mut Cluster) {
     cluster.start(2);
 }
 
-/// The offline tools read an eventual replica's files and refuse to repair them. The cluster rebuilds the replica.
-fn corruption(cluster: &mut Cluster) {
+/// Stops the third node, and checks that the offline tools read an eventual replica's files but refuse to repair them.
+/// Returns the path of the table that is now corrupt, and its former contents.
+fn corrupt_offline(cluster: &mut Cluster) -> (String, Vec<u8>) {
     let store = cluster.data_dir(3).join("store-0000").display().to_string();
     let lines = |cluster: &Cluster, line: String| -> Vec<Value> {
         cluster.ok(&line).lines().map(|line| serde_json::from_str(line).unwrap()).collect()
@@ -86,19 +104,12 @@ fn corruption(cluster: &mut Cluster) {
     let is_listed = |file: &Value| tables.iter().any(|table| table["file"] == *file && table["tree"].is_string());
     let records = lines(cluster, format!("sst dump {store} --json"));
     let record = records.iter().find(|r| r["object"]["resolve"] == "counter" && is_listed(&r["file"])).unwrap();
-    let file = std::fs::File::options().write(true).open(record["file"].as_str().unwrap()).unwrap();
-    file.write_all_at(b"corruption", 20).unwrap();
+    let table = record["file"].as_str().unwrap().to_owned();
+    let intact = fs::read(&table).unwrap();
+    fs::write(&table, [&intact[..20], b"corruption", &intact[30..]].concat()).unwrap();
     let output = cluster.run(&format!("repair --store {store} --accept-loss"));
     assert!(output.code == 4 && output.stdout.contains("never repaired in place"), "{output:?}");
-
-    let before = cluster.wait("status", 1, |_| true)["epoch"].as_u64();
-    cluster.start(3);
-    // A compaction reads the corrupt block, unless the store has found it already.
-    cluster.wait("status", 0, |status| {
-        cluster.run("compact --node db3");
-        of_replicas(status, "replica").iter().any(|replica| replica.as_u64() > before)
-    });
-    cluster.ok("moves --wait --timeout 60s");
+    (table, intact)
 }
 
 fn drop_keyspaces(cluster: &Cluster) {
