@@ -7,6 +7,7 @@ mod batch;
 mod block;
 mod cursors;
 mod databases;
+mod eventual;
 mod failure;
 mod reader;
 pub mod session;
@@ -180,15 +181,20 @@ impl Caller<'_> {
     /// write can have been applied before the drop.
     async fn run_batch(self, jobs: &[Queued]) -> usize {
         let is_memory_short = self.outbox.pressure() > Pressure::Low;
-        let (batch, count) = batch::next(jobs, is_memory_short);
-        let jobs = &jobs[..count];
-        let database = match self.cluster.databases.open(self.database).await {
+        let fits = |database: &Database| database.check(&jobs[0].job).is_ok();
+        let database = match self.cluster.databases.open_for(self.database, fits).await {
             Ok(database) => database,
             Err(failure) => {
-                jobs.iter().for_each(|queued| self.reply(queued.slot, Err(&failure)));
+                let count = batch::next(jobs, is_memory_short, |_| true).1;
+                jobs[..count].iter().for_each(|queued| self.reply(queued.slot, Err(&failure)));
                 return count;
             }
         };
+        let (batch, count) = batch::next(jobs, is_memory_short, |job| database.check(job).is_ok());
+        if count == 0 {
+            return self.refuse(jobs, &database);
+        }
+        let jobs = &jobs[..count];
         let successor;
         let (mut reader, mut writes) = batch.run(self, &database, jobs[0].slot).await;
         if (reader.found_keyspace_dropped() || writes.found_keyspace_dropped())
@@ -196,7 +202,12 @@ impl Caller<'_> {
             && writes.had_no_effect()
         {
             successor = found;
-            (reader, writes) = Box::pin(batch::next(jobs, is_memory_short).0.run(self, &successor, jobs[0].slot)).await;
+            let (batch, fitting) = batch::next(jobs, is_memory_short, |job| successor.check(job).is_ok());
+            if fitting < count {
+                // The successor is eventual. The caller forms the batch again, now for that keyspace.
+                return 0;
+            }
+            (reader, writes) = Box::pin(batch.run(self, &successor, jobs[0].slot)).await;
         }
         let mut out = Vec::new();
         for Queued { job, slot, .. } in jobs {
@@ -219,6 +230,18 @@ impl Caller<'_> {
         count
     }
 
+    /// Answers the leading `jobs` that the keyspace of `database` cannot run, and returns their number.
+    fn refuse(self, jobs: &[Queued], database: &Database) -> usize {
+        let is_batched =
+            |next: &&Queued| next.database == self.database && matches!(next.job, Job::Op(_) | Job::Exec(_));
+        let refused =
+            jobs.iter().take_while(is_batched).map_while(|next| Some((next.slot, database.check(&next.job).err()?)));
+        refused.fold(0, |count, (slot, failure)| {
+            self.reply(slot, Err(&failure));
+            count + 1
+        })
+    }
+
     /// Records the versions of the `watches` that have none yet.
     async fn watch(self, database: &Database, watches: &[Rc<Watch>], slot: ReplySlot) -> Result<(), Failure> {
         if watches.iter().any(|watch| watch.database != self.database) {
@@ -228,7 +251,7 @@ impl Caller<'_> {
         let new: Vec<&Rc<Watch>> =
             watches.iter().filter(|watch| !watch.was_tried.get() && watch.seen.get().is_none()).collect();
         let reads = Reads { keys: new.iter().map(|watch| watch.key.clone()).collect(), uses: (0..new.len()).collect() };
-        let mut reader = Reader::new(&database.client, self.outbox, reads);
+        let mut reader = Reader::new(database, self.outbox, reads);
         for watch in new {
             let found = reader.next(slot, 0).await.map_err(Clone::clone)?;
             watch.seen.set(Some((database.id, found.map(|value| value.version))));

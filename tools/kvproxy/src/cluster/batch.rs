@@ -11,14 +11,14 @@ use super::block::{Block, Progress};
 use super::databases::Database;
 use super::failure::{Failure, error_text};
 use super::reader::{Charge, Reader, Reads, wait_for_room};
-use super::{Caller, Job, Queued};
+use super::{Caller, Job, Queued, eventual};
 use crate::commands::{Op, Update};
 use crate::limits::{SMALL_BYTES, WINDOW_BYTES};
 use crate::outbox::ReplySlot;
 use crate::resp::write;
 use bytes::Bytes;
 use futures_util::future::join_all;
-use ringkv::{Client, Error, Outcome, StepResult, WriteAck};
+use ringkv::{Error, Outcome, StepResult};
 use ringkv_wire::limits::READ_VALUE_BYTES_MAX;
 use std::collections::HashMap;
 
@@ -58,13 +58,15 @@ pub struct Batch<'a> {
 
 /// Returns the batch for the longest conflict-free prefix of `jobs`, and the length of that prefix.
 ///
-/// The length is at least 1 if the first job is a command on keys or a transaction. If `is_memory_short`, the batch has
-/// at most one block that returns values.
-pub fn next(jobs: &[Queued], is_memory_short: bool) -> (Batch<'_>, usize) {
+/// The batch ends before a job that the keyspace does not `offer`. Otherwise the length is at least 1 if the first job
+/// is a command on keys or a transaction. If `is_memory_short`, the batch has at most one block that returns values.
+pub fn next(jobs: &[Queued], is_memory_short: bool, offer: impl Fn(&Job) -> bool) -> (Batch<'_>, usize) {
     let (mut batch, values_max) = (Batch::default(), if is_memory_short { 0 } else { BLOCK_VALUES_MAX });
     let count = jobs
         .iter()
-        .take_while(|next| next.database == jobs[0].database && batch.try_add(&next.job, values_max))
+        .take_while(|next| {
+            next.database == jobs[0].database && offer(&next.job) && batch.try_add(&next.job, values_max)
+        })
         .count();
     (batch, count)
 }
@@ -164,11 +166,11 @@ impl<'a> Batch<'a> {
         if self.block_values > 0 {
             Box::pin(wait_for_room(caller.outbox, first_slot, self.block_values == 1)).await;
         }
-        let mut reader = Reader::new(&database.client, caller.outbox, self.reads);
+        let mut reader = Reader::new(database, caller.outbox, self.reads);
         let ((), written, removed, progress) = tokio::join!(
             reader.fill(first_slot, 0),
-            put(caller, &database.client, self.sets),
-            remove(&database.client, self.removes),
+            put(caller, database, self.sets),
+            remove(database, self.removes),
             join_all(self.blocks.iter().map(|block| block.run_planned(caller, database)))
         );
         let reply_bytes = progress.iter().flatten().map(Progress::reply_bytes).sum();
@@ -178,26 +180,32 @@ impl<'a> Batch<'a> {
     }
 }
 
-async fn put(caller: Caller<'_>, client: &Client, mut pairs: Vec<(Bytes, Bytes)>) -> Vec<Result<WriteAck, Error>> {
+async fn put(caller: Caller<'_>, database: &Database, mut pairs: Vec<(Bytes, Bytes)>) -> Vec<Result<(), Error>> {
     let _permit = caller.cluster.admit_write(pairs.iter().map(|(key, value)| key.len() + value.len()).sum()).await;
     let mut written = Vec::with_capacity(pairs.len());
     while !pairs.is_empty() {
         let rest = pairs.split_off(pairs.len().min(KEYS_PER_CALL_MAX));
-        written.extend(client.put_many(pairs).await);
+        match &database.lww {
+            Some(lww) => written.extend(Box::pin(eventual::put_many(lww, pairs)).await),
+            None => written.extend(database.client.put_many(pairs).await.into_iter().map(|result| result.map(drop))),
+        }
         pairs = rest;
     }
     written
 }
 
 /// Deletes `keys`, and returns for each key whether it existed.
-async fn remove(client: &Client, keys: Vec<Bytes>) -> Vec<Result<bool, Error>> {
+async fn remove(database: &Database, keys: Vec<Bytes>) -> Vec<Result<bool, Error>> {
     let remove_one = async |key: &Bytes| {
-        let commit = client.atomic().delete(key).commit().await?;
+        let commit = database.client.atomic().delete(key).commit().await?;
         Ok(commit.results.first() == Some(&StepResult::Changed(true)))
     };
     let mut removed = Vec::with_capacity(keys.len());
     for chunk in keys.chunks(KEYS_PER_CALL_MAX) {
-        removed.extend(join_all(chunk.iter().map(remove_one)).await);
+        removed.extend(match &database.lww {
+            Some(lww) => Box::pin(eventual::remove_many(lww, chunk)).await,
+            None => join_all(chunk.iter().map(remove_one)).await,
+        });
     }
     removed
 }
@@ -206,7 +214,7 @@ async fn remove(client: &Client, keys: Vec<Bytes>) -> Vec<Result<bool, Error>> {
 #[derive(Default)]
 pub struct WriteResults<'a> {
     accesses: HashMap<Bytes, (Access, usize)>,
-    written: Vec<Result<WriteAck, Error>>,
+    written: Vec<Result<(), Error>>,
     removed: Vec<Result<bool, Error>>,
     blocks: Vec<(Block<'a>, Result<Progress, Failure>)>,
     /// The places of the jobs in blocks whose replies have not been written.
@@ -299,11 +307,14 @@ impl WriteResults<'_> {
 
 /// Combines the per-key errors of a write to `keys` keys into the command's result.
 ///
-/// An error whose outcome is [`Outcome::Applied`] counts as success. A write that was applied to only some of its keys
-/// is reported as `UNKNOWN`.
+/// An error whose outcome is [`Outcome::Applied`] counts as success, unless the write has fewer than W copies. A write
+/// that was applied to only some of its keys is reported as `UNKNOWN`.
 fn check_write_errors<'e>(keys: usize, errors: impl Iterator<Item = &'e Error>) -> Result<(), String> {
-    let errors: Vec<&Error> = errors.filter(|error| error.outcome() != Outcome::Applied).collect();
-    let Some(first) = errors.first() else { return Ok(()) };
+    let (applied, errors): (Vec<&Error>, Vec<&Error>) = errors.partition(|error| error.outcome() == Outcome::Applied);
+    let Some(first) = errors.first() else {
+        let underreplicated = applied.into_iter().find(|error| matches!(error, Error::Underreplicated { .. }));
+        return underreplicated.map_or(Ok(()), |error| Err(error_text(error)));
+    };
     let unknown = errors.iter().find(|error| error.outcome() == Outcome::Unknown);
     if errors.len() == keys && unknown.is_none() {
         return Err(error_text(first));

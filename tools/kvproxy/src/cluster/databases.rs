@@ -1,8 +1,9 @@
 //! Maps the numbered databases of Redis to keyspaces.
 
 use super::failure::Failure;
+use super::{Job, eventual};
 use bytes::Bytes;
-use ringkv::{AdminError, Client, Error, KeyspaceId};
+use ringkv::{AdminError, Client, Error, KeyspaceId, Lww, Resolve};
 use ringkv_wire::ring::hash::Routing;
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -19,10 +20,27 @@ pub struct Database {
     pub client: Client,
     /// The keyspace's ID.
     pub id: KeyspaceId,
+    /// The handle for the keyspace, if it is last-writer-wins.
+    pub lww: Option<Lww>,
+    name: String,
+    /// The keyspace's type, if it is eventual.
+    resolve: Option<Resolve>,
     routing: Routing,
 }
 
 impl Database {
+    /// Checks that the keyspace can run `job`.
+    ///
+    /// # Errors
+    /// Those of [`eventual::check`], if the keyspace is eventual.
+    pub fn check(&self, job: &Job) -> Result<(), Failure> {
+        self.resolve.map_or(Ok(()), |resolve| eventual::check(job, &self.name, resolve))
+    }
+
+    fn require_strong(&self) -> Result<&Database, Failure> {
+        self.resolve.map_or(Ok(self), |resolve| Err(eventual::refusal(&self.name, resolve)))
+    }
+
     /// Checks that one ringkv command can have all of `keys`.
     ///
     /// # Errors
@@ -71,6 +89,21 @@ impl Databases {
         }
     }
 
+    /// Like [`Databases::open`], but looks for a successor if the keyspace is eventual and does not `fit` a command.
+    /// A refused command makes no call, so it would never find that the keyspace was dropped.
+    pub async fn open_for(&self, number: u8, fits: impl Fn(&Database) -> bool) -> Result<Rc<Database>, Failure> {
+        let database = self.open(number).await?;
+        if fits(&database) {
+            return Ok(database);
+        }
+        match Box::pin(tokio::time::timeout(eventual::OPTIONAL_CALL_TIMEOUT, self.client.refresh_map())).await {
+            Ok(Ok(map)) if map.keyspace(&database.name).is_none_or(|info| info.id != database.id) => {
+                Box::pin(self.reopen(number)).await
+            }
+            _ => Ok(database),
+        }
+    }
+
     /// Looks up the keyspace of database `number` again, and creates it if necessary, except for database 0.
     ///
     /// # Errors
@@ -83,8 +116,10 @@ impl Databases {
             found => found?,
         };
         let map = client.map().await?;
-        let info = map.keyspace(&name).ok_or(Error::NoKeyspace(name))?;
-        let database = Rc::new(Database { client, id: info.id, routing: info.routing });
+        let info = map.keyspace(&name).ok_or_else(|| Error::NoKeyspace(name.clone()))?;
+        let resolve = info.eventual.map(|setting| setting.resolve);
+        let lww = if resolve == Some(Resolve::Lww) { Some(client.lww(&name).await?) } else { None };
+        let database = Rc::new(Database { client, id: info.id, lww, name, resolve, routing: info.routing });
         self.opened.borrow_mut()[usize::from(number)] = Some(database.clone());
         Ok(database)
     }
@@ -110,11 +145,12 @@ impl Databases {
     /// on the keyspace's successor.
     ///
     /// # Errors
-    /// Those of `call` and of [`Databases::reopen`].
+    /// Those of `call` and of [`Databases::reopen`], and a refusal if the keyspace is eventual.
     pub async fn with<T>(&self, number: u8, call: impl AsyncFn(&Database) -> Result<T, Failure>) -> Result<T, Failure> {
-        match call(&*self.open(number).await?).await {
+        let database = self.open_for(number, |database| database.resolve.is_none()).await?;
+        match call(database.require_strong()?).await {
             Err(failure) if failure.is_keyspace_dropped() && failure.had_no_effect() => {
-                call(&*self.reopen(number).await?).await
+                call(self.reopen(number).await?.require_strong()?).await
             }
             result => result,
         }
@@ -123,11 +159,14 @@ impl Databases {
     /// Returns a client for each database whose keyspace exists.
     ///
     /// # Errors
-    /// If the cluster does not answer.
+    /// If the cluster does not answer, or one of the keyspaces is eventual.
     pub async fn existing(&self) -> Result<Vec<Client>, Failure> {
         let (map, mut clients) = (self.client.refresh_map().await?, Vec::new());
-        for name in (0..DATABASES).map(|number| self.name(number)).filter(|name| map.keyspace(name).is_some()) {
-            clients.push(self.client.keyspace(&name).await?);
+        for info in (0..DATABASES).filter_map(|number| map.keyspace(&self.name(number))) {
+            if let Some(setting) = info.eventual {
+                return Err(eventual::refusal(&info.name, setting.resolve));
+            }
+            clients.push(self.client.keyspace(&info.name).await?);
         }
         Ok(clients)
     }

@@ -55,10 +55,12 @@ impl Failure {
     }
 }
 
-/// Formats `error` with the Redis error code that gives its outcome: `ERR`, `NOTAPPLIED` or `UNKNOWN`.
+/// Formats `error` with the Redis error code that gives its outcome: `ERR`, `NOTAPPLIED`, `UNKNOWN`
+/// or `UNDERREPLICATED`.
 pub fn error_text(error: &Error) -> String {
     match (error.advice(), error.outcome()) {
         (Advice::FixRequest, _) if matches!(error, Error::KeyspaceDropped { .. }) => DROPPED.into(),
+        _ if matches!(error, Error::Underreplicated { .. }) => format!("UNDERREPLICATED {error}"),
         (Advice::FixRequest, _) => format!("ERR {error}"),
         (_, Outcome::NotApplied) => format!("NOTAPPLIED {error}"),
         (_, Outcome::Applied) => format!("UNKNOWN the command was applied, but its reply is lost: {error}"),

@@ -1,8 +1,9 @@
 //! Reads the values of a batch one window at a time, at the pace at which the client takes the replies.
 
 use super::batch::KEYS_PER_CALL_MAX;
+use super::databases::Database;
 use super::failure::error_text;
-use super::now_ms;
+use super::{eventual, now_ms};
 use crate::budget::{Pressure, poll_delay};
 use crate::commands::view::View;
 use crate::commands::{Context, Op, REPLY_TOO_LARGE};
@@ -10,7 +11,7 @@ use crate::limits::{SMALL_BYTES, WINDOW_BYTES};
 use crate::outbox::{Outbox, ReplySlot};
 use crate::resp::{Version, write};
 use bytes::Bytes;
-use ringkv::{CallOptions, Client, Error, Value};
+use ringkv::{CallOptions, Error, Value};
 use std::time::Duration;
 
 /// Size at which one call ends early, because its values are much larger than their estimate.
@@ -64,7 +65,7 @@ pub async fn wait_for_room(outbox: &Outbox, slot: ReplySlot, is_small: bool) {
 
 /// A cursor over [`Reads::uses`] that fetches values on demand.
 pub struct Reader<'a> {
-    client: &'a Client,
+    database: &'a Database,
     outbox: &'a Outbox,
     reads: Reads,
     /// Index in `reads.uses` of the next value.
@@ -82,9 +83,9 @@ pub struct Reader<'a> {
 
 impl<'a> Reader<'a> {
     /// Creates a reader whose values count against the limits of `outbox`.
-    pub fn new(client: &'a Client, outbox: &'a Outbox, reads: Reads) -> Reader<'a> {
+    pub fn new(database: &'a Database, outbox: &'a Outbox, reads: Reads) -> Reader<'a> {
         let (results, charge) = (vec![None; reads.keys.len()], Charge::new(outbox, 0));
-        Reader { client, outbox, reads, next: 0, results, window: Vec::new(), credit_bytes: 0, fetched_ms: 0, charge }
+        Reader { database, outbox, reads, next: 0, results, window: Vec::new(), credit_bytes: 0, fetched_ms: 0, charge }
     }
 
     /// Returns whether a key of the last call failed because the keyspace was dropped.
@@ -130,12 +131,11 @@ impl<'a> Reader<'a> {
         let expected_bytes = self.window.len() * sizes.latest_bytes();
         wait_for_room(self.outbox, slot, reply_bytes + expected_bytes <= SMALL_BYTES).await;
         self.charge.set(reply_bytes + expected_bytes);
-        let keys = self.window.iter().map(|at| &self.reads.keys[*at]);
-        let values = self.client.get_many_with(keys, &CallOptions::new().max_result_bytes(CALL_BYTES_MAX)).await;
+        let values = self.get_window().await;
         let lengths = values.iter().flatten().flatten().map(|value| value.len());
         let (bytes, largest) = lengths.fold((0, 0), |(sum, largest), bytes| (sum + bytes, bytes.max(largest)));
         // If the cluster does not answer, open the window: each further call would take another timeout.
-        let has_failed = values.iter().all(|value| value.is_err());
+        let has_failed = values.iter().all(Result::is_err);
         self.outbox.record_values(if has_failed { KEYS_PER_CALL_MAX } else { uses }, largest);
         // Values that are unexpectedly large were not admitted by the budget. They are read again once they are.
         if bytes > SMALL_BYTES + 2 * expected_bytes && !self.outbox.may_grow() {
@@ -148,6 +148,15 @@ impl<'a> Reader<'a> {
         self.credit_bytes = if self.outbox.pressure() == Pressure::Low { bytes + WINDOW_BYTES } else { bytes.max(1) };
         self.charge.set(reply_bytes + bytes);
         self.fetched_ms = now_ms();
+    }
+
+    async fn get_window(&self) -> Vec<Result<Option<Value>, Error>> {
+        let keys = self.window.iter().map(|at| &self.reads.keys[*at]);
+        if let Some(lww) = &self.database.lww {
+            return Box::pin(eventual::get_many(lww, &keys.collect::<Vec<_>>(), CALL_BYTES_MAX as usize)).await;
+        }
+        let options = CallOptions::new().max_result_bytes(CALL_BYTES_MAX);
+        self.database.client.get_many_with(keys, &options).await.into_iter().collect()
     }
 
     /// Writes the reply to `op`, the batch's next read command, into the empty buffer `out`.

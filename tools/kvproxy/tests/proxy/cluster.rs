@@ -4,4 +4,5 @@ mod atomic;
 mod clients;
 mod commands;
 mod differential;
+mod eventual;
 mod killed;

@@ -25,7 +25,7 @@ fn batch_sizes(ops: &[Op]) -> Vec<usize> {
     let (jobs, mut sizes) = (jobs(ops), Vec::new());
     let mut ops = &jobs[..];
     while !ops.is_empty() {
-        let (_, count) = next(ops, false);
+        let (_, count) = next(ops, false, |_| true);
         sizes.push(count);
         ops = &ops[count..];
     }
@@ -38,7 +38,7 @@ fn commands_on_different_keys_share_a_batch() {
         (0..64).map(|n| if n % 2 == 0 { get(&n.to_string()) } else { set(&n.to_string(), "x") }).collect();
     assert_eq!(batch_sizes(&ops), [64]);
     let jobs = jobs(&ops);
-    let (batch, _) = next(&jobs, false);
+    let (batch, _) = next(&jobs, false, |_| true);
     assert_eq!((batch.reads.keys.len(), batch.sets.len()), (32, 32));
 }
 
@@ -68,7 +68,7 @@ fn updates_of_one_key_share_a_round_trip_unless_they_return_values() {
 fn repeated_sets_and_gets_of_a_key_are_coalesced() {
     let ops = [set("a", "1"), Op::Set(vec![(b("b"), b("1")), (b("b"), b("2"))]), set("a", "3"), get("c"), get("c")];
     let jobs = jobs(&ops);
-    let (batch, count) = next(&jobs, false);
+    let (batch, count) = next(&jobs, false, |_| true);
     assert_eq!(count, 5);
     assert_eq!(batch.sets, [(b("a"), b("3")), (b("b"), b("2"))]);
     assert_eq!((batch.reads.keys, batch.reads.uses), (vec![b("c")], vec![0, 0]));
@@ -87,12 +87,12 @@ fn closed<T>(outcome: Outcome) -> Result<T, Error> {
 #[test]
 fn write_errors_report_the_outcome() {
     let ops = [set("a", "1"), set("b", "1"), Op::Set(vec![(b("a"), b("1")), (b("b"), b("1"))])];
-    let replies = |results: [Result<WriteAck, Error>; 2]| {
-        let accesses = next(&jobs(&ops), false).0.accesses;
+    let replies = |results: [Result<(), Error>; 2]| {
+        let accesses = next(&jobs(&ops), false, |_| true).0.accesses;
         let done = WriteResults { accesses, written: results.into(), ..Default::default() };
         ops.each_ref().map(|op| reply_text(&done, op).split(' ').next().unwrap().trim().to_owned())
     };
-    let written = || Ok(WriteAck { version: 1 });
+    let written = || Ok(());
     assert_eq!(replies([written(), written()]), ["+OK"; 3]);
     assert_eq!(replies([written(), closed(Outcome::NotApplied)]), ["+OK", "-NOTAPPLIED", "-UNKNOWN"]);
     assert_eq!(replies([closed(Outcome::NotApplied), closed(Outcome::NotApplied)]), ["-NOTAPPLIED"; 3]);
@@ -105,6 +105,9 @@ fn write_errors_report_the_outcome() {
         ["+OK"; 3],
         "an applied write succeeds even if its result is lost"
     );
+    let one_copy = || Err(Error::Underreplicated { copies: 1, wanted: 2 });
+    assert_eq!(replies([written(), one_copy()]), ["+OK", "-UNDERREPLICATED", "-UNDERREPLICATED"]);
+    assert_eq!(replies([one_copy(), closed(Outcome::NotApplied)]), ["-UNDERREPLICATED", "-NOTAPPLIED", "-UNKNOWN"]);
     assert_eq!(replies([Err(Error::KeySize { bytes: 0 }), written()])[0], "-ERR", "an invalid request is a plain ERR");
 }
 
@@ -112,8 +115,9 @@ fn write_errors_report_the_outcome() {
 fn removed_keys_are_counted_once() {
     let op = Op::Remove(vec![b("a"), b("b"), b("a"), b("c")]);
     let jobs = jobs(std::slice::from_ref(&op));
-    assert_eq!(next(&jobs, false).0.removes, [b("a"), b("b"), b("c")]);
-    let done = |removed| WriteResults { accesses: next(&jobs, false).0.accesses, removed, ..Default::default() };
+    assert_eq!(next(&jobs, false, |_| true).0.removes, [b("a"), b("b"), b("c")]);
+    let done =
+        |removed| WriteResults { accesses: next(&jobs, false, |_| true).0.accesses, removed, ..Default::default() };
     assert_eq!(reply_text(&done(vec![Ok(true), Ok(false), Ok(true)]), &op), ":2\r\n");
     assert!(
         reply_text(&done(vec![Ok(true), closed(Outcome::NotApplied), Ok(true)]), &op).starts_with("-UNKNOWN 2 of 3")

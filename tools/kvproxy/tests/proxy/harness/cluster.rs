@@ -19,11 +19,15 @@ impl Cluster {
         let seeds = (0..3).map(|at| format!("127.0.0.1:{}", port + at)).collect();
         let mut cluster = Cluster { nodes: Vec::new(), seeds, dir: tempfile::tempdir().unwrap() };
         cluster.nodes = (0..3).map(|at| cluster.launch(at)).collect();
-        let init = message::Command::Init(InitOptions { nodes: Some(3), ..InitOptions::default() });
-        let (dialer, founder) = (Dialer::new(TIMEOUT), [cluster.seeds[0].parse().unwrap()]);
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-        runtime.block_on(admin::call(&dialer, &founder, rand::random(), init, TIMEOUT)).unwrap();
+        cluster.admin(message::Command::Init(InitOptions { nodes: Some(3), ..InitOptions::default() }));
         cluster
+    }
+
+    /// Sends `command` to the first node, and requires it to succeed.
+    pub fn admin(&self, command: message::Command) {
+        let (dialer, first) = (Dialer::new(TIMEOUT), [self.seeds[0].parse().unwrap()]);
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+        runtime.block_on(admin::call(&dialer, &first, rand::random(), command, TIMEOUT)).unwrap();
     }
 
     /// Returns a cluster that overlapping tests share. It stops when the last of them ends.
@@ -42,14 +46,17 @@ impl Cluster {
 
     /// Like [`Cluster::proxy`], with a new keyspace, which keeps a test apart from the others on a shared cluster.
     pub fn proxy_for_new_keyspace(&self, name: &str, extra_args: &[&str]) -> Proxy {
-        let client = self.client();
-        client.create_keyspace(name).unwrap();
-        // The proxy looks for the keyspace in the map of the first seed that answers.
+        self.client().create_keyspace(name).unwrap();
+        self.wait_for_keyspace(name);
+        self.proxy(&[&["--keyspace", name], extra_args].concat())
+    }
+
+    /// Waits until all nodes know the keyspace. The proxy looks for it in the map of the first seed that answers.
+    pub fn wait_for_keyspace(&self, name: &str) {
         let knows_keyspace = |seed: &String| {
             ringkv::blocking::Client::connect(ringkv::Client::builder().seeds([seed]).keyspace(name)).is_ok()
         };
         wait_until("all nodes know the keyspace", || self.seeds.iter().all(knows_keyspace));
-        self.proxy(&[&["--keyspace", name], extra_args].concat())
     }
 
     fn launch(&self, at: usize) -> Process {
