@@ -53,16 +53,18 @@ wait_for_port() {
 # start_ringkv NODES: starts a cluster with one replica per node. The memtable budget is large enough for all keys,
 # because the other stores also serve them from memory.
 start_ringkv() {
-    local i seeds=() mib=$((keys * (value_bytes + 80) / (1 << 19) + 64))
+    local i mib=$((keys * (value_bytes + 80) / (1 << 19) + 64))
     printf '[store]\nmemtable_mib = %d\n' "$mib" >"$dir/data/kvnode.toml"
-    for i in $(seq 1 "$1"); do seeds+=("127.0.0.1:$((port + i))"); done
-    for i in $(seq 1 "$1"); do
-        spawn "kvnode-$i" "$bin/kvnode" --data-dir "$dir/data/$i" --listen "127.0.0.1:$((port + i))" --stores 1 \
-            --cores 1 --pin none --seeds "$(IFS=,; echo "${seeds[*]}")" --config "$dir/data/kvnode.toml"
-    done
+    for i in $(seq 1 "$1"); do start_ringkv_node "$i" "$1"; done
     for i in $(seq 1 "$1"); do wait_for_port $((port + i)); done
-    target=(--seeds "${seeds[0]}")
+    target=(--seeds "127.0.0.1:$((port + 1))")
     "$bin/kvctl" cluster init "${target[@]}" --nodes "$1" --replicas "$1" >>"$dir/kvctl.log"
+}
+
+# start_ringkv_node NUMBER NODES: starts or restarts one node of that cluster.
+start_ringkv_node() {
+    spawn "kvnode-$1" "$bin/kvnode" --data-dir "$dir/data/$1" --listen "127.0.0.1:$((port + $1))" --stores 1 --cores 1 \
+        --pin none --seeds "$(seq -f 127.0.0.1:%g -s , $((port + 1)) $((port + $2)))" --config "$dir/data/kvnode.toml"
 }
 
 start_redis() {

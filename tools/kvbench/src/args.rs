@@ -7,12 +7,16 @@ use anyhow::bail;
 use clap::{Parser, ValueEnum};
 use kvbench::{Distribution, LoadMode, Phase, PhaseKind, RateRamp, ThreadConfig, Workload, Ycsb};
 
+use crate::audit_command::AuditCommand;
+
 /// Benchmarks ringkv, Redis or etcd with read, write and mixed workloads, in a closed loop or at a fixed rate.
 ///
 /// Exit code: 0 if every call succeeded, 1 if some calls failed, 2 if the benchmark could not run.
 #[derive(Debug, Parser)]
-#[command(version, after_help = EXAMPLES)]
+#[command(version, after_help = EXAMPLES, args_conflicts_with_subcommands = true, disable_help_subcommand = true)]
 pub struct Args {
+    #[command(subcommand)]
+    pub audit: Option<AuditCommand>,
     /// Phases to run, in order.
     #[arg(value_enum, default_values_t = [PhaseName::Load, PhaseName::Get], value_name = "PHASE")]
     pub phases: Vec<PhaseName>,
@@ -24,7 +28,7 @@ pub struct Args {
     /// which measures the overhead of kvbench itself.
     #[arg(long, conflicts_with = "seeds", value_name = "URL")]
     pub target: Option<String>,
-    /// Name of the ringkv keyspace to use.
+    /// Name of the ringkv keyspace to use. It may be strong or eventual.
     #[arg(long, default_value = "default")]
     pub keyspace: String,
 
@@ -108,10 +112,19 @@ pub struct Args {
     /// connections are saturated.
     #[arg(long, default_value_t = 4, value_parser = clap::value_parser!(u8).range(1..=16), help_heading = "Client")]
     pub connections: u8,
-    /// Consistency of reads from ringkv: linearizable, read-index, bounded:TIME (such as bounded:200ms) or any. The
-    /// last two let followers serve.
-    #[arg(long, visible_alias = "level", default_value_t, value_name = "LEVEL", help_heading = "Client")]
-    pub read_level: ringkv::ReadLevel,
+    /// Consistency of reads from a strong keyspace: linearizable, read-index, bounded:TIME (such as bounded:200ms) or
+    /// any. The last two let followers serve [default: linearizable].
+    #[arg(long, visible_alias = "level", value_name = "LEVEL", help_heading = "Client")]
+    pub read_level: Option<ringkv::ReadLevel>,
+    /// For an eventual keyspace: the number of replicas that a read asks, 1 to N [default: the keyspace's R].
+    #[arg(short, long, value_name = "R", conflicts_with = "target", help_heading = "Client")]
+    pub read_quorum: Option<u8>,
+    /// For an eventual keyspace: the number of nodes that must store a write, 1 to N [default: the keyspace's W].
+    #[arg(short, long, value_name = "W", conflicts_with = "target", help_heading = "Client")]
+    pub write_quorum: Option<u8>,
+    /// For an eventual keyspace: only replicas count toward W, and no nodes that store hints.
+    #[arg(long, conflicts_with = "target", help_heading = "Client")]
+    pub strict: bool,
     /// Rack of the clients. Reads that a follower may serve prefer the replicas in it.
     #[arg(long, value_name = "NAME", help_heading = "Client")]
     pub rack: Option<String>,
@@ -164,6 +177,7 @@ const EXAMPLES: &str = "Examples:
   kvbench --seeds 10.0.0.1:7400 load get --batch 64   use another cluster, and batches of 64 keys
   kvbench ycsb-a --rate 50k --per-second              run YCSB A at 50,000 keys/s
   kvbench get --find-knee                             find the highest rate with a p99 within 10 ms
+  kvbench --keyspace cache load ycsb-b -r 1 -w 2      use an eventual keyspace, with R = 1 and W = 2
   kvbench --target redis://127.0.0.1:6379 load get    run the same workload on Redis
   kvbench --compare old.json --with new.json          compare two earlier runs";
 

@@ -197,7 +197,7 @@ impl WorkerHistory {
 fn with_outcome(mut op: Op, reply: &Result<u64, Failure>) -> Op {
     match reply {
         Ok(version) => op.version = Some(*version),
-        Err(Failure::Applied) => {}
+        Err(Failure::Applied | Failure::Underreplicated) => {}
         Err(Failure::NotApplied) => op.outcome = Outcome::Failed,
         Err(Failure::Unknown) => (op.outcome, op.ret) = (Outcome::Unknown, None),
     }

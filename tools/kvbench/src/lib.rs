@@ -14,6 +14,7 @@
 //! one thread each, that share nothing during a phase. Per call, a worker takes no lock and allocates only as much as
 //! the client's own call does.
 
+pub mod audit;
 mod history;
 mod measure;
 pub mod report;
@@ -30,8 +31,8 @@ pub use report::environment::Environment;
 pub use report::{PhaseReport, RateStep, Report, SecondReport, micros, thousands};
 pub use runner::threads::{Bench, ThreadConfig};
 pub use targets::{
-    CasResult, Connector, Expected, Failure, HeldLock, NullConnector, NullTarget, ReadResult, Rows, Target,
-    VersionedValue, last_error,
+    CasResult, Connector, Eventual, EventualConnector, Expected, Failure, HeldLock, NullConnector, NullTarget,
+    ReadResult, Rows, Target, VersionedValue, last_error,
 };
 #[cfg(feature = "etcd")]
 pub use targets::{Etcd, EtcdConnector};

@@ -21,7 +21,9 @@ use ringkv_wire::ring::topology::ClusterMap;
 use serde_json::Value;
 
 mod args;
+mod audit_command;
 mod output;
+mod quorums;
 
 use args::Args;
 
@@ -39,13 +41,8 @@ fn main() -> ExitCode {
     unsafe { libmimalloc_sys::mi_option_set_default(PURGE_DELAY, -1) };
     let _flush_on_exit = log::start(log::Settings::default(), log::Settings::default(), log::Level::Warn);
     ringkv_process::raise_open_files_limit();
-    match measure(&Args::parse()) {
-        Ok(0) => ExitCode::SUCCESS,
-        Ok(errors) => {
-            let reason = kvbench::last_error().map(|error| format!("; the last error was: {error}"));
-            errln!("kvbench: operations on {errors} keys failed{}", reason.unwrap_or_default());
-            ExitCode::from(1)
-        }
+    match run_command(&Args::parse()) {
+        Ok(has_passed) => ExitCode::from(u8::from(!has_passed)),
         Err(error) => {
             errln!("kvbench: {error:#}");
             ExitCode::from(2)
@@ -53,8 +50,22 @@ fn main() -> ExitCode {
     }
 }
 
+/// Runs the benchmark or a step of an audit. Returns whether it has passed.
+fn run_command(args: &Args) -> anyhow::Result<bool> {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().context("starting the runtime")?;
+    if let Some(command) = &args.audit {
+        return runtime.block_on(audit_command::run(command));
+    }
+    let errors = measure(args, &runtime)?;
+    if errors > 0 {
+        let reason = kvbench::last_error().map(|error| format!("; the last error was: {error}"));
+        errln!("kvbench: operations on {errors} keys failed{}", reason.unwrap_or_default());
+    }
+    Ok(errors == 0)
+}
+
 /// Runs the benchmark, writes the results, and returns the number of failed keys.
-fn measure(args: &Args) -> anyhow::Result<u64> {
+fn measure(args: &Args, runtime: &tokio::runtime::Runtime) -> anyhow::Result<u64> {
     // Check the input and output paths first, so that a bad path does not waste a run.
     output::check_paths(args)?;
     let old = args.compare.as_deref().map(output::read).transpose()?;
@@ -65,7 +76,6 @@ fn measure(args: &Args) -> anyhow::Result<u64> {
     }
     let (workload, thread_config) = (args.workload()?, args.thread_config()?);
     let mut recorder = args.history.is_some().then(Recorder::default);
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().context("starting the runtime")?;
     let mut report = runtime.block_on(run(&RunSpec { args, workload, thread_config }, recorder.as_mut()))?;
     report
         .conditions
@@ -139,22 +149,32 @@ async fn run_ringkv(spec: &RunSpec<'_>, mut recorder: Option<&mut Recorder>) -> 
     let connect_timeout = if recorder.is_some() { timeout.max(HISTORY_CONNECT_TIMEOUT) } else { timeout };
     let builder =
         builder.connect_timeout(connect_timeout).call_timeout(timeout).connections(spec.args.connections.into());
-    let (level, builder) = (spec.args.read_level, builder.rack(spec.args.rack.clone().unwrap_or_default()));
+    let level = spec.args.read_level.unwrap_or_default();
+    let builder = builder.rack(spec.args.rack.clone().unwrap_or_default());
     if level.allows_stale() && recorder.is_some() {
         anyhow::bail!("a history of reads at level {level} is not linearizable; omit --history or --read-level");
     }
     let builder = builder.spin(Duration::from_micros(spec.args.spin_us)).read_level(level);
     let client = builder.clone().connect().await.map_err(|error| anyhow!(seeds.explain(&error)))?;
     let map = client.map().await.context("fetching the cluster map")?;
-    let mut report = match recorder.as_deref_mut() {
-        Some(recorder) if spec.args.watch => run_watched(client, &builder, spec, recorder).await?,
-        recorder => {
+    let eventual = quorums::eventual_connector(spec.args, &map, &builder)?;
+    let mut report = match (&eventual, recorder.as_deref_mut()) {
+        (Some(connector), _) => {
+            drop(client);
+            connector.check(&spec.workload)?;
+            run_on(connector, spec, None).await?
+        }
+        (None, Some(recorder)) if spec.args.watch => run_watched(client, &builder, spec, recorder).await?,
+        (None, recorder) => {
             drop(client);
             run_on(&builder, spec, recorder).await?
         }
     };
     report.conditions.extra.extend(cluster_info(&map, spec.thread_config.clients * usize::from(spec.args.connections)));
-    report.conditions.extra.insert("read_level".to_owned(), Value::from(level.to_string()));
+    match &eventual {
+        Some(connector) => report.conditions.extra.extend(quorums::conditions(connector)),
+        None => drop(report.conditions.extra.insert("read_level".to_owned(), Value::from(level.to_string()))),
+    }
     report.conditions.extra.insert("spin_us".to_owned(), Value::from(spec.args.spin_us));
     report.conditions.extra.insert("keyspace".to_owned(), Value::from(keyspace));
     if let Some(recorder) = recorder {

@@ -84,7 +84,8 @@ pub fn write_results(
     Ok(())
 }
 
-fn write(path: &Path, write_body: impl FnOnce(&mut BufWriter<File>) -> std::io::Result<()>) -> anyhow::Result<()> {
+/// Creates the file at `path`, and lets `write_body` fill it.
+pub fn write(path: &Path, write_body: impl FnOnce(&mut BufWriter<File>) -> std::io::Result<()>) -> anyhow::Result<()> {
     let mut file = BufWriter::new(File::create(path).with_context(|| format!("creating {}", path.display()))?);
     write_body(&mut file).and_then(|()| file.flush()).with_context(|| format!("writing {}", path.display()))
 }

@@ -55,6 +55,9 @@ pub struct PhaseReport {
     /// Number of rows that scans returned.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub scanned_rows: u64,
+    /// Writes to an eventual keyspace that were stored on fewer than W nodes. They are not errors.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub underreplicated: u64,
     /// Calls per second.
     pub ops_per_s: f64,
     /// Keys per second.
@@ -216,8 +219,9 @@ impl PhaseReport {
         let seconds = interval.elapsed.as_secs_f64();
         let rate = |count: u64| if seconds > 0.0 { count as f64 / seconds } else { 0.0 };
         let unstalled = interval.counters.unstalled();
-        let Counters { latencies, calls, keys, conflicts, scanned_rows, errors, stages, retries, .. } =
-            interval.counters;
+        let Counters {
+            latencies, calls, keys, conflicts, scanned_rows, underreplicated, errors, stages, retries, ..
+        } = interval.counters;
         let in_order = kind.is_sequential();
         PhaseReport {
             phase: kind.name().to_owned(),
@@ -227,6 +231,7 @@ impl PhaseReport {
             keys,
             conflicts,
             scanned_rows,
+            underreplicated,
             ops_per_s: rate(calls),
             keys_per_s: rate(keys),
             latency_us: latencies.percentiles(),
@@ -286,7 +291,12 @@ impl fmt::Display for Report {
         }
         write!(f, "{table}")?;
         for phase in &self.phases {
-            for (count, name) in [(phase.conflicts, "conflicts"), (phase.scanned_rows, "scanned rows")] {
+            let counts = [
+                (phase.conflicts, "conflicts"),
+                (phase.scanned_rows, "scanned rows"),
+                (phase.underreplicated, "underreplicated writes"),
+            ];
+            for (count, name) in counts {
                 if count > 0 {
                     let [count, calls] = [count, phase.calls].map(|number| thousands(number as f64));
                     write!(f, "\n{}: {count} {name} in {calls} calls", phase.phase)?;

@@ -93,7 +93,9 @@ impl Runner<'_> {
         while let Some(offered) = search.next_rate() {
             let report = self.run_at_rate(phase, offered).await;
             let (achieved, p99_us) = (report.keys_per_s, report.latency_us.p99);
-            let sustained = search.record(Trial { offered, achieved, p99_us, errors: report.errors.total() });
+            // A rate at which writes miss their W is not sustained.
+            let missed = report.errors.total() + report.underreplicated;
+            let sustained = search.record(Trial { offered, achieved, p99_us, errors: missed });
             rates.push(RateStep::new(&report, offered, sustained));
             errors.add(&report.errors);
             match sustained {

@@ -13,6 +13,7 @@ use crate::workload::keys::Key;
 
 #[cfg(feature = "etcd")]
 mod etcd;
+mod eventual;
 mod null;
 #[cfg(feature = "redis")]
 mod redis;
@@ -22,6 +23,7 @@ mod ringkv;
 pub use self::etcd::{Etcd, EtcdConnector};
 #[cfg(feature = "redis")]
 pub use self::redis::{Redis, RedisConnector};
+pub use eventual::{Eventual, EventualConnector};
 pub use null::{NullConnector, NullTarget};
 
 /// The message of the last call that failed, on any thread.
@@ -100,6 +102,8 @@ pub enum Failure {
     Applied,
     /// The write may have been applied, or may still be applied later.
     Unknown,
+    /// The write to an eventual keyspace is stored, but on fewer than W nodes. A report does not count it as an error.
+    Underreplicated,
 }
 
 /// A client of the store under test. Clones share their connections and stay on the thread that created the client.
@@ -120,6 +124,10 @@ pub trait Target: Clone + 'static {
     /// Returns the client's cumulative counters and latency breakdown, if it keeps them.
     fn stats(&self) -> impl Future<Output = Option<SessionStats>> {
         std::future::ready(None)
+    }
+    /// Returns whether every key is a counter, whatever the phase. A read then returns a decimal number.
+    fn holds_counters(&self) -> bool {
+        false
     }
     /// Writes a batch and returns each write's version, in the order of `pairs`.
     fn put_many(&self, pairs: Vec<(Key, Bytes)>) -> impl Future<Output = impl Iterator<Item = Result<u64, Failure>>>;

@@ -1,6 +1,8 @@
 //! End-to-end tests of the `kvbench` command line.
 #![expect(clippy::unwrap_used, reason = "tests may panic")]
 
+mod eventual;
+
 use std::process::Command;
 
 #[test]
@@ -23,6 +25,8 @@ fn invalid_arguments_exit_with_2_and_an_explanation() {
         (vec!["--target", "null", "lock", "verify"], "`lock` with no other phase"),
         (vec!["--target", "carrier-pigeon://loft"], "unknown target carrier-pigeon://loft"),
         (vec!["--target", "null", "--tasks", "2", "--threads", "3"], "2 tasks for 3 threads"),
+        (vec!["--target", "null", "-w", "2"], "cannot be used with"),
+        (vec!["audit-check", "--history", "/dev/null"], "has no calls"),
         (vec!["--target", "null", "--pin", "99999"], "CPU 99999 does not exist"),
     ] {
         let mut command = Command::new(env!("CARGO_BIN_EXE_kvbench"));

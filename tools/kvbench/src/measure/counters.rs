@@ -23,6 +23,8 @@ pub struct Counters {
     pub conflicts: u64,
     /// Number of rows that scans returned.
     pub scanned_rows: u64,
+    /// Number of writes that were stored on fewer than W nodes.
+    pub underreplicated: u64,
     /// Error counts.
     pub errors: Errors,
     /// Latency by stage, if the client reports it.
@@ -39,6 +41,16 @@ impl Counters {
             let stalled_calls = self.stalled_calls.get_or_insert_default();
             stalled_calls.raw.record(elapsed);
             stalled_calls.corrected.record(elapsed.saturating_sub(stalled));
+        }
+    }
+
+    /// Counts one failure.
+    pub fn count(&mut self, failure: Failure) {
+        match failure {
+            Failure::NotApplied => self.errors.not_applied += 1,
+            Failure::Applied => self.errors.applied += 1,
+            Failure::Unknown => self.errors.unknown += 1,
+            Failure::Underreplicated => self.underreplicated += 1,
         }
     }
 
@@ -73,6 +85,7 @@ impl Counters {
         self.keys += other.keys;
         self.conflicts += other.conflicts;
         self.scanned_rows += other.scanned_rows;
+        self.underreplicated += other.underreplicated;
         self.errors.add(&other.errors);
         self.add_stages(other.stages, other.retries);
     }
@@ -105,15 +118,6 @@ pub struct Errors {
 }
 
 impl Errors {
-    /// Counts one failure.
-    pub fn count(&mut self, failure: Failure) {
-        match failure {
-            Failure::NotApplied => self.not_applied += 1,
-            Failure::Applied => self.applied += 1,
-            Failure::Unknown => self.unknown += 1,
-        }
-    }
-
     /// Adds the counts of `other`.
     pub fn add(&mut self, other: &Errors) {
         self.not_applied += other.not_applied;

@@ -11,6 +11,9 @@ use crate::workload::keys::Key;
 
 impl From<&Error> for Failure {
     fn from(error: &Error) -> Failure {
+        if matches!(error, Error::Underreplicated { .. }) {
+            return Failure::Underreplicated;
+        }
         super::record_error(error);
         match error.outcome() {
             Outcome::NotApplied => Failure::NotApplied,

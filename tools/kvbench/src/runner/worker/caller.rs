@@ -205,7 +205,7 @@ impl<T: Target> Caller<T> {
 
     fn count_failed<R>(&self, reply: &Result<R, Failure>) {
         if let Err(failure) = reply {
-            self.state.counters.borrow_mut().errors.count(*failure);
+            self.state.counters.borrow_mut().count(*failure);
         }
     }
 
@@ -218,7 +218,7 @@ impl<T: Target> Caller<T> {
     fn check_read(&self, number: u64, span: CallSpan, reply: &ReadResult<'_>) {
         match reply {
             Ok(Some(value)) => {
-                let belongs = match self.state.has_counters {
+                let belongs = match self.state.has_counters || self.target.holds_counters() {
                     true => value.bytes.iter().all(u8::is_ascii_digit),
                     false => self.state.values.matches_key(value.bytes, number, || self.key(number)),
                 };
@@ -228,7 +228,7 @@ impl<T: Target> Caller<T> {
             }
             Ok(None) if self.state.allow_absent => {}
             Ok(None) => self.state.counters.borrow_mut().errors.absent += 1,
-            Err(failure) => self.state.counters.borrow_mut().errors.count(*failure),
+            Err(failure) => self.state.counters.borrow_mut().count(*failure),
         }
         if let Some(history) = self.state.history.borrow_mut().as_mut() {
             history.record_get(&self.key(number), span, reply);

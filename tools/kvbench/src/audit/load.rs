@@ -1,0 +1,240 @@
+//! The calls of an audit.
+//!
+//! The callers share a window of keys that moves on. A key that has left it gets no further write and no read repair,
+//! so only hints and anti-entropy can complete its replicas, and nothing hides a lost write or a returned element.
+
+use std::collections::BTreeSet;
+use std::path::PathBuf;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, bail};
+use bytes::Bytes;
+use futures_util::future::try_join_all;
+use rand::seq::IndexedRandom;
+use rand::{RngExt, SeedableRng};
+use rand_chacha::ChaCha8Rng;
+use ringkv::{Builder, Client, Context, Counter, Error, NodeId, Object, Resolve, Set, Stored, Versioned};
+
+use super::{Call, Op, Outcome, State, Write};
+
+/// The number of callers. Each has its own client, whose count of retries then belongs to one call.
+const CALLERS: u64 = 8;
+/// The pause of a caller between two turns.
+const THINK_TIME: Duration = Duration::from_millis(40);
+/// The timeout of a call. It is short, so that the callers keep writing during a partition.
+const CALL_TIMEOUT: Duration = Duration::from_millis(800);
+/// The number of keys in use at a time, in each keyspace.
+const WINDOW_KEYS: u64 = 12;
+/// The time after which the window moves by one key.
+const WINDOW_STEP_MS: u64 = 300;
+
+/// The parameters of an audit's load.
+#[derive(Clone, Debug)]
+pub struct Load {
+    /// The name of a set keyspace.
+    pub sets: String,
+    /// The name of a counter keyspace.
+    pub counters: String,
+    /// The start of all keys. No such key may exist yet.
+    pub prefix: String,
+    /// The seed of the callers' choices.
+    pub seed: u64,
+    /// The longest duration of the load.
+    pub duration: Duration,
+    /// Ends the load early once this file exists.
+    pub stop_file: Option<PathBuf>,
+}
+
+/// Runs `load` on the cluster of `builder`, and returns its calls in the order of their starts.
+///
+/// # Errors
+/// Fails if a client cannot connect, or a keyspace is missing or has another type.
+pub async fn record(builder: &Builder, load: &Load) -> anyhow::Result<Vec<Call>> {
+    let started = Instant::now();
+    let run = async |number| {
+        let client = builder.clone().connect().await?;
+        let sets = client.set(&load.sets).await?.timeout(CALL_TIMEOUT);
+        let counters = client.counter(&load.counters).await?.timeout(CALL_TIMEOUT);
+        let mut rng = ChaCha8Rng::seed_from_u64(load.seed);
+        rng.set_stream(number);
+        let mut caller = Caller { load, number, client, sets, counters, rng, started, calls: Vec::new() };
+        while started.elapsed() < load.duration && !load.stop_file.as_ref().is_some_and(|file| file.exists()) {
+            caller.take_turn().await?;
+            tokio::time::sleep(THINK_TIME).await;
+        }
+        anyhow::Ok(caller.calls)
+    };
+    let mut calls = try_join_all((0..CALLERS).map(run)).await?.concat();
+    calls.sort_by_key(|call| call.start_us);
+    Ok(calls)
+}
+
+/// Returns the state of each key of `history` on each replica. It causes no read repair.
+///
+/// # Errors
+/// Fails if a replica does not answer.
+pub async fn inspect(client: &Client, history: &[Call]) -> anyhow::Result<Vec<Call>> {
+    let keys: BTreeSet<_> = history.iter().map(|call| (&call.keyspace, &call.key)).collect();
+    let (map, mut finals) = (client.refresh_map().await?, Vec::new());
+    for (keyspace, key) in keys {
+        let setting = map.keyspace(keyspace).and_then(|info| info.eventual);
+        let resolve = setting.with_context(|| format!("the cluster has no eventual keyspace {keyspace}"))?.resolve;
+        for replica in client.inspect(keyspace, key.clone()).await? {
+            let object = replica.object.with_context(|| format!("cannot inspect {key} on {}", replica.store))?;
+            let object = object.unwrap_or(Object::new(resolve));
+            let state = match resolve {
+                Resolve::Counter => State::Counter(object.sum().try_into()?),
+                _ => set_state(&object.values(), &object.clock),
+            };
+            let op = Op::Final { store: replica.store.to_string(), state };
+            finals.push(Call { keyspace: keyspace.clone(), key: key.clone(), start_us: 0, end_us: 0, op });
+        }
+    }
+    Ok(finals)
+}
+
+fn text(element: &Bytes) -> String {
+    String::from_utf8_lossy(element).into_owned()
+}
+
+fn set_state(elements: &[Bytes], clock: &ringkv::VersionVector) -> State {
+    let clock = clock.dots().iter().map(|dot| (format!("{:x}", dot.actor.0), dot.counter)).collect();
+    State::Set { elements: elements.iter().map(text).collect(), clock }
+}
+
+/// The key and the options of the calls of one turn.
+struct Turn<'a> {
+    keyspace: &'a str,
+    key: String,
+    read_quorum: u8,
+    write_quorum: u8,
+    is_strict: bool,
+    via: Option<NodeId>,
+}
+
+/// Applies the options of a [`Turn`] to a handle. The handle types share no trait.
+macro_rules! configured {
+    ($handle:expr, $turn:expr) => {{
+        let handle = $handle.r($turn.read_quorum).w($turn.write_quorum);
+        let handle = if $turn.is_strict { handle.strict() } else { handle };
+        $turn.via.iter().fold(handle, |handle, node| handle.via(*node))
+    }};
+}
+
+struct Caller<'a> {
+    load: &'a Load,
+    number: u64,
+    client: Client,
+    sets: Set,
+    counters: Counter,
+    rng: ChaCha8Rng,
+    started: Instant,
+    calls: Vec<Call>,
+}
+
+impl<'a> Caller<'a> {
+    async fn take_turn(&mut self) -> anyhow::Result<()> {
+        let (load, age) = (self.load, self.rng.random_range(0..WINDOW_KEYS));
+        let number = self.now_us() / 1000 / WINDOW_STEP_MS + WINDOW_KEYS - age;
+        let key = format!("{}{number}", load.prefix);
+        if self.rng.random_ratio(1, 4) {
+            let turn = self.plan(&load.counters, key).await?;
+            return self.use_counter(&turn).await;
+        }
+        // Every other set is emptied while it leaves the window, so that its tombstone can be purged.
+        let turn = self.plan(&load.sets, key).await?;
+        self.use_set(&turn, number.is_multiple_of(2) && age >= WINDOW_KEYS * 2 / 3).await
+    }
+
+    /// Draws the options. A fixed coordinator lets a write reach the minority side of a partition.
+    async fn plan(&mut self, keyspace: &'a str, key: String) -> anyhow::Result<Turn<'a>> {
+        let map = self.client.map().await?;
+        let shard = map.keyspace(keyspace).and_then(|info| map.shard_of(info.id, key.as_bytes()));
+        let Some((shard, pool)) = shard.and_then(|shard| Some((shard, map.pool(shard.id.pool())?))) else {
+            bail!("the keyspace {keyspace} was dropped");
+        };
+        let majority = pool.replicas / 2 + 1;
+        let mut quorum = || [1, 1, majority, majority, majority, pool.replicas][self.rng.random_range(0..6)];
+        let (read_quorum, write_quorum, is_strict) = (quorum(), quorum(), self.rng.random());
+        let via = shard.replicas.choose(&mut self.rng).map(|replica| replica.store.node);
+        Ok(Turn { keyspace, key, read_quorum, write_quorum, is_strict, via: via.filter(|_| self.rng.random()) })
+    }
+
+    async fn use_counter(&mut self, turn: &Turn<'_>) -> anyhow::Result<()> {
+        let (counter, start_us) = (configured!(self.counters, turn), self.now_us());
+        if self.rng.random_ratio(2, 3) {
+            let amount = self.rng.random_range(1..=9);
+            let add = async || counter.add(turn.key.clone(), i64::from(amount)).await;
+            return self.write(turn, add, |write| Op::Increment { amount, write }).await;
+        }
+        if let Ok(value) = counter.get(turn.key.clone()).await {
+            self.push(turn, start_us, Op::Read { quorum: turn.read_quorum, state: State::Counter(value) });
+        }
+        Ok(())
+    }
+
+    async fn use_set(&mut self, turn: &Turn<'_>, empties_set: bool) -> anyhow::Result<()> {
+        let set = configured!(self.sets, turn);
+        if !empties_set && self.rng.random() {
+            return self.add(turn, &set).await.map(drop);
+        }
+        let start_us = self.now_us();
+        let Ok(Versioned { values, context, .. }) = set.members(turn.key.clone()).await else { return Ok(()) };
+        self.push(turn, start_us, Op::Read { quorum: turn.read_quorum, state: set_state(&values, context.clock()) });
+        if !empties_set && self.rng.random_ratio(1, 4) {
+            let element = self.add(turn, &set).await?;
+            let remove = async || set.remove(turn.key.clone(), element.clone(), &context).await;
+            return self.write(turn, remove, |_| Op::StaleRemove { element: element.clone() }).await;
+        }
+        let count = if empties_set { values.len() } else { self.rng.random_range(0..=1) };
+        // A series of timeouts must not keep the caller on a key that has left the window.
+        for element in values.sample(&mut self.rng, count) {
+            if u128::from(self.now_us() - start_us) < CALL_TIMEOUT.as_micros() {
+                self.remove(turn, &set, element, &context).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Adds a new element, and returns it.
+    async fn add(&mut self, turn: &Turn<'_>, set: &Set) -> anyhow::Result<String> {
+        let element = format!("{}.{}", self.number, self.calls.len());
+        let add = async || set.add(turn.key.clone(), element.clone()).await;
+        self.write(turn, add, |write| Op::Add { element: element.clone(), write }).await?;
+        Ok(element)
+    }
+
+    async fn remove(&mut self, turn: &Turn<'_>, set: &Set, element: &Bytes, context: &Context) -> anyhow::Result<()> {
+        let remove = async || set.remove(turn.key.clone(), element.clone(), context).await;
+        self.write(turn, remove, |write| Op::Remove { element: text(element), write }).await
+    }
+
+    /// Makes the write `call`, and records it as `op`.
+    async fn write(
+        &mut self,
+        turn: &Turn<'_>,
+        call: impl AsyncFnOnce() -> Result<Stored, Error>,
+        op: impl FnOnce(Write) -> Op,
+    ) -> anyhow::Result<()> {
+        let (retries, start_us) = (self.client.stats().await?.retries, self.now_us());
+        let (outcome, copies) = match call().await {
+            Ok(stored) => (Outcome::Acknowledged, stored.copies),
+            Err(Error::Underreplicated { copies, .. }) => (Outcome::Underreplicated, copies),
+            Err(error) if error.outcome() == ringkv::Outcome::NotApplied => (Outcome::Failed, 0),
+            Err(_) => (Outcome::Unknown, 0),
+        };
+        let was_resent = self.client.stats().await?.retries != retries;
+        let write = Write { quorum: turn.write_quorum, is_strict: turn.is_strict, outcome, copies, was_resent };
+        self.push(turn, start_us, op(write));
+        Ok(())
+    }
+
+    fn push(&mut self, turn: &Turn<'_>, start_us: u64, op: Op) {
+        let (keyspace, key) = (turn.keyspace.to_owned(), turn.key.clone());
+        self.calls.push(Call { keyspace, key, start_us, end_us: self.now_us(), op });
+    }
+
+    fn now_us(&self) -> u64 {
+        self.started.elapsed().as_micros() as u64
+    }
+}
