@@ -16,7 +16,9 @@ run_canary() {
     say "canary: seed $round_seed: $nodes nodes, I/O backend $io_backend"
     cluster_up || { say "$(cat "$dir/events.txt")"; return 1; }
     canary_placement
+    lww_load load || record "finding: cannot write the lww keys"
     canary_histories
+    canary_eventual
     canary_lost_writes
     cluster_down
     ! grep 'finding:' "$dir/events.txt" >&3 || canary_failed=1
@@ -62,6 +64,33 @@ must_reject_mutations() {
     done
 }
 
+# accepts_convergence FILTER: like `accepts_placement`, for the eventual shards.
+accepts_convergence() {
+    jq "$1" "$dir/status.json" >"$dir/edited.json" || return 2
+    [ -z "$(divergence "$dir/edited.json")" ]
+}
+
+# must_find FINDING FILTER: the audit must report FINDING for its history, once the jq FILTER has edited each call.
+must_find() {
+    jq -c "$2" "$dir/audit.jsonl" >"$dir/edited.jsonl" || canary_failed=1
+    must_reject "audit, $1" audit_check "$dir/edited.jsonl"
+    grep -q ": $1: " "$dir/check.txt" || record "finding: the audit does not report: $1"
+}
+
+# Checks the eventual keyspaces after `canary_histories`, and then falsifies their status and their history.
+canary_eventual() {
+    check_eventual
+    must_reject "unequal roots" accepts_convergence '.stores[0].eventual.replicas[].root = 1'
+    must_reject "a hint that remains" accepts_convergence '.stores[0].eventual.hints = 1'
+    must_reject "an unlisted replica" accepts_convergence '.stores[0].eventual.replicas[].is_listed = false'
+    must_reject "a missing eventual replica" accepts_convergence '.stores[0].eventual.replicas |= .[1:]'
+    must_find "lost addition" 'select(.op != "remove")'
+    must_find "removed element" '., (select(.op == "add") | .op = "remove")'
+    must_find "unwritten element" 'select(.op != "add")'
+    must_find "counter out of range" 'select(.op == "increment") | .amount += 10'
+    must_find "counter out of range" 'select(.op == "increment") | .amount = 0'
+}
+
 # Copies all disks under load, writes more, and restores the copies. That loses acknowledged writes of every load.
 canary_lost_writes() {
     local i name
@@ -82,4 +111,6 @@ canary_lost_writes() {
         must_reject "all disks rolled back, $name keys" "$bin/lincheck" "$dir/$name.jsonl"
     done
     must_reject "all disks rolled back, base keys" base_load verify
+    await 60 "the eventual replicas to converge" eventual_has_converged
+    must_reject "all disks rolled back, sets and counters" audit_check "$dir/audit.jsonl"
 }

@@ -47,7 +47,7 @@ lock_load() { recorded_load lock lock --keys 2 --clients 2 --tasks 4 --think-tim
 start_loads() {
     local name
     load_pids=()
-    for name in "${recorded_loads[@]}"; do "${name}_load" & load_pids+=($!); done
+    for name in "${recorded_loads[@]}" audit; do "${name}_load" & load_pids+=($!); done
 }
 stop_loads() { : >"$dir/stop"; wait "${load_pids[@]}"; rm "$dir/stop"; }
 

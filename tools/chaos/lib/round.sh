@@ -19,6 +19,8 @@ cluster_up() {
         { record "finding: kvctl cluster init failed: $(tail -n 1 "$dir/commands.log")"; return 1; }
     { kvctl keyspace create watched && kvctl keyspace alter watched --watch 1h; } >>"$dir/commands.log" 2>&1 ||
         { record "finding: cannot create the watched keyspace: $(tail -n 1 "$dir/commands.log")"; return 1; }
+    create_eventual_keyspaces >>"$dir/commands.log" 2>&1 ||
+        { record "finding: cannot create an eventual keyspace: $(tail -n 1 "$dir/commands.log")"; return 1; }
     await 30 "the new cluster" is_settled
 }
 
@@ -29,6 +31,7 @@ cluster_down() { stop_nodes; net_down; rm -f "$dir"/h*.pid; }
 run_under_load() {
     local faults is_stuck=''
     base_load load || { record "finding: cannot write the base keys: $(tail -n 1 "$dir/base.log")"; return; }
+    lww_load load || { record "finding: cannot write the lww keys: $(tail -n 1 "$dir/lww.log")"; return; }
     load_start_us=${EPOCHREALTIME//[!0-9]/}
     start_loads
     inject_faults & faults=$!
@@ -38,6 +41,7 @@ run_under_load() {
     stop_loads
     base_load verify || record "finding: base keys are lost or unreadable: $(tail -n 1 "$dir/base.log")"
     [ -n "$is_stuck" ] || await 15 "the replicas to converge" has_converged
+    [ -n "$is_stuck" ] || check_eventual
     check_processes
     check_histories
 }
@@ -76,11 +80,14 @@ run_round() {
 # Prints a JSON object with the counts of each recorded load other than `hot`.
 load_counts() {
     local name
-    for name in "${recorded_loads[@]:1}"; do
-        [ ! -s "$dir/$name.json" ] || jq --arg name "$name" '{($name): {calls: .phases[0].calls,
-            conflicts: (.phases[0].conflicts // 0), unknown: .phases[0].errors.unknown, events: .history.events,
-            resumptions: (.conditions.watch_resumptions // 0)}}' "$dir/$name.json"
-    done | jq -c -s 'add // {}'
+    {
+        for name in "${recorded_loads[@]:1}"; do
+            [ ! -s "$dir/$name.json" ] || jq --arg name "$name" '{($name): {calls: .phases[0].calls,
+                conflicts: (.phases[0].conflicts // 0), unknown: .phases[0].errors.unknown, events: .history.events,
+                resumptions: (.conditions.watch_resumptions // 0)}}' "$dir/$name.json"
+        done
+        [ ! -s "$dir/audit.jsonl" ] || audit_counts | jq '{audit: .}'
+    } | jq -c -s 'add // {}'
 }
 
 # report_round SECONDS: prints the round's events and result.
@@ -106,7 +113,7 @@ report_round() {
     say "$(jq -r 'to_entries[] | "    \(.key): " + ([.value | to_entries[] | select(.value > 0)
         | "\(.value) \(.key)"] | join(", "))' <<<"$loads")"
     case $result in
-        passed) say "    passed: linearizable, no write or event lost, $replicas voters per shard, healthy; $1 s" ;;
+        passed) say "    passed: linearizable, no write or event lost, $replicas replicas converged, healthy; $1 s" ;;
         missed) say "    not counted: all checks passed, but no kill hit a move; $1 s" ;;
         failed) say "    FAILED; $1 s" ;;
     esac

@@ -49,14 +49,15 @@ scenario_resize() {
     set_move_rate "$move_rate" && remove "${order[0]}" && remove "${order[1]}" && await_settled "the removals"
 }
 
-# find_move ROLE: prints `VICTIM SHARD DESTINATION COPIED BYTES` for the move that is partly copied and has the most
-# bytes left. VICTIM is the host that has ROLE in the move. Fails if there is no such move.
+# find_move ROLE: prints `VICTIM SHARD DESTINATION COPIED BYTES` for the move of a Raft replica that is partly copied
+# and has the most bytes left. VICTIM is the host that has ROLE in the move. Fails if there is no such move.
 find_move() {
     cluster_status >"$dir/move-status.json" || [ -s "$dir/move-status.json" ] || return 1
     kvctl moves --json --timeout-ms 1000 >"$dir/moves.json" 2>/dev/null || return 1
     jq -e -r --arg role "$1" --slurpfile moves "$dir/moves.json" "$jq_host"'
         ([.meta, .shards[]] | INDEX(.shard)) as $shards
-        | [$moves[0].running[] | select(.copied_bytes > 0 and .copied_bytes < .bytes)]
+        | ([.stores[].shards[]] | INDEX(.shard)) as $raft
+        | [$moves[0].running[] | select($raft[.shard] and .copied_bytes > 0 and .copied_bytes < .bytes)]
         | max_by(.bytes - .copied_bytes) // empty
         | {source: .from, destination: .to, sender: $shards[.shard].leader,
            "meta-leader": $shards["s0.0"].leader}[$role] as $victim
@@ -110,6 +111,7 @@ scenario_wipe() {
     local step
     sleep_until "$join_ms"
     for step in 0 1; do
+        [ "$step" = 0 ] || await_spread || return 1
         REPLY=${order[step]}
         [ "${aims_at_meta[step]}" = 0 ] || meta_leader "$REPLY"
         wipe "$REPLY" "${damages[step]}" "${down_ms[step]}" || return 1
