@@ -6,6 +6,7 @@
 //!
 //! Raft's safety properties are checked after every step. After the faults end, the cluster must accept writes again,
 //! the client history must be linearizable, no acknowledged write may be lost, and all replicas must converge.
+//! Eventual keyspaces are an option of a run, and have a checker of their own.
 //!
 //! - [`plan`] derives a run's parameters from its seed, and [`sim`] executes the run.
 //! - [`world`] simulates the executor, clocks, network and nodes.

@@ -199,6 +199,13 @@ impl Plan {
         self.eventual = Some(EventualPlan::new(&rng, self.nodes));
         self.load_ns = options.seconds.unwrap_or(30) * 1_000 * MS;
         self.fault_gap_ns.1 /= 2;
+        // A short run would otherwise seldom evacuate a node that still serves, or rebuild a damaged replica.
+        if !self.membership_faults.is_empty() && rng.ratio(2, 3) {
+            self.membership_faults.extend([FaultKind::LongOutage; 4]);
+        }
+        if options.faults.is_none() && !options.no_faults && rng.ratio(1, 4) {
+            self.faults.extend([FaultKind::CorruptTable; 3]);
+        }
         // Raft's heartbeats would otherwise take most of the CPU time.
         if options.shards.is_none() {
             self.shard_bits = 0;

@@ -46,6 +46,19 @@ fn single_node_survives_faults() {
     assert_seeds_pass(200..202, &Options { nodes: Some(1), seconds: Some(4), ..Options::default() });
 }
 
+#[test]
+fn eventual_keyspaces_survive_faults() {
+    let options = Options { eventual: true, seconds: Some(12), ..Options::default() };
+    let outcomes = [0, 1, 2, 3].map(|seed| run(seed, &options));
+    for (seed, outcome) in outcomes.iter().enumerate() {
+        assert_eq!(outcome.violations, Vec::<String>::new(), "seed {seed}");
+    }
+    for name in ["sibling_reads", "read_repairs", "hints_delivered", "tombstones_purged"] {
+        assert!(outcomes.iter().any(|outcome| outcome.counters.get(name).is_some_and(|n| *n > 0)), "no {name}");
+    }
+    assert_eq!(run(1, &options).trace, outcomes[1].trace, "two runs differ");
+}
+
 /// Returns whether the seed injects a fault at least every 2 s.
 fn has_frequent_faults(seed: &u64) -> bool {
     Plan::new(*seed, &Options::default()).fault_gap_ns.1 <= 2_000_000_000

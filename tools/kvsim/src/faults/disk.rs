@@ -2,7 +2,9 @@
 
 use super::{Fault, MS};
 use crate::plan::FaultKind;
+use crate::world::cluster::parse_store_path;
 use ringkv_storage::disk::fault::{Fault as DiskFault, Injection};
+use ringkv_wire::ids::StoreId;
 
 impl Fault {
     pub(super) async fn inject_disk_fault(&self) {
@@ -70,6 +72,12 @@ impl Fault {
         }
         let path = self.rng.pick(&paths);
         let first = self.rng.below(disk.peek(path).map_or(1, |bytes| bytes.len() as u64 + 1));
+        // A store treats an unreadable block as corruption, and discards the eventual replica or the hints that own it.
+        if let (Some(node), Some((store, _, rest))) = (self.nodes()[n].id(), parse_store_path(path))
+            && rest.starts_with("tables/")
+        {
+            self.cluster().checker.mark_tables_corrupt(StoreId { node, store }, false);
+        }
         disk.set_bad_range(path, first..first + self.rng.between(1, 100_000));
         self.sleep_between_ms(500, 4_000).await;
         disk.set_bad_range(path, 0..0);
