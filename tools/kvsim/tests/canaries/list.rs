@@ -1,17 +1,17 @@
 //! The list of canaries, each with its flaw, the violations that it must cause, and a seed known to catch it.
 
-use crate::clients::{OmitsSnapshotTable, TreatsRetryAsNew};
-use crate::commands::{self, SharesVersions, StripsConditions};
-use crate::data_at_rest;
-use crate::elections::{
+use crate::api::clients::{OmitsSnapshotTable, TreatsRetryAsNew};
+use crate::api::commands::{self, SharesVersions, StripsConditions};
+use crate::api::queries::{self, Edit, EditsQueries};
+use crate::hooks::flaw::{Flaw, FlawFactory, NoFlaw, StoreContext, SyncMode, always};
+use crate::raft::data_at_rest;
+use crate::raft::elections::{
     CommitsUnmatched, DuplicatesMessages, ForgesAcks, ReceivedMessages, ReplaysOldMessages, SwapsAdjacentEntries,
     VotesForAnyLog, VotesTwice,
 };
-use crate::flaw::{Flaw, FlawFactory, NoFlaw, StoreContext, SyncMode, always};
-use crate::membership::{self, AltersMaps, NeverSettles, OffersOldConfig, SettlesEarly};
-use crate::queries::{self, Edit, EditsQueries};
-use crate::stale_reads::ForgesReadIndex;
-use crate::time::{ClientsFirst, EndlessLease, LateReplies, LeaseStart, SlowClock};
+use crate::raft::membership::{self, AltersMaps, NeverSettles, OffersOldConfig, SettlesEarly};
+use crate::raft::stale_reads::ForgesReadIndex;
+use crate::raft::time::{ClientsFirst, EndlessLease, LateReplies, LeaseStart, SlowClock};
 use kvsim::plan::Options;
 use std::rc::Rc;
 

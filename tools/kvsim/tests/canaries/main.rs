@@ -16,21 +16,13 @@
 //! The scans read environment variables. `ONLY=lease` selects canaries by a substring of their name, and `SEEDS` limits
 //! the seeds. For `scan_all`, `SECONDS` sets the duration of a run and `ENOUGH` the number of detections.
 
-mod clients;
-mod commands;
-mod data_at_rest;
-mod disk;
-mod elections;
-mod flaw;
-mod host;
+mod api;
+#[expect(dead_code, reason = "the membership tests use the other methods")]
+#[path = "../membership/harness.rs"]
+mod harness;
+mod hooks;
 mod list;
-mod membership;
-mod queries;
+mod raft;
 mod scan;
-mod scripted;
-mod stale_reads;
 mod stress;
-mod table_editor;
-mod time;
 mod toy;
-mod wal_editor;

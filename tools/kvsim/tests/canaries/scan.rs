@@ -1,6 +1,6 @@
 //! Runs canaries, either until they are caught or over many seeds to measure their detection rate.
 
-use crate::host::flawed_runner;
+use crate::hooks::host::flawed_runner;
 use crate::list::{BENIGN, CANARIES, Canary, Scope};
 use kvsim::model::VIOLATION;
 use kvsim::plan::{Options, Plan};

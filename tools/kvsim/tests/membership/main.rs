@@ -1,6 +1,6 @@
 //! Scripted cluster tests for membership changes: moves, dead nodes, resets and keyspaces. Also for slow links.
 //!
-//! The tests that edit messages are in `tests/canaries/scripted.rs`, where the store is compiled for a wrapped host.
+//! The tests that edit messages are in `tests/canaries`, where the store is compiled for a wrapped host.
 
 mod crashes;
 mod harness;

@@ -1,7 +1,7 @@
 //! Flaws in the handling of commands, versions and TTLs.
 
-use crate::flaw::{Flaw, StoreContext};
-use crate::table_editor;
+use crate::hooks::flaw::{Flaw, StoreContext};
+use crate::hooks::table_editor;
 use bytes::Bytes;
 use ringkv_wire::command::{Action, Command};
 use ringkv_wire::entry::{OpKind, Operations};

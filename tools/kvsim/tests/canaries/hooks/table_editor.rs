@@ -2,7 +2,7 @@
 //!
 //! The parser is independent of the storage engine's, and follows `storage/FORMAT.md` §2.
 
-use crate::flaw::StoreContext;
+use crate::hooks::flaw::StoreContext;
 use ringkv_shard::host::Host;
 use ringkv_storage::sst::TableId;
 

@@ -1,9 +1,9 @@
 //! Flaws that edit a store's files before it starts, keeping all checksums valid. They imitate bugs in persistence and
 //! recovery.
 
-use crate::flaw::StoreContext;
-use crate::table_editor;
-use crate::wal_editor::{self, Batch, COMPACTED, HARD_STATE, OLDEST, SHARD_STATE};
+use crate::hooks::flaw::StoreContext;
+use crate::hooks::table_editor;
+use crate::hooks::wal_editor::{self, Batch, COMPACTED, HARD_STATE, OLDEST, SHARD_STATE};
 use std::collections::BTreeMap;
 
 /// Offsets in a shard state record: the term, the voted flag, the compacted index and the compacted term.

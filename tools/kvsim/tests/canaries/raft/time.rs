@@ -1,6 +1,6 @@
 //! Flaws in leases and clocks.
 
-use crate::flaw::{Flaw, StoreContext};
+use crate::hooks::flaw::{Flaw, StoreContext};
 use ringkv_shard::host::Host;
 use ringkv_wire::ids::{Now, ShardId, StoreId};
 use ringkv_wire::msg::peer::{PeerBody, PeerMessage};

@@ -1,6 +1,6 @@
 //! Flaws that break guarantees to clients: exactly-once writes and complete data.
 
-use crate::flaw::{Flaw, StoreContext};
+use crate::hooks::flaw::{Flaw, StoreContext};
 use bytes::Bytes;
 use ringkv_shard::host::Host;
 use ringkv_wire::entry::Operations;

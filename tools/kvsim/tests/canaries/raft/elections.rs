@@ -1,7 +1,7 @@
 //! Flaws in elections and replication: false votes, acknowledgements and commit indexes. The module also has two benign
 //! flaws, which duplicate and replay messages.
 
-use crate::flaw::{Flaw, StoreContext};
+use crate::hooks::flaw::{Flaw, StoreContext};
 use ringkv_shard::host::Host;
 use ringkv_wire::ids::{ShardId, StoreId};
 use ringkv_wire::msg::peer::{PeerBody, PeerMessage};

@@ -3,7 +3,7 @@
 //! The parser is independent of the storage engine's, and follows `storage/FORMAT.md` §1. An edited WAL looks valid to
 //! its store, so only a comparison with the rest of the cluster can reveal the edit.
 
-use crate::flaw::StoreContext;
+use crate::hooks::flaw::StoreContext;
 use bytes::Bytes;
 use ringkv_shard::host::Host;
 use ringkv_storage::disk::fault::FaultDisk;

@@ -1,7 +1,7 @@
 //! Flaws in the cluster map, in moves and in resets.
 
-use crate::flaw::{Flaw, FlawFactory, NoFlaw, StoreContext};
-use crate::wal_editor::{self, SHARD_STATE};
+use crate::hooks::flaw::{Flaw, FlawFactory, NoFlaw, StoreContext};
+use crate::hooks::wal_editor::{self, SHARD_STATE};
 use ringkv_shard::host::Host;
 use ringkv_wire::ids::StoreId;
 use ringkv_wire::msg::meta::MetaMessage;

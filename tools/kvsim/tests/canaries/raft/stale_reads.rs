@@ -1,6 +1,6 @@
 //! Flaws that let a follower serve a state that is older than it claims.
 
-use crate::flaw::Flaw;
+use crate::hooks::flaw::Flaw;
 use ringkv_wire::ids::StoreId;
 use ringkv_wire::msg::peer::{PeerBody, PeerMessage};
 

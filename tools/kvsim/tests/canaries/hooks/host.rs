@@ -1,8 +1,8 @@
 //! A host wrapper that applies a [`Flaw`]. It decodes each frame, lets the flaw edit it, and encodes it again with
 //! valid checksums.
 
-use crate::disk::FlawedDisk;
-use crate::flaw::{Flaw, FlawFactory, StoreContext};
+use crate::hooks::disk::FlawedDisk;
+use crate::hooks::flaw::{Flaw, FlawFactory, StoreContext};
 use bytes::Bytes;
 use kvsim::world::cluster::StoreRunner;
 use kvsim::world::host::VirtualHost;

@@ -1,13 +1,9 @@
 //! Scripted membership tests that edit messages. The store must tolerate delayed and dropped ones, and the checker must
 //! catch a forged map.
 
-#[expect(dead_code, reason = "the membership tests use the other methods")]
-#[path = "../membership/harness.rs"]
-mod harness;
-
-use crate::flaw::{Flaw, always};
-use crate::host::flawed_runner;
-use harness::Harness;
+use crate::harness::Harness;
+use crate::hooks::flaw::{Flaw, always};
+use crate::hooks::host::flawed_runner;
 use ringkv_wire::ids::{NodeId, ReplicaId, ShardId, StoreId};
 use ringkv_wire::msg::admin::Command;
 use ringkv_wire::msg::meta::MetaMessage;

@@ -1,6 +1,6 @@
 //! Flaws in the replies to scans and watches.
 
-use crate::flaw::Flaw;
+use crate::hooks::flaw::Flaw;
 use bytes::Bytes;
 use ringkv_wire::frame::{Kind, Message};
 use ringkv_wire::ids::ShardId;

@@ -1,6 +1,6 @@
 //! A disk wrapper that reports durability falsely, as selected by [`SyncMode`].
 
-use crate::flaw::SyncMode;
+use crate::hooks::flaw::SyncMode;
 use kvsim::world::host::VirtualHost;
 use ringkv_shard::host::Host;
 use ringkv_storage::disk::fault::{FaultDisk, FaultFile};

@@ -1,0 +1,8 @@
+//! Flaws in Raft groups: in their elections, leases, membership and durable state.
+
+pub mod data_at_rest;
+pub mod elections;
+pub mod membership;
+mod scripted;
+pub mod stale_reads;
+pub mod time;
