@@ -1,7 +1,8 @@
 //! Canary tests, which validate the checkers. Stores with planted bugs must be caught, and correct stores must pass.
 //!
 //! The `toy` module has minimal stores with their own bugs. The canaries in `list` run the production store on a host
-//! and disk that edit its inputs and outputs, so production code needs no test switches.
+//! and disk that edit its inputs and outputs, so production code needs no test switches. Those in `eventual` do
+//! the same, but follow a short script instead of a seed.
 //!
 //! Canaries that need long simulations run only in release builds. Two ignored tests help to maintain the list.
 //! `scan_all` measures each canary's detection rate on two-minute runs from seed 0, stopping after 10 detections or 300
@@ -17,6 +18,7 @@
 //! the seeds. For `scan_all`, `SECONDS` sets the duration of a run and `ENOUGH` the number of detections.
 
 mod api;
+mod eventual;
 #[expect(dead_code, reason = "the membership tests use the other methods")]
 #[path = "../membership/harness.rs"]
 mod harness;

@@ -56,7 +56,8 @@ impl Harness {
         Harness::build((nodes, shards, 3_600_000), limits, production_runner(), &[])
     }
 
-    fn build(
+    /// Like [`Harness::with_runner`], with other store limits.
+    pub fn build(
         (nodes, shards, replace_after_ms): (usize, usize, u64),
         limits: StoreLimits,
         runner: StoreRunner,

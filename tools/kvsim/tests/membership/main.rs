@@ -1,8 +1,10 @@
-//! Scripted cluster tests for membership changes: moves, dead nodes, resets and keyspaces. Also for slow links.
+//! Scripted cluster tests for membership changes: moves, dead nodes, resets and keyspaces. Also for slow links,
+//! and for eventual keyspaces.
 //!
 //! The tests that edit messages are in `tests/canaries`, where the store is compiled for a wrapped host.
 
 mod crashes;
+mod eventual;
 mod harness;
 mod keyspaces;
 mod moves;

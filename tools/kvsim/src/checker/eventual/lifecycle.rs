@@ -128,7 +128,15 @@ impl Eventual {
         let info = self.map_of(member.store).shard(shard)?.clone();
         if old == Phase::Stopped {
             let is_wanted = info.wanted().any(|wanted| wanted.member() == member);
-            return (!is_wanted).then(|| ("Stopped replica", "serves again, although it is leaving".to_owned()));
+            // The store may skip the map that ends a failed move, and learn of the next newcomer at once.
+            let has_served = |it: &ReplicaInfo| {
+                self.replicas
+                    .get(&(shard, it.member()))
+                    .is_some_and(|log| log.state(LATEST).phase == Phase::Established)
+            };
+            let awaits_newcomer = info.replicas.iter().any(|it| it.role == ReplicaRole::Joining && !has_served(it));
+            return (!is_wanted && !awaits_newcomer)
+                .then(|| ("Stopped replica", "serves again, although it is leaving".to_owned()));
         }
         let has_leaver = info.replicas.iter().any(|it| it.role == ReplicaRole::Leaving);
         self.counted.push(if has_leaver { "eventual_handovers" } else { "eventual_rebuilds" });

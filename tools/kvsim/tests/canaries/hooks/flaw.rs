@@ -2,7 +2,8 @@
 
 use kvsim::world::host::VirtualHost;
 use ringkv_shard::config::StoreConfig;
-use ringkv_wire::frame::Message;
+use ringkv_wire::eventual::peer;
+use ringkv_wire::frame::{Kind, Message};
 use ringkv_wire::ids::{Now, StoreId};
 use ringkv_wire::msg::meta::MetaMessage;
 use ringkv_wire::msg::peer::PeerMessage;
@@ -35,6 +36,14 @@ pub trait Flaw {
     fn on_snapshot_send(&self, _message: &mut SnapshotMessage) {}
     /// Edits a meta message before it is sent.
     fn on_meta_send(&self, _to: StoreId, _message: &mut MetaMessage) {}
+    /// Edits a message between eventual replicas before the store receives it. Returns whether to deliver it.
+    fn on_replication(&self, _from: StoreId, _message: &mut peer::Message) -> bool {
+        true
+    }
+    /// Returns whether the store is to receive no messages of this kind.
+    fn drops(&self, _kind: Kind) -> bool {
+        false
+    }
     /// Edits a client request before the store receives it.
     fn on_request(&self, _request: &mut Message) {}
     /// Edits a message before it is sent to a client.

@@ -10,6 +10,7 @@ use ringkv_shard::config::StoreConfig;
 use ringkv_shard::handle::StoreHandle;
 use ringkv_shard::host::{ConnId, Host, NetEvent};
 use ringkv_wire::address::Address;
+use ringkv_wire::eventual::peer;
 use ringkv_wire::frame::{Decoder, Kind, Message, encode};
 use ringkv_wire::hello::{Hello, Link, Role};
 use ringkv_wire::ids::{Now, StoreId};
@@ -93,12 +94,22 @@ fn encode_peer_frame(messages: &[PeerMessage], out: &mut Vec<u8>) {
 impl Inner {
     fn on_receive(&self, peer: Option<StoreId>, mut message: Message, out: &mut Vec<u8>) {
         match (message.kind, peer) {
+            (kind, _) if self.flaw.drops(kind) => return,
+            (Kind::Replication, Some(from)) => {
+                let mut replication = peer::Message::decode(message.body).expect("replication messages must be valid");
+                if !self.flaw.on_replication(from, &mut replication) {
+                    return;
+                }
+                let mut body = Vec::new();
+                replication.encode(&mut body);
+                message.body = Bytes::from(body);
+            }
             (Kind::Peer, Some(from)) => {
                 let mut messages = decode_peer_messages(&message.body);
                 self.flaw.on_receive(from, &mut messages);
                 return encode_peer_frame(&messages, out);
             }
-            (Kind::Write | Kind::Read | Kind::Query, None) => self.flaw.on_request(&mut message),
+            (Kind::Write | Kind::Read | Kind::Query | Kind::Eventual, None) => self.flaw.on_request(&mut message),
             _ => {}
         }
         encode(message.kind, message.id, &message.body, out);
