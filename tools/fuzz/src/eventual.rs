@@ -136,7 +136,7 @@ pub fn replication_seeds() -> Vec<Vec<u8>> {
         Body::Summary(Summary { seen: clock(), timestamp: 1, wall_ms: 2, is_damaged: false, inner: vec![3; 64] }),
         Body::GetLeaves { revision, inner: 5 },
         Body::Leaves(vec![1; 64]),
-        Body::Fetch { revision, leaves: vec![1, 4095], start: start.clone(), seen: clock() },
+        Body::Fetch { revision, leaves: vec![1, 4095], start: start.clone(), seen: clock(), is_salvage: true },
         Body::Page { objects: objects(), next: Some(start), read_bytes: 4096 },
         Body::Offer,
         Body::Pulled,

@@ -56,7 +56,8 @@ pub enum Body {
     /// The hashes of the requested leaves, in ascending order.
     Leaves(Vec<u64>),
     /// Asks for the objects of the ascending `leaves`, from the key `start` on, whose clock `seen` does not cover.
-    Fetch { revision: u64, leaves: Vec<u16>, start: Bytes, seen: VersionVector },
+    /// With `is_salvage`, the puller knows of the source's damage, and accepts pages with gaps.
+    Fetch { revision: u64, leaves: Vec<u16>, start: Bytes, seen: VersionVector, is_salvage: bool },
     /// The reply to `Fetch`: objects, the key at which to go on, and the bytes that the sender has read for them.
     Page { objects: Objects, next: Option<Bytes>, read_bytes: u32 },
     /// A replica that the map no longer lists asks an owner to pull from it.
@@ -143,11 +144,12 @@ impl Body {
             }
             Body::GetLeaves { revision, inner } => [revision, inner].into_iter().for_each(|word| out.put_u64(*word)),
             Body::Leaves(hashes) => varint::put_list(hashes, out, |hash, out| out.put_u64(*hash)),
-            Body::Fetch { revision, leaves, start, seen } => {
+            Body::Fetch { revision, leaves, start, seen, is_salvage } => {
                 out.put_u64(*revision);
                 varint::put_list(leaves, out, |leaf, out| out.put_u16(*leaf));
                 varint::put_bytes(start, out);
                 seen.encode(out);
+                out.put_u8((*is_salvage).into());
             }
             Body::Page { objects, next, read_bytes } => {
                 put_objects(objects, out);
@@ -192,6 +194,7 @@ impl Body {
                 leaves: get_leaves(r)?,
                 start: varint::get_bytes(r)?,
                 seen: VersionVector::decode(r)?,
+                is_salvage: decode_flag(r, "salvage flag")?,
             },
             12 => Body::Page { objects: get_objects(r)?, next: non_empty(r)?, read_bytes: r.u32()? },
             13 => Body::Offer,

@@ -56,9 +56,9 @@ fn malformed_replication_messages_are_rejected() {
         ("unknown kind", "MESSAGE 0f"),
         ("flag of 2", "MESSAGE 03 02"),
         ("empty key", "MESSAGE 01 01 08 eeca542e 00000001 24 SIBLINGS"),
-        ("fetch of no leaves", "MESSAGE 0b 0800000000000000 00 00 00"),
-        ("fetch of leaf 4,096", "MESSAGE 0b 0800000000000000 01 0010 00 00"),
-        ("fetch of unsorted leaves", "MESSAGE 0b 0800000000000000 02 0200 0100 00 00"),
+        ("fetch of no leaves", "MESSAGE 0b 0800000000000000 00 00 00 00"),
+        ("fetch of leaf 4,096", "MESSAGE 0b 0800000000000000 01 0010 00 00 00"),
+        ("fetch of unsorted leaves", "MESSAGE 0b 0800000000000000 02 0200 0100 00 00 00"),
     ] {
         assert!(Message::decode(golden(text).into()).is_err(), "{problem}");
     }

@@ -180,8 +180,8 @@ fn messages() -> impl Iterator<Item = Sample> {
         ("leaves", "0a 02 0100000000000000 0200000000000000", Body::Leaves(vec![1, 2])),
         (
             "fetch objects",
-            "0b 0800000000000000 02 0100 ff0f KEY CLOCK",
-            Body::Fetch { revision: 8, leaves: vec![1, 4095], start: start.clone(), seen: clock() },
+            "0b 0800000000000000 02 0100 ff0f KEY CLOCK 01",
+            Body::Fetch { revision: 8, leaves: vec![1, 4095], start: start.clone(), seen: clock(), is_salvage: true },
         ),
         ("page", "0c OBJECTS KEY 00100000", Body::Page { objects: objects(), next: Some(start), read_bytes: 4096 }),
         ("last page", "0c 00 00 00000000", Body::Page { objects: Vec::new(), next: None, read_bytes: 0 }),

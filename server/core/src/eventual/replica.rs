@@ -262,7 +262,9 @@ impl<T> Replica<T> {
     /// Takes the rows of a [`Scan`](super::Scan), or `None` if the scan failed.
     pub fn on_scanned(&mut self, cx: &mut Step<'_, T>, purpose: ScanPurpose, rows: Option<Rows>) {
         match purpose {
-            ScanPurpose::Page { puller, id, seen } => self.send_page(cx, (puller, id), &seen, rows),
+            ScanPurpose::Page { puller, id, seen, is_salvage } => {
+                self.send_page(cx, (puller, id), (&seen, is_salvage), rows)
+            }
             ScanPurpose::Purge(leaves) => self.purge_rows(cx, &leaves, rows),
             ScanPurpose::Hints => {}
         }

@@ -113,8 +113,8 @@ pub struct Scan {
 #[derive(Debug)]
 #[expect(missing_docs, reason = "each variant describes its fields")]
 pub enum ScanPurpose {
-    /// The page for the request `id` of `puller`, without the objects that `seen` covers.
-    Page { puller: MemberId, id: u64, seen: VersionVector },
+    /// The page for the request `id` of `puller`, without the objects that `seen` covers. A salvage may have gaps.
+    Page { puller: MemberId, id: u64, seen: VersionVector, is_salvage: bool },
     /// The search of these Merkle leaves for objects to purge.
     Purge(Vec<u16>),
     /// The next hints to deliver.

@@ -90,7 +90,7 @@ impl Generator {
             }
             8 => Body::GetLeaves { revision: 1, inner: self.number() },
             9 => Body::Leaves(self.list(&[0, 64, 4096], Generator::number)),
-            10 => Body::Fetch { revision: 1, leaves: vec![0, 4094, 4095], start: self.start(), seen },
+            10 => Body::Fetch { revision: 1, leaves: vec![0, 4094, 4095], start: self.start(), seen, is_salvage: flag },
             11 => Body::Page { objects, next: flag.then(|| self.start()), read_bytes: self.pick(&[0, u32::MAX]) },
             12 => Body::Offer,
             _ => Body::Pulled,

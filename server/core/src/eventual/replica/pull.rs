@@ -52,7 +52,7 @@ pub(super) struct Puller {
     /// Time of the next pull, request or timeout, boot ns.
     pub due_ns: u64,
     current: Option<Pull>,
-    /// The number of the last pull. It is the upper half of the pull's message IDs.
+    /// The number of the last pull. It is the upper half of the pull's message IDs, which are thus unique.
     number: u32,
     /// The unlisted replicas that have asked for a pull.
     offers: BTreeSet<MemberId>,
@@ -297,7 +297,8 @@ impl<T> Replica<T> {
             (leaves, _) => (leaves, self.state().seen.clone()),
         };
         let leaves = leaves[..leaves.len().min(FETCH_LEAVES_MAX)].to_vec();
-        self.request_next(cx, pull, Body::Fetch { revision: self.membership.revision, leaves, start, seen }, pause_ns);
+        let (revision, is_salvage) = (self.membership.revision, pull.summary.as_ref().is_some_and(|it| it.is_damaged));
+        self.request_next(cx, pull, Body::Fetch { revision, leaves, start, seen, is_salvage }, pause_ns);
     }
 
     /// Merges a page. Returns the rest of the message if it needs another step.

@@ -9,15 +9,12 @@ use ringkv_wire::eventual::object::{Object, ObjectKey};
 use ringkv_wire::eventual::peer::{Body, Summary};
 use ringkv_wire::ids::{MemberId, StoreId};
 use ringkv_wire::ring::topology::ReplicaRole;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 #[derive(Debug, Default)]
 pub(super) struct Source {
     /// The pullers for which a scan is running.
     scanning: BTreeSet<StoreId>,
-    /// For each puller, the number of the last pull that was told of this replica's damage. Only such a pull may get
-    /// incomplete pages. Any other would add writes to its `seen` that it has not received.
-    warned: BTreeMap<StoreId, u64>,
 }
 
 impl<T> Replica<T> {
@@ -28,23 +25,26 @@ impl<T> Replica<T> {
         };
         let (puller, id) = from;
         let is_owner = self.membership.owner_mut(puller).is_some();
-        let is_warned = self.source.warned.get(&puller.store) == Some(&(id >> 32));
         if revision != self.membership.revision || !is_owner || self.state().phase == Phase::Copying {
             return self.refuse(cx, from);
         }
         match request {
             Body::Begin { root, seen, hand_over, .. } => self.on_begin(cx, from, (root, &seen), hand_over),
-            _ if self.is_damaged() && !is_warned => self.refuse(cx, from),
+            // A pull that does not know of the damage would add writes to its `seen` that it has not received.
+            Body::Fetch { is_salvage: false, .. } if self.is_damaged() => self.refuse(cx, from),
+            Body::GetLeaves { .. } if self.state().has_lost_data => self.refuse(cx, from),
             Body::GetLeaves { inner, .. } => {
                 let hashes = leaves_below(inner).map(|leaf| self.merkle.leaf(leaf)).collect();
                 cx.out.actions.push(self.message(from, Body::Leaves(hashes)));
             }
-            Body::Fetch { leaves, start, seen, .. } if self.source.scanning.insert(puller.store) => {
+            Body::Fetch { mut leaves, start, seen, is_salvage, .. } if self.source.scanning.insert(puller.store) => {
+                // Each leaf in the range of a corrupt block costs a failed read, even if it is empty.
+                leaves.retain(|&leaf| !is_salvage || self.state().has_lost_data || self.merkle.leaf(leaf) != 0);
                 // A salvage loses the rest of a range after a corrupt block, so its ranges are single leaves.
-                let runs = leaves.chunks(if is_warned { 1 } else { leaves.len().max(1) });
+                let runs = leaves.chunks(if is_salvage { 1 } else { leaves.len().max(1) });
                 let ranges = runs.flat_map(|leaves| self.merkle.key_ranges(leaves, &start)).collect();
-                let purpose = ScanPurpose::Page { puller, id, seen };
-                cx.out.actions.push(Action::Scan(Scan { ranges, is_salvage: is_warned, purpose }));
+                let purpose = ScanPurpose::Page { puller, id, seen, is_salvage };
+                cx.out.actions.push(Action::Scan(Scan { ranges, is_salvage, purpose }));
             }
             _ => {}
         }
@@ -65,9 +65,6 @@ impl<T> Replica<T> {
         if hand_over && self.state().phase != Phase::Stopped {
             return self.refuse(cx, from);
         }
-        if self.is_damaged() {
-            self.source.warned.insert(from.0.store, from.1 >> 32);
-        }
         let summary = Summary {
             seen: self.state().seen.clone(),
             timestamp: self.state().timestamp,
@@ -83,7 +80,7 @@ impl<T> Replica<T> {
         &mut self,
         cx: &mut Step<'_, T>,
         (puller, id): (MemberId, u64),
-        seen: &VersionVector,
+        (seen, is_salvage): (&VersionVector, bool),
         rows: Option<Rows>,
     ) {
         self.source.scanning.remove(&puller.store);
@@ -96,7 +93,7 @@ impl<T> Replica<T> {
                 _ => self.on_data_lost(cx),
             }
         }
-        if self.is_damaged() && self.source.warned.get(&puller.store) != Some(&(id >> 32)) {
+        if self.is_damaged() && !is_salvage {
             return self.refuse(cx, (puller, id));
         }
         let read_bytes = u32::try_from(read_bytes).unwrap_or(u32::MAX);
