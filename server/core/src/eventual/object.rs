@@ -110,8 +110,8 @@ pub fn apply(
         }
     };
     let actors_max = (CONTEXT_ACTORS_MAX / 16).max(object.clock.dots().len());
-    // Only a forged context can cover the dot, and the other replicas would then discard the write. Invented actors must
-    // leave room for those that other coordinators accept at the same time.
+    // Only a forged context can cover the dot, and the other replicas would then discard the write. Invented actors
+    // must leave room for those that other coordinators accept at the same time.
     if next.clock.covers(dot) || next.clock.dots().len() > actors_max {
         return Err(Status::BadContext);
     }

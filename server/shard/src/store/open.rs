@@ -23,8 +23,9 @@ use ringkv_storage::disk::{Disk, remove_dir_all};
 use ringkv_storage::engine::{Engine, EngineOptions};
 use ringkv_storage::error::{DiskError, StorageError};
 use ringkv_storage::wal::{Record, Wal, WalOptions};
-use ringkv_wire::ids::{ReplicaId, ShardId};
+use ringkv_wire::ids::{Now, ReplicaId, ShardId};
 use ringkv_wire::ring::topology::ClusterMap;
+use std::collections::BTreeSet;
 
 /// Size of a WAL segment in the scratch directory. That WAL stays empty.
 const SCRATCH_SEGMENT_BYTES: u64 = 128 << 10;
@@ -126,8 +127,8 @@ async fn try_open<H: Host>(host: H, config: StoreConfig, handle: StoreHandle) ->
     // Count each tree's idle time from the end of recovery, which may have taken long.
     states.iter_mut().for_each(|state| state.maintenance = Maintenance::new(now));
     let (shards, eventual) = (Shards::new(states), Eventual::new(eventual, handle.observer().is_some()));
-    let is_orphan = |shard: &ShardId| shards.slot(*shard).is_none() && !eventual.states.contains_key(shard);
-    let orphans = engine.shards().into_iter().filter(is_orphan).collect();
+    let mut orphans: BTreeSet<_> = engine.shards().into_iter().collect();
+    orphans.retain(|&shard| shards.slot(shard).is_none() && !eventual.states.contains_key(&shard));
     let mut store = Store {
         observer: handle.observer(),
         context: handle.context(),
@@ -153,11 +154,18 @@ async fn try_open<H: Host>(host: H, config: StoreConfig, handle: StoreHandle) ->
         config,
         handle,
     };
-    store.follow_map();
-    store.start_recovered_eventual(now);
-    store.restore_commits(now);
-    store.offer_map(store.config.map.clone());
+    store.start(now);
     Ok(store)
+}
+
+impl<H: Host> Store<H> {
+    /// Lets the recovered replicas take their first steps.
+    fn start(&mut self, now: Now) {
+        self.follow_map();
+        self.start_recovered_eventual(now);
+        self.restore_commits(now);
+        self.offer_map(self.config.map.clone());
+    }
 }
 
 fn check_map(config: &StoreConfig, map: &ClusterMap) -> Result<(), StoreError> {

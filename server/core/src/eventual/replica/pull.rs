@@ -41,7 +41,8 @@ const READ_DISCOUNT: u64 = 4;
 const RECOMPARE_BYTES: u64 = 256 << 10;
 /// Pause before such a comparison, ns.
 const RECOMPARE_NS: u64 = 50_000_000;
-/// The rate at which sources read for all routine pulls of a store, on average. It stretches the interval up to a limit.
+/// The rate at which sources read for all routine pulls of a store, on average. It stretches the interval up to a
+/// limit.
 const ROUTINE_BYTES_PER_S: u64 = 16 << 20;
 const INTERVAL_MAX_NS: u64 = 30_000_000_000;
 /// Maximum number of remembered offers. An unlisted replica repeats its offer.

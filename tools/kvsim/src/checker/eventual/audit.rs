@@ -18,8 +18,8 @@ use std::rc::Rc;
 
 /// Describes the first reason why the eventual keyspaces have not converged, without any I/O.
 ///
-/// They have converged if every owner is established, all owners have equal objects and Merkle roots, no store has hints
-/// or an unlisted replica, and every tombstone that can be purged is gone.
+/// They have converged if every owner is established, all owners have equal objects and Merkle roots, no store has
+/// hints or an unlisted replica, and every tombstone that can be purged is gone.
 pub fn find_divergence(cluster: &Cluster) -> Option<String> {
     let (eventual, views) = (cluster.checker.eventual.borrow(), cluster.views());
     for view in &views {

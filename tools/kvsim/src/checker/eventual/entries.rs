@@ -109,7 +109,8 @@ impl Eventual {
         if let Some(n) = find_returned(log, (key, history), previous) {
             return Some(("Resurrection", format!("holds {} of {} again", history.describe(n), name(key))));
         }
-        // The owners purge without regard to an unlisted replica, so their clocks may omit what a purged delete replaced.
+        // The owners purge without regard to an unlisted replica, so their clocks may omit what a purged delete
+        // replaced.
         let superseded = is_listed(&self.map, replica)
             .then(|| history.find_superseded(&reflected.union(&history.purged), held))
             .flatten()?;

@@ -80,8 +80,8 @@ impl Cluster {
         node.is_initialized() && !has_fragile_shard && lost < (usize::from(replicas) - 1) / 2
     }
 
-    /// Returns whether no intact node but `n` keeps an established replica of the eventual `shard`. Such a shard needs no
-    /// majority, but a new replica needs one owner from which it can copy.
+    /// Returns whether no intact node but `n` keeps an established replica of the eventual `shard`. Such a shard needs
+    /// no majority, but a new replica needs one owner from which it can copy.
     fn is_last_intact_owner(&self, n: usize, map: &ClusterMap, shard: &ShardInfo) -> bool {
         let staying =
             shard.replicas.iter().filter(|replica| replica.role == ReplicaRole::Staying && !map.is_lost(replica));
