@@ -101,7 +101,8 @@ impl<H: Host> Store<H> {
         }
         if bytes > 0 {
             self.wal.add_unsubmitted(bytes);
-            self.eventual.queues.resume_ns = self.charge_write(bytes).unwrap_or(0);
+            let resume_ns = self.charge_write(bytes).unwrap_or(0);
+            self.eventual.queues.resume_ns = self.eventual.queues.resume_ns.max(resume_ns);
         }
     }
 

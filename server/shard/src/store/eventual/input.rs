@@ -31,6 +31,11 @@ const JOB_OVERHEAD_BYTES: usize = 256;
 /// Interval at which queued writes check whether the WAL or the memtables have room again, ns.
 const POLL_NS: u64 = 1_000_000;
 
+/// A gap of this length between two iterations means that the process was paused, ns.
+const PAUSE_NS: u64 = 1_000_000_000;
+/// Time for which writes wait after a pause, so that the store first learns which clients have given up, ns.
+const AFTER_PAUSE_NS: u64 = 50_000_000;
+
 /// An input for one replica, or for the hints.
 pub(crate) struct Job {
     key: ReplicaKey,
@@ -69,11 +74,20 @@ pub(super) struct Queues {
     pub resume_ns: u64,
     /// The time at which a queued job may be able to run, boot ns.
     pub due_ns: u64,
+    /// Start of the last iteration, boot ns.
+    last_run_ns: u64,
 }
 
 impl Default for Queues {
     fn default() -> Queues {
-        Queues { jobs: Default::default(), bytes: 0, loads: [0; 3], resume_ns: 0, due_ns: u64::MAX }
+        Queues {
+            jobs: Default::default(),
+            bytes: 0,
+            loads: [0; 3],
+            resume_ns: 0,
+            due_ns: u64::MAX,
+            last_run_ns: u64::MAX,
+        }
     }
 }
 
@@ -141,8 +155,9 @@ impl<H: Host> Store<H> {
         match input {
             Input::Client(client) => self.send_eventual_reply(key.shard, client.token, Err(status)),
             Input::Peer(store, Message { shard, from, to, id, body }) => {
-                let is_request = matches!(body, Body::Replicate(_) | Body::Hint { .. } | Body::Compare(_));
-                if (is_request || matches!(body, Body::Begin { .. })) && id != 0 && store != self.config.id {
+                let is_pull = matches!(body, Body::Begin { .. } | Body::GetLeaves { .. } | Body::Fetch { .. });
+                let is_request = is_pull || matches!(body, Body::Replicate(_) | Body::Hint { .. } | Body::Compare(_));
+                if is_request && id != 0 && store != self.config.id {
                     self.send_replication(store, Message { shard, from: to, to: from, id, body: Body::Refused });
                 }
             }
@@ -158,7 +173,11 @@ impl<H: Host> Store<H> {
     }
 
     pub(super) fn run_queued_jobs(&mut self, now: Now) {
-        if now.boot_ns < self.eventual.queues.due_ns {
+        let queues = &mut self.eventual.queues;
+        if now.boot_ns.saturating_sub(std::mem::replace(&mut queues.last_run_ns, now.boot_ns)) >= PAUSE_NS {
+            queues.resume_ns = queues.resume_ns.max(now.boot_ns + AFTER_PAUSE_NS);
+        }
+        if now.boot_ns < queues.due_ns {
             return;
         }
         self.eventual.queues.due_ns = u64::MAX;
@@ -181,6 +200,9 @@ impl<H: Host> Store<H> {
 
     /// Steps the job's replica if the job's first keys are in memory or in `loaded`. Otherwise reads them from disk.
     fn run_job(&mut self, now: Now, mut job: Job, loaded: Vec<Local>) {
+        // The client may have repeated the write elsewhere and deleted the key since. The write would bring it back.
+        let is_abandoned =
+            matches!(&job.input, Input::Client(client) if !self.net.conns.is_open(client.token.reply_to.conn));
         // A small request can make its replica hold large objects until other nodes have answered.
         let held_bytes = self.eventual.request_bytes.saturating_sub(self.eventual.queues.bytes);
         let lacks_memory = matches!(job.input, Input::Client(_)) && held_bytes > self.buffer_bytes() / 4;
@@ -188,6 +210,7 @@ impl<H: Host> Store<H> {
         let state = match state.filter(|state| !state.replica.is_retiring) {
             _ if self.eventual.is_stopped => Err(Status::StoreFailed),
             _ if job.input.adds_objects() && self.wal.is_disk_full() => Err(Status::DiskFull),
+            _ if is_abandoned => Err(Status::Expired),
             _ if lacks_memory => Err(Status::Busy),
             state => state.ok_or(Status::Moved),
         };

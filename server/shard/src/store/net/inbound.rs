@@ -155,6 +155,10 @@ impl Conns {
         host.backlog_bytes(conn) + self.open.get(&conn).map_or(0, |open| open.out.len())
     }
 
+    pub(crate) fn is_open(&self, conn: ConnId) -> bool {
+        self.open.contains_key(&conn)
+    }
+
     pub(crate) fn len(&self) -> usize {
         self.open.len()
     }
