@@ -1,14 +1,17 @@
 //! `kvctl demo`: runs a local cluster through a load, a benchmark, a leader failure, growth and the loss of a node.
 //!
 //! The nodes are child processes on loopback (`cluster`). `steps` and `membership` contain the default scenario, and
-//! `kills` the repeated failover measurement of `--kills`.
+//! `kills` the repeated failover measurement of `--kills`. `cart` is the scenario of a network partition, which `relay`
+//! creates.
 
+mod cart;
 mod cluster;
 mod input;
 mod kills;
 mod membership;
 mod prober;
 mod progress;
+mod relay;
 mod steps;
 mod summary;
 mod writers;
@@ -31,6 +34,9 @@ use progress::Progress;
 /// Arguments of `kvctl demo`.
 #[derive(Debug, Clone, Args)]
 pub struct DemoArgs {
+    /// Run another scenario instead.
+    #[arg(value_enum, conflicts_with_all = ["nodes", "replicas", "input", "kills", "keep"])]
+    scenario: Option<Scenario>,
     /// Number of nodes to start on this machine. The demo later adds one and destroys one.
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u16).range(1..=15))]
     nodes: u16,
@@ -62,6 +68,12 @@ pub struct DemoArgs {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+enum Scenario {
+    /// Cut one of three nodes off, write to a shopping cart on both sides, and merge the writes afterwards.
+    Cart,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 enum IoBackend {
     /// The fastest backend that works on this machine.
     Auto,
@@ -85,6 +97,9 @@ impl IoBackend {
 ///
 /// Returns an error (exit code 2) if the demo could not run to its end.
 pub async fn run(args: DemoArgs) -> anyhow::Result<ExitCode> {
+    if args.scenario == Some(Scenario::Cart) {
+        return cart::run(&args).await;
+    }
     if u16::from(args.replicas) > args.nodes {
         bail!("--replicas {} needs at least as many nodes, but --nodes is {}", args.replicas, args.nodes);
     }
@@ -96,11 +111,12 @@ pub async fn run(args: DemoArgs) -> anyhow::Result<ExitCode> {
     let progress = Progress::start(args.json.as_deref() == Some(Path::new("-")));
     let config = ClusterConfig {
         nodes: args.nodes,
+        names: &[],
         io_backend: args.io_backend.name().to_owned(),
         dir: dir.clone(),
         keep: args.keep,
     };
-    let mut cluster = Cluster::start(config)?;
+    let mut cluster = Cluster::start(config, None)?;
     if let Some(kills) = args.kills {
         return kills::run(cluster, kills, &args, progress).await;
     }

@@ -75,6 +75,8 @@ enum Command {
     /// busiest leader, adds a node, and destroys another for good. It waits until the cluster has rebuilt the lost
     /// replicas, and verifies every acknowledged write. Exit code: 0 if all checks pass, 1 if one fails, 2 if the demo
     /// cannot run.
+    ///
+    /// `kvctl demo cart` shows eventual keyspaces during a network partition instead, in a few seconds.
     Demo(demo::DemoArgs),
     #[command(flatten)]
     Key(kv::KeyCommand),
@@ -325,6 +327,7 @@ mod tests {
             "put --seeds 127.0.0.1:1 key",
             "demo --nodes 0",
             "demo --nodes 99",
+            "demo cart --keep",
             "demo --io-backend windows",
             "demo --replicas 10",
             "cluster init --replicas 0",

@@ -13,6 +13,7 @@ use anyhow::{Context, bail};
 use rand::RngExt;
 use rustix::process::{Pid, Signal, kill_process};
 
+use super::relay::Relays;
 use crate::ClusterArgs;
 
 /// Candidate ports. They are below Linux's default ephemeral range, so outgoing connections do not take them.
@@ -21,6 +22,8 @@ const PORTS: std::ops::Range<u16> = 20_000..32_000;
 const PORT_TRIES: usize = 200;
 /// Time that the nodes have to exit after SIGTERM.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
+/// The pause between two checks for a node that has exited.
+const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// The nodes' configuration file. With 5 times the default gossip rate, a death is known after about 2 s.
 const NODE_CONFIG: &str = "[gossip]\ninterval_ms = 100\n";
 const NODE_CONFIG_FILE: &str = "node.toml";
@@ -30,6 +33,8 @@ const NODE_CONFIG_FILE: &str = "node.toml";
 pub struct ClusterConfig {
     /// Number of nodes at the start.
     pub nodes: u16,
+    /// The names of the first nodes. The others are named after their ports.
+    pub names: &'static [&'static str],
     /// `auto`, `glommio` or `epoll`.
     pub io_backend: String,
     /// Directory for the data and logs of all nodes.
@@ -51,10 +56,17 @@ pub struct Cluster {
 /// A node process. Its port identifies it here, because the cluster assigns the node IDs.
 struct Node {
     port: u16,
+    name: String,
+    /// The relay through which the other nodes reach this one, if there is one.
+    relay: Option<SocketAddr>,
     child: Option<Child>,
 }
 
 impl Node {
+    fn new(port: u16, name: Option<&str>) -> Node {
+        Node { port, name: name.map_or_else(|| format!("node-{port}"), str::to_owned), relay: None, child: None }
+    }
+
     fn address(&self) -> SocketAddr {
         SocketAddr::from(([127, 0, 0, 1], self.port))
     }
@@ -62,7 +74,8 @@ impl Node {
 
 impl Cluster {
     /// Starts the nodes, each with one store, on consecutive ports. They wait for the command that founds the cluster.
-    pub fn start(config: ClusterConfig) -> anyhow::Result<Cluster> {
+    /// With `relays`, all traffic between these nodes passes through them.
+    pub fn start(config: ClusterConfig, relays: Option<&mut Relays>) -> anyhow::Result<Cluster> {
         let kvnode_path = kvnode_path()?;
         let file = config.dir.join(NODE_CONFIG_FILE);
         let written = super::private_file().open(&file).and_then(|mut file| file.write_all(NODE_CONFIG.as_bytes()));
@@ -70,7 +83,13 @@ impl Cluster {
         // The additional port is for `Cluster::add`.
         let first = free_ports(config.nodes + 1)?;
         let ports = first..first + config.nodes;
-        let nodes = ports.clone().map(|port| Node { port, child: None }).collect();
+        let mut names = config.names.iter().copied();
+        let mut nodes: Vec<_> = ports.clone().map(|port| Node::new(port, names.next())).collect();
+        if let Some(relays) = relays {
+            for node in &mut nodes {
+                node.relay = Some(relays.add(node.address()).context("cannot start a relay")?);
+            }
+        }
         let mut cluster = Cluster { kvnode_path, nodes, config };
         for port in ports {
             cluster.launch(port)?;
@@ -80,13 +99,18 @@ impl Cluster {
 
     /// Starts the node of `port`, which must not be running.
     pub fn launch(&mut self, port: u16) -> anyhow::Result<()> {
-        let seeds: Vec<String> = self.seeds().iter().map(ToString::to_string).collect();
+        let seeds: Vec<String> =
+            self.nodes.iter().map(|node| node.relay.unwrap_or(node.address()).to_string()).collect();
         let log = self.log_path(port);
         let log = super::private_file().open(&log).with_context(|| log.display().to_string())?;
         let mut command = Command::new(&self.kvnode_path);
         command.arg("--config").arg(self.config.dir.join(NODE_CONFIG_FILE)).arg("--data-dir").arg(self.data_dir(port));
-        command.args(["--listen", &self.node(port)?.address().to_string(), "--seeds", &seeds.join(",")]);
-        command.args(["--name", &format!("node-{port}"), "--stores", "1", "--cores", "1"]);
+        let node = self.node(port)?;
+        command.args(["--listen", &node.address().to_string(), "--seeds", &seeds.join(",")]);
+        if let Some(relay) = node.relay {
+            command.args(["--advertise", &relay.to_string(), "--advertise-client", &node.address().to_string()]);
+        }
+        command.args(["--name", &node.name, "--stores", "1", "--cores", "1"]);
         command.args(["--pin", "none", "--spin-us", "0", "--io-backend", &self.config.io_backend]);
         command.stdout(log.try_clone()?).stderr(log);
         if self.config.keep {
@@ -102,7 +126,7 @@ impl Cluster {
     /// Starts one more node with an empty directory, and returns its address.
     pub fn add(&mut self) -> anyhow::Result<SocketAddr> {
         let port = self.nodes.last().context("the cluster has no nodes")?.port + 1;
-        self.nodes.push(Node { port, child: None });
+        self.nodes.push(Node::new(port, None));
         self.launch(port)?;
         Ok(self.node(port)?.address())
     }
@@ -163,10 +187,26 @@ impl Cluster {
             if let Some(status) = child.try_wait()? {
                 node.child = None;
                 let log = self.config.dir.join(format!("node-{}.log", node.port));
-                bail!("node-{} exited unexpectedly ({status}); last log lines:\n{}", node.port, tail(&log));
+                bail!("{} exited unexpectedly ({status}); last log lines:\n{}", node.name, tail(&log));
             }
         }
         Ok(())
+    }
+
+    /// Waits until [`Cluster::check_alive`] fails, and returns its error.
+    pub async fn wait_for_exit(&mut self) -> anyhow::Error {
+        loop {
+            tokio::time::sleep(EXIT_POLL_INTERVAL).await;
+            if let Err(error) = self.check_alive() {
+                return error;
+            }
+        }
+    }
+
+    /// Returns the last lines of every node's log.
+    pub fn log_tails(&self) -> String {
+        let lines = |node: &Node| format!("Last log lines of {}:\n{}", node.name, tail(&self.log_path(node.port)));
+        self.nodes.iter().map(lines).collect::<Vec<_>>().join("\n")
     }
 
     /// Returns the I/O backend that the first node selected, parsed from its startup log line.

@@ -4,6 +4,7 @@
 
 mod compact;
 mod data_api;
+mod demo;
 mod eventual;
 mod examples;
 mod founding;

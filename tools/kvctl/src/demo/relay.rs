@@ -1,0 +1,284 @@
+//! User-space relays that cut and restore the links between nodes, without privileges or support from the nodes.
+//!
+//! Each node advertises its relay to the other nodes, and has the relays as its seeds. Clients use the node's own
+//! address, so a cut does not affect them. A relay carries TCP and UDP on one port, like a node. It finds the sender in
+//! the hello of a connection (PROTOCOL.md §2), and in the first record of a gossip datagram (§9).
+//!
+//! A cut closes the link's connections and drops its datagrams, like a firewall that rejects packets.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::net::{Ipv4Addr, SocketAddr};
+use std::time::Duration;
+
+use ringkv::{ClusterMap, NodeId};
+use ringkv_wire::address::Address;
+use ringkv_wire::gossip::Datagram;
+use ringkv_wire::hello::{HELLO_BYTES, Hello};
+use ringkv_wire::limits::DATAGRAM_BYTES_MAX;
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+use tokio::net::{TcpListener, TcpStream, UdpSocket};
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+use tokio::time::{sleep, timeout};
+
+/// The sender in the hello with which a node asks a seed for the map, or asks to join.
+const ANONYMOUS: NodeId = NodeId(0);
+/// Maximum number of attempts to find a port that is free for both TCP and UDP.
+const PORT_TRIES: usize = 100;
+/// Maximum number of connections of one relay. Each other store opens about 3.
+const CONNECTIONS_MAX: usize = 1024;
+/// The time after which a relay closes a connection that has sent no hello.
+const HELLO_TIMEOUT: Duration = Duration::from_secs(10);
+/// The pause after a socket error, such as a lack of file descriptors.
+const ERROR_BACKOFF: Duration = Duration::from_millis(50);
+const BUFFER_BYTES: usize = 16 << 10;
+
+/// The relays of one cluster. They run on the current tokio runtime until this value is dropped.
+#[derive(Debug, Default)]
+pub struct Relays {
+    links: watch::Sender<Links>,
+    tasks: JoinSet<()>,
+}
+
+#[derive(Debug, Default)]
+struct Links {
+    /// The node behind each relay.
+    nodes: BTreeMap<Address, NodeId>,
+    /// The links that are cut, in both directions.
+    cut: BTreeSet<(NodeId, NodeId)>,
+}
+
+impl Links {
+    /// Returns whether `relay` forwards the traffic of `from`. An anonymous sender could be any node, so it passes only
+    /// while all links of the relay's node are intact.
+    fn is_open(&self, from: NodeId, relay: &Address) -> bool {
+        let to = self.nodes.get(relay);
+        !self.cut.iter().any(|(a, b)| Some(b) == to && (from == *a || from == ANONYMOUS))
+    }
+}
+
+impl Relays {
+    /// Starts a relay on loopback for the node that listens at `node`, and returns the address to advertise.
+    ///
+    /// # Errors
+    /// Fails if no port can be bound.
+    pub fn add(&mut self, node: SocketAddr) -> io::Result<SocketAddr> {
+        let (listener, socket) = bind()?;
+        let address = listener.local_addr()?;
+        let relay = Relay { address: address.into(), node, links: self.links.subscribe() };
+        self.tasks.spawn(relay.clone().accept_connections(listener));
+        self.tasks.spawn(relay.forward_datagrams(socket));
+        Ok(address)
+    }
+
+    /// Learns from `map` which node is behind each relay. Call it after nodes have joined, and before a cut.
+    pub fn identify(&self, map: &ClusterMap) {
+        let nodes = map.nodes.iter().map(|node| (node.address.clone(), node.id)).collect();
+        self.links.send_modify(|links| links.nodes = nodes);
+    }
+
+    /// Cuts the link between two nodes. Nothing that either node sends after this call reaches the other one.
+    pub fn cut(&self, a: NodeId, b: NodeId) {
+        self.links.send_modify(|links| links.cut.extend([(a, b), (b, a)]));
+    }
+
+    /// Restores the link between two nodes. The nodes reconnect by themselves.
+    pub fn restore(&self, a: NodeId, b: NodeId) {
+        self.links.send_modify(|links| links.cut.retain(|&link| link != (a, b) && link != (b, a)));
+    }
+
+    /// Cuts the links between `node` and all other identified nodes.
+    pub fn isolate(&self, node: NodeId) {
+        let others: Vec<NodeId> = self.links.borrow().nodes.values().copied().filter(|&other| other != node).collect();
+        others.into_iter().for_each(|other| self.cut(node, other));
+    }
+
+    /// Restores all links.
+    pub fn heal(&self) {
+        let cut = self.links.borrow().cut.clone();
+        cut.into_iter().for_each(|(a, b)| self.restore(a, b));
+    }
+}
+
+/// Binds one free port for both TCP and UDP.
+fn bind() -> io::Result<(TcpListener, UdpSocket)> {
+    let mut tries = 1;
+    loop {
+        let listener = std::net::TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
+        match std::net::UdpSocket::bind(listener.local_addr()?) {
+            Ok(socket) => {
+                listener.set_nonblocking(true)?;
+                socket.set_nonblocking(true)?;
+                return Ok((TcpListener::from_std(listener)?, UdpSocket::from_std(socket)?));
+            }
+            Err(error) if tries == PORT_TRIES => return Err(error),
+            Err(_) => tries += 1,
+        }
+    }
+}
+
+/// The relay of one node.
+#[derive(Clone)]
+struct Relay {
+    address: Address,
+    node: SocketAddr,
+    links: watch::Receiver<Links>,
+}
+
+impl Relay {
+    fn is_open(&self, from: NodeId) -> bool {
+        self.links.borrow().is_open(from, &self.address)
+    }
+
+    /// Forwards datagrams in one direction only: a node sends its replies to the sender's relay.
+    async fn forward_datagrams(self, socket: UdpSocket) {
+        let mut buffer = [0; DATAGRAM_BYTES_MAX];
+        loop {
+            let Ok(length) = socket.recv(&mut buffer).await else {
+                sleep(ERROR_BACKOFF).await;
+                continue;
+            };
+            if Datagram::decode(&buffer[..length]).is_ok_and(|datagram| self.is_open(datagram.sender.node)) {
+                let _gossip_tolerates_loss = socket.send_to(&buffer[..length], self.node).await;
+            }
+        }
+    }
+
+    async fn accept_connections(self, listener: TcpListener) {
+        let mut connections = JoinSet::new();
+        loop {
+            let accepted = listener.accept().await;
+            while connections.try_join_next().is_some() {}
+            match accepted {
+                Ok((stream, _)) if connections.len() < CONNECTIONS_MAX => {
+                    connections.spawn(self.clone().forward_connection(stream));
+                }
+                _ => sleep(ERROR_BACKOFF).await,
+            }
+        }
+    }
+
+    /// Forwards one connection until both sides have closed it, one fails, or its link is cut.
+    async fn forward_connection(self, mut inbound: TcpStream) -> io::Result<()> {
+        let mut hello = [0; HELLO_BYTES];
+        timeout(HELLO_TIMEOUT, inbound.read_exact(&mut hello)).await??;
+        let from = Hello::decode(&hello).map_err(io::Error::other)?.from.node;
+        if !self.is_open(from) {
+            return Ok(());
+        }
+        let mut outbound = TcpStream::connect(self.node).await?;
+        inbound.set_nodelay(true)?;
+        outbound.set_nodelay(true)?;
+        outbound.write_all(&hello).await?;
+        let ((requests, to_sender), (replies, to_node)) = (inbound.split(), outbound.split());
+        let copy = async { tokio::try_join!(self.copy(from, requests, to_node), self.copy(from, replies, to_sender)) };
+        let mut links = self.links.clone();
+        tokio::select! {
+            result = copy => result.map(drop),
+            _ = links.wait_for(|links| !links.is_open(from, &self.address)) => Ok(()),
+        }
+    }
+
+    async fn copy(
+        &self,
+        from: NodeId,
+        mut source: impl AsyncRead + Unpin,
+        mut sink: impl AsyncWrite + Unpin,
+    ) -> io::Result<()> {
+        let mut buffer = vec![0; BUFFER_BYTES];
+        loop {
+            let length = source.read(&mut buffer).await?;
+            // This task may be running during a cut. The check after the read stops all bytes that were sent later.
+            if length == 0 || !self.is_open(from) {
+                return sink.shutdown().await;
+            }
+            sink.write_all(&buffer[..length]).await?;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use ringkv_wire::gossip::{ANY_NODE, Details, Kind, Record};
+    use ringkv_wire::ids::{ClientId, ClusterId, StoreId};
+    use ringkv_wire::ring::topology::NodeInfo;
+
+    const NODES: [NodeId; 3] = [NodeId(1), NodeId(2), NodeId(3)];
+
+    /// Node 1 as a pair of sockets behind its relay. Nodes 2 and 3 only send.
+    struct Harness {
+        relays: Relays,
+        relay: SocketAddr,
+        listener: TcpListener,
+        socket: UdpSocket,
+    }
+
+    impl Harness {
+        fn new() -> Harness {
+            let (mut relays, (listener, socket)) = (Relays::default(), bind().unwrap());
+            let nodes = NODES.map(|id| (id, relays.add(listener.local_addr().unwrap()).unwrap()));
+            let infos = nodes.map(|(id, relay)| NodeInfo::new(id, relay.into(), 1));
+            relays.identify(&ClusterMap::from_members(ClusterId([1; 16]), &infos, &[], &[]));
+            Harness { relays, relay: nodes[0].1, listener, socket }
+        }
+
+        /// Returns both ends of a connection from `from` to node 1, or `None` if the relay closes it.
+        async fn connect(&self, from: NodeId) -> Option<(TcpStream, TcpStream)> {
+            let hello = Hello::client(ClientId([1; 16]), StoreId::new(1, 0));
+            let hello = Hello { from: StoreId::new(from.0, 0), ..hello }.encode();
+            let (mut sender, mut received) = (TcpStream::connect(self.relay).await.unwrap(), [0; HELLO_BYTES]);
+            sender.write_all(&hello).await.unwrap();
+            let mut node = tokio::select! {
+                accepted = self.listener.accept() => accepted.unwrap().0,
+                _ = sender.read_u8() => return None,
+            };
+            node.read_exact(&mut received).await.unwrap();
+            assert_eq!(received, hello);
+            Some((sender, node))
+        }
+
+        /// Sends a datagram from each of `senders`, and returns the sender of the first one that reaches node 1.
+        async fn first_datagram(&self, senders: &[NodeId]) -> NodeId {
+            for &node in senders {
+                let sender =
+                    Record { node, boot: 1, version: 0, suspect: false, details: Details::new(self.relay.into()) };
+                let (kind, cluster, records) = (Kind::Ping, ClusterId([1; 16]), Vec::new());
+                let datagram = Datagram { kind, cluster, to: ANY_NODE, sequence: 1, epoch: 1, sender, records };
+                self.socket.send_to(&datagram.encode(), self.relay).await.unwrap();
+            }
+            let mut buffer = [0; DATAGRAM_BYTES_MAX];
+            let length = self.socket.recv(&mut buffer).await.unwrap();
+            Datagram::decode(&buffer[..length]).unwrap().sender.node
+        }
+    }
+
+    async fn carries(source: &mut TcpStream, sink: &mut TcpStream) -> bool {
+        source.write_u8(7).await.is_ok() && sink.read_u8().await.is_ok_and(|byte| byte == 7)
+    }
+
+    #[tokio::test]
+    async fn cut_stops_tcp_and_udp_on_one_link_until_it_is_restored() {
+        let test = async {
+            let (harness, [one, two, three]) = (Harness::new(), NODES);
+            let (mut cut_sender, mut cut_node) = harness.connect(two).await.unwrap();
+            let (mut sender, mut node) = harness.connect(three).await.unwrap();
+            harness.relays.cut(one, two);
+            assert!(!carries(&mut cut_sender, &mut cut_node).await && !carries(&mut cut_node, &mut cut_sender).await);
+            assert!(carries(&mut sender, &mut node).await && carries(&mut node, &mut sender).await);
+            assert!(harness.connect(two).await.is_none() && harness.connect(ANONYMOUS).await.is_none());
+            assert_eq!(harness.first_datagram(&[two, three]).await, three);
+
+            harness.relays.isolate(one);
+            assert!(node.read_u8().await.is_err(), "an idle connection is closed too");
+            harness.relays.restore(two, one);
+            assert!(harness.connect(two).await.is_some() && harness.connect(three).await.is_none());
+            assert_eq!(harness.first_datagram(&[three, two]).await, two);
+
+            harness.relays.heal();
+            assert!(harness.connect(three).await.is_some() && harness.connect(ANONYMOUS).await.is_some());
+        };
+        timeout(Duration::from_secs(60), test).await.unwrap();
+    }
+}
