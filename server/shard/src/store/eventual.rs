@@ -37,6 +37,7 @@ pub(super) struct Token {
 }
 
 /// The state machine that writes a tree without Raft.
+#[expect(clippy::large_enum_variant, reason = "only one per store is the larger variant")]
 enum Machine {
     Replica(Box<Replica<Token>>),
     Hints(Hints<Token>),

@@ -67,9 +67,10 @@ fn record_traffic(script: &Script, hosts: &Hosts) -> Traffic {
             let Some(to) = to else { return };
             let mut decoder = Decoder::new(MESSAGE_BYTES_MAX);
             decoder.feed(frames);
-            while let Some(message) = decoder.next().unwrap() {
+            while let Some(message) = decoder.next().expect("valid frames") {
                 if message.kind == Kind::Replication {
-                    let (bytes, body) = (message.body.len(), Message::decode(message.body).unwrap().body);
+                    let (bytes, body) =
+                        (message.body.len(), Message::decode(message.body).expect("a valid message").body);
                     traffic.borrow_mut().push((to.node, bytes, body));
                 }
             }
@@ -108,7 +109,7 @@ fn assert_repair_is_proportional(keys: usize, memtable_bytes: usize) {
     let changed = write(&script, a, &Vec::from_iter((0..keys).step_by(100)), "new");
     let (traffic, reads) = (record_traffic(&script, &hosts), script.total("eventual_reads"));
     script.set_isolated(lagging, false);
-    let root = |node| script.replica(node).unwrap().root;
+    let root = |node| script.replica(node).expect("a replica").root;
     assert!(root(a) != root(lagging) && script.poll(30_000, || root(a) == root(lagging)));
     // A pull from the second peer may be under way.
     script.sleep(3_000);

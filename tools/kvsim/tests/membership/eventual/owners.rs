@@ -75,7 +75,7 @@ fn corrupt(script: &Script, node: NodeId, name: &str) {
     let (n, value) = (script.machine(node), noise(name));
     let (disk, part) = (script.cluster.nodes[n].disk(), &value.as_bytes()[..12]);
     for path in disk.paths().into_iter().filter(|path| path.ends_with(".sst")) {
-        if let Some(at) = disk.peek(&path).unwrap().windows(part.len()).position(|bytes| bytes == part) {
+        if let Some(at) = disk.peek(&path).expect("a listed file").windows(part.len()).position(|bytes| bytes == part) {
             script.cluster.mark_corrupt(n, &path);
             assert!(disk.flip_bit(&path, at as u64, 1));
         }
