@@ -31,7 +31,8 @@ impl Peers for AllUp {
 }
 
 fn map() -> ClusterMap {
-    let nodes: Vec<_> = (1..=4).map(|id| NodeInfo::new(NodeId(id), format!("n{id}:1").parse().unwrap(), 1)).collect();
+    let nodes: Vec<_> =
+        (1..=4).map(|id| NodeInfo::new(NodeId(id), format!("n{id}:1").parse().expect("a valid address"), 1)).collect();
     let eventual = Some(EventualSetting { resolve: Resolve::Lww, read_quorum: None, write_quorum: None });
     let keyspace =
         KeyspaceInfo { id: KEYSPACE, name: "k".into(), pool: 1, routing: Routing::Whole, watch: None, eventual };
@@ -116,7 +117,7 @@ fn run(seed: u64, map: &ClusterMap) {
     let (mut random, shard, out) =
         (Generator(ChaCha8Rng::seed_from_u64(seed)), &map.shards[0], &mut Effects::default());
     let (me, mut tree, mut asked) = (shard.replicas[0].member(), BTreeMap::<Bytes, Local>::new(), Vec::new());
-    let checkpoint = (Replica::<()>::first_checkpoint(Actor(random.pick(&[1, 7, 7, 7])), seed % 4 != 0), 0);
+    let checkpoint = (Replica::<()>::first_checkpoint(Actor(random.pick(&[1, 7, 7, 7])), !seed.is_multiple_of(4)), 0);
     let mut replica = Replica::recover((shard.id, me), (Position(0), Position(u32::MAX)), checkpoint, seed);
     let mut hints = Hints::recover(me.store.node, ReplicaState::default(), 0, seed);
     for turn in 0..200 {

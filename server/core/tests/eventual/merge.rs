@@ -16,7 +16,7 @@ type Merge = fn(&Object, &Object) -> Object;
 type Event = (usize, usize, u8);
 
 fn real_merge(local: &Object, incoming: &Object) -> Object {
-    merge(Some(local), incoming, &VersionVector::EMPTY).0.unwrap()
+    merge(Some(local), incoming, &VersionVector::EMPTY).0.expect("an object stays")
 }
 
 /// The canary: it keeps incoming items that the local clock covers.
@@ -44,7 +44,7 @@ impl State {
     /// Writes with the context of a read from `reader`.
     fn write(&mut self, reader: &State, dot: Dot, choice: u8) {
         let context = Context::new(ClusterId([1; 16]), KeyspaceId(1), b"key", reader.object.clock.clone());
-        let (value, adds) = (bytes::Bytes::from(vec![choice % 3]), choice % 4 != 0);
+        let (value, adds) = (bytes::Bytes::from(vec![choice % 3]), !choice.is_multiple_of(4));
         let with_value = |state: &State| -> BTreeSet<Dot> {
             state.object.items.iter().filter(|item| item.value.as_ref() == Some(&value)).map(|item| item.dot).collect()
         };
@@ -79,7 +79,7 @@ fn check(merge: Merge, resolve: Resolve, events: &[Event]) -> Result<(), TestCas
             state.write(&other, Dot { actor: Actor(at as u64), counter }, choice);
         }
         prop_assert_eq!(state.object.items.iter().map(|item| item.dot).collect::<BTreeSet<_>>(), state.live());
-        prop_assert_eq!(&Object::decode(state.object.to_bytes()).unwrap(), &state.object);
+        prop_assert_eq!(&Object::decode(state.object.to_bytes()).expect("a valid object"), &state.object);
         objects.push(state.object.clone());
     }
     for (a, b) in objects.iter().flat_map(|a| objects.iter().map(move |b| (a, b))) {

@@ -30,7 +30,7 @@ fn blind_put(value: impl Into<Bytes>) -> Update {
 }
 
 fn siblings(actor: u64) -> Object {
-    let add = |object, counter| write(&object, blind_put("value"), dot(actor, counter)).unwrap();
+    let add = |object, counter| write(&object, blind_put("value"), dot(actor, counter)).expect("room for a sibling");
     (1..=SIBLINGS_MAX as u64).fold(Object::new(Resolve::Siblings), add)
 }
 
