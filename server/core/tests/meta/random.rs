@@ -74,7 +74,7 @@ fn cluster_with_eventual_pools_comes_to_rest_too() {
 
 fn run_seeds(has_eventual_pools: bool) {
     let seeds = std::env::var("RINGKV_META_SEEDS")
-        .map_or(if has_eventual_pools { 30 } else { 60 }, |seeds| seeds.parse().expect("a valid value"));
+        .map_or(if has_eventual_pools { 30 } else { 60 }, |seeds| seeds.parse().expect("a number of seeds"));
     for seed in 0..seeds {
         println!("seed {seed}");
         let mut rng = ChaCha8Rng::seed_from_u64(seed);

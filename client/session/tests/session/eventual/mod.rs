@@ -43,7 +43,7 @@ fn unpolled_world(shard_bits: u8) -> World {
 fn world() -> (World, [StoreId; 3]) {
     let mut w = unpolled_world(0);
     w.poll();
-    let owners = w.eventual_shard().stores().collect::<Vec<_>>().try_into().unwrap();
+    let owners = w.eventual_shard().stores().collect::<Vec<_>>().try_into().expect("three owners");
     (w, owners)
 }
 
@@ -77,7 +77,7 @@ fn keys(request: &SentRequest) -> Vec<bytes::Bytes> {
 
 impl World {
     fn eventual_shard(&mut self) -> &mut ShardInfo {
-        self.map.shards.last_mut().unwrap()
+        self.map.shards.last_mut().expect("an eventual shard")
     }
 
     fn queue(&mut self, call: EventualCall) -> CallId {
@@ -131,7 +131,7 @@ impl World {
         self.map.epoch += 1;
         self.submit(Command::RefreshMap { min_epoch: self.map.epoch });
         self.advance_ms(60);
-        assert_eq!(self.session.map().unwrap().epoch, self.map.epoch);
+        assert_eq!(self.session.map().expect("a map").epoch, self.map.epoch);
     }
 
     #[track_caller]
@@ -145,7 +145,7 @@ impl World {
     /// Returns the status and the outcome of a call that has failed.
     #[track_caller]
     fn failure(&mut self, call: CallId) -> (Option<Status>, Outcome) {
-        let error = self.result(call).unwrap_err();
+        let error = self.result(call).expect_err("the call must fail");
         (error.status(), error.outcome())
     }
 }
