@@ -78,7 +78,9 @@ impl Eventual {
         let lacks_tombstone = |owner: &_| {
             let log = self.replicas.get(&(shard, *owner));
             let seen = log.map(|log| &log.state(if *owner == member { LATEST } else { log.durable }).seen);
-            !seen.is_some_and(|seen| object.clock.dots().iter().all(|dot| covers(seen, *dot)))
+            // An owner whose checkpoint is destroyed has forgotten what it reported, and is never used again.
+            let has_forgotten = log.is_some_and(|log| log.state(LATEST).has_lost_data);
+            !has_forgotten && !seen.is_some_and(|seen| object.clock.dots().iter().all(|dot| covers(seen, *dot)))
         };
         // The store may have purged earlier in the iteration in which it got a new map.
         let replaced = self.replaced_maps.get(&member.store).filter(|(at_ns, _)| *at_ns == self.now_ns);
