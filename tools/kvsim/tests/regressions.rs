@@ -50,3 +50,13 @@ fn restarted_follower_is_offered_the_snapshot_again() {
 fn idle_store_reports_a_poisoned_wal_immediately() {
     assert_eq!(run(9, &Options { tiny_limits: true, ..Options::default() }).violations, Vec::<String>::new());
 }
+
+/// In seed 550, an owner loses its checkpoint after a purge has relied on its report, which is no violation. In seed
+/// 627, the last write to a hint tree passes the memtable limit on a store without replicas.
+#[test]
+fn eventual_seeds_with_a_lost_checkpoint_and_a_slow_disk_pass() {
+    for seed in [550, 627] {
+        let options = Options { eventual: true, seconds: Some(30), ..Options::default() };
+        assert_eq!(run(seed, &options).violations, Vec::<String>::new());
+    }
+}

@@ -59,7 +59,9 @@ pub fn check_session_bounds(depths: &QueueDepths, pending: usize, stores: usize)
 pub fn check_store_bounds(view: &StoreView, limits: &StoreLimits) -> Vec<String> {
     let StoreQueues { in_flight_requests, unsent_bytes, disk_reads, wal_batches, snapshots, .. } = view.queues;
     let replicas = view.shards.len();
-    let memtables = limits.memtable_bytes_max() + replicas * MEMTABLE_SLACK_BYTES;
+    let trees =
+        replicas + view.eventual.replicas.len() + usize::from(view.map.pools.iter().any(|p| p.eventual.is_some()));
+    let memtables = limits.memtable_bytes_max() + trees * MEMTABLE_SLACK_BYTES;
     let mut all = vec![
         ("bytes in memtables", view.memtable_bytes, memtables),
         // The first request over the limit is rejected in the same event-loop iteration.
