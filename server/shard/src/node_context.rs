@@ -41,6 +41,11 @@ pub trait NodeContext {
     /// Returns the `gossip` field of the store's status reply.
     fn gossip_status(&self) -> Option<serde_json::Value>;
 
+    /// Returns the `host` field of the store's status reply: the node's release, and facts about its machine.
+    fn host_status(&self) -> Option<serde_json::Value> {
+        None
+    }
+
     /// Returns the number of lines that the node's log has dropped, for the status reply. The default is 0.
     fn dropped_log_lines(&self) -> u64 {
         0

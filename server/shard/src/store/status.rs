@@ -76,6 +76,8 @@ struct StoreJson {
     eventual: EventualStatus,
     /// The node's gossip view, which is the same for all its stores.
     gossip: Option<serde_json::Value>,
+    /// The node's release, and facts about its machine.
+    host: Option<serde_json::Value>,
 }
 
 impl<H: Host> Store<H> {
@@ -185,6 +187,7 @@ impl<H: Host> Store<H> {
             engine: engine.named().collect(),
             counters: self.all_counters(),
             gossip: self.context.as_ref().and_then(|context| context.gossip_status()),
+            host: self.context.as_ref().and_then(|context| context.host_status()),
             shards: shards.collect(),
             eventual: self.eventual_status(),
         };

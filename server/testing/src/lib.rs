@@ -1,0 +1,1 @@
+//! Runs a ringkv cluster inside the tests of an application.
