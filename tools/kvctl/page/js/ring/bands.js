@@ -1,0 +1,62 @@
+// Draws the shards of one pool as arcs: a wide band for the leader, and a thin band for each other replica.
+
+import { app } from '../app.js';
+import { h } from '../dom.js';
+import { colorOf, isEventual, isOut } from '../model.js';
+import { RADIUS, alongRing, middle, sector } from './geometry.js';
+
+/** The smallest shares of the ring that have room for a node's ID, and for a shard's ID. */
+const NODE_LABEL_MIN = 1 / 66;
+const SHARD_LABEL_MIN = 1 / 40;
+
+export function drawBands(state, shards) {
+  // Arcs of one style share a path, so that 800 shards need a few elements instead of thousands.
+  const paths = new Map();
+  const add = (style, outline) => paths.set(style, (paths.get(style) ?? '') + outline);
+  const labels = [];
+  for (const shard of shards) {
+    const width = shard.end - shard.start;
+    for (const band of bandsOf(state, shard)) {
+      const style = styleOf(state, shard, band);
+      add(style, sector(shard, band.inner, band.outer));
+      if (band.outer - band.inner > 13 && width >= NODE_LABEL_MIN) {
+        const transform = alongRing(middle(shard), (band.inner + band.outer) / 2);
+        labels.push(h('text.on-band', { class: style, transform }, band.replica?.node ?? '?'));
+      }
+    }
+    const mark = shard.health === 'unavailable' ? 'mark-bad' : shard.isNewlyElected && 'mark-elected';
+    if (mark) add(mark, sector(shard, RADIUS.mark - 1, RADIUS.mark + (width >= NODE_LABEL_MIN ? 3 : 18)));
+    // The mark of a request's key takes the place of its shard's label.
+    if (width >= SHARD_LABEL_MIN && !(app.path && shard.id === app.shard)) {
+      const transform = alongRing(middle(shard), RADIUS.label);
+      labels.push(h('text.shard-label', { class: shard.id === app.shard && 'is-selected', transform }, shard.id));
+    }
+  }
+  const isDense = shards.length * NODE_LABEL_MIN > 1;
+  const sorted = [...paths].sort(([a], [b]) => (a < b ? -1 : 1));
+  return h('g.bands', { class: isDense && 'is-dense' },
+    h('g', sorted.map(([style, d]) => h('path', { key: style, class: style, d }))), h('g', labels));
+}
+
+/** Returns the bands of a shard from the outside in. The leader's band has no replica while there is no leader. */
+function bandsOf(state, shard) {
+  const split = (replicas, inner, outer, kind) => replicas.map((replica, index) => {
+    const step = (outer - inner) / replicas.length;
+    return { replica, kind, outer: outer - index * step, inner: outer - (index + 1) * step + Math.min(2, step / 4) };
+  });
+  if (isEventual(state, shard)) return split(shard.replicas, RADIUS.inner, RADIUS.outer, 'owner');
+  const leader = shard.replicas.find((replica) => replica.node === shard.leader);
+  return [
+    { replica: leader, kind: 'leader', inner: RADIUS.leader + 2, outer: RADIUS.outer },
+    ...split(shard.replicas.filter((replica) => replica !== leader), RADIUS.inner, RADIUS.leader, 'follower'),
+  ];
+}
+
+function styleOf(state, shard, { replica, kind }) {
+  if (!replica) return 'leaderless';
+  if (isOut(state, replica.node)) return 'missing';
+  const isSelected = app.node === replica.node;
+  if (replica.move === 'joining') return `joining ${colorOf(replica.node)}`;
+  const color = state.isLarge && !isSelected ? 'neutral' : colorOf(replica.node);
+  return `${kind} ${color} ${isSelected ? 'is-selected' : app.node ? 'is-faded' : ''}`;
+}

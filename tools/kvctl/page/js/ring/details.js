@@ -1,0 +1,85 @@
+// The text beside the ring: an explanation or the details of the selection, and the legend.
+
+import { app, clearSelection, hasControls } from '../app.js';
+import { byId, h, patch } from '../dom.js';
+import { bytes, clock, compact, count, plural, rate } from '../format.js';
+import { describeReplica, isEventual, isOut, load, poolOrDefault, shardsOf, toneOf } from '../model.js';
+import { actionButton, button, chip, facts, status } from '../widgets.js';
+
+export function renderDetails(state) {
+  const pool = poolOrDefault(state, app.pool);
+  const [shard, node] = [state.shardsById.get(app.shard), state.nodesById.get(app.node)];
+  const content = shard ? shardDetails(state, shard) : node ? nodeDetails(node) : explanation(state, pool);
+  patch(byId('details'), h('div', { key: shard ? 'shard' : node ? 'node' : 'pool' }, content));
+  // The event log is below the fold in the demo, so the ring repeats its newest entry.
+  const event = state.events.findLast(({ kind }) => kind !== 'scenario' && kind !== 'action');
+  patch(byId('latest'), event && h('span', { title: event.text }, h('time', clock(event.t_ms)), ` ${event.text}`));
+  patch(byId('legend'), legend(state, pool));
+}
+
+function explanation(state, pool) {
+  if (!pool) return null;
+  const nodes = plural(pool.replicas, 'node');
+  const keys = `Each key hashes to a point on the ring. The ring is cut into `
+    + `${plural(shardsOf(state, pool).length, 'shard')}, and each is stored on ${nodes}.`;
+  const paragraphs = {
+    strong: [keys, 'One of them, the leader, orders the writes. If it fails, the others elect a new leader.'],
+    eventual: [keys, 'There is no leader. Any copy accepts a write, and the copies merge their values later.'],
+    meta: [`This shard stores the list of nodes and shards, on ${nodes}.`, 'Its leader decides where copies belong.'],
+  }[pool.mode] ?? [];
+  return [paragraphs.map((text) => h('p', text)), h('p.hint', 'Select a shard or a node for details.')];
+}
+
+function heading(title) {
+  const close = () => {
+    clearSelection();
+    byId('ring').focus({ preventScroll: true });
+  };
+  return h('header', h('h3', title), button('×', close, { class: 'close', 'aria-label': 'Clear the selection' }));
+}
+
+function shardDetails(state, shard) {
+  const hasLeader = !isEventual(state, shard);
+  const canKill = Boolean(shard.leader) && !isOut(state, shard.leader);
+  return [
+    heading(`Shard ${shard.id}`),
+    h('p', status(toneOf(shard.health), hasLeader && !shard.leader ? 'no leader' : shard.health)),
+    h('ul.copies', shard.replicas.map((replica) => h('li',
+      chip(replica.node, isOut(state, replica.node) ? 'is-out' : ''), describeReplica(state, replica)))),
+    facts([
+      ...(hasLeader ? [['Leader', shard.leader ?? 'none'], ['Term', count(shard.term)]] : []),
+      ['Keys', compact(shard.keys)],
+      ['Load', `${rate(load(shard))}/s`],
+    ]),
+    hasControls() && hasLeader && actionButton('Kill its leader', { action: 'kill', node: shard.leader },
+      { class: 'danger', isDisabled: !canKill }),
+  ];
+}
+
+function nodeDetails(node) {
+  return [
+    heading(['Node ', chip(node.id, node.status.isOut ? 'is-out' : '')]),
+    h('p', status(node.status.tone, node.status.word)),
+    node.error ? h('p.hint', node.error) : null,
+    facts([
+      ['Name', node.name], ['Address', node.address], ['Rack', node.rack || 'none'], ['Stores', count(node.stores)],
+      ['Leads', count(node.leaders)], ['Copies', count(node.replicas)], ['Data', bytes(node.bytes)],
+      ['Hints', count(node.hints)],
+    ]),
+  ];
+}
+
+function legend(state, pool) {
+  const hasLeaders = pool?.mode !== 'eventual';
+  const entries = [
+    hasLeaders ? ['leader', 'Leader'] : ['owner', 'Copy'],
+    hasLeaders && ['follower', 'Other copies'],
+    ['missing', 'Copy on a lost node'],
+    ['joining', 'Copy being moved in'],
+    hasLeaders && ['elected', 'Newly elected'],
+    ['leaderless', 'Cannot serve'],
+    state.demo?.cut_links.length > 0 && ['cut', 'Cut link'],
+  ];
+  return h('ul', { 'aria-label': 'Legend' },
+    entries.filter(Boolean).map(([style, text]) => h('li', h('i', { class: `is-${style}` }), text)));
+}
