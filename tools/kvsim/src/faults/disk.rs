@@ -73,14 +73,19 @@ impl Fault {
         let path = self.rng.pick(&paths);
         let first = self.rng.below(disk.peek(path).map_or(1, |bytes| bytes.len() as u64 + 1));
         // A store treats an unreadable block as corruption, and discards the eventual replica or the hints that own it.
-        if let (Some(node), Some((store, _, rest))) = (self.nodes()[n].id(), parse_store_path(path))
-            && rest.starts_with("tables/")
-        {
-            self.cluster().checker.mark_tables_corrupt(StoreId { node, store }, false);
+        let table = parse_store_path(path).filter(|(_, _, rest)| rest.starts_with("tables/"));
+        let store = self.nodes()[n].id().zip(table).map(|(node, (store, ..))| StoreId { node, store });
+        if let Some(store) = store {
+            if !self.cluster().may_make_unreadable(n, store) && !self.cluster().plan.beyond_fault_model {
+                return;
+            }
+            self.cluster().checker.mark_tables_corrupt(store, false);
+            self.cluster().set_unreadable(n, store, true);
         }
         disk.set_bad_range(path, first..first + self.rng.between(1, 100_000));
         self.sleep_between_ms(500, 4_000).await;
         disk.set_bad_range(path, 0..0);
+        store.into_iter().for_each(|store| self.cluster().set_unreadable(n, store, false));
         self.restart_if_failed(n);
     }
 }

@@ -37,7 +37,7 @@ const FETCH_LEAVES_MAX: usize = 256;
 const UNFILTERED_BYTES: u64 = 64 << 10;
 /// A byte that the source reads counts this many times less toward the rate limit than a byte that it sends.
 const READ_DISCOUNT: u64 = 4;
-/// Leaves also differ by the writes that are under way. A pull compares them again if they hold this many bytes.
+/// Leaves also differ by the writes that are in progress. A pull compares them again if they hold this many bytes.
 const RECOMPARE_BYTES: u64 = 256 << 10;
 /// Pause before such a comparison, ns.
 const RECOMPARE_NS: u64 = 50_000_000;

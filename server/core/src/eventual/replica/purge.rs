@@ -1,7 +1,7 @@
 //! Removes tombstones, and the objects of dropped keyspaces, in rate-limited passes over the marked Merkle leaves.
 //!
 //! A tombstone goes once the own `seen` and the report of every other owner cover its clock. No owner holds the old
-//! value then, and `seen` rejects any copy of it that is still under way. There is no grace period: an owner that is
+//! value then, and `seen` rejects any copy of it that is still in transit. There is no grace period: an owner that is
 //! away only delays the purge. A pass also compares each leaf's hash with its objects.
 
 use super::Replica;

@@ -25,7 +25,7 @@ use crate::output::count;
 const KEY: &str = "cart";
 /// The shards of the strong pool. The demo has one key, so more shards would only slow the start.
 const SHARDS: u32 = 2;
-/// The time for which the client waits for a reply. A slow write must not be sent again while it is still under way,
+/// The time for which the client waits for a reply. A slow write must not be sent again while it is in progress,
 /// because it could then arrive after the write that replaces it.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(30);
 

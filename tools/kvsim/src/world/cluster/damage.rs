@@ -11,7 +11,7 @@ use ringkv_shard::handle::StoreView;
 use ringkv_storage::disk::fault::{FaultDisk, block_on};
 use ringkv_storage::disk::{Disk, remove_dir_all};
 use ringkv_wire::ids::{Incarnation, NodeId, StoreId};
-use ringkv_wire::ring::topology::{ClusterMap, ReplicaRole, ShardInfo};
+use ringkv_wire::ring::topology::{ClusterMap, ReplicaInfo, ReplicaRole, ShardInfo};
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
@@ -32,6 +32,9 @@ pub(super) struct Damage {
     stores: BTreeMap<u16, u64>,
     /// The machine's earlier node IDs that the map still lists.
     wiped_ids: Vec<NodeId>,
+    /// For each store that had an unreadable table, the newest epoch of that time. The eventual replicas of that epoch
+    /// and of earlier ones may stay damaged after the table is readable again.
+    unreadable: BTreeMap<u16, u64>,
 }
 
 impl Node {
@@ -83,10 +86,28 @@ impl Cluster {
     /// Returns whether no intact node but `n` keeps an established replica of the eventual `shard`. Such a shard needs
     /// no majority, but a new replica needs one owner from which it can copy.
     fn is_last_intact_owner(&self, n: usize, map: &ClusterMap, shard: &ShardInfo) -> bool {
-        let staying =
+        let mut staying =
             shard.replicas.iter().filter(|replica| replica.role == ReplicaRole::Staying && !map.is_lost(replica));
-        let mut nodes = staying.filter_map(|replica| self.index_of(replica.store.node));
-        !nodes.any(|other| other != n && !self.nodes[other].is_damaged())
+        let is_intact_elsewhere = |replica: &ReplicaInfo| {
+            let Some(other) = self.index_of(replica.store.node).filter(|&other| other != n) else { return false };
+            let unreadable_epoch = self.nodes[other].damage.borrow().unreadable.get(&replica.store.store).copied();
+            !self.nodes[other].is_damaged() && unreadable_epoch.is_none_or(|epoch| epoch < replica.id.0)
+        };
+        !staying.any(is_intact_elsewhere)
+    }
+
+    /// Returns whether each eventual shard with a replica on `store` keeps an intact owner if a table of that store
+    /// becomes unreadable. Raft replicas need no such limit, because they repair a tree in place.
+    pub fn may_make_unreadable(&self, n: usize, store: StoreId) -> bool {
+        let map = self.map();
+        let mut shards = map.shards.iter().filter(|shard| map.eventual_pool(shard.id).is_some());
+        !shards.any(|shard| shard.stores().any(|other| other == store) && self.is_last_intact_owner(n, &map, shard))
+    }
+
+    /// Records that a table of `store` on node `n` has become unreadable, or readable again.
+    pub fn set_unreadable(&self, n: usize, store: StoreId, is_unreadable: bool) {
+        let epoch = if is_unreadable { u64::MAX } else { self.map().epoch };
+        self.nodes[n].damage.borrow_mut().unreadable.insert(store.store, epoch);
     }
 
     /// Records silent damage to the file or directory `path` of node `n`.

@@ -94,7 +94,7 @@ fn pull_between_equal_replicas_is_two_messages_and_reads_no_block() {
     script.sleep(10_000);
     let (messages, pulls) = (traffic.take(), (script.total("pulls_completed") - pulls_before) as usize);
     assert!(messages.iter().all(|(.., body)| matches!(body, Body::Begin { .. } | Body::Summary(_))), "{messages:?}");
-    // A pull of each replica may be under way at the start or at the end.
+    // A pull of each replica may be in progress at the start or at the end.
     assert!(pulls >= 10 && messages.len().abs_diff(2 * pulls) <= 6, "{} messages, {pulls} pulls", messages.len());
     assert_eq!(reads(), reads_before);
     script.verify();
@@ -111,7 +111,7 @@ fn assert_repair_is_proportional(keys: usize, memtable_bytes: usize) {
     script.set_isolated(lagging, false);
     let root = |node| script.replica(node).expect("a replica").root;
     assert!(root(a) != root(lagging) && script.poll(30_000, || root(a) == root(lagging)));
-    // A pull from the second peer may be under way.
+    // A pull from the second peer may be in progress.
     script.sleep(3_000);
     let messages = traffic.take();
     let all: usize = messages.iter().map(|(_, bytes, _)| bytes).sum();
