@@ -1,8 +1,10 @@
 //! Node startup: turns a [`Config`] into running cores and hands them to the [`Supervisor`].
 //!
 //! [`run`] locks the data directory, probes the machine, binds the port, founds or joins a cluster if necessary, and
-//! starts one thread per core. The decisions are pure functions in [`plan`].
+//! starts one thread per core. The decisions are pure functions in [`plan`]. An [`embedded`] node starts in the same
+//! way, on a thread of another program.
 
+pub mod embedded;
 pub mod plan;
 pub mod probe;
 pub mod store_factory;
@@ -20,7 +22,7 @@ use crate::host::dial::CoreDialer;
 use crate::host::listener::HELLO_TIMEOUT;
 use crate::host::mailbox::Mailbox;
 use crate::memory::{Budget, NodeMemory};
-use crate::supervisor::Supervisor;
+use crate::supervisor::{Owner, Supervisor};
 use crate::sys::affinity;
 use ringkv_machine::Machine;
 use ringkv_net::Dialer;
@@ -30,8 +32,9 @@ use std::io;
 use std::net::{SocketAddr, TcpListener};
 use std::path::Path;
 use std::sync::Arc;
+use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
-use tokio::runtime::Handle;
+use tokio::runtime::{Handle, Runtime};
 use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
 use tokio::task::LocalSet;
 
@@ -40,19 +43,28 @@ use tokio::task::LocalSet;
 /// # Errors
 /// Returns a [`NodeError`] if startup fails, if the node is removed, or if all stores exit without a shutdown request.
 pub fn run(config: Config) -> Result<(), NodeError> {
-    let start = |source| NodeError::Start { what: "the main thread's runtime", source };
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_io().enable_time().build().map_err(start)?;
+    let runtime = main_runtime()?;
     let signals = runtime.block_on(async { ShutdownSignals::listen(config.exit_on_stdin_close) });
-    let mut signals = signals.map_err(|source| NodeError::Start { what: "the signal handlers", source })?;
+    let signals = signals.map_err(|source| NodeError::Start { what: "the signal handlers", source })?;
+    run_for(Owner::Process(signals), config, runtime, ringkv_process::raise_open_files_limit())
+}
+
+fn main_runtime() -> Result<Runtime, NodeError> {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_io().enable_time().build();
+    runtime.map_err(|source| NodeError::Start { what: "the main thread's runtime", source })
+}
+
+/// Runs a node that may use `open_files` descriptors, until `owner` stops it. Changes no setting of the process.
+fn run_for(mut owner: Owner, config: Config, runtime: Runtime, open_files: u64) -> Result<(), NodeError> {
+    let is_embedded = matches!(owner, Owner::Embedder(_));
     let allowed = affinity::allowed_cpus();
     let usable_cpus = affinity::usable_cpus(&allowed);
     // A new directory records its store count for good, so a first start must not fail at the port afterwards. An
     // existing directory is opened first, because its lock explains a second start better than the port does.
     let is_new = !DataDir::exists(&config.data_dir);
     let early_listener = is_new.then(|| listen(config.listen, BIND_TIMEOUT)).transpose()?;
-    let (mut dir, store_limits, memory) = open_within_budget(&config, usable_cpus, runtime.handle())?;
-    let limits =
-        plan::limits(ringkv_process::raise_open_files_limit(), dir.identity().stores).within(store_limits.buffer_bytes);
+    let (mut dir, store_limits, memory) = open_within_budget(&config, usable_cpus, runtime.handle(), is_embedded)?;
+    let limits = plan::limits(open_files, dir.identity().stores).within(store_limits.buffer_bytes);
     let probes = Probes::run(dir.path());
     let cores = plan::cores(&config, dir.identity().stores, &allowed, usable_cpus)?;
     // A node that cannot start its cores must fail before a cluster counts on it.
@@ -64,7 +76,7 @@ pub fn run(config: Config) -> Result<(), NodeError> {
         tokio::select! {
             entered = cluster::enter(&config, &mut dir, &listener, limits.handshakes_max) => Ok(entered),
             displaced = watch.displaced() => Ok(Err(displaced.into())),
-            reason = signals.next() => Err(reason),
+            stop = owner.next() => Err(stop.reason),
         }
     });
     let Ok(entered) = entered.inspect_err(|reason| tracing::info!("shutting down: {reason}")) else { return Ok(()) };
@@ -99,8 +111,10 @@ pub fn run(config: Config) -> Result<(), NodeError> {
         runtime: runtime.handle().clone(),
         exit_tx,
     };
-    let mailboxes = launcher.start_all(&cores).map_err(|source| NodeError::Start { what: "a core thread", source })?;
-    Supervisor { dir, listener, cores, mailboxes, limits, signals, map }.run(&runtime, opened_rx, exit_rx)
+    let threads = launcher.start_all(&cores).map_err(|source| NodeError::Start { what: "a core thread", source })?;
+    let mailboxes = threads.iter().map(|(mailbox, _)| mailbox.clone()).collect();
+    let _abort_on_return = is_embedded.then(|| embedded::AbortOnDrop(threads));
+    Supervisor { dir, listener, cores, mailboxes, limits, owner, map }.run(&runtime, opened_rx, exit_rx)
 }
 
 /// Finds the memory budget, opens the data directory, and divides the budget among the directory's stores.
@@ -108,6 +122,7 @@ fn open_within_budget(
     config: &Config,
     usable_cpus: usize,
     runtime: &Handle,
+    is_embedded: bool,
 ) -> Result<(DataDir, StoreLimits, Arc<NodeMemory>), NodeError> {
     let machine = Machine::detect();
     let budget = Budget::new(config.memory_bytes, machine.cgroup_limit_bytes(), machine.ram_bytes());
@@ -122,8 +137,11 @@ fn open_within_budget(
         limits.memtable_bytes_max() >> 20,
         limits.cache_bytes >> 20
     );
-    Ok((dir, limits, NodeMemory::start(runtime, budget, stores, machine)))
+    Ok((dir, limits, NodeMemory::start(runtime, budget, stores, (!is_embedded).then_some(machine))))
 }
+
+/// The mailbox and the thread of a core that has started.
+type Core = (Mailbox<CoreMessage>, JoinHandle<()>);
 
 /// The settings shared by all core threads.
 struct CoreLauncher<'a> {
@@ -140,12 +158,12 @@ struct CoreLauncher<'a> {
 
 impl CoreLauncher<'_> {
     /// Starts every core. The launcher's senders are then dropped, so that the channels close with the cores.
-    fn start_all(self, cores: &[CorePlan]) -> io::Result<Vec<Mailbox<CoreMessage>>> {
+    fn start_all(self, cores: &[CorePlan]) -> io::Result<Vec<Core>> {
         cores.iter().enumerate().map(|(number, core)| self.start(number, core)).collect()
     }
 
     /// Starts a core. If the backend was selected automatically and fails to start, falls back to epoll.
-    fn start(&self, number: usize, core: &CorePlan) -> io::Result<Mailbox<CoreMessage>> {
+    fn start(&self, number: usize, core: &CorePlan) -> io::Result<Core> {
         match self.start_on(self.host.kind, number, core) {
             Err(e) if self.host.may_fall_back => {
                 tracing::warn!(
@@ -159,7 +177,7 @@ impl CoreLauncher<'_> {
         }
     }
 
-    fn start_on(&self, kind: HostKind, number: usize, core: &CorePlan) -> io::Result<Mailbox<CoreMessage>> {
+    fn start_on(&self, kind: HostKind, number: usize, core: &CorePlan) -> io::Result<Core> {
         let mailbox = Mailbox::default();
         let core = CoreConfig {
             number,
@@ -172,8 +190,7 @@ impl CoreLauncher<'_> {
             limits: self.limits,
             memlock_bytes: self.memlock_bytes,
         };
-        crate::host::start(kind, core, self.factory.clone(), self.exit_tx.clone())?;
-        Ok(mailbox)
+        Ok((mailbox, crate::host::start(kind, core, self.factory.clone(), self.exit_tx.clone())?))
     }
 }
 

@@ -45,19 +45,24 @@ pub struct NodeMemory {
 
 impl NodeMemory {
     /// Creates the state for `stores` stores, and starts a task on `runtime` that watches `machine`.
-    pub fn start(runtime: &Handle, budget: Budget, stores: u16, machine: Machine) -> Arc<NodeMemory> {
+    ///
+    /// An embedded node passes no machine. The resident size and the allocator then belong to another program, so the
+    /// node neither measures nor purges, and only the stores' fixed limits apply.
+    pub fn start(runtime: &Handle, budget: Budget, stores: u16, machine: Option<Machine>) -> Arc<NodeMemory> {
         let governor = Governor::new(budget.bytes, budget.headroom_bytes(stores), stores);
         let memory = Arc::new(NodeMemory {
             budget,
             started: Instant::now(),
-            statm: File::open("/proc/self/statm").ok(),
+            statm: machine.as_ref().and_then(|_| File::open("/proc/self/statm").ok()),
             governor: Mutex::new((governor, Duration::ZERO)),
             cache_bytes: (0..stores).map(|_| AtomicU64::new(0)).collect(),
             ceiling_bytes: AtomicU64::new(u64::MAX),
             cache_bytes_max: AtomicUsize::new(usize::MAX),
             is_short: AtomicBool::new(false),
         });
-        runtime.spawn(memory.clone().watch(machine));
+        if let Some(machine) = machine {
+            runtime.spawn(memory.clone().watch(machine));
+        }
         memory
     }
 
@@ -116,7 +121,7 @@ impl NodeMemory {
         })
     }
 
-    /// Returns the resident size of the process, or 0 if `/proc` is not mounted.
+    /// Returns the resident size of the process, or 0 if the node is embedded or `/proc` is not mounted.
     fn resident_bytes(&self) -> u64 {
         let mut text = [0; 128];
         let bytes = self.statm.as_ref().and_then(|file| file.read_at(&mut text, 0).ok()).unwrap_or(0);

@@ -23,13 +23,40 @@ use std::rc::Rc;
 use std::time::Duration;
 use tokio::net::TcpStream;
 use tokio::runtime::Runtime;
-use tokio::sync::mpsc::UnboundedReceiver;
+use tokio::sync::mpsc::{Receiver, UnboundedReceiver};
 use tokio::task::LocalSet;
 
 /// How long the stores may take to shut down. Durability does not depend on a graceful shutdown.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum number of connections that wait for one core. A stalled core would otherwise use up all file descriptors.
 const HANDOVERS_MAX: usize = 2048;
+
+/// The source of a node's stop requests.
+pub enum Owner {
+    /// The node is the whole process, and signals stop it.
+    Process(ShutdownSignals),
+    /// The node runs inside another program. A message requests a shutdown, and closing the channel aborts the node.
+    Embedder(Receiver<()>),
+}
+
+/// A request to stop the node.
+pub(crate) struct Stop {
+    pub reason: &'static str,
+    /// Whether the stores get the time to transfer their leaderships and to finish their work.
+    is_graceful: bool,
+}
+
+impl Owner {
+    /// Waits for the next request. Cancel-safe.
+    pub(crate) async fn next(&mut self) -> Stop {
+        match self {
+            Owner::Process(signals) => Stop { reason: signals.next().await, is_graceful: true },
+            Owner::Embedder(requests) => {
+                Stop { reason: "a request of the embedding program", is_graceful: requests.recv().await.is_some() }
+            }
+        }
+    }
+}
 
 /// Supervises a node whose cores have been started.
 pub struct Supervisor {
@@ -43,8 +70,8 @@ pub struct Supervisor {
     pub mailboxes: Vec<Mailbox<CoreMessage>>,
     /// The connection limits.
     pub limits: ConnLimits,
-    /// The requests to shut down.
-    pub signals: ShutdownSignals,
+    /// The source of the requests to shut down.
+    pub owner: Owner,
     /// The node's newest map, which tells when the node has been excluded.
     pub map: SharedMap,
 }
@@ -154,14 +181,11 @@ impl Supervisor {
         let (mut last_error, mut stopping) = (String::new(), false);
         let mut deadline = std::pin::pin!(tokio::time::sleep(Duration::MAX));
         while !dispatcher.running.borrow().is_empty() {
-            let request = async {
-                tokio::select! {
-                    reason = self.signals.next() => reason,
-                    () = self.map.excluded(), if !stopping => "the node must stop; the last line of this log gives the reason",
-                }
-            };
             tokio::select! {
-                reason = request => {
+                Stop { reason, is_graceful } = self.next_stop(stopping) => {
+                    if !is_graceful {
+                        return self.outcome(true, last_error);
+                    }
                     if stopping {
                         tracing::warn!(
                             "{reason} during shutdown; exiting immediately, which loses no acknowledged write"
@@ -203,6 +227,15 @@ impl Supervisor {
             }
         }
         self.outcome(stopping, last_error)
+    }
+
+    /// Waits for the owner's next request or, unless the node is `stopping` already, for its exclusion. Cancel-safe.
+    async fn next_stop(&mut self, stopping: bool) -> Stop {
+        let reason = "the node must stop; the last line of this log gives the reason";
+        tokio::select! {
+            stop = self.owner.next() => stop,
+            () = self.map.excluded(), if !stopping => Stop { reason, is_graceful: true },
+        }
     }
 
     /// Returns the result of a node whose stores have exited. `stopping` tells whether a shutdown was requested.

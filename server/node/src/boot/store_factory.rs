@@ -81,6 +81,15 @@ impl NodeContext for StoreContext {
     }
 }
 
+/// Frees a store whose task is dropped before it ends. The store and its handle refer to each other until then.
+struct DetachOnDrop(StoreHandle);
+
+impl Drop for DetachOnDrop {
+    fn drop(&mut self) {
+        self.0.detach();
+    }
+}
+
 impl StoreFactory for NodeStoreFactory {
     fn build<H: Host>(&self, host: H, store: u16) -> RunningStore {
         let handle = StoreHandle::new();
@@ -101,7 +110,9 @@ impl StoreFactory for NodeStoreFactory {
         handle.on_failure(move || gossip.report_failed_store(store));
         handle.set_context(Rc::new(self.context.clone()));
         let task = ringkv_shard::store::run(host, config, handle.clone());
+        let detach = DetachOnDrop(handle.clone());
         let run = async move {
+            let _detach = detach;
             match task.await {
                 Ok(()) => {}
                 // The supervisor reports the removal once, for all stores.

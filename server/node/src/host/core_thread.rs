@@ -104,6 +104,8 @@ pub enum CoreMessage {
     Dialed(Dialed),
     /// Shuts down all stores of the core gracefully.
     Shutdown,
+    /// Ends the core at once. Its stores send and write nothing more, and report no exit.
+    Abort,
     /// Reports that a store has exited. The core posts this to itself.
     StoreExited(StoreExit),
 }
@@ -196,6 +198,7 @@ pub async fn run<H: OsHost, T: StoreFactory>(
             }
             CoreMessage::Dialed(dialed) => dialed.deliver(),
             CoreMessage::Shutdown => running.iter().for_each(|(_, _, stop)| stop()),
+            CoreMessage::Abort => return,
             CoreMessage::StoreExited(exit) => {
                 running.retain(|(s, _, _)| *s != exit.store);
                 // The receiver is gone if the node is already shutting down.

@@ -12,6 +12,7 @@ use crate::host::dial::CoreDialer;
 use crate::host::epoll::conn::Conn;
 use bytes::{Bytes, BytesMut};
 use ringkv_shard::host::{ConnId, Host, NetEvent};
+use ringkv_storage::disk::Disk;
 use ringkv_storage::disk::posix::PosixDisk;
 use ringkv_wire::address::Address;
 use ringkv_wire::hello::{HandshakeStatus, Hello, Role};
@@ -74,12 +75,17 @@ pub fn start<T: StoreFactory>(
         if let Some(cpu) = core.cpu {
             crate::sys::affinity::pin_current_thread(cpu);
         }
-        let local = LocalSet::new();
-        local.block_on(&runtime, async move {
+        let helpers = disks.clone();
+        LocalSet::new().block_on(&runtime, async move {
             let host = |disk| EpollHost::new(disk, core.dialer.clone(), core.limits, core.spin);
             let hosts = core.stores.iter().copied().zip(disks.into_iter().map(host)).collect();
             core_thread::run(hosts, factory, core.mailbox, exit_tx).await;
         });
+        // A helper thread runs its jobs in order. After one more job, no write of a dropped task is left that could
+        // reach the files of a node that restarts in this process.
+        for disk in helpers {
+            let _ = runtime.block_on(disk.list(""));
+        }
     })
 }
 
