@@ -233,7 +233,7 @@ impl Client {
         self.run(async |client| client.refresh_map().await)
     }
 
-    /// Returns the client's counters. See [`crate::Client::stats`].
+    /// Returns the client's statistics. See [`crate::Client::stats`].
     pub fn stats(&self) -> Result<SessionStats, Error> {
         self.run(async |client| client.stats().await)
     }

@@ -4,6 +4,7 @@
 //! it twice (to submit and to collect), and the driver locks it once per batch. The lock is held briefly and never
 //! across an `await`. Slots are reused, so a call does not allocate.
 
+mod span;
 pub(crate) mod watchdog;
 
 use crate::clock;
@@ -12,6 +13,7 @@ use ringkv_net::DialError;
 use ringkv_session::{Call, CallId, Completion, ConnKey, SessionConfig};
 use ringkv_wire::hello::Hello;
 use ringkv_wire::prefetch::{prefetch, prefetch_all_lines};
+use span::{CallSpan, KeyspaceNames};
 use std::collections::VecDeque;
 use std::future::poll_fn;
 use std::mem;
@@ -79,6 +81,7 @@ struct CallQueue {
     state: Mutex<QueueState>,
     /// True if `QueueState::abandoned` may be non-empty. The driver checks this without taking the lock.
     any_abandoned: AtomicBool,
+    names: KeyspaceNames,
 }
 
 impl CallQueue {
@@ -255,7 +258,7 @@ impl QueueState {
 impl CallSender {
     /// Returns a future that submits `call` to the driver. Dropping the future cancels the call.
     pub fn submit<C>(&self, call: C) -> CallFuture<'_, C> {
-        CallFuture { queue: &self.0.0, call: Some(call), slot: None }
+        CallFuture { queue: &self.0.0, call: Some(call), slot: None, span: None }
     }
 
     /// Returns the settings with which the session was created.
@@ -272,17 +275,32 @@ pub(crate) struct CallFuture<'a, C = Call> {
     queue: &'a Arc<CallQueue>,
     call: Option<C>,
     slot: Option<usize>,
+    span: Option<Box<CallSpan>>,
 }
 
 impl<C: Into<Call> + Unpin> Future for CallFuture<'_, C> {
     type Output = Reply;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Reply> {
+        let reply = std::task::ready!(self.poll_reply(cx));
+        self.queue.names.learn(&reply);
+        if let Some(span) = self.span.take() {
+            span.finish(&reply);
+        }
+        Poll::Ready(reply)
+    }
+}
+
+impl<C: Into<Call>> CallFuture<'_, C> {
+    #[inline]
+    fn poll_reply(&mut self, cx: &mut Context<'_>) -> Poll<Reply> {
         if !self.queue.process.is_current() {
             return Poll::Ready(Err(Interrupted { reason: Reason::Forked, maybe_sent: self.call.is_none() }));
         }
         if let Some(call) = self.call.take() {
-            let submitted = self.queue.submit(call.into(), cx.waker().clone());
+            let call: Call = call.into();
+            self.span = CallSpan::open(&call.command, &self.queue.names);
+            let submitted = self.queue.submit(call, cx.waker().clone());
             self.slot = Some(submitted.map_err(|reason| Interrupted { reason, maybe_sent: false })?);
             return Poll::Pending;
         }
@@ -307,6 +325,9 @@ impl<C: Into<Call> + Unpin> Future for CallFuture<'_, C> {
 
 impl<C> Drop for CallFuture<'_, C> {
     fn drop(&mut self) {
+        if let Some(span) = &self.span {
+            span.cancel();
+        }
         if let Some(slot) = self.slot.filter(|_| self.queue.process.is_current()) {
             // The state is dropped after the unlock: it may hold a waker, and dropping that can run arbitrary code.
             drop(self.queue.release(self.queue.lock(), slot));
@@ -353,7 +374,8 @@ pub(crate) struct CallReceiver {
 /// Creates a queue and returns its two ends.
 pub(crate) fn channel(config: SessionConfig, watchdog: Option<Watchdog>) -> (CallSender, CallReceiver) {
     let (process, state, any_abandoned) = (Process::current(), Mutex::default(), AtomicBool::new(false));
-    let queue = Arc::new(CallQueue { process, config, watchdog, state, any_abandoned });
+    let queue =
+        Arc::new(CallQueue { process, config, watchdog, state, any_abandoned, names: KeyspaceNames::default() });
     (
         CallSender(Arc::new(SenderGuard(queue.clone()))),
         CallReceiver {

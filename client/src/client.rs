@@ -321,7 +321,10 @@ impl Client {
         TimeLimit::start(Duration::from_millis(self.calls.config().call_timeout_ms))
     }
 
-    /// Returns the counters and latency breakdown of this client and all of its clones.
+    /// Returns the statistics of this client and all of its clones, over all keyspaces. Does not contact the cluster.
+    ///
+    /// [`SessionStats::calls`] has calls by kind, errors by outcome and latency histograms. It omits the calls that
+    /// fail with [`Error::CallSize`], and admin commands.
     ///
     /// ```no_run
     /// # async fn example(client: ringkv::Client) -> Result<(), ringkv::Error> {

@@ -98,6 +98,23 @@
 //! # Ok(()) }
 //! ```
 //!
+//! # Statistics and tracing
+//! [`Client::stats`] returns calls by kind, errors by outcome, latency histograms, retries and queue depths.
+//!
+//! Each call opens a [`tracing`] span named `ringkv`, with the target `ringkv::call` and the level `DEBUG`. It is a
+//! child of the span in which the call is first polled, and lasts through all retries. It holds no key and no value.
+//!
+//! | Field | Value |
+//! |---|---|
+//! | `operation` | The [name](CallKind::name) of the call's kind, such as `get` or `eventual_write` |
+//! | `keyspace`, `keys` | The keyspace's name, and the number of keys that the call names |
+//! | `outcome` | `ok`, `cancelled`, or the [`Error::outcome`]: `applied`, `not_applied` or `unknown` |
+//! | `error` | `deadline`, `rejected`, `aborted`, `overloaded`, `underreplicated`, `closed`, `invalid` or `other` |
+//! | `shard`, `store`, `attempts` | The fields of the error's [`Failure`], if it has one |
+//!
+//! A method that makes several calls, such as [`Client::update`] or a scan, has a span for each. Admin commands have
+//! none.
+//!
 //! # Forks and cloned machines
 //! After `fork`, a [`blocking::Client`] in the child connects again by itself. A [`Client`] fails there with
 //! [`Error::Forked`], because a tokio runtime does not survive a fork: the child must build a new runtime and connect
@@ -151,5 +168,6 @@ pub use ringkv_session::{
     MultiGetResults, NodeId, Outcome, ReadLevel, ReadSource, SessionStats, ShardId, Status, StoreId, Value, ValueRef,
     WriteAck,
 };
+pub use ringkv_session::{CallCounts, CallKind, CallStats, ErrorCounts, LatencyHistogram, QueueDepths};
 pub use ringkv_wire::ring::topology::{ClusterMap, ReplicaRole};
 pub use watch::Watch;

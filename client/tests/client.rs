@@ -1,14 +1,20 @@
 //! End-to-end tests of the client over real sockets, against a fake cluster with injectable faults.
 
 mod fake;
+mod telemetry;
 
 use fake::{Behavior, FakeCluster};
 use ringkv::{Advice, Bytes, CallOptions, Client, Error, NodeId, Outcome, Status, StoreId};
 use ringkv_wire::frame::Kind;
 use std::time::Duration;
 
+async fn start_fake() -> FakeCluster {
+    telemetry::record_spans();
+    FakeCluster::start().await
+}
+
 async fn connected() -> (FakeCluster, Client) {
-    let fake = FakeCluster::start().await;
+    let fake = start_fake().await;
     let builder = Client::builder().seeds(fake.seeds()).attempt_timeout(Duration::from_millis(200));
     (fake, builder.connect().await.expect("connect"))
 }
@@ -239,7 +245,7 @@ async fn malformed_seed_is_rejected() {
 
 #[tokio::test]
 async fn named_seed_and_unlimited_timeouts_work() {
-    let fake = FakeCluster::start().await;
+    let fake = start_fake().await;
     let builder = Client::builder().seeds([fake.seeds()[0].replace("127.0.0.1", "localhost")]);
     let builder = builder.connect_timeout(Duration::MAX).call_timeout(Duration::MAX).attempt_timeout(Duration::MAX);
     builder.connect().await.expect("connect").put("key", "1").await.expect("put");
@@ -282,7 +288,7 @@ async fn dropping_the_last_clone_closes_connections() {
 fn blocking_client_works_across_threads() {
     let runtime =
         tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().expect("create runtime");
-    let fake = runtime.block_on(FakeCluster::start());
+    let fake = runtime.block_on(start_fake());
     let client = ringkv::blocking::Client::connect(Client::builder().seeds(fake.seeds())).expect("connect");
     let threads: Vec<_> = (0..8)
         .map(|t| {

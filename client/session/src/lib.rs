@@ -51,6 +51,7 @@ pub use config::SessionConfig;
 pub use conns::ConnKey;
 pub use error::{Advice, Cause, ConnectionError, Error, Failure};
 pub use session::{Actions, Session};
+pub use stats::calls::{CallCounts, CallKind, CallStats, ErrorCounts, LatencyHistogram};
 pub use stats::queue_depths::QueueDepths;
 pub use stats::{LatencyBreakdown, SessionStats};
 

@@ -27,6 +27,7 @@ use crate::error::{Cause, ConnectionError, Error};
 use crate::retry::{RetryBudget, Rng};
 use crate::slab::Slab;
 use crate::stats::SessionStats;
+use crate::stats::calls::CallKind;
 use bytes::Bytes;
 use discovery::{MapCall, MapState, Refresh};
 use eventual::Eventual;
@@ -146,9 +147,10 @@ impl Session {
         self.map.current.as_ref()
     }
 
-    /// Returns a snapshot of the session's counters.
+    /// Returns a snapshot of the session's statistics. It takes as long as [`Session::queue_depths`].
     pub fn stats(&self) -> SessionStats {
-        SessionStats { unknown: self.calls.unknown_outcomes(), ..self.stats }
+        let (calls, queues) = (self.calls.stats, self.queue_depths());
+        SessionStats { calls, queues, unknown: self.calls.unknown_outcomes(), ..self.stats }
     }
 
     /// Returns the number of pending calls and the number of their keys that have no result yet.
@@ -176,7 +178,7 @@ impl Session {
     pub fn submit(&mut self, now: Now, call: Call) -> CallId {
         let timeout_ms = self.config.timeout_ms(&call);
         let deadline_ns = now.boot_ns.saturating_add(timeout_ms.saturating_mul(1_000_000));
-        let times = CallTimes { start_ns: now.boot_ns, deadline_ns };
+        let times = CallTimes { start_ns: now.boot_ns, deadline_ns, kind: CallKind::of(&call.command) };
         let level = call.level.unwrap_or(self.config.read_level);
         let level = if level.allows_stale() { level.normalized() } else { level };
         match call.command {
@@ -215,14 +217,10 @@ impl Session {
                 self.calls.open(Payload::Other, Completion::Map(Err(Error::PLACEHOLDER)), 0, times, Cause::NotSent)
             }
             Command::Stats => {
-                let id = self.calls.open(
-                    Payload::Other,
-                    Completion::Stats(Err(Error::PLACEHOLDER)),
-                    0,
-                    times,
-                    self.initial_cause(),
-                );
-                self.calls.complete(id, Completion::Stats(Ok(Box::new(self.stats()))));
+                // The snapshot comes first, so that it does not count this call as pending.
+                let (stats, pending) = (Box::new(self.stats()), Completion::Stats(Err(Error::PLACEHOLDER)));
+                let id = self.calls.open(Payload::Other, pending, 0, times, self.initial_cause());
+                self.calls.complete(id, Completion::Stats(Ok(stats)));
                 id
             }
             Command::Status { store } => {
@@ -320,6 +318,7 @@ impl Session {
             conn.store = Some(hello.from);
         }
         if let Some(reach) = conn.store.and_then(|store| self.conns.stores.get_mut(&store)) {
+            self.stats.reconnects += u64::from(reach.failures > 0);
             (reach.failures, reach.retry_ns) = (0, 0);
         }
         let has_newer_map = self.map.observe_epoch(hello.epoch, key);
@@ -339,6 +338,7 @@ impl Session {
 
     /// Like [`Session::closed`], with the reason. The calls that fail for lack of the connection report it.
     pub fn failed(&mut self, now: Now, key: ConnKey, error: ConnectionError) {
+        self.calls.now_ns = now.boot_ns;
         self.record_conn_error(key, error);
         self.on_conn_lost(now, key, Cause::Disconnected);
     }
@@ -346,7 +346,7 @@ impl Session {
     /// Processes bytes received on a connection. A protocol violation closes the connection.
     pub fn received(&mut self, now: Now, key: ConnKey, bytes: Bytes) {
         let Some(conn) = self.conns.table.get_mut(&key) else { return };
-        conn.last_received_ns = now.boot_ns;
+        (conn.last_received_ns, self.calls.now_ns) = (now.boot_ns, now.boot_ns);
         conn.decoder.feed_shared(bytes);
         while let Some(conn) = self.conns.table.get_mut(&key) {
             let message = conn.decoder.next();
@@ -367,6 +367,7 @@ impl Session {
     /// `random` must be fresh random bits.
     pub fn poll(&mut self, now: Now, random: u64, out: &mut Actions) {
         self.rng.add_entropy(random);
+        self.calls.now_ns = now.boot_ns;
         self.needs_purge |= self.calls.expire(now.boot_ns);
         if self.needs_purge && now.boot_ns >= self.next_purge_ns {
             self.purge_abandoned_keys();

@@ -1,6 +1,10 @@
 //! Session counters and latency statistics.
 
+pub(crate) mod calls;
 pub(crate) mod queue_depths;
+
+use calls::CallStats;
+use queue_depths::QueueDepths;
 
 /// Latency by stage, summed over all keys in successful replies. Divide a sum by `keys` to get the mean.
 ///
@@ -29,9 +33,16 @@ impl LatencyBreakdown {
     }
 }
 
-/// Cumulative counters since the session was created.
+/// A snapshot of a client's statistics. All but `queues` count from the creation of the client.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct SessionStats {
+    /// Calls by kind, errors by outcome, and latency histograms.
+    pub calls: CallStats,
+    /// The current depths of the queues.
+    pub queues: QueueDepths,
+    /// Connections to a store that were established after a lost connection or a failed attempt.
+    pub reconnects: u64,
     /// Replies from a store that was not the shard's leader. A few are normal after each leader change.
     pub redirects: u64,
     /// Keys sent again, for any reason. A high rate indicates an overloaded cluster or frequent elections.
@@ -41,7 +52,7 @@ pub struct SessionStats {
     /// Replies ignored because their request had already been given up. A high rate indicates that the attempt timeout
     /// is too short for the network.
     pub late_replies: u64,
-    /// Writes that failed with an unknown outcome.
+    /// Keys whose write failed with an unknown outcome.
     pub unknown: u64,
     /// Cluster map requests sent after the first map was received.
     pub map_refetches: u64,
@@ -54,7 +65,7 @@ pub struct SessionStats {
 }
 
 impl SessionStats {
-    /// Returns each counter with its metric name. The latency breakdown is not included.
+    /// Returns the counters of redirects, retries and similar events, each with its metric name.
     pub fn named(&self) -> [(&'static str, u64); 8] {
         let SessionStats {
             redirects,
@@ -65,7 +76,7 @@ impl SessionStats {
             map_refetches,
             extra_connects,
             new_identities,
-            stages: _,
+            ..
         } = *self;
         [
             ("client_redirects", redirects),

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 /// Returns the error for a reply that is not the expected completion.
 #[cold]
-fn error(reply: Reply, is_write: bool) -> Error {
+pub(crate) fn error(reply: Reply, is_write: bool) -> Error {
     let Interrupted { reason, maybe_sent } =
         reply.err().unwrap_or(Interrupted { reason: Reason::Closed, maybe_sent: true });
     let outcome = if is_write && maybe_sent { Outcome::Unknown } else { Outcome::NotApplied };

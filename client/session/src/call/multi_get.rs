@@ -107,6 +107,10 @@ impl MultiGetResults {
         self.room_bytes.is_some_and(i64::is_negative)
     }
 
+    pub(crate) fn first_error(&self) -> Option<&Error> {
+        self.errors.first()
+    }
+
     /// Creates `keys` results that all hold `error`, but no more than the 8,388,608 that a call can have.
     pub fn failed(keys: usize, error: &Error) -> MultiGetResults {
         let keys = keys.min(CALL_BYTES_MAX / KEY_OVERHEAD_BYTES);

@@ -8,6 +8,7 @@ use crate::call::{CallId, Commit, Completion, ReadSource, WriteAck};
 use crate::diagnosis::Diagnosis;
 use crate::error::{Cause, Error, Failure};
 use crate::slab::Slab;
+use crate::stats::calls::{CallKind, CallStats};
 use bytes::Bytes;
 use ringkv_wire::command::{decode_results, step_count};
 use ringkv_wire::entry::Operation;
@@ -73,11 +74,13 @@ impl KeyProgress {
     }
 }
 
-/// A call's submission time and deadline, on the boot clock.
+/// A call's submission time and deadline on the boot clock, and its kind.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct CallTimes {
     pub start_ns: u64,
     pub deadline_ns: u64,
+    /// The kind under which the statistics count the call, if they do.
+    pub kind: Option<CallKind>,
 }
 
 /// The keys and values of a call. They stay in the table until the call ends, because a retry needs them.
@@ -154,6 +157,9 @@ pub(crate) struct CallTable {
     done: Vec<(CallId, Completion)>,
     /// The connection errors, which explain why calls fail.
     pub diagnosis: Diagnosis,
+    pub stats: CallStats,
+    /// The time of the latest reply or poll, which the statistics take as the end of a call.
+    pub now_ns: u64,
 }
 
 impl CallTable {
@@ -165,6 +171,8 @@ impl CallTable {
             unknown_outcomes: 0,
             done: Vec::new(),
             diagnosis: Diagnosis::default(),
+            stats: CallStats::default(),
+            now_ns: 0,
         }
     }
 
@@ -405,7 +413,8 @@ impl CallTable {
 
     /// Removes a call without producing a completion.
     pub fn cancel(&mut self, call: CallId) {
-        if self.take(call.0).is_some() {
+        if let Some(state) = self.take(call.0) {
+            self.stats.cancelled += u64::from(state.times.kind.is_some());
             self.table.release(call.0);
         }
     }
@@ -439,6 +448,9 @@ impl CallTable {
 
     fn finish(&mut self, id: u64) {
         if let Some(state) = self.take(id) {
+            if let Some(kind) = state.times.kind {
+                self.stats.record(kind, &state.results, self.now_ns.saturating_sub(state.times.start_ns));
+            }
             self.done.push((CallId(id), state.results));
         }
     }
@@ -452,7 +464,7 @@ mod tests {
     fn deadline_group_drops_completed_calls() {
         let mut calls = CallTable::new();
         let open = |calls: &mut CallTable| {
-            let times = CallTimes { start_ns: 0, deadline_ns: u64::MAX };
+            let times = CallTimes { start_ns: 0, deadline_ns: u64::MAX, kind: None };
             calls.open(Payload::Other, Completion::Get(Ok(None)), 1, times, Cause::NotSent)
         };
         let slow = open(&mut calls);

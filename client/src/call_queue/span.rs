@@ -1,0 +1,120 @@
+//! The `tracing` span of a call. It never holds a key or a value, and so no error text either, which may quote keys.
+
+use super::Reply;
+use crate::client::results;
+use crate::{Advice, ClusterMap, Error, KeyspaceId, Outcome};
+use ringkv_session::{CallKind, Command, Completion};
+use std::sync::{Arc, Mutex, PoisonError};
+use tracing::Span;
+use tracing::field::{Empty, display};
+
+/// The newest map that a call has returned, which names the keyspaces of spans. Every handle comes from such a map.
+#[derive(Default)]
+pub(super) struct KeyspaceNames(Mutex<Option<Arc<ClusterMap>>>);
+
+impl KeyspaceNames {
+    #[inline]
+    pub fn learn(&self, reply: &Reply) {
+        if let Ok(Completion::Map(Ok(map))) = reply {
+            let mut known = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+            if known.as_ref().is_none_or(|known| known.epoch < map.epoch) {
+                *known = Some(map.clone());
+            }
+        }
+    }
+
+    /// Returns the keyspace's name, or its ID if the map lacks it.
+    fn name(&self, id: KeyspaceId) -> String {
+        let known = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let info = known.iter().flat_map(|map| &map.keyspaces).find(|info| info.id == id);
+        info.map_or_else(|| format!("#{}", id.0), |info| info.name.clone())
+    }
+}
+
+/// The span of a pending call. It is boxed, so that it adds only a pointer to the call's future.
+pub(super) struct CallSpan {
+    span: Span,
+    kind: CallKind,
+}
+
+impl CallSpan {
+    /// Opens a child of the current span. Without an interested subscriber, this costs one atomic load.
+    #[inline]
+    pub fn open(command: &Command, names: &KeyspaceNames) -> Option<Box<CallSpan>> {
+        if tracing::level_enabled!(tracing::Level::DEBUG) { CallSpan::open_enabled(command, names) } else { None }
+    }
+
+    #[inline(never)]
+    fn open_enabled(command: &Command, names: &KeyspaceNames) -> Option<Box<CallSpan>> {
+        let kind = CallKind::of(command)?;
+        // The macro evaluates the fields only if the span is enabled.
+        let span = tracing::debug_span!(
+            target: "ringkv::call",
+            "ringkv",
+            operation = kind.name(),
+            keyspace = keyspace_of(command).map(|id| names.name(id)),
+            keys = command.key_count(),
+            outcome = Empty,
+            error = Empty,
+            shard = Empty,
+            store = Empty,
+            attempts = Empty,
+        );
+        (!span.is_disabled()).then(|| Box::new(CallSpan { span, kind }))
+    }
+
+    /// Records the end of the call.
+    #[cold]
+    pub fn finish(&self, reply: &Reply) {
+        let error = match reply {
+            Ok(completion) => self.kind.error_of(completion),
+            Err(interrupted) => Some(results::error(Err(*interrupted), self.kind.is_write())),
+        };
+        let outcome = error.as_ref().map_or("ok", |error| match error.outcome() {
+            Outcome::Applied => "applied",
+            Outcome::NotApplied => "not_applied",
+            Outcome::Unknown => "unknown",
+        });
+        self.span.record("outcome", outcome);
+        let Some(error) = error else { return };
+        self.span.record("error", error_class(&error));
+        if let Some(failure) = error.failure() {
+            self.span.record("shard", failure.shard.map(display));
+            self.span.record("store", failure.store.map(display));
+            self.span.record("attempts", failure.attempts);
+        }
+    }
+
+    /// Records that the caller has dropped the call.
+    #[cold]
+    pub fn cancel(&self) {
+        self.span.record("outcome", "cancelled");
+    }
+}
+
+fn keyspace_of(command: &Command) -> Option<KeyspaceId> {
+    match command {
+        Command::Get { keyspace, .. }
+        | Command::GetMany { keyspace, .. }
+        | Command::Put { keyspace, .. }
+        | Command::PutMany { keyspace, .. }
+        | Command::Delete { keyspace, .. }
+        | Command::Atomic { keyspace, .. } => Some(*keyspace),
+        Command::Eventual(call) => Some(call.keyspace),
+        Command::Query(query) => Some(query.keyspace),
+        Command::Map | Command::RefreshMap { .. } | Command::Sleep | Command::Stats | Command::Status { .. } => None,
+    }
+}
+
+fn error_class(error: &Error) -> &'static str {
+    match error {
+        Error::Deadline(_) => "deadline",
+        Error::Rejected(_) => "rejected",
+        Error::Aborted(_) => "aborted",
+        Error::Overloaded { .. } => "overloaded",
+        Error::Underreplicated { .. } => "underreplicated",
+        Error::Closed { .. } | Error::Forked { .. } | Error::Runtime(_) => "closed",
+        _ if error.advice() == Advice::FixRequest => "invalid",
+        _ => "other",
+    }
+}
