@@ -202,12 +202,48 @@ pub async fn fetch_status(
     store: StoreId,
 ) -> Result<String, AdminError> {
     let deadline = Instant::now() + ATTEMPT_TIMEOUT;
-    let mut socket = connect_to_store(dialer, to, cluster, store, deadline).await?;
-    let failed = |cause: String| AdminError::Unreachable(format!("{to}: {cause}"));
-    let reply = exchange(&mut socket, Kind::Status, &[], deadline).await.map_err(|e| failed(e.to_string()))?;
-    match decode_status_reply(reply.body).map_err(|e| failed(e.to_string()))? {
-        (header, json) if header.status == Status::Ok => Ok(json),
-        (header, _) => Err(failed(header.status.to_string())),
+    StatusConnection::open(dialer, to, cluster, store, deadline).await?.fetch(deadline).await.map(|(json, _)| json)
+}
+
+/// A connection to one store, for a caller that fetches its status report again and again.
+#[derive(Debug)]
+pub struct StatusConnection {
+    socket: TcpStream,
+    to: Address,
+}
+
+impl StatusConnection {
+    /// Connects to `store` of the node at `to`, in one attempt that ends at `deadline`.
+    ///
+    /// # Errors
+    /// Those of [`fetch_map`].
+    pub async fn open(
+        dialer: &Dialer,
+        to: &Address,
+        cluster: ClusterId,
+        store: StoreId,
+        deadline: Instant,
+    ) -> Result<StatusConnection, AdminError> {
+        Ok(StatusConnection { socket: connect_to_store(dialer, to, cluster, store, deadline).await?, to: to.clone() })
+    }
+
+    /// Fetches the report as JSON text. Only a success returns the connection, so that a late reply is never taken for
+    /// the answer to the next request.
+    ///
+    /// # Errors
+    /// [`AdminError::Unreachable`] if no report has arrived by `deadline`.
+    pub async fn fetch(mut self, deadline: Instant) -> Result<(String, StatusConnection), AdminError> {
+        let failed = |cause: String| AdminError::Unreachable(format!("{}: {cause}", self.to));
+        let reply = exchange(&mut self.socket, Kind::Status, &[], deadline).await.map_err(|e| failed(e.to_string()))?;
+        match decode_status_reply(reply.body).map_err(|e| failed(e.to_string()))? {
+            (header, json) if header.status == Status::Ok => Ok((json, self)),
+            (header, _) => Err(failed(header.status.to_string())),
+        }
+    }
+
+    /// Waits until the store closes the connection or sends something unasked. The caller must then drop it.
+    pub async fn closed(&self) {
+        let _any_outcome = self.socket.peek(&mut [0]).await;
     }
 }
 

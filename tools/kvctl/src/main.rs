@@ -7,6 +7,7 @@
 mod admin;
 mod cluster;
 mod compact;
+mod dashboard;
 mod demo;
 mod inspect;
 mod keyspace;
@@ -98,6 +99,14 @@ enum Command {
         #[command(flatten)]
         cluster: ClusterArgs,
     },
+    /// Serve a live, read-only page that shows the cluster in a browser, until Ctrl-C.
+    ///
+    /// The page shows the ring, leaders, lag, moves, gossip, hot keys, throughput, latency and events. The command
+    /// starts even if no seed answers, and outlasts the loss of any node. A node counts as down once it has not
+    /// answered for --timeout-ms, which is 1000 by default here.
+    ///
+    /// Exit code: 0 after Ctrl-C or SIGTERM, 2 if it cannot start.
+    Dashboard(dashboard::DashboardArgs),
     /// Print the writes to a key, a prefix or a range as JSON lines, until Ctrl-C.
     ///
     /// A line has the type `put`, `delete` or `cursor`. Pass the last cursor to --cursor to resume without a gap. The
@@ -182,6 +191,7 @@ impl Command {
             | Command::Keyspace(Group { cluster, .. })
             | Command::Node(Group { cluster, .. }) => Some(cluster),
             Command::Scan(command) => Some(command.cluster_args()),
+            Command::Dashboard(args) => Some(&args.cluster),
             Command::Plan(args) => Some(&args.cluster),
             Command::Moves(args) => Some(&args.cluster),
             Command::Compact(args) => Some(&args.cluster),
@@ -246,6 +256,7 @@ async fn run(command: Command) -> anyhow::Result<ExitCode> {
         Command::Demo(args) => demo::run(args).await.map_err(|error| anyhow::anyhow!("{error:#}")),
         Command::Key(command) => command.run().await,
         Command::Status { cluster, sections } => status::show(&cluster, &sections).await,
+        Command::Dashboard(args) => dashboard::run(args).await,
         Command::Ring(cluster) => ring::show(&cluster).await,
         Command::Cluster(Group { command, cluster }) => cluster::run(command, &cluster).await,
         Command::Keyspace(Group { command, cluster }) => keyspace::run(command, &cluster).await,

@@ -110,6 +110,12 @@ pub struct FollowerStatus {
 }
 
 impl StoreStatus {
+    /// Parses a store's status JSON. The error is the cause.
+    pub fn parse(json: &str) -> Result<StoreStatus, String> {
+        serde_json::from_str(json)
+            .map_err(|error| format!("invalid report ({error}); use the kvctl of the node's build"))
+    }
+
     /// Returns the number of shards that this store leads.
     pub fn leader_count(&self) -> usize {
         self.shards.iter().filter(|shard| shard.role == "leader").count()
@@ -158,13 +164,7 @@ impl StoreStatus {
 
 /// Fetches the reports of `stores` concurrently.
 pub async fn fetch_all(admin: &Admin, map: &ClusterMap, stores: impl Iterator<Item = StoreId>) -> Replies {
-    let fetch = async |store| {
-        let parse = |text: String| {
-            let invalid = |error| format!("invalid report ({error}); use the kvctl of the node's build");
-            serde_json::from_str(&text).map_err(invalid)
-        };
-        (store, admin.store_status(map, store).await.and_then(parse))
-    };
+    let fetch = async |store| (store, admin.store_status(map, store).await.and_then(|json| StoreStatus::parse(&json)));
     stream::iter(stores).map(fetch).buffer_unordered(CONNECTIONS_MAX).collect().await
 }
 

@@ -3,6 +3,7 @@
 #![expect(clippy::unwrap_used, reason = "test code: a panic fails the test")]
 
 mod compact;
+mod dashboard;
 mod data_api;
 mod demo;
 mod eventual;

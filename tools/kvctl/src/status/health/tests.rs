@@ -25,14 +25,17 @@ impl Scene {
     pub fn with_pools(nodes: u32, pools: &[PoolInfo]) -> Scene {
         let node = |id| NodeInfo::new(NodeId(id), "127.0.0.1:7400".parse().unwrap(), 1);
         let nodes: Vec<NodeInfo> = (1..=nodes).map(node).collect();
-        let map = ClusterMap::from_members(ClusterId([1; 16]), &nodes, &[], pools);
+        Scene::with_map(ClusterMap::from_members(ClusterId([1; 16]), &nodes, &[], pools))
+    }
+
+    pub fn with_map(map: ClusterMap) -> Scene {
         let report = |id: StoreId| StoreStatus {
             store: id.to_string(),
             node: id.node.0,
             shards: map.shards_on(id).map(|shard| healthy_replica(shard, id)).collect(),
             ..StoreStatus::default()
         };
-        let replies = nodes.iter().flat_map(NodeInfo::store_ids).map(|id| (id, Ok(report(id)))).collect();
+        let replies = map.nodes.iter().flat_map(NodeInfo::store_ids).map(|id| (id, Ok(report(id)))).collect();
         Scene { replies, map }
     }
 

@@ -1,0 +1,272 @@
+//! Fetches maps and reports, feeds them to the model, and publishes a snapshot after each round.
+//!
+//! Each store has a task and a connection of its own, and a round waits only briefly for replies. A silent node
+//! therefore never delays the news of the others. A large cluster is asked a few nodes at a time.
+
+mod link;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::convert::Infallible;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, SystemTime};
+
+use ringkv::{ClusterMap, StoreId};
+use ringkv_net::Dialer;
+use ringkv_net::admin::{fetch_map, fetch_store_map};
+use ringkv_wire::address::Address;
+use ringkv_wire::ids::ClusterId;
+use ringkv_wire::ring::topology::NodeInfo;
+use tokio::sync::{Notify, mpsc, watch};
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep_until, timeout};
+
+use super::Snapshot;
+use super::model::{Model, Step};
+use crate::admin;
+use link::{Link, Reply, Target};
+
+/// The time from one round to the next while a browser asks.
+const ROUND: Duration = Duration::from_millis(250);
+/// The time from one round to the next once no browser has asked for [`IDLE_AFTER_MS`].
+const IDLE_ROUND: Duration = Duration::from_secs(2);
+const IDLE_AFTER_MS: u64 = 10_000;
+/// The longest that a round waits for its replies. A later reply counts for the next snapshot.
+const GATHER_TIMEOUT: Duration = Duration::from_millis(100);
+/// The average number of stores that take their turn in one round, and the most that are asked out of turn.
+const STORES_PER_ROUND: usize = 64;
+/// The most stores that are asked for the first time in one round.
+const NEW_STORES_PER_ROUND: usize = 256;
+/// The least time limit of one request for a map or a report.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
+/// The longest that a browser waits for the first snapshot, or for the first after an idle time.
+const FRESH_TIMEOUT: Duration = Duration::from_millis(2_500);
+
+/// The fixed inputs of the poller.
+pub struct Settings {
+    pub seeds: Vec<Address>,
+    /// A store that has not answered for this long counts as down.
+    pub silence: Duration,
+    /// Whether the poller slows down while no browser asks.
+    pub slows_when_idle: bool,
+}
+
+/// The state that the poller shares with the HTTP server.
+pub struct Shared {
+    model: Mutex<Model>,
+    pub published: watch::Sender<Step>,
+    /// The time at which a browser last asked.
+    asked_ms: AtomicU64,
+    /// Ends the pause between two idle rounds.
+    wake: Notify,
+    started: Instant,
+    /// The Unix time of `started`. It follows the wall clock only forwards, as after a suspend.
+    started_ms: AtomicU64,
+}
+
+impl Shared {
+    pub fn new() -> Shared {
+        let now_ms = wall_ms();
+        let error = Some("no node has answered yet".to_owned());
+        let snapshot = Arc::new(Snapshot { now_ms, error, ..Snapshot::default() });
+        Shared {
+            model: Mutex::new(Model::new(now_ms)),
+            published: watch::Sender::new(Step { snapshot, survey: None, urgent: BTreeSet::new() }),
+            asked_ms: AtomicU64::new(now_ms),
+            wake: Notify::new(),
+            started: Instant::now(),
+            started_ms: AtomicU64::new(now_ms),
+        }
+    }
+
+    /// Returns the Unix time in ms. It never goes back.
+    pub fn now_ms(&self) -> u64 {
+        let elapsed_ms = self.started.elapsed().as_millis() as u64;
+        let by_wall_clock = wall_ms().saturating_sub(elapsed_ms);
+        self.started_ms.fetch_max(by_wall_clock, Ordering::Relaxed).max(by_wall_clock) + elapsed_ms
+    }
+
+    pub fn model(&self) -> MutexGuard<'_, Model> {
+        self.model.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Waits for the next snapshot.
+    pub async fn changed(&self) {
+        let _sender_is_alive = self.published.subscribe().changed().await;
+    }
+
+    /// Returns the newest snapshot to a browser. If the poller was idle or has just started, it waits for a new one.
+    pub async fn fresh_snapshot(&self) -> Arc<Snapshot> {
+        let (mut published, was_idle) = (self.published.subscribe(), self.is_idle());
+        self.asked_ms.store(self.now_ms(), Ordering::Relaxed);
+        if was_idle {
+            self.wake.notify_one();
+        }
+        let is_initial = published.borrow().snapshot.events.is_empty();
+        if was_idle || is_initial {
+            let _may_time_out = timeout(FRESH_TIMEOUT, published.changed()).await;
+        }
+        published.borrow().snapshot.clone()
+    }
+
+    fn is_idle(&self) -> bool {
+        self.now_ms().saturating_sub(self.asked_ms.load(Ordering::Relaxed)) > IDLE_AFTER_MS
+    }
+}
+
+fn wall_ms() -> u64 {
+    SystemTime::UNIX_EPOCH.elapsed().map_or(0, |elapsed| elapsed.as_millis() as u64)
+}
+
+/// The task that drives the model.
+pub struct Poller {
+    settings: Settings,
+    shared: Arc<Shared>,
+    dialer: Dialer,
+    links: BTreeMap<StoreId, Link>,
+    replies: (mpsc::Sender<Reply>, mpsc::Receiver<Reply>),
+    /// The running requests for a map, each with the address that it asks.
+    map_requests: JoinSet<(Address, Result<ClusterMap, String>)>,
+    round: usize,
+}
+
+impl Poller {
+    pub fn new(settings: Settings, shared: Arc<Shared>) -> Poller {
+        let (links, replies, map_requests) = (BTreeMap::new(), mpsc::channel(NEW_STORES_PER_ROUND), JoinSet::new());
+        Poller { settings, shared, dialer: admin::dialer(), links, replies, map_requests, round: 0 }
+    }
+
+    pub async fn run(mut self) -> Infallible {
+        loop {
+            let started = Instant::now();
+            self.request_map();
+            self.ask_stores(started);
+            while self.links.values().any(|link| link.asked_at == Some(started))
+                && self.receive(started + GATHER_TIMEOUT).await
+            {}
+            self.publish();
+            let is_idle = self.settings.slows_when_idle && self.shared.is_idle();
+            // A slow machine gets a pause too.
+            let next = (started + if is_idle { IDLE_ROUND } else { ROUND }).max(Instant::now() + GATHER_TIMEOUT);
+            while self.receive(next).await {}
+            self.round = self.round.wrapping_add(1);
+        }
+    }
+
+    /// Passes the next reply or map to the model. Returns false at `deadline`, or if a browser ends an idle time.
+    async fn receive(&mut self, deadline: Instant) -> bool {
+        tokio::select! {
+            Some(Reply { target, report }) = self.replies.1.recv() => {
+                if let Some(link) = self.links.get_mut(&target.store).filter(|link| link.target == target) {
+                    (link.asked_at, link.is_new) = (None, false);
+                    self.shared.model().record(self.shared.now_ms(), target.store, report);
+                }
+            }
+            Some(Ok((from, result))) = self.map_requests.join_next() => self.on_map(from, result),
+            () = self.shared.wake.notified() => return false,
+            () = sleep_until(deadline) => return false,
+        }
+        true
+    }
+
+    fn request_timeout(&self) -> Duration {
+        self.settings.silence.max(REQUEST_TIMEOUT)
+    }
+
+    /// Asks a store that has a newer map for it. While no store answers, it asks the seeds instead: the nodes may have
+    /// new addresses, or may have founded a new cluster.
+    fn request_map(&mut self) {
+        let model = self.shared.model();
+        let sources: Vec<_> = match model.newer_map_holder().and_then(|store| self.links.get(&store)) {
+            _ if !self.map_requests.is_empty() => return,
+            Some(Link { target, .. }) => vec![(target.address.clone(), Some((target.cluster, target.store)))],
+            None if model.is_reachable() || self.links.values().any(|link| link.is_new) => return,
+            None => self.settings.seeds.iter().map(|seed| (seed.clone(), None)).collect(),
+        };
+        for (from, store) in sources {
+            let (dialer, limit) = (self.dialer.clone(), self.request_timeout());
+            self.map_requests.spawn(async move {
+                let result = match store {
+                    Some((cluster, store)) => timeout(limit, fetch_store_map(&dialer, &from, cluster, store)).await,
+                    None => timeout(limit, fetch_map(&dialer, &from, ClusterId::default())).await,
+                };
+                let result = result.map_or_else(|_| Err(no_reply(&from, limit)), |map| map.map_err(admin::cause));
+                (from, result)
+            });
+        }
+    }
+
+    fn on_map(&mut self, from: Address, result: Result<ClusterMap, String>) {
+        let mut model = self.shared.model();
+        let map = match result {
+            Ok(map) => map,
+            Err(cause) if self.settings.seeds.contains(&from) => return model.record_seed_error(from, cause),
+            Err(_) => return,
+        };
+        let Some(map) = model.offer_map(map) else { return };
+        let target = |store| Some(Target { cluster: map.cluster, store, address: map.client_address(store)?.clone() });
+        self.links.retain(|&store, link| target(store).as_ref() == Some(&link.target));
+        let limit = self.request_timeout();
+        for target in map.nodes.iter().flat_map(NodeInfo::store_ids).filter_map(target) {
+            let store = target.store;
+            self.links.entry(store).or_insert_with(|| Link::spawn(target, &self.dialer, limit, &self.replies.0));
+        }
+        // A silent seed must not delay the request for the next map.
+        self.map_requests = JoinSet::new();
+    }
+
+    fn ask_stores(&mut self, now: Instant) {
+        let urgent = self.shared.published.borrow().urgent.clone();
+        let new = self.links.iter().filter(|(_, link)| link.is_new && link.asked_at.is_none());
+        let mut due: Vec<StoreId> = new.map(|(&store, _)| store).take(NEW_STORES_PER_ROUND).collect();
+        due.extend(urgent.into_iter().take(STORES_PER_ROUND));
+        due.extend(turn(&self.links.keys().copied().collect::<Vec<_>>(), self.round));
+        for store in due {
+            self.links.entry(store).and_modify(|link| link.ask(now));
+        }
+    }
+
+    fn publish(&mut self) {
+        let (mut model, now_ms, silence) = (self.shared.model(), self.shared.now_ms(), self.settings.silence);
+        for (&store, link) in &mut self.links {
+            if link.asked_at.is_some_and(|at| at.elapsed() >= silence) {
+                link.is_new = false;
+                model.record(now_ms, store, Err(no_reply(&link.target.address, silence)));
+            }
+        }
+        // Until the first replies are in, a snapshot would show a working cluster as unavailable.
+        let is_starting = match self.links.is_empty() {
+            true => !self.settings.seeds.iter().all(|seed| model.has_seed_error(seed)),
+            false => self.links.values().any(|link| link.is_new) && !model.has_shown_cluster(),
+        };
+        if !is_starting {
+            self.shared.published.send_replace(model.step(now_ms));
+        }
+    }
+}
+
+fn no_reply(from: &Address, limit: Duration) -> String {
+    format!("{from}: no reply within {} ms; the node may be paused, overloaded or cut off", limit.as_millis())
+}
+
+/// Returns those of the sorted `stores` whose turn is in `round`. The stores of a node share a turn, so that their
+/// reports are of the same moment.
+fn turn(stores: &[StoreId], round: usize) -> impl Iterator<Item = StoreId> {
+    let rounds = stores.len().div_ceil(STORES_PER_ROUND).max(1);
+    stores.chunk_by(|a, b| a.node == b.node).skip(round % rounds).step_by(rounds).flatten().copied()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_small_cluster_is_asked_in_every_round_and_a_large_one_in_turns() {
+        let stores = |nodes, each| (1..=nodes).flat_map(move |node| (0..each).map(move |at| StoreId::new(node, at)));
+        assert_eq!(turn(&stores(8, 8).collect::<Vec<_>>(), 7).count(), 64);
+        let large: Vec<StoreId> = stores(100, 16).collect();
+        assert!((0..25).all(|round| turn(&large, round).count() == STORES_PER_ROUND));
+        assert_eq!((0..25).flat_map(|round| turn(&large, round)).collect::<BTreeSet<_>>().len(), large.len());
+        assert_eq!(turn(&[], 3).count(), 0);
+    }
+}

@@ -1,0 +1,131 @@
+//! `kvctl dashboard` while a cluster is founded, loses nodes and returns.
+
+use std::io::{BufRead, BufReader, Read, Write};
+use std::net::TcpStream;
+use std::process::{Child, Stdio};
+use std::time::{Duration, Instant};
+
+use rustix::process::{Pid, Signal, kill_process};
+use serde_json::{Value, json};
+
+use crate::harness::{Cluster, PATIENCE, column};
+
+/// A running `kvctl dashboard`. Dropping it kills the process.
+struct Dashboard {
+    child: Child,
+    address: String,
+}
+
+impl Dashboard {
+    fn start(cluster: &Cluster, flags: &str) -> Dashboard {
+        let mut command = cluster.command(&format!("dashboard --listen 127.0.0.1:0 --json {flags}"));
+        let mut dashboard =
+            Dashboard { child: command.stdout(Stdio::piped()).spawn().unwrap(), address: String::new() };
+        let line = BufReader::new(dashboard.child.stdout.take().unwrap()).lines().next().unwrap().unwrap();
+        let started: Value = serde_json::from_str(&line).unwrap();
+        dashboard.address = started["url"].as_str().unwrap().replace("http://", "").replace('/', "");
+        dashboard
+    }
+
+    fn send(&self, method_and_path: &str, host: &str) -> String {
+        let (mut socket, mut response) = (TcpStream::connect(&self.address).unwrap(), String::new());
+        socket.set_read_timeout(Some(PATIENCE)).unwrap();
+        let request = format!("{method_and_path} HTTP/1.1\r\nHost: {host}\r\nConnection: close\r\n\r\n");
+        socket.write_all(request.as_bytes()).unwrap();
+        socket.read_to_string(&mut response).unwrap();
+        response
+    }
+
+    /// Fetches `/api/state` until `is_done` accepts it.
+    #[track_caller]
+    fn wait(&self, mut is_done: impl FnMut(&Value) -> bool) -> Value {
+        let start = Instant::now();
+        loop {
+            let response = self.send("GET /api/state", &self.address);
+            let state = serde_json::from_str(response.split_once("\r\n\r\n").unwrap().1).unwrap();
+            if is_done(&state) {
+                return state;
+            }
+            assert!(start.elapsed() < PATIENCE, "{state}");
+            std::thread::sleep(Duration::from_millis(100));
+        }
+    }
+}
+
+impl Drop for Dashboard {
+    fn drop(&mut self) {
+        let _already_exited = self.child.kill();
+        let _reaped = self.child.wait();
+    }
+}
+
+fn is_healthy(state: &Value) -> bool {
+    state["cluster"]["health"] == "healthy" && column(&state["nodes"], "is_up") == [true; 3]
+}
+
+fn has_event(state: &Value, kind: &str, node: &str) -> bool {
+    state["events"].as_array().unwrap().iter().any(|event| event["kind"] == kind && event["node"] == node)
+}
+
+fn error_has(state: &Value, words: &str) -> bool {
+    state["is_reachable"] == false && state["error"].as_str().is_some_and(|error| error.contains(words))
+}
+
+/// Writes an HTML key and a binary key until both are hot, and returns that state.
+fn heat_keys(cluster: &Cluster, dashboard: &Dashboard) -> Value {
+    let client = ringkv::blocking::Client::connect(cluster.client_builder()).unwrap();
+    let html = json!({"text": "<img src=x onerror=alert(1)>", "is_binary": false, "bytes": 28});
+    let binary = json!({"text": r"\xff\x00a", "is_binary": true, "bytes": 3});
+    dashboard.wait(|state| {
+        for key in [html["text"].as_str().unwrap().as_bytes(), b"\xff\0a"].repeat(10) {
+            client.put(key, "value").unwrap();
+        }
+        let keys = column(&state["hot_keys"], "key");
+        keys.contains(&html)
+            && keys.contains(&binary)
+            && column(&state["series"], "write_p50_us").iter().any(Value::is_u64)
+    })
+}
+
+#[test]
+fn the_dashboard_follows_a_cluster_and_changes_nothing() {
+    let mut cluster = Cluster::new(3, 1);
+    let mut dashboard = Dashboard::start(&cluster, &format!("--seeds {}", cluster.address(1)));
+    assert_eq!(dashboard.wait(|state| error_has(state, &cluster.address(1)))["cluster"], Value::Null);
+    assert!(dashboard.send("GET /", "localhost").contains("text/html"));
+    assert!(dashboard.send("GET /api/state", "evil.example").starts_with("HTTP/1.1 403"));
+    assert!(dashboard.send("POST /api/action", &dashboard.address).starts_with("HTTP/1.1 405"));
+    cluster.fails(&format!("dashboard --listen {}", dashboard.address), 2, &["in use", "--listen"]);
+    cluster.fails("dashboard --listen 0.0.0.0:0", 2, &["--insecure"]);
+
+    (1..=3).for_each(|node| cluster.start(node));
+    dashboard.wait(|state| error_has(state, "cluster init"));
+    cluster.ok("cluster init --nodes 3 --shards 8");
+    let state = dashboard.wait(is_healthy);
+    assert_eq!(column(&state["nodes"], "replicas"), [8; 3]);
+    assert_eq!((column(&state["pools"], "mode"), &state["demo"]), (vec![json!("meta"), json!("strong")], &Value::Null));
+    let writes = heat_keys(&cluster, &dashboard)["totals"]["writes"].as_u64().unwrap();
+    assert!(writes > 0);
+
+    // The only seed dies. The dashboard still sees the new leaders, and fetches the next map.
+    dashboard.wait(|state| column(&state["shards"], "leader").contains(&json!("n1")));
+    cluster.kill(1);
+    let has_other_leaders = |state: &Value| column(&state["shards"], "leader").iter().all(|n| n == "n2" || n == "n3");
+    let state = dashboard.wait(|state| has_event(state, "node_down", "n1") && has_other_leaders(state));
+    assert!(has_event(&state, "election", "n2") || has_event(&state, "election", "n3"), "{state}");
+    cluster.ok("keyspace create late --timeout-ms 60000");
+    dashboard.wait(|state| state["pools"].to_string().contains("late") && state["cluster"]["health"] == "degraded");
+
+    (2..=3).for_each(|node| cluster.kill(node));
+    let state = dashboard.wait(|state| error_has(state, &cluster.address(2)));
+    assert_eq!(
+        (column(&state["nodes"], "is_up"), &state["cluster"]["health"]),
+        (vec![json!(false); 3], &json!("unavailable"))
+    );
+    (1..=3).for_each(|node| cluster.start(node));
+    let state = dashboard.wait(is_healthy);
+    assert!(has_event(&state, "node_up", "n1") && state["totals"]["writes"].as_u64().unwrap() >= writes, "{state}");
+
+    kill_process(Pid::from_child(&dashboard.child), Signal::TERM).unwrap();
+    assert!(dashboard.child.wait().unwrap().success());
+}
