@@ -2,10 +2,11 @@
 //!
 //! The nodes are child processes on loopback (`cluster`). `steps` and `membership` contain the default scenario, and
 //! `kills` the repeated failover measurement of `--kills`. `cart` is the scenario of a network partition, which `relay`
-//! creates.
+//! creates. `ui` runs a cluster that a visitor controls from the live page.
 
 mod cart;
 mod cluster;
+mod direct;
 mod input;
 mod kills;
 mod membership;
@@ -14,6 +15,7 @@ mod progress;
 mod relay;
 mod steps;
 mod summary;
+mod ui;
 mod writers;
 
 use std::fs::{self, File};
@@ -35,10 +37,18 @@ use progress::Progress;
 #[derive(Debug, Clone, Args)]
 pub struct DemoArgs {
     /// Run another scenario instead.
-    #[arg(value_enum, conflicts_with_all = ["nodes", "replicas", "input", "kills", "keep"])]
+    #[arg(value_enum, conflicts_with_all = ["nodes", "replicas", "input", "kills", "keep", "ui", "port"])]
     scenario: Option<Scenario>,
-    /// Number of nodes to start on this machine. The demo later adds one and destroys one.
+    /// Run a cluster under a light load until Ctrl-C, and serve a page on which you can use and break it.
+    #[arg(long, conflicts_with_all = ["input", "kills", "keep"])]
+    ui: bool,
+    /// The port of that page, on 127.0.0.1. 0 selects a free one [default: 7480, or a free one if that is in use].
+    #[arg(long, requires = "ui", conflicts_with_all = ["input", "kills", "keep"])]
+    port: Option<u16>,
+    /// Number of nodes to start on this machine. The demo later adds one and destroys one. With --ui, 3 to 9 nodes, and
+    /// 4 by default.
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u16).range(1..=15))]
+    #[arg(default_value_if("ui", "true", "4"))]
     nodes: u16,
     /// Replicas per shard. With more than 3, the demo kills the leader of the shard that holds the marker key `key`
     /// instead of the busiest leader.
@@ -50,9 +60,9 @@ pub struct DemoArgs {
     /// File of key<TAB>value lines to load [default: the Apache license text].
     #[arg(long, value_name = "FILE")]
     input: Option<PathBuf>,
-    /// Write the results to this file as JSON. `-` selects standard output and moves the progress lines to standard
-    /// error.
-    #[arg(long, value_name = "FILE")]
+    /// Write the results to this file as JSON. `-` or no file selects standard output and moves the progress lines to
+    /// standard error. With --ui, one line has the page's URL, and a last one the verdict.
+    #[arg(long, value_name = "FILE", num_args = 0..=1, default_missing_value = "-")]
     json: Option<PathBuf>,
     /// Measure failover time instead: kill and restart the busiest leader N times, and report how long it took until
     /// every shard accepted writes again.
@@ -106,6 +116,9 @@ pub async fn run(args: DemoArgs) -> anyhow::Result<ExitCode> {
     if args.replicas < 3 {
         bail!("--replicas must be at least 3: a smaller group cannot survive the loss of its leader");
     }
+    if args.ui {
+        return ui::run(&args).await;
+    }
     let input = args.input.as_deref().map_or_else(|| Ok(Input::license()), Input::read)?;
     let (dir, _lock) = data_dir(&args)?;
     let progress = Progress::start(args.json.as_deref() == Some(Path::new("-")));
@@ -115,6 +128,7 @@ pub async fn run(args: DemoArgs) -> anyhow::Result<ExitCode> {
         io_backend: args.io_backend.name().to_owned(),
         dir: dir.clone(),
         keep: args.keep,
+        ignores_terminal: args.keep,
     };
     let mut cluster = Cluster::start(config, None)?;
     if let Some(kills) = args.kills {

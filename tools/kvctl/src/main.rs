@@ -78,6 +78,9 @@ enum Command {
     /// cannot run.
     ///
     /// `kvctl demo cart` shows eventual keyspaces during a network partition instead, in a few seconds.
+    ///
+    /// `kvctl demo --ui` serves a live page with a console, fault buttons and guided scenarios, until Ctrl-C. It exits
+    /// with 1 if an acknowledged write was lost.
     Demo(demo::DemoArgs),
     #[command(flatten)]
     Key(kv::KeyCommand),
@@ -339,6 +342,9 @@ mod tests {
             "demo --nodes 0",
             "demo --nodes 99",
             "demo cart --keep",
+            "demo cart --ui",
+            "demo --ui --keep",
+            "demo --port 80",
             "demo --io-backend windows",
             "demo --replicas 10",
             "cluster init --replicas 0",
@@ -383,6 +389,7 @@ mod tests {
             "get --seeds 127.0.0.1:1,localhost:2,[::1]:3 key",
             "put --seeds 127.0.0.1:1 key -",
             "delete --seeds 127.0.0.1:1 key",
+            "demo --ui --port 0 --json",
             "demo --nodes 5 --replicas 5 --keep --json -",
             "wal dump dir --shard s1.7 --from 5 --limit 10 --json",
             "sst dump a.sst dir --values --limit 3",

@@ -1,9 +1,8 @@
 //! `kvctl demo cart`: both sides of a network partition write to one shopping cart, and no write is lost (DeCandia et
 //! al., "Dynamo", 2007, §4.4).
 //!
-//! `scenario` has the steps, `transcript` prints and checks them, and `direct_write` is a client that reaches one node.
+//! `scenario` has the steps, and `transcript` prints and checks them.
 
-mod direct_write;
 mod scenario;
 mod transcript;
 
@@ -68,6 +67,7 @@ async fn run_cluster(args: &DemoArgs, dir: &Path, transcript: &mut Transcript<'_
         io_backend: args.io_backend.name().to_owned(),
         dir: dir.to_owned(),
         keep: false,
+        ignores_terminal: false,
     };
     let mut cluster = Cluster::start(config, Some(&mut relays))?;
     let result = tokio::select! {

@@ -1,4 +1,4 @@
-//! Starts, kills and stops the demo's `kvnode` child processes.
+//! Starts, pauses, kills and stops the demo's `kvnode` child processes.
 
 use std::fs;
 use std::io;
@@ -6,12 +6,12 @@ use std::io::Write;
 use std::net::{SocketAddr, TcpListener, UdpSocket};
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::{Child, Command, ExitStatus, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail};
 use rand::RngExt;
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::{Pid, Signal, kill_process, set_parent_process_death_signal};
 
 use super::relay::Relays;
 use crate::ClusterArgs;
@@ -41,6 +41,8 @@ pub struct ClusterConfig {
     pub dir: PathBuf,
     /// Whether the nodes keep running after the demo exits.
     pub keep: bool,
+    /// Whether each node has a process group of its own, so that Ctrl-C does not reach it.
+    pub ignores_terminal: bool,
 }
 
 /// A cluster of `kvnode` processes on loopback.
@@ -54,11 +56,11 @@ pub struct Cluster {
 }
 
 /// A node process. Its port identifies it here, because the cluster assigns the node IDs.
-struct Node {
-    port: u16,
-    name: String,
+pub struct Node {
+    pub port: u16,
+    pub name: String,
     /// The relay through which the other nodes reach this one, if there is one.
-    relay: Option<SocketAddr>,
+    pub relay: Option<SocketAddr>,
     child: Option<Child>,
 }
 
@@ -67,8 +69,27 @@ impl Node {
         Node { port, name: name.map_or_else(|| format!("node-{port}"), str::to_owned), relay: None, child: None }
     }
 
-    fn address(&self) -> SocketAddr {
+    /// Returns the address at which clients reach the node.
+    pub fn address(&self) -> SocketAddr {
         SocketAddr::from(([127, 0, 0, 1], self.port))
+    }
+
+    /// Returns the PID, unless the node is stopped.
+    pub fn pid(&self) -> Option<u32> {
+        self.child.as_ref().map(Child::id)
+    }
+
+    /// Returns whether SIGSTOP has paused the node. The kernel is asked, because anyone may have sent the signal.
+    pub fn is_paused(&self) -> bool {
+        let stat = self.pid().and_then(|pid| fs::read_to_string(format!("/proc/{pid}/stat")).ok());
+        stat.is_some_and(|stat| stat.rsplit_once(") ").is_some_and(|(_, fields)| fields.starts_with('T')))
+    }
+
+    /// Sends `signal` to the node, unless it is stopped.
+    pub fn signal(&self, signal: Signal) {
+        if let Some(child) = &self.child {
+            let _already_exited = kill_process(Pid::from_child(child), signal);
+        }
     }
 }
 
@@ -80,8 +101,7 @@ impl Cluster {
         let file = config.dir.join(NODE_CONFIG_FILE);
         let written = super::private_file().open(&file).and_then(|mut file| file.write_all(NODE_CONFIG.as_bytes()));
         written.with_context(|| format!("cannot write {}", file.display()))?;
-        // The additional port is for `Cluster::add`.
-        let first = free_ports(config.nodes + 1)?;
+        let first = free_ports(config.nodes)?;
         let ports = first..first + config.nodes;
         let mut names = config.names.iter().copied();
         let mut nodes: Vec<_> = ports.clone().map(|port| Node::new(port, names.next())).collect();
@@ -113,10 +133,16 @@ impl Cluster {
         command.args(["--name", &node.name, "--stores", "1", "--cores", "1"]);
         command.args(["--pin", "none", "--spin-us", "0", "--io-backend", &self.config.io_backend]);
         command.stdout(log.try_clone()?).stderr(log);
+        if self.config.ignores_terminal {
+            command.process_group(0);
+        }
         if self.config.keep {
-            command.stdin(Stdio::null()).process_group(0);
+            command.stdin(Stdio::null());
         } else {
             command.arg("--exit-on-stdin-close").stdin(Stdio::piped());
+            // A paused node must run again to notice that its standard input has closed.
+            // SAFETY: The closure makes one system call, which is safe between `fork` and `exec`.
+            unsafe { command.pre_exec(|| Ok(set_parent_process_death_signal(Some(Signal::CONT))?)) };
         }
         let child = command.spawn().with_context(|| format!("cannot start {}", self.kvnode_path.display()))?;
         self.node(port)?.child = Some(child);
@@ -124,16 +150,24 @@ impl Cluster {
     }
 
     /// Starts one more node with an empty directory, and returns its address.
-    pub fn add(&mut self) -> anyhow::Result<SocketAddr> {
-        let port = self.nodes.last().context("the cluster has no nodes")?.port + 1;
-        self.nodes.push(Node::new(port, None));
+    pub fn add(&mut self, name: Option<&str>, relays: Option<&mut Relays>) -> anyhow::Result<SocketAddr> {
+        let mut port = free_ports(1)?;
+        // The port of a stopped node looks free.
+        while self.node(port).is_ok() {
+            port = free_ports(1)?;
+        }
+        let mut node = Node::new(port, name);
+        node.relay = relays.map(|relays| relays.add(node.address())).transpose().context("cannot start a relay")?;
+        self.nodes.push(node);
         self.launch(port)?;
         Ok(self.node(port)?.address())
     }
 
-    /// Kills a node with SIGKILL, and deletes its data directory.
+    /// Kills a node with SIGKILL unless it is stopped, and deletes its data directory.
     pub fn destroy(&mut self, port: u16) -> anyhow::Result<()> {
-        self.kill(port)?;
+        if self.node(port)?.child.is_some() {
+            self.kill(port)?;
+        }
         self.nodes.retain(|node| node.port != port);
         let dir = self.data_dir(port);
         fs::remove_dir_all(&dir).with_context(|| format!("cannot delete {}", dir.display()))
@@ -141,6 +175,11 @@ impl Cluster {
 
     fn node(&mut self, port: u16) -> anyhow::Result<&mut Node> {
         self.nodes.iter_mut().find(|node| node.port == port).with_context(|| format!("no node has port {port}"))
+    }
+
+    /// Returns the nodes, oldest first.
+    pub fn nodes(&self) -> &[Node] {
+        &self.nodes
     }
 
     /// Returns the nodes' listen addresses.
@@ -155,14 +194,16 @@ impl Cluster {
 
     /// Returns the PIDs of the running nodes.
     pub fn pids(&self) -> Vec<String> {
-        self.nodes.iter().filter_map(|node| node.child.as_ref()).map(|child| child.id().to_string()).collect()
+        self.nodes.iter().filter_map(Node::pid).map(|pid| pid.to_string()).collect()
     }
 
-    fn data_dir(&self, port: u16) -> PathBuf {
+    /// Returns the data directory of the node of `port`.
+    pub fn data_dir(&self, port: u16) -> PathBuf {
         self.config.dir.join(format!("node-{port}"))
     }
 
-    fn log_path(&self, port: u16) -> PathBuf {
+    /// Returns the log file of the node of `port`.
+    pub fn log_path(&self, port: u16) -> PathBuf {
         self.data_dir(port).with_extension("log")
     }
 
@@ -180,17 +221,20 @@ impl Cluster {
         Ok(killed)
     }
 
+    /// Reaps a node that has exited, although the demo has not stopped it. Returns its port and its exit status.
+    pub fn reap(&mut self) -> Option<(u16, ExitStatus)> {
+        self.nodes.iter_mut().find_map(|node| {
+            let status = node.child.as_mut()?.try_wait().ok()??;
+            node.child = None;
+            Some((node.port, status))
+        })
+    }
+
     /// Returns an error, with the last lines of the node's log, if a node has exited unexpectedly.
     pub fn check_alive(&mut self) -> anyhow::Result<()> {
-        for node in &mut self.nodes {
-            let Some(child) = node.child.as_mut() else { continue };
-            if let Some(status) = child.try_wait()? {
-                node.child = None;
-                let log = self.config.dir.join(format!("node-{}.log", node.port));
-                bail!("{} exited unexpectedly ({status}); last log lines:\n{}", node.name, tail(&log));
-            }
-        }
-        Ok(())
+        let Some((port, status)) = self.reap() else { return Ok(()) };
+        let lines = tail(&self.log_path(port));
+        bail!("{} exited unexpectedly ({status}); last log lines:\n{lines}", self.node(port)?.name)
     }
 
     /// Waits until [`Cluster::check_alive`] fails, and returns its error.
@@ -221,10 +265,9 @@ impl Cluster {
     /// did not exit cleanly.
     pub fn stop(&mut self) -> Vec<u16> {
         let mut unclean = Vec::new();
-        for node in &mut self.nodes {
-            if let Some(child) = &mut node.child {
-                terminate(child);
-            }
+        for node in &self.nodes {
+            node.signal(Signal::TERM);
+            node.signal(Signal::CONT);
         }
         let deadline = Instant::now() + SHUTDOWN_TIMEOUT;
         for node in &mut self.nodes {
@@ -247,12 +290,6 @@ impl Cluster {
 impl Drop for Cluster {
     fn drop(&mut self) {
         self.stop();
-    }
-}
-
-fn terminate(child: &Child) {
-    if let Some(pid) = i32::try_from(child.id()).ok().and_then(Pid::from_raw) {
-        let _already_exited = kill_process(pid, Signal::TERM);
     }
 }
 

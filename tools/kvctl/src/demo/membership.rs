@@ -45,7 +45,7 @@ impl Demo<'_> {
     }
 
     async fn grow(&mut self, writers: &Writers) -> anyhow::Result<NodeId> {
-        let (started, address) = (Instant::now(), self.cluster.add()?);
+        let (started, address) = (Instant::now(), self.cluster.add(None, None)?);
         let find = |map: &ClusterMap| Some(map.nodes.iter().find(|n| n.address.socket_addr() == Some(address))?.id);
         self.wait_for_moves("adding a node", |map| find(map).is_some_and(|id| data_replicas(map, id) > 0)).await?;
         let added = find(&self.admin.map).context("the added node has left the map")?;

@@ -38,7 +38,8 @@ const BUFFER_BYTES: usize = 16 << 10;
 #[derive(Debug, Default)]
 pub struct Relays {
     links: watch::Sender<Links>,
-    tasks: JoinSet<()>,
+    /// The tasks of each relay.
+    tasks: BTreeMap<SocketAddr, JoinSet<()>>,
 }
 
 #[derive(Debug, Default)]
@@ -47,14 +48,32 @@ struct Links {
     nodes: BTreeMap<Address, NodeId>,
     /// The links that are cut, in both directions.
     cut: BTreeSet<(NodeId, NodeId)>,
+    /// The nodes that are also cut off from the nodes that join later.
+    isolated: BTreeSet<NodeId>,
+    /// Whether a node is waiting to join.
+    is_joining: bool,
 }
 
 impl Links {
     /// Returns whether `relay` forwards the traffic of `from`. An anonymous sender could be any node, so it passes only
-    /// while all links of the relay's node are intact.
+    /// while all links of the relay's node are intact, or while a node joins. Such a sender can only fetch the map, or
+    /// ask to join.
     fn is_open(&self, from: NodeId, relay: &Address) -> bool {
         let to = self.nodes.get(relay);
-        !self.cut.iter().any(|(a, b)| Some(b) == to && (from == *a || from == ANONYMOUS))
+        let is_cut =
+            |&(a, b): &(NodeId, NodeId)| Some(&b) == to && (from == a || from == ANONYMOUS && !self.is_joining);
+        let is_isolated = self.isolated.contains(&from) || to.is_some_and(|to| self.isolated.contains(to));
+        to == Some(&from) || !(is_isolated || self.cut.iter().any(is_cut))
+    }
+
+    /// Cuts the links of the isolated nodes, and forgets the nodes that have left.
+    fn complete(&mut self) {
+        let nodes: BTreeSet<NodeId> = self.nodes.values().copied().collect();
+        self.isolated.retain(|node| nodes.contains(node));
+        self.cut.retain(|(a, b)| nodes.contains(a) && nodes.contains(b));
+        for &a in &self.isolated {
+            self.cut.extend(nodes.iter().filter(|&&b| b != a).flat_map(|&b| [(a, b), (b, a)]));
+        }
     }
 }
 
@@ -67,15 +86,31 @@ impl Relays {
         let (listener, socket) = bind()?;
         let address = listener.local_addr()?;
         let relay = Relay { address: address.into(), node, links: self.links.subscribe() };
-        self.tasks.spawn(relay.clone().accept_connections(listener));
-        self.tasks.spawn(relay.forward_datagrams(socket));
+        let tasks = self.tasks.entry(address).or_default();
+        tasks.spawn(relay.clone().accept_connections(listener));
+        tasks.spawn(relay.forward_datagrams(socket));
         Ok(address)
+    }
+
+    /// Stops the relay at `address`.
+    pub fn remove(&mut self, address: SocketAddr) {
+        self.tasks.remove(&address);
+    }
+
+    /// Sets whether a node is waiting to join. It can then reach the nodes that are not isolated, despite cut links.
+    pub fn set_joining(&self, is_joining: bool) {
+        self.links.send_if_modified(|links| std::mem::replace(&mut links.is_joining, is_joining) != is_joining);
     }
 
     /// Learns from `map` which node is behind each relay. Call it after nodes have joined, and before a cut.
     pub fn identify(&self, map: &ClusterMap) {
         let nodes = map.nodes.iter().map(|node| (node.address.clone(), node.id)).collect();
-        self.links.send_modify(|links| links.nodes = nodes);
+        if self.links.borrow().nodes != nodes {
+            self.links.send_modify(|links| {
+                links.nodes = nodes;
+                links.complete();
+            });
+        }
     }
 
     /// Cuts the link between two nodes. Nothing that either node sends after this call reaches the other one.
@@ -83,21 +118,44 @@ impl Relays {
         self.links.send_modify(|links| links.cut.extend([(a, b), (b, a)]));
     }
 
-    /// Restores the link between two nodes. The nodes reconnect by themselves.
+    /// Restores the link between two nodes. The nodes reconnect by themselves, and no longer count as isolated.
     pub fn restore(&self, a: NodeId, b: NodeId) {
-        self.links.send_modify(|links| links.cut.retain(|&link| link != (a, b) && link != (b, a)));
+        self.links.send_modify(|links| {
+            links.cut.retain(|&link| link != (a, b) && link != (b, a));
+            links.isolated.retain(|&node| node != a && node != b);
+        });
     }
 
-    /// Cuts the links between `node` and all other identified nodes.
+    /// Cuts the links between `node` and all other nodes, including those that join later.
     pub fn isolate(&self, node: NodeId) {
-        let others: Vec<NodeId> = self.links.borrow().nodes.values().copied().filter(|&other| other != node).collect();
-        others.into_iter().for_each(|other| self.cut(node, other));
+        self.links.send_modify(|links| {
+            links.isolated.insert(node);
+            links.complete();
+        });
+    }
+
+    /// Restores the links of `node`, except those to other isolated nodes.
+    pub fn rejoin(&self, node: NodeId) {
+        self.links.send_modify(|links| {
+            links.isolated.remove(&node);
+            links.cut.retain(|&(a, b)| a != node && b != node);
+            links.complete();
+        });
+    }
+
+    /// Returns whether [`Relays::isolate`] is in effect for `node`.
+    pub fn is_isolated(&self, node: NodeId) -> bool {
+        self.links.borrow().isolated.contains(&node)
+    }
+
+    /// Returns each link that is cut, with the lower ID first.
+    pub fn cut_links(&self) -> BTreeSet<(NodeId, NodeId)> {
+        self.links.borrow().cut.iter().copied().filter(|(a, b)| a < b).collect()
     }
 
     /// Restores all links.
     pub fn heal(&self) {
-        let cut = self.links.borrow().cut.clone();
-        cut.into_iter().for_each(|(a, b)| self.restore(a, b));
+        self.links.send_modify(|links| (links.cut, links.isolated) = Default::default());
     }
 }
 
@@ -270,7 +328,11 @@ mod tests {
             assert!(harness.connect(two).await.is_none() && harness.connect(ANONYMOUS).await.is_none());
             assert_eq!(harness.first_datagram(&[two, three]).await, three);
 
+            harness.relays.set_joining(true);
+            assert!(harness.connect(two).await.is_none() && harness.connect(ANONYMOUS).await.is_some());
+
             harness.relays.isolate(one);
+            assert!(harness.connect(NodeId(4)).await.is_none() && harness.connect(ANONYMOUS).await.is_none());
             assert!(node.read_u8().await.is_err(), "an idle connection is closed too");
             harness.relays.restore(two, one);
             assert!(harness.connect(two).await.is_some() && harness.connect(three).await.is_none());

@@ -1,4 +1,7 @@
-//! Tests of `kvctl demo cart`, which starts its own nodes.
+//! Tests of `kvctl demo cart` and `kvctl demo --ui`, which start their own nodes.
+
+mod page;
+mod ui;
 
 use std::fs;
 use std::io::{BufRead, BufReader};

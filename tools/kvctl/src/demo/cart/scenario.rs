@@ -13,12 +13,12 @@ use ringkv_wire::eventual::EventualSetting;
 use ringkv_wire::msg::admin::{Command, InitOptions};
 use ringkv_wire::ring::hash::Routing;
 use ringkv_wire::status::Status;
-use tokio::time::timeout;
 
+use super::NAMES;
 use super::transcript::{Answer, PATIENCE, Transcript, retry};
-use super::{NAMES, direct_write};
 use crate::ClusterArgs;
 use crate::admin::Admin;
+use crate::demo::direct::{Call, Target};
 use crate::demo::relay::Relays;
 use crate::output::count;
 
@@ -126,8 +126,9 @@ impl<'a, 'b> Scenario<'a, 'b> {
         self.transcript.step("put cart milk --keyspace orders", put).await?;
         self.transcript.narrate("A client that reaches only A is refused.");
         let put = async || {
-            let write = direct_write::put(&self.map, StoreId::new(self.a.0, 0), "orders", (KEY, "eggs"));
-            let reply = timeout(PATIENCE, write).await??;
+            let (target, put) = (Target::new(&self.map, "orders", KEY.into())?, Call::Write(Some("eggs".into())));
+            let reply = target.send(StoreId::new(self.a.0, 0), &put, ATTEMPT_TIMEOUT).await;
+            let reply = reply.map_err(|error| error.cause)?.header;
             let (result, passed) = match (reply.status, reply.leader) {
                 (Status::NotLeader, None) => ("refused: A has no leader, and cannot elect one alone", true),
                 (Status::Ok, _) => ("accepted by A", false),

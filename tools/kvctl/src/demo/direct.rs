@@ -1,0 +1,178 @@
+//! Requests that go to one chosen store. The real client would find the leader by itself, and hide the attempts.
+
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use anyhow::{Context, bail, ensure};
+use bytes::Bytes;
+use ringkv::{ClusterMap, Dot, Object, ReadLevel, Status, StoreId};
+use ringkv_net::Dialer;
+use ringkv_wire::codec::Reader;
+use ringkv_wire::entry::{OpKind, Operation, Operations};
+use ringkv_wire::eventual::request as eventual;
+use ringkv_wire::frame::{self, Decoder, Kind, Message};
+use ringkv_wire::hello::{HandshakeStatus, Hello};
+use ringkv_wire::ids::ClientId;
+use ringkv_wire::limits::{EVENTUAL_KEY_BYTES_MAX, EXPIRY_DEFAULT_MS, KEY_BYTES_MAX, MESSAGE_BYTES_MAX};
+use ringkv_wire::msg::client::{
+    ReadRequest, ReadResult, RequestHeader, StatusHeader, WriteRequest, decode_read_reply, decode_write_reply,
+};
+use ringkv_wire::ring::topology::{KeyspaceInfo, ShardInfo};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
+use tokio::time::timeout;
+
+/// One key, and the identity under which it is written. A store applies a repeated strong write only once.
+pub struct Target<'m> {
+    pub map: &'m ClusterMap,
+    pub keyspace: &'m KeyspaceInfo,
+    pub shard: &'m ShardInfo,
+    pub key: Bytes,
+    client: ClientId,
+    expiry_ms: u64,
+}
+
+/// What a store is asked to do with the key.
+#[derive(Debug, Clone)]
+pub enum Call {
+    /// A strong put, or without a value a strong delete.
+    Write(Option<Bytes>),
+    /// A strong read.
+    Read(ReadLevel),
+    /// Operations on an eventual keyspace, with R or W.
+    Eventual(eventual::Operations, Option<u8>),
+}
+
+/// A store's reply. The fields that do not apply to the call are empty.
+#[derive(Debug)]
+pub struct Reply {
+    /// Its status is that of the operation, if the store has accepted the request as a whole.
+    pub header: StatusHeader,
+    /// The version of a strong write.
+    pub version: u64,
+    /// The value of a strong read.
+    pub value: Option<Bytes>,
+    /// The nodes that have stored an eventual write, or the replicas that an eventual read reflects.
+    pub copies: u8,
+    /// R or W, as the coordinator applied it.
+    pub quorum: u8,
+    /// The object of an eventual read.
+    pub object: Option<Object>,
+    /// The name of the last eventual write.
+    pub dot: Option<Dot>,
+}
+
+/// The reason why there is no reply.
+#[derive(Debug)]
+pub struct NoReply {
+    /// Whether the store may have received the request.
+    pub was_sent: bool,
+    pub cause: anyhow::Error,
+}
+
+impl Call {
+    /// Returns whether the call changes the key.
+    pub fn is_write(&self) -> bool {
+        matches!(self, Call::Write(_) | Call::Eventual(eventual::Operations::Update(_), _))
+    }
+}
+
+impl<'m> Target<'m> {
+    /// Looks up the shard of `key`. Fails if the keyspace is unknown, or the key is empty or too long.
+    pub fn new(map: &'m ClusterMap, keyspace: &str, key: Bytes) -> anyhow::Result<Target<'m>> {
+        let keyspace = map.keyspace(keyspace).context("the keyspace does not exist; see `kvctl keyspace list`")?;
+        let bytes_max = if keyspace.eventual.is_some() { EVENTUAL_KEY_BYTES_MAX } else { KEY_BYTES_MAX };
+        ensure!((1..=bytes_max).contains(&key.len()), "the key has {} bytes; it needs 1 to {bytes_max}", key.len());
+        let shard = map.shard_of(keyspace.id, &key).context("the map lacks the key's shard")?;
+        let expiry_ms = SystemTime::now().duration_since(UNIX_EPOCH)?.as_millis() as u64 + EXPIRY_DEFAULT_MS;
+        Ok(Target { map, keyspace, shard, key, client: ClientId(rand::random()), expiry_ms })
+    }
+
+    /// Sends `call` to `store` once, on a new connection. The handshake may take half of `limit`, and the reply all.
+    pub async fn send(&self, store: StoreId, call: &Call, limit: Duration) -> Result<Reply, NoReply> {
+        let socket = self.connect(store, limit / 2).await.map_err(|cause| NoReply { was_sent: false, cause })?;
+        let reply = timeout(limit, exchange(socket, self.encode(call, limit))).await;
+        let reply = reply.unwrap_or_else(|_| bail!("no reply within {limit:?}"));
+        reply.and_then(decode).map_err(|cause| NoReply { was_sent: true, cause })
+    }
+
+    async fn connect(&self, store: StoreId, limit: Duration) -> anyhow::Result<TcpStream> {
+        let address = self.map.client_address(store).context("the map lacks the store")?;
+        let hello = Hello { cluster: self.map.cluster, ..Hello::client(self.client, store) };
+        let (socket, reply) = Dialer::new(limit).dial(address, hello).await?;
+        ensure!(reply.status == HandshakeStatus::Accepted, "{}", reply.status);
+        Ok(socket)
+    }
+
+    fn encode(&self, call: &Call, limit: Duration) -> Vec<u8> {
+        let Target { map, shard, client, expiry_ms, .. } = *self;
+        let (keyspace, generation, deadline_ms) = (self.keyspace.id, shard.generation, limit.as_millis() as u32);
+        let header = RequestHeader { shard: shard.id, generation, epoch: map.epoch, deadline_ms, attempt: 0 };
+        let (mut body, mut request) = (Vec::new(), Vec::new());
+        let kind = match call.clone() {
+            Call::Write(value) => {
+                let kind = if value.is_some() { OpKind::Put } else { OpKind::Delete };
+                let (key, value) = (self.key.clone(), value.unwrap_or_default());
+                let ops = vec![Operation { seq: 1, expiry_ms, keyspace, kind, key, value }];
+                WriteRequest::encode(&header, &Operations { client, first_open_seq: 1, ops }, &mut body);
+                Kind::Write
+            }
+            Call::Read(level) => {
+                ReadRequest::encode_from_iter(&header, level, [(keyspace, &self.key[..])].into_iter(), &mut body);
+                Kind::Read
+            }
+            Call::Eventual(operations, quorum) => {
+                eventual::Request { header, keyspace, quorum, is_strict: false, operations }.encode(&mut body);
+                Kind::Eventual
+            }
+        };
+        frame::encode(kind, 1, &body, &mut request);
+        request
+    }
+}
+
+async fn exchange(mut socket: TcpStream, request: Vec<u8>) -> anyhow::Result<Message> {
+    socket.write_all(&request).await?;
+    let (mut decoder, mut buffer) = (Decoder::new(MESSAGE_BYTES_MAX), vec![0; 16 << 10]);
+    loop {
+        match decoder.next()? {
+            Some(message) if message.kind == Kind::Progress => {}
+            Some(message) => return Ok(message),
+            None => {
+                let length = socket.read(&mut buffer).await?;
+                ensure!(length > 0, "the connection closed before the reply");
+                decoder.feed(&buffer[..length]);
+            }
+        }
+    }
+}
+
+fn decode(Message { kind, body, .. }: Message) -> anyhow::Result<Reply> {
+    let (header, _) = StatusHeader::decode(&mut Reader::new(body.clone()))?;
+    let mut reply = Reply { header, version: 0, value: None, copies: 0, quorum: 0, object: None, dot: None };
+    match kind {
+        Kind::WriteReply => {
+            if let Some(result) = decode_write_reply(body)?.1.first() {
+                (reply.header.status, reply.version) = (result.status, result.version);
+            }
+        }
+        Kind::ReadReply => match decode_read_reply(body)?.first().and_then(|(_, results)| results.iter().next()) {
+            Some(ReadResult::Found(found)) => reply.value = Some(found.value),
+            Some(ReadResult::Retry | ReadResult::Unreadable) => reply.header.status = Status::Unreadable,
+            Some(ReadResult::Absent) | None => {}
+        },
+        Kind::EventualReply => {
+            let eventual::Reply { copies, quorum, results, .. } = eventual::Reply::decode(body)?;
+            (reply.copies, reply.quorum) = (copies, quorum);
+            for result in results {
+                match result {
+                    eventual::OpResult::Absent => {}
+                    eventual::OpResult::Found(bytes) => reply.object = Some(Object::decode(bytes)?),
+                    eventual::OpResult::Written(dot) => reply.dot = Some(dot),
+                    eventual::OpResult::Failed(status) => reply.header.status = status,
+                }
+            }
+        }
+        _ => {}
+    }
+    Ok(reply)
+}

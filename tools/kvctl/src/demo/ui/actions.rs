@@ -1,0 +1,168 @@
+//! `POST /api/action`: the buttons that change nodes and links, and the tasks that complete their work.
+
+use std::time::Duration;
+
+use anyhow::{anyhow, ensure};
+use ringkv::{AdminError, NodeId};
+use ringkv_net::{Dialer, admin, unique_id};
+use ringkv_wire::msg::admin::{AdminReply, Command};
+use ringkv_wire::ring::topology::NodeState;
+use serde::{Deserialize, Serialize};
+use tokio::time::{Instant, sleep};
+
+use super::Demo;
+use super::processes::Done;
+use crate::dashboard::{EventKind, Severity};
+use crate::node::{label, replica_count};
+
+/// The time limit of an admin command, which is short because a visitor waits for it.
+const ADMIN_TIMEOUT: Duration = Duration::from_secs(5);
+/// The time limit for connecting to a node, and for a signal to pause it.
+const NODE_TIMEOUT: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// The body of a request. A node is given by its ID or its name.
+#[derive(Debug, Clone, Deserialize)]
+#[serde(tag = "action", rename_all = "snake_case")]
+pub enum Action {
+    Kill { node: String },
+    Restart { node: String },
+    Pause { node: String },
+    Resume { node: String },
+    Isolate { node: String },
+    Rejoin { node: String },
+    Drain { node: String },
+    Cut { node: String, peer: String },
+    Restore { node: String, peer: String },
+    Add,
+    Heal,
+}
+
+/// The body of the reply.
+#[derive(Debug, Serialize)]
+pub struct Answer {
+    ok: bool,
+    message: String,
+    command: Option<String>,
+}
+
+impl Demo {
+    /// Carries out a visitor's action. A scenario depends on the state that it has set up, so it excludes actions.
+    pub(super) async fn answer_action(&self, action: Action) -> Answer {
+        let result = match action {
+            Action::Heal => {
+                self.scenarios.cancel();
+                self.act(action).await
+            }
+            _ if self.scenarios.is_running() => {
+                Err(anyhow!("A scenario is running. Wait for it, or end it with Heal."))
+            }
+            _ => self.act(action).await,
+        };
+        match result {
+            Ok(Done { message, command }) => Answer { ok: true, message, command },
+            Err(error) => Answer { ok: false, message: format!("{error:#}"), command: None },
+        }
+    }
+
+    /// Carries out `action`, and adds it to the page's events if it has changed something.
+    pub(super) async fn act(&self, action: Action) -> anyhow::Result<Done> {
+        // The page may show a new node before `watch_processes` has seen it.
+        self.update_processes();
+        let (done, node) = match &action {
+            Action::Kill { node } => (self.processes().kill(node)?, Some(node)),
+            Action::Restart { node } => (self.processes().restart(node)?, Some(node)),
+            Action::Pause { node } => (self.pause(node).await?, Some(node)),
+            Action::Resume { node } => (self.processes().set_paused(node, false)?, Some(node)),
+            Action::Isolate { node } => (self.processes().set_isolated(node, true)?, Some(node)),
+            Action::Rejoin { node } => (self.processes().set_isolated(node, false)?, Some(node)),
+            Action::Drain { node } => (self.drain(node).await?, Some(node)),
+            Action::Cut { node, peer } => (self.processes().set_cut(node, peer, true)?, Some(node)),
+            Action::Restore { node, peer } => (self.processes().set_cut(node, peer, false)?, Some(node)),
+            Action::Add => (self.processes().add()?, None),
+            Action::Heal => (self.processes().heal()?, None),
+        };
+        self.record(&done, node.and_then(|node| Some(self.processes().member(node).ok()?.0)));
+        Ok(done)
+    }
+
+    fn record(&self, Done { message, command }: &Done, node: Option<NodeId>) {
+        if let Some(command) = command {
+            self.dashboard.add_event(EventKind::Action, Severity::Info, format!("{message} `{command}`"), node);
+        }
+    }
+
+    /// Pauses a node, and waits until the signal has taken effect, so that the next action finds the node paused.
+    async fn pause(&self, node: &str) -> anyhow::Result<Done> {
+        let (done, deadline) = (self.processes().set_paused(node, true)?, Instant::now() + NODE_TIMEOUT);
+        while self.processes().find(node).is_ok_and(|node| !node.is_paused()) && Instant::now() < deadline {
+            sleep(POLL_INTERVAL / 10).await;
+        }
+        Ok(done)
+    }
+
+    async fn drain(&self, node: &str) -> anyhow::Result<Done> {
+        let (id, label) = self.processes().member(node)?;
+        let is_draining = self.survey().map.node(id).is_some_and(|node| node.state == NodeState::Draining);
+        // The node is recorded first, because a command with an unknown outcome may still start the drain.
+        ensure!(self.processes().draining.insert(id) || !is_draining, "{label} is already draining.");
+        match self.administer(Command::Drain(id)).await {
+            Ok(_) => {}
+            Err(AdminError::OutcomeUnknown(_)) => anyhow::bail!(
+                "The drain of {label} may or may not have started, because the meta group does not answer. Heal the \
+                 cluster, and try again."
+            ),
+            Err(error) => {
+                self.processes().draining.remove(&id);
+                anyhow::bail!("The drain of {label} has not started: {error}.");
+            }
+        }
+        let message = format!("Draining {label}. It is removed once it is empty, if it runs and is reachable then.");
+        Ok(Done::new(message, format!("kvctl node drain {id} && kvctl node remove {id}")))
+    }
+
+    /// Sends `command` to the meta group, through the nodes that are neither stopped, paused nor isolated.
+    pub(super) async fn administer(&self, command: Command) -> Result<AdminReply, AdminError> {
+        let leader = self.survey().health.meta.as_ref().and_then(|meta| meta.leader);
+        let addresses = self.processes().admin_addresses(leader.map(|store| store.node));
+        if addresses.is_empty() {
+            return Err(AdminError::Unreachable("any node; heal the cluster first".to_owned()));
+        }
+        admin::call(&Dialer::new(NODE_TIMEOUT), &addresses, unique_id(), command, ADMIN_TIMEOUT).await
+    }
+
+    fn update_processes(&self) {
+        let exits = {
+            // The survey is taken under the lock, so that an older map never follows a newer one.
+            let mut processes = self.processes();
+            processes.update(&self.survey())
+        };
+        exits.into_iter().for_each(|text| self.dashboard.add_event(EventKind::Action, Severity::Warning, text, None));
+    }
+
+    /// Follows the nodes that join, leave and exit. Never returns.
+    pub(super) async fn watch_processes(&self) {
+        loop {
+            self.update_processes();
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Removes each node that [`Action::Drain`] has emptied. Never returns.
+    pub(super) async fn remove_drained(&self) {
+        loop {
+            sleep(POLL_INTERVAL * 5).await;
+            let (survey, draining) = (self.survey(), self.processes().draining.clone());
+            for node in draining.into_iter().filter_map(|id| survey.map.node(id)) {
+                // The cluster refuses the removal until the node has delivered its eventual writes.
+                if node.state == NodeState::Draining
+                    && replica_count(&survey.map, node.id) == 0
+                    && self.administer(Command::Remove(node.id)).await.is_ok()
+                {
+                    let message = format!("Removed and stopped the drained node {}.", label(node));
+                    self.record(&Done::new(message, format!("kvctl node remove {}", node.id)), Some(node.id));
+                }
+            }
+        }
+    }
+}

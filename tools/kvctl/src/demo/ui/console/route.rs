@@ -1,0 +1,108 @@
+//! Sends a console request to one replica after the other, follows redirects, and records each attempt as a step.
+
+use std::time::{Duration, Instant};
+
+use ringkv::{Outcome, Status, StoreId};
+use tokio::time::sleep;
+
+use super::{Console, Kind, Source, State};
+use crate::demo::direct::{Call, NoReply, Reply};
+
+/// The time after which no further attempt starts. It allows for an election.
+const RETRY_TIME: Duration = Duration::from_secs(3);
+/// The time limit of one attempt. A coordinator waits half of it for the other replicas.
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
+/// The pause after each replica has had a turn.
+const RETRY_INTERVAL: Duration = Duration::from_millis(100);
+
+impl Console<'_> {
+    /// Returns the reply of the store that has served `call`. If none has, the path ends with the reason.
+    pub(super) async fn route(&mut self, call: &Call) -> Option<(StoreId, Reply)> {
+        let started = Instant::now();
+        let result = self.attempt_all(call, started + RETRY_TIME).await;
+        self.report.latency_us += started.elapsed().as_micros() as u64;
+        let outcome = result.as_ref().map_or_else(|(outcome, _)| *outcome, |_| Outcome::Applied);
+        if call.is_write() {
+            self.report.set_outcome(outcome);
+        }
+        let failure = match outcome {
+            _ if !call.is_write() => "The read failed.",
+            Outcome::Unknown => "The write may or may not have been applied; read the key to find out.",
+            _ => "The write was not applied.",
+        };
+        result.map_err(|(_, cause)| self.finish(false, None, format!("{failure} {cause}"))).ok()
+    }
+
+    /// The error has the outcome of all attempts, and the sentence about the last one.
+    async fn attempt_all(&mut self, call: &Call, deadline: Instant) -> Result<(StoreId, Reply), (Outcome, String)> {
+        let (stores, is_eventual) = (self.candidates(call), matches!(call, Call::Eventual(..)));
+        let (mut outcome, mut hint, mut turns) = (Outcome::NotApplied, None, 0);
+        loop {
+            let store = hint.take().unwrap_or_else(|| {
+                turns += 1;
+                stores[(turns - 1) % stores.len()]
+            });
+            let result = match self.target.send(store, call, ATTEMPT_TIMEOUT).await {
+                Ok(reply) if reply.header.status.outcome() == Outcome::Applied => return Ok((store, reply)),
+                result => result,
+            };
+            let status = result.as_ref().ok().map(|reply| reply.header.status);
+            if call.is_write() && (status == Some(Status::Unknown) || result.as_ref().is_err_and(|e| e.was_sent)) {
+                outcome = Outcome::Unknown;
+            }
+            let leader = result.as_ref().ok().and_then(|reply| reply.header.leader);
+            let leader = leader.filter(|&leader| status == Some(Status::NotLeader) && leader != store);
+            let text = self.record_failure(store, is_eventual, result.map(|reply| reply.header.status), leader);
+            hint = leader.filter(|_| !self.request.only_via);
+            // An eventual shard has no session table, so a second attempt would be a second write.
+            let is_final = status.is_some_and(|status| !status.is_retryable())
+                || is_eventual && (outcome == Outcome::Unknown || turns == stores.len())
+                || self.via.is_some() && hint.is_none();
+            if is_final || Instant::now() >= deadline {
+                return Err((outcome, text));
+            }
+            if turns % stores.len() == 0 && turns > 1 {
+                sleep(RETRY_INTERVAL).await;
+            }
+        }
+    }
+
+    /// Returns the stores to try, best first. There is at least one.
+    fn candidates(&self, call: &Call) -> Vec<StoreId> {
+        if let Some(node) = self.via {
+            return vec![StoreId::new(node.0, 0)];
+        }
+        let mut stores: Vec<StoreId> = self.target.shard.stores().collect();
+        let health = self.survey.health.shards.iter().find(|health| health.id == self.target.shard.id);
+        let needs_leader = !matches!(call, Call::Read(level) if level.allows_stale());
+        let leader = health.and_then(|health| health.leader).filter(|_| needs_leader);
+        let is_silent = |store: &StoreId| !self.survey.replies.get(store).is_some_and(Result::is_ok);
+        stores.sort_by_cached_key(|store| (is_silent(store), Some(*store) != leader, rand::random::<u32>()));
+        stores.extend(stores.is_empty().then(|| StoreId::new(0, 0)));
+        stores
+    }
+
+    fn record_failure(
+        &mut self,
+        store: StoreId,
+        is_eventual: bool,
+        result: Result<Status, NoReply>,
+        leader: Option<StoreId>,
+    ) -> String {
+        let node = self.label(store.node);
+        let text = match (result, leader) {
+            (_, Some(leader)) => format!("{node} does not lead the shard, and names {}.", self.label(leader.node)),
+            (Ok(Status::NotLeader), _) => format!("{node} does not lead the shard, and knows no leader."),
+            (Ok(Status::Moved), _) => format!("{node} has no replica of the shard."),
+            (Ok(status), _) => format!("{node} answers: {status}."),
+            (Err(NoReply { was_sent: true, cause }), _) => format!("{node} has not answered: {cause}."),
+            (Err(NoReply { cause, .. }), _) => format!("{node} cannot be reached: {cause}."),
+        };
+        let (kind, state) = match leader {
+            Some(_) => (Kind::Redirect, State::Ok),
+            None => (if is_eventual { Kind::Coordinator } else { Kind::Leader }, State::Failed),
+        };
+        self.step((kind, state, Source::Reply), Some(store.node), text.clone());
+        text
+    }
+}

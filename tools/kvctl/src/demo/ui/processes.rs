@@ -1,0 +1,279 @@
+//! The node processes and their links, and the faults that can be injected into them.
+//!
+//! Each fault returns a sentence, and the command that has the same effect on real hosts.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use anyhow::{Context, bail, ensure};
+use ringkv::{Address, NodeId};
+use rustix::process::Signal;
+use serde_json::{Value, json};
+
+use crate::demo::cluster::{Cluster, Node};
+use crate::demo::relay::Relays;
+use crate::output::count;
+use crate::status::{Survey, health};
+
+/// The most nodes that run at a time.
+pub const NODES_MAX: usize = 9;
+/// The names of the nodes. A new node takes the next name that is not in use.
+pub const NAMES: [&str; 26] = [
+    "A", "B", "C", "D", "E", "F", "G", "H", "I", "J", "K", "L", "M", "N", "O", "P", "Q", "R", "S", "T", "U", "V", "W",
+    "X", "Y", "Z",
+];
+
+/// The effect of an action.
+#[derive(Debug)]
+pub struct Done {
+    /// What has happened, as a sentence.
+    pub message: String,
+    /// The equivalent command, unless there was nothing to do.
+    pub command: Option<String>,
+}
+
+/// The processes and the relays between them.
+pub struct Processes {
+    cluster: Cluster,
+    relays: Relays,
+    /// The node ID of each process that the map has listed, by port.
+    ids: BTreeMap<u16, NodeId>,
+    /// The ports of the new nodes that have not reported as members yet.
+    joining: BTreeSet<u16>,
+    /// The nodes that the demo removes once they are drained.
+    pub draining: BTreeSet<NodeId>,
+    /// Whether the demo has ended. A request that is still running must not start a node then.
+    is_stopped: bool,
+}
+
+impl Done {
+    pub fn new(message: String, command: String) -> Done {
+        Done { message, command: Some(command).filter(|command| !command.is_empty()) }
+    }
+}
+
+impl Processes {
+    /// Takes over the nodes of a cluster that has just been founded.
+    pub fn new(cluster: Cluster, relays: Relays, survey: &Survey) -> Processes {
+        let (ids, joining, draining) = Default::default();
+        let mut processes = Processes { cluster, relays, ids, joining, draining, is_stopped: false };
+        processes.update(survey);
+        processes
+    }
+
+    /// Learns the IDs of new nodes, and deletes the removed ones. Returns a sentence for each node that has exited.
+    pub fn update(&mut self, Survey { map, replies, .. }: &Survey) -> Vec<String> {
+        self.relays.identify(map);
+        let ports: Vec<_> = self.cluster.nodes().iter().map(|node| (node.port, node.relay)).collect();
+        for (port, relay) in ports {
+            if let Some(info) = map.nodes.iter().find(|info| info.address.socket_addr() == relay) {
+                self.ids.insert(port, info.id);
+                self.joining.retain(|&joining| joining != port || !health::answers(info, replies));
+            } else if let Some(&id) = self.ids.get(&port).filter(|&&id| map.is_removed(id)) {
+                let _files_go_with_the_demo = self.cluster.destroy(port);
+                relay.into_iter().for_each(|relay| self.relays.remove(relay));
+                self.ids.remove(&port);
+                self.joining.remove(&port);
+                self.draining.remove(&id);
+            }
+        }
+        self.relays.set_joining(self.running().any(|node| self.joining.contains(&node.port)));
+        let exits: Vec<_> = std::iter::from_fn(|| self.cluster.reap()).collect();
+        let describe = |node: &Node| {
+            let (_, status) = exits.iter().find(|(port, _)| *port == node.port)?;
+            // A node exits by itself when it is removed.
+            let is_expected = self.id(node).is_some_and(|id| self.draining.contains(&id));
+            let (label, log) = (self.label(node), self.cluster.log_path(node.port));
+            (!is_expected)
+                .then(|| format!("The process of {label} has ended ({status}). Its log is {}.", log.display()))
+        };
+        self.cluster.nodes().iter().filter_map(describe).collect()
+    }
+
+    /// Returns the `nodes` and the `cut_links` of the page's state.
+    pub fn to_json(&self) -> (Value, Value) {
+        let node = |node: &Node| {
+            let is_isolated = self.id(node).is_some_and(|id| self.relays.is_isolated(id));
+            let id = self.id(node).map(|id| id.to_string());
+            json!({"id": id, "name": node.name, "process": state(node), "pid": node.pid(), "is_isolated": is_isolated})
+        };
+        let links = self.relays.cut_links().into_iter().map(|(a, b)| json!([a.to_string(), b.to_string()]));
+        (self.cluster.nodes().iter().map(node).collect(), links.collect())
+    }
+
+    /// Returns the number of nodes, including the stopped ones.
+    pub fn count(&self) -> usize {
+        self.cluster.nodes().len()
+    }
+
+    /// Returns whether every node runs as a member, and no link is cut.
+    pub fn is_intact(&self) -> bool {
+        self.running().count() == self.count() && self.joining.is_empty() && self.relays.cut_links().is_empty()
+    }
+
+    /// Returns the addresses of the nodes that may answer an admin command, with that of `first` in front.
+    pub fn admin_addresses(&self, first: Option<NodeId>) -> Vec<Address> {
+        let is_connected = |node: &&Node| self.id(node).is_some_and(|id| !self.relays.is_isolated(id));
+        let mut nodes: Vec<&Node> = self.running().filter(is_connected).collect();
+        nodes.sort_by_key(|node| self.id(node) != first);
+        nodes.into_iter().map(|node| node.address().into()).collect()
+    }
+
+    fn running(&self) -> impl Iterator<Item = &Node> {
+        self.cluster.nodes().iter().filter(|node| state(node) == "running")
+    }
+
+    fn id(&self, node: &Node) -> Option<NodeId> {
+        self.ids.get(&node.port).copied()
+    }
+
+    fn label(&self, node: &Node) -> String {
+        self.id(node).map_or(node.name.clone(), |id| format!("{id} ({})", node.name))
+    }
+
+    /// Returns the node whose ID or name is `text`.
+    pub fn find(&self, text: &str) -> anyhow::Result<&Node> {
+        let nodes = self.cluster.nodes();
+        let found =
+            nodes.iter().find(|node| node.name == text || self.id(node).is_some_and(|id| id.to_string() == text));
+        let labels = || nodes.iter().map(|node| self.label(node)).collect::<Vec<_>>().join(", ");
+        found.with_context(|| format!("No node has this ID or name. The nodes are {}.", labels()))
+    }
+
+    /// Returns the ID and the label of the node `text`, which must have joined.
+    pub fn member(&self, text: &str) -> anyhow::Result<(NodeId, String)> {
+        let node = self.find(text)?;
+        let id = self.id(node).with_context(|| format!("{} has not joined yet. Try again once it has.", node.name))?;
+        Ok((id, self.label(node)))
+    }
+
+    /// Returns the port, the PID and the label of the node `text`, which must not be stopped.
+    fn started(&self, text: &str) -> anyhow::Result<(u16, u32, String)> {
+        let node = self.find(text)?;
+        let pid = node.pid().with_context(|| format!("{} is stopped. Restart it first.", self.label(node)))?;
+        Ok((node.port, pid, self.label(node)))
+    }
+
+    pub fn kill(&mut self, text: &str) -> anyhow::Result<Done> {
+        let (port, pid, label) = self.started(text)?;
+        self.cluster.kill(port)?;
+        Ok(Done::new(format!("Killed {label}."), format!("kill -9 {pid}")))
+    }
+
+    pub fn restart(&mut self, text: &str) -> anyhow::Result<Done> {
+        let node = self.find(text)?;
+        let (port, label) = (node.port, self.label(node));
+        ensure!(node.pid().is_none(), "{label} is {}. Only a stopped node can be restarted.", state(node));
+        ensure!(!self.is_stopped, "The demo has ended.");
+        self.cluster.launch(port)?;
+        Ok(Done::new(format!("Restarted {label} with its data."), self.start_command(self.find(text)?)))
+    }
+
+    /// Pauses or resumes a node.
+    pub fn set_paused(&self, text: &str, is_paused: bool) -> anyhow::Result<Done> {
+        let ((_, pid, label), node) = (self.started(text)?, self.find(text)?);
+        ensure!(node.is_paused() != is_paused, "{label} is already {}.", state(node));
+        let (signal, name, verb) =
+            if is_paused { (Signal::STOP, "STOP", "Paused") } else { (Signal::CONT, "CONT", "Resumed") };
+        node.signal(signal);
+        Ok(Done::new(format!("{verb} {label}."), format!("kill -{name} {pid}")))
+    }
+
+    pub fn add(&mut self) -> anyhow::Result<Done> {
+        ensure!(self.count() < NODES_MAX, "The demo runs at most {NODES_MAX} nodes. Drain one first.");
+        ensure!(!self.is_stopped, "The demo has ended.");
+        let newest = self.cluster.nodes().last().and_then(|node| NAMES.iter().position(|name| *name == node.name));
+        let mut names = NAMES.into_iter().cycle().skip(newest.unwrap_or(0)).take(NAMES.len());
+        let name = names.find(|name| self.find(name).is_err()).context("All names are in use.")?;
+        self.joining.insert(self.cluster.add(Some(name), Some(&mut self.relays))?.port());
+        self.relays.set_joining(true);
+        let message = format!("Started the new node {name}. It joins as soon as the meta group has a majority.");
+        Ok(Done::new(message, self.start_command(self.find(name)?)))
+    }
+
+    fn start_command(&self, node: &Node) -> String {
+        let seed = self.running().find(|seed| seed.port != node.port).unwrap_or(node).address();
+        let dir = self.cluster.data_dir(node.port);
+        let dir = dir.strip_prefix(self.cluster.dir()).unwrap_or(&dir).display();
+        format!("kvnode --name {} --data-dir {dir} --listen {} --seeds {seed}", node.name, node.address())
+    }
+
+    /// Cuts a node off from all others, or reconnects it.
+    pub fn set_isolated(&self, text: &str, is_isolated: bool) -> anyhow::Result<Done> {
+        let ((id, label), was_isolated) = (self.member(text)?, |id| self.relays.is_isolated(id));
+        if is_isolated {
+            ensure!(!was_isolated(id), "{label} is already isolated.");
+            let command = self.change_links(Some(id), |relays| relays.isolate(id));
+            return Ok(Done::new(format!("Cut {label} off from the other nodes. Clients still reach it."), command));
+        }
+        let was_isolated = was_isolated(id);
+        let command = self.change_links(Some(id), |relays| relays.rejoin(id));
+        ensure!(was_isolated || !command.is_empty(), "{label} is not isolated.");
+        Ok(Done::new(format!("Reconnected {label} to all nodes that are not isolated."), command))
+    }
+
+    /// Cuts or restores the link between two nodes.
+    pub fn set_cut(&self, node: &str, peer: &str, is_cut: bool) -> anyhow::Result<Done> {
+        let ((a, a_label), (b, b_label)) = (self.member(node)?, self.member(peer)?);
+        ensure!(a != b, "A link needs two different nodes.");
+        let command = self.change_links(Some(a), |relays| if is_cut { relays.cut(a, b) } else { relays.restore(a, b) });
+        let (verb, state) = if is_cut { ("Cut", "cut") } else { ("Restored", "intact") };
+        if command.is_empty() {
+            bail!("The link between {a_label} and {b_label} is already {state}.");
+        }
+        Ok(Done::new(format!("{verb} the link between {a_label} and {b_label}."), command))
+    }
+
+    /// Restores all links, and resumes or restarts all nodes.
+    pub fn heal(&mut self) -> anyhow::Result<Done> {
+        let links = self.relays.cut_links().len();
+        let mut commands = vec![self.change_links(None, Relays::heal)];
+        let nodes: Vec<_> = self.cluster.nodes().iter().map(|node| (node.name.clone(), state(node))).collect();
+        for (name, state) in nodes {
+            match state {
+                "stopped" => commands.extend(self.restart(&name)?.command.map(|command| command + " &")),
+                "paused" => commands.extend(self.set_paused(&name, false)?.command),
+                _ => {}
+            }
+        }
+        let message = match (links, commands.len() - 1) {
+            (0, 0) => "All nodes already run, and no link is cut.".to_owned(),
+            (_, nodes) => format!("Restored {} and brought back {}.", count(links, "link"), count(nodes, "node")),
+        };
+        Ok(Done::new(message, commands.join("\n").trim_start().to_owned()))
+    }
+
+    /// Applies `change`, and returns the firewall commands for the links that it has changed, on `host` if possible.
+    fn change_links(&self, host: Option<NodeId>, change: impl FnOnce(&Relays)) -> String {
+        let before = self.relays.cut_links();
+        change(&self.relays);
+        let after = self.relays.cut_links();
+        let name = |id| self.cluster.nodes().iter().find(|node| self.id(node) == Some(id)).map_or("", |n| &n.name);
+        let mut peers: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
+        for &(a, b) in before.symmetric_difference(&after) {
+            let (a, b) = if host == Some(b) { (b, a) } else { (a, b) };
+            peers.entry(name(a)).or_default().push(name(b));
+        }
+        let flag = if after.len() > before.len() { "-I" } else { "-D" };
+        let command = |(host, peers): (&str, Vec<&str>)| {
+            let peers = peers.join(",");
+            format!(
+                "ssh {host} 'iptables {flag} INPUT -s {peers} -j REJECT; iptables {flag} OUTPUT -d {peers} -j REJECT'"
+            )
+        };
+        peers.into_iter().map(command).collect::<Vec<_>>().join("\n")
+    }
+
+    /// Stops all nodes for good.
+    pub fn stop(&mut self) {
+        self.is_stopped = true;
+        self.cluster.stop();
+    }
+}
+
+fn state(node: &Node) -> &'static str {
+    match node.pid() {
+        None => "stopped",
+        Some(_) if node.is_paused() => "paused",
+        Some(_) => "running",
+    }
+}

@@ -1,0 +1,132 @@
+//! The five guided scenarios. Each starts and ends with a healthy cluster.
+
+use anyhow::Context;
+use ringkv::NodeId;
+
+use super::Id;
+use super::runner::{Runner, has_values};
+use crate::demo::ui::actions::Action;
+use crate::demo::ui::console::Request;
+use crate::demo::ui::processes::NODES_MAX;
+use crate::node::replica_count;
+use crate::output::count;
+
+/// Heals the cluster, runs the scenario `id`, and waits until the cluster is healthy again.
+pub async fn run(id: Id, run: &Runner<'_>) -> anyhow::Result<()> {
+    let healed = run.demo.act(Action::Heal).await?;
+    if healed.command.is_some() || !run.is_whole(&run.demo.survey()) {
+        run.show("The scenario first waits for a healthy cluster.", healed.command, None).await;
+    }
+    run.settle().await?;
+    let conclusion = match id {
+        Id::LeaderDies => leader_dies(run).await?,
+        Id::MinorityLeader => minority_leader(run).await?,
+        Id::StaleRead => stale_read(run).await?,
+        Id::Cart => cart(run).await?,
+        Id::Join => join(run).await?,
+    };
+    run.settle().await?;
+    run.show(format!("The cluster is healthy again. {conclusion}"), None, None).await;
+    Ok(())
+}
+
+/// Returns `request` from a client that reaches only `node`.
+fn only_at(node: NodeId, request: Request) -> Request {
+    Request { via: Some(node.to_string()), only_via: true, ..request }
+}
+
+async fn leader_dies(run: &Runner<'_>) -> anyhow::Result<&'static str> {
+    run.expect("A client writes \"paid\". The leader replies once a majority has it.", run.put("paid"), &[]).await?;
+    let old = run.leader(None).await?;
+    let (node, label) = (old.to_string(), run.label(old));
+    run.act(format!("{label} leads the key's shard, and is killed."), Action::Kill { node: node.clone() }).await?;
+    let new = run.label(run.leader(Some(old)).await?);
+    run.show(format!("The followers have missed its heartbeats, and have elected {new}."), None, None).await;
+    run.expect("The new leader has the value.", run.get(), &["paid"]).await?;
+    run.expect("The remaining majority also accepts writes.", run.put("shipped"), &[]).await?;
+    run.act(format!("{label} restarts, and catches up from the leader's log."), Action::Restart { node }).await?;
+    Ok("An acknowledged write survives the death of its leader.")
+}
+
+async fn minority_leader(run: &Runner<'_>) -> anyhow::Result<&'static str> {
+    run.expect("A client writes \"open\".", run.put("open"), &[]).await?;
+    let old = run.leader(None).await?;
+    let (node, label) = (old.to_string(), run.label(old));
+    let text = format!("{label} leads the key's shard, and is cut off from the other nodes.");
+    run.act(text, Action::Isolate { node: node.clone() }).await?;
+    let text = format!("A client that reaches only {label} tries to write. Without a majority, nothing commits.");
+    run.expect_refusal(text, only_at(old, run.put("cancelled"))).await?;
+    let new = run.label(run.leader(Some(old)).await?);
+    run.expect(format!("The majority has elected {new}, and accepts \"paid\"."), run.put("paid"), &[]).await?;
+    let text = format!("{label} still has \"open\". Its lease has expired, so it does not serve that old value.");
+    run.expect_refusal(text, only_at(old, run.get())).await?;
+    run.act(format!("{label} is reconnected, and learns of the newer term."), Action::Rejoin { node }).await?;
+    let request = Request { via: Some(old.to_string()), ..run.get() };
+    run.expect(format!("A read that is sent to {label} now returns the majority's value."), request, &["paid"]).await?;
+    Ok("Only the side with the majority serves a strong keyspace.")
+}
+
+async fn stale_read(run: &Runner<'_>) -> anyhow::Result<&'static str> {
+    run.expect("A client writes \"old\".", run.put("old"), &[]).await?;
+    let leader = run.leader(None).await?;
+    let follower = run.replicas()?.into_iter().rfind(|&node| node != leader).context("the key has no follower")?;
+    let (node, label) = (follower.to_string(), run.label(follower));
+    let read = |level: &str| only_at(follower, Request { level: Some(level.to_owned()), ..run.get() });
+    run.repeat(&read("any"), |report| has_values(report, &["old"])).await?;
+    let text = format!("The follower {label} has the value, and is cut off from the other nodes.");
+    run.act(text, Action::Isolate { node: node.clone() }).await?;
+    run.expect("The majority replaces the value by \"new\".", run.put("new"), &[]).await?;
+    run.expect(format!("At level any, {label} answers from its own copy: a stale read."), read("any"), &["old"])
+        .await?;
+    let text = format!("With a bound of 200 ms, {label} refuses: it cannot prove that its copy is that recent.");
+    run.expect_refusal(text, read("bounded:200ms")).await?;
+    run.expect("A linearizable read goes to the leader, and is never stale.", run.get(), &["new"]).await?;
+    run.act(format!("{label} is reconnected."), Action::Rejoin { node }).await?;
+    run.repeat(&read("any"), |report| has_values(report, &["new"])).await?;
+    run.expect(format!("{label} has caught up."), read("any"), &["new"]).await?;
+    Ok("Level any stays available in a partition, at the price of old values.")
+}
+
+async fn cart(run: &Runner<'_>) -> anyhow::Result<&'static str> {
+    let replicas = run.replicas()?;
+    let (alone, other, all) = (replicas[0], replicas[1], Some(replicas.len() as i64));
+    let (node, label) = (alone.to_string(), run.label(alone));
+    let text = format!("A cart is in an eventual keyspace. {label} has one of its replicas, and is cut off.");
+    run.act(text, Action::Isolate { node: node.clone() }).await?;
+    let text = format!("One customer puts milk into the empty cart at {}.", run.label(other));
+    run.expect(text, only_at(other, run.put("milk")), &[]).await?;
+    let text = format!("Another one puts eggs into it at {label}, which accepts the write alone at W = 1.");
+    run.expect(text, only_at(alone, Request { w: Some(1), ..run.put("eggs") }), &[]).await?;
+    run.act(format!("{label} is reconnected."), Action::Rejoin { node }).await?;
+    let (text, read) = ("Neither write has seen the other, so a read returns both.", Request { r: all, ..run.get() });
+    let context = run.expect(text, read.clone(), &["eggs", "milk"]).await?.context;
+    let text = "The shop merges the siblings, and writes the result with the context of that read.";
+    run.expect(text, Request { context, ..run.put("eggs+milk") }, &[]).await?;
+    run.expect("The cart has one value again.", read, &["eggs+milk"]).await?;
+    Ok("Both sides accepted writes, and neither write was lost.")
+}
+
+async fn join(run: &Runner<'_>) -> anyhow::Result<&'static str> {
+    if run.demo.processes().count() >= NODES_MAX {
+        let node = run.demo.survey().map.nodes.last().context("the cluster has no nodes")?.id;
+        let text = format!("The demo runs at most {NODES_MAX} nodes, so {} leaves first.", run.label(node));
+        run.act(text, Action::Drain { node: node.to_string() }).await?;
+        run.wait("the drain", |_| (run.demo.processes().count() < NODES_MAX).then_some(())).await?;
+        run.settle().await?;
+    }
+    run.expect("A client writes \"paid\".", run.put("paid"), &[]).await?;
+    let new = run.demo.survey().map.next_node;
+    run.act("A new node starts with an empty disk, and asks a seed to let it join.", Action::Add).await?;
+    run.wait("the new node", |survey| survey.map.node(new).map(drop)).await?;
+    let label = run.label(new);
+    let text = format!("{label} has joined. The cluster moves replicas to it, while the shards keep serving.");
+    run.show(text, Some("kvctl moves --watch".to_owned()), None).await;
+    run.wait("the first move", |survey| (replica_count(&survey.map, new) > 0).then_some(())).await?;
+    run.settle().await?;
+    let map = &run.demo.survey().map;
+    let all: usize = map.shards.iter().map(|shard| shard.replicas.len()).sum();
+    let text = format!("{label} now has {} of {all}.", count(replica_count(map, new), "replica"));
+    run.show(text, Some("kvctl node list".to_owned()), None).await;
+    run.expect("The value is still there.", run.get(), &["paid"]).await?;
+    Ok("The new node stays until you drain it.")
+}
