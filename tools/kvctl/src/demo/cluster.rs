@@ -106,9 +106,9 @@ impl Cluster {
         let mut names = config.names.iter().copied();
         let mut nodes: Vec<_> = ports.clone().map(|port| Node::new(port, names.next())).collect();
         if let Some(relays) = relays {
-            for node in &mut nodes {
-                node.relay = Some(relays.add(node.address()).context("cannot start a relay")?);
-            }
+            let addresses: Vec<_> = nodes.iter().map(Node::address).collect();
+            let started = relays.add_in_order(&addresses).context("cannot start a relay")?;
+            nodes.iter_mut().zip(started).for_each(|(node, relay)| node.relay = Some(relay));
         }
         let mut cluster = Cluster { kvnode_path, nodes, config };
         for port in ports {

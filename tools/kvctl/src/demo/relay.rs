@@ -83,7 +83,18 @@ impl Relays {
     /// # Errors
     /// Fails if no port can be bound.
     pub fn add(&mut self, node: SocketAddr) -> io::Result<SocketAddr> {
-        let (listener, socket) = bind()?;
+        self.start(node, bind()?)
+    }
+
+    /// Like [`Relays::add`] for several nodes, whose relays get ascending ports. The seed with the lowest port founds a
+    /// cluster, so the first node becomes `n1`.
+    pub fn add_in_order(&mut self, nodes: &[SocketAddr]) -> io::Result<Vec<SocketAddr>> {
+        let mut sockets = nodes.iter().map(|_| bind()).collect::<io::Result<Vec<_>>>()?;
+        sockets.sort_by_key(|(listener, _)| listener.local_addr().ok());
+        nodes.iter().zip(sockets).map(|(&node, sockets)| self.start(node, sockets)).collect()
+    }
+
+    fn start(&mut self, node: SocketAddr, (listener, socket): (TcpListener, UdpSocket)) -> io::Result<SocketAddr> {
         let address = listener.local_addr()?;
         let relay = Relay { address: address.into(), node, links: self.links.subscribe() };
         let tasks = self.tasks.entry(address).or_default();

@@ -76,7 +76,8 @@ impl Processes {
                 self.draining.remove(&id);
             }
         }
-        self.relays.set_joining(self.running().any(|node| self.joining.contains(&node.port)));
+        let is_joining = |node: &Node| self.joining.contains(&node.port) && node.pid().is_some();
+        self.relays.set_joining(self.cluster.nodes().iter().any(is_joining));
         let exits: Vec<_> = std::iter::from_fn(|| self.cluster.reap()).collect();
         let describe = |node: &Node| {
             let (_, status) = exits.iter().find(|(port, _)| *port == node.port)?;

@@ -130,8 +130,7 @@ fn strong_key_survives_its_leader(page: &Page) {
     let written = Page::repeat(|| request("put", key, html), |put| steps(put, "replica", "ok").len() == 1);
     assert_eq!(column(&steps(&written, "replica", "missing").into(), "node"), [leader]);
     assert!(page.action(&format!("restart {leader}")).starts_with("kvnode "));
-    let events = column(&page.state()["events"], "text");
-    assert!(events.iter().any(|text| text.as_str().unwrap().contains("kill -9 ")), "{events:?}");
+    Page::repeat(|| page.state()["events"].take(), |events| events.to_string().contains("kill -9 "));
 }
 
 fn links_are_cut_and_restored(page: &Page) {

@@ -52,7 +52,7 @@ impl Console<'_> {
             }
             let leader = result.as_ref().ok().and_then(|reply| reply.header.leader);
             let leader = leader.filter(|&leader| status == Some(Status::NotLeader) && leader != store);
-            let text = self.record_failure(store, is_eventual, result.map(|reply| reply.header.status), leader);
+            let text = self.record_failure(store, call, result.map(|reply| reply.header.status), leader);
             hint = leader.filter(|_| !self.request.only_via);
             // An eventual shard has no session table, so a second attempt would be a second write.
             let is_final = status.is_some_and(|status| !status.is_retryable())
@@ -85,12 +85,16 @@ impl Console<'_> {
     fn record_failure(
         &mut self,
         store: StoreId,
-        is_eventual: bool,
+        call: &Call,
         result: Result<Status, NoReply>,
         leader: Option<StoreId>,
     ) -> String {
         let node = self.label(store.node);
+        let is_stale_read = matches!(call, Call::Read(level) if level.allows_stale());
         let text = match (result, leader) {
+            (Ok(Status::NotLeader), None) if is_stale_read => {
+                format!("{node} cannot serve this level from its own copy, and knows no leader.")
+            }
             (_, Some(leader)) => format!("{node} does not lead the shard, and names {}.", self.label(leader.node)),
             (Ok(Status::NotLeader), _) => format!("{node} does not lead the shard, and knows no leader."),
             (Ok(Status::Moved), _) => format!("{node} has no replica of the shard."),
@@ -100,7 +104,9 @@ impl Console<'_> {
         };
         let (kind, state) = match leader {
             Some(_) => (Kind::Redirect, State::Ok),
-            None => (if is_eventual { Kind::Coordinator } else { Kind::Leader }, State::Failed),
+            None if is_stale_read => (Kind::Replica, State::Failed),
+            None if matches!(call, Call::Eventual(..)) => (Kind::Coordinator, State::Failed),
+            None => (Kind::Leader, State::Failed),
         };
         self.step((kind, state, Source::Reply), Some(store.node), text.clone());
         text

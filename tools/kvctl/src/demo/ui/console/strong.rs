@@ -66,9 +66,7 @@ impl Console<'_> {
                 Some(matched) if matched >= index => {
                     (State::Ok, format!("{node} has acknowledged it: the leader reports its log at index {matched}."))
                 }
-                Some(matched) => {
-                    (State::Missing, format!("{node} has not acknowledged it yet: it is at index {matched}."))
-                }
+                Some(_) => (State::Missing, format!("{node} has not acknowledged it to the leader yet.")),
                 None => (State::Missing, format!("The leader has not reported whether {node} has it.")),
             };
             self.step((Kind::Replica, state, Source::Status), Some(follower.node), text);

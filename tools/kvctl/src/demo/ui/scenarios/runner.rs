@@ -68,7 +68,7 @@ impl<'a> Runner<'a> {
     pub async fn repeat(&self, request: &Request, is_expected: impl Fn(&Report) -> bool) -> anyhow::Result<Report> {
         let deadline = Instant::now() + PATIENCE;
         loop {
-            let report = console::run(&self.demo.survey(), request).await;
+            let report = self.send(request).await;
             if is_expected(&report) {
                 return Ok(report);
             }
@@ -83,9 +83,13 @@ impl<'a> Runner<'a> {
         self.show_checked(text.into(), report.clone(), has_values(&report, values)).await.map(|()| report)
     }
 
-    /// Sends `request` once, and shows it as a step. Fails if it is served.
-    pub async fn expect_refusal(&self, text: impl Into<String>, request: Request) -> anyhow::Result<()> {
-        let report = console::run(&self.demo.survey(), &request).await;
+    /// Sends `request` once, and returns the result without showing it.
+    pub async fn send(&self, request: &Request) -> Report {
+        console::run(&self.demo.survey(), request).await
+    }
+
+    /// Shows the result of a request as a step. Fails if the request was served.
+    pub async fn expect_refusal(&self, text: impl Into<String>, report: Report) -> anyhow::Result<()> {
         let is_refused = !report.ok;
         self.show_checked(text.into(), report, is_refused).await
     }

@@ -9,7 +9,6 @@ use crate::demo::ui::actions::Action;
 use crate::demo::ui::console::Request;
 use crate::demo::ui::processes::NODES_MAX;
 use crate::node::replica_count;
-use crate::output::count;
 
 /// Heals the cluster, runs the scenario `id`, and waits until the cluster is healthy again.
 pub async fn run(id: Id, run: &Runner<'_>) -> anyhow::Result<()> {
@@ -53,13 +52,15 @@ async fn minority_leader(run: &Runner<'_>) -> anyhow::Result<&'static str> {
     let old = run.leader(None).await?;
     let (node, label) = (old.to_string(), run.label(old));
     let text = format!("{label} leads the key's shard, and is cut off from the other nodes.");
-    run.act(text, Action::Isolate { node: node.clone() }).await?;
+    let (cut, put) = (run.demo.act(Action::Isolate { node: node.clone() }).await?, only_at(old, run.put("cancelled")));
+    // The write follows the cut at once, before the leader has noticed it.
+    let ((), report) = tokio::join!(run.show(text, cut.command, None), run.send(&put));
     let text = format!("A client that reaches only {label} tries to write. Without a majority, nothing commits.");
-    run.expect_refusal(text, only_at(old, run.put("cancelled"))).await?;
+    run.expect_refusal(text, report).await?;
     let new = run.label(run.leader(Some(old)).await?);
     run.expect(format!("The majority has elected {new}, and accepts \"paid\"."), run.put("paid"), &[]).await?;
     let text = format!("{label} still has \"open\". Its lease has expired, so it does not serve that old value.");
-    run.expect_refusal(text, only_at(old, run.get())).await?;
+    run.expect_refusal(text, run.send(&only_at(old, run.get())).await).await?;
     run.act(format!("{label} is reconnected, and learns of the newer term."), Action::Rejoin { node }).await?;
     let request = Request { via: Some(old.to_string()), ..run.get() };
     run.expect(format!("A read that is sent to {label} now returns the majority's value."), request, &["paid"]).await?;
@@ -79,7 +80,7 @@ async fn stale_read(run: &Runner<'_>) -> anyhow::Result<&'static str> {
     run.expect(format!("At level any, {label} answers from its own copy: a stale read."), read("any"), &["old"])
         .await?;
     let text = format!("With a bound of 200 ms, {label} refuses: it cannot prove that its copy is that recent.");
-    run.expect_refusal(text, read("bounded:200ms")).await?;
+    run.expect_refusal(text, run.send(&read("bounded:200ms")).await).await?;
     run.expect("A linearizable read goes to the leader, and is never stale.", run.get(), &["new"]).await?;
     run.act(format!("{label} is reconnected."), Action::Rejoin { node }).await?;
     run.repeat(&read("any"), |report| has_values(report, &["new"])).await?;
@@ -125,7 +126,7 @@ async fn join(run: &Runner<'_>) -> anyhow::Result<&'static str> {
     run.settle().await?;
     let map = &run.demo.survey().map;
     let all: usize = map.shards.iter().map(|shard| shard.replicas.len()).sum();
-    let text = format!("{label} now has {} of {all}.", count(replica_count(map, new), "replica"));
+    let text = format!("{label} now has {} of the cluster's {all} replicas.", replica_count(map, new));
     run.show(text, Some("kvctl node list".to_owned()), None).await;
     run.expect("The value is still there.", run.get(), &["paid"]).await?;
     Ok("The new node stays until you drain it.")
