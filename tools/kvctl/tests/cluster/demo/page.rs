@@ -1,7 +1,9 @@
 //! A running `kvctl demo --ui`, and the HTTP requests that its page would send.
 
+use std::fs::{self, File};
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpStream;
+use std::path::Path;
 use std::process::{Child, ChildStdout, Command, Stdio};
 use std::time::{Duration, Instant};
 
@@ -20,26 +22,30 @@ pub struct Page {
     pub host: String,
     pub token: String,
     seeds: String,
-    _dir: tempfile::TempDir,
+    dir: tempfile::TempDir,
 }
 
-fn read_json(stdout: &mut impl BufRead) -> Value {
+/// Reads the demo's next line. If there is none, the panic shows the demo's `log`.
+fn read_json(stdout: &mut impl BufRead, log: &Path) -> Value {
     let mut line = String::new();
     stdout.read_line(&mut line).unwrap();
-    serde_json::from_str(&line).expect("the demo has printed no line of JSON")
+    serde_json::from_str(&line).unwrap_or_else(|_| panic!("{}", fs::read_to_string(log).unwrap()))
 }
 
 impl Page {
     /// Starts a demo of 3 nodes.
     pub fn start() -> Page {
         let (dir, mut command) = (tempfile::tempdir().unwrap(), Command::new(env!("CARGO_BIN_EXE_kvctl")));
-        command.args("demo --ui --port 0 --nodes 3 --io-backend epoll --json --data-dir".split(' ')).arg(dir.path());
-        let mut child = command.stdout(Stdio::piped()).spawn().unwrap();
+        command
+            .args("demo --ui --port 0 --nodes 3 --io-backend epoll --json --data-dir".split(' '))
+            .arg(dir.path().join("demo"));
+        let log = dir.path().join("log");
+        let mut child = command.stdout(Stdio::piped()).stderr(File::create(&log).unwrap()).spawn().unwrap();
         let mut stdout = BufReader::new(child.stdout.take().unwrap());
-        let ready = read_json(&mut stdout);
+        let ready = read_json(&mut stdout, &log);
         let (host, token) = ready["url"].as_str().unwrap()["http://".len()..].split_once("/#token=").unwrap();
         let seeds: Vec<String> = serde_json::from_value(ready["seeds"].clone()).unwrap();
-        Page { child, stdout, host: host.to_owned(), token: token.to_owned(), seeds: seeds.join(","), _dir: dir }
+        Page { child, stdout, host: host.to_owned(), token: token.to_owned(), seeds: seeds.join(","), dir }
     }
 
     /// Sends one request, and returns the status and the JSON body of the response.
@@ -135,14 +141,14 @@ impl Page {
         kill_process(Pid::from_child(&self.child), signal).unwrap();
         let code = self.child.wait().unwrap().code();
         // A container may have no process that reaps orphans.
-        let runs = |pid| std::fs::read_to_string(format!("/proc/{pid}/stat")).is_ok_and(|stat| !stat.contains(") Z"));
+        let runs = |pid| fs::read_to_string(format!("/proc/{pid}/stat")).is_ok_and(|stat| !stat.contains(") Z"));
         Page::repeat(|| pids.iter().filter(|pid| runs(*pid)).cloned().collect(), |left| *left == json!([]));
         code
     }
 
     /// Returns the verdict that the demo has printed at its end.
     pub fn last_verdict(&mut self) -> Value {
-        read_json(&mut self.stdout)["verdict"].take()
+        read_json(&mut self.stdout, &self.dir.path().join("log"))["verdict"].take()
     }
 }
 
