@@ -234,6 +234,11 @@ impl Memtable {
         }
     }
 
+    /// Iterates over a random sample of the keys, in a random order. A small memtable yields all its keys.
+    pub(crate) fn sample_keys(&self) -> impl Iterator<Item = TreeKey<'_>> {
+        self.index.sample().map(|offset| self.arena.at(offset).key())
+    }
+
     /// Whether the memtable has no records.
     pub fn is_empty(&self) -> bool {
         self.entries == 0

@@ -23,6 +23,7 @@ mod drop_keyspace;
 mod flush;
 mod hold;
 pub(crate) mod iter;
+mod key_count;
 mod multi_get;
 mod page;
 pub(crate) mod run;

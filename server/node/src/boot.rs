@@ -22,6 +22,7 @@ use crate::host::dial::CoreDialer;
 use crate::host::listener::HELLO_TIMEOUT;
 use crate::host::mailbox::Mailbox;
 use crate::memory::{Budget, NodeMemory};
+use crate::monitor::Monitor;
 use crate::supervisor::{Owner, Supervisor};
 use crate::sys::affinity;
 use ringkv_machine::Machine;
@@ -71,10 +72,11 @@ fn run_for(mut owner: Owner, config: Config, runtime: Runtime, open_files: u64) 
     plan::host(config.io_backend, &probes, plan::memlock_per_core(&config, &probes, &[], cores.len()))?;
     let listener = early_listener.map_or_else(|| listen(config.listen, BIND_TIMEOUT), Ok)?;
 
-    let watch = dir.watch();
+    let (watch, monitor) = (dir.watch(), Monitor::new(&config.name, &dir, memory.clone()));
+    let port = cluster::Port { listener: &listener, handshakes_max: limits.handshakes_max, monitor: &monitor };
     let entered = LocalSet::new().block_on(&runtime, async {
         tokio::select! {
-            entered = cluster::enter(&config, &mut dir, &listener, limits.handshakes_max) => Ok(entered),
+            entered = cluster::enter(&config, &mut dir, port) => Ok(entered),
             displaced = watch.displaced() => Ok(Err(displaced.into())),
             stop = owner.next() => Err(stop.reason),
         }
@@ -100,7 +102,7 @@ fn run_for(mut owner: Owner, config: Config, runtime: Runtime, open_files: u64) 
             initialized: dir.identity().initialized,
             limits: store_limits,
             opened_tx,
-            context: StoreContext { gossip, map: map.clone(), memory },
+            context: StoreContext { gossip: gossip.clone(), map: map.clone(), memory },
         },
         data_dir: dir.path(),
         host,
@@ -114,7 +116,8 @@ fn run_for(mut owner: Owner, config: Config, runtime: Runtime, open_files: u64) 
     let threads = launcher.start_all(&cores).map_err(|source| NodeError::Start { what: "a core thread", source })?;
     let mailboxes = threads.iter().map(|(mailbox, _)| mailbox.clone()).collect();
     let _abort_on_return = is_embedded.then(|| embedded::AbortOnDrop(threads));
-    Supervisor { dir, listener, cores, mailboxes, limits, owner, map }.run(&runtime, opened_rx, exit_rx)
+    Supervisor { dir, listener, cores, mailboxes, limits, owner, map, gossip, monitor }
+        .run(&runtime, opened_rx, exit_rx)
 }
 
 /// Finds the memory budget, opens the data directory, and divides the budget among the directory's stores.

@@ -16,8 +16,10 @@ pub use upkeep::start_upkeep;
 use crate::config::{Config, ConfigError};
 use crate::data_dir::{DataDir, DirError, Identity, Membership, saved_map};
 use crate::error::{Exclusion, NodeError};
-use crate::host::listener::accept_loop;
+use crate::host::listener::{accept_loop, reject};
+use crate::monitor::Monitor;
 use lobby::Lobby;
+use ringkv_wire::hello::{HandshakeStatus, Hello};
 use ringkv_wire::ids::ClusterId;
 use ringkv_wire::msg::admin::InitOptions;
 use ringkv_wire::ring::topology::ClusterMap;
@@ -25,26 +27,42 @@ use seeds::Seeds;
 use std::net::TcpListener;
 use std::rc::Rc;
 
+/// The node's port. [`enter`] answers on it while it waits, and then the supervisor.
+#[derive(Clone, Copy)]
+pub struct Port<'a> {
+    /// The non-blocking listener.
+    pub listener: &'a TcpListener,
+    /// Maximum number of connections without a hello.
+    pub handshakes_max: usize,
+    /// Answers the HTTP requests.
+    pub monitor: &'a Monitor,
+}
+
+impl Port<'_> {
+    /// Accepts connections until the current `LocalSet` is dropped.
+    pub(crate) fn accept(self, on_hello: impl Fn(tokio::net::TcpStream, Hello) + 'static) -> Result<(), NodeError> {
+        let socket = self.listener.try_clone().and_then(tokio::net::TcpListener::from_std);
+        let socket = socket.map_err(|source| NodeError::Start { what: "the listener", source })?;
+        tokio::task::spawn_local(accept_loop(socket, self.handshakes_max, on_hello, self.monitor.http_server()));
+        Ok(())
+    }
+}
+
 /// Returns the map with which the node starts. A new node first founds or joins a cluster, which may take any time.
 ///
 /// On return, the node's membership is durable. The caller must run the future on a `LocalSet`, and drop that set
-/// before it uses `listener` again. Cancelling the future, or a crash, leaves a directory from which a later call
+/// before it uses the port again. Cancelling the future, or a crash, leaves a directory from which a later call
 /// continues.
 ///
 /// # Errors
 /// Fails if the cluster refuses or has removed the node, or if the data directory cannot be read or written.
-pub async fn enter(
-    config: &Config,
-    dir: &mut DataDir,
-    listener: &TcpListener,
-    handshakes_max: usize,
-) -> Result<SharedMap, NodeError> {
+pub async fn enter(config: &Config, dir: &mut DataDir, port: Port<'_>) -> Result<SharedMap, NodeError> {
     let (membership, map) = match (dir.identity().membership, saved_map::load(dir.path(), dir.identity())) {
         (Some(membership), Some(map)) => (membership, map),
-        (Some(membership), None) => (membership, recover_map(config, dir, membership).await?),
+        (Some(membership), None) => (membership, recover_map(config, dir, membership, port).await?),
         (None, Some(map)) => (dir.record_membership(&map)?, map),
         (None, None) if config.seeds.is_empty() => found_alone(config, dir)?,
-        (None, None) => wait_for_cluster(config, dir, listener, handshakes_max).await?,
+        (None, None) => wait_for_cluster(config, dir, port).await?,
     };
     if map.is_removed(membership.node) {
         return Err(Exclusion::Removed(membership.node).into());
@@ -69,8 +87,7 @@ fn found_alone(config: &Config, dir: &mut DataDir) -> Result<(Membership, Cluste
 async fn wait_for_cluster(
     config: &Config,
     dir: &mut DataDir,
-    listener: &TcpListener,
-    handshakes_max: usize,
+    port: Port<'_>,
 ) -> Result<(Membership, ClusterMap), NodeError> {
     let first = config.profile(dir.identity().incarnation, dir.identity().stores);
     dir.mark_seeded(&format!("{} {}", first.name, first.address))?;
@@ -78,10 +95,8 @@ async fn wait_for_cluster(
     let seeds = Seeds::new(config.seeds.clone());
     let (lobby, mut founded) = Lobby::new(profile.clone(), seeds.clone());
     let lobby = Rc::new(lobby);
-    let socket = listener.try_clone().and_then(tokio::net::TcpListener::from_std);
-    let socket = socket.map_err(|source| NodeError::Start { what: "the listener", source })?;
     let acceptor = lobby.clone();
-    tokio::task::spawn_local(accept_loop(socket, handshakes_max, move |stream, hello| acceptor.admit(stream, hello)));
+    port.accept(move |stream, hello| acceptor.admit(stream, hello))?;
     // Only this choice decides the node's cluster, so concurrent requests cannot give it two.
     let (map, verb) = tokio::select! {
         joined = join::join(&seeds, &profile) => (joined?, "joined"),
@@ -94,14 +109,25 @@ async fn wait_for_cluster(
 }
 
 /// Takes a map from the stores' files, or else from the seeds, for a member whose own copy is unusable.
-async fn recover_map(config: &Config, dir: &DataDir, membership: Membership) -> Result<ClusterMap, NodeError> {
+async fn recover_map(
+    config: &Config,
+    dir: &DataDir,
+    membership: Membership,
+    port: Port<'_>,
+) -> Result<ClusterMap, NodeError> {
     let map = match saved_map::load_from_stores(dir.path(), dir.identity(), membership.node).await {
         Some(map) => map,
         None if config.seeds.is_empty() => {
             let what = "no copy of the cluster map is readable; pass --seeds with the address of another member".into();
             return Err(DirError::Corruption { dir: dir.path().to_owned(), what }.into());
         }
-        None => join::fetch_as_member(&Seeds::new(config.seeds.clone()), membership).await,
+        None => {
+            // The seeds may be down for long, and a liveness probe must not restart the node for that.
+            port.accept(move |stream, _| {
+                tokio::task::spawn_local(reject(stream, HandshakeStatus::Starting, membership.cluster));
+            })?;
+            join::fetch_as_member(&Seeds::new(config.seeds.clone()), membership).await
+        }
     };
     if let Err(e) = saved_map::write(dir.path(), &map) {
         tracing::warn!("{e}; the next start looks for a copy again");

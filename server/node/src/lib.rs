@@ -15,5 +15,6 @@ pub mod error;
 pub mod gossip;
 pub mod host;
 pub mod memory;
+pub mod monitor;
 pub mod supervisor;
 pub mod sys;

@@ -121,8 +121,18 @@ impl NodeMemory {
         })
     }
 
+    /// Returns the size of the budget.
+    pub fn budget_bytes(&self) -> u64 {
+        self.budget.bytes
+    }
+
+    /// Returns whether the node is close to its budget, although it has shrunk its caches.
+    pub fn is_short(&self) -> bool {
+        self.is_short.load(Relaxed)
+    }
+
     /// Returns the resident size of the process, or 0 if the node is embedded or `/proc` is not mounted.
-    fn resident_bytes(&self) -> u64 {
+    pub fn resident_bytes(&self) -> u64 {
         let mut text = [0; 128];
         let bytes = self.statm.as_ref().and_then(|file| file.read_at(&mut text, 0).ok()).unwrap_or(0);
         let pages = str::from_utf8(&text[..bytes]).ok().and_then(|text| text.split(' ').nth(1)?.parse::<u64>().ok());

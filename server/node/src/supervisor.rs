@@ -6,12 +6,14 @@
 //! directory is taken away.
 
 use crate::boot::plan::CorePlan;
-use crate::cluster::SharedMap;
+use crate::cluster::{Port, SharedMap};
 use crate::data_dir::DataDir;
 use crate::error::NodeError;
+use crate::gossip::GossipHandle;
 use crate::host::core_thread::{ConnLimits, CoreMessage, StoreExit};
 use crate::host::listener;
 use crate::host::mailbox::Mailbox;
+use crate::monitor::Monitor;
 use ringkv_process::signals::ShutdownSignals;
 use ringkv_wire::hello::{ANY_STORE, HandshakeStatus, Hello, Role};
 use ringkv_wire::ids::ClusterId;
@@ -74,6 +76,10 @@ pub struct Supervisor {
     pub owner: Owner,
     /// The node's newest map, which tells when the node has been excluded.
     pub map: SharedMap,
+    /// The node's view of the other nodes.
+    pub gossip: GossipHandle,
+    /// Answers the HTTP requests.
+    pub monitor: Monitor,
 }
 
 /// Hands accepted connections to stores.
@@ -167,13 +173,13 @@ impl Supervisor {
         mut opened: UnboundedReceiver<u16>,
         mut ended: UnboundedReceiver<StoreExit>,
     ) -> Result<(), NodeError> {
-        let start = |source| NodeError::Start { what: "the listener", source };
         let dispatcher = Rc::new(self.dispatcher());
-        let socket = self.listener.try_clone().and_then(tokio::net::TcpListener::from_std).map_err(start)?;
+        self.monitor.attach(self.map.clone(), self.gossip.clone(), dispatcher.stores.clone());
+        let port =
+            Port { listener: &self.listener, handshakes_max: self.limits.handshakes_max, monitor: &self.monitor };
         let acceptor = dispatcher.clone();
         // The listener also runs during a shutdown, because a leadership transfer may need a new link.
-        let dispatch = move |stream, hello| acceptor.dispatch(stream, hello);
-        tokio::task::spawn_local(listener::accept_loop(socket, self.limits.handshakes_max, dispatch));
+        port.accept(move |stream, hello| acceptor.dispatch(stream, hello))?;
 
         let (watch, map) = (self.dir.watch(), self.map.clone());
         tokio::task::spawn_local(async move { map.exclude(watch.displaced().await) });
@@ -194,6 +200,7 @@ impl Supervisor {
                     }
                     tracing::info!("shutting down: {reason}");
                     stopping = true;
+                    self.monitor.report_shutdown();
                     self.mailboxes.iter().for_each(|mailbox| mailbox.post(CoreMessage::Shutdown));
                     deadline.as_mut().reset(tokio::time::Instant::now() + SHUTDOWN_TIMEOUT);
                 }
@@ -207,6 +214,7 @@ impl Supervisor {
                     // The channel closes when all core threads are gone, even if they sent no report.
                     let Some(exit) = exit else { break };
                     dispatcher.running.borrow_mut().remove(&exit.store);
+                    self.monitor.report_exit(exit.store);
                     if let Err(e) = exit.result {
                         tracing::error!(
                             "store {} exited with an error: {e}; remove the cause, then restart the node",

@@ -85,7 +85,7 @@ fn with_file<H: Host>(
         stop.set(true);
         waker.wake();
     };
-    RunningStore { run: Box::pin(run), stop: Box::new(stop) }
+    RunningStore { run: Box::pin(run), stop: Box::new(stop), measure: Box::new(|| None) }
 }
 
 /// Yields to the executor once.

@@ -5,6 +5,7 @@
 
 use crate::counters::CounterMap;
 use crate::digest::{DigestFn, DigestFuture};
+use crate::metrics::StoreMetrics;
 use crate::node_context::NodeContext;
 use crate::observer::StoreObserver;
 use ringkv_core::raft::Role;
@@ -102,6 +103,7 @@ struct Shared {
     digest: RefCell<Option<DigestFn>>,
     counters: RefCell<Option<Rc<dyn Fn() -> CounterMap>>>,
     final_counters: RefCell<CounterMap>,
+    metrics: RefCell<Option<Rc<dyn Fn() -> StoreMetrics>>>,
     observer: RefCell<Option<Rc<dyn StoreObserver>>>,
     on_open: RefCell<Option<Box<dyn FnOnce()>>>,
     on_failure: RefCell<Option<Box<dyn FnOnce()>>>,
@@ -171,6 +173,16 @@ impl StoreHandle {
         *self.0.counters.borrow_mut() = Some(count);
     }
 
+    /// Measures the store. Returns `None` if the store has not opened yet or has exited.
+    pub fn metrics(&self) -> Option<StoreMetrics> {
+        let measure = self.0.metrics.borrow().clone();
+        measure.map(|measure| measure())
+    }
+
+    pub(crate) fn attach_metrics(&self, measure: Rc<dyn Fn() -> StoreMetrics>) {
+        *self.0.metrics.borrow_mut() = Some(measure);
+    }
+
     /// Sets the observer. Call this before running the store.
     pub fn set_observer(&self, observer: Rc<dyn StoreObserver>) {
         *self.0.observer.borrow_mut() = Some(observer);
@@ -222,6 +234,7 @@ impl StoreHandle {
     pub fn detach(&self) {
         *self.0.final_counters.borrow_mut() = self.counters();
         *self.0.counters.borrow_mut() = None;
+        *self.0.metrics.borrow_mut() = None;
         *self.0.wake.borrow_mut() = None;
         *self.0.view.borrow_mut() = None;
         *self.0.digest.borrow_mut() = None;

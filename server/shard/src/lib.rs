@@ -16,6 +16,7 @@ pub mod digest;
 pub mod handle;
 pub mod host;
 pub mod map_file;
+pub mod metrics;
 pub mod node_context;
 pub mod observer;
 pub mod store;

@@ -13,6 +13,7 @@
 //! - `wal`: group commit and WAL maintenance.
 //! - `background`: flushes, compactions, scrubbing and the throttle.
 //! - `memory`: the store's part in the node's memory budget, and cache warm-up.
+//! - `meter`: latency, load and hot keys.
 //! - `shard_state`: the state of each shard.
 //! - `loop_timing`: the loop's clock, lag and periodic tick.
 //!
@@ -26,6 +27,7 @@ mod eventual;
 mod lookup;
 mod loop_timing;
 mod memory;
+mod meter;
 mod names;
 mod net;
 mod open;
@@ -45,6 +47,7 @@ use self::eventual::{Eventual, EventualTaskResult};
 use self::lookup::DiskRead;
 use self::loop_timing::LoopTiming;
 use self::memory::Memory;
+use self::meter::Meter;
 use self::net::Net;
 use self::query::scan::{ScanTaskResult, Scans};
 use self::query::watch::{RecordsRead, Watches};
@@ -146,6 +149,7 @@ struct Store<H: Host> {
     watches: Watches,
     timing: LoopTiming,
     counters: StoreCounters,
+    meter: Meter,
     /// Number of disk read tasks in flight.
     disk_reads: usize,
     /// The fatal storage error, if any. A failed store serves nothing until it is reopened.
@@ -185,6 +189,8 @@ async fn serve<H: Host>(host: &H, store: Store<H>, handle: &StoreHandle) -> Opti
     };
     let for_counters = store.clone();
     handle.attach_counters(Rc::new(move || for_counters.borrow().all_counters()));
+    let for_metrics = store.clone();
+    handle.attach_metrics(Rc::new(move || for_metrics.borrow().metrics()));
     let waker = host.clone();
     let for_digest = store.clone();
     handle.attach_digest(Rc::new(move |shard| for_digest.borrow().digest(shard)));
@@ -192,7 +198,9 @@ async fn serve<H: Host>(host: &H, store: Store<H>, handle: &StoreHandle) -> Opti
     handle.attach_objects(Rc::new(move |shard| for_objects.borrow().objects(shard)));
     handle.attach(Rc::new(move || waker.wake()), view);
     let exit = loop {
-        let until = store.borrow_mut().next_deadline_ns();
+        let now_ns = host.now().boot_ns;
+        store.borrow_mut().meter.end_iteration(now_ns);
+        let until = store.borrow_mut().next_deadline_ns(now_ns);
         host.wait(until).await;
         let mut store = store.borrow_mut();
         store.run_once();
@@ -242,8 +250,7 @@ impl<H: Host> Store<H> {
     }
 
     /// Returns the time at which the next iteration must run even if no event arrives, boot ns.
-    fn next_deadline_ns(&mut self) -> u64 {
-        let now = self.host.now().boot_ns;
+    fn next_deadline_ns(&mut self, now: u64) -> u64 {
         let tick = self.shards.next_tick_ns(now, self.wal.is_disk_full());
         let housekeeping =
             self.wal.next_maintenance_ns().min(self.timing.next_periodic_ns()).min(self.cluster.next_deadline_ns());
@@ -314,6 +321,7 @@ impl<H: Host> Store<H> {
             if self.timing.take_periodic_tick(now) {
                 self.shards.set_loop_lag(self.timing.decay_lag());
                 self.report_progress(now);
+                self.note_leader_contact(now);
                 self.trees_mut().for_each(|state| state.observe_activity(now));
                 self.check_eventual_damage(now);
                 self.scrub_tick(now);

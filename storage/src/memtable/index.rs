@@ -113,6 +113,11 @@ impl HashIndex {
         self.slots
     }
 
+    /// Iterates over the offsets in the first 65,536 slots. Their keys are a random sample, because tags are hashes.
+    pub fn sample(&self) -> impl Iterator<Item = u32> {
+        self.slots.words().iter().take(1 << 16).filter(|&&word| word != 0).map(|&word| word as u32)
+    }
+
     fn grow(&mut self) {
         let bits = if self.bits == 0 { INITIAL_BITS } else { self.bits + 1 };
         assert!(bits < 32, "memtable index exceeds 2^31 slots");

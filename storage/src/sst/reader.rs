@@ -103,6 +103,8 @@ struct SharedState {
 pub(crate) struct DeadData {
     /// Bytes of older tables that this table's entries delete or overwrite, once they are measured.
     pub hidden_bytes: OnceLock<u64>,
+    /// The number of this table's keys that an older table has too, from the same measurement.
+    pub hidden_entries: OnceLock<u64>,
     /// Cost of the dead entries that scans have skipped at keys whose newest record is in this table.
     pub skip_cost: AtomicU64,
     /// The skip cost of the tables from which this one was compacted within its level.

@@ -183,3 +183,23 @@ fn scans_remove_tombstones_and_expired_values_from_tables() {
         assert!(skips[1] >= 1_990 && skips[199] == 0, "{skips:?}");
     }
 }
+
+#[test]
+fn key_estimate_counts_an_overwritten_key_once_and_a_deleted_key_never() {
+    let mut replica = compacted(|_| (20, NEVER_MS));
+    let assert_near = |replica: &Replica, keys: u64| {
+        let estimate = replica.tree.estimate_keys();
+        assert!(estimate.abs_diff(keys) < keys / 20, "{estimate} is not near {keys}");
+    };
+    assert_near(&replica, 20_000);
+    (0..4_000).for_each(|number| replica.write(1, &key(number), Some(b"new")));
+    assert_near(&replica, 20_000);
+    replica.flush().expect("no faults are injected");
+    block_on(replica.tree.measure_hidden_bytes());
+    assert_near(&replica, 20_000);
+    (0..3_000).for_each(|number| replica.write(1, &key(number), None));
+    assert_near(&replica, 17_000);
+    replica.flush().expect("no faults are injected");
+    (20_000..25_000).for_each(|number| replica.write(1, &key(number), Some(b"new")));
+    assert_near(&replica, 22_000);
+}

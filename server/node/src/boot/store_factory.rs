@@ -127,6 +127,11 @@ impl StoreFactory for NodeStoreFactory {
             }
             Ok(())
         };
-        RunningStore { run: Box::pin(run), stop: Box::new(move || handle.shutdown()) }
+        let measured = handle.clone();
+        RunningStore {
+            run: Box::pin(run),
+            stop: Box::new(move || handle.shutdown()),
+            measure: Box::new(move || measured.metrics()),
+        }
     }
 }

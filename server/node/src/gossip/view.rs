@@ -53,6 +53,21 @@ impl View {
         self.node(node).is_some_and(|view| view.state == State::Down || all_failed(view))
     }
 
+    /// Returns the number of members in `state`.
+    pub fn count(&self, state: State) -> usize {
+        self.nodes.iter().filter(|view| view.state == state).count()
+    }
+
+    /// Returns the highest phi of the members that this node monitors, or 0 if there are none.
+    pub fn phi_max(&self) -> f64 {
+        self.nodes.iter().filter_map(|view| view.phi).filter(|phi| phi.is_finite()).fold(0.0, f64::max)
+    }
+
+    /// Returns the counter `name`, or 0 if the view has none.
+    pub fn counter(&self, name: &str) -> u64 {
+        self.counters.get(name).map_or(0, |count| *count)
+    }
+
     fn node(&self, node: NodeId) -> Option<&NodeView> {
         self.nodes.binary_search_by_key(&node.0, |view| view.node).ok().map(|at| &self.nodes[at])
     }

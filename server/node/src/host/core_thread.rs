@@ -3,7 +3,9 @@
 use crate::host::dial::{CoreDialer, Dialed};
 use crate::host::mailbox::Mailbox;
 use ringkv_shard::host::Host;
+use ringkv_shard::metrics::StoreMetrics;
 use ringkv_wire::hello::{Hello, Role};
+use std::collections::BTreeMap;
 use std::net::TcpStream;
 use std::path::PathBuf;
 use std::pin::Pin;
@@ -42,7 +44,7 @@ pub struct CoreConfig {
 /// The connection limits of one store.
 #[derive(Clone, Copy, Debug)]
 pub struct ConnLimits {
-    /// Maximum number of the whole node's connections without a hello. At the limit, the oldest one is closed.
+    /// Maximum number of the whole node's connections without a hello, including HTTP. At the limit, the oldest closes.
     pub handshakes_max: usize,
     /// Maximum number of client connections. Further handshakes are rejected as `Busy`. Admin connections count toward
     /// this limit, but may exceed it by [`ADMIN_CONNS_RESERVED`].
@@ -100,6 +102,13 @@ pub enum CoreMessage {
         /// The hello that the remote end sent.
         hello: Hello,
     },
+    /// Asks for the measurements of a store.
+    Measure {
+        /// The store's number.
+        store: u16,
+        /// Receives `None` if the store is not open.
+        reply: tokio::sync::oneshot::Sender<Option<Box<StoreMetrics>>>,
+    },
     /// Reports the outcome of a dial that a store of the core started.
     Dialed(Dialed),
     /// Shuts down all stores of the core gracefully.
@@ -148,12 +157,14 @@ impl Drop for PanicGuard {
     }
 }
 
-/// A store that is bound to its host: the future that runs it, and a function that stops it.
+/// A store that is bound to its host: the future that runs it, and functions that stop and measure it.
 pub struct RunningStore {
     /// Runs the store until it exits.
     pub run: Pin<Box<dyn Future<Output = Result<(), String>>>>,
     /// Requests a graceful shutdown. May be called at any time and more than once.
     pub stop: Box<dyn Fn()>,
+    /// Returns the store's measurements, or `None` if it is not open.
+    pub measure: Box<dyn Fn() -> Option<StoreMetrics>>,
 }
 
 /// Creates the stores that run on a host. Tests implement it to substitute simple stores.
@@ -177,7 +188,7 @@ pub async fn run<H: OsHost, T: StoreFactory>(
     mailbox: Mailbox<CoreMessage>,
     exit_tx: tokio::sync::mpsc::UnboundedSender<StoreExit>,
 ) {
-    let mut running = Vec::new();
+    let (mut running, mut measures) = (Vec::new(), BTreeMap::new());
     for (store, host) in hosts {
         let started = factory.build(host.clone(), store);
         let (mailbox, task_host) = (mailbox.clone(), Rc::new(host.clone()));
@@ -186,6 +197,7 @@ pub async fn run<H: OsHost, T: StoreFactory>(
             task_host.shutdown().await;
             mailbox.post(CoreMessage::StoreExited(StoreExit { store, result }));
         });
+        measures.insert(store, started.measure);
         running.push((store, host, started.stop));
     }
     while !running.is_empty() {
@@ -195,6 +207,10 @@ pub async fn run<H: OsHost, T: StoreFactory>(
                 if let Some((_, host, _)) = running.iter().find(|(s, _, _)| *s == store) {
                     host.adopt(socket, hello);
                 }
+            }
+            // The receiver is gone if the node is shutting down.
+            CoreMessage::Measure { store, reply } => {
+                let _ = reply.send(measures.get(&store).and_then(|measure| measure()).map(Box::new));
             }
             CoreMessage::Dialed(dialed) => dialed.deliver(),
             CoreMessage::Shutdown => running.iter().for_each(|(_, _, stop)| stop()),

@@ -1,6 +1,6 @@
 //! A tokio accept loop that reads each connection's hello with a timeout and limits pending handshakes.
 //!
-//! It serves the node's only port, and must run on a `LocalSet`.
+//! It serves the node's only port, and must run on a `LocalSet`. It recognizes an HTTP request by its first bytes.
 
 use crate::host::{LINGER_PERMITS, LINGER_TIMEOUT};
 use ringkv_net::{DialError, read_hello};
@@ -26,7 +26,11 @@ const HELLO_GRACE: Duration = Duration::from_millis(5);
 /// How long a new connection may take to send its hello.
 pub const HELLO_TIMEOUT: Duration = Duration::from_millis(HELLO_TIMEOUT_MS);
 
-/// Connections that have not sent their hello, oldest first.
+/// The starts of the HTTP requests that the listener recognizes. None of them can begin a hello.
+const HTTP_STARTS: [&[u8; 4]; 10] =
+    [b"GET ", b"HEAD", b"POST", b"PUT ", b"DELE", b"OPTI", b"PATC", b"TRAC", b"CONN", b"PRI "];
+
+/// Connections that have not sent their hello, and HTTP connections, oldest first.
 #[derive(Default)]
 struct PendingHandshakes {
     next_id: u64,
@@ -55,10 +59,17 @@ async fn displace_oldest(pending: &RefCell<PendingHandshakes>) -> bool {
 
 /// Accepts connections forever, and passes each to `on_hello` after reading exactly its hello.
 ///
-/// At `handshakes_max` pending handshakes, the oldest one is closed: legitimate peers send their hello at once.
-pub async fn accept_loop(listener: TcpListener, handshakes_max: usize, on_hello: impl Fn(TcpStream, Hello) + 'static) {
+/// At `handshakes_max` pending handshakes, the oldest one is closed: legitimate peers send their hello at once. An HTTP
+/// connection goes to `serve_http`, and counts as pending until that returns. Slow HTTP clients are therefore closed
+/// before they can keep a newer connection out.
+pub async fn accept_loop(
+    listener: TcpListener,
+    handshakes_max: usize,
+    on_hello: impl Fn(TcpStream, Hello) + 'static,
+    serve_http: impl AsyncFn(TcpStream) + 'static,
+) {
     let pending = Rc::new(RefCell::new(PendingHandshakes::default()));
-    let on_hello = Rc::new(on_hello);
+    let (on_hello, serve_http) = (Rc::new(on_hello), Rc::new(serve_http));
     loop {
         let (stream, from) = match listener.accept().await {
             Ok(accepted) => accepted,
@@ -78,33 +89,39 @@ pub async fn accept_loop(listener: TcpListener, handshakes_max: usize, on_hello:
         let mut list = pending.borrow_mut();
         let id = list.next_id;
         list.next_id += 1;
-        let (pending, on_hello) = (pending.clone(), on_hello.clone());
+        let (pending, on_hello, serve_http) = (pending.clone(), on_hello.clone(), serve_http.clone());
         let task = tokio::task::spawn_local(async move {
-            let hello = await_hello(stream, from.ip()).await;
-            pending.borrow_mut().tasks.remove(&id);
-            match hello {
-                Ok((stream, hello)) => on_hello(stream, hello),
+            match await_hello(stream, from.ip()).await {
+                Ok((stream, Some(hello))) => on_hello(stream, hello),
+                // The box keeps the task of every other connection small.
+                Ok((stream, None)) => Box::pin(serve_http(stream)).await,
                 Err(e) => tracing::debug!(error = %e, "handshake failed"),
             }
+            pending.borrow_mut().tasks.remove(&id);
         });
         list.tasks.insert(id, (task.abort_handle(), Instant::now()));
     }
 }
 
-/// Reads the hello of a connection from `from`. One that ends in silence, as a health check does, gets no warning.
-async fn await_hello(mut stream: TcpStream, from: IpAddr) -> io::Result<(TcpStream, Hello)> {
+/// Reads the hello of a connection from `from`. Returns no hello, and reads nothing, if an HTTP request arrives.
+///
+/// A connection that ends in silence, as a TCP health check does, gets no warning.
+async fn await_hello(mut stream: TcpStream, from: IpAddr) -> io::Result<(TcpStream, Option<Hello>)> {
     let read = async {
         // A request of another protocol may be shorter than a hello, and would only time out.
         let mut start = [0; 4];
         let count = stream.peek(&mut start).await?;
+        if count > 0 && HTTP_STARTS.iter().any(|http| http.starts_with(&start[..count])) {
+            return Ok(None);
+        }
         if let Some(what) = foreign_protocol(&start[..count]) {
             tracing::warn!("closed a connection from {from}, which sent {what}");
             return Err(DialError::Io("the connection uses another protocol".to_owned()));
         }
-        read_hello(&mut stream).await
+        read_hello(&mut stream).await.map(Some)
     };
     match tokio::time::timeout(HELLO_TIMEOUT, read).await? {
-        Ok(hello) if hello.status == HandshakeStatus::None => Ok((stream, hello)),
+        Ok(hello) if hello.as_ref().is_none_or(|hello| hello.status == HandshakeStatus::None) => Ok((stream, hello)),
         Ok(_) => Err(io::Error::other("expected an initial hello, got a reply")),
         Err(DialError::Protocol(error @ WireError::UnsupportedVersion { .. })) => {
             tracing::warn!("rejected a connection from {from}: {error}");
@@ -123,9 +140,6 @@ async fn await_hello(mut stream: TcpStream, from: IpAddr) -> io::Result<(TcpStre
 fn foreign_protocol(start: &[u8]) -> Option<&'static str> {
     Some(match start {
         _ if Hello::client(Default::default(), Default::default()).encode().starts_with(start) => return None,
-        b"GET " | b"HEAD" | b"POST" | b"PUT " | b"OPTI" | b"PRI " => {
-            "an HTTP request; this port speaks only the ringkv protocol, so use `kvctl status` or a TCP health check"
-        }
         [0x16, 0x03, ..] => "a TLS handshake; this port has no encryption, so connect without TLS",
         [b'*', b'0'..=b'9', ..] | b"PING" => "a Redis command; point Redis clients at kvproxy",
         _ => "data of another protocol; check the port that it is configured to use",

@@ -10,6 +10,7 @@ mod identity;
 mod limits;
 mod membership;
 mod memory;
+mod monitor;
 mod nodes;
 mod raw;
 mod settings;

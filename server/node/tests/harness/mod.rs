@@ -57,6 +57,7 @@ impl StoreFactory for Echo {
         let (counters, stop) = (self.0.clone(), stopped.clone());
         let waker = host.clone();
         RunningStore {
+            measure: Box::new(|| None),
             run: Box::pin(async move {
                 serve(host, store, counters, stopped).await;
                 Ok(())
@@ -208,9 +209,14 @@ fn start_listeners(
     let serve = async move {
         for (store, listener) in listeners {
             let (listener, mailbox) = (tokio::net::TcpListener::from_std(listener).unwrap(), mailbox.clone());
-            tokio::task::spawn_local(accept_loop(listener, limits.handshakes_max, move |stream, hello| {
-                mailbox.post(CoreMessage::Adopt { store, socket: stream.into_std().unwrap(), hello });
-            }));
+            tokio::task::spawn_local(accept_loop(
+                listener,
+                limits.handshakes_max,
+                move |stream, hello| {
+                    mailbox.post(CoreMessage::Adopt { store, socket: stream.into_std().unwrap(), hello });
+                },
+                async |_| {},
+            ));
         }
         let _ = stopped.await;
     };

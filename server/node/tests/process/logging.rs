@@ -89,10 +89,10 @@ fn each_mistake_gets_one_sentence_and_a_count() {
     let node = Node::start(&env, &[]);
     for _ in 0..50 {
         send(&env, &hello_of_another_cluster());
-        send(&env, &b"GET /\x1b[2J\nERROR forged HTTP/1.1\r\n\r\n".repeat(3));
+        send(&env, &b"*1\r\n\x1b[2J\nERROR forged in a Redis command\r\n".repeat(3));
     }
     let log = node.terminate().1;
-    for words in [["a client at 127.0.0.1", "belongs to cluster 0707", "correct"], ["127.0.0.1", "HTTP", "kvctl"]] {
+    for words in [["a client at 127.0.0.1", "belongs to cluster 0707", "correct"], ["127.0.0.1", "Redis", "kvproxy"]] {
         let lines: Vec<&str> = log.lines().filter(|line| words.iter().all(|word| line.contains(word))).collect();
         let count = |line: &str| line.rsplit_once(" (")?.1.split_once(" similar")?.0.parse::<u64>().ok();
         // A test that takes minutes gets more than one count.

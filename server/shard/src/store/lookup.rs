@@ -4,8 +4,10 @@
 //! needs a disk read, the partial reply is discarded and a task looks up all keys again.
 
 use crate::host::Host;
+use crate::metrics::Operation;
+use crate::store::meter::Access;
 use crate::store::net::ReplyTo;
-use crate::store::shard_state::TreeWriter;
+use crate::store::shard_state::{ShardState, TreeWriter};
 use crate::store::slot::{ReplicaKey, Slot};
 use crate::store::{Store, TaskResult};
 use futures_util::stream::{self, StreamExt};
@@ -99,7 +101,7 @@ impl<H: Host> Store<H> {
         let ReadTarget::Keys(keys) = &read.target else { return self.serve_query(slot, read, header) };
         self.counters.reads += if read.on_expired == OnExpired::Await { keys.len() as u64 } else { 0 };
         let (keys_max, bytes) = match self.reply_from_memory(slot, &header, &read, keys) {
-            CachedRead::Replied => return,
+            CachedRead::Replied => return self.count_read(Some(slot), &read),
             CachedRead::AwaitsExpiry(expiry_ms) => return self.await_expiry(slot, read, expiry_ms),
             CachedRead::Rejected(status) => {
                 header.status = status;
@@ -113,6 +115,17 @@ impl<H: Host> Store<H> {
             return self.reject_with(read.reply_to, header);
         }
         self.read_from_disk(slot, header, read.clone(), in_lookup_order(keys, keys_max), (keys.len(), held));
+    }
+
+    /// Measures a read that was answered. `slot` is `None` if the replica has been deleted since.
+    #[inline]
+    fn count_read(&mut self, slot: Option<Slot>, read: &PendingRead) {
+        self.meter.count_reply(read.reply_to);
+        if let (Some(slot), ReadTarget::Keys(keys)) = (slot, &read.target) {
+            let ShardState { shard, meter, .. } = &mut self.shards[slot];
+            self.meter.count_keys(Operation::Read, keys.len());
+            self.meter.count_accesses((*shard, meter), Access::Read, keys.len(), keys.iter());
+        }
     }
 
     /// Returns the log time by which a reply with this `header` judges TTLs, ms.
@@ -248,12 +261,19 @@ impl<H: Host> Store<H> {
             Some(slot) if expired_ms > 0 && read.on_expired == OnExpired::Await => {
                 self.await_expiry(slot, read, expired_ms)
             }
-            _ => self.reply_from_disk(read.reply_to, header, &results),
+            _ => self.reply_from_disk(slot, &read, header, &results),
         }
     }
 
     /// Sends the reply of a disk read, or rejects the read as busy if there is no memory for it.
-    fn reply_from_disk(&mut self, reply_to: ReplyTo, mut header: StatusHeader, results: &DiskReadResults) {
+    fn reply_from_disk(
+        &mut self,
+        slot: Option<Slot>,
+        read: &PendingRead,
+        mut header: StatusHeader,
+        results: &DiskReadResults,
+    ) {
+        let reply_to = read.reply_to;
         header.store_us = reply_to.elapsed_us(self.host.now());
         let bytes = STATUS_HEADER_BYTES + results.encoded_bytes();
         let is_backlogged = self.net.conns.is_backlogged(&self.host, reply_to.conn);
@@ -261,6 +281,7 @@ impl<H: Host> Store<H> {
             header.status = Status::Busy;
             return self.reject_with(reply_to, header);
         }
+        self.count_read(slot, read);
         if let Some(out) = self.net.conns.read_reply_buffer(reply_to.conn, reply_to.id) {
             header.encode(results.ranges.len() as u32, out);
             results.encode(out);

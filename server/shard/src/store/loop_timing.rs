@@ -65,6 +65,10 @@ impl LoopTiming {
         self.loop_lag_ns
     }
 
+    pub(super) fn loop_lag_ns(&self) -> u64 {
+        self.loop_lag_ns
+    }
+
     pub(super) fn next_periodic_ns(&self) -> u64 {
         self.next_periodic_ns
     }

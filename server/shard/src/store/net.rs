@@ -18,6 +18,7 @@ pub(super) use self::peers::PeerLinks;
 use self::inbound::Conns;
 use self::ingress::Ingress;
 use crate::host::{ConnId, Host};
+use crate::metrics::Operation;
 use ringkv_wire::hello::Link;
 use ringkv_wire::ids::{Now, ShardId, StoreId};
 use ringkv_wire::msg::meta::MetaMessage;
@@ -100,6 +101,8 @@ pub(super) struct ReplyTo {
     pub(super) part: Option<ShardId>,
     /// Start of the iteration that processed the request, boot ns.
     pub(super) received_ns: u64,
+    /// The kind of the request, as far as it is decoded.
+    pub(super) op: Operation,
 }
 
 impl ReplyTo {

@@ -14,6 +14,7 @@ use crate::store::consensus::Consensus;
 use crate::store::consensus::recover::ReplicaBuilder;
 use crate::store::eventual::{self, Eventual, Leaderless};
 use crate::store::loop_timing::LoopTiming;
+use crate::store::meter::Meter;
 use crate::store::net::Net;
 use crate::store::shard_state::{ShardState, Shards, TreeWriter};
 use crate::store::slot::ReplicaKey;
@@ -145,6 +146,7 @@ async fn try_open<H: Host>(host: H, config: StoreConfig, handle: StoreHandle) ->
         memory: Default::default(),
         timing: LoopTiming::new(now),
         counters,
+        meter: Meter::new(now),
         scans: Default::default(),
         watches: Default::default(),
         disk_reads: 0,

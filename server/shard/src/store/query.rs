@@ -32,6 +32,7 @@ impl<H: Host> Store<H> {
         if self.net.conns.is_backlogged(&self.host, reply_to.conn) || bytes > self.net.conns.max_reply_bytes() {
             return self.reject_with(reply_to, StatusHeader { status: Status::Busy, ..header });
         }
+        self.meter.count_reply(reply_to);
         header.store_us = reply_to.elapsed_us(self.host.now());
         if let Some(out) = self.net.conns.reply_buffer(reply_to.conn) {
             frame::encode_with(Kind::QueryReply, reply_to.id, out, |out| {

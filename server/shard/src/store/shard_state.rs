@@ -8,6 +8,7 @@
 use crate::host::Host;
 use crate::store::background::Maintenance;
 use crate::store::consensus::replica::RaftReplica;
+use crate::store::meter::ReplicaMeter;
 use crate::store::slot::{ReplicaKey, Slot};
 use crate::store::timers::TickTimers;
 use crate::store::{DiskOf, Store};
@@ -60,6 +61,7 @@ pub(super) struct ShardState<D: Disk, R: ?Sized = RaftReplica> {
     /// Whether the shard is in the dirty list of [`Shards`].
     dirty: bool,
     pub(super) maintenance: Maintenance,
+    pub(super) meter: ReplicaMeter,
     pub(super) replica: R,
 }
 
@@ -70,7 +72,8 @@ impl<D: Disk, R> ShardState<D, R> {
         tree: Tree<D>,
         replica: R,
     ) -> Self {
-        ShardState { shard, generation, hash_range, tree, dirty: false, maintenance: Maintenance::default(), replica }
+        let (maintenance, meter) = Default::default();
+        ShardState { shard, generation, hash_range, tree, dirty: false, maintenance, meter, replica }
     }
 }
 

@@ -6,6 +6,7 @@ use crate::digest::{self, DigestFuture};
 use crate::handle::{ShardView, StoreQueues, StoreView};
 use crate::host::Host;
 use crate::store::Store;
+use crate::store::meter::MeterJson;
 use crate::store::net::ReplyTo;
 use crate::store::shard_state::INTERNAL_KEYSPACE;
 use ringkv_core::raft::{PeerStatus, ProgressState};
@@ -74,6 +75,8 @@ struct StoreJson {
     counters: CounterMap,
     shards: Vec<ShardJson>,
     eventual: EventualStatus,
+    #[serde(flatten)]
+    measurements: MeterJson,
     /// The node's gossip view, which is the same for all its stores.
     gossip: Option<serde_json::Value>,
     /// The node's release, and facts about its machine.
@@ -135,6 +138,7 @@ impl<H: Host> Store<H> {
     pub(super) fn all_counters(&self) -> CounterMap {
         let rafts = self.shards.iter().map(|state| state.replica.counters());
         let mut all = counters::named(&self.counters, &self.wal.storage.stats(), rafts);
+        self.meter.kept_counters().iter().for_each(|(name, count)| *all.entry(name).or_default() += count);
         all.extend(self.eventual_counters().named());
         all.extend(self.context.as_ref().map(|context| ("log_lines_dropped", context.dropped_log_lines())));
         all
@@ -171,7 +175,7 @@ impl<H: Host> Store<H> {
                 followers: state.replica.followers().into_iter().map(follower).collect(),
             }
         });
-        let engine = self.engine.stats();
+        let (engine, eventual) = (self.engine.stats(), self.eventual_status());
         let json = StoreJson {
             store: self.config.id.to_string(),
             node: self.config.id.node.0,
@@ -189,7 +193,8 @@ impl<H: Host> Store<H> {
             gossip: self.context.as_ref().and_then(|context| context.gossip_status()),
             host: self.context.as_ref().and_then(|context| context.host_status()),
             shards: shards.collect(),
-            eventual: self.eventual_status(),
+            measurements: self.meter_json(now_ns, &eventual),
+            eventual,
         };
         let mut body = Vec::new();
         self.status_header(None, Status::Ok).encode(0, &mut body);

@@ -35,9 +35,10 @@ impl<D: Disk> Tree<D> {
         async move {
             let version = tree.state.version();
             let Some((run, live)) = tree.unmeasured_table(&version) else { return };
-            let hidden_bytes = tree.hidden_bytes(live, &version.runs[run + 1..]).await.unwrap_or(0);
+            let (bytes, entries) = tree.hidden_by(live, &version.runs[run + 1..]).await.unwrap_or((0, 0));
             if let Ok(table) = &live.table {
-                table.dead_data().hidden_bytes.get_or_init(|| hidden_bytes);
+                table.dead_data().hidden_bytes.get_or_init(|| bytes);
+                table.dead_data().hidden_entries.get_or_init(|| entries);
             }
             if !tree.state.is_retired.get() {
                 tree.update_compaction_inputs();
@@ -58,13 +59,14 @@ impl<D: Disk> Tree<D> {
         upper.find(|(_, live)| live.is_readable() && live.table.as_ref().is_ok_and(is_wanted))
     }
 
-    async fn hidden_bytes(&self, live: &LiveTable<D>, older: &[Arc<Run<D>>]) -> Result<u64, StorageError> {
+    /// Returns the bytes and the number of the entries that `live` hides in the `older` runs.
+    async fn hidden_by(&self, live: &LiveTable<D>, older: &[Arc<Run<D>>]) -> Result<(u64, u64), StorageError> {
         let stride = live.table.as_ref().map_or(0, |table| table.properties().entries).div_ceil(SAMPLES).max(1);
         let run = Arc::new(Run::new(vec![live.clone()]));
         let mut iter: RunIter<D> = RunIter::new(run, Arc::new(KeyRange::all()), Direction::Forward);
         let mut yielder = YieldBudget::for_job(&self.engine.shares, JobKind::Compaction);
         let cache = CachedFetcher { cache: &self.engine.cache, fetcher: &self.engine.reads_in_flight };
-        let (mut hidden_bytes, mut matches) = (0, vec![0_u64; older.len()]);
+        let (mut hidden_bytes, mut hidden_entries, mut matches) = (0, 0, vec![0_u64; older.len()]);
         while iter.next().await? {
             let Some((keyspace, key)) = iter.key() else { break };
             let key = LookupKey::new(keyspace, key);
@@ -75,6 +77,7 @@ impl<D: Disk> Tree<D> {
                 };
                 let block = table.index().and_then(|index| index.handle(index.find(key.tree_key())?));
                 let has_filter = table.filter().is_some();
+                hidden_entries += u64::from(has_filter);
                 let is_large = |bytes: u32| has_filter && bytes as usize > 2 * self.engine.options.block_bytes;
                 if let Some(block) = block.filter(|block| is_large(block.bytes)) {
                     hidden_bytes += u64::from(block.bytes);
@@ -94,7 +97,7 @@ impl<D: Disk> Tree<D> {
             }
             yielder.consume(key.key.len()).await;
         }
-        Ok(hidden_bytes)
+        Ok((hidden_bytes, hidden_entries))
     }
 }
 

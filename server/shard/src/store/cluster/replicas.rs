@@ -64,6 +64,7 @@ impl<H: Host> Store<H> {
             self.shards.iter().map(|state| state.key()).filter(|key| !is_listed(key)).collect();
         for &key in &unlisted {
             if let Some(slot) = self.shards.slot_of(key).filter(|&slot| self.retire_replica(now, slot)) {
+                self.meter.keep_raft_counters(self.shards[slot].replica.counters());
                 self.shards.remove(slot);
                 self.remove_record(key);
             }

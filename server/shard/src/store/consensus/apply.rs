@@ -19,8 +19,10 @@ pub(crate) use preflight::PreflightResult;
 pub(super) use queue::ApplyQueue;
 
 use crate::host::Host;
+use crate::metrics::Operation;
 use crate::store::Store;
 use crate::store::consensus::session_table::corruption_error;
+use crate::store::meter::Access;
 use crate::store::shard_state::ShardState;
 use crate::store::slot::Slot;
 use bytes::Bytes;
@@ -120,8 +122,18 @@ impl<H: Host> Store<H> {
                 self.count_unexecuted(result);
             }
         }
+        self.count_writes(slot, &batch);
         self.send_or_delay_reply(slot, reply_to, results, written_bytes.max(entry.body.len()));
         Ok(())
+    }
+
+    /// Measures the keys of a batch. A command counts as one write to its first key.
+    fn count_writes(&mut self, slot: Slot, batch: &Batch<'_>) {
+        let (ShardState { shard, meter, .. }, ops) = (&mut self.shards[slot], &batch.operations.ops);
+        self.meter.count_keys(Operation::Write, ops.len() - batch.commands.len());
+        self.meter.count_keys(Operation::Command, batch.commands.len());
+        let keys = ops.iter().map(|op| (op.keyspace, op.key));
+        self.meter.count_accesses((*shard, meter), Access::Write, ops.len(), keys);
     }
 
     /// Moves the applied index and the log time to `entry`.

@@ -4,6 +4,7 @@
 //! first for Raft's confirmation and then for the applied index. The `lookup` module then reads the keys.
 
 use crate::host::Host;
+use crate::metrics::Operation;
 use crate::store::Store;
 use crate::store::lookup::{OnExpired, PendingRead, ReadTarget};
 use crate::store::net::ReplyTo;
@@ -43,7 +44,8 @@ impl<H: Host> Store<H> {
         let store_us = reply_to.elapsed_us(self.host.now());
         let level =
             if query.kind == QueryKind::Watch && level.allows_stale() { ReadLevel::Linearizable } else { level };
-        let read = PendingRead::new(reply_to, &header, ReadTarget::Query(query));
+        let op = if query.kind == QueryKind::Scan { Operation::Scan } else { Operation::Other };
+        let read = PendingRead::new(ReplyTo { op, ..reply_to }, &header, ReadTarget::Query(query));
         self.confirm_read(now, read, &header, (level, min_index), store_us);
     }
 

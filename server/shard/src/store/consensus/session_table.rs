@@ -3,6 +3,7 @@
 //! Every flush writes the whole session table at the flush's index. Replay therefore starts from a matching table, and
 //! a snapshot includes it. A sole replica writes a second copy, because no peer could repair the first.
 
+use crate::store::consensus::replica::RaftReplica;
 use crate::store::shard_state::INTERNAL_KEYSPACE;
 use bytes::Bytes;
 use ringkv_core::sessions::Sessions;
@@ -35,6 +36,14 @@ pub(super) fn session_records(sessions: &Sessions, is_sole_replica: bool) -> Vec
         ));
     }
     records
+}
+
+impl RaftReplica {
+    /// Returns the number of records in which a flush stores the session table.
+    pub(crate) fn session_record_count(&self) -> u64 {
+        let of_one_copy = 1 + self.sessions.bytes().div_ceil(SESSIONS_CHUNK_BYTES).max(1) as u64;
+        if self.has_peers() { of_one_copy } else { 2 * of_one_copy + 1 }
+    }
 }
 
 fn chunk_records(name: &'static str, bytes: &Bytes) -> Vec<(KeyspaceId, Bytes, Bytes)> {

@@ -4,6 +4,7 @@
 //! sent when its entry is applied.
 
 use crate::host::Host;
+use crate::metrics::Operation;
 use crate::store::Store;
 use crate::store::consensus::apply::Batch;
 use crate::store::net::ReplyTo;
@@ -44,7 +45,8 @@ impl<H: Host> Store<H> {
         let Some(batch) = Batch::decode(&request.body).ok().filter(|batch| !self.has_foreign_key(batch)) else {
             return self.reject(reply_to, Status::Malformed);
         };
-        let ops = &batch.operations;
+        let (ops, has_commands) = (&batch.operations, batch.commands().next().is_some());
+        let reply_to = if has_commands { ReplyTo { op: Operation::Command, ..reply_to } } else { reply_to };
         if header.deadline_ms == 0 {
             return self.reject_with(reply_to, self.status_header(Some(slot), Status::Expired));
         }
@@ -64,7 +66,7 @@ impl<H: Host> Store<H> {
         }
         // Commands and change records depend on log time, which a new leader knows only after its first round trip.
         let replica = &self.shards[slot].replica;
-        let needs_time = batch.commands().next().is_some() || !replica.change_logs().is_empty();
+        let needs_time = has_commands || !replica.change_logs().is_empty();
         let is_early = needs_time && !replica.raft.is_log_time_current(now);
         let value_reads = ops.ops.iter().map(|op| op.weight().value_reads).sum();
         let lacks_memory = self.has_too_many_proposals() || self.may_copy_too_much(reply_to, value_reads);

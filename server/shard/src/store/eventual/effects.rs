@@ -174,6 +174,8 @@ impl<H: Host> Store<H> {
         if read_bytes > 0 && self.net.conns.is_backlogged(&self.host, reply_to.conn) {
             return self.reject_with(reply_to, StatusHeader { status: Status::Busy, ..header });
         }
+        self.meter.count_reply(reply_to);
+        self.meter.count_keys(reply_to.op, results.len());
         let header = StatusHeader { status, store_us: reply_to.elapsed_us(self.host.now()), ..header };
         if let Some(out) = self.net.conns.reply_buffer(reply_to.conn) {
             let reply = Reply { header, copies, quorum, results };

@@ -5,6 +5,8 @@
 
 use super::{EventualTaskResult, Machine, Token};
 use crate::host::{ConnId, Host};
+use crate::metrics::Operation;
+use crate::store::meter::Access;
 use crate::store::net::ReplyTo;
 use crate::store::slot::ReplicaKey;
 use crate::store::{Store, TaskResult};
@@ -15,7 +17,7 @@ use ringkv_storage::disk::Disk;
 use ringkv_storage::tree::{Lookup, LookupKey, Tree};
 use ringkv_wire::eventual::log::OBJECTS;
 use ringkv_wire::eventual::peer::{Body, HINT_HOLDER, Message};
-use ringkv_wire::eventual::request::Request;
+use ringkv_wire::eventual::request::{Operations, Request};
 use ringkv_wire::ids::{Now, ShardId, StoreId};
 use ringkv_wire::status::Status;
 use std::collections::VecDeque;
@@ -95,7 +97,8 @@ impl<H: Host> Store<H> {
     pub(crate) fn on_eventual_request(&mut self, now: Now, reply_to: ReplyTo, body: Bytes) {
         let bytes = body.len() + JOB_OVERHEAD_BYTES;
         let Ok(request) = Request::decode(body) else { return self.reject(reply_to, Status::Malformed) };
-        let (header, token) = (request.header, Token { reply_to, bytes });
+        let op = self.count_eventual_request(&request);
+        let (header, token) = (request.header, Token { reply_to: ReplyTo { op, ..reply_to }, bytes });
         self.eventual.request_bytes += bytes;
         let state = self.eventual.states.get(&header.shard).filter(|state| state.replica.replica().is_some());
         let status = match state.filter(|state| state.generation == header.generation) {
@@ -110,6 +113,20 @@ impl<H: Host> Store<H> {
             None => Status::Moved,
         };
         self.send_eventual_reply(header.shard, token, Err(status));
+    }
+
+    /// Counts the keys of a request for the load of its replica, if the store has one. Returns the request's kind.
+    fn count_eventual_request(&mut self, request: &Request) -> Operation {
+        let (op, access, reads, updates): (_, _, &[_], &[_]) = match &request.operations {
+            Operations::Get(keys) => (Operation::EventualRead, Access::Read, keys, &[]),
+            Operations::Update(updates) => (Operation::EventualWrite, Access::Write, &[], updates),
+            Operations::Inspect(_) => return Operation::Other,
+        };
+        if let Some(state) = self.eventual.states.get_mut(&request.header.shard) {
+            let keys = reads.iter().chain(updates.iter().map(|(key, _)| key)).map(|key| (request.keyspace, &key[..]));
+            self.meter.count_accesses((state.shard, &mut state.meter), access, reads.len() + updates.len(), keys);
+        }
+        op
     }
 
     pub(crate) fn on_replication_frame(&mut self, conn: ConnId, from: StoreId, body: Bytes) {

@@ -6,6 +6,7 @@
 mod buffers;
 
 use crate::host::{ConnId, Host, NetEvent};
+use crate::metrics::Operation;
 use crate::store::Store;
 use crate::store::net::ReplyTo;
 use crate::store::slot::Slot;
@@ -163,6 +164,11 @@ impl Conns {
         self.open.len()
     }
 
+    /// Returns the number of connections whose remote side is a store.
+    pub(crate) fn peer_count(&self) -> usize {
+        self.open.values().filter(|open| open.role == Role::Store).count()
+    }
+
     /// Returns whether `peer` has recently sent data over its bulk link.
     pub(crate) fn is_receiving_bulk(&self, now: Now, peer: StoreId) -> bool {
         let is_bulk = |open: &&Conn| open.role == Role::Store && open.peer == peer && open.link == Link::Bulk;
@@ -318,14 +324,19 @@ impl<H: Host> Store<H> {
         }
         self.net.conns.update_partial_bytes(conn);
         for id in refused {
-            self.refuse_for_memory(ReplyTo { conn, id, part: None, received_ns: now.boot_ns });
+            self.refuse_for_memory(ReplyTo { conn, id, part: None, received_ns: now.boot_ns, op: Operation::Other });
         }
     }
 
     fn on_message(&mut self, now: Now, conn: ConnId, message: Message) {
         let Some(open) = self.net.conns.open.get_mut(&conn) else { return };
         let (role, peer) = (open.role, open.peer);
-        let reply_to = ReplyTo { conn, id: message.id, part: None, received_ns: now.boot_ns };
+        let op = match message.kind {
+            Kind::Read => Operation::Read,
+            Kind::Write => Operation::Write,
+            _ => Operation::Other,
+        };
+        let reply_to = ReplyTo { conn, id: message.id, part: None, received_ns: now.boot_ns, op };
         match (message.kind, role) {
             (Kind::Peer, Role::Store) => self.on_peer_messages(now, conn, peer, message.body),
             (Kind::Snapshot, Role::Store) => self.on_snapshot_message(now, conn, peer, message.body),
@@ -363,6 +374,7 @@ impl<H: Host> Store<H> {
     /// Replies to a write request, with one result per operation.
     pub(crate) fn send_write_reply(&mut self, slot: Option<Slot>, reply_to: ReplyTo, results: &[WriteResult]) {
         self.counters.writes += results.len() as u64;
+        self.meter.count_reply(reply_to);
         let mut header = self.status_header(slot, Status::Ok);
         header.store_us = reply_to.elapsed_us(self.host.now());
         if let Some(out) = self.net.conns.reply_buffer(reply_to.conn) {
@@ -378,6 +390,7 @@ impl<H: Host> Store<H> {
     /// Rejects a request, or one part of a read, with `header`, and counts the rejection.
     pub(crate) fn reject_with(&mut self, reply_to: ReplyTo, header: StatusHeader) {
         self.counters.rejected += 1;
+        self.meter.count_rejection(reply_to.op, header.status);
         match header.status {
             Status::NotLeader => self.counters.redirects += 1,
             Status::Busy => self.counters.busy += 1,

@@ -4,6 +4,7 @@
 //! loop fixes the page's view of the tree, and a task reads it. A state later than the confirmed one is equally valid.
 
 use crate::host::Host;
+use crate::metrics::Operation;
 use crate::store::lookup::{OnExpired, PendingRead};
 use crate::store::slot::{ReplicaKey, Slot};
 use crate::store::{Store, TaskResult};
@@ -152,6 +153,7 @@ impl<H: Host> Store<H> {
         let Some(now_ms) = page.overdue_at_ms.filter(|_| pending.read.on_expired != OnExpired::Serve) else {
             self.counters.scan_pages += 1;
             self.counters.scan_rows += page.rows;
+            self.meter.count_keys(Operation::Scan, page.rows as usize);
             return self.send_query_reply(pending.read.reply_to, pending.header, &page.payload);
         };
         match self.shards.slot_of(pending.replica).filter(|&slot| self.shards[slot].replica.is_leader()) {

@@ -22,6 +22,8 @@ use std::pin::Pin;
 struct AfterSync {
     /// Size of the batch's entries.
     bytes: usize,
+    /// The time of the submission, boot ns.
+    submitted_ns: u64,
     /// The sequence number to report as persisted to each Raft replica, or the log index for an eventual one.
     persist_seqs: Vec<(ReplicaKey, u64)>,
     /// Messages that promise durability, such as votes and acknowledgments.
@@ -87,6 +89,11 @@ impl<D: Disk> WalState<D> {
         self.batches.pending.len()
     }
 
+    /// Returns the time at which the oldest batch in flight was submitted, boot ns.
+    pub(crate) fn oldest_submission_ns(&self) -> Option<u64> {
+        self.batches.pending.front().map(|(_, batch)| batch.submitted_ns)
+    }
+
     /// Returns the size of the entries that are submitted but not durable yet.
     pub(crate) fn unsynced_bytes(&self) -> usize {
         self.batches.pending_bytes
@@ -142,7 +149,7 @@ impl<H: Host> Store<H> {
         }
         self.timing.batch_delay.on_wal_append(&records);
         self.background.on_wal_append(self.timing.iteration_start());
-        let batch_seq = self.wal.batches.push(current);
+        let batch_seq = self.wal.batches.push(AfterSync { submitted_ns: self.host.now().boot_ns, ..current });
         let append = self.wal.storage.append(records);
         let mailbox = self.mailbox.clone();
         self.host.spawn(async move {
@@ -174,6 +181,7 @@ impl<H: Host> Store<H> {
 
         self.wal.request_maintenance();
         for batch in self.wal.batches.release_up_to(batch_seq) {
+            self.meter.count_wal_sync(now.boot_ns.saturating_sub(batch.submitted_ns));
             self.send_synced_messages(batch.messages);
             for task in batch.tasks {
                 self.host.spawn(task);

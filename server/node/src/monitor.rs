@@ -1,0 +1,166 @@
+//! The node's HTTP routes for monitoring: `/metrics`, `/livez` and `/readyz`. See `docs/health.md`.
+//!
+//! The [`Monitor`] runs on the main thread. For each request it takes a snapshot of the node, for which every store
+//! copies its measurements between two iterations. The stores therefore share nothing with it while they serve.
+//!
+//! - `http` serves one connection.
+//! - `stores` asks the stores, and sums their answers.
+//! - `readiness` decides whether the node serves.
+//! - `process` reads the figures of the process and the disk, and `exposition` writes the metrics.
+
+mod exposition;
+mod http;
+mod process;
+mod readiness;
+mod stores;
+
+use crate::cluster::SharedMap;
+use crate::data_dir::DataDir;
+use crate::gossip::{GossipHandle, View};
+use crate::host::core_thread::CoreMessage;
+use crate::host::mailbox::Mailbox;
+use crate::memory::NodeMemory;
+use bytes::Bytes;
+use process::Process;
+use readiness::Phase;
+use ringkv_shard::metrics::{Gauges, Totals};
+use ringkv_wire::ids::NodeId;
+use ringkv_wire::ring::topology::ClusterMap;
+use std::path::PathBuf;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::{Arc, OnceLock};
+use std::time::{Duration, SystemTime};
+use stores::{StoreState, Stores};
+use tokio::sync::Mutex;
+use tokio::time::Instant;
+
+/// Minimum interval between two snapshots. It bounds the work that a flood of requests causes on the stores.
+const SNAPSHOT_INTERVAL: Duration = Duration::from_millis(25);
+/// The time for which the figures of the process are reused. Counting many file descriptors is slow.
+const PROCESS_REUSE: Duration = Duration::from_secs(1);
+
+/// Answers the HTTP requests to one node. Clones share their state.
+#[derive(Clone)]
+pub struct Monitor(Arc<Shared>);
+
+struct Shared {
+    name: String,
+    data_dir: PathBuf,
+    started: SystemTime,
+    memory: Arc<NodeMemory>,
+    /// Set once the node is a member and has started its cores.
+    member: OnceLock<Member>,
+    is_stopping: AtomicBool,
+    /// Whether each store has exited.
+    has_exited: Vec<AtomicBool>,
+    /// The request that holds this lock takes the next snapshot for all that wait.
+    cache: Mutex<Cache>,
+}
+
+struct Member {
+    map: SharedMap,
+    gossip: GossipHandle,
+    /// The mailbox of each store's core, indexed by store number.
+    mailboxes: Vec<Mailbox<CoreMessage>>,
+}
+
+struct Cache {
+    stores: Stores,
+    /// The last snapshot, with the time at which it was begun.
+    snapshot: Option<(Instant, Arc<Snapshot>)>,
+    process: Option<(Instant, Process)>,
+}
+
+/// The state of the node at one time.
+#[derive(Debug)]
+struct Snapshot {
+    name: String,
+    started: SystemTime,
+    /// The node's ID, its map and its gossip view, once it is a member.
+    member: Option<(NodeId, Arc<ClusterMap>, Arc<View>)>,
+    /// The reasons why the node does not serve. The list is empty if the node is ready.
+    problems: Vec<String>,
+    stores: Vec<StoreState>,
+    totals: Totals,
+    gauges: Gauges,
+    process: Process,
+    /// The body of `/metrics`, which the first request for it renders.
+    page: OnceLock<Bytes>,
+}
+
+impl Monitor {
+    /// Creates the monitor of the node `name`. It reports that the node waits to join, until [`Monitor::attach`].
+    pub fn new(name: &str, dir: &DataDir, memory: Arc<NodeMemory>) -> Monitor {
+        let stores = dir.identity().stores;
+        Monitor(Arc::new(Shared {
+            name: name.to_owned(),
+            data_dir: dir.path().to_owned(),
+            started: SystemTime::now(),
+            memory,
+            member: OnceLock::new(),
+            is_stopping: AtomicBool::new(false),
+            has_exited: (0..stores).map(|_| AtomicBool::new(false)).collect(),
+            cache: Mutex::new(Cache { stores: Stores::new(stores), snapshot: None, process: None }),
+        }))
+    }
+
+    /// Connects the monitor to the running node. `mailboxes` has the mailbox of each store's core, by store number.
+    pub fn attach(&self, map: SharedMap, gossip: GossipHandle, mailboxes: Vec<Mailbox<CoreMessage>>) {
+        self.0.member.get_or_init(|| Member { map, gossip, mailboxes });
+    }
+
+    /// Returns the function with which the listener serves an HTTP connection.
+    pub fn http_server(&self) -> impl AsyncFn(tokio::net::TcpStream) + use<> {
+        let monitor = self.clone();
+        async move |stream| monitor.serve(stream).await
+    }
+
+    /// Records that the node has begun to shut down.
+    pub fn report_shutdown(&self) {
+        self.0.is_stopping.store(true, Relaxed);
+    }
+
+    /// Records that `store` has exited.
+    pub fn report_exit(&self, store: u16) {
+        self.0.has_exited.get(usize::from(store)).into_iter().for_each(|has_exited| has_exited.store(true, Relaxed));
+    }
+
+    /// Returns a snapshot that was begun after this call, so that it reflects every reply that the caller has seen.
+    async fn snapshot(&self) -> Arc<Snapshot> {
+        let (shared, asked) = (&self.0, Instant::now());
+        let mut cache = shared.cache.lock().await;
+        match &cache.snapshot {
+            Some((begun, snapshot)) if *begun > asked => return snapshot.clone(),
+            Some((begun, _)) => tokio::time::sleep_until(*begun + SNAPSHOT_INTERVAL).await,
+            None => {}
+        }
+        let (begun, member) = (Instant::now(), shared.member.get());
+        if let Some(member) = member {
+            cache.stores.gather(&member.mailboxes, |store| shared.has_exited[store].load(Relaxed)).await;
+        }
+        let recent = cache.process.filter(|(at, _)| at.elapsed() < PROCESS_REUSE);
+        let (_, process) =
+            *cache.process.insert(recent.unwrap_or_else(|| (begun, Process::read(&shared.data_dir, &shared.memory))));
+        let phase = match member.map(|member| member.map.exclusion()) {
+            None => Phase::Joining,
+            Some(Some(exclusion)) => Phase::Excluded(exclusion.to_string()),
+            Some(None) if shared.is_stopping.load(Relaxed) => Phase::Stopping,
+            Some(None) => Phase::Running,
+        };
+        let (stores, gauges) = (cache.stores.states(), cache.stores.gauges());
+        let snapshot = Arc::new(Snapshot {
+            name: shared.name.clone(),
+            started: shared.started,
+            member: member.map(|member| (member.map.membership().node, member.map.get(), member.gossip.view())),
+            problems: readiness::problems(&phase, &stores, &gauges),
+            stores,
+            totals: cache.stores.totals().clone(),
+            gauges,
+            process,
+            page: OnceLock::new(),
+        });
+        cache.snapshot = Some((begun, snapshot.clone()));
+        snapshot
+    }
+}

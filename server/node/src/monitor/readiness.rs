@@ -1,0 +1,77 @@
+//! The rule of `/readyz`, as a pure function. `docs/health.md` gives the reasons for it.
+
+use super::stores::{STALL_TIME, StoreState};
+use ringkv_shard::metrics::Gauges;
+
+/// The stage of a node's life.
+#[derive(Debug)]
+pub enum Phase {
+    /// The node has no cluster map yet.
+    Joining,
+    Running,
+    Stopping,
+    /// The node stops, because it may no longer take part in its cluster.
+    Excluded(String),
+}
+
+/// Returns one line for each reason why the node does not serve. Each line starts with a fixed word and a colon.
+pub fn problems(phase: &Phase, stores: &[StoreState], gauges: &Gauges) -> Vec<String> {
+    let only = match phase {
+        Phase::Joining => "joining: the node waits for a cluster; check --seeds, or run `kvctl cluster init`".into(),
+        Phase::Stopping => "stopping: the node is shutting down".into(),
+        Phase::Excluded(reason) => format!("excluded: {reason}"),
+        Phase::Running => {
+            let mut problems: Vec<String> = stores.iter().enumerate().filter_map(store_problem).collect();
+            // One shard without a leader is a problem of that shard. Clients still need this node for the others.
+            if problems.is_empty() && gauges.voters > 0 && gauges.has_recent_leader == 0 {
+                let line = "leaderless: none of the node's Raft replicas knows a leader; if this lasts, the node is \
+                            cut off or a majority is down, so check the network and `kvctl status`";
+                problems.push(line.into());
+            }
+            return problems;
+        }
+    };
+    vec![only]
+}
+
+fn store_problem((store, state): (usize, &StoreState)) -> Option<String> {
+    let seconds = STALL_TIME.as_secs();
+    let what = match state {
+        StoreState::Serving => return None,
+        StoreState::Recovering => "is opening its files and replaying its WAL".into(),
+        StoreState::StalledCore => format!("has not answered for {seconds} s; check the CPU load and the disk"),
+        StoreState::StalledDisk => format!("has waited {seconds} s for a WAL write; check the disk"),
+        StoreState::Failed(error) => format!("has had a storage error: {error}; check the disk, then restart the node"),
+        StoreState::Corrupt => "has corrupt files, and waits for the cluster to reset it; see `kvctl status`".into(),
+        StoreState::Stopped => "has exited; the node's log has the cause".into(),
+    };
+    Some(format!("{}: store {store} {what}", state.name()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn words(phase: Phase, stores: &[StoreState], gauges: Gauges) -> Vec<String> {
+        problems(&phase, stores, &gauges).iter().map(|line| line.split(':').next().unwrap().to_owned()).collect()
+    }
+
+    #[test]
+    fn only_the_loss_of_every_leader_makes_a_healthy_node_unready() {
+        let running = |gauges| words(Phase::Running, &[StoreState::Serving], gauges);
+        let degraded = Gauges { voters: 9, leaderless: 8, under_replicated: 1, disk_full: 1, ..Gauges::default() };
+        assert!(running(Gauges { has_recent_leader: 1, ..degraded }).is_empty());
+        assert!(running(Gauges::default()).is_empty(), "a node without replicas is ready");
+        assert_eq!(running(degraded), ["leaderless"]);
+    }
+
+    #[test]
+    fn each_store_and_each_phase_gives_its_reason() {
+        use StoreState::*;
+        let stores = [Serving, Recovering, StalledDisk, Failed("EIO".into()), Corrupt, Stopped];
+        let of = |phase| words(phase, &stores, Gauges::default());
+        assert_eq!(of(Phase::Running), StoreState::NAMES[1..]);
+        let others = [Phase::Joining, Phase::Stopping, Phase::Excluded("removed".into())];
+        assert_eq!(others.map(of), [["joining"], ["stopping"], ["excluded"]]);
+    }
+}

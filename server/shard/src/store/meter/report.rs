@@ -1,0 +1,180 @@
+//! Reports a store's measurements: to its node as [`StoreMetrics`], and to clients in the status reply.
+
+use super::hot_keys::HotKey;
+use super::{Access, ReplicaMeter};
+use crate::host::Host;
+use crate::metrics::{BOUNDS_US, Gauges, Histogram, Operation, SILENCE_NS, StoreMetrics, Totals};
+use crate::store::shard_state::ShardState;
+use crate::store::{DiskOf, Store};
+use ringkv_core::raft::ProgressState;
+use ringkv_wire::eventual::status::{EventualStatus, ReplicaStatus};
+use ringkv_wire::ids::{MemberId, Now, ShardId};
+use serde::Serialize;
+use std::collections::BTreeMap;
+
+/// The time for which an estimate of a replica's keys is reused, ns. Each estimate looks up a sample of keys.
+const KEYS_REUSE_NS: u64 = 1_000_000_000;
+
+/// The fields of the status reply that hold measurements (`wire/PROTOCOL.md` §6.3).
+#[derive(Serialize)]
+pub(crate) struct MeterJson {
+    uptime_ms: u64,
+    latency: LatencyJson,
+    load: Vec<LoadJson>,
+    hot_keys: Vec<HotKey>,
+}
+
+#[derive(Serialize)]
+struct LatencyJson {
+    bounds_us: &'static [u64],
+    #[serde(flatten)]
+    histograms: BTreeMap<&'static str, Histogram>,
+}
+
+#[derive(Serialize)]
+struct LoadJson {
+    shard: String,
+    reads: u64,
+    writes: u64,
+    keys: u64,
+}
+
+impl LoadJson {
+    fn new(shard: ShardId, meter: &ReplicaMeter, keys: u64) -> LoadJson {
+        let [reads, writes] = [Access::Read, Access::Write].map(|access| meter.accesses[access as usize]);
+        LoadJson { shard: shard.to_string(), reads, writes, keys }
+    }
+}
+
+impl<H: Host> Store<H> {
+    pub(crate) fn meter_json(&self, now_ns: u64, eventual: &EventualStatus) -> MeterJson {
+        let totals = &self.meter.totals;
+        let operations = Operation::TIMED.map(|op| (op.name(), totals.operations[op as usize].latency));
+        let histograms = operations.into_iter().chain([("wal_fsync", totals.wal_fsync)]).collect();
+        let of_raft = |state: &ShardState<_>| LoadJson::new(state.shard, &state.meter, Self::live_keys(state, now_ns));
+        let of_eventual = |replica: &ReplicaStatus| {
+            let keys = replica.objects.saturating_sub(replica.tombstones);
+            Some(LoadJson::new(replica.shard, &self.tree(replica.shard)?.meter, keys))
+        };
+        MeterJson {
+            uptime_ms: now_ns.saturating_sub(self.meter.opened_ns) / 1_000_000,
+            latency: LatencyJson { bounds_us: &BOUNDS_US, histograms },
+            load: self.shards.iter().map(of_raft).chain(eventual.replicas.iter().filter_map(of_eventual)).collect(),
+            hot_keys: self.meter.hot_keys.report(now_ns),
+        }
+    }
+
+    pub(crate) fn metrics(&self) -> StoreMetrics {
+        let (now_ns, engine, wal) = (self.host.now().boot_ns, self.engine.stats(), self.wal.storage.stats());
+        let mut counters = self.all_counters();
+        counters.extend([
+            ("wal_written_bytes", wal.written_bytes),
+            ("flushed_bytes", engine.flushed_bytes),
+            ("compacted_bytes", engine.compacted_bytes),
+            ("cache_hits", engine.cache_hits),
+            ("cache_misses", engine.cache_misses),
+        ]);
+        let peers = self.net.conns.peer_count();
+        let of_store = Gauges {
+            client_connections: (self.net.conns.len() - peers) as u64,
+            peer_connections: peers as u64,
+            loop_lag_ns: self.timing.loop_lag_ns(),
+            wal_wait_ns: self.wal.oldest_submission_ns().map_or(0, |since_ns| now_ns.saturating_sub(since_ns)),
+            wal_bytes: wal.bytes,
+            table_bytes: engine.table_bytes,
+            debt_bytes: engine.debt_bytes,
+            disk_full: self.lacks_space().into(),
+            memtable_bytes: (engine.memtable_bytes + engine.spare_bytes) as u64,
+            cache_bytes: engine.cache_bytes,
+            index_bytes: engine.mapped_bytes,
+            snapshots: self.consensus.snapshots_in_flight() as u64,
+            ..self.eventual_gauges(now_ns)
+        };
+        StoreMetrics {
+            opened_ns: self.meter.opened_ns,
+            failure: self.failed.as_ref().map(|error| error.to_string()),
+            is_awaiting_reset: self.cluster.is_awaiting_reset(),
+            totals: Totals { counters, ..self.meter.totals },
+            gauges: self.shards.iter().map(|state| self.raft_gauges(state, now_ns)).fold(of_store, Gauges::merge),
+        }
+    }
+
+    fn raft_gauges(&self, state: &ShardState<DiskOf<H>>, now_ns: u64) -> Gauges {
+        let (status, is_leader) = (state.replica.status(), state.replica.is_leader());
+        let mut voters = state.replica.followers();
+        voters.retain(|peer| Self::votes(state, peer.member));
+        let is_missing = voters.iter().any(|peer| {
+            peer.state == ProgressState::Snapshot || now_ns.saturating_sub(peer.last_contact_ns) >= SILENCE_NS
+        });
+        let is_voter = self.is_voter(state);
+        let had_leader = self.meter.leader_seen_ns.is_some_and(|seen_ns| now_ns < seen_ns + SILENCE_NS);
+        Gauges {
+            raft_replicas: 1,
+            voters: is_voter.into(),
+            has_recent_leader: (is_voter && (status.leader.is_some() || had_leader)).into(),
+            leaders: is_leader.into(),
+            leads_meta: (is_leader && state.shard == ShardId::META).into(),
+            leaderless: status.leader.is_none().into(),
+            under_replicated: is_missing.into(),
+            follower_lag_entries: voters
+                .iter()
+                .map(|peer| status.commit.saturating_sub(peer.matched))
+                .fold(0, u64::max),
+            apply_lag_entries: status.commit.saturating_sub(status.applied),
+            leader_keys: if is_leader { Self::live_keys(state, now_ns) } else { 0 },
+            corrupt_replicas: status.corruption.is_some().into(),
+            raft_bytes: status.raft_bytes as u64,
+            session_bytes: status.session_bytes as u64,
+            ..Gauges::default()
+        }
+    }
+
+    fn eventual_gauges(&self, now_ns: u64) -> Gauges {
+        let EventualStatus { hints, hint_bytes, replicas } = self.eventual_status();
+        let age_ms = |replica: &ReplicaStatus| {
+            let since = &self.tree(replica.shard)?.meter.unagreed_since_ns;
+            since.set(replica.agreed_ms.is_none().then(|| since.get().unwrap_or(now_ns)));
+            replica.agreed_ms.or(since.get().map(|since_ns| now_ns.saturating_sub(since_ns) / 1_000_000))
+        };
+        Gauges {
+            hints,
+            hint_bytes,
+            eventual_replicas: replicas.len() as u64,
+            corrupt_replicas: replicas.iter().filter(|replica| replica.damage.is_some()).count() as u64,
+            anti_entropy_age_ms: replicas
+                .iter()
+                .filter(|replica| replica.is_listed)
+                .filter_map(age_ms)
+                .fold(0, u64::max),
+            ..Gauges::default()
+        }
+    }
+
+    /// Notes whether the store is in contact with a leader. Only voters count, because a learner never forgets one.
+    pub(crate) fn note_leader_contact(&mut self, now: Now) {
+        let voters = || self.shards.iter().filter(|state| self.is_voter(state));
+        if voters().next().is_none() || voters().any(|state| state.replica.leader_hint().is_some()) {
+            self.meter.leader_seen_ns = Some(now.boot_ns);
+        }
+    }
+
+    fn is_voter(&self, state: &ShardState<DiskOf<H>>) -> bool {
+        Self::votes(state, MemberId { store: self.config.id, replica: state.replica.id() })
+    }
+
+    fn votes(state: &ShardState<DiskOf<H>>, member: MemberId) -> bool {
+        let config = state.replica.config();
+        config.voters.contains(&member) || config.outgoing.contains(&member)
+    }
+
+    /// Estimates the keys that clients have stored in a Raft replica.
+    fn live_keys(state: &ShardState<DiskOf<H>>, now_ns: u64) -> u64 {
+        let recent = state.meter.keys.get().filter(|&(_, at_ns)| now_ns < at_ns + KEYS_REUSE_NS);
+        let (keys, at_ns) = recent.unwrap_or_else(|| {
+            let own = if state.tree.flushed_index() > 0 { state.replica.session_record_count() } else { 0 };
+            (if state.shard == ShardId::META { 0 } else { state.tree.estimate_keys().saturating_sub(own) }, now_ns)
+        });
+        state.meter.keys.set(Some((keys, at_ns)));
+        keys
+    }
+}

@@ -1,0 +1,48 @@
+//! Estimates the number of live keys in a tree, without disk I/O.
+//!
+//! Each memtable and each table adds its values, and subtracts the older entries that it hides. A memtable finds these
+//! by testing a sample of its keys against the older data. A table knows them once [`Tree::measure_hidden_bytes`] has
+//! run. Until then, only its tombstones are taken to hide anything, as in RocksDB's `estimate-num-keys`.
+
+use super::{FrozenMemtable, LookupKey, Tree, get_from_frozen};
+use crate::disk::Disk;
+use crate::memtable::Memtable;
+
+/// The number of keys of one memtable that are tested.
+const SAMPLE_KEYS: usize = 128;
+
+impl<D: Disk> Tree<D> {
+    /// Estimates the number of keys that have a value, in all keyspaces.
+    ///
+    /// The estimate is too high while heavy load overwrites flushed keys, and it includes expired values until a
+    /// compaction drops them. The call makes up to 128 filter lookups per memtable and run, and changes nothing.
+    pub fn estimate_keys(&self) -> u64 {
+        let (version, frozen, log_time_ms) =
+            (self.state.version(), self.state.frozen.borrow(), self.state.log_time_ms());
+        let added_by = |memtable: &Memtable, older: &[FrozenMemtable]| {
+            let (mut samples, mut added) = (0, 0);
+            for (keyspace, key) in memtable.sample_keys().take(SAMPLE_KEYS) {
+                let key = LookupKey::new(keyspace, key);
+                let record = memtable.get(key.tree_key(), key.hash);
+                let is_live = record.is_some_and(|record| record.as_of(log_time_ms).value.is_some());
+                let was_live = match get_from_frozen(older, key) {
+                    Some(record) => record.as_of(log_time_ms).value.is_some(),
+                    None => version.may_contain(key),
+                };
+                (samples, added) = (samples + 1, added + i64::from(is_live) - i64::from(was_live));
+            }
+            added * memtable.entries() as i64 / samples.max(1)
+        };
+        let mut keys = added_by(&self.state.active.borrow(), &frozen);
+        for (at, newer) in frozen.iter().enumerate() {
+            keys += added_by(&newer.memtable, &frozen[at + 1..]);
+        }
+        for table in version.tables() {
+            let properties = table.properties();
+            let hidden = table.dead_data().hidden_entries.get().map_or(properties.tombstones, |hidden| *hidden);
+            keys = keys.saturating_add(properties.entries.saturating_sub(properties.tombstones) as i64);
+            keys = keys.saturating_sub(hidden as i64);
+        }
+        keys.max(0) as u64
+    }
+}
