@@ -121,7 +121,7 @@ async fn run_cluster(
 ) -> anyhow::Result<Option<Verdict>> {
     let (mut relays, mut stop) = (Relays::default(), std::pin::pin!(stop));
     let (io_backend, dir) = (args.io_backend.name().to_owned(), dir.to_owned());
-    // The nodes outlive Ctrl-C, so that the checker can read the last writes back.
+    // The nodes outlive Ctrl-C, so that the checker can read its writes once more.
     let config =
         ClusterConfig { nodes: args.nodes, names: &NAMES, io_backend, dir, keep: false, ignores_terminal: true };
     let mut cluster = Cluster::start(config, Some(&mut relays))?;

@@ -105,7 +105,8 @@ impl Demo {
         let (id, label) = self.processes().member(node)?;
         let is_draining = self.survey().map.node(id).is_some_and(|node| node.state == NodeState::Draining);
         // The node is recorded first, because a command with an unknown outcome may still start the drain.
-        ensure!(self.processes().draining.insert(id) || !is_draining, "{label} is already draining.");
+        let is_new = self.processes().draining.insert(id);
+        ensure!(is_new || !is_draining, "{label} is already draining.");
         match self.administer(Command::Drain(id)).await {
             Ok(_) => {}
             Err(AdminError::OutcomeUnknown(_)) => anyhow::bail!(
@@ -113,7 +114,7 @@ impl Demo {
                  cluster, and try again."
             ),
             Err(error) => {
-                self.processes().draining.remove(&id);
+                self.processes().draining.retain(|&node| !is_new || node != id);
                 anyhow::bail!("The drain of {label} has not started: {error}.");
             }
         }

@@ -25,6 +25,8 @@ pub const SET_KEYSPACE: &str = "checker-sets";
 const SET_ELEMENTS: u64 = 4;
 /// The pause between two rounds of writes and reads.
 const INTERVAL: Duration = Duration::from_millis(250);
+/// The fewest rounds over which the reads of the old writes are spread, so that they do not become the hottest keys.
+const ROUNDS_MIN: usize = 16;
 /// The most writes of one kind that wait for their first read. The checker then stops writing.
 const UNREAD_MAX: usize = 10_000;
 /// The most verified writes of one kind that are read again. A further one replaces a random one.
@@ -81,9 +83,13 @@ impl Ledger {
 
     /// Returns the next writes to read: up to `limit` unread ones, and up to `limit` old ones.
     fn due(&self, limit: usize) -> (Vec<u64>, Vec<u64>) {
-        // While there are few old writes, they must not be read so often that they become the hottest keys.
-        let old = limit.min(self.old.len().div_ceil(16));
+        let old = limit.min(self.old.len().div_ceil(ROUNDS_MIN));
         (self.unread.iter().take(limit).copied().collect(), self.old.iter().take(old).copied().collect())
+    }
+
+    /// Returns a number of rounds in which every write is due at least once.
+    fn rounds(&self, limit: usize) -> usize {
+        (self.unread.len() + self.old.len()).div_ceil(limit).max(ROUNDS_MIN)
     }
 
     /// Records the reads of the writes that [`Ledger::due`] has returned: whether each was found, if that is known.
@@ -204,9 +210,15 @@ impl Checker {
         let _: (_, Vec<()>) = tokio::join!(join_all(Kind::ALL.map(write)), join_all(Kind::ALL.map(verify)));
     }
 
-    /// Reads the last writes back. Call it after [`Checker::run`] was dropped.
+    /// Reads every recorded write once more. Call it after [`Checker::run`] was dropped, and limit its time.
     pub async fn finish(&self, demo: &Demo, client: &Client) {
-        join_all(Kind::ALL.map(|kind| self.verify(kind, demo, client))).await;
+        let verify_all = async |kind: Kind| {
+            let rounds = lock(&self.ledgers[kind as usize]).rounds(kind.pace().1);
+            for _ in 0..rounds {
+                self.verify(kind, demo, client).await;
+            }
+        };
+        join_all(Kind::ALL.map(verify_all)).await;
     }
 
     async fn verify(&self, kind: Kind, demo: &Demo, client: &Client) {

@@ -25,7 +25,7 @@ pub const NAMES: [&str; 26] = [
 /// The effect of an action.
 #[derive(Debug)]
 pub struct Done {
-    /// What has happened, as a sentence.
+    /// A sentence that describes the effect.
     pub message: String,
     /// The equivalent command, unless there was nothing to do.
     pub command: Option<String>,

@@ -168,6 +168,13 @@ fn scenarios_and_membership_changes_lose_nothing() {
     Page::repeat(|| page.try_action("drain A"), |reply| reply["ok"] == true);
     let demo = page.wait(|demo| column(&demo["nodes"], "name") == ["B", "C", "D", "E"]);
     assert_eq!(demo["verdict"]["state"], "ok");
+
+    // The canary of the sets.
+    let discard = || {
+        (0..4).for_each(|set| _ = page.kvctl(&format!("del set/{set} --keyspace checker-sets")));
+        page.state()["demo"]["verdict"].take()
+    };
+    Page::repeat(discard, |verdict| verdict["detail"].as_str().is_some_and(|detail| detail.contains("set/")));
     page.action("pause B");
     assert_eq!(page.stop(Signal::KILL), None);
 }

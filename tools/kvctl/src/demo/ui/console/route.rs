@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use ringkv::{Outcome, Status, StoreId};
 use tokio::time::sleep;
 
-use super::{Console, Kind, Source, State};
+use super::{Console, Kind, Op, Source, State};
 use crate::demo::direct::{Call, NoReply, Reply};
 
 /// The time after which no further attempt starts. It allows for an election.
@@ -26,7 +26,8 @@ impl Console<'_> {
             self.report.set_outcome(outcome);
         }
         let failure = match outcome {
-            _ if !call.is_write() => "The read failed.",
+            _ if self.request.op == Op::Get => "The read failed.",
+            _ if !call.is_write() => "Nothing was deleted, because the read before the delete failed.",
             Outcome::Unknown => "The write may or may not have been applied; read the key to find out.",
             _ => "The write was not applied.",
         };
@@ -102,6 +103,7 @@ impl Console<'_> {
             (Err(NoReply { was_sent: true, cause }), _) => format!("{node} has not answered: {cause}."),
             (Err(NoReply { cause, .. }), _) => format!("{node} cannot be reached: {cause}."),
         };
+        let text = text.replace("?.", "?");
         let (kind, state) = match leader {
             Some(_) => (Kind::Redirect, State::Ok),
             None if is_stale_read => (Kind::Replica, State::Failed),
