@@ -13,6 +13,7 @@ mod harness;
 mod health;
 mod keyspaces;
 mod membership;
+mod monitoring;
 mod read_levels;
 mod scans;
 mod watch;
