@@ -78,13 +78,13 @@ pub async fn run(args: DashboardArgs) -> anyhow::Result<ExitCode> {
 }
 
 /// Parses `IP:PORT` or `localhost:PORT`.
-pub fn parse_listen(text: &str) -> Result<SocketAddr, String> {
+fn parse_listen(text: &str) -> Result<SocketAddr, String> {
     let numeric = text.strip_prefix("localhost:").map_or_else(|| text.to_owned(), |port| format!("127.0.0.1:{port}"));
     numeric.parse().map_err(|_| format!("expected IP:PORT, e.g. {DEFAULT_LISTEN}"))
 }
 
 /// Opens the listener of the page. The error names the address and a remedy.
-pub async fn bind(listen: SocketAddr) -> anyhow::Result<TcpListener> {
+async fn bind(listen: SocketAddr) -> anyhow::Result<TcpListener> {
     TcpListener::bind(listen).await.map_err(|error| {
         let cause = match error.kind() {
             io::ErrorKind::AddrInUse => "the port is in use, perhaps by another dashboard or demo".to_owned(),
@@ -124,11 +124,6 @@ impl Dashboard {
     /// Serves the page. Dropping the future closes all connections. `controls` work only on a loopback listener.
     pub async fn serve(&self, listener: TcpListener, controls: Option<Arc<dyn Controls>>) -> Infallible {
         http::serve(listener, self.shared.clone(), controls).await
-    }
-
-    /// Returns the newest snapshot.
-    pub fn snapshot(&self) -> Arc<Snapshot> {
-        self.shared.published.borrow().snapshot.clone()
     }
 
     /// Returns the map, the reports and the assessment behind the newest snapshot, once a seed has answered. The

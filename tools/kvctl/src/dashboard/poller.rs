@@ -31,6 +31,8 @@ const ROUND: Duration = Duration::from_millis(250);
 /// The time from one round to the next once no browser has asked for [`IDLE_AFTER_MS`].
 const IDLE_ROUND: Duration = Duration::from_secs(2);
 const IDLE_AFTER_MS: u64 = 10_000;
+/// The shortest pause between two rounds. It applies during an election, and on a slow machine.
+const PAUSE_MIN: Duration = Duration::from_millis(100);
 /// The longest that a round waits for its replies. A later reply counts for the next snapshot.
 const GATHER_TIMEOUT: Duration = Duration::from_millis(100);
 /// The average number of stores that take their turn in one round, and the most that are asked out of turn.
@@ -145,9 +147,12 @@ impl Poller {
                 && self.receive(started + GATHER_TIMEOUT).await
             {}
             self.publish();
-            let is_idle = self.settings.slows_when_idle && self.shared.is_idle();
-            // A slow machine gets a pause too.
-            let next = (started + if is_idle { IDLE_ROUND } else { ROUND }).max(Instant::now() + GATHER_TIMEOUT);
+            let round = match self.shared.published.borrow().urgent.is_empty() {
+                _ if self.settings.slows_when_idle && self.shared.is_idle() => IDLE_ROUND,
+                true => ROUND,
+                false => PAUSE_MIN,
+            };
+            let next = (started + round).max(Instant::now() + PAUSE_MIN);
             while self.receive(next).await {}
             self.round = self.round.wrapping_add(1);
         }

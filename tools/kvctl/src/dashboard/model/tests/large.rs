@@ -31,6 +31,7 @@ fn scene() -> Scene {
         let owned = scene.map.shards_on(id).filter(|shard| shard.id.pool() == 2).map(|shard| ReplicaStatus {
             shard: shard.id,
             replica: ReplicaId(1),
+            is_listed: true,
             bytes: 200 << 20,
             agreed_ms: Some(weight(&shard.id.to_string()) * 4),
             ..ReplicaStatus::default()
