@@ -25,7 +25,7 @@ use process::Process;
 use readiness::Phase;
 use ringkv_shard::metrics::{Gauges, Totals};
 use ringkv_wire::ids::NodeId;
-use ringkv_wire::ring::topology::ClusterMap;
+use ringkv_wire::ring::topology::{ClusterMap, ReplicaRole};
 use std::path::PathBuf;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
@@ -63,6 +63,15 @@ struct Member {
     gossip: GossipHandle,
     /// The mailbox of each store's core, indexed by store number.
     mailboxes: Vec<Mailbox<CoreMessage>>,
+}
+
+impl Member {
+    /// Returns whether the map lists a replica on this node that is not being moved.
+    fn should_have_replicas(&self) -> bool {
+        let (map, node) = (self.map.get(), self.map.membership().node);
+        let mut replicas = map.shards.iter().flat_map(|shard| &shard.replicas);
+        replicas.any(|replica| replica.store.node == node && replica.role == ReplicaRole::Staying)
+    }
 }
 
 struct Cache {
@@ -142,13 +151,15 @@ impl Monitor {
         let recent = cache.process.filter(|(at, _)| at.elapsed() < PROCESS_REUSE);
         let (_, process) =
             *cache.process.insert(recent.unwrap_or_else(|| (begun, Process::read(&shared.data_dir, &shared.memory))));
+        let (stores, gauges) = (cache.stores.states(), cache.stores.gauges());
+        let is_empty = gauges.raft_replicas + gauges.eventual_replicas == 0;
         let phase = match member.map(|member| member.map.exclusion()) {
             None => Phase::Joining,
             Some(Some(exclusion)) => Phase::Excluded(exclusion.to_string()),
             Some(None) if shared.is_stopping.load(Relaxed) => Phase::Stopping,
+            Some(None) if is_empty && member.is_some_and(Member::should_have_replicas) => Phase::Starting,
             Some(None) => Phase::Running,
         };
-        let (stores, gauges) = (cache.stores.states(), cache.stores.gauges());
         let snapshot = Arc::new(Snapshot {
             name: shared.name.clone(),
             started: shared.started,

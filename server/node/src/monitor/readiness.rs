@@ -8,6 +8,8 @@ use ringkv_shard::metrics::Gauges;
 pub enum Phase {
     /// The node has no cluster map yet.
     Joining,
+    /// The map lists replicas on the node, and its stores have none yet.
+    Starting,
     Running,
     Stopping,
     /// The node stops, because it may no longer take part in its cluster.
@@ -20,7 +22,10 @@ pub fn problems(phase: &Phase, stores: &[StoreState], gauges: &Gauges) -> Vec<St
         Phase::Joining => "joining: the node waits for a cluster; check --seeds, or run `kvctl cluster init`".into(),
         Phase::Stopping => "stopping: the node is shutting down".into(),
         Phase::Excluded(reason) => format!("excluded: {reason}"),
-        Phase::Running => {
+        Phase::Starting if stores.iter().all(|state| *state == StoreState::Serving) => {
+            "recovering: the stores are creating their first replicas".into()
+        }
+        Phase::Starting | Phase::Running => {
             let mut problems: Vec<String> = stores.iter().enumerate().filter_map(store_problem).collect();
             // One shard without a leader is a problem of that shard. Clients still need this node for the others.
             if problems.is_empty() && gauges.voters > 0 && gauges.has_recent_leader == 0 {
@@ -63,6 +68,7 @@ mod tests {
         assert!(running(Gauges { has_recent_leader: 1, ..degraded }).is_empty());
         assert!(running(Gauges::default()).is_empty(), "a node without replicas is ready");
         assert_eq!(running(degraded), ["leaderless"]);
+        assert_eq!(words(Phase::Starting, &[StoreState::Serving], Gauges::default()), ["recovering"]);
     }
 
     #[test]
