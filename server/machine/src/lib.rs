@@ -1,6 +1,12 @@
-//! The memory that a process may use: the machine's RAM, and the limits of its cgroup (v1 or v2) and their ancestors.
+//! What a machine offers a node. [`probe`] tests the kernel's features, and [`facts`] collects what `kvctl doctor`
+//! checks.
 //!
-//! The file formats follow the kernel's `Documentation/admin-guide/cgroup-v2.rst` and `cgroup-v1/memory.rst`.
+//! [`Machine`] is the memory that a process may use: the RAM, and the limits of its cgroup (v1 or v2) and their
+//! ancestors. The file formats follow the kernel's `Documentation/admin-guide/cgroup-v2.rst` and
+//! `cgroup-v1/memory.rst`.
+
+pub mod facts;
+pub mod probe;
 
 use std::path::{Path, PathBuf};
 

@@ -5,10 +5,13 @@
 //! way, on a thread of another program.
 
 pub mod embedded;
+pub mod facts;
 pub mod plan;
-pub mod probe;
 pub mod store_factory;
 
+pub use ringkv_machine::probe;
+
+use crate::boot::facts::SharedFacts;
 use crate::boot::plan::{CorePlan, HostPlan};
 use crate::boot::probe::Probes;
 use crate::boot::store_factory::{NodeStoreFactory, StoreContext};
@@ -91,6 +94,7 @@ fn run_for(mut owner: Owner, config: Config, runtime: Runtime, open_files: u64) 
     log_startup_summary(&config, membership, &dir, &probes, &host, &cores);
     let gossip = crate::gossip::start(runtime.handle(), &config, map.clone(), dir.count_boot());
     cluster::start_upkeep(runtime.handle(), &config, dir.path(), &map);
+    let facts = SharedFacts::start(runtime.handle(), dir.path(), &probes, &host, &cores);
 
     let (opened_tx, opened_rx) = unbounded_channel();
     let (exit_tx, exit_rx) = unbounded_channel();
@@ -102,7 +106,7 @@ fn run_for(mut owner: Owner, config: Config, runtime: Runtime, open_files: u64) 
             initialized: dir.identity().initialized,
             limits: store_limits,
             opened_tx,
-            context: StoreContext { gossip: gossip.clone(), map: map.clone(), memory },
+            context: StoreContext { gossip: gossip.clone(), map: map.clone(), memory, facts },
         },
         data_dir: dir.path(),
         host,
@@ -174,6 +178,7 @@ impl CoreLauncher<'_> {
                      and raise `ulimit -l`, or pass --io-backend epoll",
                     self.host.kind
                 );
+                self.factory.context.facts.record_fallback(&e);
                 self.start_on(HostKind::Epoll, number, core)
             }
             started => started,

@@ -9,6 +9,7 @@ mod cluster;
 mod compact;
 mod dashboard;
 mod demo;
+mod doctor;
 mod inspect;
 mod keyspace;
 mod kv;
@@ -110,6 +111,12 @@ enum Command {
     ///
     /// Exit code: 0 after Ctrl-C or SIGTERM, 2 if it cannot start.
     Dashboard(dashboard::DashboardArgs),
+    /// Check the kernel, io_uring, limits, disks, clocks, versions, balance and health, and say what to do.
+    ///
+    /// The command checks every node of the cluster. With --local, or if no seed answers, it checks this machine. It
+    /// changes nothing, apart from temporary files in the data directory of this machine.
+    #[command(after_long_help = doctor::EXIT_CODES)]
+    Doctor(doctor::DoctorArgs),
     /// Print the writes to a key, a prefix or a range as JSON lines, until Ctrl-C.
     ///
     /// A line has the type `put`, `delete` or `cursor`. Pass the last cursor to --cursor to resume without a gap. The
@@ -122,7 +129,7 @@ enum Command {
     Cluster(Group<cluster::ClusterCommand>),
     /// Create, list, alter and drop keyspaces.
     Keyspace(Group<keyspace::KeyspaceCommand>),
-    /// List, drain and remove nodes. A node joins by itself, when it is started with `kvnode --seeds`.
+    /// List, drain and remove nodes, or ask whether they can stop. A node joins by itself, with `kvnode --seeds`.
     Node(Group<node::NodeCommand>),
     /// Show the replica moves and bytes that a change would cause, without making it.
     ///
@@ -201,6 +208,7 @@ impl Command {
             Command::Watch(args) => Some(&args.target.cluster),
             Command::Inspect(args) => Some(&args.target.cluster),
             Command::Repair(args) => args.cluster_args(),
+            Command::Doctor(args) => args.cluster_args(),
             Command::Demo(_) | Command::Wal(_) | Command::Sst(_) => None,
         }
     }
@@ -260,6 +268,7 @@ async fn run(command: Command) -> anyhow::Result<ExitCode> {
         Command::Key(command) => command.run().await,
         Command::Status { cluster, sections } => status::show(&cluster, &sections).await,
         Command::Dashboard(args) => dashboard::run(args).await,
+        Command::Doctor(args) => doctor::run(args).await,
         Command::Ring(cluster) => ring::show(&cluster).await,
         Command::Cluster(Group { command, cluster }) => cluster::run(command, &cluster).await,
         Command::Keyspace(Group { command, cluster }) => keyspace::run(command, &cluster).await,
@@ -354,6 +363,9 @@ mod tests {
             "keyspace create a --routing prefix:ab",
             "keyspace alter a",
             "node drain 1 --cancel --no-wait",
+            "node can-stop",
+            "node can-stop 1 --wait 10",
+            "doctor --local --seeds a:1",
             "plan --keyspace a",
             "plan --replicas 3",
             "moves --timeout 1s",

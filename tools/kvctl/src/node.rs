@@ -1,5 +1,7 @@
-//! `kvctl node`: lists, drains and removes nodes. This module also finds the node that an argument names.
+//! `kvctl node`: lists, drains and removes nodes, and tells whether they can stop. This module also finds the node that
+//! an argument names.
 
+mod can_stop;
 pub mod delivery;
 mod list;
 
@@ -30,6 +32,20 @@ pub enum NodeCommand {
         /// Also show each node's gossip counters, such as its dropped datagrams.
         #[arg(long)]
         counters: bool,
+    },
+    /// Tell whether every shard stays available if these nodes stop now. The command stops nothing.
+    ///
+    /// Each Raft shard and the meta group must keep a majority, and each eventual shard the R and W of its keyspaces.
+    /// A replica counts only if it answers, is intact, is in contact with the others and is not far behind. If the
+    /// command cannot know, the answer is no.
+    #[command(after_long_help = can_stop::EXIT_CODES)]
+    CanStop {
+        /// The ID (4 or n4), name or address of each node that would be down at the same time.
+        #[arg(required = true, value_name = "NODE")]
+        nodes: Vec<String>,
+        /// Ask again until the answer is yes, for up to this time, e.g. 5m.
+        #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
+        wait: Option<Duration>,
     },
     /// Move all replicas off a node, so that it can be removed.
     ///
@@ -76,8 +92,10 @@ pub enum NodeCommand {
 
 /// Runs `kvctl node`.
 pub async fn run(command: NodeCommand, args: &ClusterArgs) -> anyhow::Result<ExitCode> {
-    let (NodeCommand::Drain { node, .. } | NodeCommand::Remove { node, .. }) = &command else {
-        return list::run(args, matches!(command, NodeCommand::List { counters: true })).await;
+    let node = match &command {
+        NodeCommand::List { counters } => return list::run(args, *counters).await,
+        NodeCommand::CanStop { nodes, wait } => return can_stop::run(args, nodes, *wait).await,
+        NodeCommand::Drain { node, .. } | NodeCommand::Remove { node, .. } => node,
     };
     let mut admin = Admin::connect(args).await?;
     let (id, name) = find(&admin.map, node).map(|node| (node.id, label(node)))?;
@@ -113,7 +131,7 @@ pub async fn run(command: NodeCommand, args: &ClusterArgs) -> anyhow::Result<Exi
             let remove = if force { Command::ForceRemove(id) } else { Command::Remove(id) };
             (admin.apply(remove).await?, "removed", format!("Removed {name} from the cluster."))
         }
-        NodeCommand::List { .. } => unreachable!("the list was shown above"),
+        NodeCommand::List { .. } | NodeCommand::CanStop { .. } => unreachable!("these commands have returned above"),
     };
     print_result(args, json!({"epoch": epoch, "node": id, "state": state}), text);
     Ok(ExitCode::SUCCESS)

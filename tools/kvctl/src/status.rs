@@ -1,6 +1,6 @@
 //! `kvctl status`: fetches the report of every store, assesses the cluster's health, and prints the result.
 
-mod cause;
+pub mod cause;
 pub mod eventual;
 pub mod health;
 pub mod notes;

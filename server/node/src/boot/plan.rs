@@ -1,6 +1,6 @@
 //! Startup decisions as pure functions: store placement, CPU pinning, the I/O backend and resource limits.
 
-use crate::boot::probe::Probes;
+use crate::boot::probe::{MEMLOCK_BYTES_MIN, Probes};
 use crate::config::{Config, ConfigError, Cores, IoBackendChoice, Pin};
 use crate::host::HostKind;
 use crate::host::core_thread::ConnLimits;
@@ -9,9 +9,8 @@ use ringkv_storage::disk::file_cache;
 use ringkv_wire::limits::STORES_MAX;
 use ringkv_wire::ring::topology::{NodeInfo, NodeState};
 
-/// Locked memory per glommio executor, in bytes: the preferred amount, and below it the minimum.
+/// The preferred amount of locked memory per glommio executor, in bytes.
 const MEMLOCK_BYTES: u64 = 2 << 20;
-const MEMLOCK_BYTES_MIN: u64 = 512 << 10;
 /// File descriptors of the main thread: the standard streams, its runtime, the listener, gossip and the directory lock.
 const NODE_DESCRIPTORS: u64 = 16;
 /// File descriptors of a store: its event loop, WAL and manifest, the tables that it writes, and admin connections.

@@ -1,5 +1,6 @@
 //! The production [`StoreFactory`], which runs a `ringkv_shard` store on a host.
 
+use crate::boot::facts::SharedFacts;
 use crate::cluster::SharedMap;
 use crate::data_dir::store_dir;
 use crate::error::Exclusion;
@@ -45,6 +46,8 @@ pub struct StoreContext {
     pub map: SharedMap,
     /// The node's memory budget.
     pub memory: Arc<NodeMemory>,
+    /// The facts about the node's machine.
+    pub facts: SharedFacts,
 }
 
 impl NodeContext for StoreContext {
@@ -66,6 +69,10 @@ impl NodeContext for StoreContext {
 
     fn gossip_status(&self) -> Option<serde_json::Value> {
         serde_json::to_value(&*self.gossip.view()).ok()
+    }
+
+    fn host_status(&self) -> Option<serde_json::Value> {
+        serde_json::to_value(self.facts.current()).ok()
     }
 
     fn dropped_log_lines(&self) -> u64 {
@@ -127,11 +134,11 @@ impl StoreFactory for NodeStoreFactory {
             }
             Ok(())
         };
-        let measured = handle.clone();
-        RunningStore {
-            run: Box::pin(run),
-            stop: Box::new(move || handle.shutdown()),
-            measure: Box::new(move || measured.metrics()),
-        }
+        let (facts, measured) = (self.context.facts.clone(), handle.clone());
+        let stop = move || {
+            facts.record_shutdown();
+            handle.shutdown();
+        };
+        RunningStore { run: Box::pin(run), stop: Box::new(stop), measure: Box::new(move || measured.metrics()) }
     }
 }

@@ -93,7 +93,8 @@ fn assess_replica(map: &ClusterMap, shard: ShardId, info: &ReplicaInfo, replies:
         (None, ReplicaRole::Staying) => Some(Cause::Missing),
         _ => None,
     });
-    ReplicaHealth { store: info.store, role: info.role, lag_entries: None, eventual: status.cloned(), problem }
+    let (store, role) = (info.store, info.role);
+    ReplicaHealth { store, role, votes: false, lag_entries: None, eventual: status.cloned(), problem }
 }
 
 impl ReplicaHealth {

@@ -22,7 +22,7 @@ const SILENT_MS_MAX: u64 = 1_000;
 /// commits 1,000 entries during one slow fsync, and the first write to an idle shard advances log time by hours.
 const LAG_ENTRIES_MAX: u64 = 1_000;
 /// The difference in log time between the entries that the leader and a replica applied last.
-const LAG_MS_MAX: u64 = 2_000;
+pub const LAG_MS_MAX: u64 = 2_000;
 
 /// The state of a shard, from best to worst.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
@@ -79,6 +79,8 @@ pub struct ShardHealth {
 pub struct ReplicaHealth {
     pub store: StoreId,
     pub role: ReplicaRole,
+    /// Whether the replica is a voter in its Raft group's newest known configuration, incoming or outgoing.
+    pub votes: bool,
     /// Entries that the leader has committed and this replica has not applied. `None` without both reports.
     pub lag_entries: Option<u64>,
     /// The report of an eventual replica.
@@ -196,7 +198,7 @@ fn assess_shard(
         }
         let lag_entries = leader.and_then(|leader| leader.lag_entries(replica));
         let (store, role) = (replica.id, replica.role);
-        health.replicas.push(ReplicaHealth { store, role, lag_entries, eventual: None, problem: cause });
+        health.replicas.push(ReplicaHealth { store, role, votes, lag_entries, eventual: None, problem: cause });
     }
     let wanted = map.pool(shard.id.pool()).map_or(1, |pool| map.wanted_replicas(pool));
     if state == ShardState::Available && intact_voters < wanted.into() {

@@ -80,7 +80,14 @@ impl Cluster {
     }
 
     pub fn start_with(&mut self, node: u16, flags: &[&str]) {
-        let mut command = Command::new(Path::new(env!("CARGO_BIN_EXE_kvctl")).with_file_name("kvnode"));
+        self.start_under(&[], node, flags);
+    }
+
+    /// Starts a node through `env` and the words of `wrapper`, each of whose programs must execute the next in place.
+    pub fn start_under(&mut self, wrapper: &[&str], node: u16, flags: &[&str]) {
+        let kvnode = Path::new(env!("CARGO_BIN_EXE_kvctl")).with_file_name("kvnode");
+        let mut command = Command::new(if wrapper.is_empty() { &kvnode } else { Path::new("env") });
+        command.args(wrapper).args((!wrapper.is_empty()).then_some(&kvnode));
         command.arg("--data-dir").arg(self.data_dir(node)).arg("--config").arg(self.dir.path().join("node.toml"));
         command.args(["--name", &format!("db{node}"), "--listen", &self.address(node), "--exit-on-stdin-close"]);
         command.args(["--stores", &self.stores.to_string(), "--cores", "1", "--pin", "none", "--spin-us", "0"]);

@@ -6,6 +6,7 @@ mod compact;
 mod dashboard;
 mod data_api;
 mod demo;
+mod doctor;
 mod eventual;
 mod examples;
 mod founding;

@@ -105,7 +105,7 @@ const IMPORT_BANS: [ImportBan; 8] = [
         folders: &["client", "tools", "benches"],
         except: &[],
         banned: &["io_uring"],
-        reason: "only storage and server/node may use io_uring",
+        reason: "only storage and the server may use io_uring",
     },
     ImportBan {
         folders: &["server/shard/src"],

@@ -4,7 +4,7 @@ use ringkv::NodeId;
 use ringkv_wire::ids::{ClusterId, ReplicaId};
 use ringkv_wire::ring::topology::{PoolInfo, StoreReset};
 
-use crate::status::StoreStatus;
+use crate::status::{StoreStatus, Survey};
 
 const TERM: u64 = 5;
 const COMMIT: u64 = 100_000;
@@ -48,12 +48,12 @@ impl Scene {
         self.replies.get_mut(&self.id(at)).unwrap().as_mut().unwrap()
     }
 
-    fn replica(&mut self, at: usize) -> &mut ShardStatus {
+    pub fn replica(&mut self, at: usize) -> &mut ShardStatus {
         &mut self.store(at).shards[0]
     }
 
     /// Returns the leader's view of replica number `at`.
-    fn view(&mut self, at: usize) -> &mut FollowerStatus {
+    pub fn view(&mut self, at: usize) -> &mut FollowerStatus {
         &mut self.replica(0).followers[at - 1]
     }
 
@@ -65,7 +65,7 @@ impl Scene {
     }
 
     /// Returns the names of the stores of these replicas.
-    fn names(&self, replicas: &[usize]) -> Vec<String> {
+    pub fn names(&self, replicas: &[usize]) -> Vec<String> {
         replicas.iter().map(|&at| self.id(at).to_string()).collect()
     }
 
@@ -77,17 +77,22 @@ impl Scene {
     }
 
     /// Makes the store of the joining replica number `at` host it and answer the leader.
-    fn host_joining(&mut self, at: usize) {
+    pub fn host_joining(&mut self, at: usize) {
         self.store(at).shards = vec![ShardStatus { replica: 3, ..self.replica(1).clone() }];
         let view = FollowerStatus { store: self.id(at).to_string(), ..self.view(1).clone() };
         self.replica(0).followers.push(view);
     }
 
     /// Puts follower number `at` behind its leader.
-    fn lag(&mut self, at: usize, entries: u64, ms: u64) {
+    pub fn lag(&mut self, at: usize, entries: u64, ms: u64) {
         self.view(at).matched = COMMIT - entries;
         let replica = self.replica(at);
         (replica.commit, replica.applied, replica.log_time_ms) = (COMMIT - entries, COMMIT - entries, LOG_TIME_MS - ms);
+    }
+
+    /// Returns a copy of the map and the reports, with their assessment.
+    pub fn survey(&self) -> Survey {
+        Survey { map: self.map.clone(), replies: self.replies.clone(), health: assess(&self.map, &self.replies) }
     }
 
     /// Asserts the state of the first shard, the verdict and all causes.

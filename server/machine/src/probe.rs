@@ -2,6 +2,9 @@
 
 use std::path::Path;
 
+/// The least locked memory with which a core can use io_uring, in bytes.
+pub const MEMLOCK_BYTES_MIN: u64 = 512 << 10;
+
 /// The results of probing the machine.
 #[derive(Clone, Debug)]
 pub struct Probes {

@@ -1,0 +1,83 @@
+//! The cached facts about the node's machine, which each store reports in the `host` field of its status.
+
+use crate::boot::plan::{CorePlan, HostPlan};
+use crate::boot::probe::Probes;
+use crate::host::HostKind;
+use ringkv_machine::Machine;
+use ringkv_machine::facts::{self, Facts, Node};
+use std::io;
+use std::path::Path;
+use std::sync::mpsc;
+use std::time::Duration;
+use tokio::runtime::Handle;
+use tokio::sync::watch;
+
+/// The time between two collections.
+const REFRESH_INTERVAL: Duration = Duration::from_secs(2);
+
+/// The newest facts. Clones share their state, and any thread may use them.
+#[derive(Clone, Debug)]
+pub struct SharedFacts(watch::Sender<Facts>);
+
+impl SharedFacts {
+    /// Collects the facts now, and then every 2 s until `runtime` is dropped.
+    ///
+    /// The collections run on a thread of their own, because a slow file system must delay neither a store nor gossip.
+    pub fn start(runtime: &Handle, dir: &Path, probes: &Probes, host: &HostPlan, cores: &[CorePlan]) -> SharedFacts {
+        let node = Node {
+            release: env!("CARGO_PKG_VERSION").to_owned(),
+            stores: cores.iter().map(|core| core.stores.len() as u64).sum(),
+            cores: cores.len() as u64,
+            io_backend: host.kind.to_string(),
+            fallback_reason: host.fallback_reason.clone(),
+            is_stopping: false,
+        };
+        let (machine, dir, probes) = (Machine::detect(), dir.to_owned(), probes.clone());
+        let collect = move || Facts::collect(&machine, &dir, &probes);
+        let shared = watch::Sender::new(Facts { node: Some(node), ..collect() });
+
+        // A task sends the ticks, so the channel closes and the thread ends when the node's runtime does.
+        let (tick_tx, tick_rx) = mpsc::sync_channel(0);
+        let newest = shared.clone();
+        let refresh = move || {
+            for () in tick_rx {
+                let fresh = collect();
+                newest.send_modify(|facts| *facts = Facts { node: facts.node.take(), ..fresh });
+            }
+        };
+        if let Err(error) = std::thread::Builder::new().name("facts".to_owned()).spawn(refresh) {
+            tracing::warn!(
+                "`kvctl doctor` will see old facts, because a thread cannot start: {error}; raise `ulimit -u`"
+            );
+        }
+        runtime.spawn(async move {
+            loop {
+                tokio::time::sleep(REFRESH_INTERVAL).await;
+                let _still_collecting = tick_tx.try_send(());
+            }
+        });
+        SharedFacts(shared)
+    }
+
+    /// Records that a core uses epoll, because `error` has kept it from starting on io_uring.
+    pub fn record_fallback(&self, error: &io::Error) {
+        self.0.send_modify(|facts| {
+            if let Some(node) = &mut facts.node {
+                node.io_backend = HostKind::Epoll.to_string();
+                node.fallback_reason = Some(format!("a core cannot start on io_uring: {error}"));
+            }
+        });
+    }
+
+    /// Records that the node shuts down. Its stores still answer for a while, but nobody may count on them.
+    pub fn record_shutdown(&self) {
+        self.0.send_modify(|facts| facts.node.iter_mut().for_each(|node| node.is_stopping = true));
+    }
+
+    /// Returns the newest facts with the current time. The call does no I/O.
+    pub fn current(&self) -> Facts {
+        let mut facts = self.0.borrow().clone();
+        facts.clock.wall_ms = facts::wall_ms();
+        facts
+    }
+}

@@ -1,0 +1,127 @@
+//! The output of `kvctl doctor`, as text and as JSON.
+
+use bytesize::ByteSize;
+use comfy_table::Table;
+use serde::Serialize;
+use serde_json::{Value, json};
+
+use super::Report;
+use super::cluster::machine_count;
+use super::finding::{Check, Finding, Findings, Severity};
+use super::machine::Subject;
+use crate::output::{count, escaped, names, or_dash, table};
+
+/// The most observations that the text shows for one finding, and the most machines in its table. The JSON has all.
+const EVIDENCE_MAX: usize = 8;
+const MACHINES_MAX: usize = 16;
+
+/// Returns the name that a check or a severity has in the JSON.
+fn word(value: impl Serialize) -> String {
+    json!(value).as_str().unwrap_or_default().to_owned()
+}
+
+fn of(findings: &Findings, check: Check) -> impl Iterator<Item = &Finding> {
+    findings.all.iter().filter(move |finding| finding.check == check)
+}
+
+fn result(findings: &Findings, check: Check) -> String {
+    of(findings, check).next().map_or("ok".to_owned(), |finding| word(finding.severity))
+}
+
+fn verdict(report: &Report) -> &'static str {
+    match report.findings.worst() {
+        _ if report.is_unreachable => "unreachable",
+        None | Some(Severity::Note) => "ok",
+        Some(Severity::Warning) => "warning",
+        Some(Severity::Error) => "error",
+    }
+}
+
+/// Returns the verdict, a table of the machines, a table of the checks, and each finding with its remedy.
+pub(super) fn text(report: &Report) -> String {
+    let mut parts = vec![headline(report)];
+    if !report.subjects.is_empty() {
+        parts.push(machines_table(&report.subjects).trim_fmt());
+    }
+    let mut checks = table(["check", "result", "where"]);
+    for &check in &report.findings.checked {
+        let mut places = Vec::new();
+        for place in of(&report.findings, check).flat_map(|finding| &finding.evidence).flat_map(|seen| &seen.on) {
+            places.extend((!places.contains(&place)).then_some(place));
+        }
+        checks.add_row([word(check), result(&report.findings, check), escaped(names(places).as_bytes())]);
+    }
+    parts.push(checks.trim_fmt());
+    parts.extend(report.findings.all.iter().map(describe));
+    parts.join("\n\n")
+}
+
+fn headline(report: &Report) -> String {
+    let number = |severity| report.findings.all.iter().filter(|finding| finding.severity == severity).count();
+    let severities = [Severity::Error, Severity::Warning, Severity::Note].into_iter().filter(|&s| number(s) > 0);
+    let totals: Vec<String> = severities.map(|severity| count(number(severity), &word(severity))).collect();
+    let totals = if totals.is_empty() { "no findings".to_owned() } else { totals.join(", ") };
+    let nodes = report.subjects.iter().filter(|subject| subject.node.is_some()).count();
+    let cluster = format!("{} on {}", count(nodes, "node"), count(machine_count(&report.subjects), "machine"));
+    let scope = match (nodes, report.subjects.len() - nodes) {
+        _ if report.is_unreachable => "No seed leads to a cluster, so only this machine was checked".to_owned(),
+        (_, 0) => format!("Checked {cluster}"),
+        (0, _) => "Checked this machine".to_owned(),
+        _ => format!("Checked {cluster}, and this machine"),
+    };
+    format!("{}: {totals}. {scope}.", verdict(report).to_uppercase())
+}
+
+fn machines_table(subjects: &[Subject]) -> Table {
+    let columns = "node,name,release,kernel,I/O,CPUs,memory,open files,file system,free,fsync";
+    let mut table = table(columns.split(','));
+    for subject in subjects.iter().take(MACHINES_MAX) {
+        let (facts, node) = (&subject.facts, subject.facts.node.as_ref());
+        let uses_epoll = node.map_or(facts.io_uring_error.is_some(), |node| node.io_backend == "epoll");
+        let cells = [
+            subject.to_string(),
+            or_dash(subject.node.map(|_| &subject.name)),
+            or_dash(node.map(|node| &node.release)),
+            or_dash(facts.kernel.as_ref()),
+            if uses_epoll { "epoll" } else { "io_uring" }.to_owned(),
+            or_dash(facts.cpus),
+            ByteSize(subject.memory_bytes()).to_string(),
+            or_dash(facts.limits.open_files),
+            or_dash(facts.disk.file_system.as_ref()),
+            or_dash(facts.disk.free_bytes.map(ByteSize)),
+            or_dash(facts.disk.fsync_us.map(|us| format!("{:.1} ms", us as f64 / 1_000.0))),
+        ];
+        table.add_row(cells.map(|cell| escaped(cell.as_bytes())));
+    }
+    if subjects.len() > MACHINES_MAX {
+        table.add_row([format!("{} more", subjects.len() - MACHINES_MAX)]);
+    }
+    table
+}
+
+fn describe(finding: &Finding) -> String {
+    let (severity, check) = (word(finding.severity).to_uppercase(), word(finding.check));
+    let mut lines = vec![format!("{severity} {check}: {}", finding.problem)];
+    // Paths and error messages come from other machines, and must not control the terminal.
+    let evidence = finding.evidence.iter().map(|seen| format!("  {}: {}", names(&seen.on), seen.observed));
+    lines.extend(evidence.take(EVIDENCE_MAX).map(|line| escaped(line.as_bytes())));
+    if finding.evidence.len() > EVIDENCE_MAX {
+        lines.push(format!("  and {} more; --json lists all", finding.evidence.len() - EVIDENCE_MAX));
+    }
+    lines.push(format!("  remedy: {}", finding.remedy));
+    lines.join("\n")
+}
+
+/// Returns the report as one object. `docs/doctor.md` describes its fields.
+pub(super) fn json(report: &Report) -> Value {
+    let checks = report.findings.checked.iter().map(|&check| (word(check), result(&report.findings, check)));
+    let nodes = report.subjects.iter().filter(|subject| subject.node.is_some());
+    let nodes = nodes.map(|subject| json!({"node": subject.node, "name": subject.name, "host": subject.facts}));
+    json!({
+        "result": verdict(report),
+        "checks": Value::from_iter(checks),
+        "findings": report.findings.all,
+        "nodes": Value::from_iter(nodes),
+        "local": report.subjects.iter().find(|subject| subject.node.is_none()).map(|subject| &subject.facts),
+    })
+}
