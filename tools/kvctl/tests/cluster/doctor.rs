@@ -106,13 +106,15 @@ fn without_a_cluster_this_machine_is_checked() {
 fn doctor_and_can_stop_follow_a_cluster_through_its_faults() {
     let mut cluster = Cluster::founded(3, "");
     cluster.ok("keyspace create carts --mode eventual --resolve set --shards 2");
+    // The writes give each WAL enough syncs for a median.
+    cluster.put_keys();
     a_healthy_cluster_gets_no_alarm(&cluster);
 
     cluster.kill(3);
     let no = cluster.wait("node can-stop db1", 1, |answer| {
         column(&answer["risks"], "cause") == ["no_majority", "no_read_write_quorum", "no_meta_majority"]
+            && answer["risks"][0]["not_counted"] == json!([{"store": "n3/0", "problem": "no_answer"}])
     });
-    assert_eq!(no["risks"][0]["not_counted"], json!([{"store": "n3/0", "problem": "no_answer"}]));
     assert_eq!(no["risks"][0]["shards"].as_array().unwrap().len(), 8);
     assert_eq!(cluster.run("node can-stop db1 --wait 100ms").code, 3);
     assert!(cluster.ok("node can-stop db3 --wait 60s").contains("n3 (db3) does not answer"));
