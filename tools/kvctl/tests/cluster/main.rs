@@ -15,6 +15,7 @@ mod health;
 mod keyspaces;
 mod membership;
 mod monitoring;
+mod page;
 mod read_levels;
 mod scans;
 mod watch;
