@@ -8,10 +8,10 @@ import { command, empty } from '../widgets.js';
 import { outcome, steps, values } from './result.js';
 
 const KINDS = {
-  siblings: 'keeps conflicting values',
-  lww: 'the last write wins',
-  set: 'put adds an element',
-  counter: 'put adds a number',
+  siblings: 'keeps siblings',
+  lww: 'last write wins',
+  set: 'a set',
+  counter: 'a counter',
 };
 
 const form = byId('request');
@@ -86,11 +86,7 @@ export function renderConsole(state) {
 
 function describe() {
   if (!last) return empty('Put a key. The ring then shows each step that the request took through the cluster.');
-  const { request, result } = last;
+  const { result } = last;
   if (!result) return empty('Waiting for the reply.');
-  const hasSiblings = result.values?.length > 1 && context();
-  return h('div', { 'data-op': request.op },
-    outcome(result), values(result),
-    hasSiblings ? h('p.hint', 'These siblings were written concurrently. Put one value to replace them.') : null,
-    steps(result), command(result.command));
+  return h('div', outcome(result), values(result), steps(result), command(result.command));
 }

@@ -3,7 +3,7 @@
 import { byId, h, patch } from '../dom.js';
 import { clock, rate, sentence } from '../format.js';
 import { load } from '../model.js';
-import { chip, data, empty, icon, shardLink } from '../widgets.js';
+import { chip, data, empty, icon, prose, shardLink } from '../widgets.js';
 
 const HOT_ROWS = 6;
 const TONES = { warning: 'warn', error: 'bad' };
@@ -19,7 +19,7 @@ export function renderEvents({ events }) {
     events.toReversed().map((event) => h('li', { key: event.id, 'data-kind': event.kind },
       h('time', clock(event.t_ms)),
       TONES[event.severity] ? icon(TONES[event.severity]) : h('i.dot'),
-      h('span', event.kind === 'action' ? event.text : sentence(event.text)))));
+      h('span', prose(sentence(event.text))))));
 }
 
 export function renderMoves({ moves }) {

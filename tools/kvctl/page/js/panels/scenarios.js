@@ -1,6 +1,6 @@
 // The demo's guided scenarios: a button for each, and the steps of the current one.
 
-import { post, showToast } from '../api.js';
+import { act, post, showToast } from '../api.js';
 import { app, hasControls, showPath, update } from '../app.js';
 import { byId, h, patch } from '../dom.js';
 import { sentence } from '../format.js';
@@ -29,7 +29,8 @@ export function renderScenarios({ demo }) {
   if (progress === followed) return;
   const isAtEnd = log.scrollHeight - log.scrollTop - log.clientHeight < 24;
   patch(log, scenario && [h('ol.story', scenario.steps.map(describe)),
-    h('p.progress', { 'data-state': scenario.state }, status(...STATES[scenario.state]))]);
+    h('p.progress', { 'data-state': scenario.state }, status(...STATES[scenario.state]),
+      scenario.state === 'running' && button('Stop and heal', () => act({ action: 'heal' }), { class: 'link' }))]);
   if (isAtEnd) log.scrollTop = log.scrollHeight;
   const isFirst = followed === null;
   followed = progress;

@@ -4,7 +4,7 @@ import { announce, app, update } from '../app.js';
 import { byId, h, patch } from '../dom.js';
 import { clock, count, duration, plural, rate, sentence, total } from '../format.js';
 import { toneOf } from '../model.js';
-import { button, command, icon } from '../widgets.js';
+import { button, command, icon, prose } from '../widgets.js';
 
 const isOld = () => app.isServerGone || app.state?.is_reachable === false;
 
@@ -18,7 +18,7 @@ export function renderNotices() {
   patch(byId('freshness'), ageMs != null && (isOld() ? h('b.old', `${duration(ageMs)} old`) : h('b.live', 'Live')));
   patch(byId('notice'), notice(state));
   patch(byId('toast'), toast && h('div', icon(toast.ok ? 'good' : 'bad'),
-    h('div', h('p', sentence(toast.message)), command(toast.command)),
+    h('div', h('p', prose(sentence(toast.message))), command(toast.command)),
     button('×', () => update({ toast: null }), { class: 'close', 'aria-label': 'Dismiss' })));
   const title = isOld() ? 'ringkv: no connection' : state?.cluster ? `ringkv: ${state.cluster.health}` : 'ringkv';
   if (document.title !== title) document.title = title;
@@ -90,7 +90,7 @@ function healthOf(state) {
 function findings({ cluster }) {
   if (cluster.findings.length === 0 || isOld()) return null;
   return h('details', h('summary', plural(cluster.findings.length, 'finding')),
-    h('ul.panel', cluster.findings.map((text) => h('li', sentence(text)))));
+    h('ul.panel', cluster.findings.map((text) => h('li', prose(sentence(text))))));
 }
 
 function verdictOf({ state, acknowledged, verified, lost, detail }) {

@@ -7,12 +7,14 @@ const CLIENT = { x: 0, y: 0, r: 22 };
 
 export function drawPath({ id, result }, shard, circles) {
   const steps = result.steps ?? [];
-  const target = steps.findLast((step) => step.kind === 'leader' || step.kind === 'coordinator')?.node;
-  const server = circles.get(result.served_by ?? target);
+  const server = circles.get(result.served_by);
+  // The leader or coordinator contacts the other replicas. Without one, the client has asked a replica itself.
+  const relays = steps.filter(({ kind, state }) => state === 'ok' && (kind === 'leader' || kind === 'coordinator'));
+  const relay = circles.get(relays.at(-1)?.node);
   const obstacles = [CLIENT, ...circles.values()];
   const badges = [];
   const marks = steps.map((step, index) => {
-    const mark = markOf(step, { result, shard, server, obstacles, node: circles.get(step.node) });
+    const mark = markOf(step, { result, shard, server, relay, obstacles, node: circles.get(step.node) });
     if (!mark) return null;
     // A number takes the first of its places that is free.
     const isFree = ({ x, y }) => badges.every((other) => Math.hypot(other.x - x, other.y - y) > 19);
@@ -26,7 +28,7 @@ export function drawPath({ id, result }, shard, circles) {
 }
 
 /** Returns a step's line and arrowhead, if it has them, and the possible places of its number. */
-function markOf(step, { result, shard, server, obstacles, node }) {
+function markOf(step, { result, shard, server, relay, obstacles, node }) {
   const arrow = (from, to, bends, share = 0.5) => {
     const { line, head, pointAt } = route(from, to, obstacles, bends);
     return { line, head, places: [share, 0.3, 0.7, 0.15].map(pointAt) };
@@ -41,10 +43,10 @@ function markOf(step, { result, shard, server, obstacles, node }) {
       return shard && { places: [polar(middle(shard), RADIUS.inner - 12)] };
     case 'replica': {
       if (!node) return null;
-      if (!server) return arrow(CLIENT, node, [15]);
-      if (node === server) return beside(node);
-      const outward = server.x * node.y - server.y * node.x >= 0 ? 1 : -1;
-      return arrow(server, node, [16, 32, 50].map((bend) => bend * outward), 0.62);
+      if (!relay) return arrow(CLIENT, node, [15]);
+      if (node === relay) return beside(node);
+      const outward = relay.x * node.y - relay.y * node.x >= 0 ? 1 : -1;
+      return arrow(relay, node, [16, 32, 50].map((bend) => bend * outward), 0.62);
     }
     case 'reply':
       return server ? arrow(server, CLIENT, [15]) : beside(CLIENT);
