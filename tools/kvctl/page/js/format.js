@@ -9,7 +9,7 @@ export const count = (n) => (n == null ? NONE : whole.format(n));
 export const compact = (n) => (n >= 10_000 ? short.format(n) : count(n));
 export const total = (n) => (n >= 10_000_000 ? short.format(n) : count(n));
 export const rate = (n) => (n > 0 && n < 9.95 ? n.toFixed(1) : compact(n));
-export const plural = (n, one, many = `${one}s`) => `${count(n)} ${n === 1 ? one : many}`;
+export const plural = (n, noun) => `${count(n)} ${noun}${n === 1 ? '' : 's'}`;
 export const clock = (unixMs) => time.format(unixMs);
 
 export function bytes(n) {

@@ -41,6 +41,7 @@ function render(isForced) {
   const classes = document.body.classList;
   classes.toggle('is-empty', !state?.cluster);
   classes.toggle('is-old', app.isServerGone || state?.is_reachable === false);
+  classes.toggle('is-server-gone', app.isServerGone);
   classes.toggle('is-large', Boolean(state?.isLarge));
   classes.toggle('has-controls', hasControls());
   renderNotices();

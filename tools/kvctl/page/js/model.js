@@ -39,7 +39,7 @@ export function extend(state, previous) {
 function statusOf({ process, is_up: isUp, state }) {
   if (process?.process === 'stopped') return { word: 'killed', tone: 'bad', isOut: true };
   if (process?.process === 'paused') return { word: 'paused', tone: 'warn', isOut: true };
-  if (!isUp) return { word: state === 'active' ? 'down' : `down, ${state}`, tone: 'bad', isOut: true };
+  if (!isUp) return { word: state === 'dead' || state === 'replaced' ? state : 'down', tone: 'bad', isOut: true };
   if (process?.is_isolated) return { word: 'isolated', tone: 'warn', isOut: false };
   return state === 'active' ? { word: 'up', tone: 'good', isOut: false } : { word: state, tone: 'warn', isOut: false };
 }

@@ -29,8 +29,8 @@ const CHARTS = [
     format: latency,
     scale: logScale,
     lines: [
-      ['read_p50_us', 'read median', 'read'], ['read_p99_us', 'p99', 'read tail'],
-      ['write_p50_us', 'write median', 'write'], ['write_p99_us', 'p99', 'write tail'],
+      ['read_p50_us', 'read p50', 'read'], ['read_p99_us', 'p99', 'read tail'],
+      ['write_p50_us', 'write p50', 'write'], ['write_p99_us', 'p99', 'write tail'],
     ],
   },
 ];

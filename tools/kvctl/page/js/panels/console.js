@@ -73,7 +73,7 @@ export function renderConsole(state) {
     option(name, `${name}: ${mode}${resolve ? `, ${KINDS[resolve] ?? resolve}` : ''}`)));
   const keyspace = currentKeyspace();
   const pool = state.pools.find((each) => each.keyspaces.some(({ name }) => name === keyspace?.name));
-  const quorums = Array.from({ length: pool?.replicas ?? 3 }, (_, i) => option(i + 1, plural(i + 1, 'copy', 'copies')));
+  const quorums = Array.from({ length: pool?.replicas ?? 3 }, (_, i) => option(i + 1, plural(i + 1, 'node')));
   patch(fields.r, option('', 'default'), quorums);
   patch(fields.w, option('', 'default'), quorums);
   patch(fields.via, option('', 'any'), state.nodes.map((node) => option(node.id, node.id)));

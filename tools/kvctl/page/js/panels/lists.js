@@ -5,7 +5,7 @@ import { clock, rate, sentence } from '../format.js';
 import { load } from '../model.js';
 import { chip, data, empty, icon, prose, shardLink } from '../widgets.js';
 
-const HOT_ROWS = 6;
+const HOT_ROWS = 8;
 const TONES = { warning: 'warn', error: 'bad' };
 
 let shownEvents = null;
@@ -24,7 +24,7 @@ export function renderEvents({ events }) {
 
 export function renderMoves({ moves }) {
   const end = (node, otherwise) => (node ? chip(node) : h('span.hint', otherwise));
-  patch(byId('moves'), moves.length === 0 ? empty('No copy is moving.') : h('ul', moves.map(({ shard, from, to }) =>
+  patch(byId('moves'), moves.length === 0 ? empty('No replica is moving.') : h('ul', moves.map(({ shard, from, to }) =>
     h('li', { key: `${shard} ${from} ${to}` },
       shardLink(shard), end(from, 'new'), h('span', { role: 'img', 'aria-label': 'to' }, '→'), end(to, 'removed')))));
 }

@@ -11,7 +11,7 @@ export function renderNodes(state) {
   // A large cluster needs scrolling, so its problems come first.
   const nodes = state.isLarge ? state.nodes.toSorted((a, b) => hasProblem(b) - hasProblem(a)) : state.nodes;
   const joining = state.demo?.nodes.filter((process) => !process.id && process.process !== 'stopped') ?? [];
-  patch(byId('nodes-note'), hasControls() ? 'Each is a real process, and each button really acts on it.'
+  patch(byId('nodes-note'), hasControls() ? 'Each node is a real process.'
     : `${plural(nodes.length, 'node')}${state.isLarge ? ', those with problems first' : ''}`);
   patch(byId('cluster-actions'), hasControls() && [
     actionButton('Add a node', { action: 'add' }, { title: 'Start a node and let it join the cluster' }),
@@ -30,7 +30,7 @@ function card(node, isCompact) {
     byId('ring').scrollIntoView({ block: 'nearest' });
   };
   const figures = [
-    `${plural(node.replicas, 'shard')}, leads ${count(node.leaders)}`,
+    `${plural(node.replicas, 'replica')}, leads ${count(node.leaders)}`,
     `${rate(load(node))}/s`,
     !isCompact && bytes(node.bytes),
     !isCompact && node.hints > 0 && plural(node.hints, 'hint'),
@@ -57,6 +57,6 @@ function actions({ id, state, process: { process, is_isolated: isIsolated } }) {
       : one('Pause', 'Freeze the process', { isDisabled: isStopped }),
     isIsolated ? one('Rejoin', 'Restore its links to the other nodes', { class: 'primary' })
       : one('Isolate', 'Cut its links to all other nodes'),
-    one('Drain', 'Move all its copies to other nodes', { isDisabled: state !== 'active' }),
+    one('Drain', 'Move all its replicas to other nodes', { isDisabled: state !== 'active' }),
   ];
 }

@@ -9,7 +9,7 @@ import { button, chip, empty, shardLink, status } from '../widgets.js';
 /** The table grows by this many rows at a time, because 800 rows are too slow to update with each snapshot. */
 const PAGE_ROWS = 50;
 const COLUMNS = [
-  ['Shard'], ['Health'], ['Leader'], ['Term', 'figure'], ['Other copies and lag'], ['Keys', 'figure optional'],
+  ['Shard'], ['Health'], ['Leader'], ['Term', 'figure'], ['Other replicas, with lag'], ['Keys', 'figure optional'],
   ['Size', 'figure optional'], ['Reads/s', 'figure optional'], ['Writes/s', 'figure optional'],
 ];
 

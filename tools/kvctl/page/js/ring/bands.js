@@ -9,15 +9,18 @@ import { RADIUS, alongRing, middle, sector } from './geometry.js';
 const NODE_LABEL_MIN = 1 / 66;
 const SHARD_LABEL_MIN = 1 / 40;
 
+/** Returns whether the shards are too narrow for labels and outlines. */
+export const isDense = (shards) => shards.length * NODE_LABEL_MIN > 1;
+
 export function drawBands(state, shards) {
   // Arcs of one style share a path, so that 800 shards need a few elements instead of thousands.
   const paths = new Map();
   const add = (style, outline) => paths.set(style, (paths.get(style) ?? '') + outline);
   const labels = [];
-  for (const shard of shards) {
+  for (const [index, shard] of shards.entries()) {
     const width = shard.end - shard.start;
     for (const band of bandsOf(state, shard)) {
-      const style = styleOf(state, shard, band);
+      const style = styleOf(state, index, band);
       add(style, sector(shard, band.inner, band.outer));
       if (band.outer - band.inner > 13 && width >= NODE_LABEL_MIN) {
         const transform = alongRing(middle(shard), (band.inner + band.outer) / 2);
@@ -32,9 +35,8 @@ export function drawBands(state, shards) {
       labels.push(h('text.shard-label', { class: shard.id === app.shard && 'is-selected', transform }, shard.id));
     }
   }
-  const isDense = shards.length * NODE_LABEL_MIN > 1;
   const sorted = [...paths].sort(([a], [b]) => (a < b ? -1 : 1));
-  return h('g.bands', { class: isDense && 'is-dense' },
+  return h('g.bands', { class: isDense(shards) && 'is-dense' },
     h('g', sorted.map(([style, d]) => h('path', { key: style, class: style, d }))), h('g', labels));
 }
 
@@ -52,11 +54,13 @@ function bandsOf(state, shard) {
   ];
 }
 
-function styleOf(state, shard, { replica, kind }) {
+function styleOf(state, index, { replica, kind }) {
   if (!replica) return 'leaderless';
-  if (isOut(state, replica.node)) return 'missing';
   const isSelected = app.node === replica.node;
-  if (replica.move === 'joining') return `joining ${colorOf(replica.node)}`;
-  const color = state.isLarge && !isSelected ? 'neutral' : colorOf(replica.node);
-  return `${kind} ${color} ${isSelected ? 'is-selected' : app.node ? 'is-faded' : ''}`;
+  const emphasis = isSelected ? 'is-selected' : app.node ? 'is-faded' : '';
+  if (isOut(state, replica.node)) return `missing ${emphasis}`;
+  if (replica.move === 'joining') return `joining ${colorOf(replica.node)} ${emphasis}`;
+  // Without colours, alternating shades tell neighbouring shards apart.
+  const color = state.isLarge && !isSelected ? `neutral ${index % 2 ? 'is-odd' : ''}` : colorOf(replica.node);
+  return `${kind} ${color} ${emphasis}`;
 }

@@ -5,6 +5,7 @@ import { byId, h, patch } from '../dom.js';
 import { bytes, clock, compact, count, plural, rate } from '../format.js';
 import { describeReplica, isEventual, isOut, load, poolOrDefault, shardsOf, toneOf } from '../model.js';
 import { actionButton, button, chip, facts, status } from '../widgets.js';
+import { isDense } from './bands.js';
 
 export function renderDetails(state) {
   const pool = poolOrDefault(state, app.pool);
@@ -21,13 +22,14 @@ function explanation(state, pool) {
   if (!pool) return null;
   const nodes = plural(pool.replicas, 'node');
   const keys = `Each key hashes to a point on the ring. The ring is cut into `
-    + `${plural(shardsOf(state, pool).length, 'shard')}, and each is stored on ${nodes}.`;
+    + `${plural(shardsOf(state, pool).length, 'shard')}, and each has a copy, or replica, on ${nodes}.`;
   const paragraphs = {
-    strong: [keys, 'One of them, the leader, orders the writes. If it fails, the others elect a new leader.'],
-    eventual: [keys, 'There is no leader. Any copy accepts a write, and the copies merge their values later.'],
-    meta: [`This shard stores the list of nodes and shards, on ${nodes}.`, 'Its leader decides where copies belong.'],
+    strong: [keys, 'One replica, the leader, orders the writes. If it fails, the others elect a new leader.'],
+    eventual: [keys, 'There is no leader. Any replica accepts a write, and they merge their values later.'],
+    meta: [`This shard stores the list of nodes and shards, on ${nodes}.`, 'Its leader decides where replicas belong.'],
   }[pool.mode] ?? [];
-  return [paragraphs.map((text) => h('p', text)), h('p.hint', 'Select a shard or a node for details.')];
+  const hint = state.isLarge ? 'Grey is healthy. Select a node to see its shards.' : 'Select a shard or a node.';
+  return [paragraphs.map((text) => h('p', text)), h('p.hint', hint)];
 }
 
 function heading(title) {
@@ -63,7 +65,7 @@ function nodeDetails(node) {
     node.error ? h('p.hint', node.error) : null,
     facts([
       ['Name', node.name], ['Address', node.address], ['Rack', node.rack || 'none'], ['Stores', count(node.stores)],
-      ['Leads', count(node.leaders)], ['Copies', count(node.replicas)], ['Data', bytes(node.bytes)],
+      ['Leads', count(node.leaders)], ['Replicas', count(node.replicas)], ['Data', bytes(node.bytes)],
       ['Hints', count(node.hints)],
     ]),
   ];
@@ -72,14 +74,14 @@ function nodeDetails(node) {
 function legend(state, pool) {
   const hasLeaders = pool?.mode !== 'eventual';
   const entries = [
-    hasLeaders ? ['leader', 'Leader'] : ['owner', 'Copy'],
-    hasLeaders && ['follower', 'Other copies'],
-    ['missing', 'Copy on a lost node'],
-    ['joining', 'Copy being moved in'],
+    hasLeaders ? ['leader', 'Leader'] : ['owner', 'Replica'],
+    hasLeaders && ['follower', 'Followers'],
+    ['missing', 'Replica that is down'],
+    ['joining', 'Replica moving in'],
     hasLeaders && ['elected', 'Newly elected'],
     ['leaderless', 'Cannot serve'],
     state.demo?.cut_links.length > 0 && ['cut', 'Cut link'],
   ];
-  return h('ul', { 'aria-label': 'Legend' },
+  return h('ul', { class: isDense(shardsOf(state, pool)) && 'is-dense', 'aria-label': 'Legend' },
     entries.filter(Boolean).map(([style, text]) => h('li', h('i', { class: `is-${style}` }), text)));
 }
