@@ -13,7 +13,9 @@ export const app = {
   pool: null,
   shard: null,
   node: null,
-  /** The request whose path the ring shows: `{id, result}`. */
+  /** The result that the console shows. */
+  result: null,
+  /** The same result while the ring shows its path: `{id, result}`. */
   path: null,
   /** The outcome of the last action: `{ok, message, command}`. */
   toast: null,
@@ -48,8 +50,8 @@ export function clearSelection() {
 
 let pathCount = 0;
 
-/** Draws the path of a request on the ring. */
+/** Shows a request's result in the console, and its path on the ring. */
 export function showPath(result) {
-  if (!result.shard) return update({ path: null });
-  update({ path: { id: ++pathCount, result }, pool: result.pool, shard: result.shard, node: null });
+  if (!result.shard) return update({ result, path: null });
+  update({ result, path: { id: ++pathCount, result }, pool: result.pool, shard: result.shard, node: null });
 }

@@ -19,7 +19,7 @@ export const icon = (tone) =>
   h('svg.icon', { class: tone, viewBox: '0 0 16 16', 'aria-hidden': true }, iconPaths(tone));
 export const status = (tone, word) => h('span.status', { class: tone }, icon(tone), word);
 export const chip = (id, style = '') => h('span.chip', { class: `${colorOf(id)} ${style}` }, id);
-export const command = (text) => (text ? h('code.command', text) : null);
+export const command = (text) => (text ? h('code.command', { title: text }, text) : null);
 /** Shows the parts of a sentence that are between backticks as code. */
 export const prose = (text) => text.split('`').map((part, index) => (index % 2 ? h('code', part) : part));
 export const empty = (text) => h('p.empty', text);

@@ -61,7 +61,7 @@ async function send(op) {
   }
   const call = { request, result: null };
   last = call;
-  update({ path: null });
+  update({ result: null, path: null });
   call.result = await post('request', request);
   if (last === call) showPath(call.result);
 }
@@ -85,8 +85,9 @@ export function renderConsole(state) {
 }
 
 function describe() {
-  if (!last) return empty('Put a key. The ring then shows each step that the request took through the cluster.');
-  const { result } = last;
-  if (!result) return empty('Waiting for the reply.');
-  return h('div', outcome(result), values(result), steps(result), command(result.command));
+  const { result } = app;
+  if (!result && last) return empty('Waiting for the reply.');
+  if (!result) return empty('Put a key. The ring then shows each step that the request took through the cluster.');
+  return h('div', result !== last?.result && h('p.hint', 'A request of the scenario:'),
+    outcome(result), values(result), steps(result), command(result.command));
 }

@@ -35,13 +35,14 @@ function card(node, isCompact) {
     !isCompact && bytes(node.bytes),
     !isCompact && node.hints > 0 && plural(node.hints, 'hint'),
   ];
+  const reason = (node.error ?? 'no answer').replace(`${node.address}: `, '');
   const name = [node.name, node.rack, node.address].filter(Boolean).join(' · ');
   return h('li.card', { key: node.id, class: tone, 'data-node': node.id },
     h('header',
       button(chip(node.id, isOut ? 'is-out' : ''), select,
         { class: 'bare', title: `Show ${node.id} on the ring`, 'aria-pressed': app.node === node.id }),
       h('span.name', { title: name }, isCompact ? node.name : name), status(tone, word)),
-    h('p', { title: node.error }, node.is_up ? figures.filter(Boolean).join(' · ') : node.error ?? 'No answer'),
+    h('p', { title: node.error }, node.is_up ? figures.filter(Boolean).join(' · ') : reason),
     hasControls() && node.process && h('div.actions', actions(node)));
 }
 

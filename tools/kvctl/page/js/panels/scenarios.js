@@ -9,7 +9,7 @@ import { outcome, values } from './result.js';
 
 const STATES = { running: ['idle', 'Running'], done: ['good', 'Finished'], failed: ['bad', 'Failed'] };
 
-/** Identifies the last step that the ring has followed. It is null until the first snapshot. */
+/** The scenario's progress as last rendered, in JSON. It is null until the first snapshot. */
 let followed = null;
 
 export function renderScenarios({ demo }) {
@@ -23,15 +23,13 @@ export function renderScenarios({ demo }) {
       'aria-current': each.id === scenario?.id || null,
     })))));
 
-  // The list follows new steps unless the user has scrolled up.
-  const log = byId('scenario-steps');
   const progress = JSON.stringify(scenario);
   if (progress === followed) return;
-  const isAtEnd = log.scrollHeight - log.scrollTop - log.clientHeight < 24;
-  patch(log, scenario && [h('ol.story', scenario.steps.map(describe)),
-    h('p.progress', { 'data-state': scenario.state }, status(...STATES[scenario.state]),
-      scenario.state === 'running' && button('Stop and heal', () => act({ action: 'heal' }), { class: 'link' }))]);
-  if (isAtEnd) log.scrollTop = log.scrollHeight;
+  const stop = button('Stop and heal', () => act({ action: 'heal' }), { class: 'link' });
+  patch(byId('scenario-steps'), scenario && h('div', { key: scenario.id },
+    h('ol.story', scenario.steps.map(describe)),
+    h('p.progress', { 'data-state': scenario.state },
+      status(...STATES[scenario.state]), scenario.state === 'running' && stop)));
   const isFirst = followed === null;
   followed = progress;
   if (!isFirst) queueMicrotask(() => follow(scenario));

@@ -5,9 +5,10 @@ import { h } from '../dom.js';
 import { colorOf, isEventual, isOut } from '../model.js';
 import { RADIUS, alongRing, middle, sector } from './geometry.js';
 
-/** The smallest shares of the ring that have room for a node's ID, and for a shard's ID. */
+/** The smallest shares of the ring that have room for a node's ID, a shard's ID, and the news of an election. */
 const NODE_LABEL_MIN = 1 / 66;
 const SHARD_LABEL_MIN = 1 / 40;
+const ELECTED_LABEL_MIN = 1 / 12;
 
 /** Returns whether the shards are too narrow for labels and outlines. */
 export const isDense = (shards) => shards.length * NODE_LABEL_MIN > 1;
@@ -27,17 +28,26 @@ export function drawBands(state, shards) {
         labels.push(h('text.on-band', { class: style, transform }, band.replica?.node ?? '?'));
       }
     }
-    const mark = shard.health === 'unavailable' ? 'mark-bad' : shard.isNewlyElected && 'mark-elected';
-    if (mark) add(mark, sector(shard, RADIUS.mark - 1, RADIUS.mark + (width >= NODE_LABEL_MIN ? 3 : 18)));
-    // The mark of a request's key takes the place of its shard's label.
-    if (width >= SHARD_LABEL_MIN && !(app.path && shard.id === app.shard)) {
-      const transform = alongRing(middle(shard), RADIUS.label);
-      labels.push(h('text.shard-label', { class: shard.id === app.shard && 'is-selected', transform }, shard.id));
+    if (shard.health === 'unavailable') {
+      add('mark-bad', sector(shard, RADIUS.mark - 1, RADIUS.mark + (width >= NODE_LABEL_MIN ? 3 : 18)));
     }
+    labels.push(shardLabel(shard));
   }
   const sorted = [...paths].sort(([a], [b]) => (a < b ? -1 : 1));
   return h('g.bands', { class: isDense(shards) && 'is-dense' },
     h('g', sorted.map(([style, d]) => h('path', { key: style, class: style, d }))), h('g', labels));
+}
+
+function shardLabel({ id, start, end, isNewlyElected }) {
+  const position = (start + end) / 2;
+  const hasRoom = end - start >= SHARD_LABEL_MIN;
+  // The mark of a request's key would cover the label.
+  const isCovered = id === app.shard && Math.abs(app.path?.result.position - position) < 0.04;
+  if (isCovered || !(hasRoom || isNewlyElected)) return null;
+  const elected = end - start >= ELECTED_LABEL_MIN ? `◆ ${id}: new leader` : hasRoom ? `◆${id}` : '◆';
+  const style = (isNewlyElected || id === app.shard) && 'is-strong';
+  const transform = alongRing(position, RADIUS.label);
+  return h('text.shard-label', { class: style, transform }, isNewlyElected ? elected : id);
 }
 
 /** Returns the bands of a shard from the outside in. The leader's band has no replica while there is no leader. */

@@ -78,7 +78,7 @@ function legend(state, pool) {
     hasLeaders && ['follower', 'Followers'],
     ['missing', 'Replica that is down'],
     ['joining', 'Replica moving in'],
-    hasLeaders && ['elected', 'Newly elected'],
+    hasLeaders && ['elected', 'New leader'],
     ['leaderless', 'Cannot serve'],
     state.demo?.cut_links.length > 0 && ['cut', 'Cut link'],
   ];

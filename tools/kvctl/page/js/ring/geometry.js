@@ -86,7 +86,7 @@ export function route(from, to, obstacles, bends) {
   return curves[clearances.indexOf(Math.max(...clearances))];
 }
 
-export function between(from, to, share) {
+function between(from, to, share) {
   return { x: from.x + (to.x - from.x) * share, y: from.y + (to.y - from.y) * share };
 }
 

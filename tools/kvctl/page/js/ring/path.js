@@ -4,6 +4,8 @@ import { h } from '../dom.js';
 import { RADIUS, at, middle, polar, route, xy } from './geometry.js';
 
 const CLIENT = { x: 0, y: 0, r: 22 };
+/** The space that lines between nodes leave to the client and its arrows. */
+export const CLIENT_SPACE = { ...CLIENT, r: 38 };
 
 export function drawPath({ id, result }, shard, circles) {
   const steps = result.steps ?? [];
@@ -11,7 +13,7 @@ export function drawPath({ id, result }, shard, circles) {
   // The leader or coordinator contacts the other replicas. Without one, the client has asked a replica itself.
   const relays = steps.filter(({ kind, state }) => state === 'ok' && (kind === 'leader' || kind === 'coordinator'));
   const relay = circles.get(relays.at(-1)?.node);
-  const obstacles = [CLIENT, ...circles.values()];
+  const obstacles = [CLIENT_SPACE, ...circles.values()];
   const badges = [];
   const marks = steps.map((step, index) => {
     const mark = markOf(step, { result, shard, server, relay, obstacles, node: circles.get(step.node) });
@@ -46,7 +48,7 @@ function markOf(step, { result, shard, server, relay, obstacles, node }) {
       if (!relay) return arrow(CLIENT, node, [15]);
       if (node === relay) return beside(node);
       const outward = relay.x * node.y - relay.y * node.x >= 0 ? 1 : -1;
-      return arrow(relay, node, [16, 32, 50].map((bend) => bend * outward), 0.62);
+      return arrow(relay, node, [16, 32, 52].map((bend) => bend * outward), 0.62);
     }
     case 'reply':
       return server ? arrow(server, CLIENT, [15]) : beside(CLIENT);

@@ -5,8 +5,8 @@ import { byId, h, patch } from '../dom.js';
 import { colorOf, isOut, poolOrDefault, shardsOf } from '../model.js';
 import { button, iconPaths } from '../widgets.js';
 import { drawBands } from './bands.js';
-import { RADIUS, at, between, connect, middle, placeNodes, polar, positionOf, route, sector } from './geometry.js';
-import { drawPath } from './path.js';
+import { RADIUS, at, connect, middle, placeNodes, polar, positionOf, route, sector } from './geometry.js';
+import { CLIENT_SPACE, drawPath } from './path.js';
 
 /** Up to this number of nodes, the demo's intact links are drawn too. */
 const MESH_NODES_MAX = 7;
@@ -46,8 +46,8 @@ export function renderRing(state) {
     h('g', drawLinks(state, circles)),
     h('g', selected && drawSelection(state, selected, circles)),
     h('g', !state.isLarge && drawMoves(state, circles)),
-    h('g', state.nodes.map((node) => drawNode(state, node, circles.get(node.id), selected, pool))),
-    app.path && drawPath(app.path, selected, circles));
+    app.path && drawPath(app.path, selected, circles),
+    h('g', state.nodes.map((node) => drawNode(state, node, circles.get(node.id), selected, pool))));
 }
 
 function poolButton(pool, isCurrent, pools) {
@@ -64,11 +64,11 @@ function drawLinks(state, circles) {
   const cuts = new Set(state.demo.cut_links.flatMap(([a, b]) => [`${a} ${b}`, `${b} ${a}`]));
   return state.nodes.flatMap((a, index) => state.nodes.slice(index + 1).map((b) => {
     const [from, to] = [circles.get(a.id), circles.get(b.id)];
-    const { line } = connect(from, to);
+    const { line, pointAt } = app.path ? route(from, to, [CLIENT_SPACE], [0, -48]) : connect(from, to);
     if (cuts.has(`${a.id} ${b.id}`)) {
       // Links between opposite nodes all meet in the centre, so their crosses lie elsewhere.
-      const share = Math.hypot(from.x + to.x, from.y + to.y) < 60 ? 0.32 : 0.5;
-      const transform = at(between(from, to, share));
+      const share = Math.hypot(from.x + to.x, from.y + to.y) < 60 ? 0.25 : 0.5;
+      const transform = at(pointAt(share));
       return h('g.cut', h('path', { d: line }), h('path.cross', { transform, d: 'M-5-5L5 5M5-5L-5 5' }));
     }
     const isShown = state.nodes.length <= MESH_NODES_MAX && !a.status.isOut && !b.status.isOut && !app.path;
