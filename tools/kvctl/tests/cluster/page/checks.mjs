@@ -54,13 +54,14 @@ async function cartShowsBothSiblings(page) {
 /** The canary deletes acknowledged writes without the checker's knowledge. */
 async function verdictTurnsRedAfterTheCanary(page, demo) {
   await page.waitForSelector('#verdict.good');
-  const verified = async () => Number((await page.textContent('#verdict b >> nth=1')).replaceAll(',', ''));
-  await until('the checker has verified some writes', async () => (await verified()) >= 20);
-  for (const n of [1, 2, 3, 4]) {
-    const args = ['del', `write/${n}`, '--keyspace', 'checker', '--seeds', demo.seeds.join()];
-    await until('the canary has deleted a key', () => new Promise((done) => execFile(kvctl, args, (e) => done(!e))));
-  }
-  await page.waitForSelector('#verdict.bad:has-text("data was lost")');
+  // Some of the first writes may not have been acknowledged, so the canary goes on until the checker notices.
+  let n = 0;
+  await until('the verdict is red', async () => {
+    const args = ['del', `write/${++n}`, '--keyspace', 'checker', '--seeds', demo.seeds.join()];
+    await new Promise((resolve) => execFile(kvctl, args, resolve));
+    await page.waitForResponse('**/api/state');
+    return page.locator('#verdict.bad:has-text("data was lost")').count();
+  });
 }
 
 async function narrowPageDoesNotScrollSideways(page) {
@@ -86,7 +87,10 @@ const options = { viewport: { width: 1200, height: 700 }, reducedMotion: 'reduce
 await withDemo(kvctl, ['--nodes', '3', '--io-backend', 'epoll'], options, async ({ page, demo }) => {
   const problems = [];
   const { origin } = new URL(demo.url);
-  page.on('console', (message) => message.type() === 'error' && problems.push(`console: ${message.text()}`));
+  page.on('console', (message) => {
+    // Chromium cancels its requests when another program changes a network interface.
+    if (message.type() === 'error' && !message.text().includes('ERR_NETWORK_CHANGED')) problems.push(message.text());
+  });
   page.on('pageerror', (error) => problems.push(error.stack));
   page.on('dialog', (dialog) => problems.push('a script opened a dialog') && dialog.dismiss());
   page.on('request', (request) => new URL(request.url()).origin === origin || problems.push(request.url()));
