@@ -1,33 +1,42 @@
 //! Writes and reads 1,000 keys in batches, and handles errors per key.
 //!
-//! Run with `cargo run -p ringkv --example batch -- 127.0.0.1:7400`.
+//! Run with `cargo run -p ringkv --example batch`, which starts a test cluster.
+//! To use your own cluster, append `-- HOST:PORT`.
 
-use ringkv::{Advice, CallOptions};
+use ringkv::{Advice, CallOptions, Client};
+use ringkv_testing::TestCluster;
 use std::time::Duration;
 
-#[tokio::main(flavor = "current_thread")]
-async fn main() -> Result<(), ringkv::Error> {
-    let seed = std::env::args().nth(1).unwrap_or_else(|| "127.0.0.1:7400".into());
-    let client = ringkv::Client::builder().seeds([seed]).connect().await?;
-
+/// Writes the keys in one call, and reads them in another.
+pub async fn run(client: &Client) -> Result<(), Box<dyn std::error::Error>> {
     // The client sends one request per shard. It returns one result per pair, in input order.
     let pairs = (0..1_000).map(|i| (format!("user:{i}"), format!("name {i}")));
-    let options = CallOptions::new().timeout(Duration::from_secs(5));
+    let options = CallOptions::new().timeout(Duration::from_secs(30));
     for (i, result) in client.put_many_with(pairs, &options).await.into_iter().enumerate() {
         let Err(error) = result else { continue };
         match error.advice() {
             Advice::Proceed => {}
             Advice::Retry => println!("user:{i} was not written and can be retried: {error}"),
             Advice::VerifyByRead => println!("user:{i} may have been written; read it to check: {error}"),
-            Advice::FixRequest => return Err(error),
+            Advice::FixRequest => return Err(error.into()),
         }
     }
 
     let found = client.get_many((0..1_000).map(|i| format!("user:{i}"))).await;
-    println!("found {} of 1000 keys", found.iter().filter(|f| matches!(f, Ok(Some(_)))).count());
+    let found = found.iter().filter(|result| matches!(result, Ok(Some(_)))).count();
+    println!("found {found} of 1000 keys");
+    assert_eq!(found, 1_000);
 
     // Concurrent single-key calls are batched too.
     let (a, b) = tokio::join!(client.get("user:1"), client.get("user:2"));
-    println!("{:?} {:?}", a?.is_some(), b?.is_some());
+    assert!(a?.is_some() && b?.is_some());
     Ok(())
+}
+
+#[tokio::main(flavor = "current_thread")]
+async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    let mut seeds: Vec<String> = std::env::args().skip(1).collect();
+    let test_cluster = seeds.is_empty().then(|| TestCluster::start(3)).transpose()?;
+    seeds.extend(test_cluster.iter().flat_map(TestCluster::seeds));
+    run(&Client::builder().seeds(seeds).connect().await?).await
 }

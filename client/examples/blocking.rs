@@ -1,18 +1,18 @@
 //! Shares one blocking client among 4 threads, without async code.
 //!
-//! Run with `cargo run -p ringkv --example blocking -- 127.0.0.1:7400`.
+//! Run with `cargo run -p ringkv --example blocking`, which starts a test cluster.
+//! To use your own cluster, append `-- HOST:PORT`.
 
 use ringkv::blocking::Client;
+use ringkv_testing::TestCluster;
 
-fn main() -> Result<(), ringkv::Error> {
-    let seed = std::env::args().nth(1).unwrap_or_else(|| "127.0.0.1:7400".into());
-    let client = Client::connect(ringkv::Client::builder().seeds([seed]))?;
-
+/// Writes 25 keys from each thread, and reads the last one.
+pub fn run(client: &Client) -> Result<(), Box<dyn std::error::Error>> {
     std::thread::scope(|scope| {
         for thread in 0..4 {
             let client = client.clone();
             scope.spawn(move || {
-                for i in 0..100 {
+                for i in 0..25 {
                     if let Err(error) = client.put(format!("{thread}/{i}"), "value") {
                         println!("{thread}/{i}: {error}");
                     }
@@ -21,6 +21,14 @@ fn main() -> Result<(), ringkv::Error> {
         }
     });
 
-    println!("{:?}", client.get("3/99")?.map(|found| found.version));
+    let last = client.get("3/24")?.ok_or("the last key was not written")?;
+    println!("the last key has the version {}", last.version);
     Ok(())
+}
+
+fn main() -> Result<(), Box<dyn std::error::Error>> {
+    let mut seeds: Vec<String> = std::env::args().skip(1).collect();
+    let test_cluster = seeds.is_empty().then(|| TestCluster::start(3)).transpose()?;
+    seeds.extend(test_cluster.iter().flat_map(TestCluster::seeds));
+    run(&Client::connect(ringkv::Client::builder().seeds(seeds))?)
 }

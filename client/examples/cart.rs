@@ -1,9 +1,11 @@
 //! A shopping cart that two devices change at the same time. Neither write is lost: a read returns both as siblings,
 //! and the application merges them.
 //!
-//! Run with `cargo run -p ringkv --example cart -- 127.0.0.1:7400`.
+//! Run with `cargo run -p ringkv --example cart`, which starts a test cluster.
+//! To use your own cluster, append `-- HOST:PORT`.
 
 use ringkv::{Advice, Client, Error, Resolve, Siblings, Status, Versioned};
+use ringkv_testing::TestCluster;
 use std::collections::BTreeSet;
 use std::time::{Duration, SystemTime};
 
@@ -64,6 +66,8 @@ pub async fn run(client: &Client) -> Result<(), Box<dyn std::error::Error>> {
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    let seed = std::env::args().nth(1).unwrap_or_else(|| "127.0.0.1:7400".into());
-    run(&Client::builder().seeds([seed]).connect().await?).await
+    let mut seeds: Vec<String> = std::env::args().skip(1).collect();
+    let test_cluster = seeds.is_empty().then(|| TestCluster::start(3)).transpose()?;
+    seeds.extend(test_cluster.iter().flat_map(TestCluster::seeds));
+    run(&Client::builder().seeds(seeds).connect().await?).await
 }

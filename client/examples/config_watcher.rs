@@ -1,9 +1,11 @@
 //! A configuration watcher, which keeps a local copy of all keys under a prefix up to date.
 //!
-//! Run with `cargo run -p ringkv --example config_watcher -- 127.0.0.1:7400`.
+//! Run with `cargo run -p ringkv --example config_watcher`, which starts a test cluster.
+//! To use your own cluster, append `-- HOST:PORT`.
 
 use futures_util::TryStreamExt;
 use ringkv::{Bytes, Client, Error, KeyRange, Watch};
+use ringkv_testing::TestCluster;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -69,6 +71,8 @@ pub async fn run(client: &Client) -> Result<(), Box<dyn std::error::Error>> {
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    let seed = std::env::args().nth(1).unwrap_or_else(|| "127.0.0.1:7400".into());
-    run(&Client::builder().seeds([seed]).connect().await?).await
+    let mut seeds: Vec<String> = std::env::args().skip(1).collect();
+    let test_cluster = seeds.is_empty().then(|| TestCluster::start(3)).transpose()?;
+    seeds.extend(test_cluster.iter().flat_map(TestCluster::seeds));
+    run(&Client::builder().seeds(seeds).connect().await?).await
 }

@@ -1,21 +1,29 @@
 //! Writes, reads and deletes one key.
 //!
-//! Run with `cargo run -p ringkv --example hello -- 127.0.0.1:7400`.
+//! Run with `cargo run -p ringkv --example hello`, which starts a test cluster.
+//! To use your own cluster, append `-- HOST:PORT`.
 
-#[tokio::main(flavor = "current_thread")]
-async fn main() -> Result<(), ringkv::Error> {
-    let seed = std::env::args().nth(1).unwrap_or_else(|| "127.0.0.1:7400".into());
-    let client = ringkv::Client::builder().seeds([seed]).connect().await?;
+use ringkv::Client;
+use ringkv_testing::TestCluster;
 
+/// Puts, gets and deletes the key `key`.
+pub async fn run(client: &Client) -> Result<(), Box<dyn std::error::Error>> {
     let written = client.put("key", "10").await?;
     println!("written at version {}", written.version);
 
-    match client.get("key").await? {
-        Some(found) => println!("key = {}", String::from_utf8_lossy(&found)),
-        None => println!("key not found"),
-    }
+    let found = client.get("key").await?.ok_or("the key was not found")?;
+    println!("key = {}", String::from_utf8_lossy(&found));
+    assert_eq!(found.version, written.version);
 
     client.delete("key").await?;
     assert_eq!(client.get("key").await?, None);
     Ok(())
+}
+
+#[tokio::main(flavor = "current_thread")]
+async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    let mut seeds: Vec<String> = std::env::args().skip(1).collect();
+    let test_cluster = seeds.is_empty().then(|| TestCluster::start(3)).transpose()?;
+    seeds.extend(test_cluster.iter().flat_map(TestCluster::seeds));
+    run(&Client::builder().seeds(seeds).connect().await?).await
 }

@@ -1,8 +1,10 @@
 //! Leader election with fencing: a leader that was paused for longer than its TTL can do no harm.
 //!
-//! Run with `cargo run -p ringkv --example leader_election -- 127.0.0.1:7400`.
+//! Run with `cargo run -p ringkv --example leader_election`, which starts a test cluster.
+//! To use your own cluster, append `-- HOST:PORT`.
 
 use ringkv::{CallOptions, Client, Error, Lock};
+use ringkv_testing::TestCluster;
 use std::time::Duration;
 
 // The keys share a hash tag, so one command can check the lock and write the plan.
@@ -61,6 +63,8 @@ pub async fn run(client: &Client) -> Result<(), Box<dyn std::error::Error>> {
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    let seed = std::env::args().nth(1).unwrap_or_else(|| "127.0.0.1:7400".into());
-    run(&Client::builder().seeds([seed]).connect().await?).await
+    let mut seeds: Vec<String> = std::env::args().skip(1).collect();
+    let test_cluster = seeds.is_empty().then(|| TestCluster::start(3)).transpose()?;
+    seeds.extend(test_cluster.iter().flat_map(TestCluster::seeds));
+    run(&Client::builder().seeds(seeds).connect().await?).await
 }

@@ -1,9 +1,11 @@
 //! A like counter that counts for as long as one replica is reachable.
 //!
-//! Run with `cargo run -p ringkv --example like_counter -- 127.0.0.1:7400`.
+//! Run with `cargo run -p ringkv --example like_counter`, which starts a test cluster.
+//! To use your own cluster, append `-- HOST:PORT`.
 
 use futures_util::future::join_all;
 use ringkv::{Client, Outcome, Resolve};
+use ringkv_testing::TestCluster;
 use std::time::{Duration, SystemTime};
 
 const KEYSPACE: &str = "example-likes";
@@ -42,6 +44,8 @@ pub async fn run(client: &Client) -> Result<(), Box<dyn std::error::Error>> {
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    let seed = std::env::args().nth(1).unwrap_or_else(|| "127.0.0.1:7400".into());
-    run(&Client::builder().seeds([seed]).connect().await?).await
+    let mut seeds: Vec<String> = std::env::args().skip(1).collect();
+    let test_cluster = seeds.is_empty().then(|| TestCluster::start(3)).transpose()?;
+    seeds.extend(test_cluster.iter().flat_map(TestCluster::seeds));
+    run(&Client::builder().seeds(seeds).connect().await?).await
 }

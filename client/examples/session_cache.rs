@@ -1,8 +1,10 @@
 //! A session cache: a session ends when it has not been used for its TTL, or at logout.
 //!
-//! Run with `cargo run -p ringkv --example session_cache -- 127.0.0.1:7400`.
+//! Run with `cargo run -p ringkv --example session_cache`, which starts a test cluster.
+//! To use your own cluster, append `-- HOST:PORT`.
 
 use ringkv::{Bytes, CallOptions, Client, Error};
+use ringkv_testing::TestCluster;
 use std::time::Duration;
 
 struct Sessions<'a> {
@@ -51,6 +53,8 @@ pub async fn run(client: &Client) -> Result<(), Box<dyn std::error::Error>> {
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    let seed = std::env::args().nth(1).unwrap_or_else(|| "127.0.0.1:7400".into());
-    run(&Client::builder().seeds([seed]).connect().await?).await
+    let mut seeds: Vec<String> = std::env::args().skip(1).collect();
+    let test_cluster = seeds.is_empty().then(|| TestCluster::start(3)).transpose()?;
+    seeds.extend(test_cluster.iter().flat_map(TestCluster::seeds));
+    run(&Client::builder().seeds(seeds).connect().await?).await
 }

@@ -1,9 +1,11 @@
 //! Transfers between two accounts of one customer. No balance goes below zero, and the total never changes.
 //!
-//! Run with `cargo run -p ringkv --example transfer -- 127.0.0.1:7400`.
+//! Run with `cargo run -p ringkv --example transfer`, which starts a test cluster.
+//! To use your own cluster, append `-- HOST:PORT`.
 
 use futures_util::future::try_join_all;
 use ringkv::{Client, Value};
+use ringkv_testing::TestCluster;
 use std::error::Error;
 
 // The customer is the hash tag, so one command can change both accounts.
@@ -52,6 +54,8 @@ pub async fn run(client: &Client) -> Result<(), Box<dyn Error>> {
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> Result<(), Box<dyn Error>> {
-    let seed = std::env::args().nth(1).unwrap_or_else(|| "127.0.0.1:7400".into());
-    run(&Client::builder().seeds([seed]).connect().await?).await
+    let mut seeds: Vec<String> = std::env::args().skip(1).collect();
+    let test_cluster = seeds.is_empty().then(|| TestCluster::start(3)).transpose()?;
+    seeds.extend(test_cluster.iter().flat_map(TestCluster::seeds));
+    run(&Client::builder().seeds(seeds).connect().await?).await
 }

@@ -3,13 +3,13 @@
 //! The client needs no I/O thread. A calling thread does the network I/O while it waits, which avoids two thread
 //! wake-ups per call.
 //!
-//! ```no_run
-//! # fn example() -> Result<(), ringkv::Error> {
-//! let builder = ringkv::Client::builder().seeds(["127.0.0.1:7400"]);
-//! let client = ringkv::blocking::Client::connect(builder)?;
+//! ```
+//! # let cluster = ringkv_testing::TestCluster::start(1)?;
+//! # let seeds = cluster.seeds();
+//! let client = ringkv::blocking::Client::connect(ringkv::Client::builder().seeds(seeds))?;
 //! client.put("key", "10")?;
 //! assert_eq!(client.get("key")?.as_deref(), Some(&b"10"[..]));
-//! # Ok(()) }
+//! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
 
 mod atomic;

@@ -19,16 +19,21 @@ const FIRST_KEYSPACE: KeyspaceId = KeyspaceId(1);
 
 /// Configures and connects a [`Client`]. Only [`Builder::seeds`] is required.
 ///
-/// ```no_run
-/// # async fn example() -> Result<(), ringkv::Error> {
+/// ```
+/// # #[tokio::main(flavor = "current_thread")]
+/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+/// # let cluster = ringkv_testing::TestCluster::start(1)?;
+/// # let seeds = cluster.seeds();
+/// # cluster.create_keyspace("users")?;
 /// use std::time::Duration;
 ///
 /// let client = ringkv::Client::builder()
-///     .seeds(["10.0.0.1:7400", "10.0.0.2:7400"])
+///     .seeds(seeds) // For example, ["10.0.0.1:7400", "10.0.0.2:7400"].
 ///     .keyspace("users")
-///     .call_timeout(Duration::from_secs(2))
+///     .call_timeout(Duration::from_secs(30))
 ///     .connect()
 ///     .await?;
+/// assert_eq!(client.get("42").await?, None);
 /// # Ok(()) }
 /// ```
 #[derive(Clone, Debug)]

@@ -1,10 +1,15 @@
 //! The choice of seeds that ringkv's command-line tools share: `--seeds`, then `RINGKV_SEEDS`, then a local node.
 //!
-//! ```no_run
-//! # async fn example(flag: Vec<String>) -> Result<(), String> {
+//! ```
+//! # #[tokio::main(flavor = "current_thread")]
+//! # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+//! # let cluster = ringkv_testing::TestCluster::start(1)?;
+//! # let seeds = cluster.seeds();
+//! # let flag = seeds;
 //! let seeds = ringkv::cli::Seeds::from_flag_or_env(&flag);
 //! let client = ringkv::Client::builder().seeds(seeds.addresses()).connect().await;
 //! let client = client.map_err(|error| seeds.explain(&error))?;
+//! assert_eq!(seeds.addresses(), flag);
 //! # Ok(()) }
 //! ```
 

@@ -37,9 +37,14 @@ pub struct Client {
 impl Client {
     /// Returns a [`Builder`] with the default settings. Set [`Builder::seeds`], then call [`Builder::connect`].
     ///
-    /// ```no_run
-    /// # async fn example() -> Result<(), ringkv::Error> {
-    /// let client = ringkv::Client::builder().seeds(["127.0.0.1:7400"]).connect().await?;
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # let cluster = ringkv_testing::TestCluster::start(1)?;
+    /// # let seeds = cluster.seeds();
+    /// // `seeds` has the addresses of some nodes, such as ["127.0.0.1:7400"].
+    /// let client = ringkv::Client::builder().seeds(seeds).connect().await?;
+    /// assert_eq!(client.get("key").await?, None);
     /// # Ok(()) }
     /// ```
     pub fn builder() -> Builder {
@@ -56,11 +61,13 @@ impl Client {
     /// that it found. Once that keyspace is dropped, its calls fail with [`Error::KeyspaceDropped`], even if another
     /// keyspace takes the name. Call this method again to use the new keyspace.
     ///
-    /// ```no_run
-    /// # async fn example(client: ringkv::Client) -> Result<(), ringkv::Error> {
+    /// ```
+    /// # ringkv_testing::with_client(async |client| {
+    /// # client.create_keyspace("users").await?;
     /// let users = client.keyspace("users").await?;
     /// users.put("42", "Ada").await?;
-    /// # Ok(()) }
+    /// assert_eq!(client.get("42").await?, None, "each keyspace has its own keys");
+    /// # Ok(()) });
     /// ```
     ///
     /// # Errors
@@ -84,13 +91,13 @@ impl Client {
     ///
     /// By default the read is linearizable: it reflects every write that was acknowledged before the call began.
     ///
-    /// ```no_run
-    /// # async fn example(client: ringkv::Client) -> Result<(), ringkv::Error> {
-    /// match client.get("user:42").await? {
-    ///     Some(value) => println!("{} (version {})", String::from_utf8_lossy(&value), value.version),
-    ///     None => println!("not found"),
-    /// }
-    /// # Ok(()) }
+    /// ```
+    /// # ringkv_testing::with_client(async |client| {
+    /// let ack = client.put("user:42", "Ada").await?;
+    /// let found = client.get("user:42").await?.ok_or("not found")?;
+    /// assert_eq!((&found[..], found.version), (&b"Ada"[..], ack.version));
+    /// assert_eq!(client.get("user:43").await?, None);
+    /// # Ok(()) });
     /// ```
     ///
     /// # Errors
@@ -117,14 +124,16 @@ impl Client {
     /// Like [`Client::get_with`], but also returns the store that served the read and the age that the result may have.
     /// [`MultiGetResults::source`] does the same for several keys.
     ///
-    /// ```no_run
-    /// # async fn example(client: ringkv::Client) -> Result<(), ringkv::Error> {
+    /// ```
+    /// # ringkv_testing::with_client(async |client| {
     /// use ringkv::{CallOptions, ReadLevel};
     ///
-    /// let recent = CallOptions::new().read_level(ReadLevel::Bounded(std::time::Duration::from_millis(200)));
+    /// let bound = std::time::Duration::from_millis(200);
+    /// let recent = CallOptions::new().read_level(ReadLevel::Bounded(bound));
     /// let (value, source) = client.get_with_source("price", &recent).await?;
-    /// println!("{value:?} from store {}, at most {:?} old", source.store, source.staleness);
-    /// # Ok(()) }
+    /// println!("{value:?} from store {}", source.store);
+    /// assert!(source.staleness.is_some_and(|staleness| staleness <= bound));
+    /// # Ok(()) });
     /// ```
     ///
     /// # Errors
@@ -143,11 +152,12 @@ impl Client {
     /// On success, the write is durable on a majority of the key's replicas. It is applied at most once, even if the
     /// client retries it internally (Raft dissertation §6.3).
     ///
-    /// ```no_run
-    /// # async fn example(client: ringkv::Client) -> Result<(), ringkv::Error> {
-    /// let ack = client.put("user:42", "Ada").await?;
-    /// println!("written at version {}", ack.version);
-    /// # Ok(()) }
+    /// ```
+    /// # ringkv_testing::with_client(async |client| {
+    /// let first = client.put("user:42", "Ada").await?;
+    /// let second = client.put("user:42", "Ada Lovelace").await?;
+    /// assert!(second.version > first.version);
+    /// # Ok(()) });
     /// ```
     ///
     /// # Errors
@@ -179,11 +189,12 @@ impl Client {
     ///
     /// A delete has the same durability and at-most-once guarantees as [`Client::put`].
     ///
-    /// ```no_run
-    /// # async fn example(client: ringkv::Client) -> Result<(), ringkv::Error> {
+    /// ```
+    /// # ringkv_testing::with_client(async |client| {
+    /// # client.put("user:42", "Ada").await?;
     /// client.delete("user:42").await?;
     /// assert_eq!(client.get("user:42").await?, None);
-    /// # Ok(()) }
+    /// # Ok(()) });
     /// ```
     ///
     /// # Errors
@@ -208,17 +219,18 @@ impl Client {
     /// keys into requests as needed. Each key can fail on its own, with the errors of [`Client::get`]. A call above the
     /// [size limit](crate#limits) fails as a whole.
     ///
-    /// ```no_run
-    /// # async fn example(client: ringkv::Client) {
-    /// let keys = ["a", "b"];
-    /// for (key, result) in keys.iter().zip(&client.get_many(keys).await) {
+    /// ```
+    /// # ringkv_testing::with_client(async |client| {
+    /// client.put("a", "123").await?;
+    /// let mut lengths = Vec::new();
+    /// for result in &client.get_many(["a", "b"]).await {
     ///     match result {
-    ///         Ok(Some(value)) => println!("{key}: {} bytes, version {}", value.len(), value.version()),
-    ///         Ok(None) => println!("{key}: not found"),
-    ///         Err(error) => println!("{key}: {error}"),
+    ///         Ok(found) => lengths.push(found.map(|value| value.len())),
+    ///         Err(error) => eprintln!("one key has failed: {error}"),
     ///     }
     /// }
-    /// # }
+    /// assert_eq!(lengths, [Some(3), None]);
+    /// # Ok(()) });
     /// ```
     pub async fn get_many<K: AsRef<[u8]>>(&self, keys: impl IntoIterator<Item = K>) -> MultiGetResults {
         self.get_many_with(keys, &CallOptions::new()).await
@@ -247,15 +259,16 @@ impl Client {
     /// The call is not atomic: each pair can fail on its own, with the errors of [`Client::put`]. If a key appears
     /// twice, either value may win. A call above the [size limit](crate#limits) fails as a whole.
     ///
-    /// ```no_run
-    /// # async fn example(client: ringkv::Client) {
+    /// ```
+    /// # ringkv_testing::with_client(async |client| {
     /// let pairs = [("a", "1"), ("b", "2")];
     /// for ((key, _), result) in pairs.iter().zip(client.put_many(pairs).await) {
     ///     if let Err(error) = result {
     ///         eprintln!("{key}: {error}");
     ///     }
     /// }
-    /// # }
+    /// assert_eq!(client.get("b").await?.as_deref(), Some(&b"2"[..]));
+    /// # Ok(()) });
     /// ```
     pub async fn put_many<K: IntoBytes, V: IntoBytes>(
         &self,
@@ -288,11 +301,12 @@ impl Client {
 
     /// Returns the client's cached cluster map: the nodes, keyspaces and shards. Does not contact the cluster.
     ///
-    /// ```no_run
-    /// # async fn example(client: ringkv::Client) -> Result<(), ringkv::Error> {
+    /// ```
+    /// # ringkv_testing::with_client(async |client| {
     /// let map = client.map().await?;
     /// println!("epoch {}: {} nodes, {} shards", map.epoch, map.nodes.len(), map.shards.len());
-    /// # Ok(()) }
+    /// assert!(map.keyspace("default").is_some());
+    /// # Ok(()) });
     /// ```
     ///
     /// # Errors
@@ -326,11 +340,12 @@ impl Client {
     /// [`SessionStats::calls`] has calls by kind, errors by outcome and latency histograms. It omits the calls that
     /// fail with [`Error::CallSize`], and admin commands.
     ///
-    /// ```no_run
-    /// # async fn example(client: ringkv::Client) -> Result<(), ringkv::Error> {
+    /// ```
+    /// # ringkv_testing::with_client(async |client| {
     /// let stats = client.stats().await?;
     /// println!("{} retries, {} redirects", stats.retries, stats.redirects);
-    /// # Ok(()) }
+    /// assert_eq!(stats.unknown, 0, "no write has had an unknown outcome");
+    /// # Ok(()) });
     /// ```
     ///
     /// # Errors
@@ -341,10 +356,11 @@ impl Client {
 
     /// Fetches the status report of the first store of `node`, as JSON text.
     ///
-    /// ```no_run
-    /// # async fn example(client: ringkv::Client) -> Result<(), ringkv::Error> {
-    /// println!("{}", client.status(ringkv::NodeId(1)).await?);
-    /// # Ok(()) }
+    /// ```
+    /// # ringkv_testing::with_client(async |client| {
+    /// let json = client.status(ringkv::NodeId(1)).await?;
+    /// assert!(json.contains(r#""store":"n1/0""#));
+    /// # Ok(()) });
     /// ```
     ///
     /// # Errors

@@ -153,16 +153,18 @@ impl Client {
     /// The call merges and repairs nothing. A replica that does not answer has an error of its own, within about two
     /// attempt timeouts.
     ///
-    /// ```no_run
-    /// # async fn example(client: ringkv::Client) -> Result<(), ringkv::Error> {
+    /// ```
+    /// # ringkv_testing::with_client(async |client| {
+    /// # client.create_eventual_keyspace("carts", ringkv::Resolve::Siblings).await?;
+    /// client.siblings("carts").await?.put("alice", "milk", &ringkv::Context::none()).await?;
     /// for replica in client.inspect("carts", "alice").await? {
     ///     match replica.object {
-    ///         Ok(Some(object)) => println!("{}: {:?} at {}", replica.store, object.values(), object.clock),
-    ///         Ok(None) => println!("{}: nothing", replica.store),
+    ///         Ok(Some(object)) => assert_eq!(object.values(), ["milk"]),
+    ///         Ok(None) => println!("{}: the write has not arrived yet", replica.store),
     ///         Err(error) => println!("{}: {error}", replica.store),
     ///     }
     /// }
-    /// # Ok(()) }
+    /// # Ok(()) });
     /// ```
     ///
     /// # Errors

@@ -1,8 +1,12 @@
 //! The Rust client for ringkv, a distributed key-value store with linearizable reads and writes.
 //!
-//! ```no_run
-//! # async fn example() -> Result<(), ringkv::Error> {
-//! let client = ringkv::Client::builder().seeds(["127.0.0.1:7400"]).connect().await?;
+//! ```
+//! # #[tokio::main(flavor = "current_thread")]
+//! # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+//! # let cluster = ringkv_testing::TestCluster::start(1)?;
+//! # let seeds = cluster.seeds();
+//! // `seeds` has the addresses of some nodes, such as ["127.0.0.1:7400"].
+//! let client = ringkv::Client::builder().seeds(seeds).connect().await?;
 //! client.put("key", "10").await?;
 //! let found = client.get("key").await?;
 //! assert_eq!(found.as_deref(), Some(&b"10"[..]));
@@ -25,17 +29,17 @@
 //! [`Client::compare_and_set`], [`Client::increment`] and [`Client::update`] are built on it, as is [`Client::lock`].
 //! [`CallOptions::ttl`] lets a written key expire, and [`Client::expire`] an existing one.
 //!
-//! ```no_run
-//! # async fn example(client: ringkv::Client) -> Result<(), ringkv::Error> {
+//! ```
+//! # ringkv_testing::with_client(async |client| {
 //! let minute = std::time::Duration::from_secs(60);
 //! client.put_with("{ada}:cart", "tea", &ringkv::CallOptions::new().ttl(minute)).await?;
 //! let checkout = client.atomic().if_present("{ada}:cart").delete("{ada}:cart").increment("{ada}:orders", 1);
 //! match checkout.commit().await {
-//!     Ok(commit) => println!("order number {:?}", commit.number(1)),
+//!     Ok(commit) => assert_eq!(commit.number(1), Some(1), "this is Ada's first order"),
 //!     Err(error) if error.is_condition_failed() => println!("the cart has expired"),
-//!     Err(error) => return Err(error),
+//!     Err(error) => return Err(error.into()),
 //! }
-//! # Ok(()) }
+//! # Ok(()) });
 //! ```
 //!
 //! # Throughput
@@ -54,8 +58,8 @@
 //! outcome is unknown only if an attempt got no definite reply before the call ended, or if the client's runtime shut
 //! down. [`Error::advice`] turns an error into the action to take:
 //!
-//! ```no_run
-//! # async fn example(client: ringkv::Client) -> Result<(), ringkv::Error> {
+//! ```
+//! # ringkv_testing::with_client(async |client| {
 //! use ringkv::Advice;
 //!
 //! if let Err(error) = client.put("key", "10").await {
@@ -63,10 +67,11 @@
 //!         Advice::Proceed => println!("the write was applied"),
 //!         Advice::Retry => println!("the write was not applied and is safe to retry"),
 //!         Advice::VerifyByRead => println!("outcome unknown; the key is now {:?}", client.get("key").await?),
-//!         Advice::FixRequest => return Err(error),
+//!         Advice::FixRequest => return Err(error.into()),
 //!     }
 //! }
-//! # Ok(()) }
+//! # assert!(client.get("key").await?.is_some());
+//! # Ok(()) });
 //! ```
 //!
 //! # Timeouts and cancellation
@@ -90,12 +95,13 @@
 //! [`Siblings`], [`Lww`], [`Set`] and [`Counter`]. Their retries have no tokens, so their writes state their own rules.
 //! A call for the other mode or another type fails with [`Error::WrongMode`].
 //!
-//! ```no_run
-//! # async fn example(client: ringkv::Client) -> Result<(), ringkv::Error> {
-//! let carts = client.set("carts").await?.w(1);
+//! ```
+//! # ringkv_testing::with_client(async |client| {
+//! # client.create_eventual_keyspace("carts", ringkv::Resolve::Set).await?;
+//! let carts = client.set("carts").await?;
 //! carts.add("alice", "milk").await?;
-//! println!("{:?}", carts.members("alice").await?.values);
-//! # Ok(()) }
+//! assert_eq!(carts.members("alice").await?.values, ["milk"]);
+//! # Ok(()) });
 //! ```
 //!
 //! # Statistics and tracing
@@ -122,6 +128,10 @@
 //!
 //! The copies of a client in a cloned virtual machine share an ID. The stores notice that, and never acknowledge one
 //! copy's write in place of another's. The client then takes a new ID.
+//!
+//! # Tests
+//! The crate `ringkv-testing` starts a cluster inside an application's tests; see `docs/test-cluster.md`. The examples
+//! in this documentation run on it.
 //!
 //! # Limits
 //! - Keys are 1 to 65,535 bytes, and values are at most 16 MiB. The client checks both before it sends anything.

@@ -26,12 +26,13 @@ const FIRST_RENEWAL_TIMEOUT: Duration = Duration::from_secs(1);
 /// Dropping the lock releases it in a task on the current tokio runtime. Without a runtime, or if the program exits
 /// first, the lock stays until its TTL ends. [`Lock::release`] waits for the result.
 ///
-/// ```no_run
-/// # async fn example(client: ringkv::Client) -> Result<(), ringkv::Error> {
-/// let lock = client.lock("{report}:lock", std::time::Duration::from_secs(10)).await?;
+/// ```
+/// # ringkv_testing::with_client(async |client| {
+/// let lock = client.lock("{report}:lock", std::time::Duration::from_secs(60)).await?;
 /// client.atomic().condition(lock.condition()).put("{report}:text", "all is well").commit().await?;
 /// lock.release().await?;
-/// # Ok(()) }
+/// assert_eq!(client.get("{report}:lock").await?, None);
+/// # Ok(()) });
 /// ```
 #[derive(Debug)]
 #[must_use = "dropping the lock releases it"]
@@ -94,13 +95,13 @@ impl Client {
 
     /// Acquires the lock at `key` for `ttl`, or returns `None` at once if it is held. See [`Client::lock`].
     ///
-    /// ```no_run
-    /// # async fn example(client: ringkv::Client) -> Result<(), ringkv::Error> {
-    /// match client.try_lock("backup", std::time::Duration::from_secs(60)).await? {
-    ///     Some(lock) => println!("running the backup with token {}", lock.token()),
-    ///     None => println!("another process runs the backup"),
-    /// }
-    /// # Ok(()) }
+    /// ```
+    /// # ringkv_testing::with_client(async |client| {
+    /// let ttl = std::time::Duration::from_secs(600);
+    /// let lock = client.try_lock("backup", ttl).await?.ok_or("another process runs the backup")?;
+    /// assert!(client.try_lock("backup", ttl).await?.is_none(), "the lock has one holder");
+    /// lock.release().await?;
+    /// # Ok(()) });
     /// ```
     ///
     /// # Errors
@@ -192,15 +193,17 @@ impl Lock {
     /// The result is [`Error::LockLost`], or the error of the last renewal if none succeeded within the TTL. Dropping
     /// the future stops the renewals, and keeps the lock.
     ///
-    /// ```no_run
-    /// # async fn work(token: u64) {}
-    /// # async fn example(lock: ringkv::Lock) -> Result<(), ringkv::Error> {
+    /// ```
+    /// # ringkv_testing::with_client(async |client| {
+    /// # async fn work(_token: u64) {}
+    /// let lock = client.lock("backup", std::time::Duration::from_secs(60)).await?;
     /// tokio::select! {
     ///     () = work(lock.token()) => {}
-    ///     error = lock.keep_alive() => return Err(error),
+    ///     error = lock.keep_alive() => return Err(error.into()),
     /// }
-    /// lock.release().await
-    /// # }
+    /// lock.release().await?;
+    /// # assert_eq!(client.get("backup").await?, None);
+    /// # Ok(()) });
     /// ```
     pub async fn keep_alive(&self) -> Error {
         let mut failure = None;

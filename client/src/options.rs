@@ -6,14 +6,14 @@ use std::time::Duration;
 
 /// Sets the timeout, the read level or the TTL of one call. Pass it to a `_with` method of the client.
 ///
-/// ```no_run
-/// # async fn example(client: ringkv::Client) -> Result<(), ringkv::Error> {
+/// ```
+/// # ringkv_testing::with_client(async |client| {
 /// use ringkv::{CallOptions, ReadLevel};
 /// use std::time::Duration;
 ///
-/// let options = CallOptions::new().timeout(Duration::from_millis(500)).read_level(ReadLevel::ReadIndex);
-/// let value = client.get_with("key", &options).await?;
-/// # Ok(()) }
+/// let options = CallOptions::new().timeout(Duration::from_secs(30)).read_level(ReadLevel::ReadIndex);
+/// assert_eq!(client.get_with("key", &options).await?, None);
+/// # Ok(()) });
 /// ```
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct CallOptions {

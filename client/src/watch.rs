@@ -20,15 +20,16 @@ use std::time::Duration;
 /// A watch that is not read stops polling. It then holds at most one reply per shard, which is about 256 KiB plus one
 /// value or one command. Dropping the watch ends it.
 ///
-/// ```no_run
-/// # async fn example(client: ringkv::Client) -> Result<(), ringkv::Error> {
+/// ```
+/// # ringkv_testing::with_client(async |client| {
+/// # client.set_watch_retention("default", Some(std::time::Duration::from_secs(3600))).await?;
 /// use futures_util::TryStreamExt;
 ///
 /// let mut watch = client.watch(ringkv::KeyRange::key("leader")).await?;
-/// while let Some(event) = watch.try_next().await? {
-///     println!("the leader is now {:?}", event.value);
-/// }
-/// # Ok(()) }
+/// client.put("leader", "ada").await?;
+/// let event = watch.try_next().await?.ok_or("the watch has ended")?;
+/// assert_eq!(event.value, Some("ada".into()));
+/// # Ok(()) });
 /// ```
 #[must_use = "a watch reports nothing unless it is read"]
 pub struct Watch {
@@ -46,15 +47,19 @@ impl Client {
     /// The keyspace must record its changes: run `kvctl keyspace alter NAME --watch 1h`, or call
     /// [`Client::set_watch_retention`].
     ///
-    /// ```no_run
-    /// # async fn example(client: ringkv::Client) -> Result<(), ringkv::Error> {
+    /// ```
+    /// # ringkv_testing::with_client(async |client| {
+    /// # client.set_watch_retention("default", Some(std::time::Duration::from_secs(3600))).await?;
     /// let mut watch = client.watch(ringkv::KeyRange::prefix("job/")).await?;
-    /// loop {
+    /// client.put("job/7", "queued").await?;
+    /// let mut changed = Vec::new();
+    /// while changed.is_empty() {
     ///     let batch = watch.next_batch().await?;
-    ///     batch.events.iter().for_each(|event| println!("{:?} is now {:?}", event.key, event.value));
+    ///     changed.extend(batch.events.into_iter().map(|event| event.key));
     ///     println!("resume from {}", batch.cursor);
     /// }
-    /// # }
+    /// assert_eq!(changed, ["job/7"]);
+    /// # Ok(()) });
     /// ```
     ///
     /// # Errors
@@ -72,11 +77,18 @@ impl Client {
     ///
     /// The call does not contact the cluster. The first read of the watch tells whether the changes are still kept.
     ///
-    /// ```no_run
-    /// # async fn example(client: ringkv::Client, saved: String) -> Result<(), ringkv::Error> {
-    /// let mut watch = client.watch_from(ringkv::KeyRange::prefix("job/"), &saved.parse()?).await?;
-    /// let missed = watch.next_batch().await?;
-    /// # Ok(()) }
+    /// ```
+    /// # ringkv_testing::with_client(async |client| {
+    /// # client.set_watch_retention("default", Some(std::time::Duration::from_secs(3600))).await?;
+    /// use futures_util::TryStreamExt;
+    /// use ringkv::KeyRange;
+    ///
+    /// let saved = client.watch(KeyRange::prefix("job/")).await?.cursor().to_string();
+    /// // No watch runs during this write.
+    /// client.put("job/7", "queued").await?;
+    /// let mut watch = client.watch_from(KeyRange::prefix("job/"), &saved.parse()?).await?;
+    /// assert_eq!(watch.try_next().await?.map(|missed| missed.key), Some("job/7".into()));
+    /// # Ok(()) });
     /// ```
     ///
     /// # Errors

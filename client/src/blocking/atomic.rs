@@ -24,11 +24,12 @@ impl Atomic {
 impl Client {
     /// Starts an atomic command on keys with the same hash tag or routed prefix. See [`crate::Client::atomic`].
     ///
-    /// ```no_run
-    /// # fn example(client: ringkv::blocking::Client) -> Result<(), ringkv::Error> {
+    /// ```
+    /// # let cluster = ringkv_testing::TestCluster::start(1)?;
+    /// # let client = cluster.blocking_client()?;
     /// let commit = client.atomic().delete("{ada}cart").increment("{ada}orders", 1).commit()?;
-    /// println!("order number {:?}", commit.number(1));
-    /// # Ok(()) }
+    /// assert_eq!(commit.number(1), Some(1));
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
     pub fn atomic(&self) -> Atomic {
         Atomic { client: self.clone(), command: Default::default() }

@@ -7,12 +7,15 @@ use crate::{Bytes, Context, Error, IntoBytes, NodeId, ReplicaObject, Resolve, St
 impl Client {
     /// Returns a handle for an eventual keyspace of the type `siblings`. See [`crate::Client::siblings`].
     ///
-    /// ```no_run
-    /// # fn example(client: ringkv::blocking::Client) -> Result<(), ringkv::Error> {
+    /// ```
+    /// # let cluster = ringkv_testing::TestCluster::start(1)?;
+    /// # let client = cluster.blocking_client()?;
+    /// # cluster.create_eventual_keyspace("carts", ringkv::Resolve::Siblings)?;
     /// let carts = client.siblings("carts")?;
     /// let seen = carts.get("alice")?;
     /// carts.w(1).put("alice", "eggs,milk", &seen.context)?;
-    /// # Ok(()) }
+    /// assert_eq!(carts.get("alice")?.values, ["eggs,milk"]);
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
     pub fn siblings(&self, name: &str) -> Result<Siblings, Error> {
         Ok(Siblings { client: self.typed(name, Resolve::Siblings)?, settings: Settings::default() })

@@ -12,15 +12,17 @@ const DROP_TIMEOUT: Duration = Duration::from_secs(2);
 /// Nothing renews the lock by itself: call [`Lock::renew`] between the steps of the work, or from another thread.
 /// Dropping the lock releases it, and blocks for at most 2 s. A forked child can neither renew nor release it.
 ///
-/// ```no_run
-/// # fn example(client: ringkv::blocking::Client) -> Result<(), ringkv::Error> {
-/// let lock = client.lock("{report}:lock", std::time::Duration::from_secs(10))?;
-/// for page in 0..100 {
+/// ```
+/// # let cluster = ringkv_testing::TestCluster::start(1)?;
+/// # let client = cluster.blocking_client()?;
+/// let lock = client.lock("{report}:lock", std::time::Duration::from_secs(60))?;
+/// for page in 0..3 {
 ///     lock.renew()?;
 ///     client.atomic().condition(lock.condition()).put(format!("{{report}}:{page}"), "text").commit()?;
 /// }
-/// lock.release()
-/// # }
+/// lock.release()?;
+/// assert_eq!(client.get("{report}:lock")?, None);
+/// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
 #[derive(Debug)]
 #[must_use = "dropping the lock releases it"]

@@ -9,12 +9,17 @@ use std::task::Poll;
 impl Client {
     /// Reads the keys of `range` with their values, in ascending order. See [`crate::Client::scan`].
     ///
-    /// ```no_run
-    /// # fn example(client: ringkv::blocking::Client) -> Result<(), ringkv::Error> {
+    /// ```
+    /// # let cluster = ringkv_testing::TestCluster::start(1)?;
+    /// # let client = cluster.blocking_client()?;
+    /// client.put("user/2", "Grace")?;
+    /// client.put("user/1", "Ada")?;
+    /// let mut keys = Vec::new();
     /// for row in client.scan(ringkv::KeyRange::prefix("user/")).limit(10) {
-    ///     println!("{:?}", row?.key);
+    ///     keys.push(row?.key);
     /// }
-    /// # Ok(()) }
+    /// assert_eq!(keys, ["user/1", "user/2"]);
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
     pub fn scan(&self, range: KeyRange) -> Scan {
         Scan { client: self.clone(), state: ScanState::new(range) }

@@ -11,12 +11,16 @@ use std::time::Duration;
 /// The iterator waits for each event without a time limit, and ends after the first error that a retry cannot cure.
 /// Polls stay open between calls, so the first read of a watch starts an I/O thread for the client.
 ///
-/// ```no_run
-/// # fn example(client: ringkv::blocking::Client) -> Result<(), ringkv::Error> {
-/// for event in client.watch(ringkv::KeyRange::prefix("job/"))? {
-///     println!("{:?} has changed", event?.key);
+/// ```
+/// # let cluster = ringkv_testing::TestCluster::start(1)?;
+/// # let client = cluster.blocking_client()?;
+/// # client.set_watch_retention("default", Some(std::time::Duration::from_secs(3600)))?;
+/// let watch = client.watch(ringkv::KeyRange::prefix("job/"))?;
+/// client.put("job/7", "queued")?;
+/// for event in watch.take(1) {
+///     assert_eq!(event?.key, "job/7");
 /// }
-/// # Ok(()) }
+/// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
 #[derive(Debug)]
 #[must_use = "a watch reports nothing unless it is read"]

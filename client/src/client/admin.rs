@@ -14,11 +14,12 @@ impl Client {
     ///
     /// A name has 1 to 255 ASCII letters, digits, `_`, `-` and `.`.
     ///
-    /// ```no_run
-    /// # async fn example(client: ringkv::Client) -> Result<(), Box<dyn std::error::Error>> {
+    /// ```
+    /// # ringkv_testing::with_client(async |client| {
     /// client.create_keyspace("users").await?;
     /// client.keyspace("users").await?.put("42", "Ada").await?;
-    /// # Ok(()) }
+    /// assert!(client.create_keyspace("users").await.is_err(), "the name is in use");
+    /// # Ok(()) });
     /// ```
     ///
     /// # Errors
@@ -32,10 +33,11 @@ impl Client {
     /// Creates an empty eventual keyspace of the data type `resolve`. N is the default replica count, and R and W are a
     /// majority of it. `kvctl keyspace create --mode eventual` has more options.
     ///
-    /// ```no_run
-    /// # async fn example(client: ringkv::Client) -> Result<(), ringkv::AdminError> {
+    /// ```
+    /// # ringkv_testing::with_client(async |client| {
     /// client.create_eventual_keyspace("carts", ringkv::Resolve::Siblings).await?;
-    /// # Ok(()) }
+    /// assert!(client.siblings("carts").await?.get("alice").await?.values.is_empty());
+    /// # Ok(()) });
     /// ```
     ///
     /// # Errors
@@ -53,10 +55,11 @@ impl Client {
     /// Makes a keyspace record its changes for `retention`, from 1 s to 365 days, so that clients can
     /// [watch](Client::watch) it. `None` turns the recording off, which ends all watches and invalidates their cursors.
     ///
-    /// ```no_run
-    /// # async fn example(client: ringkv::Client) -> Result<(), ringkv::AdminError> {
+    /// ```
+    /// # ringkv_testing::with_client(async |client| {
     /// client.set_watch_retention("default", Some(std::time::Duration::from_secs(3600))).await?;
-    /// # Ok(()) }
+    /// assert!(client.watch(ringkv::KeyRange::prefix("job/")).await.is_ok());
+    /// # Ok(()) });
     /// ```
     ///
     /// # Errors
@@ -69,10 +72,12 @@ impl Client {
 
     /// Drops a keyspace and deletes its data for good. Its handles then fail with [`crate::Error::KeyspaceDropped`].
     ///
-    /// ```no_run
-    /// # async fn example(client: ringkv::Client) -> Result<(), ringkv::AdminError> {
+    /// ```
+    /// # ringkv_testing::with_client(async |client| {
+    /// # client.create_keyspace("users").await?;
     /// client.drop_keyspace("users").await?;
-    /// # Ok(()) }
+    /// assert!(matches!(client.keyspace("users").await, Err(ringkv::Error::NoKeyspace(_))));
+    /// # Ok(()) });
     /// ```
     ///
     /// # Errors

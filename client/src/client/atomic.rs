@@ -171,11 +171,13 @@ pub(crate) fn missing_result() -> Error {
 impl Client {
     /// Starts an atomic command on keys that have the same hash tag or routed prefix.
     ///
-    /// ```no_run
-    /// # async fn example(client: ringkv::Client, version: u64) -> Result<(), ringkv::Error> {
+    /// ```
+    /// # ringkv_testing::with_client(async |client| {
+    /// let version = client.put("{ada}cart", "tea").await?.version;
     /// let command = client.atomic().if_version("{ada}cart", version);
-    /// command.delete("{ada}cart").increment("{ada}orders", 1).commit().await?;
-    /// # Ok(()) }
+    /// let commit = command.delete("{ada}cart").increment("{ada}orders", 1).commit().await?;
+    /// assert_eq!(commit.number(1), Some(1));
+    /// # Ok(()) });
     /// ```
     pub fn atomic(&self) -> Atomic {
         Atomic { client: self.clone(), command: command::Command::default() }
@@ -185,14 +187,14 @@ impl Client {
     ///
     /// The inner result tells whether the value was written. Like a put, the write removes the key's TTL.
     ///
-    /// ```no_run
-    /// # async fn example(client: ringkv::Client) -> Result<(), ringkv::Error> {
+    /// ```
+    /// # ringkv_testing::with_client(async |client| {
     /// let version = client.get("config").await?.map(|found| found.version);
-    /// match client.compare_and_set("config", version, "new").await? {
-    ///     Ok(ack) => println!("written at version {}", ack.version),
-    ///     Err(mismatch) => println!("another client was faster: {mismatch}"),
-    /// }
-    /// # Ok(()) }
+    /// let ack = client.compare_and_set("config", version, "new").await??;
+    /// // A second write with the same version comes too late.
+    /// let mismatch = client.compare_and_set("config", version, "other").await?.unwrap_err();
+    /// assert_eq!(mismatch.current_version, Some(ack.version));
+    /// # Ok(()) });
     /// ```
     ///
     /// # Errors
@@ -221,12 +223,11 @@ impl Client {
 
     /// Sets `key` to `value` unless the key exists. This is [`Client::compare_and_set`] without a version.
     ///
-    /// ```no_run
-    /// # async fn example(client: ringkv::Client) -> Result<(), ringkv::Error> {
-    /// if client.put_if_absent("name:ada", "user 42").await?.is_err() {
-    ///     println!("the name is taken");
-    /// }
-    /// # Ok(()) }
+    /// ```
+    /// # ringkv_testing::with_client(async |client| {
+    /// assert!(client.put_if_absent("name:ada", "user 42").await?.is_ok());
+    /// assert!(client.put_if_absent("name:ada", "user 43").await?.is_err(), "the name is taken");
+    /// # Ok(()) });
     /// ```
     ///
     /// # Errors
@@ -253,10 +254,11 @@ impl Client {
     ///
     /// The value is an `i64` as decimal text, such as `-12`. Internal retries never add twice.
     ///
-    /// ```no_run
-    /// # async fn example(client: ringkv::Client) -> Result<(), ringkv::Error> {
-    /// let visits = client.increment("visits", 1).await?;
-    /// # Ok(()) }
+    /// ```
+    /// # ringkv_testing::with_client(async |client| {
+    /// assert_eq!(client.increment("visits", 1).await?, 1);
+    /// assert_eq!(client.increment("visits", 10).await?, 11);
+    /// # Ok(()) });
     /// ```
     ///
     /// # Errors
@@ -273,12 +275,13 @@ impl Client {
 
     /// Deletes `key` if it has the `expected` version. The inner result tells whether the key was deleted.
     ///
-    /// ```no_run
-    /// # async fn example(client: ringkv::Client) -> Result<(), ringkv::Error> {
-    /// if let Some(job) = client.get("job:7").await? {
-    ///     let is_mine = client.compare_and_delete("job:7", job.version).await?.is_ok();
-    /// }
-    /// # Ok(()) }
+    /// ```
+    /// # ringkv_testing::with_client(async |client| {
+    /// # client.put("job:7", "queued").await?;
+    /// let job = client.get("job:7").await?.ok_or("no job")?;
+    /// let is_mine = client.compare_and_delete("job:7", job.version).await?.is_ok();
+    /// assert!(is_mine, "no other worker has taken the job");
+    /// # Ok(()) });
     /// ```
     ///
     /// # Errors

@@ -22,16 +22,19 @@ impl Client {
     /// A range whose keys all have one hash tag or routed prefix is read from one shard. Any other range needs all
     /// shards of the keyspace.
     ///
-    /// ```no_run
-    /// # async fn example(client: ringkv::Client) -> Result<(), ringkv::Error> {
+    /// ```
+    /// # ringkv_testing::with_client(async |client| {
     /// use futures_util::TryStreamExt;
     /// use ringkv::KeyRange;
     ///
-    /// let mut users = client.scan(KeyRange::prefix("user/"));
+    /// client.put("user/2", "Grace").await?;
+    /// client.put("user/1", "Ada").await?;
+    /// let (mut users, mut names) = (client.scan(KeyRange::prefix("user/")), Vec::new());
     /// while let Some(row) = users.try_next().await? {
-    ///     println!("{:?} = {:?}", row.key, row.value);
+    ///     names.push(row.value);
     /// }
-    /// # Ok(()) }
+    /// assert_eq!(names, ["Ada", "Grace"]);
+    /// # Ok(()) });
     /// ```
     ///
     /// # Errors
@@ -172,13 +175,16 @@ impl Scan {
     /// The call is cancellation-safe, and can be repeated after an error. In both cases the scan goes on without a gap
     /// or a duplicate.
     ///
-    /// ```no_run
-    /// # async fn example(client: ringkv::Client) -> Result<(), ringkv::Error> {
-    /// let mut scan = client.scan(ringkv::KeyRange::new("a", "n")).page_size(100);
+    /// ```
+    /// # ringkv_testing::with_client(async |client| {
+    /// # for name in ["ada", "edsger", "grace", "tony"] { client.put(name, "").await?; }
+    /// let (mut scan, mut keys) = (client.scan(ringkv::KeyRange::new("a", "n")).page_size(2), Vec::new());
     /// while let Some(page) = scan.next_page().await? {
-    ///     println!("{} rows; continue from {:?}", page.rows.len(), page.resume_token());
+    ///     println!("another scan can continue from {:?}", page.resume_token());
+    ///     keys.extend(page.rows.into_iter().map(|row| row.key));
     /// }
-    /// # Ok(()) }
+    /// assert_eq!(keys, ["ada", "edsger", "grace"]);
+    /// # Ok(()) });
     /// ```
     ///
     /// # Errors

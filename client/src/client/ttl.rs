@@ -31,10 +31,13 @@ impl Client {
     /// The call rewrites the value, so the key gets a new version. Above 64 KiB, the client fetches the value and
     /// writes it back, like [`Client::update`]. To write a new value with a TTL, use [`CallOptions::ttl`].
     ///
-    /// ```no_run
-    /// # async fn example(client: ringkv::Client) -> Result<(), ringkv::Error> {
-    /// let exists = client.expire("session:42", std::time::Duration::from_secs(1800)).await?;
-    /// # Ok(()) }
+    /// ```
+    /// # ringkv_testing::with_client(async |client| {
+    /// let half_hour = std::time::Duration::from_secs(1800);
+    /// client.put("session:42", "Ada").await?;
+    /// assert!(client.expire("session:42", half_hour).await?);
+    /// assert!(!client.expire("session:43", half_hour).await?, "the key is absent");
+    /// # Ok(()) });
     /// ```
     ///
     /// # Errors
@@ -50,10 +53,13 @@ impl Client {
 
     /// Removes the TTL of `key`. Returns false if the key is absent or has no TTL. See [`Client::expire`] for the cost.
     ///
-    /// ```no_run
-    /// # async fn example(client: ringkv::Client) -> Result<(), ringkv::Error> {
-    /// let had_ttl = client.persist("session:42").await?;
-    /// # Ok(()) }
+    /// ```
+    /// # ringkv_testing::with_client(async |client| {
+    /// # client.put("session:42", "Ada").await?;
+    /// client.expire("session:42", std::time::Duration::from_secs(1800)).await?;
+    /// assert!(client.persist("session:42").await?);
+    /// assert_eq!(client.ttl("session:42").await?, ringkv::Ttl::Never);
+    /// # Ok(()) });
     /// ```
     ///
     /// # Errors
@@ -69,12 +75,15 @@ impl Client {
 
     /// Returns the time until `key` expires. The call costs as much as [`Client::get`], which also returns the TTL.
     ///
-    /// ```no_run
-    /// # async fn example(client: ringkv::Client) -> Result<(), ringkv::Error> {
-    /// if let ringkv::Ttl::Remaining(ttl) = client.ttl("session:42").await? {
-    ///     println!("the session ends in {ttl:?}");
-    /// }
-    /// # Ok(()) }
+    /// ```
+    /// # ringkv_testing::with_client(async |client| {
+    /// use ringkv::{CallOptions, Ttl};
+    ///
+    /// let half_hour = std::time::Duration::from_secs(1800);
+    /// client.put_with("session:42", "Ada", &CallOptions::new().ttl(half_hour)).await?;
+    /// assert!(matches!(client.ttl("session:42").await?, Ttl::Remaining(left) if left <= half_hour));
+    /// assert_eq!(client.ttl("session:43").await?, Ttl::Absent);
+    /// # Ok(()) });
     /// ```
     ///
     /// # Errors

@@ -70,11 +70,12 @@ impl Client {
     /// and the call returns `None`. If another write comes between the read and the write, the client backs off and
     /// calls `change` again, so `change` should have no side effects. The key keeps its TTL.
     ///
-    /// ```no_run
-    /// # async fn example(client: ringkv::Client) -> Result<(), ringkv::Error> {
-    /// let written = client.update("motto", |old| Some(old?.to_ascii_uppercase())).await?;
-    /// println!("the key exists: {}", written.is_some());
-    /// # Ok(()) }
+    /// ```
+    /// # ringkv_testing::with_client(async |client| {
+    /// client.put("motto", "keep calm").await?;
+    /// client.update("motto", |old| Some(old?.to_ascii_uppercase())).await?;
+    /// assert_eq!(client.get("motto").await?.as_deref(), Some(&b"KEEP CALM"[..]));
+    /// # Ok(()) });
     /// ```
     ///
     /// # Errors
@@ -105,10 +106,11 @@ impl Client {
     /// The key keeps its TTL. Every append rewrites the whole value. Up to 64 KiB, the cluster does that in one
     /// command. Above, the client fetches the value and writes it back, like [`Client::update`].
     ///
-    /// ```no_run
-    /// # async fn example(client: ringkv::Client) -> Result<(), ringkv::Error> {
-    /// let length = client.append("visits:ada", "2026-12-26\n").await?;
-    /// # Ok(()) }
+    /// ```
+    /// # ringkv_testing::with_client(async |client| {
+    /// assert_eq!(client.append("visits:ada", "Monday\n").await?, 7);
+    /// assert_eq!(client.append("visits:ada", "Friday\n").await?, 14);
+    /// # Ok(()) });
     /// ```
     ///
     /// # Errors

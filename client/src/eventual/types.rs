@@ -9,8 +9,9 @@ use ringkv_session::Update;
 /// A read returns all values that no write has replaced, and a context. A write with that context replaces exactly
 /// those values (Preguiça et al., "Dotted Version Vectors", 2010). Clones are cheap.
 ///
-/// ```no_run
-/// # async fn example(client: ringkv::Client) -> Result<(), ringkv::Error> {
+/// ```
+/// # ringkv_testing::with_client(async |client| {
+/// # client.create_eventual_keyspace("carts", ringkv::Resolve::Siblings).await?;
 /// use ringkv::Context;
 ///
 /// let carts = client.siblings("carts").await?;
@@ -19,7 +20,8 @@ use ringkv_session::Update;
 /// let seen = carts.get("alice").await?;
 /// assert_eq!(seen.values, ["eggs", "milk"]);
 /// carts.put("alice", "eggs,milk", &seen.context).await?;
-/// # Ok(()) }
+/// assert_eq!(carts.get("alice").await?.values, ["eggs,milk"]);
+/// # Ok(()) });
 /// ```
 #[derive(Clone, Debug)]
 pub struct Siblings {
@@ -32,12 +34,14 @@ pub struct Siblings {
 /// A write replaces the values that its coordinator holds. Among writes that did not see each other, the one whose
 /// coordinator's clock was later wins, and the others are lost. Clones are cheap.
 ///
-/// ```no_run
-/// # async fn example(client: ringkv::Client) -> Result<(), ringkv::Error> {
-/// let cache = client.lww("cache").await?.r(1).w(1);
-/// cache.put("page:home", "<html>").await?;
-/// println!("{:?}", cache.get("page:home").await?);
-/// # Ok(()) }
+/// ```
+/// # ringkv_testing::with_client(async |client| {
+/// # client.create_eventual_keyspace("cache", ringkv::Resolve::Lww).await?;
+/// let cache = client.lww("cache").await?;
+/// cache.put("page:home", "old").await?;
+/// cache.put("page:home", "new").await?;
+/// assert_eq!(cache.get("page:home").await?, Some("new".into()));
+/// # Ok(()) });
 /// ```
 #[derive(Clone, Debug)]
 pub struct Lww {
@@ -50,13 +54,16 @@ pub struct Lww {
 /// An addition wins over a concurrent removal (Bieniusa et al., "An Optimized Conflict-free Replicated Set", 2012).
 /// The elements of a set hold at most 1 MiB, counting 16 bytes for each. Clones are cheap.
 ///
-/// ```no_run
-/// # async fn example(client: ringkv::Client) -> Result<(), ringkv::Error> {
+/// ```
+/// # ringkv_testing::with_client(async |client| {
+/// # client.create_eventual_keyspace("tags", ringkv::Resolve::Set).await?;
 /// let tags = client.set("tags").await?;
 /// tags.add("post1", "rust").await?;
 /// let seen = tags.members("post1").await?;
+/// assert_eq!(seen.values, ["rust"]);
 /// tags.remove("post1", "rust", &seen.context).await?;
-/// # Ok(()) }
+/// assert!(tags.members("post1").await?.values.is_empty());
+/// # Ok(()) });
 /// ```
 #[derive(Clone, Debug)]
 pub struct Set {
@@ -69,12 +76,13 @@ pub struct Set {
 /// Each replica keeps the total of the increments that it has coordinated, and a read returns the sum of the totals. A
 /// counter cannot be deleted. Clones are cheap.
 ///
-/// ```no_run
-/// # async fn example(client: ringkv::Client) -> Result<(), ringkv::Error> {
+/// ```
+/// # ringkv_testing::with_client(async |client| {
+/// # client.create_eventual_keyspace("likes", ringkv::Resolve::Counter).await?;
 /// let likes = client.counter("likes").await?;
 /// likes.add("post1", 1).await?;
-/// println!("{} likes", likes.get("post1").await?);
-/// # Ok(()) }
+/// assert_eq!(likes.get("post1").await?, 1);
+/// # Ok(()) });
 /// ```
 #[derive(Clone, Debug)]
 pub struct Counter {
@@ -200,12 +208,14 @@ impl Set {
     /// Reads the set `key`, and removes `element` with the context of that read. Returns whether the read has found the
     /// element. If not, nothing is written. The timeout applies to each of the two calls.
     ///
-    /// ```no_run
-    /// # async fn example(tags: ringkv::Set) -> Result<(), ringkv::Error> {
-    /// if !tags.discard("post1", "draft").await? {
-    ///     println!("the post was not a draft");
-    /// }
-    /// # Ok(()) }
+    /// ```
+    /// # ringkv_testing::with_client(async |client| {
+    /// # client.create_eventual_keyspace("tags", ringkv::Resolve::Set).await?;
+    /// # let tags = client.set("tags").await?;
+    /// tags.add("post1", "draft").await?;
+    /// assert!(tags.discard("post1", "draft").await?);
+    /// assert!(!tags.discard("post1", "draft").await?, "the post is no longer a draft");
+    /// # Ok(()) });
     /// ```
     ///
     /// # Errors

@@ -23,7 +23,7 @@ fn with_ttl(ttl: Duration) -> CallOptions {
 }
 
 #[test]
-fn commands_ttls_locks_and_examples_work_on_three_nodes() {
+fn commands_ttls_and_locks_work_on_three_nodes() {
     let mut cluster = Cluster::founded(3, "");
     // These keyspaces share a pool with a single shard.
     for (name, routing) in [("tag", "hash-tag"), ("prefix", "prefix:/"), ("whole", "whole")] {
@@ -32,7 +32,6 @@ fn commands_ttls_locks_and_examples_work_on_three_nodes() {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     runtime.block_on(async {
         let client = cluster.client_builder().connect().await.unwrap();
-        crate::examples::run_all(&client).await;
         commands::concurrent_increments_are_exact_and_share_entries(&client).await;
         commands::concurrent_updates_lose_no_write(&client).await;
         locks::holders_exclude_each_other(&client).await;

@@ -8,7 +8,6 @@ mod data_api;
 mod demo;
 mod doctor;
 mod eventual;
-mod examples;
 mod founding;
 mod harness;
 mod health;

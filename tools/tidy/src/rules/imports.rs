@@ -10,7 +10,7 @@ use crate::{Finding, Tree};
 
 /// For each product crate: its directory, its name in code, its allowed dependencies, and the additional ones for
 /// tests.
-const CRATES: [(&str, &str, &[&str], &[&str]); 9] = [
+const CRATES: [(&str, &str, &[&str], &[&str]); 10] = [
     ("wire", "ringkv_wire", &[], &[]),
     ("client/net", "ringkv_net", &["ringkv_wire"], &[]),
     ("storage", "ringkv_storage", &["ringkv_wire"], &[]),
@@ -24,10 +24,12 @@ const CRATES: [(&str, &str, &[&str], &[&str]); 9] = [
         &["ringkv", "ringkv_session", "lincheck"],
     ),
     ("client/session", "ringkv_session", &["ringkv_wire"], &[]),
-    ("client", "ringkv", &["ringkv_wire", "ringkv_net", "ringkv_session"], &[]),
+    ("client", "ringkv", &["ringkv_wire", "ringkv_net", "ringkv_session"], &["ringkv_testing"]),
+    ("server/testing", "ringkv_testing", &["ringkv_wire", "ringkv_net", "ringkv", "kvnode"], &[]),
 ];
-/// The workspace crates whose use is checked. Tools and benchmarks may import all of them except `kvnode`.
-const WORKSPACE_CRATES: [&str; 10] = [
+/// The workspace crates whose use is checked. Tools and benchmarks may import all of them except `kvnode`, and
+/// `ringkv_testing` only in tests.
+const WORKSPACE_CRATES: [&str; 11] = [
     "ringkv_wire",
     "ringkv_net",
     "ringkv_storage",
@@ -37,6 +39,7 @@ const WORKSPACE_CRATES: [&str; 10] = [
     "ringkv_session",
     "ringkv",
     "kvnode",
+    "ringkv_testing",
     "kvsim",
 ];
 
@@ -135,13 +138,15 @@ pub fn check(tree: &Tree) -> Vec<Finding> {
 
 fn check_file(file: &File, test_file: bool, findings: &mut Vec<Finding>) {
     let tests = test_ranges(file);
+    // Cargo builds examples with the dev-dependencies.
+    let is_example = file.path.contains("/examples/");
     for path_ref in paths(&file.code) {
         let test = test_file || tests.iter().any(|range| range.contains(&path_ref.offset));
         let first = path_ref.path.split("::").next().unwrap_or_default();
         if file.code.contains(&format!("mod {first}")) {
             continue; // The path refers to a local module of the same name.
         }
-        if WORKSPACE_CRATES.contains(&first) && !may_import(&file.path, first, test) {
+        if WORKSPACE_CRATES.contains(&first) && !may_import(&file.path, first, test || is_example) {
             findings.push(Finding::new(
                 file,
                 path_ref.offset,
@@ -189,7 +194,7 @@ fn may_import(path: &str, name: &str, test: bool) -> bool {
         Some((_, own, allowed, in_tests)) => {
             *own == name || allowed.contains(&name) || (test && in_tests.contains(&name))
         }
-        None => name != "kvnode",
+        None => name != "kvnode" && (test || name != "ringkv_testing"),
     }
 }
 
@@ -215,6 +220,17 @@ mod tests {
         assert_eq!(count_findings("storage/src/lib.rs", "use ringkv_wire::ids;"), 0);
         assert_eq!(count_findings("server/node/src/main.rs", "use ringkv::Client;"), 1);
         assert_eq!(count_findings("server/node/src/main.rs", "#[cfg(test)]\nmod tests { use ringkv::Client; }"), 0);
+    }
+
+    #[test]
+    fn canary_test_cluster_outside_tests() {
+        let import = "use ringkv_testing::TestCluster;";
+        assert_eq!(count_findings("client/src/lib.rs", import), 1);
+        assert_eq!(count_findings("tools/kvctl/src/main.rs", import), 1);
+        assert_eq!(count_findings("client/examples/cart.rs", import), 0);
+        assert_eq!(count_findings("client/Cargo.toml", "[dependencies]\nringkv-testing.workspace = true"), 1);
+        assert_eq!(count_findings("client/Cargo.toml", "[dev-dependencies]\nringkv-testing.workspace = true"), 0);
+        assert_eq!(count_findings("server/testing/src/lib.rs", "use {kvnode::boot, ringkv_shard::store};"), 1);
     }
 
     #[test]

@@ -2,10 +2,16 @@
 
 #![expect(dead_code, reason = "each example has a `main`")]
 
+#[path = "../../../../client/examples/batch.rs"]
+mod batch;
+#[path = "../../../../client/examples/blocking.rs"]
+mod blocking;
 #[path = "../../../../client/examples/cart.rs"]
 mod cart;
 #[path = "../../../../client/examples/config_watcher.rs"]
 mod config_watcher;
+#[path = "../../../../client/examples/hello.rs"]
+mod hello;
 #[path = "../../../../client/examples/leader_election.rs"]
 mod leader_election;
 #[path = "../../../../client/examples/like_counter.rs"]
@@ -17,7 +23,13 @@ mod session_cache;
 #[path = "../../../../client/examples/transfer.rs"]
 mod transfer;
 
-pub async fn run_all(client: &ringkv::Client) {
+#[tokio::test]
+async fn examples_run_on_three_nodes() {
+    let cluster = ringkv_testing::TestCluster::start(3).unwrap();
+    blocking::run(&cluster.blocking_client().unwrap()).unwrap();
+    let client = &cluster.client().await.unwrap();
+    hello::run(client).await.unwrap();
+    batch::run(client).await.unwrap();
     leader_election::run(client).await.unwrap();
     rate_limiter::run(client).await.unwrap();
     session_cache::run(client).await.unwrap();

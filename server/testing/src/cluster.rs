@@ -1,0 +1,272 @@
+//! The test cluster: founding it, its clients, and the calls that stop, start and await its nodes.
+
+use crate::Error;
+use crate::descriptors::Share;
+use crate::node::Node;
+use crate::survey::{Obstacle, Survey, Targets};
+use kvnode::boot::embedded::{self, EmbeddedNode};
+use ringkv::{Address, Builder, Client, NodeId, Resolve, blocking};
+use ringkv_net::{Dialer, admin, unique_id};
+use ringkv_wire::eventual::EventualSetting;
+use ringkv_wire::msg::admin::{Command, InitOptions};
+use ringkv_wire::ring::hash::Routing;
+use ringkv_wire::ring::topology::{DEFAULT_KEYSPACE, META_POOL};
+use std::time::{Duration, Instant};
+use std::{fmt, io, thread};
+use tempfile::TempDir;
+
+/// The most nodes of a cluster. A cluster of this size fits into the usual limit of 1,024 file descriptors.
+pub(crate) const NODES_MAX: usize = 12;
+/// The time after which a wait fails. It is generous, because tests run unoptimized and on busy machines.
+pub(crate) const WAIT_LIMIT: Duration = Duration::from_secs(60);
+/// The fewest shards of a pool. Several shards show an application's mistakes with hash tags, and each one costs CPU.
+const SHARDS_MIN: usize = 4;
+/// The pause between two surveys, for each running node.
+const POLL_INTERVAL: Duration = Duration::from_millis(15);
+/// How long [`TestCluster::leader`] waits for the leadership to reach the preferred node.
+const BALANCE_LIMIT: Duration = Duration::from_secs(5);
+
+/// A cluster of real nodes on threads of this process, with its data in a temporary directory.
+///
+/// Dropping the cluster ends its threads and deletes its data, so keep it in a variable for as long as its clients are
+/// in use. All methods except [`TestCluster::client`] block. They work on any thread, also inside a tokio runtime.
+///
+/// A method that waits for the nodes fails with [`Error::Timeout`] after 60 s, and with [`Error::NodeFailed`] if a node
+/// fails. A method that takes a node fails with [`Error::NoSuchNode`] if the cluster has no such node.
+#[must_use = "dropping the cluster stops it"]
+pub struct TestCluster {
+    // The nodes are dropped first, because they use the directory.
+    nodes: Vec<Node>,
+    dir: TempDir,
+    _descriptors: Share,
+}
+
+impl TestCluster {
+    /// Starts a cluster of 1 to 12 nodes, with the IDs 1, 2, ..., and waits until it serves.
+    ///
+    /// The cluster has the empty keyspace `default`. Each key has 3 replicas, or one on each node if there are fewer.
+    /// If the other clusters of the process leave too few file descriptors, the call first waits for one to end.
+    ///
+    /// ```
+    /// let cluster = ringkv_testing::TestCluster::start(1)?;
+    /// assert_eq!(cluster.blocking_client()?.get("key")?, None);
+    /// # Ok::<(), ringkv_testing::Error>(())
+    /// ```
+    ///
+    /// # Errors
+    /// [`Error::NodeCount`], [`Error::OpenFiles`], or [`Error::Io`] if no directory, port or thread is available.
+    pub fn start(nodes: usize) -> Result<TestCluster, Error> {
+        if !(1..=NODES_MAX).contains(&nodes) {
+            return Err(Error::NodeCount(nodes));
+        }
+        let _descriptors = Share::take(nodes as u64)?;
+        let dir = TempDir::with_prefix("ringkv-test-").map_err(Error::io("create its temporary directory"))?;
+        let nodes = (1..).take(nodes).map(|id| Node::new(NodeId(id), dir.path())).collect::<Result<_, _>>()?;
+        let cluster = TestCluster { nodes, dir, _descriptors };
+        let configs: Vec<_> = cluster.nodes.iter().map(|node| node.config.clone()).collect();
+        let founded = embedded::found(&configs, &InitOptions { shards: cluster.shards(), ..InitOptions::default() });
+        founded.map_err(io::Error::other).map_err(Error::io("create its data directories"))?;
+        cluster.nodes.iter().try_for_each(Node::restart)?;
+        cluster.wait_until_healthy()?;
+        Ok(cluster)
+    }
+
+    /// Returns the IDs of all nodes, running or not, in ascending order.
+    pub fn nodes(&self) -> Vec<NodeId> {
+        self.nodes.iter().map(|node| node.id).collect()
+    }
+
+    /// Returns the `127.0.0.1:port` of all nodes, in the order of their IDs. A restart does not change them.
+    pub fn seeds(&self) -> Vec<String> {
+        self.nodes.iter().map(|node| node.config.listen.to_string()).collect()
+    }
+
+    /// Returns a client builder that has the cluster's seeds, for a client with other settings than the defaults.
+    pub fn builder(&self) -> Builder {
+        Client::builder().seeds(self.seeds())
+    }
+
+    /// Connects a new async client to the keyspace `default`, on the current tokio runtime.
+    ///
+    /// # Errors
+    /// [`Error::TooFewNodes`] if no node runs, and the errors of [`Builder::connect`].
+    pub async fn client(&self) -> Result<Client, Error> {
+        self.running()?;
+        Ok(self.builder().connect().await?)
+    }
+
+    /// Connects a new blocking client to the keyspace `default`.
+    ///
+    /// # Errors
+    /// Those of [`TestCluster::client`].
+    pub fn blocking_client(&self) -> Result<blocking::Client, Error> {
+        self.running()?;
+        Ok(blocking::Client::connect(self.builder())?)
+    }
+
+    /// Creates an empty strong keyspace, and waits until it serves. [`Client::keyspace`] returns a client for it.
+    ///
+    /// # Errors
+    /// [`Error::Admin`] if the name is invalid or in use, and [`Error::TooFewNodes`] without a running majority.
+    pub fn create_keyspace(&self, name: &str) -> Result<(), Error> {
+        self.create(name, Routing::default(), None)
+    }
+
+    /// Creates an empty eventual keyspace of the data type `resolve`, and waits until it serves. R and W are a majority
+    /// of the replicas.
+    ///
+    /// # Errors
+    /// Those of [`TestCluster::create_keyspace`].
+    pub fn create_eventual_keyspace(&self, name: &str, resolve: Resolve) -> Result<(), Error> {
+        self.create(name, Routing::Whole, Some(EventualSetting { resolve, read_quorum: None, write_quorum: None }))
+    }
+
+    /// Shuts `node` down as SIGTERM would: it first hands its leaderships to other nodes. Its data stays.
+    ///
+    /// On return, the node's threads have ended and its port refuses connections.
+    ///
+    /// # Errors
+    /// [`Error::AlreadyStopped`] if the node does not run.
+    pub fn stop(&self, node: NodeId) -> Result<(), Error> {
+        self.node(node)?.end(EmbeddedNode::shutdown)
+    }
+
+    /// Ends `node` as SIGKILL would: it hands nothing over, flushes nothing, and leaves its requests unanswered.
+    ///
+    /// The other nodes have to elect new leaders, and a restart has to recover from the WAL. This is not a power loss:
+    /// the disk writes that the node has started still complete.
+    ///
+    /// # Errors
+    /// [`Error::AlreadyStopped`] if the node does not run.
+    pub fn kill(&self, node: NodeId) -> Result<(), Error> {
+        self.node(node)?.end(EmbeddedNode::abort)
+    }
+
+    /// Starts `node` again with its data and its address. If the node is running, the call first stops it.
+    ///
+    /// The call returns when the node has recovered its files. It may still be behind the other nodes; see
+    /// [`TestCluster::wait_until_healthy`].
+    ///
+    /// # Errors
+    /// [`Error::NodeFailed`] if the node cannot start.
+    pub fn restart(&self, node: NodeId) -> Result<(), Error> {
+        self.node(node)?.restart()?;
+        self.wait_for(|_| Ok(()))
+    }
+
+    /// Returns whether `node` is a node of the cluster and runs.
+    pub fn is_running(&self, node: NodeId) -> bool {
+        self.node(node).is_ok_and(Node::is_running)
+    }
+
+    /// Returns the node that leads `key` in the keyspace `default`. See [`TestCluster::leader_in`].
+    ///
+    /// # Errors
+    /// Those of [`TestCluster::leader_in`].
+    pub fn leader(&self, key: impl AsRef<[u8]>) -> Result<NodeId, Error> {
+        self.leader_in(DEFAULT_KEYSPACE, key)
+    }
+
+    /// Returns the node that leads `key` in a strong keyspace. The key need not exist. During an election, it waits.
+    ///
+    /// Soon after a node starts, the cluster moves leaderships to spread them evenly. The call waits up to 5 s for such
+    /// a move, so that its result stays true. An overloaded machine can still cause an election at any time.
+    ///
+    /// # Errors
+    /// [`Error::NoSuchKeyspace`], [`Error::Leaderless`] for an eventual keyspace, and [`Error::TooFewNodes`] unless a
+    /// majority of the key's replicas runs.
+    pub fn leader_in(&self, keyspace: &str, key: impl AsRef<[u8]>) -> Result<NodeId, Error> {
+        let (key, since) = (key.as_ref(), Instant::now());
+        self.wait_for(|survey| {
+            let missing = || Error::NoSuchKeyspace(keyspace.into());
+            let info = survey.map.keyspace(keyspace).ok_or_else(missing)?;
+            if info.eventual.is_some() {
+                return Err(Error::Leaderless(keyspace.into()).into());
+            }
+            let shard = survey.map.shard_of(info.id, key).ok_or_else(missing)?;
+            let leader = survey.leader(shard)?;
+            if survey.preferred_leader(shard).is_some_and(|node| node != leader) && since.elapsed() < BALANCE_LIMIT {
+                return Err(Obstacle::NotYet(format!("the leadership of shard {} is about to move", shard.id)));
+            }
+            Ok(leader)
+        })
+    }
+
+    /// Waits until the running nodes serve all keys. Stopped nodes stay stopped, and the call does not wait for them.
+    ///
+    /// Each strong shard then has a leader, and its running replicas have applied all writes from before the call. The
+    /// running replicas of eventual shards accept requests, but may still be exchanging earlier writes.
+    ///
+    /// # Errors
+    /// [`Error::TooFewNodes`] at once if the stopped nodes leave a strong shard without a majority.
+    pub fn wait_until_healthy(&self) -> Result<(), Error> {
+        let mut targets = Targets::default();
+        self.wait_for(|survey| survey.check_health(&mut targets))
+    }
+
+    fn create(&self, name: &str, routing: Routing, eventual: Option<EventualSetting>) -> Result<(), Error> {
+        self.wait_for(|survey| {
+            let mut meta_group = survey.map.shards.iter().filter(|shard| shard.id.pool() == META_POOL);
+            meta_group.try_for_each(|shard| survey.leader(shard).map(drop))
+        })?;
+        let (shards, replicas, watch_ms) = (self.shards(), None, None);
+        let command = Command::CreateKeyspace { name: name.into(), routing, replicas, shards, watch_ms, eventual };
+        let seeds: Vec<Address> = self.running()?.into_iter().map(|(_, address)| address).collect();
+        let dialer = Dialer::new(WAIT_LIMIT);
+        block_on(async { Ok(admin::call(&dialer, &seeds, unique_id(), command, WAIT_LIMIT).await?) })?;
+        self.wait_for(|survey| survey.check_keyspace(name))
+    }
+
+    /// Returns the shard count of a pool. It gives each node replicas.
+    fn shards(&self) -> Option<u32> {
+        u32::try_from(self.nodes.len().next_power_of_two().max(SHARDS_MIN)).ok()
+    }
+
+    fn node(&self, id: NodeId) -> Result<&Node, Error> {
+        self.nodes.iter().find(|node| node.id == id).ok_or(Error::NoSuchNode { node: id, count: self.nodes.len() })
+    }
+
+    /// Returns the running nodes, of which there is at least one.
+    fn running(&self) -> Result<Vec<(NodeId, Address)>, Error> {
+        self.nodes.iter().try_for_each(Node::reap)?;
+        let running = self.nodes.iter().filter(|node| node.is_running());
+        let running: Vec<_> = running.map(|node| (node.id, node.config.advertise.clone())).collect();
+        if running.is_empty() { Err(Error::TooFewNodes("no node is running".into())) } else { Ok(running) }
+    }
+
+    /// Surveys the running nodes until all of them answer and `check` passes.
+    fn wait_for<T: Send>(&self, mut check: impl FnMut(&Survey) -> Result<T, Obstacle> + Send) -> Result<T, Error> {
+        let since = Instant::now();
+        block_on(async {
+            loop {
+                let running = self.running()?;
+                match Survey::take(&running).await.and_then(|survey| check(&survey)) {
+                    Ok(result) => return Ok(result),
+                    Err(Obstacle::Final(error)) => return Err(error),
+                    Err(Obstacle::NotYet(missing)) if since.elapsed() >= WAIT_LIMIT => {
+                        return Err(Error::Timeout(missing));
+                    }
+                    Err(Obstacle::NotYet(_)) => tokio::time::sleep(POLL_INTERVAL * running.len() as u32).await,
+                }
+            }
+        })
+    }
+}
+
+impl fmt::Debug for TestCluster {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("TestCluster").field("seeds", &self.seeds()).field("dir", &self.dir.path()).finish()
+    }
+}
+
+/// Runs `call` on a thread and a runtime of its own. The caller's thread may be running another runtime, whose clock
+/// may be paused.
+fn block_on<T: Send>(call: impl Future<Output = Result<T, Error>> + Send) -> Result<T, Error> {
+    thread::scope(|scope| {
+        let thread = thread::Builder::new().name("ringkv-testing".into()).spawn_scoped(scope, || {
+            let runtime = tokio::runtime::Builder::new_current_thread().enable_io().enable_time().build();
+            runtime.map_err(Error::io("create a runtime"))?.block_on(call)
+        });
+        thread.map_err(Error::io("start a thread"))?.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+    })
+}
