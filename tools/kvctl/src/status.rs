@@ -46,6 +46,9 @@ pub struct StoreStatus {
     pub failed: Option<String>,
     /// Whether the store has run out of disk space, for its WAL or for a table.
     pub disk_full: bool,
+    /// The stores that share a shard with this one, but to which it has no connection.
+    #[serde(default)]
+    pub unlinked_peers: Vec<String>,
     /// The store's Raft replicas.
     pub shards: Vec<ShardStatus>,
     /// The store's eventual replicas and hints.

@@ -114,8 +114,9 @@ fn metrics_and_health_follow_a_cluster_through_its_life() {
     cluster.kill(2);
     wait_for(&cluster, 1, "/readyz", 503, "leaderless: ");
     wait_for(&cluster, 1, "/livez", 200, "ok");
+    wait_for_sum(&cluster, &[1], "ringkv_raft_leaders", |leaders| leaders == 0.0);
+    wait_for_sum(&cluster, &[1], "ringkv_ready", |ready| ready == 0.0);
     let last = scrape(&cluster, 1);
-    assert_eq!((last["ringkv_ready"], last["ringkv_raft_leaders"]), (0.0, 0.0));
     let mut counters = healthy.iter().filter(|(series, _)| series.contains("_total") || series.contains("_bucket"));
     assert_eq!(counters.find(|(series, value)| last[*series] < **value), None, "a counter has decreased");
 

@@ -65,6 +65,8 @@ struct StoreJson {
     failed: Option<String>,
     disk_full: bool,
     connections: usize,
+    /// The stores that share a shard with this one, but to which it has no connection.
+    unlinked_peers: Vec<String>,
     memtable_bytes: usize,
     /// The store's share for memtables, indexes, filters and blocks.
     memory_budget_bytes: usize,
@@ -184,6 +186,7 @@ impl<H: Host> Store<H> {
             failed: self.failed.as_ref().map(|e| e.to_string()),
             disk_full: self.lacks_space(),
             connections: self.net.conns.len(),
+            unlinked_peers: self.net.links.unlinked_peers().map(|peer| peer.to_string()).collect(),
             memtable_bytes: engine.memtable_bytes,
             memory_budget_bytes: self.config.limits.memory_bytes(),
             node_memory: self.context.as_ref().and_then(|context| context.memory_status()),

@@ -53,7 +53,7 @@ const EXPLANATIONS: [(Cause, &str, &str, &str); Cause::NoIntactReplica as usize 
         Cause::NoAnswer,
         "no answer",
         "A store does not answer.",
-        "Start its node, or check its log and the network. If it stays down, the cluster rebuilds its replicas.",
+        "Start its node, or check its log and the network. An automatic rebuild needs a majority and a spare node.",
     ),
     (
         Cause::Dead,

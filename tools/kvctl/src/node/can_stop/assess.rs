@@ -106,8 +106,8 @@ struct Stop<'a> {
     stopping: &'a BTreeSet<NodeId>,
     /// The nodes that still answer, but have begun to shut down.
     shutting_down: BTreeSet<NodeId>,
-    /// The nodes that some leader does not reach. They count in no shard, because no report shows whether two followers
-    /// or two eventual replicas reach each other.
+    /// The nodes that some leader does not reach. They count in no shard, because a store needs up to 25 s to
+    /// notice that an idle link between two followers or two eventual replicas has failed too.
     cut_off: BTreeSet<NodeId>,
 }
 
@@ -211,11 +211,25 @@ impl Stop<'_> {
         Quorum { size: members.len(), members, needed }
     }
 
+    /// Returns whether the store `from` reports that it has no connection to `to`.
+    fn lacks_link(&self, from: StoreId, to: StoreId) -> bool {
+        let report = self.survey.replies.get(&from).and_then(|reply| reply.as_ref().ok());
+        report.is_some_and(|report| report.unlinked_peers.contains(&to.to_string()))
+    }
+
     /// Returns the reason why `replica` does not count, if there is one.
     fn problem(&self, shard: &ShardHealth, replica: &ReplicaHealth) -> Option<Cause> {
         let known = replica.problem.filter(|&cause| cause != Cause::ClockSkew);
         if let Some(cause) = known.or(self.cut_off.contains(&replica.store.node).then_some(Cause::Disconnected)) {
             return Some(cause);
+        }
+        // Of two replicas that cannot reach each other, only the first counts.
+        let is_earlier = |other: &&ReplicaHealth| other.store < replica.store && other.problem.is_none();
+        let mut earlier = shard.replicas.iter().filter(is_earlier).filter(|other| !self.stops(other));
+        if earlier
+            .any(|other| self.lacks_link(other.store, replica.store) || self.lacks_link(replica.store, other.store))
+        {
+            return Some(Cause::Disconnected);
         }
         if shard.is_eventual {
             let serves = replica.eventual.as_ref().is_some_and(|status| status.phase == Phase::Established);

@@ -160,6 +160,17 @@ fn an_eventual_replica_counts_only_if_it_is_intact_established_and_staying() {
 }
 
 #[test]
+fn two_replicas_without_a_link_count_as_one() {
+    for (from, to) in [(1, 2), (2, 1)] {
+        for (mut scene, danger) in [(Scene::new(3, 3, 0), NoMajority), (Scene::eventual(3), NoReadWriteQuorum)] {
+            scene.store(from).unlinked_peers = vec![scene.id(to).to_string()];
+            assert_eq!(dangers(&scene, &[0]), [danger]);
+            assert_eq!((dangers(&scene, &[1]), dangers(&scene, &[2])), (vec![], vec![]));
+        }
+    }
+}
+
+#[test]
 fn undelivered_writes_are_notes() {
     let mut scene = Scene::eventual(3);
     (scene.store(0).eventual.hints, scene.owner(1).agreed_ms) = (5, None);
