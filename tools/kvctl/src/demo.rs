@@ -72,7 +72,8 @@ pub struct DemoArgs {
     /// Leave the cluster running, and print commands to try.
     #[arg(long)]
     keep: bool,
-    /// Empty directory for the nodes' data and logs [default: a new directory under target/ringkv-demo].
+    /// Empty directory for the nodes' data and logs [default: a new one in ../ringkv-demo, seen from kvctl's
+    /// folder, or else in the temporary directory].
     #[arg(long, value_name = "DIR")]
     data_dir: Option<PathBuf>,
 }
@@ -146,7 +147,7 @@ pub async fn run(args: DemoArgs) -> anyhow::Result<ExitCode> {
         Err(error) => {
             let liveness = cluster.check_alive();
             cluster.stop();
-            progress.line(&format!("\n  Node data and logs are in {}", dir.display()));
+            progress.line(&format!("\n  {}", keep_files(&dir)));
             liveness?;
             return Err(error);
         }
@@ -162,7 +163,7 @@ pub async fn run(args: DemoArgs) -> anyhow::Result<ExitCode> {
     } else if summary.passed() {
         let _best_effort = fs::remove_dir_all(&dir);
     } else {
-        progress.line(&format!("  Node data and logs are in {}\n", dir.display()));
+        progress.line(&format!("  {}\n", keep_files(&dir)));
     }
     write_json(&args, &summary)?;
     Ok(if summary.passed() { ExitCode::SUCCESS } else { ExitCode::from(1) })
@@ -203,6 +204,12 @@ fn data_dir(args: &DemoArgs) -> anyhow::Result<(PathBuf, File)> {
     Ok((dir, lock))
 }
 
+/// Protects the directory of a failed demo from [`remove_stale_dirs`], and returns a sentence that names it.
+fn keep_files(dir: &Path) -> String {
+    let _best_effort = fs::remove_file(dir.join(LOCK_FILE));
+    format!("Node data and logs are in {}", dir.display())
+}
+
 /// Returns the options that append to a file, and create it for its owner alone.
 fn private_file() -> fs::OpenOptions {
     let mut options = File::options();
@@ -210,7 +217,7 @@ fn private_file() -> fs::OpenOptions {
     options
 }
 
-/// Removes the directories of demos that are no longer running, except those started with `--keep`.
+/// Removes the directories of demos that are no longer running, except those that failed or have `--keep`.
 ///
 /// The test is the lock and not the PID in the name, because the demo may be running in another container.
 fn remove_stale_dirs(demos: &Path) {

@@ -73,7 +73,7 @@ pub async fn run(mut cluster: Cluster, kills: u32, args: &DemoArgs, progress: Pr
         Ok(report) => report,
         Err(error) => {
             let liveness = cluster.check_alive();
-            progress.line(&format!("\n  Node data and logs are in {}", dir.display()));
+            progress.line(&format!("\n  {}", super::keep_files(&dir)));
             liveness?;
             return Err(error);
         }
@@ -85,7 +85,7 @@ pub async fn run(mut cluster: Cluster, kills: u32, args: &DemoArgs, progress: Pr
     if report.passed() {
         let _best_effort = std::fs::remove_dir_all(&dir);
     } else {
-        progress.line(&format!("  FAILED. Node data and logs are in {}\n", dir.display()));
+        progress.line(&format!("  FAILED. {}\n", super::keep_files(&dir)));
     }
     write_json(args, &report)?;
     Ok(if report.passed() { ExitCode::SUCCESS } else { ExitCode::from(1) })

@@ -58,6 +58,8 @@ const KEYSPACES: [(&str, Option<Resolve>); 6] = [
 const START_TIMEOUT: Duration = Duration::from_secs(120);
 /// The time limit of a call of the load or the checker.
 const CALL_TIMEOUT: Duration = Duration::from_secs(2);
+/// The time limit of the checker's last reads.
+const FINISH_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The state that the page's requests share with the background tasks.
 struct Demo {
@@ -88,7 +90,7 @@ pub async fn run(args: &DemoArgs) -> anyhow::Result<ExitCode> {
     progress.finish();
     let has_lost = matches!(&result, Ok(Some(verdict)) if verdict.lost > 0);
     if has_lost {
-        progress.line(&format!("  Node data and logs are in {}", dir.display()));
+        progress.line(&format!("  {}", super::keep_files(&dir)));
     } else {
         let _best_effort = fs::remove_dir_all(&dir);
     }
@@ -155,7 +157,10 @@ async fn run_cluster(
         _ = async { tokio::join!(demo.watch_processes(), demo.remove_drained(), demo.run_scenarios()) } => {}
         _ = async { tokio::join!(load::run(&client), demo.checker.run(&demo, &client)) } => {}
     }
-    let _unreadable_is_not_lost = timeout(CALL_TIMEOUT, demo.checker.finish(&demo, &client)).await;
+    progress.line("\n  Restoring all nodes and links, and reading the acknowledged writes once more.");
+    // If a node cannot be restored, the verdict counts the writes that the checker cannot read.
+    let _best_effort = demo.processes().heal();
+    let _unreadable_is_not_lost = timeout(FINISH_TIMEOUT, demo.checker.finish(&demo, &client)).await;
     demo.processes().stop();
     Ok(Some(demo.checker.verdict()))
 }

@@ -7,7 +7,7 @@ import { sentence } from '../format.js';
 import { button, command, status } from '../widgets.js';
 import { outcome, values } from './result.js';
 
-const STATES = { running: ['idle', 'Running'], done: ['good', 'Finished'], failed: ['bad', 'Failed'] };
+const STATES = { running: ['idle', 'Running'], done: ['good', 'Finished'], failed: ['warn', 'Stopped'] };
 
 /** The scenario's progress as last rendered, in JSON. It is null until the first snapshot. */
 let followed = null;

@@ -10,7 +10,7 @@ import { button, chip, empty, shardLink, status } from '../widgets.js';
 const PAGE_ROWS = 50;
 const COLUMNS = [
   ['Shard'], ['Health'], ['Leader'], ['Term', 'figure'], ['Other replicas, with lag'], ['Keys', 'figure optional'],
-  ['Size', 'figure optional'], ['Reads/s', 'figure optional'], ['Writes/s', 'figure optional'],
+  ['SSTables', 'figure optional'], ['Reads/s', 'figure optional'], ['Writes/s', 'figure optional'],
 ];
 
 let rowsMax = PAGE_ROWS;

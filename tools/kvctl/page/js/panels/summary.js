@@ -61,7 +61,7 @@ export function renderSummary(state) {
       counter('writes', 'Writes', state.totals.writes, perSecond(last?.writes_per_s)),
       counter('reads', 'Reads', state.totals.reads, perSecond(last?.reads_per_s)),
       counter('keys', 'Keys', state.totals.keys, 'estimated'),
-      counter('elections', 'Elections', state.totals.elections, 'of a leader')));
+      counter('elections', 'Elections', state.totals.elections, 'in all shards')));
   const news = `${health.title}. ${verdict?.title ?? ''}`;
   if (announced && announced !== news) announce(news);
   announced = news;
@@ -95,8 +95,8 @@ function findings({ cluster }) {
 
 function verdictOf({ state, acknowledged, verified, lost, detail }) {
   const text = [
-    h('b', total(acknowledged)), ' writes acknowledged, ', h('b', total(verified)), ' verified, ',
-    h('b', total(lost)), ' lost',
+    h('b', total(acknowledged)), '\u00a0acknowledged, ', h('b', total(verified)), '\u00a0verified, ',
+    h('b', total(lost)), '\u00a0lost',
   ];
   if (state === 'lost') return { tone: 'bad', title: 'Acknowledged data was lost', text, detail };
   if (state === 'starting') return { tone: 'idle', title: 'The checker is starting', text };

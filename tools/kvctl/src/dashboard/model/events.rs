@@ -8,6 +8,7 @@ use ringkv_wire::ring::topology::{NodeInfo, NodeState};
 use crate::dashboard::snapshot::EventKind::{Cluster, NodeDown, NodeJoined, NodeLeft, NodeUp};
 use crate::dashboard::snapshot::Severity::{Error, Info, Warning};
 use crate::dashboard::snapshot::{Event, EventKind, Severity};
+use crate::node::replica_count;
 use crate::status::Survey;
 use crate::status::health::answers;
 
@@ -86,6 +87,9 @@ impl NodeTracker {
             });
             let has_restarted = self.restarted.contains(&id);
             match (was_up, is_up) {
+                (Some(true), false) if node.state == NodeState::Draining && replica_count(&survey.map, id) == 0 => {
+                    add((NodeDown, Info), "has stopped after its drain.");
+                }
                 (Some(true), false) => add((NodeDown, Error), &format!("is down ({}).", silence(node, survey))),
                 (Some(was_up), true) if !was_up || (has_restarted && !self.up_ms.contains_key(&id)) => {
                     add((NodeUp, Info), if has_restarted { "has restarted." } else { "answers again." });

@@ -31,6 +31,8 @@ const ROUNDS_MIN: usize = 16;
 const UNREAD_MAX: usize = 10_000;
 /// The most verified writes of one kind that are read again. A further one replaces a random one.
 const VERIFIED_MAX: usize = 100_000;
+/// The limit of [`Ledger::due`] in the last check, which nothing paces.
+const FINISH_READS: usize = 256;
 
 /// Returns whether `keyspace` belongs to the checker.
 pub fn owns(keyspace: &str) -> bool {
@@ -87,9 +89,10 @@ impl Ledger {
         (self.unread.iter().take(limit).copied().collect(), self.old.iter().take(old).copied().collect())
     }
 
-    /// Returns a number of rounds in which every write is due at least once.
-    fn rounds(&self, limit: usize) -> usize {
-        (self.unread.len() + self.old.len()).div_ceil(limit).max(ROUNDS_MIN)
+    /// Counts the old writes as unread again, so that only a new read verifies them.
+    fn forget_reads(&mut self) {
+        self.verified -= self.old.len() as u64;
+        self.unread.append(&mut self.old);
     }
 
     /// Records the reads of the writes that [`Ledger::due`] has returned: whether each was found, if that is known.
@@ -203,9 +206,9 @@ impl Checker {
                 }
             }
         };
-        let verify = async |kind| loop {
+        let verify = async |kind: Kind| loop {
             sleep(INTERVAL).await;
-            self.verify(kind, demo, client).await;
+            self.verify(kind, kind.pace().1, demo, client).await;
         };
         let _: (_, Vec<()>) = tokio::join!(join_all(Kind::ALL.map(write)), join_all(Kind::ALL.map(verify)));
     }
@@ -213,17 +216,21 @@ impl Checker {
     /// Reads every recorded write once more. Call it after [`Checker::run`] was dropped, and limit its time.
     pub async fn finish(&self, demo: &Demo, client: &Client) {
         let verify_all = async |kind: Kind| {
-            let rounds = lock(&self.ledgers[kind as usize]).rounds(kind.pace().1);
-            for _ in 0..rounds {
-                self.verify(kind, demo, client).await;
+            let unread = || lock(&self.ledgers[kind as usize]).unread.len();
+            lock(&self.ledgers[kind as usize]).forget_reads();
+            while let before @ 1.. = unread() {
+                self.verify(kind, FINISH_READS, demo, client).await;
+                if unread() == before {
+                    sleep(INTERVAL).await;
+                }
             }
         };
         join_all(Kind::ALL.map(verify_all)).await;
     }
 
-    async fn verify(&self, kind: Kind, demo: &Demo, client: &Client) {
+    async fn verify(&self, kind: Kind, limit: usize, demo: &Demo, client: &Client) {
         let ledger = &self.ledgers[kind as usize];
-        let (unread, old) = lock(ledger).due(kind.pace().1);
+        let (unread, old) = lock(ledger).due(limit);
         let find_all = |numbers: Vec<u64>| join_all(numbers.into_iter().map(|number| kind.find(demo, client, number)));
         let (unread, old) = tokio::join!(find_all(unread), find_all(old));
         let new_loss = {
@@ -259,7 +266,11 @@ impl Checker {
 impl fmt::Display for Verdict {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Verdict { acknowledged, verified, lost, detail, .. } = self;
-        let word = if *lost == 0 { "PASSED" } else { "FAILED" };
+        let word = match lost {
+            0 if verified == acknowledged && *verified > 0 => "PASSED",
+            0 => "INCOMPLETE",
+            _ => "FAILED",
+        };
         write!(f, "{word}: {acknowledged} writes acknowledged, {verified} verified, {lost} lost.")?;
         match (detail, acknowledged - verified - lost) {
             (Some(detail), _) => write!(f, " {detail}"),
@@ -284,6 +295,21 @@ mod tests {
         ledger.record(&[], &[Some(false)]);
         assert_eq!((ledger.due(8), ledger.verified, ledger.lost), ((vec![], vec![2]), 1, 2));
         assert_eq!((ledger.acknowledged, ledger.first_lost), (3, Some(3)));
+    }
+
+    #[test]
+    fn the_verdict_passes_only_if_the_last_check_has_read_every_write() {
+        let checker = Checker::default();
+        let word = || checker.verdict().to_string().split(':').next().unwrap().to_owned();
+        assert_eq!(word(), "INCOMPLETE");
+        let ledger = || lock(&checker.ledgers[0]);
+        ledger().acknowledge(1);
+        ledger().record(&[Some(true)], &[]);
+        ledger().forget_reads();
+        ledger().record(&[None], &[]);
+        assert_eq!(word(), "INCOMPLETE");
+        ledger().record(&[Some(true)], &[]);
+        assert_eq!(word(), "PASSED");
     }
 
     #[test]

@@ -170,7 +170,7 @@ impl Console<'_> {
                 _ => (State::Failed, "does not say what it holds".to_owned()),
             };
             good += usize::from(state == State::Ok);
-            let text = format!("Asked after the reply, {} {finding}.", self.label(store.node));
+            let text = format!("After the reply, {} {finding}.", self.label(store.node));
             self.step((Kind::Replica, state, Source::Status), Some(store.node), text);
         }
         good
