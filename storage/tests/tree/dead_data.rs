@@ -195,6 +195,8 @@ fn key_estimate_counts_an_overwritten_key_once_and_a_deleted_key_never() {
     (0..4_000).for_each(|number| replica.write(1, &key(number), Some(b"new")));
     assert_near(&replica, 20_000);
     replica.flush().expect("no faults are injected");
+    // Under heavy load, a table without tombstones is not measured.
+    replica.tree.set_load(Load::Idle);
     block_on(replica.tree.measure_hidden_bytes());
     assert_near(&replica, 20_000);
     (0..3_000).for_each(|number| replica.write(1, &key(number), None));
