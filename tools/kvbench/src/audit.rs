@@ -1,8 +1,8 @@
 //! The audit of eventual keyspaces: a recorded load on sets and counters, and the check of its history.
 //!
 //! Eventual keyspaces are not linearizable, so `lincheck` cannot judge them. [`record`] makes calls with random quorums
-//! and coordinators. Later, [`inspect`] fetches the state of each replica, and [`check`] compares the two. The replicas
-//! can thus converge in between without any read.
+//! and coordinators. Later, [`inspect`] fetches the state of each replica, and [`check()`] compares the two. The
+//! replicas can thus converge in between without any read.
 
 mod check;
 mod load;
