@@ -47,6 +47,8 @@ pub struct ShardView {
     pub session_bytes: usize,
     /// Size of the Raft log entries held in memory, bytes.
     pub raft_bytes: usize,
+    /// Whether the replica's tree is corrupt and awaits repair.
+    pub is_corrupt: bool,
 }
 
 /// The depths of a store's queues. Each queue is bounded, which the simulator checks.

@@ -60,3 +60,10 @@ fn eventual_seeds_with_a_lost_checkpoint_and_a_slow_disk_pass() {
         assert_eq!(run(seed, &options).violations, Vec::<String>::new());
     }
 }
+
+/// A shard has one destroyed replica, one that needs a snapshot, and one whose table was unreadable for a moment. A
+/// restart of the last one's node brings the shard back, with all its writes.
+#[test]
+fn restart_recovers_a_shard_whose_only_current_replica_had_a_read_error() {
+    assert_eq!(run(9, &Options::default()).violations, Vec::<String>::new());
+}

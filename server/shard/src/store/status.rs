@@ -102,6 +102,7 @@ impl<H: Host> Store<H> {
                 log_time_ms: status.log_time_ms,
                 session_bytes: status.session_bytes,
                 raft_bytes: status.raft_bytes,
+                is_corrupt: status.corruption.is_some(),
             }
         });
         StoreView {

@@ -103,6 +103,7 @@ mod tests {
             log_time_ms: 0,
             session_bytes: 0,
             raft_bytes: 0,
+            is_corrupt: false,
         };
         let (id, queues) = (StoreId::new(1, 0), StoreQueues::default());
         let map = ClusterMap::from_members(ClusterId::default(), &[], &[], &[]).into();

@@ -77,13 +77,15 @@ impl Simulation {
         let finished = Rc::new(Cell::new(false));
         let done = finished.clone();
         exec.spawn(self.harness_group, async move {
-            let started_ns = cluster.exec.now_ns();
+            let started_ns = Cell::new(cluster.exec.now_ns());
             for (shard, key) in key_per_shard(&cluster.map(), "probe") {
-                let left_ms = || LIVENESS_TIMEOUT_MS.saturating_sub((cluster.exec.now_ns() - started_ns) / MS);
+                let left_ms = || LIVENESS_TIMEOUT_MS.saturating_sub((cluster.exec.now_ns() - started_ns.get()) / MS);
                 // One put can fail on a healthy shard: after a clock jump, a write whose first attempt got no reply
                 // keeps an expiry that the shard rejects.
                 while !caller.put(&key, 1, left_ms().clamp(1, PROBE_TIMEOUT_MS)).await {
-                    if left_ms() == 0 {
+                    if left_ms() == 0 && cluster.restart_after_double_fault(shard) {
+                        started_ns.set(cluster.exec.now_ns());
+                    } else if left_ms() == 0 {
                         let message =
                             format!("{shard} accepts no writes {LIVENESS_TIMEOUT_MS} ms after the last fault");
                         return cluster.checker.report_violation(message);

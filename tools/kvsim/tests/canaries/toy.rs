@@ -184,6 +184,7 @@ fn view(config: &StoreConfig, flaw: Flaw, term: u64) -> StoreView {
         log_time_ms: 0,
         session_bytes: 0,
         raft_bytes: 0,
+        is_corrupt: false,
     });
     StoreView {
         eventual: Default::default(),

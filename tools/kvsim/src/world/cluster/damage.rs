@@ -10,7 +10,7 @@ use crate::report::events::Event;
 use ringkv_shard::handle::StoreView;
 use ringkv_storage::disk::fault::{FaultDisk, block_on};
 use ringkv_storage::disk::{Disk, remove_dir_all};
-use ringkv_wire::ids::{Incarnation, NodeId, StoreId};
+use ringkv_wire::ids::{Incarnation, NodeId, ShardId, StoreId};
 use ringkv_wire::ring::topology::{ClusterMap, ReplicaInfo, ReplicaRole, ShardInfo};
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -97,7 +97,7 @@ impl Cluster {
     }
 
     /// Returns whether each eventual shard with a replica on `store` keeps an intact owner if a table of that store
-    /// becomes unreadable. Raft replicas need no such limit, because they repair a tree in place.
+    /// becomes unreadable. For Raft replicas, see [`Cluster::restart_after_double_fault`].
     pub fn may_make_unreadable(&self, n: usize, store: StoreId) -> bool {
         let map = self.map();
         let mut shards = map.shards.iter().filter(|shard| map.eventual_pool(shard.id).is_some());
@@ -108,6 +108,31 @@ impl Cluster {
     pub fn set_unreadable(&self, n: usize, store: StoreId, is_unreadable: bool) {
         let epoch = if is_unreadable { u64::MAX } else { self.map().epoch };
         self.nodes[n].damage.borrow_mut().unreadable.insert(store.store, epoch);
+    }
+
+    /// Restarts each node whose replica of the Raft `shard` counts as corrupt after a temporary read error, if another
+    /// replica of the shard is on a damaged node. Returns whether there was such a node.
+    ///
+    /// The shard then has no intact majority, and the remaining replica may be too far behind to supply tables. A store
+    /// reads a table again only after a restart, so that is the documented remedy.
+    pub fn restart_after_double_fault(&self, shard: ShardId) -> bool {
+        let map = self.map();
+        let mut replicas = map.shards.iter().filter(|info| info.id == shard).flat_map(|info| &info.replicas);
+        let is_damaged = |node| self.index_of(node).is_none_or(|n| self.nodes[n].is_damaged());
+        if !replicas.any(|replica| map.is_lost(replica) || is_damaged(replica.store.node)) {
+            return false;
+        }
+        let mut has_restarted = false;
+        for view in self.views() {
+            let Some(n) = self.index_of(view.id.node).filter(|&n| !self.nodes[n].is_damaged()) else { continue };
+            let was_unreadable = self.nodes[n].damage.borrow().unreadable.contains_key(&view.id.store);
+            if was_unreadable && view.shards.iter().any(|replica| replica.shard == shard && replica.is_corrupt) {
+                self.kill(n, false);
+                self.start(n);
+                has_restarted = true;
+            }
+        }
+        has_restarted
     }
 
     /// Records silent damage to the file or directory `path` of node `n`.
