@@ -1,5 +1,5 @@
-//! What a machine offers a node. [`probe`] tests the kernel's features, and [`facts`] collects what `kvctl doctor`
-//! checks.
+//! The resources and limits of a node's machine. [`probe`] tests the kernel's features, and [`facts`] collects the
+//! inputs of `kvctl doctor`.
 //!
 //! [`Machine`] is the memory that a process may use: the RAM, and the limits of its cgroup (v1 or v2) and their
 //! ancestors. The file formats follow the kernel's `Documentation/admin-guide/cgroup-v2.rst` and

@@ -15,7 +15,7 @@ const DIAL_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The reason why a check has not passed.
 pub(crate) enum Obstacle {
-    /// The cluster should get there by itself. Holds what is missing.
+    /// A temporary state, such as an election. The text names the unmet condition.
     NotYet(String),
     /// Waiting does not help.
     Final(Error),

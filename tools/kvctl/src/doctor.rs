@@ -73,7 +73,7 @@ impl DoctorArgs {
     }
 }
 
-/// The machines that were examined, and what is wrong with them.
+/// The machines that were examined, and the findings about them.
 #[derive(Debug, Default)]
 struct Report {
     subjects: Vec<Subject>,

@@ -48,7 +48,7 @@ pub enum Severity {
 pub struct Finding {
     pub check: Check,
     pub severity: Severity,
-    /// What is wrong and what follows from it, in words that suit any node.
+    /// The problem and its consequence. The text names no node, so that several nodes can share the finding.
     pub problem: String,
     pub remedy: String,
     pub evidence: Vec<Evidence>,
@@ -62,7 +62,7 @@ pub struct Evidence {
     pub observed: String,
 }
 
-/// The checks that have run, and what they have found.
+/// The checks that have run, and their findings.
 #[derive(Debug, Default)]
 pub struct Findings {
     pub checked: BTreeSet<Check>,

@@ -249,7 +249,7 @@ impl Stop<'_> {
         (replica.lag_entries.is_none_or(|lag| lag > LAG_ENTRIES_MAX) && lag_ms > LAG_MS_MAX).then_some(Cause::Behind)
     }
 
-    /// Describes what the operator should know, although it does not change the answer.
+    /// Returns the warnings that do not change the answer, such as undelivered hints.
     fn notes(&self, can_stop: bool) -> Vec<String> {
         let Survey { map, replies, health } = self.survey;
         let shutting_down = self.shutting_down.iter().filter_map(|&id| map.node(id)).map(label);
