@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Measures two ratios of operations per CPU second on three nodes: cached compare-and-set against put, and gets beside
 # 100 scan pages per second against gets alone. The CPU time is that of the nodes and the load generators together. Each
-# ratio is the median of 9 alternating pairs. The script then runs YCSB E and F. Takes about 3 minutes. Needs jq.
+# ratio is the median of 9 alternating pairs. Takes about 3 minutes. Needs jq.
 #   cargo build --profile dist -p kvnode -p kvctl -p kvbench && benches/run-ratios.sh [DIRECTORY OF THE BINARIES]
 # The variables PAIRS, RUN_SECONDS, KEYS, PAGE_ROWS and PORT replace the defaults below.
 set -euo pipefail
@@ -66,7 +66,3 @@ ratio cas put
 # A retry after a conflict adds to the cost of its call, so many conflicts lower the ratio.
 grep conflicts "$dir/cas.log" || true
 ratio get_beside_scans get
-for workload in ycsb-f ycsb-e; do
-    bench ycsb "$workload" --seconds $((2 * seconds))
-    cat "$dir/ycsb.log"
-done

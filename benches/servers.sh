@@ -22,20 +22,12 @@ stop() {
 trap 'exit 143' TERM INT HUP
 trap 'stop; rm -rf "$dir"' EXIT
 
-# Command prefix that applies the priority `nice`, if it is set. With autogroup scheduling, only the nice value of the
-# session's autogroup takes effect, so the prefix sets that too.
-nice_prefix=()
-if [ "${nice:-0}" != 0 ]; then
-    [ "$(id -u)" = 0 ] || { echo "--nice needs root" >&2; exit 2; }
-    nice_prefix=(nice -n "$nice" sh -c '[ ! -e /proc/self/autogroup ] || echo "$0" >/proc/self/autogroup && exec "$@"' "$nice")
-fi
-
 # spawn NAME COMMAND..: starts a server on server_cpus, in its own session like a daemon. With autogroup scheduling, the
 # servers and the load generator would otherwise share the CPU weight of a single session.
 spawn() {
     local log=$dir/$1.log
     shift
-    setsid ${nice_prefix[@]+"${nice_prefix[@]}"} taskset -c "$server_cpus" "$@" >>"$log" 2>&1 </dev/null &
+    setsid taskset -c "$server_cpus" "$@" >>"$log" 2>&1 </dev/null &
     pids+=($!)
 }
 
@@ -51,7 +43,7 @@ wait_for_port() {
 }
 
 # start_ringkv NODES: starts a cluster with one replica per node. The memtable budget is large enough for all keys,
-# because the other stores also serve them from memory.
+# so that no flush disturbs a measurement.
 start_ringkv() {
     local i mib=$((keys * (value_bytes + 80) / (1 << 19) + 64))
     printf '[store]\nmemtable_mib = %d\n' "$mib" >"$dir/data/kvnode.toml"
@@ -65,12 +57,6 @@ start_ringkv() {
 start_ringkv_node() {
     spawn "kvnode-$1" "$bin/kvnode" --data-dir "$dir/data/$1" --listen "127.0.0.1:$((port + $1))" --stores 1 --cores 1 \
         --pin none --seeds "$(seq -f 127.0.0.1:%g -s , $((port + 1)) $((port + $2)))" --config "$dir/data/kvnode.toml"
-}
-
-start_redis() {
-    spawn redis redis-server --bind 127.0.0.1 --port $((port + 1)) --dir "$dir/data" --save '' --daemonize no "$@"
-    wait_for_port $((port + 1))
-    target=(--target "redis://127.0.0.1:$((port + 1))")
 }
 
 require_free_ports() {

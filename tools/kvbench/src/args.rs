@@ -8,6 +8,7 @@ use clap::{Parser, ValueEnum};
 use kvbench::{Distribution, LoadMode, Phase, PhaseKind, RateRamp, ThreadConfig, Workload, Ycsb};
 
 use crate::audit_command::AuditCommand;
+use crate::suite::SuiteArgs;
 
 /// Benchmarks ringkv, Redis or etcd with read, write and mixed workloads, in a closed loop or at a fixed rate.
 ///
@@ -16,7 +17,7 @@ use crate::audit_command::AuditCommand;
 #[command(version, after_help = EXAMPLES, args_conflicts_with_subcommands = true, disable_help_subcommand = true)]
 pub struct Args {
     #[command(subcommand)]
-    pub audit: Option<AuditCommand>,
+    pub command: Option<Command>,
     /// Phases to run, in order.
     #[arg(value_enum, default_values_t = [PhaseName::Load, PhaseName::Get], value_name = "PHASE")]
     pub phases: Vec<PhaseName>,
@@ -172,7 +173,16 @@ pub struct Args {
     pub conditions: Vec<(String, String)>,
 }
 
+/// The commands other than a single benchmark.
+#[derive(Debug, clap::Subcommand)]
+pub enum Command {
+    Suite(SuiteArgs),
+    #[command(flatten)]
+    Audit(AuditCommand),
+}
+
 const EXAMPLES: &str = "Examples:
+  kvbench suite --svg suite.svg                       start servers, and run the standard benchmarks on them
   kvbench                                             load 100,000 keys into a local node, then read them for 10 s
   kvbench --seeds 10.0.0.1:7400 load get --batch 64   use another cluster, and batches of 64 keys
   kvbench ycsb-a --rate 50k --per-second              run YCSB A at 50,000 keys/s

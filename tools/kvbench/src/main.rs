@@ -24,8 +24,9 @@ mod args;
 mod audit_command;
 mod output;
 mod quorums;
+mod suite;
 
-use args::Args;
+use args::{Args, Command};
 
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
@@ -50,11 +51,13 @@ fn main() -> ExitCode {
     }
 }
 
-/// Runs the benchmark or a step of an audit. Returns whether it has passed.
+/// Runs the benchmark, the suite or a step of an audit. Returns whether it has passed.
 fn run_command(args: &Args) -> anyhow::Result<bool> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().context("starting the runtime")?;
-    if let Some(command) = &args.audit {
-        return runtime.block_on(audit_command::run(command));
+    match &args.command {
+        Some(Command::Suite(args)) => return runtime.block_on(suite::run(args)),
+        Some(Command::Audit(command)) => return runtime.block_on(audit_command::run(command)),
+        None => {}
     }
     let errors = measure(args, &runtime)?;
     if errors > 0 {
@@ -67,7 +70,7 @@ fn run_command(args: &Args) -> anyhow::Result<bool> {
 /// Runs the benchmark, writes the results, and returns the number of failed keys.
 fn measure(args: &Args, runtime: &tokio::runtime::Runtime) -> anyhow::Result<u64> {
     // Check the input and output paths first, so that a bad path does not waste a run.
-    output::check_paths(args)?;
+    output::check_paths(&[&args.history, &args.json, &args.svg, &args.hgrm])?;
     let old = args.compare.as_deref().map(output::read).transpose()?;
     if let (Some((old_name, old)), Some(with)) = (&old, &args.with) {
         let (new_name, new) = output::read(with)?;

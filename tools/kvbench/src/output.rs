@@ -27,9 +27,8 @@ pub fn read(path: &Path) -> anyhow::Result<NamedReports> {
 }
 
 /// Checks that the directory of every output file exists.
-pub fn check_paths(args: &Args) -> anyhow::Result<()> {
-    let files = [&args.history, &args.json, &args.svg, &args.hgrm];
-    for path in files.into_iter().flatten().filter(|path| *path != Path::new("-")) {
+pub fn check_paths(files: &[&Option<PathBuf>]) -> anyhow::Result<()> {
+    for path in files.iter().copied().flatten().filter(|path| *path != Path::new("-")) {
         let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
         anyhow::ensure!(dir.is_dir(), "cannot write {}: directory {} does not exist", path.display(), dir.display());
     }

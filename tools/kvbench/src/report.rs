@@ -93,6 +93,9 @@ pub struct PhaseReport {
     /// The full latency histogram.
     #[serde(skip)]
     pub latencies: Latencies,
+    /// The part of that histogram that belongs to calls that write.
+    #[serde(skip)]
+    pub write_latencies: Latencies,
     /// Error counts, including those of the warm-up.
     pub errors: Errors,
     /// Host noise during the phase.
@@ -238,6 +241,7 @@ impl PhaseReport {
             unstalled_us: Some(unstalled.percentiles()),
             breakdown_us: Breakdown::from_stages(stages, retries),
             latencies,
+            write_latencies: interval.counters.write_latencies,
             per_second: interval.per_second,
             errors,
             ..PhaseReport::default()

@@ -13,6 +13,8 @@ use crate::targets::Failure;
 pub struct Counters {
     /// Call latencies.
     pub latencies: Latencies,
+    /// Latencies of the calls that write. `latencies` includes them.
+    pub write_latencies: Latencies,
     /// Latencies of the calls that overlapped a host stall.
     stalled_calls: Option<Box<StalledCalls>>,
     /// Number of completed calls.
@@ -76,6 +78,7 @@ impl Counters {
     /// Adds the measurements of `other`.
     pub fn merge(&mut self, other: &Counters) {
         self.latencies.merge(&other.latencies);
+        self.write_latencies.merge(&other.write_latencies);
         if let Some(other) = &other.stalled_calls {
             let stalled_calls = self.stalled_calls.get_or_insert_default();
             stalled_calls.raw.merge(&other.raw);

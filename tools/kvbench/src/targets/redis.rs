@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use anyhow::Context;
 use bytes::Bytes;
 use redis::aio::MultiplexedConnection;
-use redis::{AsyncConnectionConfig, RedisError, cmd};
+use redis::{AsyncConnectionConfig, Pipeline, RedisError, cmd};
 
 use super::{Connector, Failure, ReadResult, Target, VersionedValue};
 use crate::workload::keys::Key;
@@ -27,6 +27,7 @@ const SETTINGS: [&str; 5] = ["appendonly", "appendfsync", "save", "io-threads", 
 #[derive(Clone)]
 pub struct Redis {
     connection: MultiplexedConnection,
+    pipelines_gets: bool,
 }
 
 /// Classifies a failed write. A server error means not applied, and a network error or timeout means unknown.
@@ -68,11 +69,13 @@ impl Target for Redis {
         mut on_result: impl FnMut(Instant, ReadResult<'_>),
     ) -> Instant {
         let mut connection = self.connection.clone();
-        let (mut get, count) = (cmd("MGET"), keys.len());
-        for key in keys {
-            get.arg(&key);
-        }
-        let values: Result<Vec<Option<Bytes>>, _> = get.query_async(&mut connection).await;
+        let count = keys.len();
+        let values: Result<Vec<Option<Bytes>>, _> = if self.pipelines_gets {
+            let mut gets = Pipeline::with_capacity(count);
+            keys.fold(&mut gets, |gets, key| gets.cmd("GET").arg(&key)).query_async(&mut connection).await
+        } else {
+            keys.fold(&mut cmd("MGET"), |get, key| get.arg(&key)).query_async(&mut connection).await
+        };
         let completed = Instant::now();
         match values {
             Ok(values) => values
@@ -113,6 +116,8 @@ fn read_failed(error: &RedisError) -> Failure {
 pub struct RedisConnector {
     client: redis::Client,
     timeout: Duration,
+    /// Whether a batch of reads is a pipeline of GET commands, instead of one MGET.
+    pub pipelines_gets: bool,
 }
 
 impl RedisConnector {
@@ -122,7 +127,7 @@ impl RedisConnector {
     /// Returns an error if `url` is invalid.
     pub fn new(url: &str, timeout: Duration) -> anyhow::Result<RedisConnector> {
         let client = redis::Client::open(url).with_context(|| format!("invalid Redis URL: {url}"))?;
-        Ok(RedisConnector { client, timeout })
+        Ok(RedisConnector { client, timeout, pipelines_gets: false })
     }
 
     /// Returns the server's version and the settings that affect the results. Unreadable settings are omitted.
@@ -163,6 +168,6 @@ impl Connector for RedisConnector {
             .set_pipeline_buffer_size(PIPELINE_CAPACITY)
             .set_write_backpressure_boundary(WRITE_BUFFER_BYTES);
         let connection = self.client.get_multiplexed_async_connection_with_config(&config).await;
-        Ok(Redis { connection: connection.context("connecting to Redis")? })
+        Ok(Redis { connection: connection.context("connecting to Redis")?, pipelines_gets: self.pipelines_gets })
     }
 }

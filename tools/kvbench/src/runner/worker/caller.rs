@@ -73,6 +73,9 @@ pub async fn run<T: Target>(state: Rc<PhaseState>, target: T, id: CallerId) {
         }
         let keys = if op == WorkloadOp::Scan { slot.count } else { caller.key_numbers.len() as u64 };
         state.on_completed(keys, scheduled, completed);
+        if !matches!(op, WorkloadOp::Get | WorkloadOp::Scan) {
+            state.counters.borrow_mut().write_latencies.record(completed.saturating_duration_since(scheduled));
+        }
         now = completed;
         if !think_time.is_zero() {
             Box::pin(tokio::time::sleep(think_time)).await;

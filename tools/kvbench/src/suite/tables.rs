@@ -1,0 +1,195 @@
+//! Renders the results as Markdown.
+
+use super::plan::{self, Group, Quantity, Ratio, Row, System};
+use super::results::{Results, Sample};
+
+/// The project's goals: reads per second, their p99 in microseconds, and the same for writes.
+const GOALS: [f64; 4] = [1e6, 1e3, 1e5, 1e4];
+const FAILED: &str = "**failed**";
+const ABSENT: &str = "-";
+
+/// Returns the conditions, the goals, one table per group, the failures and the ratios.
+pub fn render(results: &Results) -> String {
+    let mut sections = vec![conditions(results)];
+    sections.extend(goals(results));
+    sections.extend(results.groups().filter_map(|rows| group(results, rows)));
+    let failures = results.failures().map(|(failed, cause)| {
+        let cause = cause.replace('\n', " ");
+        format!("- {}, {}, {}: {cause}\n", failed.system, failed.case.dataset, failed.case.load)
+    });
+    let failures: String = failures.collect();
+    sections.extend((!failures.is_empty()).then(|| format!("### Failed rows\n\n{failures}")));
+    let header = ["Ratio", "Quantity", "ringkv", "Baseline", "Result", "Target", "Met"].map(String::from);
+    sections.extend(table("Ratios", &header, plan::ratios().iter().filter_map(|ratio| ratio_row(results, ratio))));
+    sections.join("\n")
+}
+
+fn conditions(results: &Results) -> String {
+    let Results { machine, seconds, elapsed_s, .. } = results;
+    let mut lines = vec![machine.clone()];
+    lines.push(format!(
+        "Each figure is one closed-loop run of {seconds} s. The suite took {:.1} min.",
+        elapsed_s / 60.0
+    ));
+    lines.push(
+        "Data is keys x value size. \"Per CPU s\" is keys per second of CPU time, summed over all servers.".into(),
+    );
+    lines.push("Latencies are per call. A peer's cell has keys/s, keys per CPU second, and p99.".into());
+    let warnings = [
+        (results.quick, "**Quick mode: these figures only check the set-up.**"),
+        (cfg!(debug_assertions), "**kvbench is a debug build.**"),
+        (results.interrupted, "**The run was interrupted, so rows are missing.**"),
+    ];
+    lines.extend(warnings.iter().filter(|(applies, _)| *applies).map(|(_, text)| (*text).to_owned()));
+    lines.push(String::new());
+    for (system, version) in &results.systems {
+        let setup = match system {
+            System::Ringkv => "3 nodes with 3 replicas and default settings; a majority syncs each write",
+            System::Valkey => "1 server with all data in memory; it syncs each write (`appendfsync always`)",
+            System::Kvrocks => "1 server with default settings; it does not sync writes",
+            System::Etcd => "3 members with default settings; a majority syncs each write",
+        };
+        lines.push(format!("- {system} {version}: {setup}."));
+    }
+    lines.extend(results.skipped.iter().map(|(system, reason)| format!("- {system} was skipped: {reason}.")));
+    lines.join("\n") + "\n"
+}
+
+/// Returns ringkv's reads and writes beside the goals. A figure that misses its goal is in italics.
+fn goals(results: &Results) -> Option<String> {
+    let formats: [fn(f64) -> String; 4] = [count, time, count, time];
+    let cells = |sample: &Sample| {
+        let rate = |share: f64| (share > 0.0).then_some(sample.keys_per_s * share);
+        let figures =
+            [rate(1.0 - sample.write_share), sample.read_p99_us, rate(sample.write_share), sample.write_p99_us];
+        let cell = |at: usize| match figures[at] {
+            Some(figure) if (figure >= GOALS[at]) == at.is_multiple_of(2) => formats[at](figure),
+            Some(figure) => format!("*{}*", formats[at](figure)),
+            None => ABSENT.to_owned(),
+        };
+        (0..GOALS.len()).map(cell).collect()
+    };
+    let mut lines = Vec::new();
+    let mut dataset = None;
+    for Row { case, .. } in results.rows.iter().filter(|row| row.group == Group::Goals && row.case.load.callers > 1) {
+        let Some(outcome) = results.outcome(System::Ringkv, case) else { continue };
+        lines
+            .push([vec![case.load.to_string()], outcome.as_ref().map_or_else(|_| vec![FAILED.into()], cells)].concat());
+        dataset = Some(case.dataset);
+    }
+    let goals = GOALS.iter().zip(formats).map(|(goal, format)| format!("**{}**", format(*goal)));
+    lines.insert(0, std::iter::once("**Goal**".to_owned()).chain(goals).collect());
+    let header = [&format!("ringkv, {}", dataset?), "Reads/s", "Read p99", "Writes/s", "Write p99"].map(String::from);
+    Some(table("Goals", &header, lines.into_iter())? + "\nA figure in italics misses its goal.\n")
+}
+
+fn group(results: &Results, rows: &[Row]) -> Option<String> {
+    let mut systems = results.measured_systems();
+    systems.retain(|system| rows.iter().any(|row| results.outcome(*system, &row.case).is_some()));
+    let mut header = vec!["Data".to_owned(), "Load".to_owned()];
+    for system in &systems {
+        match system {
+            System::Ringkv => header.extend(["ringkv, keys/s", "Per CPU s", "p50", "p99"].map(String::from)),
+            peer => header.push(peer.to_string()),
+        }
+    }
+    let line = |Row { case, .. }: &Row| {
+        let mut cells = vec![case.dataset.to_string(), case.load.to_string()];
+        for &system in &systems {
+            let (outcome, is_own) = (results.outcome(system, case), system == System::Ringkv);
+            match outcome.map(|outcome| outcome.as_ref().map(figures)) {
+                Some(Ok(figures)) if is_own => cells.extend(figures),
+                Some(Ok([rate, per_cpu, _, p99])) => cells.push(format!("{rate}, {per_cpu}, {p99}")),
+                _ => {
+                    let text = if outcome.is_some() { FAILED } else { ABSENT };
+                    cells.extend(vec![text.to_owned(); if is_own { 4 } else { 1 }]);
+                }
+            }
+        }
+        cells
+    };
+    table(rows.first()?.group.title(), &header, rows.iter().filter(|_| !systems.is_empty()).map(line))
+}
+
+fn figures(sample: &Sample) -> [String; 4] {
+    [count(sample.keys_per_s), count(sample.keys_per_cpu_s), time(sample.p50_us), time(sample.p99_us)]
+}
+
+/// Returns the cells of `ratio`, or `None` if one of its sides did not run.
+fn ratio_row(results: &Results, ratio: &Ratio) -> Option<Vec<String>> {
+    let own = results.outcome(System::Ringkv, &ratio.case.scaled(results.quick))?;
+    let baseline = results.outcome(ratio.baseline.0, &ratio.baseline.1.scaled(results.quick))?;
+    let is_rate = ratio.quantity == Quantity::Rate;
+    let mut cells = vec![ratio.name.to_owned(), if is_rate { "keys/s" } else { "CPU per key" }.to_owned()];
+    let (Ok(own), Ok(baseline)) = (own, baseline) else { return Some([cells, vec![FAILED.to_owned()]].concat()) };
+    let sides = [own, baseline].map(|sample| match ratio.quantity {
+        Quantity::Rate => sample.keys_per_s,
+        Quantity::Cpu => 1e6 / sample.keys_per_cpu_s,
+        Quantity::FrontCpu => 1e6 / sample.keys_per_proxy_cpu_s.unwrap_or(sample.keys_per_cpu_s),
+    });
+    let result = sides[0] / sides[1];
+    cells.extend(sides.map(if is_rate { count } else { time }));
+    cells.push(format!("{result:.2}x"));
+    if let Some(target) = ratio.target {
+        let (bound, is_met) = if is_rate { ("at least", result >= target) } else { ("at most", result <= target) };
+        cells.extend([format!("{bound} {target}x"), if is_met { "yes" } else { "no" }.to_owned()]);
+    }
+    Some(cells)
+}
+
+/// Returns a titled table, or `None` if it has no lines. Short lines are filled up.
+fn table(title: &str, header: &[String], lines: impl Iterator<Item = Vec<String>>) -> Option<String> {
+    let line = |mut cells: Vec<String>| {
+        cells.resize(header.len(), ABSENT.to_owned());
+        format!("| {} |\n", cells.join(" | "))
+    };
+    let (body, rule): (String, _) = (lines.map(line).collect(), "|---".repeat(header.len()));
+    (!body.is_empty()).then(|| format!("### {title}\n\n{}{rule}|\n{body}", line(header.to_vec())))
+}
+
+/// Formats a count with 3 significant digits: `1.25 M`.
+fn count(number: f64) -> String {
+    if number.is_finite() { with_unit(number, ["", " K", " M"]) } else { ABSENT.to_owned() }
+}
+
+/// Formats microseconds with 3 significant digits: `1.25 ms`.
+fn time(us: f64) -> String {
+    with_unit(us, [" µs", " ms", " s"])
+}
+
+fn with_unit(number: f64, [one, thousand, million]: [&str; 3]) -> String {
+    let (number, unit) = match number {
+        ..999.5 => (number, one),
+        ..999_500.0 => (number / 1e3, thousand),
+        _ => (number / 1e6, million),
+    };
+    let decimals = usize::from(number < 99.95) + usize::from(number < 9.995);
+    format!("{number:.decimals$}{unit}")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::suite::results::Measurement;
+
+    #[test]
+    fn ratios_compare_cpu_time_or_rates_with_their_targets() {
+        let mut results = Results::default();
+        for ratio in plan::ratios() {
+            let sides = [((System::Ringkv, ratio.case), 2e5), (ratio.baseline, 6e5)];
+            for ((system, case), keys_per_cpu_s) in sides {
+                let sample = Sample { keys_per_s: 8e5 - keys_per_cpu_s * 0.8, keys_per_cpu_s, ..Sample::default() };
+                results.measurements.push(Measurement { system, case, outcome: Ok(sample) });
+            }
+        }
+        let text = render(&results);
+        for line in [
+            "| 95/5 mix against gets alone | CPU per key | 5.00 µs | 1.67 µs | 3.00x | at most 2x | no |",
+            "| Puts at 256 shards against 16 | CPU per key | 5.00 µs | 1.67 µs | 3.00x | at most 3.5x | yes |",
+            "| YCSB A against Valkey | keys/s | 640 K | 320 K | 2.00x | at least 1.5x | yes |",
+            "| YCSB B against Valkey | keys/s | 640 K | 320 K | 2.00x | at least 3x | no |",
+        ] {
+            assert!(text.contains(line), "{line}\n{text}");
+        }
+    }
+}
