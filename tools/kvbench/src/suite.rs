@@ -45,7 +45,7 @@ pub struct SuiteArgs {
     /// Uses 1% of the data and short runs. This checks the set-up; its figures are not comparable.
     #[arg(long)]
     quick: bool,
-    /// Measured time of each row, in seconds [default: 3; 0.3 with --quick].
+    /// Measured time of each row, in seconds [default: 2; 0.3 with --quick].
     #[arg(long, value_name = "S")]
     seconds: Option<f64>,
     /// Directory in which the servers get a temporary folder. It must be on the disk that you want to measure.
@@ -64,7 +64,7 @@ pub struct SuiteArgs {
 
 /// Runs the suite and writes its results. Returns whether every row was measured.
 pub async fn run(args: &SuiteArgs) -> anyhow::Result<bool> {
-    let seconds = args.seconds.unwrap_or(if args.quick { 0.3 } else { 3.0 });
+    let seconds = args.seconds.unwrap_or(if args.quick { 0.3 } else { 2.0 });
     ensure!((0.01..=3600.0).contains(&seconds), "--seconds must be from 0.01 to 3600");
     output::check_paths(&[&args.json, &args.svg])?;
     // The handlers come before the first file, so that no signal can leave one behind.
@@ -166,7 +166,7 @@ impl Suite<'_> {
     async fn start_and_load(&self, stage: &Stage) -> anyhow::Result<Servers> {
         let started = Servers::start(self.machine, stage.system, stage.dataset).await;
         let mut servers = started.context("the servers did not start")?;
-        let loaded = load::fill(self.machine, &servers, stage.dataset).await;
+        let loaded = load::fill(self.machine, &mut servers, stage.dataset).await;
         servers.check_running().and(loaded).context("the data was not loaded")?;
         Ok(servers)
     }

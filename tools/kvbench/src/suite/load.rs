@@ -25,24 +25,37 @@ const IDLE_WAIT: Duration = Duration::from_secs(3);
 const WARMUP_SHARE: f64 = 0.15;
 
 /// Writes every key of `dataset`, and waits for the compactions that follow.
-pub async fn fill(machine: &Machine, servers: &Servers, dataset: Dataset) -> anyhow::Result<()> {
+pub async fn fill(machine: &Machine, servers: &mut Servers, dataset: Dataset) -> anyhow::Result<()> {
     let Dataset { keys, value_bytes, .. } = dataset;
     let batch = (FILL_BATCH_BYTES / value_bytes).clamp(1, 128);
     let tasks = (FILL_WINDOW_BYTES / (batch * value_bytes)).clamp(1, 64);
     let phases = vec![Phase { kind: PhaseKind::Load, keys, seconds: Some(FILL_SECONDS_MAX) }];
     let workload = Workload { keys, value_bytes, batch, tasks, phases, ..Workload::default() };
+    wait_until_serving(machine, servers, value_bytes).await?;
     let bench = connect(machine, servers, None, 1).await?;
-    // A server may listen before it serves, for example while it elects a leader.
-    let phases = vec![Phase { kind: PhaseKind::Load, keys: 1, seconds: None }];
-    let (first_key, deadline) = (Workload { phases, ..workload.clone() }, Instant::now() + PATIENCE);
-    while let Err(error) = run(&bench, &first_key).await {
-        ensure!(Instant::now() < deadline, "{error:#}");
-        sleep(POLL_INTERVAL).await;
-    }
     let loaded = run(&bench, &workload).await?.keys;
     bench.shutdown();
     ensure!(loaded == keys, "only {loaded} of {keys} keys were written in {FILL_SECONDS_MAX} s");
+    // After a bulk load, etcd 3.4 reads several times more slowly until it restarts.
+    if servers.system == System::Etcd {
+        servers.restart().await?;
+        wait_until_serving(machine, servers, value_bytes).await?;
+    }
     servers.wait_until_idle(Duration::from_secs(dataset.bytes() >> 25)).await
+}
+
+/// Waits until the first key can be written. A server may listen before it serves, for example during an election.
+async fn wait_until_serving(machine: &Machine, servers: &Servers, value_bytes: usize) -> anyhow::Result<()> {
+    // A client may choose any server for a call, so the write is repeated.
+    let phases = vec![Phase { kind: PhaseKind::Load, keys: 16, seconds: None }];
+    let workload = Workload { keys: 1, value_bytes, tasks: 16, phases, ..Workload::default() };
+    let (bench, deadline) = (connect(machine, servers, None, 1).await?, Instant::now() + PATIENCE);
+    while let Err(error) = run(&bench, &workload).await {
+        ensure!(Instant::now() < deadline, "{error:#}");
+        sleep(POLL_INTERVAL).await;
+    }
+    bench.shutdown();
+    Ok(())
 }
 
 /// Warms up, and then measures `case` for `seconds`. Each `seed` gives another sequence of keys, so that a row does not

@@ -21,6 +21,7 @@ const PORTS: std::ops::Range<u16> = 20_000..32_000;
 /// A server process. Dropping it kills the process and its children.
 pub struct Process {
     name: String,
+    command: Command,
     child: Child,
     log: PathBuf,
 }
@@ -28,7 +29,7 @@ pub struct Process {
 impl Process {
     /// Starts `command` on `cpu`, with its output in `dir`. The caller must be the main thread, because the kernel
     /// kills the process when the calling thread exits.
-    pub fn spawn(name: &str, command: &mut Command, cpu: usize, dir: &Path) -> anyhow::Result<Process> {
+    pub fn spawn(name: &str, mut command: Command, cpu: usize, dir: &Path) -> anyhow::Result<Process> {
         let log = dir.join(format!("{name}.log"));
         let file = File::create(&log).with_context(|| format!("cannot create {}", log.display()))?;
         command.stdin(Stdio::null()).stdout(file.try_clone()?).stderr(file);
@@ -42,7 +43,22 @@ impl Process {
         };
         // SAFETY: The closure only makes system calls, which are safe between `fork` and `exec`.
         let child = unsafe { command.pre_exec(isolate) }.spawn().with_context(|| format!("cannot start {name}"))?;
-        Ok(Process { name: name.to_owned(), child, log })
+        Ok(Process { name: name.to_owned(), command, child, log })
+    }
+
+    /// Kills the process, and starts it again with the same arguments.
+    pub fn restart(&mut self) -> anyhow::Result<()> {
+        self.kill();
+        self.child = self.command.spawn().with_context(|| format!("cannot restart {}", self.name))?;
+        Ok(())
+    }
+
+    fn kill(&mut self) {
+        // The ID of a process that was already reaped may belong to another process by now.
+        if matches!(self.child.try_wait(), Ok(None)) {
+            let _already_exited = kill_process_group(Pid::from_child(&self.child), Signal::KILL);
+            drop(self.child.wait());
+        }
     }
 
     /// Fails with the last line of the process's output if it has exited.
@@ -75,11 +91,7 @@ impl Process {
 
 impl Drop for Process {
     fn drop(&mut self) {
-        // The ID of a process that was already reaped may belong to another process by now.
-        if matches!(self.child.try_wait(), Ok(None)) {
-            let _already_exited = kill_process_group(Pid::from_child(&self.child), Signal::KILL);
-            drop(self.child.wait());
-        }
+        self.kill();
     }
 }
 

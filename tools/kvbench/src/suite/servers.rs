@@ -47,17 +47,28 @@ impl Servers {
                 System::Kvrocks => configure_kvrocks(&mut command, &data_dir, port, dataset),
                 System::Etcd => configure_etcd(&mut command, &data_dir, port, number, peer_ports),
             }
-            servers.processes.push(Process::spawn(&name, &mut command, machine.server_cpu, servers.dir.path())?);
+            servers.processes.push(Process::spawn(&name, command, machine.server_cpu, servers.dir.path())?);
         }
-        for (process, address) in servers.processes.iter_mut().zip(&servers.addresses) {
-            process.wait_until_listening(address).await?;
-        }
+        servers.wait_until_listening().await?;
         if system == System::Ringkv {
             let shards = dataset.shards.map(|shards| format!(" --shards {shards}")).unwrap_or_default();
             let founded = servers.kvctl(machine, &format!("cluster init --nodes 3{shards}")).await;
             servers.check_running().and(founded)?;
         }
         Ok(servers)
+    }
+
+    /// Kills the servers, starts them on the same data, and waits until they listen.
+    pub async fn restart(&mut self) -> anyhow::Result<()> {
+        self.processes.iter_mut().try_for_each(Process::restart)?;
+        self.wait_until_listening().await
+    }
+
+    async fn wait_until_listening(&mut self) -> anyhow::Result<()> {
+        for (process, address) in self.processes.iter_mut().zip(&self.addresses) {
+            process.wait_until_listening(address).await?;
+        }
+        Ok(())
     }
 
     /// Runs `kvctl` with the words of `line` on this cluster.
@@ -72,7 +83,7 @@ impl Servers {
         let [listen] = free_ports()?.map(address);
         let mut command = Command::new(machine.own_program("kvproxy")?);
         command.args(["--seeds", &self.addresses.join(","), "--listen", &listen, "--threads", &threads.to_string()]);
-        let mut proxy = Process::spawn("kvproxy", &mut command, machine.server_cpu, self.dir.path())?;
+        let mut proxy = Process::spawn("kvproxy", command, machine.server_cpu, self.dir.path())?;
         proxy.wait_until_listening(&listen).await?;
         Ok((proxy, listen))
     }
