@@ -9,7 +9,12 @@ use crate::diagnosis::Endpoint;
 use ringkv_wire::frame::Decoder;
 use ringkv_wire::ids::{ClusterId, StoreId};
 use ringkv_wire::limits;
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+
+/// The session starts at most this many connects at a time. Thousands of concurrent handshakes would all time out.
+const CONNECTS_MAX: usize = 128;
+/// A connect counts toward [`CONNECTS_MAX`] only for this long, so that silent stores cannot block the others.
+const CONNECT_SLOT_NS: u64 = 100_000_000;
 
 /// Identifies a connection within its session. Keys are not reused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -99,19 +104,27 @@ pub(crate) enum ConnState {
 }
 
 /// All connections of a session, and the reachability of each store.
+#[derive(Default)]
 pub(crate) struct Conns {
     pub table: BTreeMap<ConnKey, Conn>,
     pub stores: BTreeMap<StoreId, Reachability>,
+    /// The connections that are not open yet, each with the start of its connect. This and the next two lists keep the
+    /// cost of a poll independent of the number of stores.
+    connecting: BTreeMap<ConnKey, u64>,
+    /// The stores that have extra connections.
+    pub with_extra: BTreeSet<StoreId>,
+    /// The connections whose `out` is not empty.
+    pub with_output: Vec<ConnKey>,
+    /// The time before which no primary connection is dialed, or 0 if there is room for another connect.
+    pub dial_from_ns: u64,
+    /// The time of the next search for idle connections, or 0 if there are too few connections to need one.
+    pub next_sweep_ns: u64,
     last_key: u64,
 }
 
 impl Conns {
-    pub fn new() -> Conns {
-        Conns { table: BTreeMap::new(), stores: BTreeMap::new(), last_key: 0 }
-    }
-
     /// Adds a connection in the connecting state.
-    pub fn add(&mut self, dialed: Endpoint, connect_deadline_ns: u64) -> ConnKey {
+    pub fn add(&mut self, dialed: Endpoint, now_ns: u64, connect_deadline_ns: u64) -> ConnKey {
         let store = dialed.store;
         self.last_key += 1;
         let key = ConnKey(self.last_key);
@@ -138,7 +151,26 @@ impl Conns {
             writes: Coalescer::WRITES,
         };
         self.table.insert(key, conn);
+        self.connecting.insert(key, now_ns);
+        self.update_dial_limit();
         key
+    }
+
+    /// Records that the connect of `key` has succeeded or was given up.
+    pub fn end_connect(&mut self, key: ConnKey) {
+        if self.connecting.remove(&key).is_some() {
+            self.update_dial_limit();
+        }
+    }
+
+    fn update_dial_limit(&mut self) {
+        let oldest_counted = self.connecting.values().nth_back(CONNECTS_MAX - 1);
+        self.dial_from_ns = oldest_counted.map_or(0, |started_ns| started_ns + CONNECT_SLOT_NS);
+    }
+
+    /// Returns the unfinished connect that times out first, and its deadline (ns).
+    pub fn oldest_connect(&self) -> Option<(ConnKey, u64)> {
+        self.connecting.keys().find_map(|key| Some((*key, self.table.get(key)?.connect_deadline_ns)))
     }
 
     /// Iterates over the open connections to `store`, starting with the primary.
@@ -155,8 +187,8 @@ impl Conns {
 
     /// Iterates over the extra connections with no requests in flight, and the time (ns) until which each is kept.
     pub fn idle_extra(&self) -> impl Iterator<Item = (ConnKey, u64)> {
-        let extra =
-            self.stores.values().flat_map(|reach| reach.extra.iter().map(|&key| (key, reach.keep_extra_until_ns)));
+        let pools = self.with_extra.iter().filter_map(|store| self.stores.get(store));
+        let extra = pools.flat_map(|reach| reach.extra.iter().map(|&key| (key, reach.keep_extra_until_ns)));
         extra.filter(|(key, _)| self.table.get(key).is_some_and(|conn| conn.requests == 0))
     }
 
@@ -187,16 +219,21 @@ impl Conns {
     /// Removes a connection from the table and from its store's pool.
     pub fn remove(&mut self, key: ConnKey) -> Option<Conn> {
         let conn = self.table.remove(&key)?;
-        if let Some(reach) = conn.store.and_then(|store| self.stores.get_mut(&store)) {
+        self.end_connect(key);
+        if let Some((store, reach)) = conn.store.and_then(|store| Some((store, self.stores.get_mut(&store)?))) {
             reach.primary.take_if(|first| *first == key);
             reach.extra.retain(|extra| *extra != key);
+            if reach.extra.is_empty() {
+                self.with_extra.remove(&store);
+            }
         }
         Some(conn)
     }
 
-    /// Returns the earliest time at which a connect times out or an idle extra connection is due to close.
+    /// Returns the earliest time at which a connect times out or may start, or an idle connection is due to close.
     pub fn next_deadline_ns(&self) -> u64 {
-        let connects = self.table.values().filter(|c| !c.open).map(|c| c.connect_deadline_ns);
+        let timers = [self.dial_from_ns, self.next_sweep_ns].into_iter().filter(|&at_ns| at_ns > 0);
+        let connects = timers.chain(self.oldest_connect().map(|(_, deadline_ns)| deadline_ns));
         connects.chain(self.idle_extra().map(|(_, until_ns)| until_ns)).min().unwrap_or(u64::MAX)
     }
 }

@@ -116,7 +116,7 @@ impl Session {
         Session {
             calls: CallTable::new(),
             map: MapState::new(now, random),
-            conns: Conns::new(),
+            conns: Conns::default(),
             requests: Slab::new(),
             timeouts: BTreeSet::new(),
             shards: Vec::new(),
@@ -321,8 +321,9 @@ impl Session {
             self.stats.reconnects += u64::from(reach.failures > 0);
             (reach.failures, reach.retry_ns) = (0, 0);
         }
-        let has_newer_map = self.map.observe_epoch(hello.epoch, key);
-        if conn.is_seed && self.map.current.is_some() {
+        let (has_newer_map, is_seed) = (self.map.observe_epoch(hello.epoch, key), conn.is_seed);
+        self.conns.end_connect(key);
+        if is_seed && self.map.current.is_some() {
             if has_newer_map {
                 self.map.refresh(Refresh::Urgent);
             }
@@ -381,7 +382,10 @@ impl Session {
         self.send_queued(now);
         self.send_queries(now);
         self.send_eventual(now);
-        for (&key, conn) in self.conns.table.iter_mut().filter(|(_, c)| !c.out.is_empty()) {
+        self.close_idle_conns(now);
+        self.conns.with_output.sort_unstable();
+        for key in self.conns.with_output.drain(..) {
+            let Some(conn) = self.conns.table.get_mut(&key) else { continue };
             self.out.send.push((key, Bytes::from(std::mem::take(&mut conn.out))));
         }
         out.connect.append(&mut self.out.connect);
@@ -403,6 +407,7 @@ impl Session {
         let queued = self.active_shards.iter().filter_map(|&s| self.shards.get(s)).map(|s| s.due_ns()).min();
         let reaches = self.status_calls.iter().filter_map(|(store, _)| self.conns.stores.get(store));
         let status_retry_ns = reaches.filter(|r| r.primary.is_none()).map(|r| r.retry_ns).min();
+        let status_retry_ns = status_retry_ns.map(|at_ns| at_ns.max(self.conns.dial_from_ns));
         [
             attempts,
             self.queries.due_ns(),

@@ -35,9 +35,11 @@ const REQUESTS_MAX: usize = 1024;
 const SPREAD_TIMEOUT_NS: u64 = 2_000_000_000;
 /// Minimum time between two epochs, ns. Changes within this time share an epoch.
 const EPOCH_INTERVAL_MIN_NS: u64 = 20_000_000;
-/// The time that each copy of one shard's map entry adds to the interval, ns. The leader sends every map to every
-/// store, and this keeps that traffic near 100 MB/s.
+/// The time that each copy of one shard's map entry adds to the interval, ns. Every node needs a copy of every
+/// map, and this keeps that traffic near 100 MB/s.
 const EPOCH_INTERVAL_PER_ENTRY_NS: u64 = 700;
+/// The time that each shard adds to the interval between two polls, ns. A poll copies and compares the whole map.
+const POLL_INTERVAL_PER_SHARD_NS: u64 = 10_000;
 
 /// The work that [`Controller::poll`] asks its caller to do.
 #[derive(Debug, Default)]
@@ -88,6 +90,8 @@ pub struct Controller {
     proposing: bool,
     /// Earliest time of the next proposal, boot ns.
     next_epoch_ns: u64,
+    /// Earliest time of the next poll, boot ns.
+    next_poll_ns: u64,
     reports: Reports,
     /// The health with which the planner last found nothing to do for `map`. Planning is too slow to repeat each poll.
     planned: Option<Health>,
@@ -105,6 +109,7 @@ impl Controller {
             map,
             proposing: false,
             next_epoch_ns: 0,
+            next_poll_ns: 0,
             planned: None,
             queue: VecDeque::new(),
             accepted: Vec::new(),
@@ -138,9 +143,9 @@ impl Controller {
         self.accepted.retain(|accepted| accepted.epoch <= self.map.epoch);
     }
 
-    /// Returns the time before which [`Controller::poll`] proposes nothing, boot ns.
-    pub fn next_epoch_ns(&self) -> u64 {
-        self.next_epoch_ns
+    /// Returns the time before which the caller should not call [`Controller::poll`], boot ns.
+    pub fn next_poll_ns(&self) -> u64 {
+        self.next_poll_ns
     }
 
     /// Returns whether requests are queued, so that the caller should poll again as soon as it may.
@@ -150,10 +155,12 @@ impl Controller {
 
     /// Answers requests and proposes the next map. `is_down` tells whether gossip has declared a node down.
     ///
-    /// Call this after each input, but not before [`Controller::next_epoch_ns`], and at least twice per second. The
+    /// Call this after each input, but not before [`Controller::next_poll_ns`], and at least twice per second. The
     /// caller must hold the leader lease, because a refusal is based on the map.
     pub fn poll(&mut self, now: Now, is_down: &dyn Fn(NodeId) -> bool) -> Output {
         let mut out = Output::default();
+        let interval_ns = EPOCH_INTERVAL_MIN_NS + self.map.shards.len() as u64 * POLL_INTERVAL_PER_SHARD_NS;
+        self.next_poll_ns = now.boot_ns + interval_ns;
         if !self.proposing && now.boot_ns >= self.next_epoch_ns {
             self.advance(now, is_down, &mut out);
         }
@@ -182,10 +189,11 @@ impl Controller {
         let is_known = health.is_complete && !has_command && !has_reset;
         let should_plan = is_known && (self.planned.as_ref() != Some(&health) || differs(&next));
         let is_waiting = should_plan && moves::start(&mut next, &health, &self.reports, &mut out.moves);
-        let stores: u64 = next.nodes.iter().map(|node| u64::from(node.stores)).sum();
-        let interval_ns = EPOCH_INTERVAL_MIN_NS + stores * next.shards.len() as u64 * EPOCH_INTERVAL_PER_ENTRY_NS;
-        self.next_epoch_ns = now.boot_ns + interval_ns;
         self.proposing = differs(&next);
+        if self.proposing {
+            let entries = (next.nodes.len() * next.shards.len()) as u64;
+            self.next_epoch_ns = now.boot_ns + EPOCH_INTERVAL_MIN_NS + entries * EPOCH_INTERVAL_PER_ENTRY_NS;
+        }
         self.planned = (!self.proposing && !is_waiting).then_some(health);
         out.propose = self.proposing.then_some(next);
     }

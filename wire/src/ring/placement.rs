@@ -10,7 +10,8 @@ use crate::ids::{NodeId, Position, StoreId};
 use crate::limits;
 use crate::ring::hash::{key_hash, position};
 use crate::ring::topology::{NodeInfo, PoolInfo};
-use std::collections::{BTreeMap, VecDeque};
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BinaryHeap, VecDeque};
 
 /// The hash ring: the virtual nodes (tokens) of all nodes, sorted by position.
 pub struct Ring {
@@ -101,6 +102,13 @@ pub fn shard_table(nodes: &[NodeInfo], pool: &PoolInfo) -> Vec<Vec<StoreId>> {
     table
 }
 
+/// Returns the number of replicas that [`shard_table`] gives each node, without placing them.
+pub(super) fn replica_counts(nodes: &[NodeInfo], pool: &PoolInfo) -> Vec<usize> {
+    let replicas = usize::from(pool.replicas).min(nodes.iter().filter(|node| is_usable(node)).count());
+    let racks = Racks::new(nodes.iter().map(|node| (node.rack.as_str(), is_usable(node))), replicas);
+    quotas(nodes, &racks, 1 << pool.shard_bits, replicas)
+}
+
 /// The rack rule: the rack of each node, and the maximum number of replicas of one shard in a rack.
 ///
 /// The methods identify a node by its index in the list given to [`Racks::new`], and panic on any other index.
@@ -170,19 +178,19 @@ fn initial_replicas(ring: &Ring, racks: &Racks, from: Position, replicas: usize)
 fn quotas(nodes: &[NodeInfo], racks: &Racks, shards: usize, replicas: usize) -> Vec<usize> {
     let mut quota = vec![0usize; nodes.len()];
     let mut in_rack = vec![0usize; racks.count];
-    for _ in 0..shards * replicas {
-        let open = |n: &usize| {
-            is_usable(&nodes[*n]) && quota[*n] < shards && in_rack[racks.of_node[*n]] < shards * racks.max_per_rack
-        };
-        // Pick the smallest (2 * quota + 1) / weight, compared by cross-multiplication. Ties go to the lower index.
-        let next = (0..nodes.len()).filter(open).min_by(|&a, &b| {
-            let left = (2 * quota[a] as u64 + 1) * u64::from(nodes[b].weight);
-            let right = (2 * quota[b] as u64 + 1) * u64::from(nodes[a].weight);
-            left.cmp(&right)
-        });
-        let Some(next) = next else { unreachable!("the racks have capacity for every replica") };
-        quota[next] += 1;
-        in_rack[racks.of_node[next]] += 1;
+    // The smallest (2 * quota + 1) / weight comes first, and ties go to the lower index. Weights have 16 bits, so 32
+    // fractional bits keep the order exact.
+    let claim = |n: usize, quota: usize| Reverse((((2 * quota as u64 + 1) << 32) / u64::from(nodes[n].weight), n));
+    let mut claims: BinaryHeap<_> = (0..nodes.len()).filter(|&n| is_usable(&nodes[n])).map(|n| claim(n, 0)).collect();
+    let mut unassigned = shards * replicas;
+    while unassigned > 0 {
+        let Some(Reverse((_, next))) = claims.pop() else { unreachable!("the racks have capacity for every replica") };
+        if quota[next] < shards && in_rack[racks.of_node[next]] < shards * racks.max_per_rack {
+            quota[next] += 1;
+            in_rack[racks.of_node[next]] += 1;
+            unassigned -= 1;
+            claims.push(claim(next, quota[next]));
+        }
     }
     quota
 }
@@ -219,7 +227,7 @@ fn balance_to_quotas(chosen: &mut [Vec<usize>], ring: &Ring, racks: &Racks, quot
                 }
                 to
             };
-            let Some(path) = shortest_path(quota.len(), over, edges, |n| load[n] < quota[n]) else {
+            let Some(path) = shortest_path(over, edges, |n| load[n] < quota[n]) else {
                 unreachable!("the quotas are feasible, so an augmenting path exists")
             };
             for &(from, to, range) in &path {
@@ -237,25 +245,25 @@ fn balance_to_quotas(chosen: &mut [Vec<usize>], ring: &Ring, racks: &Racks, quot
 ///
 /// `edges` returns (neighbor, range index) pairs. The result lists (from, to, range index) steps, last step first.
 fn shortest_path(
-    size: usize,
     start: usize,
     edges: impl Fn(usize) -> Vec<(usize, usize)>,
     goal: impl Fn(usize) -> bool,
 ) -> Option<Vec<(usize, usize, usize)>> {
-    let mut parent: Vec<Option<(usize, usize)>> = vec![None; size];
+    // Most searches end after a few vertices, so the search allocates nothing for the others.
+    let mut parent: BTreeMap<usize, (usize, usize)> = BTreeMap::new();
     let mut queue = VecDeque::from([start]);
     while let Some(from) = queue.pop_front() {
         for (to, range) in edges(from) {
-            if to == start || parent[to].is_some() {
+            if to == start || parent.contains_key(&to) {
                 continue;
             }
-            parent[to] = Some((from, range));
+            parent.insert(to, (from, range));
             if !goal(to) {
                 queue.push_back(to);
                 continue;
             }
             let (mut path, mut at) = (Vec::new(), to);
-            while let (true, Some((from, range))) = (at != start, parent[at]) {
+            while let Some(&(from, range)) = parent.get(&at) {
                 path.push((from, at, range));
                 at = from;
             }
@@ -306,10 +314,10 @@ pub fn balance_leaders(table: &mut [Vec<StoreId>]) {
     // Pass 1 brings every store down to its maximum, and pass 2 up to its minimum, along augmenting paths. Both are
     // feasible, because the fractional assignment of load / replicas to each store satisfies both bounds.
     for goal_is_min in [false, true] {
+        let mut missing: usize = leads.iter().zip(&min).map(|(leads, min)| min.saturating_sub(*leads)).sum();
         for start in 0..stores.len() {
             loop {
-                let done =
-                    if goal_is_min { leads.iter().zip(&min).all(|(l, m)| l >= m) } else { leads[start] <= max[start] };
+                let done = if goal_is_min { missing == 0 } else { leads[start] <= max[start] };
                 if done || (goal_is_min && leads[start] <= min[start]) {
                     break;
                 }
@@ -321,7 +329,8 @@ pub fn balance_leaders(table: &mut [Vec<StoreId>]) {
                         .collect()
                 };
                 let goal = |s: usize| if goal_is_min { leads[s] < min[s] } else { leads[s] < max[s] };
-                let Some(path) = shortest_path(stores.len(), start, edges, goal) else { break };
+                let Some(path) = shortest_path(start, edges, goal) else { break };
+                missing = missing.saturating_sub(1);
                 for (from, to, range) in path {
                     let slot = table[range].iter().position(|&s| s == stores[to]).unwrap_or(0);
                     table[range].swap(0, slot);

@@ -5,7 +5,7 @@
 //! because a log entry belongs to one shard.
 
 use crate::ids::StoreId;
-use crate::ring::placement::shard_table;
+use crate::ring::placement::{replica_counts, shard_table};
 use crate::ring::topology::{NodeInfo, PoolInfo};
 use std::collections::BTreeMap;
 use std::fmt;
@@ -100,6 +100,13 @@ fn fits(nodes: &[NodeInfo], pools: &[PoolInfo]) -> bool {
     let total = pools.iter().map(|pool| total_replicas(nodes, pool)).fold(0, u64::saturating_add);
     if total > STORE_REPLICAS_MAX * usable_stores(nodes) || pools.iter().any(|pool| pool.shard_bits > SHARD_BITS_MAX) {
         return false;
+    }
+    // Placement is slow in a large cluster. The stores of a node differ by at most 1 replica per pool, which gives an
+    // upper bound that usually decides.
+    let counts: Vec<Vec<usize>> = pools.iter().map(|pool| replica_counts(nodes, pool)).collect();
+    let bound = |at: usize| counts.iter().map(move |of_pool| of_pool[at].div_ceil(nodes[at].stores.max(1).into()));
+    if (0..nodes.len()).all(|at| bound(at).sum::<usize>() as u64 <= STORE_REPLICAS_MAX) {
+        return true;
     }
     let mut hosted: BTreeMap<StoreId, u64> = BTreeMap::new();
     for store in pools.iter().flat_map(|pool| shard_table(nodes, pool)).flatten() {

@@ -20,6 +20,7 @@ use crate::error::{Cause, ConnectionError};
 use crate::retry::connect_backoff_ns;
 use ringkv_wire::hello::Hello;
 use ringkv_wire::ids::{Now, StoreId};
+use std::collections::BTreeSet;
 
 /// A connection is saturated when its load exceeds `window_bytes` divided by this. By default that is 1 MiB, or about
 /// 1 ms at 10 Gbit/s.
@@ -28,6 +29,10 @@ const SATURATION_DIVISOR: usize = 16;
 const EXTRA_CONN_IDLE_NS: u64 = 10_000_000_000;
 /// Minimum interval between attempts to open a store's extra connections.
 const GROW_INTERVAL_NS: u64 = 1_000_000_000;
+/// The session keeps this many connections even if they are idle.
+const IDLE_CONNS_MAX: usize = 256;
+/// A connection beyond [`IDLE_CONNS_MAX`] is closed after one to two such periods without a reply.
+const CONN_IDLE_NS: u64 = 60_000_000_000;
 
 impl Session {
     /// Returns the primary connection to the shard's target, or to the next reachable replica, which becomes the
@@ -62,10 +67,14 @@ impl Session {
         None
     }
 
-    /// Returns the state of the store's primary connection, and starts connecting if there is none.
+    /// Returns the state of the store's primary connection, and starts connecting if there is none. A store that
+    /// waits for other connects to finish also counts as connecting.
     pub(super) fn ensure_connected(&mut self, now: Now, store: StoreId) -> ConnState {
         if let Some(state) = self.conns.state(store, now.boot_ns) {
             return state;
+        }
+        if now.boot_ns < self.conns.dial_from_ns {
+            return ConnState::Connecting;
         }
         let Some(key) = self.connect(now, store) else { return ConnState::Down(now.boot_ns + 100_000_000) };
         self.conns.stores.entry(store).or_default().primary = Some(key);
@@ -85,7 +94,7 @@ impl Session {
 
     /// Adds a connection, and tells the driver to open it.
     pub(super) fn dial(&mut self, now: Now, to: Endpoint, hello: Hello) -> ConnKey {
-        let key = self.conns.add(to.clone(), now.boot_ns + self.config.attempt_timeout_ms * 1_000_000);
+        let key = self.conns.add(to.clone(), now.boot_ns, now.boot_ns + self.config.attempt_timeout_ms * 1_000_000);
         self.out.connect.push((key, to.address.clone(), hello));
         if !self.is_spare(&to) {
             self.calls.diagnosis.on_dial(to);
@@ -140,6 +149,7 @@ impl Session {
         for _ in reach.extra.len() + 1..self.config.connections {
             let Some(key) = self.connect(now, store) else { return };
             self.conns.stores.entry(store).or_default().extra.push(key);
+            self.conns.with_extra.insert(store);
             self.stats.extra_connects += 1;
         }
     }
@@ -194,11 +204,33 @@ impl Session {
         }
     }
 
+    /// Closes idle connections while there are more than [`IDLE_CONNS_MAX`].
+    pub(super) fn close_idle_conns(&mut self, now: Now) {
+        let surplus = self.conns.table.len().saturating_sub(IDLE_CONNS_MAX);
+        if surplus == 0 {
+            self.conns.next_sweep_ns = 0;
+        } else if now.boot_ns >= self.conns.next_sweep_ns {
+            self.conns.next_sweep_ns = now.boot_ns + CONN_IDLE_NS;
+            let busy: BTreeSet<ConnKey> = self.requests.iter().map(|(_, request)| request.conn).collect();
+            let idle = self.conns.table.iter().filter(|(key, conn)| {
+                let has_extra = conn.store.is_some_and(|store| self.conns.with_extra.contains(&store));
+                conn.open && conn.last_received_ns + CONN_IDLE_NS <= now.boot_ns && !busy.contains(key) && !has_extra
+            });
+            for key in idle.map(|(&key, _)| key).take(surplus).collect::<Vec<_>>() {
+                self.conns.remove(key);
+                self.out.close.push(key);
+            }
+        }
+    }
+
     /// Closes the connections whose connect or handshake has timed out.
     pub(super) fn expire_connects(&mut self, now: Now) {
-        let late = |c: &Conn| !c.open && c.connect_deadline_ns <= now.boot_ns;
-        let late: Vec<ConnKey> = self.conns.table.iter().filter(|(_, c)| late(c)).map(|(&key, _)| key).collect();
-        late.into_iter().for_each(|key| self.close_conn(now, key, Cause::TimedOut));
+        while let Some((key, _)) = self.conns.oldest_connect().filter(|&(_, deadline_ns)| deadline_ns <= now.boot_ns) {
+            self.close_conn(now, key, Cause::TimedOut);
+        }
+        if self.conns.dial_from_ns <= now.boot_ns {
+            self.conns.dial_from_ns = 0;
+        }
     }
 
     /// Tells the driver to close a connection, and handles it as lost.

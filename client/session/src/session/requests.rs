@@ -458,6 +458,7 @@ impl Session {
     pub(super) fn send_request(&mut self, now: Now, mut request: Request, kind: Kind, body: &[u8]) {
         let Some(conn) = self.conns.table.get_mut(&request.conn) else { return };
         request.store = conn.store.unwrap_or_default();
+        self.conns.with_output.extend(conn.out.is_empty().then_some(request.conn));
         if let Some(in_flight) = request.kind.window(conn) {
             *in_flight += 1;
             request.bytes = body.len();

@@ -4,6 +4,7 @@ mod chaos;
 mod coalesce;
 mod eventual;
 mod identity;
+mod large_cluster;
 mod map_changes;
 mod memory;
 mod outcomes;

@@ -67,10 +67,11 @@ impl<'a> Target<'a> {
             load: vec![0; count],
             by_level: BTreeSet::new(),
         };
-        target.by_level = (0..count).filter(|&node| nodes.open[node]).map(|node| (target.level(node), node)).collect();
         let mut shards: Vec<&Shard> = pool.shards.iter().collect();
         shards.sort_by_key(|shard| (shard.start, shard.id));
         shards.into_iter().for_each(|shard| target.push(shard));
+        // Sorting the nodes only now saves an update of the order for each replica.
+        target.by_level = (0..count).filter(|&node| nodes.open[node]).map(|node| (target.level(node), node)).collect();
         let movable: Vec<usize> = (0..target.shards.len()).filter(|&shard| target.shards[shard].movable).collect();
         movable.iter().for_each(|&shard| target.trim(shard));
         movable.iter().for_each(|&shard| target.fill(shard));

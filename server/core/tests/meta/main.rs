@@ -5,3 +5,4 @@ mod eventual;
 mod model;
 mod random;
 mod repair;
+mod sizes;

@@ -123,6 +123,7 @@ impl<H: Host> Store<H> {
         if let Some(map) = self.context.as_ref().and_then(|context| context.newest_map()) {
             self.offer_map(map);
         }
+        self.net.links.refill_map_budget();
         self.ping_random_peer(now);
         self.net.links.close_idle(now, &self.host);
         self.close_outdated_links();

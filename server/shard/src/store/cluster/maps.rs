@@ -126,8 +126,10 @@ impl<H: Host> Store<H> {
         self.follow_map_in_eventual(now);
         self.cluster.reporter.report_now();
         if self.controller().is_some() {
-            let map = self.map.clone();
-            for store in map.nodes.iter().flat_map(NodeInfo::store_ids) {
+            // The budget may not cover all stores. One store per node comes first, because its siblings share its map.
+            let mut stores: Vec<StoreId> = self.map.nodes.iter().flat_map(NodeInfo::store_ids).collect();
+            stores.sort_by_key(|store| store.store);
+            for store in stores {
                 self.net.send_map_if_linked(store);
             }
         }

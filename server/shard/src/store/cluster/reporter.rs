@@ -1,7 +1,7 @@
 //! Finds the meta leader, and sends it this store's reports.
 //!
 //! Every report is answered with the meta leader, as far as the receiver knows it. A store whose report the leader has
-//! not confirmed tries other stores. A new leader also announces itself to all stores.
+//! not confirmed tries other stores. A new leader also announces itself.
 
 use crate::host::Host;
 use crate::store::Store;

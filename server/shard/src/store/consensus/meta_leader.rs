@@ -21,6 +21,11 @@ use std::sync::Arc;
 const MAP_KEY: &[u8] = b"map";
 /// Delay before a leader checks again whether it can start its controller, ns.
 const START_RETRY_NS: u64 = 20_000_000;
+/// A new leader announces itself to all stores only if there are at most this many, because each needs a connection.
+/// Otherwise it tells the meta replicas, which the other stores ask when a report gets no reply.
+const ANNOUNCEMENTS_MAX: usize = 256;
+/// Planning one shard blocks the event loop for about as long as receiving this many bytes does.
+const PLANNING_BYTES_PER_SHARD: usize = 400;
 
 /// This store's role as the meta leader. Each variant but the first holds the term.
 pub(crate) enum MetaLeader {
@@ -87,7 +92,7 @@ impl<H: Host> Store<H> {
         u64::MAX
     }
 
-    /// Starts the controller with the map from the tree, and tells all stores where to report.
+    /// Starts the controller with the map from the tree, and tells the stores where to report.
     pub(crate) fn on_meta_loaded(&mut self, now: Now, term: u64, result: Result<Option<Bytes>, StorageError>) {
         let Some((slot, _)) = self.meta_leadership().filter(|&(_, current)| current == term) else { return };
         let stored = match result {
@@ -108,20 +113,26 @@ impl<H: Host> Store<H> {
         let map = map.unwrap_or_else(|| self.map.clone());
         tracing::info!("store {} leads the meta group in term {term}, at map epoch {}", self.config.id, map.epoch);
         self.consensus.meta = MetaLeader::Active(term, Box::new(Controller::new(map.clone(), now)));
-        for store in map.nodes.iter().flat_map(NodeInfo::store_ids) {
+        let mut stores: Vec<_> = map.nodes.iter().flat_map(NodeInfo::store_ids).collect();
+        if stores.len() > ANNOUNCEMENTS_MAX {
+            stores = map.shard(ShardId::META).into_iter().flat_map(|meta| meta.stores()).collect();
+        }
+        for store in stores {
             self.send_meta(store, MetaMessage::Leader(Some(self.config.id)));
         }
         self.offer_map(map);
     }
 
     fn poll_controller(&mut self, now: Now, slot: Slot) -> u64 {
+        // Any poll may plan. With a large map that could outlast an election timeout, and then again on the successor.
+        self.announce_large_input(now, self.map.shards.len() * PLANNING_BYTES_PER_SHARD);
         let context = self.context.clone();
         let Some(controller) = self.controller() else { return u64::MAX };
-        if now.boot_ns < controller.next_epoch_ns() {
-            return controller.next_epoch_ns();
+        if now.boot_ns < controller.next_poll_ns() {
+            return controller.next_poll_ns();
         }
         let out = controller.poll(now, &|node| context.as_ref().is_some_and(|context| context.is_down(node)));
-        let next_ns = if controller.has_requests() { controller.next_epoch_ns() } else { u64::MAX };
+        let next_ns = if controller.has_requests() { controller.next_poll_ns() } else { u64::MAX };
         for (to, id, reply) in out.replies {
             self.send_meta(to, MetaMessage::Reply(id, reply));
         }

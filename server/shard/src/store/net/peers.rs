@@ -31,6 +31,9 @@ const QUEUE_POLL_NS: u64 = 2_000_000;
 const LINKS: [Link; 3] = [Link::Control, Link::Append, Link::Bulk];
 /// A link that is not kept is closed after one to two such periods without a message, ns.
 const IDLE_NS: u64 = 15_000_000_000;
+/// The bytes of cluster maps that a store sends to its peers per periodic tick. Each recipient costs a copy, and a map
+/// of 2 MiB for each of 8,192 stores would exhaust the memory. A peer that is left out compares epochs again.
+const MAP_BUDGET_BYTES: usize = 16 << 20;
 
 #[derive(Default)]
 enum LinkState {
@@ -75,12 +78,22 @@ pub(crate) struct PeerLinks {
     /// The stores that share a shard with this one.
     peers: BTreeSet<StoreId>,
     map: Arc<ClusterMap>,
+    /// The bytes of maps sent since the last periodic tick.
+    sent_map_bytes: usize,
 }
 
 impl PeerLinks {
     pub(super) fn new(map: Arc<ClusterMap>) -> PeerLinks {
         let (by_peer, peers) = Default::default();
-        PeerLinks { by_peer, next_connect_ns: 0, next_send_ns: u64::MAX, idle_check_ns: 0, peers, map }
+        PeerLinks {
+            by_peer,
+            next_connect_ns: 0,
+            next_send_ns: u64::MAX,
+            idle_check_ns: 0,
+            peers,
+            map,
+            sent_map_bytes: 0,
+        }
     }
 
     /// Opens the links to `peers`, and closes those to the stores that `map` does not list.
@@ -268,13 +281,22 @@ impl PeerLinks {
         }
     }
 
-    /// Sends `message`, which holds the current map, unless the connection has carried that map already.
+    /// Sends `message`, which holds the current map, unless the connection has carried that map already or
+    /// [`MAP_BUDGET_BYTES`] is used up.
     pub(super) fn send_map(&mut self, to: StoreId, message: &[u8]) {
+        if self.sent_map_bytes >= MAP_BUDGET_BYTES {
+            return;
+        }
         let epoch = self.map.epoch;
         let is_new = self.get_or_open(to, Link::Append).is_some_and(|peer_link| peer_link.sent_epoch < epoch);
         if is_new && self.send_meta(to, message) {
             self.by_peer.entry((to, Link::Append)).and_modify(|peer_link| peer_link.sent_epoch = epoch);
+            self.sent_map_bytes += message.len();
         }
+    }
+
+    pub(crate) fn refill_map_budget(&mut self) {
+        self.sent_map_bytes = 0;
     }
 
     /// Passes this iteration's output to the host.
@@ -336,5 +358,23 @@ impl<H: Host> Store<H> {
         }
         self.host.close(conn);
         self.net.links.on_closed(now, conn, self.host.random());
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use ringkv_wire::ids::{ClusterId, NodeId};
+    use ringkv_wire::ring::topology::NodeInfo;
+
+    #[test]
+    fn large_map_goes_to_a_few_stores_per_tick() {
+        let node = NodeInfo::new(NodeId(1), "kv-1:7400".parse().unwrap(), 32);
+        let mut links = PeerLinks::new(Arc::new(ClusterMap::from_members(ClusterId([7; 16]), &[node], &[], &[])));
+        for recipients in [8, 16] {
+            (0..32).for_each(|store| links.send_map(StoreId::new(1, store), &vec![0; 2 << 20]));
+            assert_eq!(links.by_peer.values().filter(|link| link.sent_epoch == 1).count(), recipients);
+            links.refill_map_budget();
+        }
     }
 }

@@ -27,7 +27,7 @@ impl<H: Host> Store<H> {
     }
 
     /// Tells the peers that this store is receiving messages of `bytes` bytes in total, if that is a lot.
-    pub(super) fn announce_large_input(&mut self, now: Now, bytes: usize) {
+    pub(crate) fn announce_large_input(&mut self, now: Now, bytes: usize) {
         if bytes > LARGE_BYTES && now.boot_ns >= self.net.next_announcement_ns {
             self.net.next_announcement_ns = now.boot_ns + ANNOUNCE_INTERVAL_NS;
             self.net.links.send_progress(bytes as u64);
