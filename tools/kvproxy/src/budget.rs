@@ -3,9 +3,10 @@
 //! The budget never rejects a charge, because the size of a reply is known only once it has arrived. It reports a
 //! [`Pressure`] instead, and each level stops one more source of growth.
 
-use std::cell::{Cell, RefCell};
+use crate::lock;
 use std::collections::VecDeque;
-use std::rc::Rc;
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 /// How much of the budget is in use.
@@ -24,44 +25,50 @@ pub enum Pressure {
 /// Counts the bytes buffered for all clients against one limit.
 #[derive(Debug)]
 pub struct MemoryBudget {
-    used_bytes: Cell<usize>,
+    used_bytes: AtomicUsize,
     /// The part of `used_bytes` that is replies.
-    reply_bytes: Cell<usize>,
+    reply_bytes: AtomicUsize,
     max_bytes: usize,
     /// The IDs of the clients that wait for memory, oldest first. The first one may proceed: all memory may belong to
     /// incomplete commands and replies, and none would be freed if every client waited.
-    turns: RefCell<VecDeque<u64>>,
+    turns: Mutex<VecDeque<u64>>,
 }
 
 impl MemoryBudget {
     /// Creates an empty budget with a limit of `max_bytes`.
-    pub fn new(max_bytes: usize) -> Rc<MemoryBudget> {
-        Rc::new(MemoryBudget {
-            used_bytes: Cell::new(0),
-            reply_bytes: Cell::new(0),
+    pub fn new(max_bytes: usize) -> Arc<MemoryBudget> {
+        Arc::new(MemoryBudget {
+            used_bytes: AtomicUsize::new(0),
+            reply_bytes: AtomicUsize::new(0),
             max_bytes,
-            turns: RefCell::default(),
+            turns: Mutex::default(),
         })
+    }
+
+    /// Returns the change of a client's charge that is too small to report: 2 KiB of a budget of 512 MiB. An update
+    /// for each command would make the threads contend for the counters.
+    pub fn tolerance_bytes(&self) -> usize {
+        self.max_bytes >> 18
     }
 
     /// Replaces a charge of `old_bytes` with one of `new_bytes`.
     pub fn update(&self, old_bytes: usize, new_bytes: usize) {
-        self.used_bytes.set(self.used_bytes.get() - old_bytes + new_bytes);
+        replace(&self.used_bytes, old_bytes, new_bytes);
     }
 
     /// Records that `new_bytes` instead of `old_bytes` of the charges are replies.
     pub fn update_replies(&self, old_bytes: usize, new_bytes: usize) {
-        self.reply_bytes.set(self.reply_bytes.get() - old_bytes + new_bytes);
+        replace(&self.reply_bytes, old_bytes, new_bytes);
     }
 
     /// Returns whether replies other than `own_bytes` take more than a quarter of the budget.
     pub fn has_many_replies_without(&self, own_bytes: usize) -> bool {
-        self.reply_bytes.get() - own_bytes > self.max_bytes / 4
+        self.reply_bytes.load(Relaxed) - own_bytes > self.max_bytes / 4
     }
 
     /// Returns the number of bytes currently charged.
     pub fn used_bytes(&self) -> usize {
-        self.used_bytes.get()
+        self.used_bytes.load(Relaxed)
     }
 
     /// Returns the current pressure.
@@ -71,7 +78,7 @@ impl MemoryBudget {
 
     /// Returns the pressure that would remain if a charge of `own_bytes` were released.
     pub fn pressure_without(&self, own_bytes: usize) -> Pressure {
-        match self.used_bytes.get() - own_bytes {
+        match self.used_bytes() - own_bytes {
             used if used < self.max_bytes / 2 => Pressure::Low,
             used if used < self.max_bytes / 4 * 3 => Pressure::High,
             used if used < self.max_bytes => Pressure::Critical,
@@ -81,17 +88,23 @@ impl MemoryBudget {
 
     /// Adds `client`, which must not be waiting already, to the end of the queue for memory.
     pub fn join_queue(&self, client: u64) {
-        self.turns.borrow_mut().push_back(client);
+        lock(&self.turns).push_back(client);
     }
 
     /// Returns whether `client` is the first in the queue for memory.
     pub fn is_turn_of(&self, client: u64) -> bool {
-        self.turns.borrow().front() == Some(&client)
+        lock(&self.turns).front() == Some(&client)
     }
 
     /// Removes `client` from the queue for memory.
     pub fn leave_queue(&self, client: u64) {
-        self.turns.borrow_mut().retain(|waiting| *waiting != client);
+        lock(&self.turns).retain(|waiting| *waiting != client);
+    }
+}
+
+fn replace(total: &AtomicUsize, old_bytes: usize, new_bytes: usize) {
+    if old_bytes != new_bytes {
+        total.fetch_add(new_bytes.wrapping_sub(old_bytes), Relaxed);
     }
 }
 

@@ -16,6 +16,7 @@ mod sweep;
 pub use databases::DATABASES;
 
 use crate::budget::Pressure;
+use crate::commands::view::View;
 use crate::commands::{Context, Op, Request, Sweep};
 use crate::limits::SMALL_BYTES;
 use crate::metrics::Metrics;
@@ -31,8 +32,8 @@ use reader::{Reader, Reads};
 use ringkv::Client;
 use ringkv_wire::limits::VALUE_BYTES_MAX;
 use session::{Dispatch, Session, Transaction, Watch};
-use std::cell::RefCell;
 use std::rc::Rc;
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime};
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::task::spawn_local;
@@ -41,20 +42,37 @@ use tokio::task::spawn_local;
 /// client would fail them as overloaded.
 const WRITE_BYTES_MAX: usize = 64 << 20;
 
-/// The backend for a ringkv cluster.
+/// One worker's backend for a ringkv cluster.
 pub struct Cluster {
     databases: Databases,
     /// Limit on the total size of the values in one reply.
     max_reply_bytes: usize,
     /// Limit on the time for which a command is repeated after conflicts.
     timeout: Duration,
+    coordination: Arc<Coordination>,
+    metrics: Metrics,
+}
+
+/// The state that the backends of all workers share.
+pub struct Coordination {
     /// One permit per byte of the large writes that may be in flight.
     write_bytes: Semaphore,
     /// The permits for sweeps of a whole database, and for `SCAN`, which should not wait for those.
     sweeps: [Semaphore; 2],
     queues: KeyQueues,
-    cursors: RefCell<Cursors>,
-    metrics: Rc<Metrics>,
+    cursors: Mutex<Cursors>,
+}
+
+impl Coordination {
+    /// Creates the state, without cursors and with all permits free.
+    pub fn new() -> Arc<Coordination> {
+        Arc::new(Coordination {
+            write_bytes: Semaphore::new(WRITE_BYTES_MAX),
+            sweeps: [sweep::CONCURRENT_MAX; 2].map(Semaphore::new),
+            queues: KeyQueues::default(),
+            cursors: Mutex::default(),
+        })
+    }
 }
 
 /// A command that needs the cluster.
@@ -113,7 +131,8 @@ impl Cluster {
         keyspace: String,
         max_reply_bytes: usize,
         timeout: Duration,
-        metrics: Rc<Metrics>,
+        metrics: Metrics,
+        coordination: Arc<Coordination>,
     ) -> Rc<Cluster> {
         // A longer time could overflow a deadline.
         let timeout = timeout.min(Duration::from_secs(86_400));
@@ -121,10 +140,7 @@ impl Cluster {
             databases: Databases::new(client, keyspace, timeout),
             max_reply_bytes: max_reply_bytes.max(VALUE_BYTES_MAX),
             timeout,
-            write_bytes: Semaphore::new(WRITE_BYTES_MAX),
-            sweeps: [sweep::CONCURRENT_MAX; 2].map(Semaphore::new),
-            queues: KeyQueues::default(),
-            cursors: RefCell::default(),
+            coordination,
             metrics,
         })
     }
@@ -138,7 +154,7 @@ impl Cluster {
     async fn admit_write(&self, bytes: usize) -> Option<SemaphorePermit<'_>> {
         match bytes {
             0..=SMALL_BYTES => None,
-            _ => self.write_bytes.acquire_many(bytes.min(WRITE_BYTES_MAX) as u32).await.ok(),
+            _ => self.coordination.write_bytes.acquire_many(bytes.min(WRITE_BYTES_MAX) as u32).await.ok(),
         }
     }
 }
@@ -212,6 +228,7 @@ impl Caller<'_> {
         let mut out = Vec::new();
         for Queued { job, slot, .. } in jobs {
             let result = match job {
+                Job::Op(Op::Read(_, View::Value)) if reader.try_complete_get(*slot) => continue,
                 Job::Op(op @ (Op::Set(_) | Op::Remove(_))) => writes.write_reply(op, &mut out),
                 Job::Op(op @ (Op::Read(..) | Op::Mget(_) | Op::Exists(_))) => match self.outbox.is_closed() {
                     // A client that has left needs no further values, but its writes still run.
@@ -250,7 +267,7 @@ impl Caller<'_> {
         database.check_one_slot(watches.iter().map(|watch| &watch.key))?;
         let new: Vec<&Rc<Watch>> =
             watches.iter().filter(|watch| !watch.was_tried.get() && watch.seen.get().is_none()).collect();
-        let reads = Reads { keys: new.iter().map(|watch| watch.key.clone()).collect(), uses: (0..new.len()).collect() };
+        let reads = Reads { keys: new.iter().map(|watch| &watch.key).collect(), uses: (0..new.len()).collect() };
         let mut reader = Reader::new(database, self.outbox, reads);
         for watch in new {
             let found = reader.next(slot, 0).await.map_err(Clone::clone)?;

@@ -3,7 +3,7 @@
 use crate::budget::MemoryBudget;
 use crate::cluster::session::Session;
 use crate::cluster::{Cluster, Pipeline};
-use crate::conn::{self, CloseReason};
+use crate::conn;
 use crate::limits::{Limits, READ_BYTES};
 use crate::local::REDIS_VERSION;
 use crate::metrics::Metrics;
@@ -11,14 +11,15 @@ use crate::outbox::Outbox;
 use crate::resp::Version;
 use crate::resp::requests::Command;
 use crate::ring::Router;
+use crate::workers::Worker;
 use std::cell::RefCell;
 use std::fmt::Write;
 use std::net::SocketAddr;
 use std::rc::Rc;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
-use tokio::task::JoinSet;
 
 /// Delay after a failed accept. The usual cause is a lack of file descriptors, so an immediate retry would fail too.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
@@ -76,7 +77,32 @@ impl Dispatcher<'_> {
     }
 }
 
-/// State shared by all client connections.
+/// The state of the whole process, which makes the workers act as one proxy.
+pub struct Global {
+    limits: Limits,
+    metrics: Metrics,
+    budget: Arc<MemoryBudget>,
+    started: Instant,
+}
+
+impl Global {
+    /// Creates the state, with a memory budget of `limits.total_bytes`.
+    pub fn new(limits: Limits, metrics: Metrics) -> Arc<Global> {
+        Arc::new(Global { limits, metrics, budget: MemoryBudget::new(limits.total_bytes), started: Instant::now() })
+    }
+
+    /// Adds `change` to the number of connected clients.
+    pub(crate) fn count_clients(&self, change: i64) {
+        self.metrics.buffered_bytes.set(self.budget.used_bytes() as i64);
+        self.metrics.clients.inc_by(change);
+    }
+
+    fn clients(&self) -> usize {
+        self.metrics.clients.get() as usize
+    }
+}
+
+/// State shared by the client connections of one worker.
 pub struct Shared {
     /// The system that stores the keys.
     pub backend: Backend,
@@ -85,17 +111,18 @@ pub struct Shared {
     /// Counters for Prometheus and `INFO`.
     pub metrics: Rc<Metrics>,
     /// Memory budget for the buffers of all clients.
-    pub budget: Rc<MemoryBudget>,
-    /// Read buffer for all client sockets, so that an idle connection needs none of its own.
+    pub budget: Arc<MemoryBudget>,
+    /// Read buffer for the worker's client sockets, so that an idle connection needs none of its own.
     pub scratch: RefCell<Vec<u8>>,
     started: Instant,
 }
 
 impl Shared {
-    /// Creates the shared state, with a memory budget of `limits.total_bytes`.
-    pub fn new(backend: Backend, limits: Limits, metrics: Rc<Metrics>) -> Rc<Shared> {
-        let (budget, scratch) = (MemoryBudget::new(limits.total_bytes), RefCell::new(vec![0; READ_BYTES]));
-        Rc::new(Shared { backend, limits, metrics, budget, scratch, started: Instant::now() })
+    /// Creates the state of a worker that uses `backend`.
+    pub fn new(backend: Backend, global: Arc<Global>) -> Rc<Shared> {
+        let (metrics, budget) = (Rc::new(global.metrics.clone()), global.budget.clone());
+        let (limits, started, scratch) = (global.limits, global.started, RefCell::new(vec![0; READ_BYTES]));
+        Rc::new(Shared { backend, limits, metrics, budget, scratch, started })
     }
 
     /// Returns all sections of the `INFO` reply.
@@ -110,6 +137,7 @@ impl Shared {
         let lines = [
             format!("# Server\nredis_version:{REDIS_VERSION}\nredis_mode:standalone\nkvproxy_version:{version}"),
             format!("mode:{mode}\nuptime_in_seconds:{uptime_s}\nprocess_id:{process}"),
+            format!("thread_id:{}", rustix::thread::gettid().as_raw_nonzero()),
             format!(
                 "# Clients\nconnected_clients:{}\nmaxclients:{}",
                 metrics.clients.get(),
@@ -135,66 +163,59 @@ impl Shared {
     }
 }
 
-/// Accepts and serves clients until `stop` completes, then shuts down gracefully.
+/// Accepts clients until `stop` completes, and gives each to the worker with the fewest. Then shuts down gracefully.
 ///
-/// Shutdown closes the listener and waits up to [`Limits::drain_timeout`] for clients to receive their replies. This
-/// function must run inside a `LocalSet`.
-pub async fn serve(listener: TcpListener, shared: Rc<Shared>, stop: impl Future<Output = ()>) {
-    let (drain, draining) = watch::channel(false);
-    let mut clients = JoinSet::new();
+/// Shutdown closes the listener and waits up to [`Limits::drain_timeout`] for clients to receive their replies.
+pub async fn serve(listener: TcpListener, global: &Global, workers: &[Worker], stop: impl Future<Output = ()>) {
+    let drain = watch::Sender::new(false);
     let mut stop = std::pin::pin!(stop);
-    let mut next = 1;
-    loop {
-        tokio::select! {
+    for id in 1.. {
+        let (stream, from) = tokio::select! {
             () = &mut stop => break,
-            accepted = listener.accept() => match accepted {
-                Ok((stream, from)) if clients.len() >= shared.limits.max_connections => reject(&stream, from, &shared),
-                Ok((stream, from)) => {
-                    tracing::debug!(client = next, %from, "client connected");
-                    shared.metrics.connections.inc();
-                    clients.spawn_local(serve_client(stream, from, next, shared.clone(), draining.clone()));
-                    next += 1;
-                }
-                Err(error) => {
-                    tracing::warn!("cannot accept connections: {error}; raise `ulimit -n`, or lower --max-connections");
-                    tokio::time::sleep(ACCEPT_BACKOFF).await;
-                }
-            },
-            Some(_) = clients.join_next(), if !clients.is_empty() => {}
+            accepted = accept(&listener, global) => accepted,
+        };
+        tracing::debug!(client = id, %from, "client connected");
+        global.metrics.connections.inc();
+        if let Some(worker) = workers.iter().min_by_key(|worker| worker.clients()) {
+            worker.assign(stream, from, id, drain.subscribe());
         }
-        shared.metrics.clients.set(clients.len() as i64);
-        shared.metrics.buffered_bytes.set(shared.budget.used_bytes() as i64);
     }
     drop(listener);
-    tracing::info!(clients = clients.len(), "shutting down; draining client connections");
+    tracing::info!(clients = global.clients(), "shutting down; draining client connections");
     drain.send_replace(true);
-    let all = async { while clients.join_next().await.is_some() {} };
-    if tokio::time::timeout(shared.limits.drain_timeout, all).await.is_err() {
-        (0..clients.len()).for_each(|_| shared.metrics.record_disconnect("shutdown"));
+    if tokio::time::timeout(global.limits.drain_timeout, drain.closed()).await.is_err() {
+        let clients = global.clients();
+        (0..clients).for_each(|_| global.metrics.record_disconnect("shutdown"));
         tracing::warn!(
-            "disconnected {} clients that had not received their replies when the time for the shutdown ended; \
-             raise --drain-timeout-s to wait longer",
-            clients.len()
+            "disconnected {clients} clients that had not received their replies when the time for the shutdown ended; \
+             raise --drain-timeout-s to wait longer"
         );
     }
 }
 
-async fn serve_client(stream: TcpStream, from: SocketAddr, id: u64, shared: Rc<Shared>, drain: watch::Receiver<bool>) {
-    let reason = conn::serve(stream, id, shared.clone(), drain).await;
-    match reason {
-        CloseReason::Done | CloseReason::Socket(_) => tracing::debug!("client {id} at {from} left: {reason}"),
-        CloseReason::Idle => tracing::info!("disconnected a client at {}: {reason}", from.ip()),
-        _ => tracing::warn!("disconnected a client at {}: {reason}", from.ip()),
+/// Returns the next client that the connection limit admits, with a socket that any worker's runtime can take.
+async fn accept(listener: &TcpListener, global: &Global) -> (std::net::TcpStream, SocketAddr) {
+    loop {
+        match listener.accept().await {
+            Ok((stream, from)) if global.clients() >= global.limits.max_connections => reject(&stream, from, global),
+            Ok((stream, from)) => match stream.into_std() {
+                Ok(stream) => return (stream, from),
+                Err(error) => tracing::debug!(%error, "cannot pass a client to a worker"),
+            },
+            Err(error) => {
+                tracing::warn!("cannot accept connections: {error}; raise `ulimit -n`, or lower --max-connections");
+                tokio::time::sleep(ACCEPT_BACKOFF).await;
+            }
+        }
     }
-    reason.label().into_iter().for_each(|label| shared.metrics.record_disconnect(label));
 }
 
-fn reject(stream: &TcpStream, from: SocketAddr, shared: &Shared) {
-    shared.metrics.rejected.inc();
+fn reject(stream: &TcpStream, from: SocketAddr, global: &Global) {
+    global.metrics.rejected.inc();
     tracing::warn!(
         "rejected a client at {}: {} clients are connected; raise --max-connections",
         from.ip(),
-        shared.limits.max_connections
+        global.limits.max_connections
     );
     if let Err(error) = conn::reject(stream) {
         tracing::debug!(%error, "cannot send the connection limit error to a rejected client");

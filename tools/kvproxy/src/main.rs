@@ -3,17 +3,19 @@
 use std::net::SocketAddr;
 use std::process::ExitCode;
 use std::rc::Rc;
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, anyhow, ensure};
 use clap::{Args, Parser, Subcommand};
-use kvproxy::cluster::Cluster;
+use kvproxy::cluster::{Cluster, Coordination};
 use kvproxy::limits::Limits;
-use kvproxy::listener::{self, Backend, Shared};
+use kvproxy::listener::{self, Backend, Global};
 use kvproxy::metrics::Metrics;
 use kvproxy::ring::credentials::CredentialArgs;
 use kvproxy::ring::{OnServerDown, Router, servers, show};
 use kvproxy::scrape;
+use kvproxy::workers::Worker;
 use ringkv::cli::Seeds;
 use ringkv_process::signals::{self, ShutdownSignals};
 use ringkv_process::{errln, log, stream};
@@ -62,6 +64,10 @@ struct ServeArgs {
     /// Timeout for one call to the cluster, in milliseconds [default: 10000, plus 420 per MiB written].
     #[arg(long, value_name = "MS", conflicts_with = "redis")]
     timeout_ms: Option<u64>,
+    /// Number of threads that serve clients. Each has its own connections to the cluster, so more threads send smaller
+    /// batches [default: 2 with at least 4 CPUs, and otherwise 1].
+    #[arg(long, value_name = "N", conflicts_with = "redis", value_parser = clap::value_parser!(u16).range(1..=64))]
+    threads: Option<u16>,
     /// Address on which to accept clients.
     #[arg(long, default_value = "127.0.0.1:6380", value_name = "IP:PORT")]
     listen: SocketAddr,
@@ -147,7 +153,7 @@ fn serve(args: ServeArgs) -> anyhow::Result<()> {
              pass --insecure to allow it"
         );
     }
-    let args = ServeArgs { max_connections: fit_file_limit(args.max_connections), ..args };
+    let args = ServeArgs { max_connections: fit_file_limit(args.max_connections, args.threads.unwrap_or(1)), ..args };
     let runtime =
         tokio::runtime::Builder::new_current_thread().enable_all().build().context("cannot start the async runtime")?;
     let result = LocalSet::new().block_on(&runtime, run_until_signal(args));
@@ -184,23 +190,14 @@ async fn run(args: ServeArgs, stop: impl Future<Output = ()>) -> anyhow::Result<
         drain_timeout: Duration::from_secs(args.drain_timeout_s),
     };
     let (metrics, registry) = Metrics::new();
-    let backend = if !args.redis.is_empty() {
+    let global = Global::new(limits, metrics.clone());
+    // Ring mode has one thread, so that all clients agree on which servers are up and therefore on where a key lives.
+    let workers = if !args.redis.is_empty() {
         let servers = args.credentials.apply(servers::parse_list(&args.redis.join(","))?)?;
-        Backend::Ring(Router::start(&servers, args.on_server_down, &metrics).await?)
+        let router = Router::start(&servers, args.on_server_down, &metrics).await?;
+        vec![Worker::local(Backend::Ring(router), global.clone())]
     } else {
-        let seeds = Seeds::from_flag_or_env(&args.seeds);
-        let mut builder = ringkv::Client::builder().seeds(seeds.addresses()).keyspace(&args.keyspace);
-        if let Some(timeout_ms) = args.timeout_ms {
-            builder = builder.call_timeout(Duration::from_millis(timeout_ms));
-        }
-        let client = builder.connect().await;
-        Backend::Cluster(Cluster::new(
-            client.map_err(|error| anyhow!(seeds.explain(&error)))?,
-            args.keyspace,
-            limits.output_bytes,
-            Duration::from_millis(args.timeout_ms.unwrap_or(10_000)),
-            metrics.clone(),
-        ))
+        start_cluster_workers(&args, limits, &metrics, &global).await?
     };
     let mut addresses = String::new();
     if let Some(address) = args.metrics {
@@ -210,16 +207,43 @@ async fn run(args: ServeArgs, stop: impl Future<Output = ()>) -> anyhow::Result<
     }
     let listener = TcpListener::bind(args.listen).await.with_context(|| format!("cannot listen on {}", args.listen))?;
     stream::print_detached(format!("{addresses}listening on {}\n", listener.local_addr()?));
-    listener::serve(listener, Shared::new(backend, limits, metrics), stop).await;
+    listener::serve(listener, &global, &workers, stop).await;
     Ok(())
+}
+
+/// Starts the workers of cluster mode, each with its own client.
+async fn start_cluster_workers(
+    args: &ServeArgs,
+    limits: Limits,
+    metrics: &Metrics,
+    global: &Arc<Global>,
+) -> anyhow::Result<Vec<Worker>> {
+    let (seeds, keyspace, timeout_ms) = (args.seeds.clone(), args.keyspace.clone(), args.timeout_ms);
+    let (metrics, coordination) = (metrics.clone(), Coordination::new());
+    let connect = async move || {
+        let seeds = Seeds::from_flag_or_env(&seeds);
+        let mut builder = ringkv::Client::builder().seeds(seeds.addresses()).keyspace(&keyspace);
+        if let Some(timeout_ms) = timeout_ms {
+            builder = builder.call_timeout(Duration::from_millis(timeout_ms));
+        }
+        let client = builder.connect().await.map_err(|error| anyhow!(seeds.explain(&error)))?;
+        let timeout = Duration::from_millis(timeout_ms.unwrap_or(10_000));
+        Ok(Backend::Cluster(Cluster::new(client, keyspace, limits.output_bytes, timeout, metrics, coordination)))
+    };
+    let has_spare_cpus = std::thread::available_parallelism().is_ok_and(|cpus| cpus.get() >= 4);
+    let mut workers = vec![Worker::local(connect.clone()().await?, global.clone())];
+    for _ in 1..args.threads.unwrap_or(if has_spare_cpus { 2 } else { 1 }) {
+        workers.push(Worker::spawn(connect.clone(), global.clone()).await?);
+    }
+    Ok(workers)
 }
 
 /// Raises the soft limit on open files to the hard limit, and returns how many of `connections` clients fit in it.
 ///
-/// Up to 256 descriptors stay free, so that clients cannot keep the proxy from connecting to its back end.
-fn fit_file_limit(connections: usize) -> usize {
+/// Up to 256 descriptors for each of `threads` stay free, so that clients cannot keep the proxy from its back end.
+fn fit_file_limit(connections: usize, threads: u16) -> usize {
     let files = ringkv_process::raise_open_files_limit();
-    let fitting = usize::try_from(files - (files / 2).min(256)).unwrap_or(usize::MAX);
+    let fitting = usize::try_from(files - (files / 2).min(256 * u64::from(threads))).unwrap_or(usize::MAX);
     if fitting < connections {
         tracing::warn!(
             "the limit of {files} open files allows only {fitting} of {connections} clients; raise `ulimit -n`"
@@ -246,6 +270,7 @@ mod tests {
         for bad in ["--on-server-down fail", "--redis a:1 --seeds b:1", "ring", "--redis a:1 --idle-timeout-s 0"] {
             assert!(parsed(bad).is_err(), "{bad}");
         }
+        assert!(parsed("--threads 0").is_err() && parsed("--redis a:1 --threads 2").is_err());
         for good in
             ["", "--redis a:1,b:2*50,c:3", "--seeds a:1,b:1 --listen 127.0.0.1:0", "ring --redis a:1 --join b:1 --json"]
         {

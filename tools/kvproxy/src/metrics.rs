@@ -7,13 +7,12 @@ use prometheus_client::metrics::counter::{ConstCounter, Counter};
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
-use std::rc::Rc;
 
 /// A label set with one name-value pair.
 type Labels = [(&'static str, String); 1];
 
-/// All counters and gauges. Updates are uncontended relaxed atomic operations.
-#[derive(Debug, Default)]
+/// All counters and gauges. A clone updates the same values, with relaxed atomic operations.
+#[derive(Clone, Debug, Default)]
 pub struct Metrics {
     /// Client connections accepted.
     pub connections: Counter,
@@ -43,7 +42,7 @@ pub struct Metrics {
 
 impl Metrics {
     /// Creates the metrics, and a registry that exports them with the prefix `kvproxy`.
-    pub fn new() -> (Rc<Metrics>, Registry) {
+    pub fn new() -> (Metrics, Registry) {
         let metrics = Metrics::default();
         let mut registry = Registry::with_prefix("kvproxy");
         registry.register("connections", "Client connections accepted", metrics.connections.clone());
@@ -59,7 +58,7 @@ impl Metrics {
         registry.register("server_commands", "Commands routed to the Redis server", metrics.server_commands.clone());
         registry.register("pipelines", "Pipelines sent to the cluster", metrics.pipelines.clone());
         registry.register("log_lines_dropped", "Log lines that standard error did not take", DroppedLogLines);
-        (Rc::new(metrics), registry)
+        (metrics, registry)
     }
 
     /// Counts a connection that was closed abnormally for `reason`.

@@ -15,12 +15,15 @@ use crate::ring::fan_out::Gather;
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
 use std::rc::Rc;
+use std::sync::Arc;
 use tokio::sync::Notify;
 use window::ValueSizes;
 
 /// Minimum share of the window for a reply of unknown size. At most 256 such replies are then in flight, which limits
 /// the excess if a client turns from small values to large ones.
 const EXPECTED_BYTES_MIN: usize = WINDOW_BYTES / 256;
+/// The most bytes that RESP adds to a bulk string.
+const BULK_OVERHEAD_BYTES_MAX: usize = 16;
 
 /// The state of one command's reply.
 #[derive(Debug)]
@@ -71,7 +74,7 @@ pub struct Outbox {
     pub muted: Cell<bool>,
     client: u64,
     max_bytes: usize,
-    budget: Rc<MemoryBudget>,
+    budget: Arc<MemoryBudget>,
     metrics: Rc<Metrics>,
 }
 
@@ -108,7 +111,7 @@ struct Inner {
 
 impl Outbox {
     /// Creates the outbox of the connection with the ID `client`. It accepts commands until `max_bytes` are buffered.
-    pub fn new(client: u64, max_bytes: usize, budget: Rc<MemoryBudget>, metrics: Rc<Metrics>) -> Rc<Outbox> {
+    pub fn new(client: u64, max_bytes: usize, budget: Arc<MemoryBudget>, metrics: Rc<Metrics>) -> Rc<Outbox> {
         let (inner, wake, value_sizes, muted) = Default::default();
         Rc::new(Outbox { inner, wake, value_sizes, muted, client, max_bytes, budget, metrics })
     }
@@ -276,6 +279,27 @@ impl Outbox {
         self.update_budget(inner);
     }
 
+    /// Fills `slot` with the bulk string `value`, which it encodes straight into the output.
+    ///
+    /// Returns false and does nothing unless `slot` is the oldest one and the client wants its reply.
+    pub fn try_complete_bulk(&self, slot: ReplySlot, value: &[u8]) -> bool {
+        let mut inner = self.inner.borrow_mut();
+        let is_wanted = |front: &Slot| matches!(front.state, SlotState::Waiting) && !front.muted;
+        if slot.seq != inner.first_seq || !inner.slots.front().is_some_and(is_wanted) {
+            return false;
+        }
+        let bytes_max = value.len() + BULK_OVERHEAD_BYTES_MAX;
+        let open_chunk = inner.out.pop_back_if(|chunk| chunk.len() + bytes_max <= SMALL_BYTES);
+        let mut chunk = open_chunk.unwrap_or_else(|| Vec::with_capacity(bytes_max));
+        let before = chunk.len();
+        crate::resp::write::bulk(&mut chunk, value);
+        inner.unwritten_bytes += chunk.len() - before;
+        inner.out.push_back(chunk);
+        drop(inner);
+        self.complete(slot, Reply::Complete(&[]));
+        true
+    }
+
     /// Returns the number of commands whose replies have not been released.
     pub fn pending(&self) -> usize {
         self.inner.borrow().slots.len()
@@ -328,8 +352,12 @@ impl Outbox {
 
     fn update_budget(&self, inner: &mut Inner) {
         let reply_bytes = inner.reply_bytes();
-        self.budget.update_replies(std::mem::replace(&mut inner.charged_reply_bytes, reply_bytes), reply_bytes);
         let bytes = reply_bytes + inner.request_bytes + inner.fetched_bytes;
+        let change_bytes = bytes.abs_diff(inner.charged_bytes).max(reply_bytes.abs_diff(inner.charged_reply_bytes));
+        if bytes > 0 && change_bytes <= self.budget.tolerance_bytes() {
+            return;
+        }
+        self.budget.update_replies(std::mem::replace(&mut inner.charged_reply_bytes, reply_bytes), reply_bytes);
         self.budget.update(std::mem::replace(&mut inner.charged_bytes, bytes), bytes);
     }
 }
@@ -362,6 +390,9 @@ impl Inner {
     fn pop_slot(&mut self, reply: &[u8]) {
         self.slots.pop_front();
         self.first_seq += 1;
+        if reply.is_empty() {
+            return;
+        }
         self.unwritten_bytes += reply.len();
         match self.out.back_mut() {
             Some(chunk) if chunk.len() + reply.len() <= SMALL_BYTES => chunk.extend_from_slice(reply),

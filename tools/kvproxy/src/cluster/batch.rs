@@ -45,8 +45,10 @@ enum Access {
 #[derive(Debug, Default)]
 pub struct Batch<'a> {
     /// Maps each key to its kind of access and its index in `reads.keys`, `sets`, `removes` or `blocks`.
-    accesses: HashMap<Bytes, (Access, usize)>,
-    reads: Reads,
+    accesses: HashMap<&'a [u8], (Access, usize)>,
+    /// No command writes, so none can conflict, and `accesses` stays empty.
+    is_read_only: bool,
+    reads: Reads<'a>,
     sets: Vec<(Bytes, Bytes)>,
     removes: Vec<Bytes>,
     blocks: Vec<Block<'a>>,
@@ -61,7 +63,9 @@ pub struct Batch<'a> {
 /// The batch ends before a job that the keyspace does not `offer`. Otherwise the length is at least 1 if the first job
 /// is a command on keys or a transaction. If `is_memory_short`, the batch has at most one block that returns values.
 pub fn next(jobs: &[Queued], is_memory_short: bool, offer: impl Fn(&Job) -> bool) -> (Batch<'_>, usize) {
-    let (mut batch, values_max) = (Batch::default(), if is_memory_short { 0 } else { BLOCK_VALUES_MAX });
+    let is_read = |next: &Queued| matches!(next.job, Job::Op(Op::Read(..) | Op::Mget(_) | Op::Exists(_)));
+    let mut batch = Batch { is_read_only: jobs.iter().all(is_read), ..Batch::default() };
+    let values_max = if is_memory_short { 0 } else { BLOCK_VALUES_MAX };
     let count = jobs
         .iter()
         .take_while(|next| {
@@ -80,7 +84,8 @@ fn can_join(op: &Op) -> bool {
 impl<'a> Batch<'a> {
     /// Adds `job` unless it conflicts with the batch. `values_max` limits the values that the blocks return.
     fn try_add(&mut self, job: &'a Job, values_max: usize) -> bool {
-        let unused_or = |key: &Bytes, access: Access| self.accesses.get(key).is_none_or(|(used, _)| *used == access);
+        let unused_or =
+            |key: &Bytes, access: Access| self.accesses.get(&key[..]).is_none_or(|(used, _)| *used == access);
         match job {
             Job::Op(op @ (Op::Read(..) | Op::Mget(_) | Op::Exists(_))) => {
                 let fits = op.read_keys().iter().all(|key| unused_or(key, Access::Read));
@@ -92,10 +97,10 @@ impl<'a> Batch<'a> {
             }
             // Removes of one key cannot be coalesced: the second must report that the key is absent.
             Job::Op(Op::Remove(keys)) => {
-                let fits = keys.iter().all(|key| !self.accesses.contains_key(key));
+                let fits = keys.iter().all(|key| !self.accesses.contains_key(&key[..]));
                 fits.then(|| keys.iter().for_each(|key| self.remove(key))).is_some()
             }
-            Job::Op(op @ Op::Update(key, _)) if can_join(op) => match self.accesses.get(key) {
+            Job::Op(op @ Op::Update(key, _)) if can_join(op) => match self.accesses.get(&key[..]) {
                 None => self.try_add_block(Block { ops: vec![op], watches: &[] }, Access::Update, values_max),
                 Some(&(Access::Update, at)) if self.blocks[at].ops.len() < JOINED_MAX => {
                     self.places.push((at, self.blocks[at].ops.len()));
@@ -114,13 +119,14 @@ impl<'a> Batch<'a> {
     }
 
     fn try_add_block(&mut self, block: Block<'a>, access: Access, values_max: usize) -> bool {
-        let keys = || block.keys().chain(block.watches.iter().map(|watch| &watch.key));
+        let watches = block.watches;
+        let keys = || block.ops.iter().flat_map(|&op| op.keys()).chain(watches.iter().map(|watch| &watch.key));
         let values: usize = block.ops.iter().map(|op| op.values_returned()).sum();
         let has_too_many_values = values > 0 && self.block_values > 0 && self.block_values + values > values_max;
-        if has_too_many_values || keys().any(|key| self.accesses.contains_key(key)) {
+        if has_too_many_values || keys().any(|key| self.accesses.contains_key(&key[..])) {
             return false;
         }
-        self.accesses.extend(keys().map(|key| (key.clone(), (access, self.blocks.len()))));
+        self.accesses.extend(keys().map(|key| (&key[..], (access, self.blocks.len()))));
         self.block_values += values;
         self.places.push((self.blocks.len(), 0));
         self.blocks.push(block);
@@ -128,26 +134,33 @@ impl<'a> Batch<'a> {
     }
 
     /// Adds a remove of `key`. A key that one command names twice is removed once.
-    fn remove(&mut self, key: &Bytes) {
-        if !self.accesses.contains_key(key) {
-            self.accesses.insert(key.clone(), (Access::Remove, self.removes.len()));
+    fn remove(&mut self, key: &'a Bytes) {
+        if !self.accesses.contains_key(&key[..]) {
+            self.accesses.insert(key, (Access::Remove, self.removes.len()));
             self.removes.push(key.clone());
         }
     }
 
-    fn read(&mut self, key: &Bytes) {
-        let (_, at) = self.accesses.entry(key.clone()).or_insert_with(|| {
-            self.reads.keys.push(key.clone());
+    fn read(&mut self, key: &'a Bytes) {
+        if self.is_read_only {
+            // Hashing each key would cost more than fetching a few twice, so only adjacent repeats are merged.
+            if self.reads.keys.last() != Some(&key) {
+                self.reads.keys.push(key);
+            }
+            return self.reads.uses.push(self.reads.keys.len() - 1);
+        }
+        let (_, at) = self.accesses.entry(key).or_insert_with(|| {
+            self.reads.keys.push(key);
             (Access::Read, self.reads.keys.len() - 1)
         });
         self.reads.uses.push(*at);
     }
 
-    fn set(&mut self, key: &Bytes, value: &Bytes) {
-        match self.accesses.get(key) {
+    fn set(&mut self, key: &'a Bytes, value: &Bytes) {
+        match self.accesses.get(&key[..]) {
             Some((_, at)) => self.sets.get_mut(*at).into_iter().for_each(|(_, last)| *last = value.clone()),
             None => {
-                self.accesses.insert(key.clone(), (Access::Set, self.sets.len()));
+                self.accesses.insert(key, (Access::Set, self.sets.len()));
                 self.sets.push((key.clone(), value.clone()));
             }
         }
@@ -213,7 +226,7 @@ async fn remove(database: &Database, keys: Vec<Bytes>) -> Vec<Result<bool, Error
 /// The results of the writes of an executed [`Batch`], indexed like its lists.
 #[derive(Default)]
 pub struct WriteResults<'a> {
-    accesses: HashMap<Bytes, (Access, usize)>,
+    accesses: HashMap<&'a [u8], (Access, usize)>,
     written: Vec<Result<(), Error>>,
     removed: Vec<Result<bool, Error>>,
     blocks: Vec<(Block<'a>, Result<Progress, Failure>)>,
@@ -301,7 +314,7 @@ impl WriteResults<'_> {
     }
 
     fn index_of(&self, key: &Bytes) -> Option<usize> {
-        self.accesses.get(key).map(|(_, at)| *at)
+        self.accesses.get(&key[..]).map(|(_, at)| *at)
     }
 }
 

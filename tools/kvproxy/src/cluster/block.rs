@@ -18,9 +18,9 @@ use bytes::Bytes;
 use ringkv::{CallOptions, Error, Outcome, StepResult, Value};
 use ringkv_wire::command::{AbortReason, Check, Command, Condition};
 use ringkv_wire::limits::{OPERATIONS_MAX, VALUE_BYTES_MAX};
-use std::cell::RefCell;
 use std::collections::{BTreeSet, HashMap};
-use std::rc::{Rc, Weak};
+use std::rc::Rc;
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Mutex;
 use tokio::time::{Instant, timeout_at};
@@ -141,7 +141,7 @@ impl Block<'_> {
             // The wait depends on this client, so it must not hold a turn that others need.
             wait_for_room(caller.outbox, slot, is_small).await;
             let deadline = Instant::now() + caller.cluster.timeout;
-            let queue = caller.cluster.queues.join(caller.database, keys.first().copied());
+            let queue = caller.cluster.coordination.queues.join(caller.database, keys.first().copied());
             let _turn = timeout_at(deadline, queue.turn.lock()).await.map_err(|_| CONTENDED)?;
             let mut backoff = Duration::from_millis(1);
             loop {
@@ -218,7 +218,13 @@ async fn commit(caller: Caller<'_>, database: &Database, command: Command) -> Re
 
 /// Lets the proxy's clients take turns with the fallback on one key. Of concurrent attempts, only one could succeed.
 #[derive(Debug, Default)]
-pub struct KeyQueues(RefCell<HashMap<DatabaseKey, Weak<Mutex<()>>>>);
+pub struct KeyQueues(std::sync::Mutex<HashMap<DatabaseKey, KeyQueue>>);
+
+#[derive(Debug, Default)]
+struct KeyQueue {
+    turn: Arc<Mutex<()>>,
+    places: usize,
+}
 
 /// The number of a database, and a key in it.
 type DatabaseKey = (u8, Bytes);
@@ -226,22 +232,25 @@ type DatabaseKey = (u8, Bytes);
 struct QueuePlace<'a> {
     queues: &'a KeyQueues,
     id: (u8, Bytes),
-    turn: Rc<Mutex<()>>,
+    turn: Arc<Mutex<()>>,
 }
 
 impl KeyQueues {
     fn join(&self, database: u8, key: Option<&Bytes>) -> QueuePlace<'_> {
-        let (id, mut queues) = ((database, key.cloned().unwrap_or_default()), self.0.borrow_mut());
-        let turn = queues.get(&id).and_then(Weak::upgrade).unwrap_or_default();
-        queues.insert(id.clone(), Rc::downgrade(&turn));
-        QueuePlace { queues: self, id, turn }
+        let (id, mut queues) = ((database, key.cloned().unwrap_or_default()), crate::lock(&self.0));
+        let queue = queues.entry(id.clone()).or_default();
+        queue.places += 1;
+        QueuePlace { queues: self, id, turn: queue.turn.clone() }
     }
 }
 
 impl Drop for QueuePlace<'_> {
     fn drop(&mut self) {
-        if Rc::strong_count(&self.turn) == 1 {
-            self.queues.0.borrow_mut().remove(&self.id);
+        let mut queues = crate::lock(&self.queues.0);
+        let Some(queue) = queues.get_mut(&self.id) else { return };
+        queue.places -= 1;
+        if queue.places == 0 {
+            queues.remove(&self.id);
         }
     }
 }

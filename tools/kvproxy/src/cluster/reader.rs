@@ -19,9 +19,9 @@ const CALL_BYTES_MAX: u32 = 2 * WINDOW_BYTES as u32;
 
 /// The reads of a batch.
 #[derive(Debug, Default)]
-pub struct Reads {
-    /// The distinct keys.
-    pub keys: Vec<Bytes>,
+pub struct Reads<'a> {
+    /// The keys to fetch.
+    pub keys: Vec<&'a Bytes>,
     /// For each occurrence of a key in the commands, in order: its index in `keys`.
     pub uses: Vec<usize>,
 }
@@ -67,7 +67,7 @@ pub async fn wait_for_room(outbox: &Outbox, slot: ReplySlot, is_small: bool) {
 pub struct Reader<'a> {
     database: &'a Database,
     outbox: &'a Outbox,
-    reads: Reads,
+    reads: Reads<'a>,
     /// Index in `reads.uses` of the next value.
     next: usize,
     /// The results of the last call, indexed like `reads.keys`.
@@ -83,7 +83,7 @@ pub struct Reader<'a> {
 
 impl<'a> Reader<'a> {
     /// Creates a reader whose values count against the limits of `outbox`.
-    pub fn new(database: &'a Database, outbox: &'a Outbox, reads: Reads) -> Reader<'a> {
+    pub fn new(database: &'a Database, outbox: &'a Outbox, reads: Reads<'a>) -> Reader<'a> {
         let (results, charge) = (vec![None; reads.keys.len()], Charge::new(outbox, 0));
         Reader { database, outbox, reads, next: 0, results, window: Vec::new(), credit_bytes: 0, fetched_ms: 0, charge }
     }
@@ -109,6 +109,14 @@ impl<'a> Reader<'a> {
     pub async fn next(&mut self, slot: ReplySlot, reply_bytes: usize) -> Result<Option<&Value>, &Error> {
         self.fill(slot, reply_bytes).await;
         self.take()
+    }
+
+    /// Writes the next value to the output as the reply to the `GET` in `slot`, if the value is at hand and the reply
+    /// is due. Returns whether it did.
+    pub fn try_complete_get(&mut self, slot: ReplySlot) -> bool {
+        let result = self.reads.uses.get(self.next).and_then(|at| self.results.get(*at)?.as_ref());
+        let Some(Ok(Some(found))) = result.filter(|_| self.credit_bytes > 0) else { return false };
+        self.outbox.try_complete_bulk(slot, &found.value) && self.take().is_ok()
     }
 
     fn take(&mut self) -> Result<Option<&Value>, &Error> {
@@ -151,7 +159,7 @@ impl<'a> Reader<'a> {
     }
 
     async fn get_window(&self) -> Vec<Result<Option<Value>, Error>> {
-        let keys = self.window.iter().map(|at| &self.reads.keys[*at]);
+        let keys = self.window.iter().map(|at| self.reads.keys[*at]);
         if let Some(lww) = &self.database.lww {
             return Box::pin(eventual::get_many(lww, &keys.collect::<Vec<_>>(), CALL_BYTES_MAX as usize)).await;
         }

@@ -11,6 +11,7 @@ use crate::budget::Pressure;
 use crate::commands::Sweep;
 use crate::commands::glob::Pattern;
 use crate::limits::{SMALL_BYTES, WINDOW_BYTES};
+use crate::lock;
 use crate::outbox::ReplySlot;
 use crate::resp::write;
 use futures_util::future::join_all;
@@ -34,13 +35,14 @@ const UNKNOWN_CURSOR: &str =
 pub async fn run(sweep: &Sweep, caller: Caller<'_>, slot: ReplySlot) -> Result<Vec<u8>, Failure> {
     let (databases, mut out) = (&caller.cluster.databases, Vec::new());
     wait_for_room(caller.outbox, slot, true).await;
-    let permits = &caller.cluster.sweeps[usize::from(matches!(sweep, Sweep::Scan { .. }))];
+    let permits = &caller.cluster.coordination.sweeps[usize::from(matches!(sweep, Sweep::Scan { .. }))];
     let _permit = tokio::time::timeout(caller.cluster.timeout, permits.acquire()).await.map_err(|_| BUSY)?;
     match sweep {
         Sweep::Scan { cursor, pattern, count, wants_other_type } => {
             let mut range = KeyRange::prefix(pattern.prefix());
             if *cursor != 0 {
-                let start = caller.cluster.cursors.borrow().get(*cursor, caller.database).ok_or(UNKNOWN_CURSOR)?;
+                let start =
+                    lock(&caller.cluster.coordination.cursors).get(*cursor, caller.database).ok_or(UNKNOWN_CURSOR)?;
                 range.start = range.start.max(start);
             }
             let (mut keys, limit) = (KeyList::default(), Some(SCAN_COUNT_MAX.min(*count)));
@@ -49,7 +51,7 @@ pub async fn run(sweep: &Sweep, caller: Caller<'_>, slot: ReplySlot) -> Result<V
                     .with(caller.database, async |db| list(caller, &db.client, &range, pattern, limit).await)
                     .await?;
             }
-            let mut cursors = caller.cluster.cursors.borrow_mut();
+            let mut cursors = lock(&caller.cluster.coordination.cursors);
             cursors.mark_used(*cursor);
             let mut candidates = std::iter::repeat_with(|| rand::random_range(1..CURSOR_LIMIT));
             let next =

@@ -1,7 +1,7 @@
 use super::*;
 use crate::ring::fan_out::Combine;
 
-fn outbox(max_bytes: usize, total: usize) -> (Rc<Outbox>, Rc<MemoryBudget>) {
+fn outbox(max_bytes: usize, total: usize) -> (Rc<Outbox>, Arc<MemoryBudget>) {
     let budget = MemoryBudget::new(total);
     (Outbox::new(1, max_bytes, budget.clone(), Rc::default()), budget)
 }
@@ -92,4 +92,15 @@ fn clients_take_turns_under_critical_pressure() {
     assert_eq!(may_grow(), [false, true, false]);
     clients[1].close();
     assert!(!clients[0].may_grow() && clients[2].may_grow());
+}
+
+#[test]
+fn only_the_oldest_reply_is_encoded_in_place() {
+    let (outbox, budget) = outbox(100, 100);
+    let slots = [outbox.reserve(0), outbox.reserve(0)];
+    assert!(!outbox.try_complete_bulk(slots[1], b"b"));
+    outbox.complete(slots[1], Reply::Complete(b":2\r\n"));
+    assert!(outbox.try_complete_bulk(slots[0], b"a"));
+    assert_eq!((budget.used_bytes(), outbox.pending()), (11, 0));
+    assert_eq!(outbox.take_output(), b"$1\r\na\r\n:2\r\n");
 }

@@ -113,6 +113,13 @@ impl RequestDecoder {
             if self.scanned == self.bytes.len() {
                 return Ok(false);
             }
+            let unread = self.bytes.get(self.start..self.bytes.len().min(self.start + SMALL_BYTES));
+            if let Some(command) = unread.filter(|_| self.start == self.scanned).and_then(parse_complete) {
+                self.start += command.raw.len();
+                self.scanned = self.start;
+                on_command(&command);
+                return Ok(true);
+            }
             let scanned = self.framer.scan(self.bytes.get(self.scanned..).unwrap_or_default())?;
             self.scanned += scanned.bytes;
             let too_long =
@@ -137,6 +144,29 @@ impl RequestDecoder {
             }
         }
     }
+}
+
+/// Parses the command at the start of `input` in one pass, if it is a complete array in the usual encoding. The framer
+/// handles all other input, and names the errors.
+fn parse_complete(input: &[u8]) -> Option<Command<'_>> {
+    let (count, mut rest) = parse_length(input, b'*').filter(|(count, _)| *count > 0)?;
+    let mut args = Args::new();
+    for _ in 0..count {
+        let (bytes, body) = parse_length(rest, b'$')?;
+        let (arg, end) = body.split_at_checked(bytes)?;
+        args.push(arg);
+        rest = end.strip_prefix(b"\r\n")?;
+    }
+    Some(Command { raw: input.get(..input.len() - rest.len())?, args })
+}
+
+/// Parses a line that consists of `kind` and 1 to 5 digits. Returns the number and the input after the line.
+fn parse_length(input: &[u8], kind: u8) -> Option<(usize, &[u8])> {
+    let text = input.strip_prefix(&[kind])?;
+    let (digits, rest) = text.split_at(text.iter().take(5).take_while(|byte| byte.is_ascii_digit()).count());
+    let number = digits.iter().fold(0, |number, digit| number * 10 + usize::from(digit - b'0'));
+    let is_canonical = matches!(digits, [_] | [b'1'..=b'9', ..]);
+    is_canonical.then_some((number, rest.strip_prefix(b"\r\n")?))
 }
 
 /// Decodes the arguments of a command that is encoded as one complete RESP array.
@@ -167,7 +197,7 @@ mod tests {
             })? {}
             requests.release_consumed();
         }
-        assert_eq!(requests.capacity(), 0, "the buffer is freed once all input is consumed");
+        assert!(requests.waiting_bytes() > 0 || requests.capacity() == 0, "consumed input must be freed");
         Ok(found)
     }
 
@@ -177,6 +207,18 @@ mod tests {
         let expected = vec![vec!["GET", "a"], vec!["SET", "a", "b c"], vec!["PING"]];
         for chunk_bytes in [1, 2, 5, 1000] {
             assert_eq!(commands(stream, chunk_bytes).unwrap(), expected, "chunk size {chunk_bytes}");
+        }
+    }
+
+    #[test]
+    fn single_pass_agrees_with_the_framer_on_damaged_commands() {
+        let valid = b"*2\r\n$3\r\nGET\r\n$10\r\n0123\r\n6789\r\n";
+        assert_eq!(parse_complete(valid).unwrap().args(), [&b"GET"[..], b"0123\r\n6789"]);
+        for (at, byte) in (0..valid.len()).flat_map(|at| b"019*$-\r\nx".map(|byte| (at, byte))) {
+            let mut stream = valid.to_vec();
+            stream[at] = byte;
+            // Input that arrives byte by byte goes through the framer.
+            assert_eq!(commands(&stream, 1000).ok(), commands(&stream, 1).ok(), "{}", stream.escape_ascii());
         }
     }
 

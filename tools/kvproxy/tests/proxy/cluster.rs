@@ -6,3 +6,4 @@ mod commands;
 mod differential;
 mod eventual;
 mod killed;
+mod threads;

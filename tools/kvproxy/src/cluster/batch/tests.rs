@@ -71,7 +71,14 @@ fn repeated_sets_and_gets_of_a_key_are_coalesced() {
     let (batch, count) = next(&jobs, false, |_| true);
     assert_eq!(count, 5);
     assert_eq!(batch.sets, [(b("a"), b("3")), (b("b"), b("2"))]);
-    assert_eq!((batch.reads.keys, batch.reads.uses), (vec![b("c")], vec![0, 0]));
+    assert_eq!((batch.reads.keys, batch.reads.uses), (vec![&b("c")], vec![0, 0]));
+}
+
+#[test]
+fn read_only_pipeline_needs_no_conflict_map() {
+    let jobs = jobs(&[get("a"), get("a"), Op::Mget(vec![b("b"), b("a")])]);
+    let (batch, count) = next(&jobs, false, |_| true);
+    assert_eq!((count, batch.accesses.capacity(), batch.reads.uses), (3, 0, vec![0, 0, 1, 2]));
 }
 
 fn reply_text(done: &WriteResults<'_>, op: &Op) -> String {
@@ -88,7 +95,8 @@ fn closed<T>(outcome: Outcome) -> Result<T, Error> {
 fn write_errors_report_the_outcome() {
     let ops = [set("a", "1"), set("b", "1"), Op::Set(vec![(b("a"), b("1")), (b("b"), b("1"))])];
     let replies = |results: [Result<(), Error>; 2]| {
-        let accesses = next(&jobs(&ops), false, |_| true).0.accesses;
+        let jobs = jobs(&ops);
+        let accesses = next(&jobs, false, |_| true).0.accesses;
         let done = WriteResults { accesses, written: results.into(), ..Default::default() };
         ops.each_ref().map(|op| reply_text(&done, op).split(' ').next().unwrap().trim().to_owned())
     };

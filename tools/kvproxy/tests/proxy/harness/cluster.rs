@@ -80,7 +80,8 @@ impl Cluster {
     /// Starts a proxy for this cluster, and waits until every shard accepts writes.
     pub fn proxy(&self, extra_args: &[&str]) -> Proxy {
         let seeds = self.seeds.join(",");
-        let proxy = Proxy::start(&[&["--seeds", &seeds], extra_args].concat());
+        let threads: &[&str] = if extra_args.contains(&"--threads") { &[] } else { &["--threads", "2"] };
+        let proxy = Proxy::start(&[&["--seeds", &seeds], threads, extra_args].concat());
         let mut client = proxy.connect();
         let pairs: String = (0..200).map(|key| format!(" warm:{key} x")).collect();
         wait_until("every shard has a leader", || client.request(&format!("MSET{pairs}")) == "+OK");

@@ -1,0 +1,109 @@
+//! The worker threads, which serve the clients that the listener has accepted.
+//!
+//! Each worker has a single-threaded runtime and its own backend, and keeps a client until it leaves. A command
+//! therefore never crosses threads. The first worker runs on the listener's thread.
+
+use crate::conn::{self, CloseReason};
+use crate::listener::{Backend, Global, Shared};
+use anyhow::Context;
+use std::net::{SocketAddr, TcpStream};
+use std::rc::Rc;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+use tokio::sync::{mpsc, oneshot, watch};
+use tokio::task::{LocalSet, spawn_local};
+
+/// The listener's handle to a worker. The worker ends when the handle is dropped.
+pub struct Worker {
+    /// The connection limit bounds this queue, because a queued client counts as connected.
+    queue: mpsc::UnboundedSender<(TcpStream, Client)>,
+    clients: Arc<AtomicUsize>,
+    global: Arc<Global>,
+}
+
+/// An accepted client. It counts as connected until this value is dropped.
+struct Client {
+    id: u64,
+    from: SocketAddr,
+    /// Changes at the shutdown. The listener then waits until all receivers are dropped.
+    drain: watch::Receiver<bool>,
+    worker_clients: Arc<AtomicUsize>,
+    global: Arc<Global>,
+}
+
+impl Drop for Client {
+    fn drop(&mut self) {
+        self.worker_clients.fetch_sub(1, Relaxed);
+        self.global.count_clients(-1);
+    }
+}
+
+impl Worker {
+    /// Starts a worker on the current thread, which must run a `LocalSet`.
+    pub fn local(backend: Backend, global: Arc<Global>) -> Worker {
+        let (queue, accepted) = mpsc::unbounded_channel();
+        spawn_local(run(Shared::new(backend, global.clone()), accepted));
+        Worker { queue, clients: Arc::default(), global }
+    }
+
+    /// Starts a worker on a new thread, and waits until `connect` has created its backend there.
+    ///
+    /// # Errors
+    /// If the thread or its runtime cannot start, or `connect` fails.
+    pub async fn spawn(
+        connect: impl AsyncFnOnce() -> anyhow::Result<Backend> + Send + 'static,
+        global: Arc<Global>,
+    ) -> anyhow::Result<Worker> {
+        const CANNOT_START: &str = "cannot start a worker thread; lower --threads";
+        let ((queue, accepted), (ready, started)) = (mpsc::unbounded_channel(), oneshot::channel());
+        let worker = Worker { queue, clients: Arc::default(), global: global.clone() };
+        let thread = move || match tokio::runtime::Builder::new_current_thread().enable_all().build() {
+            Err(error) => drop(ready.send(Err(error).context(CANNOT_START))),
+            Ok(runtime) => LocalSet::new().block_on(&runtime, async {
+                match connect().await {
+                    Err(error) => drop(ready.send(Err(error))),
+                    Ok(backend) => {
+                        drop(ready.send(Ok(())));
+                        run(Shared::new(backend, global), accepted).await;
+                    }
+                }
+            }),
+        };
+        std::thread::Builder::new().name("worker".into()).spawn(thread).context(CANNOT_START)?;
+        started.await.context(CANNOT_START)?.map(|()| worker)
+    }
+
+    /// Returns the number of clients that the worker serves.
+    pub fn clients(&self) -> usize {
+        self.clients.load(Relaxed)
+    }
+
+    /// Passes the nonblocking `stream` of client `id` to the worker.
+    pub fn assign(&self, stream: TcpStream, from: SocketAddr, id: u64, drain: watch::Receiver<bool>) {
+        self.clients.fetch_add(1, Relaxed);
+        self.global.count_clients(1);
+        let client = Client { id, from, drain, worker_clients: self.clients.clone(), global: self.global.clone() };
+        // The worker outlives its handle, so the send cannot fail.
+        drop(self.queue.send((stream, client)));
+    }
+}
+
+async fn run(shared: Rc<Shared>, mut accepted: mpsc::UnboundedReceiver<(TcpStream, Client)>) {
+    while let Some((stream, client)) = accepted.recv().await {
+        spawn_local(serve_client(stream, client, shared.clone()));
+    }
+}
+
+async fn serve_client(stream: TcpStream, client: Client, shared: Rc<Shared>) {
+    let (id, from) = (client.id, client.from);
+    let reason = match tokio::net::TcpStream::from_std(stream) {
+        Ok(stream) => conn::serve(stream, id, shared.clone(), client.drain.clone()).await,
+        Err(error) => error.into(),
+    };
+    match reason {
+        CloseReason::Done | CloseReason::Socket(_) => tracing::debug!("client {id} at {from} left: {reason}"),
+        CloseReason::Idle => tracing::info!("disconnected a client at {}: {reason}", from.ip()),
+        _ => tracing::warn!("disconnected a client at {}: {reason}", from.ip()),
+    }
+    reason.label().into_iter().for_each(|label| shared.metrics.record_disconnect(label));
+}
