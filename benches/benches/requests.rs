@@ -92,7 +92,8 @@ fn writes(c: &mut Criterion) {
     let body = Bytes::from(body);
     group.bench_function("request decode", |b| {
         b.iter(|| {
-            let request = WriteRequest::decode(black_box(body.clone())).expect("the request is valid");
+            let request =
+                WriteRequest::decode_all(black_box(body.clone())).expect("the request is valid").swap_remove(0);
             Operations::decode(request.body)
         });
     });

@@ -154,10 +154,13 @@ fn encode_reply(map: &ClusterMap, value: &Bytes, message: Message, out: &mut Vec
             });
         }
         Kind::Write => {
-            let request = WriteRequest::decode(body).expect("the write request is valid");
-            let count = Operations::decode(request.body).expect("the operations are valid").ops.len();
-            let results = vec![WriteResult::new(Status::Ok, 5); count];
-            frame::encode_with(Kind::WriteReply, id, out, |out| encode_write_reply(&header, &results, out));
+            frame::encode_with(Kind::WriteReply, id, out, |out| {
+                for part in WriteRequest::decode_all(body).expect("the write request is valid") {
+                    let count = Operations::decode(part.body).expect("the operations are valid").ops.len();
+                    let results = vec![WriteResult::new(Status::Ok, 5); count];
+                    encode_write_reply(&StatusHeader { shard: part.header.shard, ..header }, &results, out);
+                }
+            });
         }
         other => panic!("unexpected frame kind {other:?}"),
     }

@@ -209,8 +209,7 @@ impl Harness {
 
     fn write(&mut self, at: usize, ops: &Operations) -> bool {
         let (mut body, mut out) = (Vec::new(), Vec::new());
-        WriteRequest::encode_header(&self.header(at), &mut body);
-        Operations::encode_from_iter(ops.client, ops.first_open_seq, ops.ops.iter(), &mut body);
+        WriteRequest::encode(&self.header(at), ops, &mut body);
         frame::encode(Kind::Write, 1, &body, &mut out);
         self.request(&out.into(), 1);
         let mut decoder = Decoder::new(1 << 20);

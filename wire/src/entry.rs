@@ -1,13 +1,14 @@
 //! Raft log entries and the client operations inside them (PROTOCOL.md §4).
 //!
-//! An entry has the same encoding on the network and in the WAL. The leader uses the body of a client's write as the
-//! entry body, without re-encoding it.
+//! An entry has the same encoding on the network and in the WAL. The leader concatenates the bodies of client writes
+//! into an entry body, without re-encoding them.
 
-use crate::codec::{Put, Reader, WireError, check_zeros, expect_end};
+use crate::codec::{Put, Reader, WireError, check_zeros};
 use crate::command::{Command, Weight};
 use crate::ids::{ClientId, Generation, KeyspaceId, ShardId};
 use crate::limits;
 use bytes::Bytes;
+use std::ops::Range;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 use zerocopy::little_endian::{U16, U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
@@ -18,7 +19,7 @@ use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 pub enum EntryKind {
     /// The no-op entry that a new leader appends first (Raft §8).
     Empty = 1,
-    /// A batch of client writes; see [`Operations`].
+    /// The writes of one or more client requests; see [`EntryOperations`].
     Operations = 2,
     /// A membership change; see [`Configuration`](crate::msg::config::Configuration).
     Configuration = 3,
@@ -176,7 +177,7 @@ impl OpKind {
 
 /// One write operation in an entry's body.
 ///
-/// `B` is the type of the key and the value: `Bytes`, or `&[u8]` from [`Operations::decode_borrowed`].
+/// `B` is the type of the key and the value: `Bytes`, or `&[u8]` in [`EntryOperations`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Operation<B = Bytes> {
     /// Sequence number, starting at 1. Each client numbers its operations separately for each shard.
@@ -245,15 +246,15 @@ pub const OPERATION_HEADER_BYTES: usize = 32;
 /// Size of the header that precedes the list of operations, in bytes.
 pub const OPERATIONS_HEADER_BYTES: usize = 32;
 
-/// The decoded body of an [`EntryKind::Operations`] entry: a batch of writes from one client to one shard.
+/// One request: a batch of writes from one client to one shard.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Operations<B = Bytes> {
+pub struct Operations {
     /// The client that issued the operations.
     pub client: ClientId,
     /// The lowest sequence number that the client has not completed in this shard.
     pub first_open_seq: u64,
     /// 1 to 1,024 operations with strictly increasing sequence numbers. They are applied in order.
-    pub ops: Vec<Operation<B>>,
+    pub ops: Vec<Operation>,
 }
 
 impl Operations {
@@ -298,47 +299,93 @@ impl Operations {
         }
     }
 
-    /// Like [`Operations::decode_borrowed`], but the keys and values are reference-counted slices of `body`.
+    /// Like [`Operations::decode_all`], but fails unless `body` is exactly one request.
     pub fn decode(body: Bytes) -> Result<Operations, WireError> {
-        let Operations { client, first_open_seq, ops } = Operations::decode_borrowed(&body)?;
-        let share = |Operation { seq, expiry_ms, keyspace, kind, key, value }| {
-            let (key, value) = (body.slice_ref(key), body.slice_ref(value));
-            Operation { seq, expiry_ms, keyspace, kind, key, value }
-        };
-        Ok(Operations { client, first_open_seq, ops: ops.into_iter().map(share).collect() })
+        let requests = <[Operations; 1]>::try_from(Operations::decode_all(&body)?);
+        requests.map(|[only]| only).map_err(|all| WireError::InvalidValue { what: "requests", got: all.len() as u64 })
     }
 
+    /// Like [`EntryOperations::decode`], but the keys and values are reference-counted slices of `body`.
+    pub fn decode_all(body: &Bytes) -> Result<Vec<Operations>, WireError> {
+        let EntryOperations { requests, ops } = EntryOperations::decode(body)?;
+        let mut ops = ops.into_iter().map(|Operation { seq, expiry_ms, keyspace, kind, key, value }| {
+            let (key, value) = (body.slice_ref(key), body.slice_ref(value));
+            Operation { seq, expiry_ms, keyspace, kind, key, value }
+        });
+        let request = |EntryRequest { client, first_open_seq, positions }| Operations {
+            client,
+            first_open_seq,
+            ops: ops.by_ref().take(positions.len()).collect(),
+        };
+        Ok(requests.into_iter().map(request).collect())
+    }
+
+    /// Returns the number of operations that an encoded request announces, without validating it; at most 1,024.
+    pub fn announced_count(mut body: &[u8]) -> usize {
+        let count = layout::<OperationsHeader>(&mut body).map_or(0, |header| header.count.get() as usize);
+        count.min(limits::OPERATIONS_MAX)
+    }
+}
+
+/// One client's request within an entry.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct EntryRequest {
+    /// The client that issued the operations.
+    pub client: ClientId,
+    /// The lowest sequence number that the client has not completed in this shard.
+    pub first_open_seq: u64,
+    /// The positions of the request's operations in the entry. The range is never empty.
+    pub positions: Range<usize>,
+}
+
+/// The decoded body of an [`EntryKind::Operations`] entry, which is a concatenation of encoded [`Operations`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct EntryOperations<'b> {
+    /// At least one request. A client may have several.
+    pub requests: Vec<EntryRequest>,
+    /// The 1 to 1,024 operations of all requests. They are applied in order.
+    pub ops: Vec<Operation<&'b [u8]>>,
+}
+
+impl<'b> EntryOperations<'b> {
     /// Decodes and validates a whole body. The keys and values are borrowed, because reference counting would cost more
     /// than the rest of the decoding.
     ///
     /// # Errors
     /// Fails on an out-of-range count or length, an unknown operation kind, keyspace 0, a nonzero reserved field, or
-    /// truncated or trailing bytes. Sequence numbers must be nonzero, increasing, and at least `first_open_seq`.
-    pub fn decode_borrowed(mut body: &[u8]) -> Result<Operations<&[u8]>, WireError> {
-        let header: &OperationsHeader = layout(&mut body)?;
+    /// truncated bytes. A request's sequence numbers must be nonzero, increasing, and at least its `first_open_seq`.
+    pub fn decode(mut body: &'b [u8]) -> Result<EntryOperations<'b>, WireError> {
+        let mut entry = EntryOperations { requests: Vec::new(), ops: Vec::new() };
+        while entry.requests.is_empty() || !body.is_empty() {
+            entry.read_request(&mut body)?;
+        }
+        Ok(entry)
+    }
+
+    fn read_request(&mut self, body: &mut &'b [u8]) -> Result<(), WireError> {
+        let header: &OperationsHeader = layout(body)?;
         check_zeros(header.zero.as_bytes())?;
-        let count = header.count.get() as usize;
-        check_limit("operations", count, limits::OPERATIONS_MAX)?;
+        let (start, count) = (self.ops.len(), header.count.get() as usize);
+        check_limit("operations", start.saturating_add(count), limits::OPERATIONS_MAX)?;
         if count == 0 {
             return Err(WireError::InvalidValue { what: "operations", got: 0 });
         }
         let first_open_seq = header.first_open_seq.get();
         let mut min_seq = first_open_seq;
-        let mut ops = Vec::with_capacity(count.min(body.len() / OPERATION_HEADER_BYTES + 1));
+        self.ops.reserve(count.min(body.len() / OPERATION_HEADER_BYTES + 1));
         for _ in 0..count {
-            let op = read_operation(&mut body)?;
+            let op = read_operation(body)?;
             if op.seq < min_seq || op.seq == 0 {
                 return Err(WireError::InvalidValue { what: "sequence", got: op.seq });
             }
             min_seq = op.seq.saturating_add(1);
-            ops.push(op);
+            self.ops.push(op);
         }
-        expect_end(body.len())?;
-        Ok(Operations { client: ClientId(header.client), first_open_seq, ops })
+        let (client, positions) = (ClientId(header.client), start..start + count);
+        self.requests.push(EntryRequest { client, first_open_seq, positions });
+        Ok(())
     }
-}
 
-impl Operations<&[u8]> {
     /// Decodes the commands among the operations, in order. `body` must be the buffer that the operations borrow.
     ///
     /// # Errors

@@ -46,14 +46,23 @@ pub(crate) struct Conn {
     /// Frames encoded during the current poll.
     pub out: Vec<u8>,
     /// The read request being assembled. Empty between polls.
-    pub read_batch: ReadBatch,
+    pub read_batch: RequestBatch,
+    /// The same for writes.
+    pub write_batch: RequestBatch,
     pub reads: Coalescer,
     pub writes: Coalescer,
 }
 
-/// A read request that the current poll is assembling for one connection, with one part per shard.
+impl Conn {
+    /// Returns the write request or the read request that is being assembled.
+    pub fn batch(&mut self, write: bool) -> &mut RequestBatch {
+        if write { &mut self.write_batch } else { &mut self.read_batch }
+    }
+}
+
+/// A request that the current poll is assembling for one connection, with one part per shard.
 #[derive(Debug, Default)]
-pub(crate) struct ReadBatch {
+pub(crate) struct RequestBatch {
     pub parts: VecDeque<ShardBatch>,
     pub keys: usize,
     pub body: Vec<u8>,
@@ -146,7 +155,8 @@ impl Conns {
             last_received_ns: 0,
             progress_ns: None,
             out: Vec::new(),
-            read_batch: ReadBatch::default(),
+            read_batch: RequestBatch::default(),
+            write_batch: RequestBatch::default(),
             reads: Coalescer::READS,
             writes: Coalescer::WRITES,
         };

@@ -11,8 +11,8 @@
 //!    [`Session::next_deadline_ns`] has passed.
 //!
 //! # Batching
-//! Calls submitted before the same poll are sent together: writes in one request per shard, and reads in one request
-//! per store. Keys also accumulate while a request window is full and, under load, until the newest request gets its
+//! Calls submitted before the same poll are sent together: each store gets one request for its writes and one for its
+//! reads. Keys also accumulate while a request window is full and, under load, until the newest request gets its
 //! reply. Requests therefore grow with the load, and a light load is never delayed.
 //!
 //! # Exactly-once writes

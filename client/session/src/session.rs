@@ -83,8 +83,8 @@ pub struct Session {
     finder: ShardLocator,
     /// Indexes of the shards that have queued keys.
     active_shards: Vec<usize>,
-    /// Connections for which the current poll is assembling a read request.
-    read_batch_conns: Vec<ConnKey>,
+    /// Connections for which the current poll is assembling a request, each with `true` for a write.
+    batch_conns: Vec<(ConnKey, bool)>,
     /// The earliest time at which keys held for coalescing must be sent, or `u64::MAX`.
     coalesce_deadline_ns: u64,
     /// Keys waiting for the first cluster map.
@@ -124,7 +124,7 @@ impl Session {
             shard_slots: Vec::new(),
             finder: ShardLocator::default(),
             active_shards: Vec::new(),
-            read_batch_conns: Vec::new(),
+            batch_conns: Vec::new(),
             coalesce_deadline_ns: u64::MAX,
             unrouted: Vec::new(),
             status_calls: Vec::new(),

@@ -191,7 +191,7 @@ impl FakeCluster {
         if leader != store {
             StatusHeader { leader: Some(leader), ..header(request, Status::NotLeader) }.encode(0, &mut body);
         } else if message.kind == Kind::Write {
-            let write = WriteRequest::decode(message.body.clone()).expect("valid write request");
+            let write = WriteRequest::decode_all(message.body.clone()).expect("valid write request").swap_remove(0);
             let results = state.apply(request.shard, Operations::decode(write.body).expect("operations"));
             encode_write_reply(&header(request, Status::Ok), &results, &mut body);
         } else {
@@ -233,8 +233,21 @@ impl State {
     }
 }
 
-/// Splits a read into one message per shard, so that each gets its own reply. Other messages are returned unchanged.
+/// Splits a write request into one request body per shard.
+fn split_write(body: Bytes) -> Vec<Bytes> {
+    let encode_part = |part: WriteRequest| {
+        let mut body = Vec::new();
+        WriteRequest::encode_with(&part.header, &mut body, |out| out.extend_from_slice(&part.body));
+        Bytes::from(body)
+    };
+    WriteRequest::decode_all(body).expect("valid write request").into_iter().map(encode_part).collect()
+}
+
+/// Splits a read or a write into one message per shard, so that each gets its own reply.
 fn split_by_shard(message: Message) -> Vec<Message> {
+    if message.kind == Kind::Write {
+        return split_write(message.body.clone()).into_iter().map(|body| Message { body, ..message }).collect();
+    }
     if message.kind != Kind::Read {
         return vec![message];
     }
@@ -252,7 +265,7 @@ fn decode_read(message: &Message) -> ReadRequest {
 
 fn inspect_request(store: StoreId, message: &Message) -> (RequestHeader, RecordedRequest) {
     let (header, keys, tokens) = if message.kind == Kind::Write {
-        let write = WriteRequest::decode(message.body.clone()).expect("valid write request");
+        let write = WriteRequest::decode_all(message.body.clone()).expect("valid write request").swap_remove(0);
         let ops = Operations::decode(write.body).expect("operations");
         let tokens: Vec<_> = ops.ops.iter().map(|o| (write.header.shard, o.seq, o.expiry_ms)).collect();
         (write.header, ops.ops.len(), tokens)

@@ -67,9 +67,11 @@ counters! {
     stalled_clients_closed,
     /// Write operations answered in a write reply, including duplicates.
     writes,
+    /// Raft entries with client writes that the store has proposed as a leader.
+    write_entries,
     /// Write replies that the throttle delayed because flushes or compactions were lagging.
     writes_throttled,
-    /// Requests, or per-shard parts of reads, that were rejected for any reason.
+    /// Requests, or per-shard parts of them, that were rejected for any reason.
     rejected,
     /// Rejections because this store does not lead the shard. A few accompany every leader change.
     redirects,

@@ -133,7 +133,7 @@ fn requests() -> Vec<Vec<u8>> {
     let keys = ReadKeys::new([(KeyspaceId(1), b"key".as_slice()), (KeyspaceId(2), b"k")].into_iter());
     let read = ReadRequest { header: header(), level: ReadLevel::ReadIndex, min_index: 0, keys };
     vec![
-        encoded(|out| WriteRequest::encode(&header(), &operations(), out)),
+        encoded(|out| WriteRequest::encode(&header(), &operations(), out)).repeat(2),
         encoded(|out| read.encode(out)),
         encoded(|out| (0..2).for_each(|_| read.encode(out))),
         encoded(|out| node::encode_map_request(3, out)),

@@ -99,11 +99,12 @@ pub fn hello(bytes: &[u8]) {
 /// Decodes the input as each client request: a write with its operations, a read, a scan, a poll and a map request.
 pub fn request(bytes: &[u8]) {
     let body = Bytes::copy_from_slice(bytes);
-    let write = WriteRequest::decode(body.clone()).map(|request| {
-        operations(&request.body);
+    let write = WriteRequest::decode_all(body.clone()).map(|parts| {
         encoded(|out| {
-            WriteRequest::encode_header(&request.header, out);
-            out.extend_from_slice(&request.body);
+            for part in parts {
+                operations(&part.body);
+                WriteRequest::encode_with(&part.header, out, |out| out.extend_from_slice(&part.body));
+            }
         })
     });
     assert_round_trip(bytes, write);
@@ -124,8 +125,8 @@ pub fn reply(bytes: &[u8]) {
     assert_stable_encoding(bytes, |body| PollReply::decode(body).map(|reply| encoded(|out| reply.encode(out))));
     assert_stable_encoding(bytes, |body| Ok(ScanReply::decode(body)?.encode().to_vec()));
     assert_stable_encoding(bytes, |body| {
-        let (header, results) = decode_write_reply(body)?;
-        Ok(encoded(|out| encode_write_reply(&header, &results, out)))
+        let parts = decode_write_reply(body)?;
+        Ok(encoded(|out| parts.iter().for_each(|(header, results)| encode_write_reply(header, results, out))))
     });
     assert_stable_encoding(bytes, |body| {
         let parts = decode_read_reply(body)?;
@@ -220,7 +221,8 @@ pub fn operations(bytes: &[u8]) {
         assert_eq!(entry.encoded_bytes() + reader.remaining(), bytes.len());
         assert_round_trip(&bytes[..entry.encoded_bytes()], Ok(encoded(|out| entry.encode(out))));
     }
-    for op in Operations::decode(body.clone()).iter().flat_map(|operations| &operations.ops) {
+    let requests = Operations::decode_all(&body);
+    for op in requests.iter().flatten().flat_map(|operations| &operations.ops) {
         if let Ok(command) = Command::decode(&op.key, op.value.clone()) {
             assert_eq!(command.encode(), (op.key.clone(), op.value.clone()));
             // Evaluation must not panic, whatever the keys hold.
@@ -230,7 +232,7 @@ pub fn operations(bytes: &[u8]) {
             assert_eq!(decode_results(encode_results(&results), results.len()), Ok(results));
         }
     }
-    assert_round_trip(bytes, Operations::decode(body).map(|operations| encoded(|out| operations.encode(out))));
+    assert_round_trip(bytes, requests.map(|all| encoded(|out| all.iter().for_each(|request| request.encode(out)))));
 }
 
 /// Decodes a shard's session table.

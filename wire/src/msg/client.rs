@@ -45,34 +45,42 @@ impl RequestHeader {
     }
 }
 
-/// A write request: a header, and the encoded operations that become the body of a log entry.
+/// One *part* of a write message: the operations for one shard. A message has one part for each shard that it writes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WriteRequest {
     /// The target shard and the deadline.
     pub header: RequestHeader,
-    /// The entry body, not yet validated. [`Operations::decode_borrowed`] validates it.
+    /// The encoded operations, not yet validated. [`Operations::decode`] validates them.
     pub body: Bytes,
 }
 
 impl WriteRequest {
-    /// Appends the header and the operations to `out`.
+    /// Appends one part to `out`. A write message is a concatenation of parts, each for a different shard.
     pub fn encode(header: &RequestHeader, ops: &Operations, out: &mut Vec<u8>) {
-        WriteRequest::encode_header(header, out);
-        ops.encode(out);
+        WriteRequest::encode_with(header, out, |out| ops.encode(out));
     }
-    /// Appends only the header. The caller then appends the body with [`Operations::encode_from_iter`].
-    pub fn encode_header(header: &RequestHeader, out: &mut Vec<u8>) {
+    /// Appends one part, whose encoded operations `body` appends.
+    pub fn encode_with(header: &RequestHeader, out: &mut Vec<u8>, body: impl FnOnce(&mut Vec<u8>)) {
         header.encode(out);
         out.put(&[0; 10]);
+        let start = out.len();
+        body(out);
+        let body_bytes = (out.len() - start) as u32;
+        out[start - 8..start - 4].copy_from_slice(&body_bytes.to_le_bytes());
     }
-    /// Decodes the header. The entry body is checked only for its length.
-    pub fn decode(body: Bytes) -> Result<WriteRequest, WireError> {
-        let mut r = Reader::new(body);
-        let header = RequestHeader::decode(&mut r)?;
-        r.expect_zeros(10)?;
-        let body = r.into_remaining();
-        check_limit("entry body bytes", body.len(), limits::ENTRY_BODY_BYTES_MAX)?;
-        Ok(WriteRequest { header, body })
+    /// Decodes the 1 to 1,024 parts of a write message. Their bodies are checked only for their length.
+    pub fn decode_all(body: Bytes) -> Result<Vec<WriteRequest>, WireError> {
+        let (mut r, mut parts) = (Reader::new(body), Vec::new());
+        while parts.is_empty() || r.remaining() > 0 {
+            check_limit("parts", parts.len() + 1, limits::OPERATIONS_MAX)?;
+            let header = RequestHeader::decode(&mut r)?;
+            r.expect_zeros(2)?;
+            let body_bytes = r.u32()? as usize;
+            r.expect_zeros(4)?;
+            check_limit("entry body bytes", body_bytes, limits::ENTRY_BODY_BYTES_MAX)?;
+            parts.push(WriteRequest { header, body: r.take(body_bytes)? });
+        }
+        Ok(parts)
     }
 }
 
@@ -339,7 +347,7 @@ impl WriteResult {
     }
 }
 
-/// Appends a write reply to `out`.
+/// Appends the response to one part of a write. A write reply is a concatenation of such responses.
 pub fn encode_write_reply(header: &StatusHeader, results: &[WriteResult], out: &mut Vec<u8>) {
     header.encode(results.len() as u32, out);
     for result in results {
@@ -347,10 +355,19 @@ pub fn encode_write_reply(header: &StatusHeader, results: &[WriteResult], out: &
     }
 }
 
-/// Decodes a write reply. Also decodes a rejection, which has no results.
-pub fn decode_write_reply(body: Bytes) -> Result<(StatusHeader, Vec<WriteResult>), WireError> {
-    let mut r = Reader::new(body);
-    let (header, items) = StatusHeader::decode(&mut r)?;
+/// Decodes a write reply, which covers one or more parts of the request. A rejected part has no results. Also decodes
+/// the rejection of a whole write.
+pub fn decode_write_reply(body: Bytes) -> Result<Vec<(StatusHeader, Vec<WriteResult>)>, WireError> {
+    let (mut r, mut parts) = (Reader::new(body), Vec::new());
+    while parts.is_empty() || r.remaining() > 0 {
+        check_limit("parts", parts.len() + 1, limits::OPERATIONS_MAX)?;
+        parts.push(decode_write_response(&mut r)?);
+    }
+    Ok(parts)
+}
+
+fn decode_write_response(r: &mut Reader) -> Result<(StatusHeader, Vec<WriteResult>), WireError> {
+    let (header, items) = StatusHeader::decode(r)?;
     check_limit("items", items, limits::OPERATIONS_MAX)?;
     let mut results = Vec::with_capacity(items.min(r.remaining() / 16));
     for _ in 0..items {
@@ -360,7 +377,6 @@ pub fn decode_write_reply(body: Bytes) -> Result<(StatusHeader, Vec<WriteResult>
         let output = if output_bytes == 0 { Bytes::new() } else { r.take(output_bytes)? };
         results.push(WriteResult { status, version, output });
     }
-    r.finish()?;
     Ok((header, results))
 }
 

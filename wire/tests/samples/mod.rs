@@ -221,10 +221,15 @@ fn connection() -> Vec<Sample> {
             },
             checksummed: true,
         },
-        unchecksummed("operations", bytes::OPERATIONS, encoded(|out| operations().encode(out)), |b| {
-            let operations = Operations::decode(b)?;
-            Ok(encoded(|out| operations.encode(out)))
-        }),
+        unchecksummed(
+            "operations",
+            &bytes::OPERATIONS.repeat(2),
+            encoded(|out| operations().encode(out)).repeat(2),
+            |b| {
+                let requests = Operations::decode_all(&b)?;
+                Ok(encoded(|out| requests.iter().for_each(|request| request.encode(out))))
+            },
+        ),
         unchecksummed("configuration", bytes::CONFIGURATION, encoded(|out| configuration().encode(out)), |b| {
             let configuration = Configuration::decode(b)?;
             Ok(encoded(|out| configuration.encode(out)))
@@ -242,22 +247,24 @@ fn unchecksummed(
 }
 
 fn client() -> Vec<Sample> {
-    let write = [hex(bytes::WRITE_HEADER), hex(bytes::OPERATIONS)].concat();
+    let write = [hex(bytes::WRITE_HEADER), hex(bytes::OPERATIONS)].concat().repeat(2);
     let leader = Some(StoreId::new(2, 1));
     let results = [WriteResult::new(Status::Ok, 77), WriteResult::new(Status::StaleSequence, 0)];
     let write_round_trip = |b: Bytes| {
-        let (header, results) = decode_write_reply(b)?;
-        Ok(encoded(|out| encode_write_reply(&header, &results, out)))
+        let parts = decode_write_reply(b)?;
+        Ok(encoded(|out| parts.iter().for_each(|(header, results)| encode_write_reply(header, results, out))))
     };
     vec![
         Sample {
             name: "write",
             golden: write,
-            encoded: encoded(|out| WriteRequest::encode(&header(1), &operations(), out)),
+            encoded: encoded(|out| WriteRequest::encode(&header(1), &operations(), out)).repeat(2),
             round_trip: |b| {
-                let request = WriteRequest::decode(b)?;
-                let ops = Operations::decode(request.body)?;
-                Ok(encoded(|out| WriteRequest::encode(&request.header, &ops, out)))
+                let mut out = Vec::new();
+                for part in WriteRequest::decode_all(b)? {
+                    WriteRequest::encode(&part.header, &Operations::decode(part.body)?, &mut out);
+                }
+                Ok(out)
             },
             checksummed: false,
         },

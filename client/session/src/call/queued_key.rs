@@ -72,4 +72,6 @@ pub(crate) struct ShardBatch {
     pub items: Vec<QueuedKey>,
     /// The time from submission to sending, summed over the keys.
     pub queued_ns: u64,
+    /// The encoded size of writes. It is 0 for reads.
+    pub write_bytes: usize,
 }

@@ -54,10 +54,11 @@ impl Session {
         let sent_ns = request.sent_ns;
         let from = self.conns.table.get(&key).and_then(|c| c.store);
         match (&request.kind, message.kind) {
-            (RequestKind::Write(part), Kind::WriteReply | Kind::Refused) => {
-                let (header, results) = decode_write_reply(message.body)?;
-                check_count(&header, results.len(), part.items.len())?;
-                self.on_write_reply(now, message.id, ReplyMeta { header, conn: key, from, sent_ns }, &results);
+            (RequestKind::Write(_), Kind::WriteReply) => {
+                for (header, results) in decode_write_reply(message.body)? {
+                    let part = self.take_replied_part(message.id, &header, results.len())?;
+                    self.on_write_reply(now, part, &ReplyMeta { header, conn: key, from, sent_ns }, &results);
+                }
             }
             (RequestKind::Read(_), Kind::ReadReply) => {
                 let (bytes, mut keys) = (message.body.len(), 0);
@@ -70,13 +71,9 @@ impl Session {
                     reach.record_reply(bytes, keys);
                 }
             }
-            (RequestKind::Read(_), Kind::Refused) => {
+            (RequestKind::Read(_) | RequestKind::Write(_), Kind::Refused) => {
                 let (header, results) = decode_read_reply(message.body)?.swap_remove(0);
-                check_count(&header, results.len(), 0)?;
-                let rejected = self.finish_request(message.id).map(|request| request.kind);
-                let Some(RequestKind::Read(parts)) = rejected else { return Ok(()) };
-                let meta = ReplyMeta { header, conn: key, from, sent_ns };
-                parts.into_iter().for_each(|part| self.on_read_reply(now, part, &meta, &results));
+                self.on_refused(now, message.id, &ReplyMeta { header, conn: key, from, sent_ns }, &results)?;
             }
             (RequestKind::Query(..), Kind::QueryReply | Kind::Refused) => {
                 let QueryReply { header, payload } = QueryReply::decode(message.body)?;
@@ -118,12 +115,27 @@ impl Session {
         Ok(())
     }
 
-    fn on_write_reply(&mut self, now: Now, id: u64, meta: ReplyMeta, results: &[WriteResult]) {
-        let Some(RequestKind::Write(part)) = self.finish_request(id).map(|request| request.kind) else { return };
-        let ShardBatch { shard: s, lane, items, queued_ns } = part;
+    /// Applies the rejection of a whole read or write to each of its parts.
+    fn on_refused(&mut self, now: Now, id: u64, meta: &ReplyMeta, results: &ReadResults) -> Result<(), WireError> {
+        // Every part has a key, so this also rejects the status `Ok`.
+        check_count(&meta.header, 0, 1)?;
+        check_count(&meta.header, results.len(), 0)?;
+        match self.finish_request(id).map(|request| request.kind) {
+            Some(RequestKind::Read(parts)) => {
+                parts.into_iter().for_each(|it| self.on_read_reply(now, it, meta, results))
+            }
+            Some(RequestKind::Write(parts)) => parts.into_iter().for_each(|it| self.on_write_reply(now, it, meta, &[])),
+            _ => {}
+        }
+        Ok(())
+    }
+
+    /// Completes, fails or requeues each write in one shard's part of a request.
+    fn on_write_reply(&mut self, now: Now, part: ShardBatch, meta: &ReplyMeta, results: &[WriteResult]) {
+        let ShardBatch { shard: s, lane, items, queued_ns, .. } = part;
         self.calls.prefetch(&items);
-        self.record_latency(now, &meta, items.len(), queued_ns);
-        self.apply_reply_header(now, s, lane, &meta);
+        self.record_latency(now, meta, items.len(), queued_ns);
+        self.apply_reply_header(now, s, lane, meta);
         let (mut retries, mut worst) = (Vec::new(), None);
         let request_result = WriteResult::new(meta.header.status, 0);
         for (at, item) in items.into_iter().enumerate() {
@@ -133,7 +145,7 @@ impl Session {
                 retries.push(item);
             }
         }
-        self.schedule_retry(now, s, retries, worst, &meta);
+        self.schedule_retry(now, s, retries, worst, meta);
     }
 
     /// Completes or fails a write. If it must be retried instead, returns it with the retry decision.
@@ -208,10 +220,12 @@ impl Session {
         self.calls.operation(write.call, write.index).is_none_or(|op| op.expiry_ms <= log_time_ms)
     }
 
-    /// Removes from read request `id` the part for the shard that `header` names. The last part finishes the request.
+    /// Removes from request `id` the part for the shard that `header` names. The last part finishes the request.
     fn take_replied_part(&mut self, id: u64, header: &StatusHeader, results: usize) -> Result<ShardBatch, WireError> {
         let unknown_shard = || WireError::InvalidValue { what: "reply shard", got: u64::from(header.shard.0) };
-        let Some(Request { conn, kind: RequestKind::Read(parts), .. }) = self.requests.get_mut(id) else {
+        let Some(Request { conn, kind: RequestKind::Read(parts) | RequestKind::Write(parts), .. }) =
+            self.requests.get_mut(id)
+        else {
             return Err(unknown_shard());
         };
         // Parts usually get their replies in order, so this search ends at the first element.
@@ -219,9 +233,10 @@ impl Session {
         check_count(header, results, parts[at].items.len())?;
         let part = parts.remove(at).ok_or_else(unknown_shard)?;
         let last = parts.is_empty();
-        self.shards[part.shard].key_queue(part.lane).in_flight -= 1;
+        self.shards[part.shard].key_queue(part.lane).on_finished(&part);
         if let Some(conn) = self.conns.table.get_mut(conn) {
-            conn.reads.on_finished(id, part.items.len());
+            let coalescer = if part.lane == Lane::Write { &mut conn.writes } else { &mut conn.reads };
+            coalescer.on_finished(id, part.items.len());
         }
         if last {
             self.finish_request(id);
@@ -231,7 +246,7 @@ impl Session {
 
     /// Completes, fails or requeues each key in one shard's part of a read.
     fn on_read_reply(&mut self, now: Now, part: ShardBatch, meta: &ReplyMeta, results: &ReadResults) {
-        let ShardBatch { shard: s, lane, items, queued_ns } = part;
+        let ShardBatch { shard: s, lane, items, queued_ns, .. } = part;
         self.calls.prefetch(&items);
         self.record_latency(now, meta, items.len(), queued_ns);
         self.apply_reply_header(now, s, lane, meta);
@@ -391,8 +406,7 @@ impl Session {
             RequestKind::Query(s, pending) => {
                 self.fail_query(now, s, *pending, (request.sent_ns, request.store), cause)
             }
-            RequestKind::Write(part) => self.fail_part(now, part, (request.sent_ns, request.store), cause),
-            RequestKind::Read(parts) => {
+            RequestKind::Read(parts) | RequestKind::Write(parts) => {
                 parts.into_iter().for_each(|part| self.fail_part(now, part, (request.sent_ns, request.store), cause))
             }
         }

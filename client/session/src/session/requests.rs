@@ -1,8 +1,8 @@
 //! Request building: batching the queued keys of each shard into requests.
 //!
-//! Each shard has one queue per [`Lane`]. A write request covers one shard, because it becomes one Raft log
-//! entry. A read request covers one store and has one part per shard. Per-shard and per-connection windows limit the
-//! requests in flight, and keys accumulate in the queues while a window is full.
+//! Each shard has one queue per [`Lane`]. A read or write request covers one store and has one part per shard.
+//! Per-shard and per-connection windows limit the requests in flight, and keys accumulate in the queues while a window
+//! is full.
 
 use super::Session;
 use super::eventual::EventualBatch;
@@ -12,7 +12,7 @@ use crate::call::CallId;
 use crate::call::queued_key::{Lane, QueuedKey, ShardBatch};
 use crate::call::table::PendingWrite;
 use crate::coalesce::Coalescer;
-use crate::conns::{Conn, ConnKey, ConnState, ReadBatch};
+use crate::conns::{Conn, ConnKey, ConnState, RequestBatch};
 use crate::error::{Cause, Error};
 use crate::sequence::{LogClock, Sequences};
 use ringkv_wire::command::Weight;
@@ -35,6 +35,8 @@ const PROGRESS_NS: u64 = 1_500_000_000;
 const QUEUE_RETAINED_CAPACITY: usize = 256;
 /// Size limit for one shard's keys and values in a request. A single larger key or write is sent on its own.
 const REQUEST_BYTES_MAX: usize = 1 << 20;
+/// A write request of this size gets no further part. A store keeps the whole buffer of a large part in its log.
+const WRITE_BATCH_BYTES: usize = 64 << 10;
 
 /// One shard's queue of either reads or writes.
 #[derive(Debug, Default)]
@@ -48,6 +50,12 @@ pub(crate) struct KeyQueue {
 }
 
 impl KeyQueue {
+    /// Releases the share of the windows that `part` holds.
+    pub fn on_finished(&mut self, part: &ShardBatch) {
+        self.in_flight -= 1;
+        self.in_flight_bytes -= part.write_bytes;
+    }
+
     /// Returns the time at which the backoff of the queued keys ends, or `u64::MAX` if there is none.
     fn due_ns(&self) -> u64 {
         if self.ready_ns > 0 && !self.queue.is_empty() { self.ready_ns } else { u64::MAX }
@@ -197,7 +205,7 @@ pub(crate) struct Request {
 pub(crate) enum RequestKind {
     /// One part per shard of the target store. Each part is removed when its reply arrives.
     Read(VecDeque<ShardBatch>),
-    Write(ShardBatch),
+    Write(VecDeque<ShardBatch>),
     /// A query, with the index of its shard.
     Query(usize, Box<PendingQuery>),
     Eventual(Box<EventualBatch>),
@@ -231,7 +239,7 @@ impl RequestKind {
     fn coalescer_and_keys<'c>(&self, conn: &'c mut Conn) -> Option<(&'c mut Coalescer, usize)> {
         match self {
             RequestKind::Read(parts) => Some((&mut conn.reads, parts.iter().map(|part| part.items.len()).sum())),
-            RequestKind::Write(part) => Some((&mut conn.writes, part.items.len())),
+            RequestKind::Write(parts) => Some((&mut conn.writes, parts.iter().map(|part| part.items.len()).sum())),
             RequestKind::Eventual(batch) if batch.is_write() => Some((&mut conn.writes, batch.op_count())),
             RequestKind::Eventual(batch) => Some((&mut conn.reads, batch.op_count())),
             RequestKind::Query(..) | RequestKind::Probe | RequestKind::Map | RequestKind::Status(..) => None,
@@ -253,12 +261,12 @@ impl Session {
             // now, or they would have to wait for that new request.
             self.send_active_shards(now);
         }
-        while let Some(key) = self.read_batch_conns.pop() {
-            self.send_read(now, key);
+        while let Some((key, write)) = self.batch_conns.pop() {
+            self.send_assembled(now, key, write);
         }
     }
 
-    /// Visits each shard that has queued keys. Returns true if any keys were sent or added to a read request.
+    /// Visits each shard that has queued keys. Returns true if any keys were sent or added to a request.
     fn send_active_shards(&mut self, now: Now) -> bool {
         let (mut active, mut any) = (std::mem::take(&mut self.active_shards), false);
         self.coalesce_deadline_ns = u64::MAX;
@@ -292,8 +300,8 @@ impl Session {
         any
     }
 
-    /// Takes one batch from a nonempty queue of shard `s`. Writes are sent in their own request, and reads join the
-    /// read request for the lane's store. Returns false if the queue must wait.
+    /// Moves one batch from a nonempty queue of shard `s` into the request for the lane's store. Returns false if the
+    /// queue must wait.
     fn send_one(&mut self, now: Now, s: usize, lane: Lane) -> bool {
         let key_queue = self.shards[s].key_queue(lane);
         let (queued, write) = (key_queue.queue.len(), lane == Lane::Write);
@@ -306,12 +314,12 @@ impl Session {
         let has_other_lanes = lane.is_stale() || self.shards[s].stale.iter().any(|reads| reads.keys.in_flight > 0);
         let has_part = |conn: &Conn| conn.read_batch.parts.iter().any(|part| part.shard == s);
         if !write && has_other_lanes && self.conns.table.get(&key).is_some_and(has_part) {
-            self.send_read(now, key);
+            self.send_assembled(now, key, false);
         }
         let window = self.config.window_requests;
         let Some(conn) = self.conns.table.get(&key) else { return false };
-        // Reads that join a request being assembled need no window slot and no coalescing delay.
-        let joins = !write && conn.read_batch.keys > 0;
+        // Keys that join a request being assembled need no window slot and no coalescing delay.
+        let joins = if write { conn.write_batch.keys > 0 } else { conn.read_batch.keys > 0 };
         if !joins && (conn.requests >= window || (conn.requests > 0 && conn.bytes >= self.config.window_bytes)) {
             return false;
         }
@@ -321,33 +329,42 @@ impl Session {
             return false;
         }
         if write {
-            self.send_write(now, s, key);
+            self.add_write_part(now, s, key);
         } else {
             self.batch_reads(now, s, lane, key);
         }
         true
     }
 
-    /// Sends one write request for shard `s` on connection `key`.
-    fn send_write(&mut self, now: Now, s: usize, key: ConnKey) {
+    /// Moves queued writes of shard `s` into the write request that connection `key` is assembling.
+    fn add_write_part(&mut self, now: Now, s: usize, key: ConnKey) {
         let (items, deadline_ns, queued_ns) = self.batch_writes(now, s);
         if items.is_empty() {
             return;
         }
         let attempt = items.iter().map(|i| i.attempts).max().unwrap_or(0);
         let header = self.shards[s].header(self.map.epoch(), self.config.remaining_ms(now, deadline_ns), attempt);
-        let mut body = std::mem::take(&mut self.scratch);
-        body.clear();
-        WriteRequest::encode_header(&header, &mut body);
+        let Some(conn) = self.conns.table.get_mut(&key) else { return };
         let mut ops: Vec<&Operation> = Vec::with_capacity(items.len());
         ops.extend(items.iter().filter_map(|item| self.calls.operation(item.call, item.index)));
-        let shard = &mut self.shards[s];
-        Operations::encode_from_iter(self.config.client, shard.sequences.first_open_seq(), ops.into_iter(), &mut body);
+        let (shard, batch) = (&mut self.shards[s], &mut conn.write_batch);
+        let start = batch.body.len();
+        WriteRequest::encode_with(&header, &mut batch.body, |out| {
+            Operations::encode_from_iter(self.config.client, shard.sequences.first_open_seq(), ops.into_iter(), out);
+        });
+        let write_bytes = batch.body.len() - start;
         shard.writes.in_flight += 1;
+        shard.writes.in_flight_bytes += write_bytes;
         shard.writes_conn = Some(key);
-        let part = ShardBatch { shard: s, lane: Lane::Write, items, queued_ns };
-        self.send_request(now, Request::new(key, now, RequestKind::Write(part)), Kind::Write, &body);
-        self.scratch = body;
+        if batch.keys == 0 {
+            self.batch_conns.push((key, true));
+        }
+        batch.keys += items.len();
+        batch.parts.push_back(ShardBatch { shard: s, lane: Lane::Write, items, queued_ns, write_bytes });
+        // A request may hold only one part per shard, because a reply identifies its part by the shard ID.
+        if batch.body.len() >= WRITE_BATCH_BYTES || !shard.writes.queue.is_empty() {
+            self.send_assembled(now, key, true);
+        }
     }
 
     /// Moves queued reads of shard `s` into the read request that connection `key` is assembling, and marks them as in
@@ -388,10 +405,10 @@ impl Session {
             return;
         }
         if batch.keys == 0 {
-            self.read_batch_conns.push(key);
+            self.batch_conns.push((key, false));
         }
         batch.keys += keys;
-        batch.parts.push_back(ShardBatch { shard: s, lane, items, queued_ns });
+        batch.parts.push_back(ShardBatch { shard: s, lane, items, queued_ns, write_bytes: 0 });
         shard.key_queue(lane).in_flight += 1;
         if lane.is_stale() {
             shard.stale_reads(lane).on_sent();
@@ -402,20 +419,23 @@ impl Session {
             || batch.body.len() >= REQUEST_BYTES_MAX
             || !shard.key_queue(lane).queue.is_empty()
         {
-            self.send_read(now, key);
+            self.send_assembled(now, key, false);
         }
     }
 
-    /// Sends the read request assembled for connection `key`, unless it is empty.
-    fn send_read(&mut self, now: Now, key: ConnKey) {
+    /// Sends the write or read request assembled for connection `key`, unless it is empty.
+    fn send_assembled(&mut self, now: Now, key: ConnKey, write: bool) {
         let Some(conn) = self.conns.table.get_mut(&key) else { return };
-        let ReadBatch { parts, keys, mut body } = std::mem::take(&mut conn.read_batch);
+        let RequestBatch { parts, keys, mut body } = std::mem::take(conn.batch(write));
         if keys > 0 {
-            self.send_request(now, Request::new(key, now, RequestKind::Read(parts)), Kind::Read, &body);
+            let (request, kind) =
+                if write { (RequestKind::Write(parts), Kind::Write) } else { (RequestKind::Read(parts), Kind::Read) };
+            self.send_request(now, Request::new(key, now, request), kind, &body);
         }
-        if let Some(conn) = self.conns.table.get_mut(&key) {
+        // Each connection keeps its buffer for reuse, unless a large value has grown it.
+        if let Some(conn) = self.conns.table.get_mut(&key).filter(|_| body.len() <= 2 * REQUEST_BYTES_MAX) {
             body.clear();
-            conn.read_batch.body = body;
+            conn.batch(write).body = body;
         }
     }
 
@@ -464,9 +484,6 @@ impl Session {
             request.bytes = body.len();
             conn.bytes += body.len();
         }
-        if let RequestKind::Write(part) = &request.kind {
-            self.shards[part.shard].writes.in_flight_bytes += body.len();
-        }
         // Extend the timeout by the time to transmit all of the connection's bytes in flight at 20 Mbit/s.
         let timeout_ms = self.config.attempt_timeout_ms + request.kind.wait_ms();
         request.deadline_ns = now.boot_ns + timeout_ms * 1_000_000 + conn.bytes as u64 * 400;
@@ -492,16 +509,8 @@ impl Session {
                 coalescer.on_finished(id, keys);
             }
         }
-        match &request.kind {
-            RequestKind::Write(part) => {
-                let writes = &mut self.shards[part.shard].writes;
-                writes.in_flight -= 1;
-                writes.in_flight_bytes -= request.bytes;
-            }
-            RequestKind::Read(parts) => {
-                parts.iter().for_each(|part| self.shards[part.shard].key_queue(part.lane).in_flight -= 1)
-            }
-            _ => {}
+        if let RequestKind::Read(parts) | RequestKind::Write(parts) = &request.kind {
+            parts.iter().for_each(|part| self.shards[part.shard].key_queue(part.lane).on_finished(part));
         }
         Some(request)
     }

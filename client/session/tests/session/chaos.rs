@@ -248,7 +248,7 @@ impl Chaos {
         let log_time_ms = if status == Status::NotLeader { 0 } else { self.groups[&shard].log_time_ms(&self.w) };
         let mut body = Vec::new();
         StatusHeader { shard, leader, log_time_ms, ..self.w.header(status) }.encode(0, &mut body);
-        self.w.reply(request, Kind::Refused, &body);
+        self.w.reply(request, Kind::WriteReply, &body);
     }
 
     /// Records the outcomes of completed calls, and checks that no call outlives its deadline.

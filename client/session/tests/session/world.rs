@@ -20,7 +20,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 pub const KEYSPACE: KeyspaceId = KeyspaceId(1);
 pub const CLIENT: ClientId = ClientId([9; 16]);
 
-/// A request as a store receives it. A read is split into one `SentRequest` per shard.
+/// A request as a store receives it. A read or a write is split into one `SentRequest` per shard.
 #[derive(Debug)]
 pub struct SentRequest {
     pub conn: ConnKey,
@@ -33,13 +33,17 @@ pub struct SentRequest {
 impl SentRequest {
     pub fn write(&self) -> (RequestHeader, Operations) {
         assert_eq!(self.kind, Kind::Write);
-        let request = WriteRequest::decode(self.body.clone()).expect("valid write request");
+        let request = WriteRequest::decode_all(self.body.clone()).expect("valid write request").swap_remove(0);
         (request.header, Operations::decode(request.body).expect("operations"))
     }
 
-    /// Returns the shard ID for the reply header. The session checks it only for reads.
+    /// Returns the shard ID for the reply header. The session checks it only for reads and writes.
     fn shard(&self) -> ShardId {
-        if self.kind == Kind::Read { self.read().header.shard } else { ShardId(0) }
+        match self.kind {
+            Kind::Read => self.read().header.shard,
+            Kind::Write => self.write().0.shard,
+            _ => ShardId(0),
+        }
     }
 
     /// Decodes the request as one shard's part of a read.
@@ -193,6 +197,7 @@ impl World {
         while let Some(Message { kind, id, body }) = decoder.next().expect("valid frame") {
             let parts = match kind {
                 Kind::Read => split_by_shard(body),
+                Kind::Write => split_write(body),
                 _ => vec![body],
             };
             self.requests.extend(parts.into_iter().map(|body| SentRequest {
@@ -279,7 +284,7 @@ impl World {
         };
         let results: Vec<WriteResult> = statuses.iter().enumerate().map(result).collect();
         let mut body = Vec::new();
-        encode_write_reply(&self.header(Status::Ok), &results, &mut body);
+        encode_write_reply(&StatusHeader { shard: request.shard(), ..self.header(Status::Ok) }, &results, &mut body);
         self.reply(request, Kind::WriteReply, &body);
     }
 
@@ -295,9 +300,13 @@ impl World {
         body
     }
 
-    /// Rejects a write or map request, or one shard's part of a read.
+    /// Rejects a map request, or one shard's part of a read or a write.
     pub fn reject(&mut self, request: &SentRequest, status: Status, leader: Option<StoreId>) {
-        let kind = if request.kind == Kind::Read { Kind::ReadReply } else { Kind::Refused };
+        let kind = match request.kind {
+            Kind::Read => Kind::ReadReply,
+            Kind::Write => Kind::WriteReply,
+            _ => Kind::Refused,
+        };
         let mut body = Vec::new();
         let epoch = self.map_of(request.store).epoch;
         StatusHeader { shard: request.shard(), leader, epoch, ..self.header(status) }.encode(0, &mut body);
@@ -332,6 +341,16 @@ impl World {
             other => panic!("expected a completed read, got {other:?}"),
         }
     }
+}
+
+/// Splits a write request into one request body per shard.
+fn split_write(body: Bytes) -> Vec<Bytes> {
+    let encode_part = |part: WriteRequest| {
+        let mut body = Vec::new();
+        WriteRequest::encode_with(&part.header, &mut body, |out| out.extend_from_slice(&part.body));
+        Bytes::from(body)
+    };
+    WriteRequest::decode_all(body).expect("valid write request").into_iter().map(encode_part).collect()
 }
 
 /// Splits a read request into one request body per shard.

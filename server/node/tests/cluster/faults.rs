@@ -142,8 +142,8 @@ fn garbage_input_closes_only_its_own_connection() {
 fn malformed_requests(raw_client: &mut RawClient, store: StoreId) {
     let rejected = |raw_client: &mut RawClient, kind, body: &[u8]| {
         let message = raw_client.request_to(store, kind, body).unwrap();
-        assert_eq!(message.kind, Kind::Refused);
-        decode_write_reply(message.body).unwrap().0.status
+        assert!(matches!(message.kind, Kind::Refused | Kind::WriteReply));
+        decode_write_reply(message.body).unwrap()[0].0.status
     };
     let write = raw_client.write_body(b"key", b"never");
     for cut in [0, 10, 31, 40, write.len() - 1] {

@@ -50,8 +50,8 @@ fn key_and_value_size_limits_are_enforced() {
 
 fn rejection_status(raw_client: &mut RawClient, store: StoreId, kind: Kind, body: &[u8]) -> Status {
     let message = raw_client.request_to(store, kind, body).unwrap();
-    assert_eq!(message.kind, Kind::Refused);
-    decode_write_reply(message.body).unwrap().0.status
+    assert!(matches!(message.kind, Kind::Refused | Kind::WriteReply));
+    decode_write_reply(message.body).unwrap()[0].0.status
 }
 
 #[test]

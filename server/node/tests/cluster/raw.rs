@@ -209,7 +209,7 @@ pub fn decode_write(message: Message) -> Option<(StatusHeader, Vec<WriteResult>)
     if message.kind != Kind::WriteReply {
         return None;
     }
-    Some(client::decode_write_reply(message.body).unwrap())
+    client::decode_write_reply(message.body).unwrap().pop().filter(|(header, _)| header.status == Status::Ok)
 }
 
 /// Decodes the reply to a single-shard read. Returns `None` if the read was rejected.

@@ -38,12 +38,15 @@ use self::meta_leader::MetaLeader;
 use self::snapshot::SnapshotTransfers;
 use crate::store::slot::ReplicaKey;
 use ringkv_storage::disk::Disk;
+use ringkv_wire::command::Weight;
 use ringkv_wire::ids::{Now, StoreId};
 
 /// The replication state that all Raft replicas of a store share.
 pub(super) struct Consensus<D: Disk> {
     snapshots: SnapshotTransfers<D>,
     meta: MetaLeader,
+    /// Total weight of the writes that the replicas have accepted and not answered.
+    pending_weight: Weight,
     /// The last token issued.
     last_token: u64,
     /// No held read must be refused before this time, boot ns.
@@ -55,6 +58,7 @@ impl<D: Disk> Consensus<D> {
         Consensus {
             snapshots: SnapshotTransfers::default(),
             meta: MetaLeader::Inactive,
+            pending_weight: Weight::default(),
             last_token: 1,
             hold_ends_ns: u64::MAX,
         }

@@ -97,7 +97,7 @@ pub(super) struct ReplyTo {
     pub(super) conn: ConnId,
     /// The request's message id, which the reply echoes.
     pub(super) id: u64,
-    /// For a part of a read, the shard that the part addresses.
+    /// For a part of a read or a write, the shard that the part addresses.
     pub(super) part: Option<ShardId>,
     /// Start of the iteration that processed the request, boot ns.
     pub(super) received_ns: u64,

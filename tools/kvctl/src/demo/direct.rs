@@ -151,7 +151,7 @@ fn decode(Message { kind, body, .. }: Message) -> anyhow::Result<Reply> {
     let mut reply = Reply { header, version: 0, value: None, copies: 0, quorum: 0, object: None, dot: None };
     match kind {
         Kind::WriteReply => {
-            if let Some(result) = decode_write_reply(body)?.1.first() {
+            if let Some(result) = decode_write_reply(body)?.first().and_then(|(_, results)| results.first()) {
                 (reply.header.status, reply.version) = (result.status, result.version);
             }
         }

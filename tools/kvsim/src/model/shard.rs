@@ -154,10 +154,14 @@ impl ShardModel {
         if entry.kind != EntryKind::Operations {
             return Ok(());
         }
-        let Operations { client, first_open_seq, ops } = Operations::decode(entry.body.clone())?;
+        Operations::decode_all(&entry.body)?.into_iter().try_for_each(|request| self.append_request(entry, request))
+    }
+
+    fn append_request(&mut self, entry: &Entry, request: Operations) -> Result<(), WireError> {
+        let Operations { client, first_open_seq, ops } = request;
         let mut history = self.clients.remove(&client).unwrap_or_default();
         history.begin_entry(first_open_seq, entry.log_time_ms);
-        for (position, op) in ops.into_iter().enumerate() {
+        for (position, op) in (self.entries[entry.index as usize - 1].results.len()..).zip(ops) {
             let result = match history.answer(&op, entry.log_time_ms) {
                 Some(result) => result,
                 None => {

@@ -167,7 +167,7 @@ impl StaleReadProbe {
     }
 
     fn on_write_reply(&self, op_index: usize, call: PendingCall, leader: StoreId, shard: ShardId, reply: Bytes) {
-        let (header, results) = decode_write_reply(reply).expect("a put must get a write reply");
+        let (header, results) = decode_write_reply(reply).expect("a put must get a write reply").swap_remove(0);
         let status = results.first().map_or(header.status, |result| result.status);
         let version = results.first().map(|result| result.version);
         if let (Status::Ok, Some(version)) = (status, version) {

@@ -71,13 +71,16 @@ impl ToyStore {
         }
     }
 
-    fn reject(&self, shard: ShardId, status: Status, out: &mut Vec<u8>) -> Kind {
+    fn reject(&self, shard: ShardId, status: Status, out: &mut Vec<u8>) {
         self.header(shard, status).encode(0, out);
-        Kind::Refused
     }
 
     fn write(&mut self, body: Bytes, out: &mut Vec<u8>) -> Kind {
-        let request = WriteRequest::decode(body).unwrap();
+        WriteRequest::decode_all(body).unwrap().into_iter().for_each(|part| self.write_part(part, out));
+        Kind::WriteReply
+    }
+
+    fn write_part(&mut self, request: WriteRequest, out: &mut Vec<u8>) {
         let shard = request.header.shard;
         if self.led_shard(shard).is_none() {
             return self.reject(shard, Status::NotLeader, out);
@@ -103,7 +106,6 @@ impl ToyStore {
             };
         }
         encode_write_reply(&self.header(shard, Status::Ok), &results, out);
-        Kind::WriteReply
     }
 
     fn read(&mut self, body: Bytes, out: &mut Vec<u8>) -> Kind {

@@ -61,19 +61,13 @@ impl<H: Host> Store<H> {
     }
 
     /// Replies to an applied write of `bytes` bytes, or queues the reply until it is due.
-    pub(crate) fn send_or_delay_reply(
-        &mut self,
-        slot: Slot,
-        reply_to: ReplyTo,
-        results: Vec<WriteResult>,
-        bytes: usize,
-    ) {
+    pub(crate) fn send_or_delay_reply(&mut self, slot: Slot, reply_to: ReplyTo, results: &[WriteResult], bytes: usize) {
         let now_ns = self.timing.iteration_start().boot_ns;
         let Some(due_ns) = self.background.write_throttle.charge(now_ns, bytes) else {
-            return self.send_write_reply(Some(slot), reply_to, &results);
+            return self.send_write_reply(Some(slot), reply_to, results);
         };
         self.counters.writes_throttled += 1;
-        let reply = DelayedReply { due_ns, shard: self.shards[slot].shard, reply_to, results };
+        let reply = DelayedReply { due_ns, shard: self.shards[slot].shard, reply_to, results: results.to_vec() };
         self.background.write_throttle.delayed.push_back(reply);
     }
 

@@ -29,7 +29,7 @@ use bytes::Bytes;
 use ringkv_core::effects::Committed;
 use ringkv_wire::codec::WireError;
 use ringkv_wire::command::Command;
-use ringkv_wire::entry::{Entry, EntryKind, OpKind, Operations};
+use ringkv_wire::entry::{Entry, EntryKind, EntryOperations, OpKind};
 use ringkv_wire::ids::KeyspaceId;
 use ringkv_wire::msg::client::WriteResult;
 use ringkv_wire::msg::watch::WatchedKeyspaces;
@@ -40,14 +40,14 @@ use std::sync::Arc;
 
 /// The decoded body of an entry of client writes.
 pub(super) struct Batch<'e> {
-    pub(super) operations: Operations<&'e [u8]>,
+    pub(super) operations: EntryOperations<'e>,
     /// One item per operation that is a command.
     commands: Vec<Command>,
 }
 
 impl Batch<'_> {
     pub(super) fn decode(body: &Bytes) -> Result<Batch<'_>, WireError> {
-        let operations = Operations::decode_borrowed(body)?;
+        let operations = EntryOperations::decode(body)?;
         Ok(Batch { commands: operations.commands(body)?, operations })
     }
 
@@ -80,7 +80,7 @@ impl<H: Host> Store<H> {
 
     /// Applies the next entry, unless it is blocked. A blocked entry changes nothing.
     ///
-    /// A nonzero `token` identifies a local proposal whose client is waiting for the reply.
+    /// A nonzero `token` identifies a local proposal whose clients are waiting for their replies.
     fn try_apply(&mut self, slot: Slot, entry: &Entry, token: u64) -> Result<(), Blocked> {
         match entry.kind {
             EntryKind::Operations => return self.try_apply_batch(slot, entry, token),
@@ -111,19 +111,26 @@ impl<H: Host> Store<H> {
         self.advance_applied(slot, entry);
         let (mut results, written_bytes) = self.apply_operations(slot, entry, &batch, inputs);
         self.report_applied(slot, entry, &results);
-        let Some(reply_to) = self.shards[slot].replica.take_write(token) else { return Ok(()) };
-        for (op, result) in batch.operations.ops.iter().zip(&mut results) {
+        let replies = self.take_writes(slot, token);
+        if replies.is_empty() {
+            return Ok(());
+        }
+        for (position, (op, result)) in batch.operations.ops.iter().zip(&mut results).enumerate() {
             // Each replica purges a dropped keyspace in its own time, so the command may have seen a part of the data.
             if op.kind == OpKind::Command && self.map.is_dropped(op.keyspace) {
                 *result = WriteResult::new(Status::UnknownKeyspace, 0);
             }
             // Every replica computes the same results, so only the replying one counts them.
-            if version::index_of(result.version) != entry.index {
+            if result.version != version::new(entry.index, position) {
                 self.count_unexecuted(result);
             }
         }
         self.count_writes(slot, &batch);
-        self.send_or_delay_reply(slot, reply_to, results, written_bytes.max(entry.body.len()));
+        let bytes = written_bytes.max(entry.body.len());
+        for (reply_to, request) in replies.into_iter().zip(&batch.operations.requests) {
+            let own = &results[request.positions.clone()];
+            self.send_or_delay_reply(slot, reply_to, own, bytes * own.len() / results.len());
+        }
         Ok(())
     }
 

@@ -57,8 +57,9 @@ impl<H: Host> Store<H> {
         self.wal.send_after_sync(effects.after_persist.drain(..).map(wrap));
         // Reply to clients. Entries are applied before reads are served, because a read may be waiting for them.
         for (token, rejection) in effects.rejected.drain(..) {
-            let Some(reply_to) = self.shards[slot].replica.take_write(token) else { continue };
-            self.reject_from_raft(slot, reply_to, rejection);
+            for reply_to in self.take_writes(slot, token) {
+                self.reject_from_raft(slot, reply_to, rejection);
+            }
         }
         for committed in effects.apply.drain(..) {
             self.apply(slot, committed);
@@ -96,7 +97,7 @@ impl<H: Host> Store<H> {
     }
 
     pub(super) fn fail_write(&mut self, slot: Slot, token: u64, status: Status) {
-        if let Some(reply_to) = self.shards[slot].replica.take_write(token) {
+        for reply_to in self.take_writes(slot, token) {
             self.reject_with(reply_to, self.status_header(Some(slot), status));
         }
     }

@@ -9,6 +9,7 @@ use crate::store::Store;
 use crate::store::consensus::apply::{ApplyQueue, Preflight};
 use crate::store::consensus::session_table::session_records;
 use crate::store::consensus::stale_read::StaleReads;
+use crate::store::consensus::write::OpenEntry;
 use crate::store::lookup::PendingRead;
 use crate::store::net::ReplyTo;
 use crate::store::shard_state::TreeWriter;
@@ -58,10 +59,11 @@ pub(crate) struct RaftReplica {
     /// A snapshot is being installed. The replica receives no ticks or peer messages in the meantime.
     pub(super) installing: bool,
     pub(super) repair: Repair,
-    /// Proposals waiting to be applied, by token, each with its weight.
-    pub(super) pending_writes: BTreeMap<u64, (ReplyTo, Weight)>,
-    /// Total weight of `pending_writes`. Applying them will grow the session table and copy values.
-    pub(super) pending_weight: Weight,
+    /// Proposals waiting to be applied, by token, each with one reply per request and with its weight.
+    pub(super) pending_writes: BTreeMap<u64, (Vec<ReplyTo>, Weight)>,
+    pub(super) open_entry: OpenEntry,
+    /// Number of operations in `pending_writes` and `open_entry`. Applying them will grow the session table.
+    pub(super) pending_operations: usize,
     /// Reads queued in this iteration: at 0 those that may use the lease, at 1 those that require ReadIndex.
     pub(super) reads_new: [Vec<PendingRead>; 2],
     /// Reads waiting for Raft's confirmation, by token.
@@ -123,7 +125,8 @@ impl RaftReplica {
             installing: false,
             repair: Repair::new(sessions_error),
             pending_writes: BTreeMap::new(),
-            pending_weight: Weight::default(),
+            open_entry: OpenEntry::default(),
+            pending_operations: 0,
             reads_new: [Vec::new(), Vec::new()],
             reads_awaiting_quorum: BTreeMap::new(),
             reads_awaiting_apply: Vec::new(),
@@ -274,14 +277,6 @@ impl RaftReplica {
     /// Returns the encoded size of the entries that are not committed yet.
     pub(crate) fn uncommitted_bytes(&self) -> usize {
         self.raft.uncommitted_bytes()
-    }
-
-    /// Removes a pending write and returns the destination of its reply.
-    pub(super) fn take_write(&mut self, token: u64) -> Option<ReplyTo> {
-        let (reply_to, weight) = self.pending_writes.remove(&token)?;
-        self.pending_weight.keys -= weight.keys;
-        self.pending_weight.value_reads -= weight.value_reads;
-        Some(reply_to)
     }
 
     /// Resets the applied state to match a tree whose tables were replaced with tables flushed at `at`.

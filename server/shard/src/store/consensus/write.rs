@@ -1,7 +1,7 @@
 //! The leader's write path: validates a write request, and answers it from the session table or proposes it to Raft.
 //!
 //! A write that is rejected here was not proposed, so the client may safely retry it. The reply to a proposed write is
-//! sent when its entry is applied.
+//! sent when its entry is applied. Requests for one shard that are handled together share an entry.
 
 use crate::host::Host;
 use crate::metrics::Operation;
@@ -14,7 +14,7 @@ use ringkv_core::raft::Input;
 use ringkv_core::sessions::ProposeDecision;
 use ringkv_storage::tree::LookupKey;
 use ringkv_wire::command::Weight;
-use ringkv_wire::entry::{EntryKind, Operations};
+use ringkv_wire::entry::{EntryKind, EntryOperations, EntryRequest};
 use ringkv_wire::ids::Now;
 use ringkv_wire::limits::{FRAME_BYTES_MAX, READ_VALUE_BYTES_MAX};
 use ringkv_wire::msg::client::{WriteRequest, WriteResult};
@@ -22,14 +22,33 @@ use ringkv_wire::status::Status;
 
 /// Estimated growth of the session table per pending operation, bytes.
 const OUTCOME_BYTES: usize = 64;
+/// Maximum size of an entry that several requests share, bytes. A larger request is an entry by itself.
+const SHARED_ENTRY_BYTES_MAX: usize = 64 << 10;
+
+/// The accepted requests that will become a shard's next entry. It is empty between iterations.
+#[derive(Default)]
+pub(super) struct OpenEntry {
+    bodies: Vec<Bytes>,
+    replies: Vec<ReplyTo>,
+    bytes: usize,
+    /// The share of the entry's limits, in which a command counts its conditions and steps.
+    weight: Weight,
+    operations: usize,
+}
 
 impl<H: Host> Store<H> {
+    /// Handles a write request, which has one part per shard.
     pub(crate) fn on_write_request(&mut self, now: Now, reply_to: ReplyTo, body: Bytes) {
-        let Ok(request) = WriteRequest::decode(body) else { return self.reject(reply_to, Status::Malformed) };
-        self.handle_write(now, reply_to, request, false);
+        let Ok(parts) = WriteRequest::decode_all(body) else { return self.reject(reply_to, Status::Malformed) };
+        self.net.conns.add_in_flight(reply_to.conn, parts.len() - 1);
+        for request in parts {
+            self.handle_write(now, ReplyTo { part: Some(request.header.shard), ..reply_to }, request, false);
+        }
+        self.propose_open_entries(now);
     }
 
-    /// Answers or proposes a request. `has_passed_preflight` is true if the request arrives here for the second time.
+    /// Answers a request, or adds it to its shard's open entry. The caller then calls [`Store::propose_open_entries`].
+    /// `has_passed_preflight` is true if the request arrives here for the second time.
     pub(super) fn handle_write(
         &mut self,
         now: Now,
@@ -42,7 +61,8 @@ impl<H: Host> Store<H> {
             Ok(slot) => slot,
             Err((slot, status)) => return self.reject_with(reply_to, self.status_header(slot, status)),
         };
-        let Some(batch) = Batch::decode(&request.body).ok().filter(|batch| !self.has_foreign_key(batch)) else {
+        let is_valid = |batch: &Batch<'_>| batch.operations.requests.len() == 1 && !self.has_foreign_key(batch);
+        let Some(batch) = Batch::decode(&request.body).ok().filter(is_valid) else {
             return self.reject(reply_to, Status::Malformed);
         };
         let (ops, has_commands) = (&batch.operations, batch.commands().next().is_some());
@@ -68,23 +88,23 @@ impl<H: Host> Store<H> {
         let replica = &self.shards[slot].replica;
         let needs_time = has_commands || !replica.change_logs().is_empty();
         let is_early = needs_time && !replica.raft.is_log_time_current(now);
-        let value_reads = ops.ops.iter().map(|op| op.weight().value_reads).sum();
-        let lacks_memory = self.has_too_many_proposals() || self.may_copy_too_much(reply_to, value_reads);
+        let mut weight = Weight::default();
+        ops.ops.iter().for_each(|op| _ = weight.add_and_check(op.weight()));
+        let lacks_memory = self.has_too_many_proposals() || self.may_copy_too_much(reply_to, weight.value_reads);
         if is_early || self.is_overloaded(slot) || lacks_memory {
             return self.reject_with(reply_to, self.status_header(Some(slot), Status::Busy));
         }
         if !has_passed_preflight && self.needs_preflight(slot, &batch) {
             return self.start_preflight(slot, reply_to, request);
         }
-        self.propose(now, slot, reply_to, &request.body, Weight { keys: ops.ops.len(), value_reads });
+        self.add_to_open_entry(now, slot, reply_to, request.body.clone(), (weight, ops.ops.len()));
     }
 
     /// Returns whether a request with this number of `value_reads` must wait. Such a step is a few bytes long, but may
     /// copy 64 KiB into the reply or into the memtables of all replicas.
     fn may_copy_too_much(&self, reply_to: ReplyTo, value_reads: usize) -> bool {
-        let pending = || self.shards.iter().map(|state| state.replica.pending_weight.value_reads).sum::<usize>();
         value_reads > 0
-            && (pending() * READ_VALUE_BYTES_MAX > self.buffer_bytes()
+            && (self.consensus.pending_weight.value_reads * READ_VALUE_BYTES_MAX > self.buffer_bytes()
                 || self.net.conns.is_backlogged(&self.host, reply_to.conn))
     }
 
@@ -104,19 +124,20 @@ impl<H: Host> Store<H> {
         self.is_memory_full()
             || replica.apply_queue.is_full()
             || self.wal.is_backlogged(&self.config.limits)
-            || replica.sessions.bytes() + replica.pending_weight.keys * OUTCOME_BYTES > self.config.limits.session_bytes
+            || replica.sessions.bytes() + replica.pending_operations * OUTCOME_BYTES > self.config.limits.session_bytes
     }
 
     /// Returns `Ok` if any operation is new, or `Err` with all results if the session table can answer the whole
     /// request.
     ///
-    /// A request is always proposed as one entry. Applying it decides on each operation separately.
-    fn check_sessions(&self, now: Now, slot: Slot, ops: &Operations<&[u8]>) -> Result<(), Vec<WriteResult>> {
+    /// A request is always proposed as a whole. Applying it decides on each operation separately.
+    fn check_sessions(&self, now: Now, slot: Slot, ops: &EntryOperations<'_>) -> Result<(), Vec<WriteResult>> {
         let replica = &self.shards[slot].replica;
         let log_time_ms = replica.raft.log_time_now(now);
         let mut results = Vec::new();
+        let EntryRequest { client, first_open_seq, .. } = ops.requests[0];
         for op in &ops.ops {
-            results.push(match replica.sessions.check(ops.client, ops.first_open_seq, op, log_time_ms) {
+            results.push(match replica.sessions.check(client, first_open_seq, op, log_time_ms) {
                 ProposeDecision::Propose => return Ok(()),
                 ProposeDecision::Duplicate(result) => result,
                 ProposeDecision::Reject(status) => WriteResult::new(status, 0),
@@ -138,17 +159,67 @@ impl<H: Host> Store<H> {
         }
     }
 
-    fn propose(&mut self, now: Now, slot: Slot, reply_to: ReplyTo, body: &Bytes, weight: Weight) {
-        let token = self.consensus.new_token();
-        // Copy the body. The Raft log and the memtable keep it for long, and must not pin the whole receive buffer.
-        // A message of several frames already has a buffer of its own.
-        let body = if body.len() > FRAME_BYTES_MAX { body.clone() } else { Bytes::copy_from_slice(body) };
+    /// Adds an accepted request to the shard's open entry. If the request does not fit, that entry is proposed first.
+    fn add_to_open_entry(
+        &mut self,
+        now: Now,
+        slot: Slot,
+        reply_to: ReplyTo,
+        body: Bytes,
+        (weight, operations): (Weight, usize),
+    ) {
+        let open = &self.shards[slot].replica.open_entry;
+        let mut sum = open.weight;
+        if !sum.add_and_check(weight) || open.bytes + body.len() > SHARED_ENTRY_BYTES_MAX {
+            self.propose_open_entry(now, slot);
+            sum = weight;
+        }
         self.memory.count_proposal(body.len());
-        let body_crc = ringkv_wire::checksum(&body);
         self.wal.add_unsubmitted(body.len());
-        self.shards[slot].replica.pending_writes.insert(token, (reply_to, weight));
-        self.shards[slot].replica.pending_weight.keys += weight.keys;
-        self.shards[slot].replica.pending_weight.value_reads += weight.value_reads;
+        self.consensus.pending_weight.keys += operations;
+        self.consensus.pending_weight.value_reads += weight.value_reads;
+        self.shards.mark_dirty(slot);
+        let replica = &mut self.shards[slot].replica;
+        replica.pending_operations += operations;
+        let open = &mut replica.open_entry;
+        (open.weight, open.operations, open.bytes) = (sum, open.operations + operations, open.bytes + body.len());
+        open.bodies.push(body);
+        open.replies.push(reply_to);
+        if open.bytes >= SHARED_ENTRY_BYTES_MAX {
+            self.propose_open_entry(now, slot);
+        }
+    }
+
+    /// Proposes the open entries of all shards.
+    pub(super) fn propose_open_entries(&mut self, now: Now) {
+        for at in 0..self.shards.dirty_slots().len() {
+            self.propose_open_entry(now, self.shards.dirty_slots()[at]);
+        }
+    }
+
+    fn propose_open_entry(&mut self, now: Now, slot: Slot) {
+        let replica = &mut self.shards[slot].replica;
+        let OpenEntry { bodies, replies, weight, operations, .. } = std::mem::take(&mut replica.open_entry);
+        // Copy the bodies. The Raft log and the memtable keep them for long, and must not pin the receive buffers.
+        // A message of several frames already has a buffer of its own.
+        let body = match &bodies[..] {
+            [] => return,
+            [large] if large.len() > FRAME_BYTES_MAX => large.clone(),
+            small => Bytes::from(small.concat()),
+        };
+        let (token, body_crc) = (self.consensus.new_token(), ringkv_wire::checksum(&body));
+        replica.pending_writes.insert(token, (replies, Weight { keys: operations, ..weight }));
+        self.counters.write_entries += 1;
         self.step(slot, now, Input::Propose { kind: EntryKind::Operations, body, body_crc, token });
+    }
+
+    /// Removes a pending proposal, and returns the destination of each of its requests' replies.
+    pub(super) fn take_writes(&mut self, slot: Slot, token: u64) -> Vec<ReplyTo> {
+        let replica = &mut self.shards[slot].replica;
+        let (replies, weight) = replica.pending_writes.remove(&token).unwrap_or_default();
+        replica.pending_operations -= weight.keys;
+        self.consensus.pending_weight.keys -= weight.keys;
+        self.consensus.pending_weight.value_reads -= weight.value_reads;
+        replies
     }
 }

@@ -26,7 +26,7 @@ const BACKLOG_BUSY_BYTES: usize = 8 << 20;
 
 /// Maximum capacity reserved in advance for a connection's output buffer.
 const OUT_RESERVE_BYTES_MAX: usize = 256 << 10;
-/// Size at which a read reply stops accepting further parts. This leaves room for a last part of the maximum size.
+/// Size at which a read or write reply stops accepting further parts. This leaves room for a last part of the maximum size.
 const COALESCED_REPLY_BYTES: usize = 64 << 10;
 
 /// A transfer counts as running while its connection has received bytes within this time, ns.
@@ -44,11 +44,11 @@ struct Conn {
     /// This connection's contribution to `Conns::total_partial_bytes` or `Conns::peer_partial_bytes`.
     partial_bytes: usize,
     out: Vec<u8>,
-    /// The unfinished read reply at the end of `out`, which accepts further parts: its message id and start offset.
-    open_reply: Option<(u64, usize)>,
+    /// The unfinished reply at the end of `out`, which accepts further parts: its kind, message id and start offset.
+    open_reply: Option<(Kind, u64, usize)>,
     /// Size of the last output, used to reserve capacity for the next.
     last_out_bytes: usize,
-    /// Number of unanswered requests. Each part of a read counts separately.
+    /// Number of unanswered requests. Each part of a read or a write counts separately.
     in_flight: usize,
     progress: buffers::Progress,
 }
@@ -87,13 +87,13 @@ impl Conn {
         &mut self.out
     }
 
-    /// Completes the frame of the open read reply, or removes the frame if it is empty.
+    /// Completes the frame of the open reply, or removes the frame if it is empty.
     fn finish_open_reply(&mut self) {
-        let Some((id, start)) = self.open_reply.take() else { return };
+        let Some((kind, id, start)) = self.open_reply.take() else { return };
         if self.out.len() == start + frame::FRAME_HEADER_BYTES {
             return self.out.truncate(start);
         }
-        frame::finish(Kind::ReadReply, id, start, &mut self.out);
+        frame::finish(kind, id, start, &mut self.out);
     }
 }
 
@@ -108,18 +108,23 @@ impl Conns {
 
     /// Like [`Conns::reply_buffer`], for one part of a read. Consecutive parts of the same request share one message.
     pub(crate) fn read_reply_buffer(&mut self, conn: ConnId, id: u64) -> Option<&mut Vec<u8>> {
+        self.part_reply_buffer(conn, Kind::ReadReply, id)
+    }
+
+    fn part_reply_buffer(&mut self, conn: ConnId, kind: Kind, id: u64) -> Option<&mut Vec<u8>> {
         let open = self.open.get_mut(&conn)?;
         open.in_flight = open.in_flight.saturating_sub(1);
-        let can_coalesce =
-            |&(open_id, start): &(u64, usize)| open_id == id && open.out.len() - start < COALESCED_REPLY_BYTES;
+        let can_coalesce = |&(open_kind, open_id, start): &(Kind, u64, usize)| {
+            (open_kind, open_id) == (kind, id) && open.out.len() - start < COALESCED_REPLY_BYTES
+        };
         if !open.open_reply.as_ref().is_some_and(can_coalesce) {
             let start = frame::begin(open.out(conn, &mut self.unsent));
-            open.open_reply = Some((id, start));
+            open.open_reply = Some((kind, id, start));
         }
         Some(&mut open.out)
     }
 
-    /// Counts `more` additional replies as outstanding, because a read has several parts or a reply was rolled back.
+    /// Counts `more` additional replies as outstanding, because a request has several parts or a reply was rolled back.
     pub(crate) fn add_in_flight(&mut self, conn: ConnId, more: usize) {
         if let Some(open) = self.open.get_mut(&conn) {
             open.in_flight += more;
@@ -371,14 +376,15 @@ impl<H: Host> Store<H> {
         }
     }
 
-    /// Replies to a write request, with one result per operation.
+    /// Replies to one part of a write, with one result per operation. The reply never waits for the other parts.
     pub(crate) fn send_write_reply(&mut self, slot: Option<Slot>, reply_to: ReplyTo, results: &[WriteResult]) {
         self.counters.writes += results.len() as u64;
         self.meter.count_reply(reply_to);
         let mut header = self.status_header(slot, Status::Ok);
         header.store_us = reply_to.elapsed_us(self.host.now());
-        if let Some(out) = self.net.conns.reply_buffer(reply_to.conn) {
-            frame::encode_with(Kind::WriteReply, reply_to.id, out, |body| encode_write_reply(&header, results, body));
+        header.shard = reply_to.part.unwrap_or(header.shard);
+        if let Some(out) = self.net.conns.part_reply_buffer(reply_to.conn, Kind::WriteReply, reply_to.id) {
+            encode_write_reply(&header, results, out);
         }
     }
 
@@ -387,7 +393,7 @@ impl<H: Host> Store<H> {
         self.reject_with(reply_to, self.status_header(None, status));
     }
 
-    /// Rejects a request, or one part of a read, with `header`, and counts the rejection.
+    /// Rejects a request, or one of its parts, with `header`, and counts the rejection.
     pub(crate) fn reject_with(&mut self, reply_to: ReplyTo, header: StatusHeader) {
         self.counters.rejected += 1;
         self.meter.count_rejection(reply_to.op, header.status);
@@ -401,7 +407,9 @@ impl<H: Host> Store<H> {
         // A rejection reports no store time, even if the header was prepared for a reply.
         let header = StatusHeader { store_us: 0, ..header };
         if let Some(shard) = reply_to.part {
-            if let Some(out) = self.net.conns.read_reply_buffer(reply_to.conn, reply_to.id) {
+            let is_write = matches!(reply_to.op, Operation::Write | Operation::Command);
+            let kind = if is_write { Kind::WriteReply } else { Kind::ReadReply };
+            if let Some(out) = self.net.conns.part_reply_buffer(reply_to.conn, kind, reply_to.id) {
                 StatusHeader { shard, ..header }.encode(0, out);
             }
         } else if let Some(out) = self.net.conns.reply_buffer(reply_to.conn) {

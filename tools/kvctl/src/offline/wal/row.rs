@@ -181,13 +181,13 @@ fn entry_details(entry: &Entry) -> Value {
             Ok(map) => json!({ "entry": "map", "bytes": bytes, "epoch": map.epoch }),
             Err(error) => json!({ "entry": "map", "bytes": bytes, "error": error.to_string() }),
         },
-        EntryKind::Operations => match Operations::decode(entry.body.clone()) {
-            Ok(operations) => {
-                let of = |kind| operations.ops.iter().filter(|op| op.kind == kind).count();
+        EntryKind::Operations => match Operations::decode_all(&entry.body) {
+            Ok(requests) => {
+                let ops: Vec<_> = requests.into_iter().flat_map(|request| request.ops).collect();
+                let of = |kind| ops.iter().filter(|op| op.kind == kind).count();
                 let key = |op: &Operation| (op.keyspace, op.key.clone());
                 let display = |op: &Operation| format!("{}:{}", op.keyspace.0, op.key.escape_ascii());
-                let [smallest, largest] =
-                    [operations.ops.iter().min_by_key(|op| key(op)), operations.ops.iter().max_by_key(|op| key(op))];
+                let [smallest, largest] = [ops.iter().min_by_key(|op| key(op)), ops.iter().max_by_key(|op| key(op))];
                 json!({
                     "entry": "operations", "bytes": bytes, "puts": of(OpKind::Put), "deletes": of(OpKind::Delete),
                     "commands": of(OpKind::Command),

@@ -1,7 +1,7 @@
 //! Checks State Machine Safety (Raft §5.4.3) and exactly-once execution.
 //!
 //! All replicas must apply the same entry, with the same results, at each index. Each client operation must take effect
-//! at only one index.
+//! only once.
 
 use ringkv_wire::entry::{Entry, EntryKind, Operations};
 use ringkv_wire::ids::{ClientId, ShardId};
@@ -23,7 +23,7 @@ struct AppliedEntry {
 pub struct AppliedLog {
     /// Element `i` describes log index `i + 1`.
     entries: Vec<Option<AppliedEntry>>,
-    /// The index at which each operation, identified by client and sequence number, took effect.
+    /// The version with which each operation, identified by client and sequence number, took effect.
     applied_at: BTreeMap<(ClientId, u64), u64>,
 }
 
@@ -67,16 +67,17 @@ impl AppliedLog {
         if entry.kind != EntryKind::Operations || results.is_empty() {
             return Vec::new();
         }
-        let Ok(body) = Operations::decode(entry.body.clone()) else { return Vec::new() };
+        let Ok(requests) = Operations::decode_all(&entry.body) else { return Vec::new() };
         let mut violations = Vec::new();
-        for (op, result) in body.ops.iter().zip(results) {
-            // A deduplicated retry returns the version of its first execution, so it has no effect at this index.
-            if result.status != Status::Ok || ringkv_wire::version::index_of(result.version) != entry.index {
+        let ops = requests.iter().flat_map(|request| request.ops.iter().map(|op| (request.client, op.seq)));
+        for (position, ((client, seq), result)) in ops.zip(results).enumerate() {
+            // A deduplicated retry returns the version of its first execution, so it has no effect at this position.
+            if result.status != Status::Ok || result.version != ringkv_wire::version::new(entry.index, position) {
                 continue;
             }
-            let first = *self.applied_at.entry((body.client, op.seq)).or_insert(entry.index);
-            if first != entry.index {
-                let (shard, client, seq, index) = (entry.shard, body.client, op.seq, entry.index);
+            let first = *self.applied_at.entry((client, seq)).or_insert(result.version);
+            if first != result.version {
+                let (shard, first, index) = (entry.shard, ringkv_wire::version::index_of(first), entry.index);
                 violations.push(format!(
                     "Exactly-once: {shard}: {client:?} {seq} took effect at index {first} and at {index}"
                 ));

@@ -26,15 +26,15 @@ impl Flaw for TreatsRetryAsNew {
         if request.kind != Kind::Write {
             return;
         }
-        let write = WriteRequest::decode(request.body.clone()).expect("the client must send a valid write request");
-        if write.header.attempt == 0 {
-            return;
-        }
-        let mut ops = Operations::decode(write.body).expect("the client must send valid operations");
-        self.next_client_id.set(self.next_client_id.get() + 1);
-        ops.client.0[..8].copy_from_slice(&self.next_client_id.get().to_le_bytes());
         let mut body = Vec::new();
-        WriteRequest::encode(&write.header, &ops, &mut body);
+        for write in WriteRequest::decode_all(request.body.clone()).expect("the client must send a valid write") {
+            let mut ops = Operations::decode(write.body).expect("the client must send valid operations");
+            if write.header.attempt > 0 {
+                self.next_client_id.set(self.next_client_id.get() + 1);
+                ops.client.0[..8].copy_from_slice(&self.next_client_id.get().to_le_bytes());
+            }
+            WriteRequest::encode(&write.header, &ops, &mut body);
+        }
         request.body = Bytes::from(body);
     }
 }

@@ -17,13 +17,15 @@ impl Flaw for SharesVersions {
         if reply.kind != Kind::WriteReply {
             return;
         }
-        let (header, mut results) = decode_write_reply(reply.body.clone()).expect("the store must send a valid reply");
-        let mut applied = results.iter_mut().filter(|result| result.status == Status::Ok);
-        if let Some(first) = applied.next() {
-            applied.for_each(|result| result.version = first.version);
-        }
         let mut body = Vec::new();
-        encode_write_reply(&header, &results, &mut body);
+        for (header, mut results) in decode_write_reply(reply.body.clone()).expect("the store must send a valid reply")
+        {
+            let mut applied = results.iter_mut().filter(|result| result.status == Status::Ok);
+            if let Some(first) = applied.next() {
+                applied.for_each(|result| result.version = first.version);
+            }
+            encode_write_reply(&header, &results, &mut body);
+        }
         reply.body = Bytes::from(body);
     }
 }
@@ -41,16 +43,17 @@ impl Flaw for StripsConditions {
         if request.kind != Kind::Write {
             return;
         }
-        let write = WriteRequest::decode(request.body.clone()).expect("the client must send a valid write request");
-        let mut ops = Operations::decode(write.body).expect("the client must send valid operations");
-        for op in ops.ops.iter_mut().filter(|op| op.kind == OpKind::Command) {
-            let command = Command::decode(&op.key, op.value.clone()).expect("the client must send a valid command");
-            if !command.steps.is_empty() && self.0(&command) {
-                (op.key, op.value) = Command { conditions: Vec::new(), ..command }.encode();
-            }
-        }
         let mut body = Vec::new();
-        WriteRequest::encode(&write.header, &ops, &mut body);
+        for write in WriteRequest::decode_all(request.body.clone()).expect("the client must send a valid write") {
+            let mut ops = Operations::decode(write.body).expect("the client must send valid operations");
+            for op in ops.ops.iter_mut().filter(|op| op.kind == OpKind::Command) {
+                let command = Command::decode(&op.key, op.value.clone()).expect("the client must send a valid command");
+                if !command.steps.is_empty() && self.0(&command) {
+                    (op.key, op.value) = Command { conditions: Vec::new(), ..command }.encode();
+                }
+            }
+            WriteRequest::encode(&write.header, &ops, &mut body);
+        }
         request.body = Bytes::from(body);
     }
 }

@@ -12,7 +12,7 @@ use ringkv_core::command::{Stored, evaluate};
 use ringkv_core::sessions::{ApplyDecision, Sessions};
 use ringkv_storage::tree::{LookupKey, Write};
 use ringkv_wire::command::{Command, encode_results};
-use ringkv_wire::entry::{Entry, OpKind, Operation};
+use ringkv_wire::entry::{Entry, EntryRequest, OpKind, Operation};
 use ringkv_wire::ids::{ClientId, KeyspaceId};
 use ringkv_wire::msg::client::WriteResult;
 use ringkv_wire::status::Status;
@@ -30,15 +30,19 @@ impl<H: Host> Store<H> {
         inputs: Inputs,
     ) -> (Vec<WriteResult>, usize) {
         let ShardState { tree, replica, generation, .. } = &mut self.shards[slot];
-        let (client, ops) = (batch.operations.client, &batch.operations.ops);
+        let (requests, ops) = (&batch.operations.requests[..], &batch.operations.ops);
         if entry.generation != *generation {
             return (vec![WriteResult::new(Status::Moved, 0); ops.len()], 0);
         }
-        replica.sessions.begin_entry(client, batch.operations.first_open_seq, entry.log_time_ms);
         let logs = &replica.sessions.change_logs;
         let is_watched = !logs.is_empty() && ops.iter().any(|op| logs.get(op.keyspace).is_some());
-        let mut admission =
-            Admission { sessions: &mut replica.sessions, client, entry, results: Vec::with_capacity(ops.len()) };
+        let mut admission = Admission {
+            sessions: &mut replica.sessions,
+            requests,
+            client: requests[0].client,
+            entry,
+            results: Vec::with_capacity(ops.len()),
+        };
         if batch.commands.is_empty() && !is_watched {
             // The iterator is lazy: `write_batch` drives it, which also fills the results.
             let writes = ops.iter().filter_map(|op| {
@@ -78,6 +82,9 @@ impl<H: Host> Store<H> {
 /// Passes the operations of an entry through the session table, and collects their results.
 struct Admission<'a> {
     sessions: &'a mut Sessions,
+    /// The requests that have not begun yet.
+    requests: &'a [EntryRequest],
+    /// The client of the current request.
     client: ClientId,
     entry: &'a Entry,
     results: Vec<WriteResult>,
@@ -87,7 +94,14 @@ impl Admission<'_> {
     /// Adds the result of the entry's next operation. Returns its version if the caller must execute it.
     #[inline]
     fn admit(&mut self, op: &Operation<&[u8]>) -> Option<u64> {
-        let version = version::new(self.entry.index, self.results.len());
+        let position = self.results.len();
+        if let [next, later @ ..] = self.requests
+            && next.positions.start == position
+        {
+            (self.client, self.requests) = (next.client, later);
+            self.sessions.begin_entry(next.client, next.first_open_seq, self.entry.log_time_ms);
+        }
+        let version = version::new(self.entry.index, position);
         let (result, executed) = match self.sessions.apply_one(self.client, op, self.entry.log_time_ms, version) {
             ApplyDecision::Execute => (WriteResult::new(Status::Ok, version), Some(version)),
             ApplyDecision::Duplicate(result) => (result, None),

@@ -98,12 +98,13 @@ impl<H: Host> Store<H> {
             self.check_corruption(now, slot);
         }
         for _ in 0..result.requests {
-            let Some((reply_to, request)) = self.shards[slot].replica.preflight.pop() else { return };
+            let Some((reply_to, request)) = self.shards[slot].replica.preflight.pop() else { break };
             match refusal(&request, &result.unreadable) {
                 Some(results) => self.send_write_reply(Some(slot), reply_to, &results),
                 None => self.handle_write(now, reply_to, request, true),
             }
         }
+        self.propose_open_entries(now);
         if !self.shards[slot].replica.preflight.waiting.is_empty() {
             self.read_waiting_keys(slot);
         }
