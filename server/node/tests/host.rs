@@ -111,81 +111,32 @@ fn idle_store_wakes_for_timers_and_tasks() {
     }
 }
 
-const BATCH_DELAY_NS: u64 = 1_000_000;
-
-/// A store that writes to disk and requests a batching delay.
-///
-/// It counts all waits in `closed`, and those that lasted at least the delay in `opened`.
-#[derive(Clone, Default)]
-struct BatchingStore(Arc<Counters>);
-
-impl StoreFactory for BatchingStore {
-    fn build<H: Host>(&self, host: H, store: u16) -> RunningStore {
-        let counters = self.0.clone();
-        with_file(host, store, async move |host, file, stopped| {
-            while !stopped.get() {
-                let (file, after, start_ns) = (file.clone(), host.clone(), host.now().boot_ns);
-                host.spawn(async move {
-                    let _ = after.disk().write_durable(&file, 4096, DiskBuf::zeroed(4096)).await;
-                    after.wake();
-                });
-                host.delay_next_poll(Some(BATCH_DELAY_NS));
-                host.wait(start_ns + 1_000_000_000).await;
-                let delayed = host.now().boot_ns - start_ns >= BATCH_DELAY_NS;
-                counters.opened.fetch_add(u64::from(delayed), Ordering::SeqCst);
-                counters.closed.fetch_add(1, Ordering::SeqCst);
-            }
-        })
-    }
-}
-
-#[test]
-fn batching_delay_postpones_the_next_poll() {
-    for kind in available_hosts() {
-        let factory = BatchingStore::default();
-        let core = TestCore::with_factory(kind, 1, ConnLimits::default(), factory.0.clone(), factory);
-        core.wait_closed(200);
-        let (delayed, waits) =
-            (core.counters.opened.load(Ordering::SeqCst), core.counters.closed.load(Ordering::SeqCst));
-        assert!(
-            kind == HostKind::Epoll || delayed * 2 > waits,
-            "{kind:?}: only {delayed} of {waits} waits were delayed"
-        );
-    }
-}
-
-/// A store that requests batching until one iteration delivers more than the normal read quota.
-///
-/// From then on it forbids delays, counts received bytes in `closed`, and records the most per iteration in `backlog`.
+/// A store that counts received bytes in `closed`, and records the most per iteration in `backlog`.
 #[derive(Clone, Default)]
 struct Sink(Arc<Counters>);
 
-/// The normal read quota, plus room for the chunk that crosses it.
-const NORMAL_QUOTA_BYTES_MAX: u64 = 80 << 10;
+/// The read quota, plus room for the chunk that crosses it.
+const QUOTA_BYTES_MAX: u64 = 80 << 10;
 
 impl StoreFactory for Sink {
     fn build<H: Host>(&self, host: H, store: u16) -> RunningStore {
         let counters = self.0.clone();
         with_file(host, store, async move |host, _, stopped| {
-            let (mut events, mut batching) = (Vec::new(), true);
+            let mut events = Vec::new();
             while !stopped.get() {
-                host.delay_next_poll(batching.then_some(BATCH_DELAY_NS));
-                host.wait(host.now().boot_ns + BATCH_DELAY_NS).await;
+                host.wait(host.now().boot_ns + 1_000_000).await;
                 host.take_events(&mut events);
                 let bytes = |event| if let NetEvent::Received { bytes, .. } = event { bytes.len() as u64 } else { 0 };
                 let bytes = events.drain(..).map(bytes).sum();
-                if !batching {
-                    counters.backlog.fetch_max(bytes, Ordering::SeqCst);
-                    counters.closed.fetch_add(bytes, Ordering::SeqCst);
-                }
-                batching &= bytes <= NORMAL_QUOTA_BYTES_MAX;
+                counters.backlog.fetch_max(bytes, Ordering::SeqCst);
+                counters.closed.fetch_add(bytes, Ordering::SeqCst);
             }
         })
     }
 }
 
 #[test]
-fn read_quota_is_larger_only_while_batching() {
+fn read_quota_limits_a_client_in_each_iteration() {
     for kind in available_hosts().into_iter().filter(|kind| *kind != HostKind::Epoll) {
         let sink = Sink::default();
         let core = TestCore::with_factory(kind, 1, ConnLimits::default(), sink.0.clone(), sink);
@@ -196,7 +147,7 @@ fn read_quota_is_larger_only_while_batching() {
             core.counters.closed.load(Ordering::SeqCst) > 20 << 20
         });
         let max_bytes = core.counters.backlog.load(Ordering::SeqCst);
-        assert!(max_bytes <= NORMAL_QUOTA_BYTES_MAX, "{max_bytes} bytes in one iteration without batching");
+        assert!(max_bytes <= QUOTA_BYTES_MAX, "{max_bytes} bytes in one iteration");
     }
 }
 

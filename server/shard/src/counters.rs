@@ -69,6 +69,8 @@ counters! {
     writes,
     /// Raft entries with client writes that the store has proposed as a leader.
     write_entries,
+    /// Group commits for which a write waited, so that more could join it.
+    group_commits_delayed,
     /// Write replies that the throttle delayed because flushes or compactions were lagging.
     writes_throttled,
     /// Requests, or per-shard parts of them, that were rejected for any reason.

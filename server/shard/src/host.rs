@@ -76,11 +76,6 @@ pub trait Host: Clone + 'static {
     fn wake(&self);
     /// Waits until there are events, [`Host::wake`] is called, or the boot clock reaches `until_boot_ns`.
     async fn wait(&self, until_boot_ns: u64);
-    /// Hints that the host may delay its next poll for input, so that the next WAL batch is larger.
-    ///
-    /// `Some(ns)` adds `ns` to the delay of the next wait that finds nothing to do. `None` forbids any delay until the
-    /// next call. The hint helps where stores share CPUs. The default implementation ignores it.
-    fn delay_next_poll(&self, _ns: Option<u64>) {}
     /// Moves all pending events into `out`, oldest first.
     fn take_events(&self, out: &mut Vec<NetEvent>);
 }

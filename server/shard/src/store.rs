@@ -232,6 +232,7 @@ impl<H: Host> Store<H> {
         // Feed all inputs to the replicas.
         self.process_net_events(now, events);
         self.on_task_results(now);
+        self.release_held_writes(now);
         self.tick(now);
         self.submit_reads(now);
         self.run_eventual(now);
@@ -241,11 +242,10 @@ impl<H: Host> Store<H> {
         self.submit_wal_batch();
         self.housekeeping(now);
 
-        // Send the output, and update the delays that apply until the next iteration.
+        // Send the output, and update the CPU share that applies until the next iteration.
         self.send_due_replies(now);
         self.send_due_refusals(now);
         self.net.send_buffered(now, &self.host);
-        self.apply_batch_delay();
         self.update_cpu_share();
     }
 
@@ -257,6 +257,7 @@ impl<H: Host> Store<H> {
         let deadlines = [
             tick.unwrap_or(u64::MAX),
             self.net.links.next_deadline_ns(),
+            self.wal.held.next_deadline_ns(),
             self.consensus.next_deadline_ns(),
             self.eventual.next_deadline_ns(),
             self.background.next_deadline_ns(),

@@ -82,10 +82,6 @@ struct Inner {
     /// The store's waker while it is blocked in `wait`. `deadline_ns` is that wait's deadline, or `u64::MAX`.
     waiter: Cell<Option<Waker>>,
     deadline_ns: Cell<u64>,
-    /// The batching delay to apply before the core next parks. `None` if the store forbids any delay.
-    batch_delay_ns: Cell<Option<u64>>,
-    /// Whether a batching delay was applied since the store last forbade one. If so, clients get a larger read quota.
-    batching: Cell<bool>,
     /// Connections that are paused or have undelivered bytes. The store's next `wait` resumes them.
     deferred: RefCell<BTreeMap<ConnId, Rc<Conn>>>,
     conns: RefCell<BTreeMap<ConnId, Rc<Conn>>>,
@@ -143,7 +139,7 @@ fn build_executor(core: &CoreConfig) -> io::Result<(LocalExecutor, Reactor)> {
         .preempt_timer(PREEMPT_INTERVAL)
         .make()
         .map_err(|e| io::Error::other(format!("cannot start the glommio executor: {e}")))?;
-    Ok((executor, Reactor::new(uring, provided, RemoteWaker::new()?, core.spin, core.cpu.is_none())))
+    Ok((executor, Reactor::new(uring, provided, RemoteWaker::new()?, core.spin)))
 }
 
 /// The executor's main task. Returns an error if io_uring failed while the stores were running.
@@ -204,8 +200,6 @@ impl GlommioHost {
             woken: Cell::new(false),
             waiter: Cell::new(None),
             deadline_ns: Cell::new(u64::MAX),
-            batch_delay_ns: Cell::new(Some(0)),
-            batching: Cell::new(false),
             deferred: RefCell::default(),
             conns: RefCell::default(),
             clients: Cell::new(0),
@@ -421,11 +415,6 @@ impl Host for GlommioHost {
         })
         .await;
         inner.deadline_ns.set(u64::MAX);
-    }
-
-    fn delay_next_poll(&self, ns: Option<u64>) {
-        self.0.batching.set(self.0.batching.get() && ns.is_some());
-        self.0.batch_delay_ns.set(ns.map(|ns| ns + self.0.batch_delay_ns.get().unwrap_or(0)));
     }
 
     fn take_events(&self, out: &mut Vec<NetEvent>) {

@@ -75,6 +75,11 @@ impl<D: Disk> Consensus<D> {
         self.snapshots.next_deadline_ns().min(self.hold_ends_ns)
     }
 
+    /// Returns the number of write operations that are proposed and not answered.
+    pub(super) fn pending_operations(&self) -> usize {
+        self.pending_weight.keys
+    }
+
     /// Handles a new link to `peer`.
     pub(super) fn on_link_up(&mut self, now: Now, peer: StoreId) {
         self.snapshots.on_link_up(now, peer);

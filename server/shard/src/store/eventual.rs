@@ -34,6 +34,8 @@ pub(super) struct Token {
     reply_to: ReplyTo,
     /// The request's part of [`Eventual::request_bytes`].
     bytes: usize,
+    /// The request's part of [`Eventual::open_writes`].
+    writes: usize,
 }
 
 /// The state machine that writes a tree without Raft.
@@ -120,6 +122,10 @@ pub(super) struct Eventual<D: Disk> {
     queues: Queues,
     /// The size of the client requests inside the replicas, with the objects that they have read.
     request_bytes: usize,
+    /// The number of updates that clients have sent and that have no reply yet.
+    pub(super) open_writes: usize,
+    /// The number of keys that clients have asked for since the store was opened.
+    pub(super) keys_read: u64,
     /// The number of replicas that are transferring objects in a pull.
     transfers: usize,
     /// No replica has a timer before this time, boot ns.
@@ -136,6 +142,8 @@ impl<D: Disk> Eventual<D> {
             dirty: BTreeSet::new(),
             queues: Queues::default(),
             request_bytes: 0,
+            open_writes: 0,
+            keys_read: 0,
             transfers: 0,
             next_tick_ns: u64::MAX,
             is_stopped: false,

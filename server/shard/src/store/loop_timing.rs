@@ -4,7 +4,6 @@
 //! overloaded core does not start needless elections. The store keeps the largest lag and halves it on each periodic
 //! tick.
 
-use crate::store::wal::batch_delay::BatchDelay;
 use ringkv_wire::ids::Now;
 
 /// Interval of the periodic tick, ns. The tick drives scrubbing, repair, leader balancing and the decay of the lag.
@@ -19,7 +18,6 @@ pub(super) struct LoopTiming {
     /// The decaying maximum of the loop lag, ns.
     loop_lag_ns: u64,
     next_periodic_ns: u64,
-    pub(super) batch_delay: BatchDelay,
 }
 
 impl LoopTiming {
@@ -29,7 +27,6 @@ impl LoopTiming {
             scheduled_wake_ns: now.boot_ns,
             loop_lag_ns: 0,
             next_periodic_ns: now.boot_ns + PERIODIC_NS,
-            batch_delay: BatchDelay::default(),
         }
     }
 

@@ -1,14 +1,16 @@
 //! The store's use of its write-ahead log (WAL), which holds the logs of all of its shards.
 //!
 //! - `group_commit` writes one batch for all shards, and releases the actions that wait for its sync.
-//! - `batch_delay` asks the host for a short pause under write load, so that batches are larger.
+//! - `held` collects writes under load, so that batches are larger, and `window` decides for how long.
 //! - `maintain` prepares and recycles segments.
 
-pub(super) mod batch_delay;
 mod group_commit;
+mod held;
 mod maintain;
+mod window;
 
 use self::group_commit::WalBatches;
+use self::held::HeldWrites;
 use crate::config::StoreLimits;
 use crate::counters::StoreCounters;
 use ringkv_storage::disk::Disk;
@@ -20,6 +22,7 @@ pub(super) struct WalState<D: Disk> {
     /// The WAL itself. Raft's records must be queued with `queue_records` instead of being appended directly.
     pub(super) storage: Wal<D>,
     batches: WalBatches,
+    pub(super) held: HeldWrites,
     /// Bytes of entries accepted in this iteration and not yet submitted to the WAL.
     unsubmitted_bytes: usize,
     /// The WAL could not allocate its next segment, so no new entries are accepted.
@@ -37,6 +40,7 @@ impl<D: Disk> WalState<D> {
         WalState {
             storage,
             batches: WalBatches::new(),
+            held: HeldWrites::default(),
             unsubmitted_bytes: 0,
             disk_full: false,
             maintaining: false,

@@ -8,6 +8,7 @@ mod addresses;
 mod cloned_clients;
 mod corrupt_commands;
 mod flush_schedule;
+mod group_commit;
 mod harness;
 mod idle;
 mod lagging_follower;

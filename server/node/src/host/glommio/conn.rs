@@ -26,11 +26,6 @@ use std::time::Duration;
 /// Maximum number of chunks per send.
 const SLICES_MAX: usize = 16;
 
-/// A client's read quota while the store is batching, so that the accumulated writes form one group commit.
-///
-/// The larger quota is safe because write replies are short. Batching ends at the first read, or when more input
-/// arrives than one event-loop iteration can process.
-const BATCHING_QUOTA_BYTES: usize = 256 << 10;
 /// Receiving pauses when the inbox holds this many undelivered bytes.
 const INBOX_BYTES_PAUSE: usize = 256 << 10;
 
@@ -294,11 +289,7 @@ impl Conn {
         if inbox.drain_count != self.host.drain_count.get() {
             (inbox.drain_count, inbox.delivered_bytes) = (self.host.drain_count.get(), 0);
         }
-        let quota = match (self.is_client, self.host.batching.get()) {
-            (true, false) => READ_QUOTA_BYTES,
-            (true, true) => BATCHING_QUOTA_BYTES,
-            (false, _) => usize::MAX,
-        };
+        let quota = if self.is_client { READ_QUOTA_BYTES } else { usize::MAX };
         while inbox.delivered_bytes < quota && !self.is_backlogged() {
             let Some(bytes) = inbox.queue.pop_front() else { return };
             inbox.bytes -= bytes.len();

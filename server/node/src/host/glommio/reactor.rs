@@ -2,8 +2,7 @@
 //!
 //! Each iteration of [`drive`] submits queued sends, processes completions, wakes the stores whose deadline has passed,
 //! and yields to the other tasks. An idle core first busy-polls for the configured spin time. If all stores are
-//! waiting, it then applies any batching delay and parks in `io_uring_enter`. Otherwise it sleeps in the executor, on
-//! io_uring's eventfd.
+//! waiting, it then parks in `io_uring_enter`. Otherwise it sleeps in the executor, on io_uring's eventfd.
 
 use crate::host::glommio::Inner;
 use crate::host::glommio::conn::Conn;
@@ -35,8 +34,6 @@ const GUARD_PERIOD: Duration = Duration::from_millis(150);
 /// wait for its preemption timer, as on a busy core. The core sleeps in the executor only while a store starts or
 /// stops. That takes about 12 system calls and can oversleep (see `GUARD_TIMERS`).
 const PARK_MAX: Duration = Duration::from_millis(5);
-/// Maximum batching delay. A write may incur it in about 3 iterations on the leader and 2 on a follower.
-const BATCH_DELAY_MAX: Duration = Duration::from_millis(1);
 /// Consecutive idle iterations before the core parks. Each one runs the tasks that the previous one woke.
 ///
 /// Dial, handshake and handover tasks do not set `made_progress`. Their chains of wake-ups are rarely more than 2 steps
@@ -62,18 +59,10 @@ pub(super) struct Reactor {
     /// Whether a store or one of its tasks has run since the last iteration, and so may have more work.
     pub made_progress: Cell<bool>,
     spin_ns: u64,
-    /// Whether batching delays are enabled: the core is not pinned and does not spin, so other threads can use its CPU.
-    shares_cpu: bool,
 }
 
 impl Reactor {
-    pub fn new(
-        uring: Uring,
-        buffers: ProvidedBuffers,
-        remote_waker: RemoteWaker,
-        spin: Duration,
-        shares_cpu: bool,
-    ) -> Reactor {
+    pub fn new(uring: Uring, buffers: ProvidedBuffers, remote_waker: RemoteWaker, spin: Duration) -> Reactor {
         Reactor {
             uring,
             buffers,
@@ -86,7 +75,6 @@ impl Reactor {
             stopped: Cell::new(false),
             made_progress: Cell::new(false),
             spin_ns: spin.as_nanos() as u64,
-            shares_cpu: shares_cpu && spin.is_zero(),
         }
     }
 
@@ -142,25 +130,6 @@ impl Reactor {
         let waiting = free && self.live_stores().all(|store| store.is_waiting());
         let left = Duration::from_nanos(self.next_deadline_ns().saturating_sub(now_ns));
         waiting.then_some(left.min(PARK_MAX)).filter(|left| !left.is_zero())
-    }
-
-    /// Sleeps for the longest requested batching delay, up to `limit`, unless a store forbids it. Returns the time
-    /// slept.
-    fn delay_for_batching(&self, limit: Duration) -> Duration {
-        let (mut delay_ns, mut urgent) = (0, !self.shares_cpu);
-        for store in self.live_stores() {
-            urgent |= store.batch_delay_ns.get().is_none();
-            delay_ns = delay_ns.max(store.batch_delay_ns.get().unwrap_or(0));
-            store.batch_delay_ns.set(store.batch_delay_ns.get().and(Some(0)));
-        }
-        let delay = Duration::from_nanos(delay_ns).min(BATCH_DELAY_MAX).min(limit);
-        if urgent || delay.is_zero() {
-            return Duration::ZERO;
-        }
-        let start_ns = clock::now().boot_ns;
-        std::thread::sleep(delay);
-        self.live_stores().for_each(|store| store.batching.set(true));
-        Duration::from_nanos(clock::now().boot_ns - start_ns)
     }
 
     fn next_deadline_ns(&self) -> u64 {
@@ -219,7 +188,7 @@ pub(super) async fn drive(reactor: Rc<Reactor>) -> Result<(), UringError> {
             }
             // Usual case: all stores are waiting, so block the whole thread in io_uring.
             if let Some(limit) = reactor.park_timeout(now_ns) {
-                reactor.uring.wait_timeout(limit.saturating_sub(reactor.delay_for_batching(limit)))?;
+                reactor.uring.wait_timeout(limit)?;
                 (idle_since, idle_polls) = (None, 0);
                 executor.yield_now().await;
                 continue;

@@ -27,7 +27,7 @@ impl<H: Host> Store<H> {
         self.shards.mark_dirty(slot);
     }
 
-    /// Handles one frame of Raft messages from the peer `from`.
+    /// Handles one frame of Raft messages from the peer `from`. Appends wait for the next group commit.
     pub(crate) fn on_peer_messages(&mut self, now: Now, conn: ConnId, from: StoreId, body: Bytes) {
         let messages = match PeerMessage::decode_all(body) {
             Ok(messages) => messages,
@@ -38,46 +38,60 @@ impl<H: Host> Store<H> {
                 return;
             }
         };
+        for message in messages {
+            if !matches!(message.body, PeerBody::Append { .. }) {
+                self.on_peer_message(now, from, message);
+                continue;
+            }
+            let slot = self.shards.slot(message.shard);
+            let has_waiting_reads = slot.is_some_and(|slot| self.shards[slot].replica.stale.has_held_reads());
+            self.wal.held.add_append(from, message);
+            if has_waiting_reads {
+                self.wal.held.hurry_appends();
+            }
+        }
+    }
+
+    /// Passes one message to its replica, unless backpressure drops it.
+    pub(crate) fn on_peer_message(&mut self, now: Now, from: StoreId, message: PeerMessage) {
         if self.failed.is_some() {
             return;
         }
         let full = self.wal.is_disk_full() || self.is_memory_full();
-        for message in messages {
-            let Some(slot) = self.shards.slot(message.shard) else { continue };
-            let with_entries = has_entries(&message.body);
-            let replica = &self.shards[slot].replica;
-            let is_impaired = replica.repair.is_corrupt() || replica.repair.apply_paused;
-            let cannot_lead = self.wal.is_disk_full() || (is_impaired && replica.has_peers());
-            if cannot_lead && message.body == PeerBody::TimeoutNow {
-                continue; // As leader, this replica could not append its first entry or serve reads.
+        let Some(slot) = self.shards.slot(message.shard) else { return };
+        let with_entries = has_entries(&message.body);
+        let replica = &self.shards[slot].replica;
+        let is_impaired = replica.repair.is_corrupt() || replica.repair.apply_paused;
+        let cannot_lead = self.wal.is_disk_full() || (is_impaired && replica.has_peers());
+        if cannot_lead && message.body == PeerBody::TimeoutNow {
+            return; // As leader, this replica could not append its first entry or serve reads.
+        }
+        if with_entries && (full || self.wal.is_backlogged(&self.config.limits) || replica.apply_queue.is_full()) {
+            return; // Backpressure: the leader will resend the entries.
+        }
+        if self.shards[slot].generation != message.generation || replica.installing {
+            return;
+        }
+        // A heartbeat's commit index never exceeds the index that this replica has acknowledged in the term.
+        if let PeerBody::Heartbeat { commit, .. } = message.body
+            && commit > replica.raft.last_index()
+            && message.term >= replica.raft.term()
+            && message.to == replica.id()
+            && !replica.is_stopped()
+        {
+            return self.on_rollback(now, message.shard, commit);
+        }
+        if let PeerBody::Append { entries, .. } = &message.body {
+            self.wal.add_unsubmitted(entries.iter().map(|entry| entry.encoded_bytes()).sum());
+        }
+        let from = MemberId { store: from, replica: message.from };
+        let PeerMessage { to, term, body, .. } = message;
+        match body {
+            PeerBody::ReadIndex { id } => self.on_read_index_request(now, slot, from, id),
+            PeerBody::ReadIndexReply { id, index, log_time_ms } => {
+                self.on_read_index_reply(now, slot, term, (id, index, log_time_ms));
             }
-            if with_entries && (full || self.wal.is_backlogged(&self.config.limits) || replica.apply_queue.is_full()) {
-                continue; // Backpressure: the leader will resend the entries.
-            }
-            if self.shards[slot].generation != message.generation || replica.installing {
-                continue;
-            }
-            // A heartbeat's commit index never exceeds the index that this replica has acknowledged in the term.
-            if let PeerBody::Heartbeat { commit, .. } = message.body
-                && commit > replica.raft.last_index()
-                && message.term >= replica.raft.term()
-                && message.to == replica.id()
-                && !replica.is_stopped()
-            {
-                return self.on_rollback(now, message.shard, commit);
-            }
-            if let PeerBody::Append { entries, .. } = &message.body {
-                self.wal.add_unsubmitted(entries.iter().map(|entry| entry.encoded_bytes()).sum());
-            }
-            let from = MemberId { store: from, replica: message.from };
-            let PeerMessage { to, term, body, .. } = message;
-            match body {
-                PeerBody::ReadIndex { id } => self.on_read_index_request(now, slot, from, id),
-                PeerBody::ReadIndexReply { id, index, log_time_ms } => {
-                    self.on_read_index_reply(now, slot, term, (id, index, log_time_ms));
-                }
-                body => self.step(slot, now, Input::Message { from, to, term, body }),
-            }
+            body => self.step(slot, now, Input::Message { from, to, term, body }),
         }
     }
 

@@ -81,6 +81,12 @@ impl RaftReplica {
     }
 }
 
+impl StaleReads {
+    pub(super) fn has_held_reads(&self) -> bool {
+        !self.held.is_empty()
+    }
+}
+
 impl<H: Host> Store<H> {
     /// Returns the slot of the replica that handles a stale read here. Returns `None` if the read should take the path
     /// of a linearizable read, because this store leads the shard or cannot serve it at all.
@@ -146,6 +152,7 @@ impl<H: Host> Store<H> {
             }
         }
         if let Some(since_ns) = newest_ns {
+            self.wal.held.hurry_appends();
             self.ask_for_read_index(now, slot, since_ns);
         }
     }

@@ -88,6 +88,7 @@ fn io_completions_of_another_replica_are_ignored() {
     let mut frame = Vec::new();
     harness.next_append(EntryKind::Empty, Vec::new(), false).encode(&mut frame);
     harness.store.on_peer_messages(now, ConnId(0), STORES[1], frame.into());
+    harness.store.release_held_writes(now);
     harness.store.on_persisted(now, key, 1);
     assert_eq!(harness.shard().replica.raft.status().durable_index, 0, "the entry has not been written yet");
     harness.store.mailbox.post(TaskResult::Flushed { key, index: 9, result: Ok(()) });

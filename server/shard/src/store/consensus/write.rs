@@ -37,19 +37,18 @@ pub(super) struct OpenEntry {
 }
 
 impl<H: Host> Store<H> {
-    /// Handles a write request, which has one part per shard.
-    pub(crate) fn on_write_request(&mut self, now: Now, reply_to: ReplyTo, body: Bytes) {
+    /// Holds the parts of a write request, one per shard, for the next group commit.
+    pub(crate) fn on_write_request(&mut self, reply_to: ReplyTo, body: Bytes) {
         let Ok(parts) = WriteRequest::decode_all(body) else { return self.reject(reply_to, Status::Malformed) };
         self.net.conns.add_in_flight(reply_to.conn, parts.len() - 1);
         for request in parts {
-            self.handle_write(now, ReplyTo { part: Some(request.header.shard), ..reply_to }, request, false);
+            self.wal.held.add_request(ReplyTo { part: Some(request.header.shard), ..reply_to }, request);
         }
-        self.propose_open_entries(now);
     }
 
     /// Answers a request, or adds it to its shard's open entry. The caller then calls [`Store::propose_open_entries`].
     /// `has_passed_preflight` is true if the request arrives here for the second time.
-    pub(super) fn handle_write(
+    pub(crate) fn handle_write(
         &mut self,
         now: Now,
         reply_to: ReplyTo,
@@ -191,7 +190,7 @@ impl<H: Host> Store<H> {
     }
 
     /// Proposes the open entries of all shards.
-    pub(super) fn propose_open_entries(&mut self, now: Now) {
+    pub(crate) fn propose_open_entries(&mut self, now: Now) {
         for at in 0..self.shards.dirty_slots().len() {
             self.propose_open_entry(now, self.shards.dirty_slots()[at]);
         }

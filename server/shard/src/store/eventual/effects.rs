@@ -158,7 +158,8 @@ impl<H: Host> Store<H> {
     }
 
     pub(super) fn send_eventual_reply(&mut self, shard: ShardId, token: Token, answer: Result<Answer, Status>) {
-        let Token { reply_to, bytes } = token;
+        let Token { reply_to, bytes, writes } = token;
+        self.eventual.open_writes -= writes;
         self.eventual.request_bytes -= bytes;
         let generation = self.eventual.states.get(&shard).map(|state| state.generation).unwrap_or_default();
         let header = StatusHeader { shard, generation, ..self.status_header(None, Status::Ok) };

@@ -52,7 +52,7 @@ enum Lane {
     /// Messages without keys, mostly replies. They never wait.
     Control,
     Read,
-    /// Jobs that add objects. They wait for the write throttle.
+    /// Jobs that add objects. They wait for the group commit window and the write throttle.
     Write,
 }
 
@@ -76,6 +76,8 @@ pub(super) struct Queues {
     pub resume_ns: u64,
     /// The time at which a queued job may be able to run, boot ns.
     pub due_ns: u64,
+    /// Writes wait for the group commit window, whose deadline wakes the event loop.
+    is_held: bool,
     /// Start of the last iteration, boot ns.
     last_run_ns: u64,
 }
@@ -88,6 +90,7 @@ impl Default for Queues {
             loads: [0; 3],
             resume_ns: 0,
             due_ns: u64::MAX,
+            is_held: false,
             last_run_ns: u64::MAX,
         }
     }
@@ -98,7 +101,10 @@ impl<H: Host> Store<H> {
         let bytes = body.len() + JOB_OVERHEAD_BYTES;
         let Ok(request) = Request::decode(body) else { return self.reject(reply_to, Status::Malformed) };
         let op = self.count_eventual_request(&request);
-        let (header, token) = (request.header, Token { reply_to: ReplyTo { op, ..reply_to }, bytes });
+        let writes = if let Operations::Update(updates) = &request.operations { updates.len() } else { 0 };
+        let (header, token) = (request.header, Token { reply_to: ReplyTo { op, ..reply_to }, bytes, writes });
+        self.eventual.open_writes += writes;
+        self.wal.held.count_writes(writes);
         self.eventual.request_bytes += bytes;
         let state = self.eventual.states.get(&header.shard).filter(|state| state.replica.replica().is_some());
         let status = match state.filter(|state| state.generation == header.generation) {
@@ -122,6 +128,7 @@ impl<H: Host> Store<H> {
             Operations::Update(updates) => (Operation::EventualWrite, Access::Write, &[], updates),
             Operations::Inspect(_) => return Operation::Other,
         };
+        self.eventual.keys_read += reads.len() as u64;
         if let Some(state) = self.eventual.states.get_mut(&request.header.shard) {
             let keys = reads.iter().chain(updates.iter().map(|(key, _)| key)).map(|key| (request.keyspace, &key[..]));
             self.meter.count_accesses((state.shard, &mut state.meter), access, reads.len() + updates.len(), keys);
@@ -162,6 +169,7 @@ impl<H: Host> Store<H> {
         } else if (is_full && lane != Lane::Control) || (is_client && lane == Lane::Write && self.is_memory_full()) {
             self.refuse_job(job, Status::Busy);
         } else {
+            self.wal.held.add_bytes(if lane == Lane::Write { job.bytes } else { 0 });
             let queues = &mut self.eventual.queues;
             (queues.bytes, queues.due_ns) = (queues.bytes + job.bytes, 0);
             queues.jobs[lane as usize].push_back(job);
@@ -194,7 +202,7 @@ impl<H: Host> Store<H> {
         if now.boot_ns.saturating_sub(std::mem::replace(&mut queues.last_run_ns, now.boot_ns)) >= PAUSE_NS {
             queues.resume_ns = queues.resume_ns.max(now.boot_ns + AFTER_PAUSE_NS);
         }
-        if now.boot_ns < queues.due_ns {
+        if now.boot_ns < queues.due_ns && !std::mem::take(&mut queues.is_held) {
             return;
         }
         self.eventual.queues.due_ns = u64::MAX;
@@ -204,6 +212,10 @@ impl<H: Host> Store<H> {
             while self.eventual.queues.loads[queue] < LOADS_MAX && !self.eventual.queues.jobs[queue].is_empty() {
                 let is_overloaded = self.is_memory_full() || self.wal.is_backlogged(&self.config.limits);
                 let queues = &mut self.eventual.queues;
+                if lane == Lane::Write && !self.wal.held.is_empty() && now.boot_ns < self.wal.held.next_deadline_ns() {
+                    queues.is_held = true;
+                    break;
+                }
                 let resume_ns = queues.resume_ns.max(if is_overloaded { now.boot_ns + POLL_NS } else { 0 });
                 if lane == Lane::Write && resume_ns > now.boot_ns && !self.wal.is_disk_full() {
                     queues.due_ns = queues.due_ns.min(resume_ns);

@@ -354,7 +354,7 @@ impl<H: Host> Store<H> {
                     || self.host.backlog_bytes(conn) + open.out.len() > BACKLOG_BUSY_BYTES;
                 match message.kind {
                     _ if busy => self.reject(reply_to, Status::Busy),
-                    Kind::Write => self.on_write_request(now, reply_to, message.body),
+                    Kind::Write => self.on_write_request(reply_to, message.body),
                     Kind::Read => self.on_read_request(now, reply_to, message.body),
                     Kind::Query => self.on_query_request(now, reply_to, message.body),
                     Kind::Eventual => self.on_eventual_request(now, reply_to, message.body),

@@ -99,9 +99,9 @@ impl<D: Disk> WalState<D> {
         self.batches.pending_bytes
     }
 
-    /// Returns whether no record is queued and no batch is in flight.
+    /// Returns whether no write is held, no record is queued and no batch is in flight.
     pub(crate) fn is_idle(&self) -> bool {
-        self.batches.pending.is_empty() && self.batches.records.is_empty()
+        self.held.is_empty() && self.batches.pending.is_empty() && self.batches.records.is_empty()
     }
 
     /// Adds records to this iteration's batch.
@@ -147,7 +147,6 @@ impl<H: Host> Store<H> {
             }
             return;
         }
-        self.timing.batch_delay.on_wal_append(&records);
         self.background.on_wal_append(self.timing.iteration_start());
         let batch_seq = self.wal.batches.push(AfterSync { submitted_ns: self.host.now().boot_ns, ..current });
         let append = self.wal.storage.append(records);
