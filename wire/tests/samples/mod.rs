@@ -221,20 +221,21 @@ fn connection() -> Vec<Sample> {
             },
             checksummed: true,
         },
-        unchecksummed(
-            "operations",
-            &bytes::OPERATIONS.repeat(2),
-            encoded(|out| operations().encode(out)).repeat(2),
-            |b| {
-                let requests = Operations::decode_all(&b)?;
-                Ok(encoded(|out| requests.iter().for_each(|request| request.encode(out))))
-            },
-        ),
+        shared_entry_body(),
         unchecksummed("configuration", bytes::CONFIGURATION, encoded(|out| configuration().encode(out)), |b| {
             let configuration = Configuration::decode(b)?;
             Ok(encoded(|out| configuration.encode(out)))
         }),
     ]
+}
+
+/// Returns an entry body with two requests.
+fn shared_entry_body() -> Sample {
+    let twice = encoded(|out| operations().encode(out)).repeat(2);
+    unchecksummed("operations", &bytes::OPERATIONS.repeat(2), twice, |b| {
+        let requests = Operations::decode_all(&b)?;
+        Ok(encoded(|out| requests.iter().for_each(|request| request.encode(out))))
+    })
 }
 
 fn unchecksummed(

@@ -26,7 +26,7 @@ const BACKLOG_BUSY_BYTES: usize = 8 << 20;
 
 /// Maximum capacity reserved in advance for a connection's output buffer.
 const OUT_RESERVE_BYTES_MAX: usize = 256 << 10;
-/// Size at which a read or write reply stops accepting further parts. This leaves room for a last part of the maximum size.
+/// Size at which a reply stops accepting further parts. This leaves room for a last part of the maximum size.
 const COALESCED_REPLY_BYTES: usize = 64 << 10;
 
 /// A transfer counts as running while its connection has received bytes within this time, ns.
