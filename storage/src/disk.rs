@@ -90,6 +90,14 @@ pub trait Disk: Clone + 'static {
     async fn create_dir(&self, path: &str) -> Result<(), DiskError>;
     /// Renames a file, replacing `to` atomically. The rename is durable after [`Disk::sync_dir`] on the directory.
     async fn rename(&self, from: &str, to: &str) -> Result<(), DiskError>;
+    /// Creates `to` as a hard link to the immutable file `from`. The new name is durable after [`Disk::sync_dir`].
+    ///
+    /// A file system without hard links gets a durable copy instead.
+    async fn link(&self, from: &str, to: &str) -> Result<(), DiskError>;
+    /// Returns the space that new files may use, in bytes, or `None` if it is unknown or unlimited. It needs no I/O.
+    fn free_bytes(&self) -> Option<u64> {
+        None
+    }
     /// Removes a file. Handles that are open for writing can still read it.
     async fn remove(&self, path: &str) -> Result<(), DiskError>;
     /// Removes an empty directory. The removal is durable after [`Disk::sync_dir`] on the parent.

@@ -22,6 +22,7 @@ pub(crate) mod dead_data;
 mod drop_keyspace;
 mod flush;
 mod hold;
+mod inherit;
 pub(crate) mod iter;
 mod key_count;
 mod multi_get;
@@ -172,6 +173,8 @@ pub(crate) struct TreeState<D: Disk> {
     is_retired: Cell<bool>,
     /// Selects the keys that the tree owns. `None` means all keys.
     key_filter: RefCell<Option<KeyFilter>>,
+    /// Selects the keys of inherited tables that belong to the tree.
+    inherited_filter: RefCell<Option<KeyFilter>>,
     /// Table sizes of the current version.
     level_sizes: Cell<LevelSizes>,
     /// Current log time. Reads do not see values whose expiry is at or before it.
@@ -221,6 +224,7 @@ impl<D: Disk> TreeState<D> {
             holders: Cell::default(),
             is_retired: Cell::default(),
             key_filter: RefCell::default(),
+            inherited_filter: RefCell::default(),
             level_sizes: Cell::new(sizes),
             flush_lock: AsyncMutex::default(),
             compaction_lock: AsyncMutex::default(),
@@ -268,9 +272,14 @@ impl<D: Disk> TreeState<D> {
         frozen.iter().filter(|frozen| frozen.number <= number).map(|frozen| frozen.memtable.clone()).collect()
     }
 
-    /// Returns the filter for owned keys, or `None` if the tree owns all keys.
+    /// Returns the filter for iterating over the current version, or `None` if the tree owns all its keys.
     pub(crate) fn key_filter(&self) -> Option<KeyFilter> {
-        self.key_filter.borrow().clone()
+        let inherited = self.inherited_filter.borrow().clone();
+        let inherited = inherited.filter(|_| self.version.borrow().live_tables().any(|live| self.is_inherited(live)));
+        match (self.key_filter.borrow().clone(), inherited) {
+            (Some(first), Some(second)) => Some(Arc::new(move |key| first(key) && second(key))),
+            (first, second) => first.or(second),
+        }
     }
 
     fn owns(&self, key: TreeKey<'_>) -> bool {
@@ -330,7 +339,7 @@ impl<D: Disk> Tree<D> {
         self.state.log_time_ms.set(self.state.log_time_ms().max(log_time_ms));
     }
 
-    /// Restricts the tree to the keys for which `key_filter` returns true, for example when its hash range shrinks.
+    /// Restricts the tree to the keys for which `key_filter` returns true, for example after a keyspace was dropped.
     ///
     /// Other keys become invisible to reads at once and are dropped by flushes and compactions, so a later call must
     /// never widen the set. `key_filter` is also called for the internal keyspace 0.

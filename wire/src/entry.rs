@@ -31,6 +31,8 @@ pub enum EntryKind {
     Watch = 6,
     /// The changes of an eventual replica; see [`Changes`](crate::eventual::log::Changes). Raft logs have none.
     Objects = 7,
+    /// An entry without a body that seals the shard for a split. No later entry changes the shard's state.
+    Split = 8,
 }
 
 impl EntryKind {
@@ -43,6 +45,7 @@ impl EntryKind {
             5 => Ok(EntryKind::Map),
             6 => Ok(EntryKind::Watch),
             7 => Ok(EntryKind::Objects),
+            8 => Ok(EntryKind::Split),
             _ => Err(WireError::InvalidValue { what: "entry kind", got: u64::from(v) }),
         }
     }

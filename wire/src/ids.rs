@@ -33,11 +33,12 @@ pub struct MemberId {
 
 /// Identifies a shard, which owns one hash range in one pool.
 ///
-/// The top 8 bits are the pool ID. The low 24 bits are the index of the range at the time the pool was created.
+/// The top 8 bits are the pool ID. The low 24 bits are the *range index*: from 0 for the pool's initial shards, and
+/// `2n` and `2n + 1` for the halves of the range with the heap number `n`. See [`ShardId::children`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct ShardId(pub u32);
 
-/// Version of a shard's hash range and placement rule, starting at 1. A split, a merge or a rule change increments it.
+/// Version of a shard's hash range and placement rule, starting at 1. A split creates new shards instead.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Generation(pub u32);
 
@@ -77,7 +78,7 @@ impl ShardId {
     /// The ID under which a store's WAL and manifest list its hints. No map has such a shard.
     pub const HINTS: ShardId = ShardId::new(0, 1);
 
-    /// Returns the ID of the shard with the initial hash range `range_index` in `pool`.
+    /// Returns the ID of the shard with `range_index` in `pool`.
     ///
     /// # Panics
     /// If `range_index` is 2^24 or more.
@@ -89,7 +90,7 @@ impl ShardId {
     pub const fn pool(self) -> u8 {
         (self.0 >> 24) as u8
     }
-    /// Returns the index of the shard's initial hash range.
+    /// Returns the shard's range index.
     pub const fn range_index(self) -> u32 {
         self.0 & 0x00ff_ffff
     }

@@ -1,7 +1,7 @@
 //! Limits and constants of the protocol. `wire/PROTOCOL.md` states the same values.
 
 /// The only protocol version that this build supports.
-pub const VERSION: u16 = 6;
+pub const VERSION: u16 = 7;
 /// Maximum key length, in bytes. The minimum is 1.
 pub const KEY_BYTES_MAX: usize = 65_535;
 /// Maximum value length, in bytes.

@@ -6,4 +6,5 @@ mod node;
 pub mod placement;
 mod shard;
 pub mod shard_count;
+mod split;
 pub mod topology;

@@ -10,7 +10,7 @@ pub enum Status {
     Ok = 0,
     /// This store is not the shard's leader. The reply may contain a leader hint.
     NotLeader = 1,
-    /// This store has no replica of the shard in the requested generation.
+    /// This store has no replica of the shard in the requested generation, or the shard has split.
     Moved = 2,
     /// The store is overloaded. The client should back off and retry.
     Busy = 3,
@@ -140,7 +140,7 @@ impl fmt::Display for Status {
         f.write_str(match self {
             Status::Ok => "the request succeeded",
             Status::NotLeader => "found no leader; check the cluster with `kvctl status`",
-            Status::Moved => "the store has no replica of the shard; check the cluster with `kvctl status`",
+            Status::Moved => "the store no longer serves the shard; check the cluster with `kvctl status`",
             Status::Busy => "the store is busy; retry later or lower the load",
             Status::Expired => "the request expired before the store could start it; raise the timeout",
             Status::ExpiryWindow => "the write's retry token is outside its time window; check the nodes' clocks",

@@ -140,8 +140,7 @@ fn meta_messages_match_their_golden_text() {
                 settled,
                 sizes,
                 incoming,
-                damaged: Vec::new(),
-                has_undelivered: false,
+                ..StoreReport::default()
             }),
             r#"{"report":{"epoch":9,"profile":null,"reset_token":5,"settled":[[0,8]],"sizes":[[0,100]],
                 "incoming":[[0,1,2]]}}"#,

@@ -182,6 +182,10 @@ impl<D: Disk> Disk for CountingDisk<D> {
         Ok(())
     }
 
+    async fn link(&self, from: &str, to: &str) -> Result<(), DiskError> {
+        self.disk.link(from, to).await
+    }
+
     async fn remove(&self, path: &str) -> Result<(), DiskError> {
         self.disk.remove(path).await?;
         self.state.borrow_mut().on_removed(path);

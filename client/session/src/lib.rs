@@ -37,6 +37,7 @@ mod error;
 pub mod lock;
 mod retry;
 pub mod scan;
+mod scope;
 mod sequence;
 mod session;
 mod slab;

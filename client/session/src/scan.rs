@@ -9,7 +9,8 @@ mod token;
 
 pub use token::ScanToken;
 
-use crate::{Command, Error, Outcome};
+use crate::scope::RingScope;
+use crate::{Command, Error};
 use bytes::Bytes;
 use cursor::Cursor;
 use ringkv_wire::ids::{KeyspaceId, ShardId};
@@ -145,8 +146,11 @@ pub struct ScanMerge {
     keyspace: KeyspaceId,
     /// Identifies the scan in its tokens.
     scope: u64,
-    /// The shards that may have further rows, in the order of their IDs.
+    ring: RingScope,
+    /// The shards that may have further rows, in ring order.
     cursors: Vec<Cursor>,
+    /// The unit of the cursor that has supplied the last row.
+    last_unit: ShardId,
     /// The rows of the next page so far, and their memory in bytes.
     rows: Vec<Row>,
     page_bytes: usize,
@@ -167,27 +171,32 @@ impl ScanMerge {
             return Err(Error::Scan(ScanError::PageSize));
         }
         let scope = token::scope(map.cluster, keyspace, &spec);
-        let mut cursors: Vec<_> = shards(map, keyspace, &spec.range)?
-            .into_iter()
-            .filter(|_| spec.range.end.as_ref() != Some(&spec.range.start))
-            .map(|shard| Cursor::new(shard, spec.range.start.clone()))
-            .collect();
+        let ring = RingScope::new(map, keyspace, &spec.range)?;
+        let from_start = |shard| Cursor::new(shard, spec.range.start.clone());
+        let mut cursors: Vec<_> = ring.shards(map).into_iter().map(from_start).collect();
+        cursors.retain(|_| spec.range.end.as_ref() != Some(&spec.range.start));
         if let Some(token) = &spec.resume {
-            let last = token.last_key(scope, &spec.range).map_err(Error::Scan)?;
-            let after = Bytes::from([last, &[0]].concat());
-            // An unordered scan has finished the shards before that of its last key, and not begun the later ones.
-            let current = map.shard_of(keyspace, last).map(|shard| shard.id).filter(|_| spec.unordered);
-            cursors.retain(|cursor| Some(cursor.shard) >= current);
-            for cursor in cursors.iter_mut().filter(|cursor| current.is_none_or(|shard| shard == cursor.shard)) {
-                cursor.next = spec.range.contains(&after).then(|| after.clone());
+            let (unit, last) = token.position(scope, &spec.range).map_err(Error::Scan)?;
+            let after = Some(Bytes::from([last, &[0]].concat())).filter(|after| spec.range.contains(after));
+            let mut begun = cursors.len();
+            if spec.unordered {
+                if !ring.includes(unit) {
+                    return Err(Error::Scan(ScanError::ForeignToken));
+                }
+                // The scan has finished the ranges before that of the token, and not begun the later ones.
+                cursors = [unit].into_iter().chain(ring.shards_after(map, unit)).map(from_start).collect();
+                begun = 1;
             }
+            cursors[..begun].iter_mut().for_each(|cursor| cursor.next = after.clone());
         }
         Ok(ScanMerge {
             rows_left: spec.limit,
             spec,
             keyspace,
             scope,
+            ring,
             cursors,
+            last_unit: ShardId::default(),
             rows: Vec::new(),
             page_bytes: 0,
             pages: 0,
@@ -209,30 +218,50 @@ impl ScanMerge {
             return ScanStep::Fetch(self.fetches());
         }
         let Some(last) = self.rows.last() else { return ScanStep::Done };
-        let token = (!self.cursors.is_empty()).then(|| ScanToken::new(self.scope, &last.key));
+        let token = (!self.cursors.is_empty()).then(|| ScanToken::new(self.scope, self.last_unit, &last.key));
         self.rows_left -= self.rows.len() as u64;
         (self.pages, self.page_bytes) = (self.pages + 1, 0);
         ScanStep::Page(Page { rows: std::mem::take(&mut self.rows), token })
     }
 
-    /// Takes the payload of the reply to `fetch`. A late or repeated reply is ignored.
+    /// Takes the payload of the reply to `fetch`. A late or repeated reply is ignored. An empty payload says that the
+    /// shard has split.
     ///
     /// # Errors
     /// [`Error::Rejected`] if the reply is malformed. The scan is then unchanged.
     pub fn on_reply(&mut self, fetch: &Fetch, payload: Bytes) -> Result<(), Error> {
+        let found = self.cursors.binary_search_by_key(&self.ring.start(fetch.shard), |it| self.ring.start(it.shard));
+        let is_awaited = |it: &Cursor| it.shard == fetch.shard && it.next.as_ref() == Some(&fetch.request.range.start);
+        let at = found.ok().filter(|&at| is_awaited(&self.cursors[at]));
+        if payload.is_empty() && !self.ring.children(fetch.shard).is_empty() {
+            at.into_iter().for_each(|at| self.split_cursor(at, &fetch.request.range.start));
+            return Ok(());
+        }
         let reply = ScanReply::decode(payload).ok().filter(|reply| cursor::is_valid(reply, &fetch.request));
         let reply = reply.ok_or_else(|| cursor::malformed_reply(fetch.shard))?;
-        if let Ok(at) = self.cursors.binary_search_by_key(&fetch.shard, |cursor| cursor.shard)
-            && self.cursors[at].next.as_ref() == Some(&fetch.request.range.start)
-        {
+        if let Some(at) = at {
             self.cursors[at].extend(reply, self.pages);
         }
         Ok(())
     }
 
-    /// Returns the number of leading cursors that the scan reads now.
+    /// Lets the children of a shard go on at `next`. The first child keeps the rows that were read ahead.
+    fn split_cursor(&mut self, at: usize, next: &Bytes) {
+        let (children, unit) = (self.ring.children(self.cursors[at].shard), self.cursors[at].unit);
+        self.cursors[at].shard = children[0];
+        if let Some(&upper) = children.get(1) {
+            self.cursors.insert(at + 1, Cursor::new(upper, next.clone()));
+            self.cursors[at + 1].unit = unit;
+        }
+    }
+
+    /// Returns the number of leading cursors that the scan reads now. An unordered scan merges the descendants of a
+    /// shard that it has begun, so that one key still marks its position.
     fn active(&self) -> usize {
-        self.cursors.len().min(if self.spec.unordered { 1 } else { usize::MAX })
+        match self.cursors.first().filter(|_| self.spec.unordered) {
+            Some(first) => self.cursors.iter().take_while(|cursor| cursor.unit == first.unit).count(),
+            None => self.cursors.len(),
+        }
     }
 
     /// Returns the number of rows that the current page should have.
@@ -255,6 +284,7 @@ impl ScanMerge {
             let Some(row) = self.cursors[at].pop() else { return };
             self.page_bytes += row.bytes() + size_of::<Row>();
             self.rows.push(row);
+            self.last_unit = self.cursors[at].unit;
             match head(&self.cursors[at], at) {
                 Some(next) => *smallest = next,
                 None => drop(PeekMut::pop(smallest)),
@@ -293,26 +323,6 @@ impl ScanMerge {
 fn share(rows: usize, shards: usize) -> usize {
     let mean = rows.div_ceil(shards);
     mean + 2 * mean.isqrt()
-}
-
-/// Returns the shards that can have keys of `range`, in the order of their IDs.
-pub(crate) fn shards(map: &ClusterMap, keyspace: KeyspaceId, range: &KeyRange) -> Result<Vec<ShardId>, Error> {
-    if range.is_inverted() {
-        return Err(Error::InvertedRange);
-    }
-    let Some(info) = map.keyspaces.iter().find(|info| info.id == keyspace) else {
-        return Err(match map.is_dropped(keyspace) {
-            true => Error::KeyspaceDropped { keyspace, outcome: Outcome::NotApplied },
-            false => Error::NoKeyspace(keyspace.0.to_string()),
-        });
-    };
-    if info.eventual.is_some() {
-        return Err(Error::wrong_mode(info));
-    }
-    if info.routing.fixed_part(range).is_some() {
-        return Ok(map.shard_of(keyspace, &range.start).map(|shard| shard.id).into_iter().collect());
-    }
-    Ok(map.shards.iter().map(|shard| shard.id).filter(|shard| shard.pool() == info.pool).collect())
 }
 
 #[cfg(test)]

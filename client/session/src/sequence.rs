@@ -7,7 +7,7 @@ use std::collections::VecDeque;
 /// Allocates one shard's sequence numbers and tracks the lowest one that is still open.
 ///
 /// Every write request carries that number, which lets the store discard the recorded results below it.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct Sequences {
     first_open_seq: u64,
     /// Whether each sequence number from `first_open_seq` on is finished. The first entry is always false.
@@ -25,6 +25,32 @@ impl Sequences {
     pub fn allocate(&mut self) -> u64 {
         self.finished.push_back(false);
         self.first_open_seq + self.finished.len() as u64 - 1
+    }
+
+    /// Makes the numbering go on after that of `parent`, whose session table the shard inherits.
+    pub fn continue_after(&mut self, parent: &Sequences) {
+        let next = parent.first_open_seq + parent.finished.len() as u64;
+        if self.finished.is_empty() {
+            self.first_open_seq = self.first_open_seq.max(next);
+        } else {
+            self.finished.resize(self.finished.len().max(next.saturating_sub(self.first_open_seq) as usize), true);
+        }
+    }
+
+    /// Opens a number that an ancestor has allocated, because its write goes to this shard now.
+    pub fn adopt(&mut self, seq: u64) {
+        while self.first_open_seq > seq {
+            self.finished.push_front(true);
+            self.first_open_seq -= 1;
+        }
+        if let Some(finished) = self.finished.get_mut((seq - self.first_open_seq) as usize) {
+            *finished = false;
+        }
+    }
+
+    /// Returns the lowest open sequence number, if any is open.
+    pub fn lowest_open_seq(&self) -> Option<u64> {
+        (!self.finished.is_empty()).then_some(self.first_open_seq)
     }
 
     /// Marks all numbers allocated so far as belonging to a former client ID.

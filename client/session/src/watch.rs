@@ -16,9 +16,10 @@ pub use cursor::Cursor;
 
 use crate::call::{Call, Command};
 use crate::error::{Advice, Cause, Error, Failure};
+use crate::scope::RingScope;
 use bytes::Bytes;
 use cursor::Position;
-use ringkv_wire::codec::{Put, WireError};
+use ringkv_wire::codec::WireError;
 use ringkv_wire::ids::{KeyspaceId, Now, ShardId};
 use ringkv_wire::msg::client::ReadLevel;
 use ringkv_wire::msg::query::{Query, QueryKind};
@@ -27,7 +28,7 @@ use ringkv_wire::range::KeyRange;
 use ringkv_wire::ring::hash::key_hash;
 use ringkv_wire::ring::topology::ClusterMap;
 use ringkv_wire::status::{Outcome, Status};
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 /// A watcher without events reports a moved cursor this many times per retention.
@@ -45,7 +46,7 @@ pub struct Event {
     pub version: u64,
     /// The time for which the value lives, counted from the write. `None` if it does not expire.
     pub ttl: Option<Duration>,
-    /// The key's shard. Versions are comparable only within a shard.
+    /// The key's shard. Versions are comparable only within a shard, or for one key.
     pub shard: ShardId,
 }
 
@@ -66,8 +67,11 @@ pub struct Watcher {
     range: KeyRange,
     /// The position after the events that the application has taken.
     cursor: Cursor,
+    ring: RingScope,
     /// Parallel to the cursor's positions.
     shards: Vec<ShardWatch>,
+    /// The index of each shard in `shards`.
+    indexes: BTreeMap<ShardId, usize>,
     /// The number of shards whose first position is not known yet.
     starting: usize,
     /// The indexes of the shards to poll.
@@ -88,8 +92,19 @@ struct ShardWatch {
     id: ShardId,
     /// The position after `events`, from which the next poll reads. `None` until the shard has told its end.
     received: Option<Position>,
-    events: VecDeque<Event>,
+    /// `None` stands for a change of an ancestor to a key that another shard owns now. Positions count it too.
+    events: VecDeque<Option<Event>>,
     is_polling: bool,
+}
+
+impl ShardWatch {
+    fn new(id: ShardId, received: Option<Position>) -> ShardWatch {
+        ShardWatch { id, received, events: VecDeque::new(), is_polling: false }
+    }
+
+    fn has_events(&self) -> bool {
+        self.events.iter().any(Option::is_some)
+    }
 }
 
 impl Watcher {
@@ -99,18 +114,20 @@ impl Watcher {
     /// # Errors
     /// [`Error::InvertedRange`] or [`Error::KeyspaceDropped`].
     pub fn new(map: &ClusterMap, keyspace: KeyspaceId, range: KeyRange) -> Result<Watcher, Error> {
-        let ids = crate::scan::shards(map, keyspace, &range)?;
+        let ring = RingScope::new(map, keyspace, &range)?;
+        let ids = ring.shards(map);
         let info = map.keyspaces.iter().find(|info| info.id == keyspace);
         let mut scope = Vec::new();
         range.encode(&mut scope);
-        ids.iter().for_each(|id| scope.put_u32(id.0));
-        let (scope, positions) = (key_hash(keyspace, &scope), vec![Position::default(); ids.len()]);
-        let shard = |&id| ShardWatch { id, received: None, events: VecDeque::new(), is_polling: false };
+        let scope = key_hash(keyspace, &scope);
+        let positions = ids.iter().map(|id| (id.range_index(), Position::default())).collect();
         Ok(Watcher {
             keyspace_name: info.map(|info| info.name.clone()).unwrap_or_default(),
             range,
             cursor: Cursor { cluster: map.cluster, keyspace, scope, since_epoch: 0, positions },
-            shards: ids.iter().map(shard).collect(),
+            ring,
+            shards: ids.iter().map(|&id| ShardWatch::new(id, None)).collect(),
+            indexes: ids.iter().copied().zip(0..).collect(),
             starting: ids.len(),
             due: (0..ids.len()).collect(),
             ready: VecDeque::new(),
@@ -126,18 +143,23 @@ impl Watcher {
     /// # Errors
     /// [`Error::WatchCursor`] if the cursor is from another watch, and the errors of [`Watcher::new`].
     pub fn resume(map: &ClusterMap, keyspace: KeyspaceId, range: KeyRange, cursor: &Cursor) -> Result<Watcher, Error> {
-        let mut watcher = Watcher::new(map, keyspace, range)?;
+        let watcher = Watcher::new(map, keyspace, range)?;
         if cursor.cluster != map.cluster {
             return Err(Error::WatchCursor("it belongs to another cluster"));
         }
         if cursor.keyspace != keyspace {
             return Err(Error::WatchCursor("it belongs to another keyspace, or to a dropped one of the same name"));
         }
-        if (cursor.scope, cursor.positions.len()) != (watcher.cursor.scope, watcher.shards.len()) {
+        let pool = watcher.shards.first().map_or(0, |shard| shard.id.pool());
+        let shard = |&(index, at): &(u32, Position)| ShardWatch::new(ShardId::new(pool, index), Some(at));
+        let shards: Vec<_> = cursor.positions.iter().map(shard).collect();
+        let indexes: BTreeMap<_, _> = shards.iter().map(|shard| shard.id).zip(0..).collect();
+        let has_valid_shards = indexes.len() == shards.len() && indexes.keys().all(|&id| watcher.ring.includes(id));
+        if cursor.scope != watcher.cursor.scope || !has_valid_shards {
             return Err(Error::WatchCursor("it belongs to another key range"));
         }
-        watcher.shards.iter_mut().zip(&cursor.positions).for_each(|(shard, &at)| shard.received = Some(at));
-        Ok(Watcher { cursor: cursor.clone(), starting: 0, ..watcher })
+        let due = (0..shards.len()).collect();
+        Ok(Watcher { cursor: cursor.clone(), shards, indexes, due, starting: 0, ..watcher })
     }
 
     /// Returns whether the watcher has a position in every shard.
@@ -181,11 +203,15 @@ impl Watcher {
         }
     }
 
-    /// Takes the result of the poll of `shard`: the payload of the reply, or the error of the call.
+    /// Takes the result of the poll of `shard`: the payload of the reply, or the error of the call. An empty payload
+    /// says that the shard has split.
     pub fn on_reply(&mut self, shard: ShardId, payload: Result<Bytes, Error>) {
-        let Ok(at) = self.shards.binary_search_by_key(&shard, |shard| shard.id) else { return };
+        let Some(&at) = self.indexes.get(&shard) else { return };
         if !std::mem::take(&mut self.shards[at].is_polling) {
             return;
+        }
+        if payload.as_ref().is_ok_and(Bytes::is_empty) && !self.ring.children(shard).is_empty() {
+            return self.on_split(at);
         }
         let result = payload.and_then(|payload| match PollReply::decode(payload).map_err(|_| malformed(shard))? {
             PollReply::Changes(changes) => self.on_changes(at, &changes).map_err(|_| malformed(shard)),
@@ -201,6 +227,25 @@ impl Watcher {
         }
     }
 
+    /// Replaces a shard by its children. They have its change log, so each goes on from the application's position.
+    fn on_split(&mut self, at: usize) {
+        let (parent, position) = (self.shards[at].id, self.cursor.positions[at].1);
+        let received = self.shards[at].received.map(|_| position);
+        self.indexes.remove(&parent);
+        for (child, at) in self.ring.children(parent).into_iter().zip([at, self.shards.len()]) {
+            if at == self.shards.len() {
+                self.shards.push(ShardWatch::new(child, received));
+                self.cursor.positions.push((child.range_index(), position));
+                self.starting += usize::from(received.is_none());
+            } else {
+                (self.shards[at], self.cursor.positions[at].0) =
+                    (ShardWatch::new(child, received), child.range_index());
+            }
+            self.indexes.insert(child, at);
+            self.due.push(at);
+        }
+    }
+
     fn on_changes(&mut self, at: usize, changes: &Changes) -> Result<(), WireError> {
         self.retention_ms = changes.setting.retention_ms;
         let shard = &mut self.shards[at];
@@ -211,8 +256,9 @@ impl Watcher {
         let events = decode_events(shard.id, &changes.encoded)?;
         let repeated = received.delivered.min(events.len() as u64);
         *received = Position { record: changes.next, delivered: received.delivered - repeated };
-        shard.events.extend(events.into_iter().skip(repeated as usize));
-        match (changes.is_partial, shard.events.is_empty()) {
+        let own = |event: Event| self.ring.owns(event.shard, &event.key).then_some(event);
+        shard.events.extend(events.into_iter().skip(repeated as usize).map(own));
+        match (changes.is_partial, !shard.has_events()) {
             (true, _) => self.due.push(at),
             (false, true) => self.on_events_taken(at),
             (false, false) => self.ready.push_back(at),
@@ -230,8 +276,8 @@ impl Watcher {
             let outdated = self.shards.iter_mut().enumerate().filter_map(|(at, it)| it.received.take().map(|_| at));
             self.due.extend(outdated);
         }
-        self.cursor.positions[at] = Position { record: changes.next, delivered: 0 };
-        self.shards[at].received = Some(self.cursor.positions[at]);
+        self.cursor.positions[at].1 = Position { record: changes.next, delivered: 0 };
+        self.shards[at].received = Some(self.cursor.positions[at].1);
         self.starting -= 1;
         if self.is_started() {
             self.due.extend(0..self.shards.len());
@@ -240,7 +286,7 @@ impl Watcher {
 
     fn on_events_taken(&mut self, at: usize) {
         let received = self.shards[at].received.unwrap_or_default();
-        self.has_moved |= std::mem::replace(&mut self.cursor.positions[at], received) != received;
+        self.has_moved |= std::mem::replace(&mut self.cursor.positions[at].1, received) != received;
         self.shards[at].events = VecDeque::new();
         self.due.push(at);
     }
@@ -259,9 +305,9 @@ impl Watcher {
             return Some(Err(error));
         }
         let at = *self.ready.front()?;
-        let event = self.shards[at].events.pop_front()?;
-        self.cursor.positions[at].delivered += 1;
-        if self.shards[at].events.is_empty() {
+        let (events, position) = (&mut self.shards[at].events, &mut self.cursor.positions[at].1);
+        let event = std::iter::from_fn(|| events.pop_front()).inspect(|_| position.delivered += 1).flatten().next()?;
+        if !self.shards[at].has_events() {
             self.ready.pop_front();
             self.on_events_taken(at);
         }
@@ -284,7 +330,7 @@ impl Watcher {
         }
         let mut events = Vec::new();
         while let Some(at) = self.ready.pop_front() {
-            events.extend(self.shards[at].events.drain(..));
+            events.extend(self.shards[at].events.drain(..).flatten());
             self.on_events_taken(at);
         }
         (self.has_moved, self.reported_ns) = (false, Some(now.boot_ns));

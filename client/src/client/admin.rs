@@ -121,7 +121,9 @@ async fn run_on_own_thread(
             }),
             Err(error) => Some(Err(cannot_start(error))),
         };
-        let _ = result.map(|result| sender.send(result));
+        if let Some(result) = result {
+            let _ = sender.send(result);
+        }
     };
     std::thread::Builder::new().name("ringkv-admin".into()).spawn(run).map_err(cannot_start)?;
     receiver.await.unwrap_or_else(|_| Err(AdminError::OutcomeUnknown("the command's thread has exited".into())))

@@ -7,6 +7,7 @@
 //! - `health` judges nodes and stores by their reports.
 //! - `repair` marks nodes as dead and resets corrupt stores.
 //! - `moves` starts, reverses and finishes replica moves, with the [`planner`](crate::planner).
+//! - `splits` starts and finishes shard splits.
 //! - `eventual` finishes the moves of eventual shards, and unlists their lost, damaged and failed replicas.
 
 mod commands;
@@ -15,6 +16,7 @@ mod health;
 mod keyspaces;
 mod moves;
 mod repair;
+mod splits;
 
 pub use commands::{Refusal, found};
 pub use health::report_interval_ns;
@@ -24,6 +26,7 @@ use ringkv_wire::ids::{NodeId, Now, StoreId};
 use ringkv_wire::msg::admin::{AdminReply, AdminRequest, Command};
 use ringkv_wire::msg::meta::StoreReport;
 use ringkv_wire::ring::topology::ClusterMap;
+use splits::Splits;
 use std::collections::VecDeque;
 use std::sync::Arc;
 
@@ -95,6 +98,8 @@ pub struct Controller {
     reports: Reports,
     /// The health with which the planner last found nothing to do for `map`. Planning is too slow to repeat each poll.
     planned: Option<Health>,
+    /// Whether splits are in progress. Further automatic ones then come before moves, which they could make needless.
+    is_splitting: bool,
     queue: VecDeque<(StoreId, AdminRequest)>,
     accepted: Vec<Accepted>,
     /// The latest refusals. A delayed copy of a refused request must not be applied once the cause has gone.
@@ -111,6 +116,7 @@ impl Controller {
             next_epoch_ns: 0,
             next_poll_ns: 0,
             planned: None,
+            is_splitting: false,
             queue: VecDeque::new(),
             accepted: Vec::new(),
             refused: VecDeque::new(),
@@ -179,6 +185,7 @@ impl Controller {
         let mut next = ClusterMap { epoch: self.map.epoch + 1, ..ClusterMap::clone(&self.map) };
         let has_command = self.apply_next_request(now, &health, &mut next, out);
         self.reports.settle(&mut next);
+        splits::finish(&mut next, &mut out.moves);
         repair::update_nodes(&mut next, &self.reports, &health, &mut out.events);
         repair::reset_stores(&mut next, &mut self.reports, &health, now, &mut out.events);
         moves::reverse_failed(&mut next, &health, &mut out.events);
@@ -187,8 +194,14 @@ impl Controller {
         // The health of a node that has just joined, or of a store that was just reset, is not known yet.
         let has_reset = next.nodes.iter().flat_map(|node| &node.resets).any(|reset| reset.epoch == next.epoch);
         let is_known = health.is_complete && !has_command && !has_reset;
-        let should_plan = is_known && (self.planned.as_ref() != Some(&health) || differs(&next));
-        let is_waiting = should_plan && moves::start(&mut next, &health, &self.reports, &mut out.moves);
+        let is_balanced = self.planned.as_ref() == Some(&health);
+        let mut splits = Splits::new(&next, &health, &self.reports);
+        if is_known && (is_balanced || self.is_splitting) {
+            splits.start_due(&mut next, &mut out.moves);
+            self.is_splitting = !splits.active_pools.is_empty();
+        }
+        let should_plan = is_known && (!is_balanced || differs(&next));
+        let is_waiting = should_plan && moves::start(&mut next, &health, &self.reports, &splits, &mut out.moves);
         self.proposing = differs(&next);
         if self.proposing {
             let entries = (next.nodes.len() * next.shards.len()) as u64;
@@ -212,7 +225,7 @@ impl Controller {
                 // Planning is slow, and the caller must also send heartbeats.
                 return false;
             } else {
-                match commands::apply(next, &command, health) {
+                match commands::apply(next, &command, health, &self.reports) {
                     Ok(event) => {
                         next.requests.push(id);
                         next.requests.drain(..next.requests.len().saturating_sub(REQUESTS_KEPT));
@@ -236,7 +249,8 @@ impl Controller {
             return AdminReply::Unavailable("the meta leader is waiting for the first report of a store".into());
         }
         let mut map = ClusterMap::clone(&self.map);
-        match assumed.iter().try_for_each(|command| commands::apply(&mut map, command, health).map(drop)) {
+        match assumed.iter().try_for_each(|command| commands::apply(&mut map, command, health, &self.reports).map(drop))
+        {
             Ok(()) => AdminReply::Plan(moves::report(&mut map, health, &self.reports)),
             Err(refusal) => refusal.into(),
         }

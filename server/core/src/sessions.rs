@@ -16,7 +16,7 @@ mod record;
 use crate::change_log::ChangeLogs;
 use record::{Outcome, Record};
 use ringkv_wire::entry::Operation;
-use ringkv_wire::ids::ClientId;
+use ringkv_wire::ids::{ClientId, ShardId};
 use ringkv_wire::limits::{EXPIRY_WINDOW_MS, RECORDED_OUTPUT_BYTES_MAX};
 use ringkv_wire::msg::client::WriteResult;
 use ringkv_wire::status::Status;
@@ -62,13 +62,26 @@ pub struct Sessions {
     expiry_buckets: BTreeMap<u64, BTreeSet<ClientId>>,
     /// The shard's change logs. They are stored with the table, because both must match the flushed index exactly.
     pub change_logs: ChangeLogs,
+    /// The latest split in the shard's history. It is stored with the table for the same reason.
+    pub seal: Option<Seal>,
+}
+
+/// The `Split` entry at which a shard's state ends. Its children inherit the seal, but it does not name them.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Seal {
+    /// The shard that is sealed.
+    pub shard: ShardId,
+    /// The index of the entry.
+    pub index: u64,
+    /// The term of the entry.
+    pub term: u64,
 }
 
 impl Sessions {
     /// Creates an empty table. Once it uses `budget_bytes` of memory, [`Sessions::check`] rejects new operations.
     pub fn new(budget_bytes: usize) -> Sessions {
         let (clients, expiry_buckets, change_logs) = Default::default();
-        Sessions { budget_bytes, bytes: 0, log_time_ms: 0, clients, expiry_buckets, change_logs }
+        Sessions { budget_bytes, bytes: 0, log_time_ms: 0, clients, expiry_buckets, change_logs, seal: None }
     }
 
     /// Decides whether the leader should propose an operation. `log_time_ms` is the log time that it would stamp now.

@@ -152,8 +152,8 @@ fn other_store_count_or_format_version_is_rejected() {
     assert!(code == 3 && log.contains("has 1 stores, not 2; restore --stores 1"), "{code}: {log}");
     let identity = env.data_dir().join("identity");
     let text = std::fs::read_to_string(&identity).unwrap();
-    for (version, remedy) in [("version = 2", "an empty directory or an older kvnode"), ("version = 5", "a newer")] {
-        std::fs::write(&identity, text.replace("version = 4", version)).unwrap();
+    for (version, remedy) in [("version = 2", "an empty directory or an older kvnode"), ("version = 6", "a newer")] {
+        std::fs::write(&identity, text.replace("version = 5", version)).unwrap();
         let (code, log) = Node::spawn(&env, &[]).wait();
         assert!(code == 3 && log.contains(remedy), "{code}: {log}");
     }

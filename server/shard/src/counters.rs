@@ -43,6 +43,12 @@ counters! {
     apply_loads_invalidated,
     /// Times that a replica stopped applying, because a command needed a corrupt block.
     apply_corruptions,
+    /// Replicas that have applied the entry that starts a split. A restart may count a replica again.
+    shards_sealed,
+    /// Children of a split that were filled from the parent on this store.
+    splits_installed,
+    /// Compactions that were started to remove the keys of the sibling from a table of the parent.
+    inherited_table_rewrites,
     /// Pages that were read for scans.
     scan_pages,
     /// Rows in `scan_pages`.

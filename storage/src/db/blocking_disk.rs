@@ -71,6 +71,10 @@ impl Disk for BlockingDisk {
     async fn rename(&self, from: &str, _: &str) -> Result<(), DiskError> {
         read_only_error(from)
     }
+    async fn link(&self, from: &str, _: &str) -> Result<(), DiskError> {
+        read_only_error(from)
+    }
+
     async fn remove(&self, path: &str) -> Result<(), DiskError> {
         read_only_error(path)
     }

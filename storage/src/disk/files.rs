@@ -162,6 +162,24 @@ impl Root {
         std::fs::rename(old, new).map_err(|e| DiskError::io(from, "rename", e))
     }
 
+    /// Creates a hard link, or a durable copy if the file system has no hard links.
+    pub fn link(&self, from: &str, to: &str) -> Result<(), DiskError> {
+        let (old, new) = (self.join(from)?, self.join_writable(to, "link")?);
+        let linked = match std::fs::hard_link(&old, &new) {
+            Err(error) if matches!(error.raw_os_error(), Some(libc::EPERM | libc::EOPNOTSUPP | libc::EMLINK)) => {
+                std::fs::copy(&old, &new).and_then(|_| File::open(&new)?.sync_all())
+            }
+            linked => linked,
+        };
+        linked.map_err(|e| DiskError::io(from, "link", e))
+    }
+
+    /// Returns the space of the file system that an unprivileged user may fill, in bytes.
+    pub fn free_bytes(&self) -> Option<u64> {
+        let stats = rustix::fs::statvfs(&self.path).ok().filter(|stats| stats.f_blocks > 0)?;
+        Some(stats.f_bavail.saturating_mul(stats.f_frsize))
+    }
+
     /// Removes a file.
     pub fn remove(&self, path: &str) -> Result<(), DiskError> {
         std::fs::remove_file(self.join_writable(path, "remove")?).map_err(|e| DiskError::io(path, "remove", e))

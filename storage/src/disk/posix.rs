@@ -188,6 +188,15 @@ impl Disk for PosixDisk {
         self.run(from, move |root| root.rename(&old, &new)).await
     }
 
+    async fn link(&self, from: &str, to: &str) -> Result<(), DiskError> {
+        let (old, new) = (from.to_owned(), to.to_owned());
+        self.run(from, move |root| root.link(&old, &new)).await
+    }
+
+    fn free_bytes(&self) -> Option<u64> {
+        self.root.free_bytes()
+    }
+
     async fn remove(&self, path: &str) -> Result<(), DiskError> {
         let name = path.to_owned();
         self.run(path, move |root| root.remove(&name)).await

@@ -309,6 +309,14 @@ impl Disk for UringDisk {
         renamed.await
     }
 
+    async fn link(&self, from: &str, to: &str) -> Result<(), DiskError> {
+        self.root.link(from, to)
+    }
+
+    fn free_bytes(&self) -> Option<u64> {
+        self.root.free_bytes()
+    }
+
     async fn remove(&self, path: &str) -> Result<(), DiskError> {
         let removed = self.run_path_op([path, path], "remove", |[path, _]| {
             opcode::UnlinkAt::new(Fd(libc::AT_FDCWD), path.as_ptr()).build()

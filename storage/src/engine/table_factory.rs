@@ -12,6 +12,7 @@ use crate::sst::writer::TableWriter;
 use crate::throttle::yield_budget::{JobKind, JobShares, YieldBudget};
 use rand_chacha::ChaCha12Rng;
 use rand_chacha::rand_core::{Rng, SeedableRng};
+use ringkv_wire::ids::ShardId;
 use std::rc::Rc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -37,9 +38,16 @@ impl IdAllocator {
         self.0.next_file.fetch_add(1, Ordering::Relaxed)
     }
 
-    fn next_table_id(&self) -> TableId {
-        TableId(random_id(&mut self.0.rng.lock().unwrap_or_else(PoisonError::into_inner)))
+    fn next_table_id(&self, shard: ShardId) -> TableId {
+        let mut id = random_id(&mut self.0.rng.lock().unwrap_or_else(PoisonError::into_inner));
+        id[..4].copy_from_slice(&shard.0.to_le_bytes());
+        TableId(id)
     }
+}
+
+/// Returns whether a tree of `shard` has written the table `id`. A table's ID starts with that shard's ID.
+pub(crate) fn is_written_by(id: TableId, shard: ShardId) -> bool {
+    id.0.starts_with(&shard.0.to_le_bytes())
 }
 
 /// State shared by all threads that create tables for one engine.
@@ -61,10 +69,10 @@ pub(crate) struct TableFactory<D> {
 }
 
 impl<D: Disk> TableFactory<D> {
-    /// Creates a table file, with the compression configured for `level`.
-    pub async fn create_table(&self, level: u8, kind: JobKind) -> Result<TableWriter<D>, StorageError> {
+    /// Creates a table file of `shard`, with the compression configured for `level`.
+    pub async fn create_table(&self, shard: ShardId, level: u8, kind: JobKind) -> Result<TableWriter<D>, StorageError> {
         let FactoryContext { dir, ids, options, obsolete } = &self.context;
-        let (number, id) = (ids.next_file_number(), ids.next_table_id());
+        let (number, id) = (ids.next_file_number(), ids.next_table_id(shard));
         let builder = TableBuilder::new(id, options.block_bytes, options.compression_of(level));
         let (path, extras) =
             (join(dir, &table_name(number)), (obsolete.clone(), YieldBudget::for_job(&self.shares, kind)));

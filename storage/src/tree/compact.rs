@@ -179,6 +179,7 @@ impl<D: Disk> Tree<D> {
                 !compaction.bottommost && is_below && !compaction.inputs.contains(&entry.file.number)
             };
             let output = OutputOptions {
+                shard: self.shard(),
                 is_flush: false,
                 level: compaction.level,
                 run: compaction.run,

@@ -76,7 +76,7 @@ impl<D: Disk> Tree<D> {
     }
 
     /// Rewrites a table within its level and run, without the keys that the tree no longer owns.
-    async fn rewrite_table(&self, live: &LiveTable<D>) -> Result<(), StorageError> {
+    pub(super) async fn rewrite_table(&self, live: &LiveTable<D>) -> Result<(), StorageError> {
         let entry = &live.entry;
         let compaction = Compaction {
             inputs: BTreeSet::from([entry.file.number]),

@@ -164,6 +164,7 @@ impl<D: Disk> Tree<D> {
     fn flush_output_options(&self, run: u64, log_time_ms: u64) -> OutputOptions {
         let (boundaries, min_table_bytes) = self.level0_split();
         OutputOptions {
+            shard: self.shard(),
             is_flush: true,
             level: 0,
             run,

@@ -40,8 +40,10 @@ impl<D: Disk> Tree<D> {
         for table in version.tables() {
             let properties = table.properties();
             let hidden = table.dead_data().hidden_entries.get().map_or(properties.tombstones, |hidden| *hidden);
-            keys = keys.saturating_add(properties.entries.saturating_sub(properties.tombstones) as i64);
-            keys = keys.saturating_sub(hidden as i64);
+            // About half of the keys of an inherited table belong to the sibling.
+            let is_shared = self.state.is_inherited_id(table.table_ref().id);
+            let added = (properties.entries.saturating_sub(properties.tombstones) as i64).saturating_sub(hidden as i64);
+            keys = keys.saturating_add(if is_shared { added / 2 } else { added });
         }
         keys.max(0) as u64
     }

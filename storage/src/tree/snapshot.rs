@@ -28,7 +28,7 @@ use std::sync::Arc;
 
 /// The durable tables of a tree at one point in time. Their files are not deleted while this value exists.
 pub struct TableSet<D: Disk> {
-    version: Rc<Version<D>>,
+    pub(super) version: Rc<Version<D>>,
 }
 
 impl<D: Disk> Clone for TableSet<D> {

@@ -17,6 +17,7 @@ use crate::throttle::yield_budget::{JobKind, YieldBudget};
 use crate::tree::cache_warmup::OutputCache;
 use crate::tree::iter::MergeIter;
 use crate::tree::run::LiveTable;
+use ringkv_wire::ids::ShardId;
 use std::cmp::Ordering;
 use std::collections::VecDeque;
 use std::iter::Peekable;
@@ -26,6 +27,8 @@ use std::sync::Arc;
 /// Specifies where the output is split into tables, and which records are dropped.
 #[derive(Clone)]
 pub(crate) struct OutputOptions {
+    /// The shard whose tree gets the tables.
+    pub(crate) shard: ShardId,
     /// Whether the job is a flush rather than a compaction.
     pub(crate) is_flush: bool,
     /// Output level.
@@ -180,7 +183,7 @@ pub(crate) async fn write_and_cache_tables<D: Disk>(
                     cached.take_last_blocks(cache, &mut full);
                     syncs.add(full.finish().await?).await?;
                 }
-                cached.take_blocks(cache, writer.insert(factory.create_table(output.level, kind).await?));
+                cached.take_blocks(cache, writer.insert(factory.create_table(output.shard, output.level, kind).await?));
                 continue;
             }
         }

@@ -98,6 +98,8 @@ pub fn meta() -> Vec<Vec<u8>> {
         incoming: vec![(shard, 1, 2)],
         damaged: vec![(shard, ReplicaId(3))],
         has_undelivered: true,
+        free_bytes: Some(1 << 30),
+        rewriting: vec![shard],
     };
     let messages = [
         MetaMessage::Map(cluster_map().into()),

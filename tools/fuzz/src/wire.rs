@@ -184,7 +184,7 @@ pub fn map(bytes: &[u8]) {
             assert!(located.is_some() && located == map.shard_of(keyspace.id, bytes), "a key has no single shard");
         }
         for (at, shard) in map.shards.iter().enumerate() {
-            assert!(shard.start <= map.range_end(at) && map.shard_index(shard.id) == Some(at));
+            assert!(map.hash_range(shard.id).contains(&shard.start) && map.shard_index(shard.id) == Some(at));
         }
         encoded(|out| map.encode(out))
     });

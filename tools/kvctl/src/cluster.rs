@@ -67,7 +67,11 @@ pub struct SettingsArgs {
 
 impl SettingsArgs {
     fn change(&self) -> SettingsChange {
-        SettingsChange { replace_after_ms: self.replace_after, move_bytes_per_s: self.move_rate, paused: None }
+        SettingsChange {
+            replace_after_ms: self.replace_after,
+            move_bytes_per_s: self.move_rate,
+            ..SettingsChange::default()
+        }
     }
 }
 

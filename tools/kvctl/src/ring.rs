@@ -91,7 +91,7 @@ impl PoolRing {
         let ranges = in_pool.map(|(at, (shard, health))| ShardRange {
             shard: shard.id.to_string(),
             start: shard.start.0,
-            end: map.range_end(at).0,
+            end: map.hash_range(map.shards[at].id).end().0,
             nodes: shard.previous().filter(|replica| !map.is_lost(replica)).map(|r| r.store.node.0).collect(),
             joining: shard.wanted().filter(|r| r.role == ReplicaRole::Joining).map(|r| r.store.node.0).collect(),
             leader: health.leader.map(|store| store.node.0),

@@ -85,6 +85,9 @@ pub enum Command {
         /// The keyspace.
         name: String,
     },
+    /// Starts to split a strong shard into two. The reply comes once the map lists the children, and does not wait
+    /// for them to serve. The command changes nothing if the shard is splitting or has split.
+    Split(ShardId),
     /// Changes the cluster's settings.
     Configure(SettingsChange),
     /// Returns the moves that would follow these commands, and changes nothing. The list may be empty.
@@ -117,6 +120,10 @@ pub struct SettingsChange {
     pub replace_after_ms: Option<u64>,
     pub move_bytes_per_s: Option<u64>,
     pub paused: Option<bool>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub auto_split: Option<bool>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub split_bytes: Option<u64>,
 }
 
 /// The body of a [`Kind::AdminReply`](crate::frame::Kind::AdminReply) message.
@@ -164,8 +171,11 @@ pub struct PlanReport {
     pub epoch: u64,
     /// Whether moves are paused.
     pub paused: bool,
-    /// The number of shards that are new or moving.
+    /// The number of shards that are new, moving, splitting or forming, or that are about to split automatically.
     pub unsettled: usize,
+    /// The shards of which a replica still has tables of its parent.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub rewriting: Vec<ShardId>,
     /// The moves in progress.
     pub running: Vec<MoveReport>,
     /// The moves that have not started, the most urgent first.

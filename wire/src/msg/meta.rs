@@ -54,6 +54,12 @@ pub struct StoreReport {
     /// Whether the store holds hints, or eventual replicas that its map no longer lists.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_undelivered: bool,
+    /// The free space on the store's file system in bytes, if it is known.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub free_bytes: Option<u64>,
+    /// The shards whose replicas wait for the tables of their parent, or have not rewritten them yet.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub rewriting: Vec<ShardId>,
 }
 
 impl MetaMessage {

@@ -89,7 +89,7 @@ impl QueryRequest {
 pub struct QueryReply {
     /// The status, and the applied index that the payload reflects.
     pub header: StatusHeader,
-    /// The result. It is empty in a rejection.
+    /// The result. It is empty in a rejection. A client session returns an empty result if the shard has split.
     pub payload: Bytes,
 }
 

@@ -38,7 +38,8 @@ impl ClusterMap {
         out.put_u64(self.epoch);
         out.put_u64(self.settings.replace_after_ms);
         out.put_u64(self.settings.move_bytes_per_s);
-        out.put(&[self.settings.paused.into(), self.last_pool]);
+        out.put_u64(self.settings.split_bytes);
+        out.put(&[self.settings.paused.into(), self.settings.auto_split.into(), self.last_pool]);
         out.put_u32(self.next_node.0);
         out.put_u32(self.next_keyspace.0);
         put_list(&self.requests, out, |id, out| out.put_u64(*id));
@@ -51,17 +52,18 @@ impl ClusterMap {
     /// Decodes and validates a map, which must take up all of `bytes`. Memory use is bounded by the input size.
     ///
     /// # Errors
-    /// Fails on malformed input, an unsorted list, a reference to a missing pool or store, a pool whose first hash
-    /// range does not start at 0, or a shard with two wanted replicas on one node.
+    /// Fails on malformed input, an unsorted list, a reference to a missing pool or store, a pool whose serving
+    /// shards do not cover the ring exactly once, or a shard with two wanted replicas on one node.
     pub fn decode(bytes: Bytes) -> Result<ClusterMap, WireError> {
         let mut r = Reader::new(bytes);
-        let (cluster, epoch, replace_after_ms, move_bytes_per_s) =
-            (ClusterId(r.layout()?), r.u64()?, r.u64()?, r.u64()?);
+        let (cluster, epoch, replace_after_ms, move_bytes_per_s, split_bytes) =
+            (ClusterId(r.layout()?), r.u64()?, r.u64()?, r.u64()?, r.u64()?);
         let paused = decode_variant(&mut r, "pause flag", [false, true], u8::from)?;
+        let auto_split = decode_variant(&mut r, "split flag", [false, true], u8::from)?;
         let map = ClusterMap {
             cluster,
             epoch,
-            settings: ClusterSettings { replace_after_ms, move_bytes_per_s, paused },
+            settings: ClusterSettings { replace_after_ms, move_bytes_per_s, paused, auto_split, split_bytes },
             last_pool: r.u8()?,
             next_node: NodeId(r.u32()?),
             next_keyspace: KeyspaceId(r.u32()?),
@@ -82,8 +84,7 @@ impl ClusterMap {
         ensure(self.nodes.is_sorted_by(|a, b| a.id < b.id), "order of nodes", 0)?;
         ensure(self.keyspaces.is_sorted_by(|a, b| a.id < b.id), "order of keyspaces", 0)?;
         ensure(self.pools.is_sorted_by(|a, b| a.id < b.id), "order of pools", 0)?;
-        let sort_key = |s: &ShardInfo| (s.id.pool(), s.start);
-        ensure(self.shards.is_sorted_by(|a, b| sort_key(a) < sort_key(b) && a.id < b.id), "order of shards", 0)?;
+        ensure(self.shards.is_sorted_by(|a, b| a.id < b.id), "order of shards", 0)?;
         for keyspace in &self.keyspaces {
             let known = self.pools.binary_search_by_key(&keyspace.pool, |p| p.id).is_ok();
             ensure(known && keyspace.pool != META_POOL, "pool of a keyspace", u64::from(keyspace.pool))?;
@@ -93,12 +94,29 @@ impl ClusterMap {
             let fits = if keyspace.eventual.is_some() { in_eventual_pool && is_plain } else { !in_eventual_pool };
             ensure(fits, "mode of keyspace", keyspace.id.0.into())?;
         }
-        for pool in &self.pools {
-            let first = self.shards.partition_point(|s| s.id.pool() < pool.id);
-            let starts_at_zero = self.shards.get(first).is_some_and(|s| s.id.pool() == pool.id && s.start.0 == 0);
-            ensure(starts_at_zero, "first shard of pool", u64::from(pool.id))?;
+        self.shards.iter().try_for_each(|shard| self.validate_shard(shard))?;
+        self.pools.iter().try_for_each(|pool| self.validate_ranges(pool))
+    }
+
+    fn validate_ranges(&self, pool: &PoolInfo) -> Result<(), WireError> {
+        let first = self.shards.partition_point(|shard| shard.id.pool() < pool.id);
+        let mut ranges = Vec::new();
+        for shard in self.shards[first..].iter().take_while(|shard| shard.id.pool() == pool.id) {
+            let (id, range) = (shard.id, shard.id.hash_range(pool.shard_bits));
+            ensure(id.is_valid(pool.shard_bits) && shard.start == *range.start(), "range of shard", id.0.into())?;
+            let is_split = !shard.is_serving() || id.parent(pool.shard_bits).is_some();
+            ensure(!is_split || (pool.id != META_POOL && pool.eventual.is_none()), "split of shard", id.0.into())?;
+            if shard.is_serving() {
+                ranges.push((u64::from(range.start().0), u64::from(range.end().0) + 1));
+            } else {
+                let is_listed = |child| self.shard(child).is_some_and(ShardInfo::is_serving);
+                let has_children = id.children(pool.shard_bits).is_some_and(|ids| ids.into_iter().all(is_listed));
+                ensure(has_children, "children of shard", id.0.into())?;
+            }
         }
-        self.shards.iter().try_for_each(|shard| self.validate_shard(shard))
+        ranges.sort_unstable();
+        let end = ranges.into_iter().try_fold(0, |at, (start, end)| (start == at).then_some(end));
+        ensure(end == Some(1 << 32), "ranges of pool", pool.id.into())
     }
 
     fn validate_shard(&self, shard: &ShardInfo) -> Result<(), WireError> {
@@ -254,7 +272,7 @@ fn decode_pool(r: &mut Reader) -> Result<PoolInfo, WireError> {
 }
 
 fn decode_shard(r: &mut Reader) -> Result<ShardInfo, WireError> {
-    let states = [ShardState::New, ShardState::Moving, ShardState::Settled];
+    let states = [ShardState::New, ShardState::Moving, ShardState::Settled, ShardState::Splitting, ShardState::Forming];
     Ok(ShardInfo {
         id: ShardId(r.u32()?),
         generation: Generation(r.u32()?),

@@ -4,7 +4,7 @@
 
 use crate::ids::{Generation, MemberId, Position, ReplicaId, ShardId, StoreId};
 
-/// A shard. It owns the hash range from `start` to the start of the pool's next shard, or to the end of the ring.
+/// A shard. Its ID implies its hash range; see [`ShardId::hash_range`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ShardInfo {
     /// The shard ID.
@@ -32,6 +32,10 @@ pub enum ShardState {
     Moving = 2,
     /// The group has committed the listed replicas as its voters.
     Settled = 3,
+    /// The shard's children own its range. The group seals its state for them, and runs until both have settled.
+    Splitting = 4,
+    /// A split is creating the shard. A store starts its replica empty, and fills it from the sealed parent.
+    Forming = 5,
 }
 
 /// One replica of a shard.

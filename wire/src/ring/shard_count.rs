@@ -15,9 +15,9 @@ pub const STORE_REPLICAS_MAX: u64 = 256;
 /// A new pool has at most 2^16 shards.
 pub const SHARD_BITS_MAX: u8 = 16;
 /// The default shard count gives the average store at least this many replicas.
-const STORE_REPLICAS_DEFAULT: u64 = 8;
+pub const STORE_REPLICAS_DEFAULT: u64 = 8;
 /// The default is at least 2^4 shards.
-const SHARD_BITS_DEFAULT_MIN: u8 = 4;
+pub const SHARD_BITS_DEFAULT_MIN: u8 = 4;
 
 /// Returns the default `shard_bits` of a pool with `replicas` replicas per shard on `nodes`.
 ///

@@ -5,7 +5,7 @@ pub use super::shard::{ReplicaInfo, ReplicaRole, ShardInfo, ShardState};
 
 use crate::address::Address;
 use crate::eventual::{EventualPool, EventualSetting};
-use crate::ids::{ClusterId, KeyspaceId, NodeId, Position, ShardId, StoreId};
+use crate::ids::{ClusterId, KeyspaceId, NodeId, ShardId, StoreId};
 use crate::ring::hash::{Routing, key_hash, position};
 use crate::ring::placement;
 use std::ops::Range;
@@ -40,7 +40,7 @@ pub struct ClusterMap {
     pub keyspaces: Vec<KeyspaceInfo>,
     /// The pools, sorted by ID.
     pub pools: Vec<PoolInfo>,
-    /// The shards, sorted by (pool, start), which is also the order of their IDs.
+    /// The shards, sorted by ID. A shard that is splitting is listed beside its children.
     pub shards: Vec<ShardInfo>,
 }
 
@@ -53,11 +53,21 @@ pub struct ClusterSettings {
     pub move_bytes_per_s: u64,
     /// Whether the operator has paused replica moves.
     pub paused: bool,
+    /// Whether strong shards split without a command. Default: true.
+    pub auto_split: bool,
+    /// The size above which a shard splits automatically, bytes. Default: 64 GiB.
+    pub split_bytes: u64,
 }
 
 impl Default for ClusterSettings {
     fn default() -> ClusterSettings {
-        ClusterSettings { replace_after_ms: 600_000, move_bytes_per_s: 64 << 20, paused: false }
+        ClusterSettings {
+            replace_after_ms: 600_000,
+            move_bytes_per_s: 64 << 20,
+            paused: false,
+            auto_split: true,
+            split_bytes: 64 << 30,
+        }
     }
 }
 
@@ -118,8 +128,10 @@ impl PoolInfo {
 pub struct ShardLocator {
     /// Each keyspace, with the index range of its pool's shards in `starts`.
     keyspaces: Vec<(KeyspaceId, Routing, Range<usize>)>,
-    /// Start position of every shard, in map order.
+    /// Start position of every serving shard, sorted by pool and position.
     starts: Vec<u32>,
+    /// The index of each of these shards in the map.
+    indexes: Vec<u32>,
 }
 
 impl ShardLocator {
@@ -132,7 +144,7 @@ impl ShardLocator {
         let guess = ((u64::from(at) * starts.len() as u64) >> 32) as usize;
         let guess_is_right = *starts.get(guess)? <= at && starts.get(guess + 1).is_none_or(|&next| at < next);
         let after = if guess_is_right { guess + 1 } else { starts.partition_point(|&start| start <= at) };
-        Some(ranges.start + after.checked_sub(1)?)
+        Some(self.indexes[ranges.start + after.checked_sub(1)?] as usize)
     }
 }
 
@@ -236,27 +248,20 @@ impl ClusterMap {
     /// Returns the shard that owns `key`, or `None` for an unknown keyspace.
     pub fn shard_of(&self, keyspace: KeyspaceId, key: &[u8]) -> Option<&ShardInfo> {
         let info = self.keyspaces.iter().find(|k| k.id == keyspace)?;
-        let at = position(key_hash(keyspace, info.routing.routing_key(key)));
-        let end = self.shards.partition_point(|s| (s.id.pool(), s.start) <= (info.pool, at));
-        self.shards.get(end.checked_sub(1)?).filter(|s| s.id.pool() == info.pool)
+        self.shard_at(info.pool, position(key_hash(keyspace, info.routing.routing_key(key))))
     }
 
     /// Builds an index that is faster than [`ClusterMap::shard_of`] for looking up many keys.
     pub fn shard_locator(&self) -> ShardLocator {
-        let ranges = |pool: u8| {
-            let first = self.shards.partition_point(|shard| shard.id.pool() < pool);
-            first..self.shards.partition_point(|shard| shard.id.pool() <= pool)
-        };
+        let serving = self.shards.iter().zip(0..).filter(|(shard, _)| shard.is_serving());
+        let mut order: Vec<_> = serving.map(|(shard, index)| (shard.id.pool(), shard.start.0, index)).collect();
+        order.sort_unstable();
+        let ranges = |pool: u8| order.partition_point(|at| at.0 < pool)..order.partition_point(|at| at.0 <= pool);
         ShardLocator {
             keyspaces: self.keyspaces.iter().map(|info| (info.id, info.routing, ranges(info.pool))).collect(),
-            starts: self.shards.iter().map(|shard| shard.start.0).collect(),
+            starts: order.iter().map(|&(_, start, _)| start).collect(),
+            indexes: order.iter().map(|&(.., index)| index).collect(),
         }
-    }
-
-    /// Returns the last position (inclusive) of the hash range of `shards[index]`.
-    pub fn range_end(&self, index: usize) -> Position {
-        let next = self.shards.get(index + 1).zip(self.shards.get(index)).filter(|(n, s)| n.id.pool() == s.id.pool());
-        Position(next.map_or(u32::MAX, |(next, _)| next.start.0 - 1))
     }
 
     /// Returns the shard with this ID.

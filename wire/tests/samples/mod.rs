@@ -131,7 +131,12 @@ pub fn map() -> ClusterMap {
     ClusterMap {
         cluster: ClusterId(series(0x10)),
         epoch: 9,
-        settings: ClusterSettings { replace_after_ms: 600_000, move_bytes_per_s: 64 << 20, paused: true },
+        settings: ClusterSettings {
+            replace_after_ms: 600_000,
+            move_bytes_per_s: 64 << 20,
+            paused: true,
+            ..ClusterSettings::default()
+        },
         next_node: NodeId(4),
         next_keyspace: KeyspaceId(5),
         last_pool: 1,
@@ -164,7 +169,7 @@ pub fn all() -> Vec<Sample> {
 
 fn connection() -> Vec<Sample> {
     let hello = Hello {
-        versions: (6, 6),
+        versions: (7, 7),
         cluster: ClusterId(series(0x10)),
         role: Role::Store,
         status: HandshakeStatus::Accepted,

@@ -11,6 +11,8 @@ use std::time::Duration;
 #[derive(Debug)]
 pub(super) struct Cursor {
     pub shard: ShardId,
+    /// The shard or its ancestor, whose keys an unordered scan delivers in key order.
+    pub unit: ShardId,
     /// The rows that no page has taken yet, and the bytes of their keys and values.
     pub rows: VecDeque<Row>,
     pub bytes: usize,
@@ -27,7 +29,7 @@ pub(super) struct Cursor {
 impl Cursor {
     pub fn new(shard: ShardId, start: Bytes) -> Cursor {
         let (rows, next) = (VecDeque::new(), Some(start));
-        Cursor { shard, rows, bytes: 0, next, next_row_bytes: 0, boost: 1, replied_in_page: None }
+        Cursor { shard, unit: shard, rows, bytes: 0, next, next_row_bytes: 0, boost: 1, replied_in_page: None }
     }
 
     /// Returns a lower bound of the shard's remaining keys, or `None` if there are none.

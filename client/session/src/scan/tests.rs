@@ -3,7 +3,7 @@ use proptest::prelude::*;
 use ringkv_wire::ids::{ClusterId, NodeId};
 use ringkv_wire::msg::scan::{ScanNext, ScanRow};
 use ringkv_wire::ring::hash::Routing;
-use ringkv_wire::ring::topology::{KeyspaceInfo, NodeInfo, PoolInfo};
+use ringkv_wire::ring::topology::{KeyspaceInfo, NodeInfo, PoolInfo, ShardInfo};
 use std::collections::BTreeMap;
 
 const KEYSPACE: KeyspaceId = KeyspaceId(1);
@@ -48,7 +48,22 @@ impl Shards {
         ScanMerge::new(&self.map, KEYSPACE, spec)
     }
 
+    fn split(&mut self, parent: ShardId) {
+        for child in self.map.children_of(parent).unwrap() {
+            self.map.shards.push(ShardInfo::new(child, *self.map.hash_range(child).start(), 1, []));
+            self.data.insert(child, BTreeMap::new());
+        }
+        self.map.shards.retain(|shard| shard.id != parent);
+        self.map.shards.sort_by_key(|shard| shard.id);
+        for (key, value) in self.data.remove(&parent).unwrap() {
+            self.data.get_mut(&self.map.shard_of(KEYSPACE, &key).unwrap().id).unwrap().insert(key, value);
+        }
+    }
+
     fn answer(&mut self, fetch: &Fetch) -> Bytes {
+        if self.map.has_split(fetch.shard) {
+            return Bytes::new();
+        }
         let request = ScanRequest::decode(fetch.request.encode()).unwrap();
         let (mut reply, mut bytes) = (ScanReply::default(), 0);
         let records = self.data[&fetch.shard].range(request.range.start.clone()..);
@@ -203,7 +218,7 @@ fn bad_arguments_and_tokens_get_typed_errors() {
     assert_eq!("no token!".parse(), malformed);
 
     let resumed = ScanSpec { resume: Some(token), ..spec };
-    let outside = ScanToken::new(merge.scope, b"other");
+    let outside = ScanToken::new(merge.scope, ShardId::default(), b"other");
     for foreign in [
         shards.start(ScanSpec { unordered: true, ..resumed.clone() }),
         shards.start(ScanSpec { range: KeyRange::all(), ..resumed.clone() }),
@@ -227,4 +242,30 @@ fn reply_that_is_out_of_order_or_makes_no_progress_is_refused() {
         );
     }
     assert_eq!(merge.step(), ScanStep::Fetch(fetches));
+}
+
+/// A resumed scan may have the first map, and thus an older one than its token.
+#[test]
+fn scan_and_its_tokens_deliver_each_key_once_across_splits() {
+    for (unordered, resumes, is_map_old) in (0..8).map(|bits| (bits & 1 > 0, bits & 2 > 0, bits & 4 > 0)) {
+        let mut shards = Shards::numbered(1, "k", 400, &Bytes::new());
+        let (first_map, spec) =
+            (shards.map.clone(), ScanSpec { page_size: 7, unordered, ..ScanSpec::new(KeyRange::all()) });
+        let (mut merge, mut keys) = (shards.start(spec.clone()).unwrap(), Vec::new());
+        while let Some(page) = shards.page_with(&mut merge, || 1) {
+            keys.extend(page.rows.iter().map(|row| row.key.clone()));
+            // The splits alternate between the shard that is being read and any other.
+            let current = shards.map.shard_of(KEYSPACE, &page.rows[0].key).unwrap().id;
+            let other = shards.map.shards[keys.len() % shards.map.shards.len()].id;
+            shards.split(if keys.len() % 2 == 0 && current.depth(1) < 9 { current } else { other });
+            if let Some(token) = page.resume_token().filter(|_| resumes) {
+                let map = if is_map_old { &first_map } else { &shards.map };
+                merge = ScanMerge::new(map, KEYSPACE, ScanSpec { resume: Some(token), ..spec.clone() }).unwrap();
+            }
+        }
+        if unordered {
+            keys.sort();
+        }
+        assert_eq!(keys, (0..400).map(|n| Bytes::from(format!("k{n:06}"))).collect::<Vec<_>>());
+    }
 }

@@ -1,14 +1,14 @@
 //! The resume token of a scan.
 //!
-//! A token is a format byte, the scan's scope (8 bytes), the last key of a page, and a checksum (8 bytes). The key also
-//! tells an unordered scan its shard, so a token names no shard, store or leader.
+//! A token is a format byte, the scan's scope (8 bytes), a shard ID (4 bytes), the last key of a page, and a checksum
+//! (8 bytes). The ID tells an unordered scan the hash range that it was reading, even if that shard has split since.
 
 use super::{ScanError, ScanSpec};
 use crate::Error;
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use bytes::Bytes;
-use ringkv_wire::ids::{ClusterId, KeyspaceId};
+use ringkv_wire::ids::{ClusterId, KeyspaceId, ShardId};
 use ringkv_wire::limits::KEY_BYTES_MAX;
 use ringkv_wire::range::KeyRange;
 use ringkv_wire::ring::hash::key_hash;
@@ -16,8 +16,10 @@ use std::fmt;
 use std::str::FromStr;
 
 /// The first byte of a token. Its text therefore never starts with `-`, which a command line would take for a flag.
-const FORMAT: u8 = 1;
+const FORMAT: u8 = 2;
 const HASH_BYTES: usize = 8;
+/// The bytes before the key.
+const HEADER_BYTES: usize = 1 + HASH_BYTES + 4;
 
 /// The position after a page, from which any client of the cluster can continue the scan. A token never expires.
 ///
@@ -39,13 +41,13 @@ fn checksum(bytes: &[u8]) -> [u8; HASH_BYTES] {
 }
 
 impl ScanToken {
-    pub(super) fn new(scope: u64, last_key: &[u8]) -> ScanToken {
-        let mut bytes = [&[FORMAT][..], &scope.to_le_bytes(), last_key].concat();
+    pub(super) fn new(scope: u64, shard: ShardId, last_key: &[u8]) -> ScanToken {
+        let mut bytes = [&[FORMAT][..], &scope.to_le_bytes(), &shard.0.to_le_bytes(), last_key].concat();
         bytes.extend(checksum(&bytes));
         ScanToken(bytes.into())
     }
 
-    /// Returns the token as bytes: 17 more than the last key of its page.
+    /// Returns the token as bytes: 21 more than the last key of its page.
     pub fn as_bytes(&self) -> &[u8] {
         &self.0
     }
@@ -56,16 +58,18 @@ impl ScanToken {
     /// [`ScanError::MalformedToken`] unless `bytes` are those of a token.
     pub fn from_bytes(bytes: &[u8]) -> Result<ScanToken, Error> {
         let is_valid = bytes.split_last_chunk().is_some_and(|(body, sum)| {
-            let key_bytes = body.len().saturating_sub(1 + HASH_BYTES);
+            let key_bytes = body.len().saturating_sub(HEADER_BYTES);
             (1..=KEY_BYTES_MAX).contains(&key_bytes) && body[0] == FORMAT && checksum(body) == *sum
         });
         is_valid.then(|| ScanToken(Bytes::copy_from_slice(bytes))).ok_or(Error::Scan(ScanError::MalformedToken))
     }
 
-    /// Returns the last key of the token's page, if the token belongs to the scan with `scope` and `range`.
-    pub(super) fn last_key(&self, scope: u64, range: &KeyRange) -> Result<&[u8], ScanError> {
-        let (own_scope, key) = self.0[1..self.0.len() - HASH_BYTES].split_at(HASH_BYTES);
-        (own_scope == scope.to_le_bytes() && range.contains(key)).then_some(key).ok_or(ScanError::ForeignToken)
+    /// Returns the token's shard and the last key of its page, if it belongs to the scan with `scope` and `range`.
+    pub(super) fn position(&self, scope: u64, range: &KeyRange) -> Result<(ShardId, &[u8]), ScanError> {
+        let (header, key) = self.0[..self.0.len() - HASH_BYTES].split_at(HEADER_BYTES);
+        let shard = ShardId(header.last_chunk().map_or(0, |bytes| u32::from_le_bytes(*bytes)));
+        let is_own = header[1..=HASH_BYTES] == scope.to_le_bytes() && range.contains(key);
+        is_own.then_some((shard, key)).ok_or(ScanError::ForeignToken)
     }
 }
 

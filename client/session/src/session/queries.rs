@@ -18,7 +18,7 @@ use crate::retry::{RetryDecision, backoff_ns, retry_decision};
 use bytes::Bytes;
 use ringkv_wire::frame::Kind;
 use ringkv_wire::ids::{Now, StoreId};
-use ringkv_wire::msg::client::ReadLevel;
+use ringkv_wire::msg::client::{ReadLevel, StatusHeader};
 use ringkv_wire::msg::query::{Query, QueryKind, QueryReply, QueryRequest};
 use ringkv_wire::status::Status;
 
@@ -98,8 +98,7 @@ impl Session {
             return self.calls.fail(call, 0, not_strong(&mut self.map, *keyspace));
         }
         let Some(s) = self.shard_of_id.get(shard).copied().filter(|&s| !self.shards[s].removed) else {
-            self.record_attempt(call, 0, Cause::Replied(Status::Moved), false);
-            return self.calls.fail_with(call, 0, Error::Rejected);
+            return self.on_shard_missing(now, pending);
         };
         let lane = Lane::of_read(pending.level);
         let ready_ns = if lane.is_stale() { ready_ns.max(self.shards[s].key_queue(lane).ready_ns) } else { ready_ns };
@@ -124,6 +123,24 @@ impl Session {
         QueryRequest { header, level: pending.level, min_index: shard.seen_index, query: pending.query.clone() }
             .encode(&mut body);
         self.send_request(now, Request::new(key, now, RequestKind::Query(s, Box::new(pending))), Kind::Query, &body);
+    }
+
+    /// Handles a query for a shard that does not serve according to the session's map.
+    fn on_shard_missing(&mut self, now: Now, pending: PendingQuery) {
+        let (Some(map), call, shard) = (self.map.current.clone(), pending.call, pending.query.shard) else { return };
+        let is_valid = shard.is_valid(map.shard_bits(shard)) && map.pool(shard.pool()).is_some();
+        if is_valid && map.has_split(shard) {
+            let header = StatusHeader { shard, epoch: map.epoch, ..StatusHeader::new(Status::Moved) };
+            let reply = QueryReply { header, payload: Bytes::new() };
+            return self.calls.complete(call, Completion::Query(Ok(Box::new(reply))));
+        }
+        self.record_attempt(call, 0, Cause::Replied(Status::Moved), false);
+        if !is_valid || map.parent_of(shard).is_none() {
+            return self.calls.fail_with(call, 0, Error::Rejected);
+        }
+        // A token or a cursor names a child that is newer than the map.
+        self.map.refresh(Refresh::Urgent);
+        self.retry_query(now, pending, false);
     }
 
     /// Completes, fails or retries the query of request `id`.

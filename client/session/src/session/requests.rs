@@ -100,7 +100,9 @@ pub(crate) struct ShardState {
     pub retry_ns: u64,
     /// The time at which the target or backoff last changed. Failures of older requests do not change them again.
     pub changed_ns: u64,
-    /// True if the current map no longer lists the shard.
+    /// The shard's ancestors that the session has known. Their writes in flight may still come to this shard.
+    pub ancestors: Vec<usize>,
+    /// True if the current map no longer lists the shard, or if the shard has split.
     pub removed: bool,
     /// True if the shard belongs to an eventual pool. The rest of this state is then unused.
     pub is_eventual: bool,
@@ -129,7 +131,8 @@ impl ShardState {
             ready_ns: 0,
             retry_ns: 0,
             changed_ns: 0,
-            removed: false,
+            ancestors: Vec::new(),
+            removed: true,
             is_eventual: false,
             active: false,
         }
@@ -344,13 +347,14 @@ impl Session {
         }
         let attempt = items.iter().map(|i| i.attempts).max().unwrap_or(0);
         let header = self.shards[s].header(self.map.epoch(), self.config.remaining_ms(now, deadline_ns), attempt);
+        let first_open_seq = self.first_open_seq(s);
         let Some(conn) = self.conns.table.get_mut(&key) else { return };
         let mut ops: Vec<&Operation> = Vec::with_capacity(items.len());
         ops.extend(items.iter().filter_map(|item| self.calls.operation(item.call, item.index)));
         let (shard, batch) = (&mut self.shards[s], &mut conn.write_batch);
         let start = batch.body.len();
         WriteRequest::encode_with(&header, &mut batch.body, |out| {
-            Operations::encode_from_iter(self.config.client, shard.sequences.first_open_seq(), ops.into_iter(), out);
+            Operations::encode_from_iter(self.config.client, first_open_seq, ops.into_iter(), out);
         });
         let write_bytes = batch.body.len() - start;
         shard.writes.in_flight += 1;

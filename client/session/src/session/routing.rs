@@ -20,8 +20,11 @@ impl Session {
             self.shards.push(ShardState::new(info.id));
             self.shards.len() - 1
         });
+        if self.shards[s].removed && info.is_serving() {
+            self.inherit(map, s);
+        }
         let (shard, replicas) = (&mut self.shards[s], likely_leaders(map, info));
-        (shard.generation, shard.removed) = (info.generation, false);
+        (shard.generation, shard.removed) = (info.generation, !info.is_serving());
         shard.is_eventual = map.eventual_pool(info.id).is_some();
         if replicas != shard.replicas {
             (shard.failures, shard.redirects) = (0, 0);
@@ -39,6 +42,32 @@ impl Session {
         s
     }
 
+    /// Lets the new shard `s` go on from the state of its ancestors.
+    fn inherit(&mut self, map: &ClusterMap, s: usize) {
+        let ids = self.shards[s].id.ancestors(map.shard_bits(self.shards[s].id));
+        let ancestors: Vec<usize> = ids.filter_map(|id| self.shard_of_id.get(&id).copied()).collect();
+        for &at in ancestors.iter().rev() {
+            let ShardState { ref sequences, clock, seen_index, target, .. } = self.shards[at];
+            let (sequences, shard) = (sequences.clone(), &mut self.shards[s]);
+            shard.sequences.continue_after(&sequences);
+            (shard.clock, shard.seen_index, shard.target) = (clock, seen_index, target);
+        }
+        self.shards[s].ancestors = ancestors;
+    }
+
+    /// Returns the sequence number below which shard `s` may forget the session's results.
+    pub(super) fn first_open_seq(&self, s: usize) -> u64 {
+        let inherited = self.shards[s].ancestors.iter().filter_map(|&at| self.shards[at].sequences.lowest_open_seq());
+        inherited.fold(self.shards[s].sequences.first_open_seq(), u64::min)
+    }
+
+    /// Returns the descendant of shard `s` that now owns the key of the write `item`, if there is one.
+    fn descendant_for(&self, s: usize, item: &QueuedKey) -> Option<usize> {
+        let op = self.calls.operation(item.call, item.index)?;
+        let owner = *self.shard_slots.get(self.finder.find(op.keyspace, &op.key)?)?;
+        self.shards[owner].ancestors.contains(&s).then_some(owner)
+    }
+
     /// Passes all queued keys through [`Session::requeue`], after a keyspace was dropped or the client ID has changed.
     pub(super) fn requeue_all(&mut self) {
         for s in self.active_shards.clone() {
@@ -49,9 +78,10 @@ impl Session {
         }
     }
 
-    /// Marks the shards that the new map no longer lists, and reroutes their queued keys.
+    /// Marks the shards that have split or that the new map no longer lists, and reroutes their queued keys.
     pub(super) fn reroute_removed_shards(&mut self) {
-        let live: std::collections::BTreeSet<usize> = self.shard_slots.iter().copied().collect();
+        let live: std::collections::BTreeSet<usize> =
+            self.shard_slots.iter().copied().filter(|&s| !self.shards[s].removed).collect();
         for s in (0..self.shards.len()).filter(|s| !live.contains(s)) {
             (self.shards[s].removed, self.shards[s].seen_index) = (true, 0);
             for lane in Lane::ALL {
@@ -129,9 +159,20 @@ impl Session {
                 self.shards[s].sequences.finish(item.seq);
                 continue;
             }
+            let has_token = item.seq != 0 && !self.shards[s].sequences.is_retired(item.seq);
+            if self.shards[s].removed
+                && has_token
+                && let Some(child) = self.descendant_for(s, &item)
+            {
+                self.shards[s].sequences.finish(item.seq);
+                self.shards[child].sequences.adopt(item.seq);
+                self.calls.progress(item.call, item.index).into_iter().for_each(|it| it.shard = self.shards[child].id);
+                self.requeue(child, vec![item]);
+                continue;
+            }
             let shard = &mut self.shards[s];
-            // A token is valid only in its shard and under its client ID. A write may get a new one only if it was
-            // definitely not applied.
+            // A token is valid only in its shard and that shard's descendants, and under its client ID. A write may get
+            // a new one only if it was definitely not applied.
             if shard.removed || shard.sequences.is_retired(item.seq) {
                 shard.sequences.finish(std::mem::take(&mut item.seq));
                 if item.maybe_applied {

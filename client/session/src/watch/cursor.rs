@@ -6,11 +6,11 @@ use std::fmt;
 use std::str::FromStr;
 
 /// The first field of the text form. It changes with the format.
-const FORMAT: &str = "w1";
+const FORMAT: &str = "w2";
 
 /// The position from which a watch resumes. It is valid for one key range of one keyspace of one cluster.
 ///
-/// `to_string` and `parse` convert it to and from ASCII text of about 70 bytes plus up to 17 per shard. The text has a
+/// `to_string` and `parse` convert it to and from ASCII text of about 70 bytes plus about 20 per shard. The text has a
 /// checksum, which detects truncation and edits. It is not a secret and grants no access.
 ///
 /// ```
@@ -20,12 +20,12 @@ const FORMAT: &str = "w1";
 pub struct Cursor {
     pub(super) cluster: ClusterId,
     pub(super) keyspace: KeyspaceId,
-    /// A hash of the key range and of the IDs of its shards.
+    /// A hash of the key range.
     pub(super) scope: u64,
     /// Identifies the change logs. It is 0 until a shard has replied.
     pub(super) since_epoch: u64,
-    /// One position per shard, in the order of the map.
-    pub(super) positions: Vec<Position>,
+    /// One position per shard, with the shard's range index. The shards may have split since.
+    pub(super) positions: Vec<(u32, Position)>,
 }
 
 /// The position in one shard's change log.
@@ -38,9 +38,9 @@ pub(super) struct Position {
 
 impl fmt::Display for Cursor {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let position = |position: &Position| match *position {
-            Position { record, delivered: 0 } => format!("{record:x}"),
-            Position { record, delivered } => format!("{record:x}_{delivered:x}"),
+        let position = |&(shard, position): &(u32, Position)| match position {
+            Position { record, delivered: 0 } => format!("{shard:x}s{record:x}"),
+            Position { record, delivered } => format!("{shard:x}s{record:x}_{delivered:x}"),
         };
         let positions = self.positions.iter().map(position).collect::<Vec<_>>().join("-");
         let Cursor { cluster, keyspace: KeyspaceId(keyspace), scope, since_epoch, .. } = self;
@@ -63,8 +63,10 @@ impl FromStr for Cursor {
 fn parse_fields(text: &str) -> Option<Cursor> {
     let number = |text: &str| u64::from_str_radix(text, 16).ok();
     let position = |text: &str| {
+        let (shard, text) = text.split_once('s')?;
         let (record, delivered) = text.split_once('_').unwrap_or((text, "0"));
-        Some(Position { record: number(record)?, delivered: number(delivered)? })
+        let shard = number(shard).filter(|&index| index < 1 << 24)? as u32;
+        Some((shard, Position { record: number(record)?, delivered: number(delivered)? }))
     };
     let mut fields = text.split('.').skip(1);
     Some(Cursor {

@@ -1,7 +1,7 @@
 //! Applies admin commands to a cluster map. A command that is refused leaves the map unchanged.
 
-use super::health::Health;
-use super::{keyspaces, moves};
+use super::health::{Health, Reports};
+use super::{keyspaces, moves, splits};
 use crate::planner::{self, DrainError};
 use ringkv_wire::ids::{ClusterId, KeyspaceId, NodeId};
 use ringkv_wire::msg::admin::{AdminReply, Command, InitOptions, SettingsChange};
@@ -22,6 +22,8 @@ const NODES_MAX: usize = 4096;
 const REPLACE_AFTER_MS: RangeInclusive<u64> = 1000..=365 * 24 * 3_600_000;
 /// The lowest rate limit for moves.
 const MOVE_BYTES_PER_S_MIN: u64 = 64 << 10;
+/// The lowest size at which shards split automatically.
+const SPLIT_BYTES_MIN: u64 = 1 << 20;
 
 /// The reason why a command was not applied. The text names the cause and a remedy.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -83,7 +85,12 @@ pub fn found(cluster: ClusterId, nodes: &[NodeProfile], options: &InitOptions) -
 }
 
 /// Applies `command` to `map`, whose epoch is the one being built. Returns a description of the change.
-pub(super) fn apply(map: &mut ClusterMap, command: &Command, health: &Health) -> Result<String, Refusal> {
+pub(super) fn apply(
+    map: &mut ClusterMap,
+    command: &Command,
+    health: &Health,
+    reports: &Reports,
+) -> Result<String, Refusal> {
     match command {
         Command::Init(_) => refuse(format!(
             "the node already belongs to cluster {}; to add a node, start it with --seeds on an empty directory",
@@ -103,6 +110,7 @@ pub(super) fn apply(map: &mut ClusterMap, command: &Command, health: &Health) ->
         Command::WatchKeyspace { name, retention_ms } => keyspaces::watch(map, name, *retention_ms),
         Command::AlterKeyspace { name, replicas, whole_pool } => keyspaces::alter(map, name, *replicas, *whole_pool),
         Command::DropKeyspace { name } => keyspaces::drop(map, name),
+        Command::Split(shard) => splits::command(map, *shard, health, reports),
         Command::Configure(change) => {
             map.settings = changed_settings(map.settings, change)?;
             Ok(format!("the settings are now {:?}", map.settings))
@@ -118,7 +126,12 @@ fn changed_settings(old: ClusterSettings, change: &SettingsChange) -> Result<Clu
         replace_after_ms: change.replace_after_ms.unwrap_or(old.replace_after_ms),
         move_bytes_per_s: change.move_bytes_per_s.unwrap_or(old.move_bytes_per_s),
         paused: change.paused.unwrap_or(old.paused),
+        auto_split: change.auto_split.unwrap_or(old.auto_split),
+        split_bytes: change.split_bytes.unwrap_or(old.split_bytes),
     };
+    if new.split_bytes < SPLIT_BYTES_MIN {
+        return refuse(format!("the split size must be at least 1 MiB, not {} bytes", new.split_bytes));
+    }
     if !REPLACE_AFTER_MS.contains(&new.replace_after_ms) {
         return refuse(format!("the replacement delay must be 1 s to 1 year, not {} ms", new.replace_after_ms));
     }

@@ -120,6 +120,7 @@ impl Reports {
         self.settled.extend(report.settled.extract_if(.., |(shard, _)| map.eventual_pool(*shard).is_none()));
         report.damaged.retain(|&(shard, _)| map.eventual_pool(shard).is_some());
         report.incoming.retain(|&(shard, ..)| map.shard(shard).is_some());
+        report.rewriting.retain(|&shard| map.shard(shard).is_some());
         let store = self.stores.entry(from).or_default();
         if report.reset_token.is_none() {
             store.served_ns = Some(now.boot_ns);
@@ -213,7 +214,8 @@ impl Reports {
     pub fn settle(&self, map: &mut ClusterMap) {
         for (&shard, &revision) in &self.settled {
             let Some(shard) = map.shard_index(shard).map(|at| &mut map.shards[at]) else { continue };
-            if shard.revision == revision {
+            // A late report of the last move must not end a split.
+            if shard.revision == revision && shard.is_serving() {
                 finish_move(shard);
             }
         }

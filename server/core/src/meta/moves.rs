@@ -3,6 +3,7 @@
 use super::eventual::damage_obstacle;
 use super::health::{Health, Reports};
 use super::repair::has_majority;
+use super::splits::Splits;
 use crate::planner::{self, Move, Reason};
 use ringkv_wire::ids::{NodeId, ReplicaId, ShardId, StoreId};
 use ringkv_wire::msg::admin::{MoveReport, PlanReport};
@@ -74,7 +75,7 @@ pub(super) fn planner_input(map: &ClusterMap, health: &Health, sizes: &BTreeMap<
         meta: info.id == META_POOL,
         eventual: info.eventual.is_some(),
         replicas: map.wanted_replicas(info),
-        shards: map.shards.iter().filter(|shard| shard.id.pool() == info.id).map(shard).collect(),
+        shards: map.serving_shards().filter(|shard| shard.id.pool() == info.id).map(shard).collect(),
     };
     planner::Cluster { nodes: map.nodes.iter().map(node).collect(), pools: map.pools.iter().map(pool).collect() }
 }
@@ -88,8 +89,14 @@ fn plan(map: &mut ClusterMap, health: &Health, sizes: &BTreeMap<ShardId, u64>) -
 }
 
 /// Starts the planner's next batch in `map`, whose epoch is the one being built. A pool that needs no move gets its
-/// preferred leaders balanced. Returns whether a move waits for a store's report.
-pub(super) fn start(map: &mut ClusterMap, health: &Health, reports: &Reports, events: &mut Vec<String>) -> bool {
+/// preferred leaders balanced. Returns whether a move waits for a store's report or for a split.
+pub(super) fn start(
+    map: &mut ClusterMap,
+    health: &Health,
+    reports: &Reports,
+    splits: &Splits<'_>,
+    events: &mut Vec<String>,
+) -> bool {
     let plan = plan(map, health, reports.sizes());
     let mut is_waiting = false;
     for step in plan.batch.iter().filter(|_| !map.settings.paused) {
@@ -97,6 +104,11 @@ pub(super) fn start(map: &mut ClusterMap, health: &Health, reports: &Reports, ev
         let shard = &mut map.shards[at];
         // `reverse_failed` cancels moves. A damaged replica is unlisted first, so that its store can take a successor.
         if shard.state != ShardState::Settled || shard.replicas.iter().any(|listed| health.is_damaged(shard, listed)) {
+            continue;
+        }
+        // Inherited tables would double the bytes to copy, and each split changes the balance again.
+        if step.reason == Reason::Balance && splits.active_pools.contains(&step.shard.pool()) {
+            is_waiting = true;
             continue;
         }
         // A smaller group may depend on every replica that stays. A node that has just died still counts as up for a
@@ -201,16 +213,20 @@ pub(super) fn report(map: &mut ClusterMap, health: &Health, reports: &Reports) -
              drop keyspaces with too few replicas"
         )
     });
+    let splits = Splits::new(map, health, reports);
+    let (due_splits, split_obstacle) = splits.pending(map);
     let moving = map.shards.iter().filter(|shard| shard.state == ShardState::Moving);
     PlanReport {
         epoch: map.epoch,
         paused: map.settings.paused,
-        unsettled: map.shards.iter().filter(|shard| shard.state != ShardState::Settled).count(),
+        unsettled: map.shards.iter().filter(|shard| shard.state != ShardState::Settled).count() + due_splits,
+        rewriting: splits.rewriting.into_iter().collect(),
         running: moving.map(|shard| running_move(map, health, reports, shard)).collect(),
         pending: plan.moves.iter().map(pending).collect(),
         down: health.down.iter().copied().collect(),
         obstacles: corrupt
             .chain(damage_obstacle(map, health))
+            .chain(split_obstacle)
             .chain(plan.obstacles.iter().map(ToString::to_string))
             .collect(),
     }

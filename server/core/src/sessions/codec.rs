@@ -4,14 +4,16 @@
 //! canonical: it omits expired data that is still in memory, so logically equal tables have equal bytes.
 
 use super::record::{Outcome, Record};
-use super::{EXPIRY_BUCKET_MS, Sessions};
+use super::{EXPIRY_BUCKET_MS, Seal, Sessions};
 use crate::change_log::ChangeLogs;
 use bytes::Bytes;
 use ringkv_wire::codec::{Put, Reader, WireError};
-use ringkv_wire::ids::ClientId;
+use ringkv_wire::ids::{ClientId, ShardId};
 use ringkv_wire::status::Status;
 
 const VERSION: u32 = 3;
+/// The version of a table with a seal, which follows the version.
+const VERSION_SEALED: u32 = 4;
 /// Encoded size of a client without outcomes: ID, first open sequence, highest expiry, outcome count.
 const CLIENT_BYTES: usize = 16 + 8 + 8 + 4;
 /// Minimum encoded size of an outcome: sequence, expiry, version, status, checksum, output length.
@@ -21,7 +23,12 @@ impl Sessions {
     /// Serializes the table. Logically equal tables produce equal bytes.
     pub fn encode(&self) -> Vec<u8> {
         let mut out = Vec::with_capacity(self.clients.len() * CLIENT_BYTES + 16);
-        out.put_u32(VERSION);
+        out.put_u32(if self.seal.is_some() { VERSION_SEALED } else { VERSION });
+        if let Some(Seal { shard, index, term }) = self.seal {
+            out.put_u32(shard.0);
+            out.put_u64(index);
+            out.put_u64(term);
+        }
         out.put_u64(self.log_time_ms);
         out.put_u32(self.live_records().count() as u32);
         for (client, record) in self.live_records() {
@@ -44,10 +51,13 @@ impl Sessions {
     pub fn decode(bytes: &[u8], budget_bytes: usize) -> Result<Sessions, WireError> {
         let mut r = Reader::new(Bytes::copy_from_slice(bytes));
         let version = r.u32()?;
-        if version != VERSION {
+        if version != VERSION && version != VERSION_SEALED {
             return Err(WireError::InvalidValue { what: "session table version", got: u64::from(version) });
         }
         let mut table = Sessions::new(budget_bytes);
+        if version == VERSION_SEALED {
+            table.seal = Some(Seal { shard: ShardId(r.u32()?), index: r.u64()?, term: r.u64()? });
+        }
         table.log_time_ms = r.u64()?;
         for _ in 0..r.count("session table client count", CLIENT_BYTES)? {
             let (client, record) = decode_record(&mut r, table.log_time_ms)?;

@@ -65,7 +65,7 @@ fn refused_commands_name_the_cause_and_change_nothing() {
     let mut model = Model::new(3, 1, 16);
     model.apply(create("users", None, None));
     let configure = |replace_after_ms, move_bytes_per_s| {
-        Command::Configure(SettingsChange { replace_after_ms, move_bytes_per_s, paused: None })
+        Command::Configure(SettingsChange { replace_after_ms, move_bytes_per_s, ..SettingsChange::default() })
     };
     for (command, cause) in [
         (Command::Init(InitOptions::default()), "already belongs"),

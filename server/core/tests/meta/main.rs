@@ -6,3 +6,4 @@ mod model;
 mod random;
 mod repair;
 mod sizes;
+mod splits;

@@ -32,6 +32,11 @@ pub struct Model {
     pub stalled: BTreeSet<NodeId>,
     /// The nodes that report undelivered writes.
     pub undelivered: BTreeSet<NodeId>,
+    /// The size of each shard, and the free space of each store, bytes.
+    pub sizes: BTreeMap<ShardId, u64>,
+    pub free_bytes: Option<u64>,
+    /// The shards whose replicas have inherited tables.
+    pub rewriting: Vec<ShardId>,
     /// Revisions that stores report as settled without a reason.
     pub extra_settled: Vec<(StoreId, ShardId, u64)>,
     /// The eventual replicas that have completed a move's pulls.
@@ -64,6 +69,9 @@ impl Model {
             damaged,
             stalled,
             undelivered,
+            sizes: BTreeMap::new(),
+            free_bytes: None,
+            rewriting: Vec::new(),
             extra_settled,
             pulled,
             groups,
@@ -152,6 +160,8 @@ impl Model {
         let map = self.map.clone();
         self.corrupt.retain(|&store, token| map.last_reset(store).is_none_or(|reset| reset.token != *token));
         let mut settled: Vec<_> = self.groups.iter().map(|(&shard, group)| (shard, group.0)).collect();
+        let size = |shard: &ShardInfo| (shard.id, self.sizes.get(&shard.id).copied().unwrap_or(0));
+        let mut sizes: Vec<_> = map.shards.iter().map(size).collect();
         let mut completed = self.extra_settled.clone();
         for shard in &map.shards {
             match map.eventual_pool(shard.id) {
@@ -167,6 +177,8 @@ impl Model {
             let damaged = damaged.map(|&(shard, member)| (shard, member.replica)).collect();
             let (epoch, has_undelivered) = (map.epoch, self.undelivered.contains(&store.node));
             let report = StoreReport { epoch, reset_token, settled, damaged, has_undelivered, ..Default::default() };
+            let (sizes, rewriting) = (std::mem::take(&mut sizes), self.rewriting.clone());
+            let report = StoreReport { sizes, rewriting, free_bytes: self.free_bytes, ..report };
             self.controller.on_report(self.now, store, report);
         }
         let out = self.controller.poll(self.now, &|node| self.gossip_down.contains(&node));

@@ -24,6 +24,7 @@ pub fn entry(entry: &Entry) -> String {
         EntryKind::Map => "map".into(),
         EntryKind::Watch => "watch".into(),
         EntryKind::Objects => "objects".into(),
+        EntryKind::Split => "split".into(),
     };
     format!("{}@{} {payload}", entry.index, entry.term)
 }

@@ -9,7 +9,7 @@ use std::io;
 use std::path::Path;
 
 /// The format version that this build reads and writes.
-const VERSION: i64 = 4;
+const VERSION: i64 = 5;
 pub(super) const FILE_NAME: &str = "identity";
 
 /// The identity of a data directory.

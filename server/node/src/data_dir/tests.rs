@@ -69,13 +69,13 @@ fn other_version_or_corrupt_identity_is_rejected_and_unchanged() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("identity");
     let with = |keys: &str| {
-        format!("version = 4\nincarnation = \"0000000000000001\"\nstores = 1\nseeded = true\nboots = 0\n{keys}")
+        format!("version = 5\nincarnation = \"0000000000000001\"\nstores = 1\nseeded = true\nboots = 0\n{keys}")
     };
     for (text, unsupported) in [
-        ("version = 5\nfuture = true\n".into(), true),
+        ("version = 6\nfuture = true\n".into(), true),
         ("version = 2\n".into(), true),
         (String::new(), false),
-        ("version = 4\n".into(), false),
+        ("version = 5\n".into(), false),
         (with("initialized = false\ncluster = \"xx\"\nnode = 1\n"), false),
         (with("initialized = false\nnode = 1\n"), false),
         (with("initialized = true\n"), false),

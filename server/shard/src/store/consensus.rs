@@ -10,6 +10,7 @@
 //! - `change_logs` records the writes to watched keyspaces.
 //! - `retention` coordinates Raft log compaction with the WAL.
 //! - `snapshot` transfers tables to a peer, and `repair` uses that transfer to replace a corrupt tree.
+//! - `split` seals a shard, and starts its children.
 //! - `balance` moves leadership between stores.
 //! - `membership` changes a group's voters to match the cluster map, and `meta_leader` proposes new maps.
 
@@ -28,6 +29,7 @@ pub(super) mod replica;
 mod retention;
 mod session_table;
 pub(super) mod snapshot;
+mod split;
 mod stale_read;
 mod write;
 

@@ -89,6 +89,10 @@ impl<H: Host> Store<H> {
     /// Serves `read` from memory or starts a disk read. `store_us` is the time that the request has spent in the store.
     pub(super) fn serve_read(&mut self, slot: Slot, read: PendingRead, store_us: u32) {
         let mut header = self.status_header(Some(slot), Status::Ok);
+        // The read may have waited for the seal. The children may have had newer values when it arrived.
+        if self.shards[slot].replica.seal().is_some() {
+            return self.reject_with(read.reply_to, StatusHeader { status: Status::Moved, ..header });
+        }
         header.basis = read.basis;
         if let ReadBasis::Proof { .. } = read.basis {
             header.log_time_ms = self.shards[slot].replica.estimate_log_time_ms(self.timing.iteration_start());

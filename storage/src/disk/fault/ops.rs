@@ -275,6 +275,16 @@ impl Disk for FaultDisk {
         self.run_change(OpKind::Rename, self.boot, from, change).await
     }
 
+    async fn link(&self, from: &str, to: &str) -> Result<(), DiskError> {
+        let inode = self.state.borrow().names.get(from).copied();
+        let inode = inode.ok_or_else(|| DiskError::NotFound { path: from.to_owned() })?;
+        self.run_change(OpKind::Rename, self.boot, to, Change::Link { path: to.to_owned(), inode }).await
+    }
+
+    fn free_bytes(&self) -> Option<u64> {
+        Some(self.state.borrow().free_bytes()).filter(|&bytes| bytes != u64::MAX)
+    }
+
     async fn remove(&self, path: &str) -> Result<(), DiskError> {
         if self.state.borrow().has_dir(path) {
             return Err(io_error(path, "remove", io::ErrorKind::IsADirectory));

@@ -29,6 +29,7 @@ pub(super) enum Change {
     Grow { inode: u64, bytes: u64 },
     Sync { inode: u64 },
     Create { path: String, inode: u64 },
+    Link { path: String, inode: u64 },
     Rename { from: String, to: String },
     Remove { path: String },
     CreateDir { path: String },
@@ -40,6 +41,7 @@ pub(super) enum Change {
 #[derive(Clone)]
 enum NameChange {
     Set { path: String, inode: u64 },
+    Link { path: String, inode: u64 },
     Move { from: String, to: String, inode: u64 },
     Unset { path: String },
     Dir { path: String },
@@ -84,6 +86,7 @@ impl NameChange {
     fn in_dir(&self, dir: &str) -> bool {
         match self {
             NameChange::Set { path, .. }
+            | NameChange::Link { path, .. }
             | NameChange::Unset { path }
             | NameChange::Dir { path }
             | NameChange::UnsetDir { path } => parent(path) == dir,
@@ -164,10 +167,11 @@ impl State {
 
     pub(super) fn used_by_prefix(&self, path: &str) -> u64 {
         let below = self.names.iter().filter(|(name, _)| name.starts_with(path));
-        below.filter_map(|(_, i)| self.inodes.get(i)).map(|i| i.visible.size).sum()
+        let inodes: BTreeSet<u64> = below.map(|(_, inode)| *inode).collect();
+        inodes.iter().filter_map(|i| self.inodes.get(i)).map(|i| i.visible.size).sum()
     }
 
-    fn free_bytes(&self) -> u64 {
+    pub(super) fn free_bytes(&self) -> u64 {
         self.knobs.capacity.map_or(u64::MAX, |bytes| bytes.saturating_sub(self.used_by_prefix("")))
     }
 
@@ -263,6 +267,10 @@ impl State {
                 self.names.insert(path.clone(), inode);
                 self.unsynced_names.push(NameChange::Set { path, inode });
             }
+            Change::Link { path, inode } => {
+                self.names.insert(path.clone(), inode);
+                self.unsynced_names.push(NameChange::Link { path, inode });
+            }
             Change::Rename { from, to } => {
                 let Some(inode) = self.names.remove(&from) else { return Err(DiskError::NotFound { path: from }) };
                 self.names.insert(to.clone(), inode);
@@ -330,10 +338,14 @@ impl State {
         }
     }
 
-    /// Makes a directory change durable. There are no hard links, so any other durable name of the file is removed.
+    /// Makes a directory change durable. Only a link keeps the other durable names of its file.
     fn persist_name(&mut self, change: NameChange) {
         let (path, inode) = match change {
             NameChange::Set { path, inode } => (path, inode),
+            NameChange::Link { path, inode } => {
+                self.durable_names.insert(path, inode);
+                return;
+            }
             NameChange::Move { from, to, inode } => {
                 self.durable_names.remove(&from);
                 (to, inode)

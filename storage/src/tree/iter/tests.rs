@@ -113,6 +113,7 @@ fn run(engine: &Engine<FaultDisk>, layer: &Layer) -> Arc<Run<FaultDisk>> {
     let records = MergeIter::new(&[memtable(layer)], &[], KeyRange::all(), Direction::Forward);
     let (boundaries, table_bytes) = (Vec::new(), 600);
     let output = OutputOptions {
+        shard: Default::default(),
         is_flush: true,
         level: 0,
         run: 1,

@@ -20,6 +20,7 @@ fn output_options(boundaries: &[Key], min_table_bytes: u64) -> OutputOptions {
     };
     let boundaries = boundaries.iter().map(encoded).collect();
     OutputOptions {
+        shard: Default::default(),
         is_flush: true,
         level: 0,
         run: 1,

@@ -334,6 +334,10 @@ impl Disk for NoSync {
     async fn rename(&self, from: &str, to: &str) -> Result<(), DiskError> {
         self.0.rename(from, to).await
     }
+    async fn link(&self, from: &str, to: &str) -> Result<(), DiskError> {
+        self.0.link(from, to).await
+    }
+
     async fn remove(&self, path: &str) -> Result<(), DiskError> {
         self.0.remove(path).await
     }

@@ -83,7 +83,7 @@ fn first_map(plan: &Plan, founders: &[Node]) -> ClusterMap {
     let settings = SettingsChange {
         replace_after_ms: Some(plan.replace_after_ms),
         move_bytes_per_s: plan.move_bytes_per_s,
-        paused: None,
+        ..SettingsChange::default()
     };
     let options =
         InitOptions { nodes: None, replicas: Some(plan.replicas), shards: Some(1 << plan.shard_bits), settings };

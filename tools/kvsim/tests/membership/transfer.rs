@@ -35,7 +35,7 @@ impl Harness {
 
     fn configure(&self, move_bytes_per_s: u64, paused: bool) {
         let (move_bytes_per_s, paused) = (Some(move_bytes_per_s), Some(paused));
-        self.admin(Command::Configure(SettingsChange { move_bytes_per_s, paused, replace_after_ms: None }));
+        self.admin(Command::Configure(SettingsChange { move_bytes_per_s, paused, ..SettingsChange::default() }));
     }
 
     /// Returns the sum of a counter over all stores, including those that are running.

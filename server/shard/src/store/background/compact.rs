@@ -23,6 +23,9 @@ impl<H: Host> Store<H> {
             return;
         }
         let urgent = self.pick_regular_compaction(now);
+        if urgent.is_none() && self.start_rewrite(now) {
+            return;
+        }
         if let Some(key) = self.pick_purge(now).filter(|_| urgent.is_none()) {
             return self.start_purge(key);
         }
@@ -50,6 +53,21 @@ impl<H: Host> Store<H> {
             measurement.await;
             mailbox.post(TaskResult::Compacted { key, compacted: Ok(false) });
         }));
+    }
+
+    /// Starts to rewrite one table that a split has left with the keys of two shards. Returns whether there was one.
+    fn start_rewrite(&mut self, now: Now) -> bool {
+        let is_free = |state: &&TreeState<_>| !state.maintenance.is_compacting() && self.may_compact(now, state);
+        let due = self.trees().filter(is_free).find(|state| state.tree.has_inherited_tables());
+        let Some(state) = due.map(ShardState::key).and_then(|key| self.tree_mut(key)) else { return false };
+        state.maintenance.compacting = true;
+        let (key, tree, mailbox) = (state.key(), state.tree.clone(), self.mailbox.clone());
+        self.counters.inherited_table_rewrites += 1;
+        self.host.spawn(self.throttled(async move {
+            let compacted = tree.rewrite_inherited_table().await;
+            mailbox.post(TaskResult::Compacted { key, compacted });
+        }));
+        true
     }
 
     fn start_purge(&mut self, key: ReplicaKey) {

@@ -48,7 +48,8 @@ impl<H: Host> Store<H> {
     /// Returns a number that grows whenever a tree may have received keys of a dropped keyspace. A peer's tables may
     /// hold keys that the peer has not purged yet.
     pub(super) fn purge_round(&self) -> u64 {
-        self.background.dropped.changes + self.counters.snapshots_installed + self.counters.corruptions_repaired
+        let installed = self.counters.snapshots_installed + self.counters.splits_installed;
+        self.background.dropped.changes + installed + self.counters.corruptions_repaired
     }
 
     /// Picks a tree that was not purged in this round. A running flush may still use the previous filter.

@@ -6,6 +6,7 @@
 use crate::host::Host;
 use crate::store::Store;
 use ringkv_core::meta::report_interval_ns;
+use ringkv_storage::disk::Disk;
 use ringkv_wire::ids::{Now, ShardId, StoreId};
 use ringkv_wire::msg::meta::{MetaMessage, StoreReport};
 use ringkv_wire::ring::topology::ShardState;
@@ -102,6 +103,8 @@ impl<H: Host> Store<H> {
             incoming: incoming.collect(),
             damaged: Vec::new(),
             has_undelivered: false,
+            free_bytes: self.host.disk().free_bytes(),
+            rewriting: self.rewriting_shards(),
         };
         self.add_eventual_to_report(&mut report);
         report

@@ -82,7 +82,15 @@ impl<H: Host> Store<H> {
     ///
     /// A nonzero `token` identifies a local proposal whose clients are waiting for their replies.
     fn try_apply(&mut self, slot: Slot, entry: &Entry, token: u64) -> Result<(), Blocked> {
+        if self.shards[slot].replica.seal().is_some() {
+            self.skip_after_seal(slot, entry, token);
+            return Ok(());
+        }
         match entry.kind {
+            EntryKind::Split => {
+                self.advance_applied(slot, entry);
+                self.apply_seal(slot, entry);
+            }
             EntryKind::Operations => return self.try_apply_batch(slot, entry, token),
             EntryKind::Map => {
                 let map = ClusterMap::decode(entry.body.clone()).map_err(Blocked::Undecodable)?;
@@ -103,6 +111,15 @@ impl<H: Host> Store<H> {
         }
         self.report_applied(slot, entry, &[]);
         Ok(())
+    }
+
+    /// Passes over an entry after the seal. Log time stays too, so that all children begin with the same keys.
+    #[cold]
+    fn skip_after_seal(&mut self, slot: Slot, entry: &Entry, token: u64) {
+        let replica = &mut self.shards[slot].replica;
+        (replica.applied, replica.applied_term) = (entry.index, entry.term);
+        self.report_applied(slot, entry, &[]);
+        self.fail_write(slot, token, Status::Moved);
     }
 
     fn try_apply_batch(&mut self, slot: Slot, entry: &Entry, token: u64) -> Result<(), Blocked> {

@@ -17,6 +17,7 @@ impl<H: Host> Store<H> {
     pub(crate) fn reconcile_groups(&mut self, now: Now) -> bool {
         let (map, mut is_changing) = (self.map.clone(), false);
         for slot in self.shards.slots() {
+            self.advance_split(now, slot);
             let state = &self.shards[slot];
             // A deleted pool's ID may return, so the listed shard is this group only if it lists this replica.
             let is_listed = |replica: &ReplicaInfo| replica.member() == state.replica.raft.id();
@@ -25,7 +26,7 @@ impl<H: Host> Store<H> {
             };
             let is_settled = info.state == ShardState::Settled;
             is_changing |= !is_settled;
-            if !state.replica.is_leader() {
+            if !state.replica.is_leader() || state.replica.has_handed_over() {
                 continue;
             }
             let wanted: Vec<_> = info.wanted().map(ReplicaInfo::member).collect();
@@ -42,6 +43,8 @@ impl<H: Host> Store<H> {
                     self.counters.configurations_proposed += u64::from(is_appended);
                 }
                 ReconcileStep::TransferLeader(to) => self.step(slot, now, Input::TransferLeader { to: Some(to) }),
+                ReconcileStep::Settled if !info.is_serving() => self.propose_seal(now, slot),
+                ReconcileStep::Settled if info.state == ShardState::Forming && self.awaits_followers(now, slot) => {}
                 ReconcileStep::Settled if !is_settled => self.cluster.reporter.on_settled(info.id, info.revision),
                 // A newer map arrives by itself, because stores compare their epochs.
                 ReconcileStep::Settled | ReconcileStep::Wait | ReconcileStep::FetchMap => {}
@@ -52,6 +55,9 @@ impl<H: Host> Store<H> {
 
     /// Proposes an entry for which no client waits. Returns whether the leader has appended it.
     pub(super) fn propose_internal(&mut self, now: Now, slot: Slot, kind: EntryKind, body: Bytes) -> bool {
+        if self.shards[slot].replica.has_handed_over() {
+            return false;
+        }
         let last_index = self.shards[slot].replica.raft.last_index();
         let (body_crc, token) = (ringkv_wire::checksum(&body), self.consensus.new_token());
         self.step(slot, now, Input::Propose { kind, body, body_crc, token });

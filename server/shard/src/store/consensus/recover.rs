@@ -7,6 +7,7 @@
 use crate::config::StoreConfig;
 use crate::store::consensus::replica::RaftReplica;
 use crate::store::consensus::session_table::{corruption_error, load_sessions};
+use crate::store::consensus::split::restrict_to_range;
 use crate::store::shard_state::ShardState;
 use bytes::Bytes;
 use ringkv_core::raft::{InitialState, Raft};
@@ -16,7 +17,7 @@ use ringkv_storage::error::StorageError;
 use ringkv_storage::tree::{FlushPoint, Tree};
 use ringkv_storage::wal::{Record, RecoveredShard, ShardState as ShardRecord, Wal};
 use ringkv_wire::entry::Entry;
-use ringkv_wire::ids::{MemberId, Now, Position, ReplicaId, ShardId};
+use ringkv_wire::ids::{MemberId, Now, ReplicaId, ShardId};
 use ringkv_wire::msg::config::Configuration;
 use ringkv_wire::ring::topology::{ClusterMap, ReplicaInfo, ShardInfo, ShardState as MapShardState};
 
@@ -24,17 +25,15 @@ use ringkv_wire::ring::topology::{ClusterMap, ReplicaInfo, ShardInfo, ShardState
 pub(crate) struct ReplicaBuilder<'a> {
     me: MemberId,
     info: &'a ShardInfo,
-    hash_range: (Position, Position),
+    map: &'a ClusterMap,
     session_bytes: usize,
 }
 
 impl<'a> ReplicaBuilder<'a> {
     /// Returns `None` unless `map` wants this store to host a replica of `shard`.
     pub(crate) fn new(config: &StoreConfig, map: &'a ClusterMap, shard: ShardId) -> Option<ReplicaBuilder<'a>> {
-        let at = map.shard_index(shard)?;
-        let info = &map.shards[at];
-        let (hash_range, session_bytes) = ((info.start, map.range_end(at)), config.limits.session_bytes);
-        Some(ReplicaBuilder { me: map.replica_on(info, config.id)?.member(), info, hash_range, session_bytes })
+        let (info, session_bytes) = (map.shard(shard)?, config.limits.session_bytes);
+        Some(ReplicaBuilder { me: map.replica_on(info, config.id)?.member(), info, map, session_bytes })
     }
 
     pub(crate) fn id(&self) -> ReplicaId {
@@ -122,7 +121,9 @@ impl<'a> ReplicaBuilder<'a> {
         };
         let mut replica = RaftReplica::new(Raft::new(initial, now, random), at, sessions, sessions_error);
         (replica.recovered_commit, replica.recorded_commit) = (state.committed_index, state.committed_index);
-        Ok(ShardState::new((self.info.id, self.info.generation), self.hash_range, tree, replica))
+        restrict_to_range(&tree, self.map);
+        let hash_range = self.map.hash_range(self.info.id).into_inner();
+        Ok(ShardState::new((self.info.id, self.info.generation), hash_range, tree, replica))
     }
 }
 

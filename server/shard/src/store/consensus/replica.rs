@@ -8,6 +8,7 @@ use crate::observer::StoreObserver;
 use crate::store::Store;
 use crate::store::consensus::apply::{ApplyQueue, Preflight};
 use crate::store::consensus::session_table::session_records;
+use crate::store::consensus::split::SplitState;
 use crate::store::consensus::stale_read::StaleReads;
 use crate::store::consensus::write::OpenEntry;
 use crate::store::lookup::PendingRead;
@@ -71,6 +72,7 @@ pub(crate) struct RaftReplica {
     /// Confirmed reads, each batch with the index that must be applied first.
     pub(super) reads_awaiting_apply: Vec<(u64, Vec<PendingRead>)>,
     pub(super) stale: StaleReads,
+    pub(super) split: SplitState,
     /// The commit index that recovery found in the WAL.
     pub(super) recovered_commit: u64,
     /// The commit index that was last written to the WAL.
@@ -131,6 +133,7 @@ impl RaftReplica {
             reads_awaiting_quorum: BTreeMap::new(),
             reads_awaiting_apply: Vec::new(),
             stale: StaleReads::default(),
+            split: SplitState::default(),
             recovered_commit: 0,
             recorded_commit: 0,
             last_transfer_ns: 0,
@@ -301,8 +304,9 @@ impl TreeWriter for RaftReplica {
         RaftReplica::id(self)
     }
 
+    /// The tree of a sealed replica stays at the seal.
     fn applied(&self) -> u64 {
-        self.applied
+        self.seal().map_or(self.applied, |seal| seal.index)
     }
 
     /// The tree may not be flushed while it is being replaced.
@@ -312,14 +316,18 @@ impl TreeWriter for RaftReplica {
         !self.installing && !is_being_replaced && !self.is_stopped()
     }
 
-    /// A corrupt tree is replaced instead, unless the replica has no peers.
+    /// A corrupt tree is replaced instead, unless the replica has no peers. A sealed tree is about to be deleted.
     fn allows_compaction(&self) -> bool {
-        !self.is_rebuilding() && !self.is_stopped() && (!self.repair.is_corrupt() || !self.has_peers())
+        self.seal().is_none()
+            && !self.is_rebuilding()
+            && !self.is_stopped()
+            && (!self.repair.is_corrupt() || !self.has_peers())
     }
 
     fn flush_point(&self) -> FlushPoint {
         let (config_index, config) = self.applied_config.clone();
-        FlushPoint { index: self.applied, term: self.applied_term, log_time_ms: self.log_time_ms, config_index, config }
+        let (index, term) = self.seal().map_or((self.applied, self.applied_term), |seal| (seal.index, seal.term));
+        FlushPoint { index, term, log_time_ms: self.log_time_ms, config_index, config }
     }
 
     fn flush_records(&self) -> Vec<(KeyspaceId, Bytes, Bytes)> {
@@ -400,7 +408,7 @@ impl<H: Host> Store<H> {
                 if self.map.eventual_pool(shard).is_some() { Status::WrongMode } else { Status::Moved },
             ));
         };
-        if self.shards[slot].generation != generation {
+        if self.shards[slot].generation != generation || self.shards[slot].replica.has_handed_over() {
             return Err((Some(slot), Status::Moved));
         }
         Ok(slot)

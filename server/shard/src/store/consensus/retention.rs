@@ -5,6 +5,7 @@
 
 use crate::host::Host;
 use crate::store::Store;
+use crate::store::shard_state::TreeWriter;
 use crate::store::slot::Slot;
 use ringkv_core::raft::Input;
 use ringkv_wire::ids::{Now, ShardId};
@@ -45,7 +46,7 @@ impl<H: Host> Store<H> {
     pub(crate) fn rewrite_unapplied_entries(&self, shard: ShardId, index: u64) {
         let Some(replica) = self.shards.slot(shard).map(|slot| &self.shards[slot].replica) else { return };
         let (last, raft) = (replica.raft.last_index(), &replica.raft);
-        let unapplied = replica.applied + 1..=last;
+        let unapplied = TreeWriter::applied(replica) + 1..=last;
         if let Some(term) =
             raft.term_at(last).filter(|_| unapplied.contains(&index) && raft.entry(*unapplied.start()).is_some())
         {

@@ -37,7 +37,7 @@ pub(crate) fn first_record(map: &ClusterMap, store: StoreId, shard: ShardId) -> 
 }
 
 fn hash_range(map: &ClusterMap, shard: ShardId) -> (Position, Position) {
-    map.shard_index(shard).map(|at| (map.shards[at].start, map.range_end(at))).unwrap_or_default()
+    map.shard(shard).map(|_| map.hash_range(shard).into_inner()).unwrap_or_default()
 }
 
 fn first_checkpoint(map: &ClusterMap, record: &ShardRecord, random: u64) -> Checkpoint {

@@ -125,7 +125,7 @@ impl View<'_> {
         Some(Shard {
             pool: info.id.pool(),
             start: f64::from(info.start.0) / RING_SIZE,
-            end: (f64::from(map.range_end(index).0) + 1.0) / RING_SIZE,
+            end: (f64::from(map.hash_range(map.shards[index].id).end().0) + 1.0) / RING_SIZE,
             health,
             leader: leader.map(|(node, _)| node.to_string()),
             term: leader.map(|(_, term)| term).or_else(|| replicas.iter().filter_map(|replica| replica.term).max()),

@@ -173,6 +173,7 @@ fn entry_details(entry: &Entry) -> Value {
     let bytes = entry.body.len();
     match entry.kind {
         EntryKind::Objects => objects::entry_details(&entry.body),
+        EntryKind::Split => json!({ "entry": "split" }),
         EntryKind::Empty => json!({ "entry": "empty" }),
         EntryKind::AdvanceTime => json!({ "entry": "tick", "log_time_ms": entry.log_time_ms }),
         EntryKind::Configuration => json!({ "entry": "configuration", "bytes": bytes }),

@@ -96,6 +96,14 @@ impl Disk for FlawedDisk {
         self.inner.rename(from, to).await
     }
 
+    async fn link(&self, from: &str, to: &str) -> Result<(), DiskError> {
+        self.inner.link(from, to).await
+    }
+
+    fn free_bytes(&self) -> Option<u64> {
+        self.inner.free_bytes()
+    }
+
     async fn remove(&self, path: &str) -> Result<(), DiskError> {
         let is_kept = self.sync_mode == SyncMode::KeepTables && path.ends_with(".sst");
         if is_kept { Ok(()) } else { self.inner.remove(path).await }

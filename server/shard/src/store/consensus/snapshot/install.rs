@@ -22,6 +22,12 @@ use std::rc::Rc;
 pub(crate) struct Installation {
     key: ReplicaKey,
     at: FlushPoint,
+    /// `None` if the tables are those of the parent on this store.
+    source: Option<Source>,
+}
+
+/// The transfer that has delivered a snapshot.
+pub(in crate::store::consensus) struct Source {
     from: MemberId,
     snapshot: u64,
     round: Round,
@@ -49,20 +55,29 @@ impl<H: Host> Store<H> {
         if !needed {
             return self.send_not_needed(slot, incoming.from, incoming.snapshot, index);
         }
-        let state = &mut self.shards[slot];
-        let (tree, at, round) = (state.tree.clone(), incoming.flush_point, incoming.round);
-        let installation =
-            Installation { key, at: at.clone(), from: incoming.from, snapshot: incoming.snapshot, round };
+        let (tree, at) = (self.shards[slot].tree.clone(), incoming.flush_point);
+        let source = Source { from: incoming.from, snapshot: incoming.snapshot, round: incoming.round };
         let ids: Vec<_> = incoming.tables.iter().map(|t| t.id).collect();
         let Some(receiver) = Rc::into_inner(incoming.receiver) else { return };
-        state.replica.installing = true;
         let budget = self.config.limits.session_bytes;
-        let mailbox = self.mailbox.clone();
+        self.start_installation(slot, at.clone(), Some(source), async move {
+            receiver.install(at, &ids).await?;
+            load_sessions(&tree, budget).await
+        });
+    }
+
+    /// Spawns `install`, which replaces the replica's tables with those of `at` and returns their session table.
+    pub(in crate::store::consensus) fn start_installation(
+        &mut self,
+        slot: Slot,
+        at: FlushPoint,
+        source: Option<Source>,
+        install: impl Future<Output = Result<Sessions, StorageError>> + 'static,
+    ) {
+        self.shards[slot].replica.installing = true;
+        let (installation, mailbox) = (Installation { key: self.shards[slot].key(), at, source }, self.mailbox.clone());
         self.host.spawn(async move {
-            let result = match receiver.install(at, &ids).await {
-                Ok(()) => load_sessions(&tree, budget).await,
-                Err(error) => Err(error),
-            };
+            let result = install.await;
             mailbox.post(TaskResult::Snapshot(SnapshotTaskResult::Installed { installation, result }));
         });
     }
@@ -74,7 +89,7 @@ impl<H: Host> Store<H> {
         installation: Installation,
         result: Result<Sessions, StorageError>,
     ) {
-        let Installation { key, at, from, snapshot, round } = installation;
+        let Installation { key, at, source } = installation;
         let Some(slot) = self.shards.slot_of(key) else { return };
         let state = &mut self.shards[slot];
         assert!(state.replica.installing, "a snapshot installation finished without being started");
@@ -89,12 +104,12 @@ impl<H: Host> Store<H> {
             Err(error) => {
                 self.counters.snapshots_interrupted += 1;
                 tracing::warn!(
-                    "store {} cannot install a snapshot of shard {}, so the transfer starts again: {error}; if this \
-                     lasts, check the disk",
+                    "store {} cannot install the tables of shard {}, and will try again: {error}; if this lasts, \
+                     check the disk",
                     self.config.id,
                     key.shard
                 );
-                return self.send_snapshot_aborted(key, from, snapshot);
+                return source.into_iter().for_each(|it| self.send_snapshot_aborted(key, it.from, it.snapshot));
             }
         };
         let Ok(config) = Configuration::decode(at.config.clone()) else { return };
@@ -127,6 +142,7 @@ impl<H: Host> Store<H> {
         if let Some(observer) = &self.observer {
             observer.on_flush(key.shard, index);
         }
+        let Some(Source { from, snapshot, round }) = source else { return self.counters.splits_installed += 1 };
         self.keep_tables(now, slot, None, Some(from), Some(round));
         self.counters.snapshots_installed += 1;
         tracing::debug!(store = %self.config.id, shard = %key.shard, index, "snapshot installed");

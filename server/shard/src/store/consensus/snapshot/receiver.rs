@@ -106,7 +106,10 @@ impl<H: Host> Store<H> {
             self.abort_snapshot(now, key);
         }
         let is_move = self.is_joining(slot);
-        if !self.can_receive(key, is_move) || (is_move && self.ask_previous_source(now, key, from, index)) {
+        if self.awaits_parent(now, slot)
+            || !self.can_receive(key, is_move)
+            || (is_move && self.ask_previous_source(now, key, from, index))
+        {
             return self.send_snapshot_message(key, from, snapshot, SnapshotBody::Unavailable);
         }
         let kept = self.consensus.snapshots.kept.remove(&key);
@@ -167,7 +170,7 @@ impl<H: Host> Store<H> {
     }
 
     /// Abandons an incoming snapshot and notifies its sender. The received tables are kept for the next offer.
-    pub(super) fn abort_snapshot(&mut self, now: Now, key: ReplicaKey) {
+    pub(in crate::store::consensus) fn abort_snapshot(&mut self, now: Now, key: ReplicaKey) {
         let Some(incoming) = self.consensus.snapshots.incoming.remove(&key) else { return };
         self.counters.snapshots_interrupted += 1;
         self.send_snapshot_aborted(key, incoming.from, incoming.snapshot);

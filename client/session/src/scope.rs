@@ -1,0 +1,87 @@
+//! The shards that a scan or a watch must read, and their successors after a split.
+
+use crate::{Error, Outcome};
+use ringkv_wire::ids::{KeyspaceId, Position, ShardId};
+use ringkv_wire::range::KeyRange;
+use ringkv_wire::ring::hash::{Routing, key_hash, position};
+use ringkv_wire::ring::topology::ClusterMap;
+
+/// The part of the ring that can have keys of one range of one keyspace.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct RingScope {
+    keyspace: KeyspaceId,
+    routing: Routing,
+    pool: u8,
+    shard_bits: u8,
+    /// The position of all keys, if they share a routing key.
+    only: Option<Position>,
+}
+
+impl RingScope {
+    pub fn new(map: &ClusterMap, keyspace: KeyspaceId, range: &KeyRange) -> Result<RingScope, Error> {
+        if range.is_inverted() {
+            return Err(Error::InvertedRange);
+        }
+        let Some(info) = map.keyspaces.iter().find(|info| info.id == keyspace) else {
+            return Err(match map.is_dropped(keyspace) {
+                true => Error::KeyspaceDropped { keyspace, outcome: Outcome::NotApplied },
+                false => Error::NoKeyspace(keyspace.0.to_string()),
+            });
+        };
+        if info.eventual.is_some() {
+            return Err(Error::wrong_mode(info));
+        }
+        let shard_bits = map.pool(info.pool).map_or(0, |pool| pool.shard_bits);
+        let scope = RingScope { keyspace, routing: info.routing, pool: info.pool, shard_bits, only: None };
+        Ok(RingScope { only: info.routing.fixed_part(range).map(|_| scope.position_of(&range.start)), ..scope })
+    }
+
+    fn position_of(&self, key: &[u8]) -> Position {
+        position(key_hash(self.keyspace, self.routing.routing_key(key)))
+    }
+
+    /// Returns the first position of `shard`.
+    pub fn start(&self, shard: ShardId) -> Position {
+        *shard.hash_range(self.shard_bits).start()
+    }
+
+    /// Returns whether `shard` can exist and can have keys of the range.
+    pub fn includes(&self, shard: ShardId) -> bool {
+        let has_keys = self.only.is_none_or(|only| shard.hash_range(self.shard_bits).contains(&only));
+        shard.pool() == self.pool && shard.is_valid(self.shard_bits) && has_keys
+    }
+
+    /// Returns whether `shard` owns `key`, which is a key of that shard or of an ancestor.
+    pub fn owns(&self, shard: ShardId, key: &[u8]) -> bool {
+        shard.parent(self.shard_bits).is_none() || shard.hash_range(self.shard_bits).contains(&self.position_of(key))
+    }
+
+    /// Returns the shards of `map` that can have keys of the range, in ring order.
+    pub fn shards(&self, map: &ClusterMap) -> Vec<ShardId> {
+        if let Some(only) = self.only {
+            return map.shard_at(self.pool, only).map(|shard| shard.id).into_iter().collect();
+        }
+        let mut shards: Vec<_> =
+            map.serving_shards().map(|shard| shard.id).filter(|id| id.pool() == self.pool).collect();
+        shards.sort_by_key(|&shard| self.start(shard));
+        shards
+    }
+
+    /// Returns the shards that cover the ring after the end of `shard`, in ring order. `shard` may be newer than `map`.
+    pub fn shards_after(&self, map: &ClusterMap, shard: ShardId) -> Vec<ShardId> {
+        let last = *shard.hash_range(self.shard_bits).end();
+        let mut shards = self.shards(map);
+        // The later parts of a listed ancestor are the upper children on the way down to `shard`.
+        if let Some(depth) = shard.ancestors(self.shard_bits).position(|ancestor| shards.contains(&ancestor)) {
+            shards.extend(shard.ancestors(self.shard_bits).take(depth + 1).flat_map(|parent| self.children(parent)));
+        }
+        shards.retain(|&other| self.start(other) > last);
+        shards.sort_by_key(|&other| self.start(other));
+        shards
+    }
+
+    /// Returns the children of `shard` that can have keys of the range, in ring order.
+    pub fn children(&self, shard: ShardId) -> Vec<ShardId> {
+        shard.children(self.shard_bits).into_iter().flatten().filter(|&child| self.includes(child)).collect()
+    }
+}

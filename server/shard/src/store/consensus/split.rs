@@ -1,0 +1,140 @@
+//! A store's part in a shard split: seals the parent, and starts the children from it. See `docs/design/split.md`.
+//!
+//! The `Split` entry at index S *seals* a replica: its state stays that of S, and it refuses all requests. Each child
+//! is created as an ordinary empty replica. It then installs the parent's tables at S as a Raft snapshot.
+
+use crate::host::Host;
+use crate::store::Store;
+use crate::store::consensus::replica::RaftReplica;
+use crate::store::shard_state::ShardState as State;
+use crate::store::slot::Slot;
+use bytes::Bytes;
+use ringkv_core::sessions::{Seal, Sessions};
+use ringkv_storage::disk::Disk;
+use ringkv_storage::tree::Tree;
+use ringkv_wire::entry::{Entry, EntryKind};
+use ringkv_wire::ids::{KeyspaceId, Now, ShardId};
+use ringkv_wire::ring::hash::{key_hash, position};
+use ringkv_wire::ring::topology::{ClusterMap, ShardState};
+use std::collections::BTreeMap;
+
+/// Time for which a child waits for the parent on its store before it accepts a peer's snapshot, ns.
+const PARENT_WAIT_NS: u64 = 10_000_000_000;
+/// Delay before a child tries again to link the parent's tables, ns.
+const INHERIT_RETRY_NS: u64 = 1_000_000_000;
+
+/// One replica's progress in a split. Times are in boot ns.
+#[derive(Default)]
+pub(super) struct SplitState {
+    /// The term in which this replica has proposed the seal.
+    proposed_term: Option<u64>,
+    /// The time at which this empty child first saw a peer's offer.
+    offered_ns: Option<u64>,
+    /// Earliest time of the next attempt to link the parent's tables.
+    inherit_from_ns: u64,
+}
+
+impl RaftReplica {
+    /// Returns the entry that has sealed this replica, if it is applied.
+    #[inline]
+    pub(crate) fn seal(&self) -> Option<Seal> {
+        self.sessions.seal.filter(|seal| seal.shard == self.raft.shard())
+    }
+
+    /// Returns whether the children may be serving. A leader cannot wait until it has applied the seal: its followers
+    /// may apply the seal first, while its lease is still valid.
+    #[inline]
+    pub(super) fn has_handed_over(&self) -> bool {
+        self.seal().is_some() || self.split.proposed_term.is_some_and(|term| term == self.raft.term())
+    }
+}
+
+/// Hides the sibling's keys in the inherited tables of `tree`, if it belongs to a child.
+///
+/// A client that knows a keyspace which is newer than the split also knows the children. Inherited tables therefore
+/// hold only keyspaces that `map` lists or has dropped, besides the internal one and the change logs, which stay whole.
+pub(super) fn restrict_to_range<D: Disk>(tree: &Tree<D>, map: &ClusterMap) {
+    if map.parent_of(tree.shard()).is_some() {
+        let range = map.hash_range(tree.shard());
+        let routings: BTreeMap<KeyspaceId, _> = map.keyspaces.iter().map(|info| (info.id, info.routing)).collect();
+        tree.restrict_inherited(move |keyspace, key| {
+            let routing = routings.get(&keyspace);
+            routing.is_none_or(|routing| range.contains(&position(key_hash(keyspace, routing.routing_key(key)))))
+        });
+    }
+}
+
+impl<H: Host> Store<H> {
+    /// Proposes the seal, once per term. The replica must lead a group that has settled.
+    pub(super) fn propose_seal(&mut self, now: Now, slot: Slot) {
+        if self.wal.is_disk_full() {
+            return self.transfer_to_healthy_peer(now, slot);
+        }
+        if self.propose_internal(now, slot, EntryKind::Split, Bytes::new()) {
+            let replica = &mut self.shards[slot].replica;
+            replica.split.proposed_term = Some(replica.raft.term());
+        }
+    }
+
+    pub(super) fn apply_seal(&mut self, slot: Slot, entry: &Entry) {
+        let State { shard, replica, .. } = &mut self.shards[slot];
+        replica.sessions.seal = Some(Seal { shard: *shard, index: entry.index, term: entry.term });
+        self.counters.shards_sealed += 1;
+        self.cluster.wake();
+    }
+
+    /// Takes the next step of a split for the replica in `slot`: a sealed parent flushes, and an empty child inherits.
+    pub(super) fn advance_split(&mut self, now: Now, slot: Slot) {
+        let State { tree, replica, .. } = &self.shards[slot];
+        if replica.seal().is_some_and(|seal| tree.flushed_index() < seal.index) {
+            return self.flush_for_peer(now, slot);
+        }
+        let Some(parent) = self.local_parent(slot).map(|parent| &self.shards[parent]) else { return };
+        let (tables, seal) = (parent.tree.tables(), parent.replica.seal());
+        let at = tables.flush_point();
+        let is_ready = seal.is_some_and(|seal| seal.index == at.index) && !parent.replica.is_busy();
+        let is_free = !replica.is_busy() && !replica.is_stopped() && !self.shards[slot].maintenance.is_busy();
+        let is_due = now.boot_ns >= replica.split.inherit_from_ns && replica.raft.needs_snapshot(at.index, at.term);
+        if !is_ready || !is_free || !is_due {
+            return;
+        }
+        // The copy in memory is intact even if a table is corrupt, and needs no disk read.
+        let budget = self.config.limits.session_bytes;
+        let Ok(sessions) = Sessions::decode(&parent.replica.sessions.encode(), budget) else { return };
+        let tree = tree.clone();
+        self.abort_snapshot(now, self.shards[slot].key());
+        self.shards[slot].replica.split.inherit_from_ns = now.boot_ns + INHERIT_RETRY_NS;
+        self.start_installation(slot, at, None, async move { tree.inherit(tables).await.map(|()| sessions) });
+    }
+
+    /// Returns the parent of the replica in `slot`, if that replica is empty and the same split has listed both.
+    fn local_parent(&self, slot: Slot) -> Option<Slot> {
+        let child = Some(&self.shards[slot]).filter(|child| child.replica.applied == 0)?;
+        let parent = self.shards.slot(self.map.parent_of(child.shard)?)?;
+        (self.shards[parent].replica.id() == child.replica.id()).then_some(parent)
+    }
+
+    /// Returns whether the replica should refuse a peer's snapshot, because its parent is about to fill it for free.
+    pub(super) fn awaits_parent(&mut self, now: Now, slot: Slot) -> bool {
+        self.local_parent(slot).is_some()
+            && now.boot_ns < *self.shards[slot].replica.split.offered_ns.get_or_insert(now.boot_ns) + PARENT_WAIT_NS
+    }
+
+    /// Returns whether the leader of a child should put off its report that the child has settled. The report ends the
+    /// parent, which a slower follower still needs.
+    pub(super) fn awaits_followers(&self, now: Now, slot: Slot) -> bool {
+        let replica = &self.shards[slot].replica;
+        replica.raft.leader_since_ns().is_some_and(|since_ns| now.boot_ns < since_ns + PARENT_WAIT_NS)
+            && replica.followers().iter().any(|peer| peer.matched == 0 && self.net.links.is_up(peer.member.store))
+    }
+
+    /// Returns the shards whose replicas wait for their parent's tables, or have not rewritten them yet.
+    pub(crate) fn rewriting_shards(&self) -> Vec<ShardId> {
+        let forming = self.map.shards_on(self.config.id).filter(|info| info.state == ShardState::Forming);
+        let inherited = self.shards.iter().filter(|state| state.tree.has_inherited_tables());
+        let mut shards: Vec<_> = forming.map(|info| info.id).chain(inherited.map(|state| state.shard)).collect();
+        shards.sort_unstable();
+        shards.dedup();
+        shards
+    }
+}
