@@ -7,7 +7,7 @@ use bytes::Bytes;
 use proptest::prelude::*;
 use ringkv_wire::codec::WireError;
 use ringkv_wire::ids::StoreId;
-use ringkv_wire::ring::topology::ClusterMap;
+use ringkv_wire::ring::topology::{ClusterMap, ShardState};
 use std::sync::LazyLock;
 
 /// The samples of the property tests, which would otherwise build them for every case.
@@ -85,7 +85,7 @@ fn trailing_bytes_are_rejected() {
 #[test]
 fn inconsistent_maps_are_rejected() {
     type Change = fn(&mut ClusterMap);
-    let cases: [(&str, Change); 14] = [
+    let cases: [(&str, Change); 17] = [
         ("epoch", |map| map.epoch = u64::MAX),
         ("next node ID", |map| map.next_node.0 = 2),
         ("keyspace ID", |map| map.next_keyspace.0 = 2),
@@ -95,7 +95,10 @@ fn inconsistent_maps_are_rejected() {
         ("order of shards", |map| map.shards.swap(1, 2)),
         ("pool of a keyspace", |map| map.keyspaces[0].pool = 0),
         ("pool of a keyspace", |map| map.keyspaces[0].pool = 2),
-        ("first shard of pool", |map| map.shards[1].start.0 = 1),
+        ("range of shard", |map| map.shards[1].start.0 = 1),
+        ("ranges of pool", |map| _ = map.shards.pop()),
+        ("children of shard", |map| map.shards[1].state = ShardState::Splitting),
+        ("split of shard", |map| map.shards[0].state = ShardState::Splitting),
         ("pool of a shard", |map| _ = map.pools.remove(0)),
         ("node of a replica", |map| map.shards[0].replicas[0].store.store = 1),
         ("duplicate replica on node", |map| map.shards[1].replicas[0].store = StoreId::new(2, 1)),

@@ -3,10 +3,10 @@
 
 use proptest::prelude::*;
 use ringkv_wire::address::Address;
-use ringkv_wire::ids::{ClusterId, KeyspaceId, NodeId, Position, StoreId};
+use ringkv_wire::ids::{ClusterId, KeyspaceId, NodeId, Position, ShardId, StoreId};
 use ringkv_wire::ring::hash::Routing;
 use ringkv_wire::ring::placement::Ring;
-use ringkv_wire::ring::topology::{ClusterMap, KeyspaceInfo, NodeInfo, PoolInfo};
+use ringkv_wire::ring::topology::{ClusterMap, KeyspaceInfo, NodeInfo, PoolInfo, ShardInfo, ShardState};
 use std::collections::BTreeMap;
 
 fn member(id: u32, stores: usize) -> NodeInfo {
@@ -256,8 +256,15 @@ fn shard_locator_agrees_with_the_map_in_every_pool() {
     let pools =
         [(1, 3), (4, 0), (7, 5)].map(|(id, shard_bits)| PoolInfo { id, replicas: 3, shard_bits, eventual: None });
     let mut map = ClusterMap::from_members(ClusterId([7; 16]), &uniform_members(1..=3), &keyspaces, &pools);
-    // Make the hash ranges unequal, as after a shard merge.
-    map.shards.retain(|shard| shard.id.range_index() != 3);
+    // Splits make the hash ranges unequal.
+    for parent in [ShardId::new(1, 3), ShardId::new(4, 0), ShardId::new(7, 30)] {
+        let at = map.shard_index(parent).unwrap();
+        map.shards[at].state = ShardState::Splitting;
+        for child in map.children_of(parent).unwrap() {
+            map.shards.push(ShardInfo::new(child, *map.hash_range(child).start(), 1, []));
+        }
+        map.shards.sort_by_key(|shard| shard.id);
+    }
     let locator = map.shard_locator();
     for i in 0..4000u32 {
         let key = format!("{{{}}}/{i}", i % 97);

@@ -50,9 +50,13 @@ pub struct Model {
 }
 
 impl Model {
-    /// Returns a settled cluster.
+    /// Returns a settled cluster. Its shard count does not follow the number of stores.
     pub fn new(nodes: u32, stores: u16, shards: u32) -> Model {
-        let settings = SettingsChange { replace_after_ms: Some(REPLACE_AFTER_S * 1000), ..SettingsChange::default() };
+        let settings = SettingsChange {
+            replace_after_ms: Some(REPLACE_AFTER_S * 1000),
+            auto_split: Some(shards < 16),
+            ..SettingsChange::default()
+        };
         let options = InitOptions { shards: Some(shards), settings, ..InitOptions::default() };
         let profiles: Vec<_> = (1..=nodes).map(|number| profile(number, stores)).collect();
         let map = Arc::new(meta::found(ClusterId([7; 16]), &profiles, &options).expect("valid options"));
