@@ -8,7 +8,7 @@ use kvnode::boot::embedded::{self, EmbeddedNode};
 use ringkv::{Address, Builder, Client, NodeId, Resolve, blocking};
 use ringkv_net::{Dialer, admin, unique_id};
 use ringkv_wire::eventual::EventualSetting;
-use ringkv_wire::msg::admin::{Command, InitOptions};
+use ringkv_wire::msg::admin::{Command, InitOptions, SettingsChange};
 use ringkv_wire::ring::hash::Routing;
 use ringkv_wire::ring::topology::{DEFAULT_KEYSPACE, META_POOL};
 use std::time::{Duration, Instant};
@@ -64,7 +64,10 @@ impl TestCluster {
         let nodes = (1..).take(nodes).map(|id| Node::new(NodeId(id), dir.path())).collect::<Result<_, _>>()?;
         let cluster = TestCluster { nodes, dir, _descriptors };
         let configs: Vec<_> = cluster.nodes.iter().map(|node| node.config.clone()).collect();
-        let founded = embedded::found(&configs, &InitOptions { shards: cluster.shards(), ..InitOptions::default() });
+        // A large test cluster would otherwise split its shards while the test runs.
+        let settings = SettingsChange { auto_split: Some(false), ..SettingsChange::default() };
+        let options = InitOptions { shards: cluster.shards(), settings, ..InitOptions::default() };
+        let founded = embedded::found(&configs, &options);
         founded.map_err(io::Error::other).map_err(Error::io("create its data directories"))?;
         cluster.nodes.iter().try_for_each(Node::restart)?;
         cluster.wait_until_healthy()?;

@@ -1,11 +1,10 @@
 # Generates a round's configuration, membership changes and fault schedule from its seed. Sourced by `run`.
 
-all_scenarios=' replace resize wipe '
+all_scenarios=' replace resize wipe split '
 # The order matters: changing it changes the schedule of every seed.
 all_faults=(minority isolate-leader isolate-meta no-majority one-way partial flap loss client
     pause pause-leader kill kill-leader kill-all power power-all disk-full)
 disk_faults=' power power-all disk-full '
-shards=8
 
 check_names() {
     local name known=" ${all_faults[*]} all none "
@@ -42,7 +41,7 @@ generate_plan() {
 # Sets the number of founding `nodes` and of `hosts`, and the parameters of the scenarios.
 plan_membership() {
     local i roles=(source destination meta-leader sender) store_damages=(store wal manifest)
-    replicas=3 move_rate=16MiB
+    replicas=3 shards=8 move_rate=16MiB
     case $scenario in
         replace)
             random_of 3 3 5; nodes=${requested_nodes:-$REPLY} hosts=$((nodes + 1))
@@ -50,6 +49,9 @@ plan_membership() {
             random_of 3 5; [ "$nodes" != 5 ] || replicas=$REPLY ;;
         resize) nodes=3 hosts=5 ;;
         wipe) random_of 3 3 4; nodes=${requested_nodes:-$REPLY} hosts=$nodes ;;
+        split)
+            random_of 3 3 4; nodes=${requested_nodes:-$REPLY} hosts=$nodes shards=2
+            roles=(leader follower meta-leader all) ;;
     esac
     order=()
     for ((i = 0; i < hosts; i++)); do random_between 0 "$i"; order[i]=${order[REPLY]:-} order[REPLY]=$((i + 1)); done
@@ -68,7 +70,7 @@ plan_membership() {
 # Sets `plan`. Each element is `start_ms fault first second duration_ms`; `first` and `second` select two members.
 plan_faults() {
     local fault at ms first second choice=() wanted=$selected_faults last=$((seconds * 1000))
-    [ -n "$wanted" ] || wanted=$([ "$scenario" = replace ] && echo all || echo none)
+    [ -n "$wanted" ] || wanted=$([[ $scenario == replace || $scenario == split ]] && echo all || echo none)
     for fault in "${all_faults[@]}"; do
         [[ ",$wanted," == *,all,* || ",$wanted," == *",$fault,"* ]] || continue
         [ -z "$disks" ] && [[ $disk_faults == *" $fault "* ]] && continue

@@ -181,8 +181,12 @@ async fn run_ringkv(spec: &RunSpec<'_>, mut recorder: Option<&mut Recorder>) -> 
     report.conditions.extra.insert("spin_us".to_owned(), Value::from(spec.args.spin_us));
     report.conditions.extra.insert("keyspace".to_owned(), Value::from(keyspace));
     if let Some(recorder) = recorder {
-        let keyspace = map.keyspace(keyspace).map(|keyspace| keyspace.id);
-        recorder.assign_shards(|key| Some(u64::from(map.shard_of(keyspace?, key)?.id.0)));
+        // The versions of two keys are comparable only if no split has separated them, so the shards are those at the
+        // end of the run. Without that map, the history names no shards.
+        if let Ok(map) = async { builder.connect().await?.map().await }.await {
+            let keyspace = map.keyspace(keyspace).map(|keyspace| keyspace.id);
+            recorder.assign_shards(|key| Some(u64::from(map.shard_of(keyspace?, key)?.id.0)));
+        }
         report.history = Some(recorder.summary());
     }
     Ok(report)
@@ -247,7 +251,7 @@ fn cluster_info(map: &ClusterMap, connections_per_store: usize) -> BTreeMap<Stri
     let counts = [
         ("nodes", map.nodes.len()),
         ("stores", stores),
-        ("shards", map.shards.iter().filter(|shard| shard.id != ringkv::ShardId::META).count()),
+        ("shards", map.serving_shards().filter(|shard| shard.id != ringkv::ShardId::META).count()),
         ("connections_at_most", connections_per_store * stores),
     ];
     counts.map(|(name, count)| (name.to_owned(), Value::from(count))).into()

@@ -15,7 +15,7 @@ use ringkv_net::Dialer;
 use ringkv_net::admin::{self, AdminError};
 use ringkv_wire::address::Address;
 use ringkv_wire::ids::ClusterId;
-use ringkv_wire::msg::admin::{AdminReply, Command, CompactionReport, PlanReport};
+use ringkv_wire::msg::admin::{AdminReply, AdminRequest, Command, CompactionReport, PlanReport};
 use ringkv_wire::ring::topology::NodeState;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
@@ -158,6 +158,19 @@ impl Admin {
             AdminReply::Done { epoch } => Ok(epoch),
             other => Err(AdminError::OutcomeUnknown(format!("unexpected reply {other:?}")).into()),
         }
+    }
+
+    /// Sends `command` once, and returns the reply, which may be `Unavailable`. Unless the command is done, the next
+    /// call goes to another node.
+    pub async fn attempt(&mut self, command: Command) -> Result<AdminReply, AdminError> {
+        let to = self.addresses.first().ok_or(AdminError::Unreachable("the cluster".to_owned()))?;
+        let request = AdminRequest { id: ringkv_net::unique_id(), command };
+        let reply = timeout(self.args.meta_timeout(), admin::request(&self.dialer, to, self.map.cluster, &request));
+        let reply = reply.await.unwrap_or_else(|_| Err(AdminError::OutcomeUnknown(format!("{to}: no reply in time"))));
+        if !matches!(reply, Ok(AdminReply::Done { .. })) {
+            self.addresses.rotate_left(1);
+        }
+        reply
     }
 
     /// Checks that the cluster would accept `commands` now, in this order. Nothing changes.

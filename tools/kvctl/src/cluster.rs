@@ -42,7 +42,7 @@ pub enum ClusterCommand {
         /// Replicas per shard of the keyspace `default`, from 1 to 9 [default: 3].
         #[arg(long, value_name = "N", value_parser = parse_replicas)]
         replicas: Option<u8>,
-        /// Shards of the keyspace `default`, a power of two. It cannot change later [default: from the number of
+        /// Shards of the keyspace `default`, a power of two. Splits can raise it later [default: from the number of
         /// stores].
         #[arg(long, value_name = "N", value_parser = parse_shards)]
         shards: Option<u32>,
@@ -63,6 +63,13 @@ pub struct SettingsArgs {
     /// cluster has 64MiB.
     #[arg(long, value_name = "SIZE", value_parser = parse_rate)]
     move_rate: Option<u64>,
+    /// Whether the cluster splits large shards, and pools that have too few shards for its stores. A new cluster has
+    /// `on`.
+    #[arg(long, value_name = "on|off", value_parser = parse_switch)]
+    auto_split: Option<bool>,
+    /// The size above which a shard splits by itself: at least 1MiB. A new cluster has 64GiB.
+    #[arg(long, value_name = "SIZE")]
+    split_size: Option<ByteSize>,
 }
 
 impl SettingsArgs {
@@ -70,8 +77,18 @@ impl SettingsArgs {
         SettingsChange {
             replace_after_ms: self.replace_after,
             move_bytes_per_s: self.move_rate,
-            ..SettingsChange::default()
+            paused: None,
+            auto_split: self.auto_split,
+            split_bytes: self.split_size.map(|size| size.0),
         }
+    }
+}
+
+fn parse_switch(text: &str) -> Result<bool, &'static str> {
+    match text {
+        "on" => Ok(true),
+        "off" => Ok(false),
+        _ => Err("expected on or off"),
     }
 }
 
@@ -195,12 +212,17 @@ async fn show_or_change(args: &ClusterArgs, change: SettingsChange) -> anyhow::R
     }
     let replace_after_ms = change.replace_after_ms.unwrap_or(old.replace_after_ms);
     let rate = change.move_bytes_per_s.unwrap_or(old.move_bytes_per_s);
+    let auto_split = change.auto_split.unwrap_or(old.auto_split);
+    let split_bytes = change.split_bytes.unwrap_or(old.split_bytes);
     let text = format!(
-        "cluster        {}\nreplace-after  {}\nmove-rate      {}\nmoves          {}",
+        "cluster        {}\nreplace-after  {}\nmove-rate      {}\nmoves          {}\nauto-split     {}\n\
+         split-size     {}",
         admin.map.cluster,
         humantime::format_duration(Duration::from_millis(replace_after_ms)),
         if rate == 0 { "unlimited".to_owned() } else { format!("{}/s", ByteSize(rate)) },
         if old.paused { "paused" } else { "not paused" },
+        if auto_split { "on" } else { "off" },
+        ByteSize(split_bytes),
     );
     let json = json!({
         "cluster": admin.map.cluster.to_string(),
@@ -208,6 +230,8 @@ async fn show_or_change(args: &ClusterArgs, change: SettingsChange) -> anyhow::R
         "replace_after_ms": replace_after_ms,
         "move_bytes_per_s": rate,
         "paused": old.paused,
+        "auto_split": auto_split,
+        "split_bytes": split_bytes,
     });
     print_result(args, json, text);
     Ok(ExitCode::SUCCESS)

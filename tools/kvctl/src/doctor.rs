@@ -1,7 +1,7 @@
 //! `kvctl doctor`: gathers facts about the nodes or about this machine, checks them, and prints the findings.
 //!
 //! This file does all the I/O. The checks are pure functions: [`machine`] checks one machine, whether it runs a node or
-//! only kvctl, and [`cluster`], [`clocks`] and [`balance`] compare the nodes.
+//! only kvctl, [`cluster`], [`clocks`] and [`balance`] compare the nodes, and [`shards`] judges the shard counts.
 
 mod balance;
 mod clocks;
@@ -9,6 +9,7 @@ mod cluster;
 mod finding;
 mod machine;
 mod render;
+mod shards;
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -33,7 +34,7 @@ use crate::status::Survey;
 use crate::status::health::ShardState;
 use crate::{ClusterArgs, EXIT_FAILED};
 use clocks::Offset;
-use finding::{Findings, Severity};
+use finding::{Check, Findings, Severity};
 use machine::Subject;
 
 pub const EXIT_CODES: &str = "\
@@ -121,6 +122,7 @@ async fn examine_cluster(mut admin: Admin, args: &ClusterArgs, report: &mut Repo
     cluster::check(&survey, subjects, findings);
     clocks::check(&offsets, findings);
     balance::check(&survey, plan.as_ref(), subjects, findings);
+    shards::check(&survey.map, findings.of(Check::Shards));
     Ok(())
 }
 

@@ -41,8 +41,8 @@ pub enum KeyspaceCommand {
         /// Replicas per shard, from 1 to 9 [default: as in the cluster's first pool].
         #[arg(long, short = 'n', value_name = "N", value_parser = parse_replicas)]
         replicas: Option<u8>,
-        /// Number of shards, a power of two. It cannot change later [default: as in the shared pool, or else from the
-        /// number of stores].
+        /// Number of shards, a power of two. Only a strong pool can split them later [default: as in the shared
+        /// pool, or else from the number of stores].
         #[arg(long, value_name = "N", value_parser = parse_shards)]
         shards: Option<u32>,
         /// The part of a key that selects its shard. `hash-tag`: the part in {braces} if there is one, as in Redis
@@ -142,9 +142,9 @@ fn routing_label(routing: Routing) -> String {
     }
 }
 
-/// Returns the number of shards of a pool.
+/// Returns the number of shards of a pool. A shard that is splitting counts as its two children.
 pub fn shard_count(map: &ClusterMap, pool: u8) -> usize {
-    map.shards.iter().filter(|shard| shard.id.pool() == pool).count()
+    map.serving_shards().filter(|shard| shard.id.pool() == pool).count()
 }
 
 /// Returns the names of the other keyspaces in the pool of the keyspace `name`.

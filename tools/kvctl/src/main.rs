@@ -21,6 +21,7 @@ mod plan;
 mod repair;
 mod ring;
 mod scan;
+mod split;
 mod status;
 mod watch;
 
@@ -93,7 +94,7 @@ enum Command {
     Inspect(kv::KeyArgs),
     /// Show the health of the shards, stores and meta group, with the cause of each problem and its remedy.
     ///
-    /// A move, a drain, paused moves and a down node without replicas are reported, but are no faults.
+    /// A move, a split, a drain, paused moves and a down node without replicas are reported, but are no faults.
     ///
     /// Exit code: 0 if all is well, 1 if every shard serves reads and writes but a replica, a store or the meta group
     /// needs attention, 2 if the cluster cannot be reached, 3 if a shard is unavailable or refuses writes.
@@ -129,6 +130,10 @@ enum Command {
     Cluster(Group<cluster::ClusterCommand>),
     /// Create, list, alter and drop keyspaces.
     Keyspace(Group<keyspace::KeyspaceCommand>),
+    /// Split single shards, such as one that is large or busy.
+    Shard(Group<split::ShardCommand>),
+    /// Split all shards of a pool, so that it can use more stores.
+    Pool(Group<split::PoolCommand>),
     /// List, drain and remove nodes, or ask whether they can stop. A node joins by itself, with `kvnode --seeds`.
     Node(Group<node::NodeCommand>),
     /// Show the replica moves and bytes that a change would cause, without making it.
@@ -138,7 +143,7 @@ enum Command {
     Plan(plan::PlanArgs),
     /// Show the replica moves in progress, wait for them, or pause and resume them.
     ///
-    /// The cluster is at rest when no move is running or pending.
+    /// The cluster is at rest when no move and no split is running or pending.
     #[command(after_long_help = EXIT_CODES)]
     Moves(moves::MovesArgs),
     /// Return the disk space of deleted and overwritten data now, on every replica.
@@ -199,6 +204,8 @@ impl Command {
             | Command::Ring(cluster)
             | Command::Cluster(Group { cluster, .. })
             | Command::Keyspace(Group { cluster, .. })
+            | Command::Shard(Group { cluster, .. })
+            | Command::Pool(Group { cluster, .. })
             | Command::Node(Group { cluster, .. }) => Some(cluster),
             Command::Scan(command) => Some(command.cluster_args()),
             Command::Dashboard(args) => Some(&args.cluster),
@@ -272,6 +279,8 @@ async fn run(command: Command) -> anyhow::Result<ExitCode> {
         Command::Ring(cluster) => ring::show(&cluster).await,
         Command::Cluster(Group { command, cluster }) => cluster::run(command, &cluster).await,
         Command::Keyspace(Group { command, cluster }) => keyspace::run(command, &cluster).await,
+        Command::Shard(Group { command, cluster }) => split::run_shard(command, &cluster).await,
+        Command::Pool(Group { command, cluster }) => split::run_pool(command, &cluster).await,
         Command::Node(Group { command, cluster }) => node::run(command, &cluster).await,
         Command::Scan(command) => command.run().await,
         Command::Plan(args) => plan::run(args).await,
@@ -361,6 +370,10 @@ mod tests {
             "cluster settings --replace-after 10",
             "cluster settings --move-rate 0",
             "keyspace create a --routing prefix:ab",
+            "cluster settings --auto-split yes",
+            "shard split",
+            "shard split 7",
+            "pool split default --shards 12",
             "keyspace alter a",
             "node drain 1 --cancel --no-wait",
             "node can-stop",
@@ -384,12 +397,16 @@ mod tests {
         ] {
             assert!(parsed(bad).is_err(), "{bad}");
         }
+    }
+
+    #[test]
+    fn valid_arguments_are_accepted() {
         for good in [
             "get key",
             "status",
             "ring --json",
             "cluster init --nodes 3 --shards 16 --replace-after 1h30m --move-rate 64MiB/s --seeds a:1 --json",
-            "cluster settings --move-rate unlimited",
+            "cluster settings --move-rate unlimited --auto-split off --split-size 8GiB",
             "keyspace --seeds a:1 create a --routing prefix::",
             "node drain --cancel n4",
             "plan --drain 1 --drain db2 --add-nodes 2 --keyspace a --replicas 5",

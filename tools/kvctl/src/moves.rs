@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 
 use crate::ClusterArgs;
 use crate::admin::Admin;
-use crate::output::{count, or_dash, print_result, table};
+use crate::output::{count, names, or_dash, print_result, table};
 use watch::{Goal, watch};
 
 /// The most moves that a table shows. The JSON has all.
@@ -39,7 +39,7 @@ pub struct MovesArgs {
 enum MovesCommand {
     /// Start no more moves, and suspend the copying for those that are running, until `kvctl moves resume`.
     ///
-    /// The pause also holds back drains, and the rebuilding of lost replicas.
+    /// The pause also holds back drains, automatic splits, and the rebuilding of lost replicas.
     Pause,
     /// Resume paused moves.
     Resume,
@@ -71,7 +71,7 @@ pub async fn run(args: MovesArgs) -> anyhow::Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Returns whether no move is running or pending.
+/// Returns whether no move and no split is running or pending.
 pub fn is_at_rest(report: &PlanReport) -> bool {
     report.unsettled == 0 && report.pending.is_empty()
 }
@@ -91,7 +91,9 @@ fn totals(report: &PlanReport) -> String {
     match running + pending {
         0 if is_at_rest(report) && !report.obstacles.is_empty() => "No move can start.".to_owned(),
         0 if is_at_rest(report) => "No moves: the cluster is at rest.".to_owned(),
-        0 => format!("No moves, but the cluster is waiting for {} to settle.", count(report.unsettled, "shard")),
+        0 => {
+            format!("No moves, but the cluster is waiting for {} to split or settle.", count(report.unsettled, "shard"))
+        }
         moves => {
             let (moves, left) = (count(moves, "move"), ByteSize(bytes_left(report)));
             format!("{moves} ({running} running, {pending} pending), with about {left} to copy.")
@@ -116,6 +118,10 @@ fn hindrances(report: &PlanReport) -> Vec<String> {
 /// Returns the totals, the hindrances and a table of the moves.
 pub fn describe(report: &PlanReport) -> String {
     let mut lines = [vec![totals(report)], hindrances(report)].concat();
+    if !report.rewriting.is_empty() {
+        let shards = names(&report.rewriting);
+        lines.push(format!("These shards rewrite the tables of a split before they split or move again: {shards}."));
+    }
     let mut moves = table(["shard", "from", "to", "reason", "size", "state"]);
     for (at, step) in all(report).enumerate().take(ROWS_MAX) {
         let state = match at < report.running.len() {
@@ -152,6 +158,7 @@ pub fn to_json(report: &PlanReport) -> Value {
         "bytes_left": bytes_left(report),
         "running": Value::from_iter(report.running.iter().map(object)),
         "pending": Value::from_iter(report.pending.iter().map(object)),
+        "rewriting": Value::from_iter(report.rewriting.iter().map(ToString::to_string)),
         "down": report.down,
         "obstacles": report.obstacles,
     })

@@ -87,16 +87,17 @@ pub async fn show(args: &ClusterArgs) -> anyhow::Result<ExitCode> {
 impl PoolRing {
     /// Collects the ring of `pool`. `health` is the assessment of `map`, and supplies the leaders.
     fn new(map: &ClusterMap, pool: &PoolInfo, health: &Health) -> PoolRing {
-        let in_pool = map.shards.iter().zip(health.groups()).enumerate().filter(|(_, (s, _))| s.id.pool() == pool.id);
-        let ranges = in_pool.map(|(at, (shard, health))| ShardRange {
+        let in_pool = map.serving_shards().zip(health.groups()).filter(|(shard, _)| shard.id.pool() == pool.id);
+        let ranges = in_pool.map(|(shard, health)| ShardRange {
             shard: shard.id.to_string(),
             start: shard.start.0,
-            end: map.hash_range(map.shards[at].id).end().0,
+            end: map.hash_range(shard.id).end().0,
             nodes: shard.previous().filter(|replica| !map.is_lost(replica)).map(|r| r.store.node.0).collect(),
             joining: shard.wanted().filter(|r| r.role == ReplicaRole::Joining).map(|r| r.store.node.0).collect(),
             leader: health.leader.map(|store| store.node.0),
         });
-        let shards: Vec<ShardRange> = ranges.collect();
+        let mut shards: Vec<ShardRange> = ranges.collect();
+        shards.sort_by_key(|shard| shard.start);
         let share = |node: &NodeInfo| {
             let held = || shards.iter().filter(|shard| shard.nodes.contains(&node.id.0));
             NodeShare {
@@ -161,6 +162,16 @@ mod tests {
         assert_eq!(shares, [4, 4, 4, 0].map(|leaders| (POSITIONS / 4 * 3, 12, leaders)));
         let table = ring.table().to_string();
         assert!(table.contains("75.0%") && table.contains("12 (25.0%)") && table.contains("0 (0.0%)"), "{table}");
+    }
+
+    #[test]
+    fn children_replace_their_parent_in_the_order_of_their_positions() {
+        let mut scene = Scene::new(3, 3, 1);
+        scene.start_split(scene.map.shards[0].id);
+        let ring = ring(&scene);
+        let ranges = Vec::from_iter(ring.shards.iter().map(|s| (&*s.shard, s.start >> 30, s.end >> 30)));
+        assert_eq!(ranges, [("s1.4", 0, 0), ("s1.5", 1, 1), ("s1.1", 2, 3)]);
+        assert_eq!(ring.nodes[0].positions, POSITIONS);
     }
 
     #[test]

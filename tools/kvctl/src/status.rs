@@ -6,19 +6,19 @@ pub mod health;
 pub mod notes;
 mod render;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::process::ExitCode;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use futures_util::{StreamExt, stream};
-use ringkv::{ClusterMap, StoreId};
+use ringkv::{ClusterMap, ShardId, StoreId};
 use ringkv_wire::eventual::status::EventualStatus;
 use ringkv_wire::ring::topology::{NodeInfo, ReplicaRole};
 use serde::{Deserialize, Serialize};
 
 use crate::ClusterArgs;
 use crate::admin::Admin;
-use health::{Health, Verdict, assess};
+use health::{FORMING_MS_MAX, Health, Verdict, assess};
 
 /// The pause before the stores are asked again, which lets a leadership transfer finish.
 const CONFIRM_DELAY: Duration = Duration::from_millis(250);
@@ -182,9 +182,24 @@ impl Survey {
     /// Fetches the reports of all stores and assesses them.
     ///
     /// If they show a problem, the stores that answered are asked once more. Their first reports may span a leadership
-    /// transfer, and are a whole timeout old if another store did not answer.
+    /// transfer, and are a whole timeout old if another store did not answer. If a split has created a shard that
+    /// has no leader yet, the survey waits for one, up to [`FORMING_MS_MAX`].
     pub async fn take(admin: &Admin) -> Survey {
-        let (mut map, mut replies) = (admin.map.clone(), Replies::new());
+        let mut survey = Survey::update(admin, admin.map.clone(), Replies::new()).await;
+        let forming = |survey: &Survey| -> BTreeSet<ShardId> {
+            survey.health.shards.iter().filter(|shard| shard.is_forming).map(|shard| shard.id).collect()
+        };
+        let (awaited, start) = (forming(&survey), Instant::now());
+        while !forming(&survey).is_disjoint(&awaited) && start.elapsed() < Duration::from_millis(FORMING_MS_MAX) {
+            tokio::time::sleep(CONFIRM_DELAY).await;
+            survey = Survey::update(admin, survey.map, survey.replies).await;
+        }
+        survey.health.mark_stuck(|shard| awaited.contains(&shard));
+        survey
+    }
+
+    /// Asks the stores that have not failed to answer before.
+    async fn update(admin: &Admin, mut map: ClusterMap, mut replies: Replies) -> Survey {
         let mut is_confirmed = false;
         let mut maps_left = NEWER_MAPS_MAX;
         loop {

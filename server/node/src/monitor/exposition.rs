@@ -34,7 +34,7 @@ struct Metrics(Arc<Snapshot>);
 impl Collector for Metrics {
     fn encode(&self, encoder: DescriptorEncoder<'_>) -> Result {
         let mut page = Page(encoder);
-        let parts = [identity, requests, storage, memory, raft, moves, membership, eventual, process];
+        let parts = [identity, requests, storage, memory, raft, moves, splits, membership, eventual, process];
         parts.iter().try_for_each(|part| part(&mut page, &self.0))
     }
 }
@@ -237,6 +237,20 @@ fn raft(page: &mut Page<'_>, node: &Snapshot) -> Result {
         node.counter("quorums_lost"),
     )?;
     page.value("ringkv_meta_leader", "1 if the node leads the meta group.", gauges.leads_meta)
+}
+
+/// Writes the splits of shards.
+fn splits(page: &mut Page<'_>, node: &Snapshot) -> Result {
+    let splitting = node.member.as_ref().map_or(0, |(id, map, _)| {
+        let parents = map.shards.iter().filter(|shard| !shard.is_serving());
+        parents.flat_map(|shard| shard.stores()).filter(|store| store.node == *id).count()
+    });
+    page.value("ringkv_splitting_replicas", "Replicas on this node whose shard is splitting.", splitting)?;
+    page.value(
+        "ringkv_inherited_tables_rewritten_total",
+        "Tables that the children of splits have rewritten without their sibling's keys.",
+        node.counter("inherited_tables_rewritten"),
+    )
 }
 
 /// Writes the moves of replicas, and snapshot transfers.

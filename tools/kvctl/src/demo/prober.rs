@@ -24,7 +24,7 @@ const KEY_ATTEMPTS_MAX: usize = 1_000_000;
 /// Finds one key for each shard of `keyspace`, by routing candidate keys until all shards are covered.
 pub fn key_of_each_shard(map: &ClusterMap, keyspace: KeyspaceId) -> anyhow::Result<BTreeMap<ShardId, Bytes>> {
     let pool = map.keyspaces.iter().find(|known| known.id == keyspace).map(|known| known.pool);
-    let wanted = map.shards.iter().filter(|shard| Some(shard.id.pool()) == pool).count();
+    let wanted = map.serving_shards().filter(|shard| Some(shard.id.pool()) == pool).count();
     let mut keys = BTreeMap::new();
     for number in 0..KEY_ATTEMPTS_MAX {
         if keys.len() == wanted {

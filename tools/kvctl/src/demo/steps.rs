@@ -8,7 +8,7 @@ use anyhow::{Context, anyhow, bail};
 use bytes::Bytes;
 use kvbench::{Distribution, Phase, PhaseKind, RunOptions, Workload};
 use ringkv::{Client, NodeId, ShardId, StoreId};
-use ringkv_wire::msg::admin::InitOptions;
+use ringkv_wire::msg::admin::{InitOptions, SettingsChange};
 use ringkv_wire::ring::topology::NodeInfo;
 use tokio::time::sleep;
 
@@ -73,7 +73,9 @@ pub(super) async fn connect_cluster<'a>(
     progress.line(&format!("\n  ringkv: {} nodes on this machine, {} replicas per shard\n", args.nodes, args.replicas));
     progress.set_status("waiting for leaders");
     let started = Instant::now();
-    let options = InitOptions { nodes: Some(args.nodes.into()), replicas: Some(args.replicas), ..Default::default() };
+    // The demo follows the same shards from its start to its end.
+    let settings = SettingsChange { auto_split: Some(false), ..SettingsChange::default() };
+    let options = InitOptions { nodes: Some(args.nodes.into()), replicas: Some(args.replicas), shards: None, settings };
     let founder = crate::cluster::found(&cluster.args(), options).await.context("cannot found the demo's cluster")?;
     let admin = crate::cluster::wait_until_ready(&founder).await?;
     let client = Client::builder().seeds(cluster.seeds()).connect_timeout(ELECTION_TIMEOUT).connect().await;

@@ -24,11 +24,15 @@ pub fn check(survey: &Survey, plan: Option<&PlanReport>, subjects: &[Subject], f
     if let Some(plan) = plan {
         replicas(&survey.map, plan, findings.of(Check::Replicas));
     }
-    // A node that is down or a move explains an imbalance, and has a finding of its own.
-    let is_settled = survey.map.shards.iter().all(|shard| shard.state != ShardState::Moving);
+    // A node that is down, a move or a split explains an imbalance, and has a finding of its own.
+    let is_settled =
+        survey.map.shards.iter().all(|shard| !matches!(shard.state, ShardState::Moving | ShardState::Splitting));
     if survey.health.verdict() == Verdict::Healthy && is_settled {
         leaders(survey, subjects, findings.of(Check::Leaders));
-        bytes(survey, findings.of(Check::Bytes));
+        // Inherited tables also hold the keys of the sibling.
+        if plan.is_none_or(|plan| plan.rewriting.is_empty()) {
+            bytes(survey, findings.of(Check::Bytes));
+        }
     }
     racks(&survey.map, findings.of(Check::Racks));
     machines(&survey.map, subjects, findings.of(Check::Racks));
@@ -50,8 +54,12 @@ fn replicas(map: &ClusterMap, plan: &PlanReport, mut out: Reporter<'_>) {
         finding.on(node, format!("has {now} in the map, and is to {verb} {}", change.unsigned_abs()));
     }
     for obstacle in &plan.obstacles {
-        out.add(Warning, "Replicas need to move, but cannot.", "Remove the obstacle, and watch `kvctl moves`.")
-            .on("cluster", obstacle);
+        out.add(
+            Warning,
+            "Replicas need to move or a shard needs to split, but cannot.",
+            "Remove the obstacle, and watch `kvctl moves`.",
+        )
+        .on("cluster", obstacle);
     }
 }
 
@@ -92,12 +100,16 @@ fn bytes(survey: &Survey, mut out: Reporter<'_>) {
     let exceeds = |bytes: u64, usual: u64| bytes.saturating_sub(usual) > usual.max(EXCESS_BYTES_MIN);
     for pool in &map.pools {
         let shards = || map.shards.iter().filter(|shard| shard.id.pool() == pool.id);
-        let mut sorted: Vec<u64> = shards().map(size).collect();
+        // Each size is scaled to the narrowest hash range, because a shard that has not split holds more keys.
+        let deepest = shards().map(|shard| shard.id.depth(pool.shard_bits)).max().unwrap_or(0);
+        let scale = |shard: &ShardInfo| 1u64 << (deepest - shard.id.depth(pool.shard_bits));
+        let mut sorted: Vec<u64> = shards().map(|shard| size(shard) / scale(shard)).collect();
         sorted.sort_unstable();
         let median = sorted.get(sorted.len().saturating_sub(1) / 2).copied().unwrap_or(0);
-        for shard in shards().filter(|shard| exceeds(size(shard), median)) {
+        let usual = |shard: &ShardInfo| median.saturating_mul(scale(shard));
+        for shard in shards().filter(|shard| exceeds(size(shard), usual(shard))) {
             let remedy = "Look for a hash tag or a routed prefix that many keys share, and spread those keys.";
-            let observed = format!("{}, and the median of its pool is {}", ByteSize(size(shard)), ByteSize(median));
+            let observed = format!("{}, and {} is usual for its range", ByteSize(size(shard)), ByteSize(usual(shard)));
             out.add(Warning, "A shard is over twice as large as the others of its pool.", remedy)
                 .on(shard.id, observed);
         }
@@ -119,7 +131,7 @@ fn bytes(survey: &Survey, mut out: Reporter<'_>) {
 /// one node. A node for which `domain` returns `None` is a domain of its own.
 fn fragile_shards<'a>(map: &ClusterMap, domain: impl Fn(NodeId) -> Option<&'a str>) -> BTreeMap<&'a str, Vec<String>> {
     let mut fragile: BTreeMap<_, Vec<_>> = BTreeMap::new();
-    let settled = map.shards.iter().filter(|shard| shard.state != ShardState::Moving && shard.replicas.len() > 2);
+    let settled = map.serving_shards().filter(|shard| shard.state != ShardState::Moving && shard.replicas.len() > 2);
     for shard in settled.filter(|shard| map.eventual_pool(shard.id).is_none()) {
         let domains: Vec<&str> = shard.stores().filter_map(|store| domain(store.node)).collect();
         for &name in domains.iter().collect::<BTreeSet<_>>() {

@@ -25,6 +25,7 @@ pub enum Check {
     DirectIo,
     Fsync,
     Clock,
+    Shards,
     Replicas,
     Leaders,
     Bytes,

@@ -248,3 +248,19 @@ fn racks_and_machines_that_hold_a_majority_are_reported() {
     assert_eq!(kinds(&report.findings), [(Racks, Warning)]);
     assert_eq!(report.findings.all[0].evidence[0].on, ["n2", "n3"]);
 }
+
+#[test]
+fn too_few_and_too_many_shards_are_reported() {
+    let check = |scene: &Scene| {
+        let mut findings = Findings::default();
+        shards::check(&scene.map, findings.of(Shards));
+        kinds(&findings)
+    };
+    assert_eq!(check(&Scene::new(6, 3, 1)), []);
+    assert_eq!(check(&Scene::new(7, 3, 1)), [(Shards, Note)]);
+    assert_eq!(check(&Scene::eventual(7)), [(Shards, Warning)]);
+    let mut scene = Scene::new(3, 3, 6);
+    assert_eq!(check(&scene), []);
+    scene.start_split(scene.map.shards[0].id);
+    assert_eq!(check(&scene), [(Shards, Warning)]);
+}

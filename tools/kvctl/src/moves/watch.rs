@@ -84,6 +84,8 @@ struct Display {
     last_line: Option<Instant>,
     /// The moves and bytes that are left, and the time at which they last changed.
     left: ((usize, u64), Instant),
+    /// The epoch of the last report. Splits change neither the moves nor the bytes, so a new map is progress too.
+    epoch: u64,
 }
 
 fn bar(area: &MultiProgress, template: &str) -> ProgressBar {
@@ -102,6 +104,7 @@ impl Display {
             last_totals: String::new(),
             last_line: None,
             left: ((0, 0), Instant::now()),
+            epoch: 0,
         }
     }
 
@@ -111,7 +114,8 @@ impl Display {
         // The planner may add moves at any time, so the bar counts the moves that have disappeared.
         self.total.inc(self.left.0.0.saturating_sub(left.0) as u64);
         self.total.set_length(self.total.position() + left.0 as u64);
-        if left != self.left.0 || report.paused || !expects_progress {
+        let is_new_map = std::mem::replace(&mut self.epoch, report.epoch) != report.epoch;
+        if left != self.left.0 || is_new_map || report.paused || !expects_progress {
             self.left = (left, Instant::now());
         }
         let totals = totals(report);
@@ -137,7 +141,8 @@ impl Display {
             remarks.push(format!(
                 "No progress for {STUCK_AFTER:?}. A move needs a destination with free space, and a majority of its \
                  shard's replicas; an eventual shard waits for a replica that is down until its node is dead or \
-                 drained. `kvctl status` shows what is missing."
+                 drained. A split needs a majority too, and waits until its stores have rewritten the tables of the \
+                 last one. `kvctl status` shows what is missing."
             ));
         }
         self.remark(remarks);

@@ -21,6 +21,8 @@ pub enum SstCommand {
     /// per compression codec.
     Stats(SstArgs),
     /// Print each table's records in key order. Corrupt blocks are reported and skipped.
+    ///
+    /// A table that a shard has inherited in a split also holds outdated keys of the shard's sibling.
     Dump {
         #[command(flatten)]
         args: SstArgs,

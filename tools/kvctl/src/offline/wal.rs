@@ -221,14 +221,5 @@ fn shards_table(shards: &[RecoveredShard]) -> Table {
 }
 
 fn parse_shard(text: &str) -> Result<ShardId, String> {
-    let named = text.strip_prefix('s').and_then(|rest| rest.split_once('.'));
-    let found = match named {
-        Some((pool, range_index)) => {
-            pool.parse().ok().zip(range_index.parse().ok().filter(|range_index| *range_index < 1 << 24))
-        }
-        None => return text.parse().map(ShardId).map_err(|_| format!("{text:?} is not a shard ID such as s1.7")),
-    };
-    found
-        .map(|(pool, range_index)| ShardId::new(pool, range_index))
-        .ok_or_else(|| format!("{text:?} is not a shard ID such as s1.7"))
+    text.parse().map(ShardId).or_else(|_| crate::split::parse_shard(text))
 }

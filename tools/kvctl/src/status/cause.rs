@@ -26,6 +26,7 @@ pub enum Cause {
     NoMetaQuorum,
     NoQuorum,
     NoLeader,
+    SplitStuck,
     NoReadQuorum,
     NoServingReplica,
     NoIntactReplica,
@@ -164,6 +165,13 @@ const EXPLANATIONS: [(Cause, &str, &str, &str); Cause::NoIntactReplica as usize 
         "no leader",
         "A majority of a shard's replicas is running, but none of them leads.",
         "An election takes about 1 s. If this lasts, check for full disks, and the network to and between the nodes.",
+    ),
+    (
+        Cause::SplitStuck,
+        "split stuck",
+        "A split has started, but a new shard has no leader yet, so its keys cannot be read or written.",
+        "A majority of the old shard's replicas must be running and connected, and able to flush. Check their disks \
+         and logs. The split then finishes by itself; it cannot be cancelled.",
     ),
     (
         Cause::NoReadQuorum,

@@ -80,7 +80,7 @@ pub(super) fn assess_shard(
             _ => None,
         });
     }
-    ShardHealth { id: shard.id, state, is_eventual: true, leader: None, replicas }
+    ShardHealth { id: shard.id, state, is_eventual: true, is_forming: false, leader: None, replicas }
 }
 
 /// Finds the problem that the map or the replica's own store reveals.

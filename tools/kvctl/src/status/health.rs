@@ -4,6 +4,8 @@
 //! term. A shard is therefore available only if the leader of its newest term is followed by a quorum of that
 //! leader's Raft configuration. The map only says which replicas exist, and how many the shard should have.
 //! [`super::eventual`] assesses the shards that have no leader.
+//!
+//! A shard that is splitting is assessed as its two children, to which clients already send their requests.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -23,6 +25,8 @@ const SILENT_MS_MAX: u64 = 1_000;
 const LAG_ENTRIES_MAX: u64 = 1_000;
 /// The difference in log time between the entries that the leader and a replica applied last.
 pub const LAG_MS_MAX: u64 = 2_000;
+/// A child of a split that has no leader for this long is stuck. Its stores need only one flush and one election.
+pub const FORMING_MS_MAX: u64 = 5_000;
 
 /// The state of a shard, from best to worst.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
@@ -55,7 +59,7 @@ pub enum Verdict {
 pub struct Health {
     /// The meta group.
     pub meta: Option<ShardHealth>,
-    /// Every data shard, in the order of the map.
+    /// Every data shard that clients use, in the order of the map.
     pub shards: Vec<ShardHealth>,
     /// The problems, grouped by cause.
     pub problems: BTreeMap<Cause, Problem>,
@@ -68,6 +72,8 @@ pub struct ShardHealth {
     pub state: ShardState,
     /// Whether the shard is replicated without a leader.
     pub is_eventual: bool,
+    /// Whether the shard is a child of a split that does not serve yet, and has the state of its working parent.
+    pub is_forming: bool,
     /// The leader, if it answered and a majority follows it.
     pub leader: Option<StoreId>,
     /// Every replica, in the order of the map.
@@ -113,6 +119,14 @@ impl Health {
         self.meta.iter().chain(&self.shards)
     }
 
+    /// Reports those of the forming shards as unavailable for which `is_stuck` holds. One set of reports cannot tell.
+    pub fn mark_stuck(&mut self, is_stuck: impl Fn(ShardId) -> bool) {
+        for shard in self.shards.iter_mut().filter(|shard| shard.is_forming && is_stuck(shard.id)) {
+            shard.state = ShardState::Unavailable;
+            self.problems.entry(Cause::SplitStuck).or_default().shards.insert(shard.id);
+        }
+    }
+
     /// Returns the data shards that are in `state`.
     pub fn shards_in(&self, state: ShardState) -> impl Iterator<Item = ShardId> {
         self.shards.iter().filter(move |shard| shard.state == state).map(|shard| shard.id)
@@ -131,9 +145,11 @@ pub fn assess(map: &ClusterMap, replies: &Replies) -> Health {
             problem.details.extend(detail.map(|detail| format!("{store}: {detail}")));
         }
     }
-    let groups = map.shards.iter().map(|shard| match map.eventual_pool(shard.id) {
-        Some(pool) => super::eventual::assess_shard(map, shard, pool, replies, &mut problems),
-        None => assess_shard(map, shard, replies, &mut problems),
+    let parent = |shard: &ShardInfo| map.shard(map.parent_of(shard.id)?);
+    let groups = map.serving_shards().map(|shard| match (map.eventual_pool(shard.id), parent(shard)) {
+        (Some(pool), _) => super::eventual::assess_shard(map, shard, pool, replies, &mut problems),
+        (None, Some(parent)) => assess_child(map, shard, parent, replies, &mut problems),
+        (None, None) => assess_shard(map, shard, replies, &mut problems),
     });
     let (mut meta, shards): (Vec<_>, _) = groups.partition(|shard| shard.id == ShardId::META);
     Health { meta: meta.pop(), shards, problems }
@@ -158,6 +174,29 @@ pub fn store_problem(map: &ClusterMap, store: StoreId, replies: &Replies) -> Opt
     }
 }
 
+/// Assesses a shard whose parent is still splitting. The child's replicas start empty and without a leader, which is no
+/// fault, so the parent's assessment stands in until the child's own is as good.
+fn assess_child(
+    map: &ClusterMap,
+    child: &ShardInfo,
+    parent: &ShardInfo,
+    replies: &Replies,
+    problems: &mut BTreeMap<Cause, Problem>,
+) -> ShardHealth {
+    let [own, inherited] = [child, parent].map(|shard| assess_shard(map, shard, replies, &mut BTreeMap::new()));
+    let serves = own.state != ShardState::Unavailable;
+    if serves && own.state <= inherited.state {
+        return assess_shard(map, child, replies, problems);
+    }
+    let inherited = assess_shard(map, parent, replies, problems);
+    // A parent that refuses writes cannot commit the split.
+    if !serves && inherited.state > ShardState::UnderReplicated {
+        problems.entry(Cause::SplitStuck).or_default().shards.insert(child.id);
+        return ShardHealth { id: child.id, state: ShardState::Unavailable, leader: None, ..inherited };
+    }
+    ShardHealth { id: child.id, is_forming: !serves, leader: own.leader, ..inherited }
+}
+
 fn assess_shard(
     map: &ClusterMap,
     shard: &ShardInfo,
@@ -179,7 +218,8 @@ fn assess_shard(
         _ => (ShardState::Unavailable, Some(Cause::NoQuorum)),
     };
     let store = leader.map(|leader| leader.replica.id);
-    let mut health = ShardHealth { id: shard.id, state, is_eventual: false, leader: store, replicas: Vec::new() };
+    let mut health =
+        ShardHealth { id: shard.id, state, is_eventual: false, is_forming: false, leader: store, replicas: Vec::new() };
     let mut intact_voters = 0;
     for replica in &replicas {
         // A replica that a move is still filling, or has taken out of the group, is expected to be absent or behind.

@@ -6,9 +6,9 @@ use ringkv_wire::ring::topology::{META_POOL, NodeInfo, NodeState, ShardState};
 use super::Replies;
 use super::health::answers;
 use crate::node::{label, replica_count};
-use crate::output::count;
+use crate::output::{count, names};
 
-/// Describes small pools, moves, and the nodes that are not simply active and up.
+/// Describes small pools, moves, splits, and the nodes that are not simply active and up.
 pub fn notes(map: &ClusterMap, replies: &Replies) -> Vec<String> {
     let mut notes = Vec::new();
     // Too few nodes are no fault, because a single node would never be healthy.
@@ -23,6 +23,8 @@ pub fn notes(map: &ClusterMap, replies: &Replies) -> Vec<String> {
     if moving > 0 {
         notes.push(format!("replicas of {} are moving. `kvctl moves` shows the progress.", count(moving, "shard")));
     }
+    let splitting = names(crate::split::splitting(map));
+    notes.extend((!splitting.is_empty()).then(|| format!("a split of {splitting} is running.")));
     notes.extend(super::eventual::render::undelivered_note(replies));
     if map.settings.paused {
         notes.push("moves are paused. `kvctl moves resume` continues them.".to_owned());

@@ -99,6 +99,7 @@ pub fn json(map: &ClusterMap, health: &Health, replies: &Replies) -> Value {
         "notes": notes(map, replies),
         "epoch": map.epoch,
         "moving": strings(moving.map(|shard| shard.id)),
+        "splitting": strings(crate::split::splitting(map)),
         "paused": map.settings.paused,
         "nodes": Value::from_iter(nodes),
         "meta": health.meta.as_ref().map(shard_json),

@@ -17,4 +17,5 @@ mod monitoring;
 mod page;
 mod read_levels;
 mod scans;
+mod split;
 mod watch;

@@ -7,7 +7,7 @@ use ringkv_wire::ring::topology::ReplicaInfo;
 
 use super::events::{EventLog, describe_shards};
 use crate::dashboard::snapshot::{EventKind, Severity};
-use crate::status::health::ShardHealth;
+use crate::status::health::{FORMING_MS_MAX, ShardHealth};
 use crate::status::{ShardStatus, Survey};
 
 /// A shard is leaderless only after this time. Reports from both sides of a leadership transfer show no leader either.
@@ -26,6 +26,15 @@ struct Tracked {
     lost_ms: Option<u64>,
     /// Whether an event has reported the loss.
     is_reported: bool,
+    /// Whether the shard is a child of a split that waits for its first leader.
+    is_forming: bool,
+}
+
+impl Tracked {
+    /// Returns the time without a leader after which the shard is leaderless.
+    fn confirm_ms(&self) -> u64 {
+        if self.is_forming { FORMING_MS_MAX } else { CONFIRM_MS }
+    }
 }
 
 /// Returns the report of a Raft replica.
@@ -64,7 +73,8 @@ impl LeaderTracker {
                     // The first step has nothing to compare with, so it believes the reports.
                     let since_ms = if is_first { now_ms.saturating_sub(CONFIRM_MS) } else { now_ms };
                     let lost_ms = *tracked.lost_ms.get_or_insert(since_ms);
-                    if !tracked.is_reported && now_ms.saturating_sub(lost_ms) >= CONFIRM_MS {
+                    tracked.is_forming = shard.is_forming;
+                    if !tracked.is_reported && now_ms.saturating_sub(lost_ms) >= tracked.confirm_ms() {
                         tracked.is_reported = true;
                         lost.entry(old.map(|(node, _)| node)).or_default().push(shard.id);
                     }
@@ -92,7 +102,7 @@ impl LeaderTracker {
 
     /// Returns whether `shard` has lacked a leader for too short a time to call it unavailable.
     pub fn is_in_doubt(&self, now_ms: u64, shard: ShardId) -> bool {
-        self.has_lost_leader_within(now_ms, shard, CONFIRM_MS)
+        self.has_lost_leader_within(now_ms, shard, self.0.get(&shard).map_or(0, Tracked::confirm_ms))
     }
 
     /// Returns the answering stores of the shards that have just lost their leader.

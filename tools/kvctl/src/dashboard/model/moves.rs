@@ -1,9 +1,9 @@
-//! The moves in a map, and their events.
+//! The moves in a map, and the events of moves and splits.
 //!
 //! A move has finished when a shard's settled placement differs from the last one. A move that starts and finishes
 //! between two maps of the dashboard therefore has an event too.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use ringkv::{ClusterMap, NodeId, ShardId};
 use ringkv_wire::ring::topology::{ReplicaInfo, ReplicaRole, ShardInfo};
@@ -58,6 +58,13 @@ impl MoveTracker {
         let mut before = std::mem::take(&mut self.shards);
         // The key's flag tells whether the node is the destination.
         let mut changes: BTreeMap<(Stage, Option<NodeId>, bool), Vec<ShardId>> = BTreeMap::new();
+        // A short split may start and finish between two maps, so its children reveal it.
+        let new = map.shards.iter().filter(|shard| !before.is_empty() && !before.contains_key(&shard.id));
+        let parents = Vec::from_iter(BTreeSet::from_iter(new.filter_map(|shard| map.parent_of(shard.id))));
+        if !parents.is_empty() {
+            let text = format!("The cluster splits {}.", describe_shards(&parents));
+            events.add(now_ms, (EventKind::Cluster, Severity::Info), text, None, &[]);
+        }
         for shard in &map.shards {
             let mut note = |stage, (from, to): Ends| {
                 changes.entry((stage, to.or(from), to.is_some())).or_default().push(shard.id);

@@ -108,12 +108,14 @@ impl View<'_> {
 
     fn shard(&self, assessed: &ShardHealth, sizes: &mut Sizes) -> Option<Shard> {
         let (map, id) = (&self.survey.map, assessed.id.to_string());
-        let index = map.shard_index(assessed.id)?;
-        let info = map.shards.get(index)?;
+        let info = map.shard(assessed.id)?;
         let leader = self.leader(assessed);
         let describe = |(info, health): (&ReplicaInfo, _)| replica(health, replica_status(self.survey, &id, info));
         let replicas: Vec<Replica> = info.replicas.iter().zip(&assessed.replicas).map(describe).collect();
         let health = match assessed.state {
+            ShardState::Available if assessed.is_forming && self.leaders.is_in_doubt(self.now_ms, info.id) => {
+                Health::Healthy
+            }
             _ if self.leaders.is_in_doubt(self.now_ms, info.id) => Health::Degraded,
             _ if leader.is_none() && !assessed.is_eventual => Health::Unavailable,
             ShardState::Available => Health::Healthy,
@@ -125,7 +127,7 @@ impl View<'_> {
         Some(Shard {
             pool: info.id.pool(),
             start: f64::from(info.start.0) / RING_SIZE,
-            end: (f64::from(map.hash_range(map.shards[index].id).end().0) + 1.0) / RING_SIZE,
+            end: (f64::from(map.hash_range(info.id).end().0) + 1.0) / RING_SIZE,
             health,
             leader: leader.map(|(node, _)| node.to_string()),
             term: leader.map(|(_, term)| term).or_else(|| replicas.iter().filter_map(|replica| replica.term).max()),

@@ -43,6 +43,8 @@ pub enum Danger {
     NoReadWriteQuorum,
     /// The meta group would lose its majority.
     NoMetaMajority,
+    /// A shard is splitting, and its children may still lack replicas.
+    Splitting,
     /// A store has a newer map than the survey, so shards and replicas may be unknown.
     MapChanging,
 }
@@ -133,6 +135,10 @@ impl Stop<'_> {
         }
         if !shard.replicas.iter().any(|replica| self.stops(replica)) {
             return None;
+        }
+        if self.survey.map.parent_of(shard.id).is_some_and(|parent| self.survey.map.shard(parent).is_some()) {
+            let description = "A split is still creating a shard, so its majority is unknown.".to_owned();
+            return risk(Danger::Splitting, description, WAIT, Vec::new());
         }
         let pool = self.survey.map.eventual_pool(shard.id);
         let quorums = pool.map_or_else(|| self.raft_quorums(shard), |pool| vec![self.eventual_quorum(shard, pool)]);

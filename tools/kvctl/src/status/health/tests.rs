@@ -2,7 +2,7 @@ use super::ShardState::{Available, RefusingWrites, Unavailable, UnderReplicated}
 use super::*;
 use ringkv::NodeId;
 use ringkv_wire::ids::{ClusterId, ReplicaId};
-use ringkv_wire::ring::topology::{PoolInfo, StoreReset};
+use ringkv_wire::ring::topology::{self, PoolInfo, StoreReset};
 
 use crate::status::{StoreStatus, Survey};
 
@@ -74,6 +74,25 @@ impl Scene {
         let replicas = &mut self.map.shards[0].replicas;
         replicas[from].role = ReplicaRole::Leaving;
         replicas.push(ReplicaInfo { store: to, id: ReplicaId(3), role: ReplicaRole::Joining });
+    }
+
+    /// Lists the children of `parent` in the map. No store has created them yet.
+    pub fn start_split(&mut self, parent: ShardId) {
+        let at = self.map.shard_index(parent).unwrap();
+        for id in self.map.children_of(parent).unwrap() {
+            let start = *self.map.hash_range(id).start();
+            let state = topology::ShardState::Forming;
+            self.map.shards.push(ShardInfo { id, start, state, ..self.map.shards[at].clone() });
+        }
+        self.map.shards[at].state = topology::ShardState::Splitting;
+        self.map.shards.sort_by_key(|shard| shard.id);
+    }
+
+    /// Removes the parents from the map, and makes all replicas healthy.
+    pub fn finish_splits(&mut self) {
+        self.map.shards.retain(|shard| shard.state != topology::ShardState::Splitting);
+        self.map.shards.iter_mut().for_each(|shard| shard.state = topology::ShardState::Settled);
+        *self = Scene::with_map(self.map.clone());
     }
 
     /// Makes the store of the joining replica number `at` host it and answer the leader.
@@ -407,4 +426,25 @@ fn a_replica_that_is_being_rebuilt_does_not_count() {
 #[test]
 fn a_shard_without_replicas_is_unavailable() {
     Scene::new(0, 3, 0).expect(Unavailable, Verdict::Failing, &[Cause::NoQuorum]);
+}
+
+#[test]
+fn a_split_is_no_fault_until_it_is_stuck() {
+    let mut scene = one_shard();
+    scene.start_split(scene.map.shards[0].id);
+    let mut health = scene.expect(Available, Verdict::Healthy, &[]);
+    assert_eq!(Vec::from_iter(health.shards.iter().map(|shard| (shard.is_forming, shard.leader))), [(true, None); 2]);
+    health.mark_stuck(|shard| shard == scene.map.shards[2].id);
+    assert_eq!(health.verdict(), Verdict::Failing);
+    assert_eq!(health.problems[&Cause::SplitStuck].shards, [scene.map.shards[2].id].into());
+
+    // The children serve, although one store has not created them yet.
+    let mut serving = Scene::with_map(scene.map.clone());
+    serving.store(2).shards.truncate(1);
+    assert!(!serving.expect(Available, Verdict::Healthy, &[]).shards[0].is_forming);
+
+    scene.kill(scene.id(2));
+    scene.expect(UnderReplicated, Verdict::Degraded, &[Cause::NoAnswer]);
+    scene.kill(scene.id(1));
+    scene.expect(Unavailable, Verdict::Failing, &[Cause::NoAnswer, Cause::NoQuorum, Cause::SplitStuck]);
 }

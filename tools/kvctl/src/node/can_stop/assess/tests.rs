@@ -177,3 +177,12 @@ fn undelivered_writes_are_notes() {
     let Answer { risks, notes } = stop(&scene, &[0]);
     assert!(risks.is_empty() && notes[0].contains("holds 5 hints") && notes[1].contains("kvctl repair"), "{notes:?}");
 }
+
+#[test]
+fn a_node_cannot_stop_during_a_split_of_its_shard() {
+    let mut scene = Scene::new(3, 3, 0);
+    scene.start_split(scene.map.shards[0].id);
+    assert_eq!(Vec::from_iter(stop(&scene, &[1]).risks.iter().map(|risk| risk.danger)), [Danger::Splitting]);
+    scene.finish_splits();
+    assert!(stop(&scene, &[1]).risks.is_empty());
+}

@@ -1,0 +1,40 @@
+# The scenario `split`. Sourced by `run`.
+
+# Two shards become eight. The first two splits start one at a time, so that a kill can follow each at once. The
+# others are spread over the time of the random faults.
+scenario_split() {
+    sleep_until "$join_ms"
+    kill_during_split s1.0 "${kill_roles[0]}" "${down_ms[0]}" || return 1
+    kill_during_split s1.1 "${kill_roles[1]}" "${down_ms[1]}" || return 1
+    sleep_until $((seconds * 500))
+    shards=8
+    # The command continues where an earlier attempt has stopped.
+    await "$(settle_seconds)" "the split into $shards shards" try_command pool split default --shards "$shards" \
+        --timeout 20s || return 1
+    record "split: the pool has $shards shards"
+    await_settled "the splits"
+}
+
+# split_victims SHARD ROLE: prints the hosts that have ROLE for SHARD.
+split_victims() {
+    local shard="(.shards[] | select(.shard == \"$1\"))"
+    case $2 in
+        leader) find_host "host($shard.leader)" "${order[0]}" ;;
+        follower) find_host "host($shard | [.replicas[].store] - [.leader] | first)" "${order[0]}" ;;
+        meta-leader) meta_leader "${order[0]}" ;;
+        all) REPLY=$(members) ;;
+    esac
+    echo "$REPLY"
+}
+
+# kill_during_split SHARD ROLE MS: starts the split of SHARD, sends SIGKILL to the nodes that have ROLE in it, and
+# restarts them after MS. The delay before the kill varies, so that it hits different stages of the split.
+kill_during_split() {
+    local victims victim pids=() delay_ms=$(($3 % 4 * ($3 % 40)))
+    victims=$(split_victims "$1" "$2" | xargs)
+    await "$(settle_seconds)" "the split of $1" try_command shard split "$1" --no-wait --timeout 20s || return 1
+    sleep_ms "$delay_ms"
+    for victim in $victims; do with_host_lock "$victim" crash "$victim" "$3" 3>&- & pids+=($!); done
+    record "split: $1; h${victims// / h} ($2) killed $delay_ms ms later, restarted after $3 ms"
+    wait "${pids[@]}"
+}
