@@ -32,6 +32,7 @@ use raft::digests::Digests;
 use raft::durability::DiskStates;
 use raft::group::RaftGroup;
 use raft::persist_before_send;
+pub use raft::splits::{SplitStage, SplitWatcher};
 use ringkv_core::raft::{Raft, Role};
 use ringkv_session::QueueDepths;
 use ringkv_shard::config::{StoreConfig, StoreLimits};
@@ -67,6 +68,8 @@ struct State {
     /// The replica of each shard that each store has opened last.
     hosted: BTreeMap<(StoreId, ShardId), ReplicaId>,
     deleted: BTreeSet<(ShardId, MemberId)>,
+    /// The index of the `Split` entry that has sealed each parent.
+    seals: BTreeMap<ShardId, u64>,
     maps: MapHistory,
     disk_states: DiskStates,
     counters: BTreeMap<&'static str, u64>,
@@ -84,6 +87,7 @@ pub struct Checker {
     eventual: RefCell<Eventual>,
     on_elected: RefCell<Option<ElectionCallback>>,
     config_watchers: RefCell<Vec<ConfigWatcher>>,
+    split_watchers: RefCell<Vec<SplitWatcher>>,
     /// Substrings of the violations that are discarded.
     ignored: &'static [&'static str],
 }
@@ -99,9 +103,20 @@ impl Checker {
     /// Creates a checker that records every change of role or term in `events`. `map` is the first map of the
     /// cluster. Violations that contain one of the `ignored` strings are discarded.
     pub fn new(exec: Executor, events: Rc<Events>, map: &ClusterMap, ignored: &'static [&'static str]) -> Checker {
-        let (state, model, replies, on_elected, config_watchers) = Default::default();
+        let (state, model, replies, on_elected, config_watchers, split_watchers) = Default::default();
         let eventual = RefCell::new(Eventual::new(Arc::new(map.clone())));
-        let checker = Checker { exec, events, state, model, replies, eventual, on_elected, config_watchers, ignored };
+        let checker = Checker {
+            exec,
+            events,
+            state,
+            model,
+            replies,
+            eventual,
+            on_elected,
+            config_watchers,
+            split_watchers,
+            ignored,
+        };
         checker.state.borrow_mut().maps.record(StoreId::default(), map);
         checker
     }
@@ -310,8 +325,10 @@ impl State {
         let duplicate =
             (index <= *reached).then(|| format!("{store} applied {shard} index {index} again, after {reached}"));
         *reached = index;
-        let mut violations = self.applied.entry(shard).or_default().on_apply(entry, results);
+        let mut violations: Vec<String> = self.check_owner(entry, results).into_iter().collect();
+        violations.extend(self.applied.entry(shard).or_default().on_apply(entry, results));
         violations.extend(duplicate);
+        violations.extend(self.follow_split(entry));
         if entry.kind == EntryKind::Map {
             match ClusterMap::decode(entry.body.clone()) {
                 Ok(map) => violations.extend(self.maps.record(store, &map)),
@@ -369,9 +386,13 @@ impl StoreObserver for CheckerHook {
         }
         let is_leader = self.checker.state.borrow().is_leader(self.run.0, entry.shard);
         self.checker.check_results(self.run.0, is_leader, entry, results);
+        if entry.kind == EntryKind::Split {
+            self.checker.announce_if_sealed(self.run.0, entry.shard, SplitStage::Sealed);
+        }
     }
 
     fn on_flush(&self, shard: ShardId, index: u64) {
+        self.checker.announce_flush(self.run.0, shard, index);
         let mut state = self.checker.state.borrow_mut();
         let Some(&replica) = state.hosted.get(&(self.run.0, shard)) else { return };
         if let Some(disk_state) = state.disk_states.of_mut(self.member(replica)) {
@@ -383,6 +404,7 @@ impl StoreObserver for CheckerHook {
         let found = self.checker.state.borrow_mut().maps.on_map(self.run.0, map);
         self.checker.report_violations(found);
         self.checker.follow_maps(Some((self.run.0, map)));
+        self.checker.announce_listed(self.run.0, map);
     }
 
     fn on_delete(&self, shard: ShardId, replica: ReplicaId) {
@@ -390,6 +412,7 @@ impl StoreObserver for CheckerHook {
         let found = self.checker.state.borrow_mut().on_delete(shard, self.member(replica));
         self.checker.report_violations(found.into_iter().collect());
         self.checker.on_eventual_delete(shard, self.member(replica));
+        self.checker.announce_if_sealed(self.run.0, shard, SplitStage::Unlisted);
     }
 
     fn on_eventual_open(&self, shard: ShardId, replica: ReplicaId, index: u64, state: &ReplicaState) {

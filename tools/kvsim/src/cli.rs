@@ -40,6 +40,9 @@ pub struct SimArgs {
     /// Add eventual keyspaces of all four types, beside a light strong workload. The default duration is then 30 s.
     #[arg(long)]
     eventual: bool,
+    /// Split shards at random times, up to 32 shards, and crash nodes at the stages of the splits.
+    #[arg(long)]
+    splits: bool,
     /// Never change the set of nodes, the replica counts or the keyspaces.
     #[arg(long)]
     fixed_membership: bool,
@@ -74,6 +77,7 @@ impl SimArgs {
             beyond_fault_model: self.beyond_fault_model,
             fixed_membership: self.fixed_membership,
             eventual: self.eventual,
+            splits: self.splits,
             tiny_limits: self.tiny_limits,
             slow_links: self.slow_links,
             faults: self.faults.clone(),

@@ -34,6 +34,8 @@ use std::rc::Rc;
 const MS: u64 = 1_000_000;
 /// The average interval between two membership faults.
 const MEMBERSHIP_GAP_NS: u64 = 5_000 * MS;
+/// The average interval between two splits. In two minutes, 4 shards become about 32.
+const SPLIT_GAP_NS: u64 = 4_000 * MS;
 
 /// A record of an injected fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -108,6 +110,10 @@ impl FaultInjector {
             if !plan.membership_faults.is_empty() && rng.ratio(plan.fault_gap_ns.1 / 2, MEMBERSHIP_GAP_NS) {
                 self.start(id, *rng.pick(&plan.membership_faults), rng, until_ns);
             }
+            let rng = SimRng::new(plan.seed, Stream::Split, u64::from(id));
+            if !plan.split_faults.is_empty() && rng.ratio(plan.fault_gap_ns.1 / 2, SPLIT_GAP_NS) {
+                self.start(id, *rng.pick(&plan.split_faults), rng, until_ns);
+            }
         }
     }
 
@@ -174,7 +180,8 @@ impl Fault {
             }
             CorruptWal | CorruptTable | CorruptManifest | LostWrite | MisdirectedWrite | MisdirectedRead
             | CorruptStore | CorruptMap | DeleteStore => self.inject_silent_fault(),
-            Join | Drain | Destroy | Wipe | LongOutage | AlterReplicas | PauseMoves | Keyspace => {
+            CrashInSplit => self.crash_in_split().await,
+            Split | Join | Drain | Destroy | Wipe | LongOutage | AlterReplicas | PauseMoves | Keyspace => {
                 self.start_procedure()
             }
         }

@@ -47,6 +47,8 @@ pub struct Options {
     pub registers_only: bool,
     /// Adds an eventual keyspace of each type, and reduces the strong workload to a few plain calls.
     pub eventual: bool,
+    /// Lets the operator split shards, about one in 4 s, and aims crashes at the stages of the splits.
+    pub splits: bool,
     /// Substrings of violations to discard, so that a canary can reach the checker that it tests.
     pub ignored_violations: &'static [&'static str],
     /// Also enables faults outside the fault model. Errors and unavailability are then allowed; incorrect results are
@@ -100,6 +102,11 @@ pub struct Plan {
     /// The kinds of membership faults, one of which accompanies another fault about every 5 s. Every fourth seed has
     /// none, nor has a run whose options list the kinds. Like address faults, they have their own RNG streams.
     pub membership_faults: Vec<FaultKind>,
+    /// The kinds of split faults, one of which accompanies another fault about every 4 s. They have their own RNG
+    /// streams too. The list is empty unless the options ask for splits.
+    pub split_faults: Vec<FaultKind>,
+    /// The size from which the cluster splits a shard by itself. `None` means the default, which no run reaches.
+    pub split_bytes: Option<u64>,
     /// The time after which the cluster replaces a node that is down, in milliseconds.
     pub replace_after_ms: u64,
     /// The rate limit of replica moves. `None` means the default.
@@ -152,6 +159,8 @@ impl Plan {
             address_faults: seed % 4 == 3 && options.faults.is_none(),
             slow_reads: seed % 4 != 1 && options.faults.is_none() && !options.registers_only,
             membership_faults: Vec::new(),
+            split_faults: Vec::new(),
+            split_bytes: None,
             replace_after_ms: 60_000,
             move_bytes_per_s: None,
             static_map: options.static_map,
@@ -170,6 +179,9 @@ impl Plan {
         plan.choose_membership(options);
         if options.eventual && !options.static_map {
             plan.choose_eventual(options);
+        }
+        if options.splits {
+            plan.choose_splits(options);
         }
         if options.slow_links && SimRng::new(seed, Stream::Plan, 5).ratio(1, 2) {
             plan.lan.delay_ns = WAN_DELAY_NS;
@@ -214,6 +226,16 @@ impl Plan {
         self.limits.memtable_bytes = self.limits.memtable_bytes.min(*rng.pick(&[8 << 10, 16 << 10, 64 << 10]));
     }
 
+    fn choose_splits(&mut self, options: &Options) {
+        let rng = SimRng::new(self.seed, Stream::Plan, 7);
+        self.split_faults = if options.no_faults { vec![FaultKind::Split] } else { FaultKind::SPLITS.to_vec() };
+        self.split_bytes = rng.ratio(1, 4).then_some(1 << 20);
+        // A split accompanies another fault, so the run needs one.
+        if self.faults.is_empty() {
+            self.faults.push(FaultKind::Split);
+        }
+    }
+
     /// Returns whether the run has membership faults.
     pub fn is_elastic(&self) -> bool {
         !self.membership_faults.is_empty() || self.faults.iter().any(|kind| kind.is_membership())
@@ -228,6 +250,7 @@ fn choose_faults(options: &Options, rng: &SimRng) -> Vec<FaultKind> {
         .iter()
         .copied()
         .filter(|kind| !FaultKind::ADDRESS.contains(kind) && !kind.is_membership() && *kind != FaultKind::SlowReads)
+        .filter(|kind| !FaultKind::SPLITS.contains(kind))
         .filter(|kind| options.beyond_fault_model || !kind.is_beyond_fault_model());
     let selected = allowed.filter(|_| rng.ratio(share, 10)).collect();
     if options.no_faults { Vec::new() } else { options.faults.clone().unwrap_or(selected) }
@@ -278,7 +301,8 @@ mod tests {
     #[test]
     fn seeds_cover_every_fault_and_many_cluster_shapes() {
         let plans: Vec<Plan> = (0..200).map(|seed| Plan::new(seed, &Options::default())).collect();
-        for kind in FaultKind::value_variants().iter().filter(|kind| !kind.is_beyond_fault_model()) {
+        let kinds = FaultKind::value_variants().iter().filter(|kind| !FaultKind::SPLITS.contains(kind));
+        for kind in kinds.filter(|kind| !kind.is_beyond_fault_model()) {
             let accompanies = |p: &Plan| {
                 (p.address_faults && FaultKind::ADDRESS.contains(kind))
                     || (p.slow_reads && *kind == FaultKind::SlowReads)

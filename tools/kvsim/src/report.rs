@@ -33,6 +33,9 @@ pub fn command_line(subcommand: &str, seed: u64, options: &Options) -> String {
     if options.eventual {
         line.push_str(" --eventual");
     }
+    if options.splits {
+        line.push_str(" --splits");
+    }
     if options.no_faults {
         line.push_str(" --no-faults");
     }

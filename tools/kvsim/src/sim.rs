@@ -50,6 +50,8 @@ pub struct Outcome {
     pub load_operations: (usize, usize),
     /// Whether the run had eventual keyspaces.
     pub is_eventual: bool,
+    /// Whether the run had split faults.
+    pub has_splits: bool,
     /// Number of workload clients.
     pub clients: usize,
     /// Counters of the stores, WALs, clients and disks, summed across restarts.
@@ -94,6 +96,7 @@ pub fn run_with(seed: u64, options: &Options, runner: StoreRunner) -> Outcome {
                 faults: faults.injected(),
                 load_ns: cluster.plan.load_ns,
                 is_eventual: cluster.plan.eventual.is_some(),
+                has_splits: !cluster.plan.split_faults.is_empty(),
                 clients: cluster.plan.workload.clients,
                 ..Outcome::default()
             }
@@ -229,6 +232,7 @@ impl Simulation {
             load_ns: plan.load_ns,
             load_operations,
             is_eventual: plan.eventual.is_some(),
+            has_splits: !plan.split_faults.is_empty(),
             clients: plan.workload.clients,
             counters: BTreeMap::new(),
             events,

@@ -59,6 +59,19 @@ fn eventual_keyspaces_survive_faults() {
     assert_eq!(run(1, &options).trace, outcomes[1].trace, "two runs differ");
 }
 
+#[test]
+fn splits_survive_faults() {
+    let options = Options { splits: true, seconds: Some(12), ..Options::default() };
+    let outcomes = [0, 1, 2, 3].map(|seed| run(seed, &options));
+    for (seed, outcome) in outcomes.iter().enumerate() {
+        assert_eq!(outcome.violations, Vec::<String>::new(), "seed {seed}");
+    }
+    for name in ["splits_sealed", "splits_installed", "inherited_table_rewrites"] {
+        assert!(outcomes.iter().any(|outcome| outcome.counters.get(name).is_some_and(|n| *n > 0)), "no {name}");
+    }
+    assert_eq!(run(1, &options).trace, outcomes[1].trace, "two runs differ");
+}
+
 /// Returns whether the seed injects a fault at least every 2 s.
 fn has_frequent_faults(seed: &u64) -> bool {
     Plan::new(*seed, &Options::default()).fault_gap_ns.1 <= 2_000_000_000

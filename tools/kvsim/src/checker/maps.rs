@@ -2,7 +2,8 @@
 //!
 //! The module also counts the changes between consecutive maps, for the coverage probes.
 
-use ringkv_wire::ids::StoreId;
+use crate::model::{HashRange, Location};
+use ringkv_wire::ids::{KeyspaceId, ShardId, StoreId};
 use ringkv_wire::ring::topology::{ClusterMap, NodeState, ReplicaRole, ShardInfo, ShardState};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -21,6 +22,16 @@ impl MapHistory {
     /// Returns all maps, oldest first.
     pub fn all(&self) -> impl DoubleEndedIterator<Item = &Arc<ClusterMap>> + Clone {
         self.by_epoch.values()
+    }
+
+    /// Returns the hash range of `shard`, even if its pool has been deleted.
+    pub fn range_of(&self, shard: ShardId) -> Option<HashRange> {
+        self.all().rev().find_map(|map| HashRange::of(map, shard))
+    }
+
+    /// Returns the place of `key` on the ring, even if its keyspace has been dropped.
+    pub fn locate(&self, keyspace: KeyspaceId, key: &[u8]) -> Option<Location> {
+        self.all().rev().find_map(|map| Location::of(map, keyspace, key))
     }
 
     /// Records a committed map, and compares it with the first one seen in its epoch.

@@ -8,6 +8,7 @@ pub(super) mod group;
 mod lifecycle;
 pub(super) mod persist_before_send;
 mod replica_view;
+pub(super) mod splits;
 mod step;
 mod store_status;
 

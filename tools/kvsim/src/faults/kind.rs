@@ -121,11 +121,18 @@ pub enum FaultKind {
     WallClocks,
     /// Some reads of a disk take very long, while its writes stay fast.
     SlowReads,
+    /// The operator splits a shard. Only runs with `--splits` select this kind and the next one.
+    Split,
+    /// The operator splits a shard, and one or all of its stores crash at a random stage of the split.
+    CrashInSplit,
 }
 
 impl FaultKind {
     /// The address faults. A seed does not select them together with the others; see [`crate::plan::Plan`].
     pub const ADDRESS: [FaultKind; 2] = [FaultKind::SwapAddresses, FaultKind::FailedLookup];
+
+    /// The faults that split a shard. A seed does not select them together with the others.
+    pub const SPLITS: [FaultKind; 2] = [FaultKind::Split, FaultKind::CrashInSplit];
 
     /// Returns the name used on the command line, such as `kill-process`.
     pub fn name(self) -> String {

@@ -3,6 +3,8 @@
 //! Procedures overlap, so each one claims the machine or the setting that it changes. The operator never leaves the
 //! cluster with fewer nodes than a pool has replicas.
 
+mod split;
+
 use super::{Fault, FaultInjector, MS};
 use crate::plan::FaultKind;
 use crate::world::admin::AdminClient;
@@ -107,6 +109,7 @@ impl Fault {
                 FaultKind::AlterReplicas if self.chooses_eventual(3, 4) => self.alter_eventual_replicas().await,
                 FaultKind::AlterReplicas => self.alter_replicas().await,
                 FaultKind::PauseMoves => self.pause_moves().await,
+                FaultKind::Split => self.split().await,
                 FaultKind::Keyspace => self.scratch_keyspace().await,
                 _ => self.take_node_away().await,
             }

@@ -7,7 +7,7 @@ use ringkv_wire::status::Status;
 use std::collections::BTreeMap;
 
 /// The operations that one client has executed in one shard.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub(super) struct ClientHistory {
     first_open_seq: u64,
     /// The log time from which the shard has forgotten the client.

@@ -46,7 +46,7 @@ pub struct Write {
 }
 
 /// The writes of a keyspace, in the order of the log and by key.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub(super) struct KeyspaceHistory {
     pub(super) writes: Vec<Write>,
     /// The ascending positions in `writes` of each key's writes.
@@ -57,6 +57,11 @@ impl KeyspaceHistory {
     pub(super) fn push(&mut self, write: Write) {
         self.by_key.entry(write.key.clone()).or_default().push(self.writes.len());
         self.writes.push(write);
+    }
+
+    /// Forgets the records of the keys that `keep` rejects. Their writes remain, so positions in `writes` stay valid.
+    pub(super) fn retain_keys(&mut self, keep: impl Fn(&[u8]) -> bool) {
+        self.by_key.retain(|key, _| keep(key));
     }
 
     /// Returns the record that the entries up to `index` have left for `key`. It may have expired.

@@ -30,6 +30,7 @@ pub fn fingerprint(keyspace: KeyspaceId, kind: OpKind, key: &[u8], value: &[u8])
     Operation { seq: 0, expiry_ms: 0, keyspace, kind, key, value }.checksum()
 }
 
+#[derive(Clone)]
 struct AppliedEntry {
     log_time_ms: u64,
     /// The virtual time at which the first replica applied the entry.
@@ -38,7 +39,7 @@ struct AppliedEntry {
 }
 
 /// The model of one shard. Index 0 is the empty shard, and the methods accept any index up to the last one.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub struct ShardModel {
     /// Element `i` describes index `i + 1`.
     entries: Vec<AppliedEntry>,
@@ -91,7 +92,8 @@ impl ShardModel {
     }
 
     /// Returns all writes to `keyspace`, sorted by version and then by key. Expiry is not a write. A plain delete is a
-    /// write even if the key is absent, but a command's delete is not.
+    /// write even if the key is absent, but a command's delete is not. Like a change log, the list of a child starts
+    /// with all writes of its parent, including those to the sibling's keys.
     pub fn writes(&self, keyspace: KeyspaceId) -> &[Write] {
         self.keyspaces.get(&keyspace).map_or(&[], |history| &history.writes)
     }
@@ -134,8 +136,13 @@ impl ShardModel {
     }
 
     /// Records that no linearizable read that starts after `now_ns` may see an index below `index`.
-    pub(crate) fn publish(&mut self, index: u64, now_ns: u64) {
+    pub(super) fn publish(&mut self, index: u64, now_ns: u64) {
         self.superseded_ns.resize(self.superseded_ns.len().max(index as usize), now_ns);
+    }
+
+    /// Forgets the keys that `keep` rejects.
+    pub(super) fn retain_keys(&mut self, keep: impl Fn(KeyspaceId, &[u8]) -> bool) {
+        self.keyspaces.iter_mut().for_each(|(&keyspace, history)| history.retain_keys(|key| keep(keyspace, key)));
     }
 
     /// Interprets the entry that follows the last one. The first replica has applied it at `now_ns`.

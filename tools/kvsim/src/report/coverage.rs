@@ -113,14 +113,29 @@ const EVENTUAL_PROBES: &[(&str, &[&str])] = &[
     ("keyspace dropped", &["map_keyspaces_dropped"]),
 ];
 
+/// The additional probes of a run with splits.
+const SPLIT_PROBES: &[(&str, &[&str])] = &[
+    ("shard sealed", &["splits_sealed"]),
+    ("split refused", &["splits_refused"]),
+    ("child linked its parent's tables", &["splits_installed"]),
+    ("inherited table rewritten", &["inherited_table_rewrites"]),
+    ("scan continued in the children", &["scans_across_splits"]),
+    ("crash after the children were listed", &["crashes_after_listing"]),
+    ("crash after the parent was sealed", &["crashes_after_sealing"]),
+    ("crash after the parent was flushed", &["crashes_after_flushing"]),
+    ("crash after a child was linked", &["crashes_after_linking"]),
+    ("crash after the parent was unlisted", &["crashes_after_unlisting"]),
+];
+
 /// Returns the number of hits of every probe in one run, including one probe per fault kind.
 pub fn probe_hits(outcome: &Outcome) -> BTreeMap<String, u64> {
     let count = |names: &[&str]| names.iter().map(|name| outcome.counters.get(*name).copied().unwrap_or(0)).sum();
     let probes = if outcome.is_eventual { EVENTUAL_PROBES } else { PROBES };
-    let mut all: BTreeMap<String, u64> =
-        probes.iter().map(|(probe, names)| ((*probe).to_owned(), count(names))).collect();
+    let probes = probes.iter().chain(SPLIT_PROBES.iter().filter(|_| outcome.has_splits));
+    let mut all: BTreeMap<String, u64> = probes.map(|(probe, names)| ((*probe).to_owned(), count(names))).collect();
     let in_model = FaultKind::value_variants().iter().filter(|kind| !kind.is_beyond_fault_model());
-    all.extend(in_model.map(|kind| (fault_probe(*kind), 0)));
+    let possible = in_model.filter(|kind| outcome.has_splits || !FaultKind::SPLITS.contains(kind));
+    all.extend(possible.map(|kind| (fault_probe(*kind), 0)));
     for fault in &outcome.faults {
         *all.entry(fault_probe(fault.kind)).or_default() += 1;
     }

@@ -2,6 +2,7 @@
 //! are only counted.
 
 use crate::checker::Checker;
+use crate::model::Location;
 use crate::workload::client::{Client, verified_name};
 use crate::workload::mix::Ledgers;
 use crate::world::cluster::KEYSPACE;
@@ -9,6 +10,7 @@ use crate::world::executor::Executor;
 use lincheck::{Kind, Op, Outcome};
 use ringkv_session::{Error, Value, WriteAck};
 use ringkv_wire::ring::topology::ClusterMap;
+use ringkv_wire::version::index_of;
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -17,7 +19,7 @@ use std::sync::Arc;
 /// The operations of all clients in a run, in order of invocation.
 pub struct History {
     exec: Executor,
-    /// Any map of the cluster. All maps assign a key to the same shard.
+    /// Any map of the cluster. All maps give a key the same place on the ring.
     map: Arc<ClusterMap>,
     checker: Rc<Checker>,
     ops: RefCell<Vec<Op>>,
@@ -54,9 +56,15 @@ impl History {
         format!("c{client}.{}", self.name_count.get())
     }
 
+    /// Returns the shard that owns `key` at the log index `index`. Versions are unique only within that shard.
+    fn shard_at(&self, key: &str, index: u64) -> Option<u64> {
+        let location = Location::of(&self.map, KEYSPACE, key.as_bytes())?;
+        Some(self.checker.model().owner_at(location, index).shard().0.into())
+    }
+
     /// Records the start of an operation and returns its index. Its outcome is unknown until it ends.
     pub(crate) fn begin(&self, client: u64, key: &str, kind: Kind, value: Option<String>) -> usize {
-        let shard = self.map.shard_of(KEYSPACE, key.as_bytes()).map(|s| u64::from(s.id.0));
+        let shard = self.shard_at(key, u64::MAX);
         let (key, call) = (key.to_owned(), self.timestamp());
         let outcome = Outcome::Unknown;
         let op = Op { client, key, kind, value, call, outcome, shard, ..Op::default() };
@@ -70,6 +78,7 @@ impl History {
         let mut ops = self.ops.borrow_mut();
         let op = &mut ops[op_index];
         (op.outcome, op.version, op.ret) = (outcome, version, Some(ret));
+        op.shard = self.shard_at(&op.key, version.map_or(u64::MAX, index_of));
         tracing::info!(target: "kvsim", "{}", crate::report::format_operation(op));
         self.exec.add_to_trace(ret ^ version.unwrap_or(0));
     }

@@ -5,7 +5,7 @@
 
 use super::{Caller, Workload, commands, counters, lock, scan, stale_reads, ttl, watch};
 use crate::checker::Checker;
-use crate::model::Record;
+use crate::model::{Location, Record};
 use crate::world::cluster::KEYSPACE;
 use crate::world::rng::SimRng;
 use bytes::Bytes;
@@ -121,7 +121,8 @@ impl Turn {
     /// Returns the model's newest record of `key`. A workload uses it to build conditions that are likely to hold.
     pub fn peek(&self, key: &[u8]) -> Option<Record> {
         let checker = self.checker();
-        let (shard, model) = (checker.newest_map().shard_of(KEYSPACE, key)?.id, checker.model());
+        let model = checker.model();
+        let shard = model.owner(Location::of(&checker.newest_map(), KEYSPACE, key)?).shard();
         model.shard(shard).get(KEYSPACE, key, model.shard(shard).last_index()).cloned()
     }
 

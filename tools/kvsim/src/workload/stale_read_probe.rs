@@ -3,12 +3,14 @@
 //! The probe writes through every newly elected leader. As soon as the write is acknowledged, it reads the key from the
 //! shard's other replicas. A deposed leader that wrongly trusts its lease returns a stale value at exactly that moment.
 //! The production session rarely does this, because it stays with the known leader or follows redirects.
+//! After a write to the child of a split, the probe also reads the key from all replicas of the parent.
 //!
 //! No fault targets the probe's machine, so it also reaches leaders that are partitioned from all other machines.
 
 mod connections;
 
 use crate::checker::{Checker, PendingCall};
+use crate::model::{HashRange, Location};
 use crate::workload::client::value;
 use crate::workload::history::History;
 use crate::workload::processes::Clients;
@@ -26,7 +28,7 @@ use ringkv_wire::limits::EXPIRY_DEFAULT_MS;
 use ringkv_wire::msg::client::{
     ReadLevel, ReadRequest, ReadResult, RequestHeader, WriteRequest, decode_read_reply, decode_write_reply,
 };
-use ringkv_wire::ring::topology::{ClusterMap, DEFAULT_POOL, ShardInfo};
+use ringkv_wire::ring::topology::{ClusterMap, DEFAULT_POOL, ShardInfo, ShardState};
 use ringkv_wire::status::{self, Status};
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -53,8 +55,6 @@ pub struct StaleReadProbe {
     /// The first map. The probe sends its epoch, so that a store with an old map does not turn the request away.
     map: Arc<ClusterMap>,
     checker: Rc<Checker>,
-    /// The key that the probe uses in each shard.
-    keys: BTreeMap<ShardId, Bytes>,
     history: Rc<History>,
     number: u64,
     id: ClientId,
@@ -75,7 +75,6 @@ impl StaleReadProbe {
         let probe = Rc::new(StaleReadProbe {
             conns: RefCell::new(Connections::new(host.clone(), id)),
             host: host.clone(),
-            keys: key_per_shard(&map, "rover").into_iter().map(|(shard, key)| (shard, key.into())).collect(),
             map,
             checker: cluster.checker.clone(),
             history,
@@ -87,7 +86,7 @@ impl StaleReadProbe {
         });
         let weak = Rc::downgrade(&probe);
         cluster.checker.set_election_callback(Rc::new(move |store, shard| {
-            if let Some(probe) = weak.upgrade().filter(|probe| probe.keys.contains_key(&shard)) {
+            if let Some(probe) = weak.upgrade().filter(|_| shard.pool() == DEFAULT_POOL) {
                 probe.new_leaders.borrow_mut().push((store, shard));
                 probe.host.wake();
             }
@@ -111,20 +110,26 @@ impl StaleReadProbe {
         }
     }
 
-    fn shard(&self, id: ShardId) -> &ShardInfo {
-        self.map.shard(id).expect("the default pool keeps its shards")
+    fn range(&self, shard: ShardId) -> HashRange {
+        HashRange::of(&self.map, shard).expect("the default pool is never deleted")
     }
 
-    fn header(&self, shard: &ShardInfo) -> RequestHeader {
-        let (generation, epoch) = (shard.generation, self.map.epoch);
-        RequestHeader { shard: shard.id, generation, epoch, deadline_ms: DEADLINE_MS, attempt: 0 }
+    /// Returns the key that the probe uses in `shard`.
+    fn key(&self, shard: ShardId) -> Bytes {
+        key_in(&self.map, self.range(shard), "rover").into()
+    }
+
+    fn header(&self, shard: ShardId) -> RequestHeader {
+        let initial = self.map.shard(self.range(shard).root().shard()).expect("the first map has the initial shards");
+        let (generation, epoch) = (initial.generation, self.map.epoch);
+        RequestHeader { shard, generation, epoch, deadline_ms: DEADLINE_MS, attempt: 0 }
     }
 
     fn put(&self, leader: StoreId, shard: ShardId) {
         if !self.conns.borrow().is_connected(leader) {
             return;
         }
-        let (name, key) = (self.history.unique_name(self.number), self.keys[&shard].clone());
+        let (name, key) = (self.history.unique_name(self.number), self.key(shard));
         let value = value(&name, 1);
         let op_index = self.history.begin(self.number, &key_string(&key), Kind::Put, Some(name));
         let call = Call::new(Command::Put { keyspace: KEYSPACE, key: key.clone(), value: value.clone() });
@@ -136,16 +141,15 @@ impl StaleReadProbe {
         let op = Operation { seq, expiry_ms, keyspace: KEYSPACE, kind: OpKind::Put, key, value };
         let mut body = Vec::new();
         let ops = Operations { client: self.id, first_open_seq: seq, ops: vec![op] };
-        WriteRequest::encode(&self.header(self.shard(shard)), &ops, &mut body);
+        WriteRequest::encode(&self.header(shard), &ops, &mut body);
         self.conns.borrow().send(leader, frame::Kind::Write, seq, &body);
     }
 
-    fn get(&self, store: StoreId, shard: &ShardInfo) {
+    fn get(&self, store: StoreId, shard: ShardId, key: &Bytes) {
         if !self.conns.borrow().is_connected(store) {
             return;
         }
-        let key = self.keys[&shard.id].clone();
-        let op_index = self.history.begin(self.number, &key_string(&key), Kind::Get, None);
+        let op_index = self.history.begin(self.number, &key_string(key), Kind::Get, None);
         let call = Call::new(Command::Get { keyspace: KEYSPACE, key: key.clone() });
         let mut pending = self.pending.borrow_mut();
         pending.push(Some((PendingRequest::Get(op_index), self.checker.begin_call(&call))));
@@ -178,12 +182,14 @@ impl StaleReadProbe {
             status::Outcome::NotApplied => self.history.end(op_index, Outcome::Failed, None),
             status::Outcome::Unknown => {}
         }
-        // A deposed leader may already be missing from the newest map.
-        let maps = self.checker.maps();
-        let recent = maps.iter().rev().take(RECENT_MAPS).filter_map(|map| map.shard(shard));
-        let stores: BTreeSet<StoreId> = recent.flat_map(ShardInfo::stores).collect();
-        for store in stores.into_iter().filter(|&store| store != leader && status == Status::Ok) {
-            self.get(store, self.shard(shard));
+        let (maps, key) = (self.checker.maps(), self.key(shard));
+        for asked in std::iter::once(shard).chain(self.range(shard).parent().map(HashRange::shard)) {
+            // A deposed leader may already be missing from the newest map.
+            let recent = maps.iter().rev().take(RECENT_MAPS).filter_map(|map| map.shard(asked));
+            let stores: BTreeSet<StoreId> = recent.flat_map(ShardInfo::stores).collect();
+            for store in stores.into_iter().filter(|&store| (store, asked) != (leader, shard) && status == Status::Ok) {
+                self.get(store, asked, &key);
+            }
         }
     }
 
@@ -205,17 +211,14 @@ fn key_string(key: &Bytes) -> String {
     String::from_utf8_lossy(key).into_owned()
 }
 
-/// Returns one key for each shard of the default pool, made of the prefix `name` and a number.
+/// Returns the first key in `range` that is made of the prefix `name` and a number.
+pub fn key_in(map: &ClusterMap, range: HashRange, name: &str) -> String {
+    let is_inside = |key: &String| Location::of(map, KEYSPACE, key.as_bytes()).is_some_and(|at| range.contains(at));
+    (0..u32::MAX).map(|n| format!("{name}{n}")).find(is_inside).expect("the range belongs to the workload's keyspace")
+}
+
+/// Returns one key for each serving shard of the default pool, made of the prefix `name` and a number.
 pub fn key_per_shard(map: &ClusterMap, name: &str) -> BTreeMap<ShardId, String> {
-    let mut keys = BTreeMap::new();
-    let shards = map.shards.iter().filter(|shard| shard.id.pool() == DEFAULT_POOL).count();
-    for key in (0..).map(|n| format!("{name}{n}")) {
-        if let Some(shard) = map.shard_of(KEYSPACE, key.as_bytes()) {
-            keys.entry(shard.id).or_insert(key);
-        }
-        if keys.len() == shards {
-            break;
-        }
-    }
-    keys
+    let shards = map.shards.iter().filter(|it| it.id.pool() == DEFAULT_POOL && it.state != ShardState::Splitting);
+    shards.filter_map(|shard| Some((shard.id, key_in(map, HashRange::of(map, shard.id)?, name)))).collect()
 }

@@ -42,7 +42,7 @@ impl AdminClient {
             let reply = reply.map(|reply| AdminReply::decode(&reply.body).expect("an admin reply must be valid"));
             tracing::info!(target: "kvsim", "admin {:?}: {reply:?}", request.command);
             match reply {
-                Some(AdminReply::Done { .. } | AdminReply::Plan(_)) => return Ok(()),
+                Some(AdminReply::Done { .. } | AdminReply::Plan(_) | AdminReply::Compaction(_)) => return Ok(()),
                 Some(AdminReply::Refused(reason)) => return Err(reason),
                 _ => self.host.exec().sleep(RETRY_DELAY_NS).await,
             }

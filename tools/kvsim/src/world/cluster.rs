@@ -83,6 +83,7 @@ fn first_map(plan: &Plan, founders: &[Node]) -> ClusterMap {
     let settings = SettingsChange {
         replace_after_ms: Some(plan.replace_after_ms),
         move_bytes_per_s: plan.move_bytes_per_s,
+        split_bytes: plan.split_bytes,
         ..SettingsChange::default()
     };
     let options =

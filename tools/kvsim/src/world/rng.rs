@@ -37,6 +37,8 @@ pub enum Stream {
     SlowReads = 1 << 45,
     /// The turns on eventual keyspaces, with one stream per client.
     Eventual = 1 << 46,
+    /// The split that may accompany a fault, with one stream per fault ID.
+    Split = 1 << 47,
 }
 
 /// One deterministic random number stream.

@@ -5,7 +5,7 @@ use crate::checker::Checker;
 use crate::model::{Record, ShardModel, VIOLATION};
 use ringkv_shard::digest::Digest;
 use ringkv_wire::checksum;
-use ringkv_wire::entry::Entry;
+use ringkv_wire::entry::{Entry, EntryKind};
 use ringkv_wire::ids::{ShardId, StoreId};
 use ringkv_wire::msg::client::WriteResult;
 use ringkv_wire::range::KeyRange;
@@ -26,6 +26,10 @@ impl Checker {
         let report = |problem: String| {
             self.report_violation(format!("{VIOLATION} {store} applied {} index {index}{problem}", entry.shard));
         };
+        // A sealed parent ignores its later entries. The check for a single owner reports any results of those.
+        if model.split_index(entry.shard).is_some_and(|split_index| split_index < index) {
+            return;
+        }
         let shard = model.shard_mut(entry.shard);
         if index > shard.last_index() + 1 {
             return report(format!(", but no replica has applied index {}", index - 1));
@@ -42,11 +46,16 @@ impl Checker {
                     ));
                 }
             }
+            if entry.kind == EntryKind::Split {
+                let maps = &self.state.borrow().maps;
+                let parent = maps.range_of(entry.shard).expect("a map lists the pool of each replica");
+                model.split(parent, |keyspace, key| maps.locate(keyspace, key));
+            }
         }
         if is_leader {
-            shard.publish(index, now_ns);
+            model.publish(entry.shard, index, now_ns);
         }
-        let expected = shard.results(index);
+        let expected = model.shard(entry.shard).results(index);
         if let Some(at) = (0..results.len().max(expected.len())).find(|&at| results.get(at) != expected.get(at)) {
             let [got, expected] = [results, expected].map(|all| all.get(at).map_or("nothing".to_owned(), describe));
             report(format!(" with another result: operation {at} has {got:.300}, but the model has {expected:.300}"));
@@ -55,7 +64,8 @@ impl Checker {
 
     /// Compares a replica's digest with the model. `map` is the store's map at the start of the digest.
     pub(in crate::checker) fn check_contents(&self, store: StoreId, shard: ShardId, map: &ClusterMap, digest: &Digest) {
-        let (keys, hash) = contents(self.model().shard(shard), digest.index, map);
+        let index = digest.index.min(self.model().split_index(shard).unwrap_or(u64::MAX));
+        let (keys, hash) = contents(self.model().shard(shard), index, map);
         if (digest.keys, digest.tree) != (keys, hash) {
             self.report_violation(format!(
                 "{VIOLATION} {store} has other contents in {shard} at index {}: {} keys with hash {:x}, but the model \

@@ -8,7 +8,7 @@
 
 use crate::checker::Checker;
 use crate::checker::eventual::PendingEventual;
-use crate::model::{ShardModel, VIOLATION, fingerprint};
+use crate::model::{Location, ShardModel, VIOLATION, fingerprint};
 use crate::world::clock::true_wall_ms;
 use bytes::Bytes;
 use ringkv_session::{Call, Command, Completion, Error, Outcome, ReadLevel, Value};
@@ -56,7 +56,8 @@ pub struct PendingCall {
 
 /// One read or write of a call.
 struct PendingKey {
-    shard: ShardId,
+    /// The key's shard may split during the call, so the checker looks it up again at the end.
+    location: Location,
     keyspace: KeyspaceId,
     key: Bytes,
     /// The lowest index that may answer the call.
@@ -122,7 +123,8 @@ impl Checker {
         };
         let since_ns = bound.map(|bound| earlier_ns(now_ns, bound));
         let begin = |(kind, key, value): Request| {
-            let shard = map.shard_of(keyspace, &key)?.id;
+            let location = Location::of(&map, keyspace, &key)?;
+            let shard = model.owner(location).shard();
             let fingerprint = kind.map_or(0, |kind| fingerprint(keyspace, kind, &key, &value));
             let oldest_index = match kind {
                 Some(_) => {
@@ -134,7 +136,7 @@ impl Checker {
             let oldest_time_ms = since_ns.map_or(0, |since_ns| true_wall_ms(since_ns) - LOG_TIME_LAG_MS);
             let is_command = kind == Some(OpKind::Command);
             Some(PendingKey {
-                shard,
+                location,
                 keyspace,
                 key,
                 oldest_index,
@@ -180,7 +182,7 @@ impl Checker {
                 _ => Ok(()),
             };
             if let Err(problem) = checked {
-                let (shard, key) = (pending.shard, pending.key.escape_ascii());
+                let (shard, key) = (self.model().owner(pending.location).shard(), pending.key.escape_ascii());
                 self.report_violation(format!("{VIOLATION} {shard}: the call on {key} {problem}"));
             }
         }
@@ -195,7 +197,9 @@ impl Checker {
             }
             Err(_) => return Ok(()),
         };
-        let (shard, version, index) = (model.shard_mut(pending.shard), result.version, index_of(result.version));
+        let (version, index) = (result.version, index_of(result.version));
+        let id = model.owner_at(pending.location, index).shard();
+        let shard = model.shard(id);
         let execution = shard.execution(version).filter(|execution| execution.fingerprint == pending.fingerprint);
         let Some(execution) = execution else {
             return Err(format!("got version {version}, which belongs to another operation"));
@@ -207,7 +211,7 @@ impl Checker {
                 describe(&execution.result)
             ));
         }
-        if index < pending.oldest_index || !replies.reported.insert((pending.shard, version)) {
+        if index < pending.oldest_index || !replies.reported.insert((id, version)) {
             return Err(format!("got version {version}, which belongs to an earlier call"));
         }
         // A command with an outdated log time would see expired keys, and its own TTLs would end early.
@@ -215,7 +219,7 @@ impl Checker {
         if pending.is_command && lag_ms > 0 && !replies.has_wrong_clocks {
             return Err(format!("ran at index {index}, whose log time lags by {} ms", lag_ms + LOG_TIME_LAG_MS));
         }
-        shard.publish(index, self.exec.now_ns());
+        model.publish(id, index, self.exec.now_ns());
         Ok(())
     }
 
@@ -229,7 +233,8 @@ impl Checker {
             return Err(format!("reported a staleness of {staleness:?}, beyond its bound of {:?}", pending.bound));
         }
         let mut model = self.model.borrow_mut();
-        let shard = model.shard_mut(pending.shard);
+        let id = model.owner(pending.location).shard();
+        let shard = model.shard(id);
         let claimed = staleness.map_or(0, |staleness| shard.index_at(earlier_ns(pending.started_ns, staleness)));
         let oldest = if pending.is_linearizable { pending.oldest_index } else { pending.oldest_index.max(claimed) };
         let mut indexes = oldest..=shard.last_index();
@@ -257,7 +262,7 @@ impl Checker {
             return Err(format!("read {:?}, although the key had {left_ms} ms left in real time", summary()));
         }
         if pending.is_linearizable {
-            shard.publish(index, self.exec.now_ns());
+            model.publish(id, index, self.exec.now_ns());
         } else if index < shard.index_at(pending.started_ns) {
             self.state.borrow_mut().count("outdated_reads");
         }

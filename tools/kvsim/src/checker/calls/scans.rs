@@ -5,7 +5,7 @@
 
 use super::replies::LOG_TIME_LAG_MS;
 use crate::checker::Checker;
-use crate::model::{Model, Record, ShardModel, VIOLATION};
+use crate::model::{HashRange, Location, Model, Record, ShardModel, VIOLATION};
 use crate::world::clock::true_wall_ms;
 use crate::world::cluster::KEYSPACE;
 use bytes::Bytes;
@@ -15,9 +15,9 @@ use ringkv_wire::ids::ShardId;
 use ringkv_wire::msg::query::QueryReply;
 use ringkv_wire::msg::scan::{ScanReply, ScanRequest, ScanRow};
 use ringkv_wire::range::KeyRange;
-use ringkv_wire::ring::topology::{ClusterMap, DEFAULT_POOL};
+use ringkv_wire::ring::topology::{ClusterMap, DEFAULT_POOL, ShardState};
 use ringkv_wire::version::index_of;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -39,19 +39,28 @@ impl Checker {
             _ => Duration::ZERO,
         };
         let since_ns = self.exec.now_ns().saturating_sub(u64::try_from(bound.as_nanos()).unwrap_or(u64::MAX));
-        let (index, time_ms) = (self.model().shard(shard).index_at(since_ns), true_wall_ms(since_ns) - LOG_TIME_LAG_MS);
+        let model = self.model();
+        // A child has no history until its parent is sealed.
+        let ancestors = std::iter::successors(self.state.borrow().maps.range_of(shard), |range| range.parent());
+        let history = ancestors.map(|range| model.shard(range.shard())).find(|history| history.last_index() > 0);
+        let index = history.map_or(0, |history| history.index_at(since_ns));
+        let time_ms = true_wall_ms(since_ns) - LOG_TIME_LAG_MS;
         Freshness { index, time_ms, is_linearizable: !level.allows_stale() }
     }
 
     /// Checks the page that answers `fetch`. `oldest` is the [freshness](Checker::freshness) at the start of the query.
     pub fn check_page(&self, fetch: &Fetch, mut oldest: Freshness, reply: &QueryReply) {
+        // The session completes the query of a shard that has split with an empty payload.
+        let is_split = || self.newest_map().shard(fetch.shard).is_none_or(|it| it.state == ShardState::Splitting);
+        if reply.payload.is_empty() && is_split() {
+            return self.count("scans_across_splits");
+        }
         let (mut model, index) = (self.model.borrow_mut(), reply.header.index);
-        let shard = model.shard_mut(fetch.shard);
         if self.replies.borrow().has_wrong_clocks {
             oldest.time_ms = 0;
         }
-        match compare_page(shard, fetch, oldest, reply) {
-            Ok(()) if oldest.is_linearizable => shard.publish(index, self.exec.now_ns()),
+        match compare_page(model.shard(fetch.shard), fetch, oldest, reply) {
+            Ok(()) if oldest.is_linearizable => model.publish(fetch.shard, index, self.exec.now_ns()),
             Ok(()) => {}
             Err(problem) => {
                 let Fetch { shard, request, .. } = fetch;
@@ -105,49 +114,55 @@ fn row_value(record: &Record, keys_only: bool) -> Bytes {
     if keys_only { Bytes::new() } else { record.value.clone() }
 }
 
-/// The place of a key in the order of a scan. An unordered scan sorts by shard first.
-type Place = (Option<ShardId>, Bytes);
-
 /// The rows that an application has got from one scan of the workload's keyspace, across all its resumptions.
+///
+/// An unordered scan must return the initial shards one after the other, and the keys of each current shard in order.
 pub struct ScanLedger {
     map: Arc<ClusterMap>,
     range: KeyRange,
     keys_only: bool,
     unordered: bool,
-    /// The oldest index of each shard that the scan may see.
-    oldest: BTreeMap<ShardId, u64>,
-    seen: BTreeSet<Place>,
+    /// The oldest index that the scan may see, for each shard at its start. It holds for the shard's descendants too.
+    oldest: Vec<(HashRange, u64)>,
+    /// The keys in the order of their arrival.
+    seen: Vec<(Location, Bytes)>,
 }
 
 impl ScanLedger {
     /// Records the start of a scan.
     pub fn new(checker: &Checker, spec: &ScanSpec, level: ReadLevel) -> ScanLedger {
         let map = checker.newest_map();
-        let shards = map.shards.iter().map(|shard| shard.id).filter(|shard| shard.pool() == DEFAULT_POOL);
-        let oldest = shards.map(|shard| (shard, checker.freshness(shard, level).index)).collect();
+        let shards = checker.model().pool_owners(&map, DEFAULT_POOL).into_iter();
+        let oldest = shards.map(|range| (range, checker.freshness(range.shard(), level).index)).collect();
         let ScanSpec { keys_only, unordered, .. } = *spec;
-        ScanLedger { map, range: spec.range.clone(), keys_only, unordered, oldest, seen: BTreeSet::new() }
+        ScanLedger { map, range: spec.range.clone(), keys_only, unordered, oldest, seen: Vec::new() }
     }
 
-    fn place(&self, shard: ShardId, key: &Bytes) -> Place {
-        (self.unordered.then_some(shard), key.clone())
+    /// Returns whether the order of the scan puts `key` of the shard `owner` no later than a row that has arrived.
+    fn has_passed(&self, owner: HashRange, key: &Bytes) -> bool {
+        if self.unordered && self.seen.last().is_some_and(|(location, _)| owner.root() < location.initial) {
+            return true;
+        }
+        let last = self.seen.iter().rfind(|(location, _)| !self.unordered || owner.contains(*location));
+        last.is_some_and(|(_, last)| key <= last)
     }
 
     /// Checks that `row` follows the earlier rows, and that its key had its value during the scan.
     pub fn on_row(&mut self, model: &Model, row: &Row) -> Result<(), String> {
         let Row { key, version, .. } = row;
-        let id = self.map.shard_of(KEYSPACE, key).expect("the keyspace is never dropped").id;
-        let (shard, place) = (model.shard(id), self.place(id, key));
+        let location = Location::of(&self.map, KEYSPACE, key).expect("the keyspace is never dropped");
+        let owner = model.owner(location);
         if !self.range.contains(key) {
             return Err(format!("returned {key:?}, which is outside its range"));
         }
-        if let Some((_, last)) = self.seen.last().filter(|last| **last >= place) {
+        if let Some((_, last)) = self.seen.last().filter(|_| self.has_passed(owner, key)) {
             return Err(format!("returned {key:?} after {last:?}"));
         }
-        self.seen.insert(place);
+        self.seen.push((location, key.clone()));
+        let (_, oldest) = self.oldest.iter().find(|(range, _)| range.contains(location)).expect("each key has a shard");
         // A record that was current at any index of the scan was also current at the first one at which it existed.
-        let index = self.oldest[&id].max(index_of(*version));
-        let record = shard.get(KEYSPACE, key, index).filter(|record| record.version == *version);
+        let index = index_of(*version).max(*oldest);
+        let record = model.shard(owner.shard()).get(KEYSPACE, key, index).filter(|record| record.version == *version);
         let is_equal = |record: &Record| {
             row.value == row_value(record, self.keys_only) && row.ttl.is_some() == record.expiry_ms.is_some()
         };
@@ -160,13 +175,16 @@ impl ScanLedger {
     /// Checks that the scan has returned every key that existed throughout: in the whole range if it `is_complete`, and
     /// otherwise up to its last row.
     pub fn finish(&self, model: &Model, is_complete: bool) -> Result<(), String> {
-        for (&id, &oldest) in &self.oldest {
-            let shard = model.shard(id);
-            let places = shard.range(KEYSPACE, &self.range, oldest).map(|(key, _)| self.place(id, key));
-            for place in places.take_while(|place| is_complete || Some(place) <= self.seen.last()) {
-                let exists_at = |index| shard.get(KEYSPACE, &place.1, index).is_some();
-                if !self.seen.contains(&place) && (oldest..=shard.last_index()).all(exists_at) {
-                    return Err(format!("missed {:?} of {id}, which existed throughout", place.1));
+        let seen: BTreeSet<&Bytes> = self.seen.iter().map(|(_, key)| key).collect();
+        for &(range, oldest) in &self.oldest {
+            for owner in model.owners(range) {
+                let shard = model.shard(owner.shard());
+                let keys = shard.range(KEYSPACE, &self.range, oldest).map(|(key, _)| key);
+                let missing = keys.filter(|key| !seen.contains(key));
+                for key in missing.take_while(|key| is_complete || self.has_passed(owner, key)) {
+                    if (oldest..=shard.last_index()).all(|index| shard.get(KEYSPACE, key, index).is_some()) {
+                        return Err(format!("missed {key:?} of {}, which existed throughout", owner.shard()));
+                    }
                 }
             }
         }

@@ -2,9 +2,11 @@
 //!
 //! In each shard, the events must equal the model's writes to the range, in order. Only the start is open: it lies
 //! between the call and the moment at which the watch was established. The writes of one command may be in any order.
+//!
+//! The children of a split continue from their parent's progress, each with the writes to its own keys.
 
 use crate::checker::Checker;
-use crate::model::{Model, ShardModel, Write};
+use crate::model::{HashRange, Location, Model, ShardModel, Write};
 use crate::world::cluster::KEYSPACE;
 use ringkv_session::watch::Event;
 use ringkv_wire::ids::ShardId;
@@ -19,9 +21,9 @@ use std::sync::Arc;
 #[derive(Clone)]
 pub struct WatchLedger {
     range: KeyRange,
-    /// The epoch of a map that the client had before the start, and in which the keyspace was watched.
-    epoch: u64,
-    shards: BTreeMap<ShardId, Progress>,
+    /// A map that the client had before the start, and in which the keyspace was watched.
+    map: Arc<ClusterMap>,
+    shards: BTreeMap<HashRange, Progress>,
 }
 
 /// The progress in one shard. Its positions refer to [`ShardModel::writes`].
@@ -49,36 +51,65 @@ pub fn is_watched(map: &ClusterMap) -> bool {
 
 impl WatchLedger {
     /// Records that a watch of `range` starts now, on a client that has `map`.
-    pub fn new(checker: &Checker, map: &ClusterMap, range: KeyRange) -> WatchLedger {
+    pub fn new(checker: &Checker, map: &Arc<ClusterMap>, range: KeyRange) -> WatchLedger {
         let model = checker.model();
-        let progress = |id: ShardId| {
-            let next = writes_up_to(model.shard(id), model.shard(id).index_at(checker.exec.now_ns()));
-            (id, Progress { next, rest_of_command: Vec::new(), optional_end: 0, first_needed: next })
+        let progress = |owner: HashRange| {
+            let shard = model.shard(owner.shard());
+            let next = writes_up_to(shard, shard.index_at(checker.exec.now_ns()));
+            (owner, Progress { next, rest_of_command: Vec::new(), optional_end: 0, first_needed: next })
         };
-        let shards = map.shards.iter().map(|shard| shard.id).filter(|shard| shard.pool() == DEFAULT_POOL);
-        WatchLedger { range, epoch: map.epoch, shards: shards.map(progress).collect() }
+        let shards = model.pool_owners(map, DEFAULT_POOL).into_iter().map(progress).collect();
+        WatchLedger { range, map: map.clone(), shards }
+    }
+
+    fn locate(&self, key: &[u8]) -> Location {
+        Location::of(&self.map, KEYSPACE, key).expect("the keyspace is never dropped")
+    }
+
+    /// Returns whether the watch must report `write` as a write of the shard `owner`.
+    fn is_reported(&self, owner: HashRange, write: &Write) -> bool {
+        self.range.contains(&write.key) && owner.contains(self.locate(&write.key))
+    }
+
+    /// Returns the progress in each of the model's current shards.
+    fn current_shards(&self, model: &Model) -> BTreeMap<HashRange, Progress> {
+        let inherit = |owner: HashRange, mut progress: Progress| {
+            let writes = model.shard(owner.shard()).writes(KEYSPACE);
+            progress.rest_of_command.retain(|&at| self.is_reported(owner, &writes[at]));
+            (owner, progress)
+        };
+        let owners = self.shards.iter().map(|(&range, progress)| (model.owners(range), progress));
+        owners.flat_map(|(owners, progress)| owners.into_iter().map(|owner| inherit(owner, progress.clone()))).collect()
     }
 
     /// Records that the watch is established. It must report every write that no replica has applied yet.
     pub fn on_established(&mut self, model: &Model) {
-        for (&id, progress) in &mut self.shards {
-            progress.optional_end = model.shard(id).writes(KEYSPACE).len();
+        self.shards = self.current_shards(model);
+        for (owner, progress) in &mut self.shards {
+            progress.optional_end = model.shard(owner.shard()).writes(KEYSPACE).len();
         }
     }
 
-    /// Checks that `event` is the next write of its shard.
+    /// Checks that `event` is the next write of its key's current shard.
     pub fn on_event(&mut self, model: &Model, event: &Event) -> Result<(), String> {
-        let (id, shard, range) = (event.shard, model.shard(event.shard), &self.range);
-        let progress = self.shards.get_mut(&id).ok_or_else(|| format!("got an event of the foreign shard {id}"))?;
+        let (id, location) = (event.shard, self.locate(&event.key));
+        if !HashRange::of(&self.map, id).is_some_and(|range| range.contains(location)) {
+            return Err(format!("got an event of {:?} from the foreign shard {id}", event.key));
+        }
+        let owner = model.owner(location);
+        if !self.shards.contains_key(&owner) {
+            self.shards = self.current_shards(model);
+        }
+        let (shard, mut progress) = (model.shard(owner.shard()), self.shards[&owner].clone());
         let (writes, got) = (shard.writes(KEYSPACE), || format!("{:?} at version {}", event.key, event.version));
         if progress.rest_of_command.is_empty() {
-            let is_due = |&at: &usize| {
-                range.contains(&writes[at].key) && (at >= progress.optional_end || writes[at].version >= event.version)
-            };
+            let is_reported = |&at: &usize| self.is_reported(owner, &writes[at]);
+            let is_due =
+                |&at: &usize| is_reported(&at) && (at >= progress.optional_end || writes[at].version >= event.version);
             let first = (progress.next..writes.len()).find(is_due);
             let first = first.ok_or_else(|| format!("got {} of {id}, but no further write is due", got()))?;
             let end = first + writes[first..].iter().take_while(|write| write.version == writes[first].version).count();
-            progress.rest_of_command = (first..end).filter(|&at| range.contains(&writes[at].key)).collect();
+            progress.rest_of_command = (first..end).filter(is_reported).collect();
             (progress.next, progress.optional_end) = (end, 0);
         }
         let rest = &mut progress.rest_of_command;
@@ -94,6 +125,7 @@ impl WatchLedger {
         if event.value.as_ref() != record.as_ref().map(|record| &record.value) || event.ttl.map(ttl_to_ms) != ttl_ms {
             return Err(format!("got {} of {id} with another value or TTL than the write", got()));
         }
+        self.shards.insert(owner, progress);
         Ok(())
     }
 
@@ -101,9 +133,10 @@ impl WatchLedger {
     pub fn on_batch(&mut self, model: &Model, events: &[Event]) -> Result<(), String> {
         events.iter().try_for_each(|event| self.on_event(model, event))?;
         for event in events {
-            let progress = self.shards.get_mut(&event.shard).expect("the event was checked");
+            let owner = model.owner(self.locate(&event.key));
+            let progress = self.shards.get_mut(&owner).expect("the event was checked");
             if let Some(&at) = progress.rest_of_command.first() {
-                let (id, write) = (event.shard, &model.shard(event.shard).writes(KEYSPACE)[at]);
+                let (id, write) = (event.shard, &model.shard(owner.shard()).writes(KEYSPACE)[at]);
                 return Err(format!("got a batch that ends inside a command, before {} of {id}", describe(write)));
             }
             progress.first_needed = progress.next;
@@ -113,27 +146,31 @@ impl WatchLedger {
 
     /// Returns whether one of `maps` has turned the recording off since the start of the watch.
     pub fn was_turned_off(&self, maps: &[Arc<ClusterMap>]) -> bool {
-        maps.iter().any(|map| map.epoch > self.epoch && !is_watched(map))
+        maps.iter().any(|map| map.epoch > self.map.epoch && !is_watched(map))
     }
 
     /// Returns whether the retention has ended, in log time, for a write to shard `id` that the watch may not have
     /// passed. A write outside the range counts too, because a poll must read its record to know that.
     pub fn has_expired(&self, model: &Model, id: ShardId) -> bool {
-        let (shard, first) = (model.shard(id), self.shards.get(&id).map_or(usize::MAX, |it| it.first_needed));
-        let now_ms = shard.log_time_ms(shard.last_index());
-        let mut indexes = shard.writes(KEYSPACE).iter().skip(first).map(|write| index_of(write.version));
-        indexes
-            .any(|index| shard.retention_ms(KEYSPACE, index).is_some_and(|ms| shard.log_time_ms(index) + ms <= now_ms))
+        let shards = self.current_shards(model);
+        HashRange::of(&self.map, id).into_iter().flat_map(|range| model.owners(range)).any(|owner| {
+            let (shard, first) =
+                (model.shard(owner.shard()), shards.get(&owner).map_or(usize::MAX, |it| it.first_needed));
+            let now_ms = shard.log_time_ms(shard.last_index());
+            let is_expired =
+                |index| shard.retention_ms(KEYSPACE, index).is_some_and(|ms| shard.log_time_ms(index) + ms <= now_ms);
+            shard.writes(KEYSPACE).iter().skip(first).map(|write| index_of(write.version)).any(is_expired)
+        })
     }
 
     /// Describes a write that the watch must still report.
     pub fn find_unreported(&self, model: &Model) -> Option<String> {
-        self.shards.iter().find_map(|(&id, progress)| {
-            let writes = model.shard(id).writes(KEYSPACE);
+        self.current_shards(model).into_iter().find_map(|(owner, progress)| {
+            let writes = model.shard(owner.shard()).writes(KEYSPACE);
             let due =
                 progress.rest_of_command.iter().copied().chain(progress.next.max(progress.optional_end)..writes.len());
-            let write = due.map(|at| &writes[at]).find(|write| self.range.contains(&write.key))?;
-            Some(format!("{} of {id}", describe(write)))
+            let write = due.map(|at| &writes[at]).find(|write| self.is_reported(owner, write))?;
+            Some(format!("{} of {}", describe(write), owner.shard()))
         })
     }
 }

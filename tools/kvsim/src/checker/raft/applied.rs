@@ -1,12 +1,13 @@
 //! Checks State Machine Safety (Raft §5.4.3) and exactly-once execution.
 //!
 //! All replicas must apply the same entry, with the same results, at each index. Each client operation must take effect
-//! only once.
+//! only once, across a shard and its descendants.
 
-use ringkv_wire::entry::{Entry, EntryKind, Operations};
+use ringkv_wire::entry::{Entry, EntryKind, Operation, Operations};
 use ringkv_wire::ids::{ClientId, ShardId};
 use ringkv_wire::msg::client::WriteResult;
 use ringkv_wire::status::Status;
+use ringkv_wire::version;
 use std::collections::BTreeMap;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -19,7 +20,7 @@ struct AppliedEntry {
 }
 
 /// The entries that one Raft group has applied. The first replica to apply an index sets the expected value.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub struct AppliedLog {
     /// Element `i` describes log index `i + 1`.
     entries: Vec<Option<AppliedEntry>>,
@@ -64,20 +65,11 @@ impl AppliedLog {
     /// Checks that no operation takes effect twice. Unlike the linearizability check, this also covers operations whose
     /// reply never reached the client.
     fn check_exactly_once(&mut self, entry: &Entry, results: &[WriteResult]) -> Vec<String> {
-        if entry.kind != EntryKind::Operations || results.is_empty() {
-            return Vec::new();
-        }
-        let Ok(requests) = Operations::decode_all(&entry.body) else { return Vec::new() };
         let mut violations = Vec::new();
-        let ops = requests.iter().flat_map(|request| request.ops.iter().map(|op| (request.client, op.seq)));
-        for (position, ((client, seq), result)) in ops.zip(results).enumerate() {
-            // A deduplicated retry returns the version of its first execution, so it has no effect at this position.
-            if result.status != Status::Ok || result.version != ringkv_wire::version::new(entry.index, position) {
-                continue;
-            }
-            let first = *self.applied_at.entry((client, seq)).or_insert(result.version);
+        for (client, op, result) in executed_operations(entry, results) {
+            let first = *self.applied_at.entry((client, op.seq)).or_insert(result.version);
             if first != result.version {
-                let (shard, first, index) = (entry.shard, ringkv_wire::version::index_of(first), entry.index);
+                let (shard, seq, first, index) = (entry.shard, op.seq, version::index_of(first), entry.index);
                 violations.push(format!(
                     "Exactly-once: {shard}: {client:?} {seq} took effect at index {first} and at {index}"
                 ));
@@ -85,6 +77,23 @@ impl AppliedLog {
         }
         violations
     }
+}
+
+/// Returns the operations that took effect in `entry`, each with its client and its result.
+pub fn executed_operations<'r>(
+    entry: &Entry,
+    results: &'r [WriteResult],
+) -> Vec<(ClientId, Operation, &'r WriteResult)> {
+    if entry.kind != EntryKind::Operations {
+        return Vec::new();
+    }
+    let requests = Operations::decode_all(&entry.body).unwrap_or_default().into_iter();
+    let ops = requests.flat_map(|Operations { client, ops, .. }| ops.into_iter().map(move |op| (client, op)));
+    // A deduplicated retry returns the version of its first execution, so it has no effect at this position.
+    let executed = ops.zip(results).enumerate().filter(|(position, (_, result))| {
+        result.status == Status::Ok && result.version == version::new(entry.index, *position)
+    });
+    executed.map(|(_, ((client, op), result))| (client, op, result)).collect()
 }
 
 fn results_crc(results: &[WriteResult]) -> u32 {

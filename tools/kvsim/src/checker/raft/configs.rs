@@ -10,7 +10,7 @@ use ringkv_wire::msg::config::Configuration;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The configurations of one group, as decoded from its log entries.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub struct ConfigHistory {
     /// The configuration with which the first replicas started.
     initial: Option<Configuration>,
@@ -53,6 +53,14 @@ fn is_safe_change(previous: &Configuration, next: &Configuration) -> bool {
 }
 
 impl RaftGroup {
+    /// Returns the history with which a child starts, if this group splits at the committed `index`.
+    pub fn inherited_configs(&self, index: u64) -> ConfigHistory {
+        let mut earlier = self.configs.appended.range(..(index, 0)).rev();
+        let last = earlier.find(|((index, term), _)| self.committed_term(*index) == Some(*term));
+        let initial = last.map(|(_, config)| config).or(self.configs.initial.as_ref()).cloned();
+        ConfigHistory { initial, ..ConfigHistory::default() }
+    }
+
     /// Checks that a replica's active configuration is the last one in its log or in the prefix that it has compacted.
     pub fn check_config(&mut self, view: &dyn ReplicaView) -> Option<String> {
         let (compacted, active) = (view.summary().compacted.0, view.config());

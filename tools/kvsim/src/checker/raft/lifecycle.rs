@@ -1,7 +1,7 @@
 //! Checks the creation and deletion of replicas.
 //!
-//! A store may delete a replica only if the replica is lost, its pool is deleted, or its group has committed a
-//! configuration without it. A deleted replica never acts again.
+//! A store may delete a replica only if the replica is lost, its pool is deleted, its group has committed a
+//! configuration without it, or it is a parent whose children have settled. A deleted replica never acts again.
 
 use super::replica_view::ReplicaView;
 use crate::checker::{ReplicaRun, State};
@@ -69,12 +69,17 @@ impl State {
             self.count("replicas_deleted");
         }
         let newest = self.maps.all().next_back();
-        let is_unwanted =
-            newest.is_some_and(|map| map.shard(shard).is_none() || member.replica.0 < map.reset_epoch(member.store));
+        let is_unwanted = newest
+            .is_some_and(|map| map.pool(shard.pool()).is_none() || member.replica.0 < map.reset_epoch(member.store));
+        let is_unlisted = newest.is_some_and(|map| map.shard(shard).is_none());
         let (group, disk_states) = self.group(shard);
         group.replicas.remove(&member);
         if let Some(disk_state) = disk_states.of_mut(member) {
             disk_state.on_delete(shard, member.replica);
+        }
+        if is_unlisted && !is_unwanted {
+            let problem = self.check_children_settled(shard).err()?;
+            return Some(format!("Premature deletion: {member} {shard} {problem}"));
         }
         let config = group.configs.committed().filter(|_| !is_unwanted)?;
         let is_member = [&config.voters, &config.outgoing, &config.learners].iter().any(|list| list.contains(&member));

@@ -122,11 +122,13 @@ impl Cluster {
         if !replicas.any(|replica| map.is_lost(replica) || is_damaged(replica.store.node)) {
             return false;
         }
+        // A child cannot start without the tables of its parent.
+        let is_needed = |other: ShardId| other == shard || map.parent_of(shard) == Some(other);
         let mut has_restarted = false;
         for view in self.views() {
             let Some(n) = self.index_of(view.id.node).filter(|&n| !self.nodes[n].is_damaged()) else { continue };
             let was_unreadable = self.nodes[n].damage.borrow().unreadable.contains_key(&view.id.store);
-            if was_unreadable && view.shards.iter().any(|replica| replica.shard == shard && replica.is_corrupt) {
+            if was_unreadable && view.shards.iter().any(|replica| is_needed(replica.shard) && replica.is_corrupt) {
                 self.kill(n, false);
                 self.start(n);
                 has_restarted = true;
