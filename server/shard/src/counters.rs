@@ -101,6 +101,8 @@ counters! {
     identity_conflicts,
     /// Event-loop iterations that deferred client input to a later iteration.
     ingress_deferred,
+    /// Visits of replicas by WAL maintenance, which looks for due flushes and compactions.
+    replicas_surveyed,
     /// Messages that violate the protocol.
     bad_frames,
     /// Chunks of input that were ignored because the store had already closed their connection.

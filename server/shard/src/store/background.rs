@@ -54,6 +54,11 @@ impl Background {
         self.write_throttle.next_deadline_ns().min(self.cpu_throttle.next_deadline_ns())
     }
 
+    /// Returns whether a compaction that an operator requested is running.
+    pub(super) fn is_compacting_manually(&self) -> bool {
+        self.manual.is_running()
+    }
+
     pub(super) fn has_delayed_replies(&self) -> bool {
         self.write_throttle.next_deadline_ns() != u64::MAX
     }

@@ -33,6 +33,8 @@ pub(super) struct WalState<D: Disk> {
     next_maintain_ns: u64,
     /// Earliest time to which WAL activity may advance the next round, boot ns.
     maintain_from_ns: u64,
+    /// The time of the last survey of all replicas, boot ns, and the WAL's position at that time.
+    last_survey: (u64, u64),
 }
 
 impl<D: Disk> WalState<D> {
@@ -46,6 +48,7 @@ impl<D: Disk> WalState<D> {
             maintaining: false,
             next_maintain_ns: now.boot_ns,
             maintain_from_ns: now.boot_ns,
+            last_survey: (0, 0),
         }
     }
 

@@ -63,3 +63,14 @@ fn reads_do_not_turn_batching_off() {
     let (_, per_batch, delayed) = run(1, vec![(100, 20); 512]);
     assert!(per_batch > 20.0 && delayed > 0, "{per_batch} puts per WAL batch, {delayed} delayed commits");
 }
+
+#[test]
+fn light_writes_rarely_survey_idle_replicas() {
+    let harness = Harness::with_limits((1, 3, 16), StoreLimits::default());
+    harness.run_until(2_000, || false);
+    let counts = || (harness.cluster.running_counter("replicas_surveyed") / (3 * 16), harness.cluster.exec.now_ns());
+    let before = counts();
+    (0..300).for_each(|_| assert!(harness.put("k0", 10)));
+    let (surveys, virtual_ms) = (counts().0 - before.0, (counts().1 - before.1) / 1_000_000);
+    assert!((1..=virtual_ms / 50 + 1).contains(&surveys), "{surveys} surveys per store in {virtual_ms} ms");
+}

@@ -1,7 +1,7 @@
 //! WAL maintenance: prepares the next segment and recycles old ones, in periodic rounds.
 //!
-//! Each round also starts the work that depends on the state of the WAL: flushes that release old segments,
-//! compactions, and Raft log compaction.
+//! Some rounds also *survey* all replicas for the work that depends on the state of the WAL: flushes that release old
+//! segments, compactions, and Raft log compaction.
 
 use crate::host::Host;
 use crate::store::wal::WalState;
@@ -16,6 +16,10 @@ const WAL_MAINTENANCE_NS: u64 = 10_000_000;
 const WAL_MAINTENANCE_IDLE_NS: u64 = 500_000_000;
 /// Pause after a maintenance round that failed, ns.
 const WAL_MAINTENANCE_RETRY_NS: u64 = 20 * WAL_MAINTENANCE_NS;
+/// Interval between surveys while the WAL grows slowly, ns.
+const SURVEY_NS: u64 = 100_000_000;
+/// A survey is due earlier once the WAL has grown by this fraction of a segment, because flushes follow its growth.
+const SURVEY_GROWTH_DIVISOR: u64 = 32;
 
 impl<D: Disk> WalState<D> {
     /// Returns the time of the next maintenance round, boot ns.
@@ -44,6 +48,14 @@ impl<H: Host> Store<H> {
             return;
         }
         if !self.wal.storage.needs_maintenance() {
+            let (surveyed_ns, position) = self.wal.last_survey;
+            let growth_bytes = self.wal.storage.position().saturating_sub(position);
+            let is_slow = growth_bytes < self.config.limits.segment_bytes / SURVEY_GROWTH_DIVISOR;
+            if is_slow && now.boot_ns < surveyed_ns + SURVEY_NS && !self.background.is_compacting_manually() {
+                self.wal.maintain_from_ns = now.boot_ns + WAL_MAINTENANCE_NS;
+                self.wal.next_maintain_ns = surveyed_ns + SURVEY_NS;
+                return;
+            }
             return self.after_wal_maintenance(now, WAL_MAINTENANCE_NS, false);
         }
         (self.wal.maintaining, self.wal.next_maintain_ns) = (true, u64::MAX);
@@ -77,6 +89,8 @@ impl<H: Host> Store<H> {
     /// Ends a round: schedules the next one, and starts the work that depends on the state of the WAL.
     fn after_wal_maintenance(&mut self, now: Now, pause_ns: u64, more: bool) {
         self.wal.schedule_maintenance(now, pause_ns, more);
+        self.wal.last_survey = (now.boot_ns, self.wal.storage.position());
+        self.counters.replicas_surveyed += (self.shards.len() + self.eventual.states.len()) as u64;
         self.wal.update_disk_full(&mut self.counters);
         self.retain_wal_for_followers();
         self.update_wal_idleness(now);
