@@ -71,7 +71,7 @@ impl State {
         let newest = self.maps.all().next_back();
         let is_unwanted = newest
             .is_some_and(|map| map.pool(shard.pool()).is_none() || member.replica.0 < map.reset_epoch(member.store));
-        let is_unlisted = newest.is_some_and(|map| map.shard(shard).is_none());
+        let is_unlisted = shard != ShardId::HINTS && newest.is_some_and(|map| map.shard(shard).is_none());
         let (group, disk_states) = self.group(shard);
         group.replicas.remove(&member);
         if let Some(disk_state) = disk_states.of_mut(member) {
