@@ -50,7 +50,7 @@ plan_membership() {
         resize) nodes=3 hosts=5 ;;
         wipe) random_of 3 3 4; nodes=${requested_nodes:-$REPLY} hosts=$nodes ;;
         split)
-            random_of 3 3 4; nodes=${requested_nodes:-$REPLY} hosts=$nodes shards=2
+            random_of 3 3 4; nodes=${requested_nodes:-$REPLY} hosts=$nodes shards=1
             roles=(leader follower meta-leader all) ;;
     esac
     order=()

@@ -1,13 +1,11 @@
 # The scenario `split`. Sourced by `run`.
 
-# Two shards become eight. The first two splits start one at a time, so that a kill can follow each at once. The
-# others are spread over the time of the random faults.
+# One shard becomes four, and a kill follows the start of the first two splits. A store takes part in one split at a
+# time, so further splits would come after the random faults.
 scenario_split() {
-    sleep_until "$join_ms"
     kill_during_split s1.0 "${kill_roles[0]}" "${down_ms[0]}" || return 1
-    kill_during_split s1.1 "${kill_roles[1]}" "${down_ms[1]}" || return 1
-    sleep_until $((seconds * 500))
-    shards=8
+    kill_during_split "s1.$((2 + round_seed / 2 % 2))" "${kill_roles[1]}" "${down_ms[1]}" || return 1
+    shards=4
     # The command continues where an earlier attempt has stopped.
     await "$(settle_seconds)" "the split into $shards shards" try_command pool split default --shards "$shards" \
         --timeout 20s || return 1
