@@ -38,7 +38,7 @@ pub use crate::key::Value;
 pub use crate::key::{Direction, KeyRange, PageEnd, PageLimits};
 pub use crate::manifest::FlushPoint;
 pub use crate::tree::iter::TreeIter;
-pub use compact::FullCompaction;
+pub use compact::{CompactionKind, FullCompaction};
 pub use hold::CompactionHold;
 pub use page::Page;
 pub use scrub::ScrubCursor;
@@ -147,6 +147,9 @@ impl<D: Disk> Clone for Tree<D> {
     }
 }
 
+/// The health and skip scores of a version, and the compaction that was due with them.
+type DueCompaction = ((usize, u64), Option<CompactionKind>);
+
 /// An immutable memtable that awaits its flush.
 struct FrozenMemtable {
     number: u64,
@@ -163,8 +166,8 @@ pub(crate) struct TreeState<D: Disk> {
     frozen: RefCell<Vec<FrozenMemtable>>,
     next_frozen: Cell<u64>,
     version: RefCell<Rc<Version<D>>>,
-    /// Cached result of [`Tree::needs_compaction`], with the version's health and skip scores at that time.
-    compaction_due: Cell<Option<((usize, u64), bool)>>,
+    /// Cached result of [`Tree::due_compaction`], with the version's health and skip scores at that time.
+    compaction_due: Cell<Option<DueCompaction>>,
     dead_data: DeadDataState,
     /// The newest compaction hold, while any of its `holders` exists.
     hold: Cell<Option<Hold>>,
@@ -542,14 +545,21 @@ impl<D: Disk> Tree<D> {
         self.state.version.borrow().flush_point.as_ref().map_or(0, |at| at.index)
     }
 
-    /// Whether a compaction is due. The result is cached until an input of the picker changes.
+    /// Whether a compaction is due.
     pub fn needs_compaction(&self) -> bool {
+        self.due_compaction().is_some()
+    }
+
+    /// Returns the kind of the compaction that [`Tree::compact`] would run now. The result is cached until an input of
+    /// the picker changes.
+    pub fn due_compaction(&self) -> Option<CompactionKind> {
         let version = self.state.version();
         let scores = (version.health_score(), version.skip_score());
         match self.state.compaction_due.get() {
             Some((cached, due)) if cached == scores => due,
             _ => {
-                let due = version.pick_compaction(&self.compaction_options()).is_some();
+                let due = version.pick_compaction(&self.compaction_options());
+                let due = due.map(|compaction| CompactionKind::of(&compaction, &version));
                 self.state.compaction_due.set(Some((scores, due)));
                 due
             }

@@ -241,6 +241,8 @@ pub struct WalStats {
     pub bytes: u64,
     /// Total size of the batches, in bytes.
     pub written_bytes: u64,
+    /// Bytes of zeros that maintenance has written, or tried to write, to preallocate segments.
+    pub zeroed_bytes: u64,
     /// Number of batches made durable.
     pub batches: u64,
     /// Number of completed syncs, one per batch.

@@ -29,6 +29,8 @@ counters! {
     reads,
     /// The part of `reads` that found its block neither in a memtable nor in the block cache.
     reads_from_disk,
+    /// Keys that a disk read task looked up, after the lookup in memory.
+    lookups_repeated,
     /// Reads that waited for an entry to advance log time, because they found a key whose TTL had run out.
     reads_awaiting_expiry,
     /// Commands that this store evaluated, on all its replicas.

@@ -198,12 +198,21 @@ impl BlockBuilder {
     /// # Panics
     /// If the key exceeds [`KEY_BYTES_MAX`], the value exceeds [`VALUE_BYTES_MAX`], or a tombstone has an expiry time.
     pub fn add(&mut self, key: TreeKey<'_>, hash: u64, record: &Record<'_>) {
-        self.add_estimated(key, hash, record, self.estimate_with(key, record));
+        self.add_estimated(key, hash, record, self.estimate_with(key, record), true);
     }
 
     /// Like [`BlockBuilder::add`], but reuses the result of [`BlockBuilder::estimate_with`] for this entry.
+    ///
+    /// Without `copies_value`, the caller must next pass the value to [`BlockBuilder::finish_with_value`].
     #[inline]
-    pub(super) fn add_estimated(&mut self, key: TreeKey<'_>, hash: u64, record: &Record<'_>, estimate: SizeEstimate) {
+    pub(super) fn add_estimated(
+        &mut self,
+        key: TreeKey<'_>,
+        hash: u64,
+        record: &Record<'_>,
+        estimate: SizeEstimate,
+        copies_value: bool,
+    ) {
         let Record { version, value, expiry_ms } = *record;
         assert!(value.is_some() || !record.expires(), "a tombstone cannot have an expiry time");
         assert!(key.1.len() <= KEY_BYTES_MAX, "key exceeds KEY_BYTES_MAX");
@@ -213,7 +222,8 @@ impl BlockBuilder {
         self.version_range = Some((min.min(version), max.max(version)));
         let (key_bytes, value_bytes) = (KEYSPACE_BYTES + key.1.len(), value.map(<[u8]>::len));
         self.last_offset = self.used;
-        self.used += key_bytes + value_bytes.unwrap_or(0);
+        let copied = value.filter(|_| copies_value).unwrap_or_default();
+        self.used += key_bytes + copied.len();
         if self.bytes.len() < self.used {
             self.bytes.resize(self.used.next_power_of_two().min(self.used + BLOCK_TARGET_MAX), 0);
         }
@@ -221,7 +231,7 @@ impl BlockBuilder {
         let (keyspace, encoded) = encoded.split_at_mut(KEYSPACE_BYTES);
         keyspace.copy_from_slice(&key.0.0.to_be_bytes());
         short_bytes::copy(key.1, encoded);
-        rest.copy_from_slice(value.unwrap_or_default());
+        rest.copy_from_slice(copied);
         self.entries.push(PendingEntry { key_bytes, value_bytes, version, expiry_ms, tag: tag(hash) });
     }
 
@@ -232,11 +242,25 @@ impl BlockBuilder {
     /// # Panics
     /// If the block is empty.
     pub fn finish(&mut self, id: &TableId, offset: u64, compressor: &mut Compressor, out: &mut Vec<u8>) -> usize {
+        self.finish_with_value(&[], (id, offset), compressor, out)
+    }
+
+    /// Like [`BlockBuilder::finish`], for a block whose last entry was added without its `value`.
+    pub(super) fn finish_with_value(
+        &mut self,
+        value: &[u8],
+        (id, offset): (&TableId, u64),
+        compressor: &mut Compressor,
+        out: &mut Vec<u8>,
+    ) -> usize {
         assert!(!self.is_empty(), "cannot finish an empty block");
         let prefix_bytes = self.shared_prefix_bytes.min(PREFIX_BYTES_MAX);
         let base = self.version_range.map_or(0, |(min, _)| min);
         let start = out.len();
         self.encode(prefix_bytes, base, out);
+        // Reserve the trailer too, or appending it could move the value.
+        out.reserve(value.len() + TRAILER_BYTES);
+        out.extend_from_slice(value);
         if self.bytes.len() > LARGE_BLOCK_BYTES {
             self.bytes = Vec::new();
         }
@@ -296,7 +320,7 @@ impl BlockBuilder {
                 varint::encode(entry.expiry_ms, out);
             }
             // The key suffix and the value are adjacent in `self.bytes`, so one copy moves both.
-            let end = from + entry.key_bytes + entry.value_bytes.unwrap_or(0);
+            let end = (from + entry.key_bytes + entry.value_bytes.unwrap_or(0)).min(self.used);
             out.extend_from_slice(&self.bytes[from + prefix_bytes..end]);
             from = end;
         }

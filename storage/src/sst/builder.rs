@@ -77,7 +77,7 @@ impl TableBuilder {
         let hash = key_hash(key.0, key.1);
         let mut estimate = self.block.estimate_with(key, record);
         if !self.block.is_empty() && estimate.bytes > self.block_target_bytes {
-            self.close_block();
+            self.close_block(&[]);
             estimate = self.block.estimate_with(key, record);
         }
         if self.block.is_empty() {
@@ -85,12 +85,14 @@ impl TableBuilder {
             self.block_first_key.1.clear();
             self.block_first_key.1.extend_from_slice(key.1);
         }
-        self.block.add_estimated(key, hash, record, estimate);
+        // A record that fills a block by itself ends that block, so its value can go directly to the output.
+        let fills_block = estimate.bytes > self.block_target_bytes;
+        self.block.add_estimated(key, hash, record, estimate, !fills_block);
         self.filter.add(self.id.filter_hash(hash));
         self.properties.add_deferring_largest(key, record);
         self.expiries.add(key.1.len() + record.value.map_or(0, <[u8]>::len), record.expiry_ms);
-        if estimate.bytes > self.block_target_bytes {
-            self.close_block();
+        if fills_block {
+            self.close_block(record.value.unwrap_or_default());
         }
     }
 
@@ -103,7 +105,8 @@ impl TableBuilder {
         self.drained_bytes + self.out.len() as u64
     }
 
-    fn close_block(&mut self) {
+    /// Ends the block. `value` is the value of its last record, if the block builder has not copied it.
+    fn close_block(&mut self, value: &[u8]) {
         if let Some(last) = self.block.last_key() {
             self.properties.set_largest(last);
         }
@@ -114,7 +117,7 @@ impl TableBuilder {
             self.out.resize(self.out.len() + padding as usize, 0);
         }
         let offset = self.offset();
-        let bytes = self.block.finish(&self.id, offset, &mut self.compressor, &mut self.out);
+        let bytes = self.block.finish_with_value(value, (&self.id, offset), &mut self.compressor, &mut self.out);
         self.copies.extend(self.block.copy.take().map(|copy| (self.index.blocks(), copy)));
         let before = self.prev_block_last_key.as_ref().map(|(keyspace, key)| (*keyspace, key.as_slice()));
         self.index.add(before, (self.block_first_key.0, &self.block_first_key.1), offset, bytes);
@@ -125,7 +128,7 @@ impl TableBuilder {
     /// Ends the current block, so that [`TableBuilder::take_copies`] returns it.
     pub(crate) fn end_block(&mut self) {
         if !self.block.is_empty() {
-            self.close_block();
+            self.close_block(&[]);
         }
     }
 

@@ -4,6 +4,7 @@
 //! Key hashes are split into partitions, each an independent filter, so that construction proceeds in short steps.
 //! Lookups use the mapped section in place.
 
+use ringkv_wire::prefetch::prefetch;
 use std::collections::VecDeque;
 use xorf::{BinaryFuse8, BinaryFuse8Ref, DmaSerializable, Filter as _, FilterRef as _};
 use zerocopy::little_endian::{U32, U64};
@@ -37,6 +38,21 @@ const _: () = assert!(BinaryFuse8::DESCRIPTOR_LEN == std::mem::offset_of!(Partit
 /// A shard is a hash range, so all its keys have nearly the same high bits.
 fn partition_of(hash: u64, partitions: u32) -> usize {
     (((hash & 0xffff_ffff) * u64::from(partitions)) >> 32) as usize
+}
+
+impl Partition {
+    /// Returns the positions of the 3 fingerprints of `hash`, as `xorf` computes them in private. They serve only for
+    /// prefetching, so a wrong position cannot change a result.
+    #[inline]
+    fn positions(&self, hash: u64) -> [u64; 3] {
+        // The finalizer of MurmurHash3.
+        let fold = |word: u64| word ^ word >> 33;
+        let mixed = fold(hash.wrapping_add(self.seed.get())).wrapping_mul(0xff51_afd7_ed55_8ccd);
+        let mixed = fold(fold(mixed).wrapping_mul(0xc4ce_b9fe_1a85_ec53));
+        let first = ((u128::from(mixed) * u128::from(self.segments_bytes.get())) >> 64) as u64;
+        let (segment, mask) = (u64::from(self.segment_bytes.get()), u64::from(self.segment_mask.get()));
+        [first, (first + segment) ^ (mixed >> 18 & mask), (first + 2 * segment) ^ (mixed & mask)]
+    }
 }
 
 /// Checks for duplicate hashes with a small open-addressing table, which is much faster than sorting.
@@ -187,6 +203,16 @@ impl<'m> Filter<'m> {
                     && segments % segment == 0
                     && segments + 2 * segment <= fingerprints.len() as u64)
         })
+    }
+
+    /// Prefetches the fingerprints that [`Filter::may_contain`] reads for `hash`.
+    #[inline]
+    pub(crate) fn prefetch(&self, hash: u64) {
+        if let Some(partition) = self.partitions.get(partition_of(hash, self.partitions.len() as u32)) {
+            for position in partition.positions(hash) {
+                prefetch(self.section.get(partition.start.get().wrapping_add(position) as usize));
+            }
+        }
     }
 
     /// Returns whether the table may contain a key with this hash.

@@ -655,6 +655,14 @@ impl TableState {
         self.filter().is_none_or(|filter| filter.may_contain(self.table_ref.id.filter_hash(hash)))
     }
 
+    /// Prefetches the memory that [`TableState::may_contain`] reads.
+    #[inline]
+    pub(crate) fn prefetch_filter(&self, hash: u64) {
+        if let Some(filter) = self.filter() {
+            filter.prefetch(self.table_ref.id.filter_hash(hash));
+        }
+    }
+
     /// Verifies and decodes the stored `bytes` of a block, according to the table's format version.
     pub(crate) fn verify_block(&self, bytes: Bytes, handle: BlockHandle) -> Result<Block, StorageError> {
         match self.footer.version {

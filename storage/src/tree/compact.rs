@@ -33,6 +33,25 @@ impl<D: Disk, W> CompactionWriter<D> for W where
 {
 }
 
+/// The class of a compaction. An owner of several trees can run one compaction of each kind at a time.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum CompactionKind {
+    /// The compaction has input in level 0, which grows with every flush.
+    Level0,
+    /// All input is in deeper levels.
+    Deep,
+}
+
+impl CompactionKind {
+    pub(super) fn of<D: Disk>(compaction: &Compaction, version: &Version<D>) -> CompactionKind {
+        let mut level0 = version.live_tables().take_while(|live| live.entry.level == 0);
+        match level0.any(|live| compaction.inputs.contains(&live.entry.file.number)) {
+            true => CompactionKind::Level0,
+            false => CompactionKind::Deep,
+        }
+    }
+}
+
 /// The stop condition of a full compaction that runs concurrently with writes.
 #[derive(Clone, Copy, Debug)]
 pub struct FullCompaction {

@@ -1,6 +1,6 @@
 //! Single-flight block reads: concurrent lookups that need the same block share one disk read.
 //!
-//! The module also bounds the memory of the reads in flight.
+//! The module also bounds the number and the memory of the reads in flight.
 
 use crate::error::StorageError;
 use crate::sst::block::Block;
@@ -12,8 +12,10 @@ use std::future::poll_fn;
 use std::rc::Rc;
 use std::task::{Poll, Waker};
 
-/// A block up to this size is read at once. The number of lookups bounds the memory of such reads.
+/// A block up to this size is small. Small and large blocks have separate limits, so that neither waits for the other.
 const SMALL_READ_BYTES: usize = 8 << 10;
+/// A small block waits while this many small reads are in flight.
+const SMALL_READS_MAX: usize = 256;
 /// A larger block waits while the large reads in flight have this many bytes.
 const LARGE_READS_BYTES_MAX: usize = 8 << 20;
 
@@ -22,18 +24,43 @@ const LARGE_READS_BYTES_MAX: usize = 8 << 20;
 pub(crate) struct InflightReads {
     /// Keyed by the table's cache id and the block number.
     reads: RefCell<BTreeMap<(u64, usize), Rc<InflightRead>>>,
-    large_bytes: Cell<usize>,
-    /// Orders the large reads that wait. The read that holds the lock registers `first_waiter`.
+    small_reads: Semaphore,
+    large_bytes: Semaphore,
+}
+
+/// A FIFO counting semaphore. The last permit may exceed the limit, so that a read of any size can start.
+#[derive(Default)]
+struct Semaphore {
+    used: Cell<usize>,
+    /// Orders the reads that wait. The read that holds the lock registers `first_waiter`.
     queue: AsyncMutex,
     first_waiter: Cell<Option<Waker>>,
 }
 
-/// Counts a large read of this many bytes until it is dropped.
-struct LargeRead<'f>(&'f InflightReads, usize);
+impl Semaphore {
+    async fn acquire(&self, units: usize, limit: usize) -> Permit<'_> {
+        if self.queue.is_busy() || self.used.get() >= limit {
+            let _turn = self.queue.lock().await;
+            poll_fn(|cx| {
+                if self.used.get() < limit {
+                    return Poll::Ready(());
+                }
+                self.first_waiter.set(Some(cx.waker().clone()));
+                Poll::Pending
+            })
+            .await;
+        }
+        self.used.set(self.used.get() + units);
+        Permit(self, units)
+    }
+}
 
-impl Drop for LargeRead<'_> {
+/// Holds this many units of a semaphore until it is dropped.
+struct Permit<'s>(&'s Semaphore, usize);
+
+impl Drop for Permit<'_> {
     fn drop(&mut self) {
-        self.0.large_bytes.set(self.0.large_bytes.get() - self.1);
+        self.0.used.set(self.0.used.get() - self.1);
         self.0.first_waiter.take().into_iter().for_each(Waker::wake);
     }
 }
@@ -109,20 +136,11 @@ impl FetchBlock for &InflightReads {
     }
 
     async fn admit_read(&self, bytes: usize) -> impl Sized {
-        if bytes <= SMALL_READ_BYTES {
-            return None;
+        match bytes <= SMALL_READ_BYTES {
+            true => self.small_reads.acquire(1, SMALL_READS_MAX),
+            false => self.large_bytes.acquire(bytes, LARGE_READS_BYTES_MAX),
         }
-        let _turn = self.queue.lock().await;
-        poll_fn(|cx| {
-            if self.large_bytes.get() < LARGE_READS_BYTES_MAX {
-                return Poll::Ready(());
-            }
-            self.first_waiter.set(Some(cx.waker().clone()));
-            Poll::Pending
-        })
-        .await;
-        self.large_bytes.set(self.large_bytes.get() + bytes);
-        Some(LargeRead(self, bytes))
+        .await
     }
 }
 
@@ -157,6 +175,17 @@ mod tests {
             async move { get.await.ok().flatten().map(|found| found.value[0]) }.boxed_local()
         };
         keys.iter().map(get).collect()
+    }
+
+    #[test]
+    fn small_reads_wait_at_their_limit_but_a_large_one_does_not() {
+        use super::{FetchBlock, InflightReads, SMALL_READS_MAX};
+        let reads = &InflightReads::default();
+        let mut permits: Vec<_> = (0..SMALL_READS_MAX).map(|_| block_on(reads.admit_read(4096))).collect();
+        let mut next = reads.admit_read(4096).boxed_local();
+        assert!((&mut next).now_or_never().is_none() && reads.admit_read(1 << 20).now_or_never().is_some());
+        permits.pop();
+        assert!(next.now_or_never().is_some());
     }
 
     #[test]

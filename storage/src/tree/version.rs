@@ -245,6 +245,9 @@ impl<D: Disk> Version<D> {
                         Ok(hit) => *table = hit,
                         Err(_) => *found = SearchState::NeedsIo,
                     }
+                    if let Some(table) = table.filter(|_| filtered && N > 1) {
+                        table.prefetch_filter(key.hash);
+                    }
                 }
             }
             if filtered {

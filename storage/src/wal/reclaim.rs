@@ -241,8 +241,23 @@ async fn prepare_and_wake<D: Disk>(wal: &Wal<D>) -> Result<(), StorageError> {
     result
 }
 
-/// Maximum number of prepared segments.
-const PREPARED_MAX: usize = 2;
+/// Number of prepared segments that the WAL needs: the next one and the reserve.
+const PREPARED_NEEDED: usize = 2;
+/// Maximum number of spare segments, which are recycled beyond that need.
+const SPARES_MAX: u64 = 3;
+
+/// Returns the number of prepared segments up to which retired ones are recycled instead of removed.
+///
+/// One flush can retire several segments. Without spares, the WAL would remove those and soon zero-fill new ones. The
+/// spares take less space than the retention, and an idle WAL removes them.
+fn prepared_max<D: Disk>(state: &State<D>) -> usize {
+    let spares = (state.options.retention_bytes / state.options.segment_bytes).saturating_sub(1).min(SPARES_MAX);
+    match state.is_idle {
+        true if needs_only_reserve(state) => 1,
+        true => PREPARED_NEEDED,
+        false => PREPARED_NEEDED + spares as usize,
+    }
+}
 
 /// Number of steps in which a new segment is preallocated.
 const GROWTH_STEPS: u64 = 16;
@@ -270,10 +285,7 @@ async fn prepare_segments<D: Disk>(wal: &Wal<D>) -> Result<(), StorageError> {
     loop {
         let (target_bytes, can_reuse) = {
             let state = wal.shared.state.borrow();
-            (
-                preallocation_target(&state),
-                state.prepared.len() < if needs_only_reserve(&state) { 1 } else { PREPARED_MAX },
-            )
+            (preallocation_target(&state), state.prepared.len() < prepared_max(&state))
         };
         // Prefer recycling, even ahead of need: a rename is cheap, whereas a new segment is written twice (zeros, then
         // data).
@@ -354,6 +366,8 @@ async fn preallocate<D: Disk>(wal: &Wal<D>, target_bytes: u64) -> Result<bool, S
         }
         (next_sequence(&state), state.options.segment_bytes, pool.partial.take())
     };
+    let new_bytes = target_bytes.saturating_sub(partial.as_ref().map_or(0, |partial| partial.zeroed_bytes));
+    wal.shared.state.borrow_mut().stats.zeroed_bytes += new_bytes;
     match grow_segment(&wal.shared.disk, &wal.shared.dir, partial, (sequence, bytes), target_bytes).await {
         Ok(partial) if partial.zeroed_bytes < bytes => {
             wal.shared.retired.borrow_mut().partial = Some(partial);

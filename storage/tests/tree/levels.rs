@@ -53,6 +53,26 @@ fn sequentially_written_keys_are_compressed_too() {
     assert!(bytes < usize::from(KEYS) * 2000 / 4, "{bytes} bytes");
 }
 
+#[test]
+fn due_compaction_tells_level_0_from_deeper_levels() {
+    use ringkv_storage::tree::CompactionKind::{Deep, Level0};
+    let (mut replica, mut kinds) = (base(), Vec::new());
+    (0..KEYS).step_by(4).for_each(|n| replica.write(1, &key(n), Some(&[n; 2000])));
+    replica.flush().expect("flush failed");
+    for n in 0..KEYS {
+        replica.write(1, &key(n), Some(&[n; 2000]));
+        replica.flush().expect("flush failed");
+        while let Some(kind) = replica.tree.due_compaction() {
+            let level0 = || levels(&replica.disk).into_iter().filter(|table| table.1 == 0).collect::<Vec<_>>();
+            let before = level0();
+            block_on(replica.tree.compact()).expect("compaction failed");
+            assert_eq!(kind == Level0, level0() != before);
+            kinds.push(kind);
+        }
+    }
+    assert!(kinds.contains(&Level0) && kinds.contains(&Deep));
+}
+
 /// Reads the tree's record from the manifest.
 pub fn tree_record(disk: &FaultDisk) -> TreeRecord {
     let trees = block_on(read_trees(disk, DIR, true)).expect("cannot read the manifest");

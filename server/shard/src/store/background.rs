@@ -28,6 +28,7 @@ use crate::host::Host;
 use crate::store::Store;
 use ringkv_storage::compaction::activity::Activity;
 use ringkv_storage::error::{DiskError, StorageError};
+use ringkv_storage::tree::CompactionKind;
 use ringkv_wire::ids::Now;
 
 /// Time for which the disk counts as full after a table did not fit, ns. Flushes and transfers are retried sooner.
@@ -94,8 +95,8 @@ pub(super) struct Maintenance {
     activity: Activity,
     /// The shard's part of a compaction that an operator requested, until it is finished.
     manual: Option<ManualStep>,
-    /// A compaction is running.
-    compacting: bool,
+    /// The slot of the running compaction, if there is one.
+    compacting: Option<CompactionKind>,
     /// A full compaction is in progress. It consists of several steps, each a separate task.
     compacting_fully: bool,
     /// Earliest time to retry after a failed compaction, boot ns.
@@ -111,11 +112,11 @@ impl Maintenance {
     }
 
     pub(super) fn is_compacting(&self) -> bool {
-        self.compacting
+        self.compacting.is_some()
     }
 
     /// Returns whether a flush or a compaction is in flight.
     pub(super) fn is_busy(&self) -> bool {
-        self.flushing || self.compacting
+        self.flushing || self.is_compacting()
     }
 }

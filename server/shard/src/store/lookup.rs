@@ -1,7 +1,8 @@
 //! Serves a read from a shard's tree, after the replication layer has decided that the read may proceed.
 //!
-//! The fast path looks up all keys in memory and encodes the results directly into the connection's buffer. If any key
-//! needs a disk read, the partial reply is discarded and a task looks up all keys again.
+//! The fast path looks up all keys in memory and encodes the results directly into the connection's buffer. If a key
+//! needs a disk read, the results so far are set aside, and a task reads only the missing keys. Its lookups start in
+//! the same iteration and pin the tree's tables, so all results show the same state of the tree.
 
 use crate::host::Host;
 use crate::metrics::Operation;
@@ -10,10 +11,10 @@ use crate::store::net::ReplyTo;
 use crate::store::shard_state::{ShardState, TreeWriter};
 use crate::store::slot::{ReplicaKey, Slot};
 use crate::store::{Store, TaskResult};
-use futures_util::stream::{self, StreamExt};
+use futures_util::stream::{FuturesUnordered, StreamExt};
 use ringkv_storage::error::StorageError;
 use ringkv_storage::tree::{Lookup, LookupKey, Value};
-use ringkv_wire::ids::{KeyspaceId, Now};
+use ringkv_wire::ids::Now;
 use ringkv_wire::limits;
 use ringkv_wire::msg::client::{
     RESULT_HEADER_BYTES, ReadBasis, ReadKeys, ReadResult, RequestHeader, STATUS_HEADER_BYTES, StatusHeader, put_found,
@@ -23,14 +24,12 @@ use ringkv_wire::msg::query::Query;
 use ringkv_wire::status::Status;
 use ringkv_wire::value::{self, ttl_left};
 use std::cell::Cell;
-use std::ops::Range;
 use std::rc::Rc;
 
-/// Maximum number of disk read tasks per store. Further reads that need the disk are rejected as busy.
-const DISK_READS_MAX: usize = 128;
-/// Maximum number of concurrent lookups in one disk read task.
-const CONCURRENT_GETS_MAX: usize = 16;
-/// If the first value is larger than this, the remaining keys are read one at a time.
+/// Maximum number of disk read tasks per store. Further reads that need the disk are rejected as busy. The engine
+/// limits the blocks in flight, so this bounds only the requests that wait.
+const DISK_READS_MAX: usize = 4096;
+/// A task may always hold one value up to this size.
 const SMALL_VALUE_BYTES: usize = 64 << 10;
 /// Maximum size of one shard's reply. Values that do not fit get `Retry`, and the client requests them again.
 const REPLY_BYTES_MAX: usize = limits::MESSAGE_BYTES_MAX - (1 << 20);
@@ -77,12 +76,28 @@ enum CachedRead {
     Rejected(Status),
     /// A key has expired by the leader's clock, at this log time.
     AwaitsExpiry(u64),
-    /// At least one key needs a block from disk. The values in memory of the first `keys` keys fit into one reply, and
-    /// take `bytes` bytes.
-    NeedsIo {
-        keys: usize,
-        bytes: usize,
-    },
+    /// At least one key needs a block from disk.
+    NeedsIo(PartialReply),
+}
+
+/// The results of a read, with a gap for each key that needs the disk.
+struct PartialReply {
+    /// The encoded results of the other keys, in request order.
+    hits: Vec<u8>,
+    misses: Vec<Miss>,
+    /// The size of the reply without the missing results.
+    bytes: usize,
+    keys: usize,
+}
+
+/// A key that needs the disk.
+struct Miss {
+    /// The key's position in the request.
+    position: usize,
+    /// The offset in `PartialReply::hits` at which the result belongs.
+    offset: usize,
+    /// `Retry` until the key is read.
+    result: ReadResult,
 }
 
 impl<H: Host> Store<H> {
@@ -104,21 +119,21 @@ impl<H: Host> Store<H> {
         }
         let ReadTarget::Keys(keys) = &read.target else { return self.serve_query(slot, read, header) };
         self.counters.reads += if read.on_expired == OnExpired::Await { keys.len() as u64 } else { 0 };
-        let (keys_max, bytes) = match self.reply_from_memory(slot, &header, &read, keys) {
+        let reply = match self.reply_from_memory(slot, &header, &read, keys) {
             CachedRead::Replied => return self.count_read(Some(slot), &read),
             CachedRead::AwaitsExpiry(expiry_ms) => return self.await_expiry(slot, read, expiry_ms),
             CachedRead::Rejected(status) => {
                 header.status = status;
                 return self.reject_with(read.reply_to, header);
             }
-            CachedRead::NeedsIo { keys, bytes } => (keys, bytes),
+            CachedRead::NeedsIo(reply) => reply,
         };
         let mut held = HeldBytes::new(self.memory.disk_read_bytes.clone(), self.buffer_bytes() / 2);
-        if self.disk_reads >= DISK_READS_MAX || !held.try_add(bytes) {
+        if self.disk_reads >= DISK_READS_MAX || !held.try_add(reply.bytes) {
             header.status = Status::Busy;
             return self.reject_with(read.reply_to, header);
         }
-        self.read_from_disk(slot, header, read.clone(), in_lookup_order(keys, keys_max), (keys.len(), held));
+        self.read_from_disk(slot, header, read.clone(), keys, (reply, held));
     }
 
     /// Measures a read that was answered. `slot` is `None` if the replica has been deleted since.
@@ -153,9 +168,10 @@ impl<H: Host> Store<H> {
         };
         let start = out.len();
         let mut rejected = None;
-        // `bytes` includes the values that are not copied because the reply will be discarded.
-        let (mut misses, mut looked_up, mut first_retry, mut bytes) = (0, 0, None, STATUS_HEADER_BYTES);
+        // `bytes` includes the values that are not copied because the read will be rejected.
+        let (mut misses, mut looked_up, mut bytes) = (Vec::new(), 0, STATUS_HEADER_BYTES);
         header.encode(keys.len() as u32, out);
+        let results_start = out.len();
         let keys = keys.iter().map(|(keyspace, key)| {
             let lookup_key = LookupKey::new(keyspace, key);
             rejected = rejected.or_else(|| state.check_ownership(map, read.epoch, lookup_key));
@@ -169,61 +185,61 @@ impl<H: Host> Store<H> {
                 }
                 Lookup::Found { version, value, expiry_ms } if fits_in_reply(bytes, value.len()) => {
                     bytes += RESULT_HEADER_BYTES + value.len();
-                    if misses == 0 && bytes <= max_bytes {
+                    if bytes <= max_bytes {
                         put_found(version, value, ttl_left(expiry_ms, now_ms), out);
                     }
                 }
-                Lookup::Found { .. } => {
-                    first_retry.get_or_insert(looked_up);
-                    put_read_result(&ReadResult::Retry, out);
-                }
+                Lookup::Found { .. } => put_read_result(&ReadResult::Retry, out),
                 Lookup::Absent => put_read_result(&ReadResult::Absent, out),
-                // Continue, so that the ownership of the remaining keys is checked.
-                Lookup::NeedsIo => misses += 1,
+                Lookup::NeedsIo => {
+                    let offset = out.len() - results_start;
+                    misses.push(Miss { position: looked_up, offset, result: ReadResult::Retry });
+                }
             }
             looked_up += 1;
         });
         let awaits_expiry = expired_ms > 0 && read.on_expired == OnExpired::Await;
-        if rejected.is_none() && misses == 0 && !awaits_expiry {
-            if bytes <= max_bytes {
+        let outcome = match rejected {
+            Some(status) => CachedRead::Rejected(status),
+            None if awaits_expiry => CachedRead::AwaitsExpiry(expired_ms),
+            None if bytes > max_bytes => CachedRead::Rejected(Status::Busy),
+            None if misses.is_empty() => {
                 let encoded_bytes = out.len() - start;
                 self.net.conns.count_reply_bytes(encoded_bytes);
                 return CachedRead::Replied;
             }
-            rejected = Some(Status::Busy);
-        }
-        self.counters.reads_from_disk += misses;
+            None => {
+                self.counters.reads_from_disk += misses.len() as u64;
+                let hits = out[results_start..].to_vec();
+                CachedRead::NeedsIo(PartialReply { hits, misses, bytes, keys: looked_up })
+            }
+        };
         out.truncate(start);
         self.net.conns.add_in_flight(read.reply_to.conn, 1);
-        match rejected {
-            Some(status) => CachedRead::Rejected(status),
-            None if awaits_expiry => CachedRead::AwaitsExpiry(expired_ms),
-            None => CachedRead::NeedsIo { keys: first_retry.unwrap_or(looked_up), bytes },
-        }
+        outcome
     }
 
-    /// Spawns a task that reads the keys from the tables. It sees the tree's current state or a later one, and both are
-    /// linearizable for a confirmed read.
-    ///
-    /// The request has `count` keys, and those that are not in `keys` get `Retry`. `held` covers the values that the
-    /// lookups copy from the memtables at once.
+    /// Spawns a task that reads the missing keys of `reply` from the tables. `held` covers the results so far.
     fn read_from_disk(
         &mut self,
         slot: Slot,
         header: StatusHeader,
         read: PendingRead,
-        keys: Vec<(usize, (KeyspaceId, &[u8]))>,
-        (count, mut held): (usize, HeldBytes),
+        keys: &ReadKeys,
+        (reply, mut held): (PartialReply, HeldBytes),
     ) {
         self.disk_reads += 1;
         let tree = self.shards[slot].tree.clone();
         let mailbox = self.mailbox.clone();
         let (id, has_peers) = (self.config.id, self.shards[slot].replica.has_peers());
+        let mut misses = reply.misses.iter().map(|miss| miss.position).enumerate().peekable();
         let get = |(position, (keyspace, key))| {
+            let (miss, _) = misses.next_if(|&(_, missing)| missing == position)?;
             let got = tree.get(keyspace, key);
-            async move { (position, got.await) }
+            Some(async move { (miss, got.await) })
         };
-        let gets: Vec<_> = keys.into_iter().map(get).collect();
+        let gets: Vec<_> = keys.iter().enumerate().filter_map(get).collect();
+        self.counters.lookups_repeated += gets.len() as u64;
         held.add(size_of_val(&gets[..]));
         let (key, now_ms) = (self.shards[slot].key(), self.read_time_ms(slot, &header));
         self.host.spawn(async move {
@@ -247,7 +263,7 @@ impl<H: Host> Store<H> {
                     (ReadResult::Unreadable, false)
                 }
             };
-            let results = DiskReadResults::read(gets, count, held, result).await;
+            let results = DiskReadResults::read(gets, reply, held, result).await;
             mailbox.post(TaskResult::DiskRead(DiskRead { key, read, header, results, expired_ms: expired_ms.get() }));
         });
     }
@@ -279,29 +295,18 @@ impl<H: Host> Store<H> {
     ) {
         let reply_to = read.reply_to;
         header.store_us = reply_to.elapsed_us(self.host.now());
-        let bytes = STATUS_HEADER_BYTES + results.encoded_bytes();
+        let bytes = results.reply.bytes;
         let is_backlogged = self.net.conns.is_backlogged(&self.host, reply_to.conn);
-        if is_backlogged || bytes > self.net.conns.max_reply_bytes() || results.bytes.is_empty() {
+        if is_backlogged || bytes > self.net.conns.max_reply_bytes() || !results.has_progress {
             header.status = Status::Busy;
             return self.reject_with(reply_to, header);
         }
         self.count_read(slot, read);
         if let Some(out) = self.net.conns.read_reply_buffer(reply_to.conn, reply_to.id) {
-            header.encode(results.ranges.len() as u32, out);
-            results.encode(out);
+            results.reply.encode(&header, out);
             self.net.conns.count_reply_bytes(bytes);
         }
     }
-}
-
-/// Returns the first `count` keys in lookup order, each with its position in the request.
-///
-/// The first key stays first, so that a retried request always makes progress. The rest are sorted, so that keys in the
-/// same block are read concurrently and share one disk read.
-fn in_lookup_order(keys: &ReadKeys, count: usize) -> Vec<(usize, (KeyspaceId, &[u8]))> {
-    let mut keys: Vec<_> = keys.iter().take(count.max(1)).enumerate().collect();
-    keys[1..].sort_unstable_by_key(|&(_, key)| key);
-    keys
 }
 
 /// One task's part of the bytes that all disk read tasks hold. Dropping it releases them.
@@ -347,72 +352,74 @@ pub(super) struct DiskRead {
 
 /// The results of one disk read task.
 struct DiskReadResults {
-    /// The encoded results, in the order of completion.
-    bytes: Vec<u8>,
-    /// The range of each key's result in `bytes`, in request order. An empty range means `Retry`.
-    ranges: Vec<Range<usize>>,
+    reply: PartialReply,
+    /// Whether the reply answers any key.
+    has_progress: bool,
     /// Number of keys whose lookup failed.
     unreadable: u64,
     held: HeldBytes,
 }
 
 impl DiskReadResults {
-    /// Runs `gets`, each of which yields its position among the `count` keys of the request. Stops when the reply is
+    /// Runs all `gets` together, each of which yields its index among the misses of `reply`. Stops when the reply is
     /// full or the tasks hold too much. `result` converts a lookup's output and tells whether the lookup succeeded.
     async fn read<G>(
         gets: Vec<impl Future<Output = (usize, G)>>,
-        count: usize,
+        reply: PartialReply,
         held: HeldBytes,
         result: impl Fn(G) -> (ReadResult, bool),
     ) -> DiskReadResults {
-        let mut results =
-            DiskReadResults { bytes: Vec::with_capacity(128 * count), ranges: vec![0..0; count], unreadable: 0, held };
-        let mut gets = gets.into_iter();
-        let Some(first) = gets.next() else { return results };
-        let (position, got) = first.await;
-        if !results.push(position, result(got)) {
-            return results;
-        }
-        let is_small = results.bytes.len() <= SMALL_VALUE_BYTES;
-        // Unordered, so that a finished lookup does not hold its value outside the account.
-        let mut others = stream::iter(gets).buffer_unordered(if is_small { CONCURRENT_GETS_MAX } else { 1 });
-        while let Some((position, got)) = others.next().await {
-            if !results.push(position, result(got)) {
-                break;
-            }
+        let mut awaits_first_key = reply.misses.first().is_some_and(|miss| miss.position == 0);
+        let mut results = DiskReadResults { has_progress: !reply.hits.is_empty(), reply, unreadable: 0, held };
+        let (mut gets, mut is_full) = (gets.into_iter().collect::<FuturesUnordered<_>>(), false);
+        while (awaits_first_key || !is_full)
+            && let Some((miss, got)) = gets.next().await
+        {
+            awaits_first_key &= miss != 0;
+            is_full |= !results.push(miss, result(got));
         }
         results
     }
 
-    /// Stores one result if it fits into the reply. Returns whether it fit.
-    fn push(&mut self, position: usize, (result, is_read): (ReadResult, bool)) -> bool {
-        let start = self.bytes.len();
+    /// Stores one result if it fits into the reply. Returns whether there may be room for more.
+    fn push(&mut self, miss: usize, (result, is_read): (ReadResult, bool)) -> bool {
         let value_bytes = if let ReadResult::Found(value) = &result { value.len() } else { 0 };
         self.unreadable += u64::from(!is_read);
+        let fits = fits_in_reply(self.reply.bytes, value_bytes);
         // The first small result needs no room, so that every task that has started makes progress.
-        let is_exempt = start == 0 && value_bytes <= SMALL_VALUE_BYTES;
-        let fits =
-            fits_in_reply(STATUS_HEADER_BYTES + start, value_bytes) && (self.held.try_add(value_bytes) || is_exempt);
-        if fits {
-            put_read_result(&result, &mut self.bytes);
-            self.ranges[position] = start..self.bytes.len();
+        let is_exempt = !self.has_progress && value_bytes <= SMALL_VALUE_BYTES;
+        if !(fits || self.reply.misses[miss].position == 0) || !(self.held.try_add(value_bytes) || is_exempt) {
+            return false;
         }
+        if !fits {
+            // The first key displaces the others, so that they cannot starve a large value that is retried.
+            self.reply.keep_only_first_key();
+        }
+        self.reply.bytes += RESULT_HEADER_BYTES + value_bytes;
+        (self.reply.misses[miss].result, self.has_progress) = (result, true);
         fits
     }
+}
 
-    fn encoded_bytes(&self) -> usize {
-        let missing = self.ranges.iter().filter(|range| range.is_empty()).count();
-        self.bytes.len() + missing * RESULT_HEADER_BYTES
+impl PartialReply {
+    /// Replaces the results of all keys but the first, which is a miss, with `Retry`.
+    fn keep_only_first_key(&mut self) {
+        self.misses.truncate(1);
+        self.hits = Vec::new();
+        (1..self.keys).for_each(|_| put_read_result(&ReadResult::Retry, &mut self.hits));
+        self.bytes = STATUS_HEADER_BYTES + self.hits.len();
     }
 
-    /// Appends the results to `out`, in request order.
-    fn encode(&self, out: &mut Vec<u8>) {
-        for range in &self.ranges {
-            match &self.bytes[range.clone()] {
-                [] => put_read_result(&ReadResult::Retry, out),
-                encoded => out.extend_from_slice(encoded),
-            }
+    /// Appends `header` and the results to `out`, in request order.
+    fn encode(&self, header: &StatusHeader, out: &mut Vec<u8>) {
+        header.encode(self.keys as u32, out);
+        let mut from = 0;
+        for miss in &self.misses {
+            out.extend_from_slice(&self.hits[from..miss.offset]);
+            put_read_result(&miss.result, out);
+            from = miss.offset;
         }
+        out.extend_from_slice(&self.hits[from..]);
     }
 }
 
@@ -424,24 +431,29 @@ fn fits_in_reply(so_far: usize, bytes: usize) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use futures_util::FutureExt;
     use ringkv_wire::msg::client::decode_read_reply;
 
     /// Returns the length and first byte of each value in the reply. `values` lists (position in the request, length)
-    /// in lookup order.
-    fn reply_for(values: &[(usize, usize)]) -> Vec<Option<(usize, u8)>> {
-        let gets = values.iter().map(|&(position, bytes)| std::future::ready((position, (position, bytes)))).collect();
+    /// of the misses, in the order of completion. The other `keys` are hits of 1 byte.
+    fn reply_for(keys: usize, values: &[(usize, usize)]) -> Vec<Option<(usize, u8)>> {
+        let mut partial = PartialReply { hits: Vec::new(), misses: Vec::new(), bytes: 0, keys };
+        for position in 0..keys {
+            match values.iter().any(|value| value.0 == position) {
+                true => partial.misses.push(Miss { position, offset: partial.hits.len(), result: ReadResult::Retry }),
+                false => put_found(1, &[position as u8], None, &mut partial.hits),
+            }
+        }
+        partial.bytes = STATUS_HEADER_BYTES + partial.hits.len();
+        let miss = |position| values.iter().filter(|value| value.0 < position).count();
+        let gets = values.iter().map(|&value| std::future::ready((miss(value.0), value))).collect();
         let result = |(position, bytes)| {
             let value = vec![position as u8; bytes].into();
             (ReadResult::Found(value::Value { value, version: 1, ttl: None }), true)
         };
         let held = HeldBytes::new(Rc::default(), 0);
-        let answers =
-            DiskReadResults::read(gets, values.len(), held, result).now_or_never().expect("all lookups are ready");
+        let answers = ringkv_storage::disk::fault::block_on(DiskReadResults::read(gets, partial, held, result));
         let mut reply = Vec::new();
-        StatusHeader::new(Status::Ok).encode(values.len() as u32, &mut reply);
-        answers.encode(&mut reply);
-        assert_eq!(reply.len(), STATUS_HEADER_BYTES + answers.encoded_bytes());
+        answers.reply.encode(&StatusHeader::new(Status::Ok), &mut reply);
         let (_, results) = decode_read_reply(reply.into()).expect("the reply is well formed").remove(0);
         let summarize = |result| match result {
             ReadResult::Found(value) => Some((value.len(), value[0])),
@@ -451,25 +463,15 @@ mod tests {
     }
 
     #[test]
-    fn first_key_is_read_first_and_the_rest_in_key_order() {
-        let keys = ["c", "d", "a", "b"].map(|key| (KeyspaceId(16), key.as_bytes()));
-        let positions: Vec<_> =
-            in_lookup_order(&ReadKeys::new(keys.into_iter()), 4).into_iter().map(|(position, _)| position).collect();
-        assert_eq!(positions, [0, 2, 3, 1]);
+    fn hits_and_misses_are_encoded_in_request_order() {
+        let found = reply_for(6, &[(5, 50), (0, 7), (2, 20), (3, 30)]);
+        assert_eq!(found, [(7, 0), (1, 1), (20, 2), (30, 3), (1, 4), (50, 5)].map(Some));
     }
 
     #[test]
-    fn results_are_encoded_in_request_order() {
-        let values: Vec<_> = (0..100).map(|n| (n * 37 % 100, 1 + n)).collect();
-        let found = reply_for(&values);
-        assert!(values.iter().all(|&(position, bytes)| found[position] == Some((bytes, position as u8))));
-        assert_eq!(reply_for(&[]), []);
-    }
-
-    #[test]
-    fn overflowing_values_get_retry_but_the_first_always_fits() {
-        let max = REPLY_BYTES_MAX;
-        assert_eq!(reply_for(&[(2, max / 2), (0, max / 3), (3, max / 3), (1, 1)]).iter().flatten().count(), 2);
-        assert_eq!(reply_for(&[(1, max + 1), (0, 1)]), [None, Some((max + 1, 1))]);
+    fn overflowing_values_get_retry_but_the_first_key_always_fits() {
+        let half = REPLY_BYTES_MAX / 2;
+        assert_eq!(reply_for(3, &[(2, half), (1, half)]), [Some((1, 0)), None, Some((half, 2))]);
+        assert_eq!(reply_for(4, &[(2, half), (1, half), (0, half)]), [Some((half, 0)), None, None, None]);
     }
 }

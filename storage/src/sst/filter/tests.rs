@@ -32,6 +32,18 @@ fn no_false_negatives_and_few_false_positives() {
 }
 
 #[test]
+fn prefetched_positions_are_those_that_a_lookup_reads() {
+    let (mut section, partitions) = build((0..1_000).map(hash));
+    let partition = Filter::new(&section, partitions).unwrap().partitions[0];
+    for (n, position) in (0..100).flat_map(|n| partition.positions(hash(n)).map(|position| (n, position))) {
+        let at = (partition.start.get() + position) as usize;
+        section[at] ^= 1;
+        assert!(!Filter::new(&section, partitions).unwrap().may_contain(hash(n)));
+        section[at] ^= 1;
+    }
+}
+
+#[test]
 fn keys_of_one_shard_spread_over_all_partitions() {
     // A shard is a hash range, so all its hashes have the same top bits.
     let hashes = (0..3 * PARTITION_KEYS).map(|n| (hash(n) >> 12) | 0xabc << 52);

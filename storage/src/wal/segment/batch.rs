@@ -25,6 +25,8 @@ const HEADER_BYTES: usize = 64;
 const CHAINED_BYTES: usize = 48;
 /// Minimum size of a fragment, except for an entry's last one.
 const FRAGMENT_BYTES_MIN: usize = 2048;
+/// A part of an entry body of at least this size is copied only once, directly into the sectors.
+const SHARED_BYTES_MIN: usize = 16 << 10;
 const SECTORS_PER_PAGE: usize = PAGE_BYTES / SECTOR_BYTES;
 
 #[derive(Clone, Copy, FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned)]
@@ -59,6 +61,9 @@ pub(crate) enum PutResult {
 /// A batch under construction. The payload holds space for the header, followed by the records.
 pub(crate) struct BatchBuilder {
     payload: Vec<u8>,
+    /// The large bodies that `payload` omits, each with the offset in `payload` at which it belongs.
+    shared: Vec<(usize, Bytes)>,
+    shared_bytes: usize,
     records: u32,
     capacity: usize,
 }
@@ -70,7 +75,13 @@ fn capacity_of(bytes: usize) -> usize {
 impl BatchBuilder {
     /// Creates an empty batch that occupies at most `bytes` on disk.
     pub(crate) fn new(bytes: usize) -> BatchBuilder {
-        BatchBuilder { payload: vec![0; HEADER_BYTES], records: 0, capacity: capacity_of(bytes) }
+        BatchBuilder {
+            payload: vec![0; HEADER_BYTES],
+            shared: Vec::new(),
+            shared_bytes: 0,
+            records: 0,
+            capacity: capacity_of(bytes),
+        }
     }
 
     /// Reserves memory for `bytes` of entries, up to the batch's capacity, to avoid copying on reallocation.
@@ -83,7 +94,7 @@ impl BatchBuilder {
     }
 
     fn remaining(&self) -> usize {
-        self.capacity.saturating_sub(self.payload.len())
+        self.capacity.saturating_sub(self.payload.len() + self.shared_bytes)
     }
 
     /// Adds a record other than an entry. Returns `false` if the record does not fit.
@@ -118,11 +129,27 @@ impl BatchBuilder {
         }
         if to > ENTRY_HEADER_BYTES {
             let body = &entry.body[from.saturating_sub(ENTRY_HEADER_BYTES)..to - ENTRY_HEADER_BYTES];
-            self.payload.extend_from_slice(body);
+            if body.len() >= SHARED_BYTES_MIN {
+                self.shared.push((self.payload.len(), entry.body.slice_ref(body)));
+                self.shared_bytes += body.len();
+            } else {
+                self.payload.extend_from_slice(body);
+            }
         }
         self.records += 1;
         if n == remaining { PutResult::Done } else { PutResult::Partial(to) }
     }
+}
+
+/// Calls `visit` with the records of a batch in order, as slices of `payload` and of the `shared` bodies.
+fn visit_records(payload: &[u8], shared: &[(usize, Bytes)], mut visit: impl FnMut(&[u8])) {
+    let mut from = HEADER_BYTES;
+    for (offset, body) in shared {
+        visit(&payload[from..*offset]);
+        visit(body);
+        from = *offset;
+    }
+    visit(&payload[from..]);
 }
 
 /// The state that links consecutive batches.
@@ -147,10 +174,11 @@ impl BatchStream {
         synced: u64,
         flags: u16,
     ) -> DiskBuf {
-        let BatchBuilder { mut payload, records, capacity } = builder;
-        assert!(records > 0 && payload.len() <= capacity);
+        let BatchBuilder { payload, shared, shared_bytes, records, capacity } = builder;
+        let payload_bytes = payload.len() + shared_bytes;
+        assert!(records > 0 && payload_bytes <= capacity);
         assert!(synced < self.next_number && offset.is_multiple_of(PAGE_BYTES as u64));
-        let sectors = payload.len().div_ceil(PAYLOAD_BYTES).next_multiple_of(SECTORS_PER_PAGE);
+        let sectors = payload_bytes.div_ceil(PAYLOAD_BYTES).next_multiple_of(SECTORS_PER_PAGE);
         let mut header = BatchHeader {
             magic: MAGIC,
             version: U16::new(VERSION),
@@ -159,22 +187,28 @@ impl BatchStream {
             segment: U64::new(segment),
             synced: U64::new(synced),
             sectors: U32::new(sectors as u32),
-            record_bytes: U32::new((payload.len() - HEADER_BYTES) as u32),
+            record_bytes: U32::new((payload_bytes - HEADER_BYTES) as u32),
             records: U32::new(records),
             prev_chain: U32::new(self.chain),
             chain: U32::ZERO,
             zero: [0; 12],
         };
-        let chain =
-            crc32c::crc32c_append(crc32c::crc32c(&header.as_bytes()[..CHAINED_BYTES]), &payload[HEADER_BYTES..]);
+        let mut chain = crc32c::crc32c(&header.as_bytes()[..CHAINED_BYTES]);
+        visit_records(&payload, &shared, |part| chain = crc32c::crc32c_append(chain, part));
         header.chain = U32::new(chain);
-        payload[..HEADER_BYTES].copy_from_slice(header.as_bytes());
         let mut buf = DiskBuf::for_writing(sectors * SECTOR_BYTES);
         let first = (offset / SECTOR_BYTES as u64) as u32;
         let (all, _) = buf.as_chunks_mut::<SECTOR_BYTES>();
-        for (sector, part) in all.iter_mut().zip(payload.chunks(PAYLOAD_BYTES)) {
-            sector[..part.len()].copy_from_slice(part);
-        }
+        all[0][..HEADER_BYTES].copy_from_slice(header.as_bytes());
+        let mut filled = HEADER_BYTES;
+        visit_records(&payload, &shared, |mut part| {
+            while !part.is_empty() {
+                let room = &mut all[filled / PAYLOAD_BYTES][filled % PAYLOAD_BYTES..PAYLOAD_BYTES];
+                let (head, rest) = part.split_at(room.len().min(part.len()));
+                room[..head.len()].copy_from_slice(head);
+                (filled, part) = (filled + head.len(), rest);
+            }
+        });
         for (at, sector) in all.iter_mut().enumerate() {
             sector::seal(sector, self.next_number, first + at as u32, at == 0, self.seed);
         }

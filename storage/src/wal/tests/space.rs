@@ -116,6 +116,27 @@ fn next_segment_is_preallocated_in_steps() {
 }
 
 #[test]
+fn wrapped_wal_hardly_zero_fills_although_flushes_retire_several_segments() {
+    let options = crate::wal::WalOptions { retention_bytes: 4 * options().segment_bytes, ..options() };
+    let (wal, _) = block_on(Wal::open(FaultDisk::new(1), "store-0000/log", options)).unwrap();
+    block_on(wal.append(vec![Record::ShardState(crate::wal::testing::shard_state(1))])).unwrap();
+    let (entries, mut wrapped) = (7 * options.segment_bytes / 8192, wal.stats());
+    for round in 0..12 {
+        fill(&wal, round * entries + 1, entries);
+        wal.set_flushed_index(ShardId(1), (round + 1) * entries);
+        wrapped = if round == 2 { wal.stats() } else { wrapped };
+    }
+    let stats = wal.stats();
+    assert!(
+        20 * (stats.zeroed_bytes - wrapped.zeroed_bytes) < stats.written_bytes - wrapped.written_bytes,
+        "{stats:?}"
+    );
+    wal.set_idle(true);
+    (0..10).for_each(|_| block_on(wal.maintain()).unwrap());
+    assert_eq!(wal.stats().prepared, 1, "an idle WAL removes its spare segments");
+}
+
+#[test]
 fn reader_prevents_recycling_of_its_segment() {
     let disk = FaultDisk::new(2);
     let wal = with_shards(&disk, 1);

@@ -18,7 +18,7 @@ const SESSION_SLACK_BYTES: usize = 1 << 20;
 /// that limit.
 const UNREAD_BYTES_MAX: usize = (8 << 20) + MESSAGE_BYTES_MAX;
 /// Bound on one store's reads that are waiting for the disk.
-const DISK_READS_MAX: usize = 128;
+const DISK_READS_MAX: usize = 4096;
 
 /// Bound on one replica's WAL appends in flight. A leader stops proposing once its WAL has stalled for 500 ms. A
 /// follower receives at most 64 unacknowledged appends from each leader during a stall, and votes once per term.
@@ -128,7 +128,7 @@ mod tests {
             ("memtables", |view| view.memtable_bytes = 1 << 30),
             ("requests in flight", |view| view.queues.in_flight_requests = 5_000),
             ("unsent replies", |view| view.queues.unsent_bytes = 1 << 28),
-            ("pending disk reads", |view| view.queues.disk_reads = 129),
+            ("pending disk reads", |view| view.queues.disk_reads = DISK_READS_MAX + 1),
             ("WAL appends", |view| view.queues.wal_batches = 513),
             ("snapshots", |view| view.queues.snapshots = 6),
             ("entries in memory", |view| view.shards[0].raft_bytes = 1 << 28),

@@ -1,8 +1,10 @@
 //! Compaction scheduling: chooses the next tree to compact.
 //!
-//! A store runs one compaction at a time. Trees that are due for compaction come first. If there are none, the store
-//! purges a tree of dropped keyspaces, runs a full compaction for an operator or for an idle tree, or measures a tree's
-//! dead data. The tree itself chooses the input tables.
+//! A store has two compaction slots: one for level 0, and one for all other work. A long compaction of deep levels
+//! therefore does not let level 0 of the other trees grow until writers are throttled. A tree uses one slot at a time.
+//!
+//! If no compaction is due or running, the store purges a tree of dropped keyspaces, runs a full compaction for an
+//! operator or for an idle tree, or measures a tree's dead data. The tree itself chooses the input tables.
 
 use crate::host::Host;
 use crate::store::shard_state::{ShardState, TreeState};
@@ -10,36 +12,69 @@ use crate::store::slot::ReplicaKey;
 use crate::store::{DiskOf, Store, TaskResult};
 use ringkv_storage::compaction::activity::Load;
 use ringkv_storage::error::StorageError;
+use ringkv_storage::tree::CompactionKind::{self, Deep, Level0};
 use ringkv_wire::ids::Now;
 use std::cmp::Reverse;
 
 /// Delay before a tree's failed compaction is retried, ns.
 const COMPACTION_RETRY_NS: u64 = 60_000_000_000;
 
+/// Returns the tree to compact in each slot that is not `busy`. `due` lists the trees that are not being compacted,
+/// each with the kind of its next compaction and its urgency.
+fn fill_slots<T: Copy, U: Ord + Copy>(
+    busy: &[CompactionKind],
+    due: &[(T, CompactionKind, U)],
+) -> [Option<(T, CompactionKind)>; 2] {
+    [Level0, Deep].map(|slot| {
+        let candidates = due.iter().filter(|(_, kind, _)| *kind == slot && !busy.contains(kind));
+        candidates.max_by_key(|(_, _, urgency)| *urgency).map(|(tree, ..)| (*tree, slot))
+    })
+}
+
 impl<H: Host> Store<H> {
-    /// Starts the most urgent compaction, unless one is running or the disk is full.
+    /// Starts the most urgent compaction for each free slot, unless the disk is full.
     pub(crate) fn start_compaction(&mut self, now: Now) {
-        if self.trees().any(|state| state.maintenance.compacting) || self.wal.is_disk_full() {
+        if self.wal.is_disk_full() {
             return;
         }
-        let urgent = self.pick_regular_compaction(now);
-        if urgent.is_none() && self.start_rewrite(now) {
+        let busy: Vec<_> = self.trees().filter_map(|state| state.maintenance.compacting).collect();
+        let free = self.trees().filter(|state| !state.maintenance.is_compacting() && self.may_compact(now, state));
+        // The tree with the most sorted runs comes first. A fixed order would starve the others under sustained writes.
+        let urgency = |state: &TreeState<DiskOf<H>>| (state.tree.run_count(), Reverse(state.shard));
+        let due: Vec<_> =
+            free.filter_map(|state| Some((state.key(), state.tree.due_compaction()?, urgency(state)))).collect();
+        for (key, slot) in fill_slots(&busy, &due).into_iter().flatten() {
+            let Some(state) = self.tree_mut(key) else { continue };
+            (state.maintenance.compacting, state.maintenance.compacting_fully) = (Some(slot), false);
+            let (tree, mailbox) = (state.tree.clone(), self.mailbox.clone());
+            self.host.spawn(self.throttled(async move {
+                let compacted = tree.compact().await.map(|()| true);
+                mailbox.post(TaskResult::Compacted { key, compacted });
+            }));
+        }
+        if busy.is_empty() && due.is_empty() {
+            self.start_optional_compaction(now);
+        }
+    }
+
+    /// Starts a rewrite, a purge, a step of a full compaction or a measurement. No compaction may be running.
+    fn start_optional_compaction(&mut self, now: Now) {
+        if self.start_rewrite(now) {
             return;
         }
-        if let Some(key) = self.pick_purge(now).filter(|_| urgent.is_none()) {
+        if let Some(key) = self.pick_purge(now) {
             return self.start_purge(key);
         }
-        let requested = urgent.or_else(|| self.pick_manual_compaction(now));
+        let requested = self.pick_manual_compaction(now);
         let Some(key) = requested.or_else(|| self.pick_full_compaction(now)) else {
             return self.start_measurement(now);
         };
         let Some(state) = self.tree_mut(key) else { return };
-        (state.maintenance.compacting, state.maintenance.compacting_fully) = (true, requested.is_none());
+        (state.maintenance.compacting, state.maintenance.compacting_fully) = (Some(Deep), requested.is_none());
         let (tree, mailbox) = (state.tree.clone(), self.mailbox.clone());
         self.host.spawn(self.throttled(async move {
             // Run a single step, then pick again: another tree may have become more urgent.
-            let compacted =
-                if urgent.is_some() { tree.compact().await.map(|()| true) } else { tree.compact_fully_step().await };
+            let compacted = tree.compact_fully_step().await;
             mailbox.post(TaskResult::Compacted { key, compacted });
         }));
     }
@@ -47,7 +82,7 @@ impl<H: Host> Store<H> {
     fn start_measurement(&mut self, now: Now) {
         let due = self.trees().find(|state| self.may_compact(now, state) && state.tree.needs_measurement());
         let Some(state) = due.map(ShardState::key).and_then(|key| self.tree_mut(key)) else { return };
-        state.maintenance.compacting = true;
+        state.maintenance.compacting = Some(Deep);
         let (key, measurement, mailbox) = (state.key(), state.tree.measure_hidden_bytes(), self.mailbox.clone());
         self.host.spawn(self.throttled(async move {
             measurement.await;
@@ -60,7 +95,7 @@ impl<H: Host> Store<H> {
         let is_free = |state: &&TreeState<_>| !state.maintenance.is_compacting() && self.may_compact(now, state);
         let due = self.trees().filter(is_free).find(|state| state.tree.has_inherited_tables());
         let Some(state) = due.map(ShardState::key).and_then(|key| self.tree_mut(key)) else { return false };
-        state.maintenance.compacting = true;
+        state.maintenance.compacting = Some(Deep);
         let (key, tree, mailbox) = (state.key(), state.tree.clone(), self.mailbox.clone());
         self.counters.inherited_table_rewrites += 1;
         self.host.spawn(self.throttled(async move {
@@ -73,19 +108,12 @@ impl<H: Host> Store<H> {
     fn start_purge(&mut self, key: ReplicaKey) {
         let (round, dropped) = (self.purge_round(), self.background.dropped.ids.clone());
         let Some(state) = self.tree_mut(key) else { return };
-        (state.maintenance.compacting, state.maintenance.purged_round) = (true, round);
+        (state.maintenance.compacting, state.maintenance.purged_round) = (Some(Deep), round);
         let (tree, mailbox) = (state.tree.clone(), self.mailbox.clone());
         self.host.spawn(self.throttled(async move {
             let compacted = tree.drop_keyspaces(&dropped).await;
             mailbox.post(TaskResult::Compacted { key, compacted });
         }));
-    }
-
-    /// Picks the tree with the most sorted runs among those that are due. Always picking the first would starve the
-    /// others under sustained writes.
-    fn pick_regular_compaction(&self, now: Now) -> Option<ReplicaKey> {
-        let due = self.trees().filter(|state| self.may_compact(now, state) && state.tree.needs_compaction());
-        due.max_by_key(|state| (state.tree.run_count(), Reverse(state.shard))).map(ShardState::key)
     }
 
     /// Picks the first idle tree that needs a full compaction or is in the middle of one.
@@ -108,8 +136,8 @@ impl<H: Host> Store<H> {
     /// Handles a finished compaction and starts the next one. `Ok(false)` means that there was nothing to compact.
     pub(crate) fn on_compacted(&mut self, now: Now, key: ReplicaKey, compacted: Result<bool, StorageError>) {
         let Some(ShardState { maintenance, .. }) = self.tree_mut(key) else { return };
-        assert!(maintenance.compacting, "a compaction finished without being started");
-        maintenance.compacting = false;
+        assert!(maintenance.is_compacting(), "a compaction finished without being started");
+        maintenance.compacting = None;
         match compacted {
             Ok(any) => {
                 maintenance.compacting_fully &= any;
@@ -130,5 +158,19 @@ impl<H: Host> Store<H> {
             }
         }
         self.start_compaction(now);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn level_0_has_its_own_slot() {
+        let due = [("a", Deep, 9), ("b", Level0, 3), ("c", Level0, 5)];
+        assert_eq!(fill_slots(&[], &due), [Some(("c", Level0)), Some(("a", Deep))]);
+        assert_eq!(fill_slots(&[Deep], &due), [Some(("c", Level0)), None]);
+        assert_eq!(fill_slots(&[Level0], &due), [None, Some(("a", Deep))]);
+        assert_eq!(fill_slots(&[Level0, Deep], &due), [None, None]);
     }
 }
