@@ -21,6 +21,9 @@ const PARTIAL_MESSAGES_MAX: usize = 64;
 /// The decoder gives up its buffer after a message above this size, so that an idle connection holds little memory.
 const IDLE_BUFFER_BYTES_MAX: usize = 4 << 10;
 
+/// The first chunk of a message allocates up to this much, so that the buffer of a value of 1 MiB never moves.
+const PREALLOCATED_BYTES_MAX: usize = 2 << 20;
+
 /// The type of a message (PROTOCOL.md §6).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
@@ -123,7 +126,7 @@ pub struct Message {
 }
 
 /// Maximum body size of one frame.
-const FRAME_BODY_BYTES_MAX: usize = limits::FRAME_BYTES_MAX - FRAME_HEADER_BYTES;
+pub const FRAME_BODY_BYTES_MAX: usize = limits::FRAME_BYTES_MAX - FRAME_HEADER_BYTES;
 
 /// Appends a message to `out`: as one frame if `body` fits, and otherwise as several chunks.
 ///
@@ -135,12 +138,31 @@ pub fn encode(kind: Kind, id: u64, body: &[u8], out: &mut Vec<u8>) {
     loop {
         let chunk = &body[sent..body.len().min(sent + FRAME_BODY_BYTES_MAX)];
         let last = sent + chunk.len() == body.len();
-        out.put_layout(&build_header(kind, id, chunk_flags(sent == 0, last), chunk, body.len()));
+        out.put_layout(&build_header(kind, id, chunk_flags(sent == 0, last), &[chunk], body.len()));
         out.put(chunk);
         sent += chunk.len();
         if last {
             return;
         }
+    }
+}
+
+/// Like [`encode`] for the body `head` followed by `tail`, but without a copy: appends frame headers and slices of the
+/// body to `parts`, for a vectored write.
+///
+/// # Panics
+/// If the body is longer than [`limits::MESSAGE_BYTES_MAX`].
+pub fn encode_shared(kind: Kind, id: u64, (mut head, mut tail): (Bytes, Bytes), parts: &mut Vec<Bytes>) {
+    let message_bytes = head.len() + tail.len();
+    assert!(message_bytes <= limits::MESSAGE_BYTES_MAX, "message too long: {message_bytes} bytes");
+    let chunks = message_bytes.div_ceil(FRAME_BODY_BYTES_MAX).max(1);
+    for chunk in 0..chunks {
+        let first = head.split_to(head.len().min(FRAME_BODY_BYTES_MAX));
+        let second = tail.split_to(tail.len().min(FRAME_BODY_BYTES_MAX - first.len()));
+        let flags = chunk_flags(chunk == 0, chunk + 1 == chunks);
+        let header = build_header(kind, id, flags, &[&first, &second], message_bytes);
+        let frame = [Bytes::copy_from_slice(header.as_bytes()), first, second];
+        parts.extend(frame.into_iter().filter(|part| !part.is_empty()));
     }
 }
 
@@ -170,7 +192,7 @@ pub fn finish(kind: Kind, id: u64, start: usize, out: &mut Vec<u8>) {
     if body.len() > FRAME_BODY_BYTES_MAX {
         return split_into_chunks(kind, id, start, out);
     }
-    let header = build_header(kind, id, 0, body, body.len());
+    let header = build_header(kind, id, 0, &[body], body.len());
     out[start..start + FRAME_HEADER_BYTES].copy_from_slice(header.as_bytes());
 }
 
@@ -188,7 +210,7 @@ fn split_into_chunks(kind: Kind, id: u64, start: usize, out: &mut Vec<u8>) {
         let to = from + chunk * FRAME_HEADER_BYTES;
         out.copy_within(from..from + bytes, to);
         let flags = chunk_flags(chunk == 0, chunk + 1 == chunks);
-        let header = build_header(kind, id, flags, &out[to..to + bytes], body_bytes);
+        let header = build_header(kind, id, flags, &[&out[to..to + bytes]], body_bytes);
         out[to - FRAME_HEADER_BYTES..to].copy_from_slice(header.as_bytes());
     }
 }
@@ -197,17 +219,19 @@ fn chunk_flags(is_first: bool, is_last: bool) -> u8 {
     (if is_first { 0 } else { FLAG_CONTINUED }) | if is_last { 0 } else { FLAG_MORE }
 }
 
-fn build_header(kind: Kind, id: u64, flags: u8, chunk: &[u8], message_bytes: usize) -> FrameHeader {
+/// Returns the header of a frame whose body is the concatenation of `chunk`.
+#[inline]
+fn build_header(kind: Kind, id: u64, flags: u8, chunk: &[&[u8]], message_bytes: usize) -> FrameHeader {
     let mut layout = FrameHeader {
         magic: U32::new(MAGIC),
         version: limits::VERSION as u8,
         kind: kind as u8,
         flags,
         zero: 0,
-        body_bytes: U32::new(chunk.len() as u32),
+        body_bytes: U32::new(chunk.iter().map(|part| part.len() as u32).sum()),
         message_bytes: U32::new(message_bytes as u32),
         id: U64::new(id),
-        body_crc: U32::new(crc32c::crc32c(chunk)),
+        body_crc: U32::new(chunk.iter().fold(0, |crc, part| crc32c::crc32c_append(crc, part))),
         header_crc: U32::new(0),
     };
     layout.header_crc = U32::new(crc32c::crc32c(&layout.as_bytes()[..28]));
@@ -225,26 +249,35 @@ impl PartialMessage {
     fn append(&mut self, chunk: &[u8]) {
         let (len, wanted) = (self.bytes.len(), self.bytes.len() + chunk.len());
         if wanted > self.bytes.capacity() {
-            self.bytes.reserve_exact((2 * wanted).min(self.total_bytes) - len);
+            self.bytes.reserve_exact((2 * wanted).max(PREALLOCATED_BYTES_MAX).min(self.total_bytes) - len);
         }
         self.bytes.extend_from_slice(chunk);
     }
 }
 
+/// A chunk whose header has arrived. Its body goes directly into the buffer of its message.
+struct OpenChunk {
+    id: u64,
+    /// The range of the body in that buffer.
+    range: std::ops::Range<usize>,
+    crc: u32,
+}
+
 /// Incremental decoder that turns the received bytes of one connection into messages.
 ///
 /// Once drained with [`Decoder::next`], it holds at most one incomplete frame and `budget` bytes of partial messages.
-/// The first chunk of a message charges the full message length to the budget, but memory is allocated only as bytes
-/// arrive.
+/// The first chunk of a message charges the full message length to the budget, but memory beyond 2 MiB is allocated
+/// only as bytes arrive.
 pub struct Decoder {
     /// Copied input that precedes `latest`: the start of an incomplete frame, or earlier input that was not consumed.
     buffered: BytesMut,
     /// The most recent input. Frames that lie entirely within it are returned without copying.
     latest: Bytes,
     partial: BTreeMap<u64, PartialMessage>,
+    open_chunk: Option<OpenChunk>,
     reserved: usize,
     budget: usize,
-    /// While an accepted frame is incomplete, the length of the message that it starts, or 0 for a later chunk.
+    /// While an accepted frame is incomplete, the length of its message. A chunk counts in `reserved` instead.
     awaited_frame: Option<usize>,
     /// IDs of the refused messages whose last chunk has not arrived.
     refused: BTreeSet<u64>,
@@ -259,6 +292,7 @@ impl Decoder {
             buffered: BytesMut::new(),
             latest: Bytes::new(),
             partial: BTreeMap::new(),
+            open_chunk: None,
             reserved: 0,
             budget,
             awaited_frame: None,
@@ -310,6 +344,13 @@ impl Decoder {
         mut on_refused: impl FnMut(Kind, u64),
     ) -> Result<Option<Message>, WireError> {
         loop {
+            if self.open_chunk.is_some() {
+                match self.continue_chunk()? {
+                    Some(message) => return Ok(Some(message)),
+                    None if self.open_chunk.is_some() => return Ok(None),
+                    None => {}
+                }
+            }
             if self.skip_bytes > 0 {
                 self.skip();
             }
@@ -321,6 +362,10 @@ impl Decoder {
                 self.skip_bytes = frame_bytes;
                 continue;
             }
+            if header.flags != 0 {
+                self.begin_chunk(&header)?;
+                continue;
+            }
             if self.peek_contiguous(frame_bytes).is_none() {
                 self.buffered.reserve(frame_bytes - self.buffered.len());
                 return Ok(None);
@@ -328,9 +373,11 @@ impl Decoder {
             self.awaited_frame = None;
             let body = self.take_frame(&header, frame_bytes).split_off(FRAME_HEADER_BYTES);
             check_crc("frame body", header.body_crc.get(), crc32c::crc32c(&body))?;
-            if let Some(message) = self.on_chunk(&header, body)? {
-                return Ok(Some(message));
+            let kind = Kind::from_u8(header.kind)?;
+            if header.body_bytes != header.message_bytes {
+                return Err(WireError::InvalidValue { what: "message bytes", got: header.message_bytes.get().into() });
             }
+            return Ok(Some(Message { kind, id: header.id.get(), body }));
         }
     }
 
@@ -370,8 +417,7 @@ impl Decoder {
             return self.latest.split_to(frame_bytes);
         }
         let frame = self.buffered.split_to(frame_bytes).freeze();
-        let ends_message = header.flags & FLAG_MORE == 0;
-        if ends_message && self.buffered.is_empty() && header.message_bytes.get() as usize > IDLE_BUFFER_BYTES_MAX {
+        if self.buffered.is_empty() && header.message_bytes.get() as usize > IDLE_BUFFER_BYTES_MAX {
             self.buffered = BytesMut::new();
         }
         frame
@@ -391,47 +437,54 @@ impl Decoder {
         self.buffered.get(..wanted)
     }
 
-    fn on_chunk(&mut self, header: &FrameHeader, body: Bytes) -> Result<Option<Message>, WireError> {
-        let kind = Kind::from_u8(header.kind)?;
-        let (id, total_bytes) = (header.id.get(), header.message_bytes.get() as usize);
-        let bad_flags = || WireError::InvalidValue { what: "chunk flags", got: u64::from(header.flags) };
-        let bad_length = WireError::InvalidValue { what: "message bytes", got: total_bytes as u64 };
-        match header.flags {
-            // A message in a single frame.
-            0 if body.len() == total_bytes => Ok(Some(Message { kind, id, body })),
-            0 => Err(bad_length),
-            // The first chunk.
-            FLAG_MORE => {
-                if self.partial.contains_key(&id) || body.len() >= total_bytes || body.is_empty() {
-                    return Err(bad_flags());
-                }
-                check_limit("partial messages", self.partial.len() + 1, PARTIAL_MESSAGES_MAX)?;
-                check_limit("partial message bytes", self.reserved + total_bytes, self.budget)?;
-                self.reserved += total_bytes;
-                self.partial.insert(id, PartialMessage { kind, total_bytes, bytes: body.to_vec() });
-                Ok(None)
-            }
-            // The last chunk, or a middle chunk (3: both flags are set).
-            FLAG_CONTINUED | 3 => {
-                let partial = self.partial.get_mut(&id).ok_or_else(bad_flags)?;
-                if partial.kind != kind || partial.total_bytes != total_bytes || body.is_empty() {
-                    return Err(bad_flags());
-                }
-                check_limit("message bytes", partial.bytes.len() + body.len(), total_bytes)?;
-                partial.append(&body);
-                let last = header.flags == FLAG_CONTINUED;
-                if last != (partial.bytes.len() == total_bytes) {
-                    return Err(bad_length);
-                }
-                if !last {
-                    return Ok(None);
-                }
-                self.reserved -= total_bytes;
-                let bytes = self.partial.remove(&id).ok_or_else(bad_flags)?.bytes.into();
-                Ok(Some(Message { kind, id, body: bytes }))
-            }
-            _ => Err(bad_flags()),
+    /// Validates the header of a chunk against its message, and removes the header from the input.
+    fn begin_chunk(&mut self, header: &FrameHeader) -> Result<(), WireError> {
+        let (kind, id) = (Kind::from_u8(header.kind)?, header.id.get());
+        let (body_bytes, total_bytes) = (header.body_bytes.get() as usize, header.message_bytes.get() as usize);
+        let bad_flags = WireError::InvalidValue { what: "chunk flags", got: u64::from(header.flags) };
+        if header.flags > FLAG_MORE | FLAG_CONTINUED || body_bytes == 0 {
+            return Err(bad_flags);
         }
+        if header.flags == FLAG_MORE {
+            if self.partial.contains_key(&id) || body_bytes >= total_bytes {
+                return Err(bad_flags);
+            }
+            check_limit("partial messages", self.partial.len() + 1, PARTIAL_MESSAGES_MAX)?;
+            check_limit("partial message bytes", self.reserved + total_bytes, self.budget)?;
+            self.reserved += total_bytes;
+            self.partial.insert(id, PartialMessage { kind, total_bytes, bytes: Vec::new() });
+        }
+        let partial = self.partial.get(&id).filter(|it| (it.kind, it.total_bytes) == (kind, total_bytes));
+        let start = partial.ok_or(bad_flags)?.bytes.len();
+        check_limit("message bytes", start + body_bytes, total_bytes)?;
+        if (header.flags == FLAG_CONTINUED) != (start + body_bytes == total_bytes) {
+            return Err(WireError::InvalidValue { what: "message bytes", got: total_bytes as u64 });
+        }
+        self.open_chunk = Some(OpenChunk { id, range: start..start + body_bytes, crc: header.body_crc.get() });
+        (self.awaited_frame, self.skip_bytes) = (None, FRAME_HEADER_BYTES);
+        self.skip();
+        Ok(())
+    }
+
+    /// Moves input into the open chunk, and closes the chunk once it is complete. Returns a message that this ends.
+    fn continue_chunk(&mut self) -> Result<Option<Message>, WireError> {
+        let Some(chunk) = self.open_chunk.take() else { return Ok(None) };
+        let Some(partial) = self.partial.get_mut(&chunk.id) else { return Ok(None) };
+        partial.append(&self.buffered.split_to(self.buffered.len().min(chunk.range.end - partial.bytes.len())));
+        partial.append(&self.latest.split_to(self.latest.len().min(chunk.range.end - partial.bytes.len())));
+        if self.latest.is_empty() {
+            self.latest = Bytes::new();
+        }
+        let Some(body) = partial.bytes.get(chunk.range.clone()) else {
+            self.open_chunk = Some(chunk);
+            return Ok(None);
+        };
+        check_crc("frame body", chunk.crc, crc32c::crc32c(body))?;
+        if chunk.range.end < partial.total_bytes {
+            return Ok(None);
+        }
+        self.reserved -= partial.total_bytes;
+        Ok(self.partial.remove(&chunk.id).map(|it| Message { kind: it.kind, id: chunk.id, body: it.bytes.into() }))
     }
 }
 
@@ -450,4 +503,30 @@ fn decode_header(bytes: &[u8]) -> Result<FrameHeader, WireError> {
     check_limit("frame body bytes", header.body_bytes.get() as usize, FRAME_BODY_BYTES_MAX)?;
     check_limit("message bytes", header.message_bytes.get() as usize, limits::MESSAGE_BYTES_MAX)?;
     Ok(header)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn large_message_is_sent_without_a_copy_and_received_with_one() {
+        let (head, tail) = (Bytes::from_static(b"head"), (0..1 << 20).map(|n| (n % 251) as u8).collect::<Bytes>());
+        let (body, mut parts, mut stream) = ([&head[..], &tail].concat(), Vec::new(), Vec::new());
+        encode_shared(Kind::Peer, 7, (head, tail.clone()), &mut parts);
+        encode(Kind::Peer, 7, &body, &mut stream);
+        assert!(parts.concat() == stream);
+        let shared = parts.iter().filter(|part| tail.as_ptr_range().contains(&part.as_ptr()));
+        assert_eq!(shared.map(Bytes::len).sum::<usize>(), tail.len());
+
+        let (mut decoder, mut first_buffer, mut received) = (Decoder::new(2 << 20), None, None);
+        for input in stream.chunks(32 << 10) {
+            decoder.feed(input);
+            received = decoder.next().unwrap();
+            assert!(decoder.buffered.len() < FRAME_HEADER_BYTES, "the body must bypass the frame buffer");
+            first_buffer = first_buffer.or(decoder.partial.get(&7).map(|partial| partial.bytes.as_ptr()));
+        }
+        let received = received.unwrap().body;
+        assert!(received == body && Some(received.as_ptr()) == first_buffer);
+    }
 }

@@ -105,6 +105,8 @@ counters! {
     ingress_deferred,
     /// Visits of replicas by WAL maintenance, which looks for due flushes and compactions.
     replicas_surveyed,
+    /// Appends that a follower dropped, because its WAL, memtables, disk or apply queue had no room.
+    appends_dropped,
     /// Messages that violate the protocol.
     bad_frames,
     /// Chunks of input that were ignored because the store had already closed their connection.

@@ -64,6 +64,10 @@ pub trait Host: Clone + 'static {
     /// Queues `bytes` without blocking. They are sent in order, coalesced with the iteration's other output. Does
     /// nothing if the connection is closed.
     fn send(&self, conn: ConnId, bytes: Bytes);
+    /// Like [`Host::send`], for the concatenation of `parts`. A frame may span several parts.
+    fn send_parts(&self, conn: ConnId, parts: Vec<Bytes>) {
+        parts.into_iter().for_each(|part| self.send(conn, part));
+    }
     /// Returns the number of queued bytes that the kernel has not accepted yet.
     fn backlog_bytes(&self, conn: ConnId) -> usize;
     /// Returns the IP address of an inbound connection's remote side, for the log. The default is `None`.

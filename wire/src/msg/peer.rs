@@ -119,6 +119,17 @@ const HEADER_BYTES: usize = 48;
 impl PeerMessage {
     /// Appends the encoded message to `out`.
     pub fn encode(&self, out: &mut Vec<u8>) {
+        if let Some(tail) = self.encode_head(out) {
+            out.put(tail);
+        }
+    }
+
+    /// Like [`PeerMessage::encode`], but omits the body of the last entry, which ends the message, and returns it.
+    pub fn encode_head(&self, out: &mut Vec<u8>) -> Option<&Bytes> {
+        let tail = match &self.body {
+            PeerBody::Append { entries, .. } => entries.last().map(|entry| &entry.body),
+            _ => None,
+        };
         let start = out.len();
         let (kind, flag, round) = self.body.header_fields();
         out.put_u32(self.shard.0);
@@ -131,10 +142,11 @@ impl PeerMessage {
         out.put_u64(round);
         out.put_u64(self.from.0);
         out.put_u64(self.to.0);
-        self.body.encode(out);
+        self.body.encode_head(out);
         // Fill in the header's body length, which is known only now.
-        let bytes = (out.len() - start - HEADER_BYTES) as u32;
+        let bytes = (out.len() - start - HEADER_BYTES + tail.map_or(0, Bytes::len)) as u32;
         out[start + 20..start + 24].copy_from_slice(&bytes.to_le_bytes());
+        tail
     }
 
     /// Returns an upper bound on the number of bytes that [`PeerMessage::encode`] appends.
@@ -201,7 +213,7 @@ impl PeerBody {
         }
     }
 
-    fn encode(&self, out: &mut Vec<u8>) {
+    fn encode_head(&self, out: &mut Vec<u8>) {
         match self {
             PeerBody::PreVote { last_index, last_term, .. } | PeerBody::Vote { last_index, last_term, .. } => {
                 out.put_u64(*last_index);
@@ -213,7 +225,10 @@ impl PeerBody {
                 out.put_u64(*commit);
                 out.put_u32(entries.len() as u32);
                 out.put_u32(0);
-                entries.iter().for_each(|e| e.encode(out));
+                if let Some((last, others)) = entries.split_last() {
+                    others.iter().for_each(|entry| entry.encode(out));
+                    out.put(&last.header());
+                }
             }
             PeerBody::AppendReply { index, term, wall_ms, .. } => {
                 out.put_u64(*index);

@@ -12,6 +12,7 @@ mod ingress;
 mod link_output;
 mod peers;
 mod progress;
+mod shared_frames;
 
 pub(super) use self::peers::PeerLinks;
 

@@ -120,7 +120,8 @@ fn wrapped_wal_hardly_zero_fills_although_flushes_retire_several_segments() {
     let options = crate::wal::WalOptions { retention_bytes: 4 * options().segment_bytes, ..options() };
     let (wal, _) = block_on(Wal::open(FaultDisk::new(1), "store-0000/log", options)).unwrap();
     block_on(wal.append(vec![Record::ShardState(crate::wal::testing::shard_state(1))])).unwrap();
-    let (entries, mut wrapped) = (7 * options.segment_bytes / 8192, wal.stats());
+    // Each round fills 6.5 segments, so its flush retires 2 or 3.
+    let (entries, mut wrapped) = (65, wal.stats());
     for round in 0..12 {
         fill(&wal, round * entries + 1, entries);
         wal.set_flushed_index(ShardId(1), (round + 1) * entries);

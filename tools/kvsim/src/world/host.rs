@@ -169,6 +169,11 @@ impl Host for VirtualHost {
         self.0.parts.net.send(conn, bytes);
     }
 
+    /// The send hook needs complete frames.
+    fn send_parts(&self, conn: ConnId, parts: Vec<Bytes>) {
+        self.send(conn, parts.concat().into());
+    }
+
     fn backlog_bytes(&self, conn: ConnId) -> usize {
         self.0.parts.net.backlog_bytes(conn)
     }

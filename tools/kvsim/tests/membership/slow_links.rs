@@ -99,6 +99,17 @@ fn concurrent_values_of_any_size_are_sent_once_per_replica() {
     }
 }
 
+#[test]
+fn concurrent_puts_of_1_mib_on_a_fast_network_are_neither_refused_nor_sent_again() {
+    let slow = Slow::new(16, LinkQuality::LAN.delay_ns, StoreLimits::default());
+    slow.harness.cluster.net.set_bandwidth(Some(100 * SLOW_BYTES_PER_S));
+    (0..64).for_each(|n| slow.start_put(&slow.harness.caller, format!("large{n}"), MIB, 60_000));
+    assert!(slow.harness.run_until(TIMEOUT_MS, || slow.running.get() == 0));
+    assert_eq!(["busy", "appends_dropped"].map(|name| slow.harness.counter(name)), [0, 0]);
+    slow.assert_efficient();
+    slow.harness.verify();
+}
+
 /// Each upload takes much longer than the attempt timeout allows for its size.
 #[test]
 fn clients_that_share_a_link_do_not_repeat_their_uploads() {

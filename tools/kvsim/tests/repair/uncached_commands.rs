@@ -28,6 +28,28 @@ fn put_blocks(harness: &Harness, keys: &[Bytes]) -> Vec<u64> {
 }
 
 #[test]
+fn read_with_one_miss_looks_up_the_other_keys_once() {
+    let limits = StoreLimits { memtable_bytes: 512 << 10, cache_bytes: 64 << 10, ..StoreLimits::default() };
+    let harness = Harness::with_limits((1, 3, 1), limits);
+    let mut keys: Vec<Bytes> = (0..400).map(|n| Bytes::from(format!("key{n}"))).collect();
+    let mut versions = put_blocks(&harness, &keys);
+    harness.run_until(2_000, || false);
+    // The first 20 keys return to the memtable.
+    versions.splice(..20, put_blocks(&harness, &keys[..20]));
+    keys.swap(10, 100);
+    versions.swap(10, 100);
+    let get = |key: &Bytes| SessionCommand::Get { keyspace: KEYSPACE, key: key.clone() };
+    let version = |completion| match completion {
+        Completion::Get(Ok(read)) => read.map(|value| value.version),
+        other => panic!("{other:?}"),
+    };
+    let read = call_all(&harness, keys[..20].iter().map(get).collect()).into_iter().filter_map(version);
+    assert_eq!(read.collect::<Vec<_>>(), versions[..20]);
+    let counters = harness.cluster.counters();
+    assert_eq!(["reads", "reads_from_disk", "lookups_repeated"].map(|name| counters[name]), [20, 1, 1]);
+}
+
+#[test]
 fn uncached_compare_and_sets_finish_in_200_ms_without_an_election() {
     // The cache has room for the tables' indexes, and for fewer than 64 of the 1,024 blocks.
     let limits = StoreLimits {

@@ -67,6 +67,7 @@ impl<H: Host> Store<H> {
             return; // As leader, this replica could not append its first entry or serve reads.
         }
         if with_entries && (full || self.wal.is_backlogged(&self.config.limits) || replica.apply_queue.is_full()) {
+            self.counters.appends_dropped += 1;
             return; // Backpressure: the leader will resend the entries.
         }
         if self.shards[slot].generation != message.generation || replica.installing {

@@ -9,6 +9,7 @@ use crate::host::{ConnId, Host, NetEvent};
 use crate::metrics::Operation;
 use crate::store::Store;
 use crate::store::net::ReplyTo;
+use crate::store::net::shared_frames::SharedFrames;
 use crate::store::slot::Slot;
 use bytes::Bytes;
 use ringkv_wire::frame::{self, Decoder, Kind, Message};
@@ -43,6 +44,8 @@ struct Conn {
     decoder: Decoder,
     /// This connection's contribution to `Conns::total_partial_bytes` or `Conns::peer_partial_bytes`.
     partial_bytes: usize,
+    /// The output that precedes `out`.
+    shared: SharedFrames,
     out: Vec<u8>,
     /// The unfinished reply at the end of `out`, which accepts further parts: its kind, message id and start offset.
     open_reply: Option<(Kind, u64, usize)>,
@@ -77,10 +80,14 @@ impl Conn {
         now.boot_ns < self.received_ns + RECEIVING_NS
     }
 
+    fn buffered_bytes(&self) -> usize {
+        self.shared.bytes() + self.out.len()
+    }
+
     /// Returns the output buffer, ready for a new frame. The first use in an iteration adds the connection to `unsent`.
     fn out(&mut self, conn: ConnId, unsent: &mut Vec<ConnId>) -> &mut Vec<u8> {
         self.finish_open_reply();
-        if self.out.is_empty() {
+        if self.buffered_bytes() == 0 {
             self.out.reserve(self.last_out_bytes.min(OUT_RESERVE_BYTES_MAX));
             unsent.push(conn);
         }
@@ -92,6 +99,9 @@ impl Conn {
         let Some((kind, id, start)) = self.open_reply.take() else { return };
         if self.out.len() == start + frame::FRAME_HEADER_BYTES {
             return self.out.truncate(start);
+        }
+        if self.out.len() - start > limits::FRAME_BYTES_MAX {
+            return self.shared.finish((kind, id), start, &mut self.out, Bytes::new());
         }
         frame::finish(kind, id, start, &mut self.out);
     }
@@ -144,11 +154,11 @@ impl Conns {
         for conn in self.unsent.drain(..) {
             let Some(open) = self.open.get_mut(&conn) else { continue };
             open.finish_open_reply();
-            if !open.out.is_empty() {
+            if open.buffered_bytes() > 0 {
                 open.last_out_bytes = open.out.len();
-                self.total_backlog_bytes += open.out.len();
-                open.progress.queued_bytes += open.out.len() as u64;
-                host.send(conn, Bytes::from(std::mem::take(&mut open.out)));
+                self.total_backlog_bytes += open.buffered_bytes();
+                open.progress.queued_bytes += open.buffered_bytes() as u64;
+                open.shared.send(host, conn, &mut open.out);
             }
         }
         if self.total_backlog_bytes > self.buffer_bytes / 2 {
@@ -158,7 +168,7 @@ impl Conns {
 
     /// Returns the reply bytes of `conn` that are buffered here or in the host.
     pub(crate) fn unsent_bytes<H: Host>(&self, host: &H, conn: ConnId) -> usize {
-        host.backlog_bytes(conn) + self.open.get(&conn).map_or(0, |open| open.out.len())
+        host.backlog_bytes(conn) + self.open.get(&conn).map_or(0, Conn::buffered_bytes)
     }
 
     pub(crate) fn is_open(&self, conn: ConnId) -> bool {
@@ -198,7 +208,8 @@ impl Conns {
 
     /// Returns the largest number of unanswered requests, and of unsent bytes, on any connection.
     pub(crate) fn max_queue_depths<H: Host>(&self, host: &H) -> (usize, usize) {
-        let each = self.open.iter().map(|(conn, open)| (open.in_flight, host.backlog_bytes(*conn) + open.out.len()));
+        let each =
+            self.open.iter().map(|(conn, open)| (open.in_flight, host.backlog_bytes(*conn) + open.buffered_bytes()));
         each.fold((0, 0), |max, each| (max.0.max(each.0), max.1.max(each.1)))
     }
 
@@ -260,6 +271,7 @@ impl<H: Host> Store<H> {
             received_ns: 0,
             decoder,
             partial_bytes: 0,
+            shared: SharedFrames::default(),
             out: Vec::new(),
             open_reply: None,
             last_out_bytes: 0,
@@ -351,7 +363,7 @@ impl<H: Host> Store<H> {
             (Kind::Write | Kind::Read | Kind::Eventual | Kind::Query | Kind::Map | Kind::Status | Kind::Admin, _) => {
                 open.in_flight += 1;
                 let busy = open.in_flight > self.config.limits.in_flight_requests
-                    || self.host.backlog_bytes(conn) + open.out.len() > BACKLOG_BUSY_BYTES;
+                    || self.host.backlog_bytes(conn) + open.buffered_bytes() > BACKLOG_BUSY_BYTES;
                 match message.kind {
                     _ if busy => self.reject(reply_to, Status::Busy),
                     Kind::Write => self.on_write_request(reply_to, message.body),

@@ -5,7 +5,7 @@
 //! would make the follower reject all later ones, which would then cross the slow link twice.
 
 use crate::host::{ConnId, Host};
-use bytes::Bytes;
+use crate::store::net::shared_frames::SharedFrames;
 use ringkv_wire::frame::{self, Kind};
 use ringkv_wire::limits;
 use ringkv_wire::msg::peer::PeerMessage;
@@ -13,6 +13,8 @@ use std::collections::VecDeque;
 
 /// Encoded and unsent bytes above which messages wait in the queue.
 const BACKLOG_BYTES: usize = 2 << 20;
+/// A Raft message above this size gets its own frames, which share the body of its last entry with the log.
+const SHARED_BYTES_MIN: usize = 128 << 10;
 /// Queued bytes above which messages are dropped. Their senders retry.
 const QUEUE_BYTES_MAX: usize = 64 << 20;
 /// Bookkeeping that each queued message adds to its encoded size.
@@ -39,7 +41,9 @@ impl Queued {
 /// The messages of one link that the host has not taken yet.
 #[derive(Default)]
 pub(super) struct LinkOutput {
-    /// The frames of this iteration.
+    /// The frames of this iteration, up to the last large message.
+    shared: SharedFrames,
+    /// The later frames of this iteration.
     frames: Vec<u8>,
     /// Offset in `frames` of the unfinished frame, which accepts further Raft messages.
     open_frame: Option<usize>,
@@ -53,7 +57,7 @@ pub(super) struct LinkOutput {
 
 impl LinkOutput {
     fn has_room(&self) -> bool {
-        self.backlog_bytes + self.frames.len() <= BACKLOG_BYTES
+        self.backlog_bytes + self.shared.bytes() + self.frames.len() <= BACKLOG_BYTES
     }
 
     /// Returns whether messages are waiting for the host's backlog to shrink.
@@ -77,7 +81,7 @@ impl LinkOutput {
 
     /// Adds a meta message ahead of the queue. Returns `false` if the message was dropped.
     pub(super) fn push_meta(&mut self, body: &[u8]) -> bool {
-        let fits = self.backlog_bytes + self.frames.len() <= META_BACKLOG_BYTES_MAX;
+        let fits = self.backlog_bytes + self.shared.bytes() + self.frames.len() <= META_BACKLOG_BYTES_MAX;
         if fits {
             self.encode(Kind::Meta, body);
         }
@@ -106,6 +110,12 @@ impl LinkOutput {
 
     fn encode_raft(&mut self, message: &PeerMessage) {
         let bytes = message.encoded_bytes();
+        if bytes > SHARED_BYTES_MIN {
+            self.close_frame();
+            let start = frame::begin(&mut self.frames);
+            let tail = message.encode_head(&mut self.frames).cloned().unwrap_or_default();
+            return self.shared.finish((Kind::Peer, 0), start, &mut self.frames, tail);
+        }
         if self.open_frame.is_some_and(|start| self.frames.len() - start + bytes > limits::FRAME_BYTES_MAX) {
             self.close_frame();
         }
@@ -137,9 +147,9 @@ impl LinkOutput {
             }
         }
         self.close_frame();
-        if !self.frames.is_empty() {
+        if !self.frames.is_empty() || self.shared.bytes() > 0 {
             self.last_bytes = self.frames.len();
-            host.send(conn, Bytes::from(std::mem::take(&mut self.frames)));
+            self.shared.send(host, conn, &mut self.frames);
             self.backlog_bytes = host.backlog_bytes(conn);
         }
     }
