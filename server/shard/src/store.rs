@@ -233,6 +233,7 @@ impl<H: Host> Store<H> {
         self.process_net_events(now, events);
         self.on_task_results(now);
         self.release_held_writes(now);
+        self.resume_waiting_writes(now);
         self.tick(now);
         self.submit_reads(now);
         self.run_eventual(now);
@@ -258,6 +259,7 @@ impl<H: Host> Store<H> {
             tick.unwrap_or(u64::MAX),
             self.net.links.next_deadline_ns(),
             self.wal.held.next_deadline_ns(),
+            self.wal.waiting.next_deadline_ns(),
             self.consensus.next_deadline_ns(),
             self.eventual.next_deadline_ns(),
             self.background.next_deadline_ns(),

@@ -2,13 +2,16 @@
 //!
 //! - `group_commit` writes one batch for all shards, and releases the actions that wait for its sync.
 //! - `held` collects writes under load, so that batches are larger, and `window` decides for how long.
+//! - `backpressure` lets large writes wait while the WAL is backlogged.
 //! - `maintain` prepares and recycles segments.
 
+mod backpressure;
 mod group_commit;
 mod held;
 mod maintain;
 mod window;
 
+use self::backpressure::WaitingWrites;
 use self::group_commit::WalBatches;
 use self::held::HeldWrites;
 use crate::config::StoreLimits;
@@ -22,6 +25,7 @@ pub(super) struct WalState<D: Disk> {
     /// The WAL itself. Raft's records must be queued with `queue_records` instead of being appended directly.
     pub(super) storage: Wal<D>,
     batches: WalBatches,
+    pub(super) waiting: WaitingWrites,
     pub(super) held: HeldWrites,
     /// Bytes of entries accepted in this iteration and not yet submitted to the WAL.
     unsubmitted_bytes: usize,
@@ -42,6 +46,7 @@ impl<D: Disk> WalState<D> {
         WalState {
             storage,
             batches: WalBatches::new(),
+            waiting: WaitingWrites::default(),
             held: HeldWrites::default(),
             unsubmitted_bytes: 0,
             disk_full: false,

@@ -102,7 +102,8 @@ fn concurrent_values_of_any_size_are_sent_once_per_replica() {
 #[test]
 fn concurrent_puts_of_1_mib_on_a_fast_network_are_neither_refused_nor_sent_again() {
     let slow = Slow::new(16, LinkQuality::LAN.delay_ns, StoreLimits::default());
-    slow.harness.cluster.net.set_bandwidth(Some(100 * SLOW_BYTES_PER_S));
+    // The network is faster than the disks, so that the WALs fall behind.
+    slow.harness.cluster.net.set_bandwidth(Some(1_000 * SLOW_BYTES_PER_S));
     (0..64).for_each(|n| slow.start_put(&slow.harness.caller, format!("large{n}"), MIB, 60_000));
     assert!(slow.harness.run_until(TIMEOUT_MS, || slow.running.get() == 0));
     assert_eq!(["busy", "appends_dropped"].map(|name| slow.harness.counter(name)), [0, 0]);

@@ -6,6 +6,7 @@
 use crate::host::Host;
 use crate::store::Store;
 use crate::store::net::ReplyTo;
+use crate::store::wal::backpressure::WriteInput;
 use crate::store::wal::window::{CommitWindow, Load};
 use ringkv_wire::entry::{Entry, EntryKind, Operations};
 use ringkv_wire::ids::{Now, StoreId};
@@ -96,8 +97,10 @@ impl<H: Host> Store<H> {
         held.window.on_release(now.boot_ns);
         (held.bytes, held.operations, held.is_urgent, held.has_waited) = (0, 0, false, false);
         let (mut appends, mut requests) = (std::mem::take(&mut held.appends), std::mem::take(&mut held.requests));
-        appends.drain(..).for_each(|(from, message)| self.on_peer_message(now, from, message));
-        requests.drain(..).for_each(|(reply_to, request)| self.handle_write(now, reply_to, request, false));
+        appends.drain(..).for_each(|(from, message)| self.admit_write(now, WriteInput::Append(from, message)));
+        requests
+            .drain(..)
+            .for_each(|(reply_to, request)| self.admit_write(now, WriteInput::Request(reply_to, request)));
         self.propose_open_entries(now);
         (self.wal.held.appends, self.wal.held.requests) = (appends, requests);
     }
