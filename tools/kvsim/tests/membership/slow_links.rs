@@ -106,7 +106,7 @@ fn concurrent_puts_of_1_mib_on_a_fast_network_are_neither_refused_nor_sent_again
     slow.harness.cluster.net.set_bandwidth(Some(1_000 * SLOW_BYTES_PER_S));
     (0..64).for_each(|n| slow.start_put(&slow.harness.caller, format!("large{n}"), MIB, 60_000));
     assert!(slow.harness.run_until(TIMEOUT_MS, || slow.running.get() == 0));
-    assert_eq!(["busy", "appends_dropped"].map(|name| slow.harness.counter(name)), [0, 0]);
+    assert_eq!(["busy", "appends_dropped"].map(|name| slow.harness.cluster.running_counter(name)), [0, 0]);
     slow.assert_efficient();
     slow.harness.verify();
 }

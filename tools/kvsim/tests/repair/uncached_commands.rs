@@ -45,8 +45,10 @@ fn read_with_one_miss_looks_up_the_other_keys_once() {
     };
     let read = call_all(&harness, keys[..20].iter().map(get).collect()).into_iter().filter_map(version);
     assert_eq!(read.collect::<Vec<_>>(), versions[..20]);
-    let counters = harness.cluster.counters();
-    assert_eq!(["reads", "reads_from_disk", "lookups_repeated"].map(|name| counters[name]), [20, 1, 1]);
+    assert_eq!(
+        ["reads", "reads_from_disk", "lookups_repeated"].map(|name| harness.cluster.running_counter(name)),
+        [20, 1, 1]
+    );
 }
 
 #[test]
