@@ -4,5 +4,6 @@ pub mod data_at_rest;
 pub mod elections;
 pub mod membership;
 mod scripted;
+mod splits;
 pub mod stale_reads;
 pub mod time;

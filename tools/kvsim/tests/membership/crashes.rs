@@ -1,4 +1,5 @@
-//! Tests that crash a store at each disk write of a replica's creation, of its deletion, and of a reset.
+//! Tests that crash a store at each disk write of a replica's creation, of its deletion, of a reset and of a
+//! split.
 
 use crate::harness::Harness;
 use ringkv_wire::ids::NodeId;
@@ -55,4 +56,19 @@ fn reset_survives_a_crash_at_every_write() {
         assert_eq!(harness.shards_on(NodeId(1)).len(), 1);
         harness.verify();
     }
+}
+
+#[test]
+fn split_survives_a_crash_at_every_write() {
+    let crashed = |writes: &u64| {
+        let harness = Harness::new(3, 1, 60_000);
+        let (shard, n) = (harness.serving_shards()[0], *writes as usize % 3);
+        let has_crashed = crash_during(&harness, n, *writes, || harness.admin(Command::Split(shard)));
+        assert_eq!(harness.serving_shards().len(), 2);
+        harness.check_digests();
+        harness.verify();
+        has_crashed
+    };
+    let crashes = (0..).take_while(crashed).count();
+    assert!(crashes > 30, "{crashes}");
 }

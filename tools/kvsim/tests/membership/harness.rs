@@ -123,9 +123,37 @@ impl Harness {
 
     /// Sends an admin command, and asserts that it is applied.
     pub fn admin(&self, command: Command) {
+        assert_eq!(self.try_admin(command), Ok(()));
+    }
+
+    /// Sends an admin command. Returns the reason if it is refused.
+    pub fn try_admin(&self, command: Command) -> Result<(), String> {
         let own = self.caller.client.host();
         let admin = AdminClient::new(self.cluster.tool_host(own.machine(), own.group()), self.cluster.seeds());
-        assert_eq!(self.run(async move { admin.call(command).await }), Ok(()));
+        self.run(async move { admin.call(command).await })
+    }
+
+    /// Returns the shards of the default pool that own keys.
+    pub fn serving_shards(&self) -> Vec<ShardId> {
+        self.cluster.map().serving_shards().map(|shard| shard.id).filter(|id| id.pool() == DEFAULT_POOL).collect()
+    }
+
+    /// Splits `shard`, and waits until the map no longer lists it.
+    pub fn split(&self, shard: ShardId) {
+        self.admin(Command::Split(shard));
+        assert!(self.run_until(TIMEOUT_MS, || self.cluster.map().shard(shard).is_none()), "{shard} must split");
+    }
+
+    /// Asserts that the contents of every running replica equal the model's.
+    pub fn check_digests(&self) {
+        for view in self.cluster.views() {
+            for shard in view.shards.iter().map(|replica| replica.shard) {
+                let (map, digest) = self.cluster.digest(view.id, shard).expect("the replica must be consistent");
+                let digest = self.run(digest).expect("the tables must be readable");
+                self.cluster.checker.on_digest(view.id, shard, &map, digest);
+            }
+        }
+        assert_eq!(self.cluster.checker.take_violations(), Vec::<String>::new());
     }
 
     /// Starts the spare machine, and returns its ID once it has joined.

@@ -1,5 +1,5 @@
-//! Scripted cluster tests for membership changes: moves, dead nodes, resets and keyspaces. Also for slow links,
-//! and for eventual keyspaces.
+//! Scripted cluster tests for membership changes: moves, dead nodes, resets, splits and keyspaces. Also for slow
+//! links, and for eventual keyspaces.
 //!
 //! The tests that edit messages are in `tests/canaries`, where the store is compiled for a wrapped host.
 
@@ -11,5 +11,6 @@ mod moves;
 mod read_levels;
 mod repair;
 mod slow_links;
+mod splits;
 mod transfer;
 mod watch;

@@ -5,7 +5,7 @@ use futures_util::future::join_all;
 use kvsim::workload::client::Client;
 use kvsim::world::net::EventSink;
 use ringkv_session::watch::{Batch, Cursor, Watcher};
-use ringkv_session::{Completion, Error, KeyRange, KeyspaceId};
+use ringkv_session::{Call, Completion, Error, KeyRange, KeyspaceId};
 use ringkv_shard::host::Host;
 use ringkv_wire::msg::admin::Command;
 use std::cell::Cell;
@@ -19,19 +19,22 @@ fn set_retention(harness: &Harness, retention_ms: Option<u64>) {
     harness.admin(Command::WatchKeyspace { name: "default".into(), retention_ms });
 }
 
-async fn poll_once(client: &Client, watcher: &mut Watcher) {
-    let (shard, call) = watcher.next_poll().expect("the watcher must have a poll or output");
-    let Completion::Query(reply) = client.call(call.command, TIMEOUT_MS / 2, call.level).await else {
-        panic!("a query must complete with a query result")
-    };
-    watcher.on_reply(shard, reply.map(|reply| reply.payload));
+/// Runs all polls that are due.
+async fn poll_all(client: &Client, watcher: &mut Watcher) {
+    let polls: Vec<_> = std::iter::from_fn(|| watcher.next_poll()).collect();
+    assert!(!polls.is_empty(), "the watcher must have a poll or output");
+    let poll = async |(shard, call): (_, Call)| (shard, client.call(call.command, TIMEOUT_MS / 2, call.level).await);
+    for (shard, completion) in join_all(polls.into_iter().map(&poll)).await {
+        let Completion::Query(reply) = completion else { panic!("a query must complete with a query result") };
+        watcher.on_reply(shard, reply.map(|reply| reply.payload));
+    }
 }
 
 async fn next_batch(client: &Client, watcher: &mut Watcher) -> Result<Batch, Error> {
     loop {
         match watcher.next_batch(client.host().now()) {
             Some(result) => return result,
-            None => poll_once(client, watcher).await,
+            None => poll_all(client, watcher).await,
         }
     }
 }
@@ -40,7 +43,7 @@ fn start(harness: &Harness) -> Cursor {
     let client = harness.caller.client.clone();
     let mut watcher = Watcher::new(&harness.cluster.map(), KEYSPACE, KeyRange::key(KEY)).expect("a valid range");
     harness.run(async move {
-        poll_once(&client, &mut watcher).await;
+        poll_all(&client, &mut watcher).await;
         assert!(watcher.is_started(), "{:?}", watcher.take_error());
         watcher.cursor().clone()
     })
@@ -145,4 +148,41 @@ fn change_records_reach_rebuilt_replicas_and_go_away_with_their_keyspace() {
     harness.settle();
     assert_eq!(digest(), 0);
     harness.cluster.clear();
+}
+
+#[test]
+fn watch_and_its_cursor_continue_across_two_splits() {
+    const WRITES: usize = 3 * 60;
+    let harness = Harness::new(3, 1, 60_000);
+    set_retention(&harness, Some(3_600_000));
+    // Polls until `count` single events have arrived, so that the cursor may end inside a reply.
+    let take = |mut watcher: Watcher, count: usize| {
+        let client = harness.caller.client.clone();
+        harness.run(async move {
+            let mut events = Vec::new();
+            while !watcher.is_started() || events.len() < count {
+                match watcher.next_event() {
+                    Some(event) => events.push(event.map(|it| (it.key, it.version)).expect("the watch must go on")),
+                    None => poll_all(&client, &mut watcher).await,
+                }
+            }
+            (watcher, events)
+        })
+    };
+    let (watcher, _) = take(Watcher::new(&harness.cluster.map(), KEYSPACE, KeyRange::all()).unwrap(), 0);
+    harness.write_all();
+    let (watcher, first) = take(watcher, 25);
+    let cursor: Cursor = watcher.cursor().to_string().parse().unwrap();
+    for _ in 0..2 {
+        harness.serving_shards().into_iter().for_each(|shard| harness.split(shard));
+        harness.write_all();
+    }
+    let resumed = Watcher::resume(&harness.cluster.map(), KEYSPACE, KeyRange::all(), &cursor).unwrap();
+    for watcher in [watcher, resumed] {
+        let mut events = [first.clone(), take(watcher, WRITES - first.len()).1].concat();
+        events.sort_by(|a, b| a.0.cmp(&b.0));
+        let is_complete = |of_key: &[(_, u64)]| of_key.len() == 3 && of_key.is_sorted_by(|a, b| a.1 < b.1);
+        assert!(events.chunk_by(|a, b| a.0 == b.0).all(is_complete), "{events:?}");
+    }
+    harness.verify();
 }

@@ -3,6 +3,10 @@
 use super::persist_before_send;
 use super::replica_view::{ReplicaSummary, ReplicaView};
 use crate::checker::{RaftGroup, ReplicaRun, State};
+use crate::model::{HashRange, Location};
+use crate::plan::{Options, Plan};
+use crate::world::cluster::{Cluster, production_runner};
+use crate::world::executor::Executor;
 use ringkv_core::raft::Role;
 use ringkv_storage::wal::HardState;
 use ringkv_storage::wal::durable_model::DurableLog;
@@ -11,6 +15,7 @@ use ringkv_wire::ids::{ClientId, Generation, KeyspaceId, MemberId, ReplicaId, Sh
 use ringkv_wire::msg::client::WriteResult;
 use ringkv_wire::msg::config::Configuration;
 use ringkv_wire::msg::peer::{PeerBody, PeerMessage};
+use ringkv_wire::ring::topology::{ClusterMap, ShardInfo};
 use ringkv_wire::status::Status;
 
 const SHARD: ShardId = ShardId::new(1, 0);
@@ -345,6 +350,34 @@ fn entries_apply_identically_and_exactly_once() {
         let valid =
             if expected.is_empty() { violations.is_empty() } else { violations.iter().any(|w| w.contains(expected)) };
         assert!(valid, "{expected}: {violations:?}");
+    }
+}
+
+#[test]
+fn each_key_has_one_owner_and_each_write_applies_once_across_a_split() {
+    let plan = Plan::new(1, &Options { shards: Some(1), ..Options::default() });
+    let mut map = ClusterMap::clone(&Cluster::new(Executor::new(1), plan, production_runner()).map());
+    let (parent, [lower, upper]) = (map.shard(SHARD).unwrap().clone(), map.children_of(SHARD).unwrap());
+    map.shards.extend([lower, upper].map(|id| ShardInfo { id, ..parent.clone() }));
+    let key = Location::of(&map, KeyspaceId(1), b"k").unwrap();
+    let is_lower = HashRange::of(&map, lower).unwrap().contains(key);
+    let (owner, sibling) = if is_lower { (lower, upper) } else { (upper, lower) };
+    // Each case has the expected violation, whether the parent is sealed, and the shard and sequence number of a write.
+    let cases = [
+        ("", true, owner, 2),
+        ("after its seal", true, SHARD, 2),
+        ("before its parent", false, owner, 2),
+        ("outside its range", true, sibling, 2),
+        ("Exactly-once", true, owner, 1),
+    ];
+    for (expected, is_sealed, shard, seq) in cases {
+        let (mut state, kind) = (State::default(), if is_sealed { EntryKind::Split } else { EntryKind::AdvanceTime });
+        state.maps.record(store(1), &map);
+        let mut violations = state.on_apply(store(1), &entry(1, 1, 1), &ok_result(1));
+        violations.extend(state.on_apply(store(1), &Entry { kind, ..entry(2, 1, 0) }, &[]));
+        violations.extend(state.on_apply(store(1), &Entry { shard, ..entry(3, 1, seq) }, &ok_result(3)));
+        assert_eq!(violations.len(), usize::from(!expected.is_empty()), "{expected}: {violations:?}");
+        assert!(violations.iter().all(|violation| violation.contains(expected)), "{expected}: {violations:?}");
     }
 }
 

@@ -101,6 +101,28 @@ fn data_is_served_without_the_meta_group() {
     harness.verify();
 }
 
+#[test]
+fn split_needs_no_meta_group_once_the_children_are_listed() {
+    let is_dropping = Rc::new(Cell::new(false));
+    let flag = is_dropping.clone();
+    let harness =
+        Harness::with_runner((3, 1, 60_000), flawed_runner(always(move || DropsMetaTraffic(flag.clone()))), &[]);
+    let (cluster, parent, flag) = (&harness.cluster, harness.serving_shards()[0], is_dropping.clone());
+    cluster.checker.watch_splits(Box::new(move |_, _, _| !flag.replace(true)));
+    harness.admin(Command::Split(parent));
+    let epoch = cluster.map().epoch;
+    harness.sleep(2_000);
+    harness.write_all();
+    cluster.kill(0, true);
+    cluster.start(0);
+    harness.write_all();
+    let sealed = cluster.checker.model().split_index(parent).expect("the parent must be sealed");
+    assert!(harness.serving_shards().iter().all(|child| cluster.checker.last_applied(*child) > sealed + 10));
+    assert!(cluster.map().epoch == epoch && cluster.map().shard(parent).is_some());
+    is_dropping.set(false);
+    harness.verify();
+}
+
 /// Imitates a controller that reuses replica IDs: in the maps for node 4, its replica of a shard keeps its first ID.
 #[derive(Clone, Default)]
 struct ReusesReplicaIds(Rc<RefCell<BTreeMap<ShardId, ReplicaId>>>);
