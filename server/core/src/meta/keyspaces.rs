@@ -44,7 +44,14 @@ fn check_node_count(hosts: &[NodeInfo], replicas: u8) -> Result<(), Refusal> {
 /// Checks that `hosts` can carry the data pools of `map` once `pool` is added or changed.
 fn check_capacity(map: &ClusterMap, hosts: &[NodeInfo], pool: PoolInfo) -> Result<(), Refusal> {
     let others = map.pools.iter().copied().filter(|other| other.id != META_POOL && other.id != pool.id);
-    check_shard_count(hosts, &others.chain([pool]).collect::<Vec<_>>()).or_else(refuse)
+    check_shard_count(hosts, &others.chain([pool]).map(|pool| after_splits(map, pool)).collect::<Vec<_>>())
+        .or_else(refuse)
+}
+
+/// Returns `pool` with its current shard count, rounded down to a power of two.
+fn after_splits(map: &ClusterMap, pool: PoolInfo) -> PoolInfo {
+    let shards = map.serving_shards().filter(|shard| shard.id.pool() == pool.id).count();
+    PoolInfo { shard_bits: shards.checked_ilog2().map_or(pool.shard_bits, |bits| bits as u8), ..pool }
 }
 
 /// Returns the name and the value of R and of W, leaving out one that is a majority.
@@ -108,7 +115,8 @@ pub(super) fn create(
     // The controller raises `owners` to the number of placed replicas in the same epoch.
     wanted.eventual = eventual.map(|_| EventualPool { created_epoch: map.epoch, owners: 1 });
     let fits = |pool: &&PoolInfo| {
-        let has_counts = pool.replicas == count && (shards.is_none() || pool.shard_bits == wanted.shard_bits);
+        let has_counts =
+            pool.replicas == count && (shards.is_none() || after_splits(map, **pool).shard_bits == wanted.shard_bits);
         pool.id != META_POOL && pool.eventual.is_some() == eventual.is_some() && has_counts
     };
     let pool = match map.pools.iter().find(fits) {

@@ -4,6 +4,7 @@ use super::{SILENCE_NS, SnapshotTaskResult, has_free_slot};
 use crate::host::Host;
 use crate::store::consensus::repair::CORRUPT_PEER_TTL_NS;
 use crate::store::consensus::snapshot::window::WINDOW_CHUNKS;
+use crate::store::shard_state::TreeWriter;
 use crate::store::slot::{ReplicaKey, Slot};
 use crate::store::{DiskOf, Store, TaskResult};
 use bytes::Bytes;
@@ -213,7 +214,7 @@ impl<H: Host> Store<H> {
         let state = &self.shards[slot];
         outgoing.phase = Phase::Preparing { until_ns: now.boot_ns + PREPARE_NS };
         outgoing.hold.get_or_insert_with(|| state.tree.hold_compactions());
-        outgoing.flush_index.get_or_insert(state.replica.applied);
+        outgoing.flush_index.get_or_insert(TreeWriter::applied(&state.replica));
     }
 
     /// Flushes the tree and then offers it. With a recent flush point, the peer needs few entries afterward.
