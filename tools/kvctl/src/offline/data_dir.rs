@@ -13,7 +13,7 @@ use ringkv_wire::ids::{Incarnation, StoreId};
 use serde::Deserialize;
 
 /// The supported version of the `identity` file (`storage/FORMAT.md` §4).
-const IDENTITY_VERSION: i64 = 4;
+const IDENTITY_VERSION: i64 = 5;
 
 /// Arguments that select a store.
 #[derive(Debug, Clone, Args)]

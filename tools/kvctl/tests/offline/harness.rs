@@ -36,7 +36,7 @@ impl Fixture {
     pub fn empty() -> Fixture {
         let dir = tempfile::tempdir().unwrap();
         let identity = format!(
-            "version = 4\ncluster = \"{:032x}\"\nnode = 3\nstores = 1\nincarnation = \"{INCARNATION:016x}\"\n\
+            "version = 5\ncluster = \"{:032x}\"\nnode = 3\nstores = 1\nincarnation = \"{INCARNATION:016x}\"\n\
              seeded = false\ninitialized = true\nboots = 1\n",
             1
         );
