@@ -247,9 +247,9 @@ fn splits(page: &mut Page<'_>, node: &Snapshot) -> Result {
     });
     page.value("ringkv_splitting_replicas", "Replicas on this node whose shard is splitting.", splitting)?;
     page.value(
-        "ringkv_inherited_tables_rewritten_total",
-        "Tables that the children of splits have rewritten without their sibling's keys.",
-        node.counter("inherited_tables_rewritten"),
+        "ringkv_inherited_table_rewrites_total",
+        "Compactions that were started to remove a sibling's keys from a table of a split.",
+        node.counter("inherited_table_rewrites"),
     )
 }
 
