@@ -52,16 +52,15 @@ impl<H: Host> Store<H> {
                 mailbox.post(TaskResult::Compacted { key, compacted });
             }));
         }
-        if busy.is_empty() && due.is_empty() {
+        // Further splits and balancing moves wait for a rewrite, so it must not wait for level 0 to rest.
+        let is_deep_free = !busy.contains(&Deep) && due.iter().all(|(_, kind, _)| *kind != Deep);
+        if !(is_deep_free && self.start_rewrite(now)) && busy.is_empty() && due.is_empty() {
             self.start_optional_compaction(now);
         }
     }
 
-    /// Starts a rewrite, a purge, a step of a full compaction or a measurement. No compaction may be running.
+    /// Starts a purge, a step of a full compaction or a measurement. No compaction may be running.
     fn start_optional_compaction(&mut self, now: Now) {
-        if self.start_rewrite(now) {
-            return;
-        }
         if let Some(key) = self.pick_purge(now) {
             return self.start_purge(key);
         }

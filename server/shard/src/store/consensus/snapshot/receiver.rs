@@ -11,6 +11,7 @@ use ringkv_storage::disk::Disk;
 use ringkv_storage::tree::{CompactionHold, FlushPoint, SnapshotReceiver};
 use ringkv_wire::ids::{MemberId, Now};
 use ringkv_wire::msg::snapshot::{OfferedTable, SnapshotBody};
+use ringkv_wire::ring::topology::ShardState;
 use std::rc::Rc;
 
 /// Time without a chunk after which the receiver repeats its requests, or sends a keepalive if it has none, ns.
@@ -214,11 +215,13 @@ impl<H: Host> Store<H> {
         self.consensus.snapshots.tick_by(now.boot_ns);
     }
 
-    /// Takes over the tables that the replicas had received before the store restarted.
+    /// Takes over the tables that the replicas had received before the store restarted. Holds the tables of moving
+    /// shards too, because either side of a move may have a part of them already.
     pub(super) fn resume_incoming(&mut self, now: Now) {
         for slot in self.shards.slots() {
             let receiver = self.shards[slot].tree.receive();
-            if !receiver.is_empty() || (self.is_joining(slot) && self.shards[slot].tree.table_count() > 0) {
+            let is_moving = self.map.shard(self.shards[slot].shard).is_some_and(|it| it.state == ShardState::Moving);
+            if !receiver.is_empty() || (is_moving && self.shards[slot].tree.table_count() > 0) {
                 self.keep_tables(now, slot, Some(Rc::new(receiver)), None, None);
             }
         }
