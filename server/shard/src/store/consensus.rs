@@ -97,6 +97,11 @@ impl<D: Disk> Consensus<D> {
         self.snapshots.incoming_progress(key)
     }
 
+    /// Ends the compaction holds that the replica `key` keeps in case a finished transfer needs another round.
+    pub(super) fn release_holds(&mut self, key: ReplicaKey) {
+        self.snapshots.forget_ended(key);
+    }
+
     pub(super) fn is_receiving_snapshot(&self, key: ReplicaKey) -> bool {
         self.snapshots.incoming.contains_key(&key)
     }

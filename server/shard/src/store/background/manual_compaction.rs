@@ -11,6 +11,7 @@ use crate::store::slot::ReplicaKey;
 use ringkv_storage::tree::FullCompaction;
 use ringkv_wire::ids::Now;
 use ringkv_wire::msg::admin::{AdminReply, CompactionReport};
+use ringkv_wire::ring::topology;
 use std::collections::VecDeque;
 
 /// Number of request IDs that a store remembers.
@@ -137,6 +138,9 @@ impl<H: Host> Store<H> {
     }
 
     fn advance_manual_step(&mut self, now: Now, key: ReplicaKey) {
+        if self.map.shard(key.shard).is_some_and(|shard| shard.state == topology::ShardState::Settled) {
+            self.consensus.release_holds(key);
+        }
         if let Some(obstacle) = self.compaction_obstacle(now, key) {
             return self.skip_manual_compaction(key, obstacle);
         }

@@ -105,6 +105,12 @@ impl<D: Disk> SnapshotTransfers<D> {
         to_store.for_each(|(_, outgoing)| outgoing.on_link_up(now));
     }
 
+    /// Drops what a replica keeps for another round of a transfer that has ended.
+    pub(super) fn forget_ended(&mut self, key: ReplicaKey) {
+        self.outgoing.retain(|(from, _), outgoing| *from != key || !outgoing.is_idle());
+        self.kept.remove(&key);
+    }
+
     /// Drops all transfer state of a replica that is being deleted.
     pub(super) fn forget(&mut self, key: ReplicaKey) {
         self.outgoing.retain(|(from, _), _| *from != key);

@@ -78,6 +78,10 @@ impl<D: Disk> Outgoing<D> {
         matches!(self.phase, Phase::Preparing { .. } | Phase::Offered(_))
     }
 
+    pub(super) fn is_idle(&self) -> bool {
+        matches!(self.phase, Phase::Idle { .. })
+    }
+
     pub(super) fn is_preparing(&self) -> bool {
         matches!(self.phase, Phase::Preparing { .. })
     }
