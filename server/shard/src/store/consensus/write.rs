@@ -39,9 +39,15 @@ pub(super) struct OpenEntry {
 impl<H: Host> Store<H> {
     /// Holds the parts of a write request, one per shard, for the next group commit.
     pub(crate) fn on_write_request(&mut self, reply_to: ReplyTo, body: Bytes) {
+        let message_bytes = body.len();
         let Ok(parts) = WriteRequest::decode_all(body) else { return self.reject(reply_to, Status::Malformed) };
         self.net.conns.add_in_flight(reply_to.conn, parts.len() - 1);
-        for request in parts {
+        for mut request in parts {
+            // The log keeps the buffer of a large part. Only the part counts toward the memory budget, so it must be
+            // most of that buffer.
+            if request.body.len() > FRAME_BYTES_MAX && request.body.len() < message_bytes / 4 * 3 {
+                request.body = Bytes::copy_from_slice(&request.body);
+            }
             self.wal.held.add_request(ReplyTo { part: Some(request.header.shard), ..reply_to }, request);
         }
     }
