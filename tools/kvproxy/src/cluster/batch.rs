@@ -17,6 +17,7 @@ use crate::limits::{SMALL_BYTES, WINDOW_BYTES};
 use crate::outbox::ReplySlot;
 use crate::resp::write;
 use bytes::Bytes;
+use foldhash::fast::RandomState;
 use futures_util::future::join_all;
 use ringkv::{Error, Outcome, StepResult};
 use ringkv_wire::limits::READ_VALUE_BYTES_MAX;
@@ -45,8 +46,8 @@ enum Access {
 #[derive(Debug, Default)]
 pub struct Batch<'a> {
     /// Maps each key to its kind of access and its index in `reads.keys`, `sets`, `removes` or `blocks`.
-    accesses: HashMap<&'a [u8], (Access, usize)>,
-    /// No command writes, so none can conflict, and `accesses` stays empty.
+    accesses: HashMap<&'a [u8], (Access, usize), RandomState>,
+    /// No command writes, so none can conflict.
     is_read_only: bool,
     reads: Reads<'a>,
     sets: Vec<(Bytes, Bytes)>,
@@ -65,6 +66,7 @@ pub struct Batch<'a> {
 pub fn next(jobs: &[Queued], is_memory_short: bool, offer: impl Fn(&Job) -> bool) -> (Batch<'_>, usize) {
     let is_read = |next: &Queued| matches!(next.job, Job::Op(Op::Read(..) | Op::Mget(_) | Op::Exists(_)));
     let mut batch = Batch { is_read_only: jobs.iter().all(is_read), ..Batch::default() };
+    batch.accesses.reserve(jobs.len().min(KEYS_PER_CALL_MAX) * usize::from(batch.is_read_only));
     let values_max = if is_memory_short { 0 } else { BLOCK_VALUES_MAX };
     let count = jobs
         .iter()
@@ -88,7 +90,7 @@ impl<'a> Batch<'a> {
             |key: &Bytes, access: Access| self.accesses.get(&key[..]).is_none_or(|(used, _)| *used == access);
         match job {
             Job::Op(op @ (Op::Read(..) | Op::Mget(_) | Op::Exists(_))) => {
-                let fits = op.read_keys().iter().all(|key| unused_or(key, Access::Read));
+                let fits = self.is_read_only || op.read_keys().iter().all(|key| unused_or(key, Access::Read));
                 fits.then(|| op.read_keys().iter().for_each(|key| self.read(key))).is_some()
             }
             Job::Op(Op::Set(pairs)) => {
@@ -141,14 +143,8 @@ impl<'a> Batch<'a> {
         }
     }
 
+    /// Adds a read of `key`. Repeated reads share one fetch, because of two concurrent ones the later may be older.
     fn read(&mut self, key: &'a Bytes) {
-        if self.is_read_only {
-            // Hashing each key would cost more than fetching a few twice, so only adjacent repeats are merged.
-            if self.reads.keys.last() != Some(&key) {
-                self.reads.keys.push(key);
-            }
-            return self.reads.uses.push(self.reads.keys.len() - 1);
-        }
         let (_, at) = self.accesses.entry(key).or_insert_with(|| {
             self.reads.keys.push(key);
             (Access::Read, self.reads.keys.len() - 1)
@@ -226,7 +222,7 @@ async fn remove(database: &Database, keys: Vec<Bytes>) -> Vec<Result<bool, Error
 /// The results of the writes of an executed [`Batch`], indexed like its lists.
 #[derive(Default)]
 pub struct WriteResults<'a> {
-    accesses: HashMap<&'a [u8], (Access, usize)>,
+    accesses: HashMap<&'a [u8], (Access, usize), RandomState>,
     written: Vec<Result<(), Error>>,
     removed: Vec<Result<bool, Error>>,
     blocks: Vec<(Block<'a>, Result<Progress, Failure>)>,
