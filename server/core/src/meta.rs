@@ -197,7 +197,7 @@ impl Controller {
         let is_balanced = self.planned.as_ref() == Some(&health);
         let mut splits = Splits::new(&next, &health, &self.reports);
         if is_known && (is_balanced || self.is_splitting) {
-            splits.start_due(&mut next, &mut out.moves);
+            splits.start_due(&mut next, &mut out.events);
             self.is_splitting = !splits.active_pools.is_empty();
         }
         let should_plan = is_known && (!is_balanced || differs(&next));

@@ -68,8 +68,8 @@ pub struct SettingsArgs {
     #[arg(long, value_name = "on|off", value_parser = parse_switch)]
     auto_split: Option<bool>,
     /// The size above which a shard splits by itself: at least 1MiB. A new cluster has 64GiB.
-    #[arg(long, value_name = "SIZE")]
-    split_size: Option<ByteSize>,
+    #[arg(long, value_name = "SIZE", value_parser = parse_split_size)]
+    split_size: Option<u64>,
 }
 
 impl SettingsArgs {
@@ -79,7 +79,7 @@ impl SettingsArgs {
             move_bytes_per_s: self.move_rate,
             paused: None,
             auto_split: self.auto_split,
-            split_bytes: self.split_size.map(|size| size.0),
+            split_bytes: self.split_size,
         }
     }
 }
@@ -105,6 +105,11 @@ fn parse_rate(text: &str) -> Result<u64, String> {
         Ok(ByteSize(bytes)) => Ok(bytes),
         Err(_) => Err("expected a size such as 64MiB, or `unlimited`".to_owned()),
     }
+}
+
+fn parse_split_size(text: &str) -> Result<u64, String> {
+    let size = text.parse().ok().filter(|&size| size >= ByteSize::mib(1));
+    size.map(|ByteSize(bytes)| bytes).ok_or_else(|| "expected a size of at least 1MiB, such as 16GiB".to_owned())
 }
 
 /// Runs `kvctl cluster`.

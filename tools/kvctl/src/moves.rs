@@ -111,6 +111,9 @@ fn hindrances(report: &PlanReport) -> Vec<String> {
             "These nodes have a store that is down, and receive no replicas: {nodes}. See `kvctl status`."
         ));
     }
+    if report.running.is_empty() && !report.pending.is_empty() && report.unsettled + report.rewriting.len() > 0 {
+        lines.push("Moves for balance wait while the shards of their pool split.".to_owned());
+    }
     lines.extend(report.obstacles.iter().map(|obstacle| format!("Blocked: {obstacle}")));
     lines
 }

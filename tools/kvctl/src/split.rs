@@ -66,7 +66,7 @@ pub enum PoolCommand {
         /// The name of any keyspace of the pool, or the pool's number. `kvctl keyspace list` shows both.
         #[arg(value_name = "POOL_OR_KEYSPACE")]
         pool: String,
-        /// The number of shards to reach, a power of two [default: the next one, which doubles an even pool].
+        /// The number of shards to reach, a power of two [default: the next higher power of two].
         #[arg(long, value_name = "N", value_parser = parse_shards)]
         shards: Option<u32>,
         #[command(flatten)]
@@ -216,6 +216,7 @@ impl Splitter<'_> {
         let pools: Vec<_> = self.target.pools().into_iter().map(|pool| (pool, shard_count(map, pool))).collect();
         let halves = |shard| map.children_of(shard).into_iter().flatten().map(|child| child.to_string());
         let mut lines = vec![match self.started[..] {
+            [] if progress.unstarted == 0 => "No further split is needed.".to_owned(),
             [] => "Started no split.".to_owned(),
             [shard] => format!("Split {shard} into {}.", Vec::from_iter(halves(shard)).join(" and ")),
             _ => format!("Split {}.", count(self.started.len(), "shard")),

@@ -89,6 +89,9 @@ impl<'a> Splits<'a> {
         if shard.state != ShardState::Settled || shard.replicas.iter().any(|it| has_failed(map, self.health, it)) {
             return not_yet("its replicas are being created, moved or rebuilt; `kvctl moves` shows the progress");
         }
+        if map.parent_of(id).is_some_and(|parent| map.shard(parent).is_some()) {
+            return not_yet("the split of its parent is still running");
+        }
         if let Some(store) = shard.stores().find(|store| self.busy.contains(store)) {
             return not_yet(&format!("store {store} is still working on another split"));
         }

@@ -1,9 +1,10 @@
 //! The goal of a split command, and the splits that it still needs: pure functions of the cluster map.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
-use ringkv::{ClusterMap, ShardId};
+use ringkv::{ClusterMap, ShardId, StoreId};
+use ringkv_wire::ring::shard_count::STORE_REPLICAS_MAX;
 use ringkv_wire::ring::topology::{META_POOL, ShardState};
 
 use crate::keyspace::shard_count;
@@ -51,6 +52,27 @@ fn check_pool(map: &ClusterMap, id: u8) -> Result<(), String> {
     }
 }
 
+/// Checks that the stores can host the pool with `shards` shards. Splits cannot be undone, so none may start otherwise.
+fn check_room(map: &ClusterMap, pool: u8, shards: usize) -> Result<(), String> {
+    let now = shard_count(map, pool).max(1);
+    let mut hosted: BTreeMap<StoreId, (usize, usize)> = BTreeMap::new();
+    for shard in map.serving_shards() {
+        for store in shard.stores() {
+            let (of_pool, of_others) = hosted.entry(store).or_default();
+            *(if shard.id.pool() == pool { of_pool } else { of_others }) += 1;
+        }
+    }
+    let is_full =
+        |(of_pool, of_others): (usize, usize)| of_pool * shards / now + of_others > STORE_REPLICAS_MAX as usize;
+    match hosted.into_iter().find(|&(_, counts)| shards > now && is_full(counts)) {
+        Some((store, _)) => Err(format!(
+            "pool {pool} cannot have {shards} shards: store {store} would host more than {STORE_REPLICAS_MAX} replicas; \
+             ask for fewer, or add nodes"
+        )),
+        None => Ok(()),
+    }
+}
+
 impl Target {
     /// Returns the target of `kvctl shard split`, or the reason for refusing it.
     pub fn shards(map: &ClusterMap, shards: Vec<ShardId>) -> Result<Target, String> {
@@ -71,11 +93,13 @@ impl Target {
         let now = shard_count(map, pool);
         // Running splits do not count, so that a second run during the last split does not double the pool again.
         let finished = now.saturating_sub(splitting(map).iter().filter(|shard| shard.pool() == pool).count());
+        let wanted = shards.map_or((finished + 1).next_power_of_two(), |shards| shards as usize);
+        check_room(map, pool, wanted)?;
         match shards.map(|shards| shards as usize) {
             Some(shards) if shards < now => {
                 Err(format!("pool {pool} already has {now} shards, and shards cannot be merged; ask for more"))
             }
-            shards => Ok(Target::Pool { pool, shards: shards.unwrap_or((finished + 1).next_power_of_two()) }),
+            _ => Ok(Target::Pool { pool, shards: wanted }),
         }
     }
 
@@ -145,6 +169,7 @@ mod tests {
         scene.finish_splits();
         assert_eq!(Target::pool(&scene.map, "1", None), Ok(Target::Pool { pool: 1, shards: 8 }));
         assert!(Target::pool(&scene.map, "1", Some(2)).unwrap_err().contains("merged"));
+        assert!(Target::pool(&scene.map, "1", Some(4096)).unwrap_err().contains("256 replicas"));
 
         let named = Target::shards(&scene.map, vec![id(0), id(5), id(5)]).unwrap();
         assert_eq!(state(&scene, &named), (vec![], 1, vec![id(5)]));

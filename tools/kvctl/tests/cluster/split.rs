@@ -94,10 +94,11 @@ fn check_commands(cluster: &Cluster) {
         ("pool split carts", "eventual"),
         ("pool split nothing", "keyspace list"),
         ("pool split default --shards 4", "merged"),
-        ("cluster settings --split-size 1KiB", "MiB"),
+        ("pool split default --shards 4096", "256 replicas"),
     ] {
         cluster.fails(line, 1, &[word]);
     }
+    cluster.fails("cluster settings --split-size 1KiB", 2, &["MiB"]);
     assert_eq!(shard_count(cluster), 8);
 }
 
@@ -117,5 +118,6 @@ fn a_pool_splits_by_itself_after_a_node_joins() {
     cluster.ok("moves --wait --timeout 60s");
     assert_eq!(shard_count(&cluster), 32);
     cluster.wait("status", 0, |_| true);
+    cluster.ok("compact");
     cluster.check_keys();
 }
