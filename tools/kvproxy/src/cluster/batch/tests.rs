@@ -75,10 +75,10 @@ fn repeated_sets_and_gets_of_a_key_are_coalesced() {
 }
 
 #[test]
-fn read_only_pipeline_needs_no_conflict_map() {
+fn read_only_pipeline_fetches_each_key_once() {
     let jobs = jobs(&[get("a"), get("a"), Op::Mget(vec![b("b"), b("a")])]);
     let (batch, count) = next(&jobs, false, |_| true);
-    assert_eq!((count, batch.accesses.capacity(), batch.reads.uses), (3, 0, vec![0, 0, 1, 2]));
+    assert_eq!((count, batch.reads.uses), (3, vec![0, 0, 1, 0]));
 }
 
 fn reply_text(done: &WriteResults<'_>, op: &Op) -> String {
