@@ -44,6 +44,8 @@ pub(super) struct PendingRead {
     /// The evidence for the read's freshness. The reply reports this.
     pub(super) basis: ReadBasis,
     pub(super) on_expired: OnExpired,
+    /// The leader's log time when the read began to wait for an expiry, ms; 0 if it has not waited.
+    pub(super) waited_from_ms: u64,
 }
 
 #[derive(Clone)]
@@ -57,7 +59,8 @@ pub(super) enum ReadTarget {
 pub(super) enum OnExpired {
     /// Pass the read to [`Store::await_expiry`].
     Await,
-    /// Return the key. The read accepts any age, or it has waited once, so the key had not expired when it arrived.
+    /// Return the key, because the read accepts any age or has waited once. A key that had expired before that wait is
+    /// left for a retry: the awaited entry may be older than the read.
     Serve,
     /// Let the client retry, because this replica cannot advance log time now.
     Retry,
@@ -65,7 +68,13 @@ pub(super) enum OnExpired {
 
 impl PendingRead {
     pub(super) fn new(reply_to: ReplyTo, header: &RequestHeader, target: ReadTarget) -> PendingRead {
-        PendingRead { reply_to, target, epoch: header.epoch, basis: ReadBasis::None, on_expired: OnExpired::Await }
+        let (basis, on_expired) = (ReadBasis::None, OnExpired::Await);
+        PendingRead { reply_to, target, epoch: header.epoch, basis, on_expired, waited_from_ms: 0 }
+    }
+
+    /// Returns the latest expiry that keeps a key out of a reply at log time `now_ms`.
+    fn expired_until_ms(&self, now_ms: u64) -> u64 {
+        if self.on_expired == OnExpired::Serve { self.waited_from_ms } else { now_ms }
     }
 }
 
@@ -162,6 +171,7 @@ impl<H: Host> Store<H> {
         keys: &ReadKeys,
     ) -> CachedRead {
         let (now_ms, mut expired_ms) = (self.read_time_ms(slot, header), 0);
+        let expired_until_ms = read.expired_until_ms(now_ms);
         let (state, map, max_bytes) = (&self.shards[slot], &self.map, self.net.conns.max_reply_bytes());
         let Some(out) = self.net.conns.read_reply_buffer(read.reply_to.conn, read.reply_to.id) else {
             return CachedRead::Replied;
@@ -179,7 +189,7 @@ impl<H: Host> Store<H> {
         });
         state.tree.multi_get_cached(keys, |found| {
             match found {
-                Lookup::Found { expiry_ms, .. } if expiry_ms <= now_ms && read.on_expired != OnExpired::Serve => {
+                Lookup::Found { expiry_ms, .. } if expiry_ms <= expired_until_ms => {
                     expired_ms = expired_ms.max(expiry_ms);
                     put_read_result(&ReadResult::Retry, out);
                 }
@@ -245,7 +255,7 @@ impl<H: Host> Store<H> {
         self.host.spawn(async move {
             let expired_ms = Cell::new(0);
             let result = |got: Result<Option<Value>, StorageError>| match got {
-                Ok(Some(found)) if found.expiry_ms <= now_ms && read.on_expired != OnExpired::Serve => {
+                Ok(Some(found)) if found.expiry_ms <= read.expired_until_ms(now_ms) => {
                     expired_ms.set(expired_ms.get().max(found.expiry_ms));
                     (ReadResult::Retry, true)
                 }

@@ -7,6 +7,7 @@
 mod addresses;
 mod cloned_clients;
 mod corrupt_commands;
+mod expiry;
 mod flush_schedule;
 mod group_commit;
 mod harness;

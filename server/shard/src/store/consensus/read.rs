@@ -92,6 +92,7 @@ impl<H: Host> Store<H> {
         let replica = &self.shards[slot].replica;
         let last = replica.raft.entry(replica.raft.last_index());
         let is_in_log = replica.is_leader() && last.map_or(replica.log_time_ms, |entry| entry.log_time_ms) >= expiry_ms;
+        read.waited_from_ms = replica.log_time_now(now);
         let will_advance = is_in_log
             || (!self.wal.is_disk_full() && self.propose_internal(now, slot, EntryKind::AdvanceTime, Bytes::new()));
         read.on_expired = if will_advance { OnExpired::Serve } else { OnExpired::Retry };
