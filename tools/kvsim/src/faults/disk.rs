@@ -84,7 +84,10 @@ impl Fault {
         }
         disk.set_bad_range(path, first..first + self.rng.between(1, 100_000));
         self.sleep_between_ms(500, 4_000).await;
-        disk.set_bad_range(path, 0..0);
+        if !disk.set_bad_range(path, 0..0) {
+            // The file was renamed or deleted, but it may live on under another name, such as a child's hard link.
+            disk.paths().iter().for_each(|path| _ = disk.set_bad_range(path, 0..0));
+        }
         store.into_iter().for_each(|store| self.cluster().set_unreadable(n, store, false));
         self.restart_if_failed(n);
     }

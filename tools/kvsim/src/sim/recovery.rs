@@ -11,6 +11,7 @@ use crate::world::rng::{SimRng, Stream};
 use ringkv_core::raft::Role;
 use ringkv_session::ReadLevel;
 use ringkv_wire::ids::StoreId;
+use ringkv_wire::ring::topology::ShardState;
 use std::cell::Cell;
 use std::collections::BTreeSet;
 use std::rc::Rc;
@@ -112,7 +113,15 @@ impl Simulation {
     /// Checks that the operator's procedures complete, and that the cluster then matches a map that no longer changes.
     fn check_settling(&self, deadline_ns: u64) -> bool {
         let (cluster, last_change) = (&self.cluster, Cell::new((0, 0)));
+        let restart_ns = Cell::new(deadline_ns - SETTLE_TIMEOUT_NS / 2);
         self.expect_by(deadline_ns, SETTLE_POLL_NS, || {
+            // A replica that counts as corrupt cannot be copied, so its move needs the operator.
+            if cluster.exec.now_ns() >= restart_ns.get() {
+                restart_ns.set(u64::MAX);
+                let map = cluster.map();
+                let moving = map.shards.iter().filter(|shard| shard.state != ShardState::Settled);
+                moving.for_each(|shard| _ = cluster.restart_after_double_fault(shard.id));
+            }
             let (epoch, now_ns, procedures) =
                 (cluster.map().epoch, cluster.exec.now_ns(), self.faults.running_procedures());
             if last_change.get().0 != epoch {

@@ -111,15 +111,16 @@ impl Cluster {
     }
 
     /// Restarts each node whose replica of the Raft `shard` counts as corrupt after a temporary read error, if another
-    /// replica of the shard is on a damaged node. Returns whether there was such a node.
+    /// replica of the shard is on a damaged node, or the shard has no other. Returns whether there was such a node.
     ///
     /// The shard then has no intact majority, and the remaining replica may be too far behind to supply tables. A store
     /// reads a table again only after a restart, so that is the documented remedy.
     pub fn restart_after_double_fault(&self, shard: ShardId) -> bool {
         let map = self.map();
-        let mut replicas = map.shards.iter().filter(|info| info.id == shard).flat_map(|info| &info.replicas);
+        let Some(replicas) = map.shard(shard).map(|info| &info.replicas) else { return false };
         let is_damaged = |node| self.index_of(node).is_none_or(|n| self.nodes[n].is_damaged());
-        if !replicas.any(|replica| map.is_lost(replica) || is_damaged(replica.store.node)) {
+        let is_alone = replicas.iter().filter(|replica| replica.role != ReplicaRole::Joining).count() == 1;
+        if !is_alone && !replicas.iter().any(|replica| map.is_lost(replica) || is_damaged(replica.store.node)) {
             return false;
         }
         // A child cannot start without the tables of its parent.
