@@ -58,7 +58,7 @@ struct Shared {
     connection: PerProcess<Connection>,
     /// The settings with which a forked child connects.
     config: SessionConfig,
-    spin: Duration,
+    io: crate::driver::IoSettings,
 }
 
 impl fmt::Debug for Client {
@@ -73,19 +73,19 @@ impl Client {
     /// # Errors
     /// The errors of [`Builder::connect`]. [`Error::Runtime`] means that the internal tokio runtime cannot be created.
     pub fn connect(builder: Builder) -> Result<Client, Error> {
-        let (mut config, spin, connection) = (builder.config()?, builder.spin, PerProcess::new());
-        let first = connection.get_or_try_init(|| Connection::start(config.clone(), spin))?;
+        let (mut config, io, connection) = (builder.config()?, builder.io.clone(), PerProcess::new());
+        let first = connection.get_or_try_init(|| Connection::start(config.clone(), io.clone()))?;
         let (client, map) = first.waiter()?.block_on(builder.open(first.calls.clone()))?;
         // A forked child must reach the same cluster, in which its keyspace ID is valid, even if the seeds are gone.
         config.cluster = map.cluster;
         config.seeds.extend(map.nodes.iter().map(|node| node.client_address.as_ref().unwrap_or(&node.address).clone()));
-        Ok(Client { shared: Arc::new(Shared { connection, config, spin }), keyspace: client.keyspace })
+        Ok(Client { shared: Arc::new(Shared { connection, config, io }), keyspace: client.keyspace })
     }
 
     /// Returns the connection of this process.
     fn connection(&self) -> Result<&Connection, Error> {
-        let Shared { connection, config, spin } = &*self.shared;
-        connection.get_or_try_init(|| Connection::start(config.clone(), *spin))
+        let Shared { connection, config, io } = &*self.shared;
+        connection.get_or_try_init(|| Connection::start(config.clone(), io.clone()))
     }
 
     /// Returns the async client of this process, and the means to wait for one of its calls.

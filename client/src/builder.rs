@@ -3,7 +3,8 @@
 use crate::call_queue::CallSender;
 use crate::call_queue::watchdog::Watchdog;
 use crate::client::{Client, TimeLimit};
-use crate::{ClusterMap, driver};
+use crate::driver::{self, IoSettings};
+use crate::{ClusterMap, Credential};
 use ringkv_session::{
     Address, ClientId, Command, ConnectionError, Error, HandshakeStatus, KeyspaceId, ReadLevel, SessionConfig,
 };
@@ -46,7 +47,7 @@ pub struct Builder {
     read_level: ReadLevel,
     rack: String,
     connections: usize,
-    pub(crate) spin: Duration,
+    pub(crate) io: IoSettings,
 }
 
 impl Default for Builder {
@@ -60,7 +61,7 @@ impl Default for Builder {
             read_level: ReadLevel::Linearizable,
             rack: String::new(),
             connections: 4,
-            spin: Duration::ZERO,
+            io: IoSettings::default(),
         }
     }
 }
@@ -78,6 +79,20 @@ impl Builder {
         let room = (SEEDS_MAX + 1).saturating_sub(self.seeds.len());
         self.seeds.extend(seeds.into_iter().take(room).map(|s| s.to_string()));
         self
+    }
+
+    /// Sets the credential for a secured cluster. The client then connects only by TLS, and only to that cluster.
+    ///
+    /// The default, `None`, connects in plaintext, which only an unsecured cluster accepts.
+    ///
+    /// ```no_run
+    /// # async fn example() -> Result<(), Box<dyn std::error::Error>> {
+    /// let credential = ringkv::Credential::from_file("/etc/shop/ringkv.credential")?;
+    /// let client = ringkv::Client::builder().seeds(["db1:7400"]).credential(credential).connect().await?;
+    /// # Ok(()) }
+    /// ```
+    pub fn credential(self, credential: impl Into<Option<Credential>>) -> Builder {
+        Builder { io: IoSettings { credential: credential.into(), ..self.io }, ..self }
     }
 
     /// Sets the keyspace. The default is `"default"`.
@@ -138,7 +153,7 @@ impl Builder {
     /// Busy-polling saves a thread wake-up on each reply, typically 50 to 130 µs, but keeps a core busy. Use it only if
     /// the client's thread has a core to itself and little other work.
     pub fn spin(self, spin: Duration) -> Builder {
-        Builder { spin, ..self }
+        Builder { io: IoSettings { spin, ..self.io }, ..self }
     }
 
     /// Resolves the seeds, fetches the cluster map and looks up the keyspace.
@@ -147,7 +162,8 @@ impl Builder {
     ///
     /// # Errors
     /// - [`Error::Seed`] at once if no seed or more than 1,024 were given, or a seed is malformed. After the connect
-    ///   timeout if every seed has a name that does not resolve, or speaks another protocol.
+    ///   timeout if every seed has a name that does not resolve, speaks another protocol, or fails the TLS
+    ///   handshake.
     /// - [`Error::NoCluster`] after the connect timeout if the seeds still wait for `kvctl cluster init`.
     /// - [`Error::Deadline`] if no seed provides the cluster map within the connect timeout for another reason.
     ///   [`crate::Failure::unreachable`] has the last reason of each seed.
@@ -156,7 +172,8 @@ impl Builder {
     pub async fn connect(self) -> Result<Client, Error> {
         let config = self.config()?;
         let outside = |_| Error::Runtime("it is outside a tokio runtime; use one, or the blocking client".into());
-        let calls = driver::spawn(&Handle::try_current().map_err(outside)?, config, self.spin, Some(Watchdog::get()?));
+        let calls =
+            driver::spawn(&Handle::try_current().map_err(outside)?, config, self.io.clone(), Some(Watchdog::get()?));
         Ok(self.open(calls).await?.0)
     }
 

@@ -9,7 +9,7 @@ pub(crate) mod watchdog;
 
 use crate::clock;
 use crate::fork::Process;
-use ringkv_net::DialError;
+use ringkv_net::{Credential, DialError, Stream};
 use ringkv_session::{Call, CallId, Completion, ConnKey, SessionConfig};
 use ringkv_wire::hello::Hello;
 use ringkv_wire::prefetch::{prefetch, prefetch_all_lines};
@@ -21,7 +21,6 @@ use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, Wake, Waker};
-use tokio::net::TcpStream;
 use watchdog::{WAKE_TICKS, Watchdog};
 
 /// When all slots are free, the slot table is deallocated if it has more entries than this.
@@ -76,6 +75,7 @@ struct CallQueue {
     /// The process of the driver. Another process must not even take the lock; see [`crate::fork`].
     process: Process,
     config: SessionConfig,
+    credential: Option<Credential>,
     /// `None` if the callers themselves run the driver.
     watchdog: Option<Watchdog>,
     state: Mutex<QueueState>,
@@ -143,7 +143,7 @@ impl std::fmt::Debug for CallQueue {
 }
 
 /// The result of a connection attempt: the peer's handshake reply and the stream.
-pub(crate) type ConnectResult = Result<(Hello, TcpStream), DialError>;
+pub(crate) type ConnectResult = Result<(Hello, Stream), DialError>;
 
 /// Events that the driver has not processed yet.
 #[derive(Default)]
@@ -265,6 +265,11 @@ impl CallSender {
     pub fn config(&self) -> &SessionConfig {
         &self.0.0.config
     }
+
+    /// Returns the credential with which the driver connects.
+    pub fn credential(&self) -> Option<Credential> {
+        self.0.0.credential.clone()
+    }
 }
 
 /// The future of one call. It submits the call on its first poll.
@@ -372,10 +377,21 @@ pub(crate) struct CallReceiver {
 }
 
 /// Creates a queue and returns its two ends.
-pub(crate) fn channel(config: SessionConfig, watchdog: Option<Watchdog>) -> (CallSender, CallReceiver) {
+pub(crate) fn channel(
+    config: SessionConfig,
+    credential: Option<Credential>,
+    watchdog: Option<Watchdog>,
+) -> (CallSender, CallReceiver) {
     let (process, state, any_abandoned) = (Process::current(), Mutex::default(), AtomicBool::new(false));
-    let queue =
-        Arc::new(CallQueue { process, config, watchdog, state, any_abandoned, names: KeyspaceNames::default() });
+    let queue = Arc::new(CallQueue {
+        process,
+        config,
+        credential,
+        watchdog,
+        state,
+        any_abandoned,
+        names: KeyspaceNames::default(),
+    });
     (
         CallSender(Arc::new(SenderGuard(queue.clone()))),
         CallReceiver {
@@ -519,7 +535,7 @@ pub(crate) mod tests {
     }
 
     pub(crate) fn channel() -> (CallSender, CallReceiver) {
-        super::channel(config(), None)
+        super::channel(config(), None, None)
     }
 
     fn session() -> Session {

@@ -9,7 +9,7 @@ use crate::clock;
 use crate::fork::ProcessLocal;
 use crate::socket::Socket;
 use bytes::Bytes;
-use ringkv_net::{DialError, Dialer, unique_id};
+use ringkv_net::{Credential, DialError, Dialer, unique_id};
 use ringkv_session::{Actions, ClientId, ConnKey, ConnectionError, Now, Session, SessionConfig};
 use std::collections::BTreeMap;
 use std::future::poll_fn;
@@ -33,19 +33,26 @@ const QUEUE_DELAY_TARGET_NS: u64 = 50_000_000;
 /// Maximum sleep time. It bounds the error from a system suspend, during which tokio's clock may stop.
 const SLEEP_MAX: Duration = Duration::from_secs(3600);
 
+/// The settings of a driver that its session does not need.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct IoSettings {
+    /// See [`crate::Builder::spin`].
+    pub spin: Duration,
+    pub credential: Option<Credential>,
+}
+
 /// Creates a session with a new client ID, and spawns its driver on `runtime`. The driver runs until the last
 /// [`CallSender`] is dropped.
-///
-/// The driver busy-polls for `spin` before it sleeps; see [`crate::Builder::spin`].
-pub(crate) fn spawn(runtime: &Handle, config: SessionConfig, spin: Duration, watchdog: Option<Watchdog>) -> CallSender {
+pub(crate) fn spawn(runtime: &Handle, config: SessionConfig, io: IoSettings, watchdog: Option<Watchdog>) -> CallSender {
+    let IoSettings { spin, credential } = io;
     let client = ClientId((u128::from(unique_id()) << 64 | u128::from(unique_id())).to_le_bytes());
     let config = SessionConfig { client, ..config };
-    let (calls, receiver) = call_queue::channel(config.clone(), watchdog);
+    let (calls, receiver) = call_queue::channel(config.clone(), credential.clone(), watchdog);
     let driver = Driver {
         session: Session::new(config, clock::now(), unique_id()),
         receiver,
         // The session enforces the timeout of each connect.
-        dialer: Dialer::new(Duration::MAX),
+        dialer: Dialer::new(Duration::MAX).with_credential(credential),
         sockets: BTreeMap::new(),
         actions: Actions::default(),
         spin,
@@ -202,6 +209,7 @@ impl Driver {
         for _ in 0..READS_PER_POLL {
             match socket.receive() {
                 Poll::Pending => return,
+                Poll::Ready(Ok(bytes)) if bytes.is_empty() => {}
                 Poll::Ready(Ok(bytes)) => self.session.received(now, key, bytes),
                 Poll::Ready(Err(error)) => {
                     return self.on_closed(now, key, ConnectionError::Io(format!("connection lost: {error}").into()));

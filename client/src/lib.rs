@@ -141,7 +141,7 @@
 //!   iterator of a larger call, sends nothing, and returns only [`Error::CallSize`] results, maybe fewer than keys.
 //! - In an eventual keyspace, keys are 1 to 65,527 bytes, and a key holds at most 1 MiB and 64 siblings.
 //! - A TTL is 1 ms to 100 years. [`Atomic`] states the limits of a command.
-//! - The cluster does not yet support transactions across hash tags, or authentication.
+//! - The cluster does not yet support transactions across hash tags.
 
 pub mod blocking;
 mod builder;
@@ -169,6 +169,7 @@ pub use eventual::{Counter, Lww, ReplicaObject, Set, Siblings, Stored, Versioned
 pub use lock::Lock;
 pub use options::CallOptions;
 pub use ringkv_net::admin::AdminError;
+pub use ringkv_net::{Credential, CredentialError};
 pub use ringkv_session::scan::{Page, Row, ScanError, ScanToken};
 pub use ringkv_session::watch::{Batch, Cursor, Event};
 pub use ringkv_session::{Abort, AbortReason, Action, Check, Commit, Condition, KeyRange, Step, StepResult, TtlChange};

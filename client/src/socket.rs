@@ -1,4 +1,4 @@
-//! A non-blocking TCP connection to a store.
+//! A non-blocking TCP connection to a store, with or without TLS.
 //!
 //! The driver reads and writes every socket directly, because a task and a channel per connection would cost more than
 //! the I/O they hand over. Only the lookup, the connect and the handshake run in a separate task.
@@ -6,7 +6,8 @@
 use crate::call_queue::{ConnectResult, SocketWaker};
 use crate::fork::ProcessLocal;
 use bytes::{Buf, Bytes, BytesMut};
-use ringkv_net::Dialer;
+use ringkv_net::tls::Session;
+use ringkv_net::{Dialer, Stream};
 use ringkv_wire::address::Address;
 use ringkv_wire::hello::Hello;
 use rustix::net::sockopt::set_tcp_user_timeout;
@@ -35,6 +36,9 @@ const USER_TIMEOUT_MS: u32 = 5_000;
 pub(crate) struct Socket {
     connecting: JoinHandle<()>,
     stream: Option<TcpStream>,
+    tls: Option<Box<Session>>,
+    /// TLS records that the kernel has not accepted yet. They precede `unsent`, which is plaintext.
+    records: Bytes,
     /// Tells the driver that this socket is ready.
     waker: Waker,
     read: BytesMut,
@@ -57,12 +61,18 @@ impl Socket {
         let waker = Waker::from(notifier.clone());
         let connect = async move { notifier.connected(open(&dialer, &to, hello).await) };
         let connecting = tokio::spawn(ProcessLocal::new(Box::pin(connect)));
-        Socket { connecting, stream: None, waker, read: BytesMut::new(), unsent: VecDeque::new(), unsent_bytes: 0 }
+        Socket::new(connecting, waker)
+    }
+
+    fn new(connecting: JoinHandle<()>, waker: Waker) -> Socket {
+        let (records, read, unsent) = Default::default();
+        Socket { connecting, stream: None, tls: None, records, waker, read, unsent, unsent_bytes: 0 }
     }
 
     /// Attaches the connected stream. The caller must then poll [`Socket::receive`] to register for wake-ups.
-    pub fn opened(&mut self, stream: TcpStream) {
-        self.stream = Some(stream);
+    pub fn opened(&mut self, stream: Stream) {
+        let (stream, tls) = stream.into_parts();
+        (self.stream, self.tls) = (Some(stream), tls);
     }
 
     /// Appends `bytes` to the backlog, and writes at once if the backlog was empty. [`Socket::flush`] writes the rest.
@@ -71,7 +81,7 @@ impl Socket {
     pub fn send(&mut self, bytes: Bytes) -> bool {
         self.unsent_bytes += bytes.len();
         self.unsent.push_back(bytes);
-        if self.unsent.len() == 1 {
+        if self.unsent.len() == 1 && self.records.is_empty() {
             self.flush();
         }
         self.unsent_bytes <= BACKLOG_MAX_BYTES
@@ -82,12 +92,21 @@ impl Socket {
     /// Write errors are ignored here, because [`Socket::receive`] reports the same broken connection.
     pub fn flush(&mut self) {
         let Some(stream) = &self.stream else { return };
-        while let Some(bytes) = self.unsent.front_mut() {
+        loop {
+            if let Some(tls) = self.tls.as_mut().filter(|_| self.records.is_empty() && !self.unsent.is_empty()) {
+                let Ok((plain_bytes, records)) = tls.encrypt(&mut self.unsent) else { return };
+                (self.unsent_bytes, self.records) = (self.unsent_bytes - plain_bytes + records.len(), records);
+            }
+            let next = match self.tls {
+                Some(_) => Some(&mut self.records).filter(|records| !records.is_empty()),
+                None => self.unsent.front_mut(),
+            };
+            let Some(bytes) = next else { return };
             match stream.try_write(bytes) {
                 Ok(written) => {
                     self.unsent_bytes -= written;
                     bytes.advance(written);
-                    if bytes.is_empty() {
+                    if bytes.is_empty() && self.tls.is_none() {
                         self.unsent.pop_front();
                     }
                 }
@@ -108,24 +127,31 @@ impl Socket {
     }
 
     /// Returns received bytes, or `Pending` after registering a wake-up. An error gives the reason that the connection
-    /// ended.
+    /// ended. With TLS, the bytes are empty if no whole record has arrived.
     pub fn receive(&mut self) -> Poll<io::Result<Bytes>> {
         let Some(stream) = &mut self.stream else { return Poll::Pending };
+        // Records that arrived together with the store's hello are no longer in the socket.
+        if let Some(tls) = self.tls.as_mut().filter(|_| self.read.capacity() == 0) {
+            self.read.reserve(READ_BYTES);
+            return Poll::Ready(tls.decrypt(&[]));
+        }
         if self.read.capacity() - self.read.len() < READ_BYTES_MIN {
             self.read.reserve(READ_BYTES);
         }
         let reading = pin!(stream.read_buf(&mut self.read));
-        Poll::Ready(match ready!(reading.poll(&mut Context::from_waker(&self.waker))) {
-            Ok(0) => Err(io::Error::other("closed by the store")),
-            Ok(_) => Ok(self.read.split().freeze()),
-            Err(error) => Err(error),
+        if ready!(reading.poll(&mut Context::from_waker(&self.waker)))? == 0 {
+            return Poll::Ready(Err(io::Error::other("closed by the store")));
+        }
+        Poll::Ready(match &mut self.tls {
+            Some(tls) => tls.decrypt(&self.read).inspect(|_| self.read.clear()),
+            None => Ok(self.read.split().freeze()),
         })
     }
 }
 
 async fn open(dialer: &Dialer, to: &Address, hello: Hello) -> ConnectResult {
     let (stream, reply) = dialer.dial(to, hello).await?;
-    if let Err(error) = set_tcp_user_timeout(&stream, USER_TIMEOUT_MS) {
+    if let Err(error) = set_tcp_user_timeout(stream.socket(), USER_TIMEOUT_MS) {
         tracing::debug!(%to, %error, "cannot set TCP_USER_TIMEOUT; only attempt timeouts will detect a dead store");
     }
     Ok((reply, stream))
@@ -147,15 +173,8 @@ mod tests {
         let (other, _) = listener.accept().await.expect("accepted");
         let (calls, receiver) = call_queue::tests::channel();
         let waker = Waker::from(receiver.socket_waker(ConnKey(7)));
-        let connecting = tokio::spawn(async {});
-        let socket = Socket {
-            connecting,
-            stream: Some(stream),
-            waker,
-            read: BytesMut::new(),
-            unsent: VecDeque::new(),
-            unsent_bytes: 0,
-        };
+        let mut socket = Socket::new(tokio::spawn(async {}), waker);
+        socket.opened(stream.into());
         (socket, other, (calls, receiver))
     }
 

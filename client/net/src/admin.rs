@@ -5,7 +5,7 @@
 //!
 //! All functions are cancel-safe, and need a tokio runtime with I/O and timers.
 
-use crate::Dialer;
+use crate::{Dialer, Stream};
 use ringkv_wire::address::Address;
 use ringkv_wire::frame::{self, Decoder, Kind, Message};
 use ringkv_wire::hello::{ANY_STORE, HandshakeStatus, Hello, Role};
@@ -18,8 +18,7 @@ use ringkv_wire::status::Status;
 use std::collections::BTreeMap;
 use std::io;
 use std::time::Duration;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::TcpStream;
+use tokio::io::AsyncReadExt;
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
 /// The time limit of one attempt, including the lookup. A store answers within about 5 s.
@@ -208,7 +207,7 @@ pub async fn fetch_status(
 /// A connection to one store, for a caller that fetches its status report again and again.
 #[derive(Debug)]
 pub struct StatusConnection {
-    socket: TcpStream,
+    socket: Stream,
     to: Address,
 }
 
@@ -243,7 +242,7 @@ impl StatusConnection {
 
     /// Waits until the store closes the connection or sends something unasked. The caller must then drop it.
     pub async fn closed(&self) {
-        let _any_outcome = self.socket.peek(&mut [0]).await;
+        let _any_outcome = self.socket.socket().peek(&mut [0]).await;
     }
 }
 
@@ -351,7 +350,7 @@ async fn connect_to_store(
     cluster: ClusterId,
     store: StoreId,
     deadline: Instant,
-) -> Result<TcpStream, AdminError> {
+) -> Result<Stream, AdminError> {
     let patience = Instant::now() + STARTING_TIMEOUT;
     loop {
         let (socket, reply) = dial(dialer, to, cluster, store, deadline).await?;
@@ -371,7 +370,7 @@ async fn dial(
     cluster: ClusterId,
     store: StoreId,
     deadline: Instant,
-) -> Result<(TcpStream, Hello), AdminError> {
+) -> Result<(Stream, Hello), AdminError> {
     let failed = |cause: &str| AdminError::Unreachable(format!("{to}: {cause}"));
     let hello = Hello { role: Role::Admin, cluster, ..Hello::client(ClientId::default(), store) };
     let dialed = timeout_at(deadline, dialer.dial(to, hello)).await.map_err(|_| failed("the connection timed out"))?;
@@ -388,11 +387,11 @@ fn check_reply(to: &Address, cluster: ClusterId, reply: &Hello) -> Result<(), Ad
 }
 
 /// Sends one message and returns its reply.
-async fn exchange(socket: &mut TcpStream, kind: Kind, body: &[u8], deadline: Instant) -> io::Result<Message> {
+async fn exchange(socket: &mut Stream, kind: Kind, body: &[u8], deadline: Instant) -> io::Result<Message> {
     let round_trip = async {
         let mut request = Vec::new();
         frame::encode(kind, 1, body, &mut request);
-        socket.write_all(&request).await?;
+        socket.send(&request).await?;
         let mut decoder = Decoder::new(MESSAGE_BYTES_MAX);
         let mut chunk = vec![0; 64 << 10];
         loop {

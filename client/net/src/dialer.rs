@@ -1,20 +1,24 @@
 //! The [`Dialer`], which resolves an address and races its results, as in Happy Eyeballs (RFC 8305 §5).
 
 use crate::resolver::Resolver;
+use crate::tls::{self, Identity};
+use crate::{Credential, Stream};
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use rand::seq::SliceRandom;
 use ringkv_wire::address::Address;
 use ringkv_wire::codec::WireError;
 use ringkv_wire::hello::{HELLO_BYTES, HandshakeStatus, Hello};
+use rustls::CertificateError;
 use std::collections::BTreeMap;
 use std::mem::discriminant;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use std::{fmt, io};
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::io::{AsyncRead, AsyncReadExt};
 use tokio::net::TcpStream;
+use tokio::sync::watch;
 
 /// How long an attempt runs before the dialer also tries the name's next result (RFC 8305 §5).
 const ATTEMPT_DELAY: Duration = Duration::from_millis(250);
@@ -30,6 +34,9 @@ pub enum DialError {
     /// The remote side sent an invalid hello, or uses another protocol version.
     #[error(transparent)]
     Protocol(#[from] WireError),
+    /// The two sides disagree about TLS, or the certificate is not accepted. Holds the cause and a remedy.
+    #[error("{0}")]
+    Tls(String),
     /// The connection was refused, was closed or timed out. Holds the operating system's message.
     #[error("{0}; is kvnode running?")]
     Io(String),
@@ -37,8 +44,30 @@ pub enum DialError {
 
 impl From<io::Error> for DialError {
     fn from(error: io::Error) -> DialError {
-        DialError::Io(error.to_string())
+        let Some(cause) = error.get_ref().and_then(|cause| cause.downcast_ref::<rustls::Error>()) else {
+            return DialError::Io(error.to_string());
+        };
+        DialError::Tls(match cause {
+            rustls::Error::InvalidMessage(_) => {
+                "the other side does not speak TLS; check the address, and use no credential for an unsecured cluster"
+                    .to_owned()
+            }
+            rustls::Error::InvalidCertificate(CertificateError::UnknownIssuer | CertificateError::BadSignature) => {
+                "the node's certificate is not from a trusted CA; the node belongs to another cluster or to none yet, \
+                 or this side lacks the cluster's current CA"
+                    .to_owned()
+            }
+            cause => format!("the TLS handshake failed: {cause}; check the certificates and both clocks"),
+        })
     }
+}
+
+/// The means by which a dialer proves itself and recognizes a node.
+#[derive(Clone)]
+enum Security {
+    None,
+    Credential(Credential),
+    Node(watch::Receiver<Identity>),
 }
 
 /// Opens connections to nodes. Clones share one resolver, which runs at most 16 lookups at a time.
@@ -53,6 +82,7 @@ impl From<io::Error> for DialError {
 pub struct Dialer {
     resolver: Resolver,
     timeout: Duration,
+    security: Security,
     /// The error of each address whose last dial failed.
     errors: Arc<Mutex<BTreeMap<Address, DialError>>>,
 }
@@ -66,7 +96,17 @@ impl fmt::Debug for Dialer {
 impl Dialer {
     /// Creates a dialer. `timeout` limits the connect and the handshake of each IP address, but not the lookup.
     pub fn new(timeout: Duration) -> Dialer {
-        Dialer { resolver: Resolver::system(), timeout, errors: Arc::default() }
+        Dialer { resolver: Resolver::system(), timeout, security: Security::None, errors: Arc::default() }
+    }
+
+    /// Makes the dialer use TLS and send the token of `credential`. With `None`, it connects in plaintext.
+    pub fn with_credential(self, credential: Option<Credential>) -> Dialer {
+        Dialer { security: credential.map_or(Security::None, Security::Credential), ..self }
+    }
+
+    /// Makes the dialer connect as a node, by mutual TLS with the value that `identity` has at each dial.
+    pub fn with_identity(self, identity: watch::Receiver<Identity>) -> Dialer {
+        Dialer { security: Security::Node(identity), ..self }
     }
 
     /// Resolves `to`, connects with `TCP_NODELAY`, and sends `hello`. Returns the connection and the reply.
@@ -76,7 +116,7 @@ impl Dialer {
     ///
     /// # Errors
     /// Fails if the name does not resolve, or if none of its IP addresses replies with a valid hello.
-    pub async fn dial(&self, to: &Address, hello: Hello) -> Result<(TcpStream, Hello), DialError> {
+    pub async fn dial(&self, to: &Address, hello: Hello) -> Result<(Stream, Hello), DialError> {
         let result = match self.resolver.resolve(to).await {
             Ok(candidates) => self.race(candidates, hello).await,
             Err(message) => Err(DialError::Lookup(message)),
@@ -85,13 +125,13 @@ impl Dialer {
         result
     }
 
-    async fn race(&self, mut candidates: Vec<SocketAddr>, hello: Hello) -> Result<(TcpStream, Hello), DialError> {
+    async fn race(&self, mut candidates: Vec<SocketAddr>, hello: Hello) -> Result<(Stream, Hello), DialError> {
         // A caller may give up before the last candidate starts. In random order, its retries still reach them all.
         candidates.shuffle(&mut rand::rng());
         let mut attempts = FuturesUnordered::new();
         let mut outcome = Err(DialError::Lookup("the name has no IP address".into()));
         loop {
-            attempts.extend(candidates.pop().map(|to| tokio::time::timeout(self.timeout, handshake(to, hello))));
+            attempts.extend(candidates.pop().map(|to| tokio::time::timeout(self.timeout, self.handshake(to, hello))));
             let finished = tokio::select! {
                 finished = attempts.next() => finished,
                 () = tokio::time::sleep(ATTEMPT_DELAY), if !candidates.is_empty() => continue,
@@ -100,10 +140,30 @@ impl Dialer {
             match finished.unwrap_or_else(|_| Err(DialError::Io("the connection timed out".into()))) {
                 Ok((stream, reply)) if reply.status == HandshakeStatus::Accepted => return Ok((stream, reply)),
                 // A reply from another candidate tells the caller more than an I/O error does.
-                Err(DialError::Io(_)) if matches!(outcome, Ok(_) | Err(DialError::Protocol(_))) => {}
+                Err(DialError::Io(_)) if matches!(outcome, Ok(_) | Err(DialError::Protocol(_) | DialError::Tls(_))) => {
+                }
                 other => outcome = other,
             }
         }
+    }
+
+    async fn handshake(&self, to: SocketAddr, hello: Hello) -> Result<(Stream, Hello), DialError> {
+        let socket = TcpStream::connect(to).await?;
+        socket.set_nodelay(true)?;
+        let mut stream = match &self.security {
+            Security::None => socket.into(),
+            Security::Credential(credential) => {
+                let credential = credential.reloaded();
+                tls::connect_as_client(socket, &credential).await?
+            }
+            Security::Node(identity) => {
+                let identity = identity.borrow().clone();
+                identity.connect(socket).await?
+            }
+        };
+        stream.send(&hello.encode()).await?;
+        let reply = read_hello(&mut stream).await?;
+        Ok((stream, reply))
     }
 
     /// Stores the outcome of a dial. Callers retry in a loop, so only a new kind of error is logged.
@@ -132,19 +192,11 @@ impl Dialer {
     }
 }
 
-async fn handshake(to: SocketAddr, hello: Hello) -> Result<(TcpStream, Hello), DialError> {
-    let mut stream = TcpStream::connect(to).await?;
-    stream.set_nodelay(true)?;
-    stream.write_all(&hello.encode()).await?;
-    let reply = read_hello(&mut stream).await?;
-    Ok((stream, reply))
-}
-
-/// Reads exactly one hello. Later bytes stay in the socket.
+/// Reads exactly one hello. Later bytes stay in the stream.
 ///
 /// # Errors
 /// [`DialError::Io`] on an I/O error or EOF, and [`DialError::Protocol`] if the bytes are not a valid hello.
-pub async fn read_hello(stream: &mut TcpStream) -> Result<Hello, DialError> {
+pub async fn read_hello(stream: &mut (impl AsyncRead + Unpin)) -> Result<Hello, DialError> {
     let (mut bytes, mut filled) = ([0; HELLO_BYTES], 0);
     loop {
         let ended = |reason| DialError::Io(format!("the connection ended during the handshake ({reason})"));
@@ -154,6 +206,13 @@ pub async fn read_hello(stream: &mut TcpStream) -> Result<Hello, DialError> {
             Err(e) => return Err(ended(e.to_string())),
         }
         match Hello::decode(&bytes) {
+            _ if bytes.starts_with(&tls::REQUIRED_ALERT[..2]) => {
+                return Err(DialError::Tls(
+                    "the node accepts only TLS; give a client its credential (--credential-file or \
+                     RINGKV_CREDENTIAL_FILE), and a node --tls and a join token"
+                        .to_owned(),
+                ));
+            }
             decoded if filled == HELLO_BYTES => return Ok(decoded?),
             // A server of another protocol may send a short error message, and then nothing more.
             Err(error @ WireError::BadMagic { .. }) if filled >= size_of::<u32>() => return Err(error.into()),
@@ -166,6 +225,7 @@ pub async fn read_hello(stream: &mut TcpStream) -> Result<Hello, DialError> {
 mod tests {
     use super::*;
     use ringkv_wire::limits::VERSION;
+    use tokio::io::AsyncWriteExt;
     use tokio::net::TcpListener;
 
     fn hello() -> Hello {
@@ -204,7 +264,7 @@ mod tests {
         let results = Arc::new(Mutex::new(vec![silent.local_addr().unwrap(), refusing, rejecting, accepting]));
         let dialer = dialer(&results);
         for _ in 0..8 {
-            assert_eq!(dialer.dial(&name(), hello()).await.unwrap().0.peer_addr().unwrap(), accepting);
+            assert_eq!(dialer.dial(&name(), hello()).await.unwrap().0.socket().peer_addr().unwrap(), accepting);
         }
         *results.lock().unwrap() = vec![refusing, rejecting];
         for _ in 0..8 {

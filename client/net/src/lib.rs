@@ -1,13 +1,18 @@
-//! Opens connections to ringkv nodes on tokio: name resolution, TCP connect and the handshake.
+//! Opens connections to ringkv nodes on tokio: name resolution, TCP connect, TLS and the handshake.
 //!
 //! The client and the server both use the [`Dialer`]. `docs/design/addresses.md` explains the design.
 //! The [`admin`] module sends commands that change the cluster.
 
 pub mod admin;
+mod credential;
 mod dialer;
 mod resolver;
+mod stream;
+pub mod tls;
 mod unique;
 
+pub use credential::{Credential, CredentialError};
 pub use dialer::{DialError, Dialer, read_hello};
 pub use resolver::Resolver;
+pub use stream::Stream;
 pub use unique::unique_id;

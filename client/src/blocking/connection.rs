@@ -1,13 +1,13 @@
 //! The runtime and the driver behind a blocking client. Each process has its own.
 
+use crate::Error;
 use crate::call_queue::CallSender;
-use crate::{Error, driver};
+use crate::driver::{self, IoSettings};
 use ringkv_session::SessionConfig;
 use std::pin::pin;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::task::{Context, Poll, Wake, Waker};
 use std::thread::{self, Thread};
-use std::time::Duration;
 use tokio::runtime::{Handle, Runtime};
 use tokio::sync::oneshot;
 use tokio::task::unconstrained;
@@ -43,12 +43,12 @@ pub(super) struct Waiter<'a>(Option<&'a OwnedRuntime>);
 
 impl Connection {
     /// Starts a session with a new client ID. It connects during its first call.
-    pub fn start(config: SessionConfig, spin: Duration) -> Result<Connection, Error> {
+    pub fn start(config: SessionConfig, io: IoSettings) -> Result<Connection, Error> {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_io().enable_time().build();
         let runtime =
             runtime.map_err(|e| Error::Runtime(format!("cannot create a runtime: {e}; check `ulimit -n`")))?;
         // The driver needs no watchdog, because it runs whenever a caller waits.
-        let calls = driver::spawn(runtime.handle(), config, spin, None);
+        let calls = driver::spawn(runtime.handle(), config, io, None);
         Ok(Connection { calls, runtime: Arc::new(OwnedRuntime(Some(runtime))), io_thread: Mutex::default() })
     }
 

@@ -93,7 +93,8 @@ impl Client {
         let map = map.map_err(|error| AdminError::Unreachable(format!("the cluster: {error}")))?;
         let nodes = map.nodes.iter().map(|node| node.client_address.as_ref().unwrap_or(&node.address));
         let addresses: Vec<Address> = nodes.chain(&config.seeds).cloned().collect();
-        let dialer = Dialer::new(Duration::from_millis(config.attempt_timeout_ms));
+        let dialer =
+            Dialer::new(Duration::from_millis(config.attempt_timeout_ms)).with_credential(self.calls.credential());
         let request = AdminRequest { id: unique_id(), command };
         let call = async move { admin::call_cluster(&dialer, &addresses, map.cluster, &request, limit.left()).await };
         if let AdminReply::Done { epoch } = run_on_own_thread(call).await? {

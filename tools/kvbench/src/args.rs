@@ -25,6 +25,10 @@ pub struct Args {
     /// [default: $RINGKV_SEEDS, or else 127.0.0.1:7400].
     #[arg(long, value_delimiter = ',', value_name = "HOST:PORT")]
     pub seeds: Vec<String>,
+    /// File with the credential for a secured cluster [default: $RINGKV_CREDENTIAL_FILE, or else the credential in
+    /// $RINGKV_CREDENTIAL].
+    #[arg(long, value_name = "FILE", conflicts_with = "target")]
+    pub credential_file: Option<PathBuf>,
     /// A target other than ringkv: `redis://HOST:PORT`, `etcd://HOST:PORT` (needs the `etcd` cargo feature), or `null`,
     /// which measures the overhead of kvbench itself.
     #[arg(long, conflicts_with = "seeds", value_name = "URL")]

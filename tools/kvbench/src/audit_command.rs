@@ -7,7 +7,7 @@ use std::time::Duration;
 use anyhow::{Context, anyhow};
 use kvbench::audit::{self, Call, Load, Promises};
 use ringkv::cli::Seeds;
-use ringkv::{Builder, Client};
+use ringkv::{Builder, Client, Credential};
 
 use crate::{HISTORY_CONNECT_TIMEOUT, output};
 
@@ -59,6 +59,10 @@ pub struct Common {
     /// Comma-separated addresses of one or more nodes [default: $RINGKV_SEEDS, or else 127.0.0.1:7400].
     #[arg(long, value_delimiter = ',', value_name = "HOST:PORT")]
     seeds: Vec<String>,
+    /// File with the credential for a secured cluster [default: $RINGKV_CREDENTIAL_FILE, or else the credential in
+    /// $RINGKV_CREDENTIAL].
+    #[arg(long, value_name = "FILE")]
+    credential_file: Option<PathBuf>,
     /// The file of the calls, as JSON lines.
     #[arg(long, value_name = "FILE")]
     history: PathBuf,
@@ -68,6 +72,7 @@ impl Common {
     async fn connect(&self) -> anyhow::Result<(Builder, Client)> {
         let seeds = Seeds::from_flag_or_env(&self.seeds);
         let builder = Client::builder().seeds(seeds.addresses()).connect_timeout(HISTORY_CONNECT_TIMEOUT);
+        let builder = builder.credential(Credential::from_file_or_env(self.credential_file.as_deref())?);
         let client = builder.clone().connect().await.map_err(|error| anyhow!(seeds.explain(&error)))?;
         Ok((builder, client))
     }

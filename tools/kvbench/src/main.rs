@@ -14,8 +14,8 @@ use kvbench::{
     Bench, Connector, NullConnector, Recorder, RedisConnector, Report, RunOptions, SecondReport, ThreadConfig, Watcher,
     Workload, thousands,
 };
-use ringkv::Client;
 use ringkv::cli::Seeds;
+use ringkv::{Client, Credential};
 use ringkv_process::{errln, log};
 use ringkv_wire::ring::topology::ClusterMap;
 use serde_json::Value;
@@ -147,7 +147,8 @@ async fn etcd(_url: &str, _spec: &RunSpec<'_>, _recorder: Option<&mut Recorder>)
 async fn run_ringkv(spec: &RunSpec<'_>, mut recorder: Option<&mut Recorder>) -> anyhow::Result<Report> {
     let (keyspace, timeout) = (spec.args.keyspace.as_str(), spec.args.timeout());
     let seeds = Seeds::from_flag_or_env(&spec.args.seeds);
-    let builder = Client::builder().seeds(seeds.addresses()).keyspace(keyspace);
+    let credential = Credential::from_file_or_env(spec.args.credential_file.as_deref())?;
+    let builder = Client::builder().seeds(seeds.addresses()).keyspace(keyspace).credential(credential);
     // A history is recorded to test faults, and the first fault can come before the clients have connected.
     let connect_timeout = if recorder.is_some() { timeout.max(HISTORY_CONNECT_TIMEOUT) } else { timeout };
     let builder =

@@ -22,7 +22,7 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 use crate::ClusterArgs;
 
 /// The time limit for connecting to one address. It leaves time to try another.
-const DIAL_TIMEOUT: Duration = Duration::from_secs(3);
+pub const DIAL_TIMEOUT: Duration = Duration::from_secs(3);
 /// The pause before a seed that did not answer is tried again.
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 /// The time for which a command waits for all seeds to name their cluster. A seed that is down delays it this long.
@@ -45,9 +45,9 @@ pub fn refused(reason: String) -> anyhow::Error {
     AdminError::Refused(reason).into()
 }
 
-/// Returns a dialer for administrative connections.
-pub fn dialer() -> Dialer {
-    Dialer::new(DIAL_TIMEOUT)
+/// Returns a dialer for administrative connections, with the credential of `args`.
+pub fn dialer(args: &ClusterArgs) -> anyhow::Result<Dialer> {
+    Ok(Dialer::new(DIAL_TIMEOUT).with_credential(args.credential()?))
 }
 
 /// Returns the addresses of the seeds. There is at least one.
@@ -59,7 +59,7 @@ pub fn seed_addresses(args: &ClusterArgs) -> anyhow::Result<Vec<Address>> {
 
 /// Fails if the seeds belong to different clusters. The command would otherwise go to whichever answers first.
 pub async fn check_one_cluster(args: &ClusterArgs) -> anyhow::Result<()> {
-    let (seeds, dialer) = (seed_addresses(args)?, dialer());
+    let (seeds, dialer) = (seed_addresses(args)?, dialer(args)?);
     if seeds.len() < 2 {
         return Ok(());
     }
@@ -103,7 +103,7 @@ pub fn cause(error: AdminError) -> String {
 impl Admin {
     /// Fetches the map from the seed that answers first.
     pub async fn connect(args: &ClusterArgs) -> anyhow::Result<Admin> {
-        let (dialer, seeds, deadline) = (dialer(), seed_addresses(args)?, Instant::now() + args.timeout());
+        let (dialer, seeds, deadline) = (dialer(args)?, seed_addresses(args)?, Instant::now() + args.timeout());
         let ask = async |seed| (seed, probe(&dialer, seed, deadline).await);
         let mut probes: FuturesUnordered<_> = seeds.iter().map(ask).collect();
         let mut errors = Vec::new();

@@ -136,7 +136,7 @@ async fn init(args: &ClusterArgs, options: InitOptions) -> anyhow::Result<ExitCo
 
 /// Founds a cluster on the first seed, and returns the arguments that connect to that seed alone.
 pub async fn found(args: &ClusterArgs, options: InitOptions) -> anyhow::Result<ClusterArgs> {
-    let (dialer, mut seeds) = (admin::dialer(), admin::seed_addresses(args)?);
+    let (dialer, mut seeds) = (admin::dialer(args)?, admin::seed_addresses(args)?);
     let deadline = Instant::now() + args.meta_timeout();
     let ask = async |seed| (seed, admin::probe(&dialer, seed, deadline).await);
     let mut probes: FuturesUnordered<_> = seeds.iter().map(ask).collect();

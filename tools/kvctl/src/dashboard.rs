@@ -51,6 +51,7 @@ pub struct DashboardArgs {
 
 /// Runs `kvctl dashboard` until SIGINT or SIGTERM.
 pub async fn run(args: DashboardArgs) -> anyhow::Result<ExitCode> {
+    let dialer = crate::admin::dialer(&args.cluster)?;
     let DashboardArgs { listen, insecure, cluster } = args;
     if !insecure && !listen.ip().is_loopback() {
         bail!(
@@ -64,7 +65,7 @@ pub async fn run(args: DashboardArgs) -> anyhow::Result<ExitCode> {
     let listener = bind(listen).await?;
     let url = url(listener.local_addr().context("cannot read the address of the listener")?);
     let silence = cluster.timeout_ms.map_or(SILENCE, |ms| Duration::from_millis(ms.into()));
-    let dashboard = Dashboard::spawn(Settings { seeds, silence, slows_when_idle: true });
+    let dashboard = Dashboard::spawn(Settings { seeds, dialer, silence, slows_when_idle: true });
     // The JSON has one line, so that a script can read it while the command keeps running.
     crate::print_best_effort(match cluster.json {
         true => serde_json::json!({ "url": url }).to_string(),
@@ -112,7 +113,8 @@ pub struct Dashboard {
 impl Dashboard {
     /// Starts to watch the cluster of `seeds`, at the full rate even while no browser asks.
     pub fn start(seeds: Vec<Address>) -> Dashboard {
-        Dashboard::spawn(Settings { seeds, silence: SILENCE, slows_when_idle: false })
+        let dialer = ringkv_net::Dialer::new(crate::admin::DIAL_TIMEOUT);
+        Dashboard::spawn(Settings { seeds, dialer, silence: SILENCE, slows_when_idle: false })
     }
 
     fn spawn(settings: Settings) -> Dashboard {

@@ -128,7 +128,7 @@ async fn examine_cluster(mut admin: Admin, args: &ClusterArgs, report: &mut Repo
 
 /// Returns each seed that is not the address of a member and does not answer, with its error.
 async fn bad_seeds(admin: &Admin, args: &ClusterArgs) -> anyhow::Result<Vec<(String, String)>> {
-    let (dialer, mut seeds) = (admin::dialer(), admin::seed_addresses(args)?);
+    let (dialer, mut seeds) = (admin::dialer(args)?, admin::seed_addresses(args)?);
     for node in &admin.map.nodes {
         seeds.retain(|seed| seed != node.client_address.as_ref().unwrap_or(&node.address));
     }

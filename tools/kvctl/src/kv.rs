@@ -260,7 +260,7 @@ impl KeyspaceArgs {
     async fn connect_in(&self, rack: &str) -> anyhow::Result<Client> {
         let seeds = Seeds::from_flag_or_env(&self.cluster.seeds);
         let builder = Client::builder().seeds(seeds.addresses()).keyspace(self.keyspace.as_str()).rack(rack);
-        let mut builder = builder.connect_timeout(self.cluster.timeout());
+        let mut builder = builder.connect_timeout(self.cluster.timeout()).credential(self.cluster.credential()?);
         if let Some(timeout_ms) = self.cluster.timeout_ms {
             builder = builder.call_timeout(Duration::from_millis(timeout_ms.into()));
         }

@@ -28,10 +28,11 @@ mod watch;
 use std::io::{self, Write};
 use std::path::PathBuf;
 use std::process::ExitCode;
+use std::sync::OnceLock;
 use std::time::Duration;
 
 use clap::{Args, Parser, Subcommand};
-use ringkv::Outcome;
+use ringkv::{Credential, Outcome};
 use ringkv_net::admin::AdminError;
 use ringkv_process::{errln, log};
 use ringkv_wire::status::Status;
@@ -193,6 +194,13 @@ struct ClusterArgs {
     /// Print JSON instead of text.
     #[arg(long, global = true, display_order = 102)]
     json: bool,
+    /// File with the credential for a secured cluster [default: $RINGKV_CREDENTIAL_FILE, or else the credential in
+    /// $RINGKV_CREDENTIAL].
+    #[arg(long, global = true, display_order = 103, value_name = "FILE")]
+    credential_file: Option<PathBuf>,
+    /// The credential once it is loaded. The file may be a pipe, which can be read only once.
+    #[arg(skip)]
+    credential: OnceLock<Option<Credential>>,
 }
 
 impl Command {
@@ -222,6 +230,15 @@ impl Command {
 }
 
 impl ClusterArgs {
+    /// Returns the credential of the flag or the environment. `None` means an unsecured cluster.
+    fn credential(&self) -> anyhow::Result<Option<Credential>> {
+        if let Some(credential) = self.credential.get() {
+            return Ok(credential.clone());
+        }
+        let loaded = Credential::from_file_or_env(self.credential_file.as_deref())?;
+        Ok(self.credential.get_or_init(|| loaded).clone())
+    }
+
     /// Returns the timeout for connecting, and for a call that one store answers.
     fn timeout(&self) -> Duration {
         Duration::from_millis(self.timeout_ms.unwrap_or(5_000).into())

@@ -1,6 +1,7 @@
 //! The `kvproxy` binary: parses the command line, then runs the proxy or prints a ring report.
 
 use std::net::SocketAddr;
+use std::path::PathBuf;
 use std::process::ExitCode;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -58,6 +59,10 @@ struct ServeArgs {
     /// [default: $RINGKV_SEEDS, or else 127.0.0.1:7400].
     #[arg(long, value_delimiter = ',', value_name = "HOST:PORT")]
     seeds: Vec<String>,
+    /// File with the credential for a secured cluster [default: $RINGKV_CREDENTIAL_FILE, or else the credential in
+    /// $RINGKV_CREDENTIAL].
+    #[arg(long, value_name = "FILE", conflicts_with = "redis")]
+    credential_file: Option<PathBuf>,
     /// Keyspace of database 0. Database N is the keyspace `dbN` if this is `default`, and otherwise `KEYSPACE.dbN`.
     #[arg(long, default_value = "default", conflicts_with = "redis")]
     keyspace: String,
@@ -220,9 +225,10 @@ async fn start_cluster_workers(
 ) -> anyhow::Result<Vec<Worker>> {
     let (seeds, keyspace, timeout_ms) = (args.seeds.clone(), args.keyspace.clone(), args.timeout_ms);
     let (metrics, coordination) = (metrics.clone(), Coordination::new());
+    let credential = ringkv::Credential::from_file_or_env(args.credential_file.as_deref())?;
     let connect = async move || {
         let seeds = Seeds::from_flag_or_env(&seeds);
-        let mut builder = ringkv::Client::builder().seeds(seeds.addresses()).keyspace(&keyspace);
+        let mut builder = ringkv::Client::builder().seeds(seeds.addresses()).keyspace(&keyspace).credential(credential);
         if let Some(timeout_ms) = timeout_ms {
             builder = builder.call_timeout(Duration::from_millis(timeout_ms));
         }

@@ -49,7 +49,7 @@ impl CoreDialer {
         let (dialer, mailbox) = (self.dialer.clone(), self.mailbox.clone());
         self.runtime.spawn(async move {
             let dialed = dialer.dial(&to, hello).await.ok();
-            let outcome = dialed.and_then(|(stream, reply)| Some((stream.into_std().ok()?, reply)));
+            let outcome = dialed.and_then(|(stream, reply)| Some((stream.into_parts().0.into_std().ok()?, reply)));
             mailbox.post(CoreMessage::Dialed(Dialed { outcome, waiter }));
         });
         outcome.await.ok().flatten()

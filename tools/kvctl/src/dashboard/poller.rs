@@ -47,6 +47,7 @@ const FRESH_TIMEOUT: Duration = Duration::from_millis(2_500);
 /// The fixed inputs of the poller.
 pub struct Settings {
     pub seeds: Vec<Address>,
+    pub dialer: Dialer,
     /// A store that has not answered for this long counts as down.
     pub silence: Duration,
     /// Whether the poller slows down while no browser asks.
@@ -135,7 +136,7 @@ pub struct Poller {
 impl Poller {
     pub fn new(settings: Settings, shared: Arc<Shared>) -> Poller {
         let (links, replies, map_requests) = (BTreeMap::new(), mpsc::channel(NEW_STORES_PER_ROUND), JoinSet::new());
-        Poller { settings, shared, dialer: admin::dialer(), links, replies, map_requests, round: 0 }
+        Poller { dialer: settings.dialer.clone(), settings, shared, links, replies, map_requests, round: 0 }
     }
 
     pub async fn run(mut self) -> Infallible {

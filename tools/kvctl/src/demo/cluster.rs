@@ -189,7 +189,9 @@ impl Cluster {
 
     /// Returns the arguments with which kvctl's other commands reach this cluster.
     pub fn args(&self) -> ClusterArgs {
-        ClusterArgs { seeds: self.seeds().iter().map(ToString::to_string).collect(), timeout_ms: None, json: false }
+        let seeds = self.seeds().iter().map(ToString::to_string).collect();
+        // The demo's cluster is unsecured, whatever credential the environment has.
+        ClusterArgs { seeds, timeout_ms: None, json: false, credential_file: None, credential: None.into() }
     }
 
     /// Returns the PIDs of the running nodes.

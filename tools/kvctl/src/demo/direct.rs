@@ -100,7 +100,7 @@ impl<'m> Target<'m> {
         let hello = Hello { cluster: self.map.cluster, ..Hello::client(self.client, store) };
         let (socket, reply) = Dialer::new(limit).dial(address, hello).await?;
         ensure!(reply.status == HandshakeStatus::Accepted, "{}", reply.status);
-        Ok(socket)
+        Ok(socket.into_parts().0)
     }
 
     fn encode(&self, call: &Call, limit: Duration) -> Vec<u8> {

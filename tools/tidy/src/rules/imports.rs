@@ -10,17 +10,18 @@ use crate::{Finding, Tree};
 
 /// For each product crate: its directory, its name in code, its allowed dependencies, and the additional ones for
 /// tests.
-const CRATES: [(&str, &str, &[&str], &[&str]); 10] = [
+const CRATES: [(&str, &str, &[&str], &[&str]); 11] = [
     ("wire", "ringkv_wire", &[], &[]),
     ("client/net", "ringkv_net", &["ringkv_wire"], &[]),
     ("storage", "ringkv_storage", &["ringkv_wire"], &[]),
     ("server/core", "ringkv_core", &["ringkv_wire"], &[]),
     ("server/shard", "ringkv_shard", &["ringkv_wire", "ringkv_storage", "ringkv_core"], &["ringkv_session"]),
     ("server/process", "ringkv_process", &[], &[]),
+    ("server/pki", "ringkv_pki", &["ringkv_wire", "ringkv_net"], &[]),
     (
         "server/node",
         "kvnode",
-        &["ringkv_wire", "ringkv_net", "ringkv_storage", "ringkv_core", "ringkv_shard", "ringkv_process"],
+        &["ringkv_wire", "ringkv_net", "ringkv_storage", "ringkv_core", "ringkv_shard", "ringkv_process", "ringkv_pki"],
         &["ringkv", "ringkv_session", "lincheck"],
     ),
     ("client/session", "ringkv_session", &["ringkv_wire"], &[]),
@@ -29,13 +30,14 @@ const CRATES: [(&str, &str, &[&str], &[&str]); 10] = [
 ];
 /// The workspace crates whose use is checked. Tools and benchmarks may import all of them except `kvnode`, and
 /// `ringkv_testing` only in tests.
-const WORKSPACE_CRATES: [&str; 11] = [
+const WORKSPACE_CRATES: [&str; 12] = [
     "ringkv_wire",
     "ringkv_net",
     "ringkv_storage",
     "ringkv_core",
     "ringkv_shard",
     "ringkv_process",
+    "ringkv_pki",
     "ringkv_session",
     "ringkv",
     "kvnode",

@@ -76,7 +76,7 @@ impl Console<'_> {
     }
 
     async fn shard_status(&self, store: StoreId) -> Option<ShardStatus> {
-        let (map, dialer) = (&self.survey.map, crate::admin::dialer());
+        let (map, dialer) = (&self.survey.map, ringkv_net::Dialer::new(crate::admin::DIAL_TIMEOUT));
         let fetch = ringkv_net::admin::fetch_status(&dialer, map.client_address(store)?, map.cluster, store);
         let status: StoreStatus = serde_json::from_str(&timeout(STATUS_TIMEOUT, fetch).await.ok()?.ok()?).ok()?;
         status.shards.into_iter().find(|status| status.shard == self.target.shard.id.to_string())

@@ -1,0 +1,137 @@
+//! A certificate, its key and the trusted CAs as PEM files. The file names are those of a Kubernetes TLS secret.
+
+use crate::Error;
+use crate::certificate::{Summary, parse_all};
+use ringkv_net::tls::{self, Identity, NODE_NAME};
+use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
+use rustls::sign::CertifiedKey;
+use std::fs::{DirBuilder, File};
+use std::io::{self, Read, Write};
+use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+const CA_FILE: &str = "ca.crt";
+const CHAIN_FILE: &str = "tls.crt";
+const KEY_FILE: &str = "tls.key";
+/// Maximum size of a file. The certificates of two files must fit into the 64 KiB that rustls allows a handshake.
+const FILE_BYTES_MAX: u64 = 32 << 10;
+
+/// A server's certificate chain and private key, as PEM text.
+#[derive(Clone, PartialEq, Eq)]
+pub struct ServerFiles {
+    pub(crate) chain: String,
+    pub(crate) key: String,
+}
+
+/// A node's certificate chain and private key, and the CAs that it trusts, as PEM text.
+#[derive(Clone, PartialEq, Eq)]
+pub struct Bundle {
+    pub(crate) authorities: String,
+    pub(crate) server: ServerFiles,
+}
+
+/// A [`Bundle`] that has been parsed and checked.
+#[derive(Clone, Debug)]
+pub struct Loaded {
+    /// The means to accept and open connections as a node.
+    pub identity: Identity,
+    /// The expiry of the node's certificate.
+    pub node_expiry_s: u64,
+    /// The earliest expiry of a trusted CA.
+    pub ca_expiry_s: u64,
+}
+
+impl ServerFiles {
+    /// Reads `tls.crt` and `tls.key` in `dir`.
+    ///
+    /// # Errors
+    /// Fails if a file cannot be read or exceeds 32 KiB.
+    pub fn read(dir: &Path) -> Result<ServerFiles, Error> {
+        Ok(ServerFiles { chain: read(dir, CHAIN_FILE)?, key: read(dir, KEY_FILE)? })
+    }
+
+    /// Parses the chain and the key.
+    ///
+    /// # Errors
+    /// Fails if either is malformed, or if they do not belong together.
+    pub fn load(&self) -> Result<CertifiedKey, Error> {
+        let chain = parse_all(&self.chain, CHAIN_FILE)?;
+        let key = PrivateKeyDer::from_pem_slice(self.key.as_bytes());
+        let key = key.map_err(|_| Error(format!("{KEY_FILE} must hold an unencrypted private key in PEM form")))?;
+        CertifiedKey::from_der(chain, key, tls::provider()).map_err(|e| {
+            Error(format!("{KEY_FILE} is not a usable key for the first certificate in {CHAIN_FILE}: {e}"))
+        })
+    }
+}
+
+impl Bundle {
+    /// Reads `ca.crt`, `tls.crt` and `tls.key` in `dir`.
+    ///
+    /// # Errors
+    /// Fails if a file cannot be read or exceeds 32 KiB.
+    pub fn read(dir: &Path) -> Result<Bundle, Error> {
+        Ok(Bundle { authorities: read(dir, CA_FILE)?, server: ServerFiles::read(dir)? })
+    }
+
+    /// Writes the three files with mode 0600, and creates `dir` with mode 0700 if it is missing.
+    ///
+    /// # Errors
+    /// Fails if the folder or a file cannot be written.
+    pub fn write(&self, dir: &Path) -> Result<(), Error> {
+        let failed = |e| Error(format!("cannot write the certificates to {}: {e}", dir.display()));
+        DirBuilder::new().recursive(true).mode(0o700).create(dir).map_err(failed)?;
+        let files = [(CA_FILE, &self.authorities), (CHAIN_FILE, &self.server.chain), (KEY_FILE, &self.server.key)];
+        files.into_iter().try_for_each(|(name, text)| write_private(&dir.join(name), text, None).map_err(failed))
+    }
+
+    /// Parses the bundle, and checks that other nodes with the same CAs would accept it at the time `now_s`.
+    ///
+    /// # Errors
+    /// Fails if a file is malformed, or if the certificate is expired, of another CA or not that of a node.
+    pub fn load(&self, now_s: u64) -> Result<Loaded, Error> {
+        let (mut key, authorities) = (self.server.load()?, parse_all(&self.authorities, CA_FILE)?);
+        // The other side has only pins, so the chain must bring the CAs along.
+        let missing: Vec<_> = authorities.iter().filter(|ca| !key.cert.contains(ca)).cloned().collect();
+        key.cert.extend(missing);
+        let pins: Arc<[_]> = authorities.iter().map(|ca| tls::pin(ca)).collect();
+        tls::verify_node(&key.cert, &pins, UnixTime::since_unix_epoch(Duration::from_secs(now_s))).map_err(|e| {
+            Error(format!(
+                "{CHAIN_FILE} is not a node's certificate ({e}); it must be valid now, descend from a CA in \
+                 {CA_FILE}, allow server authentication, and have the DNS name {NODE_NAME}"
+            ))
+        })?;
+        let (node_expiry_s, ca_expiry_s) = (earliest_expiry_s(&key.cert[..1])?, earliest_expiry_s(&authorities)?);
+        let identity = Identity { key: Arc::new(key), pins, is_retired: Arc::default() };
+        Ok(Loaded { identity, node_expiry_s, ca_expiry_s })
+    }
+}
+
+fn earliest_expiry_s(certificates: &[CertificateDer<'_>]) -> Result<u64, Error> {
+    certificates.iter().try_fold(u64::MAX, |earliest, der| Ok(earliest.min(Summary::of(der)?.expiry_s)))
+}
+
+fn read(dir: &Path, name: &str) -> Result<String, Error> {
+    let (path, mut text) = (dir.join(name), String::new());
+    match File::open(&path).and_then(|file| file.take(FILE_BYTES_MAX + 1).read_to_string(&mut text)) {
+        Ok(bytes) if bytes as u64 <= FILE_BYTES_MAX => Ok(text),
+        Ok(_) => Err(Error(format!("{} exceeds 32 KiB; keep only this cluster's certificates in it", path.display()))),
+        Err(e) => Err(Error(format!("cannot read {}: {e}", path.display()))),
+    }
+}
+
+/// Replaces the file at `path` atomically by one with mode 0600 that holds `text`. `owner` is its user and group ID, or
+/// `None` for those of the process.
+///
+/// # Errors
+/// Fails if the file cannot be written. It then keeps its old content.
+pub fn write_private(path: &Path, text: &str, owner: Option<(u32, u32)>) -> io::Result<()> {
+    let temporary = path.with_file_name(format!(".ringkv-{:016x}", rand::random::<u64>()));
+    let mut file = File::options().write(true).create_new(true).mode(0o600).open(&temporary)?;
+    let (user, group) = owner.unzip();
+    let written = file.write_all(text.as_bytes()).and_then(|()| std::os::unix::fs::fchown(&file, user, group));
+    let renamed = written.and_then(|()| file.sync_all()).and_then(|()| std::fs::rename(&temporary, path));
+    renamed.inspect_err(|_| drop(std::fs::remove_file(&temporary)))
+}

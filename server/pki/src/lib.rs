@@ -1,0 +1,40 @@
+//! The certificates and keys of a secured cluster, which `kvnode`, `kvctl` and `kvproxy` share.
+//!
+//! A [`Bundle`] is a node's certificate, key and CAs as PEM text. An operator supplies it as files, or a node issues it
+//! to itself from the cluster's [`Trust`]. A [`JoinToken`] lets a new node obtain that trust. All times are seconds
+//! since the Unix epoch. `docs/design/tls.md` explains the design.
+
+mod bundle;
+mod certificate;
+mod join_token;
+mod trust;
+
+pub use bundle::{Bundle, Loaded, ServerFiles, write_private};
+pub use certificate::{Summary, issuer_of, pins_of, to_pem};
+pub use join_token::JoinToken;
+pub use trust::{NODE_LIFETIME_S, Trust};
+
+use std::time::{SystemTime, UNIX_EPOCH};
+
+/// The folder in the data directory of a waiting node that has the [`Bundle`] with which `kvctl` founds a cluster.
+pub const FOUNDING_DIR: &str = "founding";
+/// The file in [`FOUNDING_DIR`] that has the node's local address.
+pub const ADDRESS_FILE: &str = "address";
+/// The file in the data directory in which a waiting node looks for a [`JoinToken`] by default.
+pub const JOIN_TOKEN_FILE: &str = "join.token";
+
+/// A certificate, a key or a token that cannot be used. The message has the cause and a remedy, and no secret.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub struct Error(pub String);
+
+impl From<rcgen::Error> for Error {
+    fn from(error: rcgen::Error) -> Error {
+        Error(format!("cannot create a certificate: {error}"))
+    }
+}
+
+/// Returns the current time.
+pub fn now_s() -> u64 {
+    SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs()
+}
