@@ -79,12 +79,15 @@ fn run_for(mut owner: Owner, config: Config, runtime: Runtime, open_files: u64) 
     let port = cluster::Port { listener: &listener, handshakes_max: limits.handshakes_max, monitor: &monitor };
     let entered = LocalSet::new().block_on(&runtime, async {
         tokio::select! {
+            // A member enters at the first poll, so only a node that has to wait reaches the second branch.
+            biased;
             entered = cluster::enter(&config, &mut dir, port) => Ok(entered),
+            never = owner.systemd().waiting() => match never {},
             displaced = watch.displaced() => Ok(Err(displaced.into())),
             stop = owner.next() => Err(stop.reason),
         }
     });
-    let Ok(entered) = entered.inspect_err(|reason| tracing::info!("shutting down: {reason}")) else { return Ok(()) };
+    let Ok(entered) = entered.inspect_err(|reason| owner.announce_shutdown(reason)) else { return Ok(()) };
     let map: SharedMap = entered?;
     let (first_map, membership) = (map.get(), map.membership());
 

@@ -18,3 +18,4 @@ pub mod memory;
 pub mod monitor;
 pub mod supervisor;
 pub mod sys;
+mod systemd;

@@ -2,11 +2,10 @@
 
 mod allocator;
 
-use clap::Parser;
 use kvnode::boot;
 use kvnode::config::{Config, Flags};
 use kvnode::error::NodeError;
-use ringkv_process::{log, signals};
+use ringkv_process::{arguments, log, signals};
 use rustix::fs::Mode;
 use std::process::ExitCode;
 
@@ -16,7 +15,7 @@ fn main() -> ExitCode {
     signals::ignore_nonfatal();
     // An inherited umask could also take the owner's permissions from new files.
     rustix::process::umask(Mode::RWXG | Mode::RWXO);
-    let flags = Flags::parse();
+    let flags: Flags = arguments::parse();
     let (log_flags, config) = (flags.log, Config::load(flags));
     let _flush_on_exit = log::start(log_flags, config.as_ref().map(|c| c.log).unwrap_or_default(), log::Level::Info);
     log::abort_on_panic();

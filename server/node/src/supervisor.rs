@@ -14,6 +14,7 @@ use crate::host::core_thread::{ConnLimits, CoreMessage, StoreExit};
 use crate::host::listener;
 use crate::host::mailbox::Mailbox;
 use crate::monitor::Monitor;
+use crate::systemd::{EXTEND_INTERVAL, Systemd};
 use ringkv_process::signals::ShutdownSignals;
 use ringkv_wire::hello::{ANY_STORE, HandshakeStatus, Hello, Role};
 use ringkv_wire::ids::ClusterId;
@@ -22,7 +23,7 @@ use std::collections::BTreeSet;
 use std::io::Write;
 use std::net::TcpListener;
 use std::rc::Rc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use tokio::net::TcpStream;
 use tokio::runtime::Runtime;
 use tokio::sync::mpsc::{Receiver, UnboundedReceiver};
@@ -30,6 +31,8 @@ use tokio::task::LocalSet;
 
 /// How long the stores may take to shut down. Durability does not depend on a graceful shutdown.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);
+/// The time between two checks whether the start is complete.
+const START_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Maximum number of connections that wait for one core. A stalled core would otherwise use up all file descriptors.
 const HANDOVERS_MAX: usize = 2048;
 
@@ -49,6 +52,15 @@ pub(crate) struct Stop {
 }
 
 impl Owner {
+    pub(crate) fn systemd(&self) -> Systemd {
+        Systemd { is_enabled: matches!(self, Owner::Process(_)) }
+    }
+
+    pub(crate) fn announce_shutdown(&self, reason: &str) {
+        tracing::info!("shutting down: {reason}");
+        self.systemd().stopping();
+    }
+
     /// Waits for the next request. Cancel-safe.
     pub(crate) async fn next(&mut self) -> Stop {
         match self {
@@ -141,6 +153,23 @@ impl Dispatcher {
     }
 }
 
+/// Keeps systemd waiting until every store has opened or exited.
+async fn report_start(dispatcher: Rc<Dispatcher>, systemd: Systemd) {
+    systemd.recovering();
+    let mut next_extension = Instant::now() + EXTEND_INTERVAL;
+    while !dispatcher.opening.borrow().is_disjoint(&dispatcher.running.borrow()) {
+        if Instant::now() >= next_extension {
+            systemd.recovering();
+            next_extension = Instant::now() + EXTEND_INTERVAL;
+        }
+        tokio::time::sleep(START_POLL_INTERVAL).await;
+    }
+    // Without any store the node exits, and systemd must count the start as failed.
+    if !dispatcher.running.borrow().is_empty() {
+        systemd.running();
+    }
+}
+
 impl Supervisor {
     /// Blocks until the node has shut down or all stores have exited.
     ///
@@ -181,6 +210,7 @@ impl Supervisor {
         // The listener also runs during a shutdown, because a leadership transfer may need a new link.
         port.accept(move |stream, hello| acceptor.dispatch(stream, hello))?;
 
+        tokio::task::spawn_local(report_start(dispatcher.clone(), self.owner.systemd()));
         let (watch, map) = (self.dir.watch(), self.map.clone());
         tokio::task::spawn_local(async move { map.exclude(watch.displaced().await) });
 
@@ -198,7 +228,7 @@ impl Supervisor {
                         );
                         break;
                     }
-                    tracing::info!("shutting down: {reason}");
+                    self.owner.announce_shutdown(reason);
                     stopping = true;
                     self.monitor.report_shutdown();
                     self.mailboxes.iter().for_each(|mailbox| mailbox.post(CoreMessage::Shutdown));

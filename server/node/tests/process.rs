@@ -6,6 +6,7 @@ mod process {
 
     mod environment;
     mod logging;
+    mod packaging;
 }
 
 use kvnode::data_dir::Identity;

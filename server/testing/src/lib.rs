@@ -1,4 +1,5 @@
-#![doc = include_str!("../../../docs/test-cluster.md")]
+// The readme is `docs/test-cluster.md`, which `cargo package` copies into the crate.
+#![doc = include_str!(concat!("../", env!("CARGO_PKG_README")))]
 
 mod cluster;
 mod descriptors;

@@ -253,7 +253,7 @@ impl ClusterArgs {
 fn main() -> ExitCode {
     let _flush_on_exit = log::start(log::Settings::default(), log::Settings::default(), log::Level::Error);
     ringkv_process::raise_open_files_limit();
-    let cli = Cli::parse();
+    let cli: Cli = ringkv_process::arguments::parse();
     let runtime = match tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build() {
         Ok(runtime) => runtime,
         Err(error) => {

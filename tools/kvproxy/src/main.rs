@@ -126,7 +126,7 @@ fn default_total_buffer_mib() -> u32 {
 }
 
 fn main() -> ExitCode {
-    let cli = Cli::parse();
+    let cli: Cli = ringkv_process::arguments::parse();
     if let Some(Command::Ring(args)) = cli.command {
         let printed = print_ring(args).inspect_err(|error| errln!("kvproxy: {error:#}"));
         return ExitCode::from(if printed.is_ok() { 0 } else { 2 });

@@ -1,0 +1,53 @@
+//! Command-line parsing, with the two options through which every program prints its own completions and man pages.
+//!
+//! The packages call these options on the finished programs, so the files always match `--help`.
+
+use crate::errln;
+use clap::{Args, Command, Parser};
+use clap_complete::Shell;
+use std::io::{self, Write};
+use std::path::PathBuf;
+
+#[derive(Debug, Parser)]
+#[command(about = None, long_about = None)]
+struct Generate {
+    /// Print the completion script for a shell, and exit
+    #[arg(long, value_name = "SHELL", exclusive = true, display_order = 900)]
+    completions: Option<Shell>,
+    /// Write the man pages into a directory, and exit
+    #[arg(long, value_name = "DIR", exclusive = true, display_order = 901)]
+    man_pages: Option<PathBuf>,
+}
+
+/// Parses the arguments of the process, like [`Parser::parse`].
+///
+/// With `--completions SHELL` or `--man-pages DIR` as its only option, the process writes that output and exits. The
+/// exit code is 0, or 2 if the output cannot be written.
+pub fn parse<C: Parser>() -> C {
+    let mut command = C::command().args(Generate::augment_args(Command::new("")).get_arguments());
+    // These options have their own parser, because the program's parser may require a subcommand.
+    let first = std::env::args_os().nth(1).unwrap_or_default();
+    if matches!(first.to_string_lossy().split('=').next(), Some("--completions" | "--man-pages")) {
+        let written = Generate::parse().write(command).inspect_err(|error| errln!("{error}"));
+        std::process::exit(if written.is_ok() { 0 } else { 2 });
+    }
+    let matches = command.get_matches_mut();
+    C::from_arg_matches(&matches).unwrap_or_else(|error| error.format(&mut command).exit())
+}
+
+impl Generate {
+    fn write(self, mut command: Command) -> Result<(), String> {
+        let name = command.get_name().to_owned();
+        if let Some(shell) = self.completions {
+            // clap_complete panics if a write fails, so it writes to memory.
+            let mut script = Vec::new();
+            clap_complete::generate(shell, &mut command, &name, &mut script);
+            io::stdout().write_all(&script).map_err(|e| format!("{name}: cannot write to standard output: {e}"))?;
+        }
+        if let Some(dir) = self.man_pages {
+            let written = std::fs::create_dir_all(&dir).and_then(|()| clap_mangen::generate_to(command, &dir));
+            written.map_err(|e| format!("{name}: cannot write the man pages to {}: {e}", dir.display()))?;
+        }
+        Ok(())
+    }
+}
