@@ -22,7 +22,8 @@ pub enum WireError {
     },
     /// This build does not support the peer's protocol version.
     #[error(
-        "the peer uses protocol version {got}, but this build uses {}; run the same ringkv release on both sides",
+        "the peer uses protocol version {got}, but this build supports versions {} to {}; upgrade the older side",
+        crate::limits::VERSION_MIN,
         crate::limits::VERSION
     )]
     UnsupportedVersion {

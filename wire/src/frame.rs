@@ -14,6 +14,8 @@ use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 /// Size of a frame header, in bytes.
 pub const FRAME_HEADER_BYTES: usize = 32;
 const MAGIC: u32 = u32::from_le_bytes(*b"RKVF");
+/// The version of the header's layout. It does not rise with the protocol version, which the hellos have settled.
+pub const LAYOUT: u8 = 7;
 const FLAG_MORE: u8 = 1;
 const FLAG_CONTINUED: u8 = 2;
 /// Maximum number of partially received messages per connection.
@@ -71,6 +73,11 @@ pub enum Kind {
 }
 
 impl Kind {
+    /// Returns every kind that a decoder accepts, in numeric order.
+    pub fn all() -> impl Iterator<Item = Kind> {
+        (0..=u8::MAX).filter_map(|code| Kind::from_u8(code).ok())
+    }
+
     fn from_u8(v: u8) -> Result<Kind, WireError> {
         Ok(match v {
             1 => Kind::Write,
@@ -224,7 +231,7 @@ fn chunk_flags(is_first: bool, is_last: bool) -> u8 {
 fn build_header(kind: Kind, id: u64, flags: u8, chunk: &[&[u8]], message_bytes: usize) -> FrameHeader {
     let mut layout = FrameHeader {
         magic: U32::new(MAGIC),
-        version: limits::VERSION as u8,
+        version: LAYOUT,
         kind: kind as u8,
         flags,
         zero: 0,
@@ -496,7 +503,7 @@ fn decode_header(bytes: &[u8]) -> Result<FrameHeader, WireError> {
         return Err(WireError::BadMagic { got: header.magic.get() });
     }
     check_crc("frame header", header.header_crc.get(), crc32c::crc32c(&bytes[..28]))?;
-    if u16::from(header.version) != limits::VERSION {
+    if header.version != LAYOUT {
         return Err(WireError::UnsupportedVersion { got: u16::from(header.version) });
     }
     check_zeros(&[header.zero])?;

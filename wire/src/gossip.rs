@@ -6,10 +6,12 @@ pub use record::{Details, Record, StoreSet};
 
 use crate::codec::{Put, Reader, WireError};
 use crate::ids::{ClusterId, NodeId};
-use crate::limits::{self, DATAGRAM_BYTES_MAX};
+use crate::limits::DATAGRAM_BYTES_MAX;
 use bytes::Bytes;
 use xxhash_rust::xxh3::xxh3_64;
 
+/// The version of the datagram's layout. Gossip has no handshake, so it does not follow the protocol version.
+const LAYOUT: u16 = 7;
 const MAGIC: u32 = u32::from_le_bytes(*b"RKVG");
 const HEADER_BYTES: usize = 44;
 const DIGEST_BYTES: usize = 16;
@@ -91,7 +93,7 @@ impl Datagram {
     pub fn encode(&self) -> Vec<u8> {
         let mut out = Vec::with_capacity(self.encoded_bytes());
         out.put_u32(MAGIC);
-        out.put_u16(limits::VERSION);
+        out.put_u16(LAYOUT);
         out.put_u8(match self.kind {
             Kind::Heartbeat => 1,
             Kind::Ping => 2,
@@ -123,7 +125,7 @@ impl Datagram {
         let mut reader = Reader::new(Bytes::copy_from_slice(checked_body(bytes)?));
         reader.skip(4)?;
         let version = reader.u16()?;
-        if version != limits::VERSION {
+        if version != LAYOUT {
             return Err(WireError::UnsupportedVersion { got: version });
         }
         let kind = reader.u8()?;

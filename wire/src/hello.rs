@@ -1,15 +1,17 @@
-//! The connection handshake: each side first sends a 96-byte hello (PROTOCOL.md §2).
+//! The connection handshake: each side first sends a 128-byte hello (PROTOCOL.md §2).
 
+use crate::access::Token;
 use crate::codec::{WireError, check_zeros};
 use crate::entry::check_crc;
 use crate::ids::{ClientId, ClusterId, NodeId, StoreId};
-use crate::limits;
+use crate::protocol::{SUPPORTED, Versions, negotiate};
 use std::fmt;
 use zerocopy::little_endian::{U16, U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
 /// Size of a hello, in bytes.
-pub const HELLO_BYTES: usize = 96;
+pub const HELLO_BYTES: usize = 128;
+const CRC_OFFSET: usize = HELLO_BYTES - 4;
 const MAGIC: u32 = u32::from_le_bytes(*b"RKVH");
 /// The store number that means "any store of the target node".
 pub const ANY_STORE: u16 = 0xffff;
@@ -60,6 +62,26 @@ pub enum HandshakeStatus {
     Busy = 7,
     /// The accepting side is still starting.
     Starting = 8,
+    /// The cluster is secured, and the hello has no token or has arrived without TLS.
+    NoToken = 9,
+    /// The cluster has never had the token, or has revoked it.
+    BadToken = 10,
+    /// The token has expired.
+    ExpiredToken = 11,
+    /// The token is newer than the cluster map of the accepting side.
+    NewToken = 12,
+    /// The sender has the role store, but no node certificate of the cluster.
+    NotANode = 13,
+    /// The sender is a store that does not support the cluster's active version. The reply's versions start with it.
+    Outdated = 14,
+}
+
+impl HandshakeStatus {
+    /// Returns whether the cluster has refused the sender's credential, so that no retry and no other node will help.
+    pub fn is_denial(self) -> bool {
+        use HandshakeStatus::{BadToken, ExpiredToken, NoToken, NotANode};
+        matches!(self, NoToken | BadToken | ExpiredToken | NotANode)
+    }
 }
 
 /// Explains the accepting side's answer to a user, with a remedy where there is one.
@@ -69,7 +91,7 @@ impl fmt::Display for HandshakeStatus {
             HandshakeStatus::None => "the reply is not that of a ringkv node; check the address",
             HandshakeStatus::Accepted => "the node accepted the connection",
             HandshakeStatus::UnsupportedVersion => {
-                "the node uses another protocol version; run the same ringkv release on both sides"
+                "the two sides have no protocol version in common; upgrade the older one"
             }
             HandshakeStatus::WrongCluster => "the node belongs to another cluster; check the seeds",
             HandshakeStatus::WrongStore => {
@@ -83,6 +105,22 @@ impl fmt::Display for HandshakeStatus {
                 "the node has too many clients; close idle connections, or raise the node's `ulimit -n`"
             }
             HandshakeStatus::Starting => "the node is still starting; retry later",
+            HandshakeStatus::NoToken => {
+                "the cluster requires a credential; pass --credential-file, or set RINGKV_CREDENTIAL_FILE"
+            }
+            HandshakeStatus::BadToken => {
+                "the token is revoked or unknown; ask an administrator for a new one (`kvctl token create`)"
+            }
+            HandshakeStatus::ExpiredToken => {
+                "the token has expired; ask an administrator for a new one (`kvctl token create`)"
+            }
+            HandshakeStatus::NewToken => {
+                "the node has not learned of the token yet; if this lasts, check the credential and `kvctl status`"
+            }
+            HandshakeStatus::NotANode => "only a node with a node certificate of the cluster may connect as a store",
+            HandshakeStatus::Outdated => {
+                "the connecting node is too old for the cluster's protocol version; upgrade it"
+            }
         })
     }
 }
@@ -91,7 +129,7 @@ impl fmt::Display for HandshakeStatus {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Hello {
     /// The lowest and highest supported protocol versions.
-    pub versions: (u16, u16),
+    pub versions: Versions,
     /// The cluster ID; zero if the sender does not know it yet.
     pub cluster: ClusterId,
     /// The sender's role.
@@ -108,6 +146,8 @@ pub struct Hello {
     pub client: ClientId,
     /// Epoch of the sender's cluster map; 0 if it has none.
     pub epoch: u64,
+    /// The token of a client or a tool. Only the hello of the connecting side carries it, so a reply never echoes it.
+    pub token: Option<Token>,
 }
 
 #[derive(Clone, Copy, FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned)]
@@ -127,6 +167,7 @@ struct HelloLayout {
     target_node: U32,
     client: [u8; 16],
     epoch: U64,
+    token: [u8; 32],
     zero: [u8; 28],
     crc: U32,
 }
@@ -136,7 +177,7 @@ impl Hello {
     /// Returns the hello with which `client` opens a connection to `target`.
     pub fn client(client: ClientId, target: StoreId) -> Hello {
         Hello {
-            versions: (limits::VERSION, limits::VERSION),
+            versions: SUPPORTED,
             cluster: ClusterId::default(),
             role: Role::Client,
             status: HandshakeStatus::None,
@@ -145,6 +186,7 @@ impl Hello {
             target,
             client,
             epoch: 0,
+            token: None,
         }
     }
 
@@ -165,30 +207,34 @@ impl Hello {
             target_node: U32::new(self.target.node.0),
             client: self.client.0,
             epoch: U64::new(self.epoch),
+            token: self.token.filter(|_| self.status == HandshakeStatus::None).map_or([0; 32], Token::to_bytes),
             zero: [0; 28],
             crc: U32::new(0),
         };
-        layout.crc = U32::new(crc32c::crc32c(&layout.as_bytes()[..92]));
+        layout.crc = U32::new(crc32c::crc32c(&layout.as_bytes()[..CRC_OFFSET]));
         zerocopy::transmute!(layout)
     }
 
     /// Decodes and validates a hello.
     ///
     /// # Errors
-    /// [`WireError::UnsupportedVersion`] if the sender's version range excludes [`limits::VERSION`]. Other errors
+    /// [`WireError::UnsupportedVersion`] if the sender's version range does not overlap [`SUPPORTED`]. Other errors
     /// report a bad magic number, a checksum mismatch or an invalid field.
     pub fn decode(bytes: &[u8; HELLO_BYTES]) -> Result<Hello, WireError> {
         let layout: HelloLayout = zerocopy::transmute!(*bytes);
         if layout.magic.get() != MAGIC {
             return Err(WireError::BadMagic { got: layout.magic.get() });
         }
-        check_crc("hello", layout.crc.get(), crc32c::crc32c(&bytes[..92]))?;
+        check_crc("hello", layout.crc.get(), crc32c::crc32c(&bytes[..CRC_OFFSET]))?;
         let versions = (layout.version_low.get(), layout.version_high.get());
-        if !(versions.0 <= limits::VERSION && limits::VERSION <= versions.1) {
+        if negotiate(SUPPORTED, versions).is_none() {
             return Err(WireError::UnsupportedVersion { got: versions.1 });
         }
         // Another version may use the reserved bytes, so the version check comes first.
         check_zeros(&layout.zero)?;
+        if layout.status != HandshakeStatus::None as u8 {
+            check_zeros(&layout.token)?;
+        }
         if layout.flags != 0 {
             return Err(WireError::InvalidValue { what: "hello flags", got: u64::from(layout.flags) });
         }
@@ -211,6 +257,12 @@ impl Hello {
                 6 => HandshakeStatus::NoCluster,
                 7 => HandshakeStatus::Busy,
                 8 => HandshakeStatus::Starting,
+                9 => HandshakeStatus::NoToken,
+                10 => HandshakeStatus::BadToken,
+                11 => HandshakeStatus::ExpiredToken,
+                12 => HandshakeStatus::NewToken,
+                13 => HandshakeStatus::NotANode,
+                14 => HandshakeStatus::Outdated,
                 got => return Err(WireError::InvalidValue { what: "handshake status", got: u64::from(got) }),
             },
             link: match layout.link {
@@ -223,11 +275,12 @@ impl Hello {
             target: StoreId { node: NodeId(layout.target_node.get()), store: layout.target_store.get() },
             client: ClientId(layout.client),
             epoch: layout.epoch.get(),
+            token: (layout.token != [0; 32]).then(|| Token::from_bytes(layout.token)),
         })
     }
 
-    /// Returns whether the sender's version range includes [`limits::VERSION`].
+    /// Returns whether the sender's version range overlaps [`SUPPORTED`].
     pub fn is_version_compatible(&self) -> bool {
-        self.versions.0 <= limits::VERSION && limits::VERSION <= self.versions.1
+        negotiate(SUPPORTED, self.versions).is_some()
     }
 }

@@ -3,6 +3,7 @@
 //! `wire/PROTOCOL.md` is the specification, and comments cite its sections. Const assertions and golden tests check
 //! every layout against it. This crate performs no I/O and uses no runtime, clock or randomness.
 
+pub mod access;
 pub mod address;
 pub mod codec;
 pub mod command;
@@ -15,6 +16,7 @@ pub mod ids;
 pub mod limits;
 pub mod msg;
 pub mod prefetch;
+pub mod protocol;
 pub mod range;
 pub mod ring;
 pub mod status;

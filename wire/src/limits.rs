@@ -1,7 +1,9 @@
 //! Limits and constants of the protocol. `wire/PROTOCOL.md` states the same values.
 
-/// The only protocol version that this build supports.
-pub const VERSION: u16 = 7;
+/// The highest protocol version that this build supports.
+pub const VERSION: u16 = 9;
+/// The lowest protocol version that this build supports.
+pub const VERSION_MIN: u16 = 8;
 /// Maximum key length, in bytes. The minimum is 1.
 pub const KEY_BYTES_MAX: usize = 65_535;
 /// Maximum value length, in bytes.
@@ -59,3 +61,9 @@ pub const MERKLE_FANOUT: usize = 64;
 pub const MERKLE_LEAVES: usize = 4096;
 /// Maximum number of objects in one message between eventual replicas.
 pub const PAGE_OBJECTS_MAX: usize = 4096;
+/// Maximum number of tokens in a cluster.
+pub const TOKENS_MAX: usize = 1024;
+/// Maximum number of grants of one token.
+pub const GRANTS_MAX: usize = 32;
+/// Maximum size of the trust state in the cluster map, in bytes.
+pub const TRUST_BYTES_MAX: usize = 32 << 10;

@@ -1,6 +1,6 @@
 //! The consistent-hash ring: key hashing, replica placement, and the cluster map.
 
-mod encoding;
+pub(crate) mod encoding;
 pub mod hash;
 mod node;
 pub mod placement;

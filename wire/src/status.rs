@@ -58,6 +58,8 @@ pub enum Status {
     ContextAhead = 24,
     /// The increment would take the counter beyond the range of an `i64`.
     Overflow = 25,
+    /// The connection's token lacks a right that the request needs.
+    Forbidden = 26,
 }
 
 /// Whether an operation took effect.
@@ -73,7 +75,7 @@ pub enum Outcome {
 
 impl Status {
     /// All status codes, in numeric order.
-    pub const ALL: [Status; 26] = [
+    pub const ALL: [Status; 27] = [
         Status::Ok,
         Status::NotLeader,
         Status::Moved,
@@ -100,6 +102,7 @@ impl Status {
         Status::NoQuorum,
         Status::ContextAhead,
         Status::Overflow,
+        Status::Forbidden,
     ];
 
     /// Returns the status with code `v`, or `None` if this build does not know it. Treat `None` as [`Status::Unknown`].
@@ -167,6 +170,7 @@ impl fmt::Display for Status {
             Status::NoQuorum => "fewer than R replicas answered; lower R, or check the cluster with `kvctl status`",
             Status::ContextAhead => "the replica lacks additions that the context covers; read the key again",
             Status::Overflow => "the counter would overflow a signed 64-bit integer",
+            Status::Forbidden => "the token lacks the right for this request; ask an administrator for another token",
         })
     }
 }

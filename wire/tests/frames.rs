@@ -7,7 +7,7 @@ use ringkv_wire::frame::{Decoder, FRAME_HEADER_BYTES, Kind, Message, encode, enc
 use ringkv_wire::ids::{ClientId, KeyspaceId};
 use ringkv_wire::limits;
 
-const VERSION: u8 = limits::VERSION as u8;
+const VERSION: u8 = ringkv_wire::frame::LAYOUT;
 
 /// Builds a frame with valid checksums and arbitrary header fields.
 fn frame(version: u8, kind: u8, flags: u8, message_bytes: u32, id: u64, body: &[u8]) -> Vec<u8> {

@@ -5,7 +5,9 @@ mod samples;
 
 use bytes::Bytes;
 use proptest::prelude::*;
+use ringkv_wire::access::Security;
 use ringkv_wire::codec::WireError;
+use ringkv_wire::hello::{HandshakeStatus, Hello};
 use ringkv_wire::ids::StoreId;
 use ringkv_wire::ring::topology::{ClusterMap, ShardState};
 use std::sync::LazyLock;
@@ -120,6 +122,22 @@ fn inconsistent_maps_are_rejected() {
     // A replica may move between the stores of one node, and a reset store may replace its own lost replica.
     assert!(decode_changed(|map| map.shards[2].replicas[1].store = StoreId::new(2, 0)).is_ok());
     assert!(decode_changed(|map| map.shards[2].replicas[1].store = StoreId::new(2, 1)).is_ok());
+}
+
+#[test]
+fn map_for_a_client_has_its_version_and_no_secret_but_its_own_token() {
+    let (map, mut full, mut copy) = (samples::access::secured_map(), Vec::new(), Vec::new());
+    let own = map.security.as_ref().unwrap().tokens[1].clone();
+    map.encode(&mut full);
+    map.encode_for_client(&full, 8, Some(&own), &mut copy);
+    let visible = Security { tokens: vec![own], ..Security::default() };
+    assert_eq!(ClusterMap::decode(copy.into()), Ok(ClusterMap { version: 8, security: Some(visible.into()), ..map }));
+}
+
+#[test]
+fn reply_to_a_hello_never_echoes_the_token() {
+    let reply = Hello { status: HandshakeStatus::BadToken, ..samples::access::client_hello() };
+    assert_eq!(Hello::decode(&reply.encode()), Ok(Hello { token: None, ..reply }));
 }
 
 proptest! {

@@ -1,5 +1,6 @@
 //! Checks the admin and meta messages against the JSON texts of PROTOCOL.md §6.7 and §6.8.
 
+use ringkv_wire::access::{Grant, Right, TokenHash, Trust};
 use ringkv_wire::codec::WireError;
 use ringkv_wire::eventual::{EventualSetting, Resolve};
 use ringkv_wire::ids::{NodeId, ReplicaId, ShardId, StoreId};
@@ -34,7 +35,7 @@ fn commands() -> Vec<(Command, &'static str)> {
         (
             Command::Join(profile),
             r#"{"join":{"name":"db1:7400","incarnation":5,"address":"db1:7400","client_address":null,
-                "weight":100,"rack":"","stores":2}}"#,
+                "weight":100,"rack":"","stores":2,"versions":[8,9]}}"#,
         ),
         (Command::Activate(NodeId(2)), r#"{"activate":2}"#),
         (Command::Remove(NodeId(2)), r#"{"remove":2}"#),
@@ -89,13 +90,31 @@ fn eventual_commands() -> Vec<(Command, &'static str)> {
     ]
 }
 
+fn access_commands() -> Vec<(Command, &'static str)> {
+    let (hash, grants) = (TokenHash([0xab; 32]), vec![Grant::keyspace(Right::Read, "k"), Grant::cluster(Right::Join)]);
+    vec![
+        (
+            Command::CreateToken { name: "t".into(), hash, grants, ttl_ms: Some(5) },
+            r#"{"create_token":{"name":"t","hash":"abababababababababababababababababababababababababababababababab",
+                "grants":["read:k","join"],"ttl_ms":5}}"#,
+        ),
+        (Command::RevokeToken { name: "t".into(), force: false }, r#"{"revoke_token":{"name":"t","force":false}}"#),
+        (Command::ListTokens, r#""list_tokens""#),
+        (Command::ReadTrust, r#""read_trust""#),
+        (
+            Command::ReplaceTrust(Trust { revision: 2, bytes: b"key".to_vec() }),
+            r#"{"replace_trust":{"revision":2,"bytes":"a2V5"}}"#,
+        ),
+    ]
+}
+
 fn compact(golden: &str) -> String {
     golden.split_whitespace().collect()
 }
 
 #[test]
 fn admin_requests_match_their_golden_text() {
-    for (command, golden) in commands().into_iter().chain(eventual_commands()) {
+    for (command, golden) in commands().into_iter().chain(eventual_commands()).chain(access_commands()) {
         let request = AdminRequest { id: u64::MAX, command };
         let golden = format!(r#"{{"id":18446744073709551615,"command":{}}}"#, compact(golden));
         assert_eq!(text(|out| request.encode(out)), golden);
@@ -157,8 +176,8 @@ fn meta_messages_match_their_golden_text() {
         (MetaMessage::Leader(Some(StoreId::new(2, 0))), r#"{"leader":{"node":2,"store":0}}"#),
         (MetaMessage::Leader(None), r#"{"leader":null}"#),
         (
-            MetaMessage::Request(AdminRequest { id: 7, command: Command::Drain(NodeId(2)) }),
-            r#"{"request":{"id":7,"command":{"drain":2}}}"#,
+            MetaMessage::Request(AdminRequest { id: 7, command: Command::Drain(NodeId(2)) }, None),
+            r#"{"request":[{"id":7,"command":{"drain":2}},null]}"#,
         ),
         (MetaMessage::Reply(7, AdminReply::Done { epoch: 9 }), r#"{"reply":[7,{"done":{"epoch":9}}]}"#),
     ];
@@ -178,7 +197,8 @@ fn unknown_fields_are_ignored_and_optional_ones_may_be_missing() {
 #[test]
 fn malformed_requests_are_rejected() {
     let nested = format!("{}{}", r#"{"plan":["#.repeat(5_000), "]}".repeat(5_000));
-    let bad_address = r#"{"join":{"name":"a","incarnation":5,"address":"db1","weight":100,"rack":"","stores":2}}"#;
+    let bad_address = r#"{"join":{"name":"a","incarnation":5,"address":"db1","weight":100,"rack":"","stores":2,
+        "versions":[8,9]}}"#;
     for command in [r#"{"explode":1}"#, r#"{"drain":-1}"#, r#"{"drain":4294967296}"#, bad_address, &nested] {
         let result = AdminRequest::decode(format!(r#"{{"id":1,"command":{command}}}"#).as_bytes());
         assert!(matches!(result, Err(WireError::InvalidJson { .. })), "{result:?}");

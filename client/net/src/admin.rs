@@ -42,6 +42,9 @@ pub enum AdminError {
     /// The cluster refused the command, and a retry will not help. Holds the cause and a remedy.
     #[error("{0}")]
     Refused(String),
+    /// The cluster refused the credential, or its token lacks a right. A retry will not help. Holds the cause.
+    #[error("access denied (not applied): {0}")]
+    Denied(String),
     /// The node at this address has not founded or joined a cluster yet.
     #[error("{0} belongs to no cluster yet; run `kvctl cluster init` once to found one")]
     NoCluster(Address),
@@ -72,7 +75,8 @@ pub enum AdminError {
 /// ```
 ///
 /// # Errors
-/// [`AdminError::Refused`] at once, and [`AdminError::NoCluster`] as soon as every seed has said so. After `timeout`:
+/// [`AdminError::Refused`] and [`AdminError::Denied`] at once, and [`AdminError::NoCluster`] as soon as every seed has
+/// said so. After `timeout`:
 /// [`AdminError::OutcomeUnknown`] if any attempt may have been applied, and otherwise the reply of a seed or the last
 /// connection error of each seed.
 pub async fn call(
@@ -101,13 +105,13 @@ pub async fn call_cluster(
         for seed in seeds {
             let limit = deadline.min(Instant::now() + attempt_timeout(&request.command));
             let error = match attempt(dialer, seed, &mut cluster, request, limit).await {
-                Ok(reply @ (AdminReply::Done { .. } | AdminReply::Plan(_) | AdminReply::Compaction(_))) => {
-                    return Ok(reply);
-                }
                 Ok(AdminReply::Refused(reason)) => return Err(AdminError::Refused(reason)),
                 Ok(AdminReply::Unavailable(reason)) => AdminError::OutcomeUnknown(format!("{seed}: {reason}")),
                 Ok(AdminReply::NoCluster) => AdminError::NoCluster(seed.clone()),
-                Err(error @ AdminError::Refused(_)) => return Err(error),
+                Ok(reply) => return Ok(reply),
+                // An earlier attempt may have applied the command, for example one that revokes the sender's token.
+                Err(AdminError::Denied(_)) if matches!(worst, AdminError::OutcomeUnknown(_)) => return Err(worst),
+                Err(error @ (AdminError::Refused(_) | AdminError::Denied(_))) => return Err(error),
                 Err(AdminError::Unreachable(cause)) => {
                     // An attempt that the deadline has cut short says less than an earlier one.
                     if Instant::now() < deadline || !unreachable.contains_key(seed) {
@@ -236,6 +240,7 @@ impl StatusConnection {
         let reply = exchange(&mut self.socket, Kind::Status, &[], deadline).await.map_err(|e| failed(e.to_string()))?;
         match decode_status_reply(reply.body).map_err(|e| failed(e.to_string()))? {
             (header, json) if header.status == Status::Ok => Ok((json, self)),
+            (header, _) if header.status == Status::Forbidden => Err(AdminError::Denied(header.status.to_string())),
             (header, _) => Err(failed(header.status.to_string())),
         }
     }
@@ -288,6 +293,9 @@ async fn command_store(
     request.encode(&mut body);
     let failed = |cause: String| AdminError::Unreachable(format!("{to}: {cause}"));
     let reply = exchange(&mut socket, Kind::Admin, &body, deadline).await.map_err(|e| failed(e.to_string()))?;
+    if reply.kind == Kind::Refused {
+        return Err(refusal(to, reply));
+    }
     match AdminReply::decode(&reply.body) {
         Ok(reply @ (AdminReply::Compaction(_) | AdminReply::Done { .. })) => Ok(reply),
         Ok(AdminReply::Refused(reason)) => Err(AdminError::Refused(reason)),
@@ -301,7 +309,7 @@ impl AdminError {
         match self {
             AdminError::Unreachable(_) => 0,
             AdminError::NoCluster(_) | AdminError::WrongCluster(_) => 1,
-            AdminError::Refused(_) | AdminError::OutcomeUnknown(_) => 2,
+            AdminError::Refused(_) | AdminError::Denied(_) | AdminError::OutcomeUnknown(_) => 2,
         }
     }
 }
@@ -338,8 +346,17 @@ async fn attempt(
     let reply = exchange(&mut socket, Kind::Admin, &body, deadline).await.map_err(|e| unknown(e.to_string()))?;
     match reply.kind {
         Kind::AdminReply => AdminReply::decode(&reply.body).map_err(|e| unknown(e.to_string())),
-        Kind::Refused => Err(AdminError::Unreachable(format!("{to}: {}", Status::Busy))),
+        Kind::Refused => Err(refusal(to, reply)),
         kind => Err(unknown(format!("unexpected reply of kind {kind:?}"))),
+    }
+}
+
+/// Returns the error for a request that the store has rejected as a whole, and has therefore not applied.
+fn refusal(to: &Address, reply: Message) -> AdminError {
+    match decode_status_reply(reply.body).map_or(Status::Busy, |(header, _)| header.status) {
+        status @ Status::Forbidden => AdminError::Denied(status.to_string()),
+        status @ Status::Malformed => AdminError::Refused(status.to_string()),
+        status => AdminError::Unreachable(format!("{to}: {status}")),
     }
 }
 
@@ -354,7 +371,8 @@ async fn connect_to_store(
     let patience = Instant::now() + STARTING_TIMEOUT;
     loop {
         let (socket, reply) = dial(dialer, to, cluster, store, deadline).await?;
-        if matches!(reply.status, HandshakeStatus::Starting | HandshakeStatus::Busy) && Instant::now() < patience {
+        let passing = [HandshakeStatus::Starting, HandshakeStatus::Busy, HandshakeStatus::NewToken];
+        if passing.contains(&reply.status) && Instant::now() < patience {
             sleep(STARTING_INTERVAL).await;
             continue;
         }
@@ -382,6 +400,7 @@ fn check_reply(to: &Address, cluster: ClusterId, reply: &Hello) -> Result<(), Ad
         HandshakeStatus::Accepted if is_same_cluster(cluster, reply.cluster) => Ok(()),
         HandshakeStatus::Accepted | HandshakeStatus::WrongCluster => Err(AdminError::WrongCluster(to.clone())),
         HandshakeStatus::NoCluster => Err(AdminError::NoCluster(to.clone())),
+        status if status.is_denial() => Err(AdminError::Denied(status.to_string())),
         status => Err(AdminError::Unreachable(format!("{to}: {status}"))),
     }
 }

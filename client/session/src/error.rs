@@ -3,6 +3,7 @@
 use crate::call::CALL_BYTES_MAX;
 use crate::scan::ScanError;
 use bytes::Bytes;
+use ringkv_wire::access::Grant;
 use ringkv_wire::address::Address;
 use ringkv_wire::command::{Abort, AbortReason, Invalid};
 use ringkv_wire::eventual::Resolve;
@@ -172,6 +173,18 @@ pub enum Error {
     /// A seed has not founded or joined a cluster, and no other has provided a map in time. Holds each seed's answer.
     #[error("{0}")]
     NoCluster(String),
+    /// The cluster has refused the client's credential: there is none, or its token is unknown, revoked or expired. The
+    /// client does not retry the call.
+    #[error("access denied ({}): {reason}", outcome_text(*outcome))]
+    Unauthenticated {
+        /// The node's answer to the handshake.
+        reason: HandshakeStatus,
+        /// Not applied, except for a write that was in flight when the token was revoked or expired.
+        outcome: Outcome,
+    },
+    /// The client's token lacks this grant, which the call needs. Nothing was sent.
+    #[error("access denied (not applied): the token lacks the grant {0}; ask an administrator for a token that has it")]
+    Forbidden(Box<Grant>),
     /// The client's pending calls exceed its memory limit. Nothing was sent.
     #[error("client overloaded: pending calls hold {held} bytes, above the limit of {limit}; retry later")]
     Overloaded {
@@ -322,6 +335,7 @@ impl Error {
         match self {
             Error::Deadline(f) | Error::Rejected(f) | Error::ResultEvicted(f) => f.outcome,
             Error::Closed { outcome } | Error::Forked { outcome } | Error::KeyspaceDropped { outcome, .. } => *outcome,
+            Error::Unauthenticated { outcome, .. } => *outcome,
             Error::Underreplicated { .. } => Outcome::Applied,
             _ => Outcome::NotApplied,
         }
@@ -340,6 +354,7 @@ impl Error {
                 Advice::FixRequest
             }
             (Error::LockLost, _) => Advice::FixRequest,
+            _ if self.is_access_denied() => Advice::FixRequest,
             (Error::InvertedRange | Error::Scan(_), _) => Advice::FixRequest,
             (Error::WatchDisabled(_) | Error::WatchCursor(_) | Error::Compacted { .. }, _) => Advice::FixRequest,
             (Error::WrongMode { .. } | Error::BadQuorum { .. } | Error::BadContext, _) => Advice::FixRequest,
@@ -358,6 +373,11 @@ impl Error {
     /// Returns whether an atomic command has written nothing because one of its conditions does not hold.
     pub fn is_condition_failed(&self) -> bool {
         matches!(self, Error::Aborted(Abort { reason: AbortReason::ConditionFailed, .. }))
+    }
+
+    /// Returns whether the call failed because of the client's credential or its rights.
+    pub fn is_access_denied(&self) -> bool {
+        matches!(self, Error::Unauthenticated { .. } | Error::Forbidden(_)) || self.status() == Some(Status::Forbidden)
     }
 
     /// Returns the status with which a store last refused the call, such as [`Status::NoQuorum`].

@@ -288,6 +288,14 @@ impl Session {
         }
     }
 
+    /// Fails all pending calls, because every store would refuse the credential as one has just done.
+    fn fail_unauthenticated(&mut self, reason: HandshakeStatus) {
+        for call in self.calls.all() {
+            self.calls.abort(call, |failure| Error::Unauthenticated { reason, outcome: failure.outcome });
+        }
+        self.needs_purge = true;
+    }
+
     /// Reports that a connection is established and that the peer replied with `hello`.
     ///
     /// The session closes the connection if the peer rejected the handshake, has an incompatible protocol version, is
@@ -310,6 +318,9 @@ impl Session {
             }
             self.record_conn_error(key, ConnectionError::Rejected(status));
             self.close_conn(now, key, Cause::Disconnected);
+            if status.is_denial() {
+                self.fail_unauthenticated(status);
+            }
             return;
         }
         self.calls.diagnosis.on_open(&conn.dialed);

@@ -8,11 +8,13 @@
 //! - [`meta`] computes the next cluster map on the leader of the meta group.
 //! - [`planner`] decides which replicas move when nodes join, drain or fail.
 //! - [`eventual`] replicates eventual keyspaces without a leader.
+//! - [`access`] decides who may connect and what they may send.
 //! - [`gossip`] detects failed nodes and spreads node addresses.
 //!
 //! This crate performs no I/O and reads no clock or global RNG. Time and random bits are arguments, so the simulator
 //! runs the same code as the server, deterministically.
 
+pub mod access;
 pub mod change_log;
 pub mod command;
 pub mod effects;

@@ -4,8 +4,9 @@
 //! leader cannot collect again. `docs/design/cluster.md` explains the rules.
 //!
 //! - `commands` applies an admin command to a map, and `keyspaces` has the commands for keyspaces and pools.
+//! - `tokens` has the commands for the tokens and the trust state of a secured cluster.
 //! - `health` judges nodes and stores by their reports.
-//! - `repair` marks nodes as dead and resets corrupt stores.
+//! - `repair` marks nodes as dead, raises the protocol version and resets corrupt stores.
 //! - `moves` starts, reverses and finishes replica moves, with the [`planner`](crate::planner).
 //! - `splits` starts and finishes shard splits.
 //! - `eventual` finishes the moves of eventual shards, and unlists their lost, damaged and failed replicas.
@@ -17,11 +18,13 @@ mod keyspaces;
 mod moves;
 mod repair;
 mod splits;
+mod tokens;
 
 pub use commands::{Refusal, found};
 pub use health::report_interval_ns;
 
 use health::{Health, Reports};
+use ringkv_wire::access::TokenHash;
 use ringkv_wire::ids::{NodeId, Now, StoreId};
 use ringkv_wire::msg::admin::{AdminReply, AdminRequest, Command};
 use ringkv_wire::msg::meta::StoreReport;
@@ -80,7 +83,7 @@ struct Accepted {
 /// let mut controller = Controller::new(map.into(), Now::default());
 ///
 /// let command = Command::DropKeyspace { name: "default".into() };
-/// controller.on_request(StoreId::new(1, 0), AdminRequest { id: 42, command });
+/// controller.on_request(StoreId::new(1, 0), AdminRequest { id: 42, command }, None);
 /// let next = controller.poll(Now::default(), &|_| false).propose.expect("the command changes the map");
 /// assert_eq!((next.epoch, next.keyspaces.len()), (2, 0));
 /// # Ok::<(), Box<dyn std::error::Error>>(())
@@ -100,7 +103,7 @@ pub struct Controller {
     planned: Option<Health>,
     /// Whether splits are in progress. Further automatic ones then come before moves, which they could make needless.
     is_splitting: bool,
-    queue: VecDeque<(StoreId, AdminRequest)>,
+    queue: VecDeque<(StoreId, AdminRequest, Option<TokenHash>)>,
     accepted: Vec<Accepted>,
     /// The latest refusals. A delayed copy of a refused request must not be applied once the cause has gone.
     refused: VecDeque<(u64, String)>,
@@ -129,11 +132,13 @@ impl Controller {
     }
 
     /// Queues a request that the store `from` has forwarded. A repeated request gets one reply.
-    pub fn on_request(&mut self, from: StoreId, request: AdminRequest) {
-        let is_queued = self.queue.iter().any(|(store, queued)| (*store, queued.id) == (from, request.id));
+    ///
+    /// `token` is that of the client. `None` means that the sender has all rights.
+    pub fn on_request(&mut self, from: StoreId, request: AdminRequest, token: Option<TokenHash>) {
+        let is_queued = self.queue.iter().any(|(store, queued, _)| (*store, queued.id) == (from, request.id));
         let is_accepted = self.accepted.iter().any(|accepted| (accepted.from, accepted.id) == (from, request.id));
         if !is_queued && !is_accepted && self.queue.len() + self.accepted.len() < REQUESTS_MAX {
-            self.queue.push_back((from, request));
+            self.queue.push_back((from, request, token));
         }
     }
 
@@ -187,6 +192,9 @@ impl Controller {
         self.reports.settle(&mut next);
         splits::finish(&mut next, &mut out.moves);
         repair::update_nodes(&mut next, &self.reports, &health, &mut out.events);
+        if !has_command {
+            repair::raise_version(&mut next, &health, &mut out.events);
+        }
         repair::reset_stores(&mut next, &mut self.reports, &health, now, &mut out.events);
         moves::reverse_failed(&mut next, &health, &mut out.events);
         eventual::advance(&mut next, &health, &self.reports, now, &mut out.moves);
@@ -214,23 +222,27 @@ impl Controller {
     /// Handles queued requests up to the first one that changes `next`, and returns whether there was one. A later
     /// request could otherwise be refused because of a change that never commits.
     fn apply_next_request(&mut self, now: Now, health: &Health, next: &mut ClusterMap, out: &mut Output) -> bool {
-        while let Some((from, AdminRequest { id, command })) = self.queue.pop_front() {
+        while let Some((from, AdminRequest { id, command }, token)) = self.queue.pop_front() {
             let accept = |epoch| Accepted { from, id, epoch, accepted_ns: now.boot_ns };
+            let sender = token.map(|hash| tokens::check_sender(&self.map, &hash, &command, now.wall_ms)).transpose();
             if self.map.requests.contains(&id) {
                 self.accepted.push(accept(self.map.epoch));
             } else if let Some((_, reason)) = self.refused.iter().find(|(refused, _)| *refused == id) {
                 out.replies.push((from, id, AdminReply::Refused(reason.clone())));
-            } else if let Command::Plan(assumed) = &command {
-                out.replies.push((from, id, self.plan(health, assumed)));
+            } else if let Err(refusal) = sender {
+                out.replies.push((from, id, refusal.into()));
+            } else if let Some(reply) = self.inspect(now, health, &command) {
+                out.replies.push((from, id, reply));
                 // Planning is slow, and the caller must also send heartbeats.
                 return false;
             } else {
-                match commands::apply(next, &command, health, &self.reports) {
+                match commands::apply(next, &command, health, &self.reports, now.wall_ms) {
                     Ok(event) => {
                         next.requests.push(id);
                         next.requests.drain(..next.requests.len().saturating_sub(REQUESTS_KEPT));
                         self.accepted.push(accept(next.epoch));
-                        out.events.push(event);
+                        let by = sender.ok().flatten().map(|name| format!(" (by token {name})"));
+                        out.events.push(event + &by.unwrap_or_default());
                         return true;
                     }
                     Err(refusal) => {
@@ -244,13 +256,24 @@ impl Controller {
         false
     }
 
-    fn plan(&self, health: &Health, assumed: &[Command]) -> AdminReply {
+    /// Answers `command` if it only inspects the cluster.
+    fn inspect(&self, now: Now, health: &Health, command: &Command) -> Option<AdminReply> {
+        match command {
+            Command::Plan(assumed) => Some(self.plan(now, health, assumed)),
+            Command::ListTokens => Some(tokens::list(&self.map)),
+            Command::ReadTrust => Some(tokens::read_trust(&self.map)),
+            _ => None,
+        }
+    }
+
+    fn plan(&self, now: Now, health: &Health, assumed: &[Command]) -> AdminReply {
         if !health.is_complete {
             return AdminReply::Unavailable("the meta leader is waiting for the first report of a store".into());
         }
-        let mut map = ClusterMap::clone(&self.map);
-        match assumed.iter().try_for_each(|command| commands::apply(&mut map, command, health, &self.reports).map(drop))
-        {
+        // A plan needs only the right to monitor, so its refusals must reveal nothing about the tokens.
+        let mut map = ClusterMap { security: None, ..ClusterMap::clone(&self.map) };
+        let apply = |command| commands::apply(&mut map, command, health, &self.reports, now.wall_ms).map(drop);
+        match assumed.iter().try_for_each(apply) {
             Ok(()) => AdminReply::Plan(moves::report(&mut map, health, &self.reports)),
             Err(refusal) => refusal.into(),
         }

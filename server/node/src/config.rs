@@ -142,6 +142,7 @@ impl Config {
             weight: self.weight,
             rack: self.rack.clone(),
             stores,
+            versions: ringkv_wire::protocol::SUPPORTED,
         }
     }
 

@@ -49,6 +49,9 @@ pub enum Exclusion {
     /// The cluster has removed the node.
     #[error("node {0} was removed from the cluster; delete its data directory to join again as a new node")]
     Removed(NodeId),
+    /// The node does not support the protocol version that the cluster has activated.
+    #[error(transparent)]
+    Version(ringkv_wire::protocol::VersionMismatch),
     /// Gossip has heard of another process with the node's ID. The two could vote twice in one term.
     #[error(
         "another process has run as node {node} with the boot count {boot}, so this data directory or that of the \

@@ -197,7 +197,7 @@ fn garbage_instead_of_hello_is_closed() {
         let mut flipped = hello(Role::Client).encode();
         flipped[50] ^= 1;
         let answered = Hello { status: HandshakeStatus::Accepted, ..hello(Role::Client) }.encode();
-        for bytes in [[0xff; 96], flipped, answered] {
+        for bytes in [[0xff; ringkv_wire::hello::HELLO_BYTES], flipped, answered] {
             let mut client = Client::without_hello(core.addresses[0]);
             client.socket.write_all(&bytes).unwrap();
             assert!(client.is_closed());

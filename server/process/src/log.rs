@@ -27,6 +27,9 @@ use std::sync::{Arc, OnceLock};
 use tracing::{Event, Subscriber};
 use tracing_subscriber::layer::{Context, Layer, SubscriberExt};
 
+/// The target of the lines that record administrative commands.
+const AUDIT_TARGET: &str = "audit";
+
 static QUEUE: OnceLock<Arc<Queue>> = OnceLock::new();
 
 /// Calls [`flush`] when it is dropped. `main` keeps it until it returns.
@@ -110,6 +113,10 @@ struct QueueLayer(Arc<Queue>);
 
 impl<S: Subscriber> Layer<S> for QueueLayer {
     fn on_event(&self, event: &Event<'_>, _: Context<'_, S>) {
+        // A rate limit would let an administrator hide a command behind others.
+        if event.metadata().target() == AUDIT_TARGET {
+            return self.0.push(&Record::of(event));
+        }
         // The address of the static metadata identifies the call site.
         self.0.push_limited(std::ptr::from_ref(event.metadata()).addr(), Record::of(event));
     }

@@ -5,6 +5,7 @@ use ringkv_storage::sst::block::compression::Compression;
 use ringkv_storage::wal::store_identity;
 use ringkv_wire::address::Address;
 use ringkv_wire::ids::StoreId;
+use ringkv_wire::protocol::VersionMismatch;
 use ringkv_wire::ring::topology::{ClusterMap, NodeProfile};
 use std::sync::Arc;
 
@@ -126,6 +127,9 @@ pub enum StoreError {
         /// A description of the mismatch.
         what: String,
     },
+    /// The store's node does not support the active protocol version of the cluster.
+    #[error(transparent)]
+    Version(#[from] VersionMismatch),
     /// The store's node was removed from the cluster.
     #[error("node {} was removed from the cluster; delete its data directory to join again as a new node", .store.node)]
     Removed {

@@ -51,6 +51,8 @@ counters! {
     splits_installed,
     /// Compactions that were started to remove the keys of the sibling from a table of the parent.
     inherited_table_rewrites,
+    /// Handshakes that were refused for their credential, and requests that were refused for lack of a right.
+    access_denied,
     /// Pages that were read for scans.
     scan_pages,
     /// Rows in `scan_pages`.

@@ -1,5 +1,7 @@
 //! The [`Host`] trait: a store's only access to the network, the disk, the clock, randomness and task scheduling.
 
+pub use ringkv_core::access::Transport;
+
 use bytes::Bytes;
 use ringkv_storage::disk::Disk;
 use ringkv_wire::address::Address;
@@ -15,7 +17,7 @@ pub struct ConnId(pub u64);
 pub enum NetEvent {
     /// A connection is established, and the remote side's hello has been read.
     ///
-    /// On an inbound connection, the store must first reply with its own hello (96 bytes, through [`Host::send`]). On
+    /// On an inbound connection, the store must first reply with its own hello (128 bytes, through [`Host::send`]). On
     /// an outbound connection, `hello` is the reply to the hello passed to [`Host::connect`].
     Opened {
         /// The new connection.
@@ -73,6 +75,10 @@ pub trait Host: Clone + 'static {
     /// Returns the IP address of an inbound connection's remote side, for the log. The default is `None`.
     fn remote_ip(&self, _conn: ConnId) -> Option<std::net::IpAddr> {
         None
+    }
+    /// Returns what TLS has proved about an inbound connection's remote side. The default is [`Transport::Unsecured`].
+    fn transport(&self, _conn: ConnId) -> Transport {
+        Transport::Unsecured
     }
     /// Closes the connection once its queued bytes are sent or cannot be sent. [`NetEvent::Closed`] follows.
     fn close(&self, conn: ConnId);

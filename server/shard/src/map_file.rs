@@ -8,8 +8,8 @@ use bytes::Bytes;
 use ringkv_storage::disk::{Disk, DiskBuf, OpenMode};
 use ringkv_storage::error::{DiskError, StorageError};
 use ringkv_wire::checksum;
-use ringkv_wire::codec::{Put, Reader};
-use ringkv_wire::limits::MESSAGE_BYTES_MAX;
+use ringkv_wire::codec::{Put, Reader, WireError};
+use ringkv_wire::limits::{MESSAGE_BYTES_MAX, VERSION};
 use ringkv_wire::ring::topology::ClusterMap;
 use std::sync::Arc;
 
@@ -63,7 +63,8 @@ impl MapFiles {
     /// both are missing or corrupt.
     ///
     /// # Errors
-    /// Fails if there is no valid copy and a file could not be read.
+    /// Fails if there is no valid copy and a file could not be read. [`StorageError::UnsupportedVersion`] if a copy is
+    /// intact, but this build does not support its protocol version: the store must not take that for corruption.
     pub async fn load<D: Disk>(
         disk: &D,
         dir: &str,
@@ -73,7 +74,11 @@ impl MapFiles {
         let (mut newest, mut failure) = (None, None);
         for copy in 0..2 {
             match read(disk, &files.path(copy)).await.map(|bytes| files.decode(bytes)) {
-                Ok(Some((sequence, stored))) if sequence > files.sequence => {
+                Ok(Some((_, Err(WireError::UnsupportedVersion { got })))) => {
+                    let (path, known) = (files.path(copy), VERSION.into());
+                    return Err(StorageError::UnsupportedVersion { path, got: got.into(), known });
+                }
+                Ok(Some((sequence, Ok(stored)))) if sequence > files.sequence => {
                     (files.sequence, files.first, newest) = (sequence, 1 - copy, Some(stored));
                 }
                 Ok(_) | Err(DiskError::NotFound { .. }) => {}
@@ -125,7 +130,7 @@ impl MapFiles {
         bytes
     }
 
-    fn decode(&self, bytes: Bytes) -> Option<(u64, StoredMap)> {
+    fn decode(&self, bytes: Bytes) -> Option<(u64, Result<StoredMap, WireError>)> {
         let mut r = Reader::new(bytes);
         let (magic, length, crc) = (r.layout::<[u8; 8]>().ok()?, r.u32().ok()?, r.u32().ok()?);
         let mut r = Reader::new(r.take(length as usize).ok().filter(|body| magic == MAGIC && checksum(body) == crc)?);
@@ -137,7 +142,7 @@ impl MapFiles {
             (3, token) => DirectoryState::Unknown(token),
             _ => return None,
         };
-        Some((sequence, StoredMap { map: Arc::new(ClusterMap::decode(r.into_remaining()).ok()?), directory }))
+        Some((sequence, ClusterMap::decode(r.into_remaining()).map(|map| StoredMap { map: Arc::new(map), directory })))
     }
 }
 
@@ -178,6 +183,17 @@ mod tests {
     fn stored(epoch: u64) -> StoredMap {
         let map = ClusterMap { epoch, ..ClusterMap::from_members(ClusterId([7; 16]), &[], &[], &[]) };
         StoredMap { map: Arc::new(map), directory: DirectoryState::Unknown(epoch) }
+    }
+
+    #[test]
+    fn map_of_a_later_release_is_an_error_and_not_corruption() {
+        block_on(async {
+            let (disk, mut later) = (FaultDisk::new(1), stored(1));
+            Arc::make_mut(&mut later.map).version = VERSION + 1;
+            MapFiles::load(&disk, "store", [1; 16]).await.unwrap().0.save(&disk, &later).await.unwrap();
+            let error = MapFiles::load(&disk, "store", [1; 16]).await.unwrap_err();
+            assert!(matches!(error, StorageError::UnsupportedVersion { .. }), "{error}");
+        });
     }
 
     #[test]

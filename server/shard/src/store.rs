@@ -167,13 +167,15 @@ struct Store<H: Host> {
 ///
 /// # Errors
 /// [`StoreError::Removed`] if the node was removed from the cluster. [`StoreError::Storage`] if the store's files are
-/// deleted, renamed or replaced while it runs. Another [`StoreError`] if recovery fails.
+/// deleted, renamed or replaced while it runs. [`StoreError::Version`] if the node does not support the cluster's
+/// protocol version. Another [`StoreError`] if recovery fails.
 pub async fn run<H: Host>(host: H, config: StoreConfig, handle: StoreHandle) -> Result<(), StoreError> {
     while let Some(store) = open::open(&host, config.clone(), &handle).await? {
         match serve(&host, store, &handle).await {
             None => break,
             Some(Exit::Reopen) => {}
             Some(Exit::Displaced(source)) => return Err(StoreError::Storage { store: config.id, source }),
+            Some(Exit::Version(mismatch)) => return Err(mismatch.into()),
             Some(Exit::Removed) => return Err(StoreError::Removed { store: config.id }),
         }
     }
@@ -317,6 +319,7 @@ impl<H: Host> Store<H> {
 
     /// Starts the background and periodic work that is due, and advances a requested shutdown.
     fn housekeeping(&mut self, now: Now) {
+        self.check_credentials(now);
         if self.failed.is_none() {
             self.cluster_tick(now);
             self.maintain_wal(now);

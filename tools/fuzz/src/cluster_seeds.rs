@@ -50,7 +50,7 @@ pub fn eventual_map() -> ClusterMap {
 fn requests() -> [AdminRequest; 9] {
     let (name, settings) = (|| "users".to_owned(), SettingsChange { paused: Some(true), ..SettingsChange::default() });
     let commands = [
-        Command::Init(InitOptions { nodes: Some(3), replicas: Some(3), shards: Some(16), settings }),
+        Command::Init(InitOptions { nodes: Some(3), replicas: Some(3), shards: Some(16), settings, admin_token: None }),
         Command::Join(node(4).profile()),
         Command::CreateKeyspace {
             name: name(),
@@ -107,7 +107,7 @@ pub fn meta() -> Vec<Vec<u8>> {
         MetaMessage::Report(report),
         MetaMessage::Leader(Some(StoreId::new(1, 0))),
     ];
-    let forwarded = requests().map(MetaMessage::Request).into_iter();
+    let forwarded = requests().map(|request| MetaMessage::Request(request, None)).into_iter();
     let messages = messages.into_iter().chain(forwarded).chain(replies().map(|reply| MetaMessage::Reply(7, reply)));
     messages.map(|message| encoded(|out| message.encode(out))).collect()
 }

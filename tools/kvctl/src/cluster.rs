@@ -116,7 +116,7 @@ fn parse_split_size(text: &str) -> Result<u64, String> {
 pub async fn run(command: ClusterCommand, args: &ClusterArgs) -> anyhow::Result<ExitCode> {
     match command {
         ClusterCommand::Init { nodes, replicas, shards, settings } => {
-            init(args, InitOptions { nodes, replicas, shards, settings: settings.change() }).await
+            init(args, InitOptions { nodes, replicas, shards, settings: settings.change(), admin_token: None }).await
         }
         ClusterCommand::Settings(settings) => show_or_change(args, settings.change()).await,
     }

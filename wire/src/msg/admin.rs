@@ -3,6 +3,7 @@
 //! The bodies are JSON. Any store accepts a request and forwards it to the leader of the meta group, except
 //! [`Command::Compact`] and [`Command::Repair`].
 
+use crate::access::{Grant, TokenHash, TokenInfo, Trust};
 use crate::codec::{WireError, decode_json, encode_json};
 use crate::entry::check_limit;
 use crate::eventual::EventualSetting;
@@ -98,6 +99,30 @@ pub enum Command {
     /// Makes each eventual replica of the receiving store pull from all other owners now. The store replies at once.
     /// [`ReplicaStatus::agreed_ms`](crate::eventual::status::ReplicaStatus::agreed_ms) shows the progress.
     Repair,
+    /// Adds a token to a secured cluster. The sender generates the token, so its secret never reaches the meta group.
+    CreateToken {
+        /// 1 to 64 ASCII letters, digits, `_`, `-` and `.`. The new token replaces an expired one of this name.
+        name: String,
+        /// The hash of the token.
+        hash: TokenHash,
+        /// 1 to 32 grants.
+        grants: Vec<Grant>,
+        /// The time after which the token expires, from 1 ms to 100 years. `None` means never.
+        ttl_ms: Option<u64>,
+    },
+    /// Deletes a token, and closes its connections. Refused if no administrator would remain.
+    RevokeToken {
+        /// The token's name.
+        name: String,
+        /// Accepts that all remaining administrators' tokens expire. One that is valid now must still remain.
+        force: bool,
+    },
+    /// Returns [`AdminReply::Tokens`], and changes nothing.
+    ListTokens,
+    /// Returns [`AdminReply::Trust`], and changes nothing.
+    ReadTrust,
+    /// Replaces the trust state, and increments its revision. Refused if the revision is no longer the given one.
+    ReplaceTrust(Trust),
 }
 
 /// The options of a new cluster.
@@ -111,6 +136,9 @@ pub struct InitOptions {
     pub shards: Option<u32>,
     /// The settings that differ from their defaults.
     pub settings: SettingsChange,
+    /// Secures the cluster, and gives the token with this hash the right to administer it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub admin_token: Option<TokenHash>,
 }
 
 /// New values for the fields of [`ClusterSettings`](crate::ring::topology::ClusterSettings). `None` keeps a value.
@@ -139,6 +167,10 @@ pub enum AdminReply {
     Plan(PlanReport),
     /// The result of [`Command::Compact`].
     Compaction(CompactionReport),
+    /// The result of [`Command::ListTokens`], sorted by name.
+    Tokens(Vec<TokenInfo>),
+    /// The result of [`Command::ReadTrust`].
+    Trust(Trust),
     /// The command was not applied, and a retry will not help. The text gives the cause and a remedy.
     Refused(String),
     /// The outcome is unknown, for the given reason. The sender should retry with the same request ID.

@@ -2,6 +2,7 @@
 //!
 //! Any message may be lost or repeated. The senders retry.
 
+use crate::access::TokenHash;
 use crate::codec::{Put, Reader, WireError, decode_json, encode_json};
 use crate::ids::{ReplicaId, ShardId, StoreId};
 use crate::msg::admin::{AdminReply, AdminRequest};
@@ -26,8 +27,9 @@ pub enum MetaMessage {
     Report(StoreReport),
     /// The reply to a report: the meta leader, as far as the sender knows.
     Leader(Option<StoreId>),
-    /// An admin request that the sender has received from a client.
-    Request(AdminRequest),
+    /// An admin request that the sender has received from a client, with the client's token if it has one. The meta
+    /// leader checks the token again, because the sender's map may be older than a revocation.
+    Request(AdminRequest, Option<TokenHash>),
     /// The reply to the request with this ID.
     Reply(u64, AdminReply),
 }

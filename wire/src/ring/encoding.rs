@@ -1,19 +1,21 @@
 //! Serialization of the cluster map (PROTOCOL.md §6.3).
 
+use crate::access::{Security, TokenInfo, Trust};
 use crate::address::Address;
 use crate::codec::{Put, Reader, WireError};
 use crate::entry::check_limit;
 use crate::eventual::{EventualPool, EventualSetting, Resolve};
 use crate::ids::{ClusterId, Generation, Incarnation, KeyspaceId, NodeId, Position, ReplicaId, ShardId, StoreId};
-use crate::limits::NAME_BYTES_MAX;
+use crate::limits::{NAME_BYTES_MAX, VERSION, VERSION_MIN};
 use crate::ring::hash::Routing;
 use crate::ring::topology::{
     ClusterMap, ClusterSettings, KeyspaceInfo, META_POOL, NodeInfo, NodeState, PoolInfo, ReplicaInfo, ReplicaRole,
     ShardInfo, ShardState, StoreReset, WatchSetting,
 };
 use bytes::Bytes;
+use std::sync::Arc;
 
-const NODE_BYTES_MIN: usize = 25;
+const NODE_BYTES_MIN: usize = 29;
 const RESET_BYTES: usize = 18;
 const KEYSPACE_BYTES_MIN: usize = 8;
 const POOL_BYTES: usize = 4;
@@ -34,6 +36,25 @@ impl ClusterMap {
     /// # Panics
     /// If the name of a node, rack or keyspace is longer than 255 bytes. The code that builds the map must check that.
     pub fn encode(&self, out: &mut Vec<u8>) {
+        out.put_u16(self.version);
+        self.encode_topology(out);
+        Security::encode(self.security.as_deref(), out);
+    }
+
+    /// Appends a client's copy of the map to `out`. The copy has at most the `version` of the client's connection, no
+    /// trust state, and no token but the client's `own`.
+    ///
+    /// `encoded` must be the output of [`ClusterMap::encode`]. A store keeps it, because encoding is slow.
+    pub fn encode_for_client(&self, encoded: &[u8], version: u16, own: Option<&TokenInfo>, out: &mut Vec<u8>) {
+        let mut secret = Vec::new();
+        Security::encode(self.security.as_deref(), &mut secret);
+        out.put_u16(self.version.min(version));
+        out.put(encoded.get(size_of::<u16>()..encoded.len().saturating_sub(secret.len())).unwrap_or_default());
+        let visible = Security { tokens: own.into_iter().cloned().collect(), trust: Trust::default() };
+        Security::encode(self.security.as_ref().map(|_| &visible), out);
+    }
+
+    fn encode_topology(&self, out: &mut Vec<u8>) {
         out.put(&self.cluster.0);
         out.put_u64(self.epoch);
         out.put_u64(self.settings.replace_after_ms);
@@ -54,13 +75,20 @@ impl ClusterMap {
     /// # Errors
     /// Fails on malformed input, an unsorted list, a reference to a missing pool or store, a pool whose serving
     /// shards do not cover the ring exactly once, or a shard with two wanted replicas on one node.
+    /// [`WireError::UnsupportedVersion`] if this build does not support the map's version.
     pub fn decode(bytes: Bytes) -> Result<ClusterMap, WireError> {
         let mut r = Reader::new(bytes);
+        // The version comes first, because another version may have another layout.
+        let version = r.u16()?;
+        if !(VERSION_MIN..=VERSION).contains(&version) {
+            return Err(WireError::UnsupportedVersion { got: version });
+        }
         let (cluster, epoch, replace_after_ms, move_bytes_per_s, split_bytes) =
             (ClusterId(r.layout()?), r.u64()?, r.u64()?, r.u64()?, r.u64()?);
         let paused = decode_variant(&mut r, "pause flag", [false, true], u8::from)?;
         let auto_split = decode_variant(&mut r, "split flag", [false, true], u8::from)?;
         let map = ClusterMap {
+            version,
             cluster,
             epoch,
             settings: ClusterSettings { replace_after_ms, move_bytes_per_s, paused, auto_split, split_bytes },
@@ -72,6 +100,7 @@ impl ClusterMap {
             keyspaces: decode_list(&mut r, "keyspaces", KEYSPACE_BYTES_MIN, decode_keyspace)?,
             pools: decode_list(&mut r, "pools", POOL_BYTES, decode_pool)?,
             shards: decode_list(&mut r, "shards", SHARD_BYTES_MIN, decode_shard)?,
+            security: Security::decode(&mut r)?.map(Arc::new),
         };
         r.finish()?;
         map.validate()?;
@@ -137,16 +166,16 @@ impl ClusterMap {
     }
 }
 
-fn ensure(condition: bool, what: &'static str, got: u64) -> Result<(), WireError> {
+pub(crate) fn ensure(condition: bool, what: &'static str, got: u64) -> Result<(), WireError> {
     if condition { Ok(()) } else { Err(WireError::InvalidValue { what, got }) }
 }
 
-fn put_list<T>(items: &[T], out: &mut Vec<u8>, put_item: impl Fn(&T, &mut Vec<u8>)) {
+pub(crate) fn put_list<T>(items: &[T], out: &mut Vec<u8>, put_item: impl Fn(&T, &mut Vec<u8>)) {
     out.put_u32(items.len() as u32);
     items.iter().for_each(|item| put_item(item, out));
 }
 
-fn put_text(text: &str, out: &mut Vec<u8>) {
+pub(crate) fn put_text(text: &str, out: &mut Vec<u8>) {
     assert!(text.len() <= NAME_BYTES_MAX, "name too long: {} bytes", text.len());
     out.put_u8(text.len() as u8);
     out.put(text.as_bytes());
@@ -158,6 +187,8 @@ fn put_node(node: &NodeInfo, out: &mut Vec<u8>) {
     out.put_u8(node.state as u8);
     out.put_u16(node.weight);
     out.put_u16(node.stores);
+    out.put_u16(node.versions.0);
+    out.put_u16(node.versions.1);
     put_text(&node.name, out);
     put_text(&node.rack, out);
     put_text(&node.address.to_string(), out);
@@ -205,7 +236,7 @@ fn put_shard(shard: &ShardInfo, out: &mut Vec<u8>) {
 }
 
 /// Reads one byte, and returns the variant that has this code.
-fn decode_variant<T: Copy, const N: usize>(
+pub(crate) fn decode_variant<T: Copy, const N: usize>(
     r: &mut Reader,
     what: &'static str,
     variants: [T; N],
@@ -215,7 +246,7 @@ fn decode_variant<T: Copy, const N: usize>(
     variants.into_iter().find(|&variant| code(variant) == got).ok_or(WireError::InvalidValue { what, got: got.into() })
 }
 
-fn decode_list<T>(
+pub(crate) fn decode_list<T>(
     r: &mut Reader,
     what: &'static str,
     min_bytes: usize,
@@ -234,6 +265,7 @@ fn decode_node(r: &mut Reader) -> Result<NodeInfo, WireError> {
         state: decode_variant(r, "node state", states, |state| state as u8)?,
         weight: r.u16()?,
         stores: r.u16()?,
+        versions: (r.u16()?, r.u16()?),
         name: decode_text(r, "node name")?,
         rack: decode_text(r, "rack")?,
         address: decode_address(r)?.ok_or(WireError::InvalidValue { what: "length of a node's address", got: 0 })?,
@@ -302,7 +334,7 @@ fn decode_address(r: &mut Reader) -> Result<Option<Address>, WireError> {
     address.map(Some).ok_or(WireError::InvalidValue { what: "address of length", got: text.len() as u64 })
 }
 
-fn decode_text(r: &mut Reader, what: &'static str) -> Result<String, WireError> {
+pub(crate) fn decode_text(r: &mut Reader, what: &'static str) -> Result<String, WireError> {
     let length = r.u8()?;
     let bytes = r.take(length.into())?;
     String::from_utf8(bytes.to_vec()).map_err(|_| WireError::InvalidValue { what, got: length.into() })

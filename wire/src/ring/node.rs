@@ -3,6 +3,7 @@
 use crate::address::Address;
 use crate::ids::{Incarnation, NodeId, StoreId};
 use crate::limits::{NAME_BYTES_MAX, STORES_MAX};
+use crate::protocol::{SUPPORTED, Versions};
 use serde::{Deserialize, Serialize};
 
 /// A node and its stores.
@@ -26,6 +27,8 @@ pub struct NodeInfo {
     pub rack: String,
     /// The number of stores. They are numbered from 0.
     pub stores: u16,
+    /// The protocol versions that the node supported when it last reported.
+    pub versions: Versions,
     /// The last reset of each store that has had one, sorted by store number.
     pub resets: Vec<StoreReset>,
 }
@@ -66,6 +69,7 @@ pub struct NodeProfile {
     pub weight: u16,
     pub rack: String,
     pub stores: u16,
+    pub versions: Versions,
 }
 
 impl NodeProfile {
@@ -94,24 +98,25 @@ impl NodeProfile {
 
 impl NodeInfo {
     /// Returns an active node that is named after its address and has its ID as its incarnation. It has the standard
-    /// weight, no rack and no separate client address.
+    /// weight, no rack, no separate client address, and the protocol versions of this build.
     pub fn new(id: NodeId, address: Address, stores: u16) -> NodeInfo {
         let (name, incarnation, rack) = (address.to_string(), Incarnation(id.0.into()), String::new());
-        let profile = NodeProfile { name, incarnation, address, client_address: None, weight: 100, rack, stores };
+        let (client_address, weight, versions) = (None, 100, SUPPORTED);
+        let profile = NodeProfile { name, incarnation, address, client_address, weight, rack, stores, versions };
         NodeInfo::from_profile(id, profile)
     }
 
     /// Returns the entry of a node that has just joined.
     pub fn from_profile(id: NodeId, profile: NodeProfile) -> NodeInfo {
-        let NodeProfile { name, incarnation, address, client_address, weight, rack, stores } = profile;
+        let NodeProfile { name, incarnation, address, client_address, weight, rack, stores, versions } = profile;
         let (state, resets) = (NodeState::Active, Vec::new());
-        NodeInfo { id, name, incarnation, state, address, client_address, weight, rack, stores, resets }
+        NodeInfo { id, name, incarnation, state, address, client_address, weight, rack, stores, versions, resets }
     }
 
     /// Returns the fields that the node itself states.
     pub fn profile(&self) -> NodeProfile {
-        let NodeInfo { name, incarnation, address, client_address, weight, rack, stores, .. } = self.clone();
-        NodeProfile { name, incarnation, address, client_address, weight, rack, stores }
+        let NodeInfo { name, incarnation, address, client_address, weight, rack, stores, versions, .. } = self.clone();
+        NodeProfile { name, incarnation, address, client_address, weight, rack, stores, versions }
     }
 
     /// Returns the IDs of the node's stores.

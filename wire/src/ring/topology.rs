@@ -3,12 +3,16 @@
 pub use super::node::{NodeInfo, NodeProfile, NodeState, StoreReset};
 pub use super::shard::{ReplicaInfo, ReplicaRole, ShardInfo, ShardState};
 
+use crate::access::Security;
 use crate::address::Address;
 use crate::eventual::{EventualPool, EventualSetting};
 use crate::ids::{ClusterId, KeyspaceId, NodeId, ShardId, StoreId};
+use crate::limits::VERSION;
+use crate::protocol::Feature;
 use crate::ring::hash::{Routing, key_hash, position};
 use crate::ring::placement;
 use std::ops::Range;
+use std::sync::Arc;
 
 /// The ID of the pool whose only shard is [`ShardId::META`]. It has no keyspaces.
 pub const META_POOL: u8 = 0;
@@ -20,6 +24,9 @@ pub const DEFAULT_KEYSPACE: &str = "default";
 /// One version of the cluster map. A published map is immutable; an update replaces it as a whole.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ClusterMap {
+    /// The active protocol version, which all nodes support. It never falls. A client's copy of the map has the
+    /// version of the client's connection instead, if that is lower.
+    pub version: u16,
     /// The cluster ID.
     pub cluster: ClusterId,
     /// Version of the map, starting at 1.
@@ -42,6 +49,8 @@ pub struct ClusterMap {
     pub pools: Vec<PoolInfo>,
     /// The shards, sorted by ID. A shard that is splitting is listed beside its children.
     pub shards: Vec<ShardInfo>,
+    /// The tokens and the trust state, if the cluster is secured.
+    pub security: Option<Arc<Security>>,
 }
 
 /// The settings that apply to all nodes of a cluster.
@@ -151,7 +160,8 @@ impl ShardLocator {
 impl ClusterMap {
     /// Builds a map of epoch 1 whose shards are all new. It has a meta group only if `pools` includes [`META_POOL`].
     ///
-    /// [`placement::shard_table`] places the replicas. The order of the input lists does not matter.
+    /// [`placement::shard_table`] places the replicas. The order of the input lists does not matter. The map is not
+    /// secured, and has the highest version that all members support.
     ///
     /// # Panics
     /// If two members, keyspaces or pools have the same ID, or a keyspace refers to a missing pool. The caller must
@@ -171,6 +181,8 @@ impl ClusterMap {
         assert!(pools.is_sorted_by(|a, b| a.id < b.id), "duplicate pool ID");
         assert!(keyspaces.iter().all(|k| pools.iter().any(|p| p.id == k.pool)), "a keyspace refers to a missing pool");
         ClusterMap {
+            version: nodes.iter().map(|node| node.versions.1).fold(VERSION, u16::min),
+            security: None,
             cluster,
             epoch: 1,
             settings: ClusterSettings::default(),
@@ -183,6 +195,11 @@ impl ClusterMap {
             keyspaces,
             pools,
         }
+    }
+
+    /// Returns whether the active version permits `feature`.
+    pub fn has_feature(&self, feature: Feature) -> bool {
+        self.version >= feature.version()
     }
 
     /// Returns the pool with this ID.

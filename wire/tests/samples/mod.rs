@@ -1,5 +1,6 @@
 //! Test samples of the wire formats. Each has golden bytes, the encoder's output, and a round-trip function.
 
+pub mod access;
 mod bytes;
 pub mod eventual;
 mod gossip;
@@ -108,6 +109,7 @@ pub fn map() -> ClusterMap {
     let node = |id: u32, name: &str, text, stores| NodeInfo {
         name: name.into(),
         incarnation: Incarnation(0xa0 + u64::from(id)),
+        versions: (8, 9),
         ..NodeInfo::new(NodeId(id), address(text), stores)
     };
     let first =
@@ -129,6 +131,8 @@ pub fn map() -> ClusterMap {
         eventual: None,
     };
     ClusterMap {
+        version: 9,
+        security: None,
         cluster: ClusterId(series(0x10)),
         epoch: 9,
         settings: ClusterSettings {
@@ -163,13 +167,14 @@ pub fn all() -> Vec<Sample> {
     samples.extend(peer());
     samples.extend(snapshot());
     samples.push(gossip::sample());
+    samples.extend(access::samples());
     samples.extend(eventual::samples());
     samples
 }
 
 fn connection() -> Vec<Sample> {
     let hello = Hello {
-        versions: (7, 7),
+        versions: (8, 9),
         cluster: ClusterId(series(0x10)),
         role: Role::Store,
         status: HandshakeStatus::Accepted,
@@ -178,6 +183,7 @@ fn connection() -> Vec<Sample> {
         target: StoreId::new(9, 2),
         client: ClientId(series(0xa0)),
         epoch: 5,
+        token: None,
     };
     let body = encoded(|out| operations().encode(out));
     let entry = Entry {

@@ -380,7 +380,7 @@ impl CallTable {
     }
 
     /// Fails a key with an error of the given `kind`, built from the key's progress.
-    pub fn fail_with(&mut self, call: CallId, at: u32, kind: fn(Box<Failure>) -> Error) {
+    pub fn fail_with(&mut self, call: CallId, at: u32, kind: impl Fn(Box<Failure>) -> Error) {
         if let Some(failure) = self.failure(call, at) {
             self.fail(call, at, kind(failure));
         }
@@ -406,9 +406,9 @@ impl CallTable {
     }
 
     /// Ends a call by failing all of its keys that have no result yet.
-    pub fn abort(&mut self, call: CallId, kind: fn(Box<Failure>) -> Error) {
+    pub fn abort(&mut self, call: CallId, kind: impl Fn(Box<Failure>) -> Error) {
         let keys = self.table.get(call.0).map_or(0, |c| c.progress.len());
-        (0..keys).for_each(|at| self.fail_with(call, at as u32, kind));
+        (0..keys).for_each(|at| self.fail_with(call, at as u32, &kind));
     }
 
     /// Removes a call without producing a completion.

@@ -11,13 +11,14 @@ use super::requests::{Request, RequestKind};
 use crate::call::{CallId, Completion};
 use crate::conns::ConnKey;
 use crate::diagnosis::Endpoint;
-use crate::error::{Cause, ConnectionError};
+use crate::error::{Cause, ConnectionError, Error};
 use crate::retry::connect_backoff_ns;
+use ringkv_wire::access::{Grant, Right};
 use ringkv_wire::address::Address;
 use ringkv_wire::codec::WireError;
 use ringkv_wire::frame::Kind;
 use ringkv_wire::hello::{ANY_STORE, Hello};
-use ringkv_wire::ids::{NodeId, Now, StoreId};
+use ringkv_wire::ids::{KeyspaceId, NodeId, Now, StoreId};
 use ringkv_wire::msg::node;
 use ringkv_wire::ring::topology::ClusterMap;
 use ringkv_wire::status::Status;
@@ -90,6 +91,21 @@ impl MapState {
     /// Returns the epoch of the map, or 0 if there is none.
     pub fn epoch(&self) -> u64 {
         self.current.as_ref().map_or(0, |map| map.epoch)
+    }
+
+    /// Checks that the session's token has `right` on `keyspace`, as far as the map tells.
+    ///
+    /// A store refuses a request as a whole, so one forbidden key would fail the keys of other calls too.
+    #[inline]
+    pub fn check_right(&self, keyspace: KeyspaceId, right: Right) -> Result<(), Error> {
+        let Some(map) = &self.current else { return Ok(()) };
+        let Some([own]) = map.security.as_ref().map(|security| &security.tokens[..]) else { return Ok(()) };
+        match map.keyspaces.iter().find(|info| info.id == keyspace) {
+            Some(info) if !own.allows(right, Some(&info.name)) => {
+                Err(Error::Forbidden(Box::new(Grant::keyspace(right, &info.name))))
+            }
+            _ => Ok(()),
+        }
     }
 
     /// Schedules a refresh.

@@ -19,6 +19,7 @@ use crate::error::{Cause, Error};
 use owners::{Owners, Route};
 use queue::{Queue, QueuedOp};
 pub(super) use requests::EventualBatch;
+use ringkv_wire::access::Right;
 use ringkv_wire::ids::ShardId;
 use ringkv_wire::status::Outcome;
 use std::collections::BTreeMap;
@@ -89,7 +90,8 @@ impl Session {
             let error = unknown_keyspace(&mut self.map, request.keyspace);
             return self.fail_eventual(op.call, error);
         };
-        if let Err(error) = request.check(map, info) {
+        let right = if matches!(request.op, EventualOp::Update(_)) { Right::Write } else { Right::Read };
+        if let Err(error) = self.map.check_right(info.id, right).and_then(|()| request.check(map, info)) {
             if matches!(error, Error::BadQuorum { .. }) {
                 // The keyspace may have more replicas by now.
                 self.map.refresh(Refresh::Urgent);

@@ -16,6 +16,7 @@ use crate::call::{CallId, Completion, KEY_OVERHEAD_BYTES};
 use crate::error::{Cause, Error};
 use crate::retry::{RetryDecision, backoff_ns, retry_decision};
 use bytes::Bytes;
+use ringkv_wire::access::Right;
 use ringkv_wire::frame::Kind;
 use ringkv_wire::ids::{Now, StoreId};
 use ringkv_wire::msg::client::{ReadLevel, StatusHeader};
@@ -96,6 +97,9 @@ impl Session {
         let (call, Query { shard, keyspace, .. }, ready_ns) = (pending.call, &pending.query, pending.ready_ns);
         if !map.keyspaces.iter().any(|info| info.id == *keyspace && info.eventual.is_none()) {
             return self.calls.fail(call, 0, not_strong(&mut self.map, *keyspace));
+        }
+        if let Err(error) = self.map.check_right(*keyspace, Right::Read) {
+            return self.calls.fail(call, 0, error);
         }
         let Some(s) = self.shard_of_id.get(shard).copied().filter(|&s| !self.shards[s].removed) else {
             return self.on_shard_missing(now, pending);

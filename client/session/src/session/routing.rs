@@ -8,6 +8,7 @@ use super::{Session, check_key};
 use crate::call::CallId;
 use crate::call::queued_key::{Lane, QueuedKey};
 use crate::error::{Cause, Error};
+use ringkv_wire::access::Right;
 use ringkv_wire::ids::{KeyspaceId, StoreId};
 use ringkv_wire::msg::client::ReadLevel;
 use ringkv_wire::ring::topology::{ClusterMap, NodeState, ReplicaInfo, ReplicaRole, ShardInfo};
@@ -100,10 +101,10 @@ impl Session {
         overloaded: Option<&Error>,
     ) {
         let has_map = self.map.current.is_some();
-        let mut rejected = Vec::new();
+        let (mut rejected, forbidden) = (Vec::new(), self.map.check_right(keyspace, Right::Read).err());
         for (at, (key, progress)) in self.calls.pending_reads(call).enumerate() {
             let item = QueuedKey::read(call, at as u32, level);
-            if let Some(error) = check_key(key).err().or_else(|| overloaded.cloned()) {
+            if let Some(error) = check_key(key).err().or_else(|| forbidden.as_ref().or(overloaded).cloned()) {
                 rejected.push((at, error));
             } else if !has_map {
                 self.unrouted.push(item);
@@ -135,6 +136,9 @@ impl Session {
             false => self.calls.pending_read(item.call, item.index).map(|read| (read.keyspace, read.key)),
         };
         let Some((keyspace, key)) = found else { return };
+        if let Err(error) = self.map.check_right(keyspace, if item.is_write() { Right::Write } else { Right::Read }) {
+            return self.calls.fail(item.call, item.index, error);
+        }
         let slot = self.finder.find(keyspace, key).and_then(|at| self.shard_slots.get(at));
         let Some(&s) = slot.filter(|&&s| !self.shards[s].is_eventual) else {
             return self.calls.fail(item.call, item.index, not_strong(&mut self.map, keyspace));

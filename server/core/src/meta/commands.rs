@@ -1,10 +1,12 @@
 //! Applies admin commands to a cluster map. A command that is refused leaves the map unchanged.
 
 use super::health::{Health, Reports};
-use super::{keyspaces, moves, splits};
+use super::{keyspaces, moves, splits, tokens};
 use crate::planner::{self, DrainError};
+use ringkv_wire::access::Security;
 use ringkv_wire::ids::{ClusterId, KeyspaceId, NodeId};
 use ringkv_wire::msg::admin::{AdminReply, Command, InitOptions, SettingsChange};
+use ringkv_wire::protocol::check_member;
 use ringkv_wire::ring::hash::Routing;
 use ringkv_wire::ring::shard_count::check_shard_count;
 use ringkv_wire::ring::topology::{
@@ -81,7 +83,13 @@ pub fn found(cluster: ClusterId, nodes: &[NodeProfile], options: &InitOptions) -
     let keyspace =
         KeyspaceInfo { id, name, pool: DEFAULT_POOL, routing: Routing::HashTag, watch: None, eventual: None };
     let settings = changed_settings(ClusterSettings::default(), &options.settings)?;
-    Ok(ClusterMap { settings, ..ClusterMap::from_members(cluster, &nodes, &[keyspace], &[meta, pool]) })
+    let security = options.admin_token.map(|hash| Security::founding(hash).into());
+    let map =
+        ClusterMap { settings, security, ..ClusterMap::from_members(cluster, &nodes, &[keyspace], &[meta, pool]) };
+    if nodes.iter().any(|node| check_member(node.versions, map.version).is_err()) {
+        return refuse("the nodes have no protocol version in common; run the same ringkv release on all of them");
+    }
+    Ok(map)
 }
 
 /// Applies `command` to `map`, whose epoch is the one being built. Returns a description of the change.
@@ -90,6 +98,7 @@ pub(super) fn apply(
     command: &Command,
     health: &Health,
     reports: &Reports,
+    wall_ms: u64,
 ) -> Result<String, Refusal> {
     match command {
         Command::Init(_) => refuse(format!(
@@ -115,6 +124,12 @@ pub(super) fn apply(
             map.settings = changed_settings(map.settings, change)?;
             Ok(format!("the settings are now {:?}", map.settings))
         }
+        Command::CreateToken { name, hash, grants, ttl_ms } => {
+            tokens::create(map, (name, *hash), (grants, *ttl_ms), wall_ms)
+        }
+        Command::RevokeToken { name, force } => tokens::revoke(map, name, *force, wall_ms),
+        Command::ReplaceTrust(trust) => tokens::replace_trust(map, trust),
+        Command::ListTokens | Command::ReadTrust => refuse("a plan cannot assume a command that changes nothing"),
         Command::Repair => refuse("a plan cannot assume a repair, which moves no replicas"),
         Command::Plan(_) => refuse("a plan cannot assume another plan"),
         Command::Compact => refuse("a plan cannot assume a compaction, which moves no replicas"),
@@ -143,6 +158,7 @@ fn changed_settings(old: ClusterSettings, change: &SettingsChange) -> Result<Clu
 
 fn join(map: &mut ClusterMap, profile: &NodeProfile, health: &Health) -> Result<String, Refusal> {
     profile.validate().or_else(refuse)?;
+    check_member(profile.versions, map.version).or_else(refuse)?;
     if let Some(node) = map.nodes.iter().find(|node| node.incarnation == profile.incarnation) {
         return Ok(format!("node {} has repeated its join", node.id));
     }

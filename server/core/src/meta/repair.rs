@@ -1,8 +1,9 @@
-//! The changes that need no operator: dead and returning nodes, new addresses, and resets of corrupt stores.
+//! The changes that need no operator: dead and returning nodes, new addresses and versions, and resets of stores.
 
 use super::health::{Health, Reports};
 use super::moves;
 use ringkv_wire::ids::{Now, StoreId};
+use ringkv_wire::limits::VERSION;
 use ringkv_wire::ring::topology::{ClusterMap, NodeInfo, NodeState, ReplicaInfo, StoreReset};
 
 /// Updates the state and the profile of each node in `map`, whose epoch is the one being built.
@@ -28,6 +29,17 @@ pub(super) fn update_nodes(map: &mut ClusterMap, reports: &Reports, health: &Hea
     let is_obsolete = |node: &NodeInfo| node.state == NodeState::Replaced && moves::replicas_on(map, node.id) == 0;
     if let Some(at) = map.nodes.iter().position(is_obsolete) {
         events.push(format!("node {} was replaced and is now removed", map.nodes.remove(at).id));
+    }
+}
+
+/// Raises the active version of `map` to the highest one that all nodes support. Call it after [`update_nodes`].
+///
+/// Every node must be up, because a node that is down may return with an older release than the map lists.
+pub(super) fn raise_version(map: &mut ClusterMap, health: &Health, events: &mut Vec<String>) {
+    let common = map.nodes.iter().map(|node| node.versions.1).fold(VERSION, u16::min);
+    if common > map.version && health.is_complete && health.down.is_empty() {
+        map.version = common;
+        events.push(format!("all nodes support protocol version {common}, and the cluster now uses it"));
     }
 }
 

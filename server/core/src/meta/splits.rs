@@ -5,6 +5,7 @@ use super::health::{Health, Reports};
 use super::moves::has_failed;
 use super::repair::has_majority;
 use ringkv_wire::ids::{NodeId, ShardId, StoreId};
+use ringkv_wire::protocol::Feature;
 use ringkv_wire::ring::shard_count::{SHARD_BITS_DEFAULT_MIN, STORE_REPLICAS_DEFAULT, STORE_REPLICAS_MAX};
 use ringkv_wire::ring::topology::{ClusterMap, META_POOL, NodeState, PoolInfo, ReplicaInfo, ShardInfo, ShardState};
 use std::cmp::Reverse;
@@ -77,6 +78,13 @@ impl<'a> Splits<'a> {
     fn check(&self, map: &ClusterMap, shard: &ShardInfo) -> Result<[ShardId; 2], Refusal> {
         let (id, size) = (shard.id, self.size(shard.id));
         let not_yet = |reason: &str| Err(Refusal::NotYet(format!("shard {id} cannot split yet: {reason}")));
+        if !map.has_feature(Feature::ShardSplits) {
+            let (needed, active) = (Feature::ShardSplits.version(), map.version);
+            return refuse(format!(
+                "shard {id} cannot split: splits need protocol version {needed}, but the cluster uses {active}; \
+                 upgrade the nodes that `kvctl node list` shows with a lower version"
+            ));
+        }
         let Some(children) = map.children_of(id) else {
             return refuse(format!("shard {id} cannot split, because it has the smallest possible range"));
         };

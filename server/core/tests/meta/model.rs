@@ -111,7 +111,7 @@ impl Model {
     }
 
     pub fn request(&mut self, id: u64, command: Command) -> AdminReply {
-        self.controller.on_request(StoreId::new(1, 0), AdminRequest { id, command });
+        self.controller.on_request(StoreId::new(1, 0), AdminRequest { id, command }, None);
         for _ in 0..4 * STEPS_PER_S {
             self.step();
             if let Some(reply) = self.replies.remove(&id) {

@@ -67,9 +67,7 @@ async fn ask_to_join(
         },
         Ok(AdminReply::Refused(reason)) => return Err(NodeError::Join(reason)),
         Ok(AdminReply::Unavailable(reason)) => Err(format!("{to}: {reason}")),
-        Ok(AdminReply::NoCluster | AdminReply::Plan(_) | AdminReply::Compaction(_)) => {
-            Err(format!("{to} sent an unexpected reply"))
-        }
+        Ok(_) => Err(format!("{to} sent an unexpected reply")),
         Err(e) => Err(e.to_string()),
     })
 }

@@ -67,7 +67,7 @@ fn invalid_frames_close_the_connection() {
     let mut reply = [0; HELLO_BYTES];
     stream.read_exact(&mut reply).unwrap();
     let reply = Hello::decode(&reply).unwrap();
-    assert_eq!((reply.status, reply.versions), (HandshakeStatus::UnsupportedVersion, (VERSION, VERSION)));
+    assert_eq!((reply.status, reply.versions), (HandshakeStatus::UnsupportedVersion, ringkv_wire::protocol::SUPPORTED));
     assert_eq!(bytes_until_close(stream), 0);
     cluster.wait_for_log(1, &format!("the peer uses protocol version {}", VERSION + 9));
     let mut valid = Vec::new();

@@ -85,7 +85,13 @@ impl Cluster {
     pub fn init_command(&self) -> Command {
         let ClusterSpec { nodes, replicas, shards, replace_after_ms, .. } = self.spec;
         let settings = SettingsChange { replace_after_ms, ..SettingsChange::default() };
-        Command::Init(InitOptions { nodes: Some(nodes), replicas: Some(replicas), shards: Some(shards), settings })
+        Command::Init(InitOptions {
+            nodes: Some(nodes),
+            replicas: Some(replicas),
+            shards: Some(shards),
+            settings,
+            admin_token: None,
+        })
     }
 
     /// Founds the cluster, and waits until every running node has opened its stores.

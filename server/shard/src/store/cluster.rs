@@ -3,7 +3,7 @@
 //! - `maps` receives cluster maps, makes them durable and passes them on.
 //! - `replicas` is the store reconciler: it creates and deletes replicas as the map says.
 //! - `reporter` finds the meta leader and reports to it.
-//! - `admin` forwards the admin requests of clients to the meta leader.
+//! - `admin` forwards the admin requests of clients to the meta leader, and writes the audit log.
 //!
 //! All of this runs in [`Store::cluster_tick`], so an iteration that only serves requests pays for one comparison.
 
@@ -25,6 +25,7 @@ use bytes::Bytes;
 use ringkv_storage::error::StorageError;
 use ringkv_wire::ids::{Now, ShardId, StoreId};
 use ringkv_wire::msg::meta::MetaMessage;
+use ringkv_wire::protocol::VersionMismatch;
 use std::collections::BTreeSet;
 
 /// Interval of the reconcilers while a replica of this store is being created, moved or deleted, ns.
@@ -37,6 +38,8 @@ pub(super) enum Exit {
     Reopen,
     /// The store's node was removed from the cluster.
     Removed,
+    /// The cluster has activated a protocol version that the store's node does not support.
+    Version(VersionMismatch),
     /// A file of the store was deleted, renamed or replaced.
     Displaced(StorageError),
 }
@@ -159,9 +162,9 @@ impl<H: Host> Store<H> {
             MetaMessage::Epoch(epoch) => self.compare_epochs(from, epoch),
             MetaMessage::Report(report) => self.on_report(now, from, report),
             MetaMessage::Leader(leader) => self.on_leader_hint(now, from, leader),
-            MetaMessage::Request(request) => {
+            MetaMessage::Request(request, token) => {
                 if let Some(controller) = self.controller() {
-                    controller.on_request(from, request);
+                    controller.on_request(from, request, token);
                     self.cluster.wake();
                 }
             }

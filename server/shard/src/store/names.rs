@@ -49,7 +49,15 @@ impl<H: Host> Store<H> {
             HandshakeStatus::Removed => {
                 format!("it is node {}, which was removed from the cluster; stop that process", hello.from.node)
             }
-            _ => "it uses another protocol version; run the same ringkv release on both sides".to_owned(),
+            // The client retries, and the store is about to get the newer map.
+            HandshakeStatus::NewToken => return,
+            HandshakeStatus::Outdated => format!(
+                "it is {}, which supports protocol versions up to {}, but the cluster uses version {}; upgrade it",
+                self.node_name(hello.from.node),
+                hello.versions.1,
+                self.newest_map().version
+            ),
+            status => status.to_string(),
         };
         tracing::warn!("rejected {sender} at {}: {cause}", self.remote_name(conn));
     }
@@ -60,7 +68,10 @@ impl<H: Host> Store<H> {
             // A node that is starting accepts a later attempt.
             HandshakeStatus::Starting => return,
             HandshakeStatus::UnsupportedVersion => {
-                "it uses another protocol version; run the same ringkv release on all nodes".to_owned()
+                "the two nodes have no protocol version in common; upgrade the older one".to_owned()
+            }
+            status if status.is_denial() => {
+                "it does not accept this node's certificate; start all nodes with the same TLS settings".to_owned()
             }
             HandshakeStatus::WrongCluster => format!(
                 "the node at that address belongs to cluster {}, not to cluster {}; start the right node there, or \

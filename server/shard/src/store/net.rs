@@ -1,7 +1,7 @@
 //! The store's network layer, on top of the byte streams that the host provides.
 //!
 //! - `ingress` limits the client input of each iteration.
-//! - `inbound` handles handshakes, decodes requests and encodes replies.
+//! - `inbound` handles handshakes, checks rights, decodes requests and encodes replies.
 //! - `peers` maintains the outbound links to other stores, and `link_output` buffers and queues their messages.
 //! - `progress` keeps the timeouts of clients and peers from firing during large transfers.
 //!
@@ -62,7 +62,7 @@ impl Net {
         self.links.set_map(host, map, peers);
     }
 
-    /// Returns the encoded map, which follows the first byte of its meta message.
+    /// Returns the encoded map with its secrets, which follows the first byte of its meta message.
     fn map_bytes(&self) -> &[u8] {
         self.map_message.get(1..).unwrap_or_default()
     }

@@ -25,6 +25,7 @@ use ringkv_storage::engine::{Engine, EngineOptions};
 use ringkv_storage::error::{DiskError, StorageError};
 use ringkv_storage::wal::{Record, Wal, WalOptions};
 use ringkv_wire::ids::{Now, ReplicaId, ShardId};
+use ringkv_wire::protocol::check_member;
 use ringkv_wire::ring::topology::ClusterMap;
 use std::collections::BTreeSet;
 
@@ -174,6 +175,7 @@ fn check_map(config: &StoreConfig, map: &ClusterMap) -> Result<(), StoreError> {
     if map.is_removed(config.id.node) {
         return Err(StoreError::Removed { store: config.id });
     }
+    check_member(config.profile.versions, map.version)?;
     if map.cluster != config.map.cluster || map.address(config.id).is_none() {
         let what = format!("the map of cluster {} does not list this store; use another data directory", map.cluster);
         return Err(StoreError::Config { store: config.id, what });

@@ -10,6 +10,7 @@ use crate::store::meter::MeterJson;
 use crate::store::net::ReplyTo;
 use crate::store::shard_state::INTERNAL_KEYSPACE;
 use ringkv_core::raft::{PeerStatus, ProgressState};
+use ringkv_wire::access::Right;
 use ringkv_wire::eventual::status::EventualStatus;
 use ringkv_wire::frame::{self, Kind};
 use ringkv_wire::ids::{MemberId, ShardId};
@@ -149,6 +150,7 @@ impl<H: Host> Store<H> {
 
     pub(super) fn on_status_request(&mut self, reply_to: ReplyTo) {
         let now_ns = self.host.now().boot_ns;
+        let shows_keys = self.net.conns.principal(reply_to.conn).is_some_and(|sender| sender.has(Right::Read));
         let stores = |members: &[MemberId]| members.iter().map(|member| member.store.to_string()).collect();
         let follower = |peer: PeerStatus| FollowerJson {
             store: peer.member.store.to_string(),
@@ -197,7 +199,7 @@ impl<H: Host> Store<H> {
             gossip: self.context.as_ref().and_then(|context| context.gossip_status()),
             host: self.context.as_ref().and_then(|context| context.host_status()),
             shards: shards.collect(),
-            measurements: self.meter_json(now_ns, &eventual),
+            measurements: self.meter_json(now_ns, &eventual, shows_keys),
             eventual,
         };
         let mut body = Vec::new();

@@ -75,7 +75,12 @@ pub(super) async fn connect_cluster<'a>(
     let started = Instant::now();
     // The demo follows the same shards from its start to its end.
     let settings = SettingsChange { auto_split: Some(false), ..SettingsChange::default() };
-    let options = InitOptions { nodes: Some(args.nodes.into()), replicas: Some(args.replicas), shards: None, settings };
+    let options = InitOptions {
+        nodes: Some(args.nodes.into()),
+        replicas: Some(args.replicas),
+        settings,
+        ..InitOptions::default()
+    };
     let founder = crate::cluster::found(&cluster.args(), options).await.context("cannot found the demo's cluster")?;
     let admin = crate::cluster::wait_until_ready(&founder).await?;
     let client = Client::builder().seeds(cluster.seeds()).connect_timeout(ELECTION_TIMEOUT).connect().await;

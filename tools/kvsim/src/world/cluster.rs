@@ -86,8 +86,12 @@ fn first_map(plan: &Plan, founders: &[Node]) -> ClusterMap {
         split_bytes: plan.split_bytes,
         ..SettingsChange::default()
     };
-    let options =
-        InitOptions { nodes: None, replicas: Some(plan.replicas), shards: Some(1 << plan.shard_bits), settings };
+    let options = InitOptions {
+        replicas: Some(plan.replicas),
+        shards: Some(1 << plan.shard_bits),
+        settings,
+        ..Default::default()
+    };
     let mut map = ringkv_core::meta::found(ClusterId([7; 16]), &profiles, &options).expect("the plan is valid");
     if plan.static_map {
         map.pools.retain(|pool| pool.id != META_POOL);

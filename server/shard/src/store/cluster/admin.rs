@@ -1,8 +1,12 @@
 //! Forwards the admin requests of clients to the meta leader, so that a client may ask any store.
+//!
+//! In a secured cluster, the store that receives a command also writes the audit log: one line before it passes the
+//! command on, so that a crash cannot hide it, and one with the outcome.
 
 use crate::host::Host;
 use crate::store::Store;
 use crate::store::net::ReplyTo;
+use ringkv_core::access::Principal;
 use ringkv_wire::frame::{self, Kind};
 use ringkv_wire::ids::Now;
 use ringkv_wire::msg::admin::{AdminReply, AdminRequest, Command};
@@ -17,6 +21,7 @@ const TIMEOUT_NS: u64 = 4_000_000_000;
 
 struct Forward {
     request: AdminRequest,
+    sender: Principal,
     reply_to: ReplyTo,
     /// Time of the next send, boot ns.
     send_ns: u64,
@@ -24,12 +29,21 @@ struct Forward {
 
 /// The requests that await the meta leader's reply.
 #[derive(Default)]
-pub(super) struct Forwards(Vec<Forward>);
+pub(super) struct Forwards {
+    waiting: Vec<Forward>,
+    /// The ID of the last compaction request. Its sender repeats it to learn the progress.
+    compaction_id: Option<u64>,
+}
 
 impl Forwards {
     pub(super) fn resend_now(&mut self) {
-        self.0.iter_mut().for_each(|forward| forward.send_ns = 0);
+        self.waiting.iter_mut().for_each(|forward| forward.send_ns = 0);
     }
+}
+
+/// Returns whether the audit log records `command`. Tools ask for plans in a loop, and a plan reveals no secret.
+fn is_audited(sender: &Principal, command: &Command) -> bool {
+    *sender != Principal::Anyone && !matches!(command, Command::Plan(_))
 }
 
 impl<H: Host> Store<H> {
@@ -41,19 +55,52 @@ impl<H: Host> Store<H> {
                 return self.send_admin_reply(reply_to, &AdminReply::Refused(reason));
             }
         };
+        let Some(sender) = self.net.conns.principal(reply_to.conn).cloned() else { return };
         if request.command == Command::Compact {
+            if self.cluster.forwards.compaction_id.replace(request.id) != Some(request.id) {
+                self.audit_request(&sender, reply_to, &request);
+            }
             let reply = self.on_compact_request(request.id);
             return self.send_admin_reply(reply_to, &reply);
         }
         if request.command == Command::Repair {
+            self.audit_request(&sender, reply_to, &request);
             self.pull_soon(self.timing.iteration_start(), None);
             return self.send_admin_reply(reply_to, &AdminReply::Done { epoch: self.map.epoch });
         }
         if let Some(reply) = self.answer_locally(&request) {
             return self.send_admin_reply(reply_to, &reply);
         }
-        self.cluster.forwards.0.push(Forward { request, reply_to, send_ns: 0 });
+        self.audit_request(&sender, reply_to, &request);
+        self.cluster.forwards.waiting.push(Forward { request, sender, reply_to, send_ns: 0 });
         self.cluster.wake();
+    }
+
+    fn audit_request(&self, sender: &Principal, reply_to: ReplyTo, request: &AdminRequest) {
+        if !is_audited(sender, &request.command) {
+            return;
+        }
+        let command = match &request.command {
+            // The trust state contains private keys.
+            Command::ReplaceTrust(_) => "\"replace_trust\"".to_owned(),
+            command => serde_json::to_string(command).unwrap_or_default(),
+        };
+        let (from, id) = (self.remote_name(reply_to.conn), request.id);
+        tracing::info!(target: "audit", "audit: {sender} at {from} sends request {id:016x}: {command}");
+    }
+
+    /// Passes the outcome of a forwarded request to its sender and to the audit log.
+    fn finish_forward(&mut self, Forward { request, sender, reply_to, .. }: Forward, reply: &AdminReply) {
+        if is_audited(&sender, &request.command) {
+            let outcome = match reply {
+                AdminReply::Done { epoch } => format!("is applied in map epoch {epoch}"),
+                AdminReply::Refused(reason) => format!("is refused: {reason}"),
+                AdminReply::Unavailable(reason) => format!("has an unknown outcome: {reason}"),
+                _ => "is answered".to_owned(),
+            };
+            tracing::info!(target: "audit", "audit: request {:016x} of {sender} {outcome}", request.id);
+        }
+        self.send_admin_reply(reply_to, reply);
     }
 
     /// Answers a request that needs no meta leader. The founders of a cluster join before there is one.
@@ -68,7 +115,7 @@ impl<H: Host> Store<H> {
             )),
             Command::Join(profile) if map.nodes.iter().any(|node| node.incarnation == profile.incarnation) => done,
             _ if self.failed.is_some() => AdminReply::Unavailable(format!("store {me} has failed; ask another node")),
-            _ if self.cluster.forwards.0.len() >= FORWARDS_MAX => {
+            _ if self.cluster.forwards.waiting.len() >= FORWARDS_MAX => {
                 AdminReply::Unavailable(format!("store {me} has too many admin requests; retry later"))
             }
             _ => return None,
@@ -77,24 +124,26 @@ impl<H: Host> Store<H> {
 
     /// Sends the requests that are due and times out the old ones. Returns the time of the next send, boot ns.
     pub(super) fn forward_tick(&mut self, now: Now) -> u64 {
-        let mut forwards = std::mem::take(&mut self.cluster.forwards.0);
+        let mut forwards = std::mem::take(&mut self.cluster.forwards.waiting);
         for expired in forwards.extract_if(.., |forward| now.boot_ns >= forward.reply_to.received_ns + TIMEOUT_NS) {
             let reason = "the meta group has not answered; it needs a majority of its replicas, see `kvctl status`";
-            self.send_admin_reply(expired.reply_to, &AdminReply::Unavailable(reason.into()));
+            self.finish_forward(expired, &AdminReply::Unavailable(reason.into()));
         }
         for forward in forwards.iter_mut().filter(|forward| now.boot_ns >= forward.send_ns) {
             forward.send_ns = now.boot_ns + RESEND_NS;
             if let Some(leader) = self.cluster.reporter.leader() {
-                self.send_meta(leader, MetaMessage::Request(forward.request.clone()));
+                let token = forward.sender.token().map(|token| token.hash);
+                self.send_meta(leader, MetaMessage::Request(forward.request.clone(), token));
             }
         }
-        self.cluster.forwards.0 = forwards;
-        self.cluster.forwards.0.iter().map(|forward| forward.send_ns).min().unwrap_or(u64::MAX)
+        self.cluster.forwards.waiting = forwards;
+        self.cluster.forwards.waiting.iter().map(|forward| forward.send_ns).min().unwrap_or(u64::MAX)
     }
 
     pub(super) fn on_admin_reply(&mut self, id: u64, reply: &AdminReply) {
-        let answered: Vec<_> = self.cluster.forwards.0.extract_if(.., |forward| forward.request.id == id).collect();
-        answered.into_iter().for_each(|forward| self.send_admin_reply(forward.reply_to, reply));
+        let answered: Vec<_> =
+            self.cluster.forwards.waiting.extract_if(.., |forward| forward.request.id == id).collect();
+        answered.into_iter().for_each(|forward| self.finish_forward(forward, reply));
     }
 
     fn send_admin_reply(&mut self, reply_to: ReplyTo, reply: &AdminReply) {

@@ -7,6 +7,7 @@ use crate::store::{Store, TaskResult};
 use ringkv_storage::error::StorageError;
 use ringkv_wire::ids::{Now, ShardId, StoreId};
 use ringkv_wire::msg::meta::MetaMessage;
+use ringkv_wire::protocol::check_member;
 use ringkv_wire::ring::topology::{ClusterMap, NodeInfo, ShardInfo};
 use std::sync::Arc;
 
@@ -48,8 +49,12 @@ impl<H: Host> Store<H> {
         }
         if map.is_removed(self.config.id.node) {
             self.cluster.exit = Some(Exit::Removed);
+        } else if let Err(mismatch) = check_member(self.config.profile.versions, map.version) {
+            self.cluster.exit = Some(Exit::Version(mismatch));
         } else if map.address(self.config.id).is_some() {
             self.cluster.maps.pending = Some(map);
+            // A revocation must not wait until the map is durable.
+            self.close_invalid_conns(self.timing.iteration_start());
         }
     }
 

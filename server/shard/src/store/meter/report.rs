@@ -47,7 +47,8 @@ impl LoadJson {
 }
 
 impl<H: Host> Store<H> {
-    pub(crate) fn meter_json(&self, now_ns: u64, eventual: &EventualStatus) -> MeterJson {
+    /// `shows_keys` tells whether the recipient may read all keyspaces, and may therefore learn the hot keys.
+    pub(crate) fn meter_json(&self, now_ns: u64, eventual: &EventualStatus, shows_keys: bool) -> MeterJson {
         let totals = &self.meter.totals;
         let operations = Operation::TIMED.map(|op| (op.name(), totals.operations[op as usize].latency));
         let histograms = operations.into_iter().chain([("wal_fsync", totals.wal_fsync)]).collect();
@@ -60,7 +61,7 @@ impl<H: Host> Store<H> {
             uptime_ms: now_ns.saturating_sub(self.meter.opened_ns) / 1_000_000,
             latency: LatencyJson { bounds_us: &BOUNDS_US, histograms },
             load: self.shards.iter().map(of_raft).chain(eventual.replicas.iter().filter_map(of_eventual)).collect(),
-            hot_keys: self.meter.hot_keys.report(now_ns),
+            hot_keys: if shows_keys { self.meter.hot_keys.report(now_ns) } else { Vec::new() },
         }
     }
 

@@ -2,7 +2,9 @@
 //!
 //! Each connection has a frame decoder and an output buffer. Replies and rejections are encoded directly into that
 //! buffer. The limits below, and those in `buffers`, bound the memory that slow or misbehaving clients can use.
+//! `access` accepts or rejects the handshake, and carries out the decisions of access control.
 
+mod access;
 mod buffers;
 
 use crate::host::{ConnId, Host, NetEvent};
@@ -12,8 +14,10 @@ use crate::store::net::ReplyTo;
 use crate::store::net::shared_frames::SharedFrames;
 use crate::store::slot::Slot;
 use bytes::Bytes;
+use ringkv_core::access::{Principal, authorize};
+use ringkv_wire::access::Right;
 use ringkv_wire::frame::{self, Decoder, Kind, Message};
-use ringkv_wire::hello::{ANY_STORE, HandshakeStatus, Hello, Link, Role};
+use ringkv_wire::hello::{Link, Role};
 use ringkv_wire::ids::{Now, StoreId};
 use ringkv_wire::limits;
 use ringkv_wire::msg::client::{STATUS_HEADER_BYTES, StatusHeader, WriteResult, encode_write_reply};
@@ -36,6 +40,9 @@ const RECEIVING_NS: u64 = 500_000_000;
 /// An inbound connection with a valid hello.
 struct Conn {
     role: Role,
+    principal: Principal,
+    /// The negotiated protocol version.
+    version: u16,
     /// The remote store. Meaningful only if `role` is `Role::Store`.
     peer: StoreId,
     link: Link,
@@ -73,6 +80,8 @@ pub(crate) struct Conns {
     /// The bound on `total_backlog_bytes`, and twice the bound on `total_partial_bytes`.
     buffer_bytes: usize,
     refusals: buffers::Refusals,
+    /// Time of the next search for connections whose token has expired, boot ns.
+    next_credential_check_ns: u64,
 }
 
 impl Conn {
@@ -171,6 +180,11 @@ impl Conns {
         host.backlog_bytes(conn) + self.open.get(&conn).map_or(0, Conn::buffered_bytes)
     }
 
+    /// Returns the sender of the connection's messages, or `None` if the connection is closed.
+    pub(crate) fn principal(&self, conn: ConnId) -> Option<&Principal> {
+        self.open.get(&conn).map(|open| &open.principal)
+    }
+
     pub(crate) fn is_open(&self, conn: ConnId) -> bool {
         self.open.contains_key(&conn)
     }
@@ -233,7 +247,7 @@ impl Conns {
 impl<H: Host> Store<H> {
     pub(super) fn on_net_event(&mut self, now: Now, event: NetEvent) {
         match event {
-            NetEvent::Opened { conn, hello, inbound: true } => self.on_handshake(conn, &hello),
+            NetEvent::Opened { conn, hello, inbound: true } => self.on_handshake(now, conn, &hello),
             NetEvent::Opened { conn, hello, inbound: false } => self.on_link_opened(now, conn, &hello),
             NetEvent::Received { conn, bytes } => self.on_received(now, conn, bytes),
             NetEvent::Closed { conn } => {
@@ -241,70 +255,6 @@ impl<H: Host> Store<H> {
                 self.net.links.on_closed(now, conn, self.host.random());
             }
         }
-    }
-
-    fn local_hello(&self, status: HandshakeStatus) -> Hello {
-        Hello {
-            cluster: self.map.cluster,
-            role: Role::Store,
-            status,
-            from: self.config.id,
-            epoch: self.map.epoch,
-            ..Hello::client(Default::default(), Default::default())
-        }
-    }
-
-    fn on_handshake(&mut self, conn: ConnId, hello: &Hello) {
-        let status = self.validate_handshake(hello);
-        if status != HandshakeStatus::Accepted {
-            self.log_rejected_hello(conn, hello, status);
-            self.host.send(conn, Bytes::copy_from_slice(&self.local_hello(status).encode()));
-            self.host.close(conn);
-            return;
-        }
-        let decoder = Decoder::new(PARTIAL_BYTES_MAX);
-        let peer = hello.from;
-        let open = Conn {
-            role: hello.role,
-            peer,
-            link: hello.link,
-            received_ns: 0,
-            decoder,
-            partial_bytes: 0,
-            shared: SharedFrames::default(),
-            out: Vec::new(),
-            open_reply: None,
-            last_out_bytes: 0,
-            in_flight: 0,
-            progress: Default::default(),
-        };
-        self.net.conns.open.insert(conn, open);
-        self.host.send(conn, Bytes::copy_from_slice(&self.local_hello(status).encode()));
-        if hello.role == Role::Store {
-            self.compare_epochs(peer, hello.epoch);
-        }
-    }
-
-    fn validate_handshake(&self, hello: &Hello) -> HandshakeStatus {
-        let me = self.config.id;
-        let wrong_cluster = hello.cluster != self.map.cluster;
-        if !hello.is_version_compatible() {
-            return HandshakeStatus::UnsupportedVersion;
-        }
-        // A client may leave the cluster id and the target unset. A store must name the cluster.
-        if wrong_cluster && (hello.cluster != Default::default() || hello.role == Role::Store) {
-            return HandshakeStatus::WrongCluster;
-        }
-        let wrong_node = hello.target.node.0 != 0 && hello.target.node != me.node;
-        let wrong_store = hello.target.store != ANY_STORE && hello.target.store != me.store;
-        if wrong_node || (wrong_store && hello.target.node.0 != 0) {
-            return HandshakeStatus::WrongStore;
-        }
-        // A node that the map does not list yet is accepted: it brings the newer map.
-        if hello.role == Role::Store && self.map.is_removed(hello.from.node) {
-            return HandshakeStatus::Removed;
-        }
-        HandshakeStatus::Accepted
     }
 
     fn on_received(&mut self, now: Now, conn: ConnId, bytes: Bytes) {
@@ -347,24 +297,30 @@ impl<H: Host> Store<H> {
 
     fn on_message(&mut self, now: Now, conn: ConnId, message: Message) {
         let Some(open) = self.net.conns.open.get_mut(&conn) else { return };
-        let (role, peer) = (open.role, open.peer);
+        if open.principal.token().is_some_and(|token| token.has_expired(now.wall_ms)) {
+            return self.close_invalid_conns(now);
+        }
+        let peer = open.peer;
         let op = match message.kind {
             Kind::Read => Operation::Read,
             Kind::Write => Operation::Write,
             _ => Operation::Other,
         };
         let reply_to = ReplyTo { conn, id: message.id, part: None, received_ns: now.boot_ns, op };
-        match (message.kind, role) {
-            (Kind::Peer, Role::Store) => self.on_peer_messages(now, conn, peer, message.body),
-            (Kind::Snapshot, Role::Store) => self.on_snapshot_message(now, conn, peer, message.body),
-            (Kind::Progress, Role::Store) => self.expect_large_input(message.id),
-            (Kind::Meta, Role::Store) => self.on_meta_frame(now, conn, peer, message.body),
-            (Kind::Replication, Role::Store) => self.on_replication_frame(conn, peer, message.body),
-            (Kind::Write | Kind::Read | Kind::Eventual | Kind::Query | Kind::Map | Kind::Status | Kind::Admin, _) => {
+        if let Err(denial) = authorize(&self.map, &open.principal, open.role, &message) {
+            return self.deny(reply_to, message.kind, denial);
+        }
+        match message.kind {
+            Kind::Peer => self.on_peer_messages(now, conn, peer, message.body),
+            Kind::Snapshot => self.on_snapshot_message(now, conn, peer, message.body),
+            Kind::Progress => self.expect_large_input(message.id),
+            Kind::Meta => self.on_meta_frame(now, conn, peer, message.body),
+            Kind::Replication => self.on_replication_frame(conn, peer, message.body),
+            request => {
                 open.in_flight += 1;
                 let busy = open.in_flight > self.config.limits.in_flight_requests
                     || self.host.backlog_bytes(conn) + open.buffered_bytes() > BACKLOG_BUSY_BYTES;
-                match message.kind {
+                match request {
                     _ if busy => self.reject(reply_to, Status::Busy),
                     Kind::Write => self.on_write_request(reply_to, message.body),
                     Kind::Read => self.on_read_request(now, reply_to, message.body),
@@ -372,18 +328,9 @@ impl<H: Host> Store<H> {
                     Kind::Eventual => self.on_eventual_request(now, reply_to, message.body),
                     Kind::Map => self.on_map_request(reply_to, message.body),
                     Kind::Admin => self.on_admin_request(reply_to, &message.body),
-                    _ => self.on_status_request(reply_to),
+                    Kind::Status => self.on_status_request(reply_to),
+                    _ => self.reject(reply_to, Status::Malformed),
                 }
-            }
-            _ => {
-                tracing::warn!(
-                    "closed a connection from {}, which sent a message of kind {} that it may not send; run the same \
-                     ringkv release on both sides",
-                    self.remote_name(conn),
-                    message.kind as u8
-                );
-                self.net.conns.remove(conn);
-                self.host.close(conn);
             }
         }
     }
@@ -445,13 +392,19 @@ impl<H: Host> Store<H> {
         header
     }
 
-    /// Replies with the cluster map, or with only a header if the client's epoch is current.
+    /// Replies with the cluster map, or with only a header if the client's epoch is current. Only a node, or a token
+    /// that may add one, gets the map's secrets.
     fn on_map_request(&mut self, reply_to: ReplyTo, body: Bytes) {
         let epoch = body.get(..8).and_then(|b| b.try_into().ok()).map_or(0, u64::from_le_bytes);
         let mut reply = Vec::with_capacity(STATUS_HEADER_BYTES + self.net.map_bytes().len());
         self.status_header(None, Status::Ok).encode(0, &mut reply);
+        let Some(Conn { principal, version, .. }) = self.net.conns.open.get(&reply_to.conn) else { return };
         if epoch < self.map.epoch {
-            reply.extend_from_slice(self.net.map_bytes());
+            if self.map.security.is_some() && principal.has(Right::Join) {
+                reply.extend_from_slice(self.net.map_bytes());
+            } else {
+                self.map.encode_for_client(self.net.map_bytes(), *version, principal.token(), &mut reply);
+            }
         }
         if let Some(out) = self.net.conns.reply_buffer(reply_to.conn) {
             frame::encode(Kind::MapReply, reply_to.id, &reply, out);

@@ -7,6 +7,7 @@
 //! The links to the stores that share a shard with this one are always kept. Any other link is opened by its first
 //! message and closed when it has been idle.
 
+use crate::config::StoreConfig;
 use crate::host::{ConnId, Host};
 use crate::store::Store;
 use crate::store::cluster::Exit;
@@ -16,6 +17,7 @@ use ringkv_wire::frame::Kind;
 use ringkv_wire::hello::{HandshakeStatus, Hello, Link, Role};
 use ringkv_wire::ids::{Now, StoreId};
 use ringkv_wire::msg::peer::PeerMessage;
+use ringkv_wire::protocol::check_member;
 use ringkv_wire::ring::topology::{ClusterMap, NodeState};
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
@@ -167,18 +169,19 @@ impl PeerLinks {
 
     /// Connects the links that are down and whose backoff has ended.
     ///
-    /// `local` is the address of the other stores of this node, and `announced` returns a peer's address from gossip.
+    /// `announced` returns a peer's address from gossip.
     fn tick<H: Host>(
         &mut self,
         now: Now,
         host: &H,
-        (me, local): (StoreId, &Address),
+        config: &StoreConfig,
         announced: impl Fn(StoreId) -> Option<Address>,
     ) {
         if now.boot_ns < self.next_connect_ns {
             return;
         }
         self.next_connect_ns = u64::MAX;
+        let (me, local, versions) = (config.id, &config.local_address, config.profile.versions);
         for (&(peer, link), peer_link) in &mut self.by_peer {
             let retry_ns = match peer_link.state {
                 LinkState::New => 0,
@@ -196,7 +199,7 @@ impl PeerLinks {
             let address = if peer.node == me.node { Some(local) } else { untried.or(self.map.address(peer)) };
             let Some(address) = address.cloned() else { continue };
             let (cluster, epoch, to_peer) = (self.map.cluster, self.map.epoch, Hello::client(Default::default(), peer));
-            let hello = Hello { cluster, role: Role::Store, link, from: me, epoch, ..to_peer };
+            let hello = Hello { versions, cluster, role: Role::Store, link, from: me, epoch, ..to_peer };
             peer_link.state = LinkState::Opening { conn: host.connect(&address, hello) };
             peer_link.address = Some(address);
         }
@@ -317,7 +320,7 @@ impl<H: Host> Store<H> {
     pub(crate) fn connect_links(&mut self, now: Now) {
         let (config, context) = (&self.config, &self.context);
         let announced = |peer: StoreId| context.as_ref()?.announced_address(peer.node);
-        self.net.links.tick(now, &self.host, (config.id, &config.local_address), announced);
+        self.net.links.tick(now, &self.host, config, announced);
     }
 
     /// Closes the connections to addresses that their nodes no longer advertise. Over such a connection, a node could
@@ -349,6 +352,13 @@ impl<H: Host> Store<H> {
         }
         if hello.status == HandshakeStatus::Removed && hello.cluster == self.map.cluster {
             self.cluster.exit = Some(Exit::Removed);
+        }
+        if hello.status == HandshakeStatus::Outdated
+            && hello.cluster == self.map.cluster
+            && let Err(mismatch) = check_member(self.config.profile.versions, hello.versions.0)
+        {
+            self.cluster.exit = Some(Exit::Version(mismatch));
+            return self.host.close(conn);
         }
         // A new node is expected at the address of a replaced one, and a founder waits a few seconds for its cluster.
         let is_expected = self.map.node(peer.node).is_some_and(|node| node.state == NodeState::Replaced)

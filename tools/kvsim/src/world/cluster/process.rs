@@ -151,6 +151,7 @@ impl Cluster {
             }
             StoreError::Storage { .. } => is_corrupt,
             StoreError::Config { .. } => false,
+            StoreError::Version(mismatch) => mismatch.active == self.map().version,
             StoreError::Removed { store } => self.map().is_removed(store.node),
         }
     }

@@ -1,0 +1,109 @@
+//! Access control: tokens, their rights, and the part of the cluster map that only nodes receive (PROTOCOL.md §12).
+//!
+//! A client proves its identity with a [`Token`] in its hello. The map stores only the token's SHA-256 hash, in a
+//! [`TokenInfo`]. `docs/design/access.md` explains the design.
+
+mod encoding;
+mod grant;
+mod token;
+
+pub use grant::{Grant, Right};
+pub use token::{InvalidToken, Token, TokenHash};
+
+use crate::hello::HandshakeStatus;
+use serde::{Deserialize, Serialize};
+use std::fmt;
+
+/// The name of the token with which a secured cluster is founded.
+pub const FIRST_TOKEN_NAME: &str = "admin";
+
+/// The part of a secured cluster's map that only nodes receive in full.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Security {
+    /// The tokens that are not revoked, sorted by hash. A client's copy of the map has only the client's own token.
+    pub tokens: Vec<TokenInfo>,
+    /// The certificate authorities and keys of the cluster. A client's copy of the map has none.
+    pub trust: Trust,
+}
+
+/// What the cluster knows about a token. It never changes after the token's creation.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TokenInfo {
+    /// The name under which the token is listed, revoked and logged.
+    pub name: String,
+    /// The hash of the token's secret.
+    pub hash: TokenHash,
+    /// The rights of the token's holder.
+    pub grants: Vec<Grant>,
+    /// The time of the creation, in ms since the Unix epoch. It is 0 for the token that founded the cluster.
+    pub created_ms: u64,
+    /// The time from which the token is refused, in ms since the Unix epoch.
+    pub expires_ms: Option<u64>,
+}
+
+/// The TLS layer's state: certificate authorities, their keys, and gossip keys. The meta group only stores it.
+#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Trust {
+    /// The number of times that the state has been replaced.
+    pub revision: u64,
+    /// At most [`TRUST_BYTES_MAX`](crate::limits::TRUST_BYTES_MAX) bytes. `Debug` hides them.
+    #[serde(with = "encoding::base64_text")]
+    pub bytes: Vec<u8>,
+}
+
+impl fmt::Debug for Trust {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "Trust(revision {}, {} bytes)", self.revision, self.bytes.len())
+    }
+}
+
+impl Security {
+    /// Returns the state of a new cluster: one administrator's token that does not expire, and an empty trust state.
+    pub fn founding(hash: TokenHash) -> Security {
+        let (name, grants) = (FIRST_TOKEN_NAME.into(), vec![Grant::cluster(Right::Admin)]);
+        let admin = TokenInfo { name, hash, grants, created_ms: 0, expires_ms: None };
+        Security { tokens: vec![admin], trust: Trust::default() }
+    }
+
+    /// Returns the token with this hash, even if it has expired.
+    ///
+    /// The comparison need not take constant time: its duration can reveal only parts of hashes, not of secrets.
+    pub fn token(&self, hash: &TokenHash) -> Option<&TokenInfo> {
+        self.tokens.binary_search_by(|info| info.hash.cmp(hash)).ok().and_then(|at| self.tokens.get(at))
+    }
+
+    /// Looks up `token` at the wall-clock time `wall_ms`. `epoch` is that of the map to which this state belongs.
+    ///
+    /// ```
+    /// use ringkv_wire::access::{Right, Security, Token};
+    ///
+    /// let token = Token::generate([7; 32]); // Use random bytes.
+    /// let security = Security::founding(token.hash());
+    /// assert!(security.authenticate(&token, 1, 0).is_ok_and(|info| info.allows(Right::Write, Some("orders"))));
+    /// assert!(security.authenticate(&Token::generate([8; 32]), 1, 0).is_err());
+    /// ```
+    ///
+    /// # Errors
+    /// [`HandshakeStatus::NewToken`] if only a later map can list the token, so that a retry may succeed. Otherwise
+    /// [`HandshakeStatus::BadToken`] or [`HandshakeStatus::ExpiredToken`].
+    pub fn authenticate(&self, token: &Token, epoch: u64, wall_ms: u64) -> Result<&TokenInfo, HandshakeStatus> {
+        match self.token(&token.hash()) {
+            Some(info) if info.has_expired(wall_ms) => Err(HandshakeStatus::ExpiredToken),
+            Some(info) => Ok(info),
+            None if token.epoch() > epoch => Err(HandshakeStatus::NewToken),
+            None => Err(HandshakeStatus::BadToken),
+        }
+    }
+}
+
+impl TokenInfo {
+    /// Returns whether the token has expired at `wall_ms`, in ms since the Unix epoch.
+    pub fn has_expired(&self, wall_ms: u64) -> bool {
+        self.expires_ms.is_some_and(|expires_ms| wall_ms >= expires_ms)
+    }
+
+    /// Returns whether the token has `right` on the keyspace with this name, or on the whole cluster for `None`.
+    pub fn allows(&self, right: Right, keyspace: Option<&str>) -> bool {
+        self.grants.iter().any(|grant| grant.allows(right, keyspace))
+    }
+}

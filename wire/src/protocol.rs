@@ -1,0 +1,66 @@
+//! Protocol versions, their negotiation, and the features that depend on them (PROTOCOL.md §10).
+//!
+//! Two endpoints use the highest version that both support. The cluster map holds the cluster's *active version*, which
+//! rises once all nodes support a higher one. `docs/upgrades.md` has the rules for changing the protocol.
+
+use crate::limits::{VERSION, VERSION_MIN};
+
+/// The lowest and the highest protocol version that an endpoint supports.
+pub type Versions = (u16, u16);
+
+/// The versions that this build supports.
+pub const SUPPORTED: Versions = (VERSION_MIN, VERSION);
+
+/// Returns the highest version in both ranges, or `None` if they do not overlap.
+///
+/// ```
+/// use ringkv_wire::protocol::negotiate;
+///
+/// assert_eq!((negotiate((8, 9), (8, 8)), negotiate((8, 9), (10, 11))), (Some(8), None));
+/// ```
+pub fn negotiate(ours: Versions, theirs: Versions) -> Option<u16> {
+    Some(ours.1.min(theirs.1)).filter(|&version| version >= ours.0.max(theirs.0))
+}
+
+/// Checks that a node with these `versions` can be a member of a cluster whose active version is `active`.
+///
+/// # Errors
+/// [`VersionMismatch`] if the range excludes `active`.
+pub fn check_member(versions: Versions, active: u16) -> Result<(), VersionMismatch> {
+    if (versions.0..=versions.1).contains(&active) { Ok(()) } else { Err(VersionMismatch { versions, active }) }
+}
+
+/// A node does not support the active version of its cluster.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "the cluster uses protocol version {active}, but the node supports only versions {} to {}; {}",
+    versions.0,
+    versions.1,
+    if *active > versions.1 {
+        "upgrade the node, or raise its --max-protocol-version"
+    } else {
+        "first upgrade the whole cluster to an earlier release that supports both"
+    }
+)]
+pub struct VersionMismatch {
+    /// The versions of the node.
+    pub versions: Versions,
+    /// The active version of the cluster.
+    pub active: u16,
+}
+
+/// A behavior that a cluster may use only once all of its nodes support it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Feature {
+    /// Shard splits, which add a kind of log entry and two states of a shard.
+    ShardSplits,
+}
+
+impl Feature {
+    /// Returns the active version from which the cluster uses the feature.
+    pub const fn version(self) -> u16 {
+        match self {
+            Feature::ShardSplits => 9,
+        }
+    }
+}
