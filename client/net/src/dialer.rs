@@ -6,6 +6,7 @@ use crate::{Credential, Stream};
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use rand::seq::SliceRandom;
+use ringkv_wire::access::Token;
 use ringkv_wire::address::Address;
 use ringkv_wire::codec::WireError;
 use ringkv_wire::hello::{HELLO_BYTES, HandshakeStatus, Hello};
@@ -147,13 +148,14 @@ impl Dialer {
         }
     }
 
-    async fn handshake(&self, to: SocketAddr, hello: Hello) -> Result<(Stream, Hello), DialError> {
+    async fn handshake(&self, to: SocketAddr, mut hello: Hello) -> Result<(Stream, Hello), DialError> {
         let socket = TcpStream::connect(to).await?;
         socket.set_nodelay(true)?;
         let mut stream = match &self.security {
             Security::None => socket.into(),
             Security::Credential(credential) => {
                 let credential = credential.reloaded();
+                hello.token = Some(Token::from_bytes(credential.token()));
                 tls::connect_as_client(socket, &credential).await?
             }
             Security::Node(identity) => {
@@ -209,7 +211,7 @@ pub async fn read_hello(stream: &mut (impl AsyncRead + Unpin)) -> Result<Hello, 
             _ if bytes.starts_with(&tls::REQUIRED_ALERT[..2]) => {
                 return Err(DialError::Tls(
                     "the node accepts only TLS; give a client its credential (--credential-file or \
-                     RINGKV_CREDENTIAL_FILE), and a node --tls and a join token"
+                     RINGKV_CREDENTIAL_FILE), a node --tls, and `kvctl cluster init` --data-dir or --tls-dir"
                         .to_owned(),
                 ));
             }

@@ -22,12 +22,12 @@ use crate::error::NodeError;
 use crate::host::HostKind;
 use crate::host::core_thread::{ConnLimits, CoreConfig, CoreMessage, StoreExit};
 use crate::host::dial::CoreDialer;
-use crate::host::listener::HELLO_TIMEOUT;
 use crate::host::mailbox::Mailbox;
 use crate::memory::{Budget, NodeMemory};
 use crate::monitor::Monitor;
 use crate::supervisor::{Owner, Supervisor};
 use crate::sys::affinity;
+use crate::tls::Tls;
 use ringkv_machine::Machine;
 use ringkv_net::Dialer;
 use ringkv_process::signals::ShutdownSignals;
@@ -61,6 +61,7 @@ fn main_runtime() -> Result<Runtime, NodeError> {
 /// Runs a node that may use `open_files` descriptors, until `owner` stops it. Changes no setting of the process.
 fn run_for(mut owner: Owner, config: Config, runtime: Runtime, open_files: u64) -> Result<(), NodeError> {
     let is_embedded = matches!(owner, Owner::Embedder(_));
+    let tls = Tls::new(&config)?.inspect(|tls| tls.start_refreshing(runtime.handle()));
     let allowed = affinity::allowed_cpus();
     let usable_cpus = affinity::usable_cpus(&allowed);
     // A new directory records its store count for good, so a first start must not fail at the port afterwards. An
@@ -75,28 +76,18 @@ fn run_for(mut owner: Owner, config: Config, runtime: Runtime, open_files: u64) 
     plan::host(config.io_backend, &probes, plan::memlock_per_core(&config, &probes, &[], cores.len()))?;
     let listener = early_listener.map_or_else(|| listen(config.listen, BIND_TIMEOUT), Ok)?;
 
-    let (watch, monitor) = (dir.watch(), Monitor::new(&config.name, &dir, memory.clone()));
-    let port = cluster::Port { listener: &listener, handshakes_max: limits.handshakes_max, monitor: &monitor };
-    let entered = LocalSet::new().block_on(&runtime, async {
-        tokio::select! {
-            // A member enters at the first poll, so only a node that has to wait reaches the second branch.
-            biased;
-            entered = cluster::enter(&config, &mut dir, port) => Ok(entered),
-            never = owner.systemd().waiting() => match never {},
-            displaced = watch.displaced() => Ok(Err(displaced.into())),
-            stop = owner.next() => Err(stop.reason),
-        }
-    });
-    let Ok(entered) = entered.inspect_err(|reason| owner.announce_shutdown(reason)) else { return Ok(()) };
-    let map: SharedMap = entered?;
+    let monitor = Monitor::new(&config.name, &dir, memory.clone(), tls.clone());
+    let handshakes_max = limits.handshakes_max;
+    let port = cluster::Port { listener: &listener, handshakes_max, monitor: &monitor, tls: tls.as_ref() };
+    let Some(map) = enter_cluster(&mut owner, &config, &runtime, &mut dir, port)? else { return Ok(()) };
     let (first_map, membership) = (map.get(), map.membership());
 
     let others: Vec<_> = first_map.nodes.iter().filter(|node| node.id != membership.node).collect();
     let memlock_bytes = plan::memlock_per_core(&config, &probes, &others, cores.len());
     let host = plan::host(config.io_backend, &probes, memlock_bytes)?;
     log_startup_summary(&config, membership, &dir, &probes, &host, &cores);
-    let gossip = crate::gossip::start(runtime.handle(), &config, map.clone(), dir.count_boot());
-    cluster::start_upkeep(runtime.handle(), &config, dir.path(), &map);
+    let gossip = crate::gossip::start(runtime.handle(), &config, map.clone(), dir.count_boot(), tls.clone());
+    cluster::start_upkeep(runtime.handle(), &config, dir.path(), &map, tls.as_ref());
     let facts = SharedFacts::start(runtime.handle(), dir.path(), &probes, &host, &cores);
 
     let (opened_tx, opened_rx) = unbounded_channel();
@@ -116,15 +107,37 @@ fn run_for(mut owner: Owner, config: Config, runtime: Runtime, open_files: u64) 
         spin: config.spin,
         memlock_bytes: usize::try_from(memlock_bytes).unwrap_or(usize::MAX),
         limits,
-        dialer: Dialer::new(HELLO_TIMEOUT),
+        dialer: Tls::dialer(tls.as_ref()),
         runtime: runtime.handle().clone(),
         exit_tx,
     };
     let threads = launcher.start_all(&cores).map_err(|source| NodeError::Start { what: "a core thread", source })?;
     let mailboxes = threads.iter().map(|(mailbox, _)| mailbox.clone()).collect();
     let _abort_on_return = is_embedded.then(|| embedded::AbortOnDrop(threads));
-    Supervisor { dir, listener, cores, mailboxes, limits, owner, map, gossip, monitor }
+    Supervisor { dir, listener, cores, mailboxes, limits, owner, map, gossip, monitor, tls }
         .run(&runtime, opened_rx, exit_rx)
+}
+
+/// Blocks until the node is a member, and returns its map. Returns `None` if `owner` stops the node first.
+fn enter_cluster(
+    owner: &mut Owner,
+    config: &Config,
+    runtime: &Runtime,
+    dir: &mut DataDir,
+    port: cluster::Port<'_>,
+) -> Result<Option<SharedMap>, NodeError> {
+    let watch = dir.watch();
+    let entered = LocalSet::new().block_on(runtime, async {
+        tokio::select! {
+            // A member enters at the first poll, so only a node that has to wait reaches the second branch.
+            biased;
+            entered = cluster::enter(config, dir, port) => Ok(entered),
+            never = owner.systemd().waiting() => match never {},
+            displaced = watch.displaced() => Ok(Err(displaced.into())),
+            stop = owner.next() => Err(stop.reason),
+        }
+    });
+    entered.inspect_err(|reason| owner.announce_shutdown(reason)).ok().transpose()
 }
 
 /// Finds the memory budget, opens the data directory, and divides the budget among the directory's stores.

@@ -3,6 +3,7 @@
 //! [`enter`] runs before the stores open, and [`start_upkeep`] while they run. `docs/design/cluster.md` explains the
 //! design.
 
+mod admission;
 mod init;
 mod join;
 mod lobby;
@@ -18,7 +19,10 @@ use crate::data_dir::{DataDir, DirError, Identity, Membership, saved_map};
 use crate::error::{Exclusion, NodeError};
 use crate::host::listener::{accept_loop, reject};
 use crate::monitor::Monitor;
+use crate::tls::Tls;
 use lobby::Lobby;
+use ringkv_net::Stream;
+use ringkv_shard::host::Transport;
 use ringkv_wire::hello::{HandshakeStatus, Hello};
 use ringkv_wire::ids::ClusterId;
 use ringkv_wire::msg::admin::InitOptions;
@@ -36,14 +40,17 @@ pub struct Port<'a> {
     pub handshakes_max: usize,
     /// Answers the HTTP requests.
     pub monitor: &'a Monitor,
+    /// The certificates of a secured node.
+    pub tls: Option<&'a Tls>,
 }
 
 impl Port<'_> {
     /// Accepts connections until the current `LocalSet` is dropped.
-    pub(crate) fn accept(self, on_hello: impl Fn(tokio::net::TcpStream, Hello) + 'static) -> Result<(), NodeError> {
+    pub(crate) fn accept(self, on_hello: impl Fn(Stream, Transport, Hello) + 'static) -> Result<(), NodeError> {
         let socket = self.listener.try_clone().and_then(tokio::net::TcpListener::from_std);
         let socket = socket.map_err(|source| NodeError::Start { what: "the listener", source })?;
-        tokio::task::spawn_local(accept_loop(socket, self.handshakes_max, on_hello, self.monitor.http_server()));
+        let (tls, serve_http) = (self.tls.cloned(), self.monitor.http_server());
+        tokio::task::spawn_local(accept_loop(socket, self.handshakes_max, tls, on_hello, serve_http));
         Ok(())
     }
 }
@@ -61,12 +68,21 @@ pub async fn enter(config: &Config, dir: &mut DataDir, port: Port<'_>) -> Result
         (Some(membership), Some(map)) => (membership, map),
         (Some(membership), None) => (membership, recover_map(config, dir, membership, port).await?),
         (None, Some(map)) => (dir.record_membership(&map)?, map),
-        (None, None) if config.seeds.is_empty() => found_alone(config, dir)?,
+        (None, None) if config.seeds.is_empty() && port.tls.is_none() => found_alone(config, dir)?,
         (None, None) => wait_for_cluster(config, dir, port).await?,
     };
     if map.is_removed(membership.node) {
         return Err(Exclusion::Removed(membership.node).into());
     }
+    match port.tls {
+        Some(tls) => tls.adopt(&map).map_err(|e| ConfigError(e.0))?,
+        None if map.security.is_some() => {
+            let remedy = "pass --tls, or --tls-dir if the cluster uses your own certificates";
+            return Err(ConfigError(format!("cluster {} is secured; {remedy}", map.cluster)).into());
+        }
+        None => {}
+    }
+    admission::clean_up(dir.path());
     Ok(SharedMap::new(membership, map))
 }
 
@@ -92,14 +108,26 @@ async fn wait_for_cluster(
     let first = config.profile(dir.identity().incarnation, dir.identity().stores);
     dir.mark_seeded(&format!("{} {}", first.name, first.address))?;
     let profile = config.profile(dir.identity().incarnation, dir.identity().stores);
-    let seeds = Seeds::new(config.seeds.clone());
-    let (lobby, mut founded) = Lobby::new(profile.clone(), seeds.clone());
+    // A node with a provisional CA can reach no other node by it, so it founds a cluster alone.
+    let provisional = config.tls.as_ref().filter(|settings| settings.dir.is_none()).zip(port.tls);
+    let is_alone = provisional.is_some() || config.seeds.is_empty();
+    let addresses = if is_alone { vec![config.local_address()] } else { config.seeds.clone() };
+    let seeds = Seeds::new(addresses, Tls::dialer(port.tls));
+    let (lobby, mut founded) = Lobby::new(profile.clone(), seeds.clone(), port.tls.cloned());
     let lobby = Rc::new(lobby);
     let acceptor = lobby.clone();
-    port.accept(move |stream, hello| acceptor.admit(stream, hello))?;
+    port.accept(move |stream, transport, hello| acceptor.admit(stream, transport, hello))?;
+    let join = async {
+        let Some((settings, tls)) = provisional else { return join::join(&seeds, &profile).await };
+        tokio::select! {
+            biased;
+            Err(error) = admission::offer_founding(config, dir.path(), tls) => Err(error),
+            joined = admission::join_with_token(config, settings, dir.path(), &profile) => joined,
+        }
+    };
     // Only this choice decides the node's cluster, so concurrent requests cannot give it two.
     let (map, verb) = tokio::select! {
-        joined = join::join(&seeds, &profile) => (joined?, "joined"),
+        joined = join => (joined?, "joined"),
         Some(map) = founded.recv() => (map, "founded"),
     };
     let membership = dir.record_membership(&map)?;
@@ -117,16 +145,21 @@ async fn recover_map(
 ) -> Result<ClusterMap, NodeError> {
     let map = match saved_map::load_from_stores(dir.path(), dir.identity(), membership.node).await {
         Some(map) => map,
+        None if config.tls.as_ref().is_some_and(|settings| settings.dir.is_none()) => {
+            let what = "no copy of the cluster map, which has the node's keys, is readable; empty the directory, and \
+                        join again with a new token";
+            return Err(DirError::Corruption { dir: dir.path().to_owned(), what: what.into() }.into());
+        }
         None if config.seeds.is_empty() => {
             let what = "no copy of the cluster map is readable; pass --seeds with the address of another member".into();
             return Err(DirError::Corruption { dir: dir.path().to_owned(), what }.into());
         }
         None => {
             // The seeds may be down for long, and a liveness probe must not restart the node for that.
-            port.accept(move |stream, _| {
+            port.accept(move |stream, _, _| {
                 tokio::task::spawn_local(reject(stream, HandshakeStatus::Starting, membership.cluster));
             })?;
-            join::fetch_as_member(&Seeds::new(config.seeds.clone()), membership).await
+            join::fetch_as_member(&Seeds::new(config.seeds.clone(), Tls::dialer(port.tls)), membership).await
         }
     };
     if let Err(e) = saved_map::write(dir.path(), &map) {

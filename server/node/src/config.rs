@@ -8,6 +8,7 @@ mod retired;
 pub use flags::Flags;
 
 use ringkv_core::gossip;
+use ringkv_pki::JoinToken;
 use ringkv_process::log;
 use ringkv_storage::sst::block::compression::Compression;
 use ringkv_wire::address::Address;
@@ -72,6 +73,17 @@ pub struct StoreSettings {
     pub compression: Option<Compression>,
 }
 
+/// The settings of a secured node.
+#[derive(Clone, Debug, Default)]
+pub struct TlsSettings {
+    /// The folder with the operator's certificates. `None` means the cluster's own CA.
+    pub dir: Option<PathBuf>,
+    /// The join token from the environment.
+    pub join_token: Option<JoinToken>,
+    /// The file in which a new node waits for a join token. `None` means one in the data directory.
+    pub join_token_file: Option<PathBuf>,
+}
+
 /// A node's validated configuration.
 #[derive(Clone, Debug)]
 pub struct Config {
@@ -102,6 +114,8 @@ pub struct Config {
     pub io_backend: IoBackendChoice,
     /// The nodes through which this node finds its cluster, without duplicates. A new node without seeds founds one.
     pub seeds: Vec<Address>,
+    /// The TLS settings, or `None` for an unsecured node.
+    pub tls: Option<TlsSettings>,
     /// Whether the node may listen on a non-loopback address, although traffic is not encrypted.
     pub insecure: bool,
     /// Whether the node shuts down when standard input closes.
@@ -165,10 +179,13 @@ impl Config {
 
     fn validate_listen(&self) -> Result<(), ConfigError> {
         let (listen, invalid) = (self.listen, |message: String| Err(ConfigError(message)));
-        if !self.insecure && !listen.ip().is_loopback() {
+        if self.insecure && self.tls.is_some() {
+            return invalid("--insecure contradicts TLS, because a secured node accepts no plaintext; omit it".into());
+        }
+        if !self.insecure && self.tls.is_none() && !listen.ip().is_loopback() {
             return invalid(format!(
                 "refusing to listen on {listen}: there is no encryption or authentication, so any client that can \
-                 connect can read and write; listen on 127.0.0.1 or pass --insecure"
+                 connect can read and write; pass --tls, listen on 127.0.0.1, or pass --insecure"
             ));
         }
         if listen.port() == 0 {
@@ -180,6 +197,7 @@ impl Config {
 
 /// Merges the flags over the file and fills in defaults. A list given by flags replaces the file's list.
 fn apply_flags(flags: Flags, file: file::ConfigFile) -> Result<Config, ConfigError> {
+    let tls = tls_settings(&flags, &file)?;
     let text = |flag: Option<String>, in_file: Option<String>| flag.or(in_file);
     let listen = parse::listen(text(flags.listen, file.listen).as_deref().unwrap_or(DEFAULT_LISTEN))?;
     let advertise =
@@ -205,6 +223,7 @@ fn apply_flags(flags: Flags, file: file::ConfigFile) -> Result<Config, ConfigErr
         io_backend: text(flags.io_backend, file.io_backend)
             .map_or(Ok(IoBackendChoice::Auto), |b| parse::io_backend(&b))?,
         seeds: parse::seeds(if flags.seeds.is_empty() { &file.seeds } else { &flags.seeds })?,
+        tls,
         insecure: flags.insecure || file.insecure,
         exit_on_stdin_close: flags.exit_on_stdin_close,
         memory_bytes: text(flags.memory, file.memory).map(|size| parse::memory(&size)).transpose()?,
@@ -212,6 +231,24 @@ fn apply_flags(flags: Flags, file: file::ConfigFile) -> Result<Config, ConfigErr
         gossip: file.gossip.resolve(),
         log: log::Settings { format: file.log_format, level: file.log_level },
     })
+}
+
+/// Returns the TLS settings. Each of them secures the node.
+fn tls_settings(flags: &Flags, file: &file::ConfigFile) -> Result<Option<TlsSettings>, ConfigError> {
+    let join_token = flags.join_token.clone().transpose();
+    let settings = TlsSettings {
+        dir: flags.tls_dir.clone().or_else(|| file.tls_dir.clone()),
+        join_token: join_token.map_err(|e| ConfigError(format!("cannot use RINGKV_JOIN_TOKEN: {e}")))?,
+        join_token_file: flags.join_token_file.clone().or_else(|| file.join_token_file.clone()),
+    };
+    if settings.join_token_file.as_ref().is_some_and(|path| path.to_string_lossy().parse::<JoinToken>().is_ok()) {
+        return Err(ConfigError("--join-token-file takes a file; put the token itself in RINGKV_JOIN_TOKEN".into()));
+    }
+    let has_token = settings.join_token.is_some() || settings.join_token_file.is_some();
+    if has_token && settings.dir.is_some() {
+        return Err(ConfigError("a node with --tls-dir joins by its certificate; omit the join token".into()));
+    }
+    Ok((flags.tls || file.tls || has_token || settings.dir.is_some()).then_some(settings))
 }
 
 #[cfg(test)]

@@ -10,6 +10,7 @@ mod watch;
 pub use identity::{Identity, Membership};
 pub use watch::Watch;
 
+use ringkv_pki::{FOUNDING_DIR, JOIN_TOKEN_FILE};
 use ringkv_storage::disk::private;
 use ringkv_storage::error::remedy;
 use ringkv_wire::ids::Incarnation;
@@ -49,7 +50,7 @@ pub enum DirError {
     },
     /// The node has no seeds, but it may have asked to join a cluster before.
     #[error(
-        "{dir} belongs to a node that was waiting to join a cluster; pass --seeds again, or delete the directory to \
+        "{dir} belongs to a node that was waiting to join a cluster; pass --seeds or --tls again, or delete the directory to \
          found a new single-node cluster"
     )]
     SeedsRequired {
@@ -281,7 +282,9 @@ fn lock(dir: &Path) -> Result<File, DirError> {
 /// Returns whether a node creates an entry called `name` in its directory.
 fn is_own_entry(name: &str) -> bool {
     let stem = name.strip_suffix(".new").unwrap_or(name);
-    matches!(stem, LOCK_FILE | identity::FILE_NAME | "map") || name.starts_with("store-") || name.starts_with(".probe-")
+    matches!(stem, LOCK_FILE | identity::FILE_NAME | "map" | FOUNDING_DIR | JOIN_TOKEN_FILE)
+        || name.starts_with("store-")
+        || name.starts_with(".probe-")
 }
 
 /// Fails if `dir` has no identity file and holds other data, which suggests a mistyped path.
@@ -292,7 +295,7 @@ fn reject_foreign_content(dir: &Path) -> Result<(), DirError> {
         std::fs::read_dir(dir).map_err(|source| DirError::Io { path: dir.to_owned(), what: "list", source })?;
     let names: Vec<String> = entries.flatten().map(|entry| entry.file_name().to_string_lossy().into_owned()).collect();
     let is_expected = |name: &str| {
-        let is_companion = [".toml", ".log", ".pid"].iter().any(|suffix| name.ends_with(suffix));
+        let is_companion = [".toml", ".log", ".pid", ".credential"].iter().any(|suffix| name.ends_with(suffix));
         is_own_entry(name) || is_companion || name == "lost+found" || name.starts_with('.')
     };
     match names.iter().find(|name| !is_expected(name)) {

@@ -5,6 +5,7 @@
 //! gossip shows that another process has its ID.
 //! `docs/design/gossip.md` explains the design.
 
+mod cipher;
 mod names;
 mod view;
 
@@ -15,6 +16,8 @@ use crate::config::Config;
 use crate::data_dir::{DirError, Membership};
 use crate::error::Exclusion;
 use crate::sys::clock;
+use crate::tls::Tls;
+use cipher::{Cipher, OVERHEAD_BYTES, Rejection};
 use names::Names;
 use ringkv_core::gossip::{Event, Gossip, Identity, Output, State};
 use ringkv_net::Resolver;
@@ -25,7 +28,8 @@ use ringkv_wire::ring::topology::ClusterMap;
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::Duration;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use tokio::net::UdpSocket;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
@@ -66,8 +70,14 @@ impl GossipHandle {
 /// Starts gossip on `runtime`, among the members of `map`.
 ///
 /// `boot` is the durable boot count of this start, or the reason why it could not be written. Without it, the node does
-/// not gossip. The handle's view then holds the reason.
-pub fn start(runtime: &Handle, config: &Config, map: SharedMap, boot: Result<u32, DirError>) -> GossipHandle {
+/// not gossip. The handle's view then holds the reason. With `tls`, the datagrams are encrypted.
+pub fn start(
+    runtime: &Handle,
+    config: &Config,
+    map: SharedMap,
+    boot: Result<u32, DirError>,
+    tls: Option<Tls>,
+) -> GossipHandle {
     let handle = GossipHandle { view: watch::Sender::default(), failed_stores: watch::Sender::default() };
     let Membership { cluster, node } = map.membership();
     let details = Details { client_address: config.advertise_client.clone(), ..Details::new(config.advertise.clone()) };
@@ -84,7 +94,8 @@ pub fn start(runtime: &Handle, config: &Config, map: SharedMap, boot: Result<u32
                 let socket = bind(listen, &handle).await;
                 // With the dialer's resolver, names that hang would use up the lookups that the stores need.
                 let names = Names::new(Resolver::system(), listen.is_ipv6());
-                Task { gossip, details, map, socket, names, handle, socket_errors: 0, down: BTreeSet::new() }
+                let cipher = tls.map(|tls| (tls, Cipher::default()));
+                Task { gossip, details, map, socket, cipher, names, handle, socket_errors: 0, down: BTreeSet::new() }
                     .run()
                     .await;
             });
@@ -117,12 +128,18 @@ async fn bind(address: SocketAddr, handle: &GossipHandle) -> UdpSocket {
     }
 }
 
+fn wall_us() -> u64 {
+    SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_micros() as u64
+}
+
 struct Task {
     gossip: Gossip,
     /// This node's addresses.
     details: Details,
     map: SharedMap,
     socket: UdpSocket,
+    /// The keys and the cipher of a secured node.
+    cipher: Option<(Tls, Cipher)>,
     names: Names,
     handle: GossipHandle,
     socket_errors: u64,
@@ -134,15 +151,15 @@ impl Task {
     /// Runs until the runtime is dropped or a clone is detected.
     async fn run(mut self) {
         // The extra byte reveals an oversized datagram.
-        let mut buffer = [0; DATAGRAM_BYTES_MAX + 1];
+        let mut buffer = [0; DATAGRAM_BYTES_MAX + OVERHEAD_BYTES + 1];
         let mut out = Output::default();
         let mut maps = self.map.subscribe();
         self.set_members(&self.map.get());
         loop {
             let wait = Duration::from_nanos(self.gossip.next_deadline_ns().saturating_sub(clock::now().boot_ns));
             tokio::select! {
-                received = self.socket.recv(&mut buffer) => match received {
-                    Ok(len) => self.gossip.receive(clock::now(), &buffer[..len], &mut out),
+                received = self.socket.recv_from(&mut buffer) => match received {
+                    Ok((len, from)) => self.receive(&buffer[..len], from, &mut out),
                     Err(e) => {
                         self.on_socket_error(format_args!("cannot receive a gossip datagram: {e}"));
                         tokio::time::sleep(RECEIVE_BACKOFF).await;
@@ -175,6 +192,19 @@ impl Task {
         }
     }
 
+    fn receive(&mut self, datagram: &[u8], from: SocketAddr, out: &mut Output) {
+        let Some((tls, cipher)) = &mut self.cipher else { return self.gossip.receive(clock::now(), datagram, out) };
+        let rejection = match cipher.decrypt(&tls.gossip_keys(), wall_us(), datagram) {
+            Ok(plaintext) => return self.gossip.receive(clock::now(), &plaintext, out),
+            Err(rejection) => rejection,
+        };
+        tls.failures().datagrams.fetch_add(1, Relaxed);
+        // A rotation and a reordering network cause the other rejections in normal operation.
+        if rejection == Rejection::Stale {
+            tracing::warn!("dropped gossip from {}, whose time is over 10 minutes off; check both clocks", from.ip());
+        }
+    }
+
     fn set_members(&mut self, map: &ClusterMap) {
         self.gossip.set_members(map.epoch, map.nodes.iter().map(|node| (node.id, node.address.clone())));
     }
@@ -187,6 +217,15 @@ impl Task {
 
     /// Sends without waiting. The protocol tolerates the loss of a datagram that does not fit the socket's buffer.
     fn send(&mut self, targets: &[SocketAddr], bytes: &[u8]) {
+        let encrypted = self
+            .cipher
+            .as_mut()
+            .map(|(tls, cipher)| cipher.encrypt(tls.gossip_keys().first()?, wall_us(), rand::random(), bytes));
+        let bytes = match &encrypted {
+            Some(Some(datagram)) => datagram,
+            Some(None) => return,
+            None => bytes,
+        };
         for &to in targets {
             if let Err(e) = self.socket.try_send_to(bytes, to) {
                 self.on_socket_error(format_args!("cannot send a gossip datagram to {to}: {e}"));

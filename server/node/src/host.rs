@@ -7,6 +7,7 @@ pub mod core_thread;
 pub mod dial;
 pub mod epoll;
 pub mod glommio;
+pub mod handover;
 pub mod listener;
 pub mod mailbox;
 mod outbox;

@@ -19,3 +19,4 @@ pub mod monitor;
 pub mod supervisor;
 pub mod sys;
 mod systemd;
+pub mod tls;

@@ -16,6 +16,8 @@ fn main() -> ExitCode {
     // An inherited umask could also take the owner's permissions from new files.
     rustix::process::umask(Mode::RWXG | Mode::RWXO);
     let flags: Flags = arguments::parse();
+    let join_token = std::env::var_os("RINGKV_JOIN_TOKEN").filter(|text| !text.is_empty());
+    let flags = Flags { join_token: join_token.map(|text| text.to_string_lossy().parse()), ..flags };
     let (log_flags, config) = (flags.log, Config::load(flags));
     let _flush_on_exit = log::start(log_flags, config.as_ref().map(|c| c.log).unwrap_or_default(), log::Level::Info);
     log::abort_on_panic();

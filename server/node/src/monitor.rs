@@ -20,9 +20,12 @@ use crate::gossip::{GossipHandle, View};
 use crate::host::core_thread::CoreMessage;
 use crate::host::mailbox::Mailbox;
 use crate::memory::NodeMemory;
+use crate::tls::{self, Tls};
 use bytes::Bytes;
 use process::Process;
 use readiness::Phase;
+use ringkv_net::Stream;
+use ringkv_shard::host::Transport;
 use ringkv_shard::metrics::{Gauges, Totals};
 use ringkv_wire::ids::NodeId;
 use ringkv_wire::ring::topology::{ClusterMap, ReplicaRole};
@@ -49,6 +52,7 @@ struct Shared {
     data_dir: PathBuf,
     started: SystemTime,
     memory: Arc<NodeMemory>,
+    tls: Option<Tls>,
     /// Set once the node is a member and has started its cores.
     member: OnceLock<Member>,
     is_stopping: AtomicBool,
@@ -94,19 +98,21 @@ struct Snapshot {
     totals: Totals,
     gauges: Gauges,
     process: Process,
+    tls: Option<tls::Report>,
     /// The body of `/metrics`, which the first request for it renders.
     page: OnceLock<Bytes>,
 }
 
 impl Monitor {
     /// Creates the monitor of the node `name`. It reports that the node waits to join, until [`Monitor::attach`].
-    pub fn new(name: &str, dir: &DataDir, memory: Arc<NodeMemory>) -> Monitor {
+    pub fn new(name: &str, dir: &DataDir, memory: Arc<NodeMemory>, tls: Option<Tls>) -> Monitor {
         let stores = dir.identity().stores;
         Monitor(Arc::new(Shared {
             name: name.to_owned(),
             data_dir: dir.path().to_owned(),
             started: SystemTime::now(),
             memory,
+            tls,
             member: OnceLock::new(),
             is_stopping: AtomicBool::new(false),
             has_exited: (0..stores).map(|_| AtomicBool::new(false)).collect(),
@@ -120,9 +126,9 @@ impl Monitor {
     }
 
     /// Returns the function with which the listener serves an HTTP connection.
-    pub fn http_server(&self) -> impl AsyncFn(tokio::net::TcpStream) + use<> {
+    pub fn http_server(&self) -> impl AsyncFn(Stream, Transport) + use<> {
         let monitor = self.clone();
-        async move |stream| monitor.serve(stream).await
+        async move |stream, transport| monitor.serve(stream, transport).await
     }
 
     /// Records that the node has begun to shut down.
@@ -169,6 +175,7 @@ impl Monitor {
             totals: cache.stores.totals().clone(),
             gauges,
             process,
+            tls: shared.tls.as_ref().map(Tls::report),
             page: OnceLock::new(),
         });
         cache.snapshot = Some((begun, snapshot.clone()));

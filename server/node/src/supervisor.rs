@@ -11,11 +11,15 @@ use crate::data_dir::DataDir;
 use crate::error::NodeError;
 use crate::gossip::GossipHandle;
 use crate::host::core_thread::{ConnLimits, CoreMessage, StoreExit};
+use crate::host::handover::{Handover, rejection_bytes};
 use crate::host::listener;
 use crate::host::mailbox::Mailbox;
 use crate::monitor::Monitor;
 use crate::systemd::{EXTEND_INTERVAL, Systemd};
+use crate::tls::Tls;
+use ringkv_net::Stream;
 use ringkv_process::signals::ShutdownSignals;
+use ringkv_shard::host::Transport;
 use ringkv_wire::hello::{ANY_STORE, HandshakeStatus, Hello, Role};
 use ringkv_wire::ids::ClusterId;
 use std::cell::{Cell, RefCell};
@@ -24,7 +28,6 @@ use std::io::Write;
 use std::net::TcpListener;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
-use tokio::net::TcpStream;
 use tokio::runtime::Runtime;
 use tokio::sync::mpsc::{Receiver, UnboundedReceiver};
 use tokio::task::LocalSet;
@@ -92,6 +95,8 @@ pub struct Supervisor {
     pub gossip: GossipHandle,
     /// Answers the HTTP requests.
     pub monitor: Monitor,
+    /// The certificates of a secured node.
+    pub tls: Option<Tls>,
 }
 
 /// Hands accepted connections to stores.
@@ -122,15 +127,17 @@ impl Dispatcher {
         running.iter().nth(next % running.len().max(1)).copied()
     }
 
-    fn dispatch(&self, stream: TcpStream, hello: Hello) {
+    fn dispatch(&self, stream: Stream, transport: Transport, hello: Hello) {
         let Some(store) = self.pick(&hello) else { return };
         let mailbox = &self.stores[usize::from(store)];
         if hello.role == Role::Admin && self.opening.borrow().contains(&store) {
             // Recovery may take long. A new node that took the silence for a missing seed might found a second cluster.
             return self.reject(stream, HandshakeStatus::Starting);
         }
+        let is_impostor = hello.role == Role::Store && transport == Transport::Anonymous;
         // Clients get only a part of the queue, so that they cannot keep peers and administration out.
-        let queued_max = if hello.role == Role::Client { self.client_handovers_max } else { HANDOVERS_MAX };
+        let queued_max =
+            if hello.role == Role::Client || is_impostor { self.client_handovers_max } else { HANDOVERS_MAX };
         if mailbox.queued() >= queued_max {
             tracing::warn!(
                 "rejected a connection, because store {store} does not take new ones fast enough; if this lasts, \
@@ -138,18 +145,19 @@ impl Dispatcher {
             );
             return self.reject(stream, HandshakeStatus::Busy);
         }
-        match stream.into_std() {
-            Ok(socket) => mailbox.post(CoreMessage::Adopt { store, socket, hello }),
+        match Handover::new(stream, transport) {
+            Ok(connection) => mailbox.post(CoreMessage::Adopt { store, connection, hello }),
             Err(e) => {
                 tracing::warn!("closed a new connection that cannot be handed to its store: {e}; check the free memory")
             }
         }
     }
 
-    fn reject(&self, stream: TcpStream, status: HandshakeStatus) {
+    fn reject(&self, stream: Stream, status: HandshakeStatus) {
         // A hello always fits the empty send buffer, so the write does not block.
-        let reply = listener::rejection(status, self.cluster).encode();
-        let _ = stream.into_std().and_then(|mut socket| socket.write_all(&reply));
+        let (socket, tls) = stream.into_parts();
+        let reply = rejection_bytes(tls, listener::rejection(status, self.cluster));
+        let _ = socket.into_std().and_then(|mut socket| socket.write_all(&reply));
     }
 }
 
@@ -187,6 +195,11 @@ impl Supervisor {
         LocalSet::new().block_on(runtime, self.serve(opened, ended))
     }
 
+    fn port(&self) -> Port<'_> {
+        let (handshakes_max, tls) = (self.limits.handshakes_max, self.tls.as_ref());
+        Port { listener: &self.listener, handshakes_max, monitor: &self.monitor, tls }
+    }
+
     fn dispatcher(&self) -> Dispatcher {
         let count = self.cores.iter().map(|c| c.stores.len()).sum();
         let core_of = |store: u16| self.cores.iter().position(|c| c.stores.contains(&store)).unwrap_or(0);
@@ -204,11 +217,9 @@ impl Supervisor {
     ) -> Result<(), NodeError> {
         let dispatcher = Rc::new(self.dispatcher());
         self.monitor.attach(self.map.clone(), self.gossip.clone(), dispatcher.stores.clone());
-        let port =
-            Port { listener: &self.listener, handshakes_max: self.limits.handshakes_max, monitor: &self.monitor };
         let acceptor = dispatcher.clone();
         // The listener also runs during a shutdown, because a leadership transfer may need a new link.
-        port.accept(move |stream, hello| acceptor.dispatch(stream, hello))?;
+        self.port().accept(move |stream, transport, hello| acceptor.dispatch(stream, transport, hello))?;
 
         tokio::task::spawn_local(report_start(dispatcher.clone(), self.owner.systemd()));
         let (watch, map) = (self.dir.watch(), self.map.clone());

@@ -363,13 +363,13 @@ fn core_adopts_a_handed_over_connection() {
         socket.set_nonblocking(true).unwrap();
         // Bytes that the client sent after its hello are still in the socket.
         client.send(Kind::Read, 1, b"early").unwrap();
-        core.mailbox.post(CoreMessage::Adopt { store: 1, socket, hello: hello(Role::Client) });
+        core.mailbox.post(CoreMessage::Adopt { store: 1, connection: socket.into(), hello: hello(Role::Client) });
         assert_eq!(client.read_hello().from.store, 1);
         assert_eq!(&client.receive().unwrap().body[..], b"early");
         // A connection for an unknown store is closed.
         let mut client = Client::without_hello(listener.local_addr().unwrap());
         let (socket, _) = listener.accept().unwrap();
-        core.mailbox.post(CoreMessage::Adopt { store: 9, socket, hello: hello(Role::Client) });
+        core.mailbox.post(CoreMessage::Adopt { store: 9, connection: socket.into(), hello: hello(Role::Client) });
         assert!(client.is_closed());
     }
 }

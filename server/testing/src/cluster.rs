@@ -5,8 +5,10 @@ use crate::descriptors::Share;
 use crate::node::Node;
 use crate::survey::{Obstacle, Survey, Targets};
 use kvnode::boot::embedded::{self, EmbeddedNode};
-use ringkv::{Address, Builder, Client, NodeId, Resolve, blocking};
+use ringkv::{Address, Builder, Client, Credential, NodeId, Resolve, blocking};
 use ringkv_net::{Dialer, admin, unique_id};
+use ringkv_pki::{Trust, now_s};
+use ringkv_wire::access::Token;
 use ringkv_wire::eventual::EventualSetting;
 use ringkv_wire::msg::admin::{Command, InitOptions, SettingsChange};
 use ringkv_wire::ring::hash::Routing;
@@ -38,6 +40,7 @@ pub struct TestCluster {
     // The nodes are dropped first, because they use the directory.
     nodes: Vec<Node>,
     dir: TempDir,
+    credential: Option<Credential>,
     _descriptors: Share,
 }
 
@@ -56,18 +59,42 @@ impl TestCluster {
     /// # Errors
     /// [`Error::NodeCount`], [`Error::OpenFiles`], or [`Error::Io`] if no directory, port or thread is available.
     pub fn start(nodes: usize) -> Result<TestCluster, Error> {
+        TestCluster::start_with(nodes, None)
+    }
+
+    /// Like [`TestCluster::start`], but the cluster uses TLS and requires a credential. The clients of the cluster's
+    /// methods have that of the administrator.
+    ///
+    /// ```
+    /// let cluster = ringkv_testing::TestCluster::start_secured(1)?;
+    /// let builder = ringkv::Client::builder().seeds(cluster.seeds()).credential(cluster.credential());
+    /// assert_eq!(ringkv::blocking::Client::connect(builder)?.get("key")?, None);
+    /// # Ok::<(), ringkv_testing::Error>(())
+    /// ```
+    ///
+    /// # Errors
+    /// Those of [`TestCluster::start`].
+    pub fn start_secured(nodes: usize) -> Result<TestCluster, Error> {
+        let trust = Trust::with_authority(now_s()).map_err(io::Error::other).map_err(Error::io("create its CA"))?;
+        TestCluster::start_with(nodes, Some(&trust))
+    }
+
+    fn start_with(nodes: usize, trust: Option<&Trust>) -> Result<TestCluster, Error> {
         if !(1..=NODES_MAX).contains(&nodes) {
             return Err(Error::NodeCount(nodes));
         }
         let _descriptors = Share::take(nodes as u64)?;
         let dir = TempDir::with_prefix("ringkv-test-").map_err(Error::io("create its temporary directory"))?;
-        let nodes = (1..).take(nodes).map(|id| Node::new(NodeId(id), dir.path())).collect::<Result<_, _>>()?;
-        let cluster = TestCluster { nodes, dir, _descriptors };
+        let node = |id| Node::new(NodeId(id), dir.path(), trust.is_some());
+        let (nodes, token) = ((1..).take(nodes).map(node).collect::<Result<_, _>>()?, Token::generate(rand::random()));
+        let credential = trust.and_then(Trust::pin).map(|pin| Credential::new(vec![pin], token.to_bytes()));
+        let cluster = TestCluster { nodes, dir, credential, _descriptors };
         let configs: Vec<_> = cluster.nodes.iter().map(|node| node.config.clone()).collect();
         // A large test cluster would otherwise split its shards while the test runs.
         let settings = SettingsChange { auto_split: Some(false), ..SettingsChange::default() };
-        let options = InitOptions { shards: cluster.shards(), settings, ..InitOptions::default() };
-        let founded = embedded::found(&configs, &options);
+        let admin_token = trust.map(|_| token.hash());
+        let options = InitOptions { shards: cluster.shards(), settings, admin_token, ..InitOptions::default() };
+        let founded = embedded::found(&configs, &options, trust);
         founded.map_err(io::Error::other).map_err(Error::io("create its data directories"))?;
         cluster.nodes.iter().try_for_each(Node::restart)?;
         cluster.wait_until_healthy()?;
@@ -84,9 +111,14 @@ impl TestCluster {
         self.nodes.iter().map(|node| node.config.listen.to_string()).collect()
     }
 
-    /// Returns a client builder that has the cluster's seeds, for a client with other settings than the defaults.
+    /// Returns the administrator's credential, or `None` if the cluster is not secured.
+    pub fn credential(&self) -> Option<Credential> {
+        self.credential.clone()
+    }
+
+    /// Returns a client builder that has the cluster's seeds and credential, for a client with other settings.
     pub fn builder(&self) -> Builder {
-        Client::builder().seeds(self.seeds())
+        Client::builder().seeds(self.seeds()).credential(self.credential())
     }
 
     /// Connects a new async client to the keyspace `default`, on the current tokio runtime.
@@ -215,7 +247,7 @@ impl TestCluster {
         let (shards, replicas, watch_ms) = (self.shards(), None, None);
         let command = Command::CreateKeyspace { name: name.into(), routing, replicas, shards, watch_ms, eventual };
         let seeds: Vec<Address> = self.running()?.into_iter().map(|(_, address)| address).collect();
-        let dialer = Dialer::new(WAIT_LIMIT);
+        let dialer = Dialer::new(WAIT_LIMIT).with_credential(self.credential());
         block_on(async { Ok(admin::call(&dialer, &seeds, unique_id(), command, WAIT_LIMIT).await?) })?;
         self.wait_for(|survey| survey.check_keyspace(name))
     }
@@ -243,7 +275,7 @@ impl TestCluster {
         block_on(async {
             loop {
                 let running = self.running()?;
-                match Survey::take(&running).await.and_then(|survey| check(&survey)) {
+                match Survey::take(&running, self.credential()).await.and_then(|survey| check(&survey)) {
                     Ok(result) => return Ok(result),
                     Err(Obstacle::Final(error)) => return Err(error),
                     Err(Obstacle::NotYet(missing)) if since.elapsed() >= WAIT_LIMIT => {

@@ -2,7 +2,7 @@
 
 use crate::Error;
 use kvnode::boot::embedded::{self, EmbeddedNode};
-use kvnode::config::Config;
+use kvnode::config::{Config, TlsSettings};
 use kvnode::error::NodeError;
 use ringkv::NodeId;
 use std::io;
@@ -26,9 +26,10 @@ pub(crate) struct Node {
 
 impl Node {
     /// Prepares a stopped node, whose data directory is inside `parent`.
-    pub fn new(id: NodeId, parent: &Path) -> Result<Node, Error> {
+    pub fn new(id: NodeId, parent: &Path, is_secured: bool) -> Result<Node, Error> {
         let (address, reservation) = reserve_port().map_err(Error::io("reserve a port on 127.0.0.1"))?;
         let config = embedded::config(parent.join(id.to_string()), address).map_err(|e| failed(id, e.into()))?;
+        let config = Config { tls: is_secured.then(TlsSettings::default), ..config };
         Ok(Node { id, config, running: Mutex::default(), _reservation: reservation })
     }
 

@@ -1,7 +1,7 @@
 //! A survey of the running nodes, and the pure checks that tell from it whether the shards serve.
 
 use crate::Error;
-use ringkv_net::{Dialer, admin};
+use ringkv_net::{Credential, Dialer, admin};
 use ringkv_wire::address::Address;
 use ringkv_wire::eventual::log::Phase;
 use ringkv_wire::eventual::status::EventualStatus;
@@ -64,8 +64,8 @@ pub(crate) struct Targets(BTreeMap<String, (u64, u64)>);
 
 impl Survey {
     /// Asks each of the `running` nodes. All of them must answer.
-    pub async fn take(running: &[(NodeId, Address)]) -> Result<Survey, Obstacle> {
-        let (dialer, any_cluster) = (Dialer::new(DIAL_TIMEOUT), ClusterId::default());
+    pub async fn take(running: &[(NodeId, Address)], credential: Option<Credential>) -> Result<Survey, Obstacle> {
+        let (dialer, any_cluster) = (Dialer::new(DIAL_TIMEOUT).with_credential(credential), ClusterId::default());
         let mut stores = BTreeMap::new();
         for &(node, ref address) in running {
             let json = admin::fetch_status(&dialer, address, any_cluster, StoreId { node, store: 0 }).await;

@@ -160,6 +160,14 @@ impl Admin {
         }
     }
 
+    /// Returns the cluster's keys, which only an administrator may read.
+    pub async fn read_trust(&self) -> anyhow::Result<ringkv_wire::access::Trust> {
+        match self.call(Command::ReadTrust).await? {
+            AdminReply::Trust(trust) => Ok(trust),
+            other => bail!("unexpected reply {other:?}; use the kvctl of the nodes' build"),
+        }
+    }
+
     /// Sends `command` once, and returns the reply, which may be `Unavailable`. Unless the command is done, the next
     /// call goes to another node.
     pub async fn attempt(&mut self, command: Command) -> Result<AdminReply, AdminError> {

@@ -8,15 +8,18 @@ use bytesize::ByteSize;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use ringkv::ClusterMap;
+use ringkv_net::Dialer;
 use ringkv_net::admin::AdminError;
 use ringkv_wire::msg::admin::{Command, InitOptions, SettingsChange};
 use ringkv_wire::ring::topology::{DEFAULT_POOL, ShardState};
-use serde_json::json;
+use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
 use crate::admin::{self, Admin, refused};
 use crate::keyspace::{parse_replicas, parse_shards, shard_count};
 use crate::output::{count, or_dash, print_result, table};
+use crate::tls::founding::SecurityArgs;
+use crate::tls::join;
 use crate::{ClusterArgs, EXIT_UNFINISHED};
 
 /// The time limit of the founding command. The founder may wait 30 s for the other nodes.
@@ -33,6 +36,8 @@ pub enum ClusterCommand {
     /// that are still starting. The seed with the lowest address founds the cluster with all waiting nodes. Nodes that
     /// start later join by themselves. The command returns when every shard has a leader, and prints the nodes.
     ///
+    /// For a secured cluster, pass --data-dir or --tls-dir. The command then writes the administrator's credential.
+    ///
     /// Exit code: 0 if the cluster is ready, 1 if the command is refused, 2 if a seed cannot be reached, 3 if the
     /// cluster was founded but is not ready after 60 s, 5 if it may or may not have been founded.
     Init {
@@ -48,6 +53,8 @@ pub enum ClusterCommand {
         shards: Option<u32>,
         #[command(flatten)]
         settings: SettingsArgs,
+        #[command(flatten)]
+        security: SecurityArgs,
     },
     /// Show the settings that apply to all nodes, or change those that are given.
     Settings(SettingsArgs),
@@ -115,17 +122,21 @@ fn parse_split_size(text: &str) -> Result<u64, String> {
 /// Runs `kvctl cluster`.
 pub async fn run(command: ClusterCommand, args: &ClusterArgs) -> anyhow::Result<ExitCode> {
     match command {
-        ClusterCommand::Init { nodes, replicas, shards, settings } => {
-            init(args, InitOptions { nodes, replicas, shards, settings: settings.change(), admin_token: None }).await
+        ClusterCommand::Init { nodes, replicas, shards, settings, security } => {
+            let options = InitOptions { nodes, replicas, shards, settings: settings.change(), admin_token: None };
+            init(args, options, &security).await
         }
         ClusterCommand::Settings(settings) => show_or_change(args, settings.change()).await,
     }
 }
 
-async fn init(args: &ClusterArgs, options: InitOptions) -> anyhow::Result<ExitCode> {
-    let founder = found(args, options).await?;
-    match wait_until_ready(&founder).await {
-        Ok(admin) => print_founded(args, &admin.map),
+async fn init(args: &ClusterArgs, options: InitOptions, security: &SecurityArgs) -> anyhow::Result<ExitCode> {
+    let founder = match security.credential_path() {
+        Some(path) => security.found(args, path, options).await?,
+        None => found(args, options).await?,
+    };
+    match finish(&founder, security).await {
+        Ok((json, text)) => print_result(args, json, text),
         Err(error) => {
             ringkv_process::errln!("kvctl: the cluster was founded, but is not ready: {error:#}");
             return Ok(ExitCode::from(EXIT_UNFINISHED));
@@ -134,11 +145,41 @@ async fn init(args: &ClusterArgs, options: InitOptions) -> anyhow::Result<ExitCo
     Ok(ExitCode::SUCCESS)
 }
 
+/// Waits until a new cluster is ready, creates its first join token if it needs one, and returns the command's output.
+async fn finish(founder: &ClusterArgs, security: &SecurityArgs) -> anyhow::Result<(Value, String)> {
+    let admin = wait_until_ready(founder).await?;
+    let (mut json, mut text) = describe_founded(&admin.map);
+    let Some((path, credential)) = security.credential_path().zip(founder.credential()?) else {
+        return Ok((json, text));
+    };
+    let (path, seeds) = (std::path::absolute(path)?.display().to_string(), founder.seeds.join(","));
+    text += &format!(
+        "\n\nThe administrator's credential is in {path}. Keep it secret. To use it:\n\n    \
+         export RINGKV_SEEDS={seeds} RINGKV_CREDENTIAL_FILE={path}"
+    );
+    json["credential_file"] = path.into();
+    if security.data_dir.is_some() {
+        let created = join::create(&admin, &credential, join::FIRST_TTL, security.join_token_out.as_deref()).await?;
+        text += &format!(
+            "\n\nFor 1 hour, other nodes can join with the following token. Start them with `kvnode --tls`, and \
+             either set\nRINGKV_JOIN_TOKEN for them, or paste the token into `kvctl node join` on their host.\n\n    {}",
+            created.get("token").unwrap_or(&created["file"]).as_str().unwrap_or_default()
+        );
+        json["join"] = created;
+    }
+    Ok((json, text))
+}
+
 /// Founds a cluster on the first seed, and returns the arguments that connect to that seed alone.
 pub async fn found(args: &ClusterArgs, options: InitOptions) -> anyhow::Result<ClusterArgs> {
-    let (dialer, mut seeds) = (admin::dialer(args)?, admin::seed_addresses(args)?);
+    found_with(&admin::dialer(args)?, args, options).await
+}
+
+/// Like [`found`], but connects with `dialer`.
+pub async fn found_with(dialer: &Dialer, args: &ClusterArgs, options: InitOptions) -> anyhow::Result<ClusterArgs> {
+    let mut seeds = admin::seed_addresses(args)?;
     let deadline = Instant::now() + args.meta_timeout();
-    let ask = async |seed| (seed, admin::probe(&dialer, seed, deadline).await);
+    let ask = async |seed| (seed, admin::probe(dialer, seed, deadline).await);
     let mut probes: FuturesUnordered<_> = seeds.iter().map(ask).collect();
     while let Some((seed, result)) = probes.next().await {
         match result {
@@ -157,7 +198,7 @@ pub async fn found(args: &ClusterArgs, options: InitOptions) -> anyhow::Result<C
     drop(probes);
     // Only one node ever receives the command. After an unknown outcome, a second node would found a second cluster.
     seeds.truncate(1);
-    ringkv_net::admin::call(&dialer, &seeds, ringkv_net::unique_id(), Command::Init(options), INIT_TIMEOUT).await?;
+    ringkv_net::admin::call(dialer, &seeds, ringkv_net::unique_id(), Command::Init(options), INIT_TIMEOUT).await?;
     Ok(ClusterArgs { seeds: seeds.iter().map(ToString::to_string).collect(), ..args.clone() })
 }
 
@@ -179,7 +220,7 @@ pub async fn wait_until_ready(founder: &ClusterArgs) -> anyhow::Result<Admin> {
     }
 }
 
-fn print_founded(args: &ClusterArgs, map: &ClusterMap) {
+fn describe_founded(map: &ClusterMap) -> (Value, String) {
     let mut nodes = table(["node", "name", "address", "rack", "weight", "stores"]);
     let mut objects = Vec::new();
     for node in &map.nodes {
@@ -202,11 +243,7 @@ fn print_founded(args: &ClusterArgs, map: &ClusterMap) {
         nodes.trim_fmt()
     );
     let id = map.cluster.to_string();
-    print_result(
-        args,
-        json!({"cluster": id, "epoch": map.epoch, "shards": shards, "replicas": replicas, "nodes": objects}),
-        text,
-    );
+    (json!({"cluster": id, "epoch": map.epoch, "shards": shards, "replicas": replicas, "nodes": objects}), text)
 }
 
 async fn show_or_change(args: &ClusterArgs, change: SettingsChange) -> anyhow::Result<ExitCode> {

@@ -23,6 +23,7 @@ mod ring;
 mod scan;
 mod split;
 mod status;
+mod tls;
 mod watch;
 
 use std::io::{self, Write};
@@ -129,13 +130,15 @@ enum Command {
     Ring(ClusterArgs),
     /// Found a cluster, or show and change its settings.
     Cluster(Group<cluster::ClusterCommand>),
+    /// Show and rotate the certificates of a secured cluster, or create some for `kvnode --tls-dir`.
+    Tls(Group<tls::TlsCommand>),
     /// Create, list, alter and drop keyspaces.
     Keyspace(Group<keyspace::KeyspaceCommand>),
     /// Split single shards, such as one that is large or busy.
     Shard(Group<split::ShardCommand>),
     /// Split all shards of a pool, so that it can use more stores.
     Pool(Group<split::PoolCommand>),
-    /// List, drain and remove nodes, or ask whether they can stop. A node joins by itself, with `kvnode --seeds`.
+    /// List, drain and remove nodes, or ask whether they can stop. A node joins by its seeds or by a join token.
     Node(Group<node::NodeCommand>),
     /// Show the replica moves and bytes that a change would cause, without making it.
     ///
@@ -207,10 +210,20 @@ impl Command {
     /// Returns the connection options, unless the command works without a running cluster.
     fn cluster_args(&self) -> Option<&ClusterArgs> {
         match self {
+            Command::Cluster(Group { command: cluster::ClusterCommand::Init { security, .. }, .. })
+                if security.credential_path().is_some() =>
+            {
+                None
+            }
+            Command::Node(Group { command: node::NodeCommand::Join { .. }, .. })
+            | Command::Tls(Group {
+                command: tls::TlsCommand::Generate { .. } | tls::TlsCommand::Repin { .. }, ..
+            }) => None,
             Command::Key(command) => Some(&command.target().cluster),
             Command::Status { cluster, .. }
             | Command::Ring(cluster)
             | Command::Cluster(Group { cluster, .. })
+            | Command::Tls(Group { cluster, .. })
             | Command::Keyspace(Group { cluster, .. })
             | Command::Shard(Group { cluster, .. })
             | Command::Pool(Group { cluster, .. })
@@ -295,6 +308,7 @@ async fn run(command: Command) -> anyhow::Result<ExitCode> {
         Command::Doctor(args) => doctor::run(args).await,
         Command::Ring(cluster) => ring::show(&cluster).await,
         Command::Cluster(Group { command, cluster }) => cluster::run(command, &cluster).await,
+        Command::Tls(Group { command, cluster }) => tls::run(command, &cluster).await,
         Command::Keyspace(Group { command, cluster }) => keyspace::run(command, &cluster).await,
         Command::Shard(Group { command, cluster }) => split::run_shard(command, &cluster).await,
         Command::Pool(Group { command, cluster }) => split::run_pool(command, &cluster).await,

@@ -5,6 +5,7 @@ mod can_stop;
 pub mod delivery;
 mod list;
 
+use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
@@ -32,6 +33,26 @@ pub enum NodeCommand {
         /// Also show each node's gossip counters, such as its dropped datagrams.
         #[arg(long)]
         counters: bool,
+    },
+    /// Create a token with which new nodes join a secured cluster. Any number of nodes can use it until it expires.
+    ///
+    /// Its holder can become a node, and so read and change everything. `kvctl token revoke` ends it early.
+    Token {
+        /// The time for which the token is valid.
+        #[arg(long, value_name = "DURATION", default_value = "1h", value_parser = humantime::parse_duration)]
+        ttl: Duration,
+        /// Write the token to this file instead of printing it.
+        #[arg(long, value_name = "FILE")]
+        join_token_out: Option<PathBuf>,
+    },
+    /// Give a join token from standard input to the node that waits on this host with `kvnode --tls`.
+    ///
+    /// Exit code: 0 if the node has joined, 1 if the token is refused or the node has a cluster, 2 if the node or the
+    /// cluster cannot be reached, 3 if the node has not joined after 60 s.
+    Join {
+        /// The node's data directory.
+        #[arg(long, value_name = "DIR")]
+        data_dir: PathBuf,
     },
     /// Tell whether every shard stays available if these nodes stop now. The command stops nothing.
     ///
@@ -94,6 +115,10 @@ pub enum NodeCommand {
 pub async fn run(command: NodeCommand, args: &ClusterArgs) -> anyhow::Result<ExitCode> {
     let node = match &command {
         NodeCommand::List { counters } => return list::run(args, *counters).await,
+        NodeCommand::Token { ttl, join_token_out } => {
+            return crate::tls::join::print_token(args, *ttl, join_token_out.as_deref()).await;
+        }
+        NodeCommand::Join { data_dir } => return crate::tls::join::hand_over(args, data_dir).await,
         NodeCommand::CanStop { nodes, wait } => return can_stop::run(args, nodes, *wait).await,
         NodeCommand::Drain { node, .. } | NodeCommand::Remove { node, .. } => node,
     };
@@ -131,7 +156,10 @@ pub async fn run(command: NodeCommand, args: &ClusterArgs) -> anyhow::Result<Exi
             let remove = if force { Command::ForceRemove(id) } else { Command::Remove(id) };
             (admin.apply(remove).await?, "removed", format!("Removed {name} from the cluster."))
         }
-        NodeCommand::List { .. } | NodeCommand::CanStop { .. } => unreachable!("these commands have returned above"),
+        NodeCommand::List { .. }
+        | NodeCommand::CanStop { .. }
+        | NodeCommand::Token { .. }
+        | NodeCommand::Join { .. } => unreachable!("these commands have returned above"),
     };
     print_result(args, json!({"epoch": epoch, "node": id, "state": state}), text);
     Ok(ExitCode::SUCCESS)

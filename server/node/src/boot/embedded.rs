@@ -52,16 +52,20 @@ pub fn config(data_dir: PathBuf, listen: SocketAddr) -> Result<Config, ConfigErr
 /// Creates the data directories of `nodes` as the members of a new cluster, with the IDs 1, 2, ... in that order.
 ///
 /// The result is the same as that of `kvctl cluster init`, but no node has to run or to wait for the others.
+/// A secured cluster needs `trust`, and an administrator's token in `options`.
 ///
 /// # Errors
 /// Fails if a directory cannot be written, or if `options` do not suit the nodes.
-pub fn found(nodes: &[Config], options: &InitOptions) -> Result<(), NodeError> {
+pub fn found(nodes: &[Config], options: &InitOptions, trust: Option<&ringkv_pki::Trust>) -> Result<(), NodeError> {
     let dirs: Result<Vec<_>, _> = nodes.iter().map(|node| DataDir::open(&node.data_dir, node.stores, 1)).collect();
     let dirs = dirs?;
     let profile = |(node, dir): (&Config, &DataDir)| node.profile(dir.identity().incarnation, dir.identity().stores);
     let profiles: Vec<_> = nodes.iter().zip(&dirs).map(profile).collect();
     let map = ringkv_core::meta::found(ClusterId(rand::random()), &profiles, options);
-    let map = map.map_err(|refusal| ConfigError(refusal.to_string()))?;
+    let mut map = map.map_err(|refusal| ConfigError(refusal.to_string()))?;
+    if let Some((security, trust)) = map.security.as_mut().zip(trust) {
+        std::sync::Arc::make_mut(security).trust.bytes = trust.encode();
+    }
     Ok(dirs.into_iter().try_for_each(|mut dir| dir.record_membership(&map).map(drop))?)
 }
 

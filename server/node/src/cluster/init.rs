@@ -27,6 +27,9 @@ const LISTED_NODES_MAX: usize = 20;
 /// After it has handed a first map to the node, the function never returns: the reply depends on the map that the node
 /// makes durable, and [`reply_from_map`] gives it.
 pub(super) async fn run(lobby: &Lobby, id: u64, options: InitOptions) -> AdminReply {
+    if options.admin_token.is_some() != lobby.tls.is_some() {
+        return AdminReply::Refused("a cluster has an administrator's token if and only if its nodes use TLS".into());
+    }
     let since = lobby.last_init.get().filter(|&(last, _)| last == id).map_or_else(Instant::now, |(_, since)| since);
     lobby.last_init.set(Some((id, since)));
     let mut was_complete = false;
@@ -89,6 +92,7 @@ async fn found(lobby: &Lobby, id: u64, nodes: &[NodeProfile], options: &InitOpti
     match ringkv_core::meta::found(ClusterId(rand::random()), nodes, options) {
         Ok(mut map) => {
             map.requests.push(id);
+            lobby.tls.iter().for_each(|tls| tls.found(&mut map));
             // The send fails if a concurrent request or a join came first.
             let _ = lobby.founded.try_send(map);
             std::future::pending().await

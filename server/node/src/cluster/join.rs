@@ -1,6 +1,6 @@
 //! The loops in which a starting node asks its seeds for a cluster map. They never give up.
 
-use crate::cluster::seeds::{Probe, Seeds, describe, loopback_mistake};
+use crate::cluster::seeds::{Probe, SeedState, Seeds, describe, loopback_mistake};
 use crate::data_dir::Membership;
 use crate::error::NodeError;
 use rand::seq::IndexedRandom;
@@ -28,6 +28,10 @@ pub(super) async fn join(seeds: &Seeds, profile: &NodeProfile) -> Result<Cluster
         let probes = seeds.survey().await;
         if let Some(mistake) = loopback_mistake(&probes, &profile.address).or_else(|| mixed_clusters(&probes)) {
             return Err(NodeError::Join(mistake));
+        }
+        if let Some(seed) = probes.iter().find(|probe| matches!(probe.state, SeedState::Denied(_))) {
+            let remedy = "create a join token with `kvctl node token`, or with --tls-dir compare the nodes' ca.crt";
+            return Err(NodeError::Join(format!("{seed}; {remedy}")));
         }
         // A random choice keeps one seed that is cut off from its cluster from blocking the join.
         let members: Vec<_> = probes.iter().filter_map(|probe| Some((probe, probe.cluster()?))).collect();
@@ -68,6 +72,7 @@ async fn ask_to_join(
         Ok(AdminReply::Refused(reason)) => return Err(NodeError::Join(reason)),
         Ok(AdminReply::Unavailable(reason)) => Err(format!("{to}: {reason}")),
         Ok(_) => Err(format!("{to} sent an unexpected reply")),
+        Err(e @ admin::AdminError::Denied(_)) => return Err(NodeError::Join(e.to_string())),
         Err(e) => Err(e.to_string()),
     })
 }

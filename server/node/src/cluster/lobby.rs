@@ -1,10 +1,14 @@
 //! The server of a node that has no cluster yet. It answers admin requests only (`wire/PROTOCOL.md` §6.7).
 //!
 //! The lobby remembers which nodes are waiting to join, so that [`Command::Init`] can found a cluster of all of them.
+//! A secured lobby has no tokens yet, so it answers only the holder of a node's certificate.
 
 use crate::cluster::init;
 use crate::cluster::seeds::Seeds;
 use crate::host::listener::{HELLO_TIMEOUT, reject};
+use crate::tls::Tls;
+use ringkv_net::Stream;
+use ringkv_shard::host::Transport;
 use ringkv_wire::frame::{self, Decoder, Kind, Message};
 use ringkv_wire::hello::{HandshakeStatus, Hello, Role};
 use ringkv_wire::ids::{ClientId, Incarnation, StoreId};
@@ -16,8 +20,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::TcpStream;
+use tokio::io::AsyncReadExt;
 use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::time::timeout;
 
@@ -31,6 +34,7 @@ const CONNECTIONS_MAX: u32 = 512;
 pub(super) struct Lobby {
     pub profile: NodeProfile,
     pub seeds: Seeds,
+    pub tls: Option<Tls>,
     /// Takes a first map to the task that owns the data directory. That task accepts at most one.
     pub founded: mpsc::Sender<ClusterMap>,
     /// The last `Init` and the time of its first attempt, so that a retry does not restart the wait.
@@ -44,21 +48,22 @@ pub(super) struct Lobby {
 
 impl Lobby {
     /// Returns the lobby, and the receiver of the first map that an `Init` builds.
-    pub fn new(profile: NodeProfile, seeds: Seeds) -> (Lobby, mpsc::Receiver<ClusterMap>) {
+    pub fn new(profile: NodeProfile, seeds: Seeds, tls: Option<Tls>) -> (Lobby, mpsc::Receiver<ClusterMap>) {
         let (founded, receiver) = mpsc::channel(1);
         let (map, connections) = (watch::Sender::new(None), Semaphore::new(CONNECTIONS_MAX as usize));
         let (last_init, waiting) = Default::default();
-        (Lobby { profile, seeds, founded, last_init, waiting, map, connections }, receiver)
+        (Lobby { profile, seeds, tls, founded, last_init, waiting, map, connections }, receiver)
     }
 
     /// Serves a connection whose hello has been read.
-    pub fn admit(self: &Rc<Lobby>, stream: TcpStream, hello: Hello) {
+    pub fn admit(self: &Rc<Lobby>, stream: Stream, transport: Transport, hello: Hello) {
+        let may_administer = hello.role == Role::Admin && transport != Transport::Anonymous;
         let lobby = self.clone();
         tokio::task::spawn_local(async move {
-            // Other roles are rejected at once, and must not take the permits of administration.
-            let permit = (hello.role == Role::Admin).then(|| lobby.connections.try_acquire());
+            // Other senders are rejected at once, and must not take the permits of administration.
+            let permit = may_administer.then(|| lobby.connections.try_acquire());
             let Ok(_permit) = permit.transpose() else { return };
-            if let Err(e) = lobby.serve(stream, hello).await {
+            if let Err(e) = lobby.serve(stream, may_administer).await {
                 tracing::debug!(error = %e, "closing a connection");
             }
         });
@@ -79,18 +84,18 @@ impl Lobby {
         nodes
     }
 
-    async fn serve(&self, mut stream: TcpStream, hello: Hello) -> io::Result<()> {
+    async fn serve(&self, mut stream: Stream, may_administer: bool) -> io::Result<()> {
         let cluster = self.map.borrow().as_ref().map(|map| map.cluster);
         match cluster {
             Some(cluster) => return reject(stream, HandshakeStatus::Starting, cluster).await,
-            None if hello.role != Role::Admin => {
+            None if !may_administer => {
                 return reject(stream, HandshakeStatus::NoCluster, Default::default()).await;
             }
             None => {}
         }
         let incarnation = ClientId(u128::from(self.profile.incarnation.0).to_le_bytes());
         let (role, status) = (Role::Store, HandshakeStatus::Accepted);
-        stream.write_all(&Hello { role, status, ..Hello::client(incarnation, StoreId::default()) }.encode()).await?;
+        stream.send(&Hello { role, status, ..Hello::client(incarnation, StoreId::default()) }.encode()).await?;
         let mut decoder = Decoder::new(ADMIN_REQUEST_BYTES_MAX);
         loop {
             let message = timeout(HELLO_TIMEOUT, read_message(&mut stream, &mut decoder)).await??;
@@ -108,7 +113,7 @@ impl Lobby {
             };
             let mut out = Vec::new();
             frame::encode_with(Kind::AdminReply, message.id, &mut out, |body| reply.encode(body));
-            timeout(HELLO_TIMEOUT, stream.write_all(&out)).await??;
+            timeout(HELLO_TIMEOUT, stream.send(&out)).await??;
         }
     }
 
@@ -142,7 +147,7 @@ impl Lobby {
     }
 }
 
-async fn read_message(stream: &mut TcpStream, decoder: &mut Decoder) -> io::Result<Message> {
+async fn read_message(stream: &mut Stream, decoder: &mut Decoder) -> io::Result<Message> {
     let mut chunk = [0; 4096];
     loop {
         if let Some(message) = decoder.next().map_err(io::Error::other)? {
@@ -156,8 +161,8 @@ async fn read_message(stream: &mut TcpStream, decoder: &mut Decoder) -> io::Resu
 }
 
 /// Waits until the remote end has closed the connection. Never returns if further input arrives first.
-async fn closed(stream: &TcpStream) {
-    if let Ok(1..) = stream.peek(&mut [0]).await {
+async fn closed(stream: &Stream) {
+    if let Ok(1..) = stream.socket().peek(&mut [0]).await {
         std::future::pending().await
     }
 }

@@ -40,6 +40,8 @@ pub(super) struct Probe {
 pub(super) enum SeedState {
     /// No handshake succeeded, for this reason.
     Unreachable(String),
+    /// The seed has refused the node's join token or certificate, for this reason.
+    Denied(HandshakeStatus),
     /// The seed has no cluster. By the incarnation, a node recognizes itself among its seeds.
     Waiting(Incarnation),
     /// The seed belongs to a cluster. The epoch is 0 while the seed is starting.
@@ -47,8 +49,8 @@ pub(super) enum SeedState {
 }
 
 impl Seeds {
-    pub fn new(addresses: Vec<Address>) -> Seeds {
-        Seeds { addresses, dialer: Dialer::new(HELLO_TIMEOUT), resolver: Resolver::system() }
+    pub fn new(addresses: Vec<Address>, dialer: Dialer) -> Seeds {
+        Seeds { addresses, dialer, resolver: Resolver::system() }
     }
 
     /// Contacts all seeds at once, and returns the results in the order of their IP addresses. Takes at most 2 s.
@@ -112,6 +114,7 @@ impl Seeds {
         let hello = Hello { role: Role::Admin, ..Hello::client(ClientId(rand::random()), StoreId::new(0, ANY_STORE)) };
         match self.dialer.dial(&ip.into(), hello).await {
             Err(e) => SeedState::Unreachable(e.to_string()),
+            Ok((_, Hello { status, .. })) if status.is_denial() => SeedState::Denied(status),
             Ok((_, Hello { cluster, epoch, .. })) if cluster != ClusterId::default() => {
                 SeedState::Member { cluster, epoch }
             }
@@ -133,7 +136,7 @@ impl Probe {
     pub fn cluster(&self) -> Option<ClusterId> {
         match self.state {
             SeedState::Member { cluster, .. } => Some(cluster),
-            SeedState::Unreachable(_) | SeedState::Waiting(_) => None,
+            SeedState::Unreachable(_) | SeedState::Denied(_) | SeedState::Waiting(_) => None,
         }
     }
 }
@@ -146,6 +149,9 @@ impl fmt::Display for Probe {
         }
         match &self.state {
             SeedState::Unreachable(reason) => write!(f, " is unreachable ({reason})"),
+            SeedState::Denied(HandshakeStatus::ExpiredToken) => write!(f, " says that the join token has expired"),
+            SeedState::Denied(HandshakeStatus::BadToken) => write!(f, " does not know the join token"),
+            SeedState::Denied(_) => write!(f, " does not accept this node's certificate"),
             SeedState::Waiting(_) => write!(f, " has no cluster yet"),
             SeedState::Member { cluster, .. } => write!(f, " belongs to cluster {cluster}"),
         }
@@ -165,7 +171,7 @@ pub(super) fn loopback_mistake(probes: &[Probe], advertised: &Address) -> Option
     advertised.is_loopback().then(|| {
         format!(
             "this node advertises the loopback address {advertised}, at which the seed {} cannot reach it; pass \
-             --insecure, and --listen or --advertise with an address that the other machines can reach",
+             --tls or --insecure, and --listen or --advertise with an address that the other machines can reach",
             remote.seed
         )
     })
@@ -194,7 +200,8 @@ pub(super) mod tests {
     async fn survey_reports_silent_and_closed_ports() {
         let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let closed = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
-        let text = describe(&Seeds::new(vec![silent.local_addr().unwrap().into(), closed.into()]).survey().await);
+        let seeds = Seeds::new(vec![silent.local_addr().unwrap().into(), closed.into()], Dialer::new(HELLO_TIMEOUT));
+        let text = describe(&seeds.survey().await);
         assert!(text.contains("timed out") && text.contains(&format!("seed {closed} is unreachable")), "{text}");
     }
 }

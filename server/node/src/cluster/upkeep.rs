@@ -6,6 +6,7 @@ use crate::cluster::SharedMap;
 use crate::cluster::seeds::{Probe, Seeds, loopback_mistake};
 use crate::config::Config;
 use crate::data_dir::saved_map;
+use crate::tls::Tls;
 use ringkv_wire::address::Address;
 use ringkv_wire::ids::ClusterId;
 use ringkv_wire::ring::topology::ClusterMap;
@@ -21,10 +22,12 @@ const SURVEY_INTERVAL: Duration = Duration::from_secs(30);
 const CATCH_UP_TIME: Duration = Duration::from_secs(2);
 
 /// Starts the tasks on `runtime`. They run until it is dropped, and their failures are only logged.
-pub fn start_upkeep(runtime: &Handle, config: &Config, data_dir: &Path, map: &SharedMap) {
+pub fn start_upkeep(runtime: &Handle, config: &Config, data_dir: &Path, map: &SharedMap, tls: Option<&Tls>) {
+    tls.inspect(|tls| tls.start_following(runtime, map));
     runtime.spawn(save_maps(data_dir.to_owned(), map.get(), map.subscribe()));
     if !config.seeds.is_empty() {
-        runtime.spawn(follow_seeds(Seeds::new(config.seeds.clone()), config.advertise.clone(), map.clone()));
+        let seeds = Seeds::new(config.seeds.clone(), Tls::dialer(tls));
+        runtime.spawn(follow_seeds(seeds, config.advertise.clone(), map.clone()));
     }
 }
 

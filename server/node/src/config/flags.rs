@@ -8,6 +8,9 @@ use std::path::PathBuf;
 /// To form a cluster, start every node with the same --seeds, and run `kvctl cluster init` once. A node that starts
 /// later with these seeds joins by itself.
 ///
+/// For a secured cluster, start the first node with --tls, and run `kvctl cluster init --data-dir DIR` on its host.
+/// Start the others with --tls, and with the printed token in $RINGKV_JOIN_TOKEN.
+///
 /// Exit codes: 0 after a requested shutdown; 1 after a failure at startup or at run time, or if the cluster refuses the
 /// node; 2 if the configuration is invalid; 3 if the node was removed from its cluster, or if the data directory is
 /// inaccessible, locked, corrupt, a copy, of another version, made for another number of stores, in use for something
@@ -60,7 +63,21 @@ pub struct Flags {
     /// I/O backend: glommio (io_uring), epoll, or auto (glommio if it works, otherwise epoll) [default: auto]
     #[arg(long, value_name = "auto|glommio|epoll")]
     pub io_backend: Option<String>,
-    /// Allow listening on a non-loopback address, although there is no encryption or authentication
+    /// Secure the node with the cluster's own CA. A new node waits for `kvctl cluster init --data-dir` on this host, or
+    /// for a join token
+    #[arg(long)]
+    pub tls: bool,
+    /// Secure the node with your own certificates: ca.crt, tls.crt and tls.key. Changes need no restart
+    #[arg(long, value_name = "DIR")]
+    pub tls_dir: Option<PathBuf>,
+    /// File in which a new node waits for its join token, unless $RINGKV_JOIN_TOKEN has one. Implies --tls [default:
+    /// join.token in the data directory]
+    #[arg(long, value_name = "FILE")]
+    pub join_token_file: Option<PathBuf>,
+    /// The value of $RINGKV_JOIN_TOKEN. It has no flag, because other users can read the arguments of a process
+    #[arg(skip)]
+    pub join_token: Option<Result<ringkv_pki::JoinToken, ringkv_pki::Error>>,
+    /// Allow listening on a non-loopback address without TLS, and therefore without encryption or authentication
     #[arg(long)]
     pub insecure: bool,
     /// Shut down gracefully when stdin closes, e.g. when the parent process exits

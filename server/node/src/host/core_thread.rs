@@ -1,12 +1,12 @@
 //! The backend-independent part of a core thread: it starts the stores, serves the mailbox and reports store exits.
 
 use crate::host::dial::{CoreDialer, Dialed};
+use crate::host::handover::Handover;
 use crate::host::mailbox::Mailbox;
 use ringkv_shard::host::Host;
 use ringkv_shard::metrics::StoreMetrics;
 use ringkv_wire::hello::{Hello, Role};
 use std::collections::BTreeMap;
-use std::net::TcpStream;
 use std::path::PathBuf;
 use std::pin::Pin;
 use std::rc::Rc;
@@ -97,8 +97,8 @@ pub enum CoreMessage {
     Adopt {
         /// The store that receives the connection.
         store: u16,
-        /// The non-blocking socket.
-        socket: TcpStream,
+        /// The socket and its TLS state.
+        connection: Handover,
         /// The hello that the remote end sent.
         hello: Hello,
     },
@@ -176,7 +176,7 @@ pub trait StoreFactory: Clone + Send + 'static {
 /// The operations that an OS-backed host provides in addition to [`Host`].
 pub trait OsHost: Host {
     /// Takes over a connection whose hello has already been read.
-    fn adopt(&self, socket: TcpStream, hello: Hello);
+    fn adopt(&self, connection: Handover, hello: Hello);
     /// Waits up to 500 ms for queued bytes to be sent, and closes all connections.
     fn shutdown(&self) -> impl Future<Output = ()> + 'static;
 }
@@ -203,9 +203,9 @@ pub async fn run<H: OsHost, T: StoreFactory>(
     while !running.is_empty() {
         match mailbox.next().await {
             // If the store has exited, the socket is dropped, which closes the connection.
-            CoreMessage::Adopt { store, socket, hello } => {
+            CoreMessage::Adopt { store, connection, hello } => {
                 if let Some((_, host, _)) = running.iter().find(|(s, _, _)| *s == store) {
-                    host.adopt(socket, hello);
+                    host.adopt(connection, hello);
                 }
             }
             // The receiver is gone if the node is shutting down.

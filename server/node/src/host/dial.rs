@@ -1,16 +1,17 @@
 //! Outbound connections of a core. The main thread resolves, connects and shakes hands, and the core gets the socket.
 
 use crate::host::core_thread::CoreMessage;
+use crate::host::handover::Handover;
 use crate::host::mailbox::Mailbox;
 use ringkv_net::Dialer;
+use ringkv_shard::host::Transport;
 use ringkv_wire::address::Address;
 use ringkv_wire::hello::Hello;
-use std::net::TcpStream;
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 
-/// A non-blocking socket and the remote side's hello, or `None` if the dial failed.
-type Outcome = Option<(TcpStream, Hello)>;
+/// A connection and the remote side's hello, or `None` if the dial failed.
+type Outcome = Option<(Handover, Hello)>;
 
 /// One core's access to the node's dialer. A store has at most one dial per link, which bounds the pending dials.
 #[derive(Clone, Debug)]
@@ -49,7 +50,12 @@ impl CoreDialer {
         let (dialer, mailbox) = (self.dialer.clone(), self.mailbox.clone());
         self.runtime.spawn(async move {
             let dialed = dialer.dial(&to, hello).await.ok();
-            let outcome = dialed.and_then(|(stream, reply)| Some((stream.into_parts().0.into_std().ok()?, reply)));
+            let outcome = dialed.and_then(|(stream, reply)| {
+                // The dialer completes a TLS handshake only with a node.
+                let transport =
+                    if stream.peer_certificates().is_empty() { Transport::Unsecured } else { Transport::Node };
+                Some((Handover::new(stream, transport).ok()?, reply))
+            });
             mailbox.post(CoreMessage::Dialed(Dialed { outcome, waiter }));
         });
         outcome.await.ok().flatten()

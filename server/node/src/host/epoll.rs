@@ -10,8 +10,10 @@ use crate::host::DRAIN_TIMEOUT;
 use crate::host::core_thread::{self, ConnLimits, CoreConfig, OsHost, PanicGuard, StoreExit, StoreFactory};
 use crate::host::dial::CoreDialer;
 use crate::host::epoll::conn::Conn;
+use crate::host::handover::Handover;
 use bytes::{Bytes, BytesMut};
-use ringkv_shard::host::{ConnId, Host, NetEvent};
+use ringkv_net::tls::Session;
+use ringkv_shard::host::{ConnId, Host, NetEvent, Transport};
 use ringkv_storage::disk::Disk;
 use ringkv_storage::disk::posix::PosixDisk;
 use ringkv_wire::address::Address;
@@ -110,24 +112,25 @@ impl EpollHost {
     }
 
     /// Passes a connection that sent its hello to the store, or rejects it as `Busy` if a limit is reached.
-    fn admit(&self, stream: tokio::net::TcpStream, hello: Hello) {
+    fn admit(&self, stream: tokio::net::TcpStream, tls: Option<Box<Session>>, transport: Transport, hello: Hello) {
         let inner = &self.0;
         if !inner.limits.admits(hello.role, inner.clients.get(), inner.conns.borrow().len()) {
             super::socket::log_connection_limit(&stream);
-            spawn_local(dial::reject(stream, hello, HandshakeStatus::Busy));
+            spawn_local(dial::reject(stream, tls, hello, HandshakeStatus::Busy));
             return;
         }
         let conn = inner.new_conn(hello.role != Role::Store);
         conn.remote_ip.set(super::socket::remote_ip(&stream));
+        conn.transport.set(transport);
         inner.push_event(NetEvent::Opened { conn: conn.id, hello, inbound: true });
-        spawn_local(conn::run(inner.clone(), conn, stream));
+        spawn_local(conn::run(inner.clone(), conn, stream, tls));
     }
 }
 
 impl OsHost for EpollHost {
-    fn adopt(&self, socket: std::net::TcpStream, hello: Hello) {
+    fn adopt(&self, Handover { socket, tls, transport }: Handover, hello: Hello) {
         match tokio::net::TcpStream::from_std(socket) {
-            Ok(stream) => self.admit(stream, hello),
+            Ok(stream) => self.admit(stream, tls, transport, hello),
             Err(e) => {
                 tracing::warn!("closed a new connection that its store cannot take over: {e}; check the free memory")
             }
@@ -233,6 +236,10 @@ impl Host for EpollHost {
 
     fn remote_ip(&self, conn: ConnId) -> Option<IpAddr> {
         self.0.conn(conn)?.remote_ip.get()
+    }
+
+    fn transport(&self, conn: ConnId) -> Transport {
+        self.0.conn(conn).map_or(Transport::Anonymous, |conn| conn.transport.get())
     }
 
     fn close(&self, conn: ConnId) {

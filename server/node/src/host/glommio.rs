@@ -20,9 +20,11 @@ use crate::host::glommio::conn::Conn;
 use crate::host::glommio::reactor::Reactor;
 use crate::host::glommio::remote_waker::RemoteWaker;
 use crate::host::glommio::socket::SharedFd;
+use crate::host::handover::Handover;
 use bytes::Bytes;
 use glommio::{LocalExecutor, LocalExecutorBuilder, Placement};
-use ringkv_shard::host::{ConnId, Host, NetEvent};
+use ringkv_net::tls::Session;
+use ringkv_shard::host::{ConnId, Host, NetEvent, Transport};
 use ringkv_storage::disk::files::Root;
 use ringkv_storage::disk::uring::UringDisk;
 use ringkv_storage::disk::uring::driver::{Uring, UringError, UringOptions};
@@ -35,7 +37,6 @@ use std::collections::BTreeMap;
 use std::future::poll_fn;
 use std::io;
 use std::net::IpAddr;
-use std::net::TcpStream;
 use std::rc::Rc;
 use std::sync::mpsc::sync_channel;
 use std::task::{Poll, Waker};
@@ -212,9 +213,9 @@ impl GlommioHost {
 }
 
 impl OsHost for GlommioHost {
-    fn adopt(&self, socket: TcpStream, hello: Hello) {
+    fn adopt(&self, Handover { socket, tls, transport }: Handover, hello: Hello) {
         match socket::adopt(socket) {
-            Ok(socket) => self.0.admit(socket, hello),
+            Ok(socket) => self.0.admit(socket, tls, transport, hello),
             Err(e) => {
                 tracing::warn!("closed a new connection that its store cannot take over: {e}; check the free memory")
             }
@@ -236,19 +237,20 @@ impl OsHost for GlommioHost {
 
 impl Inner {
     /// Passes a connection that sent its hello to the store, or rejects it as `Busy` if a limit is reached.
-    fn admit(self: &Rc<Self>, socket: SharedFd, hello: Hello) {
+    fn admit(self: &Rc<Self>, socket: SharedFd, tls: Option<Box<Session>>, transport: Transport, hello: Hello) {
         if self.closed.get() {
             return;
         }
         if !self.limits.admits(hello.role, self.clients.get(), self.conns.borrow().len()) {
             super::socket::log_connection_limit(&socket);
-            glommio::spawn_local(dial::reject(self.clone(), socket, hello, HandshakeStatus::Busy)).detach();
+            glommio::spawn_local(dial::reject(self.clone(), socket, tls, hello, HandshakeStatus::Busy)).detach();
             return;
         }
         let conn = self.new_conn(hello.role != Role::Store);
         conn.remote_ip.set(super::socket::remote_ip(&socket));
+        conn.transport.set(transport);
         self.push_event(NetEvent::Opened { conn: conn.id, hello, inbound: true });
-        conn.start(socket);
+        conn.start(socket, tls);
     }
 
     fn new_conn(self: &Rc<Self>, client: bool) -> Rc<Conn> {
@@ -377,6 +379,10 @@ impl Host for GlommioHost {
 
     fn remote_ip(&self, conn: ConnId) -> Option<IpAddr> {
         self.0.conn(conn)?.remote_ip.get()
+    }
+
+    fn transport(&self, conn: ConnId) -> Transport {
+        self.0.conn(conn).map_or(Transport::Anonymous, |conn| conn.transport.get())
     }
 
     fn close(&self, conn: ConnId) {

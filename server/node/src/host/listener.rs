@@ -1,9 +1,13 @@
 //! A tokio accept loop that reads each connection's hello with a timeout and limits pending handshakes.
 //!
 //! It serves the node's only port, and must run on a `LocalSet`. It recognizes an HTTP request by its first bytes.
+//! On a secured node it also runs the TLS handshake, which counts toward the same timeout and limit.
 
 use crate::host::{LINGER_PERMITS, LINGER_TIMEOUT};
-use ringkv_net::{DialError, read_hello};
+use crate::tls::Tls;
+use ringkv_net::tls::REQUIRED_ALERT;
+use ringkv_net::{DialError, Stream, read_hello};
+use ringkv_shard::host::Transport;
 use ringkv_wire::codec::WireError;
 use ringkv_wire::hello::{HandshakeStatus, Hello, Role};
 use ringkv_wire::ids::ClusterId;
@@ -13,16 +17,21 @@ use std::collections::BTreeMap;
 use std::io;
 use std::net::IpAddr;
 use std::rc::Rc;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 use tokio::io::AsyncWriteExt;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::{AbortHandle, yield_now};
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout_at};
 
 /// The pause after a failed accept, such as `EMFILE`. The listener stays readable, so an immediate retry would spin.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
 /// The least time that a connection has for its hello before a newer connection may displace it.
 const HELLO_GRACE: Duration = Duration::from_millis(5);
+/// The same on a secured node, where the handshake takes a round trip, and a burst of handshakes waits for the CPU.
+const TLS_HELLO_GRACE: Duration = Duration::from_millis(100);
+/// The first byte of a TLS handshake.
+const TLS_START: u8 = 0x16;
 /// How long a new connection may take to send its hello.
 pub const HELLO_TIMEOUT: Duration = Duration::from_millis(HELLO_TIMEOUT_MS);
 
@@ -38,13 +47,12 @@ struct PendingHandshakes {
     tasks: BTreeMap<u64, (AbortHandle, Instant)>,
 }
 
-/// Closes the oldest pending connection, unless its hello arrives within [`HELLO_GRACE`]. Returns false if there is
-/// none.
-async fn displace_oldest(pending: &RefCell<PendingHandshakes>) -> bool {
+/// Closes the oldest pending connection, unless its hello arrives within `grace`. Returns false if there is none.
+async fn displace_oldest(pending: &RefCell<PendingHandshakes>, grace: Duration) -> bool {
     let oldest = pending.borrow().tasks.first_key_value().map(|(&id, &(_, accepted))| (id, accepted));
     let Some((id, accepted)) = oldest else { return false };
-    if accepted.elapsed() < HELLO_GRACE {
-        tokio::time::sleep_until(accepted + HELLO_GRACE).await;
+    if accepted.elapsed() < grace {
+        tokio::time::sleep_until(accepted + grace).await;
     }
     // Let the task read a hello that has arrived. In a burst of accepts, it has not run yet.
     yield_now().await;
@@ -61,13 +69,15 @@ async fn displace_oldest(pending: &RefCell<PendingHandshakes>) -> bool {
 ///
 /// At `handshakes_max` pending handshakes, the oldest one is closed: legitimate peers send their hello at once. An HTTP
 /// connection goes to `serve_http`, and counts as pending until that returns. Slow HTTP clients are therefore closed
-/// before they can keep a newer connection out.
+/// before they can keep a newer connection out. With `tls`, only HTTP connections can be without TLS.
 pub async fn accept_loop(
     listener: TcpListener,
     handshakes_max: usize,
-    on_hello: impl Fn(TcpStream, Hello) + 'static,
-    serve_http: impl AsyncFn(TcpStream) + 'static,
+    tls: Option<Tls>,
+    on_hello: impl Fn(Stream, Transport, Hello) + 'static,
+    serve_http: impl AsyncFn(Stream, Transport) + 'static,
 ) {
+    let grace = if tls.is_some() { TLS_HELLO_GRACE } else { HELLO_GRACE };
     let pending = Rc::new(RefCell::new(PendingHandshakes::default()));
     let (on_hello, serve_http) = (Rc::new(on_hello), Rc::new(serve_http));
     loop {
@@ -77,24 +87,25 @@ pub async fn accept_loop(
             Err(e) if e.kind() == io::ErrorKind::ConnectionAborted => continue,
             Err(e) => {
                 tracing::warn!("cannot accept connections: {e}; raise `ulimit -n`, or close unused clients");
-                if !displace_oldest(&pending).await {
+                if !displace_oldest(&pending, grace).await {
                     tokio::time::sleep(ACCEPT_BACKOFF).await;
                 }
                 continue;
             }
         };
         if pending.borrow().tasks.len() >= handshakes_max {
-            displace_oldest(&pending).await;
+            displace_oldest(&pending, grace).await;
         }
         let mut list = pending.borrow_mut();
         let id = list.next_id;
         list.next_id += 1;
         let (pending, on_hello, serve_http) = (pending.clone(), on_hello.clone(), serve_http.clone());
+        let tls = tls.clone();
         let task = tokio::task::spawn_local(async move {
-            match await_hello(stream, from.ip()).await {
-                Ok((stream, Some(hello))) => on_hello(stream, hello),
+            match await_hello(stream, from.ip(), tls.as_ref()).await {
+                Ok((stream, transport, Some(hello))) => on_hello(stream, transport, hello),
                 // The box keeps the task of every other connection small.
-                Ok((stream, None)) => Box::pin(serve_http(stream)).await,
+                Ok((stream, transport, None)) => Box::pin(serve_http(stream, transport)).await,
                 Err(e) => tracing::debug!(error = %e, "handshake failed"),
             }
             pending.borrow_mut().tasks.remove(&id);
@@ -106,7 +117,16 @@ pub async fn accept_loop(
 /// Reads the hello of a connection from `from`. Returns no hello, and reads nothing, if an HTTP request arrives.
 ///
 /// A connection that ends in silence, as a TCP health check does, gets no warning.
-async fn await_hello(mut stream: TcpStream, from: IpAddr) -> io::Result<(TcpStream, Option<Hello>)> {
+async fn await_hello(
+    socket: TcpStream,
+    from: IpAddr,
+    tls: Option<&Tls>,
+) -> io::Result<(Stream, Transport, Option<Hello>)> {
+    let deadline = Instant::now() + HELLO_TIMEOUT;
+    let (mut stream, transport) = match tls {
+        Some(tls) => timeout_at(deadline, Box::pin(accept_tls(socket, from, tls))).await??,
+        None => (socket.into(), Transport::Unsecured),
+    };
     let read = async {
         // A request of another protocol may be shorter than a hello, and would only time out.
         let mut start = [0; 4];
@@ -114,14 +134,24 @@ async fn await_hello(mut stream: TcpStream, from: IpAddr) -> io::Result<(TcpStre
         if count > 0 && HTTP_STARTS.iter().any(|http| http.starts_with(&start[..count])) {
             return Ok(None);
         }
+        if let Some(tls) = tls.filter(|_| transport == Transport::Unsecured) {
+            return Err(refuse_plaintext(&mut stream, from, tls).await);
+        }
         if let Some(what) = foreign_protocol(&start[..count]) {
             tracing::warn!("closed a connection from {from}, which sent {what}");
+            if start[0] == TLS_START {
+                // A reply that is not TLS tells the client more than a reset does.
+                let reply = rejection(HandshakeStatus::UnsupportedVersion, ClusterId::default());
+                let _ = send_last(&mut stream, &reply.encode()).await;
+            }
             return Err(DialError::Io("the connection uses another protocol".to_owned()));
         }
         read_hello(&mut stream).await.map(Some)
     };
-    match tokio::time::timeout(HELLO_TIMEOUT, read).await? {
-        Ok(hello) if hello.as_ref().is_none_or(|hello| hello.status == HandshakeStatus::None) => Ok((stream, hello)),
+    match timeout_at(deadline, read).await? {
+        Ok(hello) if hello.as_ref().is_none_or(|hello| hello.status == HandshakeStatus::None) => {
+            Ok((stream, transport, hello))
+        }
         Ok(_) => Err(io::Error::other("expected an initial hello, got a reply")),
         Err(DialError::Protocol(error @ WireError::UnsupportedVersion { .. })) => {
             tracing::warn!("rejected a connection from {from}: {error}");
@@ -136,11 +166,40 @@ async fn await_hello(mut stream: TcpStream, from: IpAddr) -> io::Result<(TcpStre
     }
 }
 
+/// Runs the TLS handshake if the connection begins with one. Otherwise returns the connection with its input unread.
+async fn accept_tls(socket: TcpStream, from: IpAddr, tls: &Tls) -> io::Result<(Stream, Transport)> {
+    let mut start = [0];
+    match socket.peek(&mut start).await? {
+        0 => return Err(io::ErrorKind::UnexpectedEof.into()),
+        _ if start != [TLS_START] => return Ok((socket.into(), Transport::Unsecured)),
+        _ => socket.set_nodelay(true)?,
+    }
+    let identity = tls.identity().borrow().clone();
+    let (stream, is_node) = identity.accept(socket).await.inspect_err(|e| {
+        tls.failures().handshakes.fetch_add(1, Relaxed);
+        // A client that gives up is no news, but a TLS error means that one side is misconfigured.
+        if e.kind() == io::ErrorKind::InvalidData {
+            tracing::warn!(
+                "the TLS handshake with {from} failed: {e}; check that it uses TLS 1.3 and this cluster's CA"
+            );
+        }
+    })?;
+    Ok((stream, if is_node { Transport::Node } else { Transport::Anonymous }))
+}
+
+/// Tells a connection in plaintext that the node requires TLS.
+async fn refuse_plaintext(stream: &mut Stream, from: IpAddr, tls: &Tls) -> DialError {
+    tls.failures().handshakes.fetch_add(1, Relaxed);
+    tracing::warn!("closed a connection from {from}, which does not use TLS; give it a credential or a join token");
+    let _ = send_last(stream, &REQUIRED_ALERT).await;
+    DialError::Io("the connection does not use TLS".to_owned())
+}
+
 /// Describes the protocol of a connection by its first bytes, with a remedy. Returns `None` if they may begin a hello.
 fn foreign_protocol(start: &[u8]) -> Option<&'static str> {
     Some(match start {
         _ if Hello::client(Default::default(), Default::default()).encode().starts_with(start) => return None,
-        [0x16, 0x03, ..] => "a TLS handshake; this port has no encryption, so connect without TLS",
+        [TLS_START, 0x03, ..] => "a TLS handshake; this port has no encryption, so connect without TLS",
         [b'*', b'0'..=b'9', ..] | b"PING" => "a Redis command; point Redis clients at kvproxy",
         _ => "data of another protocol; check the port that it is configured to use",
     })
@@ -155,12 +214,16 @@ pub fn rejection(status: HandshakeStatus, cluster: ClusterId) -> Hello {
 ///
 /// # Errors
 /// Fails if the connection breaks or stays open.
-pub async fn reject(mut stream: TcpStream, status: HandshakeStatus, cluster: ClusterId) -> io::Result<()> {
+pub async fn reject(mut stream: Stream, status: HandshakeStatus, cluster: ClusterId) -> io::Result<()> {
+    send_last(&mut stream, &rejection(status, cluster).encode()).await
+}
+
+async fn send_last(stream: &mut Stream, bytes: &[u8]) -> io::Result<()> {
     let exchange = async {
-        stream.write_all(&rejection(status, cluster).encode()).await?;
+        stream.send(bytes).await?;
         let Ok(_permit) = LINGER_PERMITS.try_acquire() else { return Ok(()) };
         stream.shutdown().await?;
-        tokio::io::copy(&mut stream, &mut tokio::io::sink()).await.map(drop)
+        tokio::io::copy(stream, &mut tokio::io::sink()).await.map(drop)
     };
     tokio::time::timeout(LINGER_TIMEOUT, exchange).await?
 }

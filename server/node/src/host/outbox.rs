@@ -1,7 +1,9 @@
-//! The send queue of one connection.
+//! The send queue of one connection, and its TLS state. Both hosts therefore share one path for TLS.
 
 use bytes::{Buf, Bytes, BytesMut};
+use ringkv_net::tls::Session;
 use std::collections::VecDeque;
+use std::io;
 
 /// Writes shorter than this are coalesced by copying. Others are queued without a copy.
 const COPY_BYTES_MAX: usize = 8 << 10;
@@ -14,10 +16,31 @@ pub struct Outbox {
     queue: VecDeque<Bytes>,
     /// The coalesced small writes that follow the chunks in `queue`.
     tail: BytesMut,
+    /// TLS records that are not sent yet. They precede `queue`, which is plaintext.
+    records: Bytes,
+    tls: Option<Box<Session>>,
     bytes: usize,
 }
 
 impl Outbox {
+    /// Sets the connection's TLS state. The caller must do that before it sends or receives anything.
+    pub fn set_tls(&mut self, tls: Option<Box<Session>>) {
+        self.tls = tls;
+    }
+
+    /// Returns the plaintext that the `received` bytes complete, which may be empty.
+    ///
+    /// A call without bytes returns what the main thread has decrypted beyond the hello.
+    ///
+    /// # Errors
+    /// Fails if the TLS session does. The caller must close the connection.
+    pub fn decrypt(&mut self, received: Bytes) -> io::Result<Bytes> {
+        match &mut self.tls {
+            Some(tls) => tls.decrypt(&received),
+            None => Ok(received),
+        }
+    }
+
     /// Appends `bytes`.
     pub fn push(&mut self, bytes: Bytes) {
         self.bytes += bytes.len();
@@ -39,10 +62,18 @@ impl Outbox {
         self.bytes == 0
     }
 
-    /// Returns all queued bytes as chunks, in order.
+    /// Returns the next bytes to send as chunks, in order. With TLS, they are one encrypted batch.
+    ///
+    /// There is no chunk if the TLS session has failed. A send of 0 bytes then closes the connection.
     pub fn chunks(&mut self) -> impl Iterator<Item = &Bytes> {
         self.seal();
-        self.queue.iter()
+        if let Some(tls) = self.tls.as_mut().filter(|_| self.records.is_empty())
+            && let Ok((plain_bytes, records)) = tls.encrypt(&mut self.queue)
+        {
+            (self.bytes, self.records) = (self.bytes - plain_bytes + records.len(), records);
+        }
+        let plain_chunks = if self.tls.is_some() { 0 } else { self.queue.len() };
+        Some(&self.records).filter(|records| !records.is_empty()).into_iter().chain(self.queue.range(..plain_chunks))
     }
 
     /// Removes `n` sent bytes from the front.
@@ -52,6 +83,9 @@ impl Outbox {
     pub fn advance(&mut self, mut n: usize) {
         assert!(n <= self.bytes, "sent {n} bytes, but only {} were queued", self.bytes);
         self.bytes -= n;
+        if self.tls.is_some() {
+            return self.records.advance(n);
+        }
         while n > 0 {
             let Some(first) = self.queue.front_mut() else { break };
             let step = n.min(first.len());

@@ -34,7 +34,7 @@ struct Metrics(Arc<Snapshot>);
 impl Collector for Metrics {
     fn encode(&self, encoder: DescriptorEncoder<'_>) -> Result {
         let mut page = Page(encoder);
-        let parts = [identity, requests, storage, memory, raft, moves, splits, membership, eventual, process];
+        let parts = [identity, requests, storage, memory, raft, moves, splits, membership, eventual, tls, process];
         parts.iter().try_for_each(|part| part(&mut page, &self.0))
     }
 }
@@ -68,6 +68,23 @@ fn identity(page: &mut Page<'_>, node: &Snapshot) -> Result {
         StoreState::NAMES.map(stores),
     )?;
     page.value("ringkv_ready", "1 if /readyz answers 200, otherwise 0.", u64::from(node.problems.is_empty()))
+}
+
+/// Writes the expiry of the certificates, and the input that failed authentication.
+fn tls(page: &mut Page<'_>, node: &Snapshot) -> Result {
+    let expiry_s = node.tls.map_or([f64::INFINITY; 2], |tls| tls.expiry_s.map(|time_s| time_s as f64));
+    page.family(
+        "ringkv_tls_expiry_timestamp_seconds",
+        "Unix time at which the node's certificate, or the first of its CAs, expires. Infinite without TLS.",
+        "certificate",
+        ["node", "ca"].into_iter().zip(expiry_s),
+    )?;
+    page.family(
+        "ringkv_tls_failures_total",
+        "Inbound connections without a valid TLS handshake, and gossip datagrams that were forged or replayed.",
+        "kind",
+        ["handshake", "gossip"].into_iter().zip(node.tls.map_or([0; 2], |tls| tls.failures)),
+    )
 }
 
 /// Writes the requests of clients.

@@ -2,21 +2,26 @@
 //!
 //! The listener bounds the number of these connections, and closes the oldest one at its limit. Each connection
 //! carries one request, so an idle client holds nothing.
+//!
+//! A secured node answers only `/livez` and `/readyz` without a token, because probes have none.
 
 use super::{Monitor, exposition};
 use bytes::Bytes;
 use hyper::body::{Frame, SizeHint};
-use hyper::header::{ALLOW, CACHE_CONTROL, CONTENT_LENGTH, CONTENT_TYPE, HeaderValue};
+use hyper::header::{ALLOW, AUTHORIZATION, CACHE_CONTROL, CONTENT_LENGTH, CONTENT_TYPE, HeaderValue, WWW_AUTHENTICATE};
+use hyper::http::request::Parts;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper::{Method, Request, Response, StatusCode};
 use hyper_util::rt::{TokioIo, TokioTimer};
+use ringkv_net::Stream;
+use ringkv_shard::host::Transport;
+use ringkv_wire::access::{Right, Token};
 use std::convert::Infallible;
 use std::pin::Pin;
 use std::task::{Context, Poll};
 use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 /// The time that a client has to send the head of its request.
@@ -40,10 +45,10 @@ const ROUTES: &str = "This is a ringkv node. Use kvctl or a ringkv client for ke
 
 impl Monitor {
     /// Answers the HTTP request on `stream`, and closes the connection. Takes at most 11 s.
-    pub(super) async fn serve(&self, mut stream: TcpStream) {
+    pub(super) async fn serve(&self, mut stream: Stream, transport: Transport) {
         let service = service_fn(|request: Request<_>| {
             let (monitor, head) = (self.clone(), request.into_parts().0);
-            async move { Ok::<_, Infallible>(monitor.respond(&head.method, head.uri.path()).await) }
+            async move { Ok::<_, Infallible>(monitor.respond(&head, transport).await) }
         });
         let mut http = http1::Builder::new();
         http.timer(TokioTimer::new()).header_read_timeout(HEAD_TIMEOUT).max_buf_size(HEAD_BYTES_MAX);
@@ -59,7 +64,37 @@ impl Monitor {
             timeout(DRAIN_TIMEOUT, tokio::io::copy(&mut stream.take(DRAIN_BYTES_MAX), &mut tokio::io::sink())).await;
     }
 
-    async fn respond(&self, method: &Method, path: &str) -> Response<Body> {
+    /// Returns the response that refuses the sender of `head` any route but the probes, or `None` if it may use all.
+    fn refusal(&self, head: &Parts, transport: Transport) -> Option<Response<Body>> {
+        self.0.tls.as_ref()?;
+        if transport == Transport::Unsecured {
+            return Some(response(StatusCode::FORBIDDEN, TEXT, "this node is secured; use https\n"));
+        }
+        let map = self.0.member.get().map(|member| member.map.get());
+        let holder = || {
+            let (scheme, token) = head.headers.get(AUTHORIZATION)?.to_str().ok()?.split_once(' ')?;
+            let token: Token = token.trim().parse().ok().filter(|_| scheme.eq_ignore_ascii_case("Bearer"))?;
+            let (map, wall_ms) = (map.as_ref()?, crate::sys::clock::now().wall_ms);
+            map.security.as_ref()?.authenticate(&token, map.epoch, wall_ms).ok()
+        };
+        match holder() {
+            Some(token) if token.allows(Right::Monitor, None) => None,
+            Some(_) => Some(response(StatusCode::FORBIDDEN, TEXT, "the token lacks the right `monitor`\n")),
+            None => {
+                let text = "send a valid credential of this node's cluster as `Authorization: Bearer <credential>`\n";
+                let mut refusal = response(StatusCode::UNAUTHORIZED, TEXT, text);
+                refusal.headers_mut().insert(WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"));
+                Some(refusal)
+            }
+        }
+    }
+
+    async fn respond(&self, head: &Parts, transport: Transport) -> Response<Body> {
+        let (method, path) = (&head.method, head.uri.path());
+        let hides_reasons = match self.refusal(head, transport) {
+            Some(refusal) if !matches!(path, "/livez" | "/readyz") => return refusal,
+            refusal => refusal.is_some() && self.0.member.get().is_some(),
+        };
         match path {
             "/" | "/metrics" | "/livez" | "/readyz" if method != Method::GET && method != Method::HEAD => {
                 let mut refusal = response(StatusCode::METHOD_NOT_ALLOWED, TEXT, "this route takes GET and HEAD\n");
@@ -70,6 +105,9 @@ impl Monitor {
             "/livez" => response(StatusCode::OK, TEXT, "ok\n"),
             "/readyz" => match &self.snapshot().await.problems[..] {
                 [] => response(StatusCode::OK, TEXT, "ok\n"),
+                _ if hides_reasons => {
+                    response(StatusCode::SERVICE_UNAVAILABLE, TEXT, "not ready; see `kvctl status`\n")
+                }
                 problems => response(StatusCode::SERVICE_UNAVAILABLE, TEXT, problems.join("\n") + "\n"),
             },
             "/metrics" => {

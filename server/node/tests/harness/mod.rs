@@ -212,10 +212,12 @@ fn start_listeners(
             tokio::task::spawn_local(accept_loop(
                 listener,
                 limits.handshakes_max,
-                move |stream, hello| {
-                    mailbox.post(CoreMessage::Adopt { store, socket: stream.into_std().unwrap(), hello });
+                None,
+                move |stream, transport, hello| {
+                    let connection = kvnode::host::handover::Handover::new(stream, transport).unwrap();
+                    mailbox.post(CoreMessage::Adopt { store, connection, hello });
                 },
-                async |_| {},
+                async |_, _| {},
             ));
         }
         let _ = stopped.await;

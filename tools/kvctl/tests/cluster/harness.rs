@@ -21,6 +21,10 @@ pub struct Cluster {
     founders: u16,
     stores: u16,
     nodes: BTreeMap<u16, Child>,
+    /// The credential file of kvctl and of the clients, in a secured cluster.
+    pub credential: Option<PathBuf>,
+    /// The I/O backend of the nodes that start next.
+    pub io_backend: &'static str,
 }
 
 /// The exit code and output of a `kvctl` run.
@@ -46,7 +50,7 @@ impl Cluster {
         let host = std::iter::repeat_with(random).take(100).find(is_free).expect("port 7401 is in use");
         let dir = tempfile::tempdir().unwrap();
         fs::write(dir.path().join("node.toml"), "[gossip]\ninterval_ms = 100\n").unwrap();
-        Cluster { dir, host, founders, stores, nodes: BTreeMap::new() }
+        Cluster { dir, host, founders, stores, nodes: BTreeMap::new(), credential: None, io_backend: "epoll" }
     }
 
     /// Starts nodes with one store each, and founds a cluster of 8 shards with these further flags.
@@ -61,13 +65,24 @@ impl Cluster {
         format!("{}:{}", self.host, 7400 + node)
     }
 
-    fn seeds(&self) -> String {
+    pub fn seeds(&self) -> String {
         (1..=self.founders).map(|node| self.address(node)).collect::<Vec<_>>().join(",")
     }
 
     /// Returns the builder of a client that waits long enough for a slow machine.
     pub fn client_builder(&self) -> ringkv::Builder {
-        ringkv::Client::builder().seeds(self.seeds().split(',')).connect_timeout(PATIENCE).call_timeout(PATIENCE)
+        let credential = self.credential.as_ref().map(|path| ringkv::Credential::from_file(path).unwrap());
+        let builder = ringkv::Client::builder().seeds(self.seeds().split(',')).credential(credential);
+        builder.connect_timeout(PATIENCE).call_timeout(PATIENCE)
+    }
+
+    /// Returns the path of `name` in the cluster's temporary directory.
+    pub fn path(&self, name: &str) -> String {
+        self.dir.path().join(name).display().to_string()
+    }
+
+    pub fn log(&self, node: u16) -> String {
+        fs::read_to_string(self.data_dir(node).with_extension("log")).unwrap()
     }
 
     pub fn data_dir(&self, node: u16) -> PathBuf {
@@ -92,7 +107,8 @@ impl Cluster {
         command.args(["--name", &format!("db{node}"), "--listen", &self.address(node), "--exit-on-stdin-close"]);
         command.args(["--stores", &self.stores.to_string(), "--cores", "1", "--pin", "none", "--spin-us", "0"]);
         let log = File::options().create(true).append(true).open(self.data_dir(node).with_extension("log")).unwrap();
-        let child = command.args(["--io-backend", "epoll"]).args(flags).stdin(Stdio::piped()).stderr(log).spawn();
+        let child =
+            command.args(["--io-backend", self.io_backend]).args(flags).stdin(Stdio::piped()).stderr(log).spawn();
         self.nodes.insert(node, child.expect("cannot start kvnode; run `cargo build -p kvnode` first"));
     }
 
@@ -100,6 +116,12 @@ impl Cluster {
         let mut child = self.nodes.remove(&node).unwrap();
         child.kill().unwrap();
         child.wait().unwrap();
+    }
+
+    /// Shuts `node` down gracefully.
+    pub fn stop(&mut self, node: u16) {
+        self.nodes.get_mut(&node).unwrap().stdin = None;
+        self.wait_for_exit(node);
     }
 
     /// Waits until the process of `node` has exited by itself.
@@ -115,6 +137,7 @@ impl Cluster {
     pub fn command(&self, line: &str) -> Command {
         let mut command = Command::new(env!("CARGO_BIN_EXE_kvctl"));
         command.env("RINGKV_SEEDS", self.seeds()).args(line.split_whitespace()).stdin(Stdio::null());
+        command.envs(self.credential.iter().map(|path| ("RINGKV_CREDENTIAL_FILE", path)));
         command
     }
 

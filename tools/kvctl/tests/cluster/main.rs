@@ -18,4 +18,5 @@ mod page;
 mod read_levels;
 mod scans;
 mod split;
+mod tls;
 mod watch;

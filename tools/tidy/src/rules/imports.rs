@@ -26,7 +26,7 @@ const CRATES: [(&str, &str, &[&str], &[&str]); 11] = [
     ),
     ("client/session", "ringkv_session", &["ringkv_wire"], &[]),
     ("client", "ringkv", &["ringkv_wire", "ringkv_net", "ringkv_session"], &["ringkv_testing"]),
-    ("server/testing", "ringkv_testing", &["ringkv_wire", "ringkv_net", "ringkv", "kvnode"], &[]),
+    ("server/testing", "ringkv_testing", &["ringkv_wire", "ringkv_net", "ringkv_pki", "ringkv", "kvnode"], &[]),
 ];
 /// The workspace crates whose use is checked. Tools and benchmarks may import all of them except `kvnode`, and
 /// `ringkv_testing` only in tests.

@@ -5,7 +5,8 @@ use crate::host::epoll::Inner;
 use crate::host::outbox::Outbox;
 use crate::host::{CLOSE_TIMEOUT, LINGER_TIMEOUT};
 use bytes::Bytes;
-use ringkv_shard::host::{ConnId, NetEvent};
+use ringkv_net::tls::Session;
+use ringkv_shard::host::{ConnId, NetEvent, Transport};
 use std::cell::{Cell, RefCell};
 use std::future::poll_fn;
 use std::io::IoSlice;
@@ -39,6 +40,8 @@ pub(super) struct Conn {
     pub is_client: bool,
     /// The remote address of an inbound connection, for the log.
     pub remote_ip: Cell<Option<IpAddr>>,
+    /// What TLS has proved about the remote side.
+    pub transport: Cell<Transport>,
     state: Cell<State>,
     out: RefCell<Outbox>,
     task: RefCell<Option<Waker>>,
@@ -49,7 +52,8 @@ pub(super) struct Conn {
 impl Conn {
     pub fn new(id: ConnId, is_client: bool) -> Conn {
         let (state, out, task) = (Cell::new(State::Open), RefCell::default(), RefCell::default());
-        Conn { id, is_client, remote_ip: Cell::default(), state, out, task, delivered: Cell::default() }
+        let transport = Cell::new(Transport::Anonymous);
+        Conn { id, is_client, remote_ip: Cell::default(), transport, state, out, task, delivered: Cell::default() }
     }
 
     /// Queues `bytes` and returns the backlog in bytes. The connection's task sends them when the store yields.
@@ -107,7 +111,8 @@ impl Conn {
 }
 
 /// Reads and writes the socket until the connection ends, then notifies the store.
-pub(super) async fn run(host: Rc<Inner>, conn: Rc<Conn>, mut stream: TcpStream) {
+pub(super) async fn run(host: Rc<Inner>, conn: Rc<Conn>, mut stream: TcpStream, tls: Option<Box<Session>>) {
+    conn.out.borrow_mut().set_tls(tls);
     crate::host::socket::set_options(&stream);
     let (mut reader, mut writer) = stream.split();
     // Poll the writer first: a smaller backlog may unpause the reader in the same poll.
@@ -148,7 +153,15 @@ async fn write(conn: &Conn, writer: &mut WriteHalf<'_>) -> bool {
 
 /// Delivers received bytes to the store, subject to backpressure. Returns on EOF or an error.
 async fn read(host: &Inner, conn: &Conn, reader: &mut ReadHalf<'_>) {
+    let mut received = Bytes::new();
     loop {
+        let Ok(bytes) = conn.out.borrow_mut().decrypt(received) else { return };
+        if conn.state.get() == State::Open && !bytes.is_empty() {
+            let (drain_count, delivered) = conn.delivered.get();
+            let before = if drain_count == host.drain_count.get() { delivered } else { 0 };
+            conn.delivered.set((host.drain_count.get(), before + bytes.len()));
+            host.push_event(NetEvent::Received { conn: conn.id, bytes });
+        }
         poll_fn(|cx| {
             let store_lagging = host.received_bytes.get() >= host.limits.received_bytes_pause;
             let backlogged = conn.is_client && conn.backlog_bytes() > host.limits.backlog_bytes_pause;
@@ -173,14 +186,7 @@ async fn read(host: &Inner, conn: &Conn, reader: &mut ReadHalf<'_>) {
         })
         .await;
         match got {
-            Ok(bytes) if !bytes.is_empty() => {
-                if conn.state.get() == State::Open {
-                    let (drain_count, delivered) = conn.delivered.get();
-                    let before = if drain_count == host.drain_count.get() { delivered } else { 0 };
-                    conn.delivered.set((host.drain_count.get(), before + bytes.len()));
-                    host.push_event(NetEvent::Received { conn: conn.id, bytes });
-                }
-            }
+            Ok(bytes) if !bytes.is_empty() => received = bytes,
             Ok(_) | Err(_) => return,
         }
     }

@@ -3,8 +3,10 @@
 use crate::host::LINGER_PERMITS;
 use crate::host::epoll::Inner;
 use crate::host::epoll::conn::{self, Conn};
+use crate::host::handover::rejection_bytes;
 use crate::host::listener::HELLO_TIMEOUT;
 use crate::host::socket::rejection;
+use ringkv_net::tls::Session;
 use ringkv_shard::host::NetEvent;
 use ringkv_wire::address::Address;
 use ringkv_wire::hello::{HandshakeStatus, Hello};
@@ -19,18 +21,20 @@ pub(super) async fn dial(host: Rc<Inner>, conn: Rc<Conn>, to: Address, hello: He
         () = conn.cancelled() => None,
         opened = host.dialer.dial(to, hello) => opened,
     };
-    match opened.and_then(|(socket, hello)| Some((TcpStream::from_std(socket).ok()?, hello))) {
-        Some((stream, hello)) => {
+    match opened.and_then(|(it, hello)| Some((TcpStream::from_std(it.socket).ok()?, it.tls, it.transport, hello))) {
+        Some((stream, tls, transport, hello)) => {
+            conn.transport.set(transport);
             host.push_event(NetEvent::Opened { conn: conn.id, hello, inbound: false });
-            conn::run(host, conn, stream).await;
+            conn::run(host, conn, stream, tls).await;
         }
         None => host.on_conn_closed(&conn),
     }
 }
 
 /// Replies to `hello` with the rejection `status`, on a best-effort basis, and closes the connection.
-pub(super) async fn reject(mut stream: TcpStream, hello: Hello, status: HandshakeStatus) {
-    let sent = tokio::time::timeout(HELLO_TIMEOUT, stream.write_all(&rejection(hello, status).encode())).await;
+pub(super) async fn reject(mut stream: TcpStream, tls: Option<Box<Session>>, hello: Hello, status: HandshakeStatus) {
+    let reply = rejection_bytes(tls, rejection(hello, status));
+    let sent = tokio::time::timeout(HELLO_TIMEOUT, stream.write_all(&reply)).await;
     tracing::debug!(?status, sent = sent.is_ok(), "rejected a connection");
     if let Ok(_permit) = LINGER_PERMITS.try_acquire() {
         conn::linger(&mut stream).await;

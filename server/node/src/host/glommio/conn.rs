@@ -11,7 +11,8 @@ use crate::host::outbox::Outbox;
 use crate::host::{CLOSE_TIMEOUT, LINGER_TIMEOUT};
 use bytes::Bytes;
 use io_uring::opcode;
-use ringkv_shard::host::{ConnId, NetEvent};
+use ringkv_net::tls::Session;
+use ringkv_shard::host::{ConnId, NetEvent, Transport};
 use ringkv_storage::disk::uring::driver::{Completion, OpId, OpOwner};
 use rustix::net::Shutdown;
 use std::cell::{Cell, OnceCell, RefCell, UnsafeCell};
@@ -51,6 +52,8 @@ pub(super) struct Conn {
     pub is_client: bool,
     /// The remote address of an inbound connection, for the log.
     pub remote_ip: Cell<Option<IpAddr>>,
+    /// What TLS has proved about the remote side.
+    pub transport: Cell<Transport>,
     host: Rc<Inner>,
     socket: OnceCell<SharedFd>,
     state: Cell<State>,
@@ -98,6 +101,7 @@ impl Conn {
             id,
             is_client,
             remote_ip: Cell::default(),
+            transport: Cell::new(Transport::Anonymous),
             host,
             socket: OnceCell::new(),
             state: Cell::new(State::Open),
@@ -118,10 +122,12 @@ impl Conn {
     }
 
     /// Starts receiving and sending on `socket`, after the remote end's hello has been read.
-    pub fn start(self: &Rc<Self>, socket: SharedFd) {
+    pub fn start(self: &Rc<Self>, socket: SharedFd, tls: Option<Box<Session>>) {
         crate::host::socket::set_options(&*socket);
         assert!(self.socket.set(socket).is_ok(), "connection started twice");
-        self.receive();
+        self.out.borrow_mut().set_tls(tls);
+        self.enqueue(Bytes::new());
+        self.resume_reading();
         self.flush();
     }
 
@@ -234,10 +240,7 @@ impl Conn {
         match done.result {
             n if n > 0 => {
                 if let (State::Open, Some(bytes)) = (self.state.get(), arrived) {
-                    let mut inbox = self.inbox.borrow_mut();
-                    inbox.bytes += bytes.len();
-                    self.host.received_bytes.set(self.host.received_bytes.get() + bytes.len());
-                    inbox.queue.push_back(bytes);
+                    self.enqueue(bytes);
                 }
             }
             // Transient: the receive was interrupted or ran out of buffers, which are recycled immediately.
@@ -249,6 +252,18 @@ impl Conn {
             _ => return self.kill(),
         }
         self.resume_reading();
+    }
+
+    /// Adds the plaintext of the `received` bytes to the inbox, or kills the connection if its TLS session fails.
+    fn enqueue(&self, received: Bytes) {
+        let decrypted = self.out.borrow_mut().decrypt(received);
+        let Ok(bytes) = decrypted else { return self.kill() };
+        if !bytes.is_empty() {
+            let mut inbox = self.inbox.borrow_mut();
+            inbox.bytes += bytes.len();
+            self.host.received_bytes.set(self.host.received_bytes.get() + bytes.len());
+            inbox.queue.push_back(bytes);
+        }
     }
 
     /// Delivers up to one quota from the inbox, then pauses or resumes receiving according to the limits.

@@ -3,9 +3,11 @@
 use crate::host::glommio::conn::Conn;
 use crate::host::glommio::socket::{self, SharedFd};
 use crate::host::glommio::{Inner, with_timeout};
+use crate::host::handover::rejection_bytes;
 use crate::host::listener::HELLO_TIMEOUT;
 use crate::host::socket::rejection;
 use crate::host::{LINGER_PERMITS, LINGER_TIMEOUT};
+use ringkv_net::tls::Session;
 use ringkv_shard::host::NetEvent;
 use ringkv_wire::address::Address;
 use ringkv_wire::hello::{HandshakeStatus, Hello};
@@ -18,18 +20,26 @@ pub(super) async fn dial(host: Rc<Inner>, conn: Rc<Conn>, to: Address, hello: He
         () = conn.cancelled() => None,
         opened = host.dialer.dial(to, hello) => opened,
     };
-    match opened.and_then(|(socket, hello)| Some((socket::adopt(socket).ok()?, hello))) {
-        Some((socket, hello)) => {
+    match opened.and_then(|(it, hello)| Some((socket::adopt(it.socket).ok()?, it.tls, it.transport, hello))) {
+        Some((socket, tls, transport, hello)) => {
+            conn.transport.set(transport);
             host.push_event(NetEvent::Opened { conn: conn.id, hello, inbound: false });
-            conn.start(socket);
+            conn.start(socket, tls);
         }
         None => conn.kill(),
     }
 }
 
 /// Replies to `hello` with the rejection `status`, on a best-effort basis, and closes the connection.
-pub(super) async fn reject(host: Rc<Inner>, socket: SharedFd, hello: Hello, status: HandshakeStatus) {
-    let sending = socket::write_hello(&host.reactor.uring, &socket, rejection(hello, status));
+pub(super) async fn reject(
+    host: Rc<Inner>,
+    socket: SharedFd,
+    tls: Option<Box<Session>>,
+    hello: Hello,
+    status: HandshakeStatus,
+) {
+    let sending =
+        socket::write_all(&host.reactor.uring, &socket, rejection_bytes(tls, rejection(hello, status)).into());
     let sent = matches!(with_timeout(HELLO_TIMEOUT, sending).await, Some(Ok(())));
     tracing::debug!(?status, sent, "rejected a connection");
     let Ok(_permit) = LINGER_PERMITS.try_acquire() else { return };

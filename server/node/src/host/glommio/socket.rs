@@ -5,7 +5,6 @@
 use io_uring::squeue::Entry;
 use io_uring::{opcode, types};
 use ringkv_storage::disk::uring::driver::{CancelOnDrop, Uring};
-use ringkv_wire::hello::{HELLO_BYTES, Hello};
 use std::io;
 use std::net::TcpStream;
 use std::os::fd::{AsRawFd, OwnedFd};
@@ -27,11 +26,10 @@ pub(super) fn adopt(socket: TcpStream) -> io::Result<SharedFd> {
     Ok(Rc::new(OwnedFd::from(socket)))
 }
 
-/// Sends a hello.
-pub(super) async fn write_hello(uring: &Uring, socket: &SharedFd, hello: Hello) -> io::Result<()> {
-    let mut bytes: Box<[u8]> = Box::new(hello.encode());
+/// Sends all of `bytes`.
+pub(super) async fn write_all(uring: &Uring, socket: &SharedFd, mut bytes: Box<[u8]>) -> io::Result<()> {
     let mut offset = 0;
-    while offset < HELLO_BYTES {
+    while offset < bytes.len() {
         let build_entry = |socket: types::Fd, rest: &mut [u8]| {
             opcode::Send::new(socket, rest.as_ptr(), rest.len() as u32).flags(libc::MSG_NOSIGNAL).build()
         };

@@ -1,0 +1,44 @@
+//! A connection on its way from the main thread to a store's core.
+
+use ringkv_net::Stream;
+use ringkv_net::tls::Session;
+use ringkv_shard::host::Transport;
+use ringkv_wire::hello::Hello;
+use std::io::{self, IoSlice};
+use std::net::TcpStream;
+
+/// A connection whose hellos the main thread has handled, with all that a core needs to continue it.
+#[derive(Debug)]
+pub struct Handover {
+    /// The non-blocking socket.
+    pub socket: TcpStream,
+    /// The TLS state, which may hold bytes that followed the hello.
+    pub tls: Option<Box<Session>>,
+    /// What TLS has proved about the remote side.
+    pub transport: Transport,
+}
+
+impl Handover {
+    /// Takes `stream` out of the current runtime.
+    ///
+    /// # Errors
+    /// Fails if the socket cannot be removed from the runtime's epoll instance.
+    pub fn new(stream: Stream, transport: Transport) -> io::Result<Handover> {
+        let (socket, tls) = stream.into_parts();
+        Ok(Handover { socket: socket.into_std()?, tls, transport })
+    }
+}
+
+impl From<TcpStream> for Handover {
+    fn from(socket: TcpStream) -> Handover {
+        Handover { socket, tls: None, transport: Transport::Unsecured }
+    }
+}
+
+/// Returns the bytes that reject a connection with `reply`. They are empty if its TLS session has failed.
+pub(crate) fn rejection_bytes(tls: Option<Box<Session>>, reply: Hello) -> Vec<u8> {
+    match tls {
+        Some(mut tls) => tls.encrypt_all(&[IoSlice::new(&reply.encode())]).unwrap_or_default(),
+        None => reply.encode().to_vec(),
+    }
+}

@@ -1,0 +1,284 @@
+//! The certificates and keys of a secured node, which follow the cluster map, the operator's files and the clock.
+//!
+//! With the cluster's own CA, the node issues its certificate to itself and keeps it only in memory. Until it is a
+//! member, it uses a provisional [`Trust`] that no other node knows. Founding makes that the trust of the new cluster,
+//! and joining replaces it. `docs/design/tls.md` explains the design.
+
+use crate::cluster::SharedMap;
+use crate::config::{Config, ConfigError, TlsSettings};
+use crate::host::listener::HELLO_TIMEOUT;
+use ringkv_net::Dialer;
+use ringkv_net::tls::Identity;
+use ringkv_pki::{Bundle, Error, Loaded, NODE_LIFETIME_S, Trust, now_s};
+use ringkv_wire::ring::topology::ClusterMap;
+use std::fmt;
+use std::path::PathBuf;
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+use tokio::runtime::Handle;
+use tokio::sync::watch;
+
+/// The time between two checks of the operator's files, or of the age of the node's own certificate.
+const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
+/// The age at which a node replaces the certificate that it has issued to itself.
+const RENEW_AFTER_S: u64 = NODE_LIFETIME_S / 3;
+
+/// The TLS state of a secured node. Clones share it, and any thread may use them.
+#[derive(Clone)]
+pub struct Tls(Arc<Shared>);
+
+struct Shared {
+    source: Source,
+    state: Mutex<State>,
+    identity: watch::Sender<Identity>,
+    failures: Failures,
+}
+
+/// The origin of the node's certificate.
+enum Source {
+    /// The cluster's CA. The certificate also has these host names and IP addresses.
+    Authority(Vec<String>),
+    /// The operator's files in this folder.
+    Files(PathBuf),
+}
+
+struct State {
+    trust: Trust,
+    bundle: Bundle,
+    loaded: Loaded,
+    /// The time at which `bundle` was issued or read.
+    obtained_s: u64,
+}
+
+/// Counts the input that the node has rejected.
+#[derive(Debug, Default)]
+pub struct Failures {
+    /// Inbound connections whose TLS handshake failed, or that sent a hello in plaintext.
+    pub handshakes: AtomicU64,
+    /// Gossip datagrams that were forged, replayed or too old.
+    pub datagrams: AtomicU64,
+}
+
+/// The figures of [`Tls`] for the metrics.
+#[derive(Clone, Copy, Debug)]
+pub struct Report {
+    /// The expiry of the node's certificate and the earliest one of a trusted CA, in seconds since the Unix epoch.
+    pub expiry_s: [u64; 2],
+    /// The two counts of [`Failures`].
+    pub failures: [u64; 2],
+}
+
+impl Source {
+    fn obtain(&self, trust: &Trust, now_s: u64) -> Result<Bundle, Error> {
+        match self {
+            Source::Authority(hosts) => trust.issue(hosts, now_s, NODE_LIFETIME_S),
+            Source::Files(dir) => Bundle::read(dir),
+        }
+    }
+}
+
+impl Tls {
+    /// Loads or issues the first certificate. Returns `None` if `config` does not secure the node.
+    ///
+    /// # Errors
+    /// Fails if the operator's files are missing or unusable.
+    pub fn new(config: &Config) -> Result<Option<Tls>, ConfigError> {
+        let create = |settings: &TlsSettings, now_s| {
+            let (source, trust) = match &settings.dir {
+                Some(dir) => (Source::Files(dir.clone()), Trust::without_authority()),
+                None => (Source::Authority(hosts(config)), Trust::with_authority(now_s)?),
+            };
+            let bundle = source.obtain(&trust, now_s)?;
+            let loaded = bundle.load(now_s)?;
+            let identity = watch::Sender::new(loaded.identity.clone());
+            let state = Mutex::new(State { trust, bundle, loaded, obtained_s: now_s });
+            Ok(Tls(Arc::new(Shared { source, state, identity, failures: Failures::default() })))
+        };
+        config.tls.as_ref().map(|settings| create(settings, now_s())).transpose().map_err(|Error(e)| ConfigError(e))
+    }
+
+    /// Returns the dialer of a node that has `tls`, or that of an unsecured node.
+    pub fn dialer(tls: Option<&Tls>) -> Dialer {
+        let plain = Dialer::new(HELLO_TIMEOUT);
+        match tls {
+            Some(tls) => plain.with_identity(tls.identity()),
+            None => plain,
+        }
+    }
+
+    /// Returns a receiver of the node's current certificate and CAs.
+    pub fn identity(&self) -> watch::Receiver<Identity> {
+        self.0.identity.subscribe()
+    }
+
+    /// Returns the node's current certificate, key and CAs as text.
+    pub fn bundle(&self) -> Bundle {
+        self.state().bundle.clone()
+    }
+
+    /// Returns the keys with which gossip is accepted. The first one is used for sending.
+    pub fn gossip_keys(&self) -> Vec<[u8; 32]> {
+        self.state().trust.gossip_keys()
+    }
+
+    /// Returns the counters of rejected input.
+    pub fn failures(&self) -> &Failures {
+        &self.0.failures
+    }
+
+    /// Returns the figures for the metrics.
+    pub fn report(&self) -> Report {
+        let (state, Failures { handshakes, datagrams }) = (self.state(), self.failures());
+        let expiry_s = [state.loaded.node_expiry_s, state.loaded.ca_expiry_s];
+        Report { expiry_s, failures: [handshakes.load(Relaxed), datagrams.load(Relaxed)] }
+    }
+
+    /// Puts the node's provisional trust into `map`, which is the first map of a secured cluster.
+    pub fn found(&self, map: &mut ClusterMap) {
+        if let Some(security) = &mut map.security {
+            Arc::make_mut(security).trust.bytes = self.state().trust.encode();
+        }
+    }
+
+    /// Takes over the trust in `map`, and issues a new certificate if that has changed.
+    ///
+    /// # Errors
+    /// Fails if the cluster is not secured, or gets its certificates in another way than this node.
+    pub fn adopt(&self, map: &ClusterMap) -> Result<(), Error> {
+        let Some(security) = &map.security else {
+            return Err(Error(format!(
+                "cluster {} was founded without TLS; remove --tls and --tls-dir, or found a secured cluster with \
+                 empty data directories and restore a backup into it",
+                map.cluster
+            )));
+        };
+        let (trust, mut state) = (Trust::decode(&security.trust.bytes)?, self.state());
+        if trust.has_authority() && matches!(self.0.source, Source::Files(_)) {
+            return Err(Error(format!("cluster {} has its own CA; replace --tls-dir by --tls", map.cluster)));
+        }
+        if trust != state.trust {
+            if let Source::Authority(_) = self.0.source {
+                self.replace(&mut state, self.0.source.obtain(&trust, now_s())?, now_s())?;
+            }
+            state.trust = trust;
+        }
+        Ok(())
+    }
+
+    /// Starts the task that renews the node's certificate, or that reloads the operator's files.
+    pub fn start_refreshing(&self, runtime: &Handle) {
+        let tls = self.clone();
+        runtime.spawn(async move {
+            loop {
+                tokio::time::sleep(REFRESH_INTERVAL).await;
+                match tls.refresh(now_s()) {
+                    Ok(true) => tracing::info!("new connections use a new certificate or new CAs"),
+                    Ok(false) => {}
+                    Err(e) => tracing::warn!("the node keeps its earlier certificate: {e}"),
+                }
+            }
+        });
+    }
+
+    /// Starts the task that calls [`Tls::adopt`] for each later map.
+    pub fn start_following(&self, runtime: &Handle, map: &SharedMap) {
+        let (tls, mut maps) = (self.clone(), map.subscribe());
+        runtime.spawn(async move {
+            while maps.changed().await.is_ok() {
+                let map = maps.borrow_and_update().clone();
+                if let Err(e) = tls.adopt(&map) {
+                    tracing::error!("the node keeps its earlier keys: {e}");
+                }
+            }
+        });
+    }
+
+    /// Replaces the certificate if it is due for renewal, or if the files have changed. Returns whether it has.
+    fn refresh(&self, now_s: u64) -> Result<bool, Error> {
+        let mut state = self.state();
+        // A certificate from the future was issued while the clock was wrong.
+        let is_fresh = (state.obtained_s..state.obtained_s.saturating_add(RENEW_AFTER_S)).contains(&now_s);
+        if is_fresh && matches!(self.0.source, Source::Authority(_)) {
+            return Ok(false);
+        }
+        let bundle = self.0.source.obtain(&state.trust, now_s)?;
+        if bundle == state.bundle && now_s > state.loaded.node_expiry_s {
+            return Err(Error("it has expired, so new connections fail; put a valid one into --tls-dir".into()));
+        }
+        if bundle == state.bundle {
+            return Ok(false);
+        }
+        self.replace(&mut state, bundle, now_s).map(|()| true)
+    }
+
+    fn replace(&self, state: &mut State, bundle: Bundle, now_s: u64) -> Result<(), Error> {
+        let (mut loaded, old) = (bundle.load(now_s)?, state.loaded.identity.clone());
+        let keeps_all_authorities = old.pins.iter().all(|pin| loaded.identity.pins.contains(pin));
+        if keeps_all_authorities {
+            loaded.identity.is_retired = old.is_retired.clone();
+        }
+        self.0.identity.send_replace(loaded.identity.clone());
+        // The links to other nodes end only now, so that their replacements use the new identity.
+        old.is_retired.store(!keeps_all_authorities, Relaxed);
+        (state.bundle, state.loaded, state.obtained_s) = (bundle, loaded, now_s);
+        Ok(())
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        // Poisoning is harmless: each field is usable by itself.
+        self.0.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl fmt::Debug for Tls {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Tls").finish_non_exhaustive()
+    }
+}
+
+/// Returns the host names and IP addresses at which HTTP clients may reach the node.
+fn hosts(config: &Config) -> Vec<String> {
+    let addresses = [Some(config.advertise.clone()), config.advertise_client.clone(), Some(config.local_address())];
+    let host = |address: String| Some(address.rsplit_once(':')?.0.trim_matches(['[', ']']).to_owned());
+    let hosts = addresses.iter().flatten().filter_map(|address| host(address.to_string()));
+    hosts.chain(["localhost".to_owned()]).collect::<std::collections::BTreeSet<_>>().into_iter().collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::config::Flags;
+
+    fn tls(flags: Flags) -> Tls {
+        Tls::new(&Config::load(flags).expect("valid flags")).expect("a certificate").expect("secured")
+    }
+
+    #[test]
+    fn own_certificate_is_renewed_after_a_third_of_its_lifetime() {
+        let tls = tls(Flags { tls: true, ..Flags::default() });
+        let (issued_s, first) = (tls.state().obtained_s, tls.identity().borrow().clone());
+        assert_eq!(tls.refresh(issued_s + RENEW_AFTER_S - 1), Ok(false));
+        assert_eq!(tls.refresh(issued_s + RENEW_AFTER_S), Ok(true));
+        assert_eq!(tls.report().expiry_s[0], issued_s + RENEW_AFTER_S + NODE_LIFETIME_S);
+        assert!(tls.identity().borrow().key.cert[0] != first.key.cert[0] && !first.is_retired.load(Relaxed));
+        assert_eq!(tls.refresh(issued_s), Ok(true), "the clock was set back");
+    }
+
+    #[test]
+    fn broken_files_keep_the_certificate_and_a_removed_ca_ends_the_links() {
+        let dir = tempfile::tempdir().unwrap();
+        let write = || Trust::with_authority(now_s()).unwrap().issue(&[], now_s(), 99).unwrap().write(dir.path());
+        write().unwrap();
+        let tls = tls(Flags { tls_dir: Some(dir.path().into()), ..Flags::default() });
+        let first = tls.identity().borrow().clone();
+        assert_eq!(tls.refresh(now_s()), Ok(false));
+        assert!(tls.refresh(now_s() + 100).unwrap_err().0.contains("expired"));
+        std::fs::write(dir.path().join("tls.key"), "half written").unwrap();
+        assert!(tls.refresh(now_s()).is_err() && tls.identity().borrow().pins == first.pins);
+        write().unwrap();
+        assert_eq!(tls.refresh(now_s()), Ok(true));
+        assert!(first.is_retired.load(Relaxed) && !tls.identity().borrow().is_retired.load(Relaxed));
+    }
+}

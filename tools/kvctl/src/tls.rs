@@ -1,0 +1,199 @@
+//! `kvctl tls`: shows, rotates and creates certificates. The submodules also found and join a secured cluster.
+
+pub mod founding;
+pub mod join;
+mod rotate;
+
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+use std::time::{Duration, UNIX_EPOCH};
+
+use anyhow::{Context, anyhow, bail};
+use futures_util::future::join_all;
+use ringkv::{ClusterMap, Credential, StoreId};
+use ringkv_net::tls::pin;
+use ringkv_net::{Dialer, Stream};
+use ringkv_pki::{Summary, Trust, issuer_of, now_s, pins_of, to_pem, write_private};
+use ringkv_wire::access::Token;
+use ringkv_wire::address::Address;
+use ringkv_wire::hello::{ANY_STORE, Hello, Role};
+use ringkv_wire::ring::topology::NodeInfo;
+use rustls::pki_types::CertificateDer;
+use serde_json::json;
+
+use crate::ClusterArgs;
+use crate::admin::{self, Admin, DIAL_TIMEOUT, refused};
+use crate::output::{count, print_result, table};
+
+/// The default name of the administrator's credential file.
+pub const CREDENTIAL_FILE: &str = "admin.credential";
+
+#[derive(Debug, clap::Subcommand)]
+pub enum TlsCommand {
+    /// Show the certificate of each node, with its CA and the expiry of both.
+    ///
+    /// Exit code: 0 if every node shows a valid certificate, 1 if not, 2 if the cluster cannot be reached.
+    Status,
+    /// Replace the cluster's CA, the certificates of all nodes and the gossip key, while the cluster serves.
+    ///
+    /// Existing credentials stay valid for 4 rotations; see `kvctl tls repin`. With your own certificates, the command
+    /// replaces only the gossip key. The old keys are accepted until every node has the new ones.
+    ///
+    /// Exit code: 0 if the old keys are retired, 3 if a node does not have the new ones yet. Then start or remove that
+    /// node, and run the command again, which finishes the same rotation.
+    Rotate {
+        /// Stop waiting for the nodes after this time.
+        #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = humantime::parse_duration)]
+        timeout: Duration,
+    },
+    /// Print the certificate of the CA that has issued the nodes' certificates, for curl or Prometheus.
+    Ca,
+    /// Make credential files trust the cluster's current CA, and no earlier one. Their tokens stay the same.
+    ///
+    /// Running clients read their file again for each new connection.
+    Repin {
+        /// The credential files to rewrite.
+        #[arg(required = true, value_name = "FILE")]
+        files: Vec<PathBuf>,
+        /// Pin all certificates in this PEM file instead, without contacting the cluster.
+        #[arg(long, value_name = "FILE")]
+        ca: Option<PathBuf>,
+    },
+    /// Create the files for `kvnode --tls-dir` and an administrator's credential, without a cluster.
+    ///
+    /// All nodes share the certificate, which is valid for 10 years. The key of its CA is discarded.
+    Generate {
+        /// The folder for ca.crt, tls.crt and tls.key.
+        dir: PathBuf,
+        /// The new file for the credential. Pass it to `kvctl cluster init --tls-dir DIR --credential-out FILE`.
+        #[arg(long, value_name = "FILE", default_value = CREDENTIAL_FILE)]
+        credential_out: PathBuf,
+    },
+}
+
+/// Runs `kvctl tls`.
+pub async fn run(command: TlsCommand, args: &ClusterArgs) -> anyhow::Result<ExitCode> {
+    match command {
+        TlsCommand::Status => return status(args).await,
+        TlsCommand::Rotate { timeout } => return rotate::run(args, timeout).await,
+        TlsCommand::Ca => {
+            let pem = to_pem(&current_authority(args).await?);
+            print_result(args, json!({"certificate": pem}), pem.trim_end());
+        }
+        TlsCommand::Repin { files, ca } => repin(args, &files, ca.as_deref()).await?,
+        TlsCommand::Generate { dir, credential_out } => generate(args, &dir, &credential_out)?,
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+/// Connects to a cluster that must be secured.
+async fn connect(args: &ClusterArgs) -> anyhow::Result<(Admin, Credential)> {
+    let admin = Admin::connect(args).await?;
+    let unsecured = || refused("the cluster is not secured; its nodes run without --tls".into());
+    Ok((admin, args.credential()?.ok_or_else(unsecured)?))
+}
+
+/// Exchanges hellos with any store at `address`. The reply may be a rejection.
+async fn greet(credential: &Credential, address: &Address) -> anyhow::Result<(Stream, Hello)> {
+    let hello = Hello { role: Role::Admin, ..Hello::client(Default::default(), StoreId::new(0, ANY_STORE)) };
+    let dialer = Dialer::new(DIAL_TIMEOUT).with_credential(Some(credential.clone()));
+    dialer.dial(address, hello).await.map_err(|error| anyhow!("{address}: {error}"))
+}
+
+/// Runs [`greet`] with all nodes of `map` at once.
+async fn greet_all<'m>(
+    credential: &Credential,
+    map: &'m ClusterMap,
+) -> Vec<(&'m NodeInfo, anyhow::Result<(Stream, Hello)>)> {
+    let ask = async |node: &'m NodeInfo| {
+        (node, greet(credential, node.client_address.as_ref().unwrap_or(&node.address)).await)
+    };
+    join_all(map.nodes.iter().map(ask)).await
+}
+
+/// Returns the certificate of the CA that has issued the certificate of the remote side.
+fn authority_of(stream: &Stream) -> anyhow::Result<&CertificateDer<'static>> {
+    issuer_of(stream.peer_certificates()).context("the node has not sent the certificate of its CA")
+}
+
+/// Returns the CA that has issued the certificates of all nodes that answer.
+async fn current_authority(args: &ClusterArgs) -> anyhow::Result<CertificateDer<'static>> {
+    let (admin, credential) = connect(args).await?;
+    let streams = greet_all(&credential, &admin.map).await.into_iter().filter_map(|(_, result)| result.ok());
+    let found: anyhow::Result<Vec<_>> = streams.map(|(stream, _)| authority_of(&stream).cloned()).collect();
+    match &found?[..] {
+        [] => bail!("no node answers at its advertised address; see `kvctl status`"),
+        [first, others @ ..] if others.iter().all(|other| other == first) => Ok(first.clone()),
+        _ => Err(refused("the nodes have different CAs; finish the rotation first, and see `kvctl tls status`".into())),
+    }
+}
+
+async fn status(args: &ClusterArgs) -> anyhow::Result<ExitCode> {
+    let (admin, credential) = connect(args).await?;
+    let (mut rows, mut objects, mut errors) = (table(["node", "name", "expires", "CA", "CA expires"]), vec![], vec![]);
+    let date = |it: &Summary| humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_secs(it.expiry_s));
+    for (node, result) in greet_all(&credential, &admin.map).await {
+        let summaries = result.and_then(|(stream, _)| {
+            let authority = Summary::of(authority_of(&stream)?)?;
+            Ok((Summary::of(&stream.peer_certificates()[0])?, authority))
+        });
+        match summaries {
+            Ok((own, ca)) => {
+                let cells: [&dyn ToString; 5] = [&node.id, &node.name, &date(&own), &ca.subject, &date(&ca)];
+                rows.add_row(cells.map(ToString::to_string));
+                objects.push(json!({
+                    "node": node.id, "name": node.name, "expiry_s": own.expiry_s,
+                    "ca": ca.subject, "ca_expiry_s": ca.expiry_s,
+                }));
+            }
+            Err(error) => {
+                errors.push(format!("\n{} shows no valid certificate: {error}", node.id));
+                objects.push(json!({"node": node.id, "name": node.name, "error": error.to_string()}));
+            }
+        }
+    }
+    print_result(args, json!({"nodes": objects}), rows.trim_fmt() + &errors.concat());
+    Ok(ExitCode::from(u8::from(!errors.is_empty())))
+}
+
+async fn repin(args: &ClusterArgs, files: &[PathBuf], ca: Option<&Path>) -> anyhow::Result<()> {
+    let credentials = files.iter().map(Credential::from_file).collect::<Result<Vec<_>, _>>()?;
+    let pins = match ca {
+        Some(path) => {
+            let text = std::fs::read_to_string(path).with_context(|| format!("cannot read {}", path.display()))?;
+            pins_of(&text, &path.display().to_string())?
+        }
+        None => {
+            admin::check_one_cluster(args).await?;
+            vec![pin(&current_authority(args).await?)]
+        }
+    };
+    for (path, credential) in files.iter().zip(credentials) {
+        let text = Credential::new(pins.clone(), credential.token()).expose() + "\n";
+        // The application that owns the file must still be able to read it.
+        let written = path.metadata().and_then(|old| write_private(path, &text, Some((old.uid(), old.gid()))));
+        written.with_context(|| format!("cannot rewrite {}", path.display()))?;
+    }
+    let text = format!("Pinned {} in {}.", count(pins.len(), "CA"), count(files.len(), "file"));
+    print_result(args, json!({"files": files.len(), "pins": pins.len()}), text);
+    Ok(())
+}
+
+fn generate(args: &ClusterArgs, dir: &Path, credential_out: &Path) -> anyhow::Result<()> {
+    if let Some(path) = [&dir.join("tls.key"), credential_out].into_iter().find(|path| path.exists()) {
+        return Err(refused(format!("{} exists, and a cluster may depend on it; choose another", path.display())));
+    }
+    let trust = Trust::with_authority(now_s())?;
+    trust.issue(&[], now_s(), u64::MAX)?.write(dir)?;
+    let credential = Credential::new(Vec::from_iter(trust.pin()), Token::generate(rand::random()).to_bytes());
+    credential.write_new(credential_out).with_context(|| format!("cannot write {}", credential_out.display()))?;
+    let (dir, file) = (dir.display().to_string(), credential_out.display().to_string());
+    let text = format!(
+        "Wrote ca.crt, tls.crt and tls.key to {dir}, and the administrator's credential to {file}.\n\
+         Start the nodes with `--tls-dir {dir} --seeds ..`, and then run:\n\n    \
+         kvctl cluster init --tls-dir {dir} --credential-out {file} --seeds .."
+    );
+    print_result(args, json!({"dir": dir, "credential_file": file}), text);
+    Ok(())
+}

@@ -1,0 +1,92 @@
+//! `kvctl node token` and `kvctl node join`: create a join token, and hand one to a waiting node.
+
+use std::io::{BufRead, IsTerminal, Read};
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+use std::process::ExitCode;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, anyhow};
+use futures_util::future::select_ok;
+use ringkv::Credential;
+use ringkv_pki::{JOIN_TOKEN_FILE, JoinToken, write_private};
+use ringkv_process::errln;
+use ringkv_wire::access::{Grant, Right, Token};
+use ringkv_wire::msg::admin::Command;
+use ringkv_wire::ring::topology::NodeState;
+use serde_json::{Value, json};
+
+use super::founding::await_waiting_node;
+use super::{connect, greet};
+use crate::admin::{Admin, refused};
+use crate::output::print_result;
+use crate::{ClusterArgs, EXIT_UNFINISHED};
+
+/// The validity of the join token that `kvctl cluster init` prints.
+pub const FIRST_TTL: Duration = Duration::from_secs(3600);
+/// The most addresses in a token.
+const SEEDS_MAX: usize = 3;
+/// The time that a node gets to join with a token that its cluster accepts.
+const JOIN_TIMEOUT: Duration = Duration::from_secs(60);
+/// The most bytes that are read as a token.
+const TOKEN_BYTES_MAX: u64 = 16 << 10;
+
+/// Creates a join token, and writes it to `out` if that is given. Returns the command's JSON fields.
+pub async fn create(admin: &Admin, pins: &Credential, ttl: Duration, out: Option<&Path>) -> anyhow::Result<Value> {
+    let token = Token::generate(rand::random());
+    let (hash, grants) = (token.hash(), vec![Grant::cluster(Right::Join)]);
+    let name = format!("join-{:08x}", rand::random::<u32>());
+    let ttl_ms = Some(u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX));
+    let epoch = admin.apply(Command::CreateToken { name: name.clone(), hash, grants, ttl_ms }).await?;
+    let active = admin.map.nodes.iter().filter(|node| node.state == NodeState::Active);
+    let seeds = active.take(SEEDS_MAX).map(|node| node.address.clone()).collect();
+    let text = JoinToken { credential: pins.with_token(token.with_epoch(epoch).to_bytes()), seeds }.expose();
+    let Some(path) = out else { return Ok(json!({"name": name, "token": text})) };
+    write_private(path, &(text + "\n"), None).with_context(|| format!("cannot write {}", path.display()))?;
+    Ok(json!({"name": name, "file": path.display().to_string()}))
+}
+
+/// Runs `kvctl node token`. The text output is the token alone, for use in scripts.
+pub async fn print_token(args: &ClusterArgs, ttl: Duration, out: Option<&Path>) -> anyhow::Result<ExitCode> {
+    let (admin, credential) = connect(args).await?;
+    let created = create(&admin, &credential, ttl, out).await?;
+    let text = match out {
+        Some(path) => format!("Wrote the join token to {}.", path.display()),
+        None => created["token"].as_str().unwrap_or_default().to_owned(),
+    };
+    print_result(args, created, text);
+    Ok(ExitCode::SUCCESS)
+}
+
+/// Runs `kvctl node join`.
+pub async fn hand_over(args: &ClusterArgs, data_dir: &Path) -> anyhow::Result<ExitCode> {
+    await_waiting_node(data_dir, args).await?;
+    let (input, mut line) = (std::io::stdin(), String::new());
+    if input.is_terminal() {
+        errln!("Paste the join token, and press Enter:");
+    }
+    input.lock().take(TOKEN_BYTES_MAX).read_line(&mut line).context("cannot read the token from standard input")?;
+    let token: JoinToken = line.parse()?;
+    // The node would only log a refusal, where the user does not look.
+    if !token.seeds.is_empty() {
+        let greetings = token.seeds.iter().map(|seed| Box::pin(greet(&token.credential, seed)));
+        let ((_, reply), _) =
+            select_ok(greetings).await.map_err(|e| anyhow!("cannot reach the token's cluster: {e}"))?;
+        if reply.status.is_denial() {
+            return Err(refused("the join token has expired or is unknown; create one with `kvctl node token`".into()));
+        }
+    }
+    // The command may run as root, and the node as the owner of its directory.
+    let path = data_dir.join(JOIN_TOKEN_FILE);
+    let owner = data_dir.metadata().ok().filter(|_| rustix::process::geteuid().is_root());
+    write_private(&path, &token.expose(), owner.map(|dir| (dir.uid(), dir.gid())))
+        .with_context(|| format!("cannot write {}", path.display()))?;
+    // The node deletes the file once it is a member.
+    let since = Instant::now();
+    while path.exists() && since.elapsed() < JOIN_TIMEOUT {
+        tokio::time::sleep(Duration::from_millis(50)).await;
+    }
+    let (has_joined, waiting) = (!path.exists(), "The node has not joined yet, and keeps trying. Its log says why.");
+    print_result(args, json!({"joined": has_joined}), if has_joined { "The node has joined." } else { waiting });
+    Ok(if has_joined { ExitCode::SUCCESS } else { ExitCode::from(EXIT_UNFINISHED) })
+}
