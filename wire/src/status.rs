@@ -162,7 +162,7 @@ impl fmt::Display for Status {
             Status::Starting => "the store is still starting or repairing its replica; retry later",
             Status::WrongMode => "the keyspace's mode or type does not offer this call; check `kvctl keyspace list`",
             Status::BadQuorum => "R and W must be between 1 and the keyspace's replica count",
-            Status::BadContext => "the context is damaged or belongs to another key; read the key again",
+            Status::BadContext => "the context is damaged or belongs to another key or cluster; read the key again",
             Status::ObjectFull => {
                 "the key would exceed 64 siblings or 1 MiB; read it and write with the context, or remove elements"
             }

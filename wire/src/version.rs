@@ -9,6 +9,9 @@ use crate::limits::OPERATIONS_MAX;
 pub const POSITION_BITS: u32 = 10;
 const _: () = assert!(1 << POSITION_BITS == OPERATIONS_MAX);
 
+/// The highest [first index](crate::ring::topology::ClusterMap::first_index). A log has as many indexes left after it.
+pub const FIRST_INDEX_MAX: u64 = 1 << 52;
+
 /// Returns the version of the operation at `position` (0 to 1,023) in the entry at `index` (at most 2^53).
 #[inline]
 pub const fn new(index: u64, position: usize) -> u64 {

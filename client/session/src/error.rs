@@ -124,7 +124,7 @@ pub enum Error {
         replicas: u8,
     },
     /// The context is damaged, or belongs to another cluster, keyspace or key. Nothing was sent.
-    #[error("the context is damaged or belongs to another key; pass the context from a read of the same key")]
+    #[error("the context is damaged or belongs to another key or cluster; use the context of a read of this key")]
     BadContext,
     /// The key for an eventual keyspace is empty or longer than 65,527 bytes. Nothing was sent.
     #[error(

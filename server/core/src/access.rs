@@ -157,6 +157,7 @@ pub fn required_grant(command: &Command) -> Grant {
         | Command::Activate(_)
         | Command::Remove(_)
         | Command::ForceRemove(_)
+        | Command::RaiseVersions { .. }
         | Command::Split(_)
         | Command::Configure(_)
         | Command::Compact
@@ -234,7 +235,7 @@ fn check_eventual(map: &ClusterMap, token: &TokenInfo, body: &Bytes) -> Result<(
     }
     let request = Request::decode(body.clone()).map_err(malformed)?;
     let right = match request.operations {
-        Operations::Get(_) | Operations::Inspect(_) => Right::Read,
+        Operations::Get(_) | Operations::Inspect(_) | Operations::Scan(_) => Right::Read,
         Operations::Update(_) => Right::Write,
     };
     require_on(map, token, right, [request.keyspace])

@@ -110,6 +110,7 @@ pub fn request_seeds() -> Vec<Vec<u8>> {
     let operations = [
         Operations::Get(vec!["a".into(), "b".into()]),
         Operations::Inspect(vec!["a".into()]),
+        Operations::Scan("a".into()),
         Operations::Update(updates.map(|update| ("key".into(), update)).into()),
     ];
     let requests = operations.map(|operations| {

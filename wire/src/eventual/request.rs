@@ -3,8 +3,9 @@
 //! The replica that receives a request is its *coordinator*. A request is answered once, by a [`Reply`] or by a
 //! [`Kind::Refused`](crate::frame::Kind::Refused) message.
 
-use super::clock::Dot;
+use super::clock::{Dot, VersionVector};
 use super::context::Context;
+use super::peer::{Objects, get_objects, put_objects};
 use super::{Resolve, decode_flag, varint};
 use crate::codec::{Put, Reader, WireError};
 use crate::entry::check_limit;
@@ -39,6 +40,42 @@ pub enum Operations {
     Inspect(Vec<Bytes>),
     /// Applies the updates in order. Each one succeeds or fails by itself.
     Update(Vec<(Bytes, Update)>),
+    /// Returns the objects of this one replica from a place in its tree on, which is empty or an [`ObjectPage::next`].
+    /// The only result is [`OpResult::Found`] with an encoded [`ObjectPage`].
+    Scan(Bytes),
+}
+
+/// The objects that one replica has of one keyspace, in a range of its tree.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ObjectPage {
+    /// The objects reflect all these writes. A covered write that they do not hold was therefore replaced or deleted.
+    pub seen: VersionVector,
+    /// The objects in ascending order, including tombstones. There may be none, although the scan has not ended.
+    pub objects: Objects,
+    /// The start of the next page, or `None` if the replica has no further objects.
+    pub next: Option<Bytes>,
+}
+
+impl ObjectPage {
+    /// Returns the encoded page.
+    pub fn to_bytes(&self) -> Bytes {
+        let mut out = Vec::new();
+        self.seen.encode(&mut out);
+        put_objects(&self.objects, &mut out);
+        varint::put_bytes(self.next.as_deref().unwrap_or_default(), &mut out);
+        out.into()
+    }
+
+    /// Decodes a page that takes up all of `bytes`.
+    ///
+    /// # Errors
+    /// Fails on malformed input, or more than 4,096 objects.
+    pub fn decode(bytes: Bytes) -> Result<ObjectPage, WireError> {
+        let mut r = Reader::new(bytes);
+        let (seen, objects, next) = (VersionVector::decode(&mut r)?, get_objects(&mut r)?, varint::get_bytes(&mut r)?);
+        r.finish()?;
+        Ok(ObjectPage { seen, objects, next: (!next.is_empty()).then_some(next) })
+    }
 }
 
 /// The body of a [`Kind::Eventual`](crate::frame::Kind::Eventual) message.
@@ -149,6 +186,7 @@ impl Request {
             Operations::Get(_) => 1,
             Operations::Inspect(_) => 2,
             Operations::Update(_) => 3,
+            Operations::Scan(_) => 4,
         };
         // A quorum of 0 must reach the coordinator as an error, and not as the default.
         out.put(&[kind, self.quorum.map_or(0, |quorum| if quorum == 0 { u8::MAX } else { quorum })]);
@@ -161,6 +199,7 @@ impl Request {
                 varint::put_bytes(key, out);
                 update.encode(out);
             }),
+            Operations::Scan(start) => varint::put_bytes(start, out),
         }
     }
 
@@ -176,6 +215,7 @@ impl Request {
             1 => Operations::Get(decode_operations(&mut r, decode_key)?),
             2 => Operations::Inspect(decode_operations(&mut r, decode_key)?),
             3 => Operations::Update(decode_operations(&mut r, |r| Ok((decode_key(r)?, Update::decode(r)?)))?),
+            4 => Operations::Scan(varint::get_bytes(&mut r)?),
             got => return Err(WireError::InvalidValue { what: "kind of request", got: got.into() }),
         };
         r.finish()?;

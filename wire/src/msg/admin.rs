@@ -86,6 +86,12 @@ pub enum Command {
         /// The keyspace.
         name: String,
     },
+    /// Replaces the shards of the default pool by new ones, and starts the logs of all strong shards from now on after
+    /// `first_index`. A restore thus avoids the versions of the old cluster. Refused if the cluster has a keyspace.
+    RaiseVersions {
+        /// 1 to 2^52. The map keeps its own first index if that is higher.
+        first_index: u64,
+    },
     /// Starts to split a strong shard into two. The reply comes once the map lists the children, and does not wait
     /// for them to serve. The command changes nothing if the shard is splitting or has split.
     Split(ShardId),

@@ -12,6 +12,7 @@ use crate::ring::topology::{
     ClusterMap, ClusterSettings, KeyspaceInfo, META_POOL, NodeInfo, NodeState, PoolInfo, ReplicaInfo, ReplicaRole,
     ShardInfo, ShardState, StoreReset, WatchSetting,
 };
+use crate::version::FIRST_INDEX_MAX;
 use bytes::Bytes;
 use std::sync::Arc;
 
@@ -63,6 +64,7 @@ impl ClusterMap {
         out.put(&[self.settings.paused.into(), self.settings.auto_split.into(), self.last_pool]);
         out.put_u32(self.next_node.0);
         out.put_u32(self.next_keyspace.0);
+        out.put_u64(self.first_index);
         put_list(&self.requests, out, |id, out| out.put_u64(*id));
         put_list(&self.nodes, out, put_node);
         put_list(&self.keyspaces, out, put_keyspace);
@@ -95,6 +97,7 @@ impl ClusterMap {
             last_pool: r.u8()?,
             next_node: NodeId(r.u32()?),
             next_keyspace: KeyspaceId(r.u32()?),
+            first_index: r.u64()?,
             requests: decode_list(&mut r, "requests", 8, Reader::u64)?,
             nodes: decode_list(&mut r, "nodes", NODE_BYTES_MIN, decode_node)?,
             keyspaces: decode_list(&mut r, "keyspaces", KEYSPACE_BYTES_MIN, decode_keyspace)?,
@@ -109,6 +112,7 @@ impl ClusterMap {
 
     fn validate(&self) -> Result<(), WireError> {
         ensure(self.epoch <= EPOCH_MAX, "epoch", self.epoch)?;
+        ensure(self.first_index <= FIRST_INDEX_MAX, "first index", self.first_index)?;
         ensure(self.nodes.iter().all(|node| node.id < self.next_node), "next node ID", self.next_node.0.into())?;
         ensure(self.nodes.is_sorted_by(|a, b| a.id < b.id), "order of nodes", 0)?;
         ensure(self.keyspaces.is_sorted_by(|a, b| a.id < b.id), "order of keyspaces", 0)?;

@@ -39,6 +39,8 @@ pub struct ClusterMap {
     pub next_keyspace: KeyspaceId,
     /// The ID of the pool that was created last.
     pub last_pool: u8,
+    /// The log of a new strong shard begins after this index. It is 0 unless the cluster was restored or recovered.
+    pub first_index: u64,
     /// The IDs of the most recent admin requests that changed the map, oldest first. They make a retry harmless.
     pub requests: Vec<u64>,
     /// The nodes, sorted by ID.
@@ -189,6 +191,7 @@ impl ClusterMap {
             next_node: NodeId(nodes.last().map_or(0, |node| node.id.0).saturating_add(1)),
             next_keyspace: KeyspaceId(keyspaces.last().map_or(0, |keyspace| keyspace.id.0).saturating_add(1)),
             last_pool: pools.last().map_or(META_POOL, |pool| pool.id),
+            first_index: 0,
             requests: Vec::new(),
             shards: pools.iter().flat_map(|pool| pool.place(&nodes, 1)).collect(),
             nodes,

@@ -89,7 +89,7 @@ pub fn samples() -> Vec<Sample> {
     let text = "
         0900
         101112131415161718191a1b1c1d1e1f 0900000000000000 c027090000000000 0000000400000000 0000000010000000 01 01 01
-        04000000 05000000
+        04000000 05000000 0201000000000000
         00000000 01000000
         01000000 a100000000000000 01 6400 0100 0800 0900
         01 61 01 72 08 6462313a37303030 0e 3132372e302e302e313a37303031 00000000
@@ -130,6 +130,7 @@ fn requests() -> impl Iterator<Item = Sample> {
     let requests = [
         ("get", "REQUEST 01 00 00 02 01 61 02 6263", request(Operations::Get(vec!["a".into(), "bc".into()]))),
         ("inspect", "REQUEST 02 00 00 01 01 61", request(Operations::Inspect(vec!["a".into()]))),
+        ("scan", "REQUEST 04 00 00 02 6162", request(Operations::Scan("ab".into()))),
         (
             "update",
             "REQUEST 03 02 01 07 0161 01 0176 CONTEXT 0161 02 00 0161 03 00 0161 04 0161 05 0178 0161 06 0178 CONTEXT

@@ -144,6 +144,7 @@ pub fn map() -> ClusterMap {
         next_node: NodeId(4),
         next_keyspace: KeyspaceId(5),
         last_pool: 1,
+        first_index: 0x0102,
         requests: vec![0x1122_3344_5566_7788],
         nodes: vec![first, second],
         keyspaces: vec![keyspace(1, "default", Routing::HashTag), keyspace(2, "p", Routing::Prefix(b'/'))],

@@ -1,6 +1,7 @@
 //! One replica of an eventual shard.
 //!
 //! - `write` and `read` coordinate client requests, and `quorum` counts the replicas that have answered.
+//! - `scan` returns all objects to a client, page by page.
 //! - `objects` stores and merges objects.
 //! - `pull` is anti-entropy, and `source` is its other side.
 //! - `membership` follows the cluster map, and takes a replica through a move.
@@ -12,6 +13,7 @@ mod pull;
 mod purge;
 mod quorum;
 mod read;
+mod scan;
 mod source;
 mod write;
 
@@ -19,6 +21,7 @@ use self::membership::Membership;
 use self::pull::Puller;
 use self::purge::Purge;
 use self::read::PendingRead;
+use self::scan::PendingPage;
 use self::source::Source;
 use self::write::PendingWrite;
 use super::journal::Journal;
@@ -57,6 +60,7 @@ impl<T> ClientRequest<T> {
         let keys = match &request.operations {
             Operations::Get(keys) | Operations::Inspect(keys) => keys.iter().map(key).collect(),
             Operations::Update(updates) => updates.iter().map(|(name, _)| key(name)).collect(),
+            Operations::Scan(_) => Vec::new(),
         };
         let wait_ms = QUORUM_WAIT_MS.min(u64::from(request.header.deadline_ms) / 2);
         ClientRequest { token, request, keys, deadline_ns: now.boot_ns + wait_ms * 1_000_000 }
@@ -115,6 +119,8 @@ pub struct Replica<T> {
     /// The requests that wait for other nodes, by the ID of their messages.
     writes: BTreeMap<u64, PendingWrite<T>>,
     reads: BTreeMap<u64, PendingRead<T>>,
+    /// The scan requests that wait for the disk.
+    pages: BTreeMap<u64, PendingPage<T>>,
     /// The ID that was issued last. It starts at a random value, so a reply from before a restart matches nothing.
     last_id: u64,
     /// Time of the next check of `writes` and `reads`, boot ns.
@@ -153,6 +159,7 @@ impl<T> Replica<T> {
             membership: Membership::default(),
             writes: BTreeMap::new(),
             reads: BTreeMap::new(),
+            pages: BTreeMap::new(),
             last_id: random >> 1,
             requests_due_ns: u64::MAX,
             puller: Puller::new(random),
@@ -212,6 +219,10 @@ impl<T> Replica<T> {
             Err(status) => return cx.out.actions.push(Action::Reply(client.token, Err(status))),
         };
         match client.request.operations {
+            Operations::Scan(ref start) => {
+                let start = start.clone();
+                self.start_page(cx, client, start);
+            }
             Operations::Update(_) => self.start_write(cx, client, locals, (resolve, quorum)),
             _ => self.start_read(cx, client, locals, (resolve, quorum)),
         }
@@ -266,6 +277,7 @@ impl<T> Replica<T> {
                 self.send_page(cx, (puller, id), (&seen, is_salvage), rows)
             }
             ScanPurpose::Purge(leaves) => self.purge_rows(cx, &leaves, rows),
+            ScanPurpose::Client(id) => self.finish_page(cx, id, rows),
             ScanPurpose::Hints => {}
         }
     }
@@ -290,13 +302,15 @@ impl<T> Replica<T> {
 
     /// Returns whether a request waits for the log or for other nodes.
     pub fn has_requests(&self) -> bool {
-        !self.writes.is_empty() || !self.reads.is_empty() || self.journal.durable_index() < self.journal.last_index()
+        let is_waiting = !self.writes.is_empty() || !self.reads.is_empty() || !self.pages.is_empty();
+        is_waiting || self.journal.durable_index() < self.journal.last_index()
     }
 
     /// Rejects all waiting requests, because the replica is deleted or its store has failed.
     pub fn abort_requests(&mut self, cx: &mut Step<'_, T>) {
         let writes = std::mem::take(&mut self.writes).into_values().map(|write| (write.token, Status::Unknown));
         let reads = std::mem::take(&mut self.reads).into_values().map(|read| read.token);
+        let reads = reads.chain(std::mem::take(&mut self.pages).into_values().map(|page| page.token));
         let reads = reads.chain(self.journal.take_requests()).map(|token| (token, Status::Moved));
         cx.out.actions.extend(writes.chain(reads).map(|(token, status)| Action::Reply(token, Err(status))));
     }

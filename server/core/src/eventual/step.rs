@@ -117,6 +117,8 @@ pub enum ScanPurpose {
     Page { puller: MemberId, id: u64, seen: VersionVector, is_salvage: bool },
     /// The search of these Merkle leaves for objects to purge.
     Purge(Vec<u16>),
+    /// The page for the client's request with this ID.
+    Client(u64),
     /// The next hints to deliver.
     Hints,
 }

@@ -119,6 +119,7 @@ pub(super) fn apply(
         Command::WatchKeyspace { name, retention_ms } => keyspaces::watch(map, name, *retention_ms),
         Command::AlterKeyspace { name, replicas, whole_pool } => keyspaces::alter(map, name, *replicas, *whole_pool),
         Command::DropKeyspace { name } => keyspaces::drop(map, name),
+        Command::RaiseVersions { first_index } => keyspaces::raise_versions(map, *first_index, health),
         Command::Split(shard) => splits::command(map, *shard, health, reports),
         Command::Configure(change) => {
             map.settings = changed_settings(map.settings, change)?;

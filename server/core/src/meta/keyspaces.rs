@@ -11,6 +11,7 @@ use ringkv_wire::ring::shard_count::{SHARD_BITS_MAX, check_shard_count, default_
 use ringkv_wire::ring::topology::{
     ClusterMap, DEFAULT_POOL, KeyspaceInfo, META_POOL, NodeInfo, NodeState, PoolInfo, ShardState, WatchSetting,
 };
+use ringkv_wire::version::FIRST_INDEX_MAX;
 
 /// Maximum number of keyspaces.
 const KEYSPACES_MAX: usize = 1024;
@@ -135,7 +136,13 @@ fn add_pool(map: &mut ClusterMap, hosts: &[NodeInfo], wanted: PoolInfo, health: 
     let Some(id) = ids.find(|&id| id != META_POOL && map.pool(id).is_none()) else {
         return refuse("the cluster has its maximum of 255 pools; use the counts of an existing keyspace");
     };
-    let pool = PoolInfo { id, ..wanted };
+    place_pool(map, hosts, PoolInfo { id, ..wanted }, health)?;
+    map.last_pool = id;
+    Ok(id)
+}
+
+/// Lists `pool` with new, empty shards. They replace those of a pool with the same ID.
+fn place_pool(map: &mut ClusterMap, hosts: &[NodeInfo], pool: PoolInfo, health: &Health) -> Result<(), Refusal> {
     check_capacity(map, hosts, pool)?;
     // A new Raft shard cannot move before it has elected a leader, so all its replicas start on nodes that are up.
     let has_failed_store = |node: &NodeInfo| node.store_ids().any(|store| health.failed.contains(&store));
@@ -155,12 +162,29 @@ fn add_pool(map: &mut ClusterMap, hosts: &[NodeInfo], wanted: PoolInfo, health: 
     if pool.eventual.is_some() {
         shards.iter_mut().for_each(|shard| shard.state = ShardState::Settled);
     }
-    map.last_pool = id;
+    map.pools.retain(|other| other.id != pool.id);
+    map.shards.retain(|shard| shard.id.pool() != pool.id);
     map.pools.push(pool);
     map.pools.sort_by_key(|pool| pool.id);
     map.shards.extend(shards);
     map.shards.sort_by_key(|shard| shard.id);
-    Ok(id)
+    Ok(())
+}
+
+/// Starts all strong shards anew, with logs that begin after `first_index`.
+pub(super) fn raise_versions(map: &mut ClusterMap, first_index: u64, health: &Health) -> Result<String, Refusal> {
+    if !(1..=FIRST_INDEX_MAX).contains(&first_index) {
+        return refuse(format!("the first log index must be 1 to 2^52, not {first_index}; check the clock"));
+    }
+    if let Some(KeyspaceInfo { name, .. }) = map.keyspaces.first() {
+        return refuse(format!("versions can be raised only in a cluster without keyspaces, but {name:?} exists"));
+    }
+    // Only the default pool outlives its last keyspace.
+    if let Some(&pool) = map.pool(DEFAULT_POOL) {
+        place_pool(map, &hosts(map), after_splits(map, pool), health)?;
+    }
+    map.first_index = map.first_index.max(first_index);
+    Ok(format!("the logs of strong shards now begin after index {}", map.first_index))
 }
 
 pub(super) fn alter(map: &mut ClusterMap, name: &str, replicas: u8, whole_pool: bool) -> Result<String, Refusal> {

@@ -140,3 +140,20 @@ fn paused_cluster_starts_no_move() {
     model.run(20);
     assert_eq!(model.copied, 12);
 }
+
+#[test]
+fn raising_versions_replaces_the_shards_only_of_a_cluster_without_keyspaces() {
+    let (mut model, raise) = (Model::new(3, 1, 4), |first_index| Command::RaiseVersions { first_index });
+    model.run(5);
+    assert!(matches!(model.command(raise(900)), AdminReply::Refused(reason) if reason.contains("default")));
+    model.apply(Command::DropKeyspace { name: "default".into() });
+    for invalid in [0, (1 << 52) + 1] {
+        assert!(matches!(model.command(raise(invalid)), AdminReply::Refused(_)));
+    }
+    let before = model.map.clone();
+    model.apply(raise(900));
+    assert_eq!((model.map.first_index, model.map.shards.len(), &model.map.shards[0]), (900, 5, &before.shards[0]));
+    assert!(model.map.shards[1..].iter().flat_map(|shard| &shard.replicas).all(|replica| replica.id.0 > before.epoch));
+    model.apply(raise(7));
+    assert_eq!(model.map.first_index, 900);
+}

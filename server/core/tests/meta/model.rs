@@ -231,7 +231,8 @@ impl Model {
         next.encode(&mut bytes);
         assert_eq!(ClusterMap::decode(bytes.into()).as_ref(), Ok(&next));
         assert_eq!(next.epoch, self.map.epoch + 1);
-        self.groups.retain(|&shard, _| next.shard(shard).is_some());
+        let is_replaced = |shard: &ShardInfo| shard.state == ShardState::New && shard.revision == next.epoch;
+        self.groups.retain(|&shard, _| next.shard(shard).is_some_and(|shard| !is_replaced(shard)));
         self.damaged.retain(|&(id, member)| {
             next.shard(id).is_some_and(|shard| shard.replicas.iter().any(|replica| replica.member() == member))
         });

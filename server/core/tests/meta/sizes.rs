@@ -29,7 +29,7 @@ fn assert_store_bounds(map: &ClusterMap, stores: usize) {
 #[test]
 fn default_shard_count_gives_each_store_8_to_16_replicas_and_at_most_32_peers() {
     for (nodes, stores, shards, map_kib) in
-        [(3, 1, 16, 2), (3, 8, 64, 5), (8, 16, 512, 36), (32, 32, 4096, 282), (256, 32, 32_768, 2252)]
+        [(3, 1, 16, 2), (3, 8, 64, 5), (8, 16, 512, 36), (32, 32, 4096, 282), (256, 32, 32_768, 2253)]
     {
         let profiles: Vec<_> = (1..=nodes).map(|number| profile(number, stores)).collect();
         let map = meta::found(ClusterId([7; 16]), &profiles, &InitOptions::default()).unwrap();

@@ -19,6 +19,7 @@ mod balance;
 mod change_logs;
 mod commit_record;
 mod effects;
+mod first_index;
 mod input;
 mod membership;
 pub(super) mod meta_leader;

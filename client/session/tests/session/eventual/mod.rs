@@ -72,6 +72,7 @@ fn keys(request: &SentRequest) -> Vec<bytes::Bytes> {
     match decode(request).operations {
         Operations::Get(keys) | Operations::Inspect(keys) => keys,
         Operations::Update(updates) => updates.into_iter().map(|(key, _)| key).collect(),
+        Operations::Scan(_) => Vec::new(),
     }
 }
 

@@ -78,6 +78,7 @@ impl<T> Replica<T> {
         }
         let default = match request.operations {
             Operations::Inspect(_) => return Ok((setting.resolve, 1)),
+            Operations::Scan(_) => Some(1),
             Operations::Get(_) => setting.read_quorum,
             Operations::Update(_) => setting.write_quorum,
         };

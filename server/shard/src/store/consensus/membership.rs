@@ -18,6 +18,7 @@ impl<H: Host> Store<H> {
         let (map, mut is_changing) = (self.map.clone(), false);
         for slot in self.shards.slots() {
             self.advance_split(now, slot);
+            self.install_first_snapshot(now, slot);
             let state = &self.shards[slot];
             // A deleted pool's ID may return, so the listed shard is this group only if it lists this replica.
             let is_listed = |replica: &ReplicaInfo| replica.member() == state.replica.raft.id();

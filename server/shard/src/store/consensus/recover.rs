@@ -5,11 +5,11 @@
 //! committed.
 
 use crate::config::StoreConfig;
+use crate::store::consensus::first_index::{founders, starts_from_snapshot};
 use crate::store::consensus::replica::RaftReplica;
 use crate::store::consensus::session_table::{corruption_error, load_sessions};
 use crate::store::consensus::split::restrict_to_range;
 use crate::store::shard_state::ShardState;
-use bytes::Bytes;
 use ringkv_core::raft::{InitialState, Raft};
 use ringkv_core::sessions::Sessions;
 use ringkv_storage::disk::Disk;
@@ -19,7 +19,7 @@ use ringkv_storage::wal::{Record, RecoveredShard, ShardState as ShardRecord, Wal
 use ringkv_wire::entry::Entry;
 use ringkv_wire::ids::{MemberId, Now, ReplicaId, ShardId};
 use ringkv_wire::msg::config::Configuration;
-use ringkv_wire::ring::topology::{ClusterMap, ReplicaInfo, ShardInfo, ShardState as MapShardState};
+use ringkv_wire::ring::topology::{ClusterMap, ShardInfo};
 
 /// Builds the replica of one shard that the cluster map places on this store.
 pub(crate) struct ReplicaBuilder<'a> {
@@ -41,12 +41,12 @@ impl<'a> ReplicaBuilder<'a> {
     }
 
     /// Returns the first WAL record of a new replica. Only the replicas of a new shard know their voters. Any other
-    /// replica learns them from the leader, and does not campaign until then.
+    /// replica learns them from a snapshot or from the leader, and does not campaign until then.
     pub(crate) fn first_record(&self) -> ShardRecord {
-        let founders = self.info.wanted().filter(|_| self.info.state == MapShardState::New);
-        let mut config = Vec::new();
-        Configuration::from_voters(&founders.map(ReplicaInfo::member).collect::<Vec<_>>()).encode(&mut config);
-        let (replica, config) = (self.me.replica, Bytes::from(config));
+        let mut no_voters = Vec::new();
+        Configuration::from_voters(&[]).encode(&mut no_voters);
+        let config = if starts_from_snapshot(self.map, self.info.id) { no_voters.into() } else { founders(self.info) };
+        let replica = self.me.replica;
         ShardRecord { replica, config, ..ShardRecord::new_voter(self.info.id, self.info.generation) }
     }
 

@@ -30,8 +30,8 @@ pub(super) struct SplitState {
     proposed_term: Option<u64>,
     /// The time at which this empty child first saw a peer's offer.
     offered_ns: Option<u64>,
-    /// Earliest time of the next attempt to link the parent's tables.
-    inherit_from_ns: u64,
+    /// Earliest time of the next attempt to link the parent's tables, or to install a first snapshot.
+    pub(super) inherit_from_ns: u64,
 }
 
 impl RaftReplica {

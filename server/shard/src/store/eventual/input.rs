@@ -126,7 +126,7 @@ impl<H: Host> Store<H> {
         let (op, access, reads, updates): (_, _, &[_], &[_]) = match &request.operations {
             Operations::Get(keys) => (Operation::EventualRead, Access::Read, keys, &[]),
             Operations::Update(updates) => (Operation::EventualWrite, Access::Write, &[], updates),
-            Operations::Inspect(_) => return Operation::Other,
+            Operations::Inspect(_) | Operations::Scan(_) => return Operation::Other,
         };
         self.eventual.keys_read += reads.len() as u64;
         if let Some(state) = self.eventual.states.get_mut(&request.header.shard) {

@@ -1,4 +1,4 @@
-//! Reads key ranges of an eventual tree in a task, for a pull, a purge or a hint delivery.
+//! Reads key ranges of an eventual tree in a task, for a pull, a purge, a hint delivery or a client's scan.
 
 use super::EventualTaskResult;
 use crate::host::Host;

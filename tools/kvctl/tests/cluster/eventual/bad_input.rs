@@ -151,6 +151,7 @@ impl Raw {
         let key: &Bytes = match &operations {
             Operations::Get(keys) | Operations::Inspect(keys) => &keys[0],
             Operations::Update(updates) => &updates[0].0,
+            Operations::Scan(start) => start,
         };
         let ((keyspace, header), mut body) = (self.route(keyspace, key), Vec::new());
         Request { header, keyspace, quorum, is_strict: false, operations }.encode(&mut body);

@@ -22,7 +22,7 @@ use std::rc::Rc;
 pub(crate) struct Installation {
     key: ReplicaKey,
     at: FlushPoint,
-    /// `None` if the tables are those of the parent on this store.
+    /// `None` if the tables are those of the parent on this store, or if this is the first snapshot of a new shard.
     source: Option<Source>,
 }
 
@@ -142,7 +142,9 @@ impl<H: Host> Store<H> {
         if let Some(observer) = &self.observer {
             observer.on_flush(key.shard, index);
         }
-        let Some(Source { from, snapshot, round }) = source else { return self.counters.splits_installed += 1 };
+        let Some(Source { from, snapshot, round }) = source else {
+            return self.counters.splits_installed += u64::from(self.map.parent_of(key.shard).is_some());
+        };
         self.keep_tables(now, slot, None, Some(from), Some(round));
         self.counters.snapshots_installed += 1;
         tracing::debug!(store = %self.config.id, shard = %key.shard, index, "snapshot installed");
