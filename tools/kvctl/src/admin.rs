@@ -12,10 +12,12 @@ use futures_util::stream::FuturesUnordered;
 use ringkv::cli::Seeds;
 use ringkv::{ClusterMap, StoreId};
 use ringkv_net::Dialer;
-use ringkv_net::admin::{self, AdminError};
+use ringkv_net::admin::{self, AdminError, StatusConnection};
 use ringkv_wire::address::Address;
+use ringkv_wire::eventual::request::{ObjectPage, Request};
 use ringkv_wire::ids::ClusterId;
 use ringkv_wire::msg::admin::{AdminReply, AdminRequest, Command, CompactionReport, PlanReport};
+use ringkv_wire::msg::client::StatusHeader;
 use ringkv_wire::ring::topology::NodeState;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
@@ -220,6 +222,24 @@ impl Admin {
     /// Starts anti-entropy on a store of `map`, in one attempt. The error is the cause.
     pub async fn repair_store(&self, map: &ClusterMap, store: StoreId) -> Result<(), String> {
         self.ask_store(map, store, async |to| admin::repair_store(&self.dialer, to, map.cluster, store).await).await
+    }
+
+    /// Reads a page of an eventual replica, in one attempt on `connection` or on a new one. The error is the cause.
+    pub async fn scan_objects(
+        &self,
+        store: StoreId,
+        connection: Option<StatusConnection>,
+        request: &Request,
+    ) -> Result<(StatusHeader, Option<ObjectPage>, StatusConnection), String> {
+        let deadline = Instant::now() + self.args.timeout();
+        let ask = async |to: &Address| {
+            let connection = match connection {
+                Some(connection) => connection,
+                None => StatusConnection::open(&self.dialer, to, self.map.cluster, store, deadline).await?,
+            };
+            connection.scan_objects(request, deadline).await
+        };
+        self.ask_store(&self.map, store, ask).await
     }
 
     async fn ask_store<T>(

@@ -5,6 +5,7 @@
 #![cfg_attr(not(test), deny(clippy::print_stdout, clippy::print_stderr))]
 
 mod admin;
+mod backup;
 mod cluster;
 mod compact;
 mod dashboard;
@@ -158,6 +159,9 @@ enum Command {
     Compact(compact::CompactArgs),
     #[command(flatten)]
     Scan(scan::ScanCommand),
+    /// Back up a running cluster to a directory or to S3, and restore a backup into a new cluster.
+    #[command(after_long_help = backup::HELP)]
+    Backup(Group<backup::BackupCommand>),
     /// Inspect the write-ahead log of a stopped node's store.
     #[command(subcommand)]
     Wal(offline::wal::WalCommand),
@@ -237,6 +241,7 @@ impl Command {
             Command::Inspect(args) => Some(&args.target.cluster),
             Command::Repair(args) => args.cluster_args(),
             Command::Doctor(args) => args.cluster_args(),
+            Command::Backup(Group { command, cluster }) => command.needs_cluster().then_some(cluster),
             Command::Demo(_) | Command::Wal(_) | Command::Sst(_) => None,
         }
     }
@@ -318,6 +323,7 @@ async fn run(command: Command) -> anyhow::Result<ExitCode> {
         Command::Moves(args) => moves::run(args).await,
         Command::Compact(args) => compact::run(args).await,
         Command::Watch(args) => watch::run(args).await,
+        Command::Backup(Group { command, cluster }) => backup::run(command, &cluster).await,
         Command::Wal(command) => offline::wal::run(command).await,
         Command::Sst(command) => offline::sst::run(command).await,
         Command::Inspect(args) => inspect::run(args).await,
@@ -415,6 +421,9 @@ mod tests {
             "moves --timeout 1s",
             "moves --watch --wait",
             "status --keyspace a",
+            "backup prune dir",
+            "backup prune dir --keep 0",
+            "backup restore dir --backup yesterday",
             "wal dump",
             "wal dump dir --shard seven",
             "sst stats",

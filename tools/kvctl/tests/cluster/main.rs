@@ -2,6 +2,7 @@
 
 #![expect(clippy::unwrap_used, reason = "test code: a panic fails the test")]
 
+mod backup;
 mod compact;
 mod dashboard;
 mod data_api;

@@ -1,0 +1,108 @@
+//! Records: the state of one key in a backup, and its encoding.
+
+use bytes::{Buf, Bytes};
+use ring::digest::{self, SHA256};
+
+use super::manifest::Content;
+use super::repository::hex;
+
+/// The value length of a deletion.
+const DELETED: u32 = u32::MAX;
+/// In an eventual keyspace, a record's key starts with the key's ring position, because replicas store keys so.
+pub const POSITION_BYTES: usize = 4;
+
+/// One key of a keyspace, or in a delta its deletion.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Record {
+    /// 1 to 65,535 bytes.
+    pub key: Bytes,
+    /// `None` deletes the key. In an eventual keyspace, the value is a [list](pack).
+    pub value: Option<Bytes>,
+    /// The version in the old cluster, or 0 in an eventual keyspace.
+    pub version: u64,
+    /// The time at which the key expires in Unix ms, or 0 if it has no TTL.
+    pub expiry_ms: u64,
+}
+
+impl Record {
+    pub fn deletion(key: Bytes) -> Record {
+        Record { key, value: None, version: 0, expiry_ms: 0 }
+    }
+
+    /// Returns whether both records of a key stem from the same write. Their expiries may differ slightly, because each
+    /// scan measures them anew. A change of a TTL always changes the version.
+    pub fn is_same_write(&self, other: &Record) -> bool {
+        self.version == other.version && self.value == other.value
+    }
+
+    pub fn bytes(&self) -> usize {
+        self.key.len() + self.value.as_ref().map_or(0, Bytes::len)
+    }
+
+    /// Passes the parts of the encoded record to `put`.
+    pub fn encode(&self, mut put: impl FnMut(&[u8])) {
+        let mut header = [0; 22];
+        header[..2].copy_from_slice(&(self.key.len() as u16).to_le_bytes());
+        header[2..6].copy_from_slice(&self.value.as_ref().map_or(DELETED, |value| value.len() as u32).to_le_bytes());
+        header[6..14].copy_from_slice(&self.version.to_le_bytes());
+        header[14..].copy_from_slice(&self.expiry_ms.to_le_bytes());
+        put(&header);
+        put(&self.key);
+        put(self.value.as_deref().unwrap_or_default());
+    }
+
+    /// Takes a record from the start of `input`. Returns `None` if it is malformed.
+    pub fn decode(input: &mut Bytes) -> Option<Record> {
+        let (key_bytes, value_bytes) = (input.try_get_u16_le().ok()?, input.try_get_u32_le().ok()?);
+        let (version, expiry_ms) = (input.try_get_u64_le().ok()?, input.try_get_u64_le().ok()?);
+        let key = take(input, key_bytes.into()).filter(|key| !key.is_empty())?;
+        let value = if value_bytes == DELETED { None } else { Some(take(input, value_bytes)?) };
+        Some(Record { key, value, version, expiry_ms })
+    }
+}
+
+fn take(input: &mut Bytes, bytes: u32) -> Option<Bytes> {
+    (input.len() >= bytes as usize).then(|| input.split_to(bytes as usize))
+}
+
+/// Encodes the values of an eventual key: its siblings, its elements, its last write, or its sum as an `i128`.
+pub fn pack(values: &[Bytes]) -> Bytes {
+    let mut list = Vec::new();
+    for value in values {
+        list.extend((value.len() as u32).to_le_bytes());
+        list.extend_from_slice(value);
+    }
+    list.into()
+}
+
+/// Decodes the result of [`pack`]. Returns `None` if it is malformed.
+pub fn unpack(mut list: Bytes) -> Option<Vec<Bytes>> {
+    let mut values = Vec::new();
+    while !list.is_empty() {
+        let bytes = list.try_get_u32_le().ok()?;
+        values.push(take(&mut list, bytes)?);
+    }
+    Some(values)
+}
+
+/// Computes the [`Content`] of a keyspace from its records.
+pub struct Summary {
+    content: Content,
+    digest: digest::Context,
+}
+
+impl Summary {
+    pub fn new() -> Summary {
+        Summary { content: Content::default(), digest: digest::Context::new(&SHA256) }
+    }
+
+    pub fn add(&mut self, record: &Record) {
+        self.content.keys += 1;
+        self.content.version_max = self.content.version_max.max(record.version);
+        record.encode(|part| self.digest.update(part));
+    }
+
+    pub fn finish(self) -> Content {
+        Content { sha256: hex(self.digest), ..self.content }
+    }
+}

@@ -1,0 +1,241 @@
+//! Tests of the backup files, without a cluster.
+
+mod fixture;
+mod harness;
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use object_store::ObjectStoreExt;
+use object_store::path::Path;
+use rand::rngs::StdRng;
+use rand::{RngExt, SeedableRng};
+
+use super::layer::DATA;
+use super::manifest::{BackupId, LAYERS_MAX};
+use super::prune::{ABANDONED_MS, Retention, plan};
+use super::record::Record;
+use super::repository::{Damaged, Repository};
+use harness::{Data, Fault, Store, back_up, id, prune, read};
+
+/// Returns the states of a cluster at six backups, and a store with the first four. The third backup is full.
+async fn history() -> (Vec<Data>, Store) {
+    let (mut data, mut states, store) = (Data::with_keys(24), Vec::new(), Store::default());
+    for number in 0..6 {
+        data.put(number);
+        data.delete(23 - number);
+        states.push(data.clone());
+    }
+    for (number, data) in (0..4).zip(&states) {
+        back_up(&store.repository(), data, number, number == 2).await.unwrap();
+    }
+    (states, store)
+}
+
+/// Checks that each listed backup has exactly the data of its state, and returns the numbers of these backups.
+async fn intact_backups(store: &Store, states: &[Data]) -> Vec<u64> {
+    let (repository, mut numbers) = (store.fork().repository(), Vec::new());
+    for listed in repository.catalog().await.unwrap().complete {
+        let number = (0..).find(|&number| id(number) == listed).unwrap();
+        assert_eq!(read(&repository, listed).await.unwrap(), states[number as usize].records(), "backup {number}");
+        numbers.push(number);
+    }
+    numbers
+}
+
+/// Checks that a later prune leaves only the files of the newest backup.
+async fn check_cleanup(store: &Store, states: &[Data]) {
+    let store = store.fork();
+    let repository = store.repository();
+    prune(&repository, 1, 2 * ABANDONED_MS).await.unwrap();
+    assert_eq!(intact_backups(&store, states).await.len(), 1);
+    let (_, manifest) = repository.find(None).await.unwrap();
+    assert_eq!(store.names().await.len() as u64, 1 + manifest.layers().map(|layer| layer.segments).sum::<u64>());
+}
+
+/// Runs `command` on copies of `store`, with each kind of fault at each of its requests.
+async fn with_each_fault(store: &Store, command: impl AsyncFn(&Repository) -> bool) -> Vec<(Store, bool)> {
+    let (clean, mut results) = (store.fork(), Vec::new());
+    assert!(command(&clean.repository()).await);
+    let requests = clean.state().requests;
+    assert!(requests >= 10);
+    for at in 0..requests {
+        for (is_applied, is_crash) in [(false, false), (false, true), (true, false), (true, true)] {
+            let store = store.fork();
+            store.state().fault = Some(Fault { at, is_applied, is_crash });
+            let is_done = command(&store.repository()).await;
+            results.push((store, is_done));
+        }
+    }
+    results
+}
+
+#[tokio::test]
+async fn second_backup_after_one_percent_changed_uploads_little() {
+    let (mut data, store, mut random) = (Data::with_keys(20_000), Store::default(), StdRng::seed_from_u64(1));
+    let repository = Repository::new(Arc::new(store.clone()));
+    back_up(&repository, &data, 0, false).await.unwrap();
+    let first = std::mem::take(&mut store.state().written_bytes);
+    rand::seq::index::sample(&mut random, 20_000, 200).into_iter().for_each(|key| data.put(key));
+    back_up(&repository, &data, 1, false).await.unwrap();
+    let second = store.state().written_bytes;
+    println!("the first backup wrote {first} bytes, and the second {second}");
+    assert!(first > 2_000_000 && second * 100 <= first * 2, "{second} of {first} bytes");
+    assert_eq!(read(&repository, id(1)).await.unwrap(), data.records());
+}
+
+#[tokio::test]
+async fn chains_stay_short_and_every_backup_keeps_its_data() {
+    let (mut data, store, mut random) = (Data::with_keys(100), Store::default(), StdRng::seed_from_u64(2));
+    let (repository, mut states, mut lengths) = (store.repository(), Vec::new(), Vec::new());
+    for number in 0..40 {
+        data.put(random.random_range(0..120));
+        data.put(random.random_range(0..120));
+        data.delete(random.random_range(0..120));
+        lengths.push(back_up(&repository, &data, number, false).await.unwrap().layers().count());
+        states.push(data.clone());
+        prune(&repository, 3, 0).await.unwrap();
+        assert_eq!(intact_backups(&store, &states).await, Vec::from_iter(number.saturating_sub(2)..=number));
+    }
+    assert_eq!(lengths[..LAYERS_MAX + 1], [1, 2, 3, 4, 5, 6, 7, 8, 2]);
+    assert!(lengths[1..].contains(&1) && lengths.iter().all(|&length| length <= LAYERS_MAX), "{lengths:?}");
+    check_cleanup(&store, &states).await;
+}
+
+#[tokio::test]
+async fn expiry_that_was_measured_again_is_no_change() {
+    let (mut data, repository) = (Data::with_keys(10), Store::default().repository());
+    let session = Record { key: "session".into(), value: Some("a".into()), version: 70, expiry_ms: 5000 };
+    data.insert(0, session.clone());
+    back_up(&repository, &data, 0, false).await.unwrap();
+    data.insert(0, Record { expiry_ms: 5003, ..session.clone() });
+    assert_eq!(back_up(&repository, &data, 1, false).await.unwrap().written_bytes, 0);
+    assert_eq!(read(&repository, id(1)).await.unwrap().last(), Some(&session));
+    data.insert(0, Record { version: 71, expiry_ms: 9000, ..session });
+    back_up(&repository, &data, 2, false).await.unwrap();
+    assert_eq!(read(&repository, id(2)).await.unwrap(), data.records());
+}
+
+#[tokio::test]
+async fn any_damage_to_any_file_is_detected_and_the_next_backup_is_intact() {
+    let (states, store) = history().await;
+    prune(&store.repository(), 1, 0).await.unwrap();
+    let names = store.names().await;
+    assert!(names.len() >= 5, "{names:?}");
+    for (at, name) in names.iter().enumerate() {
+        let content = async |name: &str| store.files.get(&Path::from(name)).await.unwrap().bytes().await.unwrap();
+        let (good, other) = (content(name).await.to_vec(), content(&names[(at + 1) % names.len()]).await.to_vec());
+        let flip = |at: usize| good.iter().enumerate().map(|(i, byte)| byte ^ u8::from(i == at)).collect::<Vec<u8>>();
+        let (half, last) = (good.len() / 2, good.len() - 1);
+        let variants =
+            [flip(0), flip(half), flip(last - 1), good[..half].to_vec(), good[..last].to_vec(), vec![], other];
+        for bad in variants.into_iter().map(Some).chain(name.starts_with(DATA).then_some(None)) {
+            let (store, path) = (store.fork(), Path::from(name.as_str()));
+            match bad {
+                Some(bad) => drop(store.files.put(&path, bad.into()).await.unwrap()),
+                None => store.files.delete(&path).await.unwrap(),
+            }
+            let error = read(&store.repository(), id(3)).await.unwrap_err();
+            assert!(error.is::<Damaged>() && error.to_string().contains(name), "{name}: {error}");
+            back_up(&store.repository(), &states[4], 4, false).await.unwrap();
+            assert_eq!(read(&store.repository(), id(4)).await.unwrap(), states[4].records());
+        }
+    }
+}
+
+#[tokio::test]
+async fn manifest_that_lacks_a_layer_or_a_segment_is_detected() {
+    let repository = history().await.1.repository();
+    let (newest, good) = repository.find(None).await.unwrap();
+    let (mut without_delta, mut shorter) = (good.clone(), good);
+    without_delta.keyspaces[0].layers.pop();
+    shorter.keyspaces[0].layers[0].segments -= 1;
+    for bad in [without_delta, shorter] {
+        repository.put_json(&newest.manifest_file(), &bad).await.unwrap();
+        assert!(read(&repository, newest).await.unwrap_err().is::<Damaged>());
+    }
+}
+
+#[tokio::test]
+async fn backup_that_is_interrupted_anywhere_damages_nothing() {
+    let (states, store) = history().await;
+    let mut incomplete = 0;
+    for is_full in [false, true] {
+        // Smaller segments give a full backup more points of interruption.
+        let command = async |repository: &Repository| {
+            let mut repository = repository.clone();
+            repository.segment_bytes = 400;
+            back_up(&repository, &states[4], 4, is_full).await.is_ok()
+        };
+        for (store, is_done) in with_each_fault(&store, command).await {
+            let (intact, store) = (intact_backups(&store, &states).await, store.fork());
+            assert!(intact.starts_with(&[0, 1, 2, 3]) && (!is_done || intact.contains(&4)), "{intact:?}");
+            let is_incomplete = |error: anyhow::Error| error.to_string().contains("is incomplete");
+            incomplete += usize::from(read(&store.repository(), id(4)).await.is_err_and(is_incomplete));
+            back_up(&store.repository(), &states[5], 5, false).await.unwrap();
+            check_cleanup(&store, &states).await;
+        }
+    }
+    assert!(incomplete > 10);
+}
+
+#[tokio::test]
+async fn prune_that_is_interrupted_anywhere_damages_nothing() {
+    let (states, store) = history().await;
+    for (store, is_done) in with_each_fault(&store, async |repository| prune(repository, 1, 0).await.is_ok()).await {
+        let intact = intact_backups(&store, &states).await;
+        assert!(intact.ends_with(&[3]) && (!is_done || intact.len() == 1), "{intact:?}");
+        check_cleanup(&store, &states).await;
+    }
+}
+
+#[tokio::test]
+async fn concurrent_backups_and_prunes_leave_only_intact_backups() {
+    let (states, store) = history().await;
+    let (mut lengths, mut withdrawn) = (BTreeSet::new(), 0);
+    for seed in 0..1000 {
+        let store = store.fork();
+        store.state().pauses = Some(StdRng::seed_from_u64(seed));
+        let repository = &store.repository();
+        // In some runs the prunes take the running backups for abandoned.
+        let age_ms = if seed % 4 == 0 { 2 * ABANDONED_MS } else { 0 };
+        let prune_twice = async || drop((prune(repository, 1, age_ms).await, prune(repository, 1, age_ms).await));
+        // The full backup lets a prune delete the base of the incremental one.
+        let (first, second) = (back_up(repository, &states[4], 4, true), back_up(repository, &states[5], 5, false));
+        let (first, second, (), ()) = tokio::join!(first, second, prune_twice(), prune_twice());
+        assert!(intact_backups(&store, &states).await.contains(&5) && (age_ms > 0 || first.is_ok()), "seed {seed}");
+        lengths.insert(second.unwrap().layers().count());
+        withdrawn += usize::from(first.is_err());
+    }
+    assert!(withdrawn > 0 && lengths.len() == 3, "{withdrawn} {lengths:?}");
+}
+
+#[tokio::test]
+async fn prune_keeps_young_backups_and_foreign_files_and_stops_at_a_damaged_manifest() {
+    let store = history().await.1;
+    let repository = store.repository();
+    let kept = async |newest, within_ms| {
+        plan(&repository, Retention { newest, within_ms }, id(4).started_ms).await.map(|plan| plan.kept)
+    };
+    assert_eq!(kept(1, 2500).await.unwrap(), [id(2), id(3)]);
+    assert_eq!(kept(3, 1500).await.unwrap(), [id(1), id(2), id(3)]);
+    assert_eq!(kept(9, 0).await.unwrap().len(), 4);
+    for name in ["data/photos_2026/cat", "backups/notes", &id(2).manifest_file()] {
+        store.files.put(&Path::from(name), "x".into()).await.unwrap();
+    }
+    let before = store.names().await;
+    assert!(prune(&repository, 2, 0).await.is_err());
+    assert_eq!(store.names().await, before);
+    assert!(prune(&repository, 1, 0).await.unwrap() > 0);
+    assert_eq!(store.names().await.iter().filter(|name| name.ends_with("cat") || name.ends_with("notes")).count(), 2);
+}
+
+#[test]
+fn ids_round_trip() {
+    assert_eq!(id(61).to_string(), "20260101T000101.000Z-abcd003d");
+    assert_eq!(id(61).to_string().parse(), Ok(id(61)));
+    for bad in ["", "-", "20260101T000101.000Z-abcd3d", "20261301T000101.000Z-abcd003d", "2026010ä000101.000Z-abcd003d"]
+    {
+        assert!(bad.parse::<BackupId>().is_err(), "{bad}");
+    }
+}

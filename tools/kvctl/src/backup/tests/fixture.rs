@@ -1,0 +1,84 @@
+//! Freezes format 1. The files in `tools/kvctl/tests/backup-format-1` must never change.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use ringkv::Resolve;
+use ringkv_wire::eventual::EventualSetting;
+use ringkv_wire::ring::hash::Routing;
+use serde_json::Value;
+
+use super::harness::{Data, Store, back_up, id, read, settings};
+use crate::backup::location;
+use crate::backup::manifest::{Gap, Settings};
+use crate::backup::record::{Record, pack};
+use crate::backup::repository::Repository;
+
+const FIXTURE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/backup-format-1");
+
+/// Returns the cluster at the two backups of the fixture.
+fn states() -> [Data; 2] {
+    let strong = |key: &'static str, value: &'static str, version, expiry_ms| Record {
+        key: key.into(),
+        value: Some(value.into()),
+        version,
+        expiry_ms,
+    };
+    let mut first = Data::with_keys(0);
+    (first.keyspaces[0].0.routing, first.keyspaces[0].0.watch_ms) = (Routing::Prefix(b'/'), Some(60_000));
+    // The expiries are in 2026 and in 2100.
+    for (key, value, expiry_ms) in [
+        ("changed", "old", 0),
+        ("deleted", "x", 0),
+        ("empty", "", 0),
+        ("expired", "x", 1_767_225_700_000),
+        ("session", "ada", 4_102_444_800_000),
+    ] {
+        first.insert(0, strong(key, value, 2048, expiry_ms));
+    }
+    let sum = |sum: i128| vec![Bytes::copy_from_slice(&sum.to_le_bytes())];
+    let texts = |texts: &[&'static str]| texts.iter().copied().map(Bytes::from).collect();
+    let keys = [
+        (Resolve::Siblings, vec![("alice", texts(&["eggs", "milk"]))]),
+        (Resolve::Lww, vec![("page", texts(&["new"]))]),
+        (Resolve::Set, vec![("post", texts(&["", "rust"]))]),
+        (Resolve::Counter, vec![("huge", sum(1 << 64)), ("likes", sum(-7))]),
+    ];
+    for (at, (resolve, keys)) in (1..).zip(keys) {
+        let eventual = Some(EventualSetting { resolve, read_quorum: None, write_quorum: Some(2) });
+        let settings = Settings { routing: Routing::Whole, eventual, ..settings(at + 1, &resolve.to_string()) };
+        first.keyspaces.push((settings, BTreeMap::new()));
+        for (key, values) in keys {
+            let key = [&[0, 0, 0, 9], key.as_bytes()].concat().into();
+            first.insert(at as usize, Record { key, value: Some(pack(&values)), version: 0, expiry_ms: 0 });
+        }
+    }
+    first.keyspaces.push((Settings { replicas: 5, ..settings(9, "unused") }, BTreeMap::new()));
+    let mut second = first.clone();
+    second.insert(0, strong("changed", "new", 4096, 0));
+    second.keyspaces[0].1.remove(&b"deleted"[..]);
+    first.gaps.push(Gap { shard: "s2.0".into(), reached: 2, owners: 3 });
+    [first, second]
+}
+
+/// Returns a manifest as JSON, without the sizes, which depend on the release of the compressor.
+async fn manifest(repository: &Repository, number: u64) -> Value {
+    let mut manifest: Value = repository.get_json(&id(number).manifest_file()).await.unwrap().unwrap();
+    manifest["written_bytes"] = 0.into();
+    for keyspace in manifest["keyspaces"].as_array_mut().unwrap() {
+        keyspace["layers"].as_array_mut().unwrap().iter_mut().for_each(|layer| layer["bytes"] = 0.into());
+    }
+    manifest
+}
+
+#[tokio::test]
+async fn format_1_is_read_and_written_unchanged() {
+    let (frozen, fresh) = (location::open(FIXTURE, false).unwrap(), Store::default().repository());
+    for (number, data) in (0..).zip(states()) {
+        assert_eq!(read(&frozen, id(number)).await.unwrap(), data.records());
+        back_up(&fresh, &data, number, false).await.unwrap();
+        assert_eq!(manifest(&fresh, number).await, manifest(&frozen, number).await);
+    }
+    fresh.put(&id(2).manifest_file(), br#"{"format":2}"#.to_vec()).await.unwrap();
+    assert!(fresh.find(None).await.unwrap_err().to_string().contains("use a newer kvctl"));
+}

@@ -1,0 +1,187 @@
+//! Backups and restores of real clusters. The unit tests of `kvctl` cover the backup files.
+
+mod failover;
+mod s3;
+
+use std::fs;
+use std::path::Path;
+use std::process::Stdio;
+use std::time::Duration;
+
+use futures_util::{StreamExt, stream};
+use ringkv::blocking::Client;
+use ringkv::{Context, Error, Ttl};
+use serde_json::json;
+
+use crate::harness::{Cluster, column, eventually};
+
+const FIXTURE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/backup-format-1");
+const PROGRESS: &str = "restore-in-progress";
+/// The connect timeout of a client that polls for a keyspace.
+const ONE_ATTEMPT: Duration = Duration::from_millis(100);
+const CALLS_MAX: usize = 256;
+
+fn connect(cluster: &Cluster) -> Client {
+    Client::connect(cluster.client_builder()).unwrap()
+}
+
+fn runtime() -> tokio::runtime::Runtime {
+    tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap()
+}
+
+/// Creates the counter keyspace `name`, and gives each of `keys` keys its number.
+fn fill_counters(cluster: &Cluster, name: &str, keys: i64) {
+    cluster.ok(&format!("keyspace create {name} --mode eventual --resolve counter --shards 2"));
+    runtime().block_on(async {
+        let counters = cluster.client_builder().connect().await.unwrap().counter(name).await.unwrap();
+        let mut writes = stream::iter(0..keys).map(|key| counters.add(key.to_string(), key)).buffered(CALLS_MAX);
+        while let Some(written) = writes.next().await {
+            assert!(matches!(written, Ok(_) | Err(Error::Underreplicated { .. })), "{written:?}");
+        }
+    });
+}
+
+fn check_counters(cluster: &Cluster, name: &str, keys: i64) {
+    runtime().block_on(async {
+        let counters = cluster.client_builder().connect().await.unwrap().counter(name).await.unwrap();
+        let sums = stream::iter(0..keys).map(|key| counters.get(key.to_string())).buffered(CALLS_MAX);
+        assert!(sums.map(Result::unwrap).collect::<Vec<_>>().await.into_iter().eq(0..keys));
+    });
+}
+
+fn copy_dir(from: &Path, to: &Path) {
+    fs::create_dir_all(to).unwrap();
+    for entry in fs::read_dir(from).unwrap().map(Result::unwrap) {
+        let (from, to) = (entry.path(), to.join(entry.file_name()));
+        if from.is_dir() { copy_dir(&from, &to) } else { _ = fs::copy(from, to).unwrap() }
+    }
+}
+
+#[test]
+fn restore_refuses_damage_and_existing_data_and_loads_the_frozen_format() {
+    let (cluster, dir) = (Cluster::founded(1, ""), tempfile::tempdir().unwrap());
+    let (restore, untouched) = (format!("backup restore {FIXTURE}"), cluster.json("keyspace list"));
+    // The last file that a restore reads is truncated.
+    copy_dir(Path::new(FIXTURE), dir.path());
+    let last = dir.path().join("data/20260101T000000.000Z-abcd0000_5_full/00000000");
+    fs::write(&last, &fs::read(&last).unwrap()[..80]).unwrap();
+    for command in ["verify", "restore"] {
+        cluster.fails(&format!("backup {command} {}", dir.path().display()), 1, &["_5_full/00000000 is truncated"]);
+    }
+    assert_eq!(cluster.json("keyspace list"), untouched);
+
+    cluster.ok("put mine 1");
+    cluster.fails(&restore, 1, &["has keys in the keyspace \"default\""]);
+    assert_eq!(cluster.ok("get mine"), "1");
+    cluster.ok("del mine");
+    cluster.ok("keyspace create mine");
+    cluster.fails(&restore, 1, &["already has the keyspace \"mine\""]);
+    cluster.ok("keyspace drop mine --yes");
+
+    let restored = cluster.run(&format!("{restore} --json"));
+    let counts = (&restored.json()["expired_keys"], &restored.json()["omitted_values"]);
+    assert_eq!((restored.code, counts), (4, (&json!(1), &json!(1))), "{restored:?}");
+    assert!(restored.stderr.contains("key huge") && restored.stderr.contains("unused had 5 replicas"), "{restored:?}");
+    let client = connect(&cluster);
+    let rows = client.scan(ringkv::KeyRange::all()).map(|row| row.map(|row| [row.key, row.value]).unwrap());
+    assert_eq!(Vec::from_iter(rows), [["changed", "new"], ["empty", ""], ["session", "ada"]]);
+    assert!(matches!(client.ttl("session").unwrap(), Ttl::Remaining(_)));
+    assert_eq!(client.siblings("siblings").unwrap().get("alice").unwrap().values, ["eggs", "milk"]);
+    assert_eq!(client.lww("lww").unwrap().get("page").unwrap().unwrap(), "new");
+    assert_eq!(client.set("set").unwrap().members("post").unwrap().values, ["", "rust"]);
+    assert_eq!(client.counter("counter").unwrap().get("likes"), Ok(-7));
+    let map = client.map().unwrap();
+    let default = map.keyspace("default").unwrap();
+    assert_eq!(default.routing, ringkv_wire::ring::hash::Routing::Prefix(b'/'));
+    assert_eq!((default.watch.unwrap().retention_ms, map.keyspaces.len()), (60_000, 6));
+    cluster.fails(&restore, 1, &["never overwrites data"]);
+}
+
+#[test]
+fn killed_restore_resumes_and_the_cluster_then_grows_splits_and_restarts() {
+    const KEYS: i64 = 10_000;
+    let (old, dir) = (Cluster::founded(1, ""), tempfile::tempdir().unwrap());
+    let location = dir.path().display();
+    let keys = || (0..KEYS).map(|key| (format!("{key:05}"), "value"));
+    connect(&old).put_many(keys()).into_iter().for_each(|written| _ = written.unwrap());
+    fill_counters(&old, "likes", KEYS);
+    let first = old.json(&format!("backup create {location}"))["id"].as_str().unwrap().to_owned();
+    old.ok("put later 1");
+    old.ok(&format!("backup create {location}"));
+    drop(old);
+
+    let (mut new, restore) = (Cluster::founded(1, ""), format!("backup restore {location} --backup {first}"));
+    for keyspace in ["default", "likes"] {
+        let mut running = new.command(&restore).stdout(Stdio::null()).spawn().unwrap();
+        let mut progress = None;
+        eventually("the restore has begun", || {
+            progress = Client::connect(new.client_builder().keyspace(PROGRESS).connect_timeout(ONE_ATTEMPT)).ok();
+            progress.is_some()
+        });
+        let progress = progress.unwrap();
+        let state = || progress.get(format!("keyspace/{keyspace}")).unwrap().map(|state| state.value);
+        eventually("a batch is written", || state().is_some_and(|state| state.len() > 1));
+        running.kill().unwrap();
+        running.wait().unwrap();
+        assert!(state().unwrap().starts_with(b"+"), "the keyspace was finished before the kill");
+        // This saves the wait for the lock's TTL.
+        progress.delete("lock").unwrap();
+    }
+    new.fails(&format!("backup restore {location}"), 1, &["unfinished restore", &first]);
+    new.fails(&format!("backup create {location}"), 1, &["unfinished restore"]);
+    new.ok(&restore);
+    assert_eq!(column(&new.json("keyspace list")["keyspaces"], "name"), ["default", "likes"]);
+
+    let version = connect(&new).put("00000", "value").unwrap().version;
+    new.ok("shard split s1.0");
+    new.start(2);
+    new.wait("node list", 0, |list| list["nodes"][1]["replicas"].as_u64() > Some(0));
+    new.ok("moves --wait --timeout 60s");
+    (1..=2).for_each(|node| new.kill(node));
+    (1..=2).for_each(|node| new.start(node));
+    let client = connect(&new);
+    assert!(client.scan(ringkv::KeyRange::all()).map(|row| row.unwrap().key).eq(keys().map(|(key, _)| key)));
+    assert!(client.put("00000", "value").unwrap().version > version);
+    check_counters(&new, "likes", KEYS);
+}
+
+#[test]
+fn eventual_backup_merges_owners_that_differ_and_follows_moves() {
+    let (mut cluster, dir) = (Cluster::founded(2, "--replicas 2"), tempfile::tempdir().unwrap());
+    let create = format!("backup create {}", dir.path().display());
+    cluster.ok("keyspace drop default --yes");
+    cluster.ok("keyspace create carts --mode eventual --resolve siblings --shards 2 -r 1 -w 1");
+    let client = Client::connect(cluster.client_builder().keyspace("carts")).unwrap();
+    let carts = client.siblings("carts").unwrap();
+    // Each node takes writes while the other is down. The backup follows before anti-entropy is certain to have run.
+    for (up, down) in [(1, 2), (2, 1)] {
+        cluster.kill(down);
+        let via = carts.via(ringkv::NodeId(up.into()));
+        (0..20).for_each(|key| _ = via.put(format!("{up}-{key}"), "milk", &Context::none()).unwrap());
+        cluster.kill(up);
+        cluster.start(down);
+        if up == 1 {
+            cluster.start(up);
+        }
+    }
+    let degraded = cluster.run(&format!("{create} --json"));
+    assert_eq!((degraded.code, &degraded.json()["state"]), (8, &json!("degraded")), "{degraded:?}");
+    assert!(
+        degraded.stderr.contains("carts was read from fewer than all owners") && degraded.stderr.contains("1 of 2")
+    );
+    assert_eq!(degraded.json()["keys"], 20);
+    cluster.start(2);
+    assert_eq!(cluster.json(&format!("{create} --full"))["keys"], 40);
+
+    cluster.start(3);
+    cluster.wait("node list", 0, |list| list["nodes"][2].is_object());
+    std::thread::scope(|scope| {
+        let drain = scope.spawn(|| cluster.ok("node drain 1"));
+        while !drain.is_finished() {
+            let backup = cluster.json(&create);
+            assert_eq!((&backup["keys"], &backup["written_bytes"]), (&json!(40), &json!(0)));
+        }
+    });
+    let states = column(&cluster.json(&format!("backup list {}", dir.path().display()))["backups"], "state");
+    assert_eq!(states[..3], ["degraded", "complete", "complete"]);
+}

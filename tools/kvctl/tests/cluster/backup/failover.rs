@@ -1,0 +1,264 @@
+//! A backup of three nodes under load, with a split and a killed node, restored into five nodes.
+
+use std::path::{Path, PathBuf};
+use std::process::{Command, Output, Stdio};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
+use std::time::{Duration, Instant};
+
+use rand::rngs::StdRng;
+use rand::{RngExt, SeedableRng};
+use ringkv::blocking::Client;
+use ringkv::{Bytes, CallOptions, Context, Cursor, Error, KeyRange, ScanError, ScanToken, Ttl};
+use rustix::process::{Pid, Signal, kill_process};
+use serde_json::Value;
+
+use super::s3::{ACCESS_KEY, Minio, SECRET_KEY};
+use super::{check_counters, connect, fill_counters};
+use crate::harness::{Cluster, PATIENCE, eventually};
+
+const HOUR: Duration = Duration::from_secs(3600);
+/// More counters than fit into one page of each of their two shards.
+const COUNTERS: i64 = 5000;
+/// The load rewrites this many keys in each round.
+const HOT_KEYS: usize = 100;
+
+/// The number of keys, and the size of their values. Together they fill more than one segment.
+#[derive(Clone, Copy)]
+struct Size(usize, usize);
+
+impl Size {
+    const SMALL: Size = Size(10_000, 1000);
+    const LARGE: Size = Size(1_000_000, 100);
+
+    /// Returns a key with its value in `round`. The value starts with the round, and cannot be compressed.
+    fn pair(self, key: usize, round: u64) -> (String, Vec<u8>) {
+        let mut value = round.to_le_bytes().to_vec();
+        value.resize(self.1, 0);
+        StdRng::seed_from_u64(round << 32 | key as u64).fill(&mut value[8..]);
+        (format!("k{key:07}"), value)
+    }
+
+    fn is_hot(self, key: usize) -> bool {
+        key.is_multiple_of(self.0 / HOT_KEYS)
+    }
+
+    fn write(self, client: &Client, keys: impl Iterator<Item = usize>, round: u64) {
+        for keys in Vec::from_iter(keys).chunks(4096) {
+            client.put_many(keys.iter().map(|&key| self.pair(key, round))).into_iter().for_each(|ack| _ = ack.unwrap());
+        }
+    }
+}
+
+/// A backup location, with the folder in which its files appear.
+struct Location {
+    url: String,
+    dir: PathBuf,
+    environment: Vec<(&'static str, String)>,
+}
+
+impl Location {
+    fn command(&self, cluster: &Cluster, line: &str) -> Command {
+        let mut command = cluster.command(&format!("backup {line} {} --json", self.url));
+        command.envs(self.environment.clone()).stdout(Stdio::piped()).stderr(Stdio::piped());
+        command
+    }
+
+    #[track_caller]
+    fn json(&self, cluster: &Cluster, line: &str) -> Value {
+        parse(self.command(cluster, line).output().unwrap(), 0)
+    }
+}
+
+#[track_caller]
+fn parse(output: Output, code: i32) -> Value {
+    assert_eq!(output.status.code(), Some(code), "{}", String::from_utf8_lossy(&output.stderr));
+    serde_json::from_slice(&output.stdout).unwrap()
+}
+
+/// What the old cluster has issued after the backup.
+struct Issued {
+    version: u64,
+    scan: ScanToken,
+    watch: Cursor,
+    context: Context,
+}
+
+fn fill(cluster: &Cluster, size: Size) {
+    let client = connect(cluster);
+    size.write(&client, 0..size.0, 0);
+    client.put("deleted", "1").unwrap();
+    client.delete("deleted").unwrap();
+    cluster.ok("keyspace create sessions --watch 1h");
+    fill_counters(cluster, "likes", COUNTERS);
+    for (name, resolve) in [("carts", "siblings"), ("pages", "lww"), ("tags", "set")] {
+        cluster.ok(&format!("keyspace create {name} --mode eventual --resolve {resolve}"));
+    }
+    let (carts, pages) = (client.siblings("carts").unwrap(), client.lww("pages").unwrap());
+    let tags = client.set("tags").unwrap();
+    for value in ["a", "b", "c"] {
+        carts.put("alice", value, &Context::none()).unwrap();
+        pages.put("home", value).unwrap();
+        pages.put(value, "gone").unwrap();
+        pages.delete(value).unwrap();
+        tags.add("post", value).unwrap();
+    }
+    assert!(tags.discard("post", "b").unwrap());
+}
+
+/// Pauses a backup after its first segment, splits a shard, kills a node, and lets the backup go on.
+fn back_up_with_faults(cluster: &mut Cluster, location: &Location) -> Value {
+    let (backup, start) = (location.command(cluster, "create").spawn().unwrap(), Instant::now());
+    while !location.dir.join("data").exists() {
+        assert!(start.elapsed() < PATIENCE, "the backup has written nothing");
+        std::thread::sleep(Duration::from_millis(1));
+    }
+    kill_process(Pid::from_child(&backup), Signal::STOP).unwrap();
+    let split = cluster.run("shard split s1.3");
+    cluster.kill(2);
+    kill_process(Pid::from_child(&backup), Signal::CONT).unwrap();
+    let output = backup.wait_with_output().unwrap();
+    assert_eq!(split.code, 0, "{split:?}");
+    // The exit code shows that the node was killed before the backup ended.
+    parse(output, 8)
+}
+
+fn issue(cluster: &Cluster) -> Issued {
+    let client = connect(cluster);
+    let (sessions, carts) = (client.keyspace("sessions").unwrap(), client.siblings("carts").unwrap());
+    let acks = client.put_many((0..HOT_KEYS).map(|key| (format!("late{key}"), "1")));
+    let token = client.lock("leader", HOUR).unwrap().token();
+    Issued {
+        version: acks.into_iter().map(|ack| ack.unwrap().version).fold(token, u64::max),
+        scan: client.scan(KeyRange::all()).page_size(1).next_page().unwrap().unwrap().resume_token().unwrap(),
+        watch: sessions.watch(KeyRange::all()).unwrap().cursor(),
+        context: carts.get("alice").unwrap().context,
+    }
+}
+
+/// Compares the restored cluster with the old one. `rounds` are those that the load may have written last.
+fn check(cluster: &Cluster, size: Size, rounds: std::ops::RangeInclusive<u64>, old: Issued) {
+    let (client, mut keys) = (connect(cluster), 0);
+    for (key, row) in client.scan(KeyRange::all()).map(Result::unwrap).enumerate() {
+        let round = u64::from_le_bytes(row.value[..8].try_into().unwrap());
+        assert!(if size.is_hot(key) { rounds.contains(&round) } else { round == 0 }, "key {key} has round {round}");
+        let (name, value) = size.pair(key, round);
+        assert!(row.key == name && row.value == value && row.ttl.is_none() && row.version > old.version, "key {key}");
+        keys += 1;
+    }
+    assert_eq!(keys, size.0);
+    check_counters(cluster, "likes", COUNTERS);
+    let (carts, pages) = (client.siblings("carts").unwrap(), client.lww("pages").unwrap());
+    assert_eq!(carts.get("alice").unwrap().values, ["a", "b", "c"]);
+    assert_eq!((pages.get("home"), pages.get("a")), (Ok(Some(Bytes::from("c"))), Ok(None)));
+    assert_eq!(client.set("tags").unwrap().members("post").unwrap().values, ["a", "c"]);
+
+    // A pool that is created after the restore starts above the old versions too.
+    cluster.ok("keyspace create later --shards 1");
+    for client in [&client, &client.keyspace("later").unwrap()] {
+        assert!(client.lock("leader", HOUR).unwrap().token() > old.version);
+    }
+    let resumed = client.scan(KeyRange::all()).resume(old.scan).next_page();
+    assert_eq!(resumed, Err(Error::Scan(ScanError::ForeignToken)));
+    let resumed = client.keyspace("sessions").unwrap().watch_from(KeyRange::all(), &old.watch);
+    assert_eq!(resumed.err(), Some(Error::WatchCursor("it belongs to another cluster")));
+    assert_eq!(carts.put("alice", "d", &old.context), Err(Error::BadContext));
+}
+
+fn back_up_and_restore(size: Size, location: &Location) {
+    let mut old = Cluster::founded(3, "");
+    fill(&old, size);
+    let (client, written, is_over) = (connect(&old), AtomicU64::new(0), AtomicBool::new(false));
+    let sessions = client.keyspace("sessions").unwrap();
+    sessions.put_with("ada", "1", &CallOptions::new().ttl(HOUR)).unwrap();
+    let expiry = Instant::now() + HOUR;
+    let (first_round, backup) = std::thread::scope(|scope| {
+        scope.spawn(|| {
+            while !is_over.load(SeqCst) {
+                size.write(&client, (0..size.0).step_by(size.0 / HOT_KEYS), written.load(SeqCst) + 1);
+                written.fetch_add(1, SeqCst);
+                std::thread::sleep(Duration::from_millis(20));
+            }
+        });
+        let backup = scope.spawn(|| {
+            eventually("the load runs", || written.load(SeqCst) > 1);
+            (written.load(SeqCst), back_up_with_faults(&mut old, location))
+        });
+        let backup = backup.join();
+        is_over.store(true, SeqCst);
+        backup.unwrap()
+    });
+    assert_eq!(backup["keys"], size.0 as u64 + COUNTERS as u64 + 4);
+    let issued = issue(&old);
+    drop(old);
+
+    let new = Cluster::founded(5, "");
+    assert_eq!(location.json(&new, "restore")["id"], backup["id"]);
+    let latest = expiry.saturating_duration_since(Instant::now());
+    let Ttl::Remaining(left) = connect(&new).keyspace("sessions").unwrap().ttl("ada").unwrap() else {
+        panic!("no TTL")
+    };
+    // A TTL that restarted at the restore would be longer by at least the backup's wait of 5 s for the killed node.
+    assert!(left < latest + Duration::from_secs(4) && left > latest - PATIENCE, "{left:?} instead of {latest:?}");
+    check(&new, size, first_round..=written.load(SeqCst), issued);
+    check_increment_and_prune(&new, size, location);
+}
+
+fn check_increment_and_prune(cluster: &Cluster, size: Size, location: &Location) {
+    let first = location.json(cluster, "create");
+    size.write(
+        &connect(cluster),
+        rand::seq::index::sample(&mut rand::rng(), size.0, size.0 / 100).into_iter(),
+        1 << 20,
+    );
+    let second = location.json(cluster, "create");
+    let [full, delta] = [&first, &second].map(|backup| backup["written_bytes"].as_u64().unwrap());
+    println!("the first backup wrote {full} bytes, and the second {delta}");
+    assert!(delta > 0 && delta * 100 <= full * 15 && full > (size.0 * size.1 * 9 / 10) as u64);
+    let pruned = location.json(cluster, "prune --keep 1");
+    assert!(pruned["deleted"].as_array().unwrap().len() == 2 && pruned["freed_bytes"].as_u64() > Some(full / 2));
+    assert_eq!(location.json(cluster, "verify")["id"], second["id"]);
+}
+
+fn from_directory(size: Size) {
+    let parent = tempfile::tempdir().unwrap();
+    let dir = parent.path().join("new");
+    back_up_and_restore(size, &Location { url: dir.display().to_string(), dir, environment: Vec::new() });
+}
+
+fn from_s3(size: Size) {
+    let Some(minio) = Minio::start() else { return };
+    let (url, dir) = ("s3://bucket/a/b".to_owned(), minio.bucket_dir().join(Path::new("a/b")));
+    let (location, no_cluster) = (Location { url, dir, environment: minio.environment() }, Cluster::new(1, 1));
+    eventually("MinIO serves", || location.command(&no_cluster, "list").output().unwrap().status.success());
+    for wrong in ["AWS_SECRET_ACCESS_KEY", "AWS_ACCESS_KEY_ID", "AWS_SESSION_TOKEN"] {
+        for value in ["hunter2", "hunter2\n"] {
+            let output = location.command(&no_cluster, "list").env(wrong, value).output().unwrap();
+            let text = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
+            let shows_secret = [ACCESS_KEY, SECRET_KEY, "hunter2"].iter().any(|secret| text.contains(secret));
+            assert!(output.status.code() == Some(2) && text.contains("AWS_") && !shows_secret, "{wrong}: {text}");
+        }
+    }
+    back_up_and_restore(size, &location);
+}
+
+#[test]
+fn three_nodes_restore_into_five_from_a_directory() {
+    from_directory(Size::SMALL);
+}
+
+#[test]
+fn three_nodes_restore_into_five_from_s3() {
+    from_s3(Size::SMALL);
+}
+
+#[test]
+#[ignore = "needs a release build"]
+fn million_keys_restore_from_a_directory() {
+    from_directory(Size::LARGE);
+}
+
+#[test]
+#[ignore = "needs a release build"]
+fn million_keys_restore_from_s3() {
+    from_s3(Size::LARGE);
+}
