@@ -23,6 +23,14 @@ apt_install() {
     $sudo env DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends "${missing[@]}" >/dev/null
 }
 
+# use_minio: puts MinIO on the PATH for the backup tests. Debian has no package, so it comes from conda-forge.
+use_minio() {
+    PATH=$PATH:$PWD/target/peers/minio/bin
+    command -v minio >/dev/null ||
+        timeout 120 micromamba create -q -y -p "$PWD/target/peers/minio" -c conda-forge minio-server >/dev/null 2>&1 ||
+        echo "skipped: the backup tests for S3 need minio, or micromamba to install it"
+}
+
 # quiet_test ARGUMENT..: runs `cargo test` and prints its full output only on failure. Fails if no test ran, because a
 # filter that matches nothing would otherwise pass unnoticed.
 quiet_test() {

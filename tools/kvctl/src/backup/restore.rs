@@ -20,6 +20,7 @@ use ringkv_wire::version;
 
 use super::layer::Merge;
 use super::manifest::{BackupId, Keyspace, Manifest, Settings};
+use super::record::Record;
 use super::repository::Repository;
 use super::source::fetch_newest_map;
 use super::{connect, now_ms};
@@ -158,7 +159,9 @@ impl Restore<'_> {
                 Some(record) if record.key <= written => bar.inc(1),
                 Some(record) => {
                     bytes += record.bytes();
-                    batch.push(record);
+                    // Without the copy, each record could keep a whole segment of deleted keys in memory.
+                    let (key, value) = (Bytes::copy_from_slice(&record.key), record.value.as_deref());
+                    batch.push(Record { key, value: value.map(Bytes::copy_from_slice), ..record });
                 }
                 None => has_more = false,
             }

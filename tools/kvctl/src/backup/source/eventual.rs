@@ -157,7 +157,7 @@ impl EventualScan {
 
 impl Failure {
     fn is_final(&self) -> bool {
-        matches!(self, Failure::Rejected(Status::UnknownKeyspace | Status::Malformed | Status::WrongMode))
+        matches!(self, Failure::Rejected(Status::UnknownKeyspace | Status::Malformed | Status::Forbidden))
     }
 
     fn cause(&self) -> String {

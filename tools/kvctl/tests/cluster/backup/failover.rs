@@ -14,7 +14,7 @@ use serde_json::Value;
 
 use super::s3::{ACCESS_KEY, Minio, SECRET_KEY};
 use super::{check_counters, connect, fill_counters};
-use crate::harness::{Cluster, PATIENCE, eventually};
+use crate::harness::{Cluster, PATIENCE, column, eventually};
 
 const HOUR: Duration = Duration::from_secs(3600);
 /// More counters than fit into one page of each of their two shards.
@@ -89,6 +89,8 @@ fn fill(cluster: &Cluster, size: Size) {
     client.put("deleted", "1").unwrap();
     client.delete("deleted").unwrap();
     cluster.ok("keyspace create sessions --watch 1h");
+    cluster.ok("keyspace create gone");
+    cluster.ok("keyspace create gone-too --mode eventual --resolve lww --shards 2");
     fill_counters(cluster, "likes", COUNTERS);
     for (name, resolve) in [("carts", "siblings"), ("pages", "lww"), ("tags", "set")] {
         cluster.ok(&format!("keyspace create {name} --mode eventual --resolve {resolve}"));
@@ -105,7 +107,7 @@ fn fill(cluster: &Cluster, size: Size) {
     assert!(tags.discard("post", "b").unwrap());
 }
 
-/// Pauses a backup after its first segment, splits a shard, kills a node, and lets the backup go on.
+/// Pauses a backup after its first segment, splits a shard, drops keyspaces, kills a node, and resumes the backup.
 fn back_up_with_faults(cluster: &mut Cluster, location: &Location) -> Value {
     let (backup, start) = (location.command(cluster, "create").spawn().unwrap(), Instant::now());
     while !location.dir.join("data").exists() {
@@ -113,11 +115,12 @@ fn back_up_with_faults(cluster: &mut Cluster, location: &Location) -> Value {
         std::thread::sleep(Duration::from_millis(1));
     }
     kill_process(Pid::from_child(&backup), Signal::STOP).unwrap();
-    let split = cluster.run("shard split s1.3");
+    let changes =
+        ["shard split s1.3", "keyspace drop gone --yes", "keyspace drop gone-too --yes"].map(|it| cluster.run(it));
     cluster.kill(2);
     kill_process(Pid::from_child(&backup), Signal::CONT).unwrap();
     let output = backup.wait_with_output().unwrap();
-    assert_eq!(split.code, 0, "{split:?}");
+    assert!(changes.iter().all(|change| change.code == 0), "{changes:?}");
     // The exit code shows that the node was killed before the backup ended.
     parse(output, 8)
 }
@@ -188,6 +191,7 @@ fn back_up_and_restore(size: Size, location: &Location) {
         backup.unwrap()
     });
     assert_eq!(backup["keys"], size.0 as u64 + COUNTERS as u64 + 4);
+    assert_eq!(column(&backup["keyspaces"], "name"), ["default", "sessions", "likes", "carts", "pages", "tags"]);
     let issued = issue(&old);
     drop(old);
 

@@ -1,5 +1,7 @@
 //! A MinIO server with one bucket.
 
+use std::fs::File;
+use std::io::Write;
 use std::net::{TcpListener, TcpStream};
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
@@ -27,9 +29,11 @@ impl Minio {
         command.env("MINIO_BROWSER", "off").env("MINIO_UPDATE", "off").stdin(Stdio::null()).stdout(Stdio::null());
         let process = match command.spawn() {
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
-                // The test runner hides the output of the print macros.
-                let skipped = b"skipped: the backup test for S3 needs the program `minio` on the PATH\n";
-                std::io::Write::write_all(&mut std::io::stderr(), skipped).unwrap();
+                let notice = "the backup test for S3: minio is not on the PATH";
+                eprintln!("skipped: {notice}");
+                if let Some(path) = std::env::var_os("RINGKV_SKIPPED") {
+                    writeln!(File::options().create(true).append(true).open(path).unwrap(), "{notice}").unwrap();
+                }
                 return None;
             }
             process => process.unwrap(),
