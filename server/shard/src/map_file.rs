@@ -15,6 +15,8 @@ use std::sync::Arc;
 
 /// The magic number, which includes the format version.
 const MAGIC: [u8; 8] = *b"RKVMAP01";
+/// The same for the node's own copy of the map.
+const NODE_MAGIC: &[u8] = b"RKVNODE1";
 /// Minimum size of a file, bytes.
 const FILE_BYTES_MIN: u64 = 16 << 10;
 
@@ -93,7 +95,10 @@ impl MapFiles {
 
     /// Makes both copies of `stored` durable. After an error or a crash, a load returns `stored` or an earlier value
     /// that is not older than the last successful save.
-    pub(crate) async fn save<D: Disk>(&mut self, disk: &D, stored: &StoredMap) -> Result<(), StorageError> {
+    ///
+    /// # Errors
+    /// Fails if a file cannot be written.
+    pub async fn save<D: Disk>(&mut self, disk: &D, stored: &StoredMap) -> Result<(), StorageError> {
         // The copy that could not be read at the load may be one save ahead.
         self.sequence = self.sequence.saturating_add(2);
         let bytes = self.encode(stored);
@@ -144,6 +149,20 @@ impl MapFiles {
         };
         Some((sequence, ClusterMap::decode(r.into_remaining()).map(|map| StoredMap { map: Arc::new(map), directory })))
     }
+}
+
+/// Returns the content of the file in which a node keeps its own copy of `map` (FORMAT.md §4.2).
+pub fn encode_node_copy(map: &ClusterMap) -> Vec<u8> {
+    let mut bytes = NODE_MAGIC.to_vec();
+    map.encode(&mut bytes);
+    bytes.extend(checksum(&bytes).to_le_bytes());
+    bytes
+}
+
+/// Decodes the output of [`encode_node_copy`]. Returns `None` if it is corrupt.
+pub fn decode_node_copy(bytes: &[u8]) -> Option<ClusterMap> {
+    let (content, _) = bytes.split_last_chunk().filter(|(content, crc)| checksum(content).to_le_bytes() == **crc)?;
+    ClusterMap::decode(Bytes::copy_from_slice(content.strip_prefix(NODE_MAGIC)?)).ok()
 }
 
 async fn read<D: Disk>(disk: &D, path: &str) -> Result<Bytes, DiskError> {

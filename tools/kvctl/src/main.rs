@@ -174,6 +174,11 @@ enum Command {
     /// this by itself every few seconds. The command starts it at once, and waits until it is complete.
     #[command(after_long_help = repair::EXIT_CODES)]
     Repair(repair::RepairArgs),
+    /// Make the stopped survivors of a cluster serve again, after a majority of its nodes is lost for good.
+    ///
+    /// This can lose acknowledged writes. If the missing nodes can return with their data, restart them instead.
+    #[command(subcommand, after_long_help = offline::recover::EXIT_CODES)]
+    Recover(offline::recover::RecoverCommand),
 }
 
 /// A subcommand with subcommands of its own, all of which connect to a cluster.
@@ -242,7 +247,7 @@ impl Command {
             Command::Repair(args) => args.cluster_args(),
             Command::Doctor(args) => args.cluster_args(),
             Command::Backup(Group { command, cluster }) => command.needs_cluster().then_some(cluster),
-            Command::Demo(_) | Command::Wal(_) | Command::Sst(_) => None,
+            Command::Demo(_) | Command::Wal(_) | Command::Sst(_) | Command::Recover(_) => None,
         }
     }
 }
@@ -328,6 +333,7 @@ async fn run(command: Command) -> anyhow::Result<ExitCode> {
         Command::Sst(command) => offline::sst::run(command).await,
         Command::Inspect(args) => inspect::run(args).await,
         Command::Repair(args) => repair::run(args).await,
+        Command::Recover(command) => offline::recover::run(command).await,
     }
 }
 

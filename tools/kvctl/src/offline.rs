@@ -1,10 +1,11 @@
-//! Offline tools that work on the files of a stopped node: `wal`, `sst` and `repair`.
+//! Offline tools that work on the files of a stopped node: `wal`, `sst`, `repair` and `recover`.
 //!
 //! They lock the data directory, so that no node can start meanwhile, and validate files with the storage crate's own
-//! readers. All except `repair --accept-loss` use a read-only disk. This module defines their common corruption report.
+//! readers. They write only with `--accept-loss`. This module defines their common corruption report.
 
 mod data_dir;
 mod objects;
+pub mod recover;
 pub mod repair;
 pub mod sst;
 mod tables;

@@ -267,6 +267,7 @@ pub fn move_label(role: ReplicaRole) -> Option<&'static str> {
         ReplicaRole::Staying => None,
         ReplicaRole::Joining => Some("joining"),
         ReplicaRole::Leaving => Some("leaving"),
+        ReplicaRole::Survivor => Some("recovering"),
     }
 }
 

@@ -320,7 +320,7 @@ fn decode_shard(r: &mut Reader) -> Result<ShardInfo, WireError> {
 }
 
 fn decode_replica(r: &mut Reader) -> Result<ReplicaInfo, WireError> {
-    let roles = [ReplicaRole::Staying, ReplicaRole::Joining, ReplicaRole::Leaving];
+    let roles = [ReplicaRole::Staying, ReplicaRole::Joining, ReplicaRole::Leaving, ReplicaRole::Survivor];
     Ok(ReplicaInfo {
         store: StoreId { node: NodeId(r.u32()?), store: r.u16()? },
         id: ReplicaId(r.u64()?),

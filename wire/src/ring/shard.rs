@@ -59,6 +59,8 @@ pub enum ReplicaRole {
     Joining = 2,
     /// The move removes the replica. Its store keeps it until the shard has settled.
     Leaving = 3,
+    /// A recovery from a lost majority has left only this replica. It continues alone, with whatever it holds.
+    Survivor = 4,
 }
 
 impl ReplicaInfo {

@@ -78,8 +78,8 @@ fn may_unlist(
 /// Returns whether the replicas that take over in the move of `shard` have all done so.
 fn is_finished(reports: &Reports, shard: &ShardInfo) -> bool {
     let has_reported = |replica: &ReplicaInfo| reports.has_settled(replica.store, shard);
-    match with_role(shard, ReplicaRole::Joining) {
-        Some(joining) => has_reported(joining),
+    match with_role(shard, ReplicaRole::Joining).or_else(|| with_role(shard, ReplicaRole::Survivor)) {
+        Some(successor) => has_reported(successor),
         None => with_role(shard, ReplicaRole::Leaving).is_none() || shard.wanted().all(has_reported),
     }
 }

@@ -3,30 +3,23 @@
 //! Any committed map that lists the node will do, because each store keeps the newest one in its own files.
 
 use crate::data_dir::{DirError, Identity, Membership, replace_file, store_dir};
-use bytes::Bytes;
-use ringkv_shard::map_file::MapFiles;
+use ringkv_shard::map_file::{MapFiles, decode_node_copy, encode_node_copy};
 use ringkv_storage::disk::posix::PosixDisk;
 use ringkv_storage::wal::store_identity;
-use ringkv_wire::checksum;
 use ringkv_wire::ids::{NodeId, StoreId};
 use ringkv_wire::ring::topology::ClusterMap;
 use std::io;
 use std::path::Path;
 
 const FILE_NAME: &str = "map";
-/// The magic number, which includes the format version.
-const MAGIC: &[u8] = b"RKVNODE1";
 
 /// Replaces the file in `dir` atomically and durably.
 ///
 /// # Errors
 /// [`DirError::Io`]. The file then has either its old or its new content.
 pub fn write(dir: &Path, map: &ClusterMap) -> Result<(), DirError> {
-    let mut bytes = MAGIC.to_vec();
-    map.encode(&mut bytes);
-    bytes.extend(checksum(&bytes).to_le_bytes());
     let failed = |source| DirError::Io { path: dir.join(FILE_NAME), what: "write the cluster map", source };
-    replace_file(dir, FILE_NAME, &bytes).map_err(failed)
+    replace_file(dir, FILE_NAME, &encode_node_copy(map)).map_err(failed)
 }
 
 /// Returns the map in `dir` if it is intact, and lists the node with `identity` or shows its removal.
@@ -36,7 +29,7 @@ pub fn load(dir: &Path, identity: &Identity) -> Option<ClusterMap> {
         (None, listed) => listed.is_some(),
         (Some(own), listed) => listed == Some(own) || map.cluster == own.cluster && map.is_removed(own.node),
     };
-    let problem = match std::fs::read(&path).map(decode) {
+    let problem = match std::fs::read(&path).map(|bytes| decode_node_copy(&bytes)) {
         Ok(Some(map)) if belongs(&map) => return Some(map),
         Ok(Some(_)) => "it belongs to another node".to_owned(),
         Ok(None) => "it is corrupt".to_owned(),
@@ -45,11 +38,6 @@ pub fn load(dir: &Path, identity: &Identity) -> Option<ClusterMap> {
     };
     tracing::warn!("cannot use {}: {problem}; the node looks for another copy of the cluster map", path.display());
     None
-}
-
-fn decode(bytes: Vec<u8>) -> Option<ClusterMap> {
-    let (content, _) = bytes.split_last_chunk().filter(|(content, crc)| checksum(content).to_le_bytes() == **crc)?;
-    ClusterMap::decode(Bytes::copy_from_slice(content.strip_prefix(MAGIC)?)).ok()
 }
 
 /// Returns the map of the first store of `node` that has a readable copy.

@@ -47,11 +47,30 @@ pub struct StoreDir {
 
 /// The fields of the `identity` file that these tools need.
 #[derive(Deserialize)]
-struct Identity {
+pub struct Identity {
     /// `None` until the node has founded or joined a cluster.
-    node: Option<u32>,
+    pub node: Option<u32>,
+    /// The cluster ID in hex digits. `None` like `node`.
+    pub cluster: Option<String>,
     incarnation: String,
+    /// The number of stores.
+    #[serde(default)]
+    pub stores: u16,
+    /// The number of times that the node has started as a member.
+    #[serde(default)]
+    pub boots: u32,
     initialized: bool,
+}
+
+impl Identity {
+    /// Returns the directory `name` in `data` as that of the node's store number `store`. The caller must hold the lock
+    /// of `data`.
+    pub fn store_dir(&self, data: &Path, name: &str, store: u16) -> anyhow::Result<StoreDir> {
+        let incarnation = parse_incarnation(&self.incarnation).map_err(anyhow::Error::msg)?;
+        let id = StoreId::new(self.node.unwrap_or(0), store);
+        let wal_identity = store_identity(id, Incarnation(incarnation));
+        Ok(StoreDir { path: data.join(name), id, wal_identity, initialized: self.initialized, _lock: None })
+    }
 }
 
 /// Parsed before [`Identity`], because another version may have different fields.
@@ -159,7 +178,8 @@ pub fn store_number(name: &str) -> Option<u16> {
     epoch.parse::<u64>().ok().and(number.parse().ok())
 }
 
-fn read_identity(data: &Path) -> anyhow::Result<Option<Identity>> {
+/// Reads the `identity` file of a data directory. Returns `None` if there is no such file.
+pub fn read_identity(data: &Path) -> anyhow::Result<Option<Identity>> {
     let path = data.join("identity");
     let text = match std::fs::read_to_string(&path) {
         Err(e) if e.kind() == std::io::ErrorKind::NotFound => return Ok(None),

@@ -129,7 +129,7 @@ async fn verify(args: &StoreArgs, json: bool) -> anyhow::Result<ExitCode> {
 }
 
 /// Reads the WAL and calls `on_record` for each record. The inner error is the corruption at which recovery would stop.
-async fn read(
+pub(super) async fn read(
     dir: &StoreDir,
     on_record: impl FnMut(LocatedRecord<'_>),
 ) -> anyhow::Result<Result<Inspection, Corruption>> {

@@ -152,7 +152,8 @@ const EXPLANATIONS: [(Cause, &str, &str, &str); Cause::NoIntactReplica as usize 
         Cause::NoMetaQuorum,
         "no meta quorum",
         "The meta group cannot change the cluster map. Reads and writes do not need it; commands and repairs do.",
-        "Bring back a majority of its replicas, and check their disks and the network between them.",
+        "Bring back a majority of its replicas, and check their disks and the network between them. If they are gone \
+         for good, see `kvctl recover --help`.",
     ),
     (
         Cause::NoQuorum,

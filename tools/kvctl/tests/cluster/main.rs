@@ -17,6 +17,7 @@ mod membership;
 mod monitoring;
 mod page;
 mod read_levels;
+mod recover;
 mod scans;
 mod split;
 mod tls;

@@ -2,6 +2,7 @@
 
 mod attacks;
 mod joining;
+mod recovery;
 mod rotation;
 
 use std::net::SocketAddr;

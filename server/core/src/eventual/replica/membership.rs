@@ -92,6 +92,11 @@ impl<T> Replica<T> {
             (Phase::Established, Some(ReplicaRole::Joining)) => {
                 self.membership.done_index.get_or_insert(self.journal.last_index());
             }
+            // No owner is left from which this replica could copy.
+            (_, Some(ReplicaRole::Survivor)) if self.membership.done_index.is_none() => {
+                self.journal.state_mut().phase = Phase::Established;
+                self.membership.done_index = Some(self.journal.last_index());
+            }
             // The newcomer has failed, and the move is off.
             (Phase::Stopped, Some(ReplicaRole::Staying)) => self.journal.state_mut().phase = Phase::Established,
             (Phase::Stopped, _) if self.membership.stopped_revision == 0 => self.stop(),
@@ -129,7 +134,7 @@ impl<T> Replica<T> {
         let is_mine = match membership.role? {
             ReplicaRole::Joining => true,
             ReplicaRole::Staying => membership.with_role(ReplicaRole::Joining).is_none(),
-            ReplicaRole::Leaving => false,
+            ReplicaRole::Leaving | ReplicaRole::Survivor => false,
         };
         let leaver = membership.with_role(ReplicaRole::Leaving).filter(|_| is_mine && membership.done_index.is_none());
         leaver.map(|leaver| leaver.member)

@@ -1,17 +1,21 @@
-//! Starts the log of a new shard at the map's first index, so that a restored cluster never repeats a version.
+//! Starts logs at the map's first index, so that a restored or recovered cluster never repeats a version.
 //!
 //! Each founder is created as an empty replica, and then installs the same snapshot, which has no tables. This is the
 //! path of every snapshot, so it needs no recovery code of its own. See `docs/design/backup.md`.
+//!
+//! The survivor of a recovery installs its own tables in the same way. See `docs/design/recovery.md`.
 
 use crate::host::Host;
 use crate::store::Store;
+use crate::store::consensus::session_table::session_records;
 use crate::store::slot::Slot;
 use bytes::Bytes;
+use ringkv_core::raft::Input;
 use ringkv_core::sessions::Sessions;
 use ringkv_storage::tree::FlushPoint;
 use ringkv_wire::ids::{Now, ShardId};
 use ringkv_wire::msg::config::Configuration;
-use ringkv_wire::ring::topology::{ClusterMap, ReplicaInfo, ShardInfo, ShardState};
+use ringkv_wire::ring::topology::{ClusterMap, ReplicaInfo, ReplicaRole, ShardInfo, ShardState};
 
 /// Delay before a failed installation is repeated, ns.
 const RETRY_NS: u64 = 1_000_000_000;
@@ -51,5 +55,36 @@ impl<H: Host> Store<H> {
         self.start_installation(slot, at.clone(), None, async move {
             tree.receive().install(at, &[]).await.map(|()| sessions)
         });
+    }
+
+    /// Takes the next step if the replica in `slot` is a survivor below the first index: it applies its whole log, and
+    /// then flushes at that index with itself as the only voter.
+    pub(super) fn restart_survivor(&mut self, now: Now, slot: Slot) {
+        let (map, state) = (self.map.clone(), &self.shards[slot]);
+        let (replica, me, index) = (&state.replica, state.replica.raft.id(), map.first_index);
+        let is_me = |listed: &ReplicaInfo| listed.role == ReplicaRole::Survivor && listed.member() == me;
+        let Some(info) = map.shard(state.shard).filter(|info| info.replicas.iter().any(is_me)) else { return };
+        if replica.applied >= index || replica.is_leader() || replica.is_stopped() || replica.is_busy() {
+            return;
+        }
+        let last = replica.raft.last_index();
+        if let Some(term) = replica.raft.term_at(last).filter(|_| replica.raft.commit() < last) {
+            return self.step(slot, now, Input::Committed { index: last, term });
+        }
+        // The children of a sealed replica need its tables at the seal.
+        let is_splitting = replica.seal().is_some() || self.local_parent(slot).is_some();
+        let is_free = replica.applied == last && !replica.is_rebuilding() && !state.maintenance.is_busy();
+        if is_splitting || !is_free || now.boot_ns < replica.split.inherit_from_ns {
+            return;
+        }
+        let budget = self.config.limits.session_bytes;
+        let Ok(sessions) = Sessions::decode(&replica.sessions.encode(), budget) else { return };
+        let mut config = Vec::new();
+        Configuration { revision: info.revision, ..Configuration::from_voters(&[me]) }.encode(&mut config);
+        let (term, log_time_ms) = (replica.raft.term().max(replica.applied_term) + 1, replica.log_time_ms);
+        let at = FlushPoint { index, term, log_time_ms, config_index: index, config: config.into() };
+        let flush = state.tree.flush(at.clone(), session_records(&sessions, true));
+        self.shards[slot].replica.split.inherit_from_ns = now.boot_ns + RETRY_NS;
+        self.start_installation(slot, at, None, async move { flush.await.map(|()| sessions) });
     }
 }

@@ -19,6 +19,7 @@ impl<H: Host> Store<H> {
         for slot in self.shards.slots() {
             self.advance_split(now, slot);
             self.install_first_snapshot(now, slot);
+            self.restart_survivor(now, slot);
             let state = &self.shards[slot];
             // A deleted pool's ID may return, so the listed shard is this group only if it lists this replica.
             let is_listed = |replica: &ReplicaInfo| replica.member() == state.replica.raft.id();

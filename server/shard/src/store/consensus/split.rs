@@ -108,7 +108,7 @@ impl<H: Host> Store<H> {
     }
 
     /// Returns the parent of the replica in `slot`, if that replica is empty and the same split has listed both.
-    fn local_parent(&self, slot: Slot) -> Option<Slot> {
+    pub(super) fn local_parent(&self, slot: Slot) -> Option<Slot> {
         let child = Some(&self.shards[slot]).filter(|child| child.replica.applied == 0)?;
         let parent = self.shards.slot(self.map.parent_of(child.shard)?)?;
         (self.shards[parent].replica.id() == child.replica.id()).then_some(parent)

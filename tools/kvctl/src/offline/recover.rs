@@ -1,0 +1,123 @@
+//! `kvctl recover`: makes the survivors of a cluster serve again after a majority is lost for good.
+//!
+//! Each stopped survivor describes its replicas in a *survey*. The plan is a pure function of all surveys, so every
+//! survivor computes the same new cluster map, and writes it to its own files. The stores do the rest when they start.
+//! See `docs/design/recovery.md`.
+
+mod files;
+mod plan;
+mod report;
+mod survey;
+
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+
+use anyhow::{Context, bail, ensure};
+use clap::Subcommand;
+use serde_json::json;
+
+use super::data_dir::LockMode;
+use files::NodeFiles;
+use survey::Survey;
+
+/// The help text for the exit codes.
+pub const EXIT_CODES: &str = "Exit codes:
+  0  The survey is written, the recovery is applied, or the cluster needs none.
+  1  The cluster needs a recovery, but --accept-loss is missing. Nothing was changed.
+  2  The command failed.";
+
+/// The steps of a recovery.
+#[derive(Debug, Subcommand)]
+pub enum RecoverCommand {
+    /// Describe the replicas of one stopped node in a file. Run this on every surviving node.
+    ///
+    /// The file holds the cluster map, and thus the keys of a secured cluster. Protect it like a data directory.
+    Survey {
+        /// The node's data directory.
+        #[arg(long, value_name = "DIR")]
+        data_dir: PathBuf,
+        /// The file to create.
+        #[arg(long, value_name = "FILE")]
+        out: PathBuf,
+        /// Print JSON instead of text.
+        #[arg(long)]
+        json: bool,
+    },
+    /// Show what a recovery may lose; with --accept-loss, apply it to one stopped node.
+    ///
+    /// Run this on every surviving node, with the same surveys. A node without a survey counts as lost, and cannot
+    /// return with its data.
+    Apply {
+        /// The node's data directory.
+        #[arg(long, value_name = "DIR")]
+        data_dir: PathBuf,
+        /// The surveys of all surviving nodes.
+        #[arg(required = true, value_name = "SURVEY")]
+        surveys: Vec<PathBuf>,
+        /// Change the node's files. This cannot be undone.
+        #[arg(long)]
+        accept_loss: bool,
+        /// Print JSON instead of text.
+        #[arg(long)]
+        json: bool,
+    },
+}
+
+/// Runs `kvctl recover`.
+pub async fn run(command: RecoverCommand) -> anyhow::Result<ExitCode> {
+    match command {
+        RecoverCommand::Survey { data_dir, out, json } => write_survey(&data_dir, &out, json).await,
+        RecoverCommand::Apply { data_dir, surveys, accept_loss, json } => {
+            let surveys = surveys.iter().map(|path| Survey::read(path)).collect::<Result<_, _>>()?;
+            apply(&data_dir, surveys, accept_loss, json).await
+        }
+    }
+}
+
+async fn write_survey(data_dir: &Path, out: &Path, as_json: bool) -> anyhow::Result<ExitCode> {
+    let survey = Survey::take(&NodeFiles::lock(data_dir, LockMode::Shared)?).await?;
+    survey.write(out)?;
+    let (node, replicas, file) = (survey.node, survey.replicas.len(), out.display());
+    if as_json {
+        let corrupt_stores = &survey.corrupt_stores;
+        crate::print_best_effort(json!({ "node": node, "replicas": replicas, "corrupt_stores": corrupt_stores }));
+    } else {
+        let replicas = crate::output::count(replicas, "replica");
+        crate::print_best_effort(format_args!("node {node} has {replicas}; copy {file} to every surviving node"));
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+async fn apply(data_dir: &Path, surveys: Vec<Survey>, accept_loss: bool, as_json: bool) -> anyhow::Result<ExitCode> {
+    let files = NodeFiles::lock(data_dir, if accept_loss { LockMode::Exclusive } else { LockMode::Shared })?;
+    let (node, dir) = (files.node, data_dir.display());
+    let own = surveys.iter().find(|survey| survey.node == node);
+    let own = own.with_context(|| format!("none of the surveys is that of node {node} in {dir}; add its survey"))?;
+    let plan = plan::plan(&surveys)?;
+    let is_applied = files.cluster == plan.map.cluster.to_string();
+    if !is_applied {
+        if files.cluster != plan.old.cluster.to_string() {
+            bail!("{dir} belongs to cluster {}, but the surveys to {}; take new ones", files.cluster, plan.old.cluster);
+        }
+        ensure!(
+            files.boots() == own.boots,
+            "node {node} has run since its survey, so nothing was changed; stop all survivors, and survey them again"
+        );
+    }
+    let state = match (is_applied, plan.is_needed(), accept_loss) {
+        (true, ..) => report::State::Applied,
+        (false, false, _) => report::State::NotNeeded,
+        (false, true, false) => report::State::Proposed,
+        (false, true, true) => {
+            let applied = files.apply(&plan).await;
+            applied.context("the recovery is incomplete; remove the cause, and run the same command again")?;
+            report::State::Applied
+        }
+    };
+    crate::print_best_effort(if as_json {
+        format!("{:#}", report::json(&plan, state))
+    } else {
+        report::text(&plan, state)
+    });
+    Ok(ExitCode::from(u8::from(state == report::State::Proposed)))
+}

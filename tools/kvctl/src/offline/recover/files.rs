@@ -1,0 +1,97 @@
+//! The files of a stopped node that a recovery reads and replaces: the identity and the copies of the cluster map.
+
+use std::fs::{self, File};
+use std::io::Write;
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use anyhow::{Context, bail, ensure};
+use ringkv_shard::map_file::{DirectoryState, MapFiles, StoredMap, encode_node_copy};
+use ringkv_storage::disk::posix::PosixDisk;
+use ringkv_storage::disk::private::FILE_MODE;
+use ringkv_wire::ids::{NodeId, StoreId};
+
+use super::plan::Plan;
+use crate::offline::data_dir::{Identity, LockMode, StoreDir, lock_data_dir, read_identity};
+
+/// The locked data directory of a member of a cluster.
+pub struct NodeFiles {
+    pub path: PathBuf,
+    pub node: NodeId,
+    /// The cluster ID, in hex digits.
+    pub cluster: String,
+    identity: Identity,
+    _lock: Option<File>,
+}
+
+impl NodeFiles {
+    pub fn lock(path: &Path, mode: LockMode) -> anyhow::Result<NodeFiles> {
+        let not_a_node = || format!("{} has no identity file; pass a node's data directory", path.display());
+        read_identity(path)?.with_context(not_a_node)?;
+        let lock = lock_data_dir(path, mode)?;
+        let identity = read_identity(path)?.with_context(not_a_node)?;
+        let (Some(node), Some(cluster)) = (identity.node, identity.cluster.clone()) else {
+            bail!("the node of {} has never joined a cluster, so it is no survivor; leave it out", path.display());
+        };
+        Ok(NodeFiles { path: path.to_owned(), node: NodeId(node), cluster, identity, _lock: lock })
+    }
+
+    pub fn boots(&self) -> u32 {
+        self.identity.boots
+    }
+
+    pub fn stores(&self) -> impl Iterator<Item = StoreId> + use<> {
+        let node = self.node;
+        (0..self.identity.stores).map(move |store| StoreId { node, store })
+    }
+
+    /// Returns the directory that `store` uses after its reset of `reset_epoch`, which is 0 if it has had none.
+    pub fn store_dir(&self, store: StoreId, reset_epoch: u64) -> anyhow::Result<StoreDir> {
+        let name = if reset_epoch == 0 { base_name(store) } else { format!("{}.{reset_epoch}", base_name(store)) };
+        self.identity.store_dir(&self.path, &name, store.store)
+    }
+
+    pub async fn load_map(&self, disk: &PosixDisk, store: StoreId) -> anyhow::Result<(MapFiles, Option<StoredMap>)> {
+        Ok(MapFiles::load(disk, &base_name(store), self.store_dir(store, 0)?.wal_identity).await?)
+    }
+
+    /// Moves the node to the recovered cluster. The identity changes last: until then no store starts, and the call can
+    /// be repeated.
+    pub async fn apply(&self, plan: &Plan) -> anyhow::Result<()> {
+        // The new files are private to their owner, so the node could not read those of another user, such as root.
+        let (path, owner) = (self.path.display(), fs::metadata(&self.path)?.uid());
+        ensure!(
+            owner == rustix::process::geteuid().as_raw(),
+            "{path} belongs to user {owner}; run the command as that user (`sudo -u '#{owner}'`)"
+        );
+        let (disk, map) = (PosixDisk::open(&self.path)?, Arc::new(plan.map.clone()));
+        for store in self.stores() {
+            let (mut files, stored) = self.load_map(&disk, store).await?;
+            let unchanged = stored.filter(|stored| stored.map.reset_epoch(store) == map.reset_epoch(store));
+            let directory = unchanged.map_or(DirectoryState::Unused, |stored| stored.directory);
+            files.save(&disk, &StoredMap { map: map.clone(), directory }).await?;
+        }
+        self.replace("map", &encode_node_copy(&map))?;
+        let mut identity: toml::Table = fs::read_to_string(self.path.join("identity"))?.parse()?;
+        identity.insert("cluster".into(), map.cluster.to_string().into());
+        self.replace("identity", identity.to_string().as_bytes())
+    }
+
+    /// Replaces a file atomically and durably.
+    fn replace(&self, name: &str, content: &[u8]) -> anyhow::Result<()> {
+        let (temporary, path) = (self.path.join(format!("{name}.new")), self.path.join(name));
+        let write = || {
+            let mut file = File::options().write(true).create(true).truncate(true).mode(FILE_MODE).open(&temporary)?;
+            file.write_all(content)?;
+            file.sync_all()?;
+            fs::rename(&temporary, &path)?;
+            File::open(&self.path)?.sync_all()
+        };
+        write().with_context(|| format!("cannot write {}", path.display()))
+    }
+}
+
+fn base_name(store: StoreId) -> String {
+    format!("store-{:04}", store.store)
+}

@@ -1,0 +1,264 @@
+//! Computes the map of the recovered cluster from the surveys. The result does not depend on their order.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use anyhow::{Context, ensure};
+use ringkv_wire::ids::{ClusterId, NodeId, ReplicaId, ShardId, StoreId};
+use ringkv_wire::ring::topology::{
+    ClusterMap, NodeInfo, NodeState, ReplicaInfo, ReplicaRole, ShardInfo, ShardState, StoreReset,
+};
+use ringkv_wire::version::FIRST_INDEX_MAX;
+
+use super::survey::{Replica, Survey};
+
+/// The number of epochs that a recovery skips. The logs of the survivors may mention maps that no survivor has saved.
+const EPOCH_GAP: u64 = 1 << 20;
+
+/// What a recovery makes of one shard.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Fate {
+    /// The survivors can elect a leader, or one of them owns the eventual shard. The shard repairs itself.
+    Intact,
+    /// The shard continues from one replica. `log_time_ms` is the Unix time of its last entry, if it has a Raft log.
+    Salvaged { log_time_ms: Option<u64> },
+    /// No survivor has data of the shard. It starts empty.
+    Lost,
+}
+
+/// A recovery.
+pub struct Plan {
+    /// The newest map that a survivor has.
+    pub old: ClusterMap,
+    /// The first map of the recovered cluster.
+    pub map: ClusterMap,
+    pub survivors: BTreeSet<NodeId>,
+    pub corrupt_stores: BTreeSet<StoreId>,
+    /// The fate of each shard that owns keys, and of the meta group.
+    pub fates: BTreeMap<ShardId, Fate>,
+    /// Whether any group has lost its majority. That may be the parent of a split, which has no fate.
+    has_forced: bool,
+}
+
+impl Plan {
+    /// Returns whether the cluster cannot repair itself.
+    pub fn is_needed(&self) -> bool {
+        self.has_forced
+    }
+}
+
+/// Plans the recovery of the cluster whose only remaining nodes have these `surveys`.
+///
+/// # Errors
+/// Fails if the surveys are corrupt, or are not those of distinct members of one cluster.
+pub fn plan(surveys: &[Survey]) -> anyhow::Result<Plan> {
+    let mut surveys: Vec<&Survey> = surveys.iter().collect();
+    surveys.sort_by_key(|survey| survey.node);
+    let old = newest_map(&surveys)?;
+    let survivors: BTreeSet<NodeId> = surveys.iter().map(|survey| survey.node).collect();
+    let corrupt_stores: BTreeSet<StoreId> = surveys.iter().flat_map(|it| it.corrupt_stores.iter().copied()).collect();
+
+    let digest = ring::digest::digest(&ring::digest::SHA256, &serde_json::to_vec(&surveys)?);
+    let cluster = ClusterId(digest.as_ref()[..16].try_into()?);
+    let replicas = || surveys.iter().flat_map(|survey| &survey.replicas);
+    // No group commits a million entries per second, so the time is above the indexes that only lost nodes have seen.
+    let known = replicas().map(|replica| replica.last.1.saturating_add(1)).chain([old.first_index + 1]);
+    let first_index = known.chain(surveys.iter().map(|survey| survey.time_us)).max().unwrap_or(0);
+    ensure!(first_index <= FIRST_INDEX_MAX, "a survey was taken far in the future; correct the clock, and repeat it");
+    let epoch = old.epoch.checked_add(EPOCH_GAP).context("the cluster map has the highest possible epoch")?;
+    let mut map = ClusterMap { cluster, epoch, first_index, requests: Vec::new(), ..old.clone() };
+    map.nodes.iter_mut().for_each(|node| update_node(node, &survivors, &corrupt_stores, epoch));
+
+    let mut planner = Planner::new(&map, &survivors, replicas());
+    let shards = planner.plan_shards();
+    let Planner { fates, has_forced, .. } = planner;
+    map.shards = shards;
+    // A lost node stays listed until the controller has moved its replicas of the intact shards.
+    let hosts: BTreeSet<NodeId> = map.shards.iter().flat_map(ShardInfo::stores).map(|store| store.node).collect();
+    map.nodes.retain(|node| survivors.contains(&node.id) || hosts.contains(&node.id));
+    let mut encoded = Vec::new();
+    map.encode(&mut encoded);
+    ClusterMap::decode(encoded.into()).context("the surveys contradict each other; take new ones")?;
+    Ok(Plan { old, map, survivors, corrupt_stores, fates, has_forced })
+}
+
+/// Returns the newest map of the `surveys`, which are sorted by node.
+fn newest_map(surveys: &[&Survey]) -> anyhow::Result<ClusterMap> {
+    let maps = surveys.iter().map(|survey| survey.map()).collect::<Result<Vec<_>, _>>()?;
+    let newest = maps.iter().max_by_key(|map| map.epoch).context("there is no survey")?;
+    for (at, (survey, map)) in surveys.iter().zip(&maps).enumerate() {
+        let (node, cluster) = (survey.node, map.cluster);
+        ensure!(cluster == newest.cluster, "the surveys belong to two clusters, {cluster} and {}", newest.cluster);
+        ensure!(at == 0 || surveys[at - 1].node != node, "node {node} has two surveys; pass only its latest");
+        ensure!(newest.node(node).is_some(), "node {node} was removed from the cluster; leave its survey out");
+    }
+    Ok(newest.clone())
+}
+
+/// Marks a lost node for removal, and resets the corrupt stores of a survivor.
+fn update_node(node: &mut NodeInfo, survivors: &BTreeSet<NodeId>, corrupt_stores: &BTreeSet<StoreId>, epoch: u64) {
+    // The cluster needs even a survivor that it was draining or had given up.
+    node.state = if survivors.contains(&node.id) { NodeState::Active } else { NodeState::Replaced };
+    for StoreId { store, .. } in node.store_ids().filter(|store| corrupt_stores.contains(store)) {
+        node.resets.retain(|reset| reset.store != store);
+        node.resets.push(StoreReset { store, epoch, token: 0 });
+    }
+    node.resets.sort_by_key(|reset| reset.store);
+}
+
+struct Planner<'a> {
+    /// The new map, still with the old shards.
+    map: &'a ClusterMap,
+    survivors: &'a BTreeSet<NodeId>,
+    surveyed: BTreeMap<ShardId, Vec<&'a Replica>>,
+    /// The number of replicas on each surviving store.
+    loads: BTreeMap<StoreId, usize>,
+    fates: BTreeMap<ShardId, Fate>,
+    has_forced: bool,
+}
+
+impl<'a> Planner<'a> {
+    fn new(map: &'a ClusterMap, survivors: &'a BTreeSet<NodeId>, all: impl Iterator<Item = &'a Replica>) -> Self {
+        let stores = map.nodes.iter().filter(|node| survivors.contains(&node.id)).flat_map(NodeInfo::store_ids);
+        let mut loads: BTreeMap<_, _> = stores.map(|store| (store, 0)).collect();
+        let mut surveyed = BTreeMap::<_, Vec<_>>::new();
+        for replica in all {
+            surveyed.entry(replica.shard).or_default().push(replica);
+            loads.entry(replica.store).and_modify(|load| *load += 1);
+        }
+        Planner { map, survivors, surveyed, loads, fates: BTreeMap::new(), has_forced: false }
+    }
+
+    fn plan_shards(&mut self) -> Vec<ShardInfo> {
+        let mut planned = BTreeMap::<ShardId, ShardInfo>::new();
+        // A parent has a lower ID than its children.
+        for mut shard in self.with_unknown_splits() {
+            let parent = self.map.parent_of(shard.id).and_then(|parent| planned.get(&parent));
+            let fate = if self.map.eventual_pool(shard.id).is_some() {
+                self.plan_eventual(&mut shard)
+            } else {
+                self.plan_strong(&mut shard, parent)
+            };
+            self.has_forced |= fate != Fate::Intact;
+            if shard.is_serving() {
+                self.fates.insert(shard.id, fate);
+            } else if fate == Fate::Lost {
+                continue;
+            }
+            planned.insert(shard.id, shard);
+        }
+        planned.into_values().collect()
+    }
+
+    /// Returns the shards of the map, and the children of each shard that a lost leader has sealed by a newer map.
+    fn with_unknown_splits(&self) -> Vec<ShardInfo> {
+        let mut shards = Vec::new();
+        for shard in &self.map.shards {
+            let is_sealed = shard.is_serving() && self.listed(shard).any(|replica| replica.has_seal);
+            let Some(children) = self.map.children_of(shard.id).filter(|_| is_sealed) else {
+                shards.push(shard.clone());
+                continue;
+            };
+            let stay = |replica: &ReplicaInfo| ReplicaInfo { role: ReplicaRole::Staying, ..*replica };
+            let parent = ShardInfo { replicas: shard.wanted().map(stay).collect(), ..shard.clone() };
+            for id in children {
+                let start = *self.map.hash_range(id).start();
+                shards.push(ShardInfo { id, start, state: ShardState::Forming, ..parent.clone() });
+            }
+            shards.push(ShardInfo { state: ShardState::Splitting, ..parent });
+        }
+        shards.sort_by_key(|shard| shard.id);
+        shards
+    }
+
+    fn survives(&self, replica: &ReplicaInfo) -> bool {
+        self.survivors.contains(&replica.store.node) && !self.map.is_lost(replica)
+    }
+
+    /// Returns the surveyed replicas that `shard` lists.
+    fn listed(&self, shard: &ShardInfo) -> impl Iterator<Item = &'a Replica> {
+        let is_listed = move |found: &&Replica| {
+            shard.replicas.iter().any(|info| (info.store, info.id) == (found.store, found.id) && self.survives(info))
+        };
+        self.surveyed.get(&shard.id).into_iter().flatten().copied().filter(is_listed)
+    }
+
+    /// Returns whether a surviving replica can win an election with the votes of the survivors.
+    fn can_elect(&self, shard: &ShardInfo) -> bool {
+        self.listed(shard).any(|candidate| {
+            let votes = |voter: &&(StoreId, ReplicaId)| {
+                self.listed(shard).any(|other| (other.store, other.id) == **voter && other.last <= candidate.last)
+            };
+            let has_majority = |set: &Vec<_>| set.iter().filter(votes).count() > set.len() / 2;
+            candidate.voters.first().is_some_and(|set| set.contains(&(candidate.store, candidate.id)))
+                && candidate.voters.iter().all(has_majority)
+        })
+    }
+
+    /// Returns the surviving replica with the most up-to-date log, unless all are empty.
+    fn best(&self, shard: &ShardInfo) -> Option<&'a Replica> {
+        self.listed(shard).filter(|replica| replica.last.1 > 0).max_by_key(|replica| replica.last)
+    }
+
+    /// `parent` is the planned entry of the shard's parent, while that is listed.
+    fn plan_strong(&mut self, shard: &mut ShardInfo, parent: Option<&ShardInfo>) -> Fate {
+        // A configuration may be a step toward a newer map than the survivors have. The new revision overrides it.
+        shard.revision = self.map.epoch;
+        if shard.is_serving() && (shard.state != ShardState::Forming || parent.is_none()) {
+            shard.state = ShardState::Moving;
+        }
+        let best = self.best(shard);
+        let awaits_parent = best.is_none()
+            && shard.state == ShardState::Forming
+            && parent.is_some_and(|parent| !is_forced(parent))
+            && shard.replicas.iter().filter(|replica| self.survives(replica)).count() > shard.replicas.len() / 2;
+        if awaits_parent || self.can_elect(shard) {
+            // An earlier recovery may have got as far as restarting the group.
+            shard
+                .replicas
+                .iter_mut()
+                .filter(|it| it.role == ReplicaRole::Survivor)
+                .for_each(|it| it.role = ReplicaRole::Staying);
+            return Fate::Intact;
+        }
+        // A child without data inherits the tables of its parent on the same store.
+        let source = best.or_else(|| parent.and_then(|parent| self.best(parent)));
+        match shard.state {
+            ShardState::Splitting => {}
+            _ if best.is_none() && source.is_some() => shard.state = ShardState::Forming,
+            _ => shard.state = ShardState::Moving,
+        }
+        self.force(shard, source);
+        source.map_or(Fate::Lost, |source| Fate::Salvaged { log_time_ms: Some(source.log_time_ms) })
+    }
+
+    fn plan_eventual(&mut self, shard: &mut ShardInfo) -> Fate {
+        let is_here = |info: &ReplicaInfo| self.listed(shard).any(|it| (it.store, it.id) == (info.store, info.id));
+        if shard.previous().any(is_here) {
+            return Fate::Intact;
+        }
+        let joining = self.listed(shard).next();
+        (shard.state, shard.revision) = (ShardState::Moving, self.map.epoch);
+        self.force(shard, joining);
+        joining.map_or(Fate::Lost, |_| Fate::Salvaged { log_time_ms: None })
+    }
+
+    /// Makes `source` the only replica of `shard`, or else a new replica on the store with the fewest.
+    fn force(&mut self, shard: &mut ShardInfo, source: Option<&Replica>) {
+        let (store, id) = source.map(|source| (source.store, source.id)).unwrap_or_else(|| {
+            // A store must delete an unlisted replica before it creates another one of the same shard.
+            let is_taken = |store| self.surveyed.get(&shard.id).into_iter().flatten().any(|it| it.store == store);
+            let store = self.loads.iter().min_by_key(|&(&store, &load)| (is_taken(store), load));
+            let store = store.map(|(&store, _)| store).unwrap_or_default();
+            self.loads.entry(store).and_modify(|load| *load += 1);
+            (store, ReplicaId(self.map.epoch))
+        });
+        shard.replicas = vec![ReplicaInfo { store, id, role: ReplicaRole::Survivor }];
+    }
+}
+
+fn is_forced(shard: &ShardInfo) -> bool {
+    shard.replicas.iter().any(|replica| replica.role == ReplicaRole::Survivor)
+}
+
+#[cfg(test)]
+mod tests;

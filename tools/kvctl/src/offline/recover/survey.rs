@@ -1,0 +1,161 @@
+//! The survey of a stopped node: its newest cluster map, and how far each of its replicas has come.
+
+use std::fs::{self, File};
+use std::io::Write;
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::Path;
+use std::time::SystemTime;
+
+use anyhow::{Context, ensure};
+use base64::Engine;
+use base64::prelude::BASE64_STANDARD;
+use ringkv_shard::map_file::{DirectoryState, StoredMap, decode_node_copy, encode_node_copy};
+use ringkv_storage::disk::files::Root;
+use ringkv_storage::disk::posix::PosixDisk;
+use ringkv_storage::disk::private::FILE_MODE;
+use ringkv_storage::manifest::FlushPoint;
+use ringkv_storage::wal::RecoveredShard;
+use ringkv_wire::entry::EntryKind;
+use ringkv_wire::ids::{MemberId, NodeId, ReplicaId, ShardId, StoreId};
+use ringkv_wire::msg::config::Configuration;
+use ringkv_wire::ring::topology::ClusterMap;
+use serde::{Deserialize, Serialize};
+
+use super::files::NodeFiles;
+use crate::offline::tables::list_store_tables;
+use crate::offline::wal;
+
+/// What one node holds. The file is JSON, and only the kvctl that wrote it needs to read it.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Survey {
+    pub node: NodeId,
+    /// The node's boot count, which shows whether it has run since.
+    pub boots: u32,
+    /// The Unix time of the survey, µs.
+    pub time_us: u64,
+    /// The newest map of the node's stores, with a checksum, in Base64.
+    pub map: String,
+    /// The stores that cannot start, because their WAL, manifest or map is corrupt.
+    pub corrupt_stores: Vec<StoreId>,
+    pub replicas: Vec<Replica>,
+}
+
+/// One replica. For an eventual replica, only the first three fields have a meaning.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Replica {
+    pub shard: ShardId,
+    pub store: StoreId,
+    pub id: ReplicaId,
+    /// The term and the index of the last entry. Raft prefers the log with the greater pair (Raft §5.4.1).
+    pub last: (u64, u64),
+    /// The log time of the last entry, as Unix time in ms.
+    pub log_time_ms: u64,
+    /// The voter sets of the latest configuration: two in a joint one, and none if the replica is empty.
+    pub voters: Vec<Vec<(StoreId, ReplicaId)>>,
+    /// Whether the log has the entry that starts a split.
+    pub has_seal: bool,
+}
+
+impl Survey {
+    /// Reads the node's files without changing them.
+    pub async fn take(files: &NodeFiles) -> anyhow::Result<Survey> {
+        let (disk, dir) = (PosixDisk::with_root(Root::read_only(&files.path)?)?, files.path.display());
+        let (mut maps, mut corrupt_stores, mut replicas) = (Vec::new(), Vec::new(), Vec::new());
+        for store in files.stores() {
+            let stored = files.load_map(&disk, store).await?.1;
+            match read_replicas(files, store, stored.as_ref()).await? {
+                Some(found) => replicas.extend(found),
+                None => corrupt_stores.push(store),
+            }
+            maps.extend(stored.map(|stored| stored.map));
+        }
+        ensure!(
+            maps.iter().all(|map| map.cluster.to_string() == files.cluster),
+            "a recovery of {dir} was interrupted; repeat `kvctl recover apply` with the same surveys"
+        );
+        let map = maps.into_iter().max_by_key(|map| map.epoch);
+        let map = map.with_context(|| format!("no store in {dir} has a cluster map; leave this node out"))?;
+        let time_us = SystemTime::UNIX_EPOCH.elapsed().map_or(0, |time| time.as_micros() as u64);
+        Ok(Survey { node: files.node, boots: files.boots(), time_us, map: encode_map(&map), corrupt_stores, replicas })
+    }
+
+    pub fn map(&self) -> anyhow::Result<ClusterMap> {
+        let map = BASE64_STANDARD.decode(&self.map).ok().and_then(|bytes| decode_node_copy(&bytes));
+        map.with_context(|| format!("the survey of node {} is corrupt; copy it again", self.node))
+    }
+
+    /// Creates the file `path`. An existing survey is kept, because other nodes may have applied it.
+    pub fn write(&self, path: &Path) -> anyhow::Result<()> {
+        let write = || {
+            let mut file = File::options().write(true).create_new(true).mode(FILE_MODE).open(path)?;
+            file.write_all(&serde_json::to_vec(self)?)?;
+            file.sync_all()
+        };
+        write().with_context(|| format!("cannot create {}", path.display()))
+    }
+
+    pub fn read(path: &Path) -> anyhow::Result<Survey> {
+        let bytes = fs::read(path).with_context(|| format!("cannot read {}", path.display()))?;
+        // The parser's message could quote the file, which may be a credential given by mistake.
+        let survey = serde_json::from_slice(&bytes).ok();
+        survey.with_context(|| format!("{} is no complete file of `kvctl recover survey`", path.display()))
+    }
+}
+
+pub fn encode_map(map: &ClusterMap) -> String {
+    BASE64_STANDARD.encode(encode_node_copy(map))
+}
+
+/// Returns the replicas of `store`, or `None` if the store would find itself corrupt.
+async fn read_replicas(
+    files: &NodeFiles,
+    store: StoreId,
+    stored: Option<&StoredMap>,
+) -> anyhow::Result<Option<Vec<Replica>>> {
+    let dir = match stored {
+        Some(StoredMap { directory: DirectoryState::Unused, .. }) => return Ok(Some(Vec::new())),
+        Some(StoredMap { directory: DirectoryState::InUse, map }) => files.store_dir(store, map.reset_epoch(store))?,
+        Some(StoredMap { directory: DirectoryState::Unknown(_), .. }) | None => return Ok(None),
+    };
+    if !dir.path.join("tables").try_exists().with_context(|| dir.path.display().to_string())? {
+        return Ok(None);
+    }
+    let (Ok(inspected), tables) = (wal::read(&dir, |_| {}).await?, list_store_tables(&dir.path).await?) else {
+        return Ok(None);
+    };
+    match tables.error {
+        Some(error) if error.is_corruption() => return Ok(None),
+        Some(error) => return Err(error).with_context(|| dir.path.display().to_string()),
+        None => {}
+    }
+    let describe = |found: &RecoveredShard| {
+        let at = tables.trees.get(&found.state.shard).cloned().unwrap_or_default();
+        // The entries that the tables should cover may exist nowhere else.
+        (at.index >= found.state.compacted_index.max(found.state.flushed_index)).then(|| describe(store, found, &at))
+    };
+    Ok(inspected.recovered.shards.iter().map(describe).collect())
+}
+
+/// Describes a replica as its store would recover it from the WAL and from the tables, which end `at` a flush point.
+fn describe(store: StoreId, RecoveredShard { state, entries }: &RecoveredShard, at: &FlushPoint) -> Replica {
+    // After a crash in a snapshot installation, the tables are ahead of the log and replace it.
+    let is_in_log = entries.iter().any(|entry| (entry.index, entry.term) == (at.index, at.term));
+    let entries = if at.index <= state.compacted_index || is_in_log { &entries[..] } else { &[] };
+    let logged = entries.iter().rfind(|entry| entry.kind == EntryKind::Configuration).map(|entry| &entry.body);
+    let config = logged.unwrap_or(if at.config_index > state.config_index { &at.config } else { &state.config });
+    let config = Configuration::decode(config.clone()).unwrap_or_default();
+    let ids = |members: Vec<MemberId>| members.into_iter().map(|member| (member.store, member.replica)).collect();
+    let (term, index, log_time_ms) =
+        entries.last().map_or((at.term, at.index, at.log_time_ms), |last| (last.term, last.index, last.log_time_ms));
+    Replica {
+        shard: state.shard,
+        store,
+        id: state.replica,
+        last: (term, index),
+        log_time_ms,
+        voters: [config.voters, config.outgoing].into_iter().filter(|set| !set.is_empty()).map(ids).collect(),
+        has_seal: entries.iter().any(|entry| entry.kind == EntryKind::Split),
+    }
+}
