@@ -37,7 +37,7 @@ seeds = [$(seq -f '"h%g:7400"' -s , 1 "$nodes")]
 data_dir = "$dir/h$1/data"
 listen = "0.0.0.0:7400"
 advertise = "h$1:7400"
-insecure = true
+$(security_settings)
 stores = $stores
 cores = 1
 pin = "none"

@@ -10,11 +10,12 @@ begin_round() {
 }
 
 cluster_up() {
-    local i
+    local i init=(kvctl cluster init --seeds "$(hosts=$nodes seeds)" --nodes "$nodes")
+    [ -z "$tls" ] || init=(found_secured)
     net_up
     for i in $(all_hosts); do node_create "$i"; done
     for i in $(seq 1 "$nodes"); do node_join "$i"; done
-    kvctl cluster init --seeds "$(hosts=$nodes seeds)" --nodes "$nodes" --replicas "$replicas" --shards "$shards" \
+    "${init[@]}" --replicas "$replicas" --shards "$shards" \
         --replace-after "$replace_after" --move-rate "$move_rate" >"$dir/commands.log" 2>&1 ||
         { record "finding: kvctl cluster init failed: $(tail -n 1 "$dir/commands.log")"; return 1; }
     { kvctl keyspace create watched && kvctl keyspace alter watched --watch 1h; } >>"$dir/commands.log" 2>&1 ||
@@ -29,15 +30,17 @@ cluster_down() { stop_nodes; net_down; rm -f "$dir"/h*.pid; }
 # Runs the scenario and the faults under load. The load ends only after the cluster has settled, so its final reads see
 # the final replicas.
 run_under_load() {
-    local faults is_stuck=''
+    local faults rotation='' is_stuck=''
     base_load load || { record "finding: cannot write the base keys: $(tail -n 1 "$dir/base.log")"; return; }
     lww_load load || { record "finding: cannot write the lww keys: $(tail -n 1 "$dir/lww.log")"; return; }
     load_start_us=${EPOCHREALTIME//[!0-9]/}
     start_loads
     inject_faults & faults=$!
+    if [ -n "$tls" ]; then rotate_during_faults & rotation=$!; fi
     "scenario_$scenario" || is_stuck=yes
     wait "$faults" || record "finding: fault injection failed"
     if [ -z "$is_stuck" ] && [ ${#plan[@]} -gt 0 ]; then await_settled "the last fault" || is_stuck=yes; fi
+    if [ -n "$rotation" ]; then wait "$rotation"; [ -n "$is_stuck" ] || rotate_after_faults || is_stuck=yes; fi
     stop_loads
     base_load verify || record "finding: base keys are lost or unreadable: $(tail -n 1 "$dir/base.log")"
     [ -n "$is_stuck" ] || await 15 "the replicas to converge" has_converged

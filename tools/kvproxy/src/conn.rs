@@ -16,6 +16,8 @@ use crate::outbox::Outbox;
 use crate::resp::requests::RequestDecoder;
 use crate::resp::{Version, write};
 use crate::ring::link::zero_if_would_block;
+use ringkv_net::Stream;
+use ringkv_net::tls::Session;
 use rustix::net::SendFlags;
 use std::io;
 use std::pin::pin;
@@ -46,6 +48,7 @@ enum Input {
 /// The state of one client connection.
 struct Conn {
     stream: TcpStream,
+    tls: Option<Box<Session>>,
     shared: Rc<Shared>,
     outbox: Rc<Outbox>,
     requests: RequestDecoder,
@@ -74,7 +77,8 @@ struct Conn {
 /// Serves one client until its connection closes, and returns the reason.
 ///
 /// When `drain` changes, the task stops reading, replies to the commands already read, and closes the connection.
-pub async fn serve(stream: TcpStream, id: u64, shared: Rc<Shared>, drain: watch::Receiver<bool>) -> CloseReason {
+pub async fn serve(stream: Stream, id: u64, shared: Rc<Shared>, drain: watch::Receiver<bool>) -> CloseReason {
+    let (stream, tls) = stream.into_parts();
     if let Err(error) = stream.set_nodelay(true) {
         return error.into();
     }
@@ -82,6 +86,7 @@ pub async fn serve(stream: TcpStream, id: u64, shared: Rc<Shared>, drain: watch:
     let now = Instant::now();
     let mut conn = Conn {
         stream,
+        tls,
         outbox: outbox.clone(),
         requests: RequestDecoder::default(),
         charged_bytes: 0,
@@ -111,6 +116,8 @@ pub async fn serve(stream: TcpStream, id: u64, shared: Rc<Shared>, drain: watch:
 impl Conn {
     async fn run(&mut self, mut drain: watch::Receiver<bool>) -> Result<std::convert::Infallible, CloseReason> {
         let mut timer = pin!(tokio::time::sleep(self.shared.limits.idle_timeout));
+        // Commands that arrived together with the end of a TLS handshake are no longer in the socket.
+        self.take_input(&[])?;
         loop {
             self.dispatch_commands();
             let held_bytes = self.requests.held_bytes() + self.state.session.held_bytes();
@@ -213,6 +220,9 @@ impl Conn {
     ///
     /// Closing a socket that has unread input resets the connection, which would discard the replies still in flight.
     async fn linger(&mut self) -> io::Result<()> {
+        if let Some(tls) = &mut self.tls {
+            self.stream.write_all(&tls.close()).await?;
+        }
         self.stream.shutdown().await?;
         loop {
             self.stream.readable().await?;
@@ -226,7 +236,8 @@ impl Conn {
 
     /// Reads once from the socket into `requests`, without blocking. Returns the number of bytes read.
     fn receive(&mut self) -> io::Result<usize> {
-        let mut scratch = self.shared.scratch.borrow_mut();
+        let shared = self.shared.clone();
+        let mut scratch = shared.scratch.borrow_mut();
         let bytes = match self.stream.try_read(&mut scratch) {
             Ok(0) => {
                 self.closing = Some(CloseReason::Done);
@@ -234,15 +245,22 @@ impl Conn {
             }
             read => zero_if_would_block(read)?,
         };
-        if bytes > 0 {
-            self.shared.metrics.bytes_in.inc_by(bytes as u64);
-            self.requests.push(scratch.get(..bytes).unwrap_or_default());
-            (self.has_input, self.trickled_bytes) = (true, self.trickled_bytes + bytes);
+        self.take_input(scratch.get(..bytes).unwrap_or_default()).map(|()| bytes)
+    }
+
+    /// Adds the plaintext of the `received` bytes to `requests`.
+    fn take_input(&mut self, received: &[u8]) -> io::Result<()> {
+        let decrypted = self.tls.as_mut().map(|tls| tls.decrypt(received)).transpose()?;
+        let input = decrypted.as_deref().unwrap_or(received);
+        if !input.is_empty() {
+            self.shared.metrics.bytes_in.inc_by(input.len() as u64);
+            self.requests.push(input);
+            (self.has_input, self.trickled_bytes) = (true, self.trickled_bytes + input.len());
             if self.trickled_bytes >= SMALL_BYTES || self.requests.waiting_bytes() <= SMALL_BYTES {
                 (self.trickled_bytes, self.last_read) = (0, Instant::now());
             }
         }
-        Ok(bytes)
+        Ok(())
     }
 
     fn can_dispatch(&self) -> bool {
@@ -299,6 +317,9 @@ impl Conn {
         loop {
             if self.sent == self.write_buf.len() {
                 (self.write_buf, self.sent) = (self.outbox.take_output(), 0);
+                if let Some(tls) = self.tls.as_mut().filter(|_| !self.write_buf.is_empty()) {
+                    self.write_buf = tls.encrypt_all(&[io::IoSlice::new(&self.write_buf)])?;
+                }
             }
             if self.write_buf.is_empty() {
                 return Ok(());

@@ -21,6 +21,7 @@ pub mod outbox;
 pub mod resp;
 pub mod ring;
 pub mod scrape;
+pub mod tls;
 pub mod workers;
 
 /// Locks state that the workers share. A panic aborts the process, so no thread ever sees a poisoned lock.

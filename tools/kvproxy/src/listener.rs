@@ -11,6 +11,7 @@ use crate::outbox::Outbox;
 use crate::resp::Version;
 use crate::resp::requests::Command;
 use crate::ring::Router;
+use crate::tls::Acceptor;
 use crate::workers::Worker;
 use std::cell::RefCell;
 use std::fmt::Write;
@@ -83,12 +84,20 @@ pub struct Global {
     metrics: Metrics,
     budget: Arc<MemoryBudget>,
     started: Instant,
+    /// Secures the connections of clients, if the listener uses TLS.
+    pub(crate) tls: Option<Acceptor>,
 }
 
 impl Global {
     /// Creates the state, with a memory budget of `limits.total_bytes`.
-    pub fn new(limits: Limits, metrics: Metrics) -> Arc<Global> {
-        Arc::new(Global { limits, metrics, budget: MemoryBudget::new(limits.total_bytes), started: Instant::now() })
+    pub fn new(limits: Limits, metrics: Metrics, tls: Option<Acceptor>) -> Arc<Global> {
+        Arc::new(Global {
+            limits,
+            metrics,
+            budget: MemoryBudget::new(limits.total_bytes),
+            started: Instant::now(),
+            tls,
+        })
     }
 
     /// Adds `change` to the number of connected clients.

@@ -16,6 +16,7 @@ use kvproxy::metrics::Metrics;
 use kvproxy::ring::credentials::CredentialArgs;
 use kvproxy::ring::{OnServerDown, Router, servers, show};
 use kvproxy::scrape;
+use kvproxy::tls::Acceptor;
 use kvproxy::workers::Worker;
 use ringkv::cli::Seeds;
 use ringkv_process::signals::{self, ShutdownSignals};
@@ -76,7 +77,10 @@ struct ServeArgs {
     /// Address on which to accept clients.
     #[arg(long, default_value = "127.0.0.1:6380", value_name = "IP:PORT")]
     listen: SocketAddr,
-    /// Allow listening on non-loopback addresses. The proxy has no encryption and no authentication.
+    /// Accept clients only by TLS 1.3, with tls.crt and tls.key from this folder. Changes need no restart.
+    #[arg(long, value_name = "DIR")]
+    tls_dir: Option<PathBuf>,
+    /// Allow non-loopback addresses for --metrics, and for --listen without --tls-dir or without a secured cluster.
     #[arg(long)]
     insecure: bool,
     /// Serve Prometheus metrics over HTTP on this address.
@@ -150,12 +154,15 @@ fn print_ring(args: RingArgs) -> anyhow::Result<()> {
 }
 
 fn serve(args: ServeArgs) -> anyhow::Result<()> {
-    for address in [Some(args.listen), args.metrics].into_iter().flatten() {
+    // Only the tokens of a secured cluster can authenticate clients.
+    let has_tokens = args.redis.is_empty() && args.credential.is_some();
+    let unprotected = Some(args.listen).filter(|_| args.tls_dir.is_none() || !has_tokens);
+    for address in [unprotected, args.metrics].into_iter().flatten() {
         let safe = address.ip().is_loopback() || args.insecure;
         ensure!(
             safe,
-            "{address} is not a loopback address, and the proxy has no encryption or authentication; \
-             pass --insecure to allow it"
+            "{address} is not a loopback address, and has no encryption or no authentication; give the Redis \
+             listener --tls-dir and a secured cluster, or pass --insecure"
         );
     }
     let args = ServeArgs { max_connections: fit_file_limit(args.max_connections, args.threads.unwrap_or(1)), ..args };
@@ -195,7 +202,7 @@ async fn run(args: ServeArgs, stop: impl Future<Output = ()>) -> anyhow::Result<
         drain_timeout: Duration::from_secs(args.drain_timeout_s),
     };
     let (metrics, registry) = Metrics::new();
-    let global = Global::new(limits, metrics.clone());
+    let global = Global::new(limits, metrics.clone(), args.tls_dir.clone().map(Acceptor::new).transpose()?);
     // Ring mode has one thread, so that all clients agree on which servers are up and therefore on where a key lives.
     let workers = if !args.redis.is_empty() {
         let servers = args.credentials.apply(servers::parse_list(&args.redis.join(","))?)?;

@@ -96,12 +96,19 @@ async fn run(shared: Rc<Shared>, mut accepted: mpsc::UnboundedReceiver<(TcpStrea
 
 async fn serve_client(stream: TcpStream, client: Client, shared: Rc<Shared>) {
     let (id, from) = (client.id, client.from);
-    let reason = match tokio::net::TcpStream::from_std(stream) {
+    let opened = match (tokio::net::TcpStream::from_std(stream), &client.global.tls) {
+        // The box keeps the task of a connection without TLS small.
+        (Ok(socket), Some(tls)) => Box::pin(tls.accept(socket)).await.map_err(CloseReason::Handshake),
+        (socket, _) => socket.map(Into::into).map_err(CloseReason::Socket),
+    };
+    let reason = match opened {
         Ok(stream) => conn::serve(stream, id, shared.clone(), client.drain.clone()).await,
-        Err(error) => error.into(),
+        Err(reason) => reason,
     };
     match reason {
         CloseReason::Done | CloseReason::Socket(_) => tracing::debug!("client {id} at {from} left: {reason}"),
+        // A TCP health check closes its connection in silence.
+        CloseReason::Handshake(ref error) if error.kind() == std::io::ErrorKind::UnexpectedEof => return,
         CloseReason::Idle => tracing::info!("disconnected a client at {}: {reason}", from.ip()),
         _ => tracing::warn!("disconnected a client at {}: {reason}", from.ip()),
     }

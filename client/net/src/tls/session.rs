@@ -88,6 +88,12 @@ impl Session {
         }
     }
 
+    /// Returns the record that tells the other side that no more data follows (RFC 8446 §6.1).
+    pub fn close(&mut self) -> Vec<u8> {
+        self.connection.send_close_notify();
+        self.encrypt_all(&[]).unwrap_or_default()
+    }
+
     fn check_trust(&self) -> io::Result<()> {
         match &self.is_retired {
             Some(flag) if flag.load(Ordering::Relaxed) => Err(io::Error::other("a CA of the connection is retired")),

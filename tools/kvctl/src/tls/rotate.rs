@@ -24,8 +24,9 @@ pub async fn run(args: &ClusterArgs, timeout: Duration) -> anyhow::Result<ExitCo
     let mut trust = Trust::decode(&bytes)?;
     if !trust.is_rotating() {
         trust = trust.rotate(now_s())?;
-        replace(&mut admin, &mut revision, &trust).await?;
     }
+    // A resumed rotation stores the value again, because only a fresh map is sure to list every node with the old keys.
+    replace(&mut admin, &mut revision, &trust).await?;
     if let Some(pin) = trust.pin() {
         // Only a node that has taken over the new CA completes a handshake with this pin.
         credential = Credential::new(vec![pin], credential.token());

@@ -30,6 +30,9 @@ pub enum CloseReason {
          raise --total-buffer-mib"
     )]
     Memory,
+    /// The TLS handshake failed or timed out.
+    #[error("its TLS handshake failed ({0}); let it use TLS 1.3 and trust the CA of --tls-dir")]
+    Handshake(io::Error),
     /// A socket operation failed.
     #[error("its connection failed: {0}")]
     Socket(#[from] io::Error),
@@ -40,7 +43,7 @@ impl CloseReason {
     pub fn label(&self) -> Option<&'static str> {
         Some(match self {
             CloseReason::Done => return None,
-            CloseReason::Protocol(_) | CloseReason::Http => "protocol",
+            CloseReason::Protocol(_) | CloseReason::Http | CloseReason::Handshake(_) => "protocol",
             CloseReason::Idle => "idle",
             CloseReason::NotReading => "not_reading",
             CloseReason::Memory => "memory",

@@ -8,3 +8,4 @@ mod limits;
 mod process;
 mod ring;
 mod state;
+mod tls;

@@ -1,0 +1,29 @@
+# Secured clusters, for `--tls`. Sourced by `run`.
+#
+# h1 founds the cluster with its own CA, and every other node joins with the token in `$dir/join.token`.
+
+# Prints the lines of a node's configuration that secure it, or that allow it to run without TLS.
+security_settings() {
+    if [ -n "$tls" ]; then echo "join_token_file = \"$dir/join.token\""; else echo 'insecure = true'; fi
+}
+
+# found_secured ARGUMENT..: founds the cluster with these options, and waits until it has grown to all founders.
+found_secured() {
+    in_net h1 timeout 90 "$bin/kvctl" cluster init --data-dir "$dir/h1/data" --credential-out "$dir/admin.credential" \
+        --join-token-out "$dir/join.token" "$@" 3>&- || return 1
+    export RINGKV_CREDENTIAL_FILE=$dir/admin.credential
+    await 90 "the nodes to join" is_settled
+}
+
+# Begins a rotation of the CA during the faults. They may keep it from finishing.
+rotate_during_faults() {
+    sleep $((round_seed % seconds))
+    if kvctl tls rotate --timeout 3s --timeout-ms 3000 >>"$dir/commands.log" 2>&1; then
+        record "tls: the CA was rotated"
+    else
+        record "tls: the rotation has not finished"
+    fi
+}
+
+# Finishes the rotation, or runs a second one.
+rotate_after_faults() { await 30 "the rotation of the CA" try_command tls rotate; }

@@ -1,0 +1,54 @@
+//! The Redis listener with TLS.
+
+use crate::harness::cluster::Cluster;
+use crate::harness::{Proxy, TIMEOUT};
+use ringkv_net::{Credential, Stream};
+use ringkv_pki::{Trust, now_s};
+use std::io;
+use std::path::Path;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
+
+/// Puts a certificate of a new CA into `dir`, and returns the pin of that CA.
+fn install(dir: &Path) -> Credential {
+    let trust = Trust::with_authority(now_s()).unwrap();
+    trust.issue(&[], now_s(), 3600).unwrap().write(dir).unwrap();
+    let read = |name| std::fs::read_to_string(dir.join(name)).unwrap();
+    ringkv_pki::write_private(&dir.join("tls.crt"), &(read("tls.crt") + &read("ca.crt")), None).unwrap();
+    Credential::new(Vec::from_iter(trust.pin()), [0; 32])
+}
+
+async fn connect(proxy: &Proxy, pins: &Credential) -> io::Result<Stream> {
+    ringkv_net::tls::connect_as_client(TcpStream::connect(proxy.address).await?, pins).await
+}
+
+async fn exchange(mut stream: Stream, request: &str) -> String {
+    let mut reply = Vec::new();
+    stream.send(request.as_bytes()).await.unwrap();
+    let _may_be_reset = stream.read_to_end(&mut reply).await;
+    String::from_utf8_lossy(&reply).into_owned()
+}
+
+#[test]
+fn listener_serves_only_tls_and_follows_its_files() {
+    let (cluster, dir) = (Cluster::shared(), tempfile::tempdir().unwrap());
+    let first = install(dir.path());
+    let proxy = cluster.proxy_for_new_keyspace("tls", &["--tls-dir", dir.path().to_str().unwrap()]);
+    let test = async {
+        let mut stalled = TcpStream::connect(proxy.address).await.unwrap();
+        stalled.write_all(&[0x16, 3, 1]).await.unwrap();
+        assert!(!exchange(TcpStream::connect(proxy.address).await.unwrap().into(), "PING\r\n").await.contains("PONG"));
+        let (old, value) = (connect(&proxy, &first).await.unwrap(), "v".repeat(300_000));
+
+        let second = install(dir.path());
+        while connect(&proxy, &second).await.is_err() {
+            tokio::time::sleep(TIMEOUT / 1000).await;
+        }
+        let request = format!("*3\r\n$3\r\nSET\r\n$1\r\nk\r\n$300000\r\n{value}\r\nGET k\r\nQUIT\r\n");
+        for stream in [old, connect(&proxy, &second).await.unwrap()] {
+            assert!(exchange(stream, &request).await == format!("+OK\r\n$300000\r\n{value}\r\n+OK\r\n"));
+        }
+    };
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    runtime.block_on(async { tokio::time::timeout(TIMEOUT, test).await }).unwrap();
+}
