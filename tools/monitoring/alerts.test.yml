@@ -288,6 +288,16 @@ tests:
         eval_time: 32m
         exp_samples: [{labels: '{job="bad"}', value: 1}]
 
+  - name: RingkvCertificateExpiring
+    interval: 1m
+    input_series:
+      - {series: 'ringkv_tls_expiry_timestamp_seconds{job="ringkv", instance="bad"}', values: '600000x60'}
+      - {series: 'ringkv_tls_expiry_timestamp_seconds{job="ringkv", instance="good"}', values: '700000x60'}
+    promql_expr_test:
+      - expr: count by (instance) (ALERTS{alertname="RingkvCertificateExpiring", alertstate="firing"})
+        eval_time: 12m
+        exp_samples: [{labels: '{instance="bad"}', value: 1}]
+
   - name: RingkvHintsPilingUp
     interval: 1m
     input_series:

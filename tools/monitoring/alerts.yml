@@ -232,6 +232,14 @@ groups:
           summary: The moves of {{ $labels.job }} do not advance.
           remedy: Run `kvctl moves`, which says what each move waits for, and whether moves are paused.
 
+      - alert: RingkvCertificateExpiring
+        expr: ringkv_tls_expiry_timestamp_seconds - time() < 7 * 86400
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: The {{ $labels.certificate }} certificate of {{ $labels.instance }} expires within 7 days.
+          remedy: Replace the files in `--tls-dir`, or run `kvctl tls rotate` if the cluster has its own CA.
+
       - alert: RingkvHintsPilingUp
         expr: ringkv_hints > 1000 and delta(ringkv_hints[10m]) >= 0
         for: 30m

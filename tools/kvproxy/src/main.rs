@@ -155,7 +155,8 @@ fn print_ring(args: RingArgs) -> anyhow::Result<()> {
 
 fn serve(args: ServeArgs) -> anyhow::Result<()> {
     // Only the tokens of a secured cluster can authenticate clients.
-    let has_tokens = args.redis.is_empty() && args.credential.is_some();
+    let has_tokens =
+        args.redis.is_empty() && (args.credential_file.is_some() || ringkv::Credential::from_env()?.is_some());
     let unprotected = Some(args.listen).filter(|_| args.tls_dir.is_none() || !has_tokens);
     for address in [unprotected, args.metrics].into_iter().flatten() {
         let safe = address.ip().is_loopback() || args.insecure;

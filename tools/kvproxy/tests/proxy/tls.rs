@@ -33,7 +33,10 @@ async fn exchange(mut stream: Stream, request: &str) -> String {
 fn listener_serves_only_tls_and_follows_its_files() {
     let (cluster, dir) = (Cluster::shared(), tempfile::tempdir().unwrap());
     let first = install(dir.path());
-    let proxy = cluster.proxy_for_new_keyspace("tls", &["--tls-dir", dir.path().to_str().unwrap()]);
+    cluster.client().create_keyspace("tls").unwrap();
+    cluster.wait_for_keyspace("tls");
+    let (seeds, tls_dir) = (cluster.seeds.join(","), dir.path().to_str().unwrap());
+    let proxy = Proxy::start(&["--seeds", &seeds, "--keyspace", "tls", "--tls-dir", tls_dir]);
     let test = async {
         let mut stalled = TcpStream::connect(proxy.address).await.unwrap();
         stalled.write_all(&[0x16, 3, 1]).await.unwrap();
