@@ -4,16 +4,19 @@ mod failover;
 mod s3;
 
 use std::fs;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::Duration;
 
 use futures_util::{StreamExt, stream};
 use ringkv::blocking::Client;
-use ringkv::{Context, Error, Ttl};
+use ringkv::{Context, Credential, Error, Ttl};
+use ringkv_net::Dialer;
+use ringkv_wire::access::Token;
+use ringkv_wire::msg::admin::{AdminReply, Command};
 use serde_json::json;
 
-use crate::harness::{Cluster, column, eventually};
+use crate::harness::{Cluster, PATIENCE, column, eventually};
 
 const FIXTURE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/backup-format-1");
 const PROGRESS: &str = "restore-in-progress";
@@ -184,4 +187,38 @@ fn eventual_backup_merges_owners_that_differ_and_follows_moves() {
     });
     let states = column(&cluster.json(&format!("backup list {}", dir.path().display()))["backups"], "state");
     assert_eq!(states[..3], ["degraded", "complete", "complete"]);
+}
+
+#[test]
+fn secured_backup_needs_the_right_to_read_and_keeps_the_largest_key_and_value() {
+    let (mut old, dir) = (Cluster::secured(1, |address| address), tempfile::tempdir().unwrap());
+    let [create, restore] = ["create", "restore"].map(|command| format!("backup {command} {}", dir.path().display()));
+    let (key, value) = (vec![0xff; 65_535], vec![7; 16 << 20]);
+    connect(&old).put(key.clone(), value.clone()).unwrap();
+    fill_counters(&old, "likes", 3);
+    let [strong, eventual, all] = ["read:default", "read:likes", "read"].map(|grant| create_token(&old, grant));
+    for (token, unreadable) in [(strong, "keyspace likes"), (eventual, "keyspace default")] {
+        old.credential = Some(token);
+        old.fails(&create, 2, &["the backup failed", unreadable]);
+    }
+    old.credential = Some(all);
+    assert_eq!(old.json(&create)["keys"], 4);
+
+    let new = Cluster::secured(1, |address| address);
+    new.ok(&restore);
+    assert!(connect(&new).get(key).unwrap().unwrap().value == value);
+    check_counters(&new, "likes", 3);
+}
+
+/// Creates a token with one grant, and returns its credential file.
+fn create_token(cluster: &Cluster, grant: &str) -> PathBuf {
+    let (admin, token) = (Credential::from_file(cluster.path("admin")).unwrap(), Token::generate(rand::random()));
+    let (name, grants) = (grant.replace(':', "-"), vec![grant.parse().unwrap()]);
+    let (path, dialer) = (cluster.path(&name), Dialer::new(PATIENCE).with_credential(Some(admin.clone())));
+    let command = Command::CreateToken { name, hash: token.hash(), grants, ttl_ms: None };
+    let seeds = [cluster.address(1).parse().unwrap()];
+    let reply = runtime().block_on(ringkv_net::admin::call(&dialer, &seeds, rand::random(), command, PATIENCE));
+    let Ok(AdminReply::Done { epoch }) = reply else { panic!("{reply:?}") };
+    admin.with_token(token.with_epoch(epoch).to_bytes()).write_new(&path).unwrap();
+    path.into()
 }

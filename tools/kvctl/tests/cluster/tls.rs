@@ -34,7 +34,7 @@ impl Cluster {
     }
 
     /// Starts a secured cluster whose nodes advertise the addresses that `advertise` returns.
-    fn secured(nodes: u16, mut advertise: impl FnMut(String) -> String) -> Cluster {
+    pub fn secured(nodes: u16, mut advertise: impl FnMut(String) -> String) -> Cluster {
         let mut cluster = Cluster::new(nodes, 1);
         for node in 1..=nodes {
             let (address, token) = (advertise(cluster.address(node)), cluster.path("token"));
