@@ -3,8 +3,11 @@
 //! It serves the node's only port, and must run on a `LocalSet`. It recognizes an HTTP request by its first bytes.
 //! On a secured node it also runs the TLS handshake, which counts toward the same timeout and limit.
 
+mod pacer;
+
 use crate::host::{LINGER_PERMITS, LINGER_TIMEOUT};
 use crate::tls::Tls;
+use pacer::Pacer;
 use ringkv_net::tls::REQUIRED_ALERT;
 use ringkv_net::{DialError, Stream, read_hello};
 use ringkv_shard::host::Transport;
@@ -19,7 +22,7 @@ use std::net::IpAddr;
 use std::rc::Rc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
-use tokio::io::AsyncWriteExt;
+use tokio::io::{AsyncWriteExt, Interest};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::{AbortHandle, yield_now};
 use tokio::time::{Instant, timeout_at};
@@ -78,6 +81,9 @@ pub async fn accept_loop(
     serve_http: impl AsyncFn(Stream, Transport) + 'static,
 ) {
     let grace = if tls.is_some() { TLS_HELLO_GRACE } else { HELLO_GRACE };
+    let pacer = Rc::new(Pacer::default());
+    let starter = pacer.clone();
+    tokio::task::spawn_local(async move { starter.run().await });
     let pending = Rc::new(RefCell::new(PendingHandshakes::default()));
     let (on_hello, serve_http) = (Rc::new(on_hello), Rc::new(serve_http));
     loop {
@@ -100,9 +106,9 @@ pub async fn accept_loop(
         let id = list.next_id;
         list.next_id += 1;
         let (pending, on_hello, serve_http) = (pending.clone(), on_hello.clone(), serve_http.clone());
-        let tls = tls.clone();
+        let (tls, pacer) = (tls.clone(), pacer.clone());
         let task = tokio::task::spawn_local(async move {
-            match await_hello(stream, from.ip(), tls.as_ref()).await {
+            match await_hello(stream, from.ip(), tls.as_ref(), &pacer).await {
                 Ok((stream, transport, Some(hello))) => on_hello(stream, transport, hello),
                 // The box keeps the task of every other connection small.
                 Ok((stream, transport, None)) => Box::pin(serve_http(stream, transport)).await,
@@ -121,10 +127,11 @@ async fn await_hello(
     socket: TcpStream,
     from: IpAddr,
     tls: Option<&Tls>,
+    pacer: &Pacer,
 ) -> io::Result<(Stream, Transport, Option<Hello>)> {
     let deadline = Instant::now() + HELLO_TIMEOUT;
     let (mut stream, transport) = match tls {
-        Some(tls) => timeout_at(deadline, Box::pin(accept_tls(socket, from, tls))).await??,
+        Some(tls) => timeout_at(deadline, Box::pin(accept_tls(socket, from, tls, pacer))).await??,
         None => (socket.into(), Transport::Unsecured),
     };
     let read = async {
@@ -167,12 +174,17 @@ async fn await_hello(
 }
 
 /// Runs the TLS handshake if the connection begins with one. Otherwise returns the connection with its input unread.
-async fn accept_tls(socket: TcpStream, from: IpAddr, tls: &Tls) -> io::Result<(Stream, Transport)> {
+async fn accept_tls(socket: TcpStream, from: IpAddr, tls: &Tls, pacer: &Pacer) -> io::Result<(Stream, Transport)> {
     let mut start = [0];
     match socket.peek(&mut start).await? {
         0 => return Err(io::ErrorKind::UnexpectedEof.into()),
         _ if start != [TLS_START] => return Ok((socket.into(), Transport::Unsecured)),
         _ => socket.set_nodelay(true)?,
+    }
+    pacer.turn().await;
+    // A client that has given up meanwhile must not cost a signature.
+    if socket.ready(Interest::READABLE).await?.is_read_closed() {
+        return Err(io::ErrorKind::UnexpectedEof.into());
     }
     let identity = tls.identity().borrow().clone();
     let (stream, is_node) = identity.accept(socket).await.inspect_err(|e| {
