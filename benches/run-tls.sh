@@ -41,7 +41,7 @@ measure() {
 
 # medians plain|tls: prints the name and the median keys per second of each phase, as JSON.
 medians() {
-    jq -s 'map(.phases) | transpose | map({name: .[0].name, rate: (map(.keys_per_s) | sort | .[length / 2 | floor])})' \
+    jq -s 'map(.phases) | transpose | map({name: .[0].phase, rate: (map(.keys_per_s) | sort | .[length / 2 | floor])})' \
         "$dir/$1"-*.json
 }
 
