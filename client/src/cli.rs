@@ -65,6 +65,7 @@ impl Seeds {
             Error::Deadline(failure) if !failure.unreachable.is_empty() => {
                 return self.explain_cause(&failure.describe_unreachable());
             }
+            Error::Unauthenticated { .. } => return error.to_string(),
             Error::NoKeyspace(_) => return format!("{error}; choose another with --keyspace, or {remedy}"),
             Error::NoCluster(_) => format!("{error}, or {remedy}"),
             _ => format!("{error}; {remedy}"),

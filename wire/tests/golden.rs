@@ -1,4 +1,6 @@
 //! Checks every encoder and decoder against the golden bytes derived from PROTOCOL.md, and against corrupted input.
+//!
+//! The golden bytes are those of release 0.1, and are frozen: see `docs/upgrades.md`.
 
 mod eventual;
 mod samples;
@@ -7,9 +9,11 @@ use bytes::Bytes;
 use proptest::prelude::*;
 use ringkv_wire::access::Security;
 use ringkv_wire::codec::WireError;
+use ringkv_wire::frame::Kind;
 use ringkv_wire::hello::{HandshakeStatus, Hello};
 use ringkv_wire::ids::StoreId;
 use ringkv_wire::ring::topology::{ClusterMap, ShardState};
+use ringkv_wire::status::Status;
 use std::sync::LazyLock;
 
 /// The samples of the property tests, which would otherwise build them for every case.
@@ -17,16 +21,31 @@ static SAMPLES: LazyLock<Vec<samples::Sample>> = LazyLock::new(samples::all);
 
 #[test]
 fn encoders_produce_the_golden_bytes() {
-    for sample in samples::all() {
+    for sample in samples::all().into_iter().chain(samples::queries::samples()) {
         assert_eq!(sample.encoded, sample.golden, "{}", sample.name);
     }
 }
 
 #[test]
 fn decoders_read_the_golden_bytes() {
-    for sample in samples::all() {
+    for sample in samples::all().into_iter().chain(samples::queries::samples()) {
         assert_eq!((sample.round_trip)(sample.golden.clone().into()), Ok(sample.golden), "{}", sample.name);
     }
+}
+
+#[test]
+fn codes_of_release_0_1_keep_their_meaning() {
+    let kinds: Vec<String> = Kind::all().map(|kind| format!("{}:{kind:?}", kind as u8)).collect();
+    let frozen = "1:Write 2:WriteReply 3:Read 4:ReadReply 5:Map 6:MapReply 7:Status 8:StatusReply 9:Refused 10:Admin \
+        11:AdminReply 12:Progress 13:Query 14:QueryReply 16:Peer 17:Snapshot 18:Meta 19:Eventual 20:EventualReply \
+        21:Replication";
+    assert!(kinds.join(" ").starts_with(frozen), "{kinds:?}");
+    let statuses = Status::ALL.map(|status| format!("{status:?}"));
+    let frozen = "Ok NotLeader Moved Busy Expired ExpiryWindow StaleSequence DiskFull StoreFailed Unknown Malformed \
+        TooLarge Unreadable ResultEvicted UnknownKeyspace Starting IdentityConflict Aborted WrongMode BadQuorum \
+        BadContext ObjectFull Underreplicated NoQuorum ContextAhead Overflow Forbidden";
+    assert!(statuses.join(" ").starts_with(frozen), "{statuses:?}");
+    assert!((0..).zip(Status::ALL).all(|(code, status)| status as u8 == code));
 }
 
 /// A truncated input must either fail to decode or re-encode to exactly the same bytes.

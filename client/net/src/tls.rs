@@ -101,7 +101,11 @@ impl Identity {
         Ok((Stream::tls(stream.into(), is_node.then(|| self.is_retired.clone())), is_node))
     }
 
-    pub(crate) async fn connect(&self, socket: TcpStream) -> io::Result<Stream> {
+    /// Runs the client's side of the handshake, and presents the certificate.
+    ///
+    /// # Errors
+    /// Fails if the handshake does, or if the other side is not a node of a trusted CA.
+    pub async fn connect(&self, socket: TcpStream) -> io::Result<Stream> {
         let stream = connect(socket, &self.pins, Some(self.key.clone())).await?;
         Ok(Stream::tls(stream, Some(self.is_retired.clone())))
     }

@@ -191,10 +191,8 @@ impl Controller {
         let has_command = self.apply_next_request(now, &health, &mut next, out);
         self.reports.settle(&mut next);
         splits::finish(&mut next, &mut out.moves);
+        repair::raise_version(&mut next, &self.reports, &health, &mut out.events);
         repair::update_nodes(&mut next, &self.reports, &health, &mut out.events);
-        if !has_command {
-            repair::raise_version(&mut next, &health, &mut out.events);
-        }
         repair::reset_stores(&mut next, &mut self.reports, &health, now, &mut out.events);
         moves::reverse_failed(&mut next, &health, &mut out.events);
         eventual::advance(&mut next, &health, &self.reports, now, &mut out.moves);

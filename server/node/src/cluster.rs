@@ -64,6 +64,7 @@ impl Port<'_> {
 /// # Errors
 /// Fails if the cluster refuses or has removed the node, or if the data directory cannot be read or written.
 pub async fn enter(config: &Config, dir: &mut DataDir, port: Port<'_>) -> Result<SharedMap, NodeError> {
+    saved_map::check_version(dir.path()).map_err(Exclusion::Version)?;
     let (membership, map) = match (dir.identity().membership, saved_map::load(dir.path(), dir.identity())) {
         (Some(membership), Some(map)) => (membership, map),
         (Some(membership), None) => (membership, recover_map(config, dir, membership, port).await?),

@@ -13,6 +13,7 @@ use ringkv_process::log;
 use ringkv_storage::sst::block::compression::Compression;
 use ringkv_wire::address::Address;
 use ringkv_wire::ids::Incarnation;
+use ringkv_wire::limits::{VERSION, VERSION_MIN};
 use ringkv_wire::ring::topology::NodeProfile;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::PathBuf;
@@ -118,6 +119,8 @@ pub struct Config {
     pub tls: Option<TlsSettings>,
     /// Whether the node may listen on a non-loopback address, although traffic is not encrypted.
     pub insecure: bool,
+    /// The highest protocol version that the node offers. A lower one keeps a downgrade possible.
+    pub max_protocol_version: u16,
     /// Whether the node shuts down when standard input closes.
     pub exit_on_stdin_close: bool,
     /// The memory budget of the whole node. `None` means a share of the cgroup's limit or of the RAM.
@@ -156,7 +159,7 @@ impl Config {
             weight: self.weight,
             rack: self.rack.clone(),
             stores,
-            versions: ringkv_wire::protocol::SUPPORTED,
+            versions: (VERSION_MIN, self.max_protocol_version),
         }
     }
 
@@ -173,6 +176,11 @@ impl Config {
 
     fn validate(&self) -> Result<(), ConfigError> {
         self.validate_listen()?;
+        if !(VERSION_MIN..=VERSION).contains(&self.max_protocol_version) {
+            return Err(ConfigError(format!(
+                "max-protocol-version must be {VERSION_MIN} to {VERSION} in this release"
+            )));
+        }
         self.profile(Incarnation(1), self.stores.unwrap_or(1)).validate().map_err(ConfigError)?;
         self.gossip.validate().map_err(|e| ConfigError(e.to_string()))
     }
@@ -225,6 +233,7 @@ fn apply_flags(flags: Flags, file: file::ConfigFile) -> Result<Config, ConfigErr
         seeds: parse::seeds(if flags.seeds.is_empty() { &file.seeds } else { &flags.seeds })?,
         tls,
         insecure: flags.insecure || file.insecure,
+        max_protocol_version: flags.max_protocol_version.or(file.max_protocol_version).unwrap_or(VERSION),
         exit_on_stdin_close: flags.exit_on_stdin_close,
         memory_bytes: text(flags.memory, file.memory).map(|size| parse::memory(&size)).transpose()?,
         store: file.store.resolve(&file.tables)?,

@@ -7,6 +7,7 @@ mod process {
     mod environment;
     mod logging;
     mod packaging;
+    mod upgrades;
 }
 
 use kvnode::data_dir::Identity;

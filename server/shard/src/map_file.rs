@@ -161,8 +161,17 @@ pub fn encode_node_copy(map: &ClusterMap) -> Vec<u8> {
 
 /// Decodes the output of [`encode_node_copy`]. Returns `None` if it is corrupt.
 pub fn decode_node_copy(bytes: &[u8]) -> Option<ClusterMap> {
+    ClusterMap::decode(Bytes::copy_from_slice(node_copy_body(bytes)?)).ok()
+}
+
+/// Returns the protocol version of an intact node's copy, even if this build cannot decode the map of that version.
+pub fn node_copy_version(bytes: &[u8]) -> Option<u16> {
+    node_copy_body(bytes)?.first_chunk().copied().map(u16::from_le_bytes)
+}
+
+fn node_copy_body(bytes: &[u8]) -> Option<&[u8]> {
     let (content, _) = bytes.split_last_chunk().filter(|(content, crc)| checksum(content).to_le_bytes() == **crc)?;
-    ClusterMap::decode(Bytes::copy_from_slice(content.strip_prefix(NODE_MAGIC)?)).ok()
+    content.strip_prefix(NODE_MAGIC)
 }
 
 async fn read<D: Disk>(disk: &D, path: &str) -> Result<Bytes, DiskError> {
@@ -202,6 +211,21 @@ mod tests {
     fn stored(epoch: u64) -> StoredMap {
         let map = ClusterMap { epoch, ..ClusterMap::from_members(ClusterId([7; 16]), &[], &[], &[]) };
         StoredMap { map: Arc::new(map), directory: DirectoryState::Unknown(epoch) }
+    }
+
+    /// The layout is that of FORMAT.md §4.3. The golden tests of the wire crate freeze the map itself.
+    #[test]
+    fn file_has_the_layout_of_release_0_1() {
+        block_on(async {
+            let (disk, stored) = (FaultDisk::new(1), stored(5));
+            MapFiles::load(&disk, "store", [1; 16]).await.unwrap().0.save(&disk, &stored).await.unwrap();
+            let mut body = [&[1; 16][..], &2u64.to_le_bytes(), &[3], &5u64.to_le_bytes()].concat();
+            stored.map.encode(&mut body);
+            let file = [&b"RKVMAP01"[..], &(body.len() as u32).to_le_bytes(), &checksum(&body).to_le_bytes(), &body];
+            assert!(
+                ["store.map.0", "store.map.1"].iter().all(|path| disk.peek(path).unwrap().starts_with(&file.concat()))
+            );
+        });
     }
 
     #[test]

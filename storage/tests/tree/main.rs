@@ -9,6 +9,7 @@ mod expiry;
 mod faults;
 mod flush_boundaries;
 mod format_v1;
+mod frozen;
 mod harness;
 mod levels;
 mod model;

@@ -13,6 +13,7 @@ use ringkv::cli::Seeds;
 use ringkv::{ClusterMap, StoreId};
 use ringkv_net::Dialer;
 use ringkv_net::admin::{self, AdminError, StatusConnection};
+use ringkv_wire::access::{Grant, Right};
 use ringkv_wire::address::Address;
 use ringkv_wire::eventual::request::{ObjectPage, Request};
 use ringkv_wire::ids::ClusterId;
@@ -118,6 +119,7 @@ impl Admin {
                     let addresses = std::iter::once(seed).chain(others).cloned().collect();
                     return Ok(Admin { map, dialer: dialer.clone(), addresses, args: args.clone() });
                 }
+                Err(denied @ AdminError::Denied(_)) => return Err(denied.into()),
                 Err(error) => errors.push(error),
             }
         }
@@ -188,16 +190,32 @@ impl Admin {
         self.call(Command::Plan(commands)).await.map(drop)
     }
 
+    /// Sends a `command` that changes nothing, so that its outcome is never in doubt.
+    pub async fn query(&self, command: Command) -> anyhow::Result<AdminReply> {
+        self.call(command).await.map_err(|error| match error {
+            AdminError::OutcomeUnknown(cause) => {
+                anyhow!("the meta group does not answer ({cause}); check it with `kvctl status`")
+            }
+            error => error.into(),
+        })
+    }
+
+    /// Fails unless the credential has `right` on the whole cluster. A command that asks many stores calls this first,
+    /// because it would otherwise report each of them as down.
+    pub fn require(self, right: Right) -> Result<Admin, AdminError> {
+        match self.map.security.as_ref().map(|security| &security.tokens[..]) {
+            Some([own]) if !own.allows(right, None) => {
+                Err(AdminError::Denied(format!("token {} lacks the grant {}", own.name, Grant::cluster(right))))
+            }
+            _ => Ok(self),
+        }
+    }
+
     /// Returns the moves that would follow the `assumed` commands, and fetches the map on which they are based.
     pub async fn plan(&mut self, assumed: Vec<Command>) -> anyhow::Result<PlanReport> {
-        let report = match self.call(Command::Plan(assumed)).await {
-            Ok(AdminReply::Plan(report)) => report,
-            Ok(other) => bail!("unexpected reply {other:?}; use the kvctl of the nodes' build"),
-            // A plan changes nothing, so its outcome is not in doubt.
-            Err(AdminError::OutcomeUnknown(cause)) => {
-                bail!("the meta group does not answer ({cause}); check it with `kvctl status`")
-            }
-            Err(error) => return Err(error.into()),
+        let report = match self.query(Command::Plan(assumed)).await? {
+            AdminReply::Plan(report) => report,
+            other => bail!("unexpected reply {other:?}; use the kvctl of the nodes' build"),
         };
         self.refresh(report.epoch).await?;
         Ok(report)

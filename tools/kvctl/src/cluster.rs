@@ -99,7 +99,7 @@ fn parse_switch(text: &str) -> Result<bool, &'static str> {
     }
 }
 
-fn parse_millis(text: &str) -> Result<u64, String> {
+pub fn parse_millis(text: &str) -> Result<u64, String> {
     let duration = humantime::parse_duration(text).map_err(|error| error.to_string())?;
     u64::try_from(duration.as_millis()).map_err(|_| "the duration is too long".to_owned())
 }

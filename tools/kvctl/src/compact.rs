@@ -12,6 +12,7 @@ use futures_util::future::join_all;
 use indicatif::{ProgressBar, ProgressStyle};
 use ringkv::StoreId;
 use ringkv_process::errln;
+use ringkv_wire::access::Right;
 use ringkv_wire::msg::admin::CompactionReport;
 use ringkv_wire::ring::topology::NodeInfo;
 use serde::Serialize;
@@ -79,7 +80,7 @@ struct NodeResult {
 
 /// Runs `kvctl compact`.
 pub async fn run(args: CompactArgs) -> anyhow::Result<ExitCode> {
-    let admin = Admin::connect(&args.cluster).await?;
+    let admin = Admin::connect(&args.cluster).await?.require(Right::Admin)?;
     let chosen = args.nodes.iter().map(|text| Ok(find(&admin.map, text)?.id)).collect::<anyhow::Result<Vec<_>>>()?;
     let nodes: Vec<&NodeInfo> =
         admin.map.nodes.iter().filter(|n| chosen.is_empty() || chosen.contains(&n.id)).collect();

@@ -23,6 +23,7 @@ use ringkv::{NodeId, StoreId};
 use ringkv_machine::Machine;
 use ringkv_machine::facts::{Facts, wall_ms};
 use ringkv_machine::probe::Probes;
+use ringkv_wire::access::Right;
 use ringkv_wire::ring::topology::NodeInfo;
 use serde_json::Value;
 use tokio::signal::unix::{SignalKind, signal};
@@ -88,7 +89,8 @@ pub async fn run(args: DoctorArgs) -> anyhow::Result<ExitCode> {
     let mut report = Report::default();
     if let Some(cluster) = args.cluster_args() {
         match Admin::connect(cluster).await {
-            Ok(admin) => examine_cluster(admin, cluster, &mut report).await?,
+            Ok(admin) => examine_cluster(admin.require(Right::Monitor)?, cluster, &mut report).await?,
+            Err(error) if matches!(error.downcast_ref(), Some(ringkv::AdminError::Denied(_))) => return Err(error),
             Err(error) => {
                 cluster::no_seed_answers(&format!("{error:#}"), &mut report.findings);
                 report.is_unreachable = true;

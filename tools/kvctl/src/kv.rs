@@ -265,7 +265,7 @@ impl KeyspaceArgs {
             builder = builder.call_timeout(Duration::from_millis(timeout_ms.into()));
         }
         let client = builder.connect().await;
-        client.map_err(|error| anyhow!(seeds.explain(&error)))
+        client.map_err(|error| if error.is_access_denied() { error.into() } else { anyhow!(seeds.explain(&error)) })
     }
 }
 

@@ -25,6 +25,7 @@ mod scan;
 mod split;
 mod status;
 mod tls;
+mod token;
 mod watch;
 
 use std::io::{self, Write};
@@ -51,6 +52,8 @@ const EXIT_CONDITION_FAILED: u8 = 4;
 const EXIT_UNKNOWN: u8 = 5;
 /// Exit code of a write to an eventual keyspace that is stored, but on fewer than W nodes.
 const EXIT_UNDERREPLICATED: u8 = 8;
+/// Exit code of a command that the credential does not permit. Nothing has changed.
+const EXIT_DENIED: u8 = 9;
 /// Exit code after Ctrl-C, as in a shell.
 const EXIT_INTERRUPTED: u8 = 130;
 
@@ -63,6 +66,7 @@ Exit codes, unless a command's help says otherwise:
   4    a condition failed; nothing has changed
   5    outcome unknown: the command may or may not have been applied
   8    a write to an eventual keyspace is stored, but on fewer than W nodes; do not repeat it
+  9    access denied: the credential is refused, or lacks a right; nothing has changed
   130  a wait was interrupted with Ctrl-C; the moves go on";
 
 /// Command-line client, administration tool, demo and offline inspection tool for ringkv.
@@ -141,6 +145,8 @@ enum Command {
     Pool(Group<split::PoolCommand>),
     /// List, drain and remove nodes, or ask whether they can stop. A node joins by its seeds or by a join token.
     Node(Group<node::NodeCommand>),
+    /// Create, list and revoke the tokens with which clients use a secured cluster.
+    Token(Group<token::TokenCommand>),
     /// Show the replica moves and bytes that a change would cause, without making it.
     ///
     /// The options can be combined. Without any, the command shows the moves that the cluster needs as it is. A change
@@ -236,6 +242,7 @@ impl Command {
             | Command::Keyspace(Group { cluster, .. })
             | Command::Shard(Group { cluster, .. })
             | Command::Pool(Group { cluster, .. })
+            | Command::Token(Group { cluster, .. })
             | Command::Node(Group { cluster, .. }) => Some(cluster),
             Command::Scan(command) => Some(command.cluster_args()),
             Command::Dashboard(args) => Some(&args.cluster),
@@ -296,11 +303,13 @@ fn main() -> ExitCode {
 fn exit_code(error: &anyhow::Error) -> u8 {
     match (error.downcast_ref::<AdminError>(), error.downcast_ref::<ringkv::Error>()) {
         (Some(AdminError::Refused(_)), _) => EXIT_REFUSED,
+        (Some(AdminError::Denied(_)), _) => EXIT_DENIED,
         (Some(AdminError::OutcomeUnknown(_)), _) => EXIT_UNKNOWN,
         (_, Some(error)) if error.is_condition_failed() => EXIT_CONDITION_FAILED,
         (_, Some(ringkv::Error::Aborted(_) | ringkv::Error::Contended)) => EXIT_REFUSED,
         (_, Some(error)) if matches!(error.status(), Some(Status::ObjectFull | Status::Overflow)) => EXIT_REFUSED,
         (_, Some(error)) if error.outcome() != Outcome::NotApplied => EXIT_UNKNOWN,
+        (_, Some(error)) if error.is_access_denied() => EXIT_DENIED,
         _ => EXIT_FAILED,
     }
 }
@@ -323,6 +332,7 @@ async fn run(command: Command) -> anyhow::Result<ExitCode> {
         Command::Shard(Group { command, cluster }) => split::run_shard(command, &cluster).await,
         Command::Pool(Group { command, cluster }) => split::run_pool(command, &cluster).await,
         Command::Node(Group { command, cluster }) => node::run(command, &cluster).await,
+        Command::Token(Group { command, cluster }) => token::run(command, &cluster).await,
         Command::Scan(command) => command.run().await,
         Command::Plan(args) => plan::run(args).await,
         Command::Moves(args) => moves::run(args).await,
@@ -415,6 +425,10 @@ mod tests {
             "keyspace create a --routing prefix:ab",
             "cluster settings --auto-split yes",
             "shard split",
+            "token create app",
+            "token create app --grant root",
+            "token create app --grant read --ttl 10",
+            "token recover",
             "shard split 7",
             "pool split default --shards 12",
             "keyspace alter a",
@@ -455,6 +469,7 @@ mod tests {
             "cluster settings --move-rate unlimited --auto-split off --split-size 8GiB",
             "keyspace --seeds a:1 create a --routing prefix::",
             "node drain --cancel n4",
+            "token create app --grant read:a,write:b --grant monitor --ttl 90d --credential-out f",
             "plan --drain 1 --drain db2 --add-nodes 2 --keyspace a --replicas 5",
             "moves --wait --timeout 1m",
             "moves pause --seeds a:1",

@@ -16,6 +16,7 @@ use clap::Args;
 use futures_util::{StreamExt, stream};
 use ringkv::{ClusterMap, StoreId};
 use ringkv_process::errln;
+use ringkv_wire::access::Right;
 use serde_json::json;
 use tokio::time::sleep;
 
@@ -79,7 +80,7 @@ pub async fn run(args: RepairArgs) -> anyhow::Result<ExitCode> {
     if let Some(store) = args.store {
         return crate::offline::repair::run(store, args.accept_loss, args.cluster.json).await;
     }
-    let admin = Admin::connect(&args.cluster).await?;
+    let admin = Admin::connect(&args.cluster).await?.require(Right::Admin)?;
     let pool = args.keyspace.as_deref().map(|name| eventual_pool(&admin.map, name)).transpose()?;
     let mut repair = Repair::new(&admin, pool, args.cluster.timeout());
     let unfinished = tokio::select! {

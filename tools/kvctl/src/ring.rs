@@ -7,6 +7,7 @@ use std::process::ExitCode;
 
 use comfy_table::Table;
 use ringkv::ClusterMap;
+use ringkv_wire::access::Right;
 use ringkv_wire::ring::topology::{META_POOL, NodeInfo, PoolInfo, ReplicaRole};
 use serde::Serialize;
 
@@ -64,7 +65,7 @@ struct ShardRange {
 
 /// Runs `kvctl ring`.
 pub async fn show(args: &ClusterArgs) -> anyhow::Result<ExitCode> {
-    let Survey { map, health, .. } = Survey::take(&Admin::connect(args).await?).await;
+    let Survey { map, health, .. } = Survey::take(&Admin::connect(args).await?.require(Right::Monitor)?).await;
     let pools = map.pools.iter().filter(|pool| pool.id != META_POOL);
     let pools: Vec<PoolRing> = pools.map(|pool| PoolRing::new(&map, pool, &health)).collect();
     if args.json {

@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 
 use futures_util::{StreamExt, stream};
 use ringkv::{ClusterMap, ShardId, StoreId};
+use ringkv_wire::access::Right;
 use ringkv_wire::eventual::status::EventualStatus;
 use ringkv_wire::ring::topology::{NodeInfo, ReplicaRole};
 use serde::{Deserialize, Serialize};
@@ -241,7 +242,7 @@ pub struct StatusSections {
 
 /// Runs `kvctl status`. The exit code is that of the [`Verdict`].
 pub async fn show(args: &ClusterArgs, sections: &StatusSections) -> anyhow::Result<ExitCode> {
-    let Survey { map, replies, health } = Survey::take(&Admin::connect(args).await?).await;
+    let Survey { map, replies, health } = Survey::take(&Admin::connect(args).await?.require(Right::Monitor)?).await;
     let mut parts = Vec::new();
     if args.json {
         parts.push(format!("{:#}", render::json(&map, &health, &replies)));

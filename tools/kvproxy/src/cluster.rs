@@ -8,12 +8,14 @@ mod block;
 mod cursors;
 mod databases;
 mod eventual;
-mod failure;
+pub(crate) mod failure;
 mod reader;
 pub mod session;
 mod sweep;
+mod users;
 
 pub use databases::DATABASES;
+pub use users::Users;
 
 use crate::budget::Pressure;
 use crate::commands::view::View;
@@ -51,6 +53,8 @@ pub struct Cluster {
     timeout: Duration,
     coordination: Arc<Coordination>,
     metrics: Metrics,
+    /// Set if the cluster is secured, and this is the backend with the proxy's own token.
+    pub users: Option<Users>,
 }
 
 /// The state that the backends of all workers share.
@@ -133,6 +137,7 @@ impl Cluster {
         timeout: Duration,
         metrics: Metrics,
         coordination: Arc<Coordination>,
+        users: Option<Users>,
     ) -> Rc<Cluster> {
         // A longer time could overflow a deadline.
         let timeout = timeout.min(Duration::from_secs(86_400));
@@ -142,7 +147,14 @@ impl Cluster {
             timeout,
             coordination,
             metrics,
+            users,
         })
+    }
+
+    /// Returns a backend with the same settings that uses `client`.
+    fn with_client(&self, client: Client) -> Rc<Cluster> {
+        let (coordination, metrics) = (self.coordination.clone(), self.metrics.clone());
+        Rc::new(Cluster { databases: self.databases.with_client(client), coordination, metrics, users: None, ..*self })
     }
 
     /// Creates an empty pipeline whose replies are encoded in `version`.

@@ -90,7 +90,7 @@ pub async fn serve(stream: Stream, id: u64, shared: Rc<Shared>, drain: watch::Re
         outbox: outbox.clone(),
         requests: RequestDecoder::default(),
         charged_bytes: 0,
-        state: ConnState::new(id, matches!(shared.backend, Backend::Cluster(_))),
+        state: ConnState::new(id, matches!(shared.backend, Backend::Cluster(_)), shared.backend.new_auth()),
         pending_version: Version::default(),
         write_buf: Vec::new(),
         sent: 0,
@@ -120,6 +120,13 @@ impl Conn {
         self.take_input(&[])?;
         loop {
             self.dispatch_commands();
+            if let (true, Backend::Cluster(own)) = (self.state.auth.has_login(), &self.shared.backend) {
+                // Boxing keeps the task of every connection small.
+                self.outbox.push_reply(&Box::pin(self.state.finish_login(own)).await);
+            }
+            if self.state.auth.is_locked() && self.has_large_partial_command() {
+                return Err(CloseReason::Unauthenticated);
+            }
             let held_bytes = self.requests.held_bytes() + self.state.session.held_bytes();
             self.shared.budget.update(std::mem::replace(&mut self.charged_bytes, held_bytes), held_bytes);
             self.write_replies()?;
@@ -270,20 +277,26 @@ impl Conn {
             && (self.state.version == self.pending_version || self.outbox.pending() == 0)
     }
 
-    /// Dispatches buffered commands until the outbox accepts no more, the protocol version changes or the client quits.
+    /// Dispatches buffered commands until the outbox is full, the version or the identity changes, or the client quits.
     fn dispatch_commands(&mut self) {
         if !self.can_dispatch() {
             return;
         }
         let (shared, outbox, state) = (&*self.shared, &self.outbox, &mut self.state);
         self.pending_version = state.version;
-        let mut dispatcher = shared.backend.dispatcher(self.pending_version);
+        let mut dispatcher = shared.backend.dispatcher(self.pending_version, &state.auth);
+        state.auth.has_changed = false;
         let mut dispatched = 0;
-        while self.has_input && outbox.accepts_commands() && state.version == self.pending_version {
+        while self.has_input
+            && outbox.accepts_commands()
+            && state.version == self.pending_version
+            && !state.auth.has_changed
+        {
             let next = self.requests.next(|command| {
                 let reply = state.handle_local(command, || shared.info(), || outbox.pressure() < Pressure::Full);
                 outbox.muted.set(state.next_reply_is_muted());
                 match reply {
+                    Some(_) if state.auth.has_login() => {}
                     Some(reply) => outbox.push_reply(&reply),
                     None => {
                         outbox.add_request(command.raw.len());

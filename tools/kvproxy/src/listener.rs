@@ -6,6 +6,7 @@ use crate::cluster::{Cluster, Pipeline};
 use crate::conn;
 use crate::limits::{Limits, READ_BYTES};
 use crate::local::REDIS_VERSION;
+use crate::local::auth::Auth;
 use crate::metrics::Metrics;
 use crate::outbox::Outbox;
 use crate::resp::Version;
@@ -52,11 +53,17 @@ impl Backend {
         }
     }
 
-    /// Creates a dispatcher for one group of commands, whose replies are encoded in `version`.
-    pub fn dispatcher(&self, version: Version) -> Dispatcher<'_> {
+    /// Returns the identity of a new connection.
+    pub fn new_auth(&self) -> Auth {
+        let Backend::Cluster(cluster) = self else { return Auth::new(None) };
+        Auth::new(cluster.users.as_ref().map(|users| users.allows_anonymous))
+    }
+
+    /// Creates a dispatcher for one group of commands of the client `auth`, whose replies are encoded in `version`.
+    pub fn dispatcher(&self, version: Version, auth: &Auth) -> Dispatcher<'_> {
         match self {
             Backend::Ring(router) => Dispatcher::Ring(router, version),
-            Backend::Cluster(cluster) => Dispatcher::Cluster(cluster.pipeline(version)),
+            Backend::Cluster(own) => Dispatcher::Cluster(auth.backend.as_ref().unwrap_or(own).pipeline(version)),
         }
     }
 }

@@ -2,6 +2,7 @@
 //!
 //! Every command passes through this module first, so that the connection's [`state`] can keep it from the backend.
 
+pub mod auth;
 pub mod state;
 
 use crate::cluster::DATABASES;
@@ -22,7 +23,8 @@ const IN_REFUSED_TRANSACTION: &str =
     "ERR command not run, because MULTI was refused; send DISCARD to end the transaction";
 
 impl ConnState {
-    /// Executes or refuses `command` and returns its encoded reply. Returns `None` if the backend must run it.
+    /// Executes or refuses `command` and returns its encoded reply. Returns `None` if the backend must run it. The
+    /// reply is empty if the command has left a [pending login](auth::Auth::has_login).
     ///
     /// `info` supplies the text of the `INFO` reply. `has_memory` tells whether the budget lets a transaction grow.
     pub fn handle_local(
@@ -32,8 +34,11 @@ impl ConnState {
         has_memory: impl FnOnce() -> bool,
     ) -> Option<Vec<u8>> {
         use LocalCommand::{Discard, Exec, Multi, Select, Watch};
-        let mut out = Vec::new();
-        let result = match (self.transaction, parse_local(command.name())) {
+        let (mut out, local) = (Vec::new(), parse_local(command.name()));
+        if let Some(reply) = self.check_auth(local, command) {
+            return Some(reply);
+        }
+        let result = match (self.transaction, local) {
             (Transaction::Refused, local) if !local.is_some_and(LocalCommand::runs_in_transaction) => {
                 Err(IN_REFUSED_TRANSACTION.into())
             }
@@ -75,7 +80,7 @@ impl ConnState {
         match local {
             LocalCommand::Ping => self.ping(command, out),
             LocalCommand::Echo => echo(command, out),
-            LocalCommand::Hello => self.hello(command, out),
+            LocalCommand::Hello => self.hello(&command.args()[1..], out),
             LocalCommand::Select => self.select(command).and_then(|()| ok(out)),
             LocalCommand::Client => self.client(command, out),
             LocalCommand::Command => command_info(command, self.version, out),
@@ -95,7 +100,7 @@ impl ConnState {
             }
             LocalCommand::Reset => {
                 no_arguments(command)?;
-                *self = ConnState::new(self.id, self.is_cluster);
+                *self = ConnState::new(self.id, self.is_cluster, self.auth.reset());
                 write::simple(out, "RESET");
                 Ok(())
             }
@@ -200,8 +205,9 @@ impl ConnState {
         Ok(())
     }
 
-    fn hello(&mut self, command: &Command<'_>, out: &mut Vec<u8>) -> Result<(), String> {
-        if let [_, requested, options @ ..] = command.args() {
+    /// Handles `HELLO` with the arguments `args`, which follow its name.
+    fn hello(&mut self, args: &[&[u8]], out: &mut Vec<u8>) -> Result<(), String> {
+        if let [requested, options @ ..] = args {
             self.negotiate(requested, options)?;
         }
         let version = self.version;

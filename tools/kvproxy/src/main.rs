@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use anyhow::{Context, anyhow, ensure};
 use clap::{Args, Parser, Subcommand};
-use kvproxy::cluster::{Cluster, Coordination};
+use kvproxy::cluster::{Cluster, Coordination, Users};
 use kvproxy::limits::Limits;
 use kvproxy::listener::{self, Backend, Global};
 use kvproxy::metrics::Metrics;
@@ -64,6 +64,9 @@ struct ServeArgs {
     /// $RINGKV_CREDENTIAL].
     #[arg(long, value_name = "FILE", conflicts_with = "redis")]
     credential_file: Option<PathBuf>,
+    /// In front of a secured cluster, give the rights of the proxy's own credential to clients that send no AUTH.
+    #[arg(long, conflicts_with = "redis")]
+    allow_anonymous: bool,
     /// Keyspace of database 0. Database N is the keyspace `dbN` if this is `default`, and otherwise `KEYSPACE.dbN`.
     #[arg(long, default_value = "default", conflicts_with = "redis")]
     keyspace: String,
@@ -157,13 +160,13 @@ fn serve(args: ServeArgs) -> anyhow::Result<()> {
     // Only the tokens of a secured cluster can authenticate clients.
     let has_tokens =
         args.redis.is_empty() && (args.credential_file.is_some() || ringkv::Credential::from_env()?.is_some());
-    let unprotected = Some(args.listen).filter(|_| args.tls_dir.is_none() || !has_tokens);
+    let unprotected = Some(args.listen).filter(|_| args.tls_dir.is_none() || !has_tokens || args.allow_anonymous);
     for address in [unprotected, args.metrics].into_iter().flatten() {
         let safe = address.ip().is_loopback() || args.insecure;
         ensure!(
             safe,
             "{address} is not a loopback address, and has no encryption or no authentication; give the Redis \
-             listener --tls-dir and a secured cluster, or pass --insecure"
+             listener --tls-dir and a secured cluster without --allow-anonymous, or pass --insecure"
         );
     }
     let args = ServeArgs { max_connections: fit_file_limit(args.max_connections, args.threads.unwrap_or(1)), ..args };
@@ -232,17 +235,19 @@ async fn start_cluster_workers(
     global: &Arc<Global>,
 ) -> anyhow::Result<Vec<Worker>> {
     let (seeds, keyspace, timeout_ms) = (args.seeds.clone(), args.keyspace.clone(), args.timeout_ms);
-    let (metrics, coordination) = (metrics.clone(), Coordination::new());
+    let (metrics, coordination, allow_anonymous) = (metrics.clone(), Coordination::new(), args.allow_anonymous);
     let credential = ringkv::Credential::from_file_or_env(args.credential_file.as_deref())?;
     let connect = async move || {
         let seeds = Seeds::from_flag_or_env(&seeds);
-        let mut builder = ringkv::Client::builder().seeds(seeds.addresses()).keyspace(&keyspace).credential(credential);
+        let mut builder =
+            ringkv::Client::builder().seeds(seeds.addresses()).keyspace(&keyspace).credential(credential.clone());
         if let Some(timeout_ms) = timeout_ms {
             builder = builder.call_timeout(Duration::from_millis(timeout_ms));
         }
+        let users = credential.map(|credential| Users::new(builder.clone(), credential, allow_anonymous));
         let client = builder.connect().await.map_err(|error| anyhow!(seeds.explain(&error)))?;
         let timeout = Duration::from_millis(timeout_ms.unwrap_or(10_000));
-        Ok(Backend::Cluster(Cluster::new(client, keyspace, limits.output_bytes, timeout, metrics, coordination)))
+        Ok(Backend::Cluster(Cluster::new(client, keyspace, limits.output_bytes, timeout, metrics, coordination, users)))
     };
     let has_spare_cpus = std::thread::available_parallelism().is_ok_and(|cpus| cpus.get() >= 4);
     let mut workers = vec![Worker::local(connect.clone()().await?, global.clone())];

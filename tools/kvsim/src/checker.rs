@@ -228,6 +228,7 @@ impl Checker {
     pub fn on_store_start(self: &Rc<Checker>, run: StoreRun, config: &StoreConfig) -> Rc<dyn StoreObserver> {
         let mut state = self.state.borrow_mut();
         state.disk_states.on_store_start(run.0, config.wal_identity());
+        state.maps.highest_versions.insert(run.0.node, config.profile.versions.1);
         state.applied_index.retain(|(store, _), _| *store != run.0);
         Rc::new(CheckerHook { checker: self.clone(), run })
     }

@@ -113,6 +113,8 @@ pub struct Plan {
     pub move_bytes_per_s: Option<u64>,
     /// Whether the cluster has no meta group.
     pub static_map: bool,
+    /// The highest protocol version with which the nodes first start.
+    pub protocol_version: u16,
     /// Substrings of violations to discard.
     pub ignored_violations: &'static [&'static str],
     /// IDs of faults to skip.
@@ -164,6 +166,7 @@ impl Plan {
             replace_after_ms: 60_000,
             move_bytes_per_s: None,
             static_map: options.static_map,
+            protocol_version: ringkv_wire::limits::VERSION,
             ignored_violations: options.ignored_violations,
             skip_faults: options.skip_faults.clone(),
             beyond_fault_model,

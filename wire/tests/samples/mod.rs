@@ -4,6 +4,7 @@ pub mod access;
 mod bytes;
 pub mod eventual;
 mod gossip;
+pub mod queries;
 
 use ::bytes::Bytes;
 use ringkv_wire::codec::{Reader, WireError};

@@ -32,12 +32,16 @@ pub(super) fn update_nodes(map: &mut ClusterMap, reports: &Reports, health: &Hea
     }
 }
 
-/// Raises the active version of `map` to the highest one that all nodes support. Call it after [`update_nodes`].
+/// Raises the active version of `map` to the highest one that all nodes support. Call it before [`update_nodes`].
 ///
-/// Every node must be up, because a node that is down may return with an older release than the map lists.
-pub(super) fn raise_version(map: &mut ClusterMap, health: &Health, events: &mut Vec<String>) {
+/// Every node must be up and have confirmed its entry in the last map, because it may have been downgraded since.
+pub(super) fn raise_version(map: &mut ClusterMap, reports: &Reports, health: &Health, events: &mut Vec<String>) {
     let common = map.nodes.iter().map(|node| node.versions.1).fold(VERSION, u16::min);
-    if common > map.version && health.is_complete && health.down.is_empty() {
+    let has_confirmed = |node: &NodeInfo| {
+        reports.epoch_of(node.id) >= map.epoch - 1
+            && reports.profile(node.id).is_none_or(|new| new.versions.1 >= common)
+    };
+    if common > map.version && health.is_complete && health.down.is_empty() && map.nodes.iter().all(has_confirmed) {
         map.version = common;
         events.push(format!("all nodes support protocol version {common}, and the cluster now uses it"));
     }

@@ -7,3 +7,4 @@ mod random;
 mod repair;
 mod sizes;
 mod splits;
+mod tokens;

@@ -31,6 +31,7 @@ pub struct ConfigFile {
     pub log_format: Option<log::Format>,
     pub log_level: Option<log::Level>,
     pub memory: Option<String>,
+    pub max_protocol_version: Option<u16>,
     pub store: StoreEntry,
     pub tables: TablesEntry,
     pub gossip: GossipEntry,

@@ -12,9 +12,9 @@ use std::path::PathBuf;
 /// Start the others with --tls, and with the printed token in $RINGKV_JOIN_TOKEN.
 ///
 /// Exit codes: 0 after a requested shutdown; 1 after a failure at startup or at run time, or if the cluster refuses the
-/// node; 2 if the configuration is invalid; 3 if the node was removed from its cluster, or if the data directory is
-/// inaccessible, locked, corrupt, a copy, of another version, made for another number of stores, in use for something
-/// else, or deleted while the node runs.
+/// node; 2 if the configuration is invalid; 3 if the node was removed from its cluster or lacks its protocol version,
+/// or if the data directory is inaccessible, locked, corrupt, a copy, of another version, made for another number of
+/// stores, in use for something else, or deleted while the node runs.
 #[derive(Clone, Debug, Default, clap::Parser)]
 #[command(name = "kvnode", version)]
 pub struct Flags {
@@ -80,6 +80,10 @@ pub struct Flags {
     /// Allow listening on a non-loopback address without TLS, and therefore without encryption or authentication
     #[arg(long)]
     pub insecure: bool,
+    /// Highest protocol version to offer. Set it to the cluster's current one during an upgrade, to keep a downgrade
+    /// possible [default: the highest of this release]
+    #[arg(long, value_name = "N")]
+    pub max_protocol_version: Option<u16>,
     /// Shut down gracefully when stdin closes, e.g. when the parent process exits
     #[arg(long)]
     pub exit_on_stdin_close: bool,

@@ -3,10 +3,11 @@
 //! Any committed map that lists the node will do, because each store keeps the newest one in its own files.
 
 use crate::data_dir::{DirError, Identity, Membership, replace_file, store_dir};
-use ringkv_shard::map_file::{MapFiles, decode_node_copy, encode_node_copy};
+use ringkv_shard::map_file::{MapFiles, decode_node_copy, encode_node_copy, node_copy_version};
 use ringkv_storage::disk::posix::PosixDisk;
 use ringkv_storage::wal::store_identity;
 use ringkv_wire::ids::{NodeId, StoreId};
+use ringkv_wire::protocol::{SUPPORTED, VersionMismatch, check_member};
 use ringkv_wire::ring::topology::ClusterMap;
 use std::io;
 use std::path::Path;
@@ -38,6 +39,16 @@ pub fn load(dir: &Path, identity: &Identity) -> Option<ClusterMap> {
     };
     tracing::warn!("cannot use {}: {problem}; the node looks for another copy of the cluster map", path.display());
     None
+}
+
+/// Checks that this build supports the protocol version of the map in `dir`, if that is intact. The node must not take
+/// the map of a later release for a corrupt one.
+///
+/// # Errors
+/// [`VersionMismatch`] after a downgrade that came too late, or an upgrade that skips a release.
+pub fn check_version(dir: &Path) -> Result<(), VersionMismatch> {
+    let version = std::fs::read(dir.join(FILE_NAME)).ok().and_then(|bytes| node_copy_version(&bytes));
+    version.map_or(Ok(()), |version| check_member(SUPPORTED, version))
 }
 
 /// Returns the map of the first store of `node` that has a readable copy.

@@ -60,6 +60,12 @@ fn identity(page: &mut Page<'_>, node: &Snapshot) -> Result {
         "Always 1. The labels cluster and node are empty until the node has joined.",
         [(labels, 1_u64)],
     )?;
+    let active = node.member.as_ref().map_or(0, |(_, map, _)| map.version);
+    page.value(
+        "ringkv_protocol_version",
+        "The cluster's active protocol version, or 0 before the node has joined.",
+        u64::from(active),
+    )?;
     let stores = |name| (name, node.stores.iter().filter(|state| state.name() == name).count());
     page.family(
         "ringkv_stores",
@@ -93,6 +99,11 @@ fn requests(page: &mut Page<'_>, node: &Snapshot) -> Result {
     let timed = Operation::TIMED.map(|op| (op.name(), &node.totals.operations[op as usize]));
     let answered = timed.map(|(op, totals)| (op, totals.latency.count() + totals.errors.iter().sum::<u64>()));
     page.family("ringkv_requests_total", "Requests that were answered, including rejected ones.", "op", answered)?;
+    page.value(
+        "ringkv_access_denied_total",
+        "Connections and requests that were refused for their credential or its rights.",
+        node.counter("access_denied"),
+    )?;
     let errors = Operation::TIMED.into_iter().chain([Operation::Other]).flat_map(|op| {
         let counts = node.totals.operations[op as usize].errors;
         ERROR_REASONS.map(|reason| [("op", op.name()), ("reason", reason)]).into_iter().zip(counts)

@@ -1,5 +1,6 @@
 //! Tests of the test cluster: faults, misuse, its effects on the process, and the client's examples.
 
+mod access;
 mod examples;
 mod process;
 

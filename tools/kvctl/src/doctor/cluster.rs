@@ -16,8 +16,7 @@ use crate::status::health::{ShardState, answers};
 use crate::status::notes::notes;
 use crate::status::{StoreStatus, Survey};
 
-const SAME_RELEASE: &str = "Run the same ringkv release on all nodes, and use its kvctl. See \"Backup and upgrade\" in \
-                            docs/operations.md.";
+const SAME_RELEASE: &str = "Run the same ringkv release on all nodes, and use its kvctl. See docs/upgrades.md.";
 /// The fewest WAL syncs whose median says something about a disk.
 const FSYNC_SAMPLES_MIN: u64 = 8;
 

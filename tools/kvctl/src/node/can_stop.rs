@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 use anyhow::anyhow;
 use ringkv::NodeId;
 use ringkv_process::errln;
+use ringkv_wire::access::Right;
 use serde_json::{Value, json};
 
 use super::{find, label};
@@ -55,7 +56,7 @@ async fn ask(args: &ClusterArgs, nodes: &[String], wait: Option<Duration>) -> an
     let mut admin = loop {
         match Admin::connect(args).await {
             Err(error) if !time_left().is_zero() => pause(format!("{error:#}")).await,
-            result => break result?,
+            result => break result?.require(Right::Monitor)?,
         }
     };
     loop {

@@ -5,13 +5,14 @@ use std::process::ExitCode;
 
 use comfy_table::Table;
 use ringkv::{ClusterMap, NodeId, ShardId};
+use ringkv_wire::access::Right;
 use ringkv_wire::ring::topology::{NodeInfo, NodeState};
 use serde::{Deserialize, Serialize};
 
 use super::{label, replica_count};
 use crate::ClusterArgs;
 use crate::admin::Admin;
-use crate::output::{or_dash, print_result, table};
+use crate::output::{names, or_dash, print_result, table};
 use crate::status::health::Health;
 use crate::status::notes::node_note;
 use crate::status::{Replies, Survey};
@@ -54,6 +55,8 @@ struct Row {
     rack: String,
     weight: u16,
     stores: u16,
+    /// The highest protocol version that the node has reported.
+    protocol: u16,
     /// The replicas of data shards, including those that are joining or leaving.
     replicas: usize,
     leaders: usize,
@@ -119,6 +122,7 @@ fn row(map: &ClusterMap, health: &Health, info: &NodeInfo, all_views: &BTreeMap<
         rack: info.rack.clone(),
         weight: info.weight,
         stores: info.stores,
+        protocol: info.versions.1,
         replicas: replica_count(map, info.id) - meta_replicas,
         leaders: health.shards.iter().filter_map(|shard| shard.leader).filter(|store| store.node == info.id).count(),
         meta: meta_replicas > 0,
@@ -136,7 +140,8 @@ fn row(map: &ClusterMap, health: &Health, info: &NodeInfo, all_views: &BTreeMap<
 }
 
 fn nodes_table(rows: &[Row]) -> Table {
-    let columns = "node,name,address,state,rack,weight,stores,replicas,leaders,meta,gossip,seen so by,phi,boot";
+    let columns =
+        "node,name,address,state,rack,weight,stores,replicas,leaders,meta,gossip,seen so by,phi,boot,protocol";
     let mut table = table(columns.split(','));
     for row in rows {
         let all: usize = row.views.values().sum();
@@ -155,6 +160,7 @@ fn nodes_table(rows: &[Row]) -> Table {
             or_dash(row.views.get(&row.state).map(|count| format!("{count} of {all}"))),
             or_dash(row.phi.map(|phi| format!("{phi:.1}"))),
             or_dash(row.boot),
+            row.protocol.to_string(),
         ]);
     }
     table
@@ -169,19 +175,36 @@ fn counters_table(rows: &[Row]) -> Table {
     table
 }
 
+/// States the active protocol version, and what keeps it from rising.
+fn version_remark(map: &ClusterMap) -> String {
+    let highest = map.nodes.iter().map(|node| node.versions.1).fold(map.version, u16::max);
+    let behind: Vec<NodeId> = map.nodes.iter().filter(|node| node.versions.1 < highest).map(|node| node.id).collect();
+    let active = format!("The cluster uses protocol version {}.", map.version);
+    match behind.is_empty() {
+        _ if highest == map.version => active,
+        true => format!("{active} It moves to version {highest} once all nodes are up."),
+        false => format!("{active} It moves to version {highest} after the upgrade of {}.", names(behind)),
+    }
+}
+
 /// Runs `kvctl node list`.
 pub async fn run(args: &ClusterArgs, counters: bool) -> anyhow::Result<ExitCode> {
-    let Survey { map, replies, health } = Survey::take(&Admin::connect(args).await?).await;
+    let Survey { map, replies, health } = Survey::take(&Admin::connect(args).await?.require(Right::Monitor)?).await;
     let views = views(&replies);
     let rows: Vec<Row> = map.nodes.iter().map(|info| row(&map, &health, info, &views)).collect();
     let mut remarks = Vec::new();
     for (info, row) in map.nodes.iter().zip(&rows) {
         remarks.extend(row.problems.iter().map(|problem| format!("{} {problem}", label(info))).chain(row.note.clone()));
     }
+    remarks.push(version_remark(&map));
     let mut parts = vec![nodes_table(&rows).trim_fmt()];
-    parts.extend((!remarks.is_empty()).then(|| remarks.join("\n")));
+    parts.push(remarks.join("\n"));
     parts.extend(counters.then(|| counters_table(&rows).trim_fmt()));
-    print_result(args, serde_json::json!({"epoch": map.epoch, "nodes": rows}), parts.join("\n\n"));
+    print_result(
+        args,
+        serde_json::json!({"epoch": map.epoch, "protocol": map.version, "nodes": rows}),
+        parts.join("\n\n"),
+    );
     Ok(ExitCode::from(u8::from(rows.iter().any(|row| !row.problems.is_empty()))))
 }
 

@@ -21,4 +21,5 @@ mod recover;
 mod scans;
 mod split;
 mod tls;
+mod tokens;
 mod watch;

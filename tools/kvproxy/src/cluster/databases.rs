@@ -69,6 +69,16 @@ impl Databases {
         Databases { client, base, opened: RefCell::default(), creation: Mutex::new(()), timeout }
     }
 
+    /// Returns the same databases, as `client` sees them.
+    pub fn with_client(&self, client: Client) -> Databases {
+        Databases::new(client, self.base.clone(), self.timeout)
+    }
+
+    /// Returns the client through which the keyspaces are looked up.
+    pub fn client(&self) -> &Client {
+        &self.client
+    }
+
     fn name(&self, number: u8) -> String {
         match (number, self.base.as_str()) {
             (0, base) => base.into(),
@@ -136,6 +146,7 @@ impl Databases {
         // Another proxy may have created the keyspace in the meantime.
         match (self.client.keyspace(name).await, created) {
             (Err(_), Err(error @ AdminError::Refused(_))) => Err(failure("ERR", &error)),
+            (Err(_), Err(error @ AdminError::Denied(_))) => Err(failure("NOPERM", &error)),
             (Err(_), Err(error)) => Err(failure("NOTAPPLIED", &error)),
             (found, _) => Ok(found?),
         }

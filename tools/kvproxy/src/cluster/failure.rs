@@ -55,12 +55,14 @@ impl Failure {
     }
 }
 
-/// Formats `error` with the Redis error code that gives its outcome: `ERR`, `NOTAPPLIED`, `UNKNOWN`
-/// or `UNDERREPLICATED`.
+/// Formats `error` with the Redis error code that gives its outcome: `ERR`, `NOAUTH`, `NOPERM`, `NOTAPPLIED`,
+/// `UNKNOWN` or `UNDERREPLICATED`.
 pub fn error_text(error: &Error) -> String {
     match (error.advice(), error.outcome()) {
         (Advice::FixRequest, _) if matches!(error, Error::KeyspaceDropped { .. }) => DROPPED.into(),
         _ if matches!(error, Error::Underreplicated { .. }) => format!("UNDERREPLICATED {error}"),
+        (Advice::FixRequest, _) if matches!(error, Error::Unauthenticated { .. }) => format!("NOAUTH {error}"),
+        (Advice::FixRequest, _) if error.is_access_denied() => format!("NOPERM {error}"),
         (Advice::FixRequest, _) => format!("ERR {error}"),
         (_, Outcome::NotApplied) => format!("NOTAPPLIED {error}"),
         (_, Outcome::Applied) => format!("UNKNOWN the command was applied, but its reply is lost: {error}"),

@@ -15,6 +15,9 @@ pub enum CloseReason {
     /// The client sent an HTTP request.
     #[error("it sent an HTTP request, which may be an attack by a web page; metrics are served only on --metrics")]
     Http,
+    /// The client sent a large command before it had authenticated, and would hold memory that others need.
+    #[error("it sent a large command without authentication; let it send AUTH first")]
+    Unauthenticated,
     /// The client neither sent a complete command nor read a reply within the idle timeout.
     #[error("it was idle, without sending a complete command or reading a reply, for --idle-timeout-s")]
     Idle,
@@ -44,6 +47,7 @@ impl CloseReason {
         Some(match self {
             CloseReason::Done => return None,
             CloseReason::Protocol(_) | CloseReason::Http | CloseReason::Handshake(_) => "protocol",
+            CloseReason::Unauthenticated => "protocol",
             CloseReason::Idle => "idle",
             CloseReason::NotReading => "not_reading",
             CloseReason::Memory => "memory",

@@ -4,6 +4,7 @@
 //! it sees the error for `SELECT`, so an error alone does not protect database 0. The connection therefore remembers
 //! each refused [`Mode`], and refuses all commands on keys until the client withdraws the request.
 
+use super::auth::Auth;
 use crate::cluster::session::Session;
 use crate::resp::Version;
 use bytes::Bytes;
@@ -42,7 +43,7 @@ impl Mode {
     pub(super) fn reason(self) -> &'static str {
         match self {
             Mode::Database => "SELECT named a database that does not exist",
-            Mode::User => "AUTH is not supported by this proxy: connect without a user and password",
+            Mode::User => "AUTH works only in front of a secured ringkv cluster: connect without a user and password",
             Mode::Protocol => "HELLO did not switch to the requested protocol version",
             Mode::Subscription => "SUBSCRIBE is not supported by this proxy",
             Mode::Monitor => "MONITOR is not supported by this proxy",
@@ -101,6 +102,8 @@ pub struct ConnState {
     pub closing: Option<Closing>,
     /// Cluster mode: the database and the transaction.
     pub session: Session,
+    /// The client's identity, in front of a secured cluster.
+    pub auth: Auth,
     /// Whether the backend is a cluster, which has transactions and several databases.
     pub(super) is_cluster: bool,
     pub(super) name: Bytes,
@@ -112,8 +115,8 @@ pub struct ConnState {
 
 impl ConnState {
     /// Creates the initial state of connection `id`: RESP2, without a name. `is_cluster` tells the backend.
-    pub fn new(id: u64, is_cluster: bool) -> ConnState {
-        ConnState { id, is_cluster, ..ConnState::default() }
+    pub fn new(id: u64, is_cluster: bool, auth: Auth) -> ConnState {
+        ConnState { id, is_cluster, auth, ..ConnState::default() }
     }
 
     /// Returns whether the reply to the current command is discarded. Call it once, after [`ConnState::handle_local`].

@@ -1,6 +1,7 @@
 //! Tests of cluster mode against a real 3-node cluster.
 
 mod atomic;
+mod auth;
 mod clients;
 mod commands;
 mod differential;

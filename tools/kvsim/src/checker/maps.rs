@@ -1,9 +1,11 @@
-//! Checks the history of the cluster map: a store's epoch never falls, and equal epochs are equal maps.
+//! Checks the history of the cluster map: a store's epoch never falls, and equal epochs are equal maps. The
+//! protocol version rises only to one that all nodes run, and no map uses a feature before its version.
 //!
 //! The module also counts the changes between consecutive maps, for the coverage probes.
 
 use crate::model::{HashRange, Location};
-use ringkv_wire::ids::{KeyspaceId, ShardId, StoreId};
+use ringkv_wire::ids::{KeyspaceId, NodeId, ShardId, StoreId};
+use ringkv_wire::protocol::Feature;
 use ringkv_wire::ring::topology::{ClusterMap, NodeState, ReplicaRole, ShardInfo, ShardState};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -16,6 +18,8 @@ pub struct MapHistory {
     epochs: BTreeMap<StoreId, (u64, u64)>,
     /// The stores whose map files were damaged. Such a store may use an older map while it hosts no replica.
     pub damaged: BTreeSet<StoreId>,
+    /// The highest protocol version with which each node has last started.
+    pub highest_versions: BTreeMap<NodeId, u16>,
 }
 
 impl MapHistory {
@@ -36,8 +40,26 @@ impl MapHistory {
 
     /// Records a committed map, and compares it with the first one seen in its epoch.
     pub fn record(&mut self, seen_by: StoreId, map: &ClusterMap) -> Option<String> {
+        let wrong_version = if self.by_epoch.contains_key(&map.epoch) { None } else { self.check_version(map) };
         let first = self.by_epoch.entry(map.epoch).or_insert_with(|| Arc::new(map.clone()));
-        (**first != *map).then(|| format!("Map history: {seen_by} has a second map of epoch {}", map.epoch))
+        let is_second = **first != *map;
+        wrong_version.or(is_second.then(|| format!("Map history: {seen_by} has a second map of epoch {}", map.epoch)))
+    }
+
+    /// Checks the protocol version of a `map` that is not recorded yet.
+    fn check_version(&self, map: &ClusterMap) -> Option<String> {
+        let (epoch, version) = (map.epoch, map.version);
+        let before = self.by_epoch.range(..epoch).next_back()?.1.version;
+        let lacks_it = |id: &NodeId| self.highest_versions.get(id).is_some_and(|&highest| highest < version);
+        if version < before {
+            Some(format!("Protocol version: it fell from {before} to {version} in epoch {epoch}"))
+        } else if let Some(node) = map.nodes.iter().map(|node| node.id).find(lacks_it).filter(|_| version > before) {
+            Some(format!("Protocol version: epoch {epoch} activates {version}, which node {node} does not support"))
+        } else if !map.has_feature(Feature::ShardSplits) && map.shards.iter().any(|shard| !shard.is_serving()) {
+            Some(format!("Protocol version: a shard splits in epoch {epoch}, which has version {version}"))
+        } else {
+            None
+        }
     }
 
     /// Records that `store` is about to act on `map`.

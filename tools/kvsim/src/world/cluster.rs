@@ -265,6 +265,11 @@ impl Cluster {
         }
     }
 
+    /// Makes `version` the highest protocol version of node `n` from its next start, as another release would.
+    pub fn install_release(&self, n: usize, version: u16) {
+        self.nodes[n].profile.borrow_mut().versions.1 = version;
+    }
+
     /// Pauses (SIGSTOP) or resumes (SIGCONT) node `n`'s process.
     pub fn pause(&self, n: usize, paused: bool) {
         if let Some(group) = self.nodes[n].process.get() {

@@ -7,3 +7,4 @@ mod scripted;
 mod splits;
 pub mod stale_reads;
 pub mod time;
+mod upgrades;

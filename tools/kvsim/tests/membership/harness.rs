@@ -58,11 +58,35 @@ impl Harness {
 
     /// Like [`Harness::with_runner`], with other store limits.
     pub fn build(
-        (nodes, shards, replace_after_ms): (usize, usize, u64),
+        shape: (usize, usize, u64),
         limits: StoreLimits,
         runner: StoreRunner,
         ignored_violations: &'static [&'static str],
     ) -> Harness {
+        Harness::start(Harness::plan(shape, limits, ignored_violations), runner)
+    }
+
+    /// Starts a cluster of three nodes and two shards, whose nodes support only the lowest protocol version.
+    pub fn with_old_release(runner: StoreRunner) -> Harness {
+        let plan =
+            Harness::plan((3, 2, 3_600_000), StoreLimits { segment_bytes: 128 << 10, ..Default::default() }, &[]);
+        Harness::start(Plan { protocol_version: ringkv_wire::limits::VERSION_MIN, ..plan }, runner)
+    }
+
+    /// Restarts node `n` gracefully with the highest protocol version `version`, and lets it run for 5 s.
+    pub fn restart_with(&self, n: usize, version: u16) {
+        let cluster = self.cluster.clone();
+        self.run(async move { cluster.shutdown(n).await });
+        self.cluster.install_release(n, version);
+        self.cluster.start(n);
+        self.sleep(5_000);
+    }
+
+    fn plan(
+        (nodes, shards, replace_after_ms): (usize, usize, u64),
+        limits: StoreLimits,
+        ignored_violations: &'static [&'static str],
+    ) -> Plan {
         let options = Options {
             nodes: Some(nodes),
             shards: Some(shards),
@@ -71,7 +95,11 @@ impl Harness {
             ..Options::default()
         };
         let lan = LinkQuality { stalls_per_10k: 0, ..LinkQuality::LAN };
-        let plan = Plan { spares: 1, stores: 1, replicas: 3, replace_after_ms, lan, limits, ..Plan::new(1, &options) };
+        Plan { spares: 1, stores: 1, replicas: 3, replace_after_ms, lan, limits, ..Plan::new(1, &options) }
+    }
+
+    fn start(plan: Plan, runner: StoreRunner) -> Harness {
+        let nodes = plan.nodes;
         let cluster = Cluster::new(Executor::new(1), plan, runner);
         let history = Rc::new(History::new(cluster.exec.clone(), cluster.checker.clone()));
         (0..nodes).for_each(|n| cluster.start(n));

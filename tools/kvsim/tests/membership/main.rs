@@ -13,4 +13,5 @@ mod repair;
 mod slow_links;
 mod splits;
 mod transfer;
+mod upgrades;
 mod watch;

@@ -398,12 +398,14 @@ impl<H: Host> Store<H> {
         let epoch = body.get(..8).and_then(|b| b.try_into().ok()).map_or(0, u64::from_le_bytes);
         let mut reply = Vec::with_capacity(STATUS_HEADER_BYTES + self.net.map_bytes().len());
         self.status_header(None, Status::Ok).encode(0, &mut reply);
-        let Some(Conn { principal, version, .. }) = self.net.conns.open.get(&reply_to.conn) else { return };
+        let Some(Conn { role, principal, version, .. }) = self.net.conns.open.get(&reply_to.conn) else { return };
         if epoch < self.map.epoch {
             if self.map.security.is_some() && principal.has(Right::Join) {
                 reply.extend_from_slice(self.net.map_bytes());
             } else {
-                self.map.encode_for_client(self.net.map_bytes(), *version, principal.token(), &mut reply);
+                // Nodes fetch maps in the admin role, and must never adopt one with a lowered version.
+                let version = if *role == Role::Client { *version } else { self.map.version };
+                self.map.encode_for_client(self.net.map_bytes(), version, principal.token(), &mut reply);
             }
         }
         if let Some(out) = self.net.conns.reply_buffer(reply_to.conn) {

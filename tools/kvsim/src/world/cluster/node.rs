@@ -70,7 +70,7 @@ impl Node {
             weight: 100,
             rack: format!("rack{}", n + 1),
             stores: plan.stores as u16,
-            versions: ringkv_wire::protocol::SUPPORTED,
+            versions: (ringkv_wire::limits::VERSION_MIN, plan.protocol_version),
         };
         let (machine, listen) = (net.add_machine(), SocketAddr::from(([10, 0, 0, n as u8 + 1], PORT)));
         net.assign(listen, machine);

@@ -1,0 +1,163 @@
+//! Tests of the commands for tokens and the trust state.
+
+use crate::model::profile;
+use ringkv_core::meta::{self, Controller};
+use ringkv_wire::access::{Token, TokenHash, Trust};
+use ringkv_wire::hello::HandshakeStatus;
+use ringkv_wire::ids::{ClusterId, Now, StoreId};
+use ringkv_wire::limits::TOKENS_MAX;
+use ringkv_wire::msg::admin::{AdminReply, AdminRequest, Command, InitOptions};
+use ringkv_wire::ring::topology::ClusterMap;
+use std::sync::Arc;
+
+const DAY_MS: u64 = 86_400_000;
+
+/// A controller whose proposals commit at once.
+struct Meta {
+    map: Arc<ClusterMap>,
+    now: Now,
+    events: Vec<String>,
+}
+
+/// Returns the token that the tests use for `name`.
+fn token(name: &str) -> Token {
+    let mut bytes = [1; 32];
+    bytes.iter_mut().zip(name.bytes()).for_each(|(byte, own)| *byte = own);
+    Token::generate(bytes)
+}
+
+fn create(name: &str, grant: &str, ttl_ms: Option<u64>) -> Command {
+    let grants = vec![grant.parse().expect("a valid grant")];
+    Command::CreateToken { name: name.into(), hash: token(name).hash(), grants, ttl_ms }
+}
+
+fn revoke(name: &str, force: bool) -> Command {
+    Command::RevokeToken { name: name.into(), force }
+}
+
+impl Meta {
+    fn new(admin_token: Option<TokenHash>) -> Meta {
+        let options = InitOptions { admin_token, shards: Some(1), ..InitOptions::default() };
+        let map = meta::found(ClusterId([7; 16]), &[profile(1, 1)], &options).expect("valid options").into();
+        Meta { map, now: Now { boot_ns: 0, wall_ms: 100 * DAY_MS }, events: Vec::new() }
+    }
+
+    fn secured() -> Meta {
+        Meta::new(Some(token("admin").hash()))
+    }
+
+    /// Sends `command` under the token `sender`, or as a node.
+    fn send(&mut self, sender: Option<&str>, command: Command) -> AdminReply {
+        let mut controller = Controller::new(self.map.clone(), self.now);
+        let request = AdminRequest { id: self.map.epoch, command };
+        controller.on_request(StoreId::new(1, 0), request, sender.map(|name| token(name).hash()));
+        let mut out = controller.poll(self.now, &|_| false);
+        self.events.append(&mut out.events);
+        let Some(map) = out.propose else { return out.replies.remove(0).2 };
+        self.map = map.into();
+        AdminReply::Done { epoch: self.map.epoch }
+    }
+
+    #[track_caller]
+    fn apply(&mut self, command: Command) {
+        let reply = self.send(None, command);
+        assert!(matches!(reply, AdminReply::Done { .. }), "{reply:?}");
+    }
+
+    #[track_caller]
+    fn refuse(&mut self, sender: Option<&str>, command: Command, expected: &str) {
+        let (before, reply) = (self.map.clone(), self.send(sender, command));
+        assert!(matches!(&reply, AdminReply::Refused(reason) if reason.contains(expected)), "{reply:?}");
+        assert_eq!(self.map, before);
+    }
+
+    fn authenticate(&self, token: Token) -> Result<String, HandshakeStatus> {
+        let security = self.map.security.as_ref().expect("the cluster is secured");
+        security.authenticate(&token, self.map.epoch, self.now.wall_ms).map(|info| info.name.clone())
+    }
+}
+
+#[test]
+fn token_is_valid_from_its_creation_until_its_expiry_or_revocation() {
+    let mut meta = Meta::secured();
+    let hinted = token("app").with_epoch(2);
+    assert_eq!(meta.authenticate(hinted), Err(HandshakeStatus::NewToken), "a store that lags must ask for a retry");
+    assert_eq!(meta.authenticate(token("app")), Err(HandshakeStatus::BadToken));
+    meta.apply(create("app", "read", Some(DAY_MS)));
+    meta.now.wall_ms += DAY_MS - 1;
+    assert_eq!(meta.authenticate(hinted), Ok("app".into()));
+    meta.refuse(None, create("app", "write", None), "already exists");
+    meta.now.wall_ms += 1;
+    assert_eq!(meta.authenticate(hinted), Err(HandshakeStatus::ExpiredToken));
+    meta.apply(create("app", "write", None));
+    meta.apply(revoke("app", false));
+    assert_eq!(meta.authenticate(hinted), Err(HandshakeStatus::BadToken));
+    meta.refuse(None, revoke("app", false), "no token has this name");
+}
+
+#[test]
+fn last_administrator_cannot_be_revoked() {
+    let mut meta = Meta::secured();
+    meta.apply(create("owner", "admin:orders", None));
+    meta.refuse(None, revoke("admin", true), "the last one that can administer");
+    meta.apply(create("brief", "admin", Some(DAY_MS)));
+    meta.refuse(None, revoke("admin", false), "that does not expire");
+    meta.now.wall_ms += DAY_MS;
+    meta.refuse(None, revoke("admin", true), "the last one that can administer");
+    meta.apply(create("brief", "admin", Some(DAY_MS)));
+    meta.apply(revoke("admin", true));
+    meta.refuse(None, revoke("brief", true), "the last one that can administer");
+    meta.apply(create("second", "admin", None));
+    meta.apply(revoke("brief", false));
+}
+
+#[test]
+fn meta_leader_checks_the_token_again_and_logs_its_name() {
+    let mut meta = Meta::secured();
+    ["ops", "brief"].into_iter().for_each(|name| meta.apply(create(name, "admin", Some(DAY_MS))));
+    meta.apply(create("app", "write", None));
+    meta.send(Some("admin"), revoke("ops", false));
+    assert_eq!(meta.events.last().unwrap(), "token ops was revoked (by token admin)");
+    meta.now.wall_ms += DAY_MS;
+    // A store with an older map or a slower clock has let these requests pass.
+    for sender in ["ops", "brief", "app"] {
+        meta.refuse(Some(sender), create("backdoor", "admin", None), "not applied");
+        meta.refuse(Some(sender), Command::ReadTrust, "not applied");
+    }
+}
+
+#[test]
+fn invalid_tokens_are_refused_and_expired_ones_make_room() {
+    let mut meta = Meta::secured();
+    for name in ["", "a b", "line\n", &"n".repeat(65)] {
+        meta.refuse(None, create(name, "read", None), "name must have");
+    }
+    [0, u64::MAX].into_iter().for_each(|ms| meta.refuse(None, create("app", "read", Some(ms)), "lifetime"));
+    let (name, hash) = ("app".to_owned(), token("admin").hash());
+    meta.refuse(None, Command::CreateToken { name: name.clone(), hash, grants: Vec::new(), ttl_ms: None }, "grants");
+    let grants = vec!["read".parse().unwrap()];
+    meta.refuse(None, Command::CreateToken { name, hash, grants, ttl_ms: None }, "already exists");
+    (1..TOKENS_MAX).for_each(|n| meta.apply(create(&format!("t{n}"), "join", Some(DAY_MS))));
+    meta.refuse(None, create("app", "read", None), "maximum of 1024 tokens");
+    meta.now.wall_ms += DAY_MS;
+    meta.apply(create("app", "read", None));
+    assert!(matches!(meta.send(None, Command::ListTokens), AdminReply::Tokens(tokens) if tokens.len() == 2));
+}
+
+#[test]
+fn trust_state_is_replaced_only_at_the_revision_that_was_read() {
+    let (mut meta, trust) = (Meta::secured(), |revision, text: &str| Trust { revision, bytes: text.into() });
+    meta.apply(Command::ReplaceTrust(trust(0, "first")));
+    meta.refuse(None, Command::ReplaceTrust(trust(0, "concurrent")), "in the meantime");
+    meta.refuse(None, Command::ReplaceTrust(trust(1, "")), "must have 1 to");
+    assert_eq!(meta.send(Some("admin"), Command::ReadTrust), AdminReply::Trust(trust(1, "first")));
+    assert!(!format!("{:?} {:?}", meta.map, meta.events).contains("102, 105, 114"), "`Debug` must hide the bytes");
+}
+
+#[test]
+fn unsecured_cluster_has_no_tokens() {
+    let mut meta = Meta::new(None);
+    for command in [create("app", "read", None), revoke("admin", true), Command::ListTokens, Command::ReadTrust] {
+        meta.refuse(None, command, "not secured");
+    }
+}

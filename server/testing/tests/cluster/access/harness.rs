@@ -1,0 +1,166 @@
+//! A secured cluster, its tokens, and raw connections with any identity.
+
+use futures_util::StreamExt;
+use ringkv::{Address, Credential, Resolve, blocking};
+use ringkv_net::tls::{self, Identity};
+use ringkv_net::{Dialer, Stream, admin, unique_id};
+use ringkv_pki::{Trust, now_s};
+use ringkv_testing::TestCluster;
+use ringkv_wire::access::Token;
+use ringkv_wire::frame::{Decoder, Message};
+use ringkv_wire::hello::{HELLO_BYTES, HandshakeStatus, Hello};
+use ringkv_wire::limits::MESSAGE_BYTES_MAX;
+use ringkv_wire::msg::admin::{AdminReply, Command};
+use ringkv_wire::ring::topology::ClusterMap;
+use std::time::Duration;
+use tokio::io::AsyncReadExt;
+use tokio::net::TcpStream;
+use tokio::runtime::Runtime;
+
+/// The limit of every wait. No test depends on its value.
+pub const PATIENCE: Duration = Duration::from_secs(60);
+
+/// The status of the handshake and the first reply. Each is `None` if the connection closes before it.
+pub type Answer = (Option<HandshakeStatus>, Option<Message>);
+
+/// A secured cluster with the watched keyspace `orders`, the eventual keyspace `carts`, and `default`.
+pub struct Secured {
+    pub cluster: TestCluster,
+    pub runtime: Runtime,
+    /// The credential of the administrator.
+    pub admin: Credential,
+    pub trust: Trust,
+}
+
+/// The way in which a raw connection presents itself.
+#[derive(Clone)]
+pub enum Transport {
+    Plaintext,
+    Tls,
+    /// TLS with a client certificate.
+    Certificate(Identity),
+}
+
+impl Secured {
+    pub fn start(nodes: usize) -> Secured {
+        let cluster = TestCluster::start_secured(nodes).expect("the cluster must start");
+        cluster.create_keyspace("orders").expect("the name is free");
+        cluster.create_eventual_keyspace("carts", Resolve::Lww).expect("the name is free");
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
+        let admin = cluster.credential().expect("the cluster is secured");
+        let mut secured = Secured { cluster, runtime, admin, trust: Trust::without_authority() };
+        secured.command(Command::WatchKeyspace { name: "orders".into(), retention_ms: Some(3_600_000) });
+        let AdminReply::Trust(trust) = secured.command(Command::ReadTrust) else { panic!("expected the trust state") };
+        secured.trust = Trust::decode(&trust.bytes).expect("the trust state must be valid");
+        secured
+    }
+
+    pub fn address(&self) -> Address {
+        self.cluster.seeds()[0].parse().expect("a valid address")
+    }
+
+    pub fn dialer(credential: &Credential) -> Dialer {
+        Dialer::new(PATIENCE).with_credential(Some(credential.clone()))
+    }
+
+    /// Sends `command` as the administrator, and requires it to succeed.
+    pub fn command(&self, command: Command) -> AdminReply {
+        let (dialer, seeds) = (Secured::dialer(&self.admin), [self.address()]);
+        self.runtime.block_on(admin::call(&dialer, &seeds, unique_id(), command, PATIENCE)).expect("a valid command")
+    }
+
+    /// Creates a token with the comma-separated `grants`, as `kvctl token create` does.
+    pub fn create_token(&self, name: &str, grants: &str, ttl_ms: Option<u64>) -> Token {
+        let token = Token::generate(rand::random());
+        let grants = grants.split(',').map(|grant| grant.parse().expect("a valid grant")).collect();
+        let reply = self.command(Command::CreateToken { name: name.into(), hash: token.hash(), grants, ttl_ms });
+        let AdminReply::Done { epoch } = reply else { panic!("unexpected reply {reply:?}") };
+        token.with_epoch(epoch)
+    }
+
+    pub fn revoke(&self, name: &str) {
+        self.command(Command::RevokeToken { name: name.into(), force: false });
+    }
+
+    /// Returns a token that has expired.
+    pub fn expired_token(&self, name: &str, grants: &str) -> Token {
+        let token = self.create_token(name, grants, Some(1));
+        std::thread::sleep(Duration::from_millis(2));
+        token
+    }
+
+    pub fn credential(&self, token: Token) -> Credential {
+        self.admin.with_token(token.to_bytes())
+    }
+
+    pub fn admin_token(&self) -> Token {
+        Token::from_bytes(self.admin.token())
+    }
+
+    /// Connects a client to `keyspace`, whose calls would take a minute if they were retried.
+    pub fn client(&self, token: Token, keyspace: &str) -> Result<blocking::Client, ringkv::Error> {
+        let builder = self.cluster.builder().credential(Some(self.credential(token))).keyspace(keyspace);
+        blocking::Client::connect(builder.connect_timeout(PATIENCE).call_timeout(PATIENCE))
+    }
+
+    /// Returns a node's identity from the CA of `trust`. It accepts the nodes of this cluster in any case.
+    pub fn identity(&self, trust: &Trust) -> Identity {
+        let loaded = trust.issue(&[], now_s(), 3600).and_then(|bundle| bundle.load(now_s()));
+        Identity { pins: self.admin.pins().into(), ..loaded.expect("a valid certificate").identity }
+    }
+
+    /// Returns the map as a node gets it.
+    pub fn full_map(&self) -> ClusterMap {
+        let dialer = Dialer::new(PATIENCE).with_identity(tokio::sync::watch::channel(self.identity(&self.trust)).1);
+        let fetched = self.runtime.block_on(admin::fetch_map(&dialer, &self.address(), Default::default()));
+        fetched.expect("a node may fetch the map")
+    }
+
+    /// Opens a connection to the first node, and sends nothing on it.
+    pub async fn open(&self, transport: &Transport) -> Stream {
+        let socket = TcpStream::connect(&self.cluster.seeds()[0]).await.expect("the node must listen");
+        socket.set_nodelay(true).expect("a TCP socket");
+        match transport {
+            Transport::Plaintext => Ok(socket.into()),
+            Transport::Tls => tls::connect_as_client(socket, &self.admin).await,
+            Transport::Certificate(identity) => identity.connect(socket).await,
+        }
+        .expect("the client's side of the TLS handshake must succeed")
+    }
+
+    /// Sends `hello` and `frames` at once, as an attacker would, without waiting for the answer to the hello.
+    pub fn attempt(&self, via: &Transport, hello: Hello, frames: &[u8]) -> Answer {
+        self.attempt_each(via, hello, [frames]).remove(0)
+    }
+
+    /// Makes one [attempt](Secured::attempt) for each of `messages`, several at a time.
+    pub fn attempt_each<'m>(
+        &self,
+        via: &Transport,
+        hello: Hello,
+        messages: impl IntoIterator<Item = &'m [u8]>,
+    ) -> Vec<Answer> {
+        let exchange = async |frames: &[u8]| {
+            let (mut stream, mut answer) = (self.open(via).await, [0; HELLO_BYTES]);
+            let _may_be_closed = stream.send(&[&hello.encode(), frames].concat()).await;
+            match stream.read_exact(&mut answer).await {
+                Ok(_) => (Some(Hello::decode(&answer).expect("a valid hello").status), next_message(&mut stream).await),
+                Err(_) => (None, None),
+            }
+        };
+        let answers = futures_util::stream::iter(messages).map(exchange).buffered(8).collect();
+        self.runtime.block_on(async { tokio::time::timeout(PATIENCE, answers).await }).expect("the node must react")
+    }
+}
+
+/// Returns the first message on `stream`, or `None` if the connection closes first.
+pub async fn next_message(stream: &mut Stream) -> Option<Message> {
+    let (mut decoder, mut chunk) = (Decoder::new(MESSAGE_BYTES_MAX), [0; 4096]);
+    loop {
+        if let Some(message) = decoder.next().expect("a valid frame") {
+            return Some(message);
+        }
+        let read = stream.read(&mut chunk).await.ok().filter(|&read| read > 0)?;
+        decoder.feed(&chunk[..read]);
+    }
+}

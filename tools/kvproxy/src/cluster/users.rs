@@ -1,0 +1,64 @@
+//! The backends of the tokens with which Redis clients have authenticated. Each has its own ringkv client.
+//!
+//! The proxy checks no rights itself. It sends each client's commands under that client's token, and the stores decide.
+
+use super::Cluster;
+use ringkv::{Builder, Credential, Error};
+use ringkv_wire::access::{Token, TokenHash};
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::rc::Rc;
+use std::time::{Duration, Instant};
+use tokio::sync::Semaphore;
+
+/// Maximum number of tokens that one worker has the cluster check at a time. Each check may open connections.
+const CHECKS_MAX: usize = 64;
+/// The time limit of a check.
+const CHECK_TIMEOUT: Duration = Duration::from_secs(5);
+/// The time for which a check also answers later `AUTH` commands. The stores still refuse a revoked token at once.
+const CHECK_REUSE: Duration = Duration::from_secs(1);
+/// The time after its last check at which a backend without clients may be dropped.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// One worker's means to connect to a secured cluster under other tokens.
+pub struct Users {
+    builder: Builder,
+    /// The proxy's own credential, which supplies the pins.
+    credential: Credential,
+    /// Whether a client that sends no `AUTH` gets the rights of the proxy's own token.
+    pub allows_anonymous: bool,
+    /// The backend of each token, and the time of its last check. Only tokens that the cluster has accepted get one.
+    backends: RefCell<BTreeMap<TokenHash, (Rc<Cluster>, Instant)>>,
+    checks: Semaphore,
+}
+
+impl Users {
+    /// `builder` has the settings of the proxy's own client, which uses `credential`.
+    pub fn new(builder: Builder, credential: Credential, allows_anonymous: bool) -> Users {
+        let (builder, checks) = (builder.connect_timeout(CHECK_TIMEOUT), Semaphore::new(CHECKS_MAX));
+        Users { builder, credential, allows_anonymous, backends: RefCell::default(), checks }
+    }
+
+    /// Has the cluster check `token`, and returns a backend like `own` that uses the token.
+    ///
+    /// # Errors
+    /// [`Error::Unauthenticated`] if the cluster refuses the token, and another error if it does not answer.
+    pub async fn log_in(&self, own: &Cluster, token: Token) -> Result<Rc<Cluster>, Error> {
+        let hash = token.hash();
+        let known = || self.backends.borrow().get(&hash).cloned();
+        let backend = match known() {
+            Some((backend, checked)) if checked.elapsed() < CHECK_REUSE => return Ok(backend),
+            Some((backend, _)) => backend.databases.client().refresh_map().await.map(|_| backend)?,
+            None => {
+                let _permit = self.checks.acquire().await;
+                let credential = Some(self.credential.with_token(token.to_bytes()));
+                let client = self.builder.clone().credential(credential).connect().await?;
+                known().map_or_else(|| own.with_client(client), |(concurrent, _)| concurrent)
+            }
+        };
+        let mut backends = self.backends.borrow_mut();
+        backends.retain(|_, (backend, checked)| Rc::strong_count(backend) > 1 || checked.elapsed() < IDLE_TIMEOUT);
+        backends.insert(hash, (backend.clone(), Instant::now()));
+        Ok(backend)
+    }
+}

@@ -1,0 +1,89 @@
+//! `AUTH` in front of a secured cluster.
+
+use crate::harness::{Proxy, TIMEOUT, wait_until};
+use ringkv_net::{Dialer, admin};
+use ringkv_testing::TestCluster;
+use ringkv_wire::access::Token;
+use ringkv_wire::msg::admin::Command;
+
+fn command(cluster: &TestCluster, command: Command) {
+    let dialer = Dialer::new(TIMEOUT).with_credential(cluster.credential());
+    let (seeds, runtime) = ([cluster.seeds()[0].parse().unwrap()], tokio::runtime::Runtime::new().unwrap());
+    runtime.block_on(admin::call(&dialer, &seeds, rand::random(), command, TIMEOUT)).unwrap();
+}
+
+/// Creates a token, and returns its credential.
+fn create_token(cluster: &TestCluster, name: &str, grant: &str) -> String {
+    let (token, grants) = (Token::generate(rand::random()), vec![grant.parse().unwrap()]);
+    command(cluster, Command::CreateToken { name: name.into(), hash: token.hash(), grants, ttl_ms: None });
+    cluster.credential().unwrap().with_token(token.to_bytes()).expose()
+}
+
+fn proxy(cluster: &TestCluster, credential: &str, flags: &[&str]) -> Proxy {
+    let args = [&["--seeds", &cluster.seeds()[0], "--log-level", "trace"], flags].concat().join(" ");
+    Proxy::start_with_env(&args.split(' ').collect::<Vec<_>>(), &[("RINGKV_CREDENTIAL", credential)])
+}
+
+/// Sends `commands` as one pipeline, and returns the first word of each line of the replies.
+fn pipeline(proxy: &Proxy, commands: &[&str]) -> String {
+    let replies = proxy.connect().request_and_quit(&commands.join("\r\n"));
+    assert!(!replies.contains("ringkv1.") && !replies.contains("hunter2"), "{replies}");
+    let words: Vec<&str> = replies.lines().filter_map(|line| line.split(' ').next()).collect();
+    words[..words.len() - 1].join(" ")
+}
+
+#[test]
+fn each_client_has_the_rights_of_its_own_token_and_none_without_one() {
+    let cluster = TestCluster::start_secured(1).unwrap();
+    let [writer, reader] =
+        [("writer", "write:default"), ("reader", "read")].map(|it| create_token(&cluster, it.0, it.1));
+    // Even a proxy that runs as the administrator lends its rights to nobody.
+    let proxy = proxy(&cluster, &cluster.credential().unwrap().expose(), &[]);
+    let (as_writer, as_reader) = (&*format!("AUTH {writer}"), &*format!("AUTH anybody {reader}"));
+    let wrong = &*format!("AUTH {}", Token::generate(rand::random()).expose());
+    for (commands, expected) in [
+        (&["SET k 0", "GET k", "PING", "INFO", "HELLO 3", "MULTI", "FLUSHALL"][..], &*["-NOAUTH"; 7].join(" ")),
+        (&[as_writer, "SET k 1", as_reader, "SET k 2", "INCR k", "GET k"], "+OK +OK +OK -NOPERM -NOPERM $1 1"),
+        (
+            &[as_writer, wrong, "SET k 3", "AUTH hunter2", "AUTH", "DEL k"],
+            "+OK -WRONGPASS -NOAUTH -WRONGPASS -ERR -NOAUTH",
+        ),
+        (&[as_writer, "RESET", "SET k 4"], "+OK +RESET -NOAUTH"),
+        (&[as_reader, "MULTI", as_writer, "SET k 5", "EXEC"], "+OK +OK -ERR +QUEUED -EXECABORT"),
+        (&[as_reader, "MULTI", "SET k 6", "EXEC", "FLUSHDB"], "+OK +OK +QUEUED -NOPERM -NOPERM"),
+        (&[as_writer, "SELECT 1", "SET k 7"], "+OK -NOPERM -NOPERM"),
+        (&["HELLO 3 AUTH default hunter2", "HELLO 3 AUTH", "GET k"], "-WRONGPASS -ERR -NOAUTH"),
+    ] {
+        assert_eq!(pipeline(&proxy, commands), expected);
+    }
+    let hello = pipeline(&proxy, &[&format!("HELLO 3 SETNAME me AUTH default {reader}"), "CLIENT GETNAME", "MGET k x"]);
+    assert!(hello.starts_with("%7") && hello.ends_with("$2 me *2 $1 1 _"), "{hello}");
+
+    let mut open = proxy.connect();
+    assert_eq!([open.request(as_writer), open.request("SET k 1")], ["+OK"; 2]);
+    command(&cluster, Command::RevokeToken { name: "writer".into(), force: false });
+    assert!(open.request("GET k").starts_with("-NOAUTH access denied (not applied)"));
+    assert!(open.request("SET k 8").starts_with("-NOAUTH"));
+    wait_until("the proxy refuses the revoked token", || pipeline(&proxy, &[as_writer]) == "-WRONGPASS");
+    assert_eq!(pipeline(&proxy, &[as_reader, "GET k"]), "+OK $1 1");
+    let secrets = [&writer, &reader].map(|credential| &credential.rsplit('.').next().unwrap()[..16]);
+    assert!(!proxy.log().contains("hunter2") && !secrets.iter().any(|secret| proxy.log().contains(secret)));
+}
+
+#[test]
+fn anonymous_clients_get_the_rights_of_the_proxy_only_on_request() {
+    let cluster = TestCluster::start_secured(1).unwrap();
+    let proxy = proxy(&cluster, &create_token(&cluster, "proxy", "read"), &["--allow-anonymous"]);
+    let as_writer = &*format!("AUTH {}", create_token(&cluster, "writer", "write"));
+    let commands = ["SET k 0", as_writer, "SET k 1", "RESET", "SET k 2", "GET k", "AUTH hunter2", "GET k"];
+    assert_eq!(pipeline(&proxy, &commands), "-NOPERM +OK +OK +RESET -NOPERM $1 1 -WRONGPASS -NOAUTH");
+}
+
+#[test]
+fn large_command_before_auth_closes_the_connection() {
+    let cluster = TestCluster::start_secured(1).unwrap();
+    let proxy = proxy(&cluster, &create_token(&cluster, "proxy", "monitor"), &[]);
+    let mut client = proxy.connect();
+    client.send(&[b"*3\r\n$3\r\nSET\r\n$1\r\nk\r\n$10000000\r\n", &[b'x'; 70_000][..]].concat());
+    proxy.wait_for_log("a large command without authentication");
+}
