@@ -1,4 +1,4 @@
-# Set-up and functions shared by .ci/run and .ci/long.
+# Set-up and functions shared by the scripts of this folder.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 exec </dev/null
@@ -6,6 +6,9 @@ export CARGO_TERM_COLOR=never CARGO_INCREMENTAL=0
 PATH=$PATH:/usr/sbin:/sbin
 out=$(mktemp -d)
 trap 'rm -rf "$out"' EXIT
+
+as_root=()
+[ "$(id -u)" = 0 ] || ! sudo -n true 2>/dev/null || as_root=(sudo -n)
 
 # step TITLE: prints a heading with the elapsed time.
 step() { printf '\n== %s  (at %d s)\n' "$*" "$SECONDS"; }
@@ -36,6 +39,14 @@ use_minio() {
 quiet_test() {
     cargo test -q --locked "$@" >"$out/test" 2>&1 || { cat "$out/test"; return 1; }
     grep '^test result: ok\. [1-9]' "$out/test" || { echo "no test matched: $*"; return 1; }
+}
+
+# may_skip WHAT COMMAND..: runs a test that exits with 3 if the machine does not allow WHAT.
+may_skip() {
+    local status=0
+    timeout --kill-after=10 400 "${@:2}" || status=$?
+    [ "$status" = 3 ] || return "$status"
+    echo "skipped: this machine does not allow $1"
 }
 
 # demo TITLE COMMAND..: runs a variant of `kvctl demo`, which fails if an acknowledged write is lost.

@@ -1,0 +1,37 @@
+//! `guide-example PAGE:LINE` runs the Rust block that starts at this line of the guide.
+//!
+//! The tests run it between a page's shell commands, so it has the seeds and the credential of the reader's shell.
+
+use std::error::Error;
+use std::pin::Pin;
+
+type Outcome = Result<(), Box<dyn Error>>;
+
+#[expect(unused, reason = "an example names a result to explain it")]
+mod examples {
+    use ringkv::*;
+    use std::time::Duration;
+
+    type Example = fn() -> crate::Outcome;
+
+    pub const ALL: &[(&str, Example)] = include!(concat!(env!("OUT_DIR"), "/examples.rs"));
+}
+
+fn main() -> Outcome {
+    let name = std::env::args().nth(1).unwrap_or_default();
+    let example = examples::ALL.iter().find(|example| example.0 == name);
+    example.ok_or(format!("no Rust block starts at `{name}`; pass PAGE:LINE, such as docs/ttl.md:22"))?.1()
+}
+
+fn block_on(fragment: Pin<Box<dyn Future<Output = Outcome>>>) -> Outcome {
+    tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(fragment)
+}
+
+async fn connect() -> Result<ringkv::Client, Box<dyn Error>> {
+    let seeds = ringkv::cli::Seeds::from_flag_or_env(&[]);
+    let mut builder = ringkv::Client::builder().seeds(seeds.addresses());
+    if let Some(credential) = ringkv::Credential::from_env()? {
+        builder = builder.credential(credential);
+    }
+    Ok(builder.connect().await?)
+}

@@ -1,0 +1,93 @@
+//! Finds the guide's pages, and splits a page into the steps that a reader would run.
+//!
+//! The build script and the tests share this module. `docs/design/guide.md` describes the notation.
+
+use std::path::Path;
+
+/// Pages of `docs` without steps of this crate. The first three are about the source tree and its benchmarks, and the
+/// examples of the fourth are doctests of `ringkv-testing`.
+const OTHER_PAGES: [&str; 4] = ["testing.md", "benchmarking.md", "performance.md", "test-cluster.md"];
+
+/// A code block, one command of a `console` block, or a hidden command.
+#[derive(Debug, PartialEq)]
+pub struct Step {
+    /// The 1-based number of the step's first line.
+    pub line: usize,
+    pub kind: Kind,
+    pub code: String,
+    /// The output that a `console` block shows.
+    pub shown: Vec<String>,
+    /// The reason why the test leaves the step out. Rust code is compiled all the same.
+    pub not_run: Option<String>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub enum Kind {
+    Shell,
+    /// A shell command that runs until the reader interrupts it.
+    Endless,
+    Rust,
+}
+
+/// Returns the paths of the pages, relative to the repository's `root`.
+pub fn pages(root: &Path) -> std::io::Result<Vec<String>> {
+    let mut pages = vec!["README.md".to_owned()];
+    for entry in std::fs::read_dir(root.join("docs"))? {
+        let name = entry?.file_name().to_string_lossy().into_owned();
+        if name.ends_with(".md") && !OTHER_PAGES.contains(&&*name) {
+            pages.push(format!("docs/{name}"));
+        }
+    }
+    pages.sort();
+    Ok(pages)
+}
+
+/// Returns the steps of a page, in order.
+pub fn steps(page: &str) -> Vec<Step> {
+    let (mut steps, mut lines) = (Vec::new(), (1..).zip(page.lines()));
+    let (mut not_run, mut hidden_rust, mut shell) = (None, String::new(), Kind::Shell);
+    let step = |line, kind, code| Step { line, kind, code, shown: Vec::new(), not_run: None };
+    while let Some((line, text)) = lines.next() {
+        let comment = text.trim().strip_prefix("<!-- ").and_then(|rest| rest.strip_suffix(" -->"));
+        match comment.map(|comment| comment.split_once(": ").unwrap_or((comment, ""))) {
+            Some(("run", command)) => steps.push(step(line, Kind::Shell, command.to_owned())),
+            Some(("rust", code)) => hidden_rust.extend([code, "\n"]),
+            Some(("not run", reason)) => not_run = Some(reason.to_owned()),
+            Some(("until Ctrl-C", _)) => shell = Kind::Endless,
+            _ => {}
+        }
+        let Some((indent, language)) = text.split_once("```").filter(|(indent, _)| indent.trim().is_empty()) else {
+            continue;
+        };
+        let block = lines.by_ref().take_while(|(_, text)| text.trim() != "```");
+        let block: Vec<_> = block.map(|(line, text)| (line, text.strip_prefix(indent).unwrap_or(text))).collect();
+        let whole = || block.iter().flat_map(|(_, text)| [*text, "\n"]).collect::<String>();
+        let found = match (language.split(',').next().unwrap_or_default(), shell) {
+            ("rust", _) => vec![step(line, Kind::Rust, format!("{hidden_rust}{}", whole()))],
+            ("sh" | "bash", Kind::Endless) => commands(&block, "", shell),
+            ("sh" | "bash", _) => vec![step(line, shell, whole())],
+            ("console", _) => commands(&block, "$ ", shell),
+            _ => Vec::new(),
+        };
+        steps.extend(found.into_iter().map(|step| Step { not_run: not_run.clone(), ..step }));
+        (not_run, hidden_rust, shell) = (None, String::new(), Kind::Shell);
+    }
+    steps
+}
+
+/// Splits a block into the commands that start with `prompt`, each with the output below it.
+fn commands(block: &[(usize, &str)], prompt: &str, kind: Kind) -> Vec<Step> {
+    let mut steps: Vec<Step> = Vec::new();
+    for &(line, text) in block {
+        match (steps.last_mut(), text.strip_prefix(prompt)) {
+            (Some(last), _) if last.code.ends_with('\\') => last.code.extend(["\n", text]),
+            (Some(last), None) => last.shown.push(text.to_owned()),
+            // A first line without a prompt becomes a command too, so that the mistake fails the test.
+            (_, command) => {
+                let code = command.unwrap_or(text).to_owned();
+                steps.push(Step { line, kind, code, shown: Vec::new(), not_run: None });
+            }
+        }
+    }
+    steps
+}

@@ -1,0 +1,29 @@
+//! Tests of the guide. Build `kvnode`, `kvctl`, `kvproxy` and `kvbench` first.
+
+#![expect(clippy::unwrap_used, reason = "test code: a panic fails the test")]
+
+mod contents;
+mod output;
+#[path = "../../src/page.rs"]
+mod page;
+mod session;
+
+/// One test for each page.
+mod pages {
+    include!(concat!(env!("OUT_DIR"), "/pages.rs"));
+}
+
+use std::path::{Path, PathBuf};
+
+fn root() -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("../..")
+}
+
+fn read(path: &str) -> String {
+    std::fs::read_to_string(root().join(path)).unwrap()
+}
+
+/// Returns the directory of the programs.
+fn programs() -> &'static Path {
+    Path::new(env!("CARGO_BIN_EXE_guide-example")).parent().unwrap()
+}

@@ -1,0 +1,154 @@
+# A secured cluster of three nodes. It needs the Secrets ringkv-tls and ringkv-admin; see docs/containers.md.
+
+# The Service gives each pod a stable name, and its own name is the seed of all nodes and clients.
+apiVersion: v1
+kind: Service
+metadata:
+  name: ringkv
+spec:
+  clusterIP: None
+  # The nodes must find each other before they can be ready.
+  publishNotReadyAddresses: true
+  selector: {app.kubernetes.io/name: ringkv}
+  ports:
+    - {name: ringkv, port: 7400, protocol: TCP}
+    - {name: gossip, port: 7400, protocol: UDP}
+---
+apiVersion: apps/v1
+kind: StatefulSet
+metadata:
+  name: ringkv
+spec:
+  serviceName: ringkv
+  replicas: 3
+  # No node is ready without a majority, so the pods must not wait for each other.
+  podManagementPolicy: Parallel
+  # A restarted node needs time to catch up, and cluster DNS may keep its old address for 30 s.
+  minReadySeconds: 60
+  selector:
+    matchLabels: {app.kubernetes.io/name: ringkv}
+  template:
+    metadata:
+      labels: {app.kubernetes.io/name: ringkv}
+    spec:
+      automountServiceAccountToken: false
+      enableServiceLinks: false
+      terminationGracePeriodSeconds: 30
+      affinity:
+        # Two replicas on one machine would fail together.
+        podAntiAffinity:
+          requiredDuringSchedulingIgnoredDuringExecution:
+            - topologyKey: kubernetes.io/hostname
+              labelSelector:
+                matchLabels: {app.kubernetes.io/name: ringkv}
+      securityContext:
+        runAsNonRoot: true
+        runAsUser: 7400
+        runAsGroup: 7400
+        fsGroup: 7400
+        fsGroupChangePolicy: OnRootMismatch
+        # This profile usually blocks io_uring. The node then uses epoll.
+        seccompProfile: {type: RuntimeDefault}
+      containers:
+        - name: kvnode
+          image: ringkv:0.1.0
+          command:
+            - kvnode
+            - --listen=0.0.0.0:7400
+            - --advertise=$(POD_NAME).ringkv.$(POD_NAMESPACE).svc:7400
+            - --name=$(POD_NAME)
+            - --seeds=ringkv.$(POD_NAMESPACE).svc:7400
+            # The volume's root belongs to root, so the node creates a directory of its own.
+            - --data-dir=/var/lib/ringkv/data
+            - --tls-dir=/etc/ringkv/tls
+            # One store for each requested CPU. The count is fixed at a pod's first start.
+            - --stores=2
+            - --pin=none
+            - --log-format=json
+          env:
+            - {name: POD_NAME, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
+            - {name: POD_NAMESPACE, valueFrom: {fieldRef: {fieldPath: metadata.namespace}}}
+          ports:
+            - {name: ringkv, containerPort: 7400, protocol: TCP}
+            - {name: gossip, containerPort: 7400, protocol: UDP}
+          # The node takes 70% of the memory limit as its budget. A CPU limit would pause it, and cause elections.
+          resources:
+            requests: {cpu: "2", memory: 4Gi}
+            limits: {memory: 4Gi}
+          # /livez also succeeds during a long recovery, so no startup probe is needed.
+          livenessProbe:
+            httpGet: {path: /livez, port: 7400}
+            periodSeconds: 10
+            timeoutSeconds: 5
+            failureThreshold: 6
+          readinessProbe:
+            httpGet: {path: /readyz, port: 7400}
+            periodSeconds: 5
+            timeoutSeconds: 3
+          securityContext:
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities: {drop: [ALL]}
+          volumeMounts:
+            - {name: data, mountPath: /var/lib/ringkv}
+            - {name: tls, mountPath: /etc/ringkv/tls, readOnly: true}
+      volumes:
+        - {name: tls, secret: {secretName: ringkv-tls, defaultMode: 0440}}
+  volumeClaimTemplates:
+    - metadata:
+        name: data
+      spec:
+        accessModes: [ReadWriteOnce]
+        resources:
+          requests: {storage: 100Gi}
+---
+# With 3 replicas, a shard needs all but one of its nodes.
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata:
+  name: ringkv
+spec:
+  maxUnavailable: 1
+  selector:
+    matchLabels: {app.kubernetes.io/name: ringkv}
+---
+# Founds the cluster. If the Job runs again, that is refused, and the second command confirms that the cluster exists.
+apiVersion: batch/v1
+kind: Job
+metadata:
+  name: ringkv-init
+spec:
+  backoffLimit: 20
+  template:
+    spec:
+      restartPolicy: OnFailure
+      automountServiceAccountToken: false
+      enableServiceLinks: false
+      securityContext:
+        runAsNonRoot: true
+        runAsUser: 7400
+        runAsGroup: 7400
+        fsGroup: 7400
+        seccompProfile: {type: RuntimeDefault}
+      containers:
+        - name: init
+          image: ringkv:0.1.0
+          command:
+            - sh
+            - -c
+            - >-
+              kvctl cluster init --nodes 3 --tls-dir /etc/ringkv/tls
+              --credential-out /etc/ringkv/admin/admin.credential ||
+              kvctl cluster settings --credential-file /etc/ringkv/admin/admin.credential
+          env:
+            - {name: RINGKV_SEEDS, value: "ringkv:7400"}
+          securityContext:
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities: {drop: [ALL]}
+          volumeMounts:
+            - {name: tls, mountPath: /etc/ringkv/tls, readOnly: true}
+            - {name: admin, mountPath: /etc/ringkv/admin, readOnly: true}
+      volumes:
+        - {name: tls, secret: {secretName: ringkv-tls, defaultMode: 0440}}
+        - {name: admin, secret: {secretName: ringkv-admin, defaultMode: 0440}}
