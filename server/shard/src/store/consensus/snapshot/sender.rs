@@ -19,6 +19,8 @@ use std::collections::BTreeSet;
 
 /// Delay before an unanswered or refused offer is repeated, ns.
 const REOFFER_NS: u64 = 500_000_000;
+/// Time after which an offer that nobody fetches gives its slot to a queued transfer, ns.
+const UNANSWERED_NS: u64 = 2_000_000_000;
 /// Maximum time for which an offer waits for a flush and for a running compaction, ns.
 const PREPARE_NS: u64 = 5_000_000_000;
 /// Interval at which the sender checks whether those jobs have finished, ns.
@@ -183,8 +185,11 @@ impl<H: Host> Store<H> {
             }
             (&mut Phase::Queued { from_ns }, Some(peer)) => {
                 let is_paused = is_move && self.are_moves_paused();
-                if now.boot_ns >= from_ns && !is_paused && self.net.links.is_up(route.1.store) && self.can_send(is_move)
-                {
+                let is_due = now.boot_ns >= from_ns && !is_paused && self.net.links.is_up(route.1.store);
+                if is_due && !self.can_send(is_move) {
+                    self.end_unanswered_round(now, route.1);
+                }
+                if is_due && self.can_send(is_move) {
                     self.begin_round(now, slot, route);
                     self.prepare_offer(now, slot, route, peer.matched, false);
                 }
@@ -210,6 +215,20 @@ impl<H: Host> Store<H> {
                     self.consensus.snapshots.outgoing.remove(&route);
                 }
             }
+        }
+    }
+
+    /// Frees a slot for the peer `waiting`, by ending one offer to another store that has stopped answering. Otherwise
+    /// one failed node could hold all slots, while a shard needs `waiting` for its majority.
+    fn end_unanswered_round(&mut self, now: Now, waiting: MemberId) {
+        let is_unanswered = |(route, outgoing): &(&Route, &Outgoing<DiskOf<H>>)| {
+            let Phase::Offered(offer) = &outgoing.phase else { return false };
+            let is_fetching = offer.resend_ns.is_none() && self.net.links.is_up(route.1.store);
+            route.1.store != waiting.store && !is_fetching && now.boot_ns >= offer.heard_ns + UNANSWERED_NS
+        };
+        let route = self.consensus.snapshots.outgoing.iter().find(is_unanswered).map(|(&route, _)| route);
+        if let Some((route, slot)) = route.and_then(|route| Some((route, self.shards.slot_of(route.0)?))) {
+            self.end_round(now, slot, route, 0);
         }
     }
 
