@@ -160,11 +160,19 @@ async fn finish(founder: &ClusterArgs, security: &SecurityArgs) -> anyhow::Resul
     json["credential_file"] = path.into();
     if security.data_dir.is_some() {
         let created = join::create(&admin, &credential, join::FIRST_TTL, security.join_token_out.as_deref()).await?;
-        text += &format!(
-            "\n\nFor 1 hour, other nodes can join with the following token. Start them with `kvnode --tls`, and \
-             either set\nRINGKV_JOIN_TOKEN for them, or paste the token into `kvctl node join` on their host.\n\n    {}",
-            created.get("token").unwrap_or(&created["file"]).as_str().unwrap_or_default()
-        );
+        text += &match &security.join_token_out {
+            Some(file) => format!(
+                "\n\nFor 1 hour, other nodes can join with the token in {}. Start them with `kvnode --tls`, and \
+                 either pass\nthem --join-token-file, or paste the token into `kvctl node join` on their host.",
+                file.display()
+            ),
+            None => format!(
+                "\n\nFor 1 hour, other nodes can join with the following token. Start them with `kvnode --tls`, and \
+                 either set\nRINGKV_JOIN_TOKEN for them, or paste the token into `kvctl node join` on their host.\
+                 \n\n    {}",
+                created["token"].as_str().unwrap_or_default()
+            ),
+        };
         json["join"] = created;
     }
     Ok((json, text))

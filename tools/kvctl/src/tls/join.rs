@@ -6,7 +6,7 @@ use std::path::Path;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, anyhow};
+use anyhow::{Context, anyhow, ensure};
 use futures_util::future::select_ok;
 use ringkv::Credential;
 use ringkv_pki::{JOIN_TOKEN_FILE, JoinToken, write_private};
@@ -33,6 +33,7 @@ const TOKEN_BYTES_MAX: u64 = 16 << 10;
 
 /// Creates a join token, and writes it to `out` if that is given. Returns the command's JSON fields.
 pub async fn create(admin: &Admin, pins: &Credential, ttl: Duration, out: Option<&Path>) -> anyhow::Result<Value> {
+    out.map_or(Ok(()), check_replaceable)?;
     let token = Token::generate(rand::random());
     let (hash, grants) = (token.hash(), vec![Grant::cluster(Right::Join)]);
     let name = format!("join-{:08x}", rand::random::<u32>());
@@ -44,6 +45,18 @@ pub async fn create(admin: &Admin, pins: &Credential, ttl: Duration, out: Option
     let Some(path) = out else { return Ok(json!({"name": name, "token": text})) };
     write_private(path, &(text + "\n"), None).with_context(|| format!("cannot write {}", path.display()))?;
     Ok(json!({"name": name, "file": path.display().to_string()}))
+}
+
+/// Fails if `path` holds anything but a join token. It could be the only copy of the administrator's credential.
+fn check_replaceable(path: &Path) -> anyhow::Result<()> {
+    let mut old = Vec::new();
+    if path.is_file() {
+        let read = std::fs::File::open(path).and_then(|file| file.take(TOKEN_BYTES_MAX).read_to_end(&mut old));
+        read.with_context(|| format!("cannot read {}", path.display()))?;
+    }
+    let is_token = String::from_utf8_lossy(&old).parse::<JoinToken>().is_ok_and(|token| !token.seeds.is_empty());
+    ensure!(old.is_empty() || is_token, "{} exists and holds no join token; choose another file", path.display());
+    Ok(())
 }
 
 /// Runs `kvctl node token`. The text output is the token alone, for use in scripts.

@@ -14,6 +14,8 @@ fn recovered_cluster_keeps_its_credentials_and_grows_back() {
     cluster.wait("status", 0, |_| true);
     assert_eq!(cluster.ok("get greeting"), "hello");
     let token = cluster.path("token");
+    cluster.fails(&format!("node token --join-token-out {}", cluster.path("admin")), 2, &["holds no join token"]);
+    cluster.ok(&format!("node token --join-token-out {token}"));
     for node in 2..=3 {
         std::fs::remove_dir_all(cluster.data_dir(node)).unwrap();
         cluster.start_secured(node, &["--join-token-file", &token]);
