@@ -37,6 +37,8 @@ use std::sync::Arc;
 const REQUESTS_KEPT: usize = 64;
 /// Maximum number of requests that are queued or await their reply. Further requests are dropped; their senders retry.
 const REQUESTS_MAX: usize = 1024;
+/// Maximum number of commands that a plan assumes.
+const ASSUMED_MAX: usize = 256;
 /// Maximum time for which a reply waits until all live stores have the new map, ns.
 const SPREAD_TIMEOUT_NS: u64 = 2_000_000_000;
 /// Minimum time between two epochs, ns. Changes within this time share an epoch.
@@ -267,6 +269,20 @@ impl Controller {
     fn plan(&self, now: Now, health: &Health, assumed: &[Command]) -> AdminReply {
         if !health.is_complete {
             return AdminReply::Unavailable("the meta leader is waiting for the first report of a store".into());
+        }
+        // Planning blocks the store's event loop, and needs only the right to monitor.
+        let nodes = &self.map.nodes;
+        let (weight_max, stores_max) = nodes.iter().fold((100, 8), |(w, s), it| (it.weight.max(w), it.stores.max(s)));
+        let is_costly = |command: &Command| match command {
+            Command::Join(profile) => profile.weight / 8 > weight_max || profile.stores / 8 > stores_max,
+            Command::CreateKeyspace { .. } | Command::RaiseVersions { .. } => true,
+            _ => false,
+        };
+        if assumed.len() > ASSUMED_MAX || assumed.iter().any(is_costly) {
+            return AdminReply::Refused(format!(
+                "a plan can assume at most {ASSUMED_MAX} commands, no new shards, and no node with more than 8 times the \
+                 weight or the stores of the largest member"
+            ));
         }
         // A plan needs only the right to monitor, so its refusals must reveal nothing about the tokens.
         let mut map = ClusterMap { security: None, ..ClusterMap::clone(&self.map) };

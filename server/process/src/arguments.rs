@@ -22,8 +22,16 @@ struct Generate {
 /// Parses the arguments of the process, like [`Parser::parse`].
 ///
 /// With `--completions SHELL` or `--man-pages DIR` as its only option, the process writes that output and exits. The
-/// exit code is 0, or 2 if the output cannot be written.
+/// exit code is 0, or 2 if the output cannot be written. It also exits with 2 if an argument is a credential or a join
+/// token, which the parser's error would repeat.
 pub fn parse<C: Parser>() -> C {
+    if let Some(number) = std::env::args_os().position(|argument| holds_secret(&argument.to_string_lossy())) {
+        errln!(
+            "argument {number} is a credential or a join token, which other users can see in the process list; pass \
+             the name of a file that holds it, or see --help"
+        );
+        std::process::exit(2);
+    }
     let mut command = C::command().args(Generate::augment_args(Command::new("")).get_arguments());
     // These options have their own parser, because the program's parser may require a subcommand.
     let first = std::env::args_os().nth(1).unwrap_or_default();
@@ -33,6 +41,12 @@ pub fn parse<C: Parser>() -> C {
     }
     let matches = command.get_matches_mut();
     C::from_arg_matches(&matches).unwrap_or_else(|error| error.format(&mut command).exit())
+}
+
+/// Returns whether `argument` contains the text form of a credential: a prefix, and then pins and a token in Base64.
+fn holds_secret(argument: &str) -> bool {
+    let is_encoded = |c: &char| c.is_ascii_alphanumeric() || "-_.".contains(*c);
+    argument.split("ringkv1.").skip(1).any(|rest| rest.chars().take_while(is_encoded).count() >= 64)
 }
 
 impl Generate {

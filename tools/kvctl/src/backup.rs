@@ -142,6 +142,9 @@ async fn run_create(location: &str, is_full: bool, args: &ClusterArgs) -> anyhow
         return Err(refused("the cluster has an unfinished restore; finish it with `kvctl backup restore`".into()));
     }
     let repository = location::open(location, true)?;
+    if let Some(problem) = repository.catalog().await?.complete.last().and_then(future_dated) {
+        errln!("kvctl: {problem}");
+    }
     let bar = progress_bar(None, "{spinner} backing up {msg}: {human_pos} keys ({per_sec})");
     let created = create::create(&repository, &mut cluster, (id, is_full), &bar).await;
     drop(bar);
@@ -217,6 +220,9 @@ async fn run_prune(
     args: &ClusterArgs,
 ) -> anyhow::Result<ExitCode> {
     let plan = prune::plan(repository, retention, now_ms()).await?;
+    if let Some(problem) = plan.kept.last().and_then(future_dated) {
+        return Err(refused(format!("nothing was pruned, because {problem}")));
+    }
     let freed_bytes = if is_dry_run { 0 } else { prune::prune(repository, &plan).await? };
     let [kept, deleted] = [&plan.kept, &plan.expired].map(|ids| Vec::from_iter(ids.iter().map(BackupId::to_string)));
     let (number, rest) = (count(deleted.len(), "backup"), kept.len());
@@ -228,6 +234,16 @@ async fn run_prune(
     let json = json!({"deleted": deleted, "kept": kept, "freed_bytes": freed_bytes, "dry_run": is_dry_run});
     print_result(args, json, text);
     Ok(ExitCode::SUCCESS)
+}
+
+/// Describes a backup whose ID is ahead of the clock. It would pass for the newest in a restore and in a prune.
+fn future_dated(id: &BackupId) -> Option<String> {
+    const SKEW_MAX_MS: u64 = 60_000;
+    (id.started_ms > now_ms() + SKEW_MAX_MS).then(|| {
+        format!(
+            "backup {id} is dated in the future and counts as the newest; correct the clock, or delete its manifest"
+        )
+    })
 }
 
 fn key_bar(verb: &str, manifest: &Manifest) -> ProgressBar {

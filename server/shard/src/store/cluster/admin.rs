@@ -46,6 +46,20 @@ fn is_audited(sender: &Principal, command: &Command) -> bool {
     *sender != Principal::Anyone && !matches!(command, Command::Plan(_))
 }
 
+/// Returns the half of a request's ID that the log shows. With the whole ID, a reader could pose as a retry.
+fn logged_id(request: &AdminRequest) -> u64 {
+    request.id >> 32
+}
+
+/// Returns whether `reply` may go to the sender of `command`. Clients choose the IDs, so two senders may share one.
+fn may_receive(command: &Command, reply: &AdminReply) -> bool {
+    match reply {
+        AdminReply::Trust(_) => *command == Command::ReadTrust,
+        AdminReply::Tokens(_) => *command == Command::ListTokens,
+        _ => true,
+    }
+}
+
 impl<H: Host> Store<H> {
     pub(crate) fn on_admin_request(&mut self, reply_to: ReplyTo, body: &[u8]) {
         let request = match AdminRequest::decode(body) {
@@ -85,8 +99,8 @@ impl<H: Host> Store<H> {
             Command::ReplaceTrust(_) => "\"replace_trust\"".to_owned(),
             command => serde_json::to_string(command).unwrap_or_default(),
         };
-        let (from, id) = (self.remote_name(reply_to.conn), request.id);
-        tracing::info!(target: "audit", "audit: {sender} at {from} sends request {id:016x}: {command}");
+        let (from, id) = (self.remote_name(reply_to.conn), logged_id(request));
+        tracing::info!(target: "audit", "audit: {sender} at {from} sends request {id:08x}: {command}");
     }
 
     /// Passes the outcome of a forwarded request to its sender and to the audit log.
@@ -98,7 +112,7 @@ impl<H: Host> Store<H> {
                 AdminReply::Unavailable(reason) => format!("has an unknown outcome: {reason}"),
                 _ => "is answered".to_owned(),
             };
-            tracing::info!(target: "audit", "audit: request {:016x} of {sender} {outcome}", request.id);
+            tracing::info!(target: "audit", "audit: request {:08x} of {sender} {outcome}", logged_id(&request));
         }
         self.send_admin_reply(reply_to, reply);
     }
@@ -141,8 +155,8 @@ impl<H: Host> Store<H> {
     }
 
     pub(super) fn on_admin_reply(&mut self, id: u64, reply: &AdminReply) {
-        let answered: Vec<_> =
-            self.cluster.forwards.waiting.extract_if(.., |forward| forward.request.id == id).collect();
+        let is_answered = |it: &mut Forward| it.request.id == id && may_receive(&it.request.command, reply);
+        let answered: Vec<_> = self.cluster.forwards.waiting.extract_if(.., is_answered).collect();
         answered.into_iter().for_each(|forward| self.finish_forward(forward, reply));
     }
 
@@ -152,5 +166,17 @@ impl<H: Host> Store<H> {
         if let Some(out) = self.net.conns.reply_buffer(reply_to.conn) {
             frame::encode(Kind::AdminReply, reply_to.id, &body, out);
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn secret_replies_go_only_to_the_command_that_may_read_them() {
+        let (trust, tokens) = (AdminReply::Trust(Default::default()), AdminReply::Tokens(Vec::new()));
+        assert!(may_receive(&Command::ReadTrust, &trust) && may_receive(&Command::ListTokens, &tokens));
+        assert!(![trust, tokens].iter().any(|reply| may_receive(&Command::Plan(Vec::new()), reply)));
     }
 }

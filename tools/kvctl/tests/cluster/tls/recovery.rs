@@ -15,6 +15,9 @@ fn recovered_cluster_keeps_its_credentials_and_grows_back() {
     assert_eq!(cluster.ok("get greeting"), "hello");
     let token = cluster.path("token");
     cluster.fails(&format!("node token --join-token-out {}", cluster.path("admin")), 2, &["holds no join token"]);
+    let secret = cluster.admin().expose();
+    let refusal = cluster.run(&format!("status {secret}"));
+    assert!(refusal.code == 2 && refusal.stderr.contains("process list") && !refusal.stderr.contains(&secret));
     cluster.ok(&format!("node token --join-token-out {token}"));
     for node in 2..=3 {
         std::fs::remove_dir_all(cluster.data_dir(node)).unwrap();
