@@ -46,7 +46,9 @@ fn tokens_are_created_listed_and_revoked_and_the_log_has_names_but_no_secrets() 
     (0..12).for_each(|_| drop(cluster.ok(&format!("moves pause --credential-file {ops}"))));
     (0..12).for_each(|_| drop(cluster.ok(&format!("moves resume --credential-file {ops}"))));
     cluster.ok(&format!("tls rotate --credential-file {ops}"));
-    cluster.fails(&format!("token revoke {}", fs::read_to_string(&app).unwrap()), 1, &["but got its secret"]);
+    let credential = fs::read_to_string(&app).unwrap();
+    cluster.fails(&format!("token revoke {credential}"), 2, &["process list"]);
+    cluster.fails(&format!("token revoke -- {}", credential.rsplit('.').next().unwrap()), 1, &["but got its secret"]);
     cluster.ok(&format!("token revoke app --credential-file {ops}"));
     for line in ["get key", "put key other", "keyspace list"] {
         cluster.fails(&format!("{line} --credential-file {app}"), 9, &["(not applied)", "revoked or unknown"]);
