@@ -116,7 +116,7 @@ fn waiting_node_rejects_clients_stops_on_request_and_never_founds_by_itself() {
     node.close_stdin();
     assert_eq!(node.wait().0, 0);
     let (code, log) = Node::spawn(&env, &[]).wait();
-    assert!(code == 3 && log.contains("pass --seeds again"), "{code}: {log}");
+    assert!(code == 3 && log.contains("pass --seeds or --tls again"), "{code}: {log}");
     assert!(!env.data_dir().join("store-0000").exists());
 }
 

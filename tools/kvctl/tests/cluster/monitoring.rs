@@ -30,8 +30,10 @@ fn prometheus_serves_the_dashboard_and_fires_the_alert_of_a_killed_node() {
     promtool("test rules alerts.test.yml", "");
     wait("Prometheus scrapes all nodes", || server.values("sum(ringkv_ready)") == [3.0]);
     load_until_counted(&cluster, &server);
-    for query in dashboard_queries().iter().chain(&rule_selectors(&server)) {
-        wait(&format!("{query} has data"), || !server.values(query).is_empty());
+    // Only a secured node has certificates. The tests of TLS check that metric.
+    let selectors = rule_selectors(&server).into_iter().filter(|it| it != "ringkv_tls_expiry_timestamp_seconds");
+    for query in dashboard_queries().into_iter().chain(selectors) {
+        wait(&format!("{query} has data"), || !server.values(&query).is_empty());
     }
 
     // A slow or nearly full disk may fire other alerts.
