@@ -155,6 +155,8 @@ impl<T> Replica<T> {
         };
         // The owners may have changed during the scan.
         let (seen_by_all, changed) = (self.seen_by_all(), self.purge.changed.clone());
+        // With a new owner, this pass leaves tombstones that the same `seen` covers once that owner has reported.
+        self.purge.searched_with.take_if(|began| seen_by_all.as_ref().is_none_or(|now| !now.covers_all(began)));
         let next_leaf = next.as_ref().and_then(|next| self.merkle.leaf_of(next));
         let mut rows = rows.into_iter().peekable();
         for &leaf in leaves.iter().take_while(|&&leaf| next_leaf.is_none_or(|next_leaf| leaf <= next_leaf)) {
