@@ -99,7 +99,7 @@ pub fn authenticate(
         (Transport::Node, _) => Ok(Principal::Node),
         (Transport::Unsecured, None) => Ok(Principal::Anyone),
         _ if hello.role == Role::Store => Err(HandshakeStatus::NotANode),
-        // A node with TLS whose map has no tokens can authenticate nobody, and must not serve everybody instead.
+        // A node with TLS cannot authenticate a client if its map has no tokens, so it refuses the client.
         (Transport::Anonymous, None) | (Transport::Unsecured, Some(_)) => Err(HandshakeStatus::NoToken),
         (Transport::Anonymous, Some(security)) => {
             let token = hello.token.ok_or(HandshakeStatus::NoToken)?;

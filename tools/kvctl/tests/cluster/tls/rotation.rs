@@ -72,7 +72,7 @@ async fn greet(cluster: &Cluster, node: u16, identity: &Identity, role: Role) ->
     (stream, reply.status)
 }
 
-/// Returns what an attacker has who has copied the disk of a node.
+/// Returns the secrets that an attacker gets from a copy of a node's disk.
 async fn steal_identity(cluster: &Cluster) -> Identity {
     let (dialer, seeds) =
         (Dialer::new(PATIENCE).with_credential(Some(cluster.admin())), [cluster.address(1).parse().unwrap()]);
