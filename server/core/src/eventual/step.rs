@@ -139,7 +139,7 @@ pub struct Rows {
 pub struct Coordinated {
     /// The key.
     pub key: ObjectKey,
-    /// The client's update.
+    /// The client's update, or the deletion that the purge repeats.
     pub update: Update,
     /// The name of the write.
     pub dot: Dot,

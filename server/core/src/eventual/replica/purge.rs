@@ -3,6 +3,8 @@
 //! A tombstone goes once the own `seen` and the report of every other owner cover its clock. No owner holds the old
 //! value then, and `seen` rejects any copy of it that is still in transit. There is no grace period: an owner that is
 //! away only delays the purge. A pass also compares each leaf's hash with its objects.
+//!
+//! A last-writer-wins tombstone that still holds a losing value needs a further step: see [`Replica::repeat_deletion`].
 
 use super::Replica;
 use super::objects::Stored;
@@ -12,6 +14,7 @@ use bytes::Bytes;
 use ringkv_wire::eventual::clock::VersionVector;
 use ringkv_wire::eventual::log::Phase;
 use ringkv_wire::eventual::object::ObjectKey;
+use ringkv_wire::eventual::request::Update;
 use ringkv_wire::ids::KeyspaceId;
 
 /// Pause between two passes, ns.
@@ -184,15 +187,30 @@ impl<T> Replica<T> {
     ) {
         let (Ok(key), Ok(stored)) = (ObjectKey::from_bytes(key), Stored::decode(value)) else { return };
         let is_tombstone = stored.object.is_tombstone();
-        let is_purged = is_tombstone && seen_by_all.is_some_and(|seen| seen.covers_all(&stored.object.clock));
+        let is_due = is_tombstone && seen_by_all.is_some_and(|seen| seen.covers_all(&stored.object.clock));
+        let is_purged = is_due && stored.object.items.iter().all(|item| item.value.is_none());
         // The keys of these keyspaces have not changed since before the scan, even if their leaf has.
         if is_purged || dropped.contains(&key.keyspace()) {
             cx.out.counters.tombstones_purged += u64::from(is_purged);
-            self.store(cx, &key, Some(&stored), None);
-        } else {
-            remains.hash ^= key.hash_with(&stored.bytes);
-            remains.has_tombstone |= is_tombstone;
+            return self.store(cx, &key, Some(&stored), None);
         }
+        let repeated = is_due.then(|| self.repeat_deletion(cx, &key, &stored)).flatten();
+        remains.hash ^= key.hash_with(&repeated.unwrap_or(stored).bytes);
+        remains.has_tombstone |= is_tombstone;
+    }
+
+    /// Replaces a last-writer-wins tombstone that holds a losing value by a new deletion, and returns that.
+    ///
+    /// An owner may have purged the deletion before the value arrived from an evacuated node. The value is the winner
+    /// there, although that owner's `seen` covers both writes. The new dot makes every owner merge the outcome before
+    /// any of them purges it. The timestamp stays, so that the deletion wins against no further write.
+    fn repeat_deletion(&mut self, cx: &mut Step<'_, T>, key: &ObjectKey, tombstone: &Stored) -> Option<Stored> {
+        if self.check_serving().is_err() {
+            self.purge.searched_with = None;
+            return None;
+        }
+        let deletion = (Update::Assign(None), tombstone.object.winner()?.timestamp);
+        self.log_write(cx, key, Some(tombstone.clone()), deletion).ok().map(|(_, stored)| stored)
     }
 
     fn finish_leaf(&mut self, cx: &mut Step<'_, T>, leaf: u16, remains: &Remains) {

@@ -107,7 +107,7 @@ impl<T> Replica<T> {
         self.writes.insert(id, write);
     }
 
-    /// Applies one update under a new dot, and logs the result.
+    /// Validates and logs one update of a client.
     fn write(
         &mut self,
         cx: &mut Step<'_, T>,
@@ -121,9 +121,22 @@ impl<T> Replica<T> {
         if update.context().is_some_and(|context| !context.belongs_to(cx.map.cluster, key.keyspace(), key.key())) {
             return Err(Status::BadContext);
         }
-        let dot = Dot { actor: self.state().actor, counter: self.journal.reserve(cx.out) };
         let timestamp = self.state().timestamp.saturating_add(1).max(cx.now.wall_ms.saturating_mul(1 << 16));
-        let empty = Object::new(resolve);
+        let written = self.log_write(cx, key, old, (update, timestamp))?;
+        cx.out.counters.eventual_writes += 1;
+        Ok(written)
+    }
+
+    /// Applies `update` with `timestamp` under a new dot, and logs the result.
+    pub(super) fn log_write(
+        &mut self,
+        cx: &mut Step<'_, T>,
+        key: &ObjectKey,
+        old: Option<Stored>,
+        (update, timestamp): (Update, u64),
+    ) -> Result<(Dot, Stored), Status> {
+        let dot = Dot { actor: self.state().actor, counter: self.journal.reserve(cx.out) };
+        let empty = Object::new(update.resolve());
         let before = old.as_ref().map_or(&empty, |old| &old.object);
         let new = Stored::new(apply(before, &update, (dot, timestamp), &self.state().seen)?);
         if new.bytes.len() > VALUE_BYTES_MAX {
@@ -131,7 +144,6 @@ impl<T> Replica<T> {
         }
         self.store(cx, key, old.as_ref(), Some(&new));
         self.journal.state_mut().seen.add(dot);
-        cx.out.counters.eventual_writes += 1;
         if let Some(coordinated) = &mut cx.out.coordinated {
             let (key, before, after) = (key.clone(), old.map(|old| old.object), new.object.clone());
             coordinated.push(Coordinated { key, update, dot, before, after });

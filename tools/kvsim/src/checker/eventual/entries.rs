@@ -75,6 +75,12 @@ impl Eventual {
         if !is_tombstone(object) {
             return Err(("Dropped write", format!("removes {}, which has a value", name(key))));
         }
+        if has_value(object) {
+            return Err((
+                "Premature purge",
+                format!("purges {} with a losing value, which may win elsewhere", name(key)),
+            ));
+        }
         let lacks_tombstone = |owner: &_| {
             let log = self.replicas.get(&(shard, *owner));
             let seen = log.map(|log| &log.state(if *owner == member { LATEST } else { log.durable }).seen);
@@ -137,6 +143,11 @@ fn foreign(seen: &VersionVector, own: Actor) -> impl Iterator<Item = (Actor, u64
 pub fn is_tombstone(object: &Object) -> bool {
     let last = object.items.iter().max_by_key(|item| (item.timestamp, item.dot));
     last.is_none_or(|item| item.value.is_none())
+}
+
+/// Returns whether `object` holds a value, even if that loses against a deletion.
+pub fn has_value(object: &Object) -> bool {
+    object.items.iter().any(|item| item.value.is_some())
 }
 
 /// Formats an entry of `shard` for the log of a replay.

@@ -1,5 +1,6 @@
 //! Records the writes that coordinators make, and derives what each one must add and what it supersedes.
 
+use super::entries::{has_value, is_tombstone};
 use super::history::{KeyHistory, Write, covers, describe_update};
 use super::replica::LATEST;
 use super::write_set::WriteSet;
@@ -19,6 +20,18 @@ pub struct Coordinated<'a> {
     pub after: &'a Object,
 }
 
+impl Coordinated<'_> {
+    /// Returns whether the write only repeats a deletion that has won against a value, with the same timestamp. The
+    /// purge makes such a write without a call.
+    fn is_repeated_deletion(&self) -> bool {
+        let timestamp = |object: &Object| object.items.iter().map(|item| item.timestamp).max();
+        *self.update == Update::Assign(None)
+            && self.before.is_some_and(|before| {
+                is_tombstone(before) && has_value(before) && timestamp(before) == timestamp(self.after)
+            })
+    }
+}
+
 impl Eventual {
     /// Records a write that is not durable yet.
     pub(super) fn on_write(&mut self, replica: ReplicaKey, made: &Coordinated) {
@@ -29,10 +42,14 @@ impl Eventual {
             let write = format!("{dot} ({}) of {}", describe_update(update), name(key));
             self.violations.push(format!("{property}: {member} {shard}: the write {write} {problem}"));
         };
-        let calls = history.calls_with(update);
-        calls.executed += 1;
-        if calls.admitted == 0 || (matches!(update, Update::Increment(_)) && calls.executed > calls.admitted) {
-            report("Extra write", format!("is number {} for {} such calls", calls.executed, calls.admitted));
+        if made.is_repeated_deletion() {
+            self.counted.push("deletions_repeated");
+        } else {
+            let calls = history.calls_with(update);
+            calls.executed += 1;
+            if calls.admitted == 0 || (matches!(update, Update::Increment(_)) && calls.executed > calls.admitted) {
+                report("Extra write", format!("is number {} for {} such calls", calls.executed, calls.admitted));
+            }
         }
         let log = self.replicas.get_mut(&replica).expect("the replica is open");
         // A replica that has lost data takes a new actor.
@@ -108,7 +125,9 @@ fn check_result(history: &KeyHistory, write: &Write, made: &Coordinated, reflect
     if !covers(&made.after.clock, write.dot) {
         return Err(format!("is missing from the clock {}", made.after.clock));
     }
-    let (Update::Assign(_), Some(item)) = (&write.update, &write.item) else { return Ok(()) };
+    let (Update::Assign(_), Some(item), false) = (&write.update, &write.item, made.is_repeated_deletion()) else {
+        return Ok(());
+    };
     let is_later = |n: &usize| history.writes[*n].item.as_ref().is_some_and(|old| old.timestamp >= item.timestamp);
     match reflected.clone().union(&write.supersedes).iter().find(is_later) {
         Some(old) => Err(format!("has no higher timestamp than the earlier {}", history.describe(old))),

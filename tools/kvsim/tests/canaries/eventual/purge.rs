@@ -1,10 +1,12 @@
 //! Bugs that purge a tombstone too early, or bring a value back after its tombstone is gone.
 
 use super::harness::{NAME, Setup};
-use super::stage::{Stage, assert_caught};
+use super::stage::{Stage, assert_caught, assert_passes};
+use ringkv_wire::eventual::Resolve;
 use ringkv_wire::eventual::clock::VersionVector;
 use ringkv_wire::eventual::log::Phase;
 use ringkv_wire::eventual::peer::{Body, Objects};
+use ringkv_wire::eventual::request::Update;
 use ringkv_wire::ids::{NodeId, ShardId};
 use ringkv_wire::msg::admin::Command;
 use std::cell::RefCell;
@@ -50,6 +52,36 @@ fn seen_erased_before_an_old_hint_arrives() {
         stage.plant_in_entries(c, |entry| entry.state.seen = VersionVector::EMPTY);
         stage.start(holder);
         stage.wait_until("the hint is delivered", || stage.total("hints_delivered") > 0);
+    });
+}
+
+/// One owner has purged a deletion when an older put arrives from an evacuated node. The put wins only there.
+#[test]
+fn late_put_does_not_survive_on_the_one_owner_that_has_purged() {
+    assert_passes(Setup { nodes: 4, resolve: Resolve::Lww, replace_after_ms: 3_000, ..Setup::default() }, |stage| {
+        let ([evacuated, ..], machine) = (stage.owners::<3>(), stage.cluster.net.add_machine());
+        let cut_off = stage.new_caller(machine).eventual(stage.keyspace, "page").via(evacuated).w(1);
+        stage.set_cut(machine, evacuated, true);
+        stage.set_isolated(evacuated, true);
+        stage.wait_for_evacuation(evacuated);
+        stage.update(&cut_off, Update::Assign(Some("old".into())));
+        stage.sleep(PURGE_MS);
+        stage.refresh_map(&stage.caller);
+        let owners @ [early, ..] = stage.owners::<3>();
+        let objects = || owners.map(|node| stage.replica(node).map_or(0, |replica| replica.objects));
+        // Only one owner gets the reports of the others.
+        stage.lose(move |(from, to), message| {
+            from != evacuated && to != early && matches!(message.body, Body::Summary(_))
+        });
+        stage.update(&stage.key("page").via(early).w(3), Update::Assign(None));
+        stage.wait_until("one owner has purged", || objects() == [0, 1, 1]);
+        stage.set_isolated(evacuated, false);
+        stage.wait_until("the put has arrived everywhere", || {
+            owners.iter().all(|&node| stage.stored(node, "page") == ["old"])
+        });
+        stage.clear_rules();
+        stage.settle();
+        stage.converge();
     });
 }
 

@@ -77,9 +77,14 @@ impl Deref for Stage {
     }
 }
 
+/// Asserts that `play` passes. It may lose and delay messages, and plants nothing.
+pub fn assert_passes(setup: Setup, play: impl Fn(&Stage)) {
+    Stage::new(setup, false).run_to_end(play);
+}
+
 /// Asserts that `play` passes without its bug, and that with it a violation starts with `expected`.
 pub fn assert_caught(expected: &str, setup: impl Fn() -> Setup, play: impl Fn(&Stage)) {
-    Stage::new(Setup { ignored_violations: &[], ..setup() }, false).run_to_end(&play);
+    assert_passes(Setup { ignored_violations: &[], ..setup() }, &play);
     let stage = Stage::new(setup(), true);
     let panic = catch_unwind(AssertUnwindSafe(|| stage.run_to_end(&play))).expect_err("the checker has missed the bug");
     let text = panic.downcast_ref::<String>().cloned().unwrap_or_default();

@@ -34,6 +34,20 @@ fn tombstones_stay_while_an_owner_is_away_and_all_go_after_its_return() {
 }
 
 #[test]
+fn deletion_that_wins_against_a_concurrent_put_is_purged_with_it() {
+    let script = Setup { resolve: Resolve::Lww, ..Setup::default() }.start();
+    let ([a, b, c], page) = (script.owners(), script.key("page"));
+    script.isolate(a);
+    script.update(&page.via(a).w(1), Update::Assign(Some("old".into())));
+    script.sleep(DETECTION_MS);
+    script.update(&page.via(b).w(1), Update::Assign(None));
+    script.set_isolated(a, false);
+    script.converge();
+    assert_eq!([a, b, c].map(|node| script.replica(node).unwrap().objects), [0; 3]);
+    script.verify();
+}
+
+#[test]
 fn hints_count_as_copies_survive_a_power_loss_and_reach_the_returning_owners() {
     let script = Setup { nodes: 5, ..Setup::default() }.start();
     let ([a, b, c], holders, keys) = (script.owners(), script.other_nodes(), script.keys("k", KEYS));
