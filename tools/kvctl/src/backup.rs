@@ -181,7 +181,7 @@ async fn run_list(repository: &Repository, args: &ClusterArgs) -> anyhow::Result
 
 async fn run_verify(selection: Selection, args: &ClusterArgs) -> anyhow::Result<ExitCode> {
     let repository = location::open(&selection.location, false)?;
-    let (id, manifest) = repository.find(selection.backup).await?;
+    let (id, manifest) = select(&repository, selection.backup).await?;
     layer::verify(&repository, &manifest, &key_bar("verifying", &manifest)).await?;
     print_result(args, manifest_json(id, &manifest), format!("verified {}", describe(id, &manifest)));
     warn_of_gaps(&manifest);
@@ -190,7 +190,7 @@ async fn run_verify(selection: Selection, args: &ClusterArgs) -> anyhow::Result<
 
 async fn run_restore(selection: Selection, args: &ClusterArgs) -> anyhow::Result<ExitCode> {
     let repository = &location::open(&selection.location, false)?;
-    let (id, ref manifest) = repository.find(selection.backup).await?;
+    let (id, ref manifest) = select(repository, selection.backup).await?;
     let (admin, totals) = (Admin::connect(args).await?, Totals::default());
     let mut restore = Restore { repository, id, manifest, args, admin, totals };
     // The first check only saves the wait for the verification, which may take hours.
@@ -219,10 +219,7 @@ async fn run_prune(
     is_dry_run: bool,
     args: &ClusterArgs,
 ) -> anyhow::Result<ExitCode> {
-    let plan = prune::plan(repository, retention, now_ms()).await?;
-    if let Some(problem) = plan.kept.last().and_then(future_dated) {
-        return Err(refused(format!("nothing was pruned, because {problem}")));
-    }
+    let plan = plan_prune(repository, retention).await?;
     let freed_bytes = if is_dry_run { 0 } else { prune::prune(repository, &plan).await? };
     let [kept, deleted] = [&plan.kept, &plan.expired].map(|ids| Vec::from_iter(ids.iter().map(BackupId::to_string)));
     let (number, rest) = (count(deleted.len(), "backup"), kept.len());
@@ -234,6 +231,25 @@ async fn run_prune(
     let json = json!({"deleted": deleted, "kept": kept, "freed_bytes": freed_bytes, "dry_run": is_dry_run});
     print_result(args, json, text);
     Ok(ExitCode::SUCCESS)
+}
+
+/// Returns the backup `id`, or else the newest one. Refuses to choose if a wrong clock may have changed the order.
+async fn select(repository: &Repository, id: Option<BackupId>) -> anyhow::Result<(BackupId, Manifest)> {
+    let complete = repository.catalog().await?.complete;
+    match complete.last().and_then(future_dated) {
+        Some(problem) if id.is_none() && complete.len() > 1 => {
+            Err(refused(format!("name a backup with --backup, because {problem}")))
+        }
+        _ => repository.find(id).await,
+    }
+}
+
+async fn plan_prune(repository: &Repository, retention: Retention) -> anyhow::Result<prune::Plan> {
+    let plan = prune::plan(repository, retention, now_ms()).await?;
+    match plan.kept.last().and_then(future_dated) {
+        Some(problem) => Err(refused(format!("nothing was pruned, because {problem}"))),
+        None => Ok(plan),
+    }
 }
 
 /// Describes a backup whose ID is ahead of the clock. It would pass for the newest in a restore and in a prune.
