@@ -41,6 +41,19 @@ fn fourth_node_receives_a_quarter_of_the_replicas_and_of_the_leaders() {
 }
 
 #[test]
+fn plan_that_would_block_the_event_loop_is_refused() {
+    let mut model = Model::new(3, 2, 16);
+    let join = |weight, stores| Command::Join(NodeProfile { weight, ..profile(4, stores) });
+    assert!(!model.plan(vec![join(800, 64)]).pending.is_empty());
+    for assumed in
+        [vec![pause(true); 1_000], vec![join(10_000, 2)], vec![join(100, 256)], vec![create("wide", None, Some(4_096))]]
+    {
+        let reply = model.command(Command::Plan(assumed));
+        assert!(matches!(&reply, AdminReply::Refused(reason) if reason.contains("a plan can assume")), "{reply:?}");
+    }
+}
+
+#[test]
 fn single_node_grows_to_five_and_drains_back_to_three() {
     let mut model = Model::new(1, 1, 16);
     let meta_voters = |model: &Model| model.map.shard(ShardId::META).unwrap().replicas.len();

@@ -223,3 +223,26 @@ fn transfers_take_turns_and_paused_moves_do_not_block_a_voter() {
     harness.configure(0, false);
     harness.verify();
 }
+
+/// Two of five voters need snapshots of all shards. The first one to return takes the leaders' slots, and then dies.
+#[test]
+fn offers_to_a_failed_node_give_their_slots_to_another_voter() {
+    let harness = Harness::with_limits(5, 16, limits(0));
+    let name = harness.cluster.map().keyspaces[0].name.clone();
+    harness.admin(Command::AlterKeyspace { name, replicas: 5, whole_pool: true });
+    harness.settle();
+    [0, 1].into_iter().for_each(|n| harness.cluster.kill(n, false));
+    (0..200).for_each(|n| harness.put_large(n));
+    harness.cluster.start(0);
+    let has_full_sender =
+        || harness.cluster.views().iter().any(|it| it.id.node > NodeId(2) && it.queues.snapshots == 2);
+    assert!(harness.run_until(TIMEOUT_MS, has_full_sender));
+    harness.cluster.kill(0, true);
+    harness.cluster.start(1);
+    let shards = harness.shards_on(NodeId(2));
+    let has_caught_up = || shards.iter().all(|shard| harness.applied(1, *shard) >= harness.applied(2, *shard));
+    // An offer expires only after 10 s.
+    assert!(harness.run_until(8_000, has_caught_up));
+    harness.cluster.start(0);
+    harness.verify();
+}
