@@ -93,7 +93,10 @@ impl fmt::Display for HandshakeStatus {
             HandshakeStatus::UnsupportedVersion => {
                 "the two sides have no protocol version in common; upgrade the older one"
             }
-            HandshakeStatus::WrongCluster => "the node belongs to another cluster; check the seeds",
+            HandshakeStatus::WrongCluster => {
+                "the node belongs to another cluster; check the seeds, or restart the client if the cluster was \
+                 recovered or restored"
+            }
             HandshakeStatus::WrongStore => {
                 "the node at this address does not run that store; check the nodes' --advertise addresses"
             }
