@@ -244,16 +244,6 @@ pub fn store_dir(store: u16) -> String {
     format!("store-{store:04}")
 }
 
-/// Replaces the file `name` in `dir` atomically and durably: write, fsync, rename, fsync the directory.
-fn replace_file(dir: &Path, name: &str, content: &[u8]) -> io::Result<()> {
-    let temporary = dir.join(format!("{name}.new"));
-    let mut file = File::options().write(true).create(true).truncate(true).mode(private::FILE_MODE).open(&temporary)?;
-    file.write_all(content)?;
-    file.sync_all()?;
-    std::fs::rename(&temporary, dir.join(name))?;
-    File::open(dir)?.sync_all()
-}
-
 fn lock(dir: &Path) -> Result<File, DirError> {
     let path = dir.join(LOCK_FILE);
     let fail = |what| {

@@ -1,8 +1,8 @@
 //! File modes that keep stored data from other users, whatever the process's umask.
 
-use std::fs::{self, DirBuilder, Permissions};
-use std::io;
-use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
+use std::fs::{self, DirBuilder, File, Permissions};
+use std::io::{self, Write};
+use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt, PermissionsExt};
 use std::path::Path;
 
 /// The mode of every new file.
@@ -17,6 +17,20 @@ const SHARED_BITS: u32 = 0o077;
 /// Returns the error of the operating system.
 pub fn create_dir_all(path: &Path) -> io::Result<()> {
     DirBuilder::new().recursive(true).mode(DIR_MODE).create(path)
+}
+
+/// Replaces the file `name` in `dir` by one with mode 0600, atomically and durably. The call blocks: it writes and
+/// syncs `name.new`, renames it, and syncs the directory.
+///
+/// # Errors
+/// Returns the error of the operating system. The file then has its old or its new content.
+pub fn replace_file(dir: &Path, name: &str, content: &[u8]) -> io::Result<()> {
+    let temporary = dir.join(format!("{name}.new"));
+    let mut file = File::options().write(true).create(true).truncate(true).mode(FILE_MODE).open(&temporary)?;
+    file.write_all(content)?;
+    file.sync_all()?;
+    fs::rename(&temporary, dir.join(name))?;
+    File::open(dir)?.sync_all()
 }
 
 /// Takes all permissions from other users on those entries of `dir` whose names `is_own` accepts, and on their content.

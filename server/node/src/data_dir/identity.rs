@@ -1,6 +1,7 @@
 //! The `identity` file: TOML text that records the owner of a data directory (`storage/FORMAT.md` §4).
 
-use crate::data_dir::{DirError, replace_file};
+use crate::data_dir::DirError;
+use ringkv_storage::disk::private::replace_file;
 use ringkv_wire::ids::{ClusterId, Incarnation, NodeId};
 use ringkv_wire::limits::STORES_MAX;
 use ringkv_wire::ring::topology::ClusterMap;

@@ -2,9 +2,10 @@
 //!
 //! Any committed map that lists the node will do, because each store keeps the newest one in its own files.
 
-use crate::data_dir::{DirError, Identity, Membership, replace_file, store_dir};
+use crate::data_dir::{DirError, Identity, Membership, store_dir};
 use ringkv_shard::map_file::{MapFiles, decode_node_copy, encode_node_copy, node_copy_version};
 use ringkv_storage::disk::posix::PosixDisk;
+use ringkv_storage::disk::private::replace_file;
 use ringkv_storage::wal::store_identity;
 use ringkv_wire::ids::{NodeId, StoreId};
 use ringkv_wire::protocol::{SUPPORTED, VersionMismatch, check_member};

@@ -1,15 +1,14 @@
 //! The files of a stopped node that a recovery reads and replaces: the identity and the copies of the cluster map.
 
 use std::fs::{self, File};
-use std::io::Write;
-use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use anyhow::{Context, bail, ensure};
 use ringkv_shard::map_file::{DirectoryState, MapFiles, StoredMap, encode_node_copy};
 use ringkv_storage::disk::posix::PosixDisk;
-use ringkv_storage::disk::private::FILE_MODE;
+use ringkv_storage::disk::private::replace_file;
 use ringkv_wire::ids::{NodeId, StoreId};
 
 use super::plan::Plan;
@@ -78,17 +77,9 @@ impl NodeFiles {
         self.replace("identity", identity.to_string().as_bytes())
     }
 
-    /// Replaces a file atomically and durably.
     fn replace(&self, name: &str, content: &[u8]) -> anyhow::Result<()> {
-        let (temporary, path) = (self.path.join(format!("{name}.new")), self.path.join(name));
-        let write = || {
-            let mut file = File::options().write(true).create(true).truncate(true).mode(FILE_MODE).open(&temporary)?;
-            file.write_all(content)?;
-            file.sync_all()?;
-            fs::rename(&temporary, &path)?;
-            File::open(&self.path)?.sync_all()
-        };
-        write().with_context(|| format!("cannot write {}", path.display()))
+        replace_file(&self.path, name, content)
+            .with_context(|| format!("cannot write {}", self.path.join(name).display()))
     }
 }
 
