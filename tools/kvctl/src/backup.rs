@@ -28,7 +28,7 @@ use ringkv_process::errln;
 use serde_json::{Value, json};
 
 use crate::admin::{Admin, refused};
-use crate::kv::KeyspaceArgs;
+use crate::data::kv::KeyspaceArgs;
 use crate::output::{count, names, print_result, progress_bar, table};
 use crate::{ClusterArgs, EXIT_UNDERREPLICATED, EXIT_UNFINISHED};
 use manifest::{BackupId, Manifest};

@@ -6,27 +6,13 @@
 
 mod admin;
 mod backup;
-mod cluster;
-mod compact;
-mod dashboard;
+mod data;
 mod demo;
-mod doctor;
-mod inspect;
-mod keyspace;
-mod kv;
-mod moves;
-mod node;
+mod manage;
+mod monitor;
 mod offline;
 mod output;
-mod plan;
-mod repair;
-mod ring;
-mod scan;
-mod split;
-mod status;
-mod tls;
-mod token;
-mod watch;
+mod security;
 
 use std::io::{self, Write};
 use std::path::PathBuf;
@@ -39,6 +25,11 @@ use ringkv::{Credential, Outcome};
 use ringkv_net::admin::AdminError;
 use ringkv_process::{errln, log};
 use ringkv_wire::status::Status;
+
+use data::{inspect, kv, scan, watch};
+use manage::{cluster, compact, keyspace, moves, node, plan, repair, split};
+use monitor::{dashboard, doctor, ring, status};
+use security::{tls, token};
 
 /// Exit code of a command that the cluster or kvctl refused. Nothing has changed.
 const EXIT_REFUSED: u8 = 1;

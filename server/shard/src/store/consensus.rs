@@ -4,10 +4,9 @@
 //! [`replica::RaftReplica`].
 //!
 //! - `input` feeds events to Raft, and `effects` carries out Raft's output.
-//! - `write` proposes client writes, `apply` executes committed entries, and `read` makes reads linearizable.
-//! - `stale_read` serves reads on followers, and `commit_record` lets them do so after a restart.
-//! - `recover` builds a replica from its files, and `session_table` stores its sessions in the tree.
-//! - `change_logs` records the writes to watched keyspaces.
+//! - `requests` proposes client writes, makes reads linearizable, and serves stale reads on followers.
+//! - `apply` executes committed entries, and keeps the session table and the change logs of watched keyspaces.
+//! - `recover` builds a replica from its files, with its commit index and its first index.
 //! - `retention` coordinates Raft log compaction with the WAL.
 //! - `snapshot` transfers tables to a peer, and `repair` uses that transfer to replace a corrupt tree.
 //! - `split` seals a shard, and starts its children.
@@ -16,23 +15,17 @@
 
 pub(super) mod apply;
 mod balance;
-mod change_logs;
-mod commit_record;
 mod effects;
-mod first_index;
 mod input;
 mod membership;
 pub(super) mod meta_leader;
-mod read;
 pub(super) mod recover;
 mod repair;
 pub(super) mod replica;
+mod requests;
 mod retention;
-mod session_table;
 pub(super) mod snapshot;
 mod split;
-mod stale_read;
-mod write;
 
 #[cfg(test)]
 mod tests;

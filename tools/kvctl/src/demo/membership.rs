@@ -11,10 +11,10 @@ use super::prober::Probers;
 use super::steps::Demo;
 use super::summary::millis;
 use super::writers::{WriteOutcomes, Writers};
-use crate::moves;
-use crate::node::replica_count;
-use crate::status::Survey;
-use crate::status::health::Verdict;
+use crate::manage::moves;
+use crate::manage::node::replica_count;
+use crate::monitor::status::Survey;
+use crate::monitor::status::health::Verdict;
 
 /// The time after which the cluster replaces the destroyed node. It is set only then, so that the node which the demo
 /// kills and restarts is never replaced.

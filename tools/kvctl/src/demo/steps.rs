@@ -20,7 +20,7 @@ use super::progress::Progress;
 use super::summary::{FailoverTimes, Summary, millis};
 use super::writers::{CALLERS, WriteOutcomes, Writers, check};
 use crate::admin::Admin;
-use crate::status::{self, StoreStatus};
+use crate::monitor::status::{self, StoreStatus};
 
 /// Maximum time to wait for leaders, at startup and after the kill.
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(20);
@@ -81,8 +81,9 @@ pub(super) async fn connect_cluster<'a>(
         settings,
         ..InitOptions::default()
     };
-    let founder = crate::cluster::found(&cluster.args(), options).await.context("cannot found the demo's cluster")?;
-    let admin = crate::cluster::wait_until_ready(&founder).await?;
+    let founder =
+        crate::manage::cluster::found(&cluster.args(), options).await.context("cannot found the demo's cluster")?;
+    let admin = crate::manage::cluster::wait_until_ready(&founder).await?;
     let client = Client::builder().seeds(cluster.seeds()).connect_timeout(ELECTION_TIMEOUT).connect().await;
     let client = client.context("cannot connect to the demo's nodes")?;
     let map = client.map().await?;

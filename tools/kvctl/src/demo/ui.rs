@@ -1,6 +1,6 @@
 //! `kvctl demo --ui`: a local cluster under a light load, which a visitor uses and breaks from the live page.
 //!
-//! [`crate::dashboard`] serves the page and polls the nodes. This module adds the controls: `actions` injects faults
+//! [`crate::monitor::dashboard`] serves the page and polls the nodes. This module adds the controls: `actions` injects faults
 //! into the `processes` and their links, `console` sends single requests, and `scenarios` combines both. `load` keeps
 //! the cluster busy, and `checker` verifies that no acknowledged write is lost.
 
@@ -37,8 +37,8 @@ use super::cluster::{Cluster, ClusterConfig};
 use super::progress::Progress;
 use super::relay::Relays;
 use crate::ClusterArgs;
-use crate::dashboard::{self, Controls, Dashboard, Refusal, Route};
-use crate::status::Survey;
+use crate::monitor::dashboard::{self, Controls, Dashboard, Refusal, Route};
+use crate::monitor::status::Survey;
 use checker::{Checker, Verdict};
 use processes::{NAMES, NODES_MAX, Processes};
 use scenarios::Scenarios;
@@ -169,8 +169,8 @@ async fn run_cluster(
 async fn found(seeds: &ClusterArgs, args: &DemoArgs) -> anyhow::Result<(Dashboard, Arc<Survey>, Client)> {
     let (nodes, replicas, shards) = (Some(args.nodes.into()), Some(args.replicas), Some(SHARDS));
     let options = InitOptions { nodes, replicas, shards, ..InitOptions::default() };
-    let founder = crate::cluster::found(seeds, options).await.context("cannot found the demo's cluster")?;
-    let (admin, mut epoch) = (crate::cluster::wait_until_ready(&founder).await?, 0);
+    let founder = crate::manage::cluster::found(seeds, options).await.context("cannot found the demo's cluster")?;
+    let (admin, mut epoch) = (crate::manage::cluster::wait_until_ready(&founder).await?, 0);
     for (name, resolve) in KEYSPACES {
         let eventual = resolve.map(|resolve| EventualSetting { resolve, read_quorum: None, write_quorum: None });
         let (name, routing) = (name.to_owned(), Routing::Whole);

@@ -3,23 +3,10 @@
 #![expect(clippy::unwrap_used, reason = "test code: a panic fails the test")]
 
 mod backup;
-mod compact;
-mod dashboard;
-mod data_api;
+mod data;
 mod demo;
-mod doctor;
-mod eventual;
-mod founding;
 mod harness;
-mod health;
-mod keyspaces;
-mod membership;
-mod monitoring;
-mod page;
-mod read_levels;
+mod manage;
+mod monitor;
 mod recover;
-mod scans;
-mod split;
-mod tls;
-mod tokens;
-mod watch;
+mod security;

@@ -8,10 +8,12 @@
 //! - `operations` executes the operations of one entry.
 //! - `preflight` keeps a sole replica from committing a command that it could never apply.
 
+pub(super) mod change_logs;
 mod load;
 mod operations;
 mod preflight;
 mod queue;
+pub(super) mod session_table;
 
 pub(crate) use load::LoadResult;
 pub(super) use preflight::Preflight;
@@ -21,7 +23,7 @@ pub(super) use queue::ApplyQueue;
 use crate::host::Host;
 use crate::metrics::Operation;
 use crate::store::Store;
-use crate::store::consensus::session_table::corruption_error;
+use crate::store::consensus::apply::session_table::corruption_error;
 use crate::store::meter::Access;
 use crate::store::shard_state::ShardState;
 use crate::store::slot::Slot;

@@ -4,10 +4,13 @@
 //! term, the vote and the log. Entries after the tree's flush point are applied again once Raft knows that they are
 //! committed.
 
+pub(super) mod commit_record;
+pub(super) mod first_index;
+
 use crate::config::StoreConfig;
-use crate::store::consensus::first_index::{founders, starts_from_snapshot};
+use crate::store::consensus::apply::session_table::{corruption_error, load_sessions};
+use crate::store::consensus::recover::first_index::{founders, starts_from_snapshot};
 use crate::store::consensus::replica::RaftReplica;
-use crate::store::consensus::session_table::{corruption_error, load_sessions};
 use crate::store::consensus::split::restrict_to_range;
 use crate::store::shard_state::ShardState;
 use ringkv_core::raft::{InitialState, Raft};

@@ -46,8 +46,8 @@ pub async fn run(args: ClusterArgs, relays: &Relays, transcript: &mut Transcript
     transcript
         .narrate("Three nodes, A, B and C, run on this machine. They reach each other through the demo's relays.");
     let options = InitOptions { nodes: Some(NAMES.len() as u32), shards: Some(SHARDS), ..InitOptions::default() };
-    let founder = crate::cluster::found(&args, options).await.context("cannot found the demo's cluster")?;
-    let admin = crate::cluster::wait_until_ready(&founder).await?;
+    let founder = crate::manage::cluster::found(&args, options).await.context("cannot found the demo's cluster")?;
+    let admin = crate::manage::cluster::wait_until_ready(&founder).await?;
     relays.identify(&admin.map);
     create_keyspaces(&admin, transcript).await?;
     let mut scenario = Scenario::connect(&args, transcript).await?;

@@ -12,8 +12,8 @@ use tokio::time::{Instant, sleep};
 
 use super::Demo;
 use super::processes::Done;
-use crate::dashboard::{EventKind, Severity};
-use crate::node::{label, replica_count};
+use crate::manage::node::{label, replica_count};
+use crate::monitor::dashboard::{EventKind, Severity};
 
 /// The time limit of an admin command, which is short because a visitor waits for it.
 const ADMIN_TIMEOUT: Duration = Duration::from_secs(5);

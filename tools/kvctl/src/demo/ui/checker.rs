@@ -15,7 +15,7 @@ use serde::Serialize;
 use tokio::time::sleep;
 
 use super::{Demo, lock, scenarios};
-use crate::dashboard::{EventKind, Severity};
+use crate::monitor::dashboard::{EventKind, Severity};
 
 /// The keyspace of the keys `write/1`, `write/2` and so on.
 pub const STRONG_KEYSPACE: &str = "checker";

@@ -11,8 +11,8 @@ use serde_json::{Value, json};
 
 use crate::demo::cluster::{Cluster, Node};
 use crate::demo::relay::Relays;
+use crate::monitor::status::{Survey, health};
 use crate::output::count;
-use crate::status::{Survey, health};
 
 /// The most nodes that run at a time.
 pub const NODES_MAX: usize = 9;

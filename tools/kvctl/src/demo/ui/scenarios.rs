@@ -14,9 +14,9 @@ use tokio::sync::watch;
 use super::actions::Action;
 use super::console::Report;
 use super::{Demo, lock};
-use crate::dashboard::{EventKind, Severity};
-use crate::status::Survey;
-use crate::status::health::{Verdict, answers};
+use crate::monitor::dashboard::{EventKind, Severity};
+use crate::monitor::status::Survey;
+use crate::monitor::status::health::{Verdict, answers};
 use runner::Runner;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

@@ -4,7 +4,7 @@ use super::Batch;
 use super::load::Inputs;
 use crate::host::Host;
 use crate::store::Store;
-use crate::store::consensus::change_logs::record_changes;
+use crate::store::consensus::apply::change_logs::record_changes;
 use crate::store::shard_state::ShardState;
 use crate::store::slot::Slot;
 use bytes::Bytes;

@@ -4,8 +4,8 @@
 //! leaves either the old tree or the new one.
 
 use crate::host::Host;
+use crate::store::consensus::apply::session_table::load_sessions;
 use crate::store::consensus::replica::Repair;
-use crate::store::consensus::session_table::load_sessions;
 use crate::store::consensus::snapshot::{IncomingSnapshot, SnapshotTaskResult};
 use crate::store::slot::Slot;
 use crate::store::{DiskOf, Store, TaskResult};

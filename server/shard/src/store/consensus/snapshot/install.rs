@@ -3,8 +3,8 @@
 use super::SnapshotTaskResult;
 use super::rate::Round;
 use crate::host::Host;
+use crate::store::consensus::apply::session_table::load_sessions;
 use crate::store::consensus::replica::Repair;
-use crate::store::consensus::session_table::load_sessions;
 use crate::store::shard_state::ShardState;
 use crate::store::slot::{ReplicaKey, Slot};
 use crate::store::{Store, TaskResult};

@@ -10,8 +10,8 @@ use ringkv_wire::eventual::request::{Operations, Update};
 use ringkv_wire::limits::OPERATIONS_MAX;
 
 use super::{Console, Kind, Op, Source, State};
-use crate::dashboard::Text;
 use crate::demo::direct::{Call, Reply};
+use crate::monitor::dashboard::Text;
 use crate::output::count;
 
 /// The time limit for asking a replica what it holds.

@@ -137,7 +137,7 @@ fn quote(bytes: &[u8]) -> String {
     let text = String::from_utf8_lossy(bytes);
     if !bytes.is_empty() && bytes.iter().all(|byte| byte.is_ascii_alphanumeric() || b"/_-.:,+=@".contains(byte)) {
         text.into_owned()
-    } else if crate::dashboard::Text::new(bytes).is_binary || bytes.contains(&b'\'') {
+    } else if crate::monitor::dashboard::Text::new(bytes).is_binary || bytes.contains(&b'\'') {
         format!("$'{}'", escape(bytes))
     } else {
         format!("'{text}'")

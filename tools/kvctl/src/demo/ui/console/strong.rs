@@ -8,9 +8,9 @@ use ringkv_wire::msg::client::ReadBasis;
 use tokio::time::timeout;
 
 use super::{Console, Kind, Op, Source, State};
-use crate::dashboard::Text;
 use crate::demo::direct::{Call, Reply};
-use crate::status::{ShardStatus, StoreStatus};
+use crate::monitor::dashboard::Text;
+use crate::monitor::status::{ShardStatus, StoreStatus};
 
 /// The time limit for the leader's report after a write.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(2);

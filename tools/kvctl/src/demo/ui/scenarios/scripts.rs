@@ -8,7 +8,7 @@ use super::runner::{Runner, has_values};
 use crate::demo::ui::actions::Action;
 use crate::demo::ui::console::Request;
 use crate::demo::ui::processes::NODES_MAX;
-use crate::node::replica_count;
+use crate::manage::node::replica_count;
 
 /// Heals the cluster, runs the scenario `id`, and waits until the cluster is healthy again.
 pub async fn run(id: Id, run: &Runner<'_>) -> anyhow::Result<()> {

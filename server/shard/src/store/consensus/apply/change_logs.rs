@@ -1,0 +1,50 @@
+//! Keeps a shard's change logs in step with the cluster map, and writes their records at apply.
+
+use crate::host::Host;
+use crate::store::Store;
+use crate::store::slot::Slot;
+use ringkv_core::change_log::{ChangeLogs, Recorder, StoredRecord};
+use ringkv_storage::disk::Disk;
+use ringkv_storage::tree::{Tree, Write};
+use ringkv_wire::entry::{Entry, EntryKind};
+use ringkv_wire::ids::Now;
+use ringkv_wire::value::NEVER_MS;
+
+/// Minimum interval between two proposals of new settings for one shard, ns. It gives the first time to be applied.
+const PROPOSAL_INTERVAL_NS: u64 = 100_000_000;
+
+impl<H: Host> Store<H> {
+    /// Proposes the map's watch settings if this store leads the shard, and the shard does not have them.
+    pub(crate) fn propose_watch_settings(&mut self, now: Now, slot: Slot) {
+        let state = &mut self.shards[slot];
+        let replica = &mut state.replica;
+        let may_propose = replica.is_leader() && !replica.is_rebuilding() && !self.wal.is_disk_full();
+        if may_propose
+            && now.boot_ns >= replica.next_watch_proposal_ns
+            && let Some(settings) = replica.change_logs().pending_settings(&self.map, state.shard.pool())
+        {
+            replica.next_watch_proposal_ns = now.boot_ns + PROPOSAL_INTERVAL_NS;
+            let mut body = Vec::new();
+            settings.encode(&mut body);
+            self.propose_internal(now, slot, EntryKind::Watch, body.into());
+        }
+    }
+}
+
+/// Writes the change records of `writes`, which are all writes of `entry` in version order.
+pub(in crate::store::consensus) fn record_changes<'w, D: Disk>(
+    tree: &Tree<D>,
+    logs: &mut ChangeLogs,
+    entry: &Entry,
+    writes: impl Iterator<Item = Write<'w>>,
+) {
+    let (mut recorder, mut last_version) = (Recorder::new(logs, &entry.body, entry.log_time_ms), 0);
+    for Write { key, value, version, expiry_ms } in writes {
+        last_version = version;
+        let ttl_ms = (expiry_ms != NEVER_MS).then(|| expiry_ms.saturating_sub(entry.log_time_ms).max(1));
+        recorder.push(key.keyspace, key.key, value, version, ttl_ms);
+    }
+    for StoredRecord { keyspace, key, value, expiry_ms } in recorder.finish() {
+        tree.put_with_expiry(last_version, keyspace, &key, value, expiry_ms);
+    }
+}

@@ -1,0 +1,126 @@
+//! Stores a shard's session table in the internal keyspace of its tree.
+//!
+//! Every flush writes the whole session table at the flush's index. Replay therefore starts from a matching table, and
+//! a snapshot includes it. A sole replica writes a second copy, because no peer could repair the first.
+
+use crate::store::consensus::replica::RaftReplica;
+use crate::store::shard_state::INTERNAL_KEYSPACE;
+use bytes::Bytes;
+use ringkv_core::sessions::Sessions;
+use ringkv_storage::disk::Disk;
+use ringkv_storage::error::StorageError;
+use ringkv_storage::tree::Tree;
+use ringkv_wire::ids::{KeyspaceId, ShardId};
+use ringkv_wire::version;
+
+/// The key of the session table's chunk count. The chunks are stored under `sessions/` followed by their number.
+const SESSIONS_KEY: &str = "sessions";
+/// The same for the second copy, which sorts before the first.
+const SESSIONS_COPY_KEY: &str = "again";
+/// A record that sorts between the two copies and is longer than a block even when compressed. One bad sector therefore
+/// cannot corrupt both copies.
+static SESSIONS_PADDING: (&[u8], [u8; 4 << 10]) = (b"between", incompressible_bytes());
+/// Size of one chunk. Each chunk is one record, well below the maximum value size.
+const SESSIONS_CHUNK_BYTES: usize = 4 << 20;
+
+/// Encodes the session table as records for a flush, twice for a sole replica.
+pub(in crate::store::consensus) fn session_records(
+    sessions: &Sessions,
+    is_sole_replica: bool,
+) -> Vec<(KeyspaceId, Bytes, Bytes)> {
+    let bytes = Bytes::from(sessions.encode());
+    let mut records = chunk_records(SESSIONS_KEY, &bytes);
+    if is_sole_replica {
+        records.extend(chunk_records(SESSIONS_COPY_KEY, &bytes));
+        records.push((
+            INTERNAL_KEYSPACE,
+            Bytes::from_static(SESSIONS_PADDING.0),
+            Bytes::from_static(&SESSIONS_PADDING.1),
+        ));
+    }
+    records
+}
+
+impl RaftReplica {
+    /// Returns the number of records in which a flush stores the session table.
+    pub(crate) fn session_record_count(&self) -> u64 {
+        let of_one_copy = 1 + self.sessions.bytes().div_ceil(SESSIONS_CHUNK_BYTES).max(1) as u64;
+        if self.has_peers() { of_one_copy } else { 2 * of_one_copy + 1 }
+    }
+}
+
+fn chunk_records(name: &'static str, bytes: &Bytes) -> Vec<(KeyspaceId, Bytes, Bytes)> {
+    let chunks = bytes.len().div_ceil(SESSIONS_CHUNK_BYTES);
+    let count = Bytes::copy_from_slice(&(chunks as u32).to_le_bytes());
+    let mut records = vec![(INTERNAL_KEYSPACE, Bytes::from(name), count)];
+    for chunk in 0..chunks {
+        let (from, to) = (chunk * SESSIONS_CHUNK_BYTES, bytes.len().min((chunk + 1) * SESSIONS_CHUNK_BYTES));
+        records.push((INTERNAL_KEYSPACE, sessions_chunk_key(name, chunk as u32), bytes.slice(from..to)));
+    }
+    records
+}
+
+/// Returns the key of one chunk of the copy `name`.
+fn sessions_chunk_key(name: &str, chunk: u32) -> Bytes {
+    Bytes::from(format!("{name}/{chunk:08}"))
+}
+
+/// Returns pseudorandom bytes, from the linear congruential generator in Numerical Recipes.
+const fn incompressible_bytes<const N: usize>() -> [u8; N] {
+    let (mut bytes, mut state, mut at) = ([0; N], 1u32, 0);
+    while at < N {
+        state = state.wrapping_mul(1_664_525).wrapping_add(1_013_904_223);
+        bytes[at] = (state >> 24) as u8;
+        at += 1;
+    }
+    bytes
+}
+
+/// Loads the session table of the tree's last flush, or its second copy if the first is corrupt. A tree without one
+/// yields an empty table.
+pub(in crate::store::consensus) async fn load_sessions<D: Disk>(
+    tree: &Tree<D>,
+    budget: usize,
+) -> Result<Sessions, StorageError> {
+    let mut corruption = None;
+    for name in [SESSIONS_KEY, SESSIONS_COPY_KEY] {
+        match load_sessions_at_key(tree, name, budget).await {
+            Ok(Some(sessions)) => return Ok(sessions),
+            Ok(None) => {}
+            Err(error) if error.is_corruption() => corruption = corruption.or(Some(error)),
+            Err(error) => return Err(error),
+        }
+    }
+    corruption.map_or_else(|| Ok(Sessions::new(budget)), Err)
+}
+
+/// Loads the copy `name`. Returns `None` if the tree has no such copy.
+async fn load_sessions_at_key<D: Disk>(
+    tree: &Tree<D>,
+    name: &str,
+    budget: usize,
+) -> Result<Option<Sessions>, StorageError> {
+    let corrupt = |got: String| corruption_error(tree.shard(), "a session table", got);
+    let Some(count) = tree.get(INTERNAL_KEYSPACE, name.as_bytes()).await? else { return Ok(None) };
+    // Reject a stale table. One becomes visible if an offline repair dropped the newer one, or if the second copy dates
+    // from before the replica had peers.
+    let (last, written_at) = (tree.flushed().map_or(0, |at| at.index), version::index_of(count.version));
+    if written_at != last {
+        return Err(corrupt(format!("a table from index {written_at} instead of {last}")));
+    }
+    let count = <[u8; 4]>::try_from(&count.value[..]).map_err(|e| corrupt(e.to_string()))?;
+    let mut bytes = Vec::new();
+    for chunk in 0..u32::from_le_bytes(count) {
+        let stored = tree
+            .get(INTERNAL_KEYSPACE, &sessions_chunk_key(name, chunk))
+            .await?
+            .filter(|it| version::index_of(it.version) == last);
+        let stored = stored.ok_or_else(|| corrupt(format!("no chunk {chunk}")))?;
+        bytes.extend_from_slice(&stored.value);
+    }
+    Sessions::decode(&bytes, budget).map(Some).map_err(|e| corrupt(e.to_string()))
+}
+
+pub(in crate::store::consensus) fn corruption_error(shard: ShardId, expected: &str, got: String) -> StorageError {
+    StorageError::Corruption { path: format!("shard {shard}"), offset: 0, expected: expected.to_owned(), got }
+}

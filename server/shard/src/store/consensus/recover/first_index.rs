@@ -1,0 +1,90 @@
+//! Starts logs at the map's first index, so that a restored or recovered cluster never repeats a version.
+//!
+//! Each founder is created as an empty replica, and then installs the same snapshot, which has no tables. This is the
+//! path of every snapshot, so it needs no recovery code of its own. See `docs/design/backup.md`.
+//!
+//! The survivor of a recovery installs its own tables in the same way. See `docs/design/recovery.md`.
+
+use crate::host::Host;
+use crate::store::Store;
+use crate::store::consensus::apply::session_table::session_records;
+use crate::store::slot::Slot;
+use bytes::Bytes;
+use ringkv_core::raft::Input;
+use ringkv_core::sessions::Sessions;
+use ringkv_storage::tree::FlushPoint;
+use ringkv_wire::ids::{Now, ShardId};
+use ringkv_wire::msg::config::Configuration;
+use ringkv_wire::ring::topology::{ClusterMap, ReplicaInfo, ReplicaRole, ShardInfo, ShardState};
+
+/// Delay before a failed installation is repeated, ns.
+const RETRY_NS: u64 = 1_000_000_000;
+
+/// Returns whether the founders of `shard` start from a snapshot instead of from an empty log.
+pub(in crate::store::consensus) fn starts_from_snapshot(map: &ClusterMap, shard: ShardId) -> bool {
+    map.first_index > 0 && shard != ShardId::META
+}
+
+/// Returns the encoded first configuration of `info`. It has no voters unless the shard is new.
+pub(in crate::store::consensus) fn founders(info: &ShardInfo) -> Bytes {
+    let founders = info.wanted().filter(|_| info.state == ShardState::New);
+    let mut config = Vec::new();
+    Configuration::from_voters(&founders.map(ReplicaInfo::member).collect::<Vec<_>>()).encode(&mut config);
+    config.into()
+}
+
+impl<H: Host> Store<H> {
+    /// Installs the first snapshot, if the replica in `slot` is an empty founder that needs it. A founder that misses
+    /// the time while its shard is new takes the leader's snapshot instead.
+    pub(in crate::store::consensus) fn install_first_snapshot(&mut self, now: Now, slot: Slot) {
+        let (map, state) = (self.map.clone(), &self.shards[slot]);
+        if !starts_from_snapshot(&map, state.shard) || state.replica.applied > 0 {
+            return;
+        }
+        let Some(info) = map.shard(state.shard).filter(|info| info.state == ShardState::New) else { return };
+        let (replica, index) = (&state.replica, map.first_index);
+        let is_founder = info.wanted().any(|founder| founder.member() == replica.raft.id());
+        let is_free = !replica.is_busy() && !replica.is_stopped() && !state.maintenance.is_busy();
+        if !is_founder || !is_free || now.boot_ns < replica.split.inherit_from_ns {
+            return;
+        }
+        let at = FlushPoint { index, term: 1, log_time_ms: 0, config_index: index, config: founders(info) };
+        let (tree, sessions) = (state.tree.clone(), Sessions::new(self.config.limits.session_bytes));
+        self.abort_snapshot(now, self.shards[slot].key());
+        self.shards[slot].replica.split.inherit_from_ns = now.boot_ns + RETRY_NS;
+        self.start_installation(slot, at.clone(), None, async move {
+            tree.receive().install(at, &[]).await.map(|()| sessions)
+        });
+    }
+
+    /// Takes the next step if the replica in `slot` is a survivor below the first index: it applies its whole log, and
+    /// then flushes at that index with itself as the only voter.
+    pub(in crate::store::consensus) fn restart_survivor(&mut self, now: Now, slot: Slot) {
+        let (map, state) = (self.map.clone(), &self.shards[slot]);
+        let (replica, me, index) = (&state.replica, state.replica.raft.id(), map.first_index);
+        let is_me = |listed: &ReplicaInfo| listed.role == ReplicaRole::Survivor && listed.member() == me;
+        let Some(info) = map.shard(state.shard).filter(|info| info.replicas.iter().any(is_me)) else { return };
+        if replica.applied >= index || replica.is_leader() || replica.is_stopped() || replica.is_busy() {
+            return;
+        }
+        let last = replica.raft.last_index();
+        if let Some(term) = replica.raft.term_at(last).filter(|_| replica.raft.commit() < last) {
+            return self.step(slot, now, Input::Committed { index: last, term });
+        }
+        // The children of a sealed replica need its tables at the seal.
+        let is_splitting = replica.seal().is_some() || self.local_parent(slot).is_some();
+        let is_free = replica.applied == last && !replica.is_rebuilding() && !state.maintenance.is_busy();
+        if is_splitting || !is_free || now.boot_ns < replica.split.inherit_from_ns {
+            return;
+        }
+        let budget = self.config.limits.session_bytes;
+        let Ok(sessions) = Sessions::decode(&replica.sessions.encode(), budget) else { return };
+        let mut config = Vec::new();
+        Configuration { revision: info.revision, ..Configuration::from_voters(&[me]) }.encode(&mut config);
+        let (term, log_time_ms) = (replica.raft.term().max(replica.applied_term) + 1, replica.log_time_ms);
+        let at = FlushPoint { index, term, log_time_ms, config_index: index, config: config.into() };
+        let flush = state.tree.flush(at.clone(), session_records(&sessions, true));
+        self.shards[slot].replica.split.inherit_from_ns = now.boot_ns + RETRY_NS;
+        self.start_installation(slot, at, None, async move { flush.await.map(|()| sessions) });
+    }
+}

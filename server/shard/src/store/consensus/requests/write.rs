@@ -1,0 +1,230 @@
+//! The leader's write path: validates a write request, and answers it from the session table or proposes it to Raft.
+//!
+//! A write that is rejected here was not proposed, so the client may safely retry it. The reply to a proposed write is
+//! sent when its entry is applied. Requests for one shard that are handled together share an entry.
+
+use crate::host::Host;
+use crate::metrics::Operation;
+use crate::store::Store;
+use crate::store::consensus::apply::Batch;
+use crate::store::net::ReplyTo;
+use crate::store::slot::Slot;
+use bytes::Bytes;
+use ringkv_core::raft::Input;
+use ringkv_core::sessions::ProposeDecision;
+use ringkv_storage::tree::LookupKey;
+use ringkv_wire::command::Weight;
+use ringkv_wire::entry::{EntryKind, EntryOperations, EntryRequest};
+use ringkv_wire::ids::Now;
+use ringkv_wire::limits::{FRAME_BYTES_MAX, READ_VALUE_BYTES_MAX};
+use ringkv_wire::msg::client::{WriteRequest, WriteResult};
+use ringkv_wire::status::Status;
+
+/// Estimated growth of the session table per pending operation, bytes.
+const OUTCOME_BYTES: usize = 64;
+/// Maximum size of an entry that several requests share, bytes. A larger request is an entry by itself.
+const SHARED_ENTRY_BYTES_MAX: usize = 64 << 10;
+
+/// The accepted requests that will become a shard's next entry. It is empty between iterations.
+#[derive(Default)]
+pub(in crate::store::consensus) struct OpenEntry {
+    bodies: Vec<Bytes>,
+    replies: Vec<ReplyTo>,
+    bytes: usize,
+    /// The share of the entry's limits, in which a command counts its conditions and steps.
+    weight: Weight,
+    operations: usize,
+}
+
+impl<H: Host> Store<H> {
+    /// Holds the parts of a write request, one per shard, for the next group commit.
+    pub(crate) fn on_write_request(&mut self, reply_to: ReplyTo, body: Bytes) {
+        let message_bytes = body.len();
+        let Ok(parts) = WriteRequest::decode_all(body) else { return self.reject(reply_to, Status::Malformed) };
+        self.net.conns.add_in_flight(reply_to.conn, parts.len() - 1);
+        for mut request in parts {
+            // The log keeps the buffer of a large part. Only the part counts toward the memory budget, so it must be
+            // most of that buffer.
+            if request.body.len() > FRAME_BYTES_MAX && request.body.len() < message_bytes / 4 * 3 {
+                request.body = Bytes::copy_from_slice(&request.body);
+            }
+            self.wal.held.add_request(ReplyTo { part: Some(request.header.shard), ..reply_to }, request);
+        }
+    }
+
+    /// Answers a request, or adds it to its shard's open entry. The caller then calls [`Store::propose_open_entries`].
+    /// `has_passed_preflight` is true if the request arrives here for the second time.
+    pub(crate) fn handle_write(
+        &mut self,
+        now: Now,
+        reply_to: ReplyTo,
+        request: WriteRequest,
+        has_passed_preflight: bool,
+    ) {
+        let header = request.header;
+        let slot = match self.leader_slot(header.shard, header.generation) {
+            Ok(slot) => slot,
+            Err((slot, status)) => return self.reject_with(reply_to, self.status_header(slot, status)),
+        };
+        let is_valid = |batch: &Batch<'_>| batch.operations.requests.len() == 1 && !self.has_foreign_key(batch);
+        let Some(batch) = Batch::decode(&request.body).ok().filter(is_valid) else {
+            return self.reject(reply_to, Status::Malformed);
+        };
+        let (ops, has_commands) = (&batch.operations, batch.commands().next().is_some());
+        let reply_to = if has_commands { ReplyTo { op: Operation::Command, ..reply_to } } else { reply_to };
+        if header.deadline_ms == 0 {
+            return self.reject_with(reply_to, self.status_header(Some(slot), Status::Expired));
+        }
+        let (state, map) = (&self.shards[slot], &self.map);
+        let keys = ops.ops.iter().map(|op| LookupKey::new(op.keyspace, op.key));
+        if let Some(status) = keys.filter_map(|key| state.check_ownership(map, header.epoch, key)).next() {
+            return self.reject_with(reply_to, self.status_header(Some(slot), status));
+        }
+        // Check for duplicates before checking the load, so that a retry learns its outcome even from an overloaded
+        // store.
+        if let Err(results) = self.check_sessions(now, slot, ops) {
+            results.iter().for_each(|result| self.count_unexecuted(result));
+            return self.send_write_reply(Some(slot), reply_to, &results);
+        }
+        if self.wal.is_disk_full() {
+            return self.reject_with(reply_to, self.status_header(Some(slot), Status::DiskFull));
+        }
+        // Commands and change records depend on log time, which a new leader knows only after its first round trip.
+        let replica = &self.shards[slot].replica;
+        let needs_time = has_commands || !replica.change_logs().is_empty();
+        let is_early = needs_time && !replica.raft.is_log_time_current(now);
+        let mut weight = Weight::default();
+        ops.ops.iter().for_each(|op| _ = weight.add_and_check(op.weight()));
+        let lacks_memory = self.has_too_many_proposals() || self.may_copy_too_much(reply_to, weight.value_reads);
+        if is_early || self.is_overloaded(slot) || lacks_memory {
+            return self.reject_with(reply_to, self.status_header(Some(slot), Status::Busy));
+        }
+        if !has_passed_preflight && self.needs_preflight(slot, &batch) {
+            return self.start_preflight(slot, reply_to, request);
+        }
+        self.add_to_open_entry(now, slot, reply_to, request.body.clone(), (weight, ops.ops.len()));
+    }
+
+    /// Returns whether a request with this number of `value_reads` must wait. Such a step is a few bytes long, but may
+    /// copy 64 KiB into the reply or into the memtables of all replicas.
+    fn may_copy_too_much(&self, reply_to: ReplyTo, value_reads: usize) -> bool {
+        value_reads > 0
+            && (self.consensus.pending_weight.value_reads * READ_VALUE_BYTES_MAX > self.buffer_bytes()
+                || self.net.conns.is_backlogged(&self.host, reply_to.conn))
+    }
+
+    /// Returns whether a command has keys with different routing keys. Otherwise all its keys belong to the shard of
+    /// its first key, also after a split.
+    fn has_foreign_key(&self, batch: &Batch<'_>) -> bool {
+        batch.commands().any(|(keyspace, command)| {
+            let info = self.map.keyspaces.iter().find(|info| info.id == keyspace);
+            info.is_some_and(|info| command.foreign_key(info.routing).is_some())
+        })
+    }
+
+    /// Returns whether the memtables, the WAL or the apply queue are overloaded, or the pending writes may overflow the
+    /// session table.
+    fn is_overloaded(&self, slot: Slot) -> bool {
+        let replica = &self.shards[slot].replica;
+        self.is_memory_full()
+            || replica.apply_queue.is_full()
+            || self.wal.is_backlogged(&self.config.limits)
+            || replica.sessions.bytes() + replica.pending_operations * OUTCOME_BYTES > self.config.limits.session_bytes
+    }
+
+    /// Returns `Ok` if any operation is new, or `Err` with all results if the session table can answer the whole
+    /// request.
+    ///
+    /// A request is always proposed as a whole. Applying it decides on each operation separately.
+    fn check_sessions(&self, now: Now, slot: Slot, ops: &EntryOperations<'_>) -> Result<(), Vec<WriteResult>> {
+        let replica = &self.shards[slot].replica;
+        let log_time_ms = replica.raft.log_time_now(now);
+        let mut results = Vec::new();
+        let EntryRequest { client, first_open_seq, .. } = ops.requests[0];
+        for op in &ops.ops {
+            results.push(match replica.sessions.check(client, first_open_seq, op, log_time_ms) {
+                ProposeDecision::Propose => return Ok(()),
+                ProposeDecision::Duplicate(result) => result,
+                ProposeDecision::Reject(status) => WriteResult::new(status, 0),
+            });
+        }
+        Err(results)
+    }
+
+    /// Counts the result of an operation that was answered without being executed.
+    pub(in crate::store::consensus) fn count_unexecuted(&mut self, result: &WriteResult) {
+        match result.status {
+            Status::Ok | Status::ResultEvicted => self.counters.duplicates += 1,
+            Status::Aborted => self.counters.aborts_repeated += 1,
+            Status::ExpiryWindow => self.counters.expired += 1,
+            Status::StaleSequence => self.counters.stale_sequence += 1,
+            Status::IdentityConflict => self.counters.identity_conflicts += 1,
+            Status::Busy => self.counters.busy += 1,
+            _ => {}
+        }
+    }
+
+    /// Adds an accepted request to the shard's open entry. If the request does not fit, that entry is proposed first.
+    fn add_to_open_entry(
+        &mut self,
+        now: Now,
+        slot: Slot,
+        reply_to: ReplyTo,
+        body: Bytes,
+        (weight, operations): (Weight, usize),
+    ) {
+        let open = &self.shards[slot].replica.open_entry;
+        let mut sum = open.weight;
+        if !sum.add_and_check(weight) || open.bytes + body.len() > SHARED_ENTRY_BYTES_MAX {
+            self.propose_open_entry(now, slot);
+            sum = weight;
+        }
+        self.memory.count_proposal(body.len());
+        self.wal.add_unsubmitted(body.len());
+        self.consensus.pending_weight.keys += operations;
+        self.consensus.pending_weight.value_reads += weight.value_reads;
+        self.shards.mark_dirty(slot);
+        let replica = &mut self.shards[slot].replica;
+        replica.pending_operations += operations;
+        let open = &mut replica.open_entry;
+        (open.weight, open.operations, open.bytes) = (sum, open.operations + operations, open.bytes + body.len());
+        open.bodies.push(body);
+        open.replies.push(reply_to);
+        if open.bytes >= SHARED_ENTRY_BYTES_MAX {
+            self.propose_open_entry(now, slot);
+        }
+    }
+
+    /// Proposes the open entries of all shards.
+    pub(crate) fn propose_open_entries(&mut self, now: Now) {
+        for at in 0..self.shards.dirty_slots().len() {
+            self.propose_open_entry(now, self.shards.dirty_slots()[at]);
+        }
+    }
+
+    fn propose_open_entry(&mut self, now: Now, slot: Slot) {
+        let replica = &mut self.shards[slot].replica;
+        let OpenEntry { bodies, replies, weight, operations, .. } = std::mem::take(&mut replica.open_entry);
+        // Copy the bodies. The Raft log and the memtable keep them for long, and must not pin the receive buffers.
+        // A message of several frames already has a buffer of its own.
+        let body = match &bodies[..] {
+            [] => return,
+            [large] if large.len() > FRAME_BYTES_MAX => large.clone(),
+            small => Bytes::from(small.concat()),
+        };
+        let (token, body_crc) = (self.consensus.new_token(), ringkv_wire::checksum(&body));
+        replica.pending_writes.insert(token, (replies, Weight { keys: operations, ..weight }));
+        self.counters.write_entries += 1;
+        self.step(slot, now, Input::Propose { kind: EntryKind::Operations, body, body_crc, token });
+    }
+
+    /// Removes a pending proposal, and returns the destination of each of its requests' replies.
+    pub(in crate::store::consensus) fn take_writes(&mut self, slot: Slot, token: u64) -> Vec<ReplyTo> {
+        let replica = &mut self.shards[slot].replica;
+        let (replies, weight) = replica.pending_writes.remove(&token).unwrap_or_default();
+        replica.pending_operations -= weight.keys;
+        self.consensus.pending_weight.keys -= weight.keys;
+        self.consensus.pending_weight.value_reads -= weight.value_reads;
+        replies
+    }
+}

@@ -1,0 +1,6 @@
+//! The subcommands that read, write and watch keys.
+
+pub mod inspect;
+pub mod kv;
+pub mod scan;
+pub mod watch;

@@ -1,0 +1,179 @@
+//! The subcommands that read or write many keys: `scan`, `export` and `import`.
+
+mod export;
+mod import;
+mod line;
+
+use std::ffi::OsString;
+use std::io::{self, BufWriter, Write};
+use std::os::unix::ffi::OsStrExt;
+use std::process::ExitCode;
+
+use clap::{Args, Subcommand};
+use indicatif::ProgressBar;
+use ringkv::{CallOptions, KeyRange, ReadLevel, Row, Scan, ScanToken};
+use ringkv_process::errln;
+use serde_json::json;
+
+use crate::data::kv::KeyspaceArgs;
+use crate::output::{progress_bar, write_escaped};
+use crate::{ClusterArgs, exit_unless_written};
+use line::Line;
+
+/// The subcommands that work on many keys.
+#[derive(Debug, Subcommand)]
+pub enum ScanCommand {
+    /// Print the keys of a range or with a prefix, in ascending order, with their values.
+    ///
+    /// Each line has a key, a tab and the value. Backslashes, control characters and bytes that are not UTF-8 are
+    /// escaped. With --json, each line is an object that also has the version and the TTL. The scan is not a snapshot.
+    ///
+    /// Exit code: 0 even if no key matches, 2 if the arguments are invalid or the scan failed.
+    Scan(ScanArgs),
+    /// Write keys with their values and TTLs as JSON lines, which `import` reads.
+    ///
+    /// The export is not a snapshot: it may or may not contain the writes that happen meanwhile.
+    ///
+    /// Exit code: 0 if the export is complete, 2 if it failed. A file is replaced only by a complete export.
+    Export(export::ExportArgs),
+    /// Set the keys of a file of JSON lines, as `export` writes it. Existing keys are overwritten.
+    #[command(after_help = import::HELP)]
+    Import(import::ImportArgs),
+}
+
+/// The arguments that bound a range of keys.
+#[derive(Debug, Args)]
+pub struct Bounds {
+    /// Only the keys that start with this text.
+    #[arg(long, conflicts_with_all = ["start", "end"])]
+    prefix: Option<OsString>,
+    /// Only the keys from this one on.
+    #[arg(long, value_name = "KEY")]
+    start: Option<OsString>,
+    /// Only the keys before this one.
+    #[arg(long, value_name = "KEY")]
+    end: Option<OsString>,
+}
+
+/// The arguments that select the keys of a scan.
+#[derive(Debug, Args)]
+struct RangeArgs {
+    #[command(flatten)]
+    bounds: Bounds,
+    /// Read one shard after the other, instead of in key order. This is cheaper with many shards.
+    #[arg(long)]
+    unordered: bool,
+    /// Consistency of each page: linearizable, read-index, bounded:TIME or any, as for `kvctl get`.
+    #[arg(long, default_value_t, value_name = "LEVEL")]
+    level: ReadLevel,
+    #[command(flatten)]
+    target: KeyspaceArgs,
+}
+
+/// The arguments of `kvctl scan`.
+#[derive(Debug, Args)]
+pub struct ScanArgs {
+    /// Stop after this many keys, and print a token for --resume to standard error if more may follow.
+    #[arg(long, value_name = "KEYS")]
+    limit: Option<u64>,
+    /// Continue an earlier scan with the same keyspace, range and order.
+    #[arg(long, value_name = "TOKEN")]
+    resume: Option<ScanToken>,
+    /// Leave out the values.
+    #[arg(long)]
+    keys_only: bool,
+    /// Print only the number of keys.
+    #[arg(long)]
+    count: bool,
+    #[command(flatten)]
+    range: RangeArgs,
+}
+
+impl ScanCommand {
+    /// Returns the connection options.
+    pub(crate) fn cluster_args(&self) -> &ClusterArgs {
+        match self {
+            ScanCommand::Scan(ScanArgs { range, .. }) | ScanCommand::Export(export::ExportArgs { range, .. }) => {
+                &range.target.cluster
+            }
+            ScanCommand::Import(args) => &args.target.cluster,
+        }
+    }
+
+    /// Runs the command.
+    pub async fn run(self) -> anyhow::Result<ExitCode> {
+        match self {
+            ScanCommand::Scan(args) => scan(args).await,
+            ScanCommand::Export(args) => export::run(args).await,
+            ScanCommand::Import(args) => import::run(args).await,
+        }
+    }
+}
+
+impl Bounds {
+    /// Returns the range, which has all keys if no bound is given.
+    pub fn range(&self) -> KeyRange {
+        let start = self.start.as_ref().map_or(&[][..], |start| start.as_bytes());
+        match (&self.prefix, &self.end) {
+            (Some(prefix), _) => KeyRange::prefix(prefix.as_bytes()),
+            (None, Some(end)) => KeyRange::new(start, end.as_bytes()),
+            (None, None) => KeyRange::starting_at(start),
+        }
+    }
+}
+
+impl RangeArgs {
+    async fn start_scan(&self, command: &str) -> anyhow::Result<Scan> {
+        let client = self.target.connect_strong(command).await?;
+        let scan = client.scan(self.bounds.range()).options(&CallOptions::new().read_level(self.level));
+        Ok(if self.unordered { scan.unordered() } else { scan })
+    }
+}
+
+async fn scan(args: ScanArgs) -> anyhow::Result<ExitCode> {
+    let (is_json, mut token) = (args.range.target.cluster.json, args.resume.clone());
+    let mut scan = args.range.start_scan("scan").await?.limit(args.limit.unwrap_or(u64::MAX));
+    if args.keys_only || args.count {
+        scan = scan.keys_only();
+    }
+    if let Some(token) = token.take() {
+        scan = scan.resume(token);
+    }
+    let bar = if args.count { progress_bar(None, "{spinner} {human_pos} keys") } else { ProgressBar::hidden() };
+    let (mut out, mut keys) = (BufWriter::new(io::stdout()), 0);
+    let ended = loop {
+        let page = match scan.next_page().await {
+            Ok(Some(page)) => page,
+            ended => break ended,
+        };
+        if !args.count {
+            let written = page.rows.iter().try_for_each(|row| write_row(row, args.keys_only, is_json, &mut out));
+            exit_unless_written(written.and_then(|()| out.flush()));
+        }
+        (keys, token) = (keys + page.rows.len() as u64, page.resume_token());
+        bar.set_position(keys);
+    };
+    drop(bar);
+    if args.count && ended.is_ok() {
+        crate::print_or_exit(if is_json { json!({ "keys": keys }) } else { json!(keys) });
+    }
+    match token.filter(|_| Some(keys) == args.limit || (ended.is_err() && !args.count)) {
+        Some(token) if is_json => errln!("{}", json!({ "resume": token.to_string() })),
+        Some(token) => errln!("kvctl: more keys may follow; continue with --resume {token}"),
+        None => {}
+    }
+    ended?;
+    Ok(ExitCode::SUCCESS)
+}
+
+fn write_row(row: &Row, keys_only: bool, is_json: bool, out: &mut impl Write) -> io::Result<()> {
+    if is_json {
+        return Line::new(row, keys_only).with_version(row.version).write(out);
+    }
+    write_escaped(&row.key, out)?;
+    if !keys_only {
+        out.write_all(b"\t")?;
+        write_escaped(&row.value, out)?;
+    }
+    out.write_all(b"\n")
+}

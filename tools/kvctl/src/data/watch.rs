@@ -1,0 +1,133 @@
+//! `kvctl watch`: prints the writes to a key, a prefix or a range as JSON lines.
+
+use std::ffi::{OsStr, OsString};
+use std::io::{self, Write};
+use std::os::unix::ffi::OsStrExt;
+use std::process::ExitCode;
+use std::time::Duration;
+
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use futures_util::TryStreamExt;
+use ringkv::{Advice, Client, Cursor, Error, Event, KeyRange, Watch};
+use ringkv_process::errln;
+use ringkv_wire::limits::KEY_BYTES_MAX;
+use serde_json::{Value, json};
+
+use crate::EXIT_REFUSED;
+use crate::data::kv::KeyspaceArgs;
+use crate::data::scan::Bounds;
+
+/// Exit code of a watch whose next changes are no longer kept.
+const EXIT_COMPACTED: u8 = 7;
+/// The pause after an error that a retry may cure.
+const RETRY_DELAY: Duration = Duration::from_millis(200);
+
+pub const EXIT_CODES: &str = "\
+Exit codes:
+  0    --limit or --for was reached
+  1    the keyspace does not record its changes
+  2    invalid arguments or cursor, the cluster cannot be reached at the start, or the keyspace was dropped
+  7    the changes after the cursor are no longer kept
+  130  interrupted with Ctrl-C";
+
+#[derive(Debug, clap::Args)]
+pub struct WatchArgs {
+    /// The key to watch [default: all keys].
+    #[arg(conflicts_with_all = ["prefix", "start", "end"])]
+    key: Option<OsString>,
+    #[command(flatten)]
+    bounds: Bounds,
+    /// Resume after a cursor that a watch of the same keys has printed [default: start now].
+    #[arg(long)]
+    cursor: Option<Cursor>,
+    /// Exit after this many events. With 0, the command only prints a cursor.
+    #[arg(long, value_name = "N")]
+    limit: Option<u64>,
+    /// Exit after this time, e.g. 30s.
+    #[arg(long = "for", value_name = "DURATION", value_parser = humantime::parse_duration)]
+    duration: Option<Duration>,
+    #[command(flatten)]
+    pub(crate) target: KeyspaceArgs,
+}
+
+impl WatchArgs {
+    fn range(&self) -> Result<KeyRange, Error> {
+        match self.key.as_deref().map(OsStr::as_bytes) {
+            Some(key) if (1..=KEY_BYTES_MAX).contains(&key.len()) => Ok(KeyRange::key(key)),
+            Some(key) => Err(Error::KeySize { bytes: key.len() }),
+            None => Ok(self.bounds.range()),
+        }
+    }
+}
+
+/// Runs `kvctl watch`.
+pub async fn run(args: WatchArgs) -> anyhow::Result<ExitCode> {
+    let (code, error) = match watch(&args.target.connect_strong("watch").await?, &args).await {
+        Ok(()) => return Ok(ExitCode::SUCCESS),
+        Err(error @ Error::Compacted { .. }) => (EXIT_COMPACTED, error),
+        Err(error @ Error::WatchDisabled(_)) => (EXIT_REFUSED, error),
+        Err(error) => return Err(error.into()),
+    };
+    errln!("kvctl: {error}");
+    Ok(ExitCode::from(code))
+}
+
+async fn watch(client: &Client, args: &WatchArgs) -> Result<(), Error> {
+    let mut watch = match &args.cursor {
+        Some(cursor) => client.watch_from(args.range()?, cursor).await?,
+        None => client.watch(args.range()?).await?,
+    };
+    print(&[], &watch.cursor());
+    let Some(duration) = args.duration else { return follow(&mut watch, args.limit).await };
+    tokio::time::timeout(duration, follow(&mut watch, args.limit)).await.unwrap_or_else(|_| {
+        print(&[], &watch.cursor());
+        Ok(())
+    })
+}
+
+/// Prints events until there were `limit` of them.
+async fn follow(watch: &mut Watch, limit: Option<u64>) -> Result<(), Error> {
+    let mut printed = 0;
+    while limit.is_none_or(|limit| printed < limit) {
+        // A batch could pass the limit, and its cursor would then skip the rest.
+        let events = match limit {
+            None => watch.next_batch().await.map(|batch| batch.events),
+            Some(_) => watch.try_next().await.map(Vec::from_iter),
+        };
+        match events {
+            Ok(events) => {
+                print(&events, &watch.cursor());
+                printed += events.len() as u64;
+            }
+            Err(error) if error.advice() == Advice::Retry => {
+                errln!("kvctl: {error}; the watch goes on");
+                tokio::time::sleep(RETRY_DELAY).await;
+            }
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(())
+}
+
+fn print(events: &[Event], cursor: &Cursor) {
+    let mut out = io::BufWriter::new(io::stdout().lock());
+    let mut lines = events.iter().map(event_json).chain([json!({"type": "cursor", "cursor": cursor.to_string()})]);
+    crate::exit_unless_written(lines.try_for_each(|line| writeln!(out, "{line}")).and_then(|()| out.flush()));
+}
+
+fn event_json(event: &Event) -> Value {
+    let kind = if event.value.is_some() { "put" } else { "delete" };
+    let mut line = json!({"type": kind, "version": event.version, "shard": event.shard.to_string()});
+    for (name, bytes) in [("key", Some(&event.key)), ("value", event.value.as_ref())] {
+        match bytes.map(|bytes| (str::from_utf8(bytes), bytes)) {
+            Some((Ok(text), _)) => line[name] = json!(text),
+            Some((Err(_), bytes)) => line[format!("{name}_base64")] = json!(STANDARD.encode(bytes)),
+            None => {}
+        }
+    }
+    if let Some(ttl) = event.ttl {
+        line["ttl_ms"] = json!(ttl.as_millis() as u64);
+    }
+    line
+}

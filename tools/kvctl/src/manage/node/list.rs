@@ -1,0 +1,244 @@
+//! `kvctl node list`: merges the cluster map and the gossip views of all nodes that answer into one row per node.
+
+use std::collections::BTreeMap;
+use std::process::ExitCode;
+
+use comfy_table::Table;
+use ringkv::{ClusterMap, NodeId, ShardId};
+use ringkv_wire::access::Right;
+use ringkv_wire::ring::topology::{NodeInfo, NodeState};
+use serde::{Deserialize, Serialize};
+
+use super::{label, replica_count};
+use crate::ClusterArgs;
+use crate::admin::Admin;
+use crate::monitor::status::health::Health;
+use crate::monitor::status::notes::node_note;
+use crate::monitor::status::{Replies, Survey};
+use crate::output::{names, or_dash, print_result, table};
+
+/// The `gossip` field of a store's report.
+#[derive(Debug, Default, Deserialize)]
+struct View {
+    stopped: Option<String>,
+    nodes: Vec<Seen>,
+    counters: BTreeMap<String, u64>,
+}
+
+/// One node's view of one member.
+#[derive(Debug, Deserialize)]
+struct Seen {
+    node: u32,
+    state: State,
+    boot: u32,
+    failed_stores: Vec<u16>,
+    phi: Option<f64>,
+}
+
+/// A gossip state. If two states are equally frequent among the views, the greater one is shown.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Deserialize, Serialize)]
+#[serde(rename_all = "lowercase")]
+enum State {
+    Unknown,
+    Down,
+    Suspect,
+    Alive,
+}
+
+/// The merged views of one node. `docs/status.md` describes the fields.
+#[derive(Debug, Serialize)]
+struct Row {
+    node: u32,
+    name: String,
+    address: String,
+    map_state: String,
+    rack: String,
+    weight: u16,
+    stores: u16,
+    /// The highest protocol version that the node has reported.
+    protocol: u16,
+    /// The replicas of data shards, including those that are joining or leaving.
+    replicas: usize,
+    leaders: usize,
+    /// Whether the node has a replica of the meta group.
+    meta: bool,
+    answers: bool,
+    state: State,
+    views: BTreeMap<State, usize>,
+    phi: Option<f64>,
+    boot: Option<u32>,
+    failed_stores: Vec<u16>,
+    problems: Vec<String>,
+    note: Option<String>,
+    counters: BTreeMap<String, u64>,
+}
+
+/// Returns the view of each node that has a store which answered.
+fn views(replies: &Replies) -> BTreeMap<u32, View> {
+    let mut views = BTreeMap::new();
+    for report in replies.values().flatten() {
+        let view = || report.more.get("gossip").and_then(|view| View::deserialize(view).ok()).unwrap_or_default();
+        views.entry(report.node).or_insert_with(view);
+    }
+    views
+}
+
+fn row(map: &ClusterMap, health: &Health, info: &NodeInfo, all_views: &BTreeMap<u32, View>) -> Row {
+    let (node, is_alone) = (info.id.0, map.nodes.len() == 1);
+    let own = all_views.get(&node);
+    let seen = || all_views.iter().filter_map(|(&by, view)| Some((by, view.nodes.iter().find(|s| s.node == node)?)));
+    // A node always sees itself as alive, so its own view says nothing about its state.
+    let mut views = BTreeMap::new();
+    seen().filter(|(by, _)| *by != node).for_each(|(_, seen)| *views.entry(seen.state).or_default() += 1);
+    let without_views = if is_alone && own.is_some() { State::Alive } else { State::Unknown };
+    let state = views.iter().max_by_key(|&(state, count)| (count, state)).map_or(without_views, |(&state, _)| state);
+    // Within one boot, a store that has failed stays failed.
+    let newest = seen().map(|(_, seen)| seen).max_by_key(|seen| (seen.boot, seen.failed_stores.len()));
+    let failed_stores = newest.map(|seen| seen.failed_stores.clone()).unwrap_or_default();
+
+    let mut problems = Vec::new();
+    match own.map(|view| &view.stopped) {
+        None if replica_count(map, info.id) == 0 => {}
+        None if matches!(info.state, NodeState::Dead | NodeState::Replaced) => {
+            problems.push(format!("is {}, and its replicas are not rebuilt yet; see `kvctl moves`", info.state));
+        }
+        None => problems.push("does not answer kvctl; start it, or check its TCP port".to_owned()),
+        Some(Some(reason)) if !is_alone => problems.push(format!("does not gossip: {reason}")),
+        Some(_) if state != State::Alive || views.len() > 1 => {
+            problems.push("answers kvctl, but is not alive in every view; if this lasts, check UDP".to_owned());
+        }
+        Some(_) => {}
+    }
+    if own.is_some() && !failed_stores.is_empty() {
+        problems.push(format!("has the failed stores {failed_stores:?}; see its log and check its disk"));
+    }
+    let meta = map.shard(ShardId::META).into_iter().flat_map(|shard| shard.stores());
+    let meta_replicas = meta.filter(|store| store.node == info.id).count();
+    Row {
+        node,
+        name: info.name.clone(),
+        address: info.address.to_string(),
+        map_state: info.state.to_string(),
+        rack: info.rack.clone(),
+        weight: info.weight,
+        stores: info.stores,
+        protocol: info.versions.1,
+        replicas: replica_count(map, info.id) - meta_replicas,
+        leaders: health.shards.iter().filter_map(|shard| shard.leader).filter(|store| store.node == info.id).count(),
+        meta: meta_replicas > 0,
+        answers: own.is_some(),
+        state,
+        views,
+        // A monitor that is cut off has a high phi for every node, so the lowest one says the most.
+        phi: seen().filter_map(|(_, seen)| seen.phi).reduce(f64::min),
+        boot: newest.map(|seen| seen.boot).filter(|boot| *boot > 0),
+        failed_stores,
+        problems,
+        note: node_note(map, info, own.is_some()),
+        counters: own.map(|view| view.counters.clone()).unwrap_or_default(),
+    }
+}
+
+fn nodes_table(rows: &[Row]) -> Table {
+    let columns =
+        "node,name,address,state,rack,weight,stores,replicas,leaders,meta,gossip,seen so by,phi,boot,protocol";
+    let mut table = table(columns.split(','));
+    for row in rows {
+        let all: usize = row.views.values().sum();
+        table.add_row([
+            NodeId(row.node).to_string(),
+            or_dash(Some(&row.name).filter(|name| **name != row.address)),
+            row.address.clone(),
+            row.map_state.clone(),
+            or_dash(Some(&row.rack).filter(|rack| !rack.is_empty())),
+            row.weight.to_string(),
+            row.stores.to_string(),
+            row.replicas.to_string(),
+            row.leaders.to_string(),
+            or_dash(row.meta.then_some("yes")),
+            format!("{:?}", row.state).to_lowercase(),
+            or_dash(row.views.get(&row.state).map(|count| format!("{count} of {all}"))),
+            or_dash(row.phi.map(|phi| format!("{phi:.1}"))),
+            or_dash(row.boot),
+            row.protocol.to_string(),
+        ]);
+    }
+    table
+}
+
+fn counters_table(rows: &[Row]) -> Table {
+    let mut table = table(std::iter::once("counter".to_owned()).chain(rows.iter().map(|row| format!("n{}", row.node))));
+    let names: std::collections::BTreeSet<_> = rows.iter().flat_map(|row| row.counters.keys()).collect();
+    for name in names {
+        table.add_row(std::iter::once(name.clone()).chain(rows.iter().map(|row| or_dash(row.counters.get(name)))));
+    }
+    table
+}
+
+/// States the active protocol version, and what keeps it from rising.
+fn version_remark(map: &ClusterMap) -> String {
+    let highest = map.nodes.iter().map(|node| node.versions.1).fold(map.version, u16::max);
+    let behind: Vec<NodeId> = map.nodes.iter().filter(|node| node.versions.1 < highest).map(|node| node.id).collect();
+    let active = format!("The cluster uses protocol version {}.", map.version);
+    match behind.is_empty() {
+        _ if highest == map.version => active,
+        true => format!("{active} It moves to version {highest} once all nodes are up."),
+        false => format!("{active} It moves to version {highest} after the upgrade of {}.", names(behind)),
+    }
+}
+
+/// Runs `kvctl node list`.
+pub async fn run(args: &ClusterArgs, counters: bool) -> anyhow::Result<ExitCode> {
+    let Survey { map, replies, health } = Survey::take(&Admin::connect(args).await?.require(Right::Monitor)?).await;
+    let views = views(&replies);
+    let rows: Vec<Row> = map.nodes.iter().map(|info| row(&map, &health, info, &views)).collect();
+    let mut remarks = Vec::new();
+    for (info, row) in map.nodes.iter().zip(&rows) {
+        remarks.extend(row.problems.iter().map(|problem| format!("{} {problem}", label(info))).chain(row.note.clone()));
+    }
+    remarks.push(version_remark(&map));
+    let mut parts = vec![nodes_table(&rows).trim_fmt()];
+    parts.push(remarks.join("\n"));
+    parts.extend(counters.then(|| counters_table(&rows).trim_fmt()));
+    print_result(
+        args,
+        serde_json::json!({"epoch": map.epoch, "protocol": map.version, "nodes": rows}),
+        parts.join("\n\n"),
+    );
+    Ok(ExitCode::from(u8::from(rows.iter().any(|row| !row.problems.is_empty()))))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::State::{Alive, Down};
+    use super::*;
+    use ringkv_wire::ids::ClusterId;
+
+    /// Merges the views of a cluster in which node `i + 1` sees node `j + 1` as `states[i][j]`.
+    fn merge(states: &[&[State]]) -> Vec<Row> {
+        let member = |id| NodeInfo::new(NodeId(id), format!("db{id}:7400").parse().unwrap(), 1);
+        let members: Vec<_> = (1..=states.len() as u32).map(member).collect();
+        let map = ClusterMap::from_members(ClusterId([1; 16]), &members, &[], &[]);
+        let seen = |(node, &state): (u32, &State)| {
+            let phi = Some(if state == Alive { 0.5 } else { 100.0 });
+            Seen { node, state, boot: 1, failed_stores: Vec::new(), phi }
+        };
+        let view = |states: &&[State]| View { nodes: (1..).zip(*states).map(seen).collect(), ..View::default() };
+        let views = (1..).zip(states.iter().map(view)).collect();
+        let health = crate::monitor::status::health::assess(&map, &Replies::new());
+        map.nodes.iter().map(|info| row(&map, &health, info, &views)).collect()
+    }
+
+    #[test]
+    fn node_without_udp_does_not_make_the_others_look_down() {
+        let rows = merge(&[&[Alive, Alive, Down], &[Alive, Alive, Down], &[Down, Down, Alive]]);
+        assert_eq!(rows.iter().map(|row| row.state).collect::<Vec<_>>(), [Alive, Alive, Down]);
+        assert_eq!((rows[0].phi, rows[0].problems.len()), (Some(0.5), 1));
+    }
+
+    #[test]
+    fn single_node_is_alive_without_gossip() {
+        let rows = merge(&[&[]]);
+        assert_eq!((rows[0].state, rows[0].problems.len()), (Alive, 0));
+    }
+}

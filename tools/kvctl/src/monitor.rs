@@ -1,0 +1,6 @@
+//! The subcommands that show the state of a cluster, and change nothing.
+
+pub mod dashboard;
+pub mod doctor;
+pub mod ring;
+pub mod status;

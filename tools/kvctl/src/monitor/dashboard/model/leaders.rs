@@ -1,0 +1,121 @@
+//! Finds the current leader of each Raft shard, and the events of elections.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use ringkv::{NodeId, ShardId, StoreId};
+use ringkv_wire::ring::topology::ReplicaInfo;
+
+use super::events::{EventLog, describe_shards};
+use crate::monitor::dashboard::snapshot::{EventKind, Severity};
+use crate::monitor::status::health::{FORMING_MS_MAX, ShardHealth};
+use crate::monitor::status::{ShardStatus, Survey};
+
+/// A shard is leaderless only after this time. Reports from both sides of a leadership transfer show no leader either.
+const CONFIRM_MS: u64 = 400;
+/// For this long after a shard has lost its leader, its stores are asked in every round.
+const URGENT_MS: u64 = 5_000;
+
+#[derive(Default)]
+pub struct LeaderTracker(BTreeMap<ShardId, Tracked>);
+
+#[derive(Clone, Copy, Default)]
+struct Tracked {
+    /// The last known leader and its term.
+    leader: Option<(NodeId, u64)>,
+    /// The time since which the shard has had no leader.
+    lost_ms: Option<u64>,
+    /// Whether an event has reported the loss.
+    is_reported: bool,
+    /// Whether the shard is a child of a split that waits for its first leader.
+    is_forming: bool,
+}
+
+impl Tracked {
+    /// Returns the time without a leader after which the shard is leaderless.
+    fn confirm_ms(&self) -> u64 {
+        if self.is_forming { FORMING_MS_MAX } else { CONFIRM_MS }
+    }
+}
+
+/// Returns the report of a Raft replica.
+pub fn replica_status<'a>(survey: &'a Survey, shard: &str, replica: &ReplicaInfo) -> Option<&'a ShardStatus> {
+    let hosted = &survey.replies.get(&replica.store)?.as_ref().ok()?.shards;
+    hosted.iter().find(|status| status.replica == replica.id.0 && status.shard == shard)
+}
+
+/// Returns the leader's node and term. A leader's report is outdated once any replica knows of a later leader.
+fn current_leader(survey: &Survey, shard: &ShardHealth) -> Option<(NodeId, u64)> {
+    let (leader, name, replicas) = (shard.leader?, shard.id.to_string(), &survey.map.shard(shard.id)?.replicas);
+    let reports =
+        || replicas.iter().filter_map(|replica| Some((replica.store, replica_status(survey, &name, replica)?)));
+    let term = reports().find(|(store, _)| *store == leader)?.1.term;
+    reports().all(|(_, status)| status.term <= term || status.leader.is_none()).then_some((leader.node, term))
+}
+
+impl LeaderTracker {
+    pub fn update(&mut self, now_ms: u64, survey: &Survey, events: &mut EventLog) {
+        let (is_first, before) = (self.0.is_empty(), std::mem::take(&mut self.0));
+        let mut elected: BTreeMap<NodeId, Vec<ShardId>> = BTreeMap::new();
+        let mut lost: BTreeMap<Option<NodeId>, Vec<ShardId>> = BTreeMap::new();
+        for shard in survey.health.groups().filter(|shard| !shard.is_eventual) {
+            let mut tracked = before.get(&shard.id).copied().unwrap_or_default();
+            // A leader of an older term is deposed, and its successor is silent. If it lasts, the nodes were restored
+            // from a backup.
+            let has_lasted = tracked.lost_ms.is_some_and(|ms| now_ms.saturating_sub(ms) >= URGENT_MS);
+            match (current_leader(survey, shard), tracked.leader) {
+                (Some((node, term)), old) if has_lasted || old.is_none_or(|(_, old_term)| term >= old_term) => {
+                    if !is_first && old != Some((node, term)) {
+                        elected.entry(node).or_default().push(shard.id);
+                    }
+                    tracked = Tracked { leader: Some((node, term)), ..Tracked::default() };
+                }
+                (_, old) => {
+                    // The first step has nothing to compare with, so it believes the reports.
+                    let since_ms = if is_first { now_ms.saturating_sub(CONFIRM_MS) } else { now_ms };
+                    let lost_ms = *tracked.lost_ms.get_or_insert(since_ms);
+                    tracked.is_forming = shard.is_forming;
+                    if !tracked.is_reported && now_ms.saturating_sub(lost_ms) >= tracked.confirm_ms() {
+                        tracked.is_reported = true;
+                        lost.entry(old.map(|(node, _)| node)).or_default().push(shard.id);
+                    }
+                }
+            }
+            self.0.insert(shard.id, tracked);
+        }
+        for (node, shards) in lost {
+            let was = node.map(|node| format!(" The last leader was {node}.")).unwrap_or_default();
+            let text = format!("No node leads {}.{was}", describe_shards(&shards));
+            events.add(now_ms, (EventKind::Leaderless, Severity::Warning), text, node, &shards);
+        }
+        for (node, shards) in elected {
+            let term = shards.first().filter(|_| shards.len() == 1).and_then(|&shard| self.leader(shard));
+            let term = term.map(|(_, term)| format!(" in term {term}")).unwrap_or_default();
+            let text = format!("{node} was elected leader of {}{term}.", describe_shards(&shards));
+            events.add(now_ms, (EventKind::Election, Severity::Info), text, Some(node), &shards);
+        }
+    }
+
+    /// Returns the node and the term of the leader that the last update found.
+    pub fn leader(&self, shard: ShardId) -> Option<(NodeId, u64)> {
+        self.0.get(&shard).filter(|tracked| tracked.lost_ms.is_none())?.leader
+    }
+
+    /// Returns whether `shard` has lacked a leader for too short a time to call it unavailable.
+    pub fn is_in_doubt(&self, now_ms: u64, shard: ShardId) -> bool {
+        self.has_lost_leader_within(now_ms, shard, self.0.get(&shard).map_or(0, Tracked::confirm_ms))
+    }
+
+    /// Returns the answering stores of the shards that have just lost their leader.
+    pub fn urgent_stores(&self, now_ms: u64, survey: &Survey) -> BTreeSet<StoreId> {
+        let electing =
+            survey.map.shards.iter().filter(|shard| self.has_lost_leader_within(now_ms, shard.id, URGENT_MS));
+        electing
+            .flat_map(|shard| shard.stores())
+            .filter(|id| survey.replies.get(id).is_some_and(Result::is_ok))
+            .collect()
+    }
+
+    fn has_lost_leader_within(&self, now_ms: u64, shard: ShardId, limit_ms: u64) -> bool {
+        self.0.get(&shard).and_then(|tracked| tracked.lost_ms).is_some_and(|ms| now_ms.saturating_sub(ms) < limit_ms)
+    }
+}

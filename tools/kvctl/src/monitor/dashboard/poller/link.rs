@@ -1,0 +1,108 @@
+//! The task that keeps a connection to one store, and fetches a report whenever the poller asks.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use ringkv::StoreId;
+use ringkv_net::Dialer;
+use ringkv_net::admin::{AdminError, StatusConnection};
+use ringkv_wire::address::Address;
+use ringkv_wire::ids::ClusterId;
+use tokio::sync::{Notify, mpsc};
+use tokio::task::AbortHandle;
+use tokio::time::Instant;
+
+use crate::admin::cause;
+use crate::monitor::dashboard::model::Report;
+use crate::monitor::status::StoreStatus;
+
+/// A store and its address.
+#[derive(Clone, PartialEq, Eq)]
+pub struct Target {
+    pub cluster: ClusterId,
+    pub store: StoreId,
+    pub address: Address,
+}
+
+/// A report, or the reason why there is none.
+pub struct Reply {
+    pub target: Target,
+    pub report: Result<Report, String>,
+}
+
+/// The poller's handle of one store's task. Dropping it ends the task.
+pub struct Link {
+    pub target: Target,
+    /// The time of the request that is still unanswered.
+    pub asked_at: Option<Instant>,
+    /// Whether the first request has yet to succeed or fail.
+    pub is_new: bool,
+    asked: Arc<Notify>,
+    task: AbortHandle,
+}
+
+impl Link {
+    /// Starts the task. `limit` is the time limit of each request, including its dial.
+    pub fn spawn(target: Target, dialer: &Dialer, limit: Duration, replies: &mpsc::Sender<Reply>) -> Link {
+        let asked = Arc::new(Notify::new());
+        let task = tokio::spawn(run(target.clone(), dialer.clone(), limit, asked.clone(), replies.clone()));
+        Link { target, asked_at: None, is_new: true, asked, task: task.abort_handle() }
+    }
+
+    /// Requests a report, unless a request is still unanswered.
+    pub fn ask(&mut self, now: Instant) {
+        if self.asked_at.is_none() {
+            self.asked_at = Some(now);
+            self.asked.notify_one();
+        }
+    }
+}
+
+impl Drop for Link {
+    fn drop(&mut self) {
+        self.task.abort();
+    }
+}
+
+async fn run(target: Target, dialer: Dialer, limit: Duration, asked: Arc<Notify>, replies: mpsc::Sender<Reply>) {
+    let (mut connection, mut was_asked) = (None::<StatusConnection>, true);
+    loop {
+        // A closed connection reveals a killed node before its turn. The task then dials again, but only once per
+        // request, in case the peer closes every connection.
+        was_asked = match connection.as_ref().filter(|_| was_asked) {
+            Some(open) => tokio::select! {
+                () = asked.notified() => true,
+                () = open.closed() => false,
+            },
+            None => {
+                asked.notified().await;
+                true
+            }
+        };
+        let reused = connection.take().filter(|_| was_asked);
+        let report = fetch(&target, &dialer, reused, Instant::now() + limit).await.map_err(cause);
+        let report = report.and_then(|(json, open)| {
+            connection = Some(open);
+            StoreStatus::parse(&json).map(Report::new)
+        });
+        if replies.send(Reply { target: target.clone(), report }).await.is_err() {
+            return;
+        }
+    }
+}
+
+async fn fetch(
+    Target { cluster, store, address }: &Target,
+    dialer: &Dialer,
+    reused: Option<StatusConnection>,
+    deadline: Instant,
+) -> Result<(String, StatusConnection), AdminError> {
+    if let Some(open) = reused {
+        match open.fetch(deadline).await {
+            // The connection may be older than the store's process, or a firewall may have dropped it.
+            Err(_) if Instant::now() < deadline => {}
+            result => return result,
+        }
+    }
+    StatusConnection::open(dialer, address, *cluster, *store, deadline).await?.fetch(deadline).await
+}

@@ -1,0 +1,243 @@
+//! The output of `kvctl status`: the summary, the tables and the JSON.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::Display;
+
+use bytesize::ByteSize;
+use comfy_table::Table;
+use ringkv::{ClusterMap, StoreId};
+use ringkv_wire::ring::topology;
+use serde_json::{Value, json};
+
+use super::cause::Cause;
+use super::health::{Health, ShardHealth, ShardState, Verdict, answers, store_problem};
+use super::notes::notes;
+use super::{Replies, StoreStatus, eventual, move_label};
+use crate::manage::node::replica_count;
+use crate::output::{names, or_dash as cell, table};
+
+/// The most error messages that the summary quotes for one cause.
+const DETAILS_MAX: usize = 3;
+
+const STATES: [ShardState; 4] =
+    [ShardState::Available, ShardState::UnderReplicated, ShardState::RefusingWrites, ShardState::Unavailable];
+
+pub(super) fn state_label(state: ShardState) -> &'static str {
+    match state {
+        ShardState::Available => "available",
+        ShardState::UnderReplicated => "under-replicated",
+        ShardState::RefusingWrites => "refusing writes",
+        ShardState::Unavailable => "unavailable",
+    }
+}
+
+/// Returns the verdict, the number of shards in each state, and each problem with its remedy.
+pub fn summary(map: &ClusterMap, health: &Health, replies: &Replies) -> String {
+    let verdict = match health.verdict() {
+        Verdict::Healthy => "HEALTHY: every shard serves reads and writes, and all replicas are up to date.",
+        Verdict::Degraded if health.problems.contains_key(&Cause::NoMetaQuorum) => {
+            "DEGRADED: every shard serves reads and writes, but the cluster cannot change or repair itself."
+        }
+        Verdict::Degraded => {
+            "DEGRADED: every shard serves reads and writes, but some replicas or stores need attention."
+        }
+        Verdict::Failing => "FAILING: some keys cannot be read or written.",
+    };
+    let mut lines = vec![verdict.to_owned(), String::new()];
+    for state in STATES {
+        let affected = names(health.shards_in(state).filter(|_| state != ShardState::Available));
+        let (count, all) = (health.shards_in(state).count(), health.shards.len());
+        lines.push(format!("  {:<16} {count:>5} of {all} shards  {affected}", state_label(state)).trim_end().into());
+    }
+    if let Some(meta) = &health.meta {
+        let (state, stores) = (state_label(meta.state), names(meta.replicas.iter().map(|replica| replica.store)));
+        let leader = meta.leader.map_or_else(|| "no leader".to_owned(), |leader| format!("leader {leader}"));
+        lines.push(format!("\n  meta group: {state}, {leader}, replicas {stores}, map epoch {}", map.epoch));
+    }
+    lines.extend(eventual::render::summary(map, health, replies));
+    for (cause, problem) in &health.problems {
+        lines.push(format!("\n{}", cause.explain().description));
+        let fields = [("stores", names(&problem.stores)), ("shards", names(&problem.shards))];
+        let details = problem.details.iter().take(DETAILS_MAX).map(|detail| ("error", detail.clone()));
+        let fields = fields.into_iter().chain(details).chain([("remedy", cause.explain().remedy.to_owned())]);
+        lines.extend(fields.filter(|(_, text)| !text.is_empty()).map(|(name, text)| format!("  {name:<7} {text}")));
+    }
+    lines.extend(notes(map, replies).iter().map(|note| format!("\nNote: {note}")));
+    lines.join("\n")
+}
+
+fn strings(items: impl IntoIterator<Item: Display>) -> Vec<String> {
+    items.into_iter().map(|item| item.to_string()).collect()
+}
+
+/// Returns the assessment and the stores' reports as one object. `docs/status.md` describes its fields.
+pub fn json(map: &ClusterMap, health: &Health, replies: &Replies) -> Value {
+    let problems = health.problems.iter().map(|(cause, problem)| {
+        json!({
+            "cause": cause,
+            "description": cause.explain().description,
+            "remedy": cause.explain().remedy,
+            "stores": strings(&problem.stores),
+            "shards": strings(&problem.shards),
+            "errors": problem.details,
+        })
+    });
+    let nodes = map.nodes.iter().map(|node| {
+        json!({
+            "node": node.id,
+            "name": node.name,
+            "map_state": node.state.to_string(),
+            "answers": answers(node, replies),
+            "replicas": replica_count(map, node.id),
+        })
+    });
+    let moving = map.shards.iter().filter(|shard| shard.state == topology::ShardState::Moving);
+    json!({
+        "health": health.verdict(),
+        "summary": BTreeMap::from(STATES.map(|state| (state, health.shards_in(state).count()))),
+        "problems": Value::from_iter(problems),
+        "notes": notes(map, replies),
+        "epoch": map.epoch,
+        "moving": strings(moving.map(|shard| shard.id)),
+        "splitting": strings(crate::manage::split::splitting(map)),
+        "paused": map.settings.paused,
+        "nodes": Value::from_iter(nodes),
+        "meta": health.meta.as_ref().map(shard_json),
+        "shards": Value::from_iter(health.shards.iter().map(shard_json)),
+        "eventual": eventual::render::json(map, health, replies),
+        "stores": replies.values().flatten().collect::<Vec<_>>(),
+    })
+}
+
+fn shard_json(shard: &ShardHealth) -> Value {
+    let replicas = shard.replicas.iter().map(|replica| {
+        let mut object = json!({
+            "store": replica.store.to_string(),
+            "move": move_label(replica.role),
+            "lag_entries": replica.lag_entries,
+            "problem": replica.problem,
+        });
+        if let Some(status) = &replica.eventual {
+            (object["phase"], object["agreed_ms"]) = (json!(status.phase), json!(status.agreed_ms));
+            (object["objects"], object["tombstones"]) = (json!(status.objects), json!(status.tombstones));
+        }
+        object
+    });
+    json!({
+        "shard": shard.id.to_string(),
+        "mode": if shard.is_eventual { "eventual" } else { "strong" },
+        "agreed_ms": shard.agreed_ms(),
+        "state": shard.state,
+        "leader": shard.leader.map(|leader| leader.to_string()),
+        "replicas": Value::from_iter(replicas),
+    })
+}
+
+/// The totals over one store's replicas.
+#[derive(Default)]
+struct StoreTotals {
+    replicas: usize,
+    leaders: usize,
+    lag_entries_max: Option<u64>,
+    problems: BTreeSet<Cause>,
+}
+
+/// Builds a table with one row per store. The counts leave out the meta group.
+pub fn stores_table(map: &ClusterMap, health: &Health, replies: &Replies) -> Table {
+    let mut totals: BTreeMap<StoreId, StoreTotals> = BTreeMap::new();
+    for shard in &health.shards {
+        for replica in &shard.replicas {
+            let store = totals.entry(replica.store).or_default();
+            store.replicas += 1;
+            store.leaders += usize::from(shard.leader == Some(replica.store));
+            store.lag_entries_max = store.lag_entries_max.max(replica.lag_entries);
+            store.problems.extend(replica.problem);
+        }
+    }
+    let header = ["store", "node address", "state", "replicas", "leaders", "writes", "max lag (entries)"];
+    let shows_hints = health.shards.iter().any(|shard| shard.is_eventual);
+    let mut table = table(header.into_iter().chain(shows_hints.then_some("hints")));
+    for (store, reply) in replies {
+        let (totals, status) = (totals.remove(store).unwrap_or_default(), reply.as_ref().ok());
+        let problem = store_problem(map, *store, replies).or(totals.problems.first().copied());
+        let row = [
+            store.to_string(),
+            cell(map.node(store.node).map(|node| &node.address)),
+            problem.map_or("up", |cause| cause.explain().label).to_owned(),
+            totals.replicas.to_string(),
+            totals.leaders.to_string(),
+            cell(status.map(StoreStatus::writes)),
+            cell(totals.lag_entries_max),
+        ];
+        table.add_row(row.into_iter().chain(shows_hints.then(|| cell(status.map(|status| status.eventual.hints)))));
+    }
+    table
+}
+
+/// Builds a table with one row per Raft replica.
+pub fn shards_table(health: &Health, replies: &Replies) -> Table {
+    let columns = "shard state store move role term compacted applied commit last lag size problem";
+    let mut table = table(columns.split(' '));
+    for shard in health.groups().filter(|shard| !shard.is_eventual) {
+        let name = shard.id.to_string();
+        for replica in &shard.replicas {
+            let store = replies.get(&replica.store).and_then(|reply| reply.as_ref().ok());
+            let status = store.and_then(|store| store.shards.iter().find(|status| status.shard == name));
+            let mut row = vec![name.clone(), state_label(shard.state).to_owned(), replica.store.to_string()];
+            row.extend([cell(move_label(replica.role)), cell(status.map(|status| &status.role))]);
+            let numbers = status.map(|s| [s.term, s.compacted_index, s.applied, s.commit, s.last].map(Some));
+            row.extend(numbers.unwrap_or_default().into_iter().chain([replica.lag_entries]).map(cell));
+            row.push(cell(status.map(|status| ByteSize(status.table_bytes))));
+            row.push(cell(replica.problem.map(|cause| cause.explain().label)));
+            table.add_row(row);
+        }
+    }
+    table
+}
+
+/// Builds a table of the stores' counters.
+pub fn counters_table(replies: &Replies) -> Table {
+    let stringify = |(name, n): (String, u64)| (name, n.to_string());
+    metrics_table(replies, "counter", |status| status.counters().into_iter().map(stringify).collect())
+}
+
+/// Builds a table with one row per metric and one column per store.
+pub fn metrics_table(
+    replies: &Replies,
+    title: &str,
+    metrics: impl Fn(&StoreStatus) -> BTreeMap<String, String>,
+) -> Table {
+    let stores: Vec<&StoreStatus> = replies.values().flatten().collect();
+    let mut table = table(std::iter::once(title).chain(stores.iter().map(|status| status.store.as_str())));
+    let columns: Vec<BTreeMap<String, String>> = stores.iter().map(|status| metrics(status)).collect();
+    let names: BTreeSet<&String> = columns.iter().flat_map(BTreeMap::keys).collect();
+    for name in names {
+        let row: Vec<String> = columns.iter().map(|metrics| metrics.get(name).cloned().unwrap_or_default()).collect();
+        table.add_row(std::iter::once(name.clone()).chain(row));
+    }
+    table
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::monitor::status::health::assess;
+    use crate::monitor::status::health::tests::Scene;
+
+    #[test]
+    fn output_names_the_shards_the_cause_and_the_remedy() {
+        let mut scene = Scene::new(3, 3, 5);
+        scene.kill(StoreId::new(2, 0));
+        let health = assess(&scene.map, &scene.replies);
+        let text = summary(&scene.map, &health, &scene.replies);
+        for part in ["FAILING", "stores  n2/0", "s1.15 and 16 more", "n2/0: timed out", "remedy  Start its node"] {
+            assert!(text.contains(part), "{part}: {text}");
+        }
+        let table = stores_table(&scene.map, &health, &scene.replies).to_string();
+        assert!(table.lines().any(|line| line.contains("n2/0") && line.contains("no answer")), "{table}");
+        assert_eq!(shards_table(&health, &scene.replies).row_count(), 96);
+        let json = json(&scene.map, &health, &scene.replies);
+        assert_eq!((&json["health"], &json["summary"]["available"]), (&json!("failing"), &json!(0)));
+        assert_eq!(json["problems"][0]["shards"].as_array().unwrap().len(), 32);
+    }
+}

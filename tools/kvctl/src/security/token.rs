@@ -1,0 +1,153 @@
+//! `kvctl token`: creates, lists and revokes the tokens of a secured cluster. See `docs/access.md`.
+
+mod recover;
+
+use std::path::PathBuf;
+use std::process::ExitCode;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use anyhow::{Context, bail};
+use clap::{Args, Subcommand};
+use ringkv::Credential;
+use ringkv_net::admin::AdminError;
+use ringkv_process::errln;
+use ringkv_wire::access::{Grant, Token, TokenInfo};
+use ringkv_wire::msg::admin::{AdminReply, Command};
+use serde_json::json;
+
+use crate::ClusterArgs;
+use crate::admin::{Admin, refused};
+use crate::manage::cluster::parse_millis;
+use crate::output::{or_dash, print_result, table};
+
+#[derive(Debug, Subcommand)]
+pub enum TokenCommand {
+    /// Create a token, and print its credential. The cluster keeps only a hash, so it cannot show the credential again.
+    Create {
+        /// The name under which the token is listed and logged: up to 64 ASCII letters, digits, `_`, `-` and `.`.
+        name: String,
+        /// A right of the token: read, write or admin, with :KEYSPACE or for the whole cluster; monitor, for status
+        /// and metrics without data; or join, to add nodes. Write includes read, and admin includes both.
+        #[arg(long = "grant", required = true, value_delimiter = ',', value_name = "RIGHT[:KEYSPACE]")]
+        grants: Vec<Grant>,
+        #[command(flatten)]
+        options: NewToken,
+    },
+    /// List the tokens, with their grants and their expiry.
+    List,
+    /// Revoke a token, and close its connections and watches.
+    ///
+    /// The command refuses to revoke the last token that can administer the cluster.
+    Revoke {
+        /// The token's name.
+        name: String,
+        /// Revoke the last administrator's token that does not expire, if one that expires remains.
+        #[arg(long)]
+        force: bool,
+    },
+    /// Create an administrator's token without a credential, by means of a node's files. The cluster must be running.
+    Recover(recover::RecoverArgs),
+}
+
+/// The options of the commands that create a token.
+#[derive(Debug, Args)]
+pub struct NewToken {
+    /// Time after which the token expires, such as 12h or 90d [default: never].
+    #[arg(long, value_name = "DURATION", value_parser = parse_millis)]
+    ttl: Option<u64>,
+    /// Write the credential to this new file, with mode 0600, instead of printing it.
+    #[arg(long, value_name = "FILE")]
+    credential_out: Option<PathBuf>,
+}
+
+/// Runs `kvctl token`.
+pub async fn run(command: TokenCommand, args: &ClusterArgs) -> anyhow::Result<ExitCode> {
+    match command {
+        TokenCommand::Create { name, grants, options } => {
+            let admin = Admin::connect(args).await?;
+            // Without a credential the cluster is not secured, and it says so in its refusal.
+            let pins = args.credential()?.unwrap_or_else(|| Credential::new(Vec::new(), [0; 32]));
+            create(args, (name, grants), &options, &pins, async |command| admin.apply(command).await).await?;
+        }
+        TokenCommand::List => list(args).await?,
+        TokenCommand::Revoke { name, force } => {
+            check_name(&name)?;
+            let epoch = Admin::connect(args).await?.apply(Command::RevokeToken { name: name.clone(), force }).await?;
+            print_result(args, json!({"epoch": epoch, "revoked": name}), format!("Revoked token {name}."));
+        }
+        TokenCommand::Recover(recover) => recover::run(recover, args).await?,
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+/// Keeps a secret that was given by mistake out of the audit log.
+fn check_name(name: &str) -> anyhow::Result<()> {
+    match name.parse::<Token>() {
+        Ok(_) => Err(refused("expected the name of a token, but got its secret; see `kvctl token list`".into())),
+        Err(_) => Ok(()),
+    }
+}
+
+/// Creates a token by passing its command to `apply`, and outputs a credential with the pins of `pins`.
+async fn create(
+    args: &ClusterArgs,
+    (name, grants): (String, Vec<Grant>),
+    options: &NewToken,
+    pins: &Credential,
+    apply: impl AsyncFnOnce(Command) -> anyhow::Result<u64>,
+) -> anyhow::Result<()> {
+    check_name(&name)?;
+    let (token, file) = (Token::generate(rand::random()), options.credential_out.as_deref());
+    // The file comes first, so that no token exists whose secret is lost.
+    if let Some(file) = file {
+        let written = pins.with_token(token.to_bytes()).write_new(file);
+        written.with_context(|| format!("cannot create {}, so no token was created", file.display()))?;
+    }
+    let command =
+        Command::CreateToken { name: name.clone(), hash: token.hash(), grants: grants.clone(), ttl_ms: options.ttl };
+    let epoch = apply(command).await.map_err(|error| {
+        if matches!(error.downcast_ref(), Some(AdminError::OutcomeUnknown(_))) {
+            return error.context(format!("if `kvctl token list` shows token {name}, revoke it before you try again"));
+        }
+        let _best_effort = file.map(std::fs::remove_file);
+        error
+    })?;
+    let credential = pins.with_token(token.with_epoch(epoch).to_bytes()).expose();
+    let mut json = json!({"epoch": epoch, "name": name, "grants": grants, "ttl_ms": options.ttl});
+    let Some(file) = file else {
+        json["credential"] = credential.as_str().into();
+        // The credential exists nowhere else, so a failure to print it must be an error.
+        crate::print_or_exit(if args.json { format!("{json:#}") } else { credential });
+        errln!("Created token {name}. Keep its credential secret; it cannot be shown again.");
+        return Ok(());
+    };
+    // The first content works too, but a node that lags would refuse it instead of asking for a retry.
+    let _best_effort = ringkv_pki::write_private(file, &(credential + "\n"), None);
+    json["credential_file"] = file.display().to_string().into();
+    print_result(args, json, format!("Created token {name}, and wrote its credential to {}.", file.display()));
+    Ok(())
+}
+
+async fn list(args: &ClusterArgs) -> anyhow::Result<()> {
+    let AdminReply::Tokens(tokens) = Admin::connect(args).await?.query(Command::ListTokens).await? else {
+        bail!("the reply has no tokens; use the kvctl of the nodes' release");
+    };
+    let now_ms = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as u64;
+    let (mut rows, mut objects) = (table(["token", "grants", "created", "expires"]), Vec::new());
+    for token @ TokenInfo { name, grants, created_ms, expires_ms, .. } in &tokens {
+        let (expired, created_ms) = (token.has_expired(now_ms), Some(*created_ms).filter(|&ms| ms > 0));
+        let expires = expires_ms.map_or("never".into(), |ms| time_text(ms) + if expired { " (expired)" } else { "" });
+        let texts: Vec<String> = grants.iter().map(Grant::to_string).collect();
+        rows.add_row([name.clone(), texts.join(","), or_dash(created_ms.map(time_text)), expires]);
+        objects.push(json!({
+            "name": name, "grants": grants, "created_ms": created_ms, "expires_ms": expires_ms, "expired": expired,
+        }));
+    }
+    print_result(args, json!({"tokens": objects}), rows.trim_fmt());
+    Ok(())
+}
+
+/// Formats a time in ms since the Unix epoch as in RFC 3339, which ends with the year 9999.
+fn time_text(ms: u64) -> String {
+    humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_millis(ms.min(253_402_300_799_000))).to_string()
+}

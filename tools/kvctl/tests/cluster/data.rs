@@ -1,0 +1,7 @@
+//! Tests of reads, writes and watches, through the clients and kvctl.
+
+pub mod data_api;
+pub mod eventual;
+pub mod read_levels;
+pub mod scans;
+pub mod watch;

@@ -1,0 +1,4 @@
+//! Tests of secured clusters.
+
+pub mod tls;
+pub mod tokens;
