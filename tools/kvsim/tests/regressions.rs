@@ -67,3 +67,10 @@ fn eventual_seeds_with_a_lost_checkpoint_and_a_slow_disk_pass() {
 fn restart_recovers_a_shard_whose_only_current_replica_had_a_read_error() {
     assert_eq!(run(9, &Options::default()).violations, Vec::<String>::new());
 }
+
+/// Bug: after all addresses had changed, four nodes formed two pairs, and each pair contacted a seed only every 5 s.
+#[test]
+fn groups_of_nodes_with_new_addresses_find_each_other() {
+    let options = Options { slow_links: true, seconds: Some(30), ..Options::default() };
+    assert_eq!(run(29, &options).violations, Vec::<String>::new());
+}

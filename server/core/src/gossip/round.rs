@@ -14,7 +14,7 @@ const SUSPICION_ROUNDS: u32 = 6;
 const SUSPICION_PINGS: u32 = 6;
 /// Maximum number of suspects that one round pings. The others wait, so a mass failure takes longer to confirm.
 const PINGS_PER_ROUND_MAX: usize = 32;
-/// Rounds between attempts to reach a seed and a down node.
+/// Rounds between attempts to reach a seed and a down node, while a majority is alive.
 const RECONNECT_ROUNDS: u32 = 10;
 
 /// Expands the caller's random bits into a sequence (SplitMix64).
@@ -51,7 +51,7 @@ impl Gossip {
         self.check_monitored_nodes(now, out);
         self.advance_suspicions(out);
         let targets = self.pick_targets(&mut random);
-        if targets.is_empty() || self.rounds_to_reconnect == 0 {
+        if targets.is_empty() || !self.knows_live_majority() || self.rounds_to_reconnect == 0 {
             self.rounds_to_reconnect = RECONNECT_ROUNDS;
             self.reconnect(&mut random, out);
         }
@@ -116,6 +116,14 @@ impl Gossip {
             targets.push((member.record.node, member.record.details.address.clone()));
         }
         targets
+    }
+
+    /// Returns whether this node and the live members are a majority. After all addresses have changed, the nodes may
+    /// form groups that know nothing of each other, and all but one of those groups are minorities.
+    fn knows_live_majority(&self) -> bool {
+        let others = self.members.order.iter().filter_map(|&node| self.members.get(node));
+        let live = others.filter(|member| member.state == State::Alive).count();
+        2 * (live + 1) > self.members.order.len() + 1
     }
 
     /// Contacts one down node, which ends a partition, and one seed, which helps if the known addresses are outdated.

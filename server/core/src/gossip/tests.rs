@@ -190,3 +190,16 @@ fn the_largest_records_are_pushed_and_synced() {
     assert_eq!(large(&receive(&mut gossip, 500, &Datagram { kind, ..heartbeat(9, vec![]) })), [3, 4, 5]);
     assert_eq!(gossip.node(at(0), NodeId(3)).unwrap().details.failed_stores.iter().collect::<Vec<_>>(), [0, 255]);
 }
+
+#[test]
+fn a_minority_contacts_a_seed_in_every_round() {
+    for (count, expected) in [(3, 1), (4, 10)] {
+        let mut gossip = node(count);
+        gossip.set_seeds(vec![address(9)]);
+        let to_seed = (0..10).map(|round| {
+            receive(&mut gossip, round * 500, &heartbeat(round + 1, vec![]));
+            tick(&mut gossip, round * 500).datagrams.iter().filter(|(to, _)| *to == address(9)).count()
+        });
+        assert_eq!(to_seed.sum::<usize>(), expected, "{count} members");
+    }
+}
