@@ -1,8 +1,8 @@
 //! `kvctl demo --ui`: a local cluster under a light load, which a visitor uses and breaks from the live page.
 //!
-//! [`crate::monitor::dashboard`] serves the page and polls the nodes. This module adds the controls: `actions` injects faults
-//! into the `processes` and their links, `console` sends single requests, and `scenarios` combines both. `load` keeps
-//! the cluster busy, and `checker` verifies that no acknowledged write is lost.
+//! [`crate::monitor::dashboard`] serves the page and polls the nodes. This module adds the controls: `actions` injects
+//! faults into the `processes` and their links, `console` sends single requests, and `scenarios` combines both. `load`
+//! keeps the cluster busy, and `checker` verifies that no acknowledged write is lost.
 
 mod actions;
 mod checker;

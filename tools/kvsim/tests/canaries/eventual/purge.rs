@@ -69,9 +69,9 @@ fn late_put_does_not_survive_on_the_one_owner_that_has_purged() {
         stage.refresh_map(&stage.caller);
         let owners @ [early, ..] = stage.owners::<3>();
         let objects = || owners.map(|node| stage.replica(node).map_or(0, |replica| replica.objects));
-        // Only one owner gets the reports of the others.
+        // Only one owner gets the reports of both others.
         stage.lose(move |(from, to), message| {
-            from != evacuated && to != early && matches!(message.body, Body::Summary(_))
+            from != evacuated && from != early && to != early && matches!(message.body, Body::Summary(_))
         });
         stage.update(&stage.key("page").via(early).w(3), Update::Assign(None));
         stage.wait_until("one owner has purged", || objects() == [0, 1, 1]);

@@ -1,7 +1,8 @@
 //! Decides whether nodes can stop: a pure function of the cluster map, the stores' reports and their health.
 //!
-//! The question is stricter than that of [`crate::monitor::status::health`]. A replica counts only if its own report and that of
-//! its leader both show that it can serve without the stopped nodes. Whatever is unknown counts against the stop.
+//! The question is stricter than that of [`crate::monitor::status::health`]. A replica counts only if its own report
+//! and that of its leader both show that it can serve without the stopped nodes. Whatever is unknown counts against the
+//! stop.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
