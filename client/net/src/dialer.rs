@@ -54,8 +54,8 @@ impl From<io::Error> for DialError {
                     .to_owned()
             }
             rustls::Error::InvalidCertificate(CertificateError::UnknownIssuer | CertificateError::BadSignature) => {
-                "the node's certificate is not from a trusted CA; the node belongs to another cluster or to none yet, \
-                 or this side lacks the cluster's current CA"
+                "the node's certificate is not from a trusted CA; use a credential, join token or ca.crt of the node's \
+                 cluster (a new cluster has its own, and a node that has not joined yet accepts none)"
                     .to_owned()
             }
             cause => format!("the TLS handshake failed: {cause}; check the certificates and both clocks"),
@@ -210,8 +210,8 @@ pub async fn read_hello(stream: &mut (impl AsyncRead + Unpin)) -> Result<Hello, 
         match Hello::decode(&bytes) {
             _ if bytes.starts_with(&tls::REQUIRED_ALERT[..2]) => {
                 return Err(DialError::Tls(
-                    "the node accepts only TLS; give a client its credential (--credential-file or \
-                     RINGKV_CREDENTIAL_FILE), a node --tls, and `kvctl cluster init` --data-dir or --tls-dir"
+                    "the node accepts only TLS; pass a credential with --credential-file or RINGKV_CREDENTIAL_FILE. \
+                     Another node needs --tls instead, and `kvctl cluster init` needs --data-dir or --tls-dir"
                         .to_owned(),
                 ));
             }

@@ -77,7 +77,8 @@ fn other_protocol(place: &str, error: &str, findings: &mut Findings) -> bool {
 /// Reports that the cluster cannot be checked, because connecting to it has failed with `error`.
 pub fn no_seed_answers(error: &str, findings: &mut Findings) {
     other_protocol("seeds", error, findings);
-    let remedy = "Start the nodes, or give their addresses with --seeds. To check only this machine, pass --local.";
+    let remedy = "Start the nodes, or give their addresses with --seeds. A secured cluster also needs \
+                  --credential-file. To check only this machine, pass --local.";
     findings
         .of(Check::Reachability)
         .add(Error, "No seed leads to a cluster, so no node was checked.", remedy)
