@@ -73,6 +73,11 @@ impl Identity {
     }
 }
 
+/// Returns the name of a store's first directory. The names of its map files begin with it, also after a reset.
+pub fn base_name(store: StoreId) -> String {
+    format!("store-{:04}", store.store)
+}
+
 /// Parsed before [`Identity`], because another version may have different fields.
 #[derive(Deserialize)]
 struct VersionOnly {

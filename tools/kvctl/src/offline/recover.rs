@@ -39,6 +39,10 @@ pub enum RecoverCommand {
         /// The file to create.
         #[arg(long, value_name = "FILE")]
         out: PathBuf,
+        /// Do not read the tables. The survey is then fast, but the recovery may keep a corrupt replica and delete an
+        /// intact one.
+        #[arg(long)]
+        no_verify: bool,
         /// Print JSON instead of text.
         #[arg(long)]
         json: bool,
@@ -66,7 +70,9 @@ pub enum RecoverCommand {
 /// Runs `kvctl recover`.
 pub async fn run(command: RecoverCommand) -> anyhow::Result<ExitCode> {
     match command {
-        RecoverCommand::Survey { data_dir, out, json } => write_survey(&data_dir, &out, json).await,
+        RecoverCommand::Survey { data_dir, out, no_verify, json } => {
+            write_survey(&data_dir, &out, !no_verify, json).await
+        }
         RecoverCommand::Apply { data_dir, surveys, accept_loss, json } => {
             let surveys = surveys.iter().map(|path| Survey::read(path)).collect::<Result<_, _>>()?;
             apply(&data_dir, surveys, accept_loss, json).await
@@ -74,8 +80,8 @@ pub async fn run(command: RecoverCommand) -> anyhow::Result<ExitCode> {
     }
 }
 
-async fn write_survey(data_dir: &Path, out: &Path, as_json: bool) -> anyhow::Result<ExitCode> {
-    let survey = Survey::take(&NodeFiles::lock(data_dir, LockMode::Shared)?).await?;
+async fn write_survey(data_dir: &Path, out: &Path, verify: bool, as_json: bool) -> anyhow::Result<ExitCode> {
+    let survey = Survey::take(&NodeFiles::lock(data_dir, LockMode::Shared)?, verify).await?;
     survey.write(out)?;
     let (node, replicas, file) = (survey.node, survey.replicas.len(), out.display());
     if as_json {

@@ -26,17 +26,22 @@
 //! A table with only a corrupt index or filter has lost no records. This command rewrites it, and so does a running
 //! node.
 
-mod assess;
+pub(super) mod assess;
 mod rewrite;
 
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
 use anyhow::bail;
+use ringkv_shard::map_file::MapFiles;
+use ringkv_storage::disk::files::Root;
+use ringkv_storage::disk::posix::PosixDisk;
+use ringkv_wire::ids::ShardId;
 use serde_json::json;
 
 use super::Corruption;
-use super::data_dir::{LockMode, StoreArgs, StoreDir};
+use super::data_dir::{LockMode, StoreArgs, StoreDir, base_name};
 use super::tables::list_store_tables;
 use assess::{TableHealth, TreeAssessment};
 
@@ -110,8 +115,17 @@ async fn assess(dir: &StoreDir) -> anyhow::Result<Vec<TreeAssessment>> {
             tree.tables.push((file, health));
         }
     }
+    let sole = sole_replicas(dir).await?;
     for tree in &mut trees {
-        tree.refusal = tree.refusal_reason(dir.id).await;
+        tree.refusal = tree.refusal_reason(dir.id, sole.contains(&tree.shard)).await;
     }
     Ok(trees)
+}
+
+/// Returns the shards for which the store's cluster map lists no replica on another store.
+async fn sole_replicas(dir: &StoreDir) -> anyhow::Result<BTreeSet<ShardId>> {
+    let disk = PosixDisk::with_root(Root::read_only(&dir.path.join(".."))?)?;
+    let (_, stored) = MapFiles::load(&disk, &base_name(dir.id), dir.wal_identity).await?;
+    let shards = stored.iter().flat_map(|stored| &stored.map.shards);
+    Ok(shards.filter(|shard| shard.stores().eq([dir.id])).map(|shard| shard.id).collect())
 }

@@ -127,6 +127,71 @@ fn two_of_five_nodes_keep_intact_shards_salvage_others_and_report_the_lost_ones(
     }
 }
 
+/// Returns a stopped cluster with one shard. Only node 1 has its data, and one of the test keys is unreadable there.
+fn corrupt_survivor() -> Cluster {
+    let mut cluster = Cluster::new(3, 1);
+    (1..=3).for_each(|node| cluster.start(node));
+    cluster.ok("cluster init --nodes 3 --shards 1");
+    let client = Client::connect(cluster.client_builder()).unwrap();
+    for key in test_keys() {
+        // Each value fills a block, and does not compress.
+        client.put(key, Vec::from_iter((0..20_000).map(|_| rand::random::<u8>()))).unwrap();
+    }
+    wait_until_replicas_agree(&cluster, test_keys());
+    cluster.wait("compact --node db1", 0, |_| true);
+    (1..=3).for_each(|node| cluster.kill(node));
+    (2..=3).for_each(|node| fs::remove_dir_all(cluster.data_dir(node)).unwrap());
+    for path in fs::read_dir(cluster.data_dir(1).join("store-0000/tables")).unwrap().map(|file| file.unwrap().path()) {
+        let mut bytes = fs::read(&path).unwrap();
+        bytes.get_mut(110_000).into_iter().for_each(|byte| *byte ^= 1);
+        fs::write(path, bytes).unwrap();
+    }
+    cluster
+}
+
+fn repair_line(cluster: &Cluster) -> String {
+    format!("repair --store {}/store-0000 --accept-loss", cluster.data_dir(1).display())
+}
+
+fn absent_keys(cluster: &Cluster) -> usize {
+    let client = Client::connect(cluster.client_builder()).unwrap();
+    test_keys().filter(|key| client.get(key).unwrap().is_none()).count()
+}
+
+#[test]
+fn corrupt_survivor_is_reported_and_can_be_repaired_before_its_start() {
+    let mut cluster = corrupt_survivor();
+    assert!(cluster.run(&repair_line(&cluster)).stdout.contains("repair refused: it has other replicas"));
+    assert_eq!(recover(&cluster, &[1])["corrupt_shards"], json!(["s1.0"]));
+    cluster.ok(&repair_line(&cluster));
+    (1..=3).for_each(|node| cluster.start(node));
+    cluster.wait_for_replicas(&[1, 1, 1]);
+    assert_eq!(absent_keys(&cluster), 1);
+}
+
+#[test]
+fn sole_replica_whose_move_finds_corruption_can_be_repaired_once_the_move_is_cancelled() {
+    let mut cluster = corrupt_survivor();
+    cluster.ok(&format!("{} --no-verify", survey_line(&cluster, 1)));
+    assert_eq!(cluster.json(&format!("{} --accept-loss", apply_line(&cluster, 1, &[1])))["corrupt_shards"], json!([]));
+    (1..=2).for_each(|node| cluster.start(node));
+    let replicas_are = |counts: &'static [u64]| move |list: &Value| column(&list["nodes"], "replicas") == counts;
+    cluster.wait("node list", 0, replicas_are(&[1, 1]));
+    eventually("the move finds the corruption", || cluster.log(1).contains("is corrupt"));
+    cluster.ok("moves pause");
+    (3..=4).for_each(|node| cluster.start(node));
+    cluster.wait("node list", 0, replicas_are(&[1, 1, 0, 0]));
+    cluster.ok("node drain db2 --no-wait");
+    cluster.wait("node list", 0, replicas_are(&[1, 0, 0, 0]));
+    cluster.wait("status", 3, |status| status["stores"][0]["epoch"] == status["epoch"]);
+    cluster.stop(1);
+    cluster.ok(&repair_line(&cluster));
+    cluster.start(1);
+    cluster.ok("moves resume");
+    cluster.wait_for_replicas(&[1, 0, 1, 1]);
+    assert_eq!(absent_keys(&cluster), 1);
+}
+
 #[test]
 fn split_that_has_lost_its_majority_completes() {
     let mut cluster = Cluster::new(3, 1);

@@ -12,7 +12,7 @@ use ringkv_storage::disk::private::replace_file;
 use ringkv_wire::ids::{NodeId, StoreId};
 
 use super::plan::Plan;
-use crate::offline::data_dir::{Identity, LockMode, StoreDir, lock_data_dir, read_identity};
+use crate::offline::data_dir::{Identity, LockMode, StoreDir, base_name, lock_data_dir, read_identity};
 
 /// The locked data directory of a member of a cluster.
 pub struct NodeFiles {
@@ -81,8 +81,4 @@ impl NodeFiles {
         replace_file(&self.path, name, content)
             .with_context(|| format!("cannot write {}", self.path.join(name).display()))
     }
-}
-
-fn base_name(store: StoreId) -> String {
-    format!("store-{:04}", store.store)
 }

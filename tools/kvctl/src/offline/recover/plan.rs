@@ -33,6 +33,8 @@ pub struct Plan {
     pub map: ClusterMap,
     pub survivors: BTreeSet<NodeId>,
     pub corrupt_stores: BTreeSet<StoreId>,
+    /// The shards whose remaining replicas all have unreadable records.
+    pub corrupt_shards: Vec<ShardId>,
     /// The fate of each shard that owns keys, and of the meta group.
     pub fates: BTreeMap<ShardId, Fate>,
     /// Whether any group has lost its majority. That may be the parent of a split, which has no fate.
@@ -70,6 +72,7 @@ pub fn plan(surveys: &[Survey]) -> anyhow::Result<Plan> {
 
     let mut planner = Planner::new(&map, &survivors, replicas());
     let shards = planner.plan_shards();
+    let corrupt_shards = shards.iter().filter(|shard| planner.is_corrupt(shard)).map(|shard| shard.id).collect();
     let Planner { fates, has_forced, .. } = planner;
     map.shards = shards;
     // A lost node stays listed until the controller has moved its replicas of the intact shards.
@@ -78,7 +81,7 @@ pub fn plan(surveys: &[Survey]) -> anyhow::Result<Plan> {
     let mut encoded = Vec::new();
     map.encode(&mut encoded);
     ClusterMap::decode(encoded.into()).context("the surveys contradict each other; take new ones")?;
-    Ok(Plan { old, map, survivors, corrupt_stores, fates, has_forced })
+    Ok(Plan { old, map, survivors, corrupt_stores, corrupt_shards, fates, has_forced })
 }
 
 /// Returns the newest map of the `surveys`, which are sorted by node.
@@ -194,9 +197,17 @@ impl<'a> Planner<'a> {
         })
     }
 
-    /// Returns the surviving replica with the most up-to-date log, unless all are empty.
+    /// Returns the surviving replica with the most up-to-date log, unless all are empty. A corrupt replica is the
+    /// last choice: an older log lacks only the latest writes, whereas a corrupt table may lack a key of any age.
     fn best(&self, shard: &ShardInfo) -> Option<&'a Replica> {
-        self.listed(shard).filter(|replica| replica.last.1 > 0).max_by_key(|replica| replica.last)
+        self.listed(shard)
+            .filter(|replica| replica.last.1 > 0)
+            .max_by_key(|replica| (!replica.is_corrupt, replica.last))
+    }
+
+    /// Returns whether `shard` has surviving replicas, and all of them are corrupt.
+    fn is_corrupt(&self, shard: &ShardInfo) -> bool {
+        self.listed(shard).next().is_some() && self.listed(shard).all(|replica| replica.is_corrupt)
     }
 
     /// `parent` is the planned entry of the shard's parent, while that is listed.
@@ -236,7 +247,7 @@ impl<'a> Planner<'a> {
         if shard.previous().any(is_here) {
             return Fate::Intact;
         }
-        let joining = self.listed(shard).next();
+        let joining = self.listed(shard).min_by_key(|replica| replica.is_corrupt);
         (shard.state, shard.revision) = (ShardState::Moving, self.map.epoch);
         self.force(shard, joining);
         joining.map_or(Fate::Lost, |_| Fate::Salvaged { log_time_ms: None })

@@ -81,6 +81,7 @@ pub fn json(plan: &Plan, state: State) -> Value {
         "surviving_nodes": nodes(true),
         "lost_nodes": nodes(false),
         "corrupt_stores": Vec::from_iter(plan.corrupt_stores.iter().map(ToString::to_string)),
+        "corrupt_shards": Vec::from_iter(plan.corrupt_shards.iter().map(ToString::to_string)),
         "meta_group_intact": is_meta_intact(plan),
         "keyspaces": Vec::from_iter(plan.old.keyspaces.iter().map(keyspace)),
     })
@@ -143,5 +144,13 @@ fn warnings(plan: &Plan) -> Vec<String> {
     );
     let corrupt = &plan.corrupt_stores;
     warn(!corrupt.is_empty(), format!("These corrupt stores start empty, and delete their files: {}.", names(corrupt)));
+    warn(
+        !plan.corrupt_shards.is_empty(),
+        format!(
+            "These shards have only replicas with corrupt tables: {}. Consider a restore. Otherwise run `kvctl repair \
+             --store DIR` after the recovery, before you start the nodes; see docs/recovery.md.",
+            names(&plan.corrupt_shards)
+        ),
+    );
     warnings
 }

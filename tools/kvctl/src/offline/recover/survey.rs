@@ -1,5 +1,6 @@
 //! The survey of a stopped node: its newest cluster map, and how far each of its replicas has come.
 
+use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io::Write;
 use std::os::unix::fs::OpenOptionsExt;
@@ -22,8 +23,10 @@ use ringkv_wire::ring::topology::ClusterMap;
 use serde::{Deserialize, Serialize};
 
 use super::files::NodeFiles;
-use crate::offline::tables::list_store_tables;
+use crate::offline::repair::assess::TableHealth;
+use crate::offline::tables::{TableFile, list_store_tables};
 use crate::offline::wal;
+use crate::output::progress_bar;
 
 /// What one node holds. The file is JSON, and only the kvctl that wrote it needs to read it.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -41,13 +44,15 @@ pub struct Survey {
     pub replicas: Vec<Replica>,
 }
 
-/// One replica. For an eventual replica, only the first three fields have a meaning.
+/// One replica. For an eventual replica, only the first four fields have a meaning.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Replica {
     pub shard: ShardId,
     pub store: StoreId,
     pub id: ReplicaId,
+    /// Whether the survey has found unreadable records in the replica's tables.
+    pub is_corrupt: bool,
     /// The term and the index of the last entry. Raft prefers the log with the greater pair (Raft §5.4.1).
     pub last: (u64, u64),
     /// The log time of the last entry, as Unix time in ms.
@@ -59,13 +64,13 @@ pub struct Replica {
 }
 
 impl Survey {
-    /// Reads the node's files without changing them.
-    pub async fn take(files: &NodeFiles) -> anyhow::Result<Survey> {
+    /// Reads the node's files without changing them. With `verify`, that includes every block of every table.
+    pub async fn take(files: &NodeFiles, verify: bool) -> anyhow::Result<Survey> {
         let (disk, dir) = (PosixDisk::with_root(Root::read_only(&files.path)?)?, files.path.display());
         let (mut maps, mut corrupt_stores, mut replicas) = (Vec::new(), Vec::new(), Vec::new());
         for store in files.stores() {
             let stored = files.load_map(&disk, store).await?.1;
-            match read_replicas(files, store, stored.as_ref()).await? {
+            match read_replicas(files, store, stored.as_ref(), verify).await? {
                 Some(found) => replicas.extend(found),
                 None => corrupt_stores.push(store),
             }
@@ -113,6 +118,7 @@ async fn read_replicas(
     files: &NodeFiles,
     store: StoreId,
     stored: Option<&StoredMap>,
+    verify: bool,
 ) -> anyhow::Result<Option<Vec<Replica>>> {
     let dir = match stored {
         Some(StoredMap { directory: DirectoryState::Unused, .. }) => return Ok(Some(Vec::new())),
@@ -130,12 +136,30 @@ async fn read_replicas(
         Some(error) => return Err(error).with_context(|| dir.path.display().to_string()),
         None => {}
     }
+    let corrupt = if verify { corrupt_shards(store, &tables.files).await } else { BTreeSet::new() };
     let describe = |found: &RecoveredShard| {
         let at = tables.trees.get(&found.state.shard).cloned().unwrap_or_default();
         // The entries that the tables should cover may exist nowhere else.
-        (at.index >= found.state.compacted_index.max(found.state.flushed_index)).then(|| describe(store, found, &at))
+        (at.index >= found.state.compacted_index.max(found.state.flushed_index))
+            .then(|| Replica { is_corrupt: corrupt.contains(&found.state.shard), ..describe(store, found, &at) })
     };
     Ok(inspected.recovered.shards.iter().map(describe).collect())
+}
+
+/// Verifies the `tables` of `store`, and returns the shards that have unreadable records.
+async fn corrupt_shards(store: StoreId, tables: &[TableFile]) -> BTreeSet<ShardId> {
+    let listed = || tables.iter().filter_map(|file| Some((file, file.listed()?)));
+    let bytes = listed().map(|(_, table)| table.entry.file.bytes).fold(0, u64::saturating_add);
+    let bar = progress_bar(Some(bytes), &format!("verifying {store} {{wide_bar}} {{bytes}}/{{total_bytes}}, {{eta}}"));
+    let mut corrupt = BTreeSet::new();
+    for (file, table) in listed() {
+        // A read error counts as corruption, so that one bad sector does not prevent the recovery of the other shards.
+        if TableHealth::assess(file).await.map_or(true, |health| health.has_lost_records()) {
+            corrupt.insert(table.shard);
+        }
+        bar.inc(table.entry.file.bytes);
+    }
+    corrupt
 }
 
 /// Describes a replica as its store would recover it from the WAL and from the tables, which end `at` a flush point.
@@ -153,6 +177,7 @@ fn describe(store: StoreId, RecoveredShard { state, entries }: &RecoveredShard, 
         shard: state.shard,
         store,
         id: state.replica,
+        is_corrupt: false,
         last: (term, index),
         log_time_ms,
         voters: [config.voters, config.outgoing].into_iter().filter(|set| !set.is_empty()).map(ids).collect(),

@@ -71,6 +71,15 @@ impl TableHealth {
         Ok(TableHealth::Partial { table, lost, metadata_error, records_lost: left })
     }
 
+    /// Returns whether any record is unreadable. A corrupt index or filter loses none.
+    pub fn has_lost_records(&self) -> bool {
+        match self {
+            TableHealth::Intact(_) => false,
+            TableHealth::Partial { lost, .. } => !lost.is_empty(),
+            TableHealth::Missing(_) | TableHealth::Unreadable(_) => true,
+        }
+    }
+
     /// Returns whether a block with keys of the internal keyspace may be lost.
     fn lost_system_keys(&self) -> bool {
         match self {
@@ -108,7 +117,10 @@ impl TreeAssessment {
     }
 
     /// Returns the reason why the tree must not be rewritten, if any.
-    pub async fn refusal_reason(&self, store: StoreId) -> Option<String> {
+    ///
+    /// `is_sole_in_map` tells that the cluster map lists no other replica. The tree's Raft configuration is that of its
+    /// last flush, so it may still name replicas that a recovery or a cancelled move has removed.
+    pub async fn refusal_reason(&self, store: StoreId, is_sole_in_map: bool) -> Option<String> {
         if self.is_intact() {
             return None;
         }
@@ -122,10 +134,17 @@ impl TreeAssessment {
         }
         match Configuration::decode(Bytes::clone(&self.flush_point.config)) {
             Err(error) => return Some(format!("its Raft configuration cannot be decoded: {error}")),
+            Ok(_) if is_sole_in_map => {}
             Ok(Configuration { voters, learners, outgoing, .. }) => {
                 let sole_voter = voters.iter().map(|voter| voter.store).eq([store]);
-                if !sole_voter || !learners.is_empty() || !outgoing.is_empty() {
+                if !sole_voter || !outgoing.is_empty() {
                     return Some("it has other replicas; start the node and they will repair it".to_owned());
+                }
+                if let Some(node) = learners.first().map(|learner| learner.store.node) {
+                    return Some(format!(
+                        "a move has added a replica on node {node}; start this node, and if the shard stays corrupt, \
+                         cancel the move as \"Corrupt tables\" in docs/recovery.md describes"
+                    ));
                 }
             }
         }
@@ -188,12 +207,7 @@ impl TreeAssessment {
     /// Returns whether an older run overlaps a table that lost records, so that old values could reappear.
     fn may_expose_older(&self) -> bool {
         let overlap = |a: &Bounds, b: &Bounds| a.contains(b.smallest()) || b.contains(a.smallest());
-        let loses = |health: &TableHealth| match health {
-            TableHealth::Intact(_) => false,
-            TableHealth::Partial { lost, .. } => !lost.is_empty(),
-            TableHealth::Missing(_) | TableHealth::Unreadable(_) => true,
-        };
-        let corrupt = self.tables.iter().filter(|(_, health)| loses(health));
+        let corrupt = self.tables.iter().filter(|(_, health)| health.has_lost_records());
         corrupt.filter_map(|(file, _)| file.listed()).any(|lost| {
             let older =
                 self.tables.iter().filter_map(|(file, _)| file.listed()).filter(|t| t.newer_runs > lost.newer_runs);

@@ -27,7 +27,7 @@ fn members(nodes: &[u32]) -> Vec<(StoreId, ReplicaId)> {
 fn survey(map: &ClusterMap, node: u32, last: (u64, u64)) -> Survey {
     let voters = vec![members(&Vec::from_iter(1..=map.nodes.len() as u32))];
     let (store, id) = (StoreId::new(node, 0), ReplicaId(1));
-    let replicas = vec![Replica { shard: SHARD, store, id, last, log_time_ms: 5, voters, has_seal: false }];
+    let replicas = vec![Replica { shard: SHARD, store, id, last, log_time_ms: 5, voters, ..Replica::default() }];
     Survey { node: NodeId(node), boots: 1, time_us: NOW_US, map: encode_map(map), corrupt_stores: Vec::new(), replicas }
 }
 
@@ -54,6 +54,18 @@ fn log_with_the_later_term_wins_whatever_the_order_of_the_surveys() {
     assert_eq!(outline(&first), [(ShardState::Moving, vec![4], ReplicaRole::Survivor)]);
     assert_eq!((first.map.nodes.len(), first.map.first_index), (2, NOW_US));
     assert_ne!(first.map.cluster, plan(&surveys[..1]).unwrap().map.cluster);
+}
+
+#[test]
+fn corrupt_replica_is_kept_and_reported_only_if_no_other_has_data() {
+    let map = map(5);
+    let mut corrupt = survey(&map, 1, (3, 900));
+    corrupt.replicas[0].is_corrupt = true;
+    for (other_last, kept, reported) in [((2, 800), 4, vec![]), ((0, 0), 1, vec![SHARD])] {
+        let plan = plan(&[corrupt.clone(), survey(&map, 4, other_last)]).unwrap();
+        assert_eq!(outline(&plan), [(ShardState::Moving, vec![kept], ReplicaRole::Survivor)]);
+        assert_eq!(plan.corrupt_shards, reported);
+    }
 }
 
 #[test]
