@@ -1,7 +1,7 @@
 //! Hardware and kernel baselines: memory copies, a loopback round trip and an fdatasync.
 //!
-//! These are lower bounds for the other benchmarks (see `docs/performance.md`). Run with `cargo bench -p ringkv-benches
-//! --bench baseline`.
+//! These are lower bounds for the other benchmarks (see `docs/project/performance.md`). Run with `cargo bench -p
+//! ringkv-benches --bench baseline`.
 
 use criterion::{Criterion, Throughput, criterion_group, criterion_main};
 use std::fs::File;

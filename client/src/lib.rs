@@ -130,8 +130,8 @@
 //! copy's write in place of another's. The client then takes a new ID.
 //!
 //! # Tests
-//! The crate `ringkv-testing` starts a cluster inside an application's tests; see `docs/test-cluster.md`. The examples
-//! in this documentation run on it.
+//! The crate `ringkv-testing` starts a cluster inside an application's tests; see `docs/use/test-cluster.md`. The
+//! examples in this documentation run on it.
 //!
 //! # Limits
 //! - Keys are 1 to 65,535 bytes, and values are at most 16 MiB. The client checks both before it sends anything.

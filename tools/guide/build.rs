@@ -7,7 +7,7 @@ use page::{Kind, Step};
 use std::path::Path;
 
 /// The pages that run with every change. The others are ignored tests, because together they take minutes.
-const QUICK_PAGES: [&str; 3] = ["README.md", "docs/client.md", "docs/modelling.md"];
+const QUICK_PAGES: [&str; 3] = ["README.md", "docs/use/client.md", "docs/use/modelling.md"];
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     println!("cargo::rerun-if-changed=../../docs\ncargo::rerun-if-changed=../../README.md");
@@ -18,7 +18,8 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
             examples += &format!("(\"{page}:{}\", || {{\n{}\n}}),\n", step.line, body(step));
         }
         if steps.iter().any(|step| step.not_run.is_none()) {
-            let name = page.trim_start_matches("docs/").trim_end_matches(".md").replace('-', "_").to_lowercase();
+            let file_name = page.rsplit('/').next().unwrap_or_default();
+            let name = file_name.trim_end_matches(".md").replace('-', "_").to_lowercase();
             let ignore = if QUICK_PAGES.contains(&&*page) { "" } else { "#[ignore = \"runs in .ci/long\"]" };
             tests += &format!("#[test] {ignore} fn {name}() {{ crate::session::run_page({page:?}) }}\n");
         }

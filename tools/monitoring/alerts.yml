@@ -1,4 +1,4 @@
-# Prometheus alert rules for ringkv. docs/monitoring.md explains them, and alerts.test.yml tests them.
+# Prometheus alert rules for ringkv. docs/operate/monitoring.md explains them, and alerts.test.yml tests them.
 #
 # The rules take each scrape job as one cluster. `critical` means that requests fail, or that one more failure may make
 # them fail. `warning` can wait for working hours.

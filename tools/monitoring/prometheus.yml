@@ -1,4 +1,4 @@
-# A Prometheus configuration for one ringkv cluster. See docs/monitoring.md.
+# A Prometheus configuration for one ringkv cluster. See docs/operate/monitoring.md.
 global:
   scrape_interval: 15s
   evaluation_interval: 15s

@@ -1,4 +1,4 @@
-# A secured cluster of three nodes on one Docker host. docs/containers.md explains its use.
+# A secured cluster of three nodes on one Docker host. docs/deploy/containers.md explains its use.
 
 x-container: &container
   image: ringkv:0.1.0

@@ -1,4 +1,4 @@
-# A secured cluster of three nodes. It needs the Secrets ringkv-tls and ringkv-admin; see docs/containers.md.
+# A secured cluster of three nodes. It needs the Secrets ringkv-tls and ringkv-admin; see docs/deploy/containers.md.
 
 # The Service gives each pod a stable name, and its own name is the seed of all nodes and clients.
 apiVersion: v1

@@ -1,7 +1,7 @@
 //! Protocol versions, their negotiation, and the features that depend on them (PROTOCOL.md §10).
 //!
 //! Two endpoints use the highest version that both support. The cluster map holds the cluster's *active version*, which
-//! rises once all nodes support a higher one. `docs/upgrades.md` has the rules for changing the protocol.
+//! rises once all nodes support a higher one. `docs/operate/upgrades.md` has the rules for changing the protocol.
 
 use crate::limits::{VERSION, VERSION_MIN};
 

@@ -1,6 +1,6 @@
 //! Checks every encoder and decoder against the golden bytes derived from PROTOCOL.md, and against corrupted input.
 //!
-//! The golden bytes are those of release 0.1, and are frozen: see `docs/upgrades.md`.
+//! The golden bytes are those of release 0.1, and are frozen: see `docs/operate/upgrades.md`.
 
 mod eventual;
 mod samples;

@@ -2,7 +2,7 @@
 //!
 //! [`config`] loads the settings. [`boot`] opens the [`data_dir`], founds or joins a [`cluster`], and starts one thread
 //! per core, each with a [`host`] per store. The main thread then runs the [`supervisor`] and [`gossip`] until
-//! shutdown. `docs/operations.md` describes how to run a cluster.
+//! shutdown. `docs/operate/operations.md` describes how to run a cluster.
 
 // A print could block a serving thread.
 #![cfg_attr(not(test), deny(clippy::print_stdout, clippy::print_stderr))]

@@ -1,4 +1,4 @@
-//! The node's HTTP routes for monitoring: `/metrics`, `/livez` and `/readyz`. See `docs/health.md`.
+//! The node's HTTP routes for monitoring: `/metrics`, `/livez` and `/readyz`. See `docs/operate/health.md`.
 //!
 //! The [`Monitor`] runs on the main thread. For each request it takes a snapshot of the node, for which every store
 //! copies its measurements between two iterations. The stores therefore share nothing with it while they serve.

@@ -1,4 +1,4 @@
-//! The log: a `tracing` subscriber that never blocks its callers. `docs/logging.md` describes its output.
+//! The log: a `tracing` subscriber that never blocks its callers. `docs/operate/logging.md` describes its output.
 //!
 //! The calling thread turns an event into a `record`. The rate `limit` of the event's call site may suppress the
 //! record. Otherwise it enters a bounded `queue`, from which one thread writes to standard error. `settings` selects

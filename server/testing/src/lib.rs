@@ -1,4 +1,4 @@
-// The readme is `docs/test-cluster.md`, which `cargo package` copies into the crate.
+// The readme is `docs/use/test-cluster.md`, which `cargo package` copies into the crate.
 #![doc = include_str!(concat!("../", env!("CARGO_PKG_README")))]
 
 mod cluster;

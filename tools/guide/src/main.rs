@@ -20,7 +20,7 @@ mod examples {
 fn main() -> Outcome {
     let name = std::env::args().nth(1).unwrap_or_default();
     let example = examples::ALL.iter().find(|example| example.0 == name);
-    example.ok_or(format!("no Rust block starts at `{name}`; pass PAGE:LINE, such as docs/ttl.md:22"))?.1()
+    example.ok_or(format!("no Rust block starts at `{name}`; pass PAGE:LINE, such as docs/use/ttl.md:22"))?.1()
 }
 
 fn block_on(fragment: Pin<Box<dyn Future<Output = Outcome>>>) -> Outcome {

@@ -4,9 +4,9 @@
 
 use std::path::Path;
 
-/// Pages of `docs` without steps of this crate. The first three are about the source tree and its benchmarks, and the
-/// examples of the fourth are doctests of `ringkv-testing`.
-const OTHER_PAGES: [&str; 4] = ["testing.md", "benchmarking.md", "performance.md", "test-cluster.md"];
+/// Parts of `docs` without steps of this crate. The two folders are about the source tree and its benchmarks, and the
+/// examples of the page are doctests of `ringkv-testing`.
+const NOT_RUN: [&str; 3] = ["docs/design", "docs/project", "docs/use/test-cluster.md"];
 
 /// A code block, one command of a `console` block, or a hidden command.
 #[derive(Debug, PartialEq)]
@@ -32,10 +32,18 @@ pub enum Kind {
 /// Returns the paths of the pages, relative to the repository's `root`.
 pub fn pages(root: &Path) -> std::io::Result<Vec<String>> {
     let mut pages = vec!["README.md".to_owned()];
-    for entry in std::fs::read_dir(root.join("docs"))? {
-        let name = entry?.file_name().to_string_lossy().into_owned();
-        if name.ends_with(".md") && !OTHER_PAGES.contains(&&*name) {
-            pages.push(format!("docs/{name}"));
+    let mut folders = vec!["docs".to_owned()];
+    while let Some(folder) = folders.pop() {
+        for entry in std::fs::read_dir(root.join(&folder))? {
+            let path = format!("{folder}/{}", entry?.file_name().to_string_lossy());
+            if NOT_RUN.contains(&path.as_str()) {
+                continue;
+            }
+            if path.ends_with(".md") {
+                pages.push(path);
+            } else if root.join(&path).is_dir() {
+                folders.push(path);
+            }
         }
     }
     pages.sort();

@@ -1,7 +1,7 @@
 //! `kvbench suite`: starts ringkv and its peers in turn, and runs the standard benchmarks on each.
 //!
 //! [`plan`] lists the rows, [`servers`] owns the processes, [`load`] measures one row, and [`tables`] and [`chart`]
-//! present the [`results`]. `docs/benchmarking.md` describes the method.
+//! present the [`results`]. `docs/project/benchmarking.md` describes the method.
 
 use std::path::PathBuf;
 use std::time::Instant;

@@ -15,7 +15,7 @@
 //! - [`report`] formats the results, and [`shrink`] minimizes a failing run.
 //! - [`gossip`] is a separate simulation of gossip alone, with up to 1,000 nodes.
 //!
-//! See `docs/testing.md` for an overview.
+//! See `docs/project/testing.md` for an overview.
 
 pub mod checker;
 pub mod faults;

@@ -1,4 +1,4 @@
-//! Placement and the controller at the cluster sizes of `docs/sizing.md`.
+//! Placement and the controller at the cluster sizes of `docs/deploy/sizing.md`.
 
 use crate::model::{Model, REPLACE_AFTER_S, profile};
 use ringkv_core::meta;

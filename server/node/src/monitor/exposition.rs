@@ -1,4 +1,5 @@
-//! The body of `/metrics`: every metric of a node, with its help text. `docs/monitoring.md` lists the same ones.
+//! The body of `/metrics`: every metric of a node, with its help text. `docs/operate/monitoring.md` lists the same
+//! ones.
 //!
 //! All values are of the whole node. A label per store would multiply the series by the number of cores, and the status
 //! reply already has the figures of each store. Every series is always present, so the number of series is fixed.

@@ -1,4 +1,4 @@
-//! The rule of `/readyz`, as a pure function. `docs/health.md` gives the reasons for it.
+//! The rule of `/readyz`, as a pure function. `docs/operate/health.md` gives the reasons for it.
 
 use super::stores::{STALL_TIME, StoreState};
 use ringkv_shard::metrics::Gauges;

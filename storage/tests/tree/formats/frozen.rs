@@ -1,4 +1,5 @@
-//! The formats of release 0.1 (`docs/upgrades.md`): the WAL, SSTables and the manifest in `fixtures/release-0.1`.
+//! The formats of release 0.1 (`docs/operate/upgrades.md`): the WAL, SSTables and the manifest in
+//! `fixtures/release-0.1`.
 //!
 //! The writers must produce these files byte for byte, and the readers must accept them. Never change a fixture. A test
 //! records a folder that does not exist and then fails, which is how a later release adds its own.
@@ -67,7 +68,7 @@ fn assert_same_bytes(written: &FaultDisk, frozen: &Files) {
     assert_eq!(written.keys().collect::<Vec<_>>(), frozen.keys().collect::<Vec<_>>());
     for ((path, new), old) in written.iter().zip(frozen.values()) {
         let offset = new.iter().zip(old).position(|(new, old)| new != old);
-        assert!(new == old, "{path} differs from release 0.1 at offset {offset:?}; see docs/upgrades.md");
+        assert!(new == old, "{path} differs from release 0.1 at offset {offset:?}; see docs/operate/upgrades.md");
     }
 }
 

@@ -40,7 +40,7 @@ fn reference_lists_every_command_of_kvctl() {
     let list = help.lines().skip_while(|line| *line != "Commands:").skip(1).take_while(|line| !line.is_empty());
     let names = list.filter_map(|line| line.strip_prefix("  ")?.split(' ').next());
     assert_mentions(
-        "docs/commands.md",
+        "docs/reference/commands.md",
         names.filter(|name| !["", "help"].contains(name)).map(|name| format!("`{name}")),
     );
 }
@@ -50,7 +50,7 @@ fn reference_lists_every_flag_of_kvnode() {
     let help = help("kvnode");
     let flags = help.lines().filter_map(|line| line.strip_prefix("      --")?.split(' ').next());
     let settings = flags.filter(|flag| !["completions", "man-pages"].contains(flag));
-    assert_mentions("docs/configuration.md", settings.map(|flag| format!("`--{flag}")));
+    assert_mentions("docs/reference/configuration.md", settings.map(|flag| format!("`--{flag}")));
 }
 
 #[test]
@@ -60,5 +60,5 @@ fn reference_lists_every_error_of_the_client() {
     let variants =
         body.filter_map(|line| line.strip_prefix("    ")).filter(|line| line.starts_with(char::is_uppercase));
     let names = variants.filter_map(|line| line.split(|c: char| !c.is_alphanumeric()).next());
-    assert_mentions("docs/errors.md", names.map(|name| format!("`{name}`")));
+    assert_mentions("docs/reference/errors.md", names.map(|name| format!("`{name}`")));
 }

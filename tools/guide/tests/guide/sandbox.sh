@@ -33,7 +33,7 @@ start_node() {
     retry kvctl status
 }
 
-# start_cluster: founds the cluster of docs/cluster.md.
+# start_cluster: founds the cluster of docs/operate/cluster.md.
 start_cluster() {
     export RINGKV_SEEDS=127.0.0.1:7401,127.0.0.1:7402,127.0.0.1:7403
     for i in 1 2 3; do

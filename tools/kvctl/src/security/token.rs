@@ -1,4 +1,4 @@
-//! `kvctl token`: creates, lists and revokes the tokens of a secured cluster. See `docs/access.md`.
+//! `kvctl token`: creates, lists and revokes the tokens of a secured cluster. See `docs/protect/access.md`.
 
 mod recover;
 

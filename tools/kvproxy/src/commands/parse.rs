@@ -299,11 +299,11 @@ mod tests {
 
     #[test]
     fn supported_commands_are_parsed_and_documented() {
-        let page = include_str!("../../../../docs/redis.md");
+        let page = include_str!("../../../../docs/use/redis.md");
         for name in SUPPORTED.split_whitespace() {
             let words = [name.as_bytes(), b"1", b"1", b"1"];
             assert!((1..=4).any(|count| parse(&words[..count], 0).is_ok()), "{name} is not parsed");
-            assert!(page.contains(&format!("`{name}`")), "{name} is not in docs/redis.md");
+            assert!(page.contains(&format!("`{name}`")), "{name} is not in docs/use/redis.md");
         }
     }
 }

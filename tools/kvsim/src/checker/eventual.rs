@@ -9,7 +9,7 @@
 //! - `writes`, `entries`, `hints` and `lifecycle` check the events of the stores, and `messages` the bytes they send.
 //! - `calls` checks the clients' results, and `audit` the state after the last fault.
 //!
-//! Each violation starts with the name of a property. `docs/testing.md` lists them.
+//! Each violation starts with the name of a property. `docs/project/testing.md` lists them.
 
 mod audit;
 mod calls;

@@ -45,7 +45,7 @@ enum State {
     Alive,
 }
 
-/// The merged views of one node. `docs/status.md` describes the fields.
+/// The merged views of one node. `docs/operate/health.md` describes the fields.
 #[derive(Debug, Serialize)]
 struct Row {
     node: u32,

@@ -16,7 +16,7 @@ use crate::monitor::status::notes::notes;
 use crate::monitor::status::{StoreStatus, Survey};
 use crate::output::names;
 
-const SAME_RELEASE: &str = "Run the same ringkv release on all nodes, and use its kvctl. See docs/upgrades.md.";
+const SAME_RELEASE: &str = "Run the same ringkv release on all nodes, and use its kvctl. See docs/operate/upgrades.md.";
 /// The fewest WAL syncs whose median says something about a disk.
 const FSYNC_SAMPLES_MIN: u64 = 8;
 

@@ -5,7 +5,7 @@ use std::fmt::Display;
 
 use serde::Serialize;
 
-/// A group of related questions, and one row of the table. `docs/doctor.md` describes each.
+/// A group of related questions, and one row of the table. `docs/operate/troubleshooting.md` describes each.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Check {

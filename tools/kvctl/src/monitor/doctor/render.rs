@@ -112,7 +112,7 @@ fn describe(finding: &Finding) -> String {
     lines.join("\n")
 }
 
-/// Returns the report as one object. `docs/doctor.md` describes its fields.
+/// Returns the report as one object. `docs/operate/troubleshooting.md` describes its fields.
 pub(super) fn json(report: &Report) -> Value {
     let checks = report.findings.checked.iter().map(|&check| (word(check), result(&report.findings, check)));
     let nodes = report.subjects.iter().filter(|subject| subject.node.is_some());

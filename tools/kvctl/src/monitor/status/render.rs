@@ -70,7 +70,7 @@ fn strings(items: impl IntoIterator<Item: Display>) -> Vec<String> {
     items.into_iter().map(|item| item.to_string()).collect()
 }
 
-/// Returns the assessment and the stores' reports as one object. `docs/status.md` describes its fields.
+/// Returns the assessment and the stores' reports as one object. `docs/operate/health.md` describes its fields.
 pub fn json(map: &ClusterMap, health: &Health, replies: &Replies) -> Value {
     let problems = health.problems.iter().map(|(cause, problem)| {
         json!({

@@ -148,7 +148,7 @@ fn warnings(plan: &Plan) -> Vec<String> {
         !plan.corrupt_shards.is_empty(),
         format!(
             "These shards have only replicas with corrupt tables: {}. Consider a restore. Otherwise run `kvctl repair \
-             --store DIR` after the recovery, before you start the nodes; see docs/recovery.md.",
+             --store DIR` after the recovery, before you start the nodes; see docs/protect/recovery.md.",
             names(&plan.corrupt_shards)
         ),
     );

@@ -143,7 +143,7 @@ impl TreeAssessment {
                 if let Some(node) = learners.first().map(|learner| learner.store.node) {
                     return Some(format!(
                         "a move has added a replica on node {node}; start this node, and if the shard stays corrupt, \
-                         cancel the move as \"Corrupt tables\" in docs/recovery.md describes"
+                         cancel the move as \"Corrupt tables\" in docs/protect/recovery.md describes"
                     ));
                 }
             }

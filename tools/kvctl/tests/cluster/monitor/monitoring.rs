@@ -1,4 +1,4 @@
-//! The metrics, the files of `tools/monitoring` and `docs/monitoring.md`, checked with a real Prometheus.
+//! The metrics, the files of `tools/monitoring` and `docs/operate/monitoring.md`, checked with a real Prometheus.
 
 mod prometheus;
 
@@ -10,7 +10,7 @@ use serde_json::Value;
 use crate::harness::{Cluster, eventually};
 use prometheus::{Prometheus, http_get, promtool, shipped};
 
-const GUIDE: &str = include_str!("../../../../../docs/monitoring.md");
+const GUIDE: &str = include_str!("../../../../../docs/operate/monitoring.md");
 
 #[test]
 fn prometheus_serves_the_dashboard_and_fires_the_alert_of_a_killed_node() {
@@ -69,7 +69,7 @@ fn check_guide(metrics: &str) {
     let exported: BTreeSet<_> =
         metrics.lines().filter_map(|line| line.strip_prefix("# TYPE ")?.split_once(' ')).collect();
     let differences: Vec<_> = documented.symmetric_difference(&exported).collect();
-    assert!(differences.is_empty(), "docs/monitoring.md and /metrics differ in {differences:?}");
+    assert!(differences.is_empty(), "docs/operate/monitoring.md and /metrics differ in {differences:?}");
 
     for (name, labels) in metrics.lines().filter_map(|line| line.split_once('}')?.0.split_once('{')) {
         // The suffixes of a histogram's series have no rows.
