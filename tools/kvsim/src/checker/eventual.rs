@@ -9,7 +9,28 @@
 //! - `writes`, `entries`, `hints` and `lifecycle` check the events of the stores, and `messages` the bytes they send.
 //! - `calls` checks the clients' results, and `audit` the state after the last fault.
 //!
-//! Each violation starts with the name of a property. `docs/project/testing.md` lists them.
+//! Each violation starts with the name of a property:
+//!
+//! | Violation | When | Property |
+//! |---|---|---|
+//! | `Dot reused` | every write and restart | An actor belongs to one replica, and its counters rise. Only a dot that was neither durable nor sent may return. |
+//! | `Extra write` | every write and call | A call with this very update and context explains the write. An increment counts at most once, and a call that failed as *not applied* never does. |
+//! | `Wrong write` | every write | The result replaces exactly what the update covers. A timestamp exceeds all that the coordinator reflects on the key. |
+//! | `Unwritten value` | every log entry and read | Each item equals a write of its key. |
+//! | `Dropped write`, `Seen ahead` | every log entry, read and pull | An item is absent only if a reflected write supersedes it. A replica reports only its durable `seen`. |
+//! | `Resurrection` | every log entry and read | No superseded item is present, and none returns to a replica that has dropped it. |
+//! | `Dot before sync` | every message and reply | A dot leaves its store only after the disk has synced it. |
+//! | `Missing copies` | every reply | The disks of as many nodes have held the write as the reply says. Hints count unless the write is strict. |
+//! | `Quorum overlap` | every read | If R + W > N, the read reflects each earlier strict write, unless a replica was unlisted without a hand-over since either coordinator's map. |
+//! | `Premature purge` | every purge | The durable `seen` of every owner covers the tombstone. |
+//! | `Undelivered hint` | every removal of a hint | The owner durably reflects the hint, or another replica does if the owner has left. |
+//! | `Stopped replica`, `Early hand-over` | every log entry | Only an established replica coordinates. A newcomer serves only after the leaver has stopped, and with all its writes. |
+//! | `Premature deletion`, `Deleted replica` | every deletion and write | A deleted replica is unlisted, another established replica has its writes, and it writes no more. |
+//! | `Durability after restart`, `Data loss` | every restart and log entry | A replica recovers its durable log and state, and finds damage only after a fault. |
+//! | `Eventual divergence`, `Merkle mismatch`, `Stored object` | at the end | Without any read, all owners get equal objects and roots, which match their trees and logs. No hint, unlisted replica or object of a dropped keyspace remains. |
+//! | `Lost write`, `Counter out of range` | at the end | The owners reflect every acknowledged or durable write. A counter lies between its acknowledged increments and those plus the unknown ones. |
+//! | `Tombstone kept` | at the end | Every tombstone is purged, unless no `seen` covers one of its dots because a replica was lost. |
+//! | `Eventual unavailability` | at the end | Reads and writes then succeed with R = W = N, or with R = W = 1 while a disk is still corrupt. |
 
 mod audit;
 mod calls;
