@@ -5,13 +5,42 @@ exec </dev/null
 export CARGO_TERM_COLOR=never CARGO_INCREMENTAL=0
 PATH=$PATH:/usr/sbin:/sbin
 out=$(mktemp -d)
-trap 'rm -rf "$out"' EXIT
 
 as_root=()
 [ "$(id -u)" = 0 ] || ! sudo -n true 2>/dev/null || as_root=(sudo -n)
 
-# step TITLE: prints a heading with the elapsed time.
-step() { printf '\n== %s  (at %d s)\n' "$*" "$SECONDS"; }
+step_title='' step_start=0 step_times=()
+
+# step TITLE: ends the current step, and starts the next one.
+step() {
+    end_step ok
+    step_title=$* step_start=$SECONDS
+    printf '\n== %s  (at %d s)\n' "$*" "$SECONDS"
+}
+
+# end_step RESULT: prints the duration of the current step, and keeps it for the table.
+end_step() {
+    [ -n "$step_title" ] || return 0
+    local seconds=$((SECONDS - step_start))
+    echo "-- took $seconds s"
+    step_times+=("$(printf '%6d s  %-6s  %s' "$seconds" "$1" "$step_title")")
+}
+
+# finish: prints the durations of all steps when the script exits, also after a failure.
+finish() {
+    local status=$? result=ok
+    [ "$status" = 0 ] || result=FAILED
+    end_step "$result"
+    printf '\n== steps of %s\n' "$0"
+    printf '%s\n' "${step_times[@]}"
+    printf '%6d s  %-6s  total\n' "$SECONDS" "$result"
+    rm -rf "$out"
+}
+trap finish EXIT
+# Without these traps, `finish` would see the status 0 after a signal.
+trap 'exit 129' HUP
+trap 'exit 130' INT
+trap 'exit 143' TERM
 
 # apt_install PACKAGE..: installs the Debian packages that are missing.
 apt_install() {
@@ -26,12 +55,16 @@ apt_install() {
     $sudo env DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends "${missing[@]}" >/dev/null
 }
 
-# use_minio: puts MinIO on the PATH for the backup tests. Debian has no package, so it comes from conda-forge.
+# use_conda PROGRAM PACKAGE: puts a program that Debian lacks on the PATH, from conda-forge. Fails if it cannot.
+use_conda() {
+    PATH=$PATH:$PWD/target/peers/$1/bin
+    command -v "$1" >/dev/null ||
+        timeout 120 micromamba create -q -y -p "$PWD/target/peers/$1" -c conda-forge "$2" >/dev/null 2>&1
+}
+
+# use_minio: puts MinIO on the PATH for the backup tests.
 use_minio() {
-    PATH=$PATH:$PWD/target/peers/minio/bin
-    command -v minio >/dev/null ||
-        timeout 120 micromamba create -q -y -p "$PWD/target/peers/minio" -c conda-forge minio-server >/dev/null 2>&1 ||
-        echo "skipped: the backup tests for S3 need minio, or micromamba to install it"
+    use_conda minio minio-server || echo "skipped: the backup tests for S3 need minio, or micromamba to install it"
 }
 
 # quiet_test ARGUMENT..: runs `cargo test` and prints its full output only on failure. Fails if no test ran, because a

@@ -1,0 +1,60 @@
+# Calls the scripts of .ci, which also run on a developer's machine. Add checks there, not here.
+name: CI
+
+on:
+  push:
+  pull_request:
+  schedule:
+    - cron: "17 2 * * *"
+  workflow_dispatch:
+
+permissions:
+  contents: read
+
+concurrency:
+  group: ${{ github.event_name }}-${{ github.ref }}
+  cancel-in-progress: true
+
+jobs:
+  check:
+    name: .ci/${{ matrix.script }}
+    strategy:
+      fail-fast: false
+      matrix:
+        # A change gets .ci/run. A nightly or manual run gets the other two scripts.
+        script: >-
+          ${{ fromJSON((github.event_name == 'push' || github.event_name == 'pull_request')
+          && '["run"]' || '["long", "analysis"]') }}
+    runs-on: ubuntu-24.04
+    timeout-minutes: 60
+    # The scripts install Debian's packages. The tests need io_uring, namespaces and loop devices, and an init process
+    # that reaps orphans.
+    container:
+      image: rust:1.95-bookworm
+      options: --privileged --init
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - name: Install the toolchain and Node.js
+        run: |
+          git config --global --add safe.directory "$GITHUB_WORKSPACE"
+          rustup toolchain install
+          apt-get update -qq
+          apt-get install -y -qq --no-install-recommends nodejs npm
+      - name: Install the coverage tools and Miri
+        if: matrix.script == 'analysis'
+        run: |
+          rustup component add llvm-tools
+          rustup toolchain install nightly --profile minimal --component miri,rust-src
+          cargo install --locked cargo-llvm-cov
+      - run: .ci/${{ matrix.script }}
+      - name: Keep the coverage report and the files of failed chaos rounds
+        if: ${{ !cancelled() }}
+        uses: actions/upload-artifact@v4
+        with:
+          name: ${{ matrix.script }}
+          path: |
+            target/llvm-cov/html
+            target/chaos
+          if-no-files-found: ignore
