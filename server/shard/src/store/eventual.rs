@@ -16,17 +16,15 @@ pub(super) use self::lifecycle::{first_record, is_eventual, recover};
 
 use self::input::{Job, Queues};
 use crate::host::Host;
-use crate::store::Store;
+use crate::store::handlers::EventualHandler;
 use crate::store::net::ReplyTo;
-use crate::store::shard_state::{INTERNAL_KEYSPACE, ShardState, TreeWriter};
-use crate::store::slot::ReplicaKey;
+use crate::store::shard_state::{INTERNAL_KEYSPACE, ReplicaKey, TreeWriter};
 use bytes::Bytes;
-use ringkv_core::eventual::{Effects, Hints, Journal, Local, Replica, Rows, ScanPurpose};
-use ringkv_storage::disk::Disk;
+use ringkv_core::eventual::{Counters, Effects, Hints, Journal, Local, Replica, Rows, ScanPurpose};
 use ringkv_storage::tree::FlushPoint;
 use ringkv_wire::eventual::log::{CHECKPOINT_KEY, Checkpoint, TERM};
 use ringkv_wire::ids::{KeyspaceId, Now, ReplicaId, ShardId, StoreId};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 /// Identifies a client's request inside a replica.
 #[derive(Clone, Copy, Debug)]
@@ -112,9 +110,8 @@ pub(super) enum EventualTaskResult {
     Scanned(ReplicaKey, ScanPurpose, Option<Rows>),
 }
 
-/// The eventual replicas and the hints of a store.
-pub(super) struct Eventual<D: Disk> {
-    pub(super) states: BTreeMap<ShardId, ShardState<D, Leaderless>>,
+/// The state that a store's eventual replicas and its hints share.
+pub(super) struct Eventual {
     /// The output of the current step. It is empty between steps, apart from the counters.
     effects: Effects<Token>,
     /// The shards that have an open log entry.
@@ -134,10 +131,9 @@ pub(super) struct Eventual<D: Disk> {
     is_stopped: bool,
 }
 
-impl<D: Disk> Eventual<D> {
-    pub(super) fn new(states: Vec<ShardState<D, Leaderless>>, has_observer: bool) -> Eventual<D> {
+impl Eventual {
+    pub(super) fn new(has_observer: bool) -> Eventual {
         Eventual {
-            states: states.into_iter().map(|state| (state.shard, state)).collect(),
             effects: Effects { coordinated: has_observer.then(Vec::new), ..Effects::default() },
             dirty: BTreeSet::new(),
             queues: Queues::default(),
@@ -164,18 +160,18 @@ impl<D: Disk> Eventual<D> {
         self.request_bytes > 0
     }
 
-    fn has(&self, key: ReplicaKey) -> bool {
-        self.states.get(&key.shard).is_some_and(|state| state.replica.id == key.id)
+    pub(super) fn counters(&self) -> &Counters {
+        &self.effects.counters
     }
 }
 
-impl<H: Host> Store<H> {
+impl<H: Host> EventualHandler<'_, H> {
     /// Runs the queued jobs and the timers that are due.
     pub(super) fn run_eventual(&mut self, now: Now) {
         if now.boot_ns >= self.eventual.next_tick_ns {
             self.eventual.next_tick_ns = u64::MAX;
             for shard in self.eventual_shards() {
-                let due_ns = self.eventual.states[&shard].replica.next_deadline_ns();
+                let due_ns = self.shards.eventual[&shard].replica.next_deadline_ns();
                 if due_ns > now.boot_ns {
                     self.eventual.next_tick_ns = self.eventual.next_tick_ns.min(due_ns);
                     continue;
@@ -190,15 +186,15 @@ impl<H: Host> Store<H> {
     }
 
     fn eventual_shards(&self) -> Vec<ShardId> {
-        self.eventual.states.keys().copied().collect()
+        self.shards.eventual.keys().copied().collect()
     }
 
     /// Reports to the replica `key` that its log is durable up to `index`.
     pub(super) fn on_eventual_durable(&mut self, now: Now, key: ReplicaKey, index: u64) {
-        if !self.eventual.has(key) {
+        if !self.has_replica(key) {
             return;
         }
-        if let Some(observer) = &self.observer {
+        if let Some(observer) = &self.env.observer {
             observer.on_eventual_durable(key.shard, key.id, index);
         }
         self.step_machine(now, key.shard, |machine, cx| match machine {
@@ -211,7 +207,7 @@ impl<H: Host> Store<H> {
     pub(super) fn on_eventual_flushed(&mut self, key: ReplicaKey, index: u64) {
         self.wal.storage.set_flushed_index(key.shard, index);
         self.wal.request_maintenance();
-        if let Some(observer) = &self.observer {
+        if let Some(observer) = &self.env.observer {
             observer.on_flush(key.shard, index);
         }
     }
@@ -219,7 +215,7 @@ impl<H: Host> Store<H> {
     pub(super) fn on_eventual_task_result(&mut self, now: Now, task: EventualTaskResult) {
         match task {
             EventualTaskResult::Loaded(job, index, locals) => self.on_job_loaded(now, job, index, locals),
-            EventualTaskResult::Scanned(key, purpose, rows) if self.eventual.has(key) => {
+            EventualTaskResult::Scanned(key, purpose, rows) if self.has_replica(key) => {
                 self.step_machine(now, key.shard, |machine, cx| match machine {
                     Machine::Replica(replica) => replica.on_scanned(cx, purpose, rows),
                     Machine::Hints(hints) => hints.on_scanned(cx, rows),
@@ -234,5 +230,9 @@ impl<H: Host> Store<H> {
         for shard in self.eventual_shards() {
             self.step_replica(now, shard, |replica, _| replica.pull_soon(store));
         }
+    }
+
+    fn has_replica(&self, key: ReplicaKey) -> bool {
+        self.shards.eventual.get(&key.shard).is_some_and(|state| state.replica.id == key.id)
     }
 }

@@ -14,6 +14,7 @@ mod peers;
 mod progress;
 mod shared_frames;
 
+pub(super) use self::inbound::Inbound;
 pub(super) use self::peers::PeerLinks;
 
 use self::inbound::Conns;

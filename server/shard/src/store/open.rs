@@ -8,26 +8,25 @@ use crate::counters::StoreCounters;
 use crate::handle::StoreHandle;
 use crate::host::{Host, NetEvent};
 use crate::map_file::{DirectoryState, MapFiles, StoredMap};
-use crate::store::background::{Background, Maintenance};
+use crate::store::Store;
 use crate::store::cluster::{Cluster, delete_old_dirs};
 use crate::store::consensus::Consensus;
 use crate::store::consensus::recover::ReplicaBuilder;
+use crate::store::env::Env;
+use crate::store::env::loop_timing::LoopTiming;
+use crate::store::env::mailbox::Mailbox;
 use crate::store::eventual::{self, Eventual, Leaderless};
-use crate::store::loop_timing::LoopTiming;
 use crate::store::meter::Meter;
 use crate::store::net::Net;
-use crate::store::shard_state::{ShardState, Shards, TreeWriter};
-use crate::store::slot::ReplicaKey;
+use crate::store::shard_state::{Maintenance, ReplicaKey, ShardState, Shards, TreeWriter};
 use crate::store::wal::WalState;
-use crate::store::{Mailbox, Store};
 use ringkv_storage::disk::{Disk, remove_dir_all};
 use ringkv_storage::engine::{Engine, EngineOptions};
 use ringkv_storage::error::{DiskError, StorageError};
 use ringkv_storage::wal::{Record, Wal, WalOptions};
-use ringkv_wire::ids::{Now, ReplicaId, ShardId};
+use ringkv_wire::ids::{ReplicaId, ShardId};
 use ringkv_wire::protocol::check_member;
 use ringkv_wire::ring::topology::ClusterMap;
-use std::collections::BTreeSet;
 
 /// Size of a WAL segment in the scratch directory. That WAL stays empty.
 const SCRATCH_SEGMENT_BYTES: u64 = 128 << 10;
@@ -128,46 +127,51 @@ async fn try_open<H: Host>(host: H, config: StoreConfig, handle: StoreHandle) ->
     let now = host.now();
     // Count each tree's idle time from the end of recovery, which may have taken long.
     states.iter_mut().for_each(|state| state.maintenance = Maintenance::new(now));
-    let (shards, eventual) = (Shards::new(states), Eventual::new(eventual, handle.observer().is_some()));
-    let mut orphans: BTreeSet<_> = engine.shards().into_iter().collect();
-    orphans.retain(|&shard| shards.slot(shard).is_none() && !eventual.states.contains_key(&shard));
-    let mut store = Store {
+    let shards = Shards::new(states, eventual.into_iter().map(|state| (state.shard, state)).collect());
+    let orphans = engine.shards().into_iter().filter(|&shard| shards.tree(shard).is_none()).collect();
+    let env = Env {
         observer: handle.observer(),
         context: handle.context(),
         mailbox: Mailbox::new(host.clone()),
-        wal: WalState::new(wal, now),
-        engine,
-        shards,
-        net: Net::new(stored.map.clone()),
-        cluster: Cluster::new(files, stored.directory, reset_token, orphans),
         map: stored.map,
-        consensus: Consensus::new(),
-        eventual,
-        background: Background::default(),
-        memory: Default::default(),
+        pending_map: None,
         timing: LoopTiming::new(now),
-        counters,
-        meter: Meter::new(now),
-        scans: Default::default(),
-        watches: Default::default(),
-        disk_reads: 0,
+        memory: Default::default(),
         failed: None,
         stop_by_ns: None,
+        reset_token,
+        engine,
         host,
         config,
-        handle,
     };
+    let cluster = Cluster::new(files, stored.directory, orphans);
+    let mut store = Store { counters, ..Store::new(env, handle, shards, wal, cluster) };
     store.start(now);
     Ok(store)
 }
 
 impl<H: Host> Store<H> {
-    /// Lets the recovered replicas take their first steps.
-    fn start(&mut self, now: Now) {
-        self.follow_map();
-        self.start_recovered_eventual(now);
-        self.restore_commits(now);
-        self.offer_map(self.config.map.clone());
+    fn new(env: Env<H>, handle: StoreHandle, shards: Shards<H::Disk>, wal: Wal<H::Disk>, cluster: Cluster) -> Store<H> {
+        let now = env.timing.iteration_start();
+        Store {
+            wal: WalState::new(wal, now),
+            net: Net::new(env.map.clone()),
+            throttle: Default::default(),
+            consensus: Consensus::new(),
+            snapshots: Default::default(),
+            queries: Default::default(),
+            disk_reads: Default::default(),
+            eventual: Eventual::new(env.observer.is_some()),
+            background: Default::default(),
+            counters: Default::default(),
+            meter: Meter::new(now),
+            events: Vec::new(),
+            exit: None,
+            env,
+            handle,
+            shards,
+            cluster,
+        }
     }
 }
 

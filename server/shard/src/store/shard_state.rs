@@ -1,21 +1,26 @@
-//! The state of one shard on this store, and the table of its Raft shards.
+//! The state of one shard on this store, and the table of all its shards.
 //!
 //! A [`ShardState`] separates three concerns: the data (`tree`), its flushes and compactions (`maintenance`), and its
 //! replication (`replica`). [`Shards`] indexes the Raft shards by [`Slot`] and by id. It also keeps the dirty list and
 //! the tick timers, so that an iteration steps only the shards that have work. Background jobs serve Raft and eventual
 //! shards alike, and see each as a [`TreeState`].
 
-use crate::host::Host;
-use crate::store::background::Maintenance;
+mod maintenance;
+mod slot;
+mod timers;
+
+pub(super) use self::maintenance::{Maintenance, ManualStep};
+pub(super) use self::slot::{ReplicaKey, Slot};
+
+use self::timers::TickTimers;
 use crate::store::consensus::replica::RaftReplica;
+use crate::store::eventual::Leaderless;
 use crate::store::meter::ReplicaMeter;
-use crate::store::slot::{ReplicaKey, Slot};
-use crate::store::timers::TickTimers;
-use crate::store::{DiskOf, Store};
 use bytes::Bytes;
 use ringkv_storage::disk::Disk;
 use ringkv_storage::tree::{FlushPoint, LookupKey, Tree};
 use ringkv_wire::ids::{Generation, KeyspaceId, Position, ReplicaId, ShardId};
+use ringkv_wire::msg::client::StatusHeader;
 use ringkv_wire::ring::hash::{key_hash, position};
 use ringkv_wire::ring::topology::{ClusterMap, KeyspaceInfo};
 use ringkv_wire::status::Status;
@@ -83,35 +88,6 @@ impl<D: Disk, R: TreeWriter + ?Sized> ShardState<D, R> {
     }
 }
 
-impl<H: Host> Store<H> {
-    /// Iterates over the Raft shards, and then over the eventual shards and the hints.
-    pub(super) fn trees(&self) -> impl Iterator<Item = &TreeState<DiskOf<H>>> {
-        let eventual = self.eventual.states.values().map(|state| state as &TreeState<_>);
-        self.shards.states.iter().map(|state| state as &TreeState<_>).chain(eventual)
-    }
-
-    pub(super) fn trees_mut(&mut self) -> impl Iterator<Item = &mut TreeState<DiskOf<H>>> {
-        let eventual = self.eventual.states.values_mut().map(|state| state as &mut TreeState<_>);
-        self.shards.states.iter_mut().map(|state| state as &mut TreeState<_>).chain(eventual)
-    }
-
-    pub(super) fn tree(&self, shard: ShardId) -> Option<&TreeState<DiskOf<H>>> {
-        match self.shards.slot(shard) {
-            Some(slot) => Some(&self.shards[slot]),
-            None => self.eventual.states.get(&shard).map(|state| state as &TreeState<_>),
-        }
-    }
-
-    /// Returns the shard of the replica `key`, or `None` if the store has no replica of the shard or a different one.
-    pub(super) fn tree_mut(&mut self, key: ReplicaKey) -> Option<&mut TreeState<DiskOf<H>>> {
-        let state: &mut TreeState<_> = match self.shards.slot(key.shard) {
-            Some(slot) => &mut self.shards[slot],
-            None => self.eventual.states.get_mut(&key.shard)?,
-        };
-        (state.key() == key).then_some(state)
-    }
-}
-
 impl<D: Disk> ShardState<D> {
     /// Returns `None` if `key` belongs to this shard, otherwise the status for rejecting it. `epoch` is that of the
     /// client's map.
@@ -147,9 +123,12 @@ impl<D: Disk> ShardState<D> {
     }
 }
 
-/// All Raft shards of a store, in the order of their IDs.
+/// All shards of a store. Only the methods that return a [`TreeState`] cover the eventual shards too.
 pub(super) struct Shards<D: Disk> {
+    /// The Raft shards, in the order of their IDs.
     states: Vec<ShardState<D>>,
+    /// The eventual replicas and the hints.
+    pub(super) eventual: BTreeMap<ShardId, ShardState<D, Leaderless>>,
     by_shard: BTreeMap<ShardId, Slot>,
     timers: TickTimers,
     /// Shards with effects or new reads to process in this iteration, each listed once.
@@ -157,7 +136,10 @@ pub(super) struct Shards<D: Disk> {
 }
 
 impl<D: Disk> Shards<D> {
-    pub(super) fn new(mut states: Vec<ShardState<D>>) -> Shards<D> {
+    pub(super) fn new(
+        mut states: Vec<ShardState<D>>,
+        eventual: BTreeMap<ShardId, ShardState<D, Leaderless>>,
+    ) -> Shards<D> {
         states.sort_by_key(|state| state.shard);
         let slots = || (0..).map(Slot::new).zip(&states);
         Shards {
@@ -165,6 +147,7 @@ impl<D: Disk> Shards<D> {
             timers: TickTimers::new(states.iter().map(|state| state.replica.next_deadline_ns())),
             dirty: slots().filter(|(_, state)| state.dirty).map(|(slot, _)| slot).collect(),
             states,
+            eventual,
         }
     }
 
@@ -172,13 +155,13 @@ impl<D: Disk> Shards<D> {
     pub(super) fn insert(&mut self, state: ShardState<D>) {
         assert!(self.slot(state.shard).is_none(), "a store hosts at most one replica of a shard");
         self.states.push(state);
-        *self = Shards::new(std::mem::take(&mut self.states));
+        *self = Shards::new(std::mem::take(&mut self.states), std::mem::take(&mut self.eventual));
     }
 
     /// Removes a replica. This invalidates all slots.
     pub(super) fn remove(&mut self, slot: Slot) {
         self.states.remove(slot.index());
-        *self = Shards::new(std::mem::take(&mut self.states));
+        *self = Shards::new(std::mem::take(&mut self.states), std::mem::take(&mut self.eventual));
     }
 
     pub(super) fn len(&self) -> usize {
@@ -261,6 +244,43 @@ impl<D: Disk> Shards<D> {
     /// Returns a shard whose tick is due, and disarms its timer.
     pub(super) fn pop_due_tick(&mut self, now_ns: u64, disk_full: bool) -> Option<Slot> {
         self.timers.pop_due(now_ns, |slot| self.states[slot.index()].replica.tick_deadline_ns(now_ns, disk_full))
+    }
+
+    /// Iterates over the Raft shards, and then over the eventual shards and the hints.
+    pub(super) fn trees(&self) -> impl Iterator<Item = &TreeState<D>> {
+        let eventual = self.eventual.values().map(|state| state as &TreeState<_>);
+        self.states.iter().map(|state| state as &TreeState<_>).chain(eventual)
+    }
+
+    pub(super) fn trees_mut(&mut self) -> impl Iterator<Item = &mut TreeState<D>> {
+        let eventual = self.eventual.values_mut().map(|state| state as &mut TreeState<_>);
+        self.states.iter_mut().map(|state| state as &mut TreeState<_>).chain(eventual)
+    }
+
+    pub(super) fn tree(&self, shard: ShardId) -> Option<&TreeState<D>> {
+        match self.slot(shard) {
+            Some(slot) => Some(&self[slot]),
+            None => self.eventual.get(&shard).map(|state| state as &TreeState<_>),
+        }
+    }
+
+    /// Returns the shard of the replica `key`, or `None` if the store has no replica of the shard or a different one.
+    pub(super) fn tree_mut(&mut self, key: ReplicaKey) -> Option<&mut TreeState<D>> {
+        let state: &mut TreeState<_> = match self.slot(key.shard) {
+            Some(slot) => &mut self[slot],
+            None => self.eventual.get_mut(&key.shard)?,
+        };
+        (state.key() == key).then_some(state)
+    }
+
+    /// Returns the log time by which a reply with this `header` judges TTLs, ms.
+    pub(super) fn read_time_ms(&self, slot: Slot, header: &StatusHeader) -> u64 {
+        header.log_time_ms.max(self[slot].replica.applied_log_time_ms())
+    }
+
+    /// Returns whether the store has the replica `key`, of either kind.
+    pub(super) fn contains(&self, key: ReplicaKey) -> bool {
+        self.tree(key.shard).is_some_and(|state| state.key() == key)
     }
 }
 

@@ -107,25 +107,25 @@ impl<H: Host> Store<H> {
             }
         });
         StoreView {
-            id: self.config.id,
-            map: self.map.clone(),
-            awaiting_reset: self.cluster.is_awaiting_reset(),
-            failed: self.failed.is_some(),
-            memtable_bytes: self.engine.memtable_bytes(),
+            id: self.env.config.id,
+            map: self.env.map.clone(),
+            awaiting_reset: self.env.is_awaiting_reset(),
+            failed: self.env.failed.is_some(),
+            memtable_bytes: self.env.engine.memtable_bytes(),
             queues: self.queue_depths(),
             shards: shards.collect(),
-            eventual: self.eventual_status(),
+            eventual: self.shards.eventual_status(self.env.host.now()),
         }
     }
 
     fn queue_depths(&self) -> StoreQueues {
-        let (in_flight_requests, unsent_bytes) = self.net.conns.max_queue_depths(&self.host);
+        let (in_flight_requests, unsent_bytes) = self.net.conns.max_queue_depths(&self.env.host);
         StoreQueues {
             in_flight_requests,
             unsent_bytes,
-            disk_reads: self.disk_reads,
+            disk_reads: self.disk_reads.tasks,
             wal_batches: self.wal.batches_in_flight(),
-            snapshots: self.consensus.snapshots_in_flight(),
+            snapshots: self.snapshots.len(),
             wal_bytes: self.wal.storage.stats().bytes,
         }
     }
@@ -134,7 +134,7 @@ impl<H: Host> Store<H> {
     pub(super) fn digest(&self, shard: ShardId) -> Option<DigestFuture> {
         let state = &self.shards[self.shards.slot(shard)?];
         // A failed store may have replaced a tree without updating the replica's applied index.
-        let meta = state.replica.digest_meta().filter(|_| self.failed.is_none())?;
+        let meta = state.replica.digest_meta().filter(|_| self.env.failed.is_none())?;
         Some(digest::digest(&state.tree, INTERNAL_KEYSPACE, meta))
     }
 
@@ -143,13 +143,13 @@ impl<H: Host> Store<H> {
         let rafts = self.shards.iter().map(|state| state.replica.counters());
         let mut all = counters::named(&self.counters, &self.wal.storage.stats(), rafts);
         self.meter.kept_counters().iter().for_each(|(name, count)| *all.entry(name).or_default() += count);
-        all.extend(self.eventual_counters().named());
-        all.extend(self.context.as_ref().map(|context| ("log_lines_dropped", context.dropped_log_lines())));
+        all.extend(self.eventual.counters().named());
+        all.extend(self.env.context.as_ref().map(|context| ("log_lines_dropped", context.dropped_log_lines())));
         all
     }
 
     pub(super) fn on_status_request(&mut self, reply_to: ReplyTo) {
-        let now_ns = self.host.now().boot_ns;
+        let now_ns = self.env.host.now().boot_ns;
         let shows_keys = self.net.conns.principal(reply_to.conn).is_some_and(|sender| sender.has(Right::Read));
         let stores = |members: &[MemberId]| members.iter().map(|member| member.store.to_string()).collect();
         let follower = |peer: PeerStatus| FollowerJson {
@@ -180,30 +180,30 @@ impl<H: Host> Store<H> {
                 followers: state.replica.followers().into_iter().map(follower).collect(),
             }
         });
-        let (engine, eventual) = (self.engine.stats(), self.eventual_status());
+        let (engine, eventual) = (self.env.engine.stats(), self.shards.eventual_status(self.env.host.now()));
         let json = StoreJson {
-            store: self.config.id.to_string(),
-            node: self.config.id.node.0,
-            epoch: self.map.epoch,
-            awaiting_reset: self.cluster.is_awaiting_reset(),
-            failed: self.failed.as_ref().map(|e| e.to_string()),
-            disk_full: self.lacks_space(),
+            store: self.env.config.id.to_string(),
+            node: self.env.config.id.node.0,
+            epoch: self.env.map.epoch,
+            awaiting_reset: self.env.is_awaiting_reset(),
+            failed: self.env.failed.as_ref().map(|e| e.to_string()),
+            disk_full: self.wal.lacks_space(&self.env),
             connections: self.net.conns.len(),
             unlinked_peers: self.net.links.unlinked_peers().map(|peer| peer.to_string()).collect(),
             memtable_bytes: engine.memtable_bytes,
-            memory_budget_bytes: self.config.limits.memory_bytes(),
-            node_memory: self.context.as_ref().and_then(|context| context.memory_status()),
+            memory_budget_bytes: self.env.config.limits.memory_bytes(),
+            node_memory: self.env.context.as_ref().and_then(|context| context.memory_status()),
             wal: format!("{:?}", self.wal.storage.stats()),
             engine: engine.named().collect(),
             counters: self.all_counters(),
-            gossip: self.context.as_ref().and_then(|context| context.gossip_status()),
-            host: self.context.as_ref().and_then(|context| context.host_status()),
+            gossip: self.env.context.as_ref().and_then(|context| context.gossip_status()),
+            host: self.env.context.as_ref().and_then(|context| context.host_status()),
             shards: shards.collect(),
             measurements: self.meter_json(now_ns, &eventual, shows_keys),
             eventual,
         };
         let mut body = Vec::new();
-        self.status_header(None, Status::Ok).encode(0, &mut body);
+        self.replies().status_header(None, Status::Ok).encode(0, &mut body);
         body.extend_from_slice(serde_json::to_string(&json).unwrap_or_default().as_bytes());
         if let Some(out) = self.net.conns.reply_buffer(reply_to.conn) {
             frame::encode(Kind::StatusReply, reply_to.id, &body, out);

@@ -1,36 +1,45 @@
 //! The store's use of its write-ahead log (WAL), which holds the logs of all of its shards.
 //!
 //! - `group_commit` writes one batch for all shards, and releases the actions that wait for its sync.
-//! - `held` collects writes under load, so that batches are larger, and `window` decides for how long.
-//! - `backpressure` lets large writes wait while the WAL is backlogged.
+//! - `write_queue` holds writes for larger batches and for backpressure, and `window` decides for how long.
 //! - `maintain` prepares and recycles segments.
 
-mod backpressure;
 mod group_commit;
-mod held;
 mod maintain;
 mod window;
+mod write_queue;
 
-use self::backpressure::WaitingWrites;
+pub(super) use self::group_commit::Submission;
+pub(super) use self::write_queue::WriteInput;
+
 use self::group_commit::WalBatches;
-use self::held::HeldWrites;
+use self::write_queue::WriteQueue;
 use crate::config::StoreLimits;
 use crate::counters::StoreCounters;
+use crate::host::Host;
+use crate::store::env::Env;
 use ringkv_storage::disk::Disk;
+use ringkv_storage::error::{DiskError, StorageError};
 use ringkv_storage::wal::Wal;
 use ringkv_wire::ids::Now;
+
+/// Time for which the disk counts as full after a table did not fit, ns. Flushes and transfers are retried sooner.
+const NO_SPACE_NS: u64 = 12_000_000_000;
 
 /// The store's WAL, its batches in flight, and its maintenance schedule.
 pub(super) struct WalState<D: Disk> {
     /// The WAL itself. Raft's records must be queued with `queue_records` instead of being appended directly.
     pub(super) storage: Wal<D>,
     batches: WalBatches,
-    pub(super) waiting: WaitingWrites,
-    pub(super) held: HeldWrites,
+    pub(super) writes: WriteQueue,
+    /// The end of the WAL when the last flush of any shard started, bytes.
+    pub(super) flush_position: u64,
     /// Bytes of entries accepted in this iteration and not yet submitted to the WAL.
     unsubmitted_bytes: usize,
     /// The WAL could not allocate its next segment, so no new entries are accepted.
     disk_full: bool,
+    /// The time until which the disk counts as full, because a table could not be written, boot ns.
+    no_space_until_ns: u64,
     /// A maintenance task is running.
     maintaining: bool,
     /// Time of the next maintenance round, boot ns.
@@ -46,10 +55,11 @@ impl<D: Disk> WalState<D> {
         WalState {
             storage,
             batches: WalBatches::new(),
-            waiting: WaitingWrites::default(),
-            held: HeldWrites::default(),
+            writes: WriteQueue::default(),
+            flush_position: 0,
             unsubmitted_bytes: 0,
             disk_full: false,
+            no_space_until_ns: 0,
             maintaining: false,
             next_maintain_ns: now.boot_ns,
             maintain_from_ns: now.boot_ns,
@@ -59,6 +69,22 @@ impl<D: Disk> WalState<D> {
 
     pub(super) fn is_disk_full(&self) -> bool {
         self.disk_full
+    }
+
+    /// Returns whether the disk is full. The WAL is preallocated, so tables often run out of space first.
+    pub(super) fn lacks_space(&self, env: &Env<impl Host>) -> bool {
+        self.disk_full || env.timing.iteration_start().boot_ns < self.no_space_until_ns
+    }
+
+    /// Records that a table could not be written to the WAL's disk.
+    pub(super) fn on_table_error(&mut self, now: Now, error: &StorageError) {
+        if matches!(error, StorageError::Disk(DiskError::NoSpace { .. })) {
+            self.no_space_until_ns = now.boot_ns + NO_SPACE_NS;
+        }
+    }
+
+    pub(super) fn on_table_written(&mut self) {
+        self.no_space_until_ns = 0;
     }
 
     /// Refreshes the disk-full flag. This runs in every iteration, because entries accepted after the disk has filled

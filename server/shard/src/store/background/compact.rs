@@ -7,9 +7,9 @@
 //! operator or for an idle tree, or measures a tree's dead data. The tree itself chooses the input tables.
 
 use crate::host::Host;
-use crate::store::shard_state::{ShardState, TreeState};
-use crate::store::slot::ReplicaKey;
-use crate::store::{DiskOf, Store, TaskResult};
+use crate::store::env::mailbox::TaskResult;
+use crate::store::handlers::BackgroundHandler;
+use crate::store::shard_state::{ReplicaKey, ShardState, TreeState};
 use ringkv_storage::compaction::activity::Load;
 use ringkv_storage::error::StorageError;
 use ringkv_storage::tree::CompactionKind::{self, Deep, Level0};
@@ -31,26 +31,27 @@ fn fill_slots<T: Copy, U: Ord + Copy>(
     })
 }
 
-impl<H: Host> Store<H> {
+impl<H: Host> BackgroundHandler<'_, H> {
     /// Starts the most urgent compaction for each free slot, unless the disk is full.
     pub(crate) fn start_compaction(&mut self, now: Now) {
         if self.wal.is_disk_full() {
             return;
         }
-        let busy: Vec<_> = self.trees().filter_map(|state| state.maintenance.compacting).collect();
-        let free = self.trees().filter(|state| !state.maintenance.is_compacting() && self.may_compact(now, state));
+        let busy: Vec<_> = self.shards.trees().filter_map(|state| state.maintenance.compacting).collect();
+        let free =
+            self.shards.trees().filter(|state| !state.maintenance.is_compacting() && self.may_compact(now, state));
         // The tree with the most sorted runs comes first. A fixed order would starve the others under sustained writes.
-        let urgency = |state: &TreeState<DiskOf<H>>| (state.tree.run_count(), Reverse(state.shard));
+        let urgency = |state: &TreeState<H::Disk>| (state.tree.run_count(), Reverse(state.shard));
         let due: Vec<_> =
             free.filter_map(|state| Some((state.key(), state.tree.due_compaction()?, urgency(state)))).collect();
         for (key, slot) in fill_slots(&busy, &due).into_iter().flatten() {
-            let Some(state) = self.tree_mut(key) else { continue };
+            let Some(state) = self.shards.tree_mut(key) else { continue };
             (state.maintenance.compacting, state.maintenance.compacting_fully) = (Some(slot), false);
-            let (tree, mailbox) = (state.tree.clone(), self.mailbox.clone());
-            self.host.spawn(self.throttled(async move {
+            let tree = state.tree.clone();
+            self.spawn_job(async move {
                 let compacted = tree.compact().await.map(|()| true);
-                mailbox.post(TaskResult::Compacted { key, compacted });
-            }));
+                TaskResult::Compacted { key, compacted }
+            });
         }
         // Further splits and balancing moves wait for a rewrite, so it must not wait for level 0 to rest.
         let is_deep_free = !busy.contains(&Deep) && due.iter().all(|(_, kind, _)| *kind != Deep);
@@ -68,51 +69,45 @@ impl<H: Host> Store<H> {
         let Some(key) = requested.or_else(|| self.pick_full_compaction(now)) else {
             return self.start_measurement(now);
         };
-        let Some(state) = self.tree_mut(key) else { return };
+        let Some(state) = self.shards.tree_mut(key) else { return };
         (state.maintenance.compacting, state.maintenance.compacting_fully) = (Some(Deep), requested.is_none());
-        let (tree, mailbox) = (state.tree.clone(), self.mailbox.clone());
-        self.host.spawn(self.throttled(async move {
+        let tree = state.tree.clone();
+        self.spawn_job(async move {
             // Run a single step, then pick again: another tree may have become more urgent.
             let compacted = tree.compact_fully_step().await;
-            mailbox.post(TaskResult::Compacted { key, compacted });
-        }));
+            TaskResult::Compacted { key, compacted }
+        });
     }
 
     fn start_measurement(&mut self, now: Now) {
-        let due = self.trees().find(|state| self.may_compact(now, state) && state.tree.needs_measurement());
-        let Some(state) = due.map(ShardState::key).and_then(|key| self.tree_mut(key)) else { return };
+        let due = self.shards.trees().find(|state| self.may_compact(now, state) && state.tree.needs_measurement());
+        let Some(state) = due.map(ShardState::key).and_then(|key| self.shards.tree_mut(key)) else { return };
         state.maintenance.compacting = Some(Deep);
-        let (key, measurement, mailbox) = (state.key(), state.tree.measure_hidden_bytes(), self.mailbox.clone());
-        self.host.spawn(self.throttled(async move {
+        let (key, measurement) = (state.key(), state.tree.measure_hidden_bytes());
+        self.spawn_job(async move {
             measurement.await;
-            mailbox.post(TaskResult::Compacted { key, compacted: Ok(false) });
-        }));
+            TaskResult::Compacted { key, compacted: Ok(false) }
+        });
     }
 
     /// Starts to rewrite one table that a split has left with the keys of two shards. Returns whether there was one.
     fn start_rewrite(&mut self, now: Now) -> bool {
         let is_free = |state: &&TreeState<_>| !state.maintenance.is_compacting() && self.may_compact(now, state);
-        let due = self.trees().filter(is_free).find(|state| state.tree.has_inherited_tables());
-        let Some(state) = due.map(ShardState::key).and_then(|key| self.tree_mut(key)) else { return false };
+        let due = self.shards.trees().filter(is_free).find(|state| state.tree.has_inherited_tables());
+        let Some(state) = due.map(ShardState::key).and_then(|key| self.shards.tree_mut(key)) else { return false };
         state.maintenance.compacting = Some(Deep);
-        let (key, tree, mailbox) = (state.key(), state.tree.clone(), self.mailbox.clone());
+        let (key, tree) = (state.key(), state.tree.clone());
         self.counters.inherited_table_rewrites += 1;
-        self.host.spawn(self.throttled(async move {
-            let compacted = tree.rewrite_inherited_table().await;
-            mailbox.post(TaskResult::Compacted { key, compacted });
-        }));
+        self.spawn_job(async move { TaskResult::Compacted { key, compacted: tree.rewrite_inherited_table().await } });
         true
     }
 
     fn start_purge(&mut self, key: ReplicaKey) {
         let (round, dropped) = (self.purge_round(), self.background.dropped.ids.clone());
-        let Some(state) = self.tree_mut(key) else { return };
+        let Some(state) = self.shards.tree_mut(key) else { return };
         (state.maintenance.compacting, state.maintenance.purged_round) = (Some(Deep), round);
-        let (tree, mailbox) = (state.tree.clone(), self.mailbox.clone());
-        self.host.spawn(self.throttled(async move {
-            let compacted = tree.drop_keyspaces(&dropped).await;
-            mailbox.post(TaskResult::Compacted { key, compacted });
-        }));
+        let tree = state.tree.clone();
+        self.spawn_job(async move { TaskResult::Compacted { key, compacted: tree.drop_keyspaces(&dropped).await } });
     }
 
     /// Picks the first idle tree that needs a full compaction or is in the middle of one.
@@ -122,19 +117,19 @@ impl<H: Host> Store<H> {
             let is_idle = maintenance.activity.load() != Load::Heavy;
             is_idle && self.may_compact(now, state) && (maintenance.compacting_fully || tree.needs_full_compaction())
         };
-        self.trees().find(is_due).map(ShardState::key)
+        self.shards.trees().find(is_due).map(ShardState::key)
     }
 
-    pub(super) fn may_compact(&self, now: Now, state: &TreeState<DiskOf<H>>) -> bool {
+    pub(super) fn may_compact(&self, now: Now, state: &TreeState<H::Disk>) -> bool {
         // An incoming snapshot reuses the tables that this tree already has, so a compaction must not remove them.
-        !self.consensus.is_receiving_snapshot(state.key())
+        !self.snapshots.is_receiving(state.key())
             && state.replica.allows_compaction()
             && now.boot_ns >= state.maintenance.compact_from_ns
     }
 
-    /// Handles a finished compaction and starts the next one. `Ok(false)` means that there was nothing to compact.
+    /// Handles a finished compaction. `Ok(false)` means that there was nothing to compact.
     pub(crate) fn on_compacted(&mut self, now: Now, key: ReplicaKey, compacted: Result<bool, StorageError>) {
-        let Some(ShardState { maintenance, .. }) = self.tree_mut(key) else { return };
+        let Some(ShardState { maintenance, .. }) = self.shards.tree_mut(key) else { return };
         assert!(maintenance.is_compacting(), "a compaction finished without being started");
         maintenance.compacting = None;
         match compacted {
@@ -148,15 +143,11 @@ impl<H: Host> Store<H> {
                 self.skip_manual_compaction(key, &format!("the compaction failed: {error}"));
                 tracing::error!(
                     "store {} cannot compact shard {}, and will try again: {error}; if this lasts, check the disk",
-                    self.config.id,
+                    self.env.config.id,
                     key.shard
                 );
-                if let Some(slot) = self.shards.slot_of(key) {
-                    self.check_corruption(now, slot);
-                }
             }
         }
-        self.start_compaction(now);
     }
 }
 

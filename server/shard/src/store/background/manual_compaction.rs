@@ -5,9 +5,9 @@
 //! again.
 
 use crate::host::Host;
-use crate::store::Store;
-use crate::store::shard_state::ShardState;
-use crate::store::slot::ReplicaKey;
+use crate::store::event::Event;
+use crate::store::handlers::BackgroundHandler;
+use crate::store::shard_state::{ManualStep, ReplicaKey, ShardState};
 use ringkv_storage::tree::FullCompaction;
 use ringkv_wire::ids::Now;
 use ringkv_wire::msg::admin::{AdminReply, CompactionReport};
@@ -44,42 +44,20 @@ enum Phase {
     },
 }
 
-/// The next step for one replica.
-#[derive(Clone, Copy)]
-pub(super) enum ManualStep {
-    /// Wait until log time has reached `time_ms`, or until the boot time `until_ns`. Values expire only by log time.
-    AdvanceTime {
-        time_ms: u64,
-        until_ns: u64,
-    },
-    /// Flush the log up to `index`. From the boot time `until_ns` on, the applied part of that log is enough.
-    Flush {
-        index: u64,
-        until_ns: u64,
-    },
-    Compact(FullCompaction),
-}
-
 impl ManualCompaction {
     pub(super) fn is_running(&self) -> bool {
         self.phase != Phase::Done
     }
 }
 
-impl ManualStep {
-    /// Whether a replica that has applied its log up to `applied` should be flushed now.
-    pub(super) fn wants_flush(self, applied: u64) -> bool {
-        matches!(self, ManualStep::Flush { index, .. } if index <= applied)
-    }
-}
-
-impl<H: Host> Store<H> {
+impl<H: Host> BackgroundHandler<'_, H> {
     /// Starts the work unless the request `id` is known, and returns the progress.
     pub(crate) fn on_compact_request(&mut self, id: u64) -> AdminReply {
-        if let Some(error) = &self.failed {
+        if let Some(error) = &self.env.failed {
             return AdminReply::Refused(format!("the store has failed ({error}); restart its node"));
         }
-        let bytes = self.trees().map(|state| state.tree.table_bytes()).sum::<u64>() + self.wal.storage.stats().bytes;
+        let bytes =
+            self.shards.trees().map(|state| state.tree.table_bytes()).sum::<u64>() + self.wal.storage.stats().bytes;
         let known = self.background.manual.requests.iter().find(|request| request.0 == id).map(|request| request.1);
         if known.is_none() {
             self.start_manual_compaction(id, bytes);
@@ -88,7 +66,7 @@ impl<H: Host> Store<H> {
         AdminReply::Compaction(CompactionReport {
             done: !manual.is_running(),
             replicas: manual.replicas,
-            replicas_left: self.trees().filter(|state| state.maintenance.manual.is_some()).count(),
+            replicas_left: self.shards.trees().filter(|state| state.maintenance.manual.is_some()).count(),
             bytes_before: known.unwrap_or(bytes),
             bytes,
             skipped: manual.skipped.clone(),
@@ -96,14 +74,14 @@ impl<H: Host> Store<H> {
     }
 
     fn start_manual_compaction(&mut self, id: u64, bytes: u64) {
-        let (replicas, manual) = (self.trees().count(), &mut self.background.manual);
+        let (replicas, manual) = (self.shards.trees().count(), &mut self.background.manual);
         manual.requests.truncate(REQUESTS_MAX - 1);
         manual.requests.push_front((id, bytes));
         (manual.phase, manual.replicas, manual.skipped) = (Phase::Trees, replicas, Vec::new());
-        let now = self.timing.iteration_start();
+        let now = self.env.timing.iteration_start();
         let (time_ms, until_ns) = (now.wall_ms.saturating_sub(TIME_SLACK_MS), now.boot_ns + TIME_WAIT_NS);
-        self.shards.slots().for_each(|slot| self.advance_log_time(now, slot));
-        for ShardState { maintenance, .. } in self.trees_mut() {
+        self.events.push(Event::CompactionRequested);
+        for ShardState { maintenance, .. } in self.shards.trees_mut() {
             (maintenance.manual, maintenance.compact_from_ns) =
                 (Some(ManualStep::AdvanceTime { time_ms, until_ns }), 0);
         }
@@ -116,15 +94,15 @@ impl<H: Host> Store<H> {
             Phase::Done => return,
             Phase::Trees => {
                 self.awaiting_manual_compaction().into_iter().for_each(|key| self.advance_manual_step(now, key));
-                if self.trees().all(|state| state.maintenance.manual.is_none()) {
+                if self.shards.trees().all(|state| state.maintenance.manual.is_none()) {
                     self.background.manual.phase = Phase::Wal { until_ns: now.boot_ns + WAIT_NS };
                     self.background.wal_activity.assume_idle();
                 }
             }
             Phase::Wal { until_ns } => {
                 let wal = &self.wal.storage;
-                let is_pinned = !wal.unflushed_beyond(self.config.limits.wal_retention_bytes).is_empty();
-                let is_settled = !wal.needs_maintenance() && !is_pinned && !self.engine.has_obsolete_files();
+                let is_pinned = !wal.unflushed_beyond(self.env.config.limits.wal_retention_bytes).is_empty();
+                let is_settled = !wal.needs_maintenance() && !is_pinned && !self.env.engine.has_obsolete_files();
                 if is_settled || now.boot_ns >= until_ns {
                     self.background.manual.phase = Phase::Done;
                 }
@@ -134,17 +112,17 @@ impl<H: Host> Store<H> {
     }
 
     fn awaiting_manual_compaction(&self) -> Vec<ReplicaKey> {
-        self.trees().filter(|state| state.maintenance.manual.is_some()).map(ShardState::key).collect()
+        self.shards.trees().filter(|state| state.maintenance.manual.is_some()).map(ShardState::key).collect()
     }
 
     fn advance_manual_step(&mut self, now: Now, key: ReplicaKey) {
-        if self.map.shard(key.shard).is_some_and(|shard| shard.state == topology::ShardState::Settled) {
-            self.consensus.release_holds(key);
+        if self.env.map.shard(key.shard).is_some_and(|shard| shard.state == topology::ShardState::Settled) {
+            self.snapshots.forget_ended(key);
         }
         if let Some(obstacle) = self.compaction_obstacle(now, key) {
             return self.skip_manual_compaction(key, obstacle);
         }
-        let Some(ShardState { tree, replica, maintenance, .. }) = self.tree_mut(key) else { return };
+        let Some(ShardState { tree, replica, maintenance, .. }) = self.shards.tree_mut(key) else { return };
         let Some(step) = maintenance.manual else { return };
         if let ManualStep::AdvanceTime { time_ms, until_ns } = step
             && (replica.applied_log_time_ms() >= time_ms || now.boot_ns >= until_ns)
@@ -163,8 +141,8 @@ impl<H: Host> Store<H> {
     }
 
     fn compaction_obstacle(&self, now: Now, key: ReplicaKey) -> Option<&'static str> {
-        let state @ ShardState { tree, .. } = self.tree(key.shard)?;
-        if self.lacks_space() {
+        let state @ ShardState { tree, .. } = self.shards.tree(key.shard)?;
+        if self.wal.lacks_space(self.env) {
             Some("the disk is full, and a compaction needs space first; free some, or enlarge the disk")
         } else if tree.corruption().is_some() {
             Some("a table is corrupt; see `kvctl status`")
@@ -180,7 +158,7 @@ impl<H: Host> Store<H> {
     pub(super) fn pick_manual_compaction(&mut self, now: Now) -> Option<ReplicaKey> {
         self.awaiting_manual_compaction().into_iter().find(|&key| {
             self.advance_manual_step(now, key);
-            let Some(ShardState { tree, maintenance, .. }) = self.tree_mut(key) else { return false };
+            let Some(ShardState { tree, maintenance, .. }) = self.shards.tree_mut(key) else { return false };
             let Some(ManualStep::Compact(steps)) = &mut maintenance.manual else { return false };
             let continues = steps.should_continue(tree);
             maintenance.manual = maintenance.manual.filter(|_| continues);
@@ -189,8 +167,8 @@ impl<H: Host> Store<H> {
     }
 
     /// Gives up the requested compaction of a replica, if it has one, and records the `cause` for the operator.
-    pub(super) fn skip_manual_compaction(&mut self, key: ReplicaKey, cause: &str) {
-        if self.tree_mut(key).is_some_and(|state| state.maintenance.manual.take().is_some()) {
+    pub(crate) fn skip_manual_compaction(&mut self, key: ReplicaKey, cause: &str) {
+        if self.shards.tree_mut(key).is_some_and(|state| state.maintenance.manual.take().is_some()) {
             self.background.manual.skipped.push(format!("shard {}: {cause}", key.shard));
         }
     }

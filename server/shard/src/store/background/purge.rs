@@ -4,8 +4,8 @@
 //! hold such keys. It runs in place of a compaction.
 
 use crate::host::Host;
-use crate::store::Store;
-use crate::store::slot::ReplicaKey;
+use crate::store::handlers::BackgroundHandler;
+use crate::store::shard_state::ReplicaKey;
 use ringkv_storage::disk::Disk;
 use ringkv_storage::tree::Tree;
 use ringkv_wire::ids::{KeyspaceId, Now};
@@ -33,10 +33,10 @@ impl DroppedKeyspaces {
     }
 }
 
-impl<H: Host> Store<H> {
+impl<H: Host> BackgroundHandler<'_, H> {
     pub(crate) fn follow_dropped_keyspaces(&mut self) {
-        let all = (1..self.map.next_keyspace.0).rev().map(KeyspaceId);
-        let ids = all.filter(|&id| self.map.is_dropped(id)).take(DROPPED_MAX);
+        let all = (1..self.env.map.next_keyspace.0).rev().map(KeyspaceId);
+        let ids = all.filter(|&id| self.env.map.is_dropped(id)).take(DROPPED_MAX);
         let ids: BTreeSet<_> = ids.flat_map(|id| [id, id.change_log()]).collect();
         let dropped = &mut self.background.dropped;
         if ids != *dropped.ids {

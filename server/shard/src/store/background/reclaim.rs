@@ -4,11 +4,10 @@
 //! [`ringkv_storage::compaction::activity`].
 
 use crate::host::Host;
-use crate::store::Store;
-use crate::store::shard_state::{ShardState, TreeState};
+use crate::store::handlers::BackgroundHandler;
+use crate::store::shard_state::ShardState;
 use ringkv_core::raft::PeerStatus;
-use ringkv_storage::compaction::activity::{IDLE_MS, Progress};
-use ringkv_storage::disk::Disk;
+use ringkv_storage::compaction::activity::IDLE_MS;
 use ringkv_wire::ids::Now;
 
 /// The WAL becomes idle if it grows by less than this fraction of a segment within [`IDLE_MS`].
@@ -44,22 +43,11 @@ impl WalActivity {
     }
 }
 
-impl<D: Disk> TreeState<D> {
-    /// Records the progress of a tree's writes and flushes, and tells the tree its load.
-    pub(crate) fn observe_activity(&mut self, now: Now) {
-        let ShardState { tree, replica, maintenance, .. } = self;
-        let tree_bytes = tree.table_bytes() + tree.memtable_bytes() as u64;
-        let progress = Progress { written: replica.applied(), flushed: tree.flushed_index(), tree_bytes };
-        maintenance.activity.observe(now.boot_ns / 1_000_000, progress);
-        tree.set_load(maintenance.activity.load());
-    }
-}
-
-impl<H: Host> Store<H> {
+impl<H: Host> BackgroundHandler<'_, H> {
     /// Lets the WAL shrink if it hardly grows and no follower needs its entries.
     pub(crate) fn update_wal_idleness(&mut self, now: Now) {
         let activity = &mut self.background.wal_activity;
-        activity.observe(now.boot_ns, self.wal.storage.stats().written_bytes, self.config.limits.segment_bytes);
+        activity.observe(now.boot_ns, self.wal.storage.stats().written_bytes, self.env.config.limits.segment_bytes);
         let is_idle = activity.is_idle && !self.may_have_lagging_followers(now);
         self.wal.storage.set_idle(is_idle);
     }

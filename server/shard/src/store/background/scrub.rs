@@ -3,8 +3,9 @@
 //! It scans one tree after another. Each periodic tick (500 ms) grants it half of `scrub_bytes_per_s` as credit.
 
 use crate::host::Host;
-use crate::store::slot::ReplicaKey;
-use crate::store::{Store, TaskResult};
+use crate::store::env::mailbox::TaskResult;
+use crate::store::handlers::BackgroundHandler;
+use crate::store::shard_state::ReplicaKey;
 use ringkv_storage::tree::ScrubCursor;
 use ringkv_wire::ids::Now;
 
@@ -53,47 +54,44 @@ impl Scrub {
     }
 }
 
-impl<H: Host> Store<H> {
+impl<H: Host> BackgroundHandler<'_, H> {
     /// Refills the credit, and continues the current pass or starts a new one if it is due.
     pub(crate) fn scrub_tick(&mut self, now: Now) {
-        let first = self.trees().map(|state| state.key()).min();
+        let first = self.shards.trees().map(|state| state.key()).min();
         self.background.scrub.refill(now, self.scrub_step_bytes(), first);
         self.continue_scrub();
     }
 
     fn scrub_step_bytes(&self) -> u64 {
-        (self.config.limits.scrub_bytes_per_s / 2).min(u64::from(u32::MAX))
+        (self.env.config.limits.scrub_bytes_per_s / 2).min(u64::from(u32::MAX))
     }
 
     fn continue_scrub(&mut self) {
         let scrub = &self.background.scrub;
         let Some(current) = scrub.replica.filter(|_| !scrub.running) else { return };
         // If the replica was deleted, the pass continues with the next one.
-        let state = self.trees().filter(|state| state.key() >= current).min_by_key(|state| state.key());
+        let state = self.shards.trees().filter(|state| state.key() >= current).min_by_key(|state| state.key());
         let (key, tree) = state.map(|state| (state.key(), state.tree.clone())).unzip();
         let scrub = &mut self.background.scrub;
         scrub.replica = key;
         if key != Some(current) {
             scrub.position = ScrubCursor::default();
         }
-        let Some(tree) = tree else { return };
+        let Some((key, tree)) = key.zip(tree) else { return };
         let Some(position) = scrub.begin_step() else { return };
         let scrub = tree.scrub(position, self.scrub_step_bytes());
-        let mailbox = self.mailbox.clone();
-        self.host.spawn(self.throttled(async move {
+        self.spawn_job(async move {
             let (next, bytes) = scrub.await;
-            mailbox.post(TaskResult::Scrubbed { next, bytes });
-        }));
+            TaskResult::Scrubbed { key, next, bytes }
+        });
     }
 
-    pub(crate) fn on_scrubbed(&mut self, now: Now, next: Option<ScrubCursor>, bytes: u64) {
+    pub(crate) fn on_scrubbed(&mut self, next: Option<ScrubCursor>, bytes: u64) {
         self.background.scrub.finish_step(next, bytes);
         let Some(key) = self.background.scrub.replica else { return };
-        if let Some(slot) = self.shards.slot_of(key) {
-            self.check_corruption(now, slot);
-        }
         if next.is_none() {
-            self.background.scrub.replica = self.trees().map(|state| state.key()).filter(|&other| other > key).min();
+            self.background.scrub.replica =
+                self.shards.trees().map(|state| state.key()).filter(|&other| other > key).min();
         }
         self.continue_scrub();
     }

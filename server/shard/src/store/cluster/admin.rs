@@ -4,10 +4,9 @@
 //! command on, so that a crash cannot hide it, and one with the outcome.
 
 use crate::host::Host;
-use crate::store::Store;
+use crate::store::handlers::ClusterHandler;
 use crate::store::net::ReplyTo;
 use ringkv_core::access::Principal;
-use ringkv_wire::frame::{self, Kind};
 use ringkv_wire::ids::Now;
 use ringkv_wire::msg::admin::{AdminReply, AdminRequest, Command};
 use ringkv_wire::msg::meta::MetaMessage;
@@ -18,6 +17,14 @@ const FORWARDS_MAX: usize = 256;
 const RESEND_NS: u64 = 500_000_000;
 /// Time after which the client is told that the outcome is unknown, ns.
 const TIMEOUT_NS: u64 = 4_000_000_000;
+
+/// A command for the receiving store itself.
+pub(crate) enum StoreCommand {
+    /// Compact all trees. The sender repeats the request's `id` to learn the progress.
+    Compact { id: u64 },
+    /// Let all eventual replicas pull from their owners.
+    Repair,
+}
 
 struct Forward {
     request: AdminRequest,
@@ -60,34 +67,36 @@ fn may_receive(command: &Command, reply: &AdminReply) -> bool {
     }
 }
 
-impl<H: Host> Store<H> {
-    pub(crate) fn on_admin_request(&mut self, reply_to: ReplyTo, body: &[u8]) {
+impl<H: Host> ClusterHandler<'_, H> {
+    /// Answers or forwards a request. Returns a command for this store instead, which the caller runs and answers.
+    pub(crate) fn on_admin_request(&mut self, reply_to: ReplyTo, body: &[u8]) -> Option<StoreCommand> {
         let request = match AdminRequest::decode(body) {
             Ok(request) => request,
             Err(error) => {
                 let reason = format!("cannot decode the request: {error}; use the same ringkv release on both sides");
-                return self.send_admin_reply(reply_to, &AdminReply::Refused(reason));
+                self.replies().send_admin_reply(reply_to, &AdminReply::Refused(reason));
+                return None;
             }
         };
-        let Some(sender) = self.net.conns.principal(reply_to.conn).cloned() else { return };
+        let sender = self.net.conns.principal(reply_to.conn)?.clone();
         if request.command == Command::Compact {
             if self.cluster.forwards.compaction_id.replace(request.id) != Some(request.id) {
                 self.audit_request(&sender, reply_to, &request);
             }
-            let reply = self.on_compact_request(request.id);
-            return self.send_admin_reply(reply_to, &reply);
+            return Some(StoreCommand::Compact { id: request.id });
         }
         if request.command == Command::Repair {
             self.audit_request(&sender, reply_to, &request);
-            self.pull_soon(self.timing.iteration_start(), None);
-            return self.send_admin_reply(reply_to, &AdminReply::Done { epoch: self.map.epoch });
+            return Some(StoreCommand::Repair);
         }
         if let Some(reply) = self.answer_locally(&request) {
-            return self.send_admin_reply(reply_to, &reply);
+            self.replies().send_admin_reply(reply_to, &reply);
+            return None;
         }
         self.audit_request(&sender, reply_to, &request);
         self.cluster.forwards.waiting.push(Forward { request, sender, reply_to, send_ns: 0 });
         self.cluster.wake();
+        None
     }
 
     fn audit_request(&self, sender: &Principal, reply_to: ReplyTo, request: &AdminRequest) {
@@ -99,7 +108,7 @@ impl<H: Host> Store<H> {
             Command::ReplaceTrust(_) => "\"replace_trust\"".to_owned(),
             command => serde_json::to_string(command).unwrap_or_default(),
         };
-        let (from, id) = (self.remote_name(reply_to.conn), logged_id(request));
+        let (from, id) = (self.env.remote_name(reply_to.conn), logged_id(request));
         tracing::info!(target: "audit", "audit: {sender} at {from} sends request {id:08x}: {command}");
     }
 
@@ -114,12 +123,12 @@ impl<H: Host> Store<H> {
             };
             tracing::info!(target: "audit", "audit: request {:08x} of {sender} {outcome}", logged_id(&request));
         }
-        self.send_admin_reply(reply_to, reply);
+        self.replies().send_admin_reply(reply_to, reply);
     }
 
     /// Answers a request that needs no meta leader. The founders of a cluster join before there is one.
     fn answer_locally(&self, request: &AdminRequest) -> Option<AdminReply> {
-        let (map, me) = (&self.map, self.config.id);
+        let (map, me) = (&self.env.map, self.env.config.id);
         let done = AdminReply::Done { epoch: map.epoch };
         Some(match &request.command {
             Command::Init(_) if map.requests.contains(&request.id) => done,
@@ -128,7 +137,9 @@ impl<H: Host> Store<H> {
                 me.node, map.cluster
             )),
             Command::Join(profile) if map.nodes.iter().any(|node| node.incarnation == profile.incarnation) => done,
-            _ if self.failed.is_some() => AdminReply::Unavailable(format!("store {me} has failed; ask another node")),
+            _ if self.env.failed.is_some() => {
+                AdminReply::Unavailable(format!("store {me} has failed; ask another node"))
+            }
             _ if self.cluster.forwards.waiting.len() >= FORWARDS_MAX => {
                 AdminReply::Unavailable(format!("store {me} has too many admin requests; retry later"))
             }
@@ -158,14 +169,6 @@ impl<H: Host> Store<H> {
         let is_answered = |it: &mut Forward| it.request.id == id && may_receive(&it.request.command, reply);
         let answered: Vec<_> = self.cluster.forwards.waiting.extract_if(.., is_answered).collect();
         answered.into_iter().for_each(|forward| self.finish_forward(forward, reply));
-    }
-
-    fn send_admin_reply(&mut self, reply_to: ReplyTo, reply: &AdminReply) {
-        let mut body = Vec::new();
-        reply.encode(&mut body);
-        if let Some(out) = self.net.conns.reply_buffer(reply_to.conn) {
-            frame::encode(Kind::AdminReply, reply_to.id, &body, out);
-        }
     }
 }
 

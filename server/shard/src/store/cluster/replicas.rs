@@ -6,11 +6,12 @@
 
 use crate::host::Host;
 use crate::map_file::split_path;
-use crate::store::background::Maintenance;
 use crate::store::consensus::recover::ReplicaBuilder;
+use crate::store::env::mailbox::TaskResult;
+use crate::store::event::Event;
 use crate::store::eventual;
-use crate::store::slot::ReplicaKey;
-use crate::store::{Store, TaskResult};
+use crate::store::handlers::ReconcileHandler;
+use crate::store::shard_state::{Maintenance, ReplicaKey};
 use ringkv_storage::disk::{Disk, remove_dir_all};
 use ringkv_storage::error::{DiskError, StorageError};
 use ringkv_storage::wal::{Record, ShardState as ShardRecord};
@@ -50,41 +51,44 @@ pub(crate) enum ReplicaTaskResult {
     FilesDeleted { old_dirs: bool },
 }
 
-impl<H: Host> Store<H> {
+impl<H: Host> ReconcileHandler<'_, H> {
     /// Takes the next step toward the map's replicas. Returns whether work remains.
-    pub(super) fn reconcile_replicas(&mut self, now: Now) -> bool {
-        if self.cluster.changes.reconciled_epoch == self.map.epoch || self.cluster.is_awaiting_reset() {
+    pub(crate) fn reconcile_replicas(&mut self, now: Now) -> bool {
+        if self.cluster.changes.reconciled_epoch == self.env.map.epoch || self.env.is_awaiting_reset() {
             return false;
         }
-        let map = self.map.clone();
+        // Deletions come first, because a shard's next replica needs the place of the previous one.
+        let map = self.env.map.clone();
         let is_listed = |key: &ReplicaKey| {
-            ReplicaBuilder::new(&self.config, &map, key.shard).is_some_and(|builder| builder.id() == key.id)
+            ReplicaBuilder::new(&self.env.config, &map, key.shard).is_some_and(|builder| builder.id() == key.id)
         };
         let unlisted: Vec<ReplicaKey> =
             self.shards.iter().map(|state| state.key()).filter(|key| !is_listed(key)).collect();
         for &key in &unlisted {
-            if let Some(slot) = self.shards.slot_of(key).filter(|&slot| self.retire_replica(now, slot)) {
+            if let Some(slot) = self.shards.slot_of(key).filter(|&slot| self.membership().retire_replica(now, slot)) {
                 self.meter.keep_raft_counters(self.shards[slot].replica.counters());
                 self.shards.remove(slot);
                 self.remove_record(key);
             }
         }
-        let (obsolete, is_waiting) = self.take_obsolete_eventual(now);
+        let (obsolete, is_waiting) = self.eventual().take_obsolete_eventual(now);
         obsolete.into_iter().for_each(|key| self.remove_record(key));
+        // A tree is dropped only after its record is gone, so recovery never finds a log without its tables.
         let changes = &self.cluster.changes;
         let due = changes.orphans.difference(&changes.running).filter(|_| now.boot_ns >= changes.drop_from_ns);
         for shard in due.copied().collect::<Vec<_>>() {
-            let drop_tree = self.engine.drop_tree(shard);
+            let drop_tree = self.env.engine.drop_tree(shard);
             self.spawn_change(shard, async move { ReplicaTaskResult::TreeDropped(shard, drop_tree.await) });
         }
+        // A new replica starts only once its record is durable, because its votes and entries depend on that record.
         let hints = map.pools.iter().any(|pool| pool.eventual.is_some()).then_some(ShardId::HINTS);
-        let shards = map.shards_on(self.config.id).map(|info| info.id).chain(hints);
-        let missing: Vec<ShardId> = shards.filter(|&shard| self.tree(shard).is_none()).collect();
+        let shards = map.shards_on(self.env.config.id).map(|info| info.id).chain(hints);
+        let missing: Vec<ShardId> = shards.filter(|&shard| self.shards.tree(shard).is_none()).collect();
         for &shard in &missing {
             let changes = &self.cluster.changes;
             let must_wait = changes.running.contains(&shard) || changes.orphans.contains(&shard);
-            let of_raft = || ReplicaBuilder::new(&self.config, &map, shard).map(|builder| builder.first_record());
-            let record = eventual::first_record(&map, self.config.id, shard).or_else(of_raft);
+            let of_raft = || ReplicaBuilder::new(&self.env.config, &map, shard).map(|builder| builder.first_record());
+            let record = eventual::first_record(&map, self.env.config.id, shard).or_else(of_raft);
             let Some(record) = record.filter(|_| !must_wait && !self.wal.is_disk_full()) else { continue };
             let append = self.wal.storage.append(vec![Record::ShardState(record.clone())]);
             self.spawn_change(shard, async move { ReplicaTaskResult::Recorded(record, append.await) });
@@ -103,15 +107,14 @@ impl<H: Host> Store<H> {
 
     fn spawn_change(&mut self, shard: ShardId, task: impl Future<Output = ReplicaTaskResult> + 'static) {
         self.cluster.changes.running.insert(shard);
-        let mailbox = self.mailbox.clone();
-        self.host.spawn(async move { mailbox.post(TaskResult::Replica(task.await)) });
+        self.env.spawn(async move { TaskResult::Replica(task.await) });
     }
 
     fn remove_record(&mut self, ReplicaKey { shard, id }: ReplicaKey) {
-        if let Some(observer) = &self.observer {
+        if let Some(observer) = &self.env.observer {
             observer.on_delete(shard, id);
         }
-        tracing::debug!(store = %self.config.id, %shard, "deleting a replica");
+        tracing::debug!(store = %self.env.config.id, %shard, "deleting a replica");
         self.counters.replicas_deleted += 1;
         let append = self.wal.storage.append(vec![Record::ShardRemoved(shard)]);
         self.spawn_change(shard, async move { ReplicaTaskResult::RecordRemoved(shard, append.await) });
@@ -122,7 +125,7 @@ impl<H: Host> Store<H> {
         let changes = &mut self.cluster.changes;
         match task {
             ReplicaTaskResult::Recorded(_, Err(error)) | ReplicaTaskResult::RecordRemoved(_, Err(error)) => {
-                self.fail(now, error);
+                self.events.push(Event::Failed(error));
             }
             ReplicaTaskResult::Recorded(record, Ok(())) => {
                 changes.running.remove(&record.shard);
@@ -141,7 +144,7 @@ impl<H: Host> Store<H> {
                         tracing::warn!(
                             "store {} cannot delete its former replica of shard {shard}, and will try again: {error}; \
                              if this lasts, check the disk",
-                            self.config.id
+                            self.env.config.id
                         );
                     }
                 }
@@ -155,50 +158,52 @@ impl<H: Host> Store<H> {
 
     /// Starts a replica whose first record is durable, unless a newer map has unlisted it in the meantime.
     fn start_replica(&mut self, now: Now, record: ShardRecord) {
-        if self.failed.is_some() || self.cluster.is_awaiting_reset() {
+        if !self.env.is_serving() {
             return;
         }
-        let (key, map) = (ReplicaKey { shard: record.shard, id: record.replica }, self.map.clone());
+        let (key, map) = (ReplicaKey { shard: record.shard, id: record.replica }, self.env.map.clone());
         if eventual::is_eventual(&map, key) {
             self.counters.replicas_created += u64::from(key.shard != ShardId::HINTS);
-            return self.create_eventual(now, &record);
+            return self.eventual().create_eventual(now, &record);
         }
-        let Some(builder) = ReplicaBuilder::new(&self.config, &map, key.shard).filter(|builder| builder.id() == key.id)
+        let Some(builder) =
+            ReplicaBuilder::new(&self.env.config, &map, key.shard).filter(|builder| builder.id() == key.id)
         else {
             return self.remove_record(key);
         };
-        let mut state = match builder.create(record, self.engine.tree(key.shard), (now, self.host.random())) {
+        let mut state = match builder.create(record, self.env.engine.tree(key.shard), (now, self.env.host.random())) {
             Ok(state) => state,
-            Err(error) => return self.fail(now, error),
+            Err(error) => return self.events.push(Event::Failed(error)),
         };
         state.maintenance = Maintenance::new(now);
         self.background.dropped.restrict(&state.tree);
-        if let Some(observer) = &self.observer {
+        if let Some(observer) = &self.env.observer {
             state.replica.notify_opened(&**observer);
         }
-        tracing::debug!(store = %self.config.id, shard = %key.shard, "created a replica");
+        tracing::debug!(store = %self.env.config.id, shard = %key.shard, "created a replica");
         self.counters.replicas_created += 1;
         self.shards.insert(state);
     }
 
     /// Deletes the tables that a reader has kept after their tree was dropped. Also deletes the directories of earlier
     /// resets, once all replicas that were lost with them have been replaced, or if the replacements need the space.
-    pub(super) fn delete_unused_files(&mut self) {
-        let (me, changes) = (self.config.id, &self.cluster.changes);
-        let replicas = || self.map.shards.iter().flat_map(|shard| &shard.replicas);
-        let is_rebuilt = || !replicas().any(|replica| replica.store == me && self.map.is_lost(replica));
-        let old_dirs =
-            !changes.old_dirs_deleted && !self.cluster.is_awaiting_reset() && (self.lacks_space() || is_rebuilt());
-        if changes.deleting_files || (!old_dirs && !self.engine.has_obsolete_files()) {
+    pub(crate) fn delete_unused_files(&mut self) {
+        let (me, changes) = (self.env.config.id, &self.cluster.changes);
+        let replicas = || self.env.map.shards.iter().flat_map(|shard| &shard.replicas);
+        let is_rebuilt = || !replicas().any(|replica| replica.store == me && self.env.map.is_lost(replica));
+        let old_dirs = !changes.old_dirs_deleted
+            && !self.env.is_awaiting_reset()
+            && (self.wal.lacks_space(self.env) || is_rebuilt());
+        if changes.deleting_files || (!old_dirs && !self.env.engine.has_obsolete_files()) {
             return;
         }
         self.cluster.changes.deleting_files = true;
-        let (base, current) = (self.config.dir.clone(), self.map.reset_epoch(me));
-        let (engine, disk, mailbox) = (self.engine.clone(), self.host.disk(), self.mailbox.clone());
-        self.host.spawn(async move {
+        let (base, current) = (self.env.config.dir.clone(), self.env.map.reset_epoch(me));
+        let (engine, disk) = (self.env.engine.clone(), self.env.host.disk());
+        self.env.spawn(async move {
             engine.purge_obsolete_files().await;
             let old_dirs = old_dirs && delete_old_dirs(&disk, &base, current).await.is_ok();
-            mailbox.post(TaskResult::Replica(ReplicaTaskResult::FilesDeleted { old_dirs }));
+            TaskResult::Replica(ReplicaTaskResult::FilesDeleted { old_dirs })
         });
     }
 }

@@ -4,7 +4,7 @@
 //! not confirmed tries other stores. A new leader also announces itself.
 
 use crate::host::Host;
-use crate::store::Store;
+use crate::store::handlers::ClusterHandler;
 use ringkv_core::meta::report_interval_ns;
 use ringkv_storage::disk::Disk;
 use ringkv_wire::ids::{Now, ShardId, StoreId};
@@ -46,7 +46,7 @@ impl Reporter {
     }
 }
 
-impl<H: Host> Store<H> {
+impl<H: Host> ClusterHandler<'_, H> {
     /// Sends a report if one is due. Returns the time of the next one, boot ns.
     pub(super) fn report_tick(&mut self, now: Now) -> u64 {
         let reporter = &mut self.cluster.reporter;
@@ -71,31 +71,31 @@ impl<H: Host> Store<H> {
     /// Returns a store that may be the meta leader or know it. The map may be so old that all of its meta replicas are
     /// gone, so every second candidate is a random node.
     fn next_candidate(&mut self) -> Option<StoreId> {
-        let (meta, misses) = (self.map.shard(ShardId::META)?, self.cluster.reporter.misses);
+        let (meta, misses) = (self.env.map.shard(ShardId::META)?, self.cluster.reporter.misses);
         self.cluster.reporter.hint.take().or_else(|| {
             if misses % 2 == 1 {
                 return meta.stores().nth(misses / 2 % meta.replicas.len().max(1));
             }
-            let node = self.map.nodes.get(self.host.random() as usize % self.map.nodes.len().max(1))?;
-            node.store_ids().nth(self.host.random() as usize % usize::from(node.stores.max(1)))
+            let node = self.env.map.nodes.get(self.env.host.random() as usize % self.env.map.nodes.len().max(1))?;
+            node.store_ids().nth(self.env.host.random() as usize % usize::from(node.stores.max(1)))
         })
     }
 
     fn build_report(&mut self) -> StoreReport {
-        let map = &self.map;
+        let map = &self.env.map;
         self.cluster.reporter.settled.retain(|&shard, &mut revision| {
             map.shard(shard).is_some_and(|info| info.revision == revision && info.state != ShardState::Settled)
         });
-        let listed = map.node(self.config.id.node).map(|node| node.profile());
+        let listed = map.node(self.env.config.id.node).map(|node| node.profile());
         let led = self.shards.iter().filter(|state| state.replica.is_leader());
         let incoming = self.shards.iter().filter_map(|state| {
-            let (received, total) = self.consensus.incoming_progress(state.key())?;
+            let (received, total) = self.snapshots.incoming_progress(state.key())?;
             Some((state.shard, received, total))
         });
         let mut report = StoreReport {
             epoch: map.epoch,
-            profile: (listed.as_ref() != Some(&self.config.profile)).then(|| self.config.profile.clone()),
-            reset_token: self.cluster.reset_token,
+            profile: (listed.as_ref() != Some(&self.env.config.profile)).then(|| self.env.config.profile.clone()),
+            reset_token: self.env.reset_token,
             settled: self.cluster.reporter.settled.iter().map(|(&shard, &revision)| (shard, revision)).collect(),
             sizes: led
                 .map(|state| (state.shard, state.tree.table_bytes() + state.tree.memtable_bytes() as u64))
@@ -103,17 +103,19 @@ impl<H: Host> Store<H> {
             incoming: incoming.collect(),
             damaged: Vec::new(),
             has_undelivered: false,
-            free_bytes: self.host.disk().free_bytes(),
-            rewriting: self.rewriting_shards(),
+            free_bytes: self.env.host.disk().free_bytes(),
+            rewriting: self.shards.rewriting_shards(self.env),
         };
-        self.add_eventual_to_report(&mut report);
+        if self.env.is_serving() {
+            self.shards.add_eventual_to_report(&mut report);
+        }
         report
     }
 
     /// Passes a report to the controller if this store is the meta leader, and names the leader in any case.
     pub(super) fn on_report(&mut self, now: Now, from: StoreId, report: StoreReport) {
         self.compare_epochs(from, report.epoch);
-        let me = self.config.id;
+        let me = self.env.config.id;
         let leader = match self.controller() {
             Some(controller) => {
                 controller.on_report(now, from, report);
@@ -140,6 +142,6 @@ impl<H: Host> Store<H> {
             self.cluster.forwards.resend_now();
             self.cluster.next_tick_ns = 0;
         }
-        (reporter.misses, reporter.next_report_ns) = (0, now.boot_ns + report_interval_ns(&self.map));
+        (reporter.misses, reporter.next_report_ns) = (0, now.boot_ns + report_interval_ns(&self.env.map));
     }
 }

@@ -6,6 +6,7 @@
 //!
 //! - `queue` holds the entries that wait for a disk read, and `load` fetches the keys that commands need.
 //! - `operations` executes the operations of one entry.
+//! - `replay` applies entries again after a repair.
 //! - `preflight` keeps a sole replica from committing a command that it could never apply.
 
 pub(super) mod change_logs;
@@ -13,6 +14,7 @@ mod load;
 mod operations;
 mod preflight;
 mod queue;
+mod replay;
 pub(super) mod session_table;
 
 pub(crate) use load::LoadResult;
@@ -20,15 +22,18 @@ pub(super) use preflight::Preflight;
 pub(crate) use preflight::PreflightResult;
 pub(super) use queue::ApplyQueue;
 
+use self::session_table::corruption_error;
 use crate::host::Host;
 use crate::metrics::Operation;
-use crate::store::Store;
-use crate::store::consensus::apply::session_table::corruption_error;
+use crate::store::event::Event;
+use crate::store::handlers::ApplyHandler;
 use crate::store::meter::Access;
-use crate::store::shard_state::ShardState;
-use crate::store::slot::Slot;
+use crate::store::net::ReplyTo;
+use crate::store::shard_state::{INTERNAL_KEYSPACE, ShardState, Slot};
+use crate::store::throttle::DelayedReply;
 use bytes::Bytes;
 use ringkv_core::effects::Committed;
+use ringkv_core::sessions::Seal;
 use ringkv_wire::codec::WireError;
 use ringkv_wire::command::Command;
 use ringkv_wire::entry::{Entry, EntryKind, EntryOperations, OpKind};
@@ -39,6 +44,9 @@ use ringkv_wire::ring::topology::ClusterMap;
 use ringkv_wire::status::Status;
 use ringkv_wire::version;
 use std::sync::Arc;
+
+/// The key of the map in the meta shard's internal keyspace. Until the first entry, the founders' map is the state.
+pub(crate) const MAP_KEY: &[u8] = b"map";
 
 /// The decoded body of an entry of client writes.
 pub(super) struct Batch<'e> {
@@ -67,7 +75,7 @@ enum Blocked {
     Undecodable(WireError),
 }
 
-impl<H: Host> Store<H> {
+impl<H: Host> ApplyHandler<'_, H> {
     /// Applies or queues a committed entry. While a repair has paused applying, the entry is left for the replay.
     pub(super) fn apply(&mut self, slot: Slot, committed: Committed) {
         let Committed { entry, token } = committed;
@@ -75,7 +83,7 @@ impl<H: Host> Store<H> {
         assert_eq!(entry.index, replica.last_delivered + 1, "Raft must deliver entries in order and without gaps");
         replica.last_delivered = entry.index;
         if replica.repair.apply_paused {
-            return self.fail_write(slot, token, Status::Unknown);
+            return self.writes().fail_write(slot, token, Status::Unknown);
         }
         self.apply_or_queue(slot, entry, token);
     }
@@ -121,27 +129,28 @@ impl<H: Host> Store<H> {
         let replica = &mut self.shards[slot].replica;
         (replica.applied, replica.applied_term) = (entry.index, entry.term);
         self.report_applied(slot, entry, &[]);
-        self.fail_write(slot, token, Status::Moved);
+        self.writes().fail_write(slot, token, Status::Moved);
     }
 
     fn try_apply_batch(&mut self, slot: Slot, entry: &Entry, token: u64) -> Result<(), Blocked> {
+        // Everything that can block comes before the first change, so that the entry can be tried again.
         let batch = Batch::decode(&entry.body).map_err(Blocked::Undecodable)?;
         let inputs = self.gather_inputs(slot, &batch).ok_or(Blocked::NeedsIo)?;
         self.advance_applied(slot, entry);
         let (mut results, written_bytes) = self.apply_operations(slot, entry, &batch, inputs);
         self.report_applied(slot, entry, &results);
-        let replies = self.take_writes(slot, token);
+        let replies = self.writes().take_writes(slot, token);
         if replies.is_empty() {
             return Ok(());
         }
         for (position, (op, result)) in batch.operations.ops.iter().zip(&mut results).enumerate() {
             // Each replica purges a dropped keyspace in its own time, so the command may have seen a part of the data.
-            if op.kind == OpKind::Command && self.map.is_dropped(op.keyspace) {
+            if op.kind == OpKind::Command && self.env.map.is_dropped(op.keyspace) {
                 *result = WriteResult::new(Status::UnknownKeyspace, 0);
             }
             // Every replica computes the same results, so only the replying one counts them.
             if result.version != version::new(entry.index, position) {
-                self.count_unexecuted(result);
+                self.writes().count_unexecuted(result);
             }
         }
         self.count_writes(slot, &batch);
@@ -179,7 +188,7 @@ impl<H: Host> Store<H> {
         let replica = &mut self.shards[slot].replica;
         if entry.index > replica.max_applied {
             replica.max_applied = entry.index;
-            self.observer.iter().for_each(|observer| observer.on_apply(entry, results));
+            self.env.observer.iter().for_each(|observer| observer.on_apply(entry, results));
         }
     }
 
@@ -187,6 +196,30 @@ impl<H: Host> Store<H> {
     fn on_undecodable(&mut self, slot: Slot, index: u64, error: WireError) {
         let expected = format!("a Raft log entry at index {index} that this ringkv release can decode");
         let error = corruption_error(self.shards[slot].shard, &expected, error.to_string());
-        self.fail(self.timing.iteration_start(), error);
+        self.events.push(Event::Failed(error));
+    }
+
+    /// Replies to an applied write of `bytes` bytes, or queues the reply until it is due.
+    fn send_or_delay_reply(&mut self, slot: Slot, reply_to: ReplyTo, results: &[WriteResult], bytes: usize) {
+        let now_ns = self.env.timing.iteration_start().boot_ns;
+        let Some(due_ns) = self.throttle.write.charge(now_ns, bytes) else {
+            return self.replies().send_write_reply(Some(slot), reply_to, results);
+        };
+        self.counters.writes_throttled += 1;
+        let reply = DelayedReply { due_ns, shard: self.shards[slot].shard, reply_to, results: results.to_vec() };
+        self.throttle.write.delay(reply);
+    }
+
+    fn apply_seal(&mut self, slot: Slot, entry: &Entry) {
+        let ShardState { shard, replica, .. } = &mut self.shards[slot];
+        replica.sessions.seal = Some(Seal { shard: *shard, index: entry.index, term: entry.term });
+        self.counters.shards_sealed += 1;
+        self.events.push(Event::Sealed);
+    }
+
+    fn apply_map(&mut self, slot: Slot, entry: &Entry, map: Arc<ClusterMap>) {
+        let version = version::new(entry.index, 0);
+        self.shards[slot].tree.put(version, INTERNAL_KEYSPACE, MAP_KEY, Bytes::copy_from_slice(&entry.body));
+        self.events.push(Event::MapApplied(map));
     }
 }

@@ -4,8 +4,9 @@
 //! spread after a restart or an election.
 
 use crate::host::Host;
-use crate::store::Store;
-use crate::store::slot::Slot;
+use crate::store::consensus::requests::lookup::{OnExpired, PendingRead};
+use crate::store::handlers::RaftHandler;
+use crate::store::shard_state::Slot;
 use bytes::Bytes;
 use ringkv_core::raft::Input;
 use ringkv_wire::entry::EntryKind;
@@ -21,21 +22,21 @@ const TRANSFER_FAILED_WINDOW_NS: u64 = 5_000_000_000;
 /// Minimum interval between two `AdvanceTime` proposals of one shard, ns.
 const TIME_ADVANCE_INTERVAL_NS: u64 = 100_000_000;
 
-impl<H: Host> Store<H> {
+impl<H: Host> RaftHandler<'_, H> {
     /// Transfers some leaderships to their shards' preferred stores, if those are connected, healthy and up to date. A
     /// shard that is moving keeps its leader, which is the source of the new replica.
     pub(crate) fn balance_leaders(&mut self, now: Now) {
-        let me = self.config.id;
+        let me = self.env.config.id;
         let mut transfers_left = self.shards.len().div_ceil(REPLICAS_PER_TRANSFER);
         for slot in self.shards.slots() {
             let state = &self.shards[slot];
-            let info = self.map.shard(state.shard).filter(|info| info.state == ShardState::Settled);
+            let info = self.env.map.shard(state.shard).filter(|info| info.state == ShardState::Settled);
             let Some(preferred) = info.and_then(|info| info.replicas.first()).map(ReplicaInfo::member) else {
                 continue;
             };
-            let cooled_down = now.boot_ns.saturating_sub(state.replica.last_transfer_ns)
-                > TRANSFER_COOLDOWN_NS << state.replica.failed_transfers.min(6);
-            let corrupt = self.consensus.snapshots.corrupt_peers.contains_key(&(state.shard, preferred));
+            let cooled_down = now.boot_ns.saturating_sub(state.replica.leader_timers.last_transfer_ns)
+                > TRANSFER_COOLDOWN_NS << state.replica.leader_timers.failed_transfers.min(6);
+            let corrupt = self.consensus.corrupt_peers.contains_key(&(state.shard, preferred));
             if preferred.store == me
                 || !state.replica.is_leader()
                 || !cooled_down
@@ -48,11 +49,12 @@ impl<H: Host> Store<H> {
             if status.peers.iter().any(|p| p.member == preferred && p.matched == status.last_index) {
                 let replica = &mut self.shards[slot].replica;
                 let led_ns = replica.raft.leader_since_ns().unwrap_or_default();
-                let came_back =
-                    (1..TRANSFER_FAILED_WINDOW_NS).contains(&led_ns.saturating_sub(replica.last_transfer_ns));
-                let has_failed = replica.last_transfer_ns > 0 && came_back;
-                replica.failed_transfers = if has_failed { replica.failed_transfers + 1 } else { 0 };
-                replica.last_transfer_ns = now.boot_ns;
+                let came_back = (1..TRANSFER_FAILED_WINDOW_NS)
+                    .contains(&led_ns.saturating_sub(replica.leader_timers.last_transfer_ns));
+                let has_failed = replica.leader_timers.last_transfer_ns > 0 && came_back;
+                replica.leader_timers.failed_transfers =
+                    if has_failed { replica.leader_timers.failed_transfers + 1 } else { 0 };
+                replica.leader_timers.last_transfer_ns = now.boot_ns;
                 self.step(slot, now, Input::TransferLeader { to: Some(preferred) });
                 transfers_left -= 1;
                 if transfers_left == 0 {
@@ -89,15 +91,35 @@ impl<H: Host> Store<H> {
                 tree.flushed_index() == replica.raft.last_index()
                     && tree.has_values_expiring_by(replica.log_time_now(now))
             };
-            let due = now.boot_ns >= replica.last_time_advance_ns + TIME_ADVANCE_INTERVAL_NS;
+            let due = now.boot_ns >= replica.leader_timers.last_time_advance_ns + TIME_ADVANCE_INTERVAL_NS;
             if due
                 && !self.wal.is_disk_full()
                 && replica.is_leader()
                 && (replica.sessions.needs_time_advance() || has_expired())
             {
-                replica.last_time_advance_ns = now.boot_ns;
+                replica.leader_timers.last_time_advance_ns = now.boot_ns;
                 self.propose_internal(now, slot, EntryKind::AdvanceTime, Bytes::new());
             }
         }
+    }
+
+    /// Serves a confirmed read again, once log time has reached `expiry_ms` in an applied entry.
+    ///
+    /// The read has found a key whose TTL has run out by the leader's clock. Only applied log time may expire the key:
+    /// the next leader's clock may be lower, and the key would then return.
+    pub(super) fn await_expiry(&mut self, slot: Slot, mut read: PendingRead, expiry_ms: u64) {
+        self.counters.reads_awaiting_expiry += 1;
+        let now = self.env.timing.iteration_start();
+        let replica = &self.shards[slot].replica;
+        let last = replica.raft.entry(replica.raft.last_index());
+        let is_in_log = replica.is_leader() && last.map_or(replica.log_time_ms, |entry| entry.log_time_ms) >= expiry_ms;
+        read.waited_from_ms = replica.log_time_now(now);
+        let will_advance = is_in_log
+            || (!self.wal.is_disk_full() && self.propose_internal(now, slot, EntryKind::AdvanceTime, Bytes::new()));
+        read.on_expired = if will_advance { OnExpired::Serve } else { OnExpired::Retry };
+        let replica = &mut self.shards[slot].replica;
+        let index = if will_advance { replica.raft.last_index() } else { 0 };
+        replica.reads.awaiting_apply.push((index, vec![read]));
+        self.shards.mark_dirty(slot);
     }
 }

@@ -5,17 +5,17 @@
 //! leader replicates an entry in parallel with its own WAL write (Raft dissertation §10.2.1).
 
 use crate::host::Host;
-use crate::store::net::ReplyTo;
-use crate::store::slot::{ReplicaKey, Slot};
-use crate::store::{Store, TaskResult};
-use ringkv_core::effects::{Effects, Fetch, Outgoing, Persist, Rejection};
+use crate::store::env::mailbox::TaskResult;
+use crate::store::handlers::ReplicationHandler;
+use crate::store::shard_state::{ReplicaKey, Slot};
+use ringkv_core::effects::{Effects, Fetch, Outgoing, Persist};
 use ringkv_core::raft::Input;
 use ringkv_storage::wal::{HardState, Record};
 use ringkv_wire::ids::{MemberId, Now};
 use ringkv_wire::msg::peer::PeerMessage;
 use ringkv_wire::status::Status;
 
-impl<H: Host> Store<H> {
+impl<H: Host> ReplicationHandler<'_, H> {
     /// Carries out the effects of all dirty replicas.
     pub(crate) fn drain_effects(&mut self, now: Now) {
         let dirty = self.shards.take_dirty();
@@ -57,56 +57,40 @@ impl<H: Host> Store<H> {
         self.wal.send_after_sync(effects.after_persist.drain(..).map(wrap));
         // Reply to clients. Entries are applied before reads are served, because a read may be waiting for them.
         for (token, rejection) in effects.rejected.drain(..) {
-            for reply_to in self.take_writes(slot, token) {
-                self.reject_from_raft(slot, reply_to, rejection);
+            for reply_to in self.writes().take_writes(slot, token) {
+                self.replies().reject_from_raft(slot, reply_to, rejection);
             }
         }
         for committed in effects.apply.drain(..) {
-            self.apply(slot, committed);
+            self.apply().apply(slot, committed);
         }
         for token in effects.dropped.drain(..) {
-            self.fail_write(slot, token, Status::Unknown);
+            self.writes().fail_write(slot, token, Status::Unknown);
         }
         for read_state in effects.reads.drain(..) {
-            self.on_read_state(slot, read_state);
+            self.reads().on_read_state(slot, read_state);
         }
-        self.serve_confirmed_reads(slot);
-        self.serve_held_reads(now, slot);
+        self.reads().serve_confirmed_reads(slot);
+        self.reads().serve_held_reads(now, slot);
         for fetch in effects.fetch.drain(..) {
             if fetch.from == 1 && self.shards[slot].replica.raft.config().1.learners.contains(&fetch.to) {
                 // A new replica gets a snapshot unless the whole log is in memory, because only a snapshot obeys the
                 // rate limit and the pause. Raft requests one when entries are missing.
-                self.step(slot, now, Input::Fetched { to: fetch.to, entries: Vec::new() });
+                self.raft().step(slot, now, Input::Fetched { to: fetch.to, entries: Vec::new() });
             } else {
                 self.fetch_entries(key, fetch);
             }
         }
         for to in effects.snapshot.drain(..) {
-            self.queue_snapshot(now, slot, to);
-        }
-    }
-
-    /// Rejects a request that Raft rejected, passing on Raft's leader hint.
-    pub(super) fn reject_from_raft(&mut self, slot: Slot, reply_to: ReplyTo, rejection: Rejection) {
-        let mut header = self.status_header(Some(slot), Status::Busy);
-        if let Rejection::NotLeader { hint } = rejection {
-            header.status = Status::NotLeader;
-            header.leader = hint.map(|leader| leader.store);
-        }
-        self.reject_with(reply_to, header);
-    }
-
-    pub(super) fn fail_write(&mut self, slot: Slot, token: u64, status: Status) {
-        for reply_to in self.take_writes(slot, token) {
-            self.reject_with(reply_to, self.status_header(Some(slot), status));
+            self.snapshots().queue_snapshot(now, slot, to);
         }
     }
 
     /// Spawns a task that reads entries from the WAL for a follower, because Raft no longer has them in memory.
     fn fetch_entries(&self, key: ReplicaKey, fetch: Fetch) {
         let entries = self.wal.storage.read_entries(key.shard, fetch.from, fetch.max_bytes);
-        let (id, mailbox) = (self.config.id, self.mailbox.clone());
-        self.host.spawn(async move {
+        let (id, mailbox) = (self.env.config.id, self.env.mailbox.clone());
+        self.env.host.spawn(async move {
             match entries.await {
                 Ok(entries) => mailbox.post(TaskResult::Fetched { key, to: fetch.to, entries }),
                 Err(error) => {

@@ -3,20 +3,21 @@
 //! See `docs/design/raft-membership.md` for the steps of a membership change.
 
 use crate::host::Host;
-use crate::store::Store;
-use crate::store::slot::Slot;
-use bytes::Bytes;
+use crate::store::event::Event;
+use crate::store::handlers::MembershipHandler;
+use crate::store::shard_state::Slot;
 use ringkv_core::raft::{Input, ReconcileStep, Target};
 use ringkv_wire::entry::EntryKind;
 use ringkv_wire::ids::Now;
 use ringkv_wire::ring::topology::{ReplicaInfo, ShardState};
 use ringkv_wire::status::Status;
 
-impl<H: Host> Store<H> {
+impl<H: Host> MembershipHandler<'_, H> {
     /// Takes the next step in each group that this store leads. Returns whether a shard of this store is not settled.
     pub(crate) fn reconcile_groups(&mut self, now: Now) -> bool {
-        let (map, mut is_changing) = (self.map.clone(), false);
+        let (map, mut is_changing) = (self.env.map.clone(), false);
         for slot in self.shards.slots() {
+            // These steps run on every replica, because a group that lacks its first state cannot elect a leader.
             self.advance_split(now, slot);
             self.install_first_snapshot(now, slot);
             self.restart_survivor(now, slot);
@@ -36,34 +37,29 @@ impl<H: Host> Store<H> {
             match state.replica.raft.reconcile(&target, now) {
                 // A leader with a full disk can neither append a configuration nor flush for a snapshot, so another
                 // voter must move the shard.
-                ReconcileStep::Propose(_) if self.wal.is_disk_full() => self.transfer_to_healthy_peer(now, slot),
-                ReconcileStep::Wait if !is_settled && self.lacks_space() => self.transfer_to_healthy_peer(now, slot),
+                ReconcileStep::Propose(_) if self.wal.is_disk_full() => self.raft().transfer_to_healthy_peer(now, slot),
+                ReconcileStep::Wait if !is_settled && self.wal.lacks_space(self.env) => {
+                    self.raft().transfer_to_healthy_peer(now, slot)
+                }
                 ReconcileStep::Propose(config) => {
                     let mut body = Vec::new();
                     config.encode(&mut body);
-                    let is_appended = self.propose_internal(now, slot, EntryKind::Configuration, body.into());
+                    let is_appended = self.raft().propose_internal(now, slot, EntryKind::Configuration, body.into());
                     self.counters.configurations_proposed += u64::from(is_appended);
                 }
-                ReconcileStep::TransferLeader(to) => self.step(slot, now, Input::TransferLeader { to: Some(to) }),
+                ReconcileStep::TransferLeader(to) => {
+                    self.raft().step(slot, now, Input::TransferLeader { to: Some(to) })
+                }
                 ReconcileStep::Settled if !info.is_serving() => self.propose_seal(now, slot),
                 ReconcileStep::Settled if info.state == ShardState::Forming && self.awaits_followers(now, slot) => {}
-                ReconcileStep::Settled if !is_settled => self.cluster.reporter.on_settled(info.id, info.revision),
+                ReconcileStep::Settled if !is_settled => {
+                    self.events.push(Event::GroupSettled { shard: info.id, revision: info.revision });
+                }
                 // A newer map arrives by itself, because stores compare their epochs.
                 ReconcileStep::Settled | ReconcileStep::Wait | ReconcileStep::FetchMap => {}
             }
         }
         is_changing
-    }
-
-    /// Proposes an entry for which no client waits. Returns whether the leader has appended it.
-    pub(super) fn propose_internal(&mut self, now: Now, slot: Slot, kind: EntryKind, body: Bytes) -> bool {
-        if self.shards[slot].replica.has_handed_over() {
-            return false;
-        }
-        let last_index = self.shards[slot].replica.raft.last_index();
-        let (body_crc, token) = (ringkv_wire::checksum(&body), self.consensus.new_token());
-        self.step(slot, now, Input::Propose { kind, body, body_crc, token });
-        self.shards[slot].replica.raft.last_index() > last_index
     }
 
     /// Stops a replica that the map no longer lists. Returns `true` once the replica has no work left, so that the
@@ -74,23 +70,23 @@ impl<H: Host> Store<H> {
         if state.replica.is_busy() {
             return false;
         }
-        self.consensus.snapshots.forget(state.key());
+        self.snapshots.forget(state.key());
         if !state.replica.is_stopped() {
-            self.step(slot, now, Input::Stop);
+            self.raft().step(slot, now, Input::Stop);
         }
+        // The effects of the stop answer the pending requests, and a running job still writes to the tree.
         if self.shards.is_dirty(slot) || self.shards[slot].maintenance.is_busy() {
             return false;
         }
         // Only a replica whose applying is behind can still have requests.
-        while let Some((&token, _)) = self.shards[slot].replica.pending_writes.first_key_value() {
-            self.fail_write(slot, token, Status::Unknown);
+        while let Some((&token, _)) = self.shards[slot].replica.proposals.pending.first_key_value() {
+            self.writes().fail_write(slot, token, Status::Unknown);
         }
-        while let Some((reply_to, _)) = self.shards[slot].replica.preflight.pop() {
-            self.reject(reply_to, Status::Moved);
+        while let Some((reply_to, _)) = self.shards[slot].replica.proposals.preflight.pop() {
+            self.replies().reject(reply_to, Status::Moved);
         }
-        let reads = std::mem::take(&mut self.shards[slot].replica.reads_awaiting_apply);
-        for read in reads.into_iter().flat_map(|(_, reads)| reads) {
-            self.reject(read.reply_to, Status::Moved);
+        for read in self.shards[slot].replica.reads.take_confirmed() {
+            self.replies().reject(read.reply_to, Status::Moved);
         }
         true
     }

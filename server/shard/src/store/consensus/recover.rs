@@ -7,9 +7,9 @@
 pub(super) mod commit_record;
 pub(super) mod first_index;
 
+use self::first_index::{founders, starts_from_snapshot};
 use crate::config::StoreConfig;
 use crate::store::consensus::apply::session_table::{corruption_error, load_sessions};
-use crate::store::consensus::recover::first_index::{founders, starts_from_snapshot};
 use crate::store::consensus::replica::RaftReplica;
 use crate::store::consensus::split::restrict_to_range;
 use crate::store::shard_state::ShardState;

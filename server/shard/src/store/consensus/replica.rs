@@ -5,21 +5,21 @@
 use crate::digest::DigestMeta;
 use crate::host::Host;
 use crate::observer::StoreObserver;
-use crate::store::Store;
 use crate::store::consensus::apply::session_table::session_records;
 use crate::store::consensus::apply::{ApplyQueue, Preflight};
+use crate::store::consensus::requests::lookup::PendingRead;
 use crate::store::consensus::requests::stale_read::StaleReads;
 use crate::store::consensus::requests::write::OpenEntry;
 use crate::store::consensus::split::SplitState;
-use crate::store::lookup::PendingRead;
+use crate::store::env::Env;
 use crate::store::net::ReplyTo;
-use crate::store::shard_state::TreeWriter;
-use crate::store::slot::Slot;
+use crate::store::shard_state::{Shards, Slot, TreeWriter};
 use bytes::Bytes;
 use ringkv_core::change_log::ChangeLogs;
 use ringkv_core::effects::Effects;
 use ringkv_core::raft::{PeerStatus, Raft, RaftCounters, Role};
 use ringkv_core::sessions::Sessions;
+use ringkv_storage::disk::Disk;
 use ringkv_storage::error::StorageError;
 use ringkv_storage::tree::FlushPoint;
 use ringkv_wire::command::Weight;
@@ -54,29 +54,54 @@ pub(crate) struct RaftReplica {
     /// applying is paused.
     pub(super) last_delivered: u64,
     pub(super) apply_queue: ApplyQueue,
-    pub(super) preflight: Preflight,
     /// The flushed index last reported to the WAL, which may discard the entries up to it.
     pub(super) wal_flushed_index: u64,
     /// A snapshot is being installed. The replica receives no ticks or peer messages in the meantime.
     pub(super) installing: bool,
     pub(super) repair: Repair,
-    /// Proposals waiting to be applied, by token, each with one reply per request and with its weight.
-    pub(super) pending_writes: BTreeMap<u64, (Vec<ReplyTo>, Weight)>,
-    pub(super) open_entry: OpenEntry,
-    /// Number of operations in `pending_writes` and `open_entry`. Applying them will grow the session table.
-    pub(super) pending_operations: usize,
-    /// Reads queued in this iteration: at 0 those that may use the lease, at 1 those that require ReadIndex.
-    pub(super) reads_new: [Vec<PendingRead>; 2],
-    /// Reads waiting for Raft's confirmation, by token.
-    pub(super) reads_awaiting_quorum: BTreeMap<u64, Vec<PendingRead>>,
-    /// Confirmed reads, each batch with the index that must be applied first.
-    pub(super) reads_awaiting_apply: Vec<(u64, Vec<PendingRead>)>,
-    pub(super) stale: StaleReads,
+    pub(super) proposals: Proposals,
+    pub(super) reads: Reads,
+    pub(super) leader_timers: LeaderTimers,
     pub(super) split: SplitState,
     /// The commit index that recovery found in the WAL.
     pub(super) recovered_commit: u64,
     /// The commit index that was last written to the WAL.
     pub(super) recorded_commit: u64,
+}
+
+/// The writes that a replica has accepted and not answered.
+#[derive(Default)]
+pub(super) struct Proposals {
+    /// Proposals waiting to be applied, by token, each with one reply per request and with its weight.
+    pub(super) pending: BTreeMap<u64, (Vec<ReplyTo>, Weight)>,
+    pub(super) open_entry: OpenEntry,
+    /// Number of operations in `pending` and `open_entry`. Applying them will grow the session table.
+    pub(super) operations: usize,
+    pub(super) preflight: Preflight,
+}
+
+/// The reads that a replica has accepted and not served.
+#[derive(Default)]
+pub(super) struct Reads {
+    /// Reads queued in this iteration: at 0 those that may use the lease, at 1 those that require ReadIndex.
+    pub(super) new: [Vec<PendingRead>; 2],
+    /// Reads waiting for Raft's confirmation, by token.
+    pub(super) awaiting_quorum: BTreeMap<u64, Vec<PendingRead>>,
+    /// Confirmed reads, each batch with the index that must be applied first.
+    pub(super) awaiting_apply: Vec<(u64, Vec<PendingRead>)>,
+    pub(super) stale: StaleReads,
+}
+
+impl Reads {
+    /// Removes all confirmed reads.
+    pub(super) fn take_confirmed(&mut self) -> impl Iterator<Item = PendingRead> + use<> {
+        std::mem::take(&mut self.awaiting_apply).into_iter().flat_map(|(_, reads)| reads)
+    }
+}
+
+/// The rate limits of a leader's periodic duties.
+#[derive(Default)]
+pub(super) struct LeaderTimers {
     /// Time of the last balancing transfer, boot ns.
     pub(super) last_transfer_ns: u64,
     /// Number of consecutive balancing transfers after which the leadership soon returned.
@@ -122,24 +147,15 @@ impl RaftReplica {
             max_applied: at.index,
             last_delivered: at.index,
             apply_queue: ApplyQueue::default(),
-            preflight: Preflight::default(),
             wal_flushed_index: at.index,
             installing: false,
             repair: Repair::new(sessions_error),
-            pending_writes: BTreeMap::new(),
-            open_entry: OpenEntry::default(),
-            pending_operations: 0,
-            reads_new: [Vec::new(), Vec::new()],
-            reads_awaiting_quorum: BTreeMap::new(),
-            reads_awaiting_apply: Vec::new(),
-            stale: StaleReads::default(),
+            proposals: Proposals::default(),
+            reads: Reads::default(),
+            leader_timers: LeaderTimers::default(),
             split: SplitState::default(),
             recovered_commit: 0,
             recorded_commit: 0,
-            last_transfer_ns: 0,
-            failed_transfers: 0,
-            last_time_advance_ns: 0,
-            next_watch_proposal_ns: 0,
         }
     }
 
@@ -149,6 +165,15 @@ impl RaftReplica {
 
     pub(crate) fn is_leader(&self) -> bool {
         self.raft.role() == Role::Leader
+    }
+
+    pub(crate) fn term(&self) -> u64 {
+        self.raft.term()
+    }
+
+    /// Returns whether the replica leads, and no other replica can lead at `now`.
+    pub(crate) fn has_lease(&self, now: Now) -> bool {
+        self.raft.has_lease(now)
     }
 
     /// Returns the leader's store as far as this replica knows.
@@ -392,32 +417,39 @@ impl Repair {
     }
 }
 
-impl<H: Host> Store<H> {
+impl<D: Disk> Shards<D> {
     /// Returns the slot of `shard` if this store is in service and has a replica of it. Otherwise returns the status
     /// for the rejection, with the slot if there is one.
-    pub(super) fn replica_slot(&self, shard: ShardId, generation: Generation) -> Result<Slot, (Option<Slot>, Status)> {
-        if self.failed.is_some() {
+    pub(super) fn replica_slot(
+        &self,
+        env: &Env<impl Host>,
+        shard: ShardId,
+        generation: Generation,
+    ) -> Result<Slot, (Option<Slot>, Status)> {
+        if env.failed.is_some() {
             return Err((None, Status::StoreFailed));
         }
-        if self.cluster.is_awaiting_reset() {
+        if env.is_awaiting_reset() {
             return Err((None, Status::Starting));
         }
-        let Some(slot) = self.shards.slot(shard) else {
-            return Err((
-                None,
-                if self.map.eventual_pool(shard).is_some() { Status::WrongMode } else { Status::Moved },
-            ));
+        let Some(slot) = self.slot(shard) else {
+            return Err((None, if env.map.eventual_pool(shard).is_some() { Status::WrongMode } else { Status::Moved }));
         };
-        if self.shards[slot].generation != generation || self.shards[slot].replica.has_handed_over() {
+        if self[slot].generation != generation || self[slot].replica.has_handed_over() {
             return Err((Some(slot), Status::Moved));
         }
         Ok(slot)
     }
 
-    /// Like [`Store::replica_slot`], but the replica must also lead the shard and be able to serve it.
-    pub(crate) fn leader_slot(&self, shard: ShardId, generation: Generation) -> Result<Slot, (Option<Slot>, Status)> {
-        let slot = self.replica_slot(shard, generation)?;
-        let state = &self.shards[slot];
+    /// Like [`Shards::replica_slot`], but the replica must also lead the shard and be able to serve it.
+    pub(super) fn leader_slot(
+        &self,
+        env: &Env<impl Host>,
+        shard: ShardId,
+        generation: Generation,
+    ) -> Result<Slot, (Option<Slot>, Status)> {
+        let slot = self.replica_slot(env, shard, generation)?;
+        let state = &self[slot];
         if !state.replica.is_leader() {
             return Err((Some(slot), Status::NotLeader));
         }

@@ -1,5 +1,10 @@
 //! Serves the reads and writes of clients on a Raft replica.
+//!
+//! `read` and `stale_read` decide when a read may proceed. `lookup` then reads its keys, or `query` serves a scan or a
+//! watch.
 
+pub(crate) mod lookup;
+pub(crate) mod query;
 pub(super) mod read;
 pub(super) mod stale_read;
 pub(super) mod write;

@@ -4,29 +4,30 @@
 //! compacted to match. Until then, the entries remain available to lagging followers.
 
 use crate::host::Host;
-use crate::store::Store;
-use crate::store::shard_state::TreeWriter;
-use crate::store::slot::Slot;
+use crate::store::handlers::{RaftHandler, SnapshotHandler};
+use crate::store::shard_state::{Slot, TreeWriter};
 use ringkv_core::raft::Input;
 use ringkv_wire::ids::{Now, ShardId};
 
-impl<H: Host> Store<H> {
+impl<H: Host> SnapshotHandler<'_, H> {
     /// Reports the tree's flushed index to the WAL. The report is deferred while tables for a repair are being fetched
     /// or installed, because the replay needs the entries after those tables.
     pub(crate) fn update_flushed_index(&mut self, slot: Slot) {
         let state = &mut self.shards[slot];
-        let awaited = state.replica.repair.is_corrupt() && self.consensus.snapshots.incoming.contains_key(&state.key());
+        let awaited = state.replica.repair.is_corrupt() && self.snapshots.incoming.contains_key(&state.key());
         let flushed = state.tree.flushed().map_or(0, |at| at.index);
         if flushed > state.replica.wal_flushed_index && !awaited && !state.replica.is_busy() {
             state.replica.wal_flushed_index = flushed;
             self.wal.storage.set_flushed_index(state.shard, flushed);
-            if let Some(observer) = &self.observer {
+            if let Some(observer) = &self.env.observer {
                 observer.on_flush(state.shard, flushed);
             }
             self.wal.request_maintenance();
         }
     }
+}
 
+impl<H: Host> RaftHandler<'_, H> {
     /// Compacts each Raft log up to the first entry that the WAL still holds.
     pub(crate) fn compact_raft_logs(&mut self, now: Now) {
         for slot in self.shards.slots() {

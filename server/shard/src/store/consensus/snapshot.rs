@@ -13,10 +13,9 @@ mod window;
 
 pub(super) use receiver::IncomingSnapshot;
 
-use crate::host::{ConnId, Host};
-use crate::store::Store;
-use crate::store::consensus::repair::CorruptPeers;
-use crate::store::slot::{ReplicaKey, Slot};
+use crate::host::Host;
+use crate::store::handlers::SnapshotHandler;
+use crate::store::shard_state::{ReplicaKey, Slot};
 use bytes::Bytes;
 use install::Installation;
 use rate::TokenBucket;
@@ -46,19 +45,17 @@ fn has_free_slot(running: impl Iterator<Item = bool>, is_move: bool) -> bool {
 }
 
 /// The snapshot transfers of a store.
-pub(super) struct SnapshotTransfers<D: Disk> {
+pub(crate) struct SnapshotTransfers<D: Disk> {
     outgoing: BTreeMap<Route, Outgoing<D>>,
     pub(super) incoming: BTreeMap<ReplicaKey, IncomingSnapshot<D>>,
     kept: BTreeMap<ReplicaKey, Kept<D>>,
     bucket: TokenBucket,
-    /// Time of the next [`Store::snapshot_tick`], boot ns.
+    /// Time of the next [`SnapshotHandler::snapshot_tick`], boot ns.
     next_tick_ns: u64,
     /// Whether the first tick has taken over the tables that were received before the store opened.
     is_resumed: bool,
     /// Whether a transfer waited for a flush or a compaction at the last tick.
-    pub(super) awaits_job: bool,
-    /// Remote replicas that must not be offered leadership.
-    pub(super) corrupt_peers: CorruptPeers,
+    pub(crate) awaits_job: bool,
 }
 
 impl<D: Disk> Default for SnapshotTransfers<D> {
@@ -71,14 +68,13 @@ impl<D: Disk> Default for SnapshotTransfers<D> {
             next_tick_ns: 0,
             is_resumed: false,
             awaits_job: false,
-            corrupt_peers: CorruptPeers::new(),
         }
     }
 }
 
 impl<D: Disk> SnapshotTransfers<D> {
     /// Returns the number of running transfers in both directions.
-    pub(super) fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.outgoing.values().filter(|outgoing| outgoing.is_running()).count() + self.incoming.len()
     }
 
@@ -88,25 +84,29 @@ impl<D: Disk> SnapshotTransfers<D> {
     }
 
     /// Returns the bytes that the replica `key` has of the snapshot that it is fetching, and the snapshot's size.
-    pub(super) fn incoming_progress(&self, key: ReplicaKey) -> Option<(u64, u64)> {
+    pub(crate) fn incoming_progress(&self, key: ReplicaKey) -> Option<(u64, u64)> {
         self.incoming.get(&key).map(IncomingSnapshot::progress)
     }
 
-    pub(super) fn next_deadline_ns(&self) -> u64 {
+    pub(crate) fn next_deadline_ns(&self) -> u64 {
         self.next_tick_ns
+    }
+
+    pub(crate) fn is_receiving(&self, key: ReplicaKey) -> bool {
+        self.incoming.contains_key(&key)
     }
 
     fn tick_by(&mut self, boot_ns: u64) {
         self.next_tick_ns = self.next_tick_ns.min(boot_ns);
     }
 
-    pub(super) fn on_link_up(&mut self, now: Now, to: StoreId) {
+    pub(crate) fn on_link_up(&mut self, now: Now, to: StoreId) {
         let to_store = self.outgoing.iter_mut().filter(|((_, peer), _)| peer.store == to);
         to_store.for_each(|(_, outgoing)| outgoing.on_link_up(now));
     }
 
     /// Drops what a replica keeps for another round of a transfer that has ended.
-    pub(super) fn forget_ended(&mut self, key: ReplicaKey) {
+    pub(crate) fn forget_ended(&mut self, key: ReplicaKey) {
         self.outgoing.retain(|(from, _), outgoing| *from != key || !outgoing.is_idle());
         self.kept.remove(&key);
     }
@@ -147,24 +147,25 @@ pub(crate) enum SnapshotTaskResult {
     },
 }
 
-impl<H: Host> Store<H> {
+impl<H: Host> SnapshotHandler<'_, H> {
     /// Returns whether a move is adding the replica and it does not vote yet. Only then are its transfers limited.
     fn is_joining(&self, slot: Slot) -> bool {
         let (shard, raft) = (self.shards[slot].shard, &self.shards[slot].replica.raft);
         let (me, config) = (raft.id(), &raft.config().1);
-        let listed = self.map.shard(shard).and_then(|info| info.replicas.iter().find(|replica| replica.member() == me));
+        let listed =
+            self.env.map.shard(shard).and_then(|info| info.replicas.iter().find(|replica| replica.member() == me));
         listed.is_some_and(|replica| replica.role == ReplicaRole::Joining)
             && !config.voters.contains(&me)
             && !config.outgoing.contains(&me)
     }
 
     fn are_moves_paused(&self) -> bool {
-        self.map.settings.paused
+        self.env.map.settings.paused
     }
 
     /// Returns this store's share of the node's rate limit, or `None` if there is no limit.
     fn move_bytes_per_s(&self) -> Option<u64> {
-        let (rate, stores) = (self.map.settings.move_bytes_per_s, self.config.profile.stores);
+        let (rate, stores) = (self.env.map.settings.move_bytes_per_s, self.env.config.profile.stores);
         (rate > 0).then(|| rate.div_ceil(stores.max(1).into()))
     }
 
@@ -184,12 +185,7 @@ impl<H: Host> Store<H> {
         bytes
     }
 
-    pub(crate) fn on_snapshot_message(&mut self, now: Now, conn: ConnId, from: StoreId, body: Bytes) {
-        let Ok(message) = SnapshotMessage::decode(body) else {
-            self.counters.bad_frames += 1;
-            self.host.close(conn);
-            return;
-        };
+    pub(crate) fn on_snapshot_message(&mut self, now: Now, from: StoreId, message: SnapshotMessage) {
         let (key, snapshot) = (ReplicaKey { shard: message.shard, id: message.to }, message.snapshot);
         let from = MemberId { store: from, replica: message.from };
         let Some(slot) = self.shards.slot_of(key) else { return };
@@ -216,7 +212,7 @@ impl<H: Host> Store<H> {
     }
 
     fn is_fetching(&self, key: ReplicaKey, snapshot: u64) -> bool {
-        self.consensus.snapshots.incoming.get(&key).is_some_and(|incoming| incoming.snapshot == snapshot)
+        self.snapshots.incoming.get(&key).is_some_and(|incoming| incoming.snapshot == snapshot)
     }
 
     pub(crate) fn on_snapshot_task_result(&mut self, now: Now, task: SnapshotTaskResult) {
@@ -230,10 +226,10 @@ impl<H: Host> Store<H> {
                 tracing::warn!(
                     "store {} cannot write a snapshot of shard {}, so the transfer starts again: {error}; if this \
                      lasts, check the disk",
-                    self.config.id,
+                    self.env.config.id,
                     key.shard
                 );
-                self.background.on_write_error(now, &error);
+                self.wal.on_table_error(now, &error);
                 self.abort_snapshot(now, key);
             }
             SnapshotTaskResult::ChunksWritten { key, .. } => self.advance_incoming(now, key),
@@ -250,16 +246,16 @@ impl<H: Host> Store<H> {
 
     /// Starts the transfers that have waited for a slot or for the rate limit, resends messages, and applies timeouts.
     pub(crate) fn snapshot_tick(&mut self, now: Now) {
-        if now.boot_ns < self.consensus.snapshots.next_tick_ns {
+        if now.boot_ns < self.snapshots.next_tick_ns {
             return;
         }
-        self.consensus.snapshots.next_tick_ns = u64::MAX;
-        if !std::mem::replace(&mut self.consensus.snapshots.is_resumed, true) {
+        self.snapshots.next_tick_ns = u64::MAX;
+        if !std::mem::replace(&mut self.snapshots.is_resumed, true) {
             self.resume_incoming(now);
         }
         self.tick_outgoing(now);
         self.tick_incoming(now);
-        let snapshots = &mut self.consensus.snapshots;
+        let snapshots = &mut self.snapshots;
         snapshots.awaits_job = snapshots.outgoing.values().any(Outgoing::is_preparing)
             || snapshots.incoming.values().any(|incoming| incoming.complete_ns.is_some());
         if !snapshots.outgoing.is_empty() || !snapshots.incoming.is_empty() || !snapshots.kept.is_empty() {

@@ -4,15 +4,15 @@
 //! is created as an ordinary empty replica. It then installs the parent's tables at S as a Raft snapshot.
 
 use crate::host::Host;
-use crate::store::Store;
 use crate::store::consensus::replica::RaftReplica;
-use crate::store::shard_state::ShardState as State;
-use crate::store::slot::Slot;
+use crate::store::env::Env;
+use crate::store::handlers::{MembershipHandler, SnapshotHandler};
+use crate::store::shard_state::{ShardState as State, Shards, Slot};
 use bytes::Bytes;
 use ringkv_core::sessions::{Seal, Sessions};
 use ringkv_storage::disk::Disk;
 use ringkv_storage::tree::Tree;
-use ringkv_wire::entry::{Entry, EntryKind};
+use ringkv_wire::entry::EntryKind;
 use ringkv_wire::ids::{KeyspaceId, Now, ShardId};
 use ringkv_wire::ring::hash::{key_hash, position};
 use ringkv_wire::ring::topology::{ClusterMap, ShardState};
@@ -64,32 +64,27 @@ pub(super) fn restrict_to_range<D: Disk>(tree: &Tree<D>, map: &ClusterMap) {
     }
 }
 
-impl<H: Host> Store<H> {
+impl<H: Host> MembershipHandler<'_, H> {
     /// Proposes the seal, once per term. The replica must lead a group that has settled.
     pub(super) fn propose_seal(&mut self, now: Now, slot: Slot) {
         if self.wal.is_disk_full() {
-            return self.transfer_to_healthy_peer(now, slot);
+            return self.raft().transfer_to_healthy_peer(now, slot);
         }
-        if self.propose_internal(now, slot, EntryKind::Split, Bytes::new()) {
+        if self.raft().propose_internal(now, slot, EntryKind::Split, Bytes::new()) {
             let replica = &mut self.shards[slot].replica;
             replica.split.proposed_term = Some(replica.raft.term());
         }
-    }
-
-    pub(super) fn apply_seal(&mut self, slot: Slot, entry: &Entry) {
-        let State { shard, replica, .. } = &mut self.shards[slot];
-        replica.sessions.seal = Some(Seal { shard: *shard, index: entry.index, term: entry.term });
-        self.counters.shards_sealed += 1;
-        self.cluster.wake();
     }
 
     /// Takes the next step of a split for the replica in `slot`: a sealed parent flushes, and an empty child inherits.
     pub(super) fn advance_split(&mut self, now: Now, slot: Slot) {
         let State { tree, replica, .. } = &self.shards[slot];
         if replica.seal().is_some_and(|seal| tree.flushed_index() < seal.index) {
-            return self.flush_for_peer(now, slot);
+            return self.flushes().flush_for_peer(now, slot);
         }
-        let Some(parent) = self.local_parent(slot).map(|parent| &self.shards[parent]) else { return };
+        let Some(parent) = self.shards.local_parent(&self.env.map, slot).map(|parent| &self.shards[parent]) else {
+            return;
+        };
         let (tables, seal) = (parent.tree.tables(), parent.replica.seal());
         let at = tables.flush_point();
         let is_ready = seal.is_some_and(|seal| seal.index == at.index) && !parent.replica.is_busy();
@@ -99,25 +94,18 @@ impl<H: Host> Store<H> {
             return;
         }
         // The copy in memory is intact even if a table is corrupt, and needs no disk read.
-        let budget = self.config.limits.session_bytes;
+        let budget = self.env.config.limits.session_bytes;
         let Ok(sessions) = Sessions::decode(&parent.replica.sessions.encode(), budget) else { return };
         let tree = tree.clone();
-        self.abort_snapshot(now, self.shards[slot].key());
+        let key = self.shards[slot].key();
+        self.snapshots().abort_snapshot(now, key);
         self.shards[slot].replica.split.inherit_from_ns = now.boot_ns + INHERIT_RETRY_NS;
-        self.start_installation(slot, at, None, async move { tree.inherit(tables).await.map(|()| sessions) });
-    }
-
-    /// Returns the parent of the replica in `slot`, if that replica is empty and the same split has listed both.
-    pub(super) fn local_parent(&self, slot: Slot) -> Option<Slot> {
-        let child = Some(&self.shards[slot]).filter(|child| child.replica.applied == 0)?;
-        let parent = self.shards.slot(self.map.parent_of(child.shard)?)?;
-        (self.shards[parent].replica.id() == child.replica.id()).then_some(parent)
-    }
-
-    /// Returns whether the replica should refuse a peer's snapshot, because its parent is about to fill it for free.
-    pub(super) fn awaits_parent(&mut self, now: Now, slot: Slot) -> bool {
-        self.local_parent(slot).is_some()
-            && now.boot_ns < *self.shards[slot].replica.split.offered_ns.get_or_insert(now.boot_ns) + PARENT_WAIT_NS
+        self.snapshots().start_installation(
+            slot,
+            at,
+            None,
+            async move { tree.inherit(tables).await.map(|()| sessions) },
+        );
     }
 
     /// Returns whether the leader of a child should put off its report that the child has settled. The report ends the
@@ -127,14 +115,31 @@ impl<H: Host> Store<H> {
         replica.raft.leader_since_ns().is_some_and(|since_ns| now.boot_ns < since_ns + PARENT_WAIT_NS)
             && replica.followers().iter().any(|peer| peer.matched == 0 && self.net.links.is_up(peer.member.store))
     }
+}
+
+impl<D: Disk> Shards<D> {
+    /// Returns the parent of the replica in `slot`, if that replica is empty and the same split has listed both.
+    pub(super) fn local_parent(&self, map: &ClusterMap, slot: Slot) -> Option<Slot> {
+        let child = Some(&self[slot]).filter(|child| child.replica.applied == 0)?;
+        let parent = self.slot(map.parent_of(child.shard)?)?;
+        (self[parent].replica.id() == child.replica.id()).then_some(parent)
+    }
 
     /// Returns the shards whose replicas wait for their parent's tables, or have not rewritten them yet.
-    pub(crate) fn rewriting_shards(&self) -> Vec<ShardId> {
-        let forming = self.map.shards_on(self.config.id).filter(|info| info.state == ShardState::Forming);
-        let inherited = self.shards.iter().filter(|state| state.tree.has_inherited_tables());
+    pub(crate) fn rewriting_shards(&self, env: &Env<impl Host>) -> Vec<ShardId> {
+        let forming = env.map.shards_on(env.config.id).filter(|info| info.state == ShardState::Forming);
+        let inherited = self.iter().filter(|state| state.tree.has_inherited_tables());
         let mut shards: Vec<_> = forming.map(|info| info.id).chain(inherited.map(|state| state.shard)).collect();
         shards.sort_unstable();
         shards.dedup();
         shards
+    }
+}
+
+impl<H: Host> SnapshotHandler<'_, H> {
+    /// Returns whether the replica should refuse a peer's snapshot, because its parent is about to fill it for free.
+    pub(super) fn awaits_parent(&mut self, now: Now, slot: Slot) -> bool {
+        self.shards.local_parent(&self.env.map, slot).is_some()
+            && now.boot_ns < *self.shards[slot].replica.split.offered_ns.get_or_insert(now.boot_ns) + PARENT_WAIT_NS
     }
 }

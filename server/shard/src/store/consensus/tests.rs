@@ -2,9 +2,9 @@
 
 mod harness;
 
-use crate::host::{ConnId, Host};
-use crate::store::TaskResult;
-use crate::store::slot::ReplicaKey;
+use crate::host::Host;
+use crate::store::env::mailbox::TaskResult;
+use crate::store::shard_state::ReplicaKey;
 use harness::{Harness, SHARD, STORES, member};
 use ringkv_wire::entry::EntryKind;
 use ringkv_wire::ids::{Generation, MemberId, ReplicaId};
@@ -74,26 +74,24 @@ fn messages_for_another_replica_are_ignored() {
         let (config, tables) = (initial(), vec![OfferedTable { id: [1; 16], bytes: 4096 }]);
         let body =
             SnapshotBody::Offer { term: 1, index: 9, index_term: 1, log_time_ms: 0, config_index: 0, config, tables };
-        let (generation, from, mut frame) = (Generation(1), ReplicaId::INITIAL, Vec::new());
-        SnapshotMessage { shard: SHARD, generation, from, to, snapshot: 1, body }.encode(&mut frame);
-        harness.store.on_snapshot_message(harness.store.host.now(), ConnId(0), STORES[1], frame.into());
-        assert_eq!(harness.store.consensus.snapshots_in_flight() as u64, accepted);
+        let (generation, from, now) = (Generation(1), ReplicaId::INITIAL, harness.store.env.host.now());
+        let message = SnapshotMessage { shard: SHARD, generation, from, to, snapshot: 1, body };
+        harness.store.snapshots().on_snapshot_message(now, STORES[1], message);
+        assert_eq!(harness.store.snapshots.len() as u64, accepted);
     }
 }
 
 #[test]
 fn io_completions_of_another_replica_are_ignored() {
     let mut harness = Harness::new();
-    let (key, now) = (ReplicaKey { shard: SHARD, id: OTHER }, harness.store.host.now());
-    let mut frame = Vec::new();
-    harness.next_append(EntryKind::Empty, Vec::new(), false).encode(&mut frame);
-    harness.store.on_peer_messages(now, ConnId(0), STORES[1], frame.into());
-    harness.store.release_held_writes(now);
-    harness.store.on_persisted(now, key, 1);
+    let (key, now) = (ReplicaKey { shard: SHARD, id: OTHER }, harness.store.env.host.now());
+    harness.store.on_peer_messages(now, STORES[1], vec![harness.next_append(EntryKind::Empty, Vec::new(), false)]);
+    harness.store.release_writes(now);
+    harness.store.raft().on_persisted(now, key, 1);
     assert_eq!(harness.shard().replica.raft.status().durable_index, 0, "the entry has not been written yet");
-    harness.store.mailbox.post(TaskResult::Flushed { key, index: 9, result: Ok(()) });
-    harness.store.mailbox.post(TaskResult::Compacted { key, compacted: Ok(true) });
-    harness.store.mailbox.post(TaskResult::ReplayRead { key, result: Ok(Vec::new()) });
+    harness.store.env.mailbox.post(TaskResult::Flushed { key, index: 9, result: Ok(()) });
+    harness.store.env.mailbox.post(TaskResult::Compacted { key, compacted: Ok(true) });
+    harness.store.env.mailbox.post(TaskResult::ReplayRead { key, result: Ok(Vec::new()) });
     harness.run();
     assert_eq!((harness.store.counters.flushes, harness.store.counters.compactions), (0, 0));
     assert!(!harness.shard().replica.repair.is_corrupt());
@@ -124,6 +122,6 @@ fn store_stops_at_a_committed_entry_that_it_cannot_decode() {
         let mut harness = Harness::new();
         harness.deliver(&harness.next_append(kind, vec![7; 64], true));
         assert_eq!(harness.shard().replica.applied, 0, "skipping the entry would make the replica diverge");
-        assert!(harness.store.failed.as_ref().is_some_and(|error| error.to_string().contains("index 1")));
+        assert!(harness.store.env.failed.as_ref().is_some_and(|error| error.to_string().contains("index 1")));
     }
 }

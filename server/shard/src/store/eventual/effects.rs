@@ -3,9 +3,10 @@
 use super::{Machine, Token};
 use crate::host::Host;
 use crate::node_context::NodeContext;
-use crate::store::Store;
+use crate::store::event::Event;
+use crate::store::handlers::EventualHandler;
 use crate::store::net::PeerLinks;
-use crate::store::slot::ReplicaKey;
+use crate::store::shard_state::ReplicaKey;
 use ringkv_core::eventual::{Action, Answer, Coordinated, Peers, Replica, Step};
 use ringkv_wire::entry::{Entry, EntryKind};
 use ringkv_wire::eventual::log::{OBJECTS, TERM};
@@ -37,7 +38,7 @@ impl Peers for PeerView<'_> {
     }
 }
 
-impl<H: Host> Store<H> {
+impl<H: Host> EventualHandler<'_, H> {
     /// Runs `step` on the state machine of `shard`. Returns `None` if there is none, or the store has stopped.
     pub(super) fn step_machine<R>(
         &mut self,
@@ -45,14 +46,14 @@ impl<H: Host> Store<H> {
         shard: ShardId,
         step: impl FnOnce(&mut Machine, &mut Step<'_, Token>) -> R,
     ) -> Option<R> {
-        let has_room = !self.wal.is_disk_full() && !self.is_memory_full();
+        let has_room = !self.wal.is_disk_full() && !self.env.is_memory_full();
         let eventual = &mut self.eventual;
-        let replicas = eventual.states.len();
-        let state = eventual.states.get_mut(&shard).filter(|_| !eventual.is_stopped)?;
+        let replicas = self.shards.eventual.len();
+        let state = self.shards.eventual.get_mut(&shard).filter(|_| !eventual.is_stopped)?;
         let (key, leaderless) = (state.key(), &mut state.replica);
-        let peers = PeerView { links: &self.net.links, context: self.context.as_deref() };
-        let (random, transfers, out) = (self.host.random(), eventual.transfers, &mut eventual.effects);
-        let mut cx = Step { now, random, map: &self.map, peers: &peers, replicas, transfers, has_room, out };
+        let peers = PeerView { links: &self.net.links, context: self.env.context.as_deref() };
+        let (random, transfers, out) = (self.env.host.random(), eventual.transfers, &mut eventual.effects);
+        let mut cx = Step { now, random, map: &self.env.map, peers: &peers, replicas, transfers, has_room, out };
         eventual.transfers -= usize::from(leaderless.replica().is_some_and(Replica::is_transferring));
         let result = step(&mut leaderless.machine, &mut cx);
         eventual.transfers += usize::from(leaderless.replica().is_some_and(Replica::is_transferring));
@@ -60,18 +61,18 @@ impl<H: Host> Store<H> {
         if leaderless.journal().is_dirty() {
             eventual.dirty.insert(shard);
         }
-        let is_moving = |_: &u64| self.map.shard(shard).is_some_and(|info| info.state == ShardState::Moving);
+        let is_moving = |_: &u64| self.env.map.shard(shard).is_some_and(|info| info.state == ShardState::Moving);
         if let Some(revision) = leaderless.replica().and_then(Replica::settled_revision).filter(is_moving) {
-            self.cluster.reporter.on_settled(shard, revision);
-            self.cluster.wake();
+            self.events.push(Event::EventualSettled { shard, revision });
         }
+        // The tree is written before the actions run, because a scan among them must see the writes of this step.
         self.write_tree(key);
         self.queue_entries(key);
         self.run_actions(key);
         Some(result)
     }
 
-    /// Like [`Store::step_machine`], for a replica.
+    /// Like [`EventualHandler::step_machine`], for a replica.
     pub(super) fn step_replica<R>(
         &mut self,
         now: Now,
@@ -86,12 +87,12 @@ impl<H: Host> Store<H> {
 
     fn write_tree(&mut self, key: ReplicaKey) {
         let (effects, mut bytes) = (&mut self.eventual.effects, 0);
-        if let (Some(observer), Some(coordinated)) = (&self.observer, &mut effects.coordinated) {
+        if let (Some(observer), Some(coordinated)) = (&self.env.observer, &mut effects.coordinated) {
             for Coordinated { key: name, update, dot, before, after } in coordinated.drain(..) {
                 observer.on_eventual_write(key.shard, key.id, &name, &update, dot, before.as_ref(), &after);
             }
         }
-        let tree = &self.eventual.states[&key.shard].tree;
+        let tree = &self.shards.eventual[&key.shard].tree;
         for (version, key, value) in effects.writes.drain(..) {
             bytes += key.len() + value.as_ref().map_or(0, |value| value.len());
             match value {
@@ -101,17 +102,17 @@ impl<H: Host> Store<H> {
         }
         if bytes > 0 {
             self.wal.add_unsubmitted(bytes);
-            let resume_ns = self.charge_write(bytes).unwrap_or(0);
+            let resume_ns = self.throttle.write.charge(self.env.timing.iteration_start().boot_ns, bytes).unwrap_or(0);
             self.eventual.queues.resume_ns = self.eventual.queues.resume_ns.max(resume_ns);
         }
     }
 
     fn queue_entries(&mut self, key: ReplicaKey) {
-        let (shard, generation) = (key.shard, self.eventual.states[&key.shard].generation);
+        let (shard, generation) = (key.shard, self.shards.eventual[&key.shard].generation);
         for (index, body) in self.eventual.effects.entries.drain(..) {
             let (kind, body_crc) = (EntryKind::Objects, ringkv_wire::checksum(&body));
             let entry = Entry { shard, generation, term: TERM, index, log_time_ms: 0, kind, body, body_crc };
-            if let Some(observer) = &self.observer {
+            if let Some(observer) = &self.env.observer {
                 observer.on_eventual_entry(key.id, &entry);
             }
             self.wal.queue_records([ringkv_storage::wal::Record::Entry(entry)]);
@@ -122,7 +123,7 @@ impl<H: Host> Store<H> {
     /// Adds the open log entries of all replicas to this iteration's WAL batch.
     pub(crate) fn seal_eventual_entries(&mut self) {
         while let Some(shard) = self.eventual.dirty.pop_first() {
-            let Some(state) = self.eventual.states.get_mut(&shard) else { continue };
+            let Some(state) = self.shards.eventual.get_mut(&shard) else { continue };
             let key = state.key();
             match &mut state.replica.machine {
                 Machine::Replica(replica) => replica.journal_mut().seal(&mut self.eventual.effects),
@@ -147,7 +148,7 @@ impl<H: Host> Store<H> {
     pub(super) fn send_replication(&mut self, to: StoreId, message: Message) {
         let mut body = Vec::new();
         message.encode(&mut body);
-        if to == self.config.id {
+        if to == self.env.config.id {
             return self.queue_message(to, message, body.len());
         }
         let link = if message.body.is_bulk() { Link::Bulk } else { Link::Append };
@@ -161,23 +162,23 @@ impl<H: Host> Store<H> {
         let Token { reply_to, bytes, writes } = token;
         self.eventual.open_writes -= writes;
         self.eventual.request_bytes -= bytes;
-        let generation = self.eventual.states.get(&shard).map(|state| state.generation).unwrap_or_default();
-        let header = StatusHeader { shard, generation, ..self.status_header(None, Status::Ok) };
+        let generation = self.shards.eventual.get(&shard).map(|state| state.generation).unwrap_or_default();
+        let header = StatusHeader { shard, generation, ..self.replies().status_header(None, Status::Ok) };
         let Answer { status, copies, quorum, results } = match answer {
             Ok(answer) => answer,
-            Err(status) => return self.reject_with(reply_to, StatusHeader { status, ..header }),
+            Err(status) => return self.replies().reject_with(reply_to, StatusHeader { status, ..header }),
         };
         let size = |result: &OpResult| if let OpResult::Found(object) = result { object.len() } else { 0 };
         let read_bytes: usize = results.iter().map(size).sum();
         if read_bytes + REPLY_OVERHEAD_BYTES > MESSAGE_BYTES_MAX {
-            return self.reject_with(reply_to, StatusHeader { status: Status::TooLarge, ..header });
+            return self.replies().reject_with(reply_to, StatusHeader { status: Status::TooLarge, ..header });
         }
-        if read_bytes > 0 && self.net.conns.is_backlogged(&self.host, reply_to.conn) {
-            return self.reject_with(reply_to, StatusHeader { status: Status::Busy, ..header });
+        if read_bytes > 0 && self.net.conns.is_backlogged(&self.env.host, reply_to.conn) {
+            return self.replies().reject_with(reply_to, StatusHeader { status: Status::Busy, ..header });
         }
         self.meter.count_reply(reply_to);
         self.meter.count_keys(reply_to.op, results.len());
-        let header = StatusHeader { status, store_us: reply_to.elapsed_us(self.host.now()), ..header };
+        let header = StatusHeader { status, store_us: reply_to.elapsed_us(self.env.host.now()), ..header };
         if let Some(out) = self.net.conns.reply_buffer(reply_to.conn) {
             let reply = Reply { header, copies, quorum, results };
             frame::encode_with(Kind::EventualReply, reply_to.id, out, |out| reply.encode(out));

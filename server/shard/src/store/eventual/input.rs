@@ -4,12 +4,13 @@
 //! does not hold up its shard.
 
 use super::{EventualTaskResult, Machine, Token};
-use crate::host::{ConnId, Host};
+use crate::host::Host;
 use crate::metrics::Operation;
+use crate::store::env::mailbox::TaskResult;
+use crate::store::handlers::EventualHandler;
 use crate::store::meter::Access;
 use crate::store::net::ReplyTo;
-use crate::store::slot::ReplicaKey;
-use crate::store::{Store, TaskResult};
+use crate::store::shard_state::ReplicaKey;
 use bytes::Bytes;
 use futures_util::stream::{self, StreamExt};
 use ringkv_core::eventual::{ClientRequest, Input, Local};
@@ -96,20 +97,20 @@ impl Default for Queues {
     }
 }
 
-impl<H: Host> Store<H> {
+impl<H: Host> EventualHandler<'_, H> {
     pub(crate) fn on_eventual_request(&mut self, now: Now, reply_to: ReplyTo, body: Bytes) {
         let bytes = body.len() + JOB_OVERHEAD_BYTES;
-        let Ok(request) = Request::decode(body) else { return self.reject(reply_to, Status::Malformed) };
+        let Ok(request) = Request::decode(body) else { return self.replies().reject(reply_to, Status::Malformed) };
         let op = self.count_eventual_request(&request);
         let writes = if let Operations::Update(updates) = &request.operations { updates.len() } else { 0 };
         let (header, token) = (request.header, Token { reply_to: ReplyTo { op, ..reply_to }, bytes, writes });
         self.eventual.open_writes += writes;
-        self.wal.held.count_writes(writes);
+        self.wal.writes.count_writes(writes);
         self.eventual.request_bytes += bytes;
-        let state = self.eventual.states.get(&header.shard).filter(|state| state.replica.replica().is_some());
+        let state = self.shards.eventual.get(&header.shard).filter(|state| state.replica.replica().is_some());
         let status = match state.filter(|state| state.generation == header.generation) {
-            _ if self.failed.is_some() => Status::StoreFailed,
-            _ if self.cluster.is_awaiting_reset() => Status::Starting,
+            _ if self.env.failed.is_some() => Status::StoreFailed,
+            _ if self.env.is_awaiting_reset() => Status::Starting,
             _ if header.deadline_ms == 0 => Status::Expired,
             Some(state) => {
                 let (key, input) = (state.key(), Input::Client(ClientRequest::new(token, request, now)));
@@ -129,32 +130,23 @@ impl<H: Host> Store<H> {
             Operations::Inspect(_) | Operations::Scan(_) => return Operation::Other,
         };
         self.eventual.keys_read += reads.len() as u64;
-        if let Some(state) = self.eventual.states.get_mut(&request.header.shard) {
+        if let Some(state) = self.shards.eventual.get_mut(&request.header.shard) {
             let keys = reads.iter().chain(updates.iter().map(|(key, _)| key)).map(|key| (request.keyspace, &key[..]));
             self.meter.count_accesses((state.shard, &mut state.meter), access, reads.len() + updates.len(), keys);
         }
         op
     }
 
-    pub(crate) fn on_replication_frame(&mut self, conn: ConnId, from: StoreId, body: Bytes) {
-        let bytes = body.len();
-        match Message::decode(body) {
-            Ok(message) => {
-                if matches!(message.body, Body::Summary(_) | Body::Leaves(_) | Body::Page { .. }) {
-                    self.eventual.effects.counters.pull_bytes_received += bytes as u64;
-                }
-                self.queue_message(from, message, bytes);
-            }
-            Err(error) => {
-                self.log_malformed(from, "replication", error);
-                self.counters.bad_frames += 1;
-                self.host.close(conn);
-            }
+    /// Queues a peer's message, whose encoded size is `bytes`.
+    pub(crate) fn on_replication_message(&mut self, from: StoreId, message: Message, bytes: usize) {
+        if matches!(message.body, Body::Summary(_) | Body::Leaves(_) | Body::Page { .. }) {
+            self.eventual.effects.counters.pull_bytes_received += bytes as u64;
         }
+        self.queue_message(from, message, bytes);
     }
 
     pub(super) fn queue_message(&mut self, from: StoreId, message: Message, bytes: usize) {
-        let key = match self.eventual.states.get(&ShardId::HINTS) {
+        let key = match self.shards.eventual.get(&ShardId::HINTS) {
             Some(hints) if message.to == HINT_HOLDER => hints.key(),
             _ => ReplicaKey { shard: message.shard, id: message.to },
         };
@@ -163,13 +155,14 @@ impl<H: Host> Store<H> {
 
     fn queue_job(&mut self, job: Job) {
         let (lane, is_client) = (job.lane(), matches!(job.input, Input::Client(_)));
-        let is_full = self.eventual.queues.bytes > self.buffer_bytes() / if is_client { 8 } else { 2 };
+        let is_full = self.eventual.queues.bytes > self.env.buffer_bytes() / if is_client { 8 } else { 2 };
         if self.eventual.is_stopped {
             self.refuse_job(job, Status::StoreFailed);
-        } else if (is_full && lane != Lane::Control) || (is_client && lane == Lane::Write && self.is_memory_full()) {
+        } else if (is_full && lane != Lane::Control) || (is_client && lane == Lane::Write && self.env.is_memory_full())
+        {
             self.refuse_job(job, Status::Busy);
         } else {
-            self.wal.held.add_bytes(if lane == Lane::Write { job.bytes } else { 0 });
+            self.wal.writes.add_bytes(if lane == Lane::Write { job.bytes } else { 0 });
             let queues = &mut self.eventual.queues;
             (queues.bytes, queues.due_ns) = (queues.bytes + job.bytes, 0);
             queues.jobs[lane as usize].push_back(job);
@@ -182,7 +175,7 @@ impl<H: Host> Store<H> {
             Input::Peer(store, Message { shard, from, to, id, body }) => {
                 let is_pull = matches!(body, Body::Begin { .. } | Body::GetLeaves { .. } | Body::Fetch { .. });
                 let is_request = is_pull || matches!(body, Body::Replicate(_) | Body::Hint { .. } | Body::Compare(_));
-                if is_request && id != 0 && store != self.config.id {
+                if is_request && id != 0 && store != self.env.config.id {
                     self.send_replication(store, Message { shard, from: to, to: from, id, body: Body::Refused });
                 }
             }
@@ -210,9 +203,10 @@ impl<H: Host> Store<H> {
             let queue = lane as usize;
             // Only the end of a load makes room for the next one, and it wakes the queues.
             while self.eventual.queues.loads[queue] < LOADS_MAX && !self.eventual.queues.jobs[queue].is_empty() {
-                let is_overloaded = self.is_memory_full() || self.wal.is_backlogged(&self.config.limits);
+                let is_overloaded = self.env.is_memory_full() || self.wal.is_backlogged(&self.env.config.limits);
                 let queues = &mut self.eventual.queues;
-                if lane == Lane::Write && !self.wal.held.is_empty() && now.boot_ns < self.wal.held.next_deadline_ns() {
+                if lane == Lane::Write && self.wal.writes.has_held() && now.boot_ns < self.wal.writes.next_release_ns()
+                {
                     queues.is_held = true;
                     break;
                 }
@@ -234,8 +228,8 @@ impl<H: Host> Store<H> {
             matches!(&job.input, Input::Client(client) if !self.net.conns.is_open(client.token.reply_to.conn));
         // A small request can make its replica hold large objects until other nodes have answered.
         let held_bytes = self.eventual.request_bytes.saturating_sub(self.eventual.queues.bytes);
-        let lacks_memory = matches!(job.input, Input::Client(_)) && held_bytes > self.buffer_bytes() / 4;
-        let state = self.eventual.states.get(&job.key.shard).filter(|state| state.key() == job.key);
+        let lacks_memory = matches!(job.input, Input::Client(_)) && held_bytes > self.env.buffer_bytes() / 4;
+        let state = self.shards.eventual.get(&job.key.shard).filter(|state| state.key() == job.key);
         let state = match state.filter(|state| !state.replica.is_retiring) {
             _ if self.eventual.is_stopped => Err(Status::StoreFailed),
             _ if job.input.adds_objects() && self.wal.is_disk_full() => Err(Status::DiskFull),
@@ -246,12 +240,11 @@ impl<H: Host> Store<H> {
         let locals = match state.map(|state| (state, look_up(&state.tree, &job.input, loaded))) {
             Ok((_, Some(locals))) => locals,
             Ok((state, None)) => {
-                let (tree, index, mailbox) =
-                    (state.tree.clone(), state.replica.journal().sealed_index(), self.mailbox.clone());
+                let (tree, index) = (state.tree.clone(), state.replica.journal().sealed_index());
                 self.eventual.queues.loads[job.lane() as usize] += 1;
-                return self.host.spawn(async move {
+                return self.env.spawn(async move {
                     let locals = load(&tree, &job.input).await;
-                    mailbox.post(TaskResult::Eventual(Box::new(EventualTaskResult::Loaded(job, index, locals))));
+                    TaskResult::Eventual(Box::new(EventualTaskResult::Loaded(job, index, locals)))
                 });
             }
             Err(status) => {
@@ -288,7 +281,7 @@ impl<H: Host> Store<H> {
         self.eventual.queues.loads[job.lane() as usize] -= 1;
         self.eventual.queues.due_ns = 0;
         // A key that has changed since then is found in a memtable, unless a flush has moved it to a table.
-        if self.eventual.states.get(&job.key.shard).is_some_and(|state| state.tree.flushed_index() > index) {
+        if self.shards.eventual.get(&job.key.shard).is_some_and(|state| state.tree.flushed_index() > index) {
             locals.clear();
         }
         self.run_job(now, job, locals);

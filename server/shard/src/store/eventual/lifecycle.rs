@@ -2,10 +2,9 @@
 
 use super::{Leaderless, Machine};
 use crate::host::Host;
-use crate::store::Store;
-use crate::store::background::Maintenance;
-use crate::store::shard_state::{INTERNAL_KEYSPACE, ShardState, TreeWriter};
-use crate::store::slot::ReplicaKey;
+use crate::store::event::Event;
+use crate::store::handlers::EventualHandler;
+use crate::store::shard_state::{INTERNAL_KEYSPACE, Maintenance, ReplicaKey, ShardState, TreeWriter};
 use ringkv_core::eventual::{Hints, Replica};
 use ringkv_storage::disk::Disk;
 use ringkv_storage::error::StorageError;
@@ -119,13 +118,13 @@ pub(crate) async fn recover<D: Disk>(
     Ok(state)
 }
 
-impl<H: Host> Store<H> {
+impl<H: Host> EventualHandler<'_, H> {
     /// Starts a replica, or the hints, whose first record is durable.
     pub(crate) fn create_eventual(&mut self, now: Now, record: &ShardRecord) {
-        let checkpoint = (first_checkpoint(&self.map, record, self.host.random()), 0);
-        let tree = self.engine.tree(record.shard);
-        let state = build((&self.map, self.config.id), record, tree, checkpoint, self.host.random());
-        self.eventual.states.insert(record.shard, state);
+        let checkpoint = (first_checkpoint(&self.env.map, record, self.env.host.random()), 0);
+        let tree = self.env.engine.tree(record.shard);
+        let state = build((&self.env.map, self.env.config.id), record, tree, checkpoint, self.env.host.random());
+        self.shards.eventual.insert(record.shard, state);
         self.start_eventual(now, record.shard);
     }
 
@@ -135,9 +134,9 @@ impl<H: Host> Store<H> {
     }
 
     fn start_eventual(&mut self, now: Now, shard: ShardId) {
-        let Some(state) = self.eventual.states.get_mut(&shard) else { return };
+        let Some(state) = self.shards.eventual.get_mut(&shard) else { return };
         state.maintenance = Maintenance::new(now);
-        if let Some(observer) = &self.observer {
+        if let Some(observer) = &self.env.observer {
             observer.on_eventual_open(
                 shard,
                 state.replica.id,
@@ -151,7 +150,7 @@ impl<H: Host> Store<H> {
     /// Passes the store's new map to the replicas.
     pub(crate) fn follow_map_in_eventual(&mut self, now: Now) {
         for shard in self.eventual_shards() {
-            if is_eventual(&self.map, self.eventual.states[&shard].key()) {
+            if is_eventual(&self.env.map, self.shards.eventual[&shard].key()) {
                 self.step_replica(now, shard, Replica::follow_map);
             } else {
                 self.retire_eventual(now, shard);
@@ -161,25 +160,25 @@ impl<H: Host> Store<H> {
 
     fn retire_eventual(&mut self, now: Now, shard: ShardId) {
         self.step_replica(now, shard, Replica::abort_requests);
-        self.eventual.states.entry(shard).and_modify(|state| state.replica.is_retiring = true);
+        self.shards.eventual.entry(shard).and_modify(|state| state.replica.is_retiring = true);
     }
 
     /// Removes the replicas that can be deleted now, and returns them. Also returns whether others must go later.
     pub(crate) fn take_obsolete_eventual(&mut self, now: Now) -> (Vec<ReplicaKey>, bool) {
         let (mut obsolete, mut is_waiting) = (Vec::new(), false);
         for shard in self.eventual_shards() {
-            if self.eventual.states[&shard].replica.replica().is_some_and(|replica| !replica.is_listed()) {
+            if self.shards.eventual[&shard].replica.replica().is_some_and(|replica| !replica.is_listed()) {
                 is_waiting = true;
                 if self.step_replica(now, shard, |replica, cx| replica.may_delete(cx)) == Some(true) {
                     self.retire_eventual(now, shard);
                 }
             }
-            let state = &self.eventual.states[&shard];
+            let state = &self.shards.eventual[&shard];
             is_waiting |= state.replica.is_retiring;
             if state.replica.is_retiring && !state.maintenance.is_busy() {
                 obsolete.push(state.key());
                 self.eventual.transfers -= usize::from(state.replica.replica().is_some_and(Replica::is_transferring));
-                self.eventual.states.remove(&shard);
+                self.shards.eventual.remove(&shard);
             }
         }
         (obsolete, is_waiting)
@@ -195,12 +194,12 @@ impl<H: Host> Store<H> {
     /// Tells the replicas of the corruption that their trees have found, and logs new damage.
     pub(crate) fn check_eventual_damage(&mut self, now: Now) {
         for shard in self.eventual_shards() {
-            let is_corrupt = self.eventual.states[&shard].tree.corruption().is_some();
+            let is_corrupt = self.shards.eventual[&shard].tree.corruption().is_some();
             self.step_replica(now, shard, |replica, cx| replica.set_corrupt(cx, is_corrupt));
-            let Some(state) = self.eventual.states.get_mut(&shard) else { continue };
+            let Some(state) = self.shards.eventual.get_mut(&shard) else { continue };
             let damage = state.damage();
             let is_new = !std::mem::replace(&mut state.replica.is_reported, damage.is_some());
-            let (Some(damage), true, store) = (damage, is_new, self.config.id) else { continue };
+            let (Some(damage), true, store) = (damage, is_new, self.env.config.id) else { continue };
             self.counters.corruptions_found += u64::from(is_corrupt);
             if shard == ShardId::HINTS {
                 tracing::error!(
@@ -208,13 +207,13 @@ impl<H: Host> Store<H> {
                      anti-entropy delivers the writes instead"
                 );
                 state.replica.is_retiring = true;
-                self.cluster.reconcile_again();
+                self.events.push(Event::HintsDamaged);
             } else {
                 tracing::error!(
                     "the replica of shard {shard} on store {store} is damaged: {damage}; check the disk; the cluster \
                      rebuilds the replica if the shard has an intact one"
                 );
-                self.cluster.reporter.report_now();
+                self.events.push(Event::ReplicaDamaged);
             }
         }
     }

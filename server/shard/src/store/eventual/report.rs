@@ -1,18 +1,17 @@
 //! Describes the eventual replicas and the hints: to the meta leader, in status replies, and to the simulator.
 
 use crate::handle::ObjectsFuture;
-use crate::host::Host;
-use crate::store::Store;
-use ringkv_core::eventual::Counters;
+use crate::store::shard_state::Shards;
+use ringkv_storage::disk::Disk;
 use ringkv_wire::eventual::log::{OBJECTS, Phase};
 use ringkv_wire::eventual::object::{Object, ObjectKey};
 use ringkv_wire::eventual::status::{EventualStatus, ReplicaStatus};
-use ringkv_wire::ids::ShardId;
+use ringkv_wire::ids::{Now, ShardId};
 use ringkv_wire::msg::meta::StoreReport;
 
-impl<H: Host> Store<H> {
+impl<D: Disk> Shards<D> {
     pub(crate) fn add_eventual_to_report(&self, report: &mut StoreReport) {
-        for (&shard, state) in self.eventual.states.iter().filter(|_| !self.eventual.is_stopped) {
+        for (&shard, state) in &self.eventual {
             let held = state.replica.journal().state();
             let Some(replica) = state.replica.replica().filter(|replica| replica.is_listed()) else {
                 report.has_undelivered |= shard != ShardId::HINTS || held.objects > 0;
@@ -24,8 +23,8 @@ impl<H: Host> Store<H> {
         }
     }
 
-    pub(crate) fn eventual_status(&self) -> EventualStatus {
-        let (now, states) = (self.host.now(), &self.eventual.states);
+    pub(crate) fn eventual_status(&self, now: Now) -> EventualStatus {
+        let states = &self.eventual;
         let hints = states.get(&ShardId::HINTS).map(|hints| hints.replica.journal().state());
         let replicas = states
             .values()
@@ -34,14 +33,9 @@ impl<H: Host> Store<H> {
         EventualStatus { hints, hint_bytes, replicas: replicas.collect() }
     }
 
-    pub(crate) fn eventual_counters(&self) -> &Counters {
-        &self.eventual.effects.counters
-    }
-
     /// Starts to read all objects of the replica of `shard`. An object that cannot be decoded is left out.
     pub(crate) fn objects(&self, shard: ShardId) -> Option<ObjectsFuture> {
-        let state =
-            self.eventual.states.get(&shard).filter(|_| shard != ShardId::HINTS && !self.eventual.is_stopped)?;
+        let state = self.eventual.get(&shard).filter(|_| shard != ShardId::HINTS)?;
         let (held, mut iter) = (state.replica.journal().state().clone(), state.tree.iter());
         Some(Box::pin(async move {
             let mut objects = Vec::new();

@@ -2,8 +2,9 @@
 
 use super::EventualTaskResult;
 use crate::host::Host;
-use crate::store::slot::ReplicaKey;
-use crate::store::{Store, TaskResult};
+use crate::store::env::mailbox::TaskResult;
+use crate::store::handlers::EventualHandler;
+use crate::store::shard_state::ReplicaKey;
 use bytes::Bytes;
 use ringkv_core::eventual::{Rows, Scan};
 use ringkv_storage::disk::Disk;
@@ -19,12 +20,12 @@ const RANGE_BYTES: usize = 1 << 10;
 
 type Range = (Bytes, Option<Bytes>);
 
-impl<H: Host> Store<H> {
+impl<H: Host> EventualHandler<'_, H> {
     pub(super) fn start_scan(&mut self, key: ReplicaKey, Scan { ranges, is_salvage, purpose }: Scan) {
-        let (tree, mailbox) = (self.eventual.states[&key.shard].tree.clone(), self.mailbox.clone());
-        self.host.spawn(async move {
+        let tree = self.shards.eventual[&key.shard].tree.clone();
+        self.env.spawn(async move {
             let rows = scan(&tree, &ranges, is_salvage).await.ok();
-            mailbox.post(TaskResult::Eventual(Box::new(EventualTaskResult::Scanned(key, purpose, rows))));
+            TaskResult::Eventual(Box::new(EventualTaskResult::Scanned(key, purpose, rows)))
         });
     }
 }

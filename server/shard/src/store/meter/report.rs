@@ -4,8 +4,8 @@ use super::hot_keys::HotKey;
 use super::{Access, ReplicaMeter};
 use crate::host::Host;
 use crate::metrics::{BOUNDS_US, Gauges, Histogram, Operation, SILENCE_NS, StoreMetrics, Totals};
+use crate::store::Store;
 use crate::store::shard_state::ShardState;
-use crate::store::{DiskOf, Store};
 use ringkv_core::raft::ProgressState;
 use ringkv_wire::eventual::status::{EventualStatus, ReplicaStatus};
 use ringkv_wire::ids::{MemberId, Now, ShardId};
@@ -55,7 +55,7 @@ impl<H: Host> Store<H> {
         let of_raft = |state: &ShardState<_>| LoadJson::new(state.shard, &state.meter, Self::live_keys(state, now_ns));
         let of_eventual = |replica: &ReplicaStatus| {
             let keys = replica.objects.saturating_sub(replica.tombstones);
-            Some(LoadJson::new(replica.shard, &self.tree(replica.shard)?.meter, keys))
+            Some(LoadJson::new(replica.shard, &self.shards.tree(replica.shard)?.meter, keys))
         };
         MeterJson {
             uptime_ms: now_ns.saturating_sub(self.meter.opened_ns) / 1_000_000,
@@ -66,7 +66,7 @@ impl<H: Host> Store<H> {
     }
 
     pub(crate) fn metrics(&self) -> StoreMetrics {
-        let (now_ns, engine, wal) = (self.host.now().boot_ns, self.engine.stats(), self.wal.storage.stats());
+        let (now_ns, engine, wal) = (self.env.host.now().boot_ns, self.env.engine.stats(), self.wal.storage.stats());
         let mut counters = self.all_counters();
         counters.extend([
             ("wal_written_bytes", wal.written_bytes),
@@ -79,28 +79,28 @@ impl<H: Host> Store<H> {
         let of_store = Gauges {
             client_connections: (self.net.conns.len() - peers) as u64,
             peer_connections: peers as u64,
-            loop_lag_ns: self.timing.loop_lag_ns(),
+            loop_lag_ns: self.env.timing.loop_lag_ns(),
             wal_wait_ns: self.wal.oldest_submission_ns().map_or(0, |since_ns| now_ns.saturating_sub(since_ns)),
             wal_bytes: wal.bytes,
             table_bytes: engine.table_bytes,
             debt_bytes: engine.debt_bytes,
-            disk_full: self.lacks_space().into(),
+            disk_full: self.wal.lacks_space(&self.env).into(),
             memtable_bytes: (engine.memtable_bytes + engine.spare_bytes) as u64,
             cache_bytes: engine.cache_bytes,
             index_bytes: engine.mapped_bytes,
-            snapshots: self.consensus.snapshots_in_flight() as u64,
+            snapshots: self.snapshots.len() as u64,
             ..self.eventual_gauges(now_ns)
         };
         StoreMetrics {
             opened_ns: self.meter.opened_ns,
-            failure: self.failed.as_ref().map(|error| error.to_string()),
-            is_awaiting_reset: self.cluster.is_awaiting_reset(),
+            failure: self.env.failed.as_ref().map(|error| error.to_string()),
+            is_awaiting_reset: self.env.is_awaiting_reset(),
             totals: Totals { counters, ..self.meter.totals },
             gauges: self.shards.iter().map(|state| self.raft_gauges(state, now_ns)).fold(of_store, Gauges::merge),
         }
     }
 
-    fn raft_gauges(&self, state: &ShardState<DiskOf<H>>, now_ns: u64) -> Gauges {
+    fn raft_gauges(&self, state: &ShardState<H::Disk>, now_ns: u64) -> Gauges {
         let (status, is_leader) = (state.replica.status(), state.replica.is_leader());
         let mut voters = state.replica.followers();
         voters.retain(|peer| Self::votes(state, peer.member));
@@ -131,9 +131,9 @@ impl<H: Host> Store<H> {
     }
 
     fn eventual_gauges(&self, now_ns: u64) -> Gauges {
-        let EventualStatus { hints, hint_bytes, replicas } = self.eventual_status();
+        let EventualStatus { hints, hint_bytes, replicas } = self.shards.eventual_status(self.env.host.now());
         let age_ms = |replica: &ReplicaStatus| {
-            let since = &self.tree(replica.shard)?.meter.unagreed_since_ns;
+            let since = &self.shards.tree(replica.shard)?.meter.unagreed_since_ns;
             since.set(replica.agreed_ms.is_none().then(|| since.get().unwrap_or(now_ns)));
             replica.agreed_ms.or(since.get().map(|since_ns| now_ns.saturating_sub(since_ns) / 1_000_000))
         };
@@ -159,17 +159,17 @@ impl<H: Host> Store<H> {
         }
     }
 
-    fn is_voter(&self, state: &ShardState<DiskOf<H>>) -> bool {
-        Self::votes(state, MemberId { store: self.config.id, replica: state.replica.id() })
+    fn is_voter(&self, state: &ShardState<H::Disk>) -> bool {
+        Self::votes(state, MemberId { store: self.env.config.id, replica: state.replica.id() })
     }
 
-    fn votes(state: &ShardState<DiskOf<H>>, member: MemberId) -> bool {
+    fn votes(state: &ShardState<H::Disk>, member: MemberId) -> bool {
         let config = state.replica.config();
         config.voters.contains(&member) || config.outgoing.contains(&member)
     }
 
     /// Estimates the keys that clients have stored in a Raft replica.
-    fn live_keys(state: &ShardState<DiskOf<H>>, now_ns: u64) -> u64 {
+    fn live_keys(state: &ShardState<H::Disk>, now_ns: u64) -> u64 {
         let recent = state.meter.keys.get().filter(|&(_, at_ns)| now_ns < at_ns + KEYS_REUSE_NS);
         let (keys, at_ns) = recent.unwrap_or_else(|| {
             let own = if state.tree.flushed_index() > 0 { state.replica.session_record_count() } else { 0 };

@@ -1,4 +1,4 @@
-//! Inbound connections from clients and peers: handshake, request dispatch, replies and per-connection limits.
+//! Inbound connections from clients and peers: handshake, decoding, replies and per-connection limits.
 //!
 //! Each connection has a frame decoder and an output buffer. Replies and rejections are encoded directly into that
 //! buffer. The limits below, and those in `buffers`, bound the memory that slow or misbehaving clients can use.
@@ -6,21 +6,20 @@
 
 mod access;
 mod buffers;
+mod replies;
 
-use crate::host::{ConnId, Host, NetEvent};
+use crate::host::{ConnId, Host};
 use crate::metrics::Operation;
-use crate::store::Store;
+use crate::store::handlers::NetHandler;
 use crate::store::net::ReplyTo;
 use crate::store::net::shared_frames::SharedFrames;
-use crate::store::slot::Slot;
 use bytes::Bytes;
 use ringkv_core::access::{Principal, authorize};
-use ringkv_wire::access::Right;
+use ringkv_wire::codec::WireError;
 use ringkv_wire::frame::{self, Decoder, Kind, Message};
 use ringkv_wire::hello::{Link, Role};
 use ringkv_wire::ids::{Now, StoreId};
 use ringkv_wire::limits;
-use ringkv_wire::msg::client::{STATUS_HEADER_BYTES, StatusHeader, WriteResult, encode_write_reply};
 use ringkv_wire::status::Status;
 use std::collections::BTreeMap;
 
@@ -80,8 +79,19 @@ pub(crate) struct Conns {
     /// The bound on `total_backlog_bytes`, and twice the bound on `total_partial_bytes`.
     buffer_bytes: usize,
     refusals: buffers::Refusals,
+    /// The IDs of the requests that the connection being decoded has lost for lack of memory.
+    discarded: Vec<u64>,
     /// Time of the next search for connections whose token has expired, boot ns.
     next_credential_check_ns: u64,
+}
+
+/// A message that has passed access control and the limits of its connection.
+pub(crate) struct Inbound {
+    pub(crate) kind: Kind,
+    pub(crate) body: Bytes,
+    pub(crate) reply_to: ReplyTo,
+    /// The sender, if `kind` is one that only stores may send.
+    pub(crate) peer: StoreId,
 }
 
 impl Conn {
@@ -244,20 +254,9 @@ impl Conns {
     }
 }
 
-impl<H: Host> Store<H> {
-    pub(super) fn on_net_event(&mut self, now: Now, event: NetEvent) {
-        match event {
-            NetEvent::Opened { conn, hello, inbound: true } => self.on_handshake(now, conn, &hello),
-            NetEvent::Opened { conn, hello, inbound: false } => self.on_link_opened(now, conn, &hello),
-            NetEvent::Received { conn, bytes } => self.on_received(now, conn, bytes),
-            NetEvent::Closed { conn } => {
-                self.net.conns.remove(conn);
-                self.net.links.on_closed(now, conn, self.host.random());
-            }
-        }
-    }
-
-    fn on_received(&mut self, now: Now, conn: ConnId, bytes: Bytes) {
+impl<H: Host> NetHandler<'_, H> {
+    /// Passes `bytes` to the connection's decoder. The caller then takes all messages from [`Self::next_message`].
+    pub(crate) fn on_received(&mut self, now: Now, conn: ConnId, bytes: Bytes) {
         let Some(open) = self.net.conns.open.get_mut(&conn) else {
             self.counters.received_after_close += 1;
             return;
@@ -268,148 +267,88 @@ impl<H: Host> Store<H> {
         if open.partial_bytes > limits::FRAME_BYTES_MAX {
             self.announce_large_input(now, self.net.conns.total_partial_bytes + self.net.conns.peer_partial_bytes);
         }
-        let mut refused = Vec::new();
+    }
+
+    /// Returns the next complete message of `conn` that the store should handle. Messages are decoded one at a time,
+    /// because the reply to one counts toward the limits for the next.
+    pub(crate) fn next_message(&mut self, now: Now, conn: ConnId) -> Option<Inbound> {
         loop {
-            let client_room_bytes = self.net.conns.room_for_request();
-            let Some(open) = self.net.conns.open.get_mut(&conn) else { return };
+            let conns = &mut self.net.conns;
+            let client_room_bytes = conns.room_for_request();
+            let Some(open) = conns.open.get_mut(&conn) else {
+                conns.discarded.clear();
+                return None;
+            };
             let room_bytes = if open.role == Role::Store { usize::MAX } else { client_room_bytes };
-            match open.decoder.next_within(room_bytes, |_, id| refused.push(id)) {
+            match open.decoder.next_within(room_bytes, |_, id| conns.discarded.push(id)) {
                 Ok(None) => break,
-                Ok(Some(message)) => self.on_message(now, conn, message),
+                Ok(Some(message)) => {
+                    if let Some(inbound) = self.admit(now, conn, message) {
+                        return Some(inbound);
+                    }
+                }
                 Err(error) => {
                     tracing::warn!(
                         "closed a connection from {}, which sent an invalid frame: {error}; check its ringkv release \
                          and the network",
-                        self.remote_name(conn)
+                        self.env.remote_name(conn)
                     );
                     self.counters.bad_frames += 1;
                     self.net.conns.remove(conn);
-                    self.host.close(conn);
-                    return;
+                    self.env.host.close(conn);
                 }
             }
         }
         self.net.conns.update_partial_bytes(conn);
-        for id in refused {
+        for id in std::mem::take(&mut self.net.conns.discarded) {
             self.refuse_for_memory(ReplyTo { conn, id, part: None, received_ns: now.boot_ns, op: Operation::Other });
         }
+        None
     }
 
-    fn on_message(&mut self, now: Now, conn: ConnId, message: Message) {
-        let Some(open) = self.net.conns.open.get_mut(&conn) else { return };
+    /// Checks the sender's rights and the connection's limits. Returns `None` after it has refused the message.
+    fn admit(&mut self, now: Now, conn: ConnId, message: Message) -> Option<Inbound> {
+        let open = self.net.conns.open.get_mut(&conn)?;
         if open.principal.token().is_some_and(|token| token.has_expired(now.wall_ms)) {
-            return self.close_invalid_conns(now);
+            self.close_invalid_conns(now);
+            return None;
         }
-        let peer = open.peer;
         let op = match message.kind {
             Kind::Read => Operation::Read,
             Kind::Write => Operation::Write,
             _ => Operation::Other,
         };
         let reply_to = ReplyTo { conn, id: message.id, part: None, received_ns: now.boot_ns, op };
-        if let Err(denial) = authorize(&self.map, &open.principal, open.role, &message) {
-            return self.deny(reply_to, message.kind, denial);
+        if let Err(denial) = authorize(&self.env.map, &open.principal, open.role, &message) {
+            self.deny(reply_to, message.kind, denial);
+            return None;
         }
-        match message.kind {
-            Kind::Peer => self.on_peer_messages(now, conn, peer, message.body),
-            Kind::Snapshot => self.on_snapshot_message(now, conn, peer, message.body),
-            Kind::Progress => self.expect_large_input(message.id),
-            Kind::Meta => self.on_meta_frame(now, conn, peer, message.body),
-            Kind::Replication => self.on_replication_frame(conn, peer, message.body),
-            request => {
-                open.in_flight += 1;
-                let busy = open.in_flight > self.config.limits.in_flight_requests
-                    || self.host.backlog_bytes(conn) + open.buffered_bytes() > BACKLOG_BUSY_BYTES;
-                match request {
-                    _ if busy => self.reject(reply_to, Status::Busy),
-                    Kind::Write => self.on_write_request(reply_to, message.body),
-                    Kind::Read => self.on_read_request(now, reply_to, message.body),
-                    Kind::Query => self.on_query_request(now, reply_to, message.body),
-                    Kind::Eventual => self.on_eventual_request(now, reply_to, message.body),
-                    Kind::Map => self.on_map_request(reply_to, message.body),
-                    Kind::Admin => self.on_admin_request(reply_to, &message.body),
-                    Kind::Status => self.on_status_request(reply_to),
-                    _ => self.reject(reply_to, Status::Malformed),
-                }
+        // The messages of peers get no reply on this connection, so they are not in flight.
+        if !matches!(message.kind, Kind::Peer | Kind::Snapshot | Kind::Progress | Kind::Meta | Kind::Replication) {
+            open.in_flight += 1;
+            if open.in_flight > self.env.config.limits.in_flight_requests
+                || self.env.host.backlog_bytes(conn) + open.buffered_bytes() > BACKLOG_BUSY_BYTES
+            {
+                self.replies().reject(reply_to, Status::Busy);
+                return None;
             }
         }
+        Some(Inbound { kind: message.kind, body: message.body, reply_to, peer: open.peer })
     }
 
-    /// Replies to one part of a write, with one result per operation. The reply never waits for the other parts.
-    pub(crate) fn send_write_reply(&mut self, slot: Option<Slot>, reply_to: ReplyTo, results: &[WriteResult]) {
-        self.counters.writes += results.len() as u64;
-        self.meter.count_reply(reply_to);
-        let mut header = self.status_header(slot, Status::Ok);
-        header.store_us = reply_to.elapsed_us(self.host.now());
-        header.shard = reply_to.part.unwrap_or(header.shard);
-        if let Some(out) = self.net.conns.part_reply_buffer(reply_to.conn, Kind::WriteReply, reply_to.id) {
-            encode_write_reply(&header, results, out);
-        }
+    /// Closes the connection of a `peer` that has sent an invalid message of the kind `what`.
+    pub(crate) fn close_malformed(&mut self, conn: ConnId, peer: StoreId, what: &str, error: WireError) {
+        tracing::warn!(
+            "closed a connection from {}, which sent an invalid {what} message: {error}; run the same ringkv release \
+             on all nodes",
+            self.env.node_name(peer.node)
+        );
+        self.counters.bad_frames += 1;
+        self.env.host.close(conn);
     }
 
-    /// Rejects a request with a status that concerns no particular shard.
-    pub(crate) fn reject(&mut self, reply_to: ReplyTo, status: Status) {
-        self.reject_with(reply_to, self.status_header(None, status));
-    }
-
-    /// Rejects a request, or one of its parts, with `header`, and counts the rejection.
-    pub(crate) fn reject_with(&mut self, reply_to: ReplyTo, header: StatusHeader) {
-        self.counters.rejected += 1;
-        self.meter.count_rejection(reply_to.op, header.status);
-        match header.status {
-            Status::NotLeader => self.counters.redirects += 1,
-            Status::Busy => self.counters.busy += 1,
-            Status::DiskFull => self.counters.disk_full_rejected += 1,
-            Status::Unknown => self.counters.unknown_outcomes += 1,
-            _ => {}
-        }
-        // A rejection reports no store time, even if the header was prepared for a reply.
-        let header = StatusHeader { store_us: 0, ..header };
-        if let Some(shard) = reply_to.part {
-            let is_write = matches!(reply_to.op, Operation::Write | Operation::Command);
-            let kind = if is_write { Kind::WriteReply } else { Kind::ReadReply };
-            if let Some(out) = self.net.conns.part_reply_buffer(reply_to.conn, kind, reply_to.id) {
-                StatusHeader { shard, ..header }.encode(0, out);
-            }
-        } else if let Some(out) = self.net.conns.reply_buffer(reply_to.conn) {
-            frame::encode_with(Kind::Refused, reply_to.id, out, |out| header.encode(0, out));
-        }
-    }
-
-    /// Builds a reply header. With a `slot`, the header includes the shard's leader hint and applied index.
-    pub(crate) fn status_header(&self, slot: Option<Slot>, status: Status) -> StatusHeader {
-        let mut header = StatusHeader { epoch: self.map.epoch, ..StatusHeader::new(status) };
-        if let Some(state) = slot.and_then(|slot| self.shards.get(slot)) {
-            header.shard = state.shard;
-            header.generation = state.generation;
-            header.leader = state.replica.leader_hint();
-            // Only the leader knows the current log time.
-            if state.replica.is_leader() {
-                header.log_time_ms = state.replica.log_time_now(self.timing.iteration_start());
-            }
-            header.index = state.replica.applied();
-        }
-        header
-    }
-
-    /// Replies with the cluster map, or with only a header if the client's epoch is current. Only a node, or a token
-    /// that may add one, gets the map's secrets.
-    fn on_map_request(&mut self, reply_to: ReplyTo, body: Bytes) {
-        let epoch = body.get(..8).and_then(|b| b.try_into().ok()).map_or(0, u64::from_le_bytes);
-        let mut reply = Vec::with_capacity(STATUS_HEADER_BYTES + self.net.map_bytes().len());
-        self.status_header(None, Status::Ok).encode(0, &mut reply);
-        let Some(Conn { role, principal, version, .. }) = self.net.conns.open.get(&reply_to.conn) else { return };
-        if epoch < self.map.epoch {
-            if self.map.security.is_some() && principal.has(Right::Join) {
-                reply.extend_from_slice(self.net.map_bytes());
-            } else {
-                // Nodes fetch maps in the admin role, and must never adopt one with a lowered version.
-                let version = if *role == Role::Client { *version } else { self.map.version };
-                self.map.encode_for_client(self.net.map_bytes(), version, principal.token(), &mut reply);
-            }
-        }
-        if let Some(out) = self.net.conns.reply_buffer(reply_to.conn) {
-            frame::encode(Kind::MapReply, reply_to.id, &reply, out);
-        }
+    pub(crate) fn on_closed(&mut self, now: Now, conn: ConnId) {
+        self.net.conns.remove(conn);
+        self.net.links.on_closed(now, conn, self.env.host.random());
     }
 }

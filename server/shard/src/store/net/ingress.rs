@@ -4,10 +4,9 @@
 //! votes would queue behind the requests of thousands of clients, and followers would start needless elections.
 
 use crate::host::{Host, NetEvent};
-use crate::store::Store;
+use crate::store::env::Env;
 use crate::store::net::Net;
 use ringkv_wire::hello::Role;
-use ringkv_wire::ids::Now;
 use std::collections::VecDeque;
 
 /// Maximum deferred input, in multiples of one iteration's budget. The excess is processed at once. Iterations then
@@ -43,11 +42,41 @@ fn event_cost(event: &NetEvent) -> usize {
 }
 
 impl Net {
-    /// Takes all pending events from the host. Pass them to `process_net_events`, which reuses the vector.
+    /// Takes all pending events from the host. Return the emptied vector with [`Net::recycle_events`].
     pub(crate) fn take_events<H: Host>(&mut self, host: &H) -> Vec<NetEvent> {
         let mut events = std::mem::take(&mut self.ingress.scratch);
         host.take_events(&mut events);
         events
+    }
+
+    pub(crate) fn recycle_events(&mut self, events: Vec<NetEvent>) {
+        self.ingress.scratch = events;
+    }
+
+    /// Returns whether this iteration may process all `events` in their order, without [`Net::defer_client_event`].
+    pub(crate) fn fits_ingress_budget(&self, env: &Env<impl Host>, events: &[NetEvent]) -> bool {
+        !self.has_deferred_input() && events.iter().map(event_cost).sum::<usize>() <= env.config.limits.ingress_bytes
+    }
+
+    /// Queues a client's event, or returns a peer's event, which never waits.
+    pub(crate) fn defer_client_event(&mut self, event: NetEvent) -> Option<NetEvent> {
+        if self.is_peer_event(&event) {
+            return Some(event);
+        }
+        self.ingress.push(event);
+        None
+    }
+
+    /// Moves one budget of deferred input to `events`, and more if the backlog would exceed its maximum.
+    pub(crate) fn take_deferred(&mut self, env: &Env<impl Host>, events: &mut Vec<NetEvent>) {
+        let budget_bytes = env.config.limits.ingress_bytes;
+        let backlog_bytes_max = (budget_bytes * BACKLOG_ITERATIONS_MAX).min(env.buffer_bytes() / 4);
+        let left = self.ingress.bytes.saturating_sub(budget_bytes).min(backlog_bytes_max);
+        while self.ingress.bytes > left
+            && let Some(event) = self.ingress.pop()
+        {
+            events.push(event);
+        }
     }
 
     /// Returns whether client input is deferred. The next iteration must then run without waiting.
@@ -64,35 +93,5 @@ impl Net {
                 self.conns.is_peer(*conn) || self.links.is_link(*conn)
             }
         }
-    }
-}
-
-impl<H: Host> Store<H> {
-    /// Processes all peer events, and as many client events as the ingress budget allows.
-    pub(crate) fn process_net_events(&mut self, now: Now, mut events: Vec<NetEvent>) {
-        self.dispatch_or_defer(now, &mut events);
-        self.net.ingress.scratch = events;
-    }
-
-    fn dispatch_or_defer(&mut self, now: Now, events: &mut Vec<NetEvent>) {
-        let budget_bytes = self.config.limits.ingress_bytes;
-        if self.net.ingress.deferred.is_empty() && events.iter().map(event_cost).sum::<usize>() <= budget_bytes {
-            return events.drain(..).for_each(|event| self.on_net_event(now, event));
-        }
-        for event in events.drain(..) {
-            if self.net.is_peer_event(&event) {
-                self.on_net_event(now, event);
-            } else {
-                self.net.ingress.push(event);
-            }
-        }
-        // Process one budget of client input, and more if the backlog would exceed its maximum.
-        let backlog_bytes_max = (budget_bytes * BACKLOG_ITERATIONS_MAX).min(self.buffer_bytes() / 4);
-        let left = self.net.ingress.bytes.saturating_sub(budget_bytes).min(backlog_bytes_max);
-        while self.net.ingress.bytes > left {
-            let Some(event) = self.net.ingress.pop() else { return };
-            self.on_net_event(now, event);
-        }
-        self.counters.ingress_deferred += u64::from(self.net.has_deferred_input());
     }
 }

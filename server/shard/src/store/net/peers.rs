@@ -9,9 +9,10 @@
 
 use crate::config::StoreConfig;
 use crate::host::{ConnId, Host};
-use crate::store::Store;
-use crate::store::cluster::Exit;
+use crate::store::event::{Event, Exit};
+use crate::store::handlers::NetHandler;
 use crate::store::net::link_output::LinkOutput;
+use crate::store::shard_state::ReplicaKey;
 use ringkv_wire::address::Address;
 use ringkv_wire::frame::Kind;
 use ringkv_wire::hello::{HandshakeStatus, Hello, Link, Role};
@@ -315,12 +316,12 @@ impl PeerLinks {
     }
 }
 
-impl<H: Host> Store<H> {
+impl<H: Host> NetHandler<'_, H> {
     /// Connects the links that are due.
     pub(crate) fn connect_links(&mut self, now: Now) {
-        let (config, context) = (&self.config, &self.context);
+        let (config, context) = (&self.env.config, &self.env.context);
         let announced = |peer: StoreId| context.as_ref()?.announced_address(peer.node);
-        self.net.links.tick(now, &self.host, config, announced);
+        self.net.links.tick(now, &self.env.host, config, announced);
     }
 
     /// Closes the connections to addresses that their nodes no longer advertise. Over such a connection, a node could
@@ -328,46 +329,60 @@ impl<H: Host> Store<H> {
     /// because it could take seconds to time out.
     pub(crate) fn close_outdated_links(&self) {
         for (&(peer, _), peer_link) in &self.net.links.by_peer {
-            let (announced, address) = (|| self.context.as_ref()?.announced_address(peer.node), &peer_link.address);
+            let (announced, address) = (|| self.env.context.as_ref()?.announced_address(peer.node), &peer_link.address);
             let (conn, may_be_outdated) = match peer_link.state {
-                LinkState::Up { conn } => (conn, address.as_ref() != self.map.address(peer)),
+                LinkState::Up { conn } => (conn, address.as_ref() != self.env.map.address(peer)),
                 LinkState::Opening { conn } => (conn, announced().is_some_and(|new| Some(new) != peer_link.announced)),
                 LinkState::New | LinkState::Down { .. } => continue,
             };
-            if peer.node != self.config.id.node && may_be_outdated && *address != announced() {
-                self.host.close(conn);
+            if peer.node != self.env.config.id.node && may_be_outdated && *address != announced() {
+                self.env.host.close(conn);
             }
         }
     }
 
-    /// Handles the peer's reply to this store's hello.
-    pub(super) fn on_link_opened(&mut self, now: Now, conn: ConnId, hello: &Hello) {
-        let Some((peer, peer_link)) = self.net.links.find_by_conn(conn) else { return self.host.close(conn) };
+    /// Handles the peer's reply to this store's hello. Returns the peer if the link is established.
+    pub(crate) fn on_link_opened(&mut self, now: Now, conn: ConnId, hello: &Hello) -> Option<StoreId> {
+        let Some((peer, peer_link)) = self.net.links.find_by_conn(conn) else {
+            self.env.host.close(conn);
+            return None;
+        };
         if hello.status == HandshakeStatus::Accepted && hello.from == peer {
             (peer_link.state, peer_link.failures) = (LinkState::Up { conn }, 0);
             self.net.links.retry_now(peer);
-            self.consensus.on_link_up(now, peer);
-            self.pull_soon(now, Some(peer));
-            return self.compare_epochs(peer, hello.epoch);
+            return Some(peer);
         }
-        if hello.status == HandshakeStatus::Removed && hello.cluster == self.map.cluster {
-            self.cluster.exit = Some(Exit::Removed);
+        if hello.status == HandshakeStatus::Removed && hello.cluster == self.env.map.cluster {
+            self.events.push(Event::Exit(Exit::Removed));
         }
         if hello.status == HandshakeStatus::Outdated
-            && hello.cluster == self.map.cluster
-            && let Err(mismatch) = check_member(self.config.profile.versions, hello.versions.0)
+            && hello.cluster == self.env.map.cluster
+            && let Err(mismatch) = check_member(self.env.config.profile.versions, hello.versions.0)
         {
-            self.cluster.exit = Some(Exit::Version(mismatch));
-            return self.host.close(conn);
+            self.events.push(Event::Exit(Exit::Version(mismatch)));
+            self.env.host.close(conn);
+            return None;
         }
         // A new node is expected at the address of a replaced one, and a founder waits a few seconds for its cluster.
-        let is_expected = self.map.node(peer.node).is_some_and(|node| node.state == NodeState::Replaced)
+        let is_expected = self.env.map.node(peer.node).is_some_and(|node| node.state == NodeState::Replaced)
             || (hello.status == HandshakeStatus::NoCluster && peer_link.failures < 16);
         if !is_expected {
-            self.log_failed_link(peer, hello);
+            self.env.log_failed_link(peer, hello);
         }
-        self.host.close(conn);
-        self.net.links.on_closed(now, conn, self.host.random());
+        self.env.host.close(conn);
+        self.net.links.on_closed(now, conn, self.env.host.random());
+        None
+    }
+
+    /// Sends votes and acknowledgments whose state is durable.
+    ///
+    /// A deleted replica sends nothing, because its deletion may have discarded the records that were still queued.
+    pub(crate) fn send_synced_messages(&mut self, messages: Vec<(StoreId, PeerMessage)>) {
+        for (to, message) in messages {
+            if self.shards.slot_of(ReplicaKey { shard: message.shard, id: message.from }).is_some() {
+                self.net.links.send(to, Link::Control, message);
+            }
+        }
     }
 }
 

@@ -5,31 +5,38 @@
 //! a peer.
 
 use crate::host::Host;
-use crate::store::slot::ReplicaKey;
+use crate::store::env::Env;
+use crate::store::env::mailbox::TaskResult;
+use crate::store::shard_state::ReplicaKey;
 use crate::store::wal::WalState;
-use crate::store::{Store, TaskResult};
 use ringkv_storage::disk::Disk;
-use ringkv_storage::error::StorageError;
 use ringkv_storage::wal::Record;
-use ringkv_wire::hello::Link;
-use ringkv_wire::ids::{Now, StoreId};
+use ringkv_wire::ids::StoreId;
 use ringkv_wire::msg::peer::PeerMessage;
 use std::collections::VecDeque;
 use std::pin::Pin;
 
 /// The actions that wait for one batch to become durable.
 #[derive(Default)]
-struct AfterSync {
+pub(crate) struct AfterSync {
     /// Size of the batch's entries.
     bytes: usize,
     /// The time of the submission, boot ns.
-    submitted_ns: u64,
+    pub(crate) submitted_ns: u64,
     /// The sequence number to report as persisted to each Raft replica, or the log index for an eventual one.
-    persist_seqs: Vec<(ReplicaKey, u64)>,
+    pub(crate) persist_seqs: Vec<(ReplicaKey, u64)>,
     /// Messages that promise durability, such as votes and acknowledgments.
-    messages: Vec<(StoreId, PeerMessage)>,
+    pub(crate) messages: Vec<(StoreId, PeerMessage)>,
     /// Flushes and tree replacements, which must not get ahead of the WAL.
-    tasks: Vec<Pin<Box<dyn Future<Output = ()>>>>,
+    pub(crate) tasks: Vec<Pin<Box<dyn Future<Output = ()>>>>,
+}
+
+/// The outcome of [`WalState::submit`].
+pub(crate) enum Submission {
+    /// A task is writing the batch.
+    Started,
+    /// There was nothing to write. The caller sends these messages, because all that they promise is durable.
+    Empty(Vec<(StoreId, PeerMessage)>),
 }
 
 /// The batch being built and the batches in flight.
@@ -101,7 +108,7 @@ impl<D: Disk> WalState<D> {
 
     /// Returns whether no write is held, no record is queued and no batch is in flight.
     pub(crate) fn is_idle(&self) -> bool {
-        self.held.is_empty() && self.batches.pending.is_empty() && self.batches.records.is_empty()
+        !self.writes.has_held() && self.batches.pending.is_empty() && self.batches.records.is_empty()
     }
 
     /// Adds records to this iteration's batch.
@@ -126,69 +133,37 @@ impl<D: Disk> WalState<D> {
             None => host.spawn(task),
         }
     }
-}
 
-impl<H: Host> Store<H> {
     /// Submits the queued records as one batch. If there are none, the queued messages wait for the newest batch in
-    /// flight, or are sent at once if there is no such batch.
-    pub(crate) fn submit_wal_batch(&mut self) {
-        self.seal_eventual_entries();
-        let bytes = std::mem::take(&mut self.wal.unsubmitted_bytes);
-        let current = AfterSync { bytes, ..std::mem::take(&mut self.wal.batches.current) };
-        let records = std::mem::take(&mut self.wal.batches.records);
-        if self.failed.is_some() {
-            return;
+    /// flight. A failed store discards both.
+    pub(crate) fn submit(&mut self, env: &Env<impl Host>) -> Submission {
+        let bytes = std::mem::take(&mut self.unsubmitted_bytes);
+        let mut current = AfterSync { bytes, ..std::mem::take(&mut self.batches.current) };
+        let records = std::mem::take(&mut self.batches.records);
+        if env.failed.is_some() {
+            return Submission::Empty(Vec::new());
         }
         if records.is_empty() {
             assert!(current.persist_seqs.is_empty(), "a replica awaits a sync but queued no record");
-            match self.wal.batches.pending.back_mut() {
-                Some((_, batch)) => batch.messages.extend(current.messages),
-                None => self.send_synced_messages(current.messages),
+            if let Some((_, batch)) = self.batches.pending.back_mut() {
+                batch.messages.append(&mut current.messages);
             }
-            return;
+            return Submission::Empty(current.messages);
         }
-        self.background.on_wal_append(self.timing.iteration_start());
-        let batch_seq = self.wal.batches.push(AfterSync { submitted_ns: self.host.now().boot_ns, ..current });
-        let append = self.wal.storage.append(records);
-        let mailbox = self.mailbox.clone();
-        self.host.spawn(async move {
-            let result = append.await;
-            mailbox.post(TaskResult::WalSynced { batch_seq, result });
-        });
+        let batch_seq = self.batches.push(AfterSync { submitted_ns: env.host.now().boot_ns, ..current });
+        let append = self.storage.append(records);
+        env.spawn(async move { TaskResult::WalSynced { batch_seq, result: append.await } });
+        Submission::Started
     }
 
-    /// Sends votes and acknowledgments whose state is durable.
-    ///
-    /// A deleted replica sends nothing, because its deletion may have discarded the records that were still queued.
-    fn send_synced_messages(&mut self, messages: Vec<(StoreId, PeerMessage)>) {
-        for (to, message) in messages {
-            if self.shards.slot_of(ReplicaKey { shard: message.shard, id: message.from }).is_some() {
-                self.net.links.send(to, Link::Control, message);
-            }
-        }
+    /// Returns the follow-up actions of all batches up to `batch_seq`, which is durable, oldest first.
+    pub(crate) fn take_durable(&mut self, batch_seq: u64) -> Vec<AfterSync> {
+        self.request_maintenance();
+        self.batches.release_up_to(batch_seq)
     }
 
-    /// Releases the follow-up actions of all batches up to `batch_seq`. A WAL error is fatal for the store.
-    pub(crate) fn on_wal_synced(&mut self, now: Now, batch_seq: u64, result: Result<(), StorageError>) {
-        if let Err(error) = result {
-            self.wal.batches.pending.clear();
-            return self.fail(now, error);
-        }
-        if self.failed.is_some() {
-            return;
-        }
-
-        self.wal.request_maintenance();
-        for batch in self.wal.batches.release_up_to(batch_seq) {
-            self.meter.count_wal_sync(now.boot_ns.saturating_sub(batch.submitted_ns));
-            self.send_synced_messages(batch.messages);
-            for task in batch.tasks {
-                self.host.spawn(task);
-            }
-            for (key, persist_seq) in batch.persist_seqs {
-                self.on_persisted(now, key, persist_seq);
-                self.on_eventual_durable(now, key, persist_seq);
-            }
-        }
+    /// Drops the follow-up actions of all batches in flight, because a write has failed.
+    pub(crate) fn abandon_batches(&mut self) {
+        self.batches.pending.clear();
     }
 }

@@ -1,8 +1,8 @@
 //! Keeps a shard's change logs in step with the cluster map, and writes their records at apply.
 
 use crate::host::Host;
-use crate::store::Store;
-use crate::store::slot::Slot;
+use crate::store::handlers::RaftHandler;
+use crate::store::shard_state::Slot;
 use ringkv_core::change_log::{ChangeLogs, Recorder, StoredRecord};
 use ringkv_storage::disk::Disk;
 use ringkv_storage::tree::{Tree, Write};
@@ -13,17 +13,17 @@ use ringkv_wire::value::NEVER_MS;
 /// Minimum interval between two proposals of new settings for one shard, ns. It gives the first time to be applied.
 const PROPOSAL_INTERVAL_NS: u64 = 100_000_000;
 
-impl<H: Host> Store<H> {
+impl<H: Host> RaftHandler<'_, H> {
     /// Proposes the map's watch settings if this store leads the shard, and the shard does not have them.
     pub(crate) fn propose_watch_settings(&mut self, now: Now, slot: Slot) {
         let state = &mut self.shards[slot];
         let replica = &mut state.replica;
         let may_propose = replica.is_leader() && !replica.is_rebuilding() && !self.wal.is_disk_full();
         if may_propose
-            && now.boot_ns >= replica.next_watch_proposal_ns
-            && let Some(settings) = replica.change_logs().pending_settings(&self.map, state.shard.pool())
+            && now.boot_ns >= replica.leader_timers.next_watch_proposal_ns
+            && let Some(settings) = replica.change_logs().pending_settings(&self.env.map, state.shard.pool())
         {
-            replica.next_watch_proposal_ns = now.boot_ns + PROPOSAL_INTERVAL_NS;
+            replica.leader_timers.next_watch_proposal_ns = now.boot_ns + PROPOSAL_INTERVAL_NS;
             let mut body = Vec::new();
             settings.encode(&mut body);
             self.propose_internal(now, slot, EntryKind::Watch, body.into());

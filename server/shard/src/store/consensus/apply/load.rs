@@ -6,9 +6,9 @@
 
 use super::Batch;
 use crate::host::Host;
-use crate::store::shard_state::ShardState;
-use crate::store::slot::Slot;
-use crate::store::{Store, TaskResult};
+use crate::store::env::mailbox::TaskResult;
+use crate::store::handlers::ApplyHandler;
+use crate::store::shard_state::{ShardState, Slot};
 use bytes::Bytes;
 use futures_util::stream::{self, StreamExt, TryStreamExt};
 use ringkv_core::command::{Stored, reads};
@@ -112,7 +112,7 @@ pub(super) fn uncached<D: Disk>(tree: &Tree<D>, mut wanted: Vec<Wanted>) -> Vec<
     wanted
 }
 
-impl<H: Host> Store<H> {
+impl<H: Host> ApplyHandler<'_, H> {
     /// Returns the state of all keys that the commands of `batch` read, or `None` if one of them needs a disk read.
     #[inline]
     pub(super) fn gather_inputs(&self, slot: Slot, batch: &Batch<'_>) -> Option<Inputs> {
@@ -156,14 +156,13 @@ impl<H: Host> Store<H> {
         self.counters.apply_loads += 1;
         // Each lookup sees the tree as of this call. Sorted keys that share a block also share its disk read.
         let gets: Vec<_> = missing.into_iter().map(|wanted| (tree.get(wanted.keyspace, &wanted.key), wanted)).collect();
-        let mailbox = self.mailbox.clone();
-        self.host.spawn(async move {
+        self.env.spawn(async move {
             let gets = stream::iter(gets).map(async |(get, wanted)| {
                 let stored = get.await?.map(|it| Stored::copy(it.version, it.expiry_ms, &it.value, wanted.bytes));
                 Ok(((wanted.keyspace, wanted.key), Loaded { applied, stored }))
             });
             let loaded = gets.buffer_unordered(CONCURRENT_GETS_MAX).try_collect().await;
-            mailbox.post(TaskResult::Loaded { key, result: LoadResult { token, loaded } });
+            TaskResult::Loaded { key, result: LoadResult { token, loaded } }
         });
         token
     }

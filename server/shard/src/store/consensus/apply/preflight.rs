@@ -7,9 +7,10 @@
 use super::Batch;
 use super::load::{CONCURRENT_GETS_MAX, sort_and_merge, uncached, wanted_keys};
 use crate::host::Host;
+use crate::store::env::mailbox::TaskResult;
+use crate::store::handlers::WriteHandler;
 use crate::store::net::ReplyTo;
-use crate::store::slot::{ReplicaKey, Slot};
-use crate::store::{Store, TaskResult};
+use crate::store::shard_state::{ReplicaKey, Slot};
 use bytes::Bytes;
 use futures_util::stream::{self, StreamExt};
 use ringkv_core::command::reads;
@@ -43,13 +44,13 @@ pub(crate) struct PreflightResult {
     unreadable: BTreeSet<(KeyspaceId, Bytes)>,
 }
 
-impl<H: Host> Store<H> {
-    /// Returns whether a request must pass [`Store::start_preflight`] before it is proposed.
+impl<H: Host> WriteHandler<'_, H> {
+    /// Returns whether a request must pass [`WriteHandler::start_preflight`] before it is proposed.
     #[inline]
     pub(in crate::store::consensus) fn needs_preflight(&self, slot: Slot, batch: &Batch<'_>) -> bool {
         let state = &self.shards[slot];
         let reads_disk = || !uncached(&state.tree, wanted_keys(batch)).is_empty();
-        !state.replica.preflight.waiting.is_empty()
+        !state.replica.proposals.preflight.waiting.is_empty()
             || (!batch.commands.is_empty() && !state.replica.has_peers() && reads_disk())
     }
 
@@ -59,9 +60,9 @@ impl<H: Host> Store<H> {
         reply_to: ReplyTo,
         request: WriteRequest,
     ) {
-        let preflight = &mut self.shards[slot].replica.preflight;
+        let preflight = &mut self.shards[slot].replica.proposals.preflight;
         if preflight.bytes > WAITING_BYTES_MAX {
-            return self.reject_with(reply_to, self.status_header(Some(slot), Status::Busy));
+            return self.replies().reject_for(Some(slot), reply_to, Status::Busy);
         }
         preflight.bytes += request.body.len();
         preflight.waiting.push_back((reply_to, request));
@@ -73,7 +74,7 @@ impl<H: Host> Store<H> {
     fn read_waiting_keys(&self, slot: Slot) {
         let state = &self.shards[slot];
         let (mut wanted, mut requests) = (Vec::new(), 0);
-        for (_, request) in &state.replica.preflight.waiting {
+        for (_, request) in &state.replica.proposals.preflight.waiting {
             wanted.extend(Batch::decode(&request.body).iter().flat_map(wanted_keys));
             requests += 1;
             if wanted.len().max(requests) >= OPERATIONS_MAX {
@@ -82,11 +83,11 @@ impl<H: Host> Store<H> {
         }
         sort_and_merge(&mut wanted);
         let names: Vec<_> = uncached(&state.tree, wanted).iter().map(|key| key.name()).collect();
-        let (key, tree, mailbox) = (state.key(), state.tree.clone(), self.mailbox.clone());
-        self.host.spawn(async move {
+        let (key, tree) = (state.key(), state.tree.clone());
+        self.env.spawn(async move {
             let gets = stream::iter(names).map(async |name| tree.get(name.0, &name.1).await.is_err().then_some(name));
             let unreadable = gets.buffer_unordered(CONCURRENT_GETS_MAX).filter_map(std::future::ready).collect().await;
-            mailbox.post(TaskResult::Preflight { key, result: PreflightResult { requests, unreadable } });
+            TaskResult::Preflight { key, result: PreflightResult { requests, unreadable } }
         });
     }
 
@@ -95,17 +96,17 @@ impl<H: Host> Store<H> {
         let Some(slot) = self.shards.slot_of(key) else { return };
         if !result.unreadable.is_empty() {
             self.counters.unreadable += result.unreadable.len() as u64;
-            self.check_corruption(now, slot);
+            self.raft().check_corruption(now, slot);
         }
         for _ in 0..result.requests {
-            let Some((reply_to, request)) = self.shards[slot].replica.preflight.pop() else { break };
+            let Some((reply_to, request)) = self.shards[slot].replica.proposals.preflight.pop() else { break };
             match refusal(&request, &result.unreadable) {
-                Some(results) => self.send_write_reply(Some(slot), reply_to, &results),
+                Some(results) => self.replies().send_write_reply(Some(slot), reply_to, &results),
                 None => self.handle_write(now, reply_to, request, true),
             }
         }
         self.propose_open_entries(now);
-        if !self.shards[slot].replica.preflight.waiting.is_empty() {
+        if !self.shards[slot].replica.proposals.preflight.waiting.is_empty() {
             self.read_waiting_keys(slot);
         }
     }

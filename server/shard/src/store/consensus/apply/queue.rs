@@ -5,8 +5,8 @@
 use super::load::{LoadResult, LoadedKeys, sort_and_merge, wanted_keys};
 use super::{Batch, Blocked};
 use crate::host::Host;
-use crate::store::Store;
-use crate::store::slot::{ReplicaKey, Slot};
+use crate::store::handlers::ApplyHandler;
+use crate::store::shard_state::{ReplicaKey, Slot};
 use ringkv_storage::error::StorageError;
 use ringkv_wire::entry::{Entry, EntryKind};
 use ringkv_wire::ids::Now;
@@ -47,9 +47,9 @@ impl ApplyQueue {
     }
 }
 
-impl<H: Host> Store<H> {
+impl<H: Host> ApplyHandler<'_, H> {
     /// Applies the entry that follows the applied and the queued ones, or adds it to the queue.
-    pub(in crate::store::consensus) fn apply_or_queue(&mut self, slot: Slot, entry: Entry, token: u64) {
+    pub(super) fn apply_or_queue(&mut self, slot: Slot, entry: Entry, token: u64) {
         let is_first = self.shards[slot].replica.apply_queue.entries.is_empty();
         let blocked = match is_first.then(|| self.try_apply(slot, &entry, token)) {
             Some(Ok(())) => return,
@@ -131,16 +131,16 @@ impl<H: Host> Store<H> {
             let repair = &mut self.shards[slot].replica.repair;
             repair.state_lost = true;
             repair.corruption.get_or_insert(error);
-            self.check_corruption(now, slot);
+            self.raft().check_corruption(now, slot);
         } else {
             tracing::warn!(
                 "store {} cannot read a key of shard {} for a command, and will try again: {error}; if this lasts, \
                  check the disk",
-                self.config.id,
+                self.env.config.id,
                 self.shards[slot].shard
             );
         }
-        self.transfer_to_healthy_peer(now, slot);
+        self.raft().transfer_to_healthy_peer(now, slot);
     }
 
     /// Leaves all unapplied entries to the replay that follows a repair.
@@ -152,7 +152,7 @@ impl<H: Host> Store<H> {
     /// Drops the queue and the loaded keys. The clients of its entries retry, and learn the outcome from the leader.
     pub(in crate::store::consensus) fn clear_apply_queue(&mut self, slot: Slot) {
         for (_, token) in std::mem::take(&mut self.shards[slot].replica.apply_queue).entries {
-            self.fail_write(slot, token, Status::Unknown);
+            self.writes().fail_write(slot, token, Status::Unknown);
         }
         self.shards.mark_dirty(slot);
     }

@@ -4,17 +4,14 @@
 //! flush until it has a leader, and reads of any age would miss those keys for as long as an outage lasts.
 
 use crate::host::Host;
-use crate::store::Store;
+use crate::store::handlers::ReplicationHandler;
 use ringkv_core::raft::Input;
 use ringkv_storage::wal::Record;
 use ringkv_wire::ids::{Now, ShardId};
 
-impl<H: Host> Store<H> {
-    /// Appends the commit indexes that have risen. Nothing waits for these records.
-    pub(crate) fn record_commits(&mut self) {
-        if self.wal.is_disk_full() {
-            return;
-        }
+impl<H: Host> ReplicationHandler<'_, H> {
+    /// Queues the commit indexes that have risen. Nothing waits for these records.
+    pub(crate) fn queue_commit_records(&mut self) {
         for slot in self.shards.slots() {
             let (shard, replica) = (self.shards[slot].shard, &mut self.shards[slot].replica);
             // The entries that Raft has delivered are already queued for the WAL, so the record follows them.
@@ -25,8 +22,6 @@ impl<H: Host> Store<H> {
                 self.wal.queue_records([Record::Committed { shard, index }]);
             }
         }
-        // The records must reach the WAL before the deletion of a replica can.
-        self.submit_wal_batch();
     }
 
     /// Makes the replicas of a store that has just opened apply their logs up to the recorded commit indexes.
@@ -35,7 +30,7 @@ impl<H: Host> Store<H> {
             let replica = &self.shards[slot].replica;
             let index = replica.recovered_commit;
             if let Some(term) = replica.raft.term_at(index).filter(|_| index > replica.applied) {
-                self.step(slot, now, Input::Committed { index, term });
+                self.raft().step(slot, now, Input::Committed { index, term });
             }
         }
     }

@@ -6,9 +6,9 @@
 //! The survivor of a recovery installs its own tables in the same way. See `docs/design/recovery.md`.
 
 use crate::host::Host;
-use crate::store::Store;
 use crate::store::consensus::apply::session_table::session_records;
-use crate::store::slot::Slot;
+use crate::store::handlers::MembershipHandler;
+use crate::store::shard_state::Slot;
 use bytes::Bytes;
 use ringkv_core::raft::Input;
 use ringkv_core::sessions::Sessions;
@@ -33,11 +33,11 @@ pub(in crate::store::consensus) fn founders(info: &ShardInfo) -> Bytes {
     config.into()
 }
 
-impl<H: Host> Store<H> {
+impl<H: Host> MembershipHandler<'_, H> {
     /// Installs the first snapshot, if the replica in `slot` is an empty founder that needs it. A founder that misses
     /// the time while its shard is new takes the leader's snapshot instead.
     pub(in crate::store::consensus) fn install_first_snapshot(&mut self, now: Now, slot: Slot) {
-        let (map, state) = (self.map.clone(), &self.shards[slot]);
+        let (map, state) = (self.env.map.clone(), &self.shards[slot]);
         if !starts_from_snapshot(&map, state.shard) || state.replica.applied > 0 {
             return;
         }
@@ -49,10 +49,11 @@ impl<H: Host> Store<H> {
             return;
         }
         let at = FlushPoint { index, term: 1, log_time_ms: 0, config_index: index, config: founders(info) };
-        let (tree, sessions) = (state.tree.clone(), Sessions::new(self.config.limits.session_bytes));
-        self.abort_snapshot(now, self.shards[slot].key());
+        let (tree, sessions) = (state.tree.clone(), Sessions::new(self.env.config.limits.session_bytes));
+        let key = self.shards[slot].key();
+        self.snapshots().abort_snapshot(now, key);
         self.shards[slot].replica.split.inherit_from_ns = now.boot_ns + RETRY_NS;
-        self.start_installation(slot, at.clone(), None, async move {
+        self.snapshots().start_installation(slot, at.clone(), None, async move {
             tree.receive().install(at, &[]).await.map(|()| sessions)
         });
     }
@@ -60,7 +61,7 @@ impl<H: Host> Store<H> {
     /// Takes the next step if the replica in `slot` is a survivor below the first index: it applies its whole log, and
     /// then flushes at that index with itself as the only voter.
     pub(in crate::store::consensus) fn restart_survivor(&mut self, now: Now, slot: Slot) {
-        let (map, state) = (self.map.clone(), &self.shards[slot]);
+        let (map, state) = (self.env.map.clone(), &self.shards[slot]);
         let (replica, me, index) = (&state.replica, state.replica.raft.id(), map.first_index);
         let is_me = |listed: &ReplicaInfo| listed.role == ReplicaRole::Survivor && listed.member() == me;
         let Some(info) = map.shard(state.shard).filter(|info| info.replicas.iter().any(is_me)) else { return };
@@ -69,15 +70,15 @@ impl<H: Host> Store<H> {
         }
         let last = replica.raft.last_index();
         if let Some(term) = replica.raft.term_at(last).filter(|_| replica.raft.commit() < last) {
-            return self.step(slot, now, Input::Committed { index: last, term });
+            return self.raft().step(slot, now, Input::Committed { index: last, term });
         }
         // The children of a sealed replica need its tables at the seal.
-        let is_splitting = replica.seal().is_some() || self.local_parent(slot).is_some();
+        let is_splitting = replica.seal().is_some() || self.shards.local_parent(&self.env.map, slot).is_some();
         let is_free = replica.applied == last && !replica.is_rebuilding() && !state.maintenance.is_busy();
         if is_splitting || !is_free || now.boot_ns < replica.split.inherit_from_ns {
             return;
         }
-        let budget = self.config.limits.session_bytes;
+        let budget = self.env.config.limits.session_bytes;
         let Ok(sessions) = Sessions::decode(&replica.sessions.encode(), budget) else { return };
         let mut config = Vec::new();
         Configuration { revision: info.revision, ..Configuration::from_voters(&[me]) }.encode(&mut config);
@@ -85,6 +86,6 @@ impl<H: Host> Store<H> {
         let at = FlushPoint { index, term, log_time_ms, config_index: index, config: config.into() };
         let flush = state.tree.flush(at.clone(), session_records(&sessions, true));
         self.shards[slot].replica.split.inherit_from_ns = now.boot_ns + RETRY_NS;
-        self.start_installation(slot, at, None, async move { flush.await.map(|()| sessions) });
+        self.snapshots().start_installation(slot, at, None, async move { flush.await.map(|()| sessions) });
     }
 }

@@ -5,14 +5,13 @@
 
 use crate::host::Host;
 use crate::metrics::Operation;
-use crate::store::Store;
-use crate::store::lookup::{OnExpired, PendingRead, ReadTarget};
+use crate::store::consensus::requests::lookup::{OnExpired, PendingRead, ReadTarget};
+use crate::store::handlers::ReadHandler;
 use crate::store::net::ReplyTo;
-use crate::store::slot::Slot;
+use crate::store::shard_state::Slot;
 use bytes::Bytes;
 use ringkv_core::effects::ReadState;
 use ringkv_core::raft::Input;
-use ringkv_wire::entry::EntryKind;
 use ringkv_wire::ids::Now;
 use ringkv_wire::msg::client::{ReadBasis, ReadLevel, ReadRequest, RequestHeader};
 use ringkv_wire::msg::query::{QueryKind, QueryRequest};
@@ -22,13 +21,15 @@ use ringkv_wire::status::Status;
 /// lease alive, but cannot commit that entry. The read's other keys must not fail with it.
 const EXPIRY_WAIT_NS: u64 = 300_000_000;
 
-impl<H: Host> Store<H> {
+impl<H: Host> ReadHandler<'_, H> {
     /// Handles a read request, which has one part per shard.
     pub(crate) fn on_read_request(&mut self, now: Now, reply_to: ReplyTo, body: Bytes) {
-        let Ok(parts) = ReadRequest::decode_all(body) else { return self.reject(reply_to, Status::Malformed) };
+        let Ok(parts) = ReadRequest::decode_all(body) else {
+            return self.replies().reject(reply_to, Status::Malformed);
+        };
         self.net.conns.add_in_flight(reply_to.conn, parts.len() - 1);
         // Read the clock once for all parts.
-        let store_us = reply_to.elapsed_us(self.host.now());
+        let store_us = reply_to.elapsed_us(self.env.host.now());
         for ReadRequest { header, level, min_index, keys } in parts {
             let reply_to = ReplyTo { part: Some(header.shard), ..reply_to };
             let read = PendingRead::new(reply_to, &header, ReadTarget::Keys(keys));
@@ -39,9 +40,9 @@ impl<H: Host> Store<H> {
     /// Handles a scan page or a watch poll.
     pub(crate) fn on_query_request(&mut self, now: Now, reply_to: ReplyTo, body: Bytes) {
         let Ok(QueryRequest { header, level, min_index, query }) = QueryRequest::decode(body) else {
-            return self.reject(reply_to, Status::Malformed);
+            return self.replies().reject(reply_to, Status::Malformed);
         };
-        let store_us = reply_to.elapsed_us(self.host.now());
+        let store_us = reply_to.elapsed_us(self.env.host.now());
         let level =
             if query.kind == QueryKind::Watch && level.allows_stale() { ReadLevel::Linearizable } else { level };
         let op = if query.kind == QueryKind::Scan { Operation::Scan } else { Operation::Other };
@@ -50,7 +51,7 @@ impl<H: Host> Store<H> {
     }
 
     /// Serves a read of one shard immediately if the lease allows it, without a Raft step. Otherwise queues it for
-    /// [`Store::submit_reads`].
+    /// [`ReadHandler::submit_reads`].
     fn confirm_read(
         &mut self,
         now: Now,
@@ -64,9 +65,9 @@ impl<H: Host> Store<H> {
         {
             return self.on_stale_read(now, slot, read, level, min_index);
         }
-        let slot = match self.leader_slot(header.shard, header.generation) {
+        let slot = match self.shards.leader_slot(self.env, header.shard, header.generation) {
             Ok(slot) => slot,
-            Err((slot, status)) => return self.reject_with(read.reply_to, self.status_header(slot, status)),
+            Err((slot, status)) => return self.replies().reject_for(slot, read.reply_to, status),
         };
         let replica = &mut self.shards[slot].replica;
         let read_index = level == ReadLevel::ReadIndex;
@@ -78,27 +79,7 @@ impl<H: Host> Store<H> {
         {
             return self.serve_read(slot, PendingRead { basis: ReadBasis::Lease, ..read }, store_us);
         }
-        replica.reads_new[usize::from(read_index)].push(read);
-        self.shards.mark_dirty(slot);
-    }
-
-    /// Serves a confirmed read again, once log time has reached `expiry_ms` in an applied entry.
-    ///
-    /// The read has found a key whose TTL has run out by the leader's clock. Only applied log time may expire the key:
-    /// the next leader's clock may be lower, and the key would then return.
-    pub(crate) fn await_expiry(&mut self, slot: Slot, mut read: PendingRead, expiry_ms: u64) {
-        self.counters.reads_awaiting_expiry += 1;
-        let now = self.timing.iteration_start();
-        let replica = &self.shards[slot].replica;
-        let last = replica.raft.entry(replica.raft.last_index());
-        let is_in_log = replica.is_leader() && last.map_or(replica.log_time_ms, |entry| entry.log_time_ms) >= expiry_ms;
-        read.waited_from_ms = replica.log_time_now(now);
-        let will_advance = is_in_log
-            || (!self.wal.is_disk_full() && self.propose_internal(now, slot, EntryKind::AdvanceTime, Bytes::new()));
-        read.on_expired = if will_advance { OnExpired::Serve } else { OnExpired::Retry };
-        let replica = &mut self.shards[slot].replica;
-        let index = if will_advance { replica.raft.last_index() } else { 0 };
-        replica.reads_awaiting_apply.push((index, vec![read]));
+        replica.reads.new[usize::from(read_index)].push(read);
         self.shards.mark_dirty(slot);
     }
 
@@ -107,31 +88,31 @@ impl<H: Host> Store<H> {
         for at in 0..self.shards.dirty_slots().len() {
             let slot = self.shards.dirty_slots()[at];
             for class in 0..2 {
-                let reads = std::mem::take(&mut self.shards[slot].replica.reads_new[class]);
+                let reads = std::mem::take(&mut self.shards[slot].replica.reads.new[class]);
                 if reads.is_empty() {
                     continue;
                 }
                 let token = self.consensus.new_token();
-                self.shards[slot].replica.reads_awaiting_quorum.insert(token, reads);
-                self.step(slot, now, Input::Read { token, read_index: class == 1 });
+                self.shards[slot].replica.reads.awaiting_quorum.insert(token, reads);
+                self.raft().step(slot, now, Input::Read { token, read_index: class == 1 });
             }
         }
     }
 
     /// Handles Raft's decision on a batch of reads: a read index to wait for, or a rejection.
     pub(in crate::store::consensus) fn on_read_state(&mut self, slot: Slot, read_state: ReadState) {
-        let Some(mut reads) = self.shards[slot].replica.reads_awaiting_quorum.remove(&read_state.token) else {
+        let Some(mut reads) = self.shards[slot].replica.reads.awaiting_quorum.remove(&read_state.token) else {
             return self.answer_read_index_request(slot, &read_state);
         };
         match read_state.index {
             Ok(at) => {
                 let basis = if at.lease { ReadBasis::Lease } else { ReadBasis::ReadIndex };
                 reads.iter_mut().for_each(|read| read.basis = basis);
-                self.shards[slot].replica.reads_awaiting_apply.push((at.index, reads));
+                self.shards[slot].replica.reads.awaiting_apply.push((at.index, reads));
             }
             Err(rejection) => {
                 for read in reads {
-                    self.reject_from_raft(slot, read.reply_to, rejection);
+                    self.replies().reject_from_raft(slot, read.reply_to, rejection);
                 }
             }
         }
@@ -141,25 +122,24 @@ impl<H: Host> Store<H> {
     /// instead.
     pub(in crate::store::consensus) fn serve_confirmed_reads(&mut self, slot: Slot) {
         let replica = &mut self.shards[slot].replica;
-        if replica.reads_awaiting_apply.is_empty() || replica.installing {
+        if replica.reads.awaiting_apply.is_empty() || replica.installing {
             return;
         }
         if let Some(status) = replica.unavailable_status() {
-            let waiting = std::mem::take(&mut replica.reads_awaiting_apply);
-            for read in waiting.into_iter().flat_map(|(_, reads)| reads) {
-                self.reject_with(read.reply_to, self.status_header(Some(slot), status));
+            for read in replica.reads.take_confirmed() {
+                self.replies().reject_for(Some(slot), read.reply_to, status);
             }
             return;
         }
-        let (applied, now) = (replica.applied, self.host.now());
-        let waiting = std::mem::take(&mut replica.reads_awaiting_apply);
+        let (applied, now) = (replica.applied, self.env.host.now());
+        let waiting = std::mem::take(&mut replica.reads.awaiting_apply);
         for (mut index, mut reads) in waiting {
             let replica = &self.shards[slot].replica;
             // The entry that was to advance log time may never commit.
             let is_in_vain = |read: &PendingRead| read.on_expired == OnExpired::Serve && !replica.is_leader();
             if reads.first().is_some_and(is_in_vain) {
-                let header = self.status_header(Some(slot), Status::NotLeader);
-                reads.into_iter().for_each(|read| self.reject_with(read.reply_to, header));
+                let header = self.replies().status_header(Some(slot), Status::NotLeader);
+                reads.into_iter().for_each(|read| self.replies().reject_with(read.reply_to, header));
                 continue;
             }
             if let [read] = &mut reads[..]
@@ -170,7 +150,7 @@ impl<H: Host> Store<H> {
                 (index, read.on_expired) = (applied, OnExpired::Retry);
             }
             if index > applied {
-                self.shards[slot].replica.reads_awaiting_apply.push((index, reads));
+                self.shards[slot].replica.reads.awaiting_apply.push((index, reads));
                 continue;
             }
             for read in reads {

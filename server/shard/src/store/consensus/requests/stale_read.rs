@@ -4,10 +4,10 @@
 //! proof. A bounded read that finds no sufficient proof is held for the next one. See `docs/design/read-levels.md`.
 
 use crate::host::Host;
-use crate::store::Store;
 use crate::store::consensus::replica::RaftReplica;
-use crate::store::lookup::{OnExpired, PendingRead, ReadTarget};
-use crate::store::slot::Slot;
+use crate::store::consensus::requests::lookup::{OnExpired, PendingRead, ReadTarget};
+use crate::store::handlers::ReadHandler;
+use crate::store::shard_state::Slot;
 use ringkv_core::effects::ReadState;
 use ringkv_core::freshness::{Freshness, Proof, renewal_ns};
 use ringkv_core::raft::Input;
@@ -77,7 +77,7 @@ impl RaftReplica {
 
     /// Estimates the leader's log time at `now` from the newest proof, ms. Returns 0 without a proof.
     pub(crate) fn estimate_log_time_ms(&mut self, now: Now) -> u64 {
-        self.stale.freshness.proof(self.applied).map_or(0, |proof| proof.log_time_ms_at(now.boot_ns))
+        self.reads.stale.freshness.proof(self.applied).map_or(0, |proof| proof.log_time_ms_at(now.boot_ns))
     }
 }
 
@@ -87,21 +87,20 @@ impl StaleReads {
     }
 }
 
-impl<H: Host> Store<H> {
+impl<H: Host> ReadHandler<'_, H> {
     /// Returns the slot of the replica that handles a stale read here. Returns `None` if the read should take the path
     /// of a linearizable read, because this store leads the shard or cannot serve it at all.
-    pub(in crate::store::consensus) fn stale_read_slot(
-        &mut self,
-        now: Now,
-        header: &RequestHeader,
-        level: ReadLevel,
-    ) -> Option<Slot> {
-        let slot = self.replica_slot(header.shard, header.generation).ok()?;
+    pub(super) fn stale_read_slot(&mut self, now: Now, header: &RequestHeader, level: ReadLevel) -> Option<Slot> {
+        let slot = self.shards.replica_slot(self.env, header.shard, header.generation).ok()?;
         let replica = &mut self.shards[slot].replica;
         let has_lease = replica.raft.has_lease(now);
         if has_lease && replica.applied >= replica.raft.commit() {
             // The proof outlasts the leadership.
-            replica.stale.freshness.confirm(Proof { asked_ns: now.boot_ns, log_time_ms: replica.log_time_now(now) });
+            replica
+                .reads
+                .stale
+                .freshness
+                .confirm(Proof { asked_ns: now.boot_ns, log_time_ms: replica.log_time_now(now) });
         }
         // A read of any age must not wait for a quorum, nor for an entry that expires a key.
         let leads = if level == ReadLevel::Any { has_lease && !self.wal.is_disk_full() } else { replica.is_leader() };
@@ -109,19 +108,12 @@ impl<H: Host> Store<H> {
     }
 
     /// Serves, holds or refuses a read from the replica's own state.
-    pub(in crate::store::consensus) fn on_stale_read(
-        &mut self,
-        now: Now,
-        slot: Slot,
-        read: PendingRead,
-        level: ReadLevel,
-        min_index: u64,
-    ) {
+    pub(super) fn on_stale_read(&mut self, now: Now, slot: Slot, read: PendingRead, level: ReadLevel, min_index: u64) {
         let replica = &mut self.shards[slot].replica;
         if let Some(status) = replica.stale_read_refusal() {
             return self.refuse_stale_read(slot, &read, status);
         }
-        let proof = replica.stale.freshness.proof(replica.applied);
+        let proof = replica.reads.stale.freshness.proof(replica.applied);
         let ReadLevel::Bounded(bound) = level else {
             self.ask_for_read_index(now, slot, renewal_ns(now.boot_ns, u64::MAX));
             return self.serve_stale_read(slot, read, proof, OnExpired::Serve);
@@ -132,10 +124,10 @@ impl<H: Host> Store<H> {
             self.serve_stale_read(slot, bounded.read, proof, OnExpired::Retry);
         } else if replica.remote_leader().is_none() {
             self.refuse_stale_read(slot, &bounded.read, Status::NotLeader);
-        } else if replica.stale.held.len() >= HELD_READS_MAX {
+        } else if replica.reads.stale.held.len() >= HELD_READS_MAX {
             self.refuse_stale_read(slot, &bounded.read, Status::Busy);
         } else {
-            replica.stale.held.push(bounded);
+            replica.reads.stale.held.push(bounded);
             self.counters.follower_reads_held += 1;
             self.shards.mark_dirty(slot);
         }
@@ -144,14 +136,14 @@ impl<H: Host> Store<H> {
     /// Serves or refuses the held reads that need not wait any longer, and asks for a proof for the others.
     pub(in crate::store::consensus) fn serve_held_reads(&mut self, now: Now, slot: Slot) {
         let replica = &mut self.shards[slot].replica;
-        if replica.stale.held.is_empty() {
+        if replica.reads.stale.held.is_empty() {
             return;
         }
         let (refusal, applied, has_leader) =
             (replica.stale_read_refusal(), replica.applied, replica.remote_leader().is_some());
-        let proof = replica.stale.freshness.proof(applied);
+        let proof = replica.reads.stale.freshness.proof(applied);
         let mut newest_ns = None;
-        for held in std::mem::take(&mut replica.stale.held) {
+        for held in std::mem::take(&mut replica.reads.stale.held) {
             let received_ns = held.read.reply_to.received_ns;
             if refusal.is_none() && proof.is_some_and(|proof| held.accepts(proof, applied)) {
                 self.serve_stale_read(slot, held.read, proof, OnExpired::Retry);
@@ -160,11 +152,11 @@ impl<H: Host> Store<H> {
             } else {
                 newest_ns = Some(received_ns);
                 self.consensus.hold_ends_ns = self.consensus.hold_ends_ns.min(received_ns + HOLD_NS);
-                self.shards[slot].replica.stale.held.push(held);
+                self.shards[slot].replica.reads.stale.held.push(held);
             }
         }
         if let Some(since_ns) = newest_ns {
-            self.wal.held.hurry_appends();
+            self.wal.writes.hurry_appends();
             self.ask_for_read_index(now, slot, since_ns);
         }
     }
@@ -174,7 +166,7 @@ impl<H: Host> Store<H> {
         if now.boot_ns >= self.consensus.hold_ends_ns {
             self.consensus.hold_ends_ns = u64::MAX;
             for slot in self.shards.slots() {
-                if !self.shards[slot].replica.stale.held.is_empty() {
+                if !self.shards[slot].replica.reads.stale.held.is_empty() {
                     self.shards.mark_dirty(slot);
                 }
             }
@@ -188,22 +180,23 @@ impl<H: Host> Store<H> {
             self.counters.reads += keys.len() as u64;
             self.counters.follower_reads += if self.shards[slot].replica.is_leader() { 0 } else { keys.len() as u64 };
         }
-        let store_us = read.reply_to.elapsed_us(self.host.now());
+        let store_us = read.reply_to.elapsed_us(self.env.host.now());
         self.serve_read(slot, PendingRead { basis, on_expired, ..read }, store_us);
     }
 
     fn refuse_stale_read(&mut self, slot: Slot, read: &PendingRead, status: Status) {
         self.counters.follower_reads_refused += 1;
-        self.reject_with(read.reply_to, self.status_header(Some(slot), status));
+        self.replies().reject_for(Some(slot), read.reply_to, status);
     }
 
     /// Asks the leader for a read index, unless the replica has or expects a proof from `since_ns` or later.
     fn ask_for_read_index(&mut self, now: Now, slot: Slot, since_ns: u64) {
         let replica = &mut self.shards[slot].replica;
-        let leader = replica.remote_leader().filter(|_| replica.stale.freshness.should_ask(now.boot_ns, since_ns));
+        let leader =
+            replica.remote_leader().filter(|_| replica.reads.stale.freshness.should_ask(now.boot_ns, since_ns));
         let Some(leader) = leader else { return };
-        let id = self.host.random();
-        replica.stale.freshness.on_asked(now.boot_ns, id);
+        let id = self.env.host.random();
+        replica.reads.stale.freshness.on_asked(now.boot_ns, id);
         self.counters.read_index_requests += 1;
         self.send_to_member(slot, leader, PeerBody::ReadIndex { id });
     }
@@ -213,17 +206,18 @@ impl<H: Host> Store<H> {
         let replica = &mut self.shards[slot].replica;
         if replica.is_leader() && replica.is_voter(from) {
             let token = self.consensus.new_token();
-            replica.stale.follower_requests.insert(token, (from, id));
-            self.step(slot, now, Input::Read { token, read_index: false });
+            replica.reads.stale.follower_requests.insert(token, (from, id));
+            self.raft().step(slot, now, Input::Read { token, read_index: false });
         }
     }
 
     /// Sends Raft's decision to the follower that has asked for it, if there is one.
-    pub(in crate::store::consensus) fn answer_read_index_request(&mut self, slot: Slot, read_state: &ReadState) {
+    pub(super) fn answer_read_index_request(&mut self, slot: Slot, read_state: &ReadState) {
         let replica = &mut self.shards[slot].replica;
-        if let (Some((to, id)), Ok(at)) = (replica.stale.follower_requests.remove(&read_state.token), read_state.index)
+        if let (Some((to, id)), Ok(at)) =
+            (replica.reads.stale.follower_requests.remove(&read_state.token), read_state.index)
         {
-            let log_time_ms = replica.log_time_now(self.timing.iteration_start());
+            let log_time_ms = replica.log_time_now(self.env.timing.iteration_start());
             self.send_to_member(slot, to, PeerBody::ReadIndexReply { id, index: at.index, log_time_ms });
         }
     }
@@ -236,8 +230,8 @@ impl<H: Host> Store<H> {
         term: u64,
         (id, index, time_ms): (u64, u64, u64),
     ) {
-        if self.shards[slot].replica.stale.freshness.on_reply(id, index, time_ms) {
-            self.step(slot, now, Input::Committed { index, term });
+        if self.shards[slot].replica.reads.stale.freshness.on_reply(id, index, time_ms) {
+            self.raft().step(slot, now, Input::Committed { index, term });
         }
     }
 

@@ -5,10 +5,10 @@
 
 use crate::host::Host;
 use crate::metrics::Operation;
-use crate::store::Store;
 use crate::store::consensus::apply::Batch;
+use crate::store::handlers::WriteHandler;
 use crate::store::net::ReplyTo;
-use crate::store::slot::Slot;
+use crate::store::shard_state::Slot;
 use bytes::Bytes;
 use ringkv_core::raft::Input;
 use ringkv_core::sessions::ProposeDecision;
@@ -36,11 +36,13 @@ pub(in crate::store::consensus) struct OpenEntry {
     operations: usize,
 }
 
-impl<H: Host> Store<H> {
+impl<H: Host> WriteHandler<'_, H> {
     /// Holds the parts of a write request, one per shard, for the next group commit.
     pub(crate) fn on_write_request(&mut self, reply_to: ReplyTo, body: Bytes) {
         let message_bytes = body.len();
-        let Ok(parts) = WriteRequest::decode_all(body) else { return self.reject(reply_to, Status::Malformed) };
+        let Ok(parts) = WriteRequest::decode_all(body) else {
+            return self.replies().reject(reply_to, Status::Malformed);
+        };
         self.net.conns.add_in_flight(reply_to.conn, parts.len() - 1);
         for mut request in parts {
             // The log keeps the buffer of a large part. Only the part counts toward the memory budget, so it must be
@@ -48,11 +50,11 @@ impl<H: Host> Store<H> {
             if request.body.len() > FRAME_BYTES_MAX && request.body.len() < message_bytes / 4 * 3 {
                 request.body = Bytes::copy_from_slice(&request.body);
             }
-            self.wal.held.add_request(ReplyTo { part: Some(request.header.shard), ..reply_to }, request);
+            self.wal.writes.add_request(ReplyTo { part: Some(request.header.shard), ..reply_to }, request);
         }
     }
 
-    /// Answers a request, or adds it to its shard's open entry. The caller then calls [`Store::propose_open_entries`].
+    /// Answers a request, or adds it to its shard's open entry. The caller then calls [`Self::propose_open_entries`].
     /// `has_passed_preflight` is true if the request arrives here for the second time.
     pub(crate) fn handle_write(
         &mut self,
@@ -61,33 +63,35 @@ impl<H: Host> Store<H> {
         request: WriteRequest,
         has_passed_preflight: bool,
     ) {
+        // The checks go from the permanent causes of a rejection to the temporary ones, so that a client does not retry
+        // a request that can never succeed.
         let header = request.header;
-        let slot = match self.leader_slot(header.shard, header.generation) {
+        let slot = match self.shards.leader_slot(self.env, header.shard, header.generation) {
             Ok(slot) => slot,
-            Err((slot, status)) => return self.reject_with(reply_to, self.status_header(slot, status)),
+            Err((slot, status)) => return self.replies().reject_for(slot, reply_to, status),
         };
         let is_valid = |batch: &Batch<'_>| batch.operations.requests.len() == 1 && !self.has_foreign_key(batch);
         let Some(batch) = Batch::decode(&request.body).ok().filter(is_valid) else {
-            return self.reject(reply_to, Status::Malformed);
+            return self.replies().reject(reply_to, Status::Malformed);
         };
         let (ops, has_commands) = (&batch.operations, batch.commands().next().is_some());
         let reply_to = if has_commands { ReplyTo { op: Operation::Command, ..reply_to } } else { reply_to };
         if header.deadline_ms == 0 {
-            return self.reject_with(reply_to, self.status_header(Some(slot), Status::Expired));
+            return self.replies().reject_for(Some(slot), reply_to, Status::Expired);
         }
-        let (state, map) = (&self.shards[slot], &self.map);
+        let (state, map) = (&self.shards[slot], &self.env.map);
         let keys = ops.ops.iter().map(|op| LookupKey::new(op.keyspace, op.key));
         if let Some(status) = keys.filter_map(|key| state.check_ownership(map, header.epoch, key)).next() {
-            return self.reject_with(reply_to, self.status_header(Some(slot), status));
+            return self.replies().reject_for(Some(slot), reply_to, status);
         }
         // Check for duplicates before checking the load, so that a retry learns its outcome even from an overloaded
         // store.
         if let Err(results) = self.check_sessions(now, slot, ops) {
             results.iter().for_each(|result| self.count_unexecuted(result));
-            return self.send_write_reply(Some(slot), reply_to, &results);
+            return self.replies().send_write_reply(Some(slot), reply_to, &results);
         }
         if self.wal.is_disk_full() {
-            return self.reject_with(reply_to, self.status_header(Some(slot), Status::DiskFull));
+            return self.replies().reject_for(Some(slot), reply_to, Status::DiskFull);
         }
         // Commands and change records depend on log time, which a new leader knows only after its first round trip.
         let replica = &self.shards[slot].replica;
@@ -97,7 +101,7 @@ impl<H: Host> Store<H> {
         ops.ops.iter().for_each(|op| _ = weight.add_and_check(op.weight()));
         let lacks_memory = self.has_too_many_proposals() || self.may_copy_too_much(reply_to, weight.value_reads);
         if is_early || self.is_overloaded(slot) || lacks_memory {
-            return self.reject_with(reply_to, self.status_header(Some(slot), Status::Busy));
+            return self.replies().reject_for(Some(slot), reply_to, Status::Busy);
         }
         if !has_passed_preflight && self.needs_preflight(slot, &batch) {
             return self.start_preflight(slot, reply_to, request);
@@ -109,15 +113,15 @@ impl<H: Host> Store<H> {
     /// copy 64 KiB into the reply or into the memtables of all replicas.
     fn may_copy_too_much(&self, reply_to: ReplyTo, value_reads: usize) -> bool {
         value_reads > 0
-            && (self.consensus.pending_weight.value_reads * READ_VALUE_BYTES_MAX > self.buffer_bytes()
-                || self.net.conns.is_backlogged(&self.host, reply_to.conn))
+            && (self.consensus.pending_weight.value_reads * READ_VALUE_BYTES_MAX > self.env.buffer_bytes()
+                || self.net.conns.is_backlogged(&self.env.host, reply_to.conn))
     }
 
     /// Returns whether a command has keys with different routing keys. Otherwise all its keys belong to the shard of
     /// its first key, also after a split.
     fn has_foreign_key(&self, batch: &Batch<'_>) -> bool {
         batch.commands().any(|(keyspace, command)| {
-            let info = self.map.keyspaces.iter().find(|info| info.id == keyspace);
+            let info = self.env.map.keyspaces.iter().find(|info| info.id == keyspace);
             info.is_some_and(|info| command.foreign_key(info.routing).is_some())
         })
     }
@@ -126,10 +130,11 @@ impl<H: Host> Store<H> {
     /// session table.
     fn is_overloaded(&self, slot: Slot) -> bool {
         let replica = &self.shards[slot].replica;
-        self.is_memory_full()
+        self.env.is_memory_full()
             || replica.apply_queue.is_full()
-            || self.wal.is_backlogged(&self.config.limits)
-            || replica.sessions.bytes() + replica.pending_operations * OUTCOME_BYTES > self.config.limits.session_bytes
+            || self.wal.is_backlogged(&self.env.config.limits)
+            || replica.sessions.bytes() + replica.proposals.operations * OUTCOME_BYTES
+                > self.env.config.limits.session_bytes
     }
 
     /// Returns `Ok` if any operation is new, or `Err` with all results if the session table can answer the whole
@@ -173,20 +178,20 @@ impl<H: Host> Store<H> {
         body: Bytes,
         (weight, operations): (Weight, usize),
     ) {
-        let open = &self.shards[slot].replica.open_entry;
+        let open = &self.shards[slot].replica.proposals.open_entry;
         let mut sum = open.weight;
         if !sum.add_and_check(weight) || open.bytes + body.len() > SHARED_ENTRY_BYTES_MAX {
             self.propose_open_entry(now, slot);
             sum = weight;
         }
-        self.memory.count_proposal(body.len());
+        self.consensus.proposed_bytes += body.len();
         self.wal.add_unsubmitted(body.len());
         self.consensus.pending_weight.keys += operations;
         self.consensus.pending_weight.value_reads += weight.value_reads;
         self.shards.mark_dirty(slot);
         let replica = &mut self.shards[slot].replica;
-        replica.pending_operations += operations;
-        let open = &mut replica.open_entry;
+        replica.proposals.operations += operations;
+        let open = &mut replica.proposals.open_entry;
         (open.weight, open.operations, open.bytes) = (sum, open.operations + operations, open.bytes + body.len());
         open.bodies.push(body);
         open.replies.push(reply_to);
@@ -204,7 +209,7 @@ impl<H: Host> Store<H> {
 
     fn propose_open_entry(&mut self, now: Now, slot: Slot) {
         let replica = &mut self.shards[slot].replica;
-        let OpenEntry { bodies, replies, weight, operations, .. } = std::mem::take(&mut replica.open_entry);
+        let OpenEntry { bodies, replies, weight, operations, .. } = std::mem::take(&mut replica.proposals.open_entry);
         // Copy the bodies. The Raft log and the memtable keep them for long, and must not pin the receive buffers.
         // A message of several frames already has a buffer of its own.
         let body = match &bodies[..] {
@@ -213,18 +218,34 @@ impl<H: Host> Store<H> {
             small => Bytes::from(small.concat()),
         };
         let (token, body_crc) = (self.consensus.new_token(), ringkv_wire::checksum(&body));
-        replica.pending_writes.insert(token, (replies, Weight { keys: operations, ..weight }));
+        replica.proposals.pending.insert(token, (replies, Weight { keys: operations, ..weight }));
         self.counters.write_entries += 1;
-        self.step(slot, now, Input::Propose { kind: EntryKind::Operations, body, body_crc, token });
+        self.raft().step(slot, now, Input::Propose { kind: EntryKind::Operations, body, body_crc, token });
     }
 
     /// Removes a pending proposal, and returns the destination of each of its requests' replies.
     pub(in crate::store::consensus) fn take_writes(&mut self, slot: Slot, token: u64) -> Vec<ReplyTo> {
         let replica = &mut self.shards[slot].replica;
-        let (replies, weight) = replica.pending_writes.remove(&token).unwrap_or_default();
-        replica.pending_operations -= weight.keys;
+        let (replies, weight) = replica.proposals.pending.remove(&token).unwrap_or_default();
+        replica.proposals.operations -= weight.keys;
         self.consensus.pending_weight.keys -= weight.keys;
         self.consensus.pending_weight.value_reads -= weight.value_reads;
         replies
+    }
+
+    /// Returns whether too many bytes wait for a quorum. Only leaders count: a leader without a quorum steps down, so
+    /// its entries do not block the other shards for long.
+    fn has_too_many_proposals(&mut self) -> bool {
+        if self.consensus.proposed_bytes > self.env.buffer_bytes() {
+            let leaders = self.shards.iter().filter(|state| state.replica.is_leader());
+            self.consensus.proposed_bytes = leaders.map(|state| state.replica.uncommitted_bytes()).sum();
+        }
+        self.consensus.proposed_bytes > self.env.buffer_bytes()
+    }
+
+    pub(in crate::store::consensus) fn fail_write(&mut self, slot: Slot, token: u64, status: Status) {
+        for reply_to in self.take_writes(slot, token) {
+            self.replies().reject_for(Some(slot), reply_to, status);
+        }
     }
 }

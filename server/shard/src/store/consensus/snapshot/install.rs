@@ -5,9 +5,10 @@ use super::rate::Round;
 use crate::host::Host;
 use crate::store::consensus::apply::session_table::load_sessions;
 use crate::store::consensus::replica::Repair;
-use crate::store::shard_state::ShardState;
-use crate::store::slot::{ReplicaKey, Slot};
-use crate::store::{Store, TaskResult};
+use crate::store::env::mailbox::TaskResult;
+use crate::store::event::Event;
+use crate::store::handlers::SnapshotHandler;
+use crate::store::shard_state::{ReplicaKey, ShardState, Slot};
 use ringkv_core::raft::Input;
 use ringkv_core::sessions::Sessions;
 use ringkv_storage::error::StorageError;
@@ -33,20 +34,20 @@ pub(in crate::store::consensus) struct Source {
     round: Round,
 }
 
-impl<H: Host> Store<H> {
+impl<H: Host> SnapshotHandler<'_, H> {
     /// Installs a completely received snapshot, as a Raft snapshot or as a repair. If another task is using the tree,
-    /// [`Store::snapshot_tick`] retries later.
+    /// [`SnapshotHandler::snapshot_tick`] retries later.
     pub(super) fn install_snapshot(&mut self, slot: Slot, key: ReplicaKey) {
         let ShardState { maintenance, replica, .. } = &self.shards[slot];
         if maintenance.is_busy() || replica.is_busy() {
             return;
         }
-        let Some(incoming) = self.consensus.snapshots.incoming.remove(&key) else { return };
+        let Some(incoming) = self.snapshots.incoming.remove(&key) else { return };
         let (index, term) = (incoming.flush_point.index, incoming.flush_point.term);
         let needed = replica.raft.needs_snapshot(index, term);
         if !needed && self.can_repair_from(slot, index, term) {
             if let Some(pending) = self.replace_tree(slot, incoming) {
-                self.consensus.snapshots.incoming.insert(key, pending);
+                self.snapshots.incoming.insert(key, pending);
             }
             return;
         }
@@ -59,7 +60,7 @@ impl<H: Host> Store<H> {
         let source = Source { from: incoming.from, snapshot: incoming.snapshot, round: incoming.round };
         let ids: Vec<_> = incoming.tables.iter().map(|t| t.id).collect();
         let Some(receiver) = Rc::into_inner(incoming.receiver) else { return };
-        let budget = self.config.limits.session_bytes;
+        let budget = self.env.config.limits.session_bytes;
         self.start_installation(slot, at.clone(), Some(source), async move {
             receiver.install(at, &ids).await?;
             load_sessions(&tree, budget).await
@@ -75,10 +76,10 @@ impl<H: Host> Store<H> {
         install: impl Future<Output = Result<Sessions, StorageError>> + 'static,
     ) {
         self.shards[slot].replica.installing = true;
-        let (installation, mailbox) = (Installation { key: self.shards[slot].key(), at, source }, self.mailbox.clone());
-        self.host.spawn(async move {
+        let installation = Installation { key: self.shards[slot].key(), at, source };
+        self.env.spawn(async move {
             let result = install.await;
-            mailbox.post(TaskResult::Snapshot(SnapshotTaskResult::Installed { installation, result }));
+            TaskResult::Snapshot(SnapshotTaskResult::Installed { installation, result })
         });
     }
 
@@ -94,19 +95,21 @@ impl<H: Host> Store<H> {
         let state = &mut self.shards[slot];
         assert!(state.replica.installing, "a snapshot installation finished without being started");
         state.replica.installing = false;
-        if self.failed.is_some() {
+        if self.env.failed.is_some() {
             return; // The store acknowledges nothing now. Recovery will find the tables ahead of the WAL.
         }
         let sessions = match result {
             Ok(sessions) => sessions,
             // The tables were replaced, but the state in memory cannot be made to match them.
-            Err(error) if state.tree.flushed().is_some_and(|f| f.index == at.index) => return self.fail(now, error),
+            Err(error) if state.tree.flushed().is_some_and(|f| f.index == at.index) => {
+                return self.events.push(Event::Failed(error));
+            }
             Err(error) => {
                 self.counters.snapshots_interrupted += 1;
                 tracing::warn!(
                     "store {} cannot install the tables of shard {}, and will try again: {error}; if this lasts, \
                      check the disk",
-                    self.config.id,
+                    self.env.config.id,
                     key.shard
                 );
                 return source.into_iter().for_each(|it| self.send_snapshot_aborted(key, it.from, it.snapshot));
@@ -134,20 +137,20 @@ impl<H: Host> Store<H> {
         };
         // The tables are already durable. After a crash before this record, recovery finds them ahead of the WAL.
         self.wal.queue_records([Record::ShardState(record)]);
-        self.clear_apply_queue(slot);
+        self.apply().clear_apply_queue(slot);
         let (index, config) = (at.index, (at.config_index, config));
         let input = Input::SnapshotInstalled { index, term: at.term, log_time_ms: at.log_time_ms, config };
-        self.step(slot, now, input);
+        self.raft().step(slot, now, input);
         self.wal.storage.set_flushed_index(key.shard, index);
-        if let Some(observer) = &self.observer {
+        if let Some(observer) = &self.env.observer {
             observer.on_flush(key.shard, index);
         }
         let Some(Source { from, snapshot, round }) = source else {
-            return self.counters.splits_installed += u64::from(self.map.parent_of(key.shard).is_some());
+            return self.counters.splits_installed += u64::from(self.env.map.parent_of(key.shard).is_some());
         };
         self.keep_tables(now, slot, None, Some(from), Some(round));
         self.counters.snapshots_installed += 1;
-        tracing::debug!(store = %self.config.id, shard = %key.shard, index, "snapshot installed");
+        tracing::debug!(store = %self.env.config.id, shard = %key.shard, index, "snapshot installed");
         let body = SnapshotBody::Installed { index };
         self.send_snapshot_message(key, from, snapshot, body);
     }

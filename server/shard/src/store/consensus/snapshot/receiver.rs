@@ -4,8 +4,9 @@ use super::rate::{Round, chunk_bytes};
 use super::window::Window;
 use super::{SILENCE_NS, SnapshotTaskResult, has_free_slot};
 use crate::host::Host;
-use crate::store::slot::{ReplicaKey, Slot};
-use crate::store::{Store, TaskResult};
+use crate::store::env::mailbox::TaskResult;
+use crate::store::handlers::SnapshotHandler;
+use crate::store::shard_state::{ReplicaKey, Slot};
 use bytes::Bytes;
 use ringkv_storage::disk::Disk;
 use ringkv_storage::tree::{CompactionHold, FlushPoint, SnapshotReceiver};
@@ -89,20 +90,21 @@ impl<D: Disk> IncomingSnapshot<D> {
     }
 }
 
-impl<H: Host> Store<H> {
+impl<H: Host> SnapshotHandler<'_, H> {
     /// Starts fetching an offered snapshot if Raft or a repair needs it, and the store can take it now.
     pub(super) fn on_offer(&mut self, now: Now, slot: Slot, from: MemberId, snapshot: u64, body: SnapshotBody) {
         let SnapshotBody::Offer { index, index_term, log_time_ms, config_index, config, tables, .. } = body else {
             return;
         };
         let (key, replica) = (self.shards[slot].key(), &self.shards[slot].replica);
-        let running = self.consensus.snapshots.incoming.get(&key);
+        let running = self.snapshots.incoming.get(&key);
         if replica.is_busy() || running.is_some_and(|running| (running.from, running.snapshot) == (from, snapshot)) {
             return;
         }
         if !replica.raft.needs_snapshot(index, index_term) && !self.can_repair_from(slot, index, index_term) {
             return self.send_not_needed(slot, from, snapshot, index);
         }
+        // A sender has only one offer at a time, so its new one ends the old one. Other senders wait for silence.
         if running.is_some_and(|running| running.from == from || now.boot_ns >= running.heard_ns + DISPLACE_NS) {
             self.abort_snapshot(now, key);
         }
@@ -113,13 +115,14 @@ impl<H: Host> Store<H> {
         {
             return self.send_snapshot_message(key, from, snapshot, SnapshotBody::Unavailable);
         }
-        let kept = self.consensus.snapshots.kept.remove(&key);
+        let kept = self.snapshots.kept.remove(&key);
         let previous = kept.as_ref().filter(|kept| kept.source == Some(from)).and_then(|kept| kept.installed);
         let receiver = kept.and_then(|kept| kept.receiver).unwrap_or_else(|| Rc::new(self.shards[slot].tree.receive()));
         receiver.retain(&tables);
         let round = Round::after(previous, missing_bytes(&receiver, &tables));
         let Round { bytes, speedup } = round;
-        tracing::debug!(store = %self.config.id, shard = %key.shard, %from, index, bytes, speedup, "fetching snapshot");
+        let store = self.env.config.id;
+        tracing::debug!(%store, shard = %key.shard, %from, index, bytes, speedup, "fetching snapshot");
         let mut encoded = Vec::new();
         config.encode(&mut encoded);
         let incoming = IncomingSnapshot {
@@ -138,8 +141,8 @@ impl<H: Host> Store<H> {
             chunk_ns: now.boot_ns,
             complete_ns: None,
         };
-        self.consensus.snapshots.incoming.insert(key, incoming);
-        self.consensus.snapshots.tick_by(now.boot_ns);
+        self.snapshots.incoming.insert(key, incoming);
+        self.snapshots.tick_by(now.boot_ns);
     }
 
     /// Ends a transfer because the log already holds the snapshot's last entry. Replication can continue after it.
@@ -149,7 +152,7 @@ impl<H: Host> Store<H> {
     }
 
     fn can_receive(&self, key: ReplicaKey, is_move: bool) -> bool {
-        let snapshots = &self.consensus.snapshots;
+        let snapshots = &self.snapshots;
         let receiver = snapshots.kept.get(&key).and_then(|kept| kept.receiver.as_ref());
         let is_writing = receiver.is_some_and(|receiver| Rc::strong_count(receiver) > 1);
         let is_blocked = is_writing || snapshots.incoming.contains_key(&key) || (is_move && self.are_moves_paused());
@@ -159,20 +162,20 @@ impl<H: Host> Store<H> {
     /// After a leader change, asks the previous source for tables that reach `index`. Most of its tables are already
     /// here. Returns `false` if the replica should take the offer of `from` instead.
     fn ask_previous_source(&mut self, now: Now, key: ReplicaKey, from: MemberId, index: u64) -> bool {
-        let Some(kept) = self.consensus.snapshots.kept.get_mut(&key) else { return false };
+        let Some(kept) = self.snapshots.kept.get_mut(&key) else { return false };
         let Some(source) = kept.source.filter(|source| *source != from && self.net.links.is_up(source.store)) else {
             return false;
         };
         let asks = now.boot_ns < *kept.asked_ns.get_or_insert(now.boot_ns) + ASK_SOURCE_NS;
         if asks {
-            self.send_snapshot_message(key, source, self.host.random(), SnapshotBody::RepairRequest { index });
+            self.send_snapshot_message(key, source, self.env.host.random(), SnapshotBody::RepairRequest { index });
         }
         asks
     }
 
     /// Abandons an incoming snapshot and notifies its sender. The received tables are kept for the next offer.
     pub(in crate::store::consensus) fn abort_snapshot(&mut self, now: Now, key: ReplicaKey) {
-        let Some(incoming) = self.consensus.snapshots.incoming.remove(&key) else { return };
+        let Some(incoming) = self.snapshots.incoming.remove(&key) else { return };
         self.counters.snapshots_interrupted += 1;
         self.send_snapshot_aborted(key, incoming.from, incoming.snapshot);
         if let Some(slot) = self.shards.slot_of(key) {
@@ -211,8 +214,8 @@ impl<H: Host> Store<H> {
             flushed_index,
             until_ns,
         };
-        self.consensus.snapshots.kept.insert(key, kept);
-        self.consensus.snapshots.tick_by(now.boot_ns);
+        self.snapshots.kept.insert(key, kept);
+        self.snapshots.tick_by(now.boot_ns);
     }
 
     /// Takes over the tables that the replicas had received before the store restarted. Holds the tables of moving
@@ -220,17 +223,18 @@ impl<H: Host> Store<H> {
     pub(super) fn resume_incoming(&mut self, now: Now) {
         for slot in self.shards.slots() {
             let receiver = self.shards[slot].tree.receive();
-            let is_moving = self.map.shard(self.shards[slot].shard).is_some_and(|it| it.state == ShardState::Moving);
+            let is_moving =
+                self.env.map.shard(self.shards[slot].shard).is_some_and(|it| it.state == ShardState::Moving);
             if !receiver.is_empty() || (is_moving && self.shards[slot].tree.table_count() > 0) {
                 self.keep_tables(now, slot, Some(Rc::new(receiver)), None, None);
             }
         }
-        self.engine.discard_received_tables();
+        self.env.engine.discard_received_tables();
     }
 
     /// Handles a chunk, or the empty reply to a keepalive.
     pub(super) fn on_chunk(&mut self, now: Now, key: ReplicaKey, snapshot: u64, at: ([u8; 16], u64), data: Bytes) {
-        let incoming = self.consensus.snapshots.incoming.get_mut(&key);
+        let incoming = self.snapshots.incoming.get_mut(&key);
         let Some(incoming) = incoming.filter(|incoming| incoming.snapshot == snapshot) else { return };
         let bytes = data.len() as u64;
         incoming.heard_ns = now.boot_ns;
@@ -247,8 +251,7 @@ impl<H: Host> Store<H> {
     pub(super) fn advance_incoming(&mut self, now: Now, key: ReplicaKey) {
         self.write_chunks(key);
         self.request_chunks(now, key);
-        let (Some(slot), Some(incoming)) = (self.shards.slot_of(key), self.consensus.snapshots.incoming.get_mut(&key))
-        else {
+        let (Some(slot), Some(incoming)) = (self.shards.slot_of(key), self.snapshots.incoming.get_mut(&key)) else {
             return;
         };
         if incoming.is_writing() || !incoming.window.is_drained(&incoming.tables) {
@@ -264,13 +267,13 @@ impl<H: Host> Store<H> {
     }
 
     fn write_chunks(&mut self, key: ReplicaKey) {
-        let incoming = self.consensus.snapshots.incoming.get_mut(&key);
+        let incoming = self.snapshots.incoming.get_mut(&key);
         let Some(incoming) = incoming.filter(|incoming| !incoming.is_writing()) else { return };
         let chunks = incoming.window.take_ready();
         if chunks.is_empty() {
             return;
         }
-        let (receiver, snapshot, mailbox) = (incoming.receiver.clone(), incoming.snapshot, self.mailbox.clone());
+        let (receiver, snapshot) = (incoming.receiver.clone(), incoming.snapshot);
         let write = async move {
             for chunk in chunks {
                 receiver.write(chunk.table.id, chunk.table.bytes, chunk.offset, &chunk.data).await?;
@@ -280,9 +283,9 @@ impl<H: Host> Store<H> {
             }
             Ok(())
         };
-        self.host.spawn(async move {
+        self.env.spawn(async move {
             let result = write.await;
-            mailbox.post(TaskResult::Snapshot(SnapshotTaskResult::ChunksWritten { key, snapshot, result }));
+            TaskResult::Snapshot(SnapshotTaskResult::ChunksWritten { key, snapshot, result })
         });
     }
 
@@ -290,7 +293,7 @@ impl<H: Host> Store<H> {
     fn request_chunks(&mut self, now: Now, key: ReplicaKey) {
         let (is_paused, limit) = (self.are_moves_paused(), self.move_bytes_per_s());
         loop {
-            let snapshots = &mut self.consensus.snapshots;
+            let snapshots = &mut self.snapshots;
             let Some(incoming) = snapshots.incoming.get_mut(&key).filter(|i| !(i.is_move && is_paused)) else { return };
             let IncomingSnapshot { window, tables, receiver, round, .. } = incoming;
             let limit = limit.filter(|_| incoming.is_move);
@@ -314,15 +317,15 @@ impl<H: Host> Store<H> {
     /// Advances all incoming transfers, and discards the kept tables that no offer has needed.
     pub(super) fn tick_incoming(&mut self, now: Now) {
         // The transfer that has waited longest gets the next tokens.
-        let mut keys: Vec<_> = self.consensus.snapshots.incoming.iter().map(|(k, i)| (i.requested_ns, *k)).collect();
+        let mut keys: Vec<_> = self.snapshots.incoming.iter().map(|(k, i)| (i.requested_ns, *k)).collect();
         keys.sort();
         for (_, key) in keys {
             match self.shards.slot_of(key) {
                 Some(slot) => self.tick_transfer(now, slot, key),
-                None => self.consensus.snapshots.forget(key),
+                None => self.snapshots.forget(key),
             }
         }
-        let mut kept = std::mem::take(&mut self.consensus.snapshots.kept);
+        let mut kept = std::mem::take(&mut self.snapshots.kept);
         kept.retain(|key, kept| {
             let Some(slot) = self.shards.slot_of(*key) else { return false };
             if self.are_moves_paused() && self.is_joining(slot) {
@@ -332,28 +335,28 @@ impl<H: Host> Store<H> {
             let has_flushed = state.tree.flushed().is_some_and(|at| at.index > kept.flushed_index);
             now.boot_ns < kept.until_ns && (!has_flushed || state.replica.repair.is_corrupt())
         });
-        self.consensus.snapshots.kept = kept;
+        self.snapshots.kept = kept;
     }
 
     fn tick_transfer(&mut self, now: Now, slot: Slot, key: ReplicaKey) {
         let (is_move, state) = (self.is_joining(slot), &self.shards[slot]);
-        let Some(incoming) = self.consensus.snapshots.incoming.get_mut(&key) else { return };
+        let Some(incoming) = self.snapshots.incoming.get_mut(&key) else { return };
         incoming.is_move = is_move;
         let (from, snapshot, at) = (incoming.from, incoming.snapshot, &incoming.flush_point);
         if !state.replica.raft.needs_snapshot(at.index, at.term) && !state.replica.repair.is_corrupt() {
             let index = at.index;
-            self.consensus.snapshots.incoming.remove(&key);
+            self.snapshots.incoming.remove(&key);
             return self.send_not_needed(slot, from, snapshot, index);
         }
         if state.maintenance.is_compacting() {
             incoming.complete_ns = incoming.complete_ns.map(|_| now.boot_ns);
         }
         let deadline_ns = incoming.complete_ns.map_or(incoming.heard_ns + SILENCE_NS, |ns| ns + INSTALL_WAIT_NS);
-        if now.boot_ns >= deadline_ns || self.failed.is_some() {
+        if now.boot_ns >= deadline_ns || self.env.failed.is_some() {
             return self.abort_snapshot(now, key);
         }
         self.advance_incoming(now, key);
-        let incoming = self.consensus.snapshots.incoming.get_mut(&key);
+        let incoming = self.snapshots.incoming.get_mut(&key);
         let Some(incoming) = incoming.filter(|incoming| now.boot_ns >= incoming.resend_ns) else { return };
         // Back off while the sender is silent, because the first replies may only be slow.
         incoming.resend_ns = now.boot_ns + RESEND_NS.max(now.boot_ns.saturating_sub(incoming.heard_ns) / 2);

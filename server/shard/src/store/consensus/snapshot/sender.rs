@@ -2,11 +2,11 @@
 
 use super::{SILENCE_NS, SnapshotTaskResult, has_free_slot};
 use crate::host::Host;
-use crate::store::consensus::repair::CORRUPT_PEER_TTL_NS;
+use crate::store::consensus::corruption::CORRUPT_PEER_TTL_NS;
 use crate::store::consensus::snapshot::window::WINDOW_CHUNKS;
-use crate::store::shard_state::TreeWriter;
-use crate::store::slot::{ReplicaKey, Slot};
-use crate::store::{DiskOf, Store, TaskResult};
+use crate::store::env::mailbox::TaskResult;
+use crate::store::handlers::SnapshotHandler;
+use crate::store::shard_state::{ReplicaKey, Slot, TreeWriter};
 use bytes::Bytes;
 use ringkv_core::raft::{Input, PeerStatus, ProgressState};
 use ringkv_storage::disk::Disk;
@@ -96,7 +96,7 @@ impl<D: Disk> Outgoing<D> {
     }
 }
 
-impl<H: Host> Store<H> {
+impl<H: Host> SnapshotHandler<'_, H> {
     /// Queues a snapshot for a follower that Raft cannot catch up from the log. Raft repeats this request every 10 s.
     pub(in crate::store::consensus) fn queue_snapshot(&mut self, now: Now, slot: Slot, to: MemberId) {
         let outgoing = self.outgoing_to(now, slot, to);
@@ -116,11 +116,11 @@ impl<H: Host> Store<H> {
         is_fetched || ((is_running || self.can_send(is_move)) && self.offer_tables(now, slot, route))
     }
 
-    fn outgoing_to(&mut self, now: Now, slot: Slot, to: MemberId) -> &mut Outgoing<DiskOf<H>> {
+    fn outgoing_to(&mut self, now: Now, slot: Slot, to: MemberId) -> &mut Outgoing<H::Disk> {
         let state = &self.shards[slot];
         let is_move = state.replica.raft.config().1.learners.contains(&to);
-        self.consensus.snapshots.tick_by(now.boot_ns);
-        let outgoing = self.consensus.snapshots.outgoing.entry((state.key(), to)).or_insert(Outgoing {
+        self.snapshots.tick_by(now.boot_ns);
+        let outgoing = self.snapshots.outgoing.entry((state.key(), to)).or_insert(Outgoing {
             phase: Phase::Idle { until_ns: 0 },
             is_move,
             hold: None,
@@ -133,20 +133,20 @@ impl<H: Host> Store<H> {
     }
 
     fn can_send(&self, is_move: bool) -> bool {
-        let running = self.consensus.snapshots.outgoing.values().filter(|outgoing| outgoing.is_running());
+        let running = self.snapshots.outgoing.values().filter(|outgoing| outgoing.is_running());
         has_free_slot(running.map(|outgoing| outgoing.is_move), is_move)
     }
 
-    fn set_phase(&mut self, route: Route, phase: Phase<DiskOf<H>>) {
-        let Some(outgoing) = self.consensus.snapshots.outgoing.get_mut(&route) else { return };
+    fn set_phase(&mut self, route: Route, phase: Phase<H::Disk>) {
+        let Some(outgoing) = self.snapshots.outgoing.get_mut(&route) else { return };
         outgoing.phase = phase;
         if !outgoing.is_running() && !outgoing.was_accepted {
             outgoing.hold = None;
         }
     }
 
-    fn offer_of(&mut self, route: Route, snapshot: u64) -> Option<&mut Offer<DiskOf<H>>> {
-        match &mut self.consensus.snapshots.outgoing.get_mut(&route)?.phase {
+    fn offer_of(&mut self, route: Route, snapshot: u64) -> Option<&mut Offer<H::Disk>> {
+        match &mut self.snapshots.outgoing.get_mut(&route)?.phase {
             Phase::Offered(offer) if offer.snapshot == snapshot => Some(offer),
             _ => None,
         }
@@ -162,12 +162,12 @@ impl<H: Host> Store<H> {
     pub(super) fn tick_outgoing(&mut self, now: Now) {
         let queued_ns =
             |outgoing: &Outgoing<_>| if let Phase::Queued { from_ns } = outgoing.phase { from_ns } else { 0 };
-        let mut routes: Vec<_> = self.consensus.snapshots.outgoing.iter().map(|(r, o)| (queued_ns(o), *r)).collect();
+        let mut routes: Vec<_> = self.snapshots.outgoing.iter().map(|(r, o)| (queued_ns(o), *r)).collect();
         routes.sort();
         for (_, route) in routes {
             match self.shards.slot_of(route.0) {
                 Some(slot) => self.tick_route(now, slot, route),
-                None => drop(self.consensus.snapshots.outgoing.remove(&route)),
+                None => drop(self.snapshots.outgoing.remove(&route)),
             }
         }
     }
@@ -177,7 +177,7 @@ impl<H: Host> Store<H> {
         let is_lagging = peer.is_some();
         // Raft probes a waiting follower from time to time.
         let waiting = peer.filter(|peer| peer.state != ProgressState::Fetch);
-        let Some(outgoing) = self.consensus.snapshots.outgoing.get_mut(&route) else { return };
+        let Some(outgoing) = self.snapshots.outgoing.get_mut(&route) else { return };
         let is_move = outgoing.is_move;
         match (&mut outgoing.phase, waiting) {
             (Phase::Queued { .. } | Phase::Preparing { .. }, None) => {
@@ -212,7 +212,7 @@ impl<H: Host> Store<H> {
                     outgoing.hold = None;
                 }
                 if !is_lagging && (is_leader || outgoing.hold.is_none()) {
-                    self.consensus.snapshots.outgoing.remove(&route);
+                    self.snapshots.outgoing.remove(&route);
                 }
             }
         }
@@ -221,19 +221,19 @@ impl<H: Host> Store<H> {
     /// Frees a slot for the peer `waiting`, by ending one offer to another store that has stopped answering. Otherwise
     /// one failed node could hold all slots, while a shard needs `waiting` for its majority.
     fn end_unanswered_round(&mut self, now: Now, waiting: MemberId) {
-        let is_unanswered = |(route, outgoing): &(&Route, &Outgoing<DiskOf<H>>)| {
+        let is_unanswered = |(route, outgoing): &(&Route, &Outgoing<H::Disk>)| {
             let Phase::Offered(offer) = &outgoing.phase else { return false };
             let is_fetching = offer.resend_ns.is_none() && self.net.links.is_up(route.1.store);
             route.1.store != waiting.store && !is_fetching && now.boot_ns >= offer.heard_ns + UNANSWERED_NS
         };
-        let route = self.consensus.snapshots.outgoing.iter().find(is_unanswered).map(|(&route, _)| route);
+        let route = self.snapshots.outgoing.iter().find(is_unanswered).map(|(&route, _)| route);
         if let Some((route, slot)) = route.and_then(|route| Some((route, self.shards.slot_of(route.0)?))) {
             self.end_round(now, slot, route, 0);
         }
     }
 
     fn begin_round(&mut self, now: Now, slot: Slot, route: Route) {
-        let Some(outgoing) = self.consensus.snapshots.outgoing.get_mut(&route) else { return };
+        let Some(outgoing) = self.snapshots.outgoing.get_mut(&route) else { return };
         let state = &self.shards[slot];
         outgoing.phase = Phase::Preparing { until_ns: now.boot_ns + PREPARE_NS };
         outgoing.hold.get_or_insert_with(|| state.tree.hold_compactions());
@@ -244,10 +244,10 @@ impl<H: Host> Store<H> {
     ///
     /// If `is_overdue`, older tables are offered too, so that a store with a full disk can still be drained.
     fn prepare_offer(&mut self, now: Now, slot: Slot, route: Route, matched: u64, is_overdue: bool) {
-        self.consensus.snapshots.tick_by(now.boot_ns + PREPARE_POLL_NS);
+        self.snapshots.tick_by(now.boot_ns + PREPARE_POLL_NS);
         let state = &self.shards[slot];
         let flushed = state.tree.flushed().map_or(0, |at| at.index);
-        let wanted = self.consensus.snapshots.outgoing.get(&route).and_then(|outgoing| outgoing.flush_index);
+        let wanted = self.snapshots.outgoing.get(&route).and_then(|outgoing| outgoing.flush_index);
         let (is_useful, is_recent) = (flushed > matched, Some(flushed) >= wanted);
         let is_ready = is_useful && (is_overdue || (is_recent && !state.maintenance.is_compacting()));
         if is_ready || is_overdue {
@@ -255,14 +255,14 @@ impl<H: Host> Store<H> {
                 self.end_round(now, slot, route, 0);
             }
         } else if !is_useful || !is_recent {
-            self.flush_for_peer(now, slot);
+            self.flushes().flush_for_peer(now, slot);
         }
     }
 
     /// Pins the tree's tables and offers them. They cover all compacted entries, because the WAL discards only flushed
     /// entries. Returns `false` if the tables are unusable.
     fn offer_tables(&mut self, now: Now, slot: Slot, route: Route) -> bool {
-        self.check_corruption(now, slot);
+        self.raft().check_corruption(now, slot);
         let ((key, to), state) = (route, &self.shards[slot]);
         let tables = state.tree.tables();
         let (at, list) = (tables.flush_point(), tables.list());
@@ -270,13 +270,13 @@ impl<H: Host> Store<H> {
         let (Ok(config), true) = (Configuration::decode(at.config.clone()), usable) else {
             tracing::error!(
                 "store {} cannot send shard {} to {}, because its tables are corrupt or too old; see `kvctl status`",
-                self.config.id,
+                self.env.config.id,
                 key.shard,
-                self.node_name(to.store.node)
+                self.env.node_name(to.store.node)
             );
             return false;
         };
-        let (snapshot, table_bytes) = (self.host.random(), list.iter().map(|table| table.bytes).sum());
+        let (snapshot, table_bytes) = (self.env.host.random(), list.iter().map(|table| table.bytes).sum());
         let body = SnapshotBody::Offer {
             term: state.replica.raft.term(),
             index: at.index,
@@ -288,20 +288,20 @@ impl<H: Host> Store<H> {
         };
         let message = self.encode_snapshot_message(slot, to, snapshot, body);
         self.net.links.send_snapshot(to.store, &message);
-        let Some(outgoing) = self.consensus.snapshots.outgoing.get_mut(&route) else { return false };
+        let Some(outgoing) = self.snapshots.outgoing.get_mut(&route) else { return false };
         (outgoing.hold, outgoing.table_bytes) = (Some(state.tree.hold_compactions()), table_bytes);
         let (resend_ns, heard_ns) = (Some(now.boot_ns + REOFFER_NS), now.boot_ns);
         outgoing.phase =
             Phase::Offered(Offer { snapshot, tables, message, resend_ns, heard_ns, reading: BTreeSet::new() });
-        tracing::debug!(store = %self.config.id, shard = %key.shard, %to, index = at.index, "snapshot offered");
+        tracing::debug!(store = %self.env.config.id, shard = %key.shard, %to, index = at.index, "snapshot offered");
         true
     }
 
     /// Releases the pinned tables, and tells Raft that the peer has reached `index`, or 0 if the round has failed.
     fn end_round(&mut self, now: Now, slot: Slot, route: Route, index: u64) {
         self.set_phase(route, Phase::Idle { until_ns: now.boot_ns + LINGER_NS });
-        self.consensus.snapshots.tick_by(now.boot_ns);
-        self.step(slot, now, Input::SnapshotDone { to: route.1, index });
+        self.snapshots.tick_by(now.boot_ns);
+        self.raft().step(slot, now, Input::SnapshotDone { to: route.1, index });
     }
 
     /// Handles the end of a transfer. If the log no longer reaches back to `index`, the next round keeps the slot.
@@ -310,7 +310,7 @@ impl<H: Host> Store<H> {
             return;
         }
         self.end_round(now, slot, route, index);
-        if let Some(outgoing) = self.consensus.snapshots.outgoing.get_mut(&route).filter(|_| index > 0) {
+        if let Some(outgoing) = self.snapshots.outgoing.get_mut(&route).filter(|_| index > 0) {
             outgoing.flush_index = None;
             if index < self.shards[slot].replica.raft.compacted().0 {
                 self.begin_round(now, slot, route);
@@ -322,7 +322,7 @@ impl<H: Host> Store<H> {
     pub(super) fn on_offer_refused(&mut self, now: Now, route: Route, snapshot: u64) {
         if self.offer_of(route, snapshot).is_some() {
             self.set_phase(route, Phase::Queued { from_ns: now.boot_ns + REOFFER_NS });
-            self.consensus.snapshots.tick_by(now.boot_ns);
+            self.snapshots.tick_by(now.boot_ns);
         }
     }
 
@@ -338,16 +338,16 @@ impl<H: Host> Store<H> {
         let is_new = bytes > 0 && offer.reading.len() < 2 * WINDOW_CHUNKS && offer.reading.insert(at);
         let tables = is_new.then(|| offer.tables.clone());
         self.counters.snapshots_sent += u64::from(is_first);
-        self.consensus.snapshots.outgoing.entry(route).and_modify(|outgoing| outgoing.was_accepted = true);
+        self.snapshots.outgoing.entry(route).and_modify(|outgoing| outgoing.was_accepted = true);
         // Do not offer leadership to a peer that is fetching tables.
-        self.consensus.snapshots.corrupt_peers.insert((key.shard, to), now.boot_ns + CORRUPT_PEER_TTL_NS);
+        self.consensus.corrupt_peers.insert((key.shard, to), now.boot_ns + CORRUPT_PEER_TTL_NS);
         if bytes == 0 {
             self.send_snapshot_message(key, to, snapshot, SnapshotBody::Chunk { table, offset, bytes: Bytes::new() });
         }
-        let (Some(tables), mailbox) = (tables, self.mailbox.clone()) else { return };
-        self.host.spawn(async move {
+        let Some(tables) = tables else { return };
+        self.env.spawn(async move {
             let result = tables.read(table, offset, (bytes as usize).min(CHUNK_BYTES_MAX)).await;
-            mailbox.post(TaskResult::Snapshot(SnapshotTaskResult::ChunkRead { key, to, snapshot, at, result }));
+            TaskResult::Snapshot(SnapshotTaskResult::ChunkRead { key, to, snapshot, at, result })
         });
     }
 
@@ -369,10 +369,10 @@ impl<H: Host> Store<H> {
             Err(error) => {
                 tracing::error!(
                     "store {} cannot read a table of shard {} for a snapshot transfer: {error}; check the disk",
-                    self.config.id,
+                    self.env.config.id,
                     route.0.shard
                 );
-                self.check_corruption(now, slot);
+                self.raft().check_corruption(now, slot);
                 self.end_round(now, slot, route, 0);
                 SnapshotBody::Unavailable
             }
@@ -387,8 +387,8 @@ impl<H: Host> Store<H> {
     /// round.
     pub(crate) fn retain_wal_for_followers(&mut self) {
         let leads = |key| self.shards.slot_of(key).is_some_and(|slot| self.shards[slot].replica.is_leader());
-        let led = self.consensus.snapshots.outgoing.iter().filter(|((key, _), _)| leads(*key));
-        let limits = &self.config.limits;
+        let led = self.snapshots.outgoing.iter().filter(|((key, _), _)| leads(*key));
+        let limits = &self.env.config.limits;
         let extra_bytes_max = limits.wal_retention_bytes.saturating_mul(2).max(4 * limits.segment_bytes);
         let extra_bytes = led.map(|(_, outgoing)| outgoing.table_bytes).sum::<u64>().min(extra_bytes_max);
         self.wal.storage.set_retention(limits.wal_retention_bytes.saturating_add(extra_bytes));

@@ -3,8 +3,7 @@
 use crate::config::{StoreConfig, StoreLimits};
 use crate::handle::StoreHandle;
 use crate::host::{ConnId, Host, NetEvent};
-use crate::store::shard_state::ShardState;
-use crate::store::slot::Slot;
+use crate::store::shard_state::{ShardState, Slot};
 use crate::store::{Store, open};
 use bytes::Bytes;
 use ringkv_storage::disk::fault::{FaultDisk, block_on};
@@ -99,7 +98,7 @@ impl Harness {
 
     /// Cuts the power, and opens the store again.
     pub fn restart(self) -> Harness {
-        let host = self.store.host.clone();
+        let host = self.store.env.host.clone();
         let disk = host.disk.crash_power();
         drop((host.tasks.take(), self));
         Harness::open(disk)
@@ -111,7 +110,7 @@ impl Harness {
 
     /// Runs the event loop and the spawned tasks for 50 ms of the host's time.
     pub fn run(&mut self) {
-        let host = self.store.host.clone();
+        let host = self.store.env.host.clone();
         for _ in 0..50 {
             host.now_ns.set(host.now_ns.get() + 1_000_000);
             self.store.run_once();
@@ -134,9 +133,7 @@ impl Harness {
 
     /// Delivers a message from the leader, and runs the store.
     pub fn deliver(&mut self, message: &PeerMessage) {
-        let mut frame = Vec::new();
-        message.encode(&mut frame);
-        self.store.on_peer_messages(self.store.host.now(), ConnId(0), STORES[1], frame.into());
+        self.store.on_peer_messages(self.store.env.host.now(), STORES[1], vec![message.clone()]);
         self.run();
     }
 
@@ -163,7 +160,8 @@ impl Harness {
 
     /// Flushes the tree, and returns the configuration that a snapshot of it would carry.
     pub fn flush(&mut self) -> (u64, Configuration) {
-        self.store.flush_for_peer(self.store.host.now(), Slot::FIRST);
+        let now = self.store.env.host.now();
+        self.store.flushes().flush_for_peer(now, Slot::FIRST);
         self.run();
         let at = self.shard().tree.flushed().expect("the tree was flushed");
         assert_eq!(at.index, self.shard().replica.applied, "the flush must have finished");

@@ -2,29 +2,31 @@
 
 use super::{Conn, PARTIAL_BYTES_MAX};
 use crate::host::{ConnId, Host};
-use crate::store::Store;
+use crate::store::handlers::NetHandler;
 use crate::store::net::ReplyTo;
 use crate::store::net::shared_frames::SharedFrames;
 use bytes::Bytes;
 use ringkv_core::access::{Denial, Principal, authenticate};
 use ringkv_wire::frame::{Decoder, Kind};
 use ringkv_wire::hello::{ANY_STORE, HandshakeStatus, Hello, Role};
-use ringkv_wire::ids::Now;
+use ringkv_wire::ids::{Now, StoreId};
 use ringkv_wire::protocol::negotiate;
 use ringkv_wire::status::Status;
 
 /// Interval at which a store looks for idle connections whose token has expired, ns.
 const CREDENTIAL_CHECK_NS: u64 = 500_000_000;
 
-impl<H: Host> Store<H> {
-    pub(super) fn on_handshake(&mut self, now: Now, conn: ConnId, hello: &Hello) {
+impl<H: Host> NetHandler<'_, H> {
+    /// Answers the hello of an inbound connection. Returns the remote store if it has accepted one.
+    pub(crate) fn on_handshake(&mut self, now: Now, conn: ConnId, hello: &Hello) -> Option<StoreId> {
         let (principal, version) = match self.validate_handshake(now, conn, hello) {
             Ok(accepted) => accepted,
             Err(status) => {
                 self.counters.access_denied += u64::from(status.is_denial());
-                self.log_rejected_hello(conn, hello, status);
+                self.env.log_rejected_hello(conn, hello, status);
                 self.send_hello(conn, status);
-                return self.host.close(conn);
+                self.env.host.close(conn);
+                return None;
             }
         };
         let open = Conn {
@@ -45,42 +47,43 @@ impl<H: Host> Store<H> {
         };
         self.net.conns.open.insert(conn, open);
         self.send_hello(conn, HandshakeStatus::Accepted);
-        if hello.role == Role::Store {
-            self.compare_epochs(hello.from, hello.epoch);
-        }
+        (hello.role == Role::Store).then_some(hello.from)
     }
 
     fn send_hello(&self, conn: ConnId, status: HandshakeStatus) {
-        let (lowest, highest) = self.config.profile.versions;
+        let (lowest, highest) = self.env.config.profile.versions;
         let hello = Hello {
-            versions: (if status == HandshakeStatus::Outdated { self.newest_map().version } else { lowest }, highest),
-            cluster: self.map.cluster,
+            versions: (
+                if status == HandshakeStatus::Outdated { self.env.newest_map().version } else { lowest },
+                highest,
+            ),
+            cluster: self.env.map.cluster,
             role: Role::Store,
             status,
-            from: self.config.id,
-            epoch: self.map.epoch,
+            from: self.env.config.id,
+            epoch: self.env.map.epoch,
             ..Hello::client(Default::default(), Default::default())
         };
-        self.host.send(conn, Bytes::copy_from_slice(&hello.encode()));
+        self.env.host.send(conn, Bytes::copy_from_slice(&hello.encode()));
     }
 
     /// Returns the sender of `hello` and the protocol version of the connection, or the status of the rejection.
     fn validate_handshake(&self, now: Now, conn: ConnId, hello: &Hello) -> Result<(Principal, u16), HandshakeStatus> {
-        let (me, map) = (self.config.id, self.newest_map());
-        let version = negotiate(self.config.profile.versions, hello.versions);
+        let (me, map) = (self.env.config.id, self.env.newest_map());
+        let version = negotiate(self.env.config.profile.versions, hello.versions);
         let version = version.ok_or(HandshakeStatus::UnsupportedVersion)?;
         // A client may leave the cluster id and the target unset. A store must name the cluster.
         if hello.cluster != map.cluster && (hello.cluster != Default::default() || hello.role == Role::Store) {
             return Err(HandshakeStatus::WrongCluster);
         }
-        let principal = authenticate(&map, self.host.transport(conn), hello, now.wall_ms)?;
+        let principal = authenticate(&map, self.env.host.transport(conn), hello, now.wall_ms)?;
         let wrong_node = hello.target.node.0 != 0 && hello.target.node != me.node;
         let wrong_store = hello.target.store != ANY_STORE && hello.target.store != me.store;
         if wrong_node || (wrong_store && hello.target.node.0 != 0) {
             return Err(HandshakeStatus::WrongStore);
         }
         // A node that the map does not list yet is accepted: it brings the newer map.
-        if hello.role == Role::Store && self.map.is_removed(hello.from.node) {
+        if hello.role == Role::Store && self.env.map.is_removed(hello.from.node) {
             return Err(HandshakeStatus::Removed);
         }
         if hello.role == Role::Store && version < map.version {
@@ -92,7 +95,7 @@ impl<H: Host> Store<H> {
     /// Responds to a message of `kind` that the store does not handle.
     #[cold]
     pub(super) fn deny(&mut self, reply_to: ReplyTo, kind: Kind, denial: Denial) {
-        let (conn, from) = (reply_to.conn, self.remote_name(reply_to.conn));
+        let (conn, from) = (reply_to.conn, self.env.remote_name(reply_to.conn));
         let status = match denial {
             Denial::Undecided(status) => status,
             Denial::Lacks(grant) => {
@@ -111,37 +114,34 @@ impl<H: Host> Store<H> {
                     kind as u8
                 );
                 self.net.conns.remove(conn);
-                return self.host.close(conn);
+                return self.env.host.close(conn);
             }
         };
         self.net.conns.add_in_flight(conn, 1);
-        self.reject(reply_to, status);
-    }
-
-    /// Closes the connections whose token has expired, at most twice per second. A busy connection is checked with
-    /// each message instead.
-    pub(crate) fn check_credentials(&mut self, now: Now) {
-        if self.map.security.is_none() || now.boot_ns < self.net.conns.next_credential_check_ns {
-            return;
-        }
-        self.net.conns.next_credential_check_ns = now.boot_ns + CREDENTIAL_CHECK_NS;
-        // A failed store takes no more maps, but still answers some requests.
-        let of_node = self.context.as_ref().and_then(|context| context.newest_map()).filter(|_| self.failed.is_some());
-        of_node.into_iter().for_each(|map| self.offer_map(map));
-        self.close_invalid_conns(now);
+        self.replies().reject(reply_to, status);
     }
 
     /// Closes the connections whose token is revoked or has expired. Their pending requests get no reply.
     pub(crate) fn close_invalid_conns(&mut self, now: Now) {
-        let map = self.newest_map();
+        let map = self.env.newest_map();
         let invalid = self.net.conns.open.iter().filter(|(_, open)| !open.principal.is_valid(&map, now.wall_ms));
         for (conn, sender) in invalid.map(|(&conn, open)| (conn, open.principal.clone())).collect::<Vec<_>>() {
             tracing::info!(
                 "closed a connection of {sender} at {}: it is revoked or has expired",
-                self.remote_name(conn)
+                self.env.remote_name(conn)
             );
             self.net.conns.remove(conn);
-            self.host.close(conn);
+            self.env.host.close(conn);
         }
+    }
+
+    /// Returns whether it is time to look for expired tokens, at most twice per second. A busy connection is checked
+    /// with each message instead.
+    pub(crate) fn take_credential_check(&mut self, now: Now) -> bool {
+        let is_due = self.env.map.security.is_some() && now.boot_ns >= self.net.conns.next_credential_check_ns;
+        if is_due {
+            self.net.conns.next_credential_check_ns = now.boot_ns + CREDENTIAL_CHECK_NS;
+        }
+        is_due
     }
 }

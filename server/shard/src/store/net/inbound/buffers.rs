@@ -5,7 +5,7 @@
 
 use super::{BACKLOG_BUSY_BYTES, Conns};
 use crate::host::{ConnId, Host};
-use crate::store::Store;
+use crate::store::handlers::NetHandler;
 use crate::store::net::ReplyTo;
 use ringkv_wire::hello::Role;
 use ringkv_wire::ids::Now;
@@ -127,7 +127,7 @@ impl Conns {
     }
 }
 
-impl<H: Host> Store<H> {
+impl<H: Host> NetHandler<'_, H> {
     /// Answers a discarded request with `Busy`: later if large requests are in its way, and otherwise now.
     pub(super) fn refuse_for_memory(&mut self, reply_to: ReplyTo) {
         let conns = &mut self.net.conns;
@@ -135,7 +135,7 @@ impl<H: Host> Store<H> {
         if conns.room_for_request() == FRAME_BYTES_MAX && conns.refusals.waiting.len() < REFUSALS_MAX {
             conns.refusals.waiting.push_back(reply_to);
         } else {
-            self.reject(reply_to, Status::Busy);
+            self.replies().reject(reply_to, Status::Busy);
         }
     }
 
@@ -150,7 +150,7 @@ impl<H: Host> Store<H> {
             .pop_front_if(|first| finished > 0 || now.boot_ns >= first.received_ns + REFUSAL_DELAY_NS)
         {
             finished = finished.saturating_sub(1);
-            self.reject(reply_to, Status::Busy);
+            self.replies().reject(reply_to, Status::Busy);
         }
     }
 }

@@ -1,24 +1,22 @@
-//! The meta group's state machine, and the [`Controller`] that runs while this store leads that group.
+//! Runs the [`Controller`] while this store leads the meta group.
 //!
 //! Each entry holds a whole cluster map, and applying it writes one key. A new leader reads that key and then starts
 //! the controller, so the map needs no code of its own in recovery, snapshots or repair.
 
 use crate::host::Host;
-use crate::store::shard_state::INTERNAL_KEYSPACE;
-use crate::store::shard_state::TreeWriter;
-use crate::store::slot::Slot;
-use crate::store::{Store, TaskResult};
+use crate::store::consensus::apply::MAP_KEY;
+use crate::store::env::mailbox::TaskResult;
+use crate::store::handlers::ClusterHandler;
+use crate::store::shard_state::{INTERNAL_KEYSPACE, Slot, TreeWriter};
 use bytes::Bytes;
 use ringkv_core::meta::Controller;
 use ringkv_storage::error::StorageError;
-use ringkv_wire::entry::{Entry, EntryKind};
+use ringkv_wire::entry::EntryKind;
 use ringkv_wire::ids::{Now, ShardId};
 use ringkv_wire::msg::meta::MetaMessage;
 use ringkv_wire::ring::topology::{ClusterMap, NodeInfo};
 use std::sync::Arc;
 
-/// The key of the map in the meta shard's internal keyspace. Until the first entry, the founders' map is the state.
-const MAP_KEY: &[u8] = b"map";
 /// Delay before a leader checks again whether it can start its controller, ns.
 const START_RETRY_NS: u64 = 20_000_000;
 /// A new leader announces itself to all stores only if there are at most this many, because each needs a connection.
@@ -35,27 +33,17 @@ pub(crate) enum MetaLeader {
     Active(u64, Box<Controller>),
 }
 
-impl<H: Host> Store<H> {
-    pub(super) fn apply_map(&mut self, slot: Slot, entry: &Entry, map: Arc<ClusterMap>) {
-        let version = ringkv_wire::version::new(entry.index, 0);
-        self.shards[slot].tree.put(version, INTERNAL_KEYSPACE, MAP_KEY, Bytes::copy_from_slice(&entry.body));
-        let now = self.timing.iteration_start();
-        if let Some(controller) = self.controller() {
-            controller.on_committed(now, map.clone());
-        }
-        self.offer_map(map);
-    }
-
+impl<H: Host> ClusterHandler<'_, H> {
     /// Returns the slot and the term of the meta replica if it leads.
     fn meta_leadership(&self) -> Option<(Slot, u64)> {
         let slot = self.shards.slot(ShardId::META).filter(|&slot| self.shards[slot].replica.is_leader())?;
-        Some((slot, self.shards[slot].replica.raft.term()))
+        Some((slot, self.shards[slot].replica.term()))
     }
 
     /// Returns the controller if this store leads the meta group and has started it in the current term.
-    pub(crate) fn controller(&mut self) -> Option<&mut Controller> {
+    pub(super) fn controller(&mut self) -> Option<&mut Controller> {
         let (_, current) = self.meta_leadership()?;
-        match &mut self.consensus.meta {
+        match &mut self.cluster.meta {
             MetaLeader::Active(term, controller) if *term == current => Some(controller),
             _ => None,
         }
@@ -63,29 +51,31 @@ impl<H: Host> Store<H> {
 
     /// Starts or stops the controller, and carries out its output. Returns the time at which to call again, boot ns, if
     /// that is sooner than the next periodic tick.
-    pub(crate) fn lead_meta(&mut self, now: Now) -> u64 {
+    pub(super) fn lead_meta(&mut self, now: Now) -> u64 {
         let Some((slot, current)) = self.meta_leadership() else {
-            self.consensus.meta = MetaLeader::Inactive;
+            self.cluster.meta = MetaLeader::Inactive;
             return u64::MAX;
         };
         let replica = &self.shards[slot].replica;
         if self.wal.is_disk_full() {
-            self.transfer_to_healthy_peer(now, slot);
+            self.raft().transfer_to_healthy_peer(now, slot);
             return u64::MAX;
         }
-        if !replica.raft.has_lease(now) || replica.is_rebuilding() {
+        // The controller must start from the newest committed map. Only a confirmed leader that has applied its whole
+        // log has that map in its tree.
+        if !replica.has_lease(now) || replica.is_rebuilding() {
             return now.boot_ns + START_RETRY_NS;
         }
-        match self.consensus.meta {
+        match self.cluster.meta {
             MetaLeader::Active(term, _) if term == current => return self.poll_controller(now, slot),
             MetaLeader::Loading(term) if term == current => {}
             _ if replica.unapplied_entries() > 0 => return now.boot_ns + START_RETRY_NS,
             _ => {
-                self.consensus.meta = MetaLeader::Loading(current);
-                let (get, mailbox) = (self.shards[slot].tree.get(INTERNAL_KEYSPACE, MAP_KEY), self.mailbox.clone());
-                self.host.spawn(async move {
+                self.cluster.meta = MetaLeader::Loading(current);
+                let get = self.shards[slot].tree.get(INTERNAL_KEYSPACE, MAP_KEY);
+                self.env.spawn(async move {
                     let result = get.await.map(|found| found.map(|found| found.value));
-                    mailbox.post(TaskResult::MetaLoaded { term: current, result });
+                    TaskResult::MetaLoaded { term: current, result }
                 });
             }
         }
@@ -103,30 +93,31 @@ impl<H: Host> Store<H> {
                 tracing::warn!(
                     "store {} leads the meta group but cannot read the cluster map, and will try again: {error}; if \
                      this lasts, check the disk",
-                    self.config.id
+                    self.env.config.id
                 );
-                self.consensus.meta = MetaLeader::Inactive;
-                return self.check_corruption(now, slot);
+                self.cluster.meta = MetaLeader::Inactive;
+                return self.raft().check_corruption(now, slot);
             }
         };
-        let map = stored.into_iter().chain([self.newest_map()]).max_by_key(|map| map.epoch);
-        let map = map.unwrap_or_else(|| self.map.clone());
-        tracing::info!("store {} leads the meta group in term {term}, at map epoch {}", self.config.id, map.epoch);
-        self.consensus.meta = MetaLeader::Active(term, Box::new(Controller::new(map.clone(), now)));
+        let map = stored.into_iter().chain([self.env.newest_map()]).max_by_key(|map| map.epoch);
+        let map = map.unwrap_or_else(|| self.env.map.clone());
+        tracing::info!("store {} leads the meta group in term {term}, at map epoch {}", self.env.config.id, map.epoch);
+        self.cluster.meta = MetaLeader::Active(term, Box::new(Controller::new(map.clone(), now)));
         let mut stores: Vec<_> = map.nodes.iter().flat_map(NodeInfo::store_ids).collect();
         if stores.len() > ANNOUNCEMENTS_MAX {
             stores = map.shard(ShardId::META).into_iter().flat_map(|meta| meta.stores()).collect();
         }
         for store in stores {
-            self.send_meta(store, MetaMessage::Leader(Some(self.config.id)));
+            self.send_meta(store, MetaMessage::Leader(Some(self.env.config.id)));
         }
         self.offer_map(map);
     }
 
     fn poll_controller(&mut self, now: Now, slot: Slot) -> u64 {
         // Any poll may plan. With a large map that could outlast an election timeout, and then again on the successor.
-        self.announce_large_input(now, self.map.shards.len() * PLANNING_BYTES_PER_SHARD);
-        let context = self.context.clone();
+        let planning_bytes = self.env.map.shards.len() * PLANNING_BYTES_PER_SHARD;
+        self.net().announce_large_input(now, planning_bytes);
+        let context = self.env.context.clone();
         let Some(controller) = self.controller() else { return u64::MAX };
         if now.boot_ns < controller.next_poll_ns() {
             return controller.next_poll_ns();
@@ -147,12 +138,20 @@ impl<H: Host> Store<H> {
                 )
             })
             .is_ok();
-        if is_valid && self.propose_internal(now, slot, EntryKind::Map, body) {
+        if is_valid && self.raft().propose_internal(now, slot, EntryKind::Map, body) {
             out.events.iter().for_each(|event| tracing::info!("map epoch {}: {event}", map.epoch));
             out.moves.iter().for_each(|event| tracing::info!("map epoch {}: {event}", map.epoch));
         } else if let Some(controller) = self.controller() {
             controller.on_rejected();
         }
         u64::MAX
+    }
+
+    /// Handles a map that the meta replica has applied.
+    pub(crate) fn on_map_applied(&mut self, now: Now, map: Arc<ClusterMap>) {
+        if let Some(controller) = self.controller() {
+            controller.on_committed(now, map.clone());
+        }
+        self.offer_map(map);
     }
 }

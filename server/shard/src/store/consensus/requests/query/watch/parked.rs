@@ -4,7 +4,7 @@
 
 use super::{Poll, get_cached};
 use crate::host::Host;
-use crate::store::Store;
+use crate::store::handlers::QueryHandler;
 use ringkv_core::change_log::{ChangeLog, changed_keys};
 use ringkv_storage::disk::Disk;
 use ringkv_storage::tree::Tree;
@@ -39,15 +39,15 @@ impl Parked {
     }
 }
 
-impl<H: Host> Store<H> {
-    /// Parks a poll that is at the end of `log`, or answers it if it may not wait. [`Store::wake_parked_polls`] must
+impl<H: Host> QueryHandler<'_, H> {
+    /// Parks a poll that is at the end of `log`, or answers it if it may not wait. [`Self::wake_parked_polls`] must
     /// have run since the last entry was applied.
     pub(super) fn park_poll(&mut self, now: Now, log: ChangeLog, poll: Poll) {
         if !poll.may_wait(now) {
             return self.end_poll(poll, Ok(log.reply_at_end()));
         }
-        let new = || Parked { log, map_epoch: self.map.epoch, next_sweep_ns: u64::MAX, polls: Vec::new() };
-        let parked = self.watches.parked.entry((poll.shard, log.keyspace)).or_insert_with(new);
+        let new = || Parked { log, map_epoch: self.env.map.epoch, next_sweep_ns: u64::MAX, polls: Vec::new() };
+        let parked = self.queries.watches.parked.entry((poll.shard, log.keyspace)).or_insert_with(new);
         debug_assert_eq!(parked.log, log, "the parked polls of a log must all be at its end");
         parked.next_sweep_ns = parked.next_sweep_ns.min(poll.deadline_ns);
         parked.polls.push(poll);
@@ -55,21 +55,21 @@ impl<H: Host> Store<H> {
 
     /// Makes the polls ready that have a match, whose wait has ended, or that need a new check.
     pub(super) fn wake_parked_polls(&mut self, now: Now) {
-        let mut all = std::mem::take(&mut self.watches.parked);
+        let mut all = std::mem::take(&mut self.queries.watches.parked);
         all.retain(|&(shard, _), parked| {
             self.wake_polls_of_log(now, shard, parked);
             !parked.polls.is_empty()
         });
-        self.watches.parked = all;
+        self.queries.watches.parked = all;
     }
 
     fn wake_polls_of_log(&mut self, now: Now, shard: ShardId, parked: &mut Parked) {
-        let slot = parked.polls.first().and_then(|poll| self.leader_slot(shard, poll.generation).ok());
-        let state = slot.filter(|_| self.map.epoch == parked.map_epoch).map(|slot| &self.shards[slot]);
+        let slot = parked.polls.first().and_then(|poll| self.shards.leader_slot(self.env, shard, poll.generation).ok());
+        let state = slot.filter(|_| self.env.map.epoch == parked.map_epoch).map(|slot| &self.shards[slot]);
         let log = state.and_then(|state| state.replica.change_logs().get(parked.log.keyspace));
         let unchanged = state.zip(log).filter(|(_, log)| log.setting == parked.log.setting);
         let news = unchanged.and_then(|(state, log)| Some((log, sorted_keys(&state.tree, log, parked.log.end)?)));
-        let ready = &mut self.watches.ready;
+        let ready = &mut self.queries.watches.ready;
         let Some((log, keys)) = news else { return parked.wake(ready, |_| true) };
         if !keys.is_empty() {
             parked.wake(ready, |poll| contains_any(&poll.request.range, &keys));

@@ -11,7 +11,10 @@ const PERIODIC_NS: u64 = 500_000_000;
 /// Cap on one lag sample, ns. A process that was suspended for seconds is not running on a slow core.
 const LOOP_LAG_MAX_NS: u64 = 300_000_000;
 
-pub(super) struct LoopTiming {
+/// The time for which each byte of a large message may block an event loop on a slow machine, ns.
+const BLOCKING_NS_PER_BYTE: u64 = 20;
+
+pub(crate) struct LoopTiming {
     iteration_start: Now,
     /// The deadline of the last wait, boot ns.
     scheduled_wake_ns: u64,
@@ -21,7 +24,7 @@ pub(super) struct LoopTiming {
 }
 
 impl LoopTiming {
-    pub(super) fn new(now: Now) -> LoopTiming {
+    pub(crate) fn new(now: Now) -> LoopTiming {
         LoopTiming {
             iteration_start: now,
             scheduled_wake_ns: now.boot_ns,
@@ -30,24 +33,29 @@ impl LoopTiming {
         }
     }
 
-    pub(super) fn iteration_start(&self) -> Now {
+    pub(crate) fn iteration_start(&self) -> Now {
         self.iteration_start
     }
 
     /// Records the deadline of the next wait, against which the next iteration measures its lag.
-    pub(super) fn schedule_wake(&mut self, until_ns: u64) {
+    pub(crate) fn schedule_wake(&mut self, until_ns: u64) {
         self.scheduled_wake_ns = until_ns;
     }
 
     /// Starts an iteration. Returns the loop lag in ns if it has grown.
-    pub(super) fn begin_iteration(&mut self, now: Now) -> Option<u64> {
+    pub(crate) fn begin_iteration(&mut self, now: Now) -> Option<u64> {
         let due_ns = self.scheduled_wake_ns.max(self.iteration_start.boot_ns);
         self.iteration_start = now;
         self.raise_lag(now.boot_ns.saturating_sub(due_ns))
     }
 
+    /// Expects this store or a peer to process `bytes` without yielding. Returns the loop lag in ns if it has grown.
+    pub(crate) fn expect_large_input(&mut self, bytes: u64) -> Option<u64> {
+        self.raise_lag(bytes.saturating_mul(BLOCKING_NS_PER_BYTE))
+    }
+
     /// Records a measured or expected lag. Returns the loop lag in ns if it has grown.
-    pub(super) fn raise_lag(&mut self, lag_ns: u64) -> Option<u64> {
+    fn raise_lag(&mut self, lag_ns: u64) -> Option<u64> {
         let lag_ns = lag_ns.min(LOOP_LAG_MAX_NS);
         if lag_ns <= self.loop_lag_ns {
             return None;
@@ -57,21 +65,21 @@ impl LoopTiming {
     }
 
     /// Halves the loop lag and returns the new value, ns.
-    pub(super) fn decay_lag(&mut self) -> u64 {
+    pub(crate) fn decay_lag(&mut self) -> u64 {
         self.loop_lag_ns /= 2;
         self.loop_lag_ns
     }
 
-    pub(super) fn loop_lag_ns(&self) -> u64 {
+    pub(crate) fn loop_lag_ns(&self) -> u64 {
         self.loop_lag_ns
     }
 
-    pub(super) fn next_periodic_ns(&self) -> u64 {
+    pub(crate) fn next_periodic_ns(&self) -> u64 {
         self.next_periodic_ns
     }
 
     /// Returns whether the periodic tick is due, and schedules the next one if so.
-    pub(super) fn take_periodic_tick(&mut self, now: Now) -> bool {
+    pub(crate) fn take_periodic_tick(&mut self, now: Now) -> bool {
         let is_due = now.boot_ns >= self.next_periodic_ns;
         if is_due {
             self.next_periodic_ns = now.boot_ns + PERIODIC_NS;

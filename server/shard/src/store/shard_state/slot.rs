@@ -6,25 +6,25 @@ use ringkv_wire::ids::{ReplicaId, ShardId};
 /// replica by this key, so that its result cannot reach a later replica of the same shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct ReplicaKey {
-    pub(super) shard: ShardId,
-    pub(super) id: ReplicaId,
+    pub(crate) shard: ShardId,
+    pub(crate) id: ReplicaId,
 }
 
 /// Index of a shard in its store's `Shards`. Slots change when a replica is created or deleted.
 ///
 /// The result of a task names its replica by [`ReplicaKey`], and the event loop looks the slot up again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Slot(usize);
+pub(crate) struct Slot(usize);
 
 impl Slot {
     #[cfg(test)]
-    pub(super) const FIRST: Slot = Slot(0);
+    pub(crate) const FIRST: Slot = Slot(0);
 
-    pub(super) fn new(index: usize) -> Slot {
+    pub(crate) fn new(index: usize) -> Slot {
         Slot(index)
     }
 
-    pub(super) fn index(self) -> usize {
+    pub(crate) fn index(self) -> usize {
         self.0
     }
 }

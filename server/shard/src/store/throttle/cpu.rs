@@ -7,7 +7,8 @@
 //! the same job at about the same time. A store with more than 50% load would fall behind during every compaction.
 
 use crate::host::Host;
-use crate::store::Store;
+use crate::store::env::Env;
+use crate::store::env::mailbox::TaskResult;
 use ringkv_wire::ids::Now;
 use std::cell::{Cell, RefCell};
 use std::future::poll_fn;
@@ -28,11 +29,11 @@ const IDLE_NS: u64 = 100_000_000;
 
 /// Controls when a store's jobs may run. After the throttle is dropped, the jobs continue without sleeping.
 #[derive(Default)]
-pub(super) struct CpuThrottle {
+pub(crate) struct CpuThrottle {
     shared: Rc<Shared>,
     /// End of the current boost, boot ns.
     boosted_until_ns: u64,
-    /// The flush lag at the last WAL maintenance round. See [`super::flush_schedule`].
+    /// The flush lag at the last WAL maintenance round.
     flush_lag: f64,
     /// Start of the last iteration that served a read or wrote to the WAL, boot ns.
     last_active_ns: u64,
@@ -50,22 +51,45 @@ struct Shared {
 
 impl CpuThrottle {
     /// Returns the earliest wake-up time of a sleeping job, boot ns.
-    pub(super) fn next_deadline_ns(&self) -> u64 {
+    pub(crate) fn next_deadline_ns(&self) -> u64 {
         self.shared.sleepers.borrow().iter().map(|(until_ns, _)| *until_ns).min().unwrap_or(u64::MAX)
     }
 
-    pub(super) fn set_flush_lag(&mut self, flush_lag: f64) {
+    pub(crate) fn set_flush_lag(&mut self, flush_lag: f64) {
         self.flush_lag = flush_lag;
     }
 
     /// Lifts the throttle for [`BOOST_NS`], because the WAL or a peer is waiting for a flush.
-    pub(super) fn boost(&mut self, now: Now) {
+    pub(crate) fn boost(&mut self, now: Now) {
         self.boosted_until_ns = now.boot_ns + BOOST_NS;
     }
 
     /// Records foreground work at `now`.
-    pub(super) fn mark_active(&mut self, now: Now) {
+    pub(crate) fn mark_active(&mut self, now: Now) {
         self.last_active_ns = now.boot_ns;
+    }
+
+    /// Sets the CPU share at the end of an iteration, in which the store's counter of keys read has reached `reads`.
+    /// Jobs run unthrottled if other work `awaits_job`, or if the store is idle or is stopping.
+    pub(crate) fn update_share(&mut self, env: &Env<impl Host>, reads: u64, awaits_job: bool) {
+        let now = env.timing.iteration_start();
+        if std::mem::replace(&mut self.reads_seen, reads) != reads {
+            self.mark_active(now);
+        }
+        let is_urgent = awaits_job || now.boot_ns < self.boosted_until_ns || env.stop_by_ns.is_some();
+        let is_idle = now.boot_ns > self.last_active_ns + IDLE_NS;
+        let share = if is_urgent || is_idle { 1.0 } else { env.engine.background_cpu_share(self.flush_lag) };
+        self.set_share(now.boot_ns, share);
+    }
+
+    /// Returns a task that runs `job` under this throttle and posts its result.
+    pub(crate) fn throttled<H: Host, J: Future<Output = TaskResult>>(
+        &self,
+        env: &Env<H>,
+        job: J,
+    ) -> impl Future<Output = ()> + use<H, J> {
+        let (clock, host) = (env.host.clone(), env.host.clone());
+        self.wrap(env.mailbox.report(job), move || clock.now().boot_ns, move || host.wake())
     }
 
     /// Sets each job's CPU share, above 0 and at most 1, and wakes the jobs that are due. A share of 1 wakes all jobs.
@@ -109,29 +133,6 @@ impl CpuThrottle {
 impl Drop for CpuThrottle {
     fn drop(&mut self) {
         self.set_share(0, 1.0);
-    }
-}
-
-impl<H: Host> Store<H> {
-    /// Wraps `job` so that it runs under this store's CPU throttle.
-    pub(super) fn throttled<J: Future<Output = ()>>(&self, job: J) -> impl Future<Output = ()> + use<H, J> {
-        let (clock, host) = (self.host.clone(), self.host.clone());
-        self.background.cpu_throttle.wrap(job, move || clock.now().boot_ns, move || host.wake())
-    }
-
-    /// Sets the CPU share at the end of an iteration. Jobs run unthrottled if they are urgent or the store is idle.
-    pub(crate) fn update_cpu_share(&mut self) {
-        let (now, throttle) = (self.timing.iteration_start(), &mut self.background.cpu_throttle);
-        if std::mem::replace(&mut throttle.reads_seen, self.counters.reads) != self.counters.reads {
-            throttle.mark_active(now);
-        }
-        let is_urgent = self.consensus.snapshot_awaits_job()
-            || now.boot_ns < throttle.boosted_until_ns
-            || self.wal.is_disk_full()
-            || self.stop_by_ns.is_some();
-        let is_idle = now.boot_ns > throttle.last_active_ns + IDLE_NS;
-        let share = if is_urgent || is_idle { 1.0 } else { self.engine.background_cpu_share(throttle.flush_lag) };
-        throttle.set_share(now.boot_ns, share);
     }
 }
 

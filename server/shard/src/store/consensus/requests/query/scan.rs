@@ -5,9 +5,10 @@
 
 use crate::host::Host;
 use crate::metrics::Operation;
-use crate::store::lookup::{OnExpired, PendingRead};
-use crate::store::slot::{ReplicaKey, Slot};
-use crate::store::{Store, TaskResult};
+use crate::store::consensus::requests::lookup::{OnExpired, PendingRead};
+use crate::store::env::mailbox::TaskResult;
+use crate::store::handlers::QueryHandler;
+use crate::store::shard_state::{ReplicaKey, Slot};
 use ringkv_storage::disk::Disk;
 use ringkv_storage::error::StorageError;
 use ringkv_storage::tree::{Page, PageLimits};
@@ -68,26 +69,26 @@ pub(crate) struct EncodedPage {
     overdue_at_ms: Option<u64>,
 }
 
-impl<H: Host> Store<H> {
+impl<H: Host> QueryHandler<'_, H> {
     /// Queues a confirmed page, or rejects it as busy.
     pub(super) fn serve_scan(&mut self, slot: Slot, read: PendingRead, header: StatusHeader, query: Query) {
         let bytes = query.payload.len() + WAITING_OVERHEAD_BYTES;
         let Ok(request) = ScanRequest::decode(query.payload) else {
-            return self.reject_with(read.reply_to, StatusHeader { status: Status::Malformed, ..header });
+            return self.replies().reject_with(read.reply_to, StatusHeader { status: Status::Malformed, ..header });
         };
-        if self.scans.waiting_bytes + bytes > WAITING_BYTES_MAX {
-            return self.reject_with(read.reply_to, StatusHeader { status: Status::Busy, ..header });
+        if self.queries.scans.waiting_bytes + bytes > WAITING_BYTES_MAX {
+            return self.replies().reject_with(read.reply_to, StatusHeader { status: Status::Busy, ..header });
         }
-        let (replica, keyspace, now) = (self.shards[slot].key(), query.keyspace, self.timing.iteration_start());
-        self.scans.waiting_bytes += bytes;
+        let (replica, keyspace, now) = (self.shards[slot].key(), query.keyspace, self.env.timing.iteration_start());
+        self.queries.scans.waiting_bytes += bytes;
         let pending = PendingPage { replica, read, header, keyspace, request, bytes, queued_ns: now.boot_ns };
-        self.scans.waiting.push_back(Box::new(pending));
+        self.queries.scans.waiting.push_back(Box::new(pending));
         self.start_waiting_pages(now);
     }
 
     /// Handles the result of a page's task.
     pub(crate) fn on_scan_task_result(&mut self, now: Now, result: ScanTaskResult) {
-        self.scans.running -= 1;
+        self.queries.scans.running -= 1;
         match result {
             // The page itself puts the few writes since the task in order.
             ScanTaskResult::Ordered(pending) => self.start_page(pending, true),
@@ -98,10 +99,10 @@ impl<H: Host> Store<H> {
     }
 
     fn start_waiting_pages(&mut self, now: Now) {
-        while self.scans.running < (self.buffer_bytes() / RUNNING_BYTES).clamp(1, RUNNING_MAX)
-            && let Some(pending) = self.scans.waiting.pop_front()
+        while self.queries.scans.running < (self.env.buffer_bytes() / RUNNING_BYTES).clamp(1, RUNNING_MAX)
+            && let Some(pending) = self.queries.scans.waiting.pop_front()
         {
-            self.scans.waiting_bytes -= pending.bytes;
+            self.queries.scans.waiting_bytes -= pending.bytes;
             if now.boot_ns.saturating_sub(pending.queued_ns) < WAIT_NS_MAX {
                 self.start_page(pending, false);
             } else {
@@ -116,13 +117,13 @@ impl<H: Host> Store<H> {
             Ok(slot) => slot,
             Err(status) => return self.reject_page(&pending, status),
         };
-        self.scans.running += 1;
-        let (state, mailbox) = (&self.shards[slot], self.mailbox.clone());
+        self.queries.scans.running += 1;
+        let state = &self.shards[slot];
         if !is_ordered && state.tree.needs_ordering() {
             let tree = state.tree.clone();
-            return self.host.spawn(async move {
+            return self.env.spawn(async move {
                 tree.order_memtables().await;
-                mailbox.post(TaskResult::Scan(ScanTaskResult::Ordered(pending)));
+                TaskResult::Scan(ScanTaskResult::Ordered(pending))
             });
         }
         pending.header.index = state.replica.applied();
@@ -130,10 +131,10 @@ impl<H: Host> Store<H> {
         let (rows, bytes) = (rows.min(SCAN_ROWS_MAX) as usize, bytes.min(SCAN_BYTES_MAX) as usize);
         let limits = PageLimits { rows, bytes, records: RECORDS_MAX, keys_only, oversized_start };
         let page = state.tree.page(pending.keyspace, &range.start, range.end.as_deref(), limits);
-        let now_ms = self.read_time_ms(slot, &pending.header);
-        self.host.spawn(async move {
+        let now_ms = self.shards.read_time_ms(slot, &pending.header);
+        self.env.spawn(async move {
             let encoded = encode(page, now_ms).await;
-            mailbox.post(TaskResult::Scan(ScanTaskResult::Read(pending, encoded)));
+            TaskResult::Scan(ScanTaskResult::Read(pending, encoded))
         });
     }
 
@@ -141,12 +142,16 @@ impl<H: Host> Store<H> {
     fn check_page(&self, pending: &PendingPage) -> Result<Slot, Status> {
         let slot = self.shards.slot_of(pending.replica).ok_or(Status::Moved)?;
         let state = &self.shards[slot];
-        state.check_keyspace(&self.map, pending.read.epoch, pending.keyspace)?;
+        state.check_keyspace(&self.env.map, pending.read.epoch, pending.keyspace)?;
         // A repair takes the tree back to an earlier index.
         if state.replica.is_rebuilding() || state.replica.applied() < pending.header.index {
             return Err(Status::Starting);
         }
-        if self.net.conns.is_backlogged(&self.host, pending.read.reply_to.conn) { Err(Status::Busy) } else { Ok(slot) }
+        if self.net.conns.is_backlogged(&self.env.host, pending.read.reply_to.conn) {
+            Err(Status::Busy)
+        } else {
+            Ok(slot)
+        }
     }
 
     fn finish_page(&mut self, pending: PendingPage, page: &EncodedPage) {
@@ -154,11 +159,13 @@ impl<H: Host> Store<H> {
             self.counters.scan_pages += 1;
             self.counters.scan_rows += page.rows;
             self.meter.count_keys(Operation::Scan, page.rows as usize);
-            return self.send_query_reply(pending.read.reply_to, pending.header, &page.payload);
+            return self.replies().send_query_reply(pending.read.reply_to, pending.header, &page.payload);
         };
         match self.shards.slot_of(pending.replica).filter(|&slot| self.shards[slot].replica.is_leader()) {
             // Wait for all of `now_ms`, because further rows take the places of the expired ones.
-            Some(slot) if pending.read.on_expired == OnExpired::Await => self.await_expiry(slot, pending.read, now_ms),
+            Some(slot) if pending.read.on_expired == OnExpired::Await => {
+                self.raft().await_expiry(slot, pending.read, now_ms)
+            }
             Some(_) => self.reject_page(&pending, Status::Busy),
             None => self.reject_page(&pending, Status::NotLeader),
         }
@@ -167,19 +174,19 @@ impl<H: Host> Store<H> {
     fn fail_page(&mut self, now: Now, pending: &PendingPage, error: &StorageError) {
         self.counters.unreadable += 1;
         let Some(slot) = self.shards.slot_of(pending.replica) else { return self.reject_page(pending, Status::Moved) };
-        self.check_corruption(now, slot);
+        self.raft().check_corruption(now, slot);
         // The client retries at the next leader or after the repair. `check_corruption` logs the error once.
         if error.is_corruption() && self.shards[slot].replica.has_peers() {
             return self.reject_page(pending, Status::Starting);
         }
-        let (id, shard) = (self.config.id, pending.header.shard);
+        let (id, shard) = (self.env.config.id, pending.header.shard);
         tracing::error!("store {id} cannot scan shard {shard}: {error}; check the disk and `kvctl status`");
         self.reject_page(pending, Status::Unreadable);
     }
 
     fn reject_page(&mut self, pending: &PendingPage, status: Status) {
-        let header = self.status_header(self.shards.slot_of(pending.replica), status);
-        self.reject_with(pending.read.reply_to, header);
+        let slot = self.shards.slot_of(pending.replica);
+        self.replies().reject_for(slot, pending.read.reply_to, status);
     }
 }
 

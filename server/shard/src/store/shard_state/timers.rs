@@ -3,7 +3,7 @@
 //! Postponing a deadline, as a follower does on every heartbeat, costs nothing. The heap keeps the earlier deadline and
 //! corrects it lazily when it reaches the top.
 
-use crate::store::slot::Slot;
+use crate::store::shard_state::Slot;
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 

@@ -6,11 +6,11 @@
 
 use crate::host::Host;
 use crate::metrics::Operation;
+use crate::store::env::mailbox::TaskResult;
+use crate::store::handlers::ReadHandler;
 use crate::store::meter::Access;
 use crate::store::net::ReplyTo;
-use crate::store::shard_state::{ShardState, TreeWriter};
-use crate::store::slot::{ReplicaKey, Slot};
-use crate::store::{Store, TaskResult};
+use crate::store::shard_state::{ReplicaKey, ShardState, Slot};
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use ringkv_storage::error::StorageError;
 use ringkv_storage::tree::{Lookup, LookupKey, Value};
@@ -34,30 +34,38 @@ const SMALL_VALUE_BYTES: usize = 64 << 10;
 /// Maximum size of one shard's reply. Values that do not fit get `Retry`, and the client requests them again.
 const REPLY_BYTES_MAX: usize = limits::MESSAGE_BYTES_MAX - (1 << 20);
 
+/// The tasks that read keys from disk.
+#[derive(Default)]
+pub(crate) struct DiskReads {
+    pub(crate) tasks: usize,
+    /// Bytes that the tasks hold.
+    bytes: Rc<Cell<usize>>,
+}
+
 /// One shard's part of a read request, or a query.
 #[derive(Clone)]
-pub(super) struct PendingRead {
-    pub(super) reply_to: ReplyTo,
-    pub(super) target: ReadTarget,
+pub(crate) struct PendingRead {
+    pub(crate) reply_to: ReplyTo,
+    pub(crate) target: ReadTarget,
     /// The epoch of the client's map.
-    pub(super) epoch: u64,
+    pub(crate) epoch: u64,
     /// The evidence for the read's freshness. The reply reports this.
-    pub(super) basis: ReadBasis,
-    pub(super) on_expired: OnExpired,
+    pub(crate) basis: ReadBasis,
+    pub(crate) on_expired: OnExpired,
     /// The leader's log time when the read began to wait for an expiry, ms; 0 if it has not waited.
-    pub(super) waited_from_ms: u64,
+    pub(crate) waited_from_ms: u64,
 }
 
 #[derive(Clone)]
-pub(super) enum ReadTarget {
+pub(crate) enum ReadTarget {
     Keys(ReadKeys),
     Query(Query),
 }
 
 /// The treatment of a key that has expired by the leader's clock, but not yet by applied log time.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum OnExpired {
-    /// Pass the read to [`Store::await_expiry`].
+pub(crate) enum OnExpired {
+    /// Pass the read to `RaftHandler::await_expiry`.
     Await,
     /// Return the key, because the read accepts any age or has waited once. A key that had expired before that wait is
     /// left for a retry: the awaited entry may be older than the read.
@@ -67,7 +75,7 @@ pub(super) enum OnExpired {
 }
 
 impl PendingRead {
-    pub(super) fn new(reply_to: ReplyTo, header: &RequestHeader, target: ReadTarget) -> PendingRead {
+    pub(crate) fn new(reply_to: ReplyTo, header: &RequestHeader, target: ReadTarget) -> PendingRead {
         let (basis, on_expired) = (ReadBasis::None, OnExpired::Await);
         PendingRead { reply_to, target, epoch: header.epoch, basis, on_expired, waited_from_ms: 0 }
     }
@@ -109,38 +117,38 @@ struct Miss {
     result: ReadResult,
 }
 
-impl<H: Host> Store<H> {
+impl<H: Host> ReadHandler<'_, H> {
     /// Serves `read` from memory or starts a disk read. `store_us` is the time that the request has spent in the store.
     pub(super) fn serve_read(&mut self, slot: Slot, read: PendingRead, store_us: u32) {
-        let mut header = self.status_header(Some(slot), Status::Ok);
+        let mut header = self.replies().status_header(Some(slot), Status::Ok);
         // The read may have waited for the seal. The children may have had newer values when it arrived.
         if self.shards[slot].replica.seal().is_some() {
-            return self.reject_with(read.reply_to, StatusHeader { status: Status::Moved, ..header });
+            return self.replies().reject_with(read.reply_to, StatusHeader { status: Status::Moved, ..header });
         }
         header.basis = read.basis;
         if let ReadBasis::Proof { .. } = read.basis {
-            header.log_time_ms = self.shards[slot].replica.estimate_log_time_ms(self.timing.iteration_start());
+            header.log_time_ms = self.shards[slot].replica.estimate_log_time_ms(self.env.timing.iteration_start());
         }
         header.store_us = store_us;
-        if self.net.conns.is_backlogged(&self.host, read.reply_to.conn) {
+        if self.net.conns.is_backlogged(&self.env.host, read.reply_to.conn) {
             header.status = Status::Busy;
-            return self.reject_with(read.reply_to, header);
+            return self.replies().reject_with(read.reply_to, header);
         }
-        let ReadTarget::Keys(keys) = &read.target else { return self.serve_query(slot, read, header) };
+        let ReadTarget::Keys(keys) = &read.target else { return self.queries().serve_query(slot, read, header) };
         self.counters.reads += if read.on_expired == OnExpired::Await { keys.len() as u64 } else { 0 };
         let reply = match self.reply_from_memory(slot, &header, &read, keys) {
             CachedRead::Replied => return self.count_read(Some(slot), &read),
-            CachedRead::AwaitsExpiry(expiry_ms) => return self.await_expiry(slot, read, expiry_ms),
+            CachedRead::AwaitsExpiry(expiry_ms) => return self.raft().await_expiry(slot, read, expiry_ms),
             CachedRead::Rejected(status) => {
                 header.status = status;
-                return self.reject_with(read.reply_to, header);
+                return self.replies().reject_with(read.reply_to, header);
             }
             CachedRead::NeedsIo(reply) => reply,
         };
-        let mut held = HeldBytes::new(self.memory.disk_read_bytes.clone(), self.buffer_bytes() / 2);
-        if self.disk_reads >= DISK_READS_MAX || !held.try_add(reply.bytes) {
+        let mut held = HeldBytes::new(self.disk_reads.bytes.clone(), self.env.buffer_bytes() / 2);
+        if self.disk_reads.tasks >= DISK_READS_MAX || !held.try_add(reply.bytes) {
             header.status = Status::Busy;
-            return self.reject_with(read.reply_to, header);
+            return self.replies().reject_with(read.reply_to, header);
         }
         self.read_from_disk(slot, header, read.clone(), keys, (reply, held));
     }
@@ -156,11 +164,6 @@ impl<H: Host> Store<H> {
         }
     }
 
-    /// Returns the log time by which a reply with this `header` judges TTLs, ms.
-    pub(super) fn read_time_ms(&self, slot: Slot, header: &StatusHeader) -> u64 {
-        header.log_time_ms.max(self.shards[slot].replica.applied_log_time_ms())
-    }
-
     /// Encodes the reply directly into the connection's buffer. The buffer is rolled back unless the result is
     /// `Replied`.
     fn reply_from_memory(
@@ -170,9 +173,9 @@ impl<H: Host> Store<H> {
         read: &PendingRead,
         keys: &ReadKeys,
     ) -> CachedRead {
-        let (now_ms, mut expired_ms) = (self.read_time_ms(slot, header), 0);
+        let (now_ms, mut expired_ms) = (self.shards.read_time_ms(slot, header), 0);
         let expired_until_ms = read.expired_until_ms(now_ms);
-        let (state, map, max_bytes) = (&self.shards[slot], &self.map, self.net.conns.max_reply_bytes());
+        let (state, map, max_bytes) = (&self.shards[slot], &self.env.map, self.net.conns.max_reply_bytes());
         let Some(out) = self.net.conns.read_reply_buffer(read.reply_to.conn, read.reply_to.id) else {
             return CachedRead::Replied;
         };
@@ -238,10 +241,9 @@ impl<H: Host> Store<H> {
         keys: &ReadKeys,
         (reply, mut held): (PartialReply, HeldBytes),
     ) {
-        self.disk_reads += 1;
+        self.disk_reads.tasks += 1;
         let tree = self.shards[slot].tree.clone();
-        let mailbox = self.mailbox.clone();
-        let (id, has_peers) = (self.config.id, self.shards[slot].replica.has_peers());
+        let (id, has_peers) = (self.env.config.id, self.shards[slot].replica.has_peers());
         let mut misses = reply.misses.iter().map(|miss| miss.position).enumerate().peekable();
         let get = |(position, (keyspace, key))| {
             let (miss, _) = misses.next_if(|&(_, missing)| missing == position)?;
@@ -251,8 +253,8 @@ impl<H: Host> Store<H> {
         let gets: Vec<_> = keys.iter().enumerate().filter_map(get).collect();
         self.counters.lookups_repeated += gets.len() as u64;
         held.add(size_of_val(&gets[..]));
-        let (key, now_ms) = (self.shards[slot].key(), self.read_time_ms(slot, &header));
-        self.host.spawn(async move {
+        let (key, now_ms) = (self.shards[slot].key(), self.shards.read_time_ms(slot, &header));
+        self.env.spawn(async move {
             let expired_ms = Cell::new(0);
             let result = |got: Result<Option<Value>, StorageError>| match got {
                 Ok(Some(found)) if found.expiry_ms <= read.expired_until_ms(now_ms) => {
@@ -274,22 +276,22 @@ impl<H: Host> Store<H> {
                 }
             };
             let results = DiskReadResults::read(gets, reply, held, result).await;
-            mailbox.post(TaskResult::DiskRead(DiskRead { key, read, header, results, expired_ms: expired_ms.get() }));
+            TaskResult::DiskRead(DiskRead { key, read, header, results, expired_ms: expired_ms.get() })
         });
     }
 
     /// Handles the result of a disk read task.
-    pub(super) fn on_disk_read(&mut self, now: Now, done: DiskRead) {
+    pub(crate) fn on_disk_read(&mut self, now: Now, done: DiskRead) {
         let DiskRead { key, read, header, results, expired_ms } = done;
-        self.disk_reads -= 1;
+        self.disk_reads.tasks -= 1;
         self.counters.unreadable += results.unreadable;
         let slot = self.shards.slot_of(key);
         if let Some(slot) = slot.filter(|_| results.unreadable > 0) {
-            self.check_corruption(now, slot);
+            self.raft().check_corruption(now, slot);
         }
         match slot.filter(|&slot| self.shards[slot].replica.is_leader()) {
             Some(slot) if expired_ms > 0 && read.on_expired == OnExpired::Await => {
-                self.await_expiry(slot, read, expired_ms)
+                self.raft().await_expiry(slot, read, expired_ms)
             }
             _ => self.reply_from_disk(slot, &read, header, &results),
         }
@@ -304,12 +306,12 @@ impl<H: Host> Store<H> {
         results: &DiskReadResults,
     ) {
         let reply_to = read.reply_to;
-        header.store_us = reply_to.elapsed_us(self.host.now());
+        header.store_us = reply_to.elapsed_us(self.env.host.now());
         let bytes = results.reply.bytes;
-        let is_backlogged = self.net.conns.is_backlogged(&self.host, reply_to.conn);
+        let is_backlogged = self.net.conns.is_backlogged(&self.env.host, reply_to.conn);
         if is_backlogged || bytes > self.net.conns.max_reply_bytes() || !results.has_progress {
             header.status = Status::Busy;
-            return self.reject_with(reply_to, header);
+            return self.replies().reject_with(reply_to, header);
         }
         self.count_read(slot, read);
         if let Some(out) = self.net.conns.read_reply_buffer(reply_to.conn, reply_to.id) {
@@ -351,7 +353,7 @@ impl Drop for HeldBytes {
 }
 
 /// A finished disk read task.
-pub(super) struct DiskRead {
+pub(crate) struct DiskRead {
     key: ReplicaKey,
     read: PendingRead,
     header: StatusHeader,

@@ -7,10 +7,11 @@ mod parked;
 
 use self::parked::Parked;
 use crate::host::Host;
-use crate::store::lookup::PendingRead;
+use crate::store::consensus::requests::lookup::PendingRead;
+use crate::store::env::mailbox::TaskResult;
+use crate::store::handlers::QueryHandler;
 use crate::store::net::ReplyTo;
-use crate::store::slot::Slot;
-use crate::store::{Store, TaskResult};
+use crate::store::shard_state::Slot;
 use bytes::Bytes;
 use ringkv_core::change_log::{ChangeLog, Collector, RecordKey};
 use ringkv_storage::disk::Disk;
@@ -91,22 +92,22 @@ impl Watches {
     }
 }
 
-impl<H: Host> Store<H> {
+impl<H: Host> QueryHandler<'_, H> {
     /// Accepts a confirmed poll. It runs at the end of the iteration.
     pub(super) fn serve_watch(&mut self, slot: Slot, read: PendingRead, header: StatusHeader, query: Query) {
         let (reply_to, bytes) = (read.reply_to, POLL_BYTES + query.payload.len());
-        if self.watches.held_bytes >= HELD_BYTES_MAX {
-            return self.reject_with(reply_to, StatusHeader { status: Status::Busy, ..header });
+        if self.queries.watches.held_bytes >= HELD_BYTES_MAX {
+            return self.replies().reject_with(reply_to, StatusHeader { status: Status::Busy, ..header });
         }
         // Copy the payload, so that the poll does not pin the whole receive buffer.
         let Ok(request) = PollRequest::decode(Bytes::copy_from_slice(&query.payload)) else {
-            return self.reject_with(reply_to, StatusHeader { status: Status::Malformed, ..header });
+            return self.replies().reject_with(reply_to, StatusHeader { status: Status::Malformed, ..header });
         };
         let (state, Query { shard, keyspace, .. }) = (&self.shards[slot], query);
         let retention_ms = state.replica.change_logs().get(keyspace).map_or(u64::MAX, |log| log.setting.retention_ms);
         let deadline_ns = reply_to.received_ns + POLL_WAIT_MS.min(retention_ms / WAITS_PER_RETENTION) * 1_000_000;
         let (generation, epoch) = (state.generation, read.epoch);
-        self.watches.ready.push_back(Poll {
+        self.queries.watches.ready.push_back(Poll {
             reply_to,
             shard,
             generation,
@@ -116,24 +117,24 @@ impl<H: Host> Store<H> {
             deadline_ns,
             bytes,
         });
-        self.watches.held_bytes += bytes;
+        self.queries.watches.held_bytes += bytes;
         // Polls have their own limit, so that they cannot make the connection's other requests fail as busy.
         self.net.conns.remove_in_flight(reply_to.conn);
     }
 
     /// Runs the polls that can make progress. The event loop calls this after it has applied entries.
     pub(crate) fn run_watch_polls(&mut self, now: Now) {
-        if self.watches.held_bytes == 0 {
+        if self.queries.watches.held_bytes == 0 {
             return;
         }
         self.wake_parked_polls(now);
-        if now.boot_ns >= self.watches.delayed_until_ns {
-            self.watches.ready.extend(std::mem::take(&mut self.watches.delayed));
-            self.watches.delayed_until_ns = now.boot_ns + DELAY_NS;
+        if now.boot_ns >= self.queries.watches.delayed_until_ns {
+            self.queries.watches.ready.extend(std::mem::take(&mut self.queries.watches.delayed));
+            self.queries.watches.delayed_until_ns = now.boot_ns + DELAY_NS;
         }
         let mut cost_bytes = 0;
         while cost_bytes < ITERATION_COST_BYTES
-            && let Some(poll) = self.watches.ready.pop_front()
+            && let Some(poll) = self.queries.watches.ready.pop_front()
         {
             cost_bytes += POLL_BYTES + self.run_poll(now, poll);
         }
@@ -141,16 +142,19 @@ impl<H: Host> Store<H> {
 
     /// Returns the shard and the log that `poll` may read.
     fn check_poll(&self, poll: &Poll) -> Result<(Slot, ChangeLog), Obstacle> {
-        let slot = self.leader_slot(poll.shard, poll.generation).map_err(|(_, status)| Obstacle::Rejected(status))?;
+        let slot = self
+            .shards
+            .leader_slot(self.env, poll.shard, poll.generation)
+            .map_err(|(_, status)| Obstacle::Rejected(status))?;
         let (state, PollRequest { since_epoch, from, .. }) = (&self.shards[slot], &poll.request);
-        state.check_keyspace(&self.map, poll.epoch, poll.keyspace).map_err(Obstacle::Rejected)?;
+        state.check_keyspace(&self.env.map, poll.epoch, poll.keyspace).map_err(Obstacle::Rejected)?;
         let logs = state.replica.change_logs();
         let log = logs.get(poll.keyspace);
-        let wanted = self.map.keyspaces.iter().find(|info| info.id == poll.keyspace).and_then(|info| info.watch);
-        let is_log_behind = self.map.epoch > logs.epoch()
+        let wanted = self.env.map.keyspaces.iter().find(|info| info.id == poll.keyspace).and_then(|info| info.watch);
+        let is_log_behind = self.env.map.epoch > logs.epoch()
             && wanted.map(|setting| setting.since_epoch) != log.map(|log| log.setting.since_epoch);
         // A running watch does not wait for the client's newer map, because its log is right for its cursor.
-        let is_map_behind = poll.epoch > self.map.epoch.max(logs.epoch()) && (log.is_none() || *since_epoch == 0);
+        let is_map_behind = poll.epoch > self.env.map.epoch.max(logs.epoch()) && (log.is_none() || *since_epoch == 0);
         if is_map_behind || (is_log_behind && wanted.is_some()) {
             return Err(Obstacle::Behind);
         }
@@ -169,7 +173,7 @@ impl<H: Host> Store<H> {
             Obstacle::Rejected(status) => self.end_poll(poll, Err(status)),
             Obstacle::Answered(reply) => self.end_poll(poll, Ok(reply)),
             Obstacle::Behind => {
-                self.shards.slot(poll.shard).into_iter().for_each(|slot| self.propose_watch_settings(now, slot));
+                self.shards.slot(poll.shard).into_iter().for_each(|slot| self.raft().propose_watch_settings(now, slot));
                 self.delay_poll(now, poll);
             }
         }
@@ -188,7 +192,7 @@ impl<H: Host> Store<H> {
             self.park_poll(now, log, poll);
             return 0;
         }
-        if self.net.conns.unsent_bytes(&self.host, poll.reply_to.conn) > BACKLOG_BYTES_MAX {
+        if self.net.conns.unsent_bytes(&self.env.host, poll.reply_to.conn) > BACKLOG_BYTES_MAX {
             self.delay_poll(now, poll);
             return 0;
         }
@@ -200,7 +204,7 @@ impl<H: Host> Store<H> {
         let cost_bytes = collector.cost_bytes();
         if collector.next_key().is_none() {
             self.on_collected(now, poll, collector.finish());
-        } else if self.watches.disk_tasks < DISK_TASKS_MAX {
+        } else if self.queries.watches.disk_tasks < DISK_TASKS_MAX {
             self.collect_from_disk(tree, poll, collector);
         } else {
             self.delay_poll(now, poll);
@@ -209,25 +213,25 @@ impl<H: Host> Store<H> {
     }
 
     fn collect_from_disk(&mut self, tree: Tree<H::Disk>, poll: Poll, mut collector: Collector) {
-        self.watches.disk_tasks += 1;
+        self.queries.watches.disk_tasks += 1;
         self.counters.watch_disk_reads += 1;
-        let (mailbox, keyspace) = (self.mailbox.clone(), poll.keyspace.change_log());
+        let keyspace = poll.keyspace.change_log();
         let collect = async move {
             while let Some(key) = collector.next_key() {
                 collector.push(tree.get(keyspace, &key).await?.as_ref().map(|stored| &stored.value[..]));
             }
             Ok(collector.finish())
         };
-        self.host.spawn(async move {
+        self.env.spawn(async move {
             let result = collect.await;
-            mailbox.post(TaskResult::RecordsRead(Box::new(RecordsRead { poll, result })));
+            TaskResult::RecordsRead(Box::new(RecordsRead { poll, result }))
         });
     }
 
     /// Handles the result of a task that has read records.
     pub(crate) fn on_records_read(&mut self, now: Now, RecordsRead { poll, result }: RecordsRead) {
-        self.watches.disk_tasks -= 1;
-        self.watches.delayed_until_ns = 0;
+        self.queries.watches.disk_tasks -= 1;
+        self.queries.watches.delayed_until_ns = 0;
         // A repair or a dropped keyspace may have hidden records from the task.
         match (self.check_poll(&poll), result) {
             (Err(obstacle), _) => self.on_obstacle(now, poll, obstacle),
@@ -238,12 +242,12 @@ impl<H: Host> Store<H> {
                 if !is_repairable {
                     tracing::error!(
                         "store {} cannot read the changes of shard {}: {error}; check the disk and `kvctl status`",
-                        self.config.id,
+                        self.env.config.id,
                         poll.shard
                     );
                 }
                 self.counters.unreadable += 1;
-                self.check_corruption(now, slot);
+                self.raft().check_corruption(now, slot);
                 self.end_poll(poll, Err(if is_repairable { Status::Busy } else { Status::Unreadable }));
             }
         }
@@ -254,7 +258,7 @@ impl<H: Host> Store<H> {
         match reply {
             PollReply::Changes(changes) if changes.encoded.is_empty() && poll.may_wait(now) => {
                 poll.request.from = changes.next;
-                self.watches.ready.push_back(poll);
+                self.queries.watches.ready.push_back(poll);
             }
             reply => self.end_poll(poll, Ok(reply)),
         }
@@ -262,22 +266,26 @@ impl<H: Host> Store<H> {
 
     fn delay_poll(&mut self, now: Now, poll: Poll) {
         if now.boot_ns < poll.deadline_ns {
-            self.watches.delayed.push(poll)
+            self.queries.watches.delayed.push(poll)
         } else {
             self.end_poll(poll, Err(Status::Busy))
         }
     }
 
     fn end_poll(&mut self, poll: Poll, result: Result<PollReply, Status>) {
-        self.watches.held_bytes -= poll.bytes;
+        self.queries.watches.held_bytes -= poll.bytes;
         self.net.conns.add_in_flight(poll.reply_to.conn, 1);
-        let header = self.status_header(self.shards.slot(poll.shard), *result.as_ref().err().unwrap_or(&Status::Ok));
-        let Ok(reply) = result else { return self.reject_with(poll.reply_to, header) };
+        let slot = self.shards.slot(poll.shard);
+        let reply = match result {
+            Ok(reply) => reply,
+            Err(status) => return self.replies().reject_for(slot, poll.reply_to, status),
+        };
+        let header = self.replies().status_header(slot, Status::Ok);
         self.counters.watch_polls += 1;
         self.counters.watch_polls_compacted += u64::from(reply == PollReply::Compacted);
         let mut payload = Vec::new();
         reply.encode(&mut payload);
-        self.send_query_reply(poll.reply_to, header, &payload);
+        self.replies().send_query_reply(poll.reply_to, header, &payload);
     }
 }
 

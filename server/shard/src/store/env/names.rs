@@ -1,13 +1,13 @@
 //! The words with which a store's log names peers and clients, and explains a failed handshake.
 
 use crate::host::{ConnId, Host};
-use crate::store::Store;
+use crate::store::env::Env;
 use ringkv_wire::hello::{HandshakeStatus, Hello, Role};
 use ringkv_wire::ids::{NodeId, StoreId};
 
-impl<H: Host> Store<H> {
+impl<H: Host> Env<H> {
     /// Returns `node n2 (db2 at 10.0.0.2:7400)`, with the parts that the map has.
-    pub(super) fn node_name(&self, id: NodeId) -> String {
+    pub(crate) fn node_name(&self, id: NodeId) -> String {
         match self.map.node(id) {
             Some(node) if node.name == node.address.to_string() => format!("node {id} at {}", node.address),
             Some(node) => format!("node {id} ({} at {})", node.name, node.address),
@@ -16,21 +16,12 @@ impl<H: Host> Store<H> {
     }
 
     /// Returns the IP address of an inbound connection. It has no port, so that reconnects log the same text.
-    pub(super) fn remote_name(&self, conn: ConnId) -> String {
+    pub(crate) fn remote_name(&self, conn: ConnId) -> String {
         self.host.remote_ip(conn).map_or_else(|| "an unknown address".to_owned(), |ip| ip.to_string())
     }
 
-    /// Logs that `peer` has sent an invalid message of the kind `what`.
-    pub(super) fn log_malformed(&self, peer: StoreId, what: &str, error: impl std::fmt::Display) {
-        tracing::warn!(
-            "closed a connection from {}, which sent an invalid {what} message: {error}; run the same ringkv release \
-             on all nodes",
-            self.node_name(peer.node)
-        );
-    }
-
     /// Logs why this store rejects `hello` with `status`.
-    pub(super) fn log_rejected_hello(&self, conn: ConnId, hello: &Hello, status: HandshakeStatus) {
+    pub(crate) fn log_rejected_hello(&self, conn: ConnId, hello: &Hello, status: HandshakeStatus) {
         let (sender, own) = (if hello.role == Role::Store { "a node" } else { "a client" }, self.config.id);
         let cause = match status {
             HandshakeStatus::WrongCluster => format!(
@@ -63,7 +54,7 @@ impl<H: Host> Store<H> {
     }
 
     /// Logs why `reply` does not open a link to `peer`.
-    pub(super) fn log_failed_link(&self, peer: StoreId, reply: &Hello) {
+    pub(crate) fn log_failed_link(&self, peer: StoreId, reply: &Hello) {
         let cause = match reply.status {
             // A node that is starting accepts a later attempt.
             HandshakeStatus::Starting => return,

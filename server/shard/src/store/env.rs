@@ -1,0 +1,67 @@
+//! The environment that all parts of a store read: the host, the settings, the cluster map and the store's condition.
+//!
+//! - `mailbox` carries the results of tasks to the event loop.
+//! - `loop_timing` has the loop's clock, lag and periodic tick.
+//! - `memory` follows the node's memory budget.
+//! - `names` words the log.
+
+pub(super) mod loop_timing;
+pub(super) mod mailbox;
+mod memory;
+mod names;
+
+use self::loop_timing::LoopTiming;
+use self::mailbox::{Mailbox, TaskResult};
+use self::memory::Memory;
+use crate::config::StoreConfig;
+use crate::host::Host;
+use crate::node_context::NodeContext;
+use crate::observer::StoreObserver;
+use ringkv_storage::engine::Engine;
+use ringkv_storage::error::StorageError;
+use ringkv_wire::ring::topology::ClusterMap;
+use std::rc::Rc;
+use std::sync::Arc;
+
+/// The state that every handler may read. Only the event loop and the cluster handler change it.
+pub(super) struct Env<H: Host> {
+    pub(super) host: H,
+    pub(super) config: StoreConfig,
+    /// The newest cluster map that is durable on this store.
+    pub(super) map: Arc<ClusterMap>,
+    /// The newest map received, if it has to be saved.
+    pub(super) pending_map: Option<Arc<ClusterMap>>,
+    pub(super) context: Option<Rc<dyn NodeContext>>,
+    pub(super) observer: Option<Rc<dyn StoreObserver>>,
+    pub(super) mailbox: Mailbox<H>,
+    pub(super) engine: Engine<H::Disk>,
+    pub(super) timing: LoopTiming,
+    pub(super) memory: Memory,
+    /// The fatal storage error, if any. A failed store serves nothing until it is reopened.
+    pub(super) failed: Option<StorageError>,
+    /// The token of the store's request for a reset, if its files are corrupt. The store then runs no replica.
+    pub(super) reset_token: Option<u64>,
+    /// Deadline of a graceful shutdown, boot ns. `None` until a shutdown is requested.
+    pub(super) stop_by_ns: Option<u64>,
+}
+
+impl<H: Host> Env<H> {
+    /// Spawns `task`. The event loop handles its result in a later iteration.
+    pub(super) fn spawn(&self, task: impl Future<Output = TaskResult> + 'static) {
+        self.host.spawn(self.mailbox.report(task));
+    }
+
+    pub(super) fn is_awaiting_reset(&self) -> bool {
+        self.reset_token.is_some()
+    }
+
+    /// Returns the newest committed map that the store knows. The store may not act on it before it is durable.
+    pub(super) fn newest_map(&self) -> Arc<ClusterMap> {
+        self.pending_map.as_ref().unwrap_or(&self.map).clone()
+    }
+
+    /// Returns whether the store runs its replicas: it has not failed, and does not await a reset.
+    pub(super) fn is_serving(&self) -> bool {
+        self.failed.is_none() && !self.is_awaiting_reset()
+    }
+}

@@ -1,0 +1,50 @@
+//! The store's part in its node's memory budget. See `docs/design/memory.md`.
+//!
+//! The node's [`MemoryAdvice`] limits the block cache, the memtables and the buffers.
+
+use crate::host::Host;
+use crate::node_context::MemoryAdvice;
+use crate::store::env::Env;
+use ringkv_wire::ids::Now;
+
+/// Minimum interval between two requests for advice, ns.
+const ADVICE_INTERVAL_NS: u64 = 5_000_000;
+/// Replaces `buffer_bytes` while the node is short of memory.
+const SHORT_BUFFER_BYTES: usize = 2 << 20;
+
+/// The node's last advice.
+#[derive(Default)]
+pub(crate) struct Memory {
+    advice: MemoryAdvice,
+    next_advice_ns: u64,
+}
+
+impl<H: Host> Env<H> {
+    /// Asks the node for advice if that is due, and resizes the block cache.
+    pub(crate) fn follow_memory_advice(&mut self, now: Now) {
+        if now.boot_ns < self.memory.next_advice_ns {
+            return;
+        }
+        if let Some(context) = &self.context {
+            self.memory.advice = context.advise_memory(self.config.id.store, self.engine.block_cache_bytes());
+        }
+        if self.engine.limit_block_cache(self.memory.advice.cache_bytes_max) {
+            self.memory.next_advice_ns = now.boot_ns + ADVICE_INTERVAL_NS;
+        } else {
+            self.host.wake();
+        }
+    }
+
+    /// Returns the current value of [`StoreLimits::buffer_bytes`](crate::config::StoreLimits::buffer_bytes).
+    pub(crate) fn buffer_bytes(&self) -> usize {
+        self.config.limits.buffer_bytes.min(if self.memory.advice.is_short { SHORT_BUFFER_BYTES } else { usize::MAX })
+    }
+
+    /// Returns whether the memtables exceed their hard limit. The store then accepts no entries until flushes catch up.
+    /// While the node is short of memory, the hard limit is the budget.
+    pub(crate) fn is_memory_full(&self) -> bool {
+        let limits = &self.config.limits;
+        self.engine.memtable_bytes()
+            > if self.memory.advice.is_short { limits.memtable_bytes } else { limits.memtable_bytes_max() }
+    }
+}

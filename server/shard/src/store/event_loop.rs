@@ -1,0 +1,191 @@
+//! One iteration of the event loop: the order of its stages, and the dispatch of [`Event`]s.
+//!
+//! The methods here only connect the handlers. `input` dispatches network input, `tasks` dispatches the results of
+//! tasks, and `housekeeping` starts the work that no input asks for.
+
+mod housekeeping;
+mod input;
+mod tasks;
+
+use crate::host::Host;
+use crate::store::Store;
+use crate::store::event::{Event, Exit};
+use crate::store::wal::Submission;
+use ringkv_storage::error::StorageError;
+use ringkv_wire::ids::Now;
+
+impl<H: Host> Store<H> {
+    /// Runs one iteration of the event loop.
+    pub(super) fn run_once(&mut self) {
+        // Read the clock after taking the events, so that `now` is not earlier than any request. Leases rely on this.
+        let events = self.net.take_events(&self.env.host);
+        let now = self.env.host.now();
+        if let Some(lag_ns) = self.env.timing.begin_iteration(now) {
+            self.shards.set_loop_lag(lag_ns);
+        }
+        self.wal.update_disk_full(&mut self.counters);
+        self.throttle.write.update_delay(&self.env);
+        self.env.follow_memory_advice(now);
+        self.net.conns.set_buffer_bytes(self.env.buffer_bytes());
+
+        // Feed all inputs to the replicas.
+        self.process_net_events(now, events);
+        self.on_task_results(now);
+        self.release_writes(now);
+        self.tick(now);
+        self.reads().submit_reads(now);
+        self.eventual().run_eventual(now);
+
+        // Carry out their effects, with one WAL batch for all shards.
+        self.carry_out_effects(now);
+        self.housekeeping(now);
+
+        // Send the output, and update the CPU share that applies until the next iteration.
+        while let Some(reply) = self.throttle.write.pop_due(now.boot_ns) {
+            let slot = self.shards.slot(reply.shard);
+            self.replies().send_write_reply(slot, reply.reply_to, &reply.results);
+        }
+        self.net().send_due_refusals(now);
+        self.net.send_buffered(now, &self.env.host);
+        let awaits_job = self.snapshots.awaits_job || self.wal.is_disk_full();
+        self.throttle.cpu.update_share(&self.env, self.counters.reads, awaits_job);
+        debug_assert!(self.events.is_empty(), "an event must be dispatched in its own iteration");
+    }
+
+    /// Returns the time at which the next iteration must run even if no event arrives, boot ns.
+    pub(super) fn next_deadline_ns(&mut self, now: u64) -> u64 {
+        let tick = self.shards.next_tick_ns(now, self.wal.is_disk_full());
+        let housekeeping =
+            self.wal.next_maintenance_ns().min(self.env.timing.next_periodic_ns()).min(self.cluster.next_deadline_ns());
+        let deadlines = [
+            tick.unwrap_or(u64::MAX),
+            self.net.links.next_deadline_ns(),
+            self.wal.writes.next_deadline_ns(),
+            self.snapshots.next_deadline_ns(),
+            self.consensus.next_deadline_ns(),
+            self.eventual.next_deadline_ns(),
+            self.throttle.next_deadline_ns(),
+            self.queries.watches.next_deadline_ns(),
+            if self.env.failed.is_some() { u64::MAX } else { housekeeping },
+            self.env.stop_by_ns.unwrap_or(u64::MAX),
+        ];
+        let earliest = deadlines.into_iter().min().unwrap_or(now).max(now);
+        let has_work = !self.env.mailbox.is_empty() || !self.shards.dirty_slots().is_empty();
+        let is_idle = !has_work && !self.net.has_deferred_input();
+        let until = if is_idle { earliest } else { now };
+        self.env.timing.schedule_wake(until);
+        until
+    }
+
+    /// Fires the timers that are due: reconnects, snapshot retries, held reads and Raft ticks.
+    fn tick(&mut self, now: Now) {
+        self.net().connect_links(now);
+        self.snapshots().snapshot_tick(now);
+        self.reads().tick_held_reads(now);
+        if self.env.failed.is_none() {
+            self.raft().tick_replicas(now);
+        }
+    }
+
+    /// Carries out the effects of the Raft steps so far, and submits their records.
+    fn carry_out_effects(&mut self, now: Now) {
+        self.replication().drain_effects(now);
+        // If applying has failed the store, the batch and its acknowledgments must be discarded.
+        self.dispatch_events(now);
+        self.submit_wal_batch();
+    }
+
+    /// Submits the records of all Raft and eventual replicas as one batch.
+    fn submit_wal_batch(&mut self) {
+        self.eventual().seal_eventual_entries();
+        match self.wal.submit(&self.env) {
+            Submission::Started => self.throttle.cpu.mark_active(self.env.timing.iteration_start()),
+            Submission::Empty(messages) => self.net().send_synced_messages(messages),
+        }
+    }
+
+    /// Dispatches the events of the handlers, oldest first. An event may cause further ones.
+    #[inline]
+    fn dispatch_events(&mut self, now: Now) {
+        while !self.events.is_empty() {
+            for event in std::mem::take(&mut self.events) {
+                self.on_event(now, event);
+            }
+        }
+    }
+
+    fn on_event(&mut self, now: Now, event: Event) {
+        match event {
+            Event::Failed(error) => self.fail(now, error),
+            Event::RolledBack { shard, index } => {
+                self.raft().stop_replicas(now);
+                self.eventual().stop_eventual(now);
+                self.cluster().on_rollback(shard, index);
+            }
+            Event::Exit(exit) => self.exit = Some(exit),
+            Event::MapApplied(map) => self.cluster().on_map_applied(now, map),
+            Event::Sealed => self.cluster.wake(),
+            // Only the cluster tick causes this event, and it sends the report itself.
+            Event::GroupSettled { shard, revision } => self.cluster.reporter.on_settled(shard, revision),
+            Event::EventualSettled { shard, revision } => {
+                self.cluster.reporter.on_settled(shard, revision);
+                self.cluster.wake();
+            }
+            Event::ReplicaDamaged => self.cluster.reporter.report_now(),
+            Event::HintsDamaged => self.cluster.reconcile_again(),
+            Event::CompactionRequested => self.shards.slots().for_each(|slot| self.raft().advance_log_time(now, slot)),
+            Event::LargeInput(bytes) => {
+                if let Some(lag_ns) = self.env.timing.expect_large_input(bytes) {
+                    self.shards.set_loop_lag(lag_ns);
+                }
+            }
+        }
+    }
+
+    /// Stops serving after a fatal storage error. The store must no longer acknowledge entries, lead or vote.
+    fn fail(&mut self, now: Now, error: StorageError) {
+        if self.env.failed.is_some() {
+            return;
+        }
+        if error.displaced_path().is_some() {
+            // The node reports the cause once for all stores, and exits.
+            self.exit = Some(Exit::Displaced(error.clone()));
+        } else {
+            let cause =
+                if let StorageError::Poisoned { cause } = &error { cause.to_string() } else { error.to_string() };
+            tracing::error!(
+                "store {} has stopped serving after a storage error: {cause}; check the disk, then restart the node",
+                self.env.config.id
+            );
+        }
+        self.env.failed = Some(error);
+        self.counters.failed += 1;
+        self.handle.report_failure();
+        self.raft().stop_replicas(now);
+        self.eventual().stop_eventual(now);
+    }
+
+    /// Returns whether a requested shutdown is complete: all work has drained, the store failed, or time ran out.
+    pub(super) fn should_exit(&self) -> bool {
+        let Some(deadline) = self.env.stop_by_ns else { return false };
+        // A sole replica has no peer to transfer its leadership to.
+        let leads = self.shards.iter().any(|s| s.replica.is_leader() && s.replica.has_peers());
+        let busy = self.shards.trees().any(|s| s.maintenance.is_busy())
+            || self.shards.iter().any(|s| s.replica.is_busy())
+            || self.disk_reads.tasks > 0
+            || self.eventual.has_requests();
+        let idle = self.wal.is_idle() && !leads && !busy && !self.throttle.write.has_delayed_replies();
+        idle || self.env.failed.is_some() || self.env.host.now().boot_ns >= deadline
+    }
+
+    /// Lets the recovered replicas take their first steps.
+    pub(super) fn start(&mut self, now: Now) {
+        self.cluster().follow_map();
+        self.background().follow_dropped_keyspaces();
+        self.eventual().start_recovered_eventual(now);
+        self.replication().restore_commits(now);
+        let map = self.env.config.map.clone();
+        self.cluster().offer_map(map);
+        self.dispatch_events(now);
+    }
+}

@@ -1,0 +1,128 @@
+//! Starts the work that is due by time or by the state of the WAL and the memtables.
+
+use crate::host::Host;
+use crate::store::Store;
+use crate::store::shard_state::ReplicaKey;
+use ringkv_wire::ids::Now;
+
+/// Maximum duration of a graceful shutdown, ns. The store uses it to transfer leaderships and to finish pending work.
+const HANDOVER_NS: u64 = 1_000_000_000;
+
+impl<H: Host> Store<H> {
+    /// Starts the background and periodic work that is due, and advances a requested shutdown.
+    pub(super) fn housekeeping(&mut self, now: Now) {
+        self.cluster().check_credentials(now);
+        if self.env.failed.is_none() {
+            self.cluster_tick(now);
+            if self.wal.maintain(&self.env, now, self.background.is_compacting_manually()) {
+                self.survey_replicas(now);
+            }
+            if let Some(key) = self.flushes().pick_for_memory(now) {
+                self.flush_tree(key);
+            }
+            if self.env.timing.take_periodic_tick(now) {
+                self.periodic_tick(now);
+            }
+        }
+        if self.handle.is_stopping() {
+            if self.env.stop_by_ns.is_none() {
+                self.env.stop_by_ns = Some(now.boot_ns + HANDOVER_NS);
+                self.record_commits();
+            }
+            self.raft().transfer_all_leaderships(now);
+        }
+        self.queries().run_watch_polls(now);
+        self.dispatch_events(now);
+        // The calls above may have stepped replicas. Their effects must not wait for the next input.
+        if !self.shards.dirty_slots().is_empty() {
+            self.carry_out_effects(now);
+        }
+    }
+
+    /// Runs the reconcilers and sends the meta messages, if that is due. No WAL record may be queued, because a
+    /// deletion must follow all records of its replica.
+    fn cluster_tick(&mut self, now: Now) {
+        if now.boot_ns < self.cluster.next_deadline_ns() {
+            return;
+        }
+        self.cluster().begin_tick(now);
+        let is_changing = self.reconciler().reconcile_replicas(now) | self.membership().reconcile_groups(now);
+        // The report of this tick includes the shards that have just settled.
+        self.dispatch_events(now);
+        self.cluster().end_tick(now, is_changing);
+    }
+
+    fn periodic_tick(&mut self, now: Now) {
+        self.shards.set_loop_lag(self.env.timing.decay_lag());
+        self.net().report_progress(now);
+        self.note_leader_contact(now);
+        self.shards.trees_mut().for_each(|state| state.observe_activity(now));
+        self.eventual().check_eventual_damage(now);
+        self.background().scrub_tick(now);
+        self.background().start_warming();
+        self.counters.stalled_clients_closed += self.net.conns.close_stalled(&self.env.host, now);
+
+        // Repair comes before balancing, which must know the corrupt replicas. Its replay may apply a map or fail.
+        self.snapshots().repair_tick(now);
+        self.dispatch_events(now);
+        self.raft().balance_leaders(now);
+        self.raft().propose_time_advances(now);
+        self.shards.slots().for_each(|slot| self.raft().propose_watch_settings(now, slot));
+        self.record_commits();
+
+        self.cluster().cluster_periodic_tick(now);
+        self.reconciler().delete_unused_files();
+        if let Err(error) = self.wal.storage.check_files().and_then(|()| self.env.engine.check_files()) {
+            self.fail(now, error);
+        }
+    }
+
+    fn record_commits(&mut self) {
+        if !self.wal.is_disk_full() {
+            self.replication().queue_commit_records();
+            // The records must reach the WAL before the deletion of a replica can.
+            self.submit_wal_batch();
+        }
+    }
+
+    /// Starts the work that depends on the state of the WAL.
+    pub(super) fn survey_replicas(&mut self, now: Now) {
+        self.counters.replicas_surveyed += (self.shards.len() + self.shards.eventual.len()) as u64;
+        self.wal.update_disk_full(&mut self.counters);
+        // The retention and the idleness decide which segments the flushes must release.
+        self.snapshots().retain_wal_for_followers();
+        self.background().update_wal_idleness(now);
+        self.background().advance_manual_compaction(now);
+        // The WAL has the first claim on the limited number of flushes.
+        self.flush_for_wal(now);
+        if let Some(key) = self.flushes().pick_for_dead_data(now) {
+            self.flush_tree(key);
+        }
+        self.background().start_compaction(now);
+        self.raft().compact_raft_logs(now);
+    }
+
+    /// Flushes the trees that pin WAL segments beyond the retention. If there are none, follows the flush schedule,
+    /// which aims to prevent that case.
+    fn flush_for_wal(&mut self, now: Now) {
+        let overdue = self.wal.storage.unflushed_beyond(self.env.config.limits.wal_retention_bytes);
+        for &(shard, index) in &overdue {
+            self.throttle.cpu.boost(now);
+            match self.flushes().pick_to_release(now, shard, index) {
+                Some(key) => self.flush_tree(key),
+                None => self.raft().rewrite_unapplied_entries(shard, index),
+            }
+        }
+        if let Some(key) = self.flushes().pick_by_schedule(now, !overdue.is_empty()) {
+            self.flush_tree(key);
+        }
+    }
+
+    fn flush_tree(&mut self, key: ReplicaKey) {
+        // An eventual replica writes its tree before its entries go to the WAL, and the flush must wait for them.
+        if self.shards.eventual.contains_key(&key.shard) {
+            self.submit_wal_batch();
+        }
+        self.flushes().start_flush(key);
+    }
+}

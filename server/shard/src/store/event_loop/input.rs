@@ -1,0 +1,137 @@
+//! Dispatches network input: the events of connections, decoded messages, and the writes that leave the write queue.
+
+use crate::host::{Host, NetEvent};
+use crate::store::Store;
+use crate::store::cluster::StoreCommand;
+use crate::store::event::Event;
+use crate::store::net::{Inbound, ReplyTo};
+use crate::store::wal::WriteInput;
+use ringkv_wire::eventual::peer::Message;
+use ringkv_wire::frame::Kind;
+use ringkv_wire::ids::{Now, StoreId};
+use ringkv_wire::msg::admin::AdminReply;
+use ringkv_wire::msg::meta::MetaMessage;
+use ringkv_wire::msg::peer::PeerMessage;
+use ringkv_wire::msg::snapshot::SnapshotMessage;
+use ringkv_wire::status::Status;
+
+impl<H: Host> Store<H> {
+    /// Processes all peer events, and as many client events as the ingress budget allows.
+    pub(super) fn process_net_events(&mut self, now: Now, mut events: Vec<NetEvent>) {
+        if !self.net.fits_ingress_budget(&self.env, &events) {
+            // A peer's handshake is processed before the next event is classified, which may be that peer's data.
+            for event in events.drain(..) {
+                if let Some(of_peer) = self.net.defer_client_event(event) {
+                    self.on_net_event(now, of_peer);
+                }
+            }
+            self.net.take_deferred(&self.env, &mut events);
+            self.counters.ingress_deferred += u64::from(self.net.has_deferred_input());
+        }
+        events.drain(..).for_each(|event| self.on_net_event(now, event));
+        self.net.recycle_events(events);
+    }
+
+    fn on_net_event(&mut self, now: Now, event: NetEvent) {
+        match event {
+            NetEvent::Opened { conn, hello, inbound: true } => {
+                if let Some(peer) = self.net().on_handshake(now, conn, &hello) {
+                    self.cluster().compare_epochs(peer, hello.epoch);
+                }
+            }
+            NetEvent::Opened { conn, hello, inbound: false } => {
+                if let Some(peer) = self.net().on_link_opened(now, conn, &hello) {
+                    self.snapshots.on_link_up(now, peer);
+                    self.eventual().pull_soon(now, Some(peer));
+                    self.cluster().compare_epochs(peer, hello.epoch);
+                }
+            }
+            NetEvent::Received { conn, bytes } => {
+                self.net().on_received(now, conn, bytes);
+                // Large input must lengthen the timeouts before any replica takes another step.
+                self.dispatch_events(now);
+                while let Some(message) = self.net().next_message(now, conn) {
+                    self.on_message(now, message);
+                    self.dispatch_events(now);
+                }
+            }
+            NetEvent::Closed { conn } => self.net().on_closed(now, conn),
+        }
+    }
+
+    fn on_message(&mut self, now: Now, Inbound { kind, body, reply_to, peer }: Inbound) {
+        let (conn, bytes) = (reply_to.conn, body.len());
+        match kind {
+            Kind::Write => self.writes().on_write_request(reply_to, body),
+            Kind::Read => self.reads().on_read_request(now, reply_to, body),
+            Kind::Query => self.reads().on_query_request(now, reply_to, body),
+            Kind::Eventual => self.eventual().on_eventual_request(now, reply_to, body),
+            Kind::Map => self.replies().on_map_request(reply_to, body),
+            Kind::Admin => self.run_admin_request(now, reply_to, &body),
+            Kind::Status => self.on_status_request(reply_to),
+            Kind::Progress => self.events.push(Event::LargeInput(reply_to.id)),
+            Kind::Peer => match PeerMessage::decode_all(body) {
+                Ok(messages) => self.on_peer_messages(now, peer, messages),
+                Err(error) => self.net().close_malformed(conn, peer, "Raft", error),
+            },
+            Kind::Snapshot => match SnapshotMessage::decode(body) {
+                Ok(message) => self.snapshots().on_snapshot_message(now, peer, message),
+                Err(error) => self.net().close_malformed(conn, peer, "snapshot", error),
+            },
+            Kind::Meta => match MetaMessage::decode(body) {
+                Ok(message) => self.cluster().receive_meta_message(now, peer, message),
+                Err(error) => self.net().close_malformed(conn, peer, "meta", error),
+            },
+            Kind::Replication => match Message::decode(body) {
+                Ok(message) => self.eventual().on_replication_message(peer, message, bytes),
+                Err(error) => self.net().close_malformed(conn, peer, "replication", error),
+            },
+            _ => self.replies().reject(reply_to, Status::Malformed),
+        }
+    }
+
+    pub(crate) fn on_peer_messages(&mut self, now: Now, from: StoreId, messages: Vec<PeerMessage>) {
+        for message in messages {
+            self.replication().receive_peer_message(now, from, message);
+            // A store that has found a rollback must not grant a vote that follows in the same frame.
+            self.dispatch_events(now);
+        }
+    }
+
+    fn run_admin_request(&mut self, now: Now, reply_to: ReplyTo, body: &[u8]) {
+        let reply = match self.cluster().on_admin_request(reply_to, body) {
+            None => return,
+            Some(StoreCommand::Compact { id }) => self.background().on_compact_request(id),
+            Some(StoreCommand::Repair) => {
+                self.eventual().pull_soon(now, None);
+                AdminReply::Done { epoch: self.env.map.epoch }
+            }
+        };
+        self.replies().send_admin_reply(reply_to, &reply);
+    }
+
+    /// Passes the writes that may leave the write queue to their replicas. Requests that leave together share entries.
+    pub(crate) fn release_writes(&mut self, now: Now) {
+        let keys_read = self.counters.reads + self.eventual.keys_read;
+        self.wal.writes.observe_load(now, keys_read, self.consensus.pending_operations() + self.eventual.open_writes);
+        if self.wal.writes.try_release(now, &mut self.counters) {
+            while let Some(input) = self.wal.next_released(&self.env, now) {
+                self.run_write(now, input);
+            }
+            self.writes().propose_open_entries(now);
+        }
+        if self.wal.writes.has_waiting() {
+            while let Some(input) = self.wal.next_waiting(&self.env, now) {
+                self.run_write(now, input);
+            }
+            self.writes().propose_open_entries(now);
+        }
+    }
+
+    fn run_write(&mut self, now: Now, input: WriteInput) {
+        match input {
+            WriteInput::Request(reply_to, request) => self.writes().handle_write(now, reply_to, request, false),
+            WriteInput::Append(from, message) => self.replication().on_peer_message(now, from, message),
+        }
+    }
+}

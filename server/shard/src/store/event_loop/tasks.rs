@@ -1,0 +1,112 @@
+//! Dispatches the results of spawned tasks.
+
+use crate::host::Host;
+use crate::store::Store;
+use crate::store::env::mailbox::TaskResult;
+use crate::store::shard_state::ReplicaKey;
+use ringkv_storage::error::StorageError;
+use ringkv_wire::ids::Now;
+
+impl<H: Host> Store<H> {
+    pub(super) fn on_task_results(&mut self, now: Now) {
+        while let Some(task) = self.env.mailbox.pop() {
+            match task {
+                TaskResult::WalSynced { batch_seq, result } => self.on_wal_synced(now, batch_seq, result),
+                TaskResult::DiskRead(done) => self.reads().on_disk_read(now, done),
+                TaskResult::Loaded { key, result } => self.apply().on_loaded(now, key, result),
+                TaskResult::Preflight { key, result } => self.writes().on_preflight(now, key, &result),
+                TaskResult::Fetched { key, to, entries } => self.raft().on_entries_fetched(now, key, to, entries),
+                TaskResult::Flushed { key, index, result } => self.after_flush(now, key, index, result),
+                TaskResult::Compacted { key, compacted } => self.after_compaction(now, key, compacted),
+                TaskResult::WalMaintained { result } => match self.wal.on_maintained(&self.env, now, result) {
+                    Ok(()) => self.survey_replicas(now),
+                    Err(error) => self.fail(now, error),
+                },
+                TaskResult::MapSaved { files, result } => {
+                    if self.cluster().on_map_saved(now, files, result) {
+                        self.on_new_map(now);
+                    }
+                }
+                TaskResult::MetaLoaded { term, result } => self.cluster().on_meta_loaded(now, term, result),
+                TaskResult::RecordsRead(read) => self.queries().on_records_read(now, *read),
+                TaskResult::Replica(task) => self.reconciler().on_replica_task_result(now, task),
+                TaskResult::Snapshot(task) => self.snapshots().on_snapshot_task_result(now, task),
+                TaskResult::Scan(task) => self.queries().on_scan_task_result(now, task),
+                TaskResult::Eventual(task) => self.eventual().on_eventual_task_result(now, *task),
+                TaskResult::Scrubbed { key, next, bytes } => {
+                    self.raft().check_tree(now, key);
+                    self.background().on_scrubbed(next, bytes);
+                }
+                TaskResult::Warmed { key, bytes } => {
+                    if self.env.failed.is_none() {
+                        self.raft().check_tree(now, key);
+                    }
+                    self.background().on_warmed(bytes);
+                }
+                TaskResult::ReplayRead { key, result } => self.apply().on_replay_read(key, result),
+            }
+            // The next result must see a failure that this one has caused.
+            self.dispatch_events(now);
+        }
+    }
+
+    /// Runs the follow-up actions of all batches up to `batch_seq`. A WAL error is fatal for the store.
+    fn on_wal_synced(&mut self, now: Now, batch_seq: u64, result: Result<(), StorageError>) {
+        if let Err(error) = result {
+            self.wal.abandon_batches();
+            return self.fail(now, error);
+        }
+        if self.env.failed.is_some() {
+            return;
+        }
+        for batch in self.wal.take_durable(batch_seq) {
+            self.meter.count_wal_sync(now.boot_ns.saturating_sub(batch.submitted_ns));
+            self.net().send_synced_messages(batch.messages);
+            for task in batch.tasks {
+                self.env.host.spawn(task);
+            }
+            // Each handler ignores the replicas of the other kind.
+            for (key, persist_seq) in batch.persist_seqs {
+                self.raft().on_persisted(now, key, persist_seq);
+                self.eventual().on_eventual_durable(now, key, persist_seq);
+            }
+        }
+    }
+
+    /// Ends a flush. Its entries may now leave the WAL, and its table may make a compaction due.
+    fn after_flush(&mut self, now: Now, key: ReplicaKey, index: u64, result: Result<(), StorageError>) {
+        if !self.shards.contains(key) {
+            return;
+        }
+        self.flushes().finish_flush(now, key, index, &result);
+        if let Err(error) = result {
+            return self.background().skip_manual_compaction(key, &format!("the flush failed: {error}"));
+        }
+        match self.shards.slot_of(key) {
+            Some(slot) => self.snapshots().update_flushed_index(slot),
+            None => self.eventual().on_eventual_flushed(key, index),
+        }
+        self.background().start_compaction(now);
+    }
+
+    /// Ends a compaction and starts the next one. A corrupt tree is marked first, so that it is not picked again.
+    fn after_compaction(&mut self, now: Now, key: ReplicaKey, compacted: Result<bool, StorageError>) {
+        if !self.shards.contains(key) {
+            return;
+        }
+        let has_failed = compacted.is_err();
+        self.background().on_compacted(now, key, compacted);
+        if has_failed {
+            self.raft().check_tree(now, key);
+        }
+        self.background().start_compaction(now);
+    }
+
+    /// Passes a map that has become durable to all parts. The links come first, because the replicas may use them.
+    fn on_new_map(&mut self, now: Now) {
+        self.cluster().follow_map();
+        self.background().follow_dropped_keyspaces();
+        self.eventual().follow_map_in_eventual(now);
+        self.cluster().announce_map();
+    }
+}

@@ -1,0 +1,175 @@
+//! The table of all handlers: the parts of the store that each may read or change, and the handlers that may call it.
+//!
+//! A *handler* is a short-lived struct of references to parts. Its methods are in the module that it serves. A caller
+//! creates it from its own references, as in `self.raft().step(..)`, so it must borrow all that the handler borrows.
+//!
+//! Calls go only to earlier handlers of this table, so no two handlers call each other. For work in the other
+//! direction, a handler returns a value or raises an [`Event`].
+
+use crate::counters::StoreCounters;
+use crate::host::Host;
+use crate::store::Store;
+use crate::store::background::Background;
+use crate::store::cluster::Cluster;
+use crate::store::consensus::Consensus;
+use crate::store::consensus::requests::lookup::DiskReads;
+use crate::store::consensus::requests::query::Queries;
+use crate::store::consensus::snapshot::SnapshotTransfers;
+use crate::store::env::Env;
+use crate::store::event::Event;
+use crate::store::eventual::Eventual;
+use crate::store::meter::Meter;
+use crate::store::net::Net;
+use crate::store::shard_state::Shards;
+use crate::store::throttle::Throttle;
+use crate::store::wal::WalState;
+
+/// Maps the name of a field of [`Store`] to its type.
+#[rustfmt::skip]
+macro_rules! part {
+    (env) => { Env<H> };
+    (shards) => { Shards<H::Disk> };
+    (wal) => { WalState<H::Disk> };
+    (net) => { Net };
+    (throttle) => { Throttle };
+    (consensus) => { Consensus };
+    (snapshots) => { SnapshotTransfers<H::Disk> };
+    (queries) => { Queries };
+    (disk_reads) => { DiskReads };
+    (eventual) => { Eventual };
+    (background) => { Background };
+    (cluster) => { Cluster };
+    (counters) => { StoreCounters };
+    (meter) => { Meter };
+    (events) => { Vec<Event> };
+}
+
+/// Declares each handler, and gives [`Store`] and each of the handler's `callers` a method that creates it.
+macro_rules! handlers {
+    ($(#[$doc:meta] $method:ident() -> $handler:ident $parts:tt callers [$($caller:ident),*])*) => {
+        /// The position of each handler in the table.
+        #[expect(clippy::enum_variant_names, dead_code, reason = "the variants are the names of all handlers")]
+        enum Rank { $($handler),* }
+        $(
+            handlers!(@struct #[$doc] $handler $parts);
+            handlers!(@method Store<H>, $method $handler $parts);
+            $(
+                handlers!(@method $caller<'_, H>, $method $handler $parts);
+                const _: () = assert!(Rank::$caller as u8 > Rank::$handler as u8, "a caller must follow its callee");
+            )*
+        )*
+    };
+    (@struct #[$doc:meta] $handler:ident { reads $($read:ident),*; changes $($changed:ident),*; }) => {
+        #[$doc]
+        pub(super) struct $handler<'a, H: Host> {
+            $(pub(super) $read: &'a part!($read),)*
+            $(pub(super) $changed: &'a mut part!($changed),)*
+        }
+    };
+    (@method $caller:ty, $method:ident $handler:ident { reads $($read:ident),*; changes $($changed:ident),*; }) => {
+        impl<H: Host> $caller {
+            #[inline]
+            pub(super) fn $method(&mut self) -> $handler<'_, H> {
+                $handler { $($read: &self.$read,)* $($changed: &mut self.$changed,)* }
+            }
+        }
+    };
+}
+
+handlers! {
+    /// Encodes replies and rejections.
+    replies() -> ReplyHandler {
+        reads env, shards;
+        changes net, counters, meter;
+    } callers [
+        NetHandler, WriteHandler, ApplyHandler, QueryHandler, ReadHandler, SnapshotHandler, MembershipHandler,
+        ReplicationHandler, EventualHandler, ClusterHandler
+    ]
+
+    /// Opens and closes connections, and decodes their messages.
+    net() -> NetHandler {
+        reads env, shards;
+        changes net, counters, meter, events;
+    } callers [ClusterHandler]
+
+    /// Picks, starts and ends memtable flushes.
+    flushes() -> FlushHandler {
+        reads env;
+        changes shards, wal, throttle, counters;
+    } callers [SnapshotHandler, MembershipHandler]
+
+    /// Steps Raft replicas. Their effects accumulate until the replication handler carries them out.
+    raft() -> RaftHandler {
+        reads env, wal, net;
+        changes shards, consensus, counters;
+    } callers [
+        WriteHandler, ApplyHandler, QueryHandler, ReadHandler, SnapshotHandler, MembershipHandler, ReplicationHandler,
+        ClusterHandler
+    ]
+
+    /// Validates and proposes the writes of clients.
+    writes() -> WriteHandler {
+        reads env;
+        changes shards, wal, net, consensus, counters, meter;
+    } callers [ApplyHandler, MembershipHandler, ReplicationHandler]
+
+    /// Applies committed entries to the trees, and answers their writes.
+    apply() -> ApplyHandler {
+        reads env;
+        changes shards, wal, net, throttle, consensus, counters, meter, events;
+    } callers [SnapshotHandler, ReplicationHandler]
+
+    /// Serves confirmed scans and watches.
+    queries() -> QueryHandler {
+        reads env, wal;
+        changes shards, net, consensus, queries, counters, meter;
+    } callers [ReadHandler]
+
+    /// Confirms the reads of clients, and looks up their keys.
+    reads() -> ReadHandler {
+        reads env;
+        changes shards, wal, net, consensus, queries, disk_reads, counters, meter;
+    } callers [ReplicationHandler]
+
+    /// Sends, receives and installs tables, for lagging replicas and for corruption repair.
+    snapshots() -> SnapshotHandler {
+        reads env;
+        changes shards, wal, net, throttle, consensus, snapshots, counters, meter, events;
+    } callers [MembershipHandler, ReplicationHandler]
+
+    /// Changes Raft groups to match the map: their voters, their splits and their first snapshots.
+    membership() -> MembershipHandler {
+        reads env;
+        changes shards, wal, net, throttle, consensus, snapshots, counters, meter, events;
+    } callers [ReconcileHandler]
+
+    /// Passes the messages of peers to Raft, and carries out its effects.
+    replication() -> ReplicationHandler {
+        reads env;
+        changes shards, wal, net, throttle, consensus, snapshots, queries, disk_reads, counters, meter, events;
+    } callers []
+
+    /// Runs the eventual replicas and the hints.
+    eventual() -> EventualHandler {
+        reads env;
+        changes shards, wal, net, throttle, eventual, counters, meter, events;
+    } callers [ReconcileHandler]
+
+    /// Schedules compactions, scrubbing and cache warm-up.
+    background() -> BackgroundHandler {
+        reads env, throttle;
+        changes shards, wal, snapshots, background, counters, events;
+    } callers []
+
+    /// Installs maps, reports to the meta leader, forwards admin requests, and leads the meta group.
+    cluster() -> ClusterHandler {
+        reads wal, snapshots;
+        changes env, shards, net, consensus, cluster, counters, meter, events;
+    } callers []
+
+    /// Creates and deletes replicas as the map says.
+    reconciler() -> ReconcileHandler {
+        reads env, background;
+        changes shards, wal, net, throttle, consensus, snapshots, eventual, cluster, counters, meter, events;
+    } callers []
+}
