@@ -3,11 +3,12 @@
 //! It reads the source tree as text and reports:
 //!
 //! - files, functions, comment lines and Markdown lines that are too long;
+//! - too many crates in the README's build, and too many methods or files of `Store`;
 //! - placeholder macros, `allow` attributes and reminder markers;
 //! - imports that cross a crate or module boundary;
 //! - Rust files that no `mod` declaration reaches;
 //! - limits and magic strings on which the format documents and the code disagree;
-//! - repository paths in Markdown files that do not exist;
+//! - repository paths in Markdown files, and pages of `docs` in other files, that do not exist;
 //! - paths and registry hosts that are specific to one machine.
 //!
 //! `cargo test -p tidy` checks the tree. `cargo run -p tidy` also prints size metrics. Each rule has a canary test: a

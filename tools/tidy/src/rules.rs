@@ -1,5 +1,6 @@
 //! The rules. Each one is a function from the source tree to its findings.
 
+mod crate_count;
 mod dead;
 mod documents;
 mod imports;
@@ -7,12 +8,13 @@ mod line_width;
 mod local_paths;
 mod markdown_paths;
 mod size;
+mod store;
 mod words;
 
 use crate::{Finding, Tree};
 
 /// All rules.
-pub const ALL: [fn(&Tree) -> Vec<Finding>; 8] = [
+pub const ALL: [fn(&Tree) -> Vec<Finding>; 10] = [
     size::check,
     words::check,
     imports::check,
@@ -21,4 +23,6 @@ pub const ALL: [fn(&Tree) -> Vec<Finding>; 8] = [
     local_paths::check,
     line_width::check,
     markdown_paths::check,
+    crate_count::check,
+    store::check,
 ];

@@ -56,6 +56,7 @@ pub struct Tree {
     pub files: Vec<File>,
     /// The paths of all files, text or not, and of the directories that contain them.
     paths: BTreeSet<String>,
+    root: Option<PathBuf>,
 }
 
 impl Tree {
@@ -86,7 +87,7 @@ impl Tree {
             }
         }
         files.sort_by(|a, b| a.path.cmp(&b.path));
-        Ok(Tree { files, paths })
+        Ok(Tree { files, paths, root: Some(root.to_owned()) })
     }
 
     /// Builds a tree from `(path, contents)` pairs, for tests.
@@ -95,7 +96,12 @@ impl Tree {
         files.sort_by(|a, b| a.path.cmp(&b.path));
         let mut paths = BTreeSet::new();
         files.iter().for_each(|file| insert_with_parents(&mut paths, Path::new(&file.path)));
-        Tree { files, paths }
+        Tree { files, paths, root: None }
+    }
+
+    /// Returns the directory from which the tree was read, or `None` if it exists only in memory.
+    pub fn root(&self) -> Option<&Path> {
+        self.root.as_deref()
     }
 
     /// Returns whether `path` is a file or a directory that contains files.

@@ -4,6 +4,8 @@
 //! with one of [`TOP_LEVEL_DIRS`] and a slash; it is resolved against the root or the file's directory. `:line` and
 //! `#anchor` suffixes are removed first. URLs, words with wildcards or placeholders, and fenced code blocks are not
 //! checked.
+//!
+//! In other files, the pages of `docs` that comments and messages name must exist.
 
 use crate::markdown::unfenced_lines;
 use crate::tree::File;
@@ -20,7 +22,23 @@ pub fn check(tree: &Tree) -> Vec<Finding> {
     for file in tree.markdown_files() {
         check_file(tree, file, &mut findings);
     }
+    // The canaries of this crate name missing pages on purpose.
+    for file in tree.files.iter().filter(|file| !file.path.ends_with(".md") && !file.path.starts_with("tools/tidy/")) {
+        check_named_pages(tree, file, &mut findings);
+    }
     findings
+}
+
+fn check_named_pages(tree: &Tree, file: &File, findings: &mut Vec<Finding>) {
+    let top_level_dir = file.path.split('/').next().unwrap_or_default();
+    for (offset, _) in file.text.match_indices("docs/") {
+        let (_, rest) = file.text.split_at(offset);
+        let word = rest.split(|c: char| !c.is_ascii_alphanumeric() && !"/-_.".contains(c)).next();
+        let path = word.unwrap_or_default().trim_end_matches('.');
+        if path.ends_with(".md") && !tree.exists(path) && !tree.exists(&format!("{top_level_dir}/{path}")) {
+            findings.push(Finding::new(file, offset, format!("page `{path}` does not exist; update or remove it")));
+        }
+    }
 }
 
 fn check_file(tree: &Tree, file: &File, findings: &mut Vec<Finding>) {
@@ -126,6 +144,13 @@ mod tests {
         assert_eq!(count_findings("[a]: docs/b.md"), 1);
         assert_eq!(count_findings("[a](docs/a.md#b) [b](../wire/ \"title\") [c](#d) [d](https://example.com/e)"), 0);
         assert_eq!(count_findings("`a[0](b)`\n```\n[a](b)\n```\n[^a]: A footnote."), 0);
+    }
+
+    #[test]
+    fn canary_missing_page_in_code() {
+        let count = |text| check(&Tree::from_files(&[("a.rs", text), ("docs/use/a.md", "")])).len();
+        assert_eq!(count("// See docs/a.md. Or `docs/b.md`"), 2);
+        assert_eq!(count("// See docs/use/a.md. Or `docs/*.md`"), 0);
     }
 
     #[test]

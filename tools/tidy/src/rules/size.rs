@@ -1,4 +1,4 @@
-//! Limits files to 1,000 lines and functions to 70 lines.
+//! Limits files to 1,000 lines, functions to 70 lines, and `ARCHITECTURE.md` to 20 KB.
 //!
 //! `tools/tidy/long-functions.txt` lists the exceptions for functions. It is a ratchet: a listed function must not
 //! grow, its entry must be lowered when it shrinks, and no entry may be added.
@@ -10,6 +10,8 @@ use crate::{Finding, Tree};
 
 const FILE_LINES_MAX: usize = 1_000;
 const FUNCTION_LINES_MAX: usize = 70;
+const ARCHITECTURE: &str = "ARCHITECTURE.md";
+const ARCHITECTURE_BYTES_MAX: usize = 20_000;
 /// The list of exceptions, with one `path name lines` entry per line.
 const RATCHET: &str = "tools/tidy/long-functions.txt";
 
@@ -18,6 +20,12 @@ pub fn check(tree: &Tree) -> Vec<Finding> {
     for file in tree.rust_files().filter(|file| file.lines() > FILE_LINES_MAX) {
         let message = format!("file has {} lines, the limit is {FILE_LINES_MAX}; split it into modules", file.lines());
         findings.push(Finding::for_file(&file.path, message));
+    }
+    let bytes = tree.get(ARCHITECTURE).map_or(0, |page| page.text.len());
+    if bytes > ARCHITECTURE_BYTES_MAX {
+        let message =
+            format!("page has {bytes} bytes, the limit is {ARCHITECTURE_BYTES_MAX}; move details to docs/design");
+        findings.push(Finding::for_file(ARCHITECTURE, message));
     }
     let allowlist = parse_ratchet(tree, &mut findings);
     let mut seen: BTreeMap<(&str, String), usize> = BTreeMap::new();
@@ -75,6 +83,12 @@ mod tests {
     fn canary_long_file() {
         assert_eq!(check(&Tree::from_files(&[("a.rs", &"\n".repeat(1_001))])).len(), 1);
         assert_eq!(check(&Tree::from_files(&[("a.rs", &"\n".repeat(1_000))])), vec![]);
+    }
+
+    #[test]
+    fn canary_long_architecture_page() {
+        assert_eq!(check(&Tree::from_files(&[(ARCHITECTURE, &"a".repeat(20_001))])).len(), 1);
+        assert_eq!(check(&Tree::from_files(&[(ARCHITECTURE, &"a".repeat(20_000))])), vec![]);
     }
 
     #[test]
