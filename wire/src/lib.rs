@@ -19,6 +19,7 @@ pub mod prefetch;
 pub mod protocol;
 pub mod range;
 pub mod ring;
+pub mod splitmix;
 pub mod status;
 pub mod value;
 pub mod version;

@@ -111,29 +111,6 @@ impl RetryBudget {
     }
 }
 
-/// A SplitMix64 generator, seeded by the driver so that simulations are deterministic.
-#[derive(Debug)]
-pub(crate) struct Rng(u64);
-
-impl Rng {
-    pub fn new(random: u64) -> Rng {
-        Rng(random)
-    }
-
-    /// Mixes fresh random bits into the state.
-    pub fn add_entropy(&mut self, random: u64) {
-        self.0 ^= random.rotate_left(17);
-    }
-
-    pub fn next_u64(&mut self) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut z = self.0;
-        z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        z ^ (z >> 31)
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -24,7 +24,7 @@ use crate::call::{Call, CallId, Command, Completion, KEY_OVERHEAD_BYTES};
 use crate::config::SessionConfig;
 use crate::conns::{ConnKey, Conns};
 use crate::error::{Cause, ConnectionError, Error};
-use crate::retry::{RetryBudget, Rng};
+use crate::retry::RetryBudget;
 use crate::slab::Slab;
 use crate::stats::SessionStats;
 use crate::stats::calls::CallKind;
@@ -40,6 +40,7 @@ use ringkv_wire::ids::{KeyspaceId, Now, ShardId, StoreId};
 use ringkv_wire::limits;
 use ringkv_wire::msg::client::ReadLevel;
 use ringkv_wire::ring::topology::{ClusterMap, ShardLocator};
+use ringkv_wire::splitmix::SplitMix64;
 use std::collections::{BTreeMap, BTreeSet};
 use std::iter::repeat_with;
 use std::sync::Arc;
@@ -98,7 +99,8 @@ pub struct Session {
     needs_purge: bool,
     next_purge_ns: u64,
     retry_budget: RetryBudget,
-    rng: Rng,
+    /// Seeded by the driver, so that simulations are deterministic.
+    rng: SplitMix64,
     stats: SessionStats,
     out: Actions,
     scratch: Vec<u8>,
@@ -134,7 +136,7 @@ impl Session {
             needs_purge: false,
             next_purge_ns: 0,
             retry_budget: RetryBudget::new(config.retries_per_s),
-            rng: Rng::new(random),
+            rng: SplitMix64(random),
             stats: SessionStats::default(),
             out: Actions::default(),
             scratch: Vec::new(),

@@ -12,6 +12,7 @@ use ringkv_wire::frame::Kind;
 use ringkv_wire::ids::ShardId;
 use ringkv_wire::limits;
 use ringkv_wire::msg::client::*;
+use ringkv_wire::splitmix::SplitMix64;
 use std::collections::BTreeMap;
 
 /// A shard's replicated state machine, modeled as if consensus were perfect.
@@ -69,7 +70,7 @@ enum Event {
 
 struct Chaos {
     w: World,
-    rng: u64,
+    rng: SplitMix64,
     groups: BTreeMap<ShardId, ShardModel>,
     /// How often each value was applied. Every write has a unique value.
     applied: BTreeMap<Bytes, u32>,
@@ -86,7 +87,7 @@ impl Chaos {
         let mut chaos = Chaos {
             groups: BTreeMap::new(),
             w,
-            rng: seed,
+            rng: SplitMix64(seed),
             applied: BTreeMap::new(),
             events: BTreeMap::new(),
             waiting: BTreeMap::new(),
@@ -105,11 +106,7 @@ impl Chaos {
     }
 
     fn random_below(&mut self, below: u64) -> u64 {
-        self.rng = self.rng.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut z = self.rng;
-        z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        (z ^ (z >> 31)) % below
+        self.rng.next_u64() % below
     }
 
     fn schedule(&mut self, ms: u64, event: Event) {

@@ -5,6 +5,7 @@ use super::{Gossip, Output, State};
 use ringkv_wire::address::Address;
 use ringkv_wire::gossip::{ANY_NODE, Kind, Record};
 use ringkv_wire::ids::{NodeId, Now};
+use ringkv_wire::splitmix::SplitMix64;
 
 /// Number of monitors of each node.
 const MONITORS: usize = 3;
@@ -16,19 +17,6 @@ const SUSPICION_PINGS: u32 = 6;
 const PINGS_PER_ROUND_MAX: usize = 32;
 /// Rounds between attempts to reach a seed and a down node, while a majority is alive.
 const RECONNECT_ROUNDS: u32 = 10;
-
-/// Expands the caller's random bits into a sequence (SplitMix64).
-struct Random(u64);
-
-impl Random {
-    /// Returns a number in `0..n`, or 0 if `n` is 0.
-    fn below(&mut self, n: usize) -> usize {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let x = (self.0 ^ (self.0 >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        let x = (x ^ (x >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        ((u128::from(x ^ (x >> 31)) * n as u128) >> 64) as usize
-    }
-}
 
 impl Gossip {
     /// Runs a round if one is due, and otherwise does nothing. `random` is 64 fresh random bits.
@@ -42,7 +30,7 @@ impl Gossip {
         self.detect_pause(now);
         self.next_round_ns = now.boot_ns.saturating_add(self.settings.interval_ns());
         self.counters.rounds += 1;
-        let mut random = Random(random);
+        let mut random = SplitMix64(random);
 
         let trusted = self.members.order.iter().copied().filter(|&node| self.members.is_trusted(node));
         for node in trusted.take(MONITORS).collect::<Vec<_>>() {
@@ -106,7 +94,7 @@ impl Gossip {
     }
 
     /// Picks up to `fanout` distinct live members: each is the first one after a random place in the order.
-    fn pick_targets(&self, random: &mut Random) -> Vec<(NodeId, Address)> {
+    fn pick_targets(&self, random: &mut SplitMix64) -> Vec<(NodeId, Address)> {
         let mut targets: Vec<(NodeId, Address)> = Vec::new();
         for _ in 0..self.settings.fanout {
             let (before, after) = self.members.order.split_at(random.below(self.members.order.len()));
@@ -127,7 +115,7 @@ impl Gossip {
     }
 
     /// Contacts one down node, which ends a partition, and one seed, which helps if the known addresses are outdated.
-    fn reconnect(&mut self, random: &mut Random, out: &mut Output) {
+    fn reconnect(&mut self, random: &mut SplitMix64, out: &mut Output) {
         if let Some(&node) = self.members.down.iter().nth(random.below(self.members.down.len())) {
             self.contact(Kind::Ping, node, out);
         }

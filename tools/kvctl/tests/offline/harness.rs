@@ -300,11 +300,7 @@ pub fn sessions_with_copy() -> Vec<(KeyspaceId, Bytes, Bytes)> {
 
 /// Returns 100 pseudo-random bytes.
 fn incompressible_value(key: u64) -> Vec<u8> {
-    let mixed = |at: u64| {
-        let product = (key * 100 + at + 1).wrapping_mul(0x9e37_79b9_7f4a_7c15);
-        (product ^ product >> 32).wrapping_mul(0xbf58_476d_1ce4_e5b9)
-    };
-    (0..100).map(|at| (mixed(at) >> 56) as u8).collect()
+    (0..100).map(|at| ringkv_wire::splitmix::mix(key * 100 + at) as u8).collect()
 }
 
 fn state(shard: ShardId) -> Record {
