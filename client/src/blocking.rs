@@ -37,6 +37,30 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
+/// Defines methods from their signatures. Each one passes the async method of the same name to `self.$run`.
+///
+/// The `@call` rules take one parameter at a time. They convert each `impl IntoBytes` before the call, as
+/// [`Client::run`] requires, and collect the names in brackets.
+macro_rules! forward {
+    (via $run:ident; $($(#[$doc:meta])* pub fn $name:ident(&self $($params:tt)*) -> $output:ty;)*) => {$(
+        $(#[$doc])*
+        pub fn $name(&self $($params)*) -> $output {
+            forward!(@call self.$run $name [] $($params)*)
+        }
+    )*};
+    (@call $this:ident.$run:ident $name:ident [$($args:ident)*], $arg:ident: impl IntoBytes $($rest:tt)*) => {{
+        let $arg = $arg.into_bytes();
+        forward!(@call $this.$run $name [$($args)* $arg] $($rest)*)
+    }};
+    (@call $this:ident.$run:ident $name:ident [$($args:ident)*], $arg:ident: $type:ty $(, $($rest:tt)*)?) => {
+        forward!(@call $this.$run $name [$($args)* $arg] $(, $($rest)*)?)
+    };
+    (@call $this:ident.$run:ident $name:ident [$($args:ident)*] $(,)?) => {
+        $this.$run(async |inner| inner.$name($($args),*).await)
+    };
+}
+use forward;
+
 /// A blocking client for one keyspace. Its methods have the same semantics and errors as those of [`crate::Client`].
 ///
 /// Clones are cheap and share their connections. Concurrent calls from several threads are batched, and one of the
@@ -112,76 +136,34 @@ impl Client {
         Ok(Client { keyspace, ..self.clone() })
     }
 
-    /// Creates an empty keyspace. See [`crate::Client::create_keyspace`].
-    pub fn create_keyspace(&self, name: &str) -> Result<(), AdminError> {
-        self.administer(async |client| client.create_keyspace(name).await)
+    forward! { via administer;
+        /// Creates an empty keyspace. See [`crate::Client::create_keyspace`].
+        pub fn create_keyspace(&self, name: &str) -> Result<(), AdminError>;
+        /// Creates an empty eventual keyspace. See [`crate::Client::create_eventual_keyspace`].
+        pub fn create_eventual_keyspace(&self, name: &str, resolve: crate::Resolve) -> Result<(), AdminError>;
+        /// Turns the recording of a keyspace's changes on or off. See [`crate::Client::set_watch_retention`].
+        pub fn set_watch_retention(&self, name: &str, retention: Option<Duration>) -> Result<(), AdminError>;
+        /// Drops a keyspace and its data. See [`crate::Client::drop_keyspace`].
+        pub fn drop_keyspace(&self, name: &str) -> Result<(), AdminError>;
     }
 
-    /// Creates an empty eventual keyspace. See [`crate::Client::create_eventual_keyspace`].
-    pub fn create_eventual_keyspace(
-        &self,
-        name: &str,
-        resolve: ringkv_wire::eventual::Resolve,
-    ) -> Result<(), AdminError> {
-        self.administer(async |client| client.create_eventual_keyspace(name, resolve).await)
-    }
-
-    /// Turns the recording of a keyspace's changes on or off. See [`crate::Client::set_watch_retention`].
-    pub fn set_watch_retention(&self, name: &str, retention: Option<Duration>) -> Result<(), AdminError> {
-        self.administer(async |client| client.set_watch_retention(name, retention).await)
-    }
-
-    /// Drops a keyspace and its data. See [`crate::Client::drop_keyspace`].
-    pub fn drop_keyspace(&self, name: &str) -> Result<(), AdminError> {
-        self.administer(async |client| client.drop_keyspace(name).await)
-    }
-
-    /// Reads a key. See [`crate::Client::get`].
-    pub fn get(&self, key: impl IntoBytes) -> Result<Option<Value>, Error> {
-        self.get_with(key, &CallOptions::DEFAULT)
-    }
-
-    /// Reads a key with per-call options. See [`crate::Client::get_with`].
-    pub fn get_with(&self, key: impl IntoBytes, options: &CallOptions) -> Result<Option<Value>, Error> {
-        let key = key.into_bytes();
-        self.run(async |client| client.get_with(key, options).await)
-    }
-
-    /// Reads a key, and tells which store served it and how old it may be. See [`crate::Client::get_with_source`].
-    pub fn get_with_source(
-        &self,
-        key: impl IntoBytes,
-        options: &CallOptions,
-    ) -> Result<(Option<Value>, ReadSource), Error> {
-        let key = key.into_bytes();
-        self.run(async |client| client.get_with_source(key, options).await)
-    }
-
-    /// Sets a key. See [`crate::Client::put`].
-    pub fn put(&self, key: impl IntoBytes, value: impl IntoBytes) -> Result<WriteAck, Error> {
-        self.put_with(key, value, &CallOptions::DEFAULT)
-    }
-
-    /// Sets a key with per-call options. See [`crate::Client::put_with`].
-    pub fn put_with(
-        &self,
-        key: impl IntoBytes,
-        value: impl IntoBytes,
-        options: &CallOptions,
-    ) -> Result<WriteAck, Error> {
-        let (key, value) = (key.into_bytes(), value.into_bytes());
-        self.run(async |client| client.put_with(key, value, options).await)
-    }
-
-    /// Deletes a key. See [`crate::Client::delete`].
-    pub fn delete(&self, key: impl IntoBytes) -> Result<WriteAck, Error> {
-        self.delete_with(key, &CallOptions::DEFAULT)
-    }
-
-    /// Deletes a key with per-call options. See [`crate::Client::delete_with`].
-    pub fn delete_with(&self, key: impl IntoBytes, options: &CallOptions) -> Result<WriteAck, Error> {
-        let key = key.into_bytes();
-        self.run(async |client| client.delete_with(key, options).await)
+    forward! { via run;
+        /// Reads a key. See [`crate::Client::get`].
+        pub fn get(&self, key: impl IntoBytes) -> Result<Option<Value>, Error>;
+        /// Reads a key with per-call options. See [`crate::Client::get_with`].
+        pub fn get_with(&self, key: impl IntoBytes, options: &CallOptions) -> Result<Option<Value>, Error>;
+        /// Reads a key, and tells which store served it and how old it may be. See [`crate::Client::get_with_source`].
+        pub fn get_with_source(&self, key: impl IntoBytes, options: &CallOptions)
+            -> Result<(Option<Value>, ReadSource), Error>;
+        /// Sets a key. See [`crate::Client::put`].
+        pub fn put(&self, key: impl IntoBytes, value: impl IntoBytes) -> Result<WriteAck, Error>;
+        /// Sets a key with per-call options. See [`crate::Client::put_with`].
+        pub fn put_with(&self, key: impl IntoBytes, value: impl IntoBytes, options: &CallOptions)
+            -> Result<WriteAck, Error>;
+        /// Deletes a key. See [`crate::Client::delete`].
+        pub fn delete(&self, key: impl IntoBytes) -> Result<WriteAck, Error>;
+        /// Deletes a key with per-call options. See [`crate::Client::delete_with`].
+        pub fn delete_with(&self, key: impl IntoBytes, options: &CallOptions) -> Result<WriteAck, Error>;
     }
 
     /// Reads several keys. See [`crate::Client::get_many`].
@@ -223,28 +205,16 @@ impl Client {
         }
     }
 
-    /// Returns the cached cluster map. See [`crate::Client::map`].
-    pub fn map(&self) -> Result<Arc<ClusterMap>, Error> {
-        self.run(async |client| client.map().await)
-    }
-
-    /// Asks a store for a newer cluster map. See [`crate::Client::refresh_map`].
-    pub fn refresh_map(&self) -> Result<Arc<ClusterMap>, Error> {
-        self.run(async |client| client.refresh_map().await)
-    }
-
-    /// Returns the client's statistics. See [`crate::Client::stats`].
-    pub fn stats(&self) -> Result<SessionStats, Error> {
-        self.run(async |client| client.stats().await)
-    }
-
-    /// Fetches the status report of a node's first store. See [`crate::Client::status`].
-    pub fn status(&self, node: NodeId) -> Result<String, Error> {
-        self.run(async |client| client.status(node).await)
-    }
-
-    /// Fetches a store's status report. See [`crate::Client::store_status`].
-    pub fn store_status(&self, store: StoreId) -> Result<String, Error> {
-        self.run(async |client| client.store_status(store).await)
+    forward! { via run;
+        /// Returns the cached cluster map. See [`crate::Client::map`].
+        pub fn map(&self) -> Result<Arc<ClusterMap>, Error>;
+        /// Asks a store for a newer cluster map. See [`crate::Client::refresh_map`].
+        pub fn refresh_map(&self) -> Result<Arc<ClusterMap>, Error>;
+        /// Returns the client's statistics. See [`crate::Client::stats`].
+        pub fn stats(&self) -> Result<SessionStats, Error>;
+        /// Fetches the status report of a node's first store. See [`crate::Client::status`].
+        pub fn status(&self, node: NodeId) -> Result<String, Error>;
+        /// Fetches a store's status report. See [`crate::Client::store_status`].
+        pub fn store_status(&self, store: StoreId) -> Result<String, Error>;
     }
 }

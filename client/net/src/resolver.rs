@@ -95,6 +95,7 @@ impl Resolver {
 mod tests {
     use super::*;
     use futures_util::FutureExt;
+    use pollster::block_on;
     use std::sync::RwLock;
     use std::sync::atomic::{AtomicU16, Ordering};
 
@@ -109,10 +110,6 @@ mod tests {
             let _open = (*address != name(0)).then(|| gate.read());
             Ok(vec![([127, 0, 0, 1], port.fetch_add(1, Ordering::SeqCst)).into()])
         })
-    }
-
-    fn block_on<T>(future: impl Future<Output = T>) -> T {
-        tokio::runtime::Builder::new_current_thread().build().unwrap().block_on(future)
     }
 
     #[test]

@@ -1,6 +1,6 @@
 //! The blocking client's atomic commands, and the calls that are built on them.
 
-use super::Client;
+use super::{Client, forward};
 use crate::client::update::Update;
 use crate::{CallOptions, Commit, Error, IntoBytes, Mismatch, Ttl, Value, WriteAck};
 use std::time::Duration;
@@ -35,122 +35,51 @@ impl Client {
         Atomic { client: self.clone(), command: Default::default() }
     }
 
-    /// Sets a key if it has the `expected` version. See [`crate::Client::compare_and_set`].
-    pub fn compare_and_set(
-        &self,
-        key: impl IntoBytes,
-        expected: Option<u64>,
-        value: impl IntoBytes,
-    ) -> Result<Result<WriteAck, Mismatch>, Error> {
-        self.compare_and_set_with(key, expected, value, &CallOptions::DEFAULT)
-    }
-
-    /// Like [`Client::compare_and_set`], with per-call options. See [`crate::Client::compare_and_set_with`].
-    pub fn compare_and_set_with(
-        &self,
-        key: impl IntoBytes,
-        expected: Option<u64>,
-        value: impl IntoBytes,
-        options: &CallOptions,
-    ) -> Result<Result<WriteAck, Mismatch>, Error> {
-        let (key, value) = (key.into_bytes(), value.into_bytes());
-        self.run(async |client| client.compare_and_set_with(key, expected, value, options).await)
-    }
-
-    /// Sets a key unless it exists. See [`crate::Client::put_if_absent`].
-    pub fn put_if_absent(
-        &self,
-        key: impl IntoBytes,
-        value: impl IntoBytes,
-    ) -> Result<Result<WriteAck, Mismatch>, Error> {
-        self.put_if_absent_with(key, value, &CallOptions::DEFAULT)
-    }
-
-    /// Like [`Client::put_if_absent`], with per-call options. See [`crate::Client::put_if_absent_with`].
-    pub fn put_if_absent_with(
-        &self,
-        key: impl IntoBytes,
-        value: impl IntoBytes,
-        options: &CallOptions,
-    ) -> Result<Result<WriteAck, Mismatch>, Error> {
-        let (key, value) = (key.into_bytes(), value.into_bytes());
-        self.run(async |client| client.put_if_absent_with(key, value, options).await)
-    }
-
-    /// Deletes a key if it has the `expected` version. See [`crate::Client::compare_and_delete`].
-    pub fn compare_and_delete(&self, key: impl IntoBytes, expected: u64) -> Result<Result<WriteAck, Mismatch>, Error> {
-        self.compare_and_delete_with(key, expected, &CallOptions::DEFAULT)
-    }
-
-    /// Like [`Client::compare_and_delete`], with per-call options. See [`crate::Client::compare_and_delete_with`].
-    pub fn compare_and_delete_with(
-        &self,
-        key: impl IntoBytes,
-        expected: u64,
-        options: &CallOptions,
-    ) -> Result<Result<WriteAck, Mismatch>, Error> {
-        let key = key.into_bytes();
-        self.run(async |client| client.compare_and_delete_with(key, expected, options).await)
-    }
-
-    /// Adds to a counter, and returns the sum. See [`crate::Client::increment`].
-    pub fn increment(&self, key: impl IntoBytes, delta: i64) -> Result<i64, Error> {
-        self.increment_with(key, delta, &CallOptions::DEFAULT)
-    }
-
-    /// Like [`Client::increment`], with per-call options. See [`crate::Client::increment_with`].
-    pub fn increment_with(&self, key: impl IntoBytes, delta: i64, options: &CallOptions) -> Result<i64, Error> {
-        let key = key.into_bytes();
-        self.run(async |client| client.increment_with(key, delta, options).await)
-    }
-
-    /// Appends to a value, and returns its new length. See [`crate::Client::append`].
-    pub fn append(&self, key: impl IntoBytes, suffix: impl IntoBytes) -> Result<usize, Error> {
-        self.append_with(key, suffix, &CallOptions::DEFAULT)
-    }
-
-    /// Like [`Client::append`], with per-call options. See [`crate::Client::append_with`].
-    pub fn append_with(
-        &self,
-        key: impl IntoBytes,
-        suffix: impl IntoBytes,
-        options: &CallOptions,
-    ) -> Result<usize, Error> {
-        let (key, suffix) = (key.into_bytes(), suffix.into_bytes());
-        self.run(async |client| client.append_with(key, suffix, options).await)
-    }
-
-    /// Sets the TTL of a key, and returns whether the key exists. See [`crate::Client::expire`].
-    pub fn expire(&self, key: impl IntoBytes, ttl: Duration) -> Result<bool, Error> {
-        self.expire_with(key, ttl, &CallOptions::DEFAULT)
-    }
-
-    /// Like [`Client::expire`], with per-call options. See [`crate::Client::expire_with`].
-    pub fn expire_with(&self, key: impl IntoBytes, ttl: Duration, options: &CallOptions) -> Result<bool, Error> {
-        let key = key.into_bytes();
-        self.run(async |client| client.expire_with(key, ttl, options).await)
-    }
-
-    /// Removes the TTL of a key, and returns whether it had one. See [`crate::Client::persist`].
-    pub fn persist(&self, key: impl IntoBytes) -> Result<bool, Error> {
-        self.persist_with(key, &CallOptions::DEFAULT)
-    }
-
-    /// Like [`Client::persist`], with per-call options. See [`crate::Client::persist_with`].
-    pub fn persist_with(&self, key: impl IntoBytes, options: &CallOptions) -> Result<bool, Error> {
-        let key = key.into_bytes();
-        self.run(async |client| client.persist_with(key, options).await)
-    }
-
-    /// Returns the time until a key expires. See [`crate::Client::ttl`].
-    pub fn ttl(&self, key: impl IntoBytes) -> Result<Ttl, Error> {
-        self.ttl_with(key, &CallOptions::DEFAULT)
-    }
-
-    /// Like [`Client::ttl`], with per-call options. See [`crate::Client::ttl_with`].
-    pub fn ttl_with(&self, key: impl IntoBytes, options: &CallOptions) -> Result<Ttl, Error> {
-        let key = key.into_bytes();
-        self.run(async |client| client.ttl_with(key, options).await)
+    forward! { via run;
+        /// Sets a key if it has the `expected` version. See [`crate::Client::compare_and_set`].
+        pub fn compare_and_set(&self, key: impl IntoBytes, expected: Option<u64>, value: impl IntoBytes)
+            -> Result<Result<WriteAck, Mismatch>, Error>;
+        /// Like [`Client::compare_and_set`], with per-call options. See [`crate::Client::compare_and_set_with`].
+        pub fn compare_and_set_with(
+            &self,
+            key: impl IntoBytes,
+            expected: Option<u64>,
+            value: impl IntoBytes,
+            options: &CallOptions,
+        ) -> Result<Result<WriteAck, Mismatch>, Error>;
+        /// Sets a key unless it exists. See [`crate::Client::put_if_absent`].
+        pub fn put_if_absent(&self, key: impl IntoBytes, value: impl IntoBytes)
+            -> Result<Result<WriteAck, Mismatch>, Error>;
+        /// Like [`Client::put_if_absent`], with per-call options. See [`crate::Client::put_if_absent_with`].
+        pub fn put_if_absent_with(&self, key: impl IntoBytes, value: impl IntoBytes, options: &CallOptions)
+            -> Result<Result<WriteAck, Mismatch>, Error>;
+        /// Deletes a key if it has the `expected` version. See [`crate::Client::compare_and_delete`].
+        pub fn compare_and_delete(&self, key: impl IntoBytes, expected: u64)
+            -> Result<Result<WriteAck, Mismatch>, Error>;
+        /// Like [`Client::compare_and_delete`], with per-call options. See [`crate::Client::compare_and_delete_with`].
+        pub fn compare_and_delete_with(&self, key: impl IntoBytes, expected: u64, options: &CallOptions)
+            -> Result<Result<WriteAck, Mismatch>, Error>;
+        /// Adds to a counter, and returns the sum. See [`crate::Client::increment`].
+        pub fn increment(&self, key: impl IntoBytes, delta: i64) -> Result<i64, Error>;
+        /// Like [`Client::increment`], with per-call options. See [`crate::Client::increment_with`].
+        pub fn increment_with(&self, key: impl IntoBytes, delta: i64, options: &CallOptions) -> Result<i64, Error>;
+        /// Appends to a value, and returns its new length. See [`crate::Client::append`].
+        pub fn append(&self, key: impl IntoBytes, suffix: impl IntoBytes) -> Result<usize, Error>;
+        /// Like [`Client::append`], with per-call options. See [`crate::Client::append_with`].
+        pub fn append_with(&self, key: impl IntoBytes, suffix: impl IntoBytes, options: &CallOptions)
+            -> Result<usize, Error>;
+        /// Sets the TTL of a key, and returns whether the key exists. See [`crate::Client::expire`].
+        pub fn expire(&self, key: impl IntoBytes, ttl: Duration) -> Result<bool, Error>;
+        /// Like [`Client::expire`], with per-call options. See [`crate::Client::expire_with`].
+        pub fn expire_with(&self, key: impl IntoBytes, ttl: Duration, options: &CallOptions) -> Result<bool, Error>;
+        /// Removes the TTL of a key, and returns whether it had one. See [`crate::Client::persist`].
+        pub fn persist(&self, key: impl IntoBytes) -> Result<bool, Error>;
+        /// Like [`Client::persist`], with per-call options. See [`crate::Client::persist_with`].
+        pub fn persist_with(&self, key: impl IntoBytes, options: &CallOptions) -> Result<bool, Error>;
+        /// Returns the time until a key expires. See [`crate::Client::ttl`].
+        pub fn ttl(&self, key: impl IntoBytes) -> Result<Ttl, Error>;
+        /// Like [`Client::ttl`], with per-call options. See [`crate::Client::ttl_with`].
+        pub fn ttl_with(&self, key: impl IntoBytes, options: &CallOptions) -> Result<Ttl, Error>;
     }
 
     /// Replaces a value by the result of `change`, without losing a concurrent write. See [`crate::Client::update`].

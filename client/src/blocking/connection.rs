@@ -4,10 +4,8 @@ use crate::Error;
 use crate::call_queue::CallSender;
 use crate::driver::{self, IoSettings};
 use ringkv_session::SessionConfig;
-use std::pin::pin;
 use std::sync::{Arc, Mutex, PoisonError};
-use std::task::{Context, Poll, Wake, Waker};
-use std::thread::{self, Thread};
+use std::thread;
 use tokio::runtime::{Handle, Runtime};
 use tokio::sync::oneshot;
 use tokio::task::unconstrained;
@@ -77,24 +75,10 @@ impl Connection {
 impl Waiter<'_> {
     /// Blocks the thread until `call` completes.
     pub fn block_on<T>(self, call: impl Future<Output = T>) -> T {
-        if let Some(runtime) = self.0 {
-            return runtime.block_on(call);
+        match self.0 {
+            Some(runtime) => runtime.block_on(call),
+            // The calling task cannot yield here, so its tokio budget must not apply.
+            None => pollster::block_on(unconstrained(call)),
         }
-        // The calling task cannot yield here, so its tokio budget must not apply.
-        let (mut call, waker) = (pin!(unconstrained(call)), Waker::from(Arc::new(Unparker(thread::current()))));
-        loop {
-            match call.as_mut().poll(&mut Context::from_waker(&waker)) {
-                Poll::Ready(result) => return result,
-                Poll::Pending => thread::park(),
-            }
-        }
-    }
-}
-
-struct Unparker(Thread);
-
-impl Wake for Unparker {
-    fn wake(self: Arc<Self>) {
-        self.0.unpark();
     }
 }

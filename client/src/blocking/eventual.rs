@@ -1,6 +1,6 @@
 //! The blocking handles of eventual keyspaces.
 
-use super::Client;
+use super::{Client, forward};
 use crate::eventual::{Settings, settings_methods};
 use crate::{Bytes, Context, Error, IntoBytes, NodeId, ReplicaObject, Resolve, Stored, Versioned};
 
@@ -36,10 +36,9 @@ impl Client {
         Ok(Counter { client: self.typed(name, Resolve::Counter)?, settings: Settings::default() })
     }
 
-    /// Returns what each replica holds for a key of an eventual keyspace. See [`crate::Client::inspect`].
-    pub fn inspect(&self, keyspace: &str, key: impl IntoBytes) -> Result<Vec<ReplicaObject>, Error> {
-        let key = key.into_bytes();
-        self.run(async |client| client.inspect(keyspace, key).await)
+    forward! { via run;
+        /// Returns what each replica holds for a key of an eventual keyspace. See [`crate::Client::inspect`].
+        pub fn inspect(&self, keyspace: &str, key: impl IntoBytes) -> Result<Vec<ReplicaObject>, Error>;
     }
 
     fn typed(&self, name: &str, resolve: Resolve) -> Result<Client, Error> {
@@ -56,26 +55,17 @@ pub struct Siblings {
 }
 
 impl Siblings {
-    /// Reads the values of a key. See [`crate::Siblings::get`].
-    pub fn get(&self, key: impl IntoBytes) -> Result<Versioned, Error> {
-        let key = key.into_bytes();
-        self.client.run(async |client| self.on(client).get(key).await)
+    forward! { via run;
+        /// Reads the values of a key. See [`crate::Siblings::get`].
+        pub fn get(&self, key: impl IntoBytes) -> Result<Versioned, Error>;
+        /// Replaces the values that a read has seen. See [`crate::Siblings::put`].
+        pub fn put(&self, key: impl IntoBytes, value: impl IntoBytes, context: &Context) -> Result<Stored, Error>;
+        /// Removes the values that a read has seen. See [`crate::Siblings::delete`].
+        pub fn delete(&self, key: impl IntoBytes, context: &Context) -> Result<Stored, Error>;
     }
 
-    /// Replaces the values that a read has seen. See [`crate::Siblings::put`].
-    pub fn put(&self, key: impl IntoBytes, value: impl IntoBytes, context: &Context) -> Result<Stored, Error> {
-        let (key, value) = (key.into_bytes(), value.into_bytes());
-        self.client.run(async |client| self.on(client).put(key, value, context).await)
-    }
-
-    /// Removes the values that a read has seen. See [`crate::Siblings::delete`].
-    pub fn delete(&self, key: impl IntoBytes, context: &Context) -> Result<Stored, Error> {
-        let key = key.into_bytes();
-        self.client.run(async |client| self.on(client).delete(key, context).await)
-    }
-
-    fn on(&self, client: &crate::Client) -> crate::Siblings {
-        crate::Siblings { client: client.clone(), settings: self.settings }
+    fn run<T>(&self, call: impl AsyncFnOnce(crate::Siblings) -> Result<T, Error>) -> Result<T, Error> {
+        self.client.run(async |client| call(crate::Siblings { client: client.clone(), settings: self.settings }).await)
     }
 }
 
@@ -87,26 +77,17 @@ pub struct Lww {
 }
 
 impl Lww {
-    /// Reads a key. See [`crate::Lww::get`].
-    pub fn get(&self, key: impl IntoBytes) -> Result<Option<Bytes>, Error> {
-        let key = key.into_bytes();
-        self.client.run(async |client| self.on(client).get(key).await)
+    forward! { via run;
+        /// Reads a key. See [`crate::Lww::get`].
+        pub fn get(&self, key: impl IntoBytes) -> Result<Option<Bytes>, Error>;
+        /// Sets a key. See [`crate::Lww::put`].
+        pub fn put(&self, key: impl IntoBytes, value: impl IntoBytes) -> Result<Stored, Error>;
+        /// Deletes a key. See [`crate::Lww::delete`].
+        pub fn delete(&self, key: impl IntoBytes) -> Result<Stored, Error>;
     }
 
-    /// Sets a key. See [`crate::Lww::put`].
-    pub fn put(&self, key: impl IntoBytes, value: impl IntoBytes) -> Result<Stored, Error> {
-        let (key, value) = (key.into_bytes(), value.into_bytes());
-        self.client.run(async |client| self.on(client).put(key, value).await)
-    }
-
-    /// Deletes a key. See [`crate::Lww::delete`].
-    pub fn delete(&self, key: impl IntoBytes) -> Result<Stored, Error> {
-        let key = key.into_bytes();
-        self.client.run(async |client| self.on(client).delete(key).await)
-    }
-
-    fn on(&self, client: &crate::Client) -> crate::Lww {
-        crate::Lww { client: client.clone(), settings: self.settings }
+    fn run<T>(&self, call: impl AsyncFnOnce(crate::Lww) -> Result<T, Error>) -> Result<T, Error> {
+        self.client.run(async |client| call(crate::Lww { client: client.clone(), settings: self.settings }).await)
     }
 }
 
@@ -118,32 +99,19 @@ pub struct Set {
 }
 
 impl Set {
-    /// Reads the elements of a set. See [`crate::Set::members`].
-    pub fn members(&self, key: impl IntoBytes) -> Result<Versioned, Error> {
-        let key = key.into_bytes();
-        self.client.run(async |client| self.on(client).members(key).await)
+    forward! { via run;
+        /// Reads the elements of a set. See [`crate::Set::members`].
+        pub fn members(&self, key: impl IntoBytes) -> Result<Versioned, Error>;
+        /// Adds an element. See [`crate::Set::add`].
+        pub fn add(&self, key: impl IntoBytes, element: impl IntoBytes) -> Result<Stored, Error>;
+        /// Removes an element that a read has seen. See [`crate::Set::remove`].
+        pub fn remove(&self, key: impl IntoBytes, element: impl IntoBytes, context: &Context) -> Result<Stored, Error>;
+        /// Reads a set, and removes an element from it. See [`crate::Set::discard`].
+        pub fn discard(&self, key: impl IntoBytes, element: impl IntoBytes) -> Result<bool, Error>;
     }
 
-    /// Adds an element. See [`crate::Set::add`].
-    pub fn add(&self, key: impl IntoBytes, element: impl IntoBytes) -> Result<Stored, Error> {
-        let (key, element) = (key.into_bytes(), element.into_bytes());
-        self.client.run(async |client| self.on(client).add(key, element).await)
-    }
-
-    /// Removes an element that a read has seen. See [`crate::Set::remove`].
-    pub fn remove(&self, key: impl IntoBytes, element: impl IntoBytes, context: &Context) -> Result<Stored, Error> {
-        let (key, element) = (key.into_bytes(), element.into_bytes());
-        self.client.run(async |client| self.on(client).remove(key, element, context).await)
-    }
-
-    /// Reads a set, and removes an element from it. See [`crate::Set::discard`].
-    pub fn discard(&self, key: impl IntoBytes, element: impl IntoBytes) -> Result<bool, Error> {
-        let (key, element) = (key.into_bytes(), element.into_bytes());
-        self.client.run(async |client| self.on(client).discard(key, element).await)
-    }
-
-    fn on(&self, client: &crate::Client) -> crate::Set {
-        crate::Set { client: client.clone(), settings: self.settings }
+    fn run<T>(&self, call: impl AsyncFnOnce(crate::Set) -> Result<T, Error>) -> Result<T, Error> {
+        self.client.run(async |client| call(crate::Set { client: client.clone(), settings: self.settings }).await)
     }
 }
 
@@ -155,20 +123,15 @@ pub struct Counter {
 }
 
 impl Counter {
-    /// Reads a counter. See [`crate::Counter::get`].
-    pub fn get(&self, key: impl IntoBytes) -> Result<i64, Error> {
-        let key = key.into_bytes();
-        self.client.run(async |client| self.on(client).get(key).await)
+    forward! { via run;
+        /// Reads a counter. See [`crate::Counter::get`].
+        pub fn get(&self, key: impl IntoBytes) -> Result<i64, Error>;
+        /// Adds to a counter. See [`crate::Counter::add`].
+        pub fn add(&self, key: impl IntoBytes, amount: i64) -> Result<Stored, Error>;
     }
 
-    /// Adds to a counter. See [`crate::Counter::add`].
-    pub fn add(&self, key: impl IntoBytes, amount: i64) -> Result<Stored, Error> {
-        let key = key.into_bytes();
-        self.client.run(async |client| self.on(client).add(key, amount).await)
-    }
-
-    fn on(&self, client: &crate::Client) -> crate::Counter {
-        crate::Counter { client: client.clone(), settings: self.settings }
+    fn run<T>(&self, call: impl AsyncFnOnce(crate::Counter) -> Result<T, Error>) -> Result<T, Error> {
+        self.client.run(async |client| call(crate::Counter { client: client.clone(), settings: self.settings }).await)
     }
 }
 

@@ -9,6 +9,7 @@ use std::process::{Command, Output};
 use std::time::SystemTime;
 
 use bytes::Bytes;
+pub use pollster::block_on;
 use ringkv_storage::disk::posix::PosixDisk;
 use ringkv_storage::engine::{Engine, EngineOptions};
 use ringkv_storage::tree::{FlushPoint, Tree};
@@ -24,11 +25,6 @@ pub const SHARDS: [ShardId; 2] = [ShardId::new(1, 0), ShardId::new(1, 7)];
 /// A data directory with one store.
 pub struct Fixture {
     dir: tempfile::TempDir,
-}
-
-/// Runs a future to completion.
-pub fn block_on<T>(future: impl Future<Output = T>) -> T {
-    tokio::runtime::Builder::new_current_thread().build().unwrap().block_on(future)
 }
 
 impl Fixture {
