@@ -37,6 +37,8 @@ use std::rc::Rc;
 use std::sync::Arc;
 use table_factory::{FactoryContext, IdAllocator, TableFactory, id_rng, random_id};
 
+/// The directory of the SSTables, within the engine's directory.
+pub const TABLES_DIR: &str = "tables";
 /// The block cache gets at least `cache_bytes / CACHE_MIN_DIVISOR`.
 const CACHE_MIN_DIVISOR: usize = 8;
 /// The block cache is resized in steps of `cache_bytes / CACHE_RESIZE_STEPS`, because each resize loses some of its
@@ -249,7 +251,7 @@ impl<D: Disk> Engine<D> {
     /// # Errors
     /// Fails if the manifest is corrupt, if a file has an unsupported format version, or on a disk error.
     pub async fn open(disk: D, dir: &str, options: EngineOptions) -> Result<Engine<D>, StorageError> {
-        let tables_dir = join(dir, "tables");
+        let tables_dir = join(dir, TABLES_DIR);
         disk.create_dir(&tables_dir).await?;
         sync_dirs_to(&disk, dir).await?;
         let files = disk.list(&tables_dir).await?;

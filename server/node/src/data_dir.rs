@@ -1,16 +1,16 @@
 //! The data directory: its exclusive lock, its identity and its copy of the cluster map (`storage/FORMAT.md` §4).
 //!
 //! An `flock` on the `LOCK` file keeps a second process out. The `identity` file records the incarnation and the store
-//! count, and later the cluster and the node ID.
+//! count, and later the cluster and the node ID. [`ringkv_shard::data_dir`] defines the names and the format.
 
-mod identity;
 pub mod saved_map;
 mod watch;
 
-pub use identity::{Identity, Membership};
+pub use ringkv_shard::data_dir::{Identity, Membership};
 pub use watch::Watch;
 
 use ringkv_pki::{FOUNDING_DIR, JOIN_TOKEN_FILE};
+use ringkv_shard::data_dir::{IDENTITY_FILE, IdentityError, LOCK_FILE, MAP_FILE, STORE_PREFIX};
 use ringkv_storage::disk::private;
 use ringkv_storage::error::remedy;
 use ringkv_wire::ids::Incarnation;
@@ -21,8 +21,6 @@ use std::io::{self, Read, Seek, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
-
-const LOCK_FILE: &str = "LOCK";
 
 /// The reason why a data directory cannot be used.
 #[derive(Debug, thiserror::Error)]
@@ -115,7 +113,7 @@ pub struct DataDir {
 impl DataDir {
     /// Returns whether `path` has an identity file.
     pub fn exists(path: &Path) -> bool {
-        path.join(identity::FILE_NAME).exists()
+        path.join(IDENTITY_FILE).exists()
     }
 
     /// Opens and locks the directory at `path`. Creates the directory and its identity file if they do not exist.
@@ -138,7 +136,7 @@ impl DataDir {
         // This check comes before the lock, whose file another program may use too.
         reject_foreign_content(&path)?;
         let lock = Rc::new(lock(&path)?);
-        let identity = match Identity::read(&path)? {
+        let identity = match read_identity(&path)? {
             Some(identity) => identity,
             None => {
                 reject_orphan_stores(&path)?;
@@ -150,7 +148,7 @@ impl DataDir {
                     initialized: false,
                     boots: 0,
                 };
-                identity.write(&path).map_err(fail("write the identity file", &path))?;
+                write_identity(&path, &identity)?;
                 identity
             }
         };
@@ -230,8 +228,7 @@ impl DataDir {
 
     fn update(&mut self, identity: Identity) -> Result<(), DirError> {
         if identity != self.identity {
-            let failed = |source| DirError::Io { path: self.path.clone(), what: "write the identity file", source };
-            identity.write(&self.path).map_err(failed)?;
+            write_identity(&self.path, &identity)?;
             self.identity = identity;
             self.watch.incarnation.set(identity.incarnation);
         }
@@ -239,9 +236,30 @@ impl DataDir {
     }
 }
 
-/// Returns the name of the directory of store number `store`.
-pub fn store_dir(store: u16) -> String {
-    format!("store-{store:04}")
+/// Reads the identity file in `dir`. Returns `None` if the file does not exist.
+///
+/// # Errors
+/// Fails if the file is unreadable, invalid or of another format version.
+pub fn read_identity(dir: &Path) -> Result<Option<Identity>, DirError> {
+    let (path, dir) = (dir.join(IDENTITY_FILE), dir.to_owned());
+    match std::fs::read_to_string(&path).map(|text| Identity::decode(&text)) {
+        Ok(Ok(identity)) => Ok(Some(identity)),
+        Ok(Err(IdentityError::UnsupportedVersion { got, known })) => {
+            Err(DirError::UnsupportedVersion { dir, got, known })
+        }
+        Ok(Err(invalid)) => Err(DirError::Corruption { dir, what: invalid.to_string() }),
+        Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(None),
+        Err(source) => Err(DirError::Io { path, what: "read", source }),
+    }
+}
+
+/// Replaces the identity file in `dir` atomically and durably.
+///
+/// # Errors
+/// [`DirError::Io`]. The file then has either its old or its new content.
+pub fn write_identity(dir: &Path, identity: &Identity) -> Result<(), DirError> {
+    let failed = |source| DirError::Io { path: dir.to_owned(), what: "write the identity file", source };
+    private::replace_file(dir, IDENTITY_FILE, identity.encode().as_bytes()).map_err(failed)
 }
 
 fn lock(dir: &Path) -> Result<File, DirError> {
@@ -272,8 +290,8 @@ fn lock(dir: &Path) -> Result<File, DirError> {
 /// Returns whether a node creates an entry called `name` in its directory.
 fn is_own_entry(name: &str) -> bool {
     let stem = name.strip_suffix(".new").unwrap_or(name);
-    matches!(stem, LOCK_FILE | identity::FILE_NAME | "map" | FOUNDING_DIR | JOIN_TOKEN_FILE)
-        || name.starts_with("store-")
+    matches!(stem, LOCK_FILE | IDENTITY_FILE | MAP_FILE | FOUNDING_DIR | JOIN_TOKEN_FILE)
+        || name.starts_with(STORE_PREFIX)
         || name.starts_with(".probe-")
 }
 
@@ -289,7 +307,7 @@ fn reject_foreign_content(dir: &Path) -> Result<(), DirError> {
         is_own_entry(name) || is_companion || name == "lost+found" || name.starts_with('.')
     };
     match names.iter().find(|name| !is_expected(name)) {
-        Some(name) if !names.iter().any(|name| name == identity::FILE_NAME) => {
+        Some(name) if !names.iter().any(|name| name == IDENTITY_FILE) => {
             Err(DirError::Foreign { dir: dir.to_owned(), name: name.clone() })
         }
         _ => Ok(()),
@@ -301,7 +319,7 @@ fn reject_orphan_stores(dir: &Path) -> Result<(), DirError> {
     let names = std::fs::read_dir(dir).map_err(|source| DirError::Io { path: dir.to_owned(), what: "list", source })?;
     for name in names.flatten() {
         let name = name.file_name().to_string_lossy().into_owned();
-        if name.starts_with("store-") {
+        if name.starts_with(STORE_PREFIX) {
             let what = format!(
                 "{name} exists, but the identity file is missing; move that file back, or empty the directory to start \
                  as a new node"

@@ -1,26 +1,21 @@
-//! Mutation fuzzing of the configuration file and the identity file: parsing must fail or succeed, but never panic.
+//! Mutation fuzzing of the configuration file: parsing must fail or succeed, but never panic.
 //!
-//! The fuzz targets for binary decoders are in `tools/fuzz`. These two are here because tools may not import `kvnode`.
+//! The fuzz targets for the other decoders are in `tools/fuzz`. This one is here because tools may not import `kvnode`.
 
 use kvnode::config::{Config, Flags};
-use kvnode::data_dir::{Identity, Membership};
-use ringkv_wire::ids::{ClusterId, Incarnation, NodeId};
+use ringkv_wire::splitmix::SplitMix64;
 use std::fs;
 
-/// The number of mutations per file.
-const MUTATIONS: u64 = 300;
+/// The number of mutations.
+const MUTATIONS: u64 = 2000;
 
 /// Mutates `text` deterministically for `seed`: truncates it, overwrites, inserts or repeats bytes, or swaps lines.
 fn mutation(text: &str, seed: u64) -> Vec<u8> {
-    let mut rng = seed;
-    let mut draw = |n: usize| {
-        rng = rng.wrapping_mul(0x5851_f42d_4c95_7f2d).wrapping_add(0x1405_7b7e_f767_814f);
-        (rng >> 33) as usize % n.max(1)
-    };
+    let mut rng = SplitMix64(seed);
     let mut bytes = text.as_bytes().to_vec();
-    for _ in 0..=draw(3) {
-        let at = draw(bytes.len());
-        match draw(6) {
+    for _ in 0..=rng.below(3) {
+        let at = rng.below(bytes.len());
+        match rng.below(6) {
             0 => bytes.truncate(at),
             1 => bytes.extend_from_within(at..),
             2 => bytes.iter_mut().skip(at).take(1).for_each(|byte| *byte ^= 1 << (at % 8)),
@@ -28,7 +23,7 @@ fn mutation(text: &str, seed: u64) -> Vec<u8> {
             4 => drop(bytes.splice(at..at, *b"99999999999999999999")),
             _ => {
                 let mut lines: Vec<&[u8]> = bytes.split(|byte| *byte == b'\n').collect();
-                let (one, two) = (draw(lines.len()), draw(lines.len()));
+                let (one, two) = (rng.below(lines.len()), rng.below(lines.len()));
                 lines.swap(one, two);
                 bytes = lines.join(&b'\n');
             }
@@ -41,12 +36,19 @@ fn mutation(text: &str, seed: u64) -> Vec<u8> {
 fn mutated_config_never_panics() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("node.toml");
-    let (mut accepted, mut rejected) = (0, 0);
+    let load = |text: &[u8]| {
+        fs::write(&path, text).unwrap();
+        Config::load(Flags { config: Some(path.clone()), ..Flags::default() })
+    };
+    // Most of the example is comments, in which a mutation reaches no setting.
+    let lines = include_str!("../example.toml").lines().filter_map(|line| line.split('#').next()).map(str::trim);
+    let text = lines.filter(|line| !line.is_empty()).collect::<Vec<_>>().join("\n");
+    let original = format!("{:?}", load(text.as_bytes()).unwrap());
+    let (mut changed, mut rejected) = (0, 0);
     for seed in 0..MUTATIONS {
-        fs::write(&path, mutation(include_str!("../example.toml"), seed)).unwrap();
-        match Config::load(Flags { config: Some(path.clone()), ..Flags::default() }) {
+        match load(&mutation(&text, seed)) {
             Ok(config) => {
-                accepted += 1;
+                changed += u32::from(format!("{config:?}") != original);
                 assert!(!config.name.is_empty() && config.listen.port() > 0, "{config:?}");
             }
             Err(error) => {
@@ -55,39 +57,5 @@ fn mutated_config_never_panics() {
             }
         }
     }
-    assert!(accepted > 20 && rejected > 20, "unbalanced mutations: {accepted} accepted, {rejected} rejected");
-}
-
-#[test]
-fn mutated_identity_round_trips_or_is_rejected() {
-    let dir = tempfile::tempdir().unwrap();
-    let good = Identity {
-        membership: Some(Membership { cluster: ClusterId([0x5a; 16]), node: NodeId(3) }),
-        stores: 2,
-        incarnation: Incarnation(0x1122_3344_5566_7788),
-        initialized: true,
-        boots: 3,
-        seeded: true,
-    };
-    good.write(dir.path()).unwrap();
-    let path = dir.path().join("identity");
-    let text = fs::read_to_string(&path).unwrap();
-    let (mut read, mut rejected) = (0, 0);
-    for seed in 0..MUTATIONS {
-        fs::write(&path, mutation(&text, seed)).unwrap();
-        match Identity::read(dir.path()) {
-            Ok(identity) => {
-                read += 1;
-                let identity = identity.unwrap();
-                let again = tempfile::tempdir().unwrap();
-                identity.write(again.path()).unwrap();
-                assert_eq!(Identity::read(again.path()).unwrap(), Some(identity));
-            }
-            Err(error) => {
-                rejected += 1;
-                assert!(!error.to_string().is_empty());
-            }
-        }
-    }
-    assert!(read > 10 && rejected > 20, "unbalanced mutations: {read} accepted, {rejected} rejected");
+    assert!(changed > 20 && rejected > 20, "unbalanced mutations: {changed} changed a setting, {rejected} rejected");
 }

@@ -10,7 +10,7 @@ mod process {
     mod upgrades;
 }
 
-use kvnode::data_dir::Identity;
+use kvnode::data_dir::{Identity, read_identity, write_identity};
 use node::{IO_BACKENDS, Node, NodeEnv, handshake};
 use ringkv_wire::hello::{ANY_STORE, HandshakeStatus};
 use ringkv_wire::ids::StoreId;
@@ -125,15 +125,15 @@ fn founder_that_crashed_before_it_recorded_its_id_keeps_its_cluster() {
     let env = NodeEnv::new(1);
     Node::start(&env, &[]).terminate();
     let (path, dir) = (env.data_dir().join("identity"), env.data_dir());
-    let identity = Identity::read(&dir).unwrap().unwrap();
+    let identity = read_identity(&dir).unwrap().unwrap();
     for entry in std::fs::read_dir(&dir).unwrap().map(|entry| entry.unwrap().path()) {
         if entry != path && !entry.ends_with("map") {
             std::fs::remove_dir_all(&entry).or_else(|_| std::fs::remove_file(&entry)).unwrap();
         }
     }
-    Identity { membership: None, initialized: false, boots: 0, ..identity }.write(&dir).unwrap();
+    write_identity(&dir, &Identity { membership: None, initialized: false, boots: 0, ..identity }).unwrap();
     Node::start(&env, &[]).terminate();
-    assert_eq!(Identity::read(&dir).unwrap(), Some(identity));
+    assert_eq!(read_identity(&dir).unwrap(), Some(identity));
 }
 
 #[test]

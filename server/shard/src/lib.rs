@@ -12,6 +12,7 @@
 
 pub mod config;
 pub mod counters;
+pub mod data_dir;
 pub mod digest;
 pub mod handle;
 pub mod host;

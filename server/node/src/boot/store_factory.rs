@@ -2,12 +2,12 @@
 
 use crate::boot::facts::SharedFacts;
 use crate::cluster::SharedMap;
-use crate::data_dir::store_dir;
 use crate::error::Exclusion;
 use crate::gossip::GossipHandle;
 use crate::host::core_thread::{RunningStore, StoreFactory};
 use crate::memory::NodeMemory;
 use ringkv_shard::config::{StoreConfig, StoreError, StoreLimits};
+use ringkv_shard::data_dir::store_dir;
 use ringkv_shard::handle::StoreHandle;
 use ringkv_shard::host::Host;
 use ringkv_shard::node_context::{MemoryAdvice, NodeContext};
@@ -105,7 +105,7 @@ impl StoreFactory for NodeStoreFactory {
             profile: self.profile.clone(),
             local_address: self.local_address.clone(),
             map: self.map.clone(),
-            dir: store_dir(store),
+            dir: store_dir(store, 0),
             initialized: self.initialized,
             limits: self.limits,
         };

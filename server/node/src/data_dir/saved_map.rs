@@ -2,7 +2,8 @@
 //!
 //! Any committed map that lists the node will do, because each store keeps the newest one in its own files.
 
-use crate::data_dir::{DirError, Identity, Membership, store_dir};
+use crate::data_dir::{DirError, Identity, Membership};
+use ringkv_shard::data_dir::{MAP_FILE, store_dir};
 use ringkv_shard::map_file::{MapFiles, decode_node_copy, encode_node_copy, node_copy_version};
 use ringkv_storage::disk::posix::PosixDisk;
 use ringkv_storage::disk::private::replace_file;
@@ -13,20 +14,18 @@ use ringkv_wire::ring::topology::ClusterMap;
 use std::io;
 use std::path::Path;
 
-const FILE_NAME: &str = "map";
-
 /// Replaces the file in `dir` atomically and durably.
 ///
 /// # Errors
 /// [`DirError::Io`]. The file then has either its old or its new content.
 pub fn write(dir: &Path, map: &ClusterMap) -> Result<(), DirError> {
-    let failed = |source| DirError::Io { path: dir.join(FILE_NAME), what: "write the cluster map", source };
-    replace_file(dir, FILE_NAME, &encode_node_copy(map)).map_err(failed)
+    let failed = |source| DirError::Io { path: dir.join(MAP_FILE), what: "write the cluster map", source };
+    replace_file(dir, MAP_FILE, &encode_node_copy(map)).map_err(failed)
 }
 
 /// Returns the map in `dir` if it is intact, and lists the node with `identity` or shows its removal.
 pub fn load(dir: &Path, identity: &Identity) -> Option<ClusterMap> {
-    let path = dir.join(FILE_NAME);
+    let path = dir.join(MAP_FILE);
     let belongs = |map: &ClusterMap| match (identity.membership, Membership::find(map, identity.incarnation)) {
         (None, listed) => listed.is_some(),
         (Some(own), listed) => listed == Some(own) || map.cluster == own.cluster && map.is_removed(own.node),
@@ -48,7 +47,7 @@ pub fn load(dir: &Path, identity: &Identity) -> Option<ClusterMap> {
 /// # Errors
 /// [`VersionMismatch`] after a downgrade that came too late, or an upgrade that skips a release.
 pub fn check_version(dir: &Path) -> Result<(), VersionMismatch> {
-    let version = std::fs::read(dir.join(FILE_NAME)).ok().and_then(|bytes| node_copy_version(&bytes));
+    let version = std::fs::read(dir.join(MAP_FILE)).ok().and_then(|bytes| node_copy_version(&bytes));
     version.map_or(Ok(()), |version| check_member(SUPPORTED, version))
 }
 
@@ -58,7 +57,7 @@ pub async fn load_from_stores(dir: &Path, identity: &Identity, node: NodeId) -> 
     for store in 0..identity.stores {
         let store_identity = store_identity(StoreId { node, store }, identity.incarnation);
         // The store reports its own unreadable files when it opens.
-        if let Ok((_, Some(stored))) = MapFiles::load(&disk, &store_dir(store), store_identity).await {
+        if let Ok((_, Some(stored))) = MapFiles::load(&disk, &store_dir(store, 0), store_identity).await {
             return Some(ClusterMap::clone(&stored.map));
         }
     }

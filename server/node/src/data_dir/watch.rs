@@ -1,7 +1,8 @@
 //! The check that a running node still has its data directory. Each store checks its own files.
 
-use crate::data_dir::{DirError, Identity, LOCK_FILE};
+use crate::data_dir::{DirError, read_identity};
 use crate::error::Exclusion;
+use ringkv_shard::data_dir::{IDENTITY_FILE, LOCK_FILE};
 use ringkv_storage::disk::displaced::is_displaced;
 use ringkv_wire::ids::Incarnation;
 use std::cell::Cell;
@@ -39,11 +40,11 @@ impl Watch {
         if is_displaced(&lock, Some(&self.lock)) {
             return Some(if is_displaced(&self.dir, None) { self.dir.clone() } else { lock });
         }
-        let is_intact = match Identity::read(&self.dir) {
+        let is_intact = match read_identity(&self.dir) {
             Ok(found) => found.is_some_and(|found| found.incarnation == self.incarnation.get()),
             // A lack of file descriptors, for example, says nothing about the file.
             Err(error) => matches!(error, DirError::Io { .. }),
         };
-        (!is_intact).then(|| self.dir.join(super::identity::FILE_NAME))
+        (!is_intact).then(|| self.dir.join(IDENTITY_FILE))
     }
 }

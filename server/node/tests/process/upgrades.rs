@@ -1,7 +1,7 @@
 //! Tests of upgrades: a data directory of release 0.1, and the refusal of a node that is too old.
 
 use crate::node::{Node, NodeEnv};
-use kvnode::data_dir::{Identity, saved_map};
+use kvnode::data_dir::{read_identity, saved_map, write_identity};
 use ringkv::blocking::Client;
 use ringkv::{CallOptions, KeyRange, Resolve};
 use ringkv_wire::ids::StoreId;
@@ -101,8 +101,8 @@ fn release_0_1() -> NodeEnv {
 #[test]
 fn data_directory_of_release_0_1_is_served_and_its_files_are_written_alike() {
     let (env, copy) = (release_0_1(), tempfile::tempdir().unwrap());
-    let identity = Identity::read(&env.data_dir()).unwrap().unwrap();
-    identity.write(copy.path()).unwrap();
+    let identity = read_identity(&env.data_dir()).unwrap().unwrap();
+    write_identity(copy.path(), &identity).unwrap();
     saved_map::write(copy.path(), &saved_map::load(&env.data_dir(), &identity).unwrap()).unwrap();
     for name in ["identity", "map"] {
         assert_eq!(std::fs::read(copy.path().join(name)).unwrap(), std::fs::read(env.data_dir().join(name)).unwrap());
@@ -148,7 +148,7 @@ fn limit_holds_the_version_back_and_cannot_lower_it_again() {
 fn directory_of_a_later_release_is_refused_and_not_taken_for_corrupt() {
     let env = NodeEnv::new(1);
     assert_eq!(Node::start(&env, &[]).terminate().0, 0);
-    let map = saved_map::load(&env.data_dir(), &Identity::read(&env.data_dir()).unwrap().unwrap()).unwrap();
+    let map = saved_map::load(&env.data_dir(), &read_identity(&env.data_dir()).unwrap().unwrap()).unwrap();
     saved_map::write(&env.data_dir(), &ClusterMap { version: VERSION + 1, ..map }).unwrap();
     let before = std::fs::read(env.data_dir().join("map")).unwrap();
     let (code, log) = Node::spawn(&env, &[]).wait();

@@ -5,6 +5,7 @@
 
 use crate::config::{StoreConfig, StoreError, StoreLimits};
 use crate::counters::StoreCounters;
+use crate::data_dir::{SCRATCH_SUFFIX, WAL_DIR, after_reset};
 use crate::handle::StoreHandle;
 use crate::host::{Host, NetEvent};
 use crate::map_file::{DirectoryState, MapFiles, StoredMap};
@@ -71,10 +72,7 @@ pub(super) async fn open<H: Host>(
 
 /// Returns the directory that holds the store's WAL and tables under `map`. Each reset starts a new one.
 fn data_dir(config: &StoreConfig, map: &ClusterMap) -> String {
-    match map.reset_epoch(config.id) {
-        0 => config.dir.clone(),
-        epoch => format!("{}.{epoch}", config.dir),
-    }
+    after_reset(&config.dir, map.reset_epoch(config.id))
 }
 
 /// The recovered contents of a directory.
@@ -216,7 +214,7 @@ async fn check_nothing_is_lost<D: Disk>(
 ) -> Result<(), StorageError> {
     let lost =
         |path, what: &str| StorageError::Corruption { path, offset: 0, expected: what.into(), got: "none".into() };
-    let wal_dir = format!("{dir}/log");
+    let wal_dir = format!("{dir}/{WAL_DIR}");
     match state {
         DirectoryState::Unused => Ok(()),
         DirectoryState::Unknown(_) => Err(lost(format!("{}.map.0", config.dir), "a map file that vouches for the WAL")),
@@ -229,7 +227,7 @@ async fn check_nothing_is_lost<D: Disk>(
 }
 
 async fn open_scratch<H: Host>(host: &H, config: &StoreConfig) -> Result<Contents<H::Disk>, StorageError> {
-    let dir = format!("{}.reset", config.dir);
+    let dir = format!("{}{SCRATCH_SUFFIX}", config.dir);
     remove_dir_all(&host.disk(), &dir).await?;
     let limits = StoreLimits { segment_bytes: SCRATCH_SEGMENT_BYTES, ..config.limits };
     recover(host, &StoreConfig { limits, ..config.clone() }, &dir, &config.map).await
@@ -245,7 +243,7 @@ async fn recover<H: Host>(
     let disk = host.disk();
     disk.create_dir(dir).await?;
     let engine = Engine::open(disk.clone(), dir, engine_options(config, host.random())).await?;
-    let (wal, recovered) = Wal::open(disk, &format!("{dir}/log"), wal_options(config)).await?;
+    let (wal, recovered) = Wal::open(disk, &format!("{dir}/{WAL_DIR}"), wal_options(config)).await?;
     let mut counters = StoreCounters::from_recovery(&recovered.report);
     let (mut states, mut eventual, mut unlisted, mut records) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
     for found in recovered.shards {

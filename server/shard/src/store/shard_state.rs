@@ -27,8 +27,7 @@ use ringkv_wire::status::Status;
 use std::collections::BTreeMap;
 use std::ops::{Index, IndexMut};
 
-/// The keyspace that holds the store's own records, such as the session table. Clients cannot access it.
-pub(super) const INTERNAL_KEYSPACE: KeyspaceId = KeyspaceId(0);
+pub(super) use crate::data_dir::INTERNAL_KEYSPACE;
 
 /// What background jobs need from the replica that writes a tree.
 pub(super) trait TreeWriter {

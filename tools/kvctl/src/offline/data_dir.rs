@@ -6,14 +6,13 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail};
 use clap::Args;
+use ringkv_shard::data_dir::{
+    IDENTITY_FILE, Identity, LOCK_FILE, SCRATCH_SUFFIX, parse_incarnation, parse_store_dir, store_dir,
+};
 use ringkv_storage::disk::files::Root;
 use ringkv_storage::disk::posix::PosixDisk;
 use ringkv_storage::wal::store_identity;
 use ringkv_wire::ids::{Incarnation, StoreId};
-use serde::Deserialize;
-
-/// The supported version of the `identity` file (`storage/FORMAT.md` §4).
-const IDENTITY_VERSION: i64 = 5;
 
 /// Arguments that select a store.
 #[derive(Debug, Clone, Args)]
@@ -29,7 +28,7 @@ pub struct StoreArgs {
     store: Option<u16>,
     /// Incarnation of the data directory, as 16 hex digits [default: from the `identity` file].
     #[arg(long, value_name = "HEX", value_parser = parse_incarnation)]
-    incarnation: Option<u64>,
+    incarnation: Option<Incarnation>,
 }
 
 /// A store's directory. While this value exists, no node can open the enclosing data directory.
@@ -43,45 +42,6 @@ pub struct StoreDir {
     /// Whether every store in the data directory has had a WAL. If so, a missing WAL is corruption.
     pub initialized: bool,
     _lock: Option<File>,
-}
-
-/// The fields of the `identity` file that these tools need.
-#[derive(Deserialize)]
-pub struct Identity {
-    /// `None` until the node has founded or joined a cluster.
-    pub node: Option<u32>,
-    /// The cluster ID in hex digits. `None` like `node`.
-    pub cluster: Option<String>,
-    incarnation: String,
-    /// The number of stores.
-    #[serde(default)]
-    pub stores: u16,
-    /// The number of times that the node has started as a member.
-    #[serde(default)]
-    pub boots: u32,
-    initialized: bool,
-}
-
-impl Identity {
-    /// Returns the directory `name` in `data` as that of the node's store number `store`. The caller must hold the lock
-    /// of `data`.
-    pub fn store_dir(&self, data: &Path, name: &str, store: u16) -> anyhow::Result<StoreDir> {
-        let incarnation = parse_incarnation(&self.incarnation).map_err(anyhow::Error::msg)?;
-        let id = StoreId::new(self.node.unwrap_or(0), store);
-        let wal_identity = store_identity(id, Incarnation(incarnation));
-        Ok(StoreDir { path: data.join(name), id, wal_identity, initialized: self.initialized, _lock: None })
-    }
-}
-
-/// Returns the name of a store's first directory. The names of its map files begin with it, also after a reset.
-pub fn base_name(store: StoreId) -> String {
-    format!("store-{:04}", store.store)
-}
-
-/// Parsed before [`Identity`], because another version may have different fields.
-#[derive(Deserialize)]
-struct VersionOnly {
-    version: i64,
 }
 
 /// How the data directory is locked.
@@ -101,14 +61,22 @@ impl StoreArgs {
 }
 
 impl StoreDir {
+    /// Returns the directory in `data` that the store `id` uses after its reset in `reset_epoch`, or before any reset
+    /// if that is 0. The caller must hold the lock of `data`.
+    pub fn within(data: &Path, identity: &Identity, id: StoreId, reset_epoch: u64) -> StoreDir {
+        let path = data.join(store_dir(id.store, reset_epoch));
+        let wal_identity = store_identity(id, identity.incarnation);
+        StoreDir { path, id, wal_identity, initialized: identity.initialized, _lock: None }
+    }
+
     /// Locks the data directory and determines the store's identity. Flags override the `identity` file.
     pub fn find(args: &StoreArgs, mode: LockMode) -> anyhow::Result<StoreDir> {
         let path = args.path.clone();
         let canonical = path.canonicalize().with_context(|| path.display().to_string())?;
-        if canonical.join("identity").exists() {
+        if canonical.join(IDENTITY_FILE).exists() {
             bail!("{} is a data directory; pass one of its stores, e.g. store-0000", path.display());
         }
-        if !canonical.is_dir() || canonical.extension().is_some_and(|extension| extension == "reset") {
+        if !canonical.is_dir() || canonical.to_string_lossy().ends_with(SCRATCH_SUFFIX) {
             bail!("{} is not a store directory; pass store-NNNN, or store-NNNN.EPOCH after a reset", path.display());
         }
         let data = canonical.parent().context("the file system root is not a store directory")?;
@@ -120,22 +88,17 @@ impl StoreDir {
                 data.display()
             )
         };
-        let node = args
-            .node
-            .or(identity.as_ref().and_then(|identity| identity.node))
-            .with_context(|| missing("the node ID"))?;
-        let from_name = canonical.file_name().and_then(|name| store_number(name.to_str()?));
+        let membership = identity.and_then(|identity| identity.membership);
+        let node = args.node.or(membership.map(|it| it.node.0)).with_context(|| missing("the node ID"))?;
+        let from_name = canonical.file_name().and_then(|name| parse_store_dir(name.to_str()?)).map(|(store, _)| store);
         let store = args
             .store
             .or(from_name)
             .with_context(|| format!("{}: name is not store-NNNN or store-NNNN.EPOCH; pass --store", path.display()))?;
-        let recorded = identity.as_ref().map(|identity| parse_incarnation(&identity.incarnation));
-        let recorded = recorded
-            .transpose()
-            .map_err(|e| anyhow::anyhow!("{}: invalid incarnation: {e}", data.join("identity").display()))?;
+        let recorded = identity.map(|identity| identity.incarnation);
         let incarnation = args.incarnation.or(recorded).with_context(|| missing("the incarnation"))?;
         let id = StoreId::new(node, store);
-        let wal_identity = store_identity(id, Incarnation(incarnation));
+        let wal_identity = store_identity(id, incarnation);
         Ok(StoreDir {
             path,
             id,
@@ -156,7 +119,7 @@ impl StoreDir {
 /// A node creates the lock file first, so a directory without one is a copy. A copy can be read without a lock
 /// (`None`), but cannot be locked exclusively.
 pub fn lock_data_dir(data: &Path, mode: LockMode) -> anyhow::Result<Option<File>> {
-    let path = data.join("LOCK");
+    let path = data.join(LOCK_FILE);
     let mut file = match File::open(&path) {
         Err(e) if e.kind() == std::io::ErrorKind::NotFound && mode == LockMode::Shared => return Ok(None),
         file => file.with_context(|| path.display().to_string())?,
@@ -176,33 +139,12 @@ pub fn lock_data_dir(data: &Path, mode: LockMode) -> anyhow::Result<Option<File>
     }
 }
 
-/// Returns the store's number if `name` is that of a store directory: `store-NNNN`, or `store-NNNN.EPOCH`.
-pub fn store_number(name: &str) -> Option<u16> {
-    let rest = name.strip_prefix("store-")?;
-    let (number, epoch) = rest.split_once('.').unwrap_or((rest, "0"));
-    epoch.parse::<u64>().ok().and(number.parse().ok())
-}
-
 /// Reads the `identity` file of a data directory. Returns `None` if there is no such file.
 pub fn read_identity(data: &Path) -> anyhow::Result<Option<Identity>> {
-    let path = data.join("identity");
+    let path = data.join(IDENTITY_FILE);
     let text = match std::fs::read_to_string(&path) {
         Err(e) if e.kind() == std::io::ErrorKind::NotFound => return Ok(None),
         text => text.with_context(|| path.display().to_string())?,
     };
-    let first: VersionOnly = toml::from_str(&text).with_context(|| path.display().to_string())?;
-    if first.version != IDENTITY_VERSION {
-        let (path, got) = (path.display(), first.version);
-        bail!(
-            "{path}: format version {got} is not the supported {IDENTITY_VERSION}; use the kvctl of the node's build"
-        );
-    }
-    toml::from_str(&text).map(Some).with_context(|| path.display().to_string())
-}
-
-fn parse_incarnation(digits: &str) -> Result<u64, String> {
-    match u64::from_str_radix(digits, 16) {
-        Ok(number) if digits.len() == 16 && number != 0 => Ok(number),
-        _ => Err(format!("expected 16 hex digits, not all zero, got {digits:?}")),
-    }
+    Identity::decode(&text).map(Some).with_context(|| path.display().to_string())
 }

@@ -100,9 +100,9 @@ async fn apply(data_dir: &Path, surveys: Vec<Survey>, accept_loss: bool, as_json
     let own = surveys.iter().find(|survey| survey.node == node);
     let own = own.with_context(|| format!("none of the surveys is that of node {node} in {dir}; add its survey"))?;
     let plan = plan::plan(&surveys)?;
-    let is_applied = files.cluster == plan.map.cluster.to_string();
+    let is_applied = files.cluster == plan.map.cluster;
     if !is_applied {
-        if files.cluster != plan.old.cluster.to_string() {
+        if files.cluster != plan.old.cluster {
             bail!("{dir} belongs to cluster {}, but the surveys to {}; take new ones", files.cluster, plan.old.cluster);
         }
         ensure!(

@@ -34,6 +34,7 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use anyhow::bail;
+use ringkv_shard::data_dir::store_dir;
 use ringkv_shard::map_file::MapFiles;
 use ringkv_storage::disk::files::Root;
 use ringkv_storage::disk::posix::PosixDisk;
@@ -41,7 +42,7 @@ use ringkv_wire::ids::ShardId;
 use serde_json::json;
 
 use super::Corruption;
-use super::data_dir::{LockMode, StoreArgs, StoreDir, base_name};
+use super::data_dir::{LockMode, StoreArgs, StoreDir};
 use super::tables::list_store_tables;
 use assess::{TableHealth, TreeAssessment};
 
@@ -125,7 +126,7 @@ async fn assess(dir: &StoreDir) -> anyhow::Result<Vec<TreeAssessment>> {
 /// Returns the shards for which the store's cluster map lists no replica on another store.
 async fn sole_replicas(dir: &StoreDir) -> anyhow::Result<BTreeSet<ShardId>> {
     let disk = PosixDisk::with_root(Root::read_only(&dir.path.join(".."))?)?;
-    let (_, stored) = MapFiles::load(&disk, &base_name(dir.id), dir.wal_identity).await?;
+    let (_, stored) = MapFiles::load(&disk, &store_dir(dir.id.store, 0), dir.wal_identity).await?;
     let shards = stored.iter().flat_map(|stored| &stored.map.shards);
     Ok(shards.filter(|shard| shard.stores().eq([dir.id])).map(|shard| shard.id).collect())
 }

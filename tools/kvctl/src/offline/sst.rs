@@ -7,7 +7,9 @@ use std::process::ExitCode;
 use anyhow::{Context, bail};
 use clap::{Args, Subcommand};
 use comfy_table::{Table, TableStyle};
-use ringkv_storage::error::StorageError;
+use ringkv_shard::data_dir::{IDENTITY_FILE, parse_store_dir};
+use ringkv_storage::engine::TABLES_DIR;
+use ringkv_storage::error::{DiskError, StorageError};
 use serde_json::json;
 
 use super::Corruption;
@@ -74,7 +76,7 @@ impl Tables {
                 tables.files.push(standalone_table(path)?);
                 continue;
             }
-            let (data, stores) = match canonical.join("identity").exists() {
+            let (data, stores) = match canonical.join(IDENTITY_FILE).exists() {
                 true => (canonical.as_path(), stores_in(path)?),
                 false => {
                     (canonical.parent().context("the file system root is not a store directory")?, vec![path.clone()])
@@ -82,7 +84,7 @@ impl Tables {
             };
             tables._locks.extend(data_dir::lock_data_dir(data, LockMode::Shared)?);
             for store in stores {
-                if !store.join("tables").is_dir() {
+                if !store.join(TABLES_DIR).is_dir() {
                     bail!("{} is not a table file, a store with tables, or a data directory", store.display());
                 }
                 let StoreTables { files, error, .. } = list_store_tables(&store).await?;
@@ -123,7 +125,7 @@ fn stores_in(data: &Path) -> anyhow::Result<Vec<PathBuf>> {
     let mut stores = Vec::new();
     for entry in std::fs::read_dir(data).with_context(|| data.display().to_string())? {
         let path = entry?.path();
-        let named = path.file_name().and_then(|name| data_dir::store_number(name.to_str()?)).is_some();
+        let named = path.file_name().and_then(|name| parse_store_dir(name.to_str()?)).is_some();
         stores.extend(named.then_some(path));
     }
     stores.sort();
@@ -262,6 +264,13 @@ async fn verify(args: &SstArgs) -> anyhow::Result<ExitCode> {
 
 /// Builds the report for a table that cannot be opened, with the key range from the manifest.
 pub(super) fn table_corruption(file: &TableFile, error: StorageError) -> anyhow::Result<Corruption> {
+    let error = match error {
+        StorageError::Disk(DiskError::NotFound { path }) if file.listed().is_some() => {
+            let expected = "a table listed in the manifest".to_owned();
+            StorageError::Corruption { path, offset: 0, expected, got: "no file".to_owned() }
+        }
+        other => other,
+    };
     let corruption = Corruption::from_error(&file.root, error)?;
     Ok(Corruption { key_range: file.key_range(), ..corruption })
 }

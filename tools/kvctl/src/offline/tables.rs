@@ -9,6 +9,7 @@ use bytes::Bytes;
 use ringkv_storage::disk::files::Root;
 use ringkv_storage::disk::posix::PosixDisk;
 use ringkv_storage::disk::{ALIGN, Disk, DiskBuf, OpenMode};
+use ringkv_storage::engine::TABLES_DIR;
 use ringkv_storage::error::StorageError;
 use ringkv_storage::key::TreeKey;
 use ringkv_storage::manifest::{Bounds, FlushPoint, TableEntry, read_trees};
@@ -116,7 +117,7 @@ pub fn standalone_table(path: &Path) -> anyhow::Result<TableFile> {
 /// are missing.
 pub async fn list_store_tables(store: &Path) -> anyhow::Result<StoreTables> {
     let disk = PosixDisk::with_root(Root::read_only(store)?)?;
-    let files = disk.list("tables").await?;
+    let files = disk.list(TABLES_DIR).await?;
     let mut unlisted: BTreeMap<u64, Option<ListedTable>> =
         files.iter().filter_map(|name| table_number(name)).map(|number| (number, None)).collect();
     let (trees, error) = match read_trees(&disk, "", !unlisted.is_empty()).await {
@@ -136,7 +137,7 @@ pub async fn list_store_tables(store: &Path) -> anyhow::Result<StoreTables> {
     all.extend(unlisted);
     let file = |(number, listed)| {
         let (root, disk) = (store.to_owned(), disk.clone());
-        TableFile { root, disk, path: format!("tables/{}", table_name(number)), listed }
+        TableFile { root, disk, path: format!("{TABLES_DIR}/{}", table_name(number)), listed }
     };
     let trees = trees.into_iter().map(|(shard, tree)| (shard, tree.flush_point)).collect();
     Ok(StoreTables { files: all.into_iter().map(file).collect(), trees, error })
@@ -169,7 +170,8 @@ impl TableFile {
 
     /// Opens the table. It must match its manifest entry; an unlisted table is checked only against its own footer.
     ///
-    /// A corrupt filter or index does not fail this call: see [`OpenTable::metadata_error`].
+    /// A missing file gives `DiskError::NotFound`. A corrupt filter or index does not fail this call: see
+    /// [`OpenTable::metadata_error`].
     pub async fn open(&self) -> Result<OpenTable, StorageError> {
         let footer = self.footer().await?;
         let number = self.path.rsplit('/').next().and_then(table_number).unwrap_or_default();
@@ -181,22 +183,12 @@ impl TableFile {
     }
 
     async fn footer(&self) -> Result<Footer, StorageError> {
-        let corrupt = |offset, expected: &str, got: String| StorageError::Corruption {
-            path: self.path.clone(),
-            offset,
-            expected: expected.to_owned(),
-            got,
-        };
-        let file = match self.disk.open(&self.path, OpenMode::Read).await {
-            Err(ringkv_storage::error::DiskError::NotFound { .. }) if self.listed.is_some() => {
-                return Err(corrupt(0, "a table listed in the manifest", "no file".to_owned()));
-            }
-            file => file?,
-        };
+        let file = self.disk.open(&self.path, OpenMode::Read).await?;
         let bytes = self.disk.size(&file).await?;
         let last = bytes.checked_sub(ALIGN as u64).filter(|last| last.is_multiple_of(ALIGN as u64));
         let Some(last) = last else {
-            return Err(corrupt(bytes, "a nonzero multiple of the page size", format!("{bytes} bytes")));
+            let (expected, got) = ("a nonzero multiple of the page size".to_owned(), format!("{bytes} bytes"));
+            return Err(StorageError::Corruption { path: self.path.clone(), offset: bytes, expected, got });
         };
         let (read, page) = self.disk.read_at(&file, last, DiskBuf::zeroed(ALIGN)).await;
         read?;

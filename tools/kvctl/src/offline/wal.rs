@@ -6,6 +6,7 @@ use std::process::ExitCode;
 
 use clap::Subcommand;
 use comfy_table::{Table, TableStyle};
+use ringkv_shard::data_dir::WAL_DIR;
 use ringkv_storage::disk::Disk;
 use ringkv_storage::error::StorageError;
 use ringkv_storage::wal::RecoveredShard;
@@ -16,9 +17,6 @@ use serde_json::{Value, json};
 use super::data_dir::{LockMode, StoreArgs, StoreDir};
 use super::{Corruption, unquoted};
 use row::Row;
-
-/// The WAL's directory, relative to the store's directory.
-const WAL_DIR: &str = "log";
 
 /// Read-only WAL commands. They exit with 4 if the WAL is corrupt.
 #[derive(Debug, Subcommand)]

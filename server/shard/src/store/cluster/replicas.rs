@@ -215,7 +215,7 @@ pub(crate) async fn delete_old_dirs<D: Disk>(disk: &D, base: &str, current: u64)
     for name in disk.list(parent).await? {
         let Some(suffix) = name.strip_prefix(base_name) else { continue };
         let epoch = if suffix.is_empty() { Some(0) } else { suffix.strip_prefix('.').and_then(|n| n.parse().ok()) };
-        if suffix == ".reset" || epoch.is_some_and(|epoch: u64| epoch < current) {
+        if suffix == crate::data_dir::SCRATCH_SUFFIX || epoch.is_some_and(|epoch: u64| epoch < current) {
             remove_dir_all(disk, &format!("{base}{suffix}")).await?;
         }
     }

@@ -6,20 +6,20 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use anyhow::{Context, bail, ensure};
+use ringkv_shard::data_dir::{IDENTITY_FILE, Identity, MAP_FILE, Membership, store_dir};
 use ringkv_shard::map_file::{DirectoryState, MapFiles, StoredMap, encode_node_copy};
 use ringkv_storage::disk::posix::PosixDisk;
 use ringkv_storage::disk::private::replace_file;
-use ringkv_wire::ids::{NodeId, StoreId};
+use ringkv_wire::ids::{ClusterId, NodeId, StoreId};
 
 use super::plan::Plan;
-use crate::offline::data_dir::{Identity, LockMode, StoreDir, base_name, lock_data_dir, read_identity};
+use crate::offline::data_dir::{LockMode, StoreDir, lock_data_dir, read_identity};
 
 /// The locked data directory of a member of a cluster.
 pub struct NodeFiles {
     pub path: PathBuf,
     pub node: NodeId,
-    /// The cluster ID, in hex digits.
-    pub cluster: String,
+    pub cluster: ClusterId,
     identity: Identity,
     _lock: Option<File>,
 }
@@ -30,10 +30,10 @@ impl NodeFiles {
         read_identity(path)?.with_context(not_a_node)?;
         let lock = lock_data_dir(path, mode)?;
         let identity = read_identity(path)?.with_context(not_a_node)?;
-        let (Some(node), Some(cluster)) = (identity.node, identity.cluster.clone()) else {
+        let Some(Membership { cluster, node }) = identity.membership else {
             bail!("the node of {} has never joined a cluster, so it is no survivor; leave it out", path.display());
         };
-        Ok(NodeFiles { path: path.to_owned(), node: NodeId(node), cluster, identity, _lock: lock })
+        Ok(NodeFiles { path: path.to_owned(), node, cluster, identity, _lock: lock })
     }
 
     pub fn boots(&self) -> u32 {
@@ -46,13 +46,12 @@ impl NodeFiles {
     }
 
     /// Returns the directory that `store` uses after its reset of `reset_epoch`, which is 0 if it has had none.
-    pub fn store_dir(&self, store: StoreId, reset_epoch: u64) -> anyhow::Result<StoreDir> {
-        let name = if reset_epoch == 0 { base_name(store) } else { format!("{}.{reset_epoch}", base_name(store)) };
-        self.identity.store_dir(&self.path, &name, store.store)
+    pub fn store_dir(&self, store: StoreId, reset_epoch: u64) -> StoreDir {
+        StoreDir::within(&self.path, &self.identity, store, reset_epoch)
     }
 
     pub async fn load_map(&self, disk: &PosixDisk, store: StoreId) -> anyhow::Result<(MapFiles, Option<StoredMap>)> {
-        Ok(MapFiles::load(disk, &base_name(store), self.store_dir(store, 0)?.wal_identity).await?)
+        Ok(MapFiles::load(disk, &store_dir(store.store, 0), self.store_dir(store, 0).wal_identity).await?)
     }
 
     /// Moves the node to the recovered cluster. The identity changes last: until then no store starts, and the call can
@@ -71,10 +70,9 @@ impl NodeFiles {
             let directory = unchanged.map_or(DirectoryState::Unused, |stored| stored.directory);
             files.save(&disk, &StoredMap { map: map.clone(), directory }).await?;
         }
-        self.replace("map", &encode_node_copy(&map))?;
-        let mut identity: toml::Table = fs::read_to_string(self.path.join("identity"))?.parse()?;
-        identity.insert("cluster".into(), map.cluster.to_string().into());
-        self.replace("identity", identity.to_string().as_bytes())
+        self.replace(MAP_FILE, &encode_node_copy(&map))?;
+        let membership = Some(Membership { cluster: map.cluster, node: self.node });
+        self.replace(IDENTITY_FILE, Identity { membership, ..self.identity }.encode().as_bytes())
     }
 
     fn replace(&self, name: &str, content: &[u8]) -> anyhow::Result<()> {

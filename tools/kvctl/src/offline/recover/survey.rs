@@ -14,6 +14,7 @@ use ringkv_shard::map_file::{DirectoryState, StoredMap, decode_node_copy, encode
 use ringkv_storage::disk::files::Root;
 use ringkv_storage::disk::posix::PosixDisk;
 use ringkv_storage::disk::private::FILE_MODE;
+use ringkv_storage::engine::TABLES_DIR;
 use ringkv_storage::manifest::FlushPoint;
 use ringkv_storage::wal::RecoveredShard;
 use ringkv_wire::entry::EntryKind;
@@ -77,7 +78,7 @@ impl Survey {
             maps.extend(stored.map(|stored| stored.map));
         }
         ensure!(
-            maps.iter().all(|map| map.cluster.to_string() == files.cluster),
+            maps.iter().all(|map| map.cluster == files.cluster),
             "a recovery of {dir} was interrupted; repeat `kvctl recover apply` with the same surveys"
         );
         let map = maps.into_iter().max_by_key(|map| map.epoch);
@@ -122,10 +123,10 @@ async fn read_replicas(
 ) -> anyhow::Result<Option<Vec<Replica>>> {
     let dir = match stored {
         Some(StoredMap { directory: DirectoryState::Unused, .. }) => return Ok(Some(Vec::new())),
-        Some(StoredMap { directory: DirectoryState::InUse, map }) => files.store_dir(store, map.reset_epoch(store))?,
+        Some(StoredMap { directory: DirectoryState::InUse, map }) => files.store_dir(store, map.reset_epoch(store)),
         Some(StoredMap { directory: DirectoryState::Unknown(_), .. }) | None => return Ok(None),
     };
-    if !dir.path.join("tables").try_exists().with_context(|| dir.path.display().to_string())? {
+    if !dir.path.join(TABLES_DIR).try_exists().with_context(|| dir.path.display().to_string())? {
         return Ok(None);
     }
     let (Ok(inspected), tables) = (wal::read(&dir, |_| {}).await?, list_store_tables(&dir.path).await?) else {

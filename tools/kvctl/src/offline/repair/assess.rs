@@ -1,10 +1,12 @@
 //! Assesses a tree for repair: which tables are corrupt, which data is lost, and whether a repair is safe.
 
 use bytes::Bytes;
-use ringkv_storage::error::StorageError;
+use ringkv_shard::data_dir::INTERNAL_KEYSPACE;
+use ringkv_shard::data_dir::session_keys::SecondCopy;
+use ringkv_storage::error::{DiskError, StorageError};
 use ringkv_storage::manifest::Bounds;
 use ringkv_storage::tree::FlushPoint;
-use ringkv_wire::ids::{KeyspaceId, ShardId, StoreId};
+use ringkv_wire::ids::{ShardId, StoreId};
 use ringkv_wire::msg::config::Configuration;
 use ringkv_wire::version;
 use serde_json::json;
@@ -12,11 +14,6 @@ use serde_json::json;
 use crate::offline::Corruption;
 use crate::offline::sst::{corrupt_blocks, table_corruption};
 use crate::offline::tables::{OpenTable, Record, TableFile};
-
-/// The store's internal keyspace, which holds the session table.
-const SYSTEM_KEYSPACE: KeyspaceId = KeyspaceId(0);
-/// Key of the session table's second copy, which a single-replica shard writes (`storage/FORMAT.md` §5).
-const SESSION_COPY_KEY: &[u8] = b"again";
 
 /// A tree and the health of its tables. Tables are ordered newest run first, and by key within a run.
 pub struct TreeAssessment {
@@ -45,15 +42,10 @@ impl TableHealth {
     pub async fn assess(file: &TableFile) -> anyhow::Result<TableHealth> {
         let table = match file.open().await {
             Ok(table) => table,
-            Err(error) => {
-                let missing = matches!(&error, StorageError::Corruption { got, .. } if got == "no file");
-                let corruption = table_corruption(file, error)?;
-                return Ok(if missing {
-                    TableHealth::Missing(corruption)
-                } else {
-                    TableHealth::Unreadable(corruption)
-                });
+            Err(error @ StorageError::Disk(DiskError::NotFound { .. })) => {
+                return table_corruption(file, error).map(TableHealth::Missing);
             }
+            Err(error) => return table_corruption(file, error).map(TableHealth::Unreadable),
         };
         let Err(first) = table.verify().await else { return Ok(TableHealth::Intact(table)) };
         let lost = corrupt_blocks(file, &table).await?;
@@ -85,7 +77,7 @@ impl TableHealth {
         match self {
             TableHealth::Intact(_) => false,
             TableHealth::Partial { table, lost, .. } => {
-                lost.iter().any(|(block, _)| table.first_keyspace(*block) == SYSTEM_KEYSPACE)
+                lost.iter().any(|(block, _)| table.first_keyspace(*block) == INTERNAL_KEYSPACE)
             }
             TableHealth::Missing(_) | TableHealth::Unreadable(_) => true,
         }
@@ -158,29 +150,23 @@ impl TreeAssessment {
 
     /// Returns whether the last flush's copy of the session table is completely readable. A node falls back to this
     /// copy if the original is lost.
-    ///
-    /// The copy consists of a record that holds the chunk count, and one record per chunk.
     async fn has_session_copy(&self) -> bool {
-        let (mut count, mut chunks) = (None, 0);
+        let mut copy = SecondCopy::default();
         for (_, health) in &self.tables {
             let (TableHealth::Intact(table) | TableHealth::Partial { table, .. }) = health else { continue };
             let mut blocks = table.blocks();
             while let Some((_, records)) =
-                blocks.next().await.filter(|(block, _)| table.first_keyspace(*block) == SYSTEM_KEYSPACE)
+                blocks.next().await.filter(|(block, _)| table.first_keyspace(*block) == INTERNAL_KEYSPACE)
             {
                 let is_last = |record: &Record| {
-                    record.keyspace == SYSTEM_KEYSPACE && version::index_of(record.version) == self.flush_point.index
+                    record.keyspace == INTERNAL_KEYSPACE && version::index_of(record.version) == self.flush_point.index
                 };
                 for record in records.into_iter().flatten().filter(is_last) {
-                    match record.key.strip_prefix(SESSION_COPY_KEY) {
-                        Some([]) => count = record.value.and_then(|value| <[u8; 4]>::try_from(&value[..]).ok()),
-                        Some([b'/', ..]) => chunks += 1,
-                        _ => {}
-                    }
+                    copy.add(&record.key, record.value.as_deref());
                 }
             }
         }
-        count.is_some_and(|count| chunks >= u32::from_le_bytes(count))
+        copy.is_complete()
     }
 
     /// Returns whether table `at` may have lost part of the current session table.
@@ -198,10 +184,10 @@ impl TreeAssessment {
             let (TableHealth::Intact(table) | TableHealth::Partial { table, .. }) = health else { return false };
             let (from, to) = table.key_bounds();
             let is_newer = newer.listed().is_some_and(|newer| newer.newer_runs < listed.newer_runs);
-            let covers_end = to.0 > SYSTEM_KEYSPACE || (bounds.largest() <= to && !bounds.is_largest_truncated());
+            let covers_end = to.0 > INTERNAL_KEYSPACE || (bounds.largest() <= to && !bounds.is_largest_truncated());
             is_newer && !health.lost_system_keys() && from <= bounds.smallest() && covers_end
         };
-        bounds.smallest().0 == SYSTEM_KEYSPACE && !self.tables.iter().any(shadows)
+        bounds.smallest().0 == INTERNAL_KEYSPACE && !self.tables.iter().any(shadows)
     }
 
     /// Returns whether an older run overlaps a table that lost records, so that old values could reappear.

@@ -105,7 +105,7 @@ pub(super) async fn await_waiting_node(data_dir: &Path, args: &ClusterArgs) -> a
     };
     loop {
         let dir = data_dir.display();
-        if data_dir.join("map").exists() {
+        if data_dir.join(ringkv_shard::data_dir::MAP_FILE).exists() {
             return Err(refused(format!("the node in {dir} already belongs to a cluster; see `kvctl status`")));
         }
         match attempt().await {

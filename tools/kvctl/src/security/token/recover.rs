@@ -65,7 +65,7 @@ fn node_certificate(tls_dir: Option<&Path>, map: Option<&ClusterMap>) -> anyhow:
 
 /// Reads the node's copy of the cluster map (`storage/FORMAT.md` §4.2). The node replaces the file atomically.
 fn read_map(data_dir: &Path) -> anyhow::Result<ClusterMap> {
-    let path = data_dir.join("map");
+    let path = data_dir.join(ringkv_shard::data_dir::MAP_FILE);
     let bytes = std::fs::read(&path).with_context(|| {
         format!("cannot read {}; run the command as root or as the user of a member's kvnode", path.display())
     })?;

@@ -8,6 +8,8 @@ use crate::world::clock::MachineClock;
 use crate::world::executor::{Executor, TaskGroup};
 use crate::world::net::{Machine, Net};
 use crate::world::rng::{SimRng, Stream};
+use ringkv_shard::data_dir::parse_store_dir;
+pub use ringkv_shard::data_dir::store_dir;
 use ringkv_storage::disk::fault::FaultDisk;
 use ringkv_wire::address::Address;
 use ringkv_wire::ids::{Incarnation, NodeId};
@@ -122,14 +124,8 @@ pub(super) fn address(name: &str) -> Address {
     format!("{name}:{PORT}").parse().expect("the name is valid")
 }
 
-/// Returns the directory that a store uses after its reset in `reset_epoch`, or before any reset if that is 0.
-pub fn store_dir(store: u16, reset_epoch: u64) -> String {
-    if reset_epoch == 0 { format!("store-{store:04}") } else { format!("store-{store:04}.{reset_epoch}") }
-}
-
 /// Splits a path into the arguments of [`store_dir`] and the rest. Returns `None` outside of such a directory.
 pub fn parse_store_path(path: &str) -> Option<(u16, u64, &str)> {
-    let (dir, rest) = path.strip_prefix("store-")?.split_once('/')?;
-    let (store, reset_epoch) = dir.split_once('.').unwrap_or((dir, "0"));
-    Some((store.parse().ok()?, reset_epoch.parse().ok()?, rest))
+    let (dir, rest) = path.split_once('/')?;
+    parse_store_dir(dir).map(|(store, reset_epoch)| (store, reset_epoch, rest))
 }

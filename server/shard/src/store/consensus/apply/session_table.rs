@@ -3,6 +3,7 @@
 //! Every flush writes the whole session table at the flush's index. Replay therefore starts from a matching table, and
 //! a snapshot includes it. A sole replica writes a second copy, because no peer could repair the first.
 
+use crate::data_dir::session_keys::{SESSIONS_COPY_KEY, SESSIONS_KEY, sessions_chunk_key};
 use crate::store::consensus::replica::RaftReplica;
 use crate::store::shard_state::INTERNAL_KEYSPACE;
 use bytes::Bytes;
@@ -13,10 +14,6 @@ use ringkv_storage::tree::Tree;
 use ringkv_wire::ids::{KeyspaceId, ShardId};
 use ringkv_wire::version;
 
-/// The key of the session table's chunk count. The chunks are stored under `sessions/` followed by their number.
-const SESSIONS_KEY: &str = "sessions";
-/// The same for the second copy, which sorts before the first.
-const SESSIONS_COPY_KEY: &str = "again";
 /// A record that sorts between the two copies and is longer than a block even when compressed. One bad sector therefore
 /// cannot corrupt both copies.
 static SESSIONS_PADDING: (&[u8], [u8; 4 << 10]) = (b"between", incompressible_bytes());
@@ -58,11 +55,6 @@ fn chunk_records(name: &'static str, bytes: &Bytes) -> Vec<(KeyspaceId, Bytes, B
         records.push((INTERNAL_KEYSPACE, sessions_chunk_key(name, chunk as u32), bytes.slice(from..to)));
     }
     records
-}
-
-/// Returns the key of one chunk of the copy `name`.
-fn sessions_chunk_key(name: &str, chunk: u32) -> Bytes {
-    Bytes::from(format!("{name}/{chunk:08}"))
 }
 
 /// Returns pseudorandom bytes, from the linear congruential generator in Numerical Recipes.

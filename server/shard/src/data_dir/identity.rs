@@ -1,17 +1,12 @@
 //! The `identity` file: TOML text that records the owner of a data directory (`storage/FORMAT.md` §4).
 
-use crate::data_dir::DirError;
-use ringkv_storage::disk::private::replace_file;
 use ringkv_wire::ids::{ClusterId, Incarnation, NodeId};
 use ringkv_wire::limits::STORES_MAX;
 use ringkv_wire::ring::topology::ClusterMap;
 use serde::{Deserialize, Serialize};
-use std::io;
-use std::path::Path;
 
 /// The format version that this build reads and writes.
 const VERSION: i64 = 5;
-pub(super) const FILE_NAME: &str = "identity";
 
 /// The identity of a data directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -30,7 +25,7 @@ pub struct Identity {
     pub boots: u32,
 }
 
-/// A node's place in a cluster. It never changes.
+/// A node's place in a cluster. Only an offline recovery changes it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Membership {
     /// The cluster ID.
@@ -45,6 +40,22 @@ impl Membership {
         let node = map.nodes.iter().find(|node| node.incarnation == incarnation)?;
         Some(Membership { cluster: map.cluster, node: node.id })
     }
+}
+
+/// The reason why the text of an identity file is refused.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum IdentityError {
+    /// Another version of ringkv wrote the file.
+    #[error("format version {got} is not the supported {known}; use the programs of the release that wrote it")]
+    UnsupportedVersion {
+        /// The version in the file.
+        got: i64,
+        /// The version that this build reads.
+        known: i64,
+    },
+    /// The text is not TOML, or a field is missing, unknown or out of range.
+    #[error("invalid identity file: {0}")]
+    Invalid(String),
 }
 
 #[derive(Deserialize, Serialize)]
@@ -67,32 +78,22 @@ struct VersionOnly {
 }
 
 impl Identity {
-    /// Reads the identity file in `dir`. Returns `None` if the file does not exist.
+    /// Parses the text of an identity file.
     ///
     /// # Errors
-    /// Fails if the file is unreadable, invalid or of another format version.
-    pub fn read(dir: &Path) -> Result<Option<Identity>, DirError> {
-        let path = dir.join(FILE_NAME);
-        let text = match std::fs::read_to_string(&path) {
-            Ok(text) => text,
-            Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(None),
-            Err(source) => return Err(DirError::Io { path, what: "read", source }),
-        };
-        let corrupt =
-            |what: String| DirError::Corruption { dir: dir.to_owned(), what: format!("invalid identity file: {what}") };
-        let first: VersionOnly = toml::from_str(&text).map_err(|e| corrupt(e.message().to_owned()))?;
+    /// Fails if the text is invalid or of another format version.
+    pub fn decode(text: &str) -> Result<Identity, IdentityError> {
+        let corrupt = IdentityError::Invalid;
+        let first: VersionOnly = toml::from_str(text).map_err(|e| corrupt(e.message().to_owned()))?;
         if first.version != VERSION {
-            return Err(DirError::UnsupportedVersion { dir: dir.to_owned(), got: first.version, known: VERSION });
+            return Err(IdentityError::UnsupportedVersion { got: first.version, known: VERSION });
         }
-        let text: IdentityFile = toml::from_str(&text).map_err(|e| corrupt(e.message().to_owned()))?;
-        let hex = |what: &str, digits: &str, length: usize| match u128::from_str_radix(digits, 16) {
-            Ok(n) if digits.len() == length && n != 0 => Ok(n),
-            _ => Err(corrupt(format!("{what} {digits:?} must be {length} hex digits and not all zero"))),
-        };
-        let incarnation = Incarnation(hex("incarnation", &text.incarnation, 16)? as u64);
+        let text: IdentityFile = toml::from_str(text).map_err(|e| corrupt(e.message().to_owned()))?;
+        let incarnation = parse_incarnation(&text.incarnation).map_err(corrupt)?;
         let membership = match (&text.cluster, text.node) {
             (Some(cluster), Some(node @ 1..)) => {
-                Some(Membership { cluster: ClusterId(hex("cluster", cluster, 32)?.to_be_bytes()), node: NodeId(node) })
+                let cluster = ClusterId(parse_hex("cluster", cluster, 32).map_err(corrupt)?.to_be_bytes());
+                Some(Membership { cluster, node: NodeId(node) })
             }
             (None, None) if !text.initialized => None,
             _ => return Err(corrupt("a member needs a cluster ID and a node ID of at least 1".into())),
@@ -101,14 +102,11 @@ impl Identity {
         if !(1..=STORES_MAX).contains(&stores) {
             return Err(corrupt(format!("stores must be 1 to {STORES_MAX}")));
         }
-        Ok(Some(Identity { incarnation, stores, seeded, membership, initialized, boots }))
+        Ok(Identity { incarnation, stores, seeded, membership, initialized, boots })
     }
 
-    /// Replaces the identity file in `dir` atomically and durably.
-    ///
-    /// # Errors
-    /// Returns the first I/O error. The file then has either its old or its new content.
-    pub fn write(&self, dir: &Path) -> io::Result<()> {
+    /// Returns the text of the identity file.
+    pub fn encode(&self) -> String {
         let text = IdentityFile {
             version: VERSION,
             incarnation: format!("{:016x}", self.incarnation.0),
@@ -119,6 +117,21 @@ impl Identity {
             initialized: self.initialized,
             boots: self.boots,
         };
-        replace_file(dir, FILE_NAME, toml::to_string(&text).map_err(io::Error::other)?.as_bytes())
+        toml::to_string(&text).expect("TOML can represent strings, booleans and these integers")
+    }
+}
+
+/// Parses an incarnation as the identity file states it.
+///
+/// # Errors
+/// Returns a message unless `digits` is 16 hex digits that are not all zero.
+pub fn parse_incarnation(digits: &str) -> Result<Incarnation, String> {
+    parse_hex("incarnation", digits, 16).map(|number| Incarnation(number as u64))
+}
+
+fn parse_hex(what: &str, digits: &str, length: usize) -> Result<u128, String> {
+    match u128::from_str_radix(digits, 16) {
+        Ok(number) if digits.len() == length && number != 0 => Ok(number),
+        _ => Err(format!("{what} {digits:?} must be {length} hex digits and not all zero")),
     }
 }
