@@ -7,6 +7,7 @@
 //! - [`freshness`] bounds the staleness of a follower's state.
 //! - [`meta`] computes the next cluster map on the leader of the meta group.
 //! - [`planner`] decides which replicas move when nodes join, drain or fail.
+//! - [`recovery`] computes the map with which the survivors of a lost majority continue.
 //! - [`eventual`] replicates eventual keyspaces without a leader.
 //! - [`access`] decides who may connect and what they may send.
 //! - [`gossip`] detects failed nodes and spreads node addresses.
@@ -24,4 +25,5 @@ pub mod gossip;
 pub mod meta;
 pub mod planner;
 pub mod raft;
+pub mod recovery;
 pub mod sessions;

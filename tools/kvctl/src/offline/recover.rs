@@ -5,7 +5,6 @@
 //! See `docs/design/recovery.md`.
 
 mod files;
-mod plan;
 mod report;
 mod survey;
 
@@ -18,7 +17,7 @@ use serde_json::json;
 
 use super::data_dir::LockMode;
 use files::NodeFiles;
-use survey::Survey;
+use survey::SurveyFile;
 
 /// The help text for the exit codes.
 pub const EXIT_CODES: &str = "Exit codes:
@@ -74,14 +73,14 @@ pub async fn run(command: RecoverCommand) -> anyhow::Result<ExitCode> {
             write_survey(&data_dir, &out, !no_verify, json).await
         }
         RecoverCommand::Apply { data_dir, surveys, accept_loss, json } => {
-            let surveys = surveys.iter().map(|path| Survey::read(path)).collect::<Result<_, _>>()?;
+            let surveys = surveys.iter().map(|path| SurveyFile::read(path)).collect::<Result<_, _>>()?;
             apply(&data_dir, surveys, accept_loss, json).await
         }
     }
 }
 
 async fn write_survey(data_dir: &Path, out: &Path, verify: bool, as_json: bool) -> anyhow::Result<ExitCode> {
-    let survey = Survey::take(&NodeFiles::lock(data_dir, LockMode::Shared)?, verify).await?;
+    let survey = SurveyFile::take(&NodeFiles::lock(data_dir, LockMode::Shared)?, verify).await?;
     survey.write(out)?;
     let (node, replicas, file) = (survey.node, survey.replicas.len(), out.display());
     if as_json {
@@ -94,12 +93,17 @@ async fn write_survey(data_dir: &Path, out: &Path, verify: bool, as_json: bool) 
     Ok(ExitCode::SUCCESS)
 }
 
-async fn apply(data_dir: &Path, surveys: Vec<Survey>, accept_loss: bool, as_json: bool) -> anyhow::Result<ExitCode> {
+async fn apply(
+    data_dir: &Path,
+    surveys: Vec<SurveyFile>,
+    accept_loss: bool,
+    as_json: bool,
+) -> anyhow::Result<ExitCode> {
     let files = NodeFiles::lock(data_dir, if accept_loss { LockMode::Exclusive } else { LockMode::Shared })?;
     let (node, dir) = (files.node, data_dir.display());
     let own = surveys.iter().find(|survey| survey.node == node);
     let own = own.with_context(|| format!("none of the surveys is that of node {node} in {dir}; add its survey"))?;
-    let plan = plan::plan(&surveys)?;
+    let plan = survey::plan(&surveys)?;
     let is_applied = files.cluster == plan.map.cluster;
     if !is_applied {
         if files.cluster != plan.old.cluster {

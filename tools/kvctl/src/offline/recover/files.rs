@@ -6,13 +6,13 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use anyhow::{Context, bail, ensure};
+use ringkv_core::recovery::Plan;
 use ringkv_shard::data_dir::{IDENTITY_FILE, Identity, MAP_FILE, Membership, store_dir};
 use ringkv_shard::map_file::{DirectoryState, MapFiles, StoredMap, encode_node_copy};
 use ringkv_storage::disk::posix::PosixDisk;
 use ringkv_storage::disk::private::replace_file;
 use ringkv_wire::ids::{ClusterId, NodeId, StoreId};
 
-use super::plan::Plan;
 use crate::offline::data_dir::{LockMode, StoreDir, lock_data_dir, read_identity};
 
 /// The locked data directory of a member of a cluster.

@@ -2,11 +2,11 @@
 
 use std::time::{Duration, SystemTime};
 
+use ringkv_core::recovery::{Fate, Plan};
 use ringkv_wire::ids::ShardId;
 use ringkv_wire::ring::topology::{KeyspaceInfo, NodeInfo};
 use serde_json::{Value, json};
 
-use super::plan::{Fate, Plan};
 use crate::output::{names, or_dash, table};
 
 /// The latest time that can be printed, which is the end of the year 9999, ms.

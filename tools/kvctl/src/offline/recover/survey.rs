@@ -10,6 +10,7 @@ use std::time::SystemTime;
 use anyhow::{Context, ensure};
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
+use ringkv_core::recovery::{self, Plan, Replica, Survey};
 use ringkv_shard::map_file::{DirectoryState, StoredMap, decode_node_copy, encode_node_copy};
 use ringkv_storage::disk::files::Root;
 use ringkv_storage::disk::posix::PosixDisk;
@@ -18,9 +19,8 @@ use ringkv_storage::engine::TABLES_DIR;
 use ringkv_storage::manifest::FlushPoint;
 use ringkv_storage::wal::RecoveredShard;
 use ringkv_wire::entry::EntryKind;
-use ringkv_wire::ids::{MemberId, NodeId, ReplicaId, ShardId, StoreId};
+use ringkv_wire::ids::{ClusterId, MemberId, NodeId, ShardId, StoreId};
 use ringkv_wire::msg::config::Configuration;
-use ringkv_wire::ring::topology::ClusterMap;
 use serde::{Deserialize, Serialize};
 
 use super::files::NodeFiles;
@@ -29,10 +29,10 @@ use crate::offline::tables::{TableFile, list_store_tables};
 use crate::offline::wal;
 use crate::output::progress_bar;
 
-/// What one node holds. The file is JSON, and only the kvctl that wrote it needs to read it.
+/// The file of a [`Survey`]. It is JSON, and only the kvctl that wrote it needs to read it.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Survey {
+pub struct SurveyFile {
     pub node: NodeId,
     /// The node's boot count, which shows whether it has run since.
     pub boots: u32,
@@ -45,28 +45,9 @@ pub struct Survey {
     pub replicas: Vec<Replica>,
 }
 
-/// One replica. For an eventual replica, only the first four fields have a meaning.
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct Replica {
-    pub shard: ShardId,
-    pub store: StoreId,
-    pub id: ReplicaId,
-    /// Whether the survey has found unreadable records in the replica's tables.
-    pub is_corrupt: bool,
-    /// The term and the index of the last entry. Raft prefers the log with the greater pair (Raft §5.4.1).
-    pub last: (u64, u64),
-    /// The log time of the last entry, as Unix time in ms.
-    pub log_time_ms: u64,
-    /// The voter sets of the latest configuration: two in a joint one, and none if the replica is empty.
-    pub voters: Vec<Vec<(StoreId, ReplicaId)>>,
-    /// Whether the log has the entry that starts a split.
-    pub has_seal: bool,
-}
-
-impl Survey {
+impl SurveyFile {
     /// Reads the node's files without changing them. With `verify`, that includes every block of every table.
-    pub async fn take(files: &NodeFiles, verify: bool) -> anyhow::Result<Survey> {
+    pub async fn take(files: &NodeFiles, verify: bool) -> anyhow::Result<SurveyFile> {
         let (disk, dir) = (PosixDisk::with_root(Root::read_only(&files.path)?)?, files.path.display());
         let (mut maps, mut corrupt_stores, mut replicas) = (Vec::new(), Vec::new(), Vec::new());
         for store in files.stores() {
@@ -84,12 +65,15 @@ impl Survey {
         let map = maps.into_iter().max_by_key(|map| map.epoch);
         let map = map.with_context(|| format!("no store in {dir} has a cluster map; leave this node out"))?;
         let time_us = SystemTime::UNIX_EPOCH.elapsed().map_or(0, |time| time.as_micros() as u64);
-        Ok(Survey { node: files.node, boots: files.boots(), time_us, map: encode_map(&map), corrupt_stores, replicas })
+        let map = BASE64_STANDARD.encode(encode_node_copy(&map));
+        Ok(SurveyFile { node: files.node, boots: files.boots(), time_us, map, corrupt_stores, replicas })
     }
 
-    pub fn map(&self) -> anyhow::Result<ClusterMap> {
-        let map = BASE64_STANDARD.decode(&self.map).ok().and_then(|bytes| decode_node_copy(&bytes));
-        map.with_context(|| format!("the survey of node {} is corrupt; copy it again", self.node))
+    fn decode(&self) -> anyhow::Result<Survey> {
+        let SurveyFile { node, time_us, map, corrupt_stores, replicas, .. } = self.clone();
+        let map = BASE64_STANDARD.decode(map).ok().and_then(|bytes| decode_node_copy(&bytes));
+        let map = map.with_context(|| format!("the survey of node {node} is corrupt; copy it again"))?;
+        Ok(Survey { node, time_us, map, corrupt_stores, replicas })
     }
 
     /// Creates the file `path`. An existing survey is kept, because other nodes may have applied it.
@@ -102,7 +86,7 @@ impl Survey {
         write().with_context(|| format!("cannot create {}", path.display()))
     }
 
-    pub fn read(path: &Path) -> anyhow::Result<Survey> {
+    pub fn read(path: &Path) -> anyhow::Result<SurveyFile> {
         let bytes = fs::read(path).with_context(|| format!("cannot read {}", path.display()))?;
         // The parser's message could quote the file, which may be a credential given by mistake.
         let survey = serde_json::from_slice(&bytes).ok();
@@ -110,8 +94,18 @@ impl Survey {
     }
 }
 
-pub fn encode_map(map: &ClusterMap) -> String {
-    BASE64_STANDARD.encode(encode_node_copy(map))
+/// Plans the recovery from the surveys of all survivors, in any order.
+pub fn plan(files: &[SurveyFile]) -> anyhow::Result<Plan> {
+    let surveys = files.iter().map(SurveyFile::decode).collect::<Result<Vec<_>, _>>()?;
+    Ok(recovery::plan(&surveys, new_cluster_id(files)?)?)
+}
+
+/// Hashes the surveys, so that survivors that were given different ones cannot talk to each other.
+fn new_cluster_id(files: &[SurveyFile]) -> anyhow::Result<ClusterId> {
+    let mut files = Vec::from_iter(files);
+    files.sort_by_key(|file| file.node);
+    let digest = ring::digest::digest(&ring::digest::SHA256, &serde_json::to_vec(&files)?);
+    Ok(ClusterId(digest.as_ref()[..16].try_into()?))
 }
 
 /// Returns the replicas of `store`, or `None` if the store would find itself corrupt.
@@ -183,5 +177,21 @@ fn describe(store: StoreId, RecoveredShard { state, entries }: &RecoveredShard, 
         log_time_ms,
         voters: [config.voters, config.outgoing].into_iter().filter(|set| !set.is_empty()).map(ids).collect(),
         has_seal: entries.iter().any(|entry| entry.kind == EntryKind::Split),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn cluster_id_depends_on_the_surveys_but_not_on_their_order() {
+        let file = |&node: &u32| {
+            let (map, corrupt_stores, replicas) = Default::default();
+            SurveyFile { node: NodeId(node), boots: 1, time_us: 1, map, corrupt_stores, replicas }
+        };
+        let id = |nodes: &[u32]| new_cluster_id(&Vec::from_iter(nodes.iter().map(file))).unwrap();
+        assert_eq!(id(&[1, 4]), id(&[4, 1]));
+        assert_ne!(id(&[1, 4]), id(&[1]));
     }
 }

@@ -3,7 +3,6 @@ use ringkv_wire::ring::hash::Routing;
 use ringkv_wire::ring::topology::{KeyspaceInfo, PoolInfo};
 
 use super::*;
-use crate::offline::recover::survey::encode_map;
 
 const SHARD: ShardId = ShardId::new(1, 0);
 const NOW_US: u64 = 1_800_000_000_000_000;
@@ -20,6 +19,10 @@ fn map(nodes: u8) -> ClusterMap {
     map
 }
 
+fn plan(surveys: &[Survey]) -> Result<Plan, PlanError> {
+    super::plan(surveys, ClusterId([9; 16]))
+}
+
 fn members(nodes: &[u32]) -> Vec<(StoreId, ReplicaId)> {
     nodes.iter().map(|&node| (StoreId::new(node, 0), ReplicaId(1))).collect()
 }
@@ -28,7 +31,7 @@ fn survey(map: &ClusterMap, node: u32, last: (u64, u64)) -> Survey {
     let voters = vec![members(&Vec::from_iter(1..=map.nodes.len() as u32))];
     let (store, id) = (StoreId::new(node, 0), ReplicaId(1));
     let replicas = vec![Replica { shard: SHARD, store, id, last, log_time_ms: 5, voters, ..Replica::default() }];
-    Survey { node: NodeId(node), boots: 1, time_us: NOW_US, map: encode_map(map), corrupt_stores: Vec::new(), replicas }
+    Survey { node: NodeId(node), time_us: NOW_US, map: map.clone(), corrupt_stores: Vec::new(), replicas }
 }
 
 /// Returns the state, the nodes and the first role of each shard.
@@ -53,7 +56,6 @@ fn log_with_the_later_term_wins_whatever_the_order_of_the_surveys() {
     assert_eq!(first.map, second.map);
     assert_eq!(outline(&first), [(ShardState::Moving, vec![4], ReplicaRole::Survivor)]);
     assert_eq!((first.map.nodes.len(), first.map.first_index), (2, NOW_US));
-    assert_ne!(first.map.cluster, plan(&surveys[..1]).unwrap().map.cluster);
 }
 
 #[test]

@@ -1,37 +1,106 @@
-//! Computes the map of the recovered cluster from the surveys. The result does not depend on their order.
+//! Plans the recovery from a lost majority: computes the map of the recovered cluster from the surveys of the
+//! surviving nodes. See `docs/design/recovery.md`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use anyhow::{Context, ensure};
+use ringkv_wire::codec::WireError;
 use ringkv_wire::ids::{ClusterId, NodeId, ReplicaId, ShardId, StoreId};
 use ringkv_wire::ring::topology::{
     ClusterMap, NodeInfo, NodeState, ReplicaInfo, ReplicaRole, ShardInfo, ShardState, StoreReset,
 };
 use ringkv_wire::version::FIRST_INDEX_MAX;
-
-use super::survey::{Replica, Survey};
+use serde::{Deserialize, Serialize};
 
 /// The number of epochs that a recovery skips. The logs of the survivors may mention maps that no survivor has saved.
 const EPOCH_GAP: u64 = 1 << 20;
+
+/// What one stopped node holds.
+#[derive(Clone, Debug)]
+pub struct Survey {
+    /// The node's ID.
+    pub node: NodeId,
+    /// The Unix time of the survey, µs.
+    pub time_us: u64,
+    /// The newest map of the node's stores.
+    pub map: ClusterMap,
+    /// The stores that cannot start, because their WAL, manifest or map is corrupt.
+    pub corrupt_stores: Vec<StoreId>,
+    /// The replicas of the other stores.
+    pub replicas: Vec<Replica>,
+}
+
+/// One replica. For an eventual replica, only the first four fields have a meaning.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Replica {
+    /// The replica's shard.
+    pub shard: ShardId,
+    /// The store that holds the replica.
+    pub store: StoreId,
+    /// The replica's ID within its shard.
+    pub id: ReplicaId,
+    /// Whether the survey has found unreadable records in the replica's tables.
+    pub is_corrupt: bool,
+    /// The term and the index of the last entry. Raft prefers the log with the greater pair (Raft §5.4.1).
+    pub last: (u64, u64),
+    /// The log time of the last entry, as Unix time in ms.
+    pub log_time_ms: u64,
+    /// The voter sets of the latest configuration: two in a joint one, and none if the replica is empty.
+    pub voters: Vec<Vec<(StoreId, ReplicaId)>>,
+    /// Whether the log has the entry that starts a split.
+    pub has_seal: bool,
+}
+
+/// The reason why no recovery can be planned from a set of surveys.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub enum PlanError {
+    /// The set is empty.
+    #[error("there is no survey")]
+    NoSurvey,
+    /// The maps have different cluster IDs.
+    #[error("the surveys belong to two clusters, {0} and {1}")]
+    TwoClusters(ClusterId, ClusterId),
+    /// A node occurs twice.
+    #[error("node {0} has two surveys; pass only its latest")]
+    Duplicate(NodeId),
+    /// The newest map does not list a surveyed node.
+    #[error("node {0} was removed from the cluster; leave its survey out")]
+    Removed(NodeId),
+    /// The first log index, which follows from the time, would exceed [`FIRST_INDEX_MAX`].
+    #[error("a survey was taken far in the future; correct the clock, and repeat it")]
+    FutureTime,
+    /// The epoch would overflow.
+    #[error("the cluster map has the highest possible epoch")]
+    EpochExhausted,
+    /// The planned map is invalid.
+    #[error("the surveys contradict each other; take new ones")]
+    Contradiction(#[source] WireError),
+}
 
 /// What a recovery makes of one shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fate {
     /// The survivors can elect a leader, or one of them owns the eventual shard. The shard repairs itself.
     Intact,
-    /// The shard continues from one replica. `log_time_ms` is the Unix time of its last entry, if it has a Raft log.
-    Salvaged { log_time_ms: Option<u64> },
+    /// The shard continues from one replica.
+    Salvaged {
+        /// The Unix time of the replica's last entry, if it has a Raft log.
+        log_time_ms: Option<u64>,
+    },
     /// No survivor has data of the shard. It starts empty.
     Lost,
 }
 
 /// A recovery.
+#[derive(Debug)]
 pub struct Plan {
     /// The newest map that a survivor has.
     pub old: ClusterMap,
     /// The first map of the recovered cluster.
     pub map: ClusterMap,
+    /// The nodes that have a survey.
     pub survivors: BTreeSet<NodeId>,
+    /// The stores of the survivors that are reset, and start empty.
     pub corrupt_stores: BTreeSet<StoreId>,
     /// The shards whose remaining replicas all have unreadable records.
     pub corrupt_shards: Vec<ShardId>,
@@ -48,25 +117,27 @@ impl Plan {
     }
 }
 
-/// Plans the recovery of the cluster whose only remaining nodes have these `surveys`.
+/// Plans the recovery of the cluster whose only remaining nodes have these `surveys`, in any order.
+///
+/// `cluster` is the ID of the recovered cluster. It must be new, and equal only for survivors with equal surveys.
 ///
 /// # Errors
-/// Fails if the surveys are corrupt, or are not those of distinct members of one cluster.
-pub fn plan(surveys: &[Survey]) -> anyhow::Result<Plan> {
+/// Fails if the surveys contradict each other, or are not those of distinct members of one cluster.
+pub fn plan(surveys: &[Survey], cluster: ClusterId) -> Result<Plan, PlanError> {
     let mut surveys: Vec<&Survey> = surveys.iter().collect();
     surveys.sort_by_key(|survey| survey.node);
     let old = newest_map(&surveys)?;
     let survivors: BTreeSet<NodeId> = surveys.iter().map(|survey| survey.node).collect();
     let corrupt_stores: BTreeSet<StoreId> = surveys.iter().flat_map(|it| it.corrupt_stores.iter().copied()).collect();
 
-    let digest = ring::digest::digest(&ring::digest::SHA256, &serde_json::to_vec(&surveys)?);
-    let cluster = ClusterId(digest.as_ref()[..16].try_into()?);
     let replicas = || surveys.iter().flat_map(|survey| &survey.replicas);
     // No group commits a million entries per second, so the time is above the indexes that only lost nodes have seen.
     let known = replicas().map(|replica| replica.last.1.saturating_add(1)).chain([old.first_index + 1]);
     let first_index = known.chain(surveys.iter().map(|survey| survey.time_us)).max().unwrap_or(0);
-    ensure!(first_index <= FIRST_INDEX_MAX, "a survey was taken far in the future; correct the clock, and repeat it");
-    let epoch = old.epoch.checked_add(EPOCH_GAP).context("the cluster map has the highest possible epoch")?;
+    if first_index > FIRST_INDEX_MAX {
+        return Err(PlanError::FutureTime);
+    }
+    let epoch = old.epoch.checked_add(EPOCH_GAP).ok_or(PlanError::EpochExhausted)?;
     let mut map = ClusterMap { cluster, epoch, first_index, requests: Vec::new(), ..old.clone() };
     map.nodes.iter_mut().for_each(|node| update_node(node, &survivors, &corrupt_stores, epoch));
 
@@ -80,19 +151,21 @@ pub fn plan(surveys: &[Survey]) -> anyhow::Result<Plan> {
     map.nodes.retain(|node| survivors.contains(&node.id) || hosts.contains(&node.id));
     let mut encoded = Vec::new();
     map.encode(&mut encoded);
-    ClusterMap::decode(encoded.into()).context("the surveys contradict each other; take new ones")?;
+    ClusterMap::decode(encoded.into()).map_err(PlanError::Contradiction)?;
     Ok(Plan { old, map, survivors, corrupt_stores, corrupt_shards, fates, has_forced })
 }
 
 /// Returns the newest map of the `surveys`, which are sorted by node.
-fn newest_map(surveys: &[&Survey]) -> anyhow::Result<ClusterMap> {
-    let maps = surveys.iter().map(|survey| survey.map()).collect::<Result<Vec<_>, _>>()?;
-    let newest = maps.iter().max_by_key(|map| map.epoch).context("there is no survey")?;
-    for (at, (survey, map)) in surveys.iter().zip(&maps).enumerate() {
-        let (node, cluster) = (survey.node, map.cluster);
-        ensure!(cluster == newest.cluster, "the surveys belong to two clusters, {cluster} and {}", newest.cluster);
-        ensure!(at == 0 || surveys[at - 1].node != node, "node {node} has two surveys; pass only its latest");
-        ensure!(newest.node(node).is_some(), "node {node} was removed from the cluster; leave its survey out");
+fn newest_map(surveys: &[&Survey]) -> Result<ClusterMap, PlanError> {
+    let newest = surveys.iter().map(|survey| &survey.map).max_by_key(|map| map.epoch).ok_or(PlanError::NoSurvey)?;
+    for (at, survey) in surveys.iter().enumerate() {
+        if survey.map.cluster != newest.cluster {
+            return Err(PlanError::TwoClusters(survey.map.cluster, newest.cluster));
+        }
+        if at > 0 && surveys[at - 1].node == survey.node {
+            return Err(PlanError::Duplicate(survey.node));
+        }
+        newest.node(survey.node).ok_or(PlanError::Removed(survey.node))?;
     }
     Ok(newest.clone())
 }
