@@ -2,6 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 use std::fmt;
+use std::str::FromStr;
 
 /// Identifies a node, which is one server process. The cluster numbers its nodes from 1 and never reuses an ID.
 /// 0 means none.
@@ -43,7 +44,7 @@ pub struct ShardId(pub u32);
 pub struct Generation(pub u32);
 
 /// Identifies a keyspace. User keyspaces start at 1; keyspace 0 holds the store's internal data.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct KeyspaceId(pub u32);
 
 /// One of the 2^32 positions on the hash ring. A key's position is the top 32 bits of its hash.
@@ -146,6 +147,32 @@ impl fmt::Display for StoreId {
 impl fmt::Display for ShardId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "s{}.{}", self.pool(), self.range_index())
+    }
+}
+
+impl FromStr for StoreId {
+    type Err = String;
+
+    /// Parses a store ID as it is printed, such as `n1/0`.
+    fn from_str(text: &str) -> Result<StoreId, String> {
+        let parse = || {
+            let (node, store) = text.strip_prefix('n')?.split_once('/')?;
+            Some(StoreId::new(node.parse().ok()?, store.parse().ok()?))
+        };
+        parse().ok_or_else(|| format!("{text:?} is not a store ID such as n1/0"))
+    }
+}
+
+impl FromStr for ShardId {
+    type Err = String;
+
+    /// Parses a shard ID as it is printed, such as `s1.7`.
+    fn from_str(text: &str) -> Result<ShardId, String> {
+        let parse = || {
+            let (pool, index) = text.strip_prefix('s')?.split_once('.')?;
+            Some(ShardId::new(pool.parse().ok()?, index.parse().ok().filter(|&index| index < 1 << 24)?))
+        };
+        parse().ok_or_else(|| format!("{text:?} is not a shard ID such as s1.7"))
     }
 }
 

@@ -21,6 +21,7 @@ pub mod range;
 pub mod ring;
 pub mod splitmix;
 pub mod status;
+pub mod store_status;
 pub mod value;
 pub mod version;
 

@@ -1,4 +1,4 @@
-//! Checks the admin and meta messages against the JSON texts of PROTOCOL.md §6.7 and §6.8.
+//! Checks the status reply and the admin and meta messages against the JSON texts of PROTOCOL.md §6.3, §6.7 and §6.8.
 
 use ringkv_wire::access::{Grant, Right, TokenHash, Trust};
 use ringkv_wire::codec::WireError;
@@ -9,6 +9,7 @@ use ringkv_wire::msg::admin::*;
 use ringkv_wire::msg::meta::{MetaMessage, StoreReport};
 use ringkv_wire::ring::hash::Routing;
 use ringkv_wire::ring::topology::NodeInfo;
+use ringkv_wire::store_status::{Role, StoreStatus};
 
 fn text(encode: impl FnOnce(&mut Vec<u8>)) -> String {
     let mut out = Vec::new();
@@ -209,4 +210,35 @@ fn malformed_requests_are_rejected() {
     for message in ["", "\x03{}", "\x02{\"map\":null}", "\x02{\"epoch\":1}x"] {
         assert!(MetaMessage::decode(message.into()).is_err(), "{message:?}");
     }
+}
+
+/// Returns a status reply of release 0.1, with only a few of its counters.
+fn status_text() -> String {
+    include_str!("samples/status.json").replace('\n', "")
+}
+
+#[test]
+fn a_status_keeps_its_bytes_and_accepts_unknown_fields() {
+    let status: StoreStatus = serde_json::from_str(&status_text()).unwrap();
+    assert_eq!(serde_json::to_string(&status).unwrap(), status_text());
+    assert_eq!((status.shards[0].role, status.shards[0].leader), (Role::Leader, Some(StoreId::new(2, 0))));
+    assert_eq!(Role::PreCandidate.to_string(), "precandidate");
+
+    let newer: StoreStatus = serde_json::from_str(&status_text().replace(r#"{""#, r#"{"added":1,""#)).unwrap();
+    assert_eq!((newer.shards, newer.host, newer.unknown.len()), (status.shards, status.host, 1));
+}
+
+#[test]
+fn a_status_that_lacks_any_field_is_rejected() {
+    let text = status_text();
+    let mut optional = Vec::new();
+    for (at, _) in text.match_indices("\":") {
+        let (before, after) = text.split_at(at);
+        if serde_json::from_str::<StoreStatus>(&format!("{before}_renamed{after}")).is_ok() {
+            optional.extend(before.rsplit('"').next());
+        }
+    }
+    let counters =
+        ["cache_bytes", "cache_hits", "aborts_repeated", "access_denied", "bytes_sent", "datagrams_received"];
+    assert_eq!(optional, counters);
 }

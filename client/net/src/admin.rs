@@ -57,6 +57,9 @@ pub enum AdminError {
     /// No node accepted the request. Holds each address that was tried, with its last error.
     #[error("cannot reach {0}")]
     Unreachable(String),
+    /// The request has changed nothing, and has no usable answer. Holds the cause and a remedy.
+    #[error("{0}")]
+    Unavailable(String),
     /// The command was sent, but no definite reply arrived. Holds the last address and its error.
     #[error("the command may or may not have been applied ({0}); check with `kvctl status`")]
     OutcomeUnknown(String),
@@ -172,6 +175,22 @@ pub async fn request(
 /// [`AdminError::NoCluster`], [`AdminError::WrongCluster`], or [`AdminError::Unreachable`] for any other failure.
 pub async fn fetch_map(dialer: &Dialer, to: &Address, cluster: ClusterId) -> Result<ClusterMap, AdminError> {
     fetch_store_map(dialer, to, cluster, ANY).await
+}
+
+/// Like [`fetch_map`] for any cluster, but tries until `deadline`, because a node that is unreachable may be starting.
+///
+/// # Errors
+/// Those of [`fetch_map`].
+pub async fn await_map(dialer: &Dialer, to: &Address, deadline: Instant) -> Result<ClusterMap, AdminError> {
+    let mut last = AdminError::Unreachable(format!("{to}: timed out without an answer; is kvnode running?"));
+    loop {
+        match timeout_at(deadline, fetch_map(dialer, to, ClusterId::default())).await {
+            Ok(Err(error @ AdminError::Unreachable(_))) if Instant::now() < deadline => last = error,
+            Ok(result) => return result,
+            Err(_) => return Err(last),
+        }
+        sleep(RETRY_INTERVAL / 2).await;
+    }
 }
 
 /// Like [`fetch_map`], but asks one particular store of the node.
@@ -333,10 +352,23 @@ async fn command_store(
 }
 
 impl AdminError {
+    /// Returns whether the cluster may have applied the command despite this error.
+    pub fn may_be_applied(&self) -> bool {
+        matches!(self, AdminError::OutcomeUnknown(_))
+    }
+
+    /// Returns the cause, without the words that suit only a whole command.
+    pub fn into_cause(self) -> String {
+        match self {
+            AdminError::Unreachable(cause) | AdminError::OutcomeUnknown(cause) => cause,
+            other => other.to_string(),
+        }
+    }
+
     /// Ranks the errors of several attempts. The one that tells the caller the most has the highest weight.
     fn weight(&self) -> u8 {
         match self {
-            AdminError::Unreachable(_) => 0,
+            AdminError::Unreachable(_) | AdminError::Unavailable(_) => 0,
             AdminError::NoCluster(_) | AdminError::WrongCluster(_) => 1,
             AdminError::Refused(_) | AdminError::Denied(_) | AdminError::OutcomeUnknown(_) => 2,
         }

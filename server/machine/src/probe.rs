@@ -2,8 +2,7 @@
 
 use std::path::Path;
 
-/// The least locked memory with which a core can use io_uring, in bytes.
-pub const MEMLOCK_BYTES_MIN: u64 = 512 << 10;
+pub use ringkv_wire::store_status::host::MEMLOCK_BYTES_MIN;
 
 /// The results of probing the machine.
 #[derive(Clone, Debug)]

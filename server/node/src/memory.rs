@@ -11,6 +11,7 @@ pub use budget::Budget;
 use governor::{Governor, Sample};
 use ringkv_machine::Machine;
 use ringkv_shard::node_context::MemoryAdvice;
+use ringkv_wire::store_status::MemoryUse;
 use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::sync::atomic::Ordering::Relaxed;
@@ -109,16 +110,16 @@ impl NodeMemory {
     }
 
     /// Returns the budget and its use, for the status reply.
-    pub fn status(&self) -> serde_json::Value {
+    pub fn status(&self) -> MemoryUse {
         let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
         let peak = status.lines().find_map(|line| line.strip_prefix("VmHWM:")?.split_whitespace().next());
-        serde_json::json!({
-            "budget_bytes": self.budget.bytes,
-            "resident_bytes": self.resident_bytes(),
-            "peak_resident_bytes": peak.and_then(|kib| kib.parse::<u64>().ok()).map(|kib| kib << 10),
-            "block_cache_bytes": self.cache_bytes.iter().map(|bytes| bytes.load(Relaxed)).sum::<u64>(),
-            "short": self.is_short.load(Relaxed),
-        })
+        MemoryUse {
+            budget_bytes: self.budget.bytes,
+            resident_bytes: self.resident_bytes(),
+            peak_resident_bytes: peak.and_then(|kib| kib.parse::<u64>().ok()).map(|kib| kib << 10),
+            block_cache_bytes: self.cache_bytes.iter().map(|bytes| bytes.load(Relaxed)).sum::<u64>(),
+            short: self.is_short.load(Relaxed),
+        }
     }
 
     /// Returns the size of the budget.

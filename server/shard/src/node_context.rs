@@ -3,6 +3,8 @@
 use ringkv_wire::address::Address;
 use ringkv_wire::ids::NodeId;
 use ringkv_wire::ring::topology::ClusterMap;
+use ringkv_wire::store_status::host::Facts;
+use ringkv_wire::store_status::{GossipView, MemoryUse};
 use std::sync::Arc;
 
 /// What a store must do to keep its node within the memory budget.
@@ -39,10 +41,12 @@ pub trait NodeContext {
     fn on_map(&self, map: &Arc<ClusterMap>);
 
     /// Returns the `gossip` field of the store's status reply.
-    fn gossip_status(&self) -> Option<serde_json::Value>;
+    fn gossip_status(&self) -> Option<GossipView> {
+        None
+    }
 
     /// Returns the `host` field of the store's status reply: the node's release, and facts about its machine.
-    fn host_status(&self) -> Option<serde_json::Value> {
+    fn host_status(&self) -> Option<Facts> {
         None
     }
 
@@ -58,7 +62,7 @@ pub trait NodeContext {
     }
 
     /// Returns the `node_memory` field of the store's status reply.
-    fn memory_status(&self) -> Option<serde_json::Value> {
+    fn memory_status(&self) -> Option<MemoryUse> {
         None
     }
 }

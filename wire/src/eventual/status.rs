@@ -2,6 +2,7 @@
 
 use super::log::Phase;
 use crate::ids::{ReplicaId, ShardId};
+use crate::store_status::nullable;
 use serde::{Deserialize, Serialize};
 
 /// The eventual replicas and the hints of one store.
@@ -38,9 +39,11 @@ pub struct ReplicaStatus {
     pub root: u64,
     /// The replica has every write that any other owner had this many ms ago. It is 0 for a sole owner, and `None`
     /// until the replica has pulled from every other owner since it opened and since the owners last changed.
+    #[serde(deserialize_with = "nullable")]
     pub agreed_ms: Option<u64>,
     /// The largest difference between the wall clocks of this node and of another owner's node, ms.
     pub clock_skew_ms: u64,
     /// The reason why the replica must be rebuilt, if there is one.
+    #[serde(deserialize_with = "nullable")]
     pub damage: Option<String>,
 }

@@ -241,6 +241,23 @@ pub struct MoveReport {
     pub copied_bytes: u64,
 }
 
+impl PlanReport {
+    /// Returns whether no move and no split is running or pending.
+    pub fn is_at_rest(&self) -> bool {
+        self.unsettled == 0 && self.pending.is_empty()
+    }
+
+    /// Returns the running moves, and then the pending ones.
+    pub fn moves(&self) -> impl Iterator<Item = &MoveReport> {
+        self.running.iter().chain(&self.pending)
+    }
+
+    /// Returns the estimated number of bytes that all moves have yet to copy.
+    pub fn bytes_left(&self) -> u64 {
+        self.moves().map(|step| step.bytes.saturating_sub(step.copied_bytes)).fold(0, u64::saturating_add)
+    }
+}
+
 impl AdminRequest {
     /// Appends the encoded request to `out`.
     pub fn encode(&self, out: &mut Vec<u8>) {

@@ -119,6 +119,16 @@ impl NodeInfo {
         NodeProfile { name, incarnation, address, client_address, weight, rack, stores, versions }
     }
 
+    /// Returns the node's ID and name for a message, as in `n4 (db4)`.
+    pub fn label(&self) -> String {
+        format!("{} ({})", self.id, self.name)
+    }
+
+    /// Returns the address at which clients reach the node.
+    pub fn address_for_clients(&self) -> &Address {
+        self.client_address.as_ref().unwrap_or(&self.address)
+    }
+
     /// Returns the IDs of the node's stores.
     pub fn store_ids(&self) -> impl Iterator<Item = StoreId> + use<> {
         let node = self.id;

@@ -306,11 +306,41 @@ impl ClusterMap {
 
     /// Returns the address at which clients reach `store`, or `None` if the map has no such store.
     pub fn client_address(&self, store: StoreId) -> Option<&Address> {
-        self.node_of(store).map(|node| node.client_address.as_ref().unwrap_or(&node.address))
+        self.node_of(store).map(NodeInfo::address_for_clients)
     }
 
     fn node_of(&self, store: StoreId) -> Option<&NodeInfo> {
         self.node(store.node).filter(|node| store.store < node.stores)
+    }
+
+    /// Returns the stores of all nodes.
+    pub fn stores(&self) -> impl Iterator<Item = StoreId> {
+        self.nodes.iter().flat_map(NodeInfo::store_ids)
+    }
+
+    /// Returns the number of replicas that the map lists on `node`, including that of the meta group.
+    pub fn replica_count(&self, node: NodeId) -> usize {
+        self.shards.iter().flat_map(ShardInfo::stores).filter(|store| store.node == node).count()
+    }
+
+    /// Returns the number of shards of `pool`. A shard that is splitting counts as its two children.
+    pub fn shard_count(&self, pool: u8) -> usize {
+        self.serving_shards().filter(|shard| shard.id.pool() == pool).count()
+    }
+
+    /// Returns the shards of all pools that are splitting.
+    pub fn splitting_shards(&self) -> impl Iterator<Item = ShardId> {
+        self.shards.iter().filter(|shard| shard.state == ShardState::Splitting).map(|shard| shard.id)
+    }
+
+    /// Returns the keyspaces that `pool` stores.
+    pub fn keyspaces_in(&self, pool: u8) -> impl Iterator<Item = &KeyspaceInfo> {
+        self.keyspaces.iter().filter(move |keyspace| keyspace.pool == pool)
+    }
+
+    /// Returns whether any pool is eventual. A node can then hold writes after its replicas have left the map.
+    pub fn has_eventual_pool(&self) -> bool {
+        self.pools.iter().any(|pool| pool.eventual.is_some())
     }
 
     /// Returns the shards of which `store` must host a replica.

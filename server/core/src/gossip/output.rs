@@ -1,5 +1,7 @@
 //! What gossip reports: datagrams to send, events, the status of each member, and counters.
 
+pub use ringkv_wire::store_status::GossipState as State;
+
 use ringkv_wire::address::Address;
 use ringkv_wire::gossip::Details;
 use ringkv_wire::ids::NodeId;
@@ -29,19 +31,6 @@ pub enum Event {
         /// The boot count of the other process.
         boot: u32,
     },
-}
-
-/// The liveness of a member, as one node sees it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum State {
-    /// This node has heard nothing about the member since it started or since the member was added.
-    Unknown,
-    /// No monitor suspects the member.
-    Alive,
-    /// A monitor suspects the member, which still has time to refute the suspicion.
-    Suspect,
-    /// The member has neither refuted a suspicion nor answered this node's pings.
-    Down,
 }
 
 /// One node's view of a member.

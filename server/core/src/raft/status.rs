@@ -3,19 +3,7 @@
 use super::Raft;
 use ringkv_wire::ids::MemberId;
 
-/// The Raft role of a replica.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Role {
-    /// Follows a leader, or waits for one. Learners and stopped replicas are always followers.
-    #[default]
-    Follower,
-    /// Runs a pre-vote (dissertation §9.6).
-    PreCandidate,
-    /// Runs an election.
-    Candidate,
-    /// Leads the current term.
-    Leader,
-}
+pub use ringkv_wire::store_status::Role;
 
 /// The way in which the leader replicates to a follower.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -1,6 +1,6 @@
 //! The facts about the file system of a data directory.
 
-use serde::{Deserialize, Serialize};
+use ringkv_wire::store_status::host::Disk;
 use std::fs::File;
 use std::io;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
@@ -30,52 +30,29 @@ const FILE_SYSTEMS: [(u32, &str); 15] = [
     (0x00c3_6400, "ceph"),
 ];
 
-/// The file system of a data directory.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub struct Disk {
-    /// The directory.
-    pub path: String,
-    /// The type, such as `ext4`, `tmpfs` or `nfs`. An unknown type is its magic number in hexadecimal.
-    pub file_system: Option<String>,
-    /// The size, if the file system has one.
-    pub total_bytes: Option<u64>,
-    /// The space that an unprivileged user can still fill.
-    pub free_bytes: Option<u64>,
-    /// The files that can still be created, if the file system limits their number.
-    pub free_inodes: Option<u64>,
-    /// Whether a file could be written and read with `O_DIRECT`.
-    pub direct_io: bool,
-    /// The median time of a small durable write. A node leaves it out, because each store measures its WAL.
-    pub fsync_us: Option<u64>,
-    /// The reason why the directory cannot be examined or written.
-    pub error: Option<String>,
+pub(super) fn collect(dir: &Path, direct_io: bool) -> Disk {
+    let mut disk = Disk { path: dir.display().to_string(), direct_io, ..Disk::default() };
+    if let Ok(stats) = rustix::fs::statfs(dir) {
+        let magic = stats.f_type as u32;
+        let known = FILE_SYSTEMS.iter().find(|(known, _)| *known == magic);
+        disk.file_system = Some(known.map_or_else(|| format!("{magic:#x}"), |(_, name)| (*name).to_owned()));
+    }
+    match rustix::fs::statvfs(dir) {
+        Ok(stats) => {
+            let bytes = |blocks: u64| (stats.f_blocks > 0).then(|| blocks.saturating_mul(stats.f_frsize));
+            (disk.total_bytes, disk.free_bytes) = (bytes(stats.f_blocks), bytes(stats.f_bavail));
+            disk.free_inodes = (stats.f_files > 0).then_some(stats.f_favail);
+        }
+        Err(error) => disk.error = Some(error.to_string()),
+    }
+    disk
 }
 
-impl Disk {
-    pub(super) fn collect(dir: &Path, direct_io: bool) -> Disk {
-        let mut disk = Disk { path: dir.display().to_string(), direct_io, ..Disk::default() };
-        if let Ok(stats) = rustix::fs::statfs(dir) {
-            let magic = stats.f_type as u32;
-            let known = FILE_SYSTEMS.iter().find(|(known, _)| *known == magic);
-            disk.file_system = Some(known.map_or_else(|| format!("{magic:#x}"), |(_, name)| (*name).to_owned()));
-        }
-        match rustix::fs::statvfs(dir) {
-            Ok(stats) => {
-                let bytes = |blocks: u64| (stats.f_blocks > 0).then(|| blocks.saturating_mul(stats.f_frsize));
-                (disk.total_bytes, disk.free_bytes) = (bytes(stats.f_blocks), bytes(stats.f_bavail));
-                disk.free_inodes = (stats.f_files > 0).then_some(stats.f_favail);
-            }
-            Err(error) => disk.error = Some(error.to_string()),
-        }
-        disk
-    }
-
-    /// Sets [`Disk::fsync_us`], or else [`Disk::error`], by syncing a temporary file of 4 KiB in `dir` for up to 1 s.
-    pub fn measure_fsync(&mut self, dir: &Path) {
-        match median_fsync_time(dir) {
-            Ok(time) => self.fsync_us = Some(time.as_micros() as u64),
-            Err(error) => self.error = Some(error.to_string()),
-        }
+/// Sets [`Disk::fsync_us`], or else [`Disk::error`], by syncing a temporary file of 4 KiB in `dir` for up to 1 s.
+pub fn measure_fsync(disk: &mut Disk, dir: &Path) {
+    match median_fsync_time(dir) {
+        Ok(time) => disk.fsync_us = Some(time.as_micros() as u64),
+        Err(error) => disk.error = Some(error.to_string()),
     }
 }
 

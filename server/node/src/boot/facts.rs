@@ -4,7 +4,8 @@ use crate::boot::plan::{CorePlan, HostPlan};
 use crate::boot::probe::Probes;
 use crate::host::HostKind;
 use ringkv_machine::Machine;
-use ringkv_machine::facts::{self, Facts, Node};
+use ringkv_machine::facts;
+use ringkv_wire::store_status::host::{Facts, Node};
 use std::io;
 use std::path::Path;
 use std::sync::mpsc;
@@ -33,7 +34,7 @@ impl SharedFacts {
             is_stopping: false,
         };
         let (machine, dir, probes) = (Machine::detect(), dir.to_owned(), probes.clone());
-        let collect = move || Facts::collect(&machine, &dir, &probes);
+        let collect = move || facts::collect(&machine, &dir, &probes);
         let shared = watch::Sender::new(Facts { node: Some(node), ..collect() });
 
         // A task sends the ticks, so the channel closes and the thread ends when the node's runtime does.

@@ -14,6 +14,8 @@ use ringkv_shard::node_context::{MemoryAdvice, NodeContext};
 use ringkv_wire::address::Address;
 use ringkv_wire::ids::{NodeId, StoreId};
 use ringkv_wire::ring::topology::{ClusterMap, NodeProfile};
+use ringkv_wire::store_status::host::Facts;
+use ringkv_wire::store_status::{GossipView, MemoryUse};
 use std::rc::Rc;
 use std::sync::Arc;
 use tokio::sync::mpsc::UnboundedSender;
@@ -67,12 +69,12 @@ impl NodeContext for StoreContext {
         self.map.offer(map);
     }
 
-    fn gossip_status(&self) -> Option<serde_json::Value> {
-        serde_json::to_value(&*self.gossip.view()).ok()
+    fn gossip_status(&self) -> Option<GossipView> {
+        Some(self.gossip.view().status())
     }
 
-    fn host_status(&self) -> Option<serde_json::Value> {
-        serde_json::to_value(self.facts.current()).ok()
+    fn host_status(&self) -> Option<Facts> {
+        Some(self.facts.current())
     }
 
     fn dropped_log_lines(&self) -> u64 {
@@ -83,7 +85,7 @@ impl NodeContext for StoreContext {
         self.memory.advise(store, cache_bytes)
     }
 
-    fn memory_status(&self) -> Option<serde_json::Value> {
+    fn memory_status(&self) -> Option<MemoryUse> {
         Some(self.memory.status())
     }
 }

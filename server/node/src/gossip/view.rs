@@ -3,42 +3,18 @@
 use ringkv_core::gossip::{Gossip, NodeStatus, State};
 use ringkv_wire::address::Address;
 use ringkv_wire::ids::{NodeId, Now};
-use serde::{Serialize, Serializer};
-use std::collections::BTreeMap;
+use ringkv_wire::store_status::{GossipMember, GossipView, named_counters};
 
 /// This node's view of the members. The view is empty before the first round.
-#[derive(Debug, Default, Serialize)]
-pub struct View {
-    /// The reason why the node does not gossip. The other fields are then empty.
-    stopped: Option<String>,
-    /// All members, including this node, in ID order.
-    nodes: Vec<NodeView>,
-    /// The [`Counters`](ringkv_core::gossip::Counters) by name, and `socket_errors`.
-    counters: BTreeMap<&'static str, u64>,
-}
-
-/// The JSON form of a [`NodeStatus`].
-#[derive(Debug, Serialize)]
-struct NodeView {
-    node: u32,
-    #[serde(serialize_with = "state_name")]
-    state: State,
-    boot: u32,
-    address: Address,
-    failed_stores: Vec<u16>,
-    phi: Option<f64>,
-}
-
-fn state_name<S: Serializer>(state: &State, serializer: S) -> Result<S::Ok, S::Error> {
-    serializer.serialize_str(match state {
-        State::Unknown => "unknown",
-        State::Alive => "alive",
-        State::Suspect => "suspect",
-        State::Down => "down",
-    })
-}
+#[derive(Debug, Default)]
+pub struct View(GossipView);
 
 impl View {
+    /// Returns a copy for a status reply.
+    pub fn status(&self) -> GossipView {
+        self.0.clone()
+    }
+
     /// Returns the address that `node` has announced since this node started.
     ///
     /// The address of a down node is withheld. That node may have moved to where UDP does not reach it, and the cluster
@@ -49,44 +25,44 @@ impl View {
 
     /// Returns whether gossip has declared `node` down, or the node has announced that all its `stores` have failed.
     pub fn is_down(&self, node: NodeId, stores: u16) -> bool {
-        let all_failed = |view: &NodeView| stores > 0 && view.failed_stores.len() >= stores.into();
+        let all_failed = |view: &GossipMember| stores > 0 && view.failed_stores.len() >= stores.into();
         self.node(node).is_some_and(|view| view.state == State::Down || all_failed(view))
     }
 
     /// Returns the number of members in `state`.
     pub fn count(&self, state: State) -> usize {
-        self.nodes.iter().filter(|view| view.state == state).count()
+        self.0.nodes.iter().filter(|view| view.state == state).count()
     }
 
     /// Returns the highest phi of the members that this node monitors, or 0 if there are none.
     pub fn phi_max(&self) -> f64 {
-        self.nodes.iter().filter_map(|view| view.phi).filter(|phi| phi.is_finite()).fold(0.0, f64::max)
+        self.0.nodes.iter().filter_map(|view| view.phi).filter(|phi| phi.is_finite()).fold(0.0, f64::max)
     }
 
     /// Returns the counter `name`, or 0 if the view has none.
     pub fn counter(&self, name: &str) -> u64 {
-        self.counters.get(name).map_or(0, |count| *count)
+        self.0.counters.get(name).map_or(0, |count| *count)
     }
 
-    fn node(&self, node: NodeId) -> Option<&NodeView> {
-        self.nodes.binary_search_by_key(&node.0, |view| view.node).ok().map(|at| &self.nodes[at])
+    fn node(&self, node: NodeId) -> Option<&GossipMember> {
+        self.0.nodes.binary_search_by_key(&node, |view| view.node).ok().map(|at| &self.0.nodes[at])
     }
 
     pub(super) fn of(gossip: &Gossip, now: Now, socket_errors: u64) -> View {
-        let node = |status: NodeStatus<'_>| NodeView {
-            node: status.node.0,
+        let node = |status: NodeStatus<'_>| GossipMember {
+            node: status.node,
             state: status.state,
             boot: status.boot,
             address: status.details.address.clone(),
             failed_stores: status.details.failed_stores.iter().collect(),
             phi: status.phi,
         };
-        let counters = gossip.counters().named().into_iter().chain([("socket_errors", socket_errors)]).collect();
-        View { stopped: None, nodes: gossip.nodes(now).map(node).collect(), counters }
+        let counters = named_counters(gossip.counters().named().into_iter().chain([("socket_errors", socket_errors)]));
+        View(GossipView { stopped: None, nodes: gossip.nodes(now).map(node).collect(), counters })
     }
 
     pub(super) fn stopped(reason: String) -> View {
-        View { stopped: Some(reason), ..View::default() }
+        View(GossipView { stopped: Some(reason), ..GossipView::default() })
     }
 }
 
@@ -98,7 +74,7 @@ mod tests {
     fn stores_see_only_announced_addresses_and_count_failed_nodes_as_down() {
         let node = |node, state, boot, failed_stores: &[u16]| {
             let (address, failed_stores) = ("db:1".parse().unwrap(), failed_stores.to_vec());
-            NodeView { node, state, boot, address, failed_stores, phi: None }
+            GossipMember { node: NodeId(node), state, boot, address, failed_stores, phi: None }
         };
         let nodes = vec![
             node(1, State::Unknown, 0, &[]),
@@ -106,7 +82,7 @@ mod tests {
             node(3, State::Alive, 1, &[0, 1]),
             node(4, State::Down, 1, &[]),
         ];
-        let (view, ids) = (View { nodes, ..View::default() }, [1, 2, 3, 4, 5].map(NodeId));
+        let (view, ids) = (View(GossipView { nodes, ..GossipView::default() }), [1, 2, 3, 4, 5].map(NodeId));
         assert_eq!(ids.map(|id| view.announced_address(id).is_some()), [false, true, true, false, false]);
         assert_eq!(ids.map(|id| view.is_down(id, 2)), [false, false, true, true, false]);
     }

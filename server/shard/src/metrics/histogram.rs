@@ -1,7 +1,5 @@
 //! A latency histogram with fixed buckets, for use by one thread.
 
-use serde::Serialize;
-
 /// The inclusive upper bounds of the buckets, microseconds. One more bucket holds the longer durations.
 pub const BOUNDS_US: [u64; 18] = [
     25, 50, 100, 250, 500, 1_000, 2_500, 5_000, 10_000, 25_000, 50_000, 100_000, 250_000, 500_000, 1_000_000,
@@ -15,7 +13,7 @@ pub const BOUNDS_US: [u64; 18] = [
 /// histogram.record(40_000, 3);
 /// assert_eq!((histogram.counts[1], histogram.count(), histogram.sum_us), (3, 3, 120));
 /// ```
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Histogram {
     /// The observations of each bucket. The counts are not cumulative.
     pub counts: [u64; BOUNDS_US.len() + 1],

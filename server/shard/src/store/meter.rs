@@ -8,7 +8,6 @@ mod hot_keys;
 mod report;
 
 pub(super) use self::hot_keys::Access;
-pub(super) use self::report::MeterJson;
 
 use self::hot_keys::HotKeys;
 use crate::counters::CounterMap;

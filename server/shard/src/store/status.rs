@@ -6,85 +6,14 @@ use crate::digest::{self, DigestFuture};
 use crate::handle::{ShardView, StoreQueues, StoreView};
 use crate::host::Host;
 use crate::store::Store;
-use crate::store::meter::MeterJson;
 use crate::store::net::ReplyTo;
 use crate::store::shard_state::INTERNAL_KEYSPACE;
 use ringkv_core::raft::{PeerStatus, ProgressState};
 use ringkv_wire::access::Right;
-use ringkv_wire::eventual::status::EventualStatus;
 use ringkv_wire::frame::{self, Kind};
 use ringkv_wire::ids::{MemberId, ShardId};
 use ringkv_wire::status::Status;
-use serde::Serialize;
-
-#[derive(Serialize)]
-struct ShardJson {
-    shard: String,
-    replica: u64,
-    role: String,
-    term: u64,
-    leader: Option<String>,
-    commit: u64,
-    applied: u64,
-    last: u64,
-    /// The compacted index of the Raft log.
-    compacted_index: u64,
-    /// The corruption found in the shard's tree, if any.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    corruption: Option<String>,
-    /// The log time at `applied`, ms.
-    log_time_ms: u64,
-    /// The tree is being replaced or repaired.
-    rebuilding: bool,
-    /// The stores in the replica's active Raft configuration.
-    voters: Vec<String>,
-    outgoing: Vec<String>,
-    learners: Vec<String>,
-    table_bytes: u64,
-    /// Empty unless the replica leads.
-    followers: Vec<FollowerJson>,
-}
-
-/// A leader's view of one follower.
-#[derive(Serialize)]
-struct FollowerJson {
-    store: String,
-    /// The follower durably holds the leader's log up to this index.
-    matched: u64,
-    /// Time since the follower's last reply, ms.
-    silent_ms: u64,
-    /// The follower needs entries that are no longer in the log.
-    needs_snapshot: bool,
-}
-
-#[derive(Serialize)]
-struct StoreJson {
-    store: String,
-    node: u32,
-    epoch: u64,
-    awaiting_reset: bool,
-    failed: Option<String>,
-    disk_full: bool,
-    connections: usize,
-    /// The stores that share a shard with this one, but to which it has no connection.
-    unlinked_peers: Vec<String>,
-    memtable_bytes: usize,
-    /// The store's share for memtables, indexes, filters and blocks.
-    memory_budget_bytes: usize,
-    /// The node's memory budget and its use, which are the same for all its stores.
-    node_memory: Option<serde_json::Value>,
-    wal: String,
-    engine: CounterMap,
-    counters: CounterMap,
-    shards: Vec<ShardJson>,
-    eventual: EventualStatus,
-    #[serde(flatten)]
-    measurements: MeterJson,
-    /// The node's gossip view, which is the same for all its stores.
-    gossip: Option<serde_json::Value>,
-    /// The node's release, and facts about its machine.
-    host: Option<serde_json::Value>,
-}
+use ringkv_wire::store_status::{FollowerStatus, ShardStatus, StoreStatus, named_counters};
 
 impl<H: Host> Store<H> {
     pub(super) fn view(&self) -> StoreView {
@@ -151,25 +80,25 @@ impl<H: Host> Store<H> {
     pub(super) fn on_status_request(&mut self, reply_to: ReplyTo) {
         let now_ns = self.env.host.now().boot_ns;
         let shows_keys = self.net.conns.principal(reply_to.conn).is_some_and(|sender| sender.has(Right::Read));
-        let stores = |members: &[MemberId]| members.iter().map(|member| member.store.to_string()).collect();
-        let follower = |peer: PeerStatus| FollowerJson {
-            store: peer.member.store.to_string(),
+        let stores = |members: &[MemberId]| members.iter().map(|member| member.store).collect();
+        let follower = |peer: PeerStatus| FollowerStatus {
+            store: peer.member.store,
             matched: peer.matched,
             silent_ms: now_ns.saturating_sub(peer.last_contact_ns) / 1_000_000,
             needs_snapshot: peer.state == ProgressState::Snapshot,
         };
         let shards = self.shards.iter().map(|state| {
             let (status, config) = (state.replica.status(), state.replica.config());
-            ShardJson {
-                shard: state.shard.to_string(),
-                replica: state.replica.id().0,
+            ShardStatus {
+                shard: state.shard,
+                replica: state.replica.id(),
                 voters: stores(&config.voters),
                 outgoing: stores(&config.outgoing),
                 learners: stores(&config.learners),
                 table_bytes: state.tree.table_bytes(),
-                role: format!("{:?}", status.role).to_lowercase(),
+                role: status.role,
                 term: status.term,
-                leader: status.leader.map(|s| s.to_string()),
+                leader: status.leader,
                 commit: status.commit,
                 applied: status.applied,
                 last: status.last_index,
@@ -181,26 +110,25 @@ impl<H: Host> Store<H> {
             }
         });
         let (engine, eventual) = (self.env.engine.stats(), self.shards.eventual_status(self.env.host.now()));
-        let json = StoreJson {
-            store: self.env.config.id.to_string(),
-            node: self.env.config.id.node.0,
+        let json = StoreStatus {
+            store: self.env.config.id,
+            node: self.env.config.id.node,
             epoch: self.env.map.epoch,
             awaiting_reset: self.env.is_awaiting_reset(),
             failed: self.env.failed.as_ref().map(|e| e.to_string()),
             disk_full: self.wal.lacks_space(&self.env),
             connections: self.net.conns.len(),
-            unlinked_peers: self.net.links.unlinked_peers().map(|peer| peer.to_string()).collect(),
+            unlinked_peers: self.net.links.unlinked_peers().collect(),
             memtable_bytes: engine.memtable_bytes,
             memory_budget_bytes: self.env.config.limits.memory_bytes(),
             node_memory: self.env.context.as_ref().and_then(|context| context.memory_status()),
             wal: format!("{:?}", self.wal.storage.stats()),
-            engine: engine.named().collect(),
-            counters: self.all_counters(),
+            engine: named_counters(engine.named()),
+            counters: named_counters(self.all_counters()),
             gossip: self.env.context.as_ref().and_then(|context| context.gossip_status()),
             host: self.env.context.as_ref().and_then(|context| context.host_status()),
             shards: shards.collect(),
-            measurements: self.meter_json(now_ns, &eventual, shows_keys),
-            eventual,
+            ..self.measured_status(now_ns, eventual, shows_keys)
         };
         let mut body = Vec::new();
         self.replies().status_header(None, Status::Ok).encode(0, &mut body);

@@ -21,10 +21,11 @@ use futures_util::future::join_all;
 use futures_util::{StreamExt, stream};
 use ringkv::{NodeId, StoreId};
 use ringkv_machine::Machine;
-use ringkv_machine::facts::{Facts, wall_ms};
+use ringkv_machine::facts::{self, wall_ms};
 use ringkv_machine::probe::Probes;
 use ringkv_wire::access::Right;
 use ringkv_wire::ring::topology::NodeInfo;
+use ringkv_wire::store_status::host::Facts;
 use serde_json::Value;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::timeout;
@@ -177,8 +178,8 @@ async fn local_facts(data_dir: PathBuf) -> anyhow::Result<Facts> {
         let dir = std::path::absolute(&data_dir).unwrap_or(data_dir);
         let is_missing = |dir: &&Path| dir.symlink_metadata().is_err_and(|e| e.kind() == std::io::ErrorKind::NotFound);
         let existing = dir.ancestors().find(|dir| !is_missing(dir)).unwrap_or(&dir);
-        let mut facts = Facts::collect(&Machine::detect(), existing, &Probes::run(existing));
-        facts.disk.measure_fsync(existing);
+        let mut facts = facts::collect(&Machine::detect(), existing, &Probes::run(existing));
+        facts::measure_fsync(&mut facts.disk, existing);
         facts
     };
     Ok(timeout(LOCAL_TIMEOUT, tokio::task::spawn_blocking(collect)).await.ok().context(stuck)??)

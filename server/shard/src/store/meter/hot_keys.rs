@@ -7,7 +7,7 @@
 
 use ringkv_wire::ids::{KeyspaceId, ShardId};
 use ringkv_wire::ring::hash::key_hash;
-use serde::Serialize;
+use ringkv_wire::store_status::HotKey;
 
 /// The number of tracked keys. A key with more than 1 in 128 of the samples is never evicted.
 const CAPACITY: usize = 128;
@@ -31,17 +31,6 @@ const SAMPLES_MIN: u64 = 3;
 pub(crate) enum Access {
     Read,
     Write,
-}
-
-/// One element of `hot_keys` in the status reply.
-#[derive(Debug, Serialize)]
-pub(crate) struct HotKey {
-    keyspace: u32,
-    shard: String,
-    key_hex: String,
-    key_bytes: usize,
-    reads_per_s: f64,
-    writes_per_s: f64,
 }
 
 struct Tracked {
@@ -184,8 +173,8 @@ impl HotKeys {
         let window_s = self.window_s(now_ns).max(1.0);
         let rate = |weight: f64| (weight / window_s * 100.0).round() / 100.0;
         let describe = |tracked: &&Tracked| HotKey {
-            keyspace: tracked.keyspace.0,
-            shard: tracked.shard.to_string(),
+            keyspace: tracked.keyspace,
+            shard: tracked.shard,
             key_hex: tracked.prefix.iter().map(|byte| format!("{byte:02x}")).collect(),
             key_bytes: tracked.key_bytes,
             reads_per_s: rate(tracked.weights[Access::Read as usize]),

@@ -1,6 +1,5 @@
 //! Reports a store's measurements: to its node as [`StoreMetrics`], and to clients in the status reply.
 
-use super::hot_keys::HotKey;
 use super::{Access, ReplicaMeter};
 use crate::host::Host;
 use crate::metrics::{BOUNDS_US, Gauges, Histogram, Operation, SILENCE_NS, StoreMetrics, Totals};
@@ -9,59 +8,48 @@ use crate::store::shard_state::ShardState;
 use ringkv_core::raft::ProgressState;
 use ringkv_wire::eventual::status::{EventualStatus, ReplicaStatus};
 use ringkv_wire::ids::{MemberId, Now, ShardId};
-use serde::Serialize;
-use std::collections::BTreeMap;
+use ringkv_wire::store_status::{Latency, LatencyCounts, ReplicaLoad, StoreStatus};
 
 /// The time for which an estimate of a replica's keys is reused, ns. Each estimate looks up a sample of keys.
 const KEYS_REUSE_NS: u64 = 1_000_000_000;
 
-/// The fields of the status reply that hold measurements (`wire/PROTOCOL.md` §6.3).
-#[derive(Serialize)]
-pub(crate) struct MeterJson {
-    uptime_ms: u64,
-    latency: LatencyJson,
-    load: Vec<LoadJson>,
-    hot_keys: Vec<HotKey>,
+fn load(shard: ShardId, meter: &ReplicaMeter, keys: u64) -> ReplicaLoad {
+    let [reads, writes] = [Access::Read, Access::Write].map(|access| meter.accesses[access as usize]);
+    ReplicaLoad { shard, reads, writes, keys }
 }
 
-#[derive(Serialize)]
-struct LatencyJson {
-    bounds_us: &'static [u64],
-    #[serde(flatten)]
-    histograms: BTreeMap<&'static str, Histogram>,
-}
-
-#[derive(Serialize)]
-struct LoadJson {
-    shard: String,
-    reads: u64,
-    writes: u64,
-    keys: u64,
-}
-
-impl LoadJson {
-    fn new(shard: ShardId, meter: &ReplicaMeter, keys: u64) -> LoadJson {
-        let [reads, writes] = [Access::Read, Access::Write].map(|access| meter.accesses[access as usize]);
-        LoadJson { shard: shard.to_string(), reads, writes, keys }
+fn latency(totals: &Totals) -> Latency {
+    let counts = |histogram: &Histogram| LatencyCounts { counts: histogram.counts.to_vec(), sum_us: histogram.sum_us };
+    let of = |operation: Operation| counts(&totals.operations[operation as usize].latency);
+    Latency {
+        bounds_us: BOUNDS_US.to_vec(),
+        command: of(Operation::Command),
+        eventual_read: of(Operation::EventualRead),
+        eventual_write: of(Operation::EventualWrite),
+        read: of(Operation::Read),
+        scan: of(Operation::Scan),
+        wal_fsync: counts(&totals.wal_fsync),
+        write: of(Operation::Write),
     }
 }
 
 impl<H: Host> Store<H> {
+    /// Returns a status with only `eventual` and the measurements (`wire/PROTOCOL.md` §6.3).
+    ///
     /// `shows_keys` tells whether the recipient may read all keyspaces, and may therefore learn the hot keys.
-    pub(crate) fn meter_json(&self, now_ns: u64, eventual: &EventualStatus, shows_keys: bool) -> MeterJson {
-        let totals = &self.meter.totals;
-        let operations = Operation::TIMED.map(|op| (op.name(), totals.operations[op as usize].latency));
-        let histograms = operations.into_iter().chain([("wal_fsync", totals.wal_fsync)]).collect();
-        let of_raft = |state: &ShardState<_>| LoadJson::new(state.shard, &state.meter, Self::live_keys(state, now_ns));
+    pub(crate) fn measured_status(&self, now_ns: u64, eventual: EventualStatus, shows_keys: bool) -> StoreStatus {
+        let of_raft = |state: &ShardState<_>| load(state.shard, &state.meter, Self::live_keys(state, now_ns));
         let of_eventual = |replica: &ReplicaStatus| {
             let keys = replica.objects.saturating_sub(replica.tombstones);
-            Some(LoadJson::new(replica.shard, &self.shards.tree(replica.shard)?.meter, keys))
+            Some(load(replica.shard, &self.shards.tree(replica.shard)?.meter, keys))
         };
-        MeterJson {
+        StoreStatus {
             uptime_ms: now_ns.saturating_sub(self.meter.opened_ns) / 1_000_000,
-            latency: LatencyJson { bounds_us: &BOUNDS_US, histograms },
+            latency: latency(&self.meter.totals),
             load: self.shards.iter().map(of_raft).chain(eventual.replicas.iter().filter_map(of_eventual)).collect(),
             hot_keys: if shows_keys { self.meter.hot_keys.report(now_ns) } else { Vec::new() },
+            eventual,
+            ..StoreStatus::default()
         }
     }
 

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use ringkv_machine::facts::Facts;
 use ringkv_wire::ring::topology::{NodeInfo, NodeState};
+use ringkv_wire::store_status::host::Facts;
 use serde::Deserialize;
 
 use super::finding::Severity::{Error, Note, Warning};

@@ -6,8 +6,8 @@ use std::fmt;
 
 use bytesize::ByteSize;
 use ringkv::NodeId;
-use ringkv_machine::facts::Facts;
 use ringkv_machine::probe::MEMLOCK_BYTES_MIN;
+use ringkv_wire::store_status::host::Facts;
 
 use super::finding::Severity::{Error, Note, Warning};
 use super::finding::{Check, Findings, Reporter};

@@ -1,7 +1,7 @@
 //! Provokes each finding from edited facts. `tests/cluster/doctor.rs` provokes them in real environments.
 
-use ringkv_machine::facts::{Clock, Disk, Limits, Memory, Node};
 use ringkv_wire::msg::admin::{MoveReport, PlanReport};
+use ringkv_wire::store_status::host::{Clock, Disk, Limits, Memory, Node};
 use serde_json::json;
 
 use super::finding::Check::{self, *};

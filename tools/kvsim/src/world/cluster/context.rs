@@ -145,8 +145,4 @@ impl NodeContext for SimContext {
             self.newest_map.replace(map.clone());
         }
     }
-
-    fn gossip_status(&self) -> Option<serde_json::Value> {
-        None
-    }
 }
