@@ -1,8 +1,8 @@
 //! `kvctl demo`: runs a local cluster through a load, a benchmark, a leader failure, growth and the loss of a node.
 //!
 //! The nodes are child processes on loopback (`cluster`). `steps` and `membership` contain the default scenario, and
-//! `kills` the repeated failover measurement of `--kills`. `cart` is the scenario of a network partition, which `relay`
-//! creates. `ui` runs a cluster that a visitor controls from the live page.
+//! `kills` the repeated failover measurement of `--kills`. `cart` is the scenario of a network partition.
+//! `ui` runs a cluster that a visitor controls from the live page.
 
 mod cart;
 mod cluster;
@@ -12,7 +12,6 @@ mod kills;
 mod membership;
 mod prober;
 mod progress;
-mod relay;
 mod steps;
 mod summary;
 mod ui;
@@ -26,10 +25,10 @@ use std::process::ExitCode;
 use anyhow::{Context, anyhow, bail};
 use clap::{Args, ValueEnum};
 use ringkv_storage::disk::private;
+use ringkv_testbed::{Cluster, Node};
 use rustix::fs::{FlockOperation, flock};
 use serde::Serialize;
 
-use cluster::{Cluster, ClusterConfig};
 use input::Input;
 use progress::Progress;
 
@@ -123,15 +122,8 @@ pub async fn run(args: DemoArgs) -> anyhow::Result<ExitCode> {
     let input = args.input.as_deref().map_or_else(|| Ok(Input::license()), Input::read)?;
     let (dir, _lock) = data_dir(&args)?;
     let progress = Progress::start(args.json.as_deref() == Some(Path::new("-")));
-    let config = ClusterConfig {
-        nodes: args.nodes,
-        names: &[],
-        io_backend: args.io_backend.name().to_owned(),
-        dir: dir.clone(),
-        keep: args.keep,
-        ignores_terminal: args.keep,
-    };
-    let mut cluster = Cluster::start(config, None)?;
+    let mut cluster = cluster::plan(&args, &dir, &[])?;
+    cluster.start_all()?;
     if let Some(kills) = args.kills {
         return kills::run(cluster, kills, &args, progress).await;
     }
@@ -145,15 +137,15 @@ pub async fn run(args: DemoArgs) -> anyhow::Result<ExitCode> {
     let mut summary = match result {
         Ok(summary) => summary,
         Err(error) => {
-            let liveness = cluster.check_alive();
-            cluster.stop();
+            let liveness = cluster.check_running();
+            cluster.stop_all();
             progress.line(&format!("\n  {}", keep_files(&dir)));
             liveness?;
             return Err(error);
         }
     };
     if !args.keep {
-        summary.unclean_exits = cluster.stop();
+        summary.unclean_exits = cluster.stop_all();
     }
     summary.seconds = progress.elapsed_secs();
     progress.line(&format!("\n{}\n", summary.verdict()));
@@ -233,8 +225,9 @@ fn remove_stale_dirs(demos: &Path) {
 
 /// Returns example commands for a cluster that was left running.
 fn keep_instructions(cluster: &Cluster) -> String {
-    let seeds: Vec<String> = cluster.seeds().iter().map(ToString::to_string).collect();
+    let seeds: Vec<String> = cluster.addresses().iter().map(ToString::to_string).collect();
     let exe = std::env::current_exe().map_or_else(|_| "kvctl".to_owned(), |exe| exe.display().to_string());
+    let pids: Vec<String> = cluster.nodes().iter().filter_map(Node::pid).map(|pid| pid.to_string()).collect();
     let first = seeds.first().cloned().unwrap_or_default();
     format!(
         "  The nodes are still running. Their data and logs are in {}. Try:\n\n    \
@@ -247,8 +240,8 @@ fn keep_instructions(cluster: &Cluster) -> String {
          kill {}        # stop all nodes\n",
         cluster.dir().display(),
         seeds.join(","),
-        cluster.pids().first().cloned().unwrap_or_default(),
-        cluster.pids().join(" "),
+        pids.first().cloned().unwrap_or_default(),
+        pids.join(" "),
     )
 }
 

@@ -12,12 +12,11 @@ use std::process::ExitCode;
 
 use anyhow::Context;
 use ringkv_process::signals::ShutdownSignals;
+use ringkv_testbed::Relays;
 use serde_json::json;
 
 use super::DemoArgs;
-use super::cluster::{Cluster, ClusterConfig};
 use super::progress::Progress;
-use super::relay::Relays;
 use transcript::Transcript;
 
 /// The names of the nodes.
@@ -61,18 +60,12 @@ pub async fn run(args: &DemoArgs) -> anyhow::Result<ExitCode> {
 /// Starts the nodes and runs the scenario. The nodes stop when the future ends or is dropped.
 async fn run_cluster(args: &DemoArgs, dir: &Path, transcript: &mut Transcript<'_>) -> anyhow::Result<()> {
     let mut relays = Relays::default();
-    let config = ClusterConfig {
-        nodes: NAMES.len() as u16,
-        names: &NAMES,
-        io_backend: args.io_backend.name().to_owned(),
-        dir: dir.to_owned(),
-        keep: false,
-        ignores_terminal: false,
-    };
-    let mut cluster = Cluster::start(config, Some(&mut relays))?;
+    let mut cluster = super::cluster::plan(args, dir, &NAMES)?;
+    cluster.route_through(&mut relays)?;
+    cluster.start_all()?;
     let result = tokio::select! {
-        result = scenario::run(cluster.args(), &relays, transcript) => result,
-        error = cluster.wait_for_exit() => return Err(error),
+        result = scenario::run(super::cluster::args(&cluster), &relays, transcript) => result,
+        error = cluster.unexpected_exit() => return Err(error),
     };
     result.map_err(|error| anyhow::anyhow!("{error:#}\n\n{}", cluster.log_tails()))
 }

@@ -5,10 +5,10 @@ use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use kvbench::{NoiseMonitor, NoiseReport};
+use ringkv_testbed::Cluster;
 use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 
-use super::cluster::Cluster;
 use super::prober::{PROBE_INTERVAL, Probers};
 use super::progress::Progress;
 use super::steps::{Demo, connect_cluster};
@@ -72,13 +72,13 @@ pub async fn run(mut cluster: Cluster, kills: u32, args: &DemoArgs, progress: Pr
     let mut report = match report {
         Ok(report) => report,
         Err(error) => {
-            let liveness = cluster.check_alive();
+            let liveness = cluster.check_running();
             progress.line(&format!("\n  {}", super::keep_files(&dir)));
             liveness?;
             return Err(error);
         }
     };
-    report.unclean_exits = cluster.stop();
+    report.unclean_exits = cluster.stop_all();
     report.noise = noise;
     report.seconds = progress.elapsed_secs();
     progress.line(&format_summary(&report));
@@ -150,7 +150,7 @@ impl Demo<'_> {
     /// Returns the times of the kill and of the restart, once the node has caught up.
     async fn kill_and_restart(&mut self, probers: &Probers) -> anyhow::Result<Range<Instant>> {
         let (victim, _) = self.pick_victim(false).await?;
-        let killed = self.cluster.kill(self.port(victim)?)?;
+        let killed = self.cluster.kill(self.number(victim)?);
         let shards: Vec<_> = self.probe_keys.keys().copied().collect();
         while !probers.all_acked_since(&shards, killed) && killed.elapsed() < FAILOVER_TIMEOUT {
             sleep(POLL_INTERVAL).await;

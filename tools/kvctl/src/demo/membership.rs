@@ -45,7 +45,9 @@ impl Demo<'_> {
     }
 
     async fn grow(&mut self, writers: &Writers) -> anyhow::Result<NodeId> {
-        let (started, address) = (Instant::now(), self.cluster.add(None, None)?);
+        let (started, number) = (Instant::now(), super::cluster::add(self.cluster, None)?);
+        self.cluster.start(number)?;
+        let address = self.cluster.node(number).address;
         let find = |map: &ClusterMap| Some(map.nodes.iter().find(|n| n.address.socket_addr() == Some(address))?.id);
         self.wait_for_moves("adding a node", |map| find(map).is_some_and(|id| data_replicas(map, id) > 0)).await?;
         let added = find(&self.admin.map).context("the added node has left the map")?;
@@ -71,7 +73,7 @@ impl Demo<'_> {
             map.nodes.iter().filter(|node| node.id != added).map(|node| (data_replicas(map, node.id), node.id));
         let (replicas, victim) = others.max().context("no node to destroy")?;
         let destroyed = Instant::now();
-        self.cluster.destroy(self.port(victim)?)?;
+        self.cluster.destroy(self.number(victim)?)?;
         (self.summary.destroyed_node, self.summary.rebuilt_replicas) = (victim.0, replicas);
         let message = format!("node {victim} and its disk, with {replicas} replicas; it will not come back");
         self.progress.step_ok("destroyed", &message);
@@ -108,7 +110,7 @@ impl Demo<'_> {
         let started = Instant::now();
         self.progress.set_status(activity);
         loop {
-            self.cluster.check_alive()?;
+            self.cluster.check_running()?;
             let state = match self.admin.plan(Vec::new()).await {
                 Ok(report) if moves::is_at_rest(&report) && is_done(&self.admin.map) => return Ok(()),
                 Ok(report) => {

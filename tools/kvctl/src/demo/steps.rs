@@ -8,12 +8,12 @@ use anyhow::{Context, anyhow, bail};
 use bytes::Bytes;
 use kvbench::{Distribution, Phase, PhaseKind, RunOptions, Workload};
 use ringkv::{Client, NodeId, ShardId, StoreId};
+use ringkv_testbed::Cluster;
 use ringkv_wire::msg::admin::{InitOptions, SettingsChange};
 use ringkv_wire::ring::topology::NodeInfo;
 use tokio::time::sleep;
 
 use super::DemoArgs;
-use super::cluster::Cluster;
 use super::input::Input;
 use super::prober::{PROBE_INTERVAL, Probers, key_of_each_shard};
 use super::progress::Progress;
@@ -81,27 +81,28 @@ pub(super) async fn connect_cluster<'a>(
         settings,
         ..InitOptions::default()
     };
-    let founder =
-        crate::manage::cluster::found(&cluster.args(), options).await.context("cannot found the demo's cluster")?;
+    let founder = crate::manage::cluster::found(&super::cluster::args(cluster), options)
+        .await
+        .context("cannot found the demo's cluster")?;
     let admin = crate::manage::cluster::wait_until_ready(&founder).await?;
-    let client = Client::builder().seeds(cluster.seeds()).connect_timeout(ELECTION_TIMEOUT).connect().await;
+    let client = Client::builder().seeds(cluster.addresses()).connect_timeout(ELECTION_TIMEOUT).connect().await;
     let client = client.context("cannot connect to the demo's nodes")?;
     let map = client.map().await?;
     let keyspace = map.keyspace("default").context("keyspace `default` does not exist")?.id;
     let probe_keys = key_of_each_shard(&map, keyspace)?;
     let first_write: Vec<_> = probe_keys.values().map(|key| (key.clone(), Bytes::from_static(b"0"))).collect();
     for reply in client.put_many(first_write).await {
-        cluster.check_alive()?;
+        cluster.check_running()?;
         reply.context("the first write to a shard failed")?;
     }
-    let seeds = cluster.seeds();
+    let seeds = cluster.addresses();
     let ports = seeds.first().map(|first| first.port()).zip(seeds.last().map(|last| last.port()));
     let (first, last) = ports.unwrap_or_default();
     let summary = Summary {
         nodes: args.nodes,
         replicas: args.replicas,
         shards: probe_keys.len(),
-        io_backend: cluster.io_backend(),
+        io_backend: super::cluster::io_backend(cluster),
         ..Summary::default()
     };
     let elapsed = started.elapsed().as_secs_f64();
@@ -211,7 +212,7 @@ impl Demo<'_> {
         sleep(WRITE_DURATION).await;
         let (victim, led) = self.pick_victim(kill_key_leader).await?;
         let rate = writers.acknowledged() as f64 / started.elapsed().as_secs_f64();
-        let killed = self.cluster.kill(self.port(victim)?)?;
+        let killed = self.cluster.kill(self.number(victim)?);
         let message = format!(
             "node {victim} with SIGKILL; it led {} of {} shards, and {CALLERS} writers were writing {} keys/s",
             led.len(),
@@ -280,10 +281,11 @@ impl Demo<'_> {
         Ok((NodeId(victim.node), self.probe_keys.keys().copied().filter(leads).collect()))
     }
 
-    /// Returns the port of the process that is node `id`.
-    pub(super) fn port(&self, id: NodeId) -> anyhow::Result<u16> {
+    /// Returns the number of the process that is node `id`.
+    pub(super) fn number(&self, id: NodeId) -> anyhow::Result<u32> {
         let address = self.admin.map.node(id).and_then(|node| node.address.socket_addr());
-        Ok(address.with_context(|| format!("the map has no IP address for {id}"))?.port())
+        let node = self.cluster.nodes().iter().find(|node| Some(node.address) == address);
+        Ok(node.with_context(|| format!("no process has the address of {id}"))?.number)
     }
 
     async fn statuses(&self) -> anyhow::Result<BTreeMap<StoreId, StoreStatus>> {
@@ -356,9 +358,9 @@ impl Demo<'_> {
     /// Restarts a killed node and waits until it has applied all committed entries. Returns the time that this took.
     pub(super) async fn restart(&mut self, victim: NodeId) -> anyhow::Result<Duration> {
         let restarted = Instant::now();
-        self.cluster.launch(self.port(victim)?)?;
+        self.cluster.start(self.number(victim)?)?;
         loop {
-            self.cluster.check_alive()?;
+            self.cluster.check_running()?;
             match self.apply_lag(victim.0).await {
                 Ok(0) => return Ok(restarted.elapsed()),
                 lag if restarted.elapsed() > CATCH_UP_TIMEOUT => {

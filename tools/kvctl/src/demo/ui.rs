@@ -23,6 +23,7 @@ use anyhow::{Context, ensure};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use ringkv::{Client, Resolve};
+use ringkv_testbed::Relays;
 use ringkv_wire::eventual::EventualSetting;
 use ringkv_wire::msg::admin::{Command, InitOptions};
 use ringkv_wire::ring::hash::Routing;
@@ -33,9 +34,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::timeout;
 
 use super::DemoArgs;
-use super::cluster::{Cluster, ClusterConfig};
 use super::progress::Progress;
-use super::relay::Relays;
 use crate::ClusterArgs;
 use crate::monitor::dashboard::{self, Controls, Dashboard, Refusal, Route};
 use crate::monitor::status::Survey;
@@ -122,16 +121,14 @@ async fn run_cluster(
     progress: &Progress,
 ) -> anyhow::Result<Option<Verdict>> {
     let (mut relays, mut stop) = (Relays::default(), std::pin::pin!(stop));
-    let (io_backend, dir) = (args.io_backend.name().to_owned(), dir.to_owned());
-    // The nodes outlive Ctrl-C, so that the checker can read its writes once more.
-    let config =
-        ClusterConfig { nodes: args.nodes, names: &NAMES, io_backend, dir, keep: false, ignores_terminal: true };
-    let mut cluster = Cluster::start(config, Some(&mut relays))?;
+    let mut cluster = super::cluster::plan(args, dir, &NAMES)?;
+    cluster.route_through(&mut relays)?;
+    cluster.start_all()?;
     progress.set_status(&format!("starting {} nodes", args.nodes));
-    let seeds = ClusterArgs { timeout_ms: Some(START_TIMEOUT.as_millis() as u32), ..cluster.args() };
+    let seeds = ClusterArgs { timeout_ms: Some(START_TIMEOUT.as_millis() as u32), ..super::cluster::args(&cluster) };
     let found = tokio::select! {
         () = &mut stop => return Ok(None),
-        error = cluster.wait_for_exit() => return Err(error),
+        error = cluster.unexpected_exit() => return Err(error),
         found = found(&seeds, args) => found,
     };
     let (dashboard, first_survey, client) =

@@ -9,6 +9,7 @@ use std::time::Duration;
 use anyhow::{Context as _, bail, ensure};
 use bytes::Bytes;
 use ringkv::{Client, ClusterMap, Context, Error, NodeId, Resolve, Set, Siblings, StoreId, Stored};
+use ringkv_testbed::Relays;
 use ringkv_wire::eventual::EventualSetting;
 use ringkv_wire::msg::admin::{Command, InitOptions};
 use ringkv_wire::ring::hash::Routing;
@@ -19,7 +20,6 @@ use super::transcript::{Answer, PATIENCE, Transcript, retry};
 use crate::ClusterArgs;
 use crate::admin::Admin;
 use crate::demo::direct::{Call, Target};
-use crate::demo::relay::Relays;
 use crate::output::count;
 
 const KEY: &str = "cart";

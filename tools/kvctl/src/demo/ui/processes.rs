@@ -6,11 +6,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::{Context, bail, ensure};
 use ringkv::{Address, NodeId};
+use ringkv_testbed::{Cluster, Node, Relays};
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
-use crate::demo::cluster::{Cluster, Node};
-use crate::demo::relay::Relays;
 use crate::monitor::status::{Survey, health};
 use crate::output::count;
 
@@ -35,10 +34,10 @@ pub struct Done {
 pub struct Processes {
     cluster: Cluster,
     relays: Relays,
-    /// The node ID of each process that the map has listed, by port.
-    ids: BTreeMap<u16, NodeId>,
-    /// The ports of the new nodes that have not reported as members yet.
-    joining: BTreeSet<u16>,
+    /// The node ID of each process that the map has listed, by number.
+    ids: BTreeMap<u32, NodeId>,
+    /// The numbers of the new nodes that have not reported as members yet.
+    joining: BTreeSet<u32>,
     /// The nodes that the demo removes once they are drained.
     pub draining: BTreeSet<NodeId>,
     /// Whether the demo has ended. A request that is still running must not start a node then.
@@ -63,27 +62,27 @@ impl Processes {
     /// Learns the IDs of new nodes, and deletes the removed ones. Returns a sentence for each node that has exited.
     pub fn update(&mut self, Survey { map, replies, .. }: &Survey) -> Vec<String> {
         self.relays.identify(map);
-        let ports: Vec<_> = self.cluster.nodes().iter().map(|node| (node.port, node.relay)).collect();
-        for (port, relay) in ports {
+        let numbers: Vec<_> = self.cluster.nodes().iter().map(|node| (node.number, node.relay)).collect();
+        for (number, relay) in numbers {
             if let Some(info) = map.nodes.iter().find(|info| info.address.socket_addr() == relay) {
-                self.ids.insert(port, info.id);
-                self.joining.retain(|&joining| joining != port || !health::answers(info, replies));
-            } else if let Some(&id) = self.ids.get(&port).filter(|&&id| map.is_removed(id)) {
-                let _files_go_with_the_demo = self.cluster.destroy(port);
+                self.ids.insert(number, info.id);
+                self.joining.retain(|&joining| joining != number || !health::answers(info, replies));
+            } else if let Some(&id) = self.ids.get(&number).filter(|&&id| map.is_removed(id)) {
+                let _files_go_with_the_demo = self.cluster.destroy(number);
                 relay.into_iter().for_each(|relay| self.relays.remove(relay));
-                self.ids.remove(&port);
-                self.joining.remove(&port);
+                self.ids.remove(&number);
+                self.joining.remove(&number);
                 self.draining.remove(&id);
             }
         }
-        let is_joining = |node: &Node| self.joining.contains(&node.port) && node.pid().is_some();
+        let is_joining = |node: &Node| self.joining.contains(&node.number) && node.pid().is_some();
         self.relays.set_joining(self.cluster.nodes().iter().any(is_joining));
         let exits: Vec<_> = std::iter::from_fn(|| self.cluster.reap()).collect();
         let describe = |node: &Node| {
-            let (_, status) = exits.iter().find(|(port, _)| *port == node.port)?;
+            let (_, status) = exits.iter().find(|(number, _)| *number == node.number)?;
             // A node exits by itself when it is removed.
             let is_expected = self.id(node).is_some_and(|id| self.draining.contains(&id));
-            let (label, log) = (self.label(node), self.cluster.log_path(node.port));
+            let (label, log) = (self.label(node), node.log_path());
             (!is_expected)
                 .then(|| format!("The process of {label} has ended ({status}). Its log is {}.", log.display()))
         };
@@ -116,7 +115,7 @@ impl Processes {
         let is_connected = |node: &&Node| self.id(node).is_some_and(|id| !self.relays.is_isolated(id));
         let mut nodes: Vec<&Node> = self.running().filter(is_connected).collect();
         nodes.sort_by_key(|node| self.id(node) != first);
-        nodes.into_iter().map(|node| node.address().into()).collect()
+        nodes.into_iter().map(|node| node.address.into()).collect()
     }
 
     fn running(&self) -> impl Iterator<Item = &Node> {
@@ -124,7 +123,7 @@ impl Processes {
     }
 
     fn id(&self, node: &Node) -> Option<NodeId> {
-        self.ids.get(&node.port).copied()
+        self.ids.get(&node.number).copied()
     }
 
     fn label(&self, node: &Node) -> String {
@@ -147,25 +146,25 @@ impl Processes {
         Ok((id, self.label(node)))
     }
 
-    /// Returns the port, the PID and the label of the node `text`, which must not be stopped.
-    fn started(&self, text: &str) -> anyhow::Result<(u16, u32, String)> {
+    /// Returns the number, the PID and the label of the node `text`, which must not be stopped.
+    fn started(&self, text: &str) -> anyhow::Result<(u32, u32, String)> {
         let node = self.find(text)?;
         let pid = node.pid().with_context(|| format!("{} is stopped. Restart it first.", self.label(node)))?;
-        Ok((node.port, pid, self.label(node)))
+        Ok((node.number, pid, self.label(node)))
     }
 
     pub fn kill(&mut self, text: &str) -> anyhow::Result<Done> {
-        let (port, pid, label) = self.started(text)?;
-        self.cluster.kill(port)?;
+        let (number, pid, label) = self.started(text)?;
+        self.cluster.kill(number);
         Ok(Done::new(format!("Killed {label}."), format!("kill -9 {pid}")))
     }
 
     pub fn restart(&mut self, text: &str) -> anyhow::Result<Done> {
         let node = self.find(text)?;
-        let (port, label) = (node.port, self.label(node));
+        let (number, label) = (node.number, self.label(node));
         ensure!(node.pid().is_none(), "{label} is {}. Only a stopped node can be restarted.", state(node));
         ensure!(!self.is_stopped, "The demo has ended.");
-        self.cluster.launch(port)?;
+        self.cluster.start(number)?;
         Ok(Done::new(format!("Restarted {label} with its data."), self.start_command(self.find(text)?)))
     }
 
@@ -185,17 +184,19 @@ impl Processes {
         let newest = self.cluster.nodes().last().and_then(|node| NAMES.iter().position(|name| *name == node.name));
         let mut names = NAMES.into_iter().cycle().skip(newest.unwrap_or(0)).take(NAMES.len());
         let name = names.find(|name| self.find(name).is_err()).context("All names are in use.")?;
-        self.joining.insert(self.cluster.add(Some(name), Some(&mut self.relays))?.port());
+        let number = crate::demo::cluster::add(&mut self.cluster, Some(name))?;
+        self.cluster.route_through(&mut self.relays)?;
+        self.cluster.start(number)?;
+        self.joining.insert(number);
         self.relays.set_joining(true);
         let message = format!("Started the new node {name}. It joins as soon as the meta group has a majority.");
         Ok(Done::new(message, self.start_command(self.find(name)?)))
     }
 
     fn start_command(&self, node: &Node) -> String {
-        let seed = self.running().find(|seed| seed.port != node.port).unwrap_or(node).address();
-        let dir = self.cluster.data_dir(node.port);
-        let dir = dir.strip_prefix(self.cluster.dir()).unwrap_or(&dir).display();
-        format!("kvnode --name {} --data-dir {dir} --listen {} --seeds {seed}", node.name, node.address())
+        let seed = self.running().find(|seed| seed.number != node.number).unwrap_or(node).address;
+        let dir = node.data_dir.strip_prefix(self.cluster.dir()).unwrap_or(&node.data_dir).display();
+        format!("kvnode --name {} --data-dir {dir} --listen {} --seeds {seed}", node.name, node.address)
     }
 
     /// Cuts a node off from all others, or reconnects it.
@@ -267,7 +268,7 @@ impl Processes {
     /// Stops all nodes for good.
     pub fn stop(&mut self) {
         self.is_stopped = true;
-        self.cluster.stop();
+        self.cluster.stop_all();
     }
 }
 

@@ -11,11 +11,12 @@ use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
-use ringkv::{ClusterMap, NodeId};
 use ringkv_wire::address::Address;
 use ringkv_wire::gossip::Datagram;
 use ringkv_wire::hello::{HELLO_BYTES, Hello};
+use ringkv_wire::ids::NodeId;
 use ringkv_wire::limits::DATAGRAM_BYTES_MAX;
+use ringkv_wire::ring::topology::ClusterMap;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
 use tokio::sync::watch;
@@ -78,17 +79,9 @@ impl Links {
 }
 
 impl Relays {
-    /// Starts a relay on loopback for the node that listens at `node`, and returns the address to advertise.
-    ///
-    /// # Errors
-    /// Fails if no port can be bound.
-    pub fn add(&mut self, node: SocketAddr) -> io::Result<SocketAddr> {
-        self.start(node, bind()?)
-    }
-
-    /// Like [`Relays::add`] for several nodes, whose relays get ascending ports. The seed with the lowest port founds a
-    /// cluster, so the first node becomes `n1`.
-    pub fn add_in_order(&mut self, nodes: &[SocketAddr]) -> io::Result<Vec<SocketAddr>> {
+    /// Starts a relay for each listen address in `nodes`, and returns the addresses to advertise. Their ports ascend:
+    /// the seed with the lowest port founds a cluster, so the first node becomes `n1`.
+    pub(crate) fn add_in_order(&mut self, nodes: &[SocketAddr]) -> io::Result<Vec<SocketAddr>> {
         let mut sockets = nodes.iter().map(|_| bind()).collect::<io::Result<Vec<_>>>()?;
         sockets.sort_by_key(|(listener, _)| listener.local_addr().ok());
         nodes.iter().zip(sockets).map(|(&node, sockets)| self.start(node, sockets)).collect()
@@ -287,7 +280,7 @@ mod tests {
     impl Harness {
         fn new() -> Harness {
             let (mut relays, (listener, socket)) = (Relays::default(), bind().unwrap());
-            let nodes = NODES.map(|id| (id, relays.add(listener.local_addr().unwrap()).unwrap()));
+            let nodes = NODES.map(|id| (id, relays.add_in_order(&[listener.local_addr().unwrap()]).unwrap()[0]));
             let infos = nodes.map(|(id, relay)| NodeInfo::new(id, relay.into(), 1));
             relays.identify(&ClusterMap::from_members(ClusterId([1; 16]), &infos, &[], &[]));
             Harness { relays, relay: nodes[0].1, listener, socket }

@@ -1,0 +1,71 @@
+//! Waiting and skipping in tests.
+
+use std::fmt::Display;
+use std::fs::File;
+use std::io::Write;
+use std::process::Command;
+use std::time::{Duration, Instant};
+
+/// The upper bound of any wait. It only catches hangs, and is long enough for a busy machine.
+pub const TIMEOUT: Duration = Duration::from_secs(120);
+/// The pause between attempts doubles between these bounds, so short waits end early and long ones use little CPU.
+const PAUSE_MIN: Duration = Duration::from_millis(2);
+const PAUSE_MAX: Duration = Duration::from_millis(100);
+
+/// Repeats `attempt` until it succeeds. Returns its last error after `timeout`.
+pub(crate) fn poll<T, E>(timeout: Duration, mut attempt: impl FnMut() -> Result<T, E>) -> Result<T, E> {
+    let (start, mut pause) = (Instant::now(), PAUSE_MIN);
+    loop {
+        let result = attempt();
+        if result.is_ok() || start.elapsed() >= timeout {
+            return result;
+        }
+        std::thread::sleep(pause);
+        pause = (pause * 2).min(PAUSE_MAX);
+    }
+}
+
+/// Repeats `attempt` until it succeeds, and returns its value.
+///
+/// # Panics
+/// After [`TIMEOUT`], with the last error.
+#[track_caller]
+pub fn eventually<T, E: Display>(attempt: impl FnMut() -> Result<T, E>) -> T {
+    match poll(TIMEOUT, attempt) {
+        Ok(value) => value,
+        Err(state) => panic!("timed out: {state}"),
+    }
+}
+
+/// [`eventually`] for a condition without a value. `what` completes the phrase "waiting until".
+#[track_caller]
+pub fn wait_until(what: &str, mut is_done: impl FnMut() -> bool) {
+    eventually(|| if is_done() { Ok(()) } else { Err(format!("waiting until {what}")) });
+}
+
+/// Reports that the calling test, or a part of it, cannot run on this machine: on standard error, and in the file that
+/// the variable `RINGKV_SKIPPED` names.
+///
+/// # Panics
+/// If the report cannot be written.
+pub fn skip(reason: impl Display) {
+    let line = format!("{}: {reason}\n", std::thread::current().name().unwrap_or("a test"));
+    // The test harness would hide the output of `eprintln!` in a test that passes.
+    std::io::stderr().write_all(format!("skipped: {line}").as_bytes()).expect("cannot write to standard error");
+    if let Some(path) = std::env::var_os("RINGKV_SKIPPED") {
+        let file = File::options().create(true).append(true).open(path);
+        file.and_then(|mut file| file.write_all(line.as_bytes())).expect("cannot write the RINGKV_SKIPPED file");
+    }
+}
+
+/// Returns whether `probe` succeeds. Otherwise reports with [`skip`] that the test needs `what`.
+#[must_use]
+pub fn can_run(what: &str, probe: &mut Command) -> bool {
+    let cause = match probe.output() {
+        Ok(output) if output.status.success() => return true,
+        Ok(output) => String::from_utf8_lossy(&output.stderr).lines().last().unwrap_or("not available").to_owned(),
+        Err(error) => error.to_string(),
+    };
+    skip(format!("needs {what}: {cause}"));
+    false
+}
