@@ -3,6 +3,7 @@
 //! This binary has one test, because a fork copies the locks that other tests hold.
 
 #[expect(dead_code, reason = "this test uses only a part of the fake cluster")]
+#[path = "client/fake.rs"]
 mod fake;
 
 use fake::FakeCluster;

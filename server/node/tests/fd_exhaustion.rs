@@ -3,6 +3,8 @@
 //! This test has its own binary because it lowers the limit for the whole process.
 
 #[expect(dead_code, reason = "this test uses only a part of the shared harness")]
+#[expect(clippy::unwrap_used, reason = "test code: a panic fails the test")]
+#[path = "node/host/harness.rs"]
 mod harness;
 
 use harness::{Client, TestCore, available_hosts};

@@ -1,4 +1,4 @@
-//! Provokes each finding from edited facts. `tests/cluster/doctor.rs` provokes them in real environments.
+//! Provokes each finding from edited facts. `tests/cli/monitor/doctor.rs` provokes them in real environments.
 
 use ringkv_wire::msg::admin::{MoveReport, PlanReport};
 use ringkv_wire::store_status::host::{Clock, Disk, Limits, Memory, Node};

@@ -1,0 +1,214 @@
+//! Tests that no runtime and no argument makes a call hang or panic, and that errors name their cause.
+
+use crate::fake::{Behavior, FakeCluster};
+use ringkv::{Builder, Bytes, CallOptions, Cause, Client, Error, MultiGetResults, Outcome, Status, StoreId, blocking};
+use std::iter::{from_fn, repeat};
+use std::pin::pin;
+use std::sync::{Arc, mpsc};
+use std::task::{Context, Poll, Wake, Waker};
+use std::time::Duration;
+use tokio::runtime::Runtime;
+
+const SHORT: Duration = Duration::from_millis(100);
+const PATIENCE: Duration = Duration::from_secs(60);
+
+fn runtime() -> Runtime {
+    tokio::runtime::Builder::new_current_thread().enable_all().build().expect("create runtime")
+}
+
+/// Awaits `future` outside any runtime. Panics if the future is not woken in time.
+fn wait<T>(future: impl Future<Output = T>) -> T {
+    struct Signal(mpsc::Sender<()>);
+    impl Wake for Signal {
+        fn wake(self: Arc<Self>) {
+            let _ = self.0.send(());
+        }
+    }
+    let (sender, woken) = mpsc::channel();
+    let (mut future, waker) = (pin!(future), Waker::from(Arc::new(Signal(sender))));
+    loop {
+        if let Poll::Ready(result) = future.as_mut().poll(&mut Context::from_waker(&waker)) {
+            return result;
+        }
+        woken.recv_timeout(PATIENCE).expect("the call hangs");
+    }
+}
+
+/// Starts a fake cluster on a runtime of its own.
+fn cluster() -> (Runtime, FakeCluster, Builder) {
+    let server = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().expect("runtime");
+    let fake = server.block_on(crate::start_fake());
+    let builder = Client::builder().seeds(fake.seeds()).connect_timeout(PATIENCE).call_timeout(PATIENCE);
+    (server, fake, builder)
+}
+
+fn stalled_outcome<T: std::fmt::Debug>(result: Result<T, Error>) -> Outcome {
+    let error = result.expect_err("the driver does not run");
+    assert_eq!(error.failure().map(|failure| failure.cause), Some(Cause::DriverStalled), "{error}");
+    error.outcome()
+}
+
+#[test]
+fn calls_end_when_the_runtime_is_not_driven() {
+    let ((_server, fake, builder), home) = (cluster(), runtime());
+    let client = home.block_on(builder.call_timeout(SHORT).connect()).expect("connect");
+    assert_eq!(stalled_outcome(wait(client.put("never", "sent"))), Outcome::NotApplied);
+    assert_eq!(stalled_outcome(wait(client.get("key"))), Outcome::NotApplied);
+    stalled_outcome(wait(client.put_many([("never", "sent")])).remove(0));
+    stalled_outcome(wait(client.keyspace("other")));
+    stalled_outcome(wait(client.stats()));
+    assert!(wait(client.create_keyspace("new")).is_err_and(|error| error.to_string().contains("no longer driven")));
+    // The client works again once its runtime runs, and does not send the calls that it has reported as not applied.
+    home.block_on(client.put_with("key", "1", &CallOptions::new().timeout(PATIENCE))).expect("put");
+    assert_eq!(fake.state().applied_count, 1);
+    drop(home);
+    assert_eq!(wait(client.put("key", "2")), Err(Error::Closed { outcome: Outcome::NotApplied }));
+}
+
+#[test]
+fn write_that_a_stalled_driver_has_taken_is_unknown() {
+    let ((_server, fake, builder), home) = (cluster(), runtime());
+    let client = home.block_on(builder.connect()).expect("connect");
+    fake.set_behavior(|_| Behavior::Ignore);
+    let options = CallOptions::new().timeout(Duration::from_secs(3));
+    let mut put = pin!(client.put_with("key", "1", &options));
+    assert!(put.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending());
+    // The driver takes calls in order.
+    home.block_on(client.stats()).expect("stats");
+    assert_eq!(stalled_outcome(wait(put)), Outcome::Unknown);
+}
+
+#[test]
+fn connect_names_a_missing_or_unfit_runtime() {
+    let (_server, _fake, builder) = cluster();
+    assert!(matches!(wait(builder.clone().connect()), Err(Error::Runtime(_))));
+    let new = tokio::runtime::Builder::new_current_thread;
+    for unfit in [new().enable_io().build(), new().enable_time().build()] {
+        let result = unfit.expect("create runtime").block_on(builder.clone().connect());
+        assert!(matches!(&result, Err(Error::Runtime(text)) if text.contains("enable_all")), "{result:?}");
+    }
+    let idle = runtime();
+    let _entered = idle.enter();
+    stalled_outcome(wait(builder.connect_timeout(SHORT).connect()));
+}
+
+#[test]
+fn any_executor_can_await_calls() {
+    let (server, _fake, builder) = cluster();
+    let client = server.block_on(builder.connect()).expect("connect");
+    wait(client.put("key", "1")).expect("put");
+    let error = wait(client.create_keyspace(&"x".repeat(20 << 20))).expect_err("the name is too long");
+    assert!(matches!(error, ringkv::AdminError::Refused(_)), "{error}");
+}
+
+#[test]
+fn blocking_client_works_inside_a_runtime() {
+    let (_server, _fake, builder) = cluster();
+    runtime().block_on(async {
+        let client = blocking::Client::connect(builder).expect("connect");
+        client.put("key", "1").expect("put");
+        let other = client.clone();
+        let found = std::thread::spawn(move || other.get("key")).join().expect("no panic");
+        assert_eq!(found.expect("get").as_deref(), Some(&b"1"[..]));
+    });
+}
+
+#[test]
+fn closed_port_is_named_with_its_reason() {
+    let builder = Client::builder().seeds(["127.0.0.1:1"]).connect_timeout(Duration::from_secs(2));
+    let error = blocking::Client::connect(builder).expect_err("the port is closed");
+    assert!(error.to_string().contains("127.0.0.1:1: Connection refused"), "{error}");
+}
+
+/// The name of a case, and the function that runs it.
+type Case<T> = (&'static str, fn(T));
+
+/// Runs each case on a thread, and checks that it returns.
+fn assert_all_return<T: Clone + Send + 'static>(input: &T, cases: &[Case<T>]) {
+    for &(name, case) in cases {
+        let ((sender, returned), input) = (mpsc::channel(), input.clone());
+        std::thread::spawn(move || {
+            case(input);
+            sender.send(())
+        });
+        assert_eq!(returned.recv_timeout(PATIENCE), Ok(()), "{name} hangs or panics");
+    }
+}
+
+/// Makes one call of each kind, if the client connects. The stores refuse them all, so each runs into its deadline.
+fn exercise(builder: Builder) {
+    let Ok(client) = blocking::Client::connect(builder) else { return };
+    let options = CallOptions::new().timeout(SHORT);
+    assert!(client.put_with("key", "1", &options).is_err() && client.get_with("key", &options).is_err());
+    // These calls have the builder's timeout, which may be too short for them.
+    let _ = (client.map(), client.stats());
+}
+
+#[test]
+fn extreme_settings_neither_hang_nor_panic() {
+    let (_server, fake, builder) = cluster();
+    fake.set_behavior(|_| Behavior::Reject(Status::Busy));
+    assert_all_return(
+        &builder,
+        &[
+            ("endless seeds", |b| assert!(blocking::Client::connect(b.seeds(repeat("db1:7400"))).is_err())),
+            ("empty seed", |b| exercise(b.seeds([""]))),
+            ("huge seed", |b| exercise(b.seeds(["x".repeat(1 << 20) + ":1"]))),
+            ("empty keyspace", |b| exercise(b.keyspace(""))),
+            ("huge keyspace", |b| exercise(b.keyspace("x".repeat(20 << 20)))),
+            ("no connect timeout", |b| exercise(b.connect_timeout(Duration::MAX))),
+            ("zero connect timeout", |b| exercise(b.connect_timeout(Duration::ZERO))),
+            ("no call timeout", |b| exercise(b.call_timeout(Duration::MAX))),
+            ("zero call timeout", |b| exercise(b.call_timeout(Duration::ZERO))),
+            ("no attempt timeout", |b| exercise(b.attempt_timeout(Duration::MAX))),
+            ("zero attempt timeout", |b| exercise(b.attempt_timeout(Duration::ZERO).connect_timeout(SHORT))),
+            ("zero connections", |b| exercise(b.connections(0))),
+            ("unlimited connections", |b| exercise(b.connections(usize::MAX))),
+            ("endless spin", |b| exercise(b.spin(Duration::MAX))),
+        ],
+    );
+}
+
+fn assert_too_large<T>(results: impl IntoIterator<Item = Result<T, Error>>, count: usize) {
+    assert!(results.into_iter().map(Result::err).eq(vec![Some(Error::CallSize); count]));
+}
+
+fn large() -> Bytes {
+    vec![0; 16 << 20].into()
+}
+
+#[test]
+fn extreme_arguments_neither_hang_nor_panic() {
+    let (_server, _fake, builder) = cluster();
+    assert_all_return(
+        &blocking::Client::connect(builder).expect("connect"),
+        &[
+            ("no timeout", |c| assert!(c.put_with("k", "", &CallOptions::new().timeout(Duration::MAX)).is_ok())),
+            ("zero timeout", |c| assert!(c.get_with("k", &CallOptions::new().timeout(Duration::ZERO)).is_err())),
+            ("no keys", |c| assert!(c.get_many([""; 0]).is_empty() && c.put_many([("", ""); 0]).is_empty())),
+            ("iterator that calls the client", |c| {
+                assert!(c.put_many(["a", "b"].map(|key| (key, "")).into_iter().inspect(|_| _ = c.get("k")))[1].is_ok());
+            }),
+            ("empty key", |c| assert!(c.delete("").is_err())),
+            ("huge key", |c| assert!(c.get_many([large()]).iter().all(|result| result.is_err()))),
+            ("endless keys", |c| assert_too_large(c.get_many(repeat("k")), 1)),
+            ("endless pairs", |c| assert_too_large(c.put_many(repeat(("k", "v"))), 1)),
+            ("too many keys", |c| assert_too_large(c.get_many((0..u64::MAX).map(u64::to_le_bytes)), 1)),
+            ("too many bytes", |c| assert_too_large(c.put_many(vec![("k", large()); 100]), 100)),
+            ("endless pairs without a size hint", |c| {
+                let value = large();
+                assert_too_large(c.put_many(from_fn(|| Some(("k", value.clone())))), 64);
+            }),
+            ("huge keyspace", |c| assert!(c.drop_keyspace(&"x".repeat(1 << 20)).is_err())),
+            ("unknown store", |c| {
+                let error = c.store_status(StoreId::new(u32::MAX, u16::MAX)).expect_err("there is no such store");
+                assert_eq!(error.failure().map(|failure| failure.cause), Some(Cause::NoSuchStore));
+            }),
+            ("huge index", |c| assert!(c.get_many(["k"]).get(usize::MAX).is_none())),
+            ("huge result count", |_| assert!(!MultiGetResults::failed(usize::MAX, &Error::CallSize).is_empty())),
+            ("statistics in the wrong order", |c| {
+                assert_eq!(ringkv::LatencyBreakdown::default().since(c.stats().expect("stats").stages).keys, 0);
+            }),
+        ],
+    );
+}

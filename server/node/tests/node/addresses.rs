@@ -1,0 +1,188 @@
+//! Tests of names, advertised addresses, port forwarding and address changes, with real processes and the real client.
+
+mod sandbox;
+
+use ringkv::blocking::Client;
+use ringkv_net::{Dialer, admin};
+use ringkv_wire::msg::admin::{Command, InitOptions};
+use sandbox::{Node, Sandbox, TIMEOUT, forward, listening_ports};
+use std::time::{Duration, Instant};
+
+const KEYS: usize = 40;
+
+fn connect(seed: &str) -> Client {
+    Client::connect(ringkv::Client::builder().seeds([seed]).connect_timeout(TIMEOUT).call_timeout(TIMEOUT)).unwrap()
+}
+
+fn put_all(client: &Client, prefix: &str) {
+    for n in 0..KEYS {
+        client.put(format!("{prefix}{n}"), n.to_string()).unwrap();
+    }
+}
+
+fn assert_all_present(client: &Client, prefix: &str) {
+    for n in 0..KEYS {
+        assert_eq!(client.get(format!("{prefix}{n}")).unwrap().as_deref(), Some(n.to_string().as_bytes()));
+    }
+}
+
+/// Waits until the map that a new client gets from `seed` has exactly the `expected` addresses.
+fn wait_for_addresses(seed: &str, expected: &[&str]) {
+    let start = Instant::now();
+    loop {
+        let map = connect(seed).map().unwrap();
+        if map.nodes.iter().map(|node| node.address.to_string()).eq(expected.iter().copied()) {
+            return;
+        }
+        assert!(start.elapsed() < TIMEOUT, "{:?}", map.nodes);
+        std::thread::sleep(Duration::from_millis(50));
+    }
+}
+
+/// Starts the node `n{id}` with 2 stores on `listen`. It advertises `advertise`.
+fn start_node(sandbox: &Sandbox, id: usize, listen: &str, advertise: &str, seeds: &str) -> Node {
+    let place = format!("--listen {listen} --advertise {advertise} --seeds {seeds}");
+    sandbox.start(&format!("n{id}"), &format!("--name n{id} --stores 2 --cores 1 --pin none {place}"))
+}
+
+fn start_nodes(sandbox: &Sandbox, listen: [&str; 3], advertise: [&str; 3], seeds: &str) -> Vec<Node> {
+    (0..3).map(|at| start_node(sandbox, at + 1, listen[at], advertise[at], seeds)).collect()
+}
+
+/// Founds a cluster of `nodes` nodes through `seed`.
+fn init(seed: &str, nodes: u32) {
+    let command = Command::Init(InitOptions { nodes: Some(nodes), shards: Some(8), ..InitOptions::default() });
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    let (dialer, seeds) = (Dialer::new(TIMEOUT), [seed.parse().unwrap()]);
+    runtime.block_on(admin::call(&dialer, &seeds, 1, command, TIMEOUT)).unwrap();
+}
+
+#[test]
+fn no_arguments_run_a_single_node() {
+    sandbox::run(|sandbox| {
+        let node = sandbox.start("single", "");
+        let client = connect("127.0.0.1:7400");
+        put_all(&client, "k");
+        node.wait_for_log(&format!("data in {}", node.dir.canonicalize().unwrap().join("ringkv-data").display()));
+    });
+}
+
+#[test]
+fn wildcard_listener_with_four_stores_serves_through_one_forwarded_port() {
+    sandbox::run(|sandbox| {
+        let args = "--listen 0.0.0.0:7400 --insecure --stores 4 --cores 1 --pin none";
+        sandbox.start("single", args).wait_for_log("pass --advertise");
+        for (advertise, is_forwarded) in [("127.0.0.5:7400", false), ("127.0.0.9:17400", true)] {
+            if is_forwarded {
+                forward(advertise, "127.0.0.1:7400");
+            }
+            let _node = sandbox.start("single", &format!("{args} --advertise {advertise}"));
+            wait_for_addresses(advertise, &[advertise]);
+            let client = connect(advertise);
+            put_all(&client, advertise);
+            assert_all_present(&client, "127.0.0.5:7400");
+            assert_eq!(listening_ports(), 1 + usize::from(is_forwarded));
+        }
+    });
+}
+
+#[test]
+fn cluster_works_with_one_forwarded_port_per_node() {
+    sandbox::run(|sandbox| {
+        let inside = ["127.0.0.1:7400", "127.0.0.2:7400", "127.0.0.3:7400"];
+        (1..).zip(inside).for_each(|(id, inside)| forward(&format!("127.0.0.9:1740{id}"), inside));
+        sandbox.set_hosts("127.0.0.9 gateway");
+        let outside = ["gateway:17401", "gateway:17402", "gateway:17403"];
+        let _nodes = start_nodes(sandbox, inside, outside, &outside.join(","));
+        init("gateway:17403", 3);
+        let client = connect("gateway:17402");
+        put_all(&client, "k");
+        assert_all_present(&client, "k");
+    });
+}
+
+#[test]
+fn clients_use_the_client_address() {
+    sandbox::run(|sandbox| {
+        // The name for other nodes does not resolve, as is usual outside a private network.
+        let _node = sandbox.start("single", "--stores 2 --advertise private:7400 --advertise-client 127.0.0.9:17400");
+        forward("127.0.0.9:17400", "127.0.0.1:7400");
+        put_all(&connect("127.0.0.9:17400"), "k");
+    });
+}
+
+#[test]
+fn all_addresses_change_while_one_seed_name_follows() {
+    sandbox::run(|sandbox| {
+        let old = ["127.0.0.1:7400", "127.0.0.2:7400", "127.0.0.3:7400"];
+        let new = ["127.0.0.11:7400", "127.0.0.12:7400", "127.0.0.13:7400"];
+        sandbox.set_hosts("127.0.0.1 seed");
+        let nodes = start_nodes(sandbox, old, old, "seed:7400");
+        init("seed:7400", 3);
+        let client = connect("seed:7400");
+        put_all(&client, "before");
+        nodes.iter().for_each(|node| node.wait_for_log("all stores are open"));
+        drop(nodes);
+        let _nodes = start_nodes(sandbox, new, new, "seed:7400");
+        sandbox.set_hosts("127.0.0.12 seed");
+        assert_all_present(&client, "before");
+        put_all(&client, "after");
+        wait_for_addresses("seed:7400", &new);
+    });
+}
+
+#[test]
+fn one_seed_name_may_stand_for_all_nodes() {
+    sandbox::run(|sandbox| {
+        let all = ["127.0.0.1:7400", "127.0.0.2:7400", "127.0.0.3:7400"];
+        sandbox.set_hosts("127.0.0.3 all\n127.0.0.2 all\n127.0.0.1 all");
+        let _nodes = start_nodes(sandbox, all, all, "all:7400");
+        init("all:7400", 3);
+        put_all(&connect("all:7400"), "k");
+    });
+}
+
+#[test]
+fn loopback_node_with_a_remote_seed_is_told_its_mistake() {
+    sandbox::run(|sandbox| {
+        // The sandbox has no route to this address, so no packet is sent.
+        let node = sandbox.start("n1", "--seeds 192.0.2.1:7400");
+        node.wait_for_log("cannot join a cluster: this node advertises the loopback address 127.0.0.1:7400");
+    });
+}
+
+#[test]
+fn named_nodes_restart_with_swapped_ip_addresses() {
+    sandbox::run(|sandbox| {
+        let names = ["db1:7400", "db2:7400", "db3:7400"];
+        sandbox.set_hosts("127.0.0.1 db1\n127.0.0.2 db2\n127.0.0.3 db3");
+        let nodes = start_nodes(sandbox, ["127.0.0.1:7400", "127.0.0.2:7400", "127.0.0.3:7400"], names, "db1:7400");
+        init("db1:7400", 3);
+        let client = connect("db1:7400");
+        put_all(&client, "before");
+        nodes.iter().for_each(|node| node.wait_for_log("all stores are open"));
+        drop(nodes);
+        let nodes = start_nodes(sandbox, ["127.0.0.2:7400", "127.0.0.3:7400", "127.0.0.1:7400"], names, "db1:7400");
+        // Until the records change, every name leads to another node.
+        nodes.iter().for_each(|node| node.wait_for_log("that address leads to another node"));
+        sandbox.set_hosts("127.0.0.2 db1\n127.0.0.3 db2\n127.0.0.1 db3");
+        assert_all_present(&client, "before");
+        put_all(&client, "after");
+    });
+}
+
+#[test]
+fn names_that_do_not_resolve_at_boot_are_retried() {
+    sandbox::run(|sandbox| {
+        let start = |id| start_node(sandbox, id, &format!("127.0.0.{id}:7400"), &format!("db{id}:7400"), "db1:7400");
+        let nodes = [1, 2].map(start);
+        let patient = std::thread::spawn(|| connect("db2:7400"));
+        nodes.iter().for_each(|node| node.wait_for_log("seed db1:7400 is unreachable (cannot resolve the name"));
+        let hasty = ringkv::Client::builder().seeds(["db2:7400"]).connect_timeout(Duration::from_secs(2));
+        let error = Client::connect(hasty).unwrap_err().to_string();
+        assert!(error.contains("db2:7400: cannot resolve the name"), "{error}");
+        sandbox.set_hosts("127.0.0.1 db1\n127.0.0.2 db2");
+        init("db2:7400", 2);
+        put_all(&patient.join().unwrap(), "k");
+    });
+}

@@ -1,0 +1,178 @@
+//! Tests on real processes of key and value size limits, invalid frames, and SSTable corruption.
+
+use super::memory::{incompressible, status_number};
+use super::nodes::{Cluster, ClusterSpec, eventually};
+use super::raw::{RawClient, decode_read};
+use ringkv_wire::frame::{self, Kind};
+use ringkv_wire::hello::{HELLO_BYTES, HandshakeStatus, Hello};
+use ringkv_wire::ids::StoreId;
+use ringkv_wire::limits::{FRAME_BYTES_MAX, KEY_BYTES_MAX, VALUE_BYTES_MAX, VERSION};
+use ringkv_wire::msg::client::{ReadResult, decode_write_reply};
+use ringkv_wire::status::Status;
+use ringkv_wire::value::Value;
+use std::io::{Read, Write};
+use std::net::TcpStream;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+const STORE: StoreId = StoreId::new(1, 0);
+
+fn one_node(store: &'static str) -> Cluster {
+    Cluster::start(ClusterSpec { nodes: 1, replicas: 1, shards: 1, store, ..ClusterSpec::default() })
+}
+
+#[test]
+fn key_and_value_size_limits_are_enforced() {
+    let cluster = Cluster::start(ClusterSpec { store: "", ..ClusterSpec::default() });
+    let mut raw_client = RawClient::new(&cluster);
+    let long: Vec<u8> = (0..KEY_BYTES_MAX).map(|n| n as u8).collect();
+    let large: Vec<u8> = (0..VALUE_BYTES_MAX).map(|n| (n * 7) as u8).collect();
+    let pairs: [(&[u8], &[u8]); 4] = [(&[0], &[]), (&[0xff; 300], &[0; 1]), (&long, b"v"), (b"large", &large)];
+    for (key, value) in pairs {
+        raw_client.put(key, value, None);
+    }
+    for (key, value) in pairs {
+        assert!(raw_client.get(key, None).as_deref() == Some(value), "a key of {} bytes", key.len());
+    }
+    // Build an empty key from a valid request: zero the key length and remove the key's only byte.
+    let leader = raw_client.leader(b"k", None);
+    let mut empty = raw_client.read_body(b"k");
+    let length = empty.len() - 3;
+    empty[length..length + 2].fill(0);
+    empty.pop();
+    assert_eq!(rejection_status(&mut raw_client, leader, Kind::Read, &empty), Status::Malformed);
+    // Build a value that is one byte too long by patching the length field of a valid request.
+    let mut body = raw_client.write_body(b"k", b"value");
+    let length = body.len() - b"value".len() - 1 - 8;
+    body[length..length + 4].copy_from_slice(&(VALUE_BYTES_MAX as u32 + 1).to_le_bytes());
+    assert_eq!(rejection_status(&mut raw_client, leader, Kind::Write, &body), Status::Malformed);
+}
+
+fn rejection_status(raw_client: &mut RawClient, store: StoreId, kind: Kind, body: &[u8]) -> Status {
+    let message = raw_client.request_to(store, kind, body).unwrap();
+    assert!(matches!(message.kind, Kind::Refused | Kind::WriteReply));
+    decode_write_reply(message.body).unwrap()[0].0.status
+}
+
+#[test]
+fn invalid_frames_close_the_connection() {
+    let mut cluster = one_node("");
+    let mut raw_client = RawClient::new(&cluster);
+    raw_client.put(b"key", b"value", None);
+    let address = cluster.address(1);
+    let mut newer = Hello::client(Default::default(), STORE);
+    newer.versions = (VERSION + 1, VERSION + 9);
+    let mut stream = TcpStream::connect(address).unwrap();
+    stream.write_all(&newer.encode()).unwrap();
+    let mut reply = [0; HELLO_BYTES];
+    stream.read_exact(&mut reply).unwrap();
+    let reply = Hello::decode(&reply).unwrap();
+    assert_eq!((reply.status, reply.versions), (HandshakeStatus::UnsupportedVersion, ringkv_wire::protocol::SUPPORTED));
+    assert_eq!(bytes_until_close(stream), 0);
+    cluster.wait_for_log(1, &format!("the peer uses protocol version {}", VERSION + 9));
+    let mut valid = Vec::new();
+    frame::encode(Kind::Read, 1, &raw_client.read_body(b"key"), &mut valid);
+    for (what, at, bytes) in [
+        ("version", 4, &[9u8][..]),
+        ("frame length", 8, &(FRAME_BYTES_MAX as u32).to_le_bytes()),
+        ("message length", 12, &u32::MAX.to_le_bytes()),
+        ("kind", 5, &[99]),
+        ("flags", 6, &[0x80]),
+    ] {
+        let mut wrong = valid.clone();
+        wrong[at..at + bytes.len()].copy_from_slice(bytes);
+        let crc = ringkv_wire::checksum(&wrong[..28]);
+        wrong[28..32].copy_from_slice(&crc.to_le_bytes());
+        let mut raw = raw_client.connect(STORE).unwrap();
+        raw.stream.write_all(&wrong).unwrap();
+        assert_eq!(bytes_until_close(raw.stream), 0, "{what}");
+    }
+    let mut truncated = raw_client.connect(STORE).unwrap();
+    truncated.stream.write_all(&valid[..valid.len() - 1]).unwrap();
+    truncated.stream.shutdown(std::net::Shutdown::Write).unwrap();
+    assert_eq!(bytes_until_close(truncated.stream), 0, "a truncated frame must get no reply");
+    assert_eq!(raw_client.get(b"key", None).as_deref(), Some(&b"value"[..]));
+    assert!(cluster.alive(1));
+}
+
+/// Returns the number of bytes received until the remote end closes.
+fn bytes_until_close(mut stream: TcpStream) -> usize {
+    stream.set_read_timeout(Some(Duration::from_secs(20))).unwrap();
+    let mut rest = Vec::new();
+    let _ = stream.read_to_end(&mut rest);
+    rest.len()
+}
+
+fn tables(dir: &Path) -> Vec<PathBuf> {
+    let Ok(found) = std::fs::read_dir(dir.join("store-0000/tables")) else { return Vec::new() };
+    found.map(|entry| entry.unwrap().path()).filter(|path| path.extension().is_some_and(|e| e == "sst")).collect()
+}
+
+#[test]
+fn node_serves_more_tables_than_it_has_descriptors() {
+    const OPEN_FILES: u32 = 64;
+    let store = "memtable_mib = 1\nsegment_mib = 4";
+    let mut cluster = Cluster::plan(ClusterSpec { nodes: 1, replicas: 1, shards: 64, store, ..ClusterSpec::default() });
+    cluster.open_files = Some(OPEN_FILES);
+    cluster.boot(1);
+    cluster.init();
+    let (client, mut count) = (cluster.client(), 0);
+    let value = |n: usize| format!("{n:08}").repeat(500).into_bytes();
+    while tables(&cluster.data_dir(1)).len() <= OPEN_FILES as usize {
+        let results = client.put_many((count..count + 50).map(|n| (format!("k{n}"), value(n))));
+        assert!(results.iter().all(Result::is_ok), "{results:?}");
+        count += 50;
+    }
+    for io_backend in ["epoll", "auto"] {
+        cluster.kill(1);
+        cluster.boot_with(1, &["--io-backend", io_backend]);
+        let client = cluster.client();
+        for n in (0..count).step_by(3) {
+            assert!(client.get(format!("k{n}")).unwrap().as_deref() == Some(&value(n)[..]), "k{n}");
+        }
+        client.put("after", "restart").unwrap();
+    }
+}
+
+#[test]
+fn corrupt_table_returns_errors_never_wrong_data() {
+    let mut cluster = one_node("memtable_mib = 1");
+    let value = |n: usize| incompressible(n, 2_000);
+    let (client, count, damaged) = (cluster.client(), 2_000, 54);
+    for first in (0..count).step_by(100) {
+        let results = client.put_many((first..first + 100).map(|n| (format!("k{n}"), value(n))));
+        assert!(results.iter().all(Result::is_ok), "{results:?}");
+    }
+    // The first flush covers the first batch.
+    eventually(|| if status_number(&cluster, 1, "/engine/table_bytes") > 500_000 { Ok(()) } else { Err("no flush") });
+    // A stopped node runs no compaction, and has no cached copy of the block after its restart.
+    cluster.kill(1);
+    for path in tables(&cluster.data_dir(1)) {
+        let (mut bytes, pattern) = (std::fs::read(&path).unwrap(), value(damaged));
+        if let Some(at) = bytes.windows(32).position(|window| window == &pattern[..32]) {
+            bytes[at] ^= 0x10;
+            std::fs::write(&path, bytes).unwrap();
+        }
+    }
+    cluster.boot(1);
+    let mut raw_client = eventually(|| cluster.status(1).map(|_| RawClient::new(&cluster)).ok_or("no status"));
+    raw_client.put(b"open", b"again", None);
+    let (mut unreadable, mut correct) = (0, 0);
+    for n in (0..count).rev().step_by(5) {
+        let body = raw_client.read_body(format!("k{n}").as_bytes());
+        let message = raw_client.request_to(STORE, Kind::Read, &body).unwrap();
+        match &decode_read(message).expect("the read was rejected").1[0] {
+            ReadResult::Unreadable => unreadable += 1,
+            ReadResult::Found(Value { value: found, .. }) => {
+                assert!(found[..] == value(n)[..], "k{n}: wrong data");
+                correct += 1;
+            }
+            other => panic!("k{n}: {other:?}"),
+        }
+    }
+    assert!(unreadable > 0 && correct > 0, "{unreadable} unreadable, {correct} correct");
+    assert!(cluster.alive(1));
+    cluster.wait_for_log(1, "corrupt at offset");
+    raw_client.put(b"still", b"here", None);
+    assert_eq!(raw_client.get(b"still", None).as_deref(), Some(&b"here"[..]));
+}

@@ -1,0 +1,324 @@
+//! Harness for the host tests: an echo store and a blocking client.
+
+use bytes::Bytes;
+use kvnode::host::core_thread::{ConnLimits, CoreConfig, CoreMessage, RunningStore, StoreExit, StoreFactory};
+use kvnode::host::dial::CoreDialer;
+use kvnode::host::listener::{HELLO_TIMEOUT, accept_loop};
+use kvnode::host::mailbox::Mailbox;
+use kvnode::host::{self, HostKind};
+use ringkv_net::Dialer;
+use ringkv_shard::host::{ConnId, Host, NetEvent};
+use ringkv_wire::frame::{self, Decoder, Kind, Message};
+use ringkv_wire::hello::{ANY_STORE, HELLO_BYTES, HandshakeStatus, Hello, Role};
+use ringkv_wire::ids::{ClientId, StoreId};
+use std::cell::Cell;
+use std::collections::BTreeMap;
+use std::io::{Read, Write};
+use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::rc::Rc;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::thread::JoinHandle;
+use std::time::Duration;
+
+/// Returns the hosts that work on this machine.
+pub fn available_hosts() -> Vec<HostKind> {
+    let mut kinds = vec![HostKind::Epoll];
+    match kvnode::boot::probe::probe_uring() {
+        Ok(()) => kinds.push(HostKind::Glommio),
+        Err(e) => eprintln!("skipping the glommio host: {e}"),
+    }
+    kinds
+}
+
+/// Counters that a test store updates and a test reads.
+#[derive(Default)]
+pub struct Counters {
+    pub opened: AtomicU64,
+    pub closed: AtomicU64,
+    /// The largest send backlog of any connection, in bytes.
+    pub backlog: AtomicU64,
+}
+
+/// A test store that replies to each frame according to its kind:
+///
+/// - `Read`: echoes the body.
+/// - `Write`: replies with as many bytes as the `u32` in the body specifies.
+/// - `Status`: replies like `Write`, then closes the connection.
+/// - `Map`: dials the address that the body contains as text.
+#[derive(Clone, Default)]
+pub struct Echo(pub Arc<Counters>);
+
+impl StoreFactory for Echo {
+    fn build<H: Host>(&self, host: H, store: u16) -> RunningStore {
+        let stopped = Rc::new(Cell::new(false));
+        let (counters, stop) = (self.0.clone(), stopped.clone());
+        let waker = host.clone();
+        RunningStore {
+            measure: Box::new(|| None),
+            run: Box::pin(async move {
+                serve(host, store, counters, stopped).await;
+                Ok(())
+            }),
+            stop: Box::new(move || {
+                stop.set(true);
+                waker.wake();
+            }),
+        }
+    }
+}
+
+async fn serve<H: Host>(host: H, store: u16, counters: Arc<Counters>, stopped: Rc<Cell<bool>>) {
+    let mut decoders: BTreeMap<ConnId, Decoder> = BTreeMap::new();
+    let mut events = Vec::new();
+    while !stopped.get() {
+        host.wait(host.now().boot_ns + 1_000_000_000).await;
+        host.take_events(&mut events);
+        for event in events.drain(..) {
+            match event {
+                NetEvent::Opened { conn, hello, inbound } => {
+                    counters.opened.fetch_add(1, Ordering::SeqCst);
+                    decoders.insert(conn, Decoder::new(32 << 20));
+                    if inbound {
+                        let from = StoreId::new(7, store);
+                        let reply = Hello { status: HandshakeStatus::Accepted, from, target: hello.from, ..hello };
+                        host.send(conn, Bytes::copy_from_slice(&reply.encode()));
+                    }
+                }
+                NetEvent::Received { conn, bytes } => {
+                    let Some(decoder) = decoders.get_mut(&conn) else { continue };
+                    decoder.feed(&bytes);
+                    loop {
+                        match decoder.next() {
+                            Ok(Some(message)) => send_reply(&host, conn, message),
+                            Ok(None) => break,
+                            Err(_) => {
+                                host.close(conn);
+                                break;
+                            }
+                        }
+                    }
+                    counters.backlog.fetch_max(host.backlog_bytes(conn) as u64, Ordering::SeqCst);
+                }
+                NetEvent::Closed { conn } => {
+                    counters.closed.fetch_add(1, Ordering::SeqCst);
+                    decoders.remove(&conn);
+                }
+            }
+        }
+    }
+}
+
+fn send_reply<H: Host>(host: &H, conn: ConnId, message: Message) {
+    let number = || u32::from_le_bytes(message.body[..4].try_into().unwrap()) as usize;
+    let (kind, body) = match message.kind {
+        Kind::Read => (Kind::ReadReply, message.body.to_vec()),
+        Kind::Write => (Kind::WriteReply, vec![7; number()]),
+        Kind::Status => (Kind::StatusReply, vec![8; number()]),
+        Kind::Map => {
+            let to = std::str::from_utf8(&message.body).unwrap().parse().unwrap();
+            let dialled = host.connect(&to, hello(Role::Store));
+            (Kind::MapReply, dialled.0.to_le_bytes().to_vec())
+        }
+        other => panic!("the echo store does not handle {other:?}"),
+    };
+    let mut out = Vec::new();
+    frame::encode(kind, message.id, &body, &mut out);
+    host.send(conn, out.into());
+    if message.kind == Kind::Status {
+        host.close(conn);
+    }
+}
+
+/// A running core thread with test stores. A second thread accepts and dials for it, with one port per store.
+pub struct TestCore {
+    pub counters: Arc<Counters>,
+    pub addresses: Vec<SocketAddr>,
+    pub mailbox: Mailbox<CoreMessage>,
+    thread: Option<JoinHandle<()>>,
+    _stop_listeners: tokio::sync::oneshot::Sender<()>,
+    _dir: tempfile::TempDir,
+    _exit_rx: tokio::sync::mpsc::UnboundedReceiver<StoreExit>,
+}
+
+impl TestCore {
+    pub fn start(kind: HostKind, stores: u16, limits: ConnLimits) -> TestCore {
+        let echo = Echo::default();
+        TestCore::with_factory(kind, stores, limits, echo.0.clone(), echo)
+    }
+
+    /// Starts a core with stores from `factory`, which report to `counters`.
+    pub fn with_factory<T: StoreFactory>(
+        kind: HostKind,
+        stores: u16,
+        limits: ConnLimits,
+        counters: Arc<Counters>,
+        factory: T,
+    ) -> TestCore {
+        let dir = tempfile::tempdir().unwrap();
+        let mut listeners = Vec::new();
+        let mut addresses = Vec::new();
+        for store in 0..stores {
+            let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+            listener.set_nonblocking(true).unwrap();
+            addresses.push(listener.local_addr().unwrap());
+            listeners.push((store, listener));
+        }
+        let mailbox = Mailbox::default();
+        let (dialer, stop_listeners) = start_listeners(listeners, limits, mailbox.clone());
+        let core = CoreConfig {
+            number: 0,
+            cpu: None,
+            spin: Duration::ZERO,
+            data_dir: dir.path().to_owned(),
+            stores: (0..stores).collect(),
+            dialer,
+            mailbox: mailbox.clone(),
+            limits,
+            memlock_bytes: 1 << 20,
+        };
+        let (exit_tx, ended) = tokio::sync::mpsc::unbounded_channel();
+        let thread = host::start(kind, core, factory, exit_tx).unwrap();
+        TestCore {
+            counters,
+            addresses,
+            mailbox,
+            thread: Some(thread),
+            _stop_listeners: stop_listeners,
+            _dir: dir,
+            _exit_rx: ended,
+        }
+    }
+
+    pub fn wait_closed(&self, n: u64) {
+        wait_until(|| self.counters.closed.load(Ordering::SeqCst) >= n);
+    }
+}
+
+/// Starts the thread that stands in for a node's main thread. It runs until the returned sender is dropped.
+fn start_listeners(
+    listeners: Vec<(u16, TcpListener)>,
+    limits: ConnLimits,
+    mailbox: Mailbox<CoreMessage>,
+) -> (CoreDialer, tokio::sync::oneshot::Sender<()>) {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    let dialer = CoreDialer::new(Dialer::new(HELLO_TIMEOUT), runtime.handle().clone(), mailbox.clone());
+    let (stop, stopped) = tokio::sync::oneshot::channel();
+    let serve = async move {
+        for (store, listener) in listeners {
+            let (listener, mailbox) = (tokio::net::TcpListener::from_std(listener).unwrap(), mailbox.clone());
+            tokio::task::spawn_local(accept_loop(
+                listener,
+                limits.handshakes_max,
+                None,
+                move |stream, transport, hello| {
+                    let connection = kvnode::host::handover::Handover::new(stream, transport).unwrap();
+                    mailbox.post(CoreMessage::Adopt { store, connection, hello });
+                },
+                async |_, _| {},
+            ));
+        }
+        let _ = stopped.await;
+    };
+    std::thread::spawn(move || tokio::task::LocalSet::new().block_on(&runtime, serve));
+    (dialer, stop)
+}
+
+impl Drop for TestCore {
+    fn drop(&mut self) {
+        self.mailbox.post(CoreMessage::Shutdown);
+        let ended = self.thread.take().map(JoinHandle::join);
+        if !std::thread::panicking() {
+            ended.unwrap().unwrap();
+        }
+    }
+}
+
+/// Polls `done` until it returns true. Panics after 20 s.
+pub fn wait_until(mut done: impl FnMut() -> bool) {
+    for _ in 0..2000 {
+        if done() {
+            return;
+        }
+        std::thread::sleep(Duration::from_millis(10));
+    }
+    panic!("condition not met within 20 s");
+}
+
+/// Returns an initial hello with `role`.
+pub fn hello(role: Role) -> Hello {
+    Hello { role, ..Hello::client(ClientId([9; 16]), StoreId::new(0, ANY_STORE)) }
+}
+
+/// A blocking client.
+pub struct Client {
+    pub socket: TcpStream,
+    decoder: Decoder,
+}
+
+impl Client {
+    /// Connects without sending a hello.
+    pub fn without_hello(to: SocketAddr) -> Client {
+        let socket = TcpStream::connect(to).unwrap();
+        socket.set_read_timeout(Some(Duration::from_secs(20))).unwrap();
+        socket.set_nodelay(true).unwrap();
+        Client { socket, decoder: Decoder::new(32 << 20) }
+    }
+
+    /// Connects, sends a hello and returns the reply.
+    pub fn handshake(to: SocketAddr, role: Role) -> (Client, Hello) {
+        let mut client = Client::without_hello(to);
+        client.socket.write_all(&hello(role).encode()).unwrap();
+        let reply = client.read_hello();
+        (client, reply)
+    }
+
+    /// Connects as a client and asserts that the handshake is accepted.
+    pub fn connect(to: SocketAddr) -> Client {
+        let (client, reply) = Client::handshake(to, Role::Client);
+        assert_eq!(reply.status, HandshakeStatus::Accepted);
+        client
+    }
+
+    pub fn read_hello(&mut self) -> Hello {
+        let mut bytes = [0; HELLO_BYTES];
+        self.socket.read_exact(&mut bytes).unwrap();
+        Hello::decode(&bytes).unwrap()
+    }
+
+    pub fn send(&mut self, kind: Kind, id: u64, body: &[u8]) -> std::io::Result<()> {
+        let mut out = Vec::new();
+        frame::encode(kind, id, body, &mut out);
+        self.socket.write_all(&out)
+    }
+
+    /// Returns the next message, or `None` at EOF.
+    pub fn receive(&mut self) -> Option<Message> {
+        let mut chunk = vec![0; 64 << 10];
+        loop {
+            if let Some(message) = self.decoder.next().unwrap() {
+                return Some(message);
+            }
+            match self.socket.read(&mut chunk) {
+                Ok(0) => return None,
+                Ok(n) => self.decoder.feed(&chunk[..n]),
+                // The process was stopped and resumed by a signal.
+                Err(e) if e.kind() == std::io::ErrorKind::Interrupted => {}
+                Err(e) => panic!("expected a message or a clean close: {e}"),
+            }
+        }
+    }
+
+    pub fn echo(&mut self, id: u64, body: &[u8]) {
+        self.send(Kind::Read, id, body).unwrap();
+        let reply = self.receive().unwrap();
+        assert_eq!((reply.kind, reply.id, &reply.body[..]), (Kind::ReadReply, id, body));
+    }
+
+    /// Returns whether the remote end has closed or reset the connection.
+    pub fn is_closed(&mut self) -> bool {
+        matches!(self.socket.read(&mut [0; 64]), Ok(0))
+            || matches!(self.socket.take_error(), Ok(Some(_)))
+            || self.socket.write_all(&[0; 64]).is_err()
+    }
+}

@@ -1,0 +1,51 @@
+//! Tests that administration reaches a node whose connections are used up, and that clients learn why they do not.
+
+use super::harness::{Node, NodeEnv, handshake};
+use ringkv_net::{Dialer, admin};
+use ringkv_wire::hello::HandshakeStatus;
+use ringkv_wire::ids::{ClusterId, StoreId};
+use ringkv_wire::msg::admin::Command;
+use std::net::TcpStream;
+use std::time::{Duration, Instant};
+
+const STORE: StoreId = StoreId::new(1, 0);
+const PATIENCE: Duration = Duration::from_secs(60);
+
+/// Repeats `attempt` until it succeeds. A slow machine may make single attempts time out.
+fn eventually<T, E: std::fmt::Display>(mut attempt: impl FnMut() -> Result<T, E>) -> T {
+    let start = Instant::now();
+    loop {
+        match attempt() {
+            Ok(value) => return value,
+            Err(error) => assert!(start.elapsed() < PATIENCE, "{error}"),
+        }
+        std::thread::sleep(Duration::from_millis(20));
+    }
+}
+
+#[test]
+fn administration_gets_in_when_clients_and_idle_sockets_have_used_up_the_connections() {
+    let env = NodeEnv::new(1);
+    let _node = Node::start_with_fd_limit(&env, 256);
+    let mut held = Vec::new();
+    // Accepted and rejected clients both keep their sockets.
+    eventually(|| {
+        held.extend((0..300).filter_map(|_| handshake(env.address(), STORE)));
+        held.last().filter(|(_, reply)| reply.status == HandshakeStatus::Busy).map(drop).ok_or("the node has room")
+    });
+    let _idle: Vec<_> = (0..100).filter_map(|_| TcpStream::connect(env.address()).ok()).collect();
+
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    let (dialer, address, any) = (Dialer::new(PATIENCE), env.address().into(), ClusterId::default());
+    eventually(|| runtime.block_on(admin::fetch_map(&dialer, &address, any)));
+    eventually(|| runtime.block_on(admin::fetch_status(&dialer, &address, any, STORE)));
+    runtime.block_on(admin::call(&dialer, &[address], 1, Command::Plan(Vec::new()), PATIENCE)).unwrap();
+
+    let builder = ringkv::Client::builder().seeds([env.address()]).connect_timeout(Duration::from_millis(500));
+    eventually(|| match ringkv::blocking::Client::connect(builder.clone()) {
+        Err(error) if error.to_string().contains(&format!("{}: the node has too many clients", env.address())) => {
+            Ok(())
+        }
+        other => Err(format!("{other:?}")),
+    });
+}

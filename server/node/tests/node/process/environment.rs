@@ -1,0 +1,132 @@
+//! Tests of a hostile environment: files that vanish, signals, limits, wrong directories and the umask.
+
+use super::harness::{IO_BACKENDS, Node, NodeEnv};
+use ringkv::blocking::Client;
+use rustix::process::Signal;
+use std::fs::{self, Permissions};
+use std::os::unix::fs::PermissionsExt;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+pub fn connect(env: &NodeEnv) -> Client {
+    let builder = ringkv::Client::builder().seeds([env.address().to_string()]);
+    Client::connect(builder.call_timeout(Duration::from_secs(60))).unwrap()
+}
+
+/// Starts a node with small WAL segments.
+fn spawn(env: &NodeEnv, setup: &str, io_backend: &str) -> Node {
+    let file = env.data_dir().with_file_name("node.toml");
+    fs::write(&file, "[store]\nsegment_mib = 4\n").unwrap();
+    Node::spawn_in_shell(env, setup, &["--io-backend", io_backend, "--config", file.to_str().unwrap()])
+}
+
+/// Returns `dir` and everything below it.
+fn walk(dir: &Path) -> Vec<PathBuf> {
+    let below = fs::read_dir(dir).into_iter().flatten().flatten().flat_map(|entry| walk(&entry.path()));
+    std::iter::once(dir.to_owned()).chain(below).collect()
+}
+
+fn rename_away(path: &Path) {
+    fs::rename(path, path.with_extension("away")).unwrap();
+}
+
+fn first_segment(dir: &Path) -> PathBuf {
+    walk(&dir.join("store-0000/log")).into_iter().skip(1).min().unwrap()
+}
+
+fn assert_stops(node: Node, what: &str) {
+    let (code, log) = node.wait();
+    let last = log.lines().last().unwrap_or_default();
+    assert!(code == 3 && last.contains("was deleted, renamed or replaced"), "{what}: {code}: {log}");
+}
+
+#[test]
+fn no_write_is_acknowledged_after_its_wal_segment_is_displaced() {
+    type Change = fn(&Path);
+    let changes: [(&str, Change); 4] = [
+        ("deleted directory", |dir| while fs::remove_dir_all(dir).is_err() {}),
+        ("renamed directory", rename_away),
+        ("deleted segment", |dir| fs::remove_file(first_segment(dir)).unwrap()),
+        ("replaced segment", |dir| {
+            fs::copy(first_segment(dir), dir.join("copy")).unwrap();
+            fs::rename(dir.join("copy"), first_segment(dir)).unwrap();
+        }),
+    ];
+    for ((what, change), io_backend) in changes.into_iter().zip(IO_BACKENDS.into_iter().cycle()) {
+        let env = NodeEnv::new(1);
+        let node = spawn(&env, ":", io_backend).wait_ready(&env);
+        let client = connect(&env);
+        client.put("before", "value").unwrap();
+        change(&env.data_dir());
+        let options = ringkv::CallOptions::new().timeout(Duration::from_secs(1));
+        assert!(client.put_with("after", "value", &options).is_err(), "{what}");
+        assert_stops(node, what);
+    }
+}
+
+#[test]
+fn idle_node_stops_when_one_of_its_files_is_displaced() {
+    for name in ["LOCK", "identity", "store-0001", "store-0000/log", "store-0000/tables", "store-0000/CURRENT"] {
+        let env = NodeEnv::new(2);
+        let node = spawn(&env, ":", "epoll").wait_ready(&env);
+        rename_away(&env.data_dir().join(name));
+        assert_stops(node, name);
+    }
+}
+
+#[test]
+fn node_that_waits_for_a_cluster_stops_when_its_directory_is_deleted() {
+    let env = NodeEnv::new(1);
+    let node = Node::spawn(&env, &["--seeds", &env.address().to_string()]);
+    node.wait_for_log("waiting for a cluster");
+    fs::remove_dir_all(env.data_dir()).unwrap();
+    assert_stops(node, "waiting");
+}
+
+#[test]
+fn hangup_and_user_signals_are_logged_and_survived() {
+    let env = NodeEnv::new(1);
+    let node = spawn(&env, ":", "auto").wait_ready(&env);
+    [Signal::PIPE, Signal::XFSZ].into_iter().for_each(|signal| node.signal(signal));
+    for (signal, name) in [(Signal::HUP, "SIGHUP"), (Signal::USR1, "SIGUSR1"), (Signal::USR2, "SIGUSR2")] {
+        node.signal(signal);
+        node.wait_for_log(&format!("ignored {name}"));
+    }
+    connect(&env).put("key", "value").unwrap();
+    assert_eq!(node.terminate().0, 0);
+}
+
+#[test]
+fn file_size_limit_is_reported_with_its_remedy() {
+    for io_backend in IO_BACKENDS {
+        let (code, log) = spawn(&NodeEnv::new(1), "ulimit -f 1024", io_backend).wait();
+        assert!(code == 1 && log.contains("ulimit -f"), "{code}: {log}");
+    }
+}
+
+#[test]
+fn directory_with_other_data_is_refused_and_unchanged() {
+    let env = NodeEnv::new(1);
+    fs::create_dir_all(env.data_dir().join("lost+found")).unwrap();
+    fs::write(env.data_dir().join("CURRENT"), "of another database").unwrap();
+    let (code, log) = Node::spawn(&env, &[]).wait();
+    assert!(code == 3 && log.contains("holds `CURRENT`"), "{code}: {log}");
+    assert_eq!(walk(&env.data_dir()).len(), 3);
+    fs::rename(env.data_dir().join("CURRENT"), env.data_dir().join("node.log")).unwrap();
+    assert_eq!(spawn(&env, ":", "epoll").wait_ready(&env).terminate().0, 0);
+}
+
+#[test]
+fn files_are_private_whatever_the_umask_and_become_private_again() {
+    for (umask, io_backend) in ["umask 0", "umask 277"].into_iter().zip(IO_BACKENDS) {
+        let env = NodeEnv::new(1);
+        for _ in 0..2 {
+            spawn(&env, umask, io_backend).wait_ready(&env).terminate();
+            for path in walk(&env.data_dir()) {
+                let mode = fs::metadata(&path).unwrap().permissions().mode() & 0o777;
+                assert_eq!(mode, if path.is_dir() { 0o700 } else { 0o600 }, "{}", path.display());
+                fs::set_permissions(&path, Permissions::from_mode(mode | 0o055)).unwrap();
+            }
+        }
+    }
+}

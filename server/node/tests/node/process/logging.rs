@@ -1,0 +1,131 @@
+//! Tests of the log: blocked and closed streams, the rate limit, the formats and the levels.
+
+use super::environment::connect;
+use super::harness::{IO_BACKENDS, Node, NodeEnv, handshake};
+use ringkv_wire::frame::{self, Decoder, Kind};
+use ringkv_wire::hello::Hello;
+use ringkv_wire::ids::{ClusterId, StoreId};
+use ringkv_wire::msg::client::STATUS_HEADER_BYTES;
+use rustix::fs::{Mode, OFlags};
+use std::fs::File;
+use std::io::{BufRead, BufReader, Read, Write};
+use std::net::TcpStream;
+
+/// Starts a node whose standard error is a full pipe, and returns it with the pipe.
+fn start_with_full_pipe(env: &NodeEnv, setup: &str, args: &[&str]) -> (Node, File) {
+    let path = env.data_dir().with_file_name("pipe");
+    rustix::fs::mkfifoat(rustix::fs::CWD, &path, Mode::RWXU).unwrap();
+    let mut pipe =
+        File::from(rustix::fs::open(&path, OFlags::RDWR | OFlags::NONBLOCK | OFlags::CLOEXEC, Mode::empty()).unwrap());
+    while pipe.write(&[b'\n'; 4096]).is_ok() {}
+    rustix::fs::fcntl_setfl(&pipe, OFlags::empty()).unwrap();
+    (Node::spawn_in_shell(env, &format!("{setup} exec 2>{}", path.display()), args).wait_ready(env), pipe)
+}
+
+/// Sends `bytes` on a new connection, and waits until the node closes it.
+fn send(env: &NodeEnv, bytes: &[u8]) {
+    let mut socket = TcpStream::connect(env.address()).unwrap();
+    socket.write_all(bytes).unwrap();
+    let _ = socket.read_to_end(&mut Vec::new());
+}
+
+fn hello_of_another_cluster() -> Vec<u8> {
+    Hello { cluster: ClusterId([7; 16]), ..Hello::client(Default::default(), StoreId::new(1, 0)) }.encode().to_vec()
+}
+
+fn dropped_lines(env: &NodeEnv) -> u64 {
+    let mut socket =
+        std::iter::repeat_with(|| handshake(env.address(), StoreId::new(1, 0))).flatten().next().unwrap().0;
+    socket.set_read_timeout(None).unwrap();
+    let (mut request, mut decoder, mut chunk) = (Vec::new(), Decoder::new(1 << 20), [0; 4096]);
+    frame::encode(Kind::Status, 1, &[], &mut request);
+    socket.write_all(&request).unwrap();
+    loop {
+        if let Some(reply) = decoder.next().unwrap() {
+            let status: serde_json::Value = serde_json::from_slice(&reply.body[STATUS_HEADER_BYTES..]).unwrap();
+            return status["counters"]["log_lines_dropped"].as_u64().unwrap();
+        }
+        let count = socket.read(&mut chunk).unwrap();
+        assert!(count > 0, "the node has closed the connection");
+        decoder.feed(&chunk[..count]);
+    }
+}
+
+#[test]
+fn full_stderr_blocks_neither_a_store_nor_the_shutdown() {
+    let env = NodeEnv::new(1);
+    let (node, _pipe) = start_with_full_pipe(&env, "", &["--io-backend", IO_BACKENDS[1]]);
+    send(&env, &hello_of_another_cluster());
+    connect(&env).put("key", "value").unwrap();
+    assert_eq!(node.terminate().0, 0);
+}
+
+#[test]
+fn dropped_lines_are_counted_in_the_status_and_reported_once_the_pipe_drains() {
+    let env = NodeEnv::new(1);
+    let (_node, pipe) = start_with_full_pipe(&env, "export RUST_LOG=debug;", &[]);
+    // Each connection causes a debug line, which has no rate limit.
+    let overflows = (0..100).any(|_| {
+        (0..200).for_each(|_| send(&env, b"junk"));
+        dropped_lines(&env) > 0
+    });
+    assert!(overflows);
+    assert!(BufReader::new(pipe).lines().any(|line| line.unwrap().contains("log lines, because standard error was")));
+}
+
+#[test]
+fn closed_or_failing_streams_do_not_stop_the_node() {
+    for setup in ["exec <&- >&- 2>&-", "exec >/dev/full 2>&1"] {
+        let env = NodeEnv::new(1);
+        let node = Node::spawn_in_shell(&env, setup, &[]).wait_ready(&env);
+        connect(&env).put("key", "value").unwrap();
+        assert_eq!(node.terminate().0, 0, "{setup}");
+    }
+}
+
+#[test]
+fn each_mistake_gets_one_sentence_and_a_count() {
+    let env = NodeEnv::new(1);
+    let node = Node::start(&env, &[]);
+    for _ in 0..50 {
+        send(&env, &hello_of_another_cluster());
+        send(&env, &b"*1\r\n\x1b[2J\nERROR forged in a Redis command\r\n".repeat(3));
+    }
+    let log = node.terminate().1;
+    for words in [["a client at 127.0.0.1", "belongs to cluster 0707", "correct"], ["127.0.0.1", "Redis", "kvproxy"]] {
+        let lines: Vec<&str> = log.lines().filter(|line| words.iter().all(|word| line.contains(word))).collect();
+        let count = |line: &str| line.rsplit_once(" (")?.1.split_once(" similar")?.0.parse::<u64>().ok();
+        // A test that takes minutes gets more than one count.
+        assert!(lines.len() < 10 && lines.iter().map(|line| count(line).unwrap_or(1)).sum::<u64>() == 50, "{log}");
+    }
+    assert!(!log.contains(['\x1b', '{']) && !log.contains("forged"), "{log}");
+}
+
+#[test]
+fn healthy_node_logs_a_few_json_lines_although_rust_log_is_invalid() {
+    let env = NodeEnv::new(2);
+    let file = env.data_dir().with_file_name("node.toml");
+    std::fs::write(&file, "log_format = 'json'\n").unwrap();
+    let node = Node::spawn_in_shell(&env, "export RUST_LOG=debgu", &["--config", file.to_str().unwrap()]);
+    node.wait_for_log("all stores are open");
+    let log = node.terminate().1;
+    let lines: Vec<serde_json::Value> = log.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
+    let infos = lines.iter().filter(|line| line["level"] == "INFO").count();
+    assert!(
+        (1..=12).contains(&infos) && lines[0]["message"].as_str().unwrap().contains("`debgu` in RUST_LOG"),
+        "{log}"
+    );
+    assert_eq!(lines.last().unwrap()["message"], "shutdown complete");
+}
+
+#[test]
+fn last_error_is_logged_at_any_level_and_in_the_requested_format() {
+    let env = NodeEnv::new(1);
+    let file = env.data_dir().with_file_name("node.toml");
+    std::fs::write(&file, "\nlog_level = 'loud'\n").unwrap();
+    let args = ["--log-format", "json", "--config", file.to_str().unwrap()];
+    let (code, log) = Node::spawn_in_shell(&env, "export RUST_LOG=off", &args).wait();
+    let line: serde_json::Value = serde_json::from_str(&log).unwrap();
+    assert!(code == 2 && line["level"] == "ERROR" && log.contains("line 2 (`log_level = 'loud'`)"), "{log}");
+    assert_eq!(Node::start(&env, &["--log-level", "error"]).terminate(), (0, String::new()));
+}

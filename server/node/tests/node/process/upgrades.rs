@@ -1,0 +1,172 @@
+//! Tests of upgrades: a data directory of release 0.1, and the refusal of a node that is too old.
+
+use super::harness::{Node, NodeEnv};
+use kvnode::data_dir::{read_identity, saved_map, write_identity};
+use ringkv::blocking::Client;
+use ringkv::{CallOptions, KeyRange, Resolve};
+use ringkv_wire::ids::StoreId;
+use ringkv_wire::limits::{VERSION, VERSION_MIN};
+use ringkv_wire::ring::topology::ClusterMap;
+use std::path::Path;
+use std::process::Command;
+use std::time::{Duration, Instant};
+
+const PATIENCE: Duration = Duration::from_secs(60);
+/// The data directory of a node of release 0.1 that was killed. Never change it; a later release adds its own.
+const FIXTURE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fixtures/release-0.1.tar.gz");
+/// The writes before the first prefix are in SSTables, and those of the second one only in the WAL.
+const PREFIXES: [&str; 2] = ["flushed", "logged"];
+
+fn connect(env: &NodeEnv) -> Client {
+    Client::connect(ringkv::Client::builder().seeds([env.address()]).connect_timeout(PATIENCE).call_timeout(PATIENCE))
+        .unwrap()
+}
+
+fn wait_until(what: &str, mut done: impl FnMut() -> bool) {
+    let since = Instant::now();
+    while !done() {
+        assert!(since.elapsed() < PATIENCE, "timed out until {what}");
+        std::thread::sleep(Duration::from_millis(20));
+    }
+}
+
+fn tar(option: &str, dir: &Path) {
+    std::fs::create_dir_all(dir).unwrap();
+    let mut tar = Command::new("tar");
+    tar.args([option, FIXTURE, "--owner=0", "--group=0", "--numeric-owner", "--no-same-owner", "-C"]).arg(dir).arg(".");
+    assert!(tar.status().unwrap().success());
+}
+
+/// Writes every kind of record under `prefix`.
+fn write_keys(client: &Client, prefix: &str) {
+    let key = |name| format!("{prefix}/{name}");
+    client.put(key("plain"), "value").unwrap();
+    client.put_with(key("ttl"), "value", &CallOptions::new().ttl(Duration::from_secs(3_000_000_000))).unwrap();
+    client.put(key("deleted"), "value").and_then(|_| client.delete(key("deleted"))).unwrap();
+    client.increment(key("number"), 42).unwrap();
+    client.siblings("siblings").unwrap().put(key("key"), "value", &Default::default()).unwrap();
+    client.lww("lww").unwrap().put(key("key"), "value").unwrap();
+    client.set("set").unwrap().add(key("key"), "value").unwrap();
+    client.counter("counter").unwrap().add(key("key"), 42).unwrap();
+}
+
+fn check_keys(client: &Client, prefix: &str) {
+    let key = |name| format!("{prefix}/{name}");
+    let rows = client.scan(KeyRange::prefix(key(""))).map(Result::unwrap).map(|row| row.key);
+    assert_eq!(rows.collect::<Vec<_>>(), ["number", "plain", "ttl"].map(key));
+    let [plain, ttl, number] = ["plain", "ttl", "number"].map(|name| client.get(key(name)).unwrap().unwrap());
+    assert_eq!(
+        (&plain.value[..], plain.ttl, ttl.ttl.is_some(), &number.value[..]),
+        (&b"value"[..], None, true, &b"42"[..])
+    );
+    assert_eq!(client.siblings("siblings").unwrap().get(key("key")).unwrap().values, ["value"]);
+    assert_eq!(client.lww("lww").unwrap().get(key("key")).unwrap().unwrap(), "value");
+    assert_eq!(client.set("set").unwrap().members(key("key")).unwrap().values, ["value"]);
+    assert_eq!(client.counter("counter").unwrap().get(key("key")), Ok(42));
+}
+
+/// Creates the fixture with this build.
+fn record() {
+    let env = NodeEnv::new(1);
+    let config = env.data_dir().with_extension("toml");
+    std::fs::write(&config, "[store]\nsegment_mib = 4\n").unwrap();
+    let node = Node::start(&env, &["--config", config.to_str().unwrap()]);
+    let client = connect(&env);
+    client.set_watch_retention("default", Some(Duration::from_secs(365 * 86_400))).unwrap();
+    for resolve in [Resolve::Siblings, Resolve::Lww, Resolve::Set, Resolve::Counter] {
+        client.create_eventual_keyspace(&resolve.to_string(), resolve).unwrap();
+    }
+    write_keys(&client, PREFIXES[0]);
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    let (dialer, to, store) = (ringkv_net::Dialer::new(PATIENCE), env.address().into(), StoreId::new(1, 0));
+    let compact = || runtime.block_on(ringkv_net::admin::compact_store(&dialer, &to, Default::default(), store, 1));
+    wait_until("the store has compacted its replicas", || compact().unwrap().done);
+    write_keys(&client, PREFIXES[1]);
+    drop(node);
+    std::fs::create_dir_all(Path::new(FIXTURE).parent().unwrap()).unwrap();
+    tar("-czf", &env.data_dir());
+}
+
+/// Returns an environment whose data directory is the fixture. A missing fixture is recorded, which fails the test.
+fn release_0_1() -> NodeEnv {
+    let env = NodeEnv::new(1);
+    if !Path::new(FIXTURE).exists() {
+        record();
+        panic!("{FIXTURE} was missing, and has been recorded");
+    }
+    tar("-xzf", &env.data_dir());
+    env
+}
+
+#[test]
+fn data_directory_of_release_0_1_is_served_and_its_files_are_written_alike() {
+    let (env, copy) = (release_0_1(), tempfile::tempdir().unwrap());
+    let identity = read_identity(&env.data_dir()).unwrap().unwrap();
+    write_identity(copy.path(), &identity).unwrap();
+    saved_map::write(copy.path(), &saved_map::load(&env.data_dir(), &identity).unwrap()).unwrap();
+    for name in ["identity", "map"] {
+        assert_eq!(std::fs::read(copy.path().join(name)).unwrap(), std::fs::read(env.data_dir().join(name)).unwrap());
+    }
+
+    let node = Node::start(&env, &[]);
+    let client = connect(&env);
+    let has_new_address = |map: &ClusterMap| map.nodes[0].address == env.address().into();
+    wait_until("the map has the node's new address", || has_new_address(&client.refresh_map().unwrap()));
+    PREFIXES.into_iter().for_each(|prefix| check_keys(&client, prefix));
+    let mut watch = client.watch(KeyRange::prefix("new/plain")).unwrap();
+    write_keys(&client, "new");
+    check_keys(&client, "new");
+    assert_eq!(watch.next().unwrap().unwrap().key, "new/plain");
+    let (code, log) = node.terminate();
+    assert!(code == 0 && !log.contains("ERROR"), "{log}");
+}
+
+#[test]
+fn limit_holds_the_version_back_and_cannot_lower_it_again() {
+    let (env, old) = (NodeEnv::new(1), VERSION_MIN.to_string());
+    let limited = ["--max-protocol-version", &old];
+    let node = Node::start(&env, &limited);
+    assert_eq!(connect(&env).map().unwrap().version, VERSION_MIN);
+    assert_eq!(node.terminate().0, 0);
+
+    let node = Node::start(&env, &[]);
+    let client = connect(&env);
+    wait_until("the version has risen", || client.refresh_map().unwrap().version == VERSION);
+    client.put("key", "value").unwrap();
+    assert_eq!(node.terminate().0, 0);
+
+    let (code, log) = Node::spawn(&env, &limited).wait();
+    let expected = "the cluster uses protocol version 9, but the node supports only versions 8 to 8; upgrade the node";
+    assert!(code == 3 && log.contains(expected), "{code}: {log}");
+    let (code, log) = Node::spawn(&env, &["--max-protocol-version", "99"]).wait();
+    assert!(code == 2 && log.contains("must be 8 to 9"), "{code}: {log}");
+    let _node = Node::start(&env, &[]);
+    assert!(connect(&env).get("key").unwrap().is_some());
+}
+
+#[test]
+fn directory_of_a_later_release_is_refused_and_not_taken_for_corrupt() {
+    let env = NodeEnv::new(1);
+    assert_eq!(Node::start(&env, &[]).terminate().0, 0);
+    let map = saved_map::load(&env.data_dir(), &read_identity(&env.data_dir()).unwrap().unwrap()).unwrap();
+    saved_map::write(&env.data_dir(), &ClusterMap { version: VERSION + 1, ..map }).unwrap();
+    let before = std::fs::read(env.data_dir().join("map")).unwrap();
+    let (code, log) = Node::spawn(&env, &[]).wait();
+    assert!(code == 3 && log.contains("uses protocol version 10") && !log.contains("corrupt"), "{code}: {log}");
+    assert_eq!(std::fs::read(env.data_dir().join("map")).unwrap(), before);
+}
+
+#[test]
+fn secrets_of_release_0_1_are_read_and_written_alike() {
+    let generation =
+        |key: &str, authority| format!(r#"{{"gossip_key":[{}],"authority":{authority}}}"#, [key; 32].join(","));
+    let (current, previous) = (generation("1", r#"{"certificate":"c","key":"k"}"#), generation("2", "null"));
+    let former = r#"[{"certificate":"f","cross_certificate":"x"}]"#;
+    let text = format!(r#"{{"current":{current},"previous":{previous},"former":{former}}}"#);
+    let trust = ringkv_pki::Trust::decode(text.as_bytes()).unwrap();
+    assert_eq!((trust.gossip_keys(), trust.encode()), (vec![[1; 32], [2; 32]], text.into_bytes()));
+
+    let text = "ringkv1.AQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQE.AgICAgICAgICAgICAgICAgICAgICAgICAgICAgICAgI";
+    let credential: ringkv::Credential = text.parse().unwrap();
+    assert_eq!((credential.pins(), credential.token(), credential.expose()), (&[[1; 32]][..], [2; 32], text.into()));
+}

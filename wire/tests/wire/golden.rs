@@ -1,0 +1,183 @@
+//! Checks every encoder and decoder against the golden bytes derived from PROTOCOL.md, and against corrupted input.
+//!
+//! The golden bytes are those of release 0.1, and are frozen: see `docs/operate/upgrades.md`.
+
+use crate::samples;
+use bytes::Bytes;
+use proptest::prelude::*;
+use ringkv_wire::access::Security;
+use ringkv_wire::codec::WireError;
+use ringkv_wire::frame::Kind;
+use ringkv_wire::hello::{HandshakeStatus, Hello};
+use ringkv_wire::ids::StoreId;
+use ringkv_wire::ring::topology::{ClusterMap, ShardState};
+use ringkv_wire::status::Status;
+use std::sync::LazyLock;
+
+/// The samples of the property tests, which would otherwise build them for every case.
+static SAMPLES: LazyLock<Vec<samples::Sample>> = LazyLock::new(samples::all);
+
+#[test]
+fn encoders_produce_the_golden_bytes() {
+    for sample in samples::all().into_iter().chain(samples::queries::samples()) {
+        assert_eq!(sample.encoded, sample.golden, "{}", sample.name);
+    }
+}
+
+#[test]
+fn decoders_read_the_golden_bytes() {
+    for sample in samples::all().into_iter().chain(samples::queries::samples()) {
+        assert_eq!((sample.round_trip)(sample.golden.clone().into()), Ok(sample.golden), "{}", sample.name);
+    }
+}
+
+#[test]
+fn codes_of_release_0_1_keep_their_meaning() {
+    let kinds: Vec<String> = Kind::all().map(|kind| format!("{}:{kind:?}", kind as u8)).collect();
+    let frozen = "1:Write 2:WriteReply 3:Read 4:ReadReply 5:Map 6:MapReply 7:Status 8:StatusReply 9:Refused 10:Admin \
+        11:AdminReply 12:Progress 13:Query 14:QueryReply 16:Peer 17:Snapshot 18:Meta 19:Eventual 20:EventualReply \
+        21:Replication";
+    assert!(kinds.join(" ").starts_with(frozen), "{kinds:?}");
+    let statuses = Status::ALL.map(|status| format!("{status:?}"));
+    let frozen = "Ok NotLeader Moved Busy Expired ExpiryWindow StaleSequence DiskFull StoreFailed Unknown Malformed \
+        TooLarge Unreadable ResultEvicted UnknownKeyspace Starting IdentityConflict Aborted WrongMode BadQuorum \
+        BadContext ObjectFull Underreplicated NoQuorum ContextAhead Overflow Forbidden";
+    assert!(statuses.join(" ").starts_with(frozen), "{statuses:?}");
+    assert!((0..).zip(Status::ALL).all(|(code, status)| status as u8 == code));
+}
+
+/// A truncated input must either fail to decode or re-encode to exactly the same bytes.
+#[test]
+fn truncated_input_is_rejected_or_round_trips() {
+    for sample in samples::all() {
+        for len in 0..sample.golden.len() {
+            let cut = &sample.golden[..len];
+            match (sample.round_trip)(Bytes::copy_from_slice(cut)) {
+                Ok(reencoded) => assert_eq!(reencoded, cut, "{} truncated to {len} bytes", sample.name),
+                Err(error) => assert!(!error.to_string().is_empty()),
+            }
+            if sample.checksummed {
+                assert!(
+                    (sample.round_trip)(Bytes::copy_from_slice(cut)).is_err(),
+                    "{} truncated to {len} bytes",
+                    sample.name
+                );
+            }
+        }
+    }
+}
+
+#[test]
+fn bit_flips_are_rejected_or_round_trip() {
+    for sample in samples::all() {
+        for at in 0..sample.golden.len() {
+            for flip in [1u8, 0x10, 0x80, 0xff] {
+                let mut bad = sample.golden.clone();
+                bad[at] ^= flip;
+                match (sample.round_trip)(bad.clone().into()) {
+                    Err(_) => {}
+                    Ok(_) if sample.checksummed => panic!("{}: corruption of byte {at} was not detected", sample.name),
+                    // An unrecognized status decodes as `Unknown`, so a reply may not round-trip exactly.
+                    Ok(reencoded) if sample.name.ends_with("reply") || sample.name == "rejection" => {
+                        assert_eq!(reencoded.len(), bad.len(), "{}: byte {at} flipped", sample.name);
+                    }
+                    Ok(reencoded) => assert_eq!(reencoded, bad, "{}: byte {at} flipped", sample.name),
+                }
+            }
+        }
+    }
+}
+
+#[test]
+fn trailing_bytes_are_rejected() {
+    for sample in samples::all() {
+        // A hello or a frame is followed by the next frame, and a chunk extends to the end of its message.
+        if ["hello", "frame", "chunk"].contains(&sample.name) {
+            continue;
+        }
+        let mut long = sample.golden.clone();
+        long.push(0);
+        assert!((sample.round_trip)(long.into()).is_err(), "{}", sample.name);
+    }
+}
+
+#[test]
+fn inconsistent_maps_are_rejected() {
+    type Change = fn(&mut ClusterMap);
+    let cases: [(&str, Change); 17] = [
+        ("epoch", |map| map.epoch = u64::MAX),
+        ("next node ID", |map| map.next_node.0 = 2),
+        ("keyspace ID", |map| map.next_keyspace.0 = 2),
+        ("order of nodes", |map| map.nodes.reverse()),
+        ("order of keyspaces", |map| map.keyspaces.reverse()),
+        ("order of pools", |map| map.pools.reverse()),
+        ("order of shards", |map| map.shards.swap(1, 2)),
+        ("pool of a keyspace", |map| map.keyspaces[0].pool = 0),
+        ("pool of a keyspace", |map| map.keyspaces[0].pool = 2),
+        ("range of shard", |map| map.shards[1].start.0 = 1),
+        ("ranges of pool", |map| _ = map.shards.pop()),
+        ("children of shard", |map| map.shards[1].state = ShardState::Splitting),
+        ("split of shard", |map| map.shards[0].state = ShardState::Splitting),
+        ("pool of a shard", |map| _ = map.pools.remove(0)),
+        ("node of a replica", |map| map.shards[0].replicas[0].store.store = 1),
+        ("duplicate replica on node", |map| map.shards[1].replicas[0].store = StoreId::new(2, 1)),
+        ("duplicate replica on node", |map| map.shards[2].replicas[0].store = StoreId::new(1, 0)),
+    ];
+    let decode_changed = |change: Change| {
+        let (mut map, mut bytes) = (samples::map(), Vec::new());
+        change(&mut map);
+        map.encode(&mut bytes);
+        ClusterMap::decode(bytes.into())
+    };
+    for (expected, change) in cases {
+        let result = decode_changed(change);
+        assert!(
+            matches!(result, Err(WireError::InvalidValue { what, .. }) if what == expected),
+            "{expected}: {result:?}"
+        );
+    }
+    // A replica may move between the stores of one node, and a reset store may replace its own lost replica.
+    assert!(decode_changed(|map| map.shards[2].replicas[1].store = StoreId::new(2, 0)).is_ok());
+    assert!(decode_changed(|map| map.shards[2].replicas[1].store = StoreId::new(2, 1)).is_ok());
+}
+
+#[test]
+fn map_for_a_client_has_its_version_and_no_secret_but_its_own_token() {
+    let (map, mut full, mut copy) = (samples::access::secured_map(), Vec::new(), Vec::new());
+    let own = map.security.as_ref().unwrap().tokens[1].clone();
+    map.encode(&mut full);
+    map.encode_for_client(&full, 8, Some(&own), &mut copy);
+    let visible = Security { tokens: vec![own], ..Security::default() };
+    assert_eq!(ClusterMap::decode(copy.into()), Ok(ClusterMap { version: 8, security: Some(visible.into()), ..map }));
+}
+
+#[test]
+fn reply_to_a_hello_never_echoes_the_token() {
+    let reply = Hello { status: HandshakeStatus::BadToken, ..samples::access::client_hello() };
+    assert_eq!(Hello::decode(&reply.encode()), Ok(Hello { token: None, ..reply }));
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::with_cases(512) })]
+
+    /// Random input must either fail to decode or re-encode to the same bytes.
+    #[test]
+    fn random_bytes_are_rejected_or_round_trip(which in any::<prop::sample::Index>(), noise in prop::collection::vec(any::<u8>(), 0..200)) {
+        let sample = which.get(&SAMPLES);
+        if let Ok(reencoded) = (sample.round_trip)(noise.clone().into()) {
+            prop_assert!(sample.name.ends_with("reply") || reencoded == noise, "{}", sample.name);
+        }
+    }
+
+    /// An arbitrary count or length field must not cause a panic or an allocation of that size.
+    #[test]
+    fn arbitrary_length_fields_never_panic(which in any::<prop::sample::Index>(), at in any::<prop::sample::Index>(), number in any::<u32>()) {
+        let sample = which.get(&SAMPLES);
+        let mut bad = sample.golden.clone();
+        let at = at.index(bad.len() - 4);
+        bad[at..at + 4].copy_from_slice(&number.to_le_bytes());
+        if let Ok(reencoded) = (sample.round_trip)(bad.clone().into()) {
+            prop_assert_eq!(reencoded.len(), bad.len(), "{}", sample.name);
+        }
+    }
+}
