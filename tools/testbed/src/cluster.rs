@@ -219,13 +219,9 @@ impl Cluster {
         admin_call(&seeds, rand::random(), command)
     }
 
-    /// Kills a node with SIGKILL unless it is stopped, and reaps it. Returns the time just after the signal was sent.
-    pub fn kill(&mut self, number: u32) -> Instant {
-        let node = self.node_mut(number);
-        node.signal(Signal::KILL);
-        let killed = Instant::now();
-        node.process.iter_mut().for_each(Process::kill);
-        killed
+    /// Kills a node with SIGKILL unless it is stopped, and reaps it.
+    pub fn kill(&mut self, number: u32) {
+        self.node_mut(number).process.iter_mut().for_each(Process::kill);
     }
 
     /// Kills a node, forgets it, and deletes its data directory. Fails if the directory cannot be deleted.

@@ -150,11 +150,21 @@ impl Process {
         Ok(ticks as f64 / rustix::param::clock_ticks_per_second() as f64)
     }
 
+    /// Returns a size in proc_pid_status(5), such as `VmRSS` or its peak `VmHWM`. Fails if the process is gone.
+    pub fn memory_kib(&self, field: &str) -> anyhow::Result<u64> {
+        let status = self.read_proc("status")?;
+        let size = status.lines().find_map(|line| line.strip_prefix(field)?.split_whitespace().nth(1)?.parse().ok());
+        size.with_context(|| format!("process {} has no {field}", self.pid()))
+    }
+
     /// Returns the fields of proc_pid_stat(5) that follow the program's name.
     fn stat(&self) -> anyhow::Result<String> {
-        let path = format!("/proc/{}/stat", self.pid());
-        let stat = fs::read_to_string(&path).with_context(|| format!("cannot read {path}"))?;
-        Ok(stat.rsplit(") ").next().unwrap_or_default().to_owned())
+        Ok(self.read_proc("stat")?.rsplit(") ").next().unwrap_or_default().to_owned())
+    }
+
+    fn read_proc(&self, file: &str) -> anyhow::Result<String> {
+        let path = format!("/proc/{}/{file}", self.pid());
+        fs::read_to_string(&path).with_context(|| format!("cannot read {path}"))
     }
 
     /// Returns whether a call of this type has seen the process exit.

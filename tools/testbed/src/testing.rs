@@ -1,4 +1,4 @@
-//! Waiting and skipping in tests.
+//! Helpers for tests: waiting, skipping, and running a program in a changed environment.
 
 use std::fmt::Display;
 use std::fs::File;
@@ -56,6 +56,14 @@ pub fn skip(reason: impl Display) {
         let file = File::options().create(true).append(true).open(path);
         file.and_then(|mut file| file.write_all(line.as_bytes())).expect("cannot write the RINGKV_SKIPPED file");
     }
+}
+
+/// Returns a command that runs the shell commands `setup`, such as `ulimit -n 64` or `exec 2>&-`, and then executes
+/// `program` in place.
+pub fn in_shell(setup: &str, program: &str) -> Command {
+    let mut shell = Command::new("sh");
+    shell.args(["-c", &format!("{setup}\nexec \"$0\" \"$@\""), program]);
+    shell
 }
 
 /// Returns whether `probe` succeeds. Otherwise reports with [`skip`] that the test needs `what`.

@@ -3,10 +3,10 @@
 mod sandbox;
 
 use ringkv::blocking::Client;
-use ringkv_net::{Dialer, admin};
+use ringkv_testbed::{Process, TIMEOUT, admin_call, eventually};
 use ringkv_wire::msg::admin::{Command, InitOptions};
-use sandbox::{Node, Sandbox, TIMEOUT, forward, listening_ports};
-use std::time::{Duration, Instant};
+use sandbox::{Sandbox, forward, listening_ports};
+use std::time::Duration;
 
 const KEYS: usize = 40;
 
@@ -28,33 +28,26 @@ fn assert_all_present(client: &Client, prefix: &str) {
 
 /// Waits until the map that a new client gets from `seed` has exactly the `expected` addresses.
 fn wait_for_addresses(seed: &str, expected: &[&str]) {
-    let start = Instant::now();
-    loop {
-        let map = connect(seed).map().unwrap();
-        if map.nodes.iter().map(|node| node.address.to_string()).eq(expected.iter().copied()) {
-            return;
-        }
-        assert!(start.elapsed() < TIMEOUT, "{:?}", map.nodes);
-        std::thread::sleep(Duration::from_millis(50));
-    }
+    eventually(|| {
+        let found: Vec<_> = connect(seed).map().unwrap().nodes.iter().map(|node| node.address.to_string()).collect();
+        if found == expected { Ok(()) } else { Err(format!("the addresses are {found:?}")) }
+    });
 }
 
 /// Starts the node `n{id}` with 2 stores on `listen`. It advertises `advertise`.
-fn start_node(sandbox: &Sandbox, id: usize, listen: &str, advertise: &str, seeds: &str) -> Node {
+fn start_node(sandbox: &Sandbox, id: usize, listen: &str, advertise: &str, seeds: &str) -> Process {
     let place = format!("--listen {listen} --advertise {advertise} --seeds {seeds}");
     sandbox.start(&format!("n{id}"), &format!("--name n{id} --stores 2 --cores 1 --pin none {place}"))
 }
 
-fn start_nodes(sandbox: &Sandbox, listen: [&str; 3], advertise: [&str; 3], seeds: &str) -> Vec<Node> {
+fn start_nodes(sandbox: &Sandbox, listen: [&str; 3], advertise: [&str; 3], seeds: &str) -> Vec<Process> {
     (0..3).map(|at| start_node(sandbox, at + 1, listen[at], advertise[at], seeds)).collect()
 }
 
 /// Founds a cluster of `nodes` nodes through `seed`.
 fn init(seed: &str, nodes: u32) {
     let command = Command::Init(InitOptions { nodes: Some(nodes), shards: Some(8), ..InitOptions::default() });
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-    let (dialer, seeds) = (Dialer::new(TIMEOUT), [seed.parse().unwrap()]);
-    runtime.block_on(admin::call(&dialer, &seeds, 1, command, TIMEOUT)).unwrap();
+    admin_call(&[seed.parse().unwrap()], 1, command).unwrap();
 }
 
 #[test]
@@ -63,7 +56,10 @@ fn no_arguments_run_a_single_node() {
         let node = sandbox.start("single", "");
         let client = connect("127.0.0.1:7400");
         put_all(&client, "k");
-        node.wait_for_log(&format!("data in {}", node.dir.canonicalize().unwrap().join("ringkv-data").display()));
+        node.wait_for_log(&format!(
+            "data in {}",
+            sandbox.0.canonicalize().unwrap().join("single/ringkv-data").display()
+        ));
     });
 }
 

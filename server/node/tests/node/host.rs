@@ -2,11 +2,12 @@
 
 mod harness;
 
-use harness::{Client, Counters, TestCore, available_hosts, hello, wait_until};
+use harness::{Client, Counters, TestCore, available_hosts, hello};
 use kvnode::host::HostKind;
 use kvnode::host::core_thread::{ConnLimits, CoreMessage, RunningStore, StoreFactory};
 use ringkv_shard::host::{Host, NetEvent};
 use ringkv_storage::disk::{Disk, DiskBuf, OpenMode};
+use ringkv_testbed::wait_until;
 use ringkv_wire::frame::{self, Kind};
 use ringkv_wire::hello::{HandshakeStatus, Hello, Role};
 use ringkv_wire::limits::MESSAGE_BYTES_MAX;
@@ -106,7 +107,7 @@ fn idle_store_wakes_for_timers_and_tasks() {
     for kind in available_hosts() {
         let factory = TimerStore::default();
         let core = TestCore::with_factory(kind, 2, ConnLimits::default(), factory.0.clone(), factory);
-        wait_until(|| core.counters.opened.load(Ordering::SeqCst) > 200);
+        wait_until("the store has woken often", || core.counters.opened.load(Ordering::SeqCst) > 200);
         core.wait_closed(200);
     }
 }
@@ -142,7 +143,7 @@ fn read_quota_limits_a_client_in_each_iteration() {
         let core = TestCore::with_factory(kind, 1, ConnLimits::default(), sink.0.clone(), sink);
         let mut socket = TcpStream::connect(core.addresses[0]).unwrap();
         socket.write_all(&hello(Role::Client).encode()).unwrap();
-        wait_until(|| {
+        wait_until("the store has received 20 MiB", || {
             socket.write_all(&vec![0; 1 << 20]).unwrap();
             core.counters.closed.load(Ordering::SeqCst) > 20 << 20
         });
@@ -256,7 +257,9 @@ fn client_limit_rejects_clients_but_admits_peers_and_administration() {
         }
         drop(first);
         core.wait_closed(1);
-        wait_until(|| Client::handshake(core.addresses[0], Role::Client).1.status == HandshakeStatus::Accepted);
+        wait_until("a client is accepted", || {
+            Client::handshake(core.addresses[0], Role::Client).1.status == HandshakeStatus::Accepted
+        });
     }
 }
 
@@ -338,7 +341,7 @@ fn dial_reports_opened_or_closed() {
         // Dial another store by name: both ends report the connection.
         client.send(Kind::Map, 1, format!("localhost:{}", core.addresses[1].port()).as_bytes()).unwrap();
         client.receive().unwrap();
-        wait_until(|| core.counters.opened.load(Ordering::SeqCst) == 3);
+        wait_until("both ends have the connection", || core.counters.opened.load(Ordering::SeqCst) == 3);
         // Dial a port without a listener.
         let unreachable = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
         client.send(Kind::Map, 2, unreachable.to_string().as_bytes()).unwrap();

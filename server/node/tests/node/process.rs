@@ -9,6 +9,7 @@ mod upgrades;
 
 use harness::{IO_BACKENDS, Node, NodeEnv, handshake};
 use kvnode::data_dir::{Identity, read_identity, write_identity};
+use ringkv_testbed::wait_until;
 use ringkv_wire::hello::{ANY_STORE, HandshakeStatus};
 use ringkv_wire::ids::StoreId;
 use std::net::TcpStream;
@@ -184,24 +185,15 @@ fn node_survives_fd_exhaustion() {
     let node = Node::start_with_fd_limit(&env, 64);
     let idle_conns: Vec<TcpStream> = (0..150).map_while(|_| TcpStream::connect(env.address()).ok()).collect();
     std::thread::sleep(Duration::from_millis(300));
-    let before = node.cpu_ticks();
+    let before = node.cpu_seconds().unwrap();
     std::thread::sleep(Duration::from_millis(700));
-    // At 100 ticks per second, a spinning accept loop would use about 70.
-    let used = node.cpu_ticks() - before;
-    assert!(used < 35, "{used} ticks");
+    // A spinning accept loop would use about 0.7 s.
+    let used = node.cpu_seconds().unwrap() - before;
+    assert!(used < 0.35, "{used} s");
     drop(idle_conns);
     // Pending handshakes time out within 2 s, which frees their descriptors.
-    let mut accepted = false;
-    for _ in 0..100 {
-        match handshake(env.address(), StoreId::new(1, 0)) {
-            Some((_, reply)) if reply.status == HandshakeStatus::Accepted => {
-                accepted = true;
-                break;
-            }
-            _ => std::thread::sleep(Duration::from_millis(100)),
-        }
-    }
-    assert!(accepted);
+    let status = || handshake(env.address(), StoreId::new(1, 0)).map(|(_, reply)| reply.status);
+    wait_until("the node accepts a client", || status() == Some(HandshakeStatus::Accepted));
     let (code, log) = node.terminate();
     assert_eq!(code, 0, "{log}");
 }

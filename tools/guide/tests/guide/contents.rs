@@ -5,7 +5,7 @@ use std::process::Command;
 
 fn help(program: &str) -> String {
     let output = Command::new(programs().join(program)).arg("-h").output();
-    String::from_utf8(output.expect("build the programs first").stdout).unwrap()
+    String::from_utf8(output.unwrap().stdout).unwrap()
 }
 
 #[track_caller]

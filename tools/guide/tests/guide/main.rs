@@ -23,7 +23,11 @@ fn read(path: &str) -> String {
     std::fs::read_to_string(root().join(path)).unwrap()
 }
 
-/// Returns the directory of the programs.
+/// Returns the directory of the programs, which must be up to date.
 fn programs() -> &'static Path {
-    Path::new(env!("CARGO_BIN_EXE_guide-example")).parent().unwrap()
+    let example = Path::new(env!("CARGO_BIN_EXE_guide-example"));
+    for name in ["kvnode", "kvctl", "kvproxy", "kvbench"] {
+        ringkv_testbed::fresh_program(name, example);
+    }
+    example.parent().unwrap()
 }

@@ -5,7 +5,7 @@
 
 use crate::output::Values;
 use crate::page::{self, Kind, Step};
-use ringkv_storage::disk::fault::testing::skipped;
+use ringkv_testbed::can_run;
 use std::io::{BufRead, BufReader, Write};
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
@@ -24,9 +24,7 @@ pub fn run_page(path: &str) {
 /// Runs the `text` of the page at `path`. Returns `Ok(false)` if the machine does not allow that.
 fn run(path: &str, text: &str) -> Result<bool, String> {
     let dir = tempfile::tempdir().unwrap();
-    let probe = unshare(dir.path()).arg("true").output();
-    if !probe.as_ref().is_ok_and(|output| output.status.success()) {
-        skipped(path, format!("cannot set up namespaces with unshare, ip and mount: {probe:?}"));
+    if !can_run("namespaces, with unshare, ip and mount", unshare(dir.path()).arg("true")) {
         return Ok(false);
     }
     let (mut shell, mut values) = (Shell::start(dir.path()), Values::default());

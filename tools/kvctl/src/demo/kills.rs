@@ -150,7 +150,7 @@ impl Demo<'_> {
     /// Returns the times of the kill and of the restart, once the node has caught up.
     async fn kill_and_restart(&mut self, probers: &Probers) -> anyhow::Result<Range<Instant>> {
         let (victim, _) = self.pick_victim(false).await?;
-        let killed = self.cluster.kill(self.number(victim)?);
+        let killed = self.kill_node(victim)?;
         let shards: Vec<_> = self.probe_keys.keys().copied().collect();
         while !probers.all_acked_since(&shards, killed) && killed.elapsed() < FAILOVER_TIMEOUT {
             sleep(POLL_INTERVAL).await;

@@ -8,7 +8,7 @@ use anyhow::{Context, anyhow, bail};
 use bytes::Bytes;
 use kvbench::{Distribution, Phase, PhaseKind, RunOptions, Workload};
 use ringkv::{Client, NodeId, ShardId, StoreId};
-use ringkv_testbed::Cluster;
+use ringkv_testbed::{Cluster, Signal};
 use ringkv_wire::msg::admin::{InitOptions, SettingsChange};
 use ringkv_wire::ring::topology::NodeInfo;
 use tokio::time::sleep;
@@ -212,7 +212,7 @@ impl Demo<'_> {
         sleep(WRITE_DURATION).await;
         let (victim, led) = self.pick_victim(kill_key_leader).await?;
         let rate = writers.acknowledged() as f64 / started.elapsed().as_secs_f64();
-        let killed = self.cluster.kill(self.number(victim)?);
+        let killed = self.kill_node(victim)?;
         let message = format!(
             "node {victim} with SIGKILL; it led {} of {} shards, and {CALLERS} writers were writing {} keys/s",
             led.len(),
@@ -279,6 +279,15 @@ impl Demo<'_> {
             victim.shards.iter().any(|shard| shard.role == "leader" && shard.shard == name)
         };
         Ok((NodeId(victim.node), self.probe_keys.keys().copied().filter(leads).collect()))
+    }
+
+    /// Kills node `id`. Returns the time just after the signal was sent, because reaping the process takes a while.
+    pub(super) fn kill_node(&mut self, id: NodeId) -> anyhow::Result<Instant> {
+        let number = self.number(id)?;
+        self.cluster.node(number).signal(Signal::KILL);
+        let killed = Instant::now();
+        self.cluster.kill(number);
+        Ok(killed)
     }
 
     /// Returns the number of the process that is node `id`.

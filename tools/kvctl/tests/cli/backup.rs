@@ -12,11 +12,12 @@ use futures_util::{StreamExt, stream};
 use ringkv::blocking::Client;
 use ringkv::{Context, Credential, Error, Ttl};
 use ringkv_net::Dialer;
+use ringkv_testbed::{TIMEOUT, wait_until};
 use ringkv_wire::access::Token;
 use ringkv_wire::msg::admin::{AdminReply, Command};
 use serde_json::json;
 
-use crate::harness::{Cluster, PATIENCE, column, eventually};
+use crate::harness::{Cluster, column};
 
 const FIXTURE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/backup-format-1");
 const PROGRESS: &str = "restore-in-progress";
@@ -117,13 +118,13 @@ fn killed_restore_resumes_and_the_cluster_then_grows_splits_and_restarts() {
     for keyspace in ["default", "likes"] {
         let mut running = new.command(&restore).stdout(Stdio::null()).spawn().unwrap();
         let mut progress = None;
-        eventually("the restore has begun", || {
+        wait_until("the restore has begun", || {
             progress = Client::connect(new.client_builder().keyspace(PROGRESS).connect_timeout(ONE_ATTEMPT)).ok();
             progress.is_some()
         });
         let progress = progress.unwrap();
         let state = || progress.get(format!("keyspace/{keyspace}")).unwrap().map(|state| state.value);
-        eventually("a batch is written", || state().is_some_and(|state| state.len() > 1));
+        wait_until("a batch is written", || state().is_some_and(|state| state.len() > 1));
         running.kill().unwrap();
         running.wait().unwrap();
         assert!(state().unwrap().starts_with(b"+"), "the keyspace was finished before the kill");
@@ -159,7 +160,7 @@ fn eventual_backup_merges_owners_that_differ_and_follows_moves() {
     // Each node takes writes while the other is down. The backup follows before anti-entropy is certain to have run.
     for (up, down) in [(1, 2), (2, 1)] {
         cluster.kill(down);
-        let via = carts.via(ringkv::NodeId(up.into()));
+        let via = carts.via(ringkv::NodeId(up));
         (0..20).for_each(|key| _ = via.put(format!("{up}-{key}"), "milk", &Context::none()).unwrap());
         cluster.kill(up);
         cluster.start(down);
@@ -214,10 +215,10 @@ fn secured_backup_needs_the_right_to_read_and_keeps_the_largest_key_and_value() 
 fn create_token(cluster: &Cluster, grant: &str) -> PathBuf {
     let (admin, token) = (Credential::from_file(cluster.path("admin")).unwrap(), Token::generate(rand::random()));
     let (name, grants) = (grant.replace(':', "-"), vec![grant.parse().unwrap()]);
-    let (path, dialer) = (cluster.path(&name), Dialer::new(PATIENCE).with_credential(Some(admin.clone())));
+    let (path, dialer) = (cluster.path(&name), Dialer::new(TIMEOUT).with_credential(Some(admin.clone())));
     let command = Command::CreateToken { name, hash: token.hash(), grants, ttl_ms: None };
     let seeds = [cluster.address(1).parse().unwrap()];
-    let reply = runtime().block_on(ringkv_net::admin::call(&dialer, &seeds, rand::random(), command, PATIENCE));
+    let reply = runtime().block_on(ringkv_net::admin::call(&dialer, &seeds, rand::random(), command, TIMEOUT));
     let Ok(AdminReply::Done { epoch }) = reply else { panic!("{reply:?}") };
     admin.with_token(token.with_epoch(epoch).to_bytes()).write_new(&path).unwrap();
     path.into()

@@ -12,11 +12,11 @@ use std::process::{Command, Stdio};
 use rustix::process::{Pid, Signal, kill_process_group, test_kill_process_group};
 use serde_json::Value;
 
-use crate::harness::column;
+use crate::harness::{column, kvctl_with_fresh_kvnode};
 
 /// Returns the command that runs the demo in a process group of its own, which its nodes inherit.
 fn demo(dir: &Path) -> Command {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_kvctl"));
+    let mut command = Command::new(kvctl_with_fresh_kvnode());
     command.args(["demo", "cart", "--io-backend", "epoll", "--data-dir"]).arg(dir.join("demo"));
     command.process_group(0).stdout(Stdio::piped());
     command

@@ -1,30 +1,41 @@
-//! A cluster of `kvnode` processes on loopback, and helpers that run `kvctl` on it.
+//! A testbed cluster, and helpers that run `kvctl` on it.
 
-use std::collections::BTreeMap;
-use std::fs::{self, File};
-use std::net::{TcpListener, UdpSocket};
+use std::ops::{Deref, DerefMut};
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
-use std::time::{Duration, Instant};
+use std::process::{Command, Stdio};
 
+use ringkv_testbed::{TIMEOUT, eventually, fresh_program};
 use serde_json::Value;
 
-/// The time after which a test gives up waiting.
-pub const PATIENCE: Duration = Duration::from_secs(60);
+/// The number of nodes that a test can start.
+const NODES_MAX: u16 = 9;
+
+/// Returns the path of `kvctl` for a test of the demo, which starts the `kvnode` beside it.
+pub fn kvctl_with_fresh_kvnode() -> PathBuf {
+    fresh_program("kvnode", env!("CARGO_BIN_EXE_kvctl")).with_file_name("kvctl")
+}
 
 /// Nodes that are named `db1`, `db2` and so on. Dropping the cluster kills them.
 pub struct Cluster {
-    dir: tempfile::TempDir,
-    /// A random loopback address, so that tests which run at the same time never share a port.
-    host: String,
+    processes: ringkv_testbed::Cluster,
     /// The number of founding nodes, which are the seeds of all nodes and of kvctl.
-    founders: u16,
-    stores: u16,
-    nodes: BTreeMap<u16, Child>,
+    founders: u32,
     /// The credential file of kvctl and of the clients, in a secured cluster.
     pub credential: Option<PathBuf>,
-    /// The I/O backend of the nodes that start next.
-    pub io_backend: &'static str,
+}
+
+impl Deref for Cluster {
+    type Target = ringkv_testbed::Cluster;
+
+    fn deref(&self) -> &Self::Target {
+        &self.processes
+    }
+}
+
+impl DerefMut for Cluster {
+    fn deref_mut(&mut self) -> &mut Self::Target {
+        &mut self.processes
+    }
 }
 
 /// The exit code and output of a `kvctl` run.
@@ -44,25 +55,30 @@ impl Output {
 
 impl Cluster {
     /// Returns a cluster whose nodes are not running yet.
-    pub fn new(founders: u16, stores: u16) -> Cluster {
-        let random = || format!("127.77.{}.{}", rand::random::<u8>(), rand::random_range(1..255));
-        let is_free = |host: &String| TcpListener::bind((&**host, 7401)).and(UdpSocket::bind((&**host, 7401))).is_ok();
-        let host = std::iter::repeat_with(random).take(100).find(is_free).expect("port 7401 is in use");
-        let dir = tempfile::tempdir().unwrap();
-        fs::write(dir.path().join("node.toml"), "[gossip]\ninterval_ms = 100\n").unwrap();
-        Cluster { dir, host, founders, stores, nodes: BTreeMap::new(), credential: None, io_backend: "epoll" }
+    pub fn new(founders: u32, stores: u16) -> Cluster {
+        let kvnode = fresh_program("kvnode", env!("CARGO_BIN_EXE_kvctl"));
+        let mut processes = ringkv_testbed::Cluster::new(kvnode, tempfile::tempdir().unwrap(), NODES_MAX).unwrap();
+        processes.set_flag("--stores", stores.to_string());
+        processes.set_flag("--io-backend", "epoll");
+        processes.set_flag("--seeds", "");
+        for number in 1..=NODES_MAX.into() {
+            let node = processes.node_mut(number);
+            node.name = format!("db{number}");
+            node.data_dir.set_file_name(&node.name);
+        }
+        Cluster { processes, founders, credential: None }
     }
 
     /// Starts nodes with one store each, and founds a cluster of 8 shards with these further flags.
-    pub fn founded(nodes: u16, flags: &str) -> Cluster {
+    pub fn founded(nodes: u32, flags: &str) -> Cluster {
         let mut cluster = Cluster::new(nodes, 1);
         (1..=nodes).for_each(|node| cluster.start(node));
         cluster.ok(&format!("cluster init --nodes {nodes} --shards 8 {flags}"));
         cluster
     }
 
-    pub fn address(&self, node: u16) -> String {
-        format!("{}:{}", self.host, 7400 + node)
+    pub fn address(&self, node: u32) -> String {
+        self.node(node).address.to_string()
     }
 
     pub fn seeds(&self) -> String {
@@ -73,64 +89,31 @@ impl Cluster {
     pub fn client_builder(&self) -> ringkv::Builder {
         let credential = self.credential.as_ref().map(|path| ringkv::Credential::from_file(path).unwrap());
         let builder = ringkv::Client::builder().seeds(self.seeds().split(',')).credential(credential);
-        builder.connect_timeout(PATIENCE).call_timeout(PATIENCE)
+        builder.connect_timeout(TIMEOUT).call_timeout(TIMEOUT)
     }
 
     /// Returns the path of `name` in the cluster's temporary directory.
     pub fn path(&self, name: &str) -> String {
-        self.dir.path().join(name).display().to_string()
+        self.dir().join(name).display().to_string()
     }
 
-    pub fn log(&self, node: u16) -> String {
-        fs::read_to_string(self.data_dir(node).with_extension("log")).unwrap()
-    }
-
-    pub fn data_dir(&self, node: u16) -> PathBuf {
-        self.dir.path().join(format!("db{node}"))
+    pub fn data_dir(&self, node: u32) -> PathBuf {
+        self.node(node).data_dir.clone()
     }
 
     /// Starts a node that joins, or waits for `cluster init`.
-    pub fn start(&mut self, node: u16) {
+    pub fn start(&mut self, node: u32) {
         self.start_with(node, &["--seeds", &self.seeds()]);
     }
 
-    pub fn start_with(&mut self, node: u16, flags: &[&str]) {
+    pub fn start_with(&mut self, node: u32, flags: &[&str]) {
         self.start_under(&[], node, flags);
     }
 
     /// Starts a node through `env` and the words of `wrapper`, each of whose programs must execute the next in place.
-    pub fn start_under(&mut self, wrapper: &[&str], node: u16, flags: &[&str]) {
-        let kvnode = Path::new(env!("CARGO_BIN_EXE_kvctl")).with_file_name("kvnode");
-        let mut command = Command::new(if wrapper.is_empty() { &kvnode } else { Path::new("env") });
-        command.args(wrapper).args((!wrapper.is_empty()).then_some(&kvnode));
-        command.arg("--data-dir").arg(self.data_dir(node)).arg("--config").arg(self.dir.path().join("node.toml"));
-        command.args(["--name", &format!("db{node}"), "--listen", &self.address(node), "--exit-on-stdin-close"]);
-        command.args(["--stores", &self.stores.to_string(), "--cores", "1", "--pin", "none", "--spin-us", "0"]);
-        let log = File::options().create(true).append(true).open(self.data_dir(node).with_extension("log")).unwrap();
-        let child =
-            command.args(["--io-backend", self.io_backend]).args(flags).stdin(Stdio::piped()).stderr(log).spawn();
-        self.nodes.insert(node, child.expect("cannot start kvnode; run `cargo build -p kvnode` first"));
-    }
-
-    pub fn kill(&mut self, node: u16) {
-        let mut child = self.nodes.remove(&node).unwrap();
-        child.kill().unwrap();
-        child.wait().unwrap();
-    }
-
-    /// Shuts `node` down gracefully.
-    pub fn stop(&mut self, node: u16) {
-        self.nodes.get_mut(&node).unwrap().stdin = None;
-        self.wait_for_exit(node);
-    }
-
-    /// Waits until the process of `node` has exited by itself.
-    pub fn wait_for_exit(&mut self, node: u16) {
-        let start = Instant::now();
-        while self.nodes.get_mut(&node).unwrap().try_wait().unwrap().is_none() {
-            assert!(start.elapsed() < PATIENCE, "db{node} is still running");
-            std::thread::sleep(Duration::from_millis(50));
-        }
+    pub fn start_under(&mut self, wrapper: &[&str], node: u32, flags: &[&str]) {
+        self.wrapper = wrapper.iter().map(ToString::to_string).collect();
+        self.processes.start_with(node, flags).unwrap();
     }
 
     /// Returns the kvctl command with the words of `line` as its arguments.
@@ -171,21 +154,16 @@ impl Cluster {
     /// Repeats a command with `--json` until it exits with `code` and `is_done` accepts its output.
     #[track_caller]
     pub fn wait(&self, line: &str, code: i32, is_done: impl Fn(&Value) -> bool) -> Value {
-        let start = Instant::now();
-        loop {
+        eventually(|| {
             let output = self.run(&format!("{line} --json"));
             if output.code == code && is_done(&output.json()) {
-                return output.json();
+                return Ok(output.json());
             }
-            assert!(
-                start.elapsed() < PATIENCE,
-                "{}{}\n{}",
-                output.stderr,
-                self.run(line).stdout,
-                self.run("moves").stdout
-            );
-            std::thread::sleep(Duration::from_millis(200));
-        }
+            // Only the last error is displayed, so these commands run once.
+            Err(std::fmt::from_fn(move |f| {
+                write!(f, "{}{}\n{}", output.stderr, self.run(line).stdout, self.run("moves").stdout)
+            }))
+        })
     }
 
     /// Waits until the cluster is healthy, and the nodes have these numbers of replicas, in the order of their IDs.
@@ -207,20 +185,6 @@ impl Cluster {
     }
 }
 
-impl Drop for Cluster {
-    fn drop(&mut self) {
-        for (&node, child) in &mut self.nodes {
-            let _already_exited = child.kill();
-            let _reaped = child.wait();
-            if std::thread::panicking() {
-                let log = fs::read_to_string(self.dir.path().join(format!("db{node}.log"))).unwrap_or_default();
-                let lines: Vec<&str> = log.lines().collect();
-                eprintln!("db{node}:\n{}", lines[lines.len().saturating_sub(20)..].join("\n"));
-            }
-        }
-    }
-}
-
 /// Returns one field of each object in an array.
 pub fn column(objects: &Value, field: &str) -> Vec<Value> {
     objects.as_array().into_iter().flatten().map(|object| object[field].clone()).collect()
@@ -234,14 +198,4 @@ pub fn table_bytes(dir: &Path) -> u64 {
         _ => 0,
     };
     std::fs::read_dir(dir).unwrap().flatten().map(bytes).sum()
-}
-
-/// Repeats `is_done` until it returns true.
-#[track_caller]
-pub fn eventually(what: &str, mut is_done: impl FnMut() -> bool) {
-    let start = Instant::now();
-    while !is_done() {
-        assert!(start.elapsed() < PATIENCE, "timed out waiting until {what}");
-        std::thread::sleep(Duration::from_millis(20));
-    }
 }

@@ -4,25 +4,26 @@ use std::fs;
 
 use ringkv::blocking::Client;
 use ringkv::{Error, KeyRange, ScanError};
+use ringkv_testbed::wait_until;
 use serde_json::{Value, json};
 
-use crate::harness::{Cluster, column, eventually};
+use crate::harness::{Cluster, column};
 
-fn survey_file(cluster: &Cluster, node: u16) -> String {
+fn survey_file(cluster: &Cluster, node: u32) -> String {
     cluster.data_dir(node).with_extension("survey").display().to_string()
 }
 
-fn survey_line(cluster: &Cluster, node: u16) -> String {
+fn survey_line(cluster: &Cluster, node: u32) -> String {
     format!("recover survey --data-dir {} --out {}", cluster.data_dir(node).display(), survey_file(cluster, node))
 }
 
-fn apply_line(cluster: &Cluster, node: u16, survivors: &[u16]) -> String {
+fn apply_line(cluster: &Cluster, node: u32, survivors: &[u32]) -> String {
     let surveys = Vec::from_iter(survivors.iter().map(|&node| survey_file(cluster, node))).join(" ");
     format!("recover apply --data-dir {} {surveys}", cluster.data_dir(node).display())
 }
 
 /// Recovers the stopped `survivors`, and returns the report.
-pub fn recover(cluster: &Cluster, survivors: &[u16]) -> Value {
+pub fn recover(cluster: &Cluster, survivors: &[u32]) -> Value {
     survivors.iter().for_each(|&node| drop(cluster.ok(&survey_line(cluster, node))));
     let apply = |&node| cluster.json(&format!("{} --accept-loss", apply_line(cluster, node, survivors)));
     let mut reports = Vec::from_iter(survivors.iter().map(apply));
@@ -85,7 +86,7 @@ fn last_of_three_nodes_serves_with_higher_versions_and_grows_back() {
     // A lost node that returns with its data stays outside.
     cluster.start(3);
     let log = cluster.data_dir(3).with_extension("log");
-    eventually("db3 finds the new cluster", || fs::read_to_string(&log).unwrap().contains("this node belongs to"));
+    wait_until("db3 finds the new cluster", || fs::read_to_string(&log).unwrap().contains("this node belongs to"));
     cluster.kill(3);
     fs::remove_dir_all(cluster.data_dir(3)).unwrap();
     (2..=3).for_each(|node| cluster.start(node));
@@ -177,7 +178,7 @@ fn sole_replica_whose_move_finds_corruption_can_be_repaired_once_the_move_is_can
     (1..=2).for_each(|node| cluster.start(node));
     let replicas_are = |counts: &'static [u64]| move |list: &Value| column(&list["nodes"], "replicas") == counts;
     cluster.wait("node list", 0, replicas_are(&[1, 1]));
-    eventually("the move finds the corruption", || cluster.log(1).contains("is corrupt"));
+    wait_until("the move finds the corruption", || cluster.log(1).contains("is corrupt"));
     cluster.ok("moves pause");
     (3..=4).for_each(|node| cluster.start(node));
     cluster.wait("node list", 0, replicas_are(&[1, 1, 0, 0]));

@@ -1,91 +1,21 @@
-//! Test harness: child processes on loopback that are killed on drop, and a minimal blocking client.
+//! Test harness: a proxy process on loopback, and a minimal blocking client.
 
 pub mod cluster;
 pub mod fake;
 pub mod redis;
 
-use rustix::process::{Pid, Signal, kill_process};
-use std::io::{BufRead, BufReader, Read, Write};
-use std::net::{SocketAddr, TcpListener, TcpStream};
-use std::path::PathBuf;
-use std::process::{Child, Command, Stdio};
-use std::time::{Duration, Instant};
+use ringkv_testbed::{Process, TIMEOUT, eventually, in_shell, wait_until};
+use std::io::{Read, Write};
+use std::net::{SocketAddr, TcpStream};
+use std::time::Duration;
 use tempfile::NamedTempFile;
 
-/// Maximum time to wait for an expected event.
-pub const TIMEOUT: Duration = Duration::from_secs(30);
-
-/// Polls `done` until it returns true. Panics with `description` after [`TIMEOUT`].
-pub fn wait_until(description: &str, mut done: impl FnMut() -> bool) {
-    let deadline = Instant::now() + TIMEOUT;
-    while !done() {
-        assert!(Instant::now() < deadline, "timed out waiting until {description}");
-        std::thread::sleep(Duration::from_millis(20));
-    }
-}
-
-/// Reports that a test is skipped: on standard error, and in the file that `RINGKV_SKIPPED` names.
-pub fn skip(reason: &str) {
-    eprintln!("skipped: {reason}");
-    if let Some(path) = std::env::var_os("RINGKV_SKIPPED") {
-        writeln!(std::fs::File::options().create(true).append(true).open(path).unwrap(), "{reason}").unwrap();
-    }
-}
-
-/// Returns the first of `count` consecutive free ports, below the kernel's ephemeral port range.
-pub fn free_ports(count: u16) -> u16 {
-    let free = |port| TcpListener::bind(("127.0.0.1", port)).is_ok();
-    let mut from = std::iter::repeat_with(|| rand::random_range(10_000..32_000 - count));
-    from.find(|first| (0..count).all(|at| free(first + at))).unwrap()
-}
-
-/// A child process that is killed on drop.
-pub struct Process(Child);
-
-impl Process {
-    pub fn start(command: &mut Command) -> Process {
-        Process(command.stdin(Stdio::null()).spawn().unwrap())
-    }
-
-    pub fn signal(&self, signal: Signal) {
-        kill_process(Pid::from_child(&self.0), signal).unwrap();
-    }
-
-    /// Sends SIGKILL and waits for the process to exit.
-    pub fn kill(&mut self) {
-        self.0.kill().unwrap();
-        self.0.wait().unwrap();
-    }
-
-    /// Waits for the process to exit by itself, and returns its exit code.
-    pub fn wait(&mut self) -> Option<i32> {
-        wait_until("the process exits", || self.0.try_wait().unwrap().is_some());
-        self.0.wait().unwrap().code()
-    }
-
-    /// Returns the current resident set size in KiB.
-    pub fn memory_kib(&self) -> u64 {
-        self.status_kib("VmRSS:")
-    }
-
-    /// Returns the largest resident set size so far, in KiB.
-    pub fn peak_memory_kib(&self) -> u64 {
-        self.status_kib("VmHWM:")
-    }
-
-    fn status_kib(&self, field: &str) -> u64 {
-        let status = std::fs::read_to_string(format!("/proc/{}/status", self.0.id())).unwrap();
-        let line = status.lines().find(|line| line.starts_with(field)).unwrap();
-        line.split_whitespace().nth(1).unwrap().parse().unwrap()
-    }
-}
-
-impl Drop for Process {
-    fn drop(&mut self) {
-        // Ignore errors: the process may have exited already. SIGKILL also ends a stopped process.
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
+/// Starts `kvproxy` after the shell commands `setup`. Returns it with its log file, which must outlive it.
+pub fn spawn(setup: &str, args: &[&str], variables: &[(&str, &str)]) -> (NamedTempFile, Process) {
+    let (log, mut command) = (NamedTempFile::new().unwrap(), in_shell(setup, env!("CARGO_BIN_EXE_kvproxy")));
+    command.args(args).envs(variables.iter().copied()).env_remove("RUST_LOG");
+    let process = Process::spawn(command, &log).unwrap();
+    (log, process)
 }
 
 /// A running `kvproxy` process.
@@ -94,15 +24,7 @@ pub struct Proxy {
     pub address: SocketAddr,
     /// Address of the metrics endpoint, if `--metrics` was given.
     pub metrics: Option<SocketAddr>,
-    log: NamedTempFile,
-}
-
-impl Drop for Proxy {
-    fn drop(&mut self) {
-        if std::thread::panicking() {
-            eprintln!("log of the proxy:\n{}", self.log());
-        }
-    }
+    _log: NamedTempFile,
 }
 
 impl Proxy {
@@ -111,34 +33,42 @@ impl Proxy {
     }
 
     pub fn start_with_env(args: &[&str], variables: &[(&str, &str)]) -> Proxy {
-        let log = NamedTempFile::new().unwrap();
-        let mut command = Command::new(env!("CARGO_BIN_EXE_kvproxy"));
-        command.envs(variables.iter().copied()).stderr(log.reopen().unwrap());
-        command.args(["--listen", "127.0.0.1:0"]).args(args).env_remove("RUST_LOG").stdout(Stdio::piped());
-        let mut process = Process::start(&mut command);
-        let mut lines = BufReader::new(process.0.stdout.take().unwrap()).lines();
-        let mut metrics = None;
-        loop {
-            let line = lines.next().unwrap_or_else(|| panic!("no start: {:?}", std::fs::read_to_string(&log))).unwrap();
-            if let Some(address) = line.strip_prefix("listening on ") {
-                return Proxy { process, address: address.parse().unwrap(), metrics, log };
-            }
-            let endpoint = line.strip_prefix("metrics at http://").and_then(|rest| rest.strip_suffix("/metrics"));
-            metrics = endpoint.map(|address| address.parse().unwrap());
-        }
+        let stdout = NamedTempFile::new().unwrap();
+        let args = [&["--listen", "127.0.0.1:0"], args].concat();
+        let (_log, mut process) = spawn(&format!("exec >{:?}", stdout.path()), &args, variables);
+        let address_between = |before: &str, after: &str| {
+            let text = std::fs::read_to_string(&stdout).unwrap();
+            text.split_once(before)?.1.split_once(after)?.0.parse().ok()
+        };
+        let address = eventually(|| {
+            process.check_running().unwrap();
+            address_between("listening on ", "\n").ok_or("the proxy does not listen")
+        });
+        Proxy { process, address, metrics: address_between("metrics at http://", "/metrics\n"), _log }
+    }
+
+    /// Starts a proxy for the cluster of `seeds`, and waits until every shard accepts writes.
+    pub fn for_cluster(seeds: &[String], extra_args: &[&str]) -> Proxy {
+        let threads: &[&str] = if extra_args.contains(&"--threads") { &[] } else { &["--threads", "2"] };
+        let proxy = Proxy::start(&[&["--seeds", &seeds.join(",")], threads, extra_args].concat());
+        let mut client = proxy.connect();
+        let pairs: String = (0..200).map(|key| format!(" warm:{key} x")).collect();
+        wait_until("every shard has a leader", || client.request(&format!("MSET{pairs}")) == "+OK");
+        proxy
     }
 
     pub fn connect(&self) -> Client {
         Client::connect(self.address)
     }
 
-    /// Returns what the proxy has logged so far.
-    pub fn log(&self) -> String {
-        std::fs::read_to_string(&self.log).unwrap_or_default()
+    /// Returns the current resident set size.
+    pub fn memory_kib(&self) -> u64 {
+        self.process.memory_kib("VmRSS").unwrap()
     }
 
-    pub fn wait_for_log(&self, text: &str) {
-        wait_until(&format!("the log contains '{text}'"), || self.log().contains(text));
+    /// Returns the largest resident set size so far.
+    pub fn peak_memory_kib(&self) -> u64 {
+        self.process.memory_kib("VmHWM").unwrap()
     }
 
     /// Returns the bytes that count against the shared budget.
@@ -253,12 +183,4 @@ pub fn bulk(text: &str) -> String {
 /// Encodes `words` as a RESP array.
 pub fn command(words: &[&str]) -> String {
     format!("*{}\r\n{}", words.len(), words.iter().map(|word| bulk(word)).collect::<String>())
-}
-
-/// Returns the path of binary `name` in the build directory of this test.
-pub fn binary_path(name: &str) -> PathBuf {
-    let exe = std::env::current_exe().unwrap();
-    let program = exe.parent().unwrap().parent().unwrap().join(name);
-    assert!(program.is_file(), "{} does not exist; run `cargo build -p {name}` first", program.display());
-    program
 }

@@ -11,9 +11,8 @@ fn cluster_mode_runs_commands_only_in_the_requested_state() {
 }
 
 #[test]
-#[cfg_attr(not(have_redis), ignore = "redis-server is not installed")]
 fn ring_mode_runs_commands_only_in_the_requested_state() {
-    let server = Redis::start();
+    let Some(server) = Redis::start() else { return };
     check_all(
         &Proxy::start(&["--redis", &server.address.to_string()]),
         &[

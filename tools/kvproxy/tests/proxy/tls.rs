@@ -1,9 +1,10 @@
 //! The Redis listener with TLS.
 
+use crate::harness::Proxy;
 use crate::harness::cluster::Cluster;
-use crate::harness::{Proxy, TIMEOUT};
 use ringkv_net::{Credential, Stream};
 use ringkv_pki::{Trust, now_s};
+use ringkv_testbed::TIMEOUT;
 use std::io;
 use std::path::Path;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};

@@ -2,15 +2,12 @@
 //!
 //! A server can listen on a wildcard address or a well-known port there, and no lookup reaches a DNS server.
 
-use ringkv_storage::disk::fault::testing::skipped;
+use ringkv_testbed::{Process, can_run};
 use std::io::{Read, Write};
 use std::net::{Shutdown, TcpListener, TcpStream};
 use std::path::PathBuf;
-use std::process::{Child, Command, Stdio};
-use std::time::{Duration, Instant};
+use std::process::Command;
 
-/// Upper bound for any wait in these tests. It only catches hangs.
-pub const TIMEOUT: Duration = Duration::from_secs(120);
 /// The variable that gives the sandboxed process its directory.
 const DIR_VARIABLE: &str = "RINGKV_TEST_SANDBOX";
 /// Prepares the namespaces from inside, in the sandbox's directory, and then runs the arguments.
@@ -18,7 +15,7 @@ const SET_UP: &str = "ip link set lo up && : >hosts && echo 'hosts: files' >nssw
     && mount --bind hosts /etc/hosts && mount --bind nsswitch.conf /etc/nsswitch.conf && exec \"$@\"";
 
 /// The directory of a test that runs inside the namespaces.
-pub struct Sandbox(PathBuf);
+pub struct Sandbox(pub PathBuf);
 
 /// Runs `test` by executing the calling test again under `unshare`. Skips it if the machine does not allow that.
 pub fn run(test: impl FnOnce(&Sandbox)) {
@@ -32,9 +29,8 @@ pub fn run(test: impl FnOnce(&Sandbox)) {
         command.args(["--map-root-user", "--net", "--mount", "sh", "-c", SET_UP, "sh"]).current_dir(dir.path());
         command
     };
-    let probe = unshare().arg("true").output();
-    if !probe.as_ref().is_ok_and(|output| output.status.success()) {
-        return skipped(name, format!("cannot set up namespaces with unshare, ip and mount: {probe:?}"));
+    if !can_run("namespaces, with unshare, ip and mount", unshare().arg("true")) {
+        return;
     }
     let mut command = unshare();
     command.arg(std::env::current_exe().unwrap()).args(["--exact", name]).env(DIR_VARIABLE, dir.path());
@@ -50,45 +46,12 @@ impl Sandbox {
     }
 
     /// Starts `kvnode` with `args`, separated by spaces, in the subdirectory `name`.
-    pub fn start(&self, name: &str, args: &str) -> Node {
+    pub fn start(&self, name: &str, args: &str) -> Process {
         let dir = self.0.join(name);
         std::fs::create_dir_all(&dir).unwrap();
-        let log = std::fs::File::create(dir.join("log")).unwrap();
         let mut command = Command::new(env!("CARGO_BIN_EXE_kvnode"));
         command.args(args.split_whitespace()).current_dir(&dir).env_remove("RUST_LOG").env("NO_COLOR", "1");
-        Node { child: command.stdin(Stdio::null()).stderr(log).spawn().unwrap(), dir }
-    }
-}
-
-/// A `kvnode` process. Dropping it kills the process.
-pub struct Node {
-    child: Child,
-    /// The working directory.
-    pub dir: PathBuf,
-}
-
-impl Node {
-    /// Waits until the node has logged `text`.
-    pub fn wait_for_log(&self, text: &str) {
-        let start = Instant::now();
-        while !self.log().contains(text) {
-            assert!(start.elapsed() < TIMEOUT, "the log does not contain {text:?}");
-            std::thread::sleep(Duration::from_millis(20));
-        }
-    }
-
-    fn log(&self) -> String {
-        std::fs::read_to_string(self.dir.join("log")).unwrap_or_default()
-    }
-}
-
-impl Drop for Node {
-    fn drop(&mut self) {
-        let _ = self.child.kill();
-        let _ = self.child.wait();
-        if std::thread::panicking() {
-            eprintln!("--- log in {}:\n{}", self.dir.display(), self.log());
-        }
+        Process::spawn(command, dir.with_extension("log")).unwrap()
     }
 }
 

@@ -1,7 +1,8 @@
 //! Tests on real processes of founding and joining a cluster.
 
-use super::nodes::{Cluster, ClusterSpec, assert_keys, call, names, put_keys, refusal, replicas_on};
+use super::nodes::{Cluster, ClusterSpec, assert_keys, names, put_keys, refusal, replicas_on};
 use ringkv_net::admin::AdminError;
+use ringkv_testbed::admin_call;
 use ringkv_wire::msg::admin::{Command, InitOptions};
 
 fn waiting(spec: ClusterSpec) -> Cluster {
@@ -21,7 +22,7 @@ fn init_founds_a_cluster_of_all_waiting_nodes_and_only_once() {
     ] {
         refusal(cluster.admin(Command::Init(InitOptions { nodes: Some(3), ..invalid })));
     }
-    let init = |node, id| call(&[cluster.address(node).into()], id, Command::Init(InitOptions::default()));
+    let init = |node, id| admin_call(&[cluster.address(node).into()], id, Command::Init(InitOptions::default()));
     init(3, 7).unwrap();
     for node in 1..=3 {
         init(node, 7).expect("a retry must succeed");
@@ -42,7 +43,7 @@ fn concurrent_inits_found_one_cluster() {
     cluster.boot(4);
     cluster.spec.nodes = 4;
     let results = std::thread::scope(|scope| {
-        let init = |node| call(&[cluster.address(node).into()], rand::random(), cluster.init_command());
+        let init = |node| admin_call(&[cluster.address(node).into()], rand::random(), cluster.init_command());
         [1, 1, 2, 3, 4].map(|node| scope.spawn(move || init(node))).map(|thread| thread.join().unwrap())
     });
     let refused = results.iter().filter(|result| matches!(result, Err(AdminError::Refused(_)))).count();
@@ -55,7 +56,7 @@ fn concurrent_inits_found_one_cluster() {
 fn init_on_a_node_that_is_no_seed_works_while_a_seed_is_missing() {
     let mut cluster = Cluster::plan(ClusterSpec::default());
     (2..=4).for_each(|node| cluster.boot(node));
-    call(&[cluster.address(4).into()], 1, cluster.init_command()).unwrap();
+    admin_call(&[cluster.address(4).into()], 1, cluster.init_command()).unwrap();
     cluster.boot(1);
     let map = cluster.wait_for_map(|map| map.nodes.len() == 4);
     assert_eq!(names(&map), [(1, "n2"), (2, "n3"), (3, "n4"), (4, "n1")]);

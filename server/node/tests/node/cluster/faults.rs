@@ -2,6 +2,7 @@
 
 use super::nodes::{Cluster, ClusterSpec};
 use super::raw::{RawClient, RawConn, decode_read};
+use ringkv_testbed::Signal;
 use ringkv_wire::frame::Kind;
 use ringkv_wire::hello::HELLO_BYTES;
 use ringkv_wire::ids::StoreId;
@@ -13,7 +14,7 @@ use std::net::TcpStream;
 use std::time::Duration;
 
 /// Returns the number of rounds of the pause tests, 1 by default: `RINGKV_ROUNDS=50 cargo test -p kvnode --test
-/// cluster`.
+/// node paused`.
 fn rounds() -> u32 {
     std::env::var("RINGKV_ROUNDS").ok().and_then(|r| r.parse().ok()).unwrap_or(1)
 }
@@ -33,14 +34,14 @@ fn check_no_stale_read_after_pause(io_backend: &'static str) {
         raw_client.put(key, b"old", None);
         let leader = raw_client.leader(key, None);
         let mut waiting = raw_client.connect(leader).unwrap();
-        cluster.pause(leader.node.0);
+        cluster.node(leader.node.0).signal(Signal::STOP);
         let (body, without) = (raw_client.read_body(key), Some(leader.node.0));
         let start = std::time::Instant::now();
         raw_client.put(key, b"new", without);
         // This read starts after "new" was acknowledged, and waits in the paused leader's socket until it resumes.
         waiting.send(Kind::Read, &body).unwrap();
         std::thread::sleep(pause().saturating_sub(start.elapsed()));
-        cluster.resume(leader.node.0);
+        cluster.node(leader.node.0).signal(Signal::CONT);
         // A rejection or a closed connection is also correct: only a served read can be stale.
         if let Some((_, results)) = waiting.receive().ok().and_then(decode_read) {
             let ReadResult::Found(Value { value, .. }) = &results[0] else { panic!("round {round}: {results:?}") };
@@ -94,7 +95,7 @@ fn data_survives_sigterm_and_core_count_changes() {
         for n in 0..20 {
             raw_client.put(key(n).as_bytes(), b"v", None);
         }
-        (1..=3).for_each(|node| assert_eq!(cluster.terminate(node), Some(0)));
+        (1..=3).for_each(|node| assert_eq!(cluster.stop(node), Some(0)));
         (1..=3).for_each(|node| cluster.boot_with(node, &["--cores", cores]));
         raw_client = RawClient::new(&cluster);
         (0..20).for_each(|n| assert!(raw_client.get(key(n).as_bytes(), None).is_some(), "{}", key(n)));
@@ -133,7 +134,7 @@ fn garbage_input_closes_only_its_own_connection() {
     assert!(RawConn::connect(address, StoreId::new(2, 0), Default::default()).is_err(), "unknown node accepted");
     malformed_requests(&mut raw_client, store);
     assert_eq!(raw_client.get(b"key", None).as_deref(), Some(&b"value"[..]));
-    assert!(cluster.alive(1));
+    cluster.check_running().unwrap();
 }
 
 /// Checks that each well-framed but invalid request is rejected with the matching status.

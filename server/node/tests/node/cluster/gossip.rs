@@ -1,11 +1,12 @@
 //! Tests of gossip between real processes. They read each node's view from its status reply.
 
-use super::nodes::{Cluster, ClusterSpec, eventually};
+use super::nodes::{Cluster, ClusterSpec};
 use super::raw::RawClient;
+use ringkv_testbed::eventually;
 use ringkv_wire::gossip::{self, Datagram, Details, Record};
 use ringkv_wire::ids::{ClusterId, NodeId};
 use serde_json::{Value, json};
-use std::net::{TcpListener, UdpSocket};
+use std::net::UdpSocket;
 
 fn spec(nodes: u32) -> ClusterSpec {
     ClusterSpec { nodes, io_backend: "epoll", ..ClusterSpec::default() }
@@ -65,12 +66,9 @@ fn killed_node_is_down_and_returns_with_a_higher_boot_count() {
 #[test]
 fn members_with_names_find_each_other() {
     let mut cluster = Cluster::plan(spec(2));
-    let free = [(); 2].map(|()| TcpListener::bind("127.0.0.1:0").unwrap()).map(|port| port.local_addr().unwrap());
-    (1..).zip(free).for_each(|(node, address)| cluster.set_address(node, address));
-    cluster.seeds = vec![format!("localhost:{}", free[0].port())];
-    for (node, address) in (1..).zip(free) {
-        cluster.boot_with(node, &["--advertise", &format!("localhost:{}", address.port())]);
-    }
+    let names = [1, 2].map(|node| format!("localhost:{}", cluster.address(node).port()));
+    cluster.seeds = vec![names[0].clone()];
+    (1..).zip(&names).for_each(|(node, name)| cluster.boot_with(node, &["--advertise", name]));
     cluster.init();
     wait_for_states(&cluster, &[1, 2], &[("alive", 1); 2]);
 }

@@ -1,7 +1,8 @@
 //! Tests on real processes of nodes that start with corrupt or missing files.
 
 use super::membership::{assert_serves_without, filled};
-use super::nodes::{Cluster, ClusterSpec, assert_keys, eventually, put_keys};
+use super::nodes::{Cluster, ClusterSpec, assert_keys, put_keys};
+use ringkv_testbed::eventually;
 use ringkv_wire::ids::StoreId;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};

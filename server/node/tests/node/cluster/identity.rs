@@ -1,7 +1,8 @@
 //! Tests that a store tells a retry from the write of a client's copy, also after a restart.
 
-use super::nodes::{Cluster, ClusterSpec, eventually};
+use super::nodes::{Cluster, ClusterSpec};
 use super::raw::{RawClient, decode_write};
+use ringkv_testbed::eventually;
 use ringkv_wire::frame::Kind;
 use ringkv_wire::ids::StoreId;
 use ringkv_wire::status::Status;

@@ -1,8 +1,9 @@
 //! Tests on real processes of key and value size limits, invalid frames, and SSTable corruption.
 
 use super::memory::{incompressible, status_number};
-use super::nodes::{Cluster, ClusterSpec, eventually};
+use super::nodes::{Cluster, ClusterSpec};
 use super::raw::{RawClient, decode_read};
+use ringkv_testbed::eventually;
 use ringkv_wire::frame::{self, Kind};
 use ringkv_wire::hello::{HELLO_BYTES, HandshakeStatus, Hello};
 use ringkv_wire::ids::StoreId;
@@ -92,7 +93,7 @@ fn invalid_frames_close_the_connection() {
     truncated.stream.shutdown(std::net::Shutdown::Write).unwrap();
     assert_eq!(bytes_until_close(truncated.stream), 0, "a truncated frame must get no reply");
     assert_eq!(raw_client.get(b"key", None).as_deref(), Some(&b"value"[..]));
-    assert!(cluster.alive(1));
+    cluster.check_running().unwrap();
 }
 
 /// Returns the number of bytes received until the remote end closes.
@@ -113,7 +114,7 @@ fn node_serves_more_tables_than_it_has_descriptors() {
     const OPEN_FILES: u32 = 64;
     let store = "memtable_mib = 1\nsegment_mib = 4";
     let mut cluster = Cluster::plan(ClusterSpec { nodes: 1, replicas: 1, shards: 64, store, ..ClusterSpec::default() });
-    cluster.open_files = Some(OPEN_FILES);
+    cluster.limit_open_files(OPEN_FILES);
     cluster.boot(1);
     cluster.init();
     let (client, mut count) = (cluster.client(), 0);
@@ -171,7 +172,7 @@ fn corrupt_table_returns_errors_never_wrong_data() {
         }
     }
     assert!(unreadable > 0 && correct > 0, "{unreadable} unreadable, {correct} correct");
-    assert!(cluster.alive(1));
+    cluster.check_running().unwrap();
     cluster.wait_for_log(1, "corrupt at offset");
     raw_client.put(b"still", b"here", None);
     assert_eq!(raw_client.get(b"still", None).as_deref(), Some(&b"here"[..]));

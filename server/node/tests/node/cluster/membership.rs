@@ -1,6 +1,7 @@
 //! Tests on real processes of adding, draining, removing and replacing nodes.
 
-use super::nodes::{Cluster, ClusterSpec, assert_keys, eventually, names, put_keys, refusal, replicas_on};
+use super::nodes::{Cluster, ClusterSpec, assert_keys, names, put_keys, refusal, replicas_on};
+use ringkv_testbed::eventually;
 use ringkv_wire::ids::{NodeId, ShardId};
 use ringkv_wire::msg::admin::Command;
 use ringkv_wire::ring::topology::{ClusterMap, NodeState};

@@ -1,9 +1,10 @@
 //! Tests on real processes of the memory budget and of warm caches. `.ci/memory-limit` runs the budget at full size.
 
-use super::nodes::{Cluster, ClusterSpec, eventually};
+use super::nodes::{Cluster, ClusterSpec};
 use super::raw::RawClient;
 use ringkv::blocking::Client;
 use ringkv::{KeyRange, ReadLevel};
+use ringkv_testbed::eventually;
 use ringkv_wire::frame::{self, Kind};
 use ringkv_wire::ids::StoreId;
 use ringkv_wire::limits::{FRAME_BYTES_MAX, VALUE_BYTES_MAX};

@@ -1,7 +1,8 @@
 //! Tests of `/metrics`, `/livez` and `/readyz` on the node's port, and of the measurements in the status reply.
 
-use super::nodes::{Cluster, ClusterSpec, TEST_TIMEOUT, assert_keys, eventually, put_keys};
+use super::nodes::{Cluster, ClusterSpec, assert_keys, put_keys};
 use ringkv::KeyRange;
+use ringkv_testbed::{TIMEOUT, eventually};
 use ringkv_wire::eventual::Resolve;
 use std::collections::BTreeMap;
 use std::io::{Read, Write};
@@ -11,7 +12,7 @@ use std::net::{Shutdown, TcpStream};
 fn exchange(cluster: &Cluster, node: u32, request: &[u8]) -> Result<(u16, String), String> {
     let mut response = String::new();
     let sent = TcpStream::connect(cluster.address(node)).and_then(|mut stream| {
-        stream.set_read_timeout(Some(TEST_TIMEOUT))?;
+        stream.set_read_timeout(Some(TIMEOUT))?;
         stream.write_all(request)?;
         stream.shutdown(Shutdown::Write)?;
         stream.read_to_string(&mut response)
@@ -127,7 +128,7 @@ fn metrics_and_health_follow_a_cluster_through_its_life() {
 #[test]
 fn odd_and_slow_http_clients_keep_no_client_or_probe_out() {
     let mut cluster = Cluster::plan(ClusterSpec { nodes: 1, replicas: 1, stores: 2, ..ClusterSpec::default() });
-    cluster.open_files = Some(256);
+    cluster.limit_open_files(256);
     cluster.boot(1);
     cluster.init();
     let huge_header = format!("GET /livez HTTP/1.1\r\nX: {}\r\n\r\n", "x".repeat(100_000));
@@ -157,5 +158,5 @@ fn odd_and_slow_http_clients_keep_no_client_or_probe_out() {
     wait_for_sum(&cluster, &[1], "ringkv_stores{state=\"serving\"}", |stores| stores == 2.0);
     let log = cluster.log(1);
     assert!(!log.contains("forged") && !log.contains("cannot accept"), "{log}");
-    assert_eq!(cluster.terminate(1), Some(0));
+    assert_eq!(cluster.stop(1), Some(0));
 }

@@ -1,27 +1,23 @@
-//! Test harness: a cluster of `kvnode` processes on loopback.
+//! Test harness: the settings of a testbed cluster, and queries of its map and status.
 //!
 //! The process with the number `n` has the name `n{n}`. For the founding nodes, the number is also the node ID.
 
 use super::raw::RawConn;
 use ringkv::blocking::Client;
-use ringkv_net::Dialer;
-use ringkv_net::admin::{self, AdminError};
-use ringkv_wire::address::Address;
+use ringkv_net::admin::AdminError;
+use ringkv_testbed::{Node, TIMEOUT, eventually};
 use ringkv_wire::frame::Kind;
 use ringkv_wire::hello::ANY_STORE;
 use ringkv_wire::ids::{ClientId, StoreId};
 use ringkv_wire::msg::admin::{AdminReply, Command, InitOptions, PlanReport, SettingsChange};
 use ringkv_wire::msg::node::{decode_map_reply, decode_status_reply};
 use ringkv_wire::ring::topology::{ClusterMap, ShardState};
-use rustix::process::{Pid, Signal, kill_process};
-use std::collections::BTreeMap;
 use std::net::SocketAddr;
+use std::ops::{Deref, DerefMut};
 use std::path::PathBuf;
-use std::process::{Child, Stdio};
-use std::time::{Duration, Instant};
 
-/// Upper bound for any wait in these tests, long enough for a slow machine.
-pub const TEST_TIMEOUT: Duration = Duration::from_secs(60);
+/// The number of nodes that a test can boot.
+const NODES_MAX: u16 = 9;
 /// The number of keys that [`put_keys`] writes.
 const KEYS: usize = 200;
 
@@ -53,25 +49,36 @@ pub struct Cluster {
     pub spec: ClusterSpec,
     /// The seeds of the nodes that boot from now on.
     pub seeds: Vec<String>,
-    /// The hard limit on open files of the nodes that boot from now on.
-    pub open_files: Option<u32>,
-    dir: tempfile::TempDir,
-    /// The middle bytes of this cluster's loopback addresses. They are random, so tests do not compete for ports.
-    subnet: [u8; 2],
-    moved: BTreeMap<u32, SocketAddr>,
-    children: BTreeMap<u32, Child>,
+    processes: ringkv_testbed::Cluster,
+}
+
+impl Deref for Cluster {
+    type Target = ringkv_testbed::Cluster;
+
+    fn deref(&self) -> &Self::Target {
+        &self.processes
+    }
+}
+
+impl DerefMut for Cluster {
+    fn deref_mut(&mut self) -> &mut Self::Target {
+        &mut self.processes
+    }
 }
 
 impl Cluster {
     /// Chooses the directories and addresses, but starts no node.
     pub fn plan(spec: ClusterSpec) -> Cluster {
-        let (dir, subnet) = (tempfile::tempdir().unwrap(), [rand::random_range(64..255), rand::random()]);
-        let config = format!("[gossip]\ninterval_ms = 100\nfanout = 2\n[store]\n{}", spec.store);
-        std::fs::write(dir.path().join("node.toml"), config).unwrap();
-        let (moved, children) = Default::default();
-        let mut cluster = Cluster { spec, seeds: Vec::new(), open_files: None, dir, subnet, moved, children };
-        cluster.seeds = (1..=spec.nodes).map(|node| cluster.address(node).to_string()).collect();
-        cluster
+        let (kvnode, dir) = (env!("CARGO_BIN_EXE_kvnode"), tempfile::tempdir().unwrap());
+        let mut processes = ringkv_testbed::Cluster::new(kvnode, dir, NODES_MAX).unwrap();
+        processes.set_config(&format!("[gossip]\ninterval_ms = 100\nfanout = 2\n[store]\n{}", spec.store)).unwrap();
+        processes.set_flag("--stores", spec.stores.to_string());
+        processes.set_flag("--io-backend", spec.io_backend);
+        processes.set_flag("--memory", spec.memory);
+        // These tests cover the default, with which a store may spin before it sleeps.
+        processes.set_flag("--spin-us", "");
+        let seeds = (1..=spec.nodes).map(|node| processes.node(node).address.to_string()).collect();
+        Cluster { spec, seeds, processes }
     }
 
     /// Starts the founding nodes and founds the cluster.
@@ -97,21 +104,20 @@ impl Cluster {
     /// Founds the cluster, and waits until every running node has opened its stores.
     pub fn init(&self) {
         self.admin(self.init_command()).unwrap();
-        self.children.keys().for_each(|&node| self.wait_for_log(node, "all stores are open"));
+        self.running().for_each(|node| self.wait_for_log(node.number, "all stores are open"));
     }
 
     pub fn address(&self, node: u32) -> SocketAddr {
-        let usual = ([127, self.subnet[0], self.subnet[1], node as u8], 21_400).into();
-        self.moved.get(&node).copied().unwrap_or(usual)
+        self.node(node).address
     }
 
-    /// Gives the node a new address, which takes effect at its next boot.
-    pub fn set_address(&mut self, node: u32, address: SocketAddr) {
-        self.moved.insert(node, address);
+    /// Sets the hard limit on open files of the nodes that boot from now on.
+    pub fn limit_open_files(&mut self, files: u32) {
+        self.wrapper = vec!["sh".into(), "-c".into(), format!("ulimit -n {files}; exec \"$0\" \"$@\"")];
     }
 
     pub fn data_dir(&self, node: u32) -> PathBuf {
-        self.dir.path().join(format!("n{node}"))
+        self.node(node).data_dir.clone()
     }
 
     pub fn boot(&mut self, node: u32) {
@@ -120,81 +126,8 @@ impl Cluster {
 
     /// Starts a node. The `flags` replace the usual ones.
     pub fn boot_with(&mut self, node: u32, flags: &[&str]) {
-        let path = |name: &str| self.dir.path().join(name).display().to_string();
-        let usual = [
-            ["--config", &path("node.toml")],
-            ["--data-dir", &path(&format!("n{node}"))],
-            ["--listen", &self.address(node).to_string()],
-            ["--seeds", &self.seeds.join(",")],
-            ["--name", &format!("n{node}")],
-            ["--stores", &self.spec.stores.to_string()],
-            ["--io-backend", self.spec.io_backend],
-            ["--memory", self.spec.memory],
-            ["--cores", "1"],
-            ["--pin", "none"],
-        ]
-        .map(|pair| pair.map(str::to_owned));
-        let usual = usual.iter().filter(|[flag, value]| !value.is_empty() && !flags.contains(&flag.as_str()));
-        let log = std::fs::File::options().create(true).append(true).open(path(&format!("n{node}.log"))).unwrap();
-        let ulimit = self.open_files.map_or(String::new(), |files| format!("ulimit -n {files};"));
-        let mut command = std::process::Command::new("sh");
-        command.args(["-c", &format!("{ulimit} exec \"$0\" \"$@\""), env!("CARGO_BIN_EXE_kvnode")]);
-        command.arg("--exit-on-stdin-close").args(usual.flatten()).args(flags);
-        let child = command.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(log).spawn().unwrap();
-        assert!(self.children.insert(node, child).is_none(), "node {node} is already running");
-    }
-
-    fn signal(&self, node: u32, signal: Signal) {
-        kill_process(Pid::from_child(&self.children[&node]), signal).unwrap();
-    }
-
-    pub fn pause(&self, node: u32) {
-        self.signal(node, Signal::STOP);
-    }
-
-    pub fn resume(&self, node: u32) {
-        self.signal(node, Signal::CONT);
-    }
-
-    pub fn kill(&mut self, node: u32) {
-        self.signal(node, Signal::KILL);
-        self.wait_for_exit(node);
-    }
-
-    /// Sends SIGTERM, and returns the node's exit code.
-    pub fn terminate(&mut self, node: u32) -> Option<i32> {
-        self.signal(node, Signal::TERM);
-        self.wait_for_exit(node)
-    }
-
-    /// Returns the exit code, or `None` if a signal ended the node.
-    pub fn wait_for_exit(&mut self, node: u32) -> Option<i32> {
-        let child = self.children.get_mut(&node).unwrap();
-        let status = eventually(|| child.try_wait().unwrap().ok_or(format!("node {node} is running")));
-        self.children.remove(&node);
-        status.code()
-    }
-
-    pub fn alive(&mut self, node: u32) -> bool {
-        self.children.get_mut(&node).is_some_and(|child| child.try_wait().unwrap().is_none())
-    }
-
-    /// Returns the log of all boots of the node.
-    pub fn log(&self, node: u32) -> String {
-        std::fs::read_to_string(self.dir.path().join(format!("n{node}.log"))).unwrap_or_default()
-    }
-
-    pub fn wait_for_log(&self, node: u32, text: &str) {
-        eventually(|| self.log(node).contains(text).then_some(()).ok_or(format!("node {node} has not logged {text}")));
-    }
-
-    fn running(&self) -> Vec<Address> {
-        self.children.keys().map(|&node| self.address(node).into()).collect()
-    }
-
-    /// Sends a command through any running node.
-    pub fn admin(&self, command: Command) -> Result<AdminReply, AdminError> {
-        call(&self.running(), rand::random(), command)
+        self.processes.set_flag("--seeds", self.seeds.join(","));
+        self.start_with(node, flags).unwrap();
     }
 
     pub fn moves(&self) -> PlanReport {
@@ -216,8 +149,8 @@ impl Cluster {
 
     /// Returns the newest map of the running nodes. Waits until one of them answers.
     pub fn map(&self) -> ClusterMap {
-        let map_of = |&node: &u32| decode_map_reply(self.request(node, Kind::Map, &[0; 8])?).ok()?.1;
-        eventually(|| self.children.keys().filter_map(map_of).max_by_key(|map| map.epoch).ok_or("no node has a map"))
+        let map_of = |node: &Node| decode_map_reply(self.request(node.number, Kind::Map, &[0; 8])?).ok()?.1;
+        eventually(|| self.running().filter_map(map_of).max_by_key(|map| map.epoch).ok_or("no node has a map"))
     }
 
     /// Waits for a map that `done` accepts.
@@ -239,28 +172,9 @@ impl Cluster {
 
     /// Connects the real client through the running nodes.
     pub fn client(&self) -> Client {
-        let builder = ringkv::Client::builder().seeds(self.running().iter().map(Address::to_string));
-        Client::connect(builder.connect_timeout(TEST_TIMEOUT).call_timeout(TEST_TIMEOUT)).unwrap()
+        let builder = ringkv::Client::builder().seeds(self.running().map(|node| node.address));
+        Client::connect(builder.connect_timeout(TIMEOUT).call_timeout(TIMEOUT)).unwrap()
     }
-}
-
-impl Drop for Cluster {
-    fn drop(&mut self) {
-        for child in self.children.values_mut() {
-            let _ = child.kill();
-            let _ = child.wait();
-        }
-        if std::thread::panicking() {
-            let logs = (1..10).map(|node| (node, self.log(node))).filter(|(_, log)| !log.is_empty());
-            logs.for_each(|(node, log)| eprintln!("--- log of node {node}:\n{log}"));
-        }
-    }
-}
-
-/// Sends a command with the request ID `id` through `seeds`, and retries until it has a definite reply.
-pub fn call(seeds: &[Address], id: u64, command: Command) -> Result<AdminReply, AdminError> {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-    runtime.block_on(admin::call(&Dialer::new(Duration::from_secs(2)), seeds, id, command, TEST_TIMEOUT))
 }
 
 /// Returns the reason for which a command was refused.
@@ -268,20 +182,6 @@ pub fn refusal(result: Result<AdminReply, AdminError>) -> String {
     match result {
         Err(AdminError::Refused(reason)) => reason,
         other => panic!("expected a refusal, got {other:?}"),
-    }
-}
-
-/// Repeats `attempt` until it succeeds. Panics with its last error after [`TEST_TIMEOUT`].
-#[track_caller]
-pub fn eventually<T, E: std::fmt::Display>(mut attempt: impl FnMut() -> Result<T, E>) -> T {
-    let (start, mut pause) = (Instant::now(), Duration::from_millis(5));
-    loop {
-        match attempt() {
-            Ok(value) => return value,
-            Err(state) => assert!(start.elapsed() < TEST_TIMEOUT, "timed out: {state}"),
-        }
-        std::thread::sleep(pause);
-        pause = (pause * 2).min(Duration::from_millis(100));
     }
 }
 

@@ -1,7 +1,8 @@
 //! Test harness: a minimal client that exposes raw frames.
 
-use super::nodes::{Cluster, TEST_TIMEOUT};
+use super::nodes::Cluster;
 use bytes::Bytes;
+use ringkv_testbed::TIMEOUT;
 use ringkv_wire::entry::{OpKind, Operation, Operations};
 use ringkv_wire::frame::{self, Decoder, Kind, Message};
 use ringkv_wire::hello::{HELLO_BYTES, HandshakeStatus, Hello};
@@ -139,7 +140,7 @@ impl RawClient {
                     return (reply, store);
                 }
             }
-            assert!(start.elapsed() < TEST_TIMEOUT, "no replica served {key:?}");
+            assert!(start.elapsed() < TIMEOUT, "no replica served {key:?}");
             std::thread::sleep(Duration::from_millis(5));
         }
     }

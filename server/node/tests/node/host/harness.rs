@@ -8,6 +8,7 @@ use kvnode::host::mailbox::Mailbox;
 use kvnode::host::{self, HostKind};
 use ringkv_net::Dialer;
 use ringkv_shard::host::{ConnId, Host, NetEvent};
+use ringkv_testbed::wait_until;
 use ringkv_wire::frame::{self, Decoder, Kind, Message};
 use ringkv_wire::hello::{ANY_STORE, HELLO_BYTES, HandshakeStatus, Hello, Role};
 use ringkv_wire::ids::{ClientId, StoreId};
@@ -191,7 +192,7 @@ impl TestCore {
     }
 
     pub fn wait_closed(&self, n: u64) {
-        wait_until(|| self.counters.closed.load(Ordering::SeqCst) >= n);
+        wait_until("the connections are closed", || self.counters.closed.load(Ordering::SeqCst) >= n);
     }
 }
 
@@ -232,17 +233,6 @@ impl Drop for TestCore {
             ended.unwrap().unwrap();
         }
     }
-}
-
-/// Polls `done` until it returns true. Panics after 20 s.
-pub fn wait_until(mut done: impl FnMut() -> bool) {
-    for _ in 0..2000 {
-        if done() {
-            return;
-        }
-        std::thread::sleep(Duration::from_millis(10));
-    }
-    panic!("condition not met within 20 s");
 }
 
 /// Returns an initial hello with `role`.

@@ -2,26 +2,14 @@
 
 use super::harness::{Node, NodeEnv, handshake};
 use ringkv_net::{Dialer, admin};
+use ringkv_testbed::{TIMEOUT, eventually};
 use ringkv_wire::hello::HandshakeStatus;
 use ringkv_wire::ids::{ClusterId, StoreId};
 use ringkv_wire::msg::admin::Command;
 use std::net::TcpStream;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 const STORE: StoreId = StoreId::new(1, 0);
-const PATIENCE: Duration = Duration::from_secs(60);
-
-/// Repeats `attempt` until it succeeds. A slow machine may make single attempts time out.
-fn eventually<T, E: std::fmt::Display>(mut attempt: impl FnMut() -> Result<T, E>) -> T {
-    let start = Instant::now();
-    loop {
-        match attempt() {
-            Ok(value) => return value,
-            Err(error) => assert!(start.elapsed() < PATIENCE, "{error}"),
-        }
-        std::thread::sleep(Duration::from_millis(20));
-    }
-}
 
 #[test]
 fn administration_gets_in_when_clients_and_idle_sockets_have_used_up_the_connections() {
@@ -36,10 +24,10 @@ fn administration_gets_in_when_clients_and_idle_sockets_have_used_up_the_connect
     let _idle: Vec<_> = (0..100).filter_map(|_| TcpStream::connect(env.address()).ok()).collect();
 
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-    let (dialer, address, any) = (Dialer::new(PATIENCE), env.address().into(), ClusterId::default());
+    let (dialer, address, any) = (Dialer::new(TIMEOUT), env.address().into(), ClusterId::default());
     eventually(|| runtime.block_on(admin::fetch_map(&dialer, &address, any)));
     eventually(|| runtime.block_on(admin::fetch_status(&dialer, &address, any, STORE)));
-    runtime.block_on(admin::call(&dialer, &[address], 1, Command::Plan(Vec::new()), PATIENCE)).unwrap();
+    runtime.block_on(admin::call(&dialer, &[address], 1, Command::Plan(Vec::new()), TIMEOUT)).unwrap();
 
     let builder = ringkv::Client::builder().seeds([env.address()]).connect_timeout(Duration::from_millis(500));
     eventually(|| match ringkv::blocking::Client::connect(builder.clone()) {

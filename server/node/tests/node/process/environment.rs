@@ -1,17 +1,11 @@
 //! Tests of a hostile environment: files that vanish, signals, limits, wrong directories and the umask.
 
 use super::harness::{IO_BACKENDS, Node, NodeEnv};
-use ringkv::blocking::Client;
 use rustix::process::Signal;
 use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
-
-pub fn connect(env: &NodeEnv) -> Client {
-    let builder = ringkv::Client::builder().seeds([env.address().to_string()]);
-    Client::connect(builder.call_timeout(Duration::from_secs(60))).unwrap()
-}
 
 /// Starts a node with small WAL segments.
 fn spawn(env: &NodeEnv, setup: &str, io_backend: &str) -> Node {
@@ -55,7 +49,7 @@ fn no_write_is_acknowledged_after_its_wal_segment_is_displaced() {
     for ((what, change), io_backend) in changes.into_iter().zip(IO_BACKENDS.into_iter().cycle()) {
         let env = NodeEnv::new(1);
         let node = spawn(&env, ":", io_backend).wait_ready(&env);
-        let client = connect(&env);
+        let client = env.client();
         client.put("before", "value").unwrap();
         change(&env.data_dir());
         let options = ringkv::CallOptions::new().timeout(Duration::from_secs(1));
@@ -92,7 +86,7 @@ fn hangup_and_user_signals_are_logged_and_survived() {
         node.signal(signal);
         node.wait_for_log(&format!("ignored {name}"));
     }
-    connect(&env).put("key", "value").unwrap();
+    env.client().put("key", "value").unwrap();
     assert_eq!(node.terminate().0, 0);
 }
 

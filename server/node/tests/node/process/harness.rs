@@ -1,11 +1,13 @@
 //! Test harness for a single `kvnode` process on loopback. The process is killed when its handle is dropped.
 
+use ringkv::blocking::Client;
+use ringkv_testbed::{Port, Process, Signal, TIMEOUT, in_shell, wait_until};
 use ringkv_wire::hello::{HELLO_BYTES, Hello};
 use ringkv_wire::ids::{ClientId, StoreId};
 use std::io::{Read, Write};
-use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::net::{SocketAddr, TcpStream};
+use std::ops::{Deref, DerefMut};
 use std::path::PathBuf;
-use std::process::{Child, Command, Stdio};
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -15,16 +17,13 @@ pub const IO_BACKENDS: [&str; 2] = ["epoll", "auto"];
 /// A data directory and a free port.
 pub struct NodeEnv {
     dir: Rc<tempfile::TempDir>,
-    port: u16,
+    port: Port,
     stores: u16,
 }
 
 impl NodeEnv {
     pub fn new(stores: u16) -> NodeEnv {
-        // Stay below the ephemeral port range.
-        let free = |port: u16| TcpListener::bind(("127.0.0.1", port)).is_ok();
-        let port = std::iter::repeat_with(|| rand::random_range(10_000..30_000u16)).find(|port| free(*port)).unwrap();
-        NodeEnv { dir: Rc::new(tempfile::tempdir().unwrap()), port, stores }
+        NodeEnv { dir: Rc::new(tempfile::tempdir().unwrap()), port: Port::reserve().unwrap(), stores }
     }
 
     /// Returns an environment with the same directory and a different port.
@@ -32,19 +31,35 @@ impl NodeEnv {
         NodeEnv { dir: self.dir.clone(), ..NodeEnv::new(self.stores) }
     }
 
+    pub fn client(&self) -> Client {
+        let builder = ringkv::Client::builder().seeds([self.address()]);
+        Client::connect(builder.connect_timeout(TIMEOUT).call_timeout(TIMEOUT)).unwrap()
+    }
+
     pub fn data_dir(&self) -> PathBuf {
         self.dir.path().join("data")
     }
 
     pub fn address(&self) -> SocketAddr {
-        SocketAddr::from(([127, 0, 0, 1], self.port))
+        self.port.address()
     }
 }
 
-/// A `kvnode` process and its log file.
-pub struct Node {
-    child: Child,
-    log: PathBuf,
+/// A `kvnode` process.
+pub struct Node(Process);
+
+impl Deref for Node {
+    type Target = Process;
+
+    fn deref(&self) -> &Self::Target {
+        &self.0
+    }
+}
+
+impl DerefMut for Node {
+    fn deref_mut(&mut self) -> &mut Self::Target {
+        &mut self.0
+    }
 }
 
 impl Node {
@@ -54,7 +69,7 @@ impl Node {
     }
 
     pub fn spawn(node_env: &NodeEnv, extra_args: &[&str]) -> Node {
-        Node::run(Command::new(env!("CARGO_BIN_EXE_kvnode")), node_env, extra_args)
+        Node::spawn_in_shell(node_env, "", extra_args)
     }
 
     /// Like [`Node::start`], but with a limit of `files` open files.
@@ -64,12 +79,7 @@ impl Node {
 
     /// Like [`Node::spawn`], but the process first runs the shell commands `setup`.
     pub fn spawn_in_shell(node_env: &NodeEnv, setup: &str, extra_args: &[&str]) -> Node {
-        let mut shell = Command::new("sh");
-        shell.args(["-c", &format!("{setup}; exec \"$0\" \"$@\""), env!("CARGO_BIN_EXE_kvnode")]);
-        Node::run(shell, node_env, extra_args)
-    }
-
-    fn run(mut command: Command, node_env: &NodeEnv, extra_args: &[&str]) -> Node {
+        let mut command = in_shell(setup, env!("CARGO_BIN_EXE_kvnode"));
         command.arg("--data-dir").arg(node_env.data_dir());
         command.args(["--pin", "none", "--spin-us", "0"]);
         if !extra_args.contains(&"--io-backend") {
@@ -83,53 +93,22 @@ impl Node {
         }
         command.args(extra_args);
         command.env_remove("RUST_LOG").env("NO_COLOR", "1");
-        let log = node_env.dir.path().join(format!("log-{}", node_env.port));
-        command.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(std::fs::File::create(&log).unwrap());
-        Node { child: command.spawn().unwrap(), log }
+        Node(Process::spawn(command, node_env.dir.path().join(format!("{}.log", node_env.port.number()))).unwrap())
     }
 
     pub fn wait_ready(mut self, node_env: &NodeEnv) -> Node {
-        for _ in 0..1000 {
-            let up = |store| handshake(node_env.address(), StoreId::new(1, store)).is_some();
-            if (0..node_env.stores).all(up)
-                && node_env.data_dir().join("identity").exists()
-                && self.is_initialized(node_env)
-            {
-                return self;
-            }
-            if self.child.try_wait().unwrap().is_some() {
-                panic!("the node exited during startup: {}", self.log());
-            }
-            std::thread::sleep(Duration::from_millis(20));
-        }
-        panic!("the node did not become ready: {}", self.log());
-    }
-
-    fn is_initialized(&self, node_env: &NodeEnv) -> bool {
-        std::fs::read_to_string(node_env.data_dir().join("identity")).unwrap().contains("initialized = true")
-    }
-
-    pub fn wait_for_log(&self, text: &str) {
-        for _ in 0..3000 {
-            if self.log().contains(text) {
-                return;
-            }
-            std::thread::sleep(Duration::from_millis(20));
-        }
-        panic!("the log does not contain {text:?}: {}", self.log());
-    }
-
-    pub fn close_stdin(&mut self) {
-        drop(self.child.stdin.take());
-    }
-
-    pub fn signal(&self, signal: rustix::process::Signal) {
-        rustix::process::kill_process(rustix::process::Pid::from_child(&self.child), signal).unwrap();
+        let is_up = |store| handshake(node_env.address(), StoreId::new(1, store)).is_some();
+        let identity = || std::fs::read_to_string(node_env.data_dir().join("identity")).unwrap_or_default();
+        wait_until("the node is ready", || {
+            self.check_running().unwrap();
+            (0..node_env.stores).all(is_up) && identity().contains("initialized = true")
+        });
+        self
     }
 
     /// Sends SIGTERM and returns the exit code and the log. Asserts that all stores shut down in time.
     pub fn terminate(self) -> (i32, String) {
-        self.signal(rustix::process::Signal::TERM);
+        self.signal(Signal::TERM);
         let (code, log) = self.wait();
         assert!(!log.contains("did not shut down"), "{log}");
         (code, log)
@@ -137,32 +116,7 @@ impl Node {
 
     /// Waits for the process to exit. Returns the exit code (-1 if killed by a signal) and the log.
     pub fn wait(mut self) -> (i32, String) {
-        for _ in 0..2000 {
-            if let Some(status) = self.child.try_wait().unwrap() {
-                return (status.code().unwrap_or(-1), self.log());
-            }
-            std::thread::sleep(Duration::from_millis(10));
-        }
-        panic!("the node did not exit: {}", self.log());
-    }
-
-    /// Returns the CPU time used so far, in ticks of 10 ms.
-    pub fn cpu_ticks(&self) -> u64 {
-        let stat = std::fs::read_to_string(format!("/proc/{}/stat", self.child.id())).unwrap();
-        let fields: Vec<&str> = stat.rsplit(')').next().unwrap().split_whitespace().collect();
-        fields[11].parse::<u64>().unwrap() + fields[12].parse::<u64>().unwrap()
-    }
-
-    pub fn log(&self) -> String {
-        std::fs::read_to_string(&self.log).unwrap_or_default()
-    }
-}
-
-impl Drop for Node {
-    fn drop(&mut self) {
-        // The process has usually exited already.
-        let _ = self.child.kill();
-        let _ = self.child.wait();
+        (self.wait_for_exit().unwrap_or(-1), self.log())
     }
 }
 

@@ -1,6 +1,5 @@
 //! Tests of the log: blocked and closed streams, the rate limit, the formats and the levels.
 
-use super::environment::connect;
 use super::harness::{IO_BACKENDS, Node, NodeEnv, handshake};
 use ringkv_wire::frame::{self, Decoder, Kind};
 use ringkv_wire::hello::Hello;
@@ -56,7 +55,7 @@ fn full_stderr_blocks_neither_a_store_nor_the_shutdown() {
     let env = NodeEnv::new(1);
     let (node, _pipe) = start_with_full_pipe(&env, "", &["--io-backend", IO_BACKENDS[1]]);
     send(&env, &hello_of_another_cluster());
-    connect(&env).put("key", "value").unwrap();
+    env.client().put("key", "value").unwrap();
     assert_eq!(node.terminate().0, 0);
 }
 
@@ -78,7 +77,7 @@ fn closed_or_failing_streams_do_not_stop_the_node() {
     for setup in ["exec <&- >&- 2>&-", "exec >/dev/full 2>&1"] {
         let env = NodeEnv::new(1);
         let node = Node::spawn_in_shell(&env, setup, &[]).wait_ready(&env);
-        connect(&env).put("key", "value").unwrap();
+        env.client().put("key", "value").unwrap();
         assert_eq!(node.terminate().0, 0, "{setup}");
     }
 }

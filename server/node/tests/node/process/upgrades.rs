@@ -4,31 +4,18 @@ use super::harness::{Node, NodeEnv};
 use kvnode::data_dir::{read_identity, saved_map, write_identity};
 use ringkv::blocking::Client;
 use ringkv::{CallOptions, KeyRange, Resolve};
+use ringkv_testbed::{TIMEOUT, wait_until};
 use ringkv_wire::ids::StoreId;
 use ringkv_wire::limits::{VERSION, VERSION_MIN};
 use ringkv_wire::ring::topology::ClusterMap;
 use std::path::Path;
 use std::process::Command;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-const PATIENCE: Duration = Duration::from_secs(60);
 /// The data directory of a node of release 0.1 that was killed. Never change it; a later release adds its own.
 const FIXTURE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fixtures/release-0.1.tar.gz");
 /// The writes before the first prefix are in SSTables, and those of the second one only in the WAL.
 const PREFIXES: [&str; 2] = ["flushed", "logged"];
-
-fn connect(env: &NodeEnv) -> Client {
-    Client::connect(ringkv::Client::builder().seeds([env.address()]).connect_timeout(PATIENCE).call_timeout(PATIENCE))
-        .unwrap()
-}
-
-fn wait_until(what: &str, mut done: impl FnMut() -> bool) {
-    let since = Instant::now();
-    while !done() {
-        assert!(since.elapsed() < PATIENCE, "timed out until {what}");
-        std::thread::sleep(Duration::from_millis(20));
-    }
-}
 
 fn tar(option: &str, dir: &Path) {
     std::fs::create_dir_all(dir).unwrap();
@@ -71,14 +58,14 @@ fn record() {
     let config = env.data_dir().with_extension("toml");
     std::fs::write(&config, "[store]\nsegment_mib = 4\n").unwrap();
     let node = Node::start(&env, &["--config", config.to_str().unwrap()]);
-    let client = connect(&env);
+    let client = env.client();
     client.set_watch_retention("default", Some(Duration::from_secs(365 * 86_400))).unwrap();
     for resolve in [Resolve::Siblings, Resolve::Lww, Resolve::Set, Resolve::Counter] {
         client.create_eventual_keyspace(&resolve.to_string(), resolve).unwrap();
     }
     write_keys(&client, PREFIXES[0]);
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-    let (dialer, to, store) = (ringkv_net::Dialer::new(PATIENCE), env.address().into(), StoreId::new(1, 0));
+    let (dialer, to, store) = (ringkv_net::Dialer::new(TIMEOUT), env.address().into(), StoreId::new(1, 0));
     let compact = || runtime.block_on(ringkv_net::admin::compact_store(&dialer, &to, Default::default(), store, 1));
     wait_until("the store has compacted its replicas", || compact().unwrap().done);
     write_keys(&client, PREFIXES[1]);
@@ -109,7 +96,7 @@ fn data_directory_of_release_0_1_is_served_and_its_files_are_written_alike() {
     }
 
     let node = Node::start(&env, &[]);
-    let client = connect(&env);
+    let client = env.client();
     let has_new_address = |map: &ClusterMap| map.nodes[0].address == env.address().into();
     wait_until("the map has the node's new address", || has_new_address(&client.refresh_map().unwrap()));
     PREFIXES.into_iter().for_each(|prefix| check_keys(&client, prefix));
@@ -126,11 +113,11 @@ fn limit_holds_the_version_back_and_cannot_lower_it_again() {
     let (env, old) = (NodeEnv::new(1), VERSION_MIN.to_string());
     let limited = ["--max-protocol-version", &old];
     let node = Node::start(&env, &limited);
-    assert_eq!(connect(&env).map().unwrap().version, VERSION_MIN);
+    assert_eq!(env.client().map().unwrap().version, VERSION_MIN);
     assert_eq!(node.terminate().0, 0);
 
     let node = Node::start(&env, &[]);
-    let client = connect(&env);
+    let client = env.client();
     wait_until("the version has risen", || client.refresh_map().unwrap().version == VERSION);
     client.put("key", "value").unwrap();
     assert_eq!(node.terminate().0, 0);
@@ -141,7 +128,7 @@ fn limit_holds_the_version_back_and_cannot_lower_it_again() {
     let (code, log) = Node::spawn(&env, &["--max-protocol-version", "99"]).wait();
     assert!(code == 2 && log.contains("must be 8 to 9"), "{code}: {log}");
     let _node = Node::start(&env, &[]);
-    assert!(connect(&env).get("key").unwrap().is_some());
+    assert!(env.client().get("key").unwrap().is_some());
 }
 
 #[test]

@@ -9,12 +9,13 @@ use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use ringkv::blocking::Client;
 use ringkv::{Bytes, CallOptions, Context, Cursor, Error, KeyRange, ScanError, ScanToken, Ttl};
+use ringkv_testbed::{TIMEOUT, wait_until};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
 use super::s3::{ACCESS_KEY, Minio, SECRET_KEY};
 use super::{check_counters, connect, fill_counters};
-use crate::harness::{Cluster, PATIENCE, column, eventually};
+use crate::harness::{Cluster, column};
 
 const HOUR: Duration = Duration::from_secs(3600);
 /// More counters than fit into one page of each of their two shards.
@@ -111,7 +112,7 @@ fn fill(cluster: &Cluster, size: Size) {
 fn back_up_with_faults(cluster: &mut Cluster, location: &Location) -> Value {
     let (backup, start) = (location.command(cluster, "create").spawn().unwrap(), Instant::now());
     while !location.dir.join("data").exists() {
-        assert!(start.elapsed() < PATIENCE, "the backup has written nothing");
+        assert!(start.elapsed() < TIMEOUT, "the backup has written nothing");
         std::thread::sleep(Duration::from_millis(1));
     }
     kill_process(Pid::from_child(&backup), Signal::STOP).unwrap();
@@ -183,7 +184,7 @@ fn back_up_and_restore(size: Size, location: &Location) {
             }
         });
         let backup = scope.spawn(|| {
-            eventually("the load runs", || written.load(SeqCst) > 1);
+            wait_until("the load runs", || written.load(SeqCst) > 1);
             (written.load(SeqCst), back_up_with_faults(&mut old, location))
         });
         let backup = backup.join();
@@ -202,7 +203,7 @@ fn back_up_and_restore(size: Size, location: &Location) {
         panic!("no TTL")
     };
     // A TTL that restarted at the restore would be longer by at least the backup's wait of 5 s for the killed node.
-    assert!(left < latest + Duration::from_secs(4) && left > latest - PATIENCE, "{left:?} instead of {latest:?}");
+    assert!(left < latest + Duration::from_secs(4) && left > latest - TIMEOUT, "{left:?} instead of {latest:?}");
     check(&new, size, first_round..=written.load(SeqCst), issued);
     check_increment_and_prune(&new, size, location);
 }
@@ -233,7 +234,7 @@ fn from_s3(size: Size) {
     let Some(minio) = Minio::start() else { return };
     let (url, dir) = ("s3://bucket/a/b".to_owned(), minio.bucket_dir().join(Path::new("a/b")));
     let (location, no_cluster) = (Location { url, dir, environment: minio.environment() }, Cluster::new(1, 1));
-    eventually("MinIO serves", || location.command(&no_cluster, "list").output().unwrap().status.success());
+    wait_until("MinIO serves", || location.command(&no_cluster, "list").output().unwrap().status.success());
     for wrong in ["AWS_SECRET_ACCESS_KEY", "AWS_ACCESS_KEY_ID", "AWS_SESSION_TOKEN"] {
         for value in ["hunter2", "hunter2\n"] {
             let output = location.command(&no_cluster, "list").env(wrong, value).output().unwrap();

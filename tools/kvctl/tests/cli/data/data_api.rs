@@ -10,8 +10,9 @@ use std::time::Duration;
 
 use ringkv::CallOptions;
 use ringkv::blocking::Client;
+use ringkv_testbed::wait_until;
 
-use crate::harness::{Cluster, column, eventually, table_bytes};
+use crate::harness::{Cluster, column, table_bytes};
 
 /// A TTL that no test outlasts.
 const HOUR: Duration = Duration::from_secs(3600);
@@ -63,7 +64,7 @@ fn node_with_expired_tables() -> Cluster {
     client.put("lasting", "1").unwrap();
     // On a slow machine the values may expire before they are flushed, so each try has a longer TTL.
     let mut ttl = Duration::from_secs(1);
-    eventually("the tables hold the values", || {
+    wait_until("the tables hold the values", || {
         ttl *= 2;
         let value = || std::iter::repeat_with(rand::random::<[u8; 32]>).take(1_250).flatten().collect::<Vec<u8>>();
         let pairs: Vec<_> = (0..100).map(|key| (format!("{{expiring}}{key}"), value())).collect();
@@ -84,7 +85,7 @@ fn compact_frees_expired_values() {
     let shards = cluster.run("status --json").json()["stores"][0]["shards"].clone();
     let sizes: Vec<u64> = column(&shards, "table_bytes").iter().map(|bytes| bytes.as_u64().unwrap()).collect();
     assert!(!sizes.is_empty() && sizes.iter().sum::<u64>() < 200_000, "{sizes:?}");
-    eventually("the tables are deleted", || table_bytes(&cluster.data_dir(1)) < 200_000);
+    wait_until("the tables are deleted", || table_bytes(&cluster.data_dir(1)) < 200_000);
     assert_eq!(cluster.ok("get lasting"), "1");
 }
 
@@ -94,6 +95,6 @@ fn idle_store_frees_expired_values() {
     let cluster = node_with_expired_tables();
     // The store needs about a minute, which is the time limit of `eventually`.
     std::thread::sleep(Duration::from_secs(50));
-    eventually("the tables are deleted", || table_bytes(&cluster.data_dir(1)) < 200_000);
+    wait_until("the tables are deleted", || table_bytes(&cluster.data_dir(1)) < 200_000);
     assert_eq!(cluster.ok("get lasting"), "1");
 }

@@ -6,9 +6,10 @@ use std::time::Duration;
 
 use futures_util::{FutureExt, StreamExt, TryStreamExt};
 use ringkv::{Bytes, CallOptions, Client, Error, KeyRange, Row, ScanError};
+use ringkv_testbed::TIMEOUT;
 use serde_json::{Value, json};
 
-use crate::harness::{Cluster, PATIENCE};
+use crate::harness::Cluster;
 
 const KEYS: usize = 3000;
 
@@ -130,7 +131,7 @@ async fn largest_rows(cluster: &Cluster, client: &Client) {
 async fn expired_keys_are_hidden_on_idle_shards(client: &Client) {
     client.put_with("short", "", &CallOptions::new().ttl(Duration::from_millis(50))).await.unwrap();
     let hidden = async { while client.scan(KeyRange::key("short")).try_next().await.unwrap().is_some() {} };
-    tokio::time::timeout(PATIENCE, hidden).await.expect("the key must expire");
+    tokio::time::timeout(TIMEOUT, hidden).await.expect("the key must expire");
 }
 
 async fn dropped_keyspace(client: &Client) {

@@ -5,18 +5,19 @@ use std::time::Duration;
 
 use futures_util::{FutureExt, StreamExt};
 use ringkv::{Bytes, Client, Error, Event, KeyRange, Watch};
+use ringkv_testbed::wait_until;
 use ringkv_wire::limits::{KEY_BYTES_MAX, VALUE_BYTES_MAX};
 use serde_json::{Value, json};
 
-use crate::harness::{Cluster, column, eventually};
+use crate::harness::{Cluster, column};
 
-const PATIENCE: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Returns the events of the batches up to the one that reaches `count`.
 async fn take(watch: &mut Watch, count: usize) -> Vec<Event> {
     let mut events = Vec::new();
     while events.len() < count {
-        events.extend(watch.next_batch_timeout(PATIENCE).await.unwrap().expect("events are missing").events);
+        events.extend(watch.next_batch_timeout(TIMEOUT).await.unwrap().expect("events are missing").events);
     }
     events
 }
@@ -42,7 +43,7 @@ async fn watch_has_no_gap_or_duplicate_across_kills_and_restarts() {
     // The client's map does not show this change.
     cluster.ok("keyspace alter default --watch 1h");
     // The command waits only briefly for a slow store to receive the map.
-    eventually("every leader has the map", || cluster.run("watch --limit 0").code == 0);
+    wait_until("every leader has the map", || cluster.run("watch --limit 0").code == 0);
     let mut watch = client.watch(KeyRange::prefix("k")).await.unwrap();
     let first = watch.cursor();
     write_and_check(&client, &mut watch).await;
@@ -117,12 +118,12 @@ fn check_commands_and_large_writes(client: &ringkv::blocking::Client) {
     assert_eq!(watch.next_batch_timeout(Duration::ZERO), Ok(None));
     // The command needs several replies.
     let command = (0..40).fold(client.atomic(), |command, n| command.put(format!("{{t}}{n}"), vec![n; 30_000]));
-    let version = command.increment("{t}count", 7).expire("{t}count", PATIENCE).commit().unwrap().version;
+    let version = command.increment("{t}count", 7).expire("{t}count", TIMEOUT).commit().unwrap().version;
     client.atomic().if_absent("{t}0").delete("{t}0").commit().unwrap_err();
     let events = watch.next_batch().unwrap().events;
     assert!(events.len() == 41 && events.iter().all(|event| event.version == version));
     let count = events.iter().find(|event| event.key == "{t}count").unwrap();
-    assert_eq!((count.value.as_deref(), count.ttl), (Some(&b"7"[..]), Some(PATIENCE)));
+    assert_eq!((count.value.as_deref(), count.ttl), (Some(&b"7"[..]), Some(TIMEOUT)));
 
     let (key, value) = (Bytes::from(vec![b'k'; KEY_BYTES_MAX]), Bytes::from(vec![7; VALUE_BYTES_MAX]));
     client.put(key.clone(), value.clone()).unwrap();

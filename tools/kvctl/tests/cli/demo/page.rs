@@ -5,15 +5,12 @@ use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpStream;
 use std::path::Path;
 use std::process::{Child, ChildStdout, Command, Stdio};
-use std::time::{Duration, Instant};
 
+use ringkv_testbed::{TIMEOUT, eventually};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
 
-use crate::harness::column;
-
-/// The time after which a test gives up. It exceeds the time after which a scenario does.
-const PATIENCE: Duration = Duration::from_secs(180);
+use crate::harness::{column, kvctl_with_fresh_kvnode};
 
 /// The demo's process. Dropping it kills the demo, and the nodes then stop by themselves.
 pub struct Page {
@@ -35,7 +32,7 @@ fn read_json(stdout: &mut impl BufRead, log: &Path) -> Value {
 impl Page {
     /// Starts a demo of 3 nodes.
     pub fn start() -> Page {
-        let (dir, mut command) = (tempfile::tempdir().unwrap(), Command::new(env!("CARGO_BIN_EXE_kvctl")));
+        let (dir, mut command) = (tempfile::tempdir().unwrap(), Command::new(kvctl_with_fresh_kvnode()));
         command
             .args("demo --ui --port 0 --nodes 3 --io-backend epoll --json --data-dir".split(' '))
             .arg(dir.path().join("demo"));
@@ -51,7 +48,7 @@ impl Page {
     /// Sends one request, and returns the status and the JSON body of the response.
     pub fn http(&self, start: &str, headers: &str, body: &str) -> (u16, Value) {
         let (mut socket, mut response) = (TcpStream::connect(&self.host).unwrap(), String::new());
-        socket.set_read_timeout(Some(PATIENCE)).unwrap();
+        socket.set_read_timeout(Some(TIMEOUT)).unwrap();
         let (host, length) = (&self.host, body.len());
         let head = format!("Host: {host}\r\nConnection: close\r\nContent-Type: application/json\r\n{headers}");
         socket
@@ -92,15 +89,10 @@ impl Page {
     /// Repeats `ask` until `is_done` accepts its result.
     #[track_caller]
     pub fn repeat(ask: impl Fn() -> Value, is_done: impl Fn(&Value) -> bool) -> Value {
-        let start = Instant::now();
-        loop {
+        eventually(|| {
             let reply = ask();
-            if is_done(&reply) {
-                return reply;
-            }
-            assert!(start.elapsed() < PATIENCE, "timed out with {reply}");
-            std::thread::sleep(Duration::from_millis(200));
-        }
+            if is_done(&reply) { Ok(reply) } else { Err(reply) }
+        })
     }
 
     /// Repeats a console request until it is served.

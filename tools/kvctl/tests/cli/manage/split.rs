@@ -5,9 +5,10 @@ use std::time::Duration;
 
 use ringkv::blocking::Client;
 use ringkv::{Bytes, KeyRange, Ttl};
+use ringkv_testbed::{TIMEOUT, wait_until};
 use serde_json::{Value, json};
 
-use crate::harness::{Cluster, PATIENCE, column, eventually};
+use crate::harness::{Cluster, column};
 
 const KEYS: usize = 200;
 
@@ -36,7 +37,7 @@ fn keys_scans_watches_and_ttls_survive_splits_under_load_and_a_restart() {
     (1..=3).for_each(|node| cluster.start(node));
     cluster.ok("cluster init --nodes 3 --shards 2");
     cluster.ok("keyspace alter default --watch 1h");
-    eventually("every leader has the map", || cluster.run("watch --limit 0").code == 0);
+    wait_until("every leader has the map", || cluster.run("watch --limit 0").code == 0);
     let client = Client::connect(cluster.client_builder()).unwrap();
     let mut watch = client.watch(KeyRange::prefix("k")).unwrap();
     let mut written = BTreeMap::<Bytes, Vec<u64>>::new();
@@ -68,7 +69,7 @@ fn keys_scans_watches_and_ttls_survive_splits_under_load_and_a_restart() {
     assert!(scan.eq((1..KEYS).map(key)));
     let mut seen = BTreeMap::<Bytes, Vec<u64>>::new();
     while seen.values().map(Vec::len).sum::<usize>() < KEYS * (round + 1) {
-        let events = watch.next_batch_timeout(PATIENCE).unwrap().expect("events are missing").events;
+        let events = watch.next_batch_timeout(TIMEOUT).unwrap().expect("events are missing").events;
         events.into_iter().for_each(|event| seen.entry(event.key).or_default().push(event.version));
     }
     assert_eq!(seen, written);

@@ -1,35 +1,30 @@
 //! `kvctl dashboard` while a cluster is founded, loses nodes and returns.
 
-use std::io::{BufRead, BufReader, Read, Write};
+use std::io::{Read, Write};
 use std::net::TcpStream;
-use std::process::{Child, Stdio};
-use std::time::{Duration, Instant};
 
-use rustix::process::{Pid, Signal, kill_process};
+use ringkv_testbed::{Process, Signal, TIMEOUT, eventually};
 use serde_json::{Value, json};
 
-use crate::harness::{Cluster, PATIENCE, column};
+use crate::harness::{Cluster, column};
 
 /// A running `kvctl dashboard`. Dropping it kills the process.
 struct Dashboard {
-    child: Child,
+    process: Process,
     address: String,
 }
 
 impl Dashboard {
     fn start(cluster: &Cluster, flags: &str) -> Dashboard {
-        let mut command = cluster.command(&format!("dashboard --listen 127.0.0.1:0 --json {flags}"));
-        let mut dashboard =
-            Dashboard { child: command.stdout(Stdio::piped()).spawn().unwrap(), address: String::new() };
-        let line = BufReader::new(dashboard.child.stdout.take().unwrap()).lines().next().unwrap().unwrap();
-        let started: Value = serde_json::from_str(&line).unwrap();
-        dashboard.address = started["url"].as_str().unwrap().replace("http://", "").replace('/', "");
-        dashboard
+        let command = cluster.command(&format!("dashboard --listen 127.0.0.1:0 --json {flags}"));
+        let process = Process::spawn(command, cluster.path("dashboard.log")).unwrap();
+        let started: Value = eventually(|| serde_json::from_str(process.log().lines().next().unwrap_or_default()));
+        Dashboard { process, address: started["url"].as_str().unwrap().replace("http://", "").replace('/', "") }
     }
 
     fn send(&self, method_and_path: &str, host: &str) -> String {
         let (mut socket, mut response) = (TcpStream::connect(&self.address).unwrap(), String::new());
-        socket.set_read_timeout(Some(PATIENCE)).unwrap();
+        socket.set_read_timeout(Some(TIMEOUT)).unwrap();
         let request = format!("{method_and_path} HTTP/1.1\r\nHost: {host}\r\nConnection: close\r\n\r\n");
         socket.write_all(request.as_bytes()).unwrap();
         socket.read_to_string(&mut response).unwrap();
@@ -39,23 +34,11 @@ impl Dashboard {
     /// Fetches `/api/state` until `is_done` accepts it.
     #[track_caller]
     fn wait(&self, mut is_done: impl FnMut(&Value) -> bool) -> Value {
-        let start = Instant::now();
-        loop {
+        eventually(|| {
             let response = self.send("GET /api/state", &self.address);
             let state = serde_json::from_str(response.split_once("\r\n\r\n").unwrap().1).unwrap();
-            if is_done(&state) {
-                return state;
-            }
-            assert!(start.elapsed() < PATIENCE, "{state}");
-            std::thread::sleep(Duration::from_millis(100));
-        }
-    }
-}
-
-impl Drop for Dashboard {
-    fn drop(&mut self) {
-        let _already_exited = self.child.kill();
-        let _reaped = self.child.wait();
+            if is_done(&state) { Ok(state) } else { Err(state) }
+        })
     }
 }
 
@@ -126,6 +109,6 @@ fn the_dashboard_follows_a_cluster_and_changes_nothing() {
     let state = dashboard.wait(is_healthy);
     assert!(has_event(&state, "node_up", "n1") && state["totals"]["writes"].as_u64().unwrap() >= writes, "{state}");
 
-    kill_process(Pid::from_child(&dashboard.child), Signal::TERM).unwrap();
-    assert!(dashboard.child.wait().unwrap().success());
+    dashboard.process.signal(Signal::TERM);
+    assert_eq!(dashboard.process.wait_for_exit(), Some(0));
 }

@@ -6,12 +6,12 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use ringkv_storage::disk::fault::testing::skipped;
+use ringkv_testbed::{eventually, skip};
 use ringkv_wire::hello::{HELLO_BYTES, HandshakeStatus, Hello};
 use ringkv_wire::limits::VERSION;
 use serde_json::{Value, json};
 
-use crate::harness::{Cluster, column, eventually};
+use crate::harness::{Cluster, column};
 
 /// A library for `LD_PRELOAD` that puts the wall clock 30 s ahead.
 const FAST_CLOCK: &str = "#include <sys/syscall.h>\n#include <time.h>\n#include <unistd.h>\n\
@@ -30,19 +30,13 @@ fn has(report: &Value, check: &str, words: &[&str]) -> bool {
 /// Repeats `kvctl doctor` until `is_done` accepts its report. The exit code also depends on the machine of the test.
 #[track_caller]
 fn wait_for(cluster: &Cluster, what: &str, is_done: impl Fn(&Value) -> bool) -> Value {
-    let mut report = Value::Null;
-    eventually(what, || {
+    eventually(|| {
         let output = cluster.run("doctor --json");
-        report = output.json();
+        let report = output.json();
         let code = ["ok", "warning", "unreachable", "error"].iter().position(|result| report["result"] == *result);
         assert_eq!(code, Some(output.code as usize), "{output:?}");
-        is_done(&report) || {
-            eprintln!("{}", report["findings"]);
-            std::thread::sleep(std::time::Duration::from_millis(200));
-            false
-        }
-    });
-    report
+        if is_done(&report) { Ok(report) } else { Err(format!("waiting until {what}: {}", report["findings"])) }
+    })
 }
 
 #[test]
@@ -73,7 +67,7 @@ fn local_checks_find_real_bad_environments_and_leave_nothing_behind() {
             shell.env("DIR", dir.path()).output().unwrap()
         };
         if !run("true").status.success() {
-            skipped(&format!("kvctl doctor finds a problem of {check}"), format!("`{wrapper}` does not work here"));
+            skip(format!("the case {check}, because `{wrapper}` does not work here"));
             continue;
         }
         let output = run(r#""$0" doctor --local --json --data-dir "$DIR/not/yet""#);
@@ -158,12 +152,8 @@ fn a_healthy_cluster_gets_no_alarm(cluster: &Cluster) {
 
 /// Answers on the port of the stopped node 3 as a node of the next protocol version does.
 fn another_protocol_version_is_named(cluster: &Cluster) {
-    let mut listener = None;
-    eventually("the port is free", || {
-        listener = TcpListener::bind(cluster.address(3)).ok();
-        listener.is_some()
-    });
-    let (listener, is_done) = (listener.unwrap(), std::sync::Arc::new(AtomicBool::new(false)));
+    let listener = eventually(|| TcpListener::bind(cluster.address(3)));
+    let is_done = std::sync::Arc::new(AtomicBool::new(false));
     let reply = Hello::client(Default::default(), Default::default());
     let reply = Hello { versions: (VERSION + 1, VERSION + 1), status: HandshakeStatus::UnsupportedVersion, ..reply };
     let must_end = is_done.clone();

@@ -5,9 +5,10 @@ mod prometheus;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use ringkv_testbed::wait_until;
 use serde_json::Value;
 
-use crate::harness::{Cluster, eventually};
+use crate::harness::Cluster;
 use prometheus::{Prometheus, http_get, promtool, shipped};
 
 const GUIDE: &str = include_str!("../../../../../docs/operate/monitoring.md");
@@ -17,9 +18,9 @@ fn prometheus_serves_the_dashboard_and_fires_the_alert_of_a_killed_node() {
     let mut cluster = Cluster::founded(3, "");
     let targets = [1, 2, 3].map(|node| cluster.address(node));
     // The server needs some seconds to find its targets, so it starts first.
-    let server = prometheus::is_installed().then(|| Prometheus::start(cluster.address(99), &targets));
+    let server = prometheus::is_installed().then(|| Prometheus::start(cluster.address(9), &targets));
     let mut metrics = String::new();
-    eventually("a node serves its metrics", || http_get(&targets[0], "/metrics").map(|text| metrics = text).is_ok());
+    wait_until("a node serves its metrics", || http_get(&targets[0], "/metrics").map(|text| metrics = text).is_ok());
     check_guide(&metrics);
     let Some(server) = server else { return };
 
@@ -51,7 +52,7 @@ fn prometheus_serves_the_dashboard_and_fires_the_alert_of_a_killed_node() {
 /// Like [`eventually`], but asks less often, because Prometheus has new data only every 2 s.
 #[track_caller]
 fn wait(what: &str, mut is_done: impl FnMut() -> bool) {
-    eventually(what, || {
+    wait_until(what, || {
         let is_done = is_done();
         if !is_done {
             std::thread::sleep(Duration::from_millis(250));

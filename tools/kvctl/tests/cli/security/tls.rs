@@ -14,14 +14,14 @@ use tokio::io::AsyncReadExt;
 use crate::harness::Cluster;
 
 /// Returns the I/O backend of `node`. Odd nodes use io_uring where the machine has it, so each test covers both.
-fn backend_of(node: u16) -> &'static str {
+fn backend_of(node: u32) -> &'static str {
     if node % 2 == 1 { "auto" } else { "epoll" }
 }
 
 impl Cluster {
     /// Starts a node with the cluster's own CA, and with these further flags.
-    fn start_secured(&mut self, node: u16, flags: &[&str]) {
-        self.io_backend = backend_of(node);
+    fn start_secured(&mut self, node: u32, flags: &[&str]) {
+        self.set_flag("--io-backend", backend_of(node));
         self.start_with(node, &[&["--tls"], flags].concat());
     }
 
@@ -34,7 +34,7 @@ impl Cluster {
     }
 
     /// Starts a secured cluster whose nodes advertise the addresses that `advertise` returns.
-    pub fn secured(nodes: u16, mut advertise: impl FnMut(String) -> String) -> Cluster {
+    pub fn secured(nodes: u32, mut advertise: impl FnMut(String) -> String) -> Cluster {
         let mut cluster = Cluster::new(nodes, 1);
         for node in 1..=nodes {
             let (address, token) = (advertise(cluster.address(node)), cluster.path("token"));
@@ -46,13 +46,11 @@ impl Cluster {
     }
 
     /// Waits until each shard and the meta group have a replica on each of the `nodes`.
-    fn wait_until_grown(&self, nodes: u16) {
+    fn wait_until_grown(&self, nodes: u32) {
         self.wait("status", 0, |status| {
             let stores = status["stores"].as_array().unwrap();
             let is_full = |store: &serde_json::Value| store["shards"].as_array().is_some_and(|all| all.len() == 5);
-            stores.len() == usize::from(nodes)
-                && stores.iter().all(is_full)
-                && status["moving"] == serde_json::json!([])
+            stores.len() == nodes as usize && stores.iter().all(is_full) && status["moving"] == serde_json::json!([])
         });
     }
 
@@ -61,13 +59,13 @@ impl Cluster {
     }
 
     /// Opens a TLS connection to `node`, and sends nothing.
-    async fn connect_tls(&self, node: u16) -> Stream {
+    async fn connect_tls(&self, node: u32) -> Stream {
         let socket = tokio::net::TcpStream::connect(self.address(node).parse::<SocketAddr>().unwrap()).await.unwrap();
         ringkv_net::tls::connect_as_client(socket, &self.admin()).await.unwrap()
     }
 
     /// Returns the response of `node` to a GET over TLS, with `bearer` as its token.
-    fn https(&self, node: u16, path: &str, bearer: &str) -> String {
+    fn https(&self, node: u32, path: &str, bearer: &str) -> String {
         block_on(async {
             let (mut stream, mut response) = (self.connect_tls(node).await, String::new());
             let request = format!("GET {path} HTTP/1.1\r\nHost: db\r\nAuthorization: Bearer {bearer}\r\n\r\n");
@@ -77,7 +75,7 @@ impl Cluster {
         })
     }
 
-    fn metric(&self, node: u16, series: &str) -> f64 {
+    fn metric(&self, node: u32, series: &str) -> f64 {
         let page = self.https(node, "/metrics", &self.admin().expose());
         page.lines().find_map(|line| line.strip_prefix(series)?.trim().parse().ok()).expect(series)
     }

@@ -1,9 +1,10 @@
 //! `kvctl token` on a secured node: exit codes, the audit log, and the way back in without a credential.
 
+use ringkv_testbed::wait_until;
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
 
-use crate::harness::{Cluster, column, eventually};
+use crate::harness::{Cluster, column};
 
 /// Starts a secured node that logs everything, and makes the file `admin` the credential of later commands.
 fn secured() -> Cluster {
@@ -56,7 +57,7 @@ fn tokens_are_created_listed_and_revoked_and_the_log_has_names_but_no_secrets() 
     assert_eq!(cluster.ok("get key"), "value");
 
     let log = || fs::read_to_string(cluster.path("db1.log")).unwrap();
-    eventually("the log has the revocation", || log().contains("revoke_token"));
+    wait_until("the log has the revocation", || log().contains("revoke_token"));
     let log = log();
     let audited =
         |text: &str| log.lines().filter(|line| line.contains("audit: token ops at") && line.contains(text)).count();
@@ -85,7 +86,7 @@ fn last_administrator_is_protected_and_a_lost_credential_is_replaced_from_the_fi
     cluster.credential = Some(new.into());
     cluster.ok("token revoke admin");
     let log = || fs::read_to_string(cluster.path("db1.log")).unwrap();
-    eventually("the audit log has the recovery", || {
+    wait_until("the audit log has the recovery", || {
         log().lines().any(|line| line.contains("audit: a node certificate at") && line.contains("rescue"))
     });
 }

@@ -1,8 +1,9 @@
 //! Tests of transactions, cursors and databases where Redis is no reference: concurrency, limits and refusals.
 
 use crate::harness::cluster::Cluster;
-use crate::harness::{Client, Proxy, command, wait_until};
+use crate::harness::{Client, Proxy, command};
 use redis::Commands;
+use ringkv_testbed::wait_until;
 
 #[test]
 fn transactions_cursors_and_databases_keep_their_promises() {

@@ -1,7 +1,8 @@
 //! `AUTH` in front of a secured cluster.
 
-use crate::harness::{Proxy, TIMEOUT, wait_until};
+use crate::harness::Proxy;
 use ringkv_net::{Dialer, admin};
+use ringkv_testbed::{TIMEOUT, wait_until};
 use ringkv_testing::TestCluster;
 use ringkv_wire::access::Token;
 use ringkv_wire::msg::admin::Command;
@@ -67,7 +68,9 @@ fn each_client_has_the_rights_of_its_own_token_and_none_without_one() {
     wait_until("the proxy refuses the revoked token", || pipeline(&proxy, &[as_writer]) == "-WRONGPASS");
     assert_eq!(pipeline(&proxy, &[as_reader, "GET k"]), "+OK $1 1");
     let secrets = [&writer, &reader].map(|credential| &credential.rsplit('.').next().unwrap()[..16]);
-    assert!(!proxy.log().contains("hunter2") && !secrets.iter().any(|secret| proxy.log().contains(secret)));
+    assert!(
+        !proxy.process.log().contains("hunter2") && !secrets.iter().any(|secret| proxy.process.log().contains(secret))
+    );
 }
 
 #[test]
@@ -85,5 +88,5 @@ fn large_command_before_auth_closes_the_connection() {
     let proxy = proxy(&cluster, &create_token(&cluster, "proxy", "monitor"), &[]);
     let mut client = proxy.connect();
     client.send(&[b"*3\r\n$3\r\nSET\r\n$1\r\nk\r\n$10000000\r\n", &[b'x'; 70_000][..]].concat());
-    proxy.wait_for_log("a large command without authentication");
+    proxy.process.wait_for_log("a large command without authentication");
 }

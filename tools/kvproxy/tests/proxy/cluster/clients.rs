@@ -1,6 +1,7 @@
 //! Compatibility tests with unmodified Redis clients.
 
 use crate::harness::cluster::Cluster;
+use ringkv_testbed::can_run;
 use std::process::{Command, Output};
 
 fn run(program: &str, args: &[&str]) -> String {
@@ -19,9 +20,23 @@ fn peer(path: &str) -> String {
     format!("{}/../../target/peers/{path}", env!("CARGO_MANIFEST_DIR"))
 }
 
+fn has_python_modules(names: &str, folder: &str) -> bool {
+    let mut python = Command::new("/usr/bin/python3");
+    python.args(["-c", &format!("import {names}")]).env("PYTHONPATH", folder);
+    can_run(&format!("the Python modules {names} (see .ci/run)"), &mut python)
+}
+
+fn has_node_module(name: &str) -> bool {
+    let mut node = Command::new("node");
+    node.args(["-e", "process.exit(fs.existsSync(process.argv[1]) ? 0 : 1)", &peer(&format!("node_modules/{name}"))]);
+    can_run(&format!("Node.js and {name} (see .ci/run)"), &mut node)
+}
+
 #[test]
-#[cfg_attr(not(have_django), ignore = "Django and Flask-Session are not installed (see .ci/run)")]
 fn works_with_django_and_flask_session() {
+    if !has_python_modules("django, flask_session", &peer("python")) {
+        return;
+    }
     let cluster = Cluster::shared();
     let proxy = cluster.proxy(&[]);
     let output =
@@ -31,8 +46,10 @@ fn works_with_django_and_flask_session() {
 }
 
 #[test]
-#[cfg_attr(not(have_connect_redis), ignore = "connect-redis is not installed (see .ci/run)")]
 fn works_with_connect_redis() {
+    if !has_node_module("connect-redis") {
+        return;
+    }
     let cluster = Cluster::shared();
     let proxy = cluster.proxy_for_new_keyspace("connect-redis", &[]);
     let output = run("node", &[&script("sessions.js"), &proxy.address.port().to_string(), &peer("node_modules")]);
@@ -40,8 +57,10 @@ fn works_with_connect_redis() {
 }
 
 #[test]
-#[cfg_attr(not(have_redis), ignore = "redis-cli and redis-benchmark are not installed")]
 fn works_with_redis_cli_and_redis_benchmark() {
+    if !["redis-cli", "redis-benchmark"].iter().all(|tool| can_run(tool, Command::new(tool).arg("--version"))) {
+        return;
+    }
     let cluster = Cluster::shared();
     let proxy = cluster.proxy_for_new_keyspace("tools", &[]);
     let port = proxy.address.port().to_string();
@@ -63,8 +82,10 @@ fn works_with_redis_cli_and_redis_benchmark() {
 }
 
 #[test]
-#[cfg_attr(not(have_python_redis), ignore = "Debian's python3-redis and python3-hiredis are not installed")]
 fn works_with_redis_py_with_and_without_hiredis() {
+    if !has_python_modules("redis, hiredis", "") {
+        return;
+    }
     let cluster = Cluster::shared();
     let proxy = cluster.proxy_for_new_keyspace("redis-py", &[]);
     for parser in ["python", "hiredis"] {
@@ -74,8 +95,10 @@ fn works_with_redis_py_with_and_without_hiredis() {
 }
 
 #[test]
-#[cfg_attr(not(have_ioredis), ignore = "ioredis is not installed (npm install --prefix target/peers ioredis)")]
 fn works_with_ioredis() {
+    if !has_node_module("ioredis") {
+        return;
+    }
     let cluster = Cluster::shared();
     let proxy = cluster.proxy_for_new_keyspace("ioredis", &[]);
     let output = run("node", &[&script("basics.js"), &proxy.address.port().to_string(), &peer("node_modules/ioredis")]);

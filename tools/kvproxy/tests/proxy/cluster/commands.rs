@@ -1,7 +1,8 @@
 //! Tests of the commands, pipelining and memory limits of cluster mode.
 
 use crate::harness::cluster::Cluster;
-use crate::harness::{Client, command, wait_until};
+use crate::harness::{Client, command};
+use ringkv_testbed::wait_until;
 
 #[test]
 fn basic_commands_match_redis() {
@@ -58,7 +59,7 @@ fn reply_size_is_bounded_when_keys_repeat() {
     let more = (0..1500).map(|at| format!(" none{at}")).collect::<String>();
     client.assert_reply(&format!("EXISTS{five}{more}"), ":5\r\n");
     client.assert_reply(&format!("DEL{five}{more}"), ":5\r\n");
-    assert!(proxy.process.memory_kib() < 100 << 10, "{} KiB", proxy.process.memory_kib());
+    assert!(proxy.memory_kib() < 100 << 10, "{} KiB", proxy.memory_kib());
 }
 
 #[test]

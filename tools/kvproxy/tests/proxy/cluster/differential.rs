@@ -1,11 +1,12 @@
 //! Differential test: the proxy and a real Redis server get the same commands, and must give the same replies.
 
+use crate::harness::Client;
 use crate::harness::cluster::Cluster;
 use crate::harness::redis::Redis;
-use crate::harness::{Client, skip};
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng};
+use ringkv_testbed::skip;
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpStream;
 
@@ -154,11 +155,10 @@ fn check_random_patterns(pair: &mut Pair, random: &mut StdRng, rounds: usize) {
 
 /// Set `KVPROXY_DIFFERENTIAL_ROUNDS` for a longer run.
 #[test]
-#[cfg_attr(not(have_redis), ignore = "redis-server is not installed")]
 fn replies_equal_those_of_redis() {
-    let redis = Redis::start();
+    let Some(redis) = Redis::start() else { return };
     if !Client::connect(redis.address).request_and_quit("INFO server").contains("redis_version:7.0.") {
-        return skip("the differential test of kvproxy needs Redis 7.0");
+        return skip("needs Redis 7.0");
     }
     let cluster = Cluster::shared();
     let proxy = cluster.proxy_for_new_keyspace("differential", &[]);

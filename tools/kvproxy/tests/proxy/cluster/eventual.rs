@@ -1,7 +1,8 @@
 //! Commands on eventual keyspaces.
 
 use crate::harness::cluster::Cluster;
-use crate::harness::{Client, Proxy, bulk, command, wait_until};
+use crate::harness::{Client, Proxy, bulk, command};
+use ringkv_testbed::wait_until;
 use ringkv_wire::eventual::{EventualSetting, Resolve};
 use ringkv_wire::msg::admin::Command;
 use ringkv_wire::ring::hash::Routing;
@@ -26,7 +27,7 @@ fn assert_error(client: &mut Client, line: &str, start: &str) {
 
 #[test]
 fn last_writer_wins_keyspace_serves_plain_reads_and_writes() {
-    let mut cluster = Cluster::start();
+    let cluster = Cluster::start();
     create(&cluster, "lww", Resolve::Lww);
     create(&cluster, "lww.db1", Resolve::Set);
     let proxy = Proxy::start(&["--seeds", &cluster.seeds.join(","), "--keyspace", "lww", "--timeout-ms", "30000"]);
@@ -38,8 +39,7 @@ fn last_writer_wins_keyspace_serves_plain_reads_and_writes() {
     database_follows_a_change_of_mode(&cluster, &mut client);
 
     client.assert_reply("SELECT 0", "+OK\r\n");
-    cluster.kill(1);
-    cluster.kill(2);
+    cluster.nodes.nodes()[1..].iter().for_each(|&node| cluster.nodes.kill(node).unwrap());
     client.send(b"SET alone 1\r\nDEL kept\r\nMGET alone kept\r\n");
     for _ in 0..2 {
         let reply = client.read_line();

@@ -1,10 +1,10 @@
 //! Tests that a proxy with several threads acts as one. The listener gives each new client to the emptiest thread.
 
 use crate::harness::cluster::Cluster;
-use crate::harness::{Client, Process, Proxy, bulk, wait_until};
+use crate::harness::{Client, Proxy, bulk, spawn};
+use ringkv_testbed::wait_until;
 use rustix::process::Signal;
 use std::collections::BTreeSet;
-use std::process::{Command, Stdio};
 
 /// Starts a proxy with 3 threads, and returns it with one client on each thread.
 fn start(cluster: &Cluster, keyspace: &str, args: &[&str]) -> (Proxy, [Client; 3]) {
@@ -43,9 +43,8 @@ fn limits_ids_and_counters_cover_all_threads() {
     }
     assert_eq!(threads.len(), 2, "the clients must be on different threads");
 
-    let mut second = Command::new(env!("CARGO_BIN_EXE_kvproxy"));
-    second.args(["--seeds", &cluster.seeds[0], "--threads", "2", "--listen", &proxy.address.to_string()]);
-    assert_eq!(Process::start(second.stderr(Stdio::null())).wait(), Some(2), "the port is taken");
+    let args = ["--seeds", &cluster.seeds[0], "--threads", "2", "--listen", &proxy.address.to_string()];
+    assert_eq!(spawn("", &args, &[]).1.wait_for_exit(), Some(2), "the port is taken");
 }
 
 #[test]
@@ -72,5 +71,5 @@ fn updates_of_one_key_on_all_threads_are_applied_and_answered_before_the_exit() 
     let replies = clients.map(|mut client| client.read_to_end());
     assert!(replies.iter().all(|text| text.matches('$').count() == 40), "{replies:?}");
     assert!(replies.iter().any(|text| text.ends_with(&bulk("60"))), "{replies:?}");
-    assert_eq!(proxy.process.wait(), Some(0));
+    assert_eq!(proxy.process.wait_for_exit(), Some(0));
 }

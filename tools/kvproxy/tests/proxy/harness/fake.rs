@@ -1,6 +1,7 @@
 //! A fake Redis server that replies to health probes and hands every other connection to the test.
 
-use crate::harness::{Client, TIMEOUT};
+use crate::harness::Client;
+use ringkv_testbed::TIMEOUT;
 use std::io::{ErrorKind, Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::sync::mpsc::{Receiver, Sender, channel};

@@ -1,31 +1,44 @@
 //! Real `redis-server` processes on loopback.
 
-use crate::harness::{Client, Process, free_ports, wait_until};
+use crate::harness::Client;
+use ringkv_testbed::{Port, Process, can_run, wait_until};
 use std::net::{SocketAddr, TcpStream};
-use std::process::{Command, Stdio};
+use std::process::Command;
+use tempfile::NamedTempFile;
 
 /// A Redis server without persistence.
 pub struct Redis {
     pub process: Process,
     pub address: SocketAddr,
+    port: Port,
+    log: NamedTempFile,
 }
 
 impl Redis {
-    pub fn start() -> Redis {
-        Redis::start_on(free_ports(1))
+    /// Starts a server. Returns `None`, and says so, if Redis is not installed.
+    pub fn start() -> Option<Redis> {
+        Redis::start_with(&[])
     }
 
-    pub fn start_on(port: u16) -> Redis {
-        Redis::start_with(port, &[])
+    pub fn start_with(extra_args: &[&str]) -> Option<Redis> {
+        can_run("redis-server", Command::new("redis-server").arg("--version")).then(|| {
+            let (port, log) = (Port::reserve().unwrap(), NamedTempFile::new().unwrap());
+            Redis { process: Redis::spawn(&port, &log, extra_args), address: port.address(), port, log }
+        })
     }
 
-    pub fn start_with(port: u16, extra_args: &[&str]) -> Redis {
+    /// Starts a killed server again, without extra arguments.
+    pub fn restart(&mut self) {
+        self.process = Redis::spawn(&self.port, &self.log, &[]);
+    }
+
+    fn spawn(port: &Port, log: &NamedTempFile, extra_args: &[&str]) -> Process {
         let mut command = Command::new("redis-server");
-        command.args(["--port", &port.to_string(), "--bind", "127.0.0.1", "--save", "", "--appendonly", "no"]);
-        let process = Process::start(command.args(extra_args).stdout(Stdio::null()));
-        let address = SocketAddr::from(([127, 0, 0, 1], port));
-        wait_until("redis-server accepts connections", || TcpStream::connect(address).is_ok());
-        Redis { process, address }
+        command.args(["--port", &port.number().to_string(), "--bind", "127.0.0.1"]);
+        command.args(["--save", "", "--appendonly", "no"]).args(extra_args);
+        let process = Process::spawn(command, log).unwrap();
+        wait_until("redis-server accepts connections", || TcpStream::connect(port.address()).is_ok());
+        process
     }
 
     pub fn request(&self, line: &str) -> String {
@@ -51,8 +64,8 @@ impl Redis {
 }
 
 /// Starts 3 servers. Also returns their addresses as a `--redis` argument.
-pub fn start_three() -> ([Redis; 3], String) {
-    let servers = [(); 3].map(|()| Redis::start());
+pub fn start_three() -> Option<([Redis; 3], String)> {
+    let servers = [Redis::start()?, Redis::start()?, Redis::start()?];
     let list = servers.each_ref().map(|server| server.address.to_string()).join(",");
-    (servers, list)
+    Some((servers, list))
 }

@@ -1,6 +1,7 @@
 //! Tests with malformed input, incomplete commands, and clients that do not read their replies.
 
-use crate::harness::{Client, Proxy, TIMEOUT, bulk, wait_until};
+use crate::harness::{Client, Proxy, bulk};
+use ringkv_testbed::{TIMEOUT, wait_until};
 use std::io::{ErrorKind, Write};
 use std::time::{Duration, Instant};
 
@@ -43,8 +44,8 @@ fn protocol_error_closes_only_the_offending_connection() {
         neighbor.assert_reply("PING", "+PONG\r\n");
     }
     assert!(proxy.metric("kvproxy_disconnects_total{reason=\"protocol\"}") >= 11.0);
-    proxy.wait_for_log("violated the Redis protocol (invalid multibulk length)");
-    proxy.wait_for_log("sent an HTTP request");
+    proxy.process.wait_for_log("violated the Redis protocol (invalid multibulk length)");
+    proxy.process.wait_for_log("sent an HTTP request");
 }
 
 #[test]
@@ -64,7 +65,7 @@ fn proxy_survives_random_bytes() {
         client.read_to_end();
     }
     proxy.connect().assert_reply("PING", "+PONG\r\n");
-    assert!(proxy.process.memory_kib() < 50 << 10, "{} KiB", proxy.process.memory_kib());
+    assert!(proxy.memory_kib() < 50 << 10, "{} KiB", proxy.memory_kib());
 }
 
 #[test]
@@ -82,19 +83,19 @@ fn trickled_bytes_do_not_reset_the_idle_timeout() {
     }
     assert!(started.elapsed() > Duration::from_secs(1));
     assert!(proxy.metric("kvproxy_disconnects_total{reason=\"idle\"}") >= 1.0);
-    proxy.wait_for_log("it was idle");
+    proxy.process.wait_for_log("it was idle");
 }
 
 #[test]
 fn partial_command_allocates_only_the_bytes_received() {
     let proxy = proxy(&[]);
     proxy.connect().assert_reply("PING", "+PONG\r\n");
-    let before = proxy.process.memory_kib();
+    let before = proxy.memory_kib();
     let mut clients: Vec<Client> = (0..200).map(|_| proxy.connect()).collect();
     let (read, half) = (proxy.metric(BYTES_IN), b"*65536\r\n$3\r\nSET\r\n$33554432\r\nabc");
     clients.iter_mut().for_each(|client| client.send(half));
     wait_until("the proxy has read all input", || proxy.metric(BYTES_IN) >= read + (200 * half.len()) as f64);
-    let grown = proxy.process.memory_kib().saturating_sub(before);
+    let grown = proxy.memory_kib().saturating_sub(before);
     assert!(grown < 20 << 10, "{grown} KiB for 200 clients that announced 6 GiB");
 }
 
@@ -116,10 +117,10 @@ fn client_that_only_writes_is_disconnected_when_both_buffers_are_full() {
     let sent = (0..5000).try_for_each(|_| client.0.write_all(&echo));
     let error = sent.expect_err("the proxy accepted 500 MB without disconnecting").kind();
     assert!(matches!(error, ErrorKind::ConnectionReset | ErrorKind::BrokenPipe), "{error}");
-    assert!(proxy.process.memory_kib() < 50 << 10, "{} KiB", proxy.process.memory_kib());
+    assert!(proxy.memory_kib() < 50 << 10, "{} KiB", proxy.memory_kib());
     proxy.connect().assert_reply("PING", "+PONG\r\n");
     assert_eq!(proxy.metric("kvproxy_disconnects_total{reason=\"not_reading\"}"), 1.0);
-    proxy.wait_for_log("does not read their replies");
+    proxy.process.wait_for_log("does not read their replies");
 }
 
 /// Returns an `ECHO` command with a payload of `bytes` bytes.
@@ -137,7 +138,7 @@ fn check_stalled_clients_are_evicted(input: &[u8]) {
     active.send(&echo(16 << 20));
     active.expect_repeated(&bulk(&"x".repeat(16 << 20)), 1);
     assert!(proxy.metric(MEMORY_DISCONNECTS) >= 1.0);
-    proxy.wait_for_log("while buffer memory was short");
+    proxy.process.wait_for_log("while buffer memory was short");
     drop(stalled);
     wait_until("all buffers are released", || proxy.buffered_bytes() == 0);
 }

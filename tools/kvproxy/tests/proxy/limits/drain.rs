@@ -1,7 +1,8 @@
 //! Tests that replies in flight are delivered when a connection closes: on SIGTERM, `QUIT` or a protocol error.
 
 use crate::harness::fake::FakeRedis;
-use crate::harness::{Client, Proxy, wait_until};
+use crate::harness::{Client, Proxy};
+use ringkv_testbed::wait_until;
 use rustix::net::sockopt::set_socket_recv_buffer_size;
 use rustix::process::Signal;
 use std::net::TcpStream;
@@ -26,7 +27,7 @@ fn sigterm_drains_pending_replies() {
         "a reply was truncated: {} bytes",
         rest.len()
     );
-    assert_eq!(proxy.process.wait(), Some(0));
+    assert_eq!(proxy.process.wait_for_exit(), Some(0));
     assert!(TcpStream::connect(proxy.address).is_err());
 }
 
@@ -39,7 +40,7 @@ fn non_reading_client_does_not_block_shutdown() {
         client.send(format!("*2\r\n$4\r\nECHO\r\n${}\r\n{text}\r\n", text.len()).as_bytes());
     }
     proxy.process.signal(Signal::TERM);
-    assert_eq!(proxy.process.wait(), Some(0));
+    assert_eq!(proxy.process.wait_for_exit(), Some(0));
 }
 
 /// Size of a reply that the client leaves unread. It exceeds the client's receive buffer, but fits in the proxy's send
@@ -90,7 +91,7 @@ fn drained_client_gets_its_replies_despite_unread_input() {
     let reply = format!("$100\r\n{}\r\n", "x".repeat(100));
     // Every command that the proxy has read must get its reply, even from a slow server.
     let count = reply_to_all(&mut link, &reply);
-    assert_eq!(proxy.process.wait(), Some(0), "the proxy exits before the client reads its replies");
+    assert_eq!(proxy.process.wait_for_exit(), Some(0), "the proxy exits before the client reads its replies");
     expect_then_eof(client, &reply.repeat(count));
 }
 

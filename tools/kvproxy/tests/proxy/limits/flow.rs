@@ -3,7 +3,8 @@
 use crate::harness::cluster::Cluster;
 use crate::harness::fake::FakeRedis;
 use crate::harness::redis::{Redis, start_three};
-use crate::harness::{Client, Proxy, bulk, command, wait_until};
+use crate::harness::{Client, Proxy, bulk, command};
+use ringkv_testbed::wait_until;
 use std::io::Read;
 use std::time::Duration;
 
@@ -45,7 +46,7 @@ fn check_large_pipelines(proxy: &Proxy) {
     client.send((gets(250, 100) + "DEL k0\r\nGET k0\r\n").as_bytes());
     client.expect_repeated(&reply, 250);
     client.expect(":1\r\n$-1\r\n");
-    assert!(proxy.process.peak_memory_kib() < 128 << 10, "{} KiB", proxy.process.peak_memory_kib());
+    assert!(proxy.peak_memory_kib() < 128 << 10, "{} KiB", proxy.peak_memory_kib());
     let reply = load(&mut client, 1, 16 << 20);
     client.send(gets(3, 1).as_bytes());
     client.expect_repeated(&reply, 3);
@@ -53,9 +54,8 @@ fn check_large_pipelines(proxy: &Proxy) {
 }
 
 #[test]
-#[cfg_attr(not(have_redis), ignore = "redis-server is not installed")]
 fn large_pipelines_slow_ring_mode_down() {
-    let (_servers, list) = start_three();
+    let Some((_servers, list)) = start_three() else { return };
     check_large_pipelines(&Proxy::start(&[&["--redis", &list][..], &SMALL_LIMIT].concat()));
 }
 
@@ -81,9 +81,8 @@ fn check_clients_share_a_small_budget(proxy: &Proxy) {
 }
 
 #[test]
-#[cfg_attr(not(have_redis), ignore = "redis-server is not installed")]
 fn clients_take_turns_with_the_budget_in_ring_mode() {
-    let server = Redis::start();
+    let Some(server) = Redis::start() else { return };
     check_clients_share_a_small_budget(&Proxy::start(&[
         "--redis",
         &server.address.to_string(),
@@ -108,7 +107,7 @@ fn many_clients_that_repeat_a_key_and_do_not_read_stay_within_the_budget() {
     idle.iter_mut().for_each(|client| client.send(gets(300, 1).as_bytes()));
     wait_until("the replies fill the budget", || proxy.buffered_bytes() >= 4 << 20);
     (0..20).for_each(|_| other.assert_reply("GET k0", &reply));
-    assert!(proxy.process.peak_memory_kib() < 100 << 10, "{} KiB", proxy.process.peak_memory_kib());
+    assert!(proxy.peak_memory_kib() < 100 << 10, "{} KiB", proxy.peak_memory_kib());
 }
 
 #[test]
@@ -176,5 +175,5 @@ fn slow_client_cannot_hold_up_others_when_the_budget_is_short() {
     let (values, dropped) = (received.matches("$524288\r\n").count(), received.matches("-UNKNOWN ").count());
     assert!(values + dropped == 64 && dropped > 0, "{values} values, {dropped} errors");
     assert!(received.ends_with("+PONG\r\n+OK\r\n"), "a client that reads keeps its connection");
-    proxy.wait_for_log("replaced a large reply by an error");
+    proxy.process.wait_for_log("replaced a large reply by an error");
 }

@@ -1,18 +1,18 @@
 //! Tests of credentials, and of the reports about servers that turn the proxy away.
 
+use crate::harness::Proxy;
 use crate::harness::fake::FakeRedis;
 use crate::harness::redis::Redis;
-use crate::harness::{Proxy, free_ports, wait_until};
+use ringkv_testbed::wait_until;
 use std::process::Command;
 
-fn protected_redis() -> Redis {
-    Redis::start_with(free_ports(1), &["--requirepass", "s3cret", "--user", "app", "on", ">s3cret,2", "~*", "+@all"])
+fn protected_redis() -> Option<Redis> {
+    Redis::start_with(&["--requirepass", "s3cret", "--user", "app", "on", ">s3cret,2", "~*", "+@all"])
 }
 
 #[test]
-#[cfg_attr(not(have_redis), ignore = "redis-server is not installed")]
 fn credentials_come_from_a_url_a_variable_or_a_file() {
-    let server = protected_redis();
+    let Some(server) = protected_redis() else { return };
     let (address, file) = (server.address.to_string(), tempfile::NamedTempFile::new().unwrap());
     std::fs::write(&file, "s3cret,2\n").unwrap();
     let url = format!("redis://app:s3cret%2C2@{address}");
@@ -28,22 +28,22 @@ fn credentials_come_from_a_url_a_variable_or_a_file() {
         wait_until("the server is up", || proxy.connect().request("SET a 1") == "+OK");
         let replies = proxy.connect().request_and_quit("HELLO 3\r\nINFO\r\nGET none");
         assert!(replies.ends_with("_\r\n+OK\r\n"), "{replies}");
-        proxy.wait_for_log("is up");
-        assert!(!(replies + &proxy.log()).contains("s3cret"));
+        proxy.process.wait_for_log("is up");
+        assert!(!(replies + &proxy.process.log()).contains("s3cret"));
     }
 }
 
 #[test]
-#[cfg_attr(not(have_redis), ignore = "redis-server is not installed")]
 fn server_that_denies_access_keeps_its_keys_and_is_quoted() {
-    let (server, open) = (protected_redis(), Redis::start());
+    let Some(server) = protected_redis() else { return };
+    let open = Redis::start().unwrap();
     let pairs: String = (0..100).map(|key| format!(" key:{key} x")).collect();
     for (user_info, answer) in [("", "NOAUTH"), (":s3cret-not@", "WRONGPASS")] {
         let proxy = Proxy::start(&["--redis", &format!("redis://{user_info}{},{}", server.address, open.address)]);
-        proxy.wait_for_log(answer);
+        proxy.process.wait_for_log(answer);
         let reply = proxy.connect().request(&format!("MSET{pairs}"));
         assert!(reply.starts_with("-NOTAPPLIED ") && reply.contains(answer), "{reply}");
-        assert!(!(reply + &proxy.log()).contains("s3cret"));
+        assert!(!(reply + &proxy.process.log()).contains("s3cret"));
     }
     assert_eq!(open.key_count(), 0);
 }
@@ -54,7 +54,7 @@ fn answer_to_a_probe_reaches_the_log_and_the_client() {
     let proxy = Proxy::start(&["--redis", &fake.address.to_string()]);
     for answer in ["-LOADING Redis is loading", "-DENIED protected mode", "-ERR max number of clients reached"] {
         fake.set_probe_reply(Some(answer));
-        proxy.wait_for_log(&answer[1..]);
+        proxy.process.wait_for_log(&answer[1..]);
         wait_until("the client gets the answer", || proxy.connect().request("GET a").contains(&answer[1..]));
     }
 }
@@ -69,7 +69,7 @@ fn commands_on_a_connection_that_is_turned_away_are_not_applied() {
     for reply in [client.read_line(), client.read_line()] {
         assert!(reply.starts_with("-NOTAPPLIED ") && reply.contains("max number of clients"), "{reply}");
     }
-    proxy.wait_for_log("max number of clients");
+    proxy.process.wait_for_log("max number of clients");
 }
 
 #[test]

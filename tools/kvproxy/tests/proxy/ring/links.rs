@@ -1,7 +1,8 @@
 //! Tests of the shared server connections, using a fake server that the test controls.
 
 use crate::harness::fake::FakeRedis;
-use crate::harness::{Client, Proxy, wait_until};
+use crate::harness::{Client, Proxy};
+use ringkv_testbed::wait_until;
 use std::time::Duration;
 
 fn start_fake() -> (FakeRedis, Proxy) {

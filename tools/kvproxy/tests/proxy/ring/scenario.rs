@@ -1,9 +1,9 @@
 //! Failover tests: only a failed server's keys move to other servers, and they move back when it recovers.
 
 use crate::harness::redis::{Redis, start_three};
-use crate::harness::{Client, Proxy, TIMEOUT, wait_until};
+use crate::harness::{Client, Proxy};
+use ringkv_testbed::{eventually, wait_until};
 use rustix::process::Signal;
-use std::time::{Duration, Instant};
 
 const KEYS: usize = 100;
 
@@ -13,20 +13,13 @@ const KEYS: usize = 100;
 fn set_and_get_all(client: &mut Client) {
     for key in 0..KEYS {
         for line in [format!("SET key:{key} {key}"), format!("GET key:{key}")] {
-            let deadline = Instant::now() + TIMEOUT;
-            loop {
-                let reply = client.request(&line);
-                if let Some(length) = reply.strip_prefix('$') {
-                    assert_ne!(length, "-1", "key:{key} was just set");
-                    assert_eq!(client.read_line(), key.to_string());
-                    break;
-                }
-                if reply == "+OK" {
-                    break;
-                }
-                let classified = reply.starts_with("-UNKNOWN ") || reply.starts_with("-NOTAPPLIED ");
-                assert!(classified && Instant::now() < deadline, "{line}: {reply}");
-                std::thread::sleep(Duration::from_millis(10));
+            let reply = eventually(|| match client.request(&line) {
+                reply if reply.starts_with("-UNKNOWN ") || reply.starts_with("-NOTAPPLIED ") => Err(reply),
+                reply => Ok(reply),
+            });
+            if reply != "+OK" {
+                assert!(reply.starts_with('$') && reply != "$-1", "{line}: {reply}");
+                assert_eq!(client.read_line(), key.to_string());
             }
         }
     }
@@ -42,9 +35,8 @@ fn served_since(servers: &[Redis; 3], before: [u64; 3]) -> [u64; 3] {
 }
 
 #[test]
-#[cfg_attr(not(have_redis), ignore = "redis-server is not installed")]
 fn failover_moves_only_the_dead_servers_keys_and_reverts() {
-    let (mut servers, list) = start_three();
+    let Some((mut servers, list)) = start_three() else { return };
     let proxy = Proxy::start(&["--redis", &list, "--metrics", "127.0.0.1:0"]);
     let mut client = proxy.connect();
     set_and_get_all(&mut client);
@@ -61,8 +53,7 @@ fn failover_moves_only_the_dead_servers_keys_and_reverts() {
     assert_eq!(after[0] + after[1], KEYS, "only the dead server's {} keys should move", key_counts[0]);
     assert!(after[0] >= key_counts[1] && after[1] >= key_counts[2]);
 
-    let port = servers[0].address.port();
-    servers[0] = Redis::start_on(port);
+    servers[0].restart();
     wait_until("the restarted server is up", || is_up(&proxy, &servers[0]));
     let before = servers.each_ref().map(Redis::commands_served);
     set_and_get_all(&mut client);
@@ -75,9 +66,8 @@ fn failover_moves_only_the_dead_servers_keys_and_reverts() {
 }
 
 #[test]
-#[cfg_attr(not(have_redis), ignore = "redis-server is not installed")]
 fn hung_server_is_marked_down_and_its_commands_fail_as_unknown() {
-    let (servers, list) = start_three();
+    let Some((servers, list)) = start_three() else { return };
     let proxy = Proxy::start(&["--redis", &list, "--metrics", "127.0.0.1:0"]);
     let mut client = proxy.connect();
     set_and_get_all(&mut client);
@@ -96,9 +86,8 @@ fn hung_server_is_marked_down_and_its_commands_fail_as_unknown() {
 }
 
 #[test]
-#[cfg_attr(not(have_redis), ignore = "redis-server is not installed")]
 fn keys_of_a_down_server_fail_instead_of_moving_if_so_configured() {
-    let (mut servers, list) = start_three();
+    let Some((mut servers, list)) = start_three() else { return };
     let proxy = Proxy::start(&["--redis", &list, "--metrics", "127.0.0.1:0", "--on-server-down", "fail"]);
     let mut client = proxy.connect();
     set_and_get_all(&mut client);
@@ -116,20 +105,19 @@ fn keys_of_a_down_server_fail_instead_of_moving_if_so_configured() {
         }
     }
     assert_eq!([failed, servers[1].key_count(), servers[2].key_count()], key_counts);
-    servers[0] = Redis::start_on(servers[0].address.port());
+    servers[0].restart();
     set_and_get_all(&mut client);
     assert_eq!(servers.each_ref().map(Redis::key_count), key_counts);
 }
 
 #[test]
-#[cfg_attr(not(have_redis), ignore = "redis-server is not installed")]
 fn commands_are_rejected_when_no_server_is_up() {
-    let server = Redis::start();
+    let Some(mut server) = Redis::start() else { return };
     let address = server.address.to_string();
     let proxy = Proxy::start(&["--redis", &address]);
     let mut client = proxy.connect();
     client.assert_reply("SET a 1", "+OK\r\n");
-    drop(server);
+    server.process.kill();
     wait_until("commands are rejected", || client.request("SET a 2").starts_with("-NOTAPPLIED no server is up"));
     client.assert_reply("PING", "+PONG\r\n");
 }

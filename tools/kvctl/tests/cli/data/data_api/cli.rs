@@ -4,11 +4,12 @@ use std::io::{BufRead, BufReader};
 use std::process::{Child, Stdio};
 
 use ringkv::blocking::Client;
+use ringkv_testbed::wait_until;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::json;
 
 use super::HOUR;
-use crate::harness::{Cluster, column, eventually};
+use crate::harness::{Cluster, column};
 
 pub fn key_commands_report_their_outcome(cluster: &Cluster) {
     let version = cluster.json("put n -5 --if-absent --ttl 1h")["version"].clone();
@@ -68,10 +69,10 @@ pub fn lock_runs_a_program(cluster: &Cluster, client: &Client) {
 
 pub fn lock_is_renewed_and_its_loss_stops_the_program(cluster: &Cluster, client: &Client) {
     // A slow machine may lose the lock before the first renewal.
-    eventually("a renewal is seen", || {
+    wait_until("a renewal is seen", || {
         let (child, token) = start_lock(cluster, "renewed --ttl 1s", WAITING_SCRIPT);
         let version = || client.get("renewed").unwrap().map(|found| found.version.to_string());
-        eventually("the key changes", || version().as_ref() != Some(&token));
+        wait_until("the key changes", || version().as_ref() != Some(&token));
         let is_renewed = version().is_some();
         client.delete("renewed").unwrap();
         let output = child.wait_with_output().unwrap();

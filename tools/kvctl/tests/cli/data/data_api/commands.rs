@@ -6,9 +6,9 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use ringkv::blocking::Client;
 use ringkv::{AbortReason, Advice, CallOptions, Error, Outcome, Ttl, Value};
+use ringkv_testbed::wait_until;
 
 use super::{HOUR, MOMENT, with_ttl};
-use crate::harness::eventually;
 
 pub async fn concurrent_increments_are_exact_and_share_entries(client: &ringkv::Client) {
     const CALLERS: usize = 64;
@@ -60,7 +60,7 @@ pub fn conditions_compare_versions(client: &Client) {
     assert_eq!(client.compare_and_delete("cas", third).unwrap().unwrap_err().current_version, None);
 
     let overtaken = |_: Option<&Value>| client.put("cas", "other").ok().map(|_| "mine");
-    eventually("the update gives up", || {
+    wait_until("the update gives up", || {
         client.update_with("cas", overtaken, &CallOptions::new().timeout(MOMENT)) == Err(Error::Contended)
     });
     assert_eq!(client.get("cas").unwrap().unwrap().value, "other");
@@ -141,7 +141,7 @@ pub fn ttl_and_append_work_for_values_of_any_size(client: &Client) {
         assert_eq!((client.persist(key), client.ttl(key)), (Ok(true), Ok(Ttl::Never)));
         assert_eq!(client.get(key).unwrap().unwrap().value, [&vec![7; bytes], &b"ab"[..]].concat());
         assert_eq!(client.expire(key, MOMENT), Ok(true));
-        eventually("the key expires", || client.ttl(key) == Ok(Ttl::Absent));
+        wait_until("the key expires", || client.ttl(key) == Ok(Ttl::Absent));
         assert!(client.put_if_absent(key, "again").unwrap().is_ok());
     }
 }

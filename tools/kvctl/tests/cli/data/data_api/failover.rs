@@ -5,22 +5,23 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use ringkv::blocking::Client;
+use ringkv_testbed::wait_until;
 
 use super::{HOUR, with_ttl};
-use crate::harness::{Cluster, eventually};
+use crate::harness::Cluster;
 
 /// The only shard of the keyspace `tag`.
 const SHARD: &str = "s2.0";
 
 /// Returns the number of the node that leads [`SHARD`].
-fn leader(cluster: &Cluster, client: &Client) -> u16 {
+fn leader(cluster: &Cluster, client: &Client) -> u32 {
     let map = client.map().unwrap();
     let leads = |node: &&ringkv_wire::ring::topology::NodeInfo| {
         let status: serde_json::Value = serde_json::from_str(&client.status(node.id).unwrap()).unwrap();
         status["shards"].as_array().unwrap().iter().any(|shard| shard["shard"] == SHARD && shard["role"] == "leader")
     };
     let mut found = None;
-    eventually("the shard has a leader", || {
+    wait_until("the shard has a leader", || {
         found = map.nodes.iter().find(leads);
         found.is_some()
     });
@@ -34,7 +35,7 @@ pub fn increments_and_ttls_survive_a_failover_and_a_restart(cluster: &mut Cluste
     cluster.wait("compact", 0, |_| true);
     client.put_with("in the log", "1", &with_ttl(HOUR)).unwrap();
     let check_ttls = |short: &str| {
-        eventually("the short TTL ends", || client.get(short).unwrap().is_none());
+        wait_until("the short TTL ends", || client.get(short).unwrap().is_none());
         // The end of the short TTL proves that the log time has advanced.
         for key in ["in a table", "in the log"] {
             let ttl = client.ttl(key).unwrap().remaining().unwrap();
@@ -53,11 +54,11 @@ pub fn increments_and_ttls_survive_a_failover_and_a_restart(cluster: &mut Cluste
         };
         let _stop = SetOnDrop(&is_done);
         (0..8).for_each(|_| drop(scope.spawn(increment_until_done)));
-        eventually("increments succeed", || count() > 50);
+        wait_until("increments succeed", || count() > 50);
         client.put_with("short 1", "1", &with_ttl(Duration::from_millis(500))).unwrap();
         cluster.kill(victim);
         let before = count();
-        eventually("increments succeed again", || count() > before + 50);
+        wait_until("increments succeed again", || count() > before + 50);
     });
     let mut sums = sums.into_inner().unwrap();
     sums.sort_unstable();

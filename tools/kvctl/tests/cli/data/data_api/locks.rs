@@ -5,9 +5,9 @@ use std::pin::pin;
 
 use futures_util::future::{join_all, poll_immediate};
 use ringkv::{CallOptions, Client, Error, blocking};
+use ringkv_testbed::wait_until;
 
 use super::{HOUR, MOMENT};
-use crate::harness::eventually;
 
 pub async fn holders_exclude_each_other(client: &Client) {
     let (is_held, tokens) = (Cell::new(false), RefCell::new(Vec::new()));
@@ -46,12 +46,12 @@ pub fn blocking_lock_is_renewed_released_and_lost(client: &blocking::Client) {
     let stored = client.get(key).unwrap().unwrap();
     assert!(stored.value == first.owner() && stored.version > first.token() && stored.ttl.is_some());
     assert!(client.try_lock(key, HOUR).unwrap().is_none());
-    eventually("the wait times out", || {
+    wait_until("the wait times out", || {
         client.lock_with(key, HOUR, &CallOptions::new().timeout(MOMENT)).unwrap_err() == Error::LockHeld
     });
     first.release().unwrap();
     // On a slow machine, the release of a dropped lock may time out.
-    eventually("a dropped lock is released", || {
+    wait_until("a dropped lock is released", || {
         client.delete("dropped").unwrap();
         drop(client.lock("dropped", HOUR).unwrap());
         client.get("dropped").unwrap().is_none()

@@ -5,6 +5,7 @@ use std::net::TcpStream;
 
 use bytes::Bytes;
 use ringkv::ClusterMap;
+use ringkv_testbed::TIMEOUT;
 use ringkv_wire::codec::Reader;
 use ringkv_wire::entry::{self, OpKind, Operation};
 use ringkv_wire::eventual::context::Context;
@@ -17,7 +18,7 @@ use ringkv_wire::msg::client::{ReadKeys, ReadLevel, ReadRequest, RequestHeader, 
 use ringkv_wire::status::Status;
 
 use super::{of_replicas, read, settle, write};
-use crate::harness::{Cluster, PATIENCE};
+use crate::harness::Cluster;
 
 /// Command lines that exit with 2, and words of their errors.
 const INVALID: &[(&str, &str)] = &[
@@ -135,7 +136,7 @@ impl Raw {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
         let map = runtime.block_on(async { cluster.client_builder().connect().await.unwrap().map().await.unwrap() });
         let mut stream = TcpStream::connect(cluster.address(1)).unwrap();
-        stream.set_read_timeout(Some(PATIENCE)).unwrap();
+        stream.set_read_timeout(Some(TIMEOUT)).unwrap();
         stream.write_all(&Hello::client(Raw::ID, StoreId::new(1, 0)).encode()).unwrap();
         stream.read_exact(&mut [0; HELLO_BYTES]).unwrap();
         Raw { stream, decoder: Decoder::new(MESSAGE_BYTES_MAX), map: ClusterMap::clone(&map), last_id: 0 }

@@ -1,14 +1,13 @@
 //! A Prometheus server with the files of `tools/monitoring`, and `promtool`.
 
-use std::fs::{self, File};
+use std::fs;
 use std::io::{self, Read, Write};
 use std::net::TcpStream;
 use std::path::Path;
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 
+use ringkv_testbed::{Process, TIMEOUT, can_run};
 use serde_json::Value;
-
-use crate::harness::PATIENCE;
 
 const FILES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../monitoring");
 
@@ -19,16 +18,7 @@ pub fn shipped(name: &str) -> String {
 
 /// Returns whether both programs are installed, and reports the skipped test if not.
 pub fn is_installed() -> bool {
-    let runs = |program| Command::new(program).arg("--version").output().is_ok();
-    if runs("prometheus") && runs("promtool") {
-        return true;
-    }
-    let notice = "the Prometheus test: prometheus or promtool is not installed";
-    eprintln!("skipped: {notice}");
-    if let Some(path) = std::env::var_os("RINGKV_SKIPPED") {
-        writeln!(File::options().create(true).append(true).open(path).unwrap(), "{notice}").unwrap();
-    }
-    false
+    ["prometheus", "promtool"].iter().all(|program| can_run(program, Command::new(program).arg("--version")))
 }
 
 /// Runs `promtool` in `tools/monitoring`. It must succeed.
@@ -46,7 +36,7 @@ pub fn promtool(line: &str, input: &str) {
 /// Returns the body of a successful response. The request uses HTTP/1.0, so the body is not chunked.
 pub fn http_get(address: &str, target: &str) -> io::Result<String> {
     let (mut stream, mut response) = (TcpStream::connect(address)?, String::new());
-    stream.set_read_timeout(Some(PATIENCE))?;
+    stream.set_read_timeout(Some(TIMEOUT))?;
     stream.write_all(format!("GET {target} HTTP/1.0\r\nHost: {address}\r\n\r\n").as_bytes())?;
     stream.read_to_string(&mut response)?;
     match response.split_once("\r\n\r\n") {
@@ -57,9 +47,9 @@ pub fn http_get(address: &str, target: &str) -> io::Result<String> {
 
 /// A running server. Dropping it kills it.
 pub struct Prometheus {
-    child: Child,
+    _process: Process,
     address: String,
-    dir: tempfile::TempDir,
+    _dir: tempfile::TempDir,
 }
 
 impl Prometheus {
@@ -73,8 +63,8 @@ impl Prometheus {
         fs::write(dir.path().join("alerts.yml"), with_values(&shipped("alerts.yml"), "  for: ", "1s")).unwrap();
         let mut command = Command::new("prometheus");
         command.args(["--config.file=prometheus.yml", "--storage.tsdb.path=data", "--web.listen-address", &address]);
-        let child = command.current_dir(&dir).stderr(File::create(dir.path().join("log")).unwrap()).spawn().unwrap();
-        Prometheus { child, address, dir }
+        command.current_dir(&dir);
+        Prometheus { _process: Process::spawn(command, dir.path().join("prometheus.log")).unwrap(), address, _dir: dir }
     }
 
     /// Calls the HTTP API, and returns its `data`. The result is null while the server starts.
@@ -94,16 +84,6 @@ impl Prometheus {
         let data = self.api(&format!("query?query={encoded}"));
         let values = data["result"].as_array().into_iter().flatten().filter_map(|series| series["value"][1].as_str());
         values.map(|value| value.parse::<f64>().unwrap()).filter(|value| value.is_finite()).collect()
-    }
-}
-
-impl Drop for Prometheus {
-    fn drop(&mut self) {
-        let _already_exited = self.child.kill();
-        let _reaped = self.child.wait();
-        if std::thread::panicking() {
-            eprintln!("prometheus:\n{}", fs::read_to_string(self.dir.path().join("log")).unwrap_or_default());
-        }
     }
 }
 

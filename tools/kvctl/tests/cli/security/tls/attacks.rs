@@ -7,6 +7,7 @@ use std::thread::spawn;
 
 use ringkv::blocking::Client;
 use ringkv::{NodeId, StoreId};
+use ringkv_testbed::{Port, TIMEOUT, wait_until};
 use ringkv_wire::access::Token;
 use ringkv_wire::frame::{self, Decoder, Kind};
 use ringkv_wire::gossip::{self, Datagram, Details, Record};
@@ -14,7 +15,7 @@ use ringkv_wire::hello::{HandshakeStatus, Hello};
 use tokio::io::AsyncReadExt;
 
 use super::block_on;
-use crate::harness::{Cluster, PATIENCE, eventually};
+use crate::harness::Cluster;
 
 /// All that has passed the relays. Their threads end with the test process.
 #[derive(Clone, Default)]
@@ -29,7 +30,8 @@ type Sent = (String, Vec<u8>);
 impl Capture {
     /// Starts a relay for TCP and UDP to `node`, and returns its address.
     fn relay(&self, node: String) -> String {
-        let address = node.replace(":74", ":75");
+        let port = Port::reserve().unwrap();
+        let address = port.address().to_string();
         let (listener, udp) = (TcpListener::bind(&address).unwrap(), UdpSocket::bind(&address).unwrap());
         let (capture, to) = (self.clone(), node.clone());
         spawn(move || {
@@ -68,7 +70,7 @@ impl Capture {
             client.put(format!("secret-key-{number}"), "secret-value").unwrap();
             assert!(client.get(format!("secret-key-{number}")).unwrap().is_some());
         }
-        eventually("the nodes gossip", || self.datagrams.lock().unwrap().len() >= 10);
+        wait_until("the nodes gossip", || self.datagrams.lock().unwrap().len() >= 10);
         let has = |bytes: &[u8], part: &[u8]| bytes.windows(part.len()).any(|window| window == part);
         let id = client.map().unwrap().cluster.0;
         let (streams, datagrams) = (self.streams.lock().unwrap(), self.datagrams.lock().unwrap());
@@ -110,15 +112,15 @@ fn forged_and_replayed_gossip_is_ignored() {
     for datagram in [&forged, &replayed, &replayed[1..].to_vec()] {
         let before = cluster.metric(1, REJECTED);
         socket.send_to(datagram, cluster.address(1)).unwrap();
-        eventually("the node rejects the datagram", || cluster.metric(1, REJECTED) > before);
+        wait_until("the node rejects the datagram", || cluster.metric(1, REJECTED) > before);
     }
     cluster.wait("node list", 0, |_| true);
 }
 
 /// Sends `bytes` without TLS, and returns all that the node replies before it closes the connection.
-fn exchange_plain(cluster: &Cluster, node: u16, bytes: &[u8]) -> Vec<u8> {
+fn exchange_plain(cluster: &Cluster, node: u32, bytes: &[u8]) -> Vec<u8> {
     let (mut socket, mut reply) = (TcpStream::connect(cluster.address(node)).unwrap(), Vec::new());
-    socket.set_read_timeout(Some(PATIENCE)).unwrap();
+    socket.set_read_timeout(Some(TIMEOUT)).unwrap();
     socket.write_all(bytes).unwrap();
     let ended = socket.read_to_end(&mut reply);
     assert!(!ended.is_err_and(|error| error.kind() == std::io::ErrorKind::WouldBlock), "the connection stays open");
@@ -126,7 +128,7 @@ fn exchange_plain(cluster: &Cluster, node: u16, bytes: &[u8]) -> Vec<u8> {
 }
 
 /// Sends a hello and a request in one TLS record, and then a forged record, which must end the connection.
-async fn pipeline_and_forge(cluster: &Cluster, node: u16) {
+async fn pipeline_and_forge(cluster: &Cluster, node: u32) {
     let token = Some(Token::from_bytes(cluster.admin().token()));
     let mut bytes = Hello { token, ..Hello::client(Default::default(), StoreId::new(0, 0)) }.encode().to_vec();
     frame::encode(Kind::Status, 1, &[], &mut bytes);
@@ -156,7 +158,7 @@ fn stalled_handshakes_and_junk_cost_only_their_own_connection() {
     client.put("key", "value").unwrap();
     assert_eq!(cluster.ok(&format!("get key --seeds {}", cluster.address(1))), "value");
     for mut socket in stalled {
-        socket.set_read_timeout(Some(PATIENCE)).unwrap();
+        socket.set_read_timeout(Some(TIMEOUT)).unwrap();
         assert!(!socket.read(&mut [0]).is_err_and(|error| error.kind() == std::io::ErrorKind::WouldBlock));
     }
     let hello = Hello::client(Default::default(), StoreId::new(0, 0)).encode();
@@ -166,7 +168,7 @@ fn stalled_handshakes_and_junk_cost_only_their_own_connection() {
         exchange_plain(&cluster, 1, &junk);
     }
     for node in 1..=2 {
-        block_on(async { tokio::time::timeout(PATIENCE, pipeline_and_forge(&cluster, node)).await.unwrap() });
+        block_on(async { tokio::time::timeout(TIMEOUT, pipeline_and_forge(&cluster, node)).await.unwrap() });
     }
     assert!(
         client.get("key").unwrap().is_some()

@@ -7,18 +7,19 @@ use ringkv::Credential;
 use ringkv_net::admin::{self, AdminError};
 use ringkv_net::{Dialer, tls};
 use ringkv_pki::{JoinToken, Trust, now_s, pins_of};
+use ringkv_testbed::{TIMEOUT, wait_until};
 use ringkv_wire::access::Token;
 use ringkv_wire::msg::admin::{AdminRequest, Command, InitOptions};
 
 use super::block_on;
-use crate::harness::{Cluster, PATIENCE, eventually};
+use crate::harness::Cluster;
 
 fn mode(path: &str) -> u32 {
     fs::metadata(path).unwrap().permissions().mode() & 0o777
 }
 
 /// Runs `kvctl node join` for `node` with `token` on standard input, and returns the exit code.
-fn paste(cluster: &Cluster, node: u16, token: &str) -> i32 {
+fn paste(cluster: &Cluster, node: u32, token: &str) -> i32 {
     fs::write(cluster.path("pasted"), token).unwrap();
     let mut command = cluster.command(&format!("node join --data-dir {}", cluster.data_dir(node).display()));
     command.stdin(File::open(cluster.path("pasted")).unwrap()).output().unwrap().status.code().unwrap()
@@ -30,7 +31,7 @@ fn three_nodes_form_a_secured_cluster_that_all_tools_can_use() {
     cluster.start_secured(1, &[]);
     cluster.init_secured();
     let token = fs::read_to_string(cluster.path("token")).unwrap();
-    cluster.io_backend = "epoll";
+    cluster.set_flag("--io-backend", "epoll");
     cluster.start_under(&[&format!("RINGKV_JOIN_TOKEN={token}")], 2, &["--tls"]);
     cluster.start_secured(3, &[]);
     assert_eq!(paste(&cluster, 3, &token), 0);
@@ -72,7 +73,7 @@ fn expired_and_wrong_join_tokens_are_refused() {
     let with = |credential| JoinToken { credential, seeds: good.seeds.clone() };
     let unknown = with(good.credential.with_token(Token::generate([7; 32]).to_bytes()));
     let foreign = with(Credential::new(vec![[7; 32]], good.credential.token()));
-    eventually("the token expires", || cluster.https(1, "/", &expired.credential.expose()).contains(" 401 "));
+    wait_until("the token expires", || cluster.https(1, "/", &expired.credential.expose()).contains(" 401 "));
     for (token, cause) in [(&expired, "has expired"), (&unknown, "does not know the join token")] {
         cluster.start_under(&[&format!("RINGKV_JOIN_TOKEN={}", token.expose())], 2, &[]);
         cluster.wait_for_exit(2);
@@ -82,7 +83,7 @@ fn expired_and_wrong_join_tokens_are_refused() {
     assert_eq!([&expired, &unknown, &foreign].map(|token| paste(&cluster, 2, &token.expose())), [1, 1, 2]);
     // The node makes the same checks, and then waits for a better token.
     fs::write(cluster.path("db2/join.token"), foreign.expose()).unwrap();
-    eventually("the node rejects the cluster", || cluster.log(2).contains("not from a trusted CA"));
+    wait_until("the node rejects the cluster", || cluster.log(2).contains("not from a trusted CA"));
     assert_eq!(cluster.json("node list")["nodes"].as_array().unwrap().len(), 1);
     assert_eq!(paste(&cluster, 2, &good.expose()), 0);
 }
@@ -93,14 +94,14 @@ fn nobody_on_the_network_can_found_or_capture_a_waiting_node() {
     // The node's seed is a cluster of the attacker.
     cluster.start_with(2, &[]);
     cluster.start_secured(1, &["--seeds", &cluster.address(2)]);
-    eventually("the node waits", || fs::metadata(cluster.path("db1/founding/address")).is_ok());
+    wait_until("the node waits", || fs::metadata(cluster.path("db1/founding/address")).is_ok());
     assert_eq!(["db1/founding", "db1/founding/tls.key"].map(|name| mode(&cluster.path(name))), [0o700, 0o600]);
 
     // The node shows its CA to everyone, so the attacker can pin it.
     let pins = pins_of(&fs::read_to_string(cluster.path("db1/founding/ca.crt")).unwrap(), "").unwrap();
     let own = Trust::with_authority(now_s()).unwrap().issue(&[], now_s(), 99).unwrap().load(now_s()).unwrap().identity;
     let impostor = tokio::sync::watch::channel(tls::Identity { pins: pins.clone().into(), ..own }).1;
-    let (plain, address) = (Dialer::new(PATIENCE), cluster.address(1).parse().unwrap());
+    let (plain, address) = (Dialer::new(TIMEOUT), cluster.address(1).parse().unwrap());
     let init = |dialer: Dialer| {
         let admin_token = Some(Token::generate([7; 32]).hash());
         let request = AdminRequest { id: 1, command: Command::Init(InitOptions { admin_token, ..Default::default() }) };

@@ -11,12 +11,13 @@ use ringkv::{Credential, StoreId};
 use ringkv_net::tls::{Identity, NODE_NAME};
 use ringkv_net::{Dialer, Stream};
 use ringkv_pki::{Bundle, ServerFiles, Trust, now_s, write_private};
+use ringkv_testbed::{TIMEOUT, wait_until};
 use ringkv_wire::hello::{HandshakeStatus, Hello, Role};
 use ringkv_wire::msg::admin::{AdminReply, Command};
 use tokio::io::AsyncReadExt;
 
 use super::{backend_of, block_on};
-use crate::harness::{Cluster, PATIENCE, column, eventually};
+use crate::harness::{Cluster, column};
 
 /// A client that writes and reads until it is stopped. Any failed call fails the test.
 struct Load {
@@ -47,7 +48,7 @@ impl Load {
     /// Waits until the load has reached every shard again.
     fn advance(&self) {
         let target = self.calls.load(Relaxed) + 20;
-        eventually("the load goes on", || self.calls.load(Relaxed) >= target || self.thread.is_finished());
+        wait_until("the load goes on", || self.calls.load(Relaxed) >= target || self.thread.is_finished());
     }
 
     fn finish(self) {
@@ -58,8 +59,8 @@ impl Load {
 }
 
 /// Sends a hello with `role` and the certificate of `identity` to `node`, and returns the connection and the answer.
-async fn greet(cluster: &Cluster, node: u16, identity: &Identity, role: Role) -> (Stream, HandshakeStatus) {
-    let dialer = Dialer::new(PATIENCE).with_identity(tokio::sync::watch::channel(identity.clone()).1);
+async fn greet(cluster: &Cluster, node: u32, identity: &Identity, role: Role) -> (Stream, HandshakeStatus) {
+    let dialer = Dialer::new(TIMEOUT).with_identity(tokio::sync::watch::channel(identity.clone()).1);
     let (address, admin) =
         (cluster.address(node).parse().unwrap(), dialer.clone().with_credential(Some(cluster.admin())));
     let map = ringkv_net::admin::fetch_map(&admin, &address, Default::default()).await.unwrap();
@@ -75,8 +76,8 @@ async fn greet(cluster: &Cluster, node: u16, identity: &Identity, role: Role) ->
 /// Returns the secrets that an attacker gets from a copy of a node's disk.
 async fn steal_identity(cluster: &Cluster) -> Identity {
     let (dialer, seeds) =
-        (Dialer::new(PATIENCE).with_credential(Some(cluster.admin())), [cluster.address(1).parse().unwrap()]);
-    let reply = ringkv_net::admin::call(&dialer, &seeds, 1, Command::ReadTrust, PATIENCE).await;
+        (Dialer::new(TIMEOUT).with_credential(Some(cluster.admin())), [cluster.address(1).parse().unwrap()]);
+    let reply = ringkv_net::admin::call(&dialer, &seeds, 1, Command::ReadTrust, TIMEOUT).await;
     let Ok(AdminReply::Trust(trust)) = reply else { panic!("{reply:?}") };
     Trust::decode(&trust.bytes).unwrap().issue(&[], now_s(), 3600).unwrap().load(now_s()).unwrap().identity
 }
@@ -146,10 +147,10 @@ fn install(dir: &str, name: &str, issuer: &Authority, trusted: &[&Authority]) {
 }
 
 /// Founds a cluster of nodes that share the certificates in the folder `tls`.
-fn found_with_files(cluster: &mut Cluster, nodes: u16) {
+fn found_with_files(cluster: &mut Cluster, nodes: u32) {
     let [dir, credential] = ["tls", "admin"].map(|name| cluster.path(name));
     for node in 1..=nodes {
-        cluster.io_backend = backend_of(node);
+        cluster.set_flag("--io-backend", backend_of(node));
         cluster.start_with(node, &["--tls-dir", &dir, "--seeds", &cluster.seeds()]);
     }
     cluster.ok(&format!("cluster init --nodes {nodes} --shards 4 --tls-dir {dir} --credential-out {credential}"));
@@ -167,7 +168,7 @@ fn own_certificates_and_their_ca_rotate_without_a_restart() {
         install(&dir, NODE_NAME, issuer, trusted);
         let wanted = Bundle::read(dir.as_ref()).unwrap().load(now_s()).unwrap().identity.key.cert.clone();
         for node in 1..=3 {
-            eventually("the node reloads", || block_on(cluster.connect_tls(node)).peer_certificates() == wanted);
+            wait_until("the node reloads", || block_on(cluster.connect_tls(node)).peer_certificates() == wanted);
         }
         cluster.ok(&format!("tls repin {} --ca {dir}/ca.crt", cluster.path("admin")));
         load.advance();
