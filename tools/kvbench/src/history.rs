@@ -2,24 +2,23 @@
 
 use std::collections::BTreeMap;
 use std::io;
+use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use kvload::{CallSpan, CasResult, Expected, Failure, HeldLock, History, HistorySummary, ReadResult};
 use lincheck::{Expect, Kind, Op, Outcome};
-use serde::{Deserialize, Serialize};
-
-use crate::targets::{CasResult, Expected, Failure, HeldLock, ReadResult};
 
 /// Collects the operations of all worker threads into one history.
 #[derive(Debug)]
 pub struct Recorder {
     started: Instant,
-    ops: Vec<Op>,
+    ops: Mutex<Vec<Op>>,
 }
 
 impl Default for Recorder {
     fn default() -> Self {
-        Recorder { started: Instant::now(), ops: Vec::new() }
+        Recorder { started: Instant::now(), ops: Mutex::default() }
     }
 }
 
@@ -29,39 +28,14 @@ pub fn tag_of(value: &[u8]) -> String {
     String::from_utf8_lossy(tag).into_owned()
 }
 
-/// The operations recorded by one worker thread.
-#[derive(Debug)]
-pub struct WorkerHistory {
-    started: Instant,
-    ops: Vec<Op>,
-}
-
-/// The client that made a call, and the call's start and end times.
-#[derive(Debug, Clone, Copy)]
-pub struct CallSpan {
-    /// Client number. A client batches the calls of all its callers, so a history identifies the client, not the
-    /// caller.
-    pub client: u64,
-    /// Time at which the call started.
-    pub invoked: Instant,
-    /// Time at which the reply arrived.
-    pub completed: Instant,
-}
-
 impl Recorder {
-    /// Returns an empty per-worker history that shares this recorder's time origin.
-    pub fn worker_history(&self) -> WorkerHistory {
-        WorkerHistory { started: self.started, ops: Vec::new() }
-    }
-
-    /// Adds the operations of one worker.
-    pub fn append(&mut self, history: WorkerHistory) {
-        self.ops.extend(history.ops);
+    fn ops(&self) -> MutexGuard<'_, Vec<Op>> {
+        self.ops.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Sets each operation's shard to the result of `shard_of` for its key.
-    pub fn assign_shards(&mut self, shard_of: impl Fn(&[u8]) -> Option<u64>) {
-        for op in &mut self.ops {
+    pub fn assign_shards(&self, shard_of: impl Fn(&[u8]) -> Option<u64>) {
+        for op in self.ops().iter_mut() {
             op.shard = shard_of(op.key.as_bytes());
         }
     }
@@ -69,7 +43,7 @@ impl Recorder {
     /// Returns the highest version that any operation has written or seen, for each key that has one.
     pub(crate) fn highest_versions(&self) -> BTreeMap<String, u64> {
         let mut highest = BTreeMap::new();
-        for (key, version) in self.ops.iter().filter_map(|op| Some((&op.key, op.version()?))) {
+        for (key, version) in self.ops().iter().filter_map(|op| Some((&op.key, op.version()?))) {
             highest.entry(key.clone()).and_modify(|known| *known = version.max(*known)).or_insert(version);
         }
         highest
@@ -77,29 +51,46 @@ impl Recorder {
 
     /// Summarizes the operations recorded so far.
     pub fn summary(&self) -> HistorySummary {
-        HistorySummary::from_ops(&self.ops)
+        summarize(&self.ops())
     }
 
-    /// Returns all operations, sorted by start time.
-    pub fn into_ops(mut self) -> Vec<Op> {
-        self.ops.sort_by_key(|op| (op.call, op.client));
-        self.ops
+    /// Removes all operations and returns them, sorted by start time.
+    pub fn take_ops(&self) -> Vec<Op> {
+        let mut ops = std::mem::take(&mut *self.ops());
+        ops.sort_by_key(|op| (op.call, op.client));
+        ops
     }
 
-    /// Writes all operations as JSON lines.
-    pub fn write(self, to: impl io::Write) -> io::Result<()> {
-        lincheck::write(&self.into_ops(), to)
+    /// Removes all operations and writes them as JSON lines.
+    pub fn write(&self, to: impl io::Write) -> io::Result<()> {
+        lincheck::write(&self.take_ops(), to)
     }
-}
 
-impl WorkerHistory {
+    /// Records that the watcher received the event of a write, or of a delete if there is no `value`.
+    pub fn record_event(&self, key: &[u8], value: Option<&[u8]>, version: u64, arrived: Instant) {
+        let op = self.op(key, Kind::Event, CallSpan { client: 0, invoked: arrived, completed: arrived });
+        self.ops().push(Op { value: value.map(tag_of), version: Some(version), ..op });
+    }
+
+    fn op(&self, key: &[u8], kind: Kind, span: CallSpan) -> Op {
+        Op {
+            client: span.client,
+            key: String::from_utf8_lossy(key).into_owned(),
+            kind,
+            call: self.elapsed_ns(span.invoked),
+            ret: Some(self.elapsed_ns(span.completed)),
+            ..Op::default()
+        }
+    }
+
     /// Returns the nanoseconds from the recorder's creation to `when`.
     fn elapsed_ns(&self, when: Instant) -> u64 {
         u64::try_from(when.duration_since(self.started).as_nanos()).unwrap_or(u64::MAX)
     }
+}
 
-    /// Records a get and its result.
-    pub fn record_get(&mut self, key: &[u8], span: CallSpan, reply: &ReadResult<'_>) {
+impl History for Recorder {
+    fn record_get(&self, key: &[u8], span: CallSpan, reply: &ReadResult<'_>) {
         let mut op = self.op(key, Kind::Get, span);
         match reply {
             Ok(Some(value)) => {
@@ -109,56 +100,45 @@ impl WorkerHistory {
             Ok(None) => {}
             Err(_) => op.outcome = Outcome::Failed,
         }
-        self.ops.push(op);
+        self.ops().push(op);
     }
 
-    /// Records a put and its result.
-    pub fn record_put(&mut self, key: &[u8], value: &Bytes, span: CallSpan, reply: &Result<u64, Failure>) {
+    fn record_put(&self, key: &[u8], value: &[u8], span: CallSpan, reply: &Result<u64, Failure>) {
         let mut op = self.op(key, Kind::Put, span);
         op.value = Some(tag_of(value));
-        self.ops.push(with_outcome(op, reply));
+        self.ops().push(with_outcome(op, reply));
     }
 
-    /// Records a delete and its result.
-    pub fn record_delete(&mut self, key: &[u8], span: CallSpan, reply: &Result<u64, Failure>) {
+    fn record_delete(&self, key: &[u8], span: CallSpan, reply: &Result<u64, Failure>) {
         let op = self.op(key, Kind::Delete, span);
-        self.ops.push(with_outcome(op, reply));
+        self.ops().push(with_outcome(op, reply));
     }
 
-    /// Records a compare-and-set that writes the value with `tag`, or that deletes the key if there is no tag.
-    pub fn record_cas(
-        &mut self,
-        key: &[u8],
-        expected: &Expected,
-        tag: Option<String>,
-        span: CallSpan,
-        reply: &CasResult,
-    ) {
+    fn record_cas(&self, key: &[u8], expected: &Expected, tag: Option<String>, span: CallSpan, reply: &CasResult) {
         let expect = Some(match expected {
             Expected::Absent => Expect::Absent,
             Expected::Version(version) => Expect::Version(*version),
             Expected::Value(value) => Expect::Value(tag_of(value)),
         });
         let op = Op { value: tag, expect, ..self.op(key, Kind::Cas, span) };
-        self.ops.push(match *reply {
+        self.ops().push(match *reply {
             Ok(Ok(version)) => with_outcome(op, &Ok(version)),
             Ok(Err(version)) => Op { outcome: Outcome::Mismatch, version, ..op },
             Err(failure) => with_outcome(op, &Err(failure)),
         });
     }
 
-    /// Records an increment by 1, with its sum and version.
-    pub fn record_increment(&mut self, key: &[u8], span: CallSpan, reply: &Result<(i64, u64), Failure>) {
+    fn record_increment(&self, key: &[u8], span: CallSpan, reply: &Result<(i64, u64), Failure>) {
         let value = reply.ok().map(|(sum, _)| sum.to_string());
         let op = Op { value, delta: Some(1), ..self.op(key, Kind::Increment, span) };
-        self.ops.push(with_outcome(op, &reply.map(|(_, version)| version)));
+        self.ops().push(with_outcome(op, &reply.map(|(_, version)| version)));
     }
 
     /// Records the acquire, the write, the release and the possible expiry of a lock as compare-and-sets of its key.
     ///
     /// The protected key is in the lock's shard, so its write can stand for a rewrite of the owner. `lincheck` then
     /// requires its version to lie between this holder's token and the next holder's.
-    pub fn record_lock(&mut self, key: &[u8], owner: &str, ttl: Duration, span: CallSpan, lock: &HeldLock) {
+    fn record_lock(&self, key: &[u8], owner: &str, ttl: Duration, span: CallSpan, lock: &HeldLock) {
         let during = |invoked, completed| CallSpan { invoked, completed, ..span };
         let (is_held, tag) = (Expected::Value(Bytes::from(owner.to_owned())), || Some(owner.to_owned()));
         self.record_cas(key, &Expected::Absent, tag(), during(span.invoked, lock.acquired), &Ok(Ok(lock.token)));
@@ -174,23 +154,6 @@ impl WorkerHistory {
             self.record_cas(key, &is_held, None, during(expiry, expiry), &Err(Failure::Unknown));
         }
     }
-
-    /// Records that the watcher received the event of a write, or of a delete if there is no `value`.
-    pub fn record_event(&mut self, key: &[u8], value: Option<&[u8]>, version: u64, arrived: Instant) {
-        let op = self.op(key, Kind::Event, CallSpan { client: 0, invoked: arrived, completed: arrived });
-        self.ops.push(Op { value: value.map(tag_of), version: Some(version), ..op });
-    }
-
-    fn op(&self, key: &[u8], kind: Kind, span: CallSpan) -> Op {
-        Op {
-            client: span.client,
-            key: String::from_utf8_lossy(key).into_owned(),
-            kind,
-            call: self.elapsed_ns(span.invoked),
-            ret: Some(self.elapsed_ns(span.completed)),
-            ..Op::default()
-        }
-    }
 }
 
 /// Fills in a write's outcome from its reply. A write with an unknown outcome has no return time.
@@ -204,47 +167,25 @@ fn with_outcome(mut op: Op, reply: &Result<u64, Failure>) -> Op {
     op
 }
 
-/// Operation counts and the longest unavailable periods of a history.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
-pub struct HistorySummary {
-    /// Number of operations. A batch counts once per key.
-    pub operations: u64,
-    /// Operations that succeeded, or whose condition did not hold.
-    pub acknowledged: u64,
-    /// Operations that were definitely not applied.
-    pub failed: u64,
-    /// Operations with an unknown outcome.
-    pub unknown: u64,
-    /// Number of events that the watcher received. They do not count as operations.
-    #[serde(default)]
-    pub events: u64,
-    /// Longest time between two consecutive successful replies, in ms.
-    pub longest_gap_ms: f64,
-    /// Longest such gap within any one shard, in ms; 0 if shards were not recorded.
-    pub longest_shard_gap_ms: f64,
-}
-
-impl HistorySummary {
-    fn from_ops(ops: &[Op]) -> HistorySummary {
-        let (events, ops): (Vec<&Op>, Vec<&Op>) = ops.iter().partition(|op| op.kind == Kind::Event);
-        let count = |outcome| ops.iter().filter(|op| op.outcome == outcome).count() as u64;
-        let mut shards: BTreeMap<u64, Vec<u64>> = BTreeMap::new();
-        let mut all = Vec::new();
-        for op in ops.iter().filter(|op| op.outcome == Outcome::Ok) {
-            all.extend(op.ret);
-            if let Some(shard) = op.shard {
-                shards.entry(shard).or_default().extend(op.ret);
-            }
+fn summarize(ops: &[Op]) -> HistorySummary {
+    let (events, ops): (Vec<&Op>, Vec<&Op>) = ops.iter().partition(|op| op.kind == Kind::Event);
+    let count = |outcome| ops.iter().filter(|op| op.outcome == outcome).count() as u64;
+    let mut shards: BTreeMap<u64, Vec<u64>> = BTreeMap::new();
+    let mut all = Vec::new();
+    for op in ops.iter().filter(|op| op.outcome == Outcome::Ok) {
+        all.extend(op.ret);
+        if let Some(shard) = op.shard {
+            shards.entry(shard).or_default().extend(op.ret);
         }
-        HistorySummary {
-            operations: ops.len() as u64,
-            acknowledged: count(Outcome::Ok) + count(Outcome::Mismatch),
-            failed: count(Outcome::Failed),
-            unknown: count(Outcome::Unknown),
-            events: events.len() as u64,
-            longest_gap_ms: longest_gap_ms(all),
-            longest_shard_gap_ms: shards.into_values().map(longest_gap_ms).fold(0.0, f64::max),
-        }
+    }
+    HistorySummary {
+        operations: ops.len() as u64,
+        acknowledged: count(Outcome::Ok) + count(Outcome::Mismatch),
+        failed: count(Outcome::Failed),
+        unknown: count(Outcome::Unknown),
+        events: events.len() as u64,
+        longest_gap_ms: longest_gap_ms(all),
+        longest_shard_gap_ms: shards.into_values().map(longest_gap_ms).fold(0.0, f64::max),
     }
 }
 
@@ -258,12 +199,11 @@ fn longest_gap_ms(mut times: Vec<u64>) -> f64 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::targets::VersionedValue;
+    use kvload::VersionedValue;
 
     #[test]
     fn lincheck_reads_the_recorded_history() {
-        let mut recorder = Recorder::default();
-        let mut history = recorder.worker_history();
+        let history = Recorder::default();
         let (key, value) = (Bytes::from("k1"), Bytes::from("3.1 k1 filler"));
         let start = history.started;
         let t = |ms| start + Duration::from_millis(ms);
@@ -271,9 +211,8 @@ mod tests {
         history.record_put(&key, &value, span(0, 1), &Ok(9));
         history.record_get(&key, span(2, 3), &Ok(Some(VersionedValue { bytes: &value, version: 9 })));
         history.record_put(&key, &Bytes::from("3.2 k1"), span(4, 5), &Err(Failure::Unknown));
-        recorder.append(history);
         let mut lines = Vec::new();
-        recorder.write(&mut lines).unwrap();
+        history.write(&mut lines).unwrap();
         let read = lincheck::read(lines.as_slice()).unwrap();
         assert_eq!(read.len(), 3);
         assert_eq!(read[1].value.as_deref(), Some("3.1"));
@@ -285,17 +224,17 @@ mod tests {
     fn lock_history_is_valid_only_with_exclusion_and_fencing() {
         // The first holder acquires its lock of 100 ms at time 0 with token 10, and learns at 200 ms that it is lost.
         let is_valid = |first_write: CasResult, second_ms: u64, second_token: u64| {
-            let mut history = Recorder::default().worker_history();
+            let history = Recorder::default();
             let start = history.started;
             let t = |ms| start + Duration::from_millis(ms);
-            let mut hold = |owner, from, until, token, write, release| {
+            let hold = |owner, from, until, token, write, release| {
                 let lock = HeldLock { token, acquired: t(from + 1), write, written: t(until - 1), release };
                 let span = CallSpan { client: 1, invoked: t(from), completed: t(until) };
                 history.record_lock(b"k", owner, Duration::from_millis(100), span, &lock);
             };
             hold("first", 0, 200, 10, first_write, Ok(Err(None)));
             hold("second", second_ms, second_ms + 5, second_token, Ok(Ok(21)), Ok(Ok(0)));
-            lincheck::check(&history.ops).is_ok()
+            lincheck::check(&history.take_ops()).is_ok()
         };
         assert!(is_valid(Ok(Ok(11)), 150, 20) && is_valid(Ok(Err(Some(23))), 150, 20));
         assert!(!is_valid(Ok(Ok(11)), 50, 20), "the second holder came before the expiry");
@@ -305,10 +244,9 @@ mod tests {
 
     #[test]
     fn gaps_are_reported_overall_and_per_shard() {
-        let mut recorder = Recorder::default();
-        let mut history = recorder.worker_history();
+        let history = Recorder::default();
         let start = history.started;
-        let mut wrote = |key: &'static str, ms, reply| {
+        let wrote = |key: &'static str, ms, reply| {
             let at = start + Duration::from_millis(ms);
             let span = CallSpan { client: 1, invoked: at, completed: at };
             history.record_put(&Bytes::from(key), &Bytes::from(format!("{ms} {key}")), span, &reply);
@@ -319,9 +257,8 @@ mod tests {
         wrote("b", 17, Err(Failure::NotApplied));
         wrote("b", 30, Ok(2));
         wrote("a", 45, Ok(2));
-        recorder.append(history);
-        recorder.assign_shards(|key| key.first().map(|byte| u64::from(*byte)));
-        let summary = recorder.summary();
+        history.assign_shards(|key| key.first().map(|byte| u64::from(*byte)));
+        let summary = history.summary();
         assert_eq!((summary.operations, summary.acknowledged, summary.failed, summary.unknown), (6, 4, 1, 1));
         assert_eq!((summary.longest_gap_ms, summary.longest_shard_gap_ms), (20.0, 45.0));
     }

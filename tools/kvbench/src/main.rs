@@ -5,6 +5,7 @@
 
 use std::collections::BTreeMap;
 use std::process::ExitCode;
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail};
@@ -78,13 +79,13 @@ fn measure(args: &Args, runtime: &tokio::runtime::Runtime) -> anyhow::Result<u64
         return Ok(0);
     }
     let (workload, thread_config) = (args.workload()?, args.thread_config()?);
-    let mut recorder = args.history.is_some().then(Recorder::default);
-    let mut report = runtime.block_on(run(&RunSpec { args, workload, thread_config }, recorder.as_mut()))?;
+    let spec = RunSpec { args, workload, thread_config, recorder: args.history.is_some().then(Arc::default) };
+    let mut report = runtime.block_on(run(&spec))?;
     report
         .conditions
         .extra
         .extend(args.conditions.iter().map(|(name, text)| (name.clone(), Value::from(text.as_str()))));
-    output::write_results(args, &report, recorder, old)?;
+    output::write_results(args, &report, spec.recorder.as_deref(), old)?;
     Ok(report.errors())
 }
 
@@ -93,22 +94,23 @@ struct RunSpec<'a> {
     args: &'a Args,
     workload: Workload,
     thread_config: ThreadConfig,
+    recorder: Option<Arc<Recorder>>,
 }
 
-async fn run(spec: &RunSpec<'_>, recorder: Option<&mut Recorder>) -> anyhow::Result<Report> {
-    let Some(target) = spec.args.target.as_deref() else { return run_ringkv(spec, recorder).await };
+async fn run(spec: &RunSpec<'_>) -> anyhow::Result<Report> {
+    let Some(target) = spec.args.target.as_deref() else { return run_ringkv(spec).await };
     let (mut report, server_info) = match target {
         "null" => {
             let connector = NullConnector(spec.workload.prefix.clone(), spec.workload.value_bytes);
-            (run_on(&connector, spec, recorder).await?, BTreeMap::new())
+            (run_on(&connector, spec).await?, BTreeMap::new())
         }
         url if url.starts_with("redis://") => {
             check_phases::<RedisConnector>(&spec.workload)?;
             let connector = RedisConnector::new(url, spec.args.timeout())?;
             let server_info = connector.server_info().await?;
-            (run_on(&connector, spec, recorder).await?, server_info)
+            (run_on(&connector, spec).await?, server_info)
         }
-        url if url.starts_with("etcd://") => etcd(url, spec, recorder).await?,
+        url if url.starts_with("etcd://") => etcd(url, spec).await?,
         other => bail!("unknown target {other}; expected `redis://HOST:PORT`, `etcd://HOST:PORT` or `null`"),
     };
     report.conditions.extra.extend(server_info.into_iter().map(|(name, text)| (name, Value::from(text))));
@@ -129,49 +131,49 @@ fn check_phases<S: Connector>(workload: &Workload) -> anyhow::Result<()> {
 type TargetReport = (Report, BTreeMap<String, String>);
 
 #[cfg(feature = "etcd")]
-async fn etcd(url: &str, spec: &RunSpec<'_>, recorder: Option<&mut Recorder>) -> anyhow::Result<TargetReport> {
+async fn etcd(url: &str, spec: &RunSpec<'_>) -> anyhow::Result<TargetReport> {
     check_phases::<kvbench::EtcdConnector>(&spec.workload)?;
     let connector = kvbench::EtcdConnector::new(url.trim_start_matches("etcd://"), spec.args.timeout());
     let server_info = connector.server_info().await?;
-    Ok((run_on(&connector, spec, recorder).await?, server_info))
+    Ok((run_on(&connector, spec).await?, server_info))
 }
 
 #[cfg(not(feature = "etcd"))]
-async fn etcd(_url: &str, _spec: &RunSpec<'_>, _recorder: Option<&mut Recorder>) -> anyhow::Result<TargetReport> {
+async fn etcd(_url: &str, _spec: &RunSpec<'_>) -> anyhow::Result<TargetReport> {
     bail!(
         "this kvbench was built without etcd; install protobuf-compiler and libprotobuf-dev, then run \
          `cargo build --profile dist -p kvbench --features etcd`"
     )
 }
 
-async fn run_ringkv(spec: &RunSpec<'_>, mut recorder: Option<&mut Recorder>) -> anyhow::Result<Report> {
+async fn run_ringkv(spec: &RunSpec<'_>) -> anyhow::Result<Report> {
     let (keyspace, timeout) = (spec.args.keyspace.as_str(), spec.args.timeout());
     let seeds = Seeds::from_flag_or_env(&spec.args.seeds);
     let credential = Credential::from_file_or_env(spec.args.credential_file.as_deref())?;
     let builder = Client::builder().seeds(seeds.addresses()).keyspace(keyspace).credential(credential);
     // A history is recorded to test faults, and the first fault can come before the clients have connected.
-    let connect_timeout = if recorder.is_some() { timeout.max(HISTORY_CONNECT_TIMEOUT) } else { timeout };
+    let connect_timeout = if spec.recorder.is_some() { timeout.max(HISTORY_CONNECT_TIMEOUT) } else { timeout };
     let builder =
         builder.connect_timeout(connect_timeout).call_timeout(timeout).connections(spec.args.connections.into());
     let level = spec.args.read_level.unwrap_or_default();
     let builder = builder.rack(spec.args.rack.clone().unwrap_or_default());
-    if level.allows_stale() && recorder.is_some() {
+    if level.allows_stale() && spec.recorder.is_some() {
         anyhow::bail!("a history of reads at level {level} is not linearizable; omit --history or --read-level");
     }
     let builder = builder.spin(Duration::from_micros(spec.args.spin_us)).read_level(level);
     let client = builder.clone().connect().await.map_err(|error| anyhow!(seeds.explain(&error)))?;
     let map = client.map().await.context("fetching the cluster map")?;
     let eventual = quorums::eventual_connector(spec.args, &map, &builder)?;
-    let mut report = match (&eventual, recorder.as_deref_mut()) {
+    let mut report = match (&eventual, &spec.recorder) {
         (Some(connector), _) => {
             drop(client);
             connector.check(&spec.workload)?;
-            run_on(connector, spec, None).await?
+            run_on(connector, spec).await?
         }
         (None, Some(recorder)) if spec.args.watch => run_watched(client, &builder, spec, recorder).await?,
-        (None, recorder) => {
+        (None, _) => {
             drop(client);
-            run_on(&builder, spec, recorder).await?
+            run_on(&builder, spec).await?
         }
     };
     report.conditions.extra.extend(cluster_info(&map, spec.thread_config.clients * usize::from(spec.args.connections)));
@@ -181,7 +183,7 @@ async fn run_ringkv(spec: &RunSpec<'_>, mut recorder: Option<&mut Recorder>) -> 
     }
     report.conditions.extra.insert("spin_us".to_owned(), Value::from(spec.args.spin_us));
     report.conditions.extra.insert("keyspace".to_owned(), Value::from(keyspace));
-    if let Some(recorder) = recorder {
+    if let Some(recorder) = &spec.recorder {
         // The versions of two keys are comparable only if no split has separated them, so the shards are those at the
         // end of the run. Without that map, the history names no shards.
         if let Ok(map) = async { builder.connect().await?.map().await }.await {
@@ -198,24 +200,20 @@ async fn run_watched(
     client: Client,
     builder: &ringkv::Builder,
     spec: &RunSpec<'_>,
-    recorder: &mut Recorder,
+    recorder: &Arc<Recorder>,
 ) -> anyhow::Result<Report> {
-    let mut watcher = Watcher::start(client, &spec.workload.prefix, recorder).await?;
+    let mut watcher = Watcher::start(client, &spec.workload.prefix, recorder.clone()).await?;
     let mut report = tokio::select! {
-        report = run_on(builder, spec, Some(recorder)) => report?,
+        report = run_on(builder, spec) => report?,
         error = watcher.follow() => return Err(error),
     };
-    let resumptions = watcher.finish(recorder).await?;
+    let resumptions = watcher.finish().await?;
     report.conditions.extra.insert("watch_resumptions".to_owned(), Value::from(resumptions));
     Ok(report)
 }
 
 /// Starts the worker threads, connects them through `connector`, and runs the workload.
-async fn run_on<S: Connector>(
-    connector: &S,
-    spec: &RunSpec<'_>,
-    recorder: Option<&mut Recorder>,
-) -> anyhow::Result<Report> {
+async fn run_on<S: Connector>(connector: &S, spec: &RunSpec<'_>) -> anyhow::Result<Report> {
     let bar = progress_bar();
     let on_second = spec.args.per_second.then(|| {
         let (bar, to_stderr) = (bar.clone(), output::is_json_on_stdout(spec.args));
@@ -227,9 +225,10 @@ async fn run_on<S: Connector>(
         Box::new(print_second) as kvbench::SecondCallback
     });
     let probe_dir = Some(spec.args.probe_dir.clone());
-    let options = RunOptions { probe_dir, progress: Some(bar), on_second };
+    let history = spec.recorder.clone().map(|recorder| recorder as Arc<dyn kvbench::History>);
+    let options = RunOptions { probe_dir, progress: Some(bar), on_second, history };
     let bench = Bench::start(connector, &spec.thread_config).await.context("connecting")?;
-    let report = bench.run(&spec.workload, &options, recorder).await;
+    let report = bench.run(&spec.workload, &options).await;
     bench.shutdown();
     Ok(report?)
 }

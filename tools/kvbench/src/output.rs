@@ -47,7 +47,7 @@ pub fn print(text: &str) -> std::io::Result<()> {
 pub fn write_results(
     args: &Args,
     report: &Report,
-    recorder: Option<Recorder>,
+    recorder: Option<&Recorder>,
     old: Option<NamedReports>,
 ) -> anyhow::Result<()> {
     let mut text = format!("{report}\n");

@@ -1,13 +1,14 @@
 //! A watcher that records the events of a run's keys, so that `lincheck` can compare them with the run's writes.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::Context;
 use ringkv::{Advice, Client, Cursor, Error, KeyRange};
 use tokio::time::{sleep, timeout};
 
-use crate::history::{Recorder, WorkerHistory};
+use crate::history::Recorder;
 
 /// The watcher replaces its watch after each of these times in turn. The short times test resumption from a cursor, and
 /// the long ones leave failovers to the watch itself.
@@ -25,17 +26,17 @@ pub struct Watcher {
     range: KeyRange,
     cursor: String,
     resumptions: usize,
-    history: WorkerHistory,
+    history: Arc<Recorder>,
     /// The highest version among the events of each key.
     versions: BTreeMap<String, u64>,
 }
 
 impl Watcher {
-    /// Takes a cursor at the current end of the change logs. The events will have times on the clock of `recorder`.
+    /// Takes a cursor at the current end of the change logs. The events will go to `history`.
     ///
     /// # Errors
     /// Returns an error if the keyspace does not allow watches, or if a shard is unavailable for 30 s.
-    pub async fn start(client: Client, prefix: &str, recorder: &Recorder) -> anyhow::Result<Watcher> {
+    pub async fn start(client: Client, prefix: &str, history: Arc<Recorder>) -> anyhow::Result<Watcher> {
         let (range, started) = (KeyRange::prefix(prefix), Instant::now());
         let cursor = loop {
             match client.watch(range.clone()).await {
@@ -45,14 +46,7 @@ impl Watcher {
                 watch => break watch.context("starting the watch")?.cursor().to_string(),
             }
         };
-        Ok(Watcher {
-            client,
-            range,
-            cursor,
-            resumptions: 0,
-            history: recorder.worker_history(),
-            versions: BTreeMap::new(),
-        })
+        Ok(Watcher { client, range, cursor, resumptions: 0, history, versions: BTreeMap::new() })
     }
 
     /// Records events until the future is dropped. Returns only if the watch fails for good.
@@ -64,16 +58,15 @@ impl Watcher {
         }
     }
 
-    /// Waits for the events up to the highest version of each key in `recorder`, and adds all events to it. Returns the
-    /// number of resumptions. An event that does not arrive within 30 s is left for `lincheck` to report.
+    /// Waits for the events up to the highest version of each key in the history. Returns the number of resumptions.
+    /// An event that does not arrive within 30 s is left for `lincheck` to report.
     ///
     /// # Errors
     /// Returns an error if the watch fails for good.
-    pub async fn finish(mut self, recorder: &mut Recorder) -> anyhow::Result<usize> {
-        let wanted = recorder.highest_versions();
+    pub async fn finish(mut self) -> anyhow::Result<usize> {
+        let wanted = self.history.highest_versions();
         let has_all = |seen: &BTreeMap<String, u64>| wanted.iter().all(|(key, version)| seen.get(key) >= Some(version));
         timeout(WAIT_MAX, self.follow_until(has_all)).await.unwrap_or(Ok(()))?;
-        recorder.append(self.history);
         Ok(self.resumptions)
     }
 

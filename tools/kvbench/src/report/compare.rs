@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 
 use comfy_table::{CellAlignment, Table, TableStyle};
 
-use crate::report::{PhaseReport, Report, TAIL_CALLS_MIN, full_seconds, micros, thousands};
+use super::figures::median;
+use crate::{PhaseReport, Report, TAIL_CALLS_MIN, full_seconds, micros, thousands};
 
 /// Parses a sequence of JSON reports, either pretty-printed or one per line.
 ///
@@ -35,13 +36,6 @@ const MEDIAN_SECONDS_MIN: usize = 3;
 fn keys_per_s(phase: &PhaseReport) -> f64 {
     let rates: Vec<f64> = full_seconds(&phase.per_second).map(|second| second.keys_per_s).collect();
     if rates.len() < MEDIAN_SECONDS_MIN { phase.keys_per_s } else { median(rates) }
-}
-
-/// Returns the median, or 0 if `values` is empty.
-fn median(mut values: Vec<f64>) -> f64 {
-    values.sort_by(f64::total_cmp);
-    let (upper, lower) = (values.get(values.len() / 2), values.get(values.len().saturating_sub(1) / 2));
-    upper.zip(lower).map_or(0.0, |(upper, lower)| (upper + lower) / 2.0)
 }
 
 /// Groups the phases of several runs by name and by occurrence of that name within a run.
@@ -78,7 +72,7 @@ pub fn compare((old_name, old): Side<'_>, (new_name, new): Side<'_>) -> String {
         let Some(then) = before.get(&(name.clone(), *occurrence)) else { continue };
         let mut title = name.clone();
         for (metric, extract, render) in METRICS {
-            let median_of = |phases: &[&PhaseReport]| median(phases.iter().map(|phase| extract(phase)).collect());
+            let median_of = |phases: &[&PhaseReport]| median(phases.iter().map(|phase| extract(phase)));
             let (then, now) = (median_of(then), median_of(now));
             if then > 0.0 && now > 0.0 {
                 let ratio = format!("{:.2}", now / then);
@@ -115,8 +109,7 @@ fn differences(old: &[Report], new: &[Report]) -> Vec<(String, String, String)> 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::report::SecondReport;
-    use crate::{Environment, Percentiles, RunOptions, Workload};
+    use crate::{Environment, Percentiles, RunOptions, SecondReport, Workload};
 
     fn report(name: &str, rates: &[f64], p50: f64) -> Report {
         let second = |(at, rate): (usize, &f64)| SecondReport {
@@ -155,22 +148,12 @@ mod tests {
     }
 
     #[test]
-    fn checked_in_results_still_parse() {
-        let folder = concat!(env!("CARGO_MANIFEST_DIR"), "/../../benches/results");
-        for file in std::fs::read_dir(folder).unwrap() {
-            let path = file.unwrap().path();
-            let text = std::fs::read_to_string(&path).unwrap();
-            let runs: Vec<&str> = text.lines().filter(|line| line.contains("\"phases\":")).collect();
-            if runs.is_empty() {
-                continue;
-            }
-            let reports = read(&runs.join("\n"));
-            let reports = reports.unwrap_or_else(|error| panic!("{}: {error}", path.display()));
-            assert!(
-                !reports.is_empty() && compare(("a", &reports), ("b", &reports)).contains("1.00"),
-                "{}",
-                path.display()
-            );
-        }
+    fn stored_report_still_parses_and_keeps_its_conditions() {
+        let text = include_str!("stored-report.json");
+        let reports = read(text).unwrap();
+        assert!(compare(("a", &reports), ("b", &reports)).contains("1.00"));
+        let stored: serde_json::Value = serde_json::from_str(text).unwrap();
+        assert_eq!(serde_json::to_value(&reports[0].conditions).unwrap(), stored["conditions"]);
+        assert!(!reports[0].conditions.extra.contains_key("kernel"));
     }
 }

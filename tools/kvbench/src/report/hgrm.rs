@@ -2,7 +2,7 @@
 
 use std::io;
 
-use crate::measure::latency::Latencies;
+use kvload::Latencies;
 
 /// Output lines per halving of the distance to 100%.
 const TICKS: u32 = 5;

@@ -128,7 +128,7 @@ async fn connect(
 
 /// Runs the only phase of `workload`. Fails if any call fails or returns a wrong result.
 async fn run(bench: &Bench, workload: &Workload) -> anyhow::Result<PhaseReport> {
-    let report = bench.run(workload, &RunOptions::default(), None).await?.phases.pop().unwrap_or_default();
+    let report = bench.run(workload, &RunOptions::default()).await?.phases.pop().unwrap_or_default();
     let errors = report.errors;
     ensure!(errors.absent + errors.wrong == 0, "{} keys were absent, and {} were wrong", errors.absent, errors.wrong);
     let cause = || kvbench::last_error().unwrap_or_else(|| "unknown".to_owned());

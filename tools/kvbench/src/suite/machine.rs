@@ -4,7 +4,7 @@ use std::env;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, ensure};
-use kvbench::{Environment, RunOptions, Workload};
+use kvbench::HostInfo;
 use tempfile::TempDir;
 
 use super::plan::{Row, System};
@@ -21,7 +21,7 @@ pub struct Machine {
     pub server_cpu: usize,
     /// The same as `server_cpu` if there is only one CPU.
     pub load_cpu: usize,
-    pub environment: Environment,
+    pub host: HostInfo,
     bin_dir: PathBuf,
 }
 
@@ -37,11 +37,10 @@ impl Machine {
             Some(bin_dir) => bin_dir.to_owned(),
             None => env::current_exe().context("cannot locate kvbench; pass --bin-dir")?.with_file_name(""),
         };
-        let options = RunOptions { probe_dir: Some(parent), ..RunOptions::default() };
-        let environment = Environment::detect(1, 1, &Workload::default(), &options);
+        let host = HostInfo::detect(Some(&parent));
         // Neighboring CPUs are often threads of one core, so the load takes the last one.
-        let [server_cpu, load_cpu] = [environment.cpus.first(), environment.cpus.last()].map(|cpu| *cpu.unwrap_or(&0));
-        Ok(Machine { dir, server_cpu, load_cpu, environment, bin_dir })
+        let [server_cpu, load_cpu] = [host.cpus.first(), host.cpus.last()].map(|cpu| *cpu.unwrap_or(&0));
+        Ok(Machine { dir, server_cpu, load_cpu, host, bin_dir })
     }
 
     /// Returns the path of one of ringkv's programs.

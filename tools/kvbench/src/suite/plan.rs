@@ -3,12 +3,12 @@
 use std::fmt;
 
 use clap::ValueEnum;
-use kvbench::{PhaseKind, Ycsb};
+use kvbench::report::format::distinct;
+use kvbench::{KEY_BYTES, PhaseKind, Ycsb};
 use serde::{Serialize, Serializer};
 
 const KIB: usize = 1 << 10;
 const MIB: usize = 1 << 20;
-const KEY_BYTES: usize = 16;
 /// etcd is not measured on more data than this, because its load alone would take several minutes.
 const ETCD_BYTES_MAX: u64 = 256 << 20;
 
@@ -294,16 +294,6 @@ pub fn stages(rows: &[Row], systems: &[System]) -> Vec<Stage> {
     }
     stages.retain(|stage| !stage.cases.is_empty());
     stages
-}
-
-fn distinct<T: PartialEq>(items: impl Iterator<Item = T>) -> Vec<T> {
-    let mut all = Vec::new();
-    for item in items {
-        if !all.contains(&item) {
-            all.push(item);
-        }
-    }
-    all
 }
 
 /// The quantity that a ratio compares.

@@ -73,11 +73,8 @@ pub struct Results {
 
 impl Results {
     pub fn new(machine: &Machine, rows: Vec<Row>, seconds: f64, quick: bool) -> Results {
-        let Machine { environment, server_cpu, load_cpu, .. } = machine;
-        let (cpu, kernel) = (&environment.cpu, &environment.kernel);
-        let file_system = environment.file_system.as_deref().unwrap_or("unknown file system");
-        let machine =
-            format!("{cpu}, Linux {kernel}, {file_system}. Servers on CPU {server_cpu}, load on CPU {load_cpu}.");
+        let Machine { host, server_cpu, load_cpu, .. } = machine;
+        let machine = format!("{host}. Servers on CPU {server_cpu}, load on CPU {load_cpu}.");
         Results { machine, quick, seconds, rows, ..Results::default() }
     }
 

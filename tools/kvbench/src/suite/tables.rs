@@ -1,12 +1,13 @@
 //! Renders the results as Markdown.
 
+use kvbench::report::format::{ABSENT, count, table, time};
+
 use super::plan::{self, Group, Quantity, Ratio, Row, System};
 use super::results::{Results, Sample};
 
 /// The project's goals: reads per second, their p99 in microseconds, and the same for writes.
 const GOALS: [f64; 4] = [1e6, 1e3, 1e5, 1e4];
 const FAILED: &str = "**failed**";
-const ABSENT: &str = "-";
 
 /// Returns the conditions, the goals, one table per group, the failures and the ratios.
 pub fn render(results: &Results) -> String {
@@ -135,36 +136,6 @@ fn ratio_row(results: &Results, ratio: &Ratio) -> Option<Vec<String>> {
         cells.extend([format!("{bound} {target}x"), if is_met { "yes" } else { "no" }.to_owned()]);
     }
     Some(cells)
-}
-
-/// Returns a titled table, or `None` if it has no lines. Short lines are filled up.
-fn table(title: &str, header: &[String], lines: impl Iterator<Item = Vec<String>>) -> Option<String> {
-    let line = |mut cells: Vec<String>| {
-        cells.resize(header.len(), ABSENT.to_owned());
-        format!("| {} |\n", cells.join(" | "))
-    };
-    let (body, rule): (String, _) = (lines.map(line).collect(), "|---".repeat(header.len()));
-    (!body.is_empty()).then(|| format!("### {title}\n\n{}{rule}|\n{body}", line(header.to_vec())))
-}
-
-/// Formats a count with 3 significant digits: `1.25 M`.
-fn count(number: f64) -> String {
-    if number.is_finite() { with_unit(number, ["", " K", " M"]) } else { ABSENT.to_owned() }
-}
-
-/// Formats microseconds with 3 significant digits: `1.25 ms`.
-fn time(us: f64) -> String {
-    with_unit(us, [" µs", " ms", " s"])
-}
-
-fn with_unit(number: f64, [one, thousand, million]: [&str; 3]) -> String {
-    let (number, unit) = match number {
-        ..999.5 => (number, one),
-        ..999_500.0 => (number / 1e3, thousand),
-        _ => (number / 1e6, million),
-    };
-    let decimals = usize::from(number < 99.95) + usize::from(number < 9.995);
-    format!("{number:.decimals$}{unit}")
 }
 
 #[cfg(test)]

@@ -10,10 +10,7 @@ use bytes::Bytes;
 use etcd_client::{
     Client, Compare, CompareOp, ConnectOptions, Error, GetOptions, KeyValue, KvClient, Txn, TxnOp, TxnOpResponse,
 };
-
-use super::{CasResult, Connector, Expected, Failure, ReadResult, Rows, Target, VersionedValue};
-use crate::workload::PhaseKind;
-use crate::workload::keys::Key;
+use kvload::{CasResult, Connector, Expected, Failure, Key, PhaseKind, ReadResult, Rows, Target, VersionedValue};
 
 /// etcd's default limit on the operations in one transaction (`--max-txn-ops`).
 const TXN_OPS_MAX: usize = 128;
@@ -25,13 +22,13 @@ pub struct Etcd {
 }
 
 fn read_failed(error: &Error) -> Failure {
-    super::record_error(error);
+    kvload::record_error(error);
     Failure::NotApplied
 }
 
 /// Classifies a failed write. Its outcome is always treated as unknown.
 fn write_failed(error: &Error) -> Failure {
-    super::record_error(error);
+    kvload::record_error(error);
     Failure::Unknown
 }
 

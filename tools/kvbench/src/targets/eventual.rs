@@ -12,12 +12,11 @@ use std::time::Instant;
 use anyhow::{bail, ensure};
 use bytes::Bytes;
 use futures_util::future::join_all;
+use kvload::{
+    CasResult, Connector, Expected, Failure, Key, PhaseKind, ReadResult, Target, VersionedValue, Workload, Ycsb,
+};
 use ringkv::{Builder, Client, Counter, Error, Lww, Resolve, SessionStats, Set, Siblings, Stored};
 use ringkv_wire::limits::OBJECT_BYTES_MAX;
-
-use super::{CasResult, Connector, Expected, Failure, ReadResult, Target, VersionedValue};
-use crate::workload::keys::Key;
-use crate::workload::{PhaseKind, Workload, Ycsb};
 
 /// Creates clients of an eventual keyspace.
 #[derive(Clone, Debug)]
@@ -158,7 +157,7 @@ impl Target for Eventual {
             Handle::Siblings(siblings) => version(Box::pin(replace(siblings, key, None)).await),
             Handle::Lww(lww) => version(lww.delete(key).await),
             Handle::Set(set) => Box::pin(clear(set, key)).await,
-            Handle::Counter(_) => super::unsupported("deletes").await,
+            Handle::Counter(_) => kvload::unsupported("deletes").await,
         }
     }
 

@@ -4,11 +4,11 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use kvload::{
+    CasResult, Connector, Expected, Failure, HeldLock, Key, KeyFormatter, ReadResult, Rows, Target, Values,
+    VersionedValue,
+};
 use tokio::task::yield_now;
-
-use super::{CasResult, Connector, Expected, Failure, HeldLock, ReadResult, Rows, Target, VersionedValue};
-use crate::workload::keys::{Key, KeyFormatter};
-use crate::workload::values::Values;
 
 /// A target that discards writes and returns the expected value for every key.
 ///

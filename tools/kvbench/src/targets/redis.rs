@@ -9,12 +9,9 @@ use std::time::{Duration, Instant};
 
 use anyhow::Context;
 use bytes::Bytes;
+use kvload::{Connector, Failure, Key, PhaseKind, ReadResult, Target, VersionedValue, Ycsb};
 use redis::aio::MultiplexedConnection;
 use redis::{AsyncConnectionConfig, Pipeline, RedisError, cmd};
-
-use super::{Connector, Failure, ReadResult, Target, VersionedValue};
-use crate::workload::keys::Key;
-use crate::workload::{PhaseKind, Ycsb};
 
 /// Capacity of the connection's command queue. The default of 50 would block most callers.
 const PIPELINE_CAPACITY: usize = 4_096;
@@ -32,7 +29,7 @@ pub struct Redis {
 
 /// Classifies a failed write. A server error means not applied, and a network error or timeout means unknown.
 fn write_failed(error: &RedisError) -> Failure {
-    super::record_error(error);
+    kvload::record_error(error);
     if error.is_io_error() || error.is_timeout() || error.is_connection_dropped() {
         Failure::Unknown
     } else {
@@ -107,7 +104,7 @@ impl Target for Redis {
 }
 
 fn read_failed(error: &RedisError) -> Failure {
-    super::record_error(error);
+    kvload::record_error(error);
     Failure::NotApplied
 }
 

@@ -4,7 +4,7 @@ use std::ops::Range;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
-use kvbench::{NoiseMonitor, NoiseReport};
+use kvload::{NoiseMonitor, NoiseReport};
 use ringkv_testbed::Cluster;
 use serde::{Deserialize, Serialize};
 use tokio::time::sleep;

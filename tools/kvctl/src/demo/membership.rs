@@ -58,7 +58,7 @@ impl Demo<'_> {
             "node {added} joined and received {moved} of {} replicas in {:.1} s, while {} keys were written",
             self.summary.shards * usize::from(self.summary.replicas),
             elapsed.as_secs_f64(),
-            kvbench::thousands(writers.acknowledged() as f64),
+            kvload::thousands(writers.acknowledged() as f64),
         );
         self.progress.step_ok("added", &message);
         Ok(added)

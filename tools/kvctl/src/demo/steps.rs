@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, anyhow, bail};
 use bytes::Bytes;
-use kvbench::{Distribution, Phase, PhaseKind, RunOptions, Workload};
+use kvload::{Distribution, Phase, PhaseKind, RunOptions, Workload};
 use ringkv::{Client, NodeId, ShardId, StoreId};
 use ringkv_testbed::{Cluster, Signal};
 use ringkv_wire::msg::admin::{InitOptions, SettingsChange};
@@ -126,7 +126,7 @@ impl Demo<'_> {
         }
         self.client.put("key", "10").await.context("cannot write key=10")?;
         let (count, elapsed) = (input.pairs.len(), started.elapsed().as_secs_f64());
-        let keys = kvbench::thousands(count as f64);
+        let keys = kvload::thousands(count as f64);
         self.progress.step_ok("loaded", &format!("{keys} keys in {elapsed:.1} s: {}, plus key=10", input.title));
         self.summary.input_keys = count as u64;
 
@@ -172,12 +172,11 @@ impl Demo<'_> {
             ..Workload::default()
         };
         let options = RunOptions { probe_dir: Some(self.cluster.dir().to_owned()), ..RunOptions::default() };
-        let clients = std::slice::from_ref(&self.client);
-        let loaded = kvbench::run(clients, &load, &options, None).await?;
+        let loaded = kvload::run(&self.client, &load, &options).await?;
         // A slow machine may not load all keys in time. The later phases use only the keys that were loaded.
         let keys = loaded.phases.iter().map(|phase| phase.keys).sum::<u64>().max(1);
         let phases = vec![phase(PhaseKind::Put, u64::MAX / 2), phase(PhaseKind::Get, u64::MAX / 2)];
-        let mut report = kvbench::run(clients, &Workload { keys, phases, ..load }, &options, None).await?;
+        let mut report = kvload::run(&self.client, &Workload { keys, phases, ..load }, &options).await?;
         report.phases.splice(0..0, loaded.phases);
         // If the load had errors, some keys may be absent legitimately.
         let load_failed = report.phases.first().is_some_and(|load| load.errors.total() > 0);
@@ -217,7 +216,7 @@ impl Demo<'_> {
             "node {victim} with SIGKILL; it led {} of {} shards, and {CALLERS} writers were writing {} keys/s",
             led.len(),
             self.summary.shards,
-            kvbench::thousands(rate),
+            kvload::thousands(rate),
         );
         self.progress.step_ok("killed", &message);
         self.progress.set_status("waiting for new leaders");
@@ -326,7 +325,7 @@ impl Demo<'_> {
         self.summary.unknown = written.unknown.len() as u64;
         self.summary.rejected_applied =
             self.summary.rejected_applied.max(rejected_check.matching + rejected_check.different);
-        let acknowledged = kvbench::thousands(self.summary.acknowledged as f64);
+        let acknowledged = kvload::thousands(self.summary.acknowledged as f64);
         let elapsed = started.elapsed().as_secs_f64();
         let others = match (written.unknown.len(), written.rejected.len()) {
             (0, 0) => "every write was acknowledged".to_owned(),

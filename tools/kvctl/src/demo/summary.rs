@@ -55,7 +55,7 @@ pub struct Summary {
     /// Benchmark reads that found a loaded key absent, or found another key's value.
     pub bench_mismatches: u64,
     /// Throughput and latency from the short benchmark.
-    pub bench: Option<kvbench::Report>,
+    pub bench: Option<kvload::Report>,
     /// Duration of the whole demo.
     pub seconds: f64,
 }
@@ -121,7 +121,7 @@ impl Summary {
     pub fn verdict(&self) -> String {
         let seconds = self.seconds;
         if self.passed() {
-            let acknowledged = kvbench::thousands(self.acknowledged as f64);
+            let acknowledged = kvload::thousands(self.acknowledged as f64);
             return format!("  {acknowledged} keys acknowledged, none lost. Total time: {seconds:.1} s.");
         }
         let mut problems = Vec::new();

@@ -41,8 +41,8 @@ pub struct NoiseMonitor {
     stop: Arc<AtomicBool>,
     started: Instant,
     stalls: Arc<Stalls>,
-    /// Each meter returns its wake-up delays and whether it could detect host stalls.
-    meters: Vec<JoinHandle<(Latencies, bool)>>,
+    /// Each meter returns its wake-up delays, whether it could detect host stalls, and its CPU time.
+    meters: Vec<JoinHandle<(Latencies, bool, Duration)>>,
     probe: Option<JoinHandle<io::Result<Latencies>>>,
 }
 
@@ -58,6 +58,9 @@ pub struct NoiseReport {
     /// Time to write and fdatasync 4 KiB, in microseconds. `None` if the probe was disabled or failed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub fdatasync_us: Option<Percentiles>,
+    /// The CPU time that the meters used themselves.
+    #[serde(skip)]
+    pub meter_cpu: Duration,
 }
 
 impl NoiseMonitor {
@@ -79,7 +82,7 @@ impl NoiseMonitor {
     }
 
     /// Returns the host stalls, which the meters keep updating.
-    pub(crate) fn stalls(&self) -> Arc<Stalls> {
+    pub fn stalls(&self) -> Arc<Stalls> {
         self.stalls.clone()
     }
 
@@ -87,11 +90,12 @@ impl NoiseMonitor {
     pub fn stop(self) -> NoiseReport {
         self.stop.store(true, Ordering::Relaxed);
         self.probe.iter().for_each(|probe| probe.thread().unpark());
-        let (mut late, mut all_realtime) = (Latencies::default(), true);
+        let (mut late, mut all_realtime, mut meter_cpu) = (Latencies::default(), true, Duration::ZERO);
         for meter in self.meters {
-            let Ok((own, realtime)) = meter.join() else { continue };
+            let Ok((own, realtime, cpu)) = meter.join() else { continue };
             late.merge(&own);
             all_realtime &= realtime;
+            meter_cpu += cpu;
         }
         let stalled = 100.0 * self.stalls.total().as_secs_f64() / self.started.elapsed().as_secs_f64();
         let syncs = self.probe.and_then(|probe| probe.join().ok()).and_then(Result::ok);
@@ -100,6 +104,7 @@ impl NoiseMonitor {
             hiccup_us: late.percentiles(),
             stalled_percent: all_realtime.then_some(stalled),
             fdatasync_us: syncs,
+            meter_cpu,
         }
     }
 }
@@ -120,7 +125,7 @@ pub fn allowed_cpus() -> Vec<usize> {
     (0..CpuSet::MAX_CPU).filter(|cpu| set.is_set(*cpu)).collect()
 }
 
-fn run_hiccup_meter(cpu: usize, stop: &AtomicBool, stalls: &Stalls) -> (Latencies, bool) {
+fn run_hiccup_meter(cpu: usize, stop: &AtomicBool, stalls: &Stalls) -> (Latencies, bool, Duration) {
     let mut cpu_set = CpuSet::new();
     cpu_set.set(cpu);
     let _unpinned_is_fine = sched_setaffinity(None, &cpu_set);
@@ -143,7 +148,7 @@ fn run_hiccup_meter(cpu: usize, stop: &AtomicBool, stalls: &Stalls) -> (Latencie
         }
         missed_wakeups(late).for_each(|one| all.record(one));
     }
-    (all, run_queue.is_some())
+    (all, run_queue.is_some(), super::thread_cpu())
 }
 
 /// Reads the time that a thread has spent runnable but waiting for a CPU.

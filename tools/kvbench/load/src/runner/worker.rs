@@ -10,11 +10,11 @@ use tokio::sync::mpsc;
 use tokio::task::{JoinSet, spawn_local};
 use tokio::time::sleep_until;
 
-use crate::history::WorkerHistory;
+use crate::history::History;
 use crate::measure::counters::Counters;
 use crate::measure::latency::Latencies;
 use crate::measure::stalls::Stalls;
-use crate::targets::Target;
+use crate::target::Target;
 use crate::workload::{Phase, Workload};
 
 mod caller;
@@ -37,7 +37,7 @@ pub(crate) struct WorkerCommand {
     pub deadline: Option<Instant>,
     /// Open loop only: the total rate of all workers, in keys/s.
     pub rate: Option<f64>,
-    pub history: Option<WorkerHistory>,
+    pub history: Option<Arc<dyn History>>,
     pub stalls: Arc<Stalls>,
     /// Unique per interval, which keeps the values in a history unique.
     pub interval_id: u64,
@@ -50,7 +50,7 @@ pub(crate) enum WorkerReport {
     /// The counters since the previous report. `second` is the 0-based index of the second that just ended.
     Second { worker: usize, second: u64, counters: Counters },
     /// The worker has finished the interval. `remainder` holds the counters since the previous report.
-    Done { remainder: Counters, open_loop: OpenLoopStats, history: Option<WorkerHistory> },
+    Done { remainder: Counters, open_loop: OpenLoopStats },
 }
 
 /// Statistics that only an open loop has.
@@ -156,10 +156,6 @@ impl<T: Target> Worker<T> {
             let retries = after.retries - before.retries;
             state.counters.borrow_mut().add_stages(after.stages.since(before.stages), retries);
         }
-        drop(report_tx.send(WorkerReport::Done {
-            remainder: state.counters.take(),
-            open_loop,
-            history: state.history.take(),
-        }));
+        drop(report_tx.send(WorkerReport::Done { remainder: state.counters.take(), open_loop }));
     }
 }

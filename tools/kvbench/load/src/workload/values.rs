@@ -9,7 +9,7 @@ use bytes::Bytes;
 use crate::workload::distribution::splitmix64;
 use crate::workload::keys::Key;
 
-/// Number of possible start offsets in the buffer. Must be a power of 2.
+/// Number of possible start offsets in the default buffer.
 const OFFSETS: usize = 64 << 10;
 /// Number of leading bytes that are compared to verify a value.
 const COMPARED_BYTES: usize = 16;
@@ -17,6 +17,7 @@ const COMPARED_BYTES: usize = 16;
 /// The value generator of a run.
 pub struct Values {
     buffer: Bytes,
+    offset_mask: usize,
     value_bytes: usize,
 }
 
@@ -24,26 +25,37 @@ impl Values {
     /// Creates a generator of `value_bytes`-byte values. The buffer is the same in every run. It holds only letters,
     /// because a space marks the end of a tag.
     pub fn new(value_bytes: usize) -> Values {
-        let length = OFFSETS + value_bytes.max(COMPARED_BYTES);
-        let letters = (0..length.div_ceil(8) as u64).flat_map(|n| splitmix64(n).to_le_bytes());
-        let buffer: Vec<u8> = letters.take(length).map(|byte| b'a' + byte % 26).collect();
-        Values { buffer: buffer.into(), value_bytes }
+        Values::with_buffer(value_bytes, OFFSETS, |_, byte| b'a' + byte % 26)
     }
 
-    fn offset(number: u64) -> usize {
-        splitmix64(number) as usize & (OFFSETS - 1)
+    /// Creates a generator whose buffer has `offsets` start offsets, rounded up to a power of 2. `shape` turns a
+    /// position and a pseudorandom byte into a byte of the buffer, and so decides how well the values compress.
+    pub fn with_buffer(value_bytes: usize, offsets: usize, shape: fn(usize, u8) -> u8) -> Values {
+        let offsets = offsets.next_power_of_two();
+        let random = (0..).flat_map(|n| splitmix64(n).to_le_bytes()).take(offsets + value_bytes.max(COMPARED_BYTES));
+        let buffer = random.enumerate().map(|(at, byte)| shape(at, byte)).collect();
+        Values { buffer, offset_mask: offsets - 1, value_bytes }
+    }
+
+    fn offset(&self, number: u64) -> usize {
+        splitmix64(number) as usize & self.offset_mask
+    }
+
+    /// Returns the same bytes as [`Values::for_key`], without the cost of a reference count.
+    pub fn borrowed(&self, number: u64) -> &[u8] {
+        &self.buffer[self.offset(number)..][..self.value_bytes]
     }
 
     /// Returns the value for key `number`.
     pub fn for_key(&self, number: u64) -> Bytes {
-        let offset = Values::offset(number);
+        let offset = self.offset(number);
         self.buffer.slice(offset..offset + self.value_bytes)
     }
 
     /// Returns whether `value` was generated for this key, either by [`Values::for_key`] with any value size or by
     /// [`Values::tagged`].
     pub fn matches_key(&self, value: &[u8], number: u64, key: impl FnOnce() -> Key) -> bool {
-        let offset = Values::offset(number);
+        let offset = self.offset(number);
         // Fast path: a fixed-size comparison needs no call to `memcmp`.
         let expected = self.buffer.get(offset..).and_then(|rest| rest.first_chunk::<COMPARED_BYTES>());
         if expected.is_some() && expected == value.first_chunk() {
@@ -62,7 +74,7 @@ impl Values {
     /// two writes fails verification.
     fn filler(&self, head: &[u8]) -> &[u8] {
         let number = head.iter().fold(0, |all, byte| splitmix64(all ^ u64::from(*byte)));
-        self.buffer.get(Values::offset(number)..).unwrap_or_default()
+        self.buffer.get(self.offset(number)..).unwrap_or_default()
     }
 
     /// Returns a value made of `tag`, a space, `key` and filler. The value is unique if the tag is.

@@ -6,7 +6,7 @@ use ringkv::LatencyBreakdown;
 use serde::{Deserialize, Serialize};
 
 use crate::measure::latency::Latencies;
-use crate::targets::Failure;
+use crate::target::Failure;
 
 /// The measurements of one time interval.
 #[derive(Debug, Clone, Default)]

@@ -1,5 +1,4 @@
 //! End-to-end tests of `kvbench suite`. They need `kvnode` and `kvctl` beside `kvbench`.
-#![expect(clippy::unwrap_used, reason = "tests may panic")]
 
 use std::fs;
 use std::io::{BufRead, BufReader};

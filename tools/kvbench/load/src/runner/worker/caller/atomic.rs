@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use super::Caller;
-use crate::targets::{CasResult, Expected, Target, VersionedValue};
+use crate::target::{CasResult, Expected, Target, VersionedValue};
 
 /// The TTL of a lock. It is shorter than many failovers, so some holders lose their locks in a chaos run.
 const LOCK_TTL: Duration = Duration::from_secs(1);
@@ -56,7 +56,7 @@ impl<T: Target> Caller<T> {
         let completed = Instant::now();
         self.count_failed(&reply);
         self.state.counters.borrow_mut().conflicts += u64::from(matches!(reply, Ok(Err(_))));
-        if let Some(history) = self.state.history.borrow_mut().as_mut() {
+        if let Some(history) = &self.state.history {
             history.record_cas(&key, &expected, tag, self.span(invoked, completed), &reply);
         }
         (reply, completed)
@@ -68,7 +68,7 @@ impl<T: Target> Caller<T> {
         let reply = self.target.increment(key).await;
         let completed = Instant::now();
         self.count_failed(&reply);
-        if let Some(history) = self.state.history.borrow_mut().as_mut() {
+        if let Some(history) = &self.state.history {
             history.record_increment(&key, self.span(invoked, completed), &reply);
         }
         completed
@@ -86,7 +86,7 @@ impl<T: Target> Caller<T> {
         self.count_failed(&held.write);
         self.count_failed(&held.release);
         let owner = self.next_tag();
-        if let Some(history) = self.state.history.borrow_mut().as_mut() {
+        if let Some(history) = &self.state.history {
             history.record_lock(&key, &owner, LOCK_TTL, self.span(invoked, completed), &held);
         }
         completed

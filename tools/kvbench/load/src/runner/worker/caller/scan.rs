@@ -3,7 +3,7 @@
 use std::time::Instant;
 
 use super::Caller;
-use crate::targets::Target;
+use crate::target::Target;
 
 impl<T: Target> Caller<T> {
     /// Reads up to `limit` rows in key order from key `first` on, and returns the completion time.

@@ -11,8 +11,8 @@ use tokio::sync::oneshot;
 
 use crate::runner::Runner;
 use crate::runner::worker::{Worker, WorkerHandle};
-use crate::targets::Connector;
-use crate::{Environment, Recorder, Report, RunOptions, Workload, WorkloadError};
+use crate::target::Connector;
+use crate::{Environment, Report, RunOptions, Workload, WorkloadError};
 
 /// Number of tasks that a thread polls between two checks for I/O events. A high value saves system calls and lets the
 /// client batch the calls of more callers.
@@ -67,29 +67,18 @@ impl Bench {
 
     /// Runs the phases of `workload` and returns the report.
     ///
-    /// Failed calls are counted in the report and do not fail the run. If `recorder` is given, it records every call.
+    /// Failed calls are counted in the report and do not fail the run.
     ///
     /// # Errors
     /// Returns an error if the workload is invalid or has fewer tasks than there are threads.
-    pub async fn run(
-        &self,
-        workload: &Workload,
-        options: &RunOptions,
-        recorder: Option<&mut Recorder>,
-    ) -> Result<Report, WorkloadError> {
+    pub async fn run(&self, workload: &Workload, options: &RunOptions) -> Result<Report, WorkloadError> {
         workload.validate()?;
         if workload.tasks < self.workers.len() {
             return Err(WorkloadError::TooFewTasks { tasks: workload.tasks, threads: self.workers.len() });
         }
         let shared = Arc::new(workload.clone());
-        let mut runner = Runner {
-            workers: &self.workers,
-            workload: shared,
-            options,
-            recorder,
-            interval_id: 0,
-            stalls: Arc::default(),
-        };
+        let mut runner =
+            Runner { workers: &self.workers, workload: shared, options, interval_id: 0, stalls: Arc::default() };
         let mut phases = Vec::new();
         for phase in &workload.phases {
             phases.push(runner.run_phase(phase).await);

@@ -15,7 +15,6 @@ use indicatif::ProgressBar;
 use tokio::sync::mpsc;
 
 use crate::RunOptions;
-use crate::history::Recorder;
 use crate::measure::counters::{Counters, Errors};
 use crate::measure::hiccups::NoiseMonitor;
 use crate::measure::stalls::Stalls;
@@ -34,7 +33,6 @@ pub(crate) struct Runner<'a> {
     pub workers: &'a [WorkerHandle],
     pub workload: Arc<Workload>,
     pub options: &'a RunOptions,
-    pub recorder: Option<&'a mut Recorder>,
     /// Number of intervals started so far.
     pub interval_id: u64,
     /// Host stalls of the current phase.
@@ -131,7 +129,10 @@ impl Runner<'_> {
                 biased;
                 report = report_rx.recv() => match report {
                     None => break,
-                    Some(report) => self.on_report(&mut aggregator, report),
+                    Some(WorkerReport::Second { worker, second, counters }) => {
+                        aggregator.on_second(worker, second, &counters, self.options);
+                    }
+                    Some(WorkerReport::Done { remainder, open_loop }) => aggregator.on_done(&remainder, &open_loop),
                 },
                 _ = ticks.tick() => {
                     let completed =
@@ -168,7 +169,7 @@ impl Runner<'_> {
                 started,
                 deadline,
                 rate,
-                history: self.recorder.as_deref().map(Recorder::worker_history),
+                history: self.options.history.clone(),
                 stalls: self.stalls.clone(),
                 interval_id: self.interval_id,
                 report_tx: report_tx.clone(),
@@ -176,20 +177,6 @@ impl Runner<'_> {
             worker.keys_completed.store(0, Ordering::Relaxed);
             // A dead worker never reports `Done`, and the aggregator counts that as an error.
             drop(worker.commands.send(command));
-        }
-    }
-
-    fn on_report(&mut self, aggregator: &mut Aggregator, report: WorkerReport) {
-        match report {
-            WorkerReport::Second { worker, second, counters } => {
-                aggregator.on_second(worker, second, &counters, self.options)
-            }
-            WorkerReport::Done { remainder, open_loop, history } => {
-                aggregator.on_done(&remainder, &open_loop);
-                if let (Some(recorder), Some(history)) = (self.recorder.as_deref_mut(), history) {
-                    recorder.append(history);
-                }
-            }
         }
     }
 }

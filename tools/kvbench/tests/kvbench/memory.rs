@@ -1,5 +1,4 @@
 //! Tests the library's counters, reports and histories against an in-memory map.
-#![expect(clippy::unwrap_used, reason = "tests may panic")]
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -7,8 +6,8 @@ use std::time::Instant;
 
 use bytes::Bytes;
 use kvbench::{
-    Bench, CasResult, Connector, Distribution, Expected, Failure, Key, Phase, PhaseKind, ReadResult, Recorder, Rows,
-    RunOptions, Target, ThreadConfig, VersionedValue, Workload, Ycsb, run,
+    Bench, CasResult, Connector, Distribution, Expected, Failure, Key, Phase, PhaseKind, ReadResult, Recorder, Report,
+    Rows, RunOptions, Target, ThreadConfig, VersionedValue, Workload, Ycsb,
 };
 
 /// An in-memory target. Every `fail_every`th write is applied but reports an unknown outcome.
@@ -118,6 +117,16 @@ impl Connector for MemoryTarget {
     }
 }
 
+/// Runs `workload` on one thread with two clients.
+async fn run(target: &MemoryTarget, workload: &Workload, options: &RunOptions) -> Report {
+    let bench = Bench::start(target, &ThreadConfig { threads: 1, clients: 2, pin: Vec::new() }).await.unwrap();
+    bench.run(workload, options).await.unwrap()
+}
+
+fn recording(recorder: &Arc<Recorder>) -> RunOptions {
+    RunOptions { history: Some(recorder.clone()), ..RunOptions::default() }
+}
+
 fn workload(batch: usize) -> Workload {
     let phase = |kind, keys| Phase { kind, keys, seconds: None };
     Workload {
@@ -140,7 +149,7 @@ fn workload(batch: usize) -> Workload {
 #[tokio::test]
 async fn phases_request_the_configured_key_counts() {
     let memory = MemoryTarget::default();
-    let report = run(std::slice::from_ref(&memory), &workload(1), &RunOptions::default(), None).await.unwrap();
+    let report = run(&memory, &workload(1), &RunOptions::default()).await;
     let keys: Vec<u64> = report.phases.iter().map(|phase| phase.keys).collect();
     assert_eq!(keys, [500, 2_000, 700, 1_000, 500]);
     assert_eq!(report.errors(), 0);
@@ -152,7 +161,7 @@ async fn phases_request_the_configured_key_counts() {
 #[tokio::test]
 async fn batches_cover_every_key() {
     let memory = MemoryTarget::default();
-    let report = run(&[memory.clone(), memory.clone()], &workload(64), &RunOptions::default(), None).await.unwrap();
+    let report = run(&memory, &workload(64), &RunOptions::default()).await;
     assert_eq!(memory.map.lock().unwrap().len(), 500);
     assert_eq!(report.phases[0].keys, 500);
     assert_eq!(report.phases[0].calls, 8);
@@ -163,7 +172,7 @@ async fn batches_cover_every_key() {
 async fn json_report_has_the_documented_fields() {
     let dir = tempfile::tempdir().unwrap();
     let options = RunOptions { probe_dir: Some(dir.path().to_owned()), ..RunOptions::default() };
-    let report = run(&[MemoryTarget::default()], &workload(4), &options, None).await.unwrap();
+    let report = run(&MemoryTarget::default(), &workload(4), &options).await;
     let json = serde_json::to_value(&report).unwrap();
     for phase in json["phases"].as_array().unwrap() {
         for field in ["ops_per_s", "keys_per_s", "seconds"] {
@@ -183,21 +192,21 @@ async fn json_report_has_the_documented_fields() {
 #[tokio::test]
 async fn failures_and_wrong_values_are_counted() {
     let memory = MemoryTarget { fail_every: Some(10), ..MemoryTarget::default() };
-    let report = run(std::slice::from_ref(&memory), &workload(1), &RunOptions::default(), None).await.unwrap();
+    let report = run(&memory, &workload(1), &RunOptions::default()).await;
     assert_eq!(report.phases[0].errors.unknown, 50);
     let faulty = MemoryTarget { wrong_values: true, map: memory.map.clone(), ..MemoryTarget::default() };
     let only_reads = Workload { phases: workload(1).phases[1..2].to_vec(), ..workload(1) };
-    let report = run(&[faulty], &only_reads, &RunOptions::default(), None).await.unwrap();
+    let report = run(&faulty, &only_reads, &RunOptions::default()).await;
     assert!(report.phases[0].errors.wrong > 1_000, "{:?}", report.phases[0].errors);
 }
 
 #[tokio::test]
 async fn history_of_an_in_memory_map_is_linearizable() {
     let memory = MemoryTarget { fail_every: Some(7), ..MemoryTarget::default() };
-    let mut recorder = Recorder::default();
+    let recorder = Arc::<Recorder>::default();
     let with_deletes = Workload { deletes_percent: 20, ..workload(3) };
-    let report = run(&[memory], &with_deletes, &RunOptions::default(), Some(&mut recorder)).await.unwrap();
-    let ops = recorder.into_ops();
+    let report = run(&memory, &with_deletes, &recording(&recorder)).await;
+    let ops = recorder.take_ops();
     let deleted = ops.iter().filter(|op| op.kind == lincheck::Kind::Delete).count();
     assert!((20..=70).contains(&deleted), "expected 20% of about 167 write calls: {deleted}");
     assert!(report.phases.iter().all(|phase| phase.errors.absent == 0), "reading a deleted key is not an error");
@@ -214,14 +223,14 @@ async fn threads_insert_distinct_keys_and_share_one_history() {
     let workload = Workload { phases, distribution: None, ..workload(2) };
     let (memory, thread_config) = (MemoryTarget::default(), ThreadConfig { threads: 2, clients: 3, pin: Vec::new() });
     let bench = Bench::start(&memory, &thread_config).await.unwrap();
-    let mut recorder = Recorder::default();
-    let report = bench.run(&workload, &RunOptions::default(), Some(&mut recorder)).await.unwrap();
+    let recorder = Arc::<Recorder>::default();
+    let report = bench.run(&workload, &recording(&recorder)).await.unwrap();
     bench.shutdown();
     assert_eq!(report.errors(), 0, "no key is read before it was inserted");
     assert_eq!(report.conditions.client_threads, 2);
     let inserted = memory.map.lock().unwrap().len() - 500;
     assert!((100..=220).contains(&inserted), "expected 5% of 3,000 keys: {inserted}");
-    let ops = recorder.into_ops();
+    let ops = recorder.take_ops();
     let clients: std::collections::BTreeSet<u64> = ops.iter().map(|op| op.client).collect();
     assert!(clients.len() >= 2);
     assert!(lincheck::check(&ops).is_ok());
@@ -236,10 +245,10 @@ fn workload_of(keys: u64, is_loaded: bool, kinds: &[PhaseKind]) -> Workload {
 
 #[tokio::test]
 async fn conflicts_are_retried_and_counted() {
-    let (memory, mut recorder) = (MemoryTarget::default(), Recorder::default());
+    let (memory, recorder) = (MemoryTarget::default(), Arc::<Recorder>::default());
     let workload = workload_of(3, true, &[PhaseKind::Cas, PhaseKind::Ycsb(Ycsb::F)]);
-    let report = run(&[memory], &workload, &RunOptions::default(), Some(&mut recorder)).await.unwrap();
-    let ops = recorder.into_ops();
+    let report = run(&memory, &workload, &recording(&recorder)).await;
+    let ops = recorder.take_ops();
     let count = |kind, outcome| ops.iter().filter(|op| (op.kind, op.outcome) == (kind, outcome)).count() as u64;
     let (cas, f) = (&report.phases[1], &report.phases[2]);
     assert!(cas.conflicts > 0 && f.conflicts > 0 && report.errors() == 0, "{report}");
@@ -252,11 +261,12 @@ async fn conflicts_are_retried_and_counted() {
 
 #[tokio::test]
 async fn history_of_counters_is_linearizable() {
-    let (memory, mut recorder) = (MemoryTarget { fail_every: Some(7), ..MemoryTarget::default() }, Recorder::default());
+    let (memory, recorder) =
+        (MemoryTarget { fail_every: Some(7), ..MemoryTarget::default() }, Arc::<Recorder>::default());
     let workload = workload_of(1, false, &[PhaseKind::Increment, PhaseKind::Get]);
-    let report = run(&[memory], &workload, &RunOptions::default(), Some(&mut recorder)).await.unwrap();
+    let report = run(&memory, &workload, &recording(&recorder)).await;
     assert_eq!((report.phases[0].errors.unknown, report.errors()), (142, 142));
-    let ops = recorder.into_ops();
+    let ops = recorder.take_ops();
     assert_eq!(ops.last().unwrap().value.as_deref(), Some("1000"));
     assert!(lincheck::check(&ops).is_ok());
 }
@@ -265,13 +275,13 @@ async fn history_of_counters_is_linearizable() {
 async fn scans_count_their_rows_and_notice_a_gap() {
     let (memory, options) = (MemoryTarget::default(), RunOptions::default());
     let workload = workload_of(500, true, &[PhaseKind::Ycsb(Ycsb::E), PhaseKind::Scan]);
-    let report = run(std::slice::from_ref(&memory), &workload, &options, None).await.unwrap();
+    let report = run(&memory, &workload, &options).await;
     let (e, scan) = (&report.phases[1], &report.phases[2]);
     assert_eq!((report.errors(), e.calls, scan.calls, scan.scanned_rows), (0, 1_000, 100, 1_000));
     assert!((40_000..55_000).contains(&e.scanned_rows), "expected 950 scans of about 50 rows: {report}");
     assert!((525..580).contains(&memory.map.lock().unwrap().len()), "expected about 50 inserts");
     let faulty = MemoryTarget { skips_rows: true, ..memory };
-    let report = run(&[faulty], &workload_of(500, false, &[PhaseKind::Scan]), &options, None).await.unwrap();
+    let report = run(&faulty, &workload_of(500, false, &[PhaseKind::Scan]), &options).await;
     assert_eq!(report.phases[0].errors.absent, 100);
 }
 
@@ -279,7 +289,7 @@ async fn scans_count_their_rows_and_notice_a_gap() {
 async fn phase_ends_at_its_deadline() {
     let endless = Phase { kind: PhaseKind::Get, keys: u64::MAX, seconds: Some(0.05) };
     let workload = Workload { phases: vec![endless], ..workload(1) };
-    let report = run(&[MemoryTarget::default()], &workload, &RunOptions::default(), None).await.unwrap();
+    let report = run(&MemoryTarget::default(), &workload, &RunOptions::default()).await;
     assert!(report.phases[0].calls > 0);
     assert_eq!(report.phases[0].errors.absent, report.phases[0].keys);
 }

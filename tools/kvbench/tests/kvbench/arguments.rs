@@ -1,7 +1,4 @@
 //! End-to-end tests of the `kvbench` command line.
-#![expect(clippy::unwrap_used, reason = "tests may panic")]
-
-mod eventual;
 
 use std::process::Command;
 

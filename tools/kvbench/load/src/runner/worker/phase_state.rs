@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use super::schedule::{Quota, RateSchedule, Schedule};
 use super::{OpenLoopStats, WorkerCommand};
-use crate::history::WorkerHistory;
+use crate::history::History;
 use crate::measure::counters::Counters;
 use crate::measure::latency::Latencies;
 use crate::measure::stalls::Stalls;
@@ -26,7 +26,7 @@ pub struct PhaseState {
     pub formatter: KeyFormatter,
     pub values: Values,
     pub counters: RefCell<Counters>,
-    pub history: RefCell<Option<WorkerHistory>>,
+    pub history: Option<Arc<dyn History>>,
     stalls: Arc<Stalls>,
     /// Whether a read may find its key absent without counting as an error.
     pub allow_absent: bool,
@@ -74,7 +74,7 @@ impl PhaseState {
             formatter: KeyFormatter::new(&workload.prefix),
             values: Values::new(workload.value_bytes),
             counters: RefCell::default(),
-            history: RefCell::new(command.history),
+            history: command.history,
             stalls: command.stalls,
             allow_absent: workload.has_deletes(),
             has_counters: workload.has_phase(PhaseKind::Increment),

@@ -1,8 +1,8 @@
 //! The machine and workload settings that are recorded with every report.
 
 use std::collections::BTreeMap;
-use std::fs;
 use std::path::Path;
+use std::{fmt, fs};
 
 use serde::{Deserialize, Serialize};
 
@@ -16,14 +16,9 @@ use crate::workload::{LoadMode, Workload};
 pub struct Environment {
     /// Version of kvbench.
     pub kvbench: String,
-    /// Kernel release.
-    pub kernel: String,
-    /// CPU model.
-    pub cpu: String,
-    /// CPUs in kvbench's affinity mask.
-    pub cpus: Vec<usize>,
-    /// File system type of the probe directory.
-    pub file_system: Option<String>,
+    /// The machine, with the file system of the probe directory.
+    #[serde(flatten)]
+    pub host: HostInfo,
     /// Number of clients, each with its own connections.
     pub clients: usize,
     /// Number of concurrent callers.
@@ -61,10 +56,7 @@ impl Environment {
     pub fn detect(clients: usize, client_threads: usize, workload: &Workload, options: &RunOptions) -> Environment {
         Environment {
             kvbench: env!("CARGO_PKG_VERSION").to_owned(),
-            kernel: fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default().trim().to_owned(),
-            cpu: cpu_model().unwrap_or_default(),
-            cpus: allowed_cpus(),
-            file_system: options.probe_dir.as_deref().and_then(file_system),
+            host: HostInfo::detect(options.probe_dir.as_deref()),
             clients,
             tasks: workload.tasks,
             batch: workload.batch,
@@ -86,6 +78,38 @@ impl Environment {
             },
             extra: BTreeMap::new(),
         }
+    }
+}
+
+/// The description of a machine.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct HostInfo {
+    /// Kernel release.
+    pub kernel: String,
+    /// CPU model.
+    pub cpu: String,
+    /// CPUs in the affinity mask.
+    pub cpus: Vec<usize>,
+    /// File system type.
+    pub file_system: Option<String>,
+}
+
+impl HostInfo {
+    /// Describes this machine, and the file system that holds `dir`. A property that cannot be read stays empty.
+    pub fn detect(dir: Option<&Path>) -> HostInfo {
+        HostInfo {
+            kernel: fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default().trim().to_owned(),
+            cpu: cpu_model().unwrap_or_default(),
+            cpus: allowed_cpus(),
+            file_system: dir.and_then(file_system),
+        }
+    }
+}
+
+impl fmt::Display for HostInfo {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let file_system = self.file_system.as_deref().unwrap_or("unknown file system");
+        write!(f, "{}, Linux {}, {file_system}", self.cpu, self.kernel)
     }
 }
 

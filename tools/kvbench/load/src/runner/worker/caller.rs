@@ -12,7 +12,7 @@ use smallvec::SmallVec;
 use super::phase_state::PhaseState;
 use super::schedule::ScheduledCall;
 use crate::history::CallSpan;
-use crate::targets::{Failure, ReadResult, Target, VersionedValue};
+use crate::target::{Failure, ReadResult, Target, VersionedValue};
 use crate::workload::keys::Key;
 use crate::workload::{PhaseKind, WorkloadOp};
 
@@ -110,7 +110,7 @@ impl<T: Target> Caller<T> {
     }
 
     fn is_recording(&self) -> bool {
-        self.state.history.borrow().is_some()
+        self.state.history.is_some()
     }
 
     /// Returns a tag that no other write of the run has.
@@ -183,7 +183,7 @@ impl<T: Target> Caller<T> {
         let span = self.span(invoked, completed);
         for ((key, value), reply) in pairs.iter().zip(&replies) {
             self.count_failed(reply);
-            if let Some(history) = self.state.history.borrow_mut().as_mut() {
+            if let Some(history) = &self.state.history {
                 history.record_put(key, value, span, reply);
             }
         }
@@ -196,7 +196,7 @@ impl<T: Target> Caller<T> {
         let reply = self.target.delete(key).await;
         let completed = Instant::now();
         self.count_failed(&reply);
-        if let Some(history) = self.state.history.borrow_mut().as_mut() {
+        if let Some(history) = &self.state.history {
             history.record_delete(&key, self.span(invoked, completed), &reply);
         }
         completed
@@ -233,7 +233,7 @@ impl<T: Target> Caller<T> {
             Ok(None) => self.state.counters.borrow_mut().errors.absent += 1,
             Err(failure) => self.state.counters.borrow_mut().count(*failure),
         }
-        if let Some(history) = self.state.history.borrow_mut().as_mut() {
+        if let Some(history) = &self.state.history {
             history.record_get(&self.key(number), span, reply);
         }
     }
