@@ -33,10 +33,10 @@ fn eight_digits(number: u32) -> u64 {
 
 impl KeyFormatter {
     /// Creates a formatter that uses at most the first 8 bytes of `prefix`.
-    pub fn new(prefix: &str) -> KeyFormatter {
-        let prefix_bytes = prefix.len().min(PREFIX_BYTES_MAX);
+    pub const fn new(prefix: &str) -> KeyFormatter {
+        let prefix_bytes = if prefix.len() < PREFIX_BYTES_MAX { prefix.len() } else { PREFIX_BYTES_MAX };
         let mut key = [0; KEY_BYTES];
-        key[..prefix_bytes].copy_from_slice(&prefix.as_bytes()[..prefix_bytes]);
+        key.split_at_mut(prefix_bytes).0.copy_from_slice(prefix.as_bytes().split_at(prefix_bytes).0);
         KeyFormatter { prefix: u128::from_le_bytes(key), digit_mask: u128::MAX << (8 * prefix_bytes), prefix_bytes }
     }
 
