@@ -3,16 +3,16 @@
 use crate::Error;
 use crate::descriptors::Share;
 use crate::node::Node;
-use crate::survey::{Obstacle, Survey, Targets};
+use crate::survey::{self, Checked, Obstacle, Targets};
 use kvnode::boot::embedded::{self, EmbeddedNode};
 use ringkv::{Address, Builder, Client, Credential, NodeId, Resolve, blocking};
-use ringkv_net::{Dialer, admin, unique_id};
+use ringkv_admin::wait::{Wait, WaitError};
+use ringkv_admin::{Admin, KeyspaceOptions, ShardId, Survey};
 use ringkv_pki::{Trust, now_s};
 use ringkv_wire::access::Token;
 use ringkv_wire::eventual::EventualSetting;
-use ringkv_wire::msg::admin::{Command, InitOptions, SettingsChange};
-use ringkv_wire::ring::hash::Routing;
-use ringkv_wire::ring::topology::{DEFAULT_KEYSPACE, META_POOL};
+use ringkv_wire::msg::admin::{InitOptions, SettingsChange};
+use ringkv_wire::ring::topology::DEFAULT_KEYSPACE;
 use std::time::{Duration, Instant};
 use std::{fmt, io, thread};
 use tempfile::TempDir;
@@ -23,15 +23,13 @@ pub(crate) const NODES_MAX: usize = 12;
 pub(crate) const WAIT_LIMIT: Duration = Duration::from_secs(60);
 /// The fewest shards of a pool. Several shards show an application's mistakes with hash tags, and each one costs CPU.
 const SHARDS_MIN: usize = 4;
-/// The pause between two surveys, for each running node.
-const POLL_INTERVAL: Duration = Duration::from_millis(15);
 /// How long [`TestCluster::leader`] waits for the leadership to reach the preferred node.
 const BALANCE_LIMIT: Duration = Duration::from_secs(5);
 
 /// A cluster of real nodes on threads of this process, with its data in a temporary directory.
 ///
 /// Dropping the cluster ends its threads and deletes its data, so keep it in a variable for as long as its clients are
-/// in use. All methods except [`TestCluster::client`] block. They work on any thread, also inside a tokio runtime.
+/// in use. The methods that are not async block. They work on any thread, also inside a tokio runtime.
 ///
 /// A method that waits for the nodes fails with [`Error::Timeout`] after 60 s, and with [`Error::NodeFailed`] if a node
 /// fails. A method that takes a node fails with [`Error::NoSuchNode`] if the cluster has no such node.
@@ -139,12 +137,20 @@ impl TestCluster {
         Ok(blocking::Client::connect(self.builder())?)
     }
 
+    /// Connects a new handle for administration, on the current tokio runtime. Its calls time out after 60 s.
+    ///
+    /// # Errors
+    /// [`Error::TooFewNodes`] if no node runs, and [`Error::Admin`] if the node does not answer.
+    pub async fn admin(&self) -> Result<Admin, Error> {
+        Ok(self.admin_builder()?.timeout(WAIT_LIMIT).connect().await?)
+    }
+
     /// Creates an empty strong keyspace, and waits until it serves. [`Client::keyspace`] returns a client for it.
     ///
     /// # Errors
     /// [`Error::Admin`] if the name is invalid or in use, and [`Error::TooFewNodes`] without a running majority.
     pub fn create_keyspace(&self, name: &str) -> Result<(), Error> {
-        self.create(name, Routing::default(), None)
+        self.create(name, None)
     }
 
     /// Creates an empty eventual keyspace of the data type `resolve`, and waits until it serves. R and W are a majority
@@ -153,7 +159,7 @@ impl TestCluster {
     /// # Errors
     /// Those of [`TestCluster::create_keyspace`].
     pub fn create_eventual_keyspace(&self, name: &str, resolve: Resolve) -> Result<(), Error> {
-        self.create(name, Routing::Whole, Some(EventualSetting { resolve, read_quorum: None, write_quorum: None }))
+        self.create(name, Some(EventualSetting { resolve, read_quorum: None, write_quorum: None }))
     }
 
     /// Shuts `node` down as SIGTERM would: it first hands its leaderships to other nodes. Its data stays.
@@ -219,8 +225,9 @@ impl TestCluster {
                 return Err(Error::Leaderless(keyspace.into()).into());
             }
             let shard = survey.map.shard_of(info.id, key).ok_or_else(missing)?;
-            let leader = survey.leader(shard)?;
-            if survey.preferred_leader(shard).is_some_and(|node| node != leader) && since.elapsed() < BALANCE_LIMIT {
+            let leader = survey::leader(survey, shard.id)?;
+            let preferred = shard.stores().next().filter(|&store| survey.status(store).is_some());
+            if preferred.is_some_and(|store| store.node != leader) && since.elapsed() < BALANCE_LIMIT {
                 return Err(Obstacle::NotYet(format!("the leadership of shard {} is about to move", shard.id)));
             }
             Ok(leader)
@@ -236,20 +243,20 @@ impl TestCluster {
     /// [`Error::TooFewNodes`] at once if the stopped nodes leave a strong shard without a majority.
     pub fn wait_until_healthy(&self) -> Result<(), Error> {
         let mut targets = Targets::default();
-        self.wait_for(|survey| survey.check_health(&mut targets))
+        self.wait_for(|survey| survey::check_health(survey, &mut targets))
     }
 
-    fn create(&self, name: &str, routing: Routing, eventual: Option<EventualSetting>) -> Result<(), Error> {
-        self.wait_for(|survey| {
-            let mut meta_group = survey.map.shards.iter().filter(|shard| shard.id.pool() == META_POOL);
-            meta_group.try_for_each(|shard| survey.leader(shard).map(drop))
-        })?;
-        let (shards, replicas, watch_ms) = (self.shards(), None, None);
-        let command = Command::CreateKeyspace { name: name.into(), routing, replicas, shards, watch_ms, eventual };
-        let seeds: Vec<Address> = self.running()?.into_iter().map(|(_, address)| address).collect();
-        let dialer = Dialer::new(WAIT_LIMIT).with_credential(self.credential());
-        block_on(async { Ok(admin::call(&dialer, &seeds, unique_id(), command, WAIT_LIMIT).await?) })?;
-        self.wait_for(|survey| survey.check_keyspace(name))
+    fn create(&self, name: &str, eventual: Option<EventualSetting>) -> Result<(), Error> {
+        self.wait_for(|survey| survey::leader(survey, ShardId::META))?;
+        let options = KeyspaceOptions { shards: self.shards(), eventual, ..KeyspaceOptions::default() };
+        block_on(async { Ok(self.admin().await?.create_keyspace(name, options).await?) })?;
+        self.wait_for(|survey| survey::check_keyspace(survey, name))
+    }
+
+    /// Returns options whose only seed is a running node.
+    pub(crate) fn admin_builder(&self) -> Result<ringkv_admin::Builder, Error> {
+        let seed = self.running()?.into_iter().map(|(_, address)| address).take(1);
+        Ok(Admin::builder().seeds(seed).credential(self.credential()))
     }
 
     /// Returns the shard count of a pool. It gives each node replicas.
@@ -262,7 +269,7 @@ impl TestCluster {
     }
 
     /// Returns the running nodes, of which there is at least one.
-    fn running(&self) -> Result<Vec<(NodeId, Address)>, Error> {
+    pub(crate) fn running(&self) -> Result<Vec<(NodeId, Address)>, Error> {
         self.nodes.iter().try_for_each(Node::reap)?;
         let running = self.nodes.iter().filter(|node| node.is_running());
         let running: Vec<_> = running.map(|node| (node.id, node.config.advertise.clone())).collect();
@@ -270,19 +277,12 @@ impl TestCluster {
     }
 
     /// Surveys the running nodes until all of them answer and `check` passes.
-    fn wait_for<T: Send>(&self, mut check: impl FnMut(&Survey) -> Result<T, Obstacle> + Send) -> Result<T, Error> {
-        let since = Instant::now();
+    fn wait_for<T: Send>(&self, check: impl FnMut(&Survey) -> Result<T, Obstacle> + Send) -> Result<T, Error> {
         block_on(async {
-            loop {
-                let running = self.running()?;
-                match Survey::take(&running, self.credential()).await.and_then(|survey| check(&survey)) {
-                    Ok(result) => return Ok(result),
-                    Err(Obstacle::Final(error)) => return Err(error),
-                    Err(Obstacle::NotYet(missing)) if since.elapsed() >= WAIT_LIMIT => {
-                        return Err(Error::Timeout(missing));
-                    }
-                    Err(Obstacle::NotYet(_)) => tokio::time::sleep(POLL_INTERVAL * running.len() as u32).await,
-                }
+            match Wait::new(WAIT_LIMIT).run(&mut Checked { cluster: self, check }).await {
+                Ok(result) => result,
+                Err(WaitError::TimedOut(missing) | WaitError::Cancelled(missing)) => Err(Error::Timeout(missing)),
+                Err(WaitError::Failed(error)) => Err(error.into()),
             }
         })
     }

@@ -66,7 +66,7 @@ pub enum Error {
     /// A client cannot connect.
     #[error(transparent)]
     Client(#[from] ringkv::Error),
-    /// The cluster did not create a keyspace.
+    /// An administrative call has failed, such as the creation of a keyspace.
     #[error(transparent)]
     Admin(#[from] AdminError),
 }

@@ -10,6 +10,7 @@ mod survey;
 pub use cluster::TestCluster;
 pub use error::Error;
 pub use ringkv::{self, NodeId, Resolve};
+pub use ringkv_admin;
 
 use std::pin::Pin;
 

@@ -27,10 +27,9 @@ use ringkv::Client;
 use ringkv_process::errln;
 use serde_json::{Value, json};
 
-use crate::admin::{Admin, refused};
 use crate::data::kv::KeyspaceArgs;
 use crate::output::{count, names, print_result, progress_bar, table};
-use crate::{ClusterArgs, EXIT_UNDERREPLICATED, EXIT_UNFINISHED};
+use crate::{ClusterArgs, EXIT_UNDERREPLICATED, EXIT_UNFINISHED, refused};
 use manifest::{BackupId, Manifest};
 use prune::Retention;
 use repository::{Damaged, Repository};
@@ -191,7 +190,7 @@ async fn run_verify(selection: Selection, args: &ClusterArgs) -> anyhow::Result<
 async fn run_restore(selection: Selection, args: &ClusterArgs) -> anyhow::Result<ExitCode> {
     let repository = &location::open(&selection.location, false)?;
     let (id, ref manifest) = select(repository, selection.backup).await?;
-    let (admin, totals) = (Admin::connect(args).await?, Totals::default());
+    let (admin, totals) = (args.connect().await?, Totals::default());
     let mut restore = Restore { repository, id, manifest, args, admin, totals };
     // The first check only saves the wait for the verification, which may take hours.
     restore.check_target().await?;

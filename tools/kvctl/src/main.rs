@@ -4,28 +4,31 @@
 // These macros panic on a closed pipe.
 #![cfg_attr(not(test), deny(clippy::print_stdout, clippy::print_stderr))]
 
-mod admin;
 mod backup;
+mod cluster_args;
 mod data;
 mod demo;
 mod manage;
 mod monitor;
 mod offline;
 mod output;
+#[cfg(test)]
+#[expect(dead_code, reason = "the tests of the library use the other helpers")]
+#[path = "../../../client/admin/src/scene.rs"]
+mod scene;
 mod security;
 
 use std::io::{self, Write};
 use std::path::PathBuf;
 use std::process::ExitCode;
-use std::sync::OnceLock;
-use std::time::Duration;
 
 use clap::{Args, Parser, Subcommand};
-use ringkv::{Credential, Outcome};
+use ringkv::Outcome;
 use ringkv_net::admin::AdminError;
 use ringkv_process::{errln, log};
 use ringkv_wire::status::Status;
 
+use cluster_args::ClusterArgs;
 use data::{inspect, kv, scan, watch};
 use manage::{cluster, compact, keyspace, moves, node, plan, repair, split};
 use monitor::{dashboard, doctor, ring, status};
@@ -188,30 +191,6 @@ struct Group<C: Subcommand> {
     cluster: ClusterArgs,
 }
 
-/// The arguments that all online subcommands share.
-#[derive(Debug, Clone, Args)]
-struct ClusterArgs {
-    /// Comma-separated addresses of one or more nodes [default: $RINGKV_SEEDS, or else 127.0.0.1:7400].
-    #[arg(long, global = true, display_order = 100)]
-    #[arg(value_delimiter = ',', value_name = "HOST:PORT", value_parser = parse_seed)]
-    seeds: Vec<String>,
-    /// Timeout for connecting and for each call, in milliseconds [default: 5000; 10000 plus 420 per MiB for a key;
-    /// 15000 for a call that needs the meta group].
-    #[arg(long, global = true, display_order = 101, value_name = "MS")]
-    #[arg(value_parser = clap::value_parser!(u32).range(1..))]
-    timeout_ms: Option<u32>,
-    /// Print JSON instead of text.
-    #[arg(long, global = true, display_order = 102)]
-    json: bool,
-    /// File with the credential for a secured cluster [default: $RINGKV_CREDENTIAL_FILE, or else the credential in
-    /// $RINGKV_CREDENTIAL].
-    #[arg(long, global = true, display_order = 103, value_name = "FILE")]
-    credential_file: Option<PathBuf>,
-    /// The credential once it is loaded. The file may be a pipe, which can be read only once.
-    #[arg(skip)]
-    credential: OnceLock<Option<Credential>>,
-}
-
 impl Command {
     /// Returns the connection options, unless the command works without a running cluster.
     fn cluster_args(&self) -> Option<&ClusterArgs> {
@@ -250,27 +229,6 @@ impl Command {
     }
 }
 
-impl ClusterArgs {
-    /// Returns the credential of the flag or the environment. `None` means an unsecured cluster.
-    fn credential(&self) -> anyhow::Result<Option<Credential>> {
-        if let Some(credential) = self.credential.get() {
-            return Ok(credential.clone());
-        }
-        let loaded = Credential::from_file_or_env(self.credential_file.as_deref())?;
-        Ok(self.credential.get_or_init(|| loaded).clone())
-    }
-
-    /// Returns the timeout for connecting, and for a call that one store answers.
-    fn timeout(&self) -> Duration {
-        Duration::from_millis(self.timeout_ms.unwrap_or(5_000).into())
-    }
-
-    /// Returns the timeout for a call to the meta group. It allows for an election and for spreading the new map.
-    fn meta_timeout(&self) -> Duration {
-        Duration::from_millis(self.timeout_ms.unwrap_or(15_000).into())
-    }
-}
-
 fn main() -> ExitCode {
     let _flush_on_exit = log::start(log::Settings::default(), log::Settings::default(), log::Level::Error);
     ringkv_process::raise_open_files_limit();
@@ -291,7 +249,15 @@ fn main() -> ExitCode {
     })
 }
 
+/// Returns an error for a command that kvctl refuses by itself.
+fn refused(reason: String) -> anyhow::Error {
+    AdminError::Refused(reason).into()
+}
+
 fn exit_code(error: &anyhow::Error) -> u8 {
+    if let Some(unfinished) = error.downcast_ref::<manage::wait::Unfinished>() {
+        return unfinished.exit_code;
+    }
     match (error.downcast_ref::<AdminError>(), error.downcast_ref::<ringkv::Error>()) {
         (Some(AdminError::Refused(_)), _) => EXIT_REFUSED,
         (Some(AdminError::Denied(_)), _) => EXIT_DENIED,
@@ -307,7 +273,7 @@ fn exit_code(error: &anyhow::Error) -> u8 {
 
 async fn run(command: Command) -> anyhow::Result<ExitCode> {
     if let Some(args) = command.cluster_args() {
-        admin::check_one_cluster(args).await?;
+        args.check_one_cluster().await?;
     }
     match command {
         // The demo has its own exit codes, so its error must not keep the type that `exit_code` looks for.
@@ -359,16 +325,6 @@ fn exit_unless_written(result: io::Result<()>) {
 /// Prints a line and ignores errors. Used where a failed write must not abort the operation or change its exit code.
 fn print_best_effort(line: impl std::fmt::Display) {
     let _best_effort = writeln!(io::stdout(), "{line}");
-}
-
-/// Validates a `HOST:PORT` seed. The host may be a name or an IP address.
-fn parse_seed(text: &str) -> Result<String, String> {
-    let port = text.rsplit_once(':').filter(|(host, _)| !host.is_empty()).map(|(_, port)| port.parse::<u16>());
-    if matches!(port, Some(Ok(_))) {
-        Ok(text.to_owned())
-    } else {
-        Err("expected HOST:PORT, e.g. localhost:7400".to_owned())
-    }
 }
 
 /// Returns the build directory that contains this executable, usually `target`. Falls back to the temporary directory

@@ -8,3 +8,4 @@ pub mod node;
 pub mod plan;
 pub mod repair;
 pub mod split;
+pub mod wait;

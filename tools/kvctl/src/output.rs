@@ -5,12 +5,11 @@ use std::io::{self, Write};
 
 use comfy_table::{Row, Table, TableStyle};
 use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
+use ringkv::ReplicaRole;
+pub use ringkv_admin::text::{count, names};
 use serde_json::json;
 
 use crate::ClusterArgs;
-
-/// The most stores or shards that one line names. The JSON names all.
-const NAMES_MAX: usize = 16;
 
 /// Prints the result of a command, as JSON if `--json` was given.
 ///
@@ -29,21 +28,6 @@ pub fn table(header: impl IntoIterator<Item: Display>) -> Table {
 /// Returns the text of a table cell that may be empty.
 pub fn or_dash(value: Option<impl Display>) -> String {
     value.map_or_else(|| "-".to_owned(), |value| value.to_string())
-}
-
-/// Returns a number with a regular noun, such as `1 shard` or `2 shards`.
-pub fn count(number: usize, noun: &str) -> String {
-    format!("{number} {noun}{}", if number == 1 { "" } else { "s" })
-}
-
-/// Joins the first few names, and counts the others.
-pub fn names(items: impl IntoIterator<Item: Display>) -> String {
-    let mut names: Vec<String> = items.into_iter().map(|item| item.to_string()).collect();
-    if names.len() > NAMES_MAX {
-        let more = names.split_off(NAMES_MAX).len();
-        names.push(format!("and {more} more"));
-    }
-    names.join(" ")
 }
 
 /// Returns `bytes` as a string, or as an array of bytes if they are not UTF-8.
@@ -75,4 +59,19 @@ pub fn write_escaped(bytes: &[u8], out: &mut impl Write) -> io::Result<()> {
 pub fn progress_bar(length: Option<u64>, template: &str) -> ProgressBar {
     let style = ProgressStyle::with_template(template).unwrap_or_else(|_| ProgressStyle::default_bar());
     length.map_or_else(ProgressBar::no_length, ProgressBar::new).with_style(style).with_finish(ProgressFinish::AndClear)
+}
+
+/// Returns the word for a replica's part in a move, if it has one.
+pub fn move_label(role: ReplicaRole) -> Option<&'static str> {
+    match role {
+        ReplicaRole::Staying => None,
+        ReplicaRole::Joining => Some("joining"),
+        ReplicaRole::Leaving => Some("leaving"),
+        ReplicaRole::Survivor => Some("recovering"),
+    }
+}
+
+/// Returns the name that a variant without fields has in the JSON.
+pub fn word(value: impl serde::Serialize) -> String {
+    json!(value).as_str().unwrap_or_default().to_owned()
 }

@@ -1,6 +1,7 @@
 //! Tests of the test cluster: faults, misuse, its effects on the process, and the client's examples.
 
 mod access;
+mod admin;
 mod examples;
 mod process;
 

@@ -11,6 +11,7 @@ use anyhow::{Context, bail};
 use bytes::Bytes;
 use indicatif::ProgressBar;
 use ringkv::{Client, ClusterMap, KeyRange, Resolve};
+use ringkv_admin::Admin;
 use ringkv_process::errln;
 use ringkv_wire::eventual::EventualSetting;
 use ringkv_wire::msg::admin::Command;
@@ -24,8 +25,7 @@ use super::record::Record;
 use super::repository::Repository;
 use super::source::fetch_newest_map;
 use super::{connect, now_ms};
-use crate::ClusterArgs;
-use crate::admin::{Admin, refused};
+use crate::{ClusterArgs, refused};
 pub use write::Totals;
 use write::Writer;
 
@@ -120,7 +120,7 @@ impl Restore<'_> {
 
     async fn apply(&mut self, command: Command) -> anyhow::Result<()> {
         let epoch = self.admin.apply(command).await?;
-        self.admin.refresh(epoch).await
+        Ok(self.admin.refresh(epoch).await?)
     }
 
     /// Gives the empty cluster new shards, whose versions are above those of the old cluster.

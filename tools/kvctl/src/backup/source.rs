@@ -8,6 +8,7 @@ use anyhow::ensure;
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
 use ringkv::{Advice, Client, ClusterMap, KeyRange, Row, Scan};
+use ringkv_admin::Admin;
 use ringkv_wire::ids::KeyspaceId;
 use ringkv_wire::ring::topology::{DEFAULT_POOL, KeyspaceInfo, NodeState};
 use ringkv_wire::value::ttl_to_ms;
@@ -17,7 +18,6 @@ use super::manifest::{Gap, Settings};
 use super::record::Record;
 use super::{connect, now_ms};
 use crate::ClusterArgs;
-use crate::admin::Admin;
 use eventual::EventualScan;
 
 /// The time for which a backup waits for a shard that cannot be read at all.
@@ -52,7 +52,7 @@ pub struct Cluster {
 
 impl Cluster {
     pub async fn connect(args: &ClusterArgs) -> anyhow::Result<Cluster> {
-        let mut admin = Admin::connect(args).await?;
+        let mut admin = args.connect().await?;
         fetch_newest_map(&mut admin).await;
         Ok(Cluster { admin, args: args.clone(), strong: None, eventual: EventualScan::default() })
     }

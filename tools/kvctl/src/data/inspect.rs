@@ -13,10 +13,8 @@ use ringkv_wire::eventual::object::{Item, Object};
 use ringkv_wire::ring::topology::ShardInfo;
 use serde_json::{Value, json};
 
-use crate::admin::Admin;
 use crate::data::kv::KeyArgs;
-use crate::monitor::status::{fetch_all, move_label};
-use crate::output::{bytes_json, escaped, print_result, table};
+use crate::output::{bytes_json, escaped, move_label, print_result, table};
 
 /// Exit code if the replicas differ, or one does not answer.
 const EXIT_NO_AGREEMENT: u8 = 1;
@@ -38,13 +36,14 @@ const TIME_MS_MAX: u64 = 253_402_300_799_000;
 pub async fn run(KeyArgs { key, mut target }: KeyArgs) -> anyhow::Result<ExitCode> {
     // A replica that is down must not delay the answer for the long default timeout of a key.
     target.cluster.timeout_ms = Some(target.cluster.timeout().as_millis() as u32);
-    let (client, admin) = tokio::try_join!(target.connect(), Admin::connect(&target.cluster))?;
+    let (client, admin) = tokio::try_join!(target.connect(), target.cluster.connect())?;
     let (map, name) = (client.map().await?, &target.keyspace);
     let found = map.keyspace(name).and_then(|info| Some((info, map.shard_of(info.id, key.as_bytes())?)));
     let (info, shard) = found.ok_or_else(|| ringkv::Error::NoKeyspace(name.clone()))?;
     let (mut report, mode) = match info.eventual {
         Some(setting) => {
-            let (replicas, replies) = tokio::join!(client.inspect(name, &key), fetch_all(&admin, &map, shard.stores()));
+            let (replicas, replies) =
+                tokio::join!(client.inspect(name, &key), admin.statuses(&map, shard.stores().collect()));
             let hosted = replies.iter().filter_map(|(&store, reply)| Some((store, &reply.as_ref().ok()?.eventual)));
             let actors = hosted.flat_map(|(store, all)| all.replicas.iter().map(move |r| (Actor(r.actor), store)));
             let mut report = View { map: &map, shard, actors: actors.collect(), replicas: replicas? }.report();

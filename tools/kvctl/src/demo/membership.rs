@@ -4,6 +4,8 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail};
 use ringkv::{ClusterMap, NodeId, ShardId};
+use ringkv_admin::Survey;
+use ringkv_admin::health::Verdict;
 use ringkv_wire::msg::admin::{Command, SettingsChange};
 use tokio::time::sleep;
 
@@ -12,9 +14,6 @@ use super::steps::Demo;
 use super::summary::millis;
 use super::writers::{WriteOutcomes, Writers};
 use crate::manage::moves;
-use crate::manage::node::replica_count;
-use crate::monitor::status::Survey;
-use crate::monitor::status::health::Verdict;
 
 /// The time after which the cluster replaces the destroyed node. It is set only then, so that the node which the demo
 /// kills and restarts is never replaced.
@@ -81,7 +80,7 @@ impl Demo<'_> {
     }
 
     async fn heal(&mut self, victim: NodeId, destroyed: Instant) -> anyhow::Result<()> {
-        self.wait_for_moves("rebuilding its replicas", |map| replica_count(map, victim) == 0).await?;
+        self.wait_for_moves("rebuilding its replicas", |map| map.replica_count(victim) == 0).await?;
         // The map is only the plan. The leaders' own reports show that every shard has its replicas.
         loop {
             let health = Survey::take(&self.admin).await.health;
@@ -112,9 +111,9 @@ impl Demo<'_> {
         loop {
             self.cluster.check_running()?;
             let state = match self.admin.plan(Vec::new()).await {
-                Ok(report) if moves::is_at_rest(&report) && is_done(&self.admin.map) => return Ok(()),
+                Ok(report) if report.is_at_rest() && is_done(&self.admin.map) => return Ok(()),
                 Ok(report) => {
-                    self.progress.set_status(&format!("{activity}: {} moves left", moves::all(&report).count()));
+                    self.progress.set_status(&format!("{activity}: {} moves left", report.moves().count()));
                     moves::describe(&report)
                 }
                 Err(error) => format!("{error:#}"),

@@ -8,9 +8,10 @@ use anyhow::{Context, anyhow, bail};
 use bytes::Bytes;
 use kvload::{Distribution, Phase, PhaseKind, RunOptions, Workload};
 use ringkv::{Client, NodeId, ShardId, StoreId};
+use ringkv_admin::Admin;
 use ringkv_testbed::{Cluster, Signal};
 use ringkv_wire::msg::admin::{InitOptions, SettingsChange};
-use ringkv_wire::ring::topology::NodeInfo;
+use ringkv_wire::store_status::{Role, StoreStatus};
 use tokio::time::sleep;
 
 use super::DemoArgs;
@@ -19,8 +20,6 @@ use super::prober::{PROBE_INTERVAL, Probers, key_of_each_shard};
 use super::progress::Progress;
 use super::summary::{FailoverTimes, Summary, millis};
 use super::writers::{CALLERS, WriteOutcomes, Writers, check};
-use crate::admin::Admin;
-use crate::monitor::status::{self, StoreStatus};
 
 /// Maximum time to wait for leaders, at startup and after the kill.
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(20);
@@ -251,7 +250,7 @@ impl Demo<'_> {
                 .step_failed("failover", &format!("{} shards elected no new leader", failover.unrecovered.len()));
         }
         let mut shards: Vec<(&String, &f64)> = failover.shards.iter().collect();
-        shards.sort_by_key(|(shard, _)| status::natural_sort_key(shard));
+        shards.sort_by_key(|(shard, _)| shard.parse::<ShardId>().ok());
         for (shard, ms) in shards {
             let width = (ms / failover.max.max(1.0) * 30.0).round() as usize;
             self.progress.details(&format!("{shard:<6} {} {ms:.0} ms", "\u{2588}".repeat(width.max(1))));
@@ -266,18 +265,15 @@ impl Demo<'_> {
         let statuses = self.statuses().await?;
         let map = self.client.map().await?;
         let keyspace = map.keyspace("default").context("keyspace `default` does not exist")?.id;
-        let key_shard = map.shard_of(keyspace, b"key").map(|shard| shard.id.to_string());
+        let key_shard = map.shard_of(keyspace, b"key").map(|shard| shard.id);
         let leads_key = |status: &StoreStatus| {
-            status.shards.iter().any(|shard| shard.role == "leader" && Some(&shard.shard) == key_shard.as_ref())
+            status.shards.iter().any(|shard| shard.role == Role::Leader && Some(shard.shard) == key_shard)
         };
         let candidates = statuses.values().filter(|status| !kill_key_leader || leads_key(status));
         let victim =
             candidates.max_by_key(|status| (status.leader_count(), status.writes())).context("no leader to kill")?;
-        let leads = |id: &ShardId| {
-            let name = id.to_string();
-            victim.shards.iter().any(|shard| shard.role == "leader" && shard.shard == name)
-        };
-        Ok((NodeId(victim.node), self.probe_keys.keys().copied().filter(leads).collect()))
+        let leads = |id: &ShardId| victim.shards.iter().any(|shard| shard.role == Role::Leader && shard.shard == *id);
+        Ok((victim.node, self.probe_keys.keys().copied().filter(leads).collect()))
     }
 
     /// Kills node `id`. Returns the time just after the signal was sent, because reaping the process takes a while.
@@ -299,8 +295,7 @@ impl Demo<'_> {
     async fn statuses(&self) -> anyhow::Result<BTreeMap<StoreId, StoreStatus>> {
         let mut statuses = BTreeMap::new();
         let map = &self.admin.map;
-        for (store, reply) in status::fetch_all(&self.admin, map, map.nodes.iter().flat_map(NodeInfo::store_ids)).await
-        {
+        for (store, reply) in self.admin.statuses(map, map.stores().collect()).await {
             let status = reply.map_err(|error| anyhow!("cannot get the status of store {store}: {error}"))?;
             statuses.insert(store, status);
         }
@@ -384,7 +379,7 @@ impl Demo<'_> {
     async fn apply_lag(&self, node: u32) -> anyhow::Result<u64> {
         let statuses = self.statuses().await?;
         let mut lag = 0;
-        for own in statuses.values().filter(|status| status.node == node) {
+        for own in statuses.values().filter(|status| status.node.0 == node) {
             for shard in &own.shards {
                 let others =
                     statuses.values().flat_map(|status| &status.shards).filter(|other| other.shard == shard.shard);

@@ -23,6 +23,7 @@ use anyhow::{Context, ensure};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use ringkv::{Client, Resolve};
+use ringkv_admin::Survey;
 use ringkv_testbed::Relays;
 use ringkv_wire::eventual::EventualSetting;
 use ringkv_wire::msg::admin::{Command, InitOptions};
@@ -37,7 +38,6 @@ use super::DemoArgs;
 use super::progress::Progress;
 use crate::ClusterArgs;
 use crate::monitor::dashboard::{self, Controls, Dashboard, Refusal, Route};
-use crate::monitor::status::Survey;
 use checker::{Checker, Verdict};
 use processes::{NAMES, NODES_MAX, Processes};
 use scenarios::Scenarios;
@@ -174,7 +174,7 @@ async fn found(seeds: &ClusterArgs, args: &DemoArgs) -> anyhow::Result<(Dashboar
         epoch =
             admin.apply(Command::CreateKeyspace { name, routing, replicas, shards, watch_ms: None, eventual }).await?;
     }
-    let dashboard = Dashboard::start(crate::admin::seed_addresses(seeds)?);
+    let dashboard = Dashboard::start(seeds.seed_addresses()?);
     let is_ready = |survey: &Arc<Survey>| {
         let has_keyspaces = survey.replies.values().flatten().all(|status| status.epoch >= epoch);
         survey.map.epoch >= epoch && has_keyspaces && scenarios::is_healthy(survey)

@@ -8,6 +8,7 @@ use bytesize::ByteSize;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use ringkv::ClusterMap;
+use ringkv_admin::Admin;
 use ringkv_net::Dialer;
 use ringkv_net::admin::AdminError;
 use ringkv_wire::msg::admin::{Command, InitOptions, SettingsChange};
@@ -15,12 +16,11 @@ use ringkv_wire::ring::topology::{DEFAULT_POOL, ShardState};
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
-use crate::admin::{self, Admin, refused};
-use crate::manage::keyspace::{parse_replicas, parse_shards, shard_count};
+use crate::manage::keyspace::{parse_replicas, parse_shards};
 use crate::output::{count, or_dash, print_result, table};
 use crate::security::tls::founding::SecurityArgs;
 use crate::security::tls::join;
-use crate::{ClusterArgs, EXIT_UNFINISHED};
+use crate::{ClusterArgs, EXIT_UNFINISHED, refused};
 
 /// The time limit of the founding command. The founder may wait 30 s for the other nodes.
 const INIT_TIMEOUT: Duration = Duration::from_secs(80);
@@ -180,14 +180,14 @@ async fn finish(founder: &ClusterArgs, security: &SecurityArgs) -> anyhow::Resul
 
 /// Founds a cluster on the first seed, and returns the arguments that connect to that seed alone.
 pub async fn found(args: &ClusterArgs, options: InitOptions) -> anyhow::Result<ClusterArgs> {
-    found_with(&admin::dialer(args)?, args, options).await
+    found_with(&args.dialer()?, args, options).await
 }
 
 /// Like [`found`], but connects with `dialer`.
 pub async fn found_with(dialer: &Dialer, args: &ClusterArgs, options: InitOptions) -> anyhow::Result<ClusterArgs> {
-    let mut seeds = admin::seed_addresses(args)?;
+    let mut seeds = args.seed_addresses()?;
     let deadline = Instant::now() + args.meta_timeout();
-    let ask = async |seed| (seed, admin::probe(dialer, seed, deadline).await);
+    let ask = async |seed| (seed, ringkv_net::admin::await_map(dialer, seed, deadline).await);
     let mut probes: FuturesUnordered<_> = seeds.iter().map(ask).collect();
     while let Some((seed, result)) = probes.next().await {
         match result {
@@ -215,7 +215,7 @@ pub async fn wait_until_ready(founder: &ClusterArgs) -> anyhow::Result<Admin> {
     let deadline = Instant::now() + SETTLE_TIMEOUT;
     loop {
         let check = async {
-            let admin = Admin::connect(founder).await?;
+            let admin = founder.connect().await?;
             match admin.map.shards.iter().filter(|shard| shard.state == ShardState::New).count() {
                 0 => Ok(admin),
                 new => bail!("no leader has reported for {}; see `kvctl status`", count(new, "shard")),
@@ -240,7 +240,7 @@ fn describe_founded(map: &ClusterMap) -> (Value, String) {
             json!({"node": node.id, "name": name, "address": address, "rack": rack, "weight": weight, "stores": stores}),
         );
     }
-    let shards = shard_count(map, DEFAULT_POOL);
+    let shards = map.shard_count(DEFAULT_POOL);
     let replicas = map.pool(DEFAULT_POOL).map_or(0, |pool| map.wanted_replicas(pool));
     let text = format!(
         "Founded cluster {}: {}, {} with {} each.\n\n{}",
@@ -255,7 +255,7 @@ fn describe_founded(map: &ClusterMap) -> (Value, String) {
 }
 
 async fn show_or_change(args: &ClusterArgs, change: SettingsChange) -> anyhow::Result<ExitCode> {
-    let admin = Admin::connect(args).await?;
+    let admin = args.connect().await?;
     let (mut epoch, old) = (admin.map.epoch, admin.map.settings);
     if change != SettingsChange::default() {
         epoch = admin.apply(Command::Configure(change)).await?;

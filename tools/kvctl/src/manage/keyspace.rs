@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use anyhow::bail;
 use ringkv::ClusterMap;
+use ringkv_admin::{Admin, KeyspaceOptions};
 use ringkv_wire::eventual::Resolve;
 use ringkv_wire::limits::REPLICAS_MAX;
 use ringkv_wire::msg::admin::Command;
@@ -17,9 +18,8 @@ use ringkv_wire::ring::topology::KeyspaceInfo;
 use serde::Serialize;
 use serde_json::json;
 
-use crate::ClusterArgs;
-use crate::admin::{Admin, refused};
 use crate::output::{count, or_dash, print_result, table};
+use crate::{ClusterArgs, refused};
 use eventual::{Mode, ModeArgs, QuorumArgs};
 
 /// The options of `alter`, of which it needs at least one.
@@ -142,11 +142,6 @@ fn routing_label(routing: Routing) -> String {
     }
 }
 
-/// Returns the number of shards of a pool. A shard that is splitting counts as its two children.
-pub fn shard_count(map: &ClusterMap, pool: u8) -> usize {
-    map.serving_shards().filter(|shard| shard.id.pool() == pool).count()
-}
-
 /// Returns the names of the other keyspaces in the pool of the keyspace `name`.
 pub fn others_in_pool<'m>(map: &'m ClusterMap, name: &str) -> Vec<&'m str> {
     let pool = map.keyspace(name).map(|keyspace| keyspace.pool);
@@ -191,7 +186,7 @@ impl Row {
             read_majority: setting.is_some_and(|setting| setting.read_quorum.is_none()),
             write_quorum: setting.and_then(|setting| setting.write_quorum).or(majority),
             write_majority: setting.is_some_and(|setting| setting.write_quorum.is_none()),
-            shards: shard_count(map, keyspace.pool),
+            shards: map.shard_count(keyspace.pool),
             routing: routing_label(keyspace.routing),
             watch_ms: keyspace.watch.map(|setting| setting.retention_ms),
         }
@@ -230,24 +225,22 @@ pub async fn run(command: KeyspaceCommand, args: &ClusterArgs) -> anyhow::Result
         bail!("dropping a keyspace deletes its keys, and there is no terminal to ask for confirmation; pass --yes");
     }
     let eventual = if let KeyspaceCommand::Create { mode, .. } = &command { mode.setting()? } else { None };
-    let mut admin = Admin::connect(args).await?;
+    let mut admin = args.connect().await?;
     match command {
         KeyspaceCommand::List => {
             let rows: Vec<Row> = admin.map.keyspaces.iter().map(|keyspace| Row::new(&admin.map, keyspace)).collect();
             print_result(args, json!({"epoch": admin.map.epoch, "keyspaces": rows}), rows_table(&rows));
         }
         KeyspaceCommand::Create { name, replicas, shards, routing, watch: Retention(watch_ms), .. } => {
-            let routing = routing.unwrap_or(if eventual.is_some() { Routing::Whole } else { Routing::HashTag });
-            let create = Command::CreateKeyspace { name: name.clone(), routing, replicas, shards, watch_ms, eventual };
-            let epoch = admin.apply(create).await?;
-            // The keyspace exists, so a failure to describe it must not fail the command.
-            let _best_effort = admin.refresh(epoch).await;
+            let options =
+                KeyspaceOptions { replicas, shards, routing, watch: watch_ms.map(Duration::from_millis), eventual };
+            let epoch = admin.create_keyspace(&name, options).await?;
             let row = admin.map.keyspace(&name).map(|keyspace| Row::new(&admin.map, keyspace));
             let text = format!("Created keyspace {name}.\n\n{}", rows_table(row.as_slice()));
             print_result(args, json!({"epoch": epoch, "keyspace": row}), text);
         }
         KeyspaceCommand::Alter { name, watch: Some(Retention(retention_ms)), .. } => {
-            let epoch = admin.apply(Command::WatchKeyspace { name: name.clone(), retention_ms }).await?;
+            let epoch = admin.set_watch_retention(&name, retention_ms.map(Duration::from_millis)).await?;
             let text = format!("Set the watch retention of keyspace {name} to {}.", retention_label(retention_ms));
             print_result(args, json!({"epoch": epoch, "watch_ms": retention_ms, "keyspaces": [name]}), text);
         }
@@ -258,7 +251,7 @@ pub async fn run(command: KeyspaceCommand, args: &ClusterArgs) -> anyhow::Result
             if !yes {
                 confirm_drop(&admin.map, &name)?;
             }
-            let epoch = admin.apply(Command::DropKeyspace { name: name.clone() }).await?;
+            let epoch = admin.drop_keyspace(&name).await?;
             let text = format!("Dropped keyspace {name}. The stores free its space in the background.");
             print_result(args, json!({"epoch": epoch, "dropped": name}), text);
         }

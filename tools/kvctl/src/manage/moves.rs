@@ -6,13 +6,13 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use bytesize::ByteSize;
+use ringkv_admin::wait::{Until, WaitError};
 use ringkv_wire::msg::admin::{Command, MoveReport, PlanReport, SettingsChange};
 use serde_json::{Value, json};
 
 use crate::ClusterArgs;
-use crate::admin::Admin;
 use crate::output::{count, names, or_dash, print_result, table};
-use watch::{Goal, watch};
+use watch::watch;
 
 /// The most moves that a table shows. The JSON has all.
 const ROWS_MAX: usize = 40;
@@ -50,7 +50,7 @@ pub async fn run(args: MovesArgs) -> anyhow::Result<ExitCode> {
     if args.command.is_some() && (args.watch || args.wait) {
         anyhow::bail!("--watch and --wait cannot be combined with pause or resume; run two commands");
     }
-    let mut admin = Admin::connect(&args.cluster).await?;
+    let mut admin = args.cluster.connect().await?;
     if let Some(command) = args.command {
         let paused = command == MovesCommand::Pause;
         let change = SettingsChange { paused: Some(paused), ..SettingsChange::default() };
@@ -59,10 +59,11 @@ pub async fn run(args: MovesArgs) -> anyhow::Result<ExitCode> {
         print_result(&args.cluster, json!({"epoch": epoch, "paused": paused}), text);
         return Ok(ExitCode::SUCCESS);
     }
+    let mut wait = super::wait::start(args.timeout);
     let report = if args.watch || args.wait {
-        match watch(&mut admin, if args.wait { Goal::AtRest } else { Goal::Never }, args.timeout).await {
-            Ok(report) => report,
-            Err(code) => return Ok(code),
+        match watch(&mut admin, if args.wait { Until::AtRest } else { Until::Cancelled }, &mut wait).await {
+            Err(WaitError::Cancelled(_)) if args.watch => return Ok(ExitCode::SUCCESS),
+            result => result.map_err(watch::explain)?,
         }
     } else {
         admin.plan(Vec::new()).await?
@@ -71,31 +72,17 @@ pub async fn run(args: MovesArgs) -> anyhow::Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Returns whether no move and no split is running or pending.
-pub fn is_at_rest(report: &PlanReport) -> bool {
-    report.unsettled == 0 && report.pending.is_empty()
-}
-
-/// Returns the running moves, and then the pending ones.
-pub fn all(report: &PlanReport) -> impl Iterator<Item = &MoveReport> {
-    report.running.iter().chain(&report.pending)
-}
-
-fn bytes_left(report: &PlanReport) -> u64 {
-    all(report).map(|step| step.bytes.saturating_sub(step.copied_bytes)).fold(0, u64::saturating_add)
-}
-
 /// Returns the number of moves and bytes, in one sentence.
 fn totals(report: &PlanReport) -> String {
     let (running, pending) = (report.running.len(), report.pending.len());
     match running + pending {
-        0 if is_at_rest(report) && !report.obstacles.is_empty() => "No move can start.".to_owned(),
-        0 if is_at_rest(report) => "No moves: the cluster is at rest.".to_owned(),
+        0 if report.is_at_rest() && !report.obstacles.is_empty() => "No move can start.".to_owned(),
+        0 if report.is_at_rest() => "No moves: the cluster is at rest.".to_owned(),
         0 => {
             format!("No moves, but the cluster is waiting for {} to split or settle.", count(report.unsettled, "shard"))
         }
         moves => {
-            let (moves, left) = (count(moves, "move"), ByteSize(bytes_left(report)));
+            let (moves, left) = (count(moves, "move"), ByteSize(report.bytes_left()));
             format!("{moves} ({running} running, {pending} pending), with about {left} to copy.")
         }
     }
@@ -126,7 +113,7 @@ pub fn describe(report: &PlanReport) -> String {
         lines.push(format!("These shards rewrite the tables of a split before they split or move again: {shards}."));
     }
     let mut moves = table(["shard", "from", "to", "reason", "size", "state"]);
-    for (at, step) in all(report).enumerate().take(ROWS_MAX) {
+    for (at, step) in report.moves().enumerate().take(ROWS_MAX) {
         let state = match at < report.running.len() {
             true => format!("running, {} copied", ByteSize(step.copied_bytes)),
             false => "pending".to_owned(),
@@ -135,7 +122,7 @@ pub fn describe(report: &PlanReport) -> String {
         moves.add_row([shard, or_dash(step.from), or_dash(step.to), step.reason.clone(), size, state]);
     }
     lines.extend((moves.row_count() > 0).then(|| format!("\n{}", moves.trim_fmt())));
-    let hidden = all(report).count() - moves.row_count();
+    let hidden = report.moves().count() - moves.row_count();
     lines.extend((hidden > 0).then(|| format!(" and {hidden} more; --json lists all")));
     lines.join("\n")
 }
@@ -154,11 +141,11 @@ pub fn to_json(report: &PlanReport) -> Value {
     };
     json!({
         "epoch": report.epoch,
-        "at_rest": is_at_rest(report),
+        "at_rest": report.is_at_rest(),
         "paused": report.paused,
         "unsettled": report.unsettled,
-        "moves": all(report).count(),
-        "bytes_left": bytes_left(report),
+        "moves": report.moves().count(),
+        "bytes_left": report.bytes_left(),
         "running": Value::from_iter(report.running.iter().map(object)),
         "pending": Value::from_iter(report.pending.iter().map(object)),
         "rewriting": Value::from_iter(report.rewriting.iter().map(ToString::to_string)),

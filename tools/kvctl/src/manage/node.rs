@@ -1,24 +1,21 @@
-//! `kvctl node`: lists, drains and removes nodes, and tells whether they can stop. This module also finds the node that
-//! an argument names.
+//! `kvctl node`: lists, drains and removes nodes, and tells whether they can stop.
 
 mod can_stop;
-pub mod delivery;
 mod list;
 
 use std::path::PathBuf;
 use std::process::ExitCode;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use ringkv::{ClusterMap, NodeId};
-use ringkv_wire::address::Address;
-use ringkv_wire::msg::admin::Command;
-use ringkv_wire::ring::topology::NodeInfo;
+use ringkv_admin::wait::{Delivery, Until, Wait, WaitError};
+use ringkv_admin::{Admin, AdminError, NodeId};
+use ringkv_process::errln;
 use serde_json::json;
 
+use super::moves::watch::{self, watch};
+use super::wait;
 use crate::ClusterArgs;
-use crate::admin::{Admin, refused};
-use crate::manage::moves::watch::{Goal, watch};
-use crate::output::{print_result, table};
+use crate::output::print_result;
 
 #[derive(Debug, clap::Subcommand)]
 pub enum NodeCommand {
@@ -122,39 +119,36 @@ pub async fn run(command: NodeCommand, args: &ClusterArgs) -> anyhow::Result<Exi
         NodeCommand::CanStop { nodes, wait } => return can_stop::run(args, nodes, *wait).await,
         NodeCommand::Drain { node, .. } | NodeCommand::Remove { node, .. } => node,
     };
-    let mut admin = Admin::connect(args).await?;
-    let (id, name) = find(&admin.map, node).map(|node| (node.id, label(node)))?;
+    let mut admin = args.connect().await?;
+    let (id, name) = admin.node(node).map(|node| (node.id, node.label()))?;
     let (epoch, state, text) = match command {
         NodeCommand::Drain { cancel: true, .. } => {
-            (admin.apply(Command::Activate(id)).await?, "active", format!("{name} is no longer draining."))
+            (admin.cancel_drain(id).await?, "active", format!("{name} is no longer draining."))
         }
         NodeCommand::Drain { no_wait: true, .. } => {
             let text = format!("{name} is draining. `kvctl moves` shows the progress.");
-            (admin.apply(Command::Drain(id)).await?, "draining", text)
+            (admin.drain(id).await?, "draining", text)
         }
         NodeCommand::Drain { timeout, .. } => {
-            admin.apply(Command::Drain(id)).await?;
-            ringkv_process::errln!(
-                "Draining {name}. Ctrl-C ends the wait, and `kvctl node drain --cancel {id}` the drain."
-            );
-            let text = match wait_for_drain(&mut admin, id, timeout).await {
-                Ok(None) => format!("{name} is drained. Remove it with `kvctl node remove {id}`."),
-                Ok(Some(refusal)) => format!("{name} is drained, but is not ready for removal ({refusal})."),
-                Err(code) => return Ok(code),
+            admin.drain(id).await?;
+            errln!("Draining {name}. Ctrl-C ends the wait, and `kvctl node drain --cancel {id}` the drain.");
+            let mut wait = wait::start(timeout);
+            watch(&mut admin, Until::Drained(id), &mut wait).await.map_err(watch::explain)?;
+            let text = match await_delivery(&admin, id, &mut wait).await? {
+                None => format!("{name} is drained. Remove it with `kvctl node remove {id}`."),
+                Some(refusal) => format!("{name} is drained, but is not ready for removal ({refusal})."),
             };
             (admin.map.epoch, "drained", text)
         }
         NodeCommand::Remove { force, timeout, .. } => {
-            if !force && delivery::is_needed(&admin.map) {
+            if !force && admin.map.has_eventual_pool() {
                 // Without a meta leader, the command fails here instead of waiting forever.
                 admin.plan(Vec::new()).await?;
                 // The command below reports a refusal.
-                if let Err(code) = delivery::wait(&admin, id, timeout).await {
-                    return Ok(code);
-                }
+                await_delivery(&admin, id, &mut wait::start(timeout)).await?;
             }
-            let remove = if force { Command::ForceRemove(id) } else { Command::Remove(id) };
-            (admin.apply(remove).await?, "removed", format!("Removed {name} from the cluster."))
+            let epoch = if force { admin.force_remove(id).await? } else { admin.remove(id).await? };
+            (epoch, "removed", format!("Removed {name} from the cluster."))
         }
         NodeCommand::List { .. }
         | NodeCommand::CanStop { .. }
@@ -165,65 +159,18 @@ pub async fn run(command: NodeCommand, args: &ClusterArgs) -> anyhow::Result<Exi
     Ok(ExitCode::SUCCESS)
 }
 
-/// Waits until `node` has no replicas and, if it is running, no undelivered writes. See [`delivery::wait`].
-async fn wait_for_drain(admin: &mut Admin, node: NodeId, limit: Option<Duration>) -> Result<Option<String>, ExitCode> {
-    let start = Instant::now();
-    watch(admin, Goal::Drained(node), limit).await?;
-    if !delivery::is_needed(&admin.map) {
+/// Waits until `node` has no undelivered writes. If the cluster would refuse to remove it, returns the reason.
+async fn await_delivery(admin: &Admin, node: NodeId, wait: &mut Wait) -> anyhow::Result<Option<String>> {
+    if !admin.map.has_eventual_pool() {
         return Ok(None);
     }
-    delivery::wait(admin, node, limit.map(|limit| limit.saturating_sub(start.elapsed()))).await
-}
-
-/// Returns the node's ID and name, as in `n4 (db4)`.
-pub fn label(node: &NodeInfo) -> String {
-    format!("{} ({})", node.id, node.name)
-}
-
-/// Returns the number of replicas that the map lists on `node`, including that of the meta group.
-pub fn replica_count(map: &ClusterMap, node: NodeId) -> usize {
-    map.shards.iter().flat_map(|shard| shard.stores()).filter(|store| store.node == node).count()
-}
-
-/// Returns the only node whose ID (`4` or `n4`), name or address is `text`. The error lists the nodes.
-pub fn find<'m>(map: &'m ClusterMap, text: &str) -> anyhow::Result<&'m NodeInfo> {
-    let id = text.strip_prefix('n').unwrap_or(text).parse().ok().map(NodeId);
-    let address = text.parse::<Address>().ok();
-    let has_address =
-        |node: &NodeInfo| address.iter().any(|a| *a == node.address || Some(a) == node.client_address.as_ref());
-    let found: Vec<_> = map.nodes.iter().filter(|n| Some(n.id) == id || n.name == text || has_address(n)).collect();
-    let (problem, listed) = match found[..] {
-        [node] => return Ok(node),
-        [] if id.is_some_and(|id| map.is_removed(id)) => ("was removed; the nodes are", map.nodes.iter().collect()),
-        [] => ("is not the ID, name or address of a node; the nodes are", map.nodes.iter().collect()),
-        _ => ("is ambiguous; give an ID or address that only one of these nodes has", found),
-    };
-    let mut nodes = table(["node", "name", "address", "state"]);
-    for node in listed {
-        nodes.add_row([node.id.to_string(), node.name.clone(), node.address.to_string(), node.state.to_string()]);
-    }
-    Err(refused(format!("`{text}` {problem}:\n{}", nodes.trim_fmt())))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use ringkv_wire::ids::ClusterId;
-
-    #[test]
-    fn a_node_is_found_by_id_name_or_address_unless_that_is_ambiguous() {
-        let node = |(id, name): (u32, &str)| NodeInfo {
-            name: name.to_owned(),
-            ..NodeInfo::new(NodeId(id), format!("db{id}:7400").parse().unwrap(), 1)
-        };
-        let nodes = [(1, "n1"), (2, "twin"), (3, "twin"), (5, "n2"), (6, "six")].map(node);
-        let map = ClusterMap::from_members(ClusterId([1; 16]), &nodes, &[], &[]);
-        for (text, id) in [("1", 1), ("n1", 1), ("2", 2), ("db3:7400", 3), ("six", 6)] {
-            assert_eq!(find(&map, text).unwrap().id, NodeId(id), "{text}");
-        }
-        for (text, problem) in [("twin", "ambiguous"), ("n2", "ambiguous"), ("4", "was removed"), ("7", "is not")] {
-            let error = find(&map, text).unwrap_err().to_string();
-            assert!(error.contains(problem) && error.contains("db2:7400"), "{error}");
+    errln!("Waiting until {node} has delivered its writes to eventual keyspaces. `kvctl status` shows what is left.");
+    match wait.observe(&mut Delivery::new(admin, node), wait::print_changes("Still waiting")).await {
+        Ok(()) => Ok(None),
+        Err(WaitError::Failed(AdminError::Refused(reason))) => Ok(Some(reason)),
+        Err(error) => {
+            let advice = format!("{node} may still hold undelivered writes, so keep it running and repeat the command");
+            Err(wait::explain(error, &advice))
         }
     }
 }

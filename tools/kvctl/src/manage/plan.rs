@@ -12,9 +12,8 @@ use serde::Serialize;
 use serde_json::json;
 
 use crate::ClusterArgs;
-use crate::admin::Admin;
 use crate::manage::keyspace::{others_in_pool, parse_replicas};
-use crate::manage::{moves, node};
+use crate::manage::moves;
 use crate::output::{print_result, table};
 
 /// Arguments of `kvctl plan`.
@@ -52,7 +51,7 @@ struct NodeChange {
 
 /// Runs `kvctl plan`.
 pub async fn run(args: PlanArgs) -> anyhow::Result<ExitCode> {
-    let mut admin = Admin::connect(&args.cluster).await?;
+    let mut admin = args.cluster.connect().await?;
     // The nodes join first, because the other commands may be refused without them.
     let joins = unused_profiles(&admin.map, args.rack.unwrap_or_default()).take(args.add_nodes.unwrap_or(0).into());
     let mut assumed: Vec<Command> = joins.map(Command::Join).collect();
@@ -63,12 +62,12 @@ pub async fn run(args: PlanArgs) -> anyhow::Result<ExitCode> {
         assumed.push(Command::AlterKeyspace { name, replicas, whole_pool: true });
     }
     for text in &args.drain {
-        assumed.push(Command::Drain(node::find(&admin.map, text)?.id));
+        assumed.push(Command::Drain(admin.node(text)?.id));
     }
     let report = admin.plan(assumed).await?;
     let changes = node_changes(&admin.map, &report);
     parts.push(moves::describe(&report));
-    if moves::all(&report).next().is_some() {
+    if report.moves().next().is_some() {
         parts.push(changes_table(&changes));
     }
     parts.push("This is only a plan. Nothing has changed.".to_owned());
@@ -95,7 +94,7 @@ fn node_changes(map: &ClusterMap, report: &PlanReport) -> Vec<NodeChange> {
     for replica in map.shards.iter().flat_map(|shard| shard.previous()) {
         changes.entry(replica.store.node).or_default().replicas += 1;
     }
-    for step in moves::all(report) {
+    for step in report.moves() {
         if let Some(from) = step.from {
             changes.entry(from.node).or_default().loses += 1;
         }

@@ -1,35 +1,17 @@
 //! `kvctl shard split` and `kvctl pool split`: start splits as fast as the cluster accepts them, and wait for them.
-//!
-//! The commands keep no state. [`target`] derives the next splits from each new map, so a second run continues the work
-//! of an interrupted one.
 
-mod target;
-
-use std::collections::BTreeSet;
 use std::process::ExitCode;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use indicatif::ProgressBar;
-use ringkv::{ShardId, StoreId};
-use ringkv_net::admin::AdminError;
+use ringkv_admin::wait::{Split, SplitTarget, WaitError};
+use ringkv_admin::{Admin, ClusterMap, ShardId};
 use ringkv_process::errln;
-use ringkv_wire::msg::admin::{AdminReply, Command};
-use ringkv_wire::ring::topology::ShardState;
 use serde_json::json;
-use tokio::time::sleep;
 
-use crate::admin::{self, Admin, refused};
-use crate::manage::keyspace::{parse_shards, shard_count};
-use crate::output::{count, names, print_result, progress_bar};
-use crate::{ClusterArgs, EXIT_INTERRUPTED, EXIT_UNFINISHED};
-use target::Target;
-pub use target::splitting;
-
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// The time without progress after which the command prints what it waits for.
-const EXPLAIN_AFTER: Duration = Duration::from_secs(5);
-/// The most commands between two maps. It bounds the load on a meta leader that accepts none of them.
-const ATTEMPTS_MAX: usize = 32;
+use super::keyspace::parse_shards;
+use super::wait::{self, Progress};
+use crate::output::{count, names, print_result};
+use crate::{ClusterArgs, refused};
 
 const EXIT_CODES: &str = "\
 Exit codes:
@@ -48,7 +30,7 @@ pub enum ShardCommand {
     #[command(after_long_help = EXIT_CODES)]
     Split {
         /// A shard of a strong keyspace, such as s1.7. `kvctl status --shards` lists them with their sizes.
-        #[arg(required = true, value_name = "SHARD", value_parser = parse_shard)]
+        #[arg(required = true, value_name = "SHARD")]
         shards: Vec<ShardId>,
         #[command(flatten)]
         wait: WaitArgs,
@@ -84,18 +66,11 @@ pub struct WaitArgs {
     timeout: Option<Duration>,
 }
 
-/// Parses a shard ID as it is printed, such as `s1.7`.
-pub fn parse_shard(text: &str) -> Result<ShardId, String> {
-    let parts = text.strip_prefix('s').and_then(|rest| rest.split_once('.'));
-    let numbers = parts.and_then(|(pool, index)| pool.parse().ok().zip(index.parse().ok().filter(|&n| n < 1 << 24)));
-    numbers.map(|(pool, index)| ShardId::new(pool, index)).ok_or(format!("{text:?} is not a shard ID such as s1.7"))
-}
-
 /// Runs `kvctl shard`.
 pub async fn run_shard(command: ShardCommand, args: &ClusterArgs) -> anyhow::Result<ExitCode> {
     let ShardCommand::Split { shards, wait } = command;
     let admin = connect(args).await?;
-    let target = Target::shards(&admin.map, shards).map_err(refused)?;
+    let target = SplitTarget::shards(&admin.map, shards).map_err(refused)?;
     run(admin, &target, &wait, args).await
 }
 
@@ -103,137 +78,73 @@ pub async fn run_shard(command: ShardCommand, args: &ClusterArgs) -> anyhow::Res
 pub async fn run_pool(command: PoolCommand, args: &ClusterArgs) -> anyhow::Result<ExitCode> {
     let PoolCommand::Split { pool, shards, wait } = command;
     let admin = connect(args).await?;
-    let target = Target::pool(&admin.map, &pool, shards).map_err(refused)?;
+    let target = SplitTarget::pool(&admin.map, &pool, shards).map_err(refused)?;
     run(admin, &target, &wait, args).await
 }
 
 /// Connects, and fetches the meta leader's map, because that of the seed may lack recent splits.
 async fn connect(args: &ClusterArgs) -> anyhow::Result<Admin> {
-    let mut admin = Admin::connect(args).await?;
+    let mut admin = args.connect().await?;
     admin.plan(Vec::new()).await?;
     Ok(admin)
 }
 
-async fn run(admin: Admin, target: &Target, wait: &WaitArgs, args: &ClusterArgs) -> anyhow::Result<ExitCode> {
-    let left = target.progress(&admin.map).left();
-    if let (Target::Pool { pool, shards }, 1..) = (target, left) {
+async fn run(
+    mut admin: Admin,
+    target: &SplitTarget,
+    limits: &WaitArgs,
+    args: &ClusterArgs,
+) -> anyhow::Result<ExitCode> {
+    let all = target.progress(&admin.map).left();
+    if let (SplitTarget::Pool { pool, shards }, 1..) = (target, all) {
         errln!("Splitting pool {pool} into {shards} shards.");
     }
-    let bar = progress_bar(Some(left as u64), "{bar:16} {pos} of {len} splits  {wide_msg}");
-    let mut splitter = Splitter { admin, target, bar, started: Vec::new(), obstacle: String::new() };
-    let stopped = tokio::select! {
-        result = splitter.split_all(wait.no_wait) => result.map(|()| None),
-        () = sleep(wait.timeout.unwrap_or_default()), if wait.timeout.is_some() => Ok(Some(EXIT_UNFINISHED)),
-        _ = tokio::signal::ctrl_c() => Ok(Some(EXIT_INTERRUPTED)),
+    let (mut split, mut progress) = (Split::new(&mut admin, target), Progress::new());
+    split.ends_at_start = limits.no_wait;
+    let show = move |split: &Split, obstacle: &str| {
+        let left = split.progress().left();
+        progress.show(all.saturating_sub(left), all, &format!("{} left: {obstacle}.", count(left, "split")));
     };
-    splitter.bar.finish_and_clear();
+    let result = wait::start(limits.timeout).observe(&mut split, show).await;
+    let started = split.started;
     // A refusal changes nothing only if it concerns the first split.
-    if stopped.is_ok() || !splitter.started.is_empty() {
-        splitter.print(args);
+    if !matches!(result, Err(WaitError::Failed(_))) || !started.is_empty() {
+        print(args, &admin.map, target, &started);
     }
-    let Some(code) = stopped? else { return Ok(ExitCode::SUCCESS) };
-    errln!("kvctl: stopped waiting ({}); to continue, run `kvctl {target}`", splitter.obstacle);
-    Ok(ExitCode::from(code))
+    result.map_err(|error| wait::explain(error, &format!("to continue, run `kvctl {}`", command_line(target))))?;
+    Ok(ExitCode::SUCCESS)
 }
 
-struct Splitter<'a> {
-    admin: Admin,
-    target: &'a Target,
-    bar: ProgressBar,
-    /// The shards whose splits the cluster has accepted from this command.
-    started: Vec<ShardId>,
-    /// What the command waits for.
-    obstacle: String,
+/// Returns the arguments of the command that has this target.
+fn command_line(target: &SplitTarget) -> String {
+    match target {
+        SplitTarget::Shards(shards) => shards.iter().fold("shard split".into(), |line, id| format!("{line} {id}")),
+        SplitTarget::Pool { pool, shards } => format!("pool split {pool} --shards {shards}"),
+    }
 }
 
-impl Splitter<'_> {
-    /// Starts splits until the target is reached. Only a refusal fails: the meta group may be electing a leader.
-    async fn split_all(&mut self, no_wait: bool) -> anyhow::Result<()> {
-        let (mut left, mut since, mut printed) = (usize::MAX, Instant::now(), String::new());
-        loop {
-            match self.admin.plan(Vec::new()).await {
-                Ok(plan) => self.start_next(&plan.rewriting).await?,
-                Err(error) => self.obstacle = format!("{error:#}"),
-            }
-            let progress = self.target.progress(&self.admin.map);
-            if progress.unstarted == 0 && (no_wait || progress.running.is_empty()) {
-                return Ok(());
-            }
-            if progress.left() != left {
-                (left, since) = (progress.left(), Instant::now());
-            }
-            self.bar.set_position(self.bar.length().unwrap_or(0).saturating_sub(left as u64));
-            self.bar.set_message(self.obstacle.clone());
-            if since.elapsed() >= EXPLAIN_AFTER && printed != self.obstacle {
-                self.bar.suspend(|| errln!("{} left: {}.", count(left, "split"), self.obstacle));
-                (since, printed) = (Instant::now(), self.obstacle.clone());
-            }
-            sleep(POLL_INTERVAL).await;
-        }
+fn print(args: &ClusterArgs, map: &ClusterMap, target: &SplitTarget, started: &[ShardId]) {
+    let progress = target.progress(map);
+    let pools: Vec<_> = target.pools().into_iter().map(|pool| (pool, map.shard_count(pool))).collect();
+    let halves = |shard| map.children_of(shard).into_iter().flatten().map(|child| child.to_string());
+    let mut lines = vec![match started[..] {
+        [] if progress.unstarted == 0 => "No further split is needed.".to_owned(),
+        [] => "Started no split.".to_owned(),
+        [shard] => format!("Split {shard} into {}.", Vec::from_iter(halves(shard)).join(" and ")),
+        _ => format!("Split {}.", count(started.len(), "shard")),
+    }];
+    lines.extend(pools.iter().map(|&(pool, shards)| format!("Pool {pool} has {}.", count(shards, "shard"))));
+    if !progress.running.is_empty() {
+        lines.push(format!("Still splitting: {}.", names(&progress.running)));
     }
-
-    /// Starts those of the next splits whose stores are free. `rewriting` are the shards with inherited tables.
-    async fn start_next(&mut self, rewriting: &[ShardId]) -> anyhow::Result<()> {
-        let map = self.admin.map.clone();
-        let (progress, running) = (self.target.progress(&map), splitting(&map));
-        self.obstacle = match (&running[..], rewriting) {
-            ([], []) => "the next split is starting".to_owned(),
-            ([], _) => format!("the stores of {} are rewriting inherited tables", names(rewriting)),
-            _ => format!("the split of {} is running; if that lasts, see `kvctl status`", names(&running)),
-        };
-        let stores = |shard: ShardId| map.shard(shard).into_iter().flat_map(|shard| shard.stores());
-        let mut busy: BTreeSet<StoreId> = running.iter().chain(rewriting).flat_map(|&shard| stores(shard)).collect();
-        let (mut unstarted, mut attempts, mut next) = (progress.unstarted, 0, progress.next);
-        // A shard that moves cannot split, and must not use up the attempts of the others.
-        next.sort_by_key(|&shard| map.shard(shard).map(|shard| shard.state) != Some(ShardState::Settled));
-        for shard in next {
-            if unstarted == 0 || attempts == ATTEMPTS_MAX || stores(shard).any(|store| busy.contains(&store)) {
-                continue;
-            }
-            attempts += 1;
-            match self.admin.attempt(Command::Split(shard)).await {
-                Ok(AdminReply::Done { epoch }) => {
-                    busy.extend(stores(shard));
-                    self.started.push(shard);
-                    unstarted -= 1;
-                    // The next poll fetches the map if this fails.
-                    let _best_effort = self.admin.refresh(epoch).await;
-                }
-                Ok(AdminReply::Refused(reason)) | Err(AdminError::Refused(reason)) => return Err(refused(reason)),
-                Ok(AdminReply::Unavailable(reason)) => self.obstacle = reason,
-                Ok(other) => self.obstacle = format!("unexpected reply {other:?}"),
-                Err(error) => {
-                    self.obstacle = admin::cause(error);
-                    break;
-                }
-            }
-        }
-        Ok(())
-    }
-
-    fn print(&self, args: &ClusterArgs) {
-        let (map, progress) = (&self.admin.map, self.target.progress(&self.admin.map));
-        let pools: Vec<_> = self.target.pools().into_iter().map(|pool| (pool, shard_count(map, pool))).collect();
-        let halves = |shard| map.children_of(shard).into_iter().flatten().map(|child| child.to_string());
-        let mut lines = vec![match self.started[..] {
-            [] if progress.unstarted == 0 => "No further split is needed.".to_owned(),
-            [] => "Started no split.".to_owned(),
-            [shard] => format!("Split {shard} into {}.", Vec::from_iter(halves(shard)).join(" and ")),
-            _ => format!("Split {}.", count(self.started.len(), "shard")),
-        }];
-        lines.extend(pools.iter().map(|&(pool, shards)| format!("Pool {pool} has {}.", count(shards, "shard"))));
-        if !progress.running.is_empty() {
-            lines.push(format!("Still splitting: {}.", names(&progress.running)));
-        }
-        let split = |&shard: &ShardId| json!({"shard": shard.to_string(), "children": Vec::from_iter(halves(shard))});
-        let json = json!({
-            "epoch": map.epoch,
-            "complete": progress.left() == 0,
-            "started": Vec::from_iter(self.started.iter().map(split)),
-            "splitting": Vec::from_iter(progress.running.iter().map(ToString::to_string)),
-            "not_started": progress.unstarted,
-            "pools": Vec::from_iter(pools.iter().map(|(pool, shards)| json!({"pool": pool, "shards": shards}))),
-        });
-        print_result(args, json, lines.join(" "));
-    }
+    let split = |&shard: &ShardId| json!({"shard": shard.to_string(), "children": Vec::from_iter(halves(shard))});
+    let json = json!({
+        "epoch": map.epoch,
+        "complete": progress.left() == 0,
+        "started": Vec::from_iter(started.iter().map(split)),
+        "splitting": Vec::from_iter(progress.running.iter().map(ToString::to_string)),
+        "not_started": progress.unstarted,
+        "pools": Vec::from_iter(pools.iter().map(|(pool, shards)| json!({"pool": pool, "shards": shards}))),
+    });
+    print_result(args, json, lines.join(" "));
 }

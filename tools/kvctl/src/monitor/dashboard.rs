@@ -19,13 +19,13 @@ use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail};
 use ringkv::NodeId;
+use ringkv_admin::Survey;
 use ringkv_wire::address::Address;
 use tokio::net::TcpListener;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::task::JoinSet;
 
 use crate::ClusterArgs;
-use crate::monitor::status::Survey;
 pub use http::{Controls, Refusal, Route, new_token};
 use poller::{Poller, Settings, Shared};
 pub use snapshot::{EventKind, Severity, Snapshot};
@@ -51,7 +51,7 @@ pub struct DashboardArgs {
 
 /// Runs `kvctl dashboard` until SIGINT or SIGTERM.
 pub async fn run(args: DashboardArgs) -> anyhow::Result<ExitCode> {
-    let dialer = crate::admin::dialer(&args.cluster)?;
+    let dialer = args.cluster.dialer()?;
     let DashboardArgs { listen, insecure, cluster } = args;
     if !insecure && !listen.ip().is_loopback() {
         bail!(
@@ -59,7 +59,7 @@ pub async fn run(args: DashboardArgs) -> anyhow::Result<ExitCode> {
              nodes and the hottest keys; listen on 127.0.0.1 or pass --insecure"
         );
     }
-    let seeds = crate::admin::seed_addresses(&cluster)?;
+    let seeds = cluster.seed_addresses()?;
     let listen_for = |kind| signal(kind).context("cannot install the signal handlers");
     let (mut interrupt, mut terminate) = (listen_for(SignalKind::interrupt())?, listen_for(SignalKind::terminate())?);
     let listener = bind(listen).await?;
@@ -113,7 +113,7 @@ pub struct Dashboard {
 impl Dashboard {
     /// Starts to watch the cluster of `seeds`, at the full rate even while no browser asks.
     pub fn start(seeds: Vec<Address>) -> Dashboard {
-        let dialer = ringkv_net::Dialer::new(crate::admin::DIAL_TIMEOUT);
+        let dialer = ringkv_net::Dialer::new(ringkv_admin::Builder::DIAL_TIMEOUT);
         Dashboard::spawn(Settings { seeds, dialer, silence: SILENCE, slows_when_idle: false })
     }
 
@@ -129,7 +129,7 @@ impl Dashboard {
     }
 
     /// Returns the map, the reports and the assessment behind the newest snapshot, once a seed has answered. The
-    /// reports lack [`StoreStatus::more`](crate::monitor::status::StoreStatus::more).
+    /// reports lack their measurements and gossip views.
     pub fn survey(&self) -> Option<Arc<Survey>> {
         self.shared.published.borrow().survey.clone()
     }

@@ -7,14 +7,12 @@ use std::process::ExitCode;
 
 use comfy_table::Table;
 use ringkv::ClusterMap;
-use ringkv_wire::access::Right;
+use ringkv_admin::Survey;
+use ringkv_admin::health::Health;
 use ringkv_wire::ring::topology::{META_POOL, NodeInfo, PoolInfo, ReplicaRole};
 use serde::Serialize;
 
 use crate::ClusterArgs;
-use crate::admin::Admin;
-use crate::monitor::status::Survey;
-use crate::monitor::status::health::Health;
 use crate::output::table;
 
 /// The number of positions on the ring.
@@ -65,7 +63,7 @@ struct ShardRange {
 
 /// Runs `kvctl ring`.
 pub async fn show(args: &ClusterArgs) -> anyhow::Result<ExitCode> {
-    let Survey { map, health, .. } = Survey::take(&Admin::connect(args).await?.require(Right::Monitor)?).await;
+    let Survey { map, health, .. } = args.connect().await?.survey().await?;
     let pools = map.pools.iter().filter(|pool| pool.id != META_POOL);
     let pools: Vec<PoolRing> = pools.map(|pool| PoolRing::new(&map, pool, &health)).collect();
     if args.json {
@@ -146,12 +144,11 @@ impl PoolRing {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::monitor::status::health::assess;
-    use crate::monitor::status::health::tests::Scene;
+    use crate::scene::Scene;
     use ringkv::StoreId;
 
     pub(super) fn ring(scene: &Scene) -> PoolRing {
-        PoolRing::new(&scene.map, &scene.map.pools[0], &assess(&scene.map, &scene.replies))
+        PoolRing::new(&scene.map, &scene.map.pools[0], &scene.survey().health)
     }
 
     #[test]

@@ -219,5 +219,5 @@ fn shards_table(shards: &[RecoveredShard]) -> Table {
 }
 
 fn parse_shard(text: &str) -> Result<ShardId, String> {
-    text.parse().map(ShardId).or_else(|_| crate::manage::split::parse_shard(text))
+    text.parse().map(ShardId).or_else(|_| text.parse())
 }

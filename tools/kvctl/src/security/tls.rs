@@ -12,6 +12,7 @@ use std::time::{Duration, UNIX_EPOCH};
 use anyhow::{Context, anyhow, bail};
 use futures_util::future::join_all;
 use ringkv::{ClusterMap, Credential, StoreId};
+use ringkv_admin::Admin;
 use ringkv_net::tls::pin;
 use ringkv_net::{Dialer, Stream};
 use ringkv_pki::{Summary, Trust, issuer_of, now_s, pins_of, to_pem, write_private};
@@ -22,9 +23,8 @@ use ringkv_wire::ring::topology::NodeInfo;
 use rustls::pki_types::CertificateDer;
 use serde_json::json;
 
-use crate::ClusterArgs;
-use crate::admin::{self, Admin, DIAL_TIMEOUT, refused};
 use crate::output::{count, print_result, table};
+use crate::{ClusterArgs, refused};
 
 /// The default name of the administrator's credential file.
 pub const CREDENTIAL_FILE: &str = "admin.credential";
@@ -89,7 +89,7 @@ pub async fn run(command: TlsCommand, args: &ClusterArgs) -> anyhow::Result<Exit
 
 /// Connects to a cluster that must be secured.
 async fn connect(args: &ClusterArgs) -> anyhow::Result<(Admin, Credential)> {
-    let admin = Admin::connect(args).await?;
+    let admin = args.connect().await?;
     let unsecured = || refused("the cluster is not secured; its nodes run without --tls".into());
     Ok((admin, args.credential()?.ok_or_else(unsecured)?))
 }
@@ -97,7 +97,7 @@ async fn connect(args: &ClusterArgs) -> anyhow::Result<(Admin, Credential)> {
 /// Exchanges hellos with any store at `address`. The reply may be a rejection.
 async fn greet(credential: &Credential, address: &Address) -> anyhow::Result<(Stream, Hello)> {
     let hello = Hello { role: Role::Admin, ..Hello::client(Default::default(), StoreId::new(0, ANY_STORE)) };
-    let dialer = Dialer::new(DIAL_TIMEOUT).with_credential(Some(credential.clone()));
+    let dialer = Dialer::new(ringkv_admin::Builder::DIAL_TIMEOUT).with_credential(Some(credential.clone()));
     dialer.dial(address, hello).await.map_err(|error| anyhow!("{address}: {error}"))
 }
 
@@ -106,9 +106,7 @@ async fn greet_all<'m>(
     credential: &Credential,
     map: &'m ClusterMap,
 ) -> Vec<(&'m NodeInfo, anyhow::Result<(Stream, Hello)>)> {
-    let ask = async |node: &'m NodeInfo| {
-        (node, greet(credential, node.client_address.as_ref().unwrap_or(&node.address)).await)
-    };
+    let ask = async |node: &'m NodeInfo| (node, greet(credential, node.address_for_clients()).await);
     join_all(map.nodes.iter().map(ask)).await
 }
 
@@ -165,7 +163,7 @@ async fn repin(args: &ClusterArgs, files: &[PathBuf], ca: Option<&Path>) -> anyh
             pins_of(&text, &path.display().to_string())?
         }
         None => {
-            admin::check_one_cluster(args).await?;
+            args.check_one_cluster().await?;
             vec![pin(&current_authority(args).await?)]
         }
     };

@@ -6,19 +6,18 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use anyhow::{Context, bail};
+use anyhow::Context;
 use clap::{Args, Subcommand};
 use ringkv::Credential;
 use ringkv_net::admin::AdminError;
 use ringkv_process::errln;
 use ringkv_wire::access::{Grant, Token, TokenInfo};
-use ringkv_wire::msg::admin::{AdminReply, Command};
+use ringkv_wire::msg::admin::Command;
 use serde_json::json;
 
-use crate::ClusterArgs;
-use crate::admin::{Admin, refused};
 use crate::manage::cluster::parse_millis;
 use crate::output::{or_dash, print_result, table};
+use crate::{ClusterArgs, refused};
 
 #[derive(Debug, Subcommand)]
 pub enum TokenCommand {
@@ -64,15 +63,15 @@ pub struct NewToken {
 pub async fn run(command: TokenCommand, args: &ClusterArgs) -> anyhow::Result<ExitCode> {
     match command {
         TokenCommand::Create { name, grants, options } => {
-            let admin = Admin::connect(args).await?;
+            let admin = args.connect().await?;
             // Without a credential the cluster is not secured, and it says so in its refusal.
             let pins = args.credential()?.unwrap_or_else(|| Credential::new(Vec::new(), [0; 32]));
-            create(args, (name, grants), &options, &pins, async |command| admin.apply(command).await).await?;
+            create(args, (name, grants), &options, &pins, async |command| Ok(admin.apply(command).await?)).await?;
         }
         TokenCommand::List => list(args).await?,
         TokenCommand::Revoke { name, force } => {
             check_name(&name)?;
-            let epoch = Admin::connect(args).await?.apply(Command::RevokeToken { name: name.clone(), force }).await?;
+            let epoch = args.connect().await?.apply(Command::RevokeToken { name: name.clone(), force }).await?;
             print_result(args, json!({"epoch": epoch, "revoked": name}), format!("Revoked token {name}."));
         }
         TokenCommand::Recover(recover) => recover::run(recover, args).await?,
@@ -129,9 +128,7 @@ async fn create(
 }
 
 async fn list(args: &ClusterArgs) -> anyhow::Result<()> {
-    let AdminReply::Tokens(tokens) = Admin::connect(args).await?.query(Command::ListTokens).await? else {
-        bail!("the reply has no tokens; use the kvctl of the nodes' release");
-    };
+    let tokens = args.connect().await?.tokens().await?;
     let now_ms = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as u64;
     let (mut rows, mut objects) = (table(["token", "grants", "created", "expires"]), Vec::new());
     for token @ TokenInfo { name, grants, created_ms, expires_ms, .. } in &tokens {

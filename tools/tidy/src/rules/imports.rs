@@ -10,7 +10,7 @@ use crate::{Finding, Tree};
 
 /// For each product crate: its directory, its name in code, its allowed dependencies, and the additional ones for
 /// tests.
-const CRATES: [(&str, &str, &[&str], &[&str]); 11] = [
+const CRATES: [(&str, &str, &[&str], &[&str]); 12] = [
     ("wire", "ringkv_wire", &[], &[]),
     ("client/net", "ringkv_net", &["ringkv_wire"], &[]),
     ("storage", "ringkv_storage", &["ringkv_wire"], &[]),
@@ -24,13 +24,19 @@ const CRATES: [(&str, &str, &[&str], &[&str]); 11] = [
         &["ringkv_wire", "ringkv_net", "ringkv_storage", "ringkv_core", "ringkv_shard", "ringkv_process", "ringkv_pki"],
         &["ringkv", "ringkv_session", "lincheck"],
     ),
+    ("client/admin", "ringkv_admin", &["ringkv_wire", "ringkv_net"], &[]),
     ("client/session", "ringkv_session", &["ringkv_wire"], &[]),
     ("client", "ringkv", &["ringkv_wire", "ringkv_net", "ringkv_session"], &["ringkv_testing"]),
-    ("server/testing", "ringkv_testing", &["ringkv_wire", "ringkv_net", "ringkv_pki", "ringkv", "kvnode"], &[]),
+    (
+        "server/testing",
+        "ringkv_testing",
+        &["ringkv_wire", "ringkv_admin", "ringkv_pki", "ringkv", "kvnode"],
+        &["ringkv_net"],
+    ),
 ];
 /// The workspace crates whose use is checked. Tools and benchmarks may import all of them except `kvnode`, and
 /// `ringkv_testing` only in tests.
-const WORKSPACE_CRATES: [&str; 12] = [
+const WORKSPACE_CRATES: [&str; 13] = [
     "ringkv_wire",
     "ringkv_net",
     "ringkv_storage",
@@ -39,6 +45,7 @@ const WORKSPACE_CRATES: [&str; 12] = [
     "ringkv_process",
     "ringkv_pki",
     "ringkv_session",
+    "ringkv_admin",
     "ringkv",
     "kvnode",
     "ringkv_testing",
@@ -59,7 +66,7 @@ struct ImportBan {
 const SANS_IO_CRATES: &[&str] = &["wire", "storage", "server/core", "server/shard", "client/session"];
 const IO_DIRS: &[&str] = &["storage/src/disk", "storage/src/db"];
 
-const IMPORT_BANS: [ImportBan; 8] = [
+const IMPORT_BANS: [ImportBan; 9] = [
     ImportBan {
         folders: &[""],
         except: &["server/node/src/host/glommio"],
@@ -105,6 +112,19 @@ const IMPORT_BANS: [ImportBan; 8] = [
         except: IO_DIRS,
         banned: &["std::time::Instant", "std::time::SystemTime", "rand::rng", "rand::random", "rand::thread_rng"],
         reason: "pass time and randomness as arguments, to keep this code deterministic",
+    },
+    ImportBan {
+        folders: &["client/admin/src"],
+        except: &[
+            "client/admin/src/admin",
+            "client/admin/src/builder",
+            "client/admin/src/doctor.rs",
+            "client/admin/src/lib",
+            "client/admin/src/survey",
+            "client/admin/src/wait",
+        ],
+        banned: &["tokio", "ringkv_net", "std::time::Instant", "std::time::SystemTime"],
+        reason: "the rules of health, can-stop and the doctor must be pure functions of a survey",
     },
     ImportBan {
         folders: &["client", "tools", "benches"],

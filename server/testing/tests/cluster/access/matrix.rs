@@ -98,10 +98,10 @@ fn state(secured: &Secured) -> String {
     let keys = ["orders", "default"].map(|keyspace| client(keyspace).get(KEY).expect("the keyspace must serve"));
     let cart = client("orders").lww("carts").and_then(|carts| carts.get(KEY)).expect("the keyspace must serve");
     let status = client("orders").store_status(StoreId::new(1, 0)).expect("the administrator may ask");
-    let status: serde_json::Value = serde_json::from_str(&status).expect("the status is JSON");
-    let terms: Vec<_> = status["shards"].as_array().into_iter().flatten().map(|shard| &shard["term"]).collect();
-    let counters = ["writes", "scan_pages", "watch_polls", "bad_frames"].map(|name| &status["counters"][name]);
-    assert!(!terms.is_empty() && counters.iter().all(|count| count.is_u64()), "{status}");
+    let status = ringkv_admin::parse_status(&status).expect("the status is complete");
+    let terms: Vec<_> = status.shards.iter().map(|shard| shard.term).collect();
+    let counters = ["writes", "scan_pages", "watch_polls", "bad_frames"].map(|name| status.counters[name]);
+    assert!(!terms.is_empty(), "{status:?}");
     format!("{:?} {keys:?} {cart:?} {terms:?} {counters:?}", secured.full_map())
 }
 

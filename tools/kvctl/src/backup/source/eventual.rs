@@ -7,6 +7,7 @@ use anyhow::{Context, bail};
 use bytes::Bytes;
 use futures_util::future::join_all;
 use ringkv::{ClusterMap, NodeId, ReplicaRole, Resolve, Status, StoreId};
+use ringkv_admin::Admin;
 use ringkv_net::admin::StatusConnection;
 use ringkv_wire::eventual::object::{Item, Object, ObjectKey};
 use ringkv_wire::eventual::request::{ObjectPage, Operations, Request};
@@ -15,7 +16,6 @@ use ringkv_wire::msg::client::RequestHeader;
 use ringkv_wire::ring::topology::{ReplicaInfo, ShardInfo};
 
 use super::{OUTAGE_MAX, RETRY_INTERVAL, fetch_newest_map};
-use crate::admin::Admin;
 use crate::backup::manifest::Gap;
 use crate::backup::record::{Record, pack};
 

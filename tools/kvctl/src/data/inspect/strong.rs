@@ -1,13 +1,12 @@
 //! The inspection of a key in a strong keyspace. The replicas apply one log, so their positions show what they hold.
 
 use ringkv::{Client, Error, ShardId};
+use ringkv_admin::{Admin, Survey};
 use serde_json::{Value, json};
 
 use super::{Report, shorten};
-use crate::admin::Admin;
 use crate::data::kv::value_json;
-use crate::monitor::status::{Survey, move_label};
-use crate::output::{or_dash, table};
+use crate::output::{move_label, or_dash, table};
 
 /// Reads `key` from its leader, and compares the write's log index with the index that each replica has applied.
 pub(super) async fn report(client: &Client, admin: &Admin, shard: ShardId, key: &str) -> anyhow::Result<Report> {
@@ -21,7 +20,7 @@ pub(super) async fn report(client: &Client, admin: &Admin, shard: ShardId, key: 
     let (mut objects, mut agree) = (Vec::new(), read.is_ok());
     for replica in health.shards.iter().filter(|health| health.id == shard).flat_map(|health| &health.replicas) {
         let mut hosted = replies.get(&replica.store).into_iter().flatten().flat_map(|store| &store.shards);
-        let status = hosted.find(|status| status.shard == shard.to_string());
+        let status = hosted.find(|status| status.shard == shard);
         let (role, applied) = (status.map(|status| &status.role), status.map(|status| status.applied));
         let has_value = applied.zip(written).map(|(applied, written)| applied >= written);
         agree &= replica.problem.is_none() && has_value != Some(false);

@@ -163,7 +163,7 @@ impl<'a> Keyspace<'a> {
                 bail!("{flag} {quorum} exceeds the replica count of {name}; use 1 to {}", pool.replicas);
             }
         }
-        let via = flags.via.via.as_ref().map(|text| crate::manage::node::find(&map, text)).transpose();
+        let via = flags.via.via.as_ref().map(|text| ringkv_admin::find_node(&map, text)).transpose();
         // The exit code of an unknown node would be that of an absent key.
         let via = via.map_err(|error| anyhow::anyhow!("--via: {error}"))?.map(|node| node.id);
         Ok(Some(Keyspace { client, name, cluster: &target.cluster, resolve, via, flags }))

@@ -9,6 +9,7 @@ use std::time::Duration;
 use anyhow::{Context as _, bail, ensure};
 use bytes::Bytes;
 use ringkv::{Client, ClusterMap, Context, Error, NodeId, Resolve, Set, Siblings, StoreId, Stored};
+use ringkv_admin::Admin;
 use ringkv_testbed::Relays;
 use ringkv_wire::eventual::EventualSetting;
 use ringkv_wire::msg::admin::{Command, InitOptions};
@@ -18,7 +19,6 @@ use ringkv_wire::status::Status;
 use super::NAMES;
 use super::transcript::{Answer, PATIENCE, Transcript, retry};
 use crate::ClusterArgs;
-use crate::admin::Admin;
 use crate::demo::direct::{Call, Target};
 use crate::output::count;
 

@@ -12,7 +12,6 @@ use tokio::time::{Instant, sleep};
 
 use super::Demo;
 use super::processes::Done;
-use crate::manage::node::{label, replica_count};
 use crate::monitor::dashboard::{EventKind, Severity};
 
 /// The time limit of an admin command, which is short because a visitor waits for it.
@@ -157,10 +156,10 @@ impl Demo {
             for node in draining.into_iter().filter_map(|id| survey.map.node(id)) {
                 // The cluster refuses the removal until the node has delivered its eventual writes.
                 if node.state == NodeState::Draining
-                    && replica_count(&survey.map, node.id) == 0
+                    && survey.map.replica_count(node.id) == 0
                     && self.administer(Command::Remove(node.id)).await.is_ok()
                 {
-                    let message = format!("Removed and stopped the drained node {}.", label(node));
+                    let message = format!("Removed and stopped the drained node {}.", node.label());
                     self.record(&Done::new(message, format!("kvctl node remove {}", node.id)), Some(node.id));
                 }
             }

@@ -10,13 +10,13 @@ mod strong;
 
 use anyhow::ensure;
 use ringkv::{NodeId, Outcome};
+use ringkv_admin::Survey;
 use ringkv_wire::ring::hash::{key_hash, position};
 use serde::Serialize;
 
 use super::checker;
 use crate::demo::direct::Target;
 use crate::monitor::dashboard::Text;
-use crate::monitor::status::Survey;
 pub use request::{Op, Request};
 
 /// The body of the reply.
@@ -109,7 +109,7 @@ async fn send(survey: &Survey, request: &Request, report: &mut Report) -> anyhow
     let target = Target::new(&survey.map, &request.keyspace, request.key())?;
     let is_allowed = request.op == Op::Get || !checker::owns(&request.keyspace);
     ensure!(is_allowed, "only the checker writes to this keyspace; choose another one");
-    let find = |text| crate::manage::node::find(&survey.map, text).map_err(|_| anyhow::anyhow!("`via` names no node"));
+    let find = |text| ringkv_admin::find_node(&survey.map, text).map_err(|_| anyhow::anyhow!("`via` names no node"));
     let via = request.via.as_deref().map(find).transpose()?.map(|node| node.id);
     report.command = Some(request.command(&target, via));
     let mut console = Console { survey, target, request, via, report };
@@ -140,7 +140,7 @@ impl Console<'_> {
 
     /// Returns the ID and the name of a node.
     fn label(&self, node: NodeId) -> String {
-        self.survey.map.node(node).map_or(node.to_string(), crate::manage::node::label)
+        self.survey.map.node(node).map_or(node.to_string(), ringkv_wire::ring::topology::NodeInfo::label)
     }
 
     /// Adds the steps from the key to its shard.

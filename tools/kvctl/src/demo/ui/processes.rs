@@ -6,11 +6,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::{Context, bail, ensure};
 use ringkv::{Address, NodeId};
+use ringkv_admin::{Survey, health};
 use ringkv_testbed::{Cluster, Node, Relays};
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
-use crate::monitor::status::{Survey, health};
 use crate::output::count;
 
 /// The most nodes that run at a time.

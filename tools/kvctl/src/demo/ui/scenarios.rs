@@ -7,6 +7,8 @@ mod scripts;
 
 use std::sync::Mutex;
 
+use ringkv_admin::Survey;
+use ringkv_admin::health::{Verdict, answers};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use tokio::sync::watch;
@@ -15,8 +17,6 @@ use super::actions::Action;
 use super::console::Report;
 use super::{Demo, lock};
 use crate::monitor::dashboard::{EventKind, Severity};
-use crate::monitor::status::Survey;
-use crate::monitor::status::health::{Verdict, answers};
 use runner::Runner;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

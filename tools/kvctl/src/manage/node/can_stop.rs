@@ -1,23 +1,18 @@
-//! `kvctl node can-stop`: surveys the cluster, and tells whether some nodes can stop. [`assess`] decides.
+//! `kvctl node can-stop`: surveys the cluster, and tells whether some nodes can stop.
 
-mod assess;
-
-use std::collections::BTreeSet;
 use std::process::ExitCode;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use anyhow::anyhow;
-use ringkv::NodeId;
-use ringkv_process::errln;
-use ringkv_wire::access::Right;
+use anyhow::bail;
+use ringkv_admin::stop::Answer;
+use ringkv_admin::wait::{Goal, Step, WaitError};
+use ringkv_admin::{Admin, AdminError, ClusterMap, NodeId};
+use ringkv_wire::ring::topology::NodeInfo;
 use serde_json::{Value, json};
 
-use super::{find, label};
-use crate::admin::Admin;
-use crate::monitor::status::Survey;
+use crate::manage::wait;
 use crate::output::{names, print_result};
-use crate::{ClusterArgs, EXIT_INTERRUPTED, EXIT_REFUSED, EXIT_UNFINISHED};
-use assess::{Answer, Risk, assess};
+use crate::{ClusterArgs, EXIT_REFUSED, EXIT_UNFINISHED};
 
 pub const EXIT_CODES: &str = "\
 Exit codes:
@@ -27,74 +22,68 @@ Exit codes:
   3    the answer was still no at the end of --wait
   130  the command was interrupted with Ctrl-C";
 
-/// The pause between two surveys of a wait.
-const RETRY_INTERVAL: Duration = Duration::from_millis(500);
-
 /// Runs `kvctl node can-stop` for the IDs, names or addresses in `nodes`.
-pub async fn run(args: &ClusterArgs, nodes: &[String], wait: Option<Duration>) -> anyhow::Result<ExitCode> {
-    tokio::select! {
-        result = ask(args, nodes, wait) => result,
-        Ok(()) = tokio::signal::ctrl_c() => {
-            errln!("kvctl: interrupted before the answer was yes; do not stop the nodes");
-            Ok(ExitCode::from(EXIT_INTERRUPTED))
-        }
-    }
-}
-
-async fn ask(args: &ClusterArgs, nodes: &[String], wait: Option<Duration>) -> anyhow::Result<ExitCode> {
-    let start = Instant::now();
-    let time_left = || wait.unwrap_or_default().saturating_sub(start.elapsed());
-    let mut last_reason = String::new();
-    let mut pause = async |reason: String| {
-        if reason != last_reason {
-            errln!("Waiting: {reason}");
-            last_reason = reason;
-        }
-        tokio::time::sleep(RETRY_INTERVAL.min(time_left())).await;
-    };
-    // The only seed may be the node that was restarted last.
-    let mut admin = loop {
-        match Admin::connect(args).await {
-            Err(error) if !time_left().is_zero() => pause(format!("{error:#}")).await,
-            result => break result?.require(Right::Monitor)?,
-        }
-    };
-    loop {
-        let survey = Survey::take(&admin).await;
+pub async fn run(args: &ClusterArgs, nodes: &[String], limit: Option<Duration>) -> anyhow::Result<ExitCode> {
+    let mut question = Question { args, nodes, admin: None, last: None };
+    let mut wait = wait::start(Some(limit.unwrap_or_default()));
+    let code = match wait.observe(&mut question, wait::print_changes("Waiting")).await {
+        Ok(()) => 0,
+        Err(WaitError::TimedOut(cause)) if question.admin.is_none() => bail!(cause),
+        Err(WaitError::TimedOut(_)) if limit.is_none() => EXIT_REFUSED,
+        Err(WaitError::TimedOut(_)) => EXIT_UNFINISHED,
         // Exit code 1 means no, so an unknown node must not count as a refusal.
-        let found = nodes.iter().map(|text| find(&survey.map, text).map_err(|error| anyhow!("{error}")));
-        let ids = found.map(|node| Ok(node?.id)).collect::<anyhow::Result<BTreeSet<NodeId>>>()?;
-        let answer = assess(&survey, &ids);
-        let code = match answer.risks.first() {
-            None => 0,
-            Some(_) if wait.is_none() => EXIT_REFUSED,
-            Some(_) if time_left().is_zero() => EXIT_UNFINISHED,
-            Some(risk) => {
-                pause(risk.obstacles().fold(risk.description.clone(), |text, line| format!("{text} {line}."))).await;
-                admin.map = survey.map;
-                continue;
-            }
-        };
-        let labels: Vec<String> = ids.iter().filter_map(|&id| survey.map.node(id)).map(label).collect();
-        print_result(args, to_json(&survey, &ids, &answer), describe(&labels.join(", "), &answer));
-        return Ok(ExitCode::from(code));
+        Err(WaitError::Failed(AdminError::Refused(reason))) => bail!(reason),
+        Err(error) => return Err(wait::explain(error, "do not stop the nodes")),
+    };
+    if let Some((Admin { map, .. }, (ids, answer))) = question.admin.zip(question.last) {
+        let labels: Vec<String> = ids.iter().filter_map(|&id| map.node(id)).map(NodeInfo::label).collect();
+        print_result(args, to_json(&map, &ids, &answer), describe(&labels.join(", "), &answer));
     }
+    Ok(ExitCode::from(code))
 }
 
-impl Risk {
-    /// Describes the replicas that do not count, in one phrase per problem.
-    fn obstacles(&self) -> impl Iterator<Item = String> {
-        self.not_counted.iter().map(|(cause, stores)| format!("{}: {}", names(stores), cause.explain().label))
+/// The goal that the answer is yes. It includes connecting, because the only seed may have just been restarted.
+struct Question<'a> {
+    args: &'a ClusterArgs,
+    nodes: &'a [String],
+    admin: Option<Admin>,
+    /// The nodes and the answer of the last survey.
+    last: Option<(Vec<NodeId>, Answer)>,
+}
+
+impl Goal for Question<'_> {
+    type Output = ();
+    const FINISHES_POLL: bool = true;
+
+    fn interval(&self) -> Duration {
+        Duration::from_millis(500)
     }
 
-    /// Returns the remedy of the risk itself, and those of the replicas that do not count.
-    fn remedies(&self) -> impl Iterator<Item = &str> {
-        std::iter::once(self.remedy).chain(self.not_counted.keys().map(|cause| cause.explain().remedy))
+    async fn poll(&mut self) -> Result<Step<()>, AdminError> {
+        let admin = match &mut self.admin {
+            Some(admin) => admin,
+            None => match self.args.connect().await {
+                Ok(admin) => self.admin.insert(admin),
+                Err(error) => match error.downcast_ref() {
+                    Some(denied @ AdminError::Denied(_)) => return Err(denied.clone()),
+                    _ => return Ok(Step::Pending(format!("{error:#}"))),
+                },
+            },
+        };
+        let survey = admin.survey().await?;
+        let found = self.nodes.iter().map(|text| admin.node(text).map(|node| node.id));
+        let mut ids = found.collect::<Result<Vec<_>, _>>()?;
+        ids.sort_unstable();
+        ids.dedup();
+        let answer = survey.can_stop(&ids)?;
+        let step = answer.risks.first().map_or(Step::Done(()), |risk| Step::Pending(risk.to_string()));
+        self.last = Some((ids, answer));
+        Ok(step)
     }
 }
 
 fn describe(nodes: &str, answer: &Answer) -> String {
-    let mut lines = vec![match answer.risks.is_empty() {
+    let mut lines = vec![match answer.is_yes() {
         true => format!("YES: every shard stays available without {nodes}."),
         false => format!("NO: do not stop {nodes} now."),
     }];
@@ -109,7 +98,7 @@ fn describe(nodes: &str, answer: &Answer) -> String {
     lines.join("\n")
 }
 
-fn to_json(survey: &Survey, nodes: &BTreeSet<NodeId>, answer: &Answer) -> Value {
+fn to_json(map: &ClusterMap, nodes: &[NodeId], answer: &Answer) -> Value {
     let risks = answer.risks.iter().map(|risk| {
         let not_counted = risk.not_counted.iter().flat_map(|(cause, stores)| {
             stores.iter().map(move |store| json!({"store": store.to_string(), "problem": cause}))
@@ -123,9 +112,9 @@ fn to_json(survey: &Survey, nodes: &BTreeSet<NodeId>, answer: &Answer) -> Value 
         })
     });
     json!({
-        "can_stop": answer.risks.is_empty(),
+        "can_stop": answer.is_yes(),
         "nodes": nodes,
-        "epoch": survey.map.epoch,
+        "epoch": map.epoch,
         "risks": Value::from_iter(risks),
         "notes": answer.notes,
     })

@@ -5,50 +5,19 @@ use std::process::ExitCode;
 
 use comfy_table::Table;
 use ringkv::{ClusterMap, NodeId, ShardId};
-use ringkv_wire::access::Right;
+use ringkv_admin::health::{Health, node_note};
+use ringkv_admin::{Replies, Survey};
 use ringkv_wire::ring::topology::{NodeInfo, NodeState};
-use serde::{Deserialize, Serialize};
+use ringkv_wire::store_status::{GossipState, GossipView};
+use serde::Serialize;
 
-use super::{label, replica_count};
 use crate::ClusterArgs;
-use crate::admin::Admin;
-use crate::monitor::status::health::Health;
-use crate::monitor::status::notes::node_note;
-use crate::monitor::status::{Replies, Survey};
 use crate::output::{names, or_dash, print_result, table};
-
-/// The `gossip` field of a store's report.
-#[derive(Debug, Default, Deserialize)]
-struct View {
-    stopped: Option<String>,
-    nodes: Vec<Seen>,
-    counters: BTreeMap<String, u64>,
-}
-
-/// One node's view of one member.
-#[derive(Debug, Deserialize)]
-struct Seen {
-    node: u32,
-    state: State,
-    boot: u32,
-    failed_stores: Vec<u16>,
-    phi: Option<f64>,
-}
-
-/// A gossip state. If two states are equally frequent among the views, the greater one is shown.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Deserialize, Serialize)]
-#[serde(rename_all = "lowercase")]
-enum State {
-    Unknown,
-    Down,
-    Suspect,
-    Alive,
-}
 
 /// The merged views of one node. `docs/operate/health.md` describes the fields.
 #[derive(Debug, Serialize)]
 struct Row {
-    node: u32,
+    node: NodeId,
     name: String,
     address: String,
     map_state: String,
@@ -63,8 +32,8 @@ struct Row {
     /// Whether the node has a replica of the meta group.
     meta: bool,
     answers: bool,
-    state: State,
-    views: BTreeMap<State, usize>,
+    state: GossipState,
+    views: BTreeMap<GossipState, usize>,
     phi: Option<f64>,
     boot: Option<u32>,
     failed_stores: Vec<u16>,
@@ -74,23 +43,24 @@ struct Row {
 }
 
 /// Returns the view of each node that has a store which answered.
-fn views(replies: &Replies) -> BTreeMap<u32, View> {
+fn views(replies: &Replies) -> BTreeMap<NodeId, GossipView> {
     let mut views = BTreeMap::new();
     for report in replies.values().flatten() {
-        let view = || report.more.get("gossip").and_then(|view| View::deserialize(view).ok()).unwrap_or_default();
+        let view = || report.gossip.clone().unwrap_or_default();
         views.entry(report.node).or_insert_with(view);
     }
     views
 }
 
-fn row(map: &ClusterMap, health: &Health, info: &NodeInfo, all_views: &BTreeMap<u32, View>) -> Row {
-    let (node, is_alone) = (info.id.0, map.nodes.len() == 1);
+fn row(map: &ClusterMap, health: &Health, info: &NodeInfo, all_views: &BTreeMap<NodeId, GossipView>) -> Row {
+    let (node, is_alone) = (info.id, map.nodes.len() == 1);
     let own = all_views.get(&node);
     let seen = || all_views.iter().filter_map(|(&by, view)| Some((by, view.nodes.iter().find(|s| s.node == node)?)));
     // A node always sees itself as alive, so its own view says nothing about its state.
     let mut views = BTreeMap::new();
     seen().filter(|(by, _)| *by != node).for_each(|(_, seen)| *views.entry(seen.state).or_default() += 1);
-    let without_views = if is_alone && own.is_some() { State::Alive } else { State::Unknown };
+    let without_views = if is_alone && own.is_some() { GossipState::Alive } else { GossipState::Unknown };
+    // If two states are equally frequent among the views, the one with more evidence of life is shown.
     let state = views.iter().max_by_key(|&(state, count)| (count, state)).map_or(without_views, |(&state, _)| state);
     // Within one boot, a store that has failed stays failed.
     let newest = seen().map(|(_, seen)| seen).max_by_key(|seen| (seen.boot, seen.failed_stores.len()));
@@ -98,13 +68,13 @@ fn row(map: &ClusterMap, health: &Health, info: &NodeInfo, all_views: &BTreeMap<
 
     let mut problems = Vec::new();
     match own.map(|view| &view.stopped) {
-        None if replica_count(map, info.id) == 0 => {}
+        None if map.replica_count(info.id) == 0 => {}
         None if matches!(info.state, NodeState::Dead | NodeState::Replaced) => {
             problems.push(format!("is {}, and its replicas are not rebuilt yet; see `kvctl moves`", info.state));
         }
         None => problems.push("does not answer kvctl; start it, or check its TCP port".to_owned()),
         Some(Some(reason)) if !is_alone => problems.push(format!("does not gossip: {reason}")),
-        Some(_) if state != State::Alive || views.len() > 1 => {
+        Some(_) if state != GossipState::Alive || views.len() > 1 => {
             problems.push("answers kvctl, but is not alive in every view; if this lasts, check UDP".to_owned());
         }
         Some(_) => {}
@@ -123,7 +93,7 @@ fn row(map: &ClusterMap, health: &Health, info: &NodeInfo, all_views: &BTreeMap<
         weight: info.weight,
         stores: info.stores,
         protocol: info.versions.1,
-        replicas: replica_count(map, info.id) - meta_replicas,
+        replicas: map.replica_count(info.id) - meta_replicas,
         leaders: health.shards.iter().filter_map(|shard| shard.leader).filter(|store| store.node == info.id).count(),
         meta: meta_replicas > 0,
         answers: own.is_some(),
@@ -146,7 +116,7 @@ fn nodes_table(rows: &[Row]) -> Table {
     for row in rows {
         let all: usize = row.views.values().sum();
         table.add_row([
-            NodeId(row.node).to_string(),
+            row.node.to_string(),
             or_dash(Some(&row.name).filter(|name| **name != row.address)),
             row.address.clone(),
             row.map_state.clone(),
@@ -156,7 +126,7 @@ fn nodes_table(rows: &[Row]) -> Table {
             row.replicas.to_string(),
             row.leaders.to_string(),
             or_dash(row.meta.then_some("yes")),
-            format!("{:?}", row.state).to_lowercase(),
+            row.state.to_string(),
             or_dash(row.views.get(&row.state).map(|count| format!("{count} of {all}"))),
             or_dash(row.phi.map(|phi| format!("{phi:.1}"))),
             or_dash(row.boot),
@@ -167,7 +137,7 @@ fn nodes_table(rows: &[Row]) -> Table {
 }
 
 fn counters_table(rows: &[Row]) -> Table {
-    let mut table = table(std::iter::once("counter".to_owned()).chain(rows.iter().map(|row| format!("n{}", row.node))));
+    let mut table = table(std::iter::once("counter".to_owned()).chain(rows.iter().map(|row| row.node.to_string())));
     let names: std::collections::BTreeSet<_> = rows.iter().flat_map(|row| row.counters.keys()).collect();
     for name in names {
         table.add_row(std::iter::once(name.clone()).chain(rows.iter().map(|row| or_dash(row.counters.get(name)))));
@@ -189,12 +159,13 @@ fn version_remark(map: &ClusterMap) -> String {
 
 /// Runs `kvctl node list`.
 pub async fn run(args: &ClusterArgs, counters: bool) -> anyhow::Result<ExitCode> {
-    let Survey { map, replies, health } = Survey::take(&Admin::connect(args).await?.require(Right::Monitor)?).await;
+    let Survey { map, replies, health } = args.connect().await?.survey().await?;
     let views = views(&replies);
     let rows: Vec<Row> = map.nodes.iter().map(|info| row(&map, &health, info, &views)).collect();
     let mut remarks = Vec::new();
     for (info, row) in map.nodes.iter().zip(&rows) {
-        remarks.extend(row.problems.iter().map(|problem| format!("{} {problem}", label(info))).chain(row.note.clone()));
+        remarks
+            .extend(row.problems.iter().map(|problem| format!("{} {problem}", info.label())).chain(row.note.clone()));
     }
     remarks.push(version_remark(&map));
     let mut parts = vec![nodes_table(&rows).trim_fmt()];
@@ -210,22 +181,33 @@ pub async fn run(args: &ClusterArgs, counters: bool) -> anyhow::Result<ExitCode>
 
 #[cfg(test)]
 mod tests {
-    use super::State::{Alive, Down};
+    use super::GossipState::{Alive, Down};
     use super::*;
     use ringkv_wire::ids::ClusterId;
+    use ringkv_wire::store_status::GossipMember;
 
     /// Merges the views of a cluster in which node `i + 1` sees node `j + 1` as `states[i][j]`.
-    fn merge(states: &[&[State]]) -> Vec<Row> {
+    fn merge(states: &[&[GossipState]]) -> Vec<Row> {
         let member = |id| NodeInfo::new(NodeId(id), format!("db{id}:7400").parse().unwrap(), 1);
         let members: Vec<_> = (1..=states.len() as u32).map(member).collect();
         let map = ClusterMap::from_members(ClusterId([1; 16]), &members, &[], &[]);
-        let seen = |(node, &state): (u32, &State)| {
+        let seen = |(node, &state): (u32, &GossipState)| {
             let phi = Some(if state == Alive { 0.5 } else { 100.0 });
-            Seen { node, state, boot: 1, failed_stores: Vec::new(), phi }
+            GossipMember {
+                node: NodeId(node),
+                address: member(node).address,
+                state,
+                boot: 1,
+                failed_stores: Vec::new(),
+                phi,
+            }
         };
-        let view = |states: &&[State]| View { nodes: (1..).zip(*states).map(seen).collect(), ..View::default() };
-        let views = (1..).zip(states.iter().map(view)).collect();
-        let health = crate::monitor::status::health::assess(&map, &Replies::new());
+        let view = |states: &&[GossipState]| GossipView {
+            nodes: (1..).zip(*states).map(seen).collect(),
+            ..GossipView::default()
+        };
+        let views = (1..).map(NodeId).zip(states.iter().map(view)).collect();
+        let health = Survey::new(map.clone(), Replies::new()).health;
         map.nodes.iter().map(|info| row(&map, &health, info, &views)).collect()
     }
 

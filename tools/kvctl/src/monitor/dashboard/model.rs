@@ -15,11 +15,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use ringkv::{ClusterMap, NodeId, StoreId};
+use ringkv_admin::{NoStatus, Replies, Survey};
 use ringkv_wire::address::Address;
 
 use super::snapshot::{EventKind, Severity, Snapshot};
-use crate::monitor::status::health::assess;
-use crate::monitor::status::{Replies, Survey};
 use crate::output::count;
 use events::{EventLog, NodeTracker};
 use leaders::LeaderTracker;
@@ -91,7 +90,7 @@ impl Model {
     }
 
     /// Takes a store's report, or the reason why it has sent none.
-    pub fn record(&mut self, now_ms: u64, store: StoreId, reply: Result<Report, String>) {
+    pub fn record(&mut self, now_ms: u64, store: StoreId, reply: Result<Report, NoStatus>) {
         let Some(state) = self.cluster.as_mut().filter(|state| state.map.client_address(store).is_some()) else {
             return;
         };
@@ -154,8 +153,7 @@ impl Model {
         let mut snapshot = Snapshot { now_ms, age_ms, is_reachable, error, ..Snapshot::default() };
         let mut urgent = BTreeSet::new();
         let survey = self.cluster.as_mut().map(|state| {
-            let health = assess(&state.map, &state.replies);
-            let survey = Survey { map: state.map.clone(), replies: state.replies.clone(), health };
+            let survey = Survey::new(state.map.clone(), state.replies.clone());
             // Without any report, the model cannot tell a failed cluster from a failed network to it.
             if is_reachable {
                 state.nodes.update(now_ms, &survey, &mut self.events);
@@ -188,9 +186,9 @@ impl Model {
 
     /// Describes why no store answers.
     fn error(&self) -> String {
-        let causes: BTreeSet<&str> = match &self.cluster {
-            Some(state) => state.replies.values().filter_map(|reply| Some(reply.as_ref().err()?.as_str())).collect(),
-            None => self.seed_errors.values().map(String::as_str).collect(),
+        let causes: BTreeSet<String> = match &self.cluster {
+            Some(state) => state.replies.values().filter_map(|reply| Some(reply.as_ref().err()?.to_string())).collect(),
+            None => self.seed_errors.values().cloned().collect(),
         };
         let mut quoted: Vec<String> = causes.iter().take(CAUSES_MAX).map(ToString::to_string).collect();
         quoted.extend((causes.len() > CAUSES_MAX).then(|| format!("and {} more", causes.len() - CAUSES_MAX)));

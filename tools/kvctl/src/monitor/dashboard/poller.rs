@@ -12,18 +12,17 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, SystemTime};
 
 use ringkv::{ClusterMap, StoreId};
+use ringkv_admin::NoStatus;
 use ringkv_net::Dialer;
-use ringkv_net::admin::{fetch_map, fetch_store_map};
+use ringkv_net::admin::{AdminError, fetch_map, fetch_store_map};
 use ringkv_wire::address::Address;
 use ringkv_wire::ids::ClusterId;
-use ringkv_wire::ring::topology::NodeInfo;
 use tokio::sync::{Notify, mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until, timeout};
 
 use super::Snapshot;
 use super::model::{Model, Step};
-use crate::admin;
 use link::{Link, Reply, Target};
 
 /// The time from one round to the next while a browser asks.
@@ -196,7 +195,8 @@ impl Poller {
                     Some((cluster, store)) => timeout(limit, fetch_store_map(&dialer, &from, cluster, store)).await,
                     None => timeout(limit, fetch_map(&dialer, &from, ClusterId::default())).await,
                 };
-                let result = result.map_or_else(|_| Err(no_reply(&from, limit)), |map| map.map_err(admin::cause));
+                let result =
+                    result.map_or_else(|_| Err(no_reply(&from, limit)), |map| map.map_err(AdminError::into_cause));
                 (from, result)
             });
         }
@@ -213,7 +213,7 @@ impl Poller {
         let target = |store| Some(Target { cluster: map.cluster, store, address: map.client_address(store)?.clone() });
         self.links.retain(|&store, link| target(store).as_ref() == Some(&link.target));
         let limit = self.request_timeout();
-        for target in map.nodes.iter().flat_map(NodeInfo::store_ids).filter_map(target) {
+        for target in map.stores().filter_map(target) {
             let store = target.store;
             self.links.entry(store).or_insert_with(|| Link::spawn(target, &self.dialer, limit, &self.replies.0));
         }
@@ -237,7 +237,7 @@ impl Poller {
         for (&store, link) in &mut self.links {
             if link.asked_at.is_some_and(|at| at.elapsed() >= silence) {
                 link.is_new = false;
-                model.record(now_ms, store, Err(no_reply(&link.target.address, silence)));
+                model.record(now_ms, store, Err(NoStatus::NoAnswer(no_reply(&link.target.address, silence))));
             }
         }
         // Until the first replies are in, a snapshot would show a working cluster as unavailable.

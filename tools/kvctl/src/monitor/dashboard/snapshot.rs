@@ -1,6 +1,6 @@
 //! The JSON of `GET /api/state`. IDs are written as `n1`, `n1/0` and `s1.7`, and times are Unix times in ms.
 
-use serde::{Deserialize, Serialize};
+use serde::Serialize;
 
 use super::Text;
 
@@ -49,8 +49,7 @@ pub struct Cluster {
 }
 
 /// Keys that clients read and write per second.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
-#[serde(default)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Serialize)]
 pub struct Rates {
     pub reads_per_s: f64,
     pub writes_per_s: f64,

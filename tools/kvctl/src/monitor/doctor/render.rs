@@ -2,23 +2,14 @@
 
 use bytesize::ByteSize;
 use comfy_table::Table;
-use serde::Serialize;
+use ringkv_admin::doctor::{Check, Finding, Findings, Report, Severity, Subject};
 use serde_json::{Value, json};
 
-use super::Report;
-use super::cluster::machine_count;
-use super::finding::{Check, Finding, Findings, Severity};
-use super::machine::Subject;
-use crate::output::{count, escaped, names, or_dash, table};
+use crate::output::{count, escaped, names, or_dash, table, word};
 
 /// The most observations that the text shows for one finding, and the most machines in its table. The JSON has all.
 const EVIDENCE_MAX: usize = 8;
 const MACHINES_MAX: usize = 16;
-
-/// Returns the name that a check or a severity has in the JSON.
-fn word(value: impl Serialize) -> String {
-    json!(value).as_str().unwrap_or_default().to_owned()
-}
 
 fn of(findings: &Findings, check: Check) -> impl Iterator<Item = &Finding> {
     findings.all.iter().filter(move |finding| finding.check == check)
@@ -62,7 +53,7 @@ fn headline(report: &Report) -> String {
     let totals: Vec<String> = severities.map(|severity| count(number(severity), &word(severity))).collect();
     let totals = if totals.is_empty() { "no findings".to_owned() } else { totals.join(", ") };
     let nodes = report.subjects.iter().filter(|subject| subject.node.is_some()).count();
-    let cluster = format!("{} on {}", count(nodes, "node"), count(machine_count(&report.subjects), "machine"));
+    let cluster = format!("{} on {}", count(nodes, "node"), count(report.machine_count(), "machine"));
     let scope = match (nodes, report.subjects.len() - nodes) {
         _ if report.is_unreachable => "No seed leads to a cluster, so only this machine was checked".to_owned(),
         (_, 0) => format!("Checked {cluster}"),
@@ -124,4 +115,28 @@ pub(super) fn json(report: &Report) -> Value {
         "nodes": Value::from_iter(nodes),
         "local": report.subjects.iter().find(|subject| subject.node.is_none()).map(|subject| &subject.facts),
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::scene::Scene;
+
+    #[test]
+    fn the_same_problem_of_many_nodes_is_one_finding_and_the_text_is_safe() {
+        let (mut survey, mut report) = (Scene::new(40, 3, 6).survey(), Report::default());
+        for status in survey.replies.values_mut().flatten() {
+            let kernel = if status.node.0 == 7 { "4.19\x1b[2J" } else { "5.4" };
+            status.host.as_mut().unwrap().kernel = Some(kernel.to_owned());
+        }
+        report.check_cluster(&survey, None);
+        let (text, json) = (text(&report), json(&report));
+        assert!(
+            text.starts_with("WARNING: 1 warning. Checked 40 nodes on 1 machine.") && !text.contains('\x1b'),
+            "{text}"
+        );
+        assert!(text.contains("n17 and 23 more: Linux 5.4") && text.lines().count() < 50, "{text}");
+        assert_eq!(json["findings"][0]["evidence"][1], json!({"on": ["n7"], "observed": "Linux 4.19\x1b[2J"}));
+        assert_eq!((&json["checks"]["kernel"], &json["checks"]["fsync"]), (&json!("warning"), &Value::Null));
+    }
 }

@@ -77,7 +77,7 @@ fn cell(ring: &PoolRing, row: i32, column: i32, color: bool) -> String {
 mod tests {
     use super::*;
     use crate::monitor::ring::tests::ring;
-    use crate::monitor::status::health::tests::Scene;
+    use crate::scene::Scene;
 
     #[test]
     fn positions_run_clockwise_from_the_top_with_leaders_outside() {

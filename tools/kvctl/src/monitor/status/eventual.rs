@@ -1,120 +1,120 @@
-//! The health of eventual shards. They have no leader, so a shard's state follows from the replicas that serve.
+//! The part of `kvctl status` that describes eventual pools, hints and unlisted replicas.
 
-pub mod render;
+use std::time::Duration;
 
-use std::collections::BTreeMap;
-
-use ringkv::{ClusterMap, ShardId};
-use ringkv_wire::eventual::log::Phase;
+use bytesize::ByteSize;
+use comfy_table::Table;
+use ringkv::ClusterMap;
+use ringkv_admin::Replies;
+use ringkv_admin::health::{Health, ShardHealth, undelivered};
 use ringkv_wire::eventual::status::ReplicaStatus;
-use ringkv_wire::eventual::{EventualPool, EventualSetting, Resolve};
-use ringkv_wire::ring::topology::{self, ReplicaInfo, ReplicaRole, ShardInfo};
+use serde::Serialize;
+use serde_json::{Value, json};
 
-use super::Replies;
-use super::cause::Cause;
-use super::health::{Problem, ReplicaHealth, ShardHealth, ShardState, store_problem};
+use super::render::state_label;
+use crate::output::{count, move_label, names, or_dash, table};
 
-/// Replicas that are all up, but have not agreed for this long, have a problem. They normally agree every few seconds.
-const AGREED_MS_MAX: u64 = 60_000;
-/// A larger difference between wall clocks is a problem for last-writer-wins. The measurement includes message delays.
-const CLOCK_SKEW_MS_MAX: u64 = 10_000;
-
-/// Returns the report of a listed replica, or `None` if its store did not answer or does not host it.
-pub fn replica_status<'a>(replies: &'a Replies, shard: ShardId, info: &ReplicaInfo) -> Option<&'a ReplicaStatus> {
-    let hosted = &replies.get(&info.store)?.as_ref().ok()?.eventual.replicas;
-    hosted.iter().find(|status| status.shard == shard && status.replica == info.id)
+/// The totals of one eventual pool. Each shard counts with its largest replica.
+#[derive(Serialize)]
+struct PoolSummary<'a> {
+    pool: u8,
+    keyspaces: Vec<&'a str>,
+    shards: usize,
+    objects: u64,
+    tombstones: u64,
+    /// The oldest agreement among the shards that have one.
+    agreed_ms: Option<u64>,
+    shards_not_agreed: usize,
+    clock_skew_ms: u64,
 }
 
-/// Returns the settings of the keyspaces in `pool`.
-fn settings(map: &ClusterMap, pool: u8) -> impl Iterator<Item = EventualSetting> {
-    map.keyspaces.iter().filter(move |keyspace| keyspace.pool == pool).filter_map(|keyspace| keyspace.eventual)
+fn largest(shard: &ShardHealth, field: fn(&ReplicaStatus) -> u64) -> u64 {
+    shard.reports().map(field).max().unwrap_or(0)
 }
 
-/// Assesses one shard of the eventual `pool`, and adds to `problems`.
-pub(super) fn assess_shard(
-    map: &ClusterMap,
-    shard: &ShardInfo,
-    pool: EventualPool,
-    replies: &Replies,
-    problems: &mut BTreeMap<Cause, Problem>,
-) -> ShardHealth {
-    let mut replicas: Vec<_> = shard.replicas.iter().map(|info| assess_replica(map, shard.id, info, replies)).collect();
-    let in_phase = |phase| replicas.iter().filter(move |replica| replica.phase() == Some(phase));
-    let serving = || in_phase(Phase::Established).filter(|r| matches!(r.problem, None | Some(Cause::DiskFull)));
-    // A leaving replica stops before its successor serves. Its copy is still intact.
-    let intact = in_phase(Phase::Established).chain(in_phase(Phase::Stopped)).filter(|r| r.problem.is_none()).count();
-    let read_quorum = settings(map, shard.id.pool()).map(|s| s.read_quorum.unwrap_or(pool.majority())).max();
-    let wanted = map.pool(shard.id.pool()).map_or(1, |pool| map.wanted_replicas(pool));
-    let is_sound = replicas.iter().all(|replica| replica.problem.is_none());
-    let (mut state, cause) = match serving().count() {
-        0 => (ShardState::Unavailable, Some(Cause::NoServingReplica)),
-        count if count < read_quorum.unwrap_or(1).into() => (ShardState::Unavailable, Some(Cause::NoReadQuorum)),
-        _ if serving().all(|replica| replica.problem.is_some()) => (ShardState::RefusingWrites, None),
-        _ if intact < wanted.into() => (ShardState::UnderReplicated, is_sound.then_some(Cause::TooFewReplicas)),
-        _ => (ShardState::Available, None),
-    };
-    if let Some(cause) = cause {
-        problems.entry(cause).or_default().shards.insert(shard.id);
-    }
-    let uses_clocks = settings(map, shard.id.pool()).any(|setting| setting.resolve == Resolve::Lww);
-    // A move or another replica's problem explains an old agreement.
-    let should_agree = is_sound && shard.state != topology::ShardState::Moving;
-    for replica in &mut replicas {
-        let (store, status) = (replica.store, replica.eventual.as_ref());
-        let skew_ms = status.map(|status| status.clock_skew_ms).filter(|&ms| uses_clocks && ms > CLOCK_SKEW_MS_MAX);
-        if should_agree && status.and_then(|status| status.agreed_ms).is_some_and(|ms| ms > AGREED_MS_MAX) {
-            (replica.problem, state) = (Some(Cause::OutOfSync), state.max(ShardState::UnderReplicated));
+fn pools<'a>(map: &'a ClusterMap, health: &Health) -> Vec<PoolSummary<'a>> {
+    let summarize = |pool: u8| {
+        let shards = || health.shards.iter().filter(|shard| shard.id.pool() == pool);
+        let sum = |field| shards().map(|shard| largest(shard, field)).fold(0, u64::saturating_add);
+        PoolSummary {
+            pool,
+            keyspaces: map.keyspaces_in(pool).map(|info| info.name.as_str()).collect(),
+            shards: shards().count(),
+            objects: sum(|status| status.objects),
+            tombstones: sum(|status| status.tombstones),
+            agreed_ms: shards().filter_map(ShardHealth::agreed_ms).max(),
+            shards_not_agreed: shards().filter(|shard| shard.agreed_ms().is_none()).count(),
+            clock_skew_ms: shards().map(|shard| largest(shard, |status| status.clock_skew_ms)).max().unwrap_or(0),
         }
-        replica.problem = replica.problem.or(skew_ms.map(|_| Cause::ClockSkew));
-        let Some(cause) = replica.problem else { continue };
-        let problem = problems.entry(cause).or_default();
-        let is_first_of_store = problem.stores.insert(store);
-        problem.shards.insert(shard.id);
-        problem.details.extend(match cause {
-            Cause::Damaged => {
-                status.and_then(|s| s.damage.as_ref()).map(|d| format!("{store}, shard {}: {d}", shard.id))
-            }
-            Cause::ClockSkew if is_first_of_store => {
-                skew_ms.map(|ms| format!("{store}: differs by {ms} ms from a peer"))
-            }
-            _ => None,
-        });
-    }
-    ShardHealth { id: shard.id, state, is_eventual: true, is_forming: false, leader: None, replicas }
+    };
+    map.pools.iter().filter(|pool| pool.eventual.is_some()).map(|pool| summarize(pool.id)).collect()
 }
 
-/// Finds the problem that the map or the replica's own store reveals.
-fn assess_replica(map: &ClusterMap, shard: ShardId, info: &ReplicaInfo, replies: &Replies) -> ReplicaHealth {
-    let status = replica_status(replies, shard, info);
-    let outage = if map.is_lost(info) { Some(Cause::Lost) } else { store_problem(map, info.store, replies) };
-    let problem = outage.or(match (status, info.role) {
-        (Some(status), _) if status.damage.is_some() => Some(Cause::Damaged),
-        (Some(status), ReplicaRole::Staying) if status.phase != Phase::Established => Some(Cause::Rebuilding),
-        (None, ReplicaRole::Staying) => Some(Cause::Missing),
-        _ => None,
+/// Returns the number of hints on all stores that have answered, and their size.
+fn hints(replies: &Replies) -> (u64, u64) {
+    let stores = replies.values().flatten().map(|status| &status.eventual);
+    stores.fold((0, 0), |(hints, bytes), s| (hints.saturating_add(s.hints), bytes.saturating_add(s.hint_bytes)))
+}
+
+fn ago(ms: u64) -> String {
+    match ms {
+        ..60_000 => format!("{:.1}s ago", ms as f64 / 1000.0),
+        _ => format!("{} ago", humantime::format_duration(Duration::from_secs(ms / 1000))),
+    }
+}
+
+/// Returns the lines of the summary: two per pool, and the hints. There are none without eventual pools.
+pub fn summary(map: &ClusterMap, health: &Health, replies: &Replies) -> Vec<String> {
+    let mut lines = Vec::new();
+    for pool in pools(map, health) {
+        let PoolSummary { pool: id, objects, tombstones, clock_skew_ms, .. } = pool;
+        let agreed = match (pool.agreed_ms.map(ago), count(pool.shards_not_agreed, "shard")) {
+            (None, _) => "not since a start or a move".to_owned(),
+            (Some(ago), _) if pool.shards_not_agreed == 0 => format!("at most {ago}"),
+            (Some(ago), shards) => format!("at most {ago}; in {shards}, not since a start or a move"),
+        };
+        let [objects, tombstones] = [(objects, "object"), (tombstones, "tombstone")].map(|(n, s)| count(n as usize, s));
+        let (keyspaces, shards) = (names(&pool.keyspaces), count(pool.shards, "shard"));
+        lines.push(format!("\n  eventual pool {id} ({keyspaces}): {shards}, {objects}, {tombstones}"));
+        lines.push(format!("    replicas last agreed: {agreed}; clock skew {clock_skew_ms} ms"));
+    }
+    if !lines.is_empty() {
+        let (hints, bytes) = hints(replies);
+        lines.push(format!("\n  pending hints: {hints} ({})", ByteSize(bytes)));
+    }
+    lines
+}
+
+/// Returns the `eventual` field of the JSON.
+pub fn json(map: &ClusterMap, health: &Health, replies: &Replies) -> Value {
+    let (hints, bytes) = hints(replies);
+    let undelivered = undelivered(replies).map(|(store, replica)| {
+        json!({"store": store.to_string(), "shard": replica.shard.to_string(), "objects": replica.objects})
     });
-    let (store, role) = (info.store, info.role);
-    ReplicaHealth { store, role, votes: false, lag_entries: None, eventual: status.cloned(), problem }
+    let undelivered = Value::from_iter(undelivered);
+    json!({"hints": hints, "hint_bytes": bytes, "pools": pools(map, health), "undelivered": undelivered})
 }
 
-impl ReplicaHealth {
-    fn phase(&self) -> Option<Phase> {
-        self.eventual.as_ref().map(|status| status.phase)
+/// Builds a table with one row per eventual replica.
+pub fn shards_table(health: &Health) -> Table {
+    let columns = "shard,state,store,move,phase,objects,tombstones,size,last agreed,problem";
+    let mut table = table(columns.split(','));
+    for shard in health.shards.iter().filter(|shard| shard.is_eventual) {
+        for replica in &shard.replicas {
+            let status = replica.eventual.as_ref();
+            table.add_row([
+                shard.id.to_string(),
+                state_label(shard.state).to_owned(),
+                replica.store.to_string(),
+                or_dash(move_label(replica.role)),
+                or_dash(json!(replica.phase()).as_str().map(|phase| phase.replace('_', " "))),
+                or_dash(status.map(|status| status.objects)),
+                or_dash(status.map(|status| status.tombstones)),
+                or_dash(status.map(|status| ByteSize(status.bytes))),
+                or_dash(status.map(|status| status.agreed_ms.map_or("not yet".to_owned(), ago))),
+                or_dash(replica.problem.map(|cause| cause.explain().label)),
+            ]);
+        }
     }
+    table
 }
-
-impl ShardHealth {
-    /// Returns the reports of the eventual replicas that have answered.
-    fn reports(&self) -> impl Iterator<Item = &ReplicaStatus> {
-        self.replicas.iter().filter_map(|replica| replica.eventual.as_ref())
-    }
-
-    /// Returns the age of the oldest write that an established replica may lack, or `None` if that is unknown.
-    pub fn agreed_ms(&self) -> Option<u64> {
-        let established = self.reports().filter(|status| status.phase == Phase::Established);
-        established.map(|status| status.agreed_ms).collect::<Option<Vec<u64>>>()?.into_iter().max()
-    }
-}
-
-#[cfg(test)]
-mod tests;

@@ -6,15 +6,14 @@ use std::fmt::Display;
 use bytesize::ByteSize;
 use comfy_table::Table;
 use ringkv::{ClusterMap, StoreId};
+use ringkv_admin::Replies;
+use ringkv_admin::health::{Cause, Health, ShardHealth, ShardState, Verdict, answers, notes, store_problem};
 use ringkv_wire::ring::topology;
+use ringkv_wire::store_status::StoreStatus;
 use serde_json::{Value, json};
 
-use super::cause::Cause;
-use super::health::{Health, ShardHealth, ShardState, Verdict, answers, store_problem};
-use super::notes::notes;
-use super::{Replies, StoreStatus, eventual, move_label};
-use crate::manage::node::replica_count;
-use crate::output::{names, or_dash as cell, table};
+use super::eventual;
+use crate::output::{move_label, names, or_dash as cell, table};
 
 /// The most error messages that the summary quotes for one cause.
 const DETAILS_MAX: usize = 3;
@@ -54,7 +53,7 @@ pub fn summary(map: &ClusterMap, health: &Health, replies: &Replies) -> String {
         let leader = meta.leader.map_or_else(|| "no leader".to_owned(), |leader| format!("leader {leader}"));
         lines.push(format!("\n  meta group: {state}, {leader}, replicas {stores}, map epoch {}", map.epoch));
     }
-    lines.extend(eventual::render::summary(map, health, replies));
+    lines.extend(eventual::summary(map, health, replies));
     for (cause, problem) in &health.problems {
         lines.push(format!("\n{}", cause.explain().description));
         let fields = [("stores", names(&problem.stores)), ("shards", names(&problem.shards))];
@@ -88,7 +87,7 @@ pub fn json(map: &ClusterMap, health: &Health, replies: &Replies) -> Value {
             "name": node.name,
             "map_state": node.state.to_string(),
             "answers": answers(node, replies),
-            "replicas": replica_count(map, node.id),
+            "replicas": map.replica_count(node.id),
         })
     });
     let moving = map.shards.iter().filter(|shard| shard.state == topology::ShardState::Moving);
@@ -99,12 +98,12 @@ pub fn json(map: &ClusterMap, health: &Health, replies: &Replies) -> Value {
         "notes": notes(map, replies),
         "epoch": map.epoch,
         "moving": strings(moving.map(|shard| shard.id)),
-        "splitting": strings(crate::manage::split::splitting(map)),
+        "splitting": strings(map.splitting_shards()),
         "paused": map.settings.paused,
         "nodes": Value::from_iter(nodes),
         "meta": health.meta.as_ref().map(shard_json),
         "shards": Value::from_iter(health.shards.iter().map(shard_json)),
-        "eventual": eventual::render::json(map, health, replies),
+        "eventual": eventual::json(map, health, replies),
         "stores": replies.values().flatten().collect::<Vec<_>>(),
     })
 }
@@ -182,7 +181,7 @@ pub fn shards_table(health: &Health, replies: &Replies) -> Table {
         let name = shard.id.to_string();
         for replica in &shard.replicas {
             let store = replies.get(&replica.store).and_then(|reply| reply.as_ref().ok());
-            let status = store.and_then(|store| store.shards.iter().find(|status| status.shard == name));
+            let status = store.and_then(|store| store.shard(shard.id));
             let mut row = vec![name.clone(), state_label(shard.state).to_owned(), replica.store.to_string()];
             row.extend([cell(move_label(replica.role)), cell(status.map(|status| &status.role))]);
             let numbers = status.map(|s| [s.term, s.compacted_index, s.applied, s.commit, s.last].map(Some));
@@ -195,10 +194,31 @@ pub fn shards_table(health: &Health, replies: &Replies) -> Table {
     table
 }
 
+/// Returns the storage engine's statistics, plus the derived read, write and space amplification.
+pub fn engine(status: &StoreStatus) -> BTreeMap<String, String> {
+    let numbers = &status.engine;
+    let ratio = |of: u64, by: u64| format!("{:.2}", of as f64 / by.max(1) as f64);
+    let number = |name: &str| numbers.get(name).copied().unwrap_or_default();
+    let written = number("flushed_bytes") + number("compacted_bytes");
+    let mut all: BTreeMap<String, String> = numbers.iter().map(|(name, n)| (name.clone(), n.to_string())).collect();
+    let derived = [
+        ("read amplification (sorted runs)", number("runs_max").to_string(), true),
+        (
+            "space amplification",
+            ratio(number("table_bytes"), number("last_level_bytes")),
+            number("last_level_bytes") > 0,
+        ),
+        ("write amplification", ratio(written, number("flushed_bytes")), number("flushed_bytes") > 0),
+    ];
+    all.extend(derived.into_iter().filter(|(_, _, known)| *known).map(|(name, value, _)| (name.to_owned(), value)));
+    all.insert("memory_budget_bytes".to_owned(), status.memory_budget_bytes.to_string());
+    all
+}
+
 /// Builds a table of the stores' counters.
 pub fn counters_table(replies: &Replies) -> Table {
-    let stringify = |(name, n): (String, u64)| (name, n.to_string());
-    metrics_table(replies, "counter", |status| status.counters().into_iter().map(stringify).collect())
+    let stringify = |(name, n): (&String, &u64)| (name.clone(), n.to_string());
+    metrics_table(replies, "counter", |status| status.counters.iter().map(stringify).collect())
 }
 
 /// Builds a table with one row per metric and one column per store.
@@ -208,7 +228,8 @@ pub fn metrics_table(
     metrics: impl Fn(&StoreStatus) -> BTreeMap<String, String>,
 ) -> Table {
     let stores: Vec<&StoreStatus> = replies.values().flatten().collect();
-    let mut table = table(std::iter::once(title).chain(stores.iter().map(|status| status.store.as_str())));
+    let mut table =
+        table(std::iter::once(title.to_owned()).chain(stores.iter().map(|status| status.store.to_string())));
     let columns: Vec<BTreeMap<String, String>> = stores.iter().map(|status| metrics(status)).collect();
     let names: BTreeSet<&String> = columns.iter().flat_map(BTreeMap::keys).collect();
     for name in names {
@@ -221,14 +242,28 @@ pub fn metrics_table(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::monitor::status::health::assess;
-    use crate::monitor::status::health::tests::Scene;
+    use crate::scene::Scene;
+
+    #[test]
+    fn output_describes_eventual_pools_hints_and_unlisted_replicas() {
+        let mut scene = Scene::eventual(3);
+        (scene.owner(0).is_listed, scene.owner(1).tombstones, scene.store(0).eventual.hints) = (false, 2, 5);
+        let health = scene.survey().health;
+        let text = summary(&scene.map, &health, &scene.replies);
+        for part in
+            ["pool 1 (cache)", "2 tombstones", "at most 0.9s ago", "pending hints: 5", "undelivered writes: s1.0@"]
+        {
+            assert!(text.contains(part), "{part}: {text}");
+        }
+        assert_eq!(eventual::json(&scene.map, &health, &scene.replies)["undelivered"][0]["shard"], "s1.0");
+        assert_eq!(eventual::shards_table(&health).row_count(), 3);
+    }
 
     #[test]
     fn output_names_the_shards_the_cause_and_the_remedy() {
         let mut scene = Scene::new(3, 3, 5);
         scene.kill(StoreId::new(2, 0));
-        let health = assess(&scene.map, &scene.replies);
+        let health = scene.survey().health;
         let text = summary(&scene.map, &health, &scene.replies);
         for part in ["FAILING", "stores  n2/0", "s1.15 and 16 more", "n2/0: timed out", "remedy  Start its node"] {
             assert!(text.contains(part), "{part}: {text}");

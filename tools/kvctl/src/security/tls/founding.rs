@@ -17,9 +17,8 @@ use ringkv_wire::address::Address;
 use ringkv_wire::msg::admin::InitOptions;
 use tokio::time::{Instant, sleep};
 
-use crate::ClusterArgs;
-use crate::admin::{DIAL_TIMEOUT, refused};
 use crate::manage::cluster::found_with;
+use crate::{ClusterArgs, refused};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -86,7 +85,7 @@ fn load(dir: &Path) -> anyhow::Result<Identity> {
 }
 
 fn node_dialer(identity: Identity) -> Dialer {
-    Dialer::new(DIAL_TIMEOUT).with_identity(tokio::sync::watch::channel(identity).1)
+    Dialer::new(ringkv_admin::Builder::DIAL_TIMEOUT).with_identity(tokio::sync::watch::channel(identity).1)
 }
 
 /// Waits until a node that runs in `data_dir` waits for a cluster. Returns its provisional certificate and its address.

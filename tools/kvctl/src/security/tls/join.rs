@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, anyhow, ensure};
 use futures_util::future::select_ok;
 use ringkv::Credential;
+use ringkv_admin::Admin;
 use ringkv_pki::{JOIN_TOKEN_FILE, JoinToken, write_private};
 use ringkv_process::errln;
 use ringkv_wire::access::{Grant, Right, Token};
@@ -18,9 +19,8 @@ use serde_json::{Value, json};
 
 use super::founding::await_waiting_node;
 use super::{connect, greet};
-use crate::admin::{Admin, refused};
 use crate::output::print_result;
-use crate::{ClusterArgs, EXIT_UNFINISHED};
+use crate::{ClusterArgs, EXIT_UNFINISHED, refused};
 
 /// The validity of the join token that `kvctl cluster init` prints.
 pub const FIRST_TTL: Duration = Duration::from_secs(3600);

@@ -6,13 +6,13 @@ use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use ringkv::Credential;
+use ringkv_admin::Admin;
 use ringkv_pki::{Trust, now_s};
 use ringkv_wire::access;
 use ringkv_wire::msg::admin::Command;
 use serde_json::json;
 
 use super::{connect, greet_all};
-use crate::admin::Admin;
 use crate::output::{names, print_result, progress_bar};
 use crate::{ClusterArgs, EXIT_UNFINISHED};
 
@@ -59,7 +59,7 @@ async fn replace(admin: &mut Admin, revision: &mut u64, trust: &Trust) -> anyhow
     let epoch =
         admin.apply(Command::ReplaceTrust(access::Trust { revision: *revision, bytes: trust.encode() })).await?;
     *revision += 1;
-    admin.refresh(epoch).await
+    Ok(admin.refresh(epoch).await?)
 }
 
 /// Waits until each node accepts `credential` and has the map of `admin`. Returns those that do not after `timeout`.

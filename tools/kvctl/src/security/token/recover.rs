@@ -15,7 +15,6 @@ use tokio::sync::watch;
 
 use super::{NewToken, create};
 use crate::ClusterArgs;
-use crate::admin::{DIAL_TIMEOUT, seed_addresses};
 
 /// The validity of the certificate that the command issues to itself. It never leaves the process.
 const CERTIFICATE_LIFETIME_S: u64 = 3600;
@@ -37,10 +36,11 @@ pub struct RecoverArgs {
 pub async fn run(recover: RecoverArgs, args: &ClusterArgs) -> anyhow::Result<()> {
     let map = recover.data_dir.as_deref().map(read_map).transpose()?;
     let (bundle, pins) = node_certificate(recover.tls_dir.as_deref(), map.as_ref())?;
-    let dialer = Dialer::new(DIAL_TIMEOUT).with_identity(watch::channel(bundle.load(now_s())?.identity).1);
+    let dialer = Dialer::new(ringkv_admin::Builder::DIAL_TIMEOUT)
+        .with_identity(watch::channel(bundle.load(now_s())?.identity).1);
     let seeds = match map.filter(|_| args.seeds.is_empty()) {
         Some(map) => map.nodes.into_iter().map(|node| node.address).collect(),
-        None => seed_addresses(args)?,
+        None => args.seed_addresses()?,
     };
     let name = recover.name.unwrap_or_else(|| format!("recovered-{:08x}", rand::random::<u32>()));
     let apply = async |command| match admin::call(&dialer, &seeds, unique_id(), command, args.meta_timeout()).await? {

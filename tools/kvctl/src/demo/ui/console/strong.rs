@@ -5,12 +5,12 @@ use std::time::Duration;
 use anyhow::ensure;
 use ringkv::StoreId;
 use ringkv_wire::msg::client::ReadBasis;
+use ringkv_wire::store_status::ShardStatus;
 use tokio::time::timeout;
 
 use super::{Console, Kind, Op, Source, State};
 use crate::demo::direct::{Call, Reply};
 use crate::monitor::dashboard::Text;
-use crate::monitor::status::{ShardStatus, StoreStatus};
 
 /// The time limit for the leader's report after a write.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
@@ -61,7 +61,7 @@ impl Console<'_> {
         let followers = self.shard_status(store).await.map(|status| status.followers).unwrap_or_default();
         for follower in self.target.shard.stores().filter(|&follower| follower != store) {
             let node = self.label(follower.node);
-            let matched = followers.iter().find(|status| status.store == follower.to_string()).map(|s| s.matched);
+            let matched = followers.iter().find(|status| status.store == follower).map(|s| s.matched);
             let (state, text) = match matched {
                 Some(matched) if matched >= index => {
                     (State::Ok, format!("{node} has acknowledged it: the leader reports its log at index {matched}."))
@@ -76,9 +76,9 @@ impl Console<'_> {
     }
 
     async fn shard_status(&self, store: StoreId) -> Option<ShardStatus> {
-        let (map, dialer) = (&self.survey.map, ringkv_net::Dialer::new(crate::admin::DIAL_TIMEOUT));
+        let (map, dialer) = (&self.survey.map, ringkv_net::Dialer::new(ringkv_admin::Builder::DIAL_TIMEOUT));
         let fetch = ringkv_net::admin::fetch_status(&dialer, map.client_address(store)?, map.cluster, store);
-        let status: StoreStatus = serde_json::from_str(&timeout(STATUS_TIMEOUT, fetch).await.ok()?.ok()?).ok()?;
-        status.shards.into_iter().find(|status| status.shard == self.target.shard.id.to_string())
+        let status = ringkv_admin::parse_status(&timeout(STATUS_TIMEOUT, fetch).await.ok()?.ok()?).ok()?;
+        status.shards.into_iter().find(|status| status.shard == self.target.shard.id)
     }
 }

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
 use ringkv::NodeId;
+use ringkv_admin::Survey;
 use ringkv_wire::msg::admin::{AdminReply, Command};
 use ringkv_wire::ring::topology::NodeState;
 use tokio::time::{Instant, sleep};
@@ -15,7 +16,6 @@ use crate::demo::direct::Target;
 use crate::demo::ui::Demo;
 use crate::demo::ui::actions::Action;
 use crate::demo::ui::console::{self, Op, Report, Request};
-use crate::monitor::status::Survey;
 
 /// The time for which a visitor can read a step before the next one starts.
 const READING_TIME: Duration = Duration::from_millis(1_400);
@@ -48,7 +48,7 @@ impl<'a> Runner<'a> {
 
     /// Returns the ID and the name of a node.
     pub fn label(&self, node: NodeId) -> String {
-        self.demo.survey().map.node(node).map_or(node.to_string(), crate::manage::node::label)
+        self.demo.survey().map.node(node).map_or(node.to_string(), ringkv_wire::ring::topology::NodeInfo::label)
     }
 
     /// Shows a step, and leaves time to read it.
@@ -144,7 +144,7 @@ impl<'a> Runner<'a> {
         loop {
             self.wait("a healthy cluster", |survey| self.is_whole(survey).then_some(())).await?;
             if let Ok(AdminReply::Plan(plan)) = self.demo.administer(Command::Plan(Vec::new())).await
-                && crate::manage::moves::is_at_rest(&plan)
+                && plan.is_at_rest()
             {
                 let is_current = |survey: &Survey| survey.map.epoch >= plan.epoch && self.is_whole(survey);
                 return self.wait("a healthy cluster", |survey| is_current(survey).then_some(())).await;

@@ -8,7 +8,6 @@ use super::runner::{Runner, has_values};
 use crate::demo::ui::actions::Action;
 use crate::demo::ui::console::Request;
 use crate::demo::ui::processes::NODES_MAX;
-use crate::manage::node::replica_count;
 
 /// Heals the cluster, runs the scenario `id`, and waits until the cluster is healthy again.
 pub async fn run(id: Id, run: &Runner<'_>) -> anyhow::Result<()> {
@@ -122,11 +121,11 @@ async fn join(run: &Runner<'_>) -> anyhow::Result<&'static str> {
     let label = run.label(new);
     let text = format!("{label} has joined. The cluster moves replicas to it, while the shards keep serving.");
     run.show(text, Some("kvctl moves --watch".to_owned()), None).await;
-    run.wait("the first move", |survey| (replica_count(&survey.map, new) > 0).then_some(())).await?;
+    run.wait("the first move", |survey| (survey.map.replica_count(new) > 0).then_some(())).await?;
     run.settle().await?;
     let map = &run.demo.survey().map;
     let all: usize = map.shards.iter().map(|shard| shard.replicas.len()).sum();
-    let text = format!("{label} now has {} of the cluster's {all} replicas.", replica_count(map, new));
+    let text = format!("{label} now has {} of the cluster's {all} replicas.", map.replica_count(new));
     run.show(text, Some("kvctl node list".to_owned()), None).await;
     run.expect("The value is still there.", run.get(), &["paid"]).await?;
     Ok("The new node stays until you drain it.")

@@ -3,14 +3,13 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use ringkv::{NodeId, ShardId};
+use ringkv_admin::Survey;
+use ringkv_admin::health::answers;
 use ringkv_wire::ring::topology::{NodeInfo, NodeState};
 
-use crate::manage::node::replica_count;
 use crate::monitor::dashboard::snapshot::EventKind::{Cluster, NodeDown, NodeJoined, NodeLeft, NodeUp};
 use crate::monitor::dashboard::snapshot::Severity::{Error, Info, Warning};
 use crate::monitor::dashboard::snapshot::{Event, EventKind, Severity};
-use crate::monitor::status::Survey;
-use crate::monitor::status::health::answers;
 
 const EVENTS_MAX: usize = 200;
 /// The most shards that the text of an event names. It counts them if there are more.
@@ -87,7 +86,7 @@ impl NodeTracker {
             });
             let has_restarted = self.restarted.contains(&id);
             match (was_up, is_up) {
-                (Some(true), false) if node.state == NodeState::Draining && replica_count(&survey.map, id) == 0 => {
+                (Some(true), false) if node.state == NodeState::Draining && survey.map.replica_count(id) == 0 => {
                     add((NodeDown, Info), "has stopped after its drain.");
                 }
                 (Some(true), false) => add((NodeDown, Error), &format!("is down ({}).", silence(node, survey))),
@@ -114,6 +113,7 @@ impl NodeTracker {
 }
 
 /// Returns the reason why a node that is down does not answer.
-fn silence<'a>(node: &NodeInfo, survey: &'a Survey) -> &'a str {
-    node.store_ids().find_map(|store| survey.replies.get(&store)?.as_ref().err()).map_or("no reply", String::as_str)
+fn silence(node: &NodeInfo, survey: &Survey) -> String {
+    let error = node.store_ids().find_map(|store| survey.replies.get(&store)?.as_ref().err());
+    error.map_or("no reply".to_owned(), ToString::to_string)
 }

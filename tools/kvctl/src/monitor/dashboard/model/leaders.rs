@@ -3,12 +3,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use ringkv::{NodeId, ShardId, StoreId};
+use ringkv_admin::Survey;
+use ringkv_admin::health::{FORMING_MS_MAX, ShardHealth};
 use ringkv_wire::ring::topology::ReplicaInfo;
+use ringkv_wire::store_status::ShardStatus;
 
 use super::events::{EventLog, describe_shards};
 use crate::monitor::dashboard::snapshot::{EventKind, Severity};
-use crate::monitor::status::health::{FORMING_MS_MAX, ShardHealth};
-use crate::monitor::status::{ShardStatus, Survey};
 
 /// A shard is leaderless only after this time. Reports from both sides of a leadership transfer show no leader either.
 const CONFIRM_MS: u64 = 400;
@@ -38,16 +39,16 @@ impl Tracked {
 }
 
 /// Returns the report of a Raft replica.
-pub fn replica_status<'a>(survey: &'a Survey, shard: &str, replica: &ReplicaInfo) -> Option<&'a ShardStatus> {
-    let hosted = &survey.replies.get(&replica.store)?.as_ref().ok()?.shards;
-    hosted.iter().find(|status| status.replica == replica.id.0 && status.shard == shard)
+pub fn replica_status<'a>(survey: &'a Survey, shard: ShardId, replica: &ReplicaInfo) -> Option<&'a ShardStatus> {
+    let hosted = &survey.status(replica.store)?.shards;
+    hosted.iter().find(|status| status.replica == replica.id && status.shard == shard)
 }
 
 /// Returns the leader's node and term. A leader's report is outdated once any replica knows of a later leader.
 fn current_leader(survey: &Survey, shard: &ShardHealth) -> Option<(NodeId, u64)> {
-    let (leader, name, replicas) = (shard.leader?, shard.id.to_string(), &survey.map.shard(shard.id)?.replicas);
+    let (leader, replicas) = (shard.leader?, &survey.map.shard(shard.id)?.replicas);
     let reports =
-        || replicas.iter().filter_map(|replica| Some((replica.store, replica_status(survey, &name, replica)?)));
+        || replicas.iter().filter_map(|replica| Some((replica.store, replica_status(survey, shard.id, replica)?)));
     let term = reports().find(|(store, _)| *store == leader)?.1.term;
     reports().all(|(_, status)| status.term <= term || status.leader.is_none()).then_some((leader.node, term))
 }

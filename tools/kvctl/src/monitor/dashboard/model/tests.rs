@@ -4,14 +4,14 @@ use ringkv::ShardId;
 use ringkv_wire::ids::{ClusterId, KeyspaceId};
 use ringkv_wire::ring::hash::Routing;
 use ringkv_wire::ring::topology::{KeyspaceInfo, NodeState, ReplicaRole};
+use ringkv_wire::store_status::{FollowerStatus, HotKey, ReplicaLoad, Role, StoreStatus, named_counters};
 use serde_json::{Value, json};
 
 use super::*;
 use crate::monitor::dashboard::snapshot::EventKind::*;
 use crate::monitor::dashboard::snapshot::Health::{Degraded, Healthy, Unavailable};
 use crate::monitor::dashboard::snapshot::{Health, Totals};
-use crate::monitor::status::health::tests::Scene;
-use crate::monitor::status::{FollowerStatus, StoreStatus};
+use crate::scene::Scene;
 
 const START_MS: u64 = 1_700_000_000_000;
 
@@ -53,13 +53,12 @@ impl Harness {
         let stores: Vec<StoreId> = self.scene.map.shard(shard).unwrap().stores().collect();
         for id in stores.iter().filter(|id| !unaware.contains(id)) {
             let Some(Ok(store)) = self.scene.replies.get_mut(id) else { continue };
-            let Some(replica) = store.shards.iter_mut().find(|s| s.shard == shard.to_string()) else { continue };
+            let Some(replica) = store.shards.iter_mut().find(|s| s.shard == shard) else { continue };
             let matched = replica.commit;
-            let view =
-                |id: &StoreId| FollowerStatus { store: id.to_string(), matched, silent_ms: 0, needs_snapshot: false };
+            let view = |id: &StoreId| FollowerStatus { store: *id, matched, silent_ms: 0, needs_snapshot: false };
             replica.followers = stores.iter().filter(|other| *id == winner && *other != id).map(view).collect();
-            replica.role = if *id == winner { "leader" } else { "follower" }.to_owned();
-            (replica.term, replica.leader) = (replica.term + 1, Some(winner.to_string()));
+            replica.role = if *id == winner { Role::Leader } else { Role::Follower };
+            (replica.term, replica.leader) = (replica.term + 1, Some(winner));
         }
     }
 
@@ -76,10 +75,6 @@ impl Harness {
     fn last_text(&self) -> &str {
         &self.last.snapshot.events.last().unwrap().text
     }
-}
-
-fn set(store: &mut StoreStatus, fields: Value) {
-    store.more.extend(fields.as_object().unwrap().clone());
 }
 
 fn keyspace(id: u32, name: &str, pool: u8) -> KeyspaceInfo {
@@ -126,7 +121,7 @@ fn the_stale_report_of_an_old_leader_does_not_hide_the_new_one() {
     // The isolated old leader answers again, and still claims to lead.
     h.unasked.clear();
     assert_eq!((h.step(250), h.shard().0), (vec![], h.node(1)));
-    h.scene.replies.extend([new, other].map(|store| (store, Err("gone".to_owned()))));
+    h.scene.replies.extend([new, other].map(|store| (store, Err(NoStatus::NoAnswer("gone".to_owned())))));
     assert_eq!((h.step(250), h.shard().0), (vec![NodeDown, NodeDown], None));
 }
 
@@ -163,15 +158,18 @@ fn another_cluster_is_adopted_only_while_the_old_one_is_unreachable() {
 
 #[test]
 fn totals_and_rates_survive_pauses_and_restarts() {
-    let (mut h, _, [.., store]) = one_shard();
+    let (mut h, shard, [.., store]) = one_shard();
     let report = |h: &mut Harness, ms, uptime_ms: u64, reads: u64| {
-        let load = json!([{"shard": "s1.0", "reads": reads, "keys": 7}]);
-        let counters = json!({"reads": reads, "eventual_writes": reads / 10, "elections_won": 1});
-        set(h.scene.store(2), json!({"uptime_ms": uptime_ms, "counters": counters, "load": load}));
+        // The other stores keep running.
+        (0..2).for_each(|at| h.scene.store(at).uptime_ms += ms);
+        let status = h.scene.store(2);
+        status.uptime_ms = uptime_ms;
+        status.load = vec![ReplicaLoad { shard, reads, writes: 0, keys: 7 }];
+        status.counters = named_counters([("reads", reads), ("eventual_writes", reads / 10), ("elections_won", 1)]);
         (h.step(ms), h.last.snapshot.totals.reads, h.last.snapshot.shards[0].rates.reads_per_s)
     };
     let fall_silent = |h: &mut Harness| {
-        let status = h.scene.replies.insert(store, Err("gone".to_owned())).unwrap();
+        let status = h.scene.replies.insert(store, Err(NoStatus::NoAnswer("gone".to_owned()))).unwrap();
         assert_eq!((h.step(1000), h.last.snapshot.shards[0].rates.reads_per_s), (vec![NodeDown], 0.0));
         h.scene.replies.insert(store, status);
     };
@@ -194,9 +192,11 @@ fn totals_and_rates_survive_pauses_and_restarts() {
 fn the_series_has_the_percentiles_of_each_second_over_all_stores() {
     let (mut h, ..) = one_shard();
     let mut report = |ms, counts: [[u64; 3]; 2]| {
-        for (at, operation) in ["read", "eventual_read"].into_iter().enumerate() {
-            let latency = json!({"bounds_us": [100, 200], operation: {"counts": counts[at]}});
-            set(h.scene.store(at), json!({"counters": {"reads": counts[at].iter().sum::<u64>()}, "latency": latency}));
+        for (at, counts) in counts.into_iter().enumerate() {
+            let StoreStatus { latency, counters, .. } = h.scene.store(at);
+            latency.bounds_us = vec![100, 200];
+            [&mut latency.read, &mut latency.eventual_read][at].counts = counts.to_vec();
+            *counters = named_counters([("reads", counts.iter().sum())]);
         }
         h.step(ms);
         h.last.snapshot.series.iter().map(|p| (p.rates.reads_per_s, p.read_p50_us, p.read_p99_us)).collect::<Vec<_>>()
@@ -241,11 +241,15 @@ fn moves_and_membership_changes_have_events() {
 fn hot_keys_are_merged_and_odd_reports_are_harmless() {
     let mut scene = Scene::new(3, 3, 0);
     scene.map.keyspaces.push(keyspace(1, "default", 1));
-    let key = |keyspace, hex, rate| json!({"keyspace": keyspace, "shard": "s1.0", "key_hex": hex, "key_bytes": 2, "reads_per_s": rate});
-    set(scene.store(0), json!({"hot_keys": [key(1, "6162", 3), key(1, "ff00", 2), key(9, "€z", 9)]}));
-    set(scene.store(1), json!({"hot_keys": [key(1, "ff00", 2)], "counters": {"reads": u64::MAX}}));
-    let latency = json!({"bounds_us": [9, 9, 0, u64::MAX], "read": {"counts": [1, u64::MAX, 3, 4, 5, 6]}});
-    set(scene.store(2), json!({"hot_keys": 1, "load": [null], "latency": latency, "counters": {"reads": u64::MAX}}));
+    let key = |keyspace, hex: &str, reads_per_s| {
+        let (keyspace, shard) = (KeyspaceId(keyspace), ShardId::new(1, 0));
+        HotKey { keyspace, shard, key_hex: hex.to_owned(), key_bytes: 2, reads_per_s, writes_per_s: 0.0 }
+    };
+    scene.store(0).hot_keys = vec![key(1, "6162", 3.0), key(1, "ff00", 2.0), key(9, "€z", 9.0)];
+    scene.store(1).hot_keys = vec![key(1, "ff00", 2.0)];
+    (1..3).for_each(|at| scene.store(at).counters = named_counters([("reads", u64::MAX)]));
+    scene.store(2).latency.bounds_us = vec![9, 9, 0, u64::MAX];
+    scene.store(2).latency.read.counts = vec![1, u64::MAX, 3, 4, 5, 6];
     let h = Harness::new(scene);
     let keys = h.last.snapshot.hot_keys.iter().map(|hot| (&*hot.key.text, hot.rates.reads_per_s));
     assert_eq!(keys.collect::<Vec<_>>(), [(r"\xff\x00", 4.0), ("ab", 3.0)]);

@@ -2,9 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use ringkv::StoreId;
+use ringkv::{ShardId, StoreId};
+use ringkv_wire::store_status::ReplicaLoad;
 
-use super::report::{Load, Measured};
+use super::report::Measured;
 use super::series::{Histogram, Requests, Series};
 use crate::monitor::dashboard::snapshot::{Point, Rates, Totals};
 
@@ -30,7 +31,7 @@ pub struct StoreTraffic {
     /// The report at the start of the next rate's window, and its time.
     window: (Measured, u64),
     pub rates: Rates,
-    pub shard_rates: BTreeMap<String, Rates>,
+    pub shard_rates: BTreeMap<ShardId, Rates>,
 }
 
 impl Traffic {
@@ -41,7 +42,7 @@ impl Traffic {
         let store = self.stores.entry(id).or_default();
         let has_restarted = !is_first && store.has_restarted(now_ms, &new);
         if has_restarted {
-            let opened_ms = now_ms.saturating_sub(new.uptime_ms.unwrap_or(u64::MAX)).max(store.last_ms);
+            let opened_ms = now_ms.saturating_sub(new.uptime_ms).max(store.last_ms);
             let window = (Measured::default(), opened_ms);
             *store = StoreTraffic { last_ms: opened_ms, window, ..StoreTraffic::default() };
         }
@@ -102,10 +103,7 @@ impl StoreTraffic {
         // After a long gap, the new process may have run for longer than the old one had, and counted more. It has then
         // still run for less than the gap. The margin allows for a report that was delayed on its way.
         let gap_ms = now_ms.saturating_sub(self.last_ms).saturating_sub(DELAY_MS_MAX);
-        let is_younger = |(new_ms, old_ms): (u64, u64)| new_ms < old_ms.max(gap_ms);
-        new.reads < self.last.reads
-            || new.writes < self.last.writes
-            || new.uptime_ms.zip(self.last.uptime_ms).is_some_and(is_younger)
+        new.reads < self.last.reads || new.writes < self.last.writes || new.uptime_ms < self.last.uptime_ms.max(gap_ms)
     }
 
     fn update_rates(&mut self) {
@@ -116,9 +114,9 @@ impl StoreTraffic {
         }
         let rate = |old: u64, new: u64| new.saturating_sub(old) as f64 * 1000.0 / elapsed_ms as f64;
         self.rates = Rates { reads_per_s: rate(old.reads, new.reads), writes_per_s: rate(old.writes, new.writes) };
-        let shard_rates = |(shard, new): (&String, &Load)| {
+        let shard_rates = |(shard, new): (&ShardId, &ReplicaLoad)| {
             let (reads, writes) = old.load.get(shard).map_or((0, 0), |old| (old.reads, old.writes));
-            (shard.clone(), Rates { reads_per_s: rate(reads, new.reads), writes_per_s: rate(writes, new.writes) })
+            (*shard, Rates { reads_per_s: rate(reads, new.reads), writes_per_s: rate(writes, new.writes) })
         };
         self.shard_rates = new.load.iter().map(shard_rates).collect();
         self.window = (new.clone(), self.last_ms);

@@ -3,19 +3,19 @@
 use std::collections::BTreeMap;
 
 use ringkv::{ClusterMap, NodeId, ShardId};
+use ringkv_admin::Survey;
+use ringkv_admin::health::{ReplicaHealth, ShardHealth, ShardState, answers, notes, store_problem};
 use ringkv_wire::ring::topology::{META_POOL, NodeInfo, PoolInfo, ReplicaInfo, ShardInfo};
+use ringkv_wire::store_status::{self, Role, ShardStatus, StoreStatus};
 
 use super::leaders::{LeaderTracker, replica_status};
+use super::moves;
 use super::traffic::Traffic;
-use super::{moves, report};
 use crate::monitor::dashboard::Text;
 use crate::monitor::dashboard::snapshot::{
-    Cluster, Health, HotKey, Keyspace, Node, Pool, Replica, Shard, Snapshot, Totals,
+    Cluster, Health, HotKey, Keyspace, Node, Pool, Rates, Replica, Shard, Snapshot, Totals,
 };
-use crate::monitor::status::health::{ReplicaHealth, ShardHealth, ShardState, answers, store_problem};
-use crate::monitor::status::notes::notes;
-use crate::monitor::status::{ShardStatus, StoreStatus, Survey, move_label};
-use crate::output::names;
+use crate::output::move_label;
 
 const HOT_KEYS_MAX: usize = 16;
 /// The number of positions on the ring.
@@ -69,7 +69,7 @@ impl View<'_> {
         let Survey { map, replies, health } = self.survey;
         let problems = health.problems.iter().map(|(cause, problem)| {
             let words = cause.explain();
-            let affected = if problem.stores.is_empty() { names(&problem.shards) } else { names(&problem.stores) };
+            let affected = problem.places();
             format!("{} ({affected}). {}", words.description.trim_end_matches('.'), words.remedy)
         });
         problems.chain(notes(map, replies).into_iter().map(|note| format!("Note: {note}"))).collect()
@@ -84,7 +84,7 @@ impl View<'_> {
                 let label = store_problem(map, store, replies)?.explain().label;
                 Some(format!("store {store}: {}", status.failed.as_deref().unwrap_or(label)))
             }
-            Err(cause) => Some(cause.clone()),
+            Err(cause) => Some(cause.to_string()),
         });
         let bytes = |status: &StoreStatus| {
             let eventual = status.eventual.replicas.iter().map(|replica| replica.bytes);
@@ -93,7 +93,7 @@ impl View<'_> {
         Node {
             id: info.id.to_string(),
             name: info.name.clone(),
-            address: info.client_address.as_ref().unwrap_or(&info.address).to_string(),
+            address: info.address_for_clients().to_string(),
             rack: info.rack.clone(),
             state: info.state.to_string(),
             is_up: answers(info, replies),
@@ -109,10 +109,10 @@ impl View<'_> {
     }
 
     fn shard(&self, assessed: &ShardHealth, sizes: &mut Sizes) -> Option<Shard> {
-        let (map, id) = (&self.survey.map, assessed.id.to_string());
+        let (map, id) = (&self.survey.map, assessed.id);
         let info = map.shard(assessed.id)?;
         let leader = self.leader(assessed);
-        let describe = |(info, health): (&ReplicaInfo, _)| replica(health, replica_status(self.survey, &id, info));
+        let describe = |(info, health): (&ReplicaInfo, _)| replica(health, replica_status(self.survey, id, info));
         let replicas: Vec<Replica> = info.replicas.iter().zip(&assessed.replicas).map(describe).collect();
         let health = match assessed.state {
             ShardState::Available if assessed.is_forming && self.leaders.is_in_doubt(self.now_ms, info.id) => {
@@ -125,7 +125,7 @@ impl View<'_> {
             ShardState::RefusingWrites | ShardState::Unavailable => Health::Unavailable,
         };
         let size = sizes.entry(info.id).or_default();
-        *size = self.size(info, assessed, &id).unwrap_or(*size);
+        *size = self.size(info, assessed).unwrap_or(*size);
         Some(Shard {
             pool: info.id.pool(),
             start: f64::from(info.start.0) / RING_SIZE,
@@ -137,35 +137,38 @@ impl View<'_> {
             bytes: size.1,
             rates: info.stores().filter_map(|store| self.traffic.store(store)?.shard_rates.get(&id).copied()).sum(),
             replicas,
-            id,
+            id: id.to_string(),
         })
     }
 
     /// Returns the keys and bytes of a shard, unless none of its replicas has answered.
-    fn size(&self, info: &ShardInfo, assessed: &ShardHealth, name: &str) -> Option<(u64, u64)> {
-        let raft = info.replicas.iter().filter_map(|info| Some(replica_status(self.survey, name, info)?.table_bytes));
+    fn size(&self, info: &ShardInfo, assessed: &ShardHealth) -> Option<(u64, u64)> {
+        let raft =
+            info.replicas.iter().filter_map(|info| Some(replica_status(self.survey, assessed.id, info)?.table_bytes));
         let bytes = raft.chain(assessed.replicas.iter().filter_map(|r| Some(r.eventual.as_ref()?.bytes))).max()?;
-        let keys = |store| Some(self.traffic.store(store)?.last.load.get(name)?.keys);
+        let keys = |store| Some(self.traffic.store(store)?.last.load.get(&info.id)?.keys);
         Some((assessed.leader.and_then(keys).or_else(|| info.stores().filter_map(keys).max()).unwrap_or(0), bytes))
     }
 
     /// Merges the stores' lists, because several replicas may serve one key.
     fn hot_keys(&self) -> Vec<HotKey> {
-        let mut by_key: BTreeMap<_, Vec<&report::HotKey>> = BTreeMap::new();
+        let mut by_key: BTreeMap<_, Vec<&store_status::HotKey>> = BTreeMap::new();
         for key in self.traffic.stores().flat_map(|store| &store.last.hot_keys) {
             by_key.entry((key.keyspace, &key.shard, &key.key_hex, key.key_bytes)).or_default().push(key);
         }
-        let load =
-            |reports: &[&report::HotKey]| reports.iter().map(|k| k.rates.reads_per_s + k.rates.writes_per_s).sum();
+        let load = |reports: &[&store_status::HotKey]| reports.iter().map(|k| k.reads_per_s + k.writes_per_s).sum();
         let mut ranked: Vec<(f64, _)> = by_key.into_values().map(|reports| (load(&reports), reports)).collect();
         ranked.sort_by(|a, b| b.0.total_cmp(&a.0));
-        let describe = |(_, reports): (f64, Vec<&report::HotKey>)| {
+        let describe = |(_, reports): (f64, Vec<&store_status::HotKey>)| {
             let key = reports.first()?;
             Some(HotKey {
-                keyspace: self.survey.map.keyspaces.iter().find(|info| info.id.0 == key.keyspace)?.name.clone(),
+                keyspace: self.survey.map.keyspaces.iter().find(|info| info.id == key.keyspace)?.name.clone(),
                 key: Text::from_prefix(&key.prefix(), key.key_bytes),
-                shard: key.shard.clone(),
-                rates: reports.iter().map(|key| key.rates).sum(),
+                shard: key.shard.to_string(),
+                rates: reports
+                    .iter()
+                    .map(|key| Rates { reads_per_s: key.reads_per_s, writes_per_s: key.writes_per_s })
+                    .sum(),
             })
         };
         ranked.into_iter().filter_map(describe).take(HOT_KEYS_MAX).collect()
@@ -175,9 +178,9 @@ impl View<'_> {
 fn replica(health: &ReplicaHealth, status: Option<&ShardStatus>) -> Replica {
     let store = health.store.to_string();
     let role = match status {
-        Some(status) if status.role == "leader" => "leader",
-        Some(status) if status.role.ends_with("candidate") => "candidate",
-        Some(status) if status.voters.is_empty() || status.learners.contains(&store) => "learner",
+        Some(status) if status.role == Role::Leader => "leader",
+        Some(status) if matches!(status.role, Role::PreCandidate | Role::Candidate) => "candidate",
+        Some(status) if status.voters.is_empty() || status.learners.contains(&health.store) => "learner",
         Some(_) => "follower",
         None if health.eventual.is_some() => "owner",
         None => "unknown",
@@ -199,7 +202,7 @@ fn pool(map: &ClusterMap, info: &PoolInfo) -> Pool {
         (_, Some(_)) => "eventual",
         (_, None) => "strong",
     };
-    let keyspaces = map.keyspaces.iter().filter(|keyspace| keyspace.pool == info.id).map(|keyspace| Keyspace {
+    let keyspaces = map.keyspaces_in(info.id).map(|keyspace| Keyspace {
         name: keyspace.name.clone(),
         resolve: keyspace.eventual.map(|setting| setting.resolve.to_string()),
     });

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use ringkv::StoreId;
+use ringkv_admin::{NoStatus, parse_status};
 use ringkv_net::Dialer;
 use ringkv_net::admin::{AdminError, StatusConnection};
 use ringkv_wire::address::Address;
@@ -12,9 +13,7 @@ use tokio::sync::{Notify, mpsc};
 use tokio::task::AbortHandle;
 use tokio::time::Instant;
 
-use crate::admin::cause;
 use crate::monitor::dashboard::model::Report;
-use crate::monitor::status::StoreStatus;
 
 /// A store and its address.
 #[derive(Clone, PartialEq, Eq)]
@@ -27,7 +26,7 @@ pub struct Target {
 /// A report, or the reason why there is none.
 pub struct Reply {
     pub target: Target,
-    pub report: Result<Report, String>,
+    pub report: Result<Report, NoStatus>,
 }
 
 /// The poller's handle of one store's task. Dropping it ends the task.
@@ -80,10 +79,10 @@ async fn run(target: Target, dialer: Dialer, limit: Duration, asked: Arc<Notify>
             }
         };
         let reused = connection.take().filter(|_| was_asked);
-        let report = fetch(&target, &dialer, reused, Instant::now() + limit).await.map_err(cause);
-        let report = report.and_then(|(json, open)| {
+        let report = fetch(&target, &dialer, reused, Instant::now() + limit).await;
+        let report = report.map_err(|error| NoStatus::NoAnswer(error.into_cause())).and_then(|(json, open)| {
             connection = Some(open);
-            StoreStatus::parse(&json).map(Report::new)
+            parse_status(&json).map(Report::new)
         });
         if replies.send(Reply { target: target.clone(), report }).await.is_err() {
             return;

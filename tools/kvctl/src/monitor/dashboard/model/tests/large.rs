@@ -5,6 +5,7 @@ use ringkv_wire::eventual::status::ReplicaStatus;
 use ringkv_wire::eventual::{EventualPool, EventualSetting, Resolve};
 use ringkv_wire::ids::ReplicaId;
 use ringkv_wire::ring::topology::{self, NodeInfo, PoolInfo, ReplicaInfo};
+use ringkv_wire::store_status::{GossipMember, GossipState};
 
 use super::*;
 
@@ -26,14 +27,14 @@ fn scene() -> Scene {
     let mut scene = Scene::with_map(ClusterMap::from_members(ClusterId([0x5a; 16]), &nodes, &keyspaces, &pools));
     for (&id, reply) in &mut scene.replies {
         let store = reply.as_mut().unwrap();
-        store.shards.retain(|replica| !replica.shard.starts_with("s2."));
+        store.shards.retain(|replica| replica.shard.pool() != 2);
         store.shards.iter_mut().for_each(|replica| replica.table_bytes = (900 + weight(&replica.shard) % 200) << 20);
         let owned = scene.map.shards_on(id).filter(|shard| shard.id.pool() == 2).map(|shard| ReplicaStatus {
             shard: shard.id,
             replica: ReplicaId(1),
             is_listed: true,
             bytes: 200 << 20,
-            agreed_ms: Some(weight(&shard.id.to_string()) * 4),
+            agreed_ms: Some(weight(&shard.id) * 4),
             ..ReplicaStatus::default()
         });
         store.eventual.replicas = owned.collect();
@@ -42,8 +43,8 @@ fn scene() -> Scene {
 }
 
 /// Returns a shard's share of the load. A few shards are hot.
-fn weight(shard: &str) -> u64 {
-    let hash = shard.bytes().fold(7u64, |hash, byte| (hash * 131 + u64::from(byte)) % 100_003);
+fn weight(shard: &ShardId) -> u64 {
+    let hash = shard.to_string().bytes().fold(7u64, |hash, byte| (hash * 131 + u64::from(byte)) % 100_003);
     if hash % 97 == 0 { 900 } else { 100 + hash % 150 }
 }
 
@@ -52,34 +53,32 @@ fn measure(h: &mut Harness, work: u64, slow: u64, has_gossip: bool) {
     let uptime_ms = 3_600_000 + h.now_ms - START_MS;
     let down: Vec<u32> = h.scene.replies.iter().filter(|(_, reply)| reply.is_err()).map(|(id, _)| id.node.0).collect();
     for (id, store) in h.scene.replies.iter_mut().filter_map(|(id, reply)| Some((id, reply.as_mut().ok()?))) {
-        let eventual = store.eventual.replicas.iter().map(|replica| replica.shard.to_string());
-        let shards: Vec<String> = store.shards.iter().map(|replica| replica.shard.clone()).chain(eventual).collect();
-        let reads = |shard: &String| weight(shard) * work / 100;
-        let load =
-            shards.iter().map(|s| json!({"shard": s, "reads": reads(s), "writes": reads(s) / 4, "keys": 2_000_000}));
+        let eventual = store.eventual.replicas.iter().map(|replica| replica.shard);
+        let shards: Vec<ShardId> = store.shards.iter().map(|replica| replica.shard).chain(eventual).collect();
+        let reads = |shard: &ShardId| weight(shard) * work / 100;
+        let load = |s: &ShardId| ReplicaLoad { shard: *s, reads: reads(s), writes: reads(s) / 4, keys: 2_000_000 };
+        store.load = shards.iter().map(load).collect();
         let all: u64 = shards.iter().map(reads).sum();
-        let latency = json!({
-            "bounds_us": BOUNDS_US,
-            "read": {"counts": [work * 30, work * 55, work * 14, work, slow, 0, 0, 0, 0]},
-            "write": {"counts": [0, 0, 0, work * 20, work * 65, work * 14, work, slow * 3, 0]},
-        });
-        let hot = shards.iter().filter(|shard| weight(shard) == 900).map(|shard| {
-            let (key, keyspace) = (format!("user:{}", &shard[3..]), if shard.starts_with("s2") { 2 } else { 1 });
-            let hex: String = key.bytes().map(|byte| format!("{byte:02x}")).collect();
-            json!({"keyspace": keyspace, "shard": shard, "key_hex": hex, "key_bytes": key.len(),
-                   "reads_per_s": 300 + id.node.0 * 3, "writes_per_s": id.node.0})
+        store.counters = named_counters([("reads", all), ("writes", all / 4), ("elections_won", 3)]);
+        store.latency.bounds_us = BOUNDS_US.to_vec();
+        store.latency.read.counts = vec![work * 30, work * 55, work * 14, work, slow, 0, 0, 0, 0];
+        store.latency.write.counts = vec![0, 0, 0, work * 20, work * 65, work * 14, work, slow * 3, 0];
+        let hot = shards.iter().filter(|shard| weight(shard) == 900).map(|&shard| {
+            let (key, keyspace) = (format!("user:{}", shard.range_index()), KeyspaceId(shard.pool().max(1).into()));
+            let key_hex = key.bytes().map(|byte| format!("{byte:02x}")).collect();
+            let (reads_per_s, writes_per_s) = ((300 + id.node.0 * 3).into(), id.node.0.into());
+            HotKey { keyspace, shard, key_hex, key_bytes: key.len(), reads_per_s, writes_per_s }
         });
         let seen = (1..=100).filter(|_| has_gossip && id.store == 0).map(|node| {
             let is_down = down.contains(&node);
             let phi = if is_down { 100.0 } else { f64::from(node % 9) / 10.0 };
             let phi = (1..=3).contains(&((node + 100 - id.node.0) % 100)).then_some(phi);
-            json!({"node": node, "state": if is_down { "down" } else { "alive" }, "phi": phi})
+            let state = if is_down { GossipState::Down } else { GossipState::Alive };
+            let address = h.scene.map.nodes[node as usize - 1].address.clone();
+            GossipMember { node: NodeId(node), address, state, phi, boot: 1, failed_stores: Vec::new() }
         });
-        let fields = json!({
-            "uptime_ms": uptime_ms, "counters": {"reads": all, "writes": all / 4, "elections_won": 3}, "latency": latency,
-            "load": Value::from_iter(load), "hot_keys": Value::from_iter(hot), "gossip": {"nodes": Value::from_iter(seen)},
-        });
-        set(store, fields);
+        (store.uptime_ms, store.hot_keys) = (uptime_ms, hot.collect());
+        store.gossip.get_or_insert_default().nodes = seen.collect();
     }
 }
 

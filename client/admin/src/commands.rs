@@ -1,0 +1,155 @@
+//! The commands that change keyspaces and nodes.
+
+use std::time::Duration;
+
+use ringkv_wire::address::Address;
+use ringkv_wire::eventual::EventualSetting;
+use ringkv_wire::msg::admin::Command;
+use ringkv_wire::ring::hash::Routing;
+use ringkv_wire::ring::topology::NodeInfo;
+
+use crate::{Admin, AdminError, ClusterMap, NodeId};
+
+/// The options of a new keyspace. The default is a strong keyspace in the cluster's first pool.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct KeyspaceOptions {
+    /// The replicas of each shard, from 1 to 9. Default: as in the cluster's first pool.
+    pub replicas: Option<u8>,
+    /// The number of shards, a power of two. Default: as in a pool that fits, or else from the number of stores.
+    pub shards: Option<u32>,
+    /// The part of a key that selects its shard. Default: the hash tag, or the whole key in an eventual keyspace.
+    pub routing: Option<Routing>,
+    /// The time for which a strong keyspace keeps its changes for watches, from 1 s to 365 days. Default: not at all.
+    pub watch: Option<Duration>,
+    /// Makes the keyspace eventual, with this data type, R and W.
+    pub eventual: Option<EventualSetting>,
+}
+
+/// Each command returns the epoch of a map that reflects it, and has the errors of [`Admin::apply`]. It also tries to
+/// fetch that map into [`Admin::map`].
+impl Admin {
+    /// Creates an empty keyspace. A name has 1 to 255 ASCII letters, digits, `_`, `-` and `.`, and must be unused.
+    ///
+    /// ```no_run
+    /// # async fn example(admin: &mut ringkv_admin::Admin) -> Result<(), ringkv_admin::AdminError> {
+    /// let options = ringkv_admin::KeyspaceOptions { replicas: Some(5), ..Default::default() };
+    /// admin.create_keyspace("ledger", options).await?;
+    /// # Ok(()) }
+    /// ```
+    pub async fn create_keyspace(&mut self, name: &str, options: KeyspaceOptions) -> Result<u64, AdminError> {
+        let KeyspaceOptions { replicas, shards, routing, watch, eventual } = options;
+        let routing = routing.unwrap_or(if eventual.is_some() { Routing::Whole } else { Routing::HashTag });
+        let watch_ms = watch.map(millis);
+        self.change(Command::CreateKeyspace { name: name.into(), routing, replicas, shards, watch_ms, eventual }).await
+    }
+
+    /// Sets the replica count of a keyspace, from 1 to 9. The cluster adds or removes replicas in the background.
+    ///
+    /// The count belongs to the keyspace's pool, so the cluster refuses the command if the pool has other keyspaces.
+    /// [`Command::AlterKeyspace`] can change them all.
+    pub async fn set_replicas(&mut self, keyspace: &str, replicas: u8) -> Result<u64, AdminError> {
+        self.change(Command::AlterKeyspace { name: keyspace.into(), replicas, whole_pool: false }).await
+    }
+
+    /// Sets [`KeyspaceOptions::watch`]. `None` ends all watches of the keyspace, and invalidates their cursors.
+    pub async fn set_watch_retention(&mut self, keyspace: &str, time: Option<Duration>) -> Result<u64, AdminError> {
+        self.change(Command::WatchKeyspace { name: keyspace.into(), retention_ms: time.map(millis) }).await
+    }
+
+    /// Deletes a keyspace and all its keys for good.
+    pub async fn drop_keyspace(&mut self, name: &str) -> Result<u64, AdminError> {
+        self.change(Command::DropKeyspace { name: name.into() }).await
+    }
+
+    /// Starts to move all replicas off `node`. The cluster refuses if fewer nodes would remain than a keyspace has
+    /// replicas.
+    ///
+    /// ```no_run
+    /// # async fn example(admin: &mut ringkv_admin::Admin) -> Result<(), Box<dyn std::error::Error>> {
+    /// let node = admin.node("db4")?.id;
+    /// admin.drain(node).await?;
+    /// admin.wait_until_removable(node, std::time::Duration::from_secs(3600)).await?;
+    /// admin.remove(node).await?;
+    /// # Ok(()) }
+    /// ```
+    pub async fn drain(&mut self, node: NodeId) -> Result<u64, AdminError> {
+        self.change(Command::Drain(node)).await
+    }
+
+    /// Cancels a drain. The node receives its share of the replicas again.
+    pub async fn cancel_drain(&mut self, node: NodeId) -> Result<u64, AdminError> {
+        self.change(Command::Activate(node)).await
+    }
+
+    /// Removes a node that has no replicas and no undelivered writes. Its process exits, and it can never rejoin.
+    pub async fn remove(&mut self, node: NodeId) -> Result<u64, AdminError> {
+        self.change(Command::Remove(node)).await
+    }
+
+    /// Like [`Admin::remove`], but loses the writes to eventual keyspaces that only this node holds.
+    pub async fn force_remove(&mut self, node: NodeId) -> Result<u64, AdminError> {
+        self.change(Command::ForceRemove(node)).await
+    }
+
+    async fn change(&mut self, command: Command) -> Result<u64, AdminError> {
+        let epoch = self.apply(command).await?;
+        // The command is applied, so a failure to fetch the map must not fail it.
+        let _best_effort = self.refresh(epoch).await;
+        Ok(epoch)
+    }
+}
+
+fn millis(time: Duration) -> u64 {
+    u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
+}
+
+/// Returns the only node whose ID (`4` or `n4`), name or address is `text`.
+///
+/// # Errors
+/// [`AdminError::Refused`] if no node matches, or several do. The message lists the candidates.
+pub fn find_node<'m>(map: &'m ClusterMap, text: &str) -> Result<&'m NodeInfo, AdminError> {
+    let id = text.strip_prefix('n').unwrap_or(text).parse().ok().map(NodeId);
+    let address = text.parse::<Address>().ok();
+    let has_address =
+        |node: &NodeInfo| address.iter().any(|a| *a == node.address || Some(a) == node.client_address.as_ref());
+    let found: Vec<_> = map.nodes.iter().filter(|n| Some(n.id) == id || n.name == text || has_address(n)).collect();
+    let (problem, listed) = match found[..] {
+        [node] => return Ok(node),
+        [] if id.is_some_and(|id| map.is_removed(id)) => ("was removed; the nodes are", map.nodes.iter().collect()),
+        [] => ("is not the ID, name or address of a node; the nodes are", map.nodes.iter().collect()),
+        _ => ("is ambiguous; give an ID or address that only one of these nodes has", found),
+    };
+    let lines = listed.iter().map(|node| format!("\n  {} at {}, {}", node.label(), node.address, node.state));
+    Err(AdminError::Refused(format!("`{text}` {problem}:{}", String::from_iter(lines))))
+}
+
+/// Refuses a node that `map` does not list.
+pub(crate) fn check_members(map: &ClusterMap, nodes: &[NodeId]) -> Result<(), AdminError> {
+    match nodes.iter().find(|&&node| map.node(node).is_none()) {
+        Some(node) => Err(AdminError::Refused(format!("the cluster has no node {node}; see `kvctl node list`"))),
+        None => Ok(()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use ringkv_wire::ids::ClusterId;
+
+    #[test]
+    fn a_node_is_found_by_id_name_or_address_unless_that_is_ambiguous() {
+        let node = |(id, name): (u32, &str)| NodeInfo {
+            name: name.to_owned(),
+            ..NodeInfo::new(NodeId(id), format!("db{id}:7400").parse().unwrap(), 1)
+        };
+        let nodes = [(1, "n1"), (2, "twin"), (3, "twin"), (5, "n2"), (6, "six")].map(node);
+        let map = ClusterMap::from_members(ClusterId([1; 16]), &nodes, &[], &[]);
+        for (text, id) in [("1", 1), ("n1", 1), ("2", 2), ("db3:7400", 3), ("six", 6)] {
+            assert_eq!(find_node(&map, text).unwrap().id, NodeId(id), "{text}");
+        }
+        for (text, problem) in [("twin", "ambiguous"), ("n2", "ambiguous"), ("4", "was removed"), ("7", "is not")] {
+            let error = find_node(&map, text).unwrap_err().to_string();
+            assert!(error.contains(problem) && error.contains("db2:7400"), "{error}");
+        }
+    }
+}

@@ -1,0 +1,124 @@
+//! The health of eventual shards. They have no leader, so a shard's state follows from the replicas that serve.
+
+use std::collections::BTreeMap;
+
+use ringkv_wire::eventual::log::Phase;
+use ringkv_wire::eventual::status::ReplicaStatus;
+use ringkv_wire::eventual::{EventualPool, EventualSetting, Resolve};
+use ringkv_wire::ring::topology::{self, ReplicaInfo, ReplicaRole, ShardInfo};
+
+use super::cause::Cause;
+use super::{Problem, ReplicaHealth, Replies, ShardHealth, ShardState, store_problem};
+use crate::{ClusterMap, ShardId, StoreId};
+
+/// Replicas that are all up, but have not agreed for this long, have a problem. They normally agree every few seconds.
+const AGREED_MS_MAX: u64 = 60_000;
+/// A larger difference between wall clocks is a problem for last-writer-wins. The measurement includes message delays.
+const CLOCK_SKEW_MS_MAX: u64 = 10_000;
+
+/// Returns the report of a listed replica, or `None` if its store did not answer or does not host it.
+pub fn replica_status<'a>(replies: &'a Replies, shard: ShardId, info: &ReplicaInfo) -> Option<&'a ReplicaStatus> {
+    let hosted = &replies.get(&info.store)?.as_ref().ok()?.eventual.replicas;
+    hosted.iter().find(|status| status.shard == shard && status.replica == info.id)
+}
+
+/// Returns the replicas that the map no longer lists, and that wait until the owners have pulled their objects.
+pub fn undelivered(replies: &Replies) -> impl Iterator<Item = (StoreId, &ReplicaStatus)> {
+    let stores = replies.iter().filter_map(|(&store, reply)| Some((store, &reply.as_ref().ok()?.eventual.replicas)));
+    stores.flat_map(|(store, replicas)| replicas.iter().filter(|r| !r.is_listed).map(move |replica| (store, replica)))
+}
+
+/// Returns the settings of the keyspaces in `pool`.
+fn settings(map: &ClusterMap, pool: u8) -> impl Iterator<Item = EventualSetting> {
+    map.keyspaces_in(pool).filter_map(|keyspace| keyspace.eventual)
+}
+
+/// Assesses one shard of the eventual `pool`, and adds to `problems`.
+pub(super) fn assess_shard(
+    map: &ClusterMap,
+    shard: &ShardInfo,
+    pool: EventualPool,
+    replies: &Replies,
+    problems: &mut BTreeMap<Cause, Problem>,
+) -> ShardHealth {
+    let mut replicas: Vec<_> = shard.replicas.iter().map(|info| assess_replica(map, shard.id, info, replies)).collect();
+    let in_phase = |phase| replicas.iter().filter(move |replica| replica.phase() == Some(phase));
+    let serving = || in_phase(Phase::Established).filter(|r| matches!(r.problem, None | Some(Cause::DiskFull)));
+    // A leaving replica stops before its successor serves. Its copy is still intact.
+    let intact = in_phase(Phase::Established).chain(in_phase(Phase::Stopped)).filter(|r| r.problem.is_none()).count();
+    let read_quorum = settings(map, shard.id.pool()).map(|s| s.read_quorum.unwrap_or(pool.majority())).max();
+    let wanted = map.pool(shard.id.pool()).map_or(1, |pool| map.wanted_replicas(pool));
+    let is_sound = replicas.iter().all(|replica| replica.problem.is_none());
+    let (mut state, cause) = match serving().count() {
+        0 => (ShardState::Unavailable, Some(Cause::NoServingReplica)),
+        count if count < read_quorum.unwrap_or(1).into() => (ShardState::Unavailable, Some(Cause::NoReadQuorum)),
+        _ if serving().all(|replica| replica.problem.is_some()) => (ShardState::RefusingWrites, None),
+        _ if intact < wanted.into() => (ShardState::UnderReplicated, is_sound.then_some(Cause::TooFewReplicas)),
+        _ => (ShardState::Available, None),
+    };
+    if let Some(cause) = cause {
+        problems.entry(cause).or_default().shards.insert(shard.id);
+    }
+    let uses_clocks = settings(map, shard.id.pool()).any(|setting| setting.resolve == Resolve::Lww);
+    // A move or another replica's problem explains an old agreement.
+    let should_agree = is_sound && shard.state != topology::ShardState::Moving;
+    for replica in &mut replicas {
+        let (store, status) = (replica.store, replica.eventual.as_ref());
+        let skew_ms = status.map(|status| status.clock_skew_ms).filter(|&ms| uses_clocks && ms > CLOCK_SKEW_MS_MAX);
+        if should_agree && status.and_then(|status| status.agreed_ms).is_some_and(|ms| ms > AGREED_MS_MAX) {
+            (replica.problem, state) = (Some(Cause::OutOfSync), state.max(ShardState::UnderReplicated));
+        }
+        replica.problem = replica.problem.or(skew_ms.map(|_| Cause::ClockSkew));
+        let Some(cause) = replica.problem else { continue };
+        let problem = problems.entry(cause).or_default();
+        let is_first_of_store = problem.stores.insert(store);
+        problem.shards.insert(shard.id);
+        problem.details.extend(match cause {
+            Cause::Damaged => {
+                status.and_then(|s| s.damage.as_ref()).map(|d| format!("{store}, shard {}: {d}", shard.id))
+            }
+            Cause::ClockSkew if is_first_of_store => {
+                skew_ms.map(|ms| format!("{store}: differs by {ms} ms from a peer"))
+            }
+            _ => None,
+        });
+    }
+    ShardHealth { id: shard.id, state, is_eventual: true, is_forming: false, leader: None, replicas }
+}
+
+/// Finds the problem that the map or the replica's own store reveals.
+fn assess_replica(map: &ClusterMap, shard: ShardId, info: &ReplicaInfo, replies: &Replies) -> ReplicaHealth {
+    let status = replica_status(replies, shard, info);
+    let outage = if map.is_lost(info) { Some(Cause::Lost) } else { store_problem(map, info.store, replies) };
+    let problem = outage.or(match (status, info.role) {
+        (Some(status), _) if status.damage.is_some() => Some(Cause::Damaged),
+        (Some(status), ReplicaRole::Staying) if status.phase != Phase::Established => Some(Cause::Rebuilding),
+        (None, ReplicaRole::Staying) => Some(Cause::Missing),
+        _ => None,
+    });
+    let (store, role) = (info.store, info.role);
+    ReplicaHealth { store, role, votes: false, lag_entries: None, eventual: status.cloned(), problem }
+}
+
+impl ReplicaHealth {
+    /// Returns the phase of an eventual replica that has answered.
+    pub fn phase(&self) -> Option<Phase> {
+        self.eventual.as_ref().map(|status| status.phase)
+    }
+}
+
+impl ShardHealth {
+    /// Returns the reports of the eventual replicas that have answered.
+    pub fn reports(&self) -> impl Iterator<Item = &ReplicaStatus> {
+        self.replicas.iter().filter_map(|replica| replica.eventual.as_ref())
+    }
+
+    /// Returns the age of the oldest write that an established replica may lack, or `None` if that is unknown.
+    pub fn agreed_ms(&self) -> Option<u64> {
+        let established = self.reports().filter(|status| status.phase == Phase::Established);
+        established.map(|status| status.agreed_ms).collect::<Option<Vec<u64>>>()?.into_iter().max()
+    }
+}
+
+#[cfg(test)]
+mod tests;

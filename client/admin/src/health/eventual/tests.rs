@@ -1,0 +1,55 @@
+use ringkv_wire::ids::{ReplicaId, StoreId};
+
+use super::ShardState::{Available, RefusingWrites, Unavailable, UnderReplicated};
+use super::*;
+use crate::health::Verdict::{Degraded, Failing, Healthy};
+use crate::scene::Scene;
+
+#[test]
+fn a_shard_is_available_while_it_has_the_default_read_quorum() {
+    let mut scene = Scene::eventual(3);
+    scene.expect(Available, Healthy, &[]);
+    scene.kill(scene.id(2));
+    scene.owner(0).agreed_ms = Some(3_600_000);
+    scene.expect(UnderReplicated, Degraded, &[Cause::NoAnswer]);
+    scene.kill(scene.id(1));
+    scene.expect(Unavailable, Failing, &[Cause::NoAnswer, Cause::NoReadQuorum]);
+    scene.map.keyspaces[0].eventual.as_mut().unwrap().read_quorum = Some(1);
+    scene.expect(UnderReplicated, Degraded, &[Cause::NoAnswer]);
+    scene.store(0).disk_full = true;
+    scene.expect(RefusingWrites, Failing, &[Cause::NoAnswer, Cause::DiskFull]);
+    scene.kill(scene.id(0));
+    scene.expect(Unavailable, Failing, &[Cause::NoAnswer, Cause::NoServingReplica]);
+}
+
+#[test]
+fn damage_an_old_agreement_and_clock_skew_degrade_the_cluster() {
+    let mut scene = Scene::eventual(3);
+    scene.owner(1).damage = Some("a leaf differs".to_owned());
+    let health = scene.expect(UnderReplicated, Degraded, &[Cause::Damaged]);
+    assert!(health.problems[&Cause::Damaged].details[0].ends_with("s1.0: a leaf differs"));
+    (scene.owner(1).damage, scene.owner(1).agreed_ms) = (None, Some(AGREED_MS_MAX + 1));
+    assert_eq!(scene.expect(UnderReplicated, Degraded, &[Cause::OutOfSync]).shards[0].agreed_ms(), Some(60_001));
+    (scene.owner(1).agreed_ms, scene.owner(1).clock_skew_ms) = (None, CLOCK_SKEW_MS_MAX + 1);
+    assert_eq!(scene.expect(Available, Degraded, &[Cause::ClockSkew]).shards[0].agreed_ms(), None);
+    scene.map.keyspaces[0].eventual.as_mut().unwrap().resolve = Resolve::Set;
+    scene.expect(Available, Healthy, &[]);
+}
+
+#[test]
+fn a_move_hints_and_an_unlisted_replica_are_reported_but_are_no_faults() {
+    let mut scene = Scene::eventual(4);
+    let is_spare = |store: &StoreId| scene.map.shards_on(*store).next().is_none();
+    scene.start_move(0, scene.replies.keys().copied().find(is_spare).unwrap());
+    scene.expect(Available, Healthy, &[]);
+    let joining = ReplicaStatus { replica: ReplicaId(3), phase: Phase::CatchingUp, ..scene.owner(0).clone() };
+    scene.store(3).eventual.replicas.push(joining);
+    scene.owner(0).phase = Phase::Stopped;
+    scene.expect(Available, Healthy, &[]);
+
+    (scene.owner(0).is_listed, scene.owner(3).phase, scene.owner(3).tombstones) = (false, Phase::Established, 2);
+    scene.store(0).eventual.hints = 5;
+    scene.map.shards[0].replicas.remove(0);
+    scene.expect(Available, Healthy, &[]);
+    assert_eq!(undelivered(&scene.replies).count(), 1);
+}

@@ -1,0 +1,87 @@
+//! The facts that `kvctl status` reports although they are no faults, each with what the operator can do.
+
+use ringkv_wire::ring::topology::{META_POOL, NodeInfo, NodeState, ShardState};
+
+use super::{Replies, answers, undelivered};
+use crate::ClusterMap;
+use crate::text::{count, names};
+
+/// Describes small pools, moves, splits, and the nodes that are not simply active and up.
+pub fn notes(map: &ClusterMap, replies: &Replies) -> Vec<String> {
+    let mut notes = Vec::new();
+    // Too few nodes are no fault, because a single node would never be healthy.
+    for pool in map.pools.iter().filter(|pool| pool.id != META_POOL) {
+        let (id, asked, wanted) = (pool.id, pool.replicas, map.wanted_replicas(pool));
+        if wanted < asked {
+            let copies = if wanted == 1 { "one copy".to_owned() } else { format!("{wanted} copies") };
+            notes.push(format!("pool {id} has only {copies} of its data. It grows to {asked} as nodes join."));
+        }
+    }
+    let moving = map.shards.iter().filter(|shard| shard.state == ShardState::Moving).count();
+    if moving > 0 {
+        notes.push(format!("replicas of {} are moving. `kvctl moves` shows the progress.", count(moving, "shard")));
+    }
+    let splitting = names(map.splitting_shards());
+    notes.extend((!splitting.is_empty()).then(|| format!("a split of {splitting} is running.")));
+    notes.extend(undelivered_note(replies));
+    if map.settings.paused {
+        notes.push("moves are paused. `kvctl moves resume` continues them.".to_owned());
+    }
+    notes.extend(map.nodes.iter().filter_map(|node| node_note(map, node, answers(node, replies))));
+    notes
+}
+
+/// Describes the unlisted replicas, if there are any.
+fn undelivered_note(replies: &Replies) -> Option<String> {
+    let replicas = names(undelivered(replies).map(|(store, replica)| format!("{}@{store}", replica.shard)));
+    let advice = "Keep their nodes running until the shards' owners have pulled their writes.";
+    (!replicas.is_empty()).then(|| format!("former replicas hold undelivered writes: {replicas}. {advice}"))
+}
+
+/// Describes a node that is draining, or that is down and has no replicas.
+pub fn node_note(map: &ClusterMap, node: &NodeInfo, answers: bool) -> Option<String> {
+    let (id, replicas) = (node.id, map.replica_count(node.id));
+    let text = match (node.state, replicas) {
+        (NodeState::Draining, 0) => format!("is drained. Remove it with `kvctl node remove {id}`."),
+        (NodeState::Draining, _) => {
+            let left = count(replicas, "replica");
+            format!("is draining, and has {left} left. `kvctl node drain --cancel {id}` keeps the node.")
+        }
+        (NodeState::Replaced, 0) => "was replaced by a new node. The cluster removes it by itself.".to_owned(),
+        (state, 0) if !answers => {
+            let state = if state == NodeState::Dead { "dead" } else { "down" };
+            let removal = match map.has_eventual_pool() {
+                true => format!("`kvctl node remove --force {id}`, which loses the writes that it has not delivered"),
+                false => format!("`kvctl node remove {id}`"),
+            };
+            format!("is {state} and has no replicas. Start it, or remove it with {removal}.")
+        }
+        _ => return None,
+    };
+    Some(format!("{} {text}", node.label()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::scene::Scene;
+
+    #[test]
+    fn a_single_node_has_one_copy() {
+        let scene = Scene::new(1, 3, 0);
+        let expected = "pool 1 has only one copy of its data. It grows to 3 as nodes join.";
+        assert_eq!(notes(&scene.map, &scene.replies), [expected]);
+    }
+
+    #[test]
+    fn a_pause_a_drain_and_an_empty_down_node_each_have_a_remedy() {
+        let mut scene = Scene::new(2, 1, 0);
+        scene.map.settings.paused = true;
+        scene.map.nodes[scene.map.shards[0].replicas[0].store.node.0 as usize - 1].state = NodeState::Draining;
+        scene.replies.retain(|_, reply| !reply.as_ref().unwrap().shards.is_empty());
+        let text = notes(&scene.map, &scene.replies).join("\n");
+        for part in ["moves resume", "has 1 replica left", "drain --cancel", "is down and has no", "node remove"] {
+            assert!(text.contains(part), "{part}: {text}");
+        }
+    }
+}

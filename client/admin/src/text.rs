@@ -1,0 +1,21 @@
+//! Formatting for the messages of this crate and of kvctl.
+
+use std::fmt::Display;
+
+/// The most stores or shards that one line names.
+const NAMES_MAX: usize = 16;
+
+/// Returns a number with a regular noun, such as `1 shard` or `2 shards`.
+pub fn count(number: usize, noun: &str) -> String {
+    format!("{number} {noun}{}", if number == 1 { "" } else { "s" })
+}
+
+/// Joins the first few names, and counts the others.
+pub fn names(items: impl IntoIterator<Item: Display>) -> String {
+    let mut names: Vec<String> = items.into_iter().map(|item| item.to_string()).collect();
+    if names.len() > NAMES_MAX {
+        let more = names.split_off(NAMES_MAX).len();
+        names.push(format!("and {more} more"));
+    }
+    names.join(" ")
+}

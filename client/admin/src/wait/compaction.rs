@@ -1,0 +1,191 @@
+//! Asks stores to remove their dead data, and follows their progress.
+
+use bytesize::ByteSize;
+use futures_util::future::join_all;
+use futures_util::{StreamExt, stream};
+use ringkv_net::admin::compact_store;
+use ringkv_wire::access::Right;
+use ringkv_wire::msg::admin::CompactionReport;
+use ringkv_wire::ring::topology::NodeInfo;
+use serde::Serialize;
+use tokio::time::Instant;
+
+use super::{Goal, Step};
+use crate::commands::check_members;
+use crate::{Admin, AdminError, NodeId, StoreId};
+
+/// The most requests in flight to one node. A node reserves only a few connections for administration.
+const REQUESTS_PER_NODE_MAX: usize = 4;
+
+/// Compacts all replicas of some nodes fully. The first poll starts the work.
+///
+/// Each replica has its own files, so the requests go to the stores directly and need no leader. The wait ends when
+/// each store has finished or stays silent. Its output tells whether every replica is compacted.
+#[derive(Debug)]
+pub struct Compaction<'a> {
+    admin: &'a Admin,
+    id: u64,
+    nodes: Vec<(&'a NodeInfo, Vec<StoreProgress>)>,
+}
+
+/// The latest knowledge about one store.
+#[derive(Debug, Default)]
+struct StoreProgress {
+    store: StoreId,
+    report: Option<CompactionReport>,
+    /// The start of the first request since the store's last reply.
+    silent_since: Option<Instant>,
+    /// The reason why the store is no longer asked.
+    error: Option<String>,
+}
+
+/// The state of a compaction on one node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub enum CompactionState {
+    /// Every replica is compacted.
+    Done,
+    /// A store is still at work.
+    Running,
+    /// A store does not answer, or has skipped a replica.
+    Incomplete,
+    /// No store answers.
+    Unreachable,
+}
+
+/// The progress of one node. The numbers cover the stores that have answered.
+#[derive(Debug, Serialize)]
+pub struct NodeCompaction {
+    /// The node.
+    pub node: NodeId,
+    /// The node's name.
+    pub name: String,
+    /// The state.
+    pub state: CompactionState,
+    /// The number of replicas.
+    pub replicas: usize,
+    /// The number of those that are compacted.
+    pub replicas_compacted: usize,
+    /// The size of the tables and WALs at the start, unless no store has answered.
+    pub bytes_before: Option<u64>,
+    /// Their current size.
+    pub bytes_after: Option<u64>,
+    /// What could not be compacted, each with its cause and a remedy.
+    pub problems: Vec<String>,
+}
+
+/// The sums over all nodes.
+#[derive(Debug)]
+#[expect(missing_docs, reason = "the fields are documented on `NodeCompaction`")]
+pub struct CompactionTotals {
+    pub replicas: usize,
+    pub replicas_compacted: usize,
+    pub bytes_before: u64,
+    pub bytes_after: u64,
+}
+
+impl<'a> Compaction<'a> {
+    /// Prepares the compaction of `nodes`, or of all nodes if the list is empty.
+    ///
+    /// # Errors
+    /// [`AdminError::Denied`] without the right `admin`, and [`AdminError::Refused`] for an unknown node.
+    pub fn new(admin: &'a Admin, nodes: &[NodeId]) -> Result<Compaction<'a>, AdminError> {
+        admin.require(Right::Admin)?;
+        check_members(&admin.map, nodes)?;
+        let chosen = admin.map.nodes.iter().filter(|node| nodes.is_empty() || nodes.contains(&node.id));
+        let start = |store| StoreProgress { store, ..StoreProgress::default() };
+        let nodes = chosen.map(|node| (node, node.store_ids().map(start).collect())).collect();
+        Ok(Compaction { admin, id: ringkv_net::unique_id(), nodes })
+    }
+
+    /// Returns the progress of each node.
+    pub fn nodes(&self) -> Vec<NodeCompaction> {
+        self.nodes.iter().map(|(node, stores)| summarize(node, stores)).collect()
+    }
+
+    /// Returns the progress of all nodes together.
+    pub fn totals(&self) -> CompactionTotals {
+        let nodes = self.nodes();
+        CompactionTotals {
+            replicas: nodes.iter().map(|node| node.replicas).fold(0, usize::saturating_add),
+            replicas_compacted: nodes.iter().map(|node| node.replicas_compacted).fold(0, usize::saturating_add),
+            bytes_before: nodes.iter().filter_map(|node| node.bytes_before).fold(0, u64::saturating_add),
+            bytes_after: nodes.iter().filter_map(|node| node.bytes_after).fold(0, u64::saturating_add),
+        }
+    }
+}
+
+impl Goal for Compaction<'_> {
+    type Output = bool;
+
+    async fn poll(&mut self) -> Result<Step<bool>, AdminError> {
+        let mut by_node = Vec::new();
+        for (_, stores) in &mut self.nodes {
+            let running = stores.iter_mut().filter(|store| store.is_running());
+            let requests: Vec<_> = running.map(|store| store.ask(self.admin, self.id)).collect();
+            by_node.push(stream::iter(requests).buffer_unordered(REQUESTS_PER_NODE_MAX).count());
+        }
+        join_all(by_node).await;
+        let nodes = self.nodes();
+        if nodes.iter().all(|node| node.state != CompactionState::Running) {
+            return Ok(Step::Done(nodes.iter().all(|node| node.state == CompactionState::Done)));
+        }
+        let CompactionTotals { replicas, replicas_compacted, bytes_before, bytes_after } = self.totals();
+        let (before, now) = (ByteSize(bytes_before), ByteSize(bytes_after));
+        Ok(Step::Pending(format!("{replicas_compacted} of {replicas} replicas compacted; {before} before, {now} now")))
+    }
+}
+
+impl StoreProgress {
+    fn is_running(&self) -> bool {
+        self.error.is_none() && self.report.as_ref().is_none_or(|report| !report.done)
+    }
+
+    /// Starts the compaction `id`, or fetches its progress. Gives up on a store that is silent for a whole timeout.
+    async fn ask(&mut self, admin: &Admin, id: u64) {
+        let (map, store) = (&admin.map, self.store);
+        let silent_since = *self.silent_since.get_or_insert_with(Instant::now);
+        match admin.ask_store(map, store, |to| compact_store(&admin.dialer, to, map.cluster, store, id)).await {
+            Ok(report) => {
+                // A store that has restarted measures its size again.
+                let bytes_before = self.report.as_ref().unwrap_or(&report).bytes_before;
+                self.report = Some(CompactionReport { bytes_before, ..report });
+                self.silent_since = None;
+            }
+            Err(cause) if silent_since.elapsed() >= admin.store_timeout => self.error = Some(cause),
+            Err(_) => {}
+        }
+    }
+}
+
+fn summarize(node: &NodeInfo, stores: &[StoreProgress]) -> NodeCompaction {
+    let reports = || stores.iter().filter_map(|store| store.report.as_ref());
+    let sum = |field: fn(&CompactionReport) -> u64| reports().map(field).reduce(u64::saturating_add);
+    let mut problems: Vec<String> = stores.iter().filter_map(|store| store.error.as_ref()).map(not_compacted).collect();
+    problems.dedup();
+    problems.extend(reports().flat_map(|report| report.skipped.clone()));
+    let state = if stores.iter().all(|store| store.error.is_some()) {
+        CompactionState::Unreachable
+    } else if stores.iter().any(StoreProgress::is_running) {
+        CompactionState::Running
+    } else if problems.is_empty() {
+        CompactionState::Done
+    } else {
+        CompactionState::Incomplete
+    };
+    let compacted = |r: &CompactionReport| r.replicas.saturating_sub(r.replicas_left).saturating_sub(r.skipped.len());
+    NodeCompaction {
+        node: node.id,
+        name: node.name.clone(),
+        state,
+        replicas: reports().map(|report| report.replicas).fold(0, usize::saturating_add),
+        replicas_compacted: reports().map(compacted).fold(0, usize::saturating_add),
+        bytes_before: sum(|report| report.bytes_before),
+        bytes_after: sum(|report| report.bytes),
+        problems,
+    }
+}
+
+fn not_compacted(cause: &String) -> String {
+    format!("not compacted: {cause}; run `kvctl compact --node` for it once it is back")
+}
