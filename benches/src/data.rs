@@ -1,7 +1,8 @@
 //! The keys, values and key orders of the engine benchmarks. They are the same in every run.
 
-use kvbench::{Distribution, InsertStride, KEY_BYTES, KeyChooser, KeyFormatter, splitmix64};
+use kvbench::{Distribution, InsertStride, KEY_BYTES, KeyChooser, KeyFormatter};
 pub use kvbench::{Key, Values};
+use ringkv_wire::splitmix::mix;
 
 /// Length of every value.
 pub const VALUE_BYTES: usize = 100;
@@ -54,7 +55,7 @@ impl Permutation {
     fn new(count: u64, seed: u64) -> Permutation {
         assert!((1..1 << 40).contains(&count), "cannot permute {count} numbers: the count must be in 1..2^40");
         let bits = (64 - (count - 1).leading_zeros()).max(1);
-        Permutation { count, mask: u64::MAX >> (64 - bits), shift: bits.div_ceil(2), add: splitmix64(seed) }
+        Permutation { count, mask: u64::MAX >> (64 - bits), shift: bits.div_ceil(2), add: mix(seed) }
     }
 
     /// Returns the element at `index`, which must be less than the count.

@@ -42,7 +42,7 @@ fn operations(count: u64) -> Operations {
 
 /// Yields an endless pseudorandom sequence of numbers below `count`. The sequence is fixed, so runs are comparable.
 fn scattered(count: u64) -> impl Iterator<Item = u64> {
-    (0..).map(move |n| kvbench::splitmix64(n) % count)
+    (0..).map(move |n| ringkv_wire::splitmix::mix(n) % count)
 }
 
 criterion::criterion_main!(

@@ -7,12 +7,12 @@ use super::disk::get_all;
 use super::harness::{BenchDisk, Harness, KEYSPACE, TABLES_DIR};
 use crate::data::{Key, absent, present, shuffled};
 use kvbench::report::figures::Goal;
-use kvbench::splitmix64;
 use ringkv_storage::engine::EngineOptions;
 use ringkv_storage::sst::context::TableContext;
 use ringkv_storage::sst::footer::{FOOTER_BYTES, Footer};
 use ringkv_storage::sst::reader::{Table, TableRef, table_number};
 use ringkv_wire::ring::hash::key_hash;
+use ringkv_wire::splitmix::mix;
 use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
@@ -45,7 +45,7 @@ pub fn run(bench: &mut Bench) {
 }
 
 fn random_key(number: u64) -> Key {
-    (u128::from(splitmix64(number)) << 64 | u128::from(splitmix64(!number))).to_le_bytes()
+    (u128::from(mix(number)) << 64 | u128::from(mix(!number))).to_le_bytes()
 }
 
 /// Per-key metadata sizes and filter results of one table.

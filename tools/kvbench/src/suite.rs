@@ -15,6 +15,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use crate::output;
 
 mod chart;
+mod experiments;
 mod load;
 mod machine;
 mod plan;
@@ -24,9 +25,9 @@ mod servers;
 mod tables;
 
 use machine::Machine;
-use plan::{Case, Group, Stage, System};
+use plan::{Case, Dataset, Group, Stage, System};
 use results::{Measurement, Results, Sample};
-use servers::Servers;
+use servers::{Servers, Setup};
 
 /// Starts ringkv, Valkey, Kvrocks and etcd in turn, and runs the standard benchmarks on each
 ///
@@ -36,7 +37,7 @@ use servers::Servers;
 /// Exit code: 0 if every row was measured, 1 if a row failed or the run was interrupted, 2 if the suite could not run.
 #[derive(Debug, clap::Args)]
 pub struct SuiteArgs {
-    /// Groups to run, separated by commas [default: all].
+    /// Groups to run, separated by commas [default: all except the experiments].
     #[arg(long, value_enum, value_delimiter = ',', value_name = "GROUP")]
     groups: Vec<Group>,
     /// Systems to measure, separated by commas [default: all].
@@ -54,10 +55,13 @@ pub struct SuiteArgs {
     /// Directory of kvnode, kvctl and kvproxy [default: that of kvbench].
     #[arg(long, value_name = "DIR")]
     bin_dir: Option<PathBuf>,
+    /// The other kvnode of the group `cpu` [default: the same program, which shows the noise].
+    #[arg(long, value_name = "FILE")]
+    baseline_kvnode: Option<PathBuf>,
     /// Writes all measurements to this file as JSON.
     #[arg(long, value_name = "FILE")]
     json: Option<PathBuf>,
-    /// Writes a chart of all measurements to this file.
+    /// Writes a chart of the standard groups to this file.
     #[arg(long, value_name = "FILE")]
     svg: Option<PathBuf>,
 }
@@ -72,8 +76,13 @@ pub async fn run(args: &SuiteArgs) -> anyhow::Result<bool> {
     let (mut interrupt, mut terminate) = (listen(SignalKind::interrupt())?, listen(SignalKind::terminate())?);
     let mut hangup = listen(SignalKind::hangup())?;
 
-    let rows = plan::rows(&or_all(&args.groups), args.quick);
-    let machine = Machine::prepare(&args.dir, args.bin_dir.as_deref(), &rows)?;
+    let is_experiment = |group: &Group| group.experiment_dataset(args.quick).is_some();
+    let mut groups = or_all(&args.groups);
+    groups.retain(|group| !is_experiment(group) || args.groups.contains(group));
+    let experiments: Vec<_> = groups.iter().copied().filter(is_experiment).collect();
+    ensure!(args.baseline_kvnode.is_none() || groups.contains(&Group::Cpu), "--baseline-kvnode needs --groups cpu");
+    let rows = plan::rows(&groups, args.quick);
+    let machine = Machine::prepare(args, plan::largest_dataset_bytes(&groups, args.quick))?;
     let mut results = Results::new(&machine, rows, seconds, args.quick);
     for system in or_all(&args.systems) {
         match machine.version(system).await {
@@ -86,12 +95,13 @@ pub async fn run(args: &SuiteArgs) -> anyhow::Result<bool> {
         }
     }
     let stages = plan::stages(&results.rows, &results.measured_systems());
-    ensure!(!stages.is_empty(), "no row applies to an installed system; check --groups and --systems");
+    let steps = experiments.len() + stages.iter().map(|stage| 1 + stage.cases.len()).sum::<usize>();
+    ensure!(steps > 0, "no row applies to an installed system; check --groups and --systems");
 
-    let (started, bar) = (Instant::now(), progress_bar(&stages));
+    let (started, bar) = (Instant::now(), progress_bar(steps));
     let mut suite = Suite { machine: &machine, results: &mut results, bar: &bar };
     let is_complete = tokio::select! {
-        () = suite.run(&stages) => true,
+        () = suite.run(&stages, &experiments) => true,
         _ = interrupt.recv() => false,
         _ = terminate.recv() => false,
         _ = hangup.recv() => false,
@@ -100,7 +110,7 @@ pub async fn run(args: &SuiteArgs) -> anyhow::Result<bool> {
     drop(machine);
     (results.interrupted, results.elapsed_s) = (!is_complete, started.elapsed().as_secs_f64());
     write_results(args, &results)?;
-    Ok(is_complete && results.failures().next().is_none())
+    Ok(is_complete && results.failures().next().is_none() && results.failed_experiments.is_empty())
 }
 
 fn or_all<T: ValueEnum + PartialEq>(chosen: &[T]) -> Vec<T> {
@@ -118,8 +128,8 @@ fn write_results(args: &SuiteArgs, results: &Results) -> anyhow::Result<()> {
     printed.and(json).and(svg)
 }
 
-fn progress_bar(stages: &[Stage]) -> ProgressBar {
-    let bar = ProgressBar::new(stages.iter().map(|stage| 1 + stage.cases.len() as u64).sum());
+fn progress_bar(steps: usize) -> ProgressBar {
+    let bar = ProgressBar::new(steps as u64);
     if let Ok(style) = ProgressStyle::with_template("{elapsed_precise} {bar:24} {pos}/{len} {wide_msg}") {
         bar.set_style(style);
     }
@@ -135,10 +145,11 @@ struct Suite<'a> {
 }
 
 impl Suite<'_> {
-    async fn run(&mut self, stages: &[Stage]) {
+    async fn run(&mut self, stages: &[Stage], experiments: &[Group]) {
         for stage in stages {
             self.begin_step(format!("{}: loading {}", stage.system, stage.dataset));
-            let mut servers = self.start_and_load(stage).await.map_err(|error| format!("{error:#}"));
+            let servers = self.start_and_load(Setup::Usual(stage.system), stage.dataset).await;
+            let mut servers = servers.map_err(|error| format!("{error:#}"));
             for case in &stage.cases {
                 self.begin_step(format!("{}: {}; {}", stage.system, stage.dataset, case.load));
                 let outcome = match &mut servers {
@@ -149,6 +160,12 @@ impl Suite<'_> {
                     self.bar.suspend(|| errln!("kvbench: the row failed: {cause}"));
                 }
                 self.results.measurements.push(Measurement { system: stage.system, case: *case, outcome });
+            }
+        }
+        for &group in experiments {
+            if let Err(error) = self.run_experiment(group).await {
+                self.bar.suspend(|| errln!("kvbench: the experiment failed: {error:#}"));
+                self.results.failed_experiments.push((group.title(), format!("{error:#}")));
             }
         }
     }
@@ -163,10 +180,10 @@ impl Suite<'_> {
         self.bar.set_message(step);
     }
 
-    async fn start_and_load(&self, stage: &Stage) -> anyhow::Result<Servers> {
-        let started = Servers::start(self.machine, stage.system, stage.dataset).await;
+    async fn start_and_load(&self, setup: Setup, dataset: Dataset) -> anyhow::Result<Servers> {
+        let started = Servers::start(self.machine, setup, dataset).await;
         let mut servers = started.context("the servers did not start")?;
-        let loaded = load::fill(self.machine, &mut servers, stage.dataset).await;
+        let loaded = load::fill(self.machine, &mut servers, dataset).await;
         servers.check_running().and(loaded).context("the data was not loaded")?;
         Ok(servers)
     }

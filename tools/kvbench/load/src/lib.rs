@@ -33,7 +33,7 @@ pub use target::{
     CasResult, Connector, Expected, Failure, HeldLock, ReadResult, Rows, Target, VersionedValue, last_error,
     record_error, unsupported,
 };
-pub use workload::distribution::{Distribution, InsertStride, KeyChooser, splitmix64};
+pub use workload::distribution::{Distribution, InsertStride, KeyChooser};
 pub use workload::keys::{KEY_BYTES, Key, KeyFormatter};
 pub use workload::values::Values;
 pub use workload::{LoadMode, Phase, PhaseKind, RateRamp, Workload, WorkloadError, Ycsb};

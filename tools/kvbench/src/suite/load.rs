@@ -3,14 +3,18 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
-use kvbench::{Bench, Phase, PhaseKind, PhaseReport, RedisConnector, RunOptions, ThreadConfig, Workload};
+use kvbench::{
+    Bench, EventualConnector, Phase, PhaseKind, PhaseReport, RedisConnector, RunOptions, ThreadConfig, Workload,
+};
+use ringkv::{Credential, Resolve};
+use ringkv_testbed::Process;
 use tokio::time::sleep;
 
 use super::machine::Machine;
-use super::plan::{Access, Case, Dataset, System};
-use super::process::{PATIENCE, POLL_INTERVAL, Process};
+use super::plan::{Access, Case, Dataset, Load, System};
+use super::process::{PATIENCE, POLL_INTERVAL};
 use super::results::Sample;
-use super::servers::Servers;
+use super::servers::{Servers, Setup};
 
 const CALL_TIMEOUT: Duration = Duration::from_secs(60);
 /// The longest time for the load of a dataset, in seconds.
@@ -20,41 +24,71 @@ const FILL_BATCH_BYTES: usize = 128 << 10;
 /// The most bytes in flight during a load.
 const FILL_WINDOW_BYTES: usize = 4 << 20;
 /// The longest wait for background work before a row. After a load, the suite also waits 1 s per 32 MiB.
-const IDLE_WAIT: Duration = Duration::from_secs(3);
+pub const IDLE_WAIT: Duration = Duration::from_secs(3);
 /// The length of the warm-up, as a share of the measured time.
-const WARMUP_SHARE: f64 = 0.15;
+pub const WARMUP_SHARE: f64 = 0.15;
+const EVENTUAL_KEYSPACE: &str = "eventual";
+
+/// The way in which a load reaches its keys.
+#[derive(Clone, Copy)]
+pub enum Route<'a> {
+    /// The system's usual client.
+    Usual,
+    /// Pipelines of Redis commands to this address.
+    Pipeline(&'a str),
+    /// The keyspace of [`fill_eventual`], with R = 1.
+    Eventual { write_quorum: u8 },
+}
 
 /// Writes every key of `dataset`, and waits for the compactions that follow.
 pub async fn fill(machine: &Machine, servers: &mut Servers, dataset: Dataset) -> anyhow::Result<()> {
+    write_all(machine, servers, Route::Usual, dataset).await?;
+    // After a bulk load, etcd 3.4 reads several times more slowly until it restarts.
+    if servers.system == System::Etcd {
+        servers.restart_peers(machine, Setup::Usual(System::Etcd), dataset).await?;
+        wait_until_serving(machine, servers, Route::Usual, dataset.value_bytes).await?;
+    }
+    servers.wait_until_idle(Duration::from_secs(dataset.bytes() >> 25)).await
+}
+
+/// Creates a last-writer-wins keyspace, and writes every key of `dataset` to all three replicas.
+pub async fn fill_eventual(machine: &Machine, servers: &Servers, dataset: Dataset) -> anyhow::Result<()> {
+    let create = format!("keyspace create {EVENTUAL_KEYSPACE} --mode eventual --resolve lww --replicas 3");
+    servers.kvctl(machine, &create).await?;
+    write_all(machine, servers, Route::Eventual { write_quorum: 3 }, dataset).await
+}
+
+/// Writes every key of `dataset`.
+pub async fn write_all(machine: &Machine, servers: &Servers, route: Route<'_>, dataset: Dataset) -> anyhow::Result<()> {
     let Dataset { keys, value_bytes, .. } = dataset;
     let batch = (FILL_BATCH_BYTES / value_bytes).clamp(1, 128);
     let tasks = (FILL_WINDOW_BYTES / (batch * value_bytes)).clamp(1, 64);
     let phases = vec![Phase { kind: PhaseKind::Load, keys, seconds: Some(FILL_SECONDS_MAX) }];
     let workload = Workload { keys, value_bytes, batch, tasks, phases, ..Workload::default() };
-    wait_until_serving(machine, servers, value_bytes).await?;
-    let bench = connect(machine, servers, None, 1).await?;
+    wait_until_serving(machine, servers, route, value_bytes).await?;
+    let bench = connect(machine, servers, route, 1).await?;
     let loaded = run(&bench, &workload).await?.keys;
     bench.shutdown();
     ensure!(loaded == keys, "only {loaded} of {keys} keys were written in {FILL_SECONDS_MAX} s");
-    // After a bulk load, etcd 3.4 reads several times more slowly until it restarts.
-    if servers.system == System::Etcd {
-        servers.restart().await?;
-        wait_until_serving(machine, servers, value_bytes).await?;
-    }
-    servers.wait_until_idle(Duration::from_secs(dataset.bytes() >> 25)).await
+    Ok(())
 }
 
 /// Waits until the first key can be written. A server may listen before it serves, for example during an election.
-async fn wait_until_serving(machine: &Machine, servers: &Servers, value_bytes: usize) -> anyhow::Result<()> {
+async fn wait_until_serving(
+    machine: &Machine,
+    servers: &Servers,
+    route: Route<'_>,
+    value_bytes: usize,
+) -> anyhow::Result<()> {
     // A client may choose any server for a call, so the write is repeated.
     let phases = vec![Phase { kind: PhaseKind::Load, keys: 16, seconds: None }];
     let workload = Workload { keys: 1, value_bytes, tasks: 16, phases, ..Workload::default() };
-    let (bench, deadline) = (connect(machine, servers, None, 1).await?, Instant::now() + PATIENCE);
-    while let Err(error) = run(&bench, &workload).await {
+    let attempt = async || run(&connect(machine, servers, route, 1).await?, &workload).await;
+    let deadline = Instant::now() + PATIENCE;
+    while let Err(error) = attempt().await {
         ensure!(Instant::now() < deadline, "{error:#}");
         sleep(POLL_INTERVAL).await;
     }
-    bench.shutdown();
     Ok(())
 }
 
@@ -72,26 +106,20 @@ pub async fn measure(
     match load.access {
         Access::CachedBlock => servers.kvctl(machine, "compact").await?,
         Access::Pipeline(threads) if servers.system == System::Ringkv => {
-            (proxy, pipeline_address) = Some(servers.start_proxy(machine, threads).await?).unzip();
+            let (_, port) = proxy.insert(servers.start_proxy(machine, threads).await?);
+            pipeline_address = Some(port.address().to_string());
         }
         Access::Pipeline(_) => pipeline_address = servers.addresses.first().cloned(),
         Access::Plain | Access::Memtable => {}
     }
-    let workload = |seconds, seed| Workload {
-        keys: dataset.keys,
-        value_bytes: dataset.value_bytes,
-        batch: load.batch,
-        tasks: load.callers,
-        seed,
-        phases: vec![Phase { kind: load.kind, keys: u64::MAX / 2, seconds: Some(seconds) }],
-        ..Workload::default()
-    };
+    let (proxy, _port) = proxy.unzip();
+    let route = pipeline_address.as_deref().map_or(Route::Usual, Route::Pipeline);
     servers.wait_until_idle(IDLE_WAIT).await?;
-    let bench = connect(machine, servers, pipeline_address.as_deref(), load.clients).await?;
-    run(&bench, &workload(seconds * WARMUP_SHARE, 2 * seed)).await.context("in the warm-up")?;
+    let bench = connect(machine, servers, route, load.clients).await?;
+    run(&bench, &workload(dataset, load, seconds * WARMUP_SHARE, 2 * seed)).await.context("in the warm-up")?;
     let cpu_seconds = || anyhow::Ok((servers.cpu_seconds()?, proxy.as_ref().map(Process::cpu_seconds).transpose()?));
     let before = cpu_seconds()?;
-    let report = run(&bench, &workload(seconds, 2 * seed + 1)).await?;
+    let report = run(&bench, &workload(dataset, load, seconds, 2 * seed + 1)).await?;
     let after = cpu_seconds()?;
     bench.shutdown();
     if load.access == Access::Memtable {
@@ -101,33 +129,52 @@ pub async fn measure(
     Ok(Sample::new(&report, after.0 - before.0, after.1.zip(before.1).map(|(after, before)| after - before)))
 }
 
-/// Starts the thread of the load, and connects its clients. They send pipelines to `pipeline_address` if it is given.
-async fn connect(
-    machine: &Machine,
-    servers: &Servers,
-    pipeline_address: Option<&str>,
-    clients: usize,
-) -> anyhow::Result<Bench> {
+/// Returns a closed loop of `load` on `dataset` that lasts for `seconds`.
+pub fn workload(dataset: Dataset, load: Load, seconds: f64, seed: u64) -> Workload {
+    Workload {
+        keys: dataset.keys,
+        value_bytes: dataset.value_bytes,
+        batch: load.batch,
+        tasks: load.callers,
+        seed,
+        phases: vec![Phase { kind: load.kind, keys: u64::MAX / 2, seconds: Some(seconds) }],
+        ..Workload::default()
+    }
+}
+
+/// Starts the thread of the load, and connects its clients.
+pub async fn connect(machine: &Machine, servers: &Servers, route: Route<'_>, clients: usize) -> anyhow::Result<Bench> {
     let threads = ThreadConfig { threads: 1, clients, pin: vec![machine.load_cpu] };
     let addresses = servers.addresses.join(",");
-    match (servers.system, pipeline_address) {
-        (System::Ringkv, None) => {
-            let builder = ringkv::Client::builder().seeds(&servers.addresses);
-            Bench::start(&builder.connect_timeout(CALL_TIMEOUT).call_timeout(CALL_TIMEOUT), &threads).await
+    let credential = servers.credential_file.as_ref().map(Credential::from_file).transpose()?;
+    let builder = ringkv::Client::builder().seeds(&servers.addresses).credential(credential);
+    let builder = builder.connect_timeout(CALL_TIMEOUT).call_timeout(CALL_TIMEOUT);
+    match (servers.system, route) {
+        (System::Ringkv, Route::Usual) => Bench::start(&builder, &threads).await,
+        (_, Route::Eventual { write_quorum }) => {
+            let connector = EventualConnector {
+                builder: builder.keyspace(EVENTUAL_KEYSPACE),
+                keyspace: EVENTUAL_KEYSPACE.to_owned(),
+                resolve: Resolve::Lww,
+                read_quorum: 1,
+                write_quorum,
+                is_strict: false,
+            };
+            Bench::start(&connector, &threads).await
         }
         #[cfg(feature = "etcd")]
         (System::Etcd, _) => Bench::start(&kvbench::EtcdConnector::new(&addresses, CALL_TIMEOUT), &threads).await,
         _ => {
-            let url = format!("redis://{}", pipeline_address.unwrap_or(&addresses));
-            let mut connector = RedisConnector::new(&url, CALL_TIMEOUT)?;
-            connector.pipelines_gets = pipeline_address.is_some();
+            let address = if let Route::Pipeline(address) = route { address } else { &addresses };
+            let mut connector = RedisConnector::new(&format!("redis://{address}"), CALL_TIMEOUT)?;
+            connector.uses_pipelines = matches!(route, Route::Pipeline(_));
             Bench::start(&connector, &threads).await
         }
     }
 }
 
 /// Runs the only phase of `workload`. Fails if any call fails or returns a wrong result.
-async fn run(bench: &Bench, workload: &Workload) -> anyhow::Result<PhaseReport> {
+pub async fn run(bench: &Bench, workload: &Workload) -> anyhow::Result<PhaseReport> {
     let report = bench.run(workload, &RunOptions::default()).await?.phases.pop().unwrap_or_default();
     let errors = report.errors;
     ensure!(errors.absent + errors.wrong == 0, "{} keys were absent, and {} were wrong", errors.absent, errors.wrong);

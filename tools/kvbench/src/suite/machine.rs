@@ -1,13 +1,14 @@
 //! The resources of a run: its two CPUs, its temporary folder and the server programs.
 
 use std::env;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use anyhow::{Context, ensure};
 use kvbench::HostInfo;
 use tempfile::TempDir;
 
-use super::plan::{Row, System};
+use super::SuiteArgs;
+use super::plan::System;
 use super::process::run_to_end;
 
 /// Disk space per byte of a dataset: 3 replicas, each with its tables, the output of a compaction, and its WAL.
@@ -22,25 +23,26 @@ pub struct Machine {
     /// The same as `server_cpu` if there is only one CPU.
     pub load_cpu: usize,
     pub host: HostInfo,
+    pub baseline_kvnode: Option<PathBuf>,
     bin_dir: PathBuf,
 }
 
 impl Machine {
-    /// Creates a folder in `parent`. Fails if its file system cannot hold the largest dataset of `rows`.
-    pub fn prepare(parent: &Path, bin_dir: Option<&Path>, rows: &[Row]) -> anyhow::Result<Machine> {
-        let unusable = || format!("cannot create a folder in {}; choose another --dir", parent.display());
-        let parent = parent.canonicalize().with_context(unusable)?;
+    /// Creates a folder in `--dir`. Fails if its file system cannot hold a dataset of `dataset_bytes`.
+    pub fn prepare(args: &SuiteArgs, dataset_bytes: u64) -> anyhow::Result<Machine> {
+        let unusable = || format!("cannot create a folder in {}; choose another --dir", args.dir.display());
+        let parent = args.dir.canonicalize().with_context(unusable)?;
         let space = rustix::fs::statvfs(&parent).with_context(unusable)?;
-        check_space(space.f_bavail.saturating_mul(space.f_frsize), rows)?;
+        check_space(space.f_bavail.saturating_mul(space.f_frsize), dataset_bytes)?;
         let dir = tempfile::Builder::new().prefix("kvbench-suite-").tempdir_in(&parent).with_context(unusable)?;
-        let bin_dir = match bin_dir {
+        let bin_dir = match &args.bin_dir {
             Some(bin_dir) => bin_dir.to_owned(),
             None => env::current_exe().context("cannot locate kvbench; pass --bin-dir")?.with_file_name(""),
         };
         let host = HostInfo::detect(Some(&parent));
         // Neighboring CPUs are often threads of one core, so the load takes the last one.
         let [server_cpu, load_cpu] = [host.cpus.first(), host.cpus.last()].map(|cpu| *cpu.unwrap_or(&0));
-        Ok(Machine { dir, server_cpu, load_cpu, host, bin_dir })
+        Ok(Machine { dir, server_cpu, load_cpu, host, baseline_kvnode: args.baseline_kvnode.clone(), bin_dir })
     }
 
     /// Returns the path of one of ringkv's programs.
@@ -75,9 +77,8 @@ impl Machine {
     }
 }
 
-fn check_space(free_bytes: u64, rows: &[Row]) -> anyhow::Result<()> {
-    let largest = rows.iter().map(|row| row.case.dataset.bytes()).max().unwrap_or_default();
-    let needed = largest * DISK_BYTES_PER_BYTE + DISK_RESERVE_BYTES;
+fn check_space(free_bytes: u64, dataset_bytes: u64) -> anyhow::Result<()> {
+    let needed = dataset_bytes * DISK_BYTES_PER_BYTE + DISK_RESERVE_BYTES;
     let [free_gib, needed_gib] = [free_bytes, needed].map(|bytes| bytes as f64 / f64::from(1 << 30));
     ensure!(
         free_bytes >= needed,
@@ -90,12 +91,12 @@ fn check_space(free_bytes: u64, rows: &[Row]) -> anyhow::Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::suite::plan::{Group, rows};
+    use crate::suite::plan::{Group, largest_dataset_bytes};
 
     #[test]
     fn disk_space_must_suffice_for_the_largest_dataset() {
-        let refusal = check_space(5 << 30, &rows(&[Group::Keys], false)).unwrap_err();
+        let refusal = check_space(5 << 30, largest_dataset_bytes(&[Group::Keys], false)).unwrap_err();
         assert!(refusal.to_string().contains("needs 11.7 GiB"), "{refusal}");
-        assert!(check_space(5 << 30, &rows(&[Group::Keys], true)).is_ok());
+        assert!(check_space(5 << 30, largest_dataset_bytes(&[Group::Keys], true)).is_ok());
     }
 }

@@ -33,7 +33,7 @@ impl fmt::Display for System {
     }
 }
 
-/// A table of rows that differ in one dimension.
+/// A table of rows that differ in one dimension, or an experiment.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum Group {
     /// Reads alone, writes alone and mixes, beside the goals
@@ -52,6 +52,20 @@ pub enum Group {
     Layout,
     /// Pipelined GETs through kvproxy
     Proxy,
+    /// Experiment: server CPU per get and put, against --baseline-kvnode
+    Cpu,
+    /// Experiment: TLS against plaintext
+    Tls,
+    /// Experiment: compare-and-set against put, and gets beside scans
+    Commands,
+    /// Experiment: an eventual keyspace against a strong one
+    Eventual,
+    /// Experiment: both modes of kvproxy against direct access to Valkey
+    Pipelines,
+    /// Experiment: a join under load, and the speed of a move
+    Moves,
+    /// Experiment: anti-entropy after a node has missed changes
+    Repair,
 }
 
 impl Group {
@@ -65,7 +79,26 @@ impl Group {
             Group::Clients => "Number of clients",
             Group::Layout => "Data layout",
             Group::Proxy => "Redis protocol",
+            Group::Cpu => "Two builds",
+            Group::Tls => "TLS",
+            Group::Commands => "Commands and scans",
+            Group::Eventual => "Eventual keyspaces",
+            Group::Pipelines => "Redis pipelines",
+            Group::Moves => "Replica moves",
+            Group::Repair => "Anti-entropy",
         }
+    }
+
+    /// Returns the data of an experiment, or `None` for a standard group.
+    pub fn experiment_dataset(self, quick: bool) -> Option<Dataset> {
+        let dataset = match self {
+            Group::Cpu | Group::Tls | Group::Eventual => dataset(100_000, 100),
+            Group::Commands => dataset(20_000, 100),
+            Group::Pipelines | Group::Repair => BASE,
+            Group::Moves => dataset(500_000, 1_000),
+            _ => return None,
+        };
+        Some(dataset.scaled(quick))
     }
 }
 
@@ -81,6 +114,10 @@ pub struct Dataset {
 }
 
 impl Dataset {
+    fn scaled(self, quick: bool) -> Dataset {
+        Dataset { keys: self.keys / if quick { 100 } else { 1 }, ..self }
+    }
+
     /// Returns the size of one copy of the keys and values.
     pub fn bytes(&self) -> u64 {
         self.keys * (KEY_BYTES + self.value_bytes) as u64
@@ -189,9 +226,8 @@ impl Case {
     }
 
     /// Returns the case with 1% of its keys if `quick` is set.
-    pub fn scaled(mut self, quick: bool) -> Case {
-        self.dataset.keys /= if quick { 100 } else { 1 };
-        self
+    pub fn scaled(self, quick: bool) -> Case {
+        Case { dataset: self.dataset.scaled(quick), ..self }
     }
 }
 
@@ -220,11 +256,11 @@ const MANY_SHARDS: Dataset = Dataset { shards: Some(256), ..FEW_SHARDS };
 
 /// 91 reads to 9 writes, the nearest whole percentage.
 const MIX_10_TO_1: PhaseKind = PhaseKind::Mixed { reads_percent: 91 };
-const GET: Load = load(PhaseKind::Get, 512);
+pub const GET: Load = load(PhaseKind::Get, 512);
 const PUT: Load = load(PhaseKind::Put, 1_024);
 const GET_MANY: Load = Load { batch: 64, callers: 16, ..GET };
 const GET_LARGE: Load = Load { callers: 8, ..GET };
-const MIX_95: Load = load(PhaseKind::Mixed { reads_percent: 95 }, 512);
+pub const MIX_95: Load = load(PhaseKind::Mixed { reads_percent: 95 }, 512);
 const FROM_MEMTABLE: Load = Load { access: Access::Memtable, ..GET_MANY };
 const FROM_BLOCK: Load = Load { access: Access::CachedBlock, ..GET_MANY };
 
@@ -257,6 +293,7 @@ fn cases(group: Group) -> Vec<Case> {
         }
         Group::Layout => [on(FEW_SHARDS, &[FROM_MEMTABLE, FROM_BLOCK, PUT]), on(MANY_SHARDS, &[PUT])].concat(),
         Group::Proxy => on(BASE, &[pipeline(1), pipeline(2)]),
+        _experiment => Vec::new(),
     }
 }
 
@@ -271,6 +308,13 @@ pub struct Row {
 pub fn rows(groups: &[Group], quick: bool) -> Vec<Row> {
     let of = |&group: &Group| cases(group).into_iter().map(move |case| Row { group, case: case.scaled(quick) });
     groups.iter().flat_map(of).collect()
+}
+
+/// Returns the size of the largest dataset of `groups`, in bytes.
+pub fn largest_dataset_bytes(groups: &[Group], quick: bool) -> u64 {
+    let of_experiments = groups.iter().filter_map(|group| group.experiment_dataset(quick));
+    let of_rows = rows(groups, quick).into_iter().map(|row| row.case.dataset);
+    of_rows.chain(of_experiments).map(|dataset| dataset.bytes()).max().unwrap_or_default()
 }
 
 /// The cases that run on one system after one load of a dataset.

@@ -1,5 +1,6 @@
 //! The measurements of a run. `--json` writes them as they are.
 
+use kvbench::report::figures::Figure;
 use kvbench::{Latencies, PhaseReport};
 use serde::Serialize;
 
@@ -69,6 +70,12 @@ pub struct Results {
     #[serde(skip)]
     pub rows: Vec<Row>,
     pub measurements: Vec<Measurement>,
+    /// The results of the experiments, with every repetition.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub figures: Vec<Figure>,
+    /// The titles of the experiments that failed, with the causes.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub failed_experiments: Vec<(&'static str, String)>,
 }
 
 impl Results {

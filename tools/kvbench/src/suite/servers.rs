@@ -1,101 +1,181 @@
 //! Starts one system on loopback, with an empty data folder.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use anyhow::Context;
-use tempfile::TempDir;
+use anyhow::{Context, ensure};
+use ringkv_admin::Admin;
+use ringkv_testbed::{Cluster, Port, Process, Signal};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
 
 use super::machine::Machine;
 use super::plan::{Dataset, System};
-use super::process::{PATIENCE, Process, address, free_ports, run_to_end};
+use super::process::{PATIENCE, run_to_end, wait_for};
 
 /// Servers count as idle when they use less than this share of their CPU during one [`IDLE_WINDOW`].
 const IDLE_CPU_SHARE: f64 = 0.2;
 const IDLE_WINDOW: Duration = Duration::from_millis(250);
 
+/// The kind of servers to start.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Setup {
+    /// A system as the standard groups use it.
+    Usual(System),
+    /// ringkv, from the program of `--baseline-kvnode`.
+    Baseline,
+    /// ringkv with TLS.
+    Secured,
+    /// This number of independent Valkey servers that write nothing to the disk.
+    VolatileValkey(usize),
+}
+
 /// The running servers of one system. Dropping them kills the processes, and then deletes their data.
 pub struct Servers {
     pub system: System,
-    /// The address at which clients reach each process.
+    /// The address at which clients reach each of the initial servers.
     pub addresses: Vec<String>,
-    processes: Vec<Process>,
-    dir: TempDir,
+    /// The file with the credential of a secured cluster.
+    pub credential_file: Option<PathBuf>,
+    /// The processes other than `kvnode`, and their ports.
+    others: Vec<Process>,
+    ports: Vec<Port>,
+    /// The owner of the data folder. It has nodes only if the system is ringkv.
+    pub cluster: Cluster,
 }
 
 impl Servers {
-    /// Starts `system` with the settings of `dataset`, and waits until it listens.
-    pub async fn start(machine: &Machine, system: System, dataset: Dataset) -> anyhow::Result<Servers> {
+    /// Starts the servers with the settings of `dataset`, and waits until they listen.
+    pub async fn start(machine: &Machine, setup: Setup, dataset: Dataset) -> anyhow::Result<Servers> {
+        let system = match setup {
+            Setup::Usual(system) => system,
+            Setup::Baseline | Setup::Secured => System::Ringkv,
+            Setup::VolatileValkey(_) => System::Valkey,
+        };
+        let baseline = machine.baseline_kvnode.clone().filter(|_| setup == Setup::Baseline);
+        let program = baseline.unwrap_or(machine.server_program(system)?);
         let dir = tempfile::tempdir_in(&machine.dir).context("cannot create a data folder")?;
-        let mut servers = Servers { system, addresses: Vec::new(), processes: Vec::new(), dir };
-        let (program, ports) = (machine.server_program(system)?, free_ports::<6>()?);
-        let (client_ports, peer_ports) =
-            ports.split_at(if matches!(system, System::Ringkv | System::Etcd) { 3 } else { 1 });
-        servers.addresses = client_ports.iter().copied().map(address).collect();
-        for (number, &port) in client_ports.iter().enumerate() {
-            let name = format!("{system}-{number}");
-            let data_dir = servers.dir.path().join(&name);
-            std::fs::create_dir(&data_dir).context("cannot create a data folder")?;
-            let mut command = Command::new(&program);
-            match system {
-                System::Ringkv => configure_kvnode(&mut command, &data_dir, port, &servers.addresses, dataset),
-                System::Valkey => configure_valkey(&mut command, &data_dir, port),
-                System::Kvrocks => configure_kvrocks(&mut command, &data_dir, port, dataset),
-                System::Etcd => configure_etcd(&mut command, &data_dir, port, number, peer_ports),
-            }
-            servers.processes.push(Process::spawn(&name, command, machine.server_cpu, servers.dir.path())?);
-        }
-        servers.wait_until_listening().await?;
+        let mut cluster = Cluster::new(program, dir, if system == System::Ringkv { 3 } else { 0 })?;
+        cluster.options.cpu = Some(machine.server_cpu);
+        let addresses = cluster.addresses().iter().map(ToString::to_string).collect();
+        let mut servers =
+            Servers { system, addresses, credential_file: None, others: Vec::new(), ports: Vec::new(), cluster };
         if system == System::Ringkv {
-            let shards = dataset.shards.map(|shards| format!(" --shards {shards}")).unwrap_or_default();
-            let founded = servers.kvctl(machine, &format!("cluster init --nodes 3{shards}")).await;
-            servers.check_running().and(founded)?;
+            servers.found_cluster(machine, setup, dataset).await?;
+        } else {
+            servers.ports = Port::reserve_block(6)?;
+            servers.restart_peers(machine, setup, dataset).await?;
         }
         Ok(servers)
     }
 
-    /// Kills the servers, starts them on the same data, and waits until they listen.
-    pub async fn restart(&mut self) -> anyhow::Result<()> {
-        self.processes.iter_mut().try_for_each(Process::restart)?;
+    async fn found_cluster(&mut self, machine: &Machine, setup: Setup, dataset: Dataset) -> anyhow::Result<()> {
+        // A node that may use one CPU has one store by default.
+        self.cluster.clear_flags();
+        self.cluster.set_flag("--memory", dataset.memory_mib.map(|mib| format!("{mib}MiB")).unwrap_or_default());
+        let shards = dataset.shards.map(|shards| format!("--shards={shards}"));
+        let mut init: Vec<_> = ["cluster", "init", "--nodes", "3"].into_iter().chain(shards.as_deref()).collect();
+        let [tls, credential] = ["tls", "admin"].map(|name| self.cluster.dir().join(name).display().to_string());
+        if setup == Setup::Secured {
+            let generate = ["tls", "generate", &tls, "--credential-out", &credential];
+            run_to_end(&machine.own_program("kvctl")?, &generate).await?;
+            self.cluster.set_flag("--tls-dir", &tls);
+            self.credential_file = Some(PathBuf::from(&credential));
+            init.extend(["--tls-dir", &tls, "--credential-out", &credential]);
+        }
+        self.cluster.start_all()?;
+        self.wait_until_listening().await?;
+        let founded = self.kvctl_with(machine, &init).await;
+        self.check_running().and(founded)
+    }
+
+    /// Kills the servers of a system other than ringkv, starts them on the same data, and waits until they listen.
+    pub async fn restart_peers(&mut self, machine: &Machine, setup: Setup, dataset: Dataset) -> anyhow::Result<()> {
+        self.others.clear();
+        let ports: Vec<_> = self.ports.iter().map(Port::number).collect();
+        let (client_ports, peer_ports) = ports.split_at(match setup {
+            Setup::Usual(System::Etcd) => 3,
+            Setup::VolatileValkey(count) => count,
+            _ => 1,
+        });
+        self.addresses = client_ports.iter().map(|port| format!("127.0.0.1:{port}")).collect();
+        for (number, &port) in client_ports.iter().enumerate() {
+            let dir = self.cluster.dir().join(format!("{}-{number}", self.system));
+            std::fs::create_dir_all(&dir).context("cannot create a data folder")?;
+            let mut command = Command::new(machine.server_program(self.system)?);
+            match self.system {
+                System::Kvrocks => configure_kvrocks(&mut command, &dir, port, dataset),
+                System::Etcd => configure_etcd(&mut command, &dir, port, number, peer_ports),
+                _ => configure_valkey(&mut command, &dir, port, setup == Setup::Usual(System::Valkey)),
+            }
+            self.others.push(Process::spawn_with(command, &dir.with_extension("log"), self.cluster.options)?);
+        }
         self.wait_until_listening().await
     }
 
     async fn wait_until_listening(&mut self) -> anyhow::Result<()> {
-        for (process, address) in self.processes.iter_mut().zip(&self.addresses) {
-            process.wait_until_listening(address).await?;
+        for address in self.addresses.clone() {
+            wait_for_listener(&address, || self.check_running()).await?;
         }
+        Ok(())
+    }
+
+    /// Stops a node cleanly.
+    pub fn stop_node(&mut self, number: u32) -> anyhow::Result<()> {
+        self.cluster.node(number).signal(Signal::TERM);
+        let status = self.cluster.process(number).exit_status(PATIENCE);
+        ensure!(status.is_some_and(|status| status.success()), "node {number} did not stop cleanly");
         Ok(())
     }
 
     /// Runs `kvctl` with the words of `line` on this cluster.
     pub async fn kvctl(&self, machine: &Machine, line: &str) -> anyhow::Result<()> {
+        self.kvctl_with(machine, &line.split(' ').collect::<Vec<_>>()).await
+    }
+
+    async fn kvctl_with(&self, machine: &Machine, args: &[&str]) -> anyhow::Result<()> {
         let seeds = self.addresses.join(",");
-        let args: Vec<_> = line.split(' ').chain(["--seeds", &seeds, "--timeout-ms", "60000"]).collect();
+        let args = [args, &["--seeds", &seeds, "--timeout-ms", "60000"]].concat();
         run_to_end(&machine.own_program("kvctl")?, &args).await.map(drop)
     }
 
-    /// Starts a kvproxy for this cluster on the servers' CPU. Returns it with its address.
-    pub async fn start_proxy(&self, machine: &Machine, threads: u8) -> anyhow::Result<(Process, String)> {
-        let [listen] = free_ports()?.map(address);
-        let mut command = Command::new(machine.own_program("kvproxy")?);
-        command.args(["--seeds", &self.addresses.join(","), "--listen", &listen, "--threads", &threads.to_string()]);
-        let mut proxy = Process::spawn("kvproxy", command, machine.server_cpu, self.dir.path())?;
-        proxy.wait_until_listening(&listen).await?;
-        Ok((proxy, listen))
+    /// Connects to this cluster as an administrator.
+    pub async fn admin(&self) -> anyhow::Result<Admin> {
+        Ok(Admin::builder().seeds(&self.addresses).timeout(PATIENCE).connect().await?)
+    }
+
+    /// Starts a kvproxy for these servers, on their CPU.
+    pub async fn start_proxy(&self, machine: &Machine, threads: u8) -> anyhow::Result<(Process, Port)> {
+        let (port, mut command) = (Port::reserve()?, Command::new(machine.own_program("kvproxy")?));
+        let listen = port.address().to_string();
+        command.args([if self.system == System::Ringkv { "--seeds" } else { "--redis" }, &self.addresses.join(",")]);
+        command.args(["--listen", &listen, "--threads", &threads.to_string()]);
+        let mut proxy = Process::spawn_with(command, &self.cluster.dir().join("kvproxy.log"), self.cluster.options)?;
+        wait_for_listener(&listen, || proxy.check_running()).await?;
+        Ok((proxy, port))
+    }
+
+    /// Starts a kvproxy that counts as one of the servers, and returns its address.
+    pub async fn add_proxy(&mut self, machine: &Machine) -> anyhow::Result<String> {
+        let (proxy, port) = self.start_proxy(machine, 1).await?;
+        let address = port.address().to_string();
+        self.others.push(proxy);
+        self.ports.push(port);
+        Ok(address)
     }
 
     /// Fails if a server has exited.
     pub fn check_running(&mut self) -> anyhow::Result<()> {
-        self.processes.iter_mut().try_for_each(Process::check_running)
+        // Unlike the cluster's own check, that of a process fails again for each later row.
+        (1..=self.cluster.nodes().len() as u32).try_for_each(|node| self.cluster.process(node).check_running())?;
+        self.others.iter_mut().try_for_each(Process::check_running)
     }
 
-    /// Returns the CPU time of all servers, in seconds.
+    /// Returns the CPU time of all running servers, in seconds.
     pub fn cpu_seconds(&self) -> anyhow::Result<f64> {
-        self.processes.iter().map(Process::cpu_seconds).sum()
+        self.cluster.running().filter_map(|node| node.process()).chain(&self.others).map(Process::cpu_seconds).sum()
     }
 
     /// Waits until the servers have finished their background work, or for `limit`.
@@ -129,17 +209,19 @@ impl Servers {
     }
 }
 
-/// A node that may use one CPU has one store by default.
-fn configure_kvnode(command: &mut Command, dir: &Path, port: u16, seeds: &[String], dataset: Dataset) {
-    command.arg("--data-dir").arg(dir).args(["--listen", &address(port), "--seeds", &seeds.join(",")]);
-    command.args(dataset.memory_mib.map(|mib| format!("--memory={mib}MiB")));
+async fn wait_for_listener(address: &str, mut check_running: impl FnMut() -> anyhow::Result<()>) -> anyhow::Result<()> {
+    wait_for(&format!("a server listens on {address}"), PATIENCE, async || {
+        check_running()?;
+        Ok(TcpStream::connect(address).await.ok().map(drop))
+    })
+    .await
 }
 
-/// Valkey syncs before each reply, like ringkv. Snapshots and log rewrites are off, because the CPU time of a running
-/// child process is not visible in its parent.
-fn configure_valkey(command: &mut Command, dir: &Path, port: u16) {
+/// A durable Valkey syncs before each reply, like ringkv. Snapshots and log rewrites are off, because the CPU time of a
+/// running child process is not visible in its parent.
+fn configure_valkey(command: &mut Command, dir: &Path, port: u16, is_durable: bool) {
     command.args(["--bind", "127.0.0.1", "--port", &port.to_string(), "--dir"]).arg(dir);
-    command.args(["--appendonly", "yes", "--appendfsync", "always", "--save", ""]);
+    command.args(["--appendonly", if is_durable { "yes" } else { "no" }, "--appendfsync", "always", "--save", ""]);
     command.args(["--auto-aof-rewrite-percentage", "0"]);
 }
 
@@ -151,7 +233,7 @@ fn configure_kvrocks(command: &mut Command, dir: &Path, port: u16, dataset: Data
 }
 
 fn configure_etcd(command: &mut Command, dir: &Path, port: u16, number: usize, peer_ports: &[u16]) {
-    let url = |port: u16| format!("http://{}", address(port));
+    let url = |port: u16| format!("http://127.0.0.1:{port}");
     let members: Vec<_> = peer_ports.iter().enumerate().map(|(at, port)| format!("m{at}={}", url(*port))).collect();
     let (client, peer) = (url(port), url(peer_ports[number]));
     command

@@ -14,11 +14,14 @@ pub fn render(results: &Results) -> String {
     let mut sections = vec![conditions(results)];
     sections.extend(goals(results));
     sections.extend(results.groups().filter_map(|rows| group(results, rows)));
+    sections.extend(kvbench::report::figures::tables(&results.figures));
     let failures = results.failures().map(|(failed, cause)| {
         let cause = cause.replace('\n', " ");
         format!("- {}, {}, {}: {cause}\n", failed.system, failed.case.dataset, failed.case.load)
     });
-    let failures: String = failures.collect();
+    let experiments = results.failed_experiments.iter();
+    let experiments = experiments.map(|(title, cause)| format!("- {title}: {}\n", cause.replace('\n', " ")));
+    let failures: String = failures.chain(experiments).collect();
     sections.extend((!failures.is_empty()).then(|| format!("### Failed rows\n\n{failures}")));
     let header = ["Ratio", "Quantity", "ringkv", "Baseline", "Result", "Target", "Met"].map(String::from);
     sections.extend(table("Ratios", &header, plan::ratios().iter().filter_map(|ratio| ratio_row(results, ratio))));
@@ -37,6 +40,7 @@ fn conditions(results: &Results) -> String {
     );
     lines.push("Latencies are per call. A peer's cell has keys/s, keys per CPU second, and p99.".into());
     let warnings = [
+        (!results.figures.is_empty(), "A cell with a range is the median of alternating runs."),
         (results.quick, "**Quick mode: these figures only check the set-up.**"),
         (cfg!(debug_assertions), "**kvbench is a debug build.**"),
         (results.interrupted, "**The run was interrupted, so rows are missing.**"),

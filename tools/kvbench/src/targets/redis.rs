@@ -24,7 +24,7 @@ const SETTINGS: [&str; 5] = ["appendonly", "appendfsync", "save", "io-threads", 
 #[derive(Clone)]
 pub struct Redis {
     connection: MultiplexedConnection,
-    pipelines_gets: bool,
+    uses_pipelines: bool,
 }
 
 /// Classifies a failed write. A server error means not applied, and a network error or timeout means unknown.
@@ -67,7 +67,7 @@ impl Target for Redis {
     ) -> Instant {
         let mut connection = self.connection.clone();
         let count = keys.len();
-        let values: Result<Vec<Option<Bytes>>, _> = if self.pipelines_gets {
+        let values: Result<Vec<Option<Bytes>>, _> = if self.uses_pipelines {
             let mut gets = Pipeline::with_capacity(count);
             keys.fold(&mut gets, |gets, key| gets.cmd("GET").arg(&key)).query_async(&mut connection).await
         } else {
@@ -88,8 +88,11 @@ impl Target for Redis {
 
     async fn put_many(&self, pairs: Vec<(Key, Bytes)>) -> impl Iterator<Item = Result<u64, Failure>> {
         let mut connection = self.connection.clone();
-        let mut set = cmd("MSET");
-        for (key, value) in &pairs {
+        let mut set = Pipeline::new();
+        for (at, (key, value)) in pairs.iter().enumerate() {
+            if self.uses_pipelines || at == 0 {
+                set.cmd(if self.uses_pipelines { "SET" } else { "MSET" });
+            }
             set.arg(key.as_ref()).arg(value.as_ref());
         }
         let set = set.exec_async(&mut connection).await;
@@ -113,8 +116,8 @@ fn read_failed(error: &RedisError) -> Failure {
 pub struct RedisConnector {
     client: redis::Client,
     timeout: Duration,
-    /// Whether a batch of reads is a pipeline of GET commands, instead of one MGET.
-    pub pipelines_gets: bool,
+    /// Whether a batch is a pipeline of GET or SET commands, instead of one MGET or MSET.
+    pub uses_pipelines: bool,
 }
 
 impl RedisConnector {
@@ -124,7 +127,7 @@ impl RedisConnector {
     /// Returns an error if `url` is invalid.
     pub fn new(url: &str, timeout: Duration) -> anyhow::Result<RedisConnector> {
         let client = redis::Client::open(url).with_context(|| format!("invalid Redis URL: {url}"))?;
-        Ok(RedisConnector { client, timeout, pipelines_gets: false })
+        Ok(RedisConnector { client, timeout, uses_pipelines: false })
     }
 
     /// Returns the server's version and the settings that affect the results. Unreadable settings are omitted.
@@ -165,6 +168,6 @@ impl Connector for RedisConnector {
             .set_pipeline_buffer_size(PIPELINE_CAPACITY)
             .set_write_backpressure_boundary(WRITE_BUFFER_BYTES);
         let connection = self.client.get_multiplexed_async_connection_with_config(&config).await;
-        Ok(Redis { connection: connection.context("connecting to Redis")?, pipelines_gets: self.pipelines_gets })
+        Ok(Redis { connection: connection.context("connecting to Redis")?, uses_pipelines: self.uses_pipelines })
     }
 }

@@ -1,45 +1,20 @@
 //! Runs `kvbench` on the eventual keyspaces of two nodes.
 
-use std::net::TcpListener;
-use std::path::Path;
-use std::process::{Child, Command, Stdio};
-use std::time::{Duration, Instant};
+use std::process::Command;
 
+use ringkv_testbed::{eventually, fresh_program};
 use serde_json::Value;
 
-/// A `kvnode` process that is killed on drop.
-struct Node(Child);
+const KVBENCH: &str = env!("CARGO_BIN_EXE_kvbench");
 
-impl Drop for Node {
-    fn drop(&mut self) {
-        drop((self.0.kill(), self.0.wait()));
-    }
-}
-
-struct Cluster {
-    nodes: [Option<Node>; 2],
-    seeds: [String; 2],
-    dir: tempfile::TempDir,
-}
-
-fn command(tool: &str) -> Command {
-    Command::new(Path::new(env!("CARGO_BIN_EXE_kvbench")).with_file_name(tool))
-}
+struct Cluster(ringkv_testbed::Cluster);
 
 impl Cluster {
     fn start() -> Cluster {
-        // No other test uses these hosts, and outgoing connections use 127.0.0.1, so the ports stay free.
-        let address = |host| TcpListener::bind((host, 0)).unwrap().local_addr().unwrap().to_string();
-        let (seeds, dir) = (["127.77.1.1", "127.77.1.2"].map(address), tempfile::tempdir().unwrap());
-        let nodes = [0, 1].map(|at| {
-            let mut kvnode = command("kvnode");
-            kvnode.arg("--data-dir").arg(dir.path().join(at.to_string()));
-            kvnode.args(["--listen", &seeds[at], "--seeds", &seeds.join(","), "--exit-on-stdin-close"]);
-            kvnode.args("--stores 1 --cores 1 --pin none --spin-us 0 --io-backend epoll".split(' '));
-            let process = kvnode.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null()).spawn();
-            Some(Node(process.expect("cannot start kvnode; run `cargo build -p kvnode -p kvctl` first")))
-        });
-        let cluster = Cluster { nodes, seeds, dir };
+        let (kvnode, dir) = (fresh_program("kvnode", KVBENCH), tempfile::tempdir().unwrap());
+        let mut cluster = Cluster(ringkv_testbed::Cluster::new(kvnode, dir, 2).unwrap());
+        cluster.0.set_flag("--io-backend", "epoll");
+        cluster.0.start_all().unwrap();
         cluster.run("kvctl cluster init --nodes 2 --replicas 2 --shards 1 --timeout-ms 60000", 0);
         cluster
     }
@@ -48,8 +23,9 @@ impl Cluster {
     #[track_caller]
     fn run(&self, line: &str, code: i32) -> String {
         let (tool, args) = line.split_once(' ').unwrap();
-        let mut command = command(tool);
-        command.args(args.split(' ')).env("RINGKV_SEEDS", &self.seeds[0]).current_dir(self.dir.path());
+        let mut command = Command::new(fresh_program(tool, KVBENCH));
+        let seed = self.0.node(1).address.to_string();
+        command.args(args.split(' ')).env("RINGKV_SEEDS", seed).current_dir(self.0.dir());
         let output = command.output().unwrap();
         let text = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
         assert_eq!(output.status.code(), Some(code), "{line}: {text}");
@@ -58,12 +34,9 @@ impl Cluster {
 
     /// Waits until both nodes know the keyspace. A client fails at once if the first map that it gets lacks it.
     fn wait_for_keyspace(&self, name: &str) {
-        let start = Instant::now();
-        for seed in &self.seeds {
-            while ringkv::blocking::Client::connect(ringkv::Client::builder().seeds([seed]).keyspace(name)).is_err() {
-                assert!(start.elapsed() < Duration::from_secs(60), "{seed} does not know {name}");
-                std::thread::sleep(Duration::from_millis(20));
-            }
+        for seed in self.0.addresses() {
+            let builder = ringkv::Client::builder().seeds([seed.to_string()]).keyspace(name);
+            eventually(|| ringkv::blocking::Client::connect(builder.clone()));
         }
     }
 
@@ -71,7 +44,7 @@ impl Cluster {
     #[track_caller]
     fn bench(&self, args: &str) -> Value {
         self.run(&format!("kvbench {args} --keys 20 --ops 40 --tasks 4 --timeout-ms 60000 --json run.json"), 0);
-        serde_json::from_slice(&std::fs::read(self.dir.path().join("run.json")).unwrap()).unwrap()
+        serde_json::from_slice(&std::fs::read(self.0.dir().join("run.json")).unwrap()).unwrap()
     }
 }
 
@@ -92,7 +65,7 @@ fn eventual_keyspaces_of_every_type_run_the_phases_that_fit() {
         assert!(text.contains("operations on 1 keys failed"), "one key must be absent: {text}");
     }
     flags_that_do_not_fit_are_refused(&cluster);
-    cluster.nodes[1] = None;
+    cluster.0.kill(2);
     let report = cluster.bench("--keyspace lww load --batch 20 -w 2");
     assert_eq!(report["phases"][0]["underreplicated"], 20, "{report}");
 }

@@ -8,11 +8,14 @@ use std::process::{Command, Stdio};
 
 use rustix::process::{Pid, Signal, kill_process};
 
-/// Returns a quick run of the goals group, with its data in `dir`/data and its peers in `dir`.
-fn suite(dir: &Path) -> Command {
+/// Returns a quick run of `groups`, with its data in `dir`/data and its peers in `dir`.
+fn suite(dir: &Path, groups: &str) -> Command {
+    for program in ["kvnode", "kvctl"] {
+        ringkv_testbed::fresh_program(program, env!("CARGO_BIN_EXE_kvbench"));
+    }
     fs::create_dir(dir.join("data")).unwrap();
     let mut command = Command::new(env!("CARGO_BIN_EXE_kvbench"));
-    command.args(["suite", "--quick", "--groups", "goals", "--dir", "data"]).current_dir(dir).env("PATH", dir);
+    command.args(["suite", "--quick", "--groups", groups, "--dir", "data"]).current_dir(dir).env("PATH", dir);
     command
 }
 
@@ -32,15 +35,17 @@ fn a_failing_peer_is_reported_and_the_other_rows_survive() {
     let dir = tempfile::tempdir().unwrap();
     // kvbench has a version, but refuses the arguments of a Valkey server.
     symlink(env!("CARGO_BIN_EXE_kvbench"), dir.path().join("valkey-server")).unwrap();
-    let output =
-        suite(dir.path()).args(["--seconds", "0.1", "--json", "run.json", "--svg", "run.svg"]).output().unwrap();
+    let output = suite(dir.path(), "goals")
+        .args(["--seconds", "0.1", "--json", "run.json", "--svg", "run.svg"])
+        .output()
+        .unwrap();
     let (text, log) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
     assert_eq!(output.status.code(), Some(1), "{log}");
     for expected in [
         "- Kvrocks was skipped: `kvrocks` is not on PATH.",
         "| **Goal** | **1.00 M** | **1.00 ms** | **100 K** | **10.0 ms** |",
         "s | **failed** |",
-        "Valkey-0 has exited (exit status: 2); its last output was: error: unexpected argument '--bind'",
+        "Valkey-0 exited unexpectedly (exit status: 2); last log lines: error: unexpected argument '--bind'",
         "| 95/5 mix against gets alone | CPU per key |",
     ] {
         assert!(text.contains(expected), "{expected}\n{text}");
@@ -59,16 +64,29 @@ fn a_failing_peer_is_reported_and_the_other_rows_survive() {
 }
 
 #[test]
+fn a_failing_experiment_is_reported_and_the_next_one_runs() {
+    let dir = tempfile::tempdir().unwrap();
+    let args = ["--baseline-kvnode", "./absent-kvnode", "--seconds", "0.1"];
+    let output = suite(dir.path(), "cpu,tls").args(args).output().unwrap();
+    let text = String::from_utf8_lossy(&output.stdout);
+    assert_eq!(output.status.code(), Some(1), "{output:?}");
+    assert!(text.contains("- Two builds: the servers did not start: cannot start ./absent-kvnode"), "{text}");
+    assert_eq!(text.matches("| TLS | plaintext | TLS / plaintext | Target |").count(), 3, "{text}");
+    assert!(!text.contains("- TLS:"), "{text}");
+    assert_nothing_is_left(dir.path());
+}
+
+#[test]
 fn an_interrupt_stops_the_servers_and_deletes_their_data() {
     let dir = tempfile::tempdir().unwrap();
-    let mut command = suite(dir.path());
+    let mut command = suite(dir.path(), "goals");
     let mut child = command.args(["--seconds", "600"]).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
     let mut log = BufReader::new(child.stderr.take().unwrap()).lines();
     let first_row = log.find(|line| line.as_ref().unwrap().contains("get, 512 callers"));
     let servers = count_servers(dir.path());
     kill_process(Pid::from_child(&child), Signal::INT).unwrap();
     let output = child.wait_with_output().unwrap();
-    assert!(first_row.is_some(), "no row has started; run `cargo build -p kvnode -p kvctl` first");
+    assert!(first_row.is_some(), "no row has started");
     assert_eq!((servers, output.status.code()), (3, Some(1)));
     assert!(String::from_utf8_lossy(&output.stdout).contains("interrupted"));
     assert_nothing_is_left(dir.path());

@@ -6,6 +6,7 @@ use std::fmt;
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use rand_distr::{Distribution as _, Zipf};
+use ringkv_wire::splitmix::mix;
 
 /// The probability distribution of keys.
 #[derive(Debug, Clone, Copy, PartialEq)]
@@ -84,7 +85,7 @@ impl KeyChooser {
         let rank = self.zipf.map_or(0, |zipf| zipf.sample(&mut self.rng) as u64 - 1);
         match self.distribution {
             Distribution::Uniform => self.rng.random_range(0..self.count),
-            Distribution::Zipfian { .. } => splitmix64(rank) % self.count,
+            Distribution::Zipfian { .. } => mix(rank) % self.count,
             Distribution::Latest { .. } => self.inserts.newest(rank),
             Distribution::HotSpot { keys, calls } => {
                 let hot = ((self.count as f64 * keys) as u64).clamp(1, self.count);
@@ -170,14 +171,6 @@ impl InsertTracker {
             None => self.initial_keys - 1 - (rank - self.completed) % self.initial_keys,
         }
     }
-}
-
-/// Hashes a number with the SplitMix64 output function.
-pub fn splitmix64(rank: u64) -> u64 {
-    let mut x = rank.wrapping_add(0x9e37_79b9_7f4a_7c15);
-    x = (x ^ (x >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-    x = (x ^ (x >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-    x ^ (x >> 31)
 }
 
 #[cfg(test)]

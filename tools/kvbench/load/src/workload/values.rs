@@ -5,8 +5,8 @@
 //! unique tagged value.
 
 use bytes::Bytes;
+use ringkv_wire::splitmix::mix;
 
-use crate::workload::distribution::splitmix64;
 use crate::workload::keys::Key;
 
 /// Number of possible start offsets in the default buffer.
@@ -32,13 +32,13 @@ impl Values {
     /// position and a pseudorandom byte into a byte of the buffer, and so decides how well the values compress.
     pub fn with_buffer(value_bytes: usize, offsets: usize, shape: fn(usize, u8) -> u8) -> Values {
         let offsets = offsets.next_power_of_two();
-        let random = (0..).flat_map(|n| splitmix64(n).to_le_bytes()).take(offsets + value_bytes.max(COMPARED_BYTES));
+        let random = (0..).flat_map(|n| mix(n).to_le_bytes()).take(offsets + value_bytes.max(COMPARED_BYTES));
         let buffer = random.enumerate().map(|(at, byte)| shape(at, byte)).collect();
         Values { buffer, offset_mask: offsets - 1, value_bytes }
     }
 
     fn offset(&self, number: u64) -> usize {
-        splitmix64(number) as usize & self.offset_mask
+        mix(number) as usize & self.offset_mask
     }
 
     /// Returns the same bytes as [`Values::for_key`], without the cost of a reference count.
@@ -73,7 +73,7 @@ impl Values {
     /// Returns the filler that follows `head` (a tag and a key). The filler depends on `head`, so a value mixed from
     /// two writes fails verification.
     fn filler(&self, head: &[u8]) -> &[u8] {
-        let number = head.iter().fold(0, |all, byte| splitmix64(all ^ u64::from(*byte)));
+        let number = head.iter().fold(0, |all, byte| mix(all ^ u64::from(*byte)));
         self.buffer.get(self.offset(number)..).unwrap_or_default()
     }
 

@@ -1,0 +1,36 @@
+//! The groups that run only when they are named. Each starts its own servers, and reports figures instead of rows.
+
+use kvbench::report::figures::Figure;
+
+use super::Suite;
+use super::plan::{Dataset, Group};
+
+mod alternating;
+mod transfer;
+
+impl Suite<'_> {
+    /// Runs `group` if it is an experiment. The figures that precede a failure stay in the results.
+    pub(super) async fn run_experiment(&mut self, group: Group) -> anyhow::Result<()> {
+        let Some(dataset) = group.experiment_dataset(self.results.quick) else { return Ok(()) };
+        self.begin_step(format!("{}: {dataset}", group.title()));
+        match group {
+            Group::Cpu => self.compare_programs(dataset).await,
+            Group::Tls => self.compare_tls(dataset).await,
+            Group::Commands => self.compare_commands(dataset).await,
+            Group::Eventual => self.compare_modes(dataset).await,
+            Group::Pipelines => self.compare_proxies(dataset).await,
+            Group::Moves => self.move_replicas(dataset).await,
+            Group::Repair => self.repair_replica(dataset).await,
+            _ => Ok(()),
+        }
+    }
+
+    /// Adds a figure to a table with one column.
+    fn record(&mut self, table: &str, row: &str, value: f64, unit: &'static str) {
+        self.results.figures.push(Figure::new(table, row, "Result", value, unit));
+    }
+}
+
+fn title(group: Group, dataset: Dataset) -> String {
+    format!("{}, {dataset}", group.title())
+}
