@@ -1,6 +1,6 @@
 //! Changes to a cluster whose outcome is known exactly.
 
-use crate::harness::*;
+use crate::planner::harness::*;
 use ringkv_core::planner::{
     Cluster, DrainError, Move, Node, NodeState, Obstacle, Pool, Reason, Shard, check_drain, plan,
 };

@@ -12,7 +12,7 @@ use ringkv_wire::ids::{Generation, Now, ReplicaId};
 use ringkv_wire::msg::config::Configuration;
 use ringkv_wire::msg::peer::PeerBody;
 
-use crate::replica::{SHARD, member};
+use crate::raft::replica::{SHARD, member};
 
 fn config() -> Configuration {
     Configuration::from_voters(&[1, 2, 3].map(member))

@@ -1,6 +1,6 @@
 //! Tests of the rules that keep membership changes safe and live. The commands are those of `driver.rs`.
 
-use crate::driver;
+use crate::raft::driver;
 
 /// Runs `commands`, which are separated by semicolons, and returns the output of the last one.
 fn last_output(commands: &str) -> String {

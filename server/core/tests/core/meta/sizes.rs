@@ -1,6 +1,6 @@
 //! Placement and the controller at the cluster sizes of `docs/deploy/sizing.md`.
 
-use crate::model::{Model, REPLACE_AFTER_S, profile};
+use crate::meta::model::{Model, REPLACE_AFTER_S, profile};
 use ringkv_core::meta;
 use ringkv_wire::ids::{ClusterId, StoreId};
 use ringkv_wire::limits::MESSAGE_BYTES_MAX;

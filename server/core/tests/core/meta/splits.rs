@@ -1,6 +1,6 @@
 //! The controller's rules for shard splits.
 
-use crate::model::{Model, profile};
+use crate::meta::model::{Model, profile};
 use ringkv_wire::ids::ShardId;
 use ringkv_wire::msg::admin::{AdminReply, Command, SettingsChange};
 

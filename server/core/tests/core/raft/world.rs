@@ -2,7 +2,7 @@
 
 mod membership;
 
-use crate::replica::{Replica, member};
+use crate::raft::replica::{Replica, member};
 use bytes::Bytes;
 use membership::Membership;
 use rand_chacha::ChaCha8Rng;

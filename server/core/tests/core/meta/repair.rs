@@ -1,7 +1,7 @@
 //! Dead, wiped and corrupt nodes.
 
-use crate::commands::{alter, pause};
-use crate::model::{Model, REPLACE_AFTER_S, profile};
+use crate::meta::commands::{alter, pause};
+use crate::meta::model::{Model, REPLACE_AFTER_S, profile};
 use ringkv_wire::ids::{Incarnation, NodeId, StoreId};
 use ringkv_wire::msg::admin::{AdminReply, Command};
 use ringkv_wire::ring::topology::{NodeProfile, NodeState};

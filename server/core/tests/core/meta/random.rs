@@ -1,8 +1,8 @@
 //! Random commands and failures. The model checks every map, and the cluster must come to rest afterwards.
 
-use crate::commands::{alter, create, pause};
-use crate::eventual::create_eventual;
-use crate::model::{Model, REPLACE_AFTER_S, profile};
+use crate::meta::commands::{alter, create, pause};
+use crate::meta::eventual::create_eventual;
+use crate::meta::model::{Model, REPLACE_AFTER_S, profile};
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use ringkv_wire::ids::{NodeId, StoreId};

@@ -3,7 +3,7 @@
 //! Lines that start with `> ` are commands (see `driver.rs`), and lines that start with `#` are comments. The other
 //! lines are golden output. Set `RINGKV_REWRITE=1` to regenerate it.
 
-use crate::driver;
+use crate::raft::driver;
 use std::path::PathBuf;
 
 #[test]

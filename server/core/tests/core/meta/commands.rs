@@ -1,6 +1,6 @@
 //! Admin commands: their effect, and that a refused one changes nothing.
 
-use crate::model::{Model, profile};
+use crate::meta::model::{Model, profile};
 use ringkv_wire::ids::{NodeId, ShardId};
 use ringkv_wire::msg::admin::{AdminReply, Command, InitOptions, SettingsChange};
 use ringkv_wire::ring::hash::Routing;

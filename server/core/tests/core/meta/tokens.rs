@@ -1,6 +1,6 @@
 //! Tests of the commands for tokens and the trust state.
 
-use crate::model::profile;
+use crate::meta::model::profile;
 use ringkv_core::meta::{self, Controller};
 use ringkv_wire::access::{Token, TokenHash, Trust};
 use ringkv_wire::hello::HandshakeStatus;

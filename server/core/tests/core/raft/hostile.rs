@@ -1,7 +1,7 @@
 //! Robustness tests: a replica may ignore invalid messages and inputs, but must never panic on them. Also contains
 //! regression tests for unusual message sequences.
 
-use crate::replica::member;
+use crate::raft::replica::member;
 use bytes::Bytes;
 use proptest::prelude::*;
 use ringkv_core::effects::Effects;

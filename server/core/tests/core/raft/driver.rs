@@ -34,8 +34,8 @@
 //! In the output, `3@2` is the entry at index 3 with term 2, `t2` is term 2, `r5` is heartbeat round 5, and `of 1`
 //! names the known leader (`-` for none).
 
-use crate::replica::{Replica, member};
-use crate::show;
+use crate::raft::replica::{Replica, member};
+use crate::raft::show;
 use bytes::Bytes;
 use ringkv_core::effects::{Effects, Outgoing};
 use ringkv_core::raft::Input;

@@ -1,7 +1,7 @@
 //! Eventual pools: their commands, their moves, and the removal of nodes that may hold undelivered writes.
 
-use crate::commands::{alter, create, pause};
-use crate::model::{Model, REPLACE_AFTER_S, profile};
+use crate::meta::commands::{alter, create, pause};
+use crate::meta::model::{Model, REPLACE_AFTER_S, profile};
 use ringkv_wire::eventual::{EventualPool, EventualSetting, Resolve};
 use ringkv_wire::ids::{Incarnation, NodeId, ShardId, StoreId};
 use ringkv_wire::msg::admin::{AdminReply, Command};

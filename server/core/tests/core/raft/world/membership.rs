@@ -4,7 +4,7 @@
 //! lists, and deletes the others. Leaders follow the production group reconciler.
 
 use super::{Canary, CheckResult, World};
-use crate::replica::{Disk, Replica, member};
+use crate::raft::replica::{Disk, Replica, member};
 use ringkv_core::effects::{Effects, Persist};
 use ringkv_core::raft::{Input, ReconcileStep, Target};
 use ringkv_wire::entry::{Entry, EntryKind};

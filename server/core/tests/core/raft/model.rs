@@ -4,7 +4,7 @@
 //! Each seeded run checks Raft's safety properties at every step, and checks liveness after the faults stop. The canary
 //! tests each plant one bug that these checks must catch.
 
-use crate::world::{Canary, Shape, World};
+use crate::raft::world::{Canary, Shape, World};
 use std::collections::BTreeMap;
 
 const FIXED: Shape = Shape { voters: 3, spares: 0, steps: 1_200 };

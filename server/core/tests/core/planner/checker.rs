@@ -1,6 +1,6 @@
 //! Checks the safety rules of a plan by replaying it. The checker shares no logic with the planner.
 
-use crate::harness::{equal, join, start};
+use crate::planner::harness::{equal, join, start};
 use ringkv_core::planner::{Cluster, Move, Node, NodeState, Plan, Reason, Replica, plan};
 use ringkv_wire::ids::{ShardId, StoreId};
 use std::collections::{BTreeMap, BTreeSet};

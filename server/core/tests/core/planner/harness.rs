@@ -1,6 +1,6 @@
 //! Builds clusters, runs plans on them, and counts their replicas.
 
-use crate::checker;
+use crate::planner::checker;
 use ringkv_core::planner::{Cluster, Move, Moving, Node, Plan, Pool, Reason, Shard, plan};
 use ringkv_wire::ids::{NodeId, ShardId, StoreId};
 use ringkv_wire::ring::topology::{NodeInfo, PoolInfo};

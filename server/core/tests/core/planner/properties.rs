@@ -1,6 +1,6 @@
 //! Property tests on random clusters and random changes.
 
-use crate::harness::*;
+use crate::planner::harness::*;
 use proptest::collection::vec;
 use proptest::option;
 use proptest::prelude::*;
