@@ -22,6 +22,7 @@ use monitor::Monitor;
 use ringkv_wire::address::Address;
 use ringkv_wire::gossip::{Datagram, Details, Kind, Record};
 use ringkv_wire::ids::{ClusterId, NodeId, Now};
+use ringkv_wire::limits::DATAGRAM_BYTES_MAX;
 use std::collections::BTreeMap;
 
 /// The gossip state of one node.
@@ -168,6 +169,8 @@ impl Gossip {
 
     fn send(&mut self, address: Address, datagram: &Datagram, out: &mut Output) {
         let bytes = datagram.encode();
+        debug_assert!(bytes.len() <= DATAGRAM_BYTES_MAX, "a peer would drop a datagram of {} bytes", bytes.len());
+        debug_assert!(!self.is_clone, "a clone must stay silent");
         self.counters.datagrams_sent += 1;
         self.counters.bytes_sent += bytes.len() as u64;
         out.datagrams.push((address, bytes));

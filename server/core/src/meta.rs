@@ -10,18 +10,23 @@
 //! - `moves` starts, reverses and finishes replica moves, with the [`planner`](crate::planner).
 //! - `splits` starts and finishes shard splits.
 //! - `eventual` finishes the moves of eventual shards, and unlists their lost, damaged and failed replicas.
+//! - `refusal` and `replicas` have what these modules share, and `invariants` checks each proposed map.
 
 mod commands;
 mod eventual;
 mod health;
+mod invariants;
 mod keyspaces;
 mod moves;
+mod refusal;
 mod repair;
+mod replicas;
 mod splits;
 mod tokens;
 
-pub use commands::{Refusal, found};
+pub use commands::found;
 pub use health::report_interval_ns;
+pub use refusal::Refusal;
 
 use health::{Health, Reports};
 use ringkv_wire::access::TokenHash;
@@ -212,6 +217,7 @@ impl Controller {
         let is_waiting = should_plan && moves::start(&mut next, &health, &self.reports, &splits, &mut out.moves);
         self.proposing = differs(&next);
         if self.proposing {
+            invariants::check_next_map(&self.map, &next, &self.reports);
             let entries = (next.nodes.len() * next.shards.len()) as u64;
             self.next_epoch_ns = now.boot_ns + EPOCH_INTERVAL_MIN_NS + entries * EPOCH_INTERVAL_PER_ENTRY_NS;
         }

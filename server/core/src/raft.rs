@@ -17,6 +17,7 @@ mod counters;
 mod election;
 mod follower;
 mod input;
+mod invariants;
 mod leader;
 mod log;
 mod log_time;
@@ -152,6 +153,7 @@ impl Raft {
         self.now = Now { boot_ns: now.boot_ns.max(self.now.boot_ns), wall_ms: now.wall_ms };
         self.random = random;
         let (first, hard_state) = (out.persist.len(), self.hard_state());
+        let before = invariants::BeforeStep::new(self, out);
         match input {
             Input::Propose { token, .. } if self.stopped => {
                 out.rejected.push((token, Rejection::NotLeader { hint: None }));
@@ -178,6 +180,7 @@ impl Raft {
             Input::Stop => self.stop(out),
         }
         self.assign_persist_seq(first, hard_state, out);
+        before.check(self, out);
     }
 
     /// Assigns one persist sequence number to the records that this step added, which start at `out.persist[first]`.

@@ -146,6 +146,10 @@ impl Sessions {
         self.bytes -= record.bytes();
         record.insert(Outcome::new(op.seq, op.expiry_ms, op.checksum(), version));
         self.bytes += record.bytes();
+        debug_assert!(
+            matches!(decide(Some(record), 0, op, now), ApplyDecision::Duplicate(_)),
+            "a retry of an executed operation must find its outcome"
+        );
         let bucket = op.expiry_ms / EXPIRY_BUCKET_MS;
         // Consecutive operations usually share a bucket, so most of them skip the set insertion.
         if record.last_bucket != bucket {
@@ -198,6 +202,7 @@ impl Sessions {
 
     fn remove(&mut self, client: ClientId) {
         if let Some(record) = self.clients.remove(&client) {
+            assert!(record.highest_expiry_ms <= self.log_time_ms, "a record must stay while its client may retry");
             self.bytes -= record.bytes();
         }
     }

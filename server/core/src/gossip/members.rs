@@ -138,6 +138,7 @@ impl Members {
     /// Stores the record of another member if it is newer, and returns the member's previous state if so.
     pub fn merge(&mut self, record: &Record, out: &mut Output) -> Option<State> {
         let node = record.node;
+        debug_assert_ne!(node, self.own, "only this node may change its own record");
         let member = self.table.get_mut(&node).filter(|member| member.record.rank() < record.rank())?;
         if record.boot == 0 {
             // The record's author knows no more about the address than this node's map does.
@@ -156,6 +157,8 @@ impl Members {
         }
         let state = if record.suspect { State::Suspect } else { State::Alive };
         let previous = std::mem::replace(&mut member.state, state);
+        debug_assert_eq!(previous == State::Suspect, self.suspects.contains_key(&node), "each suspect needs a timeout");
+        debug_assert_eq!(previous == State::Down, self.down.contains(&node), "each down node must be listed as such");
         if previous != state {
             out.events.push(Event::StateChanged(node, state));
         }
@@ -169,6 +172,7 @@ impl Members {
 
     pub fn declare_down(&mut self, node: NodeId, out: &mut Output) {
         let Some(member) = self.table.get_mut(&node) else { return };
+        debug_assert_eq!(member.state, State::Suspect, "a node must get the chance to refute a suspicion");
         member.state = State::Down;
         self.suspects.remove(&node);
         self.down.insert(node);
@@ -182,6 +186,7 @@ impl Members {
             self.queue.remove(&(pushes, node));
         }
         self.queue.insert((0, node));
+        debug_assert!(self.queue.len() < self.table.len(), "the queue must hold each other member at most once");
     }
 
     /// Returns the least-pushed changes that fit into `free_bytes`, and counts one push for each.

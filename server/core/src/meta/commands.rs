@@ -1,11 +1,13 @@
 //! Applies admin commands to a cluster map. A command that is refused leaves the map unchanged.
 
 use super::health::{Health, Reports};
+use super::refusal::{Refusal, refuse};
+use super::replicas::replicas_on;
 use super::{keyspaces, moves, splits, tokens};
 use crate::planner::{self, DrainError};
 use ringkv_wire::access::Security;
 use ringkv_wire::ids::{ClusterId, KeyspaceId, NodeId};
-use ringkv_wire::msg::admin::{AdminReply, Command, InitOptions, SettingsChange};
+use ringkv_wire::msg::admin::{Command, InitOptions, SettingsChange};
 use ringkv_wire::protocol::check_member;
 use ringkv_wire::ring::hash::Routing;
 use ringkv_wire::ring::shard_count::check_shard_count;
@@ -26,36 +28,6 @@ const REPLACE_AFTER_MS: RangeInclusive<u64> = 1000..=365 * 24 * 3_600_000;
 const MOVE_BYTES_PER_S_MIN: u64 = 64 << 10;
 /// The lowest size at which shards split automatically.
 const SPLIT_BYTES_MIN: u64 = 1 << 20;
-
-/// The reason why a command was not applied. The text names the cause and a remedy.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Refusal {
-    /// The command is invalid, or the cluster's state forbids it.
-    #[error("{0}")]
-    Invalid(String),
-    /// The cause may go away within seconds.
-    #[error("{0}")]
-    NotYet(String),
-}
-
-impl Refusal {
-    pub(super) fn is_final(&self) -> bool {
-        matches!(self, Refusal::Invalid(_))
-    }
-}
-
-impl From<Refusal> for AdminReply {
-    fn from(refusal: Refusal) -> AdminReply {
-        match refusal {
-            Refusal::Invalid(reason) => AdminReply::Refused(reason),
-            Refusal::NotYet(reason) => AdminReply::Unavailable(reason),
-        }
-    }
-}
-
-pub(super) fn refuse<T>(reason: impl ToString) -> Result<T, Refusal> {
-    Err(Refusal::Invalid(reason.to_string()))
-}
 
 /// Returns the first map of a cluster: the meta group, the default pool, and the keyspace `default` with ID 1.
 ///
@@ -226,7 +198,7 @@ fn activate(map: &mut ClusterMap, id: NodeId) -> Result<String, Refusal> {
 /// Removes a node. Without `health`, the removal is forced: it does not wait for undelivered writes.
 fn remove(map: &mut ClusterMap, id: NodeId, health: Option<&Health>) -> Result<String, Refusal> {
     let at = node_index(map, id)?;
-    let replicas = moves::replicas_on(map, id);
+    let replicas = replicas_on(map, id);
     if replicas > 0 {
         return refuse(format!(
             "cannot remove node {id}: it still has {replicas} replicas; run `kvctl node drain {id}` and wait for it"

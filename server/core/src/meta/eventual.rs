@@ -4,7 +4,7 @@
 //! Unlisting a replica deletes no write, because its store keeps the replica until the owners have pulled from it.
 
 use super::health::{Health, Reports, finish_move};
-use super::moves::{has_failed, with_role};
+use super::replicas::{has_failed, with_role};
 use ringkv_wire::eventual::EventualPool;
 use ringkv_wire::ids::Now;
 use ringkv_wire::ring::topology::{ClusterMap, PoolInfo, ReplicaInfo, ReplicaRole, ShardInfo, ShardState};

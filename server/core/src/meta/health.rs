@@ -160,6 +160,11 @@ impl Reports {
         self.stores.get(&store).is_some_and(|record| record.report.settled.contains(&(shard.id, shard.revision)))
     }
 
+    /// Returns whether the Raft group of `shard` is known to have committed the shard's current revision.
+    pub fn has_group_settled(&self, shard: &ShardInfo) -> bool {
+        self.settled.get(&shard.id) == Some(&shard.revision)
+    }
+
     /// Returns whether each store of a node had nothing to deliver when it knew that it would receive no more writes.
     fn has_delivered(&self, info: &NodeInfo, node: &NodeRecord) -> bool {
         let Some(epoch) = node.retired_epoch else { return false };

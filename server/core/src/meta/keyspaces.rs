@@ -1,7 +1,7 @@
 //! The commands that create, alter and drop keyspaces, and with them pools.
 
-use super::commands::{Refusal, refuse};
 use super::health::Health;
+use super::refusal::{Refusal, refuse};
 use ringkv_wire::eventual::{EventualPool, EventualSetting};
 use ringkv_wire::ids::KeyspaceId;
 use ringkv_wire::limits::{NAME_BYTES_MAX, REPLICAS_MAX};

@@ -2,10 +2,10 @@
 
 use super::eventual::damage_obstacle;
 use super::health::{Health, Reports};
-use super::repair::has_majority;
+use super::replicas::{has_failed, has_majority, state_of, with_role};
 use super::splits::Splits;
 use crate::planner::{self, Move, Reason};
-use ringkv_wire::ids::{NodeId, ReplicaId, ShardId, StoreId};
+use ringkv_wire::ids::{ReplicaId, ShardId, StoreId};
 use ringkv_wire::msg::admin::{MoveReport, PlanReport};
 use ringkv_wire::ring::placement::balance_leaders;
 use ringkv_wire::ring::topology::{
@@ -16,27 +16,6 @@ use std::collections::BTreeMap;
 /// Returns the number of voters of the meta group: 3, or 5 once five nodes can host them.
 pub(super) fn meta_replicas(nodes: &[NodeInfo]) -> u8 {
     if nodes.iter().filter(|node| node.state == NodeState::Active && node.weight > 0).count() >= 5 { 5 } else { 3 }
-}
-
-/// Returns the number of replicas that the map lists on `node`, including lost and leaving ones.
-pub(super) fn replicas_on(map: &ClusterMap, node: NodeId) -> usize {
-    map.shards.iter().flat_map(ShardInfo::stores).filter(|store| store.node == node).count()
-}
-
-pub(super) fn with_role(shard: &ShardInfo, role: ReplicaRole) -> Option<&ReplicaInfo> {
-    shard.replicas.iter().find(|replica| replica.role == role)
-}
-
-fn state_of(map: &ClusterMap, replica: &ReplicaInfo) -> Option<NodeState> {
-    map.node(replica.store.node).map(|node| node.state)
-}
-
-/// Returns whether the cluster no longer waits for `replica` to return.
-pub(super) fn has_failed(map: &ClusterMap, health: &Health, replica: &ReplicaInfo) -> bool {
-    map.is_lost(replica)
-        || health.failed.contains(&replica.store)
-        || health.dead.contains(&replica.store.node)
-        || !matches!(state_of(map, replica), Some(NodeState::Active | NodeState::Draining))
 }
 
 pub(super) fn planner_input(map: &ClusterMap, health: &Health, sizes: &BTreeMap<ShardId, u64>) -> planner::Cluster {

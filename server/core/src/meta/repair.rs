@@ -1,7 +1,8 @@
 //! The changes that need no operator: dead and returning nodes, new addresses and versions, and resets of stores.
 
 use super::health::{Health, Reports};
-use super::moves;
+use super::invariants;
+use super::replicas::{has_majority, replicas_on};
 use ringkv_wire::ids::{Now, StoreId};
 use ringkv_wire::limits::VERSION;
 use ringkv_wire::ring::topology::{ClusterMap, NodeInfo, NodeState, ReplicaInfo, StoreReset};
@@ -26,7 +27,7 @@ pub(super) fn update_nodes(map: &mut ClusterMap, reports: &Reports, health: &Hea
             events.push(format!("node {id} ({}) has new settings; its address is {}", node.name, node.address));
         }
     }
-    let is_obsolete = |node: &NodeInfo| node.state == NodeState::Replaced && moves::replicas_on(map, node.id) == 0;
+    let is_obsolete = |node: &NodeInfo| node.state == NodeState::Replaced && replicas_on(map, node.id) == 0;
     if let Some(at) = map.nodes.iter().position(is_obsolete) {
         events.push(format!("node {} was replaced and is now removed", map.nodes.remove(at).id));
     }
@@ -60,6 +61,7 @@ pub(super) fn reset_stores(
         if !may_reset(map, reports, health, now, store) {
             continue;
         }
+        invariants::check_reset(map, store);
         let epoch = map.epoch;
         let Some(node) = map.nodes.iter_mut().find(|node| node.id == store.node) else { continue };
         node.resets.retain(|reset| reset.store != store.store);
@@ -90,12 +92,4 @@ fn may_reset(map: &ClusterMap, reports: &Reports, health: &Health, now: Now, sto
         Some(_) => shard.previous().any(|replica| is_intact(replica) && !health.is_damaged(shard, replica)),
         None => has_majority(shard.previous(), is_intact) && has_majority(shard.wanted(), is_intact),
     })
-}
-
-/// Returns whether `is_counted` holds for more than half of `replicas`.
-pub(super) fn has_majority<'a>(
-    replicas: impl Iterator<Item = &'a ReplicaInfo> + Clone,
-    is_counted: impl Fn(&ReplicaInfo) -> bool,
-) -> bool {
-    replicas.clone().filter(|replica| is_counted(replica)).count() > replicas.count() / 2
 }

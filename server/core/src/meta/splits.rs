@@ -1,9 +1,8 @@
 //! Starts and finishes shard splits in the map. See `docs/design/split.md`.
 
-use super::commands::{Refusal, refuse};
 use super::health::{Health, Reports};
-use super::moves::has_failed;
-use super::repair::has_majority;
+use super::refusal::{Refusal, refuse};
+use super::replicas::{has_failed, has_majority};
 use ringkv_wire::ids::{NodeId, ShardId, StoreId};
 use ringkv_wire::protocol::Feature;
 use ringkv_wire::ring::shard_count::{SHARD_BITS_DEFAULT_MIN, STORE_REPLICAS_DEFAULT, STORE_REPLICAS_MAX};

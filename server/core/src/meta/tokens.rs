@@ -1,6 +1,6 @@
 //! The commands for the tokens and the trust state of a secured cluster.
 
-use super::commands::{Refusal, refuse};
+use super::refusal::{Refusal, refuse};
 use crate::access::required_grant;
 use ringkv_wire::access::{Grant, Right, Security, TokenHash, TokenInfo, Trust};
 use ringkv_wire::limits::{GRANTS_MAX, TOKENS_MAX, TRUST_BYTES_MAX, TTL_MS_MAX};

@@ -64,6 +64,7 @@ impl Stores<'_> {
     /// Assigns a new replica to the store of `node` that has the fewest replicas of this pool, then of all pools.
     fn assign(&mut self, node: usize) -> Option<StoreId> {
         let info = self.target.nodes.list[node];
+        debug_assert!(self.target.nodes.open[node], "only an eligible node that is up may receive a replica");
         let store = info.working_stores().map(|store| StoreId { node: info.id, store }).min_by_key(|id| {
             let in_pool = self.target.store_load(node, id.store) + self.added.get(id).unwrap_or(&0);
             (in_pool, *self.totals.get(id).unwrap_or(&0))
@@ -174,6 +175,14 @@ impl<'a> Diff<'a> {
         self.joining.retain(|node| Some(*node) != step.to);
         let to = step.to.and_then(|node| stores.assign(node));
         self.staying.extend(to.map(|store| Replica { store, lost: false }));
+        debug_assert!(
+            step.to.is_none_or(|node| self.on_node(node) == 1),
+            "a node must get only one replica of a shard"
+        );
+        debug_assert!(
+            self.target.nodes.has_quorum(self.target.pool, &Vec::from_iter(self.replicas().copied())),
+            "a move must leave a live quorum"
+        );
         (from.map(|from| from.store), to)
     }
 }

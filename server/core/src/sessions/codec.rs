@@ -22,6 +22,11 @@ const OUTCOME_BYTES_MIN: usize = 8 + 8 + 8 + 1 + 8 + 2;
 impl Sessions {
     /// Serializes the table. Logically equal tables produce equal bytes.
     pub fn encode(&self) -> Vec<u8> {
+        debug_assert_eq!(
+            self.bytes,
+            self.clients.values().map(Record::bytes).sum::<usize>(),
+            "the size must match the records"
+        );
         let mut out = Vec::with_capacity(self.clients.len() * CLIENT_BYTES + 16);
         out.put_u32(if self.seal.is_some() { VERSION_SEALED } else { VERSION });
         if let Some(Seal { shard, index, term }) = self.seal {

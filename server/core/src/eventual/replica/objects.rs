@@ -49,6 +49,10 @@ impl Written {
 impl<T> Replica<T> {
     /// Replaces the object of `key`. `None` stands for no object.
     pub(super) fn store(&mut self, cx: &mut Step<'_, T>, key: &ObjectKey, old: Option<&Stored>, new: Option<&Stored>) {
+        debug_assert!(
+            new.is_some() || cx.map.is_dropped(key.keyspace()) || old.is_some_and(|old| self.is_purgeable(&old.object)),
+            "only a tombstone that every owner has durably merged may be purged"
+        );
         self.journal.reserve(cx.out);
         let hash = |stored: Option<&Stored>| stored.map_or(0, |stored| key.hash_with(&stored.bytes));
         let size = |stored: Option<&Stored>| stored.map_or(0, |it| key.as_bytes().len() + it.bytes.len()) as u64;
@@ -72,6 +76,11 @@ impl<T> Replica<T> {
         self.index_change(&change);
         new.iter().filter(|_| change.is_tombstone).for_each(|new| self.purge.on_tombstone(&new.object.clock));
         self.journal.push(change, cx.out);
+    }
+
+    fn is_purgeable(&self, object: &Object) -> bool {
+        let mut reports = self.membership.owners.iter().map(|owner| owner.report.as_ref());
+        object.is_tombstone() && reports.all(|report| report.is_some_and(|(seen, _)| seen.covers_all(&object.clock)))
     }
 
     /// Updates the Merkle tree and the marks of the purge.
@@ -104,6 +113,7 @@ impl<T> Replica<T> {
                 is_complete = false;
                 continue;
             }
+            debug_assert_ne!(self.state().phase, Phase::Stopped, "the owners may have pulled from a stopped replica");
             cx.out.counters.objects_merged += 1;
             self.store(cx, &key, old.as_ref(), Some(&new));
             written.0.insert(key, new);

@@ -135,6 +135,7 @@ impl<T> Replica<T> {
         old: Option<Stored>,
         (update, timestamp): (Update, u64),
     ) -> Result<(Dot, Stored), Status> {
+        debug_assert_eq!(self.check_serving(), Ok(()), "only an established owner may make a write");
         let dot = Dot { actor: self.state().actor, counter: self.journal.reserve(cx.out) };
         let empty = Object::new(update.resolve());
         let before = old.as_ref().map_or(&empty, |old| &old.object);
@@ -171,6 +172,7 @@ impl<T> Replica<T> {
     fn advance_write(&mut self, cx: &mut Step<'_, T>, id: u64) {
         let Some(durable_ns) = self.writes.get(&id).and_then(|write| write.durable_ns) else { return };
         let Some(mut write) = self.writes.remove(&id) else { return };
+        assert!(write.index <= self.journal.durable_index(), "a dot must be durable before it leaves the store");
         let (now_ns, copies) = (cx.now.boot_ns, write.copies());
         let is_late = copies < write.quorum && now_ns >= durable_ns + HINT_AFTER_NS;
         for at in 0..write.targets.len() {

@@ -1,0 +1,34 @@
+//! The predicates on replicas that the controller's rules share.
+
+use super::health::Health;
+use ringkv_wire::ids::NodeId;
+use ringkv_wire::ring::topology::{ClusterMap, NodeState, ReplicaInfo, ReplicaRole, ShardInfo};
+
+/// Returns the number of replicas that the map lists on `node`, including lost and leaving ones.
+pub(super) fn replicas_on(map: &ClusterMap, node: NodeId) -> usize {
+    map.shards.iter().flat_map(ShardInfo::stores).filter(|store| store.node == node).count()
+}
+
+pub(super) fn with_role(shard: &ShardInfo, role: ReplicaRole) -> Option<&ReplicaInfo> {
+    shard.replicas.iter().find(|replica| replica.role == role)
+}
+
+pub(super) fn state_of(map: &ClusterMap, replica: &ReplicaInfo) -> Option<NodeState> {
+    map.node(replica.store.node).map(|node| node.state)
+}
+
+/// Returns whether the cluster no longer waits for `replica` to return.
+pub(super) fn has_failed(map: &ClusterMap, health: &Health, replica: &ReplicaInfo) -> bool {
+    map.is_lost(replica)
+        || health.failed.contains(&replica.store)
+        || health.dead.contains(&replica.store.node)
+        || !matches!(state_of(map, replica), Some(NodeState::Active | NodeState::Draining))
+}
+
+/// Returns whether `is_counted` holds for more than half of `replicas`.
+pub(super) fn has_majority<'a>(
+    replicas: impl Iterator<Item = &'a ReplicaInfo> + Clone,
+    is_counted: impl Fn(&ReplicaInfo) -> bool,
+) -> bool {
+    replicas.clone().filter(|replica| is_counted(replica)).count() > replicas.count() / 2
+}
