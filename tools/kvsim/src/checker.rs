@@ -19,6 +19,7 @@ mod raft;
 pub mod settled;
 
 use crate::model::Model;
+use crate::report::counters::assert_known;
 use crate::report::events::Events;
 use crate::world::executor::Executor;
 use bytes::Bytes;
@@ -182,6 +183,7 @@ impl Checker {
         let state = self.state.borrow();
         let mut counters = state.counters.clone();
         state.maps.count_changes(&mut counters);
+        counters.keys().for_each(|name| assert_known(name));
         counters
     }
 

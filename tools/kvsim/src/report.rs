@@ -1,5 +1,6 @@
 //! Text and JSON reports of runs. A failure report includes the recent events and commands to reproduce the run.
 
+pub mod counters;
 pub mod coverage;
 pub mod events;
 

@@ -66,6 +66,17 @@ pub struct Outcome {
     pub history: Vec<Op>,
 }
 
+impl Outcome {
+    /// Returns the value of the counter `name`.
+    ///
+    /// # Panics
+    /// Panics if no counter has that name.
+    #[track_caller]
+    pub fn counter(&self, name: &str) -> u64 {
+        report::counters::get(&self.counters, name)
+    }
+}
+
 /// Runs a seed with the production store. A panic during the run is reported as a violation.
 pub fn run(seed: u64, options: &Options) -> Outcome {
     run_with(seed, options, production_runner())

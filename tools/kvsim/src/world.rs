@@ -6,6 +6,7 @@ pub mod admin;
 pub mod clock;
 pub mod cluster;
 pub mod executor;
+pub mod flaw;
 pub mod host;
 pub mod net;
 pub mod rng;

@@ -86,8 +86,10 @@ mod tests {
     use super::*;
     use ringkv_core::raft::Role;
     use ringkv_shard::handle::ShardView;
+    use ringkv_wire::eventual::EventualPool;
     use ringkv_wire::ids::{ClusterId, Generation, ReplicaId, ShardId, StoreId};
-    use ringkv_wire::ring::topology::ClusterMap;
+    use ringkv_wire::ring::topology::{ClusterMap, PoolInfo};
+    use std::sync::Arc;
 
     fn view() -> StoreView {
         let shard = ShardView {
@@ -140,6 +142,17 @@ mod tests {
             let violations = check_store_bounds(&view, &limits);
             assert!(violations.len() == 1 && violations[0].contains(expected), "{expected}: {violations:?}");
         }
+    }
+
+    /// The last write to the tree of the hints may pass the limit, also on a store without replicas.
+    #[test]
+    fn hints_count_as_a_tree_in_the_bound_on_memtables() {
+        let limits = StoreLimits::default();
+        let mut view = StoreView { shards: Vec::new(), memtable_bytes: limits.memtable_bytes_max() + 1, ..view() };
+        assert_eq!(check_store_bounds(&view, &limits).len(), 1, "without an eventual pool, the store has no tree");
+        let eventual = Some(EventualPool { created_epoch: 1, owners: 3 });
+        Arc::make_mut(&mut view.map).pools.push(PoolInfo { id: 2, replicas: 3, shard_bits: 0, eventual });
+        assert_eq!(check_store_bounds(&view, &limits), Vec::<String>::new());
     }
 
     #[test]

@@ -4,6 +4,7 @@
 //! the files on the disks must be exactly those of the map.
 
 use crate::world::cluster::{Cluster, Node, store_dir};
+use crate::world::flaw::FlawedDisk;
 use ringkv_shard::handle::StoreView;
 use ringkv_storage::disk::fault::block_on;
 use ringkv_storage::engine::{Engine, EngineOptions};
@@ -83,7 +84,7 @@ fn check_node(node: &Node, map: &ClusterMap, store: StoreId) -> Option<String> {
     copy.heal();
     copy.set_latency_model(Rc::new(|_| Box::pin(std::future::ready(()))));
     let trees = block_on(async {
-        let engine = Engine::open(copy.clone(), &dir, EngineOptions::default()).await.ok()?;
+        let engine = Engine::open(FlawedDisk::correct(copy.clone()), &dir, EngineOptions::default()).await.ok()?;
         engine.purge_obsolete_files().await;
         Some(engine.shards())
     });

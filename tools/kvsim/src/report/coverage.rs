@@ -16,7 +16,7 @@ const MIN_OPERATIONS_PER_S: u64 = 50;
 const MIN_ACKNOWLEDGED_PERCENT: u64 = 30;
 
 /// Each probe's name and the counters that add up to its hits. Counters come from stores, WALs, clients, disks and
-/// the checker, and are matched by name; an unknown name counts as 0.
+/// the checker, and are matched by name; an unknown name is an error.
 const PROBES: &[(&str, &[&str])] = &[
     ("election won", &["elections_won"]),
     ("election timed out (split vote)", &["elections_timed_out"]),
@@ -129,7 +129,7 @@ const SPLIT_PROBES: &[(&str, &[&str])] = &[
 
 /// Returns the number of hits of every probe in one run, including one probe per fault kind.
 pub fn probe_hits(outcome: &Outcome) -> BTreeMap<String, u64> {
-    let count = |names: &[&str]| names.iter().map(|name| outcome.counters.get(*name).copied().unwrap_or(0)).sum();
+    let count = |names: &[&str]| names.iter().map(|name| outcome.counter(name)).sum();
     let probes = if outcome.is_eventual { EVENTUAL_PROBES } else { PROBES };
     let probes = probes.iter().chain(SPLIT_PROBES.iter().filter(|_| outcome.has_splits));
     let mut all: BTreeMap<String, u64> = probes.map(|(probe, names)| ((*probe).to_owned(), count(names))).collect();
@@ -244,6 +244,19 @@ mod tests {
         assert!(!is_eligible(&outcome(99, 99, &[])));
         assert!(!is_eligible(&outcome(100, 29, &[])));
         assert!(!is_eligible(&Outcome::default()));
+    }
+
+    #[test]
+    fn every_probe_names_a_counter() {
+        for is_eventual in [false, true] {
+            assert!(probe_hits(&Outcome { is_eventual, has_splits: true, ..Outcome::default() }).contains_key("flush"));
+        }
+    }
+
+    #[test]
+    #[should_panic(expected = "no counter is named flushs")]
+    fn unknown_counter_name_is_an_error() {
+        Outcome::default().counter("flushs");
     }
 
     #[test]

@@ -9,9 +9,11 @@ mod process;
 
 use crate::checker::Checker;
 use crate::plan::Plan;
+use crate::report::counters;
 use crate::report::events::{Event, Events};
 use crate::world::clock::MachineClock;
 use crate::world::executor::{Executor, TaskGroup};
+use crate::world::flaw::run_store;
 use crate::world::host::{HostParts, VirtualHost};
 use crate::world::net::{Machine, Net};
 use crate::world::rng::{SimRng, Stream};
@@ -43,12 +45,14 @@ const COMMAND_BATCH_BYTES: u64 = 1 << 20;
 const SHUTDOWN_TIMEOUT_NS: u64 = 3_000_000_000;
 
 /// A function that runs a store: [`ringkv_shard::store::run`], or a faulty store that tests the checkers.
-pub type StoreRunner = Rc<dyn Fn(VirtualHost, StoreConfig, StoreHandle) -> Pin<Box<dyn Future<Output = StoreResult>>>>;
+pub type StoreRunner = Rc<dyn Fn(VirtualHost, StoreConfig, StoreHandle) -> StoreFuture>;
+/// A running store.
+pub type StoreFuture = Pin<Box<dyn Future<Output = StoreResult>>>;
 type StoreResult = Result<(), StoreError>;
 
 /// Returns the runner for the production store.
 pub fn production_runner() -> StoreRunner {
-    Rc::new(|host, config, handle| Box::pin(ringkv_shard::store::run(host, config, handle)))
+    Rc::new(|host, config, handle| run_store(host, None, config, handle))
 }
 
 /// The nodes of a run, with their executor, network and checker.
@@ -301,8 +305,11 @@ impl Cluster {
     }
 
     /// Returns the sum of the counter `name` over the stores that are running.
+    ///
+    /// # Panics
+    /// Panics if no counter has that name.
     pub fn running_counter(&self, name: &str) -> u64 {
-        self.running_stores().iter().filter_map(|running| running.handle.counters().get(name).copied()).sum()
+        self.running_stores().iter().map(|running| counters::get(&running.handle.counters(), name)).sum()
     }
 
     /// Returns whether a store on node `n` has exited because the node was removed. A real node then exits.

@@ -1,0 +1,85 @@
+//! Access to counters by name.
+//!
+//! A run omits the counters of events that never happened. An unknown name must not count as 0 too, or a probe or a
+//! test would silently stop checking anything when its counter is renamed.
+
+use ringkv_core::eventual::Counters as EventualCounters;
+use ringkv_core::raft::RaftCounters;
+use ringkv_session::SessionStats;
+use ringkv_shard::counters::StoreCounters;
+use ringkv_storage::wal::WalStats;
+use std::borrow::Borrow;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::LazyLock;
+
+/// The counters that the simulator itself maintains.
+const OWN: &[&str] = &[
+    "crashes_after_flushing",
+    "crashes_after_linking",
+    "crashes_after_listing",
+    "crashes_after_sealing",
+    "crashes_after_unlisting",
+    "crashes_in_joint_config",
+    "deletions_repeated",
+    "disk_failed_sync",
+    "eventual_evacuations_delivered",
+    "eventual_handovers",
+    "eventual_rebuilds",
+    "eventual_writes_taken_back",
+    "keys_recreated_after_purge",
+    "lookups_failed",
+    "map_addresses_changed",
+    "map_drains_cancelled",
+    "map_keyspaces_dropped",
+    "map_meta_moves_settled",
+    "map_moves_cancelled",
+    "map_moves_settled",
+    "map_nodes_dead",
+    "map_nodes_joined",
+    "map_nodes_removed",
+    "map_nodes_replaced",
+    "map_nodes_returned",
+    "map_pools_deleted",
+    "map_pools_resized",
+    "map_replicas_lost",
+    "map_stores_reset",
+    "outdated_reads",
+    "removed_stores_exited",
+    "replicas_recreated",
+    "scan_pages_after_errors",
+    "scans_across_splits",
+    "scans_resumed",
+    "splits_accepted",
+    "splits_refused",
+    "splits_sealed",
+    "watches_compacted",
+    "watches_continued_after_errors",
+    "watches_resumed",
+    "watches_turned_off",
+    "wrong_node_handshakes",
+];
+
+static NAMES: LazyLock<BTreeSet<&str>> = LazyLock::new(|| {
+    let mut all = Vec::from_iter(StoreCounters::default().named());
+    all.extend(WalStats::default().named());
+    all.extend(RaftCounters::default().named());
+    all.extend(EventualCounters::default().named());
+    all.extend(SessionStats::default().named());
+    all.into_iter().map(|(name, _)| name).chain(OWN.iter().copied()).collect()
+});
+
+/// Panics if no counter has this `name`.
+#[track_caller]
+pub(crate) fn assert_known(name: &str) {
+    assert!(NAMES.contains(name), "no counter is named {name}; correct the name, or add it to {}", file!());
+}
+
+/// Returns the counter `name`, or 0 if `counters` omits it.
+///
+/// # Panics
+/// Panics if no counter has that name.
+#[track_caller]
+pub fn get(counters: &BTreeMap<impl Borrow<str> + Ord, u64>, name: &str) -> u64 {
+    assert_known(name);
+    counters.get(name).copied().unwrap_or(0)
+}

@@ -1,7 +1,0 @@
-//! Scripted tests of eventual keyspaces. The checker sees every call, message and log entry of each script.
-
-mod anti_entropy;
-mod availability;
-mod harness;
-mod owners;
-mod purge;

@@ -1,0 +1,117 @@
+//! Flaws in the replies to scans and watches.
+
+use bytes::Bytes;
+use kvsim::world::flaw::Flaw;
+use ringkv_wire::frame::{Kind, Message};
+use ringkv_wire::ids::ShardId;
+use ringkv_wire::msg::query::{Query, QueryKind, QueryReply, QueryRequest};
+use ringkv_wire::msg::scan::ScanReply;
+use ringkv_wire::msg::watch::{Change, Changes, PollReply, PollRequest};
+use ringkv_wire::ring::topology::WatchSetting;
+use ringkv_wire::status::Status;
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+
+/// An edit of the payload of successful replies.
+#[derive(Clone, Copy)]
+pub enum Edit {
+    /// Edits a scan page.
+    Page(fn(&mut ScanReply)),
+    /// Edits the reply to a poll.
+    Poll(fn(&PollRequest, &mut PollReply)),
+}
+
+/// Applies an [`Edit`] to the replies of its kind.
+pub struct EditsQueries {
+    edit: Edit,
+    /// The queries without a reply, by request ID and shard. Clients can use the same ID, and then no reply is edited.
+    open: RefCell<BTreeMap<(u64, ShardId), Option<Query>>>,
+}
+
+impl EditsQueries {
+    pub fn new(edit: Edit) -> EditsQueries {
+        EditsQueries { edit, open: RefCell::default() }
+    }
+}
+
+impl Flaw for EditsQueries {
+    fn on_request(&self, request: &mut Message) {
+        if request.kind == Kind::Query {
+            let query = QueryRequest::decode(request.body.clone()).expect("the client must send a valid query").query;
+            let mut open = self.open.borrow_mut();
+            open.entry((request.id, query.shard)).and_modify(|other| *other = None).or_insert(Some(query));
+        }
+    }
+
+    fn on_reply(&self, message: &mut Message) {
+        if message.kind != Kind::QueryReply {
+            return;
+        }
+        let QueryReply { header, payload } = QueryReply::decode(message.body.clone()).expect("a valid reply");
+        let query = self.open.borrow_mut().remove(&(message.id, header.shard)).flatten();
+        let Some(query) = query.filter(|_| header.status == Status::Ok) else { return };
+        let mut body = message.body[..message.body.len() - payload.len()].to_vec();
+        match (self.edit, query.kind) {
+            (Edit::Page(edit), QueryKind::Scan) => {
+                let mut page = ScanReply::decode(payload).expect("the store must send a valid page");
+                edit(&mut page);
+                body.extend(page.encode());
+            }
+            (Edit::Poll(edit), QueryKind::Watch) => {
+                let mut reply = PollReply::decode(payload).expect("the store must send a valid reply to a poll");
+                edit(&PollRequest::decode(query.payload).expect("the client must send a valid poll"), &mut reply);
+                reply.encode(&mut body);
+            }
+            _ => return,
+        }
+        message.body = Bytes::from(body);
+    }
+}
+
+/// Removes the second row of a page.
+pub fn drop_row(page: &mut ScanReply) {
+    if page.rows.len() > 1 {
+        page.rows.remove(1);
+    }
+}
+
+/// Makes the next page start after the first key that this one has not examined.
+pub fn move_resume_key(page: &mut ScanReply) {
+    if let Some(next) = &mut page.next {
+        next.key = [&next.key[..], &[0]].concat().into();
+    }
+}
+
+/// Removes the changes of the last operation from a reply that also has an earlier one.
+pub fn drop_record(_: &PollRequest, reply: &mut PollReply) {
+    let PollReply::Changes(Changes { encoded, .. }) = reply else { return };
+    let (mut rest, mut last_version, mut kept_bytes) = (&encoded[..], 0, 0);
+    while !rest.is_empty() {
+        let offset = encoded.len() - rest.len();
+        let change = Change::decode(&mut rest).expect("the store must send valid changes");
+        change.take_value(&mut rest).expect("the store must send whole values");
+        if std::mem::replace(&mut last_version, change.version) != change.version {
+            kept_bytes = offset;
+        }
+    }
+    if kept_bytes > 0 {
+        encoded.truncate(kept_bytes);
+    }
+}
+
+/// Answers `Compacted` with no changes, and moves the position on by `RECORDS`.
+pub fn hide_compacted<const RECORDS: u64>(request: &PollRequest, reply: &mut PollReply) {
+    if *reply == PollReply::Compacted {
+        let (setting, next) =
+            (WatchSetting { since_epoch: request.since_epoch, retention_ms: 1_000 }, request.from + RECORDS);
+        *reply = PollReply::Changes(Changes { setting, next, is_partial: false, encoded: Bytes::new() });
+    }
+}
+
+/// Answers `Compacted` instead of the changes from record 20 on, as if the store had lost that record.
+pub fn lose_record(request: &PollRequest, reply: &mut PollReply) {
+    let PollReply::Changes(Changes { next, .. }) = *reply else { return };
+    if request.since_epoch > 0 && (request.from..next).contains(&20) {
+        *reply = PollReply::Compacted;
+    }
+}

@@ -1,0 +1,172 @@
+//! Bugs in the path of a write or a read: in its durability, its replication, its hints and its quorum.
+
+use super::stage::{Stage, assert_caught};
+use crate::harness::Setup;
+use kvsim::world::flaw::SyncMode;
+use ringkv_wire::eventual::Resolve;
+use ringkv_wire::eventual::peer::Body;
+use ringkv_wire::eventual::request::{Operations, Request, Update};
+use ringkv_wire::frame::Kind;
+use ringkv_wire::msg::client::StatusHeader;
+use ringkv_wire::status::Status;
+
+#[test]
+fn sync_acknowledged_early() {
+    // The node's Raft replicas share the WAL, and their checks would end the run first.
+    let ignored_violations = &["Persist before send", "durable on less than a majority"];
+    let setup = || Setup { ignored_violations, ..Setup::eventual() };
+    assert_caught("Dot before sync", setup, |stage| {
+        let [a, ..] = stage.owners::<3>();
+        stage.plant_in_disk(a, SyncMode::Delayed(100_000_000));
+        stage.add_sibling(&stage.key("alice").via(a), "milk");
+    });
+}
+
+/// Removes an acknowledged write from the end of its coordinator's log, and lets that coordinator write again.
+fn cut_log_tail(stage: &Stage) {
+    let ([a, ..], shard) = (stage.owners::<3>(), stage.shard().id);
+    stage.lose(|_, message| message.body.is_bulk());
+    stage.add_sibling(&stage.key("alice").via(a), "milk");
+    stage.plant_in_wal(a, move |batches| {
+        for batch in batches.iter_mut().rev() {
+            if let Some(at) = batch.records.iter().rposition(|it| it.entry().is_some_and(|it| it.shard == shard)) {
+                return drop(batch.records.remove(at));
+            }
+        }
+    });
+    stage.add_sibling(&stage.key("bob").via(a), "eggs");
+}
+
+#[test]
+fn log_tail_cut() {
+    assert_caught("Durability after restart", Setup::eventual, cut_log_tail);
+}
+
+#[test]
+fn dot_reused_after_a_cut_log_tail() {
+    let setup = || Setup { ignored_violations: &["Durability after restart"], ..Setup::eventual() };
+    assert_caught("Dot reused", setup, cut_log_tail);
+}
+
+#[test]
+fn sibling_dropped() {
+    assert_caught("Dropped write", Setup::eventual, |stage| {
+        stage.plant(|_, message| {
+            let Body::Replicate(objects) = &mut message.body else { return };
+            objects.iter_mut().for_each(|(_, object)| object.items.truncate(1));
+        });
+        for value in ["milk", "eggs"] {
+            stage.add_sibling(&stage.key("alice").w(3), value);
+        }
+    });
+}
+
+#[test]
+fn context_enlarged() {
+    assert_caught("Extra write", Setup::eventual, |stage| {
+        let cart = stage.key("alice").w(3);
+        stage.add_sibling(&cart, "milk");
+        let context = stage.read(&cart).context;
+        stage.add_sibling(&cart, "eggs");
+        let enlarged = stage.read(&cart).context;
+        stage.plant_for_clients(move |message| {
+            if message.kind != Kind::Eventual {
+                return;
+            }
+            let (mut request, mut body) = (Request::decode(message.body.clone()).unwrap(), Vec::new());
+            if let Operations::Update(updates) = &mut request.operations
+                && let [(_, Update::Replace(_, context))] = &mut updates[..]
+            {
+                *context = enlarged.clone();
+            }
+            request.encode(&mut body);
+            message.body = body.into();
+        });
+        stage.update(&cart, Update::Replace(Some("tea".into()), context));
+    });
+}
+
+#[test]
+fn acknowledgement_forged() {
+    assert_caught("Missing copies", Setup::eventual, |stage| {
+        // A replica acknowledges the empty message.
+        stage.plant(|_, message| {
+            if let Body::Replicate(objects) = &mut message.body {
+                objects.clear();
+            }
+        });
+        stage.add_sibling(&stage.key("alice"), "milk");
+    });
+}
+
+#[test]
+fn increment_resent() {
+    let setup = || Setup { resolve: Some(Resolve::Counter), ..Setup::eventual() };
+    assert_caught("Extra write", setup, |stage| {
+        let mut is_first = true;
+        stage.plant_for_clients(move |message| {
+            if message.kind == Kind::EventualReply && std::mem::take(&mut is_first) {
+                let mut body = Vec::new();
+                StatusHeader::new(Status::Busy).encode(0, &mut body);
+                (message.kind, message.body) = (Kind::Refused, body.into());
+            }
+        });
+        stage.update(&stage.key("likes"), Update::Increment(1));
+    });
+}
+
+#[test]
+fn difference_hidden_from_a_read() {
+    assert_caught("Quorum overlap", Setup::eventual, |stage| {
+        let ([a, _, c], cart) = (stage.owners(), stage.key("alice"));
+        stage.lose(move |(_, to), message| to == c && !matches!(message.body, Body::Differences { .. }));
+        stage.add_sibling(&cart.via(a).strict(), "milk");
+        stage.plant(|_, message| {
+            if let Body::Differences { objects, .. } = &mut message.body {
+                objects.clear();
+            }
+        });
+        assert_eq!(stage.values(&cart.via(c)), ["milk"]);
+    });
+}
+
+/// Writes while only the coordinator and the hint holders are up, and then destroys the coordinator's disk.
+fn rely_on_hints(stage: &Stage, plant: impl Fn()) {
+    let [a, b, c] = stage.owners();
+    [b, c].into_iter().for_each(|node| stage.kill(node));
+    plant();
+    assert!(stage.add_sibling(&stage.key("alice").via(a), "milk") >= 2);
+    stage.cluster.wipe(stage.machine(a));
+    [b, c].into_iter().for_each(|node| stage.start(node));
+    stage.wait_until("a hint is delivered", || [b, c].iter().any(|&node| stage.stored(node, "alice") == ["milk"]));
+}
+
+fn five_nodes() -> Setup {
+    Setup { nodes: 5, ..Setup::eventual() }
+}
+
+#[test]
+fn hint_acknowledged_and_discarded() {
+    assert_caught("Missing copies", five_nodes, |stage| {
+        rely_on_hints(stage, || {
+            stage.plant(|_, message| {
+                if let Body::Hint { objects, .. } = &mut message.body {
+                    objects.clear();
+                }
+            });
+        });
+    });
+}
+
+#[test]
+fn hint_deleted_without_a_delivery() {
+    assert_caught("Undelivered hint", five_nodes, |stage| {
+        rely_on_hints(stage, || {
+            stage.plant(|_, message| {
+                if let Body::Replicate(objects) = &mut message.body {
+                    objects.clear();
+                }
+            });
+        });
+    });
+}

@@ -1,0 +1,243 @@
+//! The list of canaries, each with its flaw, the violations that it must cause, and a seed known to catch it.
+
+use crate::canaries::api::clients::{OmitsSnapshotTable, TreatsRetryAsNew};
+use crate::canaries::api::commands::{self, SharesVersions, StripsConditions};
+use crate::canaries::api::queries::{self, Edit, EditsQueries};
+use crate::canaries::raft::data_at_rest;
+use crate::canaries::raft::elections::{
+    CommitsUnmatched, DuplicatesMessages, ForgesAcks, ReceivedMessages, ReplaysOldMessages, SwapsAdjacentEntries,
+    VotesForAnyLog, VotesTwice,
+};
+use crate::canaries::raft::membership::{self, AltersMaps, NeverSettles, OffersOldConfig, SettlesEarly};
+use crate::canaries::raft::stale_reads::ForgesReadIndex;
+use crate::canaries::raft::time::{ClientsFirst, EndlessLease, LateReplies, LeaseStart, SlowClock};
+use kvsim::plan::Options;
+use kvsim::world::flaw::{Flaw, FlawFactory, NoFlaw, StoreContext, SyncMode, always};
+use std::rc::Rc;
+
+/// The workload and the checkers with which a canary runs.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Scope {
+    /// Only the plain registers, without the model. The known seed stays valid when other workloads change.
+    Registers,
+    /// All workloads, without the model. The canary tests a workload's own check.
+    Workloads,
+    /// All workloads and all checkers.
+    Model,
+}
+
+/// A store with a deliberately planted bug.
+pub struct Canary {
+    /// A short description of the bug.
+    pub name: &'static str,
+    /// The workload and the checkers.
+    pub scope: Scope,
+    /// The seed and workload duration in seconds that the test tries first. `scan_quick` finds these values.
+    pub known_seed: (u64, u64),
+    /// Substrings of the violations that count as catching this canary. Other violations do not count.
+    pub expected: &'static [&'static str],
+    /// Creates the flaw factory for one run.
+    pub factory: fn() -> FlawFactory,
+}
+
+impl Canary {
+    /// Returns the options of a run of `seconds` virtual seconds, in which all checkers report.
+    pub fn options(&self, seconds: u64) -> Options {
+        Options { seconds: Some(seconds), registers_only: self.scope == Scope::Registers, ..Options::default() }
+    }
+}
+
+struct SyncFlaw(SyncMode);
+impl Flaw for SyncFlaw {
+    fn sync_mode(&self) -> SyncMode {
+        self.0
+    }
+}
+
+/// Returns a factory that applies `edit` to a store's disk before each start.
+fn edit_on_restart(edit: fn(&StoreContext)) -> FlawFactory {
+    Box::new(move |ctx| {
+        edit(ctx);
+        Rc::new(NoFlaw)
+    })
+}
+
+/// Returns a factory for a flaw that needs the [`StoreContext`].
+fn with_context<F: Flaw + 'static>(flaw: impl Fn(StoreContext) -> F + 'static) -> FlawFactory {
+    Box::new(move |ctx| Rc::new(flaw(StoreContext { host: ctx.host.clone(), config: ctx.config.clone() })))
+}
+
+/// Returns a factory that applies `flaw` to node 1 only.
+fn on_node_1<F: Flaw + Copy + 'static>(flaw: F) -> FlawFactory {
+    Box::new(move |ctx| if ctx.config.id.node.0 == 1 { Rc::new(flaw) as Rc<dyn Flaw> } else { Rc::new(NoFlaw) })
+}
+
+/// Returns a factory that applies `edit` to the replies of every store.
+fn edit_queries(edit: Edit) -> FlawFactory {
+    always(move || EditsQueries::new(edit))
+}
+
+/// Delay between acknowledging a WAL write and syncing it.
+const SYNC_DELAY_NS: u64 = 100_000_000;
+
+/// Controls that must pass: first the wrapper with no flaw, then flaws that the protocol tolerates.
+pub const BENIGN: &[Canary] = &[
+    benign("no flaw", || always(|| NoFlaw)),
+    benign("duplicated peer messages", || always(|| DuplicatesMessages)),
+    benign("messages replayed after a restart", || {
+        let received = ReceivedMessages::default();
+        Box::new(move |ctx| Rc::new(ReplaysOldMessages::new(ctx, &received)))
+    }),
+    benign("late heartbeat replies", || with_context(|ctx| LateReplies::new(ctx, LeaseStart::AtSend))),
+    benign("clients before peers after a pause", || always(|| ClientsFirst::new(false))),
+];
+
+const fn benign(name: &'static str, factory: fn() -> FlawFactory) -> Canary {
+    Canary { name, scope: Scope::Model, known_seed: (0, 0), expected: &[], factory }
+}
+
+/// The violation for a vote or acknowledgement sent before its state was durable.
+const NOT_PERSISTED: &str = "Persist before send";
+/// The violation for durable state that is missing after a restart.
+const LOST_ON_RESTART: &str = "Durability after restart";
+/// The violation for a committed entry that lacks a durable majority.
+const NO_MAJORITY: &str = "durable on less than a majority";
+/// The violation for a store that finds its files corrupt although no injected fault explains it.
+const NEEDLESS_RESET: &str = "asks for a reset without a silent fault";
+/// The violations for a read that misses a write acknowledged before the read began.
+const STALE_READ: &[&str] = &["acknowledged write lost", "not linearizable"];
+
+/// The violation for a reply whose version belongs to another write, or to the call's write after an edit.
+const WRONG_VERSION: &[&str] = &["belongs to another operation"];
+/// The violations for a replica whose results or contents differ from the model's.
+const DIFFERS_FROM_MODEL: &[&str] = &["with another result", "has other contents"];
+
+/// Defines `CANARIES` and one test per canary. The rows are grouped by [`Scope`]. Each has the test name, the
+/// description, the known seed and duration, the expected violations, and the flaw factory.
+macro_rules! canaries {
+    ($([$scope:ident] $(
+        $(#[$attribute:meta])* $name:ident, $label:literal, $known_seed:expr, $expected:expr, $factory:expr;
+    )*)*) => {
+        /// The canaries that the checkers must catch.
+        pub const CANARIES: &[Canary] = &[$($(
+            Canary {
+                name: $label, scope: Scope::$scope, known_seed: $known_seed, expected: $expected, factory: $factory
+            },
+        )*)*];
+        /// One test per canary.
+        mod caught {
+            $($(#[test]
+            $(#[$attribute])*
+            fn $name() {
+                let canary = super::CANARIES.iter().find(|canary| canary.name == $label);
+                crate::canaries::scan::assert_caught(canary.expect("the canary must be in CANARIES"));
+            })*)*
+        }
+    };
+}
+
+canaries! {
+    [Registers]
+    vote_not_persisted, "vote not persisted", (0, 8), &[LOST_ON_RESTART],
+        || edit_on_restart(data_at_rest::erase_votes);
+    #[ignore = "long simulation: .ci/long runs it"]
+    two_votes_in_one_term, "two votes in one term", (4, 120), &[NOT_PERSISTED],
+        || always(VotesTwice::default);
+    vote_for_an_outdated_log, "vote for an outdated log", (0, 6), &["Leader Completeness"],
+        || always(|| VotesForAnyLog);
+    acknowledged_before_fsync, "acknowledged before fsync", (0, 2), &[NOT_PERSISTED],
+        || always(|| SyncFlaw(SyncMode::Delayed(SYNC_DELAY_NS)));
+    failed_fsync_ignored, "failed fsync ignored", (0, 17), &[NOT_PERSISTED, NO_MAJORITY, LOST_ON_RESTART],
+        || always(|| SyncFlaw(SyncMode::IgnoreErrors));
+    directory_never_synced, "directory never synced", (5, 10), &[LOST_ON_RESTART, NEEDLESS_RESET],
+        || always(|| SyncFlaw(SyncMode::SkipDirSync));
+    commit_without_a_majority, "commit without a majority", (0, 2), &[NO_MAJORITY],
+        || with_context(ForgesAcks::new);
+    #[ignore = "long simulation: .ci/long runs it"]
+    commit_beyond_match_index, "commit beyond match index", (43, 120), &["commits conflicting entry"],
+        || always(CommitsUnmatched::default);
+    #[ignore = "long simulation: .ci/long runs it"]
+    lease_measured_from_the_reply, "lease measured from the reply", (2, 120), STALE_READ,
+        || with_context(|ctx| LateReplies::new(ctx, LeaseStart::AtReply));
+    #[ignore = "long simulation: .ci/long runs it"]
+    lease_never_expires, "lease never expires", (0, 120), STALE_READ,
+        || with_context(EndlessLease::new);
+    #[ignore = "long simulation: .ci/long runs it"]
+    stale_read_after_a_pause, "stale read after a pause", (11, 120), STALE_READ,
+        || always(|| ClientsFirst::new(true));
+    #[ignore = "long simulation: .ci/long runs it"]
+    clock_drift_beyond_the_bound, "clock drift beyond the bound", (18, 120), STALE_READ,
+        || with_context(|ctx| SlowClock::new(&ctx, 4));
+    #[ignore = "long simulation: .ci/long runs it"]
+    retry_not_deduplicated, "retry not deduplicated", (0, 120), &["applied twice", "Exactly-once"],
+        || with_context(|ctx| TreatsRetryAsNew::new(&ctx));
+    #[ignore = "long simulation: .ci/long runs it"]
+    session_table_lost, "session table lost", (0, 30), &["replicas differ", "Exactly-once"],
+        || edit_on_restart(data_at_rest::scramble_session_ids);
+    wal_tail_lost, "WAL tail lost", (0, 9), &[LOST_ON_RESTART],
+        || edit_on_restart(data_at_rest::truncate_tail);
+    wal_gap_undetected, "WAL gap undetected", (0, 9), &[LOST_ON_RESTART],
+        || edit_on_restart(data_at_rest::drop_middle_entry);
+    compacted_index_lost, "compacted index lost", (0, 26), &[NEEDLESS_RESET],
+        || edit_on_restart(data_at_rest::erase_compacted_index);
+    #[ignore = "long simulation: .ci/long runs it"]
+    snapshot_omits_a_table, "snapshot omits a table", (0, 120), &["replicas differ", "State Machine Safety"],
+        || always(|| OmitsSnapshotTable);
+    #[ignore = "long simulation: .ci/long runs it"]
+    stored_values_corrupted, "stored values corrupted", (0, 30), &["replicas differ", "was never written"],
+        || edit_on_restart(data_at_rest::corrupt_values);
+    entries_reordered, "entries reordered", (2, 5), &["Log Matching"],
+        || on_node_1(SwapsAdjacentEntries);
+    map_not_persisted, "map not persisted", (1, 20), &["fell from"],
+        membership::restores_old_map_files;
+    two_maps_in_one_epoch, "two maps in one epoch", (1, 10), &["second map"],
+        || always(|| AltersMaps);
+    move_settled_early, "move settled early", (2, 25), &["Premature deletion"],
+        || with_context(SettlesEarly);
+    old_configuration_recovered, "old configuration recovered", (1, 20), &["Stale configuration"],
+        || edit_on_restart(membership::prefer_first_config);
+    snapshot_with_an_old_configuration, "snapshot with an old configuration", (1, 60), &["Stale configuration"],
+        || always(|| OffersOldConfig);
+    move_never_settles, "move never settles", (1, 25), &["did not settle"],
+        || always(|| NeverSettles);
+    tables_never_deleted, "tables never deleted", (1, 20), &["stray file"],
+        || always(|| SyncFlaw(SyncMode::KeepTables));
+
+    [Workloads]
+    #[ignore = "long simulation: .ci/long runs it"]
+    renewal_without_its_condition, "renewal without its condition", (0, 120), &["Fencing"],
+        || always(|| StripsConditions(commands::is_renewal));
+    #[ignore = "long simulation: .ci/long runs it"]
+    transfer_without_its_conditions, "transfer without its conditions", (7, 120), &["Exact sum"],
+        || always(|| StripsConditions(|_| true));
+    resume_key_moved_on, "resume key moved on", (0, 5), &["which existed throughout"],
+        || edit_queries(Edit::Page(queries::move_resume_key));
+    change_record_dropped, "change record dropped", (0, 5), &["skipped the write"],
+        || edit_queries(Edit::Poll(queries::drop_record));
+    compacted_turned_into_an_empty_reply, "compacted turned into an empty reply", (2, 10), &["skipped the write"],
+        || edit_queries(Edit::Poll(queries::hide_compacted::<1>));
+    #[ignore = "long simulation: .ci/long runs it"]
+    watch_stuck_at_a_compacted_record, "watch stuck at a compacted record", (2, 10), &["lacks the write"],
+        || edit_queries(Edit::Poll(queries::hide_compacted::<0>));
+    compacted_within_the_retention, "compacted within the retention", (0, 5), &["without a cause"],
+        || edit_queries(Edit::Poll(queries::lose_record));
+
+    [Model]
+    row_dropped_from_a_page, "row dropped from a page", (0, 5), &["lacks the key"],
+        || edit_queries(Edit::Page(queries::drop_row));
+    version_of_another_write, "version of another write", (0, 2), WRONG_VERSION,
+        || always(|| SharesVersions);
+    condition_stripped, "condition stripped", (0, 2), WRONG_VERSION,
+        || always(|| StripsConditions(|_| true));
+    retry_under_a_new_client_id, "retry under a new client ID", (0, 20), &["repeats a call"],
+        || with_context(|ctx| TreatsRetryAsNew::new(&ctx));
+    key_removed_from_a_table, "key removed from a table", (0, 20), DIFFERS_FROM_MODEL,
+        || edit_on_restart(commands::remove_keys);
+    expiry_altered_in_a_table, "expiry altered in a table", (0, 20), DIFFERS_FROM_MODEL,
+        || edit_on_restart(commands::alter_expiries);
+    #[ignore = "long simulation: .ci/long runs it"]
+    read_index_forged, "read index forged", (32, 120), &["had at no index"],
+        || always(|| ForgesReadIndex);
+    stale_read_against_the_model, "stale read against the model", (0, 20), &["had at no index"],
+        || with_context(EndlessLease::new);
+}

@@ -1,0 +1,126 @@
+//! Runs canaries, either until they are caught or over many seeds to measure their detection rate.
+
+use crate::canaries::list::{BENIGN, CANARIES, Canary, Scope};
+use crate::harness::env_number;
+use kvsim::model::VIOLATION;
+use kvsim::plan::{Options, Plan};
+use kvsim::sim::{Outcome, run_with, silence_panics};
+use kvsim::world::flaw::flawed_runner;
+use std::collections::BTreeMap;
+use std::time::Instant;
+
+/// A canary must be caught within `SEEDS` seeds of `SECONDS` virtual seconds each.
+const SEEDS: u64 = 300;
+const SECONDS: u64 = 120;
+
+/// Runs one seed with the canary's flaw.
+pub fn run_canary(canary: &Canary, seed: u64, seconds: u64) -> Outcome {
+    // The model would often end the run before the checker under test has seen the bug.
+    let ignored_violations: &[&str] = if canary.scope == Scope::Model { &[] } else { &[VIOLATION] };
+    let options = Options { ignored_violations, ..canary.options(seconds) };
+    run_with(seed, &options, flawed_runner((canary.factory)()))
+}
+
+/// Returns the first violation that the canary expects, together with the substring that matched.
+fn expected_violation(canary: &Canary, violations: Vec<String>) -> Option<(&'static str, String)> {
+    let named = |finding: String| {
+        let pattern = canary.expected.iter().find(|pattern| finding.contains(**pattern));
+        pattern.map(|pattern| (*pattern, finding))
+    };
+    violations.into_iter().find_map(named)
+}
+
+fn run_and_match(canary: &Canary, seed: u64, seconds: u64) -> Option<String> {
+    expected_violation(canary, run_canary(canary, seed, seconds).violations).map(|(_, finding)| finding)
+}
+
+fn first_line(finding: &str) -> &str {
+    finding.lines().next().unwrap_or_default()
+}
+
+/// Asserts that some seed catches the canary, and that the same seed passes without the flaw.
+///
+/// The known seed is tried first. If a change to the simulator has altered that run, the search continues from seed 0.
+pub fn assert_caught(canary: &Canary) {
+    let seeds = std::iter::once(canary.known_seed).chain((0..SEEDS).map(|seed| (seed, SECONDS)));
+    let caught = seeds.into_iter().find(|&(seed, seconds)| run_and_match(canary, seed, seconds).is_some());
+    let Some((seed, seconds)) = caught else { panic!("{}: not caught by {SEEDS} seeds", canary.name) };
+    let control = run_with(seed, &canary.options(seconds), flawed_runner((BENIGN[0].factory)()));
+    assert_eq!(control.violations, Vec::<String>::new(), "seed {seed} also fails without the flaw");
+    if (seed, seconds) != canary.known_seed {
+        println!("{}: caught by seed {seed}, {seconds} s; known seed {:?} is outdated", canary.name, canary.known_seed);
+    }
+}
+
+fn selected_canaries() -> impl Iterator<Item = &'static Canary> {
+    let only = std::env::var("ONLY").unwrap_or_default();
+    BENIGN.iter().chain(CANARIES).filter(move |canary| canary.name.contains(&only))
+}
+
+fn scan(canary: &Canary, seeds: u64, seconds: u64, enough: usize) {
+    let (mut by_pattern, mut caught, mut tried) = (BTreeMap::<&str, u64>::new(), Vec::new(), 0);
+    let (started, mut first) = (Instant::now(), String::new());
+    while tried < seeds && caught.len() < enough {
+        let violations = run_canary(canary, tried, seconds).violations;
+        let other = violations.first().map(|other| first_line(other).to_owned()).unwrap_or_default();
+        if let Some((pattern, found)) = expected_violation(canary, violations) {
+            *by_pattern.entry(pattern).or_default() += 1;
+            if caught.is_empty() {
+                first = first_line(&found).chars().take(200).collect();
+            }
+            caught.push(tried);
+        } else if !other.is_empty() {
+            println!("{}: seed {tried}, unexpected violation: {other}", canary.name);
+        }
+        tried += 1;
+    }
+    let (took, share) = (started.elapsed().as_secs(), 100 * caught.len() as u64 / tried.max(1));
+    let (name, at) = (canary.name, caught.first());
+    println!("{name:36} first {at:?}, {} of {tried} seeds ({share}%) {by_pattern:?} {took} s: {first}", caught.len());
+}
+
+/// Measures every canary's detection rate from seed 0, without using the known seeds.
+#[test]
+#[ignore = "takes minutes to hours; see the module documentation in canaries.rs"]
+fn scan_all() {
+    silence_panics();
+    let (seeds, seconds) = (env_number("SEEDS", SEEDS), env_number("SECONDS", SECONDS));
+    selected_canaries().for_each(|canary| scan(canary, seeds, seconds, env_number("ENOUGH", 10) as usize));
+}
+
+/// Finds the shortest run that catches each canary, for its `known_seed`.
+#[test]
+#[ignore = "takes minutes; see the module documentation in canaries.rs"]
+fn scan_quick() {
+    silence_panics();
+    for canary in selected_canaries().skip_while(|canary| canary.known_seed == (0, 0)) {
+        let tries = [5, 10, 20, 40, 80, 120]
+            .into_iter()
+            .flat_map(|seconds| (0..env_number("SEEDS", 30)).map(move |s| (s, seconds)));
+        let at = tries.into_iter().find(|&(seed, seconds)| run_and_match(canary, seed, seconds).is_some());
+        let message = at.and_then(|(seed, seconds)| run_and_match(canary, seed, seconds)).unwrap_or_default();
+        println!("{:36} {at:?} {}", canary.name, first_line(&message));
+    }
+}
+
+#[test]
+fn flawless_wrapper_leaves_the_trace_unchanged() {
+    let options = Options { seconds: Some(5), ..Options::default() };
+    // Use only seeds whose ingress budget never defers input. The wrapper delivers whole messages, so a small budget
+    // would split the input differently.
+    let large_ingress = |seed: &u64| Plan::new(*seed, &options).limits.ingress_bytes >= 256 << 10;
+    for seed in (0..).filter(large_ingress).take(3) {
+        let (production, wrapped) = (kvsim::sim::run(seed, &options), run_canary(&BENIGN[0], seed, 5));
+        assert_eq!(wrapped.violations, Vec::<String>::new(), "seed {seed}");
+        assert_eq!(wrapped.trace, production.trace, "seed {seed}");
+    }
+}
+
+#[test]
+fn benign_flaws_are_not_reported() {
+    for benign in BENIGN {
+        for seed in [4, 10] {
+            assert_eq!(run_canary(benign, seed, 8).violations, Vec::<String>::new(), "{}, seed {seed}", benign.name);
+        }
+    }
+}

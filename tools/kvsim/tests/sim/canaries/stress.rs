@@ -1,0 +1,23 @@
+//! A stress test: the production store must pass when normally rare events happen thousands of times.
+
+use kvsim::plan::{FaultKind, Options};
+use kvsim::sim::run;
+
+/// Combines tiny memtables, no WAL retention and frequent crashes.
+#[test]
+#[ignore = "long simulation: .ci/long runs it"]
+fn thousands_of_flushes_compactions_snapshots_and_replays_pass() {
+    let options = Options {
+        shards: Some(64),
+        seconds: Some(120),
+        ops_per_s: Some(1_000),
+        faults: Some(vec![FaultKind::KillProcess, FaultKind::PowerLoss]),
+        tiny_limits: true,
+        ..Options::default()
+    };
+    let outcome = run(402, &options);
+    assert_eq!(outcome.violations, Vec::<String>::new());
+    let counter = |name: &str| outcome.counter(name);
+    let counts = ["flushes", "compactions", "snapshots_installed", "entries_replayed"].map(counter);
+    assert!(counts.iter().all(|&count| count > 1_000), "{counts:?}");
+}

@@ -1,0 +1,6 @@
+//! Scripted tests of eventual keyspaces. The checker sees every call, message and log entry of each script.
+
+mod anti_entropy;
+mod availability;
+mod owners;
+mod purge;

@@ -1,0 +1,11 @@
+//! Tests that run the simulator: on scripts, on seeds, and with planted bugs.
+
+mod canaries;
+mod eventual;
+mod gossip;
+mod harness;
+mod membership;
+mod regressions;
+mod seeds;
+mod shrink;
+mod store;

@@ -1,0 +1,13 @@
+//! Scripted cluster tests for membership changes: moves, dead nodes, resets, splits and keyspaces. Also for slow
+//! links. The tests that edit messages are in [`crate::canaries`].
+
+mod crashes;
+mod keyspaces;
+mod moves;
+mod read_levels;
+mod repair;
+mod slow_links;
+mod splits;
+mod transfer;
+mod upgrades;
+mod watch;

@@ -1,0 +1,56 @@
+//! Tests of creating and dropping keyspaces.
+
+use crate::harness::{Harness, Setup, TIMEOUT_MS};
+use bytes::Bytes;
+use ringkv_session::{Command as Call, Completion};
+use ringkv_wire::msg::admin::Command;
+use ringkv_wire::ring::hash::Routing;
+
+fn table_bytes(harness: &Harness) -> u64 {
+    harness.cluster.nodes.iter().map(|node| node.disk().used_by_prefix("store-0000/tables/")).sum()
+}
+
+#[test]
+fn dropped_keyspaces_leave_no_keys_and_free_their_space() {
+    let harness = Setup { shards: 2, replace_after_ms: 60_000, ..Setup::default() }.start();
+    let call = |call: Call| {
+        let client = harness.caller.client.clone();
+        harness.run(async move { client.call(call, TIMEOUT_MS / 2, None).await })
+    };
+    let (name, keys): (_, Vec<Bytes>) = (String::from("scratch"), (0..50).map(|n| format!("k{n}").into()).collect());
+    let (baseline, mut peak) = (table_bytes(&harness), 0);
+    for cycle in 0..100u32 {
+        // Every fourth keyspace has a pool of its own.
+        let shards = (cycle % 4 == 1).then_some(1);
+        harness.admin(Command::CreateKeyspace {
+            name: name.clone(),
+            routing: Routing::Whole,
+            replicas: None,
+            shards,
+            watch_ms: None,
+            eventual: None,
+        });
+        let map = harness.cluster.map();
+        let keyspace = map.keyspace(&name).expect("the keyspace must exist").id;
+        call(Call::RefreshMap { min_epoch: map.epoch });
+        let Completion::GetMany(found) = call(Call::GetMany { keyspace, keys: keys.iter().cloned().collect() }) else {
+            panic!("a batch get must complete with read results")
+        };
+        assert!(found.iter().all(|found| matches!(found, Ok(None))), "cycle {cycle}: {found:?}");
+        // The values must not compress.
+        let value: Vec<u8> = (0..if cycle % 20 == 0 { 5_000 } else { 300u32 })
+            .flat_map(|n| crc32c::crc32c(&(n ^ cycle).to_le_bytes()).to_le_bytes())
+            .collect();
+        let pairs = keys.iter().map(|key| (key.clone(), Bytes::from(value.clone()))).collect();
+        let written = call(Call::PutMany { keyspace, pairs });
+        assert!(matches!(&written, Completion::WriteMany(results) if results.iter().all(Result::is_ok)), "{written:?}");
+        harness.sleep(100);
+        peak = peak.max(table_bytes(&harness));
+        harness.admin(Command::DropKeyspace { name: name.clone() });
+    }
+    harness.admin(Command::DropKeyspace { name: "default".into() });
+    let is_freed = harness.run_until(30_000, || table_bytes(&harness) * 10 < peak);
+    assert!(is_freed && peak > baseline, "{} of {peak} bytes remain", table_bytes(&harness));
+    harness.settle();
+    harness.cluster.clear();
+}

@@ -1,0 +1,188 @@
+//! Tests of watches that need virtual time: idle and absent watchers, thousands of polls, and rebuilt replicas.
+
+use crate::harness::{Harness, Setup, TIMEOUT_MS};
+use futures_util::future::join_all;
+use kvsim::workload::client::Client;
+use kvsim::world::net::EventSink;
+use ringkv_session::watch::{Batch, Cursor, Watcher};
+use ringkv_session::{Call, Completion, Error, KeyRange, KeyspaceId};
+use ringkv_shard::host::Host;
+use ringkv_wire::msg::admin::Command;
+use std::cell::Cell;
+use std::rc::Rc;
+
+const KEYSPACE: KeyspaceId = KeyspaceId(1);
+/// The key that the tests watch. [`Harness::write_all`] writes other keys.
+const KEY: &str = "watched";
+
+fn set_retention(harness: &Harness, retention_ms: Option<u64>) {
+    harness.admin(Command::WatchKeyspace { name: "default".into(), retention_ms });
+}
+
+/// Runs all polls that are due.
+async fn poll_all(client: &Client, watcher: &mut Watcher) {
+    let polls: Vec<_> = std::iter::from_fn(|| watcher.next_poll()).collect();
+    assert!(!polls.is_empty(), "the watcher must have a poll or output");
+    let poll = async |(shard, call): (_, Call)| (shard, client.call(call.command, TIMEOUT_MS / 2, call.level).await);
+    for (shard, completion) in join_all(polls.into_iter().map(&poll)).await {
+        let Completion::Query(reply) = completion else { panic!("a query must complete with a query result") };
+        watcher.on_reply(shard, reply.map(|reply| reply.payload));
+    }
+}
+
+async fn next_batch(client: &Client, watcher: &mut Watcher) -> Result<Batch, Error> {
+    loop {
+        match watcher.next_batch(client.host().now()) {
+            Some(result) => return result,
+            None => poll_all(client, watcher).await,
+        }
+    }
+}
+
+fn start(harness: &Harness) -> Cursor {
+    let client = harness.caller.client.clone();
+    let mut watcher = Watcher::new(&harness.cluster.map(), KEYSPACE, KeyRange::key(KEY)).expect("a valid range");
+    harness.run(async move {
+        poll_all(&client, &mut watcher).await;
+        assert!(watcher.is_started(), "{:?}", watcher.take_error());
+        watcher.cursor().clone()
+    })
+}
+
+/// Returns a future of the first batch after `cursor`.
+fn resume(harness: &Harness, cursor: &Cursor) -> impl Future<Output = Result<Batch, Error>> + use<> {
+    let (client, map) = (harness.caller.client.clone(), harness.cluster.map());
+    let watcher = Watcher::resume(&map, KEYSPACE, KeyRange::key(KEY), cursor);
+    async move { next_batch(&client, &mut watcher?).await }
+}
+
+fn put(harness: &Harness, key: &'static str) {
+    let caller = harness.caller.clone();
+    assert!(harness.run(async move { caller.put(key, 100, 20_000).await }));
+}
+
+#[test]
+fn polling_keeps_a_cursor_fresh_and_an_absent_watcher_is_told_of_its_gap() {
+    let harness = Setup { replace_after_ms: 60_000, ..Setup::default() }.start();
+    set_retention(&harness, Some(4_000));
+    let first = start(&harness);
+    let caller = harness.caller.clone();
+    let others = async move {
+        loop {
+            caller.put("other", 100, 20_000).await;
+            caller.client.host().exec().sleep(200_000_000).await;
+        }
+    };
+    harness.cluster.exec.spawn(harness.caller.client.host().group(), others);
+    let (mut saved, polls) = (first.clone(), harness.cluster.running_counter("watch_polls"));
+    for _ in 0..15 {
+        let batch = harness.run(resume(&harness, &saved)).expect("the saved cursor must stay valid");
+        assert!(batch.events.is_empty());
+        saved = batch.cursor;
+    }
+    assert!(harness.cluster.running_counter("watch_polls") - polls <= 30, "writes to other keys must not end a poll");
+    put(&harness, KEY);
+    assert_eq!(harness.run(resume(&harness, &saved)).map(|batch| batch.events.len()), Ok(1));
+    assert!(matches!(harness.run(resume(&harness, &first)), Err(Error::Compacted { .. })));
+
+    let before_pause = start(&harness);
+    set_retention(&harness, None);
+    assert!(matches!(harness.run(resume(&harness, &before_pause)), Err(Error::WatchDisabled(_))));
+    set_retention(&harness, Some(4_000));
+    assert!(matches!(harness.run(resume(&harness, &before_pause)), Err(Error::Compacted { .. })));
+    harness.cluster.clear();
+}
+
+#[test]
+fn thousands_of_polls_do_not_delay_other_calls_and_wake_promptly() {
+    const WATCHERS: usize = 5_000;
+    let harness = Setup { replace_after_ms: 60_000, ..Setup::default() }.start();
+    set_retention(&harness, Some(60_000));
+    let (cursor, events, busy) = (start(&harness), Rc::new(Cell::new(0)), harness.cluster.running_counter("busy"));
+    let (batches, seen) = (join_all((0..WATCHERS).map(|_| resume(&harness, &cursor))), events.clone());
+    harness.cluster.exec.spawn(harness.caller.client.host().group(), async move {
+        seen.set(batches.await.into_iter().map(|batch| batch.expect("the watch must go on").events.len()).sum());
+    });
+    harness.sleep(2_500);
+    let start_ns = harness.cluster.exec.now_ns();
+    put(&harness, "other");
+    harness.read_all();
+    assert!(harness.cluster.exec.now_ns() - start_ns < 100_000_000, "virtual time");
+    put(&harness, KEY);
+    assert!(harness.run_until(200, || events.get() == WATCHERS));
+    assert_eq!(harness.cluster.running_counter("busy"), busy);
+    harness.verify();
+}
+
+#[test]
+fn change_records_reach_rebuilt_replicas_and_go_away_with_their_keyspace() {
+    let harness = Setup { replace_after_ms: 1_000, ..Setup::default() }.start();
+    set_retention(&harness, Some(3_600_000));
+    let mut cursor = start(&harness);
+    // The Raft log outgrows the leader's memory, so that each rebuilt replica needs a snapshot.
+    (0..4).for_each(|_| harness.write_all());
+    for n in 0..3 {
+        put(&harness, KEY);
+        harness.write_all();
+        harness.cluster.delete_store(n, 0, false);
+        harness.cluster.start(n);
+        harness.settle();
+    }
+    let mut versions = Vec::new();
+    while versions.len() < 3 {
+        let batch = harness.run(resume(&harness, &cursor)).expect("the records must be kept");
+        versions.extend(batch.events.iter().map(|event| event.version));
+        cursor = batch.cursor;
+    }
+    assert!(versions.len() == 3 && versions.is_sorted_by(|a, b| a < b), "{versions:?}");
+    assert!(harness.cluster.running_counter("snapshots_installed") >= 3);
+
+    let digest = || {
+        let view = harness.cluster.views().remove(0);
+        let shard = view.shards.last().expect("the store has replicas").shard;
+        let (_, digest) = harness.cluster.digest(view.id, shard).expect("the replica is consistent");
+        harness.run(digest).expect("the tables are readable").changes
+    };
+    assert_ne!(digest(), 0);
+    harness.admin(Command::DropKeyspace { name: "default".into() });
+    harness.settle();
+    assert_eq!(digest(), 0);
+    harness.cluster.clear();
+}
+
+#[test]
+fn watch_and_its_cursor_continue_across_two_splits() {
+    const WRITES: usize = 3 * 60;
+    let harness = Setup { replace_after_ms: 60_000, ..Setup::default() }.start();
+    set_retention(&harness, Some(3_600_000));
+    // Polls until `count` single events have arrived, so that the cursor may end inside a reply.
+    let take = |mut watcher: Watcher, count: usize| {
+        let client = harness.caller.client.clone();
+        harness.run(async move {
+            let mut events = Vec::new();
+            while !watcher.is_started() || events.len() < count {
+                match watcher.next_event() {
+                    Some(event) => events.push(event.map(|it| (it.key, it.version)).expect("the watch must go on")),
+                    None => poll_all(&client, &mut watcher).await,
+                }
+            }
+            (watcher, events)
+        })
+    };
+    let (watcher, _) = take(Watcher::new(&harness.cluster.map(), KEYSPACE, KeyRange::all()).unwrap(), 0);
+    harness.write_all();
+    let (watcher, first) = take(watcher, 25);
+    let cursor: Cursor = watcher.cursor().to_string().parse().unwrap();
+    for _ in 0..2 {
+        harness.serving_shards().into_iter().for_each(|shard| harness.split(shard));
+        harness.write_all();
+    }
+    let resumed = Watcher::resume(&harness.cluster.map(), KEYSPACE, KeyRange::all(), &cursor).unwrap();
+    for watcher in [watcher, resumed] {
+        let mut events = [first.clone(), take(watcher, WRITES - first.len()).1].concat();
+        events.sort_by(|a, b| a.0.cmp(&b.0));
+        let is_complete = |of_key: &[(_, u64)]| of_key.len() == 3 && of_key.is_sorted_by(|a, b| a.1 < b.1);
+        assert!(events.chunk_by(|a, b| a.0 == b.0).all(is_complete), "{events:?}");
+    }
+    harness.verify();
+}

@@ -1,0 +1,13 @@
+//! Scripted tests of the mechanisms of a store, in clusters without a meta group.
+
+mod addresses;
+mod cloned_clients;
+mod corrupt_commands;
+mod corruption;
+mod expiry;
+mod flush_schedule;
+mod group_commit;
+mod idle;
+mod lagging_follower;
+mod outage;
+mod uncached_commands;

@@ -1,0 +1,47 @@
+//! Tests the effect of one shard's long loss of quorum on the other shards.
+
+use crate::harness::{KEYS, Setup};
+use ringkv_core::raft::Role;
+
+/// The shard cannot apply the entries that its leader has already accepted, while other shards keep appending to the
+/// same WAL.
+#[test]
+fn shard_without_quorum_does_not_pin_the_wal() {
+    let harness = Setup { nodes: 5, shards: 8, ..Setup::static_map() }.start();
+    harness.fill(100);
+    let led = harness.cluster.views().into_iter().find_map(|view| {
+        let led = view.shards.iter().find(|shard| shard.role == Role::Leader)?;
+        Some((view.id, led.shard))
+    });
+    let (leader, shard) = led.expect("some shard must have a leader");
+    let map = harness.cluster.map();
+    let info = map.shard(shard).expect("the shard must be in the map");
+    let killed: Vec<usize> = info.stores().filter(|store| *store != leader).map(|s| s.node.0 as usize - 1).collect();
+    killed.iter().for_each(|n| harness.cluster.kill(*n, true));
+    let key = |n: u64| format!("k{n}");
+    let (available, stuck): (Vec<u64>, Vec<u64>) =
+        (0..KEYS).partition(|n| harness.put_with_timeout(&key(*n), 5_000, 4_000));
+    assert!(!available.is_empty() && !stuck.is_empty(), "{available:?} and {stuck:?}");
+    for n in available.iter().cycle().take(500) {
+        assert!(harness.put(&key(*n), 60_000), "k{n}");
+        // Segments are 2 MiB. Allow for the active one, two spares, one being recycled, and one whose live entries are
+        // being rewritten.
+        assert!(harness.max_wal_bytes() <= 6 * (2 << 20), "{} bytes", harness.max_wal_bytes());
+    }
+    killed.iter().for_each(|n| harness.cluster.start(*n));
+    harness.read_all();
+    harness.check_history();
+}
+
+#[test]
+fn sole_replica_serves_reads_after_a_restart_on_a_full_disk() {
+    let harness = Setup { nodes: 1, ..Setup::static_map() }.start();
+    harness.fill(100);
+    harness.disk(0).set_capacity(Some(harness.disk(0).used()));
+    assert!((0..1_000).any(|n| !harness.put_with_timeout(&format!("filler{n}"), 100_000, 1_000)), "the disk must fill");
+    harness.restart(0, false);
+    harness.read_all();
+    harness.disk(0).set_capacity(None);
+    assert!(harness.put("k0", 10));
+    harness.verify();
+}

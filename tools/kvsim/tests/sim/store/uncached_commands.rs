@@ -1,0 +1,88 @@
+//! Tests that replicas load the keys of commands concurrently, and keep their Raft group alive while they wait.
+
+use crate::harness::{CALL_MS, Harness, MS, Setup};
+use bytes::Bytes;
+use futures_util::future::join_all;
+use kvsim::world::cluster::KEYSPACE;
+use ringkv_session::{Command as SessionCommand, Completion};
+use ringkv_shard::config::StoreLimits;
+use ringkv_wire::command::{Action, Check, Command, Condition, Step, TtlChange};
+
+const KEYS: usize = 1_024;
+
+fn call_all(harness: &Harness, commands: Vec<SessionCommand>) -> Vec<Completion> {
+    let client = harness.caller.client.clone();
+    harness.run(async move { join_all(commands.into_iter().map(|command| client.call(command, CALL_MS, None))).await })
+}
+
+/// Puts a value that fills a block under each key, and returns the versions.
+fn put_blocks(harness: &Harness, keys: &[Bytes]) -> Vec<u64> {
+    let put = |key: &Bytes| SessionCommand::Put { keyspace: KEYSPACE, key: key.clone(), value: vec![7; 3_000].into() };
+    let version = |completion| match completion {
+        Completion::Write(Ok(ack)) => ack.version,
+        other => panic!("{other:?}"),
+    };
+    keys.chunks(64).flat_map(|keys| call_all(harness, keys.iter().map(put).collect())).map(version).collect()
+}
+
+#[test]
+fn read_with_one_miss_looks_up_the_other_keys_once() {
+    let limits = StoreLimits { memtable_bytes: 512 << 10, cache_bytes: 64 << 10, ..StoreLimits::default() };
+    let harness = Setup { limits, ..Setup::static_map() }.start();
+    let mut keys: Vec<Bytes> = (0..400).map(|n| Bytes::from(format!("key{n}"))).collect();
+    let mut versions = put_blocks(&harness, &keys);
+    harness.sleep(2_000);
+    // The first 20 keys return to the memtable.
+    versions.splice(..20, put_blocks(&harness, &keys[..20]));
+    keys.swap(10, 100);
+    versions.swap(10, 100);
+    let get = |key: &Bytes| SessionCommand::Get { keyspace: KEYSPACE, key: key.clone() };
+    let version = |completion| match completion {
+        Completion::Get(Ok(read)) => read.map(|value| value.version),
+        other => panic!("{other:?}"),
+    };
+    let read = call_all(&harness, keys[..20].iter().map(get).collect()).into_iter().filter_map(version);
+    assert_eq!(read.collect::<Vec<_>>(), versions[..20]);
+    assert_eq!(
+        ["reads", "reads_from_disk", "lookups_repeated"].map(|name| harness.cluster.running_counter(name)),
+        [20, 1, 1]
+    );
+}
+
+#[test]
+fn uncached_compare_and_sets_finish_in_200_ms_without_an_election() {
+    // The cache has room for the tables' indexes, and for fewer than 64 of the 1,024 blocks.
+    let limits = StoreLimits {
+        memtable_bytes: 512 << 10,
+        cache_bytes: 256 << 10,
+        scrub_bytes_per_s: 0,
+        ..StoreLimits::default()
+    };
+    let harness = Setup { limits, ..Setup::static_map() }.start();
+    let (cluster, names) = (&harness.cluster, |name, count| (0..count).map(move |n| Bytes::from(format!("{name}{n}"))));
+    let keys: Vec<Bytes> = names("cold", KEYS).collect();
+    let versions = put_blocks(&harness, &keys);
+    // These writes push the keys out of the memtables.
+    put_blocks(&harness, &names("filler", 400).collect::<Vec<_>>());
+    harness.sleep(2_000);
+    cluster.nodes.iter().for_each(|node| node.latency.set_slow_reads(100, MS));
+
+    let compare_and_set = |(key, version): (Bytes, u64)| {
+        let conditions = vec![Condition { key: key.clone(), check: Check::Version(version) }];
+        let steps = vec![Step { key, action: Action::Put("new".into()), ttl: TtlChange::Clear }];
+        SessionCommand::Atomic { keyspace: KEYSPACE, command: Command { conditions, steps } }
+    };
+    let reads = || cluster.nodes.iter().map(|node| node.latency.reads()).collect::<Vec<_>>();
+    let (started_ns, elections, reads_before) = (cluster.exec.now_ns(), cluster.checker.elections(), reads());
+    let completions = call_all(&harness, keys.into_iter().zip(versions).map(compare_and_set).collect());
+    let took_ms = (cluster.exec.now_ns() - started_ns) / MS;
+    assert!(completions.iter().all(|completion| matches!(completion, Completion::Atomic(Ok(_)))));
+    assert!(took_ms <= 200, "the commands took {took_ms} ms of virtual time");
+
+    harness.sleep(1_000);
+    assert_eq!(cluster.checker.elections(), elections);
+    // Without this, a cache hit would pass the test too.
+    let reads: Vec<u64> = reads().iter().zip(reads_before).map(|(after, before)| after - before).collect();
+    assert!(reads.iter().all(|&count| count >= KEYS as u64 - 64), "the nodes made {reads:?} disk reads");
+    harness.verify();
+}
