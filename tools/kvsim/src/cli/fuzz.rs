@@ -37,6 +37,9 @@ pub struct FuzzArgs {
     /// Also exit with code 1 if a coverage probe is hit by fewer than 5% of the eligible seeds.
     #[arg(long)]
     require_coverage: bool,
+    /// Also exit with code 1 if no seed hits a probe that a run of this size almost certainly reaches.
+    #[arg(long, conflicts_with_all = ["no_faults", "faults", "fixed_membership"])]
+    require_likely_probes: bool,
     /// Print one JSON object per seed and a final summary object instead of the table.
     #[arg(long)]
     json: bool,
@@ -113,7 +116,13 @@ impl Fuzzer<'_> {
                 print_line(format_args!("failed seeds: {:?}", totals.failed_seeds));
             }
         }
-        let missing = self.args.require_coverage && !totals.missing().is_empty();
+        let mut missing = self.args.require_coverage && !totals.missing().is_empty();
+        if self.args.require_likely_probes {
+            for probe in totals.missing_likely(&self.args.sim.options()) {
+                eprintln!("no eligible seed has hit the probe \"{probe}\"; check that the simulator still reaches it");
+                missing = true;
+            }
+        }
         ExitCode::from(u8::from(missing || !totals.failed_seeds.is_empty()))
     }
 }

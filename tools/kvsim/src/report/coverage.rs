@@ -3,7 +3,7 @@
 //! A simulation that never reaches a rare path passes without testing it. Each probe is either a counter or a
 //! fault kind. Only seeds with enough successful operations count toward coverage (see [`is_eligible`]).
 
-use crate::plan::FaultKind;
+use crate::plan::{FaultKind, Options, Plan};
 use crate::sim::Outcome;
 use clap::ValueEnum;
 use std::collections::BTreeMap;
@@ -15,127 +15,156 @@ const MIN_OPERATIONS_PER_S: u64 = 50;
 /// Minimum percentage of acknowledged operations for a seed to be eligible.
 const MIN_ACKNOWLEDGED_PERCENT: u64 = 30;
 
-/// Each probe's name and the counters that add up to its hits. Counters come from stores, WALs, clients, disks and
-/// the checker, and are matched by name; an unknown name is an error.
-const PROBES: &[(&str, &[&str])] = &[
-    ("election won", &["elections_won"]),
-    ("election timed out (split vote)", &["elections_timed_out"]),
-    ("pre-vote rejected", &["pre_votes_rejected"]),
-    ("leadership transfer received", &["leader_transfers_received"]),
-    ("leader stepped down without a quorum", &["quorums_lost"]),
-    ("conflicting tail truncated", &["log_conflicts_truncated"]),
-    ("lease expired with a read pending", &["leases_expired"]),
-    ("lease read", &["reads_by_lease"]),
-    ("ReadIndex read", &["reads_by_read_index"]),
-    ("not-leader redirect sent", &["redirects"]),
-    ("client followed a redirect", &["client_redirects"]),
-    ("retry deduplicated by the session table", &["duplicates"]),
-    ("expired operation rejected", &["expired"]),
-    ("client returned an unknown outcome", &["client_unknown"]),
-    ("client refetched the cluster map", &["client_map_refetches"]),
-    ("name lookup failed", &["lookups_failed"]),
-    ("handshake reached the wrong node", &["wrong_node_handshakes"]),
-    ("client opened an extra connection", &["client_extra_connects"]),
-    ("request rejected as busy", &["busy"]),
-    ("client input deferred", &["ingress_deferred"]),
-    ("WAL entry replayed", &["entries_replayed"]),
-    ("torn WAL tail truncated", &["wal_tails_truncated"]),
-    ("table corruption found", &["corruptions_found"]),
-    ("table corruption repaired", &["corruptions_repaired"]),
-    ("WAL poisoned", &["wal_poisoned"]),
-    ("fsync failed", &["disk_failed_sync"]),
-    ("disk full", &["disk_full"]),
-    ("recovered from a full disk", &["disk_full_cleared"]),
-    ("WAL segment recycled", &["segments_recycled"]),
-    ("flush", &["flushes"]),
-    ("compaction", &["compactions"]),
-    ("snapshot sent", &["snapshots_sent"]),
-    ("snapshot installed", &["snapshots_installed"]),
-    ("snapshot interrupted", &["snapshots_interrupted"]),
-    ("client ignored a late reply", &["client_late_replies"]),
-    ("node joined", &["map_nodes_joined"]),
-    ("node removed", &["map_nodes_removed"]),
-    ("node declared dead", &["map_nodes_dead"]),
-    ("dead node returned", &["map_nodes_returned"]),
-    ("wiped node replaced", &["map_nodes_replaced"]),
-    ("removed node exited", &["removed_stores_exited"]),
-    ("drain cancelled", &["map_drains_cancelled"]),
-    ("advertised address changed", &["map_addresses_changed"]),
-    ("corrupt store reset", &["map_stores_reset"]),
-    ("replica lost", &["map_replicas_lost"]),
-    ("move settled", &["map_moves_settled"]),
-    ("meta replica moved", &["map_meta_moves_settled"]),
-    ("move cancelled", &["map_moves_cancelled"]),
-    ("crash in a joint configuration", &["crashes_in_joint_config"]),
-    ("replica deleted", &["replicas_deleted"]),
-    ("replica recreated on the same store", &["replicas_recreated"]),
-    ("replica count changed", &["map_pools_resized"]),
-    ("keyspace dropped", &["map_keyspaces_dropped"]),
-    ("pool deleted", &["map_pools_deleted"]),
-    ("command aborted", &["commands_aborted"]),
-    ("recorded abort repeated", &["aborts_repeated"]),
-    ("apply waited for disk", &["apply_loads"]),
-    ("apply found corruption", &["apply_corruptions"]),
-    ("apply load invalidated by a flush", &["apply_loads_invalidated"]),
-    ("follower served a read", &["follower_reads"]),
-    ("follower held a read for a proof", &["follower_reads_held"]),
-    ("replica refused a stale read", &["follower_reads_refused"]),
-    ("stale read returned an outdated value", &["outdated_reads"]),
-    ("read waited for an expiry", &["reads_awaiting_expiry"]),
-    ("scan page served", &["scan_pages"]),
-    ("scan resumed from a token", &["scans_resumed"]),
-    ("scan continued after an error", &["scan_pages_after_errors"]),
-    ("watch read records from disk", &["watch_disk_reads"]),
-    ("watch resumed from a cursor", &["watches_resumed"]),
-    ("watch continued after an error", &["watches_continued_after_errors"]),
-    ("watch compacted by the retention", &["watches_compacted"]),
-    ("watch turned off", &["watches_turned_off"]),
+/// The chance of no hit at all below which [`Totals::missing_likely`] requires a probe.
+const MISS_CHANCE_MAX: f64 = 1e-5;
+
+/// A probe's name, its [counter](super::counters), and the percentage of the seeds that can be expected to hit it.
+///
+/// The percentage holds for the default duration. Take it from the table of `kvsim fuzz`, in the mode of `.ci/long`
+/// with the fewest hits, and round it well down.
+type Probe = (&'static str, &'static str, u8);
+
+/// The counters that depend on bounded clock drift. Runs beyond the fault model avoid such reads.
+const CLOCK_COUNTERS: [&str; 3] = ["leases_expired", "follower_reads_held", "follower_reads_refused"];
+
+const PROBES: &[Probe] = &[
+    ("election won", "elections_won", 90),
+    ("election timed out (split vote)", "elections_timed_out", 60),
+    ("pre-vote rejected", "pre_votes_rejected", 90),
+    ("leadership transfer received", "leader_transfers_received", 90),
+    ("leader stepped down without a quorum", "quorums_lost", 80),
+    ("conflicting tail truncated", "log_conflicts_truncated", 15),
+    ("lease expired with a read pending", "leases_expired", 80),
+    ("lease read", "reads_by_lease", 90),
+    ("ReadIndex read", "reads_by_read_index", 90),
+    ("not-leader redirect sent", "redirects", 90),
+    ("client followed a redirect", "client_redirects", 90),
+    ("retry deduplicated by the session table", "duplicates", 85),
+    ("expired operation rejected", "expired", 90),
+    ("client returned an unknown outcome", "client_unknown", 90),
+    ("client refetched the cluster map", "client_map_refetches", 90),
+    ("name lookup failed", "lookups_failed", 15),
+    ("handshake reached the wrong node", "wrong_node_handshakes", 35),
+    ("client opened an extra connection", "client_extra_connects", 30),
+    ("request rejected as busy", "busy", 85),
+    ("client input deferred", "ingress_deferred", 60),
+    ("WAL entry replayed", "entries_replayed", 85),
+    ("torn WAL tail truncated", "wal_tails_truncated", 20),
+    ("table corruption found", "corruptions_found", 10),
+    ("table corruption repaired", "corruptions_repaired", 10),
+    ("WAL poisoned", "wal_poisoned", 20),
+    ("fsync failed", "disk_failed_sync", 20),
+    ("disk full", "disk_full", 0),
+    ("recovered from a full disk", "disk_full_cleared", 0),
+    ("WAL segment recycled", "segments_recycled", 85),
+    ("flush", "flushes", 90),
+    ("compaction", "compactions", 90),
+    ("snapshot sent", "snapshots_sent", 75),
+    ("snapshot installed", "snapshots_installed", 75),
+    ("snapshot interrupted", "snapshots_interrupted", 15),
+    ("client ignored a late reply", "client_late_replies", 70),
+    ("node joined", "map_nodes_joined", 50),
+    ("node removed", "map_nodes_removed", 50),
+    ("node declared dead", "map_nodes_dead", 15),
+    ("dead node returned", "map_nodes_returned", 0),
+    ("wiped node replaced", "map_nodes_replaced", 15),
+    ("removed node exited", "removed_stores_exited", 5),
+    ("drain cancelled", "map_drains_cancelled", 10),
+    ("advertised address changed", "map_addresses_changed", 25),
+    ("corrupt store reset", "map_stores_reset", 55),
+    ("replica lost", "map_replicas_lost", 55),
+    ("move settled", "map_moves_settled", 75),
+    ("meta replica moved", "map_meta_moves_settled", 75),
+    ("move cancelled", "map_moves_cancelled", 0),
+    ("crash in a joint configuration", "crashes_in_joint_config", 10),
+    ("replica deleted", "replicas_deleted", 55),
+    ("replica recreated on the same store", "replicas_recreated", 60),
+    ("replica count changed", "map_pools_resized", 20),
+    ("keyspace dropped", "map_keyspaces_dropped", 15),
+    ("pool deleted", "map_pools_deleted", 5),
+    ("command aborted", "commands_aborted", 90),
+    ("recorded abort repeated", "aborts_repeated", 70),
+    ("apply waited for disk", "apply_loads", 85),
+    ("apply found corruption", "apply_corruptions", 0),
+    ("apply load invalidated by a flush", "apply_loads_invalidated", 0),
+    ("follower served a read", "follower_reads", 90),
+    ("follower held a read for a proof", "follower_reads_held", 90),
+    ("replica refused a stale read", "follower_reads_refused", 85),
+    ("stale read returned an outdated value", "outdated_reads", 80),
+    ("read waited for an expiry", "reads_awaiting_expiry", 90),
+    ("scan page served", "scan_pages", 90),
+    ("scan resumed from a token", "scans_resumed", 90),
+    ("scan continued after an error", "scan_pages_after_errors", 60),
+    ("watch read records from disk", "watch_disk_reads", 55),
+    ("watch resumed from a cursor", "watches_resumed", 55),
+    ("watch continued after an error", "watches_continued_after_errors", 55),
+    ("watch compacted by the retention", "watches_compacted", 25),
+    ("watch turned off", "watches_turned_off", 0),
 ];
 
 /// The probes of a run with eventual keyspaces. They replace the others, which its light strong workload rarely hits.
-const EVENTUAL_PROBES: &[(&str, &[&str])] = &[
-    ("read returned siblings", &["sibling_reads"]),
-    ("read repair", &["read_repairs"]),
-    ("write underreplicated", &["writes_underreplicated"]),
-    ("hint delivered", &["hints_delivered"]),
-    ("item dropped by seen", &["items_dropped_by_seen"]),
-    ("tombstone purged", &["tombstones_purged"]),
-    ("key recreated after a purge", &["keys_recreated_after_purge"]),
-    ("pull interrupted", &["pulls_interrupted"]),
-    ("replica handed over", &["eventual_handovers"]),
-    ("replica rebuilt without a hand-over", &["eventual_rebuilds"]),
-    ("damaged replica found", &["eventual_replicas_damaged"]),
-    ("evacuated replica delivered its writes", &["eventual_evacuations_delivered"]),
-    ("write taken back by a crash", &["eventual_writes_taken_back"]),
-    ("flush", &["flushes"]),
-    ("compaction", &["compactions"]),
-    ("replica count changed", &["map_pools_resized"]),
-    ("keyspace dropped", &["map_keyspaces_dropped"]),
+const EVENTUAL_PROBES: &[Probe] = &[
+    ("read returned siblings", "sibling_reads", 90),
+    ("read repair", "read_repairs", 90),
+    ("write underreplicated", "writes_underreplicated", 90),
+    ("hint delivered", "hints_delivered", 85),
+    ("item dropped by seen", "items_dropped_by_seen", 70),
+    ("tombstone purged", "tombstones_purged", 90),
+    ("key recreated after a purge", "keys_recreated_after_purge", 80),
+    ("pull interrupted", "pulls_interrupted", 10),
+    ("replica handed over", "eventual_handovers", 15),
+    ("replica rebuilt without a hand-over", "eventual_rebuilds", 55),
+    ("damaged replica found", "eventual_replicas_damaged", 5),
+    ("evacuated replica delivered its writes", "eventual_evacuations_delivered", 0),
+    ("write taken back by a crash", "eventual_writes_taken_back", 35),
+    ("flush", "flushes", 90),
+    ("compaction", "compactions", 90),
+    ("replica count changed", "map_pools_resized", 20),
+    ("keyspace dropped", "map_keyspaces_dropped", 5),
 ];
 
 /// The additional probes of a run with splits.
-const SPLIT_PROBES: &[(&str, &[&str])] = &[
-    ("shard sealed", &["splits_sealed"]),
-    ("split refused", &["splits_refused"]),
-    ("child linked its parent's tables", &["splits_installed"]),
-    ("inherited table rewritten", &["inherited_table_rewrites"]),
-    ("scan continued in the children", &["scans_across_splits"]),
-    ("crash after the children were listed", &["crashes_after_listing"]),
-    ("crash after the parent was sealed", &["crashes_after_sealing"]),
-    ("crash after the parent was flushed", &["crashes_after_flushing"]),
-    ("crash after a child was linked", &["crashes_after_linking"]),
-    ("crash after the parent was unlisted", &["crashes_after_unlisting"]),
+const SPLIT_PROBES: &[Probe] = &[
+    ("shard sealed", "splits_sealed", 85),
+    ("split refused", "splits_refused", 30),
+    ("child linked its parent's tables", "splits_installed", 85),
+    ("inherited table rewritten", "inherited_table_rewrites", 85),
+    ("scan continued in the children", "scans_across_splits", 35),
+    ("crash after the children were listed", "crashes_after_listing", 75),
+    ("crash after the parent was sealed", "crashes_after_sealing", 65),
+    ("crash after the parent was flushed", "crashes_after_flushing", 75),
+    ("crash after a child was linked", "crashes_after_linking", 75),
+    ("crash after the parent was unlisted", "crashes_after_unlisting", 55),
 ];
+
+fn counter_probes(is_eventual: bool, has_splits: bool) -> impl Iterator<Item = Probe> {
+    let probes = if is_eventual { EVENTUAL_PROBES } else { PROBES };
+    probes.iter().chain(SPLIT_PROBES.iter().filter(move |_| has_splits)).copied()
+}
+
+fn probed_faults(has_splits: bool) -> impl Iterator<Item = FaultKind> {
+    let in_model = FaultKind::value_variants().iter().copied().filter(|kind| !kind.is_beyond_fault_model());
+    in_model.filter(move |kind| has_splits || !FaultKind::SPLITS.contains(kind))
+}
+
+/// Returns each probe of runs with `options`, and the percentage of the seeds that can be expected to hit it.
+fn expected_percentages(options: &Options) -> Vec<(String, u8)> {
+    let counters = counter_probes(options.eventual, options.splits)
+        .filter(|(_, counter, _)| !options.beyond_fault_model || !CLOCK_COUNTERS.contains(counter))
+        .map(|(probe, _, percent)| (probe.to_owned(), percent));
+    let faults = probed_faults(options.splits).map(|kind| {
+        // Eventual runs are short, and only every fourth seed has address faults.
+        let is_rare = options.eventual || FaultKind::ADDRESS.contains(&kind);
+        (fault_probe(kind), if is_rare { 10 } else { 30 })
+    });
+    counters.chain(faults).collect()
+}
 
 /// Returns the number of hits of every probe in one run, including one probe per fault kind.
 pub fn probe_hits(outcome: &Outcome) -> BTreeMap<String, u64> {
-    let count = |names: &[&str]| names.iter().map(|name| outcome.counter(name)).sum();
-    let probes = if outcome.is_eventual { EVENTUAL_PROBES } else { PROBES };
-    let probes = probes.iter().chain(SPLIT_PROBES.iter().filter(|_| outcome.has_splits));
-    let mut all: BTreeMap<String, u64> = probes.map(|(probe, names)| ((*probe).to_owned(), count(names))).collect();
-    let in_model = FaultKind::value_variants().iter().filter(|kind| !kind.is_beyond_fault_model());
-    let possible = in_model.filter(|kind| outcome.has_splits || !FaultKind::SPLITS.contains(kind));
-    all.extend(possible.map(|kind| (fault_probe(*kind), 0)));
+    let probes = counter_probes(outcome.is_eventual, outcome.has_splits);
+    let mut all: BTreeMap<_, _> = probes.map(|(probe, name, _)| (probe.to_owned(), outcome.counter(name))).collect();
+    all.extend(probed_faults(outcome.has_splits).map(|kind| (fault_probe(kind), 0)));
     for fault in &outcome.faults {
         *all.entry(fault_probe(fault.kind)).or_default() += 1;
     }
@@ -226,6 +255,20 @@ impl Totals {
     pub fn missing(&self) -> Vec<&str> {
         self.probes.iter().filter(|(_, hits)| self.is_missing(hits)).map(|(probe, _)| probe.as_str()).collect()
     }
+
+    /// Returns the probes that no seed has hit, although that many seeds with `options` almost certainly should.
+    ///
+    /// Unlike [`Totals::missing`], this suits a few dozen random seeds. The options must not restrict the faults.
+    pub fn missing_likely(&self, options: &Options) -> Vec<String> {
+        let load_ns = |seconds| Plan::new(0, &Options { seconds, ..options.clone() }).load_ns as f64;
+        let duration_share = (load_ns(options.seconds) / load_ns(None)).min(1.0);
+        // A cluster that hardly serves has few eligible seeds, which must not lift the requirement.
+        let trials = self.eligible.max(self.seeds / 2) as f64 * duration_share;
+        let mut probes = expected_percentages(options);
+        probes.retain(|(_, percent)| (1.0 - f64::from(*percent) / 100.0).powf(trials) < MISS_CHANCE_MAX);
+        probes.retain(|(probe, _)| self.probes.get(probe).is_none_or(|hits| hits.seeds == 0));
+        probes.into_iter().map(|(probe, _)| probe).collect()
+    }
 }
 
 #[cfg(test)]
@@ -257,6 +300,20 @@ mod tests {
     #[should_panic(expected = "no counter is named flushs")]
     fn unknown_counter_name_is_an_error() {
         Outcome::default().counter("flushs");
+    }
+
+    #[test]
+    fn likely_probes_depend_on_the_number_and_the_duration_of_the_seeds() {
+        let missing = |seeds, seconds, acknowledged| {
+            let mut totals = Totals::default();
+            (0..seeds).for_each(|seed| totals.add(seed, &outcome(100, acknowledged, &[("flushes", 1)]), 1, 1));
+            let missing = totals.missing_likely(&Options { seconds, ..Options::default() });
+            ["flush", "election won", "fault: failed-lookup"].map(|probe| missing.iter().any(|name| name == probe))
+        };
+        assert_eq!(missing(40, None, 90), [false, true, false]);
+        assert_eq!(missing(400, None, 90), [false, true, true]);
+        assert_eq!(missing(40, Some(1), 90), [false; 3]);
+        assert_eq!(missing(40, None, 0), [true, true, false], "no seed is eligible");
     }
 
     #[test]
