@@ -9,7 +9,7 @@ pub mod facts;
 pub mod plan;
 pub mod store_factory;
 
-pub use ringkv_machine::probe;
+pub use ringkv_process::machine::probe;
 
 use crate::boot::facts::SharedFacts;
 use crate::boot::plan::{CorePlan, HostPlan};
@@ -28,8 +28,8 @@ use crate::monitor::Monitor;
 use crate::supervisor::{Owner, Supervisor};
 use crate::sys::affinity;
 use crate::tls::Tls;
-use ringkv_machine::Machine;
 use ringkv_net::Dialer;
+use ringkv_process::machine::Machine;
 use ringkv_process::signals::ShutdownSignals;
 use ringkv_shard::config::StoreLimits;
 use std::io;
@@ -70,7 +70,7 @@ fn run_for(mut owner: Owner, config: Config, runtime: Runtime, open_files: u64) 
     let early_listener = is_new.then(|| listen(config.listen, BIND_TIMEOUT)).transpose()?;
     let (mut dir, store_limits, memory) = open_within_budget(&config, usable_cpus, runtime.handle(), is_embedded)?;
     let limits = plan::limits(open_files, dir.identity().stores).within(store_limits.buffer_bytes);
-    let probes = Probes::run(dir.path());
+    let probes = Probes::run(ringkv_storage::disk::files::supports_direct_io(dir.path()));
     let cores = plan::cores(&config, dir.identity().stores, &allowed, usable_cpus)?;
     // A node that cannot start its cores must fail before a cluster counts on it.
     plan::host(config.io_backend, &probes, plan::memlock_per_core(&config, &probes, &[], cores.len()))?;

@@ -9,7 +9,7 @@ mod governor;
 pub use budget::Budget;
 
 use governor::{Governor, Sample};
-use ringkv_machine::Machine;
+use ringkv_process::machine::Machine;
 use ringkv_shard::node_context::MemoryAdvice;
 use ringkv_wire::store_status::MemoryUse;
 use std::fs::File;

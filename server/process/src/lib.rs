@@ -1,4 +1,5 @@
-//! The parts of a process that the ringkv programs share: [`arguments`], the [`log`], [`signals`] and the streams.
+//! The parts of a process that the ringkv programs share: [`arguments`], the [`log`], [`signals`], the streams
+//! and the facts about the [`machine`].
 //!
 //! A write to a standard stream blocks for as long as its reader wants, and `println!` panics on a closed pipe. A
 //! server therefore writes only through the [`log`] and [`stream::print_detached`]. A command-line tool may block, and
@@ -6,6 +7,7 @@
 
 pub mod arguments;
 pub mod log;
+pub mod machine;
 pub mod signals;
 pub mod stream;
 

@@ -128,7 +128,7 @@ struct RingArgs {
 
 /// The budget is soft, so the default leaves room for the copies of large values.
 fn default_total_buffer_mib() -> u32 {
-    let machine = ringkv_machine::Machine::detect();
+    let machine = ringkv_process::machine::Machine::detect();
     ((machine.cgroup_limit_bytes().unwrap_or(machine.ram_bytes()) / 4) >> 20).clamp(1, 512) as u32
 }
 

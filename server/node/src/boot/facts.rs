@@ -3,8 +3,8 @@
 use crate::boot::plan::{CorePlan, HostPlan};
 use crate::boot::probe::Probes;
 use crate::host::HostKind;
-use ringkv_machine::Machine;
-use ringkv_machine::facts;
+use ringkv_process::machine::Machine;
+use ringkv_process::machine::facts;
 use ringkv_wire::store_status::host::{Facts, Node};
 use std::io;
 use std::path::Path;

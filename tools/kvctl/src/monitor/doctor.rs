@@ -10,9 +10,9 @@ use std::time::Duration;
 
 use anyhow::Context;
 use ringkv_admin::doctor::{Report, Severity};
-use ringkv_machine::Machine;
-use ringkv_machine::facts;
-use ringkv_machine::probe::Probes;
+use ringkv_process::machine::Machine;
+use ringkv_process::machine::facts;
+use ringkv_process::machine::probe::Probes;
 use ringkv_wire::store_status::host::Facts;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::timeout;
@@ -85,7 +85,8 @@ async fn local_facts(data_dir: PathBuf) -> anyhow::Result<Facts> {
         let dir = std::path::absolute(&data_dir).unwrap_or(data_dir);
         let is_missing = |dir: &&Path| dir.symlink_metadata().is_err_and(|e| e.kind() == std::io::ErrorKind::NotFound);
         let existing = dir.ancestors().find(|dir| !is_missing(dir)).unwrap_or(&dir);
-        let mut facts = facts::collect(&Machine::detect(), existing, &Probes::run(existing));
+        let probes = Probes::run(ringkv_storage::disk::files::supports_direct_io(existing));
+        let mut facts = facts::collect(&Machine::detect(), existing, &probes);
         facts::measure_fsync(&mut facts.disk, existing);
         facts
     };

@@ -60,7 +60,7 @@ pub fn replay(args: &ReplayArgs) -> anyhow::Result<ExitCode> {
     if args.json {
         subscriber.event_format(JsonFormat).init();
     } else {
-        subscriber.with_timer(VirtualTimer).with_ansi(false).init();
+        subscriber.with_timer(VirtualTimer).init();
     }
     let until_ns = args.until.map(|until| until.0);
     let options = Options {

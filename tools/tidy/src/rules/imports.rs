@@ -16,7 +16,7 @@ const CRATES: [(&str, &str, &[&str], &[&str]); 12] = [
     ("storage", "ringkv_storage", &["ringkv_wire"], &[]),
     ("server/core", "ringkv_core", &["ringkv_wire"], &[]),
     ("server/shard", "ringkv_shard", &["ringkv_wire", "ringkv_storage", "ringkv_core"], &["ringkv_session"]),
-    ("server/process", "ringkv_process", &[], &[]),
+    ("server/process", "ringkv_process", &["ringkv_wire"], &[]),
     ("server/pki", "ringkv_pki", &["ringkv_wire", "ringkv_net"], &[]),
     (
         "server/node",

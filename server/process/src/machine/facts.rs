@@ -7,8 +7,8 @@ mod disk;
 
 pub use disk::measure_fsync;
 
-use crate::probe::Probes;
-use crate::{Machine, field, read};
+use super::probe::Probes;
+use super::{Machine, field, read};
 use ringkv_wire::store_status::host::{Clock, Facts, Limits, Memory};
 use rustix::process::{Resource, getrlimit};
 use std::path::Path;
@@ -19,9 +19,9 @@ use std::time::{SystemTime, UNIX_EPOCH};
 /// The call writes nothing, but blocks for as long as the file system of `data_dir` does.
 ///
 /// ```
-/// use ringkv_machine::{Machine, facts, probe::Probes};
+/// use ringkv_process::machine::{Machine, facts, probe::Probes};
 /// let dir = std::env::temp_dir();
-/// let facts = facts::collect(&Machine::detect(), &dir, &Probes::run(&dir));
+/// let facts = facts::collect(&Machine::detect(), &dir, &Probes::run(false));
 /// assert!(facts.memory.ram_bytes > 0);
 /// ```
 pub fn collect(machine: &Machine, data_dir: &Path, probes: &Probes) -> Facts {

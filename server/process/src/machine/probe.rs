@@ -1,6 +1,4 @@
-//! Runtime detection of io_uring, `O_DIRECT` and resource limits. Features are tested by using them.
-
-use std::path::Path;
+//! Runtime detection of io_uring and resource limits. Features are tested by using them.
 
 pub use ringkv_wire::store_status::host::MEMLOCK_BYTES_MIN;
 
@@ -16,13 +14,9 @@ pub struct Probes {
 }
 
 impl Probes {
-    /// Runs all probes. The `O_DIRECT` probe creates a temporary file in `data_dir`.
-    pub fn run(data_dir: &Path) -> Probes {
-        Probes {
-            uring: probe_uring(),
-            direct_io: ringkv_storage::disk::files::supports_direct_io(data_dir),
-            lockable_bytes: lockable_bytes(),
-        }
+    /// Runs the probes. `direct_io` is the result of the storage engine's own probe of the data directory.
+    pub fn run(direct_io: bool) -> Probes {
+        Probes { uring: probe_uring(), direct_io, lockable_bytes: lockable_bytes() }
     }
 }
 
