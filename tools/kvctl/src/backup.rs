@@ -1,20 +1,9 @@
 //! `kvctl backup`: incremental backups of a running cluster to a directory or to S3. See `docs/design/backup.md`.
 //!
-//! - `location` opens a `repository` of checksummed files. A `manifest` lists each keyspace's `layer`s of `record`s.
-//! - `create` writes a backup of a `source`, `restore` loads one into a new cluster, and `prune` deletes old ones.
+//! `source` reads a cluster, and `restore` prepares a new one. [`ringkv_backup`] has the files and the loops over keys.
 
-mod create;
-mod layer;
-mod location;
-mod manifest;
-mod prune;
-mod record;
-mod repository;
 mod restore;
 mod source;
-
-#[cfg(test)]
-mod tests;
 
 use std::process::ExitCode;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -24,16 +13,18 @@ use bytesize::ByteSize;
 use clap::{Args, Subcommand};
 use indicatif::ProgressBar;
 use ringkv::Client;
+use ringkv_backup::manifest::{BackupId, Manifest};
+use ringkv_backup::prune::{self, Retention};
+use ringkv_backup::repository::{Damaged, Repository};
+use ringkv_backup::restore::Totals;
+use ringkv_backup::{create, layer, location};
 use ringkv_process::errln;
 use serde_json::{Value, json};
 
 use crate::data::kv::KeyspaceArgs;
 use crate::output::{count, names, print_result, progress_bar, table};
 use crate::{ClusterArgs, EXIT_UNDERREPLICATED, EXIT_UNFINISHED, refused};
-use manifest::{BackupId, Manifest};
-use prune::Retention;
-use repository::{Damaged, Repository};
-use restore::{PROGRESS, Restore, Totals};
+use restore::{PROGRESS, Restore};
 
 /// Exit code of a restore that has left out values.
 const EXIT_OMITTED: u8 = 4;

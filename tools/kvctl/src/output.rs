@@ -1,12 +1,12 @@
 //! Formatting that the online subcommands share.
 
 use std::fmt::Display;
-use std::io::{self, Write};
 
 use comfy_table::{Row, Table, TableStyle};
 use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
 use ringkv::ReplicaRole;
 pub use ringkv_admin::text::{count, names};
+pub use ringkv_backup::line::{escaped, write_escaped};
 use serde_json::json;
 
 use crate::ClusterArgs;
@@ -33,26 +33,6 @@ pub fn or_dash(value: Option<impl Display>) -> String {
 /// Returns `bytes` as a string, or as an array of bytes if they are not UTF-8.
 pub fn bytes_json(bytes: &[u8]) -> serde_json::Value {
     str::from_utf8(bytes).map_or_else(|_| json!(bytes), |text| json!(text))
-}
-
-/// Returns the text that [`write_escaped`] writes.
-pub fn escaped(bytes: &[u8]) -> String {
-    let mut text = Vec::new();
-    let _never_fails = write_escaped(bytes, &mut text);
-    String::from_utf8_lossy(&text).into_owned()
-}
-
-/// Writes `bytes` so that they cannot end a line or a column, or control a terminal.
-pub fn write_escaped(bytes: &[u8], out: &mut impl Write) -> io::Result<()> {
-    for chunk in bytes.utf8_chunks() {
-        let mut rest = chunk.valid();
-        while let Some((at, special)) = rest.match_indices(|c: char| c.is_control() || c == '\\').next() {
-            write!(out, "{}{}", &rest[..at], special.as_bytes().escape_ascii())?;
-            rest = &rest[at + special.len()..];
-        }
-        write!(out, "{rest}{}", chunk.invalid().escape_ascii())?;
-    }
-    Ok(())
 }
 
 /// Returns a progress bar on standard error. It shows only on a terminal, and disappears when it is dropped.

@@ -3,8 +3,6 @@
 //! The keyspace [`PROGRESS`] exists from the first change to the last. It names the backup, holds a lock, and records
 //! how far each keyspace has come. Only while it exists does a restore touch a keyspace that has data.
 
-mod write;
-
 use std::time::Duration;
 
 use anyhow::{Context, bail};
@@ -12,6 +10,10 @@ use bytes::Bytes;
 use indicatif::ProgressBar;
 use ringkv::{Client, ClusterMap, KeyRange, Resolve};
 use ringkv_admin::Admin;
+use ringkv_backup::layer::Merge;
+use ringkv_backup::manifest::{BackupId, Keyspace, Manifest, Settings};
+use ringkv_backup::repository::Repository;
+use ringkv_backup::restore::{Checkpoint, Totals, write_records};
 use ringkv_process::errln;
 use ringkv_wire::eventual::EventualSetting;
 use ringkv_wire::msg::admin::Command;
@@ -19,15 +21,9 @@ use ringkv_wire::ring::hash::Routing;
 use ringkv_wire::ring::topology::{DEFAULT_KEYSPACE, DEFAULT_POOL, NodeState, ShardState};
 use ringkv_wire::version;
 
-use super::layer::Merge;
-use super::manifest::{BackupId, Keyspace, Manifest, Settings};
-use super::record::Record;
-use super::repository::Repository;
 use super::source::fetch_newest_map;
 use super::{connect, now_ms};
 use crate::{ClusterArgs, refused};
-pub use write::Totals;
-use write::Writer;
 
 /// The keyspace of an unfinished restore.
 pub const PROGRESS: &str = "restore-in-progress";
@@ -37,9 +33,6 @@ const BACKUP_KEY: &str = "backup";
 const DONE: &[u8] = b"done";
 /// A restore that was killed delays the next one by this time.
 const LOCK_TTL: Duration = Duration::from_secs(15);
-/// A batch of concurrent writes ends with this many keys, or this many bytes.
-const BATCH_KEYS: usize = 4096;
-const BATCH_BYTES: usize = 4 << 20;
 /// New shards are checked this often, and this many times, for whether they have settled.
 const SETTLE_POLLS: (Duration, usize) = (Duration::from_millis(100), 600);
 
@@ -151,28 +144,17 @@ impl Restore<'_> {
             bar.inc(keyspace.content.keys);
             return Ok(());
         };
-        let writer = Writer::new(connect(self.args, &settings.name).await?, &settings.name).await?;
-        let mut records = Merge::open(self.repository, &keyspace.layers).await?;
-        let (mut batch, mut bytes, mut has_more) = (Vec::new(), 0, true);
-        while has_more {
-            match records.next().await? {
-                Some(record) if record.key <= written => bar.inc(1),
-                Some(record) => {
-                    bytes += record.bytes();
-                    // Without the copy, each record could keep a whole segment of deleted keys in memory.
-                    let (key, value) = (Bytes::copy_from_slice(&record.key), record.value.as_deref());
-                    batch.push(Record { key, value: value.map(Bytes::copy_from_slice), ..record });
-                }
-                None => has_more = false,
-            }
-            if let Some(last) = batch.last().filter(|_| !has_more || batch.len() >= BATCH_KEYS || bytes >= BATCH_BYTES)
-            {
-                writer.write(&batch, &mut self.totals).await?;
-                progress.put(mark.clone(), [b"+", &last.key[..]].concat()).await?;
-                bar.inc(batch.len() as u64);
-                (batch, bytes) = (Vec::new(), 0);
-            }
-        }
+        let client = connect(self.args, &settings.name).await?;
+        let records = Merge::open(self.repository, &keyspace.layers).await?;
+        write_records(
+            client,
+            &settings.name,
+            records,
+            Checkpoint { client: progress, key: &mark, written },
+            &mut self.totals,
+            bar,
+        )
+        .await?;
         // The recording starts last, so that the change log holds no second copy of the data.
         if settings.watch_ms.is_some() {
             self.apply(Command::WatchKeyspace { name: settings.name.clone(), retention_ms: settings.watch_ms }).await?;

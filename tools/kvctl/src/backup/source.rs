@@ -9,13 +9,13 @@ use bytes::Bytes;
 use futures_util::{StreamExt, stream};
 use ringkv::{Advice, Client, ClusterMap, KeyRange, Row, Scan};
 use ringkv_admin::Admin;
+use ringkv_backup::create::Source;
+use ringkv_backup::manifest::{Gap, Settings};
+use ringkv_backup::record::Record;
 use ringkv_wire::ids::KeyspaceId;
 use ringkv_wire::ring::topology::{DEFAULT_POOL, KeyspaceInfo, NodeState};
 use ringkv_wire::value::ttl_to_ms;
 
-use super::create::Source;
-use super::manifest::{Gap, Settings};
-use super::record::Record;
 use super::{connect, now_ms};
 use crate::ClusterArgs;
 use eventual::EventualScan;

@@ -2,7 +2,6 @@
 
 mod export;
 mod import;
-mod line;
 
 use std::ffi::OsString;
 use std::io::{self, BufWriter, Write};
@@ -12,13 +11,13 @@ use std::process::ExitCode;
 use clap::{Args, Subcommand};
 use indicatif::ProgressBar;
 use ringkv::{CallOptions, KeyRange, ReadLevel, Row, Scan, ScanToken};
+use ringkv_backup::line::Line;
 use ringkv_process::errln;
 use serde_json::json;
 
 use crate::data::kv::KeyspaceArgs;
 use crate::output::{progress_bar, write_escaped};
 use crate::{ClusterArgs, exit_unless_written};
-use line::Line;
 
 /// The subcommands that work on many keys.
 #[derive(Debug, Subcommand)]

@@ -19,7 +19,7 @@ use serde_json::json;
 
 use crate::harness::{Cluster, column};
 
-const FIXTURE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/backup-format-1");
+const FIXTURE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../backup/tests/backup-format-1");
 const PROGRESS: &str = "restore-in-progress";
 /// The connect timeout of a client that polls for a keyspace.
 const ONE_ATTEMPT: Duration = Duration::from_millis(100);

@@ -8,6 +8,9 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use ringkv::{ClusterMap, NodeId, ReplicaRole, Resolve, Status, StoreId};
 use ringkv_admin::Admin;
+use ringkv_backup::manifest::Gap;
+use ringkv_backup::record::unpack;
+use ringkv_backup::record::{Record, pack};
 use ringkv_net::admin::StatusConnection;
 use ringkv_wire::eventual::object::{Item, Object, ObjectKey};
 use ringkv_wire::eventual::request::{ObjectPage, Operations, Request};
@@ -16,8 +19,6 @@ use ringkv_wire::msg::client::RequestHeader;
 use ringkv_wire::ring::topology::{ReplicaInfo, ShardInfo};
 
 use super::{OUTAGE_MAX, RETRY_INTERVAL, fetch_newest_map};
-use crate::backup::manifest::Gap;
-use crate::backup::record::{Record, pack};
 
 /// The time for which a page waits for an owner before it goes on with the others. It covers the end of a move.
 const GRACE: Duration = Duration::from_secs(5);
@@ -217,7 +218,6 @@ fn merge(pages: &[ObjectPage], end: Option<&Bytes>) -> Vec<Record> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::backup::record::unpack;
     use ringkv_wire::eventual::clock::{Actor, Dot};
     use ringkv_wire::ids::ReplicaId;
 

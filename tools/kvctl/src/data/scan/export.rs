@@ -10,10 +10,10 @@ use bytesize::ByteSize;
 use clap::Args;
 use indicatif::ProgressBar;
 use ringkv::Scan;
+use ringkv_backup::line::Line;
 use ringkv_process::errln;
 use serde_json::json;
 
-use super::line::Line;
 use super::{RangeArgs, progress_bar};
 use crate::output::{count, print_result};
 

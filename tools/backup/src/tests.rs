@@ -6,16 +6,14 @@ mod harness;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use object_store::ObjectStoreExt;
-use object_store::path::Path;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
-use super::layer::DATA;
-use super::manifest::{BackupId, LAYERS_MAX};
-use super::prune::{ABANDONED_MS, Retention, plan};
-use super::record::Record;
-use super::repository::{Damaged, Repository};
+use crate::layer::DATA;
+use crate::manifest::{BackupId, LAYERS_MAX};
+use crate::prune::{ABANDONED_MS, Retention, plan};
+use crate::record::Record;
+use crate::repository::{Damaged, Repository};
 use harness::{Data, Fault, Store, back_up, id, prune, read};
 
 /// Returns the states of a cluster at six backups, and a store with the first four. The third backup is full.
@@ -50,7 +48,7 @@ async fn check_cleanup(store: &Store, states: &[Data]) {
     prune(&repository, 1, 2 * ABANDONED_MS).await.unwrap();
     assert_eq!(intact_backups(&store, states).await.len(), 1);
     let (_, manifest) = repository.find(None).await.unwrap();
-    assert_eq!(store.names().await.len() as u64, 1 + manifest.layers().map(|layer| layer.segments).sum::<u64>());
+    assert_eq!(store.names().len() as u64, 1 + manifest.layers().map(|layer| layer.segments).sum::<u64>());
 }
 
 /// Runs `command` on copies of `store`, with each kind of fault at each of its requests.
@@ -120,20 +118,20 @@ async fn expiry_that_was_measured_again_is_no_change() {
 async fn any_damage_to_any_file_is_detected_and_the_next_backup_is_intact() {
     let (states, store) = history().await;
     prune(&store.repository(), 1, 0).await.unwrap();
-    let names = store.names().await;
+    let names = store.names();
     assert!(names.len() >= 5, "{names:?}");
     for (at, name) in names.iter().enumerate() {
-        let content = async |name: &str| store.files.get(&Path::from(name)).await.unwrap().bytes().await.unwrap();
-        let (good, other) = (content(name).await.to_vec(), content(&names[(at + 1) % names.len()]).await.to_vec());
+        let content = |name: &str| store.state().files[name].to_vec();
+        let (good, other) = (content(name), content(&names[(at + 1) % names.len()]));
         let flip = |at: usize| good.iter().enumerate().map(|(i, byte)| byte ^ u8::from(i == at)).collect::<Vec<u8>>();
         let (half, last) = (good.len() / 2, good.len() - 1);
         let variants =
             [flip(0), flip(half), flip(last - 1), good[..half].to_vec(), good[..last].to_vec(), vec![], other];
         for bad in variants.into_iter().map(Some).chain(name.starts_with(DATA).then_some(None)) {
-            let (store, path) = (store.fork(), Path::from(name.as_str()));
+            let store = store.fork();
             match bad {
-                Some(bad) => drop(store.files.put(&path, bad.into()).await.unwrap()),
-                None => store.files.delete(&path).await.unwrap(),
+                Some(bad) => drop(store.state().files.insert(name.clone(), bad.into())),
+                None => drop(store.state().files.remove(name)),
             }
             let error = read(&store.repository(), id(3)).await.unwrap_err();
             assert!(error.is::<Damaged>() && error.to_string().contains(name), "{name}: {error}");
@@ -221,13 +219,13 @@ async fn prune_keeps_young_backups_and_foreign_files_and_stops_at_a_damaged_mani
     assert_eq!(kept(3, 1500).await.unwrap(), [id(1), id(2), id(3)]);
     assert_eq!(kept(9, 0).await.unwrap().len(), 4);
     for name in ["data/photos_2026/cat", "backups/notes", &id(2).manifest_file()] {
-        store.files.put(&Path::from(name), "x".into()).await.unwrap();
+        store.state().files.insert(name.to_string(), "x".into());
     }
-    let before = store.names().await;
+    let before = store.names();
     assert!(prune(&repository, 2, 0).await.is_err());
-    assert_eq!(store.names().await, before);
+    assert_eq!(store.names(), before);
     assert!(prune(&repository, 1, 0).await.unwrap() > 0);
-    assert_eq!(store.names().await.iter().filter(|name| name.ends_with("cat") || name.ends_with("notes")).count(), 2);
+    assert_eq!(store.names().iter().filter(|name| name.ends_with("cat") || name.ends_with("notes")).count(), 2);
 }
 
 #[tokio::test]

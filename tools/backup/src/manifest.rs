@@ -11,7 +11,7 @@ use ringkv_wire::ring::hash::Routing;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use super::repository::{Repository, damaged};
+use crate::repository::{Repository, damaged};
 
 /// The version of the format that this build reads and writes.
 pub const FORMAT: u32 = 1;
@@ -27,15 +27,17 @@ const TIME_MS_MAX: u64 = 253_402_300_799_999;
 pub struct BackupId {
     /// Unix ms.
     pub started_ms: u64,
+    /// Tells apart backups that began in the same millisecond.
     pub random: u32,
 }
 
 impl BackupId {
+    /// Returns the name of the backup's manifest within its location.
     pub fn manifest_file(self) -> String {
         format!("{BACKUPS}/{self}.manifest")
     }
 
-    pub fn pending_file(self) -> String {
+    pub(crate) fn pending_file(self) -> String {
         format!("{BACKUPS}/{self}.pending")
     }
 
@@ -71,34 +73,45 @@ impl FromStr for BackupId {
 /// The description of a complete backup. It needs no other manifest.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Manifest {
+    /// See [`FORMAT`].
     pub format: u32,
+    /// The cluster's ID.
     pub cluster: String,
     /// The replica count of the cluster's default pool.
     pub default_replicas: u8,
     /// The size of the segments that this backup has added.
     pub written_bytes: u64,
+    /// All keyspaces of the cluster.
     pub keyspaces: Vec<Keyspace>,
 }
 
 /// What a restore needs to create a keyspace.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Settings {
+    /// The ID in the old cluster.
     pub id: u32,
+    /// The keyspace's name.
     pub name: String,
+    /// How keys map to the ring.
     pub routing: Routing,
+    /// The replica count of its pool.
     pub replicas: u8,
+    /// The retention of its change log, if it has one.
     pub watch_ms: Option<u64>,
+    /// `None` for a strong keyspace.
     pub eventual: Option<EventualSetting>,
 }
 
 /// One keyspace of a backup.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Keyspace {
+    /// The settings at the time of the backup.
     pub settings: Settings,
     /// The full layer, and then its deltas from the oldest to the newest. An empty keyspace has no layer.
     pub layers: Vec<Layer>,
     /// What merging the layers must yield.
     pub content: Content,
+    /// The shards that may lack writes.
     pub gaps: Vec<Gap>,
 }
 
@@ -107,7 +120,9 @@ pub struct Keyspace {
 pub struct Layer {
     /// The name of its folder, which starts with the ID of the backup that wrote it and a `_`.
     pub name: String,
+    /// The number of its files.
     pub segments: u64,
+    /// The number of its records, including deletions.
     pub records: u64,
     /// The size of its files.
     pub bytes: u64,
@@ -116,31 +131,39 @@ pub struct Layer {
 /// A summary of all records of a keyspace.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Content {
+    /// The number of keys.
     pub keys: u64,
+    /// The highest version of any key.
     pub version_max: u64,
+    /// The hash of the encoded records in key order, in hexadecimal.
     pub sha256: String,
 }
 
 /// An eventual shard of which a part was read from fewer than all owners.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Gap {
+    /// The shard's ID.
     pub shard: String,
+    /// The number of owners that were read.
     pub reached: u8,
+    /// The number of all owners.
     pub owners: u8,
 }
 
 /// Keeps a prune away from the layers of a running backup: its own, and those that it builds on.
 #[derive(Debug, Serialize, Deserialize)]
-pub struct Pending {
+pub(crate) struct Pending {
     pub format: u32,
     pub layers: Vec<String>,
 }
 
 impl Manifest {
+    /// Returns the layers of all keyspaces.
     pub fn layers(&self) -> impl Iterator<Item = &Layer> {
         self.keyspaces.iter().flat_map(|keyspace| &keyspace.layers)
     }
 
+    /// Returns the number of keys in all keyspaces.
     pub fn keys(&self) -> u64 {
         self.keyspaces.iter().fold(0, |sum, keyspace| sum.saturating_add(keyspace.content.keys))
     }
@@ -159,12 +182,14 @@ impl Manifest {
 /// The backups of a location, the oldest first.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Catalog {
+    /// The backups that have a manifest.
     pub complete: BTreeSet<BackupId>,
     /// The backups that are running or were interrupted. One that has just ended is complete too.
     pub pending: BTreeSet<BackupId>,
 }
 
 impl Repository {
+    /// Lists the backups.
     pub async fn catalog(&self) -> anyhow::Result<Catalog> {
         let names = self.list(BACKUPS).await?;
         let ids = |suffix| names.iter().filter_map(|name| name.strip_suffix(suffix)?.parse().ok()).collect();
@@ -185,6 +210,7 @@ impl Repository {
         }
     }
 
+    /// Returns the manifest of `id`, or `None` if it has none.
     pub async fn manifest(&self, id: BackupId) -> anyhow::Result<Option<Manifest>> {
         let manifest: Option<Manifest> = self.get_json(&id.manifest_file()).await?;
         if manifest.iter().flat_map(|it| &it.keyspaces).any(|keyspace| keyspace.layers.len() > LAYERS_MAX) {
@@ -193,11 +219,11 @@ impl Repository {
         Ok(manifest)
     }
 
-    pub async fn put_json(&self, name: &str, content: &impl Serialize) -> anyhow::Result<()> {
+    pub(crate) async fn put_json(&self, name: &str, content: &impl Serialize) -> anyhow::Result<()> {
         self.put(name, serde_json::to_vec(content)?).await.map(drop)
     }
 
-    pub async fn get_json<T: DeserializeOwned>(&self, name: &str) -> anyhow::Result<Option<T>> {
+    pub(crate) async fn get_json<T: DeserializeOwned>(&self, name: &str) -> anyhow::Result<Option<T>> {
         #[derive(Deserialize)]
         struct Header {
             format: u32,

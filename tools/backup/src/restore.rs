@@ -5,14 +5,20 @@ use std::time::Duration;
 use anyhow::Context as _;
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
+use indicatif::ProgressBar;
 use ringkv::{CallOptions, Client, Context, Counter, Error, Lww, Outcome, Resolve, Set, Siblings, Status};
 use ringkv_process::errln;
+use ringkv_process::machine::facts::wall_ms;
 use ringkv_wire::limits::TTL_MS_MAX;
 
-use crate::backup::now_ms;
-use crate::backup::record::{POSITION_BYTES, Record, unpack};
-use crate::output::escaped;
+use crate::Work;
+use crate::layer::Merge;
+use crate::line::escaped;
+use crate::record::{POSITION_BYTES, Record, unpack};
 
+/// A batch of concurrent writes ends with this many keys, or this many bytes.
+const BATCH_KEYS: usize = 4096;
+const BATCH_BYTES: usize = 4 << 20;
 /// The most writes in flight. A coordinator of eventual writes waits only 2 s for its peers, so it gets fewer.
 const STRONG_WRITES_MAX: usize = 2048;
 const EVENTUAL_WRITES_MAX: usize = 256;
@@ -28,7 +34,52 @@ pub struct Totals {
     pub omitted: u64,
 }
 
-pub enum Writer {
+/// The key in which a restore records how far it has come in one keyspace.
+pub struct Checkpoint<'a> {
+    /// A client of the keyspace that holds `key`.
+    pub client: &'a Client,
+    /// After each batch, its value is `+` and the last key of the batch.
+    pub key: &'a str,
+    /// The last key that an earlier run has written. It is empty if there is none.
+    pub written: Bytes,
+}
+
+/// Writes the `records` after the checkpoint to the keyspace `name`, to which `client` is bound.
+pub fn write_records<'a>(
+    client: Client,
+    name: &'a str,
+    mut records: Merge,
+    checkpoint: Checkpoint<'a>,
+    totals: &'a mut Totals,
+    bar: &'a ProgressBar,
+) -> Work<'a, ()> {
+    Box::pin(async move {
+        let writer = Writer::new(client, name).await?;
+        let (mut batch, mut bytes, mut has_more) = (Vec::new(), 0, true);
+        while has_more {
+            match records.next().await? {
+                Some(record) if record.key <= checkpoint.written => bar.inc(1),
+                Some(record) => {
+                    bytes += record.bytes();
+                    // Without the copy, each record could keep a whole segment of deleted keys in memory.
+                    let (key, value) = (Bytes::copy_from_slice(&record.key), record.value.as_deref());
+                    batch.push(Record { key, value: value.map(Bytes::copy_from_slice), ..record });
+                }
+                None => has_more = false,
+            }
+            if let Some(last) = batch.last().filter(|_| !has_more || batch.len() >= BATCH_KEYS || bytes >= BATCH_BYTES)
+            {
+                writer.write(&batch, totals).await?;
+                checkpoint.client.put(checkpoint.key.to_owned(), [b"+", &last.key[..]].concat()).await?;
+                bar.inc(batch.len() as u64);
+                (batch, bytes) = (Vec::new(), 0);
+            }
+        }
+        Ok(())
+    })
+}
+
+enum Writer {
     Strong(Client),
     Siblings(Siblings),
     Lww(Lww),
@@ -44,7 +95,7 @@ enum Written {
 
 impl Writer {
     /// Returns the writer of the keyspace `name`, to which `client` is bound.
-    pub async fn new(client: Client, name: &str) -> anyhow::Result<Writer> {
+    async fn new(client: Client, name: &str) -> anyhow::Result<Writer> {
         let map = client.map().await?;
         let info = map.keyspace(name).ok_or_else(|| Error::NoKeyspace(name.to_owned()))?;
         let Some(setting) = info.eventual else { return Ok(Writer::Strong(client)) };
@@ -60,7 +111,7 @@ impl Writer {
     }
 
     /// Writes all values of `batch` concurrently.
-    pub async fn write(&self, batch: &[Record], totals: &mut Totals) -> anyhow::Result<()> {
+    async fn write(&self, batch: &[Record], totals: &mut Totals) -> anyhow::Result<()> {
         let mut writes = Vec::with_capacity(batch.len());
         for Record { key, value, expiry_ms, .. } in batch {
             let value = value.clone().unwrap_or_default();
@@ -93,7 +144,7 @@ impl Writer {
     async fn put(&self, key: Bytes, value: Bytes, expiry_ms: u64) -> Result<Written, Error> {
         let stored = match self {
             Writer::Strong(client) => {
-                let options = match expiry_ms.saturating_sub(now_ms()).min(TTL_MS_MAX) {
+                let options = match expiry_ms.saturating_sub(wall_ms()).min(TTL_MS_MAX) {
                     _ if expiry_ms == 0 => CallOptions::new(),
                     0 => return Ok(Written::Expired),
                     ttl_ms => CallOptions::new().ttl(Duration::from_millis(ttl_ms)),

@@ -1,16 +1,14 @@
-//! The checksummed files of a backup location, on any object store.
+//! The checksummed files of a backup location.
 
 use std::collections::BTreeSet;
 use std::fmt;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use futures_util::{StreamExt, TryStreamExt};
-use object_store::path::Path;
-use object_store::{ObjectStore, ObjectStoreExt};
+use futures_util::{StreamExt, TryStreamExt, stream};
 use ring::digest::{self, SHA256};
 
-use super::location::explain;
+use crate::location::Location;
 
 /// The largest file, and the largest content of a segment, in bytes. A record merges at most 9 objects of 16 MiB.
 pub const FILE_BYTES_MAX: u64 = 256 << 20;
@@ -34,6 +32,10 @@ pub fn damaged(name: &str, problem: impl fmt::Display) -> anyhow::Error {
     Damaged(format!("{name} {problem}")).into()
 }
 
+pub(crate) fn too_large(name: &str) -> anyhow::Error {
+    damaged(name, "is too large for a backup file")
+}
+
 /// Returns a digest in hexadecimal.
 pub fn hex(digest: digest::Context) -> String {
     digest.finish().as_ref().iter().map(|byte| format!("{byte:02x}")).collect()
@@ -49,13 +51,13 @@ fn trailer(name: &str, body: &[u8]) -> String {
 /// A directory or an S3 prefix that holds backups.
 #[derive(Clone)]
 pub struct Repository {
-    store: Arc<dyn ObjectStore>,
+    store: Arc<dyn Location>,
     /// The size of the records at which a segment ends, before compression.
     pub segment_bytes: usize,
 }
 
 impl Repository {
-    pub fn new(store: Arc<dyn ObjectStore>) -> Repository {
+    pub(crate) fn new(store: Arc<dyn Location>) -> Repository {
         Repository { store, segment_bytes: 4 << 20 }
     }
 
@@ -63,18 +65,13 @@ impl Repository {
     pub async fn put(&self, name: &str, mut body: Vec<u8>) -> anyhow::Result<u64> {
         body.extend(trailer(name, &body).into_bytes());
         let bytes = body.len() as u64;
-        self.store.put(&Path::from(name), body.into()).await.map_err(|error| explain("write", name, &error))?;
+        self.store.put(name, body.into()).await?;
         Ok(bytes)
     }
 
     /// Returns the verified content of a file, or `None` if there is no such file.
     pub async fn get(&self, name: &str) -> anyhow::Result<Option<Bytes>> {
-        let mut body = match self.store.get(&Path::from(name)).await {
-            Ok(file) if file.meta.size > FILE_BYTES_MAX => return Err(damaged(name, "is too large for a backup file")),
-            Ok(file) => file.bytes().await.map_err(|error| explain("read", name, &error))?,
-            Err(object_store::Error::NotFound { .. }) => return Ok(None),
-            Err(error) => return Err(explain("read", name, &error)),
-        };
+        let Some(mut body) = self.store.get(name).await? else { return Ok(None) };
         let end = body.split_off(body.len().saturating_sub(TRAILER_BYTES));
         if end != trailer(name, &body) {
             return Err(damaged(name, "is truncated or corrupt: its checksum does not match"));
@@ -84,27 +81,19 @@ impl Repository {
 
     /// Deletes a file, if it exists.
     pub async fn delete(&self, name: &str) -> anyhow::Result<()> {
-        match self.store.delete(&Path::from(name)).await {
-            Ok(()) | Err(object_store::Error::NotFound { .. }) => Ok(()),
-            Err(error) => Err(explain("delete", name, &error)),
-        }
+        self.store.delete(name).await
     }
 
     /// Deletes all files in `folder`, and returns their size.
     pub async fn delete_folder(&self, folder: &str) -> anyhow::Result<u64> {
-        let files = self.store.list(Some(&Path::from(folder))).map_err(|error| explain("list", folder, &error));
-        let delete = async |file: anyhow::Result<object_store::ObjectMeta>| {
-            let file = file?;
-            self.delete(file.location.as_ref()).await.map(|()| file.size)
-        };
-        files.map(delete).buffer_unordered(8).try_fold(0, async |sum, bytes| Ok(sum + bytes)).await
+        let entries = self.store.list(folder).await?;
+        let files = entries.into_iter().filter_map(|entry| Some((format!("{folder}/{}", entry.name), entry.bytes?)));
+        let delete = async |(name, bytes): (String, u64)| self.delete(&name).await.map(|()| bytes);
+        stream::iter(files).map(delete).buffer_unordered(8).try_fold(0, async |sum, bytes| Ok(sum + bytes)).await
     }
 
     /// Returns the names of the files and folders that are directly in `folder`.
     pub async fn list(&self, folder: &str) -> anyhow::Result<BTreeSet<String>> {
-        let listed = self.store.list_with_delimiter(Some(&Path::from(folder))).await;
-        let listed = listed.map_err(|error| explain("list", folder, &error))?;
-        let paths = listed.objects.iter().map(|file| &file.location).chain(&listed.common_prefixes);
-        Ok(paths.filter_map(Path::filename).map(str::to_owned).collect())
+        Ok(self.store.list(folder).await?.into_iter().map(|entry| entry.name).collect())
     }
 }

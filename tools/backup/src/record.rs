@@ -3,8 +3,8 @@
 use bytes::{Buf, Bytes};
 use ring::digest::{self, SHA256};
 
-use super::manifest::Content;
-use super::repository::hex;
+use crate::manifest::Content;
+use crate::repository::hex;
 
 /// The value length of a deletion.
 const DELETED: u32 = u32::MAX;
@@ -25,7 +25,7 @@ pub struct Record {
 }
 
 impl Record {
-    pub fn deletion(key: Bytes) -> Record {
+    pub(crate) fn deletion(key: Bytes) -> Record {
         Record { key, value: None, version: 0, expiry_ms: 0 }
     }
 
@@ -35,6 +35,7 @@ impl Record {
         self.version == other.version && self.value == other.value
     }
 
+    /// Returns the size of the key and the value.
     pub fn bytes(&self) -> usize {
         self.key.len() + self.value.as_ref().map_or(0, Bytes::len)
     }
@@ -86,7 +87,7 @@ pub fn unpack(mut list: Bytes) -> Option<Vec<Bytes>> {
 }
 
 /// Computes the [`Content`] of a keyspace from its records.
-pub struct Summary {
+pub(crate) struct Summary {
     content: Content,
     digest: digest::Context,
 }

@@ -1,44 +1,22 @@
-//! Opens the directory or the S3 prefix that a command names, and keeps the S3 secrets out of all messages.
+//! A backup location on S3 or a compatible server. No message shows its secrets.
 
-use std::fs::DirBuilder;
-use std::os::unix::fs::DirBuilderExt;
-use std::sync::Arc;
+use anyhow::{anyhow, bail};
+use bytes::Bytes;
+use object_store::aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey as Key};
+use object_store::path::Path;
+use object_store::prefix::PrefixStore;
+use object_store::{ObjectStore, ObjectStoreExt};
 
-use anyhow::{Context, anyhow, bail};
-use object_store::ObjectStore;
-use object_store::local::LocalFileSystem;
-
-use super::repository::Repository;
+use super::{Entry, Location, Reply};
+use crate::repository::{FILE_BYTES_MAX, too_large};
 
 /// The environment variables whose values no message may show.
 const SECRETS: [&str; 4] = ["AWS_SECRET_ACCESS_KEY", "AWS_SESSION_TOKEN", "AWS_TOKEN", "AWS_ACCESS_KEY_ID"];
 
-/// Opens `location`. If `may_create`, a missing directory is created, and only its owner can read it.
-pub fn open(location: &str, may_create: bool) -> anyhow::Result<Repository> {
-    let store: Arc<dyn ObjectStore> = match location.split_once("://") {
-        // These messages do not repeat the location, because a URL may contain a password.
-        Some(("s3", path)) if path.contains(['@', ':', '?']) => bail!(
-            "an S3 location has the form s3://BUCKET/PREFIX; pass the keys and the server in AWS_ACCESS_KEY_ID, \
-             AWS_SECRET_ACCESS_KEY and AWS_ENDPOINT"
-        ),
-        Some(("s3", path)) => open_s3(path)?,
-        Some(_) => bail!("the location is no directory and no S3 URL; give a path or s3://BUCKET/PREFIX"),
-        None => {
-            if may_create {
-                let created = DirBuilder::new().recursive(true).mode(0o700).create(location);
-                created.with_context(|| format!("cannot create the directory {location}"))?;
-            }
-            std::fs::read_dir(location).with_context(|| format!("cannot open the directory {location}"))?;
-            Arc::new(LocalFileSystem::new_with_prefix(location)?.with_fsync(true).with_automatic_cleanup(true))
-        }
-    };
-    Ok(Repository::new(store))
-}
+pub struct S3(PrefixStore<AmazonS3>);
 
-#[cfg(feature = "s3")]
-fn open_s3(path: &str) -> anyhow::Result<Arc<dyn ObjectStore>> {
-    use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey as Key};
-
+/// Opens `BUCKET/PREFIX` with the settings of the environment.
+pub fn open(path: &str) -> anyhow::Result<S3> {
     let (bucket, prefix) = path.split_once('/').unwrap_or((path, ""));
     if bucket.is_empty() || !bucket.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-._".contains(&byte)) {
         bail!("{bucket:?} is no bucket name; give the location as s3://BUCKET/PREFIX");
@@ -64,16 +42,49 @@ fn open_s3(path: &str) -> anyhow::Result<Arc<dyn ObjectStore>> {
     #[expect(deprecated, reason = "ring has no post-quantum key exchange, but it is the only provider in the build")]
     let _already_installed = rustls::crypto::ring::default_provider().install_default();
     let store = builder.build().map_err(|error| explain("open", &format!("s3://{path}"), &error))?;
-    Ok(Arc::new(object_store::prefix::PrefixStore::new(store, prefix)))
+    Ok(S3(PrefixStore::new(store, prefix)))
 }
 
-#[cfg(not(feature = "s3"))]
-fn open_s3(_path: &str) -> anyhow::Result<Arc<dyn ObjectStore>> {
-    bail!("this kvctl was built without S3; build it with the feature `s3`, or use a directory")
+impl Location for S3 {
+    fn put<'a>(&'a self, name: &'a str, body: Bytes) -> Reply<'a, ()> {
+        Box::pin(async move {
+            self.0.put(&Path::from(name), body.into()).await.map(drop).map_err(|error| explain("write", name, &error))
+        })
+    }
+
+    fn get<'a>(&'a self, name: &'a str) -> Reply<'a, Option<Bytes>> {
+        Box::pin(async move {
+            match self.0.get(&Path::from(name)).await {
+                Ok(file) if file.meta.size > FILE_BYTES_MAX => Err(too_large(name)),
+                Ok(file) => file.bytes().await.map(Some).map_err(|error| explain("read", name, &error)),
+                Err(object_store::Error::NotFound { .. }) => Ok(None),
+                Err(error) => Err(explain("read", name, &error)),
+            }
+        })
+    }
+
+    fn delete<'a>(&'a self, name: &'a str) -> Reply<'a, ()> {
+        Box::pin(async move {
+            match self.0.delete(&Path::from(name)).await {
+                Ok(()) | Err(object_store::Error::NotFound { .. }) => Ok(()),
+                Err(error) => Err(explain("delete", name, &error)),
+            }
+        })
+    }
+
+    fn list<'a>(&'a self, folder: &'a str) -> Reply<'a, Vec<Entry>> {
+        Box::pin(async move {
+            let listed = self.0.list_with_delimiter(Some(&Path::from(folder))).await;
+            let listed = listed.map_err(|error| explain("list", folder, &error))?;
+            let entry = |path: &Path, bytes| Some(Entry { name: path.filename()?.to_owned(), bytes });
+            let files = listed.objects.iter().filter_map(|file| entry(&file.location, Some(file.size)));
+            Ok(files.chain(listed.common_prefixes.iter().filter_map(|path| entry(path, None))).collect())
+        })
+    }
 }
 
 /// Returns the error for a failed `action` on the file `name`.
-pub fn explain(action: &str, name: &str, error: &object_store::Error) -> anyhow::Error {
+fn explain(action: &str, name: &str, error: &object_store::Error) -> anyhow::Error {
     let mut text = error.to_string();
     // Only the last cause tells why a request was not sent.
     let causes = std::iter::successors(std::error::Error::source(error), |cause| cause.source());
@@ -81,12 +92,8 @@ pub fn explain(action: &str, name: &str, error: &object_store::Error) -> anyhow:
         text = format!("{text}: {cause}");
     }
     let text = redact(&text, SECRETS.iter().filter_map(|name| std::env::var(name).ok()));
-    let remedy = match text.contains("S3") || text.contains("http") {
-        true => {
-            "check the bucket, AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY, AWS_REGION, AWS_ENDPOINT and AWS_ALLOW_HTTP"
-        }
-        false => "check the permissions and the free space of the location",
-    };
+    let remedy =
+        "check the bucket, AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY, AWS_REGION, AWS_ENDPOINT and AWS_ALLOW_HTTP";
     anyhow!("cannot {action} {name}: {text}; {remedy}")
 }
 
@@ -109,7 +116,9 @@ mod tests {
         let secrets = [String::new(), "hunter2".to_owned()];
         assert_eq!(redact(reply, secrets.into_iter()), "403 for (hidden): SignatureDoesNotMatch");
         for location in ["s3://key:hunter2@bucket/a", "https://key:hunter2@host/a"] {
-            assert!(open(location, true).is_err_and(|error| !format!("{error:#}").contains("hunter2")));
+            assert!(
+                crate::location::open(location, true).is_err_and(|error| !format!("{error:#}").contains("hunter2"))
+            );
         }
     }
 }

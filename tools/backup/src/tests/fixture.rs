@@ -1,4 +1,4 @@
-//! Freezes format 1. The files in `tools/kvctl/tests/backup-format-1` must never change.
+//! Freezes format 1. The files in `tools/backup/tests/backup-format-1` must never change.
 
 use std::collections::BTreeMap;
 
@@ -9,10 +9,10 @@ use ringkv_wire::ring::hash::Routing;
 use serde_json::Value;
 
 use super::harness::{Data, Store, back_up, id, read, settings};
-use crate::backup::location;
-use crate::backup::manifest::{Gap, Settings};
-use crate::backup::record::{Record, pack};
-use crate::backup::repository::Repository;
+use crate::location;
+use crate::manifest::{Gap, Settings};
+use crate::record::{Record, pack};
+use crate::repository::Repository;
 
 const FIXTURE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/backup-format-1");
 

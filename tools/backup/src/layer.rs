@@ -8,9 +8,10 @@ use bytes::Bytes;
 use indicatif::ProgressBar;
 use tokio::task::JoinHandle;
 
-use super::manifest::{Layer, Manifest};
-use super::record::{Record, Summary};
-use super::repository::{FILE_BYTES_MAX, Repository, damaged};
+use crate::Work;
+use crate::manifest::{Layer, Manifest};
+use crate::record::{Record, Summary};
+use crate::repository::{FILE_BYTES_MAX, Repository, damaged};
 
 /// The folder of all layers.
 pub const DATA: &str = "data";
@@ -21,7 +22,7 @@ fn segment_file(layer: &str, number: u64) -> String {
 }
 
 /// Writes one layer.
-pub struct LayerWriter {
+pub(crate) struct LayerWriter {
     repository: Repository,
     layer: Layer,
     segment: Vec<u8>,
@@ -143,16 +144,18 @@ impl Merge {
 }
 
 /// Reads all of a backup, and checks that it yields exactly the records that the cluster returned.
-pub async fn verify(repository: &Repository, manifest: &Manifest, bar: &ProgressBar) -> anyhow::Result<()> {
-    for keyspace in &manifest.keyspaces {
-        let (mut records, mut summary) = (Merge::open(repository, &keyspace.layers).await?, Summary::new());
-        while let Some(record) = records.next().await? {
-            summary.add(&record);
-            bar.inc(1);
+pub fn verify<'a>(repository: &'a Repository, manifest: &'a Manifest, bar: &'a ProgressBar) -> Work<'a, ()> {
+    Box::pin(async move {
+        for keyspace in &manifest.keyspaces {
+            let (mut records, mut summary) = (Merge::open(repository, &keyspace.layers).await?, Summary::new());
+            while let Some(record) = records.next().await? {
+                summary.add(&record);
+                bar.inc(1);
+            }
+            if summary.finish() != keyspace.content {
+                return Err(damaged(&format!("keyspace {}", keyspace.settings.name), "does not match its manifest"));
+            }
         }
-        if summary.finish() != keyspace.content {
-            return Err(damaged(&format!("keyspace {}", keyspace.settings.name), "does not match its manifest"));
-        }
-    }
-    Ok(())
+        Ok(())
+    })
 }

@@ -1,4 +1,4 @@
-//! The JSON line of one key, which `scan --json` and `export` write and `import` reads.
+//! The line of one key: the JSON that `scan --json` and `export` write and `import` reads, or escaped text.
 
 use std::borrow::Cow;
 use std::io::{self, Write};
@@ -34,13 +34,14 @@ pub struct Line<'r> {
 }
 
 /// The write that a valid line asks for.
-pub struct Put {
+pub(crate) struct Put {
     pub key: Bytes,
     pub value: Bytes,
     pub ttl: Option<Duration>,
 }
 
 impl<'r> Line<'r> {
+    /// Returns the line of `row`, without its version.
     pub fn new(row: &'r Row, keys_only: bool) -> Line<'r> {
         let encode = |bytes: &'r [u8]| match str::from_utf8(bytes) {
             Ok(text) => (Some(text.into()), None),
@@ -51,18 +52,20 @@ impl<'r> Line<'r> {
         Line { key, key_base64, value, value_base64, version: None, ttl_ms: row.ttl.map(|ttl| ttl.as_millis() as u64) }
     }
 
+    /// Adds the key's version.
     pub fn with_version(self, version: u64) -> Line<'r> {
         Line { version: Some(version), ..self }
     }
 
-    pub fn write(&self, out: &mut impl Write) -> io::Result<()> {
+    /// Writes the JSON and a newline.
+    pub fn write(&self, out: &mut dyn Write) -> io::Result<()> {
         serde_json::to_writer(&mut *out, self)?;
         out.write_all(b"\n")
     }
 }
 
 /// Parses a line, and checks all limits that would make the cluster refuse its write.
-pub fn parse(text: &[u8]) -> anyhow::Result<Put> {
+pub(crate) fn parse(text: &[u8]) -> anyhow::Result<Put> {
     ensure!(text.len() <= LINE_BYTES_MAX, "the line is longer than {LINE_BYTES_MAX} bytes");
     // serde would also accept an array of the fields.
     ensure!(text.trim_ascii().starts_with(b"{"), r#"expected an object such as {{"key":"a","value":"b"}}"#);
@@ -83,4 +86,24 @@ fn decode(field: &str, text: Option<Cow<'_, str>>, base64: Option<String>) -> an
         }
         _ => bail!("expected exactly one of `{field}` and `{field}_base64`"),
     }
+}
+
+/// Returns the text that [`write_escaped`] writes.
+pub fn escaped(bytes: &[u8]) -> String {
+    let mut text = Vec::new();
+    let _never_fails = write_escaped(bytes, &mut text);
+    String::from_utf8_lossy(&text).into_owned()
+}
+
+/// Writes `bytes` so that they cannot end a line or a column, or control a terminal.
+pub fn write_escaped(bytes: &[u8], out: &mut dyn Write) -> io::Result<()> {
+    for chunk in bytes.utf8_chunks() {
+        let mut rest = chunk.valid();
+        while let Some((at, special)) = rest.match_indices(|c: char| c.is_control() || c == '\\').next() {
+            write!(out, "{}{}", &rest[..at], special.as_bytes().escape_ascii())?;
+            rest = &rest[at + special.len()..];
+        }
+        write!(out, "{rest}{}", chunk.invalid().escape_ascii())?;
+    }
+    Ok(())
 }

@@ -1,15 +1,18 @@
 //! Writes a backup: a merge join of each keyspace with the previous backup, which stores only the differences.
 
 use anyhow::{bail, ensure};
+use futures_util::stream::{self, LocalBoxStream, StreamExt, TryStreamExt};
 use indicatif::ProgressBar;
 use ringkv_process::errln;
 
-use super::layer::{LayerWriter, Merge};
-use super::manifest::{BackupId, FORMAT, Gap, Keyspace, LAYERS_MAX, Layer, Manifest, Pending, Settings};
-use super::record::{Record, Summary};
-use super::repository::{Damaged, Repository};
+use crate::Work;
+use crate::layer::{LayerWriter, Merge};
+use crate::manifest::{BackupId, Content, FORMAT, Gap, Keyspace, LAYERS_MAX, Layer, Manifest, Pending, Settings};
+use crate::record::{Record, Summary};
+use crate::repository::{Damaged, Repository};
 
 /// The cluster that a backup reads.
+#[expect(async_fn_in_trait, reason = "a backup reads on one task, so its futures need not be `Send`")]
 pub trait Source {
     /// Returns the cluster's ID, the replica count of its default pool, and its keyspaces.
     fn describe(&self) -> (String, u8, Vec<Settings>);
@@ -126,34 +129,48 @@ async fn write_keyspace(
 ) -> anyhow::Result<Keyspace> {
     // The two names differ, so that a late upload of an abandoned delta cannot overwrite a part of the full layer.
     let name = format!("{id}_{}_{}", settings.id, if kept.is_empty() { "full" } else { "delta" });
-    let (mut writer, mut summary) = (LayerWriter::new(repository, name), Summary::new());
-    let mut base = Merge::open(repository, kept).await?;
-    let (mut old, mut last_key) = (base.next().await?, None);
+    let (writer, base) = (LayerWriter::new(repository, name), Merge::open(repository, kept).await?);
     source.start(settings).await?;
-    while let Some(page) = source.next_page().await? {
-        bar.inc(page.len() as u64);
-        for record in page {
-            let is_ascending = last_key.replace(record.key.clone()).is_none_or(|last| last < record.key);
-            ensure!(is_ascending, "the cluster returned keys out of order; use the kvctl of the nodes' release");
-            let mut unchanged = None;
-            while let Some(passed) = old.take_if(|old| old.key <= record.key) {
-                if passed.key < record.key {
-                    writer.push(&Record::deletion(passed.key)).await?;
-                } else if passed.is_same_write(&record) {
-                    unchanged = Some(passed);
+    let pages =
+        stream::try_unfold(&mut *source, async |source| Ok(source.next_page().await?.map(|page| (page, source))));
+    let (added, content) = write_differences(pages.boxed_local(), base, writer, bar).await?;
+    let layers = kept.iter().cloned().chain(added).collect();
+    Ok(Keyspace { settings: settings.clone(), layers, content, gaps: source.gaps() })
+}
+
+/// Writes the records in which `pages` differ from `base`. Returns the new layer, and the summary of all records.
+fn write_differences<'a>(
+    mut pages: LocalBoxStream<'a, anyhow::Result<Vec<Record>>>,
+    mut base: Merge,
+    mut writer: LayerWriter,
+    bar: &'a ProgressBar,
+) -> Work<'a, (Option<Layer>, Content)> {
+    Box::pin(async move {
+        let (mut old, mut last_key, mut summary) = (base.next().await?, None, Summary::new());
+        while let Some(page) = pages.try_next().await? {
+            bar.inc(page.len() as u64);
+            for record in page {
+                let is_ascending = last_key.replace(record.key.clone()).is_none_or(|last| last < record.key);
+                ensure!(is_ascending, "the cluster returned keys out of order; use the kvctl of the nodes' release");
+                let mut unchanged = None;
+                while let Some(passed) = old.take_if(|old| old.key <= record.key) {
+                    if passed.key < record.key {
+                        writer.push(&Record::deletion(passed.key)).await?;
+                    } else if passed.is_same_write(&record) {
+                        unchanged = Some(passed);
+                    }
+                    old = base.next().await?;
                 }
-                old = base.next().await?;
-            }
-            summary.add(unchanged.as_ref().unwrap_or(&record));
-            if unchanged.is_none() {
-                writer.push(&record).await?;
+                summary.add(unchanged.as_ref().unwrap_or(&record));
+                if unchanged.is_none() {
+                    writer.push(&record).await?;
+                }
             }
         }
-    }
-    while let Some(passed) = old {
-        writer.push(&Record::deletion(passed.key)).await?;
-        old = base.next().await?;
-    }
-    let layers = kept.iter().cloned().chain(writer.finish().await?).collect();
-    Ok(Keyspace { settings: settings.clone(), layers, content: summary.finish(), gaps: source.gaps() })
+        while let Some(passed) = old {
+            writer.push(&Record::deletion(passed.key)).await?;
+            old = base.next().await?;
+        }
+        Ok((writer.finish().await?, summary.finish()))
+    })
 }

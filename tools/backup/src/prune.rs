@@ -4,9 +4,9 @@ use std::collections::BTreeSet;
 
 use anyhow::{Context, bail};
 
-use super::layer::DATA;
-use super::manifest::{BackupId, Catalog, Pending};
-use super::repository::Repository;
+use crate::layer::DATA;
+use crate::manifest::{BackupId, Catalog, Pending};
+use crate::repository::Repository;
 
 /// A backup that has been pending for this long counts as abandoned once a newer one is complete, ms.
 pub const ABANDONED_MS: u64 = 7 * 86_400_000;
@@ -24,7 +24,9 @@ pub struct Retention {
 
 /// The decision of a prune.
 pub struct Plan {
+    /// The backups that stay, the oldest first.
     pub kept: Vec<BackupId>,
+    /// The complete backups to delete, the oldest first.
     pub expired: Vec<BackupId>,
     abandoned: Vec<BackupId>,
 }

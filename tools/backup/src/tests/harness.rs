@@ -1,29 +1,21 @@
-//! A cluster that is a map in memory, and an object store that fails, pauses and counts.
+//! A cluster that is a map in memory, and a location that fails, pauses and counts.
 
 use std::collections::BTreeMap;
-use std::fmt;
 use std::sync::{Arc, Mutex, MutexGuard};
 
-use async_trait::async_trait;
 use bytes::Bytes;
-use futures_util::stream::{self, BoxStream, StreamExt};
 use indicatif::ProgressBar;
-use object_store::memory::InMemory;
-use object_store::path::Path;
-use object_store::{
-    CopyOptions, Error, GetOptions, GetResult, ListResult, MultipartUpload, ObjectMeta, ObjectStore, ObjectStoreExt,
-    PutMultipartOptions, PutOptions, PutPayload, PutResult, Result,
-};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use ringkv_wire::ring::hash::Routing;
 
-use crate::backup::create::{Source, create};
-use crate::backup::layer::{Merge, verify};
-use crate::backup::manifest::{BackupId, Gap, Manifest, Settings};
-use crate::backup::prune::{self, Retention};
-use crate::backup::record::Record;
-use crate::backup::repository::Repository;
+use crate::create::{Source, create};
+use crate::layer::{Merge, verify};
+use crate::location::{Entry, Location, Reply};
+use crate::manifest::{BackupId, Gap, Manifest, Settings};
+use crate::prune::{self, Retention};
+use crate::record::Record;
+use crate::repository::Repository;
 
 /// The keyspaces of a cluster, with their records.
 #[derive(Clone, Debug, Default)]
@@ -107,6 +99,7 @@ pub struct Fault {
 
 #[derive(Debug, Default)]
 pub struct State {
+    pub files: BTreeMap<String, Bytes>,
     pub requests: usize,
     pub written_bytes: usize,
     pub fault: Option<Fault>,
@@ -116,7 +109,6 @@ pub struct State {
 
 #[derive(Clone, Debug, Default)]
 pub struct Store {
-    pub files: Arc<InMemory>,
     state: Arc<Mutex<State>>,
 }
 
@@ -127,7 +119,7 @@ impl Store {
 
     /// Returns a store with a copy of the files, and without faults.
     pub fn fork(&self) -> Store {
-        Store { files: Arc::new(self.files.fork()), state: Arc::default() }
+        Store { state: Arc::new(Mutex::new(State { files: self.state().files.clone(), ..State::default() })) }
     }
 
     /// Returns a repository whose segments hold about 8 records.
@@ -137,11 +129,11 @@ impl Store {
         repository
     }
 
-    pub async fn names(&self) -> Vec<String> {
-        self.files.list(None).filter_map(async |file| Some(file.ok()?.location.to_string())).collect().await
+    pub fn names(&self) -> Vec<String> {
+        self.state().files.keys().cloned().collect()
     }
 
-    async fn request<T>(&self, run: impl Future<Output = Result<T>>) -> Result<T> {
+    async fn request<T>(&self, run: impl FnOnce(&mut BTreeMap<String, Bytes>) -> T) -> anyhow::Result<T> {
         // Most pauses are short, and a few outlast a whole command.
         let pause =
             self.state().pauses.as_mut().map_or(0, |random| 1 << (random.random::<f64>().powi(5) * 12.0) as u32);
@@ -154,62 +146,34 @@ impl Store {
             (state.requests - 1, state.fault)
         };
         match fault {
-            Some(Fault { at, is_applied: true, .. }) if number == at => drop(run.await),
+            Some(Fault { at, is_applied: true, .. }) if number == at => drop(run(&mut self.state().files)),
             Some(Fault { at, is_crash, .. }) if number == at || (is_crash && number > at) => {}
-            _ => return run.await,
+            _ => return Ok(run(&mut self.state().files)),
         }
-        Err(Error::Generic { store: "test", source: "injected failure".into() })
+        anyhow::bail!("injected failure")
     }
 }
 
-impl fmt::Display for Store {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("test store")
-    }
-}
-
-#[async_trait]
-impl ObjectStore for Store {
-    async fn put_opts(&self, path: &Path, payload: PutPayload, options: PutOptions) -> Result<PutResult> {
-        self.state().written_bytes += payload.content_length();
-        self.request(self.files.put_opts(path, payload, options)).await
+impl Location for Store {
+    fn put<'a>(&'a self, name: &'a str, body: Bytes) -> Reply<'a, ()> {
+        self.state().written_bytes += body.len();
+        Box::pin(self.request(|files| drop(files.insert(name.to_owned(), body))))
     }
 
-    async fn put_multipart_opts(&self, _: &Path, _: PutMultipartOptions) -> Result<Box<dyn MultipartUpload>> {
-        unreachable!("backups use no multipart uploads")
+    fn get<'a>(&'a self, name: &'a str) -> Reply<'a, Option<Bytes>> {
+        Box::pin(self.request(|files| files.get(name).cloned()))
     }
 
-    async fn get_opts(&self, path: &Path, options: GetOptions) -> Result<GetResult> {
-        self.request(self.files.get_opts(path, options)).await
+    fn delete<'a>(&'a self, name: &'a str) -> Reply<'a, ()> {
+        Box::pin(self.request(|files| drop(files.remove(name))))
     }
 
-    fn delete_stream(&self, paths: BoxStream<'static, Result<Path>>) -> BoxStream<'static, Result<Path>> {
-        let store = self.clone();
-        let delete = move |path: Result<Path>| {
-            let store = store.clone();
-            async move {
-                let path = path?;
-                store.request(store.files.delete(&path)).await.map(|()| path.clone())
-            }
+    fn list<'a>(&'a self, folder: &'a str) -> Reply<'a, Vec<Entry>> {
+        let entry = move |(path, body): (&String, &Bytes)| {
+            let mut parts = path.strip_prefix(folder)?.strip_prefix('/')?.split('/');
+            Some(Entry { name: parts.next()?.to_owned(), bytes: parts.next().is_none().then_some(body.len() as u64) })
         };
-        paths.then(delete).boxed()
-    }
-
-    fn list(&self, prefix: Option<&Path>) -> BoxStream<'static, Result<ObjectMeta>> {
-        let (store, prefix) = (self.clone(), prefix.cloned());
-        let list = async move {
-            let files = store.request(async { Ok(store.files.list(prefix.as_ref())) }).await;
-            files.unwrap_or_else(|error| stream::iter([Err(error)]).boxed())
-        };
-        stream::once(list).flatten().boxed()
-    }
-
-    async fn list_with_delimiter(&self, prefix: Option<&Path>) -> Result<ListResult> {
-        self.request(self.files.list_with_delimiter(prefix)).await
-    }
-
-    async fn copy_opts(&self, _: &Path, _: &Path, _: CopyOptions) -> Result<()> {
-        unreachable!("backups copy no files")
+        Box::pin(self.request(move |files| files.iter().filter_map(entry).collect()))
     }
 }
 

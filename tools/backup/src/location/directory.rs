@@ -1,0 +1,130 @@
+//! A backup location in a local directory.
+
+use std::fs::{self, File};
+use std::io::{self, ErrorKind, Read, Write};
+use std::path::{Component, Path, PathBuf};
+
+use anyhow::anyhow;
+use bytes::Bytes;
+
+use super::{Entry, Location, Reply};
+use crate::repository::{FILE_BYTES_MAX, damaged, too_large};
+
+/// The path of a directory that exists.
+pub struct Directory(pub PathBuf);
+
+impl Directory {
+    /// Runs `job` on a blocking thread, with the path of the file `name`.
+    async fn run<T: Send + 'static>(
+        &self,
+        action: &str,
+        name: &str,
+        job: impl FnOnce(&Path) -> io::Result<T> + Send + 'static,
+    ) -> anyhow::Result<T> {
+        // The names of layers come from a manifest, which is not signed.
+        if !Path::new(name).components().all(|part| matches!(part, Component::Normal(_))) {
+            return Err(damaged(name, "is outside the location"));
+        }
+        let path = self.0.join(name);
+        tokio::task::spawn_blocking(move || job(&path)).await?.map_err(|error| {
+            anyhow!("cannot {action} {name}: {error}; check the permissions and the free space of the location")
+        })
+    }
+}
+
+impl Location for Directory {
+    fn put<'a>(&'a self, name: &'a str, body: Bytes) -> Reply<'a, ()> {
+        let depth = name.split('/').count();
+        Box::pin(self.run("write", name, move |path| {
+            path.parent().map_or(Ok(()), fs::create_dir_all)?;
+            replace_file(path, &body)?;
+            // Each folder up to the location may have a new entry.
+            path.ancestors().skip(1).take(depth).try_for_each(sync_folder)
+        }))
+    }
+
+    fn get<'a>(&'a self, name: &'a str) -> Reply<'a, Option<Bytes>> {
+        Box::pin(async move {
+            let open = |path: &Path| if_found(File::open(path).and_then(|file| Ok((file.metadata()?.len(), file))));
+            let Some((bytes, file)) = self.run("read", name, open).await? else { return Ok(None) };
+            if bytes > FILE_BYTES_MAX {
+                return Err(too_large(name));
+            }
+            let mut body = Vec::with_capacity(bytes as usize);
+            self.run("read", name, move |_| file.take(bytes).read_to_end(&mut body).map(|_| Some(body.into()))).await
+        })
+    }
+
+    fn delete<'a>(&'a self, name: &'a str) -> Reply<'a, ()> {
+        // The top folders stay, because another command may be about to write to them.
+        let is_in_layer = name.split('/').count() > 2;
+        Box::pin(self.run("delete", name, move |path| {
+            if_found(fs::remove_file(path))?;
+            let Some(folder) = path.parent() else { return Ok(()) };
+            // A crash must not bring back a manifest whose layers a prune has deleted since.
+            if_found(sync_folder(folder))?;
+            if is_in_layer {
+                let _fails_unless_empty = fs::remove_dir(folder);
+            }
+            Ok(())
+        }))
+    }
+
+    fn list<'a>(&'a self, folder: &'a str) -> Reply<'a, Vec<Entry>> {
+        Box::pin(self.run("list", folder, |path| {
+            let mut entries = Vec::new();
+            for entry in if_found(fs::read_dir(path))?.into_iter().flatten() {
+                let entry = entry?;
+                // Another command may have deleted the file since the listing.
+                if let (Ok(name), Some(metadata)) = (entry.file_name().into_string(), if_found(entry.metadata())?) {
+                    entries.push(Entry { name, bytes: (!metadata.is_dir()).then_some(metadata.len()) });
+                }
+            }
+            Ok(entries)
+        }))
+    }
+}
+
+/// Writes a temporary file and renames it, so that `path` never has a part of `body`.
+fn replace_file(path: &Path, body: &[u8]) -> io::Result<()> {
+    let partial = path.with_added_extension(format!("{:016x}.partial", rand::random::<u64>()));
+    let mut file = File::create_new(&partial)?;
+    let replaced = file.write_all(body).and_then(|()| file.sync_all()).and_then(|()| fs::rename(&partial, path));
+    replaced.inspect_err(|_| drop(fs::remove_file(&partial)))
+}
+
+fn sync_folder(path: &Path) -> io::Result<()> {
+    File::open(path)?.sync_all()
+}
+
+fn if_found<T>(result: io::Result<T>) -> io::Result<Option<T>> {
+    match result {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+        result => result.map(Some),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::repository::Damaged;
+
+    #[tokio::test]
+    async fn files_are_replaced_listed_and_deleted_with_their_layer() {
+        let dir = tempfile::tempdir().unwrap();
+        let repository = crate::location::open(dir.path().to_str().unwrap(), false).unwrap();
+        repository.delete("data/a/0").await.unwrap();
+        repository.put("data/a/0", b"older".to_vec()).await.unwrap();
+        let bytes = repository.put("data/a/0", b"new".to_vec()).await.unwrap();
+        assert_eq!(repository.get("data/a/0").await.unwrap().unwrap(), "new");
+        assert_eq!(Vec::from_iter(repository.list("data").await.unwrap()), ["a"]);
+        assert_eq!(repository.delete_folder("data/a").await.unwrap(), bytes);
+        assert!(repository.list("data").await.unwrap().is_empty());
+        assert_eq!(repository.get("data/a/0").await.unwrap(), None);
+
+        File::create(dir.path().join("large")).unwrap().set_len(FILE_BYTES_MAX + 1).unwrap();
+        for (name, problem) in [("large", "too large"), ("data/../../a", "outside"), ("/a", "outside")] {
+            assert!(repository.get(name).await.unwrap_err().downcast::<Damaged>().unwrap().0.contains(problem));
+        }
+    }
+}
