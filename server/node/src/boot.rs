@@ -20,9 +20,8 @@ use crate::config::Config;
 use crate::data_dir::{DataDir, Membership};
 use crate::error::NodeError;
 use crate::host::HostKind;
-use crate::host::core_thread::{ConnLimits, CoreConfig, CoreMessage, StoreExit};
+use crate::host::core_thread::{ConnLimits, CoreConfig, CoreMessage, Mailbox, StoreExit};
 use crate::host::dial::CoreDialer;
-use crate::host::mailbox::Mailbox;
 use crate::memory::{Budget, NodeMemory};
 use crate::monitor::Monitor;
 use crate::supervisor::{Owner, Supervisor};
@@ -164,7 +163,7 @@ fn open_within_budget(
 }
 
 /// The mailbox and the thread of a core that has started.
-type Core = (Mailbox<CoreMessage>, JoinHandle<()>);
+type Core = (Mailbox, JoinHandle<()>);
 
 /// The settings shared by all core threads.
 struct CoreLauncher<'a> {
@@ -202,7 +201,7 @@ impl CoreLauncher<'_> {
     }
 
     fn start_on(&self, kind: HostKind, number: usize, core: &CorePlan) -> io::Result<Core> {
-        let mailbox = Mailbox::default();
+        let (mailbox, messages) = Mailbox::channel();
         let core = CoreConfig {
             number,
             cpu: core.cpu,
@@ -211,6 +210,7 @@ impl CoreLauncher<'_> {
             stores: core.stores.clone(),
             dialer: CoreDialer::new(self.dialer.clone(), self.runtime.clone(), mailbox.clone()),
             mailbox: mailbox.clone(),
+            messages,
             limits: self.limits,
             memlock_bytes: self.memlock_bytes,
         };

@@ -3,7 +3,6 @@
 mod file;
 mod flags;
 mod parse;
-mod retired;
 
 pub use flags::Flags;
 
@@ -139,7 +138,6 @@ impl Config {
     /// # Errors
     /// Fails if the file cannot be read or parsed, or if a setting is invalid.
     pub fn load(flags: Flags) -> Result<Config, ConfigError> {
-        flags.retired.reject()?;
         let file = match &flags.config {
             Some(path) => file::ConfigFile::read(path)?,
             None => file::ConfigFile::default(),

@@ -1,26 +1,34 @@
-//! The I/O backends: implementations of [`Host`] on [`epoll`] and on [`glommio`] (io_uring).
+//! [`NodeHost`], the [`Host`] of a node's stores, and its two I/O backends: [`epoll`] and [`glommio`] (io_uring).
 //!
-//! The backend is selected at boot. [`start`] matches on [`HostKind`] once per core, and all code below it is generic
-//! over [`Host`], so there is no dynamic dispatch. The other modules here are shared by both backends.
+//! The backend is selected at boot. The host and its [`NodeDisk`] are enums and not type parameters, so that the store
+//! and the engine are compiled once. A call costs one predictable branch. Both backends share the other modules here.
 
 pub mod core_thread;
 pub mod dial;
+mod disk;
 pub mod epoll;
 pub mod glommio;
 pub mod handover;
 pub mod listener;
-pub mod mailbox;
 mod outbox;
 mod socket;
+mod table;
+
+pub use disk::NodeDisk;
 
 use crate::host::core_thread::{CoreConfig, StoreExit, StoreFactory};
+use crate::host::handover::Handover;
+use bytes::Bytes;
+use ringkv_shard::host::{ConnId, Host, NetEvent, Transport};
+use ringkv_wire::address::Address;
+use ringkv_wire::hello::Hello;
+use ringkv_wire::ids::Now;
 use std::io;
+use std::net::IpAddr;
+use std::rc::Rc;
 use std::thread::JoinHandle;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use tokio::sync::Semaphore;
-
-#[cfg(doc)]
-use ringkv_shard::host::Host;
 
 /// How long a host's shutdown waits for queued bytes to be sent.
 const DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
@@ -64,5 +72,111 @@ pub fn start<T: StoreFactory>(
     match kind {
         HostKind::Epoll => epoll::start(core, factory, ended),
         HostKind::Glommio => glommio::start(core, factory, ended),
+    }
+}
+
+/// One store's handle to its core. Cloning is cheap.
+#[derive(Clone)]
+pub struct NodeHost(Backend);
+
+#[derive(Clone)]
+enum Backend {
+    Epoll(Rc<epoll::EpollHost>),
+    Glommio(Rc<glommio::GlommioHost>),
+}
+
+/// Evaluates `$body` with the backend of a [`NodeHost`]. Both backends have the fields and methods that it uses.
+macro_rules! with_backend {
+    ($host:expr, |$backend:ident| $body:expr) => {
+        match &$host.0 {
+            Backend::Epoll($backend) => $body,
+            Backend::Glommio($backend) => $body,
+        }
+    };
+}
+
+impl NodeHost {
+    /// Passes a connection that sent its hello to the store, or rejects it as `Busy` if a limit is reached.
+    fn adopt(&self, connection: Handover, hello: Hello) {
+        if let Err(e) = with_backend!(self, |backend| backend.adopt(connection, hello)) {
+            tracing::warn!("closed a new connection that its store cannot take over: {e}; check the free memory");
+        }
+    }
+
+    /// Waits up to 500 ms for queued bytes to be sent, and closes all connections.
+    async fn shutdown(&self) {
+        let deadline = Instant::now() + DRAIN_TIMEOUT;
+        with_backend!(self, |backend| {
+            backend.table.all().iter().for_each(|conn| conn.close());
+            while !backend.table.is_empty() && Instant::now() < deadline {
+                backend.sleep(Duration::from_millis(2)).await;
+            }
+            backend.abort_all();
+        });
+    }
+}
+
+impl Host for NodeHost {
+    type Disk = NodeDisk;
+
+    fn disk(&self) -> NodeDisk {
+        with_backend!(self, |backend| backend.disk.clone())
+    }
+
+    fn now(&self) -> Now {
+        crate::sys::clock::now()
+    }
+
+    fn random(&self) -> u64 {
+        rand::random()
+    }
+
+    fn spawn(&self, task: impl Future<Output = ()> + 'static) {
+        with_backend!(self, |backend| backend.spawn(task));
+    }
+
+    fn connect(&self, to: &Address, hello: Hello) -> ConnId {
+        with_backend!(self, |backend| backend.connect(to, hello))
+    }
+
+    fn send(&self, id: ConnId, bytes: Bytes) {
+        with_backend!(self, |backend| {
+            let Some(conn) = backend.table.get(id) else { return };
+            if conn.queue(bytes) > backend.table.limits.backlog_bytes_max {
+                socket::log_backlog_limit(self.remote_ip(id));
+                conn.kill();
+            }
+        });
+    }
+
+    fn backlog_bytes(&self, id: ConnId) -> usize {
+        with_backend!(self, |backend| backend.table.get(id).map_or(0, |conn| conn.backlog_bytes()))
+    }
+
+    fn remote_ip(&self, id: ConnId) -> Option<IpAddr> {
+        with_backend!(self, |backend| backend.table.remote_ip(id))
+    }
+
+    fn transport(&self, id: ConnId) -> Transport {
+        with_backend!(self, |backend| backend.table.transport(id))
+    }
+
+    fn close(&self, id: ConnId) {
+        with_backend!(self, |backend| {
+            let Some(conn) = backend.table.get(id) else { return };
+            conn.close();
+        });
+    }
+
+    fn wake(&self) {
+        with_backend!(self, |backend| backend.table.wake());
+    }
+
+    async fn wait(&self, until_boot_ns: u64) {
+        with_backend!(self, |backend| backend.wait(until_boot_ns).await);
+    }
+
+    fn take_events(&self, out: &mut Vec<NetEvent>) {
+        with_backend!(self, |backend| backend.take_events(out));
     }
 }

@@ -17,8 +17,7 @@ mod stores;
 use crate::cluster::SharedMap;
 use crate::data_dir::DataDir;
 use crate::gossip::{GossipHandle, View};
-use crate::host::core_thread::CoreMessage;
-use crate::host::mailbox::Mailbox;
+use crate::host::core_thread::{CoreMessage, Mailbox};
 use crate::memory::NodeMemory;
 use crate::tls::{self, Tls};
 use bytes::Bytes;
@@ -66,7 +65,7 @@ struct Member {
     map: SharedMap,
     gossip: GossipHandle,
     /// The mailbox of each store's core, indexed by store number.
-    mailboxes: Vec<Mailbox<CoreMessage>>,
+    mailboxes: Vec<Mailbox>,
 }
 
 impl Member {
@@ -121,7 +120,7 @@ impl Monitor {
     }
 
     /// Connects the monitor to the running node. `mailboxes` has the mailbox of each store's core, by store number.
-    pub fn attach(&self, map: SharedMap, gossip: GossipHandle, mailboxes: Vec<Mailbox<CoreMessage>>) {
+    pub fn attach(&self, map: SharedMap, gossip: GossipHandle, mailboxes: Vec<Mailbox>) {
         self.0.member.get_or_init(|| Member { map, gossip, mailboxes });
     }
 

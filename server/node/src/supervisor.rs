@@ -10,10 +10,9 @@ use crate::cluster::{Port, SharedMap};
 use crate::data_dir::DataDir;
 use crate::error::NodeError;
 use crate::gossip::GossipHandle;
-use crate::host::core_thread::{ConnLimits, CoreMessage, StoreExit};
+use crate::host::core_thread::{ConnLimits, CoreMessage, Mailbox, StoreExit};
 use crate::host::handover::{Handover, rejection_bytes};
 use crate::host::listener;
-use crate::host::mailbox::Mailbox;
 use crate::monitor::Monitor;
 use crate::systemd::{EXTEND_INTERVAL, Systemd};
 use crate::tls::Tls;
@@ -84,7 +83,7 @@ pub struct Supervisor {
     /// The assignment of stores to cores.
     pub cores: Vec<CorePlan>,
     /// The mailbox of each core, in the order of `cores`.
-    pub mailboxes: Vec<Mailbox<CoreMessage>>,
+    pub mailboxes: Vec<Mailbox>,
     /// The connection limits.
     pub limits: ConnLimits,
     /// The source of the requests to shut down.
@@ -102,7 +101,7 @@ pub struct Supervisor {
 /// Hands accepted connections to stores.
 struct Dispatcher {
     /// The mailbox of each store's core, indexed by store number.
-    stores: Vec<Mailbox<CoreMessage>>,
+    stores: Vec<Mailbox>,
     /// The stores that have not exited. The core of an exited store may no longer read its mailbox.
     running: RefCell<BTreeSet<u16>>,
     /// The stores that are still opening their files.

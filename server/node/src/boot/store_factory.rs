@@ -4,12 +4,12 @@ use crate::boot::facts::SharedFacts;
 use crate::cluster::SharedMap;
 use crate::error::Exclusion;
 use crate::gossip::GossipHandle;
+use crate::host::NodeHost;
 use crate::host::core_thread::{RunningStore, StoreFactory};
 use crate::memory::NodeMemory;
 use ringkv_shard::config::{StoreConfig, StoreError, StoreLimits};
 use ringkv_shard::data_dir::store_dir;
 use ringkv_shard::handle::StoreHandle;
-use ringkv_shard::host::Host;
 use ringkv_shard::node_context::{MemoryAdvice, NodeContext};
 use ringkv_wire::address::Address;
 use ringkv_wire::ids::{NodeId, StoreId};
@@ -100,7 +100,7 @@ impl Drop for DetachOnDrop {
 }
 
 impl StoreFactory for NodeStoreFactory {
-    fn build<H: Host>(&self, host: H, store: u16) -> RunningStore {
+    fn build(&self, host: NodeHost, store: u16) -> RunningStore {
         let handle = StoreHandle::new();
         let config = StoreConfig {
             id: StoreId { node: self.context.map.membership().node, store },

@@ -1,6 +1,6 @@
 //! The schema of the TOML configuration file, and its conversion to configuration types.
 
-use crate::config::{ConfigError, Cores, StoreSettings, parse, retired};
+use crate::config::{ConfigError, Cores, StoreSettings, parse};
 use ringkv_core::gossip;
 use ringkv_process::log;
 use ringkv_storage::sst::block::compression::Compression;
@@ -98,7 +98,6 @@ impl ConfigFile {
             let line = number.and_then(|at| Some(format!(", line {} (`{}`)", at + 1, text.lines().nth(at)?.trim())));
             ConfigError(format!("cannot parse {path_display}{}: {}", line.unwrap_or_default(), e.message()))
         };
-        retired::reject_keys(&toml::from_str(&text).map_err(invalid)?)?;
         toml::from_str(&text).map_err(invalid)
     }
 }

@@ -1,6 +1,5 @@
 //! Command-line flags. The docstrings are the `--help` text.
 
-use crate::config::retired::RetiredFlags;
 use std::path::PathBuf;
 
 /// Runs one node of a ringkv cluster. Without arguments, runs a single node on 127.0.0.1:7400.
@@ -90,7 +89,4 @@ pub struct Flags {
     /// The log's format and level
     #[command(flatten)]
     pub log: ringkv_process::log::Settings,
-    /// Flags of earlier versions, which are refused
-    #[command(flatten)]
-    pub retired: RetiredFlags,
 }

@@ -89,11 +89,6 @@ fn errors_name_the_invalid_flag() {
         ("--pin 1,1", "not a list of distinct CPUs"),
         ("--io-backend kqueue", "must be auto, glommio or epoll"),
         ("--config /nowhere/at/all", "/nowhere/at/all"),
-        ("--member 1@db1:1 --member 2@db2:1", "--member no longer exists: start every node with --seeds"),
-        ("--node-id 1", "use --name"),
-        ("--cluster 00", "generates the cluster ID"),
-        ("--replicas 3", "init --replicas"),
-        ("--shard-bits 4", "init --shards"),
     ] {
         let message = load_error(args);
         assert!(message.contains(expected), "{args}: {message}");
@@ -105,13 +100,9 @@ fn errors_name_the_invalid_key() {
     let file = tempfile::NamedTempFile::new().unwrap();
     for (text, expected) in [
         ("nods = 2", "nods"),
-        ("[memory]\ncache_mib = 8", "`[memory]` no longer exists: set the node's budget"),
+        ("[memory]\ncache_mib = 8", "line 1 (`[memory]`): invalid type"),
         ("[store]\nsegment_mib = 3", "store.segment_mib must be 4 to 1024"),
-        ("node = 2", "`node` no longer exists: the cluster assigns node IDs"),
-        ("cluster = '00'", "`cluster` no longer exists"),
-        ("[[member]]\nid = 1", "--seeds"),
-        ("[[pool]]\nid = 1", "kvctl keyspace create"),
-        ("[[keyspace]]\nid = 1", "kvctl keyspace create"),
+        ("[[member]]\nid = 1", "unknown field `member`, expected one of `data_dir`"),
     ] {
         std::fs::write(file.path(), text).unwrap();
         let message = load_error(&format!("--config {}", file.path().display()));

@@ -1,16 +1,16 @@
 //! The backend-independent part of a core thread: it starts the stores, serves the mailbox and reports store exits.
 
+use crate::host::NodeHost;
 use crate::host::dial::{CoreDialer, Dialed};
 use crate::host::handover::Handover;
-use crate::host::mailbox::Mailbox;
 use ringkv_shard::host::Host;
 use ringkv_shard::metrics::StoreMetrics;
 use ringkv_wire::hello::{Hello, Role};
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::pin::Pin;
-use std::rc::Rc;
 use std::time::Duration;
+use tokio::sync::{Semaphore, mpsc};
 
 /// Bytes that one client connection may deliver to its store per event-loop iteration.
 ///
@@ -34,7 +34,9 @@ pub struct CoreConfig {
     /// Opens the stores' outbound connections.
     pub dialer: CoreDialer,
     /// The mailbox through which other threads reach the core.
-    pub mailbox: Mailbox<CoreMessage>,
+    pub mailbox: Mailbox,
+    /// The receiver of `mailbox`.
+    pub messages: mpsc::Receiver<CoreMessage>,
     /// The connection limits of each store.
     pub limits: ConnLimits,
     /// Bytes of locked memory that the glommio host may use for this core.
@@ -90,6 +92,31 @@ impl Default for ConnLimits {
     }
 }
 
+/// The sender of the channel to a core thread.
+#[derive(Clone, Debug)]
+pub struct Mailbox(mpsc::Sender<CoreMessage>);
+
+impl Mailbox {
+    /// Creates a channel that never refuses a message, so that a flood of one kind cannot keep a shutdown out.
+    ///
+    /// Each kind has its own bound: one dial per link, one question per store, and the supervisor's limit on handovers.
+    pub fn channel() -> (Mailbox, mpsc::Receiver<CoreMessage>) {
+        // The sender of an unbounded channel cannot tell the length of the queue.
+        let (sender, receiver) = mpsc::channel(Semaphore::MAX_PERMITS);
+        (Mailbox(sender), receiver)
+    }
+
+    /// Sends `message` from any thread, or drops it if the core has ended.
+    pub fn post(&self, message: CoreMessage) {
+        let _core_has_ended = self.0.try_send(message);
+    }
+
+    /// Returns the number of messages that the core has not taken yet.
+    pub fn queued(&self) -> usize {
+        self.0.max_capacity() - self.0.capacity()
+    }
+}
+
 /// A message to a core thread.
 #[derive(Debug)]
 pub enum CoreMessage {
@@ -131,12 +158,12 @@ pub struct StoreExit {
 /// Reports all stores of a core as failed if its thread panics. It must live on that thread, outside the executor.
 pub struct PanicGuard {
     stores: Vec<u16>,
-    exit_tx: tokio::sync::mpsc::UnboundedSender<StoreExit>,
+    exit_tx: mpsc::UnboundedSender<StoreExit>,
 }
 
 impl PanicGuard {
     /// Creates a guard for the stores of `core`.
-    pub fn new(core: &CoreConfig, exit_tx: tokio::sync::mpsc::UnboundedSender<StoreExit>) -> PanicGuard {
+    pub fn new(core: &CoreConfig, exit_tx: mpsc::UnboundedSender<StoreExit>) -> PanicGuard {
         PanicGuard { stores: core.stores.clone(), exit_tx }
     }
 
@@ -170,28 +197,21 @@ pub struct RunningStore {
 /// Creates the stores that run on a host. Tests implement it to substitute simple stores.
 pub trait StoreFactory: Clone + Send + 'static {
     /// Creates store number `store` on `host`. Called on the core thread.
-    fn build<H: Host>(&self, host: H, store: u16) -> RunningStore;
-}
-
-/// The operations that an OS-backed host provides in addition to [`Host`].
-pub trait OsHost: Host {
-    /// Takes over a connection whose hello has already been read.
-    fn adopt(&self, connection: Handover, hello: Hello);
-    /// Waits up to 500 ms for queued bytes to be sent, and closes all connections.
-    fn shutdown(&self) -> impl Future<Output = ()> + 'static;
+    fn build(&self, host: NodeHost, store: u16) -> RunningStore;
 }
 
 /// The main task of a core. Runs one store per host until all have exited, and reports each exit to `exit_tx`.
-pub async fn run<H: OsHost, T: StoreFactory>(
-    hosts: Vec<(u16, H)>,
+pub async fn run<T: StoreFactory>(
+    hosts: Vec<(u16, NodeHost)>,
     factory: T,
-    mailbox: Mailbox<CoreMessage>,
-    exit_tx: tokio::sync::mpsc::UnboundedSender<StoreExit>,
+    mailbox: Mailbox,
+    mut messages: mpsc::Receiver<CoreMessage>,
+    exit_tx: mpsc::UnboundedSender<StoreExit>,
 ) {
     let (mut running, mut measures) = (Vec::new(), BTreeMap::new());
     for (store, host) in hosts {
         let started = factory.build(host.clone(), store);
-        let (mailbox, task_host) = (mailbox.clone(), Rc::new(host.clone()));
+        let (mailbox, task_host) = (mailbox.clone(), host.clone());
         host.spawn(async move {
             let result = started.run.await;
             task_host.shutdown().await;
@@ -200,8 +220,10 @@ pub async fn run<H: OsHost, T: StoreFactory>(
         measures.insert(store, started.measure);
         running.push((store, host, started.stop));
     }
-    while !running.is_empty() {
-        match mailbox.next().await {
+    while !running.is_empty()
+        && let Some(message) = messages.recv().await
+    {
+        match message {
             // If the store has exited, the socket is dropped, which closes the connection.
             CoreMessage::Adopt { store, connection, hello } => {
                 if let Some((_, host, _)) = running.iter().find(|(s, _, _)| *s == store) {

@@ -1,8 +1,7 @@
 //! Outbound connections of a core. The main thread resolves, connects and shakes hands, and the core gets the socket.
 
-use crate::host::core_thread::CoreMessage;
+use crate::host::core_thread::{CoreMessage, Mailbox};
 use crate::host::handover::Handover;
-use crate::host::mailbox::Mailbox;
 use ringkv_net::Dialer;
 use ringkv_shard::host::Transport;
 use ringkv_wire::address::Address;
@@ -18,7 +17,7 @@ type Outcome = Option<(Handover, Hello)>;
 pub struct CoreDialer {
     dialer: Dialer,
     runtime: Handle,
-    mailbox: Mailbox<CoreMessage>,
+    mailbox: Mailbox,
 }
 
 /// The outcome of a dial on its way to the core.
@@ -40,7 +39,7 @@ impl Dialed {
 
 impl CoreDialer {
     /// Creates a dialer that runs on `runtime` and reports to the core with `mailbox`.
-    pub fn new(dialer: Dialer, runtime: Handle, mailbox: Mailbox<CoreMessage>) -> CoreDialer {
+    pub fn new(dialer: Dialer, runtime: Handle, mailbox: Mailbox) -> CoreDialer {
         CoreDialer { dialer, runtime, mailbox }
     }
 

@@ -13,35 +13,32 @@ mod reactor;
 mod remote_waker;
 mod socket;
 
-use crate::host::DRAIN_TIMEOUT;
-use crate::host::core_thread::{self, ConnLimits, CoreConfig, OsHost, PanicGuard, StoreExit, StoreFactory};
+use crate::host::core_thread::{self, CoreConfig, PanicGuard, StoreExit, StoreFactory};
 use crate::host::dial::CoreDialer;
 use crate::host::glommio::conn::Conn;
 use crate::host::glommio::reactor::Reactor;
 use crate::host::glommio::remote_waker::RemoteWaker;
-use crate::host::glommio::socket::SharedFd;
 use crate::host::handover::Handover;
-use bytes::Bytes;
+use crate::host::table::ConnTable;
+use crate::host::{Backend, NodeDisk, NodeHost};
+use crate::sys::clock;
 use glommio::{LocalExecutor, LocalExecutorBuilder, Placement};
-use ringkv_net::tls::Session;
-use ringkv_shard::host::{ConnId, Host, NetEvent, Transport};
+use ringkv_shard::host::{ConnId, NetEvent};
 use ringkv_storage::disk::files::Root;
 use ringkv_storage::disk::uring::UringDisk;
 use ringkv_storage::disk::uring::driver::{Uring, UringError, UringOptions};
 use ringkv_storage::disk::uring::provided::ProvidedBuffers;
 use ringkv_wire::address::Address;
-use ringkv_wire::hello::{HandshakeStatus, Hello, Role};
-use ringkv_wire::ids::Now;
+use ringkv_wire::hello::{HandshakeStatus, Hello};
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::future::poll_fn;
 use std::io;
-use std::net::IpAddr;
 use std::rc::Rc;
 use std::sync::mpsc::sync_channel;
-use std::task::{Poll, Waker};
+use std::task::Poll;
 use std::thread::JoinHandle;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use tokio::sync::mpsc::UnboundedSender;
 
 /// The provided buffers for socket receives, shared by all connections of a core: 2 MiB in total, not locked.
@@ -63,31 +60,18 @@ fn executor_bytes(budget_bytes: usize) -> usize {
     (share - share % 4096).clamp(EXECUTOR_BYTES_MIN, EXECUTOR_BYTES_MAX)
 }
 
-/// One store's handle to its glommio core. Cloning is cheap.
-#[derive(Clone)]
-pub struct GlommioHost(Rc<Inner>);
-
-struct Inner {
+/// The io_uring backend of one store's [`NodeHost`].
+pub(super) struct GlommioHost {
     reactor: Rc<Reactor>,
-    disk: UringDisk,
+    pub table: ConnTable<Conn>,
+    pub disk: NodeDisk,
     dialer: CoreDialer,
-    limits: ConnLimits,
-    events: RefCell<Vec<NetEvent>>,
-    /// Bytes received but not yet taken by the store, both in `events` and in the connections' inboxes.
+    /// Bytes received but not yet taken by the store, both in the table's events and in the connections' inboxes.
     received_bytes: Cell<usize>,
-    /// The part of `received_bytes` that is in `events`.
-    event_bytes: Cell<usize>,
-    /// The number of `take_events` calls so far. Connections use it to reset their read quota.
-    drain_count: Cell<u64>,
-    woken: Cell<bool>,
-    /// The store's waker while it is blocked in `wait`. `deadline_ns` is that wait's deadline, or `u64::MAX`.
-    waiter: Cell<Option<Waker>>,
+    /// The deadline of the `wait` in which the store is blocked, or `u64::MAX`.
     deadline_ns: Cell<u64>,
     /// Connections that are paused or have undelivered bytes. The store's next `wait` resumes them.
     deferred: RefCell<BTreeMap<ConnId, Rc<Conn>>>,
-    conns: RefCell<BTreeMap<ConnId, Rc<Conn>>>,
-    clients: Cell<usize>,
-    next_conn: Cell<u64>,
     /// Whether the store has exited. A closed host admits no connections.
     closed: Cell<bool>,
 }
@@ -152,17 +136,14 @@ async fn run_core<T: StoreFactory>(
     exit_tx: UnboundedSender<StoreExit>,
 ) -> Result<(), UringError> {
     let reactor = Rc::new(reactor);
-    let mut hosts = Vec::new();
-    for store in config.stores {
-        let disk = UringDisk::with_root(root.clone(), reactor.uring.clone());
-        let host = GlommioHost::new(reactor.clone(), disk, config.dialer.clone(), config.limits);
-        hosts.push((store, host));
-    }
-    let all_hosts = hosts.clone();
+    let backends: Vec<_> = config.stores.iter().map(|_| GlommioHost::new(&config, &root, &reactor)).collect();
+    let hosts = backends.iter().map(|backend| NodeHost(Backend::Glommio(backend.clone())));
+    let hosts = config.stores.into_iter().zip(hosts).collect();
     let driver = glommio::spawn_local(reactor::drive(reactor.clone()));
     // After the stores exit, stop the driver and let it finish, so that the result always comes from the driver.
     let running = async {
-        reactor.remote_waker.run(&reactor.uring, core_thread::run(hosts, factory, config.mailbox, exit_tx)).await;
+        let stores = core_thread::run(hosts, factory, config.mailbox, config.messages, exit_tx);
+        reactor.remote_waker.run(&reactor.uring, stores).await;
         reactor.stop();
         std::future::pending::<()>().await;
     };
@@ -173,7 +154,7 @@ async fn run_core<T: StoreFactory>(
     };
     if result.is_err() {
         // The failed instance never releases the sockets. Shut them down so that the remote ends notice.
-        all_hosts.iter().for_each(|(_, host)| host.0.abort_all());
+        backends.iter().for_each(|backend| backend.abort_all());
     }
     result
 }
@@ -188,132 +169,50 @@ async fn with_timeout<T>(timeout: Duration, future: impl Future<Output = T>) -> 
 }
 
 impl GlommioHost {
-    fn new(reactor: Rc<Reactor>, disk: UringDisk, dialer: CoreDialer, limits: ConnLimits) -> GlommioHost {
-        let inner = Rc::new(Inner {
-            reactor,
-            disk,
-            dialer,
-            limits,
-            events: RefCell::default(),
+    fn new(core: &CoreConfig, root: &Root, reactor: &Rc<Reactor>) -> Rc<GlommioHost> {
+        let host = Rc::new(GlommioHost {
+            reactor: reactor.clone(),
+            table: ConnTable::new(core.limits),
+            disk: NodeDisk::Uring(UringDisk::with_root(root.clone(), reactor.uring.clone())),
+            dialer: core.dialer.clone(),
             received_bytes: Cell::new(0),
-            event_bytes: Cell::new(0),
-            drain_count: Cell::new(0),
-            woken: Cell::new(false),
-            waiter: Cell::new(None),
             deadline_ns: Cell::new(u64::MAX),
             deferred: RefCell::default(),
-            conns: RefCell::default(),
-            clients: Cell::new(0),
-            next_conn: Cell::new(1),
             closed: Cell::new(false),
         });
-        inner.reactor.add_store(&inner);
-        GlommioHost(inner)
-    }
-}
-
-impl OsHost for GlommioHost {
-    fn adopt(&self, Handover { socket, tls, transport }: Handover, hello: Hello) {
-        match socket::adopt(socket) {
-            Ok(socket) => self.0.admit(socket, tls, transport, hello),
-            Err(e) => {
-                tracing::warn!("closed a new connection that its store cannot take over: {e}; check the free memory")
-            }
-        }
+        reactor.add_store(&host);
+        host
     }
 
-    fn shutdown(&self) -> impl Future<Output = ()> + 'static {
-        let inner = self.0.clone();
-        async move {
-            inner.all_conns().iter().for_each(Conn::close);
-            let deadline = Instant::now() + DRAIN_TIMEOUT;
-            while !inner.conns.borrow().is_empty() && Instant::now() < deadline {
-                glommio::timer::sleep(Duration::from_millis(2)).await;
-            }
-            inner.abort_all();
-        }
-    }
-}
-
-impl Inner {
-    /// Passes a connection that sent its hello to the store, or rejects it as `Busy` if a limit is reached.
-    fn admit(self: &Rc<Self>, socket: SharedFd, tls: Option<Box<Session>>, transport: Transport, hello: Hello) {
+    pub fn adopt(self: &Rc<Self>, Handover { socket, tls, transport }: Handover, hello: Hello) -> io::Result<()> {
         if self.closed.get() {
-            return;
+            return Ok(());
         }
-        if !self.limits.admits(hello.role, self.clients.get(), self.conns.borrow().len()) {
-            super::socket::log_connection_limit(&socket);
-            glommio::spawn_local(dial::reject(self.clone(), socket, tls, hello, HandshakeStatus::Busy)).detach();
-            return;
+        let socket = socket::adopt(socket)?;
+        match self.table.admit(&socket, transport, hello, |id, is_client| Conn::new(id, is_client, self.clone())) {
+            Some(conn) => conn.start(socket, tls),
+            None => {
+                glommio::spawn_local(dial::reject(self.clone(), socket, tls, hello, HandshakeStatus::Busy)).detach();
+            }
         }
-        let conn = self.new_conn(hello.role != Role::Store);
-        conn.remote_ip.set(super::socket::remote_ip(&socket));
-        conn.transport.set(transport);
-        self.push_event(NetEvent::Opened { conn: conn.id, hello, inbound: true });
-        conn.start(socket, tls);
+        Ok(())
     }
 
-    fn new_conn(self: &Rc<Self>, client: bool) -> Rc<Conn> {
-        let id = ConnId(self.next_conn.get());
-        self.next_conn.set(id.0 + 1);
-        let conn = Rc::new(Conn::new(id, client, self.clone()));
-        self.clients.set(self.clients.get() + usize::from(client));
-        self.conns.borrow_mut().insert(id, conn.clone());
-        conn
+    pub fn connect(self: &Rc<Self>, to: &Address, hello: Hello) -> ConnId {
+        let conn = self.table.add_outbound(|id| Conn::new(id, false, self.clone()));
+        glommio::spawn_local(dial::dial(self.clone(), conn.clone(), to.clone(), hello)).detach();
+        conn.id
     }
 
     /// Closes all connections immediately, discarding unsent bytes.
-    fn abort_all(&self) {
+    pub fn abort_all(&self) {
         self.closed.set(true);
-        self.all_conns().iter().for_each(|conn| conn.kill());
+        self.table.all().iter().for_each(|conn| conn.kill());
     }
 
-    fn all_conns(&self) -> Vec<Rc<Conn>> {
-        self.conns.borrow().values().cloned().collect()
-    }
-
-    fn conn(&self, id: ConnId) -> Option<Rc<Conn>> {
-        self.conns.borrow().get(&id).cloned()
-    }
-
-    fn push_event(&self, event: NetEvent) {
-        if let NetEvent::Received { bytes, .. } = &event {
-            self.event_bytes.set(self.event_bytes.get() + bytes.len());
-        }
-        self.events.borrow_mut().push(event);
-        self.wake_store();
-    }
-
-    /// Removes the connection and emits its final event, `Closed`. Repeated calls do nothing.
     fn on_conn_closed(&self, conn: &Conn) {
-        if self.conns.borrow_mut().remove(&conn.id).is_some() {
-            self.clients.set(self.clients.get() - usize::from(conn.is_client));
-            self.deferred.borrow_mut().remove(&conn.id);
-            self.push_event(NetEvent::Closed { conn: conn.id });
-        }
-    }
-
-    fn wake_store(&self) {
-        if let Some(waiter) = self.waiter.take() {
-            waiter.wake();
-        }
-    }
-
-    /// Returns whether the store has events or was woken, and clears the wake-up flag.
-    fn take_ready(&self) -> bool {
-        self.woken.replace(false) || !self.events.borrow().is_empty()
-    }
-
-    /// Returns whether the store is blocked in `wait` and has not been woken.
-    fn is_waiting(&self) -> bool {
-        let waiter = self.waiter.take();
-        let waits = waiter.is_some();
-        self.waiter.set(waiter);
-        waits
-    }
-
-    fn wait_deadline_ns(&self) -> u64 {
-        self.deadline_ns.get()
+        self.deferred.borrow_mut().remove(&conn.id);
+        self.table.remove(conn.id);
     }
 
     /// Wakes the store and returns true if its deadline has passed.
@@ -321,29 +220,13 @@ impl Inner {
         let due = self.deadline_ns.get() <= now_ns;
         if due {
             self.deadline_ns.set(u64::MAX);
-            self.wake_store();
+            self.table.wake_waiter();
         }
         due
     }
-}
 
-impl Host for GlommioHost {
-    type Disk = UringDisk;
-
-    fn disk(&self) -> UringDisk {
-        self.0.disk.clone()
-    }
-
-    fn now(&self) -> Now {
-        crate::sys::clock::now()
-    }
-
-    fn random(&self) -> u64 {
-        rand::random()
-    }
-
-    fn spawn(&self, task: impl Future<Output = ()> + 'static) {
-        let reactor = self.0.reactor.clone();
+    pub fn spawn(&self, task: impl Future<Output = ()> + 'static) {
+        let reactor = self.reactor.clone();
         // Record every poll, so that the reactor does not park while the task may have more work.
         let tracked = async move {
             let mut task = std::pin::pin!(task);
@@ -356,55 +239,18 @@ impl Host for GlommioHost {
         glommio::spawn_local(tracked).detach();
     }
 
-    fn connect(&self, to: &Address, hello: Hello) -> ConnId {
-        let conn = self.0.new_conn(false);
-        let id = conn.id;
-        glommio::spawn_local(dial::dial(self.0.clone(), conn, to.clone(), hello)).detach();
-        id
+    pub async fn sleep(&self, duration: Duration) {
+        glommio::timer::sleep(duration).await;
     }
 
-    fn send(&self, conn: ConnId, bytes: Bytes) {
-        if let Some(conn) = self.0.conn(conn) {
-            let backlog = conn.queue(bytes);
-            if backlog > self.0.limits.backlog_bytes_max {
-                super::socket::log_backlog_limit(conn.remote_ip.get());
-                conn.kill();
-            }
-        }
-    }
-
-    fn backlog_bytes(&self, conn: ConnId) -> usize {
-        self.0.conn(conn).map_or(0, |conn| conn.backlog_bytes())
-    }
-
-    fn remote_ip(&self, conn: ConnId) -> Option<IpAddr> {
-        self.0.conn(conn)?.remote_ip.get()
-    }
-
-    fn transport(&self, conn: ConnId) -> Transport {
-        self.0.conn(conn).map_or(Transport::Anonymous, |conn| conn.transport.get())
-    }
-
-    fn close(&self, conn: ConnId) {
-        if let Some(conn) = self.0.conn(conn) {
-            conn.close();
-        }
-    }
-
-    fn wake(&self) {
-        self.0.woken.set(true);
-        self.0.wake_store();
-    }
-
-    async fn wait(&self, until_boot_ns: u64) {
-        let inner = &self.0;
+    pub async fn wait(&self, until_boot_ns: u64) {
         // The store has now queued its replies to the events that it took, so the backlogs show which connections may
         // deliver more.
-        let deferred = std::mem::take(&mut *inner.deferred.borrow_mut());
+        let deferred = std::mem::take(&mut *self.deferred.borrow_mut());
         deferred.values().for_each(Conn::resume_reading);
         let (mut waited, mut done) = (false, false);
         poll_fn(|cx| {
-            done = done || inner.take_ready() || until_boot_ns <= self.now().boot_ns;
+            done = done || self.table.take_ready() || until_boot_ns <= clock::now().boot_ns;
             if done && waited {
                 return Poll::Ready(());
             }
@@ -412,21 +258,19 @@ impl Host for GlommioHost {
                 // Yield once even if work is ready, so that io_uring is polled between any two store iterations.
                 cx.waker().wake_by_ref();
             } else {
-                inner.waiter.set(Some(cx.waker().clone()));
-                inner.deadline_ns.set(until_boot_ns);
-                inner.reactor.register_deadline(until_boot_ns);
+                self.table.set_waiter(cx.waker());
+                self.deadline_ns.set(until_boot_ns);
+                self.reactor.register_deadline(until_boot_ns);
             }
             waited = true;
             Poll::Pending
         })
         .await;
-        inner.deadline_ns.set(u64::MAX);
+        self.deadline_ns.set(u64::MAX);
     }
 
-    fn take_events(&self, out: &mut Vec<NetEvent>) {
-        out.append(&mut self.0.events.borrow_mut());
-        let inner = &self.0;
-        inner.received_bytes.set(inner.received_bytes.get() - inner.event_bytes.take());
-        inner.drain_count.set(inner.drain_count.get() + 1);
+    pub fn take_events(&self, out: &mut Vec<NetEvent>) {
+        self.received_bytes.set(self.received_bytes.get() - self.table.event_bytes());
+        self.table.take_events(out);
     }
 }

@@ -3,8 +3,7 @@
 //! A store that answers late keeps its last values, and the sums grow only by each store's differences. No counter of
 //! the node therefore decreases when a store is late, has exited or was reset.
 
-use crate::host::core_thread::CoreMessage;
-use crate::host::mailbox::Mailbox;
+use crate::host::core_thread::{CoreMessage, Mailbox};
 use ringkv_shard::metrics::{Gauges, StoreMetrics, Totals};
 use std::time::Duration;
 use tokio::sync::oneshot::{self, error::TryRecvError};
@@ -95,7 +94,7 @@ impl Stores {
     }
 
     /// Asks all stores, and waits up to 500 ms. It does not wait again for a store that was late before. Cancel-safe.
-    pub async fn gather(&mut self, mailboxes: &[Mailbox<CoreMessage>], has_exited: impl Fn(usize) -> bool) {
+    pub async fn gather(&mut self, mailboxes: &[Mailbox], has_exited: impl Fn(usize) -> bool) {
         let now = Instant::now();
         for (number, (store, mailbox)) in self.stores.iter_mut().zip(mailboxes).enumerate() {
             store.has_exited = has_exited(number);
@@ -137,14 +136,20 @@ impl Stores {
 mod tests {
     use super::*;
     use futures_util::FutureExt;
+    use tokio::sync::mpsc::Receiver;
 
     /// Gathers from a store that answers with `answer`, which is its opening time and its count of flushes.
-    async fn gather(stores: &mut Stores, mailbox: &Mailbox<CoreMessage>, answer: Option<(u64, u64)>) -> u64 {
+    async fn gather(
+        stores: &mut Stores,
+        core: &mut (Mailbox, Receiver<CoreMessage>),
+        answer: Option<(u64, u64)>,
+    ) -> u64 {
+        let (mailbox, messages) = core;
         let mailboxes = [mailbox.clone()];
         // The first poll posts the question. Dropping the future then is what a client that hangs up causes.
         stores.gather(&mailboxes, |_| false).now_or_never();
         if let Some((opened_ns, flushes)) = answer {
-            let CoreMessage::Measure { reply, .. } = mailbox.next().await else { panic!("expected a question") };
+            let Some(CoreMessage::Measure { reply, .. }) = messages.recv().await else { panic!("expected a question") };
             let totals = Totals { counters: [("flushes", flushes)].into(), ..Totals::default() };
             reply.send(Some(Box::new(StoreMetrics { opened_ns, totals, ..StoreMetrics::default() }))).unwrap();
             stores.gather(&mailboxes, |_| false).now_or_never();
@@ -154,17 +159,17 @@ mod tests {
 
     #[tokio::test]
     async fn late_or_reset_store_lowers_no_counter_and_gets_one_question() {
-        let (mut stores, mailbox) = (Stores::new(1), Mailbox::default());
+        let (mut stores, mut core) = (Stores::new(1), Mailbox::channel());
         assert_eq!(stores.states(), [StoreState::Recovering]);
-        assert_eq!(gather(&mut stores, &mailbox, Some((1, 5))).await, 5);
-        assert_eq!(gather(&mut stores, &mailbox, Some((1, 7))).await, 7);
+        assert_eq!(gather(&mut stores, &mut core, Some((1, 5))).await, 5);
+        assert_eq!(gather(&mut stores, &mut core, Some((1, 7))).await, 7);
 
         stores.stores[0].question.as_mut().unwrap().0 -= STALL_TIME;
-        stores.gather(std::slice::from_ref(&mailbox), |_| false).await;
-        assert_eq!(gather(&mut stores, &mailbox, None).await, 7);
-        assert_eq!((stores.states(), mailbox.queued()), (vec![StoreState::StalledCore], 1));
+        stores.gather(std::slice::from_ref(&core.0), |_| false).await;
+        assert_eq!(gather(&mut stores, &mut core, None).await, 7);
+        assert_eq!((stores.states(), core.0.queued()), (vec![StoreState::StalledCore], 1));
 
-        assert_eq!(gather(&mut stores, &mailbox, Some((2, 1))).await, 8);
+        assert_eq!(gather(&mut stores, &mut core, Some((2, 1))).await, 8);
         stores.stores[0].question = None;
         assert_eq!(stores.states(), [StoreState::Serving]);
         stores.stores[0].last.gauges.wal_wait_ns = STALL_TIME.as_nanos() as u64;

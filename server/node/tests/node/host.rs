@@ -40,7 +40,7 @@ fn small_and_large_frames_are_echoed() {
 struct TimerStore(Arc<Counters>);
 
 impl StoreFactory for TimerStore {
-    fn build<H: Host>(&self, host: H, store: u16) -> RunningStore {
+    fn build(&self, host: kvnode::host::NodeHost, store: u16) -> RunningStore {
         let counters = self.0.clone();
         with_file(host, store, async move |host, file, stopped| {
             for _ in 0..20 {
@@ -120,7 +120,7 @@ struct Sink(Arc<Counters>);
 const QUOTA_BYTES_MAX: u64 = 80 << 10;
 
 impl StoreFactory for Sink {
-    fn build<H: Host>(&self, host: H, store: u16) -> RunningStore {
+    fn build(&self, host: kvnode::host::NodeHost, store: u16) -> RunningStore {
         let counters = self.0.clone();
         with_file(host, store, async move |host, _, stopped| {
             let mut events = Vec::new();

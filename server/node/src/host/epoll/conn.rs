@@ -1,16 +1,15 @@
 //! A connection of the epoll host: its send queue, and the task that reads and writes its socket.
 
 use crate::host::core_thread::READ_QUOTA_BYTES;
-use crate::host::epoll::Inner;
+use crate::host::epoll::EpollHost;
 use crate::host::outbox::Outbox;
 use crate::host::{CLOSE_TIMEOUT, LINGER_TIMEOUT};
 use bytes::Bytes;
 use ringkv_net::tls::Session;
-use ringkv_shard::host::{ConnId, NetEvent, Transport};
+use ringkv_shard::host::{ConnId, NetEvent};
 use std::cell::{Cell, RefCell};
 use std::future::poll_fn;
 use std::io::IoSlice;
-use std::net::IpAddr;
 use std::pin::{Pin, pin};
 use std::rc::Rc;
 use std::task::{Poll, Waker, ready};
@@ -34,14 +33,10 @@ enum State {
 }
 
 /// A connection's state, shared by its task and the host.
-pub(super) struct Conn {
+pub(in crate::host) struct Conn {
     pub id: ConnId,
     /// Whether the client limits apply: true for inbound client and admin connections.
     pub is_client: bool,
-    /// The remote address of an inbound connection, for the log.
-    pub remote_ip: Cell<Option<IpAddr>>,
-    /// What TLS has proved about the remote side.
-    pub transport: Cell<Transport>,
     state: Cell<State>,
     out: RefCell<Outbox>,
     task: RefCell<Option<Waker>>,
@@ -52,8 +47,7 @@ pub(super) struct Conn {
 impl Conn {
     pub fn new(id: ConnId, is_client: bool) -> Conn {
         let (state, out, task) = (Cell::new(State::Open), RefCell::default(), RefCell::default());
-        let transport = Cell::new(Transport::Anonymous);
-        Conn { id, is_client, remote_ip: Cell::default(), transport, state, out, task, delivered: Cell::default() }
+        Conn { id, is_client, state, out, task, delivered: Cell::default() }
     }
 
     /// Queues `bytes` and returns the backlog in bytes. The connection's task sends them when the store yields.
@@ -111,7 +105,7 @@ impl Conn {
 }
 
 /// Reads and writes the socket until the connection ends, then notifies the store.
-pub(super) async fn run(host: Rc<Inner>, conn: Rc<Conn>, mut stream: TcpStream, tls: Option<Box<Session>>) {
+pub(super) async fn run(host: Rc<EpollHost>, conn: Rc<Conn>, mut stream: TcpStream, tls: Option<Box<Session>>) {
     conn.out.borrow_mut().set_tls(tls);
     crate::host::socket::set_options(&stream);
     let (mut reader, mut writer) = stream.split();
@@ -152,22 +146,22 @@ async fn write(conn: &Conn, writer: &mut WriteHalf<'_>) -> bool {
 }
 
 /// Delivers received bytes to the store, subject to backpressure. Returns on EOF or an error.
-async fn read(host: &Inner, conn: &Conn, reader: &mut ReadHalf<'_>) {
+async fn read(host: &EpollHost, conn: &Conn, reader: &mut ReadHalf<'_>) {
     let mut received = Bytes::new();
     loop {
         let Ok(bytes) = conn.out.borrow_mut().decrypt(received) else { return };
         if conn.state.get() == State::Open && !bytes.is_empty() {
             let (drain_count, delivered) = conn.delivered.get();
-            let before = if drain_count == host.drain_count.get() { delivered } else { 0 };
-            conn.delivered.set((host.drain_count.get(), before + bytes.len()));
-            host.push_event(NetEvent::Received { conn: conn.id, bytes });
+            let before = if drain_count == host.table.drain_count() { delivered } else { 0 };
+            conn.delivered.set((host.table.drain_count(), before + bytes.len()));
+            host.table.push_event(NetEvent::Received { conn: conn.id, bytes });
         }
         poll_fn(|cx| {
-            let store_lagging = host.received_bytes.get() >= host.limits.received_bytes_pause;
-            let backlogged = conn.is_client && conn.backlog_bytes() > host.limits.backlog_bytes_pause;
+            let store_lagging = host.table.event_bytes() >= host.table.limits.received_bytes_pause;
+            let backlogged = conn.is_client && conn.backlog_bytes() > host.table.limits.backlog_bytes_pause;
             // Without a quota, the store would take a full socket buffer and reply to all of it at once.
             let (drain_count, delivered) = conn.delivered.get();
-            let quota_used = conn.is_client && drain_count == host.drain_count.get() && delivered >= READ_QUOTA_BYTES;
+            let quota_used = conn.is_client && drain_count == host.table.drain_count() && delivered >= READ_QUOTA_BYTES;
             if store_lagging || backlogged || quota_used {
                 host.paused.borrow_mut().insert(conn.id, cx.waker().clone());
                 return Poll::Pending;

@@ -1,13 +1,12 @@
 //! Outbound connections and handshake rejection for the epoll host.
 
 use crate::host::LINGER_PERMITS;
-use crate::host::epoll::Inner;
+use crate::host::epoll::EpollHost;
 use crate::host::epoll::conn::{self, Conn};
 use crate::host::handover::rejection_bytes;
 use crate::host::listener::HELLO_TIMEOUT;
 use crate::host::socket::rejection;
 use ringkv_net::tls::Session;
-use ringkv_shard::host::NetEvent;
 use ringkv_wire::address::Address;
 use ringkv_wire::hello::{HandshakeStatus, Hello};
 use std::rc::Rc;
@@ -15,7 +14,7 @@ use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
 
 /// Waits for the dialer, then runs the connection. A failure emits only `Closed`.
-pub(super) async fn dial(host: Rc<Inner>, conn: Rc<Conn>, to: Address, hello: Hello) {
+pub(super) async fn dial(host: Rc<EpollHost>, conn: Rc<Conn>, to: Address, hello: Hello) {
     let opened = tokio::select! {
         biased;
         () = conn.cancelled() => None,
@@ -23,8 +22,7 @@ pub(super) async fn dial(host: Rc<Inner>, conn: Rc<Conn>, to: Address, hello: He
     };
     match opened.and_then(|(it, hello)| Some((TcpStream::from_std(it.socket).ok()?, it.tls, it.transport, hello))) {
         Some((stream, tls, transport, hello)) => {
-            conn.transport.set(transport);
-            host.push_event(NetEvent::Opened { conn: conn.id, hello, inbound: false });
+            host.table.on_dialed(conn.id, transport, hello);
             conn::run(host, conn, stream, tls).await;
         }
         None => host.on_conn_closed(&conn),

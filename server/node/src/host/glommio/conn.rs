@@ -5,21 +5,20 @@
 //! backlog and then lingers until the remote end closes.
 
 use crate::host::core_thread::READ_QUOTA_BYTES;
-use crate::host::glommio::Inner;
+use crate::host::glommio::GlommioHost;
 use crate::host::glommio::socket::{SharedFd, fd};
 use crate::host::outbox::Outbox;
 use crate::host::{CLOSE_TIMEOUT, LINGER_TIMEOUT};
 use bytes::Bytes;
 use io_uring::opcode;
 use ringkv_net::tls::Session;
-use ringkv_shard::host::{ConnId, NetEvent, Transport};
+use ringkv_shard::host::{ConnId, NetEvent};
 use ringkv_storage::disk::uring::driver::{Completion, OpId, OpOwner};
 use rustix::net::Shutdown;
 use std::cell::{Cell, OnceCell, RefCell, UnsafeCell};
 use std::collections::VecDeque;
 use std::future::poll_fn;
 use std::mem::MaybeUninit;
-use std::net::IpAddr;
 use std::rc::Rc;
 use std::task::{Poll, Waker};
 use std::time::Duration;
@@ -46,15 +45,11 @@ enum State {
 }
 
 /// A connection's state, shared by the host, its io_uring operations and the dial task.
-pub(super) struct Conn {
+pub(in crate::host) struct Conn {
     pub id: ConnId,
     /// Whether the client limits apply: true for inbound client and admin connections.
     pub is_client: bool,
-    /// The remote address of an inbound connection, for the log.
-    pub remote_ip: Cell<Option<IpAddr>>,
-    /// What TLS has proved about the remote side.
-    pub transport: Cell<Transport>,
-    host: Rc<Inner>,
+    host: Rc<GlommioHost>,
     socket: OnceCell<SharedFd>,
     state: Cell<State>,
     /// The multishot receive in flight, if any.
@@ -96,12 +91,10 @@ struct InFlightSend {
 }
 
 impl Conn {
-    pub fn new(id: ConnId, is_client: bool, host: Rc<Inner>) -> Conn {
+    pub fn new(id: ConnId, is_client: bool, host: Rc<GlommioHost>) -> Conn {
         Conn {
             id,
             is_client,
-            remote_ip: Cell::default(),
-            transport: Cell::new(Transport::Anonymous),
             host,
             socket: OnceCell::new(),
             state: Cell::new(State::Open),
@@ -275,9 +268,9 @@ impl Conn {
                 drop(inbox);
                 return self.kill();
             }
-            let (limit, all) = (self.host.limits.received_bytes_pause, self.host.received_bytes.get());
+            let (limit, all) = (self.host.table.limits.received_bytes_pause, self.host.received_bytes.get());
             // Bytes in the inboxes of other, backlogged connections must not pause a connection with an empty inbox.
-            let store_lagging = self.host.event_bytes.get() >= limit || (all >= limit && inbox.bytes > 0);
+            let store_lagging = self.host.table.event_bytes() >= limit || (all >= limit && inbox.bytes > 0);
             let pause = store_lagging || inbox.eof || inbox.bytes >= INBOX_BYTES_PAUSE || self.is_backlogged();
             if pause || inbox.bytes > 0 {
                 self.host.deferred.borrow_mut().insert(self.id, self.clone());
@@ -296,20 +289,20 @@ impl Conn {
 
     /// Returns whether this is a client that reads its replies too slowly to be allowed more requests.
     fn is_backlogged(&self) -> bool {
-        self.is_client && self.backlog_bytes() > self.host.limits.backlog_bytes_pause
+        self.is_client && self.backlog_bytes() > self.host.table.limits.backlog_bytes_pause
     }
 
     fn deliver(&self) {
         let mut inbox = self.inbox.borrow_mut();
-        if inbox.drain_count != self.host.drain_count.get() {
-            (inbox.drain_count, inbox.delivered_bytes) = (self.host.drain_count.get(), 0);
+        if inbox.drain_count != self.host.table.drain_count() {
+            (inbox.drain_count, inbox.delivered_bytes) = (self.host.table.drain_count(), 0);
         }
         let quota = if self.is_client { READ_QUOTA_BYTES } else { usize::MAX };
         while inbox.delivered_bytes < quota && !self.is_backlogged() {
             let Some(bytes) = inbox.queue.pop_front() else { return };
             inbox.bytes -= bytes.len();
             inbox.delivered_bytes += bytes.len();
-            self.host.push_event(NetEvent::Received { conn: self.id, bytes });
+            self.host.table.push_event(NetEvent::Received { conn: self.id, bytes });
         }
     }
 

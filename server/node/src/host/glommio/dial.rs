@@ -2,19 +2,18 @@
 
 use crate::host::glommio::conn::Conn;
 use crate::host::glommio::socket::{self, SharedFd};
-use crate::host::glommio::{Inner, with_timeout};
+use crate::host::glommio::{GlommioHost, with_timeout};
 use crate::host::handover::rejection_bytes;
 use crate::host::listener::HELLO_TIMEOUT;
 use crate::host::socket::rejection;
 use crate::host::{LINGER_PERMITS, LINGER_TIMEOUT};
 use ringkv_net::tls::Session;
-use ringkv_shard::host::NetEvent;
 use ringkv_wire::address::Address;
 use ringkv_wire::hello::{HandshakeStatus, Hello};
 use std::rc::Rc;
 
 /// Waits for the dialer, then starts the connection. A failure emits only `Closed`.
-pub(super) async fn dial(host: Rc<Inner>, conn: Rc<Conn>, to: Address, hello: Hello) {
+pub(super) async fn dial(host: Rc<GlommioHost>, conn: Rc<Conn>, to: Address, hello: Hello) {
     let opened = tokio::select! {
         biased;
         () = conn.cancelled() => None,
@@ -22,8 +21,7 @@ pub(super) async fn dial(host: Rc<Inner>, conn: Rc<Conn>, to: Address, hello: He
     };
     match opened.and_then(|(it, hello)| Some((socket::adopt(it.socket).ok()?, it.tls, it.transport, hello))) {
         Some((socket, tls, transport, hello)) => {
-            conn.transport.set(transport);
-            host.push_event(NetEvent::Opened { conn: conn.id, hello, inbound: false });
+            host.table.on_dialed(conn.id, transport, hello);
             conn.start(socket, tls);
         }
         None => conn.kill(),
@@ -32,7 +30,7 @@ pub(super) async fn dial(host: Rc<Inner>, conn: Rc<Conn>, to: Address, hello: He
 
 /// Replies to `hello` with the rejection `status`, on a best-effort basis, and closes the connection.
 pub(super) async fn reject(
-    host: Rc<Inner>,
+    host: Rc<GlommioHost>,
     socket: SharedFd,
     tls: Option<Box<Session>>,
     hello: Hello,

@@ -4,7 +4,7 @@
 //! and yields to the other tasks. An idle core first busy-polls for the configured spin time. If all stores are
 //! waiting, it then parks in `io_uring_enter`. Otherwise it sleeps in the executor, on io_uring's eventfd.
 
-use crate::host::glommio::Inner;
+use crate::host::glommio::GlommioHost;
 use crate::host::glommio::conn::Conn;
 use crate::host::glommio::eventfd::EventFdWaiter;
 use crate::host::glommio::remote_waker::RemoteWaker;
@@ -47,7 +47,7 @@ pub(super) struct Reactor {
     pub buffers: ProvidedBuffers,
     /// Delivers wake-ups from other threads.
     pub remote_waker: RemoteWaker,
-    stores: RefCell<Vec<Weak<Inner>>>,
+    stores: RefCell<Vec<Weak<GlommioHost>>>,
     /// Connections with bytes to send, in the order in which they first queued bytes.
     dirty: RefCell<Vec<Rc<Conn>>>,
     /// The driver task's waker while it is in `sleep`. `notified` tells it to wake up.
@@ -78,7 +78,7 @@ impl Reactor {
         }
     }
 
-    pub fn add_store(&self, store: &Rc<Inner>) {
+    pub fn add_store(&self, store: &Rc<GlommioHost>) {
         self.stores.borrow_mut().push(Rc::downgrade(store));
     }
 
@@ -115,7 +115,7 @@ impl Reactor {
     }
 
     /// Iterates over the stores that have not exited. Called several times per iteration, so it does not allocate.
-    fn live_stores(&self) -> impl Iterator<Item = Rc<Inner>> {
+    fn live_stores(&self) -> impl Iterator<Item = Rc<GlommioHost>> {
         let count = self.stores.borrow().len();
         (0..count).filter_map(|at| self.stores.borrow()[at].upgrade()).filter(|store| !store.closed.get())
     }
@@ -127,13 +127,13 @@ impl Reactor {
     /// Returns how long the core may park, or `None` if sends are queued or a store is due or not in `wait`.
     fn park_timeout(&self, now_ns: u64) -> Option<Duration> {
         let free = !self.stopped.get() && self.dirty.borrow().is_empty();
-        let waiting = free && self.live_stores().all(|store| store.is_waiting());
+        let waiting = free && self.live_stores().all(|store| store.table.has_waiter());
         let left = Duration::from_nanos(self.next_deadline_ns().saturating_sub(now_ns));
         waiting.then_some(left.min(PARK_MAX)).filter(|left| !left.is_zero())
     }
 
     fn next_deadline_ns(&self) -> u64 {
-        self.live_stores().map(|store| store.wait_deadline_ns()).min().unwrap_or(u64::MAX)
+        self.live_stores().map(|store| store.deadline_ns.get()).min().unwrap_or(u64::MAX)
     }
 
     /// Sleeps in the executor until io_uring has completions, a task has new work, or a store's deadline passes.

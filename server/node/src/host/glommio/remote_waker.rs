@@ -62,7 +62,6 @@ impl RemoteWaker {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::host::mailbox::Mailbox;
     use ringkv_storage::disk::fault::testing::skipped;
     use ringkv_storage::disk::uring::driver::UringOptions;
     use std::time::{Duration, Instant};
@@ -73,12 +72,12 @@ mod tests {
             Ok(uring) => uring,
             Err(error) => return skipped("the remote waker", error),
         };
-        let (remote_waker, mailbox) = (RemoteWaker::new().expect("cannot create a socket pair"), Mailbox::default());
-        let sender = mailbox.clone();
-        let other = std::thread::spawn(move || (0..1000).for_each(|n| sender.post(n)));
+        let remote_waker = RemoteWaker::new().expect("cannot create a socket pair");
+        let (sender, mut receiver) = tokio::sync::mpsc::channel(1000);
+        let other = std::thread::spawn(move || (0..1000).for_each(|n| sender.try_send(n).unwrap()));
         let start = Instant::now();
         for n in 0..1000 {
-            let mut next = pin!(remote_waker.run(&uring, mailbox.next()));
+            let mut next = pin!(remote_waker.run(&uring, receiver.recv()));
             let received = loop {
                 if let Poll::Ready(received) = next.as_mut().poll(&mut Context::from_waker(Waker::noop())) {
                     break received;
@@ -86,7 +85,7 @@ mod tests {
                 uring.poll().expect("cannot poll io_uring");
                 assert!(start.elapsed() < Duration::from_secs(30), "no wake-up for message {n}");
             };
-            assert_eq!(received, n);
+            assert_eq!(received, Some(n));
         }
         other.join().expect("the sender thread panicked");
     }

@@ -1,10 +1,9 @@
 //! Harness for the host tests: an echo store and a blocking client.
 
 use bytes::Bytes;
-use kvnode::host::core_thread::{ConnLimits, CoreConfig, CoreMessage, RunningStore, StoreExit, StoreFactory};
+use kvnode::host::core_thread::{ConnLimits, CoreConfig, CoreMessage, Mailbox, RunningStore, StoreExit, StoreFactory};
 use kvnode::host::dial::CoreDialer;
 use kvnode::host::listener::{HELLO_TIMEOUT, accept_loop};
-use kvnode::host::mailbox::Mailbox;
 use kvnode::host::{self, HostKind};
 use ringkv_net::Dialer;
 use ringkv_shard::host::{ConnId, Host, NetEvent};
@@ -51,7 +50,7 @@ pub struct Counters {
 pub struct Echo(pub Arc<Counters>);
 
 impl StoreFactory for Echo {
-    fn build<H: Host>(&self, host: H, store: u16) -> RunningStore {
+    fn build(&self, host: kvnode::host::NodeHost, store: u16) -> RunningStore {
         let stopped = Rc::new(Cell::new(false));
         let (counters, stop) = (self.0.clone(), stopped.clone());
         let waker = host.clone();
@@ -135,7 +134,7 @@ fn send_reply<H: Host>(host: &H, conn: ConnId, message: Message) {
 pub struct TestCore {
     pub counters: Arc<Counters>,
     pub addresses: Vec<SocketAddr>,
-    pub mailbox: Mailbox<CoreMessage>,
+    pub mailbox: Mailbox,
     thread: Option<JoinHandle<()>>,
     _stop_listeners: tokio::sync::oneshot::Sender<()>,
     _dir: tempfile::TempDir,
@@ -165,7 +164,7 @@ impl TestCore {
             addresses.push(listener.local_addr().unwrap());
             listeners.push((store, listener));
         }
-        let mailbox = Mailbox::default();
+        let (mailbox, messages) = Mailbox::channel();
         let (dialer, stop_listeners) = start_listeners(listeners, limits, mailbox.clone());
         let core = CoreConfig {
             number: 0,
@@ -175,6 +174,7 @@ impl TestCore {
             stores: (0..stores).collect(),
             dialer,
             mailbox: mailbox.clone(),
+            messages,
             limits,
             memlock_bytes: 1 << 20,
         };
@@ -200,7 +200,7 @@ impl TestCore {
 fn start_listeners(
     listeners: Vec<(u16, TcpListener)>,
     limits: ConnLimits,
-    mailbox: Mailbox<CoreMessage>,
+    mailbox: Mailbox,
 ) -> (CoreDialer, tokio::sync::oneshot::Sender<()>) {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     let dialer = CoreDialer::new(Dialer::new(HELLO_TIMEOUT), runtime.handle().clone(), mailbox.clone());

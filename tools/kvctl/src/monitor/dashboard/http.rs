@@ -10,17 +10,15 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use http_body_util::{BodyExt, Full, LengthLimitError, Limited};
-use hyper::body::{Body, Incoming};
+use http_body_util::{BodyExt, LengthLimitError, Limited};
+use hyper::body::Body;
 use hyper::header::{self, HeaderValue};
-use hyper::server::conn::http1;
-use hyper::service::service_fn;
-use hyper::{Method, Request, StatusCode};
-use hyper_util::rt::{TokioIo, TokioTimer};
+use hyper::{Method, StatusCode};
+use ringkv_process::http::{self, Limits, Request, Response};
 use serde::Serialize;
 use serde_json::{Value, json};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::{Notify, Semaphore};
+use tokio::sync::Semaphore;
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{sleep, timeout};
 
@@ -29,20 +27,23 @@ use super::{Snapshot, assets};
 
 /// The most open connections. A further one closes the oldest, so that stalled clients cannot keep a browser out.
 const CONNECTIONS_MAX: usize = 256;
-/// The limit of a request's line and headers. A browser sends the cookies of every other server on `localhost`.
-const HEAD_BYTES_MAX: usize = 64 << 10;
+const LIMITS: Limits = Limits {
+    // A browser sends the cookies of every other server on `localhost`.
+    head_bytes_max: 64 << 10,
+    head_timeout: READ_TIMEOUT,
+    response_timeout: Duration::from_secs(120),
+    keep_alive: true,
+};
 const BODY_BYTES_MAX: usize = 256 << 10;
 /// The time limit for a request's headers, including the idle time before them, and again for its body.
 const READ_TIMEOUT: Duration = Duration::from_secs(10);
-/// The time limit from one request to the next. It ends a connection whose client does not read the response.
-const RESPONSE_TIMEOUT: Duration = Duration::from_secs(120);
 /// The most calls of [`Controls::post`] that run at a time.
 const POSTS_MAX: usize = 16;
 /// The pause after a failed accept, for example for lack of file descriptors.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
 /// The headers of every response. The page runs only its own scripts, and no other site may embed it.
-const HEADERS: [(&str, &str); 5] = [
+const HEADERS: [(&str, &str); 4] = [
     (
         "content-security-policy",
         "default-src 'self'; img-src 'self' data:; base-uri 'none'; form-action 'none'; frame-ancestors 'none'",
@@ -50,10 +51,7 @@ const HEADERS: [(&str, &str); 5] = [
     ("cross-origin-resource-policy", "same-origin"),
     ("x-content-type-options", "nosniff"),
     ("referrer-policy", "same-origin"),
-    ("cache-control", "no-store"),
 ];
-
-type Response = hyper::Response<Full<Bytes>>;
 
 /// The demo's side of the page.
 pub trait Controls: Send + Sync + 'static {
@@ -129,26 +127,16 @@ pub async fn serve(listener: TcpListener, shared: Arc<Shared>, controls: Option<
 }
 
 impl Server {
-    async fn serve_connection(self: Arc<Self>, socket: TcpStream) {
+    async fn serve_connection(self: Arc<Self>, mut socket: TcpStream) {
         let _best_effort = socket.set_nodelay(true);
-        let requested = Notify::new();
-        let service = service_fn(|request| async {
-            requested.notify_one();
-            Ok::<_, Infallible>(self.route(request).await.unwrap_or_else(|refusal| self.refuse(refusal)))
-        });
-        let mut builder = http1::Builder::new();
-        builder
-            .timer(TokioTimer::new())
-            .header_read_timeout(READ_TIMEOUT)
-            .max_buf_size(HEAD_BYTES_MAX)
-            .half_close(true);
-        tokio::select! {
-            _closed_or_malformed = builder.serve_connection(TokioIo::new(socket), service) => {}
-            () = async { while timeout(RESPONSE_TIMEOUT, requested.notified()).await.is_ok() {} } => {}
-        }
+        http::serve(&mut socket, LIMITS, &|request| {
+            let server = self.clone();
+            Box::pin(async move { server.route(request).await.unwrap_or_else(|refusal| server.refuse(refusal)) })
+        })
+        .await;
     }
 
-    async fn route(&self, request: Request<Incoming>) -> Result<Response, Refusal> {
+    async fn route(&self, request: Request) -> Result<Response, Refusal> {
         if self.is_loopback {
             guard::check_host(request.headers())?;
         }
@@ -183,12 +171,7 @@ impl Server {
         json_response(StatusCode::OK, &State { snapshot: &snapshot, demo })
     }
 
-    async fn post(
-        &self,
-        controls: &Arc<dyn Controls>,
-        route: Route,
-        request: Request<Incoming>,
-    ) -> Result<Response, Refusal> {
+    async fn post(&self, controls: &Arc<dyn Controls>, route: Route, request: Request) -> Result<Response, Refusal> {
         guard::check_post(request.headers(), controls.token())?;
         let body = read_body(request.into_body()).await?;
         let busy = |_| Refusal::new(StatusCode::TOO_MANY_REQUESTS, "too many requests are running; try again");
@@ -233,9 +216,8 @@ fn json_response(status: StatusCode, body: &impl Serialize) -> Response {
 }
 
 fn response(status: StatusCode, content_type: &'static str, body: Bytes) -> Response {
-    let mut response = Response::new(Full::new(body));
-    *response.status_mut() = status;
-    for (name, value) in HEADERS.into_iter().chain([("content-type", content_type)]) {
+    let mut response = http::response(status, content_type, body);
+    for (name, value) in HEADERS {
         response.headers_mut().insert(name, HeaderValue::from_static(value));
     }
     response

@@ -1,0 +1,172 @@
+//! The connection table of one store, with its limits and the events that wait for the store.
+
+use crate::host::core_thread::ConnLimits;
+use ringkv_shard::host::{ConnId, NetEvent, Transport};
+use ringkv_wire::hello::{Hello, Role};
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::os::fd::AsFd;
+use std::rc::Rc;
+use std::task::Waker;
+
+/// The state of a host that does not depend on its backend. `C` is the backend's connection.
+pub(super) struct ConnTable<C> {
+    pub limits: ConnLimits,
+    conns: RefCell<BTreeMap<ConnId, Entry<C>>>,
+    clients: Cell<usize>,
+    next_id: Cell<u64>,
+    events: RefCell<Vec<NetEvent>>,
+    event_bytes: Cell<usize>,
+    drain_count: Cell<u64>,
+    woken: Cell<bool>,
+    /// The store's waker while it is blocked in `wait`.
+    waiter: RefCell<Option<Waker>>,
+}
+
+struct Entry<C> {
+    conn: Rc<C>,
+    /// Whether the client limits apply: true for inbound client and admin connections.
+    is_client: bool,
+    /// The remote address of an inbound connection, for the log.
+    remote_ip: Option<IpAddr>,
+    /// What TLS has proved about the remote side.
+    transport: Transport,
+}
+
+impl<C> ConnTable<C> {
+    pub fn new(limits: ConnLimits) -> ConnTable<C> {
+        ConnTable {
+            limits,
+            conns: RefCell::default(),
+            clients: Cell::new(0),
+            next_id: Cell::new(1),
+            events: RefCell::default(),
+            event_bytes: Cell::new(0),
+            drain_count: Cell::new(0),
+            woken: Cell::new(false),
+            waiter: RefCell::default(),
+        }
+    }
+
+    /// Adds an inbound connection and emits `Opened`. Returns `None` if a limit is reached.
+    ///
+    /// `new_conn` gets the ID, and whether the client limits apply.
+    pub fn admit(
+        &self,
+        socket: &impl AsFd,
+        transport: Transport,
+        hello: Hello,
+        new_conn: impl FnOnce(ConnId, bool) -> C,
+    ) -> Option<Rc<C>> {
+        if !self.limits.admits(hello.role, self.clients.get(), self.conns.borrow().len()) {
+            super::socket::log_connection_limit(socket);
+            return None;
+        }
+        let (id, is_client) = (self.new_id(), hello.role != Role::Store);
+        let conn = Rc::new(new_conn(id, is_client));
+        let remote_ip = super::socket::remote_ip(socket);
+        self.clients.set(self.clients.get() + usize::from(is_client));
+        self.conns.borrow_mut().insert(id, Entry { conn: conn.clone(), is_client, remote_ip, transport });
+        self.push_event(NetEvent::Opened { conn: id, hello, inbound: true });
+        Some(conn)
+    }
+
+    /// Adds an outbound connection. The caller reports the dial's outcome with `on_dialed` or `remove`.
+    pub fn add_outbound(&self, new_conn: impl FnOnce(ConnId) -> C) -> Rc<C> {
+        let id = self.new_id();
+        let conn = Rc::new(new_conn(id));
+        let entry = Entry { conn: conn.clone(), is_client: false, remote_ip: None, transport: Transport::Anonymous };
+        self.conns.borrow_mut().insert(id, entry);
+        conn
+    }
+
+    /// Emits `Opened` for an outbound connection whose remote side has replied with `hello`.
+    pub fn on_dialed(&self, id: ConnId, transport: Transport, hello: Hello) {
+        self.conns.borrow_mut().entry(id).and_modify(|entry| entry.transport = transport);
+        self.push_event(NetEvent::Opened { conn: id, hello, inbound: false });
+    }
+
+    /// Removes a connection and emits its final event, `Closed`. Repeated calls do nothing.
+    pub fn remove(&self, id: ConnId) {
+        let Some(entry) = self.conns.borrow_mut().remove(&id) else { return };
+        self.clients.set(self.clients.get() - usize::from(entry.is_client));
+        self.push_event(NetEvent::Closed { conn: id });
+    }
+
+    fn new_id(&self) -> ConnId {
+        ConnId(self.next_id.replace(self.next_id.get() + 1))
+    }
+
+    pub fn get(&self, id: ConnId) -> Option<Rc<C>> {
+        self.conns.borrow().get(&id).map(|entry| entry.conn.clone())
+    }
+
+    /// Returns a copy of the list of connections, so that the caller may close them.
+    pub fn all(&self) -> Vec<Rc<C>> {
+        self.conns.borrow().values().map(|entry| entry.conn.clone()).collect()
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.conns.borrow().is_empty()
+    }
+
+    pub fn remote_ip(&self, id: ConnId) -> Option<IpAddr> {
+        self.conns.borrow().get(&id)?.remote_ip
+    }
+
+    pub fn transport(&self, id: ConnId) -> Transport {
+        self.conns.borrow().get(&id).map_or(Transport::Anonymous, |entry| entry.transport)
+    }
+
+    pub fn push_event(&self, event: NetEvent) {
+        if let NetEvent::Received { bytes, .. } = &event {
+            self.event_bytes.set(self.event_bytes.get() + bytes.len());
+        }
+        self.events.borrow_mut().push(event);
+        self.wake_waiter();
+    }
+
+    pub fn take_events(&self, out: &mut Vec<NetEvent>) {
+        out.append(&mut self.events.borrow_mut());
+        self.event_bytes.set(0);
+        self.drain_count.set(self.drain_count.get() + 1);
+    }
+
+    /// Returns the payload bytes of the `Received` events that the store has not taken.
+    pub fn event_bytes(&self) -> usize {
+        self.event_bytes.get()
+    }
+
+    /// Returns the number of `take_events` calls so far. Connections use it to reset their read quota.
+    pub fn drain_count(&self) -> u64 {
+        self.drain_count.get()
+    }
+
+    /// Makes the store's current or next `wait` return.
+    pub fn wake(&self) {
+        self.woken.set(true);
+        self.wake_waiter();
+    }
+
+    /// Returns whether the store has events or was woken, and clears the wake-up flag.
+    pub fn take_ready(&self) -> bool {
+        self.woken.replace(false) || !self.events.borrow().is_empty()
+    }
+
+    pub fn set_waiter(&self, waker: &Waker) {
+        self.waiter.replace(Some(waker.clone()));
+    }
+
+    /// Returns whether the store is blocked in `wait` and has not been woken.
+    pub fn has_waiter(&self) -> bool {
+        self.waiter.borrow().is_some()
+    }
+
+    /// Makes a store that is blocked in `wait` check its events and its deadline again.
+    pub fn wake_waiter(&self) {
+        if let Some(waiter) = self.waiter.take() {
+            waiter.wake();
+        }
+    }
+}
