@@ -20,7 +20,7 @@ use crate::config::Config;
 use crate::data_dir::{DataDir, Membership};
 use crate::error::NodeError;
 use crate::host::HostKind;
-use crate::host::core_thread::{ConnLimits, CoreConfig, CoreMessage, Mailbox, StoreExit};
+use crate::host::core_thread::{ConnLimits, CoreConfig, Mailbox, StoreExit};
 use crate::host::dial::CoreDialer;
 use crate::memory::{Budget, NodeMemory};
 use crate::monitor::Monitor;

@@ -17,7 +17,7 @@ mod stores;
 use crate::cluster::SharedMap;
 use crate::data_dir::DataDir;
 use crate::gossip::{GossipHandle, View};
-use crate::host::core_thread::{CoreMessage, Mailbox};
+use crate::host::core_thread::Mailbox;
 use crate::memory::NodeMemory;
 use crate::tls::{self, Tls};
 use bytes::Bytes;

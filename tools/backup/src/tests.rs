@@ -228,20 +228,6 @@ async fn prune_keeps_young_backups_and_foreign_files_and_stops_at_a_damaged_mani
     assert_eq!(store.names().iter().filter(|name| name.ends_with("cat") || name.ends_with("notes")).count(), 2);
 }
 
-#[tokio::test]
-async fn backup_from_a_clock_that_was_ahead_is_not_taken_for_the_newest() {
-    const FAR_AHEAD: u64 = 1_000_000_000;
-    let (repository, data) = (Store::default().repository(), Data::with_keys(1));
-    let select = async |id| super::select(&repository, id).await.map(|(id, _)| id);
-    back_up(&repository, &data, FAR_AHEAD, true).await.unwrap();
-    assert_eq!(select(None).await.unwrap(), id(FAR_AHEAD));
-    back_up(&repository, &data, 0, true).await.unwrap();
-    assert!(select(None).await.unwrap_err().to_string().contains("--backup"));
-    assert_eq!(select(Some(id(0))).await.unwrap(), id(0));
-    let refusal = super::plan_prune(&repository, Retention { newest: 1, within_ms: 0 }).await.err().unwrap();
-    assert!(refusal.to_string().contains("dated in the future"), "{refusal}");
-}
-
 #[test]
 fn ids_round_trip() {
     assert_eq!(id(61).to_string(), "20260101T000101.000Z-abcd003d");

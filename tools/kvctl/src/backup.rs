@@ -302,3 +302,24 @@ async fn connect(args: &ClusterArgs, keyspace: &str) -> anyhow::Result<Client> {
 fn now_ms() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |time| time.as_millis() as u64)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn backup_from_a_clock_that_was_ahead_is_not_taken_for_the_newest() {
+        let dir = tempfile::tempdir().unwrap();
+        let repository = location::open(dir.path().to_str().unwrap(), false).unwrap();
+        let [past, future] = [0, 2 * now_ms()].map(|started_ms| BackupId { started_ms, random: 0 });
+        let manifest = r#"{"format":1,"cluster":"","default_replicas":1,"written_bytes":0,"keyspaces":[]}"#;
+        let select = async |id| select(&repository, id).await.map(|(id, _)| id);
+        repository.put(&future.manifest_file(), manifest.into()).await.unwrap();
+        assert_eq!(select(None).await.unwrap(), future);
+        repository.put(&past.manifest_file(), manifest.into()).await.unwrap();
+        assert!(select(None).await.unwrap_err().to_string().contains("--backup"));
+        assert_eq!(select(Some(past)).await.unwrap(), past);
+        let refusal = plan_prune(&repository, Retention { newest: 1, within_ms: 0 }).await.err().unwrap();
+        assert!(refusal.to_string().contains("dated in the future"), "{refusal}");
+    }
+}

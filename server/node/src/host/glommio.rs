@@ -51,6 +51,8 @@ const EXECUTOR_URINGS: usize = 3;
 /// Bounds on the executor's I/O memory. It needs little, because data goes through the raw io_uring instance.
 const EXECUTOR_BYTES_MIN: usize = 64 << 10;
 const EXECUTOR_BYTES_MAX: usize = 1 << 20;
+/// glommio boxes a future of 2 KiB, and the wrapper that tracks a task has twice the task's size.
+const LARGE_TASK_BYTES: usize = 1 << 10;
 /// Maximum delay of the executor's timers and its cross-thread wake-ups while the core is busy.
 const PREEMPT_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -225,7 +227,16 @@ impl GlommioHost {
         due
     }
 
-    pub fn spawn(&self, task: impl Future<Output = ()> + 'static) {
+    pub fn spawn<F: Future<Output = ()> + 'static>(&self, task: F) {
+        // The executor would box a large task anyway. As trait objects, all such tasks share one copy of its code.
+        if const { size_of::<F>() >= LARGE_TASK_BYTES } {
+            self.spawn_tracked(futures_util::FutureExt::boxed_local(task));
+        } else {
+            self.spawn_tracked(task);
+        }
+    }
+
+    fn spawn_tracked(&self, task: impl Future<Output = ()> + 'static) {
         let reactor = self.reactor.clone();
         // Record every poll, so that the reactor does not park while the task may have more work.
         let tracked = async move {

@@ -169,7 +169,7 @@ fn bad_settings_and_used_ports_are_rejected() {
     assert!(log.contains("--insecure"), "{log}");
     let (code, log) = Node::spawn(&env, &["--member", "1@db1:7000"]).wait();
     assert_eq!(code, 2, "{log}");
-    assert!(log.contains("start every node with --seeds"), "{log}");
+    assert!(log.contains("unexpected argument '--member'"), "{log}");
     let (code, log) = Node::spawn(&env, &["--stores", "0"]).wait();
     assert_eq!((code, env.data_dir().exists()), (2, false), "invalid settings must not create the directory: {log}");
     let taken = std::net::TcpListener::bind(env.address()).unwrap();

@@ -9,7 +9,7 @@ use crate::{Finding, Tree};
 /// The arguments with which the README's build selects its packages and features.
 const README_BUILD: &str = "-p kvnode -p kvctl --no-default-features";
 /// The limit for that build, including the workspace's own crates.
-const CRATES_MAX: usize = 273;
+const CRATES_MAX: usize = 235;
 
 pub fn check(tree: &Tree) -> Vec<Finding> {
     tree.root().and_then(|root| check_build(root, README_BUILD, CRATES_MAX)).into_iter().collect()

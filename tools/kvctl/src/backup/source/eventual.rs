@@ -9,7 +9,6 @@ use futures_util::future::join_all;
 use ringkv::{ClusterMap, NodeId, ReplicaRole, Resolve, Status, StoreId};
 use ringkv_admin::Admin;
 use ringkv_backup::manifest::Gap;
-use ringkv_backup::record::unpack;
 use ringkv_backup::record::{Record, pack};
 use ringkv_net::admin::StatusConnection;
 use ringkv_wire::eventual::object::{Item, Object, ObjectKey};
@@ -218,6 +217,7 @@ fn merge(pages: &[ObjectPage], end: Option<&Bytes>) -> Vec<Record> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use ringkv_backup::record::unpack;
     use ringkv_wire::eventual::clock::{Actor, Dot};
     use ringkv_wire::ids::ReplicaId;
 

@@ -69,7 +69,8 @@ async fn only_a_post_that_passes_every_check_reaches_the_controls() {
         assert!(response.starts_with(&format!("HTTP/1.1 {status}")), "{from} -> {to}: {response}");
         assert!(response.contains(r#"{"error":"#) && !response.contains("access-control"), "{response}");
     }
-    send(address, &POST.replace("Origin:", &format!("Cookie: {}\r\nOrigin:", "a".repeat(4 * HEAD_BYTES_MAX)))).await;
+    send(address, &POST.replace("Origin:", &format!("Cookie: {}\r\nOrigin:", "a".repeat(4 * LIMITS.head_bytes_max))))
+        .await;
     assert_eq!(counter.0.load(Ordering::Relaxed), 0);
     assert!(send(address, POST).await.ends_with(r#""Action of 2 bytes""#));
 }
