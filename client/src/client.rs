@@ -369,7 +369,7 @@ impl Client {
         self.store_status(StoreId { node, store: 0 }).await
     }
 
-    /// Fetches the status report of `store`, as JSON text.
+    /// Fetches the status report of `store`, as JSON text. The crate `ringkv-admin` returns it with types.
     ///
     /// # Errors
     /// - [`Error::Rejected`] if the store is not in the cluster map or rejects the request.

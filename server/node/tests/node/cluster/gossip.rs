@@ -5,7 +5,8 @@ use super::raw::RawClient;
 use ringkv_testbed::eventually;
 use ringkv_wire::gossip::{self, Datagram, Details, Record};
 use ringkv_wire::ids::{ClusterId, NodeId};
-use serde_json::{Value, json};
+use ringkv_wire::store_status::GossipState::{self, Alive, Down};
+use ringkv_wire::store_status::GossipView;
 use std::net::UdpSocket;
 
 fn spec(nodes: u32) -> ClusterSpec {
@@ -13,21 +14,18 @@ fn spec(nodes: u32) -> ClusterSpec {
 }
 
 /// Polls the view of `node` until `done` accepts it, and returns it.
-fn wait_for(cluster: &Cluster, node: u32, done: impl Fn(&Value) -> bool) -> Value {
+fn wait_for(cluster: &Cluster, node: u32, done: impl Fn(&GossipView) -> bool) -> GossipView {
     eventually(|| {
-        let view = cluster.status(node).map(|mut status| status["gossip"].take()).unwrap_or_default();
-        if done(&view) { Ok(view) } else { Err(format!("node {node} has the view {view}")) }
+        let view = cluster.status(node).and_then(|status| status.gossip).unwrap_or_default();
+        if done(&view) { Ok(view) } else { Err(format!("node {node} has the view {view:?}")) }
     })
 }
 
 /// Waits until each of `observers` sees the members with these states and boot counts.
-fn wait_for_states(cluster: &Cluster, observers: &[u32], expected: &[(&str, u32)]) {
+fn wait_for_states(cluster: &Cluster, observers: &[u32], expected: &[(GossipState, u32)]) {
     for &observer in observers {
         wait_for(cluster, observer, |view| {
-            let matches = |(at, &(state, boot)): (usize, &(&str, u32))| {
-                view["nodes"][at]["state"] == state && view["nodes"][at]["boot"] == boot
-            };
-            expected.iter().enumerate().all(matches)
+            Vec::from_iter(view.nodes.iter().map(|seen| (seen.state, seen.boot))) == expected
         });
     }
 }
@@ -55,11 +53,11 @@ fn assert_serves(cluster: &Cluster) {
 #[test]
 fn killed_node_is_down_and_returns_with_a_higher_boot_count() {
     let mut cluster = Cluster::start(spec(3));
-    wait_for_states(&cluster, &[1, 2, 3], &[("alive", 1); 3]);
+    wait_for_states(&cluster, &[1, 2, 3], &[(Alive, 1); 3]);
     cluster.kill(3);
-    wait_for_states(&cluster, &[1, 2], &[("alive", 1), ("alive", 1), ("down", 1)]);
+    wait_for_states(&cluster, &[1, 2], &[(Alive, 1), (Alive, 1), (Down, 1)]);
     cluster.boot(3);
-    wait_for_states(&cluster, &[1, 2, 3], &[("alive", 1), ("alive", 1), ("alive", 2)]);
+    wait_for_states(&cluster, &[1, 2, 3], &[(Alive, 1), (Alive, 1), (Alive, 2)]);
     cluster.wait_for_log(1, &format!("node 3 at {} is down", cluster.address(3)));
 }
 
@@ -70,7 +68,7 @@ fn members_with_names_find_each_other() {
     cluster.seeds = vec![names[0].clone()];
     (1..).zip(&names).for_each(|(node, name)| cluster.boot_with(node, &["--advertise", name]));
     cluster.init();
-    wait_for_states(&cluster, &[1, 2], &[("alive", 1); 2]);
+    wait_for_states(&cluster, &[1, 2], &[(Alive, 1); 2]);
 }
 
 #[test]
@@ -80,11 +78,11 @@ fn bad_datagrams_are_counted_and_change_nothing() {
     (1..=2).for_each(|node| cluster.kill(node));
     let _port_of_node_2 = UdpSocket::bind(cluster.address(2)).unwrap();
     cluster.boot(1);
-    wait_for(&cluster, 1, |view| view["nodes"][0]["boot"] == 2);
+    wait_for(&cluster, 1, |view| view.nodes.first().is_some_and(|seen| seen.boot == 2));
     send_to_node_1(&cluster, &heartbeat(&cluster, 5).encode());
-    wait_for(&cluster, 1, |view| view["nodes"][1]["boot"] == 5);
+    wait_for(&cluster, 1, |view| view.nodes.get(1).is_some_and(|seen| seen.boot == 5));
     // Without further heartbeats, node 2 goes down. A replay must not revive it.
-    wait_for_states(&cluster, &[1], &[("alive", 2), ("down", 5)]);
+    wait_for_states(&cluster, &[1], &[(Alive, 2), (Down, 5)]);
 
     // This datagram would raise the boot count if it were accepted.
     let newer = heartbeat(&cluster, 9).encode();
@@ -99,11 +97,11 @@ fn bad_datagrams_are_counted_and_change_nothing() {
         ("dropped_wrong_cluster", Datagram { cluster: ClusterId([1; 16]), ..heartbeat(&cluster, 9) }.encode()),
     ];
     bad.iter().for_each(|(_, bytes)| send_to_node_1(&cluster, bytes));
-    let view = wait_for(&cluster, 1, |view| bad.iter().all(|(counter, _)| view["counters"][counter] != 0));
+    let view = wait_for(&cluster, 1, |view| bad.iter().all(|(counter, _)| view.counters.get(*counter) > Some(&0)));
     for (counter, _) in &bad {
-        assert_eq!(view["counters"][counter], 1, "{counter}");
+        assert_eq!(view.counters[*counter], 1, "{counter}");
     }
-    assert_eq!((&view["nodes"][1]["state"], &view["nodes"][1]["boot"]), (&json!("down"), &json!(5)));
+    assert_eq!((view.nodes[1].state, view.nodes[1].boot), (Down, 5));
 }
 
 #[test]
@@ -112,18 +110,18 @@ fn taken_udp_port_delays_only_gossip() {
     let taken = UdpSocket::bind(cluster.address(1)).unwrap();
     (1..=2).for_each(|node| cluster.boot(node));
     cluster.init();
-    wait_for(&cluster, 1, |view| view["stopped"].as_str().is_some_and(|reason| reason.contains("cannot bind UDP")));
-    wait_for_states(&cluster, &[2], &[("down", 0), ("alive", 1)]);
+    wait_for(&cluster, 1, |view| view.stopped.as_ref().is_some_and(|reason| reason.contains("cannot bind UDP")));
+    wait_for_states(&cluster, &[2], &[(Down, 0), (Alive, 1)]);
     // Every write needs both nodes.
     assert_serves(&cluster);
     drop(taken);
-    wait_for_states(&cluster, &[1, 2], &[("alive", 1); 2]);
+    wait_for_states(&cluster, &[1, 2], &[(Alive, 1); 2]);
 }
 
 #[test]
 fn node_exits_on_evidence_of_a_clone() {
     let mut cluster = Cluster::start(spec(2));
-    wait_for_states(&cluster, &[1], &[("alive", 1); 2]);
+    wait_for_states(&cluster, &[1], &[(Alive, 1); 2]);
     send_to_node_1(&cluster, &Datagram { sender: record(&cluster, 1, 77), ..heartbeat(&cluster, 1) }.encode());
     assert_eq!(cluster.wait_for_exit(1), Some(3));
     assert!(cluster.log(1).contains("with the boot count 77, so this data directory"));
@@ -138,13 +136,13 @@ fn store_that_cannot_open_is_announced() {
     std::fs::remove_dir_all(&wal).unwrap();
     std::fs::write(&wal, "not a directory").unwrap();
     cluster.boot(2);
-    wait_for(&cluster, 1, |view| view["nodes"][1]["failed_stores"] == json!([1]));
+    wait_for(&cluster, 1, |view| view.nodes.get(1).is_some_and(|seen| seen.failed_stores == [1]));
 }
 
 #[test]
 fn members_follow_the_map_from_a_single_node_on() {
     let mut cluster = Cluster::start(spec(1));
-    wait_for_states(&cluster, &[1], &[("alive", 1)]);
+    wait_for_states(&cluster, &[1], &[(Alive, 1)]);
     cluster.boot(2);
-    wait_for_states(&cluster, &[1, 2], &[("alive", 1); 2]);
+    wait_for_states(&cluster, &[1, 2], &[(Alive, 1); 2]);
 }

@@ -1,6 +1,6 @@
 //! Tests on real processes of key and value size limits, invalid frames, and SSTable corruption.
 
-use super::memory::{incompressible, status_number};
+use super::memory::{incompressible, status};
 use super::nodes::{Cluster, ClusterSpec};
 use super::raw::{RawClient, decode_read};
 use ringkv_testbed::eventually;
@@ -145,7 +145,7 @@ fn corrupt_table_returns_errors_never_wrong_data() {
         assert!(results.iter().all(Result::is_ok), "{results:?}");
     }
     // The first flush covers the first batch.
-    eventually(|| if status_number(&cluster, 1, "/engine/table_bytes") > 500_000 { Ok(()) } else { Err("no flush") });
+    eventually(|| if status(&cluster, 1).engine["table_bytes"] > 500_000 { Ok(()) } else { Err("no flush") });
     // A stopped node runs no compaction, and has no cached copy of the block after its restart.
     cluster.kill(1);
     for path in tables(&cluster.data_dir(1)) {

@@ -149,7 +149,7 @@ fn node_whose_advertised_address_leads_nowhere_does_not_block_its_shards() {
     cluster.wait_for_map(|map| map.nodes[2].address.to_string() == "127.0.0.1:1");
     eventually(|| {
         let status = cluster.status(3).ok_or("no status")?;
-        let is_cut_off = status["shards"].as_array().unwrap().iter().all(|shard| shard["leader"].is_null());
+        let is_cut_off = status.shards.iter().all(|shard| shard.leader.is_none());
         if is_cut_off { Ok(()) } else { Err("the node still knows a leader") }
     });
     put_keys(&cluster.client(), "new");

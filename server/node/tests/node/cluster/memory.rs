@@ -10,6 +10,7 @@ use ringkv_wire::ids::StoreId;
 use ringkv_wire::limits::{FRAME_BYTES_MAX, VALUE_BYTES_MAX};
 use ringkv_wire::msg::query::{Query, QueryKind, QueryRequest};
 use ringkv_wire::msg::watch::PollRequest;
+use ringkv_wire::store_status::StoreStatus;
 use std::io::Write;
 use std::time::Duration;
 
@@ -22,10 +23,9 @@ pub fn incompressible(seed: usize, bytes: usize) -> Vec<u8> {
     value
 }
 
-/// Returns the number at the JSON pointer `path` in the status of the node's first store.
-pub fn status_number(cluster: &Cluster, node: u32, path: &str) -> u64 {
-    let status = eventually(|| cluster.status(node).ok_or("no status"));
-    status.pointer(path).and_then(serde_json::Value::as_u64).unwrap_or_else(|| panic!("no {path} in {status}"))
+/// Waits for the status of the node's first store.
+pub fn status(cluster: &Cluster, node: u32) -> StoreStatus {
+    eventually(|| cluster.status(node).ok_or("no status"))
 }
 
 fn load(client: &Client, keys: usize, value_bytes: usize) {
@@ -54,8 +54,8 @@ fn node_stays_within_its_budget_under_more_data_and_the_largest_values() {
             });
         }
     });
-    let [budget, peak] =
-        ["budget_bytes", "peak_resident_bytes"].map(|name| status_number(&cluster, 1, &format!("/node_memory/{name}")));
+    let memory = status(&cluster, 1).node_memory.unwrap();
+    let (budget, peak) = (memory.budget_bytes, memory.peak_resident_bytes.unwrap());
     assert_eq!(budget, 256 * MIB);
     // The margin allows for a busy machine, on which the node notices its growth late.
     assert!(peak <= budget / 100 * 140, "the node used {} MiB", peak / MIB);
@@ -70,7 +70,7 @@ fn stalled_sender_does_not_block_large_writes_for_good() {
     stalled.stream.write_all(&message[..2 * FRAME_BYTES_MAX]).unwrap();
     let client = cluster.client();
     eventually(|| client.put("large", value.clone()));
-    let closed = || status_number(&cluster, 1, "/counters/stalled_clients_closed");
+    let closed = || status(&cluster, 1).counters["stalled_clients_closed"];
     eventually(|| if closed() > 0 { Ok(()) } else { Err("the stalled connection is open") });
 }
 
@@ -96,7 +96,7 @@ fn watcher_that_never_reads_gets_few_replies() {
     for _ in 0..POLLS {
         stalled.send(Kind::Query, &body).unwrap();
     }
-    let counter = |name| status_number(&cluster, 1, &format!("/counters/{name}"));
+    let counter = |name: &str| status(&cluster, 1).counters[name];
     eventually(|| (counter("watch_polls") + counter("rejected") >= POLLS).then_some(()).ok_or("polls are waiting"));
     assert!(counter("watch_polls") < 100, "only the socket buffers and one backlog may hold replies");
 
@@ -125,17 +125,17 @@ fn gets_need_no_disk_after_a_load_a_failover_and_a_restart() {
     eventually(|| {
         client.get_many(names()).into_iter().try_for_each(|result| result.map(|found| assert!(found.is_some())))
     });
-    let sum = |name: &str| [2, 3].map(|node| status_number(&cluster, node, name)).iter().sum::<u64>();
-    assert!(sum("/counters/reads") >= keys as u64 && sum("/engine/table_bytes") > 0);
+    let survivors = [2, 3].map(|node| status(&cluster, node));
+    let sum = |name: &str| survivors.iter().map(|status| status.counters[name]).sum::<u64>();
+    assert!(sum("reads") >= keys as u64 && survivors.iter().any(|status| status.engine["table_bytes"] > 0));
     // A follower that has just installed a snapshot may not be warm yet.
-    assert!(sum("/counters/reads_from_disk") <= keys as u64 / 10);
+    assert!(sum("reads_from_disk") <= keys as u64 / 10);
 
     // Nobody reads from the restarted node, and it fills its cache nevertheless.
     cluster.kill(2);
     cluster.boot(2);
     eventually(|| {
-        let [cached, stored] =
-            ["cache", "table"].map(|name| status_number(&cluster, 2, &format!("/engine/{name}_bytes")));
+        let [cached, stored] = ["cache_bytes", "table_bytes"].map(|name| status(&cluster, 2).engine[name]);
         if stored > 0 && cached > stored / 2 { Ok(()) } else { Err(format!("{cached} of {stored} bytes are cached")) }
     });
 }

@@ -79,13 +79,10 @@ fn check_measurements(cluster: &Cluster) {
     eventually(|| {
         client.get_many([b"<hot>\xff"; 100]);
         let mut statuses = [1, 2, 3].into_iter().filter_map(|node| cluster.status(node));
-        let status = statuses.find(|status| status["hot_keys"][0]["key_hex"] == "3c686f743eff").ok_or("not hot yet")?;
-        let (latency, mut load) = (&status["latency"], status["load"].as_array().unwrap().iter());
-        assert_eq!(
-            latency["read"]["counts"].as_array().unwrap().len(),
-            latency["bounds_us"].as_array().unwrap().len() + 1
-        );
-        assert!(load.any(|load| load["shard"] == status["hot_keys"][0]["shard"] && load["reads"].as_u64() > Some(0)));
+        let status = statuses.find(|status| status.hot_keys.first().is_some_and(|key| key.key_hex == "3c686f743eff"));
+        let status = status.ok_or("not hot yet")?;
+        assert_eq!(status.latency.read.counts.len(), status.latency.bounds_us.len() + 1);
+        assert!(status.load.iter().any(|load| load.shard == status.hot_keys[0].shard && load.reads > 0));
         Ok::<_, &str>(())
     });
     assert!(!wait_for(cluster, 1, "/metrics", 200, "").contains("hot>"));

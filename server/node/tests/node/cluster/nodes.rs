@@ -12,6 +12,7 @@ use ringkv_wire::ids::{ClientId, StoreId};
 use ringkv_wire::msg::admin::{AdminReply, Command, InitOptions, PlanReport, SettingsChange};
 use ringkv_wire::msg::node::{decode_map_reply, decode_status_reply};
 use ringkv_wire::ring::topology::{ClusterMap, ShardState};
+use ringkv_wire::store_status::StoreStatus;
 use std::net::SocketAddr;
 use std::ops::{Deref, DerefMut};
 use std::path::PathBuf;
@@ -143,7 +144,7 @@ impl Cluster {
     }
 
     /// Returns the status report of a store of the node, if it answers.
-    pub fn status(&self, node: u32) -> Option<serde_json::Value> {
+    pub fn status(&self, node: u32) -> Option<StoreStatus> {
         serde_json::from_str(&decode_status_reply(self.request(node, Kind::Status, &[])?).ok()?.1).ok()
     }
 

@@ -5,6 +5,7 @@ use ringkv_wire::frame::{self, Decoder, Kind};
 use ringkv_wire::hello::Hello;
 use ringkv_wire::ids::{ClusterId, StoreId};
 use ringkv_wire::msg::client::STATUS_HEADER_BYTES;
+use ringkv_wire::store_status::StoreStatus;
 use rustix::fs::{Mode, OFlags};
 use std::fs::File;
 use std::io::{BufRead, BufReader, Read, Write};
@@ -41,8 +42,8 @@ fn dropped_lines(env: &NodeEnv) -> u64 {
     socket.write_all(&request).unwrap();
     loop {
         if let Some(reply) = decoder.next().unwrap() {
-            let status: serde_json::Value = serde_json::from_slice(&reply.body[STATUS_HEADER_BYTES..]).unwrap();
-            return status["counters"]["log_lines_dropped"].as_u64().unwrap();
+            let status: StoreStatus = serde_json::from_slice(&reply.body[STATUS_HEADER_BYTES..]).unwrap();
+            return status.counters["log_lines_dropped"];
         }
         let count = socket.read(&mut chunk).unwrap();
         assert!(count > 0, "the node has closed the connection");

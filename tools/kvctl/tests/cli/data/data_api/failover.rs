@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use ringkv::blocking::Client;
 use ringkv_testbed::wait_until;
+use ringkv_wire::store_status::Role;
 
 use super::{HOUR, with_ttl};
 use crate::harness::Cluster;
@@ -17,8 +18,8 @@ const SHARD: &str = "s2.0";
 fn leader(cluster: &Cluster, client: &Client) -> u32 {
     let map = client.map().unwrap();
     let leads = |node: &&ringkv_wire::ring::topology::NodeInfo| {
-        let status: serde_json::Value = serde_json::from_str(&client.status(node.id).unwrap()).unwrap();
-        status["shards"].as_array().unwrap().iter().any(|shard| shard["shard"] == SHARD && shard["role"] == "leader")
+        let status = ringkv_admin::parse_status(&client.status(node.id).unwrap()).unwrap();
+        status.shard(SHARD.parse().unwrap()).is_some_and(|shard| shard.role == Role::Leader)
     };
     let mut found = None;
     wait_until("the shard has a leader", || {
