@@ -58,6 +58,8 @@ impl Cluster {
     pub fn new(founders: u32, stores: u16) -> Cluster {
         let kvnode = fresh_program("kvnode", env!("CARGO_BIN_EXE_kvctl"));
         let mut processes = ringkv_testbed::Cluster::new(kvnode, tempfile::tempdir().unwrap(), NODES_MAX).unwrap();
+        // A new store fills two WAL segments with zeros, which with the default size takes most of its start.
+        processes.set_config("[gossip]\ninterval_ms = 100\n[store]\nsegment_mib = 4\n").unwrap();
         processes.set_flag("--stores", stores.to_string());
         processes.set_flag("--io-backend", "epoll");
         processes.set_flag("--seeds", "");

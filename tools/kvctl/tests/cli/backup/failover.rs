@@ -203,7 +203,10 @@ fn back_up_and_restore(size: Size, location: &Location) {
         panic!("no TTL")
     };
     // A TTL that restarted at the restore would be longer by at least the backup's wait of 5 s for the killed node.
-    assert!(left < latest + Duration::from_secs(4) && left > latest - TIMEOUT, "{left:?} instead of {latest:?}");
+    assert!(
+        left < latest + Duration::from_secs(4) && left > latest - Duration::from_secs(60),
+        "{left:?} instead of {latest:?}"
+    );
     check(&new, size, first_round..=written.load(SeqCst), issued);
     check_increment_and_prune(&new, size, location);
 }

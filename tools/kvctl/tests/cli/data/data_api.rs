@@ -93,8 +93,6 @@ fn compact_frees_expired_values() {
 #[ignore = "takes more than a minute; .ci/long runs it"]
 fn idle_store_frees_expired_values() {
     let cluster = node_with_expired_tables();
-    // The store needs about a minute, which is the time limit of `eventually`.
-    std::thread::sleep(Duration::from_secs(50));
     wait_until("the tables are deleted", || table_bytes(&cluster.data_dir(1)) < 200_000);
     assert_eq!(cluster.ok("get lasting"), "1");
 }

@@ -5,13 +5,11 @@ use std::time::Duration;
 
 use futures_util::{FutureExt, StreamExt};
 use ringkv::{Bytes, Client, Error, Event, KeyRange, Watch};
-use ringkv_testbed::wait_until;
+use ringkv_testbed::{TIMEOUT, wait_until};
 use ringkv_wire::limits::{KEY_BYTES_MAX, VALUE_BYTES_MAX};
 use serde_json::{Value, json};
 
 use crate::harness::{Cluster, column};
-
-const TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Returns the events of the batches up to the one that reaches `count`.
 async fn take(watch: &mut Watch, count: usize) -> Vec<Event> {

@@ -3,7 +3,6 @@
 mod prometheus;
 
 use std::collections::BTreeSet;
-use std::time::Duration;
 
 use ringkv_testbed::wait_until;
 use serde_json::Value;
@@ -29,36 +28,24 @@ fn prometheus_serves_the_dashboard_and_fires_the_alert_of_a_killed_node() {
     promtool("check config prometheus.yml", "");
     promtool("check rules alerts.yml", "");
     promtool("test rules alerts.test.yml", "");
-    wait("Prometheus scrapes all nodes", || server.values("sum(ringkv_ready)") == [3.0]);
+    wait_until("Prometheus scrapes all nodes", || server.values("sum(ringkv_ready)") == [3.0]);
     load_until_counted(&cluster, &server);
     // Only a secured node has certificates. The tests of TLS check that metric.
     let selectors = rule_selectors(&server).into_iter().filter(|it| it != "ringkv_tls_expiry_timestamp_seconds");
     for query in dashboard_queries().into_iter().chain(selectors) {
-        wait(&format!("{query} has data"), || !server.values(&query).is_empty());
+        wait_until(&format!("{query} has data"), || !server.values(&query).is_empty());
     }
 
     // A slow or nearly full disk may fire other alerts.
     let alerts = r#"ALERTS{alertname=~"Ringkv(Node|Shards|Meta|Metrics|Store|Corruption).*"}"#;
-    wait("the healthy cluster has no alert", || server.values(&format!("absent({alerts})")) == [1.0]);
+    wait_until("the healthy cluster has no alert", || server.values(&format!("absent({alerts})")) == [1.0]);
     cluster.kill(3);
     let node_down = format!(r#"alertname="RingkvNodeDown", instance="{}""#, targets[2]);
     for labels in [&*node_down, r#"alertname="RingkvShardsUnderReplicated""#] {
-        wait(&format!("{labels} fires"), || {
+        wait_until(&format!("{labels} fires"), || {
             server.values(&format!(r#"ALERTS{{{labels}, alertstate="firing"}}"#)) == [1.0]
         });
     }
-}
-
-/// Like [`eventually`], but asks less often, because Prometheus has new data only every 2 s.
-#[track_caller]
-fn wait(what: &str, mut is_done: impl FnMut() -> bool) {
-    wait_until(what, || {
-        let is_done = is_done();
-        if !is_done {
-            std::thread::sleep(Duration::from_millis(250));
-        }
-        is_done
-    });
 }
 
 /// Checks that the guide's tables list exactly the node's metrics, with their types and labels, and the shipped alerts.
@@ -97,7 +84,7 @@ fn load_until_counted(cluster: &Cluster, server: &Prometheus) {
     let cache = runtime.block_on(client.lww("cache")).unwrap();
     let growing = r#"count(sum by (op) (
         rate(ringkv_request_duration_seconds_count{op=~"(eventual_)?(read|write)"}[10m])) > 0)"#;
-    wait("Prometheus has seen all four operations", || {
+    wait_until("Prometheus has seen all four operations", || {
         // A call may fail on a slow machine. The next round repeats it.
         let _results = runtime.block_on(async {
             let key = format!("key{}", rand::random::<u8>());
@@ -128,7 +115,7 @@ fn dashboard_queries() -> Vec<String> {
 /// Waits until Prometheus has evaluated every rule, and returns the rules' selectors, such as `name{label="value"}`.
 fn rule_selectors(server: &Prometheus) -> Vec<String> {
     let (mut rules, count) = (Vec::new(), shipped("alerts.yml").matches("- alert: ").count());
-    wait("every rule is evaluated without an error", || {
+    wait_until("every rule is evaluated without an error", || {
         let groups = server.api("rules")["groups"].as_array().cloned().unwrap_or_default();
         rules = groups.iter().flat_map(|group| group["rules"].as_array().unwrap().clone()).collect();
         rules.len() == count && rules.iter().all(|rule| rule["health"] == "ok")
