@@ -488,3 +488,6 @@ async fn exchange(socket: &mut Stream, kind: Kind, body: &[u8], deadline: Instan
     };
     timeout_at(deadline, round_trip).await.map_err(|_| io::Error::other("no reply arrived in time"))?
 }
+
+#[cfg(test)]
+mod tests;

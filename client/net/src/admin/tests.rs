@@ -1,7 +1,7 @@
 //! Tests of admin calls against scripted nodes on loopback.
 
-use ringkv_net::admin::{self, AdminError};
-use ringkv_net::{Dialer, read_hello};
+use crate::admin::{self, AdminError};
+use crate::{Dialer, read_hello};
 use ringkv_wire::address::Address;
 use ringkv_wire::frame::{self, Decoder, Kind};
 use ringkv_wire::hello::{HandshakeStatus, Hello, Role};
