@@ -4,6 +4,7 @@
 
 mod arguments;
 mod backup;
+mod compatibility;
 mod data;
 mod demo;
 mod harness;

@@ -47,21 +47,21 @@ fn founded() -> Cluster {
 
 /// Runs a write that must be stored. On a slow machine, the other replicas may acknowledge it too late for its reply.
 #[track_caller]
-fn write(cluster: &Cluster, line: &str) {
+pub fn write(cluster: &Cluster, line: &str) {
     let output = call(cluster, line);
     assert!(matches!(output.code, 0 | 8), "{line}: {output:?}");
 }
 
 /// Runs a read that must succeed.
 #[track_caller]
-fn read(cluster: &Cluster, line: &str) -> Output {
+pub fn read(cluster: &Cluster, line: &str) -> Output {
     let output = call(cluster, line);
     assert_eq!(output.code, 0, "{line}: {output:?}");
     output
 }
 
 /// Runs a key command, and repeats it if a slow machine has made a read miss its quorum.
-fn call(cluster: &Cluster, line: &str) -> Output {
+pub fn call(cluster: &Cluster, line: &str) -> Output {
     let missed = |output: &Output| output.code == 2 && output.stderr.contains("fewer than R");
     (0..ATTEMPTS).map(|_| cluster.run(line)).find(|output| !missed(output)).unwrap_or_else(|| cluster.run(line))
 }

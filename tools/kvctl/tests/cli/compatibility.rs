@@ -1,0 +1,176 @@
+//! The current programs on a secured cluster and a backup that release 0.1 wrote. See `../cluster-0.1/README.md`.
+
+use std::fs;
+use std::process::{Command, Stdio};
+
+use ringkv_pki::{Trust, now_s};
+use ringkv_shard::data_dir::MAP_FILE;
+use ringkv_shard::map_file::decode_node_copy;
+use serde_json::{Value, json};
+
+use crate::data::eventual::{call, read, write};
+use crate::harness::{Cluster, column};
+
+const ARCHIVE: &[u8] = include_bytes!("../cluster-0.1/cluster.tar.zst");
+const EXIT_DENIED: i32 = 9;
+
+#[test]
+fn old_cluster_serves_its_data_to_its_credentials_and_accepts_writes() {
+    let mut cluster = unpack();
+    start(&mut cluster);
+    assert_includes(&cluster.json("cluster settings"), &expected(&cluster, "settings"), &["epoch"]);
+    assert_includes(&cluster.json("keyspace list"), &expected(&cluster, "keyspaces"), &["epoch"]);
+    let shards = column(&cluster.wait("status", 0, |_| true)["shards"], "shard");
+    assert_eq!(shards, ["s1.1", "s1.4", "s1.5", "s2.0", "s2.1"], "s1.0 was split");
+    check_data(&cluster, &cluster, &[]);
+
+    // New tables are merged with the old ones, and the nodes then start from files of both releases.
+    cluster.ok("compact");
+    for node in 1..=3 {
+        cluster.kill(node);
+    }
+    start(&mut cluster);
+    check_data(&cluster, &cluster, &[]);
+    check_roles(&cluster);
+    check_writes(&cluster);
+}
+
+#[test]
+fn old_backup_verifies_and_restores() {
+    let old = unpack();
+    let backup = expected(&old, "backup");
+    assert_eq!(column(&backup["keyspaces"], "layers"), [2; 6], "the backup is incremental");
+    // Without the ID, kvctl would refuse the backup on a machine whose clock is before its date.
+    let selection = format!("{} --backup {}", old.path("backup"), backup["id"].as_str().unwrap());
+    assert_includes(&old.json(&format!("backup verify {selection}")), &backup, &[]);
+
+    let new = Cluster::founded(3, "");
+    new.ok(&format!("backup restore {selection}"));
+    assert_includes(&new.json("keyspace list"), &expected(&old, "keyspaces"), &["epoch", "id", "pool", "shards"]);
+    check_data(&new, &old, &["version"]);
+}
+
+#[test]
+fn old_files_verify_and_half_of_the_keys_are_only_in_the_wal() {
+    let cluster = unpack();
+    for dir in ["db1", "db2", "db3"].map(|name| cluster.path(name)) {
+        cluster.ok(&format!("wal verify {dir}/store-0000"));
+        cluster.ok(&format!("wal verify {dir}/store-0001"));
+        cluster.ok(&format!("sst verify {dir}"));
+        let records = cluster.ok(&format!("sst dump {dir}"));
+        assert!(records.contains("table/number") && records.contains("table/key") && !records.contains("wal/"));
+    }
+}
+
+/// A change that would make the other tests fail once the CA's certificate has ended makes this one fail at once.
+#[test]
+fn old_authority_still_issues_valid_certificates_in_90_years() {
+    let cluster = unpack();
+    let map = decode_node_copy(&fs::read(cluster.data_dir(1).join(MAP_FILE)).unwrap()).unwrap();
+    let trust = Trust::decode(&map.security.unwrap().trust.bytes).unwrap();
+    let later_s = now_s() + 90 * 365 * 86_400;
+    assert!(trust.issue(&[], later_s, 3600).unwrap().load(later_s).unwrap().ca_expiry_s < later_s);
+}
+
+/// Returns a stopped cluster whose directory holds the files of the archive.
+fn unpack() -> Cluster {
+    let mut cluster = Cluster::new(3, 2);
+    let mut tar =
+        Command::new("tar").args(["-xmof", "-", "-C"]).arg(cluster.dir()).stdin(Stdio::piped()).spawn().unwrap();
+    zstd::stream::copy_decode(ARCHIVE, tar.stdin.take().unwrap()).unwrap();
+    assert!(tar.wait().unwrap().success());
+    cluster.credential = Some(cluster.path("admin.credential").into());
+    cluster
+}
+
+/// Starts the nodes. All their addresses have changed, so they need seeds to find each other.
+fn start(cluster: &mut Cluster) {
+    let seeds = cluster.seeds();
+    (1..=3).for_each(|node| cluster.start_with(node, &["--tls", "--seeds", &seeds]));
+    cluster.wait("status", 0, |_| true);
+}
+
+/// Returns an output of the old `kvctl`.
+fn expected(old: &Cluster, name: &str) -> Value {
+    serde_json::from_slice(&fs::read(old.path(&format!("expected/{name}.json"))).unwrap()).unwrap()
+}
+
+/// Asserts that `new` has all fields of `old`, with equal values except in the `changing` fields. A later release may
+/// add fields.
+#[track_caller]
+fn assert_includes(new: &Value, old: &Value, changing: &[&str]) {
+    match (new, old) {
+        (Value::Object(fields), Value::Object(old)) => {
+            for (name, old) in old {
+                assert!(fields.contains_key(name), "{new} lacks {name}");
+                if !changing.contains(&name.as_str()) {
+                    assert_includes(&fields[name], old, changing);
+                }
+            }
+        }
+        (Value::Array(new), Value::Array(old)) if new.len() == old.len() => {
+            new.iter().zip(old).for_each(|(new, old)| assert_includes(new, old, changing));
+        }
+        _ => assert_eq!(new, old),
+    }
+}
+
+/// Checks that `cluster` has the data of the archive in `old`, apart from the `changing` fields of strong keys.
+fn check_data(cluster: &Cluster, old: &Cluster, changing: &[&str]) {
+    let rows = |text: &str| Value::from_iter(text.lines().map(|line| line.parse::<Value>().unwrap()));
+    for (keyspace, keys, ttls) in [("default", 205, 2), ("orders", 200, 0)] {
+        let stored = fs::read_to_string(old.path(&format!("expected/{keyspace}.jsonl"))).unwrap();
+        let scanned = cluster.ok(&format!("scan --json --keyspace {keyspace}"));
+        assert_eq!((scanned.lines().count(), scanned.matches("ttl_ms").count()), (keys, ttls));
+        assert_includes(&rows(&scanned), &rows(&stored), &[changing, &["ttl_ms"]].concat());
+    }
+    // The WAL overrides these two records of the tables.
+    assert_eq!((cluster.run("get table/2").code, cluster.ok("get table/3").as_str()), (1, "overwritten"));
+    for half in ["table", "wal"] {
+        assert_eq!(cluster.ok(&format!("get {half}/expiring")), "stays");
+        let get = |verb: &str, keyspace: &str| read(cluster, &format!("{verb} {half}/key --keyspace {keyspace} -r 3"));
+        assert_eq!(get("get --json", "carts").json()["values"], json!(["eggs", "milk"]));
+        assert_eq!(get("get", "pages").stdout, "new");
+        assert_eq!(get("members", "tags").stdout, "lsm\nrust\n");
+        assert_eq!(get("get", "likes").stdout, "7\n");
+        for absent in ["1", "expired", "deleted --keyspace carts -r 3", "deleted --keyspace pages -r 3"] {
+            assert_eq!(call(cluster, &format!("get {half}/{absent}")).code, 1, "{half}/{absent}");
+        }
+    }
+}
+
+fn check_roles(cluster: &Cluster) {
+    let commands = ["node list", "get wal/5", "put new 1 --keyspace orders", "put new 1", "token list"];
+    for (token, permissions) in [
+        ("admin", [true; 5]),
+        ("reader", [true, true, false, false, false]),
+        ("shop", [false, true, true, false, false]),
+        ("monitor", [true, false, false, false, false]),
+        ("expired", [false; 5]),
+        ("revoked", [false; 5]),
+    ] {
+        for (command, is_permitted) in commands.into_iter().zip(permissions) {
+            let output = cluster.run(&format!("{command} --credential-file {}.credential", cluster.path(token)));
+            assert_eq!(output.code, if is_permitted { 0 } else { EXIT_DENIED }, "{token}: {command}: {output:?}");
+        }
+    }
+}
+
+fn check_writes(cluster: &Cluster) {
+    cluster.put_keys();
+    cluster.check_keys();
+    assert_eq!(cluster.ok("increment table/number"), "43\n");
+    cluster.ok("keyspace create dropped");
+    assert_eq!(cluster.run("get key --keyspace dropped").code, 1);
+
+    // A context that the old release gave to a client still covers both siblings.
+    let context = expected(cluster, "cart")["context"].as_str().unwrap().to_owned();
+    write(cluster, &format!("put wal/key tea --keyspace carts --context {context}"));
+    assert_eq!(read(cluster, "get wal/key --keyspace carts -r 3 --json").json()["values"], json!(["tea"]));
+    write(cluster, "put table/key newer --keyspace pages");
+    assert_eq!(read(cluster, "get table/key --keyspace pages -r 3").stdout, "newer");
+    write(cluster, "remove table/key lsm --keyspace tags");
+    assert_eq!(read(cluster, "members table/key --keyspace tags -r 3").stdout, "rust\n");
+    write(cluster, "increment table/key --keyspace likes --via db1");
+    assert_eq!(read(cluster, "get table/key --keyspace likes -r 3").stdout, "8\n");
+}
