@@ -17,7 +17,7 @@ use ringkv_wire::address::Address;
 use ringkv_wire::msg::admin::{self as message, AdminReply, InitOptions};
 
 use crate::process::{ERROR_LINES, read_log, tail};
-use crate::{Port, Process, Relays, Signal, SpawnOptions, TIMEOUT, wait_until};
+use crate::{Port, Process, Relays, Signal, SpawnOptions, TIMEOUT, block_on, wait_until};
 
 /// Time that the nodes have to exit in [`Cluster::stop_all`].
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
@@ -359,6 +359,5 @@ impl Cluster {
 /// # Panics
 /// Inside a tokio runtime, or if no runtime can be created.
 pub fn admin_call(seeds: &[Address], id: u64, command: message::Command) -> Result<AdminReply, AdminError> {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("cannot create a runtime");
-    runtime.block_on(admin::call(&Dialer::new(DIAL_TIMEOUT), seeds, id, command, TIMEOUT))
+    block_on(admin::call(&Dialer::new(DIAL_TIMEOUT), seeds, id, command, TIMEOUT))
 }

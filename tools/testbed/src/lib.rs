@@ -34,4 +34,4 @@ pub use process::{Process, SpawnOptions};
 pub use programs::fresh_program;
 pub use relay::Relays;
 pub use rustix::process::Signal;
-pub use testing::{TIMEOUT, can_run, eventually, in_shell, skip, wait_until};
+pub use testing::{TIMEOUT, block_on, can_run, eventually, in_shell, skip, wait_until};

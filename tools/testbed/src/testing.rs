@@ -43,6 +43,15 @@ pub fn wait_until(what: &str, mut is_done: impl FnMut() -> bool) {
     eventually(|| if is_done() { Ok(()) } else { Err(format!("waiting until {what}")) });
 }
 
+/// Runs `future` on a new tokio runtime. The tasks and sockets that it creates, such as a client's, end with the call.
+///
+/// # Panics
+/// Inside a tokio runtime, or if no runtime can be created.
+pub fn block_on<T>(future: impl Future<Output = T>) -> T {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+    runtime.expect("cannot create a runtime").block_on(future)
+}
+
 /// Reports that the calling test, or a part of it, cannot run on this machine: on standard error, and in the file that
 /// the variable `RINGKV_SKIPPED` names.
 ///

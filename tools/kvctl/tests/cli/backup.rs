@@ -12,7 +12,7 @@ use futures_util::{StreamExt, stream};
 use ringkv::blocking::Client;
 use ringkv::{Context, Credential, Error, Ttl};
 use ringkv_net::Dialer;
-use ringkv_testbed::{TIMEOUT, wait_until};
+use ringkv_testbed::{TIMEOUT, block_on, wait_until};
 use ringkv_wire::access::Token;
 use ringkv_wire::msg::admin::{AdminReply, Command};
 use serde_json::json;
@@ -29,14 +29,10 @@ fn connect(cluster: &Cluster) -> Client {
     Client::connect(cluster.client_builder()).unwrap()
 }
 
-fn runtime() -> tokio::runtime::Runtime {
-    tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap()
-}
-
 /// Creates the counter keyspace `name`, and gives each of `keys` keys its number.
 fn fill_counters(cluster: &Cluster, name: &str, keys: i64) {
     cluster.ok(&format!("keyspace create {name} --mode eventual --resolve counter --shards 2"));
-    runtime().block_on(async {
+    block_on(async {
         let counters = cluster.client_builder().connect().await.unwrap().counter(name).await.unwrap();
         let mut writes = stream::iter(0..keys).map(|key| counters.add(key.to_string(), key)).buffered(CALLS_MAX);
         while let Some(written) = writes.next().await {
@@ -46,7 +42,7 @@ fn fill_counters(cluster: &Cluster, name: &str, keys: i64) {
 }
 
 fn check_counters(cluster: &Cluster, name: &str, keys: i64) {
-    runtime().block_on(async {
+    block_on(async {
         let counters = cluster.client_builder().connect().await.unwrap().counter(name).await.unwrap();
         let sums = stream::iter(0..keys).map(|key| counters.get(key.to_string())).buffered(CALLS_MAX);
         assert!(sums.map(Result::unwrap).collect::<Vec<_>>().await.into_iter().eq(0..keys));
@@ -218,7 +214,7 @@ fn create_token(cluster: &Cluster, grant: &str) -> PathBuf {
     let (path, dialer) = (cluster.path(&name), Dialer::new(TIMEOUT).with_credential(Some(admin.clone())));
     let command = Command::CreateToken { name, hash: token.hash(), grants, ttl_ms: None };
     let seeds = [cluster.address(1).parse().unwrap()];
-    let reply = runtime().block_on(ringkv_net::admin::call(&dialer, &seeds, rand::random(), command, TIMEOUT));
+    let reply = block_on(ringkv_net::admin::call(&dialer, &seeds, rand::random(), command, TIMEOUT));
     let Ok(AdminReply::Done { epoch }) = reply else { panic!("{reply:?}") };
     admin.with_token(token.with_epoch(epoch).to_bytes()).write_new(&path).unwrap();
     path.into()

@@ -4,7 +4,7 @@ use crate::harness::Proxy;
 use crate::harness::cluster::Cluster;
 use ringkv_net::{Credential, Stream};
 use ringkv_pki::{Trust, now_s};
-use ringkv_testbed::TIMEOUT;
+use ringkv_testbed::{TIMEOUT, block_on};
 use std::io;
 use std::path::Path;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -53,6 +53,5 @@ fn listener_serves_only_tls_and_follows_its_files() {
             assert!(exchange(stream, &request).await == format!("+OK\r\n$300000\r\n{value}\r\n+OK\r\n"));
         }
     };
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-    runtime.block_on(async { tokio::time::timeout(TIMEOUT, test).await }).unwrap();
+    block_on(async { tokio::time::timeout(TIMEOUT, test).await }).unwrap();
 }

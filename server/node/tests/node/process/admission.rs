@@ -2,7 +2,7 @@
 
 use super::harness::{Node, NodeEnv, handshake};
 use ringkv_net::{Dialer, admin};
-use ringkv_testbed::{TIMEOUT, eventually};
+use ringkv_testbed::{TIMEOUT, block_on, eventually};
 use ringkv_wire::hello::HandshakeStatus;
 use ringkv_wire::ids::{ClusterId, StoreId};
 use ringkv_wire::msg::admin::Command;
@@ -23,11 +23,10 @@ fn administration_gets_in_when_clients_and_idle_sockets_have_used_up_the_connect
     });
     let _idle: Vec<_> = (0..100).filter_map(|_| TcpStream::connect(env.address()).ok()).collect();
 
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     let (dialer, address, any) = (Dialer::new(TIMEOUT), env.address().into(), ClusterId::default());
-    eventually(|| runtime.block_on(admin::fetch_map(&dialer, &address, any)));
-    eventually(|| runtime.block_on(admin::fetch_status(&dialer, &address, any, STORE)));
-    runtime.block_on(admin::call(&dialer, &[address], 1, Command::Plan(Vec::new()), TIMEOUT)).unwrap();
+    eventually(|| block_on(admin::fetch_map(&dialer, &address, any)));
+    eventually(|| block_on(admin::fetch_status(&dialer, &address, any, STORE)));
+    block_on(admin::call(&dialer, &[address], 1, Command::Plan(Vec::new()), TIMEOUT)).unwrap();
 
     let builder = ringkv::Client::builder().seeds([env.address()]).connect_timeout(Duration::from_millis(500));
     eventually(|| match ringkv::blocking::Client::connect(builder.clone()) {

@@ -4,7 +4,7 @@ use super::harness::{Node, NodeEnv};
 use kvnode::data_dir::{read_identity, saved_map, write_identity};
 use ringkv::blocking::Client;
 use ringkv::{CallOptions, KeyRange, Resolve};
-use ringkv_testbed::{TIMEOUT, wait_until};
+use ringkv_testbed::{TIMEOUT, block_on, wait_until};
 use ringkv_wire::ids::StoreId;
 use ringkv_wire::limits::{VERSION, VERSION_MIN};
 use ringkv_wire::ring::topology::ClusterMap;
@@ -64,9 +64,8 @@ fn record() {
         client.create_eventual_keyspace(&resolve.to_string(), resolve).unwrap();
     }
     write_keys(&client, PREFIXES[0]);
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     let (dialer, to, store) = (ringkv_net::Dialer::new(TIMEOUT), env.address().into(), StoreId::new(1, 0));
-    let compact = || runtime.block_on(ringkv_net::admin::compact_store(&dialer, &to, Default::default(), store, 1));
+    let compact = || block_on(ringkv_net::admin::compact_store(&dialer, &to, Default::default(), store, 1));
     wait_until("the store has compacted its replicas", || compact().unwrap().done);
     write_keys(&client, PREFIXES[1]);
     drop(node);

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use ringkv::CallOptions;
 use ringkv::blocking::Client;
-use ringkv_testbed::wait_until;
+use ringkv_testbed::{block_on, wait_until};
 
 use crate::harness::{Cluster, column, table_bytes};
 
@@ -30,8 +30,7 @@ fn commands_ttls_and_locks_work_on_three_nodes() {
     for (name, routing) in [("tag", "hash-tag"), ("prefix", "prefix:/"), ("whole", "whole")] {
         cluster.ok(&format!("keyspace create {name} --shards 1 --routing {routing}"));
     }
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-    runtime.block_on(async {
+    block_on(async {
         let client = cluster.client_builder().connect().await.unwrap();
         commands::concurrent_increments_are_exact_and_share_entries(&client).await;
         commands::concurrent_updates_lose_no_write(&client).await;
@@ -46,7 +45,7 @@ fn commands_ttls_and_locks_work_on_three_nodes() {
     locks::blocking_lock_is_renewed_released_and_lost(&client);
     eventual::handles_offer_the_calls_of_their_type(&client);
     eventual::calls_of_another_mode_or_type_are_refused(&client);
-    runtime.block_on(async {
+    block_on(async {
         let client = cluster.client_builder().connect().await.unwrap();
         eventual::concurrent_writes_of_one_client_keep_their_order(&client).await;
     });

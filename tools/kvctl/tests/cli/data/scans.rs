@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use futures_util::{FutureExt, StreamExt, TryStreamExt};
 use ringkv::{Bytes, CallOptions, Client, Error, KeyRange, Row, ScanError};
-use ringkv_testbed::TIMEOUT;
+use ringkv_testbed::{TIMEOUT, block_on};
 use serde_json::{Value, json};
 
 use crate::harness::Cluster;
@@ -30,7 +30,7 @@ fn keys_are_imported_scanned_and_exported_across_a_failover() {
     let errors: Vec<_> = blocking.scan(KeyRange::new("b", "a")).collect();
     assert_eq!(errors, [Err(Error::InvertedRange)]);
 
-    tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(async {
+    block_on(async {
         let client = cluster.client_builder().connect().await.unwrap();
         largest_rows(&cluster, &client).await;
         expired_keys_are_hidden_on_idle_shards(&client).await;

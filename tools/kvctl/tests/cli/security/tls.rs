@@ -9,6 +9,7 @@ use std::net::SocketAddr;
 
 use ringkv::Credential;
 use ringkv_net::Stream;
+use ringkv_testbed::block_on;
 use tokio::io::AsyncReadExt;
 
 use crate::harness::Cluster;
@@ -79,8 +80,4 @@ impl Cluster {
         let page = self.https(node, "/metrics", &self.admin().expose());
         page.lines().find_map(|line| line.strip_prefix(series)?.trim().parse().ok()).expect(series)
     }
-}
-
-fn block_on<T>(future: impl Future<Output = T>) -> T {
-    tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(future)
 }

@@ -2,15 +2,15 @@
 
 use crate::harness::Proxy;
 use ringkv_net::{Dialer, admin};
-use ringkv_testbed::{TIMEOUT, wait_until};
+use ringkv_testbed::{TIMEOUT, block_on, wait_until};
 use ringkv_testing::TestCluster;
 use ringkv_wire::access::Token;
 use ringkv_wire::msg::admin::Command;
 
 fn command(cluster: &TestCluster, command: Command) {
     let dialer = Dialer::new(TIMEOUT).with_credential(cluster.credential());
-    let (seeds, runtime) = ([cluster.seeds()[0].parse().unwrap()], tokio::runtime::Runtime::new().unwrap());
-    runtime.block_on(admin::call(&dialer, &seeds, rand::random(), command, TIMEOUT)).unwrap();
+    let seeds = [cluster.seeds()[0].parse().unwrap()];
+    block_on(admin::call(&dialer, &seeds, rand::random(), command, TIMEOUT)).unwrap();
 }
 
 /// Creates a token, and returns its credential.

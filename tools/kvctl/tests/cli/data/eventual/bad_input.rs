@@ -5,7 +5,7 @@ use std::net::TcpStream;
 
 use bytes::Bytes;
 use ringkv::ClusterMap;
-use ringkv_testbed::TIMEOUT;
+use ringkv_testbed::{TIMEOUT, block_on};
 use ringkv_wire::codec::Reader;
 use ringkv_wire::entry::{self, OpKind, Operation};
 use ringkv_wire::eventual::context::Context;
@@ -133,8 +133,7 @@ impl Raw {
     const ID: ClientId = ClientId([7; 16]);
 
     fn connect(cluster: &Cluster) -> Raw {
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-        let map = runtime.block_on(async { cluster.client_builder().connect().await.unwrap().map().await.unwrap() });
+        let map = block_on(async { cluster.client_builder().connect().await.unwrap().map().await.unwrap() });
         let mut stream = TcpStream::connect(cluster.address(1)).unwrap();
         stream.set_read_timeout(Some(TIMEOUT)).unwrap();
         stream.write_all(&Hello::client(Raw::ID, StoreId::new(1, 0)).encode()).unwrap();

@@ -4,6 +4,7 @@ use std::fs;
 
 use futures_util::future::join_all;
 use ringkv::{Client, Error};
+use ringkv_testbed::block_on;
 use serde_json::{Value, json};
 
 use super::{KEYSPACES, of_replicas, read, settle, total, write};
@@ -50,8 +51,7 @@ pub fn check_rebuild(cluster: &mut Cluster) {
 }
 
 fn with_client(cluster: &Cluster, run: impl AsyncFnOnce(Client)) {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-    runtime.block_on(async { run(cluster.client_builder().connect().await.unwrap()).await });
+    block_on(async { run(cluster.client_builder().connect().await.unwrap()).await });
 }
 
 /// Adds 1 to every counter, with W = 3.

@@ -2,6 +2,7 @@
 
 use futures_util::future::join_all;
 use ringkv::Error;
+use ringkv_testbed::block_on;
 use ringkv_wire::status::Status;
 use serde_json::{Value, json};
 
@@ -25,7 +26,7 @@ fn one_node_down(cluster: &mut Cluster) {
     let objects = total(&settle(cluster), "objects");
     cluster.kill(3);
     write(cluster, "del doomed --keyspace carts");
-    tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(async {
+    block_on(async {
         let client = cluster.client_builder().connect().await.unwrap();
         let cache = client.lww("cache").await.unwrap().r(2).w(2);
         let write_and_read = async |number: u64| {
