@@ -315,11 +315,14 @@ fn new_chunk() -> Pages {
     Pages::zeroed(CHUNK_SLOTS * SLOT_BYTES / size_of::<u64>())
 }
 
+/// Memory for [`BlockCache::set_spare_chunk`].
+pub struct SpareChunk(Pages);
+
 /// Allocates and prefaults a chunk, so that an insertion does not wait for the kernel to find and zero a huge page.
-pub(crate) fn prefaulted_chunk() -> Pages {
+pub fn prefaulted_chunk() -> SpareChunk {
     let chunk = new_chunk();
     chunk.populate(0..chunk.words().len());
-    chunk
+    SpareChunk(chunk)
 }
 
 /// Returns whether `block` can be copied into a slot. A larger block is cached in its own allocation.
@@ -408,7 +411,8 @@ impl BlockCache {
     }
 
     /// Returns a guard for lookups. Inserting a block or changing the budget while the guard lives panics.
-    pub fn reader(&self) -> CacheReader<'_> {
+    #[inline]
+    pub(crate) fn reader(&self) -> CacheReader<'_> {
         CacheReader { cache: self, map: self.map.borrow(), slots: self.slots.borrow() }
     }
 
@@ -492,7 +496,7 @@ impl BlockCache {
     }
 
     /// Returns the number of allocated chunks, excluding the spare one.
-    pub(crate) fn chunk_count(&self) -> usize {
+    pub fn chunk_count(&self) -> usize {
         self.slots.borrow().chunks.len()
     }
 
@@ -500,7 +504,7 @@ impl BlockCache {
     ///
     /// `max_bytes` is an upper bound on the bytes of blocks that there are to cache. An unused cache needs no spare
     /// chunk.
-    pub(crate) fn needs_spare_chunk(&self, max_bytes: u64) -> bool {
+    pub fn needs_spare_chunk(&self, max_bytes: u64) -> bool {
         let slots = self.slots.borrow();
         let capacity = self.map.borrow().capacity() / (SLOT_BYTES + BLOCK_OVERHEAD_BYTES) as u64;
         let max = capacity.min(max_bytes / SLOT_BYTES as u64);
@@ -509,7 +513,7 @@ impl BlockCache {
     }
 
     /// Stores a chunk from [`prefaulted_chunk`] as the spare, or drops it if the cache no longer needs one.
-    pub(crate) fn set_spare_chunk(&self, chunk: Pages) {
+    pub fn set_spare_chunk(&self, SpareChunk(chunk): SpareChunk) {
         if self.needs_spare_chunk(u64::MAX) {
             self.slots.borrow_mut().spare_chunk = Some(chunk);
         }
@@ -658,4 +662,4 @@ impl<'c> SlotRef<'c> {
 }
 
 #[cfg(test)]
-pub(crate) mod tests;
+mod tests;

@@ -371,7 +371,7 @@ impl<D: Disk> Engine<D> {
     /// `written_bytes` were written since the previous call. `used_bytes` is the memory of all memtables, and
     /// `memtable_bytes` is the limit of one. `runs` is the number of sorted runs that count toward the delay, or `None`
     /// if no compaction is wanted now.
-    pub(crate) fn threaded_delay_ns_per_byte(
+    pub fn threaded_delay_ns_per_byte(
         &self,
         written_bytes: u64,
         used_bytes: usize,
@@ -429,19 +429,19 @@ impl<D: Disk> Engine<D> {
     ///
     /// A repin is useless until this value or the set of tables changes. Unpinning a table that a reader holds frees no
     /// memory, so a repeated repin would only unpin further tables.
-    pub(crate) fn pinned_bytes(&self) -> usize {
+    pub fn pinned_bytes(&self) -> usize {
         self.0.context.budget.used_bytes()
     }
 
     /// Whether [`Engine::repin`] would change anything, for example because readers on other threads have released old
     /// tables since the last repin.
-    pub(crate) fn needs_repin(&self) -> bool {
+    pub fn needs_repin(&self) -> bool {
         self.0.needs_repin()
     }
 
     /// Unpins the indexes and filters that exceed the budget, and pins those that fit again. Flushes, compactions and
     /// snapshot installs also do this.
-    pub(crate) fn repin(&self) -> impl Future<Output = ()> + 'static {
+    pub fn repin(&self) -> impl Future<Output = ()> + 'static {
         let state = self.0.clone();
         async move { state.repin().await }
     }
@@ -450,6 +450,11 @@ impl<D: Disk> Engine<D> {
     /// [`Tree::receive`] has taken them.
     pub fn discard_received_tables(&self) {
         self.0.received.clear();
+    }
+
+    /// Returns a table factory for this thread. Other threads build theirs from its `context`.
+    pub fn table_factory(&self) -> TableFactory<D> {
+        self.0.table_factory()
     }
 
     /// Whether any obsolete files await deletion.
@@ -467,14 +472,10 @@ impl<D: Disk> Engine<D> {
 impl<D: Disk> EngineState<D> {
     /// Returns a table factory for this thread.
     pub(crate) fn table_factory(&self) -> TableFactory<D> {
-        let shares = self.shares.clone();
-        TableFactory { disk: self.disk.clone(), shares, context: self.factory_context() }
-    }
-
-    /// Returns the state from which another thread can build a table factory.
-    pub(crate) fn factory_context(&self) -> FactoryContext {
         let (dir, ids) = (self.tables_dir.clone(), self.ids.clone());
-        FactoryContext { dir, ids, options: self.options.clone(), obsolete: self.context.obsolete.clone() }
+        let context =
+            FactoryContext { dir, ids, options: self.options.clone(), obsolete: self.context.obsolete.clone() };
+        TableFactory { disk: self.disk.clone(), shares: self.shares.clone(), context }
     }
 
     /// Opens a table file. A corrupt filter or index is an error.
@@ -563,7 +564,7 @@ fn metadata_budget_bytes(cache_bytes: usize) -> usize {
 }
 
 /// Returns the block cache's part of `cache_bytes` when indexes and filters use `used_bytes`.
-pub(crate) fn block_cache_bytes(cache_bytes: usize, used_bytes: usize) -> usize {
+pub fn block_cache_bytes(cache_bytes: usize, used_bytes: usize) -> usize {
     let used = used_bytes.next_multiple_of((cache_bytes / CACHE_RESIZE_STEPS).max(1));
     cache_bytes.saturating_sub(used).max(cache_bytes / CACHE_MIN_DIVISOR)
 }

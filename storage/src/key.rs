@@ -51,7 +51,8 @@ impl<'r> Record<'r> {
     }
 
     /// Copies the record into an owned [`Value`]. Returns `None` for a tombstone.
-    pub(crate) fn to_value(self) -> Option<Value> {
+    #[inline]
+    pub fn to_value(self) -> Option<Value> {
         let Record { version, value, expiry_ms } = self;
         Some(Value { value: Bytes::copy_from_slice(value?), version, expiry_ms })
     }
@@ -70,7 +71,7 @@ pub struct Value {
 
 impl Value {
     /// Returns whether the value has not expired. `now_ms` is called only if the value has an expiry time.
-    pub(crate) fn is_live(&self, now_ms: impl FnOnce() -> u64) -> bool {
+    pub fn is_live(&self, now_ms: impl FnOnce() -> u64) -> bool {
         self.expiry_ms == NEVER_MS || self.expiry_ms > now_ms()
     }
 }
@@ -85,7 +86,7 @@ pub(crate) fn encode_key(key: TreeKey<'_>, out: &mut Vec<u8>) {
 }
 
 /// Reverses [`encode_key`]. Returns `None` if `encoded` is shorter than a keyspace ID.
-pub(crate) fn decode_key(encoded: &[u8]) -> Option<TreeKey<'_>> {
+pub fn decode_key(encoded: &[u8]) -> Option<TreeKey<'_>> {
     let (keyspace, key) = encoded.split_first_chunk::<KEYSPACE_BYTES>()?;
     Some((KeyspaceId(u32::from_be_bytes(*keyspace)), key))
 }
@@ -112,8 +113,10 @@ pub enum Direction {
 /// A half-open range of keys, stored as encoded keys. A range without an end is unbounded above.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct KeyRange {
-    pub(crate) start: Vec<u8>,
-    pub(crate) end: Option<Vec<u8>>,
+    /// The inclusive lower bound: the keyspace ID in 4 big-endian bytes, then the key. It is empty if unbounded.
+    pub start: Vec<u8>,
+    /// The exclusive upper bound, encoded like `start`.
+    pub end: Option<Vec<u8>>,
 }
 
 impl KeyRange {

@@ -1,29 +1,10 @@
 //! The storage engine of ringkv: a log-structured merge (LSM) tree with leveled compaction.
 //!
-//! ```
-//! use ringkv_storage::db::{Db, Durability};
+//! A ringkv server builds each of its stores from a [`wal`] and an [`engine`] on any [`disk::Disk`]. Apart from the real
+//! disk implementations, this crate never spawns a thread, sleeps or reads a clock. The caller drives its futures, so
+//! the deterministic simulator runs the production code.
 //!
-//! # fn main() -> Result<(), ringkv_storage::db::Error> {
-//! # let dir = tempfile::tempdir().unwrap();
-//! # let path = dir.path().join("db");
-//! let db = Db::open(&path)?;
-//! let (users, by_year) = (db.tree("users")?, db.tree("by year")?);
-//! let mut batch = db.batch(); // A batch is atomic, even across trees.
-//! batch.put(&users, b"ada", b"1815");
-//! batch.put(&by_year, b"1815 ada", b"");
-//! db.write(batch, Durability::Synced)?; // Once this returns, the batch survives a power failure.
-//! assert_eq!(users.get(b"ada")?.as_deref(), Some(&b"1815"[..]));
-//! # Ok(())
-//! # }
-//! ```
-//!
-//! # Two ways to use this crate
-//!
-//! - **As an embedded database.** [`db`] is an ordered key-value store for one process, callable from any thread. An
-//!   application needs only that module, and [`error`] to inspect a [`db::Error::Storage`].
-//! - **As the storage layer of a ringkv server.** The server builds each of its stores from a [`wal`] and an [`engine`]
-//!   on any [`disk::Disk`]. Apart from the real disk implementations, these modules never spawn a thread, sleep or read
-//!   a clock. The caller drives their futures, so the deterministic simulator runs the production code.
+//! An application that needs an embedded database uses the crate `ringkv-db`, which adds threads and a journal.
 //!
 //! # Terms
 //!
@@ -46,17 +27,15 @@
 //!    ([`key`]).
 //! 9. The **engine** ([`engine`]) manages all trees of a store. They share one manifest, one block cache and one table
 //!    directory.
-//! 10. A **Db** ([`db::Db`]) is the embedded database: an engine with one LSM tree, background threads, and a *journal*
-//!     in place of the WAL. Each named [`db::Tree`] is a keyspace of that LSM tree.
 //!
 //! `storage/FORMAT.md` specifies the on-disk formats, and `docs/design/storage-engine.md` explains the design.
 
 mod cache;
 pub mod compaction;
-pub mod db;
 pub mod disk;
 pub mod engine;
 pub mod error;
+pub mod internals;
 pub mod key;
 pub mod limits;
 pub mod manifest;
@@ -66,8 +45,3 @@ pub mod throttle;
 pub mod tree;
 pub mod util;
 pub mod wal;
-
-/// Runs the examples in the README as doctests.
-#[cfg(doctest)]
-#[doc = include_str!("../README.md")]
-struct Readme;

@@ -90,7 +90,8 @@ impl<'k> LookupKey<'k> {
         LookupKey { keyspace, key, hash: key_hash(keyspace, key) }
     }
 
-    pub(crate) fn tree_key(&self) -> TreeKey<'k> {
+    /// Returns the keyspace and the key.
+    pub fn tree_key(&self) -> TreeKey<'k> {
         (self.keyspace, self.key)
     }
 }
@@ -567,7 +568,7 @@ impl<D: Disk> Tree<D> {
     }
 
     /// Returns the current set of durable tables.
-    pub(crate) fn current_version(&self) -> Rc<Version<D>> {
+    pub fn current_version(&self) -> Rc<Version<D>> {
         self.state.version()
     }
 

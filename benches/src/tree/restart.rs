@@ -4,7 +4,7 @@ use super::Bench;
 use super::harness::incompressible_values;
 use crate::data::{USER_BYTES, present, shuffled};
 use kvbench::report::figures::{Goal, median};
-use ringkv_storage::db::{Builder, Db};
+use ringkv_db::{Builder, Db};
 use rustix::fs::{Advice, fadvise};
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};

@@ -73,8 +73,10 @@ fn large_blocks_displace_slot_memory() {
     assert!(cached > 500 && cache.chunk_count() <= 3, "{cached} large blocks, {} chunks", cache.chunk_count());
 }
 
-/// Checks that tables with the same block numbers each get their own blocks, both in slots and on the heap.
-pub(crate) fn tables_do_not_share_blocks(cache: &impl BlockSource) {
+/// Tables with the same block numbers each get their own blocks, both in slots and on the heap.
+#[test]
+fn blocks_of_different_tables_do_not_collide() {
+    let cache = BlockCache::new(12 << 20, 3);
     let tables: Vec<_> = (1..4).map(|handle| (handle, Arc::new(BlockSlots::new(60)))).collect();
     let of = |handle: u64, at: usize| handle as usize * 60 + at;
     let bytes = |at: usize| if at.is_multiple_of(2) { 3000 } else { 5000 };
@@ -95,11 +97,6 @@ pub(crate) fn tables_do_not_share_blocks(cache: &impl BlockSource) {
 }
 
 #[test]
-fn blocks_of_different_tables_do_not_collide() {
-    tables_do_not_share_blocks(&BlockCache::new(12 << 20, 3));
-}
-
-#[test]
 fn spare_chunk_is_used_and_stays_within_budget() {
     let (cache, slots) = (BlockCache::new(12 << 20, 3), Arc::new(BlockSlots::new(BLOCKS)));
     assert!(!cache.needs_spare_chunk(u64::MAX), "an unused cache needs no spare chunk");
@@ -114,7 +111,7 @@ fn spare_chunk_is_used_and_stays_within_budget() {
         if cache.needs_spare_chunk(u64::MAX) {
             prepared += 1;
             let mut chunk = prefaulted_chunk();
-            chunk.words_mut()[CHUNK_SLOTS * SLOT_BYTES / size_of::<u64>() - 1] = prepared;
+            chunk.0.words_mut()[CHUNK_SLOTS * SLOT_BYTES / size_of::<u64>() - 1] = prepared;
             cache.set_spare_chunk(chunk);
             assert!(!cache.needs_spare_chunk(u64::MAX), "one spare chunk is enough");
         }

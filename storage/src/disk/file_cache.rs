@@ -50,7 +50,7 @@ pub(crate) fn make_room_after(error: &io::Error) -> bool {
 }
 
 /// Runs `open`, which creates a descriptor. While none is free, closes cached descriptors and tries again.
-pub(crate) fn with_free_descriptor<T>(mut open: impl FnMut() -> io::Result<T>) -> io::Result<T> {
+pub fn with_free_descriptor<T>(mut open: impl FnMut() -> io::Result<T>) -> io::Result<T> {
     loop {
         match open() {
             Err(error) if make_room_after(&error) => {}
@@ -79,7 +79,7 @@ pub(crate) struct Descriptor {
 
 impl FileHandle {
     /// Opens a file as specified by [`crate::disk::Disk::open`]. Blocks the calling thread.
-    pub(crate) fn open(root: &Root, path: &str, mode: OpenMode) -> Result<FileHandle, DiskError> {
+    pub fn open(root: &Root, path: &str, mode: OpenMode) -> Result<FileHandle, DiskError> {
         match mode {
             OpenMode::Read => PROCESS_CACHE.open(root, path),
             OpenMode::Write | OpenMode::Create => root.open_file(path, mode).map(FileHandle::held),
@@ -92,7 +92,7 @@ impl FileHandle {
     }
 
     /// Returns the path by which the file was opened, relative to the disk's root.
-    pub(crate) fn path(&self) -> &str {
+    pub fn path(&self) -> &str {
         match &self.0 {
             Kind::Held(file) => &file.path,
             Kind::Cached(file) => &file.path,
@@ -116,7 +116,7 @@ impl FileHandle {
     }
 
     /// Like [`FileHandle::descriptor`], for a caller that runs one operation at a time.
-    pub(crate) fn file(&self) -> Result<Arc<OpenFile>, DiskError> {
+    pub fn file(&self) -> Result<Arc<OpenFile>, DiskError> {
         self.descriptor().map(|descriptor| descriptor.file)
     }
 }

@@ -52,25 +52,37 @@ pub(crate) fn is_written_by(id: TableId, shard: ShardId) -> bool {
 
 /// State shared by all threads that create tables for one engine.
 #[derive(Clone, Debug)]
-pub(crate) struct FactoryContext {
+pub struct FactoryContext {
     /// Directory of the table files.
-    pub dir: String,
-    pub ids: IdAllocator,
-    pub options: EngineOptions,
-    pub obsolete: ObsoleteFiles,
+    pub(crate) dir: String,
+    pub(crate) ids: IdAllocator,
+    pub(crate) options: EngineOptions,
+    pub(crate) obsolete: ObsoleteFiles,
 }
 
 /// Creates tables on one thread.
-pub(crate) struct TableFactory<D> {
+pub struct TableFactory<D> {
+    /// The disk of this thread.
     pub disk: D,
     /// Yield ratio between the flushes and compactions of this thread.
-    pub shares: Rc<JobShares>,
+    pub(crate) shares: Rc<JobShares>,
+    /// The state shared with the factories of other threads.
     pub context: FactoryContext,
 }
 
 impl<D: Disk> TableFactory<D> {
+    /// Creates the factory of another thread than the engine's. `disk` must have the same root as the engine's disk.
+    pub fn new(disk: D, context: FactoryContext) -> TableFactory<D> {
+        TableFactory { disk, shares: Rc::default(), context }
+    }
+
     /// Creates a table file of `shard`, with the compression configured for `level`.
-    pub async fn create_table(&self, shard: ShardId, level: u8, kind: JobKind) -> Result<TableWriter<D>, StorageError> {
+    pub(crate) async fn create_table(
+        &self,
+        shard: ShardId,
+        level: u8,
+        kind: JobKind,
+    ) -> Result<TableWriter<D>, StorageError> {
         let FactoryContext { dir, ids, options, obsolete } = &self.context;
         let (number, id) = (ids.next_file_number(), ids.next_table_id(shard));
         let builder = TableBuilder::new(id, options.block_bytes, options.compression_of(level));

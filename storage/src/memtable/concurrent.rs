@@ -43,7 +43,7 @@ const TOMBSTONE: u64 = 2;
 const EXPIRING: u64 = 3;
 
 /// A memtable that any number of threads can read while one [`MemtableWriter`] appends to it.
-pub(crate) struct ConcurrentMemtable {
+pub struct ConcurrentMemtable {
     arena: AtomicWords,
     /// Arena words that hold complete records.
     used: AtomicUsize,
@@ -66,14 +66,14 @@ pub(crate) struct ConcurrentMemtable {
 }
 
 /// Exclusive write access to a memtable. Each memtable has exactly one writer.
-pub(crate) struct MemtableWriter {
+pub struct MemtableWriter {
     memtable: Arc<ConcurrentMemtable>,
     used: usize,
     entries: usize,
 }
 
 /// The memory of a memtable, newly allocated or recycled.
-pub(crate) struct MemtableMemory {
+pub struct MemtableMemory {
     arena: Pages,
     /// All zero.
     slots: Pages,
@@ -131,7 +131,7 @@ fn arena_words(bytes: usize) -> usize {
 }
 
 /// Returns the size of a record in bytes, including header and padding.
-pub(crate) fn record_bytes(key_bytes: usize, value_bytes: usize, expires: bool) -> usize {
+pub fn record_bytes(key_bytes: usize, value_bytes: usize, expires: bool) -> usize {
     record_words(key_bytes + value_bytes + if expires { EXPIRY_BYTES } else { 0 }) * size_of::<u64>()
 }
 

@@ -18,7 +18,7 @@ const PREFETCH_DISTANCE: usize = 8;
 const SORT_RUN_RECORDS: usize = 2048;
 
 /// Iterator over a memtable that accepts no more writes.
-pub(crate) struct MemtableIter {
+pub struct MemtableIter {
     memtable: Rc<Memtable>,
     key_range: KeyRange,
     direction: Direction,
@@ -37,12 +37,12 @@ struct SortKey {
 impl MemtableIter {
     /// Creates an iterator positioned before the first record of `key_range` in `direction`. It does not stop at the
     /// end of the range: the caller checks that.
-    pub fn new(memtable: Rc<Memtable>, key_range: KeyRange, direction: Direction) -> MemtableIter {
+    pub(crate) fn new(memtable: Rc<Memtable>, key_range: KeyRange, direction: Direction) -> MemtableIter {
         MemtableIter { memtable, key_range, direction, order: None }
     }
 
     /// Advances to the next record. Returns false at the end.
-    pub async fn next(&mut self) -> bool {
+    pub(crate) async fn next(&mut self) -> bool {
         let (order, at) = match self.order.take() {
             Some((order, at)) => {
                 let at = at.and_then(|at| self.step(at, order.len()));
@@ -89,7 +89,7 @@ impl MemtableIter {
 
     /// Returns the current entry, or `None` before the first step and at the end.
     #[inline]
-    pub fn current(&self) -> Option<CurrentEntry<'_>> {
+    pub(crate) fn current(&self) -> Option<CurrentEntry<'_>> {
         let (order, at) = self.order.as_ref()?;
         let offset = order[(*at)?];
         Some(CurrentEntry { key: self.memtable.arena.at(offset).key(), record: self.memtable.record_at(offset) })

@@ -389,7 +389,7 @@ impl Block {
     }
 
     /// Copies the block behind `view` into a new allocation.
-    pub(crate) fn from_view(view: BlockView<'_>) -> Block {
+    pub fn from_view(view: BlockView<'_>) -> Block {
         let (raw, base_version, prefix_bytes, count) = view.copy_parts();
         Block { raw, base_version, prefix_bytes, count }
     }

@@ -645,7 +645,7 @@ impl TableState {
 
     /// Returns the cache ID and slot array that identify this table in block cache lookups.
     #[inline]
-    pub(crate) fn cache_ref(&self) -> (u64, &BlockSlots) {
+    pub fn cache_ref(&self) -> (u64, &BlockSlots) {
         (self.cache_id, &self.slots)
     }
 

@@ -12,7 +12,7 @@ use std::sync::Arc;
 const RECENT_BLOCKS_MAX: usize = 16;
 
 /// Strategy for loading a block that is not in the cache.
-pub(crate) trait FetchBlock {
+pub trait FetchBlock {
     /// Returns the block, and awaits `read` only if no other lookup supplies it. See [`BlockSource::fetch`].
     fn fetch(
         &self,
@@ -26,8 +26,10 @@ pub(crate) trait FetchBlock {
 }
 
 /// A block cache combined with a fetcher for its misses.
-pub(crate) struct CachedFetcher<'c, C, B> {
+pub struct CachedFetcher<'c, C, B> {
+    /// The cache that is searched first.
     pub cache: &'c C,
+    /// The source of the blocks that are not cached.
     pub fetcher: B,
 }
 
@@ -65,7 +67,7 @@ impl<C: BlockSource, B: FetchBlock> BlockSource for CachedFetcher<'_, C, B> {
 /// Small LRU list of blocks for a batch of sequential lookups, most recent first. It is needed because a full block
 /// cache does not admit a block on its first read.
 #[derive(Default)]
-pub(crate) struct RecentBlocks(RefCell<VecDeque<((u64, usize), Block)>>);
+pub struct RecentBlocks(RefCell<VecDeque<((u64, usize), Block)>>);
 
 impl FetchBlock for RecentBlocks {
     async fn fetch(

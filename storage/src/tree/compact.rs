@@ -23,7 +23,7 @@ use std::sync::atomic::Ordering;
 const FULL_COMPACTION_RATIO: f64 = 1.0 / 16.0;
 
 /// Writes the output of a compaction, given the input runs (newest first) and the output options.
-pub(crate) trait CompactionWriter<D: Disk>:
+pub trait CompactionWriter<D: Disk>:
     AsyncFn(Vec<Arc<Run<D>>>, OutputOptions) -> Result<UninstalledTables, StorageError> + 'static
 {
 }
@@ -71,7 +71,7 @@ impl FullCompaction {
     }
 
     /// Whether `tree` was flushed since the start.
-    pub(crate) fn was_flushed<D: Disk>(&self, tree: &Tree<D>) -> bool {
+    pub fn was_flushed<D: Disk>(&self, tree: &Tree<D>) -> bool {
         tree.flushed_index() > self.start_index
     }
 
@@ -116,7 +116,7 @@ impl<D: Disk> Tree<D> {
 
     /// Like [`Tree::compact`], but `write` produces the output tables. If `is_full` is set, runs one step of
     /// [`Tree::compact_fully`].
-    pub(crate) fn compact_with(
+    pub fn compact_with(
         &self,
         is_full: bool,
         write: impl CompactionWriter<D>,

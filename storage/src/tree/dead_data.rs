@@ -44,7 +44,7 @@ impl<D: Disk> Tree<D> {
     ///
     /// Only the embedded database may do this. A replica must be able to replay its log from the flush point with the
     /// same results, so it advances the time with [`Tree::flush`].
-    pub(crate) fn set_expiry_time(&self, time_ms: u64) {
+    pub fn set_expiry_time(&self, time_ms: u64) {
         self.state.dead_data.expiry_time_ms.set(time_ms);
         if self.state.version().tables().any(|table| table.properties().expiring.is_some()) {
             self.update_compaction_inputs();
@@ -68,7 +68,7 @@ impl<D: Disk> Tree<D> {
     }
 
     /// Returns the estimated size of the deleted, overwritten and expired values in the tables, in bytes.
-    pub(crate) fn dead_bytes(&self) -> u64 {
+    pub fn dead_bytes(&self) -> u64 {
         self.state.dead_data.dead_bytes.get()
     }
 }

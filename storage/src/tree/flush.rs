@@ -90,7 +90,7 @@ impl<D: Disk> Tree<D> {
     /// from the previous flush up to `at`.
     ///
     /// Calls must be sequential, oldest memtable first.
-    pub(crate) async fn flush_with(
+    pub async fn flush_with(
         &self,
         at: FlushPoint,
         write: impl AsyncFnOnce(OutputOptions) -> Result<UninstalledTables, StorageError>,

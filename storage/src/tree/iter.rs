@@ -3,16 +3,19 @@
 //! [`MergeIter`] is a k-way merge that yields the newest record of each key, tombstones included. Flushes and
 //! compactions use it directly. [`TreeIter`] wraps it for scans, and hides deleted, expired and foreign keys.
 
+use crate::cache::IterCache;
 use crate::disk::Disk;
 use crate::error::StorageError;
 use crate::key::prefix::KeyPrefix;
 use crate::key::{CurrentEntry, Direction, KeyFilter, KeyRange, Record, TreeKey, Value, compare_keys};
-use crate::memtable::{Memtable, MemtableIter, concurrent};
+use crate::memtable::concurrent::{ConcurrentMemtable, ConcurrentMemtableIter};
+use crate::memtable::{Memtable, MemtableIter};
 use crate::sst::iter::TableIter;
 use crate::sst::iter::readahead::{AsyncReadahead, Readahead};
 use crate::throttle::yield_budget::YieldBudget;
 use crate::tree::dead_data::skips::SkipMeter;
 use crate::tree::run::{Run, RunIter};
+use crate::tree::version::Version;
 use bytes::Bytes;
 use ringkv_wire::ids::KeyspaceId;
 use std::cell::Cell;
@@ -62,11 +65,22 @@ impl LocalIter for Infallible {
 pub(crate) enum Source<D: Disk, M: LocalIter = MemtableIter> {
     Memtable(M),
     /// A memtable that another thread may be writing to.
-    Concurrent(concurrent::ConcurrentMemtableIter),
+    Concurrent(ConcurrentMemtableIter),
     Run(Box<RunIter<D, M::Readahead>>),
 }
 
 impl<D: Disk, M: LocalIter> Source<D, M> {
+    /// Returns one source for each sorted run of `memtable`. They ignore records above `version`.
+    fn of_concurrent(
+        memtable: &Arc<ConcurrentMemtable>,
+        range: &KeyRange,
+        direction: Direction,
+        version: u64,
+    ) -> impl Iterator<Item = Source<D, M>> {
+        let iter = move |run| ConcurrentMemtableIter::new(memtable.clone(), run, range, direction, version);
+        memtable.sorted_runs().into_iter().map(iter).map(Source::Concurrent)
+    }
+
     #[inline]
     fn current(&self) -> Option<CurrentEntry<'_>> {
         match self {
@@ -142,7 +156,7 @@ pub struct MergeIter<D: Disk, M: LocalIter = MemtableIter> {
 
 impl<D: Disk> MergeIter<D> {
     /// Creates a merge of `memtables` and `runs`, each ordered newest first. All memtables must be newer than all runs.
-    pub fn new(
+    pub(crate) fn new(
         memtables: &[Rc<Memtable>],
         runs: &[Arc<Run<D>>],
         range: KeyRange,
@@ -152,6 +166,39 @@ impl<D: Disk> MergeIter<D> {
         let iter = |memtable: &Rc<Memtable>| MemtableIter::new(memtable.clone(), (*range).clone(), direction);
         let memory = memtables.iter().map(|memtable| Source::Memtable(iter(memtable)));
         let disk = runs.iter().map(|run| Source::Run(Box::new(RunIter::new(run.clone(), range.clone(), direction))));
+        MergeIter::from_sources(memory.chain(disk).collect(), range.clone(), direction)
+    }
+
+    /// Creates the input of a compaction: a forward merge of `runs`, ordered newest first, that bypasses the cache.
+    pub fn of_runs(runs: &[Arc<Run<D>>], range: KeyRange) -> MergeIter<D> {
+        MergeIter::new(&[], runs, range, Direction::Forward)
+    }
+
+    /// Creates the input of a flush: the newest record of each key in `memtable`, in ascending order.
+    pub fn of_memtable(memtable: &Arc<ConcurrentMemtable>) -> MergeIter<D> {
+        let range = Arc::new(KeyRange::all());
+        let sources = Source::of_concurrent(memtable, &range, Direction::Forward, u64::MAX).collect();
+        MergeIter::from_sources(sources, range, Direction::Forward)
+    }
+}
+
+impl<D: Disk> MergeIter<D, Infallible> {
+    /// Creates a merge that can move between threads, of `tables` and the newer `memtables`, ordered newest first.
+    ///
+    /// The merge ignores memtable records above `version`, and reads blocks through `cache`.
+    pub fn concurrent<'m>(
+        memtables: impl Iterator<Item = &'m Arc<ConcurrentMemtable>>,
+        version: u64,
+        tables: &Version<D>,
+        cache: &Arc<impl IterCache + Send + Sync + 'static>,
+        range: &Arc<KeyRange>,
+        direction: Direction,
+    ) -> MergeIter<D, Infallible> {
+        let memory = memtables.flat_map(|memtable| Source::of_concurrent(memtable, range, direction, version));
+        let disk = tables.runs.iter().map(|run| {
+            let iter = RunIter::<_, Infallible>::new(run.clone(), range.clone(), direction);
+            Source::Run(Box::new(iter.with_cache(cache.clone())))
+        });
         MergeIter::from_sources(memory.chain(disk).collect(), range.clone(), direction)
     }
 }
@@ -211,7 +258,7 @@ impl<D: Disk, M: LocalIter> MergeIter<D, M> {
 
     /// Synchronous fast path of [`MergeIter::next`]. Returns `None`, without advancing, if the step may have to wait.
     #[inline]
-    pub(crate) fn try_next(&mut self) -> Option<bool> {
+    pub fn try_next(&mut self) -> Option<bool> {
         if !self.valid || self.has_released || self.queue.get(1).is_some_and(|second| second.same_key) {
             return None;
         }
@@ -304,7 +351,7 @@ impl<D: Disk, M: LocalIter> MergeIter<D, M> {
 
     /// Whether the current entry is a value that has not expired at `log_time_ms`.
     #[inline]
-    pub(crate) fn has_value(&self, log_time_ms: u64) -> bool {
+    pub fn has_value(&self, log_time_ms: u64) -> bool {
         match self.current_source() {
             Some(Source::Run(run)) => run.has_value(log_time_ms),
             Some(source) => source.current().is_some_and(|entry| entry.record.as_of(log_time_ms).value.is_some()),
@@ -316,7 +363,7 @@ impl<D: Disk, M: LocalIter> MergeIter<D, M> {
     ///
     /// A compaction cannot remove a value that expired after `flushed_time_ms`, so its cost asks for a flush.
     #[inline]
-    pub(crate) fn meter_skips(&self, meter: &mut SkipMeter, is_live: bool, flushed_time_ms: u64) {
+    pub fn meter_skips(&self, meter: &mut SkipMeter, is_live: bool, flushed_time_ms: u64) {
         if !is_live || self.queue.get(1).is_some_and(|second| second.same_key) {
             self.meter_skips_slow(meter, is_live, flushed_time_ms);
         }

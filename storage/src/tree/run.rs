@@ -3,15 +3,15 @@
 //! To find the table for a key, a run compares abbreviated keys: integers made of the keyspace and the 8 bytes after
 //! the run's shared prefix. It compares full keys only on a tie, or if the key lacks the shared prefix.
 
-use crate::disk::Disk;
+use crate::disk::{Disk, OpenMode};
 use crate::error::StorageError;
 use crate::key::prefix::KeyPrefix;
-use crate::key::{CurrentEntry, Direction, KeyRange, TreeKey};
+use crate::key::{CurrentEntry, Direction, KeyRange, TreeKey, encode_key};
 use crate::manifest::TableEntry;
 use crate::sst::index::prefix;
 use crate::sst::iter::TableIter;
 use crate::sst::iter::readahead::{AsyncReadahead, Readahead};
-use crate::sst::reader::Table;
+use crate::sst::reader::{DetachedTable, Table};
 use crate::util::short_bytes;
 use bytes::Bytes;
 use ringkv_wire::ids::KeyspaceId;
@@ -51,8 +51,23 @@ impl<D: Disk> LiveTable<D> {
     }
 }
 
+/// The tables of a [`Run`] without their open files, so that they can be sent to another thread.
+pub struct DetachedRun(Vec<(Arc<TableEntry>, DetachedTable)>);
+
+impl DetachedRun {
+    /// Opens the tables' files on `disk`. Fails if a file cannot be opened.
+    pub async fn attach<D: Disk>(self, disk: &D) -> Result<Run<D>, StorageError> {
+        let mut tables = Vec::with_capacity(self.0.len());
+        for (entry, table) in self.0 {
+            let file = disk.open(table.path(), OpenMode::Read).await?;
+            tables.push(LiveTable { entry, table: Ok(table.attach(disk.clone(), file)) });
+        }
+        Ok(Run::new(tables))
+    }
+}
+
 /// The tables of one level, or of one flush in level 0.
-pub(crate) struct Run<D: Disk> {
+pub struct Run<D: Disk> {
     /// Sorted by key.
     live_tables: Vec<LiveTable<D>>,
     /// Keyspace and prefix that the smallest keys of all tables share. For a single table, the prefix that its smallest
@@ -128,6 +143,35 @@ impl<D: Disk> Run<D> {
 
     pub(crate) fn live_tables(&self) -> &[LiveTable<D>] {
         &self.live_tables
+    }
+
+    /// Returns the total size of the table files in bytes.
+    pub fn bytes(&self) -> u64 {
+        self.live_tables.iter().map(|live| live.entry.file.bytes).sum()
+    }
+
+    /// Returns the tables that overlap `range`, for another thread. Fails if one of them could not be opened.
+    pub fn detach(&self, range: &KeyRange) -> Result<DetachedRun, StorageError> {
+        let overlaps = |live: &&LiveTable<D>| range.overlaps(live.entry.bounds.smallest(), live.entry.bounds.largest());
+        let detach = |live: &LiveTable<D>| match &live.table {
+            Ok(table) => Ok((live.entry.clone(), table.detach())),
+            Err(error) => Err(error.as_ref().clone()),
+        };
+        self.live_tables.iter().filter(overlaps).map(detach).collect::<Result<_, _>>().map(DetachedRun)
+    }
+
+    /// Samples about `per_table` keys of each table, encoded as in a [`KeyRange`]. Each key comes with the approximate
+    /// bytes up to its table's next sample.
+    pub fn sample_keys(&self, per_table: usize) -> Vec<(Vec<u8>, u64)> {
+        let mut samples = Vec::new();
+        for live in &self.live_tables {
+            let separators = live.table.as_ref().ok().and_then(|table| table.separators(per_table)).unwrap_or_default();
+            let bytes_per_sample = live.entry.file.bytes / (1 + separators.len() as u64);
+            let mut first = Vec::new();
+            encode_key(live.entry.bounds.smallest(), &mut first);
+            samples.extend(std::iter::once(first).chain(separators).map(|key| (key, bytes_per_sample)));
+        }
+        samples
     }
 
     /// Returns the table whose key range contains `key`.

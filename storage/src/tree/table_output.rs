@@ -26,7 +26,7 @@ use std::sync::Arc;
 
 /// Specifies where the output is split into tables, and which records are dropped.
 #[derive(Clone)]
-pub(crate) struct OutputOptions {
+pub struct OutputOptions {
     /// The shard whose tree gets the tables.
     pub(crate) shard: ShardId,
     /// Whether the job is a flush rather than a compaction.
@@ -42,7 +42,7 @@ pub(crate) struct OutputOptions {
     /// Values that have expired by this log time, in milliseconds, become tombstones.
     pub(crate) log_time_ms: u64,
     /// Size at which a new table starts, in bytes.
-    pub(crate) table_bytes: u64,
+    pub table_bytes: u64,
     /// Encoded keys, in ascending order, at which a new table starts if the current one has at least `min_table_bytes`.
     pub(crate) boundaries: Vec<Vec<u8>>,
     /// Minimum table size for a split at one of the `boundaries`, in bytes.
@@ -50,7 +50,7 @@ pub(crate) struct OutputOptions {
 }
 
 /// Durable table files that the manifest does not list yet. Dropping this value discards the files.
-pub(crate) struct UninstalledTables {
+pub struct UninstalledTables {
     level: u8,
     run: u64,
     tables: Vec<(TableRef, TempFile)>,
@@ -59,7 +59,7 @@ pub(crate) struct UninstalledTables {
 
 impl UninstalledTables {
     /// Appends `other`, whose tables belong to the same run and have greater keys.
-    pub(crate) fn concat(mut self, other: UninstalledTables) -> UninstalledTables {
+    pub fn concat(mut self, other: UninstalledTables) -> UninstalledTables {
         self.tables.extend(other.tables);
         self
     }
@@ -147,7 +147,7 @@ impl SyncQueue {
 }
 
 /// Writes the newest version of each key into new tables, and syncs the files and their directory.
-pub(crate) async fn write_tables<D: Disk>(
+pub async fn write_tables<D: Disk>(
     factory: &TableFactory<D>,
     records: MergeIter<D>,
     output: &OutputOptions,

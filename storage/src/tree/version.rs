@@ -28,8 +28,9 @@ pub(crate) const LOOKUP_BATCH_KEYS: usize = 32;
 const SKIP_COST_STEP: u64 = 128 << 10;
 
 /// The opened form of a tree's manifest record.
-pub(crate) struct Version<D: Disk> {
-    pub(crate) flush_point: Option<FlushPoint>,
+pub struct Version<D: Disk> {
+    /// The log position that the tables reflect, or `None` before the first flush.
+    pub flush_point: Option<FlushPoint>,
     /// Newest first: the level-0 runs, then the levels in ascending order.
     pub(crate) runs: Vec<Arc<Run<D>>>,
     /// Outcome of the latest lookup: [`LOOKUP_NONE`], [`LOOKUP_HIT`] or [`LOOKUP_MISS`].
@@ -59,7 +60,7 @@ pub(crate) enum SearchState<'c> {
 }
 
 /// Result of a lookup that uses only memory.
-pub(crate) enum LookupStep {
+pub enum LookupStep {
     /// The lookup is complete.
     Done(GetResult),
     /// The lookup needs a disk read.
@@ -68,14 +69,14 @@ pub(crate) enum LookupStep {
 
 /// The run and block at which a lookup stopped for a disk read. `block` is `None` if index pages must be read first.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct ResumePoint {
+pub struct ResumePoint {
     run: usize,
     block: Option<usize>,
 }
 
 impl<D: Disk> Version<D> {
     /// Returns the version of a tree that was never flushed.
-    pub(crate) fn empty() -> Version<D> {
+    pub fn empty() -> Version<D> {
         Version { flush_point: None, runs: Vec::new(), last_lookup: AtomicU8::new(LOOKUP_NONE) }
     }
 
@@ -116,13 +117,22 @@ impl<D: Disk> Version<D> {
         Version { flush_point, runs, last_lookup: AtomicU8::new(LOOKUP_NONE) }
     }
 
+    /// Returns a version that reads the same open files through `disk`.
+    pub fn with_disk<E: Disk<File = D::File>>(&self, disk: &E) -> Version<E> {
+        let live_tables = self.live_tables().map(|live| {
+            let table = live.table.clone().map(|table| table.with_disk(disk.clone()));
+            LiveTable { entry: live.entry.clone(), table }
+        });
+        Version::of(self.flush_point.clone(), live_tables.collect())
+    }
+
     /// Returns all tables, newest run first.
     pub(crate) fn live_tables(&self) -> impl Iterator<Item = &LiveTable<D>> {
         self.runs.iter().flat_map(|run| run.live_tables())
     }
 
     /// Returns the open tables.
-    pub(crate) fn tables(&self) -> impl Iterator<Item = &Arc<Table<D>>> {
+    pub fn tables(&self) -> impl Iterator<Item = &Arc<Table<D>>> {
         self.live_tables().filter_map(|live| live.table.as_ref().ok())
     }
 
@@ -311,19 +321,19 @@ impl<D: Disk> Version<D> {
     }
 
     /// Returns whether this version was read since the previous call, and clears that state.
-    pub(crate) fn take_was_read(&self) -> bool {
+    pub fn take_was_read(&self) -> bool {
         self.was_read() && self.last_lookup.swap(LOOKUP_NONE, Relaxed) != LOOKUP_NONE
     }
 
     /// Records a read that does not pass through the lookup functions of this version.
-    pub(crate) fn mark_read(&self) {
+    pub fn mark_read(&self) {
         if !self.was_read() {
             self.record_lookup(false);
         }
     }
 
     /// Whether any run may have a record of `key`, according to the table bounds and the pinned filters.
-    pub(crate) fn may_contain(&self, key: LookupKey<'_>) -> bool {
+    pub fn may_contain(&self, key: LookupKey<'_>) -> bool {
         let may = |run: &Arc<Run<D>>| match table_for(run, key) {
             Ok(table) => table.is_some_and(|table| table.may_contain(key.hash)),
             Err(_) => true,
@@ -340,7 +350,7 @@ impl<D: Disk> Version<D> {
     }
 
     /// Looks up a key in memory, starting at run `from`. Stops at the first run that needs a disk read.
-    pub(crate) fn get_cached(
+    pub fn get_cached(
         &self,
         from: usize,
         cache: &impl BlockSource,
@@ -376,7 +386,7 @@ impl<D: Disk> Version<D> {
     }
 
     /// Continues a lookup from `resume`, and reads blocks from disk as needed.
-    pub(crate) async fn resume_get(
+    pub async fn resume_get(
         &self,
         mut resume: ResumePoint,
         cache: &impl BlockSource,
@@ -398,13 +408,13 @@ impl<D: Disk> Version<D> {
     }
 
     /// Returns the manifest record for this version.
-    pub(crate) fn to_record(&self) -> TreeRecord {
+    pub fn to_record(&self) -> TreeRecord {
         let tables: Vec<TableEntry> = self.live_tables().map(|live| live.entry.as_ref().clone()).collect();
         TreeRecord { flush_point: self.flush_point.clone().unwrap_or_default(), tables }
     }
 
     /// Returns the error of a closed table that overlaps `range`, if there is one.
-    pub(crate) fn open_error_in(&self, range: &KeyRange) -> Option<StorageError> {
+    pub fn open_error_in(&self, range: &KeyRange) -> Option<StorageError> {
         let overlaps = |live: &&LiveTable<D>| range.overlaps(live.entry.bounds.smallest(), live.entry.bounds.largest());
         self.live_tables()
             .filter(overlaps)
@@ -412,7 +422,7 @@ impl<D: Disk> Version<D> {
     }
 
     /// Returns the first known corruption in any table.
-    pub(crate) fn corruption(&self) -> Option<StorageError> {
+    pub fn corruption(&self) -> Option<StorageError> {
         self.live_tables().find_map(|live| live.corruption())
     }
 

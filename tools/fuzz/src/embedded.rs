@@ -3,7 +3,7 @@
 //! The target edits a valid journal segment, recomputes its checksums, and opens the database.
 
 use crate::edits::{Edit, encode_edit, parse_edits};
-use ringkv_storage::db::{Builder, Db, Durability, Error};
+use ringkv_db::{Builder, Db, Durability, Error};
 use std::cell::OnceCell;
 use std::fs;
 use std::path::Path;

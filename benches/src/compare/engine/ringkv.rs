@@ -5,7 +5,7 @@ use crate::compare::trial::{self, Trial};
 use crate::compare::workload::Workload;
 use crate::data::Key;
 use anyhow::Result;
-use ringkv_storage::db::{Compression, Db, Durability, Tree};
+use ringkv_db::{Compression, Db, Durability, Tree};
 
 struct Ringkv {
     db: Db,

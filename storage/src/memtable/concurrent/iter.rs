@@ -46,7 +46,7 @@ impl SortKey {
 
 impl ConcurrentMemtable {
     /// Returns sorted runs that cover all records written so far, newest run first.
-    pub fn sorted_runs(&self) -> Vec<Arc<[u32]>> {
+    pub(crate) fn sorted_runs(&self) -> Vec<Arc<[u32]>> {
         let mut order = self.order.lock().unwrap_or_else(PoisonError::into_inner);
         let used = self.used.load(Ordering::Acquire);
         let from = order.covered_words.max(1);

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 /// The skipped entries of one scan that are not reported yet.
-pub(crate) struct SkipMeter {
+pub struct SkipMeter {
     /// Number of entries that the scan may still skip at no cost.
     free_skips: u32,
     skipped: Skipped,
@@ -19,7 +19,7 @@ pub(crate) struct SkipMeter {
 
 /// The skips that the owner of a scan must record.
 #[derive(Clone, Copy, Default)]
-pub(crate) struct Skipped {
+pub struct Skipped {
     /// Number of skipped entries, without the free ones.
     pub entries: u64,
     /// The cost that only a flush can remove.
@@ -34,7 +34,7 @@ impl Default for SkipMeter {
 
 impl SkipMeter {
     /// Charges one skipped entry to `table`, or to the memtables. The scan has read `read_bytes` of its value.
-    pub fn skip(&mut self, table: Option<&Arc<DeadData>>, read_bytes: usize) {
+    pub(crate) fn skip(&mut self, table: Option<&Arc<DeadData>>, read_bytes: usize) {
         if self.free_skips > 0 {
             self.free_skips -= 1;
             return;

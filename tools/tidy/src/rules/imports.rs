@@ -14,6 +14,7 @@ const CRATES: [(&str, &str, &[&str], &[&str]); 12] = [
     ("wire", "ringkv_wire", &[], &[]),
     ("client/net", "ringkv_net", &["ringkv_wire"], &[]),
     ("storage", "ringkv_storage", &["ringkv_wire"], &[]),
+    ("storage/db", "ringkv_db", &["ringkv_wire", "ringkv_storage"], &[]),
     ("server/core", "ringkv_core", &["ringkv_wire"], &[]),
     ("server/shard", "ringkv_shard", &["ringkv_wire", "ringkv_storage", "ringkv_core"], &["ringkv_session"]),
     ("server/process", "ringkv_process", &["ringkv_wire"], &[]),
@@ -40,6 +41,7 @@ const WORKSPACE_CRATES: [&str; 13] = [
     "ringkv_wire",
     "ringkv_net",
     "ringkv_storage",
+    "ringkv_db",
     "ringkv_core",
     "ringkv_shard",
     "ringkv_process",
@@ -64,7 +66,7 @@ struct ImportBan {
 }
 
 const SANS_IO_CRATES: &[&str] = &["wire", "storage", "server/core", "server/shard", "client/session"];
-const IO_DIRS: &[&str] = &["storage/src/disk", "storage/src/db"];
+const IO_DIRS: &[&str] = &["storage/src/disk", "storage/db"];
 
 const IMPORT_BANS: [ImportBan; 9] = [
     ImportBan {
@@ -76,7 +78,7 @@ const IMPORT_BANS: [ImportBan; 9] = [
     // The examples are applications, so they may use a runtime.
     ImportBan {
         folders: SANS_IO_CRATES,
-        except: &["storage/examples"],
+        except: &["storage/db/examples"],
         banned: &["tokio"],
         reason: "this crate must not depend on an async runtime",
     },
@@ -95,15 +97,14 @@ const IMPORT_BANS: [ImportBan; 9] = [
     },
     ImportBan {
         folders: &["storage"],
-        // The examples are applications, so they may perform I/O.
-        except: &["storage/src/disk", "storage/src/db", "storage/examples"],
+        except: IO_DIRS,
         banned: &["std::fs", "std::thread", "std::net", "io_uring", "rustix", "libc"],
         reason: "the storage engine must perform all I/O through the `Disk` trait",
     },
     ImportBan {
         folders: &["storage"],
         // `util/pages.rs` maps anonymous memory only. The journal of the embedded database is a mapped file.
-        except: &["storage/src/disk", "storage/src/util/pages.rs", "storage/src/db/journal"],
+        except: &["storage/src/disk", "storage/src/util/pages.rs", "storage/db/src/journal"],
         banned: &["memmap2"],
         reason: "only the disk backends and the journal may map files",
     },
@@ -239,6 +240,7 @@ mod tests {
         assert_eq!(count_findings("client/session/src/lib.rs", "use ringkv::Client;"), 1);
         assert_eq!(count_findings("client/src/lib.rs", "use {ringkv_session::S, ringkv_shard::T};"), 1);
         assert_eq!(count_findings("tools/kvctl/src/main.rs", "use kvnode::Config;"), 1);
+        assert_eq!(count_findings("server/node/src/main.rs", "use ringkv_db::Db;"), 1);
         assert_eq!(count_findings("storage/src/lib.rs", "use ringkv_wire::ids;"), 0);
         assert_eq!(count_findings("server/node/src/main.rs", "use ringkv::Client;"), 1);
         assert_eq!(count_findings("server/node/src/main.rs", "#[cfg(test)]\nmod tests { use ringkv::Client; }"), 0);

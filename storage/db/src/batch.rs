@@ -1,0 +1,130 @@
+//! Atomic write batches.
+
+use crate::error::Error;
+use crate::journal::{BATCH_BYTES_MAX, Op, batch_bytes};
+use crate::tree::{check_key, check_value, expiry_ms};
+use crate::{Db, Durability, Tree};
+use ringkv_storage::key::NEVER_MS;
+use ringkv_wire::ids::KeyspaceId;
+use std::time::Duration;
+
+/// A set of writes to any trees of one database, which [`Db::write`] applies atomically.
+///
+/// If a key is written twice, the later write wins. An invalid key or value size is reported by [`Db::write`].
+#[derive(Debug)]
+pub struct Batch {
+    db: Db,
+    /// All keys and values, concatenated.
+    bytes: Vec<u8>,
+    entries: Vec<BatchOp>,
+    /// The first size error, which is returned when the batch is written.
+    first_error: Option<Error>,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct BatchOp {
+    keyspace: KeyspaceId,
+    /// Offsets in `Batch::bytes`: key start, key end (which is the value start), and value end.
+    offsets: [usize; 3],
+    is_delete: bool,
+    expiry_ms: u64,
+}
+
+impl Batch {
+    pub(crate) fn new(db: Db) -> Batch {
+        Batch { db, bytes: Vec::new(), entries: Vec::new(), first_error: None }
+    }
+
+    /// Adds a write that sets `key` to `value`.
+    ///
+    /// # Panics
+    /// If `tree` belongs to another database.
+    pub fn put(&mut self, tree: &Tree, key: &[u8], value: &[u8]) {
+        self.add(tree, key, Some(value), NEVER_MS);
+    }
+
+    /// Adds a write whose value expires `ttl` after this call. See [`Tree::put_with_ttl`].
+    ///
+    /// # Panics
+    /// If `tree` belongs to another database.
+    pub fn put_with_ttl(&mut self, tree: &Tree, key: &[u8], value: &[u8], ttl: Duration) {
+        self.add(tree, key, Some(value), expiry_ms(self.db.core(), ttl));
+    }
+
+    /// Adds a deletion of `key`.
+    ///
+    /// # Panics
+    /// If `tree` belongs to another database.
+    pub fn delete(&mut self, tree: &Tree, key: &[u8]) {
+        self.add(tree, key, None, NEVER_MS);
+    }
+
+    /// Returns the number of writes in the batch.
+    pub fn len(&self) -> usize {
+        self.entries.len()
+    }
+
+    /// Returns whether the batch has no writes.
+    pub fn is_empty(&self) -> bool {
+        self.entries.is_empty()
+    }
+
+    /// Creates a batch of one operation, whose sizes the caller has already checked.
+    pub(crate) fn single(db: &Db, op: Op<'_>) -> Batch {
+        let mut batch = Batch::new(db.clone());
+        batch.push(op);
+        batch
+    }
+
+    fn add(&mut self, tree: &Tree, key: &[u8], value: Option<&[u8]>, expiry_ms: u64) {
+        assert!(tree.belongs_to(&self.db), "a batch can only write to trees of its own database");
+        let error = check_key(key).and_then(|()| check_value(value.unwrap_or(&[]))).err();
+        self.first_error = self.first_error.take().or(error);
+        self.push(Op { keyspace: tree.keyspace(), key, value, expiry_ms });
+    }
+
+    fn push(&mut self, op: Op<'_>) {
+        let from = self.bytes.len();
+        self.bytes.extend_from_slice(op.key);
+        self.bytes.extend_from_slice(op.value.unwrap_or(&[]));
+        let offsets = [from, from + op.key.len(), self.bytes.len()];
+        self.entries.push(BatchOp {
+            keyspace: op.keyspace,
+            offsets,
+            is_delete: op.value.is_none(),
+            expiry_ms: op.expiry_ms,
+        });
+    }
+
+    pub(crate) fn write_to(self, db: &Db, durability: Durability) -> Result<(), Error> {
+        let ops = self.ops(db)?;
+        if ops.is_empty() {
+            return if durability == Durability::Synced { db.sync() } else { Ok(()) };
+        }
+        db.core().write_blocking(&ops, durability, None).map(drop)
+    }
+
+    /// Checks the size limits and returns the writes as journal operations.
+    pub(crate) fn ops(&self, db: &Db) -> Result<Vec<Op<'_>>, Error> {
+        assert!(std::sync::Arc::ptr_eq(&self.db.0, &db.0), "a batch can only be written to its own database");
+        if let Some(error) = &self.first_error {
+            return Err(error.clone());
+        }
+        let op = |entry: &BatchOp| {
+            let [from, middle, end] = entry.offsets;
+            let value = (!entry.is_delete).then(|| &self.bytes[middle..end]);
+            Op { keyspace: entry.keyspace, key: &self.bytes[from..middle], value, expiry_ms: entry.expiry_ms }
+        };
+        let ops: Vec<Op<'_>> = self.entries.iter().map(op).collect();
+        let bytes = batch_bytes(&ops);
+        if bytes > BATCH_BYTES_MAX {
+            return Err(Error::InvalidSize {
+                what: "batch",
+                bytes: bytes as usize,
+                min: 0,
+                max: BATCH_BYTES_MAX as usize,
+            });
+        }
+        Ok(ops)
+    }
+}

@@ -1,0 +1,255 @@
+//! Database settings and the directory lock.
+
+use crate::error::Error;
+use crate::journal::{self, Segment, SyncPages};
+use crate::{AsyncDb, Db};
+use rand::RngExt;
+use ringkv_storage::disk::file_cache::with_free_descriptor;
+use ringkv_storage::disk::files::Root;
+use ringkv_storage::disk::private::{self, FILE_MODE};
+use ringkv_storage::engine::{EngineOptions, block_cache_bytes};
+use ringkv_storage::sst::block::compression::Compression;
+use std::fs::{File, OpenOptions, TryLockError};
+use std::num::NonZero;
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use super::background::unix_time_ms;
+use super::state::MEMTABLES_MAX;
+
+pub(crate) const LOCK_FILE: &str = "LOCK";
+/// Minimum memtable budget and minimum cache budget.
+const MEMORY_BYTES_MIN: usize = 1 << 20;
+/// Maximum memtable budget, because positions within a memtable are 32 bits wide.
+const MEMTABLE_BYTES_MAX: usize = 64 << 30;
+/// Maximum cache budget.
+const CACHE_BYTES_MAX: usize = 1 << 40;
+
+/// Minimum and maximum size of a journal segment.
+const SEGMENT_BYTES: (usize, usize) = (2 << 20, 16 << 20);
+
+/// Settings for opening a database. They are not persisted and may differ between opens.
+#[derive(Clone, Debug)]
+pub struct Builder {
+    memtable_bytes: usize,
+    cache_bytes: usize,
+    block_bytes: usize,
+    compression: Compression,
+    bottommost_compression: Compression,
+    /// `None` derives the size from [`Builder::memtable_bytes`].
+    segment_bytes: Option<u64>,
+    direct_io: bool,
+    cpus: usize,
+}
+
+impl Default for Builder {
+    fn default() -> Builder {
+        Builder {
+            memtable_bytes: 64 << 20,
+            cache_bytes: 64 << 20,
+            block_bytes: 4096,
+            compression: Compression::Lz4,
+            bottommost_compression: Compression::Lz4,
+            segment_bytes: None,
+            direct_io: true,
+            cpus: std::thread::available_parallelism().map_or(1, NonZero::get),
+        }
+    }
+}
+
+impl Builder {
+    /// Sets the memory budget of all memtables, including those being flushed: 1 MiB to 64 GiB, 64 MiB by default.
+    ///
+    /// Memtable indexes add up to 25%. Oversized batches, and memtables that snapshots or ranges retain, do not count
+    /// toward the budget.
+    pub fn memtable_bytes(mut self, bytes: usize) -> Builder {
+        self.memtable_bytes = bytes;
+        self
+    }
+
+    /// Sets the memory budget for table indexes, filters and the block cache: 1 MiB to 1 TiB, 64 MiB by default.
+    ///
+    /// Indexes and filters take about 2.4 bytes per key. The block cache gets the remainder, and at least 12.5%.
+    /// Lookups read from disk any index or filter that does not fit.
+    pub fn cache_bytes(mut self, bytes: usize) -> Builder {
+        self.cache_bytes = bytes;
+        self
+    }
+
+    /// Sets the target size of a table block: 512 to 32,768 bytes, 4,096 by default.
+    pub fn block_bytes(mut self, bytes: usize) -> Builder {
+        self.block_bytes = bytes;
+        self
+    }
+
+    /// Sets the block compression of all levels, including the last. The default is LZ4.
+    ///
+    /// Existing tables keep their compression until compaction rewrites them.
+    pub fn compression(mut self, compression: Compression) -> Builder {
+        (self.compression, self.bottommost_compression) = (compression, compression);
+        self
+    }
+
+    /// Sets the block compression of the last level, which holds most of the data.
+    ///
+    /// Call this after [`Builder::compression`], which overwrites it.
+    pub fn bottommost_compression(mut self, compression: Compression) -> Builder {
+        self.bottommost_compression = compression;
+        self
+    }
+
+    /// Sets whether table I/O bypasses the page cache (`O_DIRECT`) if the file system supports it. The default is true.
+    ///
+    /// With direct I/O, `cache_bytes` is the only cache that reads have.
+    pub fn direct_io(mut self, direct_io: bool) -> Builder {
+        self.direct_io = direct_io;
+        self
+    }
+
+    /// Overrides the number of CPUs.
+    #[cfg(test)]
+    pub(crate) fn cpus(mut self, cpus: usize) -> Builder {
+        self.cpus = cpus;
+        self
+    }
+
+    /// Overrides the journal segment size.
+    #[cfg(test)]
+    pub(crate) fn segment_bytes(mut self, bytes: u64) -> Builder {
+        self.segment_bytes = Some(bytes);
+        self
+    }
+
+    /// Opens the database in the directory `path`, and creates it if it is missing.
+    ///
+    /// # Errors
+    /// [`Error::InvalidOption`] if a setting is out of range. [`Error::InUse`] if the database is already open.
+    /// [`Error::Storage`] on an I/O error or corruption.
+    pub fn open(self, path: impl AsRef<Path>) -> Result<Db, Error> {
+        self.open_with_sync(path.as_ref(), Box::new(Segment::sync_pages))
+    }
+
+    /// Async version of [`Builder::open`].
+    ///
+    /// # Errors
+    /// As [`Builder::open`].
+    pub async fn open_async(self, path: impl AsRef<Path>) -> Result<AsyncDb, Error> {
+        AsyncDb::open_with(self, path.as_ref().to_path_buf()).await
+    }
+
+    /// Like [`Builder::open`], but syncs the journal with `sync_pages`.
+    pub(crate) fn open_with_sync(self, path: &Path, sync_pages: SyncPages) -> Result<Db, Error> {
+        let limits = [
+            ("memtable_bytes", self.memtable_bytes, MEMTABLE_BYTES_MAX),
+            ("cache_bytes", self.cache_bytes, CACHE_BYTES_MAX),
+        ];
+        for (what, bytes, max) in limits {
+            if !(MEMORY_BYTES_MIN..=max).contains(&bytes) {
+                return Err(Error::InvalidOption {
+                    what: format!("invalid {what} of {bytes}: must be {MEMORY_BYTES_MIN} to {max}"),
+                });
+            }
+        }
+        if !(512..=32_768).contains(&self.block_bytes) {
+            return Err(Error::InvalidOption {
+                what: format!("invalid block_bytes of {}: must be 512 to 32768", self.block_bytes),
+            });
+        }
+        let root = Root::open(path)?;
+        let lock = DirLock::acquire(root.path())?;
+        private::restrict_dir(root.path(), is_database_entry);
+        let root = if self.direct_io { root } else { root.buffered() };
+        let options = DbOptions { seed: rand::rng().random(), path: root.path().to_path_buf(), builder: self };
+        Db::start(options, root, lock, sync_pages)
+    }
+}
+
+/// Validated settings of an open database.
+#[derive(Clone, Debug)]
+pub(crate) struct DbOptions {
+    builder: Builder,
+    pub path: PathBuf,
+    /// A random secret, generated for each open, that seeds hashes, salts and IDs.
+    pub seed: u64,
+}
+
+impl DbOptions {
+    /// Returns the size of one memtable.
+    pub fn memtable_bytes(&self) -> usize {
+        self.builder.memtable_bytes / MEMTABLES_MAX
+    }
+
+    /// Returns the block cache's budget when indexes and filters take `mapped_bytes`.
+    pub fn block_cache_bytes(&self, mapped_bytes: u64) -> usize {
+        block_cache_bytes(self.builder.cache_bytes, mapped_bytes as usize)
+    }
+
+    /// Returns the number of CPUs that the database may use.
+    pub fn cpus(&self) -> usize {
+        self.builder.cpus
+    }
+
+    /// Returns the engine's options. Its block cache and memtables are disabled, because the database has its own.
+    pub fn engine_options(&self) -> EngineOptions {
+        EngineOptions {
+            cache_bytes: self.builder.cache_bytes,
+            caches_blocks: false,
+            memtable_bytes: 0,
+            block_bytes: self.builder.block_bytes,
+            compression: self.builder.compression,
+            bottommost_compression: self.builder.bottommost_compression,
+            seed: self.seed,
+            ..EngineOptions::default()
+        }
+    }
+
+    pub fn journal_options(&self) -> journal::JournalOptions {
+        let segment_bytes = self.builder.segment_bytes.unwrap_or_else(|| segment_bytes(self.builder.memtable_bytes));
+        journal::JournalOptions { segment_bytes, prepared_segments: 1, seed: self.seed }
+    }
+
+    /// Returns the time in milliseconds since the Unix epoch.
+    pub fn now_ms(&self) -> u64 {
+        unix_time_ms()
+    }
+}
+
+/// Returns the journal segment size. Small memtables flush often, and small segments can be released as often.
+fn segment_bytes(memtable_bytes: usize) -> u64 {
+    (memtable_bytes / 4).clamp(SEGMENT_BYTES.0, SEGMENT_BYTES.1).next_multiple_of(4096) as u64
+}
+
+/// Returns whether a database creates an entry called `name` in its directory.
+fn is_database_entry(name: &str) -> bool {
+    matches!(name, LOCK_FILE | "log" | "tables") || name.starts_with("CURRENT") || name.starts_with("MANIFEST-")
+}
+
+/// An exclusive lock on the database directory, released on drop.
+#[derive(Debug)]
+pub(crate) struct DirLock(Arc<File>);
+
+impl Drop for DirLock {
+    /// Unlocks explicitly. Closing is not enough, because a forked child shares the descriptor until it calls `exec`.
+    fn drop(&mut self) {
+        let _ = self.0.unlock();
+    }
+}
+
+impl DirLock {
+    pub fn file(&self) -> Arc<File> {
+        self.0.clone()
+    }
+
+    fn acquire(dir: &Path) -> Result<DirLock, Error> {
+        let failed = |what| move |error| ringkv_storage::error::DiskError::io(LOCK_FILE, what, error);
+        let mut options = OpenOptions::new();
+        options.write(true).create(true).truncate(false).mode(FILE_MODE);
+        let file = with_free_descriptor(|| options.open(dir.join(LOCK_FILE))).map_err(failed("open"))?;
+        match file.try_lock() {
+            Ok(()) => Ok(DirLock(Arc::new(file))),
+            Err(TryLockError::WouldBlock) => Err(Error::InUse { path: dir.to_path_buf() }),
+            Err(TryLockError::Error(error)) => Err(failed("lock")(error).into()),
+        }
+    }
+}

@@ -1,0 +1,85 @@
+//! Tests of a database whose files are taken away, and of its file modes.
+
+use ringkv_db::{Db, Error};
+use std::fs::{self, Permissions};
+use std::os::unix::fs::PermissionsExt;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+fn open(path: &Path) -> Db {
+    Db::builder().memtable_bytes(4 << 20).open(path).unwrap()
+}
+
+fn is_displaced(error: &Error) -> bool {
+    matches!(error, Error::Storage(error) if error.displaced_path().is_some())
+}
+
+/// Returns `dir` and everything below it.
+fn walk(dir: &Path) -> Vec<PathBuf> {
+    let below = fs::read_dir(dir).into_iter().flatten().flatten().flat_map(|entry| walk(&entry.path()));
+    std::iter::once(dir.to_owned()).chain(below).collect()
+}
+
+#[test]
+fn synced_write_fails_once_the_journal_is_displaced() {
+    let changes: [fn(&Path); 3] = [
+        |path| while fs::remove_dir_all(path).is_err() {},
+        |path| fs::rename(path, path.with_extension("away")).unwrap(),
+        |path| fs::rename(path.join("log"), path.join("away")).unwrap(),
+    ];
+    for change in changes {
+        let dir = tempfile::tempdir().unwrap();
+        let tree = open(&dir.path().join("db")).tree("t").unwrap();
+        tree.put_synced(b"before", b"value").unwrap();
+        change(&dir.path().join("db"));
+        assert!(is_displaced(&tree.put_synced(b"after", b"value").unwrap_err()));
+        assert!(tree.put(b"later", b"value").is_err() && tree.get(b"before").unwrap().is_some());
+    }
+}
+
+#[test]
+fn buffered_writes_stop_after_the_lock_file_or_the_journal_is_displaced() {
+    for name in ["LOCK", "log"] {
+        let dir = tempfile::tempdir().unwrap();
+        let tree = open(dir.path()).tree("t").unwrap();
+        fs::rename(dir.path().join(name), dir.path().join("away")).unwrap();
+        let error = (0..6000).find_map(|_| {
+            std::thread::sleep(Duration::from_millis(10));
+            tree.put(b"key", b"value").err()
+        });
+        assert!(is_displaced(&error.unwrap()), "{name}");
+    }
+}
+
+#[test]
+fn old_handle_leaves_a_new_database_at_its_path_alone() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("db");
+    let old = open(&path);
+    old.tree("t").unwrap().put(b"key", b"old").unwrap();
+    fs::rename(&path, dir.path().join("away")).unwrap();
+    open(&path).tree("t").unwrap().put(b"key", b"new").unwrap();
+    let files = walk(&path);
+    assert!(old.flush().is_err());
+    drop(old);
+    assert_eq!(walk(&path), files);
+    assert_eq!(open(&path).tree("t").unwrap().get(b"key").unwrap().as_deref(), Some(&b"new"[..]));
+}
+
+#[test]
+fn files_and_checkpoints_are_private_and_an_open_makes_them_private_again() {
+    let dir = tempfile::tempdir().unwrap();
+    let (path, checkpoint) = (dir.path().join("db"), dir.path().join("checkpoint"));
+    let db = open(&path);
+    db.tree("t").unwrap().put(b"key", b"value").unwrap();
+    db.checkpoint(&checkpoint).unwrap();
+    drop(db);
+    let mode = |path: &Path| fs::metadata(path).unwrap().permissions().mode() & 0o777;
+    let shared = |dir: &Path| walk(dir).into_iter().filter(|path| mode(path) & 0o077 != 0).collect::<Vec<_>>();
+    assert!(shared(&path).is_empty() && shared(&checkpoint).is_empty(), "{:?}", shared(dir.path()));
+    for file in walk(&path) {
+        fs::set_permissions(&file, Permissions::from_mode(mode(&file) | 0o055)).unwrap();
+    }
+    drop(open(&path));
+    assert_eq!(shared(&path), [] as [PathBuf; 0]);
+}

@@ -1,0 +1,60 @@
+//! Tests that the memory, disk space and file count of a database follow its contents.
+
+use super::child::is_own_process;
+use ringkv_db::Db;
+use std::path::Path;
+
+/// Returns the sizes of the files under `dir`. A file that a background thread removes meanwhile is skipped.
+fn file_sizes(dir: &Path) -> Vec<u64> {
+    let sizes = |entry: std::fs::DirEntry| match entry.metadata() {
+        Ok(metadata) if metadata.is_dir() => file_sizes(&entry.path()),
+        metadata => metadata.iter().map(std::fs::Metadata::len).collect(),
+    };
+    std::fs::read_dir(dir).unwrap().map(Result::unwrap).flat_map(sizes).collect()
+}
+
+/// Returns the resident anonymous memory. File pages are left out, because they include the program's code.
+fn anonymous_bytes() -> u64 {
+    let status = std::fs::read_to_string("/proc/self/status").unwrap();
+    let line = status.lines().find_map(|line| line.strip_prefix("RssAnon:")).unwrap();
+    line.trim().trim_end_matches(" kB").parse::<u64>().unwrap() << 10
+}
+
+#[test]
+fn small_database_takes_little_memory_and_disk_space() {
+    if !is_own_process() {
+        return;
+    }
+    // A kernel that uses huge pages everywhere would count 2 MiB for each thread's stack and heap.
+    let huge_pages = std::fs::read_to_string("/sys/kernel/mm/transparent_hugepage/enabled").unwrap_or_default();
+    rustix::thread::disable_transparent_huge_pages(huge_pages.contains("[always]")).unwrap();
+    let (dir, before) = (tempfile::tempdir().unwrap(), anonymous_bytes());
+    for _ in 0..2 {
+        let db = Db::open(dir.path()).unwrap();
+        let trees: Vec<_> = (0..20).map(|number| db.tree(&format!("tree {number}")).unwrap()).collect();
+        trees.iter().for_each(|tree| tree.put_synced(b"key", b"value").unwrap());
+        db.flush().unwrap();
+        assert!(trees.iter().all(|tree| tree.get(b"key").unwrap().is_some()));
+        let (memory, disk) = (anonymous_bytes().saturating_sub(before), file_sizes(dir.path()).iter().sum::<u64>());
+        eprintln!("{memory} bytes of memory, {disk} bytes of files");
+        assert!(memory < 3 << 20 && disk < 1 << 20);
+    }
+}
+
+#[test]
+fn short_sessions_leave_a_bounded_number_of_files() {
+    for flushes in [false, true] {
+        let dir = tempfile::tempdir().unwrap();
+        for key in 0..60_u32 {
+            let db = Db::open(dir.path()).unwrap();
+            db.tree("t").unwrap().put(&key.to_be_bytes(), b"value").unwrap();
+            if flushes {
+                db.flush().unwrap();
+            }
+            drop(db);
+            let files = file_sizes(dir.path()).len();
+            assert!(files <= 32, "{files} files after {key} sessions; flushes: {flushes}");
+        }
+        assert_eq!(Db::open(dir.path()).unwrap().tree("t").unwrap().range(..).count(), 60);
+    }
+}
