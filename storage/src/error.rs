@@ -1,6 +1,7 @@
 //! Error types: [`DiskError`] for a failed file operation, and [`StorageError`] for the WAL and the engine.
 
 use ringkv_wire::ids::{ReplicaId, ShardId};
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 /// A failed file operation.
@@ -162,7 +163,7 @@ pub enum StorageError {
         path: String,
         /// The file's format version.
         got: u32,
-        /// The format version that this build reads.
+        /// The oldest format version that this build reads.
         known: u32,
     },
     /// A newer version of ringkv wrote the file.
@@ -245,4 +246,16 @@ pub(crate) fn corruption(
     got: impl std::fmt::Display,
 ) -> StorageError {
     StorageError::Corruption { path: path.to_owned(), offset, expected: expected.to_string(), got: got.to_string() }
+}
+
+/// Checks that the format `version` of the file `path` is among the `readable` ones.
+pub(crate) fn check_version(path: &str, version: u16, readable: RangeInclusive<u16>) -> Result<(), StorageError> {
+    let (got, oldest, newest) = (u32::from(version), u32::from(*readable.start()), u32::from(*readable.end()));
+    if got < oldest {
+        return Err(StorageError::ObsoleteVersion { path: path.to_owned(), got, known: oldest });
+    }
+    if got > newest {
+        return Err(StorageError::UnsupportedVersion { path: path.to_owned(), got, known: newest });
+    }
+    Ok(())
 }

@@ -90,6 +90,7 @@ impl<D: Disk> Manifest<D> {
     /// # Errors
     /// - [`StorageError::Corruption`] if `CURRENT` or the manifest is corrupt or missing.
     /// - [`StorageError::UnsupportedVersion`] if a newer ringkv wrote the manifest.
+    /// - [`StorageError::ObsoleteVersion`] if the manifest has an older format.
     /// - [`StorageError::Disk`] if an I/O operation failed.
     pub async fn open(
         disk: D,

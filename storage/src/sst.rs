@@ -17,7 +17,6 @@ pub mod builder;
 pub mod context;
 pub mod filter;
 pub mod footer;
-mod format_v1;
 pub mod index;
 pub mod iter;
 pub mod properties;

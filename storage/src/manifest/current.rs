@@ -1,7 +1,7 @@
 //! The `CURRENT` file, which names the active manifest (FORMAT.md §3.1).
 
 use crate::disk::{ALIGN, DiskBuf};
-use crate::error::{StorageError, corruption};
+use crate::error::{StorageError, check_version, corruption};
 use crate::manifest::record::MANIFEST_VERSION;
 
 const MAGIC: [u8; 4] = *b"RKCU";
@@ -42,14 +42,7 @@ impl Current {
         if part(0, 4) != MAGIC || expected != got {
             return Err(corruption(path, 0, format!("magic RKCU and crc {expected:#010x}"), format!("{got:#010x}")));
         }
-        let version = read_u32_le(part(4, 2));
-        if version > u32::from(MANIFEST_VERSION) {
-            return Err(StorageError::UnsupportedVersion {
-                path: path.to_owned(),
-                got: version,
-                known: MANIFEST_VERSION.into(),
-            });
-        }
+        check_version(path, u16::from_le_bytes([bytes[4], bytes[5]]), MANIFEST_VERSION..=MANIFEST_VERSION)?;
         let mut id = [0; 16];
         id.copy_from_slice(part(16, 16));
         let number = u64::from(read_u32_le(part(8, 4))) | u64::from(read_u32_le(part(12, 4))) << 32;

@@ -11,15 +11,14 @@ use bytes::Bytes;
 use ringkv_wire::codec::{Put, Reader, WireError};
 use ringkv_wire::ids::{KeyspaceId, ShardId};
 
-/// The manifest version that this build writes, and the newest that it reads.
+/// The manifest version that this build writes and reads.
 pub const MANIFEST_VERSION: u16 = 2;
 pub(super) const EDIT_MAGIC: u32 = u32::from_le_bytes(*b"RKME");
 /// Size of the header before an edit's records.
 pub(super) const EDIT_HEADER_BYTES: usize = 32;
 const SECTORS_PER_PAGE: usize = ALIGN / SECTOR_BYTES;
-/// Size of a table entry without its keys. A version 1 entry has no keys.
+/// Size of a table entry without its keys.
 const TABLE_ENTRY_BYTES: usize = 56;
-const TABLE_ENTRY_BYTES_V1: usize = 32;
 /// Maximum stored length of a key bound.
 const BOUND_BYTES_MAX: usize = 1024;
 const LARGEST_TRUNCATED: u8 = 1;
@@ -30,10 +29,6 @@ const NUMBER_MAX: u64 = u64::MAX >> 1;
 
 /// `(field name, decoded value, maximum value)` for each field to check.
 type Limits<const N: usize> = [(&'static str, u64, u64); N];
-
-fn limits_of(file: &TableRef) -> Limits<2> {
-    [("file number", file.number, NUMBER_MAX), ("file bytes", file.bytes, TABLE_BYTES_MAX)]
-}
 
 fn check_limits<const N: usize>(limits: &Limits<N>) -> Result<(), WireError> {
     match limits.iter().find(|(_, got, limit)| got > limit) {
@@ -75,12 +70,6 @@ impl Bounds {
     pub fn new(smallest: TreeKey<'_>, largest: TreeKey<'_>) -> Bounds {
         let to_owned = |key: TreeKey<'_>| (key.0, Bytes::copy_from_slice(key.1));
         Bounds { smallest: to_owned(smallest), largest: to_owned(largest), largest_truncated: false }
-    }
-
-    /// Returns the range of all keys.
-    pub fn all() -> Bounds {
-        let empty = |keyspace| (KeyspaceId(keyspace), Bytes::new());
-        Bounds { smallest: empty(0), largest: empty(u32::MAX), largest_truncated: true }
     }
 
     /// Returns the inclusive lower bound.
@@ -153,7 +142,7 @@ impl TableEntry {
         let file = TableRef { id: TableId(r.layout()?), number: r.u64()?, bytes: r.u64()? };
         let (run, level, flags) = (r.u64()?, r.u8()?, r.u8()?);
         check_limits(&[("level", level.into(), LAST_LEVEL.into()), ("run", run, NUMBER_MAX)])?;
-        check_limits(&limits_of(&file))?;
+        check_limits(&[("file number", file.number, NUMBER_MAX), ("file bytes", file.bytes, TABLE_BYTES_MAX)])?;
         let (smallest_bytes, largest_bytes, _) = (r.u16()?, r.u16()?, r.u16()?);
         let (smallest, largest) = (KeyspaceId(r.u32()?), KeyspaceId(r.u32()?));
         let smallest = (smallest, Bytes::copy_from_slice(&r.take(usize::from(smallest_bytes))?));
@@ -167,13 +156,6 @@ impl TableEntry {
         let largest = (largest, Bytes::from(last));
         let bounds = Bounds { smallest, largest, largest_truncated };
         Ok(TableEntry { file, level, run, bounds })
-    }
-
-    /// Decodes entry `at` of `count`, ordered newest first. Version 1 stores neither levels nor bounds.
-    fn decode_v1(r: &mut Reader, at: usize, count: usize) -> Result<TableEntry, WireError> {
-        let file = TableRef { id: TableId(r.layout()?), number: r.u64()?, bytes: r.u64()? };
-        check_limits(&limits_of(&file))?;
-        Ok(TableEntry { file, level: 0, run: (count - at) as u64, bounds: Bounds::all() })
     }
 }
 
@@ -204,21 +186,20 @@ impl TreeRecord {
         self.tables.iter().for_each(|table| table.encode(out));
     }
 
-    fn decode(r: &mut Reader, version: u16) -> Result<TreeChange, WireError> {
+    fn decode(r: &mut Reader) -> Result<TreeChange, WireError> {
         let (shard, count) = (ShardId(r.u32()?), r.u32()? as usize);
         let (index, term, log_time_ms, config_index) = (r.u64()?, r.u64()?, r.u64()?, r.u64()?);
         let config_bytes = r.u32()? as usize;
         let flags = r.u32()?;
         // Copy the bytes, so that the record does not keep the whole edit's buffer alive.
         let config = Bytes::copy_from_slice(&r.take(config_bytes)?);
-        let max_tables = r.remaining() / if version == 1 { TABLE_ENTRY_BYTES_V1 } else { TABLE_ENTRY_BYTES };
+        let max_tables = r.remaining() / TABLE_ENTRY_BYTES;
         if count > max_tables {
             return Err(WireError::LimitExceeded { what: "tables", got: count as u64, limit: max_tables as u64 });
         }
         let mut tables = Vec::with_capacity(count);
-        for at in 0..count {
-            let table = if version == 1 { TableEntry::decode_v1(r, at, count)? } else { TableEntry::decode(r)? };
-            tables.push(table);
+        for _ in 0..count {
+            tables.push(TableEntry::decode(r)?);
         }
         let record = TreeRecord { flush_point: FlushPoint { index, term, log_time_ms, config_index, config }, tables };
         Ok((shard, (flags & TREE_REMOVED == 0).then_some(record)))
@@ -277,11 +258,11 @@ impl EditHeader {
 }
 
 /// Decodes the `count` records of an edit's body.
-pub(super) fn decode_records(body: Vec<u8>, count: u32, version: u16) -> Result<Vec<TreeChange>, WireError> {
+pub(super) fn decode_records(body: Vec<u8>, count: u32) -> Result<Vec<TreeChange>, WireError> {
     let mut r = Reader::new(Bytes::from(body));
     let mut records = Vec::new();
     for _ in 0..count {
-        records.push(TreeRecord::decode(&mut r, version)?);
+        records.push(TreeRecord::decode(&mut r)?);
     }
     r.finish()?;
     Ok(records)

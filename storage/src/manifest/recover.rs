@@ -1,7 +1,7 @@
 //! Manifest recovery: replays the edits and distinguishes a torn tail from corruption (FORMAT.md §3.4).
 
 use crate::disk::ALIGN;
-use crate::error::{StorageError, corruption};
+use crate::error::{StorageError, check_version, corruption};
 use crate::manifest::record::{self, EDIT_HEADER_BYTES, EDIT_MAGIC, EditHeader, MANIFEST_VERSION, TreeRecord};
 use crate::manifest::sector::{self, SECTOR_BYTES, Sector};
 use crate::manifest::set_tree;
@@ -51,9 +51,8 @@ fn read_edit(
     let Some(first) = sector_payload(bytes, at, seed, number) else { return Ok(None) };
     let invalid = |what: &dyn std::fmt::Display| corruption(path, at as u64, format!("edit {number}"), what);
     let header = EditHeader::decode(first).map_err(|e| invalid(&e))?;
-    if header.magic == EDIT_MAGIC && header.version > MANIFEST_VERSION {
-        let (got, known) = (header.version.into(), MANIFEST_VERSION.into());
-        return Err(StorageError::UnsupportedVersion { path: path.to_owned(), got, known });
+    if header.magic == EDIT_MAGIC {
+        check_version(path, header.version, MANIFEST_VERSION..=MANIFEST_VERSION)?;
     }
     let sectors = header.sectors as usize;
     let capacity = sectors * sector::PAYLOAD_BYTES;
@@ -72,7 +71,7 @@ fn read_edit(
     }
     body.drain(..EDIT_HEADER_BYTES);
     body.truncate(header.bytes as usize);
-    let records = record::decode_records(body, header.records, header.version).map_err(|e| invalid(&e))?;
+    let records = record::decode_records(body, header.records).map_err(|e| invalid(&e))?;
     Ok(Some((at + sectors * SECTOR_BYTES, records)))
 }
 

@@ -105,14 +105,18 @@ fn missing_edit_before_a_valid_one_is_corruption() {
 }
 
 #[test]
-fn newer_edit_version_is_rejected_as_unsupported() {
-    let mut payload = Vec::new();
-    payload.extend_from_slice(b"RKME");
-    payload.extend_from_slice(&[3, 0, 0, 0]);
-    payload.resize(100, 7);
-    let mut bytes = vec![0; PAGE_BYTES];
-    crate::manifest::sector::pack(crc32c::crc32c(&[1; 16]), 1, 0, &payload, &mut bytes);
-    assert!(matches!(recovered(&bytes), Err(StorageError::UnsupportedVersion { got: 3, known: 2, .. })));
+fn other_edit_versions_are_rejected() {
+    let of_version = |version| {
+        let mut payload = Vec::new();
+        payload.extend_from_slice(b"RKME");
+        payload.extend_from_slice(&[version, 0, 0, 0]);
+        payload.resize(100, 7);
+        let mut bytes = vec![0; PAGE_BYTES];
+        crate::manifest::sector::pack(crc32c::crc32c(&[1; 16]), 1, 0, &payload, &mut bytes);
+        recovered(&bytes)
+    };
+    assert!(matches!(of_version(1), Err(StorageError::ObsoleteVersion { got: 1, known: 2, .. })));
+    assert!(matches!(of_version(3), Err(StorageError::UnsupportedVersion { got: 3, known: 2, .. })));
 }
 
 #[test]

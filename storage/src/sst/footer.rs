@@ -1,7 +1,7 @@
 //! SSTable footer: the last 128 bytes of the file, which locate and checksum each section (`FORMAT.md` §2.5).
 
 use crate::disk::ALIGN;
-use crate::error::{StorageError, corruption};
+use crate::error::{StorageError, check_version, corruption};
 use crate::sst::TableId;
 use std::ops::Range;
 use zerocopy::little_endian::{U16, U32, U64};
@@ -11,7 +11,7 @@ use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 pub const FOOTER_BYTES: usize = size_of::<Layout>();
 /// Newest table format version that this build reads. It is written for tables with expiring entries.
 pub const TABLE_VERSION: u16 = 4;
-/// Format version written for tables without expiring entries.
+/// Oldest table format version that this build reads. It is written for tables without expiring entries.
 pub const TABLE_VERSION_NO_TTL: u16 = 2;
 const MAGIC: [u8; 4] = *b"RKST";
 
@@ -125,6 +125,7 @@ impl Footer {
     /// # Errors
     /// - [`StorageError::Corruption`] if the length, magic number, checksum or section layout is invalid.
     /// - [`StorageError::UnsupportedVersion`] if the format version is newer than [`TABLE_VERSION`].
+    /// - [`StorageError::ObsoleteVersion`] if it is older than [`TABLE_VERSION_NO_TTL`].
     pub fn decode(bytes: &[u8], file_bytes: u64, path: &str) -> Result<Footer, StorageError> {
         let offset = file_bytes.saturating_sub(FOOTER_BYTES as u64);
         let corrupt = |expected: &str, got: String| corruption(path, offset, expected, got);
@@ -140,10 +141,7 @@ impl Footer {
         }
         // Check the version after the checksum, so that a corrupt footer is not mistaken for a newer format.
         let version = layout.version.get();
-        if version > TABLE_VERSION {
-            let path = path.to_owned();
-            return Err(StorageError::UnsupportedVersion { path, got: version.into(), known: TABLE_VERSION.into() });
-        }
+        check_version(path, version, TABLE_VERSION_NO_TTL..=TABLE_VERSION)?;
         let section = |start: U64, bytes: u64, crc: U32| {
             let end = start.get().saturating_add(bytes);
             Section { range: start.get()..end, crc: crc.get() }
@@ -160,7 +158,7 @@ impl Footer {
             shared_prefix_bytes: layout.shared_prefix_bytes.get(),
             version,
         };
-        if version == 0 || !footer.sections_in_order(file_bytes) {
+        if !footer.sections_in_order(file_bytes) {
             return Err(corrupt("sections in order", format!("{footer:?}")));
         }
         Ok(footer)

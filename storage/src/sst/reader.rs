@@ -17,6 +17,7 @@ use crate::cache::{BlockSlots, BlockSource};
 use crate::disk::{ALIGN, Disk, DiskBuf, Mapped, OpenMode};
 use crate::error::{DiskError, StorageError, corruption};
 use crate::key::{TreeKey, Value, encode_key};
+use crate::sst::TableId;
 use crate::sst::block::compression::Compression;
 use crate::sst::block::view::BlockView;
 use crate::sst::block::{Block, compression_of};
@@ -27,7 +28,6 @@ use crate::sst::index::paged::PageDirectory;
 use crate::sst::index::{BlockHandle, Index, prefix, rebuild, shared_prefix_len};
 use crate::sst::properties::Properties;
 use crate::sst::reader::pinned::{PinnedFilter, PinnedIndex, Pinning, SectionLoader, filter_bytes, index_bytes};
-use crate::sst::{TableId, format_v1};
 use bytes::Bytes;
 use std::ops::Deref;
 use std::sync::atomic::AtomicU64;
@@ -172,7 +172,7 @@ impl<D: Disk> Table<D> {
     /// # Errors
     /// - [`StorageError::Corruption`] if the file is missing, does not match `table_ref`, or fails verification. A
     ///   degraded table is rejected too.
-    /// - [`StorageError::UnsupportedVersion`] if the table has a newer format.
+    /// - [`StorageError::UnsupportedVersion`] or [`StorageError::ObsoleteVersion`] if the table has another format.
     /// - [`StorageError::Disk`] if a read fails.
     pub async fn open(
         disk: D,
@@ -335,7 +335,7 @@ impl<D: Disk> Table<D> {
     /// Rebuilds a corrupt index from the blocks and keeps the result. Returns `None` if that is not possible.
     async fn rebuild_index(&self, error: &StorageError) -> Option<Mapped> {
         // A failed rebuild marks the table corrupt. Do not try again, or every lookup would reread all blocks.
-        if !error.is_corruption() || self.is_corrupt() || self.footer.version == 1 {
+        if !error.is_corruption() || self.is_corrupt() {
             return None;
         }
         let section = rebuild::index(self).await.ok().flatten()?;
@@ -387,9 +387,7 @@ impl<D: Disk> Table<D> {
         let source = self.loader();
         match source.section(section, "a section", &|_| true).await {
             Ok(bytes) => Ok(bytes),
-            Err(_) if *section == self.footer.index && self.footer.version > 1 => {
-                Ok(self.load_index(&MemoryBudget::default()).await?.bytes)
-            }
+            Err(_) if *section == self.footer.index => Ok(self.load_index(&MemoryBudget::default()).await?.bytes),
             Err(_) => {
                 let retry = source.section(section, "a section", &|_| true).await;
                 retry.inspect_err(|error| self.record_corruption_in(Some(section), error))
@@ -427,9 +425,7 @@ impl<D: Disk> Table<D> {
     pub async fn compression_of(&self, handle: BlockHandle) -> Result<Compression, StorageError> {
         let bytes = self.read_raw(handle.offset, handle.bytes as usize).await?;
         self.verify_block(bytes.clone(), handle)?;
-        // Version 1 has no compression.
-        let stored = (self.footer.version > 1).then(|| compression_of(&bytes));
-        Ok(stored.flatten().unwrap_or_default())
+        Ok(compression_of(&bytes).unwrap_or_default())
     }
 
     /// Reads `bytes` bytes at `offset` of the file without verifying them. No alignment is required.
@@ -487,10 +483,10 @@ impl TableState {
         let Footer { index, filter, properties, .. } = &self.footer;
         [index, filter, properties].into_iter().find(|section| section.range.contains(&offset))
     }
-    /// Returns the on-disk bytes of `section` if it is pinned. A converted version 1 index does not qualify.
+    /// Returns the on-disk bytes of `section` if it is pinned.
     pub(super) fn pinned_section(&self, section: &Section) -> Option<&Mapped> {
         match (&self.index, &self.filter) {
-            (Some(index), _) if *section == self.footer.index && self.footer.version > 1 => Some(&index.bytes),
+            (Some(index), _) if *section == self.footer.index => Some(&index.bytes),
             (_, Some(filter)) if *section == self.footer.filter => Some(&filter.bytes),
             _ => None,
         }
@@ -604,12 +600,12 @@ impl TableState {
         Filter::new(&self.filter.as_ref()?.bytes, self.footer.filter_partitions)
     }
 
-    /// Returns the directory for paged lookups, or `None` if it is not built yet or the table has format version 1.
+    /// Returns the directory for paged lookups, or `None` if it is not built yet.
     pub(super) fn page_directory(&self) -> Option<&PageDirectory> {
         self.shared.page_directory.get()
     }
     fn build_page_directory(&self) {
-        if let (Some(pinned), Some(index), 2..) = (&self.index, self.index(), self.footer.version) {
+        if let (Some(pinned), Some(index)) = (&self.index, self.index()) {
             self.shared.page_directory.get_or_init(|| PageDirectory::new(&index, &pinned.bytes));
         }
     }
@@ -663,12 +659,9 @@ impl TableState {
         }
     }
 
-    /// Verifies and decodes the stored `bytes` of a block, according to the table's format version.
+    /// Verifies and decodes the stored `bytes` of a block.
     pub(crate) fn verify_block(&self, bytes: Bytes, handle: BlockHandle) -> Result<Block, StorageError> {
-        match self.footer.version {
-            1 => format_v1::convert_block(&bytes, &self.table_ref.id, handle.offset, &self.path),
-            _ => Block::verify(bytes, &self.table_ref.id, handle.offset, &self.path),
-        }
+        Block::verify(bytes, &self.table_ref.id, handle.offset, &self.path)
     }
 }
 

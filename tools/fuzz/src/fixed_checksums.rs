@@ -134,27 +134,24 @@ fn install(bytes: &[u8]) {
     assert!(scan(&tree, Direction::Forward) == (all, true), "compaction changed the contents");
 }
 
-/// Edits tables and recomputes their checksums. The first byte selects the format: even for the current version, odd
-/// for version 1.
+/// Edits tables and recomputes their checksums.
 ///
 /// The engine must not panic when it opens and reads the tables. A snapshot receiver must either reject an edited table
 /// or be able to use it.
 pub fn tables(input: &[u8]) {
-    let Some((v1, input)) = input.split_first() else { return };
-    with_fixture(v1 % 2 == 1, |fixture| {
+    with_fixture(|fixture| {
         let (disk, edited) = edit_tables(fixture, input);
         read_all(&disk);
         edited.values().for_each(|bytes| install(bytes));
     });
 }
 
-/// Edits the manifest and `CURRENT` and recomputes their checksums. The first byte is as in [`tables`].
+/// Edits the manifest and `CURRENT` and recomputes their checksums.
 ///
 /// If the manifest can be read, the engine must open, rewrite the manifest with the same contents, and accept new
 /// writes.
 pub fn manifest(input: &[u8]) {
-    let Some((v1, input)) = input.split_first() else { return };
-    with_fixture(v1 % 2 == 1, |fixture| {
+    with_fixture(|fixture| {
         let disk = fixture.disk.fork(1);
         edit_manifest(&disk, input);
         let Ok(before) = block_on(read_trees(&disk, DIR, true)) else {
@@ -220,25 +217,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn fixtures_are_valid_and_checksum_fixing_is_a_no_op() {
-        for v1 in [false, true] {
-            with_fixture(v1, |fixture| {
-                assert!(fixture.tables.len() > 1);
-                for (path, layout) in &fixture.tables {
-                    let bytes = fixture.disk.peek(path).expect("table exists");
-                    let mut fixed = bytes.clone();
-                    fix_table_checksums(&mut fixed, layout);
-                    assert!(fixed == bytes, "{path}");
-                    install(&bytes);
-                }
-                let disk = fixture.disk.fork(1);
-                edit_manifest(&disk, &[]);
-                let engine = block_on(Engine::open(disk, DIR, options())).expect("fixture is valid");
-                assert!(
-                    scan(&engine.tree(SHARD), Direction::Forward).1
-                        && !scan(&engine.tree(SHARD), Direction::Forward).0.is_empty()
-                );
-            });
-        }
+    fn fixture_is_valid_and_checksum_fixing_is_a_no_op() {
+        with_fixture(|fixture| {
+            assert!(fixture.tables.len() > 1);
+            for (path, layout) in &fixture.tables {
+                let bytes = fixture.disk.peek(path).expect("table exists");
+                let mut fixed = bytes.clone();
+                fix_table_checksums(&mut fixed, layout);
+                assert!(fixed == bytes, "{path}");
+                install(&bytes);
+            }
+            let disk = fixture.disk.fork(1);
+            edit_manifest(&disk, &[]);
+            let engine = block_on(Engine::open(disk, DIR, options())).expect("fixture is valid");
+            assert!(
+                scan(&engine.tree(SHARD), Direction::Forward).1
+                    && !scan(&engine.tree(SHARD), Direction::Forward).0.is_empty()
+            );
+        });
     }
 }

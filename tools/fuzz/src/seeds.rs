@@ -317,36 +317,30 @@ fn records() -> Vec<Vec<u8>> {
     ]
 }
 
-/// Returns the seeds of the `tables` target. Each is a byte that selects the file format version, then overwrites
-/// ([`crate::edits`]) that corrupt a valid SSTable's blocks, trailers, index, filter, properties or footer.
+/// Returns the seeds of the `tables` target: overwrites ([`crate::edits`]) that corrupt a valid SSTable's blocks,
+/// trailers, index, filter, properties or footer.
 fn tables() -> Vec<Vec<u8>> {
-    let ends: Vec<u32> = (1..4).map(|pages| pages * 4096 - 128).collect();
-    let mut seeds = Vec::new();
-    for v1 in [0, 1] {
-        let with = |edits: Vec<u8>| [&[v1], edits.as_slice()].concat();
-        seeds.push(with(encode_edit(0, 0, 0, b"")));
-        seeds.push(with(encode_edit(1, 12, 0, &[0xff, 0x7f])));
-        seeds.push(with([encode_edit(0, 4, 0, b"key"), encode_edit(1, 300, 0, &[8; 20])].concat()));
-        for end in &ends {
-            seeds.push(with(encode_edit(0, *end + 104, 0, &[1])));
-            seeds.push(with(encode_edit(1, *end - 80, 0, &[0, 0, 0, 1])));
-        }
+    let mut seeds = vec![
+        encode_edit(0, 0, 0, b""),
+        encode_edit(1, 12, 0, &[0xff, 0x7f]),
+        [encode_edit(0, 4, 0, b"key"), encode_edit(1, 300, 0, &[8; 20])].concat(),
+    ];
+    for end in (1..4).map(|pages| pages * 4096 - 128) {
+        seeds.push(encode_edit(0, end + 104, 0, &[1]));
+        seeds.push(encode_edit(1, end - 80, 0, &[0, 0, 0, 1]));
     }
     seeds
 }
 
-/// Returns the seeds of the `manifest` target. Each is a byte that selects the file format version, then an overwrite
-/// ([`crate::edits`]) of one field of `CURRENT` or of a manifest record: a header, a tree, a table or a key bound.
+/// Returns the seeds of the `manifest` target. Each is an overwrite ([`crate::edits`]) of one field of `CURRENT` or of
+/// a manifest record: a header, a tree, a table or a key bound.
 fn manifests() -> Vec<Vec<u8>> {
-    let mut seeds = Vec::new();
-    for v1 in [0, 1] {
-        let with = |edits: Vec<u8>| [&[v1], edits.as_slice()].concat();
-        seeds.push(with(encode_edit(0, 0, 0, b"RKME")));
-        seeds.push(with(encode_edit(0, 4096 + 24, 0, &[2])));
-        seeds.push(with(encode_edit(0, 4096 + 32 + 8, 0, &[0xff; 8])));
-        seeds.push(with(encode_edit(0, 2 * 4096 + 32 + 48 + 6 + 16, 0, &[0xff; 8])));
-        seeds.push(with(encode_edit(0, 2 * 4096 + 32 + 48 + 6 + 40, 0, &[1, 1, 9])));
-        seeds.push(with(encode_edit(3, 8, 0, &[2])));
-    }
-    seeds
+    vec![
+        encode_edit(0, 0, 0, b"RKME"),
+        encode_edit(0, 4096 + 24, 0, &[2]),
+        encode_edit(0, 4096 + 32 + 8, 0, &[0xff; 8]),
+        encode_edit(0, 2 * 4096 + 32 + 48 + 6 + 16, 0, &[0xff; 8]),
+        encode_edit(0, 2 * 4096 + 32 + 48 + 6 + 40, 0, &[1, 1, 9]),
+        encode_edit(3, 8, 0, &[2]),
+    ]
 }

@@ -120,12 +120,7 @@ fn footer_detects_bit_flips_and_unsupported_version() {
         let got = Footer::decode(&corrupt, footer.file_bytes, "t");
         assert!(matches!(got, Err(StorageError::Corruption { .. })), "bit {bit}: {got:?}");
     }
-    let mut newer = last.to_vec();
-    newer[4] = TABLE_VERSION as u8 + 1;
-    let crc = ID.checksum(footer.file_bytes - FOOTER_BYTES as u64, &newer[..124]);
-    newer[124..].copy_from_slice(&crc.to_le_bytes());
-    assert!(matches!(
-        Footer::decode(&newer, footer.file_bytes, "t"),
-        Err(StorageError::UnsupportedVersion { got: 5, known: 4, .. })
-    ));
+    let of_version = |version| Footer::decode(&Footer { version, ..footer.clone() }.encode(), footer.file_bytes, "t");
+    assert!(matches!(of_version(1), Err(StorageError::ObsoleteVersion { got: 1, known: 2, .. })));
+    assert!(matches!(of_version(5), Err(StorageError::UnsupportedVersion { got: 5, known: 4, .. })));
 }

@@ -25,7 +25,7 @@ const ENTRIES_PER_PAGE: usize = PAGE_BYTES / ENTRY_BYTES;
 
 const _: () = assert!(PAGE_BYTES.is_multiple_of(PREFIX_BYTES) && PAGE_BYTES.is_multiple_of(ENTRY_BYTES));
 
-/// The in-memory top level of a paged index. Only tables of format version 2 and later have one.
+/// The in-memory top level of a paged index.
 pub(crate) struct PageDirectory {
     blocks: usize,
     /// The first prefix of each prefix page.
@@ -114,9 +114,7 @@ impl<D: Disk> Table<D> {
                 PagedLookup::NeedsPage(page) => read.push((page, self.read_page(page, cache).await?)),
                 // The first full read builds the page directory. `fetch` deduplicates that read under a reserved block
                 // number, so concurrent lookups wait for it and then retry with pages.
-                PagedLookup::NeedsFullIndex
-                    if self.page_directory().is_none() && self.footer().version > 1 && !waited =>
-                {
+                PagedLookup::NeedsFullIndex if self.page_directory().is_none() && !waited => {
                     let load = async {
                         full_index = Some(self.with_index().await?);
                         Ok(Block::from_raw(Bytes::new()))

@@ -6,7 +6,6 @@ use crate::error::{DiskError, StorageError, corruption};
 use crate::sst::context::{MemoryBudget, Reservation};
 use crate::sst::filter::Filter;
 use crate::sst::footer::{Footer, Section};
-use crate::sst::format_v1;
 use crate::sst::index::Index;
 use crate::sst::index::keyspace_prefixes::SearchAids;
 use std::cell::RefCell;
@@ -27,7 +26,7 @@ pub(crate) enum Pinning {
 /// A verified index in memory, with its share of the budget.
 #[derive(Clone)]
 pub(crate) struct PinnedIndex {
-    /// The bytes of the section. For a version 1 table, they are converted to the current layout.
+    /// The bytes of the section.
     pub bytes: Mapped,
     pub aids: Arc<SearchAids>,
     _reservation: Arc<Reservation>,
@@ -70,16 +69,7 @@ impl<D: Disk> SectionLoader<'_, D> {
     pub async fn index(&self, budget: &MemoryBudget) -> Result<PinnedIndex, StorageError> {
         let footer = self.footer;
         let in_order = |bytes: &[u8]| parse_index(bytes, footer).is_some_and(|index| index.verify(footer.blocks_bytes));
-        let converted = |bytes: &[u8]| format_v1::convert_index(bytes, footer.blocks as usize);
-        let is_valid = |bytes: &[u8]| match footer.version {
-            1 => converted(bytes).is_some_and(|converted| in_order(&converted)),
-            _ => in_order(bytes),
-        };
-        let bytes = self.section(&footer.index, "a well-formed index", &is_valid).await?;
-        let bytes = match footer.version {
-            1 => Mapped::new(converted(&bytes).unwrap_or_default()),
-            _ => bytes,
-        };
+        let bytes = self.section(&footer.index, "a well-formed index", &in_order).await?;
         Ok(self.pin_index(bytes, budget))
     }
 

@@ -237,15 +237,33 @@ fn missing_file_is_corruption() {
 }
 
 #[test]
-fn newer_format_fails_with_unsupported_version() {
+fn manifest_of_another_version_is_refused() {
     let intact = store();
     let path = format!("{DIR}/CURRENT");
-    let mut bytes = intact.disk.peek(&path).expect("must exist");
-    bytes[4] = 3;
-    let crc = crc32c::crc32c(&bytes[..4092]);
-    bytes[4092..].copy_from_slice(&crc.to_le_bytes());
-    intact.disk.poke(&path, 0, &bytes);
-    assert!(matches!(open(&intact.disk, 9), Err(StorageError::UnsupportedVersion { got: 3, known: 2, .. })));
+    let open_as = |version| {
+        let mut bytes = intact.disk.peek(&path).expect("must exist");
+        bytes[4] = version;
+        let crc = crc32c::crc32c(&bytes[..4092]);
+        bytes[4092..].copy_from_slice(&crc.to_le_bytes());
+        intact.disk.poke(&path, 0, &bytes);
+        open(&intact.disk, 9)
+    };
+    assert!(matches!(open_as(1), Err(StorageError::ObsoleteVersion { got: 1, known: 2, .. })));
+    assert!(matches!(open_as(3), Err(StorageError::UnsupportedVersion { got: 3, known: 2, .. })));
+}
+
+/// The engine must not treat the table as corrupt, because a repair would then discard it.
+#[test]
+fn version_1_table_is_refused_and_kept() {
+    let intact = store();
+    let files = table_files(&intact.disk);
+    let bytes = intact.disk.peek(&files[0]).expect("must exist");
+    let offset = bytes.len() - FOOTER_BYTES;
+    let footer = Footer::decode(&bytes[offset..], bytes.len() as u64, "").expect("the footer is intact");
+    intact.disk.poke(&files[0], offset as u64, &Footer { version: 1, ..footer }.encode());
+    let Err(error) = open(&intact.disk, 9) else { panic!("the engine opened") };
+    assert!(error.to_string().starts_with(&format!("{}: format version 1 is obsolete", files[0])), "{error}");
+    assert_eq!(table_files(&intact.disk), files);
 }
 
 /// After a fault that the disk does not report, recovery finds either corruption or the state of some flush.

@@ -12,7 +12,7 @@ use ringkv_storage::disk::{ALIGN, Disk, DiskBuf, OpenMode};
 use ringkv_storage::engine::TABLES_DIR;
 use ringkv_storage::error::StorageError;
 use ringkv_storage::key::TreeKey;
-use ringkv_storage::manifest::{Bounds, FlushPoint, TableEntry, read_trees};
+use ringkv_storage::manifest::{FlushPoint, TableEntry, read_trees};
 use ringkv_storage::sst::TableId;
 use ringkv_storage::sst::block::compression::Compression;
 use ringkv_storage::sst::context::TableContext;
@@ -162,8 +162,7 @@ impl TableFile {
 
     /// Returns the table's key range according to the manifest, if known. A truncated upper bound ends with `…`.
     pub fn key_range(&self) -> Option<(String, String)> {
-        let bounds =
-            self.listed.as_ref().map(|listed| &listed.entry.bounds).filter(|bounds| **bounds != Bounds::all())?;
+        let bounds = &self.listed.as_ref()?.entry.bounds;
         let suffix = if bounds.is_largest_truncated() { "…" } else { "" };
         Some((display_key(bounds.smallest()), display_key(bounds.largest()) + suffix))
     }

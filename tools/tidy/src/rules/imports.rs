@@ -10,7 +10,7 @@ use crate::{Finding, Tree};
 
 /// For each product crate: its directory, its name in code, its allowed dependencies, and the additional ones for
 /// tests.
-const CRATES: [(&str, &str, &[&str], &[&str]); 12] = [
+const CRATES: [(&str, &str, &[&str], &[&str]); 13] = [
     ("wire", "ringkv_wire", &[], &[]),
     ("client/net", "ringkv_net", &["ringkv_wire"], &[]),
     ("storage", "ringkv_storage", &["ringkv_wire"], &[]),
@@ -37,7 +37,7 @@ const CRATES: [(&str, &str, &[&str], &[&str]); 12] = [
 ];
 /// The workspace crates whose use is checked. Tools and benchmarks may import all of them except `kvnode`, and
 /// `ringkv_testing` only in tests.
-const WORKSPACE_CRATES: [&str; 13] = [
+const WORKSPACE_CRATES: [&str; 14] = [
     "ringkv_wire",
     "ringkv_net",
     "ringkv_storage",
