@@ -8,7 +8,7 @@ mod range;
 mod serial_queue;
 mod snapshot;
 #[cfg(test)]
-pub(crate) mod tests;
+mod tests;
 mod tree;
 
 pub use range::AsyncRange;

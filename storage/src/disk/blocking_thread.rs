@@ -3,7 +3,7 @@
 //! The thread keeps blocking disk calls off the executor's thread.
 
 use std::future::Future;
-use std::pin::Pin;
+use std::pin::{Pin, pin};
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, Wake, Waker};
@@ -86,14 +86,22 @@ impl<T> Drop for OneshotSender<T> {
 
 impl<T> OneshotReceiver<T> {
     /// Blocks the calling thread until the value arrives. Returns `None` if the sender was dropped without sending.
-    pub fn wait(mut self) -> Option<T> {
-        let waker = Waker::from(Arc::new(Unparker(thread::current())));
-        loop {
-            if let Poll::Ready(value) = Pin::new(&mut self).poll(&mut Context::from_waker(&waker)) {
-                return value;
-            }
-            thread::park();
+    pub fn wait(self) -> Option<T> {
+        block_on(self)
+    }
+}
+
+/// Runs `future` to completion on the calling thread, which is parked while the future is pending.
+///
+/// It can drive a [`PosixDisk`](super::posix::PosixDisk). It does not poll io_uring.
+pub fn block_on<T>(future: impl Future<Output = T>) -> T {
+    let waker = Waker::from(Arc::new(Unparker(thread::current())));
+    let mut future = pin!(future);
+    loop {
+        if let Poll::Ready(output) = future.as_mut().poll(&mut Context::from_waker(&waker)) {
+            return output;
         }
+        thread::park();
     }
 }
 

@@ -1,22 +1,11 @@
 use super::{Record as RecordRef, *};
+use crate::disk::fault::block_on;
 use crate::key::{Direction, KeyRange};
 use proptest::prelude::*;
 use ringkv_wire::ids::KeyspaceId;
 use std::collections::BTreeMap;
-use std::future::Future;
 use std::ops::Bound;
-use std::pin::pin;
 use std::rc::Rc;
-use std::task::{Context, Poll, Waker};
-
-fn block_on<T>(future: impl Future<Output = T>) -> T {
-    let mut future = pin!(future);
-    loop {
-        if let Poll::Ready(value) = future.as_mut().poll(&mut Context::from_waker(Waker::noop())) {
-            return value;
-        }
-    }
-}
 
 /// An owned copy of a record.
 #[derive(Debug, PartialEq)]

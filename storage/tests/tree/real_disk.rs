@@ -5,36 +5,13 @@ mod same_bytes;
 use crate::harness::{DIR, SHARD, flush_point, options};
 use bytes::Bytes;
 use ringkv_storage::disk::Disk;
+use ringkv_storage::disk::blocking_thread::block_on;
 use ringkv_storage::disk::fault::testing::skipped;
 use ringkv_storage::disk::posix::PosixDisk;
 use ringkv_storage::disk::uring::UringDisk;
 use ringkv_storage::disk::uring::driver::{Uring, UringOptions};
 use ringkv_storage::engine::Engine;
 use ringkv_wire::ids::KeyspaceId;
-use std::future::Future;
-use std::pin::pin;
-use std::sync::Arc;
-use std::task::{Context, Poll, Wake, Waker};
-
-struct Unpark(std::thread::Thread);
-
-impl Wake for Unpark {
-    fn wake(self: Arc<Self>) {
-        self.0.unpark();
-    }
-}
-
-/// Runs a future to completion, parking the thread until the disk's helper thread wakes it.
-fn block_on<T>(future: impl Future<Output = T>) -> T {
-    let waker = Waker::from(Arc::new(Unpark(std::thread::current())));
-    let mut future = pin!(future);
-    loop {
-        match future.as_mut().poll(&mut Context::from_waker(&waker)) {
-            Poll::Ready(value) => return value,
-            Poll::Pending => std::thread::park(),
-        }
-    }
-}
 
 const K: KeyspaceId = KeyspaceId(1);
 

@@ -5,35 +5,15 @@ use crate::tests::stall;
 use crate::tree::NewValue;
 use crate::{AsyncDb, AsyncTree, Db, Error};
 use futures_util::future::{join_all, select_all};
+use ringkv_storage::disk::blocking_thread::block_on;
 use ringkv_storage::error::StorageError;
 use ringkv_storage::key::{NEVER_MS, Value};
-use std::pin::{Pin, pin};
+use std::pin::Pin;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::mpsc::channel;
 use std::sync::{Arc, Mutex};
-use std::task::{Context, Poll, Wake, Waker};
-use std::thread::Thread;
+use std::task::{Context, Poll, Waker};
 use tempfile::TempDir;
-
-struct UnparkWaker(Thread);
-
-impl Wake for UnparkWaker {
-    fn wake(self: Arc<Self>) {
-        self.0.unpark();
-    }
-}
-
-/// Runs one future to completion on the current thread.
-pub(crate) fn block_on<F: Future>(future: F) -> F::Output {
-    let waker = Waker::from(Arc::new(UnparkWaker(std::thread::current())));
-    let mut future = pin!(future);
-    loop {
-        if let Poll::Ready(output) = future.as_mut().poll(&mut Context::from_waker(&waker)) {
-            return output;
-        }
-        std::thread::park();
-    }
-}
 
 /// Polls `future` once with a no-op waker.
 fn poll_once<F: Future + ?Sized>(future: &mut Pin<Box<F>>) -> Poll<F::Output> {

@@ -1,11 +1,11 @@
 //! Tests of the journal within a database: which writes it must hold, and for how long.
 
 use super::stall;
-use crate::asynchronous::tests::block_on;
 use crate::background::{Job, job_result};
 use crate::journal::tests::power::{DurableFiles, recording_sync};
 use crate::journal::{Segment, SyncPages};
 use crate::{Db, Durability, Error, Tree};
+use ringkv_storage::disk::blocking_thread::block_on;
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering;

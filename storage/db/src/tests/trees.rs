@@ -2,11 +2,11 @@
 
 use super::journal::{count, kill_image, open, open_with_sync, power_loss_image, put};
 use super::stall;
-use crate::asynchronous::tests::block_on;
 use crate::background::{Job, job_result};
 use crate::journal::Segment;
 use crate::journal::tests::power::{DurableFiles, recording_sync};
 use crate::{Db, Error, Tree};
+use ringkv_storage::disk::blocking_thread::block_on;
 use ringkv_storage::error::StorageError;
 use ringkv_wire::ids::KeyspaceId;
 use std::path::Path;

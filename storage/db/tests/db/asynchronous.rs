@@ -5,34 +5,12 @@ use futures_util::future::{join_all, try_join_all};
 use futures_util::{StreamExt, TryStreamExt};
 use proptest::prelude::*;
 use ringkv_db::{AsyncDb, AsyncRange, AsyncSnapshot, AsyncTree, Db, Durability, Error};
+use ringkv_storage::disk::blocking_thread::block_on;
 use std::collections::BTreeMap;
-use std::pin::pin;
-use std::sync::Arc;
-use std::task::{Context, Poll, Wake, Waker};
-use std::thread::Thread;
+use std::task::{Context, Poll, Waker};
 
 type Map = BTreeMap<Vec<u8>, Vec<u8>>;
 type Items = Vec<(Vec<u8>, Vec<u8>)>;
-
-struct UnparkWaker(Thread);
-
-impl Wake for UnparkWaker {
-    fn wake(self: Arc<Self>) {
-        self.0.unpark();
-    }
-}
-
-/// A minimal executor. It shows that the async API needs no runtime.
-fn block_on<F: Future>(future: F) -> F::Output {
-    let waker = Waker::from(Arc::new(UnparkWaker(std::thread::current())));
-    let mut future = pin!(future);
-    loop {
-        if let Poll::Ready(output) = future.as_mut().poll(&mut Context::from_waker(&waker)) {
-            return output;
-        }
-        std::thread::park();
-    }
-}
 
 #[derive(Clone, Debug)]
 enum Step {

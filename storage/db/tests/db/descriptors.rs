@@ -5,6 +5,7 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use ringkv_db::{Db, Tree};
 use ringkv_storage::disk::Disk;
+use ringkv_storage::disk::blocking_thread::block_on;
 use ringkv_storage::disk::fault::testing::skipped;
 use ringkv_storage::disk::posix::PosixDisk;
 use ringkv_storage::disk::uring::UringDisk;
@@ -21,10 +22,6 @@ const KEYSPACE: KeyspaceId = KeyspaceId(1);
 
 fn limit_open_files(files: u64) {
     setrlimit(Resource::Nofile, Rlimit { current: Some(files), ..getrlimit(Resource::Nofile) }).unwrap();
-}
-
-fn block_on<T>(future: impl Future<Output = T>) -> T {
-    tokio::runtime::Builder::new_current_thread().build().unwrap().block_on(future)
 }
 
 fn put(tree: &Tree, keys: std::ops::Range<u32>) {

@@ -1,27 +1,6 @@
 use super::*;
-use std::future::Future;
-use std::pin::pin;
-use std::task::{Context, Poll, Wake, Waker};
-
-struct Unpark(std::thread::Thread);
-
-impl Wake for Unpark {
-    fn wake(self: Arc<Self>) {
-        self.0.unpark();
-    }
-}
-
-/// Runs a future to completion, parking the thread while the future is pending.
-fn block_on<T>(future: impl Future<Output = T>) -> T {
-    let waker = Waker::from(Arc::new(Unpark(std::thread::current())));
-    let mut future = pin!(future);
-    loop {
-        match future.as_mut().poll(&mut Context::from_waker(&waker)) {
-            Poll::Ready(value) => return value,
-            Poll::Pending => std::thread::park(),
-        }
-    }
-}
+use crate::disk::blocking_thread::block_on;
+use std::task::{Context, Waker};
 
 fn disk() -> (tempfile::TempDir, PosixDisk) {
     let dir = tempfile::tempdir().unwrap();
