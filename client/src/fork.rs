@@ -4,6 +4,8 @@
 //! stay locked forever. A child that reads a socket takes the parent's replies, and a child that drops one removes it
 //! from the epoll instance that the parent still uses. The child therefore neither uses nor drops what it inherits.
 
+#![expect(unsafe_code, reason = "registers a fork handler, and skips destructors in the child")]
+
 use std::mem::ManuallyDrop;
 use std::pin::Pin;
 use std::sync::OnceLock;

@@ -2,6 +2,8 @@
 //!
 //! This binary has one test, because a fork copies the locks that other tests hold.
 
+#![expect(unsafe_code, reason = "the tests call fork")]
+
 #[expect(dead_code, reason = "this test uses only a part of the fake cluster")]
 #[path = "client/fake.rs"]
 mod fake;

@@ -3,6 +3,8 @@
 //! Prefetches issued back to back overlap their memory latency. The client and the stores use this for the keys of a
 //! batch. The functions do nothing on architectures other than x86-64.
 
+#![cfg_attr(all(target_arch = "x86_64", not(miri)), expect(unsafe_code, reason = "a prefetch is a CPU intrinsic"))]
+
 const CACHE_LINE_BYTES: usize = 64;
 
 /// Prefetches the cache line that contains the first byte of `at`. Does nothing for `None`.

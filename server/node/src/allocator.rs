@@ -7,6 +7,8 @@
 //! is never written, and returns to the kernel when it is freed. In mimalloc, a few such values would raise the
 //! process's size by many times their length.
 
+#![expect(unsafe_code, reason = "calls mimalloc's C interface")]
+
 use mimalloc::MiMalloc;
 use rustix::mm::{Advice, MapFlags, MremapFlags, ProtFlags, madvise, mmap_anonymous, mremap, munmap};
 use std::alloc::{GlobalAlloc, Layout};

@@ -9,6 +9,7 @@ use ringkv_process::{arguments, log, signals};
 use rustix::fs::Mode;
 use std::process::ExitCode;
 
+#[expect(unsafe_code, reason = "sets an option of mimalloc")]
 fn main() -> ExitCode {
     // SAFETY: no other thread exists yet.
     unsafe { allocator::defer_purge() };

@@ -3,6 +3,8 @@
 //! [`Budget`] fixes each store's limits at startup. [`NodeMemory`] measures the process while it runs, and tells the
 //! stores to shrink their block caches when the node or the machine runs low.
 
+#![expect(unsafe_code, reason = "calls mimalloc's C interface")]
+
 mod budget;
 mod governor;
 

@@ -1,5 +1,7 @@
 //! The signals of a server: those that request a shutdown, and those that must not end the process.
 
+#![expect(unsafe_code, reason = "sets signal dispositions through libc")]
+
 use std::io;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::mpsc::{Receiver, channel};

@@ -1,5 +1,7 @@
 //! Writes to standard output and standard error that do not panic.
 
+#![expect(unsafe_code, reason = "writes to raw descriptors through libc")]
+
 use std::io::{self, Write};
 
 /// Prints a line to standard error. Unlike `eprintln!`, the macro ignores errors such as a closed pipe.

@@ -1,5 +1,7 @@
 //! Loads sections of immutable files into memory: as a locked file mapping, or else as a copy on the heap.
 
+#![expect(unsafe_code, reason = "maps table files")]
+
 use crate::disk::files::OpenFile;
 use crate::disk::{ALIGN, DiskBuf, Mapped};
 use crate::error::DiskError;

@@ -9,6 +9,8 @@
 //! is a plain system call. Listing and creating directories, and the `mmap` and `mlock` calls of `map`, are rare and
 //! block the thread.
 
+#![expect(unsafe_code, reason = "io_uring operations lend their buffers to the kernel")]
+
 pub mod driver;
 pub mod provided;
 

@@ -7,6 +7,8 @@
 //! A store uses the memtable in `super` instead. That one is single-threaded, overwrites in place and starts small,
 //! because a store can have thousands of memtables.
 
+#![expect(unsafe_code, reason = "readers share the arena with the writer, without a lock")]
+
 mod iter;
 
 pub(crate) use iter::ConcurrentMemtableIter;

@@ -1,5 +1,7 @@
 //! A fixed array of atomic 64-bit words, which one thread can write while other threads read it.
 
+#![expect(unsafe_code, reason = "gives atomic and plain access to the same memory")]
+
 use crate::util::pages::Pages;
 use std::ops::Range;
 use std::ptr::NonNull;

@@ -1,5 +1,10 @@
 //! Large zeroed allocations backed by huge pages, a pool that reuses them, and a non-temporal copy.
 
+#![cfg_attr(
+    all(target_arch = "x86_64", not(miri)),
+    expect(unsafe_code, reason = "non-temporal stores are CPU intrinsics")
+)]
+
 use crate::throttle::yield_budget::YieldBudget;
 use memmap2::{Advice, MmapMut};
 use std::cell::{Cell, RefCell};

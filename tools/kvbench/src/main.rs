@@ -36,6 +36,7 @@ const PURGE_DELAY: libmimalloc_sys::mi_option_t = 15;
 /// The shortest connect timeout of a run with `--history`.
 const HISTORY_CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
 
+#[expect(unsafe_code, reason = "sets an option of mimalloc")]
 fn main() -> ExitCode {
     // Never return memory to the kernel: a purge stalls a worker for milliseconds, which would be measured as target
     // latency.

@@ -5,6 +5,8 @@
 //! the whole database, whereas a WAL loses only its tail. A synced batch is one transaction with the default flags, so
 //! LMDB syncs it before returning.
 
+#![expect(unsafe_code, reason = "LMDB maps its file")]
+
 use super::{KvEngine, WriteCounters};
 use crate::compare::trial::Trial;
 use crate::compare::workload::Workload;

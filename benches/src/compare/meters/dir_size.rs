@@ -1,5 +1,7 @@
 //! Disk usage sampling for an engine's data directory, and eviction of its files from the page cache.
 
+#![expect(unsafe_code, reason = "madvise evicts mapped pages")]
+
 use super::proc::anonymous_bytes;
 use crate::compare::engine::{Engine, FileKind};
 use anyhow::{Context, Result};

@@ -1,5 +1,7 @@
 //! Tests of the session's heap usage: allocations per call, and when values are freed.
 
+#![expect(unsafe_code, reason = "a global allocator counts the allocated bytes")]
+
 use crate::world::{KEYSPACE, World};
 use bytes::Bytes;
 use ringkv_session::{Call, Command};

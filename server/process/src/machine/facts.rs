@@ -3,6 +3,8 @@
 //! A node reports them in the `host` field of each store's status. `kvctl doctor --local` collects the same facts for
 //! its own process. A fact that cannot be found is `None`, and collecting never fails.
 
+#![expect(unsafe_code, reason = "queries the kernel through libc")]
+
 mod disk;
 
 pub use disk::measure_fsync;

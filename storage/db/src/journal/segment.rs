@@ -1,5 +1,7 @@
 //! Journal segment files: creation, recycling and memory mapping.
 
+#![expect(unsafe_code, reason = "the writer appends to a shared file mapping")]
+
 use super::header::{Activation, HEADER_BYTES, SegmentHeader};
 use memmap2::{Advice, MmapRaw, UncheckedAdvice};
 use ringkv_storage::disk::OpenMode;

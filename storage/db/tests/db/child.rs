@@ -5,6 +5,8 @@
 //! crash, the highest number found therefore determines the exact expected state. The child reports its progress
 //! through shared memory, which survives its death.
 
+#![expect(unsafe_code, reason = "processes share counters in a mapped file")]
+
 use memmap2::MmapRaw;
 use ringkv_db::{Batch, Db, Durability, Tree};
 use std::fs::OpenOptions;

@@ -4,6 +4,8 @@
 //! The tests need root, loop devices and `mkfs`, and report themselves as skipped otherwise. The loop device's backing
 //! file keeps every write, so the loss of a device's own write cache is not tested.
 
+#![expect(unsafe_code, reason = "an ioctl shuts the file system down")]
+
 use super::child::{
     CHECKPOINT, ChildProcess, IN_CHECKPOINT, SharedCounters, acked_slot, open, started_slot, verify_last_write,
 };

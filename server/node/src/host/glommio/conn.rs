@@ -4,6 +4,8 @@
 //! per-iteration quota. Backpressure cancels the receive. At most one send is in flight. A graceful close sends the
 //! backlog and then lingers until the remote end closes.
 
+#![expect(unsafe_code, reason = "io_uring operations lend their buffers to the kernel")]
+
 use crate::host::core_thread::READ_QUOTA_BYTES;
 use crate::host::glommio::GlommioHost;
 use crate::host::glommio::socket::{SharedFd, fd};

@@ -1,5 +1,7 @@
 //! Lets a glommio task wait for the eventfd that signals io_uring completions.
 
+#![expect(unsafe_code, reason = "glommio takes the descriptor in raw form")]
+
 use futures_io::AsyncRead;
 use glommio::net::TcpStream;
 use glommio::timer::Timer;

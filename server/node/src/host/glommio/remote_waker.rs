@@ -2,6 +2,8 @@
 //!
 //! glommio has its own cross-thread wake-up, but it does not interrupt a core that is parked in the raw instance.
 
+#![expect(unsafe_code, reason = "an io_uring read lends its buffer to the kernel")]
+
 use io_uring::{opcode, types};
 use ringkv_storage::disk::uring::driver::Uring;
 use std::io::{self, Write};

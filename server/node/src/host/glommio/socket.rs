@@ -2,6 +2,8 @@
 //!
 //! Each operation owns its descriptor and buffers until the kernel completes it. Dropping the future cancels it.
 
+#![expect(unsafe_code, reason = "an io_uring operation lends its arguments to the kernel")]
+
 use io_uring::squeue::Entry;
 use io_uring::{opcode, types};
 use ringkv_storage::disk::uring::driver::{CancelOnDrop, Uring};

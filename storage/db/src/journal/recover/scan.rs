@@ -2,6 +2,8 @@
 //!
 //! This step modifies nothing.
 
+#![expect(unsafe_code, reason = "recovery maps the segment files")]
+
 use super::list_segments::{ActiveSegment, SegmentListing, corruption};
 use super::{Position, ReplayFn};
 use crate::journal::frame::{FRAME_ALIGN, FRAME_HEADER_BYTES, FrameHeader, decode_op};

@@ -7,6 +7,8 @@
 //! The meter runs at real-time priority if the process is permitted to. Its delays then come from the host, not from
 //! the load. They are recorded in [`Stalls`] and subtracted from the latencies of the calls in flight.
 
+#![expect(unsafe_code, reason = "sets the scheduling policy through libc")]
+
 use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::FileExt;

@@ -1,5 +1,7 @@
 //! `kvctl lock`: runs a program while it holds and renews a lock.
 
+#![expect(unsafe_code, reason = "handles signals, and runs code between fork and exec")]
+
 use std::ffi::OsString;
 use std::future::poll_fn;
 use std::io::{self, IsTerminal};

@@ -2,6 +2,8 @@
 //!
 //! The pacer uses a timerfd, because the 1 ms resolution of tokio's timers would distort every latency.
 
+#![expect(unsafe_code, reason = "registers a timer descriptor with tokio")]
+
 use std::os::fd::OwnedFd;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
