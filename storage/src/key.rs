@@ -9,7 +9,6 @@
 
 pub(crate) mod prefix;
 
-use crate::util::short_bytes;
 use bytes::Bytes;
 use ringkv_wire::ids::KeyspaceId;
 use std::cmp::Ordering;
@@ -89,12 +88,6 @@ pub(crate) fn encode_key(key: TreeKey<'_>, out: &mut Vec<u8>) {
 pub fn decode_key(encoded: &[u8]) -> Option<TreeKey<'_>> {
     let (keyspace, key) = encoded.split_first_chunk::<KEYSPACE_BYTES>()?;
     Some((KeyspaceId(u32::from_be_bytes(*keyspace)), key))
-}
-
-/// Compares two keys like `a.cmp(&b)`, but faster for short keys.
-#[inline]
-pub(crate) fn compare_keys(a: TreeKey<'_>, b: TreeKey<'_>) -> Ordering {
-    if a.0 == b.0 { short_bytes::compare(a.1, b.1) } else { a.0.cmp(&b.0) }
 }
 
 /// A predicate that returns whether a tree owns a key.

@@ -4,5 +4,4 @@ pub mod async_mutex;
 pub(crate) mod atomic_words;
 pub(crate) mod hash;
 pub(crate) mod pages;
-pub(crate) mod short_bytes;
 pub(crate) mod varint;

@@ -5,7 +5,7 @@
 
 use super::Memtable;
 use super::arena::{Arena, RecordKind};
-use crate::key::{KeyRange, TreeKey, compare_keys};
+use crate::key::{KeyRange, TreeKey};
 
 /// A leaf is split when it has this many offsets. An insertion moves half a leaf on average.
 const LEAF_OFFSETS_MAX: usize = 256;
@@ -27,7 +27,7 @@ pub(super) struct KeyOrder {
 impl KeyOrder {
     fn insert(&mut self, arena: &Arena, offset: u32) {
         let key = arena.at(offset).key();
-        let compare = |other: &u32| compare_keys(arena.at(*other).key(), key);
+        let compare = |other: &u32| arena.at(*other).key().cmp(&key);
         let number = self.leaves.partition_point(|leaf| compare(&leaf[0]).is_le()).saturating_sub(1);
         let Some(leaf) = self.leaves.get_mut(number) else { return self.leaves.push(vec![offset]) };
         match leaf.binary_search_by(compare) {

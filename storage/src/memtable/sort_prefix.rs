@@ -5,7 +5,6 @@
 
 use crate::key::TreeKey;
 use crate::sst::index;
-use crate::util::short_bytes;
 use ringkv_wire::ids::KeyspaceId;
 
 /// Tracks the common key prefix of each keyspace.
@@ -29,7 +28,7 @@ impl<'m> SortPrefixes<'m> {
             at
         });
         let (_, first, common_len) = &mut self.common[self.last];
-        if !key.get(..*common_len).is_some_and(|start| short_bytes::equal(start, &first[..*common_len])) {
+        if !key.starts_with(&first[..*common_len]) {
             *common_len = first.iter().zip(key).take_while(|(a, b)| a == b).count();
         }
     }

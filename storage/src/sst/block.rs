@@ -21,7 +21,7 @@ use crate::sst::block::compression::{Compression, Compressor};
 use crate::sst::block::view::{
     BlockView, ENTRY_OVERHEAD_BYTES, Entry, KIND_BITS, KIND_EXPIRING, KIND_TOMBSTONE, KIND_VALUE, tag,
 };
-use crate::util::{short_bytes, varint};
+use crate::util::varint;
 use bytes::Bytes;
 use ringkv_wire::limits::{KEY_BYTES_MAX, VALUE_BYTES_MAX};
 use std::ops::Range;
@@ -168,7 +168,7 @@ impl BlockBuilder {
             return a.iter().zip(&b).take(self.shared_prefix_bytes).take_while(|(a, b)| a == b).count();
         }
         let shared = &first[..self.shared_prefix_bytes.saturating_sub(KEYSPACE_BYTES)];
-        if key.1.get(..shared.len()).is_some_and(|prefix| short_bytes::equal(prefix, shared)) {
+        if key.1.starts_with(shared) {
             return self.shared_prefix_bytes;
         }
         KEYSPACE_BYTES + shared.iter().zip(key.1).take_while(|(a, b)| a == b).count()
@@ -230,7 +230,7 @@ impl BlockBuilder {
         let (encoded, rest) = self.bytes[self.last_offset..self.used].split_at_mut(key_bytes);
         let (keyspace, encoded) = encoded.split_at_mut(KEYSPACE_BYTES);
         keyspace.copy_from_slice(&key.0.0.to_be_bytes());
-        short_bytes::copy(key.1, encoded);
+        encoded.copy_from_slice(key.1);
         rest.copy_from_slice(copied);
         self.entries.push(PendingEntry { key_bytes, value_bytes, version, expiry_ms, tag: tag(hash) });
     }

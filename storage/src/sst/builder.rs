@@ -1,7 +1,7 @@
 //! SSTable builder: encodes sorted records into the bytes of a table, without doing I/O.
 
 use crate::disk::ALIGN;
-use crate::key::{Record, TreeKey, compare_keys};
+use crate::key::{Record, TreeKey};
 use crate::sst::TableId;
 use crate::sst::block::compression::{Compression, Compressor};
 use crate::sst::block::{BLOCK_TARGET_MAX, Block, BlockBuilder, LARGE_BLOCK_BYTES};
@@ -11,7 +11,6 @@ use crate::sst::index::{IndexBuilder, shared_prefix_len};
 use crate::sst::properties::{ExpirySampler, Properties};
 use ringkv_wire::ids::KeyspaceId;
 use ringkv_wire::ring::hash::key_hash;
-use std::cmp::Ordering;
 
 /// Builds one table in memory.
 ///
@@ -70,10 +69,7 @@ impl TableBuilder {
     /// If `key` is not greater than the previous key, or if [`BlockBuilder::add`] rejects the record.
     pub fn add(&mut self, key: TreeKey<'_>, record: &Record<'_>) {
         let last = self.block.last_key().unwrap_or_else(|| self.properties.largest());
-        assert!(
-            self.is_empty() || compare_keys(last, key) == Ordering::Less,
-            "keys must be added in strictly ascending order"
-        );
+        assert!(self.is_empty() || last < key, "keys must be added in strictly ascending order");
         let hash = key_hash(key.0, key.1);
         let mut estimate = self.block.estimate_with(key, record);
         if !self.block.is_empty() && estimate.bytes > self.block_target_bytes {

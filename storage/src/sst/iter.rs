@@ -15,7 +15,6 @@ use crate::sst::block::{Block, LARGE_BLOCK_BYTES};
 use crate::sst::index::BlockHandle;
 use crate::sst::iter::readahead::Readahead;
 use crate::sst::reader::Table;
-use crate::util::short_bytes;
 use bytes::Bytes;
 use std::convert::Infallible;
 use std::ops::Range;
@@ -439,7 +438,7 @@ impl KeyBuf {
         match (from, to.first_chunk_mut()) {
             // Copy all 16 bytes regardless of the length of `part`. The excess lies past `len` and is ignored.
             (Some(from), Some(to)) if part.len() <= KEY_PREFIX_BYTES => *to = *from,
-            _ => short_bytes::copy(part, to),
+            _ => to[..part.len()].copy_from_slice(part),
         }
     }
 }

@@ -7,7 +7,7 @@ use crate::cache::IterCache;
 use crate::disk::Disk;
 use crate::error::StorageError;
 use crate::key::prefix::KeyPrefix;
-use crate::key::{CurrentEntry, Direction, KeyFilter, KeyRange, Record, TreeKey, Value, compare_keys};
+use crate::key::{CurrentEntry, Direction, KeyFilter, KeyRange, Record, TreeKey, Value};
 use crate::memtable::concurrent::{ConcurrentMemtable, ConcurrentMemtableIter};
 use crate::memtable::{Memtable, MemtableIter};
 use crate::sst::iter::TableIter;
@@ -332,7 +332,7 @@ impl<D: Disk, M: LocalIter> MergeIter<D, M> {
     fn compare_full_keys(&self, one: QueuedSource, other: QueuedSource) -> Ordering {
         let key = |queued: QueuedSource| self.sources[queued.source].key();
         match (key(one), key(other)) {
-            (Some(one), Some(other)) => compare_keys(one, other),
+            (Some(one), Some(other)) => one.cmp(&other),
             // Unreachable: an exhausted source is never in the queue.
             _ => Ordering::Equal,
         }

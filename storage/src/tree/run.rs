@@ -12,7 +12,6 @@ use crate::sst::index::prefix;
 use crate::sst::iter::TableIter;
 use crate::sst::iter::readahead::{AsyncReadahead, Readahead};
 use crate::sst::reader::{DetachedTable, Table};
-use crate::util::short_bytes;
 use bytes::Bytes;
 use ringkv_wire::ids::KeyspaceId;
 use std::collections::BTreeSet;
@@ -120,9 +119,7 @@ impl<D: Disk> Run<D> {
     #[inline]
     fn has_shared_prefix(&self, key: TreeKey<'_>) -> bool {
         let (keyspace, shared_prefix) = &self.shared_prefix;
-        shared_prefix.is_empty()
-            || (key.0 == *keyspace
-                && key.1.get(..shared_prefix.len()).is_some_and(|start| short_bytes::equal(start, shared_prefix)))
+        shared_prefix.is_empty() || (key.0 == *keyspace && key.1.starts_with(shared_prefix))
     }
 
     /// Abbreviates a table bound. A bound without the shared prefix maps to 0 or `u128::MAX`, according to its side.

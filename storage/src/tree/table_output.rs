@@ -8,7 +8,7 @@ use crate::disk::Disk;
 use crate::engine::EngineState;
 use crate::engine::table_factory::TableFactory;
 use crate::error::StorageError;
-use crate::key::{CurrentEntry, KeyFilter, TreeKey, compare_keys, decode_key};
+use crate::key::{CurrentEntry, KeyFilter, TreeKey, decode_key};
 use crate::manifest::{Bounds, TableEntry};
 use crate::sst::reader::TableRef;
 use crate::sst::reader::pinned::Pinning;
@@ -18,7 +18,6 @@ use crate::tree::cache_warmup::OutputCache;
 use crate::tree::iter::MergeIter;
 use crate::tree::run::LiveTable;
 use ringkv_wire::ids::ShardId;
-use std::cmp::Ordering;
 use std::collections::VecDeque;
 use std::iter::Peekable;
 use std::rc::Rc;
@@ -271,7 +270,7 @@ impl<'s> OutputSplitter<'s> {
 }
 
 fn is_at_or_after(key: TreeKey<'_>, boundary: &[u8]) -> bool {
-    decode_key(boundary).is_none_or(|boundary| compare_keys(boundary, key) != Ordering::Greater)
+    decode_key(boundary).is_none_or(|boundary| boundary <= key)
 }
 
 #[cfg(test)]

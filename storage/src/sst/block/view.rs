@@ -4,7 +4,7 @@
 //! the entry offsets.
 
 use crate::key::{KEYSPACE_BYTES, NEVER_MS, Record, TreeKey, decode_key, encode_key};
-use crate::util::{short_bytes, varint};
+use crate::util::varint;
 use bytes::Bytes;
 use ringkv_wire::ids::KeyspaceId;
 use ringkv_wire::limits::KEY_BYTES_MAX;
@@ -172,8 +172,7 @@ impl<'b> BlockView<'b> {
         if u32::from_be_bytes(*keyspace) != key.0.0 {
             return None;
         }
-        let (head, suffix) = key.1.split_at_checked(rest.len())?;
-        short_bytes::equal(head, rest).then_some(suffix)
+        key.1.strip_prefix(rest)
     }
 
     /// Returns the position of the entry for `key`, if present. `hash` must be the hash of `key`.
@@ -194,9 +193,7 @@ impl<'b> BlockView<'b> {
             return self.position_by_encoded_key(from, key, hash).and_then(|at| Some((at, self.entry_inline(at)?)));
         }
         let suffix = self.suffix_of(key)?;
-        self.find_by_tag(from, hash, |entry| {
-            entry.suffix.len() == suffix.len() && short_bytes::equal(entry.suffix, suffix)
-        })
+        self.find_by_tag(from, hash, |entry| entry.suffix == suffix)
     }
 
     /// Slow path for a block with several keyspaces, whose prefix is shorter than a keyspace ID.

@@ -187,16 +187,3 @@ proptest! {
         }
     }
 }
-
-proptest! {
-    #[test]
-    fn key_order_is_bytewise(
-        prefix in prop::collection::vec(any::<u8>(), 0..48),
-        ends in prop::array::uniform2(prop::collection::vec(prop::sample::select(vec![0u8, 1, 128, 255]), 0..12)),
-        spaces in prop::array::uniform2(1u32..3),
-    ) {
-        let [a, b] = ends.map(|end| [&prefix[..], &end].concat());
-        let (a, b) = ((KeyspaceId(spaces[0]), &a[..]), (KeyspaceId(spaces[1]), &b[..]));
-        prop_assert_eq!(super::compare_keys(a, b), a.cmp(&b));
-    }
-}
