@@ -4,8 +4,8 @@
 //!
 //! - **Write records** to a [`ConcurrentMemtable`], through its [`MemtableWriter`].
 //! - **Read** such memtables and a [`Version`], by key through a [`BlockSource`] or in order with a [`MergeIter`].
-//! - **Write tables** with [`write_tables`] and a [`TableFactory`] of their own. The engine's thread installs the tables
-//!   with [`Tree::flush_with`](crate::tree::Tree::flush_with) or [`Tree::compact_with`](crate::tree::Tree::compact_with).
+//! - **Write tables** with [`write_tables`] and a [`TableFactory`] of their own. The engine's thread installs them with
+//!   [`Tree::flush_with`](crate::tree::Tree::flush_with) or [`Tree::compact_with`](crate::tree::Tree::compact_with).
 
 pub use crate::cache::{BlockCache, BlockSlots, BlockSource, IterCache, SpareChunk, prefaulted_chunk};
 pub use crate::engine::table_factory::{FactoryContext, TableFactory};
@@ -17,4 +17,3 @@ pub use crate::tree::iter::MergeIter;
 pub use crate::tree::run::{DetachedRun, Run};
 pub use crate::tree::table_output::{OutputOptions, UninstalledTables, write_tables};
 pub use crate::tree::version::{LookupStep, ResumePoint, Version};
-pub use crate::util::hash::mix;

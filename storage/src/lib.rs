@@ -1,6 +1,6 @@
 //! The storage engine of ringkv: a log-structured merge (LSM) tree with leveled compaction.
 //!
-//! A ringkv server builds each of its stores from a [`wal`] and an [`engine`] on any [`disk::Disk`]. Apart from the real
+//! A ringkv server builds each store from a [`wal`] and an [`engine`] on any [`disk::Disk`]. Apart from the real
 //! disk implementations, this crate never spawns a thread, sleeps or reads a clock. The caller drives its futures, so
 //! the deterministic simulator runs the production code.
 //!

@@ -23,7 +23,7 @@
 //! byte-string values in key order. Handles are cheap to clone and can be used from any thread.
 //!
 //! The programs in `storage/db/examples` show a cache, an event log, a secondary index and an async program.
-//! `storage/db/docs/choosing.md` compares this engine with others, and `docs/design/embedded-db.md` explains the design.
+//! `storage/db/docs/choosing.md` compares this engine with others. `docs/design/embedded-db.md` explains the design.
 //!
 //! # Durability
 //! | Write | Survives `kill -9` | Survives a power loss |

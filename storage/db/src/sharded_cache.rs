@@ -1,8 +1,9 @@
 //! Lock-striped block cache. Each stripe is a [`BlockCache`] with its own mutex, so readers seldom contend.
 
-use ringkv_storage::internals::{BlockCache, BlockSlots, BlockSource, IterCache, mix, prefaulted_chunk};
+use ringkv_storage::internals::{BlockCache, BlockSlots, BlockSource, IterCache, prefaulted_chunk};
 use ringkv_storage::sst::block::Block;
 use ringkv_storage::sst::block::view::BlockView;
+use ringkv_wire::splitmix::mix;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::thread::Thread;
 

@@ -19,7 +19,7 @@ use crate::compaction::activity::Load;
 use crate::key::TreeKey;
 use crate::limits::LAST_LEVEL;
 use crate::sst::properties::ExpiryStats;
-use crate::util::hash::mix;
+use ringkv_wire::splitmix::mix;
 use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
 

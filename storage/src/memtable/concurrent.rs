@@ -15,12 +15,12 @@ pub(crate) use iter::ConcurrentMemtableIter;
 
 use crate::key::{NEVER_MS, Record, TreeKey};
 use crate::util::atomic_words::AtomicWords;
-use crate::util::hash::mix;
 use crate::util::pages::Pages;
 use iter::SortedRuns;
 use ringkv_wire::ids::KeyspaceId;
 use ringkv_wire::prefetch::prefetch;
 use ringkv_wire::ring::hash::key_hash;
+use ringkv_wire::splitmix::mix;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 

@@ -6,9 +6,9 @@
 //! The upper bits of the tag select the *home slot*, where probing starts. The entries are therefore roughly sorted by
 //! tag at every table size, and doubling the table is one nearly sequential pass over the old and the new slots.
 
-use crate::util::hash::mix;
 use crate::util::pages::{PagePool, Pages};
 use ringkv_wire::prefetch::prefetch;
+use ringkv_wire::splitmix::mix;
 
 /// Base-2 logarithm of the initial number of slots.
 const INITIAL_BITS: u32 = 5;

@@ -84,11 +84,12 @@ mod tests {
     use bytes::Bytes;
     use ringkv_storage::disk::fault::{FaultDisk, block_on};
     use ringkv_storage::engine::{Engine, EngineOptions};
-    use ringkv_storage::internals::{MemtableMemory, mix};
+    use ringkv_storage::internals::MemtableMemory;
     use ringkv_storage::key::NEVER_MS;
     use ringkv_storage::sst::block::compression::Compression;
     use ringkv_storage::tree::FlushPoint;
     use ringkv_wire::ids::{KeyspaceId, ShardId};
+    use ringkv_wire::splitmix::mix;
     use std::sync::Arc;
 
     const KEYSPACE: KeyspaceId = KeyspaceId(1);

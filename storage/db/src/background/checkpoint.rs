@@ -5,6 +5,7 @@ use crate::state::Core;
 use ringkv_storage::disk::Disk;
 use ringkv_storage::disk::files::Root;
 use ringkv_storage::disk::posix::PosixDisk;
+use ringkv_storage::engine::TABLES_DIR;
 use ringkv_storage::error::{DiskError, StorageError};
 use ringkv_storage::manifest::Manifest;
 use ringkv_storage::tree::Tree;
@@ -12,8 +13,6 @@ use std::ffi::OsString;
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
-
-const TABLES_DIR: &str = "tables";
 
 /// Creates a checkpoint of `tree` in `dir`, which must not exist.
 ///

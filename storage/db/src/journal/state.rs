@@ -8,7 +8,7 @@ use super::{JournalOptions, Position, SEGMENT_BYTES_MIN};
 use crate::options::LOCK_FILE;
 use ringkv_storage::disk::files::Root;
 use ringkv_storage::error::{DiskError, StorageError};
-use ringkv_storage::internals::mix;
+use ringkv_wire::splitmix::mix;
 use std::collections::VecDeque;
 use std::fs::File;
 use std::sync::atomic::{AtomicU64, Ordering};

@@ -1,7 +1,7 @@
 //! The distribution of expiry times over the bytes of a table, from which compaction estimates the expired bytes.
 
 use crate::key::NEVER_MS;
-use crate::util::hash::mix;
+use ringkv_wire::splitmix::mix;
 
 /// Number of quantiles that a table stores. An estimate is therefore a multiple of about 3% of the table.
 pub const QUANTILES: usize = 32;
