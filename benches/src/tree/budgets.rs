@@ -67,7 +67,7 @@ fn measure_key_shape(bench: &mut Bench, shape: &str, present_key: fn(u64) -> Key
     harness.load(entries, 0, present_key);
     harness.compact_fully();
     let absent: Vec<Key> = shuffled(entries, 3).take(ABSENT).map(absent_key).collect();
-    let min = bench.scaled(LARGE_TABLE_KEYS_MIN);
+    let min = (LARGE_TABLE_KEYS_MIN as f64 * bench.scale) as u64;
     let costs: Vec<TableCost> =
         open_tables(&harness, dir.path()).iter().map(|table| cost(table, dir.path(), &absent)).collect();
     let large: Vec<&TableCost> = costs.iter().filter(|cost| cost.keys >= min).collect();
