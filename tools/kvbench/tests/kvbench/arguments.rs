@@ -84,6 +84,17 @@ fn open_loop_holds_its_rate_and_reports_each_second() {
 }
 
 #[test]
+fn unsent_calls_wait_only_until_the_stop_file_ends_the_phase() {
+    let line = "get --rate 1k --tasks 1 --think-time-ms 100 --seconds 3600 --warmup 0 --stop-file .";
+    let (_, _, json) = run_kvbench(&line.split(' ').collect::<Vec<_>>());
+    let phase = &json["phases"][0];
+    assert!(phase["unmade"].as_u64() > Some(0), "the only caller must fall behind: {phase}");
+    // The histogram rounds up by at most 0.1%.
+    let phase_us = phase["seconds"].as_f64().unwrap() * 1e6;
+    assert!(phase["latency_us"]["max"].as_f64().unwrap() <= phase_us * 1.001, "{phase}");
+}
+
+#[test]
 fn knee_search_reports_every_rate_tried() {
     let (code, printed, json) = run_kvbench(&[
         "get",

@@ -132,12 +132,11 @@ impl PhaseState {
         if let Schedule::Open(schedule) = &self.schedule
             && let Some(deadline) = schedule.deadline()
         {
+            // The stop file can end a phase long before its deadline.
+            let end = deadline.min(Instant::now());
             let mut counters = self.counters.borrow_mut();
             for scheduled in schedule.unsent() {
-                counters.record_latency(
-                    deadline.saturating_duration_since(scheduled),
-                    self.stalls.overlap(scheduled, deadline),
-                );
+                counters.record_latency(end.saturating_duration_since(scheduled), self.stalls.overlap(scheduled, end));
                 unsent += 1;
             }
         }
