@@ -83,15 +83,16 @@ async fn keyspaces_change_and_a_node_is_drained_and_removed() {
 #[tokio::test]
 async fn a_wait_ends_if_the_credential_lacks_a_right() {
     let cluster = TestCluster::start_secured(1).unwrap();
-    let connect = async |right: Right| {
-        let (token, grant) = (Token::generate(rand::random()), Grant::cluster(right));
+    let connect = async |name: &str, grant: Grant| {
+        let token = Token::generate(rand::random());
         let create =
-            Command::CreateToken { name: grant.to_string(), hash: token.hash(), grants: vec![grant], ttl_ms: None };
+            Command::CreateToken { name: name.to_owned(), hash: token.hash(), grants: vec![grant], ttl_ms: None };
         cluster.admin().await.unwrap().apply(create).await.unwrap();
         let credential = Credential::new(cluster.credential().unwrap().pins().to_vec(), token.to_bytes());
         Admin::builder().seeds(cluster.seeds()).credential(credential).timeout(PATIENCE).connect().await.unwrap()
     };
-    let (mut reader, mut monitor) = (connect(Right::Read).await, connect(Right::Monitor).await);
+    let mut reader = connect("reader", Grant::keyspace(Right::Read, "default")).await;
+    let mut monitor = connect("monitor", Grant::cluster(Right::Monitor)).await;
     let target = SplitTarget::pool(&monitor.map, "default", None).unwrap();
     for result in [
         reader.wait_until_healthy(PATIENCE).await.map(drop),
