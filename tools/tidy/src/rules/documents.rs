@@ -138,14 +138,14 @@ fn has_number(words: &str, number: &str) -> bool {
 }
 
 /// Checks that every "magic `NAME`" in `page` is a byte string literal in the crate that contains the page, or in the
-/// server, which writes some files itself.
+/// embedded database or the server, which write some files themselves.
 fn check_magics(tree: &Tree, page: &File, findings: &mut Vec<Finding>) {
     let folder = page.path.split('/').next().unwrap_or_default();
     for (offset, _) in page.text.match_indices("magic `") {
         let rest = page.text.get(offset + "magic `".len()..).unwrap_or_default();
         let magic = rest.split('`').next().unwrap_or_default();
         let literal = format!("b\"{magic}\"");
-        let folders = [format!("{folder}/src/"), "server/".to_owned()];
+        let folders = [format!("{folder}/src/"), "storage/db/src/".to_owned(), "server/".to_owned()];
         let mut code = tree.rust_files().filter(|file| folders.iter().any(|folder| file.path.starts_with(folder)));
         if !code.any(|file| file.text.contains(&literal)) {
             let message = format!("magic `{magic}` does not occur in {folder}/src: expected the literal {literal}");

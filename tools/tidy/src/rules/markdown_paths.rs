@@ -30,12 +30,13 @@ pub fn check(tree: &Tree) -> Vec<Finding> {
 }
 
 fn check_named_pages(tree: &Tree, file: &File, findings: &mut Vec<Finding>) {
-    let top_level_dir = file.path.split('/').next().unwrap_or_default();
+    // A crate can have its own `docs` folder.
+    let parents = || file.path.match_indices('/').map(|(end, _)| &file.path[..end]);
     for (offset, _) in file.text.match_indices("docs/") {
         let (_, rest) = file.text.split_at(offset);
         let word = rest.split(|c: char| !c.is_ascii_alphanumeric() && !"/-_.".contains(c)).next();
         let path = word.unwrap_or_default().trim_end_matches('.');
-        if path.ends_with(".md") && !tree.exists(path) && !tree.exists(&format!("{top_level_dir}/{path}")) {
+        if path.ends_with(".md") && !tree.exists(path) && !parents().any(|dir| tree.exists(&format!("{dir}/{path}"))) {
             findings.push(Finding::new(file, offset, format!("page `{path}` does not exist; update or remove it")));
         }
     }
