@@ -62,7 +62,7 @@ const _: () = assert!(HEADER_BYTES == 16);
 
 /// The cache state of each block of one table, indexed by block number.
 ///
-/// A state is a slot number plus 1, [`NOT_CACHED`], [`ON_HEAP`], or [`GHOST_BIT`] with a generation. Only a thread with
+/// A state is a slot number plus 1, `NOT_CACHED`, `ON_HEAP`, or `GHOST_BIT` with a generation. Only a thread with
 /// exclusive access to the cache may change or rely on a state. If the array is empty, lookups use the map instead.
 #[derive(Default)]
 pub struct BlockSlots(Box<[AtomicU32]>);

@@ -84,7 +84,7 @@ pub(crate) fn encode_key(key: TreeKey<'_>, out: &mut Vec<u8>) {
     out.extend_from_slice(key.1);
 }
 
-/// Reverses [`encode_key`]. Returns `None` if `encoded` is shorter than a keyspace ID.
+/// Splits an encoded key, such as a bound of a [`KeyRange`]. Returns `None` if it is shorter than a keyspace ID.
 pub fn decode_key(encoded: &[u8]) -> Option<TreeKey<'_>> {
     let (keyspace, key) = encoded.split_first_chunk::<KEYSPACE_BYTES>()?;
     Some((KeyspaceId(u32::from_be_bytes(*keyspace)), key))

@@ -115,7 +115,7 @@ impl FileHandle {
         }
     }
 
-    /// Like [`FileHandle::descriptor`], for a caller that runs one operation at a time.
+    /// Returns the open file, and reopens it if the cache has closed it. The caller must run one operation at a time.
     pub fn file(&self) -> Result<Arc<OpenFile>, DiskError> {
         self.descriptor().map(|descriptor| descriptor.file)
     }
