@@ -142,10 +142,15 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
+    /// Random words, half of them mostly from a small alphabet. A strategy for each byte would dominate the run time.
     fn words() -> impl Strategy<Value = u64> {
-        let letters =
-            prop::collection::vec(prop_oneof![Just(b'0'), Just(b'4'), Just(b'9'), Just(0), Just(255), any::<u8>()], 8);
-        prop_oneof![any::<u64>(), letters.prop_map(|bytes| u64::from_be_bytes(bytes.try_into().expect("eight")))]
+        const LETTERS: [u8; 5] = [b'0', b'4', b'9', 0, 255];
+        any::<(bool, u64, u64)>().prop_map(|(uses_letters, word, choices)| {
+            let (random, choices) = (word.to_be_bytes(), choices.to_be_bytes());
+            let letter =
+                |at: usize| *LETTERS.get(usize::from(choices[at]) % (LETTERS.len() + 1)).unwrap_or(&random[at]);
+            if uses_letters { u64::from_be_bytes(std::array::from_fn(letter)) } else { word }
+        })
     }
 
     proptest! {
