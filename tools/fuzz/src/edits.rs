@@ -26,6 +26,11 @@ pub fn parse_edits(mut input: &[u8]) -> Vec<Edit<'_>> {
     edits
 }
 
+/// Returns whether `input` overwrites any byte. Other input does not count as accepted, because the files stay valid.
+pub fn has_edits(input: &[u8]) -> bool {
+    parse_edits(input).iter().any(|edit| !edit.bytes.is_empty())
+}
+
 /// Encodes one edit in the format that [`parse_edits`] reads.
 pub fn encode_edit(file: u8, offset: u32, flags: u8, bytes: &[u8]) -> Vec<u8> {
     let [a, b, c, _] = offset.to_le_bytes();

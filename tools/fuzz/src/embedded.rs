@@ -2,7 +2,7 @@
 //!
 //! The target edits a valid journal segment, recomputes its checksums, and opens the database.
 
-use crate::edits::{Edit, encode_edit, parse_edits};
+use crate::edits::{Edit, encode_edit, has_edits, parse_edits};
 use ringkv_db::{Builder, Db, Durability, Error};
 use std::cell::OnceCell;
 use std::fs;
@@ -111,7 +111,7 @@ fn read_contents(db: &Db) -> Result<Contents, Error> {
 /// after a reopen.
 ///
 /// Checksums are recomputed only if every edit requests it.
-pub fn embedded(input: &[u8]) {
+pub fn embedded(input: &[u8]) -> bool {
     FIXTURE.with(|fixture| {
         let fixture = fixture.get_or_init(build_fixture);
         let (name, journal) = &fixture.files[fixture.journal_index];
@@ -131,12 +131,13 @@ pub fn embedded(input: &[u8]) {
             fs::write(path, bytes).expect("write failed");
         }
         fs::write(dir.path().join(name), &bytes).expect("write failed");
-        let Ok(db) = options().open(dir.path()) else { return };
-        let Ok(before) = read_contents(&db) else { return };
+        let Ok(db) = options().open(dir.path()) else { return false };
+        let Ok(before) = read_contents(&db) else { return false };
         drop(db);
         let db = options().open(dir.path()).expect("reopen failed after a successful open");
         assert!(read_contents(&db).expect("read failed after reopen") == before, "contents changed after reopen");
-    });
+        !before.is_empty() && has_edits(input)
+    })
 }
 
 /// Returns seeds that edit the segment header, frame headers and operations. The journal starts with the operations

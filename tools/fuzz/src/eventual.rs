@@ -15,7 +15,7 @@ use ringkv_wire::ids::{ClusterId, KeyspaceId, MemberId, ReplicaId, StoreId};
 use ringkv_wire::status::Status;
 
 /// Decodes the input as an object and as an object key, and calls their accessors.
-pub fn object(bytes: &[u8]) {
+pub fn object(bytes: &[u8]) -> bool {
     let body = Bytes::copy_from_slice(bytes);
     if let Ok(key) = ObjectKey::from_bytes(body.clone()) {
         let parts = [&key.position().0.to_be_bytes(), &key.keyspace().0.to_be_bytes(), key.key()];
@@ -27,40 +27,42 @@ pub fn object(bytes: &[u8]) {
         assert!(!object.items.is_empty() || object.sum() == 0);
         object.to_bytes().into()
     });
-    assert_round_trip(bytes, object);
+    assert_round_trip(bytes, object)
 }
 
 /// Parses the text of a context: the input itself, and the input in hexadecimal, which reaches the binary decoder.
-pub fn context(bytes: &[u8]) {
-    for text in [String::from_utf8_lossy(bytes).into_owned(), bytes.iter().map(|byte| format!("{byte:02x}")).collect()]
-    {
-        if let Ok(context) = text.parse::<Context>() {
-            assert_eq!(context.to_string(), text.to_ascii_lowercase(), "round trip changed the text");
-        }
-    }
+pub fn context(bytes: &[u8]) -> bool {
+    let check = |text: &str| {
+        let Ok(context) = text.parse::<Context>() else { return false };
+        assert_eq!(context.to_string(), text.to_ascii_lowercase(), "round trip changed the text");
+        !text.is_empty()
+    };
+    let hex: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
+    check(&String::from_utf8_lossy(bytes)) | check(&hex)
 }
 
 /// Decodes the input as a client's request and as its reply.
-pub fn request(bytes: &[u8]) {
+pub fn request(bytes: &[u8]) -> bool {
     let request = Request::decode(Bytes::copy_from_slice(bytes));
-    assert_round_trip(bytes, request.map(|request| encoded(|out| request.encode(out))));
-    assert_stable_encoding(bytes, |body| Reply::decode(body).map(|reply| encoded(|out| reply.encode(out))));
+    assert_round_trip(bytes, request.map(|request| encoded(|out| request.encode(out))))
+        | assert_stable_encoding(bytes, |body| Reply::decode(body).map(|reply| encoded(|out| reply.encode(out))))
 }
 
 /// Decodes a message between replicas.
-pub fn replication(bytes: &[u8]) {
+pub fn replication(bytes: &[u8]) -> bool {
     let message = Message::decode(Bytes::copy_from_slice(bytes));
-    assert_round_trip(bytes, message.map(|message| encoded(|out| message.encode(out))));
+    assert_round_trip(bytes, message.map(|message| encoded(|out| message.encode(out))))
 }
 
 /// Decodes the input as the body of a log entry, as a checkpoint and as a stored hint.
-pub fn changes(bytes: &[u8]) {
+pub fn changes(bytes: &[u8]) -> bool {
     let body = Bytes::copy_from_slice(bytes);
-    assert_round_trip(bytes, Changes::decode(body.clone()).map(|changes| encoded(|out| changes.encode(out))));
-    assert_round_trip(bytes, Checkpoint::decode(body.clone()).map(|it| encoded(|out| it.encode(out))));
+    let changes = Changes::decode(body.clone()).map(|changes| encoded(|out| changes.encode(out)));
+    let checkpoint = Checkpoint::decode(body.clone()).map(|it| encoded(|out| it.encode(out)));
     let mut reader = Reader::new(body);
     let hint = get_objects(&mut reader).and_then(|objects| reader.finish().map(|()| objects));
-    assert_round_trip(bytes, hint.map(|objects| encoded(|out| put_objects(&objects, out))));
+    let hint = hint.map(|objects| encoded(|out| put_objects(&objects, out)));
+    [changes, checkpoint, hint].map(|reencoded| assert_round_trip(bytes, reencoded)).contains(&true)
 }
 
 const DOTS: [Dot; 2] = [Dot { actor: Actor(10), counter: 300 }, Dot { actor: Actor(11), counter: u64::MAX }];

@@ -5,7 +5,7 @@
 
 mod fixture;
 
-use crate::edits::{Edit, parse_edits};
+use crate::edits::{Edit, has_edits, parse_edits};
 use bytes::Bytes;
 use fixture::{Fixture, Layout, with_fixture};
 use ringkv_storage::disk::fault::{FaultDisk, block_on};
@@ -109,8 +109,8 @@ fn read_all(disk: &FaultDisk) {
 }
 
 /// Installs a table as a snapshot from a peer. If the table is accepted, forward scans, reverse scans and lookups must
-/// agree, and compaction must preserve its contents.
-fn install(bytes: &[u8]) {
+/// agree, and compaction must preserve its contents. Returns whether it was accepted.
+fn install(bytes: &[u8]) -> bool {
     let disk = FaultDisk::new(2);
     let engine = block_on(Engine::open(disk, DIR, options())).expect("cannot create the engine");
     let (tree, mut id) = (engine.tree(SHARD), [0; 16]);
@@ -119,7 +119,7 @@ fn install(bytes: &[u8]) {
     block_on(receiver.write(id, bytes.len() as u64, 0, bytes)).expect("no disk faults are injected");
     if block_on(receiver.install(flush_point(u64::MAX), &[id])).is_err() {
         assert_eq!(tree.table_count(), 0, "a rejected table was installed");
-        return;
+        return false;
     }
     let (all, complete) = scan(&tree, Direction::Forward);
     assert!(complete, "a verified table cannot be scanned");
@@ -132,31 +132,33 @@ fn install(bytes: &[u8]) {
     }
     block_on(tree.compact_fully()).expect("a verified table cannot be compacted");
     assert!(scan(&tree, Direction::Forward) == (all, true), "compaction changed the contents");
+    true
 }
 
 /// Edits tables and recomputes their checksums.
 ///
 /// The engine must not panic when it opens and reads the tables. A snapshot receiver must either reject an edited table
 /// or be able to use it.
-pub fn tables(input: &[u8]) {
+pub fn tables(input: &[u8]) -> bool {
     with_fixture(|fixture| {
         let (disk, edited) = edit_tables(fixture, input);
         read_all(&disk);
-        edited.values().for_each(|bytes| install(bytes));
-    });
+        let installed = edited.values().filter(|bytes| install(bytes)).count();
+        installed > 0 && has_edits(input)
+    })
 }
 
 /// Edits the manifest and `CURRENT` and recomputes their checksums.
 ///
 /// If the manifest can be read, the engine must open, rewrite the manifest with the same contents, and accept new
 /// writes.
-pub fn manifest(input: &[u8]) {
+pub fn manifest(input: &[u8]) -> bool {
     with_fixture(|fixture| {
         let disk = fixture.disk.fork(1);
         edit_manifest(&disk, input);
         let Ok(before) = block_on(read_trees(&disk, DIR, true)) else {
             assert!(block_on(Engine::open(disk, DIR, options())).is_err(), "opened with an unreadable manifest");
-            return;
+            return false;
         };
         let engine =
             block_on(Engine::open(disk.clone(), DIR, options())).expect("open failed with a readable manifest");
@@ -181,7 +183,8 @@ pub fn manifest(input: &[u8]) {
                 assert_eq!(got.map(|got| got.version), Some(index));
             }
         }
-    });
+        !after.is_empty() && has_edits(input)
+    })
 }
 
 fn edit_manifest(disk: &FaultDisk, input: &[u8]) {
@@ -225,7 +228,7 @@ mod tests {
                 let mut fixed = bytes.clone();
                 fix_table_checksums(&mut fixed, layout);
                 assert!(fixed == bytes, "{path}");
-                install(&bytes);
+                assert!(install(&bytes), "{path}");
             }
             let disk = fixture.disk.fork(1);
             edit_manifest(&disk, &[]);

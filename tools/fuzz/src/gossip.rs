@@ -1,5 +1,6 @@
 //! The fuzz target for gossip datagrams and for the state machine that receives them.
 
+use crate::wire::assert_round_trip;
 use ringkv_core::gossip::{Gossip, Identity, Output, Settings};
 use ringkv_wire::address::Address;
 use ringkv_wire::gossip::{Datagram, Details, Digest, Kind, Record, StoreSet};
@@ -13,17 +14,15 @@ fn address(node: u32) -> Address {
 
 /// Decodes a datagram, both as it is and with a CRC appended, and passes it to a node. The node then runs until its
 /// suspicions have expired, and may send only valid datagrams.
-pub fn gossip(bytes: &[u8]) {
+pub fn gossip(bytes: &[u8]) -> bool {
     let identity = Identity { cluster: CLUSTER, node: NodeId(1), boot: 2 };
     let mut node = Gossip::new(identity, Details::new(address(1)), Settings::default()).expect("valid settings");
     node.set_members(1, (1..=4).map(|id| (NodeId(id), address(id))));
     let mut out = Output::default();
     node.tick(Now::default(), 0, &mut out);
+    let mut accepted = false;
     for bytes in [bytes, &[bytes, &crc32c::crc32c(bytes).to_le_bytes()].concat()] {
-        match Datagram::decode(bytes) {
-            Ok(datagram) => assert_eq!(datagram.encode(), bytes, "round trip changed the bytes"),
-            Err(error) => assert!(!error.to_string().is_empty()),
-        }
+        accepted |= assert_round_trip(bytes, Datagram::decode(bytes).map(|datagram| datagram.encode()));
         node.receive(Now::default(), bytes, &mut out);
     }
     for round in 1..=20 {
@@ -32,6 +31,7 @@ pub fn gossip(bytes: &[u8]) {
     for (_, bytes) in out.datagrams {
         Datagram::decode(&bytes).expect("the node sent an invalid datagram");
     }
+    accepted
 }
 
 /// Returns one datagram of each kind, without its CRC.

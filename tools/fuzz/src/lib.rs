@@ -9,10 +9,13 @@
 //! The script `tools/fuzz/run` also limits single allocations to 64 MiB, which catches allocations sized by an
 //! untrusted length field.
 //!
-//! `tests/replay.rs` runs every target on the stable toolchain, with its seeds, mutations of them, and
-//! `corpus/<target>`. The `fuzz` subdirectory wraps the same targets for cargo-fuzz.
+//! A target also returns whether it *accepted* the input: a decoder returned a value, or the edited files opened. A
+//! fuzzer whose inputs are all refused at a version number or a checksum tests nothing behind it.
+//!
+//! `tests/replay.rs` runs every target on the stable toolchain, with [`mutations`] of its seeds and with its
+//! [`corpus`], and requires accepted inputs among both. The `fuzz` subdirectory wraps the same targets for cargo-fuzz.
 
-mod cluster_seeds;
+pub mod corpus;
 mod edits;
 mod embedded;
 mod eventual;
@@ -24,19 +27,23 @@ mod seeds;
 mod storage;
 mod wire;
 
+pub use seeds::mutation::mutations;
 pub use seeds::seeds;
+
+/// The number of distinct inputs that each target must accept, among the mutations and in its corpus.
+pub const ACCEPTED_MIN: usize = 16;
 
 /// A named fuzz target.
 #[derive(Clone, Copy)]
 pub struct Target {
-    /// The target's name, which is also its corpus directory and its value for the `DECODER` environment variable.
+    /// The target's name, which also names its corpus file, and is its value for the `DECODER` environment variable.
     pub name: &'static str,
-    /// Runs the target on any input. Panics if a property is violated.
-    pub run: fn(&[u8]),
+    /// Runs the target on any input, and returns whether it was accepted. Panics if a property is violated.
+    pub run: fn(&[u8]) -> bool,
 }
 
 /// All targets.
-pub const TARGETS: [Target; 27] = [
+pub const TARGETS: [Target; 28] = [
     Target { name: "frame", run: wire::frame },
     Target { name: "hello", run: wire::hello },
     Target { name: "request", run: wire::request },
@@ -54,6 +61,7 @@ pub const TARGETS: [Target; 27] = [
     Target { name: "changes", run: eventual::changes },
     Target { name: "operations", run: wire::operations },
     Target { name: "sessions", run: wire::sessions },
+    Target { name: "identity", run: wire::identity },
     Target { name: "history", run: wire::history },
     Target { name: "log", run: storage::wal },
     Target { name: "tree", run: storage::tree },
@@ -65,12 +73,3 @@ pub const TARGETS: [Target; 27] = [
     Target { name: "embedded", run: embedded::embedded },
     Target { name: "resp", run: resp::resp },
 ];
-
-/// Runs the target called `name` on `bytes`.
-///
-/// # Panics
-/// If there is no such target, or if a property is violated.
-pub fn run(name: &str, bytes: &[u8]) {
-    let target = TARGETS.iter().find(|target| target.name == name);
-    (target.expect("unknown fuzz target").run)(bytes);
-}

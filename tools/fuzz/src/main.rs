@@ -1,18 +1,32 @@
-//! Writes the seed inputs of every target to `DIR/<target>`. `tools/fuzz/run` uses them as the initial corpus.
+//! Maintains the corpus: `regenerate` renews its stale files, and `unpack DIR` writes the seeds and the corpus to
+//! `DIR/<target>`, with one file per input, as libFuzzer needs them.
 
-use std::path::PathBuf;
+use ringkv_fuzz::corpus::Corpus;
+use ringkv_fuzz::{TARGETS, Target, seeds};
+use std::path::Path;
 use std::{env, fs, io};
 
 fn main() -> io::Result<()> {
-    let Some(root) = env::args_os().nth(1).map(PathBuf::from) else {
-        return Err(io::Error::new(io::ErrorKind::InvalidInput, "usage: ringkv-fuzz DIR"));
-    };
-    for target in ringkv_fuzz::TARGETS {
-        let dir = root.join(target.name);
-        fs::create_dir_all(&dir)?;
-        for (number, seed) in ringkv_fuzz::seeds(target.name).into_iter().enumerate() {
-            fs::write(dir.join(format!("seed-{number}")), seed)?;
-        }
+    match Vec::from_iter(env::args_os().skip(1)).as_slice() {
+        [command] if command == "regenerate" => TARGETS.into_iter().try_for_each(regenerate),
+        [command, dir] if command == "unpack" => TARGETS.into_iter().try_for_each(|it| unpack(it, dir.as_ref())),
+        _ => Err(io::Error::other("usage: ringkv-fuzz regenerate | unpack DIR")),
+    }
+}
+
+fn regenerate(target: Target) -> io::Result<()> {
+    let mut corpus = Corpus::read(target)?;
+    corpus.regenerate();
+    let weak = |_| io::Error::other(format!("`{}` refuses the mutations of its seeds; repair the seeds", target.name));
+    println!("{}: {} of {} inputs are accepted", target.name, corpus.replay().map_err(weak)?, corpus.inputs().count());
+    corpus.write()
+}
+
+fn unpack(target: Target, root: &Path) -> io::Result<()> {
+    let dir = root.join(target.name);
+    fs::create_dir_all(&dir)?;
+    for (number, input) in Corpus::read(target)?.inputs().chain(&seeds(target.name)).enumerate() {
+        fs::write(dir.join(number.to_string()), input)?;
     }
     Ok(())
 }

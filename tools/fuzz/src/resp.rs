@@ -42,19 +42,20 @@ fn parse_replies(stream: &[u8], chunk_bytes: usize) -> (Vec<Vec<u8>>, bool) {
 
 /// Decodes the input both as commands and as replies. The first byte plus 1 is the chunk size. The results and errors
 /// must not depend on the chunk size.
-pub fn resp(bytes: &[u8]) {
-    let Some((chunk_bytes, stream)) = bytes.split_first() else { return };
+pub fn resp(bytes: &[u8]) -> bool {
+    let Some((chunk_bytes, stream)) = bytes.split_first() else { return false };
     let chunk_bytes = usize::from(*chunk_bytes) + 1;
-    let (whole, chunked) = (parse_commands(stream, stream.len().max(1)), parse_commands(stream, chunk_bytes));
-    assert_eq!(whole, chunked, "decoded commands depend on the chunk size");
+    let (commands, chunked) = (parse_commands(stream, stream.len().max(1)), parse_commands(stream, chunk_bytes));
+    assert_eq!(commands, chunked, "decoded commands depend on the chunk size");
     let (whole, chunked) = (parse_replies(stream, stream.len().max(1)), parse_replies(stream, chunk_bytes));
     assert_eq!(whole, chunked, "decoded replies depend on the chunk size");
-    for reply in whole.0 {
-        if let Some(elements) = replies::elements(&reply) {
+    for reply in &whole.0 {
+        if let Some(elements) = replies::elements(reply) {
             assert!(elements.iter().map(|element| element.len()).sum::<usize>() < reply.len());
         }
-        assert!(replies::integer(&reply).is_none() || reply.starts_with(b":"));
+        assert!(replies::integer(reply).is_none() || reply.starts_with(b":"));
     }
+    !commands.0.is_empty() || !whole.0.is_empty()
 }
 
 /// Returns the seed inputs: valid and invalid streams, each with 3 chunk sizes.

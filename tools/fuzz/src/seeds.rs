@@ -1,9 +1,13 @@
 //! Seed inputs for the fuzz targets: valid encodings, and edits aimed at specific fields.
 
-use crate::cluster_seeds::{self, cluster_map};
+mod cluster;
+pub mod mutation;
+
 use crate::edits::{encode_edit, sample_edits};
 use bytes::Bytes;
-use ringkv_core::sessions::Sessions;
+use cluster::cluster_map;
+use ringkv_core::sessions::{Seal, Sessions};
+use ringkv_shard::data_dir::{Identity, Membership};
 use ringkv_storage::key::{NEVER_MS, Record};
 use ringkv_storage::sst::TableId;
 use ringkv_storage::sst::block::BlockBuilder;
@@ -15,7 +19,9 @@ use ringkv_wire::command::{Action, Check, Condition, Step, TtlChange};
 use ringkv_wire::entry::{Entry, EntryKind, OpKind, Operation, Operations};
 use ringkv_wire::frame::{self, Kind};
 use ringkv_wire::hello::Hello;
-use ringkv_wire::ids::{ClientId, Generation, KeyspaceId, MemberId, ReplicaId, ShardId, StoreId};
+use ringkv_wire::ids::{
+    ClientId, ClusterId, Generation, Incarnation, KeyspaceId, MemberId, NodeId, ReplicaId, ShardId, StoreId,
+};
 use ringkv_wire::msg::client::{
     ReadBasis, ReadKeys, ReadLevel, ReadRequest, ReadResult, RequestHeader, StatusHeader, WriteRequest, WriteResult,
     encode_write_reply, put_read_result,
@@ -23,8 +29,12 @@ use ringkv_wire::msg::client::{
 use ringkv_wire::msg::config::Configuration;
 use ringkv_wire::msg::node;
 use ringkv_wire::msg::peer::{PeerBody, PeerMessage};
+use ringkv_wire::msg::scan::{ScanNext, ScanReply, ScanRequest, ScanRow};
 use ringkv_wire::msg::snapshot::{OfferedTable, SnapshotBody, SnapshotMessage};
+use ringkv_wire::msg::watch::{Change, Changes, PollReply, PollRequest};
+use ringkv_wire::range::KeyRange;
 use ringkv_wire::ring::hash::key_hash;
+use ringkv_wire::ring::topology::WatchSetting;
 use ringkv_wire::status::Status;
 use ringkv_wire::value::Value;
 
@@ -51,7 +61,7 @@ pub fn seeds(name: &str) -> Vec<Vec<u8>> {
         "snapshot" => snapshots(),
         "map" => vec![
             encoded(|out| cluster_map().encode(out)),
-            encoded(|out| cluster_seeds::eventual_map().encode(out)),
+            encoded(|out| cluster::eventual_map().encode(out)),
             encoded(|out| configuration().encode(out)),
         ],
         "object" => crate::eventual::object_seeds(),
@@ -59,12 +69,13 @@ pub fn seeds(name: &str) -> Vec<Vec<u8>> {
         "eventual" => crate::eventual::request_seeds(),
         "replication" => crate::eventual::replication_seeds(),
         "changes" => crate::eventual::changes_seeds(),
-        "admin" => cluster_seeds::admin(),
-        "meta" => cluster_seeds::meta(),
+        "admin" => cluster::admin(),
+        "meta" => cluster::meta(),
         "operations" => {
             vec![encoded(|out| operations().encode(out)), encoded(|out| entry().encode(out))]
         }
-        "sessions" => vec![sessions()],
+        "sessions" => vec![sessions(None), sessions(Some(Seal { shard: SHARD, index: 13, term: 3 }))],
+        "identity" => identities(),
         "history" => vec![HISTORY.as_bytes().to_vec()],
         "log" | "tree" => sample_edits(),
         "compressed" => compressed(),
@@ -132,7 +143,11 @@ fn entry() -> Entry {
 fn requests() -> Vec<Vec<u8>> {
     let keys = ReadKeys::new([(KeyspaceId(1), b"key".as_slice()), (KeyspaceId(2), b"k")].into_iter());
     let read = ReadRequest { header: header(), level: ReadLevel::ReadIndex, min_index: 0, keys };
+    let range = KeyRange::new("a", "n");
+    let scan = ScanRequest { range: range.clone(), rows: 100, bytes: 4096, keys_only: false, oversized_start: false };
     vec![
+        scan.encode().into(),
+        encoded(|out| PollRequest { since_epoch: 4, from: 77, may_wait: true, range }.encode(out)),
         encoded(|out| WriteRequest::encode(&header(), &operations(), out)).repeat(2),
         encoded(|out| read.encode(out)),
         encoded(|out| (0..2).for_each(|_| read.encode(out))),
@@ -159,7 +174,13 @@ fn replies() -> Vec<Vec<u8>> {
     let results = [WriteResult::new(Status::Ok, 77), WriteResult::new(Status::Busy, 0)];
     let found = ReadResult::Found(Value { value: Bytes::from_static(b"10"), version: 9, ttl: None });
     let read = [found, ReadResult::Absent, ReadResult::Retry, ReadResult::Unreadable];
+    let rows = vec![ScanRow { key: "a".into(), value: "10".into(), version: 9, ttl_ms: 500 }];
+    let deletion = encoded(|out| Change { version: 9, ttl_ms: None, key: b"a", value_bytes: None }.encode(out));
+    let setting = WatchSetting { since_epoch: 4, retention_ms: 60_000 };
+    let changes = Changes { setting, next: 10, is_partial: false, encoded: deletion.into() };
     vec![
+        ScanReply { rows, next: Some(ScanNext { key: "b".into(), row_bytes: 0 }) }.encode().into(),
+        encoded(|out| PollReply::Changes(changes).encode(out)),
         encoded(|out| encode_write_reply(&header, &results, out)),
         encoded(|out| {
             header.encode(read.len() as u32, out);
@@ -234,7 +255,7 @@ fn snapshots() -> Vec<Vec<u8>> {
     bodies.into_iter().map(|body| encoded(|out| message(body).encode(out))).collect()
 }
 
-fn sessions() -> Vec<u8> {
+fn sessions(seal: Option<Seal>) -> Vec<u8> {
     let mut table = Sessions::new(1 << 20);
     for (client, seq) in [(1u8, 1u64), (1, 2), (2, 1)] {
         let client = ClientId([client; 16]);
@@ -243,7 +264,17 @@ fn sessions() -> Vec<u8> {
         let op = Operation { seq, expiry_ms: 60_000 + seq, keyspace, kind, key: "key", value: "value" };
         let _runs = table.apply_one(client, &op, 1_000, 10 + seq);
     }
+    table.seal = seal;
     table.encode()
+}
+
+fn identities() -> Vec<Vec<u8>> {
+    let member = Membership { cluster: ClusterId([0x5a; 16]), node: NodeId(3) };
+    let identity = |membership: Option<Membership>| {
+        let (incarnation, initialized) = (Incarnation(0x1122_3344_5566_7788), membership.is_some());
+        Identity { incarnation, stores: 2, seeded: true, membership, initialized, boots: 3 }.encode().into_bytes()
+    };
+    [None, Some(member)].map(identity).into()
 }
 
 fn sections() -> Vec<Vec<u8>> {

@@ -1,6 +1,6 @@
 //! Fuzz targets that edit the files of a valid WAL or tree, and then open and read it.
 
-use crate::edits::parse_edits;
+use crate::edits::{has_edits, parse_edits};
 use bytes::Bytes;
 use ringkv_storage::disk::fault::{FaultDisk, block_on};
 use ringkv_storage::engine::{Engine, EngineOptions};
@@ -64,44 +64,46 @@ fn valid_wal() -> FaultDisk {
 /// Recovers a WAL with edited segments. Recovery may fail but must not panic.
 ///
 /// An edit with `fix_checksums` also recomputes the checksums of its sectors, which simulates a buggy writer.
-pub fn wal(input: &[u8]) {
+pub fn wal(input: &[u8]) -> bool {
     let disk = fork_fixture(valid_wal, &WAL);
     let files: Vec<String> = disk.paths().into_iter().filter(|name| name.contains("segment-")).collect();
     for edit in parse_edits(input) {
-        let Some(path) = files.get(edit.file % files.len().max(1)) else { return };
+        let Some(path) = files.get(edit.file % files.len().max(1)) else { return false };
         disk.poke(path, edit.offset % (128 << 10), edit.bytes);
         if edit.fix_checksums {
             fix_sector_checksums(&disk, path, (edit.offset % (128 << 10)) as usize, edit.bytes.len());
         }
     }
-    recover_twice(&disk);
+    recover_twice(&disk) && has_edits(input)
 }
 
 /// Recovers the WAL. If that succeeds, a second recovery after a process crash must find the same entries.
-fn recover_twice(disk: &FaultDisk) {
-    let Ok((wal, first)) = block_on(Wal::open(disk.clone(), WAL_DIR, wal_options())) else { return };
+/// Returns whether the WAL had a shard.
+fn recover_twice(disk: &FaultDisk) -> bool {
+    let Ok((wal, first)) = block_on(Wal::open(disk.clone(), WAL_DIR, wal_options())) else { return false };
     drop(wal);
     let disk = disk.crash_process();
     let (_, second) = block_on(Wal::open(disk, WAL_DIR, wal_options())).expect("the second recovery failed");
     for (one, two) in first.shards.iter().zip(&second.shards) {
         assert_eq!(one.entries, two.entries, "the second recovery found different entries");
     }
+    !first.shards.is_empty()
 }
 
 /// Like [`wal`], but also recomputes the chained checksums of all batches, so that the edits reach the record decoders.
 /// Offsets count payload bytes only.
-pub fn records(input: &[u8]) {
+pub fn records(input: &[u8]) -> bool {
     let disk = fork_fixture(valid_wal, &WAL);
     let files: Vec<String> = disk.paths().into_iter().filter(|name| name.contains("segment-")).collect();
     for edit in parse_edits(input) {
-        let Some(path) = files.get(edit.file % files.len().max(1)) else { return };
+        let Some(path) = files.get(edit.file % files.len().max(1)) else { return false };
         for (at, byte) in (edit.offset % (124 << 10)..).zip(edit.bytes) {
             disk.poke(path, at / PAYLOAD_BYTES * SECTOR_BYTES as u64 + at % PAYLOAD_BYTES, &[*byte]);
         }
     }
     let mut chain = None;
     files.iter().for_each(|path| chain = fix_batch_checksums(&disk, path, chain));
-    recover_twice(&disk);
+    recover_twice(&disk) && has_edits(input)
 }
 
 /// Recomputes the checksums of all batches in a segment (`storage/FORMAT.md` §1.2).
@@ -179,15 +181,15 @@ fn valid_tree() -> FaultDisk {
 
 /// Edits the manifest, `CURRENT` and a table without fixing checksums. Opening and reading may fail, but every value
 /// returned must be the one that was written.
-pub fn tree(input: &[u8]) {
+pub fn tree(input: &[u8]) -> bool {
     let disk = fork_fixture(valid_tree, &TREE);
     let files = disk.paths();
     for edit in parse_edits(input) {
-        let Some(path) = files.get(edit.file % files.len().max(1)) else { return };
+        let Some(path) = files.get(edit.file % files.len().max(1)) else { return false };
         let length = disk.peek(path).map_or(0, |content| content.len()).max(1) as u64;
         disk.poke(path, edit.offset % length, edit.bytes);
     }
-    let Ok(engine) = block_on(Engine::open(disk, "store-0000", engine_options())) else { return };
+    let Ok(engine) = block_on(Engine::open(disk, "store-0000", engine_options())) else { return false };
     let tree = engine.tree(SHARD);
     for number in (0..KEYS).step_by(7) {
         if let Ok(Some(found)) = block_on(tree.get(KEYSPACE, &key(number))) {
@@ -199,6 +201,7 @@ pub fn tree(input: &[u8]) {
         let number = std::str::from_utf8(&name[4..]).ok().and_then(|digits| digits.parse().ok());
         assert_eq!(number.map(value), Some(found.value), "wrong data in a scan");
     }
+    tree.table_count() > 0 && has_edits(input)
 }
 
 #[cfg(test)]

@@ -48,7 +48,7 @@ async fn write_store(disk: &FaultDisk) -> Result<(), StorageError> {
 }
 
 /// Calls `with` on the fixture, which is built once per thread.
-pub fn with_fixture(with: impl FnOnce(&Fixture)) {
+pub fn with_fixture<T>(with: impl FnOnce(&Fixture) -> T) -> T {
     let make = || {
         let disk = FaultDisk::new(1);
         block_on(write_store(&disk)).expect("no disk faults are injected");
@@ -56,7 +56,7 @@ pub fn with_fixture(with: impl FnOnce(&Fixture)) {
         let tables = paths.map(|path| (path.clone(), layout(&disk.peek(&path).expect("table exists")))).collect();
         Fixture { disk: disk.crash_process(), tables }
     };
-    FIXTURE.with(|cached| with(cached.get_or_init(make)));
+    FIXTURE.with(|cached| with(cached.get_or_init(make)))
 }
 
 fn layout(bytes: &[u8]) -> Layout {
