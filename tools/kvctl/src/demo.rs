@@ -1,36 +1,37 @@
 //! `kvctl demo`: runs a local cluster through a load, a benchmark, a leader failure, growth and the loss of a node.
 //!
-//! The nodes are child processes on loopback (`cluster`). `steps` and `membership` contain the default scenario, and
-//! `kills` the repeated failover measurement of `--kills`. `cart` is the scenario of a network partition.
-//! `ui` runs a cluster that a visitor controls from the live page.
+//! Every variant has the same parts. A script in `scenarios` uses the `runner` to act on the `cluster` of child
+//! processes, and to send requests through the `console`. The `transcript` renders its steps for the terminal, for
+//! `--json` or for the live page (`ui`). The `checker` writes meanwhile, and verifies every acknowledged write.
 
-mod cart;
+mod checker;
 mod cluster;
-mod direct;
-mod input;
-mod kills;
-mod membership;
-mod prober;
-mod progress;
-mod steps;
-mod summary;
+mod console;
+mod runner;
+mod scenarios;
+mod transcript;
 mod ui;
-mod writers;
 
 use std::fs::{self, File};
+use std::io::Write;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use anyhow::{Context, anyhow, bail};
+use anyhow::{Context, bail, ensure};
 use clap::{Args, ValueEnum};
 use ringkv_storage::disk::private;
 use ringkv_testbed::{Cluster, Node};
 use rustix::fs::{FlockOperation, flock};
-use serde::Serialize;
+use tokio::net::TcpListener;
+use tokio::signal::unix::{SignalKind, signal};
 
-use input::Input;
-use progress::Progress;
+use cluster::{Demo, NODES_MAX, Processes};
+use runner::Runner;
+use scenarios::tour::Input;
+use scenarios::{cart, kills, tour};
+use transcript::Transcript;
 
 /// Arguments of `kvctl demo`.
 #[derive(Debug, Clone, Args)]
@@ -103,73 +104,124 @@ impl IoBackend {
     }
 }
 
-/// Runs the demo. Returns exit code 0 if no data was lost and the cluster recovered, and 1 otherwise.
+/// A variant of the demo, with whatever can be refused before a node starts.
+enum Variant {
+    Tour(Input),
+    Kills(u32),
+    Cart,
+    Page(TcpListener),
+}
+
+/// The result of a variant that has run to its end.
+struct Ending {
+    passed: bool,
+    /// The last lines for the terminal.
+    verdict: String,
+    /// The text for `--json`.
+    json: String,
+}
+
+/// Runs the demo. Returns exit code 0 if every check passes, 1 if one fails, and 130 if a signal ends it early.
 ///
 /// Returns an error (exit code 2) if the demo could not run to its end.
 pub async fn run(args: DemoArgs) -> anyhow::Result<ExitCode> {
-    if args.scenario == Some(Scenario::Cart) {
-        return cart::run(&args).await;
-    }
-    if u16::from(args.replicas) > args.nodes {
-        bail!("--replicas {} needs at least as many nodes, but --nodes is {}", args.replicas, args.nodes);
-    }
-    if args.replicas < 3 {
-        bail!("--replicas must be at least 3: a smaller group cannot survive the loss of its leader");
-    }
-    if args.ui {
-        return ui::run(&args).await;
-    }
-    let input = args.input.as_deref().map_or_else(|| Ok(Input::license()), Input::read)?;
+    let DemoArgs { nodes, replicas, .. } = args;
+    ensure!(nodes >= u16::from(replicas), "--replicas {replicas} needs at least as many nodes, but --nodes is {nodes}");
+    ensure!(replicas >= 3, "--replicas must be at least 3: a smaller group cannot survive the loss of its leader");
+    ensure!(!args.ui || usize::from(nodes) <= NODES_MAX, "--ui runs at most {NODES_MAX} nodes, but --nodes is {nodes}");
+    let variant = match (args.scenario, args.kills, &args.input) {
+        _ if args.ui => Variant::Page(ui::bind(args.port).await?),
+        (Some(Scenario::Cart), ..) => Variant::Cart,
+        (_, Some(kills), _) => Variant::Kills(kills),
+        (.., Some(path)) => Variant::Tour(Input::read(path)?),
+        _ => Variant::Tour(Input::license()),
+    };
+    // SIGHUP keeps its default effect, so that the demo ends with its terminal. The nodes then end too.
+    let (mut interrupt, mut terminate) = (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?);
+    let stop = async {
+        tokio::select! { _ = interrupt.recv() => (), _ = terminate.recv() => () }
+    };
+    let kvnode = cluster::kvnode_path()?;
     let (dir, _lock) = data_dir(&args)?;
-    let progress = Progress::start(args.json.as_deref() == Some(Path::new("-")));
-    let mut cluster = cluster::plan(&args, &dir, &[])?;
-    cluster.start_all()?;
-    if let Some(kills) = args.kills {
-        return kills::run(cluster, kills, &args, progress).await;
+    let out = Transcript::for_terminal(args.json.as_deref() == Some(Path::new("-")));
+    let processes = Arc::new(Mutex::new(Processes::start(&args, kvnode, &dir)?));
+    let result = run_variant(variant, &args, &processes, &out, stop).await;
+    out.remove_spinner();
+    if let Ok(Some(ending)) = &result {
+        out.line(&format!("\n  {}\n", ending.verdict));
     }
-    let result = tokio::select! {
-        result = steps::run_steps(&mut cluster, &input, &args, &progress) => result,
-        // With `--keep`, the nodes are in their own process groups and do not receive Ctrl-C. They must be stopped
-        // here, because their PIDs have not been printed yet.
-        _ = tokio::signal::ctrl_c() => Err(anyhow!("interrupted")),
-    };
-    progress.finish();
-    let mut summary = match result {
-        Ok(summary) => summary,
-        Err(error) => {
-            let liveness = cluster.check_running();
-            cluster.stop_all();
-            progress.line(&format!("\n  {}", keep_files(&dir)));
-            liveness?;
-            return Err(error);
-        }
-    };
-    if !args.keep {
-        summary.unclean_exits = cluster.stop_all();
-    }
-    summary.seconds = progress.elapsed_secs();
-    progress.line(&format!("\n{}\n", summary.verdict()));
-    if args.keep {
-        progress.line(&keep_instructions(&cluster));
-        cluster.detach();
-    } else if summary.passed() {
-        let _best_effort = fs::remove_dir_all(&dir);
+
+    if args.keep && matches!(result, Ok(Some(_))) {
+        out.line(&keep_instructions(&lock(&processes).cluster));
+        // Dropping the processes would kill them.
+        std::mem::forget(processes);
     } else {
-        progress.line(&format!("  {}\n", keep_files(&dir)));
+        lock(&processes).stop();
+        match result {
+            Ok(Some(Ending { passed: true, .. }) | None) => remove_files(&args, &dir),
+            _ => out.line(&format!("  {}\n", keep_files(&dir))),
+        }
     }
-    write_json(&args, &summary)?;
-    Ok(if summary.passed() { ExitCode::SUCCESS } else { ExitCode::from(1) })
+    let Some(ending) = result? else {
+        out.line("\n  Interrupted. The nodes are stopped, and their files are removed.");
+        return Ok(ExitCode::from(crate::EXIT_INTERRUPTED));
+    };
+    // The page has written a first line at its start.
+    write_json(&args, &ending.json, args.ui)?;
+    Ok(ExitCode::from(u8::from(!ending.passed)))
 }
 
-/// Writes `result` to the destination of `--json`, if that flag was given.
-fn write_json(args: &DemoArgs, result: &impl Serialize) -> anyhow::Result<()> {
+/// Founds the cluster and runs `variant`. Returns `None` if `stop` has come first.
+async fn run_variant(
+    variant: Variant,
+    args: &DemoArgs,
+    processes: &Arc<Mutex<Processes>>,
+    out: &Transcript,
+    stop: impl Future<Output = ()>,
+) -> anyhow::Result<Option<Ending>> {
+    let mut stop = std::pin::pin!(stop);
+    let setup = match variant {
+        Variant::Tour(_) | Variant::Kills(_) => tour::SETUP,
+        Variant::Cart => cart::SETUP,
+        Variant::Page(_) => ui::SETUP,
+    };
+    out.set_status(&format!("starting {} nodes", args.nodes));
+    let found = async {
+        let demo = Demo::found(processes.clone(), args, setup).await;
+        demo.map_err(|error| anyhow::anyhow!("{error:#}\n\n{}", lock(processes).cluster.log_tails()))
+    };
+    let Some(demo) = cluster::supervise(processes, &mut stop, found).await? else { return Ok(None) };
+    let run = Runner { demo: &demo, out, key: cart::KEY.to_owned() };
+    match variant {
+        Variant::Tour(input) => cluster::supervise(processes, stop, tour::run(&run, args, &input)).await,
+        Variant::Kills(kills) => cluster::supervise(processes, stop, kills::run(&run, args, kills)).await,
+        Variant::Cart => cluster::supervise(processes, stop, cart::run(&run)).await,
+        // The page outlasts the exit of a node, and a signal is its regular end.
+        Variant::Page(listener) => ui::run(demo.clone(), args, listener, out, stop).await.map(Some),
+    }
+}
+
+/// Locks `mutex`, even after a panic in another task.
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Writes `text` and a line break to the destination of `--json`, if that flag was given.
+fn write_json(args: &DemoArgs, text: &str, appends: bool) -> anyhow::Result<()> {
     let Some(path) = args.json.as_deref() else { return Ok(()) };
-    let text = serde_json::to_string_pretty(result)?;
     if path == Path::new("-") {
-        crate::print_or_exit(text);
+        if args.ui {
+            crate::print_best_effort(text)
+        } else {
+            crate::print_or_exit(text)
+        }
         return Ok(());
     }
-    fs::write(path, text + "\n").with_context(|| format!("cannot write {}", path.display()))
+    // The page's first line has the token, so a new file is private.
+    let mut options = if args.ui { private_file() } else { File::options() };
+    let file = options.create(true).write(true).append(appends).truncate(!appends).open(path);
+    let written = file.and_then(|mut file| file.write_all(format!("{text}\n").as_bytes()));
+    written.with_context(|| format!("cannot write {}", path.display()))
 }
 
 /// Lock file that a demo holds in its directory while it runs.
@@ -194,6 +246,13 @@ fn data_dir(args: &DemoArgs) -> anyhow::Result<(PathBuf, File)> {
     let lock = private_file().open(dir.join(LOCK_FILE))?;
     flock(&lock, FlockOperation::NonBlockingLockExclusive)?;
     Ok((dir, lock))
+}
+
+fn remove_files(args: &DemoArgs, dir: &Path) {
+    let _best_effort = fs::remove_dir_all(dir);
+    if let Some(demos) = dir.parent().filter(|_| args.data_dir.is_none()) {
+        let _fails_unless_empty = fs::remove_dir(demos);
+    }
 }
 
 /// Protects the directory of a failed demo from [`remove_stale_dirs`], and returns a sentence that names it.

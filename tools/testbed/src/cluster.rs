@@ -21,8 +21,6 @@ use crate::{Port, Process, Relays, Signal, SpawnOptions, TIMEOUT, block_on, wait
 
 /// Time that the nodes have to exit in [`Cluster::stop_all`].
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
-/// The pause between two checks in [`Cluster::unexpected_exit`].
-const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// The time after which an admin command tries the next node. A paused node accepts connections, but never answers.
 const DIAL_TIMEOUT: Duration = Duration::from_secs(2);
 /// With 5 times the default gossip rate, a death is known after about 2 s.
@@ -249,11 +247,6 @@ impl Cluster {
         unclean
     }
 
-    /// Releases the nodes without stopping them. They need [`SpawnOptions::outlives_parent`].
-    pub fn detach(self) {
-        std::mem::forget(self);
-    }
-
     /// Reaps a node that has exited, although the caller has not stopped it. Returns its number and its exit status.
     pub fn reap(&mut self) -> Option<(u32, ExitStatus)> {
         let mut running = self.nodes.iter_mut().filter(|node| node.pid().is_some());
@@ -265,16 +258,6 @@ impl Cluster {
         let Some((number, status)) = self.reap() else { return Ok(()) };
         let lines = tail(&self.log(number), ERROR_LINES);
         bail!("{} exited unexpectedly ({status}); last log lines:\n{lines}", self.node(number).name)
-    }
-
-    /// Waits until [`Cluster::check_running`] fails, and returns its error.
-    pub async fn unexpected_exit(&mut self) -> anyhow::Error {
-        loop {
-            tokio::time::sleep(EXIT_POLL_INTERVAL).await;
-            if let Err(error) = self.check_running() {
-                return error;
-            }
-        }
     }
 
     /// Returns the nodes, oldest first.

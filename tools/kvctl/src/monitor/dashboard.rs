@@ -134,11 +134,6 @@ impl Dashboard {
         self.shared.published.borrow().survey.clone()
     }
 
-    /// Waits for the next snapshot.
-    pub async fn changed(&self) {
-        self.shared.changed().await;
-    }
-
     /// Adds an event, which the next snapshot shows.
     pub fn add_event(&self, kind: EventKind, severity: Severity, text: String, node: Option<NodeId>) {
         self.shared.model().add_event(self.shared.now_ms(), kind, severity, text, node);

@@ -92,11 +92,6 @@ impl Shared {
         self.model.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Waits for the next snapshot.
-    pub async fn changed(&self) {
-        let _sender_is_alive = self.published.subscribe().changed().await;
-    }
-
     /// Returns the newest snapshot to a browser. If the poller was idle or has just started, it waits for a new one.
     pub async fn fresh_snapshot(&self) -> Arc<Snapshot> {
         let (mut published, was_idle) = (self.published.subscribe(), self.is_idle());

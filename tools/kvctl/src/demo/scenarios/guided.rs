@@ -2,29 +2,48 @@
 
 use anyhow::Context;
 use ringkv::NodeId;
+use serde::{Deserialize, Serialize};
 
-use super::Id;
-use super::runner::{Runner, has_values};
-use crate::demo::ui::actions::Action;
-use crate::demo::ui::console::Request;
-use crate::demo::ui::processes::NODES_MAX;
+use super::cart;
+use crate::demo::cluster::{Action, NODES_MAX};
+use crate::demo::console::Request;
+use crate::demo::runner::Runner;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Id {
+    LeaderDies,
+    MinorityLeader,
+    StaleRead,
+    Cart,
+    Join,
+}
+
+/// The scenarios, each with its title and its summary, in the order of [`Id`].
+pub const CATALOG: [(Id, &str, &str); 5] = [
+    (Id::LeaderDies, "The leader dies", "Kill the leader of a key. The others elect a new one, and keep the value."),
+    (Id::MinorityLeader, "A minority leader cannot serve", "Cut a leader off. It neither commits nor serves reads."),
+    (Id::StaleRead, "A stale read", "A follower that is cut off returns an old value, but only at level any."),
+    (Id::Cart, "The cart conflict", "Both sides of a partition write to one cart, and both writes survive."),
+    (Id::Join, "A node joins", "A new node receives its share of the replicas, while the load goes on."),
+];
 
 /// Heals the cluster, runs the scenario `id`, and waits until the cluster is healthy again.
 pub async fn run(id: Id, run: &Runner<'_>) -> anyhow::Result<()> {
     let healed = run.demo.act(Action::Heal).await?;
     if healed.command.is_some() || !run.is_whole(&run.demo.survey()) {
-        run.show("The scenario first waits for a healthy cluster.", healed.command, None).await;
+        run.say("The scenario first waits for a healthy cluster.", healed.command).await;
     }
     run.settle().await?;
     let conclusion = match id {
         Id::LeaderDies => leader_dies(run).await?,
         Id::MinorityLeader => minority_leader(run).await?,
         Id::StaleRead => stale_read(run).await?,
-        Id::Cart => cart(run).await?,
+        Id::Cart => cart::conflict(run).await?,
         Id::Join => join(run).await?,
     };
     run.settle().await?;
-    run.show(format!("The cluster is healthy again. {conclusion}"), None, None).await;
+    run.say(format!("The cluster is healthy again. {conclusion}"), None).await;
     Ok(())
 }
 
@@ -39,7 +58,7 @@ async fn leader_dies(run: &Runner<'_>) -> anyhow::Result<&'static str> {
     let (node, label) = (old.to_string(), run.label(old));
     run.act(format!("{label} leads the key's shard, and is killed."), Action::Kill { node: node.clone() }).await?;
     let new = run.label(run.leader(Some(old)).await?);
-    run.show(format!("The followers have missed its heartbeats, and have elected {new}."), None, None).await;
+    run.say(format!("The followers have missed its heartbeats, and have elected {new}."), None).await;
     run.expect("The new leader has the value.", run.get(), &["paid"]).await?;
     run.expect("The remaining majority also accepts writes.", run.put("shipped"), &[]).await?;
     run.act(format!("{label} restarts, and catches up from the leader's log."), Action::Restart { node }).await?;
@@ -53,7 +72,7 @@ async fn minority_leader(run: &Runner<'_>) -> anyhow::Result<&'static str> {
     let text = format!("{label} leads the key's shard, and is cut off from the other nodes.");
     let (cut, put) = (run.demo.act(Action::Isolate { node: node.clone() }).await?, only_at(old, run.put("cancelled")));
     // The write follows the cut at once, before the leader has noticed it.
-    let ((), report) = tokio::join!(run.show(text, cut.command, None), run.send(&put));
+    let ((), report) = tokio::join!(run.say(text, cut.command), run.send(&put));
     let text = format!("A client that reaches only {label} tries to write. Without a majority, nothing commits.");
     run.expect_refusal(text, report).await?;
     let new = run.label(run.leader(Some(old)).await?);
@@ -69,10 +88,11 @@ async fn minority_leader(run: &Runner<'_>) -> anyhow::Result<&'static str> {
 async fn stale_read(run: &Runner<'_>) -> anyhow::Result<&'static str> {
     run.expect("A client writes \"old\".", run.put("old"), &[]).await?;
     let leader = run.leader(None).await?;
-    let follower = run.replicas()?.into_iter().rfind(|&node| node != leader).context("the key has no follower")?;
+    let follower =
+        run.replicas("default")?.into_iter().rfind(|&node| node != leader).context("the key has no follower")?;
     let (node, label) = (follower.to_string(), run.label(follower));
     let read = |level: &str| only_at(follower, Request { level: Some(level.to_owned()), ..run.get() });
-    run.repeat(&read("any"), |report| has_values(report, &["old"])).await?;
+    run.wait_for_value(&read("any"), "old").await?;
     let text = format!("The follower {label} has the value, and is cut off from the other nodes.");
     run.act(text, Action::Isolate { node: node.clone() }).await?;
     run.expect("The majority replaces the value by \"new\".", run.put("new"), &[]).await?;
@@ -82,28 +102,9 @@ async fn stale_read(run: &Runner<'_>) -> anyhow::Result<&'static str> {
     run.expect_refusal(text, run.send(&read("bounded:200ms")).await).await?;
     run.expect("A linearizable read goes to the leader, and is never stale.", run.get(), &["new"]).await?;
     run.act(format!("{label} is reconnected."), Action::Rejoin { node }).await?;
-    run.repeat(&read("any"), |report| has_values(report, &["new"])).await?;
+    run.wait_for_value(&read("any"), "new").await?;
     run.expect(format!("{label} has caught up."), read("any"), &["new"]).await?;
     Ok("Level any stays available in a partition, at the price of old values.")
-}
-
-async fn cart(run: &Runner<'_>) -> anyhow::Result<&'static str> {
-    let replicas = run.replicas()?;
-    let (alone, other, all) = (replicas[0], replicas[1], Some(replicas.len() as i64));
-    let (node, label) = (alone.to_string(), run.label(alone));
-    let text = format!("A cart is in an eventual keyspace. {label} has one of its replicas, and is cut off.");
-    run.act(text, Action::Isolate { node: node.clone() }).await?;
-    let text = format!("One customer puts milk into the empty cart at {}.", run.label(other));
-    run.expect(text, only_at(other, run.put("milk")), &[]).await?;
-    let text = format!("Another one puts eggs into it at {label}, which accepts the write alone at W = 1.");
-    run.expect(text, only_at(alone, Request { w: Some(1), ..run.put("eggs") }), &[]).await?;
-    run.act(format!("{label} is reconnected."), Action::Rejoin { node }).await?;
-    let (text, read) = ("Neither write has seen the other, so a read returns both.", Request { r: all, ..run.get() });
-    let context = run.expect(text, read.clone(), &["eggs", "milk"]).await?.context;
-    let text = "The shop merges the siblings, and writes the result with the context of that read.";
-    run.expect(text, Request { context, ..run.put("eggs+milk") }, &[]).await?;
-    run.expect("The cart has one value again.", read, &["eggs+milk"]).await?;
-    Ok("Both sides accepted writes, and neither write was lost.")
 }
 
 async fn join(run: &Runner<'_>) -> anyhow::Result<&'static str> {
@@ -115,18 +116,12 @@ async fn join(run: &Runner<'_>) -> anyhow::Result<&'static str> {
         run.settle().await?;
     }
     run.expect("A client writes \"paid\".", run.put("paid"), &[]).await?;
-    let new = run.demo.survey().map.next_node;
-    run.act("A new node starts with an empty disk, and asks a seed to let it join.", Action::Add).await?;
-    run.wait("the new node", |survey| survey.map.node(new).map(drop)).await?;
+    let new = run.join().await?;
     let label = run.label(new);
-    let text = format!("{label} has joined. The cluster moves replicas to it, while the shards keep serving.");
-    run.show(text, Some("kvctl moves --watch".to_owned()), None).await;
-    run.wait("the first move", |survey| (survey.map.replica_count(new) > 0).then_some(())).await?;
-    run.settle().await?;
     let map = &run.demo.survey().map;
     let all: usize = map.shards.iter().map(|shard| shard.replicas.len()).sum();
     let text = format!("{label} now has {} of the cluster's {all} replicas.", map.replica_count(new));
-    run.show(text, Some("kvctl node list".to_owned()), None).await;
+    run.say(text, Some("kvctl node list".to_owned())).await;
     run.expect("The value is still there.", run.get(), &["paid"]).await?;
     Ok("The new node stays until you drain it.")
 }

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use ringkv_wire::limits::{KEY_BYTES_MAX, VALUE_BYTES_MAX};
 
 /// The default input. It yields more than 1,500 keys and may be copied freely.
-const LICENSE: &str = include_str!("../../../../LICENSE-APACHE");
+const LICENSE: &str = include_str!("../../../../../../LICENSE-APACHE");
 
 /// Keys and values to load.
 #[derive(Debug, Clone)]
@@ -18,8 +18,6 @@ pub struct Input {
     pub title: String,
     /// Key-value pairs, sorted by key and without duplicate keys.
     pub pairs: Vec<(Bytes, Bytes)>,
-    /// Whether this is the built-in text, which can be reassembled from its lines.
-    pub is_license: bool,
 }
 
 impl Input {
@@ -27,11 +25,7 @@ impl Input {
     pub fn license() -> Input {
         let lines = LICENSE.lines().zip(1..).map(|(line, at)| pair(format!("line/{at:04}"), line));
         let words = LICENSE.split_whitespace().zip(1..).map(|(word, at)| pair(format!("word/{at:05}"), word));
-        Input {
-            title: "the lines and words of the Apache license".to_owned(),
-            pairs: lines.chain(words).collect(),
-            is_license: true,
-        }
+        Input { title: "the lines and words of the Apache license".to_owned(), pairs: lines.chain(words).collect() }
     }
 
     /// Reads a file of `key<TAB>value` lines. If a key is repeated, its last value is used.
@@ -54,12 +48,7 @@ impl Input {
         }
         let title =
             path.file_name().map_or_else(|| path.display().to_string(), |name| name.to_string_lossy().into_owned());
-        Ok(Input { title, pairs: pairs.into_iter().collect(), is_license: false })
-    }
-
-    /// Returns whether `values`, the values of the `line/` keys in key order, are exactly the lines of the license.
-    pub fn matches_license<'v>(values: impl Iterator<Item = &'v [u8]>) -> bool {
-        values.eq(LICENSE.lines().map(str::as_bytes))
+        Ok(Input { title, pairs: pairs.into_iter().collect() })
     }
 }
 
@@ -76,9 +65,8 @@ mod tests {
         let input = Input::license();
         assert!(input.pairs.len() > 1_500, "{}", input.pairs.len());
         assert!(input.pairs.is_sorted_by(|a, b| a.0 < b.0));
-        let lines = || input.pairs.iter().filter(|(key, _)| key.starts_with(b"line/")).map(|(_, value)| value.as_ref());
-        assert!(Input::matches_license(lines()));
-        assert!(!Input::matches_license(lines().skip(1)));
+        let lines = input.pairs.iter().filter(|(key, _)| key.starts_with(b"line/")).map(|(_, value)| &value[..]);
+        assert!(lines.eq(LICENSE.lines().map(str::as_bytes)));
     }
 
     #[test]

@@ -3,20 +3,22 @@
 //! Each fault returns a sentence, and the command that has the same effect on real hosts.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail, ensure};
 use ringkv::{Address, NodeId};
 use ringkv_admin::{Survey, health};
-use ringkv_testbed::{Cluster, Node, Relays};
+use ringkv_testbed::{Cluster, Node, Relays, SpawnOptions};
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
+use crate::demo::DemoArgs;
 use crate::output::count;
 
-/// The most nodes that run at a time.
+/// The most nodes that the page runs at a time.
 pub const NODES_MAX: usize = 9;
 /// The names of the nodes. A new node takes the next name that is not in use.
-pub const NAMES: [&str; 26] = [
+const NAMES: [&str; 26] = [
     "A", "B", "C", "D", "E", "F", "G", "H", "I", "J", "K", "L", "M", "N", "O", "P", "Q", "R", "S", "T", "U", "V", "W",
     "X", "Y", "Z",
 ];
@@ -32,8 +34,10 @@ pub struct Done {
 
 /// The processes and the relays between them.
 pub struct Processes {
-    cluster: Cluster,
+    pub cluster: Cluster,
     relays: Relays,
+    /// Whether the nodes have [`NAMES`], and links that can be cut. Relays would distort a measurement.
+    has_relays: bool,
     /// The node ID of each process that the map has listed, by number.
     ids: BTreeMap<u32, NodeId>,
     /// The numbers of the new nodes that have not reported as members yet.
@@ -51,20 +55,41 @@ impl Done {
 }
 
 impl Processes {
-    /// Takes over the nodes of a cluster that has just been founded.
-    pub fn new(cluster: Cluster, relays: Relays, survey: &Survey) -> Processes {
-        let (ids, joining, draining) = Default::default();
-        let mut processes = Processes { cluster, relays, ids, joining, draining, is_stopped: false };
-        processes.update(survey);
-        processes
+    /// Starts the nodes in `dir`. They wait for the command that founds the cluster.
+    pub fn start(args: &DemoArgs, kvnode: PathBuf, dir: &Path) -> anyhow::Result<Processes> {
+        let mut cluster = Cluster::new(kvnode, dir.to_owned(), args.nodes)?;
+        cluster.set_flag("--io-backend", args.io_backend.name());
+        // With `--ui`, the nodes outlive Ctrl-C, so that the checker can read its writes once more.
+        cluster.options =
+            SpawnOptions { ignores_terminal: args.keep || args.ui, outlives_parent: args.keep, cpu: None };
+        let (relays, ids, joining, draining) = Default::default();
+        let has_relays = args.ui || args.scenario.is_some();
+        let mut processes = Processes { cluster, relays, has_relays, ids, joining, draining, is_stopped: false };
+        for (number, name) in (1..=args.nodes).zip(NAMES) {
+            processes.launch(number.into(), name)?;
+        }
+        Ok(processes)
     }
 
-    /// Learns the IDs of new nodes, and deletes the removed ones. Returns a sentence for each node that has exited.
-    pub fn update(&mut self, Survey { map, replies, .. }: &Survey) -> Vec<String> {
+    /// Starts a node for the first time. Its directory is named after its port, because its number could be mistaken
+    /// for its ID, which the cluster assigns.
+    fn launch(&mut self, number: u32, name: &str) -> anyhow::Result<()> {
+        let node = self.cluster.node_mut(number);
+        node.name = format!("node-{}", node.address.port());
+        node.data_dir.set_file_name(&node.name);
+        if self.has_relays {
+            node.name = name.to_owned();
+            self.cluster.route_through(&mut self.relays)?;
+        }
+        self.cluster.start(number)
+    }
+
+    /// Learns the IDs of new nodes, and deletes the removed ones.
+    pub(super) fn update(&mut self, Survey { map, replies, .. }: &Survey) {
         self.relays.identify(map);
-        let numbers: Vec<_> = self.cluster.nodes().iter().map(|node| (node.number, node.relay)).collect();
-        for (number, relay) in numbers {
-            if let Some(info) = map.nodes.iter().find(|info| info.address.socket_addr() == relay) {
+        let numbers: Vec<_> = self.cluster.nodes().iter().map(|node| (node.number, node.address, node.relay)).collect();
+        for (number, address, relay) in numbers {
+            if let Some(info) = map.nodes.iter().find(|info| info.address.socket_addr() == relay.or(Some(address))) {
                 self.ids.insert(number, info.id);
                 self.joining.retain(|&joining| joining != number || !health::answers(info, replies));
             } else if let Some(&id) = self.ids.get(&number).filter(|&&id| map.is_removed(id)) {
@@ -77,6 +102,10 @@ impl Processes {
         }
         let is_joining = |node: &Node| self.joining.contains(&node.number) && node.pid().is_some();
         self.relays.set_joining(self.cluster.nodes().iter().any(is_joining));
+    }
+
+    /// Returns a sentence for each node that has exited by itself since the last call.
+    pub fn reap(&mut self) -> Vec<String> {
         let exits: Vec<_> = std::iter::from_fn(|| self.cluster.reap()).collect();
         let describe = |node: &Node| {
             let (_, status) = exits.iter().find(|(number, _)| *number == node.number)?;
@@ -159,6 +188,11 @@ impl Processes {
         Ok(Done::new(format!("Killed {label}."), format!("kill -9 {pid}")))
     }
 
+    /// Kills a node for good, and deletes its data.
+    pub fn destroy(&mut self, text: &str) -> anyhow::Result<()> {
+        self.cluster.destroy(self.find(text)?.number)
+    }
+
     pub fn restart(&mut self, text: &str) -> anyhow::Result<Done> {
         let node = self.find(text)?;
         let (number, label) = (node.number, self.label(node));
@@ -179,18 +213,20 @@ impl Processes {
     }
 
     pub fn add(&mut self) -> anyhow::Result<Done> {
-        ensure!(self.count() < NODES_MAX, "The demo runs at most {NODES_MAX} nodes. Drain one first.");
+        ensure!(
+            !self.has_relays || self.count() < NODES_MAX,
+            "The demo runs at most {NODES_MAX} nodes. Drain one first."
+        );
         ensure!(!self.is_stopped, "The demo has ended.");
         let newest = self.cluster.nodes().last().and_then(|node| NAMES.iter().position(|name| *name == node.name));
         let mut names = NAMES.into_iter().cycle().skip(newest.unwrap_or(0)).take(NAMES.len());
         let name = names.find(|name| self.find(name).is_err()).context("All names are in use.")?;
-        let number = crate::demo::cluster::add(&mut self.cluster, Some(name))?;
-        self.cluster.route_through(&mut self.relays)?;
-        self.cluster.start(number)?;
+        let number = self.cluster.add()?;
+        self.launch(number, name)?;
         self.joining.insert(number);
         self.relays.set_joining(true);
         let message = format!("Started the new node {name}. It joins as soon as the meta group has a majority.");
-        Ok(Done::new(message, self.start_command(self.find(name)?)))
+        Ok(Done::new(message, self.start_command(self.cluster.node(number))))
     }
 
     fn start_command(&self, node: &Node) -> String {
@@ -265,10 +301,10 @@ impl Processes {
         peers.into_iter().map(command).collect::<Vec<_>>().join("\n")
     }
 
-    /// Stops all nodes for good.
-    pub fn stop(&mut self) {
+    /// Stops all nodes for good. Returns the ports of those that did not exit cleanly.
+    pub fn stop(&mut self) -> Vec<u16> {
         self.is_stopped = true;
-        self.cluster.stop_all();
+        self.cluster.stop_all()
     }
 }
 

@@ -1,12 +1,13 @@
 //! The body of a console request, and the kvctl command that does the same.
 
 use std::fmt::Write;
+use std::time::Duration;
 
 use bytes::Bytes;
 use ringkv::{NodeId, ReadLevel, Resolve};
 use serde::Deserialize;
 
-use crate::demo::direct::Target;
+use super::direct::Target;
 
 /// A longer value appears in the command as a file.
 const SHOWN_BYTES_MAX: usize = 256;
@@ -40,6 +41,9 @@ pub struct Request {
     /// Whether the request ignores a redirect, like a client that reaches only the node `via`.
     #[serde(default)]
     pub only_via: bool,
+    /// Replaces the short time limit of an attempt. Only a scenario can set it.
+    #[serde(skip)]
+    pub attempt_timeout: Option<Duration>,
 }
 
 impl Request {
@@ -68,6 +72,7 @@ impl Request {
     pub(super) fn command(&self, target: &Target, via: Option<NodeId>) -> String {
         let (resolve, value) = (target.keyspace.eventual.map(|setting| setting.resolve), self.value());
         let (verb, value) = match (self.op, resolve) {
+            (Op::Get, Some(Resolve::Set)) => ("members", None),
             (Op::Get, _) => ("get", None),
             (Op::Put, Some(Resolve::Set)) => ("add", Some(value)),
             (Op::Put, Some(Resolve::Counter)) => ("increment", Some(value)),
@@ -82,9 +87,9 @@ impl Request {
         let options = [
             ("--keyspace", Some(self.keyspace.clone()).filter(|name| name != "default")),
             ("--level", level.map(|level| level.to_string())),
+            ("--via", self.via.clone().filter(|_| is_eventual)),
             ("-r", self.r.filter(|_| is_eventual && is_get).map(|r| r.to_string())),
             ("-w", self.w.filter(|_| is_eventual && !is_get).map(|w| w.to_string())),
-            ("--via", via.filter(|_| is_eventual).map(|node| node.to_string())),
             ("--context", self.context().filter(|_| takes_context).map(str::to_owned)),
         ];
         let option = |(name, value): (&str, Option<String>)| Some(format!(" {name} {}", quote(value?.as_bytes())));

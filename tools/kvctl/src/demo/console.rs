@@ -1,8 +1,9 @@
-//! `POST /api/request`: sends one get, put or delete, and reports the path that it took.
+//! Sends one get, put or delete for a scenario or for `POST /api/request`, and reports the path that it took.
 //!
 //! The console routes the request itself, so that it sees every attempt. Each step names its source: a computation,
 //! the map, a reply, or the state that the nodes report afterwards.
 
+pub mod direct;
 mod eventual;
 mod request;
 mod route;
@@ -15,8 +16,8 @@ use ringkv_wire::ring::hash::{key_hash, position};
 use serde::Serialize;
 
 use super::checker;
-use crate::demo::direct::Target;
 use crate::monitor::dashboard::Text;
+use direct::Target;
 pub use request::{Op, Request};
 
 /// The body of the reply.
@@ -38,6 +39,9 @@ pub struct Report {
     /// The value, the siblings or the elements. It is empty if the key is absent.
     pub values: Vec<Text>,
     pub context: Option<String>,
+    /// The nodes that have stored an eventual write.
+    #[serde(skip)]
+    pub copies: usize,
     steps: Vec<Step>,
 }
 
@@ -120,6 +124,11 @@ async fn send(survey: &Survey, request: &Request, report: &mut Report) -> anyhow
 }
 
 impl Report {
+    /// Returns whether a read has a result, or a write is applied, if only on fewer than W nodes.
+    pub fn is_served(&self) -> bool {
+        self.ok || self.outcome == Some("applied")
+    }
+
     fn set_outcome(&mut self, outcome: Outcome) {
         self.outcome = Some(match outcome {
             Outcome::Applied => "applied",

@@ -1,17 +1,19 @@
-//! `POST /api/action`: the buttons that change nodes and links, and the tasks that complete their work.
+//! The changes to nodes and links that a scenario or a button makes, and the tasks that complete their work.
 
+use std::future::ready;
 use std::time::Duration;
 
-use anyhow::{anyhow, ensure};
+use anyhow::ensure;
 use ringkv::{AdminError, NodeId};
 use ringkv_net::{Dialer, admin, unique_id};
 use ringkv_wire::msg::admin::{AdminReply, Command};
 use ringkv_wire::ring::topology::NodeState;
-use serde::{Deserialize, Serialize};
-use tokio::time::{Instant, sleep};
+use serde::Deserialize;
+use tokio::time::sleep;
 
 use super::Demo;
 use super::processes::Done;
+use crate::demo::runner::repeat;
 use crate::monitor::dashboard::{EventKind, Severity};
 
 /// The time limit of an admin command, which is short because a visitor waits for it.
@@ -20,7 +22,7 @@ const ADMIN_TIMEOUT: Duration = Duration::from_secs(5);
 const NODE_TIMEOUT: Duration = Duration::from_secs(1);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The body of a request. A node is given by its ID or its name.
+/// The body of `POST /api/action`. A node is given by its ID or its name.
 #[derive(Debug, Clone, Deserialize)]
 #[serde(tag = "action", rename_all = "snake_case")]
 pub enum Action {
@@ -37,37 +39,9 @@ pub enum Action {
     Heal,
 }
 
-/// The body of the reply.
-#[derive(Debug, Serialize)]
-pub struct Answer {
-    ok: bool,
-    message: String,
-    command: Option<String>,
-}
-
 impl Demo {
-    /// Carries out a visitor's action. A scenario depends on the state that it has set up, so it excludes actions.
-    pub(super) async fn answer_action(&self, action: Action) -> Answer {
-        let result = match action {
-            Action::Heal => {
-                self.scenarios.cancel();
-                self.act(action).await
-            }
-            _ if self.scenarios.is_running() => {
-                Err(anyhow!("A scenario is running. Wait for it, or end it with Heal."))
-            }
-            _ => self.act(action).await,
-        };
-        match result {
-            Ok(Done { message, command }) => Answer { ok: true, message, command },
-            Err(error) => Answer { ok: false, message: format!("{error:#}"), command: None },
-        }
-    }
-
     /// Carries out `action`, and adds it to the page's events if it has changed something.
-    pub(super) async fn act(&self, action: Action) -> anyhow::Result<Done> {
-        // The page may show a new node before `watch_processes` has seen it.
-        self.update_processes();
+    pub async fn act(&self, action: Action) -> anyhow::Result<Done> {
         let (done, node) = match &action {
             Action::Kill { node } => (self.processes().kill(node)?, Some(node)),
             Action::Restart { node } => (self.processes().restart(node)?, Some(node)),
@@ -93,10 +67,9 @@ impl Demo {
 
     /// Pauses a node, and waits until the signal has taken effect, so that the next action finds the node paused.
     async fn pause(&self, node: &str) -> anyhow::Result<Done> {
-        let (done, deadline) = (self.processes().set_paused(node, true)?, Instant::now() + NODE_TIMEOUT);
-        while self.processes().find(node).is_ok_and(|node| !node.is_paused()) && Instant::now() < deadline {
-            sleep(POLL_INTERVAL / 10).await;
-        }
+        let done = self.processes().set_paused(node, true)?;
+        let is_running = || ready(self.processes().find(node).is_ok_and(|node| !node.is_paused()));
+        repeat(NODE_TIMEOUT, is_running, |is_running| !is_running).await;
         Ok(done)
     }
 
@@ -122,7 +95,7 @@ impl Demo {
     }
 
     /// Sends `command` to the meta group, through the nodes that are neither stopped, paused nor isolated.
-    pub(super) async fn administer(&self, command: Command) -> Result<AdminReply, AdminError> {
+    async fn administer(&self, command: Command) -> Result<AdminReply, AdminError> {
         let leader = self.survey().health.meta.as_ref().and_then(|meta| meta.leader);
         let addresses = self.processes().admin_addresses(leader.map(|store| store.node));
         if addresses.is_empty() {
@@ -131,25 +104,19 @@ impl Demo {
         admin::call(&Dialer::new(NODE_TIMEOUT), &addresses, unique_id(), command, ADMIN_TIMEOUT).await
     }
 
-    fn update_processes(&self) {
-        let exits = {
-            // The survey is taken under the lock, so that an older map never follows a newer one.
-            let mut processes = self.processes();
-            processes.update(&self.survey())
-        };
-        exits.into_iter().for_each(|text| self.dashboard.add_event(EventKind::Action, Severity::Warning, text, None));
-    }
-
     /// Follows the nodes that join, leave and exit. Never returns.
-    pub(super) async fn watch_processes(&self) {
+    pub async fn watch_processes(&self) {
         loop {
-            self.update_processes();
+            let exits = self.processes().reap();
+            for text in exits {
+                self.dashboard.add_event(EventKind::Action, Severity::Warning, text, None);
+            }
             sleep(POLL_INTERVAL).await;
         }
     }
 
     /// Removes each node that [`Action::Drain`] has emptied. Never returns.
-    pub(super) async fn remove_drained(&self) {
+    pub async fn remove_drained(&self) {
         loop {
             sleep(POLL_INTERVAL * 5).await;
             let (survey, draining) = (self.survey(), self.processes().draining.clone());

@@ -8,8 +8,8 @@ use ringkv_wire::msg::client::ReadBasis;
 use ringkv_wire::store_status::ShardStatus;
 use tokio::time::timeout;
 
+use super::direct::{Call, Reply};
 use super::{Console, Kind, Op, Source, State};
-use crate::demo::direct::{Call, Reply};
 use crate::monitor::dashboard::Text;
 
 /// The time limit for the leader's report after a write.

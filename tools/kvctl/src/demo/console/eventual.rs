@@ -9,8 +9,8 @@ use ringkv::{Context, Object, Resolve, Status, StoreId};
 use ringkv_wire::eventual::request::{Operations, Update};
 use ringkv_wire::limits::OPERATIONS_MAX;
 
+use super::direct::{Call, Reply};
 use super::{Console, Kind, Op, Source, State};
-use crate::demo::direct::{Call, Reply};
 use crate::monitor::dashboard::Text;
 use crate::output::count;
 
@@ -151,6 +151,7 @@ impl Console<'_> {
         });
         let is_elsewhere = holders.await < reply.copies.into();
         let hints = if is_elsewhere { " A node that keeps a hint for an unreachable replica counts too." } else { "" };
+        self.report.copies = reply.copies.into();
         let is_complete = reply.header.status == Status::Ok;
         let message = match is_complete {
             true => format!("Stored on {nodes} when the coordinator replied.{hints}"),

@@ -5,8 +5,8 @@ use std::time::{Duration, Instant};
 use ringkv::{Outcome, Status, StoreId};
 use tokio::time::sleep;
 
+use super::direct::{Call, NoReply, Reply};
 use super::{Console, Kind, Op, Source, State};
-use crate::demo::direct::{Call, NoReply, Reply};
 
 /// The time after which no further attempt starts. It allows for an election.
 const RETRY_TIME: Duration = Duration::from_secs(3);
@@ -43,10 +43,11 @@ impl Console<'_> {
                 turns += 1;
                 stores[(turns - 1) % stores.len()]
             });
-            let result = match self.target.send(store, call, ATTEMPT_TIMEOUT).await {
-                Ok(reply) if reply.header.status.outcome() == Outcome::Applied => return Ok((store, reply)),
-                result => result,
-            };
+            let result =
+                match self.target.send(store, call, self.request.attempt_timeout.unwrap_or(ATTEMPT_TIMEOUT)).await {
+                    Ok(reply) if reply.header.status.outcome() == Outcome::Applied => return Ok((store, reply)),
+                    result => result,
+                };
             let status = result.as_ref().ok().map(|reply| reply.header.status);
             if call.is_write() && (status == Some(Status::Unknown) || result.as_ref().is_err_and(|e| e.was_sent)) {
                 outcome = Outcome::Unknown;

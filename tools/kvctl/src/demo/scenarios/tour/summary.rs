@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use serde::{Deserialize, Serialize};
+use serde::Serialize;
 
 /// Results of one demo run.
-#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Serialize)]
 pub struct Summary {
     /// Number of nodes.
     pub nodes: u16,
@@ -61,7 +61,7 @@ pub struct Summary {
 }
 
 /// Times in milliseconds from the kill until a shard acknowledged a write again.
-#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Serialize)]
 pub struct FailoverTimes {
     /// Median over the shards.
     pub median: f64,
@@ -122,7 +122,7 @@ impl Summary {
         let seconds = self.seconds;
         if self.passed() {
             let acknowledged = kvload::thousands(self.acknowledged as f64);
-            return format!("  {acknowledged} keys acknowledged, none lost. Total time: {seconds:.1} s.");
+            return format!("{acknowledged} keys acknowledged, none lost. Total time: {seconds:.1} s.");
         }
         let mut problems = Vec::new();
         problems.extend(
@@ -137,7 +137,7 @@ impl Summary {
         if !self.unclean_exits.is_empty() {
             problems.push(format!("the nodes on ports {:?} did not exit cleanly", self.unclean_exits));
         }
-        format!("  FAILED: {}. Total time: {seconds:.1} s.", problems.join("; "))
+        format!("FAILED: {}. Total time: {seconds:.1} s.", problems.join("; "))
     }
 }
 
