@@ -262,7 +262,19 @@ pub fn write_identity(dir: &Path, identity: &Identity) -> Result<(), DirError> {
     private::replace_file(dir, IDENTITY_FILE, identity.encode().as_bytes()).map_err(failed)
 }
 
-fn lock(dir: &Path) -> Result<File, DirError> {
+/// The locked `LOCK` file.
+#[derive(Debug)]
+struct DirLock(File);
+
+impl Drop for DirLock {
+    /// Unlocks explicitly. Closing is not enough, because a child process that another thread is starting shares the
+    /// descriptor until its `exec`.
+    fn drop(&mut self) {
+        let _ = self.0.unlock();
+    }
+}
+
+fn lock(dir: &Path) -> Result<DirLock, DirError> {
     let path = dir.join(LOCK_FILE);
     let fail = |what| {
         let path = path.clone();
@@ -284,7 +296,7 @@ fn lock(dir: &Path) -> Result<File, DirError> {
     }
     // Best effort: the PID is only for other processes' error messages, and the disk may be full.
     let _ = file.set_len(0).and_then(|()| file.rewind()).and_then(|()| writeln!(file, "pid {}", std::process::id()));
-    Ok(file)
+    Ok(DirLock(file))
 }
 
 /// Returns whether a node creates an entry called `name` in its directory.
