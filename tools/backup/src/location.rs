@@ -4,8 +4,6 @@ mod directory;
 #[cfg(feature = "s3")]
 mod s3;
 
-use std::fs::DirBuilder;
-use std::os::unix::fs::DirBuilderExt;
 use std::sync::Arc;
 
 use anyhow::{Context, bail};
@@ -54,7 +52,7 @@ pub fn open(location: &str, may_create: bool) -> anyhow::Result<Repository> {
         Some(_) => bail!("the location is no directory and no S3 URL; give a path or s3://BUCKET/PREFIX"),
         None => {
             if may_create {
-                let created = DirBuilder::new().recursive(true).mode(0o700).create(location);
+                let created = directory::create(location.as_ref());
                 created.with_context(|| format!("cannot create the directory {location}"))?;
             }
             std::fs::read_dir(location).with_context(|| format!("cannot open the directory {location}"))?;

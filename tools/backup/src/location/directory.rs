@@ -2,6 +2,7 @@
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Read, Write};
+use std::os::unix::fs::DirBuilderExt;
 use std::path::{Component, Path, PathBuf};
 
 use anyhow::anyhow;
@@ -83,6 +84,14 @@ impl Location for Directory {
             Ok(entries)
         }))
     }
+}
+
+/// Creates `path` and its missing parents for the owner only, and makes their names durable.
+pub(super) fn create(path: &Path) -> io::Result<()> {
+    let path = std::path::absolute(path)?;
+    let missing = path.ancestors().take_while(|folder| !folder.exists()).count();
+    fs::DirBuilder::new().recursive(true).mode(0o700).create(&path)?;
+    path.ancestors().skip(1).take(missing).try_for_each(sync_folder)
 }
 
 /// Writes a temporary file and renames it, so that `path` never has a part of `body`.
