@@ -37,29 +37,30 @@ pub fn functions(file: &File) -> Vec<Function> {
 /// Returns the end offset of the body in `after` (the text that follows `fn `), or `None` if there is no body.
 fn body_end(after: &str) -> Option<usize> {
     let mut depth = 0i32;
-    let mut open = None;
     for (at, byte) in after.bytes().enumerate() {
         match byte {
             b'(' | b'[' => depth += 1,
             b')' | b']' => depth -= 1,
             b';' if depth == 0 => return None,
-            b'{' if depth == 0 => {
-                open = Some(at);
-                break;
-            }
+            b'{' if depth == 0 => return closing_brace(after, at),
             _ => {}
         }
     }
-    closing_brace(after, open?)
+    None
 }
 
 /// Returns the offset just past the brace that matches the opening brace at `open`.
 pub fn closing_brace(code: &str, open: usize) -> Option<usize> {
+    group_end(code, open, b"{}")
+}
+
+/// Returns the offset just past the first pair of the brackets `left` and `right` that opens at or after `from`.
+pub fn group_end(code: &str, from: usize, &[left, right]: &[u8; 2]) -> Option<usize> {
     let mut depth = 0i32;
-    for (at, byte) in code.bytes().enumerate().skip(open) {
+    for (at, byte) in code.bytes().enumerate().skip(from) {
         match byte {
-            b'{' => depth += 1,
-            b'}' => depth -= 1,
+            _ if byte == left => depth += 1,
+            _ if byte == right => depth -= 1,
             _ => continue,
         }
         if depth == 0 {

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use crate::functions::{closing_brace, is_word_byte};
-use crate::tree::{File, Tree};
+use crate::tree::{File, Tree, resolve};
 
 /// A `mod name;` declaration.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -67,7 +67,7 @@ fn crate_root(tree: &Tree, path: &str) -> Option<(String, bool)> {
 fn candidates(path: &str, decl: &ModDecl) -> Vec<String> {
     let (folder, name) = path.rsplit_once('/').unwrap_or(("", path));
     if let Some(relative) = &decl.override_path {
-        return vec![resolve_path(folder, relative)];
+        return Vec::from_iter(resolve(folder, relative));
     }
     let stem = name.trim_end_matches(".rs");
     let is_root = matches!(stem, "lib" | "main" | "mod" | "build")
@@ -78,19 +78,6 @@ fn candidates(path: &str, decl: &ModDecl) -> Vec<String> {
 
 fn join(folder: &str, name: &str) -> String {
     if folder.is_empty() { name.to_owned() } else { format!("{folder}/{name}") }
-}
-
-/// Joins `relative` to `folder` and resolves its `.` and `..` components.
-fn resolve_path(folder: &str, relative: &str) -> String {
-    let mut parts: Vec<&str> = folder.split('/').collect();
-    for part in relative.split('/') {
-        match part {
-            ".." => drop(parts.pop()),
-            "." => {}
-            part => parts.push(part),
-        }
-    }
-    parts.join("/")
 }
 
 /// Returns the `mod name;` declarations of `file`, including those inside inline modules.

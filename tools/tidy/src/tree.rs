@@ -127,6 +127,20 @@ impl Tree {
     }
 }
 
+/// Joins `path` to `base` and normalizes it. A leading `/` means the root. Returns `None` if the path leaves the root.
+pub fn resolve(base: &str, path: &str) -> Option<String> {
+    let base = if path.starts_with('/') { "" } else { base };
+    let mut parts = Vec::new();
+    for part in base.split('/').chain(path.split('/')) {
+        match part {
+            "" | "." => {}
+            ".." => drop(parts.pop()?),
+            part => parts.push(part),
+        }
+    }
+    Some(parts.join("/"))
+}
+
 /// Records a file and its parent directories. Like Git, the tree has no empty directories.
 fn insert_with_parents(paths: &mut BTreeSet<String>, file: &Path) {
     paths.extend(file.ancestors().map(|path| path.to_string_lossy().into_owned()));

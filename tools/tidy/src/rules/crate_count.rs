@@ -6,13 +6,18 @@ use std::process::Command;
 
 use crate::{Finding, Tree};
 
-/// The arguments with which the README's build selects its packages and features.
-const README_BUILD: &str = "-p kvnode -p kvctl --no-default-features";
+/// The program behind the README's first command.
+const DEMO: &str = include_str!("../../../demo/src/main.rs");
 /// The limit for that build, including the workspace's own crates.
 const CRATES_MAX: usize = 235;
 
 pub fn check(tree: &Tree) -> Vec<Finding> {
-    tree.root().and_then(|root| check_build(root, README_BUILD, CRATES_MAX)).into_iter().collect()
+    tree.root().and_then(|root| check_build(root, readme_build(), CRATES_MAX)).into_iter().collect()
+}
+
+/// Returns the arguments with which the demo selects its packages and features.
+fn readme_build() -> &'static str {
+    DEMO.split('"').find_map(|text| text.strip_prefix("build --release --locked ")).unwrap_or("--not-found-in-the-demo")
 }
 
 fn check_build(root: &Path, build: &str, crates_max: usize) -> Option<Finding> {
@@ -65,7 +70,7 @@ mod tests {
         let root = Path::new(env!("CARGO_MANIFEST_DIR"));
         assert_eq!(check_build(root, "-p tidy", 1), None);
         assert!(check_build(root, "-p tidy", 0).unwrap().message.contains("compiles 1 crates"));
-        assert!(check_build(root, README_BUILD, 50).unwrap().message.contains("the limit is 50"));
+        assert!(check_build(root, readme_build(), 50).unwrap().message.contains("the limit is 50"));
         assert!(check_build(root, "-p absent", 1).unwrap().message.contains("cannot count"));
     }
 }

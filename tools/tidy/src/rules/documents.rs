@@ -42,11 +42,8 @@ fn check_limits(limits: &File, page: &File, findings: &mut Vec<Finding>) {
     let words = collapse_whitespace(&page.text);
     for (name, value, offset) in constants(limits) {
         let Some(value) = value else {
-            findings.push(Finding::new(
-                limits,
-                offset,
-                format!("cannot evaluate `{name}`: use only integer literals, `<<` and `*`"),
-            ));
+            let message = format!("cannot evaluate `{name}`: use only integer literals, `<<` and `*`");
+            findings.push(Finding::new(limits, offset, message));
             continue;
         };
         let forms = spellings(&name, value);
@@ -58,11 +55,8 @@ fn check_limits(limits: &File, page: &File, findings: &mut Vec<Finding>) {
         if !documented {
             let first = forms.first().cloned().unwrap_or_default();
             let expected = phrase.map_or(format!("`{name}` or {first}"), |phrase| phrase.replace("{}", &first));
-            findings.push(Finding::new(
-                limits,
-                offset,
-                format!("{PROTOCOL} does not state this limit: expected `{expected}`"),
-            ));
+            let message = format!("{PROTOCOL} does not state this limit: expected `{expected}`");
+            findings.push(Finding::new(limits, offset, message));
         }
     }
 }

@@ -170,11 +170,8 @@ fn check_file(file: &File, test_file: bool, findings: &mut Vec<Finding>) {
             continue; // The path refers to a local module of the same name.
         }
         if WORKSPACE_CRATES.contains(&first) && !may_import(&file.path, first, test || is_example) {
-            findings.push(Finding::new(
-                file,
-                path_ref.offset,
-                format!("`{first}` must not be imported here; see ARCHITECTURE.md"),
-            ));
+            let message = format!("`{first}` must not be imported here; see ARCHITECTURE.md");
+            findings.push(Finding::new(file, path_ref.offset, message));
         }
         for rule in IMPORT_BANS {
             let applies = rule.folders.iter().any(|folder| is_in(&file.path, folder));

@@ -24,10 +24,8 @@ pub fn check(tree: &Tree) -> Vec<Finding> {
         if file.path == "Cargo.lock" {
             let sources = file.text.lines().filter_map(|line| line.strip_prefix("source = "));
             if let Some(other) = sources.map(|source| source.trim_matches('"')).find(|source| *source != LOCK_SOURCE) {
-                findings.push(Finding::for_file(
-                    &file.path,
-                    format!("package source is not the default registry: {other}"),
-                ));
+                let message = format!("package source is not the default registry: {other}");
+                findings.push(Finding::for_file(&file.path, message));
             }
             continue;
         }
@@ -36,11 +34,8 @@ pub fn check(tree: &Tree) -> Vec<Finding> {
                 // Skip a match in the interior of a longer path, or after a shell variable.
                 let before = offset.checked_sub(1).and_then(|at| file.text.as_bytes().get(at)).copied();
                 if !before.is_some_and(|byte| byte.is_ascii_alphanumeric() || b"_-.$})".contains(&byte)) {
-                    findings.push(Finding::new(
-                        file,
-                        offset,
-                        format!("`{path}` is a machine-specific path; use a relative one"),
-                    ));
+                    let message = format!("`{path}` is a machine-specific path; use a relative one");
+                    findings.push(Finding::new(file, offset, message));
                 }
             }
         }

@@ -8,7 +8,7 @@
 //! In other files, the pages of `docs` that comments and messages name must exist.
 
 use crate::markdown::unfenced_lines;
-use crate::tree::File;
+use crate::tree::{File, resolve};
 use crate::{Finding, Tree};
 
 const TOP_LEVEL_DIRS: [&str; 8] = ["client", "server", "storage", "wire", "benches", "tools", "docs", ".ci"];
@@ -112,20 +112,6 @@ fn literal_path(word: &str) -> Option<&str> {
     let has_variable = path.split(|c: char| !c.is_ascii_alphanumeric()).any(|part| PLACEHOLDER_WORDS.contains(&part));
     let is_template = path.contains(PLACEHOLDER_CHARS) || has_ellipsis || has_variable;
     (!path.is_empty() && !is_template).then_some(path)
-}
-
-/// Joins `path` to `base` and normalizes it. A leading `/` means the root. Returns `None` if the path leaves the root.
-fn resolve(base: &str, path: &str) -> Option<String> {
-    let base = if path.starts_with('/') { "" } else { base };
-    let mut parts = Vec::new();
-    for part in base.split('/').chain(path.split('/')) {
-        match part {
-            "" | "." => {}
-            ".." => drop(parts.pop()?),
-            part => parts.push(part),
-        }
-    }
-    Some(parts.join("/"))
 }
 
 #[cfg(test)]

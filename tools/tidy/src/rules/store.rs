@@ -1,4 +1,4 @@
-//! Limits the files that implement `Store`, and the number of its methods.
+//! Limits the files that name `Store`, and the number of its methods.
 //!
 //! A method of `Store` can change every part of the store. Logic therefore belongs to a part, or to a handler that
 //! borrows only what it may change. Trait methods and associated functions count as methods.
@@ -10,9 +10,10 @@ use crate::tree::File;
 use crate::{Finding, Tree};
 
 const CRATE: &str = "server/shard/src/";
-/// The files of [`CRATE`] that may have an `impl` block of `Store`. An entry that ends with `/` is a folder.
-const IMPL_FILES: &[&str] =
-    &["store/event_loop.rs", "store/event_loop/", "store/open.rs", "store/status.rs", "store/meter/report.rs"];
+/// The files of [`CRATE`] that may name `Store`. Any other file could reach every part through an alias or an argument.
+/// An entry that ends with `/` is a folder.
+const IMPL_FILES: &str = "store.rs store/handlers.rs store/event_loop.rs store/event_loop/ store/open.rs \
+    store/status.rs store/meter/report.rs store/consensus/tests/";
 /// The table in `store/handlers.rs` generates one further method per handler, which this count omits.
 const METHODS_MAX: usize = 60;
 
@@ -20,20 +21,21 @@ pub fn check(tree: &Tree) -> Vec<Finding> {
     check_limits(tree, IMPL_FILES, METHODS_MAX)
 }
 
-fn check_limits(tree: &Tree, impl_files: &[&str], methods_max: usize) -> Vec<Finding> {
+fn check_limits(tree: &Tree, impl_files: &str, methods_max: usize) -> Vec<Finding> {
     const REMEDY: &str = "move the logic to the part or handler whose state it changes";
     let mut findings = Vec::new();
     let mut methods = 0;
     for file in tree.rust_files() {
         let Some(path) = file.path.strip_prefix(CRATE) else { continue };
+        let is_type = |&(at, word): &(usize, &str)| {
+            let (before, after) = (&file.code[..at], &file.code[at + word.len()..]);
+            !is_word_byte(before.bytes().last()) && !is_word_byte(after.bytes().next()) && !before.ends_with("Role::")
+        };
+        let is_listed = impl_files.split(' ').any(|entry| path.starts_with(entry));
+        if let Some((at, _)) = file.code.match_indices("Store").find(is_type).filter(|_| !is_listed) {
+            findings.push(Finding::new(file, at, format!("this file may not implement or name `Store`; {REMEDY}")));
+        }
         for block in store_impls(file) {
-            if !impl_files.iter().any(|entry| path.starts_with(entry)) {
-                findings.push(Finding::new(
-                    file,
-                    block.start,
-                    format!("this file may not implement `Store`; {REMEDY}"),
-                ));
-            }
             methods += functions(file).iter().filter(|function| block.contains(&function.offset)).count();
         }
     }
@@ -85,7 +87,7 @@ mod tests {
     fn count_findings(path: &str, text: &str) -> usize {
         let store = ("server/shard/src/store.rs", "impl<H: Host> Store<H> {\n fn a() {}\n fn b() {}\n}\nfn free() {}");
         let tree = Tree::from_files(&[store, (&format!("{CRATE}{path}"), text)]);
-        check_limits(&tree, &["store.rs", "store/open/"], 3).len()
+        check_limits(&tree, "store.rs store/open/", 3).len()
     }
 
     #[test]
@@ -94,11 +96,12 @@ mod tests {
             "impl<H: Host> Store<H> {}",
             "mod a {\n    impl<H> super::Store<H>\n    where\n        H: Host,\n    {}\n}",
             "impl<H: Fn() -> u8> Apply<H> for Store<H> {}",
+            "type Whole<H> = Store<H>;",
         ] {
             assert_eq!(count_findings("store/net.rs", block), 1, "{block}");
             assert_eq!(count_findings("store/open/wal.rs", block), 0, "{block}");
         }
-        for other in ["impl StoreConfig {}", "impl<H> From<Store<H>> for Net {}", "fn a(b: impl C) -> Store {}"] {
+        for other in ["impl StoreConfig {}", "const A: Role = Role::Store;", "struct MetaStore;"] {
             assert_eq!(count_findings("store/net.rs", other), 0, "{other}");
         }
     }

@@ -1,7 +1,7 @@
 //! Reports leftovers of unfinished work: placeholder and debug macros, `allow` attributes, reminder markers and unused
 //! `matches!` results.
 
-use crate::functions::is_word_byte;
+use crate::functions::{group_end, is_word_byte};
 use crate::tree::File;
 use crate::{Finding, Tree};
 
@@ -27,11 +27,8 @@ pub fn check(tree: &Tree) -> Vec<Finding> {
         }
         for marker in BANNED_MARKERS {
             for offset in word_offsets(&file.text, marker) {
-                findings.push(Finding::new(
-                    file,
-                    offset,
-                    format!("`{marker}` marker: do the work or track it elsewhere"),
-                ));
+                let message = format!("`{marker}` marker: do the work or track it elsewhere");
+                findings.push(Finding::new(file, offset, message));
             }
         }
         check_bare_matches(file, &mut findings);
@@ -54,15 +51,7 @@ fn check_bare_matches(file: &File, findings: &mut Vec<Finding>) {
     for offset in word_offsets(&file.code, "matches!") {
         let before = file.code.get(..offset).unwrap_or_default().trim_end();
         let starts_statement = before.is_empty() || before.ends_with([';', '{', '}']);
-        let mut depth = 0;
-        let end = file.code.bytes().enumerate().skip(offset).find_map(|(at, byte)| {
-            match byte {
-                b'(' => depth += 1,
-                b')' => depth -= 1,
-                _ => return None,
-            }
-            (depth == 0).then_some(at + 1)
-        });
+        let end = group_end(&file.code, offset, b"()");
         let after = end.and_then(|end| file.code.get(end..)).unwrap_or_default();
         if starts_statement && after.trim_start().starts_with(';') {
             findings.push(Finding::new(file, offset, "a bare `matches!(..);` checks nothing; wrap it in `assert!`"));
