@@ -90,9 +90,9 @@ fn async_client_fails_as_not_applied(builder: &Builder) {
 fn forked_clients_lose_no_write_and_leave_the_parent_alone() {
     let server = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().expect("runtime");
     let fake = server.block_on(FakeCluster::start());
-    let patience = Duration::from_secs(60);
-    let builder = Client::builder().seeds(fake.seeds()).attempt_timeout(patience).call_timeout(patience);
-    let builder = builder.connect_timeout(patience);
+    let timeout = Duration::from_secs(60);
+    let builder = Client::builder().seeds(fake.seeds()).attempt_timeout(timeout).call_timeout(timeout);
+    let builder = builder.connect_timeout(timeout);
     blocking_client_connects_again(&fake, &builder);
     // A starting thread holds a lock of the standard library. The watchdog has started once it has ended a call.
     let abandoned = runtime();

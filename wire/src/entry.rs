@@ -246,8 +246,6 @@ const _: () = assert!(size_of::<OperationHeader>() == 32);
 
 /// Size of the header that precedes each operation's key and value, in bytes.
 pub const OPERATION_HEADER_BYTES: usize = 32;
-/// Size of the header that precedes the list of operations, in bytes.
-pub const OPERATIONS_HEADER_BYTES: usize = 32;
 
 /// One request: a batch of writes from one client to one shard.
 #[derive(Clone, Debug, PartialEq, Eq)]

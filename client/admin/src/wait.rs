@@ -80,7 +80,7 @@ pub trait Goal {
     }
 
     /// Checks the goal once, and may send the requests that lead to it. An error ends the wait.
-    fn poll(&mut self) -> impl Future<Output = Result<Step<Self::Output>, AdminError>> + Send;
+    fn poll(&mut self) -> impl Future<Output = Result<Step<Self::Output>, AdminError>>;
 }
 
 /// The polling loop. Its time limit and its cancellation span all the goals that it runs.
@@ -138,6 +138,41 @@ impl Wait {
             result = polls => result,
             () = sleep_until(self.deadline), if !G::FINISHES_POLL => Err(WaitError::TimedOut(state)),
         }
+    }
+}
+
+/// Runs `attempt` with pauses of `interval`, until `is_done` accepts its result or `timeout` has passed. Returns the
+/// last result. An attempt that has begun always finishes.
+pub async fn repeat<T>(
+    timeout: Duration,
+    interval: Duration,
+    attempt: impl AsyncFnMut() -> T,
+    is_done: impl Fn(&T) -> bool,
+) -> T {
+    let mut goal = Repeated { interval, attempt, is_done, last: None };
+    let _caller_sees_the_last_result = Wait::new(timeout).run(&mut goal).await;
+    goal.last.expect("a wait polls its goal at least once")
+}
+
+/// The goal of [`repeat`].
+struct Repeated<T, A, D> {
+    interval: Duration,
+    attempt: A,
+    is_done: D,
+    last: Option<T>,
+}
+
+impl<T, A: AsyncFnMut() -> T, D: Fn(&T) -> bool> Goal for Repeated<T, A, D> {
+    type Output = ();
+    const FINISHES_POLL: bool = true;
+
+    fn interval(&self) -> Duration {
+        self.interval
+    }
+
+    async fn poll(&mut self) -> Result<Step<()>, AdminError> {
+        let result = (self.attempt)().await;
+        Ok(if (self.is_done)(self.last.insert(result)) { Step::Done(()) } else { Step::Pending(String::new()) })
     }
 }
 

@@ -4,7 +4,7 @@
 use bytes::Bytes;
 use ringkv_wire::entry::{OpKind, Operations};
 use ringkv_wire::frame::{self, Decoder, Kind, Message};
-use ringkv_wire::hello::{HELLO_BYTES, HandshakeStatus, Hello};
+use ringkv_wire::hello::{HandshakeStatus, Hello};
 use ringkv_wire::ids::*;
 use ringkv_wire::limits;
 use ringkv_wire::msg::client::*;
@@ -122,9 +122,7 @@ impl FakeCluster {
     }
 
     async fn serve(self, store: StoreId, mut stream: TcpStream) -> Option<()> {
-        let mut hello = [0; HELLO_BYTES];
-        stream.read_exact(&mut hello).await.ok()?;
-        let hello = Hello::decode(&hello).expect("valid handshake");
+        let hello = ringkv_net::read_hello(&mut stream).await.ok()?;
         if self.state().down.contains(&store) {
             return None;
         }
@@ -136,68 +134,77 @@ impl FakeCluster {
             let n = stream.read(&mut buffer).await.ok().filter(|&n| n > 0)?;
             decoder.feed(&buffer[..n]);
             while let Some(message) = decoder.next().expect("valid frame") {
-                for message in split_by_shard(message) {
-                    let (out, close) = self.handle(store, &message);
-                    stream.write_all(&out).await.ok()?;
-                    if close {
-                        return None;
-                    }
+                let mut out = Vec::new();
+                let stays_open = self.handle(store, &message, &mut out);
+                stream.write_all(&out).await.ok()?;
+                if !stays_open {
+                    return None;
                 }
             }
         }
     }
 
-    /// Handles one request. Returns the reply bytes and whether to close the connection.
-    fn handle(&self, store: StoreId, message: &Message) -> (Vec<u8>, bool) {
-        let mut state = self.state();
-        let (mut body, mut out) = (Vec::new(), Vec::new());
-        let kind = match message.kind {
+    /// Appends the replies to one request to `out`. Returns whether the connection stays open.
+    fn handle(&self, store: StoreId, message: &Message, out: &mut Vec<u8>) -> bool {
+        let (ok, id) = (header(NO_SHARD, Status::Ok), message.id);
+        match message.kind {
             Kind::Map => {
-                node::encode_map_reply(&header(NO_SHARD, Status::Ok), Some(&self.map), &mut body);
-                Kind::MapReply
+                frame::encode_with(Kind::MapReply, id, out, |body| node::encode_map_reply(&ok, Some(&self.map), body))
             }
             Kind::Status => {
-                let header = header(NO_SHARD, Status::Ok);
-                node::encode_status_reply(&header, &format!("{{\"store\":\"{store}\"}}"), &mut body);
-                Kind::StatusReply
+                let status = format!("{{\"store\":\"{store}\"}}");
+                frame::encode_with(Kind::StatusReply, id, out, |body| node::encode_status_reply(&ok, &status, body));
             }
             Kind::Write | Kind::Read => {
-                let (request, recorded) = inspect_request(store, message);
-                let action = state.behavior.as_mut().map_or(Behavior::Normal, |plan| plan(&recorded));
-                state.requests.push(recorded);
-                match action {
-                    Behavior::Ignore => return (out, false),
-                    Behavior::Close => return (out, true),
-                    Behavior::Reject(status) => header(request, status).encode(0, &mut body),
-                    _ => body = self.execute(&mut state, store, request, message),
-                }
-                match action {
-                    Behavior::ApplyAndDropReply => return (out, false),
-                    Behavior::ApplyAndClose => return (out, true),
-                    _ if message.kind == Kind::Write => Kind::WriteReply,
-                    _ => Kind::ReadReply,
-                }
+                return parts(message).into_iter().all(|part| self.handle_part(store, message, part, out));
             }
             other => panic!("unexpected message from a client: {other:?}"),
-        };
-        frame::encode(kind, message.id, &body, &mut out);
-        (out, false)
+        }
+        true
     }
 
-    fn execute(&self, state: &mut State, store: StoreId, request: RequestHeader, message: &Message) -> Vec<u8> {
+    fn handle_part(
+        &self,
+        store: StoreId,
+        to: &Message,
+        (request, part): (RequestHeader, Part),
+        out: &mut Vec<u8>,
+    ) -> bool {
+        let (reply, keys, tokens) = match &part {
+            Part::Read(keys) => (Kind::ReadReply, keys.len(), Vec::new()),
+            Part::Write(Operations { ops, .. }) => {
+                (Kind::WriteReply, ops.len(), ops.iter().map(|op| (request.shard, op.seq, op.expiry_ms)).collect())
+            }
+        };
+        let recorded = RecordedRequest { store, kind: to.kind, keys, attempt: request.attempt, tokens };
+        let mut state = self.state();
+        let action = state.behavior.as_mut().map_or(Behavior::Normal, |plan| plan(&recorded));
+        state.requests.push(recorded);
+        match action {
+            Behavior::Normal => frame::encode(reply, to.id, &self.execute(&mut state, store, request, part), out),
+            Behavior::Reject(status) => {
+                frame::encode_with(reply, to.id, out, |body| header(request, status).encode(0, body))
+            }
+            Behavior::ApplyAndDropReply | Behavior::ApplyAndClose => {
+                drop(self.execute(&mut state, store, request, part))
+            }
+            Behavior::Ignore | Behavior::Close => {}
+        }
+        !matches!(action, Behavior::Close | Behavior::ApplyAndClose)
+    }
+
+    fn execute(&self, state: &mut State, store: StoreId, request: RequestHeader, part: Part) -> Vec<u8> {
         let mut body = Vec::new();
         let shard = self.map.shard(request.shard).expect("shard is in the map");
         let leader = state.leaders.get(&shard.id).copied().unwrap_or(shard.replicas[0].store);
         if leader != store {
             StatusHeader { leader: Some(leader), ..header(request, Status::NotLeader) }.encode(0, &mut body);
-        } else if message.kind == Kind::Write {
-            let write = WriteRequest::decode_all(message.body.clone()).expect("valid write request").swap_remove(0);
-            let results = state.apply(request.shard, Operations::decode(write.body).expect("operations"));
+        } else if let Part::Write(operations) = part {
+            let results = state.apply(request.shard, operations);
             encode_write_reply(&header(request, Status::Ok), &results, &mut body);
-        } else {
-            let read = decode_read(message);
-            header(request, Status::Ok).encode(read.keys.len() as u32, &mut body);
-            for (keyspace, key) in read.keys.iter() {
+        } else if let Part::Read(keys) = part {
+            header(request, Status::Ok).encode(keys.len() as u32, &mut body);
+            for (keyspace, key) in keys.iter() {
                 let result = match state.data.get(&(keyspace, Bytes::copy_from_slice(key))) {
                     Some(_) if body.len() > limits::MESSAGE_BYTES_MAX - (17 << 20) => ReadResult::Retry,
                     Some((value, version)) => {
@@ -233,47 +240,20 @@ impl State {
     }
 }
 
-/// Splits a write request into one request body per shard.
-fn split_write(body: Bytes) -> Vec<Bytes> {
-    let encode_part = |part: WriteRequest| {
-        let mut body = Vec::new();
-        WriteRequest::encode_with(&part.header, &mut body, |out| out.extend_from_slice(&part.body));
-        Bytes::from(body)
-    };
-    WriteRequest::decode_all(body).expect("valid write request").into_iter().map(encode_part).collect()
+/// One shard's part of a read or a write. Each part gets its own reply.
+enum Part {
+    Read(ReadKeys),
+    Write(Operations),
 }
 
-/// Splits a read or a write into one message per shard, so that each gets its own reply.
-fn split_by_shard(message: Message) -> Vec<Message> {
-    if message.kind == Kind::Write {
-        return split_write(message.body.clone()).into_iter().map(|body| Message { body, ..message }).collect();
+fn parts(message: &Message) -> Vec<(RequestHeader, Part)> {
+    if message.kind == Kind::Read {
+        let reads = ReadRequest::decode_all(message.body.clone()).expect("valid read request");
+        return reads.into_iter().map(|read| (read.header, Part::Read(read.keys))).collect();
     }
-    if message.kind != Kind::Read {
-        return vec![message];
-    }
-    let encode_part = |part: ReadRequest| {
-        let mut body = Vec::new();
-        part.encode(&mut body);
-        Message { body: body.into(), ..message }
-    };
-    ReadRequest::decode_all(message.body.clone()).expect("valid read request").into_iter().map(encode_part).collect()
-}
-
-fn decode_read(message: &Message) -> ReadRequest {
-    ReadRequest::decode_all(message.body.clone()).expect("valid read request").swap_remove(0)
-}
-
-fn inspect_request(store: StoreId, message: &Message) -> (RequestHeader, RecordedRequest) {
-    let (header, keys, tokens) = if message.kind == Kind::Write {
-        let write = WriteRequest::decode_all(message.body.clone()).expect("valid write request").swap_remove(0);
-        let ops = Operations::decode(write.body).expect("operations");
-        let tokens: Vec<_> = ops.ops.iter().map(|o| (write.header.shard, o.seq, o.expiry_ms)).collect();
-        (write.header, ops.ops.len(), tokens)
-    } else {
-        let read = decode_read(message);
-        (read.header, read.keys.len(), Vec::new())
-    };
-    (header, RecordedRequest { store, kind: message.kind, keys, attempt: header.attempt, tokens })
+    let writes = WriteRequest::decode_all(message.body.clone()).expect("valid write request");
+    let operations = |body| Part::Write(Operations::decode(body).expect("operations"));
+    writes.into_iter().map(|write| (write.header, operations(write.body))).collect()
 }
 
 fn header(request: RequestHeader, status: Status) -> StatusHeader {

@@ -7,7 +7,9 @@ mod telemetry;
 use fake::{Behavior, FakeCluster};
 use ringkv::{Advice, Bytes, CallOptions, Client, Error, NodeId, Outcome, Status, StoreId};
 use ringkv_wire::frame::Kind;
+use ringkv_wire::hello::{HandshakeStatus, Hello};
 use std::time::Duration;
+use tokio::io::AsyncWriteExt;
 
 async fn start_fake() -> FakeCluster {
     telemetry::record_spans();
@@ -252,20 +254,22 @@ async fn named_seed_and_unlimited_timeouts_work() {
     builder.connect().await.expect("connect").put("key", "1").await.expect("put");
 }
 
-#[tokio::test]
-async fn seed_with_another_protocol_version_is_reported() {
-    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+/// Returns the error of a client whose only seed replies to each hello with `answer`.
+async fn refusal_of(answer: fn(Hello) -> Hello) -> Error {
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("bind to a free port");
     let builder = Client::builder().seeds([listener.local_addr().expect("local address")]);
     tokio::spawn(async move {
-        let hello = ringkv_wire::hello::Hello::client(Default::default(), Default::default());
-        let reply = ringkv_wire::hello::Hello { versions: (99, 99), ..hello }.encode();
         while let Ok((mut stream, _)) = listener.accept().await {
-            let _ = stream.write_all(&reply).await;
-            let _ = stream.read_exact(&mut [0; ringkv_wire::hello::HELLO_BYTES]).await;
+            let Ok(hello) = ringkv_net::read_hello(&mut stream).await else { continue };
+            let _ = stream.write_all(&answer(hello).encode()).await;
         }
     });
-    let error = builder.connect_timeout(Duration::from_secs(1)).connect().await.expect_err("the versions differ");
+    builder.connect_timeout(Duration::from_secs(1)).connect().await.expect_err("the seed refuses the client")
+}
+
+#[tokio::test]
+async fn seed_with_another_protocol_version_is_reported() {
+    let error = refusal_of(|hello| Hello { versions: (99, 99), ..hello }).await;
     assert!(error.to_string().contains("the peer uses protocol version 99"), "{error}");
 }
 
@@ -287,10 +291,8 @@ async fn dropping_the_last_clone_closes_connections() {
 
 #[test]
 fn blocking_client_works_across_threads() {
-    let runtime =
-        tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().expect("create runtime");
-    let fake = runtime.block_on(start_fake());
-    let client = ringkv::blocking::Client::connect(Client::builder().seeds(fake.seeds())).expect("connect");
+    let (_server, fake, builder) = misuse::cluster();
+    let client = ringkv::blocking::Client::connect(builder).expect("connect");
     let threads: Vec<_> = (0..8)
         .map(|t| {
             let client = client.clone();
@@ -364,17 +366,7 @@ async fn busy_runtime_submits_more_than_one_slice_per_poll() {
 
 #[tokio::test]
 async fn seed_without_a_cluster_names_the_remedy() {
-    use ringkv_wire::hello::{HandshakeStatus, Hello};
-    use tokio::io::AsyncWriteExt;
-    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("bind to a free port");
-    let builder = Client::builder().seeds([listener.local_addr().expect("local address")]);
-    tokio::spawn(async move {
-        while let Ok((mut stream, _)) = listener.accept().await {
-            let Ok(hello) = ringkv_net::read_hello(&mut stream).await else { continue };
-            let _ = stream.write_all(&Hello { status: HandshakeStatus::NoCluster, ..hello }.encode()).await;
-        }
-    });
-    let error = builder.connect_timeout(Duration::from_secs(1)).connect().await.expect_err("there is no cluster");
+    let error = refusal_of(|hello| Hello { status: HandshakeStatus::NoCluster, ..hello }).await;
     assert!(matches!(&error, Error::NoCluster(text) if text.starts_with("127.0.0.1:")), "{error}");
     assert_eq!(error.advice(), Advice::Retry);
     assert!(error.to_string().contains("kvctl cluster init"), "{error}");

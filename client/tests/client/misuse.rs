@@ -10,7 +10,7 @@ use std::time::Duration;
 use tokio::runtime::Runtime;
 
 const SHORT: Duration = Duration::from_millis(100);
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 fn runtime() -> Runtime {
     tokio::runtime::Builder::new_current_thread().enable_all().build().expect("create runtime")
@@ -30,15 +30,15 @@ fn wait<T>(future: impl Future<Output = T>) -> T {
         if let Poll::Ready(result) = future.as_mut().poll(&mut Context::from_waker(&waker)) {
             return result;
         }
-        woken.recv_timeout(PATIENCE).expect("the call hangs");
+        woken.recv_timeout(TIMEOUT).expect("the call hangs");
     }
 }
 
 /// Starts a fake cluster on a runtime of its own.
-fn cluster() -> (Runtime, FakeCluster, Builder) {
+pub fn cluster() -> (Runtime, FakeCluster, Builder) {
     let server = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().expect("runtime");
     let fake = server.block_on(crate::start_fake());
-    let builder = Client::builder().seeds(fake.seeds()).connect_timeout(PATIENCE).call_timeout(PATIENCE);
+    let builder = Client::builder().seeds(fake.seeds()).connect_timeout(TIMEOUT).call_timeout(TIMEOUT);
     (server, fake, builder)
 }
 
@@ -59,7 +59,7 @@ fn calls_end_when_the_runtime_is_not_driven() {
     stalled_outcome(wait(client.stats()));
     assert!(wait(client.create_keyspace("new")).is_err_and(|error| error.to_string().contains("no longer driven")));
     // The client works again once its runtime runs, and does not send the calls that it has reported as not applied.
-    home.block_on(client.put_with("key", "1", &CallOptions::new().timeout(PATIENCE))).expect("put");
+    home.block_on(client.put_with("key", "1", &CallOptions::new().timeout(TIMEOUT))).expect("put");
     assert_eq!(fake.state().applied_count, 1);
     drop(home);
     assert_eq!(wait(client.put("key", "2")), Err(Error::Closed { outcome: Outcome::NotApplied }));
@@ -131,7 +131,7 @@ fn assert_all_return<T: Clone + Send + 'static>(input: &T, cases: &[Case<T>]) {
             case(input);
             sender.send(())
         });
-        assert_eq!(returned.recv_timeout(PATIENCE), Ok(()), "{name} hangs or panics");
+        assert_eq!(returned.recv_timeout(TIMEOUT), Ok(()), "{name} hangs or panics");
     }
 }
 

@@ -1,7 +1,7 @@
 //! The client's statistics and spans.
 
 use crate::fake::Behavior;
-use ringkv::{CallKind, CallOptions, Client, ErrorCounts, Status, blocking};
+use ringkv::{CallKind, CallOptions, ErrorCounts, Status, blocking};
 use std::cell::RefCell;
 use std::fmt::{Debug, Write};
 use std::sync::Once;
@@ -105,9 +105,8 @@ async fn each_call_has_a_span_under_its_caller_without_keys_or_values() {
 
 #[test]
 fn blocking_client_has_spans_and_statistics() {
-    let runtime = tokio::runtime::Runtime::new().expect("runtime");
-    let fake = runtime.block_on(crate::start_fake());
-    let client = blocking::Client::connect(Client::builder().seeds(fake.seeds())).expect("connect");
+    let (_server, _fake, builder) = crate::misuse::cluster();
+    let client = blocking::Client::connect(builder).expect("connect");
     take_spans();
     tracing::info_span!("caller").in_scope(|| client.delete("key")).expect("delete");
     assert_eq!(take_spans(), ["caller>ringkv operation=delete keyspace=default keys=1 outcome=ok"]);

@@ -476,10 +476,4 @@ impl Raft {
     pub fn leader_since_ns(&self) -> Option<u64> {
         (self.role == Role::Leader).then_some(self.leader_state.since_ns)
     }
-
-    /// Returns the latest boot time, in ns, since which a quorum has replied, or `None` if this replica is not the
-    /// leader.
-    pub fn last_quorum_contact_ns(&self) -> Option<u64> {
-        (self.role == Role::Leader).then(|| self.quorum_contact_ns())
-    }
 }

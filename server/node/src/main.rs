@@ -9,6 +9,22 @@ use ringkv_process::{arguments, log, signals};
 use rustix::fs::Mode;
 use std::process::ExitCode;
 
+/// Makes the manifests and the lock file sources of this program. Cargo then rebuilds it after any change of them, and
+/// tests can tell a stale program by modification times. The bytes do not reach the program.
+#[cfg(in_workspace)]
+const _: &[&[u8]] = &[
+    include_bytes!("../../../Cargo.lock"),
+    include_bytes!("../../../Cargo.toml"),
+    include_bytes!("../../../wire/Cargo.toml"),
+    include_bytes!("../../../client/net/Cargo.toml"),
+    include_bytes!("../../../storage/Cargo.toml"),
+    include_bytes!("../../../server/core/Cargo.toml"),
+    include_bytes!("../../../server/shard/Cargo.toml"),
+    include_bytes!("../../../server/process/Cargo.toml"),
+    include_bytes!("../../../server/pki/Cargo.toml"),
+    include_bytes!("../../../server/node/Cargo.toml"),
+];
+
 #[expect(unsafe_code, reason = "sets an option of mimalloc")]
 fn main() -> ExitCode {
     // SAFETY: no other thread exists yet.

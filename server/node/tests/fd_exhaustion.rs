@@ -7,7 +7,7 @@
 #[path = "node/host/harness.rs"]
 mod harness;
 
-use harness::{Client, TestCore, available_hosts};
+use harness::{Client, TestCore};
 use kvnode::host::core_thread::ConnLimits;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use std::net::TcpStream;
@@ -16,8 +16,7 @@ use std::time::Duration;
 #[test]
 fn accept_resumes_after_fd_exhaustion() {
     let before = getrlimit(Resource::Nofile);
-    for kind in available_hosts() {
-        let core = TestCore::start(kind, 1, ConnLimits::default());
+    for core in TestCore::on_each_host(1, ConnLimits::default()) {
         let mut client = Client::connect(core.addresses[0]);
         let idle_conns: Vec<_> = (0..8).map(|_| TcpStream::connect(core.addresses[0]).unwrap()).collect();
         client.echo(1, b"before");

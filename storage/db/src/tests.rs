@@ -9,11 +9,25 @@ mod subcompaction;
 mod trees;
 
 use crate::background::Job;
-use crate::{Db, Error};
+use crate::{Db, Error, Tree};
 use std::pin::Pin;
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Wake, Waker};
+use tempfile::TempDir;
+
+/// Opens a database with small memtables that fill quickly.
+fn open(dir: &TempDir) -> Db {
+    Db::builder().memtable_bytes(1 << 20).cache_bytes(1 << 20).open(dir.path()).expect("opened")
+}
+
+/// Returns a new database of [`open`], with its directory and its tree `t`.
+fn new_db() -> (TempDir, Db, Tree) {
+    let dir = tempfile::tempdir().expect("temp dir");
+    let db = open(&dir);
+    let tree = db.tree("t").expect("open tree");
+    (dir, db, tree)
+}
 
 /// A waker that signals when it is woken, and then blocks the waking thread until it is released.
 struct StallingWaker(Sender<()>, Mutex<Receiver<()>>);
@@ -42,10 +56,7 @@ pub(crate) fn stall(db: &Db) -> Sender<()> {
 /// After the background thread exits, calls that need it fail instead of blocking, and data stays readable.
 #[test]
 fn writes_fail_after_the_background_thread_exits() {
-    let dir = tempfile::tempdir().expect("temp dir");
-    let open = || Db::builder().memtable_bytes(1 << 20).cache_bytes(1 << 20).open(dir.path()).expect("opened");
-    let db = open();
-    let tree = db.tree("t").expect("open tree");
+    let (dir, db, tree) = new_db();
     db.core().job_sender.send(Job::Stop);
     let mut written = 0u32;
     let error = loop {
@@ -61,5 +72,5 @@ fn writes_fail_after_the_background_thread_exits() {
     assert!(written > 500, "writes failed before memory was full");
     assert_eq!(tree.range(..).count(), written as usize);
     drop((tree, db));
-    assert_eq!(open().tree("t").expect("open tree").range(..).count(), written as usize);
+    assert_eq!(open(&dir).tree("t").expect("open tree").range(..).count(), written as usize);
 }

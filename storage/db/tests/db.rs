@@ -12,6 +12,7 @@ mod db {
     mod environment;
     mod footprint;
     mod full;
+    mod harness;
     mod kill;
     mod limits;
     mod model;

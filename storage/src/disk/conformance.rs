@@ -5,7 +5,8 @@ use crate::error::DiskError;
 use std::pin::pin;
 use std::task::{Context, Waker};
 
-fn filled(bytes: usize, byte: u8) -> DiskBuf {
+/// Returns a buffer of `bytes` times `byte`.
+pub fn filled(bytes: usize, byte: u8) -> DiskBuf {
     let mut buf = DiskBuf::zeroed(bytes);
     buf.fill(byte);
     buf
@@ -93,14 +94,20 @@ async fn check_mapping<D: Disk>(disk: &D) {
     }
     assert!(matches!(disk.map(&file, 0..9, &|_| false).await, Err(DiskError::Section { .. })));
     assert!(disk.map(&file, 16000..16385, &|_| true).await.is_err());
+    let mapped = disk.map(&file, 4096..4160, &|_| true).await.unwrap();
+    disk.remove("section").await.unwrap();
+    assert_eq!(mapped[..], buf[4096..4160], "a mapping must outlive its file");
 }
 
 async fn check_concurrent_durable_writes<D: Disk>(disk: &D) {
-    let file = disk.open("commits", OpenMode::Create).await.unwrap();
-    disk.allocate(&file, 1 << 20).await.unwrap();
+    let a = disk.open("commits-a", OpenMode::Create).await.unwrap();
+    let b = disk.open("commits-b", OpenMode::Create).await.unwrap();
+    disk.allocate(&a, 1 << 20).await.unwrap();
+    disk.allocate(&b, 1 << 20).await.unwrap();
+    let file = |i: u8| if i % 7 == 6 { &b } else { &a };
     let mut waiting = Vec::new();
     for i in 0..40u8 {
-        let mut future = Box::pin(disk.write_durable(&file, u64::from(i) * 4096, filled(4096, i + 1)));
+        let mut future = Box::pin(disk.write_durable(file(i), u64::from(i) * 4096, filled(4096, i + 1)));
         // The first poll starts the write.
         let _ = future.as_mut().poll(&mut Context::from_waker(Waker::noop()));
         waiting.push(future);
@@ -108,9 +115,11 @@ async fn check_concurrent_durable_writes<D: Disk>(disk: &D) {
     for future in waiting {
         future.await.0.unwrap();
     }
-    let (got, buf) = disk.read_at(&file, 0, DiskBuf::zeroed(40 * 4096)).await;
-    assert_eq!(got.unwrap(), 40 * 4096);
-    assert!(buf.chunks(4096).zip(1..).all(|(block, i)| block.iter().all(|b| *b == i)));
+    for i in 0..40u8 {
+        let (got, buf) = disk.read_at(file(i), u64::from(i) * 4096, DiskBuf::zeroed(4096)).await;
+        assert_eq!(got.unwrap(), 4096);
+        assert!(buf.iter().all(|b| *b == i + 1), "write {i}");
+    }
 }
 
 async fn check_dropped_futures<D: Disk>(disk: &D) {

@@ -185,11 +185,6 @@ impl FaultDisk {
         self.state.borrow().changes
     }
 
-    /// Returns the number of file syncs that reported success, including lost ones ([`Fault::LostSync`]).
-    pub fn syncs(&self) -> u64 {
-        self.state.borrow().syncs
-    }
-
     /// Halts the disk after `n` more changes, as counted by [`FaultDisk::writes`].
     ///
     /// The next change stays in flight. Every operation then fails until [`FaultDisk::crash_process`] or

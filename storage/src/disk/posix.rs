@@ -52,11 +52,6 @@ impl PosixDisk {
         Ok(PosixDisk { root: Arc::new(root), thread })
     }
 
-    /// Returns true if files are opened with `O_DIRECT`.
-    pub fn direct(&self) -> bool {
-        self.root.direct()
-    }
-
     async fn run<T: Send + 'static>(
         &self,
         path: &str,

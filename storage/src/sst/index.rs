@@ -32,8 +32,6 @@ const LINEAR_SEARCH_MAX: usize = 8;
 pub(super) const PREFIX_BYTES: usize = size_of::<U64>();
 /// Size of one [`IndexEntry`] in bytes.
 pub(super) const ENTRY_BYTES: usize = size_of::<IndexEntry>();
-/// Index bytes per block, excluding the separator: one prefix and one entry.
-pub const INDEX_ENTRY_BYTES: usize = PREFIX_BYTES + ENTRY_BYTES;
 
 /// On-disk index entry, which locates one block and its separator.
 #[derive(Clone, Copy, Debug, FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned)]

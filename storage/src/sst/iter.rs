@@ -155,11 +155,6 @@ impl<D: Disk, A: Readahead> TableIter<D, A> {
         Ok(self)
     }
 
-    /// Returns the table being iterated.
-    pub fn table(&self) -> &Arc<Table<D>> {
-        &self.table
-    }
-
     /// Returns the current key, or `None` before the first record and after the last.
     #[inline]
     pub(crate) fn key(&self) -> Option<TreeKey<'_>> {

@@ -274,4 +274,4 @@ fn is_at_or_after(key: TreeKey<'_>, boundary: &[u8]) -> bool {
 }
 
 #[cfg(test)]
-mod tests;
+pub(super) mod tests;

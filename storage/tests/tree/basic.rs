@@ -1,26 +1,17 @@
 //! Tests of the basic write, flush and lookup paths without faults.
 
-use crate::harness::{CachedLookup, get_cached, versioned};
+use crate::harness::{CachedLookup, SHARD, flush_point, get_cached, open_with, versioned};
 use bytes::Bytes;
 use ringkv_storage::disk::fault::{FaultDisk, block_on};
 use ringkv_storage::engine::{Engine, EngineOptions};
 use ringkv_storage::key::NEVER_MS;
-use ringkv_storage::tree::{FlushPoint, Lookup, LookupKey, Tree, Value, Write};
-use ringkv_wire::ids::{KeyspaceId, ShardId};
+use ringkv_storage::tree::{Lookup, LookupKey, Tree, Value, Write};
+use ringkv_wire::ids::KeyspaceId;
 
 const K: KeyspaceId = KeyspaceId(1);
-const SHARD: ShardId = ShardId(3);
-
-fn options(seed: u64) -> EngineOptions {
-    EngineOptions { cache_bytes: 1 << 20, seed, ..EngineOptions::default() }
-}
 
 fn open(disk: &FaultDisk, seed: u64) -> Engine<FaultDisk> {
-    block_on(Engine::open(disk.clone(), "store-0000", options(seed))).expect("open failed")
-}
-
-fn flush_point(index: u64) -> FlushPoint {
-    FlushPoint { index, term: 2, log_time_ms: index * 10, config_index: 1, config: Bytes::from_static(b"config") }
+    open_with(disk, EngineOptions { cache_bytes: 1 << 20, seed, ..EngineOptions::default() }).expect("open failed")
 }
 
 fn get(tree: &Tree<FaultDisk>, key: &str) -> Option<(Vec<u8>, u64)> {

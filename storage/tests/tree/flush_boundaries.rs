@@ -2,7 +2,6 @@
 
 use crate::harness::SYSTEM_KEYSPACE;
 use crate::levels::{KEYS, base, key, tree_record};
-use ringkv_storage::disk::fault::block_on;
 use ringkv_storage::manifest::TableEntry;
 
 /// Covers the first flush after the tree has grown enough to use an intermediate level, which is still empty.
@@ -36,9 +35,7 @@ fn system_keyspace_gets_its_own_table_so_compactions_stay_small() {
     let sealed = tree_record(&replica.disk).tables;
     let sealed: Vec<_> = sealed.iter().filter(|t| t.level == 0 && t.bounds.smallest().0 == SYSTEM_KEYSPACE).collect();
     assert_eq!(sealed.iter().map(|table| table.bounds.largest().0).collect::<Vec<_>>(), [SYSTEM_KEYSPACE]);
-    while replica.tree.needs_compaction() {
-        block_on(replica.tree.compact()).expect("compaction failed");
-    }
+    replica.compact_while_due();
     let after = tree_record(&replica.disk).tables;
     let untouched = before.iter().filter(|table| after.iter().any(|now| now.file == table.file)).count();
     assert!(

@@ -129,6 +129,19 @@ impl Replica {
         Ok(())
     }
 
+    /// Runs compactions until none is due.
+    pub fn compact_while_due(&self) {
+        while self.tree.needs_compaction() {
+            block_on(self.tree.compact()).expect("compaction failed");
+        }
+    }
+
+    /// Flushes the memtable, and runs a full compaction.
+    pub fn flush_and_compact_fully(&mut self) {
+        self.flush().expect("flush failed");
+        block_on(self.tree.compact_fully()).expect("compaction failed");
+    }
+
     /// Returns the expected contents after the whole log is applied, if the last flush was at index `flushed`.
     pub fn expected(&self, flushed: u64) -> Map {
         self.expected_after(self.log.len(), flushed)
@@ -169,6 +182,13 @@ impl Replica {
         Ok(())
     }
 
+    /// Restarts after a power loss, and [checks](Replica::check) the contents.
+    #[track_caller]
+    pub fn check_after_power_loss(&mut self) {
+        self.reopen(self.disk.crash_power()).expect("recovery failed");
+        self.check();
+    }
+
     /// Applies the log entries after the flushed index.
     pub fn replay(&mut self) {
         let index = self.tree.flushed().map_or(0, |flushed| flushed.index);
@@ -180,8 +200,7 @@ impl Replica {
 
     /// Asserts that `iter`, `get` and `multi_get_cached` all return exactly the expected contents.
     pub fn check(&self) {
-        let flushed = self.tree.flushed().map_or(0, |flushed| flushed.index);
-        let expected = self.expected(flushed);
+        let expected = self.expected(self.tree.flushed_index());
         assert_eq!(scan_all(&self.tree).expect("read failed"), expected);
         check_gets(&self.tree, &expected, &self.log);
     }
@@ -241,6 +260,11 @@ pub fn scan_all(tree: &Tree<FaultDisk>) -> Result<Map, StorageError> {
         map.insert((keyspace, key), value);
     }
     Ok(map)
+}
+
+/// Returns the disk after a power loss, or else after a kill of the process.
+pub fn crash(disk: &FaultDisk, power: bool) -> FaultDisk {
+    if power { disk.crash_power() } else { disk.crash_process() }
 }
 
 /// Returns the paths of all table files, sorted.

@@ -32,8 +32,7 @@ pub fn base() -> Replica {
         for n in 0..KEYS {
             replica.write(1, &key(n), Some(&vec![n; bytes]));
         }
-        replica.flush().expect("flush failed");
-        block_on(replica.tree.compact_fully()).expect("compaction failed");
+        replica.flush_and_compact_fully();
     }
     replica
 }
@@ -45,8 +44,7 @@ fn sequentially_written_keys_are_compressed_too() {
     for n in 0..KEYS {
         replica.write(1, &key(n), Some(&[n; 2000]));
     }
-    replica.flush().expect("flush failed");
-    block_on(replica.tree.compact_fully()).expect("compaction failed");
+    replica.flush_and_compact_fully();
     assert!(levels(&replica.disk).values().all(|level| *level == 6));
     let bytes: usize =
         table_files(&replica.disk).iter().filter_map(|path| replica.disk.peek(path)).map(|file| file.len()).sum();
@@ -87,6 +85,11 @@ pub fn levels(disk: &FaultDisk) -> BTreeMap<u64, u8> {
 /// Decodes the footer of a table file.
 pub fn footer_of(bytes: &[u8]) -> Footer {
     Footer::decode(&bytes[bytes.len() - FOOTER_BYTES..], bytes.len() as u64, "").expect("invalid footer")
+}
+
+/// Reads the footer of the table at `path`.
+pub fn read_footer(disk: &FaultDisk, path: &str) -> Footer {
+    footer_of(&disk.peek(path).expect("must exist"))
 }
 
 fn properties_of(disk: &FaultDisk, path: &str) -> Properties {

@@ -1,8 +1,8 @@
 //! Model-based tests: random histories with crashes and disk errors are checked against a `BTreeMap`.
 
-use crate::harness::{Map, Replica, SHARD, log_time_ms, open, options, scan_all, table_files};
+use crate::harness::{Map, Replica, SHARD, crash, log_time_ms, open, options, scan_all, table_files};
 use crate::levels::{assert_no_orphans, base, levels};
-use crate::snapshot::{ids, transfer};
+use crate::snapshot::install;
 use bytes::Bytes;
 use proptest::prelude::*;
 use proptest::test_runner::TestRunner;
@@ -93,6 +93,10 @@ struct Coverage {
     unpinned: Cell<u64>,
 }
 
+fn count(counter: &Cell<u64>, is_reached: bool) {
+    counter.set(counter.get() + u64::from(is_reached));
+}
+
 struct Run<'s> {
     replica: Replica,
     /// Number of distinct keys per keyspace.
@@ -158,7 +162,7 @@ impl<'s> Run<'s> {
         let (bytes, max) = (self.replica.engine.stats().mapped_bytes, self.replica.pinned_budget_bytes());
         assert!(bytes <= max || !self.iters.is_empty() || self.pinned.is_some(), "{bytes} bytes, budget {max}");
         let has_tables = self.replica.tree.table_count() > 0;
-        self.coverage.unpinned.set(self.coverage.unpinned.get() + u64::from(has_tables && max < 4 << 10));
+        count(&self.coverage.unpinned, has_tables && max < 4 << 10);
     }
 
     fn open_iter(&mut self, keyspace: KeyspaceId, from: Option<u8>, to: Option<u8>, reverse: bool) {
@@ -182,9 +186,7 @@ impl<'s> Run<'s> {
         let (compactions, coverage) = (self.replica.engine.stats().compactions, self.coverage);
         self.iters.retain_mut(|tracked| {
             let has_more = tracked.advance(keys);
-            coverage.iters_across_compaction.set(
-                coverage.iters_across_compaction.get() + u64::from(!has_more && tracked.compactions < compactions),
-            );
+            count(&coverage.iters_across_compaction, !has_more && tracked.compactions < compactions);
             has_more
         });
     }
@@ -201,19 +203,16 @@ impl<'s> Run<'s> {
         };
         let engine = open(&FaultDisk::new(compactions), 1).expect("open failed");
         let tree = engine.tree(SHARD);
-        let receiver = tree.receive();
-        assert!(transfer(&set, &receiver, usize::MAX).expect("transfer failed"));
-        block_on(receiver.install(set.flush_point(), &ids(&set))).expect("install failed");
+        install(&set, &tree).expect("install failed");
         assert_eq!(scan_all(&tree).expect("read failed"), expected, "the pinned tables changed");
-        self.coverage.snapshots.set(self.coverage.snapshots.get() + u64::from(compactions_at_pin < compactions));
+        count(&self.coverage.snapshots, compactions_at_pin < compactions);
     }
 
     /// After a flush or compaction, restarts if the disk has halted, and heals the disk if the job failed.
     fn after_job(&mut self, ok: bool) {
         if self.replica.disk.is_down() {
             self.power = !self.power;
-            let disk = if self.power { self.replica.disk.crash_power() } else { self.replica.disk.crash_process() };
-            self.reopen(disk);
+            self.reopen(crash(&self.replica.disk, self.power));
         }
         if !ok && std::mem::take(&mut self.failing) {
             self.replica.disk.heal();
@@ -231,7 +230,7 @@ impl<'s> Run<'s> {
         let (files, tables) = (table_files(&self.replica.disk).len(), self.replica.tree.table_count());
         assert_eq!(files, tables, "opening must delete orphan tables");
         let has_middle_level = levels(&self.replica.disk).values().any(|level| (1..6).contains(level));
-        self.coverage.middle_level.set(self.coverage.middle_level.get() + u64::from(has_middle_level));
+        count(&self.coverage.middle_level, has_middle_level);
     }
 
     /// Heals the disk, drains the iterators, and checks the contents and that no orphan files remain.

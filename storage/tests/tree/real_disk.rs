@@ -6,11 +6,11 @@ use crate::harness::{DIR, SHARD, flush_point, options};
 use bytes::Bytes;
 use ringkv_storage::disk::Disk;
 use ringkv_storage::disk::blocking_thread::block_on;
-use ringkv_storage::disk::fault::testing::skipped;
 use ringkv_storage::disk::posix::PosixDisk;
 use ringkv_storage::disk::uring::UringDisk;
 use ringkv_storage::disk::uring::driver::{Uring, UringOptions};
 use ringkv_storage::engine::Engine;
+use ringkv_testbed::or_skip;
 use ringkv_wire::ids::KeyspaceId;
 
 const K: KeyspaceId = KeyspaceId(1);
@@ -54,9 +54,8 @@ fn engine_works_on_the_posix_disk() {
 
 #[test]
 fn engine_works_on_the_uring_disk() {
-    let uring = match Uring::new(UringOptions { submissions: 16, completions: 64 }) {
-        Ok(uring) => uring,
-        Err(error) => return skipped("engine on the io_uring disk", error),
+    let Some(uring) = or_skip("io_uring", Uring::new(UringOptions { submissions: 16, completions: 64 })) else {
+        return;
     };
     let dir = tempfile::tempdir().unwrap();
     uring.block_on(write_and_reopen(UringDisk::open(dir.path(), uring.clone()).unwrap())).unwrap();

@@ -3,7 +3,7 @@
 use crate::harness::{Replica, flush_point, options, scan_all, table_files};
 use ringkv_storage::disk::fault::{FaultDisk, block_on};
 use ringkv_storage::error::StorageError;
-use ringkv_storage::tree::{SnapshotReceiver, TableSet};
+use ringkv_storage::tree::{SnapshotReceiver, TableSet, Tree};
 
 fn leader() -> Replica {
     let mut leader = Replica::new(FaultDisk::new(1));
@@ -28,7 +28,7 @@ fn follower() -> Replica {
 }
 
 /// Transfers up to `chunks` chunks of 3,000 bytes. Returns true if the transfer is complete.
-pub fn transfer(
+fn transfer(
     from: &TableSet<FaultDisk>,
     to: &SnapshotReceiver<FaultDisk>,
     mut chunks: usize,
@@ -51,7 +51,14 @@ pub fn transfer(
     Ok(true)
 }
 
-pub fn ids(set: &TableSet<FaultDisk>) -> Vec<[u8; 16]> {
+/// Transfers all of `set`, and installs it in `tree`.
+pub fn install(set: &TableSet<FaultDisk>, tree: &Tree<FaultDisk>) -> Result<(), StorageError> {
+    let receiver = tree.receive();
+    assert!(transfer(set, &receiver, usize::MAX)?);
+    block_on(receiver.install(set.flush_point(), &ids(set)))
+}
+
+fn ids(set: &TableSet<FaultDisk>) -> Vec<[u8; 16]> {
     set.list().iter().map(|table| table.id).collect()
 }
 
@@ -63,13 +70,10 @@ fn installed_snapshot_equals_the_leaders_tree() {
     // Later writes and compactions on the leader must not change the pinned set or delete its files.
     let (index, before) = (leader.index(), leader.log.clone());
     leader.write(1, b"later", Some(b"x"));
-    leader.flush().unwrap();
-    block_on(leader.tree.compact_fully()).unwrap();
+    leader.flush_and_compact_fully();
     assert_eq!((set.list().len(), table_files(&leader.disk).len()), (3, 4));
 
-    let receiver = follower.tree.receive();
-    assert!(transfer(&set, &receiver, usize::MAX).unwrap());
-    block_on(receiver.install(set.flush_point(), &ids(&set))).unwrap();
+    install(&set, &follower.tree).unwrap();
     assert_eq!(follower.tree.flushed(), Some(flush_point(index)));
     assert_eq!(scan_all(&follower.tree).unwrap(), expected);
     assert_eq!((follower.tree.memtable_bytes(), follower.engine.memtable_bytes()), (0, 0));
@@ -81,8 +85,7 @@ fn installed_snapshot_equals_the_leaders_tree() {
     assert_eq!(table_files(&leader.disk).len(), 1, "unpinned compaction inputs must be deleted");
 
     (follower.log, follower.acknowledged) = (before, index);
-    follower.reopen(follower.disk.crash_power()).unwrap();
-    follower.check();
+    follower.check_after_power_loss();
     follower.write(1, b"and", Some(b"on"));
     follower.flush().unwrap();
     follower.check();
@@ -96,9 +99,7 @@ fn install_takes_log_time_back_to_that_of_the_tables() {
     leader.write_with_expiry(1, b"session", Some(b"x"), expiry_ms);
     leader.flush().unwrap();
     follower.tree.set_log_time(expiry_ms);
-    let (set, receiver) = (leader.tree.tables(), follower.tree.receive());
-    assert!(transfer(&set, &receiver, usize::MAX).unwrap());
-    block_on(receiver.install(set.flush_point(), &ids(&set))).unwrap();
+    install(&leader.tree.tables(), &follower.tree).unwrap();
     assert!(block_on(follower.tree.get(ringkv_wire::ids::KeyspaceId(1), b"session")).unwrap().is_some());
 }
 
@@ -117,8 +118,7 @@ fn tables_from_an_earlier_snapshot_are_not_resent() {
         assert_eq!(scan_all(&follower.tree).unwrap(), scan_all(&leader.tree).unwrap());
         assert_eq!(table_files(&follower.disk).len(), set.list().len());
         (follower.log, follower.acknowledged) = (leader.log.clone(), leader.index());
-        follower.reopen(follower.disk.crash_power()).unwrap();
-        follower.check();
+        follower.check_after_power_loss();
         leader.write(1, &[round], Some(b"later"));
         leader.flush().unwrap();
     }
@@ -249,14 +249,10 @@ fn multi_level_snapshot_is_installed_unchanged() {
             leader.write(1, &key.to_be_bytes(), (key % 11 != 0).then_some(&[round as u8; 120]));
         }
         leader.flush().unwrap();
-        while leader.tree.needs_compaction() {
-            block_on(leader.tree.compact()).unwrap();
-        }
+        leader.compact_while_due();
         if round % 20 == 19 {
-            let (set, follower) = (leader.tree.tables(), follower());
-            let receiver = follower.tree.receive();
-            transfer(&set, &receiver, usize::MAX).unwrap();
-            block_on(receiver.install(set.flush_point(), &ids(&set))).unwrap();
+            let follower = follower();
+            install(&leader.tree.tables(), &follower.tree).unwrap();
             assert_eq!(scan_all(&follower.tree).unwrap(), scan_all(&leader.tree).unwrap());
         }
     }
@@ -273,8 +269,7 @@ fn finished_tables_survive_a_crash_at_every_write() {
         transfer(&set, &receiver, usize::MAX).unwrap();
         follower.disk.crash_after_writes(writes);
         let finished = ids(&set).into_iter().take_while(|id| block_on(receiver.finish(*id)).is_ok()).count();
-        follower.reopen(follower.disk.crash_power()).unwrap();
-        follower.check();
+        follower.check_after_power_loss();
         let receiver = follower.tree.receive();
         for (at, table) in set.list().into_iter().enumerate() {
             if receiver.received(table.id) < table.bytes {
@@ -315,9 +310,7 @@ fn write_round(replica: &mut Replica, round: u32) {
         replica.write(1, &key.to_be_bytes(), (!key.is_multiple_of(11)).then_some(&value));
     }
     replica.flush().expect("flush failed");
-    while replica.tree.needs_compaction() {
-        block_on(replica.tree.compact()).expect("compaction failed");
-    }
+    replica.compact_while_due();
 }
 
 #[test]

@@ -5,7 +5,7 @@
 //! A corpus includes the seeds from the time when it was written. The encoders produce the seeds, so a missing seed
 //! shows that a format has changed, even if the decoder still accepts the old one.
 
-use crate::{ACCEPTED_MIN, Target, mutations, seeds};
+use crate::{ACCEPTED_MIN, Target, mutations};
 use base64::prelude::{BASE64_STANDARD, Engine};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -71,7 +71,7 @@ impl Corpus {
         if self.replay().is_ok() {
             return;
         }
-        let (run, seeds) = (self.target.run, seeds(self.target.name));
+        let (run, seeds) = (self.target.run, (self.target.seeds)());
         self.inputs.retain(|input, note| !note.is_empty() || run(input));
         let accepted = mutations(&seeds).filter(|input| run(input)).take(ACCEPTED_MIN);
         for input in accepted.chain(self.missing_seeds()) {
@@ -84,7 +84,7 @@ impl Corpus {
     }
 
     fn missing_seeds(&self) -> Vec<Vec<u8>> {
-        seeds(self.target.name).into_iter().filter(|seed| !self.inputs.contains_key(seed)).collect()
+        (self.target.seeds)().into_iter().filter(|seed| !self.inputs.contains_key(seed)).collect()
     }
 }
 

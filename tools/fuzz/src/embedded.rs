@@ -4,7 +4,6 @@
 
 use crate::edits::{Edit, encode_edit, has_edits, parse_edits};
 use ringkv_db::{Builder, Db, Durability, Error};
-use std::cell::OnceCell;
 use std::fs;
 use std::path::Path;
 use std::time::Duration;
@@ -22,7 +21,7 @@ struct Fixture {
 }
 
 thread_local! {
-    static FIXTURE: OnceCell<Fixture> = const { OnceCell::new() };
+    static FIXTURE: Fixture = build_fixture();
 }
 
 fn options() -> Builder {
@@ -53,12 +52,8 @@ fn build_fixture() -> Fixture {
     for sub in ["", "log", "tables"] {
         let Ok(entries) = fs::read_dir(dir.path().join(sub)) else { continue };
         for path in entries.map(|entry| entry.expect("cannot list files").path()).filter(|path| path.is_file()) {
-            let name = path
-                .strip_prefix(dir.path())
-                .expect("path is inside the directory")
-                .to_str()
-                .expect("file names are UTF-8");
-            files.push((name.to_owned(), fs::read(&path).expect("read failed")));
+            let name = path.strip_prefix(dir.path()).expect("path is inside the directory");
+            files.push((name.display().to_string(), fs::read(&path).expect("read failed")));
         }
     }
     let log = files.iter().position(|(name, bytes)| name.starts_with("log/") && bytes.len() > 1024);
@@ -113,7 +108,6 @@ fn read_contents(db: &Db) -> Result<Contents, Error> {
 /// Checksums are recomputed only if every edit requests it.
 pub fn embedded(input: &[u8]) -> bool {
     FIXTURE.with(|fixture| {
-        let fixture = fixture.get_or_init(build_fixture);
         let (name, journal) = &fixture.files[fixture.journal_index];
         let (mut bytes, mut fixed) = (journal.clone(), true);
         let used = frame_offsets(journal).last().map_or(HEADER_BYTES, |last| last + 256).min(journal.len());

@@ -7,7 +7,7 @@ mod fixture;
 
 use crate::edits::{Edit, has_edits, parse_edits};
 use bytes::Bytes;
-use fixture::{Fixture, Layout, with_fixture};
+use fixture::{FIXTURE, Fixture, Layout};
 use ringkv_storage::disk::fault::{FaultDisk, block_on};
 use ringkv_storage::engine::{Engine, EngineOptions};
 use ringkv_storage::manifest::{FlushPoint, TreeRecord, read_trees};
@@ -140,7 +140,7 @@ fn install(bytes: &[u8]) -> bool {
 /// The engine must not panic when it opens and reads the tables. A snapshot receiver must either reject an edited table
 /// or be able to use it.
 pub fn tables(input: &[u8]) -> bool {
-    with_fixture(|fixture| {
+    FIXTURE.with(|fixture| {
         let (disk, edited) = edit_tables(fixture, input);
         read_all(&disk);
         let installed = edited.values().filter(|bytes| install(bytes)).count();
@@ -153,7 +153,7 @@ pub fn tables(input: &[u8]) -> bool {
 /// If the manifest can be read, the engine must open, rewrite the manifest with the same contents, and accept new
 /// writes.
 pub fn manifest(input: &[u8]) -> bool {
-    with_fixture(|fixture| {
+    FIXTURE.with(|fixture| {
         let disk = fixture.disk.fork(1);
         edit_manifest(&disk, input);
         let Ok(before) = block_on(read_trees(&disk, DIR, true)) else {
@@ -170,12 +170,8 @@ pub fn manifest(input: &[u8]) -> bool {
         assert!(before.values().any(has_truncated_bound) || before == after, "the rewritten manifest differs");
         for (shard, record) in before {
             let tree = engine.tree(shard);
-            let _ignored = (
-                scan(&tree, Direction::Forward),
-                scan(&tree, Direction::Reverse),
-                tree.needs_compaction(),
-                engine.stats(),
-            );
+            let _ignored = (scan(&tree, Direction::Forward), scan(&tree, Direction::Reverse));
+            let _ignored = (tree.needs_compaction(), engine.stats());
             if let Some(index) = record.flush_point.index.checked_add(1) {
                 tree.put(index, KEYSPACE, b"more", Bytes::from_static(b"goes on"));
                 block_on(tree.flush(flush_point(index), Vec::new())).expect("no disk faults are injected");
@@ -221,7 +217,7 @@ mod tests {
 
     #[test]
     fn fixture_is_valid_and_checksum_fixing_is_a_no_op() {
-        with_fixture(|fixture| {
+        FIXTURE.with(|fixture| {
             assert!(fixture.tables.len() > 1);
             for (path, layout) in &fixture.tables {
                 let bytes = fixture.disk.peek(path).expect("table exists");
@@ -233,10 +229,8 @@ mod tests {
             let disk = fixture.disk.fork(1);
             edit_manifest(&disk, &[]);
             let engine = block_on(Engine::open(disk, DIR, options())).expect("fixture is valid");
-            assert!(
-                scan(&engine.tree(SHARD), Direction::Forward).1
-                    && !scan(&engine.tree(SHARD), Direction::Forward).0.is_empty()
-            );
+            let (records, is_complete) = scan(&engine.tree(SHARD), Direction::Forward);
+            assert!(is_complete && !records.is_empty());
         });
     }
 }

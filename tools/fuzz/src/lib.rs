@@ -28,7 +28,6 @@ mod storage;
 mod wire;
 
 pub use seeds::mutation::mutations;
-pub use seeds::seeds;
 
 /// The number of distinct inputs that each target must accept, among the mutations and in its corpus.
 pub const ACCEPTED_MIN: usize = 16;
@@ -40,36 +39,38 @@ pub struct Target {
     pub name: &'static str,
     /// Runs the target on any input, and returns whether it was accepted. Panics if a property is violated.
     pub run: fn(&[u8]) -> bool,
+    /// Returns the seed inputs. Each is either valid or reaches deep into the decoder.
+    pub seeds: fn() -> Vec<Vec<u8>>,
 }
 
 /// All targets.
 pub const TARGETS: [Target; 28] = [
-    Target { name: "frame", run: wire::frame },
-    Target { name: "hello", run: wire::hello },
-    Target { name: "request", run: wire::request },
-    Target { name: "reply", run: wire::reply },
-    Target { name: "peer", run: wire::peer },
-    Target { name: "snapshot", run: wire::snapshot },
-    Target { name: "map", run: wire::map },
-    Target { name: "admin", run: wire::admin },
-    Target { name: "meta", run: wire::meta },
-    Target { name: "gossip", run: gossip::gossip },
-    Target { name: "object", run: eventual::object },
-    Target { name: "context", run: eventual::context },
-    Target { name: "eventual", run: eventual::request },
-    Target { name: "replication", run: eventual::replication },
-    Target { name: "changes", run: eventual::changes },
-    Target { name: "operations", run: wire::operations },
-    Target { name: "sessions", run: wire::sessions },
-    Target { name: "identity", run: wire::identity },
-    Target { name: "history", run: wire::history },
-    Target { name: "log", run: storage::wal },
-    Target { name: "tree", run: storage::tree },
-    Target { name: "sections", run: sections::sections },
-    Target { name: "compressed", run: sections::compressed },
-    Target { name: "records", run: storage::records },
-    Target { name: "tables", run: fixed_checksums::tables },
-    Target { name: "manifest", run: fixed_checksums::manifest },
-    Target { name: "embedded", run: embedded::embedded },
-    Target { name: "resp", run: resp::resp },
+    Target { name: "frame", run: wire::frame, seeds: seeds::frames },
+    Target { name: "hello", run: wire::hello, seeds: seeds::hellos },
+    Target { name: "request", run: wire::request, seeds: seeds::requests },
+    Target { name: "reply", run: wire::reply, seeds: seeds::replies },
+    Target { name: "peer", run: wire::peer, seeds: seeds::peers },
+    Target { name: "snapshot", run: wire::snapshot, seeds: seeds::snapshots },
+    Target { name: "map", run: wire::map, seeds: seeds::maps },
+    Target { name: "admin", run: wire::admin, seeds: seeds::cluster::admin },
+    Target { name: "meta", run: wire::meta, seeds: seeds::cluster::meta },
+    Target { name: "gossip", run: gossip::gossip, seeds: gossip::seeds },
+    Target { name: "object", run: eventual::object, seeds: eventual::object_seeds },
+    Target { name: "context", run: eventual::context, seeds: eventual::context_seeds },
+    Target { name: "eventual", run: eventual::request, seeds: eventual::request_seeds },
+    Target { name: "replication", run: eventual::replication, seeds: eventual::replication_seeds },
+    Target { name: "changes", run: eventual::changes, seeds: eventual::changes_seeds },
+    Target { name: "operations", run: wire::operations, seeds: seeds::entries },
+    Target { name: "sessions", run: wire::sessions, seeds: seeds::session_tables },
+    Target { name: "identity", run: wire::identity, seeds: seeds::identities },
+    Target { name: "history", run: wire::history, seeds: || vec![seeds::HISTORY.into()] },
+    Target { name: "log", run: storage::wal, seeds: edits::sample_edits },
+    Target { name: "tree", run: storage::tree, seeds: edits::sample_edits },
+    Target { name: "sections", run: sections::sections, seeds: seeds::sections },
+    Target { name: "compressed", run: sections::compressed, seeds: seeds::compressed },
+    Target { name: "records", run: storage::records, seeds: seeds::records },
+    Target { name: "tables", run: fixed_checksums::tables, seeds: seeds::tables },
+    Target { name: "manifest", run: fixed_checksums::manifest, seeds: seeds::manifests },
+    Target { name: "embedded", run: embedded::embedded, seeds: embedded::seeds },
+    Target { name: "resp", run: resp::resp, seeds: resp::seeds },
 ];

@@ -2,7 +2,7 @@
 //! `DIR/<target>`, with one file per input, as libFuzzer needs them.
 
 use ringkv_fuzz::corpus::Corpus;
-use ringkv_fuzz::{TARGETS, Target, seeds};
+use ringkv_fuzz::{TARGETS, Target};
 use std::path::Path;
 use std::{env, fs, io};
 
@@ -25,7 +25,7 @@ fn regenerate(target: Target) -> io::Result<()> {
 fn unpack(target: Target, root: &Path) -> io::Result<()> {
     let dir = root.join(target.name);
     fs::create_dir_all(&dir)?;
-    for (number, input) in Corpus::read(target)?.inputs().chain(&seeds(target.name)).enumerate() {
+    for (number, input) in Corpus::read(target)?.inputs().chain(&(target.seeds)()).enumerate() {
         fs::write(dir.join(number.to_string()), input)?;
     }
     Ok(())

@@ -1,9 +1,9 @@
 //! Seed inputs for the fuzz targets: valid encodings, and edits aimed at specific fields.
 
-mod cluster;
+pub mod cluster;
 pub mod mutation;
 
-use crate::edits::{encode_edit, sample_edits};
+use crate::edits::encode_edit;
 use bytes::Bytes;
 use cluster::cluster_map;
 use ringkv_core::sessions::{Seal, Sessions};
@@ -46,48 +46,24 @@ pub(crate) fn encoded(encode: impl FnOnce(&mut Vec<u8>)) -> Vec<u8> {
     out
 }
 
-/// Returns the seed inputs of the target called `name`, or none for an unknown name. Each seed is either valid or
-/// reaches deep into the decoder.
-pub fn seeds(name: &str) -> Vec<Vec<u8>> {
-    match name {
-        "frame" => frames(),
-        "resp" => crate::resp::seeds(),
-        "gossip" => crate::gossip::seeds(),
-        "embedded" => crate::embedded::seeds(),
-        "hello" => vec![Hello::client(ClientId([9; 16]), StoreId::new(1, 0)).encode().to_vec()],
-        "request" => requests(),
-        "reply" => replies(),
-        "peer" => peers(),
-        "snapshot" => snapshots(),
-        "map" => vec![
-            encoded(|out| cluster_map().encode(out)),
-            encoded(|out| cluster::eventual_map().encode(out)),
-            encoded(|out| configuration().encode(out)),
-        ],
-        "object" => crate::eventual::object_seeds(),
-        "context" => crate::eventual::context_seeds(),
-        "eventual" => crate::eventual::request_seeds(),
-        "replication" => crate::eventual::replication_seeds(),
-        "changes" => crate::eventual::changes_seeds(),
-        "admin" => cluster::admin(),
-        "meta" => cluster::meta(),
-        "operations" => {
-            vec![encoded(|out| operations().encode(out)), encoded(|out| entry().encode(out))]
-        }
-        "sessions" => vec![sessions(None), sessions(Some(Seal { shard: SHARD, index: 13, term: 3 }))],
-        "identity" => identities(),
-        "history" => vec![HISTORY.as_bytes().to_vec()],
-        "log" | "tree" => sample_edits(),
-        "compressed" => compressed(),
-        "records" => records(),
-        "tables" => tables(),
-        "manifest" => manifests(),
-        "sections" => sections(),
-        _ => Vec::new(),
-    }
+pub fn hellos() -> Vec<Vec<u8>> {
+    vec![Hello::client(ClientId([9; 16]), StoreId::new(1, 0)).encode().to_vec()]
 }
 
-const HISTORY: &str = r#"{"client":3,"key":"k","op":"put","value":"3.42","call":1200,"return":1900,"outcome":"ok","version":12,"shard":1}
+pub fn maps() -> Vec<Vec<u8>> {
+    let maps = [cluster_map(), cluster::eventual_map()].map(|map| encoded(|out| map.encode(out)));
+    maps.into_iter().chain([encoded(|out| configuration().encode(out))]).collect()
+}
+
+pub fn entries() -> Vec<Vec<u8>> {
+    vec![encoded(|out| operations().encode(out)), encoded(|out| entry().encode(out))]
+}
+
+pub fn session_tables() -> Vec<Vec<u8>> {
+    vec![sessions(None), sessions(Some(Seal { shard: SHARD, index: 13, term: 3 }))]
+}
+
+pub const HISTORY: &str = r#"{"client":3,"key":"k","op":"put","value":"3.42","call":1200,"return":1900,"outcome":"ok","version":12,"shard":1}
 {"client":4,"key":"k","op":"get","value":"3.42","call":1950,"return":2100,"outcome":"ok","version":12}
 
 {"client":3,"key":"k","op":"delete","call":2000,"return":2200,"outcome":"ok","version":13}
@@ -95,7 +71,7 @@ const HISTORY: &str = r#"{"client":3,"key":"k","op":"put","value":"3.42","call":
 {"client":4,"key":"k","op":"get","value":null,"call":2250,"return":2300,"outcome":"failed"}
 "#;
 
-fn frames() -> Vec<Vec<u8>> {
+pub fn frames() -> Vec<Vec<u8>> {
     let stream = encoded(|out| {
         frame::encode(Kind::Read, 7, b"hello", out);
         frame::encode(Kind::Peer, 8, &[3; 100], out);
@@ -140,7 +116,7 @@ fn entry() -> Entry {
     }
 }
 
-fn requests() -> Vec<Vec<u8>> {
+pub fn requests() -> Vec<Vec<u8>> {
     let keys = ReadKeys::new([(KeyspaceId(1), b"key".as_slice()), (KeyspaceId(2), b"k")].into_iter());
     let read = ReadRequest { header: header(), level: ReadLevel::ReadIndex, min_index: 0, keys };
     let range = KeyRange::new("a", "n");
@@ -169,7 +145,7 @@ pub(crate) fn status_header() -> StatusHeader {
     }
 }
 
-fn replies() -> Vec<Vec<u8>> {
+pub fn replies() -> Vec<Vec<u8>> {
     let header = status_header();
     let results = [WriteResult::new(Status::Ok, 77), WriteResult::new(Status::Busy, 0)];
     let found = ReadResult::Found(Value { value: Bytes::from_static(b"10"), version: 9, ttl: None });
@@ -192,7 +168,7 @@ fn replies() -> Vec<Vec<u8>> {
     ]
 }
 
-fn peers() -> Vec<Vec<u8>> {
+pub fn peers() -> Vec<Vec<u8>> {
     let bodies = [
         PeerBody::PreVote { last_index: 9, last_term: 2, transfer: true },
         PeerBody::PreVoteReply { granted: false },
@@ -229,7 +205,7 @@ fn configuration() -> Configuration {
     }
 }
 
-fn snapshots() -> Vec<Vec<u8>> {
+pub fn snapshots() -> Vec<Vec<u8>> {
     let bodies = [
         SnapshotBody::Offer {
             term: 3,
@@ -268,7 +244,7 @@ fn sessions(seal: Option<Seal>) -> Vec<u8> {
     table.encode()
 }
 
-fn identities() -> Vec<Vec<u8>> {
+pub fn identities() -> Vec<Vec<u8>> {
     let member = Membership { cluster: ClusterId([0x5a; 16]), node: NodeId(3) };
     let identity = |membership: Option<Membership>| {
         let (incarnation, initialized) = (Incarnation(0x1122_3344_5566_7788), membership.is_some());
@@ -277,7 +253,7 @@ fn identities() -> Vec<Vec<u8>> {
     [None, Some(member)].map(identity).into()
 }
 
-fn sections() -> Vec<Vec<u8>> {
+pub fn sections() -> Vec<Vec<u8>> {
     let keys: [&[u8]; 3] = [b"a", b"bb", b"bc"];
     let (mut index, mut filter, mut block, mut properties) =
         (IndexBuilder::default(), FilterBuilder::default(), BlockBuilder::default(), Properties::default());
@@ -321,7 +297,7 @@ fn sections() -> Vec<Vec<u8>> {
     ]
 }
 
-fn compressed() -> Vec<Vec<u8>> {
+pub fn compressed() -> Vec<Vec<u8>> {
     let raw: Vec<u8> = (0..3000u32).map(|n| (n / 30) as u8).collect();
     let [a, b, c, _] = (raw.len() as u32).to_le_bytes();
     let encode = |codec: Compression| {
@@ -334,7 +310,7 @@ fn compressed() -> Vec<Vec<u8>> {
 
 /// Returns the seeds of the `records` target. Each is a list of overwrites ([`crate::edits`]) that corrupts fields of a
 /// valid WAL: record kinds, flags and lengths, states, votes and indexes.
-fn records() -> Vec<Vec<u8>> {
+pub fn records() -> Vec<Vec<u8>> {
     let page = 8 * 496;
     let each = |offset: u32, bytes: &[u8]| encode_edit(0, offset, 1, bytes);
     vec![
@@ -350,7 +326,7 @@ fn records() -> Vec<Vec<u8>> {
 
 /// Returns the seeds of the `tables` target: overwrites ([`crate::edits`]) that corrupt a valid SSTable's blocks,
 /// trailers, index, filter, properties or footer.
-fn tables() -> Vec<Vec<u8>> {
+pub fn tables() -> Vec<Vec<u8>> {
     let mut seeds = vec![
         encode_edit(0, 0, 0, b""),
         encode_edit(1, 12, 0, &[0xff, 0x7f]),
@@ -365,7 +341,7 @@ fn tables() -> Vec<Vec<u8>> {
 
 /// Returns the seeds of the `manifest` target. Each is an overwrite ([`crate::edits`]) of one field of `CURRENT` or of
 /// a manifest record: a header, a tree, a table or a key bound.
-fn manifests() -> Vec<Vec<u8>> {
+pub fn manifests() -> Vec<Vec<u8>> {
     vec![
         encode_edit(0, 0, 0, b"RKME"),
         encode_edit(0, 4096 + 24, 0, &[2]),

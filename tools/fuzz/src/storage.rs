@@ -8,7 +8,6 @@ use ringkv_storage::manifest::FlushPoint;
 use ringkv_storage::wal::{HardState, Record, ShardState, Wal, WalOptions};
 use ringkv_wire::entry::{Entry, EntryKind};
 use ringkv_wire::ids::{Generation, KeyspaceId, MemberId, ShardId, StoreId};
-use std::cell::OnceCell;
 
 const IDENTITY: [u8; 16] = [7; 16];
 const SECTOR_BYTES: usize = 512;
@@ -19,14 +18,9 @@ const SHARD: ShardId = ShardId(1);
 const KEYSPACE: KeyspaceId = KeyspaceId(1);
 const KEYS: u32 = 300;
 
-/// Returns a copy of a fixture disk. The fixture is built once per thread.
-fn fork_fixture(make: fn() -> FaultDisk, cached: &'static std::thread::LocalKey<OnceCell<FaultDisk>>) -> FaultDisk {
-    cached.with(|disk| disk.get_or_init(make).fork(1))
-}
-
 thread_local! {
-    static WAL: OnceCell<FaultDisk> = const { OnceCell::new() };
-    static TREE: OnceCell<FaultDisk> = const { OnceCell::new() };
+    static WAL: FaultDisk = valid_wal();
+    static TREE: FaultDisk = valid_tree();
 }
 
 fn wal_options() -> WalOptions {
@@ -65,7 +59,7 @@ fn valid_wal() -> FaultDisk {
 ///
 /// An edit with `fix_checksums` also recomputes the checksums of its sectors, which simulates a buggy writer.
 pub fn wal(input: &[u8]) -> bool {
-    let disk = fork_fixture(valid_wal, &WAL);
+    let disk = WAL.with(|disk| disk.fork(1));
     let files: Vec<String> = disk.paths().into_iter().filter(|name| name.contains("segment-")).collect();
     for edit in parse_edits(input) {
         let Some(path) = files.get(edit.file % files.len().max(1)) else { return false };
@@ -93,7 +87,7 @@ fn recover_twice(disk: &FaultDisk) -> bool {
 /// Like [`wal`], but also recomputes the chained checksums of all batches, so that the edits reach the record decoders.
 /// Offsets count payload bytes only.
 pub fn records(input: &[u8]) -> bool {
-    let disk = fork_fixture(valid_wal, &WAL);
+    let disk = WAL.with(|disk| disk.fork(1));
     let files: Vec<String> = disk.paths().into_iter().filter(|name| name.contains("segment-")).collect();
     for edit in parse_edits(input) {
         let Some(path) = files.get(edit.file % files.len().max(1)) else { return false };
@@ -182,7 +176,7 @@ fn valid_tree() -> FaultDisk {
 /// Edits the manifest, `CURRENT` and a table without fixing checksums. Opening and reading may fail, but every value
 /// returned must be the one that was written.
 pub fn tree(input: &[u8]) -> bool {
-    let disk = fork_fixture(valid_tree, &TREE);
+    let disk = TREE.with(|disk| disk.fork(1));
     let files = disk.paths();
     for edit in parse_edits(input) {
         let Some(path) = files.get(edit.file % files.len().max(1)) else { return false };
@@ -211,9 +205,9 @@ mod tests {
     #[test]
     fn fixtures_are_valid() {
         let (_, recovered) =
-            block_on(Wal::open(fork_fixture(valid_wal, &WAL), WAL_DIR, wal_options())).expect("fixture is valid");
+            block_on(Wal::open(WAL.with(|disk| disk.fork(1)), WAL_DIR, wal_options())).expect("fixture is valid");
         assert_eq!(recovered.shards[0].entries.len(), 30);
-        let disk = fork_fixture(valid_tree, &TREE);
+        let disk = TREE.with(|disk| disk.fork(1));
         let engine = block_on(Engine::open(disk, "store-0000", engine_options())).expect("fixture is valid");
         let found = block_on(engine.tree(SHARD).get(KEYSPACE, &key(7))).expect("fixture is valid");
         assert_eq!(found.map(|found| found.value), Some(value(7)));
@@ -221,7 +215,7 @@ mod tests {
 
     #[test]
     fn fixing_batch_checksums_of_a_valid_wal_is_a_no_op() {
-        let disk = fork_fixture(valid_wal, &WAL);
+        let disk = WAL.with(|disk| disk.fork(1));
         let files: Vec<String> = disk.paths().into_iter().filter(|name| name.contains("segment-")).collect();
         let all = || files.iter().map(|path| disk.peek(path)).collect::<Vec<_>>();
         let (before, mut chain) = (all(), None);
@@ -231,7 +225,7 @@ mod tests {
 
     #[test]
     fn fixing_a_valid_sector_checksum_is_a_no_op() {
-        let disk = fork_fixture(valid_wal, &WAL);
+        let disk = WAL.with(|disk| disk.fork(1));
         let path = disk.paths().into_iter().find(|name| name.contains("segment-")).expect("a segment exists");
         let before = disk.peek(&path).expect("segment exists");
         fix_sector_checksums(&disk, &path, 4096, 1);

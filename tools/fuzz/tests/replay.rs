@@ -49,8 +49,8 @@ fn parse_dictionary(text: &str) -> Vec<Vec<u8>> {
 
 #[test]
 fn every_target_accepts_mutated_seeds() {
-    for Target { name, run } in TARGETS {
-        let seeds = ringkv_fuzz::seeds(name);
+    for Target { name, run, seeds } in TARGETS {
+        let seeds = seeds();
         let mut verdicts = ringkv_fuzz::mutations(&seeds).map(|input| run(&input));
         let first = verdicts.by_ref().take(MUTATIONS * seeds.len()).filter(|accepted| *accepted).count();
         // A strict format, or a target with few seeds, needs more mutations.
@@ -61,7 +61,7 @@ fn every_target_accepts_mutated_seeds() {
 
 #[test]
 fn no_target_accepts_input_without_a_header() {
-    for Target { name, run } in TARGETS {
+    for Target { name, run, .. } in TARGETS {
         assert!(!run(&[]) && !run(&[0xff; 3]), "{name}");
     }
 }
@@ -74,15 +74,11 @@ fn dictionary_inputs_pass() {
     let (mut generated, mut accepted) = (0, 0);
     for target in TARGETS {
         let Ok(text) = fs::read_to_string(dir.join(target.name).with_extension("dict")) else { continue };
-        let (words, seeds, mut rng) =
-            (parse_dictionary(&text), ringkv_fuzz::seeds(target.name), SplitMix64(seconds.unwrap_or(1)));
+        let (words, seeds, mut rng) = (parse_dictionary(&text), (target.seeds)(), SplitMix64(seconds.unwrap_or(1)));
         assert!(words.len() > 10, "{} words in the dictionary of {}", words.len(), target.name);
         let should_continue =
             |done: u64| if seconds.is_some() { Instant::now() < deadline } else { done < DICTIONARY_INPUTS };
-        for done in 0.. {
-            if !should_continue(done) {
-                break;
-            }
+        for _ in (0..).take_while(|&done| should_continue(done)) {
             accepted += usize::from((target.run)(&generate(&mut rng, &words, &seeds)));
             generated += 1;
         }

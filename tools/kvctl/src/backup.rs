@@ -6,7 +6,7 @@ mod restore;
 mod source;
 
 use std::process::ExitCode;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
 use anyhow::anyhow;
 use bytesize::ByteSize;
@@ -19,6 +19,7 @@ use ringkv_backup::repository::{Damaged, Repository};
 use ringkv_backup::restore::Totals;
 use ringkv_backup::{create, layer, location};
 use ringkv_process::errln;
+use ringkv_process::machine::facts::wall_ms;
 use serde_json::{Value, json};
 
 use crate::data::kv::KeyspaceArgs;
@@ -126,7 +127,7 @@ pub async fn run(command: BackupCommand, args: &ClusterArgs) -> anyhow::Result<E
 }
 
 async fn run_create(location: &str, is_full: bool, args: &ClusterArgs) -> anyhow::Result<ExitCode> {
-    let id = BackupId { started_ms: now_ms(), random: rand::random() };
+    let id = BackupId { started_ms: wall_ms(), random: rand::random() };
     let mut cluster = source::Cluster::connect(args).await?;
     if cluster.admin.map.keyspace(PROGRESS).is_some() {
         return Err(refused("the cluster has an unfinished restore; finish it with `kvctl backup restore`".into()));
@@ -235,7 +236,7 @@ async fn select(repository: &Repository, id: Option<BackupId>) -> anyhow::Result
 }
 
 async fn plan_prune(repository: &Repository, retention: Retention) -> anyhow::Result<prune::Plan> {
-    let plan = prune::plan(repository, retention, now_ms()).await?;
+    let plan = prune::plan(repository, retention, wall_ms()).await?;
     match plan.kept.last().and_then(future_dated) {
         Some(problem) => Err(refused(format!("nothing was pruned, because {problem}"))),
         None => Ok(plan),
@@ -245,7 +246,7 @@ async fn plan_prune(repository: &Repository, retention: Retention) -> anyhow::Re
 /// Describes a backup whose ID is ahead of the clock. It would pass for the newest in a restore and in a prune.
 fn future_dated(id: &BackupId) -> Option<String> {
     const SKEW_MAX_MS: u64 = 60_000;
-    (id.started_ms > now_ms() + SKEW_MAX_MS).then(|| {
+    (id.started_ms > wall_ms() + SKEW_MAX_MS).then(|| {
         format!(
             "backup {id} is dated in the future and counts as the newest; correct the clock, or delete its manifest"
         )
@@ -298,11 +299,6 @@ async fn connect(args: &ClusterArgs, keyspace: &str) -> anyhow::Result<Client> {
     KeyspaceArgs { keyspace: keyspace.to_owned(), cluster }.connect().await
 }
 
-/// Returns the Unix time, ms.
-fn now_ms() -> u64 {
-    SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |time| time.as_millis() as u64)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -311,7 +307,7 @@ mod tests {
     async fn backup_from_a_clock_that_was_ahead_is_not_taken_for_the_newest() {
         let dir = tempfile::tempdir().unwrap();
         let repository = location::open(dir.path().to_str().unwrap(), false).unwrap();
-        let [past, future] = [0, 2 * now_ms()].map(|started_ms| BackupId { started_ms, random: 0 });
+        let [past, future] = [0, 2 * wall_ms()].map(|started_ms| BackupId { started_ms, random: 0 });
         let manifest = r#"{"format":1,"cluster":"","default_replicas":1,"written_bytes":0,"keyspaces":[]}"#;
         let select = async |id| select(&repository, id).await.map(|(id, _)| id);
         repository.put(&future.manifest_file(), manifest.into()).await.unwrap();

@@ -295,6 +295,11 @@ impl Cluster {
         (*self.dir).as_ref()
     }
 
+    /// Returns the data directory of a node.
+    pub fn data_dir(&self, number: u32) -> PathBuf {
+        self.node(number).data_dir.clone()
+    }
+
     /// Returns the log of all starts of a node.
     pub fn log(&self, number: u32) -> String {
         read_log(&self.node(number).log_path(), 0)

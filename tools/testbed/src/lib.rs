@@ -3,7 +3,8 @@
 //! - A [`Cluster`] starts, kills and stops `kvnode` processes, and [`Relays`] cut the links between them.
 //! - A [`Process`] is any server with a log file. It cannot outlive its parent.
 //! - A [`Port`] is reserved against all other users of this crate, also in other processes.
-//! - Tests find programs with [`fresh_program`], wait with [`eventually`], and report with [`skip`].
+//! - Tests find programs with [`fresh_program`], wait with [`eventually`], and report with [`skip`]. A [`RawConn`] lets
+//!   them send frames that no client would.
 //!
 //! A test that needs no separate process can use `ringkv_testing::TestCluster` instead.
 //!
@@ -22,16 +23,20 @@
 //! ```
 
 mod cluster;
+mod files;
 mod port;
 mod process;
 mod programs;
 mod relay;
+mod sockets;
 mod testing;
 
 pub use cluster::{Cluster, Node, admin_call};
+pub use files::{Tmpfs, copy_dir, files_under, walk};
 pub use port::Port;
 pub use process::{Process, SpawnOptions};
 pub use programs::fresh_program;
 pub use relay::Relays;
 pub use rustix::process::Signal;
-pub use testing::{TIMEOUT, block_on, can_run, eventually, in_shell, skip, wait_until};
+pub use sockets::{RawConn, forward, http_exchange, http_get};
+pub use testing::{TIMEOUT, block_on, can_run, eventually, in_shell, or_skip, rerun_test, skip, wait_for, wait_until};

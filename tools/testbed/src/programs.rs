@@ -3,7 +3,8 @@
 //! Cargo builds only a package's own programs for its tests. A nested `cargo build` would select other features than
 //! the outer command, compile the server a second time, and replace a program that is in use. This module instead
 //! compares modification times, as Cargo does. It takes the source files from the compiler's dep-info files, because a
-//! change of any other file, such as a `tests.rs`, causes no rebuild. It does not see changes of manifests.
+//! change of any other file, such as a `tests.rs`, causes no rebuild. Cargo compares manifests and `Cargo.lock` by
+//! their meaning, so their times would cause refusals that no build clears. `kvnode` instead includes them as sources.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -68,11 +69,7 @@ struct Dependency {
 
 /// Fails unless `program` was built from the present sources of the workspace that contains `source_dir`.
 fn check(program: &Path, source_dir: &Path, deps_dir: &Path) -> anyhow::Result<()> {
-    let output = cargo(source_dir).args(["metadata", "--no-deps", "--format-version=1"]).output();
-    let output = output.context("cannot run `cargo metadata`")?;
-    ensure!(output.status.success(), "`cargo metadata` failed: {}", String::from_utf8_lossy(&output.stderr));
-    let workspace: Workspace = serde_json::from_slice(&output.stdout)?;
-
+    let workspace = Workspace::read(source_dir)?;
     let is_program = |target: &&Target| target.kind == ["bin"] && program.ends_with(&target.name);
     let found = workspace.packages.iter().find_map(|package| Some((package, package.targets.iter().find(is_program)?)));
     let (package, main) = found.with_context(|| format!("no package builds {}", program.display()))?;
@@ -90,6 +87,13 @@ fn check(program: &Path, source_dir: &Path, deps_dir: &Path) -> anyhow::Result<(
 }
 
 impl Workspace {
+    fn read(source_dir: &Path) -> anyhow::Result<Workspace> {
+        let output = cargo(source_dir).args(["metadata", "--no-deps", "--format-version=1"]).output();
+        let output = output.context("cannot run `cargo metadata`")?;
+        ensure!(output.status.success(), "`cargo metadata` failed: {}", String::from_utf8_lossy(&output.stderr));
+        Ok(serde_json::from_slice(&output.stdout)?)
+    }
+
     /// Returns the workspace's libraries that the programs of `package` always link.
     fn libraries<'a>(&'a self, package: &'a Package) -> impl Iterator<Item = &'a Target> {
         let (mut names, mut pending) = (BTreeSet::from([&package.name]), vec![package]);
@@ -145,8 +149,8 @@ mod tests {
         dev-dependencies.helper.path = 'helper'\nprofile.quick.inherits = 'dev'\n[workspace]";
     /// Each file of a workspace, its text, and whether it is compiled into the program.
     const FILES: [(&str, &str, bool); 10] = [
-        ("Cargo.toml", SERVER_MANIFEST, false),
-        ("src/main.rs", "fn main() {}", true),
+        ("Cargo.toml", SERVER_MANIFEST, true),
+        ("src/main.rs", "const _: &str = include_str!(\"../Cargo.toml\"); fn main() {}", true),
         ("src/lib.rs", "", true),
         ("tests/process.rs", "", false),
         ("engine/Cargo.toml", "package.name = 'the-engine'", false),
@@ -156,6 +160,20 @@ mod tests {
         ("helper/Cargo.toml", "package.name = 'helper'", false),
         ("helper/src/lib.rs", "", false),
     ];
+
+    #[test]
+    fn kvnode_includes_the_lock_file_and_its_manifests_as_sources() {
+        let workspace = Workspace::read(Path::new(".")).unwrap();
+        let kvnode = workspace.packages.iter().find(|package| package.name == "kvnode").unwrap();
+        let root = &workspace.workspace_root;
+        let main = fs::read_to_string(root.join("server/node/src/main.rs")).unwrap();
+        let manifests =
+            workspace.libraries(kvnode).map(|library| library.src_path.ancestors().nth(2).unwrap().join("Cargo.toml"));
+        for file in manifests.chain(["Cargo.toml", "Cargo.lock"].map(|name| root.join(name))) {
+            let include = format!("include_bytes!(\"../../../{}\")", file.strip_prefix(root).unwrap().display());
+            assert!(main.contains(&include), "kvnode's main.rs lacks {include}");
+        }
+    }
 
     #[test]
     fn program_is_refused_exactly_until_its_changed_sources_are_built() {

@@ -1,9 +1,9 @@
 //! Helpers for tests: waiting, skipping, and running a program in a changed environment.
 
-use std::fmt::Display;
+use std::fmt::{Debug, Display};
 use std::fs::File;
 use std::io::Write;
-use std::process::Command;
+use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 /// The upper bound of any wait. It only catches hangs, and is long enough for a busy machine.
@@ -43,6 +43,15 @@ pub fn wait_until(what: &str, mut is_done: impl FnMut() -> bool) {
     eventually(|| if is_done() { Ok(()) } else { Err(format!("waiting until {what}")) });
 }
 
+/// Repeats `read` until `is_done` accepts its value, and returns it. The panic after [`TIMEOUT`] shows the last value.
+#[track_caller]
+pub fn wait_for<T: Debug>(mut read: impl FnMut() -> T, mut is_done: impl FnMut(&T) -> bool) -> T {
+    eventually(|| {
+        let value = read();
+        if is_done(&value) { Ok(value) } else { Err(format!("the last value is {value:?}")) }
+    })
+}
+
 /// Runs `future` on a new tokio runtime. The tasks and sockets that it creates, such as a client's, end with the call.
 ///
 /// # Panics
@@ -65,6 +74,22 @@ pub fn skip(reason: impl Display) {
         let file = File::options().create(true).append(true).open(path);
         file.and_then(|mut file| file.write_all(line.as_bytes())).expect("cannot write the RINGKV_SKIPPED file");
     }
+}
+
+/// Returns the value of `result`. After an error, reports with [`skip`] that the test needs `what`.
+pub fn or_skip<T>(what: &str, result: Result<T, impl Display>) -> Option<T> {
+    result.map_err(|cause| skip(format!("needs {what}: {cause}"))).ok()
+}
+
+/// Runs the calling test again, alone in a new process, and asserts that it passes. `wrapper`, such as `env`, must
+/// execute its last arguments.
+pub fn rerun_test(wrapper: &mut Command) {
+    // The test harness names each thread after its test.
+    let (thread, program) = (std::thread::current(), std::env::current_exe().expect("cannot find the test program"));
+    let output = wrapper.arg(program).arg("--exact").args(thread.name()).stderr(Stdio::inherit()).output();
+    let output = output.expect("cannot start the test");
+    let text = String::from_utf8_lossy(&output.stdout);
+    assert!(output.status.success() && text.contains("1 passed"), "{text}");
 }
 
 /// Returns a command that runs the shell commands `setup`, such as `ulimit -n 64` or `exec 2>&-`, and then executes

@@ -9,7 +9,7 @@ use ringkv_wire::msg::admin::*;
 use ringkv_wire::msg::meta::{MetaMessage, StoreReport};
 use ringkv_wire::ring::hash::Routing;
 use ringkv_wire::ring::topology::NodeInfo;
-use ringkv_wire::store_status::{Role, StoreStatus};
+use ringkv_wire::store_status::{Role, ShardStatus, StoreStatus};
 
 fn text(encode: impl FnOnce(&mut Vec<u8>)) -> String {
     let mut out = Vec::new();
@@ -223,6 +223,10 @@ fn a_status_keeps_its_bytes_and_accepts_unknown_fields() {
     assert_eq!(serde_json::to_string(&status).unwrap(), status_text());
     assert_eq!((status.shards[0].role, status.shards[0].leader), (Role::Leader, Some(StoreId::new(2, 0))));
     assert_eq!(Role::PreCandidate.to_string(), "precandidate");
+
+    // This field is optional, so no reader would notice another name.
+    let corrupt = ShardStatus { corruption: Some("bad".into()), ..ShardStatus::default() };
+    assert!(serde_json::to_string(&corrupt).unwrap().contains(r#""corruption":"bad""#));
 
     let newer: StoreStatus = serde_json::from_str(&status_text().replace(r#"{""#, r#"{"added":1,""#)).unwrap();
     assert_eq!((newer.shards, newer.host, newer.unknown.len()), (status.shards, status.host, 1));

@@ -170,10 +170,7 @@ impl Chaos {
                 self.w.down.remove(&store);
                 self.w.unresponsive.remove(&store);
             }
-            21..=26 => {
-                let cut: Vec<_> = self.w.open.iter().filter(|(_, o)| o.0 == store).map(|(&k, _)| k).collect();
-                cut.into_iter().for_each(|key| self.w.disconnect(key));
-            }
+            21..=26 => self.w.disconnect_where(|open| open == store),
             27..=34 => {
                 let shards: Vec<ShardId> = self.groups.keys().copied().collect();
                 let shard = shards[self.random_below(shards.len() as u64) as usize];

@@ -1,8 +1,6 @@
 //! Tests of request coalescing, with keys that arrive while other requests are in flight.
 
 use crate::world::*;
-use ringkv_session::Status;
-use ringkv_wire::msg::client::ReadResult;
 
 /// Advances time by 10 µs, submits `calls` calls for one key, and returns the request that is sent, if any.
 fn call(w: &mut World, write: bool, calls: usize) -> Option<SentRequest> {
@@ -18,13 +16,6 @@ fn keys(write: bool, request: &SentRequest) -> usize {
     if write { request.write().1.ops.len() } else { request.read().keys.len() }
 }
 
-fn reply(w: &mut World, write: bool, request: &SentRequest) {
-    match write {
-        true => w.reply_write(request, &vec![Status::Ok; keys(write, request)]),
-        false => w.reply_read(request, &vec![ReadResult::Absent; keys(write, request)]),
-    }
-}
-
 #[test]
 fn keys_coalesce_until_the_newest_request_completes() {
     for write in [false, true] {
@@ -33,7 +24,7 @@ fn keys_coalesce_until_the_newest_request_completes() {
         let newest = call(w, write, 64).expect("a full batch is not delayed");
         assert!((0..5).all(|_| call(w, write, 1).is_none()));
         assert!(call(w, !write, 1).is_some(), "reads and writes must coalesce independently");
-        reply(w, write, &newest);
+        w.accept(&newest);
         assert_eq!(call(w, write, 0).map(|request| keys(write, &request)), Some(5));
     }
 }
@@ -45,7 +36,7 @@ fn light_load_is_never_delayed() {
         let mut before = call(w, write, 3).expect("the first request is not delayed");
         for _ in 0..20 {
             let request = call(w, write, 3).expect("a light load is not delayed");
-            reply(w, write, &std::mem::replace(&mut before, request));
+            w.accept(&std::mem::replace(&mut before, request));
         }
     }
 }
@@ -63,22 +54,12 @@ fn coalescing_delay_is_bounded() {
 
 #[test]
 fn quiet_shard_keys_are_sent_with_a_busy_shard() {
-    let route_of = |key: &str| {
-        let w = &mut World::ready();
-        w.get(key);
-        w.poll();
-        let request = w.next_request();
-        (key.to_owned(), request.store, request.read().header.shard)
-    };
-    let routes: Vec<_> = (0..40).map(|n| route_of(&n.to_string())).collect();
-    let mut pairs = routes.iter().flat_map(|one| routes.iter().map(move |other| (one, other)));
-    let (busy, quiet) =
-        pairs.find(|(one, other)| one.1 == other.1 && one.2 != other.2).expect("a store leads two shards");
+    let [busy, quiet] = World::ready().keys_with_same_leader();
     for (write, polls) in [false, true].into_iter().flat_map(|write| (0..8).map(move |polls| (write, polls))) {
         let w = &mut World::ready();
         // Extra polls advance the RNG, which varies the order in which shards are visited.
         (0..polls).for_each(|_| w.poll());
-        for (key, calls, requests) in [(&busy.0, 20, 1), (&quiet.0, 1, 1), (&busy.0, 64, 3)] {
+        for (key, calls, requests) in [(&busy, 20, 1), (&quiet, 1, 1), (&busy, 64, 3)] {
             w.now.boot_ns += 10_000;
             for _ in 0..calls {
                 let _call = if write { w.put(key, "v") } else { w.get(key) };

@@ -8,11 +8,9 @@ fn refused_write_is_sent_again_under_a_new_identity() {
     for status in [Status::IdentityConflict, Status::StaleSequence] {
         let mut w = World::ready();
         let calls = [w.put("key", "1"), w.put("key", "2"), w.put("key", "3")];
-        w.poll();
-        let request = w.next_request();
+        let request = w.poll_request();
         w.reply_write(&request, &[status, Status::Ok, status]);
-        w.advance_ms(200);
-        let request = w.next_request();
+        let request = w.request_after_ms(200);
         let ops = request.write().1;
         assert_ne!(ops.client, CLIENT);
         assert!(ops.ops.iter().map(|op| &op.value).eq([&bytes("1"), &bytes("3")]));
@@ -39,8 +37,7 @@ fn write_that_may_be_applied_is_never_sent_under_a_new_identity() {
     w.reply_write(&resent, &[Status::Busy]);
     w.reply_write(&in_flight.1, &[Status::Unknown]);
     w.reply_write(&busy.1, &[Status::StaleSequence]);
-    w.advance_ms(200);
-    let last = w.next_request();
+    let last = w.request_after_ms(200);
     let ops = last.write().1;
     assert!(ops.ops.iter().map(|op| &op.value).eq([&bytes("2"), &bytes("4")]));
     assert_eq!((ops.client, &ops.ops[0]), (resent.write().1.client, &resent.write().1.ops[0]));

@@ -40,14 +40,7 @@ pub fn add_keyspace(map: &mut ClusterMap, pool: u8) -> KeyspaceId {
     }
     let id = map.next_keyspace;
     map.next_keyspace.0 += 1;
-    map.keyspaces.push(KeyspaceInfo {
-        id,
-        name: format!("k{}", id.0),
-        pool,
-        routing: Routing::HashTag,
-        watch: None,
-        eventual: None,
-    });
+    map.keyspaces.push(KeyspaceInfo { routing: Routing::HashTag, ..keyspace(id, format!("k{}", id.0), pool) });
     id
 }
 
@@ -82,26 +75,17 @@ fn put_in(w: &mut World, keyspace: KeyspaceId, key: &str) -> CallId {
     w.submit(Command::Put { keyspace, key: bytes(key), value: bytes("v") })
 }
 
-fn disconnect_all(w: &mut World) {
-    w.open.keys().copied().collect::<Vec<_>>().into_iter().for_each(|conn| w.disconnect(conn));
-}
-
 #[test]
 fn moved_status_from_a_store_that_is_behind_tries_the_next_replica() {
     let mut w = World::ready();
     w.advance_ms(100);
-    let call = w.put("key", "10");
-    w.poll();
-    let first = w.next_request();
+    let (call, first) = w.send_put();
     w.reject(&first, Status::Moved, None);
     w.poll();
     assert_eq!(w.session.stats().map_refetches, 1, "the refresh must not wait");
-    w.advance_ms(5);
-    let second = w.next_request();
+    let second = w.request_after_ms(5);
     assert_eq!((second.store, second.write().1), (w.replicas("key")[1], first.write().1));
-    w.reply_write(&second, &[Status::Ok]);
-    w.poll();
-    assert!(w.write_result(call).is_ok());
+    w.complete_write(&second, call);
 }
 
 #[test]
@@ -138,8 +122,7 @@ fn joining_lost_and_dead_replicas_are_not_tried_first() {
     w.get("key");
     let mut tried = Vec::new();
     for _ in 0..4 {
-        w.advance_ms(100);
-        let request = w.next_request();
+        let request = w.request_after_ms(100);
         tried.push(request.store);
         w.reject(&request, Status::NotLeader, None);
     }
@@ -152,8 +135,7 @@ fn higher_epochs_alone_refresh_every_5_seconds() {
     for _ in 0..210 {
         publish(&mut w, |_| {});
         w.get("key");
-        w.poll();
-        let request = w.next_request();
+        let request = w.poll_request();
         w.reply_read(&request, &[ReadResult::Absent]);
         w.advance_ms(100);
     }
@@ -165,8 +147,7 @@ fn map_is_fetched_from_the_store_that_announced_it() {
     let mut w = World::ready();
     (0..40).for_each(|n| _ = w.get(&format!("k{n}")));
     w.poll();
-    w.advance_ms(100);
-    let request = w.next_request();
+    let request = w.request_after_ms(100);
     w.stale_maps = (1..=3).map(NodeId).filter(|&id| id != request.store.node).map(|id| (id, map())).collect();
     publish(&mut w, |_| {});
     w.reject(&request, Status::Moved, None);
@@ -177,9 +158,7 @@ fn map_is_fetched_from_the_store_that_announced_it() {
 #[test]
 fn write_in_flight_to_a_removed_node_is_retried_with_its_token() {
     let mut w = World::ready();
-    let call = w.put("key", "10");
-    w.poll();
-    let first = w.next_request();
+    let (call, first) = w.send_put();
     let old: Vec<_> = w.open.keys().copied().collect();
     publish(&mut w, replace_all_nodes);
     refresh(&mut w);
@@ -198,7 +177,7 @@ fn session_whose_nodes_are_all_gone_returns_to_its_seed() {
     let mut w = World::ready_with(|config| config.seeds.truncate(1));
     let nodes = publish(&mut w, replace_all_nodes);
     w.aliases.insert(address("db1:7000"), address(&format!("db{}:7000", nodes[0].0)));
-    disconnect_all(&mut w);
+    w.disconnect_where(|_| true);
     w.get("key");
     w.poll();
     w.advance_ms(1_500);
@@ -215,7 +194,7 @@ fn session_whose_seed_and_replicas_are_gone_asks_the_other_nodes() {
         replace_all_nodes(map);
         map.nodes.insert(0, survivor);
     });
-    disconnect_all(&mut w);
+    w.disconnect_where(|_| true);
     w.get("key");
     w.poll();
     w.advance_ms(6_000);
@@ -224,9 +203,7 @@ fn session_whose_seed_and_replicas_are_gone_asks_the_other_nodes() {
 
 #[test]
 fn session_leaves_a_store_that_is_cut_off_from_the_cluster() {
-    let mut w = World::new(|config| config.seeds = vec![address("seed:7000")]);
-    w.aliases.insert(address("seed:7000"), address("db1:7000"));
-    w.auto_map_replies = true;
+    let mut w = World::behind_named_seed();
     w.poll();
     w.stale_maps.insert(NodeId(1), map());
     publish(&mut w, replace_all_nodes);
@@ -248,7 +225,7 @@ fn session_leaves_a_store_that_is_cut_off_from_the_cluster() {
 fn dead_nodes_are_dialed_about_once_per_second() {
     let mut w = World::ready_with(|config| config.call_timeout_ms = 60_000);
     w.down.extend(w.map.nodes.iter().flat_map(NodeInfo::store_ids));
-    disconnect_all(&mut w);
+    w.disconnect_where(|_| true);
     w.get("key");
     w.poll();
     w.advance_ms(10_000);
@@ -266,8 +243,7 @@ fn dropped_keyspace_fails_only_its_own_keys() {
     let shard = |keyspace, key: &str| w.map.shard_of(keyspace, key.as_bytes()).map(|shard| shard.id);
     let key = (0..).map(|n| format!("k{n}")).find(|key| shard(doomed, key) == shard(KEYSPACE, "key")).expect("a key");
     let calls = [put_in(&mut w, doomed, &key), w.put("key", "10")];
-    w.poll();
-    let shared = w.next_request();
+    let shared = w.poll_request();
     publish(&mut w, |map| drop_keyspace(map, doomed));
     w.reject(&shared, Status::UnknownKeyspace, None);
     w.advance_ms(60);
@@ -295,8 +271,7 @@ fn pool_id_is_reused_without_repeating_a_token() {
     let doomed = publish(&mut w, |map| add_keyspace(map, 2));
     refresh(&mut w);
     let in_flight = put_in(&mut w, doomed, "key");
-    w.poll();
-    let old = w.next_request();
+    let old = w.poll_request();
     publish(&mut w, |map| drop_keyspace(map, doomed));
     let successor = publish(&mut w, |map| add_keyspace(map, 2));
     refresh(&mut w);
@@ -315,8 +290,7 @@ fn refresh_call_waits_for_a_later_request_and_for_its_epoch() {
     let mut w = World::ready();
     w.auto_map_replies = false;
     let first = w.submit(Command::RefreshMap { min_epoch: 0 });
-    w.advance_ms(60);
-    let request = w.next_request();
+    let request = w.request_after_ms(60);
     let [second, third] = [0, 2].map(|min_epoch| w.submit(Command::RefreshMap { min_epoch }));
     w.reply_map(&request);
     w.poll();

@@ -56,12 +56,10 @@ fn rejected_writes_do_not_delay_reads() {
     let mut w = World::ready();
     w.put("key", "10");
     for _ in 0..10 {
-        w.poll();
-        let request = w.next_request();
+        let request = w.poll_request();
         w.reject(&request, Status::DiskFull, None);
         let read = w.get("key");
-        w.poll();
-        let request = w.next_request();
+        let request = w.poll_request();
         assert_eq!(request.kind, Kind::Read, "only the write must back off");
         w.reply_read(&request, &[ReadResult::Absent]);
         w.poll();
@@ -78,8 +76,7 @@ fn write_with_no_reachable_store_is_not_applied() {
     let mut w = World::ready();
     let replicas = w.replicas("key");
     w.down.extend(replicas);
-    let open: Vec<_> = w.open.keys().copied().collect();
-    open.into_iter().for_each(|c| w.disconnect(c));
+    w.disconnect_where(|_| true);
     let call = w.put("key", "10");
     w.advance_ms(10_001);
     let error = w.write_result(call).expect_err("all replicas are down");
@@ -90,25 +87,20 @@ fn write_with_no_reachable_store_is_not_applied() {
 #[test]
 fn expiry_is_renewed_only_if_all_attempts_were_rejected() {
     let mut w = World::ready();
-    let call = w.put("key", "10");
-    w.poll();
-    let request = w.next_request();
+    let (call, request) = w.send_put();
     w.now.wall_ms += 500_000;
     w.reply_write(&request, &[Status::ExpiryWindow]);
-    w.poll();
-    let request = w.next_request();
+    let request = w.poll_request();
     let op = request.write().1.ops[0].clone();
     assert_eq!((op.seq, op.expiry_ms), (1, w.now.wall_ms + 60_000), "only the expiry time must change");
     // Losing the connection leaves this attempt's outcome unknown, so the token must not change again.
     w.disconnect(request.conn);
     w.poll();
-    w.advance_ms(200);
-    let request = w.next_request();
+    let request = w.request_after_ms(200);
     assert_eq!(request.write().1.ops[0], op);
     // The token has not expired. It may only be ahead of a new leader's log time, so the write is retried.
     w.reply_write(&request, &[Status::ExpiryWindow]);
-    w.advance_ms(200);
-    let request = w.next_request();
+    let request = w.request_after_ms(200);
     assert_eq!(request.write().1.ops[0], op);
     w.now.wall_ms += 100_000;
     w.reply_write(&request, &[Status::ExpiryWindow]);
@@ -121,21 +113,16 @@ fn expiry_is_renewed_only_if_all_attempts_were_rejected() {
 fn rejection_after_ambiguous_attempt_has_unknown_outcome() {
     for status in [Status::StaleSequence, Status::TooLarge, Status::Malformed] {
         let mut w = World::ready();
-        let call = w.put("key", "10");
-        w.poll();
-        let request = w.next_request();
+        let (call, request) = w.send_put();
         w.reply_write(&request, &[Status::Unknown]);
         w.poll();
-        w.advance_ms(200);
-        let request = w.next_request();
+        let request = w.request_after_ms(200);
         w.reply_write(&request, &[status]);
         w.poll();
         assert_eq!(w.write_result(call).map_err(|e| e.outcome()), Err(Outcome::Unknown), "{status:?}");
     }
     let mut w = World::ready();
-    let call = w.put("key", "10");
-    w.poll();
-    let request = w.next_request();
+    let (call, request) = w.send_put();
     w.reply_write(&request, &[Status::TooLarge]);
     w.poll();
     let error = w.write_result(call).expect_err("rejected");
@@ -145,9 +132,7 @@ fn rejection_after_ambiguous_attempt_has_unknown_outcome() {
 #[test]
 fn evicted_result_counts_as_applied() {
     let mut w = World::ready();
-    let call = w.put("key", "10");
-    w.poll();
-    let request = w.next_request();
+    let (call, request) = w.send_put();
     w.reply_write(&request, &[Status::ResultEvicted]);
     w.poll();
     assert_eq!(w.write_result(call).map_err(|e| (e.outcome(), e.advice())), Err((Outcome::Applied, Advice::Proceed)));
@@ -182,12 +167,10 @@ fn operations_in_one_reply_get_separate_results() {
     let mut w = World::ready();
     let pairs = (0..3).map(|_| (bytes("key"), bytes("v"))).collect();
     let call = w.submit(Command::PutMany { keyspace: KEYSPACE, pairs });
-    w.poll();
-    let request = w.next_request();
+    let request = w.poll_request();
     w.reply_write(&request, &[Status::Ok, Status::Busy, Status::TooLarge]);
     w.poll();
-    w.advance_ms(100);
-    let request = w.next_request();
+    let request = w.request_after_ms(100);
     let ops = request.write().1;
     assert_eq!((ops.ops.len(), ops.ops[0].seq, ops.first_open_seq), (1, 2, 2), "only the busy write is retried");
     w.reply_write(&request, &[Status::Ok]);

@@ -3,7 +3,7 @@
 use crate::world::*;
 use ringkv_session::{ConnKey, Status, StoreId};
 use ringkv_wire::hello::{HandshakeStatus, Hello};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 /// A window so small that one `large_value` saturates a connection.
 const WINDOW_BYTES: usize = 16 << 10;
@@ -28,8 +28,7 @@ fn put(w: &mut World, key: &str, value: &str) -> Option<SentRequest> {
 
 fn get(w: &mut World, key: &str) -> SentRequest {
     w.get(key);
-    w.poll();
-    w.next_request()
+    w.poll_request()
 }
 
 /// Saturates the connection to the key's leader with two writes, and returns their requests.
@@ -110,13 +109,7 @@ fn shard_writes_are_never_in_flight_on_two_connections() {
 #[test]
 fn shards_are_assigned_connections_round_robin() {
     let w = &mut world();
-    let mut keys = BTreeMap::<StoreId, BTreeMap<_, String>>::new();
-    for key in (0..100).map(|n| n.to_string()) {
-        let shard = w.map.shard_of(KEYSPACE, key.as_bytes()).expect("key has a shard").id;
-        keys.entry(w.leader(&key)).or_default().insert(shard, key);
-    }
-    let keys: Vec<String> =
-        keys.into_values().find(|of| of.len() == 2).expect("a store leads two shards").into_values().collect();
+    let keys = w.keys_with_same_leader();
     let before = saturate(w, &keys[0]);
     acknowledge(w, &before);
     let mut used: BTreeSet<ConnKey> = keys.iter().map(|key| put(w, key, "v").expect("sent").conn).collect();
@@ -208,8 +201,10 @@ fn read_picks_the_least_loaded_connection() {
 
 /// Returns a key in the same shard that saturates a connection on its own, but is smaller than two large values.
 fn long_key_in_same_shard(w: &World, key: &str) -> String {
-    let shard = |key: &str| w.map.shard_of(KEYSPACE, key.as_bytes()).expect("key has a shard").id;
-    (0..).map(|n| format!("{}{n}", large_value())).find(|long| shard(long) == shard(key)).expect("a key matches")
+    (0..)
+        .map(|n| format!("{}{n}", large_value()))
+        .find(|long| w.shard(long).id == w.shard(key).id)
+        .expect("a key matches")
 }
 
 #[test]

@@ -6,7 +6,7 @@ use ringkv_wire::hello::Hello;
 
 /// Submits `command`, answers every dial with `answer` until the call fails, and returns the message.
 fn message(mut w: World, command: Command, answer: &ConnectionError) -> String {
-    w.open.keys().copied().collect::<Vec<_>>().into_iter().for_each(|conn| w.disconnect(conn));
+    w.disconnect_where(|_| true);
     w.submit(command);
     let mut actions = Actions::default();
     while actions.done.is_empty() {
@@ -56,8 +56,7 @@ fn refusal_is_reported_although_the_deadline_cuts_the_next_attempt_short() {
     {
         let mut w = World::ready_with(|config| config.call_timeout_ms = 500);
         let call = w.put("key", "1");
-        w.poll();
-        let request = w.next_request();
+        let request = w.poll_request();
         w.reject(&request, status, None);
         w.advance_ms(501);
         let address = format!("at db{}:7000", w.next_request().store.node.0);

@@ -8,11 +8,12 @@ use bytes::Bytes;
 use ringkv_session::{CallId, Command, Error, KeyspaceId, NodeId, Outcome, ShardId, Status, StoreId};
 use ringkv_wire::ids::ReplicaId;
 use ringkv_wire::ring::topology::{META_POOL, PoolInfo};
+use ringkv_wire::splitmix::SplitMix64;
 use std::collections::{BTreeMap, BTreeSet};
 
 struct Rebalance {
     w: World,
-    rng: u64,
+    rng: SplitMix64,
     /// The session tables of all shards.
     tokens: BTreeSet<(ShardId, u64)>,
     /// How often each value was applied. Every write has a unique value.
@@ -23,14 +24,9 @@ struct Rebalance {
 }
 
 impl Rebalance {
-    fn below(&mut self, limit: usize) -> usize {
-        self.rng = self.rng.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
-        (self.rng >> 33) as usize % limit
-    }
-
     /// Publishes a random change. One node keeps its old map until the next change.
     fn change_map(&mut self) {
-        let (kind, pick) = (self.below(10), self.below(1_000));
+        let (kind, pick) = (self.rng.below(10), self.rng.below(1_000));
         let w = &mut self.w;
         w.stale_maps = [(w.map.nodes[pick % w.map.nodes.len()].id, w.map.clone())].into();
         let other_keyspace = w.map.keyspaces.get(1 + pick % 3).map(|keyspace| keyspace.id);
@@ -61,8 +57,7 @@ impl Rebalance {
             replicas.filter(|replica| replica.store.node == old).for_each(|replica| replica.store.node = new);
         });
         self.w.aliases.insert(address("seed:7000"), self.w.map.nodes[0].address.clone());
-        let conns: Vec<_> = self.w.open.iter().filter(|(_, open)| open.0.node == old).map(|(&key, _)| key).collect();
-        conns.into_iter().for_each(|conn| self.w.disconnect(conn));
+        self.w.disconnect_where(|store| store.node == old);
     }
 
     fn serve(&mut self, request: &SentRequest) {
@@ -73,7 +68,7 @@ impl Rebalance {
         if map.shard(header.shard).and_then(|shard| map.replica_on(shard, request.store)).is_none() {
             return self.w.reject(request, Status::Moved, None);
         } else if leader != Some(request.store) {
-            let hint = leader.filter(|_| self.below(4) > 0);
+            let hint = leader.filter(|_| self.rng.below(4) > 0);
             return self.w.reject(request, Status::NotLeader, hint);
         } else if !operations.ops.iter().all(|op| is_known(op.keyspace)) {
             return self.w.reject(request, Status::UnknownKeyspace, None);
@@ -84,17 +79,17 @@ impl Rebalance {
                 *self.applied.entry(op.value.clone()).or_default() += 1;
             }
         }
-        match self.below(30) {
+        match self.rng.below(30) {
             0 => self.w.reject(request, Status::Unknown, None),
-            _ => self.w.reply_write(request, &vec![Status::Ok; operations.ops.len()]),
+            _ => self.w.accept(request),
         }
     }
 
     /// Writes to a keyspace of the session's map.
     fn put(&mut self, serial: usize) {
         let map = self.w.session.map().expect("the session has a map").clone();
-        let keyspace = map.keyspaces[self.below(map.keyspaces.len())].id;
-        let (key, value) = (bytes(&format!("k{}", self.below(100))), bytes(&format!("v{serial}")));
+        let keyspace = map.keyspaces[self.rng.below(map.keyspaces.len())].id;
+        let (key, value) = (bytes(&format!("k{}", self.rng.below(100))), bytes(&format!("v{serial}")));
         let call = self.w.submit(Command::Put { keyspace, key, value: value.clone() });
         self.waiting.insert(call, (keyspace, value));
     }
@@ -116,22 +111,20 @@ impl Rebalance {
 }
 
 fn run(seed: u64) -> [usize; 2] {
-    let mut w = World::new(|config| config.seeds = vec![address("seed:7000")]);
+    let mut w = World::behind_named_seed();
     let meta = PoolInfo { id: META_POOL, replicas: 3, shard_bits: 0, eventual: None };
     w.map.shards.splice(0..0, meta.place(&w.map.nodes, 1));
     w.map.pools.insert(0, meta);
-    w.aliases.insert(address("seed:7000"), address("db1:7000"));
-    w.auto_map_replies = true;
     w.poll();
     let (tokens, applied, waiting) = Default::default();
-    let mut run = Rebalance { w, rng: seed, tokens, applied, waiting, counts: [0; 2] };
+    let mut run = Rebalance { w, rng: SplitMix64(seed), tokens, applied, waiting, counts: [0; 2] };
     for step in 0..4_000 {
         if step < 3_000 {
             (0..2).for_each(|n| run.put(2 * step + n));
         }
         // Requests are in flight while the map changes.
         run.w.poll();
-        if step < 3_000 && run.below(20) == 0 {
+        if step < 3_000 && run.rng.below(20) == 0 {
             run.change_map();
         } else if step == 3_000 {
             run.w.stale_maps.clear();

@@ -15,11 +15,9 @@ fn seeds_are_tried_until_one_gives_a_map() {
     w.advance_ms(3_000);
     assert!(w.requests.is_empty());
     w.down.clear();
-    w.advance_ms(2_500);
-    let request = w.next_request();
+    let request = w.request_after_ms(2_500);
     w.reject(&request, Status::Starting, None);
-    w.advance_ms(2_000);
-    let request = w.next_request();
+    let request = w.request_after_ms(2_000);
     w.auto_map_replies = true;
     w.unresponsive.clear();
     let map = w.submit(Command::Map);
@@ -43,16 +41,10 @@ fn moved_status_or_newer_epoch_refreshes_the_map() {
     let mut w = World::ready();
     w.auto_map_replies = false;
     w.get("key");
-    w.poll();
-    let request = w.next_request();
+    let request = w.poll_request();
     w.reject(&request, Status::Moved, None);
     w.advance_ms(100);
-    let request = w
-        .requests
-        .iter()
-        .position(|a| a.kind == Kind::Map)
-        .and_then(|at| w.requests.remove(at))
-        .expect("a map request was sent");
+    let request = w.take_request(Kind::Map).expect("a map request was sent");
     assert_eq!(node::decode_map_request(request.body.clone()), Ok(1));
     w.map.epoch = 2;
     for shard in &mut w.map.shards {
@@ -73,11 +65,9 @@ fn moved_status_or_newer_epoch_refreshes_the_map() {
     w.auto_map_replies = false;
     w.map.epoch = 9;
     w.get("key");
-    w.poll();
-    let request = w.next_request();
+    let request = w.poll_request();
     w.reply_read(&request, &[ReadResult::Absent]);
-    w.advance_ms(5_000);
-    let request = w.next_request();
+    let request = w.request_after_ms(5_000);
     assert_eq!(request.kind, Kind::Map, "a newer epoch must trigger a refresh");
     w.map.cluster.0 = [9; 16];
     w.reply_map(&request);
@@ -89,8 +79,7 @@ fn status_call_returns_store_status() {
     let mut w = World::ready();
     let call = w.submit(Command::Status { store: StoreId::new(2, 1) });
     let unknown_store = w.submit(Command::Status { store: StoreId::new(9, 0) });
-    w.poll();
-    let request = w.next_request();
+    let request = w.poll_request();
     assert_eq!((request.store, request.kind), (StoreId::new(2, 1), Kind::Status));
     let mut body = Vec::new();
     ringkv_wire::msg::node::encode_status_reply(&w.header(Status::Ok), "{\"ok\":1}", &mut body);
@@ -105,8 +94,7 @@ fn status_call_returns_store_status() {
 fn no_keys_are_sent_to_a_foreign_cluster() {
     let mut w = World::ready();
     w.map.cluster.0 = [9; 16];
-    let open: Vec<_> = w.open.keys().copied().collect();
-    open.into_iter().for_each(|conn| w.disconnect(conn));
+    w.disconnect_where(|_| true);
     let calls = [w.get("key"), w.put("key", "value")];
     w.advance_ms(9_000);
     assert!(w.requests.is_empty(), "{:?}", w.requests);
@@ -120,14 +108,11 @@ fn no_keys_are_sent_to_a_foreign_cluster() {
 /// The old addresses drop all packets, so the connects to them stay pending while the seed's connection opens.
 #[test]
 fn session_finds_moved_nodes_through_its_seed() {
-    let mut w = World::new(|config| config.seeds = vec![address("seed:7000")]);
-    w.aliases.insert(address("seed:7000"), address("db1:7000"));
-    w.auto_map_replies = true;
+    let mut w = World::behind_named_seed();
     w.poll();
     w.map.epoch += 1;
     w.map.nodes.iter_mut().for_each(|node| node.address = address(&format!("new{}:7000", node.id.0)));
-    let open: Vec<_> = w.open.keys().copied().collect();
-    open.into_iter().for_each(|conn| w.disconnect(conn));
+    w.disconnect_where(|_| true);
     for n in 0..50 {
         w.get(&format!("k{n}"));
     }
@@ -155,7 +140,7 @@ fn new_client_address_replaces_only_that_nodes_connections() {
     let [moved, kept] = stores.map(|store| conn_to(&w, store).expect("a status request was sent"));
     w.map.epoch += 1;
     w.map.nodes[1].client_address = Some(address("outside:17000"));
-    let read = w.requests.iter().position(|r| r.kind == Kind::Read).and_then(|at| w.requests.remove(at));
+    let read = w.take_request(Kind::Read);
     w.reject(&read.expect("a read was sent"), Status::Moved, None);
     w.dialed.clear();
     w.advance_ms(200);

@@ -2,19 +2,16 @@
 
 use crate::world::*;
 use bytes::Bytes;
-use ringkv_session::{Call, Cause, Command, Completion, ReadLevel, ShardId, Status, StoreId, Value, WriteAck};
+use ringkv_session::{Call, Cause, Command, Completion, ReadLevel, Status, Value, WriteAck};
 use ringkv_wire::entry::OpKind;
 use ringkv_wire::frame::{self, Kind};
 use ringkv_wire::limits;
 use ringkv_wire::msg::client::ReadResult;
-use std::collections::BTreeMap;
 
 #[test]
 fn a_put_goes_to_the_leader_of_its_shard() {
     let mut w = World::ready();
-    let call = w.put("key", "10");
-    w.poll();
-    let request = w.next_request();
+    let (call, request) = w.send_put();
     assert_eq!(request.store, w.leader("key"));
     let (header, ops) = request.write();
     assert_eq!(Some(header.shard), w.map.shard_of(KEYSPACE, b"key").map(|s| s.id));
@@ -28,13 +25,10 @@ fn a_put_goes_to_the_leader_of_its_shard() {
     assert_eq!(w.write_result(call), Ok(WriteAck { version: 100 }));
 
     let call = w.submit(Command::Delete { keyspace: KEYSPACE, key: bytes("key") });
-    w.poll();
-    let request = w.next_request();
+    let request = w.poll_request();
     let (_, ops) = request.write();
     assert_eq!((ops.ops[0].seq, ops.first_open_seq, ops.ops[0].kind), (2, 2, OpKind::Delete));
-    w.reply_write(&request, &[Status::Ok]);
-    w.poll();
-    assert!(w.write_result(call).is_ok());
+    w.complete_write(&request, call);
 }
 
 #[test]
@@ -70,9 +64,8 @@ fn concurrent_calls_share_a_request() {
     assert_eq!(w.requests.len(), w.map.shards.len(), "one request per shard");
     let mut ops = 0;
     while let Some(request) = w.requests.pop_front() {
-        let count = request.write().1.ops.len();
-        ops += count;
-        w.reply_write(&request, &vec![Status::Ok; count]);
+        ops += request.write().1.ops.len();
+        w.accept(&request);
     }
     assert_eq!(ops, 100);
     w.poll();
@@ -97,22 +90,17 @@ fn keys_are_batched_while_the_window_is_full() {
 #[test]
 fn a_redirect_is_followed_with_the_same_token() {
     let mut w = World::ready();
-    let call = w.put("key", "10");
-    w.poll();
-    let request = w.next_request();
+    let (call, request) = w.send_put();
     let (_, first) = request.write();
     let hint = w.replicas("key")[2];
     w.reject(&request, Status::NotLeader, Some(hint));
     assert_eq!(w.session.stats().redirects, 1);
-    w.poll();
-    let request = w.next_request();
+    let request = w.poll_request();
     assert_eq!(request.store, hint, "the redirect must be followed immediately");
     let (header, again) = request.write();
     assert_eq!(again, first);
     assert_eq!(header.attempt, 1);
-    w.reply_write(&request, &[Status::Ok]);
-    w.poll();
-    assert!(w.write_result(call).is_ok());
+    w.complete_write(&request, call);
     // The next call goes straight to the new leader.
     w.put("key", "11");
     w.poll();
@@ -159,15 +147,12 @@ fn redirect_loop_backs_off() {
 #[test]
 fn a_lost_connection_retries_elsewhere_with_the_same_token() {
     let mut w = World::ready();
-    let call = w.put("key", "10");
-    w.poll();
-    let request = w.next_request();
+    let (call, request) = w.send_put();
     let first = request.write().1;
     w.down.insert(request.store);
     w.disconnect(request.conn);
     w.poll();
-    w.advance_ms(200);
-    let request = w.next_request();
+    let request = w.request_after_ms(200);
     assert_ne!(request.store, w.leader("key"));
     assert_eq!(request.write().1, first);
     w.reply_write(&request, &[Status::Ok]);
@@ -185,16 +170,14 @@ fn unresponsive_connection_is_closed_and_requests_move() {
     w.unresponsive.insert(silent);
     while let Some(request) = w.requests.pop_front() {
         if request.store != silent {
-            let count = request.write().1.ops.len();
-            w.reply_write(&request, &vec![Status::Ok; count]);
+            w.accept(&request);
         }
     }
     w.advance_ms(1_300);
     assert!(w.closed.contains(&conn));
     assert!(w.requests.iter().all(|a| a.store != silent && a.write().0.attempt == 1));
     while let Some(request) = w.requests.pop_front() {
-        let count = request.write().1.ops.len();
-        w.reply_write(&request, &vec![Status::Ok; count]);
+        w.accept(&request);
     }
     w.poll();
     assert!(calls.into_iter().all(|call| w.write_result(call).is_ok()));
@@ -205,8 +188,7 @@ fn other_replicas_are_retried_while_a_connect_hangs() {
     let mut w = World::ready();
     let replicas = w.replicas("key");
     w.down.extend(replicas.iter().copied());
-    let open: Vec<_> = w.open.keys().copied().collect();
-    open.into_iter().for_each(|conn| w.disconnect(conn));
+    w.disconnect_where(|_| true);
     w.put("key", "10");
     w.poll();
     w.advance_ms(500);
@@ -220,24 +202,10 @@ fn other_replicas_are_retried_while_a_connect_hangs() {
     assert!(store.is_some_and(|store| store != replicas[0]), "{store:?}");
 }
 
-/// Returns keys of two shards with the same leader. They exist because there are more shards than stores.
-fn keys_with_same_leader(w: &World) -> [String; 2] {
-    let route = |key: &String| (w.leader(key), w.map.shard_of(KEYSPACE, key.as_bytes()).expect("key has a shard").id);
-    let mut seen: BTreeMap<String, (StoreId, ShardId)> = BTreeMap::new();
-    for key in (0..1_000).map(|n| format!("k{n}")) {
-        let (leader, shard) = route(&key);
-        if let Some((other, _)) = seen.iter().find(|(_, route)| route.0 == leader && route.1 != shard) {
-            return [other.clone(), key];
-        }
-        seen.insert(key, (leader, shard));
-    }
-    panic!("no store leads two shards");
-}
-
 #[test]
 fn multi_shard_read_gets_one_reply_per_shard() {
     let mut w = World::ready();
-    let [one, other] = keys_with_same_leader(&w);
+    let [one, other] = w.keys_with_same_leader();
     let calls = [w.get(&one), w.get(&other)];
     w.poll();
     let request = [w.next_request(), w.next_request()];
@@ -251,8 +219,7 @@ fn multi_shard_read_gets_one_reply_per_shard() {
     let elsewhere = w.replicas(&one).into_iter().find(|&store| store != request[0].store);
     w.reject(&request[0], Status::NotLeader, elsewhere);
     assert_eq!(w.session.queue_depths().requests, 0);
-    w.poll();
-    let again = w.next_request();
+    let again = w.poll_request();
     assert_eq!((Some(again.store), again.read().header.attempt), (elsewhere, 1));
     // A late reply is ignored, but a reply for a shard that is not in the request is a protocol error.
     w.reply_read(&request[0], &[found("1", 7)]);
@@ -285,10 +252,9 @@ fn keys_of_one_shard_at_two_levels_go_in_two_requests() {
 #[test]
 fn rejected_multi_shard_read_is_retried_per_shard() {
     let mut w = World::ready();
-    let keys = keys_with_same_leader(&w);
+    let keys = w.keys_with_same_leader();
     let calls = [w.get(&keys[0]), w.get(&keys[1])];
-    w.poll();
-    let request = w.next_request();
+    let request = w.poll_request();
     w.requests.clear();
     let mut body = Vec::new();
     w.header(Status::Busy).encode(0, &mut body);
@@ -394,27 +360,20 @@ fn protocol_error_closes_the_connection_and_retries() {
     ];
     for bad_reply in bad_reply {
         let mut w = World::ready();
-        let call = w.put("key", "10");
-        w.poll();
-        let request = w.next_request();
+        let (call, request) = w.send_put();
         bad_reply(&mut w, &request);
         w.poll();
         assert_eq!(w.closed.last(), Some(&request.conn));
-        w.advance_ms(500);
-        let request = w.next_request();
+        let request = w.request_after_ms(500);
         assert_eq!(request.write().0.attempt, 1);
-        w.reply_write(&request, &[Status::Ok]);
-        w.poll();
-        assert!(w.write_result(call).is_ok());
+        w.complete_write(&request, call);
     }
 }
 
 #[test]
 fn late_replies_and_unknown_connections_are_ignored() {
     let mut w = World::ready();
-    let call = w.put("key", "10");
-    w.poll();
-    let request = w.next_request();
+    let (call, request) = w.send_put();
     w.reply_write(&request, &[Status::Ok]);
     w.reply_write(&request, &[Status::Busy]);
     w.session.received(w.now, ringkv_session::ConnKey(999), Bytes::from_static(b"?"));
@@ -465,8 +424,7 @@ fn latency_is_reported_by_stage() {
     let mut w = World::ready();
     let call = w.get("a");
     w.advance_ms(3);
-    w.poll();
-    let request = w.next_request();
+    let request = w.poll_request();
     w.now.boot_ns += 5_000_000;
     // The reply header reports that 2 of these 5 ms were spent in the store.
     w.reply_read(&request, &[found("1", 7)]);
@@ -476,8 +434,7 @@ fn latency_is_reported_by_stage() {
     assert_eq!((stages.keys, stages.round_trip_ns, stages.store_ns), (1, 5_000_000, 2_000_000));
     assert!(stages.queued_ns <= 3_000_000);
     let rejected = w.get("a");
-    w.poll();
-    let request = w.next_request();
+    let request = w.poll_request();
     w.reject(&request, Status::Busy, None);
     w.poll();
     assert_eq!(w.session.stats().stages.keys, 1, "a rejection must not be counted");
@@ -488,18 +445,13 @@ fn latency_is_reported_by_stage() {
 #[test]
 fn attempt_timeout_is_extended_while_a_reply_arrives() {
     let mut w = World::ready();
-    let other_key = (0..1000)
-        .map(|n| format!("k{n}"))
-        .find(|key| w.leader(key) == w.leader("key"))
-        .expect("a key has the same leader");
+    let other_key = (0..).map(|n| format!("k{n}")).find(|key| w.leader(key) == w.leader("key")).expect("a key");
     for stops in [false, true] {
         let call = w.get("key");
-        w.poll();
-        let request = w.next_request();
+        let request = w.poll_request();
         // The reply to this read is queued behind the large reply.
         let next = w.get(&other_key);
-        w.poll();
-        let behind = w.next_request();
+        let behind = w.poll_request();
         let (body, mut bytes) = (w.encode_read_part(&request, &[found(&"v".repeat(4 << 20), 7)]), Vec::new());
         frame::encode(Kind::ReadReply, request.id, &body, &mut bytes);
         for chunk in bytes.chunks(1 << 20).take(if stops { 1 } else { usize::MAX }) {

@@ -13,7 +13,7 @@ use ringkv_wire::limits;
 use ringkv_wire::msg::client::*;
 use ringkv_wire::msg::node;
 use ringkv_wire::ring::hash::Routing;
-use ringkv_wire::ring::topology::{ClusterMap, KeyspaceInfo, NodeInfo, PoolInfo};
+use ringkv_wire::ring::topology::{ClusterMap, KeyspaceInfo, NodeInfo, PoolInfo, ShardInfo};
 use ringkv_wire::status::Status;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -76,17 +76,15 @@ pub struct World {
     random: u64,
 }
 
+/// Returns a strong keyspace that routes by the whole key.
+pub fn keyspace(id: KeyspaceId, name: String, pool: u8) -> KeyspaceInfo {
+    KeyspaceInfo { id, name, pool, routing: Routing::Whole, watch: None, eventual: None }
+}
+
 /// Returns a map with 3 nodes of 2 stores each, and 8 shards with 3 replicas each.
 pub fn map() -> ClusterMap {
     let member = |id: u32| NodeInfo::new(NodeId(id), address(&format!("db{id}:7000")), 2);
-    let keyspace = KeyspaceInfo {
-        id: KEYSPACE,
-        name: "default".into(),
-        pool: 1,
-        routing: Routing::Whole,
-        watch: None,
-        eventual: None,
-    };
+    let keyspace = keyspace(KEYSPACE, "default".into(), 1);
     let pool = PoolInfo { id: 1, replicas: 3, shard_bits: 3, eventual: None };
     ClusterMap::from_members(ClusterId([1; 16]), &[member(1), member(2), member(3)], &[keyspace], &[pool])
 }
@@ -116,6 +114,12 @@ impl World {
         }
     }
 
+    /// Like [`World::new`], but the only seed is `seed:7000`, which leads to node 1. Map requests get replies.
+    pub fn behind_named_seed() -> World {
+        let aliases = [(address("seed:7000"), address("db1:7000"))].into();
+        World { aliases, auto_map_replies: true, ..World::new(|config| config.seeds = vec![address("seed:7000")]) }
+    }
+
     /// Creates a session that has already received its map.
     pub fn ready() -> World {
         World::ready_with(|_| {})
@@ -123,8 +127,7 @@ impl World {
 
     pub fn ready_with(change: impl FnOnce(&mut SessionConfig)) -> World {
         let mut world = World::new(change);
-        world.poll();
-        let request = world.next_request();
+        let request = world.poll_request();
         assert_eq!(request.kind, Kind::Map);
         world.reply_map(&request);
         world.poll();
@@ -151,8 +154,9 @@ impl World {
                 self.closed.push(key);
             }
             self.done.extend(actions.done);
-            while let Some(at) = self.requests.iter().position(|a| self.auto_map_replies && a.kind == Kind::Map) {
-                let request = self.requests.remove(at).expect("index is valid");
+            while self.auto_map_replies
+                && let Some(request) = self.take_request(Kind::Map)
+            {
                 self.reply_map(&request);
                 idle = false;
             }
@@ -200,19 +204,51 @@ impl World {
                 Kind::Write => split_write(body),
                 _ => vec![body],
             };
-            self.requests.extend(parts.into_iter().map(|body| SentRequest {
-                conn: key,
-                store: *store,
-                id,
-                kind,
-                body,
-            }));
+            let request = |body| SentRequest { conn: key, store: *store, id, kind, body };
+            self.requests.extend(parts.into_iter().map(request));
         }
     }
 
     /// Returns the oldest request. Panics if there is none.
     pub fn next_request(&mut self) -> SentRequest {
         self.requests.pop_front().expect("a request was sent")
+    }
+
+    /// Polls the session, and returns the oldest request.
+    pub fn poll_request(&mut self) -> SentRequest {
+        self.poll();
+        self.next_request()
+    }
+
+    /// Advances time by `ms`, and returns the oldest request.
+    pub fn request_after_ms(&mut self, ms: u64) -> SentRequest {
+        self.advance_ms(ms);
+        self.next_request()
+    }
+
+    pub fn take_request(&mut self, kind: Kind) -> Option<SentRequest> {
+        self.requests.remove(self.requests.iter().position(|request| request.kind == kind)?)
+    }
+
+    /// Submits a put of `key` with the value `10`, and returns it with its request.
+    pub fn send_put(&mut self) -> (CallId, SentRequest) {
+        (self.put("key", "10"), self.poll_request())
+    }
+
+    /// Lets all writes of `request` succeed, or finds none of the keys that it reads.
+    pub fn accept(&mut self, request: &SentRequest) {
+        match request.kind {
+            Kind::Write => self.reply_write(request, &vec![Status::Ok; request.write().1.ops.len()]),
+            _ => self.reply_read(request, &vec![ReadResult::Absent; request.read().keys.len()]),
+        }
+    }
+
+    /// Accepts the only write of `request`, and asserts that `call` then succeeds.
+    #[track_caller]
+    pub fn complete_write(&mut self, request: &SentRequest, call: CallId) {
+        self.reply_write(request, &[Status::Ok]);
+        self.poll();
+        assert!(self.write_result(call).is_ok());
     }
 
     /// Advances time by `ms`, polling the session at each of its deadlines on the way.
@@ -319,13 +355,29 @@ impl World {
         self.session.closed(self.now, conn);
     }
 
+    pub fn disconnect_where(&mut self, is_lost: impl Fn(StoreId) -> bool) {
+        let lost = Vec::from_iter(self.open.iter().filter(|(_, open)| is_lost(open.0)).map(|(&conn, _)| conn));
+        lost.into_iter().for_each(|conn| self.disconnect(conn));
+    }
+
+    pub fn shard(&self, key: &str) -> &ShardInfo {
+        self.map.shard_of(KEYSPACE, key.as_bytes()).expect("key has a shard")
+    }
+
+    /// Returns keys of two shards with the same leader. They exist because there are more shards than stores.
+    pub fn keys_with_same_leader(&self) -> [String; 2] {
+        let mut pairs = (0..100).flat_map(|one| (0..one).map(move |other| [other, one].map(|n| format!("k{n}"))));
+        let found = pairs.find(|[a, b]| self.leader(a) == self.leader(b) && self.shard(a).id != self.shard(b).id);
+        found.expect("a store leads two shards")
+    }
+
     /// Returns the preferred leader of the key's shard, which is its first replica.
     pub fn leader(&self, key: &str) -> StoreId {
-        self.map.shard_of(KEYSPACE, key.as_bytes()).expect("key has a shard").replicas[0].store
+        self.shard(key).replicas[0].store
     }
 
     pub fn replicas(&self, key: &str) -> Vec<StoreId> {
-        self.map.shard_of(KEYSPACE, key.as_bytes()).expect("key has a shard").stores().collect()
+        self.shard(key).stores().collect()
     }
 
     pub fn write_result(&mut self, call: CallId) -> Result<WriteAck, Error> {

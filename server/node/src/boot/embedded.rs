@@ -3,9 +3,9 @@
 //! An embedded node installs no signal handler, logger or panic hook, and leaves the umask, the resource limits and the
 //! allocator alone. It has one store on the epoll host, and ends all its threads when it stops.
 
-use crate::boot::{BIND_TIMEOUT, Core, main_runtime, run_for};
+use crate::boot::{Core, main_runtime, run_for};
 use crate::config::{Config, ConfigError, Flags, StoreSettings};
-use crate::data_dir::{DataDir, DirError};
+use crate::data_dir::DataDir;
 use crate::error::NodeError;
 use crate::host::core_thread::CoreMessage;
 use crate::supervisor::Owner;
@@ -15,7 +15,6 @@ use rustix::process::{Resource, getrlimit};
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::thread::JoinHandle;
-use std::time::{Duration, Instant};
 use tokio::sync::mpsc::{Sender, channel};
 
 /// The stack of the thread that takes the place of `kvnode`'s main thread. Linux gives a main thread as much.
@@ -77,7 +76,6 @@ impl EmbeddedNode {
     pub fn start(config: Config) -> Result<EmbeddedNode, NodeError> {
         let (requests, receiver) = channel(1);
         let thread = std::thread::Builder::new().name("kvnode".into()).stack_size(STACK_BYTES).spawn(move || {
-            await_unlocked(&config);
             let open_files = getrlimit(Resource::Nofile).current.unwrap_or(u32::MAX.into());
             run_for(Owner::Embedder(receiver), config, main_runtime()?, open_files)
         });
@@ -122,18 +120,6 @@ impl Drop for EmbeddedNode {
     fn drop(&mut self) {
         self.requests = None;
         let _ = self.join();
-    }
-}
-
-/// Waits for a limited time until the data directory is not locked.
-///
-/// A child process that the program is starting holds copies of all descriptors until its `exec`. It may therefore hold
-/// the lock of the node's previous run.
-fn await_unlocked(config: &Config) {
-    let since = Instant::now();
-    let is_locked = || matches!(DataDir::open(&config.data_dir, config.stores, 1), Err(DirError::Locked { .. }));
-    while is_locked() && since.elapsed() < BIND_TIMEOUT {
-        std::thread::sleep(Duration::from_millis(5));
     }
 }
 

@@ -5,8 +5,11 @@ fn load(args: &str) -> Result<Config, ConfigError> {
     Config::load(Flags::try_parse_from(std::iter::once("kvnode").chain(args.split_whitespace())).unwrap())
 }
 
-fn load_error(args: &str) -> String {
-    load(args).unwrap_err().to_string()
+/// Like [`load`], with a configuration file that holds `text`.
+fn load_file(text: &str, args: &str) -> Result<Config, String> {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(file.path(), text).unwrap();
+    load(&format!("--config {} {args}", file.path().display())).map_err(|error| error.to_string())
 }
 
 #[test]
@@ -34,7 +37,6 @@ fn local_address_is_loopback_for_a_wildcard() {
 
 #[test]
 fn flags_override_config_file() {
-    let file = tempfile::NamedTempFile::new().unwrap();
     let text = r#"
         name = "two"
         rack = "a"
@@ -52,8 +54,7 @@ fn flags_override_config_file() {
         [tables]
         compression = "zstd"
         "#;
-    std::fs::write(file.path(), text).unwrap();
-    let config = load(&format!("--config {} --spin-us 7 --cores 4 --rack b", file.path().display())).unwrap();
+    let config = load_file(text, "--spin-us 7 --cores 4 --rack b").unwrap();
     assert_eq!((config.name.as_str(), config.rack.as_str(), config.weight), ("two", "b", 50));
     assert_eq!((config.stores, config.spin, config.seeds.len()), (Some(2), Duration::from_micros(7), 1));
     assert_eq!(
@@ -63,7 +64,7 @@ fn flags_override_config_file() {
     assert_eq!(config.advertise_client, "outside:9002".parse().ok());
     assert_eq!((config.memory_bytes, config.store.memtable_bytes), (Some(1536 << 20), Some(8 << 20)));
     assert_eq!(config.store.compression, Some(Compression::Zstd));
-    let config = load(&format!("--config {}", file.path().display())).unwrap();
+    let config = load_file(text, "").unwrap();
     assert_eq!(config.cores, Some(Cores::Cpus(vec![0, 2, 3])));
 }
 
@@ -90,22 +91,20 @@ fn errors_name_the_invalid_flag() {
         ("--io-backend kqueue", "must be auto, glommio or epoll"),
         ("--config /nowhere/at/all", "/nowhere/at/all"),
     ] {
-        let message = load_error(args);
+        let message = load(args).unwrap_err().to_string();
         assert!(message.contains(expected), "{args}: {message}");
     }
 }
 
 #[test]
 fn errors_name_the_invalid_key() {
-    let file = tempfile::NamedTempFile::new().unwrap();
     for (text, expected) in [
         ("nods = 2", "nods"),
         ("[memory]\ncache_mib = 8", "line 1 (`[memory]`): invalid type"),
         ("[store]\nsegment_mib = 3", "store.segment_mib must be 4 to 1024"),
         ("[[member]]\nid = 1", "unknown field `member`, expected one of `data_dir`"),
     ] {
-        std::fs::write(file.path(), text).unwrap();
-        let message = load_error(&format!("--config {}", file.path().display()));
+        let message = load_file(text, "").unwrap_err();
         assert!(message.contains(expected), "{text}: {message}");
     }
 }
@@ -118,11 +117,7 @@ fn example_config_is_valid() {
 
 #[test]
 fn gossip_settings_are_read_and_checked() {
-    let file = tempfile::NamedTempFile::new().unwrap();
-    let with = |keys: &str| {
-        std::fs::write(file.path(), format!("[gossip]\n{keys}")).unwrap();
-        load(&format!("--config {}", file.path().display())).map(|config| config.gossip).map_err(|e| e.to_string())
-    };
+    let with = |keys: &str| load_file(&format!("[gossip]\n{keys}"), "").map(|config| config.gossip);
     assert_eq!(with("fanout = 5"), Ok(gossip::Settings { interval_ms: 500, fanout: 5 }));
     assert!(with("interval_ms = 0").unwrap_err().contains("50 to 10000"));
     assert!(with("fanout = 0").unwrap_err().contains("1 to 16"));

@@ -32,6 +32,17 @@ fn identity_survives_restart() {
 }
 
 #[test]
+fn closed_directory_opens_while_a_copy_of_its_lock_descriptor_exists() {
+    let dir = tempfile::tempdir().unwrap();
+    let first = open(dir.path()).unwrap();
+    // A child process has such a copy between `fork` and `exec`.
+    let _inherited = first.watch.lock.0.try_clone().unwrap();
+    assert!(matches!(open(dir.path()), Err(DirError::Locked { .. })));
+    drop(first);
+    open(dir.path()).unwrap();
+}
+
+#[test]
 fn saved_map_is_used_only_if_it_is_intact_and_lists_the_node() {
     let (dir, other) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let (own, other) = (open(dir.path()).unwrap(), open(other.path()).unwrap());

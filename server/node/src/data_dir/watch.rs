@@ -1,12 +1,11 @@
 //! The check that a running node still has its data directory. Each store checks its own files.
 
-use crate::data_dir::{DirError, read_identity};
+use crate::data_dir::{DirError, DirLock, read_identity};
 use crate::error::Exclusion;
 use ringkv_shard::data_dir::{IDENTITY_FILE, LOCK_FILE};
 use ringkv_storage::disk::displaced::is_displaced;
 use ringkv_wire::ids::Incarnation;
 use std::cell::Cell;
-use std::fs::File;
 use std::path::PathBuf;
 use std::rc::Rc;
 use std::time::Duration;
@@ -19,7 +18,7 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 pub struct Watch {
     pub(super) dir: PathBuf,
     /// The file whose lock keeps other processes out. They would get in if its name were gone.
-    pub(super) lock: Rc<File>,
+    pub(super) lock: Rc<DirLock>,
     /// The incarnation in the identity file.
     pub(super) incarnation: Rc<Cell<Incarnation>>,
 }
@@ -37,7 +36,7 @@ impl Watch {
 
     fn find_displaced(&self) -> Option<PathBuf> {
         let lock = self.dir.join(LOCK_FILE);
-        if is_displaced(&lock, Some(&self.lock)) {
+        if is_displaced(&lock, Some(&self.lock.0)) {
             return Some(if is_displaced(&self.dir, None) { self.dir.clone() } else { lock });
         }
         let is_intact = match read_identity(&self.dir) {

@@ -2,36 +2,21 @@
 
 mod sandbox;
 
+use crate::cluster::nodes::{assert_keys, put_keys};
 use ringkv::blocking::Client;
-use ringkv_testbed::{Process, TIMEOUT, admin_call, eventually};
+use ringkv_testbed::{Process, TIMEOUT, admin_call, wait_for};
 use ringkv_wire::msg::admin::{Command, InitOptions};
 use sandbox::{Sandbox, forward, listening_ports};
 use std::time::Duration;
-
-const KEYS: usize = 40;
 
 fn connect(seed: &str) -> Client {
     Client::connect(ringkv::Client::builder().seeds([seed]).connect_timeout(TIMEOUT).call_timeout(TIMEOUT)).unwrap()
 }
 
-fn put_all(client: &Client, prefix: &str) {
-    for n in 0..KEYS {
-        client.put(format!("{prefix}{n}"), n.to_string()).unwrap();
-    }
-}
-
-fn assert_all_present(client: &Client, prefix: &str) {
-    for n in 0..KEYS {
-        assert_eq!(client.get(format!("{prefix}{n}")).unwrap().as_deref(), Some(n.to_string().as_bytes()));
-    }
-}
-
 /// Waits until the map that a new client gets from `seed` has exactly the `expected` addresses.
 fn wait_for_addresses(seed: &str, expected: &[&str]) {
-    eventually(|| {
-        let found: Vec<_> = connect(seed).map().unwrap().nodes.iter().map(|node| node.address.to_string()).collect();
-        if found == expected { Ok(()) } else { Err(format!("the addresses are {found:?}")) }
-    });
+    let addresses = || Vec::from_iter(connect(seed).map().unwrap().nodes.iter().map(|node| node.address.to_string()));
+    wait_for(addresses, |found| found == expected);
 }
 
 /// Starts the node `n{id}` with 2 stores on `listen`. It advertises `advertise`.
@@ -55,7 +40,7 @@ fn no_arguments_run_a_single_node() {
     sandbox::run(|sandbox| {
         let node = sandbox.start("single", "");
         let client = connect("127.0.0.1:7400");
-        put_all(&client, "k");
+        put_keys(&client, "k");
         node.wait_for_log(&format!(
             "data in {}",
             sandbox.0.canonicalize().unwrap().join("single/ringkv-data").display()
@@ -75,8 +60,8 @@ fn wildcard_listener_with_four_stores_serves_through_one_forwarded_port() {
             let _node = sandbox.start("single", &format!("{args} --advertise {advertise}"));
             wait_for_addresses(advertise, &[advertise]);
             let client = connect(advertise);
-            put_all(&client, advertise);
-            assert_all_present(&client, "127.0.0.5:7400");
+            put_keys(&client, advertise);
+            assert_keys(&client, "127.0.0.5:7400");
             assert_eq!(listening_ports(), 1 + usize::from(is_forwarded));
         }
     });
@@ -92,8 +77,8 @@ fn cluster_works_with_one_forwarded_port_per_node() {
         let _nodes = start_nodes(sandbox, inside, outside, &outside.join(","));
         init("gateway:17403", 3);
         let client = connect("gateway:17402");
-        put_all(&client, "k");
-        assert_all_present(&client, "k");
+        put_keys(&client, "k");
+        assert_keys(&client, "k");
     });
 }
 
@@ -103,7 +88,7 @@ fn clients_use_the_client_address() {
         // The name for other nodes does not resolve, as is usual outside a private network.
         let _node = sandbox.start("single", "--stores 2 --advertise private:7400 --advertise-client 127.0.0.9:17400");
         forward("127.0.0.9:17400", "127.0.0.1:7400");
-        put_all(&connect("127.0.0.9:17400"), "k");
+        put_keys(&connect("127.0.0.9:17400"), "k");
     });
 }
 
@@ -116,13 +101,13 @@ fn all_addresses_change_while_one_seed_name_follows() {
         let nodes = start_nodes(sandbox, old, old, "seed:7400");
         init("seed:7400", 3);
         let client = connect("seed:7400");
-        put_all(&client, "before");
+        put_keys(&client, "before");
         nodes.iter().for_each(|node| node.wait_for_log("all stores are open"));
         drop(nodes);
         let _nodes = start_nodes(sandbox, new, new, "seed:7400");
         sandbox.set_hosts("127.0.0.12 seed");
-        assert_all_present(&client, "before");
-        put_all(&client, "after");
+        assert_keys(&client, "before");
+        put_keys(&client, "after");
         wait_for_addresses("seed:7400", &new);
     });
 }
@@ -134,7 +119,7 @@ fn one_seed_name_may_stand_for_all_nodes() {
         sandbox.set_hosts("127.0.0.3 all\n127.0.0.2 all\n127.0.0.1 all");
         let _nodes = start_nodes(sandbox, all, all, "all:7400");
         init("all:7400", 3);
-        put_all(&connect("all:7400"), "k");
+        put_keys(&connect("all:7400"), "k");
     });
 }
 
@@ -155,15 +140,15 @@ fn named_nodes_restart_with_swapped_ip_addresses() {
         let nodes = start_nodes(sandbox, ["127.0.0.1:7400", "127.0.0.2:7400", "127.0.0.3:7400"], names, "db1:7400");
         init("db1:7400", 3);
         let client = connect("db1:7400");
-        put_all(&client, "before");
+        put_keys(&client, "before");
         nodes.iter().for_each(|node| node.wait_for_log("all stores are open"));
         drop(nodes);
         let nodes = start_nodes(sandbox, ["127.0.0.2:7400", "127.0.0.3:7400", "127.0.0.1:7400"], names, "db1:7400");
         // Until the records change, every name leads to another node.
         nodes.iter().for_each(|node| node.wait_for_log("that address leads to another node"));
         sandbox.set_hosts("127.0.0.2 db1\n127.0.0.3 db2\n127.0.0.1 db3");
-        assert_all_present(&client, "before");
-        put_all(&client, "after");
+        assert_keys(&client, "before");
+        put_keys(&client, "after");
     });
 }
 
@@ -179,6 +164,6 @@ fn names_that_do_not_resolve_at_boot_are_retried() {
         assert!(error.contains("db2:7400: cannot resolve the name"), "{error}");
         sandbox.set_hosts("127.0.0.1 db1\n127.0.0.2 db2");
         init("db2:7400", 2);
-        put_all(&patient.join().unwrap(), "k");
+        put_keys(&patient.join().unwrap(), "k");
     });
 }

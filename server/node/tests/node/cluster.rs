@@ -9,6 +9,6 @@ mod limits;
 mod membership;
 mod memory;
 mod monitor;
-mod nodes;
+pub mod nodes;
 mod raw;
 mod settings;

@@ -2,29 +2,25 @@
 
 mod harness;
 
-use harness::{Client, Counters, TestCore, available_hosts, hello};
+use harness::{Client, Counters, TestCore, available_hosts, hello, with_file};
 use kvnode::host::HostKind;
 use kvnode::host::core_thread::{ConnLimits, CoreMessage, RunningStore, StoreFactory};
 use ringkv_shard::host::{Host, NetEvent};
-use ringkv_storage::disk::{Disk, DiskBuf, OpenMode};
+use ringkv_storage::disk::{Disk, DiskBuf};
+use ringkv_storage::throttle::yield_budget::yield_now;
 use ringkv_testbed::wait_until;
 use ringkv_wire::frame::{self, Kind};
 use ringkv_wire::hello::{HandshakeStatus, Hello, Role};
 use ringkv_wire::limits::MESSAGE_BYTES_MAX;
-use std::cell::Cell;
-use std::future::poll_fn;
 use std::io::Write;
 use std::net::{Shutdown, TcpListener, TcpStream};
-use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::task::Poll;
 use std::time::Duration;
 
 #[test]
 fn small_and_large_frames_are_echoed() {
-    for kind in available_hosts() {
-        let core = TestCore::start(kind, 2, ConnLimits::default());
+    for core in TestCore::on_each_host(2, ConnLimits::default()) {
         for address in &core.addresses {
             let mut client = Client::connect(*address);
             client.echo(1, b"");
@@ -46,7 +42,7 @@ impl StoreFactory for TimerStore {
             for _ in 0..20 {
                 // Stay busy while the host may go to sleep, then wait with only the deadline as a wake-up.
                 for _ in 0..100 {
-                    yield_once().await;
+                    yield_now().await;
                 }
                 host.wait(host.now().boot_ns + 1_000_000).await;
             }
@@ -65,41 +61,6 @@ impl StoreFactory for TimerStore {
             }
         })
     }
-}
-
-/// Builds a store that creates a file and then runs `work`, which must return once the stop flag is set.
-fn with_file<H: Host>(
-    host: H,
-    store: u16,
-    work: impl AsyncFnOnce(H, <H::Disk as Disk>::File, Rc<Cell<bool>>) + 'static,
-) -> RunningStore {
-    let stopped = Rc::new(Cell::new(false));
-    let (stop, waker) = (stopped.clone(), host.clone());
-    let run = async move {
-        let disk = host.disk();
-        let file = disk.open(&format!("file-{store}"), OpenMode::Create).await.map_err(|e| e.to_string())?;
-        disk.allocate(&file, 1 << 20).await.map_err(|e| e.to_string())?;
-        work(host, file, stopped).await;
-        Ok(())
-    };
-    let stop = move || {
-        stop.set(true);
-        waker.wake();
-    };
-    RunningStore { run: Box::pin(run), stop: Box::new(stop), measure: Box::new(|| None) }
-}
-
-/// Yields to the executor once.
-async fn yield_once() {
-    let mut again = true;
-    poll_fn(|cx| {
-        if std::mem::take(&mut again) {
-            cx.waker().wake_by_ref();
-            return Poll::Pending;
-        }
-        Poll::Ready(())
-    })
-    .await;
 }
 
 #[test]
@@ -154,11 +115,10 @@ fn read_quota_limits_a_client_in_each_iteration() {
 
 #[test]
 fn pipelined_frames_come_back_in_order() {
-    for kind in available_hosts() {
-        let core = TestCore::start(kind, 1, ConnLimits::default());
+    for core in TestCore::on_each_host(1, ConnLimits::default()) {
         let mut client = Client::connect(core.addresses[0]);
         for id in 0..2000u64 {
-            client.send(Kind::Read, id, &vec![id as u8; (id % 300) as usize]).unwrap();
+            client.0.send(Kind::Read, id, &vec![id as u8; (id % 300) as usize]).unwrap();
         }
         for id in 0..2000u64 {
             let reply = client.receive().unwrap();
@@ -169,15 +129,14 @@ fn pipelined_frames_come_back_in_order() {
 
 #[test]
 fn handshake_timeout_closes_the_connection() {
-    for kind in available_hosts() {
-        let core = TestCore::start(kind, 1, ConnLimits::default());
+    for core in TestCore::on_each_host(1, ConnLimits::default()) {
         let mut silent = Client::without_hello(core.addresses[0]);
         let mut slow = Client::without_hello(core.addresses[0]);
         let bytes = hello(Role::Client).encode();
         let mut closed = false;
         for byte in bytes {
             // At one byte per 100 ms, the hello would take 9.6 s.
-            closed = slow.socket.write_all(&[byte]).is_err();
+            closed = slow.0.stream.write_all(&[byte]).is_err();
             if closed {
                 break;
             }
@@ -193,20 +152,19 @@ fn handshake_timeout_closes_the_connection() {
 
 #[test]
 fn garbage_instead_of_hello_is_closed() {
-    for kind in available_hosts() {
-        let core = TestCore::start(kind, 1, ConnLimits::default());
+    for core in TestCore::on_each_host(1, ConnLimits::default()) {
         let mut flipped = hello(Role::Client).encode();
         flipped[50] ^= 1;
         let answered = Hello { status: HandshakeStatus::Accepted, ..hello(Role::Client) }.encode();
         for bytes in [[0xff; ringkv_wire::hello::HELLO_BYTES], flipped, answered] {
             let mut client = Client::without_hello(core.addresses[0]);
-            client.socket.write_all(&bytes).unwrap();
+            client.0.stream.write_all(&bytes).unwrap();
             assert!(client.is_closed());
         }
         assert_eq!(core.counters.opened.load(Ordering::SeqCst), 0);
         // Garbage after the hello closes only that connection.
         let mut client = Client::connect(core.addresses[0]);
-        client.socket.write_all(&[0xff; 64]).unwrap();
+        client.0.stream.write_all(&[0xff; 64]).unwrap();
         assert!(client.receive().is_none());
         Client::connect(core.addresses[0]).echo(1, b"still here");
     }
@@ -214,8 +172,7 @@ fn garbage_instead_of_hello_is_closed() {
 
 #[test]
 fn pending_handshakes_do_not_block_new_clients() {
-    for kind in available_hosts() {
-        let core = TestCore::start(kind, 1, ConnLimits { handshakes_max: 16, ..ConnLimits::default() });
+    for core in TestCore::on_each_host(1, ConnLimits { handshakes_max: 16, ..ConnLimits::default() }) {
         let idle_conns: Vec<_> = (0..200).map(|_| TcpStream::connect(core.addresses[0]).unwrap()).collect();
         Client::connect(core.addresses[0]).echo(1, b"a friend");
         drop(idle_conns);
@@ -224,11 +181,10 @@ fn pending_handshakes_do_not_block_new_clients() {
 
 #[test]
 fn many_connections_are_served() {
-    for kind in available_hosts() {
-        let core = TestCore::start(kind, 1, ConnLimits::default());
+    for core in TestCore::on_each_host(1, ConnLimits::default()) {
         let mut clients: Vec<_> = (0..300).map(|_| Client::connect(core.addresses[0])).collect();
         for (id, client) in clients.iter_mut().enumerate() {
-            client.send(Kind::Read, id as u64, b"all at once").unwrap();
+            client.0.send(Kind::Read, id as u64, b"all at once").unwrap();
         }
         for (id, client) in clients.iter_mut().enumerate() {
             assert_eq!(client.receive().unwrap().id, id as u64);
@@ -240,17 +196,16 @@ fn many_connections_are_served() {
 
 #[test]
 fn client_limit_rejects_clients_but_admits_peers_and_administration() {
-    for kind in available_hosts() {
-        let core = TestCore::start(kind, 1, ConnLimits { clients_max: 2, ..ConnLimits::default() });
+    for core in TestCore::on_each_host(1, ConnLimits { clients_max: 2, ..ConnLimits::default() }) {
         let first = Client::connect(core.addresses[0]);
         let _second = Client::connect(core.addresses[0]);
         // The rejection must arrive even though the client sent bytes after its hello that the store never reads.
         let mut third = Client::without_hello(core.addresses[0]);
         let mut bytes = hello(Role::Client).encode().to_vec();
         bytes.resize(200_000, 1);
-        third.socket.write_all(&bytes).unwrap();
+        third.0.stream.write_all(&bytes).unwrap();
         std::thread::sleep(Duration::from_millis(50));
-        assert_eq!(third.read_hello().status, HandshakeStatus::Busy);
+        assert_eq!(third.0.read_hello().unwrap().status, HandshakeStatus::Busy);
         drop(third);
         for role in [Role::Store, Role::Admin] {
             assert_eq!(Client::handshake(core.addresses[0], role).1.status, HandshakeStatus::Accepted);
@@ -265,10 +220,9 @@ fn client_limit_rejects_clients_but_admits_peers_and_administration() {
 
 #[test]
 fn half_closed_connection_is_closed() {
-    for kind in available_hosts() {
-        let core = TestCore::start(kind, 1, ConnLimits::default());
+    for core in TestCore::on_each_host(1, ConnLimits::default()) {
         let mut client = Client::connect(core.addresses[0]);
-        client.socket.shutdown(Shutdown::Write).unwrap();
+        client.0.stream.shutdown(Shutdown::Write).unwrap();
         core.wait_closed(1);
         assert!(client.receive().is_none());
     }
@@ -276,14 +230,13 @@ fn half_closed_connection_is_closed() {
 
 #[test]
 fn queued_bytes_are_delivered_before_close() {
-    for kind in available_hosts() {
-        let core = TestCore::start(kind, 1, ConnLimits::default());
+    for core in TestCore::on_each_host(1, ConnLimits::default()) {
         let mut client = Client::connect(core.addresses[0]);
         // Send a request, then one that causes a 6 MiB reply and a close, then bytes that the store never reads.
         // Without a lingering close, the unread bytes would cause a reset and the reply would be lost.
-        client.send(Kind::Read, 1, b"first").unwrap();
-        client.send(Kind::Status, 2, &(6u32 << 20).to_le_bytes()).unwrap();
-        client.send(Kind::Read, 3, &[0; 100_000]).unwrap();
+        client.0.send(Kind::Read, 1, b"first").unwrap();
+        client.0.send(Kind::Status, 2, &(6u32 << 20).to_le_bytes()).unwrap();
+        client.0.send(Kind::Read, 3, &[0; 100_000]).unwrap();
         std::thread::sleep(Duration::from_millis(100));
         assert_eq!(client.receive().unwrap().id, 1);
         let last = client.receive().unwrap();
@@ -304,7 +257,7 @@ fn non_reading_client_gets_backpressure() {
         // Each request asks for 16 KiB. Without backpressure, the 256 MiB of replies would exceed the backlog limit.
         let mut requests = Vec::new();
         (0..16_384).for_each(|id| frame::encode(Kind::Write, id, &(16u32 << 10).to_le_bytes(), &mut requests));
-        non_reader.socket.write_all(&requests).unwrap();
+        non_reader.0.stream.write_all(&requests).unwrap();
         let mut other = Client::connect(core.addresses[0]);
         for id in 0..100 {
             other.echo(id, b"unharmed");
@@ -318,12 +271,11 @@ fn non_reading_client_gets_backpressure() {
 
 #[test]
 fn backlog_over_limit_closes_the_connection() {
-    for kind in available_hosts() {
-        let limits = ConnLimits { backlog_bytes_max: 4 << 20, ..ConnLimits::default() };
-        let core = TestCore::start(kind, 1, limits);
+    let limits = ConnLimits { backlog_bytes_max: 4 << 20, ..ConnLimits::default() };
+    for core in TestCore::on_each_host(1, limits) {
         let (mut non_reader, _) = Client::handshake(core.addresses[0], Role::Store);
         for id in 0..4096 {
-            if non_reader.send(Kind::Write, id, &(256u32 << 10).to_le_bytes()).is_err() {
+            if non_reader.0.send(Kind::Write, id, &(256u32 << 10).to_le_bytes()).is_err() {
                 break;
             }
         }
@@ -335,21 +287,20 @@ fn backlog_over_limit_closes_the_connection() {
 
 #[test]
 fn dial_reports_opened_or_closed() {
-    for kind in available_hosts() {
-        let core = TestCore::start(kind, 2, ConnLimits::default());
+    for core in TestCore::on_each_host(2, ConnLimits::default()) {
         let mut client = Client::connect(core.addresses[0]);
         // Dial another store by name: both ends report the connection.
-        client.send(Kind::Map, 1, format!("localhost:{}", core.addresses[1].port()).as_bytes()).unwrap();
+        client.0.send(Kind::Map, 1, format!("localhost:{}", core.addresses[1].port()).as_bytes()).unwrap();
         client.receive().unwrap();
         wait_until("both ends have the connection", || core.counters.opened.load(Ordering::SeqCst) == 3);
         // Dial a port without a listener.
         let unreachable = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
-        client.send(Kind::Map, 2, unreachable.to_string().as_bytes()).unwrap();
+        client.0.send(Kind::Map, 2, unreachable.to_string().as_bytes()).unwrap();
         client.receive().unwrap();
         core.wait_closed(1);
         // Dial a listener that never replies.
         let silent = TcpListener::bind("127.0.0.1:0").unwrap();
-        client.send(Kind::Map, 3, silent.local_addr().unwrap().to_string().as_bytes()).unwrap();
+        client.0.send(Kind::Map, 3, silent.local_addr().unwrap().to_string().as_bytes()).unwrap();
         client.receive().unwrap();
         core.wait_closed(2);
         client.echo(4, b"still here");
@@ -358,16 +309,15 @@ fn dial_reports_opened_or_closed() {
 
 #[test]
 fn core_adopts_a_handed_over_connection() {
-    for kind in available_hosts() {
-        let core = TestCore::start(kind, 2, ConnLimits::default());
+    for core in TestCore::on_each_host(2, ConnLimits::default()) {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let mut client = Client::without_hello(listener.local_addr().unwrap());
         let (socket, _) = listener.accept().unwrap();
         socket.set_nonblocking(true).unwrap();
         // Bytes that the client sent after its hello are still in the socket.
-        client.send(Kind::Read, 1, b"early").unwrap();
+        client.0.send(Kind::Read, 1, b"early").unwrap();
         core.mailbox.post(CoreMessage::Adopt { store: 1, connection: socket.into(), hello: hello(Role::Client) });
-        assert_eq!(client.read_hello().from.store, 1);
+        assert_eq!(client.0.read_hello().unwrap().from.store, 1);
         assert_eq!(&client.receive().unwrap().body[..], b"early");
         // A connection for an unknown store is closed.
         let mut client = Client::without_hello(listener.local_addr().unwrap());

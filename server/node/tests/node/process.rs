@@ -18,9 +18,7 @@ use std::time::Duration;
 #[test]
 fn logs_startup_summary_and_exits_cleanly_on_sigterm() {
     let env = NodeEnv::new(2);
-    let node = Node::start(&env, &[]);
-    let (code, log) = node.terminate();
-    assert_eq!(code, 0, "{log}");
+    let log = Node::start(&env, &[]).terminate();
     let lines: Vec<&str> = log.lines().filter(|line| line.contains("io_uring")).collect();
     assert_eq!(lines.len(), 1, "{log}");
     for word in ["; I/O backend epoll", "O_DIRECT", "locked memory", "2 stores", "pinned"] {
@@ -59,8 +57,7 @@ fn restarts_with_a_different_core_count() {
                 "{cores} cores"
             );
         }
-        let (code, log) = node.terminate();
-        assert_eq!(code, 0, "{log}");
+        node.terminate();
     }
     let identity = std::fs::read_to_string(env.data_dir().join("identity")).unwrap();
     assert!(identity.contains("initialized = true"), "{identity}");
@@ -79,8 +76,7 @@ fn one_port_reaches_every_store() {
         assert_eq!(reply.status, HandshakeStatus::Accepted);
         let (_socket, reply) = handshake(env.address(), StoreId::new(1, 9)).unwrap();
         assert_eq!(reply.status, HandshakeStatus::WrongStore);
-        let (code, log) = node.terminate();
-        assert_eq!(code, 0, "{log}");
+        node.terminate();
     }
 }
 
@@ -109,12 +105,11 @@ fn waiting_node_rejects_clients_stops_on_request_and_never_founds_by_itself() {
     let node = Node::spawn(&env, &args);
     node.wait_for_log("has no cluster yet; to found a new cluster, start all its nodes and run `kvctl cluster init`");
     assert_eq!(handshake(env.address(), StoreId::new(0, ANY_STORE)).unwrap().1.status, HandshakeStatus::NoCluster);
-    assert_eq!(node.terminate().0, 0);
+    node.terminate();
     let mut node = Node::spawn(&env, &args);
     node.close_stdin();
     assert_eq!(node.wait().0, 0);
-    let (code, log) = Node::spawn(&env, &[]).wait();
-    assert!(code == 3 && log.contains("pass --seeds or --tls again"), "{code}: {log}");
+    Node::spawn(&env, &[]).assert_exits(3, "pass --seeds or --tls again");
     assert!(!env.data_dir().join("store-0000").exists());
 }
 
@@ -138,9 +133,7 @@ fn founder_that_crashed_before_it_recorded_its_id_keeps_its_cluster() {
 fn two_processes_do_not_share_a_directory() {
     let env = NodeEnv::new(1);
     let node = Node::start(&env, &[]);
-    let (code, log) = Node::spawn(&env.with_other_port(), &[]).wait();
-    assert_eq!(code, 3, "{log}");
-    assert!(log.contains("another process"), "{log}");
+    Node::spawn(&env.with_other_port(), &[]).assert_exits(3, "another process");
     node.terminate();
 }
 
@@ -148,14 +141,12 @@ fn two_processes_do_not_share_a_directory() {
 fn other_store_count_or_format_version_is_rejected() {
     let env = NodeEnv::new(1);
     Node::start(&env, &[]).terminate();
-    let (code, log) = Node::spawn(&env, &["--stores", "2"]).wait();
-    assert!(code == 3 && log.contains("has 1 stores, not 2; restore --stores 1"), "{code}: {log}");
+    Node::spawn(&env, &["--stores", "2"]).assert_exits(3, "has 1 stores, not 2; restore --stores 1");
     let identity = env.data_dir().join("identity");
     let text = std::fs::read_to_string(&identity).unwrap();
     for (version, remedy) in [("version = 2", "an empty directory or an older kvnode"), ("version = 6", "a newer")] {
         std::fs::write(&identity, text.replace("version = 5", version)).unwrap();
-        let (code, log) = Node::spawn(&env, &[]).wait();
-        assert!(code == 3 && log.contains(remedy), "{code}: {log}");
+        Node::spawn(&env, &[]).assert_exits(3, remedy);
     }
 }
 
@@ -164,18 +155,15 @@ fn bad_settings_and_used_ports_are_rejected() {
     let env = NodeEnv::new(1);
     let (code, log) = Node::spawn(&env, &["--cores", "none"]).wait();
     assert_eq!(code, 2, "{log}");
-    let (code, log) = Node::spawn(&env, &["--listen", "0.0.0.0:7000"]).wait();
-    assert_eq!(code, 2, "{log}");
-    assert!(log.contains("--insecure"), "{log}");
-    let (code, log) = Node::spawn(&env, &["--member", "1@db1:7000"]).wait();
-    assert_eq!(code, 2, "{log}");
-    assert!(log.contains("unexpected argument '--member'"), "{log}");
+    for (args, reason) in
+        [(["--listen", "0.0.0.0:7000"], "--insecure"), (["--member", "1@db1:7000"], "unexpected argument '--member'")]
+    {
+        Node::spawn(&env, &args).assert_exits(2, reason);
+    }
     let (code, log) = Node::spawn(&env, &["--stores", "0"]).wait();
     assert_eq!((code, env.data_dir().exists()), (2, false), "invalid settings must not create the directory: {log}");
     let taken = std::net::TcpListener::bind(env.address()).unwrap();
-    let (code, log) = Node::spawn(&env, &[]).wait();
-    assert_eq!(code, 1, "{log}");
-    assert!(log.contains(&taken.local_addr().unwrap().to_string()), "{log}");
+    Node::spawn(&env, &[]).assert_exits(1, &taken.local_addr().unwrap().to_string());
     assert!(!env.data_dir().exists(), "a failed first start must not fix the store count");
 }
 
@@ -194,6 +182,5 @@ fn node_survives_fd_exhaustion() {
     // Pending handshakes time out within 2 s, which frees their descriptors.
     let status = || handshake(env.address(), StoreId::new(1, 0)).map(|(_, reply)| reply.status);
     wait_until("the node accepts a client", || status() == Some(HandshakeStatus::Accepted));
-    let (code, log) = node.terminate();
-    assert_eq!(code, 0, "{log}");
+    node.terminate();
 }

@@ -6,14 +6,14 @@ mod examples;
 mod process;
 
 use ringkv::blocking::Client;
+use ringkv_testbed::TIMEOUT;
 use ringkv_testing::{Error, NodeId, Resolve, TestCluster};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 /// Returns a client whose calls outlast any election on a slow machine.
 fn patient_client(cluster: &TestCluster) -> Client {
-    let limit = Duration::from_secs(120);
-    Client::connect(cluster.builder().connect_timeout(limit).call_timeout(limit)).expect("the cluster serves")
+    Client::connect(cluster.builder().connect_timeout(TIMEOUT).call_timeout(TIMEOUT)).expect("the cluster serves")
 }
 
 #[track_caller]

@@ -1,6 +1,7 @@
 //! The effects of a cluster on its process. The test runs in a child process, in which no other test interferes.
 
 use crate::{assert_fails, patient_client};
+use ringkv_testbed::{rerun_test, wait_for};
 use ringkv_testing::{NodeId, TestCluster};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use std::fs;
@@ -8,7 +9,6 @@ use std::io::ErrorKind;
 use std::net::TcpStream;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::process::Command;
-use std::time::{Duration, Instant};
 
 /// The number of clusters that the test starts in turn. The default is 6.
 const CYCLES_VARIABLE: &str = "RINGKV_CYCLES";
@@ -21,14 +21,7 @@ fn clusters_leave_nothing_behind() {
         return clusters_share_few_descriptors();
     }
     let dir = tempfile::tempdir().unwrap();
-    let mut child = Command::new(std::env::current_exe().unwrap());
-    child
-        .args(["--exact", "process::clusters_leave_nothing_behind"])
-        .env(CHILD_VARIABLE, "1")
-        .env("TMPDIR", dir.path());
-    let output = child.output().unwrap();
-    let text = String::from_utf8_lossy(&output.stdout) + String::from_utf8_lossy(&output.stderr);
-    assert!(output.status.success() && text.contains("1 passed"), "{text}");
+    rerun_test(Command::new("env").env(CHILD_VARIABLE, "1").env("TMPDIR", dir.path()));
 }
 
 fn run_cycles(cycles: usize) {
@@ -43,11 +36,7 @@ fn run_cycles(cycles: usize) {
         assert_eq!(entries(std::env::temp_dir()), 0, "cycle {cycle} left its data");
     }
     // A helper thread exits shortly after its last job.
-    let since = Instant::now();
-    while resources() != resources_before && since.elapsed() < Duration::from_secs(30) {
-        std::thread::sleep(Duration::from_millis(10));
-    }
-    assert_eq!(resources(), resources_before, "threads and file descriptors");
+    wait_for(resources, |threads_and_descriptors| *threads_and_descriptors == resources_before);
 }
 
 /// Starts 3 clusters at once, under a limit that has room for 2.

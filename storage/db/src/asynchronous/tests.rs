@@ -28,21 +28,21 @@ fn expect_ready<T>(future: impl Future<Output = T>) -> T {
     }
 }
 
-fn open(dir: &TempDir) -> (AsyncDb, AsyncTree) {
-    open_with_sync(dir, Box::new(Segment::sync_pages))
+fn open() -> (TempDir, AsyncDb, AsyncTree) {
+    open_with_sync(Box::new(Segment::sync_pages))
 }
 
-fn open_with_sync(dir: &TempDir, sync_pages: SyncPages) -> (AsyncDb, AsyncTree) {
+fn open_with_sync(sync_pages: SyncPages) -> (TempDir, AsyncDb, AsyncTree) {
+    let dir = tempfile::tempdir().expect("temp dir");
     let builder = Db::builder().memtable_bytes(1 << 20).cache_bytes(1 << 20);
     let db = builder.open_with_sync(dir.path(), sync_pages).expect("opened").asynchronous();
     let tree = block_on(db.tree("t")).expect("open tree");
-    (db, tree)
+    (dir, db, tree)
 }
 
 #[test]
 fn in_memory_calls_complete_in_the_first_poll() {
-    let dir = tempfile::tempdir().expect("temp dir");
-    let (db, tree) = open(&dir);
+    let (_dir, db, tree) = open();
     expect_ready(db.tree("t")).expect("open tree");
     expect_ready(tree.put(b"k", b"v")).expect("written");
     expect_ready(tree.put_with_ttl(b"k2", b"v", std::time::Duration::from_secs(1000))).expect("written");
@@ -74,8 +74,7 @@ fn in_memory_calls_complete_in_the_first_poll() {
 
 #[test]
 fn uncached_blocks_are_read_on_the_pool() {
-    let dir = tempfile::tempdir().expect("temp dir");
-    let (db, tree) = open(&dir);
+    let (_dir, db, tree) = open();
     let keys: Vec<[u8; 4]> = (0..20u32).map(u32::to_be_bytes).collect();
     block_on(join_all(keys.iter().map(|key| tree.put(key, &[7; 4000]))));
     block_on(db.compact()).expect("compacted");
@@ -104,8 +103,7 @@ fn uncached_blocks_are_read_on_the_pool() {
 /// The test holds the writer lock, as a writer that waits for memtable memory would.
 #[test]
 fn busy_writer_or_large_value_does_not_block_the_executor() {
-    let dir = tempfile::tempdir().expect("temp dir");
-    let (db, tree) = open(&dir);
+    let (_dir, db, tree) = open();
     expect_ready(tree.put(b"k", b"v")).expect("written");
     let busy = db.0.core().writer();
     let keys: Vec<[u8; 4]> = (0..100u32).map(u32::to_be_bytes).collect();
@@ -129,8 +127,7 @@ fn busy_writer_or_large_value_does_not_block_the_executor() {
 /// With memtable memory exhausted and flushes stalled, a write waits on the pool. Cached and disk reads still work.
 #[test]
 fn full_memtable_does_not_block_the_executor() {
-    let dir = tempfile::tempdir().expect("temp dir");
-    let (db, tree) = open(&dir);
+    let (_dir, db, tree) = open();
     block_on(async {
         tree.put(b"on disk", b"v").await.expect("written");
         db.compact().await.expect("compacted");
@@ -181,9 +178,8 @@ fn counting_sync(calls: &Arc<AtomicUsize>, failing: usize) -> SyncPages {
 
 #[test]
 fn synced_writes_share_syncs_and_return_only_when_durable() {
-    let dir = tempfile::tempdir().expect("temp dir");
     let calls = Arc::new(AtomicUsize::new(0));
-    let (db, tree) = open_with_sync(&dir, counting_sync(&calls, usize::MAX));
+    let (_dir, db, tree) = open_with_sync(counting_sync(&calls, usize::MAX));
     let before = calls.load(Ordering::SeqCst);
     let put = |n: u32| {
         let (db, tree) = (&db, &tree);
@@ -210,9 +206,8 @@ fn lookup_key<'k>(tree: &AsyncTree, key: &'k [u8]) -> ringkv_storage::tree::Look
 
 #[test]
 fn failed_sync_is_reported_to_all_waiters() {
-    let dir = tempfile::tempdir().expect("temp dir");
     let calls = Arc::new(AtomicUsize::new(0));
-    let (db, tree) = open_with_sync(&dir, counting_sync(&calls, 1));
+    let (_dir, db, tree) = open_with_sync(counting_sync(&calls, 1));
     assert_eq!(calls.load(Ordering::SeqCst), 1, "opening syncs once");
     let keys: Vec<[u8; 4]> = (0..50u32).map(u32::to_be_bytes).collect();
     let results = block_on(join_all(keys.iter().map(|key| tree.put_synced(key, b"v"))));
@@ -226,9 +221,8 @@ fn failed_sync_is_reported_to_all_waiters() {
 /// A future that is no longer polled must not block other calls, whether or not it is dropped.
 #[test]
 fn dropped_or_unpolled_futures_do_not_block_others() {
-    let dir = tempfile::tempdir().expect("temp dir");
     let calls = Arc::new(AtomicUsize::new(0));
-    let (db, tree) = open_with_sync(&dir, counting_sync(&calls, usize::MAX));
+    let (dir, db, tree) = open_with_sync(counting_sync(&calls, usize::MAX));
     let keys: Vec<[u8; 4]> = (0..40u32).map(u32::to_be_bytes).collect();
     let mut futures: Vec<_> = keys.iter().map(|key| Box::pin(tree.put_synced(key, b"v"))).collect();
     futures.retain_mut(|future| poll_once(future).is_pending());
@@ -251,8 +245,7 @@ fn dropped_or_unpolled_futures_do_not_block_others() {
 
 #[test]
 fn panicking_job_fails_only_its_own_future() {
-    let dir = tempfile::tempdir().expect("temp dir");
-    let (db, tree) = open(&dir);
+    let (_dir, db, tree) = open();
     let queues = &db.0.0.queues;
     let (resume, resume_rx) = channel::<()>();
     let first = queues.writes.run(move || resume_rx.recv().is_err());
@@ -271,8 +264,7 @@ fn handles_and_futures_are_send() {
     assert_send_sync::<(AsyncDb, AsyncTree, crate::AsyncSnapshot)>();
     fn assert_type_is_send<T: Send>() {}
     assert_type_is_send::<(crate::Range, crate::AsyncRange)>();
-    let dir = tempfile::tempdir().expect("temp dir");
-    let (db, tree) = open(&dir);
+    let (_dir, db, tree) = open();
     let (snapshot, mut range) = (db.snapshot(), tree.range(..));
     assert_send(&AsyncDb::open("path"));
     assert_send(&Db::builder().open_async("path"));
@@ -290,7 +282,6 @@ fn handles_and_futures_are_send() {
 /// Syncs occupy only one pool thread, regardless of how many futures wait for them.
 #[test]
 fn pending_syncs_do_not_starve_reads() {
-    let dir = tempfile::tempdir().expect("temp dir");
     let (resume, resume_rx) = channel();
     let (resume_rx, calls) = (Mutex::new(resume_rx), AtomicUsize::new(0));
     let stalling_sync = Box::new(move |segment: &Segment, range| {
@@ -300,7 +291,7 @@ fn pending_syncs_do_not_starve_reads() {
         }
         segment.sync_pages(range)
     });
-    let (db, tree) = open_with_sync(&dir, stalling_sync);
+    let (_dir, db, tree) = open_with_sync(stalling_sync);
     block_on(tree.put(b"on disk", b"v")).expect("written");
     block_on(db.compact()).expect("compacted");
     let keys: Vec<[u8; 4]> = (0..200u32).map(u32::to_be_bytes).collect();
@@ -315,8 +306,7 @@ fn pending_syncs_do_not_starve_reads() {
 /// A throttled write serves its delay on the pool, not in the poll. The write is visible before the delay ends.
 #[test]
 fn write_delay_is_served_on_the_pool() {
-    let dir = tempfile::tempdir().expect("temp dir");
-    let (db, tree) = open(&dir);
+    let (_dir, db, tree) = open();
     let mut waited = 0;
     for n in 0..50u32 {
         // Set the delay in every iteration, because the background thread periodically resets it.
@@ -335,8 +325,7 @@ fn write_delay_is_served_on_the_pool() {
 /// A caller that takes only the first item of a long range causes few block reads.
 #[test]
 fn first_range_item_reads_few_blocks() {
-    let dir = tempfile::tempdir().expect("temp dir");
-    let (db, tree) = open(&dir);
+    let (_dir, db, tree) = open();
     let keys: Vec<[u8; 4]> = (0..2000u32).map(u32::to_be_bytes).collect();
     block_on(join_all(keys.iter().map(|key| tree.put(key, &[7; 300]))));
     block_on(db.compact()).expect("compacted");
@@ -356,8 +345,7 @@ fn first_range_item_reads_few_blocks() {
 /// Another write changes the key between the read and the write. Covers an inline write and a large one on the pool.
 #[test]
 fn update_retries_after_a_concurrent_write() {
-    let dir = tempfile::tempdir().expect("temp dir");
-    let (_db, tree) = open(&dir);
+    let (_dir, _db, tree) = open();
     for bytes in [4, 300 << 10] {
         let (mut attempts, new_value) = (0, vec![7; bytes]);
         let change = |found: Option<&Value>| {

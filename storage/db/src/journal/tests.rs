@@ -2,7 +2,7 @@
 
 mod basic;
 mod corruption;
-mod harness;
+pub(crate) mod harness;
 mod hostile;
 mod interrupted;
 mod model;

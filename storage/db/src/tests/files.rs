@@ -2,8 +2,7 @@
 
 use crate::Db;
 use ringkv_storage::sst::block::compression::Compression;
-use std::thread::sleep;
-use std::time::Duration;
+use ringkv_testbed::wait_for;
 
 /// The last close of an unlinked file blocks while its space is freed. Neither a reader nor the scheduler should pay
 /// for that, so a file is unlinked only after its readers are gone.
@@ -24,9 +23,5 @@ fn table_file_is_kept_until_its_last_reader_is_dropped() {
     assert_eq!(files(), 3, "1 compacted table and 2 that the snapshot retains");
     drop(before);
     // The files must be deleted without any further call to the database.
-    let left = (0..3000).find(|_| {
-        sleep(Duration::from_millis(10));
-        files() == 1
-    });
-    assert!(left.is_some(), "{} files after 30 s", files());
+    wait_for(files, |&files| files == 1);
 }

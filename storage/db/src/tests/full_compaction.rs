@@ -1,22 +1,16 @@
 //! Tests of full compaction, oversized memtables and deferred compaction.
 
-use crate::{Db, Durability};
+use super::new_db;
+use crate::Durability;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::thread::sleep;
 use std::time::Duration;
 
-/// Opens a database with small memtables that fill quickly.
-fn open(dir: &tempfile::TempDir) -> Db {
-    Db::builder().memtable_bytes(1 << 20).cache_bytes(1 << 20).open(dir.path()).expect("opened")
-}
-
 /// The keys are spread over the whole key space, so every concurrent flush overlaps all existing tables.
 #[test]
 fn full_compaction_finishes_under_concurrent_writes() {
-    let dir = tempfile::tempdir().expect("temp dir");
-    let db = open(&dir);
-    let tree = db.tree("t").expect("open tree");
+    let (_dir, db, tree) = new_db();
     let put = |number: u32| tree.put(&number.wrapping_mul(0x9e37_79b1).to_be_bytes(), &[7; 500]).expect("written");
     (0..8_000).for_each(put);
     let stop = AtomicBool::new(false);
@@ -40,9 +34,7 @@ fn full_compaction_finishes_under_concurrent_writes() {
 /// A memtable sized for a large batch of small records has spare capacity, but must still count as full.
 #[test]
 fn oversized_memtable_is_rotated_by_the_next_write() {
-    let dir = tempfile::tempdir().expect("temp dir");
-    let db = open(&dir);
-    let tree = db.tree("t").expect("open tree");
+    let (_dir, db, tree) = new_db();
     let mut batch = db.batch();
     (0..40_000_u32).for_each(|key| batch.put(&tree, &key.to_be_bytes(), b""));
     db.write(batch, Durability::Buffered).expect("written");
@@ -55,9 +47,7 @@ fn oversized_memtable_is_rotated_by_the_next_write() {
 #[test]
 fn deferred_compaction_runs_after_a_bulk_load() {
     let load = |_| {
-        let dir = tempfile::tempdir().expect("temp dir");
-        let db = open(&dir);
-        let tree = db.tree("t").expect("open tree");
+        let (dir, db, tree) = new_db();
         let put = |number: u32| tree.put(&number.wrapping_mul(0x9e37_79b1).to_be_bytes(), &[7; 500]).expect("written");
         (0..30_000).for_each(put);
         let runs = db.stats().runs_max;

@@ -2,10 +2,12 @@
 
 use super::stall;
 use crate::background::{Job, job_result};
+use crate::journal::tests::harness::{segment_files, write_segments};
 use crate::journal::tests::power::{DurableFiles, recording_sync};
 use crate::journal::{Segment, SyncPages};
 use crate::{Db, Durability, Error, Tree};
 use ringkv_storage::disk::blocking_thread::block_on;
+use ringkv_testbed::{copy_dir, files_under};
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering;
@@ -33,7 +35,8 @@ pub(super) fn put(tree: &Tree, numbers: std::ops::Range<u32>) {
 pub(super) fn kill_image(dir: &Path) -> TempDir {
     loop {
         let (before, copy) = (non_journal_files(dir), tempfile::tempdir().expect("temp dir"));
-        copy_files(dir, copy.path());
+        // The copy leaves out an unused segment that is renamed during preparation or recycling.
+        copy_dir(dir, copy.path());
         if non_journal_files(dir) == before {
             return copy;
         }
@@ -42,47 +45,15 @@ pub(super) fn kill_image(dir: &Path) -> TempDir {
 
 /// Returns all files outside the journal, with their modification times.
 fn non_journal_files(dir: &Path) -> BTreeSet<(PathBuf, SystemTime)> {
-    let mut found = BTreeSet::new();
-    for entry in std::fs::read_dir(dir).expect("listed").map(|entry| entry.expect("dir entry")) {
-        match entry.metadata() {
-            Ok(metadata) if metadata.is_dir() && entry.file_name() != "log" => {
-                found.append(&mut non_journal_files(&entry.path()))
-            }
-            Ok(metadata) if metadata.is_file() => {
-                found.insert((entry.path(), metadata.modified().expect("mtime")));
-            }
-            // The journal directory, or a file that was just deleted.
-            _ => {}
-        }
-    }
-    found
-}
-
-fn copy_files(from: &Path, to: &Path) {
-    for entry in std::fs::read_dir(from).expect("listed").map(|entry| entry.expect("dir entry")) {
-        let to = to.join(entry.file_name());
-        if entry.path().is_dir() {
-            std::fs::create_dir(&to).expect("created");
-            copy_files(&entry.path(), &to);
-        } else {
-            match std::fs::copy(entry.path(), to) {
-                // An unused segment was renamed during preparation or recycling.
-                Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
-                copied => drop(copied.expect("copied")),
-            }
-        }
-    }
+    let files = files_under(dir).into_iter().filter(|(path, _)| !path.starts_with(dir.join("log")));
+    files.map(|(path, metadata)| (path, metadata.modified().expect("mtime"))).collect()
 }
 
 /// Copies the files that a power loss would leave now. The journal keeps only its synced pages.
 pub(super) fn power_loss_image(dir: &Path, durable: &DurableFiles) -> TempDir {
     let copy = kill_image(dir);
-    let journal = copy.path().join("log");
-    std::fs::remove_dir_all(&journal).expect("removed");
-    std::fs::create_dir(&journal).expect("created");
-    for (name, bytes) in durable.lock().expect("no panic").iter() {
-        std::fs::write(journal.join(name), bytes).expect("written");
-    }
+    std::fs::remove_dir_all(copy.path().join("log")).expect("removed");
+    write_segments(copy.path(), &durable.lock().expect("no panic"));
     copy
 }
 
@@ -255,8 +226,7 @@ fn bit_flip_in_synced_records_is_corruption_after_close() {
             std::fs::write(&path, bytes).expect("written");
         })
     };
-    let segments = std::fs::read_dir(dir.path().join("log")).expect("listed");
-    assert!(segments.map(|entry| entry.expect("dir entry").path()).filter_map(flip_bit).count() > 0);
+    assert!(segment_files(dir.path()).into_iter().filter_map(flip_bit).count() > 0);
     let rejected = Db::open(dir.path()).map(drop);
     assert!(matches!(&rejected, Err(Error::Storage(error)) if error.is_corruption()), "{rejected:?}");
 }

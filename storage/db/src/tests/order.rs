@@ -1,6 +1,6 @@
 //! Tests of write ordering and read visibility.
 
-use super::stall;
+use super::{new_db, open, stall};
 use crate::journal::Op;
 use crate::super_version::SuperVersion;
 use crate::tree::NewValue;
@@ -8,16 +8,11 @@ use crate::{Db, Durability, Replay};
 use ringkv_storage::internals::{ConcurrentMemtable, MemtableMemory};
 use ringkv_storage::key::{NEVER_MS, Value};
 use ringkv_storage::tree::LookupKey;
+use ringkv_testbed::wait_until;
 use ringkv_wire::ids::KeyspaceId;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
-use std::thread::sleep;
 use std::time::Duration;
-use tempfile::TempDir;
-
-fn open(dir: &TempDir) -> Db {
-    Db::builder().memtable_bytes(1 << 20).cache_bytes(1 << 20).open(dir.path()).expect("opened")
-}
 
 /// The location of the conflicting write when the precondition is checked.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -30,9 +25,7 @@ enum WriteStage {
 /// Another write changes the key between the update's read and its write.
 #[test]
 fn update_retries_after_a_concurrent_write() {
-    let dir = tempfile::tempdir().expect("temp dir");
-    let db = open(&dir);
-    let tree = db.tree("t").expect("open tree");
+    let (_dir, db, tree) = new_db();
     for stage in [WriteStage::InMemtable, WriteStage::BeingFlushed, WriteStage::Flushed] {
         let _resume = (stage == WriteStage::BeingFlushed).then(|| stall(&db));
         let mut attempts = 0;
@@ -62,9 +55,8 @@ fn update_retries_after_a_concurrent_write() {
 /// compare-and-set could act on a stale value.
 #[test]
 fn read_view_contains_every_visible_write() {
-    let dir = tempfile::tempdir().expect("temp dir");
-    let db = open(&dir);
-    let (tree, core) = (db.tree("t").expect("open tree"), db.core());
+    let (_dir, db, tree) = new_db();
+    let core = db.core();
     tree.put(b"k", b"v").expect("written");
     let key = LookupKey::new(tree.keyspace(), b"k");
     let done = AtomicBool::new(false);
@@ -98,9 +90,8 @@ fn read_view_contains_every_visible_write() {
 /// the flush does.
 #[test]
 fn read_view_sees_batches_atomically() {
-    let dir = tempfile::tempdir().expect("temp dir");
-    let db = open(&dir);
-    let (tree, core) = (db.tree("t").expect("open tree"), db.core());
+    let (_dir, db, tree) = new_db();
+    let core = db.core();
     tree.put(b"x", b"old").expect("written");
     let visible_before = core.visible_seq.load(Ordering::Acquire);
     let mut batch = db.batch();
@@ -166,9 +157,7 @@ fn lease_that_expires_during_renewal_stays_expired() {
     thread::scope(|scope| {
         let renewal =
             scope.spawn(|| tree.compare_and_set_with_ttl(b"lease", Some(b"mine"), b"mine", Duration::from_secs(60)));
-        while tree.get(b"lease").expect("read").is_some() {
-            sleep(Duration::from_millis(10));
-        }
+        wait_until("the lease expires", || tree.get(b"lease").expect("read").is_none());
         drop(writer_lock);
         assert!(!renewal.join().expect("no panic").expect("no error"));
     });

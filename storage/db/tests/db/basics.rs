@@ -1,17 +1,10 @@
 //! Tests of the documented behavior of each call in the blocking API.
 
+use super::harness::{new_db, open, small};
 use ringkv_db::{Compression, Db, Durability, Error};
+use ringkv_testbed::wait_until;
 use std::os::unix::fs::MetadataExt;
 use std::time::Duration;
-use tempfile::TempDir;
-
-fn open(dir: &TempDir) -> Db {
-    Db::builder()
-        .memtable_bytes(1 << 20)
-        .cache_bytes(1 << 20)
-        .open(dir.path().join("db"))
-        .expect("cannot open the database")
-}
 
 fn number(n: u32) -> [u8; 4] {
     n.to_be_bytes()
@@ -19,9 +12,7 @@ fn number(n: u32) -> [u8; 4] {
 
 #[test]
 fn flushed_and_unflushed_writes_survive_reopening() {
-    let dir = tempfile::tempdir().unwrap();
-    let db = open(&dir);
-    let tree = db.tree("t").unwrap();
+    let (dir, db, tree) = new_db();
     for n in 0..1000 {
         tree.put(&number(n), &[n as u8; 100]).unwrap();
     }
@@ -32,7 +23,7 @@ fn flushed_and_unflushed_writes_survive_reopening() {
     tree.delete(&number(3)).unwrap();
     drop((tree, db));
     for _ in 0..2 {
-        let db = open(&dir);
+        let db = open(&dir.path().join("db"));
         let tree = db.tree("t").unwrap();
         let value = |n: u32| tree.get(&number(n)).unwrap().map(|value| value.to_vec());
         assert_eq!(value(2), Some(vec![2; 100]));
@@ -48,7 +39,7 @@ fn flushed_and_unflushed_writes_survive_reopening() {
 #[test]
 fn trees_are_isolated() {
     let dir = tempfile::tempdir().unwrap();
-    let db = open(&dir);
+    let db = open(&dir.path().join("db"));
     let (a, b) = (db.tree("a").unwrap(), db.tree("b").unwrap());
     a.put(b"k", b"of a").unwrap();
     assert_eq!(b.get(b"k").unwrap(), None);
@@ -60,11 +51,9 @@ fn trees_are_isolated() {
 
 #[test]
 fn directory_is_locked_until_the_last_handle_is_dropped() {
-    let dir = tempfile::tempdir().unwrap();
-    let db = open(&dir);
+    let (dir, db, tree) = new_db();
     let path = dir.path().join("db");
     assert!(matches!(Db::open(&path), Err(Error::InUse { .. })));
-    let tree = db.tree("t").unwrap();
     drop(db);
     assert!(matches!(Db::open(&path), Err(Error::InUse { .. })), "a tree handle must keep the lock");
     drop(tree);
@@ -73,9 +62,7 @@ fn directory_is_locked_until_the_last_handle_is_dropped() {
 
 #[test]
 fn invalid_sizes_are_rejected_and_nothing_is_written() {
-    let dir = tempfile::tempdir().unwrap();
-    let db = open(&dir);
-    let tree = db.tree("t").unwrap();
+    let (dir, db, tree) = new_db();
     assert!(matches!(tree.put(b"", b"v"), Err(Error::InvalidSize { what: "key", bytes: 0, .. })));
     assert!(matches!(tree.put(&[1; 65_536], b"v"), Err(Error::InvalidSize { what: "key", .. })));
     assert!(matches!(tree.put(b"k", &vec![0; (16 << 20) + 1]), Err(Error::InvalidSize { what: "value", .. })));
@@ -93,9 +80,7 @@ fn invalid_sizes_are_rejected_and_nothing_is_written() {
 
 #[test]
 fn ranges_and_prefixes_iterate_in_both_directions() {
-    let dir = tempfile::tempdir().unwrap();
-    let db = open(&dir);
-    let tree = db.tree("t").unwrap();
+    let (_dir, db, tree) = new_db();
     for key in ["a", "ab", "abc", "b", "ba", "c"] {
         tree.put(key.as_bytes(), key.to_uppercase().as_bytes()).unwrap();
         if key == "abc" {
@@ -116,9 +101,7 @@ fn ranges_and_prefixes_iterate_in_both_directions() {
 
 #[test]
 fn snapshot_is_stable_across_overwrites_flushes_and_compactions() {
-    let dir = tempfile::tempdir().unwrap();
-    let db = open(&dir);
-    let tree = db.tree("t").unwrap();
+    let (_dir, db, tree) = new_db();
     for n in 0..2000 {
         tree.put(&number(n), b"old").unwrap();
     }
@@ -144,9 +127,7 @@ fn snapshot_is_stable_across_overwrites_flushes_and_compactions() {
 
 #[test]
 fn expired_values_are_not_returned() {
-    let dir = tempfile::tempdir().unwrap();
-    let db = open(&dir);
-    let tree = db.tree("t").unwrap();
+    let (_dir, db, tree) = new_db();
     tree.put_with_ttl(b"gone", b"v", Duration::ZERO).unwrap();
     tree.put_with_ttl(b"stays", b"v", Duration::from_secs(3600)).unwrap();
     let check = || {
@@ -165,16 +146,12 @@ fn expired_values_are_not_returned() {
 
 #[test]
 fn flushed_values_expire() {
-    let dir = tempfile::tempdir().unwrap();
-    let db = open(&dir);
-    let tree = db.tree("t").unwrap();
+    let (_dir, db, tree) = new_db();
     tree.put_with_ttl(b"going", b"v", Duration::from_millis(700)).unwrap();
     tree.put(b"stays", b"v").unwrap();
     // Flush well before the expiry, so that the value reaches a table.
     db.flush().unwrap();
-    while tree.get(b"going").unwrap().is_some() {
-        std::thread::sleep(Duration::from_millis(10));
-    }
+    wait_until("the value expires", || tree.get(b"going").unwrap().is_none());
     let keys = |range: ringkv_db::Range| range.map(|entry| entry.unwrap().0.to_vec()).collect::<Vec<_>>();
     assert_eq!(keys(tree.range(..)), [b"stays"]);
     assert_eq!(keys(tree.range(..).reverse()), [b"stays"]);
@@ -183,9 +160,7 @@ fn flushed_values_expire() {
 
 #[test]
 fn compare_and_set_and_counters() {
-    let dir = tempfile::tempdir().unwrap();
-    let db = open(&dir);
-    let tree = db.tree("t").unwrap();
+    let (_dir, db, tree) = new_db();
     assert!(!tree.compare_and_set(b"k", Some(b"x"), Some(b"y")).unwrap());
     assert!(tree.compare_and_set(b"k", None, Some(b"1")).unwrap());
     assert!(!tree.compare_and_set(b"k", None, Some(b"2")).unwrap());
@@ -205,8 +180,7 @@ fn compare_and_set_and_counters() {
 
 #[test]
 fn leases_and_counters_expire() {
-    let dir = tempfile::tempdir().unwrap();
-    let tree = open(&dir).tree("t").unwrap();
+    let (_dir, _db, tree) = new_db();
     let (hour, short) = (Duration::from_secs(3600), Duration::from_secs(2));
     assert!(tree.compare_and_set_with_ttl(b"lease", None, b"mine", short).unwrap());
     assert!(!tree.compare_and_set_with_ttl(b"other", Some(b"x"), b"y", hour).unwrap());
@@ -222,7 +196,7 @@ fn leases_and_counters_expire() {
 #[test]
 fn checkpoint_is_an_independent_point_in_time_copy() {
     let dir = tempfile::tempdir().unwrap();
-    let db = open(&dir);
+    let db = open(&dir.path().join("db"));
     let (tree, other) = (db.tree("t").unwrap(), db.tree("other").unwrap());
     for n in 0..3000 {
         tree.put(&number(n), &[1; 200]).unwrap();
@@ -253,8 +227,7 @@ fn checkpoint_is_an_independent_point_in_time_copy() {
 #[test]
 fn deletes_reclaim_space() {
     let dir = tempfile::tempdir().unwrap();
-    let builder = Db::builder().memtable_bytes(1 << 20).cache_bytes(1 << 20);
-    let db = builder.compression(Compression::None).bottommost_compression(Compression::None).open(dir.path()).unwrap();
+    let db = small().compression(Compression::None).bottommost_compression(Compression::None).open(dir.path()).unwrap();
     let tree = db.tree("t").unwrap();
     (0..3000).for_each(|n| tree.put(&number(n), &[1; 1000]).unwrap());
     db.compact().unwrap();
@@ -269,7 +242,7 @@ fn deletes_reclaim_space() {
 #[test]
 fn all_operations_work_on_an_empty_database() {
     let dir = tempfile::tempdir().unwrap();
-    let db = open(&dir);
+    let db = open(&dir.path().join("db"));
     db.flush().unwrap();
     db.wait_for_compaction().unwrap();
     db.compact().unwrap();

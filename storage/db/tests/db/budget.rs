@@ -1,8 +1,9 @@
 //! Tests in which the table indexes and filters exceed their memory budget.
 
 use ringkv_db::{Db, Tree};
+use ringkv_testbed::wait_for;
 use std::thread::sleep;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 const KEYS: u64 = 600_000;
 const CACHE_BYTES: usize = 1 << 20;
@@ -34,6 +35,11 @@ fn check(tree: &Tree, written: u64) {
     }
 }
 
+fn wait_until_the_budget_is_used(db: &Db) {
+    let used = METADATA_BUDGET_BYTES / 2..=METADATA_BUDGET_BYTES;
+    wait_for(|| db.stats(), |stats| used.contains(&stats.mapped_bytes));
+}
+
 #[test]
 fn metadata_stays_within_budget_and_all_keys_are_found() {
     let dir = tempfile::tempdir().unwrap();
@@ -51,15 +57,7 @@ fn metadata_stays_within_budget_and_all_keys_are_found() {
     // Compactions and iterators hold extra indexes while they read, so the budget is exact only when they are done. The
     // share of it in use then depends on the number of tables, but at least one index fits.
     assert!(peak < 2 * METADATA_BUDGET_BYTES, "peak of {peak} bytes, budget {METADATA_BUDGET_BYTES}");
-    let started = Instant::now();
-    loop {
-        let current = db.stats();
-        if (METADATA_BUDGET_BYTES / 2..=METADATA_BUDGET_BYTES).contains(&current.mapped_bytes) {
-            break;
-        }
-        assert!(started.elapsed() < Duration::from_secs(20), "{current:?}");
-        sleep(Duration::from_millis(5));
-    }
+    wait_until_the_budget_is_used(&db);
     let (all, counted) = (tree.range(..).count(), KEYS as usize);
     assert_eq!(all, counted);
     drop((tree, db));
@@ -92,11 +90,7 @@ fn new_tables_are_pinned_after_old_readers_are_dropped() {
     db.compact().unwrap();
     sleep(Duration::from_millis(100));
     drop(reader);
-    let started = Instant::now();
     // The metadata of the new tables fits the budget entirely.
-    while !(METADATA_BUDGET_BYTES / 2..=METADATA_BUDGET_BYTES).contains(&db.stats().mapped_bytes) {
-        assert!(started.elapsed() < Duration::from_secs(20), "{:?}", db.stats());
-        sleep(Duration::from_millis(5));
-    }
+    wait_until_the_budget_is_used(&db);
     check(&tree, KEYS / 2);
 }

@@ -7,11 +7,14 @@
 
 #![expect(unsafe_code, reason = "processes share counters in a mapped file")]
 
+use super::harness::open;
 use memmap2::MmapRaw;
 use ringkv_db::{Batch, Db, Durability, Tree};
+use ringkv_testbed::{Process, rerun_test};
+use ringkv_wire::splitmix::mix;
 use std::fs::OpenOptions;
 use std::path::Path;
-use std::process::{Child, Command, Stdio};
+use std::process::Command;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
@@ -55,12 +58,6 @@ pub fn started_slot(writer: usize) -> usize {
 /// Index of the counter with the number of the last write of `writer` that must survive.
 pub fn acked_slot(writer: usize) -> usize {
     2 * writer + 1
-}
-
-fn mix(mut n: u64) -> u64 {
-    n = (n ^ n >> 30).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-    n = (n ^ n >> 27).wrapping_mul(0x94d0_49bb_1331_11eb);
-    n ^ n >> 31
 }
 
 /// Tree index, key slot, and true for a put or false for a delete.
@@ -143,27 +140,22 @@ pub fn verify_last_write(db: &Db, writer: usize) -> u64 {
     last
 }
 
-/// Opens a database with small memtables, so that it flushes and compacts often.
-pub fn open(dir: &Path) -> Db {
-    Db::builder().memtable_bytes(1 << 20).cache_bytes(1 << 20).open(dir).expect("cannot open the database")
-}
-
 /// A child process that runs one task of `child_main`. It is killed on drop.
-pub struct ChildProcess(Child);
+pub struct ChildProcess(Process);
 
 impl ChildProcess {
     pub fn start(task: &str, dir: &Path, counters: &Path) -> ChildProcess {
         let task = format!("{task}\n{}\n{}", dir.display(), counters.display());
         let mut command = Command::new(std::env::current_exe().unwrap());
         command.args(["db::child::child_main", "--exact", "--nocapture", "--test-threads=1"]).env(TASK_ENV, task);
-        ChildProcess(command.stdin(Stdio::null()).stdout(Stdio::null()).spawn().unwrap())
+        ChildProcess(Process::spawn(command, counters.with_extension("log")).unwrap())
     }
 
     /// Waits until `condition` holds. Panics if the child exits first or after 300 s. `what` names the awaited event.
     pub fn wait_until(&mut self, what: &str, mut condition: impl FnMut() -> bool) {
         let deadline = Instant::now() + Duration::from_secs(300);
         while !condition() {
-            assert!(self.0.try_wait().unwrap().is_none(), "the child exited before {what}");
+            assert!(self.0.check_running().is_ok(), "the child exited before {what}");
             assert!(Instant::now() < deadline, "timed out waiting for {what}");
             std::thread::sleep(Duration::from_millis(1));
         }
@@ -171,24 +163,12 @@ impl ChildProcess {
 
     /// Waits for the child to exit, and asserts that it succeeded.
     pub fn join(mut self) {
-        assert!(self.0.wait().unwrap().success(), "the child failed; see its stderr");
+        assert!(self.0.wait_for_exit() == Some(0), "the child failed");
     }
 
     /// Kills the child with `SIGKILL` and waits for it to exit.
     pub fn kill(mut self) {
-        self.kill_and_wait();
-    }
-
-    fn kill_and_wait(&mut self) {
-        // The child may have exited already.
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
-}
-
-impl Drop for ChildProcess {
-    fn drop(&mut self) {
-        self.kill_and_wait();
+        self.0.kill();
     }
 }
 
@@ -199,12 +179,7 @@ pub fn is_own_process() -> bool {
     if std::env::var_os(TEST_ENV).is_some() {
         return true;
     }
-    // The test harness names each thread after its test.
-    let name = std::thread::current().name().unwrap().to_owned();
-    let mut command = Command::new(std::env::current_exe().unwrap());
-    command.args([&name, "--exact", "--nocapture"]).env(TEST_ENV, "1");
-    let output = command.stdin(Stdio::null()).stderr(Stdio::inherit()).output().unwrap();
-    assert!(String::from_utf8_lossy(&output.stdout).contains("ok. 1 passed"), "the test failed; see its stderr");
+    rerun_test(Command::new("env").env(TEST_ENV, "1"));
     false
 }
 

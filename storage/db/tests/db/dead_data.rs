@@ -1,6 +1,7 @@
 //! Tests that deleted, overwritten and expired data costs neither space nor scan time for long.
 
 use ringkv_db::{Db, Tree};
+use ringkv_testbed::files_under;
 use std::path::Path;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
@@ -24,11 +25,7 @@ fn key(number: u64) -> [u8; 8] {
 
 /// Returns the total size of the files in `dir` and its subdirectories.
 fn dir_bytes(dir: &Path) -> u64 {
-    let bytes = |entry: std::fs::DirEntry| match entry.metadata() {
-        Ok(metadata) if metadata.is_dir() => dir_bytes(&entry.path()),
-        metadata => metadata.map_or(0, |metadata| metadata.len()),
-    };
-    std::fs::read_dir(dir).unwrap().flatten().map(bytes).sum()
+    files_under(dir).values().map(|file| file.len()).sum()
 }
 
 #[track_caller]

@@ -6,13 +6,13 @@ use futures_util::future::join_all;
 use ringkv_db::{Db, Tree};
 use ringkv_storage::disk::Disk;
 use ringkv_storage::disk::blocking_thread::block_on;
-use ringkv_storage::disk::fault::testing::skipped;
 use ringkv_storage::disk::posix::PosixDisk;
 use ringkv_storage::disk::uring::UringDisk;
 use ringkv_storage::disk::uring::driver::{Uring, UringOptions};
 use ringkv_storage::engine::{Engine, EngineOptions};
 use ringkv_storage::manifest::FlushPoint;
 use ringkv_storage::wal::{Record, ShardState, Wal, WalOptions};
+use ringkv_testbed::or_skip;
 use ringkv_wire::entry::{Entry, EntryKind};
 use ringkv_wire::ids::{Generation, KeyspaceId, ShardId};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
@@ -122,10 +122,7 @@ fn engine_has_more_tables_than_descriptors() {
     limit_open_files(32);
     let dirs = [(); 2].map(|()| tempfile::tempdir().unwrap());
     block_on(use_many_tables(PosixDisk::open(dirs[0].path()).unwrap()));
-    let uring = match Uring::new(UringOptions::default()) {
-        Ok(uring) => uring,
-        Err(error) => return skipped("many tables on the io_uring disk", error),
-    };
+    let Some(uring) = or_skip("io_uring", Uring::new(UringOptions::default())) else { return };
     uring.block_on(use_many_tables(UringDisk::open(dirs[1].path(), uring.clone()).unwrap())).unwrap();
     uring.shutdown().unwrap();
 }

@@ -1,6 +1,7 @@
 //! Tests of a database whose files are taken away, and of its file modes.
 
 use ringkv_db::{Db, Error};
+use ringkv_testbed::walk;
 use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
@@ -12,12 +13,6 @@ fn open(path: &Path) -> Db {
 
 fn is_displaced(error: &Error) -> bool {
     matches!(error, Error::Storage(error) if error.displaced_path().is_some())
-}
-
-/// Returns `dir` and everything below it.
-fn walk(dir: &Path) -> Vec<PathBuf> {
-    let below = fs::read_dir(dir).into_iter().flatten().flatten().flat_map(|entry| walk(&entry.path()));
-    std::iter::once(dir.to_owned()).chain(below).collect()
 }
 
 #[test]

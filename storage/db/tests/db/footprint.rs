@@ -2,16 +2,7 @@
 
 use super::child::is_own_process;
 use ringkv_db::Db;
-use std::path::Path;
-
-/// Returns the sizes of the files under `dir`. A file that a background thread removes meanwhile is skipped.
-fn file_sizes(dir: &Path) -> Vec<u64> {
-    let sizes = |entry: std::fs::DirEntry| match entry.metadata() {
-        Ok(metadata) if metadata.is_dir() => file_sizes(&entry.path()),
-        metadata => metadata.iter().map(std::fs::Metadata::len).collect(),
-    };
-    std::fs::read_dir(dir).unwrap().map(Result::unwrap).flat_map(sizes).collect()
-}
+use ringkv_testbed::files_under;
 
 /// Returns the resident anonymous memory. File pages are left out, because they include the program's code.
 fn anonymous_bytes() -> u64 {
@@ -35,7 +26,8 @@ fn small_database_takes_little_memory_and_disk_space() {
         trees.iter().for_each(|tree| tree.put_synced(b"key", b"value").unwrap());
         db.flush().unwrap();
         assert!(trees.iter().all(|tree| tree.get(b"key").unwrap().is_some()));
-        let (memory, disk) = (anonymous_bytes().saturating_sub(before), file_sizes(dir.path()).iter().sum::<u64>());
+        let memory = anonymous_bytes().saturating_sub(before);
+        let disk = files_under(dir.path()).values().map(|file| file.len()).sum::<u64>();
         eprintln!("{memory} bytes of memory, {disk} bytes of files");
         assert!(memory < 3 << 20 && disk < 1 << 20);
     }
@@ -52,7 +44,7 @@ fn short_sessions_leave_a_bounded_number_of_files() {
                 db.flush().unwrap();
             }
             drop(db);
-            let files = file_sizes(dir.path()).len();
+            let files = files_under(dir.path()).len();
             assert!(files <= 32, "{files} files after {key} sessions; flushes: {flushes}");
         }
         assert_eq!(Db::open(dir.path()).unwrap().tree("t").unwrap().range(..).count(), 60);

@@ -1,36 +1,8 @@
 //! Tests that the database reports a full disk and recovers when space is freed.
 
 use ringkv_db::{Db, Durability};
-use ringkv_storage::disk::fault::testing::skipped;
+use ringkv_testbed::{Tmpfs, eventually};
 use std::path::Path;
-use std::process::Command;
-use std::time::Duration;
-
-/// A size-limited tmpfs that is unmounted on drop.
-struct SmallTmpfs(tempfile::TempDir);
-
-impl SmallTmpfs {
-    fn mount(options: &str) -> Result<SmallTmpfs, String> {
-        let dir = tempfile::tempdir().map_err(|error| error.to_string())?;
-        let mut command = Command::new("mount");
-        let done = command.args(["-t", "tmpfs", "-o", options, "tmpfs"]).arg(dir.path()).output();
-        match done {
-            Ok(output) if output.status.success() => Ok(SmallTmpfs(dir)),
-            Ok(output) => Err(String::from_utf8_lossy(&output.stderr).trim().to_owned()),
-            Err(error) => Err(error.to_string()),
-        }
-    }
-
-    fn path(&self) -> &Path {
-        self.0.path()
-    }
-}
-
-impl Drop for SmallTmpfs {
-    fn drop(&mut self) {
-        let _ = Command::new("umount").arg("-l").arg(self.path()).output();
-    }
-}
 
 /// Writes to `file` until the file system is full.
 fn fill(file: &Path) {
@@ -41,10 +13,7 @@ fn fill(file: &Path) {
 
 #[test]
 fn database_opens_without_free_space_and_removes_unfinished_tables() {
-    let disk = match SmallTmpfs::mount("size=8m") {
-        Ok(disk) => disk,
-        Err(error) => return skipped("open on a full disk", format!("cannot mount a tmpfs: {error}")),
-    };
+    let Some(disk) = Tmpfs::mount(tempfile::tempdir().unwrap(), 8) else { return };
     let (db_dir, ballast) = (disk.path().join("db"), disk.path().join("ballast"));
     let open = || Db::open(&db_dir).unwrap();
     let db = open();
@@ -66,12 +35,9 @@ fn database_opens_without_free_space_and_removes_unfinished_tables() {
 
 #[test]
 fn full_disk_returns_errors_and_recovers_when_space_is_freed() {
-    let disk = match SmallTmpfs::mount("size=200m") {
-        Ok(disk) => disk,
-        Err(error) => return skipped("full disk", format!("cannot mount a tmpfs: {error}")),
-    };
+    let Some(disk) = Tmpfs::mount(tempfile::tempdir().unwrap(), 200) else { return };
     let (db_dir, ballast) = (disk.path().join("db"), disk.path().join("ballast"));
-    let open = || Db::builder().memtable_bytes(1 << 20).cache_bytes(1 << 20).open(&db_dir).unwrap();
+    let open = || super::harness::open(&db_dir);
     let mut written = 0u32;
     {
         let db = open();
@@ -96,9 +62,7 @@ fn full_disk_returns_errors_and_recovers_when_space_is_freed() {
             std::fs::remove_file(&ballast).unwrap();
             assert!(!disk.path().join("copy.partial").exists(), "a failed checkpoint must be removed");
             // The failed flush is retried automatically, which unblocks writes.
-            while tree.put(&written.to_be_bytes(), &[written as u8; 1000]).is_err() {
-                std::thread::sleep(Duration::from_millis(10));
-            }
+            eventually(|| tree.put(&written.to_be_bytes(), &[written as u8; 1000]));
             written += 1;
             // The first call may still receive the error of a retry that was already running.
             db.flush().or_else(|_| db.flush()).unwrap();

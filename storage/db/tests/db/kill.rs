@@ -1,8 +1,9 @@
 //! Tests that every write that returned survives `SIGKILL`.
 
 use super::child::{
-    ChildProcess, SharedCounters, WRITERS, acked_slot, open, started_slot, verify_last_write, verify_sequential_puts,
+    ChildProcess, SharedCounters, WRITERS, acked_slot, started_slot, verify_last_write, verify_sequential_puts,
 };
+use super::harness::open;
 use rand::RngExt;
 use std::path::Path;
 use std::time::{Duration, Instant};

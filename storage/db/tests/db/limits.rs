@@ -1,14 +1,11 @@
 //! Tests of extreme and invalid options, sizes and bounds, and of failed opens.
 
 use super::child::ChildProcess;
+use super::harness::{new_db, open};
 use ringkv_db::{Db, Durability, Error};
 use std::ops::Bound;
 
 const MIB: usize = 1 << 20;
-
-fn open_small(dir: &tempfile::TempDir) -> Db {
-    Db::builder().memtable_bytes(MIB).cache_bytes(MIB).open(dir.path().join("db")).unwrap()
-}
 
 #[test]
 fn out_of_range_options_are_rejected() {
@@ -39,9 +36,7 @@ fn huge_memtables_are_allocated_lazily() {
 
 #[test]
 fn reads_accept_any_keys_and_bounds() {
-    let dir = tempfile::tempdir().unwrap();
-    let db = open_small(&dir);
-    let tree = db.tree("t").unwrap();
+    let (_dir, db, tree) = new_db();
     tree.put(b"k", b"v").unwrap();
     let long = vec![0x6b; 100_000];
     for _ in 0..2 {
@@ -63,9 +58,7 @@ fn reads_accept_any_keys_and_bounds() {
 
 #[test]
 fn batch_above_the_journal_limit_is_rejected() {
-    let dir = tempfile::tempdir().unwrap();
-    let db = open_small(&dir);
-    let tree = db.tree("t").unwrap();
+    let (_dir, db, tree) = new_db();
     let (mut batch, value) = (db.batch(), vec![7; 16 * MIB]);
     for n in 0..64u8 {
         batch.put(&tree, &[n], &value);
@@ -81,7 +74,7 @@ fn oversized_write_gets_its_own_memtable() {
     let dir = tempfile::tempdir().unwrap();
     let value = |n: u8| vec![n; 2 * MIB];
     {
-        let db = open_small(&dir);
+        let db = open(&dir.path().join("db"));
         let tree = db.tree("t").unwrap();
         db.flush().unwrap();
         tree.put(&[0], &value(0)).unwrap();
@@ -91,7 +84,7 @@ fn oversized_write_gets_its_own_memtable() {
         db.write(batch, Durability::Buffered).unwrap();
     }
     for _ in 0..3 {
-        let db = open_small(&dir);
+        let db = open(&dir.path().join("db"));
         let tree = db.tree("t").unwrap();
         for (n, item) in (0..20).zip(tree.range(..)) {
             assert!(item.unwrap() == (vec![n].into(), value(n).into()), "{n}");
@@ -103,9 +96,7 @@ fn oversized_write_gets_its_own_memtable() {
 /// Writes larger than the whole memtable budget are subject to backpressure, like small writes.
 #[test]
 fn large_batches_do_not_pile_up_in_memory() {
-    let dir = tempfile::tempdir().unwrap();
-    let db = open_small(&dir);
-    let tree = db.tree("t").unwrap();
+    let (_dir, db, tree) = new_db();
     let mut peak = 0;
     for n in 0..60u8 {
         tree.put(&[n], &vec![n; 4 * MIB]).unwrap();
@@ -123,7 +114,7 @@ fn replaying_a_long_journal_releases_its_memory() {
         let tree = db.tree("t").unwrap();
         (0..8000u32).for_each(|n| tree.put(&n.to_be_bytes(), &[n as u8; 1000]).unwrap());
     }
-    let db = open_small(&dir);
+    let db = open(&dir.path().join("db"));
     db.flush().unwrap();
     let stats = db.stats();
     assert!(stats.flushes > 10, "{} flushes", stats.flushes);
@@ -138,7 +129,7 @@ fn failed_open_leaves_no_files_open() {
     let dir = tempfile::tempdir().unwrap();
     let db_dir = dir.path().join("db");
     {
-        let tree = open_small(&dir).tree("t").unwrap();
+        let tree = open(&dir.path().join("db")).tree("t").unwrap();
         tree.put(b"k", b"v").unwrap();
     }
     // Corruption that no power loss can cause: first overwrite all journal segment headers, then `CURRENT`.

@@ -7,10 +7,11 @@
 #![expect(unsafe_code, reason = "an ioctl shuts the file system down")]
 
 use super::child::{
-    CHECKPOINT, ChildProcess, IN_CHECKPOINT, SharedCounters, acked_slot, open, started_slot, verify_last_write,
+    CHECKPOINT, ChildProcess, IN_CHECKPOINT, SharedCounters, acked_slot, started_slot, verify_last_write,
 };
+use super::harness::open;
 use rand::RngExt;
-use ringkv_storage::disk::fault::testing::skipped;
+use ringkv_testbed::{or_skip, skip};
 use std::fs::File;
 use std::os::fd::AsRawFd;
 use std::path::{Path, PathBuf};
@@ -91,10 +92,7 @@ impl Drop for LoopDisk {
 /// Checks that after each power loss the database holds a prefix of the writes that includes all synced ones. Batches
 /// must be atomic, and the last checkpoint must be complete.
 fn check_synced_writes_survive(mkfs: &[&str]) {
-    let disk = match LoopDisk::create(mkfs) {
-        Ok(disk) => disk,
-        Err(error) => return skipped("power loss", format!("cannot create the file system: {error}")),
-    };
+    let Some(disk) = or_skip("a file system on a loop device", LoopDisk::create(mkfs)) else { return };
     let (db_dir, counters_path) = (disk.mount_point.join("db"), disk.dir.path().join("counters"));
     let counters = SharedCounters::open(&counters_path);
     let mut lost = 0;
@@ -115,7 +113,7 @@ fn check_synced_writes_survive(mkfs: &[&str]) {
         // blocks even though they stay marked as unwritten.
         let min = counters.get(acked_slot(0));
         if let Err(error) = disk.cut_power() {
-            return skipped("power loss", error);
+            return skip(format!("cannot shut the file system down: {error}"));
         }
         process.kill();
         let max = counters.get(started_slot(0));

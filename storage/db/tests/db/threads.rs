@@ -1,5 +1,6 @@
 //! Tests of concurrent use from multiple threads.
 
+use super::harness::{new_db, open};
 use ringkv_db::{Db, Durability};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
@@ -8,7 +9,7 @@ use std::thread;
 #[test]
 fn readers_see_whole_batches_in_order() {
     let dir = tempfile::tempdir().unwrap();
-    let db = Db::builder().memtable_bytes(1 << 20).cache_bytes(1 << 20).open(dir.path()).unwrap();
+    let db = open(dir.path());
     let (a, b) = (db.tree("a").unwrap(), db.tree("b").unwrap());
     let done = AtomicBool::new(false);
     let number = |value: Option<bytes::Bytes>| value.map_or(0, |v| u64::from_le_bytes(v[..8].try_into().unwrap()));
@@ -63,10 +64,7 @@ fn readers_see_whole_batches_in_order() {
 /// No put and no counter increment of concurrent writers is lost.
 #[test]
 fn writers_do_not_lose_each_others_writes() {
-    let dir = tempfile::tempdir().unwrap();
-    let open = || Db::builder().memtable_bytes(1 << 20).cache_bytes(1 << 20).open(dir.path()).unwrap();
-    let db = open();
-    let tree = db.tree("t").unwrap();
+    let (dir, db, tree) = new_db();
     thread::scope(|scope| {
         for writer in 0..4u32 {
             let (db, tree) = (&db, &tree);
@@ -89,8 +87,7 @@ fn writers_do_not_lose_each_others_writes() {
         db.compact().unwrap();
     }
     drop((tree, db));
-    let db = open();
-    let tree = db.tree("t").unwrap();
+    let tree = open(&dir.path().join("db")).tree("t").unwrap();
     assert_eq!(tree.range(..).count(), 4 * (3000 - 30) + 1);
     assert_eq!(tree.get(b"count").unwrap().as_deref(), Some(&12_000i64.to_le_bytes()[..]));
 }

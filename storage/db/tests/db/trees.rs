@@ -1,11 +1,7 @@
 //! Tests of creating, removing and recreating trees.
 
-use ringkv_db::{Db, Durability, Error, Range, Tree};
-use std::path::Path;
-
-fn open(dir: &Path) -> Db {
-    Db::builder().memtable_bytes(1 << 20).cache_bytes(1 << 20).open(dir).unwrap()
-}
+use super::harness::{new_db, open};
+use ringkv_db::{Durability, Error, Range, Tree};
 
 fn put(tree: &Tree, numbers: std::ops::Range<u32>, fill: u8) {
     numbers.for_each(|n| tree.put(&n.to_be_bytes(), &[fill; 500]).unwrap());
@@ -122,9 +118,7 @@ fn recreated_tree_is_always_empty() {
 
 #[test]
 fn memory_held_by_snapshots_is_counted() {
-    let dir = tempfile::tempdir().unwrap();
-    let db = open(dir.path());
-    let tree = db.tree("t").unwrap();
+    let (_dir, db, tree) = new_db();
     put(&tree, 0..200, 1);
     let snapshot = db.snapshot();
     db.flush().unwrap();

@@ -165,11 +165,7 @@ fn apply_with_faults(state: &mut State, kind: OpKind, path: &str, change: Change
     match (fault, change) {
         (Some(Fault::Eio), _) => Err(eio(path, "operation")),
         (Some(Fault::NoSpace), _) => Err(DiskError::NoSpace { path: path.to_owned() }),
-        (Some(Fault::LostWrite), _) => Ok(()),
-        (Some(Fault::LostSync), _) => {
-            state.syncs += 1;
-            Ok(())
-        }
+        (Some(Fault::LostWrite | Fault::LostSync), _) => Ok(()),
         (Some(Fault::FailedSync), Change::Sync { inode }) => {
             state.fail_sync(inode);
             Err(eio(path, "sync"))

@@ -71,7 +71,6 @@ pub(super) struct State {
     pub(super) sync_observer: Option<SyncObserver>,
     pub(super) yields: u32,
     pub(super) changes: u64,
-    pub(super) syncs: u64,
     pub(super) crash_at: Option<u64>,
     pub(super) fail_at: Option<u64>,
     pub(super) down: bool,
@@ -116,7 +115,6 @@ impl State {
             sync_observer: None,
             yields: 0,
             changes: 0,
-            syncs: 0,
             crash_at: None,
             fail_at: None,
             down: false,
@@ -259,7 +257,6 @@ impl State {
             Change::Write { inode, offset, data } => self.write(inode, offset, data, path)?,
             Change::Grow { inode, bytes } => return self.grow(inode, bytes, path),
             Change::Sync { inode } => {
-                self.syncs += 1;
                 self.notify_observer(inode);
                 self.inodes.entry(inode).or_default().sync();
             }

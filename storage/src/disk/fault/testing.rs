@@ -1,24 +1,8 @@
-//! Test helpers: minimal executors that need no runtime, and reporting of skipped tests.
+//! Test helpers: minimal executors that need no runtime.
 
-use std::fmt::Display;
 use std::future::Future;
-use std::io::Write;
 use std::pin::{Pin, pin};
 use std::task::{Context, Poll, Waker};
-
-/// Reports that the test `what` cannot run in this environment.
-///
-/// The test harness hides the output of passing tests, so the line is also appended to the file named by the
-/// environment variable `RINGKV_SKIPPED`, if it is set.
-///
-/// # Panics
-/// If that file cannot be written.
-pub fn skipped(what: &str, why: impl Display) {
-    eprintln!("skipped: {what}: {why}");
-    let Ok(path) = std::env::var("RINGKV_SKIPPED") else { return };
-    let file = std::fs::OpenOptions::new().append(true).create(true).open(path);
-    file.and_then(|mut file| writeln!(file, "{what}: {why}")).expect("cannot write the RINGKV_SKIPPED file");
-}
 
 /// Polls `future` in a loop until it completes.
 ///

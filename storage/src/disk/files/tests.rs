@@ -1,6 +1,7 @@
 use super::*;
 use crate::disk::DiskBuf;
 use crate::disk::mapped::{MAPPINGS_MAX, Section};
+use ringkv_testbed::Tmpfs;
 
 fn root() -> (tempfile::TempDir, Root) {
     let dir = tempfile::tempdir().unwrap();
@@ -152,28 +153,10 @@ fn invalid_or_out_of_bounds_section_is_an_error() {
     assert!(Section::load(&file, 5000..5001).is_err());
 }
 
-/// A 1 MiB tmpfs that is unmounted on drop. `mount` returns `None` without the permission to mount.
-struct TinyTmpfs(tempfile::TempDir);
-
-impl TinyTmpfs {
-    fn mount() -> Option<TinyTmpfs> {
-        let dir = tempfile::tempdir().unwrap();
-        let mut mount = std::process::Command::new("mount");
-        let mounted = mount.args(["-t", "tmpfs", "-o", "size=1m", "none"]).arg(dir.path()).output();
-        mounted.is_ok_and(|m| m.status.success()).then(|| TinyTmpfs(dir))
-    }
-}
-
-impl Drop for TinyTmpfs {
-    fn drop(&mut self) {
-        let _ = std::process::Command::new("umount").arg("-l").arg(self.0.path()).output();
-    }
-}
-
 #[test]
 fn full_disk_reports_no_space_and_undoes_the_allocation() {
-    let Some(tiny) = TinyTmpfs::mount() else { return };
-    let root = Root::open(tiny.0.path()).unwrap();
+    let Some(tiny) = Tmpfs::mount(tempfile::tempdir().unwrap(), 1) else { return };
+    let root = Root::open(tiny.path()).unwrap();
     let file = root.open_file("seg", OpenMode::Create).unwrap();
     file.allocate(64 << 10).unwrap();
     assert!(matches!(file.allocate(4 << 20), Err(DiskError::NoSpace { .. })));

@@ -107,10 +107,10 @@ impl ProvidedBuffers {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::disk::fault::testing::skipped;
     use crate::disk::uring::driver::{OpOwner, UringOptions};
     use io_uring::squeue::Flags;
     use io_uring::{opcode, types};
+    use ringkv_testbed::or_skip;
     use std::cell::RefCell;
     use std::io::Write;
     use std::os::fd::AsRawFd;
@@ -134,10 +134,7 @@ mod tests {
 
     #[test]
     fn buffers_are_recycled() {
-        let uring = match Uring::new(UringOptions::default()) {
-            Ok(uring) => uring,
-            Err(error) => return skipped("provided buffers", error),
-        };
+        let Some(uring) = or_skip("io_uring", Uring::new(UringOptions::default())) else { return };
         let provided = ProvidedBuffers::new(&uring, 3, 4, 64).unwrap();
         let (mut to, from) = UnixStream::pair().unwrap();
         let receiver = Rc::new(Receiver { from, provided, got: RefCell::default(), last: Cell::new(None) });

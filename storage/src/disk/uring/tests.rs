@@ -1,19 +1,11 @@
 use super::*;
 use crate::disk::conformance;
-use crate::disk::fault::testing::skipped;
-use crate::disk::posix::PosixDisk;
 use driver::UringOptions;
-use std::pin::pin;
+use ringkv_testbed::{Tmpfs, or_skip};
 use std::task::{Context, Waker};
 
 fn small_uring() -> Option<Uring> {
-    match Uring::new(UringOptions { submissions: 8, completions: 16 }) {
-        Ok(uring) => Some(uring),
-        Err(error) => {
-            skipped("io_uring disk", error);
-            None
-        }
-    }
+    or_skip("io_uring", Uring::new(UringOptions { submissions: 8, completions: 16 }))
 }
 
 #[test]
@@ -28,16 +20,6 @@ fn uring_disk_passes_conformance_suite() {
     }
     uring.shutdown().unwrap();
     assert_eq!(uring.in_flight(), 0);
-}
-
-#[test]
-fn posix_disk_passes_conformance_suite() {
-    let dir = tempfile::tempdir().unwrap();
-    let disk = PosixDisk::open(dir.path()).unwrap();
-    let mut check = pin!(conformance::check(&disk));
-    while check.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending() {
-        std::thread::yield_now();
-    }
 }
 
 #[test]
@@ -80,30 +62,10 @@ fn shutdown_waits_for_durable_writes_in_flight() {
     }
 }
 
-/// A 1 MiB tmpfs that is unmounted on drop. `mount` returns `None` without the permission to mount.
-struct TinyTmpfs(tempfile::TempDir);
-
-impl TinyTmpfs {
-    fn mount() -> Option<TinyTmpfs> {
-        let dir = tempfile::tempdir().unwrap();
-        let mut mount = std::process::Command::new("mount");
-        let mounted = mount.args(["-t", "tmpfs", "-o", "size=1m", "none"]).arg(dir.path()).output();
-        mounted.is_ok_and(|mounted| mounted.status.success()).then(|| TinyTmpfs(dir))
-    }
-}
-
-impl Drop for TinyTmpfs {
-    fn drop(&mut self) {
-        let _ = std::process::Command::new("umount").arg("-l").arg(self.0.path()).output();
-    }
-}
-
 #[test]
 fn full_disk_reports_no_space_and_undoes_the_allocation() {
-    let (Some(uring), Some(tiny)) = (small_uring(), TinyTmpfs::mount()) else {
-        return skipped("full disk with io_uring", "needs io_uring and the permission to mount");
-    };
-    let disk = UringDisk::open(tiny.0.path(), uring.clone()).unwrap();
+    let (Some(uring), Some(tiny)) = (small_uring(), Tmpfs::mount(tempfile::tempdir().unwrap(), 1)) else { return };
+    let disk = UringDisk::open(tiny.path(), uring.clone()).unwrap();
     let steps = async {
         let file = disk.open("seg", OpenMode::Create).await.unwrap();
         disk.allocate(&file, 64 << 10).await.unwrap();

@@ -129,6 +129,16 @@ proptest! {
     }
 }
 
+fn count_reads(disk: &FaultDisk) -> Rc<Cell<usize>> {
+    let reads = Rc::new(Cell::new(0));
+    let counted = reads.clone();
+    disk.set_latency_model(Rc::new(move |_| {
+        counted.set(counted.get() + 1);
+        Box::pin(std::future::ready(()))
+    }));
+    reads
+}
+
 /// A cache that stores nothing.
 struct NoCache;
 
@@ -186,12 +196,7 @@ fn check_fails_only_at_unreadable_block<A: Readahead>(cache: A::Cache) {
         assert_eq!(iterate(between(0, Some(150)), Direction::Reverse, cached), (150 - next, true));
         assert_eq!(iterate(between(next, None), Direction::Forward, cached), (200 - next, false));
         // Each of these scans takes one read, which stops at the end of its range.
-        let reads = Rc::new(Cell::new(0));
-        let counted = reads.clone();
-        disk.set_latency_model(Rc::new(move |_| {
-            counted.set(counted.get() + 1);
-            Box::pin(std::future::ready(()))
-        }));
+        let reads = count_reads(&disk);
         assert_eq!(iterate(between(last - 9, Some(last)), Direction::Forward, cached), (9, false));
         assert_eq!(iterate(between(next, Some(next + 9)), Direction::Reverse, cached), (9, false));
         assert_eq!(reads.get(), 2);
@@ -211,12 +216,7 @@ fn readahead_returns_same_keys_with_same_read_count() {
         disk: &FaultDisk,
         direction: Direction,
     ) -> (Vec<Key>, usize, usize) {
-        let reads = Rc::new(Cell::new(0));
-        let counted = reads.clone();
-        disk.set_latency_model(Rc::new(move |_| {
-            counted.set(counted.get() + 1);
-            Box::pin(std::future::ready(()))
-        }));
+        let reads = count_reads(disk);
         let mut iter =
             block_on(TableIter::<_, A>::seek_with_cache(table.clone(), &KeyRange::all(), direction, None)).unwrap();
         let (mut keys, mut pending) = (Vec::new(), 0);

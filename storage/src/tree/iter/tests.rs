@@ -1,10 +1,11 @@
 use super::*;
 use crate::disk::fault::{FaultDisk, block_on};
 use crate::engine::{Engine, EngineOptions};
+use crate::tree::table_output::tests::output_options;
 use crate::tree::table_output::{OpenedTables, OutputOptions, write_tables};
 use proptest::prelude::*;
 use std::collections::BTreeMap;
-use std::ops::Bound;
+use std::ops::{Bound, RangeBounds};
 
 type Key = (KeyspaceId, Vec<u8>);
 /// The contents of one source: a version and a value (`None` for a tombstone) per key.
@@ -77,19 +78,7 @@ impl RangeSpec {
     fn contains(&self, key: &Key) -> bool {
         match self {
             RangeSpec::All => true,
-            RangeSpec::Of(keyspace, from, to) => {
-                let above = match from {
-                    Bound::Included(from) => key.1 >= *from,
-                    Bound::Excluded(from) => key.1 > *from,
-                    Bound::Unbounded => true,
-                };
-                let below = match to {
-                    Bound::Included(to) => key.1 <= *to,
-                    Bound::Excluded(to) => key.1 < *to,
-                    Bound::Unbounded => true,
-                };
-                key.0 == *keyspace && above && below
-            }
+            RangeSpec::Of(keyspace, from, to) => key.0 == *keyspace && (from.clone(), to.clone()).contains(&key.1),
             RangeSpec::Prefix((keyspace, prefix)) => key.0 == *keyspace && key.1.starts_with(prefix),
         }
     }
@@ -111,19 +100,7 @@ fn memtable(layer: &Layer) -> Rc<Memtable> {
 #[expect(clippy::arc_with_non_send_sync, reason = "the fault disk is confined to one thread")]
 fn run(engine: &Engine<FaultDisk>, layer: &Layer) -> Arc<Run<FaultDisk>> {
     let records = MergeIter::new(&[memtable(layer)], &[], KeyRange::all(), Direction::Forward);
-    let (boundaries, table_bytes) = (Vec::new(), 600);
-    let output = OutputOptions {
-        shard: Default::default(),
-        is_flush: true,
-        level: 0,
-        run: 1,
-        is_in_older_table: Arc::new(|_| true),
-        key_filter: None,
-        log_time_ms: 0,
-        table_bytes,
-        boundaries,
-        min_table_bytes: 0,
-    };
+    let output = OutputOptions { table_bytes: 600, ..output_options(&[], 0) };
     let written = block_on(write_tables(&engine.0.table_factory(), records, &output)).expect("no disk error");
     let opened = block_on(OpenedTables::open(&engine.0, written)).expect("no disk error");
     let live_tables = opened.live_tables();

@@ -12,7 +12,7 @@ type Key = (u32, &'static str);
 const NEVER: u64 = 1 << 30;
 
 /// Returns flush options that split only at `boundaries`.
-fn output_options(boundaries: &[Key], min_table_bytes: u64) -> OutputOptions {
+pub fn output_options(boundaries: &[Key], min_table_bytes: u64) -> OutputOptions {
     let encoded = |(keyspace, key): &Key| {
         let mut encoded = Vec::new();
         encode_key((KeyspaceId(*keyspace), key.as_bytes()), &mut encoded);

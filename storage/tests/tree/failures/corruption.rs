@@ -4,6 +4,7 @@ mod fields;
 mod regions;
 
 use crate::harness::{DIR, Replica, SHARD, open, open_with, options, scan_all, table_files};
+use crate::levels::{footer_of, read_footer};
 use ringkv_storage::disk::fault::{Fault, FaultDisk, Injection, block_on};
 use ringkv_storage::engine::{Engine, EngineOptions};
 use ringkv_storage::error::StorageError;
@@ -28,10 +29,14 @@ fn store_with(options: EngineOptions) -> Replica {
     replica
 }
 
+#[track_caller]
+fn assert_corruption(error: &StorageError) {
+    assert!(matches!(error, StorageError::Corruption { .. }), "{error}");
+}
+
 /// Opens the store and reads all keys, including absent ones. Returns the first error. Panics on wrong data.
 fn read_all(disk: &FaultDisk, intact: &Replica) -> Option<StorageError> {
     let expected = intact.expected(intact.index());
-    let assert_corruption = |error: &StorageError| assert!(matches!(error, StorageError::Corruption { .. }), "{error}");
     let tree = match open_with(disk, EngineOptions { seed: 9, ..intact.options.clone() }) {
         Ok(engine) => engine.tree(SHARD),
         Err(error) => {
@@ -81,8 +86,7 @@ fn bit_flips_in_a_table_are_detected_or_harmless() {
         // A flip is harmless in the padding, in the filter (bypassed) and in the index (rebuilt). A full read must
         // detect all others.
         let (detected, flips) = flip_all(&intact, &path, 0, bytes.len() as u64, step);
-        let footer =
-            Footer::decode(&bytes[bytes.len() - FOOTER_BYTES..], bytes.len() as u64, &path).expect("must be intact");
+        let footer = footer_of(&bytes);
         let padding = padding_bytes(&bytes) + (footer.filter.range.end - footer.index.range.start) as usize;
         assert_eq!(flips, bytes.len().div_ceil(step));
         assert!(detected + padding / step + 4 >= flips, "detected {detected} of {flips} flips, {padding} bytes exempt");
@@ -95,9 +99,7 @@ fn bit_flips_in_an_unpinned_table_are_detected_or_harmless() {
     let intact = store_with(EngineOptions { cache_bytes: 0, ..options(0) });
     assert!(read_all(&intact.disk.fork(0), &intact).is_none(), "the store must start out intact");
     let path = table_files(&intact.disk).swap_remove(0);
-    let bytes = intact.disk.peek(&path).expect("must exist");
-    let footer =
-        Footer::decode(&bytes[bytes.len() - FOOTER_BYTES..], bytes.len() as u64, &path).expect("must be intact");
+    let footer = read_footer(&intact.disk, &path);
     let (index, filter) = (footer.index.range, footer.filter.range);
     let (detected, _) = flip_all(&intact, &path, index.start, index.end, 1);
     assert_eq!(detected, 0, "flips in the index");
@@ -113,9 +115,7 @@ fn bit_flips_in_an_unpinned_table_are_detected_or_harmless() {
 fn corrupt_filter_is_bypassed_until_compaction() {
     let intact = store();
     let path = table_files(&intact.disk).swap_remove(0);
-    let bytes = intact.disk.peek(&path).expect("must exist");
-    let footer =
-        Footer::decode(&bytes[bytes.len() - FOOTER_BYTES..], bytes.len() as u64, &path).expect("must be intact");
+    let footer = read_footer(&intact.disk, &path);
     assert!(footer.filter_partitions > 0);
     let without_filter = |engine: &Engine<FaultDisk>| engine.stats().tables_without_filter;
     let before = without_filter(&open(&intact.disk, 1).expect("open failed"));
@@ -141,9 +141,7 @@ fn corrupt_index_is_rebuilt_and_the_table_rewritten() {
     for cache_bytes in [0, 64 << 10] {
         let intact = store_with(EngineOptions { cache_bytes, ..options(0) });
         let path = table_files(&intact.disk).swap_remove(0);
-        let bytes = intact.disk.peek(&path).expect("must exist");
-        let footer =
-            Footer::decode(&bytes[bytes.len() - FOOTER_BYTES..], bytes.len() as u64, &path).expect("must be intact");
+        let footer = read_footer(&intact.disk, &path);
         let reads = |tree: &Tree<FaultDisk>| {
             assert_eq!(scan_all(tree).expect("read failed"), intact.expected(intact.index()));
             for write in &intact.log {
@@ -257,10 +255,8 @@ fn manifest_of_another_version_is_refused() {
 fn version_1_table_is_refused_and_kept() {
     let intact = store();
     let files = table_files(&intact.disk);
-    let bytes = intact.disk.peek(&files[0]).expect("must exist");
-    let offset = bytes.len() - FOOTER_BYTES;
-    let footer = Footer::decode(&bytes[offset..], bytes.len() as u64, "").expect("the footer is intact");
-    intact.disk.poke(&files[0], offset as u64, &Footer { version: 1, ..footer }.encode());
+    let footer = read_footer(&intact.disk, &files[0]);
+    intact.disk.poke(&files[0], footer.file_bytes - FOOTER_BYTES as u64, &Footer { version: 1, ..footer }.encode());
     let Err(error) = open(&intact.disk, 9) else { panic!("the engine opened") };
     assert!(error.to_string().starts_with(&format!("{}: format version 1 is obsolete", files[0])), "{error}");
     assert_eq!(table_files(&intact.disk), files);
@@ -296,7 +292,7 @@ fn silent_disk_faults_are_detected_or_harmless() {
                 let engine = match open(&disk, 9) {
                     Ok(engine) => engine,
                     Err(error) => {
-                        assert!(matches!(error, StorageError::Corruption { .. }), "{error}");
+                        assert_corruption(&error);
                         corrupt += 1;
                         continue;
                     }
@@ -308,7 +304,7 @@ fn silent_disk_faults_are_detected_or_harmless() {
                 match scan_all(&tree) {
                     Ok(map) => assert!(map == replica.expected(index), "{fault:?} {path} {skip}: wrong data"),
                     Err(error) => {
-                        assert!(matches!(error, StorageError::Corruption { .. }), "{error}");
+                        assert_corruption(&error);
                         corrupt += 1;
                     }
                 }

@@ -2,7 +2,7 @@
 
 mod levels;
 
-use crate::harness::{Replica, table_files};
+use crate::harness::{Replica, crash, table_files};
 use ringkv_storage::disk::fault::{FaultDisk, block_on};
 use ringkv_storage::error::StorageError;
 
@@ -19,10 +19,6 @@ fn script(replica: &mut Replica) -> Result<(), StorageError> {
         }
     }
     Ok(())
-}
-
-fn crash(disk: &FaultDisk, power: bool) -> FaultDisk {
-    if power { disk.crash_power() } else { disk.crash_process() }
 }
 
 #[test]
@@ -43,8 +39,7 @@ fn recovers_from_a_crash_at_every_write() {
             // The recovered tree must accept further writes.
             replica.write(1, b"after", Some(b"crash"));
             replica.flush().expect("flush failed");
-            replica.reopen(replica.disk.crash_power()).expect("recovery failed");
-            replica.check();
+            replica.check_after_power_loss();
         }
     }
     assert!(crashes > 120, "{crashes} crashes");
@@ -61,8 +56,7 @@ fn recovers_from_a_crash_at_every_write_of_first_open() {
             let mut replica = Replica::new(crash(&disk, power));
             replica.write(1, b"k", Some(b"v"));
             replica.flush().expect("flush failed");
-            replica.reopen(replica.disk.crash_power()).expect("recovery failed");
-            replica.check();
+            replica.check_after_power_loss();
         }
         assert!(opened, "opening must take fewer than 40 disk changes");
     }

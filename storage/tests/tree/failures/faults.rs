@@ -102,8 +102,7 @@ fn failed_flush_loses_nothing_and_the_next_flush_covers_it() {
         replica.check();
         block_on(replica.engine.purge_obsolete_files());
         assert_eq!(table_files(&replica.disk).len(), 2, "the failed flush's table must be deleted");
-        replica.reopen(replica.disk.crash_power()).unwrap();
-        replica.check();
+        replica.check_after_power_loss();
     }
 }
 
@@ -122,8 +121,7 @@ fn failed_manifest_sync_is_never_treated_as_durable() {
                 replica.check();
                 replica.disk.heal();
                 replica.flush().unwrap();
-                replica.reopen(replica.disk.crash_power()).unwrap();
-                replica.check();
+                replica.check_after_power_loss();
             }
         }
     }
@@ -154,8 +152,7 @@ fn cancelled_flush_or_compaction_loses_nothing() {
             Ok(()) => assert_eq!(replica.tree.memtable_bytes(), 0),
             Err(error) => assert!(matches!(error, StorageError::Interrupted { .. }), "{error}"),
         }
-        replica.reopen(replica.disk.crash_power()).unwrap();
-        replica.check();
+        replica.check_after_power_loss();
         assert_eq!(table_files(&replica.disk).len(), replica.tree.table_count());
     }
     assert!(finished, "no run was long enough to finish both jobs");
@@ -172,8 +169,7 @@ fn engine_recovers_from_a_full_disk_once_space_is_freed() {
     replica.check();
     assert!(replica.tree.needs_compaction(), "a full disk is not corruption, so compaction must be retried");
     replica.disk.set_capacity(None);
-    replica.flush().unwrap();
-    block_on(replica.tree.compact_fully()).unwrap();
+    replica.flush_and_compact_fully();
     replica.check();
     assert_eq!(replica.tree.table_count(), 1);
 }
@@ -234,8 +230,7 @@ fn compaction_flush_gets_and_iterators_run_concurrently() {
         replica.check();
         block_on(replica.engine.purge_obsolete_files());
         assert_eq!(table_files(&replica.disk).len(), replica.tree.table_count());
-        replica.reopen(replica.disk.crash_power()).unwrap();
-        replica.check();
+        replica.check_after_power_loss();
     }
 }
 
@@ -269,25 +264,23 @@ fn empty_flush_only_advances_the_flushed_index() {
     assert_eq!((replica.tree.flushed(), replica.tree.table_count()), (Some(flush_point(70)), 1));
 }
 
+/// Runs `future` to its end, and returns how often it was pending.
+fn count_yields(future: impl Future) -> usize {
+    let mut future = pin!(future);
+    (0..).take_while(|_| future.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending()).count()
+}
+
 #[test]
 fn long_flush_and_iteration_yield() {
     let mut replica = Replica::new(FaultDisk::new(3));
     for n in 0..3000u32 {
         replica.write(1, &n.to_be_bytes(), Some(&[1; 100]));
     }
-    let mut polls = 0;
-    let mut flush = pin!(replica.tree.flush(flush_point(3000), vec![]));
-    while flush.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending() {
-        polls += 1;
-    }
+    let polls = count_yields(replica.tree.flush(flush_point(3000), vec![]));
     // The disk never blocks, so each `Pending` is a yield. About 700 KB of work is done in slices of 64 KiB.
     assert!(polls >= 9, "{polls} yields");
     let mut iter = replica.tree.iter();
-    let mut all = pin!(async { while iter.next().await.expect("read failed").is_some() {} });
-    let mut polls = 0;
-    while all.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending() {
-        polls += 1;
-    }
+    let polls = count_yields(async { while iter.next().await.expect("read failed").is_some() {} });
     assert!(polls >= 4, "{polls} yields");
 }
 
@@ -306,8 +299,7 @@ fn empty_value_16_mib_value_and_longest_key_round_trip() {
     assert_eq!(get_cached(&replica.tree, KeyspaceId(1), b"big"), CachedLookup::NeedsIo);
     replica.check();
     replica.write(1, b"more", Some(b"x"));
-    replica.flush().unwrap();
-    block_on(replica.tree.compact_fully()).unwrap();
+    replica.flush_and_compact_fully();
     replica.check();
     assert!(replica.engine.stats().cache_bytes <= 64 << 10, "a block larger than the cache must not be cached");
 }

@@ -1,12 +1,12 @@
 //! Tests of corrupt trees: which keys stay readable, scrubbing, and repair from a peer's tables plus the local log.
 
 use crate::harness::{
-    CachedLookup, Map, Replica, SHARD, flush_point, get_cached, open, options, scan_all, table_files,
+    CachedLookup, Map, Replica, SHARD, crash, flush_point, get_cached, open, options, scan_all, table_files,
 };
-use crate::snapshot::{ids, transfer};
+use crate::levels::read_footer;
+use crate::snapshot::install;
 use ringkv_storage::disk::fault::{Fault, FaultDisk, Injection, block_on};
 use ringkv_storage::error::StorageError;
-use ringkv_storage::sst::footer::{FOOTER_BYTES, Footer};
 use ringkv_storage::tree::{Direction, KeyRange, ScrubCursor};
 use ringkv_wire::ids::KeyspaceId;
 
@@ -45,10 +45,7 @@ fn footer_offset(disk: &FaultDisk, path: &str) -> u64 {
 
 /// Replaces the tree of `to` with the tables of `from`, then replays the log of `to`.
 fn repair(from: &Replica, to: &mut Replica) -> Result<(), StorageError> {
-    let set = from.tree.tables();
-    let receiver = to.tree.receive();
-    assert!(transfer(&set, &receiver, usize::MAX)?);
-    block_on(receiver.install(set.flush_point(), &ids(&set)))?;
+    install(&from.tree.tables(), &to.tree)?;
     to.replay();
     Ok(())
 }
@@ -85,8 +82,7 @@ fn unopenable_table_blocks_only_keys_without_a_newer_version() {
     assert!((1..other.log.len()).contains(&corrupt), "{corrupt} of {}", other.log.len());
     // The tree still flushes and compacts newer data, and still reports the corruption after a restart.
     write_round(&mut other, 5);
-    other.flush().expect("flush failed");
-    block_on(other.tree.compact_fully()).expect("compaction failed");
+    other.flush_and_compact_fully();
     assert_eq!(
         (other.tree.table_count(), table_files(&other.disk).len()),
         (3, 3),
@@ -156,8 +152,7 @@ fn repair_installs_peer_tables_and_replays_the_log() {
         other.check();
         let left = table_files(&other.disk);
         assert!(left.len() == 3 && left.iter().all(|path| !files.contains(path)), "{name}: {left:?}");
-        other.reopen(other.disk.crash_power()).expect("open failed");
-        other.check();
+        other.check_after_power_loss();
         assert_eq!(scan_all(&other.tree).unwrap(), other.expected(4 * WRITES_PER_ROUND));
     }
 }
@@ -178,9 +173,7 @@ fn repair_is_atomic_under_a_crash_at_every_write() {
             break;
         }
         let kept = replica.acknowledged;
-        replica
-            .reopen(if writes % 2 == 0 { replica.disk.crash_power() } else { replica.disk.crash_process() })
-            .unwrap();
+        replica.reopen(crash(&replica.disk, writes % 2 == 0)).unwrap();
         if replica.tree.corruption().is_none() {
             replica.check();
             after += 1;
@@ -279,10 +272,8 @@ fn scrub_detects_corruption_at_every_offset() {
     let (intact, _) = two_replicas();
     assert!(scrub(&intact) && intact.tree.corruption().is_none(), "the store must start out intact");
     let path = table_files(&intact.disk)[1].clone();
-    let content = intact.disk.peek(&path).expect("must exist");
-    let bytes = content.len() as u64;
-    let index =
-        Footer::decode(&content[content.len() - FOOTER_BYTES..], bytes, &path).expect("must be intact").index.range;
+    let footer = read_footer(&intact.disk, &path);
+    let (bytes, index) = (footer.file_bytes, footer.index.range);
     let without_filter = intact.engine.stats().tables_without_filter;
     for offset in (0..bytes).step_by(61) {
         let replica = intact.fork(offset);

@@ -4,13 +4,13 @@ use super::block_on;
 use crate::harness::{DIR, flush_point, options, session_records};
 use bytes::Bytes;
 use ringkv_storage::disk::fault::FaultDisk;
-use ringkv_storage::disk::fault::testing::skipped;
 use ringkv_storage::disk::posix::PosixDisk;
 use ringkv_storage::disk::uring::UringDisk;
 use ringkv_storage::disk::uring::driver::{Uring, UringOptions};
 use ringkv_storage::disk::{Disk, DiskBuf, OpenMode};
 use ringkv_storage::engine::{Engine, EngineOptions};
 use ringkv_storage::manifest::read_trees;
+use ringkv_testbed::{or_skip, skip};
 use ringkv_wire::ids::{KeyspaceId, ShardId};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -124,14 +124,13 @@ fn files_are_identical_on_the_posix_and_uring_disks() {
     let (expected, dir) = (expected(), tempfile::tempdir().expect("cannot create a temporary directory"));
     let disk = PosixDisk::open(dir.path()).expect("open failed");
     assert_same(&expected, &block_on(produce_files(disk)), "POSIX disk");
-    let uring = match Uring::new(UringOptions { submissions: 16, completions: 64 }) {
-        Ok(uring) => uring,
-        Err(error) => return skipped("identical files on the io_uring disk", error),
+    let Some(uring) = or_skip("io_uring", Uring::new(UringOptions { submissions: 16, completions: 64 })) else {
+        return;
     };
     let dir = tempfile::tempdir().expect("cannot create a temporary directory");
     let disk = UringDisk::open(dir.path(), uring.clone()).expect("open failed");
     if !disk.direct() {
-        return skipped("identical files on the io_uring disk", "O_DIRECT is not supported");
+        return skip("the io_uring disk needs O_DIRECT");
     }
     assert_same(&expected, &uring.block_on(produce_files(disk)).expect("io_uring failed"), "io_uring disk");
     uring.shutdown().expect("io_uring shutdown failed");

@@ -44,8 +44,7 @@ fn compacted(shape: impl Fn(u64) -> (usize, u64)) -> Replica {
         let (bytes, expiry_ms) = shape(number);
         replica.write_with_expiry(1, &key(number), Some(&vec![7; bytes]), expiry_ms);
     }
-    replica.flush().expect("no faults are injected");
-    block_on(replica.tree.compact_fully()).expect("no faults are injected");
+    replica.flush_and_compact_fully();
     replica
 }
 

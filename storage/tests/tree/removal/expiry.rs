@@ -16,8 +16,7 @@ fn replica_with_expiring_keys(count: u64) -> Replica {
     for number in 0..count {
         replica.write_with_expiry(1, &key(number), Some(b"for a while"), log_time_ms(2000 + number));
     }
-    replica.flush().expect("no faults are injected");
-    block_on(replica.tree.compact_fully()).expect("no faults are injected");
+    replica.flush_and_compact_fully();
     replica
 }
 
@@ -52,8 +51,7 @@ fn expiry_follows_log_time_for_gets_iterators_and_restarts() {
 fn expiry_does_not_resurrect_an_older_value() {
     let mut replica = Replica::new(FaultDisk::new(8));
     replica.write(1, b"k", Some(b"older"));
-    replica.flush().expect("no faults are injected");
-    block_on(replica.tree.compact_fully()).expect("no faults are injected");
+    replica.flush_and_compact_fully();
     replica.write_with_expiry(1, b"k", Some(b"newer"), log_time_ms(50));
     let is_expired =
         |replica: &Replica| block_on(replica.tree.get(KeyspaceId(1), b"k")).expect("read failed").is_none();

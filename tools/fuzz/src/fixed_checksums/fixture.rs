@@ -7,12 +7,11 @@ use ringkv_storage::engine::Engine;
 use ringkv_storage::error::StorageError;
 use ringkv_storage::sst::footer::{FOOTER_BYTES, Footer};
 use ringkv_storage::sst::index::Index;
-use std::cell::OnceCell;
 use std::collections::BTreeMap;
 use std::ops::Range;
 
 thread_local! {
-    static FIXTURE: OnceCell<Fixture> = const { OnceCell::new() };
+    pub static FIXTURE: Fixture = build_fixture();
 }
 
 /// A valid store and the layout of each of its tables, by path.
@@ -47,16 +46,12 @@ async fn write_store(disk: &FaultDisk) -> Result<(), StorageError> {
     Ok(())
 }
 
-/// Calls `with` on the fixture, which is built once per thread.
-pub fn with_fixture<T>(with: impl FnOnce(&Fixture) -> T) -> T {
-    let make = || {
-        let disk = FaultDisk::new(1);
-        block_on(write_store(&disk)).expect("no disk faults are injected");
-        let paths = disk.paths().into_iter().filter(|path| path.ends_with(".sst"));
-        let tables = paths.map(|path| (path.clone(), layout(&disk.peek(&path).expect("table exists")))).collect();
-        Fixture { disk: disk.crash_process(), tables }
-    };
-    FIXTURE.with(|cached| with(cached.get_or_init(make)))
+fn build_fixture() -> Fixture {
+    let disk = FaultDisk::new(1);
+    block_on(write_store(&disk)).expect("no disk faults are injected");
+    let paths = disk.paths().into_iter().filter(|path| path.ends_with(".sst"));
+    let tables = paths.map(|path| (path.clone(), layout(&disk.peek(&path).expect("table exists")))).collect();
+    Fixture { disk: disk.crash_process(), tables }
 }
 
 fn layout(bytes: &[u8]) -> Layout {

@@ -1,18 +1,18 @@
 //! Loads a dataset, and measures one case on it.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use kvbench::{
     Bench, EventualConnector, Phase, PhaseKind, PhaseReport, RedisConnector, RunOptions, ThreadConfig, Workload,
 };
 use ringkv::{Credential, Resolve};
+use ringkv_admin::wait::repeat;
 use ringkv_testbed::Process;
-use tokio::time::sleep;
 
 use super::machine::Machine;
 use super::plan::{Access, Case, Dataset, Load, System};
-use super::process::{PATIENCE, POLL_INTERVAL};
+use super::process::{POLL_INTERVAL, STEP_TIMEOUT};
 use super::results::Sample;
 use super::servers::{Servers, Setup};
 
@@ -84,12 +84,7 @@ async fn wait_until_serving(
     let phases = vec![Phase { kind: PhaseKind::Load, keys: 16, seconds: None }];
     let workload = Workload { keys: 1, value_bytes, tasks: 16, phases, ..Workload::default() };
     let attempt = async || run(&connect(machine, servers, route, 1).await?, &workload).await;
-    let deadline = Instant::now() + PATIENCE;
-    while let Err(error) = attempt().await {
-        ensure!(Instant::now() < deadline, "{error:#}");
-        sleep(POLL_INTERVAL).await;
-    }
-    Ok(())
+    repeat(STEP_TIMEOUT, POLL_INTERVAL, attempt, Result::is_ok).await.map(drop)
 }
 
 /// Warms up, and then measures `case` for `seconds`. Each `seed` gives another sequence of keys, so that a row does not

@@ -13,7 +13,7 @@ use tokio::time::{sleep, timeout};
 
 use super::machine::Machine;
 use super::plan::{Dataset, System};
-use super::process::{PATIENCE, run_to_end, wait_for};
+use super::process::{STEP_TIMEOUT, run_to_end, wait_for};
 
 /// Servers count as idle when they use less than this share of their CPU during one [`IDLE_WINDOW`].
 const IDLE_CPU_SHARE: f64 = 0.2;
@@ -125,7 +125,7 @@ impl Servers {
     /// Stops a node cleanly.
     pub fn stop_node(&mut self, number: u32) -> anyhow::Result<()> {
         self.cluster.node(number).signal(Signal::TERM);
-        let status = self.cluster.process(number).exit_status(PATIENCE);
+        let status = self.cluster.process(number).exit_status(STEP_TIMEOUT);
         ensure!(status.is_some_and(|status| status.success()), "node {number} did not stop cleanly");
         Ok(())
     }
@@ -143,7 +143,7 @@ impl Servers {
 
     /// Connects to this cluster as an administrator.
     pub async fn admin(&self) -> anyhow::Result<Admin> {
-        Ok(Admin::builder().seeds(&self.addresses).timeout(PATIENCE).connect().await?)
+        Ok(Admin::builder().seeds(&self.addresses).timeout(STEP_TIMEOUT).connect().await?)
     }
 
     /// Starts a kvproxy for these servers, on their CPU.
@@ -201,7 +201,7 @@ impl Servers {
                 stream.write_all(b"GET /metrics HTTP/1.0\r\n\r\n").await?;
                 stream.read_to_string(&mut page).await
             };
-            timeout(PATIENCE, fetch).await?.with_context(|| format!("cannot fetch the metrics of {address}"))?;
+            timeout(STEP_TIMEOUT, fetch).await?.with_context(|| format!("cannot fetch the metrics of {address}"))?;
             let value = page.lines().find_map(|line| line.strip_prefix(name)?.trim().parse::<f64>().ok());
             sum += value.with_context(|| format!("{address} does not report the metric {name}"))?;
         }
@@ -210,7 +210,7 @@ impl Servers {
 }
 
 async fn wait_for_listener(address: &str, mut check_running: impl FnMut() -> anyhow::Result<()>) -> anyhow::Result<()> {
-    wait_for(&format!("a server listens on {address}"), PATIENCE, async || {
+    wait_for(&format!("a server listens on {address}"), STEP_TIMEOUT, async || {
         check_running()?;
         Ok(TcpStream::connect(address).await.ok().map(drop))
     })

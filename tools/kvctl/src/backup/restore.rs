@@ -10,6 +10,7 @@ use bytes::Bytes;
 use indicatif::ProgressBar;
 use ringkv::{Client, ClusterMap, KeyRange, Resolve};
 use ringkv_admin::Admin;
+use ringkv_admin::wait::repeat;
 use ringkv_backup::layer::Merge;
 use ringkv_backup::manifest::{BackupId, Keyspace, Manifest, Settings};
 use ringkv_backup::repository::Repository;
@@ -22,7 +23,7 @@ use ringkv_wire::ring::topology::{DEFAULT_KEYSPACE, DEFAULT_POOL, NodeState, Sha
 use ringkv_wire::version;
 
 use super::source::fetch_newest_map;
-use super::{connect, now_ms};
+use super::{connect, wall_ms};
 use crate::{ClusterArgs, refused};
 
 /// The keyspace of an unfinished restore.
@@ -33,8 +34,8 @@ const BACKUP_KEY: &str = "backup";
 const DONE: &[u8] = b"done";
 /// A restore that was killed delays the next one by this time.
 const LOCK_TTL: Duration = Duration::from_secs(15);
-/// New shards are checked this often, and this many times, for whether they have settled.
-const SETTLE_POLLS: (Duration, usize) = (Duration::from_millis(100), 600);
+/// New shards get this long to settle.
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A restore of one backup into one cluster.
 pub struct Restore<'a> {
@@ -121,16 +122,16 @@ impl Restore<'_> {
         if self.admin.map.keyspace(DEFAULT_KEYSPACE).is_some() {
             self.apply(Command::DropKeyspace { name: DEFAULT_KEYSPACE.into() }).await?;
         }
-        self.apply(Command::RaiseVersions { first_index: first_index(self.id, self.manifest, now_ms()) }).await?;
+        self.apply(Command::RaiseVersions { first_index: first_index(self.id, self.manifest, wall_ms()) }).await?;
         // The new shards have the IDs of the old ones, so writes must wait until no old group can accept them.
-        for _ in 0..SETTLE_POLLS.1 {
-            if self.admin.map.shards.iter().all(|shard| shard.state != ShardState::New) {
-                return self.apply(create_plain(PROGRESS)).await;
-            }
-            tokio::time::sleep(SETTLE_POLLS.0).await;
+        let has_settled = async || {
             fetch_newest_map(&mut self.admin).await;
+            self.admin.map.shards.iter().all(|shard| shard.state != ShardState::New)
+        };
+        if !repeat(SETTLE_TIMEOUT, Duration::from_millis(100), has_settled, |&all| all).await {
+            bail!("the new shards have not elected their leaders; check `kvctl status`");
         }
-        bail!("the new shards have not elected their leaders; check `kvctl status`")
+        self.apply(create_plain(PROGRESS)).await
     }
 
     async fn restore_keyspace(

@@ -16,7 +16,7 @@ use ringkv_wire::ids::KeyspaceId;
 use ringkv_wire::ring::topology::{DEFAULT_POOL, KeyspaceInfo, NodeState};
 use ringkv_wire::value::ttl_to_ms;
 
-use super::{connect, now_ms};
+use super::{connect, wall_ms};
 use crate::ClusterArgs;
 use eventual::EventualScan;
 
@@ -134,7 +134,7 @@ impl StrongScan {
                 Err(_) => tokio::time::sleep(RETRY_INTERVAL).await,
             }
         };
-        let (Some(page), now_ms) = (page, now_ms()) else { return Ok(None) };
+        let (Some(page), now_ms) = (page, wall_ms()) else { return Ok(None) };
         if let Some(last) = page.rows.last() {
             self.from = [&last.key[..], &[0]].concat().into();
         }

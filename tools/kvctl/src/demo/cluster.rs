@@ -15,7 +15,7 @@ use ringkv_admin::{Admin, KeyspaceOptions, Survey};
 use ringkv_wire::eventual::EventualSetting;
 use ringkv_wire::msg::admin::{InitOptions, SettingsChange};
 
-use super::runner::{PATIENCE, repeat};
+use super::runner::{STEP_TIMEOUT, repeat};
 use super::{DemoArgs, lock};
 use crate::ClusterArgs;
 use crate::monitor::dashboard::Dashboard;
@@ -50,7 +50,7 @@ impl Demo {
     /// Founds a cluster of the waiting `processes`. Returns once it is healthy, and every store knows the keyspaces.
     pub async fn found(processes: Arc<Mutex<Processes>>, args: &DemoArgs, setup: Setup) -> anyhow::Result<Arc<Demo>> {
         let seeds = lock(&processes).cluster.addresses().iter().map(ToString::to_string).collect();
-        let timeout_ms = Some(PATIENCE.as_millis() as u32);
+        let timeout_ms = Some(STEP_TIMEOUT.as_millis() as u32);
         // The demo's cluster is unsecured, whatever credential the environment has.
         let target = ClusterArgs { seeds, timeout_ms, json: false, credential_file: None, credential: None.into() };
         // A script in the terminal follows the same shards from its start to its end.
@@ -72,10 +72,10 @@ impl Demo {
             let has_keyspaces = survey.replies.values().flatten().all(|status| status.epoch >= epoch);
             survey.map.epoch >= epoch && has_keyspaces && is_healthy(survey)
         };
-        let survey = repeat(PATIENCE, || ready(dashboard.survey().filter(is_ready)), Option::is_some).await;
+        let survey = repeat(STEP_TIMEOUT, || ready(dashboard.survey().filter(is_ready)), Option::is_some).await;
         let first_survey = survey.context("the demo's cluster does not become healthy")?;
         lock(&processes).update(&first_survey);
-        let mut client = Client::builder().seeds(&target.seeds).connect_timeout(PATIENCE);
+        let mut client = Client::builder().seeds(&target.seeds).connect_timeout(STEP_TIMEOUT);
         if let Some(limit) = setup.call_timeout {
             client = client.call_timeout(limit);
         }

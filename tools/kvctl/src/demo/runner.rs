@@ -23,7 +23,7 @@ use crate::output::count;
 /// The time for which a visitor of the page can read a step before the next one starts.
 const READING_TIME: Duration = Duration::from_millis(1_400);
 /// The time after which a step gives up. It only matters on a very slow machine, or if the cluster is at fault.
-pub const PATIENCE: Duration = Duration::from_secs(120);
+pub const STEP_TIMEOUT: Duration = Duration::from_secs(120);
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Repeats `attempt` until `is_done` accepts its result, or `limit` has passed. Returns the last result.
@@ -42,9 +42,9 @@ pub async fn repeat<T, F: Future<Output = T>>(
     }
 }
 
-/// Repeats `attempt` until the cluster answers. The last error after [`PATIENCE`] becomes a wrong answer.
+/// Repeats `attempt` until the cluster answers. The last error after [`STEP_TIMEOUT`] becomes a wrong answer.
 pub async fn answer_of<F: Future<Output = anyhow::Result<Answer>>>(attempt: impl Fn() -> F) -> Answer {
-    let answer = repeat(PATIENCE, attempt, Result::is_ok).await;
+    let answer = repeat(STEP_TIMEOUT, attempt, Result::is_ok).await;
     answer.unwrap_or_else(|error| Answer { result: format!("{error:#}"), passed: false })
 }
 
@@ -105,7 +105,7 @@ impl Runner<'_> {
         request: Request,
         judge: impl Fn(&Report) -> Answer,
     ) -> anyhow::Result<Report> {
-        let report = repeat(PATIENCE, || self.send(&request), Report::is_served).await;
+        let report = repeat(STEP_TIMEOUT, || self.send(&request), Report::is_served).await;
         let answer =
             if report.is_served() { judge(&report) } else { Answer { result: report.message.clone(), passed: false } };
         self.show_report(text.into(), report.clone(), answer).await.map(|()| report)
@@ -129,7 +129,7 @@ impl Runner<'_> {
     /// Repeats a read until it returns `value`, without showing it.
     pub async fn wait_for_value(&self, request: &Request, value: &str) -> anyhow::Result<()> {
         let has_value = |report: &Report| compare(&report.values, "value", &[value]).passed;
-        let report = repeat(PATIENCE, || self.send(request), has_value).await;
+        let report = repeat(STEP_TIMEOUT, || self.send(request), has_value).await;
         ensure!(has_value(&report), "a request kept giving an unexpected result: {}", report.message);
         Ok(())
     }
@@ -137,8 +137,8 @@ impl Runner<'_> {
     /// Waits until `find` returns something for the nodes' latest reports.
     pub async fn wait<T>(&self, what: &str, find: impl Fn(&Survey) -> Option<T>) -> anyhow::Result<T> {
         self.out.set_status(&format!("waiting for {what}"));
-        let found = repeat(PATIENCE, || async { find(&self.demo.survey()) }, Option::is_some).await;
-        found.with_context(|| format!("the demo has waited {PATIENCE:?} for {what}"))
+        let found = repeat(STEP_TIMEOUT, || async { find(&self.demo.survey()) }, Option::is_some).await;
+        found.with_context(|| format!("the demo has waited {STEP_TIMEOUT:?} for {what}"))
     }
 
     /// Waits until a node other than `except` leads the shard of the key. Returns that node.
@@ -170,7 +170,7 @@ impl Runner<'_> {
     pub async fn finish_moves(&self, is_healthy: impl Fn(&Survey) -> bool) -> anyhow::Result<()> {
         let mut admin = self.demo.admin();
         let mut moves = Moves::new(&mut admin, Until::AtRest);
-        let plan = Wait::new(PATIENCE).observe(&mut moves, |_, state| self.out.set_status(state)).await;
+        let plan = Wait::new(STEP_TIMEOUT).observe(&mut moves, |_, state| self.out.set_status(state)).await;
         let epoch = plan.context("the replica moves do not finish")?.epoch;
         self.wait("a healthy cluster", |survey| (survey.map.epoch >= epoch && is_healthy(survey)).then_some(())).await
     }

@@ -9,12 +9,13 @@ use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use ringkv::ClusterMap;
 use ringkv_admin::Admin;
+use ringkv_admin::wait::repeat;
 use ringkv_net::Dialer;
 use ringkv_net::admin::AdminError;
 use ringkv_wire::msg::admin::{Command, InitOptions, SettingsChange};
 use ringkv_wire::ring::topology::{DEFAULT_POOL, ShardState};
 use serde_json::{Value, json};
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 
 use crate::manage::keyspace::{parse_replicas, parse_shards};
 use crate::output::{count, or_dash, print_result, table};
@@ -212,20 +213,14 @@ pub async fn found_with(dialer: &Dialer, args: &ClusterArgs, options: InitOption
 
 /// Waits until every shard of a new cluster has settled.
 pub async fn wait_until_ready(founder: &ClusterArgs) -> anyhow::Result<Admin> {
-    let deadline = Instant::now() + SETTLE_TIMEOUT;
-    loop {
-        let check = async {
-            let admin = founder.connect().await?;
-            match admin.map.shards.iter().filter(|shard| shard.state == ShardState::New).count() {
-                0 => Ok(admin),
-                new => bail!("no leader has reported for {}; see `kvctl status`", count(new, "shard")),
-            }
-        };
-        match check.await {
-            Err(_) if Instant::now() < deadline => sleep(POLL_INTERVAL).await,
-            result => return result,
+    let check = async || {
+        let admin = founder.connect().await?;
+        match admin.map.shards.iter().filter(|shard| shard.state == ShardState::New).count() {
+            0 => Ok(admin),
+            new => bail!("no leader has reported for {}; see `kvctl status`", count(new, "shard")),
         }
-    }
+    };
+    repeat(SETTLE_TIMEOUT, POLL_INTERVAL, check, Result::is_ok).await
 }
 
 fn describe_founded(map: &ClusterMap) -> (Value, String) {

@@ -1,13 +1,11 @@
 //! Command-line tests: invalid arguments and unreachable clusters fail quickly, with an exit code and a message.
 
-use std::process::{Command, Output};
+use std::process::Command;
+
+use crate::harness::Output;
 
 fn kvctl(args: &[&str]) -> Output {
-    Command::new(env!("CARGO_BIN_EXE_kvctl")).args(args).output().expect("cannot start kvctl")
-}
-
-fn stderr(output: &Output) -> String {
-    String::from_utf8_lossy(&output.stderr).into_owned()
+    Output::of(Command::new(env!("CARGO_BIN_EXE_kvctl")).args(args))
 }
 
 #[test]
@@ -40,8 +38,7 @@ fn invalid_arguments_exit_with_2_and_an_explanation() {
         (vec!["fly"], "unrecognized subcommand"),
     ] {
         let output = kvctl(&args);
-        assert_eq!(output.status.code(), Some(2), "{args:?}: {}", stderr(&output));
-        assert!(stderr(&output).contains(expected), "{args:?}: {}", stderr(&output));
+        assert!(output.code == 2 && output.stderr.contains(expected), "{args:?}: {output:?}");
     }
 }
 
@@ -50,15 +47,14 @@ fn unreachable_cluster_is_reported() {
     // The listener is dropped at once, so the port is closed.
     let port = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
     let output = kvctl(&["get", "--seeds", &port.to_string(), "--timeout-ms", "2000", "key"]);
-    assert_eq!(output.status.code(), Some(2));
+    assert_eq!(output.code, 2);
     for part in ["(from --seeds)", &format!("{port}: Connection refused"), "is kvnode running?"] {
-        assert!(stderr(&output).contains(part), "{}", stderr(&output));
+        assert!(output.stderr.contains(part), "{output:?}");
     }
     for (seeds, command) in [(port.to_string(), "status"), ("127.0.0.1:port".to_owned(), "ring")] {
         let mut kvctl = Command::new(env!("CARGO_BIN_EXE_kvctl"));
-        let output = kvctl.env("RINGKV_SEEDS", &seeds).args([command, "--timeout-ms", "300"]).output().unwrap();
-        assert_eq!(output.status.code(), Some(2));
-        assert!(stderr(&output).contains(&format!("{seeds} (from RINGKV_SEEDS)")), "{}", stderr(&output));
+        let output = Output::of(kvctl.env("RINGKV_SEEDS", &seeds).args([command, "--timeout-ms", "300"]));
+        assert!(output.code == 2 && output.stderr.contains(&format!("{seeds} (from RINGKV_SEEDS)")), "{output:?}");
     }
 }
 
@@ -67,8 +63,7 @@ fn non_empty_data_dir_is_rejected() {
     let dir = tempfile::tempdir().unwrap();
     std::fs::write(dir.path().join("mine"), "precious").unwrap();
     let output = kvctl(&["demo", "--data-dir", dir.path().to_str().unwrap()]);
-    assert_eq!(output.status.code(), Some(2));
-    assert!(stderr(&output).contains("is not empty"), "{}", stderr(&output));
+    assert!(output.code == 2 && output.stderr.contains("is not empty"), "{output:?}");
     assert_eq!(std::fs::read(dir.path().join("mine")).unwrap(), b"precious");
 }
 

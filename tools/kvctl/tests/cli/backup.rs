@@ -10,11 +10,8 @@ use std::time::Duration;
 
 use futures_util::{StreamExt, stream};
 use ringkv::blocking::Client;
-use ringkv::{Context, Credential, Error, Ttl};
-use ringkv_net::Dialer;
-use ringkv_testbed::{TIMEOUT, block_on, wait_until};
-use ringkv_wire::access::Token;
-use ringkv_wire::msg::admin::{AdminReply, Command};
+use ringkv::{Context, Error, Ttl};
+use ringkv_testbed::{block_on, copy_dir, eventually, wait_until};
 use serde_json::json;
 
 use crate::harness::{Cluster, column};
@@ -24,10 +21,6 @@ const PROGRESS: &str = "restore-in-progress";
 /// The connect timeout of a client that polls for a keyspace.
 const ONE_ATTEMPT: Duration = Duration::from_millis(100);
 const CALLS_MAX: usize = 256;
-
-fn connect(cluster: &Cluster) -> Client {
-    Client::connect(cluster.client_builder()).unwrap()
-}
 
 /// Creates the counter keyspace `name`, and gives each of `keys` keys its number.
 fn fill_counters(cluster: &Cluster, name: &str, keys: i64) {
@@ -47,14 +40,6 @@ fn check_counters(cluster: &Cluster, name: &str, keys: i64) {
         let sums = stream::iter(0..keys).map(|key| counters.get(key.to_string())).buffered(CALLS_MAX);
         assert!(sums.map(Result::unwrap).collect::<Vec<_>>().await.into_iter().eq(0..keys));
     });
-}
-
-fn copy_dir(from: &Path, to: &Path) {
-    fs::create_dir_all(to).unwrap();
-    for entry in fs::read_dir(from).unwrap().map(Result::unwrap) {
-        let (from, to) = (entry.path(), to.join(entry.file_name()));
-        if from.is_dir() { copy_dir(&from, &to) } else { _ = fs::copy(from, to).unwrap() }
-    }
 }
 
 #[test]
@@ -82,7 +67,7 @@ fn restore_refuses_damage_and_existing_data_and_loads_the_frozen_format() {
     let counts = (&restored.json()["expired_keys"], &restored.json()["omitted_values"]);
     assert_eq!((restored.code, counts), (4, (&json!(1), &json!(1))), "{restored:?}");
     assert!(restored.stderr.contains("key huge") && restored.stderr.contains("unused had 5 replicas"), "{restored:?}");
-    let client = connect(&cluster);
+    let client = cluster.client();
     let rows = client.scan(ringkv::KeyRange::all()).map(|row| row.map(|row| [row.key, row.value]).unwrap());
     assert_eq!(Vec::from_iter(rows), [["changed", "new"], ["empty", ""], ["session", "ada"]]);
     assert!(matches!(client.ttl("session").unwrap(), Ttl::Remaining(_)));
@@ -103,7 +88,7 @@ fn killed_restore_resumes_and_the_cluster_then_grows_splits_and_restarts() {
     let (old, dir) = (Cluster::founded(1, ""), tempfile::tempdir().unwrap());
     let location = dir.path().display();
     let keys = || (0..KEYS).map(|key| (format!("{key:05}"), "value"));
-    connect(&old).put_many(keys()).into_iter().for_each(|written| _ = written.unwrap());
+    old.client().put_many(keys()).into_iter().for_each(|written| _ = written.unwrap());
     fill_counters(&old, "likes", KEYS);
     let first = old.json(&format!("backup create {location}"))["id"].as_str().unwrap().to_owned();
     old.ok("put later 1");
@@ -113,12 +98,8 @@ fn killed_restore_resumes_and_the_cluster_then_grows_splits_and_restarts() {
     let (mut new, restore) = (Cluster::founded(1, ""), format!("backup restore {location} --backup {first}"));
     for keyspace in ["default", "likes"] {
         let mut running = new.command(&restore).stdout(Stdio::null()).spawn().unwrap();
-        let mut progress = None;
-        wait_until("the restore has begun", || {
-            progress = Client::connect(new.client_builder().keyspace(PROGRESS).connect_timeout(ONE_ATTEMPT)).ok();
-            progress.is_some()
-        });
-        let progress = progress.unwrap();
+        let progress =
+            eventually(|| Client::connect(new.client_builder().keyspace(PROGRESS).connect_timeout(ONE_ATTEMPT)));
         let state = || progress.get(format!("keyspace/{keyspace}")).unwrap().map(|state| state.value);
         wait_until("a batch is written", || state().is_some_and(|state| state.len() > 1));
         running.kill().unwrap();
@@ -132,14 +113,14 @@ fn killed_restore_resumes_and_the_cluster_then_grows_splits_and_restarts() {
     new.ok(&restore);
     assert_eq!(column(&new.json("keyspace list")["keyspaces"], "name"), ["default", "likes"]);
 
-    let version = connect(&new).put("00000", "value").unwrap().version;
+    let version = new.client().put("00000", "value").unwrap().version;
     new.ok("shard split s1.0");
     new.start(2);
     new.wait("node list", 0, |list| list["nodes"][1]["replicas"].as_u64() > Some(0));
     new.ok("moves --wait --timeout 60s");
     (1..=2).for_each(|node| new.kill(node));
     (1..=2).for_each(|node| new.start(node));
-    let client = connect(&new);
+    let client = new.client();
     assert!(client.scan(ringkv::KeyRange::all()).map(|row| row.unwrap().key).eq(keys().map(|(key, _)| key)));
     assert!(client.put("00000", "value").unwrap().version > version);
     check_counters(&new, "likes", KEYS);
@@ -191,7 +172,7 @@ fn secured_backup_needs_the_right_to_read_and_keeps_the_largest_key_and_value() 
     let (mut old, dir) = (Cluster::secured(1, |address| address), tempfile::tempdir().unwrap());
     let [create, restore] = ["create", "restore"].map(|command| format!("backup {command} {}", dir.path().display()));
     let (key, value) = (vec![0xff; 65_535], vec![7; 16 << 20]);
-    connect(&old).put(key.clone(), value.clone()).unwrap();
+    old.client().put(key.clone(), value.clone()).unwrap();
     fill_counters(&old, "likes", 3);
     let [strong, eventual, all] = ["read:default", "read:likes", "read"].map(|grant| create_token(&old, grant));
     for (token, unreadable) in [(strong, "keyspace likes"), (eventual, "keyspace default")] {
@@ -203,19 +184,14 @@ fn secured_backup_needs_the_right_to_read_and_keeps_the_largest_key_and_value() 
 
     let new = Cluster::secured(1, |address| address);
     new.ok(&restore);
-    assert!(connect(&new).get(key).unwrap().unwrap().value == value);
+    assert!(new.client().get(key).unwrap().unwrap().value == value);
     check_counters(&new, "likes", 3);
 }
 
 /// Creates a token with one grant, and returns its credential file.
 fn create_token(cluster: &Cluster, grant: &str) -> PathBuf {
-    let (admin, token) = (Credential::from_file(cluster.path("admin")).unwrap(), Token::generate(rand::random()));
-    let (name, grants) = (grant.replace(':', "-"), vec![grant.parse().unwrap()]);
-    let (path, dialer) = (cluster.path(&name), Dialer::new(TIMEOUT).with_credential(Some(admin.clone())));
-    let command = Command::CreateToken { name, hash: token.hash(), grants, ttl_ms: None };
-    let seeds = [cluster.address(1).parse().unwrap()];
-    let reply = block_on(ringkv_net::admin::call(&dialer, &seeds, rand::random(), command, TIMEOUT));
-    let Ok(AdminReply::Done { epoch }) = reply else { panic!("{reply:?}") };
-    admin.with_token(token.with_epoch(epoch).to_bytes()).write_new(&path).unwrap();
+    let name = grant.replace(':', "-");
+    let path = cluster.path(&name);
+    cluster.ok(&format!("token create {name} --grant {grant} --credential-out {path}"));
     path.into()
 }

@@ -9,7 +9,7 @@ use ringkv_shard::map_file::decode_node_copy;
 use serde_json::{Value, json};
 
 use crate::data::eventual::{call, read, write};
-use crate::harness::{Cluster, column};
+use crate::harness::{Cluster, column, json_lines};
 
 const ARCHIVE: &[u8] = include_bytes!("../cluster-0.1/cluster.tar.zst");
 const EXIT_DENIED: i32 = 9;
@@ -117,12 +117,11 @@ fn assert_includes(new: &Value, old: &Value, changing: &[&str]) {
 
 /// Checks that `cluster` has the data of the archive in `old`, apart from the `changing` fields of strong keys.
 fn check_data(cluster: &Cluster, old: &Cluster, changing: &[&str]) {
-    let rows = |text: &str| Value::from_iter(text.lines().map(|line| line.parse::<Value>().unwrap()));
     for (keyspace, keys, ttls) in [("default", 205, 2), ("orders", 200, 0)] {
         let stored = fs::read_to_string(old.path(&format!("expected/{keyspace}.jsonl"))).unwrap();
         let scanned = cluster.ok(&format!("scan --json --keyspace {keyspace}"));
         assert_eq!((scanned.lines().count(), scanned.matches("ttl_ms").count()), (keys, ttls));
-        assert_includes(&rows(&scanned), &rows(&stored), &[changing, &["ttl_ms"]].concat());
+        assert_includes(&json_lines(&scanned).into(), &json_lines(&stored).into(), &[changing, &["ttl_ms"]].concat());
     }
     // The WAL overrides these two records of the tables.
     assert_eq!((cluster.run("get table/2").code, cluster.ok("get table/3").as_str()), (1, "overwritten"));

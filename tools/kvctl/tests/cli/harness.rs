@@ -4,7 +4,8 @@ use std::ops::{Deref, DerefMut};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use ringkv_testbed::{TIMEOUT, eventually, fresh_program};
+use ringkv::blocking::Client;
+use ringkv_testbed::{TIMEOUT, eventually, files_under, fresh_program};
 use serde_json::Value;
 
 /// The number of nodes that a test can start.
@@ -47,6 +48,21 @@ pub struct Output {
 }
 
 impl Output {
+    /// Runs `command` to its end.
+    pub fn of(command: &mut Command) -> Output {
+        let (output, text) = (command.output().unwrap(), |bytes| String::from_utf8(bytes).unwrap());
+        Output { code: output.status.code().unwrap(), stdout: text(output.stdout), stderr: text(output.stderr) }
+    }
+
+    /// Returns the lines of standard output that are JSON objects with the given `kind`.
+    pub fn of_kind(&self, kind: &str) -> Vec<Value> {
+        self.objects().into_iter().filter(|object| object["kind"] == kind).collect()
+    }
+
+    pub fn objects(&self) -> Vec<Value> {
+        json_lines(&self.stdout)
+    }
+
     /// Parses standard output. The result is null unless that is JSON.
     pub fn json(&self) -> Value {
         serde_json::from_str(&self.stdout).unwrap_or_default()
@@ -71,11 +87,20 @@ impl Cluster {
         Cluster { processes, founders, credential: None }
     }
 
-    /// Starts nodes with one store each, and founds a cluster of 8 shards with these further flags.
+    /// Starts nodes with one store each, and founds a cluster with these flags. The default is 8 shards.
     pub fn founded(nodes: u32, flags: &str) -> Cluster {
         let mut cluster = Cluster::new(nodes, 1);
         (1..=nodes).for_each(|node| cluster.start(node));
-        cluster.ok(&format!("cluster init --nodes {nodes} --shards 8 {flags}"));
+        let shards = if flags.contains("--shards") { "" } else { "--shards 8" };
+        cluster.ok(&format!("cluster init --nodes {nodes} {shards} {flags}"));
+        cluster
+    }
+
+    /// Starts a node without seeds, which founds a cluster by itself.
+    pub fn single() -> Cluster {
+        let mut cluster = Cluster::new(1, 1);
+        cluster.start_with(1, &[]);
+        cluster.wait("status", 0, |_| true);
         cluster
     }
 
@@ -94,13 +119,13 @@ impl Cluster {
         builder.connect_timeout(TIMEOUT).call_timeout(TIMEOUT)
     }
 
+    pub fn client(&self) -> Client {
+        Client::connect(self.client_builder()).unwrap()
+    }
+
     /// Returns the path of `name` in the cluster's temporary directory.
     pub fn path(&self, name: &str) -> String {
         self.dir().join(name).display().to_string()
-    }
-
-    pub fn data_dir(&self, node: u32) -> PathBuf {
-        self.node(node).data_dir.clone()
     }
 
     /// Starts a node that joins, or waits for `cluster init`.
@@ -127,9 +152,7 @@ impl Cluster {
     }
 
     pub fn run(&self, line: &str) -> Output {
-        let output = self.command(line).output().unwrap();
-        let text = |bytes| String::from_utf8(bytes).unwrap();
-        Output { code: output.status.code().unwrap(), stdout: text(output.stdout), stderr: text(output.stderr) }
+        Output::of(&mut self.command(line))
     }
 
     /// Runs a command that must succeed, and returns its standard output.
@@ -187,6 +210,10 @@ impl Cluster {
     }
 }
 
+pub fn json_lines(text: &str) -> Vec<Value> {
+    text.lines().map(|line| serde_json::from_str(line).unwrap_or_else(|e| panic!("{line}: {e}"))).collect()
+}
+
 /// Returns one field of each object in an array.
 pub fn column(objects: &Value, field: &str) -> Vec<Value> {
     objects.as_array().into_iter().flatten().map(|object| object[field].clone()).collect()
@@ -194,10 +221,6 @@ pub fn column(objects: &Value, field: &str) -> Vec<Value> {
 
 /// Returns the total size of the tables under `dir`.
 pub fn table_bytes(dir: &Path) -> u64 {
-    let bytes = |entry: std::fs::DirEntry| match entry.metadata() {
-        Ok(metadata) if metadata.is_dir() => table_bytes(&entry.path()),
-        Ok(metadata) if entry.path().extension().is_some_and(|extension| extension == "sst") => metadata.len(),
-        _ => 0,
-    };
-    std::fs::read_dir(dir).unwrap().flatten().map(bytes).sum()
+    let tables = files_under(dir).into_iter().filter(|(path, _)| path.extension().is_some_and(|it| it == "sst"));
+    tables.map(|(_, metadata)| metadata.len()).sum()
 }

@@ -2,7 +2,6 @@
 
 use std::fs;
 
-use ringkv::blocking::Client;
 use ringkv::{Error, KeyRange, ScanError};
 use ringkv_testbed::wait_until;
 use serde_json::{Value, json};
@@ -51,7 +50,7 @@ fn last_of_three_nodes_serves_with_higher_versions_and_grows_back() {
     cluster.fails(&survey_line(&cluster, 1), 2, &["locked"]);
     // The survivor never learns of these writes, nor of their versions.
     cluster.kill(1);
-    let client = Client::connect(cluster.client_builder()).unwrap();
+    let client = cluster.client();
     let lost_version = (0..20).map(|_| client.put("late", "lost").unwrap().version).max().unwrap();
     let old_scan = client.scan(KeyRange::all()).page_size(1).next_page().unwrap().unwrap().resume_token().unwrap();
     drop(client);
@@ -76,7 +75,7 @@ fn last_of_three_nodes_serves_with_higher_versions_and_grows_back() {
     cluster.start(1);
     cluster.wait("status", 0, |_| true);
     cluster.check_keys();
-    let client = Client::connect(cluster.client_builder()).unwrap();
+    let client = cluster.client();
     assert_eq!(client.get("late").unwrap(), None);
     assert!(client.put("late", "again").unwrap().version > lost_version);
     assert_eq!(client.scan(KeyRange::all()).resume(old_scan).next_page(), Err(Error::Scan(ScanError::ForeignToken)));
@@ -85,8 +84,7 @@ fn last_of_three_nodes_serves_with_higher_versions_and_grows_back() {
 
     // A lost node that returns with its data stays outside.
     cluster.start(3);
-    let log = cluster.data_dir(3).with_extension("log");
-    wait_until("db3 finds the new cluster", || fs::read_to_string(&log).unwrap().contains("this node belongs to"));
+    cluster.wait_for_log(3, "this node belongs to");
     cluster.kill(3);
     fs::remove_dir_all(cluster.data_dir(3)).unwrap();
     (2..=3).for_each(|node| cluster.start(node));
@@ -104,7 +102,7 @@ fn two_of_five_nodes_keep_intact_shards_salvage_others_and_report_the_lost_ones(
     cluster.ok("keyspace create cache --mode eventual --replicas 1 --shards 8");
     cluster.put_keys();
     wait_until_replicas_agree(&cluster, test_keys());
-    let client = Client::connect(cluster.client_builder()).unwrap();
+    let client = cluster.client();
     let ring = client.map().unwrap();
     let default = ring.keyspace("default").unwrap().id;
     let shards = Vec::from_iter(test_keys().map(|key| ring.shard_of(default, key.as_bytes()).unwrap().id.to_string()));
@@ -130,10 +128,8 @@ fn two_of_five_nodes_keep_intact_shards_salvage_others_and_report_the_lost_ones(
 
 /// Returns a stopped cluster with one shard. Only node 1 has its data, and one of the test keys is unreadable there.
 fn corrupt_survivor() -> Cluster {
-    let mut cluster = Cluster::new(3, 1);
-    (1..=3).for_each(|node| cluster.start(node));
-    cluster.ok("cluster init --nodes 3 --shards 1");
-    let client = Client::connect(cluster.client_builder()).unwrap();
+    let mut cluster = Cluster::founded(3, "--shards 1");
+    let client = cluster.client();
     for key in test_keys() {
         // Each value fills a block, and does not compress.
         client.put(key, Vec::from_iter((0..20_000).map(|_| rand::random::<u8>()))).unwrap();
@@ -155,7 +151,7 @@ fn repair_line(cluster: &Cluster) -> String {
 }
 
 fn absent_keys(cluster: &Cluster) -> usize {
-    let client = Client::connect(cluster.client_builder()).unwrap();
+    let client = cluster.client();
     test_keys().filter(|key| client.get(key).unwrap().is_none()).count()
 }
 
@@ -195,9 +191,7 @@ fn sole_replica_whose_move_finds_corruption_can_be_repaired_once_the_move_is_can
 
 #[test]
 fn split_that_has_lost_its_majority_completes() {
-    let mut cluster = Cluster::new(3, 1);
-    (1..=3).for_each(|node| cluster.start(node));
-    cluster.ok("cluster init --nodes 3 --shards 2");
+    let mut cluster = Cluster::founded(3, "--shards 2");
     cluster.put_keys();
     wait_until_replicas_agree(&cluster, test_keys());
     // The kills come at any stage of the split.

@@ -3,7 +3,6 @@
 use super::framer::Framer;
 use super::{ProtocolError, inline};
 use crate::limits::{COMMAND_BYTES_MAX, SMALL_BYTES};
-use bytes::Bytes;
 use redis_protocol::resp2::decode::decode_range;
 use redis_protocol::resp2::types::RangeFrame;
 use smallvec::SmallVec;
@@ -32,11 +31,6 @@ impl<'b> Command<'b> {
     /// Returns all arguments, starting with the command name.
     pub fn args(&self) -> &[&'b [u8]] {
         &self.args
-    }
-
-    /// Returns a copy of argument `at`, or an empty value if there is no such argument.
-    pub fn arg_owned(&self, at: usize) -> Bytes {
-        Bytes::copy_from_slice(self.arg(at).unwrap_or_default())
     }
 }
 

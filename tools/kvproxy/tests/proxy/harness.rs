@@ -4,7 +4,7 @@ pub mod cluster;
 pub mod fake;
 pub mod redis;
 
-use ringkv_testbed::{Process, TIMEOUT, eventually, in_shell, wait_until};
+use ringkv_testbed::{Process, TIMEOUT, eventually, http_get, in_shell, wait_until};
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::time::Duration;
@@ -61,6 +61,16 @@ impl Proxy {
         Client::connect(self.address)
     }
 
+    /// Connects the client library `redis`.
+    pub fn connect_library(&self) -> ::redis::Connection {
+        ::redis::Client::open(format!("redis://{}", self.address)).unwrap().get_connection().unwrap()
+    }
+
+    /// Returns whether the metrics show that the Redis server at `address` is up.
+    pub fn sees_up(&self, address: SocketAddr) -> bool {
+        self.metric(&format!("kvproxy_server_up{{server=\"{address}\"}}")) == 1.0
+    }
+
     /// Returns the current resident set size.
     pub fn memory_kib(&self) -> u64 {
         self.process.memory_kib("VmRSS").unwrap()
@@ -79,10 +89,7 @@ impl Proxy {
 
     /// Scrapes the proxy and returns the value of the metric whose line starts with `prefix`.
     pub fn metric(&self, prefix: &str) -> f64 {
-        let mut stream = TcpStream::connect(self.metrics.unwrap()).unwrap();
-        stream.write_all(b"GET /metrics HTTP/1.1\r\nHost: x\r\n\r\n").unwrap();
-        let mut page = String::new();
-        stream.read_to_string(&mut page).unwrap();
+        let page = http_get(self.metrics.unwrap(), "/metrics").unwrap();
         assert!(page.contains("# EOF"), "{page}");
         // A labeled counter has no line until its first increment.
         page.lines().find_map(|found| found.strip_prefix(prefix)).map_or(0.0, |found| found.trim().parse().unwrap())
@@ -137,6 +144,13 @@ impl Client {
         self.expect(reply);
     }
 
+    /// Sends `line` as an inline command and asserts that the one line of its reply begins with `start`.
+    #[track_caller]
+    pub fn assert_error(&mut self, line: &str, start: &str) {
+        let reply = self.request(line);
+        assert!(reply.starts_with(start), "{line}: {reply}");
+    }
+
     /// Reads one line, without its CRLF.
     pub fn read_line(&mut self) -> String {
         let (mut line, mut byte) = (Vec::new(), [0]);
@@ -162,14 +176,8 @@ impl Client {
     /// Reads until the peer closes or resets the connection.
     pub fn read_to_end(&mut self) -> String {
         let mut rest = Vec::new();
-        let mut chunk = [0; 4096];
-        loop {
-            match self.0.read(&mut chunk) {
-                Ok(0) => break,
-                Ok(bytes) => rest.extend_from_slice(&chunk[..bytes]),
-                Err(error) if error.kind() == std::io::ErrorKind::ConnectionReset => break,
-                Err(error) => panic!("the peer did not close the connection: {error}"),
-            }
+        if let Err(error) = self.0.read_to_end(&mut rest) {
+            assert_eq!(error.kind(), std::io::ErrorKind::ConnectionReset, "the peer did not close the connection");
         }
         String::from_utf8_lossy(&rest).into_owned()
     }

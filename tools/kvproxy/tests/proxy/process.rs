@@ -1,12 +1,12 @@
 //! Tests of the proxy's standard streams and signals.
 
 use crate::harness::fake::FakeRedis;
-use crate::harness::spawn;
-use ringkv_testbed::{Port, Process, TIMEOUT, wait_until};
+use crate::harness::{Client, spawn};
+use ringkv_testbed::{Port, Process, http_get, wait_until};
 use rustix::fs::{OFlags, fcntl_setfl};
 use rustix::process::Signal;
-use std::io::{Read, Write};
-use std::net::{SocketAddr, TcpStream};
+use std::io::Write;
+use std::net::TcpStream;
 use std::os::fd::AsRawFd;
 use tempfile::NamedTempFile;
 
@@ -16,15 +16,8 @@ fn start(redis: &FakeRedis, port: &Port, redirections: &str) -> (NamedTempFile, 
     let args = ["--listen", &listen, "--redis", &redis, "--log-format", "json"];
     let proxy = spawn(&format!("exec {redirections}"), &args, &[]);
     wait_until("the proxy listens", || TcpStream::connect(&listen).is_ok());
-    assert_answers(port.address());
+    Client::connect(port.address()).assert_reply("PING", "+PONG\r\n");
     proxy
-}
-
-fn assert_answers(address: SocketAddr) {
-    let (mut stream, mut reply) = (TcpStream::connect(address).unwrap(), [0; 7]);
-    stream.set_read_timeout(Some(TIMEOUT)).unwrap();
-    stream.write_all(b"PING\r\n").and_then(|()| stream.read_exact(&mut reply)).unwrap();
-    assert_eq!(&reply, b"+PONG\r\n");
 }
 
 #[test]
@@ -46,7 +39,7 @@ fn hangup_is_logged_as_json_and_survived() {
     let (_log, mut process) = start(&redis, &port, ">/dev/null");
     process.signal(Signal::HUP);
     process.wait_for_log("ignored SIGHUP");
-    assert_answers(port.address());
+    Client::connect(port.address()).assert_reply("PING", "+PONG\r\n");
     process.signal(Signal::TERM);
     assert_eq!(process.wait_for_exit(), Some(0));
     assert!(process.log().lines().all(|line| serde_json::from_str::<serde_json::Value>(line).is_ok()));
@@ -61,9 +54,7 @@ fn dropped_log_lines_are_a_metric() {
     wait_until("the proxy listens", || TcpStream::connect(&metrics).is_ok());
     process.signal(Signal::HUP);
     wait_until("a line is dropped", || {
-        let (mut stream, mut page) = (TcpStream::connect(&metrics).unwrap(), String::new());
-        stream.write_all(b"GET /metrics HTTP/1.1\r\nHost: x\r\n\r\n").unwrap();
-        stream.read_to_string(&mut page).unwrap();
+        let page = http_get(&metrics, "/metrics").unwrap();
         page.lines().any(|line| line.strip_prefix("kvproxy_log_lines_dropped_total ").is_some_and(|count| count != "0"))
     });
 }

@@ -84,7 +84,7 @@ fn cancelled_calls_are_not_sent_and_leave_the_queue() {
     assert!(sent_keys(&mut w).is_empty());
 
     w.down.extend(owners);
-    w.open.keys().copied().collect::<Vec<_>>().into_iter().for_each(|conn| w.disconnect(conn));
+    w.disconnect_where(|_| true);
     let call = w.start(put("a", ""));
     w.advance_ms(11_000);
     assert_eq!(w.result(call).unwrap_err().failure().unwrap().unreachable.len(), 3);

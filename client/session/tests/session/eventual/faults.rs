@@ -1,19 +1,11 @@
 //! Random refusals, losses and map changes, under which every call must end with a true outcome.
 
 use super::*;
+use ringkv_wire::splitmix::SplitMix64;
 use std::collections::BTreeMap;
 
-struct Random(u64);
-
-impl Random {
-    fn below(&mut self, limit: usize) -> usize {
-        self.0 = self.0.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
-        (self.0 >> 33) as usize % limit
-    }
-}
-
 /// Handles one request in a random way. `applied` counts the writes of each key.
-fn handle(w: &mut World, request: &SentRequest, random: &mut Random, applied: &mut BTreeMap<bytes::Bytes, u32>) {
+fn handle(w: &mut World, request: &SentRequest, random: &mut SplitMix64, applied: &mut BTreeMap<bytes::Bytes, u32>) {
     use Status::*;
     let action = random.below(10);
     if action < 6 && matches!(decode(request).operations, Operations::Update(_)) {
@@ -32,7 +24,7 @@ fn handle(w: &mut World, request: &SentRequest, random: &mut Random, applied: &m
 #[test]
 fn outcomes_are_true_and_no_increment_counts_twice() {
     for seed in 0..30 {
-        let (mut w, mut random) = (unpolled_world(2), Random(seed));
+        let (mut w, mut random) = (unpolled_world(2), SplitMix64(seed));
         let (mut calls, mut applied) = (Vec::new(), BTreeMap::new());
         for step in 0..600 {
             if step < 300 {

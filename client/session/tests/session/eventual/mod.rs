@@ -6,12 +6,11 @@ mod faults;
 mod owners;
 mod retries;
 
-use crate::world::{SentRequest, World, bytes};
+use crate::world::{SentRequest, World, bytes, keyspace};
 use ringkv_session::*;
 use ringkv_wire::eventual::request::{OpResult, Operations, Reply, Request};
 use ringkv_wire::eventual::{EventualPool, EventualSetting};
 use ringkv_wire::frame::Kind;
-use ringkv_wire::ring::hash::Routing;
 use ringkv_wire::ring::topology::{ClusterMap, KeyspaceInfo, PoolInfo, ShardInfo};
 
 const SIBLINGS: KeyspaceId = KeyspaceId(2);
@@ -23,15 +22,11 @@ const DOT: Dot = Dot { actor: Actor(7), counter: 1024 };
 /// Returns a session without a map, in a cluster that has one keyspace of each type in a pool of `2^shard_bits` shards.
 fn unpolled_world(shard_bits: u8) -> World {
     let mut w = World::new(|_| {});
-    let keyspace = |(id, resolve): (u32, Resolve)| KeyspaceInfo {
-        id: KeyspaceId(id),
-        name: format!("my-{resolve}"),
-        pool: 2,
-        routing: Routing::Whole,
-        watch: None,
+    let of_type = |(id, resolve): (u32, Resolve)| KeyspaceInfo {
         eventual: Some(EventualSetting { resolve, read_quorum: None, write_quorum: None }),
+        ..keyspace(KeyspaceId(id), format!("my-{resolve}"), 2)
     };
-    w.map.keyspaces.extend((2..).zip(Resolve::ALL).map(keyspace));
+    w.map.keyspaces.extend((2..).zip(Resolve::ALL).map(of_type));
     let eventual = Some(EventualPool { created_epoch: 1, owners: 3 });
     w.map.pools.push(PoolInfo { id: 2, replicas: 3, shard_bits, eventual });
     w.map = ClusterMap::from_members(w.map.cluster, &w.map.nodes, &w.map.keyspaces, &w.map.pools);

@@ -112,8 +112,7 @@ fn node_that_is_cut_off_loses_all_its_shards_at_once() {
 fn inspection_reports_each_store_by_itself() {
     let (mut w, [a, b, c]) = world();
     w.unresponsive.insert(c);
-    let conns: Vec<_> = w.open.iter().filter(|(_, (store, _))| *store == c).map(|(&conn, _)| conn).collect();
-    conns.into_iter().for_each(|conn| w.disconnect(conn));
+    w.disconnect_where(|store| store == c);
     let inspect = |store| EventualCall::new(LWW, bytes("k"), EventualOp::Inspect(store));
     let calls = [a, b, c, StoreId::new(9, 0)].map(|store| w.start(inspect(store)));
     w.serve_at(a);

@@ -64,16 +64,13 @@ impl RemoteWaker {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use ringkv_storage::disk::fault::testing::skipped;
     use ringkv_storage::disk::uring::driver::UringOptions;
+    use ringkv_testbed::or_skip;
     use std::time::{Duration, Instant};
 
     #[test]
     fn remote_wakeup_arrives_through_io_uring() {
-        let uring = match Uring::new(UringOptions::default()) {
-            Ok(uring) => uring,
-            Err(error) => return skipped("the remote waker", error),
-        };
+        let Some(uring) = or_skip("io_uring", Uring::new(UringOptions::default())) else { return };
         let remote_waker = RemoteWaker::new().expect("cannot create a socket pair");
         let (sender, mut receiver) = tokio::sync::mpsc::channel(1000);
         let other = std::thread::spawn(move || (0..1000).for_each(|n| sender.try_send(n).unwrap()));

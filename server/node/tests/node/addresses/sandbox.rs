@@ -2,9 +2,8 @@
 //!
 //! A server can listen on a wildcard address or a well-known port there, and no lookup reaches a DNS server.
 
-use ringkv_testbed::{Process, can_run};
-use std::io::{Read, Write};
-use std::net::{Shutdown, TcpListener, TcpStream};
+use ringkv_testbed::{Process, can_run, rerun_test};
+use std::net::TcpListener;
 use std::path::PathBuf;
 use std::process::Command;
 
@@ -22,21 +21,15 @@ pub fn run(test: impl FnOnce(&Sandbox)) {
     if let Some(dir) = std::env::var_os(DIR_VARIABLE) {
         return test(&Sandbox(dir.into()));
     }
-    let (dir, thread) = (tempfile::tempdir().unwrap(), std::thread::current());
-    let name = thread.name().unwrap();
+    let dir = tempfile::tempdir().unwrap();
     let unshare = || {
         let mut command = Command::new("unshare");
         command.args(["--map-root-user", "--net", "--mount", "sh", "-c", SET_UP, "sh"]).current_dir(dir.path());
         command
     };
-    if !can_run("namespaces, with unshare, ip and mount", unshare().arg("true")) {
-        return;
+    if can_run("namespaces, with unshare, ip and mount", unshare().arg("true")) {
+        rerun_test(unshare().env(DIR_VARIABLE, dir.path()));
     }
-    let mut command = unshare();
-    command.arg(std::env::current_exe().unwrap()).args(["--exact", name]).env(DIR_VARIABLE, dir.path());
-    let output = command.output().unwrap();
-    let text = String::from_utf8_lossy(&output.stdout) + String::from_utf8_lossy(&output.stderr);
-    assert!(output.status.success() && text.contains("1 passed"), "{text}");
 }
 
 impl Sandbox {
@@ -57,25 +50,7 @@ impl Sandbox {
 
 /// Forwards every connection to `from` to the address `to`, like a NAT gateway, until the process exits.
 pub fn forward(from: &str, to: &str) {
-    let (listener, to) = (TcpListener::bind(from).unwrap(), to.to_owned());
-    std::thread::spawn(move || {
-        for outside in listener.incoming().flatten() {
-            let Ok(inside) = TcpStream::connect(&to) else { continue };
-            let backward = (inside.try_clone().unwrap(), outside.try_clone().unwrap());
-            for (source, sink) in [(outside, inside), backward] {
-                std::thread::spawn(move || relay(source, sink));
-            }
-        }
-    });
-}
-
-fn relay(mut source: TcpStream, mut sink: TcpStream) {
-    let _ = sink.set_nodelay(true);
-    let mut buffer = [0; 16 << 10];
-    while let Ok(bytes @ 1..) = source.read(&mut buffer)
-        && sink.write_all(&buffer[..bytes]).is_ok()
-    {}
-    let _ = sink.shutdown(Shutdown::Both);
+    ringkv_testbed::forward(TcpListener::bind(from).unwrap(), to.to_owned(), |_| {});
 }
 
 /// Returns the number of TCP sockets that listen in the sandbox.

@@ -1,15 +1,15 @@
 //! Fault tests on real processes: SIGKILL, SIGSTOP, restarts and malformed input.
 
 use super::nodes::{Cluster, ClusterSpec};
-use super::raw::{RawClient, RawConn, decode_read};
+use super::raw::{RawClient, bytes_until_close, connect, decode_read};
 use ringkv_testbed::Signal;
 use ringkv_wire::frame::Kind;
 use ringkv_wire::hello::HELLO_BYTES;
 use ringkv_wire::ids::StoreId;
-use ringkv_wire::msg::client::{ReadResult, decode_read_reply, decode_write_reply};
+use ringkv_wire::msg::client::{ReadResult, decode_read_reply};
 use ringkv_wire::status::Status;
 use ringkv_wire::value::Value;
-use std::io::{Read, Write};
+use std::io::Write;
 use std::net::TcpStream;
 use std::time::Duration;
 
@@ -39,7 +39,7 @@ fn check_no_stale_read_after_pause(io_backend: &'static str) {
         let start = std::time::Instant::now();
         raw_client.put(key, b"new", without);
         // This read starts after "new" was acknowledged, and waits in the paused leader's socket until it resumes.
-        waiting.send(Kind::Read, &body).unwrap();
+        waiting.send(Kind::Read, 1, &body).unwrap();
         std::thread::sleep(pause().saturating_sub(start.elapsed()));
         cluster.node(leader.node.0).signal(Signal::CONT);
         // A rejection or a closed connection is also correct: only a served read can be stale.
@@ -109,29 +109,22 @@ fn garbage_input_closes_only_its_own_connection() {
     raw_client.put(b"key", b"value", None);
     let store = StoreId::new(1, 0);
     let address = cluster.address(1);
-    let closed = |mut stream: TcpStream| {
-        stream.set_read_timeout(Some(Duration::from_secs(20))).unwrap();
-        let mut rest = Vec::new();
-        // A reset counts as a close.
-        let _ = stream.read_to_end(&mut rest);
-        rest.len()
-    };
     let mut garbage = TcpStream::connect(address).unwrap();
     garbage.write_all(&[0x5a; HELLO_BYTES]).unwrap();
-    assert!(closed(garbage) <= HELLO_BYTES);
+    assert!(bytes_until_close(garbage) <= HELLO_BYTES);
     let silent = TcpStream::connect(address).unwrap();
-    assert_eq!(closed(silent), 0, "a connection without a hello must be closed");
+    assert_eq!(bytes_until_close(silent), 0, "a connection without a hello must be closed");
     let mut wrong = raw_client.connect(store).unwrap();
     wrong.stream.write_all(&[0xff; 64]).unwrap();
-    assert_eq!(closed(wrong.stream), 0);
+    assert_eq!(bytes_until_close(wrong.stream), 0);
     let mut flipped = raw_client.connect(store).unwrap();
     let mut bytes = Vec::new();
     ringkv_wire::frame::encode(Kind::Read, 1, &raw_client.read_body(b"key"), &mut bytes);
     *bytes.last_mut().unwrap() ^= 1;
     flipped.stream.write_all(&bytes).unwrap();
-    assert_eq!(closed(flipped.stream), 0, "a bad checksum must close the connection");
-    assert!(RawConn::connect(address, StoreId::new(1, 7), Default::default()).is_err(), "unknown store accepted");
-    assert!(RawConn::connect(address, StoreId::new(2, 0), Default::default()).is_err(), "unknown node accepted");
+    assert_eq!(bytes_until_close(flipped.stream), 0, "a bad checksum must close the connection");
+    assert!(connect(address, StoreId::new(1, 7), Default::default()).is_err(), "unknown store accepted");
+    assert!(connect(address, StoreId::new(2, 0), Default::default()).is_err(), "unknown node accepted");
     malformed_requests(&mut raw_client, store);
     assert_eq!(raw_client.get(b"key", None).as_deref(), Some(&b"value"[..]));
     cluster.check_running().unwrap();
@@ -139,23 +132,18 @@ fn garbage_input_closes_only_its_own_connection() {
 
 /// Checks that each well-framed but invalid request is rejected with the matching status.
 fn malformed_requests(raw_client: &mut RawClient, store: StoreId) {
-    let rejected = |raw_client: &mut RawClient, kind, body: &[u8]| {
-        let message = raw_client.request_to(store, kind, body).unwrap();
-        assert!(matches!(message.kind, Kind::Refused | Kind::WriteReply));
-        decode_write_reply(message.body).unwrap()[0].0.status
-    };
     let write = raw_client.write_body(b"key", b"never");
     for cut in [0, 10, 31, 40, write.len() - 1] {
-        assert_eq!(rejected(raw_client, Kind::Write, &write[..cut]), Status::Malformed, "truncated to {cut}");
+        assert_eq!(raw_client.rejection(store, Kind::Write, &write[..cut]), Status::Malformed, "truncated to {cut}");
     }
     let read = raw_client.read_body(b"key");
-    assert_eq!(rejected(raw_client, Kind::Read, &read[..read.len() - 1]), Status::Malformed);
+    assert_eq!(raw_client.rejection(store, Kind::Read, &read[..read.len() - 1]), Status::Malformed);
     let mut generation = write.clone();
     generation[4] ^= 1;
-    assert_eq!(rejected(raw_client, Kind::Write, &generation), Status::Moved);
+    assert_eq!(raw_client.rejection(store, Kind::Write, &generation), Status::Moved);
     let mut shard = write.clone();
     shard[0] ^= 0x40;
-    assert_eq!(rejected(raw_client, Kind::Write, &shard), Status::Moved);
+    assert_eq!(raw_client.rejection(store, Kind::Write, &shard), Status::Moved);
     let mut keyspace = read.clone();
     keyspace[32] = 9;
     // In a read with several parts, only the invalid part is rejected.
@@ -165,5 +153,5 @@ fn malformed_requests(raw_client: &mut RawClient, store: StoreId) {
     assert_eq!(reply.iter().map(|part| part.0.status).collect::<Vec<_>>(), [Status::UnknownKeyspace, Status::Ok]);
     let mut late = write;
     late[16..20].fill(0);
-    assert_eq!(rejected(raw_client, Kind::Write, &late), Status::Expired);
+    assert_eq!(raw_client.rejection(store, Kind::Write, &late), Status::Expired);
 }

@@ -2,7 +2,6 @@
 
 use super::nodes::{Cluster, ClusterSpec};
 use super::raw::RawClient;
-use ringkv_testbed::eventually;
 use ringkv_wire::gossip::{self, Datagram, Details, Record};
 use ringkv_wire::ids::{ClusterId, NodeId};
 use ringkv_wire::store_status::GossipState::{self, Alive, Down};
@@ -15,10 +14,7 @@ fn spec(nodes: u32) -> ClusterSpec {
 
 /// Polls the view of `node` until `done` accepts it, and returns it.
 fn wait_for(cluster: &Cluster, node: u32, done: impl Fn(&GossipView) -> bool) -> GossipView {
-    eventually(|| {
-        let view = cluster.status(node).and_then(|status| status.gossip).unwrap_or_default();
-        if done(&view) { Ok(view) } else { Err(format!("node {node} has the view {view:?}")) }
-    })
+    ringkv_testbed::wait_for(|| cluster.status(node).and_then(|status| status.gossip).unwrap_or_default(), done)
 }
 
 /// Waits until each of `observers` sees the members with these states and boot counts.

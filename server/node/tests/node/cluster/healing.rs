@@ -2,22 +2,14 @@
 
 use super::membership::{assert_serves_without, filled};
 use super::nodes::{Cluster, ClusterSpec, assert_keys, put_keys};
-use ringkv_testbed::eventually;
+use ringkv_testbed::{eventually, files_under};
 use ringkv_wire::ids::StoreId;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 /// Returns the content of every file under `dir`.
 fn files(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
-    let mut found = BTreeMap::new();
-    for path in std::fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path()) {
-        if path.is_dir() {
-            found.extend(files(&path));
-        } else {
-            found.insert(path.clone(), std::fs::read(path).unwrap());
-        }
-    }
-    found
+    files_under(dir).into_keys().map(|path| (path.clone(), std::fs::read(path).unwrap())).collect()
 }
 
 /// Inverts the first 16 KiB of each file under `dir` whose name starts with `prefix`. A second call restores them.

@@ -2,19 +2,17 @@
 
 use super::memory::{incompressible, status};
 use super::nodes::{Cluster, ClusterSpec};
-use super::raw::{RawClient, decode_read};
-use ringkv_testbed::eventually;
+use super::raw::{RawClient, bytes_until_close, decode_read};
+use ringkv_testbed::{RawConn, TIMEOUT, eventually};
 use ringkv_wire::frame::{self, Kind};
-use ringkv_wire::hello::{HELLO_BYTES, HandshakeStatus, Hello};
+use ringkv_wire::hello::{HandshakeStatus, Hello};
 use ringkv_wire::ids::StoreId;
 use ringkv_wire::limits::{FRAME_BYTES_MAX, KEY_BYTES_MAX, VALUE_BYTES_MAX, VERSION};
-use ringkv_wire::msg::client::{ReadResult, decode_write_reply};
+use ringkv_wire::msg::client::ReadResult;
 use ringkv_wire::status::Status;
 use ringkv_wire::value::Value;
-use std::io::{Read, Write};
-use std::net::TcpStream;
+use std::io::Write;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
 const STORE: StoreId = StoreId::new(1, 0);
 
@@ -41,18 +39,12 @@ fn key_and_value_size_limits_are_enforced() {
     let length = empty.len() - 3;
     empty[length..length + 2].fill(0);
     empty.pop();
-    assert_eq!(rejection_status(&mut raw_client, leader, Kind::Read, &empty), Status::Malformed);
+    assert_eq!(raw_client.rejection(leader, Kind::Read, &empty), Status::Malformed);
     // Build a value that is one byte too long by patching the length field of a valid request.
     let mut body = raw_client.write_body(b"k", b"value");
     let length = body.len() - b"value".len() - 1 - 8;
     body[length..length + 4].copy_from_slice(&(VALUE_BYTES_MAX as u32 + 1).to_le_bytes());
-    assert_eq!(rejection_status(&mut raw_client, leader, Kind::Write, &body), Status::Malformed);
-}
-
-fn rejection_status(raw_client: &mut RawClient, store: StoreId, kind: Kind, body: &[u8]) -> Status {
-    let message = raw_client.request_to(store, kind, body).unwrap();
-    assert!(matches!(message.kind, Kind::Refused | Kind::WriteReply));
-    decode_write_reply(message.body).unwrap()[0].0.status
+    assert_eq!(raw_client.rejection(leader, Kind::Write, &body), Status::Malformed);
 }
 
 #[test]
@@ -63,13 +55,10 @@ fn invalid_frames_close_the_connection() {
     let address = cluster.address(1);
     let mut newer = Hello::client(Default::default(), STORE);
     newer.versions = (VERSION + 1, VERSION + 9);
-    let mut stream = TcpStream::connect(address).unwrap();
-    stream.write_all(&newer.encode()).unwrap();
-    let mut reply = [0; HELLO_BYTES];
-    stream.read_exact(&mut reply).unwrap();
-    let reply = Hello::decode(&reply).unwrap();
+    let mut conn = RawConn::open(address, TIMEOUT).unwrap();
+    let reply = conn.handshake(newer).unwrap();
     assert_eq!((reply.status, reply.versions), (HandshakeStatus::UnsupportedVersion, ringkv_wire::protocol::SUPPORTED));
-    assert_eq!(bytes_until_close(stream), 0);
+    assert_eq!(bytes_until_close(conn.stream), 0);
     cluster.wait_for_log(1, &format!("the peer uses protocol version {}", VERSION + 9));
     let mut valid = Vec::new();
     frame::encode(Kind::Read, 1, &raw_client.read_body(b"key"), &mut valid);
@@ -94,14 +83,6 @@ fn invalid_frames_close_the_connection() {
     assert_eq!(bytes_until_close(truncated.stream), 0, "a truncated frame must get no reply");
     assert_eq!(raw_client.get(b"key", None).as_deref(), Some(&b"value"[..]));
     cluster.check_running().unwrap();
-}
-
-/// Returns the number of bytes received until the remote end closes.
-fn bytes_until_close(mut stream: TcpStream) -> usize {
-    stream.set_read_timeout(Some(Duration::from_secs(20))).unwrap();
-    let mut rest = Vec::new();
-    let _ = stream.read_to_end(&mut rest);
-    rest.len()
 }
 
 fn tables(dir: &Path) -> Vec<PathBuf> {

@@ -4,7 +4,7 @@ use super::nodes::{Cluster, ClusterSpec};
 use super::raw::RawClient;
 use ringkv::blocking::Client;
 use ringkv::{KeyRange, ReadLevel};
-use ringkv_testbed::eventually;
+use ringkv_testbed::{eventually, wait_for};
 use ringkv_wire::frame::{self, Kind};
 use ringkv_wire::ids::StoreId;
 use ringkv_wire::limits::{FRAME_BYTES_MAX, VALUE_BYTES_MAX};
@@ -93,8 +93,8 @@ fn watcher_that_never_reads_gets_few_replies() {
     let query = Query { shard: header.shard, keyspace: keyspace.id, kind: QueryKind::Watch, payload: payload.into() };
     QueryRequest { header, level: ReadLevel::Linearizable, min_index: 0, query }.encode(&mut body);
     let mut stalled = raw.connect(StoreId::new(1, 0)).unwrap();
-    for _ in 0..POLLS {
-        stalled.send(Kind::Query, &body).unwrap();
+    for id in 1..=POLLS {
+        stalled.send(Kind::Query, id, &body).unwrap();
     }
     let counter = |name: &str| status(&cluster, 1).counters[name];
     eventually(|| (counter("watch_polls") + counter("rejected") >= POLLS).then_some(()).ok_or("polls are waiting"));
@@ -134,8 +134,6 @@ fn gets_need_no_disk_after_a_load_a_failover_and_a_restart() {
     // Nobody reads from the restarted node, and it fills its cache nevertheless.
     cluster.kill(2);
     cluster.boot(2);
-    eventually(|| {
-        let [cached, stored] = ["cache_bytes", "table_bytes"].map(|name| status(&cluster, 2).engine[name]);
-        if stored > 0 && cached > stored / 2 { Ok(()) } else { Err(format!("{cached} of {stored} bytes are cached")) }
-    });
+    let sizes = || ["cache_bytes", "table_bytes"].map(|name| status(&cluster, 2).engine[name]);
+    wait_for(sizes, |&[cached, stored]| stored > 0 && cached > stored / 2);
 }

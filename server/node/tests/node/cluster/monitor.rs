@@ -45,10 +45,7 @@ fn scrape(cluster: &Cluster, node: u32) -> BTreeMap<String, f64> {
 /// Waits until `done` accepts the sum of `series` over `nodes`.
 #[track_caller]
 fn wait_for_sum(cluster: &Cluster, nodes: &[u32], series: &str, done: impl Fn(f64) -> bool) {
-    eventually(|| {
-        let sum = nodes.iter().map(|&node| scrape(cluster, node)[series]).sum();
-        if done(sum) { Ok(()) } else { Err(format!("{series} is {sum}")) }
-    });
+    ringkv_testbed::wait_for(|| nodes.iter().map(|&node| scrape(cluster, node)[series]).sum(), |&sum| done(sum));
 }
 
 /// Runs each kind of request, and checks what the nodes have counted. A retry may count a request twice.

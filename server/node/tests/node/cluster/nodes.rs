@@ -2,10 +2,10 @@
 //!
 //! The process with the number `n` has the name `n{n}`. For the founding nodes, the number is also the node ID.
 
-use super::raw::RawConn;
+use super::raw::connect;
 use ringkv::blocking::Client;
 use ringkv_net::admin::AdminError;
-use ringkv_testbed::{Node, TIMEOUT, eventually};
+use ringkv_testbed::{Node, TIMEOUT, eventually, wait_for};
 use ringkv_wire::frame::Kind;
 use ringkv_wire::hello::ANY_STORE;
 use ringkv_wire::ids::{ClientId, StoreId};
@@ -15,7 +15,6 @@ use ringkv_wire::ring::topology::{ClusterMap, ShardState};
 use ringkv_wire::store_status::StoreStatus;
 use std::net::SocketAddr;
 use std::ops::{Deref, DerefMut};
-use std::path::PathBuf;
 
 /// The number of nodes that a test can boot.
 const NODES_MAX: u16 = 9;
@@ -117,10 +116,6 @@ impl Cluster {
         self.wrapper = vec!["sh".into(), "-c".into(), format!("ulimit -n {files}; exec \"$0\" \"$@\"")];
     }
 
-    pub fn data_dir(&self, node: u32) -> PathBuf {
-        self.node(node).data_dir.clone()
-    }
-
     pub fn boot(&mut self, node: u32) {
         self.boot_with(node, &[]);
     }
@@ -139,7 +134,7 @@ impl Cluster {
     }
 
     fn request(&self, node: u32, kind: Kind, body: &[u8]) -> Option<bytes::Bytes> {
-        let mut conn = RawConn::connect(self.address(node), StoreId::new(0, ANY_STORE), ClientId([9; 16])).ok()?;
+        let mut conn = connect(self.address(node), StoreId::new(0, ANY_STORE), ClientId([9; 16])).ok()?;
         Some(conn.request(kind, body).ok()?.body)
     }
 
@@ -156,10 +151,7 @@ impl Cluster {
 
     /// Waits for a map that `done` accepts.
     pub fn wait_for_map(&self, done: impl Fn(&ClusterMap) -> bool) -> ClusterMap {
-        eventually(|| {
-            let map = self.map();
-            if done(&map) { Ok(map) } else { Err(format!("the map is {map:?}")) }
-        })
+        wait_for(|| self.map(), done)
     }
 
     /// Waits for a map that `done` accepts and that leaves nothing to move.

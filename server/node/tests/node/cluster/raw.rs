@@ -2,10 +2,10 @@
 
 use super::nodes::Cluster;
 use bytes::Bytes;
-use ringkv_testbed::TIMEOUT;
+use ringkv_testbed::{RawConn, eventually};
 use ringkv_wire::entry::{OpKind, Operation, Operations};
-use ringkv_wire::frame::{self, Decoder, Kind, Message};
-use ringkv_wire::hello::{HELLO_BYTES, HandshakeStatus, Hello};
+use ringkv_wire::frame::{Kind, Message};
+use ringkv_wire::hello::Hello;
 use ringkv_wire::ids::{ClientId, KeyspaceId, ShardId, StoreId};
 use ringkv_wire::msg::client::{
     self, ReadKeys, ReadLevel, ReadRequest, ReadResult, RequestHeader, StatusHeader, WriteRequest, WriteResult,
@@ -14,68 +14,23 @@ use ringkv_wire::ring::topology::ClusterMap;
 use ringkv_wire::status::Status;
 use ringkv_wire::value::Value;
 use std::collections::BTreeMap;
-use std::io::{Read, Write};
+use std::io::Read;
 use std::net::{SocketAddr, TcpStream};
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, SystemTime};
 
 const KEYSPACE: KeyspaceId = KeyspaceId(1);
 
-/// A connection that sends and receives raw frames.
-pub struct RawConn {
-    pub stream: TcpStream,
-    decoder: Decoder,
-    next_id: u64,
+/// Connects to `address` and performs a handshake with the store `wanted`.
+pub fn connect(address: SocketAddr, wanted: StoreId, client: ClientId) -> std::io::Result<RawConn> {
+    RawConn::connect(address, Hello::client(client, wanted), Duration::from_secs(10))
 }
 
-impl RawConn {
-    /// Connects to `address` and performs a handshake with the store `wanted`.
-    pub fn connect(address: SocketAddr, wanted: StoreId, client: ClientId) -> std::io::Result<RawConn> {
-        let mut stream = TcpStream::connect(address)?;
-        stream.set_nodelay(true)?;
-        stream.set_read_timeout(Some(Duration::from_secs(10)))?;
-        stream.write_all(&Hello::client(client, wanted).encode())?;
-        let mut reply = [0; HELLO_BYTES];
-        stream.read_exact(&mut reply)?;
-        let reply = Hello::decode(&reply).map_err(std::io::Error::other)?;
-        if reply.status != HandshakeStatus::Accepted {
-            return Err(std::io::Error::other(format!("{:?}", reply.status)));
-        }
-        Ok(RawConn { stream, decoder: Decoder::new(64 << 20), next_id: 1 })
-    }
-
-    pub fn send(&mut self, kind: Kind, body: &[u8]) -> std::io::Result<u64> {
-        let id = self.next_id;
-        self.next_id += 1;
-        let mut bytes = Vec::new();
-        frame::encode(kind, id, body, &mut bytes);
-        self.stream.write_all(&bytes)?;
-        Ok(id)
-    }
-
-    pub fn receive(&mut self) -> std::io::Result<Message> {
-        let mut buf = vec![0; 64 << 10];
-        loop {
-            while let Some(message) = self.decoder.next().map_err(std::io::Error::other)? {
-                if message.kind != Kind::Progress {
-                    return Ok(message);
-                }
-            }
-            match self.stream.read(&mut buf)? {
-                0 => return Err(std::io::ErrorKind::UnexpectedEof.into()),
-                n => self.decoder.feed(&buf[..n]),
-            }
-        }
-    }
-
-    pub fn request(&mut self, kind: Kind, body: &[u8]) -> std::io::Result<Message> {
-        let id = self.send(kind, body)?;
-        loop {
-            let message = self.receive()?;
-            if message.id == id {
-                return Ok(message);
-            }
-        }
-    }
+/// Returns the number of bytes received until the remote end closes or resets the connection.
+pub fn bytes_until_close(mut stream: TcpStream) -> usize {
+    stream.set_read_timeout(Some(Duration::from_secs(20))).unwrap();
+    let mut rest = Vec::new();
+    let _ = stream.read_to_end(&mut rest);
+    rest.len()
 }
 
 /// A minimal client. It finds a leader by trying each replica, and retries a write with the same sequence number.
@@ -104,7 +59,7 @@ impl RawClient {
     }
 
     pub fn connect(&self, store: StoreId) -> std::io::Result<RawConn> {
-        RawConn::connect(self.map.address(store).unwrap().socket_addr().unwrap(), store, self.client)
+        connect(self.map.address(store).unwrap().socket_addr().unwrap(), store, self.client)
     }
 
     fn conn(&mut self, store: StoreId) -> std::io::Result<&mut RawConn> {
@@ -125,6 +80,13 @@ impl RawClient {
         result
     }
 
+    /// Sends a request that `store` must reject, and returns the status.
+    pub fn rejection(&mut self, store: StoreId, kind: Kind, body: &[u8]) -> Status {
+        let message = self.request_to(store, kind, body).unwrap();
+        assert!(matches!(message.kind, Kind::Refused | Kind::WriteReply));
+        client::decode_write_reply(message.body).unwrap()[0].0.status
+    }
+
     /// Calls `attempt` on each replica of `key`, except those on `skip_node`, until it returns `Some`.
     fn retry_replicas<T>(
         &mut self,
@@ -133,16 +95,10 @@ impl RawClient {
         mut attempt: impl FnMut(&mut RawClient, StoreId) -> Option<T>,
     ) -> (T, StoreId) {
         let replicas: Vec<StoreId> = self.map.shard_of(KEYSPACE, key).unwrap().stores().collect();
-        let start = Instant::now();
-        loop {
-            for &store in replicas.iter().filter(|store| Some(store.node.0) != skip_node) {
-                if let Some(reply) = attempt(self, store) {
-                    return (reply, store);
-                }
-            }
-            assert!(start.elapsed() < TIMEOUT, "no replica served {key:?}");
-            std::thread::sleep(Duration::from_millis(5));
-        }
+        eventually(|| {
+            let mut stores = replicas.iter().filter(|store| Some(store.node.0) != skip_node);
+            stores.find_map(|&store| Some((attempt(self, store)?, store))).ok_or("no replica has served the key")
+        })
     }
 
     /// Retries a write until it is acknowledged, and returns the store that acknowledged it.

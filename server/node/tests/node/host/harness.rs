@@ -7,14 +7,15 @@ use kvnode::host::listener::{HELLO_TIMEOUT, accept_loop};
 use kvnode::host::{self, HostKind};
 use ringkv_net::Dialer;
 use ringkv_shard::host::{ConnId, Host, NetEvent};
-use ringkv_testbed::wait_until;
+use ringkv_storage::disk::{Disk, OpenMode};
+use ringkv_testbed::{RawConn, or_skip, wait_until};
 use ringkv_wire::frame::{self, Decoder, Kind, Message};
-use ringkv_wire::hello::{ANY_STORE, HELLO_BYTES, HandshakeStatus, Hello, Role};
+use ringkv_wire::hello::{ANY_STORE, HandshakeStatus, Hello, Role};
 use ringkv_wire::ids::{ClientId, StoreId};
 use std::cell::Cell;
 use std::collections::BTreeMap;
-use std::io::{Read, Write};
-use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::io::{ErrorKind, Read, Write};
+use std::net::{SocketAddr, TcpListener};
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -23,12 +24,8 @@ use std::time::Duration;
 
 /// Returns the hosts that work on this machine.
 pub fn available_hosts() -> Vec<HostKind> {
-    let mut kinds = vec![HostKind::Epoll];
-    match kvnode::boot::probe::probe_uring() {
-        Ok(()) => kinds.push(HostKind::Glommio),
-        Err(e) => eprintln!("skipping the glommio host: {e}"),
-    }
-    kinds
+    let glommio = or_skip("io_uring", kvnode::boot::probe::probe_uring()).map(|()| HostKind::Glommio);
+    [HostKind::Epoll].into_iter().chain(glommio).collect()
 }
 
 /// Counters that a test store updates and a test reads.
@@ -51,21 +48,31 @@ pub struct Echo(pub Arc<Counters>);
 
 impl StoreFactory for Echo {
     fn build(&self, host: kvnode::host::NodeHost, store: u16) -> RunningStore {
-        let stopped = Rc::new(Cell::new(false));
-        let (counters, stop) = (self.0.clone(), stopped.clone());
-        let waker = host.clone();
-        RunningStore {
-            measure: Box::new(|| None),
-            run: Box::pin(async move {
-                serve(host, store, counters, stopped).await;
-                Ok(())
-            }),
-            stop: Box::new(move || {
-                stop.set(true);
-                waker.wake();
-            }),
-        }
+        let counters = self.0.clone();
+        with_file(host, store, async move |host, _, stopped| serve(host, store, counters, stopped).await)
     }
+}
+
+/// Builds a store that creates a file and then runs `work`, which must return once the stop flag is set.
+pub fn with_file<H: Host>(
+    host: H,
+    store: u16,
+    work: impl AsyncFnOnce(H, <H::Disk as Disk>::File, Rc<Cell<bool>>) + 'static,
+) -> RunningStore {
+    let stopped = Rc::new(Cell::new(false));
+    let (stop, waker) = (stopped.clone(), host.clone());
+    let run = async move {
+        let disk = host.disk();
+        let file = disk.open(&format!("file-{store}"), OpenMode::Create).await.map_err(|e| e.to_string())?;
+        disk.allocate(&file, 1 << 20).await.map_err(|e| e.to_string())?;
+        work(host, file, stopped).await;
+        Ok(())
+    };
+    let stop = move || {
+        stop.set(true);
+        waker.wake();
+    };
+    RunningStore { run: Box::pin(run), stop: Box::new(stop), measure: Box::new(|| None) }
 }
 
 async fn serve<H: Host>(host: H, store: u16, counters: Arc<Counters>, stopped: Rc<Cell<bool>>) {
@@ -145,6 +152,11 @@ impl TestCore {
     pub fn start(kind: HostKind, stores: u16, limits: ConnLimits) -> TestCore {
         let echo = Echo::default();
         TestCore::with_factory(kind, stores, limits, echo.0.clone(), echo)
+    }
+
+    /// Starts a core with echo stores on each available host in turn.
+    pub fn on_each_host(stores: u16, limits: ConnLimits) -> impl Iterator<Item = TestCore> {
+        available_hosts().into_iter().map(move |kind| TestCore::start(kind, stores, limits))
     }
 
     /// Starts a core with stores from `factory`, which report to `counters`.
@@ -240,75 +252,45 @@ pub fn hello(role: Role) -> Hello {
     Hello { role, ..Hello::client(ClientId([9; 16]), StoreId::new(0, ANY_STORE)) }
 }
 
-/// A blocking client.
-pub struct Client {
-    pub socket: TcpStream,
-    decoder: Decoder,
-}
+/// A blocking client, which panics on unexpected errors.
+pub struct Client(pub RawConn);
 
 impl Client {
     /// Connects without sending a hello.
     pub fn without_hello(to: SocketAddr) -> Client {
-        let socket = TcpStream::connect(to).unwrap();
-        socket.set_read_timeout(Some(Duration::from_secs(20))).unwrap();
-        socket.set_nodelay(true).unwrap();
-        Client { socket, decoder: Decoder::new(32 << 20) }
+        Client(RawConn::open(to, Duration::from_secs(20)).unwrap())
     }
 
     /// Connects, sends a hello and returns the reply.
     pub fn handshake(to: SocketAddr, role: Role) -> (Client, Hello) {
         let mut client = Client::without_hello(to);
-        client.socket.write_all(&hello(role).encode()).unwrap();
-        let reply = client.read_hello();
+        let reply = client.0.handshake(hello(role)).unwrap();
         (client, reply)
     }
 
     /// Connects as a client and asserts that the handshake is accepted.
     pub fn connect(to: SocketAddr) -> Client {
-        let (client, reply) = Client::handshake(to, Role::Client);
-        assert_eq!(reply.status, HandshakeStatus::Accepted);
-        client
-    }
-
-    pub fn read_hello(&mut self) -> Hello {
-        let mut bytes = [0; HELLO_BYTES];
-        self.socket.read_exact(&mut bytes).unwrap();
-        Hello::decode(&bytes).unwrap()
-    }
-
-    pub fn send(&mut self, kind: Kind, id: u64, body: &[u8]) -> std::io::Result<()> {
-        let mut out = Vec::new();
-        frame::encode(kind, id, body, &mut out);
-        self.socket.write_all(&out)
+        Client(RawConn::connect(to, hello(Role::Client), Duration::from_secs(20)).unwrap())
     }
 
     /// Returns the next message, or `None` at EOF.
     pub fn receive(&mut self) -> Option<Message> {
-        let mut chunk = vec![0; 64 << 10];
-        loop {
-            if let Some(message) = self.decoder.next().unwrap() {
-                return Some(message);
-            }
-            match self.socket.read(&mut chunk) {
-                Ok(0) => return None,
-                Ok(n) => self.decoder.feed(&chunk[..n]),
-                // The process was stopped and resumed by a signal.
-                Err(e) if e.kind() == std::io::ErrorKind::Interrupted => {}
-                Err(e) => panic!("expected a message or a clean close: {e}"),
-            }
+        match self.0.receive() {
+            Err(error) if error.kind() == ErrorKind::UnexpectedEof => None,
+            received => Some(received.expect("expected a message or a clean close")),
         }
     }
 
     pub fn echo(&mut self, id: u64, body: &[u8]) {
-        self.send(Kind::Read, id, body).unwrap();
+        self.0.send(Kind::Read, id, body).unwrap();
         let reply = self.receive().unwrap();
         assert_eq!((reply.kind, reply.id, &reply.body[..]), (Kind::ReadReply, id, body));
     }
 
     /// Returns whether the remote end has closed or reset the connection.
     pub fn is_closed(&mut self) -> bool {
-        matches!(self.socket.read(&mut [0; 64]), Ok(0))
-            || matches!(self.socket.take_error(), Ok(Some(_)))
-            || self.socket.write_all(&[0; 64]).is_err()
+        matches!(self.0.stream.read(&mut [0; 64]), Ok(0))
+            || matches!(self.0.stream.take_error(), Ok(Some(_)))
+            || self.0.stream.write_all(&[0; 64]).is_err()
     }
 }

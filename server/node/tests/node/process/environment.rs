@@ -1,7 +1,7 @@
 //! Tests of a hostile environment: files that vanish, signals, limits, wrong directories and the umask.
 
 use super::harness::{IO_BACKENDS, Node, NodeEnv};
-use rustix::process::Signal;
+use ringkv_testbed::{Signal, walk};
 use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
@@ -12,12 +12,6 @@ fn spawn(env: &NodeEnv, setup: &str, io_backend: &str) -> Node {
     let file = env.data_dir().with_file_name("node.toml");
     fs::write(&file, "[store]\nsegment_mib = 4\n").unwrap();
     Node::spawn_in_shell(env, setup, &["--io-backend", io_backend, "--config", file.to_str().unwrap()])
-}
-
-/// Returns `dir` and everything below it.
-fn walk(dir: &Path) -> Vec<PathBuf> {
-    let below = fs::read_dir(dir).into_iter().flatten().flatten().flat_map(|entry| walk(&entry.path()));
-    std::iter::once(dir.to_owned()).chain(below).collect()
 }
 
 fn rename_away(path: &Path) {
@@ -87,14 +81,13 @@ fn hangup_and_user_signals_are_logged_and_survived() {
         node.wait_for_log(&format!("ignored {name}"));
     }
     env.client().put("key", "value").unwrap();
-    assert_eq!(node.terminate().0, 0);
+    node.terminate();
 }
 
 #[test]
 fn file_size_limit_is_reported_with_its_remedy() {
     for io_backend in IO_BACKENDS {
-        let (code, log) = spawn(&NodeEnv::new(1), "ulimit -f 1024", io_backend).wait();
-        assert!(code == 1 && log.contains("ulimit -f"), "{code}: {log}");
+        spawn(&NodeEnv::new(1), "ulimit -f 1024", io_backend).assert_exits(1, "ulimit -f");
     }
 }
 
@@ -103,11 +96,10 @@ fn directory_with_other_data_is_refused_and_unchanged() {
     let env = NodeEnv::new(1);
     fs::create_dir_all(env.data_dir().join("lost+found")).unwrap();
     fs::write(env.data_dir().join("CURRENT"), "of another database").unwrap();
-    let (code, log) = Node::spawn(&env, &[]).wait();
-    assert!(code == 3 && log.contains("holds `CURRENT`"), "{code}: {log}");
+    Node::spawn(&env, &[]).assert_exits(3, "holds `CURRENT`");
     assert_eq!(walk(&env.data_dir()).len(), 3);
     fs::rename(env.data_dir().join("CURRENT"), env.data_dir().join("node.log")).unwrap();
-    assert_eq!(spawn(&env, ":", "epoll").wait_ready(&env).terminate().0, 0);
+    spawn(&env, ":", "epoll").wait_ready(&env).terminate();
 }
 
 #[test]

@@ -1,11 +1,10 @@
 //! Test harness for a single `kvnode` process on loopback. The process is killed when its handle is dropped.
 
 use ringkv::blocking::Client;
-use ringkv_testbed::{Port, Process, Signal, TIMEOUT, in_shell, wait_until};
-use ringkv_wire::hello::{HELLO_BYTES, Hello};
+use ringkv_testbed::{Port, Process, RawConn, Signal, TIMEOUT, in_shell, wait_until};
+use ringkv_wire::hello::Hello;
 use ringkv_wire::ids::{ClientId, StoreId};
-use std::io::{Read, Write};
-use std::net::{SocketAddr, TcpStream};
+use std::net::SocketAddr;
 use std::ops::{Deref, DerefMut};
 use std::path::PathBuf;
 use std::rc::Rc;
@@ -106,12 +105,19 @@ impl Node {
         self
     }
 
-    /// Sends SIGTERM and returns the exit code and the log. Asserts that all stores shut down in time.
-    pub fn terminate(self) -> (i32, String) {
+    /// Sends SIGTERM and returns the log. Asserts that all stores shut down in time, and that the exit code is 0.
+    pub fn terminate(self) -> String {
         self.signal(Signal::TERM);
         let (code, log) = self.wait();
-        assert!(!log.contains("did not shut down"), "{log}");
-        (code, log)
+        assert!(code == 0 && !log.contains("did not shut down"), "{code}: {log}");
+        log
+    }
+
+    /// Waits for the process to exit, and asserts that it has logged `text` and exits with `expected`.
+    #[track_caller]
+    pub fn assert_exits(self, expected: i32, text: &str) {
+        let (code, log) = self.wait();
+        assert!(code == expected && log.contains(text), "{code}: {log}");
     }
 
     /// Waits for the process to exit. Returns the exit code (-1 if killed by a signal) and the log.
@@ -121,11 +127,8 @@ impl Node {
 }
 
 /// Sends a client hello and returns the socket and the reply, or `None` on any failure.
-pub fn handshake(to: SocketAddr, wanted: StoreId) -> Option<(TcpStream, Hello)> {
-    let mut socket = TcpStream::connect(to).ok()?;
-    socket.set_read_timeout(Some(Duration::from_secs(3))).ok()?;
-    socket.write_all(&Hello::client(ClientId([5; 16]), wanted).encode()).ok()?;
-    let mut bytes = [0; HELLO_BYTES];
-    socket.read_exact(&mut bytes).ok()?;
-    Some((socket, Hello::decode(&bytes).ok()?))
+pub fn handshake(to: SocketAddr, wanted: StoreId) -> Option<(RawConn, Hello)> {
+    let mut conn = RawConn::open(to, Duration::from_secs(3)).ok()?;
+    let reply = conn.handshake(Hello::client(ClientId([5; 16]), wanted)).ok()?;
+    Some((conn, reply))
 }

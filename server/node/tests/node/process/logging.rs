@@ -1,7 +1,8 @@
 //! Tests of the log: blocked and closed streams, the rate limit, the formats and the levels.
 
-use super::harness::{IO_BACKENDS, Node, NodeEnv, handshake};
-use ringkv_wire::frame::{self, Decoder, Kind};
+use super::harness::{IO_BACKENDS, Node, NodeEnv};
+use ringkv_testbed::{RawConn, TIMEOUT, eventually};
+use ringkv_wire::frame::Kind;
 use ringkv_wire::hello::Hello;
 use ringkv_wire::ids::{ClusterId, StoreId};
 use ringkv_wire::msg::client::STATUS_HEADER_BYTES;
@@ -34,21 +35,10 @@ fn hello_of_another_cluster() -> Vec<u8> {
 }
 
 fn dropped_lines(env: &NodeEnv) -> u64 {
-    let mut socket =
-        std::iter::repeat_with(|| handshake(env.address(), StoreId::new(1, 0))).flatten().next().unwrap().0;
-    socket.set_read_timeout(None).unwrap();
-    let (mut request, mut decoder, mut chunk) = (Vec::new(), Decoder::new(1 << 20), [0; 4096]);
-    frame::encode(Kind::Status, 1, &[], &mut request);
-    socket.write_all(&request).unwrap();
-    loop {
-        if let Some(reply) = decoder.next().unwrap() {
-            let status: StoreStatus = serde_json::from_slice(&reply.body[STATUS_HEADER_BYTES..]).unwrap();
-            return status.counters["log_lines_dropped"];
-        }
-        let count = socket.read(&mut chunk).unwrap();
-        assert!(count > 0, "the node has closed the connection");
-        decoder.feed(&chunk[..count]);
-    }
+    let hello = Hello::client(Default::default(), StoreId::new(1, 0));
+    let reply = eventually(|| RawConn::connect(env.address(), hello, TIMEOUT)).request(Kind::Status, &[]).unwrap();
+    let status: StoreStatus = serde_json::from_slice(&reply.body[STATUS_HEADER_BYTES..]).unwrap();
+    status.counters["log_lines_dropped"]
 }
 
 #[test]
@@ -57,7 +47,7 @@ fn full_stderr_blocks_neither_a_store_nor_the_shutdown() {
     let (node, _pipe) = start_with_full_pipe(&env, "", &["--io-backend", IO_BACKENDS[1]]);
     send(&env, &hello_of_another_cluster());
     env.client().put("key", "value").unwrap();
-    assert_eq!(node.terminate().0, 0);
+    node.terminate();
 }
 
 #[test]
@@ -79,7 +69,7 @@ fn closed_or_failing_streams_do_not_stop_the_node() {
         let env = NodeEnv::new(1);
         let node = Node::spawn_in_shell(&env, setup, &[]).wait_ready(&env);
         env.client().put("key", "value").unwrap();
-        assert_eq!(node.terminate().0, 0, "{setup}");
+        node.terminate();
     }
 }
 
@@ -91,7 +81,7 @@ fn each_mistake_gets_one_sentence_and_a_count() {
         send(&env, &hello_of_another_cluster());
         send(&env, &b"*1\r\n\x1b[2J\nERROR forged in a Redis command\r\n".repeat(3));
     }
-    let log = node.terminate().1;
+    let log = node.terminate();
     for words in [["a client at 127.0.0.1", "belongs to cluster 0707", "correct"], ["127.0.0.1", "Redis", "kvproxy"]] {
         let lines: Vec<&str> = log.lines().filter(|line| words.iter().all(|word| line.contains(word))).collect();
         let count = |line: &str| line.rsplit_once(" (")?.1.split_once(" similar")?.0.parse::<u64>().ok();
@@ -108,7 +98,7 @@ fn healthy_node_logs_a_few_json_lines_although_rust_log_is_invalid() {
     std::fs::write(&file, "log_format = 'json'\n").unwrap();
     let node = Node::spawn_in_shell(&env, "export RUST_LOG=debgu", &["--config", file.to_str().unwrap()]);
     node.wait_for_log("all stores are open");
-    let log = node.terminate().1;
+    let log = node.terminate();
     let lines: Vec<serde_json::Value> = log.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
     let infos = lines.iter().filter(|line| line["level"] == "INFO").count();
     assert!(
@@ -127,5 +117,5 @@ fn last_error_is_logged_at_any_level_and_in_the_requested_format() {
     let (code, log) = Node::spawn_in_shell(&env, "export RUST_LOG=off", &args).wait();
     let line: serde_json::Value = serde_json::from_str(&log).unwrap();
     assert!(code == 2 && line["level"] == "ERROR" && log.contains("line 2 (`log_level = 'loud'`)"), "{log}");
-    assert_eq!(Node::start(&env, &["--log-level", "error"]).terminate(), (0, String::new()));
+    assert_eq!(Node::start(&env, &["--log-level", "error"]).terminate(), "");
 }

@@ -32,7 +32,7 @@ fn node_extends_its_start_then_reports_ready_and_stopping() {
     let identity = std::fs::read_to_string(env.data_dir().join("identity")).unwrap();
     assert!(identity.contains("initialized = true"), "the node reported READY before its stores were open");
     env.client().put("key", "value").unwrap();
-    assert_eq!(node.terminate().0, 0);
+    node.terminate();
     assert_eq!(reports_until(&socket, "STOPPING=1\n").len(), 1);
 }
 
@@ -41,7 +41,7 @@ fn node_that_waits_for_its_cluster_reports_ready() {
     let env = NodeEnv::new(1);
     let (node, socket) = spawn(&env, &["--seeds", &env.address().to_string()]);
     assert_eq!(reports_until(&socket, "READY=1\n"), ["READY=1\nSTATUS=waiting to found or join a cluster\n"]);
-    assert_eq!(node.terminate().0, 0);
+    node.terminate();
     assert_eq!(reports_until(&socket, "STOPPING=1\n").len(), 1);
 }
 

@@ -103,8 +103,8 @@ fn data_directory_of_release_0_1_is_served_and_its_files_are_written_alike() {
     write_keys(&client, "new");
     check_keys(&client, "new");
     assert_eq!(watch.next().unwrap().unwrap().key, "new/plain");
-    let (code, log) = node.terminate();
-    assert!(code == 0 && !log.contains("ERROR"), "{log}");
+    let log = node.terminate();
+    assert!(!log.contains("ERROR"), "{log}");
 }
 
 #[test]
@@ -113,19 +113,18 @@ fn limit_holds_the_version_back_and_cannot_lower_it_again() {
     let limited = ["--max-protocol-version", &old];
     let node = Node::start(&env, &limited);
     assert_eq!(env.client().map().unwrap().version, VERSION_MIN);
-    assert_eq!(node.terminate().0, 0);
+    node.terminate();
 
     let node = Node::start(&env, &[]);
     let client = env.client();
     wait_until("the version has risen", || client.refresh_map().unwrap().version == VERSION);
     client.put("key", "value").unwrap();
-    assert_eq!(node.terminate().0, 0);
+    node.terminate();
 
     let (code, log) = Node::spawn(&env, &limited).wait();
     let expected = "the cluster uses protocol version 9, but the node supports only versions 8 to 8; upgrade the node";
     assert!(code == 3 && log.contains(expected), "{code}: {log}");
-    let (code, log) = Node::spawn(&env, &["--max-protocol-version", "99"]).wait();
-    assert!(code == 2 && log.contains("must be 8 to 9"), "{code}: {log}");
+    Node::spawn(&env, &["--max-protocol-version", "99"]).assert_exits(2, "must be 8 to 9");
     let _node = Node::start(&env, &[]);
     assert!(env.client().get("key").unwrap().is_some());
 }
@@ -133,7 +132,7 @@ fn limit_holds_the_version_back_and_cannot_lower_it_again() {
 #[test]
 fn directory_of_a_later_release_is_refused_and_not_taken_for_corrupt() {
     let env = NodeEnv::new(1);
-    assert_eq!(Node::start(&env, &[]).terminate().0, 0);
+    Node::start(&env, &[]).terminate();
     let map = saved_map::load(&env.data_dir(), &read_identity(&env.data_dir()).unwrap().unwrap()).unwrap();
     saved_map::write(&env.data_dir(), &ClusterMap { version: VERSION + 1, ..map }).unwrap();
     let before = std::fs::read(env.data_dir().join("map")).unwrap();

@@ -1,7 +1,8 @@
 //! What an application sees of access control: its errors, and the end of its connections.
 
-use super::harness::{PATIENCE, Secured, Transport, next_message};
+use super::harness::{Secured, Transport, next_message};
 use ringkv::{AdminError, Advice, Error, KeyRange, Outcome};
+use ringkv_testbed::TIMEOUT;
 use ringkv_wire::access::{Grant, Right, Token};
 use ringkv_wire::hello::{ANY_STORE, HandshakeStatus, Hello};
 use ringkv_wire::ids::{ClientId, StoreId};
@@ -16,7 +17,7 @@ fn new_token_works_at_once_on_every_node_and_only_within_its_grants() {
     let token = secured.create_token("app", "write:orders,read:carts", None);
     for seed in secured.cluster.seeds() {
         let builder = ringkv::Client::builder().seeds([seed]).credential(Some(secured.credential(token)));
-        ringkv::blocking::Client::connect(builder.connect_timeout(PATIENCE)).unwrap();
+        ringkv::blocking::Client::connect(builder.connect_timeout(TIMEOUT)).unwrap();
     }
     let (orders, default) = (secured.client(token, "orders").unwrap(), secured.client(token, "default").unwrap());
     let forbidden = |right, name| Some(Error::Forbidden(Box::new(Grant::keyspace(right, name))));
@@ -32,7 +33,7 @@ fn new_token_works_at_once_on_every_node_and_only_within_its_grants() {
 
     // Calls that share a client, and thus its requests, do not share a refusal.
     secured.runtime.block_on(async {
-        let builder = secured.cluster.builder().credential(Some(secured.credential(token))).call_timeout(PATIENCE);
+        let builder = secured.cluster.builder().credential(Some(secured.credential(token))).call_timeout(TIMEOUT);
         let default = builder.connect().await.unwrap();
         let orders = default.keyspace("orders").await.unwrap();
         let pair = async |n: u32| tokio::join!(orders.put(n.to_string(), "v"), default.put(n.to_string(), "v"));
@@ -87,7 +88,7 @@ fn expiry_closes_idle_connections_and_ends_watches() {
         idle.zip(secured.client(token, "orders").and_then(|client| client.watch(KeyRange::all())).ok())
     };
     let (mut idle, mut watch) = (0..6).find_map(|attempt| connect(1000 << attempt)).unwrap();
-    let closed = secured.runtime.block_on(async { tokio::time::timeout(PATIENCE, next_message(&mut idle)).await });
+    let closed = secured.runtime.block_on(async { tokio::time::timeout(TIMEOUT, next_message(&mut idle)).await });
     assert_eq!(closed, Ok(None));
     assert_eq!(watch.next().unwrap().unwrap_err(), unauthenticated(HandshakeStatus::ExpiredToken));
 }

@@ -5,6 +5,7 @@ use ringkv::{Address, Credential, Resolve, blocking};
 use ringkv_net::tls::{self, Identity};
 use ringkv_net::{Dialer, Stream, admin, unique_id};
 use ringkv_pki::{Trust, now_s};
+use ringkv_testbed::TIMEOUT;
 use ringkv_testing::TestCluster;
 use ringkv_wire::access::Token;
 use ringkv_wire::frame::{Decoder, Message};
@@ -16,9 +17,6 @@ use std::time::Duration;
 use tokio::io::AsyncReadExt;
 use tokio::net::TcpStream;
 use tokio::runtime::Runtime;
-
-/// The limit of every wait. No test depends on its value.
-pub const PATIENCE: Duration = Duration::from_secs(60);
 
 /// The status of the handshake and the first reply. Each is `None` if the connection closes before it.
 pub type Answer = (Option<HandshakeStatus>, Option<Message>);
@@ -60,13 +58,13 @@ impl Secured {
     }
 
     pub fn dialer(credential: &Credential) -> Dialer {
-        Dialer::new(PATIENCE).with_credential(Some(credential.clone()))
+        Dialer::new(TIMEOUT).with_credential(Some(credential.clone()))
     }
 
     /// Sends `command` as the administrator, and requires it to succeed.
     pub fn command(&self, command: Command) -> AdminReply {
         let (dialer, seeds) = (Secured::dialer(&self.admin), [self.address()]);
-        self.runtime.block_on(admin::call(&dialer, &seeds, unique_id(), command, PATIENCE)).expect("a valid command")
+        self.runtime.block_on(admin::call(&dialer, &seeds, unique_id(), command, TIMEOUT)).expect("a valid command")
     }
 
     /// Creates a token with the comma-separated `grants`, as `kvctl token create` does.
@@ -97,10 +95,10 @@ impl Secured {
         Token::from_bytes(self.admin.token())
     }
 
-    /// Connects a client to `keyspace`, whose calls would take a minute if they were retried.
+    /// Connects a client to `keyspace`, whose calls would take minutes if they were retried.
     pub fn client(&self, token: Token, keyspace: &str) -> Result<blocking::Client, ringkv::Error> {
         let builder = self.cluster.builder().credential(Some(self.credential(token))).keyspace(keyspace);
-        blocking::Client::connect(builder.connect_timeout(PATIENCE).call_timeout(PATIENCE))
+        blocking::Client::connect(builder.connect_timeout(TIMEOUT).call_timeout(TIMEOUT))
     }
 
     /// Returns a node's identity from the CA of `trust`. It accepts the nodes of this cluster in any case.
@@ -111,7 +109,7 @@ impl Secured {
 
     /// Returns the map as a node gets it.
     pub fn full_map(&self) -> ClusterMap {
-        let dialer = Dialer::new(PATIENCE).with_identity(tokio::sync::watch::channel(self.identity(&self.trust)).1);
+        let dialer = Dialer::new(TIMEOUT).with_identity(tokio::sync::watch::channel(self.identity(&self.trust)).1);
         let fetched = self.runtime.block_on(admin::fetch_map(&dialer, &self.address(), Default::default()));
         fetched.expect("a node may fetch the map")
     }
@@ -149,7 +147,7 @@ impl Secured {
             }
         };
         let answers = futures_util::stream::iter(messages).map(exchange).buffered(8).collect();
-        self.runtime.block_on(async { tokio::time::timeout(PATIENCE, answers).await }).expect("the node must react")
+        self.runtime.block_on(async { tokio::time::timeout(TIMEOUT, answers).await }).expect("the node must react")
     }
 }
 

@@ -1,9 +1,10 @@
 //! Tries every message, admin command and HTTP route with every kind of insufficient credential.
 
-use super::harness::{PATIENCE, Secured, Transport};
+use super::harness::{Secured, Transport};
 use super::requests::{self, GRANTS, KEY};
 use ringkv_net::tls::Identity;
 use ringkv_pki::{Trust, now_s};
+use ringkv_testbed::TIMEOUT;
 use ringkv_wire::access::Token;
 use ringkv_wire::frame::{Kind, Message};
 use ringkv_wire::hello::{HandshakeStatus, Hello, Role};
@@ -212,7 +213,7 @@ fn replies_contain_no_secret_and_no_key_beyond_the_grants() {
     };
     let (client, since) = (secured.client(secured.admin_token(), "orders").unwrap(), std::time::Instant::now());
     while !hot_keys("read") {
-        assert!(since.elapsed() < PATIENCE, "the key must become hot");
+        assert!(since.elapsed() < TIMEOUT, "the key must become hot");
         (0..20).for_each(|_| drop(client.get(KEY)));
     }
     assert!(!hot_keys("monitor"));

@@ -34,8 +34,7 @@ fn records_are_replayed_with_their_sequence_numbers() {
 
 #[test]
 fn segments_rotate_and_are_released() {
-    let dir = tempfile::tempdir().expect("temp dir");
-    let (mut journal, _) = TestJournal::open(dir.path(), 0).expect("opened");
+    let (dir, mut journal) = TestJournal::create();
     for seq in 1..=100 {
         let (before, fits) = (journal.state.bytes(), journal.writer.has_capacity(&[numbered_put(seq, 1000).op()]));
         journal.put(1000);
@@ -73,9 +72,8 @@ fn reopening_without_writes_adds_no_segments() {
 
 #[test]
 fn full_segments_hold_no_descriptor() {
-    let dir = tempfile::tempdir().expect("temp dir");
-    let (mut journal, _) = TestJournal::open(dir.path(), 0).expect("opened");
-    let last = (0..100).map(|_| journal.put(1000)).last().expect("not empty");
+    let (dir, mut journal) = TestJournal::create();
+    let last = journal.put_many(100, 1000);
     let descriptors = std::fs::read_dir("/proc/self/fd").expect("listed");
     let paths = descriptors.filter_map(|entry| std::fs::read_link(entry.ok()?.path()).ok());
     let root = dir.path().canonicalize().expect("resolved");
@@ -99,23 +97,19 @@ fn failed_removal_of_a_released_segment_is_retried() {
 
 #[test]
 fn removed_empty_segments_return_only_after_the_next_rotation() {
-    let dir = tempfile::tempdir().expect("temp dir");
-    let (mut journal, _) = TestJournal::open(dir.path(), 0).expect("opened");
+    let (dir, mut journal) = TestJournal::create();
     journal.state.prepare().expect("prepared");
     journal.state.remove_unused();
     journal.state.prepare().expect("prepared");
     assert_eq!(segment_files(dir.path()).len(), 1);
-    for _ in 0..20 {
-        journal.put(1000);
-    }
+    journal.put_many(20, 1000);
     journal.state.prepare().expect("prepared");
     assert!(journal.state.prepared_counts().0 > 0);
 }
 
 #[test]
 fn oversized_batch_gets_its_own_segment() {
-    let dir = tempfile::tempdir().expect("temp dir");
-    let (mut journal, _) = TestJournal::open(dir.path(), 0).expect("opened");
+    let (dir, mut journal) = TestJournal::create();
     journal.state.prepare().expect("prepared");
     journal.put(10);
     let large: Vec<OwnedOp> = (2..12).map(|seq| numbered_put(seq, 10_000)).collect();
@@ -131,7 +125,6 @@ fn oversized_batch_gets_its_own_segment() {
 
 #[test]
 fn failed_sync_poisons_the_journal() {
-    let dir = tempfile::tempdir().expect("temp dir");
     let calls = Arc::new(AtomicUsize::new(0));
     let counted = Arc::clone(&calls);
     let fails = Box::new(move |segment: &crate::journal::segment::Segment, range| {
@@ -140,7 +133,7 @@ fn failed_sync_poisons_the_journal() {
             _ => segment.sync_pages(range),
         }
     });
-    let (mut journal, _) = TestJournal::open_with_sync(dir.path(), 0, fails).expect("opened");
+    let (dir, mut journal) = TestJournal::create_with_sync(fails);
     let first = journal.put(10);
     journal.state.sync_to(first).expect("synced");
     journal.state.sync_to(first).expect("already durable");
@@ -163,18 +156,15 @@ fn failed_sync_poisons_the_journal() {
 /// Releasing syncs neither the released frames nor the frames written after them.
 #[test]
 fn releasing_segments_syncs_only_one_header() {
-    let dir = tempfile::tempdir().expect("temp dir");
     let synced = Arc::new(AtomicUsize::new(0));
     let counted = Arc::clone(&synced);
     let counts = Box::new(move |segment: &crate::journal::segment::Segment, range: std::ops::Range<usize>| {
         counted.fetch_add(range.len(), Ordering::Relaxed);
         segment.sync_pages(range)
     });
-    let (mut journal, _) = TestJournal::open_with_sync(dir.path(), 0, counts).expect("opened");
+    let (_dir, mut journal) = TestJournal::create_with_sync(counts);
     let opened = synced.load(Ordering::Relaxed);
-    for _ in 0..60 {
-        journal.put(1000);
-    }
+    journal.put_many(60, 1000);
     journal.state.release(40).expect("released");
     assert!(journal.state.bytes() < 3 * SEGMENT_BYTES, "some segments were released");
     assert_eq!(synced.load(Ordering::Relaxed) - opened, 512);
@@ -185,13 +175,12 @@ fn releasing_segments_syncs_only_one_header() {
 
 #[test]
 fn poisoned_journal_releases_no_segments() {
-    let dir = tempfile::tempdir().expect("temp dir");
     let fails = Box::new(|segment: &crate::journal::segment::Segment, range: std::ops::Range<usize>| {
         // Header syncs succeed even after the failure, like on a kernel that reports a write error only once.
         if range.end > 8000 { Err(io::Error::from_raw_os_error(5)) } else { segment.sync_pages(range) }
     });
-    let (mut journal, _) = TestJournal::open_with_sync(dir.path(), 0, fails).expect("opened");
-    let last = (0..60).map(|_| journal.put(1000)).last().expect("not empty");
+    let (dir, mut journal) = TestJournal::create_with_sync(fails);
+    let last = journal.put_many(60, 1000);
     assert!(journal.state.sync_to(last).is_err());
     let before = segment_files(dir.path());
     assert!(matches!(journal.state.release(40), Err(StorageError::Poisoned { .. })));
@@ -200,11 +189,8 @@ fn poisoned_journal_releases_no_segments() {
 
 #[test]
 fn unusable_spare_is_removed_and_the_retry_creates_a_segment() {
-    let dir = tempfile::tempdir().expect("temp dir");
-    let (mut journal, _) = TestJournal::open(dir.path(), 0).expect("opened");
-    for _ in 0..40 {
-        journal.put(1000);
-    }
+    let (dir, mut journal) = TestJournal::create();
+    journal.put_many(40, 1000);
     journal.state.prepare().expect("prepared");
     journal.state.release(40).expect("released");
     // Use up the prepared segments so that a spare is recycled next. A directory at its new name fails the rename.
@@ -221,9 +207,7 @@ fn unusable_spare_is_removed_and_the_retry_creates_a_segment() {
     assert_eq!(segment_files(dir.path()).len(), before - 1, "the unusable spare must be removed");
     journal.state.prepare().expect("the retry creates a new segment");
     std::fs::remove_dir(&obstacle).expect("removed");
-    for _ in 0..40 {
-        journal.put(1000);
-    }
+    journal.put_many(40, 1000);
     let last = journal.next_seq - 1;
     drop(journal);
     assert_eq!(recover(dir.path(), 40).expect("opened").1, last);
@@ -231,11 +215,8 @@ fn unusable_spare_is_removed_and_the_retry_creates_a_segment() {
 
 #[test]
 fn recycled_segments_are_zeroed_and_unused_ones_removed_on_close() {
-    let dir = tempfile::tempdir().expect("temp dir");
-    let (mut journal, _) = TestJournal::open(dir.path(), 0).expect("opened");
-    for _ in 0..40 {
-        journal.put(1000);
-    }
+    let (dir, mut journal) = TestJournal::create();
+    journal.put_many(40, 1000);
     let before = segment_files(dir.path()).len();
     journal.state.release(40).expect("released");
     assert!(segment_files(dir.path()).len() + 1 >= before, "released files are kept as spares");
@@ -253,11 +234,8 @@ fn recycled_segments_are_zeroed_and_unused_ones_removed_on_close() {
 /// After a failed sync, the page cache can hold data that is not on disk. Only rewriting it makes it durable.
 #[test]
 fn recovery_rewrites_only_frames_not_known_to_be_durable() {
-    let dir = tempfile::tempdir().expect("temp dir");
-    let (mut journal, _) = TestJournal::open(dir.path(), 0).expect("opened");
-    for _ in 0..10 {
-        journal.put(1000);
-    }
+    let (dir, mut journal) = TestJournal::create();
+    journal.put_many(10, 1000);
     drop(journal);
     let unsynced = copy_journal(dir.path());
     let file = segment_files(unsynced.path())[0].clone();

@@ -1,7 +1,8 @@
 //! Tests with corrupted journal files. Recovery must report corruption or return a prefix with all synced records.
 
 use super::harness::{
-    OwnedOp, Recovered, SEGMENT_BYTES, TestJournal, copy_journal, numbered_put, recover, segment_files,
+    OwnedOp, Recovered, SEGMENT_BYTES, TestJournal, copy_journal, file_name, image_of, numbered_put, read_segments,
+    recover, segment_files,
 };
 use crate::journal::Position;
 use crate::journal::header::HEADER_BYTES;
@@ -13,16 +14,11 @@ const VALUE_BYTES: usize = 300;
 
 /// Writes a journal with records up to `last`. Those up to `synced` are durable, and an empty frame records that.
 fn write_journal(synced: u64, last: u64) -> TempDir {
-    let dir = tempfile::tempdir().expect("temp dir");
-    let (mut journal, _) = TestJournal::open(dir.path(), 0).expect("opened");
-    for _ in 0..synced {
-        journal.put(VALUE_BYTES);
-    }
+    let (dir, mut journal) = TestJournal::create();
+    journal.put_many(synced, VALUE_BYTES);
     journal.state.sync_to(Position(synced)).expect("synced");
     journal.append(&[]);
-    for _ in synced..last {
-        journal.put(VALUE_BYTES);
-    }
+    journal.put_many(last - synced, VALUE_BYTES);
     dir
 }
 
@@ -32,12 +28,9 @@ fn expected(last: u64) -> Vec<(u64, OwnedOp)> {
 
 /// Copies `dir`, applies `change` to the copy of the file `path`, and recovers the copy.
 fn recover_modified(dir: &Path, path: &Path, change: impl FnOnce(&mut Vec<u8>)) -> Recovered {
-    let copy = copy_journal(dir);
-    let path = copy.path().join("log").join(path.file_name().expect("file name"));
-    let mut bytes = std::fs::read(&path).expect("read");
-    change(&mut bytes);
-    std::fs::write(&path, bytes).expect("written");
-    recover(copy.path(), 0)
+    let mut segments = read_segments(dir);
+    change(segments.get_mut(&file_name(path)).expect("segment file"));
+    recover(image_of(&segments).path(), 0)
 }
 
 fn is_corruption(result: &Recovered) -> bool {
@@ -151,12 +144,9 @@ fn recovery_modifies_nothing_on_corruption() {
     let mut bytes = std::fs::read(&file).expect("read");
     bytes[5000] ^= 1;
     std::fs::write(&file, bytes).expect("written");
-    let state = |dir: &Path| -> Vec<(std::path::PathBuf, Vec<u8>)> {
-        segment_files(dir).into_iter().map(|file| (file.clone(), std::fs::read(file).expect("read"))).collect()
-    };
-    let before = state(dir.path());
+    let before = read_segments(dir.path());
     assert!(is_corruption(&recover(dir.path(), 0)));
-    assert_eq!(state(dir.path()), before);
+    assert_eq!(read_segments(dir.path()), before);
 }
 
 #[test]
@@ -177,11 +167,8 @@ fn frame_at_the_wrong_offset_is_rejected() {
 /// No frame has a watermark for these records. Only the next segment's header shows that they were durable.
 #[test]
 fn hole_in_records_synced_by_recovery_is_corruption() {
-    let dir = tempfile::tempdir().expect("temp dir");
-    let (mut journal, _) = TestJournal::open(dir.path(), 0).expect("opened");
-    for _ in 0..10 {
-        journal.put(VALUE_BYTES);
-    }
+    let (dir, mut journal) = TestJournal::create();
+    journal.put_many(10, VALUE_BYTES);
     drop(journal);
     assert_eq!(recover(dir.path(), 0).expect("opened").1, 10);
     for record in 0..10 {

@@ -7,8 +7,10 @@ use ringkv_storage::error::StorageError;
 use ringkv_storage::key::NEVER_MS;
 use ringkv_wire::ids::KeyspaceId;
 use std::cell::Cell;
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use tempfile::TempDir;
 
 /// An [`Op`] that owns its bytes.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -57,6 +59,17 @@ pub struct TestJournal {
 }
 
 impl TestJournal {
+    /// Creates a journal in a new temporary directory.
+    pub fn create() -> (TempDir, TestJournal) {
+        TestJournal::create_with_sync(Box::new(Segment::sync_pages))
+    }
+
+    pub fn create_with_sync(sync_pages: SyncPages) -> (TempDir, TestJournal) {
+        let dir = tempfile::tempdir().expect("temp dir");
+        let (journal, _) = TestJournal::open_with_sync(dir.path(), 0, sync_pages).expect("opened");
+        (dir, journal)
+    }
+
     pub fn open(dir: &Path, flushed_seq: u64) -> Result<(TestJournal, Vec<(u64, OwnedOp)>), StorageError> {
         TestJournal::open_with_sync(dir, flushed_seq, Box::new(Segment::sync_pages))
     }
@@ -89,6 +102,11 @@ impl TestJournal {
         let op = numbered_put(self.next_seq, bytes);
         self.append(&[op])
     }
+
+    /// Calls [`TestJournal::put`] `count` times, and returns the last position.
+    pub fn put_many(&mut self, count: u64, bytes: usize) -> Position {
+        (0..count).fold(Position(self.next_seq - 1), |_, _| self.put(bytes))
+    }
 }
 
 /// Returns a put whose key and value are derived from `seq`.
@@ -98,14 +116,7 @@ pub fn numbered_put(seq: u64, bytes: usize) -> OwnedOp {
 
 /// Opens the journal, collects its records and drops it.
 pub fn recover(dir: &Path, flushed_seq: u64) -> Recovered {
-    let root = Root::open(dir).expect("temp dir");
-    let mut records = Vec::new();
-    let mut apply = |seq, op: Op<'_>| {
-        records.push((seq, OwnedOp::from_op(&op)));
-        Ok(())
-    };
-    let (_, _, last) = open(&root, flushed_seq, options(SEGMENT_BYTES), &mut apply, Box::new(Segment::sync_pages))?;
-    Ok((records, last))
+    TestJournal::open(dir, flushed_seq).map(|(journal, records)| (records, journal.next_seq - 1))
 }
 
 /// Returns the paths of the segment files, sorted.
@@ -116,12 +127,33 @@ pub fn segment_files(dir: &Path) -> Vec<PathBuf> {
     files
 }
 
-/// Copies the journal in `dir` to a new temporary directory.
-pub fn copy_journal(dir: &Path) -> tempfile::TempDir {
-    let copy = tempfile::tempdir().expect("temp dir");
-    std::fs::create_dir(copy.path().join("log")).expect("created");
-    for file in segment_files(dir) {
-        std::fs::copy(&file, copy.path().join("log").join(file.file_name().expect("file name"))).expect("copied");
+/// The contents of each segment file, by name.
+pub type Segments = BTreeMap<String, Vec<u8>>;
+
+pub fn file_name(path: &Path) -> String {
+    path.file_name().expect("file name").to_string_lossy().into_owned()
+}
+
+pub fn read_segments(dir: &Path) -> Segments {
+    segment_files(dir).iter().map(|file| (file_name(file), std::fs::read(file).expect("read"))).collect()
+}
+
+/// Creates the journal's folder in `dir`, with `segments` in it.
+pub fn write_segments(dir: &Path, segments: &Segments) {
+    std::fs::create_dir(dir.join("log")).expect("created");
+    for (name, bytes) in segments {
+        std::fs::write(dir.join("log").join(name), bytes).expect("written");
     }
-    copy
+}
+
+/// Returns a new temporary directory whose journal consists of `segments`.
+pub fn image_of(segments: &Segments) -> TempDir {
+    let dir = tempfile::tempdir().expect("temp dir");
+    write_segments(dir.path(), segments);
+    dir
+}
+
+/// Copies the journal in `dir` to a new temporary directory.
+pub fn copy_journal(dir: &Path) -> TempDir {
+    image_of(&read_segments(dir))
 }

@@ -1,7 +1,7 @@
 //! Fuzz tests with arbitrary bytes. Recovery must never panic or return a record that was not written.
 
-use super::harness::{SEGMENT_BYTES, copy_journal, recover, segment_files};
-use super::power::{Machine, one_in, random_op};
+use super::harness::{SEGMENT_BYTES, copy_journal, image_of, recover, segment_files};
+use super::power::{Machine, one_in};
 use crate::journal::frame::{FRAME_HEADER_BYTES, FrameHeader, decode_op};
 use crate::journal::header::{Activation, HEADER_BYTES, SegmentHeader};
 use rand_chacha::ChaCha8Rng;
@@ -79,12 +79,10 @@ fn one_inconsistent_frame_field_is_corruption() {
 
 /// Recovers a journal of one segment that consists of `header` and `frame`.
 fn recover_one_frame(header: SegmentHeader, frame: &[u8]) -> Result<u64, StorageError> {
-    let dir = tempfile::tempdir().expect("temp dir");
-    std::fs::create_dir(dir.path().join("log")).expect("created");
     let mut bytes = header.encode().to_vec();
     bytes.extend_from_slice(frame);
     bytes.resize(SEGMENT_BYTES as usize, 0);
-    std::fs::write(dir.path().join("log").join(format!("{:016x}.wal", header.number)), bytes).expect("written");
+    let dir = image_of(&[(format!("{:016x}.wal", header.number), bytes)].into());
     recover(dir.path(), 0).map(|(_, last)| last)
 }
 
@@ -125,10 +123,7 @@ fn extreme_header_numbers_do_not_panic() {
 fn randomly_spliced_segments_yield_only_written_records() {
     let mut rng = ChaCha8Rng::seed_from_u64(4);
     let mut machine = Machine::new();
-    for _ in 0..40 {
-        let op = random_op(&mut rng);
-        machine.append(&[op]);
-    }
+    machine.append_random(&mut rng, 40);
     let written = machine.written.clone();
     for _ in 0..300 {
         let copy = copy_journal(machine.dir.path());

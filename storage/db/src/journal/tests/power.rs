@@ -1,6 +1,8 @@
 //! Power-loss simulation. Each unsynced sector independently keeps its old or its new contents.
 
-use super::harness::{OwnedOp, SEGMENT_BYTES, TestJournal, segment_files};
+use super::harness::{
+    OwnedOp, SEGMENT_BYTES, Segments, TestJournal, file_name, image_of, read_segments, segment_files,
+};
 use crate::journal::Position;
 use crate::journal::header::HEADER_BYTES;
 use crate::journal::segment::{Segment, SyncPages};
@@ -17,7 +19,7 @@ use tempfile::TempDir;
 const PAGE_BYTES: usize = 4096;
 
 /// The durable contents of each file, by name.
-pub type DurableFiles = Arc<Mutex<BTreeMap<String, Vec<u8>>>>;
+pub type DurableFiles = Arc<Mutex<Segments>>;
 
 /// An open journal, with a model of the written records and of the durable disk contents.
 pub struct Machine {
@@ -106,6 +108,11 @@ impl Machine {
         self.written.extend_from_slice(ops);
     }
 
+    /// Appends `count` frames with one random operation each.
+    pub fn append_random(&mut self, rng: &mut ChaCha8Rng, count: usize) {
+        (0..count).for_each(|_| self.append(&[random_op(rng)]));
+    }
+
     pub fn sync(&mut self) {
         let last = self.journal.next_seq - 1;
         self.journal.state.sync_to(Position(last)).expect("synced");
@@ -139,23 +146,20 @@ impl Machine {
 
     /// Returns a possible disk state after a power loss: each unsynced sector has its old or its new contents.
     pub fn crash_image(&self, rng: &mut ChaCha8Rng) -> TempDir {
-        let image = tempfile::tempdir().expect("temp dir");
-        std::fs::create_dir(image.path().join("log")).expect("created");
+        let mut segments = read_segments(self.dir.path());
         let block = if one_in(rng, 2) { PAGE_BYTES } else { 512 };
         let keep = rng.next_u64() % 5;
         let durable = self.durable.lock().expect("no panic");
-        for path in segment_files(self.dir.path()) {
-            let mut current = std::fs::read(&path).expect("read");
-            let mut on_disk = durable.get(&file_name(&path)).cloned().unwrap_or_default();
+        for (name, current) in &mut segments {
+            let mut on_disk = durable.get(name).cloned().unwrap_or_default();
             on_disk.resize(current.len(), 0);
             for (current, on_disk) in current.chunks_mut(block).zip(on_disk.chunks(block)) {
                 if rng.next_u64() % 4 >= keep {
                     current.copy_from_slice(on_disk);
                 }
             }
-            std::fs::write(image.path().join("log").join(file_name(&path)), current).expect("written");
         }
-        image
+        image_of(&segments)
     }
 
     /// Simulates a power loss and a restart.
@@ -172,11 +176,7 @@ impl Machine {
     }
 }
 
-pub fn file_name(path: &Path) -> String {
-    path.file_name().expect("file name").to_string_lossy().into_owned()
-}
-
-pub fn random_op(rng: &mut ChaCha8Rng) -> OwnedOp {
+fn random_op(rng: &mut ChaCha8Rng) -> OwnedOp {
     let bytes = match rng.next_u64() % 20 {
         0 => rng.next_u64() % 3 * SEGMENT_BYTES / 2,
         1..5 => rng.next_u64() % 3000,
@@ -233,10 +233,7 @@ fn power_loss_always_recovers_a_prefix() {
         machine.step(&mut rng);
     }
     machine.sync();
-    for _ in 0..40 {
-        let op = random_op(&mut rng);
-        machine.append(&[op]);
-    }
+    machine.append_random(&mut rng, 40);
     let mut lasts = std::collections::BTreeSet::new();
     for _ in 0..150 {
         let image = machine.crash_image(&mut rng);

@@ -1,12 +1,12 @@
 //! Tests of group commit and segment preparation.
 
-use super::harness::{SEGMENT_BYTES, TestJournal, numbered_put, options, recover, segment_files};
+use super::harness::{SEGMENT_BYTES, TestJournal, image_of, numbered_put, options, recover, segment_files};
 use super::power::{DurableFiles, recording_sync};
 use crate::journal::segment::Segment;
 use crate::journal::{Position, open};
 use ringkv_storage::disk::OpenMode;
-use ringkv_storage::disk::fault::testing::skipped;
 use ringkv_storage::disk::files::Root;
+use ringkv_testbed::skip;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -16,7 +16,6 @@ use std::time::Duration;
 
 #[test]
 fn waiters_share_one_sync() {
-    let dir = tempfile::tempdir().expect("temp dir");
     let calls = Arc::new(AtomicUsize::new(0));
     let counted = Arc::clone(&calls);
     let (started, is_started) = mpsc::channel();
@@ -30,7 +29,7 @@ fn waiters_share_one_sync() {
         }
         segment.sync_pages(range)
     });
-    let (mut journal, _) = TestJournal::open_with_sync(dir.path(), 0, slow).expect("opened");
+    let (_dir, mut journal) = TestJournal::create_with_sync(slow);
     let first = journal.put(10);
     let state = Arc::clone(&journal.state);
     thread::scope(|scope| {
@@ -64,7 +63,6 @@ fn syncs_acknowledged_to_two_threads_are_durable() {
         TestJournal::open_with_sync(dir.path(), 0, recording_sync(dir.path(), &durable)).expect("opened");
     let state = Arc::clone(&journal.state);
     let journal = Mutex::new(journal);
-    let image = tempfile::tempdir().expect("temp dir");
     let acknowledged = thread::scope(|scope| {
         let write_loop = || {
             for _ in 0..150 {
@@ -80,10 +78,7 @@ fn syncs_acknowledged_to_two_threads_are_durable() {
     });
     // This unsynced record is lost.
     journal.lock().expect("no panic").put(300);
-    std::fs::create_dir(image.path().join("log")).expect("created");
-    for (name, bytes) in durable.lock().expect("no panic").iter() {
-        std::fs::write(image.path().join("log").join(name), bytes).expect("written");
-    }
+    let image = image_of(&durable.lock().expect("no panic"));
     assert!(segment_files(image.path()).len() >= 6);
     let (records, last) = recover(image.path(), 0).expect("opened");
     assert_eq!(last, acknowledged);
@@ -106,9 +101,7 @@ fn segment_is_prewritten_only_when_syncs_are_frequent() {
     journal.state.prepare().expect("prepare one segment");
     assert_eq!(journal.state.prepared_counts(), (1, 0));
     // The first 58 records fill the 3 segments that are smaller than the standard size.
-    for _ in 0..58 + 40 {
-        journal.put(10_000);
-    }
+    journal.put_many(58 + 40, 10_000);
     journal.state.prepare().expect("prepare more segments");
     assert_eq!(journal.state.prepared_counts(), (4, 0), "heavy use adds prepared segments");
     assert!(furthest.load(Ordering::Relaxed) <= 512, "no prewrite without syncs");
@@ -168,21 +161,18 @@ fn supports_zero_range(dir: &Path) -> bool {
 /// Without the discard, a system-wide `sync` would write the obsolete frames to disk.
 #[test]
 fn released_unsynced_frames_are_discarded() {
-    let dir = tempfile::tempdir().expect("temp dir");
-    let (mut journal, _) = TestJournal::open(dir.path(), 0).expect("opened");
+    let (dir, mut journal) = TestJournal::create();
     let with_frames = || {
         let holds = |file: &PathBuf| std::fs::read(file).expect("read")[512..].iter().any(|byte| *byte != 0);
         segment_files(dir.path()).iter().filter(|file| holds(file)).count()
     };
-    for _ in 0..60 {
-        journal.put(1000);
-    }
+    journal.put_many(60, 1000);
     assert!(with_frames() > 3);
     let kept = segment_files(dir.path());
     journal.state.release(60).expect("released");
     assert_eq!(segment_files(dir.path()), kept, "files are kept for recycling");
     if !supports_zero_range(dir.path()) {
-        return skipped("discarding released frames", "the file system cannot zero a range");
+        return skip("the file system cannot zero a range");
     }
     assert_eq!(
         with_frames(),
@@ -207,8 +197,7 @@ fn mapped_kib(file: &Path) -> u64 {
 
 #[test]
 fn pages_are_prefaulted_ahead_of_the_writer_and_unmapped_behind() {
-    let dir = tempfile::tempdir().expect("temp dir");
-    let (mut journal, _) = TestJournal::open(dir.path(), 0).expect("opened");
+    let (dir, mut journal) = TestJournal::create();
     let segment_kib = SEGMENT_BYTES >> 10;
     for round in 0..10 {
         while journal.writer.has_capacity(&[numbered_put(journal.next_seq, 1000).op()]) {

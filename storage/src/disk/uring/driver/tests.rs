@@ -1,17 +1,11 @@
 use super::*;
-use crate::disk::fault::testing::skipped;
+use ringkv_testbed::or_skip;
 use std::fs::File;
 use std::io::Write;
 use std::os::fd::FromRawFd;
 
 fn small_uring() -> Option<Uring> {
-    match Uring::new(UringOptions { submissions: 8, completions: 16 }) {
-        Ok(uring) => Some(uring),
-        Err(error) => {
-            skipped("io_uring driver", error);
-            None
-        }
-    }
+    or_skip("io_uring", Uring::new(UringOptions { submissions: 8, completions: 16 }))
 }
 
 fn pipe() -> (OwnedFd, File) {
@@ -46,6 +40,12 @@ fn read(uring: &Uring, from: OwnedFd, alive: LiveCounter) -> Op<ReadResources> {
     }
 }
 
+fn drain(uring: &Uring) {
+    while uring.in_flight() > 0 {
+        uring.poll_blocking().expect("io_uring failed");
+    }
+}
+
 fn nop(uring: &Uring) -> Op<()> {
     // SAFETY: The entry points at nothing.
     unsafe { uring.op((), |()| opcode::Nop::new().build()) }
@@ -75,9 +75,7 @@ fn buffer_of_a_dropped_future_lives_until_completion() {
     uring.poll().expect("io_uring failed");
     assert_eq!((alive.get(), uring.in_flight()), (1, 1), "the buffer must live while the read is in flight");
     to.write_all(b"abcd").expect("pipe write failed");
-    while uring.in_flight() > 0 {
-        uring.poll_blocking().expect("io_uring failed");
-    }
+    drain(&uring);
     assert_eq!(alive.get(), 0);
 }
 
@@ -142,9 +140,7 @@ fn cancel_ends_a_wait() {
     let ticket = unsafe { uring.push(poll, recorder.clone(), 9) };
     uring.poll().expect("io_uring failed");
     uring.cancel(ticket);
-    while uring.in_flight() > 0 {
-        uring.poll_blocking().expect("io_uring failed");
-    }
+    drain(&uring);
     assert_eq!(recorder.0.get(), Some(Completion { result: -libc::ECANCELED, flags: 0, last: true }));
     uring.cancel(ticket);
     assert!(uring.poll().expect("io_uring failed").is_idle(), "canceling a finished entry must do nothing");
@@ -181,9 +177,7 @@ fn unclaimed_descriptor_is_closed() {
     let opening = unsafe {
         uring.op_with_fd_result(name, |name| opcode::OpenAt::new(types::Fd(libc::AT_FDCWD), name.as_ptr()).build())
     };
-    while uring.in_flight() > 0 {
-        uring.poll_blocking().expect("io_uring failed");
-    }
+    drain(&uring);
     drop(from);
     assert!(to.write_all(b"a").is_ok(), "the operation must hold a second read end");
     drop(opening);
@@ -198,9 +192,7 @@ fn cancel_on_drop_cancels_the_operation() {
     let waiting = read(&uring, from, LiveCounter::new(&alive)).cancel_on_drop(&uring);
     uring.poll().expect("io_uring failed");
     drop(waiting);
-    while uring.in_flight() > 0 {
-        uring.poll_blocking().expect("io_uring failed");
-    }
+    drain(&uring);
     assert_eq!(alive.get(), 0);
     drop(to);
 }

@@ -33,8 +33,7 @@ fn store(compression: Compression) -> Replica {
         for n in 0..KEYS {
             replica.write(1, &key(n), Some(&value(n, round)));
         }
-        replica.flush().expect("flush failed");
-        block_on(replica.tree.compact_fully()).expect("compaction failed");
+        replica.flush_and_compact_fully();
     }
     for round in 2..5u8 {
         for n in 0..3 {

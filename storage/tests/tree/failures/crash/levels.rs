@@ -1,8 +1,7 @@
 //! Crashes a multi-level tree at every disk write of flushes, compactions, trivial moves, recovery and manifest
 //! rotation.
 
-use super::crash;
-use crate::harness::{Replica, flush_point, open_with, scan_all};
+use crate::harness::{Replica, crash, flush_point, open_with, scan_all};
 use crate::levels::{assert_no_orphans, base, key, levels, options, tombstones};
 use bytes::Bytes;
 use ringkv_storage::disk::fault::{FaultDisk, block_on};
@@ -77,11 +76,8 @@ fn assert_recovers(replica: &mut Replica, disk: FaultDisk) {
     assert_no_orphans(&replica.disk);
     replica.write(1, &key(64), Some(b"after the crash"));
     replica.flush().expect("flush failed");
-    while replica.tree.needs_compaction() {
-        compact(replica).expect("compaction failed");
-    }
-    replica.reopen(replica.disk.crash_power()).expect("recovery failed");
-    replica.check();
+    replica.compact_while_due();
+    replica.check_after_power_loss();
 }
 
 /// Forks `base` onto a disk that halts after `writes` changes.

@@ -9,12 +9,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use ringkv::{ClusterMap, StoreId};
 use ringkv_admin::NoStatus;
 use ringkv_net::Dialer;
 use ringkv_net::admin::{AdminError, fetch_map, fetch_store_map};
+use ringkv_process::machine::facts::wall_ms;
 use ringkv_wire::address::Address;
 use ringkv_wire::ids::ClusterId;
 use tokio::sync::{Notify, mpsc, watch};
@@ -109,10 +110,6 @@ impl Shared {
     fn is_idle(&self) -> bool {
         self.now_ms().saturating_sub(self.asked_ms.load(Ordering::Relaxed)) > IDLE_AFTER_MS
     }
-}
-
-fn wall_ms() -> u64 {
-    SystemTime::UNIX_EPOCH.elapsed().map_or(0, |elapsed| elapsed.as_millis() as u64)
 }
 
 /// The task that drives the model.

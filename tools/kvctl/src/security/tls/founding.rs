@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use anyhow::{Context, anyhow};
 use ringkv::Credential;
+use ringkv_admin::wait::repeat;
 use ringkv_net::Dialer;
 use ringkv_net::admin::{AdminError, fetch_map};
 use ringkv_net::tls::Identity;
@@ -15,7 +16,6 @@ use ringkv_pki::{ADDRESS_FILE, Bundle, FOUNDING_DIR, now_s};
 use ringkv_wire::access::Token;
 use ringkv_wire::address::Address;
 use ringkv_wire::msg::admin::InitOptions;
-use tokio::time::{Instant, sleep};
 
 use crate::manage::cluster::found_with;
 use crate::{ClusterArgs, refused};
@@ -90,7 +90,7 @@ fn node_dialer(identity: Identity) -> Dialer {
 
 /// Waits until a node that runs in `data_dir` waits for a cluster. Returns its provisional certificate and its address.
 pub(super) async fn await_waiting_node(data_dir: &Path, args: &ClusterArgs) -> anyhow::Result<(Identity, Address)> {
-    let (folder, deadline) = (data_dir.join(FOUNDING_DIR), Instant::now() + args.meta_timeout());
+    let (folder, dir) = (data_dir.join(FOUNDING_DIR), data_dir.display());
     // A node that is starting replaces the files, so each attempt reads them again.
     let attempt = async || {
         let path = folder.join(ADDRESS_FILE);
@@ -102,18 +102,12 @@ pub(super) async fn await_waiting_node(data_dir: &Path, args: &ClusterArgs) -> a
             Ok(map) => Err(anyhow!("it belongs to the cluster {}", map.cluster)),
         }
     };
-    loop {
-        let dir = data_dir.display();
-        if data_dir.join(ringkv_shard::data_dir::MAP_FILE).exists() {
-            return Err(refused(format!("the node in {dir} already belongs to a cluster; see `kvctl status`")));
-        }
-        match attempt().await {
-            Err(_) if Instant::now() < deadline => sleep(POLL_INTERVAL).await,
-            result => {
-                return result.with_context(|| {
-                    format!("no node waits in {dir}; start `kvnode --tls`, and run this command as its user or as root")
-                });
-            }
-        }
+    let is_member = || data_dir.join(ringkv_shard::data_dir::MAP_FILE).exists();
+    let result = repeat(args.meta_timeout(), POLL_INTERVAL, attempt, |result| result.is_ok() || is_member()).await;
+    if is_member() {
+        return Err(refused(format!("the node in {dir} already belongs to a cluster; see `kvctl status`")));
     }
+    result.with_context(|| {
+        format!("no node waits in {dir}; start `kvnode --tls`, and run this command as its user or as root")
+    })
 }

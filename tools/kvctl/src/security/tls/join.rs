@@ -4,12 +4,13 @@ use std::io::{BufRead, IsTerminal, Read};
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::process::ExitCode;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context, anyhow, ensure};
 use futures_util::future::select_ok;
 use ringkv::Credential;
 use ringkv_admin::Admin;
+use ringkv_admin::wait::repeat;
 use ringkv_pki::{JOIN_TOKEN_FILE, JoinToken, write_private};
 use ringkv_process::errln;
 use ringkv_wire::access::{Grant, Right, Token};
@@ -95,11 +96,8 @@ pub async fn hand_over(args: &ClusterArgs, data_dir: &Path) -> anyhow::Result<Ex
     write_private(&path, &token.expose(), owner.map(|dir| (dir.uid(), dir.gid())))
         .with_context(|| format!("cannot write {}", path.display()))?;
     // The node deletes the file once it is a member.
-    let since = Instant::now();
-    while path.exists() && since.elapsed() < JOIN_TIMEOUT {
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
-    let (has_joined, waiting) = (!path.exists(), "The node has not joined yet, and keeps trying. Its log says why.");
+    let has_joined = repeat(JOIN_TIMEOUT, Duration::from_millis(50), async || !path.exists(), |&is_gone| is_gone).await;
+    let waiting = "The node has not joined yet, and keeps trying. Its log says why.";
     print_result(args, json!({"joined": has_joined}), if has_joined { "The node has joined." } else { waiting });
     Ok(if has_joined { ExitCode::SUCCESS } else { ExitCode::from(EXIT_UNFINISHED) })
 }

@@ -3,10 +3,11 @@
 //! The cluster map records the step, so the command can stop anywhere and run again.
 
 use std::process::ExitCode;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use ringkv::Credential;
 use ringkv_admin::Admin;
+use ringkv_admin::wait::repeat;
 use ringkv_pki::{Trust, now_s};
 use ringkv_wire::access;
 use ringkv_wire::msg::admin::Command;
@@ -64,17 +65,15 @@ async fn replace(admin: &mut Admin, revision: &mut u64, trust: &Trust) -> anyhow
 
 /// Waits until each node accepts `credential` and has the map of `admin`. Returns those that do not after `timeout`.
 async fn await_nodes(admin: &Admin, credential: &Credential, timeout: Duration) -> Vec<String> {
-    let (since, nodes) = (Instant::now(), admin.map.nodes.len());
+    let nodes = admin.map.nodes.len();
     let bar = progress_bar(Some(nodes as u64), "{bar} {pos}/{len} nodes have the new keys");
-    loop {
+    let lagging = async || {
         let mut replies = greet_all(credential, &admin.map).await;
         replies.retain(|(node, result)| {
             !result.as_ref().is_ok_and(|(_, reply)| reply.from.node == node.id && reply.epoch >= admin.map.epoch)
         });
         bar.set_position((nodes - replies.len()) as u64);
-        if replies.is_empty() || since.elapsed() >= timeout {
-            return replies.iter().map(|(node, _)| node.name.clone()).collect();
-        }
-        tokio::time::sleep(POLL_INTERVAL).await;
-    }
+        replies.iter().map(|(node, _)| node.name.clone()).collect()
+    };
+    repeat(timeout, POLL_INTERVAL, lagging, Vec::is_empty).await
 }

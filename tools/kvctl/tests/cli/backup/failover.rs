@@ -14,7 +14,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
 use super::s3::{ACCESS_KEY, Minio, SECRET_KEY};
-use super::{check_counters, connect, fill_counters};
+use super::{check_counters, fill_counters};
 use crate::harness::{Cluster, column};
 
 const HOUR: Duration = Duration::from_secs(3600);
@@ -85,7 +85,7 @@ struct Issued {
 }
 
 fn fill(cluster: &Cluster, size: Size) {
-    let client = connect(cluster);
+    let client = cluster.client();
     size.write(&client, 0..size.0, 0);
     client.put("deleted", "1").unwrap();
     client.delete("deleted").unwrap();
@@ -127,7 +127,7 @@ fn back_up_with_faults(cluster: &mut Cluster, location: &Location) -> Value {
 }
 
 fn issue(cluster: &Cluster) -> Issued {
-    let client = connect(cluster);
+    let client = cluster.client();
     let (sessions, carts) = (client.keyspace("sessions").unwrap(), client.siblings("carts").unwrap());
     let acks = client.put_many((0..HOT_KEYS).map(|key| (format!("late{key}"), "1")));
     let token = client.lock("leader", HOUR).unwrap().token();
@@ -141,7 +141,7 @@ fn issue(cluster: &Cluster) -> Issued {
 
 /// Compares the restored cluster with the old one. `rounds` are those that the load may have written last.
 fn check(cluster: &Cluster, size: Size, rounds: std::ops::RangeInclusive<u64>, old: Issued) {
-    let (client, mut keys) = (connect(cluster), 0);
+    let (client, mut keys) = (cluster.client(), 0);
     for (key, row) in client.scan(KeyRange::all()).map(Result::unwrap).enumerate() {
         let round = u64::from_le_bytes(row.value[..8].try_into().unwrap());
         assert!(if size.is_hot(key) { rounds.contains(&round) } else { round == 0 }, "key {key} has round {round}");
@@ -171,7 +171,7 @@ fn check(cluster: &Cluster, size: Size, rounds: std::ops::RangeInclusive<u64>, o
 fn back_up_and_restore(size: Size, location: &Location) {
     let mut old = Cluster::founded(3, "");
     fill(&old, size);
-    let (client, written, is_over) = (connect(&old), AtomicU64::new(0), AtomicBool::new(false));
+    let (client, written, is_over) = (old.client(), AtomicU64::new(0), AtomicBool::new(false));
     let sessions = client.keyspace("sessions").unwrap();
     sessions.put_with("ada", "1", &CallOptions::new().ttl(HOUR)).unwrap();
     let expiry = Instant::now() + HOUR;
@@ -199,9 +199,7 @@ fn back_up_and_restore(size: Size, location: &Location) {
     let new = Cluster::founded(5, "");
     assert_eq!(location.json(&new, "restore")["id"], backup["id"]);
     let latest = expiry.saturating_duration_since(Instant::now());
-    let Ttl::Remaining(left) = connect(&new).keyspace("sessions").unwrap().ttl("ada").unwrap() else {
-        panic!("no TTL")
-    };
+    let Ttl::Remaining(left) = new.client().keyspace("sessions").unwrap().ttl("ada").unwrap() else { panic!("no TTL") };
     // A TTL that restarted at the restore would be longer by at least the backup's wait of 5 s for the killed node.
     assert!(
         left < latest + Duration::from_secs(4) && left > latest - Duration::from_secs(60),
@@ -214,7 +212,7 @@ fn back_up_and_restore(size: Size, location: &Location) {
 fn check_increment_and_prune(cluster: &Cluster, size: Size, location: &Location) {
     let first = location.json(cluster, "create");
     size.write(
-        &connect(cluster),
+        &cluster.client(),
         rand::seq::index::sample(&mut rand::rng(), size.0, size.0 / 100).into_iter(),
         1 << 20,
     );

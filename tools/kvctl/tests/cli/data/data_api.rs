@@ -9,7 +9,6 @@ mod locks;
 use std::time::Duration;
 
 use ringkv::CallOptions;
-use ringkv::blocking::Client;
 use ringkv_testbed::{block_on, wait_until};
 
 use crate::harness::{Cluster, column, table_bytes};
@@ -37,7 +36,7 @@ fn commands_ttls_and_locks_work_on_three_nodes() {
         locks::holders_exclude_each_other(&client).await;
         locks::dropped_and_cancelled_locks_are_released(&client).await;
     });
-    let client = Client::connect(cluster.client_builder()).unwrap();
+    let client = cluster.client();
     commands::conditions_compare_versions(&client);
     commands::bad_input_gets_a_typed_error_and_writes_nothing(&client);
     commands::keys_need_one_routed_part_even_on_one_shard(&client);
@@ -59,7 +58,7 @@ fn commands_ttls_and_locks_work_on_three_nodes() {
 /// Starts one node whose tables hold 4 MB of values, which have just expired.
 fn node_with_expired_tables() -> Cluster {
     let cluster = Cluster::founded(1, "--replicas 1");
-    let client = Client::connect(cluster.client_builder()).unwrap();
+    let client = cluster.client();
     client.put("lasting", "1").unwrap();
     // On a slow machine the values may expire before they are flushed, so each try has a longer TTL.
     let mut ttl = Duration::from_secs(1);

@@ -7,9 +7,9 @@ use std::time::Duration;
 use futures_util::{FutureExt, StreamExt, TryStreamExt};
 use ringkv::{Bytes, CallOptions, Client, Error, KeyRange, Row, ScanError};
 use ringkv_testbed::{TIMEOUT, block_on};
-use serde_json::{Value, json};
+use serde_json::json;
 
-use crate::harness::Cluster;
+use crate::harness::{Cluster, json_lines};
 
 const KEYS: usize = 3000;
 
@@ -24,7 +24,7 @@ fn keys_are_imported_scanned_and_exported_across_a_failover() {
     import_and_export(&cluster);
     bad_imports(&cluster);
     scan_command(&cluster);
-    let blocking = ringkv::blocking::Client::connect(cluster.client_builder()).unwrap();
+    let blocking = cluster.client();
     let rows = blocking.scan(KeyRange::prefix("key")).page_size(700).keys_only();
     assert!(rows.map(|row| row.unwrap().key).eq((0..KEYS).map(key)));
     let errors: Vec<_> = blocking.scan(KeyRange::new("b", "a")).collect();
@@ -39,10 +39,6 @@ fn keys_are_imported_scanned_and_exported_across_a_failover() {
     });
 }
 
-fn lines(text: &str) -> Vec<Value> {
-    text.lines().map(|line| serde_json::from_str(line).unwrap()).collect()
-}
-
 fn import_and_export(cluster: &Cluster) {
     let mut all = vec![json!({"key": "a\t\\é", "value": "\n\u{1b}"}), json!({"key": "empty", "value": ""})];
     all.extend((0..KEYS).map(|number| json!({"key": key(number), "value": number.to_string()})));
@@ -54,14 +50,14 @@ fn import_and_export(cluster: &Cluster) {
     assert_eq!(cluster.json(&format!("export {}", output.display()))["keys"], all.len());
     cluster.ok(&format!("import --keyspace copy {} --timeout-ms 60000", output.display()));
 
-    let mut copied = lines(&cluster.ok("export --keyspace copy"));
+    let mut copied = json_lines(&cluster.ok("export --keyspace copy"));
     let ttl_ms = std::mem::replace(&mut copied.last_mut().unwrap()["ttl_ms"], json!(3_600_000));
     assert!((1..=3_600_000).contains(&ttl_ms.as_u64().unwrap()) && copied == all, "{ttl_ms}");
     cluster.fails(&format!("export --start b --end a {}", output.display()), 2, &["range"]);
     let link = output.with_extension("link");
     std::os::unix::fs::symlink(&output, &link).unwrap();
     cluster.fails(&format!("export --start b --end a {}", link.display()), 2, &["range"]);
-    assert_eq!(lines(&std::fs::read_to_string(output).unwrap()).len(), all.len(), "the old export must stay");
+    assert_eq!(json_lines(&std::fs::read_to_string(output).unwrap()).len(), all.len(), "the old export must stay");
 }
 
 fn bad_imports(cluster: &Cluster) {
@@ -94,7 +90,7 @@ fn scan_command(cluster: &Cluster) {
     let first = cluster.run("scan --prefix key --limit 1 --json");
     let version = &cluster.json("get key0000")["version"];
     assert_eq!(first.json(), json!({"key": "key0000", "value": "0", "version": version}));
-    let token = lines(&first.stderr)[0]["resume"].as_str().unwrap().to_owned();
+    let token = json_lines(&first.stderr)[0]["resume"].as_str().unwrap().to_owned();
     assert_eq!(cluster.ok(&format!("scan --prefix key --limit 2 --keys-only --resume {token}")), "key0001\nkey0002\n");
     cluster.fails(&format!("scan --prefix key --keyspace copy --resume {token}"), 2, &["another"]);
     cluster.fails(&format!("scan --prefix key --resume {}", &token[1..]), 2, &["damaged"]);

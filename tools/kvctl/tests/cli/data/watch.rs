@@ -9,7 +9,7 @@ use ringkv_testbed::{TIMEOUT, wait_until};
 use ringkv_wire::limits::{KEY_BYTES_MAX, VALUE_BYTES_MAX};
 use serde_json::{Value, json};
 
-use crate::harness::{Cluster, column};
+use crate::harness::{Cluster, column, json_lines};
 
 /// Returns the events of the batches up to the one that reaches `count`.
 async fn take(watch: &mut Watch, count: usize) -> Vec<Event> {
@@ -65,9 +65,7 @@ async fn watch_has_no_gap_or_duplicate_across_kills_and_restarts() {
 
 #[test]
 fn watch_works_from_kvctl_and_the_blocking_client() {
-    let mut cluster = Cluster::new(1, 1);
-    cluster.start_with(1, &[]);
-    cluster.wait("status", 0, |_| true);
+    let cluster = Cluster::single();
     cluster.fails("watch key", 1, &["kvctl keyspace alter default --watch"]);
     for bad in ["--watch 0s", "--watch 999ms", "--watch 366d", "--watch on", "--watch 1h --replicas 1"] {
         cluster.fails(&format!("keyspace alter default {bad}"), 2, &["--watch"]);
@@ -76,16 +74,13 @@ fn watch_works_from_kvctl_and_the_blocking_client() {
     cluster.ok("keyspace alter default --watch 1h");
     assert_eq!(column(&cluster.json("keyspace list")["keyspaces"], "watch_ms"), [3_600_000, 7_200_000]);
     check_kvctl(&cluster);
-    check_commands_and_large_writes(
-        &ringkv::blocking::Client::connect(cluster.client_builder().keyspace("jobs")).unwrap(),
-    );
+    check_commands_and_large_writes(&cluster.client().keyspace("jobs").unwrap());
 }
 
 fn check_kvctl(cluster: &Cluster) {
     // Returns the events, and the flag that resumes after them.
     let watch = |flags: &str| {
-        let output = cluster.ok(&format!("watch --prefix {{a}} {flags}"));
-        let lines = output.lines().map(|line| serde_json::from_str::<Value>(line).unwrap());
+        let lines = json_lines(&cluster.ok(&format!("watch --prefix {{a}} {flags}"))).into_iter();
         let (cursors, events): (Vec<_>, Vec<_>) = lines.partition(|line| line["type"] == "cursor");
         (Value::from(events), format!("--cursor {}", cursors.last().unwrap()["cursor"].as_str().unwrap()))
     };

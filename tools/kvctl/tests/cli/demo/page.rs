@@ -1,62 +1,50 @@
 //! A running `kvctl demo --ui`, and the HTTP requests that its page would send.
 
-use std::fs::{self, File};
-use std::io::{BufRead, BufReader, Read, Write};
-use std::net::TcpStream;
-use std::path::Path;
-use std::process::{Child, ChildStdout, Command, Stdio};
+use std::fs;
+use std::process::Command;
 
-use ringkv_testbed::{TIMEOUT, eventually};
-use rustix::process::{Pid, Signal, kill_process};
+use ringkv_testbed::{Process, Signal, eventually, http_exchange, wait_for};
 use serde_json::{Value, json};
 
 use crate::harness::{column, kvctl_with_fresh_kvnode};
 
 /// The demo's process. Dropping it kills the demo, and the nodes then stop by themselves.
 pub struct Page {
-    child: Child,
-    stdout: BufReader<ChildStdout>,
+    process: Process,
     pub host: String,
     pub token: String,
     seeds: String,
-    dir: tempfile::TempDir,
+    _dir: tempfile::TempDir,
 }
 
-/// Reads the demo's next line. If there is none, the panic shows the demo's `log`.
-fn read_json(stdout: &mut impl BufRead, log: &Path) -> Value {
-    let mut line = String::new();
-    stdout.read_line(&mut line).unwrap();
-    serde_json::from_str(&line).unwrap_or_else(|_| panic!("{}", fs::read_to_string(log).unwrap()))
+/// Returns the JSON lines in the demo's log, which also has its messages.
+fn reports(process: &Process) -> Vec<Value> {
+    process.log().lines().filter_map(|line| line.parse().ok()).filter(Value::is_object).collect()
 }
 
 impl Page {
     /// Starts a demo of 3 nodes.
     pub fn start() -> Page {
         let (dir, mut command) = (tempfile::tempdir().unwrap(), Command::new(kvctl_with_fresh_kvnode()));
-        command
-            .args("demo --ui --port 0 --nodes 3 --io-backend epoll --json --data-dir".split(' '))
-            .arg(dir.path().join("demo"));
-        let log = dir.path().join("log");
-        let mut child = command.stdout(Stdio::piped()).stderr(File::create(&log).unwrap()).spawn().unwrap();
-        let mut stdout = BufReader::new(child.stdout.take().unwrap());
-        let ready = read_json(&mut stdout, &log);
+        command.args("demo --ui --port 0 --nodes 3 --io-backend epoll --json --data-dir".split(' '));
+        command.arg(dir.path().join("demo"));
+        let mut process = Process::spawn(command, dir.path().join("log")).unwrap();
+        let ready = eventually(|| {
+            process.check_running().unwrap();
+            reports(&process).pop().ok_or("the demo is not ready")
+        });
         let (host, token) = ready["url"].as_str().unwrap()["http://".len()..].split_once("/#token=").unwrap();
         let seeds: Vec<String> = serde_json::from_value(ready["seeds"].clone()).unwrap();
-        Page { child, stdout, host: host.to_owned(), token: token.to_owned(), seeds: seeds.join(","), dir }
+        Page { process, host: host.to_owned(), token: token.to_owned(), seeds: seeds.join(","), _dir: dir }
     }
 
     /// Sends one request, and returns the status and the JSON body of the response.
     pub fn http(&self, start: &str, headers: &str, body: &str) -> (u16, Value) {
-        let (mut socket, mut response) = (TcpStream::connect(&self.host).unwrap(), String::new());
-        socket.set_read_timeout(Some(TIMEOUT)).unwrap();
         let (host, length) = (&self.host, body.len());
         let head = format!("Host: {host}\r\nConnection: close\r\nContent-Type: application/json\r\n{headers}");
-        socket
-            .write_all(format!("{start} HTTP/1.1\r\n{head}Content-Length: {length}\r\n\r\n{body}").as_bytes())
-            .unwrap();
-        socket.read_to_string(&mut response).unwrap();
-        let (head, body) = response.split_once("\r\n\r\n").unwrap();
-        (head.split(' ').nth(1).unwrap().parse().unwrap(), serde_json::from_str(body).unwrap())
+        let request = format!("{start} HTTP/1.1\r\n{head}Content-Length: {length}\r\n\r\n{body}");
+        let (status, _, body) = http_exchange(host, &request).unwrap();
+        (status, serde_json::from_str(&body).unwrap())
     }
 
     /// Returns the headers with which the page proves itself.
@@ -86,19 +74,10 @@ impl Page {
         reply["command"].as_str().unwrap_or_default().to_owned()
     }
 
-    /// Repeats `ask` until `is_done` accepts its result.
-    #[track_caller]
-    pub fn repeat(ask: impl Fn() -> Value, is_done: impl Fn(&Value) -> bool) -> Value {
-        eventually(|| {
-            let reply = ask();
-            if is_done(&reply) { Ok(reply) } else { Err(reply) }
-        })
-    }
-
     /// Repeats a console request until it is served.
     #[track_caller]
     pub fn request(&self, body: Value) -> Value {
-        Page::repeat(|| self.post("request", &body), |report| report["ok"] == true)
+        wait_for(|| self.post("request", &body), |report| report["ok"] == true)
     }
 
     pub fn state(&self) -> Value {
@@ -108,7 +87,7 @@ impl Page {
     /// Waits until `is_done` accepts the `demo` part of the state, and returns that.
     #[track_caller]
     pub fn wait(&self, is_done: impl Fn(&Value) -> bool) -> Value {
-        Page::repeat(|| self.state()["demo"].take(), is_done)
+        wait_for(|| self.state()["demo"].take(), is_done)
     }
 
     /// Waits until the scenario has ended, and returns its steps. It must have succeeded, and repaired its faults.
@@ -130,23 +109,16 @@ impl Page {
     /// Sends `signal` to the demo, and waits until all its nodes have exited. Returns the demo's exit code.
     pub fn stop(&mut self, signal: Signal) -> Option<i32> {
         let pids = column(&self.state()["demo"]["nodes"], "pid");
-        kill_process(Pid::from_child(&self.child), signal).unwrap();
-        let code = self.child.wait().unwrap().code();
+        self.process.signal(signal);
+        let code = self.process.wait_for_exit();
         // A container may have no process that reaps orphans.
         let runs = |pid| fs::read_to_string(format!("/proc/{pid}/stat")).is_ok_and(|stat| !stat.contains(") Z"));
-        Page::repeat(|| pids.iter().filter(|pid| runs(*pid)).cloned().collect(), |left| *left == json!([]));
+        wait_for(|| pids.iter().filter(|pid| runs(*pid)).cloned().collect(), Vec::is_empty);
         code
     }
 
     /// Returns the verdict that the demo has printed at its end.
-    pub fn last_verdict(&mut self) -> Value {
-        read_json(&mut self.stdout, &self.dir.path().join("log"))["verdict"].take()
-    }
-}
-
-impl Drop for Page {
-    fn drop(&mut self) {
-        let _already_exited = self.child.kill();
-        let _reaped = self.child.wait();
+    pub fn last_verdict(&self) -> Value {
+        reports(&self.process).pop().unwrap()["verdict"].take()
     }
 }

@@ -1,6 +1,6 @@
 //! Tests of `kvctl demo --ui`, through the HTTP API of its page.
 
-use rustix::process::Signal;
+use ringkv_testbed::{Signal, wait_for};
 use serde_json::{Value, json};
 
 use super::page::Page;
@@ -39,7 +39,7 @@ fn page_controls_a_cluster_and_its_checker_catches_a_canary() {
         page.kvctl(&format!("del write/{} --keyspace checker", number.replace(number.get() + 1)));
         page.state()["demo"]["verdict"].take()
     };
-    let verdict = Page::repeat(discard, |verdict| verdict["state"] == "lost");
+    let verdict = wait_for(discard, |verdict| verdict["state"] == "lost");
     assert!(verdict["detail"].as_str().unwrap().contains("write/"), "{verdict}");
     page.action("pause A");
     assert_eq!(page.stop(Signal::INT), Some(1));
@@ -95,7 +95,7 @@ fn console_works_on_each_eventual_type(page: &Page) {
             writes.iter().for_each(|(op, value)| drop(send(op, keyspace, value, &Value::Null)));
             send("get", keyspace, "", &Value::Null)
         };
-        Page::repeat(attempt, |read| texts(read) == expected && steps(read, "replica", "ok").len() == 3)
+        wait_for(attempt, |read| texts(read) == expected && steps(read, "replica", "ok").len() == 3)
     };
     let siblings = check("carts", &[("put", "a"), ("put", "b")], &["a", "b"]);
     let written = send("put", "carts", "c", &siblings["context"]);
@@ -127,10 +127,10 @@ fn strong_key_survives_its_leader(page: &Page) {
     let read = request("get", key, "");
     assert!(texts(&read) == [html] && read["served_by"] != leader, "{read}");
     // The path must not claim that the dead node has the write.
-    let written = Page::repeat(|| request("put", key, html), |put| steps(put, "replica", "ok").len() == 1);
+    let written = wait_for(|| request("put", key, html), |put| steps(put, "replica", "ok").len() == 1);
     assert_eq!(column(&steps(&written, "replica", "missing").into(), "node"), [leader]);
     assert!(page.action(&format!("restart {leader}")).starts_with("kvnode "));
-    Page::repeat(|| page.state()["events"].take(), |events| events.to_string().contains("kill -9 "));
+    wait_for(|| page.state()["events"].take(), |events| events.to_string().contains("kill -9 "));
 }
 
 fn links_are_cut_and_restored(page: &Page) {
@@ -138,7 +138,7 @@ fn links_are_cut_and_restored(page: &Page) {
     page.action("isolate C");
     assert_eq!(page.state()["demo"]["cut_links"], json!([["n1", "n2"], ["n1", "n3"], ["n2", "n3"]]));
     let put = json!({"op": "put", "keyspace": "sessions", "key": "alone", "via": "C", "w": 2});
-    let report = Page::repeat(|| page.post("request", &put), |report| report["outcome"] == "applied");
+    let report = wait_for(|| page.post("request", &put), |report| report["outcome"] == "applied");
     assert!(
         report["ok"] == false && steps(&report, "replica", "ok").iter().all(|step| step["node"] == "n3"),
         "{report}"
@@ -165,7 +165,7 @@ fn scenarios_and_membership_changes_lose_nothing() {
     page.action("heal");
     page.wait(|demo| demo["scenario"]["state"] == "failed");
 
-    Page::repeat(|| page.try_action("drain A"), |reply| reply["ok"] == true);
+    wait_for(|| page.try_action("drain A"), |reply| reply["ok"] == true);
     let demo = page.wait(|demo| column(&demo["nodes"], "name") == ["B", "C", "D", "E"]);
     assert_eq!(demo["verdict"]["state"], "ok");
 
@@ -174,7 +174,7 @@ fn scenarios_and_membership_changes_lose_nothing() {
         (0..4).for_each(|set| _ = page.kvctl(&format!("del set/{set} --keyspace checker-sets")));
         page.state()["demo"]["verdict"].take()
     };
-    Page::repeat(discard, |verdict| verdict["detail"].as_str().is_some_and(|detail| detail.contains("set/")));
+    wait_for(discard, |verdict| verdict["detail"].as_str().is_some_and(|detail| detail.contains("set/")));
     page.action("pause B");
     assert_eq!(page.stop(Signal::KILL), None);
 }

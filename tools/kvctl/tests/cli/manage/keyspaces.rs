@@ -6,8 +6,7 @@ use crate::harness::{Cluster, column};
 
 #[test]
 fn keyspaces_are_created_used_and_dropped_on_a_single_node() {
-    let mut cluster = Cluster::new(1, 1);
-    cluster.start_with(1, &[]);
+    let cluster = Cluster::single();
     let status = cluster.wait("status", 0, |_| true);
     assert!(status["notes"][0].as_str().unwrap().contains("one copy"), "{status}");
     cluster.fails("cluster init", 1, &["already belongs"]);
@@ -80,12 +79,7 @@ fn a_pool_can_have_exactly_one_replica_per_store() {
 
 #[test]
 fn seeds_of_two_clusters_are_refused() {
-    let clusters = [(); 2].map(|()| {
-        let mut cluster = Cluster::new(1, 1);
-        cluster.start_with(1, &[]);
-        cluster.wait("status", 0, |_| true);
-        cluster
-    });
+    let clusters = [Cluster::single(), Cluster::single()];
     let seeds = format!("--seeds {},{}", clusters[0].address(1), clusters[1].address(1));
     for command in ["put key 1", "keyspace drop default --yes", "status"] {
         clusters[0].fails(&format!("{command} {seeds}"), 2, &["one cluster only"]);

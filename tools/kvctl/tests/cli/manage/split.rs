@@ -33,12 +33,10 @@ fn check_keys(client: &Client, round: usize) {
 
 #[test]
 fn keys_scans_watches_and_ttls_survive_splits_under_load_and_a_restart() {
-    let mut cluster = Cluster::new(3, 1);
-    (1..=3).for_each(|node| cluster.start(node));
-    cluster.ok("cluster init --nodes 3 --shards 2");
+    let mut cluster = Cluster::founded(3, "--shards 2");
     cluster.ok("keyspace alter default --watch 1h");
     wait_until("every leader has the map", || cluster.run("watch --limit 0").code == 0);
-    let client = Client::connect(cluster.client_builder()).unwrap();
+    let client = cluster.client();
     let mut watch = client.watch(KeyRange::prefix("k")).unwrap();
     let mut written = BTreeMap::<Bytes, Vec<u64>>::new();
     let mut write = |round: usize| {

@@ -1,9 +1,6 @@
 //! `kvctl dashboard` while a cluster is founded, loses nodes and returns.
 
-use std::io::{Read, Write};
-use std::net::TcpStream;
-
-use ringkv_testbed::{Process, Signal, TIMEOUT, eventually};
+use ringkv_testbed::{Process, Signal, eventually, http_exchange, wait_for};
 use serde_json::{Value, json};
 
 use crate::harness::{Cluster, column};
@@ -22,23 +19,15 @@ impl Dashboard {
         Dashboard { process, address: started["url"].as_str().unwrap().replace("http://", "").replace('/', "") }
     }
 
-    fn send(&self, method_and_path: &str, host: &str) -> String {
-        let (mut socket, mut response) = (TcpStream::connect(&self.address).unwrap(), String::new());
-        socket.set_read_timeout(Some(TIMEOUT)).unwrap();
+    fn send(&self, method_and_path: &str, host: &str) -> (u16, String, String) {
         let request = format!("{method_and_path} HTTP/1.1\r\nHost: {host}\r\nConnection: close\r\n\r\n");
-        socket.write_all(request.as_bytes()).unwrap();
-        socket.read_to_string(&mut response).unwrap();
-        response
+        http_exchange(&self.address, &request).unwrap()
     }
 
     /// Fetches `/api/state` until `is_done` accepts it.
     #[track_caller]
-    fn wait(&self, mut is_done: impl FnMut(&Value) -> bool) -> Value {
-        eventually(|| {
-            let response = self.send("GET /api/state", &self.address);
-            let state = serde_json::from_str(response.split_once("\r\n\r\n").unwrap().1).unwrap();
-            if is_done(&state) { Ok(state) } else { Err(state) }
-        })
+    fn wait(&self, is_done: impl FnMut(&Value) -> bool) -> Value {
+        wait_for(|| serde_json::from_str(&self.send("GET /api/state", &self.address).2).unwrap(), is_done)
     }
 }
 
@@ -56,7 +45,7 @@ fn error_has(state: &Value, words: &str) -> bool {
 
 /// Writes an HTML key and a binary key until both are hot, and returns that state.
 fn heat_keys(cluster: &Cluster, dashboard: &Dashboard) -> Value {
-    let client = ringkv::blocking::Client::connect(cluster.client_builder()).unwrap();
+    let client = cluster.client();
     let html = json!({"text": "<img src=x onerror=alert(1)>", "is_binary": false, "bytes": 28});
     let binary = json!({"text": r"\xff\x00a", "is_binary": true, "bytes": 3});
     dashboard.wait(|state| {
@@ -75,9 +64,9 @@ fn the_dashboard_follows_a_cluster_and_changes_nothing() {
     let mut cluster = Cluster::new(3, 1);
     let mut dashboard = Dashboard::start(&cluster, &format!("--seeds {}", cluster.address(1)));
     assert_eq!(dashboard.wait(|state| error_has(state, &cluster.address(1)))["cluster"], Value::Null);
-    assert!(dashboard.send("GET /", "localhost").contains("text/html"));
-    assert!(dashboard.send("GET /api/state", "evil.example").starts_with("HTTP/1.1 403"));
-    assert!(dashboard.send("POST /api/action", &dashboard.address).starts_with("HTTP/1.1 405"));
+    assert!(dashboard.send("GET /", "localhost").1.contains("text/html"));
+    assert_eq!(dashboard.send("GET /api/state", "evil.example").0, 403);
+    assert_eq!(dashboard.send("POST /api/action", &dashboard.address).0, 405);
     cluster.fails(&format!("dashboard --listen {}", dashboard.address), 2, &["in use", "--listen"]);
     cluster.fails("dashboard --listen 0.0.0.0:0", 2, &["--insecure"]);
 

@@ -4,11 +4,11 @@ mod prometheus;
 
 use std::collections::BTreeSet;
 
-use ringkv_testbed::wait_until;
+use ringkv_testbed::{eventually, http_get, wait_until};
 use serde_json::Value;
 
 use crate::harness::Cluster;
-use prometheus::{Prometheus, http_get, promtool, shipped};
+use prometheus::{Prometheus, promtool, shipped};
 
 const GUIDE: &str = include_str!("../../../../../docs/operate/monitoring.md");
 
@@ -18,8 +18,7 @@ fn prometheus_serves_the_dashboard_and_fires_the_alert_of_a_killed_node() {
     let targets = [1, 2, 3].map(|node| cluster.address(node));
     // The server needs some seconds to find its targets, so it starts first.
     let server = prometheus::is_installed().then(|| Prometheus::start(cluster.address(9), &targets));
-    let mut metrics = String::new();
-    wait_until("a node serves its metrics", || http_get(&targets[0], "/metrics").map(|text| metrics = text).is_ok());
+    let metrics = eventually(|| http_get(&targets[0], "/metrics"));
     check_guide(&metrics);
     let Some(server) = server else { return };
 
@@ -79,18 +78,14 @@ fn check_guide(metrics: &str) {
 
 /// Reads and writes both kinds of keyspace, until Prometheus has seen each latency histogram grow.
 fn load_until_counted(cluster: &Cluster, server: &Prometheus) {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-    let client = runtime.block_on(cluster.client_builder().connect()).unwrap();
-    let cache = runtime.block_on(client.lww("cache")).unwrap();
+    let client = cluster.client();
+    let cache = client.lww("cache").unwrap();
     let growing = r#"count(sum by (op) (
         rate(ringkv_request_duration_seconds_count{op=~"(eventual_)?(read|write)"}[10m])) > 0)"#;
     wait_until("Prometheus has seen all four operations", || {
+        let key = format!("key{}", rand::random::<u8>());
         // A call may fail on a slow machine. The next round repeats it.
-        let _results = runtime.block_on(async {
-            let key = format!("key{}", rand::random::<u8>());
-            let strong = (client.put(&*key, "value").await, client.get(&*key).await);
-            (strong, cache.put(&*key, "value").await, cache.get(&*key).await)
-        });
+        let _results = (client.put(&*key, "value"), client.get(&*key), cache.put(&*key, "value"), cache.get(&*key));
         server.values(growing) == [4.0]
     });
 }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Output};
+use std::process::Command;
 use std::time::SystemTime;
 
 use bytes::Bytes;
@@ -14,10 +14,13 @@ use ringkv_storage::disk::posix::PosixDisk;
 use ringkv_storage::engine::{Engine, EngineOptions};
 use ringkv_storage::tree::{FlushPoint, Tree};
 use ringkv_storage::wal::{HardState, Record, ShardState, Wal, WalOptions, store_identity};
+use ringkv_testbed::files_under;
 use ringkv_wire::entry::{Entry, EntryKind, OpKind, Operation, Operations};
 use ringkv_wire::ids::{ClientId, Generation, Incarnation, KeyspaceId, MemberId, ShardId, StoreId};
 use ringkv_wire::msg::config::Configuration;
 use serde_json::Value;
+
+use crate::harness::Output;
 
 pub const INCARNATION: u64 = 0x1234_5678_9abc_def0;
 pub const SHARDS: [ShardId; 2] = [ShardId::new(1, 0), ShardId::new(1, 7)];
@@ -79,21 +82,11 @@ impl Fixture {
         block_on(async {
             let tree = fixture.tree().await;
             for key in 0..1000 {
-                tree.put(
-                    version::new(1 + key, 0),
-                    KeyspaceId(1),
-                    format!("key {key:03}\n").as_bytes(),
-                    incompressible_value(key).into(),
-                );
+                put(&tree, 1 + key, key, incompressible_value(key));
             }
             tree.flush(flush_point(1000, voters), session_records.clone()).await.unwrap();
             for key in (0..1000).step_by(10) {
-                tree.put(
-                    version::new(1001 + key, 0),
-                    KeyspaceId(1),
-                    format!("key {key:03}\n").as_bytes(),
-                    vec![b'w'; 50].into(),
-                );
+                put(&tree, 1001 + key, key, vec![b'w'; 50]);
             }
             tree.delete(version::new(2000, 0), KeyspaceId(1), b"key 005\n");
             tree.flush(flush_point(2000, voters), session_records).await.unwrap();
@@ -115,12 +108,7 @@ impl Fixture {
                 for index in (first..=last).step_by(step) {
                     let key = index % 1000;
                     let value = if key < 500 { incompressible_value(index) } else { vec![b'w'; 100] };
-                    tree.put(
-                        version::new(1 + index, 0),
-                        KeyspaceId(1),
-                        format!("key {key:03}\n").as_bytes(),
-                        value.into(),
-                    );
+                    put(&tree, 1 + index, key, value);
                 }
                 tree.flush(flush_point(1 + last, voters), session_records.clone()).await.unwrap();
             }
@@ -173,10 +161,7 @@ impl Fixture {
 
     /// Returns the paths of the table files, oldest first.
     pub fn tables(&self) -> Vec<PathBuf> {
-        let files = fs::read_dir(self.store_dir().join("tables")).unwrap();
-        let mut files: Vec<PathBuf> = files.map(|entry| entry.unwrap().path()).collect();
-        files.sort();
-        files
+        files_under(&self.store_dir().join("tables")).into_keys().collect()
     }
 
     pub fn data_dir(&self) -> &Path {
@@ -189,34 +174,29 @@ impl Fixture {
 
     /// Returns the contents and modification time of every file in the data directory.
     pub fn files(&self) -> BTreeMap<PathBuf, (Vec<u8>, SystemTime)> {
-        let (mut files, mut folders) = (BTreeMap::new(), vec![self.dir.path().to_owned()]);
-        while let Some(folder) = folders.pop() {
-            for entry in fs::read_dir(folder).unwrap() {
-                let path = entry.unwrap().path();
-                match path.is_dir() {
-                    true => folders.push(path),
-                    false => {
-                        let written = fs::metadata(&path).unwrap().modified().unwrap();
-                        files.insert(path.clone(), (fs::read(&path).unwrap(), written));
-                    }
-                }
-            }
-        }
-        files
+        let read = |(path, metadata): (PathBuf, fs::Metadata)| {
+            (path.clone(), (fs::read(path).unwrap(), metadata.modified().unwrap()))
+        };
+        files_under(self.dir.path()).into_iter().map(read).collect()
     }
 
     /// Runs `kvctl repair` on the store.
-    pub fn repair(&self, flags: &[&str]) -> CliOutput {
+    pub fn repair(&self, flags: &[&str]) -> Output {
         kvctl(&["repair", "--store"], &self.store_dir(), flags)
     }
 
     /// Runs `kvctl` on the store, and asserts that no file's contents or modification time changed.
-    pub fn inspect(&self, subcommand: &[&str], flags: &[&str]) -> CliOutput {
+    pub fn inspect(&self, subcommand: &[&str], flags: &[&str]) -> Output {
         self.inspect_path(subcommand, &self.store_dir(), flags)
     }
 
+    /// Like [`Fixture::inspect`], with `--json` as the only flag.
+    pub fn json(&self, subcommand: &[&str]) -> Output {
+        self.inspect(subcommand, &["--json"])
+    }
+
     /// Like [`Fixture::inspect`], for another path in the data directory.
-    pub fn inspect_path(&self, subcommand: &[&str], path: &Path, flags: &[&str]) -> CliOutput {
+    pub fn inspect_path(&self, subcommand: &[&str], path: &Path, flags: &[&str]) -> Output {
         let before = self.files();
         let output = kvctl(subcommand, path, flags);
         assert!(self.files() == before, "{subcommand:?} {flags:?} changed the directory");
@@ -224,36 +204,14 @@ impl Fixture {
     }
 }
 
-/// Exit code and output of a `kvctl` run.
-#[derive(Debug)]
-pub struct CliOutput {
-    pub code: i32,
-    pub stdout: String,
-    pub stderr: String,
-}
-
-impl CliOutput {
-    /// Parses the `--json` output, one object per line.
-    pub fn objects(&self) -> Vec<Value> {
-        self.stdout.lines().map(|line| serde_json::from_str(line).unwrap_or_else(|e| panic!("{line}: {e}"))).collect()
-    }
-
-    /// Returns the objects with the given `kind`.
-    pub fn of_kind(&self, kind: &str) -> Vec<Value> {
-        self.objects().into_iter().filter(|object| object["kind"] == kind).collect()
-    }
-}
-
 /// Runs `kvctl SUBCOMMAND.. PATH FLAGS..`.
-pub fn kvctl(subcommand: &[&str], path: &Path, flags: &[&str]) -> CliOutput {
-    let output: Output = Command::new(env!("CARGO_BIN_EXE_kvctl"))
-        .args(subcommand)
-        .arg(path)
-        .args(flags)
-        .output()
-        .expect("cannot start kvctl");
-    let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-    CliOutput { code: output.status.code().unwrap_or(-1), stdout: text(&output.stdout), stderr: text(&output.stderr) }
+pub fn kvctl(subcommand: &[&str], path: &Path, flags: &[&str]) -> Output {
+    Output::of(Command::new(env!("CARGO_BIN_EXE_kvctl")).args(subcommand).arg(path).args(flags))
+}
+
+/// Puts the key with the number `key`, in the version of the log entry `index`.
+pub fn put(tree: &Tree<PosixDisk>, index: u64, key: u64, value: Vec<u8>) {
+    tree.put(version::new(index, 0), KeyspaceId(1), format!("key {key:03}\n").as_bytes(), value.into());
 }
 
 /// Returns whether `key` is in the key range of a corruption report.

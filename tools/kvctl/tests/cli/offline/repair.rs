@@ -6,7 +6,7 @@ use ringkv_wire::version;
 
 use serde_json::Value;
 
-use super::harness::{Fixture, block_on, covers, flip_bit, flush_point, sessions, sessions_with_copy};
+use super::harness::{Fixture, block_on, covers, flip_bit, flush_point, put, sessions, sessions_with_copy};
 
 const REPAIR: &[&str] = &["repair", "--store"];
 const ACCEPT: &[&str] = &["--accept-loss", "--json"];
@@ -35,7 +35,7 @@ fn corrupt_fixture() -> Fixture {
 #[test]
 fn dry_run_reports_the_loss_and_changes_nothing() {
     let fixture = corrupt_fixture();
-    let output = fixture.inspect(REPAIR, &["--json"]);
+    let output = fixture.json(REPAIR);
     assert_eq!(output.code, 4, "{output:?}");
     let (tree, corruptions) = (&output.of_kind("tree")[0], output.of_kind("corruption"));
     assert_eq!((corruptions.len(), &tree["tree"], tree["refused"].is_null()), (2, &"s1.7".into(), true));
@@ -56,7 +56,7 @@ fn accept_loss_drops_exactly_the_reported_keys() {
     let intact = Fixture::with_voters(&[ME]);
     let original = content(&intact);
     let fixture = corrupt_fixture();
-    let output = fixture.inspect(REPAIR, &["--json"]);
+    let output = fixture.json(REPAIR);
     let corruptions = output.of_kind("corruption");
     let lost = |key: &str| corruptions.iter().any(|corruption| covers(corruption, key));
     let (file, corrupt_bytes) = (fixture.tables()[0].clone(), fs::read(&fixture.tables()[0]).unwrap());
@@ -85,7 +85,7 @@ fn accept_loss_drops_exactly_the_reported_keys() {
 fn missing_file_loses_only_its_own_table() {
     let fixture = Fixture::with_voters(&[ME]);
     fs::remove_file(&fixture.tables()[0]).unwrap();
-    let output = fixture.inspect(REPAIR, &["--json"]);
+    let output = fixture.json(REPAIR);
     assert_eq!((output.code, output.of_kind("tree")[0]["records_lost"].is_null()), (4, true));
     assert_eq!(fixture.repair(ACCEPT).code, 0);
     let content = content(&fixture);
@@ -98,12 +98,7 @@ fn run_over_last_level() -> Fixture {
     block_on(async {
         let tree = fixture.tree().await;
         for key in (0..1000).step_by(100) {
-            tree.put(
-                version::new(1101 + key, 0),
-                KeyspaceId(1),
-                format!("key {key:03}\n").as_bytes(),
-                vec![b'x'; 50].into(),
-            );
+            put(&tree, 1101 + key, key, vec![b'x'; 50]);
         }
         tree.flush(flush_point(2100, &[ME]), sessions()).await.unwrap();
     });
@@ -112,7 +107,7 @@ fn run_over_last_level() -> Fixture {
 
 /// Returns the numeric field `name` of each table in `sst stats`.
 fn stats(fixture: &Fixture, name: &str) -> Vec<u64> {
-    let tables = fixture.inspect(&["sst", "stats"], &["--json"]).of_kind("table");
+    let tables = fixture.json(&["sst", "stats"]).of_kind("table");
     tables.iter().map(|table| table[name].as_u64().unwrap()).collect()
 }
 
@@ -124,7 +119,7 @@ fn missing_last_level_table_loses_only_its_own_keys() {
     let (files, runs) = (fixture.tables(), stats(&fixture, "newer_runs"));
     assert!(runs.len() > 4 && runs[0] == 0 && runs[1..].iter().all(|newer| *newer == 1), "{runs:?}");
     fs::remove_file(&files[2]).unwrap();
-    let output = fixture.inspect(REPAIR, &["--json"]);
+    let output = fixture.json(REPAIR);
     let (tree, corruption) = (&output.of_kind("tree")[0], &output.of_kind("corruption")[0]);
     assert_eq!((output.code, &tree["refused"], &tree["records_lost"]), (4, &Value::Null, &Value::Null));
     assert_eq!(tree["may_show_older"], false, "no run is older than the last level");
@@ -148,7 +143,7 @@ fn rewritten_tables_keep_their_position_and_compression() {
     let (original, files) = (content(&fixture), fixture.tables());
     let (second, last) = (&files[1], &files[files.len() - 2]);
     [second, last].iter().for_each(|file| flip_bit(file, 100));
-    let output = fixture.inspect(REPAIR, &["--json"]);
+    let output = fixture.json(REPAIR);
     let (tree, corruptions) = (&output.of_kind("tree")[0], output.of_kind("corruption"));
     assert_eq!((corruptions.len(), &tree["refused"], &tree["may_show_older"]), (2, &Value::Null, &false.into()));
     assert_eq!(fixture.repair(ACCEPT).code, 0);
@@ -157,7 +152,7 @@ fn rewritten_tables_keep_their_position_and_compression() {
         original.clone().into_iter().filter(|(key, version)| *version > 1100 || !lost(key)).collect();
     assert!(expected.len() < original.len() - 2);
     assert_eq!(content(&fixture), expected);
-    let tables = fixture.inspect(&["sst", "stats"], &["--json"]).of_kind("table");
+    let tables = fixture.json(&["sst", "stats"]).of_kind("table");
     let (first, last) = (&tables[0]["compression"], &tables[tables.len() - 1]["compression"]);
     assert_eq!((&first["lz4"], &last["uncompressed"]), (&0.into(), &0.into()), "{first} {last}");
 }
@@ -168,23 +163,23 @@ fn corrupt_run_exposes_older_values_and_only_newest_sessions_matter() {
     let fixture = run_over_last_level();
     let newest = fixture.tables().pop().unwrap();
     flip_bit(&newest, 100);
-    let tree = fixture.inspect(REPAIR, &["--json"]).of_kind("tree").remove(0);
+    let tree = fixture.json(REPAIR).of_kind("tree").remove(0);
     assert!(tree["may_show_older"] == true && tree["refused"].as_str().unwrap().contains("session table"), "{tree}");
     fs::remove_file(&newest).unwrap();
-    let tree = fixture.inspect(REPAIR, &["--json"]).of_kind("tree").remove(0);
+    let tree = fixture.json(REPAIR).of_kind("tree").remove(0);
     assert!(tree["may_show_older"] == true && tree["refused"].as_str().unwrap().contains("session table"), "{tree}");
     // While the newest run is intact, the older session table may be corrupt or missing.
     let fixture = run_over_last_level();
     flip_bit(&fixture.tables()[0], 10);
-    assert_eq!(fixture.inspect(REPAIR, &["--json"]).of_kind("tree")[0]["refused"], Value::Null);
+    assert_eq!(fixture.json(REPAIR).of_kind("tree")[0]["refused"], Value::Null);
     fs::remove_file(&fixture.tables()[0]).unwrap();
     assert_eq!(fixture.repair(ACCEPT).code, 0);
     // Without a newer run, the current session table is in the first block of the last level's first table.
     let fixture = Fixture::fully_compacted(&[ME]);
     flip_bit(&fixture.tables()[1], 10);
-    assert_eq!(fixture.inspect(REPAIR, &["--json"]).of_kind("tree")[0]["refused"], Value::Null);
+    assert_eq!(fixture.json(REPAIR).of_kind("tree")[0]["refused"], Value::Null);
     flip_bit(&fixture.tables()[0], 10);
-    let tree = fixture.inspect(REPAIR, &["--json"]).of_kind("tree").remove(0);
+    let tree = fixture.json(REPAIR).of_kind("tree").remove(0);
     assert!(tree["refused"].as_str().unwrap().contains("session table"), "{tree}");
 }
 
@@ -193,18 +188,11 @@ fn duplicated_session_table_survives_loss_of_one_copy() {
     let fixture = Fixture::with_voters(&[ME]);
     block_on(async {
         let tree = fixture.tree().await;
-        (0..100).for_each(|key| {
-            tree.put(
-                version::new(2001 + key, 0),
-                KeyspaceId(1),
-                format!("key {key:03}\n").as_bytes(),
-                vec![key as u8; 200].into(),
-            );
-        });
+        (0..100).for_each(|key| put(&tree, 2001 + key, key, vec![key as u8; 200]));
         tree.flush(flush_point(2100, &[ME]), sessions_with_copy()).await.unwrap();
     });
     let newest = fixture.tables().pop().unwrap();
-    let refused = || fixture.inspect(REPAIR, &["--json"]).of_kind("tree")[0]["refused"].clone();
+    let refused = || fixture.json(REPAIR).of_kind("tree")[0]["refused"].clone();
     // Corrupt the original session table, which is in the block after the 8 KiB record.
     flip_bit(&newest, 2 * 4096 + 1000);
     assert_eq!(refused(), Value::Null);
@@ -225,13 +213,13 @@ fn corrupt_index_or_filter_loses_no_records() {
         let bytes = fs::read(&file).unwrap();
         let start = &bytes[bytes.len() - 128 + field..][..8];
         flip_bit(&file, u64::from_le_bytes(start.try_into().unwrap()) + 20);
-        let output = fixture.inspect(REPAIR, &["--json"]);
+        let output = fixture.json(REPAIR);
         let tree = &output.of_kind("tree")[0];
         assert_eq!(
             (output.of_kind("corruption").len(), &tree["refused"], &tree["records_lost"]),
             (1, &Value::Null, &0.into())
         );
-        assert_eq!(fixture.inspect(&["sst", "verify"], &["--json"]).of_kind("corruption").len(), 1);
+        assert_eq!(fixture.json(&["sst", "verify"]).of_kind("corruption").len(), 1);
         assert_eq!(fixture.repair(ACCEPT).code, 0);
         assert_eq!(content(&fixture), original);
     }
@@ -243,12 +231,12 @@ fn repair_preserves_level_order() {
     let (original, levels) = (content(&fixture), stats(&fixture, "level"));
     assert!(levels.is_sorted() && [4, 5, 6].iter().all(|level| levels.contains(level)), "{levels:?}");
     let middle = levels.iter().rposition(|level| *level == 5).unwrap();
-    let files = fixture.inspect(&["sst", "stats"], &["--json"]).of_kind("table");
+    let files = fixture.json(&["sst", "stats"]).of_kind("table");
     let corruption = |at: usize| flip_bit(files[at]["file"].as_str().unwrap().as_ref(), 100);
     corruption(files.len() - 1);
-    assert_eq!(fixture.inspect(REPAIR, &["--json"]).of_kind("tree")[0]["may_show_older"], false);
+    assert_eq!(fixture.json(REPAIR).of_kind("tree")[0]["may_show_older"], false);
     corruption(middle);
-    let output = fixture.inspect(REPAIR, &["--json"]);
+    let output = fixture.json(REPAIR);
     let (tree, corruptions) = (&output.of_kind("tree")[0], output.of_kind("corruption"));
     assert_eq!((corruptions.len(), &tree["refused"], &tree["may_show_older"]), (2, &Value::Null, &true.into()));
     assert_eq!(fixture.repair(ACCEPT).code, 0);

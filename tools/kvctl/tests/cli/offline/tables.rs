@@ -15,7 +15,7 @@ fn keys(records: &[Value]) -> Vec<&str> {
 #[test]
 fn stats_match_the_manifest_and_the_tables() {
     let fixture = Fixture::with_tables();
-    let output = fixture.inspect(STATS, &["--json"]);
+    let output = fixture.json(STATS);
     assert_eq!(output.code, 0, "{output:?}");
     let tables = output.of_kind("table");
     let of = |at: usize| {
@@ -50,7 +50,7 @@ fn stats_match_the_manifest_and_the_tables() {
 fn file_not_in_the_manifest_belongs_to_no_tree() {
     let fixture = Fixture::with_tables();
     fs::copy(&fixture.tables()[0], fixture.store_dir().join("tables/00000000000000ff.sst")).unwrap();
-    let tables = fixture.inspect(STATS, &["--json"]).of_kind("table");
+    let tables = fixture.json(STATS).of_kind("table");
     assert_eq!(
         tables.iter().map(|table| table["tree"].as_str()).collect::<Vec<_>>(),
         [Some("s1.7"), Some("s1.7"), None]
@@ -84,11 +84,11 @@ fn dump_lists_all_records_in_order() {
 #[test]
 fn corrupt_blocks_are_reported_with_key_ranges_and_skipped() {
     let fixture = Fixture::with_tables();
-    assert_eq!(fixture.inspect(VERIFY, &["--json"]).objects()[0]["corruptions"], 0);
+    assert_eq!(fixture.json(VERIFY).objects()[0]["corruptions"], 0);
     let older = fixture.tables()[0].clone();
     let flipped = [3 * 4096 + 100, 9 * 4096 + 1];
     flipped.iter().for_each(|offset| flip_bit(&older, *offset));
-    let output = fixture.inspect(VERIFY, &["--json"]);
+    let output = fixture.json(VERIFY);
     assert_eq!(output.code, 4, "{output:?}");
     let corruptions = output.of_kind("corruption");
     assert_eq!(corruptions.len(), 2);
@@ -119,7 +119,7 @@ fn corrupt_blocks_are_reported_with_key_ranges_and_skipped() {
 #[test]
 fn stats_list_a_run_in_key_order_with_level_and_compression() {
     let fixture = Fixture::fully_compacted(&[]);
-    let output = fixture.inspect(STATS, &["--json"]);
+    let output = fixture.json(STATS);
     let tables = output.of_kind("table");
     assert!(output.code == 0 && tables.len() > 3, "{output:?}");
     for table in &tables {
@@ -151,12 +151,12 @@ fn stats_list_a_run_in_key_order_with_level_and_compression() {
         lost,
         "{corruption}"
     );
-    let output = fixture.inspect(STATS, &["--json"]);
+    let output = fixture.json(STATS);
     assert_eq!((output.code, output.of_kind("corruption")), (4, vec![corruption]), "stats must read every block");
 
     // A missing table is reported with the key range from the manifest.
     fs::remove_file(&table).unwrap();
-    let missing = fixture.inspect(VERIFY, &["--json"]).of_kind("corruption").remove(0);
+    let missing = fixture.json(VERIFY).of_kind("corruption").remove(0);
     assert_eq!([&missing["keys_from"], &missing["keys_to"]], [&tables[1]["smallest_key"], &tables[1]["largest_key"]]);
 }
 
@@ -166,13 +166,13 @@ fn unopenable_table_is_reported_and_the_others_are_read() {
     let older = fixture.tables()[0].clone();
     let end = fs::metadata(&older).unwrap().len();
     flip_bit(&older, end - 100);
-    let output = fixture.inspect(STATS, &["--json"]);
+    let output = fixture.json(STATS);
     assert_eq!((output.code, output.of_kind("table").len(), output.of_kind("corruption").len()), (4, 1, 1));
     assert_eq!(output.of_kind("corruption")[0]["offset"], end - 128);
     fs::File::options().write(true).open(&older).unwrap().set_len(5000).unwrap();
-    assert_eq!(fixture.inspect(VERIFY, &["--json"]).of_kind("corruption")[0]["offset"], 5000);
+    assert_eq!(fixture.json(VERIFY).of_kind("corruption")[0]["offset"], 5000);
     fs::remove_file(&older).unwrap();
-    let output = fixture.inspect(VERIFY, &["--json"]);
+    let output = fixture.json(VERIFY);
     assert_eq!((output.code, output.of_kind("corruption")[0]["got"].as_str()), (4, Some("no file")));
 }
 
@@ -180,10 +180,10 @@ fn unopenable_table_is_reported_and_the_others_are_read() {
 fn corrupt_manifest_is_reported_and_tables_are_still_read() {
     let fixture = Fixture::with_tables();
     overwrite(&fixture.store_dir().join("CURRENT"), 9, b"x");
-    let output = fixture.inspect(VERIFY, &["--json"]);
+    let output = fixture.json(VERIFY);
     assert_eq!((output.code, &output.of_kind("verified")[0]["tables"]), (4, &2.into()));
     assert!(output.of_kind("corruption")[0]["file"].as_str().unwrap().ends_with("CURRENT"));
-    assert_eq!(fixture.inspect(STATS, &["--json"]).of_kind("table")[0]["tree"], Value::Null);
+    assert_eq!(fixture.json(STATS).of_kind("table")[0]["tree"], Value::Null);
 }
 
 #[test]

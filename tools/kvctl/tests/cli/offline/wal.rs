@@ -42,7 +42,7 @@ fn dump_lists_every_record_in_order() {
 fn text_dump_has_a_header_and_one_line_per_record() {
     let fixture = Fixture::with_wal(5);
     let output = fixture.inspect(DUMP, &[]);
-    let objects = fixture.inspect(DUMP, &["--json"]).objects();
+    let objects = fixture.json(DUMP).objects();
     assert_eq!(output.stdout.lines().count(), objects.len() + 1);
     assert!(output.stdout.lines().next().unwrap().contains("batch"));
     let line = output.stdout.lines().find(|line| line.contains("1:key 004\\n")).unwrap();
@@ -53,7 +53,7 @@ fn text_dump_has_a_header_and_one_line_per_record() {
 #[test]
 fn intact_wal_verifies_and_lists_its_shards() {
     let fixture = Fixture::with_wal(60);
-    let output = fixture.inspect(VERIFY, &["--json"]);
+    let output = fixture.json(VERIFY);
     assert_eq!(output.code, 0, "{output:?}");
     let log = &output.of_kind("wal")[0];
     assert_eq!((&log["store"], &log["entries"]), (&"n3/0".into(), &121.into()));
@@ -73,7 +73,7 @@ fn bit_flip_is_located_and_earlier_records_are_dumped() {
     let entries = fixture.inspect(DUMP, &["--json", "--shard", "s1.0"]).of_kind("entry");
     let (file, offset) = record_position(&fixture, &entries[39]);
     flip_bit(&file, offset + 1000);
-    let output = fixture.inspect(VERIFY, &["--json"]);
+    let output = fixture.json(VERIFY);
     assert_eq!(output.code, 4, "{output:?}");
     let corruption = &output.of_kind("corruption")[0];
     assert_eq!(corruption["file"].as_str(), file.to_str());
@@ -95,13 +95,13 @@ fn bit_flip_is_located_and_earlier_records_are_dumped() {
 #[test]
 fn torn_tail_is_distinguished_from_corruption() {
     let fixture = Fixture::with_wal(10);
-    let last = fixture.inspect(DUMP, &["--json"]).of_kind("entry").pop().unwrap();
+    let last = fixture.json(DUMP).of_kind("entry").pop().unwrap();
     assert_eq!(last["index"], 11);
     let (file, offset) = record_position(&fixture, &last);
     let before = fs::read(&file).unwrap();
     // Simulate a torn write: one sector of the last batch still has its previous contents.
     overwrite(&file, offset + 512, &[0; 512]);
-    let output = fixture.inspect(VERIFY, &["--json"]);
+    let output = fixture.json(VERIFY);
     assert_eq!(output.code, 0, "{output:?}");
     let tail = &output.of_kind("tail")[0];
     assert_eq!((&tail["offset"], tail["segment"].as_u64()), (&offset.into(), last["segment"].as_u64()));
@@ -111,7 +111,7 @@ fn torn_tail_is_distinguished_from_corruption() {
 
     fs::write(&file, before).unwrap();
     flip_bit(&file, offset + 600);
-    let output = fixture.inspect(VERIFY, &["--json"]);
+    let output = fixture.json(VERIFY);
     assert_eq!((output.code, &output.of_kind("corruption")[0]["offset"]), (4, &(offset + 512).into()));
 }
 
@@ -121,7 +121,7 @@ fn missing_segment_or_wal_is_corruption() {
     let first = fixture.inspect(DUMP, &["--json", "--limit", "1"]).objects().remove(0);
     let (file, _) = record_position(&fixture, &first);
     fs::remove_file(&file).unwrap();
-    let output = fixture.inspect(VERIFY, &["--json"]);
+    let output = fixture.json(VERIFY);
     assert_eq!((output.code, output.of_kind("corruption")[0]["file"].as_str()), (4, file.to_str()));
 
     fs::remove_dir_all(fixture.store_dir().join("log")).unwrap();

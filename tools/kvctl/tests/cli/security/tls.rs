@@ -27,7 +27,7 @@ impl Cluster {
     }
 
     /// Founds a cluster on the waiting node 1. The join token is in the file `token`.
-    fn init_secured(&mut self) {
+    pub fn init_secured(&mut self) {
         let [dir, credential, token] = ["db1", "admin", "token"].map(|name| self.path(name));
         let files = format!("--data-dir {dir} --credential-out {credential} --join-token-out {token}");
         self.ok(&format!("cluster init --shards 4 {files}"));

@@ -10,9 +10,7 @@ use crate::harness::{Cluster, column};
 fn secured() -> Cluster {
     let mut cluster = Cluster::new(1, 1);
     cluster.start_with(1, &["--tls", "--log-level", "trace"]);
-    let [dir, credential] = ["db1", "admin"].map(|name| cluster.path(name));
-    cluster.ok(&format!("cluster init --shards 2 --data-dir {dir} --credential-out {credential}"));
-    cluster.credential = Some(credential.into());
+    cluster.init_secured();
     cluster
 }
 
@@ -56,9 +54,8 @@ fn tokens_are_created_listed_and_revoked_and_the_log_has_names_but_no_secrets() 
     }
     assert_eq!(cluster.ok("get key"), "value");
 
-    let log = || fs::read_to_string(cluster.path("db1.log")).unwrap();
-    wait_until("the log has the revocation", || log().contains("revoke_token"));
-    let log = log();
+    cluster.wait_for_log(1, "revoke_token");
+    let log = cluster.log(1);
     let audited =
         |text: &str| log.lines().filter(|line| line.contains("audit: token ops at") && line.contains(text)).count();
     assert!(audited("configure") >= 24 && audited("revoke_token") >= 1 && audited("replace_trust") >= 1, "{log}");
@@ -85,9 +82,8 @@ fn last_administrator_is_protected_and_a_lost_credential_is_replaced_from_the_fi
     cluster.ok(&format!("token recover rescue --data-dir {dir} --credential-out {new}"));
     cluster.credential = Some(new.into());
     cluster.ok("token revoke admin");
-    let log = || fs::read_to_string(cluster.path("db1.log")).unwrap();
     wait_until("the audit log has the recovery", || {
-        log().lines().any(|line| line.contains("audit: a node certificate at") && line.contains("rescue"))
+        cluster.log(1).lines().any(|line| line.contains("audit: a node certificate at") && line.contains("rescue"))
     });
 }
 

@@ -38,8 +38,7 @@ fn check_refusals(client: &mut Client) {
         ("SET '' 1", "-ERR key is 0 bytes"),
     ] {
         client.assert_reply("MULTI\r\nSET a 1", "+OK\r\n+QUEUED\r\n");
-        let reply = client.request(line);
-        assert!(reply.starts_with(error), "{line}: {reply}");
+        client.assert_error(line, error);
         assert!(client.request("EXEC").starts_with("-EXECABORT "));
     }
     assert!(client.request("WATCH ''").starts_with("-ERR key is 0 bytes"));
@@ -65,10 +64,6 @@ fn check_large_transactions(client: &mut Client) {
     client.assert_reply("KEYS {big}*", "*0\r\n");
 }
 
-fn connect(proxy: &Proxy) -> redis::Connection {
-    redis::Client::open(format!("redis://{}", proxy.address)).unwrap().get_connection().unwrap()
-}
-
 /// Clients of two proxies update the same keys through a plan, through the fallback, and with `WATCH`.
 fn check_concurrent_updates(proxies: [&Proxy; 2]) {
     let work = |mut connection: redis::Connection| {
@@ -86,10 +81,10 @@ fn check_concurrent_updates(proxies: [&Proxy; 2]) {
         }
         wins
     };
-    let workers: Vec<_> = (0..4).map(|at| connect(proxies[at % 2])).collect();
+    let workers: Vec<_> = (0..4).map(|at| proxies[at % 2].connect_library()).collect();
     let workers: Vec<_> = workers.into_iter().map(|connection| std::thread::spawn(move || work(connection))).collect();
     assert_eq!(workers.into_iter().map(|worker| worker.join().unwrap()).sum::<u32>(), 16);
-    let totals: Vec<u32> = connect(proxies[0]).mget(&["count", "sum", "watched"]).unwrap();
+    let totals: Vec<u32> = proxies[0].connect_library().mget(&["count", "sum", "watched"]).unwrap();
     assert_eq!(totals, [32, 16, 32]);
 }
 
@@ -99,7 +94,7 @@ fn check_cursors(proxy: &Proxy) {
     while cursor != 0 || calls == 0 {
         let mut scan = redis::cmd("SCAN");
         scan.arg(cursor).arg(&["MATCH", "warm:1?5", "COUNT", "30"]);
-        let (next, keys): (u64, Vec<String>) = scan.query(&mut connect(proxy)).unwrap();
+        let (next, keys): (u64, Vec<String>) = scan.query(&mut proxy.connect_library()).unwrap();
         found.extend(keys);
         (cursor, calls) = (next, calls + 1);
     }

@@ -1,5 +1,6 @@
 //! Compatibility tests with unmodified Redis clients.
 
+use crate::harness::Proxy;
 use crate::harness::cluster::Cluster;
 use ringkv_testbed::can_run;
 use std::process::{Command, Output};
@@ -11,8 +12,10 @@ fn run(program: &str, args: &[&str]) -> String {
     text
 }
 
-fn script(name: &str) -> String {
-    format!("{}/tests/scripts/{name}", env!("CARGO_MANIFEST_DIR"))
+/// Runs a script of `tests/scripts`, which gets the proxy's port and `argument`, and must print `ok`.
+fn check_script(program: &str, name: &str, proxy: &Proxy, argument: &str) {
+    let script = format!("{}/tests/scripts/{name}", env!("CARGO_MANIFEST_DIR"));
+    assert_eq!(run(program, &[&script, &proxy.address.port().to_string(), argument]).trim(), "ok");
 }
 
 /// Returns the path of a package that `.ci/run` installs.
@@ -39,9 +42,7 @@ fn works_with_django_and_flask_session() {
     }
     let cluster = Cluster::shared();
     let proxy = cluster.proxy(&[]);
-    let output =
-        run("/usr/bin/python3", &[&script("frameworks.py"), &proxy.address.port().to_string(), &peer("python")]);
-    assert_eq!(output.trim(), "ok");
+    check_script("/usr/bin/python3", "frameworks.py", &proxy, &peer("python"));
     assert!(cluster.client().keyspace("db1").is_ok(), "database 1 of the default keyspace is `db1`");
 }
 
@@ -52,8 +53,7 @@ fn works_with_connect_redis() {
     }
     let cluster = Cluster::shared();
     let proxy = cluster.proxy_for_new_keyspace("connect-redis", &[]);
-    let output = run("node", &[&script("sessions.js"), &proxy.address.port().to_string(), &peer("node_modules")]);
-    assert_eq!(output.trim(), "ok");
+    check_script("node", "sessions.js", &proxy, &peer("node_modules"));
 }
 
 #[test]
@@ -89,8 +89,7 @@ fn works_with_redis_py_with_and_without_hiredis() {
     let cluster = Cluster::shared();
     let proxy = cluster.proxy_for_new_keyspace("redis-py", &[]);
     for parser in ["python", "hiredis"] {
-        let output = run("/usr/bin/python3", &[&script("basics.py"), &proxy.address.port().to_string(), parser]);
-        assert_eq!(output.trim(), "ok");
+        check_script("/usr/bin/python3", "basics.py", &proxy, parser);
     }
 }
 
@@ -101,8 +100,7 @@ fn works_with_ioredis() {
     }
     let cluster = Cluster::shared();
     let proxy = cluster.proxy_for_new_keyspace("ioredis", &[]);
-    let output = run("node", &[&script("basics.js"), &proxy.address.port().to_string(), &peer("node_modules/ioredis")]);
-    assert_eq!(output.trim(), "ok");
+    check_script("node", "basics.js", &proxy, &peer("node_modules/ioredis"));
 }
 
 #[test]
@@ -112,22 +110,9 @@ fn works_with_redis_rs() {
     for protocol in ["", "?protocol=resp3"] {
         let client = redis::Client::open(format!("redis://{}/{protocol}", proxy.address)).unwrap();
         let mut connection = client.get_connection().unwrap();
-        let all: (String, Option<String>, Vec<Option<String>>, usize) = redis::pipe()
-            .cmd("SET")
-            .arg("a")
-            .arg("1")
-            .ignore()
-            .cmd("PING")
-            .cmd("GET")
-            .arg("a")
-            .cmd("MGET")
-            .arg("a")
-            .arg("none")
-            .cmd("DEL")
-            .arg("a")
-            .arg("none")
-            .query(&mut connection)
-            .unwrap();
+        let mut pipeline = redis::pipe();
+        pipeline.set("a", "1").ignore().ping().get("a").mget(&["a", "none"]).del(&["a", "none"]);
+        let all: (String, Option<String>, Vec<Option<String>>, usize) = pipeline.query(&mut connection).unwrap();
         assert_eq!(all, ("PONG".into(), Some("1".into()), vec![Some("1".into()), None], 1));
         let error = redis::cmd("LLEN").arg("a").query::<i64>(&mut connection).unwrap_err();
         assert!(error.to_string().contains("not supported"), "{error}");

@@ -20,11 +20,6 @@ fn create(cluster: &Cluster, name: &str, resolve: Resolve) {
     cluster.wait_for_keyspace(name);
 }
 
-fn assert_error(client: &mut Client, line: &str, start: &str) {
-    let reply = client.request(line);
-    assert!(reply.starts_with(start), "{line}: {reply}");
-}
-
 #[test]
 fn last_writer_wins_keyspace_serves_plain_reads_and_writes() {
     let cluster = Cluster::start();
@@ -103,10 +98,10 @@ fn other_commands_write_nothing(client: &mut Client) {
     let lines = "SET new 1 NX,SET kept 2 XX,SET kept 2 EX 9,SET kept 2 KEEPTTL,SET kept 2 GET,SETEX kept 9 2,\
         SETNX new 1,MSETNX new 1,GETDEL kept,INCR kept,APPEND kept 2,EXPIRE kept 0,RENAME kept new,SCAN 0,KEYS *,\
         DBSIZE,FLUSHDB,FLUSHALL,WATCH kept";
-    lines.split(',').for_each(|line| assert_error(client, line, refusal));
+    lines.split(',').for_each(|line| client.assert_error(line, refusal));
     client.send(b"UNWATCH\r\nMULTI\r\nSET new 1\r\n");
     client.expect("+OK\r\n+OK\r\n+QUEUED\r\n");
-    assert_error(client, "EXEC", refusal);
+    client.assert_error("EXEC", refusal);
     for pair in [["k".repeat(65_528), "v".into()], ["k".into(), "v".repeat((1 << 20) + 1)]] {
         client.send(command(&["MSET", "new", "1", &pair[0], &pair[1]]).as_bytes());
         let reply = client.read_line();
@@ -115,7 +110,7 @@ fn other_commands_write_nothing(client: &mut Client) {
     client.assert_reply("MGET kept new", "*2\r\n$1\r\n1\r\n$-1\r\n");
     client.assert_reply("SELECT 1", "+OK\r\n");
     for line in ["GET a", "SET a 1", "DEL a", "INCR a", "DBSIZE"] {
-        assert_error(client, line, "-ERR keyspace lww.db1 is eventual with the type set");
+        client.assert_error(line, "-ERR keyspace lww.db1 is eventual with the type set");
     }
 }
 

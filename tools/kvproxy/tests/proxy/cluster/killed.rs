@@ -4,7 +4,6 @@ use crate::harness::Proxy;
 use redis::{Commands, Connection};
 use ringkv_testbed::{Cluster, eventually, fresh_program, wait_until};
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
 
@@ -22,15 +21,11 @@ struct Progress {
     is_done: AtomicBool,
 }
 
-fn connect(proxy: SocketAddr) -> Connection {
-    redis::Client::open(format!("redis://{proxy}")).unwrap().get_connection().unwrap()
-}
-
 /// Writes increasing numbers to this writer's own keys until the test is done.
 ///
 /// Returns the state of each key, and the numbers of `NOTAPPLIED` and `UNKNOWN` errors.
-fn write(proxy: SocketAddr, writer: usize, progress: &Progress) -> (BTreeMap<String, KeyState>, [usize; 2]) {
-    let (mut connection, mut known, mut errors) = (connect(proxy), BTreeMap::<String, KeyState>::new(), [0; 2]);
+fn write(mut connection: Connection, writer: usize, progress: &Progress) -> (BTreeMap<String, KeyState>, [usize; 2]) {
+    let (mut known, mut errors) = (BTreeMap::<String, KeyState>::new(), [0; 2]);
     for number in 1.. {
         if progress.is_done.load(SeqCst) {
             break;
@@ -60,9 +55,12 @@ fn no_acknowledged_write_is_lost_when_a_node_is_killed() {
     cluster.found(Default::default()).unwrap();
     // Use a short timeout, so that some calls fail during the leader election.
     let proxy = Proxy::for_cluster(&[cluster.node(1).address.to_string()], &["--timeout-ms", "400"]);
-    let (address, progress) = (proxy.address, Arc::new(Progress::default()));
-    let spawn_writer = |(writer, progress): (_, Arc<_>)| std::thread::spawn(move || write(address, writer, &progress));
-    let writers: Vec<_> = std::iter::repeat_n(progress.clone(), 8).enumerate().map(spawn_writer).collect();
+    let progress = Arc::new(Progress::default());
+    let spawn_writer = |writer| {
+        let (connection, progress) = (proxy.connect_library(), progress.clone());
+        std::thread::spawn(move || write(connection, writer, &progress))
+    };
+    let writers: Vec<_> = (0..8).map(spawn_writer).collect();
     let wait_for_writes = || {
         let goal = progress.acknowledged.load(SeqCst) + 200;
         wait_until("200 more writes are acknowledged", || progress.acknowledged.load(SeqCst) >= goal);
@@ -79,7 +77,7 @@ fn no_acknowledged_write_is_lost_when_a_node_is_killed() {
     let written = results.iter().flat_map(|(known, _)| known.values()).filter(|known| known.acknowledged > 0).count();
     println!("{written} keys written; {} NOTAPPLIED errors, {} UNKNOWN errors", errors[0], errors[1]);
     assert!(written > 100, "only {written} keys were written");
-    let mut connection = connect(address);
+    let mut connection = proxy.connect_library();
     for (key, known) in results.iter().flat_map(|(known, _)| known) {
         let value: Option<u64> = eventually(|| connection.get(key));
         let value = value.unwrap_or(0);

@@ -63,7 +63,8 @@ fn scan_continues_on_another_thread() {
 #[test]
 fn updates_of_one_key_on_all_threads_are_applied_and_answered_before_the_exit() {
     let cluster = Cluster::shared();
-    let (mut proxy, mut clients) = start(&cluster, "threads-drain", &[]);
+    // The 60 updates run in sequence, so the default of 10 s would make the test depend on the speed of the machine.
+    let (mut proxy, mut clients) = start(&cluster, "threads-drain", &["--drain-timeout-s", "120"]);
     let commands = proxy.metric("kvproxy_commands_total ");
     clients.iter_mut().for_each(|client| client.send("INCRBYFLOAT sum 1\r\nGET sum\r\n".repeat(20).as_bytes()));
     wait_until("the proxy has read the commands", || proxy.metric("kvproxy_commands_total ") == commands + 120.0);

@@ -1,6 +1,6 @@
 //! Real `redis-server` processes on loopback.
 
-use crate::harness::Client;
+use crate::harness::{Client, Proxy};
 use ringkv_testbed::{Port, Process, can_run, wait_until};
 use std::net::{SocketAddr, TcpStream};
 use std::process::Command;
@@ -52,9 +52,7 @@ impl Redis {
 
     /// Returns the number of `GET` and `SET` commands executed.
     pub fn commands_served(&self) -> u64 {
-        let mut client = Client::connect(self.address);
-        client.send(b"INFO commandstats\r\nQUIT\r\n");
-        let text = client.read_to_end();
+        let text = Client::connect(self.address).request_and_quit("INFO commandstats");
         let calls = |name: &str| {
             let found = text.lines().find_map(|line| line.strip_prefix(&format!("cmdstat_{name}:calls=")));
             found.map_or(0, |rest| rest.split(',').next().unwrap().parse().unwrap())
@@ -63,9 +61,9 @@ impl Redis {
     }
 }
 
-/// Starts 3 servers. Also returns their addresses as a `--redis` argument.
-pub fn start_three() -> Option<([Redis; 3], String)> {
+/// Starts 3 servers, and a proxy for them with these further arguments.
+pub fn start_ring(extra_args: &[&str]) -> Option<([Redis; 3], Proxy)> {
     let servers = [Redis::start()?, Redis::start()?, Redis::start()?];
     let list = servers.each_ref().map(|server| server.address.to_string()).join(",");
-    Some((servers, list))
+    Some((servers, Proxy::start(&[&["--redis", &list], extra_args].concat())))
 }

@@ -2,6 +2,7 @@
 
 use crate::harness::{Client, Proxy, bulk};
 use ringkv_testbed::{TIMEOUT, wait_until};
+use ringkv_wire::splitmix::SplitMix64;
 use std::io::{ErrorKind, Write};
 use std::time::{Duration, Instant};
 
@@ -51,14 +52,9 @@ fn protocol_error_closes_only_the_offending_connection() {
 #[test]
 fn proxy_survives_random_bytes() {
     let proxy = proxy(&[]);
-    let mut state = 1u64;
+    let mut rng = SplitMix64(1);
     for _ in 0..200 {
-        let garbage: Vec<u8> = (0..2000)
-            .map(|_| {
-                state = state.wrapping_mul(6364136223846793005).wrapping_add(1442695040888963407);
-                (state >> 56) as u8
-            })
-            .collect();
+        let garbage: Vec<u8> = (0..2000).map(|_| rng.next_u64() as u8).collect();
         let mut client = proxy.connect();
         client.send(&garbage);
         client.0.shutdown(std::net::Shutdown::Write).unwrap();

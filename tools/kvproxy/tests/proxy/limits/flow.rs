@@ -2,7 +2,7 @@
 
 use crate::harness::cluster::Cluster;
 use crate::harness::fake::FakeRedis;
-use crate::harness::redis::{Redis, start_three};
+use crate::harness::redis::{Redis, start_ring};
 use crate::harness::{Client, Proxy, bulk, command};
 use ringkv_testbed::wait_until;
 use std::io::Read;
@@ -55,8 +55,8 @@ fn check_large_pipelines(proxy: &Proxy) {
 
 #[test]
 fn large_pipelines_slow_ring_mode_down() {
-    let Some((_servers, list)) = start_three() else { return };
-    check_large_pipelines(&Proxy::start(&[&["--redis", &list][..], &SMALL_LIMIT].concat()));
+    let Some((_servers, proxy)) = start_ring(&SMALL_LIMIT) else { return };
+    check_large_pipelines(&proxy);
 }
 
 #[test]
@@ -83,12 +83,8 @@ fn check_clients_share_a_small_budget(proxy: &Proxy) {
 #[test]
 fn clients_take_turns_with_the_budget_in_ring_mode() {
     let Some(server) = Redis::start() else { return };
-    check_clients_share_a_small_budget(&Proxy::start(&[
-        "--redis",
-        &server.address.to_string(),
-        "--total-buffer-mib",
-        "4",
-    ]));
+    let proxy = Proxy::start(&["--redis", &server.address.to_string(), "--total-buffer-mib", "4"]);
+    check_clients_share_a_small_budget(&proxy);
 }
 
 #[test]

@@ -1,12 +1,11 @@
 //! Tests of command routing in ring mode: forwarding, splitting and rejection.
 
 use crate::harness::Proxy;
-use crate::harness::redis::{Redis, start_three};
+use crate::harness::redis::{Redis, start_ring};
 
 #[test]
 fn split_commands_return_one_combined_reply() {
-    let Some((servers, list)) = start_three() else { return };
-    let proxy = Proxy::start(&["--redis", &list]);
+    let Some((servers, proxy)) = start_ring(&[]) else { return };
     let mut client = proxy.connect();
     let pairs: Vec<String> = (0..30).map(|key| format!("k{key} v{key}")).collect();
     let names: Vec<String> = (0..30).map(|key| format!("k{key}")).collect();
@@ -27,8 +26,7 @@ fn split_commands_return_one_combined_reply() {
 
 #[test]
 fn pipeline_replies_keep_their_order_across_servers() {
-    let Some((_servers, list)) = start_three() else { return };
-    let proxy = Proxy::start(&["--redis", &list]);
+    let Some((_servers, proxy)) = start_ring(&[]) else { return };
     let mut client = proxy.connect();
     let (mut requests, mut replies) = (String::new(), String::new());
     for n in 0..3000 {
@@ -46,8 +44,7 @@ fn pipeline_replies_keep_their_order_across_servers() {
 
 #[test]
 fn keyed_commands_are_forwarded_and_unroutable_ones_rejected() {
-    let Some((_servers, list)) = start_three() else { return };
-    let proxy = Proxy::start(&["--redis", &list]);
+    let Some((_servers, proxy)) = start_ring(&[]) else { return };
     let mut client = proxy.connect();
     client.assert_reply("INCR n", ":1\r\n");
     client.assert_reply("LPUSH l a b", ":2\r\n");
@@ -72,8 +69,7 @@ fn keyed_commands_are_forwarded_and_unroutable_ones_rejected() {
 
 #[test]
 fn scripts_are_loaded_everywhere_and_run_on_the_server_of_their_keys() {
-    let Some((servers, list)) = start_three() else { return };
-    let proxy = Proxy::start(&["--redis", &list]);
+    let Some((servers, proxy)) = start_ring(&[]) else { return };
     let (mut client, script) = (proxy.connect(), "\"return redis.call('incr', KEYS[1])\"");
     assert_eq!(client.request(&format!("SCRIPT LOAD {script}")), "$40");
     let hash = client.read_line();
@@ -93,8 +89,7 @@ fn scripts_are_loaded_everywhere_and_run_on_the_server_of_their_keys() {
 
 #[test]
 fn resp2_and_resp3_clients_work_concurrently() {
-    let Some((_servers, list)) = start_three() else { return };
-    let proxy = Proxy::start(&["--redis", &list]);
+    let Some((_servers, proxy)) = start_ring(&[]) else { return };
     let (mut two, mut three) = (proxy.connect(), proxy.connect());
     assert_eq!(three.request("HELLO 3"), "%7");
     (0..25).for_each(|_| drop(three.read_line()));

@@ -1,7 +1,7 @@
 //! Tests of the shared server connections, using a fake server that the test controls.
 
 use crate::harness::fake::FakeRedis;
-use crate::harness::{Client, Proxy};
+use crate::harness::{Client, Proxy, command};
 use ringkv_testbed::wait_until;
 use std::time::Duration;
 
@@ -11,15 +11,17 @@ fn start_fake() -> (FakeRedis, Proxy) {
     (fake, proxy)
 }
 
-fn is_up(fake: &FakeRedis, proxy: &Proxy) -> bool {
-    proxy.metric(&format!("kvproxy_server_up{{server=\"{}\"}}", fake.address)) == 1.0
-}
-
 /// Encodes the words of `line` as a RESP array.
 fn array(line: &str) -> String {
-    let words: Vec<&str> = line.split(' ').collect();
-    let bulks: String = words.iter().map(|word| format!("${}\r\n{word}\r\n", word.len())).collect();
-    format!("*{}\r\n{bulks}", words.len())
+    command(&Vec::from_iter(line.split(' ')))
+}
+
+/// Sends `line`, and returns the new connection on which the server has received it.
+fn open_link(client: &mut Client, fake: &FakeRedis, line: &str) -> Client {
+    client.send(format!("{line}\r\n").as_bytes());
+    let mut link = fake.accept_link();
+    expect_command(&mut link, line);
+    link
 }
 
 /// Asserts that the next command that the server receives is `line`.
@@ -43,9 +45,7 @@ fn in_flight_commands_fail_as_unknown_and_are_not_resent() {
         assert!(client.read_line().starts_with("-UNKNOWN connection to "));
     }
     client.expect("+PONG\r\n");
-    client.send(b"GET d\r\n");
-    let mut link = fake.accept_link();
-    expect_command(&mut link, "GET d");
+    let mut link = open_link(&mut client, &fake, "GET d");
     link.send(b"$1\r\nx\r\n");
     client.expect("$1\r\nx\r\n");
     assert!(fake.has_no_new_link());
@@ -105,19 +105,15 @@ fn server_that_rejects_resp3_gets_no_commands() {
 fn recovered_server_gets_a_new_connection() {
     let (fake, proxy) = start_fake();
     let mut client = proxy.connect();
-    client.send(b"GET a\r\n");
-    let mut old = fake.accept_link();
-    expect_command(&mut old, "GET a");
+    let mut old = open_link(&mut client, &fake, "GET a");
     old.send(b"_\r\n");
     client.expect("_\r\n");
     fake.set_probe_reply(None);
     assert_eq!(old.read_to_end(), "", "an idle connection to a down server is closed");
     wait_until("the server is down", || client.request("GET a").starts_with("-NOTAPPLIED no server is up"));
     fake.set_probe_reply(Some("+PONG"));
-    wait_until("the server is up", || is_up(&fake, &proxy));
-    client.send(b"GET a\r\n");
-    let mut new = fake.accept_link();
-    expect_command(&mut new, "GET a");
+    wait_until("the server is up", || proxy.sees_up(fake.address));
+    let mut new = open_link(&mut client, &fake, "GET a");
     new.send(b"$1\r\na\r\n");
     client.expect("$1\r\na\r\n");
 }
@@ -127,9 +123,7 @@ fn client_waiting_for_a_reply_is_not_idle() {
     let fake = FakeRedis::start();
     let proxy = Proxy::start(&["--redis", &fake.address.to_string(), "--idle-timeout-s", "1"]);
     let mut client = proxy.connect();
-    client.send(b"GET a\r\n");
-    let mut link = fake.accept_link();
-    expect_command(&mut link, "GET a");
+    let mut link = open_link(&mut client, &fake, "GET a");
     std::thread::sleep(Duration::from_millis(2500));
     link.send(b"$1\r\na\r\n");
     client.expect("$1\r\na\r\n");
@@ -139,14 +133,10 @@ fn client_waiting_for_a_reply_is_not_idle() {
 fn stalled_connection_to_a_healthy_server_is_dropped() {
     let (fake, proxy) = start_fake();
     let mut client = proxy.connect();
-    client.send(b"GET a\r\n");
-    let mut dead = fake.accept_link();
-    expect_command(&mut dead, "GET a");
+    let _dead = open_link(&mut client, &fake, "GET a");
     assert!(client.read_line().starts_with("-UNKNOWN connection to "));
-    assert!(is_up(&fake, &proxy));
-    client.send(b"GET b\r\n");
-    let mut link = fake.accept_link();
-    expect_command(&mut link, "GET b");
+    assert!(proxy.sees_up(fake.address));
+    let mut link = open_link(&mut client, &fake, "GET b");
     link.send(b"$1\r\nb\r\n");
     client.expect("$1\r\nb\r\n");
 }
@@ -155,9 +145,7 @@ fn stalled_connection_to_a_healthy_server_is_dropped() {
 fn slow_reply_is_not_treated_as_a_stall() {
     let (fake, proxy) = start_fake();
     let mut client = proxy.connect();
-    client.send(b"GET a\r\n");
-    let mut link = fake.accept_link();
-    expect_command(&mut link, "GET a");
+    let mut link = open_link(&mut client, &fake, "GET a");
     link.send(b"$20\r\n");
     for _ in 0..20 {
         std::thread::sleep(Duration::from_millis(400));
@@ -191,10 +179,10 @@ fn large_commands_wait_for_earlier_replies() {
 fn loading_server_gets_no_commands() {
     let (fake, proxy) = start_fake();
     fake.set_probe_reply(Some("-LOADING Redis is loading the dataset in memory"));
-    wait_until("the server is down", || !is_up(&fake, &proxy));
+    wait_until("the server is down", || !proxy.sees_up(fake.address));
     assert!(proxy.connect().request("GET a").starts_with("-NOTAPPLIED no server is up"));
     fake.set_probe_reply(Some("+PONG"));
-    wait_until("the server is up", || is_up(&fake, &proxy));
+    wait_until("the server is up", || proxy.sees_up(fake.address));
 }
 
 #[test]
@@ -203,17 +191,13 @@ fn malformed_reply_closes_only_the_server_connection() {
     let mut client = proxy.connect();
     let deep = "*1\r\n".repeat(100_000);
     for garbage in ["?\r\n", "$5\r\nabcdefgh\r\n", "*-7\r\n", "$99999999999999999999\r\n", "\0\0\r\n", &deep] {
-        client.send(b"GET a\r\n");
-        let mut link = fake.accept_link();
-        expect_command(&mut link, "GET a");
+        let mut link = open_link(&mut client, &fake, "GET a");
         // Ignore write errors: the proxy may close the connection before all bytes are sent.
         let _ = std::io::Write::write_all(&mut link.0, garbage.as_bytes());
         assert!(client.read_line().starts_with("-UNKNOWN "), "{garbage:.20}");
         link.read_to_end();
     }
-    client.send(b"GET a\r\n");
-    let mut link = fake.accept_link();
-    expect_command(&mut link, "GET a");
+    let mut link = open_link(&mut client, &fake, "GET a");
     link.send(b"$1\r\na\r\n:5\r\n");
     client.expect("$1\r\na\r\n");
     assert_eq!(link.read_to_end(), "", "an unsolicited reply closes the connection");

@@ -1,6 +1,6 @@
 //! Failover tests: only a failed server's keys move to other servers, and they move back when it recovers.
 
-use crate::harness::redis::{Redis, start_three};
+use crate::harness::redis::{Redis, start_ring};
 use crate::harness::{Client, Proxy};
 use ringkv_testbed::{eventually, wait_until};
 use rustix::process::Signal;
@@ -25,10 +25,6 @@ fn set_and_get_all(client: &mut Client) {
     }
 }
 
-fn is_up(proxy: &Proxy, server: &Redis) -> bool {
-    proxy.metric(&format!("kvproxy_server_up{{server=\"{}\"}}", server.address)) == 1.0
-}
-
 /// Returns the number of commands that each server has executed since the counts in `before`.
 fn served_since(servers: &[Redis; 3], before: [u64; 3]) -> [u64; 3] {
     std::array::from_fn(|at| servers[at].commands_served() - before[at])
@@ -36,8 +32,7 @@ fn served_since(servers: &[Redis; 3], before: [u64; 3]) -> [u64; 3] {
 
 #[test]
 fn failover_moves_only_the_dead_servers_keys_and_reverts() {
-    let Some((mut servers, list)) = start_three() else { return };
-    let proxy = Proxy::start(&["--redis", &list, "--metrics", "127.0.0.1:0"]);
+    let Some((mut servers, proxy)) = start_ring(&["--metrics", "127.0.0.1:0"]) else { return };
     let mut client = proxy.connect();
     set_and_get_all(&mut client);
     let key_counts = servers.each_ref().map(Redis::key_count);
@@ -48,13 +43,13 @@ fn failover_moves_only_the_dead_servers_keys_and_reverts() {
 
     servers[0].process.kill();
     set_and_get_all(&mut client);
-    assert!(!is_up(&proxy, &servers[0]));
+    assert!(!proxy.sees_up(servers[0].address));
     let after = [1, 2].map(|at| servers[at].key_count());
     assert_eq!(after[0] + after[1], KEYS, "only the dead server's {} keys should move", key_counts[0]);
     assert!(after[0] >= key_counts[1] && after[1] >= key_counts[2]);
 
     servers[0].restart();
-    wait_until("the restarted server is up", || is_up(&proxy, &servers[0]));
+    wait_until("the restarted server is up", || proxy.sees_up(servers[0].address));
     let before = servers.each_ref().map(Redis::commands_served);
     set_and_get_all(&mut client);
     let served = served_since(&servers, before);
@@ -67,8 +62,7 @@ fn failover_moves_only_the_dead_servers_keys_and_reverts() {
 
 #[test]
 fn hung_server_is_marked_down_and_its_commands_fail_as_unknown() {
-    let Some((servers, list)) = start_three() else { return };
-    let proxy = Proxy::start(&["--redis", &list, "--metrics", "127.0.0.1:0"]);
+    let Some((servers, proxy)) = start_ring(&["--metrics", "127.0.0.1:0"]) else { return };
     let mut client = proxy.connect();
     set_and_get_all(&mut client);
     servers[1].process.signal(Signal::STOP);
@@ -78,22 +72,23 @@ fn hung_server_is_marked_down_and_its_commands_fail_as_unknown() {
     let unknown = replies.iter().filter(|reply| reply.starts_with("-UNKNOWN ")).count();
     let done = replies.iter().filter(|reply| *reply == "+OK").count();
     assert!(unknown > 10 && done > 10 && unknown + done == KEYS, "{replies:?}");
-    assert!(!is_up(&proxy, &servers[1]));
+    assert!(!proxy.sees_up(servers[1].address));
     set_and_get_all(&mut client);
     servers[1].process.signal(Signal::CONT);
-    wait_until("the resumed server is up", || is_up(&proxy, &servers[1]));
+    wait_until("the resumed server is up", || proxy.sees_up(servers[1].address));
     set_and_get_all(&mut client);
 }
 
 #[test]
 fn keys_of_a_down_server_fail_instead_of_moving_if_so_configured() {
-    let Some((mut servers, list)) = start_three() else { return };
-    let proxy = Proxy::start(&["--redis", &list, "--metrics", "127.0.0.1:0", "--on-server-down", "fail"]);
+    let Some((mut servers, proxy)) = start_ring(&["--metrics", "127.0.0.1:0", "--on-server-down", "fail"]) else {
+        return;
+    };
     let mut client = proxy.connect();
     set_and_get_all(&mut client);
     let key_counts = servers.each_ref().map(Redis::key_count);
     servers[0].process.kill();
-    wait_until("the server is down", || !is_up(&proxy, &servers[0]));
+    wait_until("the server is down", || !proxy.sees_up(servers[0].address));
     let error = format!("-NOTAPPLIED server {} is down: ", servers[0].address);
     let pairs: String = (0..KEYS).map(|key| format!(" key:{key} new")).collect();
     assert!(client.request(&format!("MSET{pairs}")).starts_with(&error));

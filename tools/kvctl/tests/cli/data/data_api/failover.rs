@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use ringkv::blocking::Client;
-use ringkv_testbed::wait_until;
+use ringkv_testbed::{eventually, wait_until};
 use ringkv_wire::store_status::Role;
 
 use super::{HOUR, with_ttl};
@@ -21,12 +21,8 @@ fn leader(cluster: &Cluster, client: &Client) -> u32 {
         let status = ringkv_admin::parse_status(&client.status(node.id).unwrap()).unwrap();
         status.shard(SHARD.parse().unwrap()).is_some_and(|shard| shard.role == Role::Leader)
     };
-    let mut found = None;
-    wait_until("the shard has a leader", || {
-        found = map.nodes.iter().find(leads);
-        found.is_some()
-    });
-    (1..=3).find(|&node| cluster.address(node) == found.unwrap().address.to_string()).unwrap()
+    let found = eventually(|| map.nodes.iter().find(leads).ok_or("the shard has no leader"));
+    (1..=3).find(|&node| cluster.address(node) == found.address.to_string()).unwrap()
 }
 
 pub fn increments_and_ttls_survive_a_failover_and_a_restart(cluster: &mut Cluster) {

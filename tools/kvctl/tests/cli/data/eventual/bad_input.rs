@@ -1,19 +1,16 @@
 //! Bad input gets a clear error and writes nothing, both through kvctl and in frames that no client would send.
 
-use std::io::{Read, Write};
-use std::net::TcpStream;
-
 use bytes::Bytes;
 use ringkv::ClusterMap;
-use ringkv_testbed::{TIMEOUT, block_on};
+use ringkv_testbed::{RawConn, TIMEOUT};
 use ringkv_wire::codec::Reader;
 use ringkv_wire::entry::{self, OpKind, Operation};
 use ringkv_wire::eventual::context::Context;
 use ringkv_wire::eventual::request::{OpResult, Operations, Reply, Request, Update};
-use ringkv_wire::frame::{self, Decoder, Kind};
-use ringkv_wire::hello::{HELLO_BYTES, Hello};
+use ringkv_wire::frame::Kind;
+use ringkv_wire::hello::Hello;
 use ringkv_wire::ids::{ClientId, KeyspaceId, StoreId};
-use ringkv_wire::limits::{MESSAGE_BYTES_MAX, SIBLINGS_MAX};
+use ringkv_wire::limits::SIBLINGS_MAX;
 use ringkv_wire::msg::client::{ReadKeys, ReadLevel, ReadRequest, RequestHeader, StatusHeader, WriteRequest};
 use ringkv_wire::status::Status;
 
@@ -123,22 +120,16 @@ fn raw_frames(raw: &mut Raw, context: Context, damaged: Context) {
 
 /// A connection to the first node's store, which has a replica of every shard.
 struct Raw {
-    stream: TcpStream,
-    decoder: Decoder,
+    conn: RawConn,
     map: ClusterMap,
-    last_id: u64,
 }
 
 impl Raw {
     const ID: ClientId = ClientId([7; 16]);
 
     fn connect(cluster: &Cluster) -> Raw {
-        let map = block_on(async { cluster.client_builder().connect().await.unwrap().map().await.unwrap() });
-        let mut stream = TcpStream::connect(cluster.address(1)).unwrap();
-        stream.set_read_timeout(Some(TIMEOUT)).unwrap();
-        stream.write_all(&Hello::client(Raw::ID, StoreId::new(1, 0)).encode()).unwrap();
-        stream.read_exact(&mut [0; HELLO_BYTES]).unwrap();
-        Raw { stream, decoder: Decoder::new(MESSAGE_BYTES_MAX), map: ClusterMap::clone(&map), last_id: 0 }
+        let conn = RawConn::connect(cluster.address(1), Hello::client(Raw::ID, StoreId::new(1, 0)), TIMEOUT).unwrap();
+        Raw { conn, map: ClusterMap::clone(&cluster.client().map().unwrap()) }
     }
 
     fn route(&self, keyspace: &str, key: &[u8]) -> (KeyspaceId, RequestHeader) {
@@ -160,25 +151,12 @@ impl Raw {
 
     /// Returns the status of the first operation that failed, or else that of the request.
     fn send(&mut self, kind: Kind, body: &[u8]) -> Status {
-        let (mut bytes, mut chunk) = (Vec::new(), [0; 4096]);
-        self.last_id += 1;
-        frame::encode(kind, self.last_id, body, &mut bytes);
-        self.stream.write_all(&bytes).unwrap();
-        loop {
-            match self.decoder.next().unwrap() {
-                Some(message) if message.kind == Kind::Progress || message.id != self.last_id => {}
-                Some(message) if message.kind == Kind::EventualReply => {
-                    let Reply { header, results, .. } = Reply::decode(message.body).unwrap();
-                    let failed = |result| if let OpResult::Failed(status) = result { Some(status) } else { None };
-                    return results.into_iter().find_map(failed).unwrap_or(header.status);
-                }
-                Some(message) => return StatusHeader::decode(&mut Reader::new(message.body)).unwrap().0.status,
-                None => {
-                    let length = self.stream.read(&mut chunk).unwrap();
-                    assert!(length > 0, "the store closed the connection");
-                    self.decoder.feed(&chunk[..length]);
-                }
-            }
+        let message = self.conn.request(kind, body).unwrap();
+        if message.kind != Kind::EventualReply {
+            return StatusHeader::decode(&mut Reader::new(message.body)).unwrap().0.status;
         }
+        let Reply { header, results, .. } = Reply::decode(message.body).unwrap();
+        let failed = |result| if let OpResult::Failed(status) = result { Some(status) } else { None };
+        results.into_iter().find_map(failed).unwrap_or(header.status)
     }
 }

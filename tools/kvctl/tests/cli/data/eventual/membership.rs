@@ -8,7 +8,7 @@ use ringkv_testbed::block_on;
 use serde_json::{Value, json};
 
 use super::{KEYSPACES, of_replicas, read, settle, total, write};
-use crate::harness::{Cluster, column};
+use crate::harness::{Cluster, column, json_lines};
 
 const KEYS: u64 = 100;
 
@@ -89,20 +89,17 @@ fn hints(cluster: &mut Cluster) {
 /// Returns the path of the table that is now corrupt, and its former contents.
 fn corrupt_offline(cluster: &mut Cluster) -> (String, Vec<u8>) {
     let store = cluster.data_dir(3).join("store-0000").display().to_string();
-    let lines = |cluster: &Cluster, line: String| -> Vec<Value> {
-        cluster.ok(&line).lines().map(|line| serde_json::from_str(line).unwrap()).collect()
-    };
     cluster.wait("compact --node db3", 0, |report| report["replicas_compacted"].as_u64() >= Some(13));
     write(cluster, "put alice milk --keyspace carts --via db3");
     cluster.kill(3);
-    let entries = lines(cluster, format!("wal dump {store} --json"));
+    let entries = json_lines(&cluster.ok(&format!("wal dump {store} --json")));
     assert!(entries.iter().any(|entry| entry["entry"] == "objects" && entry["first_key"] == "2:alice"));
     cluster.ok(&format!("wal verify {store}"));
     assert!(cluster.ok(&format!("repair --store {store}")).contains("no corrupt trees"));
 
-    let tables = lines(cluster, format!("sst stats {store} --json"));
+    let tables = json_lines(&cluster.ok(&format!("sst stats {store} --json")));
     let is_listed = |file: &Value| tables.iter().any(|table| table["file"] == *file && table["tree"].is_string());
-    let records = lines(cluster, format!("sst dump {store} --json"));
+    let records = json_lines(&cluster.ok(&format!("sst dump {store} --json")));
     let record = records.iter().find(|r| r["object"]["resolve"] == "counter" && is_listed(&r["file"])).unwrap();
     let table = record["file"].as_str().unwrap().to_owned();
     let intact = fs::read(&table).unwrap();

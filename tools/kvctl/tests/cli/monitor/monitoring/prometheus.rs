@@ -1,12 +1,11 @@
 //! A Prometheus server with the files of `tools/monitoring`, and `promtool`.
 
 use std::fs;
-use std::io::{self, Read, Write};
-use std::net::TcpStream;
+use std::io::Write;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-use ringkv_testbed::{Process, TIMEOUT, can_run};
+use ringkv_testbed::{Process, can_run, http_get};
 use serde_json::Value;
 
 const FILES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../monitoring");
@@ -31,18 +30,6 @@ pub fn promtool(line: &str, input: &str) {
     let output = child.wait_with_output().unwrap();
     let text = String::from_utf8_lossy(&output.stdout) + String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success(), "promtool {line}: {text}");
-}
-
-/// Returns the body of a successful response. The request uses HTTP/1.0, so the body is not chunked.
-pub fn http_get(address: &str, target: &str) -> io::Result<String> {
-    let (mut stream, mut response) = (TcpStream::connect(address)?, String::new());
-    stream.set_read_timeout(Some(TIMEOUT))?;
-    stream.write_all(format!("GET {target} HTTP/1.0\r\nHost: {address}\r\n\r\n").as_bytes())?;
-    stream.read_to_string(&mut response)?;
-    match response.split_once("\r\n\r\n") {
-        Some((head, body)) if head.split(' ').nth(1) == Some("200") => Ok(body.to_owned()),
-        _ => Err(io::Error::other(response)),
-    }
 }
 
 /// A running server. Dropping it kills it.

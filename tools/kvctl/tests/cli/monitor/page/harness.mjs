@@ -13,7 +13,7 @@ import { setTimeout as sleep } from 'node:timers/promises';
 const { chromium } = createRequire(import.meta.url)('playwright-core');
 
 /** The time after which a wait gives up. */
-const PATIENCE_MS = 120_000;
+const TIMEOUT_MS = 120_000;
 const CHROMIUM_FLAGS = [
   '--disable-gpu', '--disable-quic', '--no-first-run', '--disable-background-networking', '--disable-component-update',
   '--disable-sync', '--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1',
@@ -21,7 +21,7 @@ const CHROMIUM_FLAGS = [
 
 /** Calls `attempt` until it returns a truthy value, and returns that value. */
 export async function until(description, attempt) {
-  for (const deadline = performance.now() + PATIENCE_MS; performance.now() < deadline; await sleep(100)) {
+  for (const deadline = performance.now() + TIMEOUT_MS; performance.now() < deadline; await sleep(100)) {
     const result = await attempt();
     if (result) return result;
   }
@@ -43,9 +43,9 @@ export async function withDemo(kvctl, flags, pageOptions, use) {
     await until('the demo prints its address', () => lines.length > 0 || hasExited());
     if (lines.length === 0) throw new Error('the demo did not start');
     const executablePath = process.env.PATH.split(delimiter).map((path) => join(path, 'chromium')).find(existsSync);
-    browser = await chromium.launch({ executablePath, args: CHROMIUM_FLAGS, timeout: PATIENCE_MS });
+    browser = await chromium.launch({ executablePath, args: CHROMIUM_FLAGS, timeout: TIMEOUT_MS });
     const page = await browser.newPage(pageOptions);
-    page.setDefaultTimeout(PATIENCE_MS);
+    page.setDefaultTimeout(TIMEOUT_MS);
     await use({ page, demo: { ...JSON.parse(lines[0]), stop } });
   } finally {
     await browser?.close();

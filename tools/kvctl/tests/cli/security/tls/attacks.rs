@@ -1,13 +1,12 @@
 //! An attacker on the network, who records, stalls, forges and replays.
 
 use std::io::{Read, Write};
-use std::net::{Shutdown, TcpListener, TcpStream, UdpSocket};
+use std::net::{TcpListener, TcpStream, UdpSocket};
 use std::sync::{Arc, Mutex};
 use std::thread::spawn;
 
-use ringkv::blocking::Client;
 use ringkv::{NodeId, StoreId};
-use ringkv_testbed::{Port, TIMEOUT, wait_until};
+use ringkv_testbed::{Port, TIMEOUT, forward, wait_until};
 use ringkv_wire::access::Token;
 use ringkv_wire::frame::{self, Decoder, Kind};
 use ringkv_wire::gossip::{self, Datagram, Details, Record};
@@ -33,14 +32,8 @@ impl Capture {
         let port = Port::reserve().unwrap();
         let address = port.address().to_string();
         let (listener, udp) = (TcpListener::bind(&address).unwrap(), UdpSocket::bind(&address).unwrap());
-        let (capture, to) = (self.clone(), node.clone());
-        spawn(move || {
-            for inbound in listener.incoming().flatten() {
-                let Ok(outbound) = TcpStream::connect(&to) else { continue };
-                capture.copy(inbound.try_clone().unwrap(), outbound.try_clone().unwrap());
-                capture.copy(outbound, inbound);
-            }
-        });
+        let streams = self.streams.clone();
+        forward(listener, node.clone(), move |bytes| streams.lock().unwrap().extend_from_slice(bytes));
         let (datagrams, mut buffer) = (self.datagrams.clone(), [0; 2048]);
         spawn(move || {
             while let Ok(bytes) = udp.recv(&mut buffer) {
@@ -51,21 +44,9 @@ impl Capture {
         address
     }
 
-    fn copy(&self, mut from: TcpStream, mut to: TcpStream) {
-        let (streams, mut buffer) = (self.streams.clone(), [0; 16 << 10]);
-        to.set_nodelay(true).unwrap();
-        spawn(move || {
-            while let Ok(bytes @ 1..) = from.read(&mut buffer) {
-                streams.lock().unwrap().extend_from_slice(&buffer[..bytes]);
-                let _ends_with_the_read = to.write_all(&buffer[..bytes]);
-            }
-            let _already_closed = to.shutdown(Shutdown::Both);
-        });
-    }
-
     /// Runs a load on `cluster`, and returns whether the capture has its key, its value and the cluster's ID in gossip.
     fn findings(&self, cluster: &Cluster) -> [bool; 3] {
-        let client = Client::connect(cluster.client_builder()).unwrap();
+        let client = cluster.client();
         for number in 0..20 {
             client.put(format!("secret-key-{number}"), "secret-value").unwrap();
             assert!(client.get(format!("secret-key-{number}")).unwrap().is_some());
@@ -103,8 +84,7 @@ fn forged_and_replayed_gossip_is_ignored() {
         let details = Details::new("127.0.0.1:1".parse().unwrap());
         Record { node: NodeId(node), boot, version: 0, suspect: false, details }
     };
-    let (id, kind) =
-        (Client::connect(cluster.client_builder()).unwrap().map().unwrap().cluster, gossip::Kind::Heartbeat);
+    let (id, kind) = (cluster.client().map().unwrap().cluster, gossip::Kind::Heartbeat);
     let (sender, records) = (record(2, 99), vec![record(1, 99)]);
     let forged = Datagram { kind, cluster: id, to: NodeId(1), sequence: 1, epoch: 1, sender, records }.encode();
     let recorded = capture.datagrams.lock().unwrap().iter().rfind(|(to, _)| *to == cluster.address(1)).cloned();
@@ -147,7 +127,7 @@ async fn pipeline_and_forge(cluster: &Cluster, node: u32) {
 #[test]
 fn stalled_handshakes_and_junk_cost_only_their_own_connection() {
     let cluster = Cluster::secured(2, |address| address);
-    let client = Client::connect(cluster.client_builder()).unwrap();
+    let client = cluster.client();
     let stall = |start: &[u8]| {
         let mut socket = TcpStream::connect(cluster.address(1)).unwrap();
         socket.write_all(start).unwrap();

@@ -29,8 +29,7 @@ struct Load {
 impl Load {
     fn start(cluster: &Cluster) -> Load {
         let (calls, is_stopped) = (Arc::new(AtomicU64::new(0)), Arc::new(AtomicBool::new(false)));
-        let (client, count, stop) =
-            (Client::connect(cluster.client_builder()).unwrap(), calls.clone(), is_stopped.clone());
+        let (client, count, stop) = (cluster.client(), calls.clone(), is_stopped.clone());
         let thread = spawn(move || {
             while !stop.load(Relaxed) {
                 let number = count.fetch_add(1, Relaxed);
