@@ -2,7 +2,8 @@
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 exec </dev/null
-export CARGO_TERM_COLOR=never CARGO_INCREMENTAL=0
+# A panic names its line even without debug information, which would lengthen the build of the tests.
+export CARGO_TERM_COLOR=never CARGO_INCREMENTAL=0 CARGO_PROFILE_DEV_DEBUG=false
 PATH=$PATH:/usr/sbin:/sbin
 out=$(mktemp -d)
 
