@@ -98,6 +98,10 @@ pub trait Disk: Clone + 'static {
     fn free_bytes(&self) -> Option<u64> {
         None
     }
+    /// Returns the size of the file system, in bytes, or `None` if it is unknown or unlimited. It needs no I/O.
+    fn total_bytes(&self) -> Option<u64> {
+        None
+    }
     /// Removes a file. Handles that are open for writing can still read it.
     async fn remove(&self, path: &str) -> Result<(), DiskError>;
     /// Removes an empty directory. The removal is durable after [`Disk::sync_dir`] on the parent.

@@ -135,6 +135,13 @@ impl FaultDisk {
         self.state.borrow_mut().knobs.capacity = bytes;
     }
 
+    /// Like [`FaultDisk::set_capacity`], but also reports the limit as the size of the file system. Without that, the
+    /// limit is like a quota, for which a store keeps no reserve.
+    pub fn set_size(&self, bytes: Option<u64>) {
+        self.set_capacity(bytes);
+        self.state.borrow_mut().knobs.size = bytes;
+    }
+
     /// Returns the total size of all files in bytes, not counting removed files.
     pub fn used(&self) -> u64 {
         self.used_by_prefix("")

@@ -180,6 +180,12 @@ impl Root {
         Some(stats.f_bavail.saturating_mul(stats.f_frsize))
     }
 
+    /// Returns the size of the file system, in bytes.
+    pub fn total_bytes(&self) -> Option<u64> {
+        let stats = rustix::fs::statvfs(&self.path).ok().filter(|stats| stats.f_blocks > 0)?;
+        Some(stats.f_blocks.saturating_mul(stats.f_frsize))
+    }
+
     /// Removes a file.
     pub fn remove(&self, path: &str) -> Result<(), DiskError> {
         std::fs::remove_file(self.join_writable(path, "remove")?).map_err(|e| DiskError::io(path, "remove", e))

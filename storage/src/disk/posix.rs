@@ -188,6 +188,10 @@ impl Disk for PosixDisk {
         self.run(from, move |root| root.link(&old, &new)).await
     }
 
+    fn total_bytes(&self) -> Option<u64> {
+        self.root.total_bytes()
+    }
+
     fn free_bytes(&self) -> Option<u64> {
         self.root.free_bytes()
     }

@@ -315,6 +315,10 @@ impl Disk for UringDisk {
         self.root.link(from, to)
     }
 
+    fn total_bytes(&self) -> Option<u64> {
+        self.root.total_bytes()
+    }
+
     fn free_bytes(&self) -> Option<u64> {
         self.root.free_bytes()
     }

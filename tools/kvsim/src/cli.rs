@@ -43,6 +43,10 @@ pub struct SimArgs {
     /// Split shards at random times, up to 32 shards, and crash nodes at the stages of the splits.
     #[arg(long)]
     splits: bool,
+    /// Once the cluster has recovered, give a minority of each shard a fault for 45 s, or slow all nodes down. Every
+    /// shard must serve meanwhile, and the status must be true.
+    #[arg(long, conflicts_with = "beyond_fault_model")]
+    lasting_faults: bool,
     /// Never change the set of nodes, the replica counts or the keyspaces.
     #[arg(long)]
     fixed_membership: bool,
@@ -78,6 +82,7 @@ impl SimArgs {
             fixed_membership: self.fixed_membership,
             eventual: self.eventual,
             splits: self.splits,
+            lasting_faults: self.lasting_faults,
             tiny_limits: self.tiny_limits,
             slow_links: self.slow_links,
             faults: self.faults.clone(),

@@ -13,6 +13,7 @@ mod disk;
 mod eventual;
 pub mod id_set;
 pub mod kind;
+pub mod lasting;
 mod membership;
 mod net;
 mod node;
@@ -131,7 +132,7 @@ impl FaultInjector {
         self.injected.borrow().clone()
     }
 
-    /// Cancels all active faults, heals links, names and disks, and restarts every node that is down or has failed.
+    /// Cancels all active faults, heals links, names and disks, and starts every node that is down or is exiting.
     /// Clock errors and corrupted data remain.
     pub fn stop(&self) {
         let cluster = &self.cluster;
@@ -155,7 +156,7 @@ impl FaultInjector {
             node.latency.hang_until(0);
             node.latency.clear_trigger();
             cluster.pause(n, false);
-            if cluster.needs_restart(n) {
+            if cluster.is_exiting(n) {
                 cluster.kill(n, false);
             }
             cluster.start(n);
@@ -216,14 +217,5 @@ impl Fault {
         let exec = &self.cluster().exec;
         let end = exec.now_ns() + self.rng.between(low_ms, high_ms) * MS;
         exec.sleep_until(end.min(self.until_ns)).await;
-    }
-
-    /// Restarts node `n`, as an operator would, if one of its stores has stopped or has a poisoned WAL.
-    fn restart_if_failed(&self, n: usize) {
-        let cluster = self.cluster();
-        if cluster.needs_restart(n) {
-            cluster.kill(n, false);
-            cluster.start(n);
-        }
     }
 }

@@ -49,6 +49,8 @@ pub struct Options {
     pub eventual: bool,
     /// Lets the operator split shards, about one in 4 s, and aims crashes at the stages of the splits.
     pub splits: bool,
+    /// Adds a phase in which faults last, and the cluster must serve meanwhile.
+    pub lasting_faults: bool,
     /// Substrings of violations to discard, so that a canary can reach the checker that it tests.
     pub ignored_violations: &'static [&'static str],
     /// Also enables faults outside the fault model. Errors and unavailability are then allowed; incorrect results are
@@ -105,6 +107,8 @@ pub struct Plan {
     /// The kinds of split faults, one of which accompanies another fault about every 4 s. They have their own RNG
     /// streams too. The list is empty unless the options ask for splits.
     pub split_faults: Vec<FaultKind>,
+    /// Whether the run has the phase with lasting faults.
+    pub lasting_faults: bool,
     /// The size from which the cluster splits a shard by itself. `None` means the default, which no run reaches.
     pub split_bytes: Option<u64>,
     /// The time after which the cluster replaces a node that is down, in milliseconds.
@@ -162,6 +166,7 @@ impl Plan {
             slow_reads: seed % 4 != 1 && options.faults.is_none() && !options.registers_only,
             membership_faults: Vec::new(),
             split_faults: Vec::new(),
+            lasting_faults: options.lasting_faults,
             split_bytes: None,
             replace_after_ms: 60_000,
             move_bytes_per_s: None,

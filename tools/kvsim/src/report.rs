@@ -46,6 +46,9 @@ pub fn command_line(subcommand: &str, seed: u64, options: &Options) -> String {
     if options.fixed_membership {
         line.push_str(" --fixed-membership");
     }
+    if options.lasting_faults {
+        line.push_str(" --lasting-faults");
+    }
     if options.slow_links {
         line.push_str(" --slow-links");
     }

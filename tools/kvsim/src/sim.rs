@@ -5,6 +5,7 @@
 //! and linearizability. A violation ends the first two phases early.
 
 mod eventual;
+mod lasting;
 mod recovery;
 
 use crate::checker::lost_writes::lost_writes;

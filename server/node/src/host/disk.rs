@@ -59,6 +59,7 @@ impl Disk for NodeDisk {
     }
     forward! {
         fn free_bytes() -> Option<u64>;
+        fn total_bytes() -> Option<u64>;
         fn check_path(path: &str, file: Option<&FileHandle>) -> Result<(), DiskError>;
         fn extra_files_max() -> usize;
     }

@@ -94,6 +94,7 @@ pub(super) struct Knobs {
     pub(super) faults: Faults,
     pub(super) injections: Vec<Injection>,
     pub(super) capacity: Option<u64>,
+    pub(super) size: Option<u64>,
 }
 
 impl Knobs {

@@ -277,6 +277,10 @@ impl Disk for FaultDisk {
         self.run_change(OpKind::Rename, self.boot, to, Change::Link { path: to.to_owned(), inode }).await
     }
 
+    fn total_bytes(&self) -> Option<u64> {
+        self.state.borrow().knobs.size
+    }
+
     fn free_bytes(&self) -> Option<u64> {
         Some(self.state.borrow().free_bytes()).filter(|&bytes| bytes != u64::MAX)
     }

@@ -76,7 +76,7 @@ fn check_node(node: &Node, map: &ClusterMap, store: StoreId) -> Option<String> {
     if let Some(path) = paths.iter().find(|path| path.starts_with(&prefix) && !is_expected(path)) {
         return Some(format!("{store} has the stray file {path}"));
     }
-    if node.corruption().any {
+    if node.is_corrupt() {
         return None;
     }
     // An engine on a copy of the disk reads the manifest, and deletes the tables that the manifest does not list.

@@ -2,9 +2,7 @@
 
 use super::{Fault, MS};
 use crate::plan::FaultKind;
-use crate::world::cluster::parse_store_path;
-use ringkv_storage::disk::fault::{Fault as DiskFault, Injection};
-use ringkv_wire::ids::StoreId;
+use ringkv_storage::disk::fault::{Fault as DiskFault, FaultDisk, Injection};
 
 impl Fault {
     pub(super) async fn inject_disk_fault(&self) {
@@ -22,73 +20,54 @@ impl Fault {
                 self.sleep_between_ms(1_000, 6_000).await;
                 node.latency.set_slow_reads(0, 0);
             }
-            FaultKind::HangDisk => self.hang(n).await,
+            FaultKind::HangDisk => {
+                let end_ns = self.cluster().exec.now_ns() + self.rng.between(500, 10_000) * MS;
+                node.latency.hang_until(end_ns.min(self.until_ns));
+            }
             FaultKind::DiskFull => {
                 // A store must survive a full disk without a restart. The free space may be smaller than a WAL segment
                 // or a table.
                 let free = *self.rng.pick(&[0, 4 << 10, 300 << 10, 3 << 20]);
-                node.disk().set_capacity(Some(node.disk().used() + free));
+                let limit = Some(node.disk().used() + free);
+                if self.rng.ratio(1, 2) { node.disk().set_size(limit) } else { node.disk().set_capacity(limit) }
                 self.sleep_between_ms(500, 10_000).await;
-                node.disk().set_capacity(None);
+                node.disk().set_size(None);
             }
-            FaultKind::BadRange => self.bad_range(n).await,
-            FaultKind::FailedSync => self.inject_disk_error(n, DiskFault::FailedSync).await,
-            FaultKind::TornWrite => {
-                self.inject_disk_error(n, *self.rng.pick(&[DiskFault::TornWrite, DiskFault::ShortWrite])).await
-            }
-            _ => self.inject_disk_error(n, DiskFault::Eio).await,
+            // An error that passes may hit all replicas at once.
+            _ if self.rng.ratio(1, 8) => self.inject_errors(self.enabled_nodes()).await,
+            _ => self.inject_errors(vec![n]).await,
         }
     }
 
-    async fn inject_disk_error(&self, n: usize, fault: DiskFault) {
+    async fn inject_errors(&self, nodes: Vec<usize>) {
         self.cluster().disk_errors_expected.set(true);
-        let path = (*self.rng.pick(&["", "/log", "/tables", "MANIFEST"])).to_owned();
-        self.nodes()[n].disk().inject(Injection { path, skip: self.rng.below(50), fault });
+        let disks: Vec<_> = nodes.into_iter().map(|n| self.nodes()[n].disk()).collect();
+        let fault = match self.kind {
+            FaultKind::BadRange => return self.bad_ranges(&disks).await,
+            FaultKind::FailedSync => DiskFault::FailedSync,
+            FaultKind::TornWrite => *self.rng.pick(&[DiskFault::TornWrite, DiskFault::ShortWrite]),
+            _ => DiskFault::Eio,
+        };
+        for disk in disks {
+            let path = (*self.rng.pick(&["", "/log", "/tables", "MANIFEST"])).to_owned();
+            disk.inject(Injection { path, skip: self.rng.below(50), fault });
+        }
+    }
+
+    async fn bad_ranges(&self, disks: &[FaultDisk]) {
+        let mut bad = Vec::new();
+        for disk in disks.iter().filter(|disk| !disk.paths().is_empty()) {
+            let path = self.rng.pick(&disk.paths()).clone();
+            let first = self.rng.below(disk.used_by_prefix(&path) + 1);
+            disk.set_bad_range(&path, first..first + self.rng.between(1, 100_000));
+            bad.push((disk, path));
+        }
         self.sleep_between_ms(500, 4_000).await;
-        self.restart_if_failed(n);
-    }
-
-    /// Hangs node `n`'s disk, either temporarily or until this fault restarts the node.
-    async fn hang(&self, n: usize) {
-        let (cluster, node) = (self.cluster(), &self.nodes()[n]);
-        let (permanent, ms) = (self.rng.ratio(1, 2), self.rng.between(500, 5_000));
-        let now = cluster.exec.now_ns();
-        node.latency.hang_until(if permanent { self.until_ns + 1_000_000 * MS } else { now + ms * MS });
-        self.sleep_between_ms(ms, ms).await;
-        node.latency.hang_until(0);
-        if permanent {
-            cluster.kill(n, false);
-            self.sleep_between_ms(20, 500).await;
-            cluster.start(n);
-        }
-    }
-
-    async fn bad_range(&self, n: usize) {
-        self.cluster().disk_errors_expected.set(true);
-        let disk = self.nodes()[n].disk();
-        let paths = disk.paths();
-        if paths.is_empty() {
-            return;
-        }
-        let path = self.rng.pick(&paths);
-        let first = self.rng.below(disk.peek(path).map_or(1, |bytes| bytes.len() as u64 + 1));
-        // A store treats an unreadable block as corruption, and discards the eventual replica or the hints that own it.
-        let table = parse_store_path(path).filter(|(_, _, rest)| rest.starts_with("tables/"));
-        let store = self.nodes()[n].id().zip(table).map(|(node, (store, ..))| StoreId { node, store });
-        if let Some(store) = store {
-            if !self.cluster().may_make_unreadable(n, store) && !self.cluster().plan.beyond_fault_model {
-                return;
+        for (disk, path) in bad {
+            if !disk.set_bad_range(&path, 0..0) {
+                // The file was renamed or deleted, but it may live on under another name, such as a child's hard link.
+                disk.paths().iter().for_each(|path| _ = disk.set_bad_range(path, 0..0));
             }
-            self.cluster().checker.mark_tables_corrupt(store, false);
-            self.cluster().set_unreadable(n, store, true);
         }
-        disk.set_bad_range(path, first..first + self.rng.between(1, 100_000));
-        self.sleep_between_ms(500, 4_000).await;
-        if !disk.set_bad_range(path, 0..0) {
-            // The file was renamed or deleted, but it may live on under another name, such as a child's hard link.
-            disk.paths().iter().for_each(|path| _ = disk.set_bad_range(path, 0..0));
-        }
-        store.into_iter().for_each(|store| self.cluster().set_unreadable(n, store, false));
-        self.restart_if_failed(n);
     }
 }

@@ -129,7 +129,7 @@ impl Fault {
         let (cluster, node) = (self.cluster(), &self.nodes()[n]);
         node.enabled.set(true);
         cluster.start(n);
-        self.wait_until(|| cluster.knows_its_removal(n) || node.corruption().any).await;
+        self.wait_until(|| cluster.knows_its_removal(n)).await;
         self.disable(n);
         cluster.wipe(n);
     }

@@ -73,17 +73,11 @@ impl FaultInjector {
         AdminClient::new(host, self.cluster.seeds()).call(command).await.is_ok()
     }
 
-    /// Looks after the cluster once the faults have ended. The operator restarts corrupt nodes that have failed, and
-    /// undoes the commands that a delayed attempt has applied after a later attempt was answered.
+    /// Undoes the commands that a delayed attempt has applied after a later attempt was answered.
     pub async fn supervise(self: Rc<FaultInjector>) {
         let cluster = &self.cluster;
         loop {
             cluster.exec.sleep(1_000 * MS).await;
-            for n in (0..cluster.nodes.len()).filter(|&n| cluster.nodes[n].corruption().any && cluster.needs_restart(n))
-            {
-                cluster.kill(n, false);
-                cluster.start(n);
-            }
             let (map, is_idle) = (cluster.map(), self.operator.running.borrow().is_empty());
             let draining = map.nodes.iter().filter(|node| node.state == NodeState::Draining);
             let undo = draining.map(|node| Command::Activate(node.id)).chain(map.settings.paused.then(|| pause(false)));

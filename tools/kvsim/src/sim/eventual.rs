@@ -56,7 +56,7 @@ async fn use_keyspace(cluster: &Cluster, caller: &Caller, resolve: Resolve, keys
     let keyspace = map.keyspace(&resolve.to_string()).ok_or("it does not exist")?;
     let owners = map.pool(keyspace.pool).map_or(1, |pool| map.wanted_replicas(pool));
     // A read may find a corrupt table, whose replica then leaves.
-    let quorum = if cluster.nodes.iter().any(|node| node.corruption().any) { 1 } else { owners };
+    let quorum = if cluster.nodes.iter().any(|node| node.is_corrupt()) { 1 } else { owners };
     let key = |name: &str| caller.eventual(keyspace.id, name).r(quorum).w(quorum).strict();
     let keys: Vec<_> = (0..keys).map(|n| key(&format!("k{n}"))).collect();
     let reads = futures_util::future::try_join_all(keys.iter().map(|key| key.get())).await;

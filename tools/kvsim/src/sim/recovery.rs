@@ -8,10 +8,7 @@ use crate::workload::mix::Turn;
 use crate::workload::stale_read_probe::key_per_shard;
 use crate::workload::{Caller, counters};
 use crate::world::rng::{SimRng, Stream};
-use ringkv_core::raft::Role;
 use ringkv_session::ReadLevel;
-use ringkv_wire::ids::StoreId;
-use ringkv_wire::ring::topology::ShardState;
 use std::cell::Cell;
 use std::collections::BTreeSet;
 use std::rc::Rc;
@@ -46,6 +43,8 @@ impl Simulation {
         exec.spawn(self.harness_group, self.faults.clone().supervise());
         let _passed = self.check_availability()
             && (cluster.plan.static_map || self.check_settling(settle_by_ns))
+            && (!cluster.plan.lasting_faults
+                || (self.check_lasting_faults() && self.check_settling(exec.now_ns() + SETTLE_TIMEOUT_NS)))
             // The moves since the first reads must not have lost a write either.
             && (cluster.map().epoch == epoch || self.check_availability())
             && self.check_watches()
@@ -78,15 +77,13 @@ impl Simulation {
         let finished = Rc::new(Cell::new(false));
         let done = finished.clone();
         exec.spawn(self.harness_group, async move {
-            let started_ns = Cell::new(cluster.exec.now_ns());
+            let started_ns = cluster.exec.now_ns();
             for (shard, key) in key_per_shard(&cluster.map(), "probe") {
-                let left_ms = || LIVENESS_TIMEOUT_MS.saturating_sub((cluster.exec.now_ns() - started_ns.get()) / MS);
+                let left_ms = || LIVENESS_TIMEOUT_MS.saturating_sub((cluster.exec.now_ns() - started_ns) / MS);
                 // One put can fail on a healthy shard: after a clock jump, a write whose first attempt got no reply
                 // keeps an expiry that the shard rejects.
                 while !caller.put(&key, 1, left_ms().clamp(1, PROBE_TIMEOUT_MS)).await {
-                    if left_ms() == 0 && cluster.restart_after_double_fault(shard) {
-                        started_ns.set(cluster.exec.now_ns());
-                    } else if left_ms() == 0 {
+                    if left_ms() == 0 {
                         let message =
                             format!("{shard} accepts no writes {LIVENESS_TIMEOUT_MS} ms after the last fault");
                         return cluster.checker.report_violation(message);
@@ -94,9 +91,7 @@ impl Simulation {
                     cluster.exec.sleep(MS).await;
                 }
             }
-            // Reads that need a corrupt table are allowed to fail.
-            let is_corrupt = cluster.nodes.iter().any(|node| node.corruption().tables);
-            if let Some(key) = read_all(&caller, cluster.plan.workload.keys, is_corrupt).await {
+            if let Some(key) = read_all(&caller, cluster.plan.workload.keys).await {
                 cluster.checker.report_violation(format!("{key} is unreadable after all faults ended"));
             }
             if cluster.plan.workload.mix_percent > 0 {
@@ -113,15 +108,7 @@ impl Simulation {
     /// Checks that the operator's procedures complete, and that the cluster then matches a map that no longer changes.
     fn check_settling(&self, deadline_ns: u64) -> bool {
         let (cluster, last_change) = (&self.cluster, Cell::new((0, 0)));
-        let restart_ns = Cell::new(deadline_ns - SETTLE_TIMEOUT_NS / 2);
         self.expect_by(deadline_ns, SETTLE_POLL_NS, || {
-            // A replica that counts as corrupt cannot be copied, so its move needs the operator.
-            if cluster.exec.now_ns() >= restart_ns.get() {
-                restart_ns.set(u64::MAX);
-                let map = cluster.map();
-                let moving = map.shards.iter().filter(|shard| shard.state != ShardState::Settled);
-                moving.for_each(|shard| _ = cluster.restart_after_double_fault(shard.id));
-            }
             let (epoch, now_ns, procedures) =
                 (cluster.map().epoch, cluster.exec.now_ns(), self.faults.running_procedures());
             if last_change.get().0 != epoch {
@@ -178,8 +165,7 @@ impl Simulation {
     /// Starts a digest of every replica, and returns a counter of the digests still running.
     ///
     /// During the fault phase `repair_deadline_ns` is `None`, and errors are ignored. Otherwise a failed digest is
-    /// retried until the deadline, because its tree may be under repair. An error after the deadline is a violation
-    /// unless the node's disk was corrupted.
+    /// retried until the deadline, because its tree may be under repair. An error after the deadline is a violation.
     pub(super) fn start_digests(&self, repair_deadline_ns: Option<u64>) -> Rc<Cell<usize>> {
         let (views, remaining) = (self.cluster.views(), Rc::new(Cell::new(0)));
         for (store, shard) in views.iter().flat_map(|view| view.shards.iter().map(|shard| (view.id, shard.shard))) {
@@ -196,7 +182,7 @@ impl Simulation {
                 }
                 match digest {
                     Ok(digest) => checker.on_digest(store, shard, &map, digest),
-                    Err(error) if repair_deadline_ns.is_some() && !cluster.corruption_of(store).any => {
+                    Err(error) if repair_deadline_ns.is_some() => {
                         checker.report_violation(format!("{store} {shard}: digest failed: {error}"));
                     }
                     Err(_) => {}
@@ -207,21 +193,14 @@ impl Simulation {
         remaining
     }
 
-    /// Describes the first Raft shard whose intact replicas are not all open and at the same applied index.
+    /// Describes the first Raft shard whose replicas are not all open and at the same applied index.
     fn divergence(&self) -> Option<String> {
         let (views, map) = (self.cluster.views(), self.cluster.map());
         for shard in map.shards.iter().filter(|shard| map.eventual_pool(shard.id).is_none()) {
             let of = views.iter().flat_map(|view| view.shards.iter().map(move |s| (view.id, s)));
             let replicas: Vec<_> = of.filter(|(_, s)| s.shard == shard.id).collect();
-            // A corrupt replica may be down, and a corrupt leader may be unable to bring its followers up to date.
-            let is_corrupt = |store: StoreId| self.cluster.corruption_of(store).any;
-            if replicas.iter().any(|(id, s)| is_corrupt(*id) && s.role == Role::Leader) {
-                continue;
-            }
-            let replicas: Vec<_> = replicas.into_iter().filter(|(id, _)| !is_corrupt(*id)).collect();
-            let expected = shard.stores().filter(|id| !is_corrupt(*id)).count();
             let applied: BTreeSet<u64> = replicas.iter().map(|(_, s)| s.applied).collect();
-            if replicas.len() != expected || applied.len() > 1 {
+            if replicas.len() != shard.replicas.len() || applied.len() > 1 {
                 let text: Vec<String> = replicas
                     .iter()
                     .map(|(id, s)| format!("{id} {:?} t{} applied {}/{}", s.role, s.term, s.applied, s.last_index))
@@ -233,13 +212,12 @@ impl Simulation {
     }
 }
 
-/// Reads all keys of the workload. Returns the first one that is unreadable, unless reads `may_fail`.
-async fn read_all(caller: &Caller, keys: u64, may_fail: bool) -> Option<String> {
-    let timeout_ms = if may_fail { 200 } else { LIVENESS_TIMEOUT_MS };
+/// Reads all keys of the workload. Returns the first one that is unreadable.
+async fn read_all(caller: &Caller, keys: u64) -> Option<String> {
     let keys: Vec<String> = (0..keys).map(|n| format!("k{n}")).collect();
     for keys in keys.chunks(AUDIT_BATCH_KEYS) {
-        let got = caller.get_many(keys, timeout_ms, ReadLevel::Linearizable).await;
-        if let Some(at) = got.iter().position(|got| !got && !may_fail) {
+        let got = caller.get_many(keys, LIVENESS_TIMEOUT_MS, ReadLevel::Linearizable).await;
+        if let Some(at) = got.iter().position(|got| !got) {
             return Some(keys[at].clone());
         }
     }

@@ -2,6 +2,7 @@
 
 use crate::world::host::VirtualHost;
 use bytes::Bytes;
+use ringkv_admin::{Replies, Survey, parse_status};
 use ringkv_shard::host::{ConnId, Host, NetEvent};
 use ringkv_wire::address::Address;
 use ringkv_wire::codec::Reader;
@@ -59,10 +60,28 @@ impl AdminClient {
         ClusterMap::decode(reader.into_remaining()).ok()
     }
 
+    /// Asks each store of `map` for its status, and assesses the replies as `kvctl status` does.
+    pub async fn survey(&self, map: &ClusterMap) -> Survey {
+        let mut replies = Replies::new();
+        for node in &map.nodes {
+            for store in node.store_ids() {
+                let Some(reply) = self.exchange_with((&node.address, store), Kind::Status, &[]).await else { break };
+                let mut reader = Reader::new(reply.body);
+                StatusHeader::decode(&mut reader).expect("a status reply must be valid");
+                replies.insert(store, parse_status(&String::from_utf8_lossy(&reader.into_remaining())));
+            }
+        }
+        Survey::new(map.clone(), replies)
+    }
+
     async fn exchange(&self, kind: Kind, body: &[u8]) -> Option<Message> {
         let seed = &self.seeds[(self.host.random() % self.seeds.len() as u64) as usize];
-        let hello = Hello { role: Role::Admin, ..Hello::client(ClientId::default(), StoreId::new(0, ANY_STORE)) };
-        let (conn, mut request) = (self.host.connect(seed, hello), Vec::new());
+        self.exchange_with((seed, StoreId::new(0, ANY_STORE)), kind, body).await
+    }
+
+    async fn exchange_with(&self, (to, store): (&Address, StoreId), kind: Kind, body: &[u8]) -> Option<Message> {
+        let hello = Hello { role: Role::Admin, ..Hello::client(ClientId::default(), store) };
+        let (conn, mut request) = (self.host.connect(to, hello), Vec::new());
         frame::encode(kind, 1, body, &mut request);
         let reply = self.await_reply(conn, request.into()).await;
         self.host.close(conn);
@@ -86,8 +105,10 @@ impl AdminClient {
                     NetEvent::Opened { conn, .. } | NetEvent::Closed { conn } if conn == own => return None,
                     NetEvent::Received { conn, bytes } if conn == own => {
                         decoder.feed(&bytes);
-                        if let Some(reply) = decoder.next().ok()? {
-                            return Some(reply);
+                        while let Some(reply) = decoder.next().ok()? {
+                            if reply.kind != Kind::Progress {
+                                return Some(reply);
+                            }
                         }
                     }
                     _ => {}

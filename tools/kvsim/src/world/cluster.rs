@@ -17,7 +17,6 @@ use crate::world::flaw::run_store;
 use crate::world::host::{HostParts, VirtualHost};
 use crate::world::net::{Machine, Net};
 use crate::world::rng::{SimRng, Stream};
-pub use damage::Corruption;
 pub use disks::DiskLatency;
 pub use node::{Node, parse_store_path, store_dir};
 use process::RunningStore;
@@ -69,7 +68,7 @@ pub struct Cluster {
     pub checker: Rc<Checker>,
     /// The recent events of each node.
     pub events: Rc<Events>,
-    /// Whether disk errors have been injected. If so, a store may stop with a disk error.
+    /// Whether disk errors have been injected. If so, a store may fail, and must then reopen.
     pub disk_errors_expected: Cell<bool>,
     /// The number of pools that may have fewer than 3 replicas because of the operator. Such a pool survives no damage.
     pub fragile_pools: Cell<usize>,
@@ -178,10 +177,10 @@ impl Cluster {
         let mut views = Vec::new();
         for running in self.running_stores() {
             let Some(view) = running.handle.observe() else { continue };
-            if view.failed && !self.disk_errors_expected.get() && !self.corruption_of(view.id).any {
+            if view.failed && !self.disk_errors_expected.get() && !self.is_corrupt(view.id) {
                 self.checker.report_violation(format!("{} failed without a disk fault", view.id));
             }
-            if view.awaiting_reset && !self.corruption_of(view.id).any {
+            if view.awaiting_reset && !self.is_corrupt(view.id) {
                 self.checker.report_violation(format!("{} asks for a reset without a silent fault", view.id));
             }
             self.checker.check_store(running.run, &view, &self.plan.limits);
@@ -197,8 +196,7 @@ impl Cluster {
         let entry_bytes = if self.plan.workload.large_values { MESSAGE_BYTES_MAX as u64 } else { 0 };
         let limits = StoreLimits { segment_bytes: self.plan.limits.segment_bytes + entry_bytes, ..self.plan.limits };
         let counted = |bytes: u64| bytes.min(limits.segment_bytes).max(bytes.saturating_sub(COMMAND_BATCH_BYTES));
-        // Skip corrupt nodes: a store that is waiting for a repair keeps the entries that the new tables will lack.
-        self.nodes.iter().filter(|node| !node.corruption().any).find_map(|node| {
+        self.nodes.iter().find_map(|node| {
             node.stores.borrow().iter().find_map(|RunningStore { run: (store, _), .. }| {
                 let dir = store_dir(store.store, self.map().reset_epoch(*store));
                 let (disk, prefix) = (node.disk(), format!("{dir}/log/"));
@@ -317,13 +315,9 @@ impl Cluster {
         self.nodes[n].stores.borrow().iter().any(has_exited_as_removed)
     }
 
-    /// Returns whether a store on node `n` has exited, is stopping, or has a poisoned WAL.
-    pub fn needs_restart(&self, n: usize) -> bool {
-        self.nodes[n].stores.borrow().iter().any(|running| {
-            running.result.borrow().is_some()
-                || running.handle.is_stopping()
-                || running.handle.observe().is_some_and(|view| view.failed)
-        })
+    /// Returns whether a store on node `n` has exited or is shutting down.
+    pub fn is_exiting(&self, n: usize) -> bool {
+        self.nodes[n].stores.borrow().iter().any(|it| it.result.borrow().is_some() || it.handle.is_stopping())
     }
 
     /// Kills all nodes and drops all tasks and connections, which breaks the `Rc` cycles between them.

@@ -4,6 +4,7 @@
 //! appears as a stall or a disconnect.
 //!
 //! - A link can be slow, stall at random, corrupt bytes, or be cut in one direction.
+//! - A link can drop only the large packets, or only those of one kind of peer connection.
 //! - The machines' network interfaces can have a limited bandwidth, which all their connections share.
 //! - Bytes sent over a cut link arrive with the first retransmission after it heals. If they stay unacknowledged for 5
 //!   s, the connection closes.
@@ -29,6 +30,15 @@ pub enum Transport {
     Tcp,
     /// Datagrams.
     Udp,
+}
+
+/// The data that a link drops, while it carries handshakes and all other data.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum PacketFilter {
+    /// Transmissions above this number of bytes, as on a path with a wrong MTU.
+    Above(usize),
+    /// The data of the peer connections of this kind, as on one broken path among several.
+    Of(ringkv_wire::hello::Link),
 }
 
 /// Identifies a machine on the network.

@@ -271,6 +271,10 @@ impl Harness {
         self.cluster.views().into_iter().find(|view| Some(view.id.node) == self.cluster.nodes[n].id())
     }
 
+    pub fn has_failed(&self, n: usize) -> bool {
+        self.view(n).is_some_and(|view| view.failed)
+    }
+
     /// Returns the state of the replica of the strong `shard` on machine `n`.
     pub fn shard_view(&self, n: usize, shard: ShardId) -> Option<ShardView> {
         self.view(n)?.shards.into_iter().find(|replica| replica.shard == shard)

@@ -4,6 +4,7 @@ mod canaries;
 mod eventual;
 mod gossip;
 mod harness;
+mod lasting;
 mod membership;
 mod regressions;
 mod seeds;

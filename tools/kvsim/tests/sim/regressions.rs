@@ -17,8 +17,8 @@ use ringkv_wire::gossip::Details;
 use ringkv_wire::ids::{ClusterId, NodeId, Now};
 use ringkv_wire::msg::admin::Command;
 
-/// Bug: a short write poisoned the WAL during maintenance. The idle store did not report the failure, so it was never
-/// restarted.
+/// Bug: a short write poisoned the WAL during maintenance. The idle store did not report the failure, so it never
+/// reopened.
 #[test]
 fn idle_store_reports_a_poisoned_wal_immediately() {
     let limits = StoreLimits { segment_bytes: 128 << 10, ..StoreLimits::default() };
@@ -33,8 +33,7 @@ fn idle_store_reports_a_poisoned_wal_immediately() {
         harness.counter("wal_poisoned") == 1
     };
     assert!(harness.run_until(TIMEOUT_MS, is_poisoned), "maintenance must write to the WAL");
-    assert!(harness.run_until(100, || harness.cluster.needs_restart(0)), "the store hides its poisoned WAL");
-    harness.restart(0, false);
+    assert!(harness.run_until(100, || harness.has_failed(0)), "the store hides its poisoned WAL");
     harness.verify();
 }
 
@@ -70,10 +69,10 @@ fn purge_may_rely_on_the_report_of_an_owner_that_has_lost_its_checkpoint_since()
     });
 }
 
-/// A shard has one destroyed replica, one that needs a snapshot, and one whose tables were unreadable for a moment. A
-/// restart of the last one's node brings the shard back, with all its writes.
+/// A shard has one destroyed replica, one that needs a snapshot, and one whose tables were unreadable for a moment. The
+/// shard must come back by itself, with all its writes.
 #[test]
-fn restart_recovers_a_shard_whose_only_current_replica_had_a_read_error() {
+fn shard_whose_only_current_replica_had_a_read_error_recovers() {
     let harness = Setup { limits: Setup::default().limits, ..Setup::static_map() }.start();
     let (cluster, [current, lagging, destroyed]) = (&harness.cluster, [0, 1, 2]);
     cluster.kill(lagging, false);
@@ -81,7 +80,6 @@ fn restart_recovers_a_shard_whose_only_current_replica_had_a_read_error() {
     harness.sleep(2_000);
     cluster.wipe(destroyed);
     let set_unreadable = |bytes: u64| {
-        cluster.set_unreadable(current, harness.view(current).unwrap().id, bytes > 0);
         harness.tables(current).iter().for_each(|path| assert!(harness.disk(current).set_bad_range(path, 0..bytes)));
     };
     set_unreadable(u64::MAX);
@@ -90,7 +88,6 @@ fn restart_recovers_a_shard_whose_only_current_replica_had_a_read_error() {
     set_unreadable(0);
     assert_eq!(harness.counter("snapshots_installed"), 0);
 
-    assert!(cluster.restart_after_double_fault(SHARD));
     assert!(harness.put("k0", 10), "the shard accepts no writes");
     assert!(harness.counter("snapshots_installed") > 0);
     harness.read_all();

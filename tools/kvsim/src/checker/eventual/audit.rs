@@ -50,7 +50,7 @@ pub async fn audit(cluster: Rc<Cluster>) {
         let finding = match reading.await {
             Ok((state, objects)) => check_tree(&status, &state, &objects, &logged),
             // Corruption stays unnoticed until something reads the table.
-            Err(_) if cluster.corruption_of(member.store).any => None,
+            Err(_) if cluster.is_corrupt(member.store) => None,
             Err(error) => Some(("Stored object", format!("is unreadable: {error}"))),
         };
         checker.with_eventual(|eventual| eventual.report((shard, member), finding));

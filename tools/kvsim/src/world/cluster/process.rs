@@ -12,7 +12,6 @@ use crate::world::rng::{SimRng, Stream};
 use ringkv_shard::config::{StoreConfig, StoreError};
 use ringkv_shard::handle::StoreHandle;
 use ringkv_shard::host::Host;
-use ringkv_storage::error::StorageError;
 use ringkv_wire::ids::{NodeId, StoreId};
 use ringkv_wire::msg::admin::Command;
 use ringkv_wire::ring::topology::ClusterMap;
@@ -134,7 +133,7 @@ impl Cluster {
         host.spawn(async move {
             let result = future.await;
             cluster.events.store_exited(store, result.is_ok());
-            if let Some(error) = result.as_ref().err().filter(|error| !cluster.is_expected_exit(n, error)) {
+            if let Some(error) = result.as_ref().err().filter(|error| !cluster.is_expected_exit(error)) {
                 cluster.checker.report_violation(format!("store exited unexpectedly: {error}"));
             }
             *ended.borrow_mut() = Some(result);
@@ -142,15 +141,10 @@ impl Cluster {
         running
     }
 
-    /// Returns whether the node's removal, an injected disk error or a silent fault explains a store's exit.
-    fn is_expected_exit(&self, n: usize, error: &StoreError) -> bool {
-        let is_corrupt = self.nodes[n].corruption().any;
+    /// Returns whether the node's removal or its release explains a store's exit.
+    fn is_expected_exit(&self, error: &StoreError) -> bool {
         match error {
-            StoreError::Storage { source: StorageError::Disk(_) | StorageError::Poisoned { .. }, .. } => {
-                self.disk_errors_expected.get() || is_corrupt
-            }
-            StoreError::Storage { .. } => is_corrupt,
-            StoreError::Config { .. } => false,
+            StoreError::Storage { .. } | StoreError::Config { .. } => false,
             StoreError::Version(mismatch) => mismatch.active == self.map().version,
             StoreError::Removed { store } => self.map().is_removed(store.node),
         }

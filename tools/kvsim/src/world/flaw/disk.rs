@@ -106,6 +106,10 @@ impl Disk for FlawedDisk {
         self.inner.link(from, to).await
     }
 
+    fn total_bytes(&self) -> Option<u64> {
+        self.inner.total_bytes()
+    }
+
     fn free_bytes(&self) -> Option<u64> {
         self.inner.free_bytes()
     }

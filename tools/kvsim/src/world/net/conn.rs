@@ -6,7 +6,7 @@ use super::datagram::Socket;
 use super::dns::Dns;
 use super::interface::Interfaces;
 use super::retransmit::Unacked;
-use super::{LinkQuality, Machine, Transport};
+use super::{LinkQuality, Machine, PacketFilter, Transport};
 use crate::world::executor::{Executor, TaskGroup};
 use crate::world::rng::{SimRng, Stream};
 use bytes::{Bytes, BytesMut};
@@ -127,6 +127,7 @@ pub struct State {
     pub cut: BTreeSet<(Machine, Machine)>,
     /// The links on which a firewall drops one transport.
     pub blocked: BTreeSet<(Transport, Machine, Machine)>,
+    pub filters: BTreeMap<(Machine, Machine), PacketFilter>,
     pub qualities: BTreeMap<(Machine, Machine), LinkQuality>,
     pub default_quality: LinkQuality,
     pub interfaces: Interfaces,
@@ -163,6 +164,7 @@ impl Net {
             wrong_node_handshakes: 0,
             cut: BTreeSet::new(),
             blocked: BTreeSet::new(),
+            filters: BTreeMap::new(),
             qualities: BTreeMap::new(),
             default_quality,
             interfaces: Interfaces::default(),

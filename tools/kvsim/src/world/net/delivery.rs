@@ -1,7 +1,7 @@
 //! Data transfer: transmits queued bytes over a link and delivers them to the other end of the connection.
 
 use super::conn::{Endpoint, EventSink, Net, State, conn_id};
-use super::{LinkQuality, Machine, Transport};
+use super::{LinkQuality, Machine, PacketFilter, Transport};
 use bytes::{Bytes, BytesMut};
 use ringkv_shard::host::{ConnId, NetEvent};
 use ringkv_wire::hello::{HELLO_BYTES, HandshakeStatus, Hello};
@@ -55,7 +55,11 @@ impl Net {
             return;
         }
         let (from, to) = (end.machine, other.machine);
-        let (quality, reachable) = (state.quality(from, to), state.is_reachable(from, to));
+        let is_filtered = state.filters.get(&(from, to)).is_some_and(|filter| match *filter {
+            PacketFilter::Above(bytes) => end.queued_bytes > bytes,
+            PacketFilter::Of(link) => side == 0 && state.conns[&id].hello.link == link,
+        });
+        let (quality, reachable) = (state.quality(from, to), state.is_reachable(from, to) && !is_filtered);
         let State { conns, interfaces, .. } = &mut *state;
         let Some(end) = conns.get_mut(&id).and_then(|conn| conn.ends[side].as_mut()) else { return };
         if end.sending_until_ns > self.0.exec.now_ns() {

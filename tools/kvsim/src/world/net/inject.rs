@@ -1,7 +1,7 @@
 //! The network's fault injection interface: process death, power loss, link cuts, resets and half-open connections.
 
 use super::conn::{Conn, EventSink, Net, State};
-use super::{LinkQuality, Machine, Transport};
+use super::{LinkQuality, Machine, PacketFilter, Transport};
 use crate::world::executor::TaskGroup;
 use std::rc::Rc;
 
@@ -84,6 +84,17 @@ impl Net {
         if blocked {
             state.blocked.insert((transport, from, to));
         } else if state.blocked.remove(&(transport, from, to)) && transport == Transport::Tcp {
+            drop(state);
+            self.schedule_retransmits(|_, conn| conn.involves(from) && conn.involves(to));
+        }
+    }
+
+    /// Makes the link from `from` to `to` drop the data that `filter` selects. `None` heals the link.
+    pub fn set_filter(&self, from: Machine, to: Machine, filter: Option<PacketFilter>) {
+        let mut state = self.0.state.borrow_mut();
+        if let Some(filter) = filter {
+            state.filters.insert((from, to), filter);
+        } else if state.filters.remove(&(from, to)).is_some() {
             drop(state);
             self.schedule_retransmits(|_, conn| conn.involves(from) && conn.involves(to));
         }

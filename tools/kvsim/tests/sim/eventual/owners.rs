@@ -80,7 +80,7 @@ fn corrupt(harness: &Harness, node: NodeId, name: &str) {
             assert!(disk.flip_bit(&path, at as u64, 1));
         }
     }
-    assert!(harness.cluster.nodes[n].corruption().tables, "no table holds {name}");
+    assert!(harness.cluster.nodes[n].is_corrupt(), "no table holds {name}");
 }
 
 #[test]

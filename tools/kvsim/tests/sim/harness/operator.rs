@@ -26,6 +26,12 @@ impl Harness {
         self.run(async move { admin.call(command).await })
     }
 
+    /// Returns what `kvctl status` would find.
+    pub fn survey(&self) -> ringkv_admin::Survey {
+        let (admin, map) = (self.admin_of(0), self.cluster.map());
+        self.run(async move { admin.survey(&map).await })
+    }
+
     /// Restarts node `n` gracefully with the highest protocol version `version`, and lets it run for 5 s.
     pub fn restart_with(&self, n: usize, version: u16) {
         let cluster = self.cluster.clone();

@@ -76,7 +76,7 @@ fn version_waits_for_a_node_that_is_down_because_it_may_return_downgraded() {
 fn node_that_is_too_old_can_neither_start_nor_join() {
     let harness = Setup::default().start();
     harness.restart_with(0, VERSION_MIN);
-    assert!(harness.cluster.needs_restart(0) && harness.cluster.views().len() == 2);
+    assert!(harness.cluster.is_exiting(0) && harness.cluster.views().len() == 2);
     harness.write_all();
 
     let joiner = NodeInfo::new(NodeId(4), "old:7400".parse().unwrap(), 1);
@@ -100,7 +100,7 @@ fn downgraded_node_that_has_missed_the_new_version_learns_of_it_from_its_peers()
     cluster.kill(2, true);
     cluster.install_release(2, VERSION_MIN);
     cluster.start(2);
-    assert!(harness.run_until(TIMEOUT_MS, || cluster.needs_restart(2)), "the store must exit");
+    assert!(harness.run_until(TIMEOUT_MS, || cluster.is_exiting(2)), "the store must exit");
     harness.write_all();
     harness.restart_with(2, VERSION);
     harness.verify();

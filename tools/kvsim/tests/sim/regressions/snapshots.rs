@@ -138,7 +138,7 @@ impl Transfer {
         harness.cluster.disk_errors_expected.set(true);
         harness.disk(follower).inject(Injection { path: "/log/".into(), skip: 0, fault: Fault::TornWrite });
         assert!(harness.put(&self.key(FILLER), 10));
-        assert!(harness.run_until(CALL_MS, || harness.cluster.needs_restart(follower)));
+        assert!(harness.run_until(CALL_MS, || harness.has_failed(follower)));
         assert_eq!((harness.counter("wal_poisoned"), self.network.acknowledgements()), (1, 0));
         harness.cluster.nodes[follower].latency.set_slow_reads(0, 0);
         harness.sleep(3_000);

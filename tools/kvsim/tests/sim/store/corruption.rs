@@ -117,7 +117,7 @@ fn single_node_serves_intact_data_and_fails_corrupt_reads() {
     harness.restart(0, true);
     harness.sleep(2_000);
     assert!(!harness.get(0, 2_000), "reads must fail without the session table");
-    assert!(harness.cluster.views().iter().all(|view| !view.failed) && !harness.cluster.needs_restart(0));
+    assert!(harness.cluster.views().iter().all(|view| !view.failed) && !harness.cluster.is_exiting(0));
     harness.check_history();
 }
 

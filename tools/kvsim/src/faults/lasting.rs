@@ -1,0 +1,127 @@
+//! Lasting faults: those that no operator repairs, so that the cluster must serve while they go on.
+
+use super::MS;
+use crate::world::cluster::Cluster;
+use crate::world::net::{LinkQuality, PacketFilter};
+use crate::world::rng::SimRng;
+use ringkv_wire::hello::Link;
+use std::rc::Rc;
+
+/// The share of the time for which a starved process runs.
+const STARVED_PERCENT: u64 = 12;
+/// Interval at which another program takes the space that a node has freed.
+const REFILL_NS: u64 = 100 * MS;
+
+/// The links of a node to the other nodes that a fault affects. Its links to clients always work.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Direction {
+    /// The links from the node.
+    Out,
+    /// The links to the node.
+    In,
+    /// Both.
+    Both,
+}
+
+/// A fault of one node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum LastingFault {
+    /// The machine has no power.
+    Down,
+    /// The process does not run.
+    Paused,
+    /// The process runs for 12% of each period of this many ms.
+    StarvedCpu(u64),
+    /// Each disk operation takes half of this many ms to all of it.
+    SlowDisk(u64),
+    /// No disk operation ends.
+    HungDisk,
+    /// Another program takes all free space.
+    FullDisk,
+    /// The links drop everything.
+    Cut(Direction),
+    /// The links drop some data.
+    Filter(Direction, PacketFilter),
+    /// The links take this many ms in each direction.
+    SlowNetwork(u64),
+}
+
+impl LastingFault {
+    /// Draws a fault that a cluster must tolerate on a minority of each shard.
+    pub fn for_minority(rng: &SimRng) -> LastingFault {
+        let direction = *rng.pick(&[Direction::Out, Direction::In, Direction::Both]);
+        *rng.pick(&[
+            *rng.pick(&[LastingFault::Down, LastingFault::Paused]),
+            LastingFault::StarvedCpu(rng.between(70, *rng.pick(&[150, 2_000]))),
+            LastingFault::SlowDisk(rng.between(150, *rng.pick(&[500, 3_000]))),
+            LastingFault::HungDisk,
+            LastingFault::FullDisk,
+            LastingFault::Cut(direction),
+            LastingFault::Filter(direction, PacketFilter::Above(1_400)),
+            LastingFault::Filter(direction, PacketFilter::Of(*rng.pick(&[Link::Control, Link::Append, Link::Bulk]))),
+            LastingFault::SlowNetwork(rng.between(100, 1_000)),
+        ])
+    }
+
+    /// Draws a fault that only slows a cluster down, even if all nodes have it.
+    pub fn for_all(rng: &SimRng) -> LastingFault {
+        *rng.pick(&[
+            LastingFault::StarvedCpu(rng.between(20, 200)),
+            LastingFault::SlowDisk(rng.between(50, 600)),
+            LastingFault::SlowNetwork(rng.between(20, 400)),
+        ])
+    }
+
+    /// Gives node `n` this fault until the virtual time `until_ns`.
+    pub async fn inject(self, cluster: Rc<Cluster>, n: usize, until_ns: u64) {
+        let (exec, node) = (&cluster.exec, &cluster.nodes[n]);
+        self.set(&cluster, n, true);
+        match self {
+            LastingFault::HungDisk => node.latency.hang_until(until_ns),
+            LastingFault::StarvedCpu(period_ms) => {
+                // The nodes do not run at the same times.
+                exec.sleep(n as u64 * period_ms * MS / 3).await;
+                while exec.now_ns() + period_ms * MS <= until_ns {
+                    for (is_paused, percent) in [(true, 100 - STARVED_PERCENT), (false, STARVED_PERCENT)] {
+                        cluster.pause(n, is_paused);
+                        exec.sleep(period_ms * MS * percent / 100).await;
+                    }
+                }
+            }
+            LastingFault::FullDisk => {
+                while exec.now_ns() < until_ns {
+                    self.set(&cluster, n, true);
+                    exec.sleep(REFILL_NS).await;
+                }
+            }
+            _ => {}
+        }
+        exec.sleep_until(until_ns).await;
+        self.set(&cluster, n, false);
+    }
+
+    fn set(self, cluster: &Cluster, n: usize, is_on: bool) {
+        let (net, node) = (&cluster.net, &cluster.nodes[n]);
+        let links = |direction| {
+            let others = cluster.nodes.iter().map(|other| other.machine).filter(|&other| other != node.machine);
+            let out = others.clone().map(|to| (node.machine, to)).filter(move |_| direction != Direction::In);
+            out.chain(others.map(|from| (from, node.machine)).filter(move |_| direction != Direction::Out))
+        };
+        match self {
+            LastingFault::Down if is_on => cluster.kill(n, true),
+            LastingFault::Down => cluster.start(n),
+            LastingFault::Paused => cluster.pause(n, is_on),
+            LastingFault::SlowDisk(ms) => node.latency.set_slow(if is_on { (ms * MS / 2, ms * MS) } else { (0, 0) }),
+            LastingFault::FullDisk => node.disk().set_size(is_on.then(|| node.disk().used())),
+            LastingFault::Cut(direction) => links(direction).for_each(|(from, to)| net.set_cut(from, to, is_on)),
+            LastingFault::Filter(direction, filter) => {
+                links(direction).for_each(|(from, to)| net.set_filter(from, to, is_on.then_some(filter)));
+            }
+            LastingFault::SlowNetwork(ms) => {
+                let slow = LinkQuality { delay_ns: (ms * MS * 9 / 10, ms * MS), stalls_per_10k: 0, ..cluster.plan.lan };
+                links(Direction::Both).for_each(|(from, to)| net.set_quality(from, to, is_on.then_some(slow)));
+            }
+            LastingFault::StarvedCpu(_) | LastingFault::HungDisk => {}
+        }
+    }
+}

@@ -1,0 +1,177 @@
+//! The phase with lasting faults: a minority of each shard is faulty, or all nodes are slow, and nobody intervenes.
+//!
+//! Every shard must serve within 30 s, and elections must then stop. The status, as `kvctl` computes it, must never be
+//! healthy during an outage, must name each faulty node, and must become healthy once the faults end.
+
+use super::{MS, Simulation};
+use crate::faults::lasting::LastingFault;
+use crate::workload::client::LONG_ATTEMPT_TIMEOUT_MS;
+use crate::workload::stale_read_probe::key_per_shard;
+use crate::world::admin::AdminClient;
+use crate::world::cluster::Cluster;
+use crate::world::net::LinkQuality;
+use crate::world::rng::{SimRng, Stream};
+use ringkv_session::ReadLevel;
+use ringkv_wire::ids::{NodeId, ShardId};
+use ringkv_wire::ring::topology::{ShardInfo, ShardState};
+use std::cell::{Cell, RefCell};
+use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
+
+/// Time after the start of the faults from which every shard must serve.
+const ADAPT_NS: u64 = 30_000 * MS;
+/// Time for which the faults go on after that.
+const STEADY_NS: u64 = 15_000 * MS;
+/// A shard that has served no put with a get for this long has an outage.
+const OUTAGE_NS: u64 = 10_000 * MS;
+/// Time after the end of the faults within which the status must be healthy.
+const HEAL_NS: u64 = 60_000 * MS;
+const SURVEY_INTERVAL_NS: u64 = 1_000 * MS;
+const PROBE_INTERVAL_NS: u64 = 250 * MS;
+const PROBE_TIMEOUT_MS: u64 = 5_000;
+/// The size of a value that needs more than one packet.
+const LARGE_VALUE_BYTES: usize = 3_000;
+
+/// The observations of one phase.
+struct Phase {
+    cluster: Rc<Cluster>,
+    admin: AdminClient,
+    /// The faults, by machine.
+    faults: BTreeMap<usize, LastingFault>,
+    /// Whether all nodes have the same fault, so that none stands out.
+    is_uniform: bool,
+    start_ns: u64,
+    /// The time at which each shard last served.
+    served_ns: RefCell<BTreeMap<ShardId, u64>>,
+}
+
+impl Simulation {
+    /// Runs the phase on a settled cluster. Returns whether the run may go on.
+    pub(super) fn check_lasting_faults(&self) -> bool {
+        let (cluster, exec) = (&self.cluster, &self.cluster.exec);
+        let rng = SimRng::new(cluster.plan.seed, Stream::Plan, 8);
+        let (machine, is_uniform, start_ns) = (cluster.net.add_machine(), rng.ratio(1, 5), exec.now_ns());
+        let admin = AdminClient::new(cluster.tool_host(machine, self.harness_group), cluster.seeds());
+        let (faults, served_ns) = (choose_faults(cluster, &rng, is_uniform), RefCell::default());
+        let phase = Rc::new(Phase { cluster: cluster.clone(), admin, faults, is_uniform, start_ns, served_ns });
+        tracing::info!(target: "kvsim", "lasting faults by machine: {:?}", phase.faults);
+        // A random stall between the remaining nodes is a fault of the majority, and rightly causes an election.
+        cluster.net.set_default_quality(LinkQuality { stalls_per_10k: 0, ..cluster.plan.lan });
+        let end_ns = start_ns + ADAPT_NS + STEADY_NS;
+        for (&n, fault) in &phase.faults {
+            exec.spawn(self.harness_group, fault.inject(cluster.clone(), n, end_ns));
+        }
+        let caller = self.clients.new_caller(machine, Some(LONG_ATTEMPT_TIMEOUT_MS));
+        // The memtables of a run hold only a few large values, so those would overload disks that are all slow.
+        let bytes = if is_uniform { 1 } else { LARGE_VALUE_BYTES };
+        for (shard, key) in key_per_shard(&cluster.map(), "lasting") {
+            let (phase, caller) = (phase.clone(), caller.clone());
+            phase.served_ns.borrow_mut().insert(shard, start_ns);
+            exec.spawn(self.harness_group, async move {
+                let exec = &phase.cluster.exec;
+                while exec.now_ns() < end_ns {
+                    if caller.put(&key, bytes, PROBE_TIMEOUT_MS).await
+                        && caller.get(&key, PROBE_TIMEOUT_MS, ReadLevel::Linearizable).await
+                    {
+                        phase.served_ns.borrow_mut().insert(shard, exec.now_ns());
+                    }
+                    exec.sleep(PROBE_INTERVAL_NS).await;
+                }
+            });
+        }
+        let finished = Rc::new(Cell::new(false));
+        let done = finished.clone();
+        exec.spawn(self.harness_group, async move {
+            if let Err(problem) = phase.check().await {
+                phase.cluster.checker.report_violation(format!("{problem}; lasting faults: {:?}", phase.faults));
+            }
+            done.set(true);
+        });
+        self.expect_by(end_ns + 2 * HEAL_NS, 0, || (!finished.get()).then(|| "the surveys timed out".to_owned()))
+    }
+}
+
+/// Gives all members one fault, or as many members a fault of their own as leaves each Raft shard a majority.
+fn choose_faults(cluster: &Cluster, rng: &SimRng, is_uniform: bool) -> BTreeMap<usize, LastingFault> {
+    let map = cluster.map();
+    let mut members: Vec<_> = map.nodes.iter().filter_map(|node| Some((cluster.index_of(node.id)?, node.id))).collect();
+    if is_uniform {
+        let fault = LastingFault::for_all(rng);
+        return members.into_iter().map(|(n, _)| (n, fault)).collect();
+    }
+    let (mut faults, mut faulty) = (BTreeMap::new(), Vec::new());
+    while !members.is_empty() {
+        let (n, id) = members.swap_remove(rng.below(members.len() as u64) as usize);
+        let keeps_majority = |shard: &ShardInfo| {
+            let lost = shard.stores().filter(|store| store.node == id || faulty.contains(&store.node));
+            map.eventual_pool(shard.id).is_some() || 2 * lost.count() < shard.replicas.len()
+        };
+        if map.shards.iter().all(keeps_majority) {
+            faults.insert(n, LastingFault::for_minority(rng));
+            faulty.push(id);
+        }
+    }
+    faults
+}
+
+impl Phase {
+    async fn check(&self) -> Result<(), String> {
+        let (exec, steady_ns) = (&self.cluster.exec, self.start_ns + ADAPT_NS);
+        self.observe_until(steady_ns).await?;
+        let before = self.terms();
+        let named = self.observe_until(steady_ns + STEADY_NS).await?;
+        // Leader balancing may cost each shard one term, and a move may cost more.
+        for (shard, term) in self.terms() {
+            if let Some(old) = before.get(&shard).filter(|&&old| term > old + 1) {
+                return Err(format!("the term of {} keeps rising, from {old} to {term}", shard.0));
+            }
+        }
+        if let Some(node) = self.nodes_to_name().find(|node| !named.contains(node)) {
+            return Err(format!("the status does not name the faulty node {node}"));
+        }
+        while let Some(problems) = self.admin.survey(&self.cluster.map()).await.health.summary() {
+            if exec.now_ns() > steady_ns + STEADY_NS + HEAL_NS {
+                return Err(format!("the status stays unhealthy after the faults: {problems}"));
+            }
+            exec.sleep(SURVEY_INTERVAL_NS).await;
+        }
+        Ok(())
+    }
+
+    /// Compares the status with the outages once per second. Returns the nodes that it has named.
+    async fn observe_until(&self, until_ns: u64) -> Result<BTreeSet<NodeId>, String> {
+        let (exec, mut named) = (&self.cluster.exec, BTreeSet::new());
+        while exec.now_ns() < until_ns {
+            let (asked_ns, health) = (exec.now_ns(), self.admin.survey(&self.cluster.map()).await.health);
+            named.extend(health.problems.values().flat_map(|problem| &problem.stores).map(|store| store.node));
+            let outage =
+                self.served_ns.borrow().iter().find(|(_, at_ns)| *at_ns + OUTAGE_NS < asked_ns).map(|it| *it.0);
+            match (outage, health.summary()) {
+                (Some(shard), None) => return Err(format!("the status is healthy during an outage of {shard}")),
+                (Some(shard), Some(problems)) if asked_ns >= self.start_ns + ADAPT_NS => {
+                    return Err(format!("{shard} does not serve although its majority works; status: {problems}"));
+                }
+                _ => exec.sleep_until((asked_ns + SURVEY_INTERVAL_NS).min(until_ns)).await,
+            }
+        }
+        Ok(named)
+    }
+
+    /// Returns the highest term of each settled shard, by its ID and revision.
+    fn terms(&self) -> BTreeMap<(ShardId, u64), u64> {
+        let (map, views) = (self.cluster.map(), self.cluster.views());
+        let term = |id| views.iter().flat_map(|view| &view.shards).filter(|it| it.shard == id).map(|it| it.term).max();
+        let settled = map.shards.iter().filter(|shard| shard.state == ShardState::Settled);
+        settled.filter_map(|shard| Some(((shard.id, shard.revision), term(shard.id)?))).collect()
+    }
+
+    /// Returns the faulty nodes that host a probed shard. A full disk impairs no replica while the WAL has room.
+    fn nodes_to_name(&self) -> impl Iterator<Item = NodeId> {
+        let map = self.cluster.map();
+        let faulty = self.faults.iter().filter(|(_, fault)| !self.is_uniform && **fault != LastingFault::FullDisk);
+        faulty.filter_map(|(&n, _)| self.cluster.nodes[n].id()).filter(move |&node| {
+            let hosts = |id: &ShardId| map.shard(*id).is_some_and(|it| it.previous().any(|it| it.store.node == node));
+            self.served_ns.borrow().keys().any(hosts)
+        })
+    }
+}
