@@ -350,6 +350,8 @@ mod tests {
             let all = edges.len();
             edges.iter_mut().take(names.min(all)).for_each(|edge| edge.0 = KeyspaceId(0));
             edges.sort();
+            // The tables of a run never share a key.
+            edges.dedup();
             prop_assume!(!edges.is_empty());
             let run = run(&edges);
             for probe in probes.iter().chain(&edges) {
