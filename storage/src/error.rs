@@ -127,6 +127,13 @@ impl StorageError {
     pub fn is_corruption(&self) -> bool {
         match self {
             StorageError::Corruption { .. } | StorageError::Disk(DiskError::Section { .. }) => true,
+            _ => self.is_device_error(),
+        }
+    }
+
+    /// Returns whether the device has failed an operation. Unlike wrong bytes, that may pass without any loss.
+    pub fn is_device_error(&self) -> bool {
+        match self {
             StorageError::Disk(DiskError::Io { source, .. }) => {
                 source.raw_os_error().is_some_and(|code| DEVICE_ERRORS.contains(&code))
             }

@@ -196,8 +196,24 @@ pub struct Recovered {
 pub struct RecoveredShard {
     /// The shard's latest state.
     pub state: ShardState,
-    /// All entries after the compacted index, in order and without gaps.
+    /// The flushed entries after the compacted index that [`Wal::open_after`] has left on disk, as the last index and
+    /// the term of each run of equal terms.
+    pub omitted: Vec<(u64, u64)>,
+    /// All later entries, in order and without gaps.
     pub entries: Vec<Entry>,
+}
+
+impl RecoveredShard {
+    /// Returns the index of the last entry, or the compacted index if there is none.
+    pub fn last_index(&self) -> u64 {
+        self.omitted.last().map_or(self.state.compacted_index, |run| run.0) + self.entries.len() as u64
+    }
+
+    /// Returns the term of the entry at `index`, which must be above the compacted index.
+    pub fn term_at(&self, index: u64) -> Option<u64> {
+        let mut runs = self.omitted.iter().copied().chain(self.entries.iter().map(|entry| (entry.index, entry.term)));
+        runs.find(|(last, _)| *last >= index).map(|(_, term)| term)
+    }
 }
 
 /// A summary of a recovery. Its `Display` form is one line, intended for logging.
@@ -308,9 +324,20 @@ impl<D: Disk> Wal<D> {
     /// # Panics
     /// If `options.segment_bytes` is below 128 KiB or not a multiple of 4,096.
     pub async fn open(disk: D, dir: &str, options: WalOptions) -> Result<(Wal<D>, Recovered), StorageError> {
+        Wal::open_after(disk, dir, options, &|_| 0).await
+    }
+
+    /// Like [`Wal::open`], but may omit each shard's entries up to its `flushed` index. They are verified, and stay
+    /// available to [`Wal::read_entries`]. The memory use then follows the unflushed entries, and not the WAL's length.
+    pub async fn open_after(
+        disk: D,
+        dir: &str,
+        options: WalOptions,
+        flushed: &dyn Fn(ShardId) -> u64,
+    ) -> Result<(Wal<D>, Recovered), StorageError> {
         assert!(options.segment_bytes >= segment::SEGMENT_BYTES_MIN, "segment_bytes must be at least 128 KiB");
         assert!(options.segment_bytes.is_multiple_of(4096));
-        let (state, recovered) = recover::recover(&disk, dir, options).await?;
+        let (state, recovered) = recover::recover(&disk, dir, options, flushed).await?;
         tracing::debug!("opened the WAL in {dir}: {}", recovered.report);
         let shared = Shared {
             disk,
@@ -469,6 +496,28 @@ impl<D: Disk> Wal<D> {
     /// to them. Hard states can still be appended. [`Wal::maintain`] clears the condition once space is available.
     pub fn is_full(&self) -> bool {
         self.shared.state.borrow().prepare_error.is_some()
+    }
+
+    /// Returns the bytes of further entries that fit without a new segment.
+    pub fn room_bytes(&self) -> u64 {
+        let state = self.shared.state.borrow();
+        let prepared_bytes: u64 = state.prepared.iter().map(|handle| handle.bytes).sum();
+        let (free_bytes, total_bytes) = state.segment_space();
+        (free_bytes + prepared_bytes).saturating_sub(total_bytes / 2 + state.queued_bytes() as u64)
+    }
+
+    /// Fails all pending and later appends. The future resolves once no write is in flight, so that the same process
+    /// may open the WAL again.
+    pub fn close(&self) -> impl Future<Output = ()> + 'static {
+        let mut writes = Box::pin(self.shared.state.borrow_mut().close(&self.shared.dir));
+        let waiters = self.shared.waiters.clone();
+        waiters.wake_all();
+        // The writes have the waker that all appends share. No append has the ID 0.
+        std::future::poll_fn(move |context| {
+            waiters.register(0, context.waker());
+            waiters.take_woken();
+            writes.as_mut().poll(&mut Context::from_waker(&waiters.clone().into()))
+        })
     }
 
     /// Returns the total size, in bytes, of appended entries that are not yet in a batch.

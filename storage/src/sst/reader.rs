@@ -8,7 +8,8 @@
 //!
 //! - *Degraded*: the filter is corrupt, or the index is corrupt but was recovered. All keys remain readable, and
 //!   compaction rewrites the table.
-//! - *Corrupt*: any other part is corrupt. Reads of that part fail, and compaction skips the table.
+//! - *Corrupt*: any other part is corrupt. Reads of that part fail, and compaction skips the table. The
+//!   state ends if the whole table verifies later.
 
 pub(super) mod export;
 pub(crate) mod pinned;
@@ -30,7 +31,7 @@ use crate::sst::properties::Properties;
 use crate::sst::reader::pinned::{PinnedFilter, PinnedIndex, Pinning, SectionLoader, filter_bytes, index_bytes};
 use bytes::Bytes;
 use std::ops::Deref;
-use std::sync::atomic::AtomicU64;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError, Weak};
 
 /// The identity of a table file, as recorded in the manifest.
@@ -87,7 +88,9 @@ struct SharedState {
     /// The state with a temporarily loaded index. Concurrent users share it, and it is freed after the last one.
     temp_pinned: Mutex<Weak<TableState>>,
     /// The first confirmed corruption that the table cannot work around.
-    corruption: OnceLock<StorageError>,
+    corruption: Mutex<Option<StorageError>>,
+    /// Whether `corruption` is set, for the frequent checks.
+    is_corrupt: AtomicBool,
     /// The first confirmed corruption of the filter. The filter is then disabled, so lookups of absent keys read a
     /// block.
     filter_corruption: OnceLock<StorageError>,
@@ -524,17 +527,23 @@ impl TableState {
     }
     /// Returns the error that marked the table corrupt, if any. Compaction skips corrupt tables.
     pub fn corruption(&self) -> Option<StorageError> {
-        self.shared.corruption.get().cloned()
+        self.is_corrupt().then(|| self.shared.corruption.lock().unwrap_or_else(PoisonError::into_inner).clone())?
     }
     /// Returns whether the table has been marked corrupt.
     pub fn is_corrupt(&self) -> bool {
-        self.shared.corruption.get().is_some()
+        self.shared.is_corrupt.load(Ordering::Relaxed)
+    }
+    /// Sets or clears the mark of corruption.
+    pub(crate) fn set_corruption(&self, error: Option<StorageError>) {
+        let mut mark = self.shared.corruption.lock().unwrap_or_else(PoisonError::into_inner);
+        self.shared.is_corrupt.store(error.is_some(), Ordering::Relaxed);
+        *mark = error;
     }
     /// Marks the table corrupt if `error` is corruption. Call this only after a retry has failed. The first error is
     /// kept.
     pub(crate) fn record_corruption(&self, error: &StorageError) {
-        if error.is_corruption() {
-            self.shared.corruption.get_or_init(|| error.clone());
+        if error.is_corruption() && !self.is_corrupt() {
+            self.set_corruption(Some(error.clone()));
         }
     }
 

@@ -1,6 +1,7 @@
 //! Scrubbing: verifies the tables of a tree incrementally, to find corruption in data that is rarely read.
 
 use crate::disk::Disk;
+use crate::error::StorageError;
 use crate::sst::verify::scrub::scrub_table;
 use crate::tree::Tree;
 
@@ -15,6 +16,27 @@ pub struct ScrubCursor {
 }
 
 impl<D: Disk> Tree<D> {
+    /// Reads the corrupt tables again, and clears the mark of each that verifies in full.
+    ///
+    /// A table that could not be opened stays closed. If [`Tree::corruption`] remains after a success, the engine must
+    /// be opened again.
+    ///
+    /// # Errors
+    /// The error of a table that is still corrupt or unreadable.
+    pub fn recheck(&self) -> impl Future<Output = Result<(), StorageError>> + 'static {
+        let (version, engine) = (self.state.version(), self.engine.clone());
+        async move {
+            let mut result = Ok(());
+            for live in version.live_tables().filter(|live| !live.is_readable()) {
+                result = result.and(match &live.table {
+                    Ok(table) => scrub_table(table, 0, u64::MAX).await.map(|_| table.set_corruption(None)),
+                    Err(_) => engine.open_table_lenient(live.entry.file).await.map(drop),
+                });
+            }
+            result
+        }
+    }
+
     /// Verifies about `bytes` bytes starting at `from`, and stops early at the end of a table.
     ///
     /// Returns the next cursor (`None` when the pass is complete) and the number of bytes read. After an error, the

@@ -58,6 +58,13 @@ impl ShardLog {
         self.terms.get(run).filter(|_| present).map(|(_, term)| *term)
     }
 
+    /// Returns the last index and the term of each run of equal terms among the entries up to `index`.
+    pub(crate) fn term_runs_up_to(&self, index: u64) -> Vec<(u64, u64)> {
+        let ends = self.terms.iter().skip(1).map(|(first, _)| first.saturating_sub(1)).chain([index]);
+        let runs = self.terms.iter().take_while(|(first, _)| *first <= index).zip(ends);
+        runs.map(|((_, term), end)| (end.min(index), *term)).filter(|run| run.0 > self.state.compacted_index).collect()
+    }
+
     /// Adds an entry that starts in the batch `at` and ends in `end_batch`, replacing the entries at `index` and above.
     pub(crate) fn append(&mut self, index: u64, term: u64, at: BatchPosition, end_batch: u64) {
         self.truncate_from(index);

@@ -137,7 +137,15 @@ pub(crate) fn needs_maintenance<D: Disk>(state: &State<D>, pool: &SegmentPool<D:
     let ready =
         state.poisoned.is_none() && state.prepare_error.is_none() && preallocation_target(state) <= pool.zeroed_bytes();
     let has_spare = state.prepared.len() > 1 || pool.partial.is_some();
-    !ready || !pool.retired.is_empty() || next_oldest(state).is_some() || (state.is_idle && has_spare)
+    !ready
+        || !pool.retired.is_empty()
+        || next_oldest(state).is_some()
+        || (state.is_idle && has_spare)
+        || has_surplus(state)
+}
+
+fn has_surplus<D: Disk>(state: &State<D>) -> bool {
+    !state.is_idle && state.prepared.len() > prepared_max(state)
 }
 
 /// Returns whether the WAL is idle and its current segment is less than half full, so that it needs only the reserve.
@@ -151,6 +159,14 @@ fn needs_only_reserve<D: Disk>(state: &State<D>) -> bool {
 /// If the current segment is half full, appends would soon need that segment. The WAL then switches to it at once, so
 /// that the current one can be retired instead.
 async fn shrink<D: Disk>(wal: &Wal<D>) -> Result<(), StorageError> {
+    // A lower retention also allows fewer spares.
+    let surplus = {
+        let mut state = wal.shared.state.borrow_mut();
+        if has_surplus(&state) { state.prepared.pop_back() } else { None }
+    };
+    if let Some(handle) = surplus {
+        return Ok(remove(&wal.shared.disk, handle).await?);
+    }
     let (only_reserve, has_second, is_idle, oldest) = {
         let state = wal.shared.state.borrow();
         (needs_only_reserve(&state), state.prepared.len() > 1, state.is_idle, state.oldest)

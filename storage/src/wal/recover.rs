@@ -36,12 +36,13 @@ pub(super) async fn recover<D: Disk>(
     disk: &D,
     dir: &str,
     options: WalOptions,
+    flushed: &dyn Fn(ShardId) -> u64,
 ) -> Result<(State<D>, Recovered), StorageError> {
     prepare_dir(disk, dir).await?;
     let seed = Seed::new(&options.store_identity);
     let source = SegmentDir { disk, dir, seed };
     let files = source.list().await?;
-    let analysis = analyze(&source, &files, &mut |_| {}).await?;
+    let analysis = analyze(&source, &files, flushed, &mut |_| {}).await?;
     let stream = BatchStream { next_number: analysis.max_batch + BATCH_NUMBER_GAP, chain: 0, seed };
     start_new_segment(disk, dir, options, &files, analysis, stream).await
 }
@@ -80,8 +81,7 @@ fn split_entries(scanner: &Scanner, point: RecoveryPoint) -> (BTreeMap<ShardId, 
     for (shard, log) in &scanner.metadata.shards {
         let entries = scanner.entries.get(shard).map_or(&[][..], |entries| entries);
         let kept_count = entries.partition_point(|(_, end_batch)| *end_batch <= point.batch);
-        let last = kept_count.checked_sub(1).and_then(|at| entries.get(at)).map(|(entry, _)| entry.index);
-        kept.insert(*shard, last.unwrap_or(log.state.compacted_index));
+        kept.insert(*shard, log.last_index() - (entries.len() - kept_count) as u64);
         to_rewrite.extend(entries[kept_count..].iter().map(|(entry, _)| entry.clone()));
     }
     (kept, to_rewrite)
@@ -221,9 +221,10 @@ fn build_recovered(
     mut entries: BTreeMap<ShardId, Vec<scan::EntryWithBatch>>,
     report: RecoveryReport,
 ) -> Recovered {
-    let shards = metadata.shards.iter().map(|(shard, log)| RecoveredShard {
-        state: log.state.clone(),
-        entries: entries.remove(shard).unwrap_or_default().into_iter().map(|(entry, _)| entry).collect(),
+    let shards = metadata.shards.iter().map(|(shard, log)| {
+        let entries: Vec<_> = entries.remove(shard).unwrap_or_default().into_iter().map(|(entry, _)| entry).collect();
+        let omitted = log.term_runs_up_to(log.last_index() - entries.len() as u64);
+        RecoveredShard { state: log.state.clone(), omitted, entries }
     });
     Recovered { shards: shards.collect(), report }
 }

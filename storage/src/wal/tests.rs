@@ -45,3 +45,23 @@ fn wal_survives_many_segments_restarts_and_truncations() {
     let replaced = block_on(wal.read_entries(ShardId(2), 149, usize::MAX)).unwrap();
     assert_eq!(replaced, [entry(2, 149, 1, 1000), entry(2, 150, 9, 10), entry(2, 151, 9, 10)]);
 }
+
+#[test]
+fn recovery_leaves_flushed_entries_on_disk() {
+    let mut disk = FaultDisk::new(1);
+    let wal = with_shards(&disk, 1);
+    let term = |index: u64| 1 + index / 100;
+    for index in 1..=600 {
+        block_on(wal.append(vec![entry_record(1, index, term(index), 1000)])).unwrap();
+        block_on(wal.maintain()).unwrap();
+    }
+    for (flushed, kept) in [(600, 0..=64), (250, 350..=350), (199, 401..=401), (0, 600..=600)] {
+        disk = disk.crash_power();
+        let (wal, recovered) =
+            block_on(Wal::open_after(disk.clone(), "store-0000/log", options(), &|_| flushed)).unwrap();
+        let log = &recovered.shards[0];
+        assert!(kept.contains(&log.entries.len()), "{} entries are in memory", log.entries.len());
+        assert!(log.last_index() == 600 && (1..=600).all(|index| log.term_at(index) == Some(term(index))));
+        assert_eq!(block_on(wal.read_entries(ShardId(1), 1, 1)).unwrap(), [entry(1, 1, 1, 1000)]);
+    }
+}

@@ -99,6 +99,8 @@ pub(crate) struct State<D: Disk> {
     queued_bytes: usize,
     ready: VecDeque<SealedBatch<D::File>>,
     in_flight: VecDeque<InFlightWrite>,
+    /// The writes that were in flight when the WAL was poisoned.
+    abandoned: Vec<InFlightWrite>,
     next_append_id: u64,
 }
 
@@ -133,6 +135,7 @@ impl<D: Disk> State<D> {
             queued_bytes: 0,
             ready: VecDeque::new(),
             in_flight: VecDeque::new(),
+            abandoned: Vec::new(),
             next_append_id: 1,
         }
     }
@@ -240,8 +243,8 @@ impl<D: Disk> State<D> {
         for pending in self.in_flight.iter_mut().filter(|pending| !pending.written && (all || !pending.started)) {
             pending.started = true;
             if let Poll::Ready(result) = pending.write.as_mut().poll(context) {
-                result?;
                 pending.written = true;
+                result?;
                 any = true;
             }
         }
@@ -277,10 +280,23 @@ impl<D: Disk> State<D> {
     pub(crate) fn poison(&mut self, cause: DiskError) {
         self.poisoned = Some(Arc::new(cause));
         self.stats.poisoned = true;
-        self.in_flight.clear();
+        self.abandoned.extend(self.in_flight.drain(..).filter(|pending| pending.started && !pending.written));
         self.ready.clear();
         self.queue.clear();
         self.queued_bytes = 0;
+    }
+
+    /// Poisons the WAL in `dir`, and returns a future that waits for its last writes.
+    pub(crate) fn close(&mut self, dir: &str) -> impl Future<Output = ()> + use<D> {
+        if self.poisoned.is_none() {
+            self.poison(DiskError::io(dir, "append to", std::io::Error::other("the WAL is closed")));
+        }
+        let abandoned = std::mem::take(&mut self.abandoned);
+        async move {
+            for pending in abandoned {
+                let _unacknowledged = pending.write.await;
+            }
+        }
     }
 
     /// Returns the total size of the entries that are not yet in a batch.

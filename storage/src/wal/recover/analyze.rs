@@ -10,6 +10,7 @@ use crate::error::StorageError;
 use crate::wal::RecoveryReport;
 use crate::wal::record::RecoveryPoint;
 use crate::wal::segment::{self, SegmentFile};
+use ringkv_wire::ids::ShardId;
 use std::collections::BTreeMap;
 
 /// A live segment after its scan.
@@ -37,6 +38,7 @@ pub(super) struct Analysis<F> {
 pub(super) async fn analyze<D: Disk>(
     source: &SegmentDir<'_, D>,
     files: &[u64],
+    flushed: &dyn Fn(ShardId) -> u64,
     on_record: &mut dyn FnMut(LocatedRecord<'_>),
 ) -> Result<Analysis<D::File>, StorageError> {
     let headers = list_segments::read_headers(source, files).await?;
@@ -47,6 +49,7 @@ pub(super) async fn analyze<D: Disk>(
         let previous_batch = last_recovery_point(&scanner);
         let until = chain.get(at + 1).and_then(|(_, next)| next.recovery_point);
         let Some(end) = scanner.scan_segment(&mut reader, *header, until, on_record).await? else { break };
+        scanner.forget_flushed(previous_batch.batch, flushed);
         let SegmentReader { file, path, size, .. } = reader;
         scanned.push(ScannedSegment {
             handle: SegmentFile { file, sequence: *sequence, path, bytes: size },
@@ -56,7 +59,7 @@ pub(super) async fn analyze<D: Disk>(
     }
     let mut report = RecoveryReport {
         segments: scanned.len() as u64,
-        batches: scanner.accepted.len() as u64,
+        batches: scanner.batches,
         entries: scanner.entries.values().map(|entries| entries.len() as u64).sum(),
         ..RecoveryReport::default()
     };

@@ -62,7 +62,7 @@ pub async fn inspect<D: Disk>(
 ) -> Result<Inspection, StorageError> {
     let source = SegmentDir { disk, dir, seed: Seed::new(&store_identity) };
     let files = source.list().await?;
-    let analysis = analyze(&source, &files, &mut on_record).await?;
+    let analysis = analyze(&source, &files, &|_| 0, &mut on_record).await?;
     let live = analysis.scanned.iter().map(|scanned| LiveSegment {
         sequence: scanned.handle.sequence,
         end: scanned.end,

@@ -35,7 +35,9 @@ pub(super) type EntryWithBatch = (Entry, u64);
 pub(super) struct Scanner {
     pub(super) metadata: LogMetadata,
     pub(super) entries: BTreeMap<ShardId, Vec<EntryWithBatch>>,
+    /// The accepted batches that may become the recovery point, and the number of all accepted ones.
     pub(super) accepted: Vec<AcceptedBatch>,
+    pub(super) batches: u64,
     /// The highest batch number that an accepted batch header marks as synced.
     pub(super) synced: u64,
     /// The oldest segment needed, according to the latest record that names one.
@@ -51,6 +53,7 @@ impl Scanner {
             metadata: LogMetadata::default(),
             entries: BTreeMap::new(),
             accepted: Vec::new(),
+            batches: 0,
             synced: 0,
             oldest: 0,
             removed_shards: Vec::new(),
@@ -61,6 +64,16 @@ impl Scanner {
     /// Returns the number of the last accepted batch, or 0 if there is none.
     pub(super) fn last_batch(&self) -> u64 {
         self.accepted.last().map_or(0, |accepted| accepted.number)
+    }
+
+    /// Frees the flushed entries that end in a synced batch up to `batch`. Recovery may have to rewrite later ones.
+    pub(super) fn forget_flushed(&mut self, batch: u64, flushed: &dyn Fn(ShardId) -> u64) {
+        let batch = batch.min(self.synced);
+        for (&shard, entries) in &mut self.entries {
+            let index = flushed(shard);
+            entries.drain(..entries.partition_point(|(entry, end_batch)| entry.index <= index && *end_batch <= batch));
+        }
+        self.accepted.drain(..self.accepted.partition_point(|it| it.number <= batch).saturating_sub(1));
     }
 
     /// Scans one segment up to the batch `until`, or up to the first batch that does not continue the WAL.
@@ -147,6 +160,7 @@ impl Scanner {
                 }
             }
         }
+        self.batches += 1;
         self.accepted.push(AcceptedBatch { number: batch.number, segment: reader.sequence, chain: batch.chain });
         Ok(())
     }
