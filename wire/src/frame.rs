@@ -70,6 +70,8 @@ pub enum Kind {
     EventualReply = 20,
     /// A message between the replicas of an eventual shard.
     Replication = 21,
+    /// A store heartbeat on a control link, or a probe of another link.
+    Heartbeat = 22,
 }
 
 impl Kind {
@@ -100,6 +102,7 @@ impl Kind {
             19 => Kind::Eventual,
             20 => Kind::EventualReply,
             21 => Kind::Replication,
+            22 => Kind::Heartbeat,
             got => return Err(WireError::InvalidValue { what: "message kind", got: u64::from(got) }),
         })
     }

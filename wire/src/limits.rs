@@ -1,9 +1,11 @@
 //! Limits and constants of the protocol. `wire/PROTOCOL.md` states the same values.
 
 /// The highest protocol version that this build supports.
-pub const VERSION: u16 = 9;
+pub const VERSION: u16 = 11;
 /// The lowest protocol version that this build supports.
-pub const VERSION_MIN: u16 = 8;
+pub const VERSION_MIN: u16 = 10;
+/// The lowest version of a stored cluster map that this build reads. Such a map counts as one of [`VERSION_MIN`].
+pub const MAP_VERSION_MIN: u16 = 8;
 /// Maximum key length, in bytes. The minimum is 1.
 pub const KEY_BYTES_MAX: usize = 65_535;
 /// Maximum value length, in bytes.

@@ -52,15 +52,15 @@ pub struct VersionMismatch {
 /// A behavior that a cluster may use only once all of its nodes support it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Feature {
-    /// Shard splits, which add a kind of log entry and two states of a shard.
-    ShardSplits,
+    /// The eviction of a node's leaders, which adds a command and a flag in the cluster map.
+    LeaderEviction,
 }
 
 impl Feature {
     /// Returns the active version from which the cluster uses the feature.
     pub const fn version(self) -> u16 {
         match self {
-            Feature::ShardSplits => 9,
+            Feature::LeaderEviction => 11,
         }
     }
 }

@@ -4,11 +4,13 @@
 //! field, even one that may be null, because a default such as "not failed" or "not stopping" would mislead a safety
 //! check. The only exception is [`ShardStatus::corruption`], which a store omits unless it is set.
 
+mod cause;
 pub mod host;
 mod measurements;
 mod node;
 mod text;
 
+pub use cause::{Cause, Explanation};
 pub use measurements::{HotKey, Latency, LatencyCounts, ReplicaLoad};
 pub use node::{GossipMember, GossipState, GossipView, MemoryUse};
 
@@ -44,8 +46,13 @@ pub struct StoreStatus {
     /// The error that stopped the store, if any.
     #[serde(deserialize_with = "nullable")]
     pub failed: Option<String>,
-    /// Whether the store has run out of disk space, for its WAL or for a table.
+    /// Whether the store is down to its reserve of disk space, or has run out of space.
     pub disk_full: bool,
+    /// The space that new replicas may take on the node's file system, if it is known.
+    #[serde(deserialize_with = "nullable")]
+    pub spare_bytes: Option<u64>,
+    /// Whatever the store has refused or waited for during at least 2 s.
+    pub conditions: Vec<Condition>,
     /// The number of open connections of clients and peers.
     pub connections: usize,
     /// The stores that share a shard with this one, but to which it has no connection.
@@ -85,6 +92,21 @@ pub struct StoreStatus {
     /// The fields that a later release has added, so that a tool can pass them on.
     #[serde(flatten)]
     pub unknown: BTreeMap<String, serde_json::Value>,
+}
+
+/// A problem that a store has noticed. [`Cause::explain`] gives its remedy.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Condition {
+    /// The kind of problem.
+    pub cause: Cause,
+    /// The other store that the problem concerns, if any.
+    #[serde(with = "text::nullable")]
+    pub peer: Option<StoreId>,
+    /// The affected shards. Empty if the problem concerns a whole store.
+    #[serde(with = "text::list")]
+    pub shards: Vec<ShardId>,
+    /// The time since the store noticed the problem.
+    pub age_ms: u64,
 }
 
 /// One Raft replica.

@@ -44,7 +44,7 @@ pub struct Target {
 }
 
 /// All targets.
-pub const TARGETS: [Target; 28] = [
+pub const TARGETS: [Target; 29] = [
     Target { name: "frame", run: wire::frame, seeds: seeds::frames },
     Target { name: "hello", run: wire::hello, seeds: seeds::hellos },
     Target { name: "request", run: wire::request, seeds: seeds::requests },
@@ -53,6 +53,7 @@ pub const TARGETS: [Target; 28] = [
     Target { name: "snapshot", run: wire::snapshot, seeds: seeds::snapshots },
     Target { name: "map", run: wire::map, seeds: seeds::maps },
     Target { name: "admin", run: wire::admin, seeds: seeds::cluster::admin },
+    Target { name: "heartbeat", run: wire::heartbeat, seeds: seeds::cluster::heartbeat },
     Target { name: "meta", run: wire::meta, seeds: seeds::cluster::meta },
     Target { name: "gossip", run: gossip::gossip, seeds: gossip::seeds },
     Target { name: "object", run: eventual::object, seeds: eventual::object_seeds },

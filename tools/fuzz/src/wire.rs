@@ -16,6 +16,7 @@ use ringkv_wire::msg::client::{
     ReadRequest, StatusHeader, WriteRequest, decode_read_reply, decode_write_reply, encode_write_reply, put_read_result,
 };
 use ringkv_wire::msg::config::Configuration;
+use ringkv_wire::msg::heartbeat::StoreHeartbeat;
 use ringkv_wire::msg::meta::MetaMessage;
 use ringkv_wire::msg::node;
 use ringkv_wire::msg::peer::PeerMessage;
@@ -188,7 +189,9 @@ pub fn map(bytes: &[u8]) -> bool {
         for (at, shard) in map.shards.iter().enumerate() {
             assert!(map.hash_range(shard.id).contains(&shard.start) && map.shard_index(shard.id) == Some(at));
         }
-        encoded(|out| map.encode(out))
+        // The decoder raises the version of a map of release 0.1.
+        let version = map.version.min(u16::from_le_bytes([bytes[0], bytes[1]]));
+        encoded(|out| ClusterMap { version, ..map }.encode(out))
     });
     assert_round_trip(bytes, Configuration::decode(body).map(|config| encoded(|out| config.encode(out))));
     assert_round_trip(bytes, map)
@@ -206,6 +209,18 @@ pub fn admin(bytes: &[u8]) -> bool {
     let Ok(reply) = AdminReply::decode(bytes) else { return request.is_ok() };
     assert_eq!(AdminReply::decode(&encoded(|out| reply.encode(out))), Ok(reply));
     true
+}
+
+/// Decodes a store heartbeat, which must encode to the same bytes, and lets a store judge itself by it.
+pub fn heartbeat(bytes: &[u8]) -> bool {
+    let Ok(heartbeat) = StoreHeartbeat::decode(Bytes::copy_from_slice(bytes)) else { return false };
+    assert_eq!(encoded(|out| heartbeat.encode(out)), bytes);
+    let (mut monitor, peers) = (ringkv_core::leadership::Monitor::new(0), [Default::default()].into());
+    for now_ns in [1, 1 << 40] {
+        monitor.on_heartbeat(now_ns, Default::default(), heartbeat.clone());
+        monitor.tick(now_ns + 1, &peers, Default::default());
+    }
+    monitor.heartbeats(Vec::new(), &peers).count() == 1
 }
 
 /// Decodes a meta message. The round trip must keep its value.

@@ -34,6 +34,13 @@ pub enum Command {
     Drain(NodeId),
     /// Cancels a drain.
     Activate(NodeId),
+    /// Moves all leaders off a node, or lets them return. The node keeps its replicas.
+    EvictLeaders {
+        /// The node.
+        node: NodeId,
+        /// Whether the node should lead only the shards that no other replica can lead.
+        evicted: bool,
+    },
     /// Removes a node that has no replicas. The node can never return under its ID. In a cluster with eventual pools,
     /// the node must also have reported that it holds no undelivered writes.
     Remove(NodeId),

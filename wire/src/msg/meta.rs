@@ -32,6 +32,8 @@ pub enum MetaMessage {
     Request(AdminRequest, Option<TokenHash>),
     /// The reply to the request with this ID.
     Reply(u64, AdminReply),
+    /// The reply to [`StoreReport::awaits_redundancy`]: no shard lacks a replica that another node could take.
+    Redundant,
 }
 
 /// The state of one store. Reports are not logged: a new meta leader collects them again.
@@ -56,12 +58,21 @@ pub struct StoreReport {
     /// Whether the store holds hints, or eventual replicas that its map no longer lists.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_undelivered: bool,
-    /// The free space on the store's file system in bytes, if it is known.
+    /// The bytes that new replicas and splits may take on the store's file system, if its free space is known.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub free_bytes: Option<u64>,
     /// The shards whose replicas wait for the tables of their parent, or have not rewritten them yet.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub rewriting: Vec<ShardId>,
+    /// Whether the store has not received [`MetaMessage::Redundant`] since it opened.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub awaits_redundancy: bool,
+    /// Whether the store has failed so often, or for so long, that other stores should take its replicas.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_unreliable: bool,
+    /// If a full disk keeps the store behind: its space for new replicas once it has deleted the replaceable ones.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub bytes_if_emptied: Option<u64>,
 }
 
 impl MetaMessage {

@@ -6,7 +6,7 @@ use crate::codec::{Put, Reader, WireError};
 use crate::entry::check_limit;
 use crate::eventual::{EventualPool, EventualSetting, Resolve};
 use crate::ids::{ClusterId, Generation, Incarnation, KeyspaceId, NodeId, Position, ReplicaId, ShardId, StoreId};
-use crate::limits::{NAME_BYTES_MAX, VERSION, VERSION_MIN};
+use crate::limits::{MAP_VERSION_MIN, NAME_BYTES_MAX, VERSION, VERSION_MIN};
 use crate::ring::hash::Routing;
 use crate::ring::topology::{
     ClusterMap, ClusterSettings, KeyspaceInfo, META_POOL, NodeInfo, NodeState, PoolInfo, ReplicaInfo, ReplicaRole,
@@ -26,6 +26,8 @@ const REPLICA_BYTES: usize = 15;
 const WATCHED: u8 = 0x80;
 /// A flag in the same byte: the settings of an eventual keyspace come last.
 const EVENTUAL: u8 = 0x40;
+/// A flag in a node's state byte: the node's leaders are evicted.
+const EVICTED: u8 = 0x80;
 /// The highest valid epoch. The limit keeps epoch arithmetic from overflowing.
 const EPOCH_MAX: u64 = 1 << 60;
 /// Maximum number of listed replicas of one shard. A joint configuration of them fits a Raft configuration entry.
@@ -82,7 +84,7 @@ impl ClusterMap {
         let mut r = Reader::new(bytes);
         // The version comes first, because another version may have another layout.
         let version = r.u16()?;
-        if !(VERSION_MIN..=VERSION).contains(&version) {
+        if !(MAP_VERSION_MIN..=VERSION).contains(&version) {
             return Err(WireError::UnsupportedVersion { got: version });
         }
         let (cluster, epoch, replace_after_ms, move_bytes_per_s, split_bytes) =
@@ -90,7 +92,7 @@ impl ClusterMap {
         let paused = decode_variant(&mut r, "pause flag", [false, true], u8::from)?;
         let auto_split = decode_variant(&mut r, "split flag", [false, true], u8::from)?;
         let map = ClusterMap {
-            version,
+            version: version.max(VERSION_MIN),
             cluster,
             epoch,
             settings: ClusterSettings { replace_after_ms, move_bytes_per_s, paused, auto_split, split_bytes },
@@ -188,7 +190,7 @@ pub(crate) fn put_text(text: &str, out: &mut Vec<u8>) {
 fn put_node(node: &NodeInfo, out: &mut Vec<u8>) {
     out.put_u32(node.id.0);
     out.put_u64(node.incarnation.0);
-    out.put_u8(node.state as u8);
+    out.put_u8(node.state as u8 | if node.leaders_evicted { EVICTED } else { 0 });
     out.put_u16(node.weight);
     out.put_u16(node.stores);
     out.put_u16(node.versions.0);
@@ -263,10 +265,13 @@ pub(crate) fn decode_list<T>(
 fn decode_node(r: &mut Reader) -> Result<NodeInfo, WireError> {
     let states = [NodeState::Active, NodeState::Draining, NodeState::Dead, NodeState::Replaced];
     let decode_reset = |r: &mut Reader| Ok(StoreReset { store: r.u16()?, epoch: r.u64()?, token: r.u64()? });
+    let (id, incarnation, code) = (NodeId(r.u32()?), Incarnation(r.u64()?), r.u8()?);
+    let state = states.into_iter().find(|&state| state as u8 == code & !EVICTED);
     Ok(NodeInfo {
-        id: NodeId(r.u32()?),
-        incarnation: Incarnation(r.u64()?),
-        state: decode_variant(r, "node state", states, |state| state as u8)?,
+        id,
+        incarnation,
+        state: state.ok_or(WireError::InvalidValue { what: "node state", got: code.into() })?,
+        leaders_evicted: code & EVICTED != 0,
         weight: r.u16()?,
         stores: r.u16()?,
         versions: (r.u16()?, r.u16()?),

@@ -17,6 +17,8 @@ pub struct NodeInfo {
     pub incarnation: Incarnation,
     /// Whether the node should host replicas.
     pub state: NodeState,
+    /// Whether the node leads only the shards that no other replica can lead.
+    pub leaders_evicted: bool,
     /// The address at which other nodes reach this node. Its listener passes each connection to the requested store.
     pub address: Address,
     /// The address at which clients reach this node, if it differs from `address`.
@@ -110,7 +112,20 @@ impl NodeInfo {
     pub fn from_profile(id: NodeId, profile: NodeProfile) -> NodeInfo {
         let NodeProfile { name, incarnation, address, client_address, weight, rack, stores, versions } = profile;
         let (state, resets) = (NodeState::Active, Vec::new());
-        NodeInfo { id, name, incarnation, state, address, client_address, weight, rack, stores, versions, resets }
+        NodeInfo {
+            id,
+            name,
+            incarnation,
+            state,
+            address,
+            client_address,
+            weight,
+            rack,
+            stores,
+            versions,
+            resets,
+            leaders_evicted: false,
+        }
     }
 
     /// Returns the fields that the node itself states.

@@ -255,6 +255,12 @@ impl ClusterMap {
         replica.id.0 < self.reset_epoch(replica.store)
     }
 
+    /// Returns whether `shard` has enough replicas to repair the loss of one: 3 with Raft, and 2 if it is eventual.
+    pub fn tolerates_loss(&self, shard: &ShardInfo) -> bool {
+        shard.previous().count().max(shard.wanted().count())
+            > if self.eventual_pool(shard.id).is_some() { 1 } else { 2 }
+    }
+
     /// Returns the replica of `shard` that `store` must host, if any.
     pub fn replica_on<'s>(&self, shard: &'s ShardInfo, store: StoreId) -> Option<&'s ReplicaInfo> {
         shard.replicas.iter().find(|replica| replica.store == store && !self.is_lost(replica))

@@ -1,6 +1,6 @@
 //! Checks every encoder and decoder against the golden bytes derived from PROTOCOL.md, and against corrupted input.
 //!
-//! The golden bytes are those of release 0.1, and are frozen: see `docs/operate/upgrades.md`.
+//! The golden bytes are those of release 0.1 apart from the version, and are frozen: see `docs/operate/upgrades.md`.
 
 use crate::samples;
 use bytes::Bytes;
@@ -146,9 +146,18 @@ fn map_for_a_client_has_its_version_and_no_secret_but_its_own_token() {
     let (map, mut full, mut copy) = (samples::access::secured_map(), Vec::new(), Vec::new());
     let own = map.security.as_ref().unwrap().tokens[1].clone();
     map.encode(&mut full);
-    map.encode_for_client(&full, 8, Some(&own), &mut copy);
+    map.encode_for_client(&full, 10, Some(&own), &mut copy);
     let visible = Security { tokens: vec![own], ..Security::default() };
-    assert_eq!(ClusterMap::decode(copy.into()), Ok(ClusterMap { version: 8, security: Some(visible.into()), ..map }));
+    assert_eq!(ClusterMap::decode(copy.into()), Ok(ClusterMap { version: 10, security: Some(visible.into()), ..map }));
+}
+
+#[test]
+fn map_of_release_0_1_is_read_and_its_hello_is_refused() {
+    let mut bytes = Vec::new();
+    ClusterMap { version: 9, ..samples::map() }.encode(&mut bytes);
+    assert_eq!(ClusterMap::decode(bytes.into()), Ok(ClusterMap { version: 10, ..samples::map() }));
+    let old = Hello { versions: (8, 9), ..samples::access::client_hello() };
+    assert_eq!(Hello::decode(&old.encode()), Err(WireError::UnsupportedVersion { got: 9 }));
 }
 
 #[test]

@@ -36,7 +36,7 @@ fn commands() -> Vec<(Command, &'static str)> {
         (
             Command::Join(profile),
             r#"{"join":{"name":"db1:7400","incarnation":5,"address":"db1:7400","client_address":null,
-                "weight":100,"rack":"","stores":2,"versions":[8,9]}}"#,
+                "weight":100,"rack":"","stores":2,"versions":[10,11]}}"#,
         ),
         (Command::Activate(NodeId(2)), r#"{"activate":2}"#),
         (Command::Remove(NodeId(2)), r#"{"remove":2}"#),
@@ -212,7 +212,7 @@ fn malformed_requests_are_rejected() {
     }
 }
 
-/// Returns a status reply of release 0.1, with only a few of its counters.
+/// Returns a status reply, with only a few of its counters.
 fn status_text() -> String {
     include_str!("samples/status.json").replace('\n', "")
 }

@@ -4,6 +4,7 @@ use crate::seeds::encoded;
 use ringkv_wire::eventual::{EventualPool, EventualSetting, Resolve};
 use ringkv_wire::ids::{ClusterId, KeyspaceId, NodeId, ReplicaId, ShardId, StoreId};
 use ringkv_wire::msg::admin::{AdminReply, AdminRequest, Command, InitOptions, MoveReport, PlanReport, SettingsChange};
+use ringkv_wire::msg::heartbeat::{StoreHeartbeat, StoreState};
 use ringkv_wire::msg::meta::{MetaMessage, StoreReport};
 use ringkv_wire::ring::hash::Routing;
 use ringkv_wire::ring::topology::{
@@ -99,6 +100,9 @@ pub fn meta() -> Vec<Vec<u8>> {
         damaged: vec![(shard, ReplicaId(3))],
         has_undelivered: true,
         free_bytes: Some(1 << 30),
+        awaits_redundancy: true,
+        is_unreliable: true,
+        bytes_if_emptied: None,
         rewriting: vec![shard],
     };
     let messages = [
@@ -110,4 +114,10 @@ pub fn meta() -> Vec<Vec<u8>> {
     let forwarded = requests().map(|request| MetaMessage::Request(request, None)).into_iter();
     let messages = messages.into_iter().chain(forwarded).chain(replies().map(|reply| MetaMessage::Reply(7, reply)));
     messages.map(|message| encoded(|out| message.encode(out))).collect()
+}
+
+pub fn heartbeat() -> Vec<Vec<u8>> {
+    let state = StoreState { sync_ns: 3, delay_ns: 4, unable: vec![ShardId::META], ..StoreState::default() };
+    let full = StoreHeartbeat { sent_ns: 1, echo_ns: 2, is_link_stalled: true, is_behind: true, state };
+    [StoreHeartbeat::default(), full].map(|heartbeat| encoded(|out| heartbeat.encode(out))).into()
 }

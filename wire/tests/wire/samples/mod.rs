@@ -132,7 +132,7 @@ pub fn map() -> ClusterMap {
         eventual: None,
     };
     ClusterMap {
-        version: 9,
+        version: 11,
         security: None,
         cluster: ClusterId(series(0x10)),
         epoch: 9,
@@ -176,7 +176,7 @@ pub fn all() -> Vec<Sample> {
 
 fn connection() -> Vec<Sample> {
     let hello = Hello {
-        versions: (8, 9),
+        versions: (10, 11),
         cluster: ClusterId(series(0x10)),
         role: Role::Store,
         status: HandshakeStatus::Accepted,

@@ -1,0 +1,101 @@
+//! The heartbeat between two stores that share a shard (PROTOCOL.md §6.13). No field affects safety.
+
+use crate::codec::{Put, Reader, WireError};
+use crate::entry::check_limit;
+use crate::ids::ShardId;
+use crate::ring::encoding::{decode_list, decode_variant, put_list};
+use bytes::Bytes;
+
+/// The size of a padded link probe. It exceeds a jumbo frame, so it fails on every path with a wrong MTU.
+pub const PADDED_PROBE_BYTES: usize = 10 << 10;
+/// The most shards in [`StoreState::unable`].
+pub const UNABLE_SHARDS_MAX: usize = 1024;
+
+/// How well a replica would lead its shard. The best priority comes first, and so is the smallest.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+#[repr(u8)]
+pub enum Priority {
+    /// The replica has no problem.
+    #[default]
+    Fit,
+    /// The store is much slower than its peers.
+    Slow,
+    /// The operator has turned off the leaders of the node.
+    Evicted,
+    /// The store lacks disk space.
+    LowSpace,
+    /// The replica cannot write, read or replicate, or its store is stopping.
+    Unable,
+}
+
+/// What a store tells all of its peers.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct StoreState {
+    /// The recent duration of the store's WAL writes, including one that has not ended.
+    pub sync_ns: u64,
+    /// The time that the store's disk, CPU and network would add to a write that it leads.
+    pub delay_ns: u64,
+    /// The priority of all replicas but those in `unable`.
+    pub priority: Priority,
+    /// The store was slow or stalled recently, so leaders do not return to it yet.
+    pub is_demoted: bool,
+    /// The store has no space for writes that add data.
+    pub is_low_on_space: bool,
+    /// A follower of the store lacks entries. The peers keep their logs, because they may lead next.
+    pub retains_log: bool,
+    /// The shards whose replicas on the store have [`Priority::Unable`].
+    pub unable: Vec<ShardId>,
+}
+
+impl StoreState {
+    /// Returns the priority of the store's replica of `shard`.
+    pub fn priority_of(&self, shard: ShardId) -> Priority {
+        if self.unable.contains(&shard) { Priority::Unable } else { self.priority }
+    }
+}
+
+/// The body of a [`Kind::Heartbeat`](crate::frame::Kind::Heartbeat) message on a control link.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct StoreHeartbeat {
+    /// The sender's boot clock.
+    pub sent_ns: u64,
+    /// The receiver's last `sent_ns` plus the time for which the sender has held it, or 0 without a recent one.
+    pub echo_ns: u64,
+    /// A link from the receiver to the sender has stalled. The receiver must pad its probes.
+    pub is_link_stalled: bool,
+    /// A voter on the receiver is not current in a shard that the sender leads.
+    pub is_behind: bool,
+    /// The sender's state.
+    pub state: StoreState,
+}
+
+impl StoreHeartbeat {
+    /// Appends the encoded heartbeat to `out`.
+    pub fn encode(&self, out: &mut Vec<u8>) {
+        let state = &self.state;
+        [self.sent_ns, self.echo_ns, state.sync_ns, state.delay_ns].into_iter().for_each(|ns| out.put_u64(ns));
+        out.put_u8(state.priority as u8);
+        let flags = [self.is_link_stalled, self.is_behind, state.is_demoted, state.is_low_on_space, state.retains_log];
+        out.put(&flags.map(u8::from));
+        put_list(&state.unable, out, |shard, out| out.put_u32(shard.0));
+    }
+
+    /// Decodes a heartbeat, which must take up all of `body`.
+    ///
+    /// # Errors
+    /// Fails on a wrong length, an unknown priority, a flag above 1, or more than [`UNABLE_SHARDS_MAX`] shards.
+    pub fn decode(body: Bytes) -> Result<StoreHeartbeat, WireError> {
+        use Priority::{Evicted, Fit, LowSpace, Slow, Unable};
+        let mut r = Reader::new(body);
+        let (sent_ns, echo_ns, sync_ns, delay_ns) = (r.u64()?, r.u64()?, r.u64()?, r.u64()?);
+        let priority = decode_variant(&mut r, "priority", [Fit, Slow, Evicted, LowSpace, Unable], |it| it as u8)?;
+        let mut flag = || decode_variant(&mut r, "heartbeat flag", [false, true], u8::from);
+        let (is_link_stalled, is_behind) = (flag()?, flag()?);
+        let (is_demoted, is_low_on_space, retains_log) = (flag()?, flag()?, flag()?);
+        let unable = decode_list(&mut r, "unable shards", 4, |r| r.u32().map(ShardId))?;
+        check_limit("unable shards", unable.len(), UNABLE_SHARDS_MAX)?;
+        r.finish()?;
+        let state = StoreState { sync_ns, delay_ns, priority, is_demoted, is_low_on_space, retains_log, unable };
+        Ok(StoreHeartbeat { sent_ns, echo_ns, is_link_stalled, is_behind, state })
+    }
+}

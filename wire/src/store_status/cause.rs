@@ -1,0 +1,323 @@
+//! The causes of poor health, each with its description and remedy.
+
+use serde::{Deserialize, Serialize};
+
+/// The cause of a problem. Causes that concern whole stores come first, because they often explain the others.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+#[expect(missing_docs, reason = "`Cause::explain` describes each variant")]
+pub enum Cause {
+    NoAnswer,
+    Dead,
+    Replaced,
+    Failed,
+    AwaitingReset,
+    DiskFull,
+    DiskStalled,
+    FlushStalled,
+    LinkStalled,
+    NoDescriptors,
+    Unreliable,
+    SlowCpu,
+    SlowDisk,
+    SlowNetwork,
+    Lost,
+    Missing,
+    Corrupt,
+    Damaged,
+    Rebuilding,
+    ApplyStalled,
+    StaleLeader,
+    Disconnected,
+    Behind,
+    OutOfSync,
+    ClockSkew,
+    TooFewReplicas,
+    NoSpace,
+    NoMetaQuorum,
+    NoQuorum,
+    NoLeader,
+    CommitStalled,
+    SplitStuck,
+    NoReadQuorum,
+    NoServingReplica,
+    NoIntactReplica,
+    #[serde(other)]
+    Unknown,
+}
+
+/// The words for one cause.
+#[derive(Clone, Copy, Debug)]
+pub struct Explanation {
+    /// A short form, for a table cell.
+    pub label: &'static str,
+    /// What is wrong, in whole sentences.
+    pub description: &'static str,
+    /// What the operator can do.
+    pub remedy: &'static str,
+}
+
+impl Cause {
+    /// The causes that a store notices itself. The others follow from a comparison of the stores' reports.
+    pub const OF_CONDITIONS: [Cause; 17] = [
+        Cause::Failed,
+        Cause::AwaitingReset,
+        Cause::DiskFull,
+        Cause::DiskStalled,
+        Cause::FlushStalled,
+        Cause::LinkStalled,
+        Cause::NoDescriptors,
+        Cause::Unreliable,
+        Cause::SlowCpu,
+        Cause::SlowDisk,
+        Cause::SlowNetwork,
+        Cause::Corrupt,
+        Cause::Damaged,
+        Cause::ApplyStalled,
+        Cause::Behind,
+        Cause::NoSpace,
+        Cause::CommitStalled,
+    ];
+
+    /// Returns the words for this cause.
+    pub fn explain(self) -> Explanation {
+        let (_, label, description, remedy) = EXPLANATIONS[self as usize];
+        Explanation { label, description, remedy }
+    }
+}
+
+/// The label, description and remedy of each cause, in the order of [`Cause`].
+const EXPLANATIONS: [(Cause, &str, &str, &str); Cause::Unknown as usize + 1] = [
+    (
+        Cause::NoAnswer,
+        "no answer",
+        "A store does not answer.",
+        "Start its node, or check its log and the network. An automatic rebuild needs a majority and a spare node.",
+    ),
+    (
+        Cause::Dead,
+        "dead",
+        "A node has been down for so long that the cluster rebuilds its replicas on other nodes.",
+        "Wait for `kvctl moves`. If too few nodes are left, start the node again or add another.",
+    ),
+    (
+        Cause::Replaced,
+        "replaced",
+        "A new node has taken the name or address of a node that still has replicas.",
+        "Wait for `kvctl moves`. The cluster rebuilds each replica whose shard has a majority, and then removes the \
+         old node.",
+    ),
+    (
+        Cause::Failed,
+        "failed",
+        "A store has stopped after a storage error.",
+        "Check the disk. The store reopens by itself.",
+    ),
+    (
+        Cause::AwaitingReset,
+        "awaiting reset",
+        "A store's WAL or manifest is corrupt, missing or an older copy. It has asked to start again empty.",
+        "Check the disk. The cluster resets the store once each of its shards has a live majority elsewhere.",
+    ),
+    (
+        Cause::DiskFull,
+        "disk full",
+        "A store's disk is down to its reserve (5% to 25%, or `store.disk_reserve_mib`), or takes no new files. A \
+         shard takes new data only if most of its replicas have space.",
+        "Delete keys, drop a keyspace, free space on the disk, or add a node. If the disk has space, check its inodes, \
+         its quota and the node's log. No restart is needed.",
+    ),
+    (
+        Cause::DiskStalled,
+        "disk stalled",
+        "A store's WAL write, or a read from its disk, does not end.",
+        "Check the node's disk and its kernel log. Its leaders move to other nodes if those work better.",
+    ),
+    (
+        Cause::FlushStalled,
+        "flush stalled",
+        "A store accepts no writes, because its memtables are full and its flushes do not free them.",
+        "Check the node's disk and its log. Its leaders move to other nodes if those work better.",
+    ),
+    (
+        Cause::LinkStalled,
+        "link stalled",
+        "Some data between two running stores does not arrive.",
+        "Check the MTU, the firewall and the packet loss between the nodes, for example with `ping -M do -s 1472`.",
+    ),
+    (
+        Cause::NoDescriptors,
+        "no descriptors",
+        "A node cannot accept connections, because it has no free file descriptor.",
+        "Raise its `ulimit -n`, or close unused clients. Its leaders move to other nodes if those work better.",
+    ),
+    (
+        Cause::Unreliable,
+        "unreliable",
+        "A store has had three storage errors in a short time, so its replicas move to other stores if possible.",
+        "Check the disk, and replace it. The store takes replicas again after the replacement delay.",
+    ),
+    (
+        Cause::SlowCpu,
+        "slow CPU",
+        "A store gets much less CPU time than it needs, unlike its peers.",
+        "Check the node's CPU limit and its other processes. Its leaders move to other nodes if those work better.",
+    ),
+    (
+        Cause::SlowDisk,
+        "slow disk",
+        "A store's WAL writes or reads take much longer than those of its peers.",
+        "Check the node's disk and its I/O limit. Its leaders move to other nodes if those work better.",
+    ),
+    (
+        Cause::SlowNetwork,
+        "slow network",
+        "A store's round trips take much longer than those between its peers.",
+        "Check the node's network. If the node is far away on purpose, run `kvctl node leaders NODE off`.",
+    ),
+    (
+        Cause::Lost,
+        "lost",
+        "A replica was lost when its store was reset.",
+        "Wait for `kvctl moves`. If its shard has no majority left, drop the keyspace or run `kvctl recover`.",
+    ),
+    (
+        Cause::Missing,
+        "missing",
+        "A store lacks a replica that the cluster map assigns to it.",
+        "The store creates it when the new map arrives. If this lasts, check the node's log.",
+    ),
+    (
+        Cause::Corrupt,
+        "corrupt",
+        "A replica has corrupt tables.",
+        "Check the disk. An intact replica supplies new tables automatically.",
+    ),
+    (
+        Cause::Damaged,
+        "damaged",
+        "A replica of an eventual shard has corrupt tables or has lost writes.",
+        "Check the disk. The cluster builds a new replica; `kvctl moves` shows the progress, or why it cannot.",
+    ),
+    (
+        Cause::Rebuilding,
+        "rebuilding",
+        "A replica is being rebuilt from the tables of another.",
+        "Wait for the transfer. If it does not end, check the node's log.",
+    ),
+    (
+        Cause::ApplyStalled,
+        "apply stalled",
+        "A replica has committed entries, but does not apply them.",
+        "Check the node's disk and its log for read errors. Its leaders move to other nodes if those work better.",
+    ),
+    (
+        Cause::StaleLeader,
+        "stale leader",
+        "A replica still acts as the leader of an old term.",
+        "Check the network between the nodes. The replica steps down by itself.",
+    ),
+    (
+        Cause::Disconnected,
+        "disconnected",
+        "A replica is running, but does not follow its leader, or reaches no other replica.",
+        "Check the network between the nodes, and their logs for rejected handshakes.",
+    ),
+    (
+        Cause::Behind,
+        "far behind",
+        "A replica is far behind its leader.",
+        "Wait for it to catch up. If the lag grows, check the node's disk and CPU, or reduce the write load.",
+    ),
+    (
+        Cause::OutOfSync,
+        "out of sync",
+        "The replicas of an eventual shard are running, but have not completed anti-entropy for over a minute.",
+        "Check the network between the nodes. `kvctl repair` shows whether they make progress.",
+    ),
+    (
+        Cause::ClockSkew,
+        "clock skew",
+        "The nodes' clocks differ by over 10 s, so an earlier write can win in a last-writer-wins keyspace.",
+        "Synchronize the clocks, for example with NTP.",
+    ),
+    (
+        Cause::TooFewReplicas,
+        "too few replicas",
+        "A shard has fewer replicas than its pool needs.",
+        "Wait for the new replicas. `kvctl moves` shows their progress, or why they cannot be placed.",
+    ),
+    (
+        Cause::NoSpace,
+        "no space to rebuild",
+        "Replicas cannot be rebuilt or moved, because that would fill the disks of the other nodes.",
+        "Add a node, enlarge the disks, or delete data. The moves then start by themselves.",
+    ),
+    (
+        Cause::NoMetaQuorum,
+        "no meta quorum",
+        "The meta group cannot change the cluster map. Reads and writes do not need it; commands and repairs do.",
+        "Bring back a majority of its replicas, and check their disks and the network between them. If they are gone \
+         for good, see `kvctl recover --help`.",
+    ),
+    (
+        Cause::NoQuorum,
+        "no quorum",
+        "A shard has no working leader, because no majority of its replicas is running and connected.",
+        "Bring back the stores of its replicas, and check the network between the nodes.",
+    ),
+    (
+        Cause::NoLeader,
+        "no leader",
+        "A majority of a shard's replicas is running, but none of those that answer leads.",
+        "An election takes about 1 s. If this lasts, check for full disks, and the network to and between the nodes.",
+    ),
+    (
+        Cause::CommitStalled,
+        "commit stalled",
+        "A shard has a leader, but no majority of its replicas stores the new writes.",
+        "Check the disks of its replicas, and the network between them.",
+    ),
+    (
+        Cause::SplitStuck,
+        "split stuck",
+        "A split has started, but a new shard has no leader yet, so its keys cannot be read or written.",
+        "A majority of the old shard's replicas must be running and connected, and able to flush. Check their disks \
+         and logs. The split then finishes by itself; it cannot be cancelled.",
+    ),
+    (
+        Cause::NoReadQuorum,
+        "no read quorum",
+        "An eventual shard has fewer serving replicas than the default R of a keyspace, so such reads fail.",
+        "Bring back the stores of its replicas. Until then, reads with R = 1 and writes with W = 1 succeed.",
+    ),
+    (
+        Cause::NoServingReplica,
+        "no serving replica",
+        "An eventual shard has no replica that is running, intact and complete.",
+        "Bring back the store of any of its replicas. If a replica is being rebuilt, wait for `kvctl moves`.",
+    ),
+    (
+        Cause::NoIntactReplica,
+        "no intact replica",
+        "Some keys of a shard may be unreadable, because none of its connected replicas is intact.",
+        "Bring back an intact replica. If the shard has only one, stop its node and run `kvctl repair --store DIR`.",
+    ),
+    (
+        Cause::Unknown,
+        "unknown",
+        "A store reports a problem that this release does not know.",
+        "Use the kvctl of the node's release.",
+    ),
+];
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn explanations_are_in_the_order_of_the_causes() {
+        assert!(EXPLANATIONS.iter().enumerate().all(|(at, (cause, ..))| *cause as usize == at));
+    }
+}
