@@ -118,7 +118,7 @@ pub fn authenticate(
 #[inline]
 pub fn authorize(map: &ClusterMap, sender: &Principal, role: Role, message: &Message) -> Result<(), Denial> {
     let check: fn(&ClusterMap, &TokenInfo, &Bytes) -> Result<(), Denial> = match message.kind {
-        Kind::Peer | Kind::Snapshot | Kind::Progress | Kind::Meta | Kind::Replication => {
+        Kind::Peer | Kind::Snapshot | Kind::Progress | Kind::Meta | Kind::Replication | Kind::Heartbeat => {
             return if role == Role::Store && sender.token().is_none() { Ok(()) } else { Err(Denial::WrongKind) };
         }
         Kind::WriteReply
@@ -155,6 +155,7 @@ pub fn required_grant(command: &Command) -> Grant {
         | Command::Init(_)
         | Command::Drain(_)
         | Command::Activate(_)
+        | Command::EvictLeaders { .. }
         | Command::Remove(_)
         | Command::ForceRemove(_)
         | Command::RaiseVersions { .. }

@@ -5,6 +5,9 @@
 //! - [`sessions`] deduplicates retried writes.
 //! - [`change_log`] records the writes to watched keyspaces.
 //! - [`freshness`] bounds the staleness of a follower's state.
+//! - [`leadership`] decides which replica should lead, from the heartbeats between stores.
+//! - [`space`] divides the free disk space among the kinds of work.
+//! - [`conditions`] keeps the list of a store's problems.
 //! - [`meta`] computes the next cluster map on the leader of the meta group.
 //! - [`planner`] decides which replicas move when nodes join, drain or fail.
 //! - [`recovery`] computes the map with which the survivors of a lost majority continue.
@@ -18,12 +21,15 @@
 pub mod access;
 pub mod change_log;
 pub mod command;
+pub mod conditions;
 pub mod effects;
 pub mod eventual;
 pub mod freshness;
 pub mod gossip;
+pub mod leadership;
 pub mod meta;
 pub mod planner;
 pub mod raft;
 pub mod recovery;
 pub mod sessions;
+pub mod space;

@@ -8,6 +8,7 @@
 //! - `health` judges nodes and stores by their reports.
 //! - `repair` marks nodes as dead, raises the protocol version and resets corrupt stores.
 //! - `moves` starts, reverses and finishes replica moves, with the [`planner`](crate::planner).
+//! - `room` keeps moves from filling a disk.
 //! - `splits` starts and finishes shard splits.
 //! - `eventual` finishes the moves of eventual shards, and unlists their lost, damaged and failed replicas.
 //! - `refusal` and `replicas` have what these modules share, and `invariants` checks each proposed map.
@@ -21,6 +22,7 @@ mod moves;
 mod refusal;
 mod repair;
 mod replicas;
+mod room;
 mod splits;
 mod tokens;
 
@@ -30,7 +32,7 @@ pub use refusal::Refusal;
 
 use health::{Health, Reports};
 use ringkv_wire::access::TokenHash;
-use ringkv_wire::ids::{NodeId, Now, StoreId};
+use ringkv_wire::ids::{NodeId, Now, ShardId, StoreId};
 use ringkv_wire::msg::admin::{AdminReply, AdminRequest, Command};
 use ringkv_wire::msg::meta::StoreReport;
 use ringkv_wire::ring::topology::ClusterMap;
@@ -66,6 +68,8 @@ pub struct Output {
     pub events: Vec<String>,
     /// The same for the changes to single replicas. They are many, and must not displace the other events in a log.
     pub moves: Vec<String>,
+    /// The stores to which the caller sends [`MetaMessage::Redundant`](ringkv_wire::msg::meta::MetaMessage::Redundant).
+    pub redundant: Vec<StoreId>,
 }
 
 /// A request that the map of `epoch` carries out.
@@ -110,6 +114,8 @@ pub struct Controller {
     planned: Option<Health>,
     /// Whether splits are in progress. Further automatic ones then come before moves, which they could make needless.
     is_splitting: bool,
+    /// The shards for whose new replicas the last plan found no disk space.
+    unplaced: Vec<ShardId>,
     queue: VecDeque<(StoreId, AdminRequest, Option<TokenHash>)>,
     accepted: Vec<Accepted>,
     /// The latest refusals. A delayed copy of a refused request must not be applied once the cause has gone.
@@ -127,6 +133,7 @@ impl Controller {
             next_poll_ns: 0,
             planned: None,
             is_splitting: false,
+            unplaced: Vec::new(),
             queue: VecDeque::new(),
             accepted: Vec::new(),
             refused: VecDeque::new(),
@@ -166,6 +173,11 @@ impl Controller {
         self.next_poll_ns
     }
 
+    /// Returns the shards that need a new replica for which no node has disk space.
+    pub fn shards_without_space(&self) -> &[ShardId] {
+        &self.unplaced
+    }
+
     /// Returns whether requests are queued, so that the caller should poll again as soon as it may.
     pub fn has_requests(&self) -> bool {
         !self.queue.is_empty() && !self.proposing
@@ -174,7 +186,7 @@ impl Controller {
     /// Answers requests and proposes the next map. `is_down` tells whether gossip has declared a node down.
     ///
     /// Call this after each input, but not before [`Controller::next_poll_ns`], and at least twice per second. The
-    /// caller must hold the leader lease, because a refusal is based on the map.
+    /// caller sends the replies only once it knows that it still led at `now`, because a refusal is based on the map.
     pub fn poll(&mut self, now: Now, is_down: &dyn Fn(NodeId) -> bool) -> Output {
         let mut out = Output::default();
         let interval_ns = EPOCH_INTERVAL_MIN_NS + self.map.shards.len() as u64 * POLL_INTERVAL_PER_SHARD_NS;
@@ -193,7 +205,9 @@ impl Controller {
     }
 
     fn advance(&mut self, now: Now, is_down: &dyn Fn(NodeId) -> bool, out: &mut Output) {
-        let health = self.reports.health(&self.map, now, is_down);
+        let shortages = room::Room::new(&self.reports).shortages(self.reports.sizes());
+        let health = Health { shortages, ..self.reports.health(&self.map, now, is_down) };
+        out.redundant = self.reports.confirm_redundancy(&self.map, &health);
         let mut next = ClusterMap { epoch: self.map.epoch + 1, ..ClusterMap::clone(&self.map) };
         let has_command = self.apply_next_request(now, &health, &mut next, out);
         self.reports.settle(&mut next);
@@ -201,6 +215,7 @@ impl Controller {
         repair::raise_version(&mut next, &self.reports, &health, &mut out.events);
         repair::update_nodes(&mut next, &self.reports, &health, &mut out.events);
         repair::reset_stores(&mut next, &mut self.reports, &health, now, &mut out.events);
+        repair::empty_full_stores(&mut next, &self.reports, &health, &mut out.events);
         moves::reverse_failed(&mut next, &health, &mut out.events);
         eventual::advance(&mut next, &health, &self.reports, now, &mut out.moves);
         let differs = |next: &ClusterMap| *next != ClusterMap { epoch: next.epoch, ..ClusterMap::clone(&self.map) };
@@ -214,7 +229,10 @@ impl Controller {
             self.is_splitting = !splits.active_pools.is_empty();
         }
         let should_plan = is_known && (!is_balanced || differs(&next));
-        let is_waiting = should_plan && moves::start(&mut next, &health, &self.reports, &splits, &mut out.moves);
+        let mut is_waiting = false;
+        if should_plan {
+            (is_waiting, self.unplaced) = moves::start(&mut next, &health, &self.reports, &splits, &mut out.moves);
+        }
         self.proposing = differs(&next);
         if self.proposing {
             invariants::check_next_map(&self.map, &next, &self.reports);

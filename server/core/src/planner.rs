@@ -73,6 +73,14 @@ pub enum Obstacle {
         /// The shards, in ring order.
         shards: Vec<ShardId>,
     },
+    /// Shards need a new replica, and the nodes that could take it lack disk space.
+    #[error("no node has disk space for {} shards of pool {pool}; add a node, enlarge the disks, or delete data", shards.len())]
+    NoSpace {
+        /// The pool ID.
+        pool: u8,
+        /// The shards, in ring order.
+        shards: Vec<ShardId>,
+    },
     /// Shards have no [quorum](Pool::quorum) of live replicas, or would lose it in their next move.
     #[error(
         "{} shards of pool {pool} have too few live replicas to move one; restart their nodes, or drop the pool's \

@@ -23,7 +23,7 @@ mod log;
 mod log_time;
 mod membership;
 mod progress;
-mod quorum;
+pub(crate) mod quorum;
 mod read_index;
 mod reconciler;
 mod status;
@@ -31,7 +31,9 @@ mod transfer;
 mod unstable;
 
 pub use counters::RaftCounters;
+pub use election::Delays;
 pub use input::{InitialState, Input};
+pub(crate) use read_index::HEARTBEAT_NS;
 pub use reconciler::{ReconcileStep, Target, TargetError};
 pub use status::{PeerStatus, ProgressState, RaftStatus, Role};
 
@@ -48,10 +50,6 @@ const MS: u64 = 1_000_000;
 const TERM_MAX: u64 = 1 << 60;
 /// Largest accepted `prev_index` in an append, so index arithmetic cannot overflow.
 const INDEX_MAX: u64 = 1 << 53;
-/// The disk counts as stalled when a WAL write has been pending for longer than this.
-const DISK_STALL_NS: u64 = 500 * MS;
-/// Additional time that a write may take per byte in the disk's backlog. It corresponds to 20 MB/s.
-const DISK_NS_PER_BYTE: u64 = 50;
 
 /// One replica of a Raft group. See the [module documentation](self) for how to drive it.
 #[derive(Debug)]
@@ -74,8 +72,6 @@ pub struct Raft {
     /// Encoded size of the entries after the commit index.
     uncommitted_bytes: usize,
     unstable: unstable::Unstable,
-    /// Bytes of all groups that are waiting for the disk.
-    disk_backlog_bytes: usize,
     timer: election::ElectionTimer,
     /// Votes in the current election or pre-vote; `true` means granted.
     votes: BTreeMap<MemberId, bool>,
@@ -98,6 +94,7 @@ impl Raft {
         let applied = initial.applied.max(initial.compacted_index);
         let compacted = (initial.compacted_index, initial.compacted_term);
         let mut log = log::Log::new(compacted, initial.log_time_ms);
+        initial.omitted.iter().take_while(|_| consistent).for_each(|&(last, term)| log.push_omitted(last, term));
         let mut configs = VecDeque::from([initial.config]);
         for entry in initial.entries.into_iter().take_while(|_| consistent) {
             let newer = configs.back().is_none_or(|last| entry.index > last.0);
@@ -127,7 +124,6 @@ impl Raft {
             stopped: !consistent,
             uncommitted_bytes: log.bytes_after(commit),
             unstable: unstable::Unstable::new(log.last_index(), (term, vote)),
-            disk_backlog_bytes: 0,
             log,
             configs,
             commit,
@@ -177,6 +173,8 @@ impl Raft {
                 self.on_snapshot_installed((index, term), log_time_ms, config, out);
             }
             Input::TransferLeader { to } => self.on_transfer(to, out),
+            Input::StepDown if self.role == Role::Leader => self.become_follower(self.term, None, out),
+            Input::StepDown => {}
             Input::Stop => self.stop(out),
         }
         self.assign_persist_seq(first, hard_state, out);
@@ -195,7 +193,7 @@ impl Raft {
         if out.persist.len() > first {
             let entries = matches!(out.persist.last(), Some(Persist::Entry(_)));
             let last = if entries { self.log.last_index() } else { 0 };
-            self.unstable.push(last, changed.then(|| self.hard_state()), self.now.boot_ns);
+            self.unstable.push(last, changed.then(|| self.hard_state()));
         }
         out.persist_seq = self.unstable.last_seq();
     }
@@ -291,12 +289,6 @@ impl Raft {
         self.stopped = true;
     }
 
-    /// Returns whether a WAL write has been pending for longer than [`DISK_STALL_NS`].
-    fn is_disk_stalled(&self) -> bool {
-        let limit_ns = (self.disk_backlog_bytes as u64).saturating_mul(DISK_NS_PER_BYTE).saturating_add(DISK_STALL_NS);
-        self.unstable.oldest_pending_ns().is_some_and(|since| self.now.boot_ns > since.saturating_add(limit_ns))
-    }
-
     fn active_config(&self) -> &(u64, Configuration) {
         &self.configs[self.configs.len() - 1]
     }
@@ -309,7 +301,7 @@ impl Raft {
                 let transfer = self.leader_state.transfer.map_or(u64::MAX, |transfer| transfer.deadline_ns);
                 self.leader_state.heartbeat_due_ns.min(transfer)
             }
-            _ if quorum::is_voter(&self.active_config().1, self.me) => self.timer.deadline_ns,
+            _ if quorum::is_voter(&self.active_config().1, self.me) => self.timer.due_ns(),
             _ => u64::MAX,
         }
     }
@@ -428,10 +420,9 @@ impl Raft {
         }
     }
 
-    /// Sets the number of bytes that are waiting to be written to the log that this replica shares with others. The
-    /// disk counts as stalled only after it has had time for them.
-    pub fn set_disk_backlog(&mut self, bytes: usize) {
-        self.disk_backlog_bytes = bytes;
+    /// Sets the measured delays, which lengthen the timeouts. [`Raft::next_deadline_ns`] may become earlier.
+    pub fn set_delays(&mut self, delays: Delays) {
+        self.timer.delays = delays;
     }
 
     /// Reports the applied index, for a state machine that may lag behind [`Effects::apply`].

@@ -89,6 +89,21 @@ impl<T> Input<T> {
         }
     }
 
+    /// Returns whether the step may store a value. Deletes and their tombstones do not, so a full disk can take them.
+    pub fn adds_data(&self) -> bool {
+        use ringkv_wire::eventual::request::Update::{Assign, Remove, Replace};
+        match self {
+            Input::Client(client) => matches!(&client.request.operations, Operations::Update(updates)
+                if updates.iter().any(|(_, update)| !matches!(update, Replace(None, _) | Assign(None) | Remove(..)))),
+            Input::Peer(_, message) => match &message.body {
+                Body::Replicate(objects) | Body::Page { objects, .. } => {
+                    objects.iter().any(|(_, it)| !it.is_tombstone())
+                }
+                _ => self.adds_objects(),
+            },
+        }
+    }
+
     /// Returns whether the step may add objects to the log. Such a step should wait while the store is overloaded.
     pub fn adds_objects(&self) -> bool {
         match self {

@@ -8,7 +8,7 @@ use crate::planner::{self, DrainError};
 use ringkv_wire::access::Security;
 use ringkv_wire::ids::{ClusterId, KeyspaceId, NodeId};
 use ringkv_wire::msg::admin::{Command, InitOptions, SettingsChange};
-use ringkv_wire::protocol::check_member;
+use ringkv_wire::protocol::{Feature, check_member};
 use ringkv_wire::ring::hash::Routing;
 use ringkv_wire::ring::shard_count::check_shard_count;
 use ringkv_wire::ring::topology::{
@@ -80,6 +80,7 @@ pub(super) fn apply(
         Command::Join(profile) => join(map, profile, health),
         Command::Drain(node) => drain(map, *node, health),
         Command::Activate(node) => activate(map, *node),
+        Command::EvictLeaders { node, evicted } => evict_leaders(map, *node, *evicted),
         Command::Remove(node) => remove(map, *node, Some(health)),
         Command::ForceRemove(node) => remove(map, *node, None),
         Command::CreateKeyspace { name, routing, replicas, shards, watch_ms, eventual } => {
@@ -193,6 +194,19 @@ fn activate(map: &mut ClusterMap, id: NodeId) -> Result<String, Refusal> {
         state => return refuse(format!("node {id} is {state}, not draining; it becomes active if it starts again")),
     }
     Ok(format!("node {id} is active"))
+}
+
+fn evict_leaders(map: &mut ClusterMap, id: NodeId, evicted: bool) -> Result<String, Refusal> {
+    let at = node_index(map, id)?;
+    if !map.has_feature(Feature::LeaderEviction) {
+        let (needed, active) = (Feature::LeaderEviction.version(), map.version);
+        return refuse(format!(
+            "evicting leaders needs protocol version {needed}, but the cluster uses {active}; upgrade the nodes that \
+             `kvctl node list` shows with a lower version"
+        ));
+    }
+    map.nodes[at].leaders_evicted = evicted;
+    Ok(format!("the leaders of node {id} are turned {}", if evicted { "off" } else { "on" }))
 }
 
 /// Removes a node. Without `health`, the removal is forced: it does not wait for undelivered writes.

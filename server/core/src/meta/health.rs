@@ -27,7 +27,8 @@ pub(super) struct Health {
     pub silent: BTreeSet<NodeId>,
     /// The nodes that have been silent for `replace_after`, and that gossip calls down.
     pub dead: BTreeSet<NodeId>,
-    /// The stores that have not served for `replace_after`, although their node has been reporting.
+    /// The stores that have not served for `replace_after`, although their node has been reporting, and those that
+    /// keep failing.
     pub failed: BTreeSet<StoreId>,
     /// The draining nodes that are silent and that gossip calls down. The operator does not want to wait for them.
     pub abandoned: BTreeSet<NodeId>,
@@ -35,6 +36,8 @@ pub(super) struct Health {
     pub damaged: BTreeSet<(ShardId, MemberId)>,
     /// The nodes that hold no undelivered eventual writes, and can receive none.
     pub delivered: BTreeSet<NodeId>,
+    /// Each node with each pool for whose replicas it lacks disk space.
+    pub shortages: BTreeSet<(NodeId, u8)>,
 }
 
 impl Health {
@@ -68,6 +71,8 @@ pub(super) struct StoreRecord {
     pub reset_requested_ns: u64,
     /// The time and the epoch of the last reset that this leader has proposed.
     pub last_reset: Option<(u64, u64)>,
+    /// The time since which the store has waited for the confirmation that the cluster is redundant.
+    waiting_since_ns: Option<u64>,
     pub report: StoreReport,
 }
 
@@ -79,6 +84,8 @@ pub(super) struct Reports {
     sizes: BTreeMap<ShardId, u64>,
     /// The highest revision that each Raft group is known to have reached.
     settled: BTreeMap<ShardId, u64>,
+    /// The last epoch in which each recent replica was still joining.
+    joining: BTreeMap<(StoreId, ShardId), u64>,
     /// The time after which a store is silent, ns.
     timeout_ns: u64,
 }
@@ -86,7 +93,7 @@ pub(super) struct Reports {
 impl Reports {
     pub fn new(map: &ClusterMap, now: Now) -> Reports {
         let (nodes, stores, sizes, settled) = Default::default();
-        let mut reports = Reports { nodes, stores, sizes, settled, timeout_ns: 0 };
+        let mut reports = Reports { nodes, stores, sizes, settled, joining: BTreeMap::new(), timeout_ns: 0 };
         reports.follow(map, now);
         reports
     }
@@ -98,6 +105,15 @@ impl Reports {
         self.stores.retain(|store, _| map.node(store.node).is_some());
         self.sizes.retain(|&shard, _| map.shard(shard).is_some());
         self.settled.retain(|&shard, _| map.shard(shard).is_some_and(|shard| shard.state != ShardState::Settled));
+        self.joining = self
+            .arrivals()
+            .filter(|(store, _)| map.node(store.node).is_some())
+            .map(|key| (key, self.joining[&key]))
+            .collect();
+        for shard in &map.shards {
+            let joining = shard.replicas.iter().filter(|replica| replica.role == ReplicaRole::Joining);
+            self.joining.extend(joining.map(|replica| ((replica.store, shard.id), map.epoch)));
+        }
         let hosts: BTreeSet<NodeId> = map.shards.iter().flat_map(ShardInfo::stores).map(|store| store.node).collect();
         for node in &map.nodes {
             let expected = NodeRecord { heard_ns: now.boot_ns, up_since_ns: now.boot_ns, ..NodeRecord::default() };
@@ -127,11 +143,59 @@ impl Reports {
         } else if report.reset_token != store.report.reset_token {
             store.reset_requested_ns = now.boot_ns;
         }
+        store.waiting_since_ns = report.awaits_redundancy.then(|| store.waiting_since_ns.unwrap_or(now.boot_ns));
         (store.heard_ns, store.report) = (now.boot_ns, report);
     }
 
     pub fn sizes(&self) -> &BTreeMap<ShardId, u64> {
         &self.sizes
+    }
+
+    /// Returns the space for new replicas according to each store that is in touch whenever its node is.
+    pub fn spare_bytes(&self) -> impl Iterator<Item = (StoreId, u64)> {
+        self.stores.iter().filter_map(|(&store, record)| {
+            let is_recent = record.heard_ns + self.timeout_ns >= self.nodes.get(&store.node)?.heard_ns;
+            Some((store, record.report.free_bytes.filter(|_| is_recent)?))
+        })
+    }
+
+    /// Returns the new replicas whose tables the last report of their store may not count yet.
+    pub fn arrivals(&self) -> impl Iterator<Item = (StoreId, ShardId)> {
+        let is_counted = |store, epoch| self.stores.get(&store).is_some_and(|it| it.report.epoch > epoch);
+        self.joining.iter().filter(move |(key, epoch)| !is_counted(key.0, **epoch)).map(|(key, _)| *key)
+    }
+
+    /// Returns the waiting stores to which the cluster's redundancy can now be confirmed.
+    ///
+    /// Each replica that could be rebuilt elsewhere must have served since the store began to wait. A machine that was
+    /// destroyed just before its successor started would otherwise still count.
+    pub fn confirm_redundancy(&mut self, map: &ClusterMap, health: &Health) -> Vec<StoreId> {
+        let is_waiting = |record: &StoreRecord| record.report.awaits_redundancy;
+        if !health.is_complete || !self.stores.values().any(is_waiting) {
+            return Vec::new();
+        }
+        let is_up = |node: NodeId| !health.down.contains(&node);
+        let is_host = |node: &&NodeInfo| node.state == NodeState::Active && node.weight > 0 && is_up(node.id);
+        let mut confirmed_ns = u64::MAX;
+        for shard in &map.shards {
+            let is_intact = |replica: &&ReplicaInfo| !map.is_lost(replica) && !health.is_damaged(shard, replica);
+            let live = || shard.previous().filter(is_intact).filter(|replica| is_up(replica.store.node));
+            let needed = if map.eventual_pool(shard.id).is_some() { 1 } else { shard.previous().count() / 2 + 1 };
+            let is_destination = |node: &NodeInfo| live().all(|replica| replica.store.node != node.id);
+            if live().count() >= needed && map.nodes.iter().filter(is_host).any(is_destination) {
+                let served_ns = |it: &ReplicaInfo| self.stores.get(&it.store).filter(|_| is_intact(&it))?.served_ns;
+                let wanted = map.pool(shard.id.pool()).map_or(0, |pool| map.wanted_replicas(pool));
+                let is_whole = shard.id == ShardId::META || live().count() >= wanted.into();
+                let times = shard.previous().map(|replica| served_ns(replica).filter(|_| is_whole).unwrap_or(0));
+                confirmed_ns = times.fold(confirmed_ns, u64::min);
+            }
+        }
+        let confirmed = self.stores.iter_mut().filter_map(|(&store, record)| {
+            // The store asks again with its next report, so the shards are not examined at each poll.
+            let has_asked = std::mem::take(&mut record.report.awaits_redundancy);
+            record.waiting_since_ns.take_if(|since_ns| has_asked && *since_ns <= confirmed_ns).map(|_| store)
+        });
+        confirmed.collect()
     }
 
     /// Returns the profile that `node` wants the map to have, if it differs.
@@ -184,6 +248,7 @@ impl Reports {
         let replace_after_ns = map.settings.replace_after_ms.saturating_mul(1_000_000).max(self.timeout_ns);
         let mut health = Health { is_complete: true, ..Health::default() };
         for (&store, record) in &self.stores {
+            health.failed.extend((record.report.is_unreliable && self.is_reporting(record, now)).then_some(store));
             let damaged = record.report.damaged.iter();
             health.damaged.extend(damaged.map(|&(shard, replica)| (shard, MemberId { store, replica })));
         }

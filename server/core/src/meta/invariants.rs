@@ -56,10 +56,11 @@ fn check_unlisted_replicas(shard: &ShardInfo, next: &ClusterMap, reports: &Repor
     }
 }
 
-/// Asserts that each Raft shard on `store` has a majority elsewhere. Call this before `map` records the store's reset.
+/// Asserts that each Raft shard with 3 or more replicas has a majority without `store`. Call this before `map` records
+/// the store's reset.
 pub(super) fn check_reset(map: &ClusterMap, store: StoreId) {
     let remains = |replica: &ReplicaInfo| replica.store != store && !map.is_lost(replica);
-    for shard in map.shards_on(store).filter(|shard| map.eventual_pool(shard.id).is_none()) {
+    for shard in map.shards_on(store).filter(|it| map.eventual_pool(it.id).is_none() && map.tolerates_loss(it)) {
         debug_assert!(has_majority(shard.previous(), remains), "the reset of {store} must leave a majority: {shard:?}");
     }
 }

@@ -3,8 +3,9 @@
 use super::eventual::damage_obstacle;
 use super::health::{Health, Reports};
 use super::replicas::{has_failed, has_majority, state_of, with_role};
+use super::room::Room;
 use super::splits::Splits;
-use crate::planner::{self, Move, Reason};
+use crate::planner::{self, Move, Obstacle, Reason};
 use ringkv_wire::ids::{ReplicaId, ShardId, StoreId};
 use ringkv_wire::msg::admin::{MoveReport, PlanReport};
 use ringkv_wire::ring::placement::balance_leaders;
@@ -32,6 +33,7 @@ pub(super) fn planner_input(map: &ClusterMap, health: &Health, sizes: &BTreeMap<
             .filter(|id| info.state == NodeState::Replaced || health.failed.contains(id))
             .map(|id| id.store)
             .collect(),
+        full_pools: health.shortages.range((info.id, 0)..=(info.id, u8::MAX)).map(|(_, pool)| *pool).collect(),
         ..planner::Node::from(info)
     };
     // No replica copies from a damaged one.
@@ -68,16 +70,17 @@ fn plan(map: &mut ClusterMap, health: &Health, sizes: &BTreeMap<ShardId, u64>) -
 }
 
 /// Starts the planner's next batch in `map`, whose epoch is the one being built. A pool that needs no move gets its
-/// preferred leaders balanced. Returns whether a move waits for a store's report or for a split.
+/// preferred leaders balanced. Returns whether a move waits for a store's report, a split or space, and the
+/// shards that no node has space for.
 pub(super) fn start(
     map: &mut ClusterMap,
     health: &Health,
     reports: &Reports,
     splits: &Splits<'_>,
     events: &mut Vec<String>,
-) -> bool {
+) -> (bool, Vec<ShardId>) {
     let plan = plan(map, health, reports.sizes());
-    let mut is_waiting = false;
+    let (mut is_waiting, mut room) = (false, Room::new(reports));
     for step in plan.batch.iter().filter(|_| !map.settings.paused) {
         let Some(at) = map.shards.binary_search_by_key(&step.shard, |shard| shard.id).ok() else { continue };
         let shard = &mut map.shards[at];
@@ -96,7 +99,11 @@ pub(super) fn start(
             let has_map = reports.stores.get(&store).is_some_and(|record| record.report.epoch >= map.epoch - 1);
             has_map || Some(store) == step.from || health.down.contains(&store.node) || health.failed.contains(&store)
         };
-        if step.to.is_none() && !shard.stores().all(is_confirmed) {
+        let may_start = match step.to {
+            Some(to) => room.take(to.node, step.shard, step.bytes, splits.promised_bytes(to.node)),
+            None => shard.stores().all(is_confirmed),
+        };
+        if !may_start {
             is_waiting = true;
             continue;
         }
@@ -113,7 +120,8 @@ pub(super) fn start(
             balance_preferred_leaders(shards);
         }
     }
-    is_waiting
+    let unplaced = |obstacle| if let Obstacle::NoSpace { shards, .. } = obstacle { shards } else { Vec::new() };
+    (is_waiting, plan.obstacles.into_iter().flat_map(unplaced).collect())
 }
 
 fn describe(step: &Move) -> String {
@@ -189,7 +197,7 @@ pub(super) fn report(map: &mut ClusterMap, health: &Health, reports: &Reports) -
         format!(
             "store {store} is corrupt; it is reset once each of its shards has a live majority elsewhere (an eventual \
              shard: one live replica), and at most once per replacement delay; restart the nodes that are down, or \
-             drop keyspaces with too few replicas"
+             drop the keyspaces that have lost their majority"
         )
     });
     let splits = Splits::new(map, health, reports);

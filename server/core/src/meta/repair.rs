@@ -2,10 +2,12 @@
 
 use super::health::{Health, Reports};
 use super::invariants;
-use super::replicas::{has_majority, replicas_on};
-use ringkv_wire::ids::{Now, StoreId};
+use super::replicas::{has_failed, has_majority, replicas_on};
+use ringkv_wire::ids::{Now, ShardId, StoreId};
 use ringkv_wire::limits::VERSION;
-use ringkv_wire::ring::topology::{ClusterMap, NodeInfo, NodeState, ReplicaInfo, StoreReset};
+use ringkv_wire::ring::topology::{
+    ClusterMap, NodeInfo, NodeState, ReplicaInfo, ReplicaRole, ShardInfo, ShardState, StoreReset,
+};
 
 /// Updates the state and the profile of each node in `map`, whose epoch is the one being built.
 pub(super) fn update_nodes(map: &mut ClusterMap, reports: &Reports, health: &Health, events: &mut Vec<String>) {
@@ -23,7 +25,12 @@ pub(super) fn update_nodes(map: &mut ClusterMap, reports: &Reports, health: &Hea
         let Some(profile) = reports.profile(id).filter(|&profile| *profile != node.profile()) else { continue };
         if (profile.incarnation, profile.stores) == (node.incarnation, node.stores) && profile.validate().is_ok() {
             let resets = std::mem::take(&mut node.resets);
-            *node = NodeInfo { state: node.state, resets, ..NodeInfo::from_profile(id, profile.clone()) };
+            *node = NodeInfo {
+                state: node.state,
+                leaders_evicted: node.leaders_evicted,
+                resets,
+                ..NodeInfo::from_profile(id, profile.clone())
+            };
             events.push(format!("node {id} ({}) has new settings; its address is {}", node.name, node.address));
         }
     }
@@ -88,8 +95,41 @@ fn may_reset(map: &ClusterMap, reports: &Reports, health: &Health, now: Now, sto
     let is_intact = |replica: &ReplicaInfo| {
         !map.is_lost(replica) && reports.is_serving(replica.store, now, record.reset_requested_ns + 1)
     };
-    map.shards_on(store).all(|shard| match map.eventual_pool(shard.id) {
-        Some(_) => shard.previous().any(|replica| is_intact(replica) && !health.is_damaged(shard, replica)),
-        None => has_majority(shard.previous(), is_intact) && has_majority(shard.wanted(), is_intact),
-    })
+    // A shard that can never do without the store must not keep the others from their repair.
+    let mut repairable = map.shards_on(store).filter(|shard| map.tolerates_loss(shard)).peekable();
+    let has_gain = repairable.peek().is_some() || map.shards_on(store).next().is_none();
+    has_gain
+        && repairable.all(|shard| match map.eventual_pool(shard.id) {
+            Some(_) => shard.previous().any(|replica| is_intact(replica) && !health.is_damaged(shard, replica)),
+            None => has_majority(shard.previous(), is_intact) && has_majority(shard.wanted(), is_intact),
+        })
+}
+
+/// Takes the Raft replicas off each store that is too full to catch up, if new copies of all of them would fit.
+pub(super) fn empty_full_stores(map: &mut ClusterMap, reports: &Reports, health: &Health, events: &mut Vec<String>) {
+    let epoch = map.epoch;
+    let report = |store| reports.stores.get(&store).map(|it| &it.report).filter(|it| it.epoch >= epoch - 1);
+    let offers = reports.stores.keys().filter_map(|&store| Some((store, report(store)?.bytes_if_emptied?)));
+    for (store, room_bytes) in offers.filter(|_| health.is_complete && health.down.is_empty()) {
+        let is_replaceable = |it: &&ShardInfo| it.id != ShardId::META && map.eventual_pool(it.id).is_none();
+        let shards = Vec::from_iter(map.shards_on(store).filter(is_replaceable).filter(|it| map.tolerates_loss(it)));
+        let works = |it: &ReplicaInfo| {
+            !has_failed(map, health, it) && report(it.store).is_some_and(|it| it.bytes_if_emptied.is_none())
+        };
+        let is_sound = |it: &&ShardInfo| {
+            it.state == ShardState::Settled && it.replicas.iter().all(|it| it.store == store || works(it))
+        };
+        let sizes = || shards.iter().map(|shard| reports.sizes().get(&shard.id).copied().unwrap_or(u64::MAX));
+        // The planner wants room for the largest shard before it places any.
+        let fits = sizes().max().is_some_and(|largest| sizes().fold(largest, u64::saturating_add) <= room_bytes);
+        if !fits || !shards.iter().all(is_sound) || map.settings.paused {
+            continue;
+        }
+        let ids = Vec::from_iter(shards.iter().map(|shard| shard.id));
+        for shard in map.shards.iter_mut().filter(|shard| ids.contains(&shard.id)) {
+            (shard.state, shard.revision) = (ShardState::Moving, epoch);
+            shard.replicas.iter_mut().filter(|it| it.store == store).for_each(|it| it.role = ReplicaRole::Leaving);
+        }
+        events.push(format!("store {store} is too full to catch up; its outdated replicas are deleted and rebuilt"));
+    }
 }

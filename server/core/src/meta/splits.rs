@@ -4,7 +4,6 @@ use super::health::{Health, Reports};
 use super::refusal::{Refusal, refuse};
 use super::replicas::{has_failed, has_majority};
 use ringkv_wire::ids::{NodeId, ShardId, StoreId};
-use ringkv_wire::protocol::Feature;
 use ringkv_wire::ring::shard_count::{SHARD_BITS_DEFAULT_MIN, STORE_REPLICAS_DEFAULT, STORE_REPLICAS_MAX};
 use ringkv_wire::ring::topology::{ClusterMap, META_POOL, NodeState, PoolInfo, ReplicaInfo, ShardInfo, ShardState};
 use std::cmp::Reverse;
@@ -65,6 +64,11 @@ impl<'a> Splits<'a> {
         }
     }
 
+    /// Returns the space that the splits in progress may still need on `node`, bytes.
+    pub fn promised_bytes(&self, node: NodeId) -> u64 {
+        self.promised_bytes.get(&node).copied().unwrap_or(0)
+    }
+
     fn size(&self, shard: ShardId) -> u64 {
         self.reports.sizes().get(&shard).copied().unwrap_or(0)
     }
@@ -77,13 +81,6 @@ impl<'a> Splits<'a> {
     fn check(&self, map: &ClusterMap, shard: &ShardInfo) -> Result<[ShardId; 2], Refusal> {
         let (id, size) = (shard.id, self.size(shard.id));
         let not_yet = |reason: &str| Err(Refusal::NotYet(format!("shard {id} cannot split yet: {reason}")));
-        if !map.has_feature(Feature::ShardSplits) {
-            let (needed, active) = (Feature::ShardSplits.version(), map.version);
-            return refuse(format!(
-                "shard {id} cannot split: splits need protocol version {needed}, but the cluster uses {active}; \
-                 upgrade the nodes that `kvctl node list` shows with a lower version"
-            ));
-        }
         let Some(children) = map.children_of(id) else {
             return refuse(format!("shard {id} cannot split, because it has the smallest possible range"));
         };
@@ -115,10 +112,10 @@ impl<'a> Splits<'a> {
                 let (node, needed, free) = (store.node, needed.div_ceil(1 << 20), free >> 20);
                 return refuse(format!(
                     "shard {id} cannot split: rewriting it needs {needed} MiB of disk space on node {node}, which has \
-                     {free} MiB; free space there, or add nodes"
+                     {free} MiB to spare; free space there, or add nodes"
                 ));
             }
-            if free - needed < self.promised_bytes.get(&store.node).copied().unwrap_or(0) {
+            if free - needed < self.promised_bytes(store.node) {
                 return not_yet(&format!("other splits may need the free disk space of node {}", store.node));
             }
         }

@@ -35,7 +35,8 @@ pub fn balance(target: &mut Target) {
 
 fn run_pass(target: &mut Target, hops: Hops) {
     let as_source = |target: &Target, node| Some((target.level_after_removal(node)?, node));
-    let mut sources: BinaryHeap<_> = target.by_level.iter().filter_map(|&(_, node)| as_source(target, node)).collect();
+    let open = (0..target.held.len()).filter(|&node| target.nodes.open[node]);
+    let mut sources: BinaryHeap<_> = open.filter_map(|node| as_source(target, node)).collect();
     // A lower bound for the levels that each node can reach. It saves repeated searches for unreachable nodes.
     let mut bounds: Vec<Level> = vec![0; target.held.len()];
     let mut cursor = 0;

@@ -32,6 +32,8 @@ pub struct Node {
     pub state: NodeState,
     /// Whether the node is unreachable now. An active node that is down keeps its replicas and receives none.
     pub down: bool,
+    /// The pools of which the node receives no replicas, because it lacks disk space.
+    pub full_pools: BTreeSet<u8>,
 }
 
 /// Whether a node should host replicas.
@@ -118,7 +120,16 @@ impl Node {
     /// Returns a healthy, active node with `stores` stores, weight 100 and no rack.
     pub fn new(id: NodeId, stores: u16) -> Node {
         let (rack, failed_stores) = (String::new(), BTreeSet::new());
-        Node { id, rack, weight: 100, stores, failed_stores, state: NodeState::Active, down: false }
+        Node {
+            id,
+            rack,
+            weight: 100,
+            stores,
+            failed_stores,
+            state: NodeState::Active,
+            down: false,
+            full_pools: BTreeSet::new(),
+        }
     }
 
     pub(super) fn is_up(&self) -> bool {

@@ -22,6 +22,7 @@ pub fn list(
 ) -> Vec<(Rank, Move)> {
     let mut stores = Stores { target, totals: store_totals, added: BTreeMap::new() };
     let (mut moves, mut no_quorum, mut no_spare) = (Vec::new(), Vec::new(), Vec::new());
+    let mut no_space = Vec::new();
     for entry in &target.shards {
         let shard = entry.input.id;
         let live_replicas = entry.replicas.iter().filter(|replica| target.nodes.is_live(replica)).count();
@@ -43,12 +44,15 @@ pub fn list(
         if !has_quorum {
             no_quorum.push(shard);
         } else if !diff.leaving.is_empty() || diff.size() < usize::from(target.pool.replicas) {
-            no_spare.push(shard);
+            let is_full =
+                |node: usize| target.nodes.open[node] && !target.has_space(node) && !entry.members.contains(&node);
+            if (0..target.nodes.list.len()).any(is_full) { no_space.push(shard) } else { no_spare.push(shard) }
         }
     }
     let pool = target.pool.id;
     obstacles.extend((!no_quorum.is_empty()).then_some(Obstacle::NoQuorum { pool, shards: no_quorum }));
     obstacles.extend((!no_spare.is_empty()).then_some(Obstacle::NoSpareNode { pool, shards: no_spare }));
+    obstacles.extend((!no_space.is_empty()).then_some(Obstacle::NoSpace { pool, shards: no_space }));
     moves
 }
 

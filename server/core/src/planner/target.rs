@@ -71,11 +71,19 @@ impl<'a> Target<'a> {
         shards.sort_by_key(|shard| (shard.start, shard.id));
         shards.into_iter().for_each(|shard| target.push(shard));
         // Sorting the nodes only now saves an update of the order for each replica.
-        target.by_level = (0..count).filter(|&node| nodes.open[node]).map(|node| (target.level(node), node)).collect();
+        target.by_level = (0..count)
+            .filter(|&node| nodes.open[node] && target.has_space(node))
+            .map(|node| (target.level(node), node))
+            .collect();
         let movable: Vec<usize> = (0..target.shards.len()).filter(|&shard| target.shards[shard].movable).collect();
         movable.iter().for_each(|&shard| target.trim(shard));
         movable.iter().for_each(|&shard| target.fill(shard));
         target
+    }
+
+    /// Returns whether `node` has disk space for a replica of the pool. A node without it can still give replicas away.
+    pub fn has_space(&self, node: usize) -> bool {
+        !self.nodes.list[node].full_pools.contains(&self.pool.id)
     }
 
     /// Returns the level of `node`. The node with the lowest level deserves the next replica.
@@ -101,7 +109,8 @@ impl<'a> Target<'a> {
         if candidates.next().is_none() {
             return Some(first);
         }
-        let is_candidate = |node| self.nodes.open[node] && self.level(node) == level && accept(node);
+        let is_candidate =
+            |node| self.nodes.open[node] && self.has_space(node) && self.level(node) == level && accept(node);
         self.nodes.ring.first_successor(self.shards[shard].input.start, is_candidate)
     }
 

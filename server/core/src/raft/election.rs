@@ -23,6 +23,20 @@ const ELECTION_TIMEOUT_NS_MAX: u64 = 1_000 * MS;
 /// its heartbeats unread.
 const LATE_TICK_NS: u64 = 50 * MS;
 
+/// Upper bound of the time that a measured delay adds to a timeout.
+const MEASURED_NS_MAX: u64 = 10_000 * MS;
+
+/// The measured delays of a group, in ns. A wait lasts at least 3 times as long as the steps that it awaits.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Delays {
+    /// The round trip to the nearest majority.
+    pub round_trip_ns: u64,
+    /// The duration of a WAL write on the fastest majority.
+    pub sync_ns: u64,
+    /// The time by which this replica postpones a campaign, so that a better one wins.
+    pub campaign_ns: u64,
+}
+
 /// The randomized election timer, and the timestamps that restrict voting. All times are boot times.
 #[derive(Debug)]
 pub(super) struct ElectionTimer {
@@ -32,10 +46,15 @@ pub(super) struct ElectionTimer {
     pub deadline_ns: u64,
     /// Measured scheduling delay of the event loop.
     pub loop_lag_ns: u64,
+    pub delays: Delays,
+    /// Whether an election is under way, whose votes must first reach the disks.
+    awaits_election: bool,
     /// Number of elections that timed out since a leader was last known.
     pub timeouts: u32,
     /// Whether a late tick has already postponed the current deadline once.
     deferred: bool,
+    /// The last term in which this replica has let another one campaign first.
+    yielded_term: u64,
 }
 
 impl ElectionTimer {
@@ -45,25 +64,40 @@ impl ElectionTimer {
             leader_contact_ns: None,
             deadline_ns: now_ns,
             loop_lag_ns: 0,
+            delays: Delays::default(),
+            awaits_election: false,
             timeouts: 0,
             deferred: false,
+            yielded_term: 0,
         }
     }
 
     /// Returns the base timeout. The actual timeout is drawn from `base..2 * base`.
     ///
     /// The base doubles after each election that timed out, because an election needs 2 sequential disk writes and the
-    /// disks may be slow. It is also at least 3 times the scheduling delay.
+    /// disks may be slow. It is also at least 3 times the scheduling delay and the round trip.
     pub fn base_timeout_ns(&self) -> u64 {
         (ELECTION_TIMEOUT_NS << self.timeouts.min(3))
             .max(self.loop_lag_ns.saturating_mul(3))
             .min(ELECTION_TIMEOUT_NS_MAX)
+            .max(self.delays.round_trip_ns.saturating_mul(3).min(MEASURED_NS_MAX))
+    }
+
+    /// Returns the time that a wait allows for the disks of other replicas.
+    pub fn disk_wait_ns(&self) -> u64 {
+        self.delays.sync_ns.saturating_mul(3).min(MEASURED_NS_MAX)
+    }
+
+    /// Returns the time of the next campaign. It follows the delays, because a write that hangs counts with its age.
+    pub fn due_ns(&self) -> u64 {
+        let disk_wait_ns = if self.awaits_election { self.disk_wait_ns() } else { 0 };
+        self.deadline_ns.saturating_add(disk_wait_ns).saturating_add(self.delays.campaign_ns)
     }
 
     pub fn reset(&mut self, now_ns: u64, random: u64) {
         let base = self.base_timeout_ns();
         self.deadline_ns = now_ns.saturating_add(base + random % base);
-        self.deferred = false;
+        (self.deferred, self.awaits_election) = (false, false);
     }
 }
 
@@ -88,15 +122,19 @@ impl Raft {
 
     pub(super) fn tick_election(&mut self, out: &mut Effects) {
         let now = self.now.boot_ns;
-        if self.role == Role::Leader || now < self.timer.deadline_ns {
+        if self.role == Role::Leader || now < self.timer.due_ns() {
             return;
         }
-        if !quorum::is_voter(&self.active_config().1, self.me) || self.is_disk_stalled() {
-            return self.reset_timer();
+        // A new term would only queue up behind a vote that is not durable yet.
+        let is_writing_vote = self.vote.is_some() && self.unstable.durable_hard_state() != self.hard_state();
+        if !quorum::is_voter(&self.active_config().1, self.me) || is_writing_vote {
+            self.reset_timer();
+            self.timer.awaits_election = is_writing_vote;
+            return;
         }
-        if now > self.timer.deadline_ns.saturating_add(LATE_TICK_NS) && !self.timer.deferred {
+        if now > self.timer.due_ns().saturating_add(LATE_TICK_NS) && !self.timer.deferred {
             // Postpone the election once, so that heartbeats waiting in the socket buffers are processed first.
-            self.timer.deadline_ns = now + LATE_TICK_NS + self.random % LATE_TICK_NS;
+            self.timer.deadline_ns += now - self.timer.due_ns() + LATE_TICK_NS + self.random % LATE_TICK_NS;
             self.timer.deferred = true;
             return;
         }
@@ -130,6 +168,7 @@ impl Raft {
         self.term += 1;
         self.vote = Some(self.me);
         self.reset_timer();
+        self.timer.awaits_election = true;
         // The candidate's own vote counts only once it is durable; see `count_own_vote`.
         self.votes.clear();
         let (last_index, last_term) = (self.log.last_index(), self.log.last_term());
@@ -148,7 +187,10 @@ impl Raft {
     /// Counts the candidate's own vote if it has become durable.
     pub(super) fn count_own_vote(&mut self, out: &mut Effects) {
         if self.role == Role::Candidate && self.unstable.durable_hard_state() == (self.term, Some(self.me)) {
-            self.votes.insert(self.me, true);
+            // The requests leave only now, and the voters need their own time to write.
+            if self.votes.insert(self.me, true).is_none() {
+                self.timer.deadline_ns = self.timer.deadline_ns.max(self.now.boot_ns);
+            }
             self.tally_votes(out);
         }
     }
@@ -190,6 +232,7 @@ impl Raft {
     /// Becomes a follower in `term`, which must not be below the current term. `leader` is `None` if unknown.
     pub(super) fn become_follower(&mut self, term: u64, leader: Option<MemberId>, out: &mut Effects) {
         assert!(term >= self.term, "the term must not decrease");
+        let is_electing = term > self.term && leader.is_none();
         if term > self.term {
             self.term = term;
             self.vote = None;
@@ -200,6 +243,7 @@ impl Raft {
             self.step_down(out);
         }
         self.role = Role::Follower;
+        self.timer.awaits_election |= is_electing;
     }
 
     /// Gives up leadership. Pending proposals and reads fail immediately, so clients need not wait for an election.
@@ -227,6 +271,14 @@ impl Raft {
         let granted =
             term > self.term && !self.must_ignore_votes(transfer) && self.is_up_to_date(last_index, last_term);
         self.counters.pre_votes_rejected += u64::from(!granted);
+        // Campaigns overlap on a slow network, and each split vote costs seconds. The higher ID therefore waits, but
+        // only once per term, because the other replica may be unable to win.
+        let is_slow = self.timer.delays.round_trip_ns > ELECTION_TIMEOUT_NS / 3;
+        let is_undecided = matches!(self.role, Role::Follower | Role::PreCandidate);
+        if granted && is_slow && is_undecided && from < self.me && self.timer.yielded_term < term {
+            (self.role, self.timer.yielded_term) = (Role::Follower, term);
+            self.reset_timer();
+        }
         // A grant echoes the proposed term and changes no state. A rejection carries the local term, so that a lagging
         // sender learns it.
         let term = if granted { term } else { self.term };
@@ -252,6 +304,7 @@ impl Raft {
         }
         self.vote = Some(from);
         self.reset_timer();
+        self.timer.awaits_election = true;
         let reply = PeerBody::VoteReply { granted: true };
         out.after_persist.push((from, Outgoing::control(self.term, reply)));
     }

@@ -29,7 +29,10 @@ pub struct InitialState {
     pub applied: u64,
     /// Log time at `applied`, in ms.
     pub log_time_ms: u64,
-    /// The log, without gaps, starting at `compacted_index + 1`.
+    /// The applied entries after `compacted_index` that `entries` omits, as the last index and the term of each run of
+    /// equal terms.
+    pub omitted: Vec<(u64, u64)>,
+    /// The rest of the log, without gaps.
     ///
     /// A crash between installing a snapshot and recording it in the WAL leaves the tree ahead of the log. In that case
     /// `compacted_index` must be the tree's index, and later entries may be passed only if the stored log contains the
@@ -127,6 +130,8 @@ pub enum Input {
         /// The target voter, or `None` for the voter with the most up-to-date log.
         to: Option<MemberId>,
     },
+    /// Makes a leader a follower in the same term. The others elect a successor after their timeouts.
+    StepDown,
     /// Stops the replica permanently, because the store's WAL has failed or the store is shutting down.
     Stop,
 }
@@ -140,6 +145,10 @@ impl InitialState {
     /// Checks that the log has no gaps, decreasing terms or undecodable configurations, and that it reaches `applied`.
     pub(super) fn is_consistent(&self) -> bool {
         let mut last = (self.compacted_index, self.compacted_term);
+        let is_ordered = self.omitted.iter().all(|&run| {
+            let (index, term) = std::mem::replace(&mut last, run);
+            index < run.0 && run.0 <= self.applied && term <= run.1
+        });
         let contiguous = self.entries.iter().all(|entry| {
             let (index, term) = last;
             last = (entry.index, entry.term);
@@ -147,6 +156,6 @@ impl InitialState {
                 && entry.term >= term
                 && (entry.kind != EntryKind::Configuration || decode_configuration(entry).is_some())
         });
-        contiguous && self.applied <= last.0
+        is_ordered && contiguous && self.applied <= last.0
     }
 }

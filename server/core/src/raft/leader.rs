@@ -21,6 +21,8 @@ use std::collections::{BTreeMap, VecDeque};
 /// Without a quorum these entries stay indefinitely, so the limit is an amount that a WAL of the usual size can rewrite
 /// into its next segment.
 const UNCOMMITTED_BYTES_MAX: usize = 8 << 20;
+/// Limit on the leader's own writes that are not durable. Its followers can commit entries while its disk hangs.
+const PENDING_WRITES_MAX: usize = 384;
 /// Delay before a failed snapshot transfer is retried.
 const SNAPSHOT_RETRY_NS: u64 = 1_000 * MS;
 /// Time after which the leader probes a follower again if its snapshot transfer has reported no result.
@@ -94,7 +96,7 @@ impl Raft {
         // Count a large entry as at most half of the limit. Otherwise a stream of small proposals would starve it.
         let full = self.uncommitted_bytes + bytes.min(UNCOMMITTED_BYTES_MAX / 2) > UNCOMMITTED_BYTES_MAX;
         if full
-            || self.is_disk_stalled()
+            || self.unstable.len() >= PENDING_WRITES_MAX
             || body.len() > ENTRY_BODY_BYTES_MAX
             || (kind == EntryKind::Configuration && !self.is_config_change_allowed(&body))
         {
@@ -170,7 +172,7 @@ impl Raft {
     ///
     /// With `send_if_empty`, a follower in the `Probe` state gets an append even if there are no entries to send.
     pub(super) fn replicate_to(&self, to: MemberId, peer: &mut Progress, send_if_empty: bool, out: &mut Effects) {
-        if self.is_disk_stalled() || peer.state == ProgressState::Snapshot || peer.paused {
+        if peer.state == ProgressState::Snapshot || peer.paused {
             return;
         }
         if peer.next <= self.log.compacted().0 {

@@ -123,6 +123,13 @@ impl Log {
         self.entries.push_back(entry);
     }
 
+    /// Extends a log without entries in memory to the index `last`, by entries of `term` that are only on disk.
+    pub fn push_omitted(&mut self, last: u64, term: u64) {
+        assert!(self.entries.is_empty() && last > self.last && term >= self.last_term());
+        self.term_runs.push_back((self.last + 1, term));
+        self.last = last;
+    }
+
     /// Removes the entries from `index` on, which must be in memory, and returns their encoded size.
     pub fn truncate(&mut self, index: u64) -> usize {
         assert!(index >= self.first_in_memory(), "only entries in memory can be truncated");

@@ -11,6 +11,8 @@ use std::cell::Cell;
 use std::collections::BTreeMap;
 
 const NS_PER_MS: u64 = 1_000_000;
+/// A clock that falls back further than this was set, and its reply was not just late.
+const DELAY_MS_MAX: u64 = 10_000;
 
 /// The leader's state for computing log time.
 #[derive(Debug, Default)]
@@ -39,6 +41,18 @@ impl LogTime {
     pub fn record_peer_clock(&mut self, from: MemberId, wall_ms: u64, now: Now) {
         self.peer_clocks.insert(from, Now { boot_ns: now.boot_ns, wall_ms });
         self.cached.set((0, 0));
+    }
+
+    /// Corrects the wall clock in a reply for its time in transit, which would make log time lag on a slow network.
+    ///
+    /// That time is at most `round_trip_ns`, or what the previous reply suggests after a sudden delay. Within these
+    /// bounds, the result is the closest to the leader's own clock.
+    pub fn correct_for_delay(&self, from: MemberId, wall_ms: u64, round_trip_ns: u64, now: Now) -> u64 {
+        // The lower rate keeps the drift of the boot clock from adding up.
+        let advanced = |it: &Now| it.wall_ms.saturating_add(now.boot_ns.saturating_sub(it.boot_ns) / 8 * 7 / NS_PER_MS);
+        let sudden_ms = self.peer_clocks.get(&from).map_or(0, advanced).saturating_sub(wall_ms);
+        let delay_ms = (round_trip_ns / NS_PER_MS).max(if sudden_ms <= DELAY_MS_MAX { sudden_ms } else { 0 });
+        now.wall_ms.clamp(wall_ms, wall_ms.saturating_add(delay_ms))
     }
 
     /// Returns whether `peer` has reported its clock in this term.
@@ -191,5 +205,14 @@ mod tests {
         assert_eq!(time.stamp(ME, &single, now(0, 7_000)), 7_000);
         assert_eq!(time.stamp(ME, &single, now(100, 3_000)), 7_050);
         assert_eq!(time.stamp(ME, &single, now(200, 7_200)), 7_200);
+    }
+
+    #[test]
+    fn late_reply_is_corrected_as_far_as_the_leader_agrees() {
+        let mut time = LogTime::default();
+        assert_eq!(time.correct_for_delay(ME, 5_000, 800 * NS_PER_MS, now(1, 5_400)), 5_400);
+        assert_eq!(time.correct_for_delay(ME, 5_000, 800 * NS_PER_MS, now(1, 99_000)), 5_800);
+        time.record_peer_clock(ME, 5_000, now(0, 5_000));
+        assert_eq!(time.correct_for_delay(ME, 5_030, 0, now(800, 5_800)), 5_700);
     }
 }

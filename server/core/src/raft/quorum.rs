@@ -10,7 +10,7 @@ fn voter_sets(config: &Configuration) -> impl Iterator<Item = &[MemberId]> {
 }
 
 /// Returns whether `member` is a voter in either voter set.
-pub(super) fn is_voter(config: &Configuration, member: MemberId) -> bool {
+pub(crate) fn is_voter(config: &Configuration, member: MemberId) -> bool {
     voter_sets(config).flatten().any(|&voter| voter == member)
 }
 
@@ -37,13 +37,13 @@ pub(super) fn members(config: &Configuration) -> Vec<MemberId> {
 }
 
 /// Returns whether the voters for which `granted` is true form a quorum.
-pub(super) fn has_majority(config: &Configuration, granted: impl Fn(MemberId) -> bool) -> bool {
+pub(crate) fn has_majority(config: &Configuration, granted: impl Fn(MemberId) -> bool) -> bool {
     !config.voters.is_empty()
         && voter_sets(config).all(|set| set.iter().filter(|&&voter| granted(voter)).count() > set.len() / 2)
 }
 
 /// Returns the highest value that a quorum has reached, or 0 if there are no voters.
-pub(super) fn quorum_value(config: &Configuration, value: impl Fn(MemberId) -> u64) -> u64 {
+pub(crate) fn quorum_value(config: &Configuration, value: impl Fn(MemberId) -> u64) -> u64 {
     if config.voters.is_empty() {
         return 0;
     }

@@ -16,7 +16,7 @@ pub(super) const LEASE_NS: u64 = 120 * MS;
 const _: () =
     assert!(LEASE_NS * 5 <= super::election::ELECTION_TIMEOUT_NS * 4, "the lease must end before voting starts");
 /// Heartbeat interval.
-pub(super) const HEARTBEAT_NS: u64 = 30 * MS;
+pub(crate) const HEARTBEAT_NS: u64 = 30 * MS;
 /// Maximum number of unconfirmed rounds whose send time is kept. A lease from an older round would have expired.
 const ROUNDS_MAX: usize = 256;
 /// Maximum number of pending reads. Further reads are rejected.
@@ -25,14 +25,11 @@ const PENDING_READS_MAX: usize = 64 << 10;
 const APPEND_TIMEOUT_NS: u64 = 60 * MS;
 
 impl Raft {
-    /// Sends the next heartbeat round. A leader with a stalled disk sends nothing, so that another replica takes over.
+    /// Sends the next heartbeat round. It awaits no disk, so a slow disk causes no election.
     pub(super) fn broadcast_heartbeat(&mut self, out: &mut Effects) {
         // Align to a multiple of the interval, so that all groups of a store send their heartbeats in the same
         // event-loop iteration and share frames.
         self.leader_state.heartbeat_due_ns = (self.now.boot_ns / HEARTBEAT_NS + 1) * HEARTBEAT_NS;
-        if self.is_disk_stalled() {
-            return;
-        }
         self.leader_state.round += 1;
         let round = self.leader_state.round;
         if self.leader_state.sent_rounds.len() >= ROUNDS_MAX {
@@ -133,6 +130,7 @@ impl Raft {
         if self.role == Role::Leader && self.leader_state.peers.contains_key(&from) {
             // Fix the current log time as a lower bound first, because the new sample may lower the median.
             self.log_time.stamp(self.me, &self.configs[self.configs.len() - 1].1, self.now);
+            let wall_ms = self.log_time.correct_for_delay(from, wall_ms, self.timer.delays.round_trip_ns, self.now);
             self.log_time.record_peer_clock(from, wall_ms, self.now);
         }
     }

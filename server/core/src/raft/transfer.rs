@@ -24,7 +24,7 @@ impl Raft {
         if to == self.me || !quorum::is_voter(config, to) {
             return;
         }
-        let deadline_ns = self.now.boot_ns.saturating_add(2 * self.timer.base_timeout_ns());
+        let deadline_ns = self.now.boot_ns.saturating_add(2 * self.timer.base_timeout_ns() + self.timer.disk_wait_ns());
         self.leader_state.transfer = Some(LeaderTransfer { to, deadline_ns, timeout_now_sent: false });
         self.maybe_send_timeout_now(out);
     }
@@ -62,7 +62,7 @@ impl Raft {
     pub(super) fn on_timeout_now(&mut self, from: MemberId, term: u64, out: &mut Effects) {
         let starting = self.now.boot_ns < self.timer.started_ns.saturating_add(super::election::ELECTION_TIMEOUT_NS);
         let from_leader = term == self.term && self.leader == Some(from) && self.role == Role::Follower;
-        if from_leader && !starting && !self.is_disk_stalled() && quorum::is_voter(&self.active_config().1, self.me) {
+        if from_leader && !starting && quorum::is_voter(&self.active_config().1, self.me) {
             self.counters.leader_transfers_received += 1;
             self.campaign(true, out);
         }

@@ -15,7 +15,6 @@ struct PendingPersist {
     last_index: u64,
     /// The term and vote, if this write changes them.
     hard_state: Option<(u64, Option<MemberId>)>,
-    since_ns: u64,
 }
 
 /// The pending writes of one replica, in order, and the state known to be durable.
@@ -48,15 +47,15 @@ impl Unstable {
         self.durable_hard_state
     }
 
-    /// Returns the boot time, in ns, at which the oldest pending write was requested.
-    pub fn oldest_pending_ns(&self) -> Option<u64> {
-        self.pending.front().map(|pending| pending.since_ns)
+    /// Returns the number of pending writes.
+    pub fn len(&self) -> usize {
+        self.pending.len()
     }
 
     /// Registers a write that contains entries up to `last_index` and, optionally, a new term and vote.
-    pub fn push(&mut self, last_index: u64, hard_state: Option<(u64, Option<MemberId>)>, now_ns: u64) {
+    pub fn push(&mut self, last_index: u64, hard_state: Option<(u64, Option<MemberId>)>) {
         self.last_seq += 1;
-        self.pending.push_back(PendingPersist { persist_seq: self.last_seq, last_index, hard_state, since_ns: now_ns });
+        self.pending.push_back(PendingPersist { persist_seq: self.last_seq, last_index, hard_state });
     }
 
     /// Marks all writes up to `persist_seq` as durable. A number above the latest one covers all pending writes.
@@ -89,16 +88,16 @@ mod tests {
     #[test]
     fn persist_before_truncation_does_not_cover_later_entries() {
         let mut unstable = Unstable::new(4, (1, None));
-        unstable.push(6, None, 10);
+        unstable.push(6, None);
         unstable.on_truncated(4);
-        unstable.push(5, Some((2, None)), 20);
-        unstable.push(6, None, 30);
+        unstable.push(5, Some((2, None)));
+        unstable.push(6, None);
         unstable.on_persisted(1);
         assert_eq!(unstable.durable_index(), 4);
-        assert_eq!((unstable.oldest_pending_ns(), unstable.durable_hard_state()), (Some(20), (1, None)));
+        assert_eq!((unstable.len(), unstable.durable_hard_state()), (2, (1, None)));
         unstable.on_persisted(2);
         assert_eq!((unstable.durable_index(), unstable.durable_hard_state()), (5, (2, None)));
         unstable.on_persisted(3);
-        assert_eq!((unstable.durable_index(), unstable.oldest_pending_ns()), (6, None));
+        assert_eq!((unstable.durable_index(), unstable.len()), (6, 0));
     }
 }

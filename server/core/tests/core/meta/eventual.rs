@@ -301,8 +301,8 @@ fn damaged_replica_is_rebuilt_once_a_joining_one_has_become_established() {
 }
 
 #[test]
-fn store_is_reset_if_one_other_replica_is_intact() {
-    for (replicas, is_damaged, is_reset) in [(2, false, true), (2, true, false), (1, false, false)] {
+fn store_is_reset_if_one_other_replica_is_intact_or_none_exists() {
+    for (replicas, is_damaged, is_reset) in [(2, false, true), (2, true, false), (1, false, true)] {
         let mut model = with_one_shard(3, replicas);
         let nodes = nodes_in(&model, Staying);
         let store = StoreId::new(nodes[0], 0);
@@ -312,7 +312,7 @@ fn store_is_reset_if_one_other_replica_is_intact() {
         }
         model.run(15);
         assert_eq!(model.map.last_reset(store).is_some(), is_reset);
-        if is_reset {
+        if is_reset && replicas > 1 {
             model.assert_at_rest();
         }
     }

@@ -219,7 +219,12 @@ impl Model {
     fn check_eventual(&self, next: &ClusterMap, shard: &ShardInfo, created_epoch: u64) {
         let has_data = |r: &ReplicaInfo| r.id.0 == created_epoch || self.pulled.contains(&(shard.id, r.member()));
         assert!(shard.previous().all(has_data), "a replica counts without a copy: {shard:?}");
-        assert!(shard.previous().any(|replica| !next.is_lost(replica)), "no established replica is left: {shard:?}");
+        // The reset of its store loses a sole replica. No unlisting may leave only lost ones.
+        let was_sole = self.map.shard(shard.id).is_some_and(|old| old.replicas.len() == 1);
+        assert!(
+            was_sole || shard.previous().any(|replica| !next.is_lost(replica)),
+            "no established replica is left: {shard:?}"
+        );
         assert!(shard.wanted().count() > 0, "{shard:?}");
         let wanted = |shard: &ShardInfo| shard.wanted().map(ReplicaInfo::member).collect::<BTreeSet<_>>();
         let is_changed = self.map.shard(shard.id).is_none_or(|old| wanted(old) != wanted(shard));

@@ -14,6 +14,7 @@ use ringkv_wire::msg::peer::PeerBody;
 /// Returns the empty initial state of store 1 in a group of `voters`.
 fn initial_state(voters: &[MemberId]) -> InitialState {
     InitialState {
+        omitted: Vec::new(),
         me: member(1),
         shard: ShardId(1),
         generation: Generation(1),

@@ -26,6 +26,7 @@ fn entry(index: u64, term: u64) -> Entry {
 /// Returns a follower in term 2 with the durable entries 1..=5 of term 1, none of them known to be committed.
 fn follower() -> Raft {
     let initial = InitialState {
+        omitted: Vec::new(),
         me: member(1),
         shard: SHARD,
         generation: Generation(1),
@@ -91,6 +92,7 @@ fn replica_with_inconsistent_initial_state_never_votes() {
         },
     ] {
         let mut initial = InitialState {
+            omitted: Vec::new(),
             me: member(1),
             shard: SHARD,
             generation: Generation(1),

@@ -125,6 +125,7 @@ impl Replica {
         self.logical = self.disk.clone();
         let disk = &self.disk;
         let initial = InitialState {
+            omitted: Vec::new(),
             me: self.me,
             shard: SHARD,
             generation: Generation(1),
