@@ -60,6 +60,12 @@ fn main_runtime() -> Result<Runtime, NodeError> {
 /// Runs a node that may use `open_files` descriptors, until `owner` stops it. Changes no setting of the process.
 fn run_for(mut owner: Owner, config: Config, runtime: Runtime, open_files: u64) -> Result<(), NodeError> {
     let is_embedded = matches!(owner, Owner::Embedder(_));
+    let validity = Tls::wait_for_validity(&config, owner.systemd());
+    if runtime.block_on(async {
+        tokio::select! { biased; () = validity => false, _ = owner.next() => true }
+    }) {
+        return Ok(());
+    }
     let tls = Tls::new(&config)?.inspect(|tls| tls.start_refreshing(runtime.handle()));
     let allowed = affinity::allowed_cpus();
     let usable_cpus = affinity::usable_cpus(&allowed);

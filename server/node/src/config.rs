@@ -69,6 +69,8 @@ pub struct StoreSettings {
     pub segment_bytes: Option<u64>,
     /// The WAL that is kept for lagging followers and unflushed memtables.
     pub wal_retention_bytes: Option<u64>,
+    /// The space on the file system that writes leave free.
+    pub disk_reserve_bytes: Option<u64>,
     /// The compression of the last level.
     pub compression: Option<Compression>,
 }

@@ -4,8 +4,12 @@ use crate::config::ConfigError;
 use crate::data_dir::DirError;
 use ringkv_wire::ids::NodeId;
 use std::io;
+use std::io::ErrorKind::{AlreadyExists, IsADirectory, NotADirectory, PermissionDenied};
 use std::net::SocketAddr;
 use std::path::PathBuf;
+
+/// The I/O errors that show a wrong path or wrong permissions.
+const NEEDS_OPERATOR: [io::ErrorKind; 4] = [PermissionDenied, NotADirectory, IsADirectory, AlreadyExists];
 
 /// The reason why a node failed to start or stopped serving.
 #[derive(Debug, thiserror::Error)]
@@ -52,6 +56,12 @@ pub enum Exclusion {
     /// The node does not support the protocol version that the cluster has activated.
     #[error(transparent)]
     Version(ringkv_wire::protocol::VersionMismatch),
+    /// The node is about to upgrade its files, but the peer at this address runs a release that it cannot work with.
+    #[error(
+        "the node at {0} still runs release 0.1, and this upgrade needs a full stop; stop all nodes first, or start \
+         this one with the old program again, because its data is unchanged"
+    )]
+    OldPeer(ringkv_wire::address::Address),
     /// Gossip has heard of another process with the node's ID. The two could vote twice in one term.
     #[error(
         "another process has run as node {node} with the boot count {boot}, so this data directory or that of the \
@@ -74,9 +84,12 @@ pub enum Exclusion {
 
 impl NodeError {
     /// Returns the process exit code: 2 for the configuration, 3 for the directory or an exclusion, and 1 otherwise.
+    /// Only 1 makes systemd restart the node, so every cause that may pass has that code.
     pub fn exit_code(&self) -> u8 {
         match self {
             NodeError::Config(_) => 2,
+            NodeError::Dir(DirError::Locked { .. }) => 1,
+            NodeError::Dir(DirError::Io { source, .. }) if !NEEDS_OPERATOR.contains(&source.kind()) => 1,
             NodeError::Dir(_) | NodeError::Excluded(_) => 3,
             NodeError::Listen { .. } | NodeError::Start { .. } | NodeError::Join(_) | NodeError::NoStores(_) => 1,
         }

@@ -52,9 +52,15 @@ impl GossipHandle {
         self.view.borrow().clone()
     }
 
-    /// Announces, from the next round on, that `store` has failed.
-    pub fn report_failed_store(&self, store: u16) {
-        self.failed_stores.send_modify(|stores| _ = stores.insert(store));
+    /// Announces that `store` has failed, or has opened.
+    pub fn set_store_failed(&self, store: u16, is_failed: bool) {
+        self.failed_stores
+            .send_if_modified(|stores| if is_failed { stores.insert(store) } else { stores.remove(&store) });
+    }
+
+    /// Returns whether `store` has failed, and has not opened since.
+    pub fn has_store_failed(&self, store: u16) -> bool {
+        self.failed_stores.borrow().contains(&store)
     }
 
     fn publish(&self, view: View) {

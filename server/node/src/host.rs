@@ -157,7 +157,7 @@ impl Host for NodeHost {
         with_backend!(self, |backend| backend.table.remote_ip(id))
     }
 
-    fn transport(&self, id: ConnId) -> Transport {
+    fn transport(&self, id: ConnId) -> Option<Transport> {
         with_backend!(self, |backend| backend.table.transport(id))
     }
 

@@ -28,6 +28,7 @@ use ringkv_shard::host::Transport;
 use ringkv_shard::metrics::{Gauges, Totals};
 use ringkv_wire::ids::NodeId;
 use ringkv_wire::ring::topology::{ClusterMap, ReplicaRole};
+use ringkv_wire::store_status::Cause;
 use std::path::PathBuf;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
@@ -96,6 +97,7 @@ struct Snapshot {
     stores: Vec<StoreState>,
     totals: Totals,
     gauges: Gauges,
+    conditions: Vec<Cause>,
     process: Process,
     tls: Option<tls::Report>,
     /// The body of `/metrics`, which the first request for it renders.
@@ -156,7 +158,12 @@ impl Monitor {
         let recent = cache.process.filter(|(at, _)| at.elapsed() < PROCESS_REUSE);
         let (_, process) =
             *cache.process.insert(recent.unwrap_or_else(|| (begun, Process::read(&shared.data_dir, &shared.memory))));
-        let (stores, gauges) = (cache.stores.states(), cache.stores.gauges());
+        let (mut stores, gauges) = (cache.stores.states(), cache.stores.gauges());
+        for (state, store) in stores.iter_mut().zip(0..).filter(|(state, _)| **state == StoreState::Recovering) {
+            if member.is_some_and(|member| member.gossip.has_store_failed(store)) {
+                *state = StoreState::Failed("it cannot open its files, and the node's log has the cause".into());
+            }
+        }
         let is_empty = gauges.raft_replicas + gauges.eventual_replicas == 0;
         let phase = match member.map(|member| member.map.exclusion()) {
             None => Phase::Joining,
@@ -173,6 +180,7 @@ impl Monitor {
             stores,
             totals: cache.stores.totals().clone(),
             gauges,
+            conditions: cache.stores.conditions(),
             process,
             tls: shared.tls.as_ref().map(Tls::report),
             page: OnceLock::new(),

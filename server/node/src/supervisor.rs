@@ -106,6 +106,8 @@ struct Dispatcher {
     running: RefCell<BTreeSet<u16>>,
     /// The stores that are still opening their files.
     opening: RefCell<BTreeSet<u16>>,
+    /// Knows the stores that have failed, and are trying to open again.
+    gossip: GossipHandle,
     next: Cell<usize>,
     cluster: ClusterId,
     /// The length of a core's mailbox from which clients are rejected.
@@ -123,7 +125,8 @@ impl Dispatcher {
         }
         let next = self.next.get();
         self.next.set(next.wrapping_add(1));
-        running.iter().nth(next % running.len().max(1)).copied()
+        let working = || running.iter().filter(|&&store| !self.gossip.has_store_failed(store));
+        working().nth(next % working().count().max(1)).or(running.first()).copied()
     }
 
     fn dispatch(&self, stream: Stream, transport: Transport, hello: Hello) {
@@ -160,11 +163,13 @@ impl Dispatcher {
     }
 }
 
-/// Keeps systemd waiting until every store has opened or exited.
+/// Keeps systemd waiting until every store has opened, failed or exited.
 async fn report_start(dispatcher: Rc<Dispatcher>, systemd: Systemd) {
     systemd.recovering();
     let mut next_extension = Instant::now() + EXTEND_INTERVAL;
-    while !dispatcher.opening.borrow().is_disjoint(&dispatcher.running.borrow()) {
+    let is_awaited =
+        |store: &u16| dispatcher.running.borrow().contains(store) && !dispatcher.gossip.has_store_failed(*store);
+    while dispatcher.opening.borrow().iter().any(is_awaited) {
         if Instant::now() >= next_extension {
             systemd.recovering();
             next_extension = Instant::now() + EXTEND_INTERVAL;
@@ -206,7 +211,15 @@ impl Supervisor {
         let running: RefCell<BTreeSet<u16>> = RefCell::new((0..count as u16).collect());
         let (opening, cluster) = (running.clone(), self.map.membership().cluster);
         let client_handovers_max = self.limits.clients_max.min(HANDOVERS_MAX / 2);
-        Dispatcher { stores, running, opening, next: Cell::new(0), cluster, client_handovers_max }
+        Dispatcher {
+            stores,
+            running,
+            opening,
+            gossip: self.gossip.clone(),
+            next: Cell::new(0),
+            cluster,
+            client_handovers_max,
+        }
     }
 
     async fn serve(

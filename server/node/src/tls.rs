@@ -7,6 +7,7 @@
 use crate::cluster::SharedMap;
 use crate::config::{Config, ConfigError, TlsSettings};
 use crate::host::listener::HELLO_TIMEOUT;
+use crate::systemd::Systemd;
 use ringkv_net::Dialer;
 use ringkv_net::tls::Identity;
 use ringkv_pki::{Bundle, Error, Loaded, NODE_LIFETIME_S, Trust, now_s};
@@ -97,6 +98,24 @@ impl Tls {
             Ok(Tls(Arc::new(Shared { source, state, identity, failures: Failures::default() })))
         };
         config.tls.as_ref().map(|settings| create(settings, now_s())).transpose().map_err(|Error(e)| ConfigError(e))
+    }
+
+    /// Waits until the operator's certificate is valid. The clock may not be synchronized yet, or a renewal may be due.
+    pub(crate) async fn wait_for_validity(config: &Config, systemd: Systemd) {
+        let Some(dir) = config.tls.as_ref().and_then(|settings| settings.dir.as_ref()) else { return };
+        for check in (0u64..).take_while(|_| {
+            Bundle::read(dir).is_ok_and(|it| it.is_outside_validity(now_s()) && it.load(now_s()).is_err())
+        }) {
+            if check.is_multiple_of(60) {
+                tracing::warn!(
+                    "the node waits, because its certificate in {} has expired or is not valid yet; check the clock, \
+                     or replace the files",
+                    dir.display()
+                );
+            }
+            systemd.recovering();
+            tokio::time::sleep(REFRESH_INTERVAL).await;
+        }
     }
 
     /// Returns the dialer of a node that has `tls`, or that of an unsecured node.

@@ -87,6 +87,15 @@ impl Bundle {
         files.into_iter().try_for_each(|(name, text)| write_private(&dir.join(name), text, None).map_err(failed))
     }
 
+    /// Returns whether a certificate of the chain is not valid yet, or no longer, at the time `now_s`.
+    pub fn is_outside_validity(&self, now_s: u64) -> bool {
+        parse_all(&self.server.chain, CHAIN_FILE).unwrap_or_default().iter().any(|der| {
+            x509_parser::parse_x509_certificate(der).is_ok_and(|(_, it)| {
+                !(it.validity.not_before.timestamp()..=it.validity.not_after.timestamp()).contains(&(now_s as i64))
+            })
+        })
+    }
+
     /// Parses the bundle, and checks that other nodes with the same CAs would accept it at the time `now_s`.
     ///
     /// # Errors

@@ -58,6 +58,8 @@ pub struct StoreLimits {
     /// Amount of WAL kept for lagging followers and unflushed memtables. A memtable that needs older WAL is flushed.
     /// Default: 128 MiB.
     pub wal_retention_bytes: u64,
+    /// Space on the file system that writes leave free. Default: [`ringkv_core::space::default_reserve_bytes`].
+    pub disk_reserve_bytes: Option<u64>,
     /// Budget for the session table of each shard. Default: 8 MiB.
     pub session_bytes: usize,
     /// Rate at which the scrubber reads and verifies tables; 0 disables it. Default: 4 MiB/s.
@@ -100,6 +102,7 @@ impl Default for StoreLimits {
             compression: Compression::Lz4,
             segment_bytes: 32 << 20,
             wal_retention_bytes: StoreLimits::wal_retention_for(64 << 20),
+            disk_reserve_bytes: None,
             session_bytes: 8 << 20,
             scrub_bytes_per_s: 4 << 20,
             in_flight_requests: 4096,

@@ -53,6 +53,10 @@ counters! {
     inherited_table_rewrites,
     /// Handshakes that were refused for their credential, and requests that were refused for lack of a right.
     access_denied,
+    /// Times that a leader transferred its leadership or stepped down, because another replica would lead better.
+    leaders_yielded,
+    /// Trees whose tables were readable again after an error, so that they needed no repair.
+    corruptions_cleared,
     /// Pages that were read for scans.
     scan_pages,
     /// Rows in `scan_pages`.

@@ -96,6 +96,19 @@ pub type ViewFn = Rc<dyn Fn() -> StoreView>;
 pub type ObjectsFuture = Pin<Box<dyn Future<Output = Result<(ReplicaState, Objects), StorageError>>>>;
 type ObjectsFn = Rc<dyn Fn(ShardId) -> Option<ObjectsFuture>>;
 
+type TransitionFn = Box<dyn Fn(Transition)>;
+
+/// A step in the life of a store. A store closes and opens again after a failure or a reset.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Transition {
+    /// The store's WAL exists, and the store is about to serve.
+    Opened,
+    /// A storage error has stopped the store, or has kept it from opening.
+    Failed,
+    /// The store has dropped its state, and is about to recover it from its files.
+    Reopening,
+}
+
 #[derive(Default)]
 struct Shared {
     objects: RefCell<Option<ObjectsFn>>,
@@ -107,8 +120,7 @@ struct Shared {
     final_counters: RefCell<CounterMap>,
     metrics: RefCell<Option<Rc<dyn Fn() -> StoreMetrics>>>,
     observer: RefCell<Option<Rc<dyn StoreObserver>>>,
-    on_open: RefCell<Option<Box<dyn FnOnce()>>>,
-    on_failure: RefCell<Option<Box<dyn FnOnce()>>>,
+    on_transition: RefCell<Option<TransitionFn>>,
     context: RefCell<Option<Rc<dyn NodeContext>>>,
 }
 
@@ -163,11 +175,11 @@ impl StoreHandle {
         *self.0.objects.borrow_mut() = Some(objects);
     }
 
-    /// Returns the store's counters. After the store has exited, these are the final values. Before it has opened, the
-    /// map is empty.
+    /// Returns the store's counters, summed over all times that it has opened. Before the first, the map is empty.
     pub fn counters(&self) -> CounterMap {
-        let count = self.0.counters.borrow().clone();
-        count.map_or_else(|| self.0.final_counters.borrow().clone(), |count| count())
+        let (count, mut all) = (self.0.counters.borrow().clone(), self.0.final_counters.borrow().clone());
+        count.into_iter().flat_map(|count| count()).for_each(|(name, n)| *all.entry(name).or_default() += n);
+        all
     }
 
     /// Called by the store to register its counters callback, until [`StoreHandle::detach`].
@@ -190,22 +202,13 @@ impl StoreHandle {
         *self.0.observer.borrow_mut() = Some(observer);
     }
 
-    /// Registers `callback` to run once the store has opened: its WAL exists and it is about to serve. Call this before
-    /// running the store.
-    pub fn on_open(&self, callback: impl FnOnce() + 'static) {
-        *self.0.on_open.borrow_mut() = Some(Box::new(callback));
+    /// Registers `callback` to run at each transition. It may run inside the event loop, so it must not use the handle.
+    pub fn on_transition(&self, callback: impl Fn(Transition) + 'static) {
+        *self.0.on_transition.borrow_mut() = Some(Box::new(callback));
     }
 
-    /// Registers `callback` to run if a fatal storage error stops the open store from serving. It runs inside the event
-    /// loop, so it must not use the handle.
-    pub fn on_failure(&self, callback: impl FnOnce() + 'static) {
-        *self.0.on_failure.borrow_mut() = Some(Box::new(callback));
-    }
-
-    pub(crate) fn report_failure(&self) {
-        if let Some(callback) = self.0.on_failure.take() {
-            callback();
-        }
+    pub(crate) fn report(&self, transition: Transition) {
+        self.0.on_transition.borrow().iter().for_each(|callback| callback(transition));
     }
 
     /// Connects the store to its node. Call this before running the store.
@@ -222,14 +225,11 @@ impl StoreHandle {
         self.0.stop.get()
     }
 
-    /// Called by the store once it has opened. Registers its callbacks and runs the [`StoreHandle::on_open`] callback.
+    /// Called by the store once it has opened. Registers its callbacks and reports [`Transition::Opened`].
     pub fn attach(&self, wake: Rc<dyn Fn()>, view: ViewFn) {
         *self.0.wake.borrow_mut() = Some(wake);
         *self.0.view.borrow_mut() = Some(view);
-        let opened = self.0.on_open.borrow_mut().take();
-        if let Some(callback) = opened {
-            callback();
-        }
+        self.report(Transition::Opened);
     }
 
     /// Called by the store when it exits. Saves the final counters and drops the store's callbacks.

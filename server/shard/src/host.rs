@@ -76,9 +76,9 @@ pub trait Host: Clone + 'static {
     fn remote_ip(&self, _conn: ConnId) -> Option<std::net::IpAddr> {
         None
     }
-    /// Returns what TLS has proved about an inbound connection's remote side. The default is [`Transport::Unsecured`].
-    fn transport(&self, _conn: ConnId) -> Transport {
-        Transport::Unsecured
+    /// Returns what TLS has proved about an inbound connection's remote side, or `None` if the connection has closed.
+    fn transport(&self, _conn: ConnId) -> Option<Transport> {
+        Some(Transport::Unsecured)
     }
     /// Closes the connection once its queued bytes are sent or cannot be sent. [`NetEvent::Closed`] follows.
     fn close(&self, conn: ConnId);

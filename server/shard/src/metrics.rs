@@ -132,6 +132,10 @@ gauges! {
     table_bytes: saturating_add,
     /// Compaction debt.
     debt_bytes: saturating_add,
+    /// The WAL that a store may keep at present, which grows while a voter is away.
+    wal_retention_bytes: saturating_add,
+    /// 1 from the start until the replicas have caught up, and the cluster has rebuilt what it can.
+    rebuilding: max,
     /// 1 if the disk lacks space.
     disk_full: max,
     /// Memory of the memtables, including the part that is kept for reuse.
@@ -190,6 +194,8 @@ pub struct StoreMetrics {
     pub failure: Option<String>,
     /// Whether the store's files are corrupt, so that it hosts nothing until the meta leader resets it.
     pub is_awaiting_reset: bool,
+    /// The cause of each of the store's conditions.
+    pub conditions: Vec<ringkv_wire::store_status::Cause>,
     /// The counts since the store opened.
     pub totals: Totals,
     /// The present state.

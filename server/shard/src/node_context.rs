@@ -40,6 +40,11 @@ pub trait NodeContext {
     /// Called with the store's map when the store opens, and with each newer map once that map is durable.
     fn on_map(&self, map: &Arc<ClusterMap>);
 
+    /// Returns whether the node has recently been unable to accept a connection, so that new clients cannot reach it.
+    fn lacks_descriptors(&self) -> bool {
+        false
+    }
+
     /// Returns the `gossip` field of the store's status reply.
     fn gossip_status(&self) -> Option<GossipView> {
         None

@@ -14,6 +14,7 @@
 //! - `eventual`: leaderless replication and hints.
 //! - `background`: compactions, scrubbing and cache warm-up.
 //! - `cluster`: the cluster map, and the replicas that it creates and deletes.
+//! - `health`: store heartbeats, leader priorities, conditions and readiness.
 //! - `event_loop`: calls the handlers in order, and dispatches each `event` that they raise.
 //!
 //! `open` recovers the store, and `status` reports on it.
@@ -27,6 +28,7 @@ mod event_loop;
 mod eventual;
 mod flush;
 mod handlers;
+mod health;
 mod meter;
 mod net;
 mod open;
@@ -42,8 +44,10 @@ use self::consensus::requests::lookup::DiskReads;
 use self::consensus::requests::query::Queries;
 use self::consensus::snapshot::SnapshotTransfers;
 use self::env::Env;
+use self::env::failures::Failures;
 use self::event::{Event, Exit};
 use self::eventual::Eventual;
+use self::health::Health;
 use self::meter::Meter;
 use self::net::Net;
 use self::shard_state::Shards;
@@ -51,7 +55,7 @@ use self::throttle::Throttle;
 use self::wal::WalState;
 use crate::config::{StoreConfig, StoreError};
 use crate::counters::StoreCounters;
-use crate::handle::{StoreHandle, StoreView};
+use crate::handle::{StoreHandle, StoreView, Transition};
 use crate::host::Host;
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -73,6 +77,7 @@ struct Store<H: Host> {
     eventual: Eventual,
     background: Background,
     cluster: Cluster,
+    health: Health,
     counters: StoreCounters,
     meter: Meter,
     /// The events that the handlers have raised. It is empty between iterations.
@@ -83,20 +88,21 @@ struct Store<H: Host> {
 
 /// Recovers a store from its files and runs its event loop until [`StoreHandle::shutdown`] is called.
 ///
-/// A shutdown transfers the store's leaderships and finishes pending work, for at most 1 s. If the disk is full during
-/// recovery, the store retries until there is space. A fatal storage error after recovery does not end this function:
-/// the store keeps running and rejects reads and writes. A store with corrupt files runs without replicas until the
+/// A shutdown transfers the store's leaderships and finishes pending work, for at most 1 s. An I/O error does not end
+/// this function: the store rejects requests, and opens its files again until that succeeds.
+/// A store with corrupt files runs without replicas until the
 /// meta leader resets it, unless the cluster has only one node.
 ///
 /// # Errors
 /// [`StoreError::Removed`] if the node was removed from the cluster. [`StoreError::Storage`] if the store's files are
 /// deleted, renamed or replaced while it runs. [`StoreError::Version`] if the node does not support the cluster's
-/// protocol version. Another [`StoreError`] if recovery fails.
+/// protocol version. Another [`StoreError`] if the files are corrupt or of another release.
 pub async fn run<H: Host>(host: H, config: StoreConfig, handle: StoreHandle) -> Result<(), StoreError> {
-    while let Some(store) = open::open(&host, config.clone(), &handle).await? {
+    let failures = Rc::new(Failures::default());
+    while let Some(store) = open::open(&host, &config, &handle, &failures).await? {
         match serve(&host, store, &handle).await {
             None => break,
-            Some(Exit::Reopen) => {}
+            Some(Exit::Reopen) => handle.report(Transition::Reopening),
             Some(Exit::Displaced(source)) => return Err(StoreError::Storage { store: config.id, source }),
             Some(Exit::Version(mismatch)) => return Err(mismatch.into()),
             Some(Exit::Removed) => return Err(StoreError::Removed { store: config.id }),

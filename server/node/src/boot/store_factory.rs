@@ -9,7 +9,7 @@ use crate::host::core_thread::{RunningStore, StoreFactory};
 use crate::memory::NodeMemory;
 use ringkv_shard::config::{StoreConfig, StoreError, StoreLimits};
 use ringkv_shard::data_dir::store_dir;
-use ringkv_shard::handle::StoreHandle;
+use ringkv_shard::handle::{StoreHandle, Transition};
 use ringkv_shard::node_context::{MemoryAdvice, NodeContext};
 use ringkv_wire::address::Address;
 use ringkv_wire::ids::{NodeId, StoreId};
@@ -69,6 +69,10 @@ impl NodeContext for StoreContext {
         self.map.offer(map);
     }
 
+    fn lacks_descriptors(&self) -> bool {
+        crate::host::listener::has_accept_failed()
+    }
+
     fn gossip_status(&self) -> Option<GossipView> {
         Some(self.gossip.view().status())
     }
@@ -112,11 +116,15 @@ impl StoreFactory for NodeStoreFactory {
             limits: self.limits,
         };
         let (opened, gossip, context) = (self.opened_tx.clone(), self.context.gossip.clone(), self.context.clone());
-        handle.on_open(move || {
-            // The receiver is gone if the node is already shutting down.
-            let _ = opened.send(store);
+        handle.on_transition(move |transition| match transition {
+            Transition::Opened => {
+                gossip.set_store_failed(store, false);
+                // The receiver is gone if the node is already shutting down.
+                let _ = opened.send(store);
+            }
+            Transition::Failed => gossip.set_store_failed(store, true),
+            Transition::Reopening => {}
         });
-        handle.on_failure(move || gossip.report_failed_store(store));
         handle.set_context(Rc::new(self.context.clone()));
         let task = ringkv_shard::store::run(host, config, handle.clone());
         let detach = DetachOnDrop(handle.clone());
@@ -131,7 +139,7 @@ impl StoreFactory for NodeStoreFactory {
                     context.map.exclude(Exclusion::Displaced(path.to_owned()));
                 }
                 Err(error) => {
-                    context.gossip.report_failed_store(store);
+                    context.gossip.set_store_failed(store, true);
                     return Err(error.to_string());
                 }
             }

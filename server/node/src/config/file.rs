@@ -52,6 +52,7 @@ pub struct StoreEntry {
     memtable_mib: Option<u64>,
     segment_mib: Option<u64>,
     wal_retention_mib: Option<u64>,
+    disk_reserve_mib: Option<u64>,
 }
 
 /// The `[tables]` table, with SSTable settings.
@@ -123,6 +124,7 @@ impl StoreEntry {
             memtable_bytes: bytes("memtable_mib", self.memtable_mib, 1, 8 << 10)?.map(|bytes| bytes as usize),
             segment_bytes: bytes("segment_mib", self.segment_mib, 4, 1 << 10)?,
             wal_retention_bytes: bytes("wal_retention_mib", self.wal_retention_mib, 0, 1 << 20)?,
+            disk_reserve_bytes: bytes("disk_reserve_mib", self.disk_reserve_mib, 0, 1 << 30)?,
             compression: tables.compression.map(|compression| match compression {
                 CompressionEntry::None => Compression::None,
                 CompressionEntry::Lz4 => Compression::Lz4,

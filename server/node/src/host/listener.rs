@@ -21,6 +21,7 @@ use std::io;
 use std::net::IpAddr;
 use std::rc::Rc;
 use std::sync::atomic::Ordering::Relaxed;
+use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 use tokio::io::{AsyncWriteExt, Interest};
 use tokio::net::{TcpListener, TcpStream};
@@ -68,6 +69,16 @@ async fn displace_oldest(pending: &RefCell<PendingHandshakes>, grace: Duration) 
     true
 }
 
+/// The time for which a failed accept keeps the leaders away from this node.
+const ACCEPT_FAILURE_TIME: Duration = Duration::from_secs(5);
+/// The time of the last failed accept. The limit on descriptors applies to the whole process, and so does this.
+static ACCEPT_FAILED: Mutex<Option<Instant>> = Mutex::new(None);
+
+/// Returns whether the process has recently lacked a file descriptor for a new connection.
+pub fn has_accept_failed() -> bool {
+    ACCEPT_FAILED.lock().unwrap_or_else(PoisonError::into_inner).is_some_and(|at| at.elapsed() < ACCEPT_FAILURE_TIME)
+}
+
 /// Accepts connections forever, and passes each to `on_hello` after reading exactly its hello.
 ///
 /// At `handshakes_max` pending handshakes, the oldest one is closed: legitimate peers send their hello at once. An HTTP
@@ -94,6 +105,7 @@ pub async fn accept_loop(
             Err(e) => {
                 tracing::warn!("cannot accept connections: {e}; raise `ulimit -n`, or close unused clients");
                 if !displace_oldest(&pending, grace).await {
+                    *ACCEPT_FAILED.lock().unwrap_or_else(PoisonError::into_inner) = Some(Instant::now());
                     tokio::time::sleep(ACCEPT_BACKOFF).await;
                 }
                 continue;

@@ -115,8 +115,8 @@ impl<C> ConnTable<C> {
         self.conns.borrow().get(&id)?.remote_ip
     }
 
-    pub fn transport(&self, id: ConnId) -> Transport {
-        self.conns.borrow().get(&id).map_or(Transport::Anonymous, |entry| entry.transport)
+    pub fn transport(&self, id: ConnId) -> Option<Transport> {
+        self.conns.borrow().get(&id).map(|entry| entry.transport)
     }
 
     pub fn push_event(&self, event: NetEvent) {

@@ -88,6 +88,7 @@ impl Budget {
             session_bytes: (share / 128).clamp(MIB as usize, default.session_bytes),
             segment_bytes,
             wal_retention_bytes: settings.wal_retention_bytes.unwrap_or(retention_bytes),
+            disk_reserve_bytes: settings.disk_reserve_bytes,
             compression: settings.compression.unwrap_or(default.compression),
             ..default
         };

@@ -16,6 +16,7 @@ use prometheus_client::registry::Registry;
 use ringkv_core::gossip::State;
 use ringkv_shard::metrics::{ERROR_REASONS, Operation};
 use ringkv_wire::ring::topology::{NodeState, ReplicaRole};
+use ringkv_wire::store_status::Cause;
 use std::fmt::Result;
 use std::sync::Arc;
 use std::time::UNIX_EPOCH;
@@ -74,6 +75,9 @@ fn identity(page: &mut Page<'_>, node: &Snapshot) -> Result {
         "state",
         StoreState::NAMES.map(stores),
     )?;
+    let count = |cause: Cause| (cause.explain().label, node.conditions.iter().filter(|it| **it == cause).count());
+    let help = "Problems that have lasted for 2 s, by cause. `kvctl status` gives their remedies.";
+    page.family("ringkv_conditions", help, "cause", Cause::OF_CONDITIONS.map(count))?;
     page.value("ringkv_ready", "1 if /readyz answers 200, otherwise 0.", u64::from(node.problems.is_empty()))
 }
 
@@ -177,6 +181,11 @@ fn storage(page: &mut Page<'_>, node: &Snapshot) -> Result {
         "ringkv_disk_capacity_bytes",
         "Size of the file system of the data directory.",
         node.process.disk_capacity_bytes,
+    )?;
+    page.value(
+        "ringkv_wal_retention_bytes",
+        "The WAL that the stores may keep. It grows while a replica is away.",
+        gauges.wal_retention_bytes,
     )?;
     page.value("ringkv_disk_full", "1 while a store lacks disk space.", gauges.disk_full)?;
     page.value(

@@ -33,6 +33,11 @@ pub fn problems(phase: &Phase, stores: &[StoreState], gauges: &Gauges) -> Vec<St
                             cut off or a majority is down, so check the network and `kvctl status`";
                 problems.push(line.into());
             }
+            if problems.is_empty() && gauges.rebuilding > 0 {
+                let line = "rebuilding: the node's replicas are catching up, or the cluster has yet to rebuild lost \
+                            ones; see `kvctl status` and `kvctl moves`";
+                problems.push(line.into());
+            }
             return problems;
         }
     };
@@ -46,7 +51,7 @@ fn store_problem((store, state): (usize, &StoreState)) -> Option<String> {
         StoreState::Recovering => "is opening its files and replaying its WAL".into(),
         StoreState::StalledCore => format!("has not answered for {seconds} s; check the CPU load and the disk"),
         StoreState::StalledDisk => format!("has waited {seconds} s for a WAL write; check the disk"),
-        StoreState::Failed(error) => format!("has had a storage error: {error}; check the disk, then restart the node"),
+        StoreState::Failed(error) => format!("has had a storage error: {error}; check the disk"),
         StoreState::Corrupt => "has corrupt files, and waits for the cluster to reset it; see `kvctl status`".into(),
         StoreState::Stopped => "has exited; the node's log has the cause".into(),
     };
@@ -67,6 +72,7 @@ mod tests {
         let degraded = Gauges { voters: 9, leaderless: 8, under_replicated: 1, disk_full: 1, ..Gauges::default() };
         assert!(running(Gauges { has_recent_leader: 1, ..degraded }).is_empty());
         assert!(running(Gauges::default()).is_empty(), "a node without replicas is ready");
+        assert_eq!(running(Gauges { rebuilding: 1, ..Gauges::default() }), ["rebuilding"]);
         assert_eq!(running(degraded), ["leaderless"]);
         assert_eq!(words(Phase::Starting, &[StoreState::Serving], Gauges::default()), ["recovering"]);
     }

@@ -5,6 +5,7 @@
 
 use crate::host::core_thread::{CoreMessage, Mailbox};
 use ringkv_shard::metrics::{Gauges, StoreMetrics, Totals};
+use ringkv_wire::store_status::Cause;
 use std::time::Duration;
 use tokio::sync::oneshot::{self, error::TryRecvError};
 use tokio::time::{Instant, timeout_at};
@@ -123,6 +124,12 @@ impl Stores {
 
     pub fn totals(&self) -> &Totals {
         &self.totals
+    }
+
+    /// Returns the cause of each condition of the open stores.
+    pub fn conditions(&self) -> Vec<Cause> {
+        let open = self.stores.iter().filter(|store| store.is_open && !store.has_exited);
+        open.flat_map(|store| store.last.conditions.clone()).collect()
     }
 
     /// Combines the gauges of the open stores.

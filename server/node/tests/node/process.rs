@@ -81,16 +81,16 @@ fn one_port_reaches_every_store() {
 }
 
 #[test]
-fn one_port_skips_exited_stores() {
+fn one_port_skips_a_store_that_cannot_open() {
     for io_backend in IO_BACKENDS {
         let env = NodeEnv::new(2);
         let args = ["--cores", "2", "--io-backend", io_backend];
         Node::start(&env, &args).terminate();
-        // An I/O error, unlike corruption, ends the store.
+        // An I/O error, unlike corruption, keeps the store closed.
         std::fs::remove_dir_all(env.data_dir().join("store-0001/log")).unwrap();
         std::fs::write(env.data_dir().join("store-0001/log"), "not a directory").unwrap();
         let node = Node::spawn(&env, &args);
-        node.wait_for_log("store 1 exited");
+        node.wait_for_log("store n1/1 cannot open");
         for _ in 0..4 {
             let (_socket, reply) = handshake(env.address(), StoreId::new(0, ANY_STORE)).unwrap();
             assert_eq!(reply.from, StoreId::new(1, 0));
@@ -133,7 +133,7 @@ fn founder_that_crashed_before_it_recorded_its_id_keeps_its_cluster() {
 fn two_processes_do_not_share_a_directory() {
     let env = NodeEnv::new(1);
     let node = Node::start(&env, &[]);
-    Node::spawn(&env.with_other_port(), &[]).assert_exits(3, "another process");
+    Node::spawn(&env.with_other_port(), &[]).assert_exits(1, "another process");
     node.terminate();
 }
 

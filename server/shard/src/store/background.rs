@@ -6,6 +6,7 @@
 mod compact;
 mod manual_compaction;
 mod purge;
+mod recheck;
 mod reclaim;
 mod scrub;
 mod warm;

@@ -15,7 +15,7 @@ mod replicas;
 mod reporter;
 
 pub(super) use self::admin::StoreCommand;
-pub(super) use self::replicas::{ReplicaTaskResult, delete_old_dirs};
+pub(super) use self::replicas::{ReplicaTaskResult, delete_old_dirs, may_delete_old_dirs};
 
 use self::admin::Forwards;
 use self::maps::Maps;
@@ -27,7 +27,7 @@ use crate::map_file::{DirectoryState, MapFiles};
 use crate::store::handlers::ClusterHandler;
 use ringkv_wire::ids::{Now, ShardId, StoreId};
 use ringkv_wire::msg::meta::MetaMessage;
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, VecDeque};
 
 /// Interval of the reconcilers while a replica of this store is being created, moved or deleted, ns.
 const RECONCILE_INTERVAL_NS: u64 = 20_000_000;
@@ -38,6 +38,8 @@ pub(super) struct Cluster {
     pub(super) reporter: Reporter,
     forwards: Forwards,
     meta: MetaLeader,
+    /// The controller's replies, each with the time at which the store must be known to have led.
+    unconfirmed: VecDeque<(Now, StoreId, MetaMessage)>,
     /// The meta messages that this store has sent to itself since the last tick.
     loopback: Vec<MetaMessage>,
     /// Time of the next tick, boot ns. The periodic tick of the event loop also causes one.
@@ -53,6 +55,7 @@ impl Cluster {
             reporter: Reporter::default(),
             forwards: Forwards::default(),
             meta: MetaLeader::Inactive,
+            unconfirmed: VecDeque::new(),
             loopback: Vec::new(),
             next_tick_ns: 0,
         }
@@ -60,6 +63,11 @@ impl Cluster {
 
     pub(super) fn next_deadline_ns(&self) -> u64 {
         self.next_tick_ns
+    }
+
+    /// Returns the shards for whose new replicas no node has space, if this store leads the meta group.
+    pub(super) fn shards_without_space(&self) -> &[ShardId] {
+        if let MetaLeader::Active(_, controller) = &self.meta { controller.shards_without_space() } else { &[] }
     }
 
     /// Runs the store reconciler again, although the map has not changed.
@@ -110,6 +118,7 @@ impl<H: Host> ClusterHandler<'_, H> {
                     self.cluster.wake();
                 }
             }
+            MetaMessage::Redundant => self.cluster.reporter.is_redundant = true,
             MetaMessage::Reply(id, reply) => self.on_admin_reply(id, &reply),
         }
     }

@@ -31,13 +31,10 @@ mod split;
 #[cfg(test)]
 mod tests;
 
-use self::corruption::CorruptPeers;
 use ringkv_wire::command::Weight;
 
 /// The replication state that all Raft replicas of a store share.
 pub(super) struct Consensus {
-    /// Remote replicas that must not be offered leadership.
-    corrupt_peers: CorruptPeers,
     /// Upper bound on the uncommitted entries of the shards that the store leads. It is recomputed above its limit.
     proposed_bytes: usize,
     /// Total weight of the writes that the replicas have accepted and not answered.
@@ -50,13 +47,7 @@ pub(super) struct Consensus {
 
 impl Consensus {
     pub(super) fn new() -> Consensus {
-        Consensus {
-            corrupt_peers: CorruptPeers::new(),
-            proposed_bytes: 0,
-            pending_weight: Weight::default(),
-            last_token: 1,
-            hold_ends_ns: u64::MAX,
-        }
+        Consensus { proposed_bytes: 0, pending_weight: Weight::default(), last_token: 1, hold_ends_ns: u64::MAX }
     }
 
     /// Returns a unique token that matches a proposal or a read with its outcome. It is never 0, which means "none".

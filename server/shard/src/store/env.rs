@@ -2,14 +2,17 @@
 //!
 //! - `mailbox` carries the results of tasks to the event loop.
 //! - `loop_timing` has the loop's clock, lag and periodic tick.
+//! - `failures` times the reopening after storage errors.
 //! - `memory` follows the node's memory budget.
 //! - `names` words the log.
 
+pub(super) mod failures;
 pub(super) mod loop_timing;
 pub(super) mod mailbox;
 mod memory;
 mod names;
 
+use self::failures::Failures;
 use self::loop_timing::LoopTiming;
 use self::mailbox::{Mailbox, TaskResult};
 use self::memory::Memory;
@@ -39,6 +42,7 @@ pub(super) struct Env<H: Host> {
     pub(super) memory: Memory,
     /// The fatal storage error, if any. A failed store serves nothing until it is reopened.
     pub(super) failed: Option<StorageError>,
+    pub(super) failures: Rc<Failures>,
     /// The token of the store's request for a reset, if its files are corrupt. The store then runs no replica.
     pub(super) reset_token: Option<u64>,
     /// Deadline of a graceful shutdown, boot ns. `None` until a shutdown is requested.
@@ -49,6 +53,11 @@ impl<H: Host> Env<H> {
     /// Spawns `task`. The event loop handles its result in a later iteration.
     pub(super) fn spawn(&self, task: impl Future<Output = TaskResult> + 'static) {
         self.host.spawn(self.mailbox.report(task));
+    }
+
+    /// Returns whether the store fails so often that others should take its replicas.
+    pub(super) fn is_unreliable(&self) -> bool {
+        self.failures.is_unreliable(self.timing.iteration_start().boot_ns, self.map.settings.replace_after_ms)
     }
 
     pub(super) fn is_awaiting_reset(&self) -> bool {

@@ -35,7 +35,7 @@ pub(super) enum Event {
 /// The reason why a store ends its event loop without a shutdown request.
 #[derive(Clone, Debug)]
 pub(super) enum Exit {
-    /// The store was reset, and opens another directory.
+    /// The store opens again, after a failure or in the new directory of a reset.
     Reopen,
     /// The store's node was removed from the cluster.
     Removed,

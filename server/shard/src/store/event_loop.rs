@@ -7,6 +7,7 @@ mod housekeeping;
 mod input;
 mod tasks;
 
+use crate::handle::Transition;
 use crate::host::Host;
 use crate::store::Store;
 use crate::store::event::{Event, Exit};
@@ -54,7 +55,7 @@ impl<H: Host> Store<H> {
 
     /// Returns the time at which the next iteration must run even if no event arrives, boot ns.
     pub(super) fn next_deadline_ns(&mut self, now: u64) -> u64 {
-        let tick = self.shards.next_tick_ns(now, self.wal.is_disk_full());
+        let tick = self.shards.next_tick_ns(now);
         let housekeeping =
             self.wal.next_maintenance_ns().min(self.env.timing.next_periodic_ns()).min(self.cluster.next_deadline_ns());
         let deadlines = [
@@ -65,6 +66,7 @@ impl<H: Host> Store<H> {
             self.consensus.next_deadline_ns(),
             self.eventual.next_deadline_ns(),
             self.throttle.next_deadline_ns(),
+            self.health.next_tick_ns,
             self.queries.watches.next_deadline_ns(),
             if self.env.failed.is_some() { u64::MAX } else { housekeeping },
             self.env.stop_by_ns.unwrap_or(u64::MAX),
@@ -154,13 +156,16 @@ impl<H: Host> Store<H> {
             let cause =
                 if let StorageError::Poisoned { cause } = &error { cause.to_string() } else { error.to_string() };
             tracing::error!(
-                "store {} has stopped serving after a storage error: {cause}; check the disk, then restart the node",
+                "store {} has stopped serving after a storage error: {cause}; check the disk; the store \
+                 reopens by itself",
                 self.env.config.id
             );
         }
         self.env.failed = Some(error);
         self.counters.failed += 1;
-        self.handle.report_failure();
+        self.env.failures.record(now.boot_ns);
+        self.wal.close(&self.env);
+        self.handle.report(Transition::Failed);
         self.raft().stop_replicas(now);
         self.eventual().stop_eventual(now);
     }
@@ -180,6 +185,8 @@ impl<H: Host> Store<H> {
 
     /// Lets the recovered replicas take their first steps.
     pub(super) fn start(&mut self, now: Now) {
+        self.wal.measure_space(&self.env, now);
+        self.background().update_wal_retention(now);
         self.cluster().follow_map();
         self.background().follow_dropped_keyspaces();
         self.eventual().start_recovered_eventual(now);

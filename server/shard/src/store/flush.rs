@@ -37,7 +37,7 @@ impl<H: Host> FlushHandler<'_, H> {
     /// Picks a tree whose flush lets compaction remove dead data: the tree is idle, scans skip many of its entries, or
     /// an operator has asked. Only one such flush runs at a time, because trees tend to become idle together.
     pub(super) fn pick_for_dead_data(&self, now: Now) -> Option<ReplicaKey> {
-        if self.wal.lacks_space(self.env) || self.shards.trees().any(|state| state.maintenance.flushing) {
+        if now.boot_ns < self.wal.congested_until_ns || self.shards.trees().any(|state| state.maintenance.flushing) {
             return None;
         }
         let is_due = |state: &&TreeState<_>| {

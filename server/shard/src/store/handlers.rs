@@ -18,6 +18,7 @@ use crate::store::consensus::snapshot::SnapshotTransfers;
 use crate::store::env::Env;
 use crate::store::event::Event;
 use crate::store::eventual::Eventual;
+use crate::store::health::Health;
 use crate::store::meter::Meter;
 use crate::store::net::Net;
 use crate::store::shard_state::Shards;
@@ -39,6 +40,7 @@ macro_rules! part {
     (eventual) => { Eventual };
     (background) => { Background };
     (cluster) => { Cluster };
+    (health) => { Health };
     (counters) => { StoreCounters };
     (meter) => { Meter };
     (events) => { Vec<Event> };
@@ -100,11 +102,11 @@ handlers! {
 
     /// Steps Raft replicas. Their effects accumulate until the replication handler carries them out.
     raft() -> RaftHandler {
-        reads env, wal, net;
+        reads env, wal;
         changes shards, consensus, counters;
     } callers [
         WriteHandler, ApplyHandler, QueryHandler, ReadHandler, SnapshotHandler, MembershipHandler, ReplicationHandler,
-        ClusterHandler
+        ClusterHandler, HealthHandler
     ]
 
     /// Validates and proposes the writes of clients.
@@ -157,14 +159,20 @@ handlers! {
 
     /// Schedules compactions, scrubbing and cache warm-up.
     background() -> BackgroundHandler {
-        reads env, throttle;
+        reads env, throttle, health;
         changes shards, wal, snapshots, background, counters, events;
     } callers []
 
     /// Installs maps, reports to the meta leader, forwards admin requests, and leads the meta group.
     cluster() -> ClusterHandler {
-        reads wal, snapshots;
+        reads wal, snapshots, health;
         changes env, shards, net, consensus, cluster, counters, meter, events;
+    } callers []
+
+    /// Exchanges store heartbeats, moves leaders, and keeps the conditions and the readiness.
+    health() -> HealthHandler {
+        reads env, cluster;
+        changes shards, wal, net, consensus, disk_reads, health, counters;
     } callers []
 
     /// Creates and deletes replicas as the map says.

@@ -24,7 +24,6 @@ use crate::metrics::Operation;
 use ringkv_wire::hello::Link;
 use ringkv_wire::ids::{Now, ShardId, StoreId};
 use ringkv_wire::msg::meta::MetaMessage;
-use ringkv_wire::msg::peer::PeerBody;
 use ringkv_wire::ring::topology::ClusterMap;
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -112,9 +111,4 @@ impl ReplyTo {
     pub(super) fn elapsed_us(&self, now: Now) -> u32 {
         u32::try_from(now.boot_ns.saturating_sub(self.received_ns) / 1_000).unwrap_or(u32::MAX)
     }
-}
-
-/// Returns whether `body` is an `Append` that carries entries. Backpressure drops only these messages.
-pub(super) fn has_entries(body: &PeerBody) -> bool {
-    matches!(body, PeerBody::Append { entries, .. } if !entries.is_empty())
 }

@@ -6,21 +6,23 @@
 use crate::config::{StoreConfig, StoreError, StoreLimits};
 use crate::counters::StoreCounters;
 use crate::data_dir::{SCRATCH_SUFFIX, WAL_DIR, after_reset};
-use crate::handle::StoreHandle;
+use crate::handle::{StoreHandle, Transition};
 use crate::host::{Host, NetEvent};
 use crate::map_file::{DirectoryState, MapFiles, StoredMap};
 use crate::store::Store;
-use crate::store::cluster::{Cluster, delete_old_dirs};
+use crate::store::cluster::{Cluster, delete_old_dirs, may_delete_old_dirs};
 use crate::store::consensus::Consensus;
 use crate::store::consensus::recover::ReplicaBuilder;
 use crate::store::env::Env;
+use crate::store::env::failures::{Failures, READ_PATIENCE_NS, backoff_ns};
 use crate::store::env::loop_timing::LoopTiming;
 use crate::store::env::mailbox::Mailbox;
 use crate::store::eventual::{self, Eventual, Leaderless};
+use crate::store::health::Health;
 use crate::store::meter::Meter;
 use crate::store::net::Net;
 use crate::store::shard_state::{Maintenance, ReplicaKey, ShardState, Shards, TreeWriter};
-use crate::store::wal::WalState;
+use crate::store::wal::{WalState, ballast_paths};
 use ringkv_storage::disk::{Disk, remove_dir_all};
 use ringkv_storage::engine::{Engine, EngineOptions};
 use ringkv_storage::error::{DiskError, StorageError};
@@ -28,44 +30,64 @@ use ringkv_storage::wal::{Record, Wal, WalOptions};
 use ringkv_wire::ids::{ReplicaId, ShardId};
 use ringkv_wire::protocol::check_member;
 use ringkv_wire::ring::topology::ClusterMap;
+use std::rc::Rc;
 
 /// Size of a WAL segment in the scratch directory. That WAL stays empty.
 const SCRATCH_SEGMENT_BYTES: u64 = 128 << 10;
-/// Delay before opening is retried on a full disk, ns.
-const OPEN_RETRY_NS: u64 = 500_000_000;
+/// Interval at which a store that cannot open looks for a shutdown request, ns.
+const STOP_POLL_NS: u64 = 100_000_000;
 
-/// Opens the store, retrying while the disk has no space for recovery. Returns `None` if a shutdown is requested first.
+/// Opens the store, and tries again after each I/O error. Returns `None` if a shutdown is requested first.
 pub(super) async fn open<H: Host>(
     host: &H,
-    config: StoreConfig,
+    config: &StoreConfig,
     handle: &StoreHandle,
+    failures: &Rc<Failures>,
 ) -> Result<Option<Store<H>>, StoreError> {
+    let (first_ns, mut attempts) = (host.now().boot_ns, 0);
     loop {
-        match try_open(host.clone(), config.clone(), handle.clone()).await {
-            Err(StoreError::Storage { source: StorageError::Disk(DiskError::NoSpace { path }), .. }) => {
-                if handle.is_stopping() {
-                    return Ok(None);
-                }
-                tracing::warn!(
-                    "store {} cannot open, because the disk has no space for {path}; free some space, and the store \
-                     will start",
-                    config.id
-                );
-                let until_ns = host.now().boot_ns + OPEN_RETRY_NS;
-                let mut events = Vec::new();
-                while host.now().boot_ns < until_ns && !handle.is_stopping() {
-                    host.wait(until_ns).await;
-                    // Drain the events, or every wait would return at once. Close new connections; their initiators
-                    // will reconnect.
-                    host.take_events(&mut events);
-                    events.drain(..).for_each(|event| {
-                        if let NetEvent::Opened { conn, .. } = event {
-                            host.close(conn);
-                        }
-                    });
-                }
-            }
+        let begun_ns = host.now().boot_ns;
+        let is_patient = begun_ns < first_ns + READ_PATIENCE_NS;
+        let error = match try_open(host.clone(), config.clone(), handle.clone(), failures.clone(), is_patient).await {
+            Err(StoreError::Storage { source, .. }) if may_pass(&source) => source,
             other => return other.map(Some),
+        };
+        let is_full = matches!(error, StorageError::Disk(DiskError::NoSpace { .. }) | StorageError::DiskFull);
+        let [first, last] = ballast_paths(config);
+        if is_full && (host.disk().remove(&first).await.is_ok() || host.disk().remove(&last).await.is_ok()) {
+            continue;
+        }
+        let remedy = if is_full { "free some space" } else { "check the disk" };
+        handle.report(Transition::Failed);
+        tracing::error!("store {} cannot open, and will try again: {error}; {remedy}", config.id);
+        close_connections_until(host, handle, host.now().boot_ns + backoff_ns(attempts) / 2).await;
+        if handle.is_stopping() {
+            return Ok(None);
+        }
+        attempts += 1;
+    }
+}
+
+/// Returns whether another attempt could succeed with the same files.
+fn may_pass(error: &StorageError) -> bool {
+    match error {
+        // The limit on file sizes belongs to the process, so only a restart changes it.
+        StorageError::Disk(DiskError::Io { source, .. }) => source.kind() != std::io::ErrorKind::FileTooLarge,
+        StorageError::Disk(_) | StorageError::Poisoned { .. } => error.displaced_path().is_none(),
+        _ => matches!(error, StorageError::DiskFull),
+    }
+}
+
+/// Waits, and closes new connections meanwhile, so that their initiators try another store.
+async fn close_connections_until<H: Host>(host: &H, handle: &StoreHandle, until_ns: u64) {
+    let mut events = Vec::new();
+    while host.now().boot_ns < until_ns && !handle.is_stopping() {
+        host.wait(until_ns.min(host.now().boot_ns + STOP_POLL_NS)).await;
+        host.take_events(&mut events);
+        for event in events.drain(..) {
+            if let NetEvent::Opened { conn, .. } = event {
+                host.close(conn);
+            }
         }
     }
 }
@@ -87,14 +109,22 @@ struct Contents<D: Disk> {
 }
 
 /// Makes one attempt to open the store. The store neither serves nor votes before this returns.
-async fn try_open<H: Host>(host: H, config: StoreConfig, handle: StoreHandle) -> Result<Store<H>, StoreError> {
+///
+/// While it `is_patient`, a read error that would cost an eventual replica its writes fails the attempt instead.
+async fn try_open<H: Host>(
+    host: H,
+    config: StoreConfig,
+    handle: StoreHandle,
+    failures: Rc<Failures>,
+    is_patient: bool,
+) -> Result<Store<H>, StoreError> {
     let (id, disk) = (config.id, host.disk());
     let storage_error = |source: StorageError| StoreError::Storage { store: id, source };
     let (mut files, stored) = MapFiles::load(&disk, &config.dir, config.wal_identity()).await.map_err(storage_error)?;
     let directory = if config.initialized { DirectoryState::Unknown(host.random()) } else { DirectoryState::Unused };
     let mut stored = stored.unwrap_or(StoredMap { map: config.map.clone(), directory });
     check_map(&config, &stored.map)?;
-    let (contents, reset_token) = match recover_twice(&host, &config, &stored).await {
+    let (contents, reset_token) = match recover_twice(&host, &config, &stored, is_patient).await {
         Ok(contents) => {
             stored.directory = DirectoryState::InUse;
             (contents, None)
@@ -136,6 +166,7 @@ async fn try_open<H: Host>(host: H, config: StoreConfig, handle: StoreHandle) ->
         timing: LoopTiming::new(now),
         memory: Default::default(),
         failed: None,
+        failures,
         stop_by_ns: None,
         reset_token,
         engine,
@@ -162,6 +193,7 @@ impl<H: Host> Store<H> {
             eventual: Eventual::new(env.observer.is_some()),
             background: Default::default(),
             counters: Default::default(),
+            health: Health::new(now),
             meter: Meter::new(now),
             events: Vec::new(),
             exit: None,
@@ -190,13 +222,16 @@ async fn recover_twice<H: Host>(
     host: &H,
     config: &StoreConfig,
     stored: &StoredMap,
+    is_patient: bool,
 ) -> Result<Contents<H::Disk>, StorageError> {
     let dir = data_dir(config, &stored.map);
     check_nothing_is_lost(&host.disk(), config, &dir, stored.directory).await?;
-    match recover(host, config, &dir, &stored.map).await {
-        Err(StorageError::Corruption { .. }) => recover(host, config, &dir, &stored.map).await,
+    match recover(host, config, &dir, &stored.map, is_patient).await {
+        Err(StorageError::Corruption { .. }) => recover(host, config, &dir, &stored.map, is_patient).await,
         // The files from before a reset may take up the space that the new directory needs.
-        Err(error @ StorageError::Disk(DiskError::NoSpace { .. })) => {
+        Err(error @ StorageError::Disk(DiskError::NoSpace { .. }))
+            if may_delete_old_dirs(&stored.map, config.id, true) =>
+        {
             delete_old_dirs(&host.disk(), &config.dir, stored.map.reset_epoch(config.id)).await?;
             Err(error)
         }
@@ -230,7 +265,7 @@ async fn open_scratch<H: Host>(host: &H, config: &StoreConfig) -> Result<Content
     let dir = format!("{}{SCRATCH_SUFFIX}", config.dir);
     remove_dir_all(&host.disk(), &dir).await?;
     let limits = StoreLimits { segment_bytes: SCRATCH_SEGMENT_BYTES, ..config.limits };
-    recover(host, &StoreConfig { limits, ..config.clone() }, &dir, &config.map).await
+    recover(host, &StoreConfig { limits, ..config.clone() }, &dir, &config.map, false).await
 }
 
 /// Opens the storage engine and the WAL in `dir`, and builds the replicas that `map` lists.
@@ -239,11 +274,14 @@ async fn recover<H: Host>(
     config: &StoreConfig,
     dir: &str,
     map: &ClusterMap,
+    is_patient: bool,
 ) -> Result<Contents<H::Disk>, StorageError> {
     let disk = host.disk();
     disk.create_dir(dir).await?;
     let engine = Engine::open(disk.clone(), dir, engine_options(config, host.random())).await?;
-    let (wal, recovered) = Wal::open(disk, &format!("{dir}/{WAL_DIR}"), wal_options(config)).await?;
+    let trees = engine.shards();
+    let flushed = |shard| if trees.contains(&shard) { engine.tree(shard).flushed_index() } else { 0 };
+    let (wal, recovered) = Wal::open_after(disk, &format!("{dir}/{WAL_DIR}"), wal_options(config), &flushed).await?;
     let mut counters = StoreCounters::from_recovery(&recovered.report);
     let (mut states, mut eventual, mut unlisted, mut records) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
     for found in recovered.shards {
@@ -253,8 +291,10 @@ async fn recover<H: Host>(
             return Err(StorageError::Corruption { path: format!("{}.map.0", config.dir), offset: 0, expected, got });
         }
         if eventual::is_eventual(map, ReplicaKey { shard, id: replica }) {
-            eventual
-                .push(eventual::recover((map, config.id), found, (engine.tree(shard), &wal), || host.random()).await?);
+            eventual.push(
+                eventual::recover((map, config.id), found, (engine.tree(shard), &wal), is_patient, || host.random())
+                    .await?,
+            );
             continue;
         }
         let Some(builder) = ReplicaBuilder::new(config, map, shard).filter(|builder| builder.id() == replica) else {

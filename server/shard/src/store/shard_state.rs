@@ -9,7 +9,7 @@ mod maintenance;
 mod slot;
 mod timers;
 
-pub(super) use self::maintenance::{Maintenance, ManualStep};
+pub(super) use self::maintenance::{Maintenance, ManualStep, Recheck};
 pub(super) use self::slot::{ReplicaKey, Slot};
 
 use self::timers::TickTimers;
@@ -44,6 +44,11 @@ pub(super) trait TreeWriter {
     /// Returns the log time at the applied index, ms. A tree without TTLs never waits for that time.
     fn applied_log_time_ms(&self) -> u64 {
         u64::MAX
+    }
+
+    /// Returns whether the replica waits for a repair. Its tables may be readable even so.
+    fn is_corrupt(&self) -> bool {
+        false
     }
 
     /// Returns the number of log entries after the applied index.
@@ -235,14 +240,14 @@ impl<D: Disk> Shards<D> {
     }
 
     /// Returns the time of the earliest tick of any replica, boot ns.
-    pub(super) fn next_tick_ns(&mut self, now_ns: u64, disk_full: bool) -> Option<u64> {
-        let due_ns = |slot: Slot| self.states[slot.index()].replica.tick_deadline_ns(now_ns, disk_full);
+    pub(super) fn next_tick_ns(&mut self, now_ns: u64) -> Option<u64> {
+        let due_ns = |slot: Slot| self.states[slot.index()].replica.tick_deadline_ns(now_ns);
         self.timers.earliest(due_ns).map(|(due_ns, _)| due_ns)
     }
 
     /// Returns a shard whose tick is due, and disarms its timer.
-    pub(super) fn pop_due_tick(&mut self, now_ns: u64, disk_full: bool) -> Option<Slot> {
-        self.timers.pop_due(now_ns, |slot| self.states[slot.index()].replica.tick_deadline_ns(now_ns, disk_full))
+    pub(super) fn pop_due_tick(&mut self, now_ns: u64) -> Option<Slot> {
+        self.timers.pop_due(now_ns, |slot| self.states[slot.index()].replica.tick_deadline_ns(now_ns))
     }
 
     /// Iterates over the Raft shards, and then over the eventual shards and the hints.

@@ -117,6 +117,8 @@ impl<H: Host> Store<H> {
             awaiting_reset: self.env.is_awaiting_reset(),
             failed: self.env.failed.as_ref().map(|e| e.to_string()),
             disk_full: self.wal.lacks_space(&self.env),
+            spare_bytes: self.wal.spare_bytes(&self.env),
+            conditions: self.health.conditions.standing().to_vec(),
             connections: self.net.conns.len(),
             unlinked_peers: self.net.links.unlinked_peers().collect(),
             memtable_bytes: engine.memtable_bytes,

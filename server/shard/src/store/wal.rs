@@ -2,29 +2,25 @@
 //!
 //! - `group_commit` writes one batch for all shards, and releases the actions that wait for its sync.
 //! - `write_queue` holds writes for larger batches and for backpressure, and `window` decides for how long.
-//! - `maintain` prepares and recycles segments.
+//! - `maintain` prepares and recycles segments, and `space` tells what still fits on the disk.
 
 mod group_commit;
 mod maintain;
+mod space;
 mod window;
 mod write_queue;
 
 pub(super) use self::group_commit::Submission;
+pub(super) use self::space::ballast_paths;
 pub(super) use self::write_queue::WriteInput;
 
 use self::group_commit::WalBatches;
+use self::space::DiskSpace;
 use self::write_queue::WriteQueue;
 use crate::config::StoreLimits;
-use crate::counters::StoreCounters;
-use crate::host::Host;
-use crate::store::env::Env;
 use ringkv_storage::disk::Disk;
-use ringkv_storage::error::{DiskError, StorageError};
 use ringkv_storage::wal::Wal;
 use ringkv_wire::ids::Now;
-
-/// Time for which the disk counts as full after a table did not fit, ns. Flushes and transfers are retried sooner.
-const NO_SPACE_NS: u64 = 12_000_000_000;
 
 /// The store's WAL, its batches in flight, and its maintenance schedule.
 pub(super) struct WalState<D: Disk> {
@@ -36,10 +32,9 @@ pub(super) struct WalState<D: Disk> {
     pub(super) flush_position: u64,
     /// Bytes of entries accepted in this iteration and not yet submitted to the WAL.
     unsubmitted_bytes: usize,
-    /// The WAL could not allocate its next segment, so no new entries are accepted.
-    disk_full: bool,
-    /// The time until which the disk counts as full, because a table could not be written, boot ns.
-    no_space_until_ns: u64,
+    pub(super) space: DiskSpace,
+    /// The time until which optional disk work waits, because writes of clients queue for a slow disk, boot ns.
+    pub(super) congested_until_ns: u64,
     /// A maintenance task is running.
     maintaining: bool,
     /// Time of the next maintenance round, boot ns.
@@ -58,42 +53,13 @@ impl<D: Disk> WalState<D> {
             writes: WriteQueue::default(),
             flush_position: 0,
             unsubmitted_bytes: 0,
-            disk_full: false,
-            no_space_until_ns: 0,
+            congested_until_ns: 0,
+            space: DiskSpace::default(),
             maintaining: false,
             next_maintain_ns: now.boot_ns,
             maintain_from_ns: now.boot_ns,
             last_survey: (0, 0),
         }
-    }
-
-    pub(super) fn is_disk_full(&self) -> bool {
-        self.disk_full
-    }
-
-    /// Returns whether the disk is full. The WAL is preallocated, so tables often run out of space first.
-    pub(super) fn lacks_space(&self, env: &Env<impl Host>) -> bool {
-        self.disk_full || env.timing.iteration_start().boot_ns < self.no_space_until_ns
-    }
-
-    /// Records that a table could not be written to the WAL's disk.
-    pub(super) fn on_table_error(&mut self, now: Now, error: &StorageError) {
-        if matches!(error, StorageError::Disk(DiskError::NoSpace { .. })) {
-            self.no_space_until_ns = now.boot_ns + NO_SPACE_NS;
-        }
-    }
-
-    pub(super) fn on_table_written(&mut self) {
-        self.no_space_until_ns = 0;
-    }
-
-    /// Refreshes the disk-full flag. This runs in every iteration, because entries accepted after the disk has filled
-    /// up must fit into the WAL's remaining space.
-    pub(super) fn update_disk_full(&mut self, counters: &mut StoreCounters) {
-        let full = self.storage.is_full();
-        counters.disk_full += u64::from(full && !self.disk_full);
-        counters.disk_full_cleared += u64::from(!full && self.disk_full);
-        self.disk_full = full;
     }
 
     /// Counts accepted entries toward the backlog until this iteration's batch is submitted.

@@ -116,3 +116,27 @@ fn files_are_private_whatever_the_umask_and_become_private_again() {
         }
     }
 }
+
+#[test]
+fn node_waits_for_a_certificate_that_is_valid_now() {
+    let env = NodeEnv::new(1);
+    let (dir, now_s) = (env.data_dir().with_file_name("tls"), ringkv_pki::now_s());
+    let trust = ringkv_pki::Trust::with_authority(now_s).unwrap();
+    let issue = |from_s| trust.issue(&[], from_s, 86_400).unwrap();
+    issue(now_s + 30 * 86_400).write(&dir).unwrap();
+    let node = Node::spawn(&env, &["--tls-dir", dir.to_str().unwrap()]);
+    node.wait_for_log("is not valid yet");
+    issue(now_s).write(&dir).unwrap();
+    ringkv_testbed::wait_until("the node listens", || std::net::TcpStream::connect(env.address()).is_ok());
+    node.terminate();
+}
+
+#[test]
+fn node_that_cannot_accept_connections_reports_a_condition() {
+    let env = NodeEnv::new(1);
+    let node = Node::start(&env, &[]);
+    let pid = node.pid().to_string();
+    assert!(std::process::Command::new("prlimit").args(["--pid", &pid, "--nofile=3:"]).status().unwrap().success());
+    let _waiting = std::net::TcpStream::connect(env.address()).unwrap();
+    node.wait_for_log("reports `no descriptors`");
+}

@@ -119,3 +119,16 @@ fn last_error_is_logged_at_any_level_and_in_the_requested_format() {
     assert!(code == 2 && line["level"] == "ERROR" && log.contains("line 2 (`log_level = 'loud'`)"), "{log}");
     assert_eq!(Node::start(&env, &["--log-level", "error"]).terminate(), "");
 }
+
+#[test]
+fn clients_that_close_right_after_their_hello_cause_no_warning() {
+    for backend in IO_BACKENDS {
+        let env = NodeEnv::new(1);
+        let node = Node::start(&env, &["--io-backend", backend]);
+        let hello = Hello::client(Default::default(), StoreId::new(1, 0)).encode();
+        (0..200).for_each(|_| TcpStream::connect(env.address()).unwrap().write_all(&hello).unwrap());
+        env.client().map().unwrap();
+        let log = node.terminate();
+        assert!(!log.contains("credential"), "{log}");
+    }
+}

@@ -5,9 +5,12 @@ use kvnode::data_dir::{read_identity, saved_map, write_identity};
 use ringkv::blocking::Client;
 use ringkv::{CallOptions, KeyRange, Resolve};
 use ringkv_testbed::{TIMEOUT, block_on, wait_until};
+use ringkv_wire::hello::Hello;
 use ringkv_wire::ids::StoreId;
 use ringkv_wire::limits::{VERSION, VERSION_MIN};
 use ringkv_wire::ring::topology::ClusterMap;
+use std::io::Write;
+use std::net::TcpListener;
 use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
@@ -89,7 +92,8 @@ fn data_directory_of_release_0_1_is_served_and_its_files_are_written_alike() {
     let (env, copy) = (release_0_1(), tempfile::tempdir().unwrap());
     let identity = read_identity(&env.data_dir()).unwrap().unwrap();
     write_identity(copy.path(), &identity).unwrap();
-    saved_map::write(copy.path(), &saved_map::load(&env.data_dir(), &identity).unwrap()).unwrap();
+    let map = saved_map::load(&env.data_dir(), &identity).unwrap();
+    saved_map::write(copy.path(), &ClusterMap { version: 9, ..map }).unwrap();
     for name in ["identity", "map"] {
         assert_eq!(std::fs::read(copy.path().join(name)).unwrap(), std::fs::read(env.data_dir().join(name)).unwrap());
     }
@@ -108,6 +112,20 @@ fn data_directory_of_release_0_1_is_served_and_its_files_are_written_alike() {
 }
 
 #[test]
+fn directory_of_release_0_1_is_not_upgraded_while_a_peer_runs_that_release() {
+    let (env, peer) = (release_0_1(), TcpListener::bind("127.0.0.1:0").unwrap());
+    let maps =
+        || ["map", "store-0000.map.0", "store-0000.map.1"].map(|it| std::fs::read(env.data_dir().join(it)).unwrap());
+    let (before, seed) = (maps(), peer.local_addr().unwrap().to_string());
+    let node = Node::spawn(&env, &["--seeds", &seed]);
+    let (mut socket, _) = peer.accept().unwrap();
+    let hello = Hello { versions: (8, 9), ..Hello::client(Default::default(), StoreId::new(0, 0)) };
+    socket.write_all(&hello.encode()).unwrap();
+    node.assert_exits(3, "needs a full stop");
+    assert_eq!(maps(), before);
+}
+
+#[test]
 fn limit_holds_the_version_back_and_cannot_lower_it_again() {
     let (env, old) = (NodeEnv::new(1), VERSION_MIN.to_string());
     let limited = ["--max-protocol-version", &old];
@@ -122,9 +140,9 @@ fn limit_holds_the_version_back_and_cannot_lower_it_again() {
     node.terminate();
 
     let (code, log) = Node::spawn(&env, &limited).wait();
-    let expected = "the cluster uses protocol version 9, but the node supports only versions 8 to 8; upgrade the node";
+    let expected = "uses protocol version 11, but the node supports only versions 10 to 10; upgrade the node";
     assert!(code == 3 && log.contains(expected), "{code}: {log}");
-    Node::spawn(&env, &["--max-protocol-version", "99"]).assert_exits(2, "must be 8 to 9");
+    Node::spawn(&env, &["--max-protocol-version", "99"]).assert_exits(2, "must be 10 to 11");
     let _node = Node::start(&env, &[]);
     assert!(env.client().get("key").unwrap().is_some());
 }
@@ -137,7 +155,7 @@ fn directory_of_a_later_release_is_refused_and_not_taken_for_corrupt() {
     saved_map::write(&env.data_dir(), &ClusterMap { version: VERSION + 1, ..map }).unwrap();
     let before = std::fs::read(env.data_dir().join("map")).unwrap();
     let (code, log) = Node::spawn(&env, &[]).wait();
-    assert!(code == 3 && log.contains("uses protocol version 10") && !log.contains("corrupt"), "{code}: {log}");
+    assert!(code == 3 && log.contains("uses protocol version 12") && !log.contains("corrupt"), "{code}: {log}");
     assert_eq!(std::fs::read(env.data_dir().join("map")).unwrap(), before);
 }
 

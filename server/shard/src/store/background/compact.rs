@@ -10,14 +10,22 @@ use crate::host::Host;
 use crate::store::env::mailbox::TaskResult;
 use crate::store::handlers::BackgroundHandler;
 use crate::store::shard_state::{ReplicaKey, ShardState, TreeState};
+use crate::store::wal::ballast_paths;
 use ringkv_storage::compaction::activity::Load;
-use ringkv_storage::error::StorageError;
+use ringkv_storage::disk::Disk;
+use ringkv_storage::error::{DiskError, StorageError};
 use ringkv_storage::tree::CompactionKind::{self, Deep, Level0};
 use ringkv_wire::ids::Now;
 use std::cmp::Reverse;
 
 /// Delay before a tree's failed compaction is retried, ns.
 const COMPACTION_RETRY_NS: u64 = 60_000_000_000;
+/// The same after a lack of space. Writes may be waiting for the space that the compaction frees.
+const NO_SPACE_RETRY_NS: u64 = 5_000_000_000;
+
+fn lacks_space(error: &StorageError) -> bool {
+    matches!(error, StorageError::Disk(DiskError::NoSpace { .. }))
+}
 
 /// Returns the tree to compact in each slot that is not `busy`. `due` lists the trees that are not being compacted,
 /// each with the kind of its next compaction and its urgency.
@@ -32,12 +40,14 @@ fn fill_slots<T: Copy, U: Ord + Copy>(
 }
 
 impl<H: Host> BackgroundHandler<'_, H> {
-    /// Starts the most urgent compaction for each free slot, unless the disk is full.
+    /// Starts the most urgent compaction for each free slot. On a full disk, only those that free space run.
     pub(crate) fn start_compaction(&mut self, now: Now) {
-        if self.wal.is_disk_full() {
-            return;
-        }
         let busy: Vec<_> = self.shards.trees().filter_map(|state| state.maintenance.compacting).collect();
+        if self.wal.is_disk_full() || (self.wal.lacks_space(self.env) && self.pick_purge(now).is_some()) {
+            return if busy.is_empty() {
+                self.start_optional_compaction(now)
+            };
+        }
         let free =
             self.shards.trees().filter(|state| !state.maintenance.is_compacting() && self.may_compact(now, state));
         // The tree with the most sorted runs comes first. A fixed order would starve the others under sustained writes.
@@ -107,14 +117,21 @@ impl<H: Host> BackgroundHandler<'_, H> {
         let Some(state) = self.shards.tree_mut(key) else { return };
         (state.maintenance.compacting, state.maintenance.purged_round) = (Some(Deep), round);
         let tree = state.tree.clone();
-        self.spawn_job(async move { TaskResult::Compacted { key, compacted: tree.drop_keyspaces(&dropped).await } });
+        let (disk, [_, ballast]) = (self.env.host.disk(), ballast_paths(&self.env.config));
+        self.spawn_job(async move {
+            let mut compacted = tree.drop_keyspaces(&dropped).await;
+            if compacted.as_ref().is_err_and(lacks_space) && disk.remove(&ballast).await.is_ok() {
+                compacted = tree.drop_keyspaces(&dropped).await;
+            }
+            TaskResult::Compacted { key, compacted }
+        });
     }
 
     /// Picks the first idle tree that needs a full compaction or is in the middle of one.
     fn pick_full_compaction(&self, now: Now) -> Option<ReplicaKey> {
         let is_due = |state: &&TreeState<_>| {
             let ShardState { tree, maintenance, .. } = state;
-            let is_idle = maintenance.activity.load() != Load::Heavy;
+            let is_idle = maintenance.activity.load() != Load::Heavy && now.boot_ns >= self.wal.congested_until_ns;
             is_idle && self.may_compact(now, state) && (maintenance.compacting_fully || tree.needs_full_compaction())
         };
         self.shards.trees().find(is_due).map(ShardState::key)
@@ -139,7 +156,8 @@ impl<H: Host> BackgroundHandler<'_, H> {
             }
             Err(error) => {
                 (maintenance.compacting_fully, maintenance.purged_round) = (false, 0);
-                maintenance.compact_from_ns = now.boot_ns + COMPACTION_RETRY_NS;
+                maintenance.compact_from_ns =
+                    now.boot_ns + if lacks_space(&error) { NO_SPACE_RETRY_NS } else { COMPACTION_RETRY_NS };
                 self.skip_manual_compaction(key, &format!("the compaction failed: {error}"));
                 tracing::error!(
                     "store {} cannot compact shard {}, and will try again: {error}; if this lasts, check the disk",

@@ -142,9 +142,7 @@ impl<H: Host> BackgroundHandler<'_, H> {
 
     fn compaction_obstacle(&self, now: Now, key: ReplicaKey) -> Option<&'static str> {
         let state @ ShardState { tree, .. } = self.shards.tree(key.shard)?;
-        if self.wal.lacks_space(self.env) {
-            Some("the disk is full, and a compaction needs space first; free some, or enlarge the disk")
-        } else if tree.corruption().is_some() {
+        if tree.corruption().is_some() {
             Some("a table is corrupt; see `kvctl status`")
         } else if tree.is_held() || !self.may_compact(now, state) {
             Some("the replica is being copied or rebuilt; try again after `kvctl moves --wait`")

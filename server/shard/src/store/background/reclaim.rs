@@ -44,12 +44,16 @@ impl WalActivity {
 }
 
 impl<H: Host> BackgroundHandler<'_, H> {
-    /// Lets the WAL shrink if it hardly grows and no follower needs its entries.
-    pub(crate) fn update_wal_idleness(&mut self, now: Now) {
+    /// Extends the WAL's retention while a follower may need it, and otherwise lets the WAL shrink if it hardly grows.
+    pub(crate) fn update_wal_retention(&mut self, now: Now) {
         let activity = &mut self.background.wal_activity;
         activity.observe(now.boot_ns, self.wal.storage.stats().written_bytes, self.env.config.limits.segment_bytes);
-        let is_idle = activity.is_idle && !self.may_have_lagging_followers(now);
+        let is_extended = self.health.retains_log() && !self.background.manual.is_running();
+        let is_idle = activity.is_idle && !is_extended && !self.may_have_lagging_followers(now);
         self.wal.storage.set_idle(is_idle);
+        // Beyond the size of the tables, a snapshot is cheaper than the log.
+        let table_bytes = self.shards.iter().filter(|_| is_extended).map(|state| state.tree.table_bytes()).sum();
+        self.wal.set_retention(self.env, self.snapshots.outgoing_bytes().max(table_bytes));
     }
 
     /// Whether a follower may need entries that are flushed here. Without them, it would need a snapshot transfer.

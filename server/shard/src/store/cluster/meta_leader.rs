@@ -56,14 +56,13 @@ impl<H: Host> ClusterHandler<'_, H> {
             self.cluster.meta = MetaLeader::Inactive;
             return u64::MAX;
         };
+        self.send_confirmed_replies(slot);
         let replica = &self.shards[slot].replica;
-        if self.wal.is_disk_full() {
-            self.raft().transfer_to_healthy_peer(now, slot);
-            return u64::MAX;
-        }
+        // On a slow network, each lease has ended by the time that a majority confirms it.
+        let boot_ns = now.boot_ns.saturating_sub(2 * replica.group_view().delays.round_trip_ns);
         // The controller must start from the newest committed map. Only a confirmed leader that has applied its whole
         // log has that map in its tree.
-        if !replica.has_lease(now) || replica.is_rebuilding() {
+        if !replica.has_lease(Now { boot_ns, ..now }) || replica.is_rebuilding() {
             return now.boot_ns + START_RETRY_NS;
         }
         match self.cluster.meta {
@@ -82,6 +81,18 @@ impl<H: Host> ClusterHandler<'_, H> {
         u64::MAX
     }
 
+    /// Sends the replies that the controller gave while this store had the lease. Usually that is known at once.
+    fn send_confirmed_replies(&mut self, slot: Slot) {
+        if self.controller().is_none() {
+            self.cluster.unconfirmed.clear();
+        }
+        while let Some((_, to, reply)) =
+            self.cluster.unconfirmed.pop_front_if(|it| self.shards[slot].replica.has_lease(it.0))
+        {
+            self.send_meta(to, reply);
+        }
+    }
+
     /// Starts the controller with the map from the tree, and tells the stores where to report.
     pub(crate) fn on_meta_loaded(&mut self, now: Now, term: u64, result: Result<Option<Bytes>, StorageError>) {
         let Some((slot, _)) = self.meta_leadership().filter(|&(_, current)| current == term) else { return };
@@ -96,7 +107,7 @@ impl<H: Host> ClusterHandler<'_, H> {
                     self.env.config.id
                 );
                 self.cluster.meta = MetaLeader::Inactive;
-                return self.raft().check_corruption(now, slot);
+                return self.raft().check_corruption(slot);
             }
         };
         let map = stored.into_iter().chain([self.env.newest_map()]).max_by_key(|map| map.epoch);
@@ -124,9 +135,11 @@ impl<H: Host> ClusterHandler<'_, H> {
         }
         let out = controller.poll(now, &|node| context.as_ref().is_some_and(|context| context.is_down(node)));
         let next_ns = if controller.has_requests() { controller.next_poll_ns() } else { u64::MAX };
-        for (to, id, reply) in out.replies {
-            self.send_meta(to, MetaMessage::Reply(id, reply));
-        }
+        self.cluster
+            .unconfirmed
+            .extend(out.replies.into_iter().map(|(to, id, it)| (now, to, MetaMessage::Reply(id, it))));
+        self.cluster.unconfirmed.extend(out.redundant.into_iter().map(|to| (now, to, MetaMessage::Redundant)));
+        self.send_confirmed_replies(slot);
         let Some(map) = out.propose else { return next_ns };
         let mut body = Vec::new();
         map.encode(&mut body);

@@ -12,10 +12,12 @@ use crate::store::event::Event;
 use crate::store::eventual;
 use crate::store::handlers::ReconcileHandler;
 use crate::store::shard_state::{Maintenance, ReplicaKey};
+use futures_util::future::{OptionFuture, join};
 use ringkv_storage::disk::{Disk, remove_dir_all};
 use ringkv_storage::error::{DiskError, StorageError};
 use ringkv_storage::wal::{Record, ShardState as ShardRecord};
-use ringkv_wire::ids::{Now, ShardId};
+use ringkv_wire::ids::{Now, ShardId, StoreId};
+use ringkv_wire::ring::topology::ClusterMap;
 use std::collections::BTreeSet;
 
 /// Delay before a failed deletion of a tree is retried, ns.
@@ -117,7 +119,14 @@ impl<H: Host> ReconcileHandler<'_, H> {
         tracing::debug!(store = %self.env.config.id, %shard, "deleting a replica");
         self.counters.replicas_deleted += 1;
         let append = self.wal.storage.append(vec![Record::ShardRemoved(shard)]);
-        self.spawn_change(shard, async move { ReplicaTaskResult::RecordRemoved(shard, append.await) });
+        // The record may need the tree's space. Recovery ignores a Raft replica that the saved map does not list.
+        let is_tree_first = self.wal.is_disk_full() && !eventual::is_eventual(&self.env.map, ReplicaKey { shard, id });
+        let drop_tree = is_tree_first.then(|| self.env.engine.drop_tree(shard));
+        self.spawn_change(shard, async move {
+            // The tree becomes an orphan in any case, so a failure is retried.
+            let (_, result) = join(OptionFuture::from(drop_tree), append).await;
+            ReplicaTaskResult::RecordRemoved(shard, result)
+        });
     }
 
     pub(crate) fn on_replica_task_result(&mut self, now: Now, task: ReplicaTaskResult) {
@@ -186,14 +195,12 @@ impl<H: Host> ReconcileHandler<'_, H> {
     }
 
     /// Deletes the tables that a reader has kept after their tree was dropped. Also deletes the directories of earlier
-    /// resets, once all replicas that were lost with them have been replaced, or if the replacements need the space.
+    /// resets, once they are no longer needed.
     pub(crate) fn delete_unused_files(&mut self) {
         let (me, changes) = (self.env.config.id, &self.cluster.changes);
-        let replicas = || self.env.map.shards.iter().flat_map(|shard| &shard.replicas);
-        let is_rebuilt = || !replicas().any(|replica| replica.store == me && self.env.map.is_lost(replica));
         let old_dirs = !changes.old_dirs_deleted
             && !self.env.is_awaiting_reset()
-            && (self.wal.lacks_space(self.env) || is_rebuilt());
+            && may_delete_old_dirs(&self.env.map, me, self.wal.lacks_space(self.env));
         if changes.deleting_files || (!old_dirs && !self.env.engine.has_obsolete_files()) {
             return;
         }
@@ -206,6 +213,13 @@ impl<H: Host> ReconcileHandler<'_, H> {
             TaskResult::Replica(ReplicaTaskResult::FilesDeleted { old_dirs })
         });
     }
+}
+
+/// Returns whether `store` may delete its directories from before a reset: all replicas that were lost with them have
+/// been replaced, or the replacements need the space. The files of a shard that cannot be repaired always stay.
+pub(crate) fn may_delete_old_dirs(map: &ClusterMap, store: StoreId, lacks_space: bool) -> bool {
+    let mut lost = map.shards.iter().filter(|it| it.replicas.iter().any(|it| it.store == store && map.is_lost(it)));
+    lost.all(|shard| lacks_space && map.tolerates_loss(shard))
 }
 
 /// Deletes the scratch directory of the store whose first directory is `base`, and its directories from before the

@@ -6,12 +6,13 @@
 use crate::host::Host;
 use crate::store::handlers::ClusterHandler;
 use ringkv_core::meta::report_interval_ns;
-use ringkv_storage::disk::Disk;
 use ringkv_wire::ids::{Now, ShardId, StoreId};
 use ringkv_wire::msg::meta::{MetaMessage, StoreReport};
 use ringkv_wire::ring::topology::ShardState;
 use std::collections::BTreeMap;
 
+/// The time for which a full disk must keep the store behind, before it offers to delete its replicas.
+const EMPTY_AFTER_MS: u64 = 30_000;
 /// Time after which an unconfirmed report is repeated, ns.
 const RETRY_NS: u64 = 500_000_000;
 
@@ -27,6 +28,8 @@ pub(crate) struct Reporter {
     next_report_ns: u64,
     /// Whether the store's state has changed since the last report.
     has_news: bool,
+    /// Whether the meta leader has confirmed, since the store opened, that no replica remains to be rebuilt.
+    pub(crate) is_redundant: bool,
     /// The revisions that groups led by this store have reached.
     settled: BTreeMap<ShardId, u64>,
 }
@@ -92,7 +95,11 @@ impl<H: Host> ClusterHandler<'_, H> {
             let (received, total) = self.snapshots.incoming_progress(state.key())?;
             Some((state.shard, received, total))
         });
+        let is_stuck = self.wal.lacks_space(self.env) && self.health.monitor.needs_replacement(EMPTY_AFTER_MS);
+        let replaceable = self.shards.iter().filter(|it| map.shard(it.shard).is_some_and(|it| map.tolerates_loss(it)));
+        let stale_bytes = is_stuck.then(|| replaceable.map(|state| state.tree.table_bytes()).sum());
         let mut report = StoreReport {
+            bytes_if_emptied: stale_bytes.and_then(|bytes| self.wal.spare_bytes_without(bytes)),
             epoch: map.epoch,
             profile: (listed.as_ref() != Some(&self.env.config.profile)).then(|| self.env.config.profile.clone()),
             reset_token: self.env.reset_token,
@@ -103,7 +110,10 @@ impl<H: Host> ClusterHandler<'_, H> {
             incoming: incoming.collect(),
             damaged: Vec::new(),
             has_undelivered: false,
-            free_bytes: self.env.host.disk().free_bytes(),
+            free_bytes: self.wal.spare_bytes(self.env),
+            awaits_redundancy: !self.cluster.reporter.is_redundant,
+            is_unreliable: self.env.is_unreliable()
+                || self.health.monitor.needs_replacement(map.settings.replace_after_ms),
             rewriting: self.shards.rewriting_shards(self.env),
         };
         if self.env.is_serving() {

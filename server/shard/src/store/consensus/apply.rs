@@ -61,6 +61,13 @@ impl Batch<'_> {
         Ok(Batch { commands: operations.commands(body)?, operations })
     }
 
+    /// Returns whether any operation may store a value.
+    pub(super) fn adds_data(&self) -> bool {
+        use ringkv_wire::command::Action::{Delete, Get};
+        self.operations.ops.iter().any(|op| op.kind == OpKind::Put)
+            || self.commands.iter().flat_map(|command| &command.steps).any(|step| !matches!(step.action, Get | Delete))
+    }
+
     /// Iterates over the commands, each with its keyspace.
     pub(super) fn commands(&self) -> impl Iterator<Item = (KeyspaceId, &Command)> {
         let ops = self.operations.ops.iter().filter(|op| op.kind == OpKind::Command);

@@ -1,14 +1,14 @@
-//! A leader's periodic duties: leader balancing, leadership transfer at shutdown, and advancing log time.
+//! A leader's periodic duties: yielding, leader balancing, leadership transfer at shutdown, and advancing log time.
 //!
 //! The cluster map lists each shard's preferred leader first. Returning leadership to that store keeps the load evenly
 //! spread after a restart or an election.
 
 use crate::host::Host;
 use crate::store::consensus::requests::lookup::{OnExpired, PendingRead};
-use crate::store::handlers::RaftHandler;
+use crate::store::handlers::{HealthHandler, RaftHandler};
 use crate::store::shard_state::Slot;
 use bytes::Bytes;
-use ringkv_core::raft::Input;
+use ringkv_core::raft::{Delays, Input};
 use ringkv_wire::entry::EntryKind;
 use ringkv_wire::ids::Now;
 use ringkv_wire::ring::topology::{ReplicaInfo, ShardState};
@@ -22,7 +22,28 @@ const TRANSFER_FAILED_WINDOW_NS: u64 = 5_000_000_000;
 /// Minimum interval between two `AdvanceTime` proposals of one shard, ns.
 const TIME_ADVANCE_INTERVAL_NS: u64 = 100_000_000;
 
-impl<H: Host> RaftHandler<'_, H> {
+impl<H: Host> HealthHandler<'_, H> {
+    /// Updates the priority and the timeouts of each replica, and lets a leader yield to a better voter.
+    pub(crate) fn follow_priorities(&mut self, now: Now) {
+        // A first entry that does not fit would block the votes behind it in the WAL.
+        let may_campaign = self.wal.has_room(&self.env.config.limits, 0, true);
+        for slot in self.shards.slots() {
+            let (monitor, info) = (&self.health.monitor, self.env.map.shard(self.shards[slot].shard));
+            let replica = &mut self.shards[slot].replica;
+            let is_impaired = replica.repair.is_corrupt() || replica.is_rebuilding();
+            replica.group.tick(now.boot_ns, monitor, &replica.raft, replica.applied, is_impaired);
+            let delays = replica.group.view.delays;
+            let campaign_ns = if may_campaign || !replica.has_peers() { delays.campaign_ns } else { u64::MAX };
+            replica.raft.set_delays(Delays { campaign_ns, ..delays });
+            let is_staying = |member| info.is_some_and(|info| info.wanted().any(|it| it.member() == member));
+            if let Some(input) = replica.group.yield_step(now.boot_ns, monitor, &replica.raft, is_staying) {
+                self.counters.leaders_yielded += 1;
+                self.raft().step(slot, now, input);
+            }
+            self.shards.arm_timer(slot);
+        }
+    }
+
     /// Transfers some leaderships to their shards' preferred stores, if those are connected, healthy and up to date. A
     /// shard that is moving keeps its leader, which is the source of the new replica.
     pub(crate) fn balance_leaders(&mut self, now: Now) {
@@ -36,11 +57,10 @@ impl<H: Host> RaftHandler<'_, H> {
             };
             let cooled_down = now.boot_ns.saturating_sub(state.replica.leader_timers.last_transfer_ns)
                 > TRANSFER_COOLDOWN_NS << state.replica.leader_timers.failed_transfers.min(6);
-            let corrupt = self.consensus.corrupt_peers.contains_key(&(state.shard, preferred));
             if preferred.store == me
                 || !state.replica.is_leader()
                 || !cooled_down
-                || corrupt
+                || !state.replica.group.may_return_to(&self.health.monitor, &state.replica.raft, preferred)
                 || !self.net.links.is_up(preferred.store)
             {
                 continue;
@@ -55,7 +75,7 @@ impl<H: Host> RaftHandler<'_, H> {
                 replica.leader_timers.failed_transfers =
                     if has_failed { replica.leader_timers.failed_transfers + 1 } else { 0 };
                 replica.leader_timers.last_transfer_ns = now.boot_ns;
-                self.step(slot, now, Input::TransferLeader { to: Some(preferred) });
+                self.raft().step(slot, now, Input::TransferLeader { to: Some(preferred) });
                 transfers_left -= 1;
                 if transfers_left == 0 {
                     return;
@@ -64,18 +84,23 @@ impl<H: Host> RaftHandler<'_, H> {
         }
     }
 
-    /// Starts a leadership transfer for every shard that this store leads. Raft chooses the targets.
+    /// Starts a leadership transfer for every shard that this store leads.
     pub(crate) fn transfer_all_leaderships(&mut self, now: Now) {
         for slot in self.shards.slots() {
-            if self.shards[slot].replica.is_leader() {
-                self.step(slot, now, Input::TransferLeader { to: None });
+            let replica = &self.shards[slot].replica;
+            if replica.is_leader() {
+                let best =
+                    replica.group.successor(&self.health.monitor, &replica.raft, |it| self.net.links.is_up(it.store));
+                self.raft().step(slot, now, Input::TransferLeader { to: best.map(|(_, member)| member) });
             }
         }
     }
+}
 
+impl<H: Host> RaftHandler<'_, H> {
     /// Proposes an `AdvanceTime` entry if this replica leads and has space for it.
     pub(crate) fn advance_log_time(&mut self, now: Now, slot: Slot) {
-        if self.shards[slot].replica.is_leader() && !self.wal.is_disk_full() {
+        if self.shards[slot].replica.is_leader() {
             self.propose_internal(now, slot, EntryKind::AdvanceTime, Bytes::new());
         }
     }
@@ -92,11 +117,7 @@ impl<H: Host> RaftHandler<'_, H> {
                     && tree.has_values_expiring_by(replica.log_time_now(now))
             };
             let due = now.boot_ns >= replica.leader_timers.last_time_advance_ns + TIME_ADVANCE_INTERVAL_NS;
-            if due
-                && !self.wal.is_disk_full()
-                && replica.is_leader()
-                && (replica.sessions.needs_time_advance() || has_expired())
-            {
+            if due && replica.is_leader() && (replica.sessions.needs_time_advance() || has_expired()) {
                 replica.leader_timers.last_time_advance_ns = now.boot_ns;
                 self.propose_internal(now, slot, EntryKind::AdvanceTime, Bytes::new());
             }
@@ -114,8 +135,7 @@ impl<H: Host> RaftHandler<'_, H> {
         let last = replica.raft.entry(replica.raft.last_index());
         let is_in_log = replica.is_leader() && last.map_or(replica.log_time_ms, |entry| entry.log_time_ms) >= expiry_ms;
         read.waited_from_ms = replica.log_time_now(now);
-        let will_advance = is_in_log
-            || (!self.wal.is_disk_full() && self.propose_internal(now, slot, EntryKind::AdvanceTime, Bytes::new()));
+        let will_advance = is_in_log || self.propose_internal(now, slot, EntryKind::AdvanceTime, Bytes::new());
         read.on_expired = if will_advance { OnExpired::Serve } else { OnExpired::Retry };
         let replica = &mut self.shards[slot].replica;
         let index = if will_advance { replica.raft.last_index() } else { 0 };

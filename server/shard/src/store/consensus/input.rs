@@ -16,7 +16,6 @@ impl<H: Host> RaftHandler<'_, H> {
         let random = self.env.host.random();
         let replica = &mut self.shards[slot].replica;
         replica.raft.set_applied(replica.applied);
-        replica.raft.set_disk_backlog(self.wal.unsynced_bytes());
         replica.raft.step(now, random, input, &mut replica.effects);
         if let Some(observer) = &self.env.observer {
             observer.on_step(&replica.raft);
@@ -26,9 +25,8 @@ impl<H: Host> RaftHandler<'_, H> {
 
     /// Ticks every replica whose deadline has passed.
     pub(crate) fn tick_replicas(&mut self, now: Now) {
-        let disk_full = self.wal.is_disk_full();
         // `drain_effects` arms each timer again.
-        while let Some(slot) = self.shards.pop_due_tick(now.boot_ns, disk_full) {
+        while let Some(slot) = self.shards.pop_due_tick(now.boot_ns) {
             self.step(slot, now, Input::Tick);
         }
     }
@@ -56,7 +54,8 @@ impl<H: Host> RaftHandler<'_, H> {
 
     /// Proposes an entry for which no client waits. Returns whether the leader has appended it.
     pub(crate) fn propose_internal(&mut self, now: Now, slot: Slot, kind: EntryKind, body: Bytes) -> bool {
-        if self.shards[slot].replica.has_handed_over() {
+        if self.shards[slot].replica.has_handed_over() || !self.wal.has_room(&self.env.config.limits, body.len(), true)
+        {
             return false;
         }
         let last_index = self.shards[slot].replica.raft.last_index();

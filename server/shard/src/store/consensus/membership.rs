@@ -35,12 +35,6 @@ impl<H: Host> MembershipHandler<'_, H> {
             let wanted: Vec<_> = info.wanted().map(ReplicaInfo::member).collect();
             let Ok(target) = Target::new(info.revision, &wanted) else { continue };
             match state.replica.raft.reconcile(&target, now) {
-                // A leader with a full disk can neither append a configuration nor flush for a snapshot, so another
-                // voter must move the shard.
-                ReconcileStep::Propose(_) if self.wal.is_disk_full() => self.raft().transfer_to_healthy_peer(now, slot),
-                ReconcileStep::Wait if !is_settled && self.wal.lacks_space(self.env) => {
-                    self.raft().transfer_to_healthy_peer(now, slot)
-                }
                 ReconcileStep::Propose(config) => {
                     let mut body = Vec::new();
                     config.encode(&mut body);

@@ -3,10 +3,13 @@
 //! A follower applies backpressure by dropping messages, which is safe because Raft tolerates message loss.
 
 use crate::host::Host;
+use crate::store::consensus::apply::Batch;
+use crate::store::consensus::replica::RaftReplica;
 use crate::store::event::Event;
 use crate::store::handlers::ReplicationHandler;
-use crate::store::net::has_entries;
 use ringkv_core::raft::Input;
+use ringkv_core::space::Level;
+use ringkv_wire::entry::{Entry, EntryKind};
 use ringkv_wire::ids::{MemberId, Now, StoreId};
 use ringkv_wire::msg::peer::{PeerBody, PeerMessage};
 
@@ -24,21 +27,38 @@ impl<H: Host> ReplicationHandler<'_, H> {
         }
     }
 
+    /// Returns whether `replica` has the memory and the disk space for `entries`.
+    fn can_append(&self, replica: &RaftReplica, entries: &[Entry]) -> bool {
+        let limits = &self.env.config.limits;
+        let mut writes = entries.iter().filter(|entry| entry.kind == EntryKind::Operations);
+        let is_internal = writes.clone().next().is_none();
+        if (self.env.is_memory_full() && !is_internal)
+            || self.wal.is_backlogged(limits)
+            || replica.apply_queue.is_full()
+        {
+            return false;
+        }
+        if self.wal.space.level < Level::Critical && !self.wal.is_disk_full() {
+            return true;
+        }
+        // If the shard lacks space, its backlog no longer grows, and deletes commit only after this replica has caught
+        // up. Without any reserve, it takes only a small backlog.
+        let may_add = replica.group.view.lacks_space && self.wal.space.overdrawn_bytes < limits.segment_bytes / 8;
+        self.wal.has_room(limits, entries.iter().map(Entry::encoded_bytes).sum(), is_internal)
+            && (may_add || writes.all(|it| Batch::decode(&it.body).is_ok_and(|it| !it.adds_data())))
+    }
+
     /// Passes one message to its replica, unless backpressure drops it.
     pub(crate) fn on_peer_message(&mut self, now: Now, from: StoreId, message: PeerMessage) {
         if self.env.failed.is_some() {
             return;
         }
-        let full = self.wal.is_disk_full() || self.env.is_memory_full();
         let Some(slot) = self.shards.slot(message.shard) else { return };
-        let with_entries = has_entries(&message.body);
         let replica = &self.shards[slot].replica;
-        let is_impaired = replica.repair.is_corrupt() || replica.repair.apply_paused;
-        let cannot_lead = self.wal.is_disk_full() || (is_impaired && replica.has_peers());
-        if cannot_lead && message.body == PeerBody::TimeoutNow {
-            return; // As leader, this replica could not append its first entry or serve reads.
-        }
-        if with_entries && (full || self.wal.is_backlogged(&self.env.config.limits) || replica.apply_queue.is_full()) {
+        if let PeerBody::Append { entries, .. } = &message.body
+            && !entries.is_empty()
+            && !self.can_append(replica, entries)
+        {
             self.counters.appends_dropped += 1;
             return; // Backpressure: the leader will resend the entries.
         }
@@ -55,7 +75,9 @@ impl<H: Host> ReplicationHandler<'_, H> {
             return self.events.push(Event::RolledBack { shard: message.shard, index: commit });
         }
         if let PeerBody::Append { entries, .. } = &message.body {
-            self.wal.add_unsubmitted(entries.iter().map(|entry| entry.encoded_bytes()).sum());
+            let bytes = entries.iter().map(Entry::encoded_bytes).sum();
+            self.wal.add_unsubmitted(bytes);
+            self.wal.space.overdrawn_bytes += bytes as u64;
         }
         let from = MemberId { store: from, replica: message.from };
         let PeerMessage { to, term, body, .. } = message;

@@ -19,7 +19,6 @@ use ringkv_storage::disk::Disk;
 use ringkv_storage::error::StorageError;
 use ringkv_storage::tree::{FlushPoint, Tree};
 use ringkv_storage::wal::{Record, RecoveredShard, ShardState as ShardRecord, Wal};
-use ringkv_wire::entry::Entry;
 use ringkv_wire::ids::{MemberId, Now, ReplicaId, ShardId};
 use ringkv_wire::msg::config::Configuration;
 use ringkv_wire::ring::topology::{ClusterMap, ShardInfo};
@@ -62,25 +61,32 @@ impl<'a> ReplicaBuilder<'a> {
     ) -> Result<ShardState<D>, StorageError> {
         let at = FlushPoint { config: record.config.clone(), ..FlushPoint::default() };
         let sessions = (Sessions::new(self.session_bytes), None);
-        self.assemble(RecoveredShard { state: record, entries: Vec::new() }, &at, tree, sessions, seed)
+        self.assemble(
+            RecoveredShard { state: record, omitted: Vec::new(), entries: Vec::new() },
+            &at,
+            tree,
+            sessions,
+            seed,
+        )
     }
 
     /// Builds a replica from its files. The caller must make the records added to `records` durable before the store
     /// serves. `seed` is the time and 64 random bits.
     pub(crate) async fn recover<D: Disk>(
         self,
-        RecoveredShard { mut state, mut entries }: RecoveredShard,
+        log: RecoveredShard,
         tree: Tree<D>,
         wal: &Wal<D>,
         records: &mut Vec<Record>,
         seed: (Now, u64),
     ) -> Result<ShardState<D>, StorageError> {
         let mut at = tree.flushed().unwrap_or_default();
-        check_flushed_index(&state, &at)?;
-        let ahead = tables_ahead_of_wal(&state, &entries, &at);
+        check_flushed_index(&log.state, &at)?;
+        let ahead = at.index > log.state.compacted_index && log.term_at(at.index) != Some(at.term);
+        let RecoveredShard { mut state, mut omitted, mut entries } = log;
         if ahead {
             // The store crashed between installing a snapshot and recording it in the WAL. The tables take precedence.
-            entries.clear();
+            (omitted, entries) = Default::default();
             (state.compacted_index, state.compacted_term) = (at.index, at.term);
         }
         // The WAL records a configuration only when the replica is created or installs a snapshot. A later one is an
@@ -96,12 +102,12 @@ impl<'a> ReplicaBuilder<'a> {
         }
         wal.set_flushed_index(self.info.id, at.index);
         let sessions = load_sessions_or_corruption(&tree, self.session_bytes).await?;
-        self.assemble(RecoveredShard { state, entries }, &at, tree, sessions, seed)
+        self.assemble(RecoveredShard { state, omitted, entries }, &at, tree, sessions, seed)
     }
 
     fn assemble<D: Disk>(
         self,
-        RecoveredShard { state, entries }: RecoveredShard,
+        RecoveredShard { state, omitted, entries }: RecoveredShard,
         at: &FlushPoint,
         tree: Tree<D>,
         (sessions, sessions_error): (Sessions, Option<StorageError>),
@@ -120,6 +126,7 @@ impl<'a> ReplicaBuilder<'a> {
             config: (state.config_index, config),
             applied: at.index,
             log_time_ms: at.log_time_ms,
+            omitted,
             entries,
         };
         let mut replica = RaftReplica::new(Raft::new(initial, now, random), at, sessions, sessions_error);
@@ -154,13 +161,4 @@ fn check_flushed_index(state: &ShardRecord, at: &FlushPoint) -> Result<(), Stora
         &format!("tables up to index {min_index}"),
         format!("tables up to index {}", at.index),
     ))
-}
-
-/// Returns whether the tree's flush point is missing from the recovered log, or has another term there.
-fn tables_ahead_of_wal(state: &ShardRecord, entries: &[Entry], at: &FlushPoint) -> bool {
-    if at.index <= state.compacted_index {
-        return false;
-    }
-    let stored = entries.get((at.index - state.compacted_index - 1) as usize);
-    stored.is_none_or(|entry| entry.term != at.term)
 }

@@ -7,7 +7,6 @@
 mod replace;
 
 use crate::host::Host;
-use crate::store::consensus::corruption::CORRUPT_PEER_TTL_NS;
 use crate::store::consensus::replica::Repair;
 use crate::store::handlers::SnapshotHandler;
 use crate::store::shard_state::Slot;
@@ -26,13 +25,12 @@ const REQUEST_RETRY_NS: u64 = 200_000_000;
 impl<H: Host> SnapshotHandler<'_, H> {
     /// Advances all repairs: detects corruption, resumes paused replays, and requests tables from peers.
     pub(crate) fn repair_tick(&mut self, now: Now) {
-        self.consensus.corrupt_peers.retain(|_, until_ns| now.boot_ns < *until_ns);
         let awaits_reply =
             |repair: &&Repair| repair.request_id > 0 && now.boot_ns < repair.requested_ns + REQUEST_TIMEOUT_NS;
         let requested = self.shards.iter().map(|state| &state.replica.repair).filter(awaits_reply).count();
         let mut running = self.snapshots.incoming_for_voters() + requested;
         for slot in self.shards.slots() {
-            self.raft().check_corruption(now, slot);
+            self.raft().check_corruption(slot);
             self.update_flushed_index(slot);
             self.apply().run_apply_queue(slot);
             if self.shards[slot].replica.is_replay_waiting() && !self.shards[slot].replica.repair.is_corrupt() {
@@ -41,7 +39,6 @@ impl<H: Host> SnapshotHandler<'_, H> {
             if !self.shards[slot].replica.repair.is_corrupt() || !self.shards[slot].replica.has_peers() {
                 continue;
             }
-            self.raft().transfer_to_healthy_peer(now, slot);
             if running < REPAIRS_MAX && self.request_repair(now, slot) {
                 running += 1;
             }
@@ -87,8 +84,7 @@ impl<H: Host> SnapshotHandler<'_, H> {
     /// not flushed it starts a flush, so that a later request succeeds.
     pub(super) fn on_repair_request(&mut self, now: Now, slot: Slot, from: MemberId, snapshot: u64, index: u64) {
         let key = self.shards[slot].key();
-        self.consensus.corrupt_peers.insert((key.shard, from), now.boot_ns + CORRUPT_PEER_TTL_NS);
-        self.raft().check_corruption(now, slot);
+        self.raft().check_corruption(slot);
         let state = &self.shards[slot];
         let healthy = !state.replica.repair.is_corrupt() && !state.replica.installing;
         let flushed = state.tree.flushed().map_or(0, |at| at.index);

@@ -17,6 +17,7 @@ use crate::store::shard_state::{Shards, Slot, TreeWriter};
 use bytes::Bytes;
 use ringkv_core::change_log::ChangeLogs;
 use ringkv_core::effects::Effects;
+use ringkv_core::leadership::{Group, GroupView, Monitor};
 use ringkv_core::raft::{PeerStatus, Raft, RaftCounters, Role};
 use ringkv_core::sessions::Sessions;
 use ringkv_storage::disk::Disk;
@@ -30,12 +31,11 @@ use std::collections::BTreeMap;
 
 /// Delay before rechecking a replica that is due for a tick but may not tick now, ns.
 const TICK_RETRY_NS: u64 = 20_000_000;
-/// Extra election timeout of a replica with a corrupt tree, ns.
-const ELECTION_DELAY_NS: u64 = 1_000_000_000;
 
 /// The Raft replica of one shard, with its session table and its pending requests.
 pub(crate) struct RaftReplica {
     pub(super) raft: Raft,
+    pub(super) group: Group,
     /// Effects of this iteration's steps, not yet carried out.
     pub(super) effects: Effects,
     pub(super) sessions: Sessions,
@@ -138,6 +138,7 @@ impl RaftReplica {
     ) -> RaftReplica {
         RaftReplica {
             raft,
+            group: Group::default(),
             effects: Effects::default(),
             sessions,
             applied: at.index,
@@ -232,21 +233,33 @@ impl RaftReplica {
         self.raft.next_deadline_ns()
     }
 
-    /// Returns the time of the next tick, boot ns: Raft's deadline, postponed in three cases.
+    /// Returns the time of the next tick, boot ns. A replica that is installing a snapshot does not tick.
+    pub(crate) fn tick_deadline_ns(&self, now_ns: u64) -> u64 {
+        self.raft.next_deadline_ns().max(if self.installing { now_ns + TICK_RETRY_NS } else { 0 })
+    }
+
+    /// Returns the replica's priority and progress as of the last health tick.
+    pub(crate) fn group_view(&self) -> &GroupView {
+        &self.group.view
+    }
+
+    /// Returns whether the replica has applied an entry of the current term, and its leader has nothing against it.
+    pub(crate) fn is_current(&self, monitor: &Monitor) -> bool {
+        let is_confirmed = self.is_leader() || self.leader_hint().is_some_and(|it| monitor.is_current_with(it));
+        let is_whole = !self.has_peers() || (self.applied_term == self.term() && !self.is_rebuilding());
+        (is_confirmed && is_whole) || self.has_handed_over()
+    }
+
+    /// Ends the corruption of a replica whose tables are readable again.
     ///
-    /// - A replica that is installing a snapshot does not tick.
-    /// - With a full disk, a follower does not tick, because it could not accept writes as the leader. A sole replica
-    ///   campaigns anyway, in order to serve reads. Its first entry fits into the WAL's reserve.
-    /// - A replica with a corrupt tree campaigns late, so that a healthy peer wins the election.
-    pub(crate) fn tick_deadline_ns(&self, now_ns: u64, disk_full: bool) -> u64 {
-        let leads = self.is_leader();
-        let delay_election = !leads && self.repair.is_corrupt() && self.has_peers();
-        let election_delay_ns = if delay_election { ELECTION_DELAY_NS } else { 0 };
-        let deadline_ns = self.raft.next_deadline_ns().saturating_add(election_delay_ns);
-        if self.installing || (disk_full && !leads && self.has_peers()) {
-            return deadline_ns.max(now_ns + TICK_RETRY_NS);
+    /// # Errors
+    /// The corruption, if it has cost the replica its state in memory.
+    pub(crate) fn clear_corruption(&mut self) -> Result<(), StorageError> {
+        if let Some(error) = self.repair.corruption.clone().filter(|_| self.repair.state_lost) {
+            return Err(error);
         }
-        deadline_ns
+        (self.repair.corruption, self.repair.reported, self.repair.attempts) = (None, false, 0);
+        Ok(())
     }
 
     pub(crate) fn set_loop_lag(&mut self, lag_ns: u64) {
@@ -363,6 +376,10 @@ impl TreeWriter for RaftReplica {
         self.log_time_ms
     }
 
+    fn is_corrupt(&self) -> bool {
+        self.repair.is_corrupt()
+    }
+
     fn unapplied_entries(&self) -> u64 {
         self.raft.last_index() - self.applied
     }
@@ -390,8 +407,6 @@ pub(super) struct Repair {
     pub(super) next_request_ns: u64,
     /// Number of repair requests sent. It selects the next peer and the backoff.
     pub(super) attempts: u32,
-    /// Earliest time of the next attempt to transfer leadership, boot ns.
-    pub(super) next_transfer_ns: u64,
 }
 
 impl Repair {

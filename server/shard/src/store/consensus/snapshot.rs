@@ -78,6 +78,11 @@ impl<D: Disk> SnapshotTransfers<D> {
         self.outgoing.values().filter(|outgoing| outgoing.is_running()).count() + self.incoming.len()
     }
 
+    /// Returns the size of the snapshots that peers are fetching. They next need the entries written meanwhile.
+    pub(crate) fn outgoing_bytes(&self) -> u64 {
+        self.outgoing.values().map(|outgoing| outgoing.table_bytes).sum()
+    }
+
     /// Returns the number of incoming transfers that are not moves.
     pub(super) fn incoming_for_voters(&self) -> usize {
         self.incoming.values().filter(|incoming| !incoming.is_move).count()

@@ -67,10 +67,8 @@ pub(super) fn restrict_to_range<D: Disk>(tree: &Tree<D>, map: &ClusterMap) {
 impl<H: Host> MembershipHandler<'_, H> {
     /// Proposes the seal, once per term. The replica must lead a group that has settled.
     pub(super) fn propose_seal(&mut self, now: Now, slot: Slot) {
-        if self.wal.is_disk_full() {
-            return self.raft().transfer_to_healthy_peer(now, slot);
-        }
-        if self.raft().propose_internal(now, slot, EntryKind::Split, Bytes::new()) {
+        // A sealed shard serves nothing until a majority has flushed it.
+        if !self.wal.is_disk_full() && self.raft().propose_internal(now, slot, EntryKind::Split, Bytes::new()) {
             let replica = &mut self.shards[slot].replica;
             replica.split.proposed_term = Some(replica.raft.term());
         }

@@ -20,6 +20,8 @@ pub(crate) struct LoopTiming {
     scheduled_wake_ns: u64,
     /// The decaying maximum of the loop lag, ns.
     loop_lag_ns: u64,
+    /// The longest lag since [`LoopTiming::take_peak_lag_ns`], without the cap.
+    peak_lag_ns: u64,
     next_periodic_ns: u64,
 }
 
@@ -29,6 +31,7 @@ impl LoopTiming {
             iteration_start: now,
             scheduled_wake_ns: now.boot_ns,
             loop_lag_ns: 0,
+            peak_lag_ns: 0,
             next_periodic_ns: now.boot_ns + PERIODIC_NS,
         }
     }
@@ -46,7 +49,13 @@ impl LoopTiming {
     pub(crate) fn begin_iteration(&mut self, now: Now) -> Option<u64> {
         let due_ns = self.scheduled_wake_ns.max(self.iteration_start.boot_ns);
         self.iteration_start = now;
-        self.raise_lag(now.boot_ns.saturating_sub(due_ns))
+        let lag_ns = now.boot_ns.saturating_sub(due_ns);
+        self.peak_lag_ns = self.peak_lag_ns.max(lag_ns);
+        self.raise_lag(lag_ns)
+    }
+
+    pub(crate) fn take_peak_lag_ns(&mut self) -> u64 {
+        std::mem::take(&mut self.peak_lag_ns)
     }
 
     /// Expects this store or a peer to process `bytes` without yielding. Returns the loop lag in ns if it has grown.

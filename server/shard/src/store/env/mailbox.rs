@@ -38,6 +38,9 @@ pub(crate) enum TaskResult {
     Scan(ScanTaskResult),
     Eventual(Box<EventualTaskResult>),
     Scrubbed { key: ReplicaKey, next: Option<ScrubCursor>, bytes: u64 },
+    Rechecked { key: ReplicaKey, result: Result<(), StorageError> },
+    BallastChanged { bytes: Option<u64> },
+    WalClosed,
     Warmed { key: ReplicaKey, bytes: u64 },
     ReplayRead { key: ReplicaKey, result: Result<Vec<Entry>, StorageError> },
 }
@@ -73,6 +76,11 @@ impl<H: Host> Mailbox<H> {
     /// Removes the oldest result.
     pub(crate) fn pop(&self) -> Option<TaskResult> {
         self.queue.borrow_mut().pop_front()
+    }
+
+    /// Returns whether a task has yet to end. Each task holds a clone of the mailbox until then.
+    pub(crate) fn has_tasks(&self) -> bool {
+        Rc::strong_count(&self.queue) > 1
     }
 
     pub(crate) fn is_empty(&self) -> bool {

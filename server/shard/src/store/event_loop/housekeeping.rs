@@ -2,6 +2,7 @@
 
 use crate::host::Host;
 use crate::store::Store;
+use crate::store::event::Exit;
 use crate::store::shard_state::ReplicaKey;
 use ringkv_wire::ids::Now;
 
@@ -23,13 +24,23 @@ impl<H: Host> Store<H> {
             if self.env.timing.take_periodic_tick(now) {
                 self.periodic_tick(now);
             }
+        } else if now.boot_ns >= self.env.failures.reopen_ns()
+            && !self.env.mailbox.has_tasks()
+            && !self.handle.is_stopping()
+        {
+            // A write of an earlier task could otherwise reach the recovered files.
+            self.exit.get_or_insert(Exit::Reopen);
+        }
+        if now.boot_ns >= self.health.next_tick_ns {
+            let lag_ns = self.env.timing.take_peak_lag_ns();
+            self.health().health_tick(now, lag_ns);
         }
         if self.handle.is_stopping() {
             if self.env.stop_by_ns.is_none() {
                 self.env.stop_by_ns = Some(now.boot_ns + HANDOVER_NS);
                 self.record_commits();
             }
-            self.raft().transfer_all_leaderships(now);
+            self.health().transfer_all_leaderships(now);
         }
         self.queries().run_watch_polls(now);
         self.dispatch_events(now);
@@ -59,13 +70,14 @@ impl<H: Host> Store<H> {
         self.shards.trees_mut().for_each(|state| state.observe_activity(now));
         self.eventual().check_eventual_damage(now);
         self.background().scrub_tick(now);
+        self.background().recheck_tick(now);
         self.background().start_warming();
         self.counters.stalled_clients_closed += self.net.conns.close_stalled(&self.env.host, now);
 
-        // Repair comes before balancing, which must know the corrupt replicas. Its replay may apply a map or fail.
+        // The replay of a repair may apply a map or fail.
         self.snapshots().repair_tick(now);
         self.dispatch_events(now);
-        self.raft().balance_leaders(now);
+        self.health().balance_leaders(now);
         self.raft().propose_time_advances(now);
         self.shards.slots().for_each(|slot| self.raft().propose_watch_settings(now, slot));
         self.record_commits();
@@ -90,8 +102,7 @@ impl<H: Host> Store<H> {
         self.counters.replicas_surveyed += (self.shards.len() + self.shards.eventual.len()) as u64;
         self.wal.update_disk_full(&mut self.counters);
         // The retention and the idleness decide which segments the flushes must release.
-        self.snapshots().retain_wal_for_followers();
-        self.background().update_wal_idleness(now);
+        self.background().update_wal_retention(now);
         self.background().advance_manual_compaction(now);
         // The WAL has the first claim on the limited number of flushes.
         self.flush_for_wal(now);
@@ -105,7 +116,8 @@ impl<H: Host> Store<H> {
     /// Flushes the trees that pin WAL segments beyond the retention. If there are none, follows the flush schedule,
     /// which aims to prevent that case.
     fn flush_for_wal(&mut self, now: Now) {
-        let overdue = self.wal.storage.unflushed_beyond(self.env.config.limits.wal_retention_bytes);
+        let retention_bytes = self.env.config.limits.wal_retention_bytes.min(self.wal.space.retention_bytes);
+        let overdue = self.wal.storage.unflushed_beyond(retention_bytes);
         for &(shard, index) in &overdue {
             self.throttle.cpu.boost(now);
             match self.flushes().pick_to_release(now, shard, index) {

@@ -59,7 +59,7 @@ impl<H: Host> Store<H> {
         }
     }
 
-    fn on_message(&mut self, now: Now, Inbound { kind, body, reply_to, peer }: Inbound) {
+    fn on_message(&mut self, now: Now, Inbound { kind, body, reply_to, peer, link }: Inbound) {
         let (conn, bytes) = (reply_to.conn, body.len());
         match kind {
             Kind::Write => self.writes().on_write_request(reply_to, body),
@@ -70,6 +70,11 @@ impl<H: Host> Store<H> {
             Kind::Admin => self.run_admin_request(now, reply_to, &body),
             Kind::Status => self.on_status_request(reply_to),
             Kind::Progress => self.events.push(Event::LargeInput(reply_to.id)),
+            Kind::Heartbeat => {
+                if let Err(error) = self.health.on_heartbeat(now, peer, link, body) {
+                    self.net().close_malformed(conn, peer, "heartbeat", error);
+                }
+            }
             Kind::Peer => match PeerMessage::decode_all(body) {
                 Ok(messages) => self.on_peer_messages(now, peer, messages),
                 Err(error) => self.net().close_malformed(conn, peer, "Raft", error),

@@ -10,10 +10,14 @@ use ringkv_wire::ids::Now;
 impl<H: Host> Store<H> {
     pub(super) fn on_task_results(&mut self, now: Now) {
         while let Some(task) = self.env.mailbox.pop() {
+            // A fast disk could use up a small reserve between two health ticks.
+            if matches!(task, TaskResult::Flushed { .. } | TaskResult::Snapshot(_)) && self.env.failed.is_none() {
+                self.wal.measure_space(&self.env, now);
+            }
             match task {
                 TaskResult::WalSynced { batch_seq, result } => self.on_wal_synced(now, batch_seq, result),
-                TaskResult::DiskRead(done) => self.reads().on_disk_read(now, done),
-                TaskResult::Loaded { key, result } => self.apply().on_loaded(now, key, result),
+                TaskResult::DiskRead(done) => self.reads().on_disk_read(done),
+                TaskResult::Loaded { key, result } => self.apply().on_loaded(key, result),
                 TaskResult::Preflight { key, result } => self.writes().on_preflight(now, key, &result),
                 TaskResult::Fetched { key, to, entries } => self.raft().on_entries_fetched(now, key, to, entries),
                 TaskResult::Flushed { key, index, result } => self.after_flush(now, key, index, result),
@@ -23,6 +27,7 @@ impl<H: Host> Store<H> {
                     Err(error) => self.fail(now, error),
                 },
                 TaskResult::MapSaved { files, result } => {
+                    let result = result.inspect_err(|error| self.wal.on_table_error(now, error));
                     if self.cluster().on_map_saved(now, files, result) {
                         self.on_new_map(now);
                     }
@@ -34,15 +39,18 @@ impl<H: Host> Store<H> {
                 TaskResult::Scan(task) => self.queries().on_scan_task_result(now, task),
                 TaskResult::Eventual(task) => self.eventual().on_eventual_task_result(now, *task),
                 TaskResult::Scrubbed { key, next, bytes } => {
-                    self.raft().check_tree(now, key);
+                    self.raft().check_tree(key);
                     self.background().on_scrubbed(next, bytes);
                 }
                 TaskResult::Warmed { key, bytes } => {
                     if self.env.failed.is_none() {
-                        self.raft().check_tree(now, key);
+                        self.raft().check_tree(key);
                     }
                     self.background().on_warmed(bytes);
                 }
+                TaskResult::Rechecked { key, result } => self.background().on_rechecked(now, key, result),
+                TaskResult::BallastChanged { bytes } => self.wal.on_ballast_changed(now, bytes),
+                TaskResult::WalClosed => {}
                 TaskResult::ReplayRead { key, result } => self.apply().on_replay_read(key, result),
             }
             // The next result must see a failure that this one has caused.
@@ -53,14 +61,13 @@ impl<H: Host> Store<H> {
     /// Runs the follow-up actions of all batches up to `batch_seq`. A WAL error is fatal for the store.
     fn on_wal_synced(&mut self, now: Now, batch_seq: u64, result: Result<(), StorageError>) {
         if let Err(error) = result {
-            self.wal.abandon_batches();
             return self.fail(now, error);
         }
         if self.env.failed.is_some() {
             return;
         }
         for batch in self.wal.take_durable(batch_seq) {
-            self.meter.count_wal_sync(now.boot_ns.saturating_sub(batch.submitted_ns));
+            self.meter.count_wal_sync(*self.health.synced_ns.insert(now.boot_ns.saturating_sub(batch.submitted_ns)));
             self.net().send_synced_messages(batch.messages);
             for task in batch.tasks {
                 self.env.host.spawn(task);
@@ -94,10 +101,10 @@ impl<H: Host> Store<H> {
         if !self.shards.contains(key) {
             return;
         }
-        let has_failed = compacted.is_err();
+        let has_failed = compacted.as_ref().inspect_err(|error| self.wal.on_table_error(now, error)).is_err();
         self.background().on_compacted(now, key, compacted);
         if has_failed {
-            self.raft().check_tree(now, key);
+            self.raft().check_tree(key);
         }
         self.background().start_compaction(now);
     }

@@ -233,6 +233,7 @@ impl<H: Host> EventualHandler<'_, H> {
         let state = match state.filter(|state| !state.replica.is_retiring) {
             _ if self.eventual.is_stopped => Err(Status::StoreFailed),
             _ if job.input.adds_objects() && self.wal.is_disk_full() => Err(Status::DiskFull),
+            _ if self.wal.is_low_on_space() && job.input.adds_data() => Err(Status::DiskFull),
             _ if is_abandoned => Err(Status::Expired),
             _ if lacks_memory => Err(Status::Busy),
             state => state.ok_or(Status::Moved),

@@ -2,6 +2,7 @@
 
 use super::{Leaderless, Machine};
 use crate::host::Host;
+use crate::store::env::failures::READ_PATIENCE_NS;
 use crate::store::event::Event;
 use crate::store::handlers::EventualHandler;
 use crate::store::shard_state::{INTERNAL_KEYSPACE, Maintenance, ReplicaKey, ShardState, TreeWriter};
@@ -63,12 +64,16 @@ fn build<D: Disk>(
 }
 
 /// Builds a replica, or the hints, from its tree and its log. `random` supplies 64 random bits.
+///
+/// A checkpoint that the device cannot read is an error if the caller `is_patient`, and otherwise counts as lost.
 pub(crate) async fn recover<D: Disk>(
     (map, store): (&ClusterMap, StoreId),
-    RecoveredShard { state: record, entries }: RecoveredShard,
+    log: RecoveredShard,
     (tree, wal): (Tree<D>, &Wal<D>),
+    is_patient: bool,
     random: impl Fn() -> u64,
 ) -> Result<ShardState<D, Leaderless>, StorageError> {
+    let (last, RecoveredShard { state: record, entries, .. }) = (log.last_index(), log);
     let (shard, flushed) = (record.shard, tree.flushed_index());
     let corrupt = |expected: &str, got: String| StorageError::Corruption {
         path: format!("shard {shard}"),
@@ -77,14 +82,13 @@ pub(crate) async fn recover<D: Disk>(
         got,
     };
     // A flush waits for the WAL, and no snapshot ever replaces the tree.
-    let (first, last) =
-        (record.compacted_index.max(record.flushed_index), record.compacted_index + entries.len() as u64);
+    let first = record.compacted_index.max(record.flushed_index);
     if !(first..=last).contains(&flushed) {
         return Err(corrupt("tables that match the log", format!("index {flushed} outside {first} to {last}")));
     }
     wal.set_flushed_index(shard, flushed);
     let found = match tree.get(INTERNAL_KEYSPACE, CHECKPOINT_KEY).await {
-        Err(error) if !error.is_corruption() => return Err(error),
+        Err(error) if !error.is_corruption() || (is_patient && error.is_device_error()) => return Err(error),
         found => found.ok().flatten().filter(|found| version::index_of(found.version) == flushed),
     };
     let found = found.and_then(|found| Checkpoint::decode(found.value).ok());
@@ -194,10 +198,14 @@ impl<H: Host> EventualHandler<'_, H> {
     /// Tells the replicas of the corruption that their trees have found, and logs new damage.
     pub(crate) fn check_eventual_damage(&mut self, now: Now) {
         for shard in self.eventual_shards() {
-            let is_corrupt = self.shards.eventual[&shard].tree.corruption().is_some();
+            // A replacement loses the unreadable writes that no other owner has, so a read error gets time to pass.
+            let state = &self.shards.eventual[&shard];
+            let patience_ns = self.env.map.settings.replace_after_ms.saturating_mul(1_000_000).max(READ_PATIENCE_NS);
+            let has_lasted = state.maintenance.recheck.is_some_and(|it| now.boot_ns - it.since_ns > patience_ns);
+            let is_corrupt = state.tree.corruption().is_some_and(|error| has_lasted || !error.is_device_error());
             self.step_replica(now, shard, |replica, cx| replica.set_corrupt(cx, is_corrupt));
             let Some(state) = self.shards.eventual.get_mut(&shard) else { continue };
-            let damage = state.damage();
+            let damage = state.damage().filter(|_| is_corrupt || state.replica.journal().state().has_lost_data);
             let is_new = !std::mem::replace(&mut state.replica.is_reported, damage.is_some());
             let (Some(damage), true, store) = (damage, is_new, self.env.config.id) else { continue };
             self.counters.corruptions_found += u64::from(is_corrupt);

@@ -70,6 +70,8 @@ impl<H: Host> Store<H> {
             loop_lag_ns: self.env.timing.loop_lag_ns(),
             wal_wait_ns: self.wal.oldest_submission_ns().map_or(0, |since_ns| now_ns.saturating_sub(since_ns)),
             wal_bytes: wal.bytes,
+            wal_retention_bytes: self.wal.space.retention_bytes,
+            rebuilding: (!self.health.is_ready).into(),
             table_bytes: engine.table_bytes,
             debt_bytes: engine.debt_bytes,
             disk_full: self.wal.lacks_space(&self.env).into(),
@@ -83,6 +85,7 @@ impl<H: Host> Store<H> {
             opened_ns: self.meter.opened_ns,
             failure: self.env.failed.as_ref().map(|error| error.to_string()),
             is_awaiting_reset: self.env.is_awaiting_reset(),
+            conditions: self.health.conditions.standing().iter().map(|it| it.cause).collect(),
             totals: Totals { counters, ..self.meter.totals },
             gauges: self.shards.iter().map(|state| self.raft_gauges(state, now_ns)).fold(of_store, Gauges::merge),
         }

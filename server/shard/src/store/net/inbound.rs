@@ -92,6 +92,7 @@ pub(crate) struct Inbound {
     pub(crate) reply_to: ReplyTo,
     /// The sender, if `kind` is one that only stores may send.
     pub(crate) peer: StoreId,
+    pub(crate) link: Link,
 }
 
 impl Conn {
@@ -214,6 +215,12 @@ impl Conns {
         self.open.values().filter(is_bulk).any(|open| open.is_receiving(now))
     }
 
+    /// Returns the append and bulk links from peers that have delivered bytes after the boot time `since_ns`.
+    pub(crate) fn active_links(&self, since_ns: u64) -> impl Iterator<Item = (StoreId, Link)> {
+        let links = self.open.values().filter(|open| open.role == Role::Store && open.link != Link::Control);
+        links.filter(move |open| open.received_ns > since_ns).map(|open| (open.peer, open.link))
+    }
+
     /// Sends a progress message to each client that is uploading a large request. With `to_waiting`, also sends one to
     /// each client that awaits a reply.
     pub(super) fn report_progress(&mut self, now: Now, to_waiting: bool) {
@@ -324,7 +331,10 @@ impl<H: Host> NetHandler<'_, H> {
             return None;
         }
         // The messages of peers get no reply on this connection, so they are not in flight.
-        if !matches!(message.kind, Kind::Peer | Kind::Snapshot | Kind::Progress | Kind::Meta | Kind::Replication) {
+        if !matches!(
+            message.kind,
+            Kind::Peer | Kind::Snapshot | Kind::Progress | Kind::Meta | Kind::Replication | Kind::Heartbeat
+        ) {
             open.in_flight += 1;
             if open.in_flight > self.env.config.limits.in_flight_requests
                 || self.env.host.backlog_bytes(conn) + open.buffered_bytes() > BACKLOG_BUSY_BYTES
@@ -333,7 +343,7 @@ impl<H: Host> NetHandler<'_, H> {
                 return None;
             }
         }
-        Some(Inbound { kind: message.kind, body: message.body, reply_to, peer: open.peer })
+        Some(Inbound { kind: message.kind, body: message.body, reply_to, peer: open.peer, link: open.link })
     }
 
     /// Closes the connection of a `peer` that has sent an invalid message of the kind `what`.

@@ -79,11 +79,11 @@ impl LinkOutput {
         self.enqueue(Queued::Encoded(kind, body.to_vec()));
     }
 
-    /// Adds a meta message ahead of the queue. Returns `false` if the message was dropped.
-    pub(super) fn push_meta(&mut self, body: &[u8]) -> bool {
+    /// Adds a meta message or a heartbeat ahead of the queue. Returns `false` if the message was dropped.
+    pub(super) fn push_ahead(&mut self, kind: Kind, body: &[u8]) -> bool {
         let fits = self.backlog_bytes + self.shared.bytes() + self.frames.len() <= META_BACKLOG_BYTES_MAX;
         if fits {
-            self.encode(Kind::Meta, body);
+            self.encode(kind, body);
         }
         fits
     }

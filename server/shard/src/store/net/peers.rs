@@ -144,6 +144,26 @@ impl PeerLinks {
         }
     }
 
+    /// Returns the stores that share a shard with this one.
+    pub(crate) fn peers(&self) -> &BTreeSet<StoreId> {
+        &self.peers
+    }
+
+    /// Closes an established link, which then connects anew.
+    pub(crate) fn reconnect<H: Host>(&mut self, now: Now, host: &H, peer: StoreId, link: Link) {
+        if let Some(&PeerLink { state: LinkState::Up { conn }, .. }) = self.by_peer.get(&(peer, link)) {
+            host.close(conn);
+            self.on_closed(now, conn, host.random());
+        }
+    }
+
+    /// Sends a store heartbeat or a probe. It is dropped if the link is not established or is congested.
+    pub(crate) fn send_heartbeat(&mut self, to: StoreId, link: Link, body: &[u8]) {
+        if let Some(PeerLink { state: LinkState::Up { .. }, output, .. }) = self.by_peer.get_mut(&(to, link)) {
+            output.push_ahead(Kind::Heartbeat, body);
+        }
+    }
+
     /// Returns a random store that shares a shard with this one.
     pub(crate) fn pick_peer(&self, random: u64) -> Option<StoreId> {
         self.peers.iter().nth(random as usize % self.peers.len().max(1)).copied()
@@ -273,7 +293,7 @@ impl PeerLinks {
 
     /// Sends a meta message. Returns `false` and drops it if the append link has failed or is congested.
     pub(crate) fn send_meta(&mut self, to: StoreId, body: &[u8]) -> bool {
-        self.usable_output(to, Link::Append).is_some_and(|output| output.push_meta(body))
+        self.usable_output(to, Link::Append).is_some_and(|output| output.push_ahead(Kind::Meta, body))
     }
 
     /// Tells every store with an established control link that this one is about to process `bytes` bytes.

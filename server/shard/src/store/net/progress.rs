@@ -11,6 +11,8 @@ use ringkv_wire::ids::Now;
 
 /// Uncommitted bytes of the shards that a store leads, above which their replication may delay a request noticeably.
 const REPLICATING_BYTES: usize = 256 << 10;
+/// The delay of a majority above which a write may outlast a client's attempt timeout, ns.
+const SLOW_NS: u64 = 100_000_000;
 /// Bytes of partially received messages above which the ordinary election timeout may be too short.
 const LARGE_BYTES: usize = 3 << 20;
 /// Minimum interval between two announcements to the peers, ns. The loop lag halves every 500 ms.
@@ -18,11 +20,12 @@ const ANNOUNCE_INTERVAL_NS: u64 = 200_000_000;
 
 impl<H: Host> NetHandler<'_, H> {
     /// Reports progress to the clients that are uploading a large request, or whose requests may wait for the
-    /// replication of one.
+    /// replication of one or for a slow majority.
     pub(crate) fn report_progress(&mut self, now: Now) {
-        let led = self.shards.iter().filter(|state| state.replica.is_leader());
-        let uncommitted_bytes: usize = led.map(|state| state.replica.uncommitted_bytes()).sum();
-        self.net.conns.report_progress(now, uncommitted_bytes > REPLICATING_BYTES);
+        let led = || self.shards.iter().map(|state| &state.replica).filter(|replica| replica.is_leader());
+        let uncommitted_bytes: usize = led().map(|replica| replica.uncommitted_bytes()).sum();
+        let is_slow = led().any(|it| it.group_view().delays.round_trip_ns + it.group_view().delays.sync_ns > SLOW_NS);
+        self.net.conns.report_progress(now, is_slow || uncommitted_bytes > REPLICATING_BYTES);
     }
 
     /// Tells the peers that this store is receiving messages of `bytes` bytes in total, if that is a lot.

@@ -11,6 +11,8 @@ use ringkv_wire::ids::Now;
 pub(crate) struct Maintenance {
     /// A flush is running or is waiting for a WAL sync.
     pub(crate) flushing: bool,
+    /// The attempts to read the tree again, while it counts as corrupt.
+    pub(crate) recheck: Option<Recheck>,
     /// Earliest time to retry after a failed flush, boot ns.
     pub(crate) flush_from_ns: u64,
     /// The times of the last write and the last flush, on the boot clock.
@@ -25,6 +27,16 @@ pub(crate) struct Maintenance {
     pub(crate) compact_from_ns: u64,
     /// The round in which the last purge of dropped keyspaces started, or 0 if that purge failed.
     pub(crate) purged_round: u64,
+}
+
+/// The schedule on which a corrupt tree is read again, boot ns.
+#[derive(Clone, Copy)]
+pub(crate) struct Recheck {
+    pub(crate) since_ns: u64,
+    /// `u64::MAX` while a task is reading.
+    pub(crate) next_ns: u64,
+    /// Whether the last task began with a corrupt table.
+    pub(crate) had_corrupt_table: bool,
 }
 
 impl Maintenance {

@@ -9,12 +9,16 @@ use crate::store::env::Env;
 use crate::store::env::mailbox::TaskResult;
 use crate::store::shard_state::ReplicaKey;
 use crate::store::wal::WalState;
+use futures_util::FutureExt;
 use ringkv_storage::disk::Disk;
 use ringkv_storage::wal::Record;
 use ringkv_wire::ids::StoreId;
 use ringkv_wire::msg::peer::PeerMessage;
 use std::collections::VecDeque;
 use std::pin::Pin;
+
+/// The most messages that join a batch in flight. Leaders repeat their probes for as long as a disk hangs.
+const WAITING_MESSAGES_MAX: usize = 16 << 10;
 
 /// The actions that wait for one batch to become durable.
 #[derive(Default)]
@@ -146,6 +150,7 @@ impl<D: Disk> WalState<D> {
         if records.is_empty() {
             assert!(current.persist_seqs.is_empty(), "a replica awaits a sync but queued no record");
             if let Some((_, batch)) = self.batches.pending.back_mut() {
+                current.messages.truncate(WAITING_MESSAGES_MAX.saturating_sub(batch.messages.len()));
                 batch.messages.append(&mut current.messages);
             }
             return Submission::Empty(current.messages);
@@ -162,8 +167,9 @@ impl<D: Disk> WalState<D> {
         self.batches.release_up_to(batch_seq)
     }
 
-    /// Drops the follow-up actions of all batches in flight, because a write has failed.
-    pub(crate) fn abandon_batches(&mut self) {
+    /// Ends all writing, because the store has failed. The follow-up actions of the batches in flight are dropped.
+    pub(crate) fn close(&mut self, env: &Env<impl Host>) {
         self.batches.pending.clear();
+        env.spawn(self.storage.close().map(|()| TaskResult::WalClosed));
     }
 }

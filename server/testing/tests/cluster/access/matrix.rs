@@ -271,15 +271,16 @@ fn handshake_settles_on_a_common_version_and_refuses_an_outdated_store() {
     let (map, node) = (secured.full_map(), Transport::Certificate(secured.identity(&secured.trust)));
     let request = requests::all(&map).into_iter().find(|sample| sample.kind == Kind::Map).unwrap().frames;
     let with = |role, versions| Hello { versions, ..hello(&map, role, Some(secured.admin_token())) };
-    for (role, versions, expected) in [(Role::Client, (1, 8), 8), (Role::Client, (9, 50), 9), (Role::Admin, (8, 8), 9)]
+    for (role, versions, expected) in
+        [(Role::Client, (1, 10), 10), (Role::Client, (11, 50), 11), (Role::Admin, (10, 10), 11)]
     {
         let reply = secured.attempt(&Transport::Tls, with(role, versions), &request).1.unwrap();
         assert_eq!(decode_map_reply(reply.body).unwrap().1.unwrap().version, expected, "{role:?} {versions:?}");
     }
     for (role, versions, expected) in [
-        (Role::Client, (1, 7), HandshakeStatus::UnsupportedVersion),
-        (Role::Client, (10, 50), HandshakeStatus::UnsupportedVersion),
-        (Role::Store, (8, 8), HandshakeStatus::Outdated),
+        (Role::Client, (8, 9), HandshakeStatus::UnsupportedVersion),
+        (Role::Client, (12, 50), HandshakeStatus::UnsupportedVersion),
+        (Role::Store, (10, 10), HandshakeStatus::Outdated),
     ] {
         assert_eq!(secured.attempt(&node, with(role, versions), &[]), (Some(expected), None), "{versions:?}");
     }

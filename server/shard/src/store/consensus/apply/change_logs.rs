@@ -18,7 +18,7 @@ impl<H: Host> RaftHandler<'_, H> {
     pub(crate) fn propose_watch_settings(&mut self, now: Now, slot: Slot) {
         let state = &mut self.shards[slot];
         let replica = &mut state.replica;
-        let may_propose = replica.is_leader() && !replica.is_rebuilding() && !self.wal.is_disk_full();
+        let may_propose = replica.is_leader() && !replica.is_rebuilding();
         if may_propose
             && now.boot_ns >= replica.leader_timers.next_watch_proposal_ns
             && let Some(settings) = replica.change_logs().pending_settings(&self.env.map, state.shard.pool())

@@ -96,7 +96,7 @@ impl<H: Host> WriteHandler<'_, H> {
         let Some(slot) = self.shards.slot_of(key) else { return };
         if !result.unreadable.is_empty() {
             self.counters.unreadable += result.unreadable.len() as u64;
-            self.raft().check_corruption(now, slot);
+            self.raft().check_corruption(slot);
         }
         for _ in 0..result.requests {
             let Some((reply_to, request)) = self.shards[slot].replica.proposals.preflight.pop() else { break };

@@ -9,7 +9,6 @@ use crate::store::handlers::ApplyHandler;
 use crate::store::shard_state::{ReplicaKey, Slot};
 use ringkv_storage::error::StorageError;
 use ringkv_wire::entry::{Entry, EntryKind};
-use ringkv_wire::ids::Now;
 use ringkv_wire::status::Status;
 use std::collections::VecDeque;
 
@@ -103,7 +102,7 @@ impl<H: Host> ApplyHandler<'_, H> {
     }
 
     /// Handles the result of a task that has read keys.
-    pub(crate) fn on_loaded(&mut self, now: Now, key: ReplicaKey, result: LoadResult) {
+    pub(crate) fn on_loaded(&mut self, key: ReplicaKey, result: LoadResult) {
         let Some(slot) = self.shards.slot_of(key) else { return };
         let replica = &mut self.shards[slot].replica;
         // The queue was cleared in the meantime.
@@ -114,7 +113,7 @@ impl<H: Host> ApplyHandler<'_, H> {
             Ok(mut loaded) => replica.apply_queue.loaded.append(&mut loaded),
             // The installation replaces the tree. If it fails, `repair_tick` runs the queue again.
             Err(_) if replica.installing => return,
-            Err(error) => return self.on_load_failed(now, slot, error),
+            Err(error) => return self.on_load_failed(slot, error),
         }
         self.run_apply_queue(slot);
         if self.shards[slot].replica.is_replay_waiting() {
@@ -122,16 +121,16 @@ impl<H: Host> ApplyHandler<'_, H> {
         }
     }
 
-    /// Gives up leadership. After corruption, applying stops until a repair has replaced the tree. After any other
+    /// After corruption, applying stops until a repair has replaced the tree. After any other
     /// error, `repair_tick` tries again.
-    fn on_load_failed(&mut self, now: Now, slot: Slot, error: StorageError) {
+    fn on_load_failed(&mut self, slot: Slot, error: StorageError) {
         if error.is_corruption() {
             self.counters.apply_corruptions += 1;
             self.pause_applying(slot);
             let repair = &mut self.shards[slot].replica.repair;
             repair.state_lost = true;
             repair.corruption.get_or_insert(error);
-            self.raft().check_corruption(now, slot);
+            self.raft().check_corruption(slot);
         } else {
             tracing::warn!(
                 "store {} cannot read a key of shard {} for a command, and will try again: {error}; if this lasts, \
@@ -140,7 +139,6 @@ impl<H: Host> ApplyHandler<'_, H> {
                 self.shards[slot].shard
             );
         }
-        self.raft().transfer_to_healthy_peer(now, slot);
     }
 
     /// Leaves all unapplied entries to the replay that follows a repair.

@@ -14,7 +14,6 @@ use crate::store::shard_state::{ReplicaKey, ShardState, Slot};
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use ringkv_storage::error::StorageError;
 use ringkv_storage::tree::{Lookup, LookupKey, Value};
-use ringkv_wire::ids::Now;
 use ringkv_wire::limits;
 use ringkv_wire::msg::client::{
     RESULT_HEADER_BYTES, ReadBasis, ReadKeys, ReadResult, RequestHeader, STATUS_HEADER_BYTES, StatusHeader, put_found,
@@ -40,6 +39,18 @@ pub(crate) struct DiskReads {
     pub(crate) tasks: usize,
     /// Bytes that the tasks hold.
     bytes: Rc<Cell<usize>>,
+    /// The start of the present measurement in boot ns, and the number of tasks from before it.
+    measured: (u64, usize),
+}
+
+impl DiskReads {
+    /// Returns a time for which a task has been running, ns. It takes no work per task beyond a counter.
+    pub(crate) fn waiting_ns(&mut self, now_ns: u64) -> u64 {
+        if self.measured.1 == 0 {
+            self.measured = (now_ns.max(self.measured.0 + 1), self.tasks);
+        }
+        now_ns.saturating_sub(self.measured.0)
+    }
 }
 
 /// One shard's part of a read request, or a query.
@@ -242,6 +253,7 @@ impl<H: Host> ReadHandler<'_, H> {
         (reply, mut held): (PartialReply, HeldBytes),
     ) {
         self.disk_reads.tasks += 1;
+        let measured_ns = self.disk_reads.measured.0;
         let tree = self.shards[slot].tree.clone();
         let (id, has_peers) = (self.env.config.id, self.shards[slot].replica.has_peers());
         let mut misses = reply.misses.iter().map(|miss| miss.position).enumerate().peekable();
@@ -276,18 +288,19 @@ impl<H: Host> ReadHandler<'_, H> {
                 }
             };
             let results = DiskReadResults::read(gets, reply, held, result).await;
-            TaskResult::DiskRead(DiskRead { key, read, header, results, expired_ms: expired_ms.get() })
+            TaskResult::DiskRead(DiskRead { key, read, header, results, measured_ns, expired_ms: expired_ms.get() })
         });
     }
 
     /// Handles the result of a disk read task.
-    pub(crate) fn on_disk_read(&mut self, now: Now, done: DiskRead) {
-        let DiskRead { key, read, header, results, expired_ms } = done;
+    pub(crate) fn on_disk_read(&mut self, done: DiskRead) {
+        let DiskRead { key, read, header, results, measured_ns, expired_ms } = done;
+        self.disk_reads.measured.1 -= usize::from(measured_ns < self.disk_reads.measured.0);
         self.disk_reads.tasks -= 1;
         self.counters.unreadable += results.unreadable;
         let slot = self.shards.slot_of(key);
         if let Some(slot) = slot.filter(|_| results.unreadable > 0) {
-            self.raft().check_corruption(now, slot);
+            self.raft().check_corruption(slot);
         }
         match slot.filter(|&slot| self.shards[slot].replica.is_leader()) {
             Some(slot) if expired_ms > 0 && read.on_expired == OnExpired::Await => {
@@ -358,6 +371,8 @@ pub(crate) struct DiskRead {
     read: PendingRead,
     header: StatusHeader,
     results: DiskReadResults,
+    /// The start of the measurement during which the task began.
+    measured_ns: u64,
     /// The latest expiry among the keys that have expired only by the leader's clock, or 0.
     expired_ms: u64,
 }

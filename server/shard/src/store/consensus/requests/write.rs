@@ -90,7 +90,9 @@ impl<H: Host> WriteHandler<'_, H> {
             results.iter().for_each(|result| self.count_unexecuted(result));
             return self.replies().send_write_reply(Some(slot), reply_to, &results);
         }
-        if self.wal.is_disk_full() {
+        let lacks_space = self.wal.is_low_on_space() || self.shards[slot].replica.group.view.lacks_space;
+        if lacks_space && (batch.adds_data() || !self.wal.has_room(&self.env.config.limits, request.body.len(), false))
+        {
             return self.replies().reject_for(Some(slot), reply_to, Status::DiskFull);
         }
         // Commands and change records depend on log time, which a new leader knows only after its first round trip.

@@ -8,9 +8,10 @@ use crate::store::env::mailbox::TaskResult;
 use crate::store::handlers::SnapshotHandler;
 use crate::store::shard_state::{ReplicaKey, Slot};
 use bytes::Bytes;
+use ringkv_core::space::Level;
 use ringkv_storage::disk::Disk;
 use ringkv_storage::tree::{CompactionHold, FlushPoint, SnapshotReceiver};
-use ringkv_wire::ids::{MemberId, Now};
+use ringkv_wire::ids::{MemberId, Now, ShardId};
 use ringkv_wire::msg::snapshot::{OfferedTable, SnapshotBody};
 use ringkv_wire::ring::topology::ShardState;
 use std::rc::Rc;
@@ -111,6 +112,7 @@ impl<H: Host> SnapshotHandler<'_, H> {
         let is_move = self.is_joining(slot);
         if self.awaits_parent(now, slot)
             || !self.can_receive(key, is_move)
+            || !self.has_space_for_tables(key, is_move)
             || (is_move && self.ask_previous_source(now, key, from, index))
         {
             return self.send_snapshot_message(key, from, snapshot, SnapshotBody::Unavailable);
@@ -149,6 +151,14 @@ impl<H: Host> SnapshotHandler<'_, H> {
     pub(super) fn send_not_needed(&mut self, slot: Slot, from: MemberId, snapshot: u64, index: u64) {
         let body = SnapshotBody::Installed { index: self.shards[slot].replica.applied.max(index) };
         self.send_snapshot_message(self.shards[slot].key(), from, snapshot, body);
+    }
+
+    /// Returns whether the replica may fetch tables. Only a voter that its shard cannot do without may use the reserve.
+    fn has_space_for_tables(&self, key: ReplicaKey, is_move: bool) -> bool {
+        let is_needed =
+            || self.shards.slot_of(key).is_some_and(|slot| self.shards[slot].replica.group.view.lacks_space);
+        let level = self.wal.space.level;
+        key.shard == ShardId::META || level == Level::Enough || (!is_move && level < Level::Exhausted && is_needed())
     }
 
     fn can_receive(&self, key: ReplicaKey, is_move: bool) -> bool {
@@ -291,6 +301,9 @@ impl<H: Host> SnapshotHandler<'_, H> {
 
     /// Fills the window, as far as the rate limit allows.
     fn request_chunks(&mut self, now: Now, key: ReplicaKey) {
+        if self.snapshots.incoming.get(&key).is_some_and(|it| !self.has_space_for_tables(key, it.is_move)) {
+            return;
+        }
         let (is_paused, limit) = (self.are_moves_paused(), self.move_bytes_per_s());
         loop {
             let snapshots = &mut self.snapshots;
@@ -340,6 +353,7 @@ impl<H: Host> SnapshotHandler<'_, H> {
 
     fn tick_transfer(&mut self, now: Now, slot: Slot, key: ReplicaKey) {
         let (is_move, state) = (self.is_joining(slot), &self.shards[slot]);
+        let has_space = self.has_space_for_tables(key, is_move);
         let Some(incoming) = self.snapshots.incoming.get_mut(&key) else { return };
         incoming.is_move = is_move;
         let (from, snapshot, at) = (incoming.from, incoming.snapshot, &incoming.flush_point);
@@ -352,7 +366,9 @@ impl<H: Host> SnapshotHandler<'_, H> {
             incoming.complete_ns = incoming.complete_ns.map(|_| now.boot_ns);
         }
         let deadline_ns = incoming.complete_ns.map_or(incoming.heard_ns + SILENCE_NS, |ns| ns + INSTALL_WAIT_NS);
-        if now.boot_ns >= deadline_ns || self.env.failed.is_some() {
+        // A transfer that waits for space would keep the sender from compacting.
+        let is_blocked = !has_space && incoming.complete_ns.is_none() && now.boot_ns > incoming.chunk_ns + DISPLACE_NS;
+        if now.boot_ns >= deadline_ns || self.env.failed.is_some() || is_blocked {
             return self.abort_snapshot(now, key);
         }
         self.advance_incoming(now, key);

@@ -2,7 +2,6 @@
 
 use super::{SILENCE_NS, SnapshotTaskResult, has_free_slot};
 use crate::host::Host;
-use crate::store::consensus::corruption::CORRUPT_PEER_TTL_NS;
 use crate::store::consensus::snapshot::window::WINDOW_CHUNKS;
 use crate::store::env::mailbox::TaskResult;
 use crate::store::handlers::SnapshotHandler;
@@ -43,7 +42,7 @@ pub(super) struct Outgoing<D: Disk> {
     /// The index up to which this round flushes the tree first. Repeated offers do not flush again.
     flush_index: Option<u64>,
     /// Size of the tables of the last offer.
-    table_bytes: u64,
+    pub(super) table_bytes: u64,
 }
 
 enum Phase<D: Disk> {
@@ -140,7 +139,10 @@ impl<H: Host> SnapshotHandler<'_, H> {
     fn set_phase(&mut self, route: Route, phase: Phase<H::Disk>) {
         let Some(outgoing) = self.snapshots.outgoing.get_mut(&route) else { return };
         outgoing.phase = phase;
-        if !outgoing.is_running() && !outgoing.was_accepted {
+        // A peer may lack space for a long time, and deletes must free the space of this tree meanwhile.
+        let view = self.shards.slot_of(route.0).map(|slot| self.shards[slot].replica.group_view());
+        let is_full = view.is_some_and(|view| view.low_on_space.contains(&route.1.store));
+        if !outgoing.is_running() && (!outgoing.was_accepted || is_full) {
             outgoing.hold = None;
         }
     }
@@ -262,7 +264,7 @@ impl<H: Host> SnapshotHandler<'_, H> {
     /// Pins the tree's tables and offers them. They cover all compacted entries, because the WAL discards only flushed
     /// entries. Returns `false` if the tables are unusable.
     fn offer_tables(&mut self, now: Now, slot: Slot, route: Route) -> bool {
-        self.raft().check_corruption(now, slot);
+        self.raft().check_corruption(slot);
         let ((key, to), state) = (route, &self.shards[slot]);
         let tables = state.tree.tables();
         let (at, list) = (tables.flush_point(), tables.list());
@@ -339,8 +341,6 @@ impl<H: Host> SnapshotHandler<'_, H> {
         let tables = is_new.then(|| offer.tables.clone());
         self.counters.snapshots_sent += u64::from(is_first);
         self.snapshots.outgoing.entry(route).and_modify(|outgoing| outgoing.was_accepted = true);
-        // Do not offer leadership to a peer that is fetching tables.
-        self.consensus.corrupt_peers.insert((key.shard, to), now.boot_ns + CORRUPT_PEER_TTL_NS);
         if bytes == 0 {
             self.send_snapshot_message(key, to, snapshot, SnapshotBody::Chunk { table, offset, bytes: Bytes::new() });
         }
@@ -372,25 +372,11 @@ impl<H: Host> SnapshotHandler<'_, H> {
                     self.env.config.id,
                     route.0.shard
                 );
-                self.raft().check_corruption(now, slot);
+                self.raft().check_corruption(slot);
                 self.end_round(now, slot, route, 0);
                 SnapshotBody::Unavailable
             }
         };
         self.send_snapshot_message(route.0, route.1, snapshot, body);
-    }
-
-    /// Extends the WAL retention by the size of the snapshots that followers are fetching.
-    ///
-    /// A follower next needs the entries written during its transfer. The extension is at most twice the retention, or
-    /// 4 segments if that is more, because recovery reads the whole WAL into memory. A longer transfer takes another
-    /// round.
-    pub(crate) fn retain_wal_for_followers(&mut self) {
-        let leads = |key| self.shards.slot_of(key).is_some_and(|slot| self.shards[slot].replica.is_leader());
-        let led = self.snapshots.outgoing.iter().filter(|((key, _), _)| leads(*key));
-        let limits = &self.env.config.limits;
-        let extra_bytes_max = limits.wal_retention_bytes.saturating_mul(2).max(4 * limits.segment_bytes);
-        let extra_bytes = led.map(|(_, outgoing)| outgoing.table_bytes).sum::<u64>().min(extra_bytes_max);
-        self.wal.storage.set_retention(limits.wal_retention_bytes.saturating_add(extra_bytes));
     }
 }

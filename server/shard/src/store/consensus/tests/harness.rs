@@ -90,7 +90,7 @@ impl Harness {
             limits: StoreLimits { segment_bytes: 256 << 10, wal_retention_bytes: 0, ..StoreLimits::default() },
         };
         let host = ManualHost { disk, now_ns: Rc::new(Cell::new(1_000_000_000)), tasks: Rc::default() };
-        let opened = block_on(open::open(&host, config, &StoreHandle::new()));
+        let opened = block_on(open::open(&host, &config, &StoreHandle::new(), &Default::default()));
         let mut harness = Harness { store: opened.expect("the store opens").expect("no shutdown was requested") };
         harness.run();
         harness

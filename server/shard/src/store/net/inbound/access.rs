@@ -1,7 +1,7 @@
 //! Accepts or rejects handshakes, and carries out the decisions of [`ringkv_core::access`].
 
 use super::{Conn, PARTIAL_BYTES_MAX};
-use crate::host::{ConnId, Host};
+use crate::host::{ConnId, Host, Transport};
 use crate::store::handlers::NetHandler;
 use crate::store::net::ReplyTo;
 use crate::store::net::shared_frames::SharedFrames;
@@ -19,7 +19,9 @@ const CREDENTIAL_CHECK_NS: u64 = 500_000_000;
 impl<H: Host> NetHandler<'_, H> {
     /// Answers the hello of an inbound connection. Returns the remote store if it has accepted one.
     pub(crate) fn on_handshake(&mut self, now: Now, conn: ConnId, hello: &Hello) -> Option<StoreId> {
-        let (principal, version) = match self.validate_handshake(now, conn, hello) {
+        // A client that asks several seeds at once closes the slower connections.
+        let transport = self.env.host.transport(conn)?;
+        let (principal, version) = match self.validate_handshake(now, transport, hello) {
             Ok(accepted) => accepted,
             Err(status) => {
                 self.counters.access_denied += u64::from(status.is_denial());
@@ -68,7 +70,12 @@ impl<H: Host> NetHandler<'_, H> {
     }
 
     /// Returns the sender of `hello` and the protocol version of the connection, or the status of the rejection.
-    fn validate_handshake(&self, now: Now, conn: ConnId, hello: &Hello) -> Result<(Principal, u16), HandshakeStatus> {
+    fn validate_handshake(
+        &self,
+        now: Now,
+        transport: Transport,
+        hello: &Hello,
+    ) -> Result<(Principal, u16), HandshakeStatus> {
         let (me, map) = (self.env.config.id, self.env.newest_map());
         let version = negotiate(self.env.config.profile.versions, hello.versions);
         let version = version.ok_or(HandshakeStatus::UnsupportedVersion)?;
@@ -76,7 +83,7 @@ impl<H: Host> NetHandler<'_, H> {
         if hello.cluster != map.cluster && (hello.cluster != Default::default() || hello.role == Role::Store) {
             return Err(HandshakeStatus::WrongCluster);
         }
-        let principal = authenticate(&map, self.env.host.transport(conn), hello, now.wall_ms)?;
+        let principal = authenticate(&map, transport, hello, now.wall_ms)?;
         let wrong_node = hello.target.node.0 != 0 && hello.target.node != me.node;
         let wrong_store = hello.target.store != ANY_STORE && hello.target.store != me.store;
         if wrong_node || (wrong_store && hello.target.node.0 != 0) {

@@ -93,7 +93,7 @@ impl<H: Host> QueryHandler<'_, H> {
             // The page itself puts the few writes since the task in order.
             ScanTaskResult::Ordered(pending) => self.start_page(pending, true),
             ScanTaskResult::Read(pending, Ok(page)) => self.finish_page(*pending, &page),
-            ScanTaskResult::Read(pending, Err(error)) => self.fail_page(now, &pending, &error),
+            ScanTaskResult::Read(pending, Err(error)) => self.fail_page(&pending, &error),
         }
         self.start_waiting_pages(now);
     }
@@ -171,10 +171,10 @@ impl<H: Host> QueryHandler<'_, H> {
         }
     }
 
-    fn fail_page(&mut self, now: Now, pending: &PendingPage, error: &StorageError) {
+    fn fail_page(&mut self, pending: &PendingPage, error: &StorageError) {
         self.counters.unreadable += 1;
         let Some(slot) = self.shards.slot_of(pending.replica) else { return self.reject_page(pending, Status::Moved) };
-        self.raft().check_corruption(now, slot);
+        self.raft().check_corruption(slot);
         // The client retries at the next leader or after the repair. `check_corruption` logs the error once.
         if error.is_corruption() && self.shards[slot].replica.has_peers() {
             return self.reject_page(pending, Status::Starting);

@@ -247,7 +247,7 @@ impl<H: Host> QueryHandler<'_, H> {
                     );
                 }
                 self.counters.unreadable += 1;
-                self.raft().check_corruption(now, slot);
+                self.raft().check_corruption(slot);
                 self.end_poll(poll, Err(if is_repairable { Status::Busy } else { Status::Unreadable }));
             }
         }

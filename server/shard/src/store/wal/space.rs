@@ -1,0 +1,182 @@
+//! Measures the free disk space, and tells what may still be written. The policy is in [`ringkv_core::space`].
+//!
+//! The reserve does not stop another program from filling the disk. For that case the WAL has its preallocated
+//! segments, and the store has two *ballast* files, which it deletes to gain space.
+
+use crate::config::{StoreConfig, StoreLimits};
+use crate::counters::StoreCounters;
+use crate::host::Host;
+use crate::store::env::Env;
+use crate::store::env::mailbox::TaskResult;
+use crate::store::wal::WalState;
+use ringkv_core::space::{Level, Space, default_reserve_bytes};
+use ringkv_storage::disk::{ALIGN, Disk, OpenMode};
+use ringkv_storage::error::{DiskError, StorageError};
+use ringkv_wire::ids::Now;
+
+/// Time for which the disk counts as full after a table did not fit, ns. Flushes and transfers are retried sooner.
+const NO_SPACE_NS: u64 = 12_000_000_000;
+/// The time between two attempts to create or delete the ballast, ns.
+const BALLAST_RETRY_NS: u64 = 1_000_000_000;
+
+/// Returns the paths of the store's ballast files. The first is for any work that finds no space. The second is only
+/// for a restart and for the purge of a dropped keyspace, because a flush would use it up and free nothing.
+pub(crate) fn ballast_paths(config: &StoreConfig) -> [String; 2] {
+    ["ballast", "ballast.last"].map(|suffix| format!("{}.{suffix}", config.dir))
+}
+
+/// The state of the store's file system.
+#[derive(Default)]
+pub(crate) struct DiskSpace {
+    /// The last measurement, or `None` if the file system does not tell its free space.
+    measured: Option<Space>,
+    pub(crate) level: Level,
+    /// The WAL's present retention.
+    pub(crate) retention_bytes: u64,
+    /// The WAL could not allocate its next segment.
+    is_wal_full: bool,
+    /// The time until which the disk counts as full, because a table could not be written, boot ns.
+    no_space_until_ns: u64,
+    /// The size of the first ballast file, if that is known.
+    ballast_bytes: Option<u64>,
+    /// The size of the store's tables at the last health tick.
+    pub(crate) table_bytes: u64,
+    /// The size of the entries that leaders have sent since the reserve was exhausted.
+    pub(crate) overdrawn_bytes: u64,
+    /// The earliest time of the next change to the ballast, boot ns.
+    change_ballast_ns: u64,
+}
+
+impl<D: Disk> WalState<D> {
+    /// Returns whether the WAL could not allocate its next segment.
+    pub(crate) fn is_disk_full(&self) -> bool {
+        self.space.is_wal_full
+    }
+
+    /// Returns whether the store refuses the writes of clients that add data.
+    pub(crate) fn is_low_on_space(&self) -> bool {
+        self.space.is_wal_full || self.space.level >= Level::Low
+    }
+
+    /// Returns whether the store is low on space, or a table did not fit, as under a quota.
+    pub(crate) fn lacks_space(&self, env: &Env<impl Host>) -> bool {
+        self.is_low_on_space() || env.timing.iteration_start().boot_ns < self.space.no_space_until_ns
+    }
+
+    /// Returns whether the WAL can take `bytes` of entries. The entries of clients leave room for the internal ones,
+    /// and those leave room for the first entries of new leaders.
+    pub(crate) fn has_room(&self, limits: &StoreLimits, bytes: usize, is_internal: bool) -> bool {
+        let margin_bytes = limits.segment_bytes / if is_internal { 32 } else { 8 };
+        !self.space.is_wal_full || self.storage.room_bytes() >= (self.unsubmitted_bytes + bytes) as u64 + margin_bytes
+    }
+
+    /// Returns the space for new replicas and splits, if it is known. It measures anew, because a report combines the
+    /// result with the progress of the transfers.
+    pub(crate) fn spare_bytes(&self, env: &Env<impl Host>) -> Option<u64> {
+        Some(self.current_space(env)?.spare_bytes(env.config.limits.wal_retention_bytes))
+    }
+
+    /// Returns the store's share of the space for new replicas, if it deleted `table_bytes` of tables.
+    pub(crate) fn spare_bytes_without(&self, table_bytes: u64) -> Option<u64> {
+        // Deleting tables cures no other cause of a failed write, such as a lack of inodes.
+        let space = self.space.measured.filter(|_| self.space.level >= Level::Low)?;
+        let free_bytes = space.free_bytes.saturating_add(table_bytes.saturating_mul(space.stores));
+        Some(Space { free_bytes, ..space }.spare_bytes(u64::MAX) / space.stores)
+    }
+
+    /// Records that a table or a map could not be written to the WAL's disk.
+    pub(crate) fn on_table_error(&mut self, now: Now, error: &StorageError) {
+        if matches!(error, StorageError::Disk(DiskError::NoSpace { .. })) {
+            self.space.no_space_until_ns = now.boot_ns + NO_SPACE_NS;
+        }
+    }
+
+    pub(crate) fn on_table_written(&mut self) {
+        self.space.no_space_until_ns = 0;
+    }
+
+    /// Refreshes the disk-full flag. This runs in every iteration, because entries accepted after the disk has filled
+    /// up must fit into the WAL's remaining space.
+    pub(crate) fn update_disk_full(&mut self, counters: &mut StoreCounters) {
+        let (is_full, was_full) = (self.storage.is_full(), self.space.is_wal_full);
+        counters.disk_full += u64::from(is_full && !was_full);
+        counters.disk_full_cleared += u64::from(!is_full && was_full);
+        self.space.is_wal_full = is_full;
+    }
+
+    fn current_space(&self, env: &Env<impl Host>) -> Option<Space> {
+        let (disk, limits, stores) = (env.host.disk(), &env.config.limits, u64::from(env.config.profile.stores.max(1)));
+        let working_bytes = stores * (2 * limits.segment_bytes + limits.memtable_bytes as u64);
+        let default_bytes = || Some(default_reserve_bytes(disk.total_bytes()?, working_bytes));
+        Some(Space {
+            free_bytes: disk.free_bytes()?.saturating_sub(stores * env.engine.memtable_bytes() as u64),
+            reserve_bytes: limits.disk_reserve_bytes.or_else(default_bytes).unwrap_or(0),
+            retained_bytes: self.storage.stats().segments.saturating_sub(1) * limits.segment_bytes,
+            ballast_bytes: self.space.ballast_bytes.unwrap_or(0),
+            stores,
+        })
+    }
+
+    /// Measures the file system, and creates or deletes the ballast if that is due.
+    pub(crate) fn measure_space(&mut self, env: &Env<impl Host>, now: Now) {
+        self.space.measured = self.current_space(env);
+        let (disk, limits, space) = (env.host.disk(), &env.config.limits, &mut self.space);
+        space.level = space.measured.map_or(Level::Enough, |measured| measured.level(space.level));
+        space.overdrawn_bytes *= u64::from(space.level == Level::Exhausted);
+        let is_needed = now.boot_ns < space.no_space_until_ns;
+        let measured = space.measured.filter(|it| it.reserve_bytes > 0 && space.level == Level::Enough && !is_needed);
+        let step_bytes = (limits.segment_bytes / 8).next_multiple_of(ALIGN as u64);
+        let data_bytes = space.table_bytes + env.engine.memtable_bytes() as u64;
+        let working_bytes = limits.memtable_bytes as u64 + limits.segment_bytes;
+        let wanted_bytes = measured.map(|it| it.wanted_ballast_bytes(data_bytes, working_bytes).max(step_bytes));
+        // The file grows in steps, because the WAL would otherwise wait behind the zeros.
+        let bytes = match (space.ballast_bytes, wanted_bytes) {
+            (present, _) if is_needed && present != Some(0) => 0,
+            (Some(present), Some(wanted)) if present > 2 * wanted => 0,
+            (present, Some(wanted)) if present.unwrap_or(0) + step_bytes <= wanted => present.unwrap_or(0) + step_bytes,
+            // After a restart on a full disk, this only finds the size.
+            (None, None) => ALIGN as u64,
+            _ => return,
+        };
+        if now.boot_ns >= space.change_ballast_ns.max(self.congested_until_ns)
+            && (is_needed || space.measured.is_some_and(|it| it.reserve_bytes > 0))
+        {
+            space.change_ballast_ns = u64::MAX;
+            let [first, last] = ballast_paths(&env.config);
+            env.spawn(async move {
+                let last = if wanted_bytes.is_some() { set_ballast(&disk, &last, step_bytes).await } else { Ok(0) };
+                TaskResult::BallastChanged { bytes: last.and(set_ballast(&disk, &first, bytes).await).ok() }
+            });
+        }
+    }
+
+    pub(crate) fn on_ballast_changed(&mut self, now: Now, bytes: Option<u64>) {
+        (self.space.ballast_bytes, self.space.change_ballast_ns) = (bytes, now.boot_ns + BALLAST_RETRY_NS);
+    }
+
+    /// Lets the WAL keep `extension_bytes` beyond its usual retention, as far as the free space allows.
+    pub(crate) fn set_retention(&mut self, env: &Env<impl Host>, extension_bytes: u64) {
+        let unlimited =
+            Space { free_bytes: u64::MAX, reserve_bytes: 0, stores: 1, retained_bytes: 0, ballast_bytes: 0 };
+        let space = self.space.measured.unwrap_or(unlimited);
+        self.space.retention_bytes = space.retention_bytes(env.config.limits.wal_retention_bytes, extension_bytes);
+        self.storage.set_retention(self.space.retention_bytes);
+    }
+}
+
+/// Grows a ballast file to at least `bytes`, or deletes it if that is 0. Returns its size.
+async fn set_ballast<D: Disk>(disk: &D, path: &str, bytes: u64) -> Result<u64, DiskError> {
+    if bytes == 0 {
+        return match disk.remove(path).await {
+            Ok(()) | Err(DiskError::NotFound { .. }) => Ok(0),
+            Err(error) => Err(error),
+        };
+    }
+    let file = match disk.open(path, OpenMode::Write).await {
+        Err(DiskError::NotFound { .. }) if bytes == ALIGN as u64 => return Ok(0),
+        Err(DiskError::NotFound { .. }) => disk.open(path, OpenMode::Create).await?,
+        file => file?,
+    };
+    disk.allocate(&file, bytes).await?;
+    Ok(disk.size(&file).await?.next_multiple_of(ALIGN as u64))
+}
