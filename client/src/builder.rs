@@ -118,7 +118,8 @@ impl Builder {
 
     /// Sets how long the client waits for a reply or a connection before it retries. The default is 1 s.
     ///
-    /// Large requests get additional time for their transfer.
+    /// Large requests get additional time for their transfer. If the whole network is slow, the client raises this
+    /// timeout by itself, up to 4 times.
     pub fn attempt_timeout(self, timeout: Duration) -> Builder {
         Builder { attempt_timeout: timeout, ..self }
     }

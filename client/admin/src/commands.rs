@@ -81,6 +81,12 @@ impl Admin {
         self.change(Command::Activate(node)).await
     }
 
+    /// Moves all leaders off `node` within about a second, or lets them return. The node keeps its replicas, and still
+    /// leads a shard that no other replica can lead.
+    pub async fn evict_leaders(&mut self, node: NodeId, evicted: bool) -> Result<u64, AdminError> {
+        self.change(Command::EvictLeaders { node, evicted }).await
+    }
+
     /// Removes a node that has no replicas and no undelivered writes. Its process exits, and it can never rejoin.
     pub async fn remove(&mut self, node: NodeId) -> Result<u64, AdminError> {
         self.change(Command::Remove(node)).await

@@ -7,7 +7,7 @@
 //!
 //! A shard that is splitting is assessed as its two children, to which clients already send their requests.
 
-mod cause;
+mod conditions;
 pub(crate) mod eventual;
 mod notes;
 
@@ -15,14 +15,14 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use ringkv_wire::eventual::status::ReplicaStatus;
 use ringkv_wire::ring::topology::{NodeInfo, NodeState, ReplicaInfo, ReplicaRole, ShardInfo};
-use ringkv_wire::store_status::{FollowerStatus, Role, ShardStatus};
+use ringkv_wire::store_status::{FollowerStatus, GossipState, Role, ShardStatus, StoreStatus};
 use serde::Serialize;
 
 use crate::text::names;
 use crate::{ClusterMap, Replies, ShardId, StoreId};
-pub use cause::{Cause, Explanation};
 pub use eventual::undelivered;
 pub use notes::{node_note, notes};
+pub use ringkv_wire::store_status::{Cause, Explanation};
 
 /// A follower that has not answered its leader for this long is disconnected. It has missed dozens of heartbeats.
 const SILENT_MS_MAX: u64 = 1_000;
@@ -135,8 +135,18 @@ impl Health {
 
     /// Names each problem and where it is in one line, or returns `None` if the cluster is healthy.
     pub fn summary(&self) -> Option<String> {
-        let problems = self.problems.iter().map(|(cause, it)| format!("{} ({})", cause.explain().label, it.places()));
+        let problems = self.worst_first().map(|(cause, it)| format!("{} ({})", cause.explain().label, it.places()));
         (self.verdict() != Verdict::Healthy).then(|| Vec::from_iter(problems).join(", "))
+    }
+
+    /// Returns the problems in the order of the worst state of their shards, and then of their causes.
+    pub fn worst_first(&self) -> impl Iterator<Item = (&Cause, &Problem)> {
+        let mut problems = Vec::from_iter(&self.problems);
+        problems.sort_by_cached_key(|(_, problem)| {
+            let affected = self.shards.iter().filter(|shard| problem.shards.contains(&shard.id));
+            std::cmp::Reverse(affected.map(|shard| shard.state).fold(ShardState::UnderReplicated, Ord::max))
+        });
+        problems.into_iter()
     }
 
     /// Returns the meta group and the data shards.
@@ -180,7 +190,9 @@ pub(crate) fn assess(map: &ClusterMap, replies: &Replies) -> Health {
         (None, None) => assess_shard(map, shard, replies, &mut problems),
     });
     let (mut meta, shards): (Vec<_>, _) = groups.partition(|shard| shard.id == ShardId::META);
-    Health { meta: meta.pop(), shards, problems }
+    let mut health = Health { meta: meta.pop(), shards, problems };
+    conditions::add(replies, &mut health);
+    health
 }
 
 /// Returns whether any store of `node` has answered.
@@ -197,9 +209,16 @@ pub fn store_problem(map: &ClusterMap, store: StoreId, replies: &Replies) -> Opt
         _ => Some(match map.node(store.node).map(|node| node.state) {
             Some(NodeState::Dead) => Cause::Dead,
             Some(NodeState::Replaced) => Cause::Replaced,
+            // A store that cannot open answers nothing, but its node announces the failure.
+            _ if replies.values().flatten().take(3).any(|status| has_heard_of_failure(status, store)) => Cause::Failed,
             _ => Cause::NoAnswer,
         }),
     }
+}
+
+fn has_heard_of_failure(status: &StoreStatus, store: StoreId) -> bool {
+    let member = status.gossip.iter().flat_map(|view| &view.nodes).find(|member| member.node == store.node);
+    member.is_some_and(|it| it.state == GossipState::Alive && it.failed_stores.contains(&store.store))
 }
 
 /// Assesses a shard whose parent is still splitting. The child's replicas start empty and without a leader, which is no
@@ -277,9 +296,18 @@ fn assess_shard(
         cause = Some(Cause::NoMetaQuorum);
     }
     if let Some(cause) = cause {
-        problems.entry(cause).or_default().shards.insert(shard.id);
+        let problem = problems.entry(cause).or_default();
+        problem.shards.insert(shard.id);
+        problem.details.extend(silent_leader(&replicas).filter(|detail| !problem.details.contains(detail)));
     }
     health
+}
+
+/// Describes a leader that the running replicas follow, but that has not answered.
+fn silent_leader(replicas: &[Replica<'_>]) -> Option<String> {
+    let named = replicas.iter().filter_map(Replica::running).find_map(|status| status.leader)?;
+    let is_silent = replicas.iter().any(|it| it.id == named && it.outage == Some(Cause::NoAnswer));
+    is_silent.then(|| format!("the other replicas follow {named}, so it may be unreachable only from this machine"))
 }
 
 /// Returns whether the replicas that satisfy `counts` are a quorum of the configuration that `config` reports. A joint
@@ -300,6 +328,9 @@ fn serving_state(leader: Leader<'_>, replicas: &[Replica<'_>]) -> (ShardState, O
         (ShardState::Unavailable, Some(Cause::NoIntactReplica))
     } else if leader.status.rebuilding {
         (ShardState::Unavailable, None)
+    } else if leader.status.shard == ShardId::META {
+        // Commands may use the reserve of a full disk.
+        (ShardState::Available, None)
     } else if leader.replica.is_disk_full() || !is_quorum(leader.status, replicas, can_append) {
         (ShardState::RefusingWrites, None)
     } else {

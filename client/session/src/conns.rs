@@ -15,6 +15,8 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 const CONNECTS_MAX: usize = 128;
 /// A connect counts toward [`CONNECTS_MAX`] only for this long, so that silent stores cannot block the others.
 const CONNECT_SLOT_NS: u64 = 100_000_000;
+/// A connect takes at most this many attempt timeouts. A longer one would delay the recovery from a network outage.
+pub(crate) const CONNECT_FACTOR_MAX: u64 = 4;
 
 /// Identifies a connection within its session. Keys are not reused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -30,8 +32,10 @@ pub(crate) struct Conn {
     /// Whether the connection was opened to fetch the cluster map, and has not joined its store's pool.
     pub is_seed: bool,
     pub open: bool,
-    /// The time at which an unfinished connect or handshake is abandoned.
-    pub connect_deadline_ns: u64,
+    /// The time at which the connect began.
+    pub dialed_ns: u64,
+    /// The least time that a request gets: twice that of the handshake, which takes a round trip or more.
+    pub timeout_ns: u64,
     pub decoder: Decoder,
     pub requests: usize,
     /// The number of queries, eventual requests and probes in flight, which `requests` does not include.
@@ -128,12 +132,37 @@ pub(crate) struct Conns {
     pub dial_from_ns: u64,
     /// The time of the next search for idle connections, or 0 if there are too few connections to need one.
     pub next_sweep_ns: u64,
+    /// The time that a connect with its handshake may take now, and at least.
+    connect_timeout_ns: u64,
+    attempt_timeout_ns: u64,
+    /// The connects for the map that have timed out under the present timeout.
+    expired_seeds: usize,
     last_key: u64,
 }
 
 impl Conns {
+    pub fn new(attempt_timeout_ns: u64) -> Conns {
+        Conns { connect_timeout_ns: attempt_timeout_ns, attempt_timeout_ns, ..Conns::default() }
+    }
+
+    /// Gives later connects twice the time of one that has taken `elapsed_ns`, so that a slow network is only slow.
+    pub fn measure_connect(&mut self, elapsed_ns: u64) {
+        let least_ns = self.attempt_timeout_ns;
+        self.expired_seeds = 0;
+        self.connect_timeout_ns = elapsed_ns.saturating_mul(2).clamp(least_ns, CONNECT_FACTOR_MAX * least_ns);
+    }
+
+    /// Counts `expired` connects for the map. The network is slow only once all `candidates` have timed out, and no
+    /// connection is open. Before that, a longer timeout would only delay the search for a live node.
+    pub fn on_seeds_expired(&mut self, expired: usize, candidates: usize) {
+        self.expired_seeds += expired;
+        if self.expired_seeds >= candidates && self.table.len() == self.connecting.len() {
+            self.measure_connect(self.connect_timeout_ns);
+        }
+    }
+
     /// Adds a connection in the connecting state.
-    pub fn add(&mut self, dialed: Endpoint, now_ns: u64, connect_deadline_ns: u64) -> ConnKey {
+    pub fn add(&mut self, dialed: Endpoint, now_ns: u64) -> ConnKey {
         let store = dialed.store;
         self.last_key += 1;
         let key = ConnKey(self.last_key);
@@ -146,7 +175,8 @@ impl Conns {
             cluster: ClusterId::default(),
             is_seed: store.is_none(),
             open: false,
-            connect_deadline_ns,
+            dialed_ns: now_ns,
+            timeout_ns: 0,
             decoder,
             requests: 0,
             queries: 0,
@@ -180,7 +210,7 @@ impl Conns {
 
     /// Returns the unfinished connect that times out first, and its deadline (ns).
     pub fn oldest_connect(&self) -> Option<(ConnKey, u64)> {
-        self.connecting.keys().find_map(|key| Some((*key, self.table.get(key)?.connect_deadline_ns)))
+        self.connecting.first_key_value().map(|(key, dialed_ns)| (*key, dialed_ns + self.connect_timeout_ns))
     }
 
     /// Iterates over the open connections to `store`, starting with the primary.

@@ -2,7 +2,7 @@
 
 use crate::error::{Cause, ConnectionError, Failure};
 use ringkv_wire::address::Address;
-use ringkv_wire::ids::StoreId;
+use ringkv_wire::ids::{ShardId, StoreId};
 use ringkv_wire::limits::REPLICAS_MAX;
 use ringkv_wire::ring::topology::ClusterMap;
 use std::collections::BTreeMap;
@@ -21,12 +21,15 @@ pub(crate) struct Endpoint {
 pub(crate) struct Diagnosis {
     map: Option<Arc<ClusterMap>>,
     errors: BTreeMap<Endpoint, ConnectionError>,
+    /// The leaders that followers have last named, and to which the session could not connect then.
+    named_leaders: BTreeMap<ShardId, StoreId>,
 }
 
 impl Diagnosis {
     /// Follows a new map, and forgets the seeds and the stores that have moved or left.
     pub fn set_map(&mut self, map: Arc<ClusterMap>) {
         self.errors.retain(|to, _| to.store.and_then(|store| map.client_address(store)) == Some(&to.address));
+        self.named_leaders.retain(|&shard, _| map.shard(shard).is_some());
         self.map = Some(map);
     }
 
@@ -38,6 +41,7 @@ impl Diagnosis {
 
     /// Records an accepted handshake. Before the first map, a seed has yet to answer the request for it.
     pub fn on_open(&mut self, to: &Endpoint) {
+        self.named_leaders.retain(|_, leader| Some(*leader) != to.store);
         match self.map {
             Some(_) => self.errors.remove(to),
             None => self.errors.insert(to.clone(), ConnectionError::TimedOut),
@@ -48,12 +52,21 @@ impl Diagnosis {
         self.errors.insert(to, error);
     }
 
+    /// Records the last refusal of `shard`. `unreachable` is the leader that it names, if no connection to that works.
+    pub fn on_leader_named(&mut self, shard: ShardId, unreachable: Option<StoreId>) {
+        self.named_leaders.remove(&shard);
+        self.named_leaders.extend(unreachable.map(|leader| (shard, leader)));
+    }
+
     /// Adds the address of the failure's store, and the errors of the endpoints that could have served the key.
     pub fn explain(&self, failure: &mut Failure) {
         let address = |store| self.map.as_ref()?.client_address(store).cloned();
         let error_of = |store| self.errors.get_key_value(&Endpoint { store: Some(store), address: address(store)? });
         failure.address = failure.store.and_then(address);
         let shard = failure.shard.and_then(|shard| self.map.as_ref()?.shard(shard));
+        let has_witness = shard.is_some_and(|shard| shard.stores().any(|store| error_of(store).is_none()));
+        let leader = failure.shard.and_then(|shard| self.named_leaders.get(&shard)).filter(|_| has_witness);
+        failure.unreachable_leader = leader.and_then(|&leader| address(leader));
         let errors: &mut dyn Iterator<Item = _> = match (shard, failure.store) {
             (Some(shard), _) => &mut shard.stores().filter_map(error_of),
             (None, Some(store)) if failure.cause != Cause::NoMap => &mut error_of(store).into_iter(),

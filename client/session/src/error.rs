@@ -249,13 +249,25 @@ pub struct Failure {
     pub refusal: Option<Status>,
     /// The addresses that the call needed and could not use, each with the last reason. At most 9 are listed.
     pub unreachable: Vec<(Address, ConnectionError)>,
+    /// The address of the shard's leader, if the other replicas follow it but this client cannot connect to it.
+    pub unreachable_leader: Option<Address>,
 }
 
 impl Failure {
     /// Creates the failure of a key about which only the outcome and the cause are known.
     pub fn new(outcome: Outcome, cause: Cause) -> Failure {
         let (shard, store, address, refusal) = (None, None, None, None);
-        Failure { outcome, shard, store, address, attempts: 0, cause, refusal, unreachable: Vec::new() }
+        Failure {
+            outcome,
+            shard,
+            store,
+            address,
+            attempts: 0,
+            cause,
+            refusal,
+            unreachable: Vec::new(),
+            unreachable_leader: None,
+        }
     }
 
     /// Describes [`Failure::unreachable`] as `address: reason`, separated by semicolons.
@@ -463,6 +475,13 @@ impl fmt::Display for Failure {
         }
         if !self.unreachable.is_empty() {
             write!(f, " ({})", self.describe_unreachable())?;
+        }
+        if let Some(leader) = &self.unreachable_leader {
+            write!(
+                f,
+                "; the other replicas reach the leader at {leader}, but this client does not, so check the network \
+                 between the two, or run `kvctl node leaders {leader} off`"
+            )?;
         }
         Ok(())
     }

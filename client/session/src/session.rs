@@ -22,7 +22,7 @@ use crate::call::queued_key::QueuedKey;
 use crate::call::table::{CallTable, CallTimes, Payload};
 use crate::call::{Call, CallId, Command, Completion, KEY_OVERHEAD_BYTES};
 use crate::config::SessionConfig;
-use crate::conns::{ConnKey, Conns};
+use crate::conns::{CONNECT_FACTOR_MAX, ConnKey, Conns};
 use crate::error::{Cause, ConnectionError, Error};
 use crate::retry::RetryBudget;
 use crate::slab::Slab;
@@ -118,7 +118,7 @@ impl Session {
         Session {
             calls: CallTable::new(),
             map: MapState::new(now, random),
-            conns: Conns::default(),
+            conns: Conns::new(attempt_timeout_ms * 1_000_000),
             requests: Slab::new(),
             timeouts: BTreeSet::new(),
             shards: Vec::new(),
@@ -327,6 +327,9 @@ impl Session {
         }
         self.calls.diagnosis.on_open(&conn.dialed);
         (conn.open, conn.last_received_ns, conn.cluster) = (true, now.boot_ns, hello.cluster);
+        let handshake_ns = now.boot_ns.saturating_sub(conn.dialed_ns);
+        conn.timeout_ns =
+            handshake_ns.saturating_mul(2).min(CONNECT_FACTOR_MAX * self.config.attempt_timeout_ms * 1_000_000);
         if conn.is_seed && hello.from.node.0 != 0 {
             conn.store = Some(hello.from);
         }
@@ -336,6 +339,7 @@ impl Session {
         }
         let (has_newer_map, is_seed) = (self.map.observe_epoch(hello.epoch, key), conn.is_seed);
         self.conns.end_connect(key);
+        self.conns.measure_connect(handshake_ns);
         if is_seed && self.map.current.is_some() {
             if has_newer_map {
                 self.map.refresh(Refresh::Urgent);

@@ -28,6 +28,7 @@ pub fn check(survey: &Survey, plan: Option<&PlanReport>, subjects: &[Subject], f
         survey.map.shards.iter().all(|shard| !matches!(shard.state, ShardState::Moving | ShardState::Splitting));
     if survey.health.verdict() == Verdict::Healthy && is_settled {
         leaders(survey, subjects, findings.of(Check::Leaders));
+        spare_space(survey, subjects, findings.of(Check::DiskSpace));
         // Inherited tables also hold the keys of the sibling.
         if plan.is_none_or(|plan| plan.rewriting.is_empty()) {
             bytes(survey, findings.of(Check::Bytes));
@@ -35,6 +36,27 @@ pub fn check(survey: &Survey, plan: Option<&PlanReport>, subjects: &[Subject], f
     }
     racks(&survey.map, findings.of(Check::Racks));
     machines(&survey.map, subjects, findings.of(Check::Racks));
+}
+
+/// Warns if the other nodes could not take the replicas of a node that dies. A rebuild leaves twice the reserve free.
+fn spare_space(survey: &Survey, subjects: &[Subject], mut out: Reporter<'_>) {
+    let map = &survey.map;
+    let spare_bytes =
+        |subject: &Subject| map.node(subject.node?)?.store_ids().find_map(|id| survey.status(id)?.spare_bytes);
+    let Some(total_bytes) = subjects.iter().map(spare_bytes).try_fold(0, |sum: u64, it| Some(sum.saturating_add(it?)))
+    else {
+        return;
+    };
+    let has_spare_node = map.pools.iter().any(|it| it.id != META_POOL && usize::from(it.replicas) < subjects.len());
+    for subject in subjects.iter().filter(|_| has_spare_node) {
+        let others_bytes = total_bytes - spare_bytes(subject).unwrap_or(0);
+        if others_bytes < subject.data_bytes {
+            let problem = "If a node dies, the others lack the disk space to rebuild its replicas.";
+            let observed =
+                format!("has {}, and the others can take {}", ByteSize(subject.data_bytes), ByteSize(others_bytes));
+            out.add(Warning, problem, "Add a node, enlarge the disks, or delete data.").on(subject, observed);
+        }
+    }
 }
 
 /// The planner defines the balance of replicas, with all its rules for weights and racks.
@@ -63,6 +85,13 @@ fn replicas(map: &ClusterMap, plan: &PlanReport, mut out: Reporter<'_>) {
 }
 
 fn leaders(survey: &Survey, subjects: &[Subject], mut out: Reporter<'_>) {
+    for node in survey.map.nodes.iter().filter(|node| node.leaders_evicted) {
+        let remedy = "If that is no longer needed, run `kvctl node leaders NODE on`.";
+        out.add(Note, "A node's leaders are turned off.", remedy).on(node.id, "leads only if no other replica can");
+    }
+    if survey.map.nodes.iter().any(|node| node.leaders_evicted) {
+        return;
+    }
     // For each node: the shards that it leads, and its share if all replicas led equally often.
     let mut loads: BTreeMap<NodeId, (usize, f64)> = BTreeMap::new();
     for shard in survey.health.shards.iter().filter(|shard| !shard.is_eventual) {

@@ -163,7 +163,7 @@ fn health(survey: &Survey, findings: &mut Findings) {
     let mut out = findings.of(Check::Health);
     let is_failing = |state| state > ShardState::UnderReplicated;
     let failing: BTreeSet<_> = survey.health.groups().filter(|s| is_failing(s.state)).map(|shard| shard.id).collect();
-    for (&cause, problem) in &survey.health.problems {
+    for (&cause, problem) in survey.health.worst_first() {
         let severity = if problem.shards.is_disjoint(&failing) { Warning } else { Error };
         let (description, remedy) = match cause {
             // The check of reachability names the nodes, and a cause of its own names the shards without a quorum.

@@ -229,3 +229,15 @@ fn too_few_and_too_many_shards_are_reported() {
     scene.start_split(scene.map.shards[0].id);
     assert_eq!(check(&scene), [(Shards, Warning)]);
 }
+
+#[test]
+fn lack_of_space_for_a_rebuild_is_reported_beforehand() {
+    for (nodes, spare_bytes, is_short) in [(4, MIB, true), (4, GIB, false), (3, MIB, false)] {
+        let mut scene = Scene::new(nodes, 3, 4);
+        for status in scene.replies.values_mut().flatten() {
+            status.spare_bytes = Some(spare_bytes);
+            status.shards.iter_mut().for_each(|shard| shard.table_bytes = MIB);
+        }
+        assert_eq!(found(&scene).contains(&(DiskSpace, Warning)), is_short);
+    }
+}

@@ -7,8 +7,7 @@ use ringkv_wire::eventual::status::ReplicaStatus;
 use ringkv_wire::eventual::{EventualPool, EventualSetting, Resolve};
 use ringkv_wire::ring::topology::{self, ReplicaInfo, ReplicaRole, ShardInfo};
 
-use super::cause::Cause;
-use super::{Problem, ReplicaHealth, Replies, ShardHealth, ShardState, store_problem};
+use super::{Cause, Problem, ReplicaHealth, Replies, ShardHealth, ShardState, store_problem};
 use crate::{ClusterMap, ShardId, StoreId};
 
 /// Replicas that are all up, but have not agreed for this long, have a problem. They normally agree every few seconds.
@@ -93,11 +92,20 @@ fn assess_replica(map: &ClusterMap, shard: ShardId, info: &ReplicaInfo, replies:
     let problem = outage.or(match (status, info.role) {
         (Some(status), _) if status.damage.is_some() => Some(Cause::Damaged),
         (Some(status), ReplicaRole::Staying) if status.phase != Phase::Established => Some(Cause::Rebuilding),
+        (Some(_), ReplicaRole::Staying) if is_cut_off(map, shard, info.store, replies) => Some(Cause::Disconnected),
         (None, ReplicaRole::Staying) => Some(Cause::Missing),
         _ => None,
     });
     let (store, role) = (info.store, info.role);
     ReplicaHealth { store, role, votes: false, lag_entries: None, eventual: status.cloned(), problem }
+}
+
+/// Returns whether other owners of `shard` are running, and `store` has a connection to none of them.
+fn is_cut_off(map: &ClusterMap, shard: ShardId, store: StoreId, replies: &Replies) -> bool {
+    let Some(Ok(status)) = replies.get(&store) else { return false };
+    let owners = map.shard(shard).into_iter().flat_map(ShardInfo::previous).map(|owner| owner.store);
+    let mut running = owners.filter(|&other| other != store && store_problem(map, other, replies).is_none()).peekable();
+    running.peek().is_some() && running.all(|other| status.unlinked_peers.contains(&other))
 }
 
 impl ReplicaHealth {

@@ -303,3 +303,17 @@ fn a_split_is_no_fault_until_it_is_stuck() {
     scene.kill(scene.id(1));
     scene.expect(Unavailable, Verdict::Failing, &[Cause::NoAnswer, Cause::NoQuorum, Cause::SplitStuck]);
 }
+
+#[test]
+fn silent_store_is_explained_by_its_followers_and_by_gossip() {
+    use ringkv_wire::store_status::{GossipMember, GossipView};
+    let mut scene = one_shard();
+    let StoreId { node, store } = scene.id(0);
+    scene.kill(scene.id(0));
+    let health = scene.expect(Unavailable, Verdict::Failing, &[Cause::NoAnswer, Cause::NoLeader]);
+    assert!(health.problems[&Cause::NoLeader].details[0].contains("only from this machine"));
+    let (address, state) = ("db1:7400".parse().unwrap(), GossipState::Alive);
+    let member = GossipMember { address, boot: 1, failed_stores: vec![store], node, phi: None, state };
+    scene.store(1).gossip = Some(GossipView { counters: Default::default(), nodes: vec![member], stopped: None });
+    scene.expect(Unavailable, Verdict::Failing, &[Cause::Failed, Cause::NoLeader]);
+}

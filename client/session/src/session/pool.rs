@@ -94,7 +94,7 @@ impl Session {
 
     /// Adds a connection, and tells the driver to open it.
     pub(super) fn dial(&mut self, now: Now, to: Endpoint, hello: Hello) -> ConnKey {
-        let key = self.conns.add(to.clone(), now.boot_ns, now.boot_ns + self.config.attempt_timeout_ms * 1_000_000);
+        let key = self.conns.add(to.clone(), now.boot_ns);
         self.out.connect.push((key, to.address.clone(), hello));
         if !self.is_spare(&to) {
             self.calls.diagnosis.on_dial(to);
@@ -225,8 +225,15 @@ impl Session {
 
     /// Closes the connections whose connect or handshake has timed out.
     pub(super) fn expire_connects(&mut self, now: Now) {
+        let mut seeds = 0;
         while let Some((key, _)) = self.conns.oldest_connect().filter(|&(_, deadline_ns)| deadline_ns <= now.boot_ns) {
+            seeds += usize::from(self.conns.table.get(&key).is_some_and(|conn| conn.is_seed));
             self.close_conn(now, key, Cause::TimedOut);
+        }
+        if seeds > 0 {
+            // With a map, the seeds and the nodes take turns.
+            let candidates = self.map.current.as_ref().map_or(self.config.seeds.len(), |map| 2 * map.nodes.len());
+            self.conns.on_seeds_expired(seeds, candidates);
         }
         if self.conns.dial_from_ns <= now.boot_ns {
             self.conns.dial_from_ns = 0;

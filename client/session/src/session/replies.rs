@@ -352,6 +352,7 @@ impl Session {
         // The leader may be on a node that has joined since the session's map.
         let hint = named.filter(|&l| self.map.current.as_ref().is_some_and(|map| map.address(l).is_some()));
         let hint_down = hint.is_some_and(|l| self.conns.is_failing(l));
+        self.calls.diagnosis.on_leader_named(self.shards[s].id, hint.filter(|_| hint_down));
         // A replica that has left its group knows no leader, but its store has the map that lists the successors.
         let may_have_left =
             decision == RetryDecision::Redirect && hint.is_none() && meta.header.epoch > self.map.epoch();

@@ -489,7 +489,7 @@ impl Session {
             conn.bytes += body.len();
         }
         // Extend the timeout by the time to transmit all of the connection's bytes in flight at 20 Mbit/s.
-        let timeout_ms = self.config.attempt_timeout_ms + request.kind.wait_ms();
+        let timeout_ms = self.config.attempt_timeout_ms.max(conn.timeout_ns / 1_000_000) + request.kind.wait_ms();
         request.deadline_ns = now.boot_ns + timeout_ms * 1_000_000 + conn.bytes as u64 * 400;
         let due_ns = request.deadline_ns;
         let id = self.requests.insert(request);

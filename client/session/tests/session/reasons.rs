@@ -64,3 +64,27 @@ fn refusal_is_reported_although_the_deadline_cuts_the_next_attempt_short() {
         assert!(text.contains(reason) && text.contains(&address), "{text}");
     }
 }
+
+#[test]
+fn leader_that_only_its_followers_reach_is_named() {
+    for is_followed in [true, false] {
+        let mut w = World::ready_with(|config| config.call_timeout_ms = 500);
+        let leader = w.leader("key");
+        w.down.insert(leader);
+        w.disconnect_where(|store| store == leader);
+        let call = w.put("key", "1");
+        for _ in 0..60 {
+            w.poll();
+            w.advance_ms(10);
+            while let Some(request) = w.requests.pop_front() {
+                w.reject(&request, Status::NotLeader, is_followed.then_some(leader));
+            }
+        }
+        let text = w.write_result(call).unwrap_err().to_string();
+        assert_eq!(
+            text.contains(&format!("replicas reach the leader at db{}:7000", leader.node.0)),
+            is_followed,
+            "{text}"
+        );
+    }
+}

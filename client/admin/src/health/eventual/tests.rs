@@ -53,3 +53,10 @@ fn a_move_hints_and_an_unlisted_replica_are_reported_but_are_no_faults() {
     scene.expect(Available, Healthy, &[]);
     assert_eq!(undelivered(&scene.replies).count(), 1);
 }
+
+#[test]
+fn an_owner_without_connections_to_the_others_is_disconnected() {
+    let mut scene = Scene::eventual(3);
+    scene.store(0).unlinked_peers = scene.ids(&[1, 2]);
+    scene.expect(UnderReplicated, Degraded, &[Cause::Disconnected]);
+}

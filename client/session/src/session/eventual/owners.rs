@@ -141,7 +141,7 @@ impl Session {
     /// Returns the time at which the connect to `store` began.
     fn dialed_ns(&self, store: StoreId) -> u64 {
         let conn = self.conns.stores.get(&store).and_then(|reach| self.conns.table.get(&reach.primary?));
-        conn.map_or(0, |conn| conn.connect_deadline_ns - self.config.attempt_timeout_ms * 1_000_000)
+        conn.map_or(0, |conn| conn.dialed_ns)
     }
 
     /// Returns whether a connection to a store of `node` has failed recently, and has not been restored.

@@ -1,0 +1,75 @@
+//! Adds the conditions that the stores report to the assessment. They show what one set of reports cannot: a lack of
+//! progress over time.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use ringkv_wire::store_status::Condition;
+
+use super::{Cause, Health, ReplicaHealth, ShardHealth, ShardState};
+use crate::{NodeId, Replies, ShardId, StoreId};
+
+pub(super) fn add(replies: &Replies, health: &mut Health) {
+    let statuses = replies.iter().filter_map(|(&store, reply)| Some((store, reply.as_ref().ok()?)));
+    let mut all: Vec<_> = statuses.flat_map(|(store, it)| it.conditions.iter().map(move |it| (store, it))).collect();
+    // Other fields of a report show these without delay, and with their errors.
+    all.retain(|(_, it)| {
+        !matches!(it.cause, Cause::Failed | Cause::AwaitingReset | Cause::DiskFull | Cause::Corrupt | Cause::Damaged)
+    });
+    all.sort_by_key(|(_, condition)| condition.cause);
+    let mut stalled: BTreeMap<NodeId, BTreeSet<NodeId>> = BTreeMap::new();
+    for (store, condition) in all.iter().filter(|(_, it)| it.cause == Cause::LinkStalled) {
+        for (a, b) in condition.peer.into_iter().flat_map(|peer| [(store.node, peer.node), (peer.node, store.node)]) {
+            stalled.entry(a).or_default().insert(b);
+        }
+    }
+    for (store, condition @ &Condition { cause, peer, ref shards, age_ms }) in all {
+        let subjects = match (cause, peer) {
+            // Both ends report a stalled link. The fault is at the node that has more of them.
+            (Cause::LinkStalled, Some(peer)) => {
+                let most = stalled[&store.node].len().max(stalled[&peer.node].len());
+                [store, peer].into_iter().filter(|end| stalled[&end.node].len() == most).collect()
+            }
+            (Cause::NoSpace | Cause::CommitStalled, _) => Vec::new(),
+            _ => vec![peer.unwrap_or(store)],
+        };
+        // The advice to wait would be wrong for a replica whose disk keeps it behind.
+        let explains = |other| health.problems.get(other).is_some_and(|it| it.stores.contains(&peer.unwrap_or(store)));
+        if cause == Cause::Behind && [Cause::DiskFull, Cause::DiskStalled].iter().any(explains) {
+            continue;
+        }
+        let problem = health.problems.entry(cause).or_default();
+        problem.stores.extend(&subjects);
+        let about = peer.map(|peer| format!(" about {peer}")).unwrap_or_default();
+        problem.details.push(format!("{store} has reported this{about} for {} s", age_ms / 1_000));
+        let shards = BTreeSet::from_iter(shards);
+        for shard in health.meta.iter_mut().chain(&mut health.shards) {
+            let is_hosted = || shard.replicas.iter().any(|replica| subjects.contains(&replica.store));
+            if shards.contains(&shard.id) || (shards.is_empty() && is_hosted()) {
+                problem.shards.insert(shard.id);
+                degrade(shard, condition.cause, &subjects);
+            }
+        }
+    }
+    if health.meta.as_ref().is_some_and(|meta| meta.state > ShardState::UnderReplicated) {
+        health.problems.entry(Cause::NoMetaQuorum).or_default().shards.insert(ShardId::META);
+    }
+}
+
+/// Applies a condition of `stores` to the state of `shard`. A slow replica still counts as a copy.
+fn degrade(shard: &mut ShardHealth, cause: Cause, stores: &[StoreId]) {
+    if matches!(cause, Cause::SlowCpu | Cause::SlowDisk | Cause::SlowNetwork | Cause::Unreliable | Cause::NoSpace) {
+        return;
+    }
+    for replica in shard.replicas.iter_mut().filter(|replica| stores.contains(&replica.store)) {
+        replica.problem.get_or_insert(cause);
+    }
+    let cannot_write = |it: &ReplicaHealth| matches!(it.problem, Some(Cause::FlushStalled | Cause::ApplyStalled));
+    let is_blocked = match shard.leader {
+        Some(leader) => shard.replicas.iter().any(|replica| replica.store == leader && cannot_write(replica)),
+        None => shard.replicas.iter().all(|it| cannot_write(it) || it.problem == Some(Cause::DiskStalled)),
+    };
+    let voters = || shard.replicas.iter().filter(|it| it.votes && !shard.is_eventual);
+    let has_hung_majority = 2 * voters().filter(|it| it.problem == Some(Cause::DiskStalled)).count() > voters().count();
+    let is_refusing = is_blocked || has_hung_majority || cause == Cause::CommitStalled;
+    shard.state = shard.state.max(if is_refusing { ShardState::RefusingWrites } else { ShardState::UnderReplicated });
+}
