@@ -14,10 +14,12 @@
 mod bounds;
 mod calls;
 pub mod eventual;
+pub mod excuses;
 mod maps;
 mod raft;
 pub mod settled;
 
+use crate::checker::excuses::Excuse;
 use crate::model::Model;
 use crate::report::counters::assert_known;
 use crate::report::events::Events;
@@ -129,6 +131,7 @@ impl Checker {
 
     /// Ends the checks that compare log time with real time, because a fault has set a clock wrong.
     pub fn mark_clocks_wrong(&self) {
+        self.excuse(Excuse::WrongClocks);
         self.replies.borrow_mut().has_wrong_clocks = true;
     }
 
@@ -244,6 +247,7 @@ impl Checker {
     /// Exempts one directory of a store from the durability checks, because its WAL or manifest was silently corrupted.
     /// `None` exempts all present and future directories. The checks for incorrect data still apply.
     pub fn mark_wal_corrupt(&self, store: StoreId, reset_epoch: Option<u64>) {
+        self.excuse(Excuse::CorruptDirectory);
         let disk_states = &mut self.state.borrow_mut().disk_states;
         match reset_epoch {
             Some(reset_epoch) => disk_states.dir(store, reset_epoch).corrupt = true,
@@ -253,6 +257,7 @@ impl Checker {
 
     /// Allows a store whose map files were damaged to use an older map, as long as it opens no replica.
     pub fn mark_map_corrupt(&self, store: StoreId) {
+        self.excuse(Excuse::CorruptDirectory);
         self.state.borrow_mut().maps.damaged.insert(store);
     }
 

@@ -205,10 +205,9 @@ impl Simulation {
             exec.spawn(self.harness_group, eventual.create_keyspaces(cluster.clone(), admin));
         }
         self.run_until(plan.load_ns, || false);
-        // Outside the fault model the cluster need not recover, but the history must still be correct.
-        if !cluster.checker.has_violations() && !self.is_stopped() && !plan.beyond_fault_model {
+        if !cluster.checker.has_violations() && !self.is_stopped() {
             self.faults.stop();
-            self.check_recovery();
+            if plan.beyond_fault_model { self.read_surviving_keys() } else { self.check_recovery() }
         }
         if self.is_stopped() {
             log_status(cluster);

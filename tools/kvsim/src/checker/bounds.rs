@@ -20,7 +20,7 @@ const UNREAD_BYTES_MAX: usize = (8 << 20) + MESSAGE_BYTES_MAX;
 /// Bound on one store's reads that are waiting for the disk.
 const DISK_READS_MAX: usize = 4096;
 
-/// Bound on one replica's WAL appends in flight. A leader stops proposing once its WAL has stalled for 500 ms. A
+/// Bound on one replica's WAL appends in flight. A leader stops proposing once 384 of its own are pending. A
 /// follower receives at most 64 unacknowledged appends from each leader during a stall, and votes once per term.
 const WAL_APPENDS_MAX: usize = 512;
 /// Segments that an idle WAL may have beyond its retention: the active segment, two spares, and one being recycled.

@@ -55,8 +55,8 @@ impl MapHistory {
             Some(format!("Protocol version: it fell from {before} to {version} in epoch {epoch}"))
         } else if let Some(node) = map.nodes.iter().map(|node| node.id).find(lacks_it).filter(|_| version > before) {
             Some(format!("Protocol version: epoch {epoch} activates {version}, which node {node} does not support"))
-        } else if !map.has_feature(Feature::ShardSplits) && map.shards.iter().any(|shard| !shard.is_serving()) {
-            Some(format!("Protocol version: a shard splits in epoch {epoch}, which has version {version}"))
+        } else if !map.has_feature(Feature::LeaderEviction) && map.nodes.iter().any(|node| node.leaders_evicted) {
+            Some(format!("Protocol version: leaders are evicted in epoch {epoch}, which has version {version}"))
         } else {
             None
         }

@@ -72,7 +72,9 @@ fn check_node(node: &Node, map: &ClusterMap, store: StoreId) -> Option<String> {
     }
     let (prefix, dir) = (store_dir(store.store, 0), store_dir(store.store, map.reset_epoch(store)));
     let paths = node.disk().paths();
-    let is_expected = |path: &str| path.starts_with(&format!("{dir}/")) || path.starts_with(&format!("{prefix}.map."));
+    let is_expected = |path: &str| {
+        [format!("{dir}/"), format!("{prefix}.map."), format!("{prefix}.ballast")].iter().any(|it| path.starts_with(it))
+    };
     if let Some(path) = paths.iter().find(|path| path.starts_with(&prefix) && !is_expected(path)) {
         return Some(format!("{store} has the stray file {path}"));
     }

@@ -29,7 +29,11 @@ impl Fault {
                 // or a table.
                 let free = *self.rng.pick(&[0, 4 << 10, 300 << 10, 3 << 20]);
                 let limit = Some(node.disk().used() + free);
-                if self.rng.ratio(1, 2) { node.disk().set_size(limit) } else { node.disk().set_capacity(limit) }
+                if self.rng.ratio(1, 2) {
+                    node.disk().set_size(limit)
+                } else {
+                    node.disk().set_capacity(limit)
+                }
                 self.sleep_between_ms(500, 10_000).await;
                 node.disk().set_size(None);
             }

@@ -104,7 +104,7 @@ impl Fault {
     async fn remove_destroyed(&self, id: NodeId) {
         let mut wants_drain = self.rng.ratio(1, 4);
         while !self.cluster().map().is_removed(id) {
-            if !self.has_capacity() {
+            if !self.has_capacity() && self.injector.is_node_advised().await {
                 self.start_spare();
             }
             if std::mem::take(&mut wants_drain) {

@@ -6,6 +6,7 @@
 mod split;
 
 use super::{Fault, FaultInjector, MS};
+use crate::checker::excuses::Excuse;
 use crate::plan::FaultKind;
 use crate::world::admin::AdminClient;
 use crate::world::cluster::Cluster;
@@ -14,6 +15,7 @@ use crate::world::net::Machine;
 use ringkv_wire::ids::NodeId;
 use ringkv_wire::msg::admin::{Command, SettingsChange};
 use ringkv_wire::ring::topology::NodeState;
+use ringkv_wire::store_status::Cause;
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
 use std::rc::Rc;
@@ -69,8 +71,17 @@ impl FaultInjector {
 
     /// Sends an admin command until it is applied or refused. Returns whether it was applied.
     pub(super) async fn admin(&self, command: Command) -> bool {
-        let host = self.cluster.tool_host(self.operator.machine, self.operator.group);
-        AdminClient::new(host, self.cluster.seeds()).call(command).await.is_ok()
+        self.admin_client().call(command).await.is_ok()
+    }
+
+    fn admin_client(&self) -> AdminClient {
+        AdminClient::new(self.cluster.tool_host(self.operator.machine, self.operator.group), self.cluster.seeds())
+    }
+
+    /// Returns whether the status shows a problem whose remedy mentions another node.
+    pub(super) async fn is_node_advised(&self) -> bool {
+        let problems = self.admin_client().survey(&self.cluster.map()).await.health.problems;
+        [Cause::Dead, Cause::NoAnswer, Cause::Replaced].iter().any(|cause| problems.contains_key(cause))
     }
 
     /// Undoes the commands that a delayed attempt has applied after a later attempt was answered.
@@ -82,6 +93,7 @@ impl FaultInjector {
             let draining = map.nodes.iter().filter(|node| node.state == NodeState::Draining);
             let undo = draining.map(|node| Command::Activate(node.id)).chain(map.settings.paused.then(|| pause(false)));
             for command in undo.filter(|_| is_idle) {
+                cluster.checker.excuse(Excuse::LateRequest);
                 self.admin(command).await;
             }
         }

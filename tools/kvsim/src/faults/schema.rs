@@ -2,6 +2,7 @@
 
 use super::Fault;
 use super::operator::{Resource, pause};
+use crate::checker::excuses::Excuse;
 use crate::workload::client::{Client, value};
 use crate::world::net::EventSink;
 use bytes::Bytes;
@@ -55,6 +56,7 @@ impl Fault {
 
     /// Rules out permanent faults until [`Fault::end_fragile`]. Returns false if a node is already damaged.
     pub(super) fn begin_fragile(&self) -> bool {
+        self.cluster().checker.excuse(Excuse::FragilePool);
         let is_intact = !self.nodes().iter().any(|node| node.is_damaged());
         self.cluster().fragile_pools.update(|pools| pools + usize::from(is_intact));
         is_intact
@@ -75,7 +77,7 @@ impl Fault {
             self.scratch_eventual_keyspace(name).await;
             return self.operator().release(Resource::Keyspace(number));
         }
-        let is_fragile = self.rng.ratio(1, 6) && self.begin_fragile();
+        let is_fragile = self.rng.ratio(1, 6);
         let has_own_pool = is_fragile || self.rng.ratio(1, 2);
         let replicas = has_own_pool.then_some(if is_fragile { 1 } else { 3 });
         let shards = has_own_pool.then(|| *self.rng.pick(&[1, 2, 4]));
@@ -93,9 +95,6 @@ impl Fault {
             let keyspace = self.cluster().map().keyspace(&name).map(|keyspace| keyspace.id);
             self.use_keyspace(keyspace.expect("a created keyspace must be in the map")).await;
             self.insist(Command::DropKeyspace { name }).await;
-        }
-        if is_fragile {
-            self.end_fragile();
         }
         self.operator().release(Resource::Keyspace(number));
     }

@@ -8,7 +8,7 @@ use ringkv_core::gossip::{Gossip, Identity, Output};
 use ringkv_wire::address::Address;
 use ringkv_wire::gossip::{Datagram, Details};
 use ringkv_wire::ids::{ClusterId, NodeId, Now};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 pub const MS: u64 = 1_000_000;
 /// Size of the IPv4 and UDP headers, which count as traffic.
@@ -54,8 +54,8 @@ pub struct Cluster {
     pub nodes: Vec<Node>,
     pub checker: Checker,
     pub loss_percent: u32,
-    /// Two nodes that cannot exchange datagrams.
-    pub bad_link: Option<[usize; 2]>,
+    /// The sender and the receiver of each link that drops all datagrams.
+    pub cuts: BTreeSet<[usize; 2]>,
     pub bytes_sent: u64,
     /// The members in the cluster map. The map keeps the first addresses, as it does while it cannot be updated.
     map: Vec<(NodeId, Address)>,
@@ -84,7 +84,7 @@ impl Cluster {
             nodes: map.iter().map(node).collect(),
             checker: Checker::default(),
             loss_percent: options.loss_percent,
-            bad_link: None,
+            cuts: BTreeSet::new(),
             bytes_sent: 0,
             map,
             hosts,
@@ -208,7 +208,7 @@ impl Cluster {
         self.bytes_sent += bytes.len() as u64 + HEADER_BYTES;
         let Some(&to) = self.hosts.get(address) else { return };
         let connected = self.nodes.get(to).is_some_and(|node| node.side == self.nodes[from].side)
-            && self.bad_link.is_none_or(|link| link != [from, to] && link != [to, from]);
+            && !self.cuts.contains(&[from, to]);
         if !connected || self.random_below(100) < u64::from(self.loss_percent) {
             return;
         }

@@ -30,6 +30,8 @@ pub enum Scenario {
     Restart,
     /// The link between one node and one of its monitors fails for 240 rounds.
     BadLink,
+    /// One node receives nothing for 120 rounds, and then sends nothing for as long. The others must stay alive.
+    OneWay,
     /// The network loses 30% of the datagrams, and a tenth of the nodes pause for 20 rounds.
     Overload,
     /// Two halves are apart until each sees the other as down, and for 240 more rounds. They must then merge.
@@ -118,6 +120,7 @@ impl Run<'_> {
                 self.converge_except(order[0])
             }
             Scenario::BadLink => self.bad_link([order[0], order[1]]),
+            Scenario::OneWay => self.one_way(order[0]),
             Scenario::Overload => self.overload(&order[..nodes.div_ceil(10)]),
             Scenario::Partition => self.partition(),
             Scenario::Readdress | Scenario::RestartAll => {
@@ -150,14 +153,25 @@ impl Run<'_> {
             self.cluster.checker.unreachable.extend(link);
         }
         let before = raised(self.cluster);
-        self.cluster.bad_link = Some(link);
+        self.cluster.cuts = [link, [link[1], link[0]]].into();
         self.wait(FAULT_ROUNDS);
-        self.cluster.bad_link = None;
+        self.cluster.cuts.clear();
         let suspicions = raised(self.cluster) - before;
         if suspicions > BAD_LINK_SUSPICIONS_MAX {
             self.cluster.checker.report(format!("flapping: one bad link caused {suspicions} suspicions"));
         }
         None
+    }
+
+    fn one_way(&mut self, victim: usize) -> Option<u64> {
+        let nodes = 0..self.cluster.nodes.len();
+        self.cluster.checker.sides = nodes.clone().map(|index| index == victim).collect();
+        self.cluster.cuts = nodes.clone().map(|other| [other, victim]).collect();
+        self.wait(FAULT_ROUNDS / 2);
+        self.cluster.cuts = nodes.map(|other| [victim, other]).collect();
+        self.wait(FAULT_ROUNDS / 2);
+        self.cluster.cuts.clear();
+        self.converge(RECOVERY_ROUNDS)
     }
 
     fn overload(&mut self, paused: &[usize]) -> Option<u64> {

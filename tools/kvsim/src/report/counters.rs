@@ -3,6 +3,7 @@
 //! A run omits the counters of events that never happened. An unknown name must not count as 0 too, or a probe or a
 //! test would silently stop checking anything when its counter is renamed.
 
+use crate::checker::excuses::EXCUSES;
 use ringkv_core::eventual::Counters as EventualCounters;
 use ringkv_core::raft::RaftCounters;
 use ringkv_session::SessionStats;
@@ -65,7 +66,7 @@ static NAMES: LazyLock<BTreeSet<&str>> = LazyLock::new(|| {
     all.extend(RaftCounters::default().named());
     all.extend(EventualCounters::default().named());
     all.extend(SessionStats::default().named());
-    all.into_iter().map(|(name, _)| name).chain(OWN.iter().copied()).collect()
+    all.into_iter().map(|(name, _)| name).chain(OWN.iter().copied()).chain(EXCUSES.iter().map(|it| it.0)).collect()
 });
 
 /// Panics if no counter has this `name`.

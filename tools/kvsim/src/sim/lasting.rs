@@ -5,15 +5,21 @@
 
 use super::{MS, Simulation};
 use crate::faults::lasting::LastingFault;
-use crate::workload::client::LONG_ATTEMPT_TIMEOUT_MS;
+use crate::workload::Caller;
+use crate::workload::client::{LONG_ATTEMPT_TIMEOUT_MS, value};
+use crate::workload::eventual::EventualKey;
 use crate::workload::stale_read_probe::key_per_shard;
 use crate::world::admin::AdminClient;
 use crate::world::cluster::Cluster;
 use crate::world::net::LinkQuality;
 use crate::world::rng::{SimRng, Stream};
+use ringkv_admin::health::Health;
 use ringkv_session::ReadLevel;
+use ringkv_wire::eventual::Resolve;
+use ringkv_wire::eventual::request::Update;
 use ringkv_wire::ids::{NodeId, ShardId};
 use ringkv_wire::ring::topology::{ShardInfo, ShardState};
+use ringkv_wire::store_status::Cause;
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
@@ -65,19 +71,21 @@ impl Simulation {
         // The memtables of a run hold only a few large values, so those would overload disks that are all slow.
         let bytes = if is_uniform { 1 } else { LARGE_VALUE_BYTES };
         for (shard, key) in key_per_shard(&cluster.map(), "lasting") {
-            let (phase, caller) = (phase.clone(), caller.clone());
-            phase.served_ns.borrow_mut().insert(shard, start_ns);
-            exec.spawn(self.harness_group, async move {
-                let exec = &phase.cluster.exec;
-                while exec.now_ns() < end_ns {
-                    if caller.put(&key, bytes, PROBE_TIMEOUT_MS).await
-                        && caller.get(&key, PROBE_TIMEOUT_MS, ReadLevel::Linearizable).await
-                    {
-                        phase.served_ns.borrow_mut().insert(shard, exec.now_ns());
-                    }
-                    exec.sleep(PROBE_INTERVAL_NS).await;
-                }
-            });
+            let caller = caller.clone();
+            let serves = async move || {
+                caller.put(&key, bytes, PROBE_TIMEOUT_MS).await
+                    && caller.get(&key, PROBE_TIMEOUT_MS, ReadLevel::Linearizable).await
+            };
+            exec.spawn(self.harness_group, phase.clone().probe(shard, serves));
+        }
+        for (shard, key) in phase.eventual_keys(&caller) {
+            let mut count = 0;
+            let serves = async move || {
+                count += 1;
+                let update = Update::Assign(Some(value(&format!("lasting{count}"), bytes)));
+                key.update(update).await.is_ok() && key.get().await.is_ok()
+            };
+            exec.spawn(self.harness_group, phase.clone().probe(shard, serves));
         }
         let finished = Rc::new(Cell::new(false));
         let done = finished.clone();
@@ -115,10 +123,37 @@ fn choose_faults(cluster: &Cluster, rng: &SimRng, is_uniform: bool) -> BTreeMap<
 }
 
 impl Phase {
+    /// Records each time at which `shard` serves, until the faults end.
+    async fn probe(self: Rc<Phase>, shard: ShardId, mut serves: impl AsyncFnMut() -> bool) {
+        let exec = &self.cluster.exec;
+        self.served_ns.borrow_mut().insert(shard, self.start_ns);
+        while exec.now_ns() < self.start_ns + ADAPT_NS + STEADY_NS {
+            if serves().await {
+                self.served_ns.borrow_mut().insert(shard, exec.now_ns());
+            }
+            exec.sleep(PROBE_INTERVAL_NS).await;
+        }
+    }
+
+    /// Returns a key in each shard of the last-writer-wins keyspace that has a working majority.
+    fn eventual_keys(&self, caller: &Caller) -> Vec<(ShardId, EventualKey)> {
+        let map = self.cluster.map();
+        let Some(keyspace) = map.keyspace(&Resolve::Lww.to_string()) else { return Vec::new() };
+        let is_faulty =
+            |node| !self.is_uniform && self.faults.keys().any(|&n| self.cluster.nodes[n].id() == Some(node));
+        let works = |it: &&ShardInfo| 2 * it.stores().filter(|store| is_faulty(store.node)).count() < it.replicas.len();
+        let key = |shard: &ShardInfo| {
+            let is_owned = |key: &String| map.shard_of(keyspace.id, key.as_bytes()).is_some_and(|it| it.id == shard.id);
+            let key = (0..).map(|n| format!("lasting{n}")).find(is_owned)?;
+            Some((shard.id, caller.eventual(keyspace.id, &key).timeout_ms(PROBE_TIMEOUT_MS)))
+        };
+        map.shards.iter().filter(|shard| shard.id.pool() == keyspace.pool).filter(works).filter_map(key).collect()
+    }
+
     async fn check(&self) -> Result<(), String> {
         let (exec, steady_ns) = (&self.cluster.exec, self.start_ns + ADAPT_NS);
         self.observe_until(steady_ns).await?;
-        let before = self.terms();
+        let (before, faulty) = (self.terms(), Vec::from_iter(self.nodes_to_name()));
         let named = self.observe_until(steady_ns + STEADY_NS).await?;
         // Leader balancing may cost each shard one term, and a move may cost more.
         for (shard, term) in self.terms() {
@@ -126,10 +161,10 @@ impl Phase {
                 return Err(format!("the term of {} keeps rising, from {old} to {term}", shard.0));
             }
         }
-        if let Some(node) = self.nodes_to_name().find(|node| !named.contains(node)) {
+        if let Some(node) = self.nodes_to_name().find(|node| faulty.contains(node) && !named.contains(node)) {
             return Err(format!("the status does not name the faulty node {node}"));
         }
-        while let Some(problems) = self.admin.survey(&self.cluster.map()).await.health.summary() {
+        while let Some(problems) = self.health().await.summary() {
             if exec.now_ns() > steady_ns + STEADY_NS + HEAL_NS {
                 return Err(format!("the status stays unhealthy after the faults: {problems}"));
             }
@@ -138,11 +173,21 @@ impl Phase {
         Ok(())
     }
 
+    /// Returns the status, without a true report of wrong clocks. Those stay wrong, and would hide a false HEALTHY.
+    async fn health(&self) -> Health {
+        let mut health = self.admin.survey(&self.cluster.map()).await.health;
+        let times = || self.cluster.nodes.iter().map(|node| node.clock.now(self.cluster.exec.now_ns()).wall_ms);
+        if times().max() > times().min().map(|ms| ms + 10_000) {
+            health.problems.remove(&Cause::ClockSkew);
+        }
+        health
+    }
+
     /// Compares the status with the outages once per second. Returns the nodes that it has named.
     async fn observe_until(&self, until_ns: u64) -> Result<BTreeSet<NodeId>, String> {
         let (exec, mut named) = (&self.cluster.exec, BTreeSet::new());
         while exec.now_ns() < until_ns {
-            let (asked_ns, health) = (exec.now_ns(), self.admin.survey(&self.cluster.map()).await.health);
+            let (asked_ns, health) = (exec.now_ns(), self.health().await);
             named.extend(health.problems.values().flat_map(|problem| &problem.stores).map(|store| store.node));
             let outage =
                 self.served_ns.borrow().iter().find(|(_, at_ns)| *at_ns + OUTAGE_NS < asked_ns).map(|it| *it.0);
@@ -165,10 +210,18 @@ impl Phase {
         settled.filter_map(|shard| Some(((shard.id, shard.revision), term(shard.id)?))).collect()
     }
 
-    /// Returns the faulty nodes that host a probed shard. A full disk impairs no replica while the WAL has room.
+    /// Returns the faulty nodes that host a probed shard. A filter that no data has met yet has impaired nothing.
     fn nodes_to_name(&self) -> impl Iterator<Item = NodeId> {
         let map = self.cluster.map();
-        let faulty = self.faults.iter().filter(|(_, fault)| !self.is_uniform && **fault != LastingFault::FullDisk);
+        let (net, nodes) = (&self.cluster.net, &self.cluster.nodes);
+        let has_dropped = move |n: usize| {
+            let mut sound =
+                (0..nodes.len()).filter(|other| !self.faults.contains_key(other)).map(|it| nodes[it].machine);
+            sound.any(|other| net.has_filtered(nodes[n].machine, other) || net.has_filtered(other, nodes[n].machine))
+        };
+        let faulty = self.faults.iter().filter(move |&(&n, fault)| {
+            !self.is_uniform && (!matches!(fault, LastingFault::Filter(..)) || has_dropped(n))
+        });
         faulty.filter_map(|(&n, _)| self.cluster.nodes[n].id()).filter(move |&node| {
             let hosts = |id: &ShardId| map.shard(*id).is_some_and(|it| it.previous().any(|it| it.store.node == node));
             self.served_ns.borrow().keys().any(hosts)

@@ -52,6 +52,17 @@ impl Simulation {
             && self.check_convergence();
     }
 
+    /// Adds a read of every key to the history. Outside the fault model a shard need not answer, but it must be right.
+    pub(super) fn read_surviving_keys(&self) {
+        let (cluster, exec) = (&self.cluster, &self.cluster.exec);
+        let caller = self.clients.new_caller(cluster.net.add_machine(), Some(LONG_ATTEMPT_TIMEOUT_MS));
+        let keys: Vec<String> = (0..cluster.plan.workload.keys).map(|n| format!("k{n}")).collect();
+        exec.spawn(self.harness_group, async move {
+            caller.get_many(&keys, LIVENESS_TIMEOUT_MS, ReadLevel::ReadIndex).await;
+        });
+        self.run_until(exec.now_ns() + (LIVENESS_TIMEOUT_MS + 1_000) * MS, || false);
+    }
+
     /// Runs until `find_problem` returns `None`, calling it every `poll_ns`. Reports the problem that remains at
     /// `deadline_ns`. Returns whether the run may go on.
     pub(super) fn expect_by(&self, deadline_ns: u64, poll_ns: u64, find_problem: impl Fn() -> Option<String>) -> bool {

@@ -320,6 +320,12 @@ impl Cluster {
         self.nodes[n].stores.borrow().iter().any(|it| it.result.borrow().is_some() || it.handle.is_stopping())
     }
 
+    /// Returns whether all stores of node `n` have caught up, which `/readyz` requires.
+    pub fn is_ready(&self, n: usize) -> bool {
+        let stores = self.nodes[n].stores.borrow();
+        !stores.is_empty() && stores.iter().all(|it| it.handle.metrics().is_some_and(|it| it.gauges.rebuilding == 0))
+    }
+
     /// Kills all nodes and drops all tasks and connections, which breaks the `Rc` cycles between them.
     pub fn clear(&self) {
         self.events.set_tracing(false);

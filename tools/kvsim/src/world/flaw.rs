@@ -15,6 +15,7 @@ use ringkv_shard::config::StoreConfig;
 use ringkv_wire::eventual::peer;
 use ringkv_wire::frame::{Kind, Message};
 use ringkv_wire::ids::{Now, StoreId};
+use ringkv_wire::msg::heartbeat::StoreHeartbeat;
 use ringkv_wire::msg::meta::MetaMessage;
 use ringkv_wire::msg::peer::PeerMessage;
 use ringkv_wire::msg::snapshot::SnapshotMessage;
@@ -46,6 +47,8 @@ pub trait Flaw {
     fn on_snapshot_send(&self, _message: &mut SnapshotMessage) {}
     /// Edits a meta message before it is sent.
     fn on_meta_send(&self, _to: StoreId, _message: &mut MetaMessage) {}
+    /// Edits a store heartbeat before the store receives it.
+    fn on_heartbeat(&self, _heartbeat: &mut StoreHeartbeat) {}
     /// Edits a message between eventual replicas before the store receives it. Returns whether to deliver it.
     fn on_replication(&self, _from: StoreId, _message: &mut peer::Message) -> bool {
         true
@@ -65,6 +68,10 @@ pub trait Flaw {
     /// Returns forged peer messages with their supposed senders. They are delivered after each iteration's real events.
     fn take_forged(&self) -> Vec<(StoreId, PeerMessage)> {
         Vec::new()
+    }
+    /// Returns the bytes by which the store's disk overstates its free space.
+    fn overstated_bytes(&self) -> u64 {
+        0
     }
     /// Returns how the store's disk handles requests for durability.
     fn sync_mode(&self) -> SyncMode {

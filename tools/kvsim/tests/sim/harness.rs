@@ -1,7 +1,7 @@
 //! The simulated cluster of the scripted tests. It has no random faults, and all checkers observe it.
 //!
 //! A script must bring about its situation by itself, and assert that it did. The seed only chooses latencies and
-//! timeouts. Set `SCRIPT_SEED` to check that a script does not depend on them.
+//! timeouts. Set `SCRIPT_SEED` to check that a script does not depend on them, and `SCRIPT_LOG=1` to see the log.
 
 pub mod eventual;
 mod operator;
@@ -134,6 +134,9 @@ impl Setup {
 
     /// Starts the cluster, and waits until it serves. With a meta group, it then has all keys and a spare machine.
     pub fn start(self) -> Harness {
+        if env_number("SCRIPT_LOG", 0) > 0 {
+            let _already_set = tracing_subscriber::fmt().without_time().with_test_writer().try_init();
+        }
         let plan = self.plan();
         let cluster = Cluster::new(Executor::new(plan.seed), plan, self.runner);
         let history = Rc::new(History::new(cluster.exec.clone(), cluster.checker.clone()));

@@ -1,5 +1,6 @@
 //! Scripted tests of lasting faults: leadership follows progress, slowness is no outage, and the status is true.
 
+mod canaries;
 mod catch_up;
 mod disk_space;
 mod io_errors;
@@ -7,8 +8,8 @@ mod io_errors;
 use crate::harness::{Harness, KEYS, MS, Setup};
 use futures_util::future::join_all;
 use kvsim::faults::lasting::{Direction, LastingFault};
-use kvsim::world::net::PacketFilter;
-use ringkv_admin::health::Verdict;
+use kvsim::world::net::{LinkQuality, PacketFilter};
+use ringkv_admin::health::{ShardState, Verdict};
 use ringkv_core::raft::Role;
 use ringkv_shard::config::StoreLimits;
 use ringkv_wire::hello::Link;
@@ -42,7 +43,7 @@ fn inject(harness: &Harness, n: usize, fault: LastingFault, ms: u64) {
 }
 
 fn leaders(harness: &Harness, n: usize) -> usize {
-    harness.view(n).unwrap().shards.iter().filter(|replica| replica.role == Role::Leader).count()
+    harness.view(n).expect("the node runs").shards.iter().filter(|replica| replica.role == Role::Leader).count()
 }
 
 /// Writes all keys at once, and returns the number of puts that were not acknowledged within `timeout_ms`.
@@ -82,7 +83,7 @@ fn assert_leaders_leave(fault: LastingFault, label: &str) {
     let elections = harness.cluster.checker.elections();
     keep_writing(&harness, 3_000, 30_000);
     assert_eq!((leaders(&harness, 0), harness.cluster.checker.elections()), (0, elections));
-    let named = format!("{label} ({})", harness.view(0).unwrap().id);
+    let named = format!("{label} ({})", harness.view(0).expect("the node runs").id);
     assert!(problems(&harness).contains(&named), "{}", problems(&harness));
     wait_for_balance(&harness);
     wait_for_status(&harness, "healthy");
@@ -153,4 +154,170 @@ fn shards_that_cannot_commit_serve_reads_and_are_reported_as_failing() {
         wait_for_status(&harness, "healthy");
         harness.verify();
     }
+}
+
+#[test]
+fn evicted_node_leads_only_if_no_other_can() {
+    let harness = start(setup());
+    let node = harness.view(0).unwrap().id.node;
+    harness.admin(Command::EvictLeaders { node, evicted: true });
+    keep_writing(&harness, 10, 1_000);
+    assert_eq!(leaders(&harness, 0), 0);
+    harness.restart(0, false);
+    keep_writing(&harness, 10, 20_000);
+    assert_eq!((leaders(&harness, 0), problems(&harness)), (0, "healthy".to_owned()));
+    // Only the evicted node has the last writes.
+    harness.cluster.kill(1, false);
+    harness.write_all();
+    harness.cluster.kill(2, false);
+    harness.cluster.start(1);
+    keep_writing(&harness, 10, 1_000);
+    harness.cluster.start(2);
+    harness.admin(Command::EvictLeaders { node, evicted: false });
+    wait_for_balance(&harness);
+    harness.verify();
+}
+
+#[test]
+fn replacing_each_machine_once_the_previous_is_ready_loses_nothing() {
+    for has_new_name in [false, true] {
+        let harness = start(Setup { replace_after_ms: 20_000, ..setup() });
+        for n in 0..3 {
+            harness.fill(20_000);
+            harness.cluster.wipe(n);
+            if has_new_name {
+                harness.cluster.rename(n);
+            }
+            harness.cluster.start(n);
+            harness.wait_until("the node is ready", || harness.cluster.is_ready(n));
+            let shards = harness.survey().health.shards;
+            assert!(shards.iter().all(|shard| shard.state == ShardState::Available), "{}", problems(&harness));
+        }
+        harness.verify();
+    }
+}
+
+#[test]
+fn restarted_node_is_ready_once_it_has_caught_up_and_then_stays_ready() {
+    let harness = start(setup());
+    harness.cluster.kill(0, false);
+    harness.fill(3_000);
+    inject(&harness, 0, LARGE_PACKETS, 10_000);
+    harness.cluster.start(0);
+    assert!(!harness.poll(9_000, || harness.cluster.is_ready(0)));
+    harness.wait_until("the node is ready", || harness.cluster.is_ready(0));
+    harness.cluster.kill(1, false);
+    assert!(!harness.poll(20_000, || !harness.cluster.is_ready(0)));
+    harness.check_history();
+}
+
+#[test]
+fn hung_disk_of_an_idle_cluster_is_reported() {
+    let harness = start(setup());
+    harness.sleep(120_000);
+    inject(&harness, 0, LastingFault::HungDisk, 20_000);
+    harness.sleep(10_000);
+    assert!(problems(&harness).contains("disk stalled") && leaders(&harness, 0) == 0, "{}", problems(&harness));
+}
+
+#[test]
+fn leaders_leave_a_disk_whose_reads_hang() {
+    let limits = StoreLimits { cache_bytes: 16 << 10, memtable_bytes: 64 << 10, ..setup().limits };
+    let harness = start(Setup { limits, ..setup() });
+    harness.fill(20_000);
+    harness.sleep(60_000);
+    harness.cluster.nodes[0].latency.set_slow_reads(100, 60_000 * MS);
+    assert!((0..KEYS).all(|n| harness.get(n, 5_000)), "{}", problems(&harness));
+    wait_for_status(&harness, "disk stalled");
+    harness.cluster.nodes[0].latency.set_slow_reads(0, 0);
+    wait_for_status(&harness, "healthy");
+    harness.verify();
+}
+
+#[test]
+fn replicas_leave_a_disk_that_stays_full_or_hung() {
+    for fault in [LastingFault::FullDisk, LastingFault::HungDisk] {
+        let harness = start(Setup { nodes: 4, replace_after_ms: 20_000, ..setup() });
+        let node = harness.view(0).unwrap().id.node;
+        inject(&harness, 0, fault, 90_000);
+        keep_writing(&harness, 3_000, 15_000);
+        assert_eq!(harness.counter("map_moves_settled"), 0, "{fault:?}");
+        keep_writing(&harness, 3_000, 60_000);
+        assert_eq!(harness.shards_on(node), [], "{fault:?}");
+        harness.wait_until("replicas return", || !harness.shards_on(node).is_empty());
+        harness.settle();
+        harness.verify();
+    }
+}
+
+#[test]
+fn client_with_round_trips_above_its_attempt_timeout_is_served() {
+    let harness = start(setup());
+    let (net, machine) = (&harness.cluster.net, harness.cluster.net.add_machine());
+    let slow = Some(LinkQuality { delay_ns: (550 * MS, 600 * MS), ..harness.cluster.plan.lan });
+    for node in &harness.cluster.nodes {
+        net.set_quality(machine, node.machine, slow);
+        net.set_quality(node.machine, machine, slow);
+    }
+    let caller = harness.clients.new_caller(machine, Some(1_000));
+    assert!(harness.run(async move { caller.put("k0", 10, 20_000).await && caller.put("k0", 10, 1_500).await }));
+}
+
+#[test]
+fn slow_node_is_named_although_another_sends_no_echoes() {
+    let harness = start(Setup { nodes: 5, ..setup() });
+    inject(&harness, 1, LastingFault::Filter(Direction::In, PacketFilter::Of(Link::Control)), 200_000);
+    harness.sleep(3_000);
+    inject(&harness, 0, LastingFault::SlowNetwork(800), 200_000);
+    wait_for_status(&harness, "slow network");
+}
+
+#[test]
+fn slow_disks_whose_queues_stall_in_turn_keep_their_leaders() {
+    let harness = start(setup());
+    let elections = harness.cluster.checker.elections();
+    (0..3).for_each(|n| inject(&harness, n, LastingFault::SlowDisk(1_000), 200_000));
+    for n in [0, 1, 2, 0] {
+        assert_eq!(failed_puts(&harness, 10, 15_000), 0);
+        inject(&harness, n, LastingFault::HungDisk, 8_000);
+        assert_eq!(failed_puts(&harness, 10, 15_000), 0);
+        harness.sleep(8_000);
+    }
+    assert_eq!(harness.cluster.checker.elections(), elections);
+}
+
+#[test]
+fn idle_cluster_whose_disks_all_hang_keeps_its_leaders_and_is_reported_as_failing() {
+    let harness = start(setup());
+    // The probes of the disks drift apart.
+    harness.sleep(600_000);
+    (0..3).for_each(|n| inject(&harness, n, LastingFault::HungDisk, 30_000));
+    harness.sleep(10_000);
+    assert_ne!(harness.survey().health.verdict(), Verdict::Healthy);
+    harness.sleep(1_000);
+    assert_eq!(harness.survey().health.verdict(), Verdict::Failing);
+    assert!((0..KEYS).all(|n| harness.get(n, 100)));
+}
+
+#[test]
+fn leaders_leave_a_disk_whose_reads_are_slow() {
+    let limits = StoreLimits { cache_bytes: 16 << 10, memtable_bytes: 64 << 10, ..setup().limits };
+    let harness = start(Setup { limits, ..setup() });
+    harness.fill(20_000);
+    harness.sleep(60_000);
+    harness.cluster.nodes[0].latency.set_slow_reads(100, 900 * MS);
+    assert!((0..KEYS).cycle().take(200).any(|n| harness.get(n, 5_000) && leaders(&harness, 0) == 0));
+    wait_for_status(&harness, "slow disk");
+}
+
+#[test]
+fn election_on_a_slow_network_has_no_split_vote() {
+    let harness = start(Setup { shards: 64, ..setup() });
+    (0..3).for_each(|n| inject(&harness, n, LastingFault::SlowNetwork(300), 200_000));
+    harness.sleep(60_000);
+    let terms = || harness.view(1).unwrap().shards.iter().map(|replica| replica.term as usize).sum::<usize>();
+    let (before, orphans) = (terms(), leaders(&harness, 0));
+    harness.cluster.kill(0, false);
+    harness.wait_until("all shards have a leader", || leaders(&harness, 1) + leaders(&harness, 2) == 65);
+    assert!(orphans > 10 && terms() == before + orphans, "{} terms for {orphans} shards", terms() - before);
 }

@@ -21,18 +21,25 @@ use ringkv_wire::msg::admin::Command;
 /// reopened.
 #[test]
 fn idle_store_reports_a_poisoned_wal_immediately() {
-    let limits = StoreLimits { segment_bytes: 128 << 10, ..StoreLimits::default() };
+    let limits = StoreLimits { segment_bytes: 1 << 20, ..StoreLimits::default() };
     let harness = Setup { nodes: 1, limits, ..Setup::static_map() }.start();
-    harness.fill(5_000);
+    harness.fill(40_000);
     harness.sleep(2_000);
-    // The next write to the WAL is the record with which an idle store retires its old segments.
     harness.cluster.disk_errors_expected.set(true);
-    harness.disk(0).inject(Injection { path: "/log/".into(), skip: 0, fault: Fault::ShortWrite });
     let is_poisoned = || {
         assert_eq!(harness.view(0).unwrap().queues.wal_batches, 0, "an append would report the failure by itself");
         harness.counter("wal_poisoned") == 1
     };
-    assert!(harness.run_until(TIMEOUT_MS, is_poisoned), "maintenance must write to the WAL");
+    // Between two probes of the disk, the only write is the record with which an idle store retires its old segments.
+    let fails_before_next_probe = |_| {
+        harness.disk(0).heal();
+        for batches in [1, 0] {
+            assert!(harness.run_until(TIMEOUT_MS, || harness.view(0).unwrap().queues.wal_batches == batches));
+        }
+        harness.disk(0).inject(Injection { path: "/log/".into(), skip: 0, fault: Fault::ShortWrite });
+        harness.run_until(4_950, is_poisoned)
+    };
+    assert!((0..12).any(fails_before_next_probe), "maintenance must write to the WAL");
     assert!(harness.run_until(100, || harness.has_failed(0)), "the store hides its poisoned WAL");
     harness.verify();
 }

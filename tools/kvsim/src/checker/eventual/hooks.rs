@@ -4,6 +4,7 @@ use super::calls::PendingEventual;
 use super::writes::Coordinated;
 use super::{Dir, Eventual};
 use crate::checker::Checker;
+use crate::checker::excuses::Excuse;
 use bytes::Bytes;
 use ringkv_session::{Call, Command, Completion};
 use ringkv_storage::wal::HardState;
@@ -38,12 +39,14 @@ impl Checker {
 
     /// Accepts the loss of the eventual writes that only `node` holds, after a wipe or before a forced removal.
     pub fn mark_node_lost(&self, node: NodeId) {
+        self.excuse(Excuse::LostNode);
         self.with_eventual(|eventual| eventual.mark_destroyed(|(store, _)| store.node == node));
     }
 
     /// Accepts the loss of the eventual writes that only the present replicas and hints of `store` hold, because a
     /// table was corrupted. With `is_lasting`, this also holds for its future ones.
     pub fn mark_tables_corrupt(&self, store: StoreId, is_lasting: bool) {
+        self.excuse(Excuse::CorruptTables);
         self.with_eventual(|eventual| {
             eventual.mark_damaged(|dir| dir.0 == store);
             eventual.unreliable.extend(is_lasting.then_some(store));

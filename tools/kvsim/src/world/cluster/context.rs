@@ -63,9 +63,10 @@ impl SimContext {
         context
     }
 
-    /// Announces that `store` has failed.
-    pub fn report_failed_store(&self, store: u16) {
-        self.failed_stores.borrow_mut().insert(store);
+    /// Announces that `store` has failed, or has opened.
+    pub fn set_store_failed(&self, store: u16, is_failed: bool) {
+        self.failed_stores.borrow_mut().retain(|&other| other != store);
+        self.failed_stores.borrow_mut().extend(is_failed.then_some(store));
         let failed_stores = StoreSet::new(self.failed_stores.borrow().iter().copied()).unwrap_or_default();
         self.gossip.borrow_mut().set_details(Details { failed_stores, ..Details::new(self.address.clone()) });
     }

@@ -6,12 +6,13 @@
 
 use super::Cluster;
 use super::node::{DataDir, Node, parse_store_path, store_dir};
+use crate::checker::excuses::Excuse;
 use crate::report::events::Event;
 use ringkv_shard::handle::StoreView;
 use ringkv_storage::disk::fault::{FaultDisk, block_on};
 use ringkv_storage::disk::{Disk, remove_dir_all};
 use ringkv_wire::ids::{Incarnation, NodeId, StoreId};
-use ringkv_wire::ring::topology::{ClusterMap, ReplicaInfo, ReplicaRole, ShardInfo};
+use ringkv_wire::ring::topology::{ClusterMap, DEFAULT_POOL, META_POOL, ReplicaInfo, ReplicaRole, ShardInfo};
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
@@ -61,10 +62,16 @@ impl Cluster {
         let map = self.map();
         let is_fragile = |shard: &ShardInfo| match map.eventual_pool(shard.id) {
             Some(_) => self.is_last_intact_owner(n, &map, shard),
+            // The shard of a scratch keyspace may be lost. The others must be repaired all the same.
+            None if ![META_POOL, DEFAULT_POOL].contains(&shard.id.pool()) => false,
             None => shard.wanted().count().min(shard.previous().count()) < 3,
         };
         let has_fragile_shard = self.fragile_pools.get() > 0 || map.shards.iter().any(is_fragile);
-        node.is_initialized() && !has_fragile_shard && lost < (usize::from(replicas) - 1) / 2
+        let is_allowed = node.is_initialized() && !has_fragile_shard && lost < (usize::from(replicas) - 1) / 2;
+        if !is_allowed {
+            self.checker.excuse(Excuse::DamageWithheld);
+        }
+        is_allowed
     }
 
     /// Returns whether no intact node but `n` keeps an established replica of the eventual `shard`. Such a shard needs

@@ -10,7 +10,7 @@ use crate::world::executor::TaskGroup;
 use crate::world::host::{HostParts, VirtualHost};
 use crate::world::rng::{SimRng, Stream};
 use ringkv_shard::config::{StoreConfig, StoreError};
-use ringkv_shard::handle::StoreHandle;
+use ringkv_shard::handle::{StoreHandle, Transition};
 use ringkv_shard::host::Host;
 use ringkv_wire::ids::{NodeId, StoreId};
 use ringkv_wire::msg::admin::Command;
@@ -107,23 +107,26 @@ impl Cluster {
                 initialized: node.data_dir.borrow().initialized.contains(&store),
                 limits: self.plan.limits,
             };
-            let handle = StoreHandle::new();
-            handle.set_context(context.clone());
-            let context = context.clone();
-            handle.on_failure(move || context.report_failed_store(store));
-            let running = self.run_store(n, host, config, handle);
+            let running = self.run_store(n, host, config, context.clone());
             node.stores.borrow_mut().push(running);
         }
         self.net.listen(node.listen.get(), group, ports);
     }
 
-    fn run_store(&self, n: usize, host: VirtualHost, config: StoreConfig, handle: StoreHandle) -> RunningStore {
+    fn run_store(&self, n: usize, host: VirtualHost, config: StoreConfig, context: Rc<SimContext>) -> RunningStore {
         let (store, cluster) = (config.id, self.shared());
         let run = (store, self.nodes[n].starts.get());
+        let (handle, settings) = (StoreHandle::new(), config.clone());
+        handle.set_context(context.clone());
         handle.set_observer(self.checker.on_store_start(run, &config));
-        handle.on_open(move || {
-            cluster.nodes[n].data_dir.borrow_mut().initialized.insert(store.store);
-            cluster.events.store_opened(store);
+        handle.on_transition(move |transition| match transition {
+            Transition::Opened => {
+                cluster.nodes[n].data_dir.borrow_mut().initialized.insert(store.store);
+                cluster.events.store_opened(store);
+                context.set_store_failed(store.store, false);
+            }
+            Transition::Failed => context.set_store_failed(store.store, true),
+            Transition::Reopening => drop(cluster.checker.on_store_start(run, &settings)),
         });
         let checker = self.checker.clone();
         host.set_send_hook(Rc::new(move |to, bytes| checker.on_send(store, to, bytes)));

@@ -16,6 +16,7 @@ pub struct FlawedDisk {
     /// The host that runs the delayed syncs.
     host: Option<VirtualHost>,
     sync_mode: SyncMode,
+    overstated_bytes: u64,
 }
 
 /// An open file of a [`FlawedDisk`].
@@ -27,13 +28,18 @@ pub struct FlawedFile {
 
 impl FlawedDisk {
     /// Wraps the disk of `host`.
-    pub(super) fn new(host: VirtualHost, sync_mode: SyncMode) -> FlawedDisk {
-        FlawedDisk { inner: host.disk(), host: Some(host), sync_mode }
+    pub(super) fn new(host: VirtualHost, flaw: &dyn super::Flaw) -> FlawedDisk {
+        FlawedDisk {
+            inner: host.disk(),
+            host: Some(host),
+            sync_mode: flaw.sync_mode(),
+            overstated_bytes: flaw.overstated_bytes(),
+        }
     }
 
     /// Wraps `disk` without a flaw.
     pub fn correct(disk: FaultDisk) -> FlawedDisk {
-        FlawedDisk { inner: disk, host: None, sync_mode: SyncMode::Correct }
+        FlawedDisk { inner: disk, host: None, sync_mode: SyncMode::Correct, overstated_bytes: 0 }
     }
 
     fn filter_error(&self, result: Result<(), DiskError>) -> Result<(), DiskError> {
@@ -111,7 +117,7 @@ impl Disk for FlawedDisk {
     }
 
     fn free_bytes(&self) -> Option<u64> {
-        self.inner.free_bytes()
+        Some(self.inner.free_bytes()? + self.overstated_bytes)
     }
 
     async fn remove(&self, path: &str) -> Result<(), DiskError> {

@@ -14,6 +14,7 @@ use ringkv_wire::eventual::peer;
 use ringkv_wire::frame::{Decoder, Kind, Message, encode};
 use ringkv_wire::hello::{Hello, Link, Role};
 use ringkv_wire::ids::{Now, StoreId};
+use ringkv_wire::msg::heartbeat::StoreHeartbeat;
 use ringkv_wire::msg::meta::MetaMessage;
 use ringkv_wire::msg::peer::PeerMessage;
 use ringkv_wire::msg::snapshot::SnapshotMessage;
@@ -37,7 +38,7 @@ pub fn run_store(
     handle: StoreHandle,
 ) -> StoreFuture {
     let (edits_frames, flaw) = (flaw.is_some(), flaw.unwrap_or_else(|| Rc::new(NoFlaw)));
-    let disk = FlawedDisk::new(host.clone(), flaw.sync_mode());
+    let disk = FlawedDisk::new(host.clone(), &*flaw);
     let inner = Inner { host, disk, flaw, edits_frames, conns: RefCell::default(), deferred: RefCell::default() };
     Box::pin(ringkv_shard::store::run(FlawedHost(Rc::new(inner)), config, handle))
 }
@@ -80,14 +81,16 @@ struct Inner {
 #[derive(Clone)]
 struct FlawedHost(Rc<Inner>);
 
-/// Returns the messages that `bytes` complete, or `None` if the stream is invalid because a link corrupted it.
-fn decode_messages(decoder: &mut Decoder, bytes: &[u8]) -> Option<Vec<Message>> {
+/// Returns the messages that `bytes` complete, and whether the stream is still valid. A link may have corrupted it.
+fn decode_messages(decoder: &mut Decoder, bytes: &[u8]) -> (Vec<Message>, bool) {
     decoder.feed(bytes);
     let mut messages = Vec::new();
-    while let Some(message) = decoder.next().ok()? {
-        messages.push(message);
+    loop {
+        match decoder.next() {
+            Ok(Some(message)) => messages.push(message),
+            end => return (messages, end.is_ok()),
+        }
     }
-    Some(messages)
 }
 
 fn decode_peer_messages(body: &Bytes) -> Vec<PeerMessage> {
@@ -119,6 +122,12 @@ impl Inner {
                 let mut messages = decode_peer_messages(&message.body);
                 self.flaw.on_receive(from, &mut messages);
                 return encode_peer_frame(&messages, out);
+            }
+            (Kind::Heartbeat, Some(_)) if let Ok(mut heartbeat) = StoreHeartbeat::decode(message.body.clone()) => {
+                self.flaw.on_heartbeat(&mut heartbeat);
+                let mut body = Vec::new();
+                heartbeat.encode(&mut body);
+                message.body = Bytes::from(body);
             }
             (Kind::Write | Kind::Read | Kind::Query | Kind::Eventual, None) => self.flaw.on_request(&mut message),
             _ => {}
@@ -168,12 +177,12 @@ impl Inner {
             NetEvent::Received { conn, bytes } => {
                 let Some(state) = conns.get_mut(&conn) else { return Some(NetEvent::Received { conn, bytes }) };
                 let (peer, mut out) = (state.peer, Vec::new());
-                let Some(messages) = decode_messages(&mut state.incoming, &bytes) else {
-                    // Pass the corruption on, so that the store closes the connection itself.
-                    return Some(NetEvent::Received { conn, bytes: Bytes::from_static(&INVALID_FRAME) });
-                };
+                let (messages, is_valid) = decode_messages(&mut state.incoming, &bytes);
                 messages.into_iter().for_each(|message| self.on_receive(peer, message, &mut out));
-                (!out.is_empty()).then(|| NetEvent::Received { conn, bytes: Bytes::from(out) })
+                // Pass a corruption on, so that the store closes the connection itself.
+                out.extend(INVALID_FRAME.iter().filter(|_| !is_valid));
+                // Even a part of a message shows the store that the link works.
+                Some(NetEvent::Received { conn, bytes: Bytes::from(out) })
             }
         }
     }
@@ -228,7 +237,8 @@ impl Host for FlawedHost {
                 return self.0.host.send(conn, bytes);
             };
             let peer = state.peer;
-            let messages = decode_messages(&mut state.outgoing, &bytes).expect("the store must send valid frames");
+            let (messages, is_valid) = decode_messages(&mut state.outgoing, &bytes);
+            assert!(is_valid, "the store must send valid frames");
             messages.into_iter().for_each(|message| self.0.on_send(peer, message, &mut out));
         }
         self.0.host.send(conn, Bytes::from(out));

@@ -128,6 +128,8 @@ pub struct State {
     /// The links on which a firewall drops one transport.
     pub blocked: BTreeSet<(Transport, Machine, Machine)>,
     pub filters: BTreeMap<(Machine, Machine), PacketFilter>,
+    /// The links whose filter has dropped data.
+    pub filtered: BTreeSet<(Machine, Machine)>,
     pub qualities: BTreeMap<(Machine, Machine), LinkQuality>,
     pub default_quality: LinkQuality,
     pub interfaces: Interfaces,
@@ -165,6 +167,7 @@ impl Net {
             cut: BTreeSet::new(),
             blocked: BTreeSet::new(),
             filters: BTreeMap::new(),
+            filtered: BTreeSet::new(),
             qualities: BTreeMap::new(),
             default_quality,
             interfaces: Interfaces::default(),

@@ -59,6 +59,7 @@ impl Net {
             PacketFilter::Above(bytes) => end.queued_bytes > bytes,
             PacketFilter::Of(link) => side == 0 && state.conns[&id].hello.link == link,
         });
+        state.filtered.extend(is_filtered.then_some((from, to)));
         let (quality, reachable) = (state.quality(from, to), state.is_reachable(from, to) && !is_filtered);
         let State { conns, interfaces, .. } = &mut *state;
         let Some(end) = conns.get_mut(&id).and_then(|conn| conn.ends[side].as_mut()) else { return };

@@ -100,6 +100,11 @@ impl Net {
         }
     }
 
+    /// Returns whether a filter has dropped data on the link from `from` to `to`.
+    pub fn has_filtered(&self, from: Machine, to: Machine) -> bool {
+        self.0.state.borrow().filtered.contains(&(from, to))
+    }
+
     /// Sets the quality of the link from `from` to `to`. `None` restores the default.
     pub fn set_quality(&self, from: Machine, to: Machine, quality: Option<LinkQuality>) {
         let qualities = &mut self.0.state.borrow_mut().qualities;

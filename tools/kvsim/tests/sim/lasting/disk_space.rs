@@ -2,6 +2,7 @@
 
 use super::{problems, wait_for_status};
 use crate::harness::{Harness, Setup};
+use futures_util::future::join_all;
 use ringkv_admin::health::Verdict;
 use ringkv_shard::config::StoreLimits;
 use ringkv_storage::disk::Disk;
@@ -71,9 +72,10 @@ fn full_cluster_resumes_writes_after_a_join() {
 
 #[test]
 fn disks_that_another_program_has_filled_allow_restarts_deletes_and_a_drop() {
-    let harness = setup().start();
-    (0..3).for_each(|n| harness.disk(n).set_size(Some(2 * DISK_BYTES)));
-    (0..300).for_each(|n| assert!(harness.put(&format!("large{n}"), VALUE_BYTES)));
+    // The ballast and the room in the WAL follow the size of a segment. This is the smallest that a node accepts.
+    let harness = Setup { limits: StoreLimits { segment_bytes: 4 << 20, ..setup().limits }, ..setup() }.start();
+    (0..3).for_each(|n| harness.disk(n).set_size(Some(10 * DISK_BYTES)));
+    (0..1_000).for_each(|n| assert!(harness.put(&format!("large{n}"), VALUE_BYTES)));
     harness.sleep(60_000);
     (0..3).for_each(|n| harness.disk(n).set_size(Some(harness.disk(n).used())));
     restart_in_turn(&harness);
@@ -95,11 +97,83 @@ fn rebuild_fills_no_disk_and_a_new_node_completes_it() {
     let peak = Cell::new(0);
     for n in 0..40 {
         harness.poll(1_000, || peak.replace((0..3).map(percent).fold(peak.get(), u64::max)) > 100);
-        assert!(harness.put_with_timeout(&format!("k{n}"), 100, 3_000));
+        assert!(harness.put_with_timeout(&format!("k{n}"), 100, 3_000), "{}% full: {}", peak.get(), problems(&harness));
     }
     assert!((83..=92).contains(&peak.get()), "a disk was {}% full", peak.get());
     wait_for_status(&harness, "no space to rebuild");
     harness.join();
+    wait_for_status(&harness, "healthy");
+    harness.verify();
+}
+
+#[test]
+fn drop_frees_space_after_a_restart_and_flushes_have_used_their_ballast() {
+    let harness = Setup { limits: StoreLimits { segment_bytes: 4 << 20, ..setup().limits }, ..setup() }.start();
+    (0..3).for_each(|n| harness.disk(n).set_size(Some(10 * DISK_BYTES)));
+    (0..1_000).for_each(|n| assert!(harness.put(&format!("large{n}"), VALUE_BYTES)));
+    for _ in 0..3 {
+        harness.disk(0).set_size(Some(harness.disk(0).used()));
+        harness.restart(0, false);
+        harness.sleep(30_000);
+    }
+    assert!(harness.disk(0).peek("store-0000.ballast").is_none());
+    harness.disk(0).set_size(Some(harness.disk(0).used()));
+    harness.admin(Command::DropKeyspace { name: "default".into() });
+    assert!(harness.poll(10_000, || harness.disk(0).free_bytes() > Some(DISK_BYTES)), "{}", problems(&harness));
+    harness.check_history();
+}
+
+#[test]
+fn small_disk_that_missed_the_deletes_is_emptied_and_rebuilt() {
+    let harness = setup().start();
+    harness.disk(0).set_size(Some(DISK_BYTES));
+    (0..1_000).for_each(|n| assert!(harness.put(&format!("large{n}"), VALUE_BYTES)));
+    harness.sleep(90_000);
+    assert!(problems(&harness).contains("disk full") && harness.counter("map_moves_settled") == 0);
+    (200..1_000).for_each(|n| assert!(harness.delete(&format!("large{n}"))));
+    wait_for_status(&harness, "healthy");
+    harness.verify();
+}
+
+#[test]
+fn smallest_disk_keeps_some_space_when_the_next_one_fills_too() {
+    let harness = setup().start();
+    (0..3).for_each(|n| harness.disk(n).set_size(Some((n as u64 + 2) * DISK_BYTES)));
+    let least_bytes = Cell::new(u64::MAX);
+    let wait = |ms| {
+        harness.poll(ms, || {
+            least_bytes.update(|bytes| bytes.min(harness.disk(0).free_bytes().unwrap()));
+            false
+        })
+    };
+    let put = |n: &usize| !wait(20) && harness.put_with_timeout(&format!("large{n}"), VALUE_BYTES, 15_000);
+    assert!((1_000..2_000).contains(&(0..2_000).take_while(put).count()));
+    wait(30_000);
+    assert!(least_bytes.get() > 64 << 10, "{least_bytes:?}");
+    assert!(harness.delete("large0"));
+}
+
+#[test]
+fn deletes_free_space_on_disks_that_another_program_has_filled_before_a_flush() {
+    let limits = StoreLimits { segment_bytes: 4 << 20, ..setup().limits };
+    let harness =
+        Setup { limits: StoreLimits { memtable_bytes: 4 << 20, table_bytes: 1 << 20, ..limits }, shards: 4, ..setup() }
+            .start();
+    (0..3).for_each(|n| harness.disk(n).set_size(Some(10 * DISK_BYTES)));
+    for n in 0..1_500 {
+        assert!(harness.put(&format!("large{n}"), VALUE_BYTES));
+        harness.sleep(20);
+    }
+    (0..3).for_each(|n| harness.disk(n).set_size(Some(harness.disk(n).used())));
+    restart_in_turn(&harness);
+    harness.sleep(40_000);
+    let delete = |n| {
+        let caller = harness.caller.clone();
+        async move { caller.delete(&format!("large{n}"), 10_000).await }
+    };
+    for from in (0..1_500).step_by(100) {
+        assert!(harness.run(join_all((from..from + 75).map(delete))).into_iter().all(|is_done| is_done));
+    }
     wait_for_status(&harness, "healthy");
     harness.verify();
 }

@@ -5,14 +5,14 @@ use crate::harness::{Harness, KEYS, Setup};
 use ringkv_storage::disk::fault::{Fault, Injection};
 use ringkv_wire::msg::admin::Command;
 
-fn start(setup: Setup) -> Harness {
+pub fn start(setup: Setup) -> Harness {
     let harness = setup.start();
     harness.cluster.disk_errors_expected.set(true);
     harness
 }
 
 /// Moves all data into tables, and makes those unreadable on all nodes.
-fn break_tables(harness: &Harness) {
+pub fn break_tables(harness: &Harness) {
     for n in 0..harness.cluster.plan.nodes {
         let admin = harness.admin_of(n);
         assert_eq!(harness.run(async move { admin.call(Command::Compact).await }), Ok(()));

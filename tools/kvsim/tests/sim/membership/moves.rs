@@ -41,14 +41,14 @@ fn leader_with_a_full_disk_can_be_drained() {
             let (caller, key) = (harness.caller.clone(), format!("k{key}"));
             harness.run(async move { caller.put(&key, 700, 2_000).await })
         };
-        assert!((0..2_000).take_while(is_written).count() < 2_000, "the leader must run out of space");
+        assert!((0..200).all(|key| is_written(&key)), "one full disk must not stop the writes");
+        assert!(harness.counter("disk_full") > 0, "the leader must run out of space");
         harness.admin(Command::Drain(node));
         harness.settle();
         assert_eq!(harness.shards_on(node), []);
         harness.write_all();
         assert!(!disk.paths().iter().any(|path| path.ends_with(".sst")));
         harness.verify();
-        assert!(harness.counter("disk_full") > 0);
     }
 }
 

@@ -2,7 +2,11 @@
 
 use crate::harness::{Harness, Setup, TIMEOUT_MS};
 use kvsim::world::net::Transport;
+use ringkv_admin::health::Verdict;
+use ringkv_wire::eventual::{EventualSetting, Resolve};
 use ringkv_wire::ids::{NodeId, ShardId};
+use ringkv_wire::msg::admin::Command;
+use ringkv_wire::ring::hash::Routing;
 use ringkv_wire::ring::topology::NodeState;
 
 #[test]
@@ -93,6 +97,27 @@ fn two_of_three_damaged_stores_are_not_reset() {
         assert_eq!(cluster.views().iter().filter(|view| view.awaiting_reset).count(), 2);
         assert_eq!((harness.counter("map_stores_reset"), files()), (0, before));
         toggle_damage(&harness, &damaged);
+        harness.verify();
+    }
+}
+
+#[test]
+fn shards_with_few_replicas_do_not_block_a_reset_and_keep_the_old_directory() {
+    let lww = EventualSetting { resolve: Resolve::Lww, read_quorum: None, write_quorum: None };
+    for (replicas, eventual) in [(1, None), (2, None), (1, Some(lww))] {
+        let harness = Setup { shards: 4, ..Setup::default() }.start();
+        let (name, replicas, shards, routing) = ("few".to_owned(), Some(replicas), Some(4), Routing::Whole);
+        harness.admin(Command::CreateKeyspace { name, routing, replicas, shards, watch_ms: None, eventual });
+        harness.settle();
+        toggle_damage(&harness, &[0]);
+        harness.wait_until("the other shards are rebuilt", || harness.counter("map_moves_settled") == 5);
+        let has_old_files = || harness.disk(0).paths().iter().any(|path| path.starts_with("store-0000/"));
+        harness.disk(0).set_size(Some(harness.disk(0).used()));
+        assert!(!harness.poll(20_000, || !has_old_files()));
+        harness.disk(0).set_size(None);
+        assert_eq!(harness.survey().health.verdict(), Verdict::Failing);
+        harness.admin(Command::DropKeyspace { name: "few".into() });
+        harness.wait_until("the old directory is deleted", || !has_old_files());
         harness.verify();
     }
 }

@@ -196,7 +196,8 @@ fn transfers_take_turns_and_paused_moves_do_not_block_a_voter() {
     harness.await_received(64 * KIB);
     harness.configure(64 * KIB, true);
     harness.cluster.kill(0, false);
-    (200..400).for_each(|n| harness.put_large(n));
+    // The WAL keeps as much for an absent voter as the tables hold.
+    (200..400).cycle().take(1_000).for_each(|n| harness.put_large(n));
     harness.cluster.start(0);
     let (shards, most) = (harness.shards_on(NodeId(1)), Cell::new(0));
     let has_caught_up = || {

@@ -5,10 +5,12 @@ use kvsim::world::net::EventSink;
 use ringkv_session::ReadLevel;
 use ringkv_wire::ids::NodeId;
 use ringkv_wire::limits::{VERSION, VERSION_MIN};
-use ringkv_wire::msg::admin::{Command, SettingsChange};
+use ringkv_wire::msg::admin::Command;
 use ringkv_wire::ring::topology::NodeInfo;
 use std::cell::Cell;
 use std::rc::Rc;
+
+const EVICT: Command = Command::EvictLeaders { node: NodeId(1), evicted: true };
 
 /// Starts a client each of whose calls must succeed, and returns its count of rounds.
 fn start_load(harness: &Harness) -> Rc<Cell<u64>> {
@@ -29,31 +31,29 @@ fn reported_versions(harness: &Harness) -> Vec<u16> {
     harness.cluster.map().nodes.iter().map(|node| node.versions.1).collect()
 }
 
-fn assert_splits_are_off(harness: &Harness) {
+fn assert_eviction_is_off(harness: &Harness) {
     assert_eq!(harness.cluster.map().version, VERSION_MIN);
-    let refusal = harness.try_admin(Command::Split(harness.serving_shards()[0])).expect_err("splits must be off");
-    assert!(refusal.contains("splits need protocol version 9, but the cluster uses 8"), "{refusal}");
+    let refusal = harness.try_admin(EVICT).expect_err("the feature must be off");
+    assert!(refusal.contains("needs protocol version 11, but the cluster uses 10"), "{refusal}");
 }
 
 #[test]
-fn mixed_versions_serve_together_and_splits_start_after_the_last_upgrade() {
+fn mixed_versions_serve_together_and_a_new_feature_starts_after_the_last_upgrade() {
     let harness = Setup::old_release().start();
-    // Two shards are too few for three stores, so the cluster splits them by itself as soon as it may.
-    harness.admin(Command::Configure(SettingsChange { auto_split: Some(true), ..SettingsChange::default() }));
     let rounds = start_load(&harness);
     // The second step is a downgrade, which is possible as long as the version has not risen.
-    for (n, version, expected) in [(0, 9, [9, 8, 8]), (0, 8, [8, 8, 8]), (1, 9, [8, 9, 8]), (0, 9, [9, 9, 8])] {
+    for (n, version, expected) in
+        [(0, 11, [11, 10, 10]), (0, 10, [10; 3]), (1, 11, [10, 11, 10]), (0, 11, [11, 11, 10])]
+    {
         let before = rounds.get();
         harness.restart_with(n, version);
         assert_eq!(reported_versions(&harness), expected);
-        assert_splits_are_off(&harness);
+        assert_eviction_is_off(&harness);
         assert!(rounds.get() > before + 20, "the cluster must serve with the versions {expected:?}");
     }
     harness.restart_with(2, VERSION);
     assert_eq!(harness.cluster.map().version, VERSION);
-    let shards = harness.serving_shards();
-    harness.split(shards[0]);
-    assert!(harness.serving_shards().len() > shards.len());
+    harness.admin(EVICT);
     harness.check_history();
 }
 
@@ -66,9 +66,9 @@ fn version_waits_for_a_node_that_is_down_because_it_may_return_downgraded() {
     harness.restart_with(2, VERSION);
     harness.sleep(5_000);
     assert_eq!(reported_versions(&harness), [VERSION; 3]);
-    assert_splits_are_off(&harness);
+    assert_eviction_is_off(&harness);
     harness.restart_with(0, VERSION_MIN);
-    assert_splits_are_off(&harness);
+    assert_eviction_is_off(&harness);
     harness.verify();
 }
 
@@ -82,7 +82,7 @@ fn node_that_is_too_old_can_neither_start_nor_join() {
     let joiner = NodeInfo::new(NodeId(4), "old:7400".parse().unwrap(), 1);
     let profile = NodeInfo { versions: (VERSION_MIN, VERSION_MIN), ..joiner }.profile();
     let refusal = harness.try_admin(Command::Join(profile)).unwrap_err();
-    assert!(refusal.contains("uses protocol version 9, but the node supports only versions 8 to 8"), "{refusal}");
+    assert!(refusal.contains("uses protocol version 11, but the node supports only versions 10 to 10"), "{refusal}");
     harness.restart_with(0, VERSION);
     harness.verify();
 }

@@ -141,7 +141,8 @@ impl Transfer {
         assert!(harness.run_until(CALL_MS, || harness.has_failed(follower)));
         assert_eq!((harness.counter("wal_poisoned"), self.network.acknowledgements()), (1, 0));
         harness.cluster.nodes[follower].latency.set_slow_reads(0, 0);
-        harness.sleep(3_000);
+        harness.sleep(900);
+        assert!(harness.has_failed(follower), "the store must not have reopened yet");
         let flushed = harness.open_copy(follower).expect("the manifest is intact").tree(SHARD).flushed();
         assert_eq!(flushed.map(|at| at.index), Some(self.index), "the snapshot must have replaced the tree");
     }
