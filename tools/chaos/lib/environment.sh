@@ -13,8 +13,8 @@ check_requirements() {
             die "$bin/$tool not found; run: cargo build --release -p kvnode -p kvctl -p kvbench -p lincheck"
     done
     [ "$(id -u)" = 0 ] || skip "needs root for network namespaces, packet filters and mounts"
-    for tool in nft ip jq unshare nsenter; do
-        command -v "$tool" >/dev/null || skip "$tool is missing (packages nftables iproute2 jq util-linux)"
+    for tool in nft ip jq curl unshare nsenter; do
+        command -v "$tool" >/dev/null || skip "$tool is missing (packages nftables iproute2 jq curl util-linux)"
     done
     unshare --mount --pid --net --fork --mount-proc true 2>/dev/null || skip "cannot create namespaces"
     unshare --net nft add table inet probe 2>/dev/null || skip "cannot create nftables rules"

@@ -37,7 +37,7 @@ audit_load() {
 # A wipe may lose the writes that have only one copy. Quorums overlap only if no replica is wiped or evacuated.
 audit_check() {
     local promises=()
-    if [ "$scenario" = wipe ]; then
+    if [[ $scenario == wipe || $scenario == rollout ]]; then
         promises=(--lost-nodes 1)
     elif [ "$replace_after" = 10m ]; then
         promises=(--overlap-replicas "$replicas")

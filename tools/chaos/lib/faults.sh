@@ -154,17 +154,7 @@ fault_power_all() {
     on_all_members power_cycle "$1" "$3"
 }
 
-fill_disk_and_recover() {
-    disk_fill "$1"; sleep_ms "$2"; disk_free "$1"
-    sleep_ms 500
-    # A full disk is allowed to stop the store, but a restart must then recover it.
-    local failed
-    failed=$(query_status ".stores[] | select(host(.store) == $1) | .failed // empty") || true
-    if ! is_running "$1" || [ -n "$failed" ]; then
-        record "  h$1 failed while its disk was full (${failed:-exited}); restarting it"
-        node_kill "$1"; node_start "$1"
-    fi
-}
+fill_disk_and_recover() { disk_fill "$1"; sleep_ms "$2"; disk_free "$1"; }
 fault_disk_full() {
     record "disk-full: the disk of h$1 is full for $3 ms"
     with_host_lock "$1" fill_disk_and_recover "$1" "$3"

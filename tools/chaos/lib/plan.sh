@@ -1,6 +1,6 @@
 # Generates a round's configuration, membership changes and fault schedule from its seed. Sourced by `run`.
 
-all_scenarios=' replace resize wipe split '
+all_scenarios=' replace resize wipe split lasting rollout reboot full '
 # The order matters: changing it changes the schedule of every seed.
 all_faults=(minority isolate-leader isolate-meta no-majority one-way partial flap loss client
     pause pause-leader kill kill-leader kill-all power power-all disk-full)
@@ -47,6 +47,8 @@ plan_membership() {
             random_of 3 3 5; nodes=${requested_nodes:-$REPLY} hosts=$((nodes + 1))
             move_rate=576KiB # The moves then last for most of the faults.
             random_of 3 5; [ "$nodes" != 5 ] || replicas=$REPLY ;;
+        lasting | rollout | full) nodes=3 hosts=3 ;;
+        reboot) nodes=3 hosts=3 stores=1 wal_retention_mib=4 ;;
         resize) nodes=3 hosts=5 ;;
         wipe) random_of 3 3 4; nodes=${requested_nodes:-$REPLY} hosts=$nodes ;;
         split)
