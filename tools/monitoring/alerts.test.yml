@@ -130,6 +130,16 @@ tests:
         eval_time: 17m
         exp_samples: [{labels: '{instance="bad"}', value: 1}]
 
+  - name: RingkvConditionLasts
+    interval: 1m
+    input_series:
+      - {series: 'ringkv_conditions{job="ringkv", instance="bad", cause="link stalled"}', values: '1x60'}
+      - {series: 'ringkv_conditions{job="ringkv", instance="good", cause="link stalled"}', values: '0x60'}
+    promql_expr_test:
+      - expr: count by (instance) (ALERTS{alertname="RingkvConditionLasts", alertstate="firing"})
+        eval_time: 4m
+        exp_samples: [{labels: '{instance="bad"}', value: 1}]
+
   - name: RingkvDiskFull
     interval: 1m
     input_series:

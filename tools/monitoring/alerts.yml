@@ -87,8 +87,7 @@ groups:
         annotations:
           summary: A store on {{ $labels.instance }} is {{ $labels.state }}.
           remedy: >-
-            Run `kvctl status` for the error, and check the disk. Restart the node, unless a corrupt store waits for its
-            reset.
+            Run `kvctl status` for the error, and check the disk. Only a stopped store needs a restart.
 
       - alert: RingkvStoreStalled
         expr: ringkv_stores{state="stalled"} > 0
@@ -115,6 +114,14 @@ groups:
           remedy: >-
             Run `kvctl status`. A repair needs an intact peer; a strong shard with one replica needs `kvctl repair
             --store`.
+
+      - alert: RingkvConditionLasts
+        expr: ringkv_conditions{cause=~".* stalled|slow .*|unreliable|no space to rebuild"} > 0
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: The node {{ $labels.instance }} reports the condition `{{ $labels.cause }}`.
+          remedy: Run `kvctl status`, which names the faulty node and the remedy.
 
       - alert: RingkvDiskFull
         expr: ringkv_disk_full > 0

@@ -68,7 +68,13 @@ pub async fn run(args: MovesArgs) -> anyhow::Result<ExitCode> {
     } else {
         admin.plan(Vec::new()).await?
     };
-    print_result(&args.cluster, to_json(&report), describe(&report));
+    let mut text = describe(&report);
+    // A problem of the cluster is the usual reason for a move that does not end.
+    if !args.cluster.json && !args.wait {
+        let problems = admin.survey().await?.health.summary();
+        text.extend(problems.map(|problems| format!("\nProblems: {problems}. `kvctl status` has the remedies.")));
+    }
+    print_result(&args.cluster, to_json(&report), text);
     Ok(ExitCode::SUCCESS)
 }
 
@@ -95,7 +101,8 @@ fn hindrances(report: &PlanReport) -> Vec<String> {
     if !report.down.is_empty() {
         let nodes = report.down.iter().map(ToString::to_string).collect::<Vec<_>>().join(" ");
         lines.push(format!(
-            "These nodes have a store that is down, and receive no replicas: {nodes}. See `kvctl status`."
+            "These nodes have a store that is down, and receive no replicas: {nodes}. See `kvctl status`. Their \
+             replicas are rebuilt after the `replace-after` delay, or at once after `kvctl node drain`."
         ));
     }
     if report.running.is_empty() && !report.pending.is_empty() && report.unsettled + report.rewriting.len() > 0 {

@@ -65,6 +65,16 @@ pub enum NodeCommand {
         #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
         wait: Option<Duration>,
     },
+    /// Move all leaders off a node, or let them return. The node keeps its replicas.
+    ///
+    /// The setting survives restarts. The node still leads a shard that no other replica can lead.
+    Leaders {
+        /// The node's ID (4 or n4), name or address.
+        node: String,
+        /// Whether the node should lead its share of the shards.
+        #[arg(value_parser = ["on", "off"])]
+        setting: String,
+    },
     /// Move all replicas off a node, so that it can be removed.
     ///
     /// The command shows the progress until the node is empty, and says why if the drain is stuck. Ctrl-C ends only the
@@ -117,11 +127,18 @@ pub async fn run(command: NodeCommand, args: &ClusterArgs) -> anyhow::Result<Exi
         }
         NodeCommand::Join { data_dir } => return crate::security::tls::join::hand_over(args, data_dir).await,
         NodeCommand::CanStop { nodes, wait } => return can_stop::run(args, nodes, *wait).await,
-        NodeCommand::Drain { node, .. } | NodeCommand::Remove { node, .. } => node,
+        NodeCommand::Drain { node, .. } | NodeCommand::Remove { node, .. } | NodeCommand::Leaders { node, .. } => node,
     };
     let mut admin = args.connect().await?;
     let (id, name) = admin.node(node).map(|node| (node.id, node.label()))?;
     let (epoch, state, text) = match command {
+        NodeCommand::Leaders { setting, .. } if setting == "off" => {
+            let text = format!("{name} hands over its leaders. `kvctl node leaders {id} on` lets them return.");
+            (admin.evict_leaders(id, true).await?, "leaders_off", text)
+        }
+        NodeCommand::Leaders { .. } => {
+            (admin.evict_leaders(id, false).await?, "leaders_on", format!("Leaders return to {name} within a minute."))
+        }
         NodeCommand::Drain { cancel: true, .. } => {
             (admin.cancel_drain(id).await?, "active", format!("{name} is no longer draining."))
         }

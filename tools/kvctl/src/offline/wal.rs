@@ -198,7 +198,7 @@ fn describe_wal(dir: &StoreDir, inspected: &Inspection) -> String {
 }
 
 fn shard_json(shard: &RecoveredShard) -> Value {
-    let RecoveredShard { state, entries } = shard;
+    let RecoveredShard { state, entries, .. } = shard;
     json!({
         "kind": "shard", "shard": state.shard.to_string(), "generation": state.generation.0,
         "state": row::state_name(state.state), "term": state.hard.term,

@@ -79,7 +79,7 @@ function healthOf(state) {
   const shards = (wanted) => state.shards.filter((shard) => shard.health === wanted).length;
   const [unavailable, degraded] = [shards('unavailable'), shards('degraded')];
   const nodes = `${state.nodes.filter((node) => node.is_up).length} of ${plural(state.nodes.length, 'node')} up`;
-  const serving = unavailable > 0 ? `${count(unavailable)} of ${plural(state.shards.length, 'shard')} cannot serve.`
+  const serving = unavailable > 0 ? `${count(unavailable)} of ${plural(state.shards.length, 'shard')} refuse calls.`
     : degraded > 0 ? `Every shard serves, ${count(degraded)} with a replica down or behind.` : 'Every shard serves.';
   const isPartial = health === 'unavailable' && unavailable < state.shards.length;
   const title = isPartial ? 'Partly unavailable' : health[0].toUpperCase() + health.slice(1);

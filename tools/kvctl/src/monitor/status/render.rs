@@ -54,7 +54,7 @@ pub fn summary(map: &ClusterMap, health: &Health, replies: &Replies) -> String {
         lines.push(format!("\n  meta group: {state}, {leader}, replicas {stores}, map epoch {}", map.epoch));
     }
     lines.extend(eventual::summary(map, health, replies));
-    for (cause, problem) in &health.problems {
+    for (cause, problem) in health.worst_first() {
         lines.push(format!("\n{}", cause.explain().description));
         let fields = [("stores", names(&problem.stores)), ("shards", names(&problem.shards))];
         let details = problem.details.iter().take(DETAILS_MAX).map(|detail| ("error", detail.clone()));
@@ -71,7 +71,7 @@ fn strings(items: impl IntoIterator<Item: Display>) -> Vec<String> {
 
 /// Returns the assessment and the stores' reports as one object. `docs/operate/health.md` describes its fields.
 pub fn json(map: &ClusterMap, health: &Health, replies: &Replies) -> Value {
-    let problems = health.problems.iter().map(|(cause, problem)| {
+    let problems = health.worst_first().map(|(cause, problem)| {
         json!({
             "cause": cause,
             "description": cause.explain().description,

@@ -158,7 +158,7 @@ async fn corrupt_shards(store: StoreId, tables: &[TableFile]) -> BTreeSet<ShardI
 }
 
 /// Describes a replica as its store would recover it from the WAL and from the tables, which end `at` a flush point.
-fn describe(store: StoreId, RecoveredShard { state, entries }: &RecoveredShard, at: &FlushPoint) -> Replica {
+fn describe(store: StoreId, RecoveredShard { state, entries, .. }: &RecoveredShard, at: &FlushPoint) -> Replica {
     // After a crash in a snapshot installation, the tables are ahead of the log and replace it.
     let is_in_log = entries.iter().any(|entry| (entry.index, entry.term) == (at.index, at.term));
     let entries = if at.index <= state.compacted_index || is_in_log { &entries[..] } else { &[] };

@@ -29,7 +29,7 @@ fn status_ring_and_node_list_follow_the_loss_and_return_of_nodes() {
     assert!(text.contains("n3 (db3) does not answer") && text.contains("dropped_corrupt"), "{text}");
 
     cluster.kill(2);
-    wait_for(&cluster, 3, "unavailable", &["no_answer", "no_meta_quorum", "no_quorum"]);
+    wait_for(&cluster, 3, "unavailable", &["no_answer", "no_quorum", "no_meta_quorum"]);
     let text = cluster.run("status").stdout;
     assert!(text.starts_with("FAILING") && text.contains("s1.7") && text.contains("remedy"), "{text}");
 

@@ -92,14 +92,14 @@ fn unsecured_cluster_has_no_tokens_and_node_list_shows_the_versions() {
     let mut cluster = Cluster::new(2, 1);
     let seeds = format!("{},{}", cluster.address(1), cluster.address(2));
     cluster.start(1);
-    cluster.start_with(2, &["--seeds", &seeds, "--max-protocol-version", "8"]);
+    cluster.start_with(2, &["--seeds", &seeds, "--max-protocol-version", "10"]);
     cluster.ok("cluster init --nodes 2 --shards 2");
     cluster.fails("token create app --grant read", 1, &["not secured"]);
     let list = cluster.wait("node list", 0, |_| true);
-    assert_eq!((&list["protocol"], column(&list["nodes"], "protocol")), (&8.into(), vec![9.into(), 8.into()]));
-    assert!(cluster.run("node list").stdout.contains("version 8. It moves to version 9 after the upgrade of n2."));
-    cluster.fails("shard split s1.0", 1, &["splits need protocol version 9"]);
+    assert_eq!((&list["protocol"], column(&list["nodes"], "protocol")), (&10.into(), vec![11.into(), 10.into()]));
+    assert!(cluster.run("node list").stdout.contains("version 10. It moves to version 11 after the upgrade of n2."));
+    cluster.fails("node leaders n1 off", 1, &["needs protocol version 11"]);
     cluster.kill(2);
     cluster.start(2);
-    cluster.wait("node list", 0, |list| list["protocol"] == 9);
+    cluster.wait("node list", 0, |list| list["protocol"] == 11);
 }

@@ -67,7 +67,7 @@ impl View<'_> {
 
     fn findings(&self) -> Vec<String> {
         let Survey { map, replies, health } = self.survey;
-        let problems = health.problems.iter().map(|(cause, problem)| {
+        let problems = health.worst_first().map(|(cause, problem)| {
             let words = cause.explain();
             let affected = problem.places();
             format!("{} ({affected}). {}", words.description.trim_end_matches('.'), words.remedy)
