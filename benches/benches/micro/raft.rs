@@ -38,6 +38,7 @@ impl Leader {
     fn elected() -> Leader {
         let members = [1, 2, 3].map(|node| MemberId::initial(StoreId::new(node, 0)));
         let initial = InitialState {
+            omitted: Vec::new(),
             me: members[0],
             shard: ShardId(1),
             generation: Generation(1),
