@@ -3,13 +3,13 @@
 use kvsim::plan::{FaultKind, Options};
 use kvsim::sim::run;
 
-/// Combines tiny memtables, no WAL retention and frequent crashes.
+/// Combines tiny memtables, the least WAL retention and frequent crashes.
 #[test]
 #[ignore = "long simulation: .ci/long runs it"]
 fn thousands_of_flushes_compactions_snapshots_and_replays_pass() {
     let options = Options {
         shards: Some(64),
-        seconds: Some(120),
+        seconds: Some(220),
         ops_per_s: Some(1_000),
         faults: Some(vec![FaultKind::KillProcess, FaultKind::PowerLoss]),
         tiny_limits: true,
