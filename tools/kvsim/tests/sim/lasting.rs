@@ -129,8 +129,10 @@ fn leaders_leave_a_slow_network() {
 fn slow_cluster_keeps_its_leaders_and_can_elect_new_ones() {
     for fault in [LastingFault::SlowDisk(1_000), LastingFault::SlowNetwork(400)] {
         let harness = start(setup());
-        (0..3).for_each(|n| inject(&harness, n, fault, 90_000));
+        (0..3).for_each(|n| inject(&harness, n, fault, 300_000));
         assert_eq!(failed_puts(&harness, 10, 15_000), 0, "{fault:?}");
+        // A sudden delay deposes leaders before it is measured. Their return for balance is no repeated election.
+        wait_for_balance(&harness);
         harness.sleep(5_000);
         let (elections, lost) = (harness.cluster.checker.elections(), harness.caller.client.stats().lost);
         keep_writing(&harness, 10, 20_000);
