@@ -134,7 +134,7 @@ gauges! {
     debt_bytes: saturating_add,
     /// The WAL that a store may keep at present, which grows while a voter is away.
     wal_retention_bytes: saturating_add,
-    /// 1 from the start until the replicas have caught up, and the cluster has rebuilt what it can.
+    /// 1 from the start until the replicas have caught up, and all possible rebuilds have ended.
     rebuilding: max,
     /// 1 if the disk lacks space.
     disk_full: max,

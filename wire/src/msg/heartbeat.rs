@@ -28,7 +28,7 @@ pub enum Priority {
     Unable,
 }
 
-/// What a store tells all of its peers.
+/// The part of a heartbeat that is the same for all peers.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct StoreState {
     /// The recent duration of the store's WAL writes, including one that has not ended.

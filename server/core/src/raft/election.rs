@@ -47,7 +47,7 @@ pub(super) struct ElectionTimer {
     /// Measured scheduling delay of the event loop.
     pub loop_lag_ns: u64,
     pub delays: Delays,
-    /// Whether an election is under way, whose votes must first reach the disks.
+    /// Whether an election is running, whose votes must first reach the disks.
     awaits_election: bool,
     /// Number of elections that timed out since a leader was last known.
     pub timeouts: u32,

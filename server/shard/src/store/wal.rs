@@ -2,7 +2,7 @@
 //!
 //! - `group_commit` writes one batch for all shards, and releases the actions that wait for its sync.
 //! - `write_queue` holds writes for larger batches and for backpressure, and `window` decides for how long.
-//! - `maintain` prepares and recycles segments, and `space` tells what still fits on the disk.
+//! - `maintain` prepares and recycles segments, and `space` measures the free disk space.
 
 mod group_commit;
 mod maintain;

@@ -18,7 +18,7 @@ macro_rules! excuses {
 }
 
 excuses! {
-    /// A directory with a silently corrupted WAL, manifest or map need not keep what it has promised.
+    /// A directory with a silently corrupted WAL, manifest or map may lose its votes and acknowledged entries.
     CorruptDirectory: "excused_corrupt_directories", "corrupt WAL or manifest is rebuilt";
     /// The eventual replicas of a store with corrupt tables may lose writes and tombstones. Their audit may fail to
     /// read, and the final reads need only one owner. The store is not searched for stray tables.

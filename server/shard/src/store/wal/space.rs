@@ -1,4 +1,4 @@
-//! Measures the free disk space, and tells what may still be written. The policy is in [`ringkv_core::space`].
+//! Measures the free disk space, and admits or refuses writes. The policy is in [`ringkv_core::space`].
 //!
 //! The reserve does not stop another program from filling the disk. For that case the WAL has its preallocated
 //! segments, and the store has two *ballast* files, which it deletes to gain space.
