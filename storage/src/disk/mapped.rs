@@ -5,7 +5,7 @@
 use crate::disk::files::OpenFile;
 use crate::disk::{ALIGN, DiskBuf, Mapped};
 use crate::error::DiskError;
-use memmap2::{Advice, Mmap, MmapOptions};
+use memmap2::{Advice, MmapMut, MmapOptions};
 use std::ops::{Deref, Range};
 use std::sync::atomic::{AtomicUsize, Ordering};
 
@@ -17,20 +17,23 @@ pub(super) const MAPPINGS_MAX: usize = 4096;
 
 static MAPPINGS: AtomicUsize = AtomicUsize::new(0);
 
-/// A file mapping that counts toward [`MAPPINGS_MAX`].
+/// A private file mapping that counts toward [`MAPPINGS_MAX`].
+///
+/// It is writable only because `mlock` then copies its pages. A shared page would follow another program's write to the
+/// file after the verification, and a changed filter would report stored keys as absent.
 #[derive(Debug)]
-struct Mapping(Mmap);
+struct Mapping(MmapMut);
 
 impl Mapping {
-    fn new(map: Mmap) -> Option<Mapping> {
+    fn new(map: MmapMut) -> Option<Mapping> {
         let mapping = Mapping(map);
         (MAPPINGS.fetch_add(1, Ordering::Relaxed) < MAPPINGS_MAX).then_some(mapping)
     }
 }
 
 impl Deref for Mapping {
-    type Target = Mmap;
-    fn deref(&self) -> &Mmap {
+    type Target = MmapMut;
+    fn deref(&self) -> &MmapMut {
         &self.0
     }
 }
@@ -153,7 +156,7 @@ impl Section {
     }
 }
 
-fn map_range(file: &OpenFile, range: &Range<u64>) -> Option<Mmap> {
+fn map_range(file: &OpenFile, range: &Range<u64>) -> Option<MmapMut> {
     let length = usize::try_from(range.end.checked_sub(range.start)?).ok()?;
     // Access to a page past the end of the file would raise `SIGBUS`.
     if length == 0 || range.end > file.size().ok()? {
@@ -163,7 +166,7 @@ fn map_range(file: &OpenFile, range: &Range<u64>) -> Option<Mmap> {
     options.offset(range.start).len(length);
     // SAFETY: The range lies within the file, and ringkv never writes or truncates a file after mapping it. If another
     // program truncates it, this process dies from `SIGBUS`, and recovery detects the corruption on restart.
-    unsafe { options.map(&file.file) }.ok()
+    unsafe { options.map_copy(&file.file) }.ok()
 }
 
 fn copy_range(file: &OpenFile, range: &Range<u64>) -> Result<Vec<u8>, DiskError> {

@@ -133,6 +133,18 @@ fn sections_match_the_file_contents() {
 }
 
 #[test]
+fn verified_section_ignores_a_later_write_to_its_file() {
+    let (dir, root) = root();
+    let path = dir.path().join("table");
+    std::fs::write(&path, [7; ALIGN]).unwrap();
+    let file = root.buffered().open_file("table", OpenMode::Read).unwrap();
+    let section = Section::load(&file, 1..9).unwrap().verify(&|bytes| bytes == [7; 8]).unwrap();
+    let other = std::fs::File::options().write(true).open(&path).unwrap();
+    std::os::unix::fs::FileExt::write_all_at(&other, &[0; ALIGN], 0).unwrap();
+    assert_eq!(section[..], [7; 8]);
+}
+
+#[test]
 fn sections_use_a_bounded_number_of_mappings() {
     let (dir, root) = root();
     std::fs::write(dir.path().join("table"), [7; ALIGN]).unwrap();
