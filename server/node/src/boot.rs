@@ -22,6 +22,7 @@ use crate::error::NodeError;
 use crate::host::HostKind;
 use crate::host::core_thread::{ConnLimits, CoreConfig, Mailbox, StoreExit};
 use crate::host::dial::CoreDialer;
+use crate::host::listener::accept_only_http;
 use crate::memory::{Budget, NodeMemory};
 use crate::monitor::Monitor;
 use crate::supervisor::{Owner, Supervisor};
@@ -60,10 +61,7 @@ fn main_runtime() -> Result<Runtime, NodeError> {
 /// Runs a node that may use `open_files` descriptors, until `owner` stops it. Changes no setting of the process.
 fn run_for(mut owner: Owner, config: Config, runtime: Runtime, open_files: u64) -> Result<(), NodeError> {
     let is_embedded = matches!(owner, Owner::Embedder(_));
-    let validity = Tls::wait_for_validity(&config, owner.systemd());
-    if runtime.block_on(async {
-        tokio::select! { biased; () = validity => false, _ = owner.next() => true }
-    }) {
+    if Tls::must_wait(&config) && !wait_for_certificate(&mut owner, &config, &runtime)? {
         return Ok(());
     }
     let tls = Tls::new(&config)?.inspect(|tls| tls.start_refreshing(runtime.handle()));
@@ -121,6 +119,20 @@ fn run_for(mut owner: Owner, config: Config, runtime: Runtime, open_files: u64) 
     let _abort_on_return = is_embedded.then(|| embedded::AbortOnDrop(threads));
     Supervisor { dir, listener, cores, mailboxes, limits, owner, map, gossip, monitor, tls }
         .run(&runtime, opened_rx, exit_rx)
+}
+
+/// Blocks until the certificate is valid, and answers the probes meanwhile. Returns false if `owner` stops the node.
+fn wait_for_certificate(owner: &mut Owner, config: &Config, runtime: &Runtime) -> Result<bool, NodeError> {
+    let listener = listen(config.listen, BIND_TIMEOUT)?;
+    LocalSet::new().block_on(runtime, async {
+        let listener = tokio::net::TcpListener::from_std(listener);
+        let listener = listener.map_err(|source| NodeError::Listen { address: config.listen, source })?;
+        tokio::select! {
+            () = Tls::wait_for_validity(config, owner.systemd()) => Ok(true),
+            never = accept_only_http(listener, Monitor::serve_without_certificate) => match never {},
+            _ = owner.next() => Ok(false),
+        }
+    })
 }
 
 /// Blocks until the node is a member, and returns its map. Returns `None` if `owner` stops the node first.

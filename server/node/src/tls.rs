@@ -100,12 +100,16 @@ impl Tls {
         config.tls.as_ref().map(|settings| create(settings, now_s())).transpose().map_err(|Error(e)| ConfigError(e))
     }
 
+    /// Returns whether the operator's certificate has expired or is not valid yet.
+    pub(crate) fn must_wait(config: &Config) -> bool {
+        let bundle = config.tls.as_ref().and_then(|settings| Bundle::read(settings.dir.as_ref()?).ok());
+        bundle.is_some_and(|it| it.is_outside_validity(now_s()) && it.load(now_s()).is_err())
+    }
+
     /// Waits until the operator's certificate is valid. The clock may not be synchronized yet, or a renewal may be due.
     pub(crate) async fn wait_for_validity(config: &Config, systemd: Systemd) {
         let Some(dir) = config.tls.as_ref().and_then(|settings| settings.dir.as_ref()) else { return };
-        for check in (0u64..).take_while(|_| {
-            Bundle::read(dir).is_ok_and(|it| it.is_outside_validity(now_s()) && it.load(now_s()).is_err())
-        }) {
+        for check in (0u64..).take_while(|_| Tls::must_wait(config)) {
             if check.is_multiple_of(60) {
                 tracing::warn!(
                     "the node waits, because its certificate in {} has expired or is not valid yet; check the clock, \

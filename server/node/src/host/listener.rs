@@ -16,7 +16,8 @@ use ringkv_wire::hello::{HandshakeStatus, Hello, Role};
 use ringkv_wire::ids::ClusterId;
 use ringkv_wire::limits::HELLO_TIMEOUT_MS;
 use std::cell::RefCell;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
+use std::convert::Infallible;
 use std::io;
 use std::net::IpAddr;
 use std::rc::Rc;
@@ -132,6 +133,32 @@ pub async fn accept_loop(
     }
 }
 
+/// The number of connections that [`accept_only_http`] serves at once.
+const PROBES_MAX: usize = 64;
+
+/// Passes each plaintext HTTP connection to `serve`, and closes all others. Any answer to those would tell a peer that
+/// the node is unsecured.
+pub async fn accept_only_http(listener: TcpListener, serve: impl AsyncFn(Stream) + Copy + 'static) -> Infallible {
+    let mut tasks = VecDeque::new();
+    loop {
+        let Ok((socket, _)) = listener.accept().await else {
+            tokio::time::sleep(ACCEPT_BACKOFF).await;
+            continue;
+        };
+        tasks.push_back(tokio::task::spawn_local(async move {
+            let mut start = [0; 4];
+            if socket.peek(&mut start).await.is_ok_and(|count| is_http(&start[..count])) {
+                serve(socket.into()).await;
+            }
+        }));
+        tasks.drain(..tasks.len().saturating_sub(PROBES_MAX)).for_each(|oldest| oldest.abort());
+    }
+}
+
+fn is_http(start: &[u8]) -> bool {
+    !start.is_empty() && HTTP_STARTS.iter().any(|http| http.starts_with(start))
+}
+
 /// Reads the hello of a connection from `from`. Returns no hello, and reads nothing, if an HTTP request arrives.
 ///
 /// A connection that ends in silence, as a TCP health check does, gets no warning.
@@ -150,7 +177,7 @@ async fn await_hello(
         // A request of another protocol may be shorter than a hello, and would only time out.
         let mut start = [0; 4];
         let count = stream.peek(&mut start).await?;
-        if count > 0 && HTTP_STARTS.iter().any(|http| http.starts_with(&start[..count])) {
+        if is_http(&start[..count]) {
             return Ok(None);
         }
         if let Some(tls) = tls.filter(|_| transport == Transport::Unsecured) {

@@ -33,6 +33,18 @@ impl Monitor {
         .await;
     }
 
+    /// Answers the HTTP request on `stream` for a node that waits for a valid certificate.
+    pub(crate) async fn serve_without_certificate(mut stream: Stream) {
+        let reason = "certificate: it has expired or is not valid yet; check the clock, or replace the files\n";
+        http::serve(&mut stream, Limits::ONE_REQUEST, &|request| {
+            Box::pin(std::future::ready(match request.uri().path() {
+                "/livez" => response(StatusCode::OK, TEXT, "ok\n"),
+                _ => response(StatusCode::SERVICE_UNAVAILABLE, TEXT, reason),
+            }))
+        })
+        .await;
+    }
+
     /// Returns the response that refuses the sender of `head` any route but the probes, or `None` if it may use all.
     fn refusal(&self, head: &Parts, transport: Transport) -> Option<Response> {
         self.0.tls.as_ref()?;

@@ -1,6 +1,7 @@
 //! Tests of a hostile environment: files that vanish, signals, limits, wrong directories and the umask.
 
 use super::harness::{IO_BACKENDS, Node, NodeEnv};
+use ringkv_testbed::http_exchange;
 use ringkv_testbed::{Signal, walk};
 use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt;
@@ -126,8 +127,10 @@ fn node_waits_for_a_certificate_that_is_valid_now() {
     issue(now_s + 30 * 86_400).write(&dir).unwrap();
     let node = Node::spawn(&env, &["--tls-dir", dir.to_str().unwrap()]);
     node.wait_for_log("is not valid yet");
+    let probe = |path| http_exchange(env.address(), &format!("GET {path} HTTP/1.1\r\nHost: node\r\n\r\n"));
+    assert_eq!(["/livez", "/readyz"].map(|path| probe(path).unwrap().0), [200, 503]);
     issue(now_s).write(&dir).unwrap();
-    ringkv_testbed::wait_until("the node listens", || std::net::TcpStream::connect(env.address()).is_ok());
+    ringkv_testbed::wait_until("the node starts", || probe("/metrics").is_ok_and(|reply| reply.0 == 403));
     node.terminate();
 }
 
