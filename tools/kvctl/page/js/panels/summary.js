@@ -77,9 +77,10 @@ function healthOf(state) {
   if (!state.is_reachable) return { tone: 'bad', title: 'Unreachable', text: 'No node answers.' };
   const { health } = state.cluster;
   const shards = (wanted) => state.shards.filter((shard) => shard.health === wanted).length;
-  const [unavailable, degraded] = [shards('unavailable'), shards('degraded')];
+  const [unavailable, refusing, degraded] = ['unavailable', 'refusing writes', 'degraded'].map(shards);
   const nodes = `${state.nodes.filter((node) => node.is_up).length} of ${plural(state.nodes.length, 'node')} up`;
   const serving = unavailable > 0 ? `${count(unavailable)} of ${plural(state.shards.length, 'shard')} refuse calls.`
+    : refusing > 0 ? `${count(refusing)} of ${plural(state.shards.length, 'shard')} serve only reads.`
     : degraded > 0 ? `Every shard serves, ${count(degraded)} with a replica down or behind.` : 'Every shard serves.';
   const isPartial = health === 'unavailable' && unavailable < state.shards.length;
   const title = isPartial ? 'Partly unavailable' : health[0].toUpperCase() + health.slice(1);

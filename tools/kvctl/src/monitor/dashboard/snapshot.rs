@@ -35,7 +35,9 @@ pub struct Snapshot {
 pub enum Health {
     Healthy,
     Degraded,
-    /// Some reads or writes fail.
+    #[serde(rename = "refusing writes")]
+    RefusingWrites,
+    /// Some reads fail.
     Unavailable,
 }
 

@@ -110,6 +110,14 @@ fn a_dead_leader_is_dropped_at_once_and_its_successor_is_announced_once() {
 }
 
 #[test]
+fn full_disks_refuse_writes_and_are_not_unavailable() {
+    let (mut h, ..) = one_shard();
+    (0..3).for_each(|at| h.scene.store(at).disk_full = true);
+    h.step(250);
+    assert_eq!(h.shard(), (h.node(0), Health::RefusingWrites));
+}
+
+#[test]
 fn the_stale_report_of_an_old_leader_does_not_hide_the_new_one() {
     let (mut h, shard, [old, new, other]) = one_shard();
     h.elect(shard, new, &[old]);

@@ -122,7 +122,8 @@ impl View<'_> {
             _ if leader.is_none() && !assessed.is_eventual => Health::Unavailable,
             ShardState::Available => Health::Healthy,
             ShardState::UnderReplicated => Health::Degraded,
-            ShardState::RefusingWrites | ShardState::Unavailable => Health::Unavailable,
+            ShardState::RefusingWrites => Health::RefusingWrites,
+            ShardState::Unavailable => Health::Unavailable,
         };
         let size = sizes.entry(info.id).or_default();
         *size = self.size(info, assessed).unwrap_or(*size);
