@@ -481,9 +481,9 @@ impl<D: Disk> Wal<D> {
         self.shared.state.borrow_mut().options.retention_bytes = bytes;
     }
 
-    /// Sets whether the WAL is idle: it receives few appends, and no follower needs its flushed entries.
+    /// Sets whether the WAL is idle: it receives few appends.
     ///
-    /// An idle WAL has no retention, and [`Wal::maintain`] shrinks it to 2 segments: the current one and the reserve.
+    /// [`Wal::maintain`] shrinks an idle WAL without a retention to 2 segments: the current one and the reserve.
     /// Appends still work, but the second prepared segment is then written at once instead of gradually.
     pub fn set_idle(&self, is_idle: bool) {
         self.shared.state.borrow_mut().is_idle = is_idle;

@@ -139,6 +139,9 @@ pub struct ShardStatus {
     pub log_time_ms: u64,
     /// Whether the replica applies no entries, because its tree is being replaced or repaired.
     pub rebuilding: bool,
+    /// Whether the replica leads, and serves no reads until the first entry of its term commits.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub awaits_first_commit: bool,
     /// The voters in the replica's active Raft configuration. Empty if the replica has none yet.
     #[serde(with = "text::list")]
     pub voters: Vec<StoreId>,

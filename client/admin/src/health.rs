@@ -192,6 +192,13 @@ pub(crate) fn assess(map: &ClusterMap, replies: &Replies) -> Health {
     let (mut meta, shards): (Vec<_>, _) = groups.partition(|shard| shard.id == ShardId::META);
     let mut health = Health { meta: meta.pop(), shards, problems };
     conditions::add(replies, &mut health);
+    // A new leader that cannot commit serves no reads either (Raft §8).
+    for shard in health.shards.iter_mut().filter(|shard| shard.state == ShardState::RefusingWrites) {
+        let store = shard.leader.and_then(|leader| replies.get(&leader)?.as_ref().ok());
+        if store.is_some_and(|store| store.shards.iter().any(|it| it.shard == shard.id && it.awaits_first_commit)) {
+            shard.state = ShardState::Unavailable;
+        }
+    }
     health
 }
 

@@ -51,8 +51,8 @@ impl<F> SegmentPool<F> {
 /// Returns the oldest segment within `retention_bytes` before the current one. Older segments may be retired unless
 /// pinned.
 fn first_retained<D: Disk>(state: &State<D>, retention_bytes: u64) -> u64 {
-    // On a full disk, retain nothing for lagging followers. An idle WAL has none.
-    let retention_bytes = if state.prepare_error.is_some() || state.is_idle { 0 } else { retention_bytes };
+    // On a full disk, retain nothing for lagging followers.
+    let retention_bytes = if state.prepare_error.is_some() { 0 } else { retention_bytes };
     let (mut retained, mut bytes) = (state.current_sequence(), 0);
     for (sequence, segment) in state.segments.iter().rev().skip(1) {
         bytes += segment.handle.bytes;
@@ -140,8 +140,12 @@ pub(crate) fn needs_maintenance<D: Disk>(state: &State<D>, pool: &SegmentPool<D:
     !ready
         || !pool.retired.is_empty()
         || next_oldest(state).is_some()
-        || (state.is_idle && has_spare)
+        || (may_shrink(state) && has_spare)
         || has_surplus(state)
+}
+
+fn may_shrink<D: Disk>(state: &State<D>) -> bool {
+    state.is_idle && state.options.retention_bytes == 0
 }
 
 fn has_surplus<D: Disk>(state: &State<D>) -> bool {
@@ -157,7 +161,7 @@ fn needs_only_reserve<D: Disk>(state: &State<D>) -> bool {
 /// Gets rid of the second prepared segment of an idle WAL.
 ///
 /// If the current segment is half full, appends would soon need that segment. The WAL then switches to it at once, so
-/// that the current one can be retired instead.
+/// that the current one can be retired instead, unless the retention would keep it.
 async fn shrink<D: Disk>(wal: &Wal<D>) -> Result<(), StorageError> {
     // A lower retention also allows fewer spares.
     let surplus = {
@@ -167,17 +171,17 @@ async fn shrink<D: Disk>(wal: &Wal<D>) -> Result<(), StorageError> {
     if let Some(handle) = surplus {
         return Ok(remove(&wal.shared.disk, handle).await?);
     }
-    let (only_reserve, has_second, is_idle, oldest) = {
+    let (only_reserve, has_second, may_shrink, oldest) = {
         let state = wal.shared.state.borrow();
-        (needs_only_reserve(&state), state.prepared.len() > 1, state.is_idle, state.oldest)
+        (needs_only_reserve(&state), state.prepared.len() > 1, may_shrink(&state), state.oldest)
     };
-    if only_reserve {
+    if may_shrink && only_reserve {
         let second = if has_second { wal.shared.state.borrow_mut().prepared.pop_back() } else { None };
         let partial = wal.shared.retired.borrow_mut().partial.take().map(|partial| Rc::new(partial.handle));
         for handle in second.into_iter().chain(partial) {
             remove(&wal.shared.disk, handle).await?;
         }
-    } else if is_idle && has_second {
+    } else if may_shrink && has_second {
         // Only an append switches segments. This one repeats the last retirement, which changes nothing.
         wal.shared.state.borrow_mut().should_switch = true;
         wal.retire_segments(oldest).await?;

@@ -58,6 +58,22 @@ pub struct Explanation {
     pub remedy: &'static str,
 }
 
+impl Explanation {
+    /// Returns the start of the description and of the remedy as the end of one sentence, for a log line.
+    ///
+    /// ```
+    /// let brief = ringkv_wire::store_status::Cause::Corrupt.explain().brief();
+    /// assert_eq!(brief, "a replica has corrupt tables; check the disk");
+    /// ```
+    pub fn brief(&self) -> String {
+        let clause = |text: &str| {
+            let mut letters = text.split(". ").next().unwrap_or(text).trim_end_matches('.').chars();
+            letters.next().map(|first| first.to_ascii_lowercase()).into_iter().chain(letters).collect::<String>()
+        };
+        format!("{}; {}", clause(self.description), clause(self.remedy))
+    }
+}
+
 impl Cause {
     /// The causes that a store notices itself. The others follow from a comparison of the stores' reports.
     pub const OF_CONDITIONS: [Cause; 17] = [

@@ -227,7 +227,10 @@ impl Monitor {
         let margin_ns = if local.waiting_bytes > 0 { STALL_MARGIN_NS } else { 3 * STALL_MARGIN_NS };
         let is_stalled = waiting_ns > limit_ns(|state| state.sync_ns, margin_ns)
             || reading_ns > limit_ns(|state| state.sync_ns, READ_MARGIN_NS);
-        self.is_disk_stalled = is_stalled || waiting_ns.max(reading_ns) > DISK_STALL_NS;
+        // A disk that was slow before gets the time that an idle one needs for its next probe.
+        let is_usual =
+            waiting_ns < 2 * FACTOR * self.peak_sync_ns && now_ns < self.last_sync.1 + DISK_PROBE_NS + DISK_STALL_NS;
+        self.is_disk_stalled = is_stalled || reading_ns > DISK_STALL_NS || (waiting_ns > DISK_STALL_NS && !is_usual);
 
         // An idle store measures rarely, and must not become slow through one write.
         let synced_ns = if now_ns < self.last_sync.1 + DISK_PROBE_NS / 9 * 4 { self.last_sync.0 } else { 0 };

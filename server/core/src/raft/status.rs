@@ -62,6 +62,8 @@ pub struct RaftStatus {
     pub lease_until_ns: u64,
     /// Boot time, in ns, at which this replica became leader; 0 if it is not the leader.
     pub leader_since_ns: u64,
+    /// Whether the replica leads, and serves no reads until the first entry of its term commits.
+    pub awaits_first_commit: bool,
     /// Encoded size of the entries after the commit index.
     pub uncommitted_bytes: usize,
     /// Encoded size of the entries in memory.
@@ -97,6 +99,7 @@ impl Raft {
             log_time_ms: self.log.log_time_ms(),
             lease_until_ns: self.leader_state.lease_until_ns,
             leader_since_ns: self.leader_state.since_ns,
+            awaits_first_commit: self.commit < self.leader_state.term_start,
             uncommitted_bytes: self.uncommitted_bytes,
             memory_bytes: self.log.bytes(),
             pending_reads: self.leader_state.reads.len(),

@@ -37,14 +37,14 @@ impl<H: Host> FlushHandler<'_, H> {
     /// Picks a tree whose flush lets compaction remove dead data: the tree is idle, scans skip many of its entries, or
     /// an operator has asked. Only one such flush runs at a time, because trees tend to become idle together.
     pub(super) fn pick_for_dead_data(&self, now: Now) -> Option<ReplicaKey> {
-        if now.boot_ns < self.wal.congested_until_ns || self.shards.trees().any(|state| state.maintenance.flushing) {
+        if self.shards.trees().any(|state| state.maintenance.flushing) {
             return None;
         }
         let is_due = |state: &&TreeState<_>| {
             let ShardState { tree, maintenance, replica, .. } = state;
             let is_requested = maintenance.manual.is_some_and(|step| step.wants_flush(replica.applied()));
-            (is_requested || maintenance.activity.is_flush_due() || tree.needs_flush_for_scans())
-                && is_flushable(now, state)
+            let is_useful = maintenance.activity.is_flush_due() || tree.needs_flush_for_scans();
+            (is_requested || (is_useful && !self.wal.is_congested(now))) && is_flushable(now, state)
         };
         self.shards.trees().find(is_due).map(ShardState::key)
     }

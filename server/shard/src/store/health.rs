@@ -14,14 +14,14 @@ use ringkv_wire::hello::Link;
 use ringkv_wire::ids::{Now, StoreId};
 use ringkv_wire::msg::heartbeat::{PADDED_PROBE_BYTES, StoreHeartbeat};
 use ringkv_wire::ring::topology::ReplicaRole;
-use ringkv_wire::store_status::{Cause, Condition, Explanation};
+use ringkv_wire::store_status::{Cause, Condition};
 
 /// The time for which the WAL stays extended after its last reason, ns. It covers the gap between two leaders.
 const RETAIN_NS: u64 = 2_000_000_000;
 /// The time for which the memtables may be full before the flushes count as stalled, ns.
 const FLUSH_STALL_NS: u64 = 3_000_000_000;
 /// The age of a WAL write from which the disk is congested, and the time for which optional work then waits, ns.
-const CONGESTED_NS: (u64, u64) = (700_000_000, 3_000_000_000);
+const CONGESTED_NS: (u64, u64) = (400_000_000, 15_000_000_000);
 
 pub(super) struct Health {
     pub(super) monitor: Monitor,
@@ -199,8 +199,8 @@ impl<H: Host> HealthHandler<'_, H> {
         let id = self.env.config.id;
         let subject = |it: &Condition| it.peer.map(|peer| format!(" for {}", self.env.node_name(peer.node)));
         for condition in begun {
-            let (Explanation { label, description, remedy }, subject) = (condition.cause.explain(), subject(condition));
-            tracing::warn!("store {id} reports `{label}`{}: {description} {remedy}", subject.unwrap_or_default());
+            let (explanation, subject) = (condition.cause.explain(), subject(condition).unwrap_or_default());
+            tracing::warn!("store {id} reports `{}`{subject}: {}", explanation.label, explanation.brief());
         }
         for condition in ended {
             let (label, subject) = (condition.cause.explain().label, subject(condition).unwrap_or_default());

@@ -105,6 +105,7 @@ impl<H: Host> Store<H> {
                 compacted_index: status.compacted_index,
                 corruption: status.corruption.map(|e| e.to_string()),
                 log_time_ms: status.log_time_ms,
+                awaits_first_commit: state.replica.awaits_first_commit(),
                 rebuilding: state.replica.is_rebuilding(),
                 followers: state.replica.followers().into_iter().map(follower).collect(),
             }

@@ -62,6 +62,12 @@ impl<D: Disk> WalState<D> {
         }
     }
 
+    /// Returns whether optional disk work should wait. Each new or deleted file costs a commit of the file system's
+    /// journal, which delays the WAL by about 10 writes.
+    pub(super) fn is_congested(&self, now: Now) -> bool {
+        now.boot_ns < self.congested_until_ns
+    }
+
     /// Counts accepted entries toward the backlog until this iteration's batch is submitted.
     pub(super) fn add_unsubmitted(&mut self, bytes: usize) {
         self.unsubmitted_bytes += bytes;

@@ -133,6 +133,7 @@ fn wrapped_wal_hardly_zero_fills_although_flushes_retire_several_segments() {
         "{stats:?}"
     );
     wal.set_idle(true);
+    wal.set_retention(0);
     (0..10).for_each(|_| block_on(wal.maintain()).unwrap());
     assert_eq!(wal.stats().prepared, 1, "an idle WAL removes its spare segments");
 }

@@ -323,3 +323,32 @@ fn election_on_a_slow_network_has_no_split_vote() {
     harness.wait_until("all shards have a leader", || leaders(&harness, 1) + leaders(&harness, 2) == 65);
     assert!(orphans > 10 && terms() == before + orphans, "{} terms for {orphans} shards", terms() - before);
 }
+
+#[test]
+fn slow_disks_write_only_their_wal_while_clients_wait() {
+    let limits = StoreLimits { segment_bytes: 32 << 20, ..setup().limits };
+    let harness = start(Setup { limits, ..setup() });
+    (0..4).for_each(|_| harness.fill(20_000));
+    harness.sleep(120_000);
+    harness.fill(10_000);
+    (0..3).for_each(|n| inject(&harness, n, LastingFault::SlowDisk(1_000), 200_000));
+    let background = || (harness.counter("flushes"), harness.max_wal_bytes());
+    let before = background();
+    for _ in 0..20 {
+        assert!(harness.put_with_timeout("k0", 10, 5_000));
+        assert!(!harness.poll(4_000, || background() != before), "{before:?} became {:?}", background());
+    }
+    harness.wait_until("the postponed flushes run", || background().0 > before.0);
+}
+
+#[test]
+fn slow_disks_with_a_longer_queue_are_not_reported_as_failing() {
+    let harness = start(setup());
+    (0..3).for_each(|n| inject(&harness, n, LastingFault::SlowDisk(1_000), 200_000));
+    keep_writing(&harness, 10, 5_000);
+    (0..3).for_each(|n| inject(&harness, n, LastingFault::HungDisk, 60_000));
+    assert_eq!(failed_puts(&harness, 10, 4_000), KEYS as usize);
+    assert_eq!(problems(&harness), "healthy");
+    harness.sleep(5_000);
+    assert_eq!(harness.survey().health.verdict(), Verdict::Failing);
+}

@@ -131,7 +131,7 @@ impl<H: Host> BackgroundHandler<'_, H> {
     fn pick_full_compaction(&self, now: Now) -> Option<ReplicaKey> {
         let is_due = |state: &&TreeState<_>| {
             let ShardState { tree, maintenance, .. } = state;
-            let is_idle = maintenance.activity.load() != Load::Heavy && now.boot_ns >= self.wal.congested_until_ns;
+            let is_idle = maintenance.activity.load() != Load::Heavy && !self.wal.is_congested(now);
             is_idle && self.may_compact(now, state) && (maintenance.compacting_fully || tree.needs_full_compaction())
         };
         self.shards.trees().find(is_due).map(ShardState::key)

@@ -49,8 +49,11 @@ impl<H: Host> BackgroundHandler<'_, H> {
         let activity = &mut self.background.wal_activity;
         activity.observe(now.boot_ns, self.wal.storage.stats().written_bytes, self.env.config.limits.segment_bytes);
         let is_extended = self.health.retains_log() && !self.background.manual.is_running();
-        let is_idle = activity.is_idle && !is_extended && !self.may_have_lagging_followers(now);
-        self.wal.storage.set_idle(is_idle);
+        // Followers do not count here. Each brief lag would create the spare segment, and its end would remove it.
+        self.wal.storage.set_idle(activity.is_idle);
+        if activity.is_idle && !is_extended && !self.wal.is_congested(now) && !self.may_have_lagging_followers(now) {
+            return self.wal.end_retention();
+        }
         // Beyond the size of the tables, a snapshot is cheaper than the log.
         let table_bytes = self.shards.iter().filter(|_| is_extended).map(|state| state.tree.table_bytes()).sum();
         self.wal.set_retention(self.env, self.snapshots.outgoing_bytes().max(table_bytes));

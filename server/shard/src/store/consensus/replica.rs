@@ -292,6 +292,11 @@ impl RaftReplica {
         self.raft.status().peers
     }
 
+    /// Returns whether the replica leads, and serves no reads until the first entry of its term commits.
+    pub(crate) fn awaits_first_commit(&self) -> bool {
+        self.raft.status().awaits_first_commit
+    }
+
     /// Returns whether the replica applies no entries, because its tree is being replaced or repaired.
     pub(crate) fn is_rebuilding(&self) -> bool {
         self.installing || self.repair.apply_paused

@@ -120,6 +120,7 @@ impl<D: Disk> WalState<D> {
     /// Measures the file system, and creates or deletes the ballast if that is due.
     pub(crate) fn measure_space(&mut self, env: &Env<impl Host>, now: Now) {
         self.space.measured = self.current_space(env);
+        let is_congested = self.is_congested(now);
         let (disk, limits, space) = (env.host.disk(), &env.config.limits, &mut self.space);
         space.level = space.measured.map_or(Level::Enough, |measured| measured.level(space.level));
         space.overdrawn_bytes *= u64::from(space.level == Level::Exhausted);
@@ -138,8 +139,8 @@ impl<D: Disk> WalState<D> {
             (None, None) => ALIGN as u64,
             _ => return,
         };
-        if now.boot_ns >= space.change_ballast_ns.max(self.congested_until_ns)
-            && (is_needed || space.measured.is_some_and(|it| it.reserve_bytes > 0))
+        if now.boot_ns >= space.change_ballast_ns
+            && (is_needed || (!is_congested && space.measured.is_some_and(|it| it.reserve_bytes > 0)))
         {
             space.change_ballast_ns = u64::MAX;
             let [first, last] = ballast_paths(&env.config);
@@ -152,6 +153,12 @@ impl<D: Disk> WalState<D> {
 
     pub(crate) fn on_ballast_changed(&mut self, now: Now, bytes: Option<u64>) {
         (self.space.ballast_bytes, self.space.change_ballast_ns) = (bytes, now.boot_ns + BALLAST_RETRY_NS);
+    }
+
+    /// Lets the WAL retire all segments whose entries are flushed.
+    pub(crate) fn end_retention(&mut self) {
+        self.space.retention_bytes = 0;
+        self.storage.set_retention(0);
     }
 
     /// Lets the WAL keep `extension_bytes` beyond its usual retention, as far as the free space allows.

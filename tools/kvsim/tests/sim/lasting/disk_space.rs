@@ -1,9 +1,9 @@
 //! Finite disks: a full cluster can still be emptied or enlarged, and no automatic action fills a disk.
 
 use super::{problems, wait_for_status};
-use crate::harness::{Harness, Setup};
+use crate::harness::{Harness, KEYS, Setup};
 use futures_util::future::join_all;
-use ringkv_admin::health::Verdict;
+use ringkv_admin::health::{ShardState, Verdict};
 use ringkv_shard::config::StoreLimits;
 use ringkv_storage::disk::Disk;
 use ringkv_storage::sst::block::compression::Compression;
@@ -176,4 +176,15 @@ fn deletes_free_space_on_disks_that_another_program_has_filled_before_a_flush() 
     }
     wait_for_status(&harness, "healthy");
     harness.verify();
+}
+
+#[test]
+fn shards_whose_new_leader_cannot_commit_are_reported_as_unavailable() {
+    let harness = setup().start();
+    harness.disk(0).set_size(Some(DISK_BYTES));
+    (0..1_000).for_each(|n| assert!(harness.put(&format!("large{n}"), VALUE_BYTES)));
+    harness.cluster.kill(2, false);
+    harness.sleep(20_000);
+    assert!((0..KEYS).any(|n| !harness.get(n, 1_000)));
+    assert!(harness.survey().health.shards_in(ShardState::Unavailable).count() > 0, "{}", problems(&harness));
 }
