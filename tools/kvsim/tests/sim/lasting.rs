@@ -352,3 +352,17 @@ fn slow_disks_with_a_longer_queue_are_not_reported_as_failing() {
     harness.sleep(5_000);
     assert_eq!(harness.survey().health.verdict(), Verdict::Failing);
 }
+
+#[test]
+fn follower_that_lags_briefly_does_not_make_an_idle_wal_write_a_spare_segment() {
+    let harness = start(Setup { limits: StoreLimits { segment_bytes: 32 << 20, ..setup().limits }, ..setup() });
+    (0..4).for_each(|_| harness.fill(20_000));
+    inject(&harness, 0, LastingFault::SlowNetwork(200), 300_000);
+    harness.sleep(120_000);
+    let wal_bytes = || [1, 2].map(|n| harness.disk(n).used_by_prefix("store-0000/log"));
+    let before = wal_bytes();
+    for _ in 0..10 {
+        assert!(harness.put("k0", 10));
+        assert!(!harness.poll(1_000, || wal_bytes() != before), "{before:?} became {:?}", wal_bytes());
+    }
+}
