@@ -94,13 +94,17 @@ bulk_load() { bench bulk load --keys $(($1 * 16)) --value-bytes 65536 --batch 1 
 scenario_reboot() {
     local i victim=${order[0]} before
     snapshots() { query_status "[.stores[] | select(host(.store) == $victim).counters.snapshots_installed] | add"; }
-    wal_mib() { du -cm "$dir/h${order[1]}"/data/store-*/log | tail -n 1 | cut -f1; }
+    # The size of the WAL would not do, because a follower that lagged during the load has extended it already.
+    written_mib() {
+        query_status "[.stores[] | select(host(.store) == ${order[1]}).wal // empty
+            | capture(\"written_bytes: (?<n>[0-9]+)\").n | tonumber] | (add // 0) / 1048576 | floor"
+    }
     bulk_load 100 || { record "finding: cannot load the data: $(tail -n 1 "$dir/bulk.log")"; return 1; }
-    before=$(wal_mib); node_kill "$victim"
-    has_grown() { [ "$(wal_mib)" -ge $((before + 24)) ]; }
-    await 60 "a longer WAL" has_grown || true
+    before=$(written_mib); node_kill "$victim"
+    has_grown() { [ "$(written_mib)" -ge $((before + 24)) ]; }
+    await 60 "24 MiB of writes" has_grown || true
     for i in "${order[@]:1}"; do crash "$i" 0; done
-    record "reboot: h$victim returns; the WAL of another node has grown from $before to $(wal_mib) MiB"
+    record "reboot: h$victim returns; it has missed at least 24 MiB of the WAL"
     node_start "$victim"
     await_settled "the reboot" || return 1
     [ "$(snapshots)" = 0 ] || record "finding: h$victim has fetched $(snapshots) snapshots"
