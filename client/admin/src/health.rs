@@ -133,6 +133,15 @@ impl Health {
         }
     }
 
+    /// Returns whether this assessment needs no repetition, given the `earlier` one. A shard that fails in only one of
+    /// them may be in the middle of a leadership transfer.
+    pub(crate) fn is_confirmed_by(&self, earlier: Option<&Health>) -> bool {
+        let failing = |health: &Health| -> BTreeSet<ShardId> {
+            health.groups().filter(|shard| shard.state > ShardState::UnderReplicated).map(|shard| shard.id).collect()
+        };
+        self.verdict() == Verdict::Healthy || earlier.is_some_and(|earlier| failing(self).is_subset(&failing(earlier)))
+    }
+
     /// Names each problem and where it is in one line, or returns `None` if the cluster is healthy.
     pub fn summary(&self) -> Option<String> {
         let problems = self.worst_first().map(|(cause, it)| format!("{} ({})", cause.explain().label, it.places()));

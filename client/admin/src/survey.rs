@@ -9,11 +9,13 @@ use ringkv_wire::access::Right;
 use ringkv_wire::store_status::StoreStatus;
 use tokio::time::Instant;
 
-use crate::health::{FORMING_MS_MAX, Health, Verdict, assess};
+use crate::health::{FORMING_MS_MAX, Health, assess};
 use crate::{Admin, AdminError, ClusterMap, ShardId, StoreId};
 
 /// The pause before the stores are asked again, which lets a leadership transfer finish.
 const CONFIRM_DELAY: Duration = Duration::from_millis(250);
+/// The most times that the stores are asked again for that reason.
+const REPEATS_MAX: usize = 3;
 /// The most newer maps that one survey fetches. The map keeps changing while replicas move.
 const NEWER_MAPS_MAX: usize = 4;
 /// The most stores that are asked at a time.
@@ -80,7 +82,7 @@ impl Survey {
 
     /// Asks the stores that have not failed to answer before.
     async fn update(admin: &Admin, mut map: ClusterMap, mut replies: Replies) -> Survey {
-        let mut is_confirmed = false;
+        let (mut earlier, mut repeats_left) = (None, REPEATS_MAX);
         let mut maps_left = NEWER_MAPS_MAX;
         loop {
             let stores = map.stores().filter(|id| replies.get(id).is_none_or(Result::is_ok)).collect();
@@ -94,10 +96,10 @@ impl Survey {
                 continue;
             }
             let health = assess(&map, &replies);
-            if health.verdict() == Verdict::Healthy || is_confirmed {
+            if health.is_confirmed_by(earlier.as_ref()) || repeats_left == 0 {
                 return Survey { map, replies, health };
             }
-            is_confirmed = true;
+            (earlier, repeats_left) = (Some(health), repeats_left - 1);
             tokio::time::sleep(CONFIRM_DELAY).await;
         }
     }
@@ -106,7 +108,7 @@ impl Survey {
 impl Admin {
     /// Fetches the status of all stores and assesses it. The call needs no leader and no majority.
     ///
-    /// If the replies show a problem, the stores that answered are asked once more. Their first replies may span a
+    /// If the replies show a problem, the stores that answered are asked again. Their first replies may span a
     /// leadership transfer, and are a whole timeout old if another store did not answer. If a split has created a shard
     /// that has no leader yet, the survey waits for one, up to [`FORMING_MS_MAX`].
     ///

@@ -317,3 +317,14 @@ fn silent_store_is_explained_by_its_followers_and_by_gossip() {
     scene.store(1).gossip = Some(GossipView { counters: Default::default(), nodes: vec![member], stopped: None });
     scene.expect(Unavailable, Verdict::Failing, &[Cause::Failed, Cause::NoLeader]);
 }
+
+#[test]
+fn shard_of_a_degraded_cluster_must_fail_in_two_assessments() {
+    let mut scene = Scene::new(3, 3, 0);
+    scene.kill(scene.id(2));
+    let degraded = scene.survey().health;
+    scene.store(0).shards.iter_mut().for_each(|replica| replica.role = Role::Follower);
+    let electing = scene.survey().health;
+    assert!(!degraded.is_confirmed_by(None) && !electing.is_confirmed_by(Some(&degraded)));
+    assert!(degraded.is_confirmed_by(Some(&electing)) && electing.is_confirmed_by(Some(&electing)));
+}
