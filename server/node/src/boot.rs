@@ -83,6 +83,9 @@ fn run_for(mut owner: Owner, config: Config, runtime: Runtime, open_files: u64) 
     let handshakes_max = limits.handshakes_max;
     let port = cluster::Port { listener: &listener, handshakes_max, monitor: &monitor, tls: tls.as_ref() };
     let Some(map) = enter_cluster(&mut owner, &config, &runtime, &mut dir, port)? else { return Ok(()) };
+    if dir.identity().initialized {
+        runtime.block_on(cluster::refuse_copy(&config, &map, port))?;
+    }
     let (first_map, membership) = (map.get(), map.membership());
 
     let others: Vec<_> = first_map.nodes.iter().filter(|node| node.id != membership.node).collect();

@@ -4,6 +4,7 @@
 //! design.
 
 mod admission;
+mod copies;
 mod init;
 mod join;
 mod lobby;
@@ -11,6 +12,7 @@ mod seeds;
 mod shared_map;
 mod upkeep;
 
+pub use copies::refuse_copy;
 pub use shared_map::SharedMap;
 pub use upkeep::start_upkeep;
 

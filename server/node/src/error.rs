@@ -62,6 +62,17 @@ pub enum Exclusion {
          this one with the old program again, because its data is unchanged"
     )]
     OldPeer(ringkv_wire::address::Address),
+    /// Another process answers as this node at its address in the cluster map.
+    #[error(
+        "node {node} is running at {address}, so this data directory is a copy; to make a separate cluster of the \
+         copies, run `kvctl recover fork`; to add a node, start it with an empty directory"
+    )]
+    Copy {
+        /// The node's ID.
+        node: NodeId,
+        /// The address of the original.
+        address: ringkv_wire::address::Address,
+    },
     /// Gossip has heard of another process with the node's ID. The two could vote twice in one term.
     #[error(
         "another process has run as node {node} with the boot count {boot}, so this data directory or that of the \

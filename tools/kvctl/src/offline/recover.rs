@@ -60,6 +60,24 @@ pub enum RecoverCommand {
         /// Change the node's files. This cannot be undone.
         #[arg(long)]
         accept_loss: bool,
+        /// Make a separate cluster even if no majority is lost. This is `recover fork` for copies on several machines.
+        #[arg(long)]
+        fork: bool,
+        /// Print JSON instead of text.
+        #[arg(long)]
+        json: bool,
+    },
+    /// Turn copies of a cluster's data directories into a separate cluster, for example for staging.
+    ///
+    /// The copies get a new cluster ID, so they and the originals refuse each other. They keep the data, the tokens and
+    /// the CA. Never run this on the originals. If it is interrupted, make new copies.
+    Fork {
+        /// The copies: one data directory for each node.
+        #[arg(required = true, value_name = "DIR")]
+        data_dirs: Vec<PathBuf>,
+        /// Go on although the copies lack the majority of a shard.
+        #[arg(long)]
+        accept_loss: bool,
         /// Print JSON instead of text.
         #[arg(long)]
         json: bool,
@@ -72,11 +90,32 @@ pub async fn run(command: RecoverCommand) -> anyhow::Result<ExitCode> {
         RecoverCommand::Survey { data_dir, out, no_verify, json } => {
             write_survey(&data_dir, &out, !no_verify, json).await
         }
-        RecoverCommand::Apply { data_dir, surveys, accept_loss, json } => {
+        RecoverCommand::Apply { data_dir, surveys, accept_loss, fork, json } => {
             let surveys = surveys.iter().map(|path| SurveyFile::read(path)).collect::<Result<_, _>>()?;
-            apply(&data_dir, surveys, accept_loss, json).await
+            apply(&data_dir, surveys, (accept_loss, fork), json).await
         }
+        RecoverCommand::Fork { data_dirs, accept_loss, json } => fork(&data_dirs, accept_loss, json).await,
     }
+}
+
+async fn fork(data_dirs: &[PathBuf], accept_loss: bool, as_json: bool) -> anyhow::Result<ExitCode> {
+    let nodes: Vec<_> =
+        data_dirs.iter().map(|dir| NodeFiles::lock(dir, LockMode::Exclusive)).collect::<Result<_, _>>()?;
+    let mut surveys = Vec::new();
+    for files in &nodes {
+        surveys.push(SurveyFile::take(files, true).await?);
+    }
+    let plan = survey::plan(&surveys)?;
+    let state = if plan.is_needed() && !accept_loss { report::State::Proposed } else { report::State::Applied };
+    for files in nodes.iter().filter(|_| state == report::State::Applied) {
+        files.apply(&plan).await.context("the fork is incomplete; remove the cause, and make new copies")?;
+    }
+    crate::print_best_effort(match state {
+        _ if as_json => format!("{:#}", report::json(&plan, state)),
+        report::State::Proposed => report::text(&plan, state),
+        _ => format!("The copies are now cluster {}. Start them with their own addresses and seeds.", plan.map.cluster),
+    });
+    Ok(ExitCode::from(u8::from(state == report::State::Proposed)))
 }
 
 async fn write_survey(data_dir: &Path, out: &Path, verify: bool, as_json: bool) -> anyhow::Result<ExitCode> {
@@ -96,7 +135,7 @@ async fn write_survey(data_dir: &Path, out: &Path, verify: bool, as_json: bool) 
 async fn apply(
     data_dir: &Path,
     surveys: Vec<SurveyFile>,
-    accept_loss: bool,
+    (accept_loss, is_fork): (bool, bool),
     as_json: bool,
 ) -> anyhow::Result<ExitCode> {
     let files = NodeFiles::lock(data_dir, if accept_loss { LockMode::Exclusive } else { LockMode::Shared })?;
@@ -114,7 +153,7 @@ async fn apply(
             "node {node} has run since its survey, so nothing was changed; stop all survivors, and survey them again"
         );
     }
-    let state = match (is_applied, plan.is_needed(), accept_loss) {
+    let state = match (is_applied, plan.is_needed() || is_fork, accept_loss) {
         (true, ..) => report::State::Applied,
         (false, false, _) => report::State::NotNeeded,
         (false, true, false) => report::State::Proposed,
