@@ -116,7 +116,7 @@ groups:
             --store`.
 
       - alert: RingkvConditionLasts
-        expr: ringkv_conditions{cause=~".* stalled|slow .*|unreliable|no space to rebuild"} > 0
+        expr: ringkv_conditions{cause=~".* stalled|slow .*|unreliable|clock jump|no space to rebuild"} > 0
         for: 2m
         labels: {severity: warning}
         annotations:

@@ -69,3 +69,9 @@ pub const TOKENS_MAX: usize = 1024;
 pub const GRANTS_MAX: usize = 32;
 /// Maximum size of the trust state in the cluster map, in bytes.
 pub const TRUST_BYTES_MAX: usize = 32 << 10;
+/// Maximum time from the sending of an eventual update other than an increment to its expiry, in ms.
+pub const ATTEMPT_MS_MAX: u64 = 10_000;
+/// Maximum number of earlier attempts that one eventual update cancels.
+pub const CANCELS_MAX: usize = 64;
+/// Number of cancellation markers of one key beyond which a write adds none.
+pub const MARKERS_MAX: usize = 4096;

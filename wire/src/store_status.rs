@@ -53,6 +53,8 @@ pub struct StoreStatus {
     pub spare_bytes: Option<u64>,
     /// Whatever the store has refused or waited for during at least 2 s.
     pub conditions: Vec<Condition>,
+    /// How far the system clock is ahead of the time that the store uses, or 0 if the store follows it.
+    pub clock_step_ms: i64,
     /// The number of open connections of clients and peers.
     pub connections: usize,
     /// The stores that share a shard with this one, but to which it has no connection.

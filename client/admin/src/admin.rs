@@ -3,6 +3,8 @@
 //! It does not use the data client, because it must work without any keyspace and with stores that the seed's map
 //! does not list yet.
 
+pub(crate) mod clock;
+
 use std::time::Duration;
 
 use ringkv_net::admin::{self, StatusConnection};
@@ -162,7 +164,7 @@ impl Admin {
     }
 
     pub(crate) async fn call(&self, command: Command) -> Result<AdminReply, AdminError> {
-        let request = AdminRequest { id: unique_id(), command };
+        let request = AdminRequest { id: unique_id(), command, ticket: None };
         admin::call_cluster(&self.dialer, &self.addresses(), self.map.cluster, &request, self.command_timeout).await
     }
 
@@ -179,7 +181,7 @@ impl Admin {
     /// Sends `command` once, and returns the reply, which may be `Unavailable`. Unless the command is done, the next
     /// call goes to another node.
     pub(crate) async fn attempt(&mut self, command: Command) -> Result<AdminReply, AdminError> {
-        let (to, request) = (&self.contact, AdminRequest { id: unique_id(), command });
+        let (to, request) = (&self.contact, AdminRequest { id: unique_id(), command, ticket: None });
         let reply = timeout(self.command_timeout, admin::request(&self.dialer, to, self.map.cluster, &request));
         let reply = reply.await.unwrap_or_else(|_| Err(AdminError::OutcomeUnknown(format!("{to}: no reply in time"))));
         if !matches!(reply, Ok(AdminReply::Done { .. })) {

@@ -92,7 +92,7 @@ pub async fn call(
     command: Command,
     timeout: Duration,
 ) -> Result<AdminReply, AdminError> {
-    call_cluster(dialer, seeds, ClusterId::default(), &AdminRequest { id, command }, timeout).await
+    call_cluster(dialer, seeds, ClusterId::default(), &AdminRequest { id, command, ticket: None }, timeout).await
 }
 
 /// Like [`call`], but skips the seeds that do not belong to `cluster`. Zero means the first cluster that answers.
@@ -150,7 +150,7 @@ pub async fn call_cluster(
     Err(worst)
 }
 
-/// Sends `request` to the node at `to` once, and returns its reply, which may be of any variant.
+/// Sends `request` to the node at `to` once, and returns its reply, which is never [`AdminReply::Renew`].
 ///
 /// `cluster` is the cluster to which the node must belong, or zero for any. The attempt takes at most 10 s, or 75 s for
 /// [`Command::Init`].
@@ -312,18 +312,26 @@ pub async fn compact_store(
     store: StoreId,
     id: u64,
 ) -> Result<CompactionReport, AdminError> {
-    match command_store(dialer, to, cluster, store, AdminRequest { id, command: Command::Compact }).await? {
+    match command_store(dialer, to, cluster, store, AdminRequest { id, command: Command::Compact, ticket: None })
+        .await?
+    {
         AdminReply::Compaction(report) => Ok(report),
         _ => Err(AdminError::Unreachable(format!("{to}: the store sent no compaction report"))),
     }
 }
 
-/// Sends [`Command::Repair`] to `store` of the node at `to`, in one attempt of at most 10 s.
+/// Sends [`Command::Repair`] or [`Command::AcceptClock`] to `store` of the node at `to`, in one attempt of up to 10 s.
 ///
 /// # Errors
 /// Those of [`compact_store`].
-pub async fn repair_store(dialer: &Dialer, to: &Address, cluster: ClusterId, store: StoreId) -> Result<(), AdminError> {
-    let request = AdminRequest { id: crate::unique_id(), command: Command::Repair };
+pub async fn call_store(
+    dialer: &Dialer,
+    to: &Address,
+    cluster: ClusterId,
+    store: StoreId,
+    command: Command,
+) -> Result<(), AdminError> {
+    let request = AdminRequest { id: crate::unique_id(), command, ticket: None };
     command_store(dialer, to, cluster, store, request).await.map(drop)
 }
 
@@ -384,7 +392,8 @@ fn is_same_cluster(a: ClusterId, b: ClusterId) -> bool {
     a == b || a == ClusterId::default() || b == ClusterId::default()
 }
 
-/// Sends `request` once. Sets `cluster` to that of the node, so that a retry cannot change a second cluster.
+/// Sends `request` on one connection, and renews its ticket as needed. Sets `cluster` to that of the node, so that a
+/// retry cannot change a second cluster.
 async fn attempt(
     dialer: &Dialer,
     to: &Address,
@@ -404,11 +413,19 @@ async fn attempt(
         *cluster = hello.cluster;
     }
     let unknown = |cause: String| AdminError::OutcomeUnknown(format!("{to}: {cause}"));
-    let reply = exchange(&mut socket, Kind::Admin, &body, deadline).await.map_err(|e| unknown(e.to_string()))?;
-    match reply.kind {
-        Kind::AdminReply => AdminReply::decode(&reply.body).map_err(|e| unknown(e.to_string())),
-        Kind::Refused => Err(refusal(to, reply)),
-        kind => Err(unknown(format!("unexpected reply of kind {kind:?}"))),
+    let mut has_sent_ticket = false;
+    loop {
+        let reply = exchange(&mut socket, Kind::Admin, &body, deadline).await.map_err(|e| unknown(e.to_string()))?;
+        let reply = match reply.kind {
+            Kind::AdminReply => AdminReply::decode(&reply.body).map_err(|e| unknown(e.to_string()))?,
+            // A renewal may answer an earlier attempt, while the one with a ticket is still on its way.
+            Kind::Refused if has_sent_ticket => return Err(unknown(refusal(to, reply).into_cause())),
+            Kind::Refused => return Err(refusal(to, reply)),
+            kind => return Err(unknown(format!("unexpected reply of kind {kind:?}"))),
+        };
+        let AdminReply::Renew(ticket) = reply else { return Ok(reply) };
+        (body, has_sent_ticket) = (Vec::new(), true);
+        AdminRequest { ticket: Some(ticket), ..request.clone() }.encode(&mut body);
     }
 }
 

@@ -6,6 +6,7 @@
 use crate::call::queued_key::ShardBatch;
 use crate::coalesce::Coalescer;
 use crate::diagnosis::Endpoint;
+use crate::session::eventual::ConnClock;
 use ringkv_wire::frame::Decoder;
 use ringkv_wire::ids::{ClusterId, StoreId};
 use ringkv_wire::limits;
@@ -36,6 +37,7 @@ pub(crate) struct Conn {
     pub dialed_ns: u64,
     /// The least time that a request gets: twice that of the handshake, which takes a round trip or more.
     pub timeout_ns: u64,
+    pub clock: ConnClock,
     pub decoder: Decoder,
     pub requests: usize,
     /// The number of queries, eventual requests and probes in flight, which `requests` does not include.
@@ -177,6 +179,7 @@ impl Conns {
             open: false,
             dialed_ns: now_ns,
             timeout_ns: 0,
+            clock: ConnClock::default(),
             decoder,
             requests: 0,
             queries: 0,

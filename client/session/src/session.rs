@@ -7,7 +7,7 @@
 //! `eventual` carries the calls to eventual keyspaces.
 
 mod discovery;
-mod eventual;
+pub(crate) mod eventual;
 mod pool;
 mod queries;
 mod replies;
@@ -327,6 +327,7 @@ impl Session {
         }
         self.calls.diagnosis.on_open(&conn.dialed);
         (conn.open, conn.last_received_ns, conn.cluster) = (true, now.boot_ns, hello.cluster);
+        conn.clock.received_ns = now.boot_ns;
         let handshake_ns = now.boot_ns.saturating_sub(conn.dialed_ns);
         conn.timeout_ns =
             handshake_ns.saturating_mul(2).min(CONNECT_FACTOR_MAX * self.config.attempt_timeout_ms * 1_000_000);

@@ -95,7 +95,7 @@ impl Client {
         let addresses: Vec<Address> = nodes.chain(&config.seeds).cloned().collect();
         let dialer =
             Dialer::new(Duration::from_millis(config.attempt_timeout_ms)).with_credential(self.calls.credential());
-        let request = AdminRequest { id: unique_id(), command };
+        let request = AdminRequest { id: unique_id(), command, ticket: None };
         let call = async move { admin::call_cluster(&dialer, &addresses, map.cluster, &request, limit.left()).await };
         if let AdminReply::Done { epoch } = run_on_own_thread(call).await? {
             // The command is applied even if the map does not arrive, and later calls fetch the map themselves.

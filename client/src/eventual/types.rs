@@ -110,8 +110,8 @@ impl Siblings {
     /// Adds `value` to `key`, and removes the values that the read of `context` has seen. With [`Context::none`], the
     /// value becomes a sibling of all others.
     ///
-    /// On success, the write is durable on W nodes. The client repeats it at another replica if a reply is lost, so it
-    /// may be applied twice. A late copy then shows as an extra sibling.
+    /// On success, the write is durable on W nodes. The client repeats it at another replica if a reply is lost. The
+    /// retry cancels the earlier attempt.
     ///
     /// # Errors
     /// A write that returns an error may still have been applied. Check [`Error::outcome`] or [`Error::advice`].
@@ -153,7 +153,7 @@ impl Lww {
 
     /// Sets `key` to `value`, which has at most 1 MiB.
     ///
-    /// The client repeats the write at another replica if a reply is lost. A late copy can then win over a later write.
+    /// The client repeats the write at another replica if a reply is lost. The retry cancels the earlier attempt.
     ///
     /// # Errors
     /// The errors of [`Siblings::put`], except those of contexts and siblings.

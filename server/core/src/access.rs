@@ -163,6 +163,7 @@ pub fn required_grant(command: &Command) -> Grant {
         | Command::Configure(_)
         | Command::Compact
         | Command::Repair
+        | Command::AcceptClock { .. }
         | Command::CreateToken { .. }
         | Command::RevokeToken { .. }
         | Command::ListTokens

@@ -6,6 +6,7 @@
 //! - [`change_log`] records the writes to watched keyspaces.
 //! - [`freshness`] bounds the staleness of a follower's state.
 //! - [`leadership`] decides which replica should lead, from the heartbeats between stores.
+//! - [`clock`] hides the large steps of the system clock.
 //! - [`space`] divides the free disk space among the kinds of work.
 //! - [`conditions`] keeps the list of a store's problems.
 //! - [`meta`] computes the next cluster map on the leader of the meta group.
@@ -20,6 +21,7 @@
 
 pub mod access;
 pub mod change_log;
+pub mod clock;
 pub mod command;
 pub mod conditions;
 pub mod effects;

@@ -5,6 +5,7 @@
 //!
 //! - `commands` applies an admin command to a map, and `keyspaces` has the commands for keyspaces and pools.
 //! - `tokens` has the commands for the tokens and the trust state of a secured cluster.
+//! - `tickets` refuses the late attempts of commands.
 //! - `health` judges nodes and stores by their reports.
 //! - `repair` marks nodes as dead, raises the protocol version and resets corrupt stores.
 //! - `moves` starts, reverses and finishes replica moves, with the [`planner`](crate::planner).
@@ -24,6 +25,7 @@ mod repair;
 mod replicas;
 mod room;
 mod splits;
+mod tickets;
 mod tokens;
 
 pub use commands::found;
@@ -39,6 +41,7 @@ use ringkv_wire::ring::topology::ClusterMap;
 use splits::Splits;
 use std::collections::VecDeque;
 use std::sync::Arc;
+use tickets::Tickets;
 
 /// Number of request IDs that the map remembers, and of refusals that the controller remembers.
 const REQUESTS_KEPT: usize = 64;
@@ -72,6 +75,16 @@ pub struct Output {
     pub redundant: Vec<StoreId>,
 }
 
+/// A request that waits for its turn.
+#[derive(Debug)]
+struct Queued {
+    from: StoreId,
+    request: AdminRequest,
+    token: Option<TokenHash>,
+    /// The first poll after its arrival, boot ns. The wait for an epoch of a large map must not expire its ticket.
+    arrived_ns: u64,
+}
+
 /// A request that the map of `epoch` carries out.
 #[derive(Debug)]
 struct Accepted {
@@ -86,15 +99,18 @@ struct Accepted {
 /// ```
 /// use ringkv_core::meta::{self, Controller};
 /// use ringkv_wire::ids::{ClusterId, NodeId, Now, StoreId};
-/// use ringkv_wire::msg::admin::{AdminRequest, Command, InitOptions};
+/// use ringkv_wire::msg::admin::{AdminReply, AdminRequest, Command, InitOptions};
 /// use ringkv_wire::ring::topology::NodeInfo;
 ///
 /// let founder = NodeInfo::new(NodeId(1), "kv-1:7400".parse()?, 1).profile();
 /// let map = meta::found(ClusterId([7; 16]), &[founder], &InitOptions::default())?;
-/// let mut controller = Controller::new(map.into(), Now::default());
+/// let mut controller = Controller::new(map.into(), 1, Now::default());
 ///
 /// let command = Command::DropKeyspace { name: "default".into() };
-/// controller.on_request(StoreId::new(1, 0), AdminRequest { id: 42, command }, None);
+/// let request = AdminRequest { id: 42, command, ticket: None };
+/// controller.on_request(StoreId::new(1, 0), request.clone(), None);
+/// let AdminReply::Renew(ticket) = controller.poll(Now::default(), &|_| false).replies[0].2 else { panic!() };
+/// controller.on_request(StoreId::new(1, 0), AdminRequest { ticket: Some(ticket), ..request }, None);
 /// let next = controller.poll(Now::default(), &|_| false).propose.expect("the command changes the map");
 /// assert_eq!((next.epoch, next.keyspaces.len()), (2, 0));
 /// # Ok::<(), Box<dyn std::error::Error>>(())
@@ -116,15 +132,16 @@ pub struct Controller {
     is_splitting: bool,
     /// The shards for whose new replicas the last plan found no disk space.
     unplaced: Vec<ShardId>,
-    queue: VecDeque<(StoreId, AdminRequest, Option<TokenHash>)>,
+    queue: VecDeque<Queued>,
     accepted: Vec<Accepted>,
+    tickets: Tickets,
     /// The latest refusals. A delayed copy of a refused request must not be applied once the cause has gone.
     refused: VecDeque<(u64, String)>,
 }
 
 impl Controller {
     /// Starts a term. `map` must reflect every entry in the leader's log.
-    pub fn new(map: Arc<ClusterMap>, now: Now) -> Controller {
+    pub fn new(map: Arc<ClusterMap>, term: u64, now: Now) -> Controller {
         Controller {
             reports: Reports::new(&map, now),
             map,
@@ -136,6 +153,7 @@ impl Controller {
             unplaced: Vec::new(),
             queue: VecDeque::new(),
             accepted: Vec::new(),
+            tickets: Tickets::new(term),
             refused: VecDeque::new(),
         }
     }
@@ -149,10 +167,10 @@ impl Controller {
     ///
     /// `token` is that of the client. `None` means that the sender has all rights.
     pub fn on_request(&mut self, from: StoreId, request: AdminRequest, token: Option<TokenHash>) {
-        let is_queued = self.queue.iter().any(|(store, queued, _)| (*store, queued.id) == (from, request.id));
+        let is_queued = self.queue.iter().any(|queued| (queued.from, &queued.request) == (from, &request));
         let is_accepted = self.accepted.iter().any(|accepted| (accepted.from, accepted.id) == (from, request.id));
         if !is_queued && !is_accepted && self.queue.len() + self.accepted.len() < REQUESTS_MAX {
-            self.queue.push_back((from, request, token));
+            self.queue.push_back(Queued { from, request, token, arrived_ns: u64::MAX });
         }
     }
 
@@ -191,6 +209,7 @@ impl Controller {
         let mut out = Output::default();
         let interval_ns = EPOCH_INTERVAL_MIN_NS + self.map.shards.len() as u64 * POLL_INTERVAL_PER_SHARD_NS;
         self.next_poll_ns = now.boot_ns + interval_ns;
+        self.queue.iter_mut().for_each(|queued| queued.arrived_ns = queued.arrived_ns.min(now.boot_ns));
         if !self.proposing && now.boot_ns >= self.next_epoch_ns {
             self.advance(now, is_down, &mut out);
         }
@@ -246,7 +265,8 @@ impl Controller {
     /// Handles queued requests up to the first one that changes `next`, and returns whether there was one. A later
     /// request could otherwise be refused because of a change that never commits.
     fn apply_next_request(&mut self, now: Now, health: &Health, next: &mut ClusterMap, out: &mut Output) -> bool {
-        while let Some((from, AdminRequest { id, command }, token)) = self.queue.pop_front() {
+        while let Some(Queued { from, request, token, arrived_ns }) = self.queue.pop_front() {
+            let AdminRequest { id, command, ticket } = request;
             let accept = |epoch| Accepted { from, id, epoch, accepted_ns: now.boot_ns };
             let sender = token.map(|hash| tokens::check_sender(&self.map, &hash, &command, now.wall_ms)).transpose();
             if self.map.requests.contains(&id) {
@@ -259,6 +279,8 @@ impl Controller {
                 out.replies.push((from, id, reply));
                 // Planning is slow, and the caller must also send heartbeats.
                 return false;
+            } else if command.needs_ticket() && !ticket.is_some_and(|ticket| self.tickets.redeem(ticket, arrived_ns)) {
+                out.replies.push((from, id, AdminReply::Renew(self.tickets.issue(now.boot_ns))));
             } else {
                 match commands::apply(next, &command, health, &self.reports, now.wall_ms) {
                     Ok(event) => {

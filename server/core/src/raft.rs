@@ -33,6 +33,7 @@ mod unstable;
 pub use counters::RaftCounters;
 pub use election::Delays;
 pub use input::{InitialState, Input};
+pub use log_time::LOG_TIME_AHEAD_MS;
 pub(crate) use read_index::HEARTBEAT_NS;
 pub use reconciler::{ReconcileStep, Target, TargetError};
 pub use status::{PeerStatus, ProgressState, RaftStatus, Role};

@@ -1,11 +1,9 @@
 //! Hooks for observing a store from inside its event loop. The simulator uses them to check invariants.
 
+use ringkv_core::eventual::Coordinated;
 use ringkv_core::raft::Raft;
 use ringkv_wire::entry::Entry;
-use ringkv_wire::eventual::clock::Dot;
 use ringkv_wire::eventual::log::ReplicaState;
-use ringkv_wire::eventual::object::{Object, ObjectKey};
-use ringkv_wire::eventual::request::Update;
 use ringkv_wire::ids::{ReplicaId, ShardId};
 use ringkv_wire::msg::client::WriteResult;
 use ringkv_wire::ring::topology::ClusterMap;
@@ -38,18 +36,7 @@ pub trait StoreObserver {
     fn on_eventual_open(&self, _shard: ShardId, _replica: ReplicaId, _index: u64, _state: &ReplicaState) {}
 
     /// Called when a coordinator makes a write. The write is not durable yet, so a crash may take back its dot.
-    #[expect(clippy::too_many_arguments, reason = "a struct would only repeat the names")]
-    fn on_eventual_write(
-        &self,
-        _shard: ShardId,
-        _replica: ReplicaId,
-        _key: &ObjectKey,
-        _update: &Update,
-        _dot: Dot,
-        _before: Option<&Object>,
-        _after: &Object,
-    ) {
-    }
+    fn on_eventual_write(&self, _shard: ShardId, _replica: ReplicaId, _write: &Coordinated) {}
 
     /// Called with each log entry of an eventual replica or of the hints, before it goes to the WAL.
     fn on_eventual_entry(&self, _replica: ReplicaId, _entry: &Entry) {}

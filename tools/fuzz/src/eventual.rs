@@ -8,7 +8,7 @@ use ringkv_wire::eventual::Resolve;
 use ringkv_wire::eventual::clock::{Actor, Dot, VersionVector};
 use ringkv_wire::eventual::context::Context;
 use ringkv_wire::eventual::log::{Change, Changes, Checkpoint, ReplicaState};
-use ringkv_wire::eventual::object::{Item, Object, ObjectKey};
+use ringkv_wire::eventual::object::{Item, Marker, Object, ObjectKey};
 use ringkv_wire::eventual::peer::{Body, Message, Objects, Summary, get_objects, put_objects};
 use ringkv_wire::eventual::request::{OpResult, Operations, Reply, Request, Update};
 use ringkv_wire::ids::{ClusterId, KeyspaceId, MemberId, ReplicaId, StoreId};
@@ -82,15 +82,25 @@ fn sample_context() -> Context {
 /// Returns an object of each type. Values of 8 bytes are valid for all types.
 fn objects() -> Objects {
     let object = |resolve| {
-        let item = |dot| Item { dot, timestamp: u64::from(resolve == Resolve::Lww), value: Some("12345678".into()) };
-        (key(), Object { resolve, clock: clock(), items: DOTS.map(item).into() })
+        let item = |dot| Item {
+            dot,
+            timestamp: u64::from(resolve == Resolve::Lww),
+            value: Some("12345678".into()),
+            attempt: 0,
+        };
+        (key(), Object { resolve, clock: clock(), items: DOTS.map(item).into(), markers: Vec::new() })
     };
     Resolve::ALL.map(object).into()
 }
 
 pub fn object_seeds() -> Vec<Vec<u8>> {
-    let marker = Item { dot: DOTS[0], timestamp: 5, value: None };
-    let deleted = Object { resolve: Resolve::Lww, clock: clock(), items: vec![marker] };
+    let marker = Item { dot: DOTS[0], timestamp: 5, value: None, attempt: 0 };
+    let deleted = Object {
+        resolve: Resolve::Lww,
+        clock: clock(),
+        items: vec![marker],
+        markers: vec![Marker { attempt: 6, dot: DOTS[0] }],
+    };
     objects().into_iter().map(|(_, object)| object).chain([deleted]).map(|object| object.to_bytes().into()).collect()
 }
 
@@ -116,8 +126,14 @@ pub fn request_seeds() -> Vec<Vec<u8>> {
         Operations::Update(updates.map(|update| ("key".into(), update)).into()),
     ];
     let requests = operations.map(|operations| {
-        let request =
-            Request { header: header(), keyspace: KeyspaceId(1), quorum: Some(2), is_strict: true, operations };
+        let request = Request {
+            header: header(),
+            keyspace: KeyspaceId(1),
+            quorum: Some(2),
+            is_strict: true,
+            operations,
+            attempts: None,
+        };
         encoded(|out| request.encode(out))
     });
     let found = OpResult::Found(objects()[0].1.to_bytes());

@@ -220,7 +220,7 @@ pub fn heartbeat(bytes: &[u8]) -> bool {
         monitor.on_heartbeat(now_ns, Default::default(), heartbeat.clone());
         monitor.tick(now_ns + 1, &peers, Default::default());
     }
-    monitor.heartbeats(Vec::new(), &peers).count() == 1
+    monitor.heartbeats(0, Vec::new(), &peers).count() == 1
 }
 
 /// Decodes a meta message. The round trip must keep its value.

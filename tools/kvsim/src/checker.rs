@@ -36,6 +36,7 @@ use raft::durability::DiskStates;
 use raft::group::RaftGroup;
 use raft::persist_before_send;
 pub use raft::splits::{SplitStage, SplitWatcher};
+use ringkv_core::eventual::Coordinated;
 use ringkv_core::raft::{Raft, Role};
 use ringkv_session::QueueDepths;
 use ringkv_shard::config::{StoreConfig, StoreLimits};
@@ -43,10 +44,7 @@ use ringkv_shard::digest::Digest;
 use ringkv_shard::handle::StoreView;
 use ringkv_shard::observer::StoreObserver;
 use ringkv_wire::entry::{Entry, EntryKind};
-use ringkv_wire::eventual::clock::Dot;
 use ringkv_wire::eventual::log::ReplicaState;
-use ringkv_wire::eventual::object::{Object, ObjectKey};
-use ringkv_wire::eventual::request::Update;
 use ringkv_wire::ids::{MemberId, ReplicaId, ShardId, StoreId};
 use ringkv_wire::msg::client::WriteResult;
 use ringkv_wire::msg::config::Configuration;
@@ -133,6 +131,11 @@ impl Checker {
     pub fn mark_clocks_wrong(&self) {
         self.excuse(Excuse::WrongClocks);
         self.replies.borrow_mut().has_wrong_clocks = true;
+    }
+
+    /// Returns whether [`Checker::mark_clocks_wrong`] was called.
+    pub fn has_wrong_clocks(&self) -> bool {
+        self.replies.borrow().has_wrong_clocks
     }
 
     /// Adds a watcher of the proposed configurations.
@@ -427,17 +430,8 @@ impl StoreObserver for CheckerHook {
         self.checker.on_eventual_open(shard, self.member(replica), index, state);
     }
 
-    fn on_eventual_write(
-        &self,
-        shard: ShardId,
-        replica: ReplicaId,
-        key: &ObjectKey,
-        update: &Update,
-        dot: Dot,
-        before: Option<&Object>,
-        after: &Object,
-    ) {
-        self.checker.on_eventual_write((shard, self.member(replica)), (key, update, dot), (before, after));
+    fn on_eventual_write(&self, shard: ShardId, replica: ReplicaId, write: &Coordinated) {
+        self.checker.on_eventual_write((shard, self.member(replica)), write);
     }
 
     fn on_eventual_entry(&self, replica: ReplicaId, entry: &Entry) {

@@ -146,6 +146,10 @@ impl FaultInjector {
             }
         }
         for (n, node) in cluster.nodes.iter().enumerate() {
+            machines
+                .iter()
+                .chain([&self.operator.machine])
+                .for_each(|&it| cluster.net.hold_next(it, node.machine, None));
             cluster.update_record(n);
             cluster.set_blocked(n, Transport::Tcp, false);
             cluster.set_blocked(n, Transport::Udp, false);
@@ -170,9 +174,9 @@ impl Fault {
         match self.kind {
             KillProcess | PowerLoss | Blackout | KillAll | KillAtStep | CrashInRecovery | Shutdown | Pause
             | ClientKill | CrashInMove => self.inject_node_fault().await,
-            ClockJump | ClockDrift | ClockRate | MonotonicJump | WallClocks => self.inject_clock_fault(),
+            ClockJump | ClockDrift | ClockRate | MonotonicJump | WallClocks => self.inject_clock_fault().await,
             Isolate | Partition | PartitionPair | PartitionOneWay | Flap | PartitionClient | Reset | HalfOpen
-            | OldMessages | BadLink | CorruptLink | BlockUdp | BlockTcp => self.inject_net_fault().await,
+            | OldMessages | LateRequests | BadLink | CorruptLink | BlockUdp | BlockTcp => self.inject_net_fault().await,
             SwapAddresses => self.swap_addresses().await,
             ChangeAddress => self.change_addresses().await,
             FailedLookup => self.fail_lookups().await,

@@ -258,9 +258,10 @@ fn choose_faults(options: &Options, rng: &SimRng) -> Vec<FaultKind> {
         .iter()
         .copied()
         .filter(|kind| !FaultKind::ADDRESS.contains(kind) && !kind.is_membership() && *kind != FaultKind::SlowReads)
-        .filter(|kind| !FaultKind::SPLITS.contains(kind))
+        .filter(|kind| !FaultKind::SPLITS.contains(kind) && *kind != FaultKind::LateRequests)
         .filter(|kind| options.beyond_fault_model || !kind.is_beyond_fault_model());
-    let selected = allowed.filter(|_| rng.ratio(share, 10)).collect();
+    let mut selected: Vec<_> = allowed.filter(|_| rng.ratio(share, 10)).collect();
+    selected.extend(selected.contains(&FaultKind::OldMessages).then_some(FaultKind::LateRequests));
     if options.no_faults { Vec::new() } else { options.faults.clone().unwrap_or(selected) }
 }
 

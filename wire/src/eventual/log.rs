@@ -44,7 +44,7 @@ pub struct ReplicaState {
     pub has_lost_data: bool,
     /// The replica reflects every write that this vector covers, on any key.
     pub seen: VersionVector,
-    /// The hybrid logical clock: at least every timestamp that the replica has issued or merged.
+    /// At least the timestamp of every deletion that has won here. A write after its purge must still win against it.
     pub timestamp: u64,
     /// The number of objects, including tombstones.
     pub objects: u64,
@@ -65,7 +65,7 @@ pub struct Change {
     pub value: Option<Bytes>,
     /// The XOR of the old and the new hash of the key, which is also the change of its Merkle leaf.
     pub hash_change: u64,
-    /// Whether the value is a tombstone.
+    /// Whether the value is a tombstone or has markers, so that the purge must visit it.
     pub is_tombstone: bool,
 }
 

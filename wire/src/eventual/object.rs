@@ -11,6 +11,8 @@ use bytes::Bytes;
 
 /// Size of the position and the keyspace at the start of an [`ObjectKey`], bytes.
 const PREFIX_BYTES: usize = 8;
+/// The byte before an object that ends with attempt IDs and markers.
+const WITH_ATTEMPTS: u8 = 0x80;
 
 /// A key with its ring position and its keyspace in front, both big-endian. Keys thus sort by position.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -74,6 +76,17 @@ pub struct Item {
     /// A value, an element of a set, or the total of one actor's increments as a little-endian `i64`. `None` is the
     /// deletion marker of [`Resolve::Lww`].
     pub value: Option<Bytes>,
+    /// The [ID](super::request::Attempt::id) with which the client can cancel the write, or 0.
+    pub attempt: u64,
+}
+
+/// The record that a client has cancelled an attempt whose reply it did not get.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Marker {
+    /// The ID of the attempt, which is not 0.
+    pub attempt: u64,
+    /// The write that has cancelled it.
+    pub dot: Dot,
 }
 
 /// The state of one key: the writes that it reflects, and the items of those that no later write has replaced.
@@ -85,12 +98,14 @@ pub struct Object {
     pub clock: VersionVector,
     /// The items, sorted by dot.
     pub items: Vec<Item>,
+    /// The recent cancellations, in ascending order.
+    pub markers: Vec<Marker>,
 }
 
 impl Object {
     /// Returns the state of a key that was never written.
     pub fn new(resolve: Resolve) -> Object {
-        Object { resolve, clock: VersionVector::EMPTY, items: Vec::new() }
+        Object { resolve, clock: VersionVector::EMPTY, items: Vec::new(), markers: Vec::new() }
     }
 
     /// Returns the siblings or the elements of a set: the distinct values, in ascending order.
@@ -116,8 +131,20 @@ impl Object {
         self.winner().is_none_or(|item| item.value.is_none())
     }
 
+    /// Returns whether a marker cancels `attempt`.
+    pub fn cancels(&self, attempt: u64) -> bool {
+        self.markers.binary_search_by_key(&attempt, |marker| marker.attempt).is_ok()
+    }
+
+    fn has_attempts(&self) -> bool {
+        !self.markers.is_empty() || self.items.iter().any(|item| item.attempt != 0)
+    }
+
     /// Appends the object to `out`. Equal objects give equal bytes.
     pub fn encode(&self, out: &mut Vec<u8>) {
+        if self.has_attempts() {
+            out.put_u8(WITH_ATTEMPTS);
+        }
         out.put_u8(self.resolve as u8);
         self.clock.encode(out);
         varint::put_list(&self.items, out, |item, out| {
@@ -130,11 +157,18 @@ impl Object {
             varint::put(item.value.as_ref().map_or(0, |value| value.len() as u64 + 1), out);
             out.put(item.value.as_deref().unwrap_or_default());
         });
+        if self.has_attempts() {
+            self.items.iter().for_each(|item| out.put_u64(item.attempt));
+            varint::put_list(&self.markers, out, |marker, out| {
+                out.put_u64(marker.attempt);
+                marker.dot.encode(out);
+            });
+        }
     }
 
     /// Returns the encoded object.
     pub fn to_bytes(&self) -> Bytes {
-        let items: usize = self.items.iter().map(|item| 16 + item.value.as_ref().map_or(0, Bytes::len)).sum();
+        let items: usize = self.items.iter().map(|item| 24 + item.value.as_ref().map_or(0, Bytes::len)).sum();
         let mut out = Vec::with_capacity(8 + 14 * self.clock.dots().len() + items);
         self.encode(&mut out);
         out.into()
@@ -146,14 +180,31 @@ impl Object {
     /// Fails on truncated input, more than 16 MiB, unsorted or uncovered items, or a value that does not fit the type.
     pub fn decode(bytes: Bytes) -> Result<Object, WireError> {
         check_limit("object bytes", bytes.len(), VALUE_BYTES_MAX)?;
+        let has_attempts = bytes.first() == Some(&WITH_ATTEMPTS);
         let mut r = Reader::new(bytes);
+        r.take(has_attempts.into())?;
         let (resolve, clock) = (Resolve::decode(&mut r)?, VersionVector::decode(&mut r)?);
-        let items = varint::get_list(&mut r, ("items", usize::MAX), |r| Item::decode(r, resolve, &clock))?;
+        let mut items = varint::get_list(&mut r, ("items", usize::MAX), |r| Item::decode(r, resolve, &clock))?;
+        let mut markers = Vec::new();
+        if has_attempts {
+            items.iter_mut().try_for_each(|item| r.u64().map(|id| item.attempt = id))?;
+            let marker = |r: &mut Reader| Ok(Marker { attempt: r.u64()?, dot: Dot::decode(r)? });
+            markers = varint::get_list(&mut r, ("markers", usize::MAX), marker)?;
+        }
         r.finish()?;
         if !items.is_sorted_by(|a, b| a.dot < b.dot) {
             return Err(WireError::InvalidValue { what: "order of items", got: 0 });
         }
-        Ok(Object { resolve, clock, items })
+        let is_valid =
+            markers.is_sorted_by(|a, b| a < b) && markers.iter().all(|it| it.attempt != 0 && clock.covers(it.dot));
+        let object = Object { resolve, clock, items, markers };
+        if !is_valid
+            || object.has_attempts() != has_attempts
+            || object.items.iter().any(|it| object.cancels(it.attempt))
+        {
+            return Err(WireError::InvalidValue { what: "markers", got: object.markers.len() as u64 });
+        }
+        Ok(object)
     }
 }
 
@@ -178,6 +229,6 @@ impl Item {
             return Err(WireError::InvalidValue { what: "length of an item", got: length.unwrap_or(0) });
         }
         let value = length.map(|length| r.take(length as usize)).transpose()?;
-        Ok(Item { dot: Dot { counter: newest.counter - age, ..*newest }, timestamp, value })
+        Ok(Item { dot: Dot { counter: newest.counter - age, ..*newest }, timestamp, value, attempt: 0 })
     }
 }

@@ -10,7 +10,7 @@ use super::{Resolve, decode_flag, varint};
 use crate::codec::{Put, Reader, WireError};
 use crate::entry::check_limit;
 use crate::ids::KeyspaceId;
-use crate::limits::{EVENTUAL_KEY_BYTES_MAX, OBJECT_BYTES_MAX, OPERATIONS_MAX};
+use crate::limits::{CANCELS_MAX, EVENTUAL_KEY_BYTES_MAX, OBJECT_BYTES_MAX, OPERATIONS_MAX};
 use crate::msg::client::{RequestHeader, StatusHeader};
 use crate::status::Status;
 use bytes::Bytes;
@@ -91,6 +91,47 @@ pub struct Request {
     pub is_strict: bool,
     /// The operations.
     pub operations: Operations,
+    /// For updates, what keeps them from undoing later ones. A client that never retries may omit it.
+    pub attempts: Option<Attempts>,
+}
+
+/// The validity and the names of the updates in one request.
+///
+/// Times are on the *connection clock*: the ms of the store's boot clock since it answered the connection's hello.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Attempts {
+    /// The request was sent at this time or later.
+    pub sent_ms: u64,
+    /// The time from which the coordinator refuses the request.
+    pub expiry_ms: u64,
+    /// One for each update.
+    pub each: Vec<Attempt>,
+}
+
+/// One transmission of an update.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Attempt {
+    /// 64 random bits that a retry does not repeat, or 0 if the client will not cancel the attempt.
+    pub id: u64,
+    /// Up to [`CANCELS_MAX`] unanswered attempts of the same client, which this update repeats or replaces.
+    pub cancels: Vec<u64>,
+}
+
+impl Attempts {
+    fn encode(&self, out: &mut Vec<u8>) {
+        [self.sent_ms, self.expiry_ms].into_iter().for_each(|ms| varint::put(ms, out));
+        for attempt in &self.each {
+            out.put_u64(attempt.id);
+            varint::put_list(&attempt.cancels, out, |id, out| out.put_u64(*id));
+        }
+    }
+
+    fn decode(r: &mut Reader, count: usize) -> Result<Attempts, WireError> {
+        let (sent_ms, expiry_ms) = (varint::get(r)?, varint::get(r)?);
+        let attempt =
+            |_| Ok(Attempt { id: r.u64()?, cancels: varint::get_list(r, ("cancels", CANCELS_MAX), Reader::u64)? });
+        Ok(Attempts { sent_ms, expiry_ms, each: (0..count).map(attempt).collect::<Result<_, WireError>>()? })
+    }
 }
 
 /// The result of one operation.
@@ -185,6 +226,7 @@ impl Request {
         let kind = match self.operations {
             Operations::Get(_) => 1,
             Operations::Inspect(_) => 2,
+            Operations::Update(_) if self.attempts.is_some() => 5,
             Operations::Update(_) => 3,
             Operations::Scan(_) => 4,
         };
@@ -201,6 +243,7 @@ impl Request {
             }),
             Operations::Scan(start) => varint::put_bytes(start, out),
         }
+        self.attempts.iter().filter(|_| kind == 5).for_each(|attempts| attempts.encode(out));
     }
 
     /// Decodes a request.
@@ -214,12 +257,16 @@ impl Request {
         let operations = match kind {
             1 => Operations::Get(decode_operations(&mut r, decode_key)?),
             2 => Operations::Inspect(decode_operations(&mut r, decode_key)?),
-            3 => Operations::Update(decode_operations(&mut r, |r| Ok((decode_key(r)?, Update::decode(r)?)))?),
+            3 | 5 => Operations::Update(decode_operations(&mut r, |r| Ok((decode_key(r)?, Update::decode(r)?)))?),
             4 => Operations::Scan(varint::get_bytes(&mut r)?),
             got => return Err(WireError::InvalidValue { what: "kind of request", got: got.into() }),
         };
+        let attempts = match &operations {
+            Operations::Update(updates) if kind == 5 => Some(Attempts::decode(&mut r, updates.len())?),
+            _ => None,
+        };
         r.finish()?;
-        Ok(Request { header, keyspace, quorum: (quorum > 0).then_some(quorum), is_strict, operations })
+        Ok(Request { header, keyspace, quorum: (quorum > 0).then_some(quorum), is_strict, operations, attempts })
     }
 }
 

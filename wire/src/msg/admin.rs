@@ -1,7 +1,7 @@
 //! Commands that change or inspect a cluster, and their replies (PROTOCOL.md §6.7).
 //!
 //! The bodies are JSON. Any store accepts a request and forwards it to the leader of the meta group, except
-//! [`Command::Compact`] and [`Command::Repair`].
+//! [`Command::Compact`], [`Command::Repair`] and [`Command::AcceptClock`].
 
 use crate::access::{Grant, TokenHash, TokenInfo, Trust};
 use crate::codec::{WireError, decode_json, encode_json};
@@ -20,6 +20,18 @@ pub struct AdminRequest {
     pub id: u64,
     /// The command.
     pub command: Command,
+    /// The ticket of the last [`AdminReply::Renew`]. The first attempt has none.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub ticket: Option<Ticket>,
+}
+
+/// A request's place in the order of commands. The meta leader issues it, and only a sender that still waits gets it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Ticket {
+    /// The leader's term.
+    pub term: u64,
+    /// The leader's boot clock. It differs between any two tickets of a term.
+    pub issued_ns: u64,
 }
 
 /// A command. A command that is refused changes nothing.
@@ -112,6 +124,12 @@ pub enum Command {
     /// Makes each eventual replica of the receiving store pull from all other owners now. The store replies at once.
     /// [`ReplicaStatus::agreed_ms`](crate::eventual::status::ReplicaStatus::agreed_ms) shows the progress.
     Repair,
+    /// Makes the receiving store follow its system clock again, after a step that it has not taken.
+    AcceptClock {
+        /// The store's [`clock_step_ms`](crate::store_status::StoreStatus::clock_step_ms). The store refuses another
+        /// value, so that a late request cannot confirm a later step.
+        step_ms: i64,
+    },
     /// Adds a token to a secured cluster. The sender generates the token, so its secret never reaches the meta group.
     CreateToken {
         /// 1 to 64 ASCII letters, digits, `_`, `-` and `.`. The new token replaces an expired one of this name.
@@ -136,6 +154,14 @@ pub enum Command {
     ReadTrust,
     /// Replaces the trust state, and increments its revision. Refused if the revision is no longer the given one.
     ReplaceTrust(Trust),
+}
+
+impl Command {
+    /// Returns whether the meta leader applies the command only with a current [`Ticket`].
+    pub fn needs_ticket(&self) -> bool {
+        use Command::{AcceptClock, Compact, Init, ListTokens, Plan, ReadTrust, Repair};
+        !matches!(self, Init(_) | Plan(_) | ListTokens | ReadTrust | Compact | Repair | AcceptClock { .. })
+    }
 }
 
 /// The options of a new cluster.
@@ -188,6 +214,8 @@ pub enum AdminReply {
     Refused(String),
     /// The outcome is unknown, for the given reason. The sender should retry with the same request ID.
     Unavailable(String),
+    /// The attempt had no current ticket, and was not applied. The sender repeats the request with this one.
+    Renew(Ticket),
     /// The node has not founded or joined a cluster yet. The command was not applied.
     NoCluster,
 }

@@ -1,4 +1,4 @@
-//! The heartbeat between two stores that share a shard (PROTOCOL.md §6.13). No field affects safety.
+//! The heartbeat between two stores that share a shard (PROTOCOL.md §6.13). Raft's safety needs none of it.
 
 use crate::codec::{Put, Reader, WireError};
 use crate::entry::check_limit;
@@ -61,6 +61,8 @@ pub struct StoreHeartbeat {
     pub sent_ns: u64,
     /// The receiver's last `sent_ns` plus the time for which the sender has held it, or 0 without a recent one.
     pub echo_ns: u64,
+    /// The sender's steady clock, in ms since the Unix epoch.
+    pub wall_ms: u64,
     /// A link from the receiver to the sender has stalled. The receiver must pad its probes.
     pub is_link_stalled: bool,
     /// A voter on the receiver is not current in a shard that the sender leads.
@@ -78,6 +80,7 @@ impl StoreHeartbeat {
         let flags = [self.is_link_stalled, self.is_behind, state.is_demoted, state.is_low_on_space, state.retains_log];
         out.put(&flags.map(u8::from));
         put_list(&state.unable, out, |shard, out| out.put_u32(shard.0));
+        out.put_u64(self.wall_ms);
     }
 
     /// Decodes a heartbeat, which must take up all of `body`.
@@ -94,8 +97,9 @@ impl StoreHeartbeat {
         let (is_demoted, is_low_on_space, retains_log) = (flag()?, flag()?, flag()?);
         let unable = decode_list(&mut r, "unable shards", 4, |r| r.u32().map(ShardId))?;
         check_limit("unable shards", unable.len(), UNABLE_SHARDS_MAX)?;
+        let wall_ms = r.u64()?;
         r.finish()?;
         let state = StoreState { sync_ns, delay_ns, priority, is_demoted, is_low_on_space, retains_log, unable };
-        Ok(StoreHeartbeat { sent_ns, echo_ns, is_link_stalled, is_behind, state })
+        Ok(StoreHeartbeat { sent_ns, echo_ns, wall_ms, is_link_stalled, is_behind, state })
     }
 }

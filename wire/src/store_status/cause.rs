@@ -19,6 +19,7 @@ pub enum Cause {
     LinkStalled,
     NoDescriptors,
     Unreliable,
+    ClockJump,
     SlowCpu,
     SlowDisk,
     SlowNetwork,
@@ -76,7 +77,7 @@ impl Explanation {
 
 impl Cause {
     /// The causes that a store notices itself. The others follow from a comparison of the stores' reports.
-    pub const OF_CONDITIONS: [Cause; 17] = [
+    pub const OF_CONDITIONS: [Cause; 18] = [
         Cause::Failed,
         Cause::AwaitingReset,
         Cause::DiskFull,
@@ -85,6 +86,7 @@ impl Cause {
         Cause::LinkStalled,
         Cause::NoDescriptors,
         Cause::Unreliable,
+        Cause::ClockJump,
         Cause::SlowCpu,
         Cause::SlowDisk,
         Cause::SlowNetwork,
@@ -173,6 +175,13 @@ const EXPLANATIONS: [(Cause, &str, &str, &str); Cause::Unknown as usize + 1] = [
         "unreliable",
         "A store has had three storage errors in a short time, so its replicas move to other stores if possible.",
         "Check the disk, and replace it. The store takes replicas again after the replacement delay.",
+    ),
+    (
+        Cause::ClockJump,
+        "clock jump",
+        "A node's system clock has jumped by over 2 s, or differs that much from most others, so the node ignores it.",
+        "Correct the clock, or run `kvctl cluster accept-clock` if the new time is right. Until then, TTLs and \
+         timestamps continue from the earlier time.",
     ),
     (
         Cause::SlowCpu,

@@ -88,6 +88,7 @@ fn eventual_commands() -> Vec<(Command, &'static str)> {
         ),
         (Command::ForceRemove(NodeId(2)), r#"{"force_remove":2}"#),
         (Command::RaiseVersions { first_index: 7 }, r#"{"raise_versions":{"first_index":7}}"#),
+        (Command::AcceptClock { step_ms: -5 }, r#"{"accept_clock":{"step_ms":-5}}"#),
         (Command::Repair, r#""repair""#),
     ]
 }
@@ -117,7 +118,7 @@ fn compact(golden: &str) -> String {
 #[test]
 fn admin_requests_match_their_golden_text() {
     for (command, golden) in commands().into_iter().chain(eventual_commands()).chain(access_commands()) {
-        let request = AdminRequest { id: u64::MAX, command };
+        let request = AdminRequest { id: u64::MAX, command, ticket: None };
         let golden = format!(r#"{{"id":18446744073709551615,"command":{}}}"#, compact(golden));
         assert_eq!(text(|out| request.encode(out)), golden);
         assert_eq!(AdminRequest::decode(golden.as_bytes()), Ok(request));
@@ -178,7 +179,7 @@ fn meta_messages_match_their_golden_text() {
         (MetaMessage::Leader(Some(StoreId::new(2, 0))), r#"{"leader":{"node":2,"store":0}}"#),
         (MetaMessage::Leader(None), r#"{"leader":null}"#),
         (
-            MetaMessage::Request(AdminRequest { id: 7, command: Command::Drain(NodeId(2)) }, None),
+            MetaMessage::Request(AdminRequest { id: 7, command: Command::Drain(NodeId(2)), ticket: None }, None),
             r#"{"request":[{"id":7,"command":{"drain":2}},null]}"#,
         ),
         (MetaMessage::Reply(7, AdminReply::Done { epoch: 9 }), r#"{"reply":[7,{"done":{"epoch":9}}]}"#),
@@ -193,7 +194,10 @@ fn meta_messages_match_their_golden_text() {
 #[test]
 fn unknown_fields_are_ignored_and_optional_ones_may_be_missing() {
     let request = AdminRequest::decode(br#"{"id":1,"later":0,"command":{"configure":{}}}"#);
-    assert_eq!(request, Ok(AdminRequest { id: 1, command: Command::Configure(SettingsChange::default()) }));
+    assert_eq!(
+        request,
+        Ok(AdminRequest { id: 1, command: Command::Configure(SettingsChange::default()), ticket: None })
+    );
 }
 
 #[test]
@@ -205,7 +209,11 @@ fn malformed_requests_are_rejected() {
         let result = AdminRequest::decode(format!(r#"{{"id":1,"command":{command}}}"#).as_bytes());
         assert!(matches!(result, Err(WireError::InvalidJson { .. })), "{result:?}");
     }
-    let long = AdminRequest { id: 1, command: Command::DropKeyspace { name: "k".repeat(ADMIN_REQUEST_BYTES_MAX) } };
+    let long = AdminRequest {
+        id: 1,
+        command: Command::DropKeyspace { name: "k".repeat(ADMIN_REQUEST_BYTES_MAX) },
+        ticket: None,
+    };
     assert!(AdminRequest::decode(text(|out| long.encode(out)).as_bytes()).is_err());
     for message in ["", "\x03{}", "\x02{\"map\":null}", "\x02{\"epoch\":1}x"] {
         assert!(MetaMessage::decode(message.into()).is_err(), "{message:?}");

@@ -41,6 +41,9 @@ pub(super) fn add(replies: &Replies, health: &mut Health) {
         problem.stores.extend(&subjects);
         let about = peer.map(|peer| format!(" about {peer}")).unwrap_or_default();
         problem.details.push(format!("{store} has reported this{about} for {} s", age_ms / 1_000));
+        if let (Cause::ClockJump, Some(Ok(status))) = (cause, replies.get(&store)) {
+            problem.details.push(format!("the system clock of {store} is {:+} s off", status.clock_step_ms / 1_000));
+        }
         let shards = BTreeSet::from_iter(shards);
         for shard in health.meta.iter_mut().chain(&mut health.shards) {
             let is_hosted = || shard.replicas.iter().any(|replica| subjects.contains(&replica.store));
@@ -57,7 +60,10 @@ pub(super) fn add(replies: &Replies, health: &mut Health) {
 
 /// Applies a condition of `stores` to the state of `shard`. A slow replica still counts as a copy.
 fn degrade(shard: &mut ShardHealth, cause: Cause, stores: &[StoreId]) {
-    if matches!(cause, Cause::SlowCpu | Cause::SlowDisk | Cause::SlowNetwork | Cause::Unreliable | Cause::NoSpace) {
+    if matches!(
+        cause,
+        Cause::SlowCpu | Cause::SlowDisk | Cause::SlowNetwork | Cause::Unreliable | Cause::NoSpace | Cause::ClockJump
+    ) {
         return;
     }
     for replica in shard.replicas.iter_mut().filter(|replica| stores.contains(&replica.store)) {

@@ -7,8 +7,9 @@ use std::time::Duration;
 
 use bytesize::ByteSize;
 use futures_util::{StreamExt, stream};
-use ringkv_net::admin::repair_store;
+use ringkv_net::admin::call_store;
 use ringkv_wire::access::Right;
+use ringkv_wire::msg::admin::Command;
 use tokio::time::{Instant, sleep};
 
 use super::{Goal, Step};
@@ -70,7 +71,8 @@ impl<'a> Repair<'a> {
     async fn ask(&mut self) {
         let (admin, map) = (self.admin, &self.map);
         let ask = |store| async move {
-            let sent = admin.ask_store(map, store, |to| repair_store(&admin.dialer, to, map.cluster, store));
+            let sent =
+                admin.ask_store(map, store, |to| call_store(&admin.dialer, to, map.cluster, store, Command::Repair));
             sent.await.map(|()| store)
         };
         let is_new = |store: &StoreId| self.replies[store].is_ok() && !self.asked.contains(store);

@@ -44,8 +44,7 @@ pub enum EventualOp {
 pub struct EventualReply {
     /// The coordinator that replied.
     pub store: StoreId,
-    /// The number of times that the operation was sent. An earlier attempt of an update may have been applied as a
-    /// write of its own, unless the update is an increment.
+    /// The number of times that the operation was sent. The last attempt of an update cancels the earlier ones.
     pub attempts: u16,
     /// The number of nodes that have stored the update, or of replicas that the read reflects.
     pub copies: u8,

@@ -2,7 +2,9 @@
 //!
 //! This module checks a call and appends it to a queue. `queue` forms batches, `owners` chooses their coordinator,
 //! `requests` sends them, `replies` completes or retries their operations, and `probes` detects silent connections.
+//! `attempts` makes an unanswered update harmless.
 
+mod attempts;
 mod owners;
 mod probes;
 mod queue;
@@ -16,6 +18,8 @@ use crate::call::eventual::{EventualCall, EventualOp};
 use crate::call::table::{CallTable, CallTimes, Payload};
 use crate::call::{CallId, Completion};
 use crate::error::{Cause, Error};
+pub(crate) use attempts::ConnClock;
+use attempts::Unanswered;
 use owners::{Owners, Route};
 use queue::{Queue, QueuedOp};
 pub(super) use requests::EventualBatch;
@@ -32,6 +36,7 @@ pub(super) struct Eventual {
     /// The operations that wait for the first cluster map.
     unrouted: Vec<(QueuedOp, Route)>,
     owners: Owners,
+    unanswered: Unanswered,
     /// The number of calls so far.
     submitted: u64,
     /// Counts the polls with waiting operations, to rotate the queue that sends first.

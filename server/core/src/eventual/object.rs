@@ -4,10 +4,11 @@
 //! Conflict-free Replicated Set" (2012). Timestamps follow Kulkarni et al., "Logical Physical Clocks" (2014).
 
 use bytes::Bytes;
+use ringkv_wire::eventual::Resolve;
 use ringkv_wire::eventual::clock::{Dot, VersionVector};
-use ringkv_wire::eventual::object::{Item, Object};
-use ringkv_wire::eventual::request::Update;
-use ringkv_wire::limits::{CONTEXT_ACTORS_MAX, OBJECT_BYTES_MAX, SIBLINGS_MAX};
+use ringkv_wire::eventual::object::{Item, Marker, Object};
+use ringkv_wire::eventual::request::{Attempt, Update};
+use ringkv_wire::limits::{CONTEXT_ACTORS_MAX, MARKERS_MAX, OBJECT_BYTES_MAX, SIBLINGS_MAX};
 use ringkv_wire::status::Status;
 
 /// The bytes that each item after the first counts toward [`OBJECT_BYTES_MAX`], besides its value.
@@ -18,7 +19,7 @@ const ITEM_OVERHEAD_BYTES: usize = 16;
 ///
 /// An item survives unless the other side covers its dot without holding it, which proves that a later write has
 /// replaced it. With an empty `seen`, the function is commutative, associative and idempotent. The result is `None` if
-/// the key has no object and needs none, because it was purged.
+/// the key has no object and needs none, because it was purged. An item also goes if either side cancels its attempt.
 ///
 /// ```
 /// use ringkv_core::eventual::{apply, merge};
@@ -26,8 +27,9 @@ const ITEM_OVERHEAD_BYTES: usize = 16;
 /// use ringkv_wire::eventual::{Resolve, context::Context, object::Object, request::Update};
 ///
 /// let cart = |actor, value: &'static str| {
-///     let (dot, update) = (Dot { actor: Actor(actor), counter: 1 }, Update::Replace(Some(value.into()), Context::none()));
-///     apply(&Object::new(Resolve::Siblings), &update, (dot, 0), &VersionVector::EMPTY).unwrap()
+///     let (dot, update) = (Dot { actor: Actor(actor), counter: 1 }, Update::Replace(Some(value.into()),
+/// Context::none()));
+///     apply(&Object::new(Resolve::Siblings), (&update, &Default::default()), (dot, 0), &VersionVector::EMPTY).unwrap()
 /// };
 /// let (merged, _) = merge(Some(&cart(1, "milk")), &cart(2, "eggs"), &VersionVector::EMPTY);
 /// assert_eq!(merged.unwrap().values(), ["eggs", "milk"]);
@@ -57,8 +59,22 @@ pub fn merge(local: Option<&Object>, incoming: &Object, seen: &VersionVector) ->
     items.sort_by_key(|item| item.dot);
     let mut clock = ours.clock.clone();
     clock.merge(&incoming.clock);
-    let is_purged = local.is_none() && items.is_empty() && seen.covers_all(&clock);
-    ((!is_purged).then_some(Object { resolve: ours.resolve, clock, items }), dropped)
+    // The clock tells nothing about markers, because a context can raise it without them.
+    let new_markers = incoming.markers.iter().filter(|marker| !seen.covers(marker.dot));
+    let mut merged = Object { resolve: ours.resolve, clock, items, markers: ours.markers.clone() };
+    add_markers(&mut merged, new_markers.copied());
+    let is_purged = local.is_none() && merged.items.is_empty() && seen.covers_all(&merged.clock);
+    ((!is_purged).then_some(merged), dropped)
+}
+
+/// Adds `markers`, and drops the items that the object then cancels.
+fn add_markers(object: &mut Object, markers: impl Iterator<Item = Marker>) {
+    object.markers.extend(markers);
+    object.markers.sort_unstable();
+    object.markers.dedup();
+    let mut items = std::mem::take(&mut object.items);
+    items.retain(|item| !object.cancels(item.attempt));
+    object.items = items;
 }
 
 /// Returns `object` after `update`, as the write `dot` with `timestamp`, on a replica that reflects `seen`.
@@ -66,18 +82,27 @@ pub fn merge(local: Option<&Object>, incoming: &Object, seen: &VersionVector) ->
 /// The update must fit the object's type, and `dot` must be the next one of its actor.
 ///
 /// # Errors
+/// - [`Status::Expired`] if the client has cancelled the attempt.
 /// - [`Status::ObjectFull`] if the write grows the object beyond [`SIBLINGS_MAX`] siblings or [`OBJECT_BYTES_MAX`].
 /// - [`Status::ContextAhead`] if the context of a removal covers writes that the replica lacks.
 /// - [`Status::Overflow`] if the counter would leave the range of an `i64`.
 /// - [`Status::BadContext`] if a context names writes that the actor has not made yet.
 pub fn apply(
     object: &Object,
-    update: &Update,
+    (update, attempt): (&Update, &Attempt),
     (dot, timestamp): (Dot, u64),
     seen: &VersionVector,
 ) -> Result<Object, Status> {
     let mut next = object.clone();
-    let item = |value: &Bytes| Item { dot, timestamp: 0, value: Some(value.clone()) };
+    // The item of a counter also holds earlier increments, so it cannot be cancelled.
+    let cancels =
+        attempt.cancels.iter().filter(|&&id| id != 0 && !object.cancels(id) && object.resolve != Resolve::Counter);
+    let room = MARKERS_MAX.saturating_sub(object.markers.len());
+    add_markers(&mut next, cancels.take(room).map(|&attempt| Marker { attempt, dot }));
+    if next.cancels(attempt.id) {
+        return Err(Status::Expired);
+    }
+    let item = |value: &Bytes| Item { dot, timestamp: 0, value: Some(value.clone()), attempt: attempt.id };
     let added = match update {
         Update::Replace(value, context) => {
             next.items.retain(|item| !context.clock().covers(item.dot));
@@ -86,7 +111,7 @@ pub fn apply(
         }
         Update::Assign(value) => {
             next.items.clear();
-            Some(Item { dot, timestamp, value: value.clone() })
+            Some(Item { dot, timestamp, value: value.clone(), attempt: attempt.id })
         }
         Update::Add(element) => {
             next.items.retain(|item| item.value.as_ref() != Some(element));

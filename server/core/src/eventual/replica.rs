@@ -1,12 +1,14 @@
 //! One replica of an eventual shard.
 //!
 //! - `write` and `read` coordinate client requests, and `quorum` counts the replicas that have answered.
+//! - `markers` refuses late updates, and decides when a cancellation can be forgotten.
 //! - `scan` returns all objects to a client, page by page.
 //! - `objects` stores and merges objects.
 //! - `pull` is anti-entropy, and `source` is its other side.
 //! - `membership` follows the cluster map, and takes a replica through a move.
 //! - `purge` removes tombstones and the objects of dropped keyspaces.
 
+mod markers;
 mod membership;
 mod objects;
 mod pull;
@@ -17,6 +19,7 @@ mod scan;
 mod source;
 mod write;
 
+use self::markers::Markers;
 use self::membership::Membership;
 use self::pull::Puller;
 use self::purge::Purge;
@@ -38,6 +41,7 @@ use ringkv_wire::ids::{MemberId, Now, Position, ShardId, StoreId};
 use ringkv_wire::limits::{MERKLE_LEAVES, QUORUM_WAIT_MS};
 use ringkv_wire::status::Status;
 use std::collections::BTreeMap;
+use std::ops::Range;
 
 /// Interval at which waiting requests are checked for resends and timeouts, ns.
 const REQUEST_TICK_NS: u64 = 20_000_000;
@@ -51,11 +55,14 @@ pub struct ClientRequest<T> {
     keys: Vec<ObjectKey>,
     /// The time after which the coordinator no longer waits for other nodes, boot ns.
     deadline_ns: u64,
+    /// From the earliest time at which the request may have been sent to its expiry, boot ns.
+    validity_ns: Option<Range<u64>>,
 }
 
 impl<T> ClientRequest<T> {
-    /// Hashes the keys of a request that has arrived at `now`.
-    pub fn new(token: T, request: Request, now: Now) -> ClientRequest<T> {
+    /// Hashes the keys of a request that has arrived at `now`, on a connection that opened at the boot time
+    /// `opened_ns`.
+    pub fn new(token: T, request: Request, now: Now, opened_ns: u64) -> ClientRequest<T> {
         let key = |key: &Bytes| ObjectKey::new(request.keyspace, key);
         let keys = match &request.operations {
             Operations::Get(keys) | Operations::Inspect(keys) => keys.iter().map(key).collect(),
@@ -63,7 +70,9 @@ impl<T> ClientRequest<T> {
             Operations::Scan(_) => Vec::new(),
         };
         let wait_ms = QUORUM_WAIT_MS.min(u64::from(request.header.deadline_ms) / 2);
-        ClientRequest { token, request, keys, deadline_ns: now.boot_ns + wait_ms * 1_000_000 }
+        let boot_ns = |ms: u64| opened_ns.saturating_add(ms.saturating_mul(1_000_000));
+        let validity_ns = request.attempts.as_ref().map(|it| boot_ns(it.sent_ms)..boot_ns(it.expiry_ms));
+        ClientRequest { token, request, keys, validity_ns, deadline_ns: now.boot_ns + wait_ms * 1_000_000 }
     }
 }
 
@@ -143,6 +152,7 @@ pub struct Replica<T> {
     puller: Puller,
     source: Source,
     purge: Purge,
+    markers: Markers,
 }
 
 impl<T> Replica<T> {
@@ -180,6 +190,7 @@ impl<T> Replica<T> {
             puller: Puller::new(random),
             source: Source::default(),
             purge,
+            markers: Markers::default(),
         }
     }
 

@@ -4,6 +4,7 @@ use bytes::Bytes;
 use ringkv_wire::eventual::clock::{Dot, VersionVector};
 use ringkv_wire::eventual::object::{Object, ObjectKey};
 use ringkv_wire::eventual::peer::Message;
+use ringkv_wire::eventual::request::Attempt;
 use ringkv_wire::eventual::request::{OpResult, Update};
 use ringkv_wire::ids::{MemberId, NodeId, Now, StoreId};
 use ringkv_wire::ring::topology::ClusterMap;
@@ -141,6 +142,8 @@ pub struct Coordinated {
     pub key: ObjectKey,
     /// The client's update, or the deletion that the purge repeats.
     pub update: Update,
+    /// The client's name for the write, and what it cancels.
+    pub attempt: Attempt,
     /// The name of the write.
     pub dot: Dot,
     /// The coordinator's object before the write.
@@ -181,6 +184,10 @@ counters! {
     writes_underreplicated,
     /// Writes that were refused, because the key had too many siblings or bytes.
     objects_full,
+    /// Requests with updates that arrived too late.
+    late_requests_refused,
+    /// Unanswered attempts that a later update has cancelled.
+    attempts_cancelled,
     /// Objects accepted as hints.
     hints_stored,
     /// Hints deleted after their delivery.

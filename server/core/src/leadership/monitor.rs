@@ -250,24 +250,26 @@ impl Monitor {
     /// `behind` the stores on which a follower of this one is not current.
     pub fn heartbeats(
         &mut self,
+        wall_ms: u64,
         mut unable: Vec<ShardId>,
         behind: &BTreeSet<StoreId>,
     ) -> impl Iterator<Item = (StoreId, StoreHeartbeat, Option<Probe>)> {
         unable.truncate(if self.state.priority == Priority::Unable { 0 } else { UNABLE_SHARDS_MAX });
         (self.state.unable, self.state.retains_log) = (unable, !behind.is_empty());
-        self.peers.iter().map(|(&store, peer)| {
-            let held = |(last, at_ns): &(StoreHeartbeat, u64)| {
-                last.sent_ns.wrapping_add(self.ticked_ns.saturating_sub(*at_ns))
-            };
+        let (ticked_ns, ticks, state) = (self.ticked_ns, self.ticks, &self.state);
+        self.peers.iter().map(move |(&store, peer)| {
+            let held =
+                |(last, at_ns): &(StoreHeartbeat, u64)| last.sent_ns.wrapping_add(ticked_ns.saturating_sub(*at_ns));
             let heartbeat = StoreHeartbeat {
-                sent_ns: self.ticked_ns,
+                sent_ns: ticked_ns,
+                wall_ms,
                 echo_ns: peer.last.as_ref().filter(|_| peer.silent_ticks[0] == 1).map_or(0, held),
                 is_link_stalled: peer.is_unproven.contains(&true),
                 is_behind: behind.contains(&store),
-                state: self.state.clone(),
+                state: state.clone(),
             };
             let probe = match peer.stalled_ticks {
-                0 => self.ticks.is_multiple_of(PROBE_TICKS).then_some(Probe::Empty),
+                0 => ticks.is_multiple_of(PROBE_TICKS).then_some(Probe::Empty),
                 ticks if ticks.is_multiple_of(RECONNECT_TICKS) => Some(Probe::Reconnect),
                 ticks => (ticks % PROBE_TICKS == 1).then_some(Probe::Padded),
             };

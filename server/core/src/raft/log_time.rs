@@ -3,6 +3,8 @@
 //! The leader stamps `max(previous, C)`, where `C` is the lower median of the active voters' wall clocks. Until a
 //! quorum has reported its clocks in this term, and whenever `C` lags, log time advances at half the rate of the
 //! leader's boot clock. A single wrong clock can therefore neither push log time forward nor stop it.
+//!
+//! Log time that is over 10 s ahead of `C` runs at the full rate. It stays ahead, but TTLs keep their lengths.
 
 use super::quorum;
 use ringkv_wire::ids::{MemberId, Now};
@@ -11,6 +13,8 @@ use std::cell::Cell;
 use std::collections::BTreeMap;
 
 const NS_PER_MS: u64 = 1_000_000;
+/// The lead over the wall clocks beyond which log time no longer waits for them.
+pub const LOG_TIME_AHEAD_MS: u64 = 10_000;
 /// A clock that falls back further than this was set, and its reply was not just late.
 const DELAY_MS_MAX: u64 = 10_000;
 
@@ -21,6 +25,8 @@ pub(super) struct LogTime {
     base_ms: u64,
     /// Boot time from which the half-rate advance is measured.
     base_boot_ns: u64,
+    /// Whether `base_ms` was over [`LOG_TIME_AHEAD_MS`] ahead of the wall clocks.
+    is_ahead: bool,
     /// Each peer's wall clock from its latest sample in this term, with the local boot time of arrival.
     peer_clocks: BTreeMap<MemberId, Now>,
     /// (boot time in ns, log time) of the last computation, valid for [`CACHE_TTL_NS`]. A boot time of 0 means empty.
@@ -34,7 +40,8 @@ const CACHE_TTL_NS: u64 = 500_000;
 impl LogTime {
     /// Resets the state for a new term. `log_time_ms` is the log time of the last entry.
     pub fn start_term(&mut self, log_time_ms: u64, now: Now) {
-        *self = LogTime { base_ms: log_time_ms, base_boot_ns: now.boot_ns, ..LogTime::default() };
+        let is_ahead = log_time_ms.saturating_sub(now.wall_ms) > LOG_TIME_AHEAD_MS;
+        *self = LogTime { base_ms: log_time_ms, base_boot_ns: now.boot_ns, is_ahead, ..LogTime::default() };
     }
 
     /// Records the wall clock from a reply of this term.
@@ -78,7 +85,7 @@ impl LogTime {
     fn cached_or_compute(&self, me: MemberId, config: &Configuration, now: Now) -> (u64, u64) {
         let (at_ns, _) = self.cached.get();
         if at_ns == 0 || !(at_ns..at_ns.saturating_add(CACHE_TTL_NS)).contains(&now.boot_ns) {
-            let slow_ms = now.boot_ns.saturating_sub(self.base_boot_ns) / 2 / NS_PER_MS;
+            let slow_ms = now.boot_ns.saturating_sub(self.base_boot_ns) / self.boot_ns_per_ms();
             let slow = self.base_ms.saturating_add(slow_ms);
             let at = self.median(me, config, now).map_or(slow, |median| median.max(slow));
             self.cached.set((now.boot_ns, at));
@@ -89,16 +96,23 @@ impl LogTime {
     /// Like [`LogTime::at`], but also makes the result the lower bound of all later values.
     pub fn stamp(&mut self, me: MemberId, config: &Configuration, now: Now) -> u64 {
         let (at_ns, at) = self.cached_or_compute(me, config, now);
-        let elapsed_ms = at_ns.saturating_sub(self.base_boot_ns) / 2 / NS_PER_MS;
+        let elapsed_ms = at_ns.saturating_sub(self.base_boot_ns) / self.boot_ns_per_ms();
         if at > self.base_ms.saturating_add(elapsed_ms) {
             // The wall clocks pulled log time forward. Restart the half-rate advance from this point.
             self.base_boot_ns = at_ns;
         } else {
             // Consume whole milliseconds only, so that frequent stamps do not lose the remainder.
-            self.base_boot_ns += elapsed_ms * 2 * NS_PER_MS;
+            self.base_boot_ns += elapsed_ms * self.boot_ns_per_ms();
         }
+        // The first test is cheap, and keeps the median off the usual path.
+        let is_behind = |wall_ms: u64| at.saturating_sub(wall_ms) > LOG_TIME_AHEAD_MS;
+        self.is_ahead = is_behind(now.wall_ms) && self.median(me, config, now).is_none_or(is_behind);
         self.base_ms = at;
         at
+    }
+
+    fn boot_ns_per_ms(&self) -> u64 {
+        if self.is_ahead { NS_PER_MS } else { 2 * NS_PER_MS }
     }
 
     /// Returns the lower median of the known wall clocks, each extrapolated to `now`, or `None` without a quorum.
@@ -166,25 +180,25 @@ mod tests {
     #[test]
     fn advances_at_half_rate_while_wall_clocks_lag() {
         let mut time = LogTime::default();
-        time.start_term(50_000, now(0, 1_000));
+        time.start_term(9_000, now(0, 1_000));
         for other in [2, 3] {
             time.record_peer_clock(MemberId::initial(StoreId::new(other, 0)), 1_000, now(0, 1_000));
         }
-        let mut last = 50_000;
+        let mut last = 9_000;
         for ms in 1..=2_000 {
             let stamp = time.stamp(ME, &three_voters(), now(ms, 1_000 + ms));
             assert!(stamp >= last);
             last = stamp;
         }
-        assert_eq!(last, 51_000, "frequent stamps must not slow log time");
-        assert_eq!(time.stamp(ME, &three_voters(), now(2_001, 0)), 51_000);
+        assert_eq!(last, 10_000, "frequent stamps must not slow log time");
+        assert_eq!(time.stamp(ME, &three_voters(), now(2_001, 0)), 10_000);
     }
 
     #[test]
     fn queries_between_stamps_do_not_slow_log_time() {
         let mut time = LogTime::default();
-        time.start_term(50_000, now(1, 1_000));
-        let mut last = 50_000;
+        time.start_term(9_000, now(1, 1_000));
+        let mut last = 9_000;
         for step in 1..=20_000 {
             let now = Now { boot_ns: NS_PER_MS + step * 100_000, wall_ms: 1_000 };
             let queried = time.at(ME, &three_voters(), now);
@@ -194,7 +208,7 @@ mod tests {
                 last = stamp;
             }
         }
-        assert!((50_999..=51_000).contains(&last), "expected an advance of 1 s in 2 s, got log time {last}");
+        assert!((9_999..=10_000).contains(&last), "expected an advance of 1 s in 2 s, got log time {last}");
     }
 
     #[test]

@@ -47,7 +47,7 @@ pub(super) async fn run(lobby: &Lobby, id: u64, options: InitOptions) -> AdminRe
             }
             Founder::Seed(seed) => {
                 lobby.seeds.announce(&probes, &lobby.profile).await;
-                let request = AdminRequest { id, command: Command::Init(options) };
+                let request = AdminRequest { id, command: Command::Init(options), ticket: None };
                 let reply = admin::request(&lobby.seeds.dialer, &seed.address(), ClusterId::default(), &request).await;
                 return match reply {
                     // The seed may have founded a cluster before it failed, so no other node may take its place.

@@ -63,7 +63,7 @@ impl Seeds {
 
     /// Tells each of the `probes` that has no cluster that the node `profile` is waiting for one.
     pub async fn announce(&self, probes: &[Probe], profile: &NodeProfile) {
-        let request = &AdminRequest { id: rand::random(), command: Command::Join(profile.clone()) };
+        let request = &AdminRequest { id: rand::random(), command: Command::Join(profile.clone()), ticket: None };
         let waiting = probes.iter().filter(|probe| matches!(probe.state, SeedState::Waiting(_)));
         // The replies do not matter: the next survey shows what has become of each seed.
         join_all(waiting.map(|probe| async move {

@@ -6,10 +6,7 @@ use rustix::time::{ClockId, clock_gettime};
 /// Reads `CLOCK_BOOTTIME` and `CLOCK_REALTIME`. The boot clock includes suspended time, so leases expire during it.
 pub fn now() -> Now {
     let boot = clock_gettime(ClockId::Boottime);
-    let wall = clock_gettime(ClockId::Realtime);
+    let wall = std::time::UNIX_EPOCH.elapsed().unwrap_or_default();
     let unsigned = |n: i64| u64::try_from(n).unwrap_or(0);
-    Now {
-        boot_ns: unsigned(boot.tv_sec) * 1_000_000_000 + unsigned(boot.tv_nsec),
-        wall_ms: unsigned(wall.tv_sec) * 1000 + unsigned(wall.tv_nsec) / 1_000_000,
-    }
+    Now { boot_ns: unsigned(boot.tv_sec) * 1_000_000_000 + unsigned(boot.tv_nsec), wall_ms: wall.as_millis() as u64 }
 }

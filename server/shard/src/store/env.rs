@@ -20,9 +20,12 @@ use crate::config::StoreConfig;
 use crate::host::Host;
 use crate::node_context::NodeContext;
 use crate::observer::StoreObserver;
+use ringkv_core::clock::SteadyClock;
 use ringkv_storage::engine::Engine;
 use ringkv_storage::error::StorageError;
+use ringkv_wire::ids::Now;
 use ringkv_wire::ring::topology::ClusterMap;
+use std::cell::RefCell;
 use std::rc::Rc;
 use std::sync::Arc;
 
@@ -43,6 +46,8 @@ pub(super) struct Env<H: Host> {
     /// The fatal storage error, if any. A failed store serves nothing until it is reopened.
     pub(super) failed: Option<StorageError>,
     pub(super) failures: Rc<Failures>,
+    /// Like `failures`, the clock outlasts a reopening.
+    pub(super) clock: Rc<RefCell<SteadyClock>>,
     /// The token of the store's request for a reset, if its files are corrupt. The store then runs no replica.
     pub(super) reset_token: Option<u64>,
     /// Deadline of a graceful shutdown, boot ns. `None` until a shutdown is requested.
@@ -50,6 +55,11 @@ pub(super) struct Env<H: Host> {
 }
 
 impl<H: Host> Env<H> {
+    /// Returns the boot clock and the steady clock. The wall clock of [`Host::now`] may jump.
+    pub(super) fn now(&self) -> Now {
+        self.clock.borrow_mut().read(self.host.now())
+    }
+
     /// Spawns `task`. The event loop handles its result in a later iteration.
     pub(super) fn spawn(&self, task: impl Future<Output = TaskResult> + 'static) {
         self.host.spawn(self.mailbox.report(task));

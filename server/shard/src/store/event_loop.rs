@@ -20,7 +20,7 @@ impl<H: Host> Store<H> {
     pub(super) fn run_once(&mut self) {
         // Read the clock after taking the events, so that `now` is not earlier than any request. Leases rely on this.
         let events = self.net.take_events(&self.env.host);
-        let now = self.env.host.now();
+        let now = self.env.now();
         if let Some(lag_ns) = self.env.timing.begin_iteration(now) {
             self.shards.set_loop_lag(lag_ns);
         }

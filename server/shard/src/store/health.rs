@@ -15,6 +15,7 @@ use ringkv_wire::ids::{Now, StoreId};
 use ringkv_wire::msg::heartbeat::{PADDED_PROBE_BYTES, StoreHeartbeat};
 use ringkv_wire::ring::topology::ReplicaRole;
 use ringkv_wire::store_status::{Cause, Condition};
+use std::collections::BTreeSet;
 
 /// The time for which the WAL stays extended after its last reason, ns. It covers the gap between two leaders.
 const RETAIN_NS: u64 = 2_000_000_000;
@@ -54,15 +55,6 @@ impl Health {
         }
     }
 
-    /// Handles a heartbeat, or the probe of another link than the control link.
-    pub(super) fn on_heartbeat(&mut self, now: Now, from: StoreId, link: Link, body: Bytes) -> Result<(), WireError> {
-        match link {
-            Link::Control => self.monitor.on_heartbeat(now.boot_ns, from, StoreHeartbeat::decode(body)?),
-            _ => self.monitor.on_link_data(from, link, body.len() >= PADDED_PROBE_BYTES),
-        }
-        Ok(())
-    }
-
     /// Returns whether the WAL should keep flushed entries for a voter that is away or behind.
     pub(super) fn retains_log(&self) -> bool {
         self.ticked_ns < self.log_needed_ns + RETAIN_NS
@@ -74,6 +66,20 @@ impl Health {
 }
 
 impl<H: Host> HealthHandler<'_, H> {
+    /// Handles a heartbeat, or the probe of another link than the control link.
+    pub(super) fn on_heartbeat(&mut self, now: Now, from: StoreId, link: Link, body: Bytes) -> Result<(), WireError> {
+        if link != Link::Control {
+            self.health.monitor.on_link_data(from, link, body.len() >= PADDED_PROBE_BYTES);
+            return Ok(());
+        }
+        let heartbeat = StoreHeartbeat::decode(body)?;
+        if from.node != self.env.config.id.node {
+            self.env.clock.borrow_mut().on_peer_time(now, from.node, heartbeat.wall_ms, heartbeat.echo_ns);
+        }
+        self.health.monitor.on_heartbeat(now.boot_ns, from, heartbeat);
+        Ok(())
+    }
+
     /// Runs about 8 times per second, also in a failed store. `lag_ns` is the longest loop lag since the last tick.
     pub(super) fn health_tick(&mut self, now: Now, lag_ns: u64) {
         self.health.next_tick_ns = Monitor::next_tick_ns(now.boot_ns, self.env.host.random());
@@ -104,6 +110,8 @@ impl<H: Host> HealthHandler<'_, H> {
         self.follow_priorities(now);
         self.probe_idle_disk();
         self.send_heartbeats(now);
+        let nodes = BTreeSet::from_iter(self.net.links.peers().iter().chain([&self.env.config.id]).map(|it| it.node));
+        self.env.clock.borrow_mut().follow_majority(now.boot_ns, nodes.len());
         if self.health.monitor.should_retain_log() || self.shards.iter().any(|it| it.replica.leader_hint().is_none()) {
             self.health.log_needed_ns = now.boot_ns;
         }
@@ -140,7 +148,9 @@ impl<H: Host> HealthHandler<'_, H> {
         let unable = self.shards.iter().filter(|state| state.replica.group_view().priority == Priority::Unable);
         let behind = self.shards.iter().flat_map(|state| &state.replica.group_view().behind).map(|it| it.0).collect();
         let (links, mut body) = (&mut self.net.links, Vec::new());
-        for (peer, heartbeat, probe) in self.health.monitor.heartbeats(unable.map(|it| it.shard).collect(), &behind) {
+        for (peer, heartbeat, probe) in
+            self.health.monitor.heartbeats(now.wall_ms, unable.map(|it| it.shard).collect(), &behind)
+        {
             body.clear();
             heartbeat.encode(&mut body);
             links.send_heartbeat(peer, Link::Control, &body);
@@ -174,6 +184,7 @@ impl<H: Host> HealthHandler<'_, H> {
             (Cause::FlushStalled, self.health.is_flush_stalled()),
             (Cause::NoDescriptors, self.lacks_descriptors()),
             (Cause::Unreliable, self.env.is_unreliable()),
+            (Cause::ClockJump, self.env.clock.borrow().step_ms() != 0),
         ];
         let of_store = of_store.into_iter().filter_map(|(cause, holds)| holds.then_some((cause, None)));
         let mut problems: Problems =

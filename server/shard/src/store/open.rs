@@ -23,6 +23,7 @@ use crate::store::meter::Meter;
 use crate::store::net::Net;
 use crate::store::shard_state::{Maintenance, ReplicaKey, ShardState, Shards, TreeWriter};
 use crate::store::wal::{WalState, ballast_paths};
+use ringkv_core::clock::SteadyClock;
 use ringkv_storage::disk::{Disk, remove_dir_all};
 use ringkv_storage::engine::{Engine, EngineOptions};
 use ringkv_storage::error::{DiskError, StorageError};
@@ -30,6 +31,7 @@ use ringkv_storage::wal::{Record, Wal, WalOptions};
 use ringkv_wire::ids::{ReplicaId, ShardId};
 use ringkv_wire::protocol::check_member;
 use ringkv_wire::ring::topology::ClusterMap;
+use std::cell::RefCell;
 use std::rc::Rc;
 
 /// Size of a WAL segment in the scratch directory. That WAL stays empty.
@@ -42,13 +44,14 @@ pub(super) async fn open<H: Host>(
     host: &H,
     config: &StoreConfig,
     handle: &StoreHandle,
-    failures: &Rc<Failures>,
+    kept: &(Rc<Failures>, Rc<RefCell<SteadyClock>>),
 ) -> Result<Option<Store<H>>, StoreError> {
     let (first_ns, mut attempts) = (host.now().boot_ns, 0);
     loop {
-        let begun_ns = host.now().boot_ns;
+        // The steady clock starts here, because a recovery may take minutes.
+        let begun_ns = kept.1.borrow_mut().read(host.now()).boot_ns;
         let is_patient = begun_ns < first_ns + READ_PATIENCE_NS;
-        let error = match try_open(host.clone(), config.clone(), handle.clone(), failures.clone(), is_patient).await {
+        let error = match try_open(host.clone(), config.clone(), handle.clone(), kept.clone(), is_patient).await {
             Err(StoreError::Storage { source, .. }) if may_pass(&source) => source,
             other => return other.map(Some),
         };
@@ -115,7 +118,7 @@ async fn try_open<H: Host>(
     host: H,
     config: StoreConfig,
     handle: StoreHandle,
-    failures: Rc<Failures>,
+    (failures, clock): (Rc<Failures>, Rc<RefCell<SteadyClock>>),
     is_patient: bool,
 ) -> Result<Store<H>, StoreError> {
     let (id, disk) = (config.id, host.disk());
@@ -152,7 +155,7 @@ async fn try_open<H: Host>(
         let records = unlisted.iter().map(|&(shard, _)| Record::ShardRemoved(shard)).collect();
         wal.append(records).await.map_err(storage_error)?;
     }
-    let now = host.now();
+    let now = clock.borrow_mut().read(host.now());
     // Count each tree's idle time from the end of recovery, which may have taken long.
     states.iter_mut().for_each(|state| state.maintenance = Maintenance::new(now));
     let shards = Shards::new(states, eventual.into_iter().map(|state| (state.shard, state)).collect());
@@ -167,6 +170,7 @@ async fn try_open<H: Host>(
         memory: Default::default(),
         failed: None,
         failures,
+        clock,
         stop_by_ns: None,
         reset_token,
         engine,

@@ -119,6 +119,7 @@ impl<H: Host> Store<H> {
             failed: self.env.failed.as_ref().map(|e| e.to_string()),
             disk_full: self.wal.lacks_space(&self.env),
             spare_bytes: self.wal.spare_bytes(&self.env),
+            clock_step_ms: self.env.clock.borrow().step_ms(),
             conditions: self.health.conditions.standing().to_vec(),
             connections: self.net.conns.len(),
             unlinked_peers: self.net.links.unlinked_peers().collect(),

@@ -68,7 +68,7 @@ fn requests() -> [AdminRequest; 9] {
         Command::Configure(settings),
         Command::Plan(vec![Command::Drain(NodeId(1)), Command::Activate(NodeId(2)), Command::Remove(NodeId(3))]),
     ];
-    commands.map(|command| AdminRequest { id: 7, command })
+    commands.map(|command| AdminRequest { id: 7, command, ticket: None })
 }
 
 fn replies() -> [AdminReply; 5] {
@@ -118,6 +118,6 @@ pub fn meta() -> Vec<Vec<u8>> {
 
 pub fn heartbeat() -> Vec<Vec<u8>> {
     let state = StoreState { sync_ns: 3, delay_ns: 4, unable: vec![ShardId::META], ..StoreState::default() };
-    let full = StoreHeartbeat { sent_ns: 1, echo_ns: 2, is_link_stalled: true, is_behind: true, state };
+    let full = StoreHeartbeat { sent_ns: 1, echo_ns: 2, wall_ms: 3, is_link_stalled: true, is_behind: true, state };
     [StoreHeartbeat::default(), full].map(|heartbeat| encoded(|out| heartbeat.encode(out))).into()
 }

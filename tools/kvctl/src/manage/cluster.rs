@@ -59,6 +59,18 @@ pub enum ClusterCommand {
     },
     /// Show the settings that apply to all nodes, or change those that are given.
     Settings(SettingsArgs),
+    /// Confirm that the nodes' system clocks are right, after `kvctl status` has reported a `clock jump`.
+    ///
+    /// Nodes ignore a step of over 2 s until it is undone or confirmed. Confirming a step forward expires the keys,
+    /// locks and tokens whose time it passes, for good. Without --yes, the command only shows the step.
+    ///
+    /// Exit code: 0 if all answering nodes follow their clocks, 1 without --yes or if only a minority has jumped, 5 if
+    /// a store has not confirmed.
+    AcceptClock {
+        /// Take the step.
+        #[arg(long)]
+        yes: bool,
+    },
 }
 
 #[derive(Debug, clap::Args)]
@@ -128,7 +140,27 @@ pub async fn run(command: ClusterCommand, args: &ClusterArgs) -> anyhow::Result<
             init(args, options, &security).await
         }
         ClusterCommand::Settings(settings) => show_or_change(args, settings.change()).await,
+        ClusterCommand::AcceptClock { yes } => accept_clock(args, yes).await,
     }
+}
+
+async fn accept_clock(args: &ClusterArgs, is_confirmed: bool) -> anyhow::Result<ExitCode> {
+    let mut admin = args.connect().await?;
+    let steps = admin.clock_steps().await?;
+    let step_ms = steps.values().copied().max_by_key(|ms| ms.unsigned_abs()).unwrap_or(0);
+    let length = humantime::format_duration(Duration::from_secs(step_ms.unsigned_abs().saturating_add(500) / 1_000));
+    let step = format!("{} by {length}", if step_ms > 0 { "forward" } else { "back" });
+    if !steps.is_empty() && !is_confirmed {
+        let effect = if step_ms > 0 { ", and expire the keys whose TTL is shorter" } else { "" };
+        bail!(AdminError::Refused(format!("this would move the cluster's time {step}{effect}; pass --yes to confirm")));
+    }
+    admin.accept_clock(&steps).await?;
+    let text = match steps.is_empty() {
+        true => "All nodes that answer already follow their system clocks.".to_owned(),
+        false => format!("Moved the cluster's time {step}."),
+    };
+    print_result(args, json!({"stores": steps.len(), "step_ms": step_ms}), text);
+    Ok(ExitCode::SUCCESS)
 }
 
 async fn init(args: &ClusterArgs, options: InitOptions, security: &SecurityArgs) -> anyhow::Result<ExitCode> {

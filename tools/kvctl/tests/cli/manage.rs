@@ -1,7 +1,9 @@
 //! Tests of the commands that change a running cluster.
 
-pub mod compact;
+pub mod clock;
+mod compact;
 pub mod founding;
 pub mod keyspaces;
+mod late_requests;
 pub mod membership;
 pub mod split;

@@ -29,11 +29,9 @@ excuses! {
     DamageWithheld: "excused_damage_withheld", "Repair needs one replica whose whole tree is intact";
     /// No node is damaged while a pool of the workload has fewer than 3 replicas.
     FragilePool: "excused_fragile_pools", "fewer than 3 replicas cannot repair itself";
-    /// TTLs are no longer compared with real time, once a clock was set wrong.
-    WrongClocks: "excused_wrong_clocks", "TTLs follow the nodes' clocks";
-    /// The operator undoes a command that a delayed attempt has applied. Such an attempt may also turn watches off, and
-    /// an eventual write may be made a second time.
-    LateRequest: "excused_late_requests", "delayed attempt";
+    /// TTLs are no longer compared with real time, once a node has started with a wrong clock or has taken a step of 1
+    /// s.
+    WrongClocks: "excused_wrong_clocks", "cannot tell downtime from a wrong clock";
 }
 
 impl Checker {

@@ -1,18 +1,19 @@
 //! Clock faults: drift and jumps.
 //!
 //! Leases are safe as long as no boot-time clock runs 25% faster than another (150 ms against a 120 ms lease). Log time
-//! is correct as long as a majority of a shard's voters have correct wall clocks.
+//! is correct as long as a majority of a shard's voters have started with correct wall clocks.
 
 use super::{Fault, MS};
 use crate::plan::FaultKind;
+use ringkv_core::clock::STEP_MS_MAX;
 
 /// Maximum drift within the fault model. The worst ratio of two clocks, 1.09 / 0.91, is below the lease bound of 1.25.
 const DRIFT_PPM: u64 = 90_000;
 
 impl Fault {
-    pub(super) fn inject_clock_fault(&self) {
+    pub(super) async fn inject_clock_fault(&self) {
         let (n, now) = (self.random_node(), self.cluster().exec.now_ns());
-        if self.kind != FaultKind::ClockDrift {
+        if self.kind.is_beyond_fault_model() {
             self.cluster().checker.mark_clocks_wrong();
         }
         match self.kind {
@@ -27,6 +28,12 @@ impl Fault {
             FaultKind::WallClocks => {
                 self.nodes().iter().for_each(|node| node.clock.set_wall_offset(self.random_jump_ms()))
             }
+            _ if self.rng.ratio(1, 3) => {
+                let offset_ms = self.random_jump_ms();
+                self.nodes().iter().for_each(|node| node.clock.set_wall_offset(offset_ms));
+                self.sleep_between_ms(100, 4_000).await;
+                self.nodes().iter().for_each(|node| node.clock.set_wall_offset(0));
+            }
             _ => {
                 // Only one wall clock is wrong at a time, so the median of the voters' clocks stays correct.
                 self.nodes().iter().for_each(|node| node.clock.set_wall_offset(0));
@@ -40,7 +47,10 @@ impl Fault {
     }
 
     fn random_jump_ms(&self) -> i64 {
-        let ms = *self.rng.pick(&[1_000, 60_000, 3_600_000, 86_400_000]);
+        let ms = *self.rng.pick(&[1_000, 60_000, 3_600_000, 86_400_000, 3_650 * 86_400_000]);
+        if ms <= STEP_MS_MAX.cast_signed() {
+            self.cluster().checker.mark_clocks_wrong();
+        }
         if self.rng.ratio(1, 2) { ms } else { -ms }
     }
 }

@@ -24,7 +24,7 @@ pub enum FaultKind {
     Shutdown,
     /// A node's process is paused (SIGSTOP) and later resumed.
     Pause,
-    /// One node's wall clock jumps.
+    /// The wall clock of one node, or of all for a few seconds, jumps by up to 10 years.
     ClockJump,
     /// The nodes' boot-time clocks drift, within the bound that leases tolerate.
     ClockDrift,
@@ -125,6 +125,8 @@ pub enum FaultKind {
     Split,
     /// The operator splits a shard, and one or all of its stores crash at a random stage of the split.
     CrashInSplit,
+    /// Requests of clients and of the operator reach a node up to 2 minutes late. It accompanies `old-messages`.
+    LateRequests,
 }
 
 impl FaultKind {

@@ -2,7 +2,7 @@
 
 use super::{Fault, MS};
 use crate::plan::FaultKind;
-use crate::world::net::{LinkQuality, Machine, Net, Transport};
+use crate::world::net::{Hold, LinkQuality, Machine, Net, Transport};
 
 impl Fault {
     pub(super) async fn inject_net_fault(&self) {
@@ -23,6 +23,7 @@ impl Fault {
                 self.net().half_open(a, b, self.rng.between(1, 10_000) * MS);
             }
             FaultKind::OldMessages => self.old_messages().await,
+            FaultKind::LateRequests => self.hold_requests(),
             FaultKind::BlockUdp => self.block(Transport::Udp).await,
             FaultKind::BlockTcp => self.block(Transport::Tcp).await,
             _ => self.bad_link().await,
@@ -63,6 +64,15 @@ impl Fault {
         self.cluster().set_blocked(n, transport, true);
         self.sleep_between_ms(500, 15_000).await;
         self.cluster().set_blocked(n, transport, false);
+    }
+
+    fn hold_requests(&self) {
+        let delay_ns = self.rng.between(1, *self.rng.pick(&[2_000, 15_000, 15_000, 120_000])) * MS;
+        let (node, until_ns) = (self.nodes()[self.random_node()].machine, self.cluster().exec.now_ns() + delay_ns);
+        for client in self.injector.clients.machines() {
+            self.net().hold_next(client, node, Some(Hold { from_bytes: b"", until_ns }));
+        }
+        self.net().hold_next(self.operator().machine, node, Some(Hold { from_bytes: b"ticket", until_ns }));
     }
 
     async fn isolate(&self) {

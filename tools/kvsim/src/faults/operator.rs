@@ -6,7 +6,6 @@
 mod split;
 
 use super::{Fault, FaultInjector, MS};
-use crate::checker::excuses::Excuse;
 use crate::plan::FaultKind;
 use crate::world::admin::AdminClient;
 use crate::world::cluster::Cluster;
@@ -14,11 +13,9 @@ use crate::world::executor::TaskGroup;
 use crate::world::net::Machine;
 use ringkv_wire::ids::NodeId;
 use ringkv_wire::msg::admin::{Command, SettingsChange};
-use ringkv_wire::ring::topology::NodeState;
 use ringkv_wire::store_status::Cause;
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
-use std::rc::Rc;
 
 /// Interval at which a waiting procedure looks at the cluster.
 pub(super) const POLL_NS: u64 = 100 * MS;
@@ -82,21 +79,6 @@ impl FaultInjector {
     pub(super) async fn is_node_advised(&self) -> bool {
         let problems = self.admin_client().survey(&self.cluster.map()).await.health.problems;
         [Cause::Dead, Cause::NoAnswer, Cause::Replaced].iter().any(|cause| problems.contains_key(cause))
-    }
-
-    /// Undoes the commands that a delayed attempt has applied after a later attempt was answered.
-    pub async fn supervise(self: Rc<FaultInjector>) {
-        let cluster = &self.cluster;
-        loop {
-            cluster.exec.sleep(1_000 * MS).await;
-            let (map, is_idle) = (cluster.map(), self.operator.running.borrow().is_empty());
-            let draining = map.nodes.iter().filter(|node| node.state == NodeState::Draining);
-            let undo = draining.map(|node| Command::Activate(node.id)).chain(map.settings.paused.then(|| pause(false)));
-            for command in undo.filter(|_| is_idle) {
-                cluster.checker.excuse(Excuse::LateRequest);
-                self.admin(command).await;
-            }
-        }
     }
 }
 

@@ -109,6 +109,8 @@ const EVENTUAL_PROBES: &[Probe] = &[
     ("write underreplicated", "writes_underreplicated", 90),
     ("hint delivered", "hints_delivered", 85),
     ("item dropped by seen", "items_dropped_by_seen", 70),
+    ("late request refused", "late_requests_refused", 20),
+    ("attempt cancelled", "attempts_cancelled", 50),
     ("tombstone purged", "tombstones_purged", 90),
     ("key recreated after a purge", "keys_recreated_after_purge", 80),
     ("pull interrupted", "pulls_interrupted", 10),

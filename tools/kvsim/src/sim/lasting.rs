@@ -13,6 +13,7 @@ use crate::world::admin::AdminClient;
 use crate::world::cluster::Cluster;
 use crate::world::net::LinkQuality;
 use crate::world::rng::{SimRng, Stream};
+use ringkv_admin::Survey;
 use ringkv_admin::health::Health;
 use ringkv_session::ReadLevel;
 use ringkv_wire::eventual::Resolve;
@@ -175,9 +176,13 @@ impl Phase {
 
     /// Returns the status, without a true report of wrong clocks. Those stay wrong, and would hide a false HEALTHY.
     async fn health(&self) -> Health {
-        let mut health = self.admin.survey(&self.cluster.map()).await.health;
-        let times = || self.cluster.nodes.iter().map(|node| node.clock.now(self.cluster.exec.now_ns()).wall_ms);
-        if times().max() > times().min().map(|ms| ms + 10_000) {
+        let Survey { mut health, replies, .. } = self.admin.survey(&self.cluster.map()).await;
+        let has_started_wrong = self.cluster.checker.has_wrong_clocks();
+        let is_wrong = |node| self.cluster.index_of(node).is_some_and(|n| self.cluster.nodes[n].clock.is_wrong());
+        if has_started_wrong || replies.values().flatten().all(|it| it.clock_step_ms == 0 || is_wrong(it.node)) {
+            health.problems.remove(&Cause::ClockJump);
+        }
+        if has_started_wrong {
             health.problems.remove(&Cause::ClockSkew);
         }
         health

@@ -2,7 +2,6 @@
 
 use super::{MS, Simulation};
 use crate::checker::settled::find_unsettled;
-use crate::checker::watches::is_watched;
 use crate::workload::client::LONG_ATTEMPT_TIMEOUT_MS;
 use crate::workload::mix::Turn;
 use crate::workload::stale_read_probe::key_per_shard;
@@ -40,7 +39,6 @@ impl Simulation {
     pub(super) fn check_recovery(&self) {
         let (cluster, exec) = (&self.cluster, &self.cluster.exec);
         let (settle_by_ns, epoch) = (exec.now_ns() + SETTLE_TIMEOUT_NS, cluster.map().epoch);
-        exec.spawn(self.harness_group, self.faults.clone().supervise());
         let _passed = self.check_availability()
             && (cluster.plan.static_map || self.check_settling(settle_by_ns))
             && (!cluster.plan.lasting_faults
@@ -141,9 +139,7 @@ impl Simulation {
             return true;
         }
         (0..cluster.plan.workload.clients).for_each(|n| self.clients.start(n));
-        // A delayed attempt of an admin command can turn the recording off after a later command has turned it on.
-        let find_lag =
-            || subscribers.iter().find_map(|it| it.find_lag(&cluster.checker)).filter(|_| is_watched(&cluster.map()));
+        let find_lag = || subscribers.iter().find_map(|it| it.find_lag(&cluster.checker));
         if !self.expect_by(exec.now_ns() + CATCH_UP_TIMEOUT_NS, CONVERGE_POLL_NS, find_lag) {
             return false;
         }

@@ -36,11 +36,9 @@ impl AdminClient {
 
     /// Repeats `command` under one request ID until it is applied. Returns the reason if it is refused.
     pub async fn call(&self, command: Command) -> Result<(), String> {
-        let (request, mut body) = (AdminRequest { id: self.host.random(), command }, Vec::new());
-        request.encode(&mut body);
+        let request = AdminRequest { id: self.host.random(), command, ticket: None };
         loop {
-            let reply = self.exchange(Kind::Admin, &body).await.filter(|reply| reply.kind == Kind::AdminReply);
-            let reply = reply.map(|reply| AdminReply::decode(&reply.body).expect("an admin reply must be valid"));
+            let reply = self.attempt(self.random_seed(), request.clone()).await;
             tracing::info!(target: "kvsim", "admin {:?}: {reply:?}", request.command);
             match reply {
                 Some(AdminReply::Done { .. } | AdminReply::Plan(_) | AdminReply::Compaction(_)) => return Ok(()),
@@ -50,11 +48,30 @@ impl AdminClient {
         }
     }
 
+    /// Sends `request` to one store, and renews its ticket as needed. Returns `None` if a reply does not arrive.
+    async fn attempt(&self, to: (&Address, StoreId), mut request: AdminRequest) -> Option<AdminReply> {
+        loop {
+            match self.send(to, &request).await? {
+                AdminReply::Renew(ticket) => request.ticket = Some(ticket),
+                reply => return Some(reply),
+            }
+        }
+    }
+
+    /// Sends `request` to one store once.
+    pub async fn send(&self, to: (&Address, StoreId), request: &AdminRequest) -> Option<AdminReply> {
+        let mut body = Vec::new();
+        request.encode(&mut body);
+        let reply = self.exchange(to, Kind::Admin, &body).await.filter(|reply| reply.kind == Kind::AdminReply)?;
+        Some(AdminReply::decode(&reply.body).expect("an admin reply must be valid"))
+    }
+
     /// Makes one attempt to fetch the map of a seed.
     pub async fn fetch_map(&self) -> Option<ClusterMap> {
         let mut body = Vec::new();
         encode_map_request(0, &mut body);
-        let reply = self.exchange(Kind::Map, &body).await.filter(|reply| reply.kind == Kind::MapReply)?;
+        let reply =
+            self.exchange(self.random_seed(), Kind::Map, &body).await.filter(|reply| reply.kind == Kind::MapReply)?;
         let mut reader = Reader::new(reply.body);
         StatusHeader::decode(&mut reader).ok()?;
         ClusterMap::decode(reader.into_remaining()).ok()
@@ -65,7 +82,7 @@ impl AdminClient {
         let mut replies = Replies::new();
         for node in &map.nodes {
             for store in node.store_ids() {
-                let Some(reply) = self.exchange_with((&node.address, store), Kind::Status, &[]).await else { break };
+                let Some(reply) = self.exchange((&node.address, store), Kind::Status, &[]).await else { break };
                 let mut reader = Reader::new(reply.body);
                 StatusHeader::decode(&mut reader).expect("a status reply must be valid");
                 replies.insert(store, parse_status(&String::from_utf8_lossy(&reader.into_remaining())));
@@ -74,12 +91,11 @@ impl AdminClient {
         Survey::new(map.clone(), replies)
     }
 
-    async fn exchange(&self, kind: Kind, body: &[u8]) -> Option<Message> {
-        let seed = &self.seeds[(self.host.random() % self.seeds.len() as u64) as usize];
-        self.exchange_with((seed, StoreId::new(0, ANY_STORE)), kind, body).await
+    fn random_seed(&self) -> (&Address, StoreId) {
+        (&self.seeds[(self.host.random() % self.seeds.len() as u64) as usize], StoreId::new(0, ANY_STORE))
     }
 
-    async fn exchange_with(&self, (to, store): (&Address, StoreId), kind: Kind, body: &[u8]) -> Option<Message> {
+    async fn exchange(&self, (to, store): (&Address, StoreId), kind: Kind, body: &[u8]) -> Option<Message> {
         let hello = Hello { role: Role::Admin, ..Hello::client(ClientId::default(), store) };
         let (conn, mut request) = (self.host.connect(to, hello), Vec::new());
         frame::encode(kind, 1, body, &mut request);

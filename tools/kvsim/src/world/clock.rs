@@ -83,6 +83,11 @@ impl MachineClock {
         self.booted.set((at_ns, self.now(at_ns).boot_ns.saturating_add(by_ns)));
     }
 
+    /// Returns whether the wall clock is off by more than a store tolerates.
+    pub fn is_wrong(&self) -> bool {
+        self.wall_offset_ms.get().unsigned_abs() > ringkv_core::clock::STEP_MS_MAX
+    }
+
     /// Sets how far the wall clock is ahead of the true time. A negative offset puts it behind.
     pub fn set_wall_offset(&self, offset_ms: i64) {
         self.wall_offset_ms.set(offset_ms);

@@ -19,9 +19,11 @@ mod delivery;
 mod dns;
 mod inject;
 mod interface;
+mod late;
 mod retransmit;
 
 pub use conn::{EventSink, Net};
+pub use late::Hold;
 
 /// A transport protocol, for faults that block only one of them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

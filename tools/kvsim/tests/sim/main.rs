@@ -1,10 +1,12 @@
 //! Tests that run the simulator: on scripts, on seeds, and with planted bugs.
 
 mod canaries;
+mod clocks;
 mod eventual;
 mod gossip;
 mod harness;
 mod lasting;
+mod late_requests;
 mod membership;
 mod regressions;
 mod seeds;

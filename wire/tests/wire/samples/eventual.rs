@@ -6,9 +6,9 @@ use ringkv_wire::codec::WireError;
 use ringkv_wire::eventual::clock::{Actor, Dot, VersionVector};
 use ringkv_wire::eventual::context::Context;
 use ringkv_wire::eventual::log::{Change, Changes, Checkpoint, Phase, ReplicaState};
-use ringkv_wire::eventual::object::{Item, Object, ObjectKey};
+use ringkv_wire::eventual::object::{Item, Marker, Object, ObjectKey};
 use ringkv_wire::eventual::peer::{Body, Message, Summary};
-use ringkv_wire::eventual::request::{OpResult, Operations, Reply, Request, Update};
+use ringkv_wire::eventual::request::{Attempt, Attempts, OpResult, Operations, Reply, Request, Update};
 use ringkv_wire::eventual::{EventualPool, EventualSetting, Resolve};
 use ringkv_wire::ids::*;
 use ringkv_wire::msg::client::ReadBasis;
@@ -56,16 +56,16 @@ pub fn context() -> Context {
 }
 
 fn item(dot: Dot, timestamp: u64, value: Option<&[u8]>) -> Item {
-    Item { dot, timestamp, value: value.map(Bytes::copy_from_slice) }
+    Item { dot, timestamp, value: value.map(Bytes::copy_from_slice), attempt: 0 }
 }
 
 pub fn siblings() -> Object {
     let items = vec![item(dot(0xa, 298), 0, Some(b"eggs")), item(dot(0xb, 5), 0, Some(b"milk"))];
-    Object { resolve: Resolve::Siblings, clock: clock(), items }
+    Object { resolve: Resolve::Siblings, clock: clock(), items, markers: Vec::new() }
 }
 
 pub fn request(operations: Operations) -> Request {
-    Request { header: header(1), keyspace: KeyspaceId(1), quorum: None, is_strict: false, operations }
+    Request { header: header(1), keyspace: KeyspaceId(1), quorum: None, is_strict: false, operations, attempts: None }
 }
 
 /// Returns a map with one eventual pool and keyspace.
@@ -102,10 +102,17 @@ pub fn samples() -> Vec<Sample> {
 }
 
 fn objects() -> impl Iterator<Item = Sample> {
-    let object = |resolve, items| Object { resolve, clock: clock(), items };
+    let object = |resolve, items| Object { resolve, clock: clock(), items, markers: Vec::new() };
     let assignments = vec![item(dot(0xa, 300), 0x102, None), item(dot(0xb, 5), 0x101, Some(b""))];
     let total = item(dot(0xa, 300), 0, Some(&(-2i64).to_le_bytes()));
+    let retry = Item { attempt: 7, ..item(dot(0xb, 5), 0, Some(b"x")) };
+    let markers = vec![Marker { attempt: 6, dot: retry.dot }];
     let objects = [
+        (
+            "marker",
+            "80 03 CLOCK 01 01 00 02 78 0700000000000000 01 0600000000000000 0b00000000000000 05",
+            Object { markers, ..object(Resolve::Set, vec![retry]) },
+        ),
         ("siblings", "SIBLINGS", siblings()),
         ("tombstone", "01 CLOCK 00", object(Resolve::Siblings, Vec::new())),
         ("lww", "02 CLOCK 02 00 00 0201000000000000 00 01 00 0101000000000000 01", object(Resolve::Lww, assignments)),
@@ -127,7 +134,10 @@ fn requests() -> impl Iterator<Item = Sample> {
         Update::Increment(-2),
     ];
     let update = request(Operations::Update(updates.map(|update| ("a".into(), update)).into()));
+    let attempts = Some(Attempts { sent_ms: 1, expiry_ms: 2, each: vec![Attempt { id: 7, cancels: vec![6] }] });
+    let retry = Request { attempts, ..request(Operations::Update(vec![("a".into(), Update::Assign(None))])) };
     let requests = [
+        ("retry", "REQUEST 05 00 00 01 0161 04 01 02 0700000000000000 01 0600000000000000", retry),
         ("get", "REQUEST 01 00 00 02 01 61 02 6263", request(Operations::Get(vec!["a".into(), "bc".into()]))),
         ("inspect", "REQUEST 02 00 00 01 01 61", request(Operations::Inspect(vec!["a".into()]))),
         ("scan", "REQUEST 04 00 00 02 6162", request(Operations::Scan("ab".into()))),

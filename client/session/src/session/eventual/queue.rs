@@ -4,6 +4,7 @@
 //! the operations of one request, so an update waits while another request has an update of its key in flight. Reads
 //! and increments wait for nothing.
 
+use super::attempts::Subject;
 use crate::call::CallId;
 use crate::call::eventual::{EventualCall, EventualOp};
 use ringkv_wire::eventual::request::Update;
@@ -62,6 +63,7 @@ pub(super) struct QueuedOp {
     pub bytes: usize,
     /// The key's bit in a [`KeySet`], if the operation must keep its order.
     pub bit: Option<u16>,
+    pub subject: Option<Subject>,
 }
 
 impl QueuedOp {
@@ -77,7 +79,7 @@ impl QueuedOp {
         let (settings, bytes) = (Settings { keyspace, kind, quorum, is_strict }, request.bytes());
         let bit =
             (kind == OpKind::Update).then(|| key_hash(keyspace, &request.key) as u16 % (64 * KEY_SET_WORDS) as u16);
-        QueuedOp { call: CallId(0), number, settings, bytes, bit }
+        QueuedOp { call: CallId(0), number, settings, bytes, bit, subject: Subject::of(request) }
     }
 }
 

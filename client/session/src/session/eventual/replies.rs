@@ -1,8 +1,9 @@
 //! Completes, fails or retries the operations of an eventual request.
 //!
-//! Eventual shards have no session table, so each attempt of an update is a write of its own. An increment would count
-//! twice, and is therefore sent again only after a definite refusal.
+//! Eventual shards have no session table, so a retry is a new write that cancels the unanswered one. An increment
+//! cannot be cancelled, and is therefore sent again only after a definite refusal.
 
+use super::attempts::ConnClock;
 use super::owners::Route;
 use super::queue::{OpKind, QueuedOp};
 use super::requests::EventualBatch;
@@ -67,6 +68,9 @@ impl Session {
         self.record_latency(now, &meta, batch.ops.len(), batch.queued_ns);
         self.map.observe_epoch(reply.header.epoch, conn);
         self.cancel_probe(conn);
+        if let (store_ms @ 1.., Some(conn)) = (reply.header.log_time_ms, self.conns.table.get_mut(&conn)) {
+            conn.clock = ConnClock { store_ms, received_ns: now.boot_ns };
+        }
         self.release_batch(&batch);
         if results.iter().any(Result::is_ok) {
             self.on_batch_served(now, &batch, store, &reply);
@@ -74,6 +78,11 @@ impl Session {
         let is_partial = results.iter().any(|result| *result != Err(Status::Busy));
         let mut has_failed = false;
         for (&op, result) in batch.ops.iter().zip(results) {
+            match (&result, op.subject) {
+                (Ok(_), Some(subject)) => self.eventual.unanswered.on_acknowledged(subject, sent_ns),
+                (Err(Status::Unknown), _) => self.remember_unanswered(now, &batch, op),
+                _ => {}
+            }
             match result {
                 Ok(result) => self.complete_eventual(op, store, &reply, result),
                 // The reply was full. The request made progress, so the rest goes to the same owner at once.
@@ -103,9 +112,16 @@ impl Session {
     ) {
         self.release_batch(batch);
         for &op in &batch.ops {
+            self.remember_unanswered(now, batch, op);
             self.retry_eventual(op, &batch.queue.1, store, cause);
         }
         self.on_owner_failed(now, batch, (sent_ns, store));
+    }
+
+    fn remember_unanswered(&mut self, now: Now, batch: &EventualBatch, op: QueuedOp) {
+        if let Some(subject) = op.subject {
+            self.eventual.unanswered.insert(subject, batch.salt, batch.expiry_ns.max(now.boot_ns));
+        }
     }
 
     fn release_batch(&mut self, batch: &EventualBatch) {

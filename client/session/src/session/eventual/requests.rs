@@ -10,6 +10,7 @@ use crate::session::requests::{Request, RequestKind};
 use ringkv_wire::eventual::request::{self, Operations};
 use ringkv_wire::frame::Kind;
 use ringkv_wire::ids::{Now, ShardId, StoreId};
+use ringkv_wire::limits::ATTEMPT_MS_MAX;
 use ringkv_wire::msg::client::RequestHeader;
 use ringkv_wire::status::Status;
 
@@ -31,6 +32,10 @@ pub(crate) struct EventualBatch {
     pub(super) queued_ns: u64,
     /// The time by which the request's timeout exceeds the attempt timeout.
     pub wait_ms: u64,
+    /// The random part of the IDs of the attempts.
+    pub(super) salt: u64,
+    /// The boot time by which the request has expired at the store.
+    pub(super) expiry_ns: u64,
 }
 
 impl EventualBatch {
@@ -156,12 +161,23 @@ impl Session {
             // A timeout could only make the outcome unknown.
             OpKind::Increment => (Operations::Update(updates), left_ms.min(INCREMENT_WAIT_MAX_MS)),
         };
+        // A retry gets more time, so that a slow network or store is only slow.
+        let conn = self.conns.table.get(&key)?;
+        let valid_ms = match settings.kind {
+            OpKind::Update => (attempt_ms.max(conn.timeout_ns / 1_000_000) << attempt.min(8)).min(ATTEMPT_MS_MAX),
+            _ => INCREMENT_WAIT_MAX_MS,
+        };
+        let (salt, expiry_ns) = (self.rng.next_u64(), now.boot_ns + valid_ms * 1_250_000);
+        let each =
+            ops.iter().map(|op| op.subject.map(|it| self.eventual.unanswered.attempt(it, salt)).unwrap_or_default());
+        let attempts =
+            settings.kind.is_write().then(|| conn.clock.validity(now, valid_ms.min(left_ms + 1), each.collect()));
         let Settings { keyspace, quorum, is_strict, .. } = settings;
         let mut body = std::mem::take(&mut self.scratch);
         body.clear();
-        request::Request { header, keyspace, quorum, is_strict, operations }.encode(&mut body);
+        request::Request { header, keyspace, quorum, is_strict, operations, attempts }.encode(&mut body);
         queue.on_sent(&ops);
-        let batch = Box::new(EventualBatch { queue: id.clone(), settings, ops, queued_ns, wait_ms });
+        let batch = Box::new(EventualBatch { queue: id.clone(), settings, ops, queued_ns, wait_ms, salt, expiry_ns });
         self.send_request(now, Request::new(key, now, RequestKind::Eventual(batch)), Kind::Eventual, &body);
         self.scratch = body;
         self.schedule_probes(now);

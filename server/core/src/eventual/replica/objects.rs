@@ -25,6 +25,10 @@ impl Stored {
         Stored { bytes: object.to_bytes(), object }
     }
 
+    pub fn awaits_purge(&self) -> bool {
+        self.object.is_tombstone() || !self.object.markers.is_empty()
+    }
+
     pub fn decode(bytes: Bytes) -> Result<Stored, Status> {
         Ok(Stored { object: Object::decode(bytes.clone()).map_err(|_| Status::Unreadable)?, bytes })
     }
@@ -62,7 +66,9 @@ impl<T> Replica<T> {
         state.tombstones = (state.tombstones + u64::from(is_tombstone(new))).saturating_sub(is_tombstone(old).into());
         state.bytes = (state.bytes + size(new)).saturating_sub(size(old));
         if let Some(new) = new {
-            state.timestamp = state.timestamp.max(new.object.winner().map_or(0, |item| item.timestamp));
+            let deletion = new.object.winner().filter(|item| item.value.is_none());
+            state.timestamp = state.timestamp.max(deletion.map_or(0, |item| item.timestamp));
+            self.markers.on_stored(cx.now.boot_ns, old.map(|old| &old.object), &new.object);
             if let Err(at) = state.keyspaces.binary_search(&key.keyspace()) {
                 state.keyspaces.insert(at, key.keyspace());
             }
@@ -71,7 +77,7 @@ impl<T> Replica<T> {
             key: key.as_bytes().clone(),
             value: new.map(|new| new.bytes.clone()),
             hash_change: hash(old) ^ hash(new),
-            is_tombstone: is_tombstone(new),
+            is_tombstone: new.is_some_and(Stored::awaits_purge),
         };
         self.index_change(&change);
         new.iter().filter(|_| change.is_tombstone).for_each(|new| self.purge.on_tombstone(&new.object.clock));
@@ -107,7 +113,8 @@ impl<T> Replica<T> {
             let old_object = old.as_ref().map(|old| &old.object);
             let (merged, dropped) = merge(old_object, &incoming, &self.state().seen);
             cx.out.counters.items_dropped_by_seen += dropped;
-            let Some(new) = merged.filter(|merged| Some(merged) != old_object).map(Stored::new) else { continue };
+            let Some(merged) = merged.filter(|merged| Some(merged) != old_object) else { continue };
+            let new = Stored::new(self.without_settled_markers(merged));
             // A table cannot hold more. It takes the concurrent full objects of 16 actors to get here.
             if new.bytes.len() > VALUE_BYTES_MAX {
                 is_complete = false;

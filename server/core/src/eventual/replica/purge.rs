@@ -13,9 +13,10 @@ use crate::eventual::step::{Action, Rows, Scan, ScanPurpose, Step};
 use bytes::Bytes;
 use ringkv_wire::eventual::clock::VersionVector;
 use ringkv_wire::eventual::log::Phase;
-use ringkv_wire::eventual::object::ObjectKey;
-use ringkv_wire::eventual::request::Update;
+use ringkv_wire::eventual::object::{Object, ObjectKey};
+use ringkv_wire::eventual::request::{Attempt, Update};
 use ringkv_wire::ids::KeyspaceId;
+use ringkv_wire::ring::topology::NodeState;
 
 /// Pause between two passes, ns.
 const INTERVAL_NS: u64 = 1_000_000_000;
@@ -36,6 +37,8 @@ pub(super) struct Purge {
     searched_with: Option<VersionVector>,
     /// The leaves that were not compared with their objects since the replica has lost data.
     unverified: Option<LeafSet>,
+    /// Whether a pass has left markers, which may go as they age.
+    has_left_markers: bool,
     pass: Option<Pass>,
 }
 
@@ -65,6 +68,7 @@ impl Purge {
             changed: LeafSet::EMPTY,
             searched_with: None,
             unverified: None,
+            has_left_markers: false,
             pass: None,
         }
     }
@@ -97,6 +101,17 @@ impl<T> Replica<T> {
         reports.try_fold(self.state().seen.clone(), |all, report| Some(all.intersection(&report?.0)))
     }
 
+    /// Returns `object` without the markers that it no longer needs. A pass skips the keys that change all the time.
+    pub(super) fn without_settled_markers(&self, mut object: Object) -> Object {
+        if !object.markers.is_empty()
+            && self.may_purge()
+            && let Some(seen) = self.seen_by_all()
+        {
+            self.markers.remove_settled(&mut object, &seen);
+        }
+        object
+    }
+
     fn may_purge(&self) -> bool {
         let is_active = matches!(self.state().phase, Phase::CatchingUp | Phase::Established);
         is_active && self.is_listed() && !self.is_corrupt && !self.has_untrusted_state()
@@ -107,6 +122,15 @@ impl<T> Replica<T> {
             return;
         }
         self.purge.due_ns = cx.now.boot_ns + INTERVAL_NS;
+        // A dead node is no longer an owner, but may return with the item of a cancelled attempt.
+        if cx.map.nodes.iter().any(|node| node.state == NodeState::Dead) {
+            self.markers.reset_ages();
+        }
+        if self.markers.tick(cx.now.boot_ns, &self.journal.state().seen)
+            && std::mem::take(&mut self.purge.has_left_markers)
+        {
+            self.purge.searched_with = None;
+        }
         if !self.may_purge() || !cx.has_room {
             return;
         }
@@ -185,9 +209,19 @@ impl<T> Replica<T> {
         seen_by_all: Option<&VersionVector>,
         Pass { remains, dropped, .. }: &mut Pass,
     ) {
-        let (Ok(key), Ok(stored)) = (ObjectKey::from_bytes(key), Stored::decode(value)) else { return };
-        let is_tombstone = stored.object.is_tombstone();
-        let is_due = is_tombstone && seen_by_all.is_some_and(|seen| seen.covers_all(&stored.object.clock));
+        let (Ok(key), Ok(mut stored)) = (ObjectKey::from_bytes(key), Stored::decode(value)) else { return };
+        if seen_by_all.is_some() && !stored.object.markers.is_empty() && !cx.map.is_dropped(key.keyspace()) {
+            let new = Stored::new(self.without_settled_markers(stored.object.clone()));
+            if new.bytes != stored.bytes {
+                self.store(cx, &key, Some(&stored), Some(&new));
+                stored = new;
+            }
+        }
+        let (awaits_purge, has_markers) = (stored.awaits_purge(), !stored.object.markers.is_empty());
+        self.purge.has_left_markers |= has_markers;
+        let is_due = stored.object.is_tombstone()
+            && !has_markers
+            && seen_by_all.is_some_and(|seen| seen.covers_all(&stored.object.clock));
         let is_purged = is_due && stored.object.items.iter().all(|item| item.value.is_none());
         // The keys of these keyspaces have not changed since before the scan, even if their leaf has.
         if is_purged || dropped.contains(&key.keyspace()) {
@@ -196,7 +230,7 @@ impl<T> Replica<T> {
         }
         let repeated = is_due.then(|| self.repeat_deletion(cx, &key, &stored)).flatten();
         remains.hash ^= key.hash_with(&repeated.unwrap_or(stored).bytes);
-        remains.has_tombstone |= is_tombstone;
+        remains.has_tombstone |= awaits_purge;
     }
 
     /// Replaces a last-writer-wins tombstone that holds a losing value by a new deletion, and returns that.
@@ -209,7 +243,7 @@ impl<T> Replica<T> {
             self.purge.searched_with = None;
             return None;
         }
-        let deletion = (Update::Assign(None), tombstone.object.winner()?.timestamp);
+        let deletion = (Update::Assign(None), Attempt::default(), tombstone.object.winner()?.timestamp);
         self.log_write(cx, key, Some(tombstone.clone()), deletion).ok().map(|(_, stored)| stored)
     }
 

@@ -57,7 +57,7 @@ impl<T> Replica<T> {
     pub(super) fn start_read(
         &mut self,
         cx: &mut Step<'_, T>,
-        ClientRequest { token, request, keys, deadline_ns }: ClientRequest<T>,
+        ClientRequest { token, request, keys, deadline_ns, .. }: ClientRequest<T>,
         locals: Vec<Local>,
         (resolve, quorum): (Resolve, u8),
     ) {

@@ -12,7 +12,7 @@ use ringkv_wire::eventual::Resolve;
 use ringkv_wire::eventual::clock::Dot;
 use ringkv_wire::eventual::object::{Object, ObjectKey};
 use ringkv_wire::eventual::peer::{Body, HINT_HOLDER, Objects};
-use ringkv_wire::eventual::request::{OpResult, Operations, Update};
+use ringkv_wire::eventual::request::{Attempt, OpResult, Operations, Update};
 use ringkv_wire::ids::{MemberId, NodeId, StoreId};
 use ringkv_wire::limits::VALUE_BYTES_MAX;
 use ringkv_wire::ring::topology::{NodeState, ReplicaRole};
@@ -61,19 +61,24 @@ impl<T> Replica<T> {
     pub(super) fn start_write(
         &mut self,
         cx: &mut Step<'_, T>,
-        ClientRequest { token, request, keys, deadline_ns }: ClientRequest<T>,
+        ClientRequest { token, request, keys, deadline_ns, validity_ns }: ClientRequest<T>,
         locals: Vec<Local>,
         (resolve, quorum): (Resolve, u8),
     ) {
         let Operations::Update(updates) = request.operations else { return };
+        if validity_ns.is_some_and(|validity_ns| self.markers.is_late(cx.now.boot_ns, &validity_ns, &locals)) {
+            cx.out.counters.late_requests_refused += 1;
+            return cx.out.actions.push(Action::Reply(token, Err(Status::Expired)));
+        }
+        let mut attempts = request.attempts.unwrap_or_default().each.into_iter();
         let (mut written, mut logged_bytes, mut results) = (Written::default(), 0, Vec::with_capacity(keys.len()));
         let count = keys.len();
         for ((key, (_, update)), local) in keys.into_iter().zip(updates).zip(locals) {
             if logged_bytes >= REQUEST_BYTES {
                 break;
             }
-            let old = written.current(&key, local);
-            results.push(match old.and_then(|old| self.write(cx, &key, old, (update, resolve))) {
+            let (old, attempt) = (written.current(&key, local), attempts.next().unwrap_or_default());
+            results.push(match old.and_then(|old| self.write(cx, &key, old, (update, attempt, resolve))) {
                 Ok((dot, new)) => {
                     logged_bytes += key.as_bytes().len() + new.bytes.len();
                     written.0.insert(key, new);
@@ -113,7 +118,7 @@ impl<T> Replica<T> {
         cx: &mut Step<'_, T>,
         key: &ObjectKey,
         old: Option<Stored>,
-        (update, resolve): (Update, Resolve),
+        (update, attempt, resolve): (Update, Attempt, Resolve),
     ) -> Result<(Dot, Stored), Status> {
         if update.resolve() != resolve {
             return Err(Status::WrongMode);
@@ -121,8 +126,11 @@ impl<T> Replica<T> {
         if update.context().is_some_and(|context| !context.belongs_to(cx.map.cluster, key.keyspace(), key.key())) {
             return Err(Status::BadContext);
         }
-        let timestamp = self.state().timestamp.saturating_add(1).max(cx.now.wall_ms.saturating_mul(1 << 16));
-        let written = self.log_write(cx, key, old, (update, timestamp))?;
+        // A timestamp from a wrong clock thus stays with its key, unless it is that of a deletion.
+        let newest = old.as_ref().and_then(|old| old.object.winner()).map_or(0, |item| item.timestamp);
+        let timestamp =
+            newest.max(self.state().timestamp).saturating_add(1).max(cx.now.wall_ms.saturating_mul(1 << 16));
+        let written = self.log_write(cx, key, old, (update, attempt, timestamp))?;
         cx.out.counters.eventual_writes += 1;
         Ok(written)
     }
@@ -133,13 +141,20 @@ impl<T> Replica<T> {
         cx: &mut Step<'_, T>,
         key: &ObjectKey,
         old: Option<Stored>,
-        (update, timestamp): (Update, u64),
+        (update, attempt, timestamp): (Update, Attempt, u64),
     ) -> Result<(Dot, Stored), Status> {
         debug_assert_eq!(self.check_serving(), Ok(()), "only an established owner may make a write");
         let dot = Dot { actor: self.state().actor, counter: self.journal.reserve(cx.out) };
         let empty = Object::new(update.resolve());
         let before = old.as_ref().map_or(&empty, |old| &old.object);
-        let new = Stored::new(apply(before, &update, (dot, timestamp), &self.state().seen)?);
+        let new = Stored::new(self.without_settled_markers(apply(
+            before,
+            (&update, &attempt),
+            (dot, timestamp),
+            &self.state().seen,
+        )?));
+        cx.out.counters.attempts_cancelled +=
+            new.object.markers.iter().filter(|marker| marker.dot == dot).count() as u64;
         if new.bytes.len() > VALUE_BYTES_MAX {
             return Err(Status::ObjectFull);
         }
@@ -147,7 +162,7 @@ impl<T> Replica<T> {
         self.journal.state_mut().seen.add(dot);
         if let Some(coordinated) = &mut cx.out.coordinated {
             let (key, before, after) = (key.clone(), old.map(|old| old.object), new.object.clone());
-            coordinated.push(Coordinated { key, update, dot, before, after });
+            coordinated.push(Coordinated { key, update, attempt, dot, before, after });
         }
         Ok((dot, new))
     }

@@ -62,9 +62,9 @@ impl Generator {
 
     fn object(&mut self) -> (ObjectKey, Object) {
         let (clock, timestamp, value) = (self.clock(), self.number(), self.pick(&[None, Some(Bytes::new())]));
-        let items = clock.dots().iter().map(|&dot| Item { dot, timestamp, value: value.clone() }).collect();
+        let items = clock.dots().iter().map(|&dot| Item { dot, timestamp, value: value.clone(), attempt: 0 }).collect();
         let key = ObjectKey::new(KeyspaceId(self.pick(&[0, 1, 1, 1, 9])), self.pick(&[b"a", b"b"]));
-        (key, Object { resolve: Resolve::Lww, clock, items })
+        (key, Object { resolve: Resolve::Lww, clock, items, markers: Vec::new() })
     }
 
     fn start(&mut self) -> Bytes {
@@ -109,6 +109,7 @@ impl Generator {
             quorum: self.pick(&[None, Some(1), Some(255)]),
             is_strict: false,
             operations,
+            attempts: None,
         }
     }
 }
@@ -130,7 +131,7 @@ fn run(seed: u64, map: &ClusterMap) {
             random.pick(&[&asked[asked.len().saturating_sub(2)..], &[(shard.replicas[1].store, 1)]].concat());
         let message = Message { shard: shard.id, from: me.replica, to: me.replica, id, body: random.body(map) };
         hints.on_message(&mut Step { out: &mut Effects::<()>::default(), ..cx }, store, message.clone());
-        let request = ClientRequest::new((), random.request(map), now);
+        let request = ClientRequest::new((), random.request(map), now, 0);
         let input = if turn % 8 == 0 { Input::Client(request) } else { Input::Peer(store, message) };
         let keys = (0..).map_while(|position| input.key(position));
         let locals = keys.map(|key| tree.get(key.as_bytes()).cloned().unwrap_or(Local::Absent)).collect();

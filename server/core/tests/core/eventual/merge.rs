@@ -7,7 +7,7 @@ use ringkv_wire::eventual::Resolve;
 use ringkv_wire::eventual::clock::{Actor, Dot, VersionVector};
 use ringkv_wire::eventual::context::Context;
 use ringkv_wire::eventual::object::Object;
-use ringkv_wire::eventual::request::Update;
+use ringkv_wire::eventual::request::{Attempt, Update};
 use ringkv_wire::ids::{ClusterId, KeyspaceId};
 use std::collections::BTreeSet;
 
@@ -34,11 +34,13 @@ struct State {
     object: Object,
     added: BTreeSet<Dot>,
     replaced: BTreeSet<Dot>,
+    /// The cancelled attempts. The ID of an attempt is the counter of its dot.
+    cancelled: BTreeSet<u64>,
 }
 
 impl State {
     fn live(&self) -> BTreeSet<Dot> {
-        &self.added - &self.replaced
+        self.added.difference(&self.replaced).filter(|dot| !self.cancelled.contains(&dot.counter)).copied().collect()
     }
 
     /// Writes with the context of a read from `reader`.
@@ -58,8 +60,14 @@ impl State {
                 (Update::Increment(choice.into()), own, true)
             }
         };
-        let Ok(object) = apply(&self.object, &update, (dot, choice.into()), &VersionVector::EMPTY) else { return };
+        let may_cancel = choice > 200 && self.object.resolve != Resolve::Counter;
+        let cancels = Vec::from_iter(may_cancel.then_some(1 + u64::from(choice) % (dot.counter + 3)));
+        let attempt = Attempt { id: dot.counter, cancels };
+        let Ok(object) = apply(&self.object, (&update, &attempt), (dot, choice.into()), &VersionVector::EMPTY) else {
+            return;
+        };
         self.object = object;
+        self.cancelled.extend(attempt.cancels);
         self.added.extend(replaced.iter().copied().chain(adds.then_some(dot)));
         self.replaced.extend(replaced);
     }
@@ -67,7 +75,12 @@ impl State {
 
 /// Runs a history, and checks the laws on every three of its states.
 fn check(merge: Merge, resolve: Resolve, events: &[Event]) -> Result<(), TestCaseError> {
-    let empty = State { object: Object::new(resolve), added: BTreeSet::new(), replaced: BTreeSet::new() };
+    let empty = State {
+        object: Object::new(resolve),
+        added: BTreeSet::new(),
+        replaced: BTreeSet::new(),
+        cancelled: BTreeSet::new(),
+    };
     let (mut replicas, mut objects) = ([empty.clone(), empty.clone(), empty], Vec::new());
     for (counter, &(at, other, choice)) in (1..).zip(events) {
         let (other, state) = (replicas[other].clone(), &mut replicas[at]);
@@ -75,6 +88,7 @@ fn check(merge: Merge, resolve: Resolve, events: &[Event]) -> Result<(), TestCas
             state.object = merge(&state.object, &other.object);
             state.added.extend(other.added);
             state.replaced.extend(other.replaced);
+            state.cancelled.extend(other.cancelled);
         } else {
             state.write(&other, Dot { actor: Actor(at as u64), counter }, choice);
         }

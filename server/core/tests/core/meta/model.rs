@@ -61,7 +61,7 @@ impl Model {
         let profiles: Vec<_> = (1..=nodes).map(|number| profile(number, stores)).collect();
         let map = Arc::new(meta::found(ClusterId([7; 16]), &profiles, &options).expect("valid options"));
         let (now, stopped, gossip_down, corrupt, groups, replies) = Default::default();
-        let controller = Controller::new(map.clone(), now);
+        let controller = Controller::new(map.clone(), 1, now);
         let (damaged, stalled, undelivered, extra_settled, pulled) = Default::default();
         let mut model = Model {
             map,
@@ -98,7 +98,7 @@ impl Model {
     }
 
     pub fn elect_new_leader(&mut self) {
-        self.controller = Controller::new(self.map.clone(), self.now);
+        self.controller = Controller::new(self.map.clone(), self.now.boot_ns, self.now);
     }
 
     pub fn run(&mut self, seconds: u64) {
@@ -111,11 +111,14 @@ impl Model {
     }
 
     pub fn request(&mut self, id: u64, command: Command) -> AdminReply {
-        self.controller.on_request(StoreId::new(1, 0), AdminRequest { id, command }, None);
+        let request = |ticket| AdminRequest { id, command: command.clone(), ticket };
+        self.controller.on_request(StoreId::new(1, 0), request(None), None);
         for _ in 0..4 * STEPS_PER_S {
             self.step();
-            if let Some(reply) = self.replies.remove(&id) {
-                return reply;
+            match self.replies.remove(&id) {
+                Some(AdminReply::Renew(it)) => self.controller.on_request(StoreId::new(1, 0), request(Some(it)), None),
+                Some(reply) => return reply,
+                None => {}
             }
         }
         panic!("request {id} got no reply");

@@ -48,10 +48,16 @@ impl Meta {
 
     /// Sends `command` under the token `sender`, or as a node.
     fn send(&mut self, sender: Option<&str>, command: Command) -> AdminReply {
-        let mut controller = Controller::new(self.map.clone(), self.now);
-        let request = AdminRequest { id: self.map.epoch, command };
-        controller.on_request(StoreId::new(1, 0), request, sender.map(|name| token(name).hash()));
-        let mut out = controller.poll(self.now, &|_| false);
+        let mut controller = Controller::new(self.map.clone(), 1, self.now);
+        let mut attempt = |ticket| {
+            let request = AdminRequest { id: self.map.epoch, command: command.clone(), ticket };
+            controller.on_request(StoreId::new(1, 0), request, sender.map(|name| token(name).hash()));
+            controller.poll(self.now, &|_| false)
+        };
+        let mut out = attempt(None);
+        if let [(.., AdminReply::Renew(ticket))] = out.replies[..] {
+            out = attempt(Some(ticket));
+        }
         self.events.append(&mut out.events);
         let Some(map) = out.propose else { return out.replies.remove(0).2 };
         self.map = map.into();
@@ -159,5 +165,23 @@ fn unsecured_cluster_has_no_tokens() {
     let mut meta = Meta::new(None);
     for command in [create("app", "read", None), revoke("admin", true), Command::ListTokens, Command::ReadTrust] {
         meta.refuse(None, command, "not secured");
+    }
+}
+
+#[test]
+fn ticket_does_not_expire_while_its_command_waits_for_the_previous_map() {
+    let Meta { map, mut now, .. } = Meta::secured();
+    let (mut controller, from) = (Controller::new(map, 1, now), StoreId::new(1, 0));
+    let request = |id, ticket| AdminRequest { id, command: Command::Configure(Default::default()), ticket };
+    [1, 2].into_iter().for_each(|id| controller.on_request(from, request(id, None), None));
+    for (_, id, reply) in controller.poll(now, &|_| false).replies {
+        let AdminReply::Renew(ticket) = reply else { panic!("{reply:?}") };
+        controller.on_request(from, request(id, Some(ticket)), None);
+    }
+    for id in [1, 2] {
+        let next = controller.poll(now, &|_| false).propose.unwrap();
+        assert_eq!(next.requests.last(), Some(&id));
+        now.boot_ns += 30_000_000_000;
+        controller.on_committed(now, next.into());
     }
 }

@@ -48,9 +48,12 @@ impl Forwards {
     }
 }
 
-/// Returns whether the audit log records `command`. Tools ask for plans in a loop, and a plan reveals no secret.
-fn is_audited(sender: &Principal, command: &Command) -> bool {
-    *sender != Principal::Anyone && !matches!(command, Command::Plan(_))
+/// Returns whether the audit log records a request. Tools ask for plans in a loop, and a plan reveals no secret. An
+/// attempt that only fetches a ticket changes nothing.
+fn is_audited(sender: &Principal, AdminRequest { command, ticket, .. }: &AdminRequest) -> bool {
+    *sender != Principal::Anyone
+        && (ticket.is_some() || !command.needs_ticket())
+        && !matches!(command, Command::Plan(_))
 }
 
 /// Returns the half of a request's ID that the log shows. With the whole ID, a reader could pose as a retry.
@@ -89,6 +92,15 @@ impl<H: Host> ClusterHandler<'_, H> {
             self.audit_request(&sender, reply_to, &request);
             return Some(StoreCommand::Repair);
         }
+        if let Command::AcceptClock { step_ms } = request.command {
+            self.audit_request(&sender, reply_to, &request);
+            let reply = match self.env.clock.borrow_mut().accept(step_ms) {
+                true => AdminReply::Done { epoch: self.env.map.epoch },
+                false => AdminReply::Refused("the system clock has changed again; check it, and retry".into()),
+            };
+            self.replies().send_admin_reply(reply_to, &reply);
+            return None;
+        }
         if let Some(reply) = self.answer_locally(&request) {
             self.replies().send_admin_reply(reply_to, &reply);
             return None;
@@ -100,7 +112,7 @@ impl<H: Host> ClusterHandler<'_, H> {
     }
 
     fn audit_request(&self, sender: &Principal, reply_to: ReplyTo, request: &AdminRequest) {
-        if !is_audited(sender, &request.command) {
+        if !is_audited(sender, request) {
             return;
         }
         let command = match &request.command {
@@ -114,11 +126,12 @@ impl<H: Host> ClusterHandler<'_, H> {
 
     /// Passes the outcome of a forwarded request to its sender and to the audit log.
     fn finish_forward(&mut self, Forward { request, sender, reply_to, .. }: Forward, reply: &AdminReply) {
-        if is_audited(&sender, &request.command) {
+        if is_audited(&sender, &request) {
             let outcome = match reply {
                 AdminReply::Done { epoch } => format!("is applied in map epoch {epoch}"),
                 AdminReply::Refused(reason) => format!("is refused: {reason}"),
                 AdminReply::Unavailable(reason) => format!("has an unknown outcome: {reason}"),
+                AdminReply::Renew(_) => "is outdated, and must be sent again".to_owned(),
                 _ => "is answered".to_owned(),
             };
             tracing::info!(target: "audit", "audit: request {:08x} of {sender} {outcome}", logged_id(&request));

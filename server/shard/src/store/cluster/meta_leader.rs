@@ -113,7 +113,7 @@ impl<H: Host> ClusterHandler<'_, H> {
         let map = stored.into_iter().chain([self.env.newest_map()]).max_by_key(|map| map.epoch);
         let map = map.unwrap_or_else(|| self.env.map.clone());
         tracing::info!("store {} leads the meta group in term {term}, at map epoch {}", self.env.config.id, map.epoch);
-        self.cluster.meta = MetaLeader::Active(term, Box::new(Controller::new(map.clone(), now)));
+        self.cluster.meta = MetaLeader::Active(term, Box::new(Controller::new(map.clone(), term, now)));
         let mut stores: Vec<_> = map.nodes.iter().flat_map(NodeInfo::store_ids).collect();
         if stores.len() > ANNOUNCEMENTS_MAX {
             stores = map.shard(ShardId::META).into_iter().flat_map(|meta| meta.stores()).collect();

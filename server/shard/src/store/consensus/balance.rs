@@ -8,6 +8,7 @@ use crate::store::consensus::requests::lookup::{OnExpired, PendingRead};
 use crate::store::handlers::{HealthHandler, RaftHandler};
 use crate::store::shard_state::Slot;
 use bytes::Bytes;
+use ringkv_core::raft::LOG_TIME_AHEAD_MS;
 use ringkv_core::raft::{Delays, Input};
 use ringkv_wire::entry::EntryKind;
 use ringkv_wire::ids::Now;
@@ -21,6 +22,8 @@ const TRANSFER_COOLDOWN_NS: u64 = 10_000_000_000;
 const TRANSFER_FAILED_WINDOW_NS: u64 = 5_000_000_000;
 /// Minimum interval between two `AdvanceTime` proposals of one shard, ns.
 const TIME_ADVANCE_INTERVAL_NS: u64 = 100_000_000;
+/// The log time that a change of leader may lose, while log time is far ahead of the clocks.
+const UNRECORDED_MS_MAX: u64 = 2_000;
 
 impl<H: Host> HealthHandler<'_, H> {
     /// Updates the priority and the timeouts of each replica, and lets a leader yield to a better voter.
@@ -117,7 +120,21 @@ impl<H: Host> RaftHandler<'_, H> {
                     && tree.has_values_expiring_by(replica.log_time_now(now))
             };
             let due = now.boot_ns >= replica.leader_timers.last_time_advance_ns + TIME_ADVANCE_INTERVAL_NS;
-            if due && replica.is_leader() && (replica.sessions.needs_time_advance() || has_expired()) {
+            // A successor continues from the last entry, because its wall clock tells nothing about this log time.
+            let ahead_ms = replica.log_time_now(now).saturating_sub(now.wall_ms);
+            let is_unrecorded = ahead_ms > LOG_TIME_AHEAD_MS
+                && replica.log_time_now(now).saturating_sub(replica.raft.status().log_time_ms) > UNRECORDED_MS_MAX;
+            let has_expired = due && replica.is_leader() && has_expired();
+            if is_unrecorded && !std::mem::replace(&mut replica.leader_timers.has_reported_lead, true) {
+                tracing::warn!(
+                    "the time of shard {} is {} s ahead of store {}, because a clock is or was wrong; TTLs keep their \
+                     lengths, so only check the clocks",
+                    state.shard,
+                    ahead_ms / 1_000,
+                    self.env.config.id
+                );
+            }
+            if due && replica.is_leader() && (is_unrecorded || replica.sessions.needs_time_advance() || has_expired) {
                 replica.leader_timers.last_time_advance_ns = now.boot_ns;
                 self.propose_internal(now, slot, EntryKind::AdvanceTime, Bytes::new());
             }

@@ -108,6 +108,8 @@ pub(super) struct LeaderTimers {
     pub(super) failed_transfers: u32,
     /// Time of the last `AdvanceTime` proposal, boot ns.
     pub(super) last_time_advance_ns: u64,
+    /// Whether the log has a warning that log time is ahead of the clock.
+    pub(super) has_reported_lead: bool,
     /// Earliest time of the next `Watch` proposal, boot ns.
     pub(super) next_watch_proposal_ns: u64,
 }

@@ -71,7 +71,7 @@ impl<H: Host> Store<H> {
             Kind::Status => self.on_status_request(reply_to),
             Kind::Progress => self.events.push(Event::LargeInput(reply_to.id)),
             Kind::Heartbeat => {
-                if let Err(error) = self.health.on_heartbeat(now, peer, link, body) {
+                if let Err(error) = self.health().on_heartbeat(now, peer, link, body) {
                     self.net().close_malformed(conn, peer, "heartbeat", error);
                 }
             }

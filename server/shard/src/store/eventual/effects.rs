@@ -7,7 +7,7 @@ use crate::store::event::Event;
 use crate::store::handlers::EventualHandler;
 use crate::store::net::PeerLinks;
 use crate::store::shard_state::ReplicaKey;
-use ringkv_core::eventual::{Action, Answer, Coordinated, Peers, Replica, Step};
+use ringkv_core::eventual::{Action, Answer, Peers, Replica, Step};
 use ringkv_wire::entry::{Entry, EntryKind};
 use ringkv_wire::eventual::log::{OBJECTS, TERM};
 use ringkv_wire::eventual::peer::Message;
@@ -88,9 +88,7 @@ impl<H: Host> EventualHandler<'_, H> {
     fn write_tree(&mut self, key: ReplicaKey) {
         let (effects, mut bytes) = (&mut self.eventual.effects, 0);
         if let (Some(observer), Some(coordinated)) = (&self.env.observer, &mut effects.coordinated) {
-            for Coordinated { key: name, update, dot, before, after } in coordinated.drain(..) {
-                observer.on_eventual_write(key.shard, key.id, &name, &update, dot, before.as_ref(), &after);
-            }
+            coordinated.drain(..).for_each(|write| observer.on_eventual_write(key.shard, key.id, &write));
         }
         let tree = &self.shards.eventual[&key.shard].tree;
         for (version, key, value) in effects.writes.drain(..) {
@@ -163,7 +161,9 @@ impl<H: Host> EventualHandler<'_, H> {
         self.eventual.open_writes -= writes;
         self.eventual.request_bytes -= bytes;
         let generation = self.shards.eventual.get(&shard).map(|state| state.generation).unwrap_or_default();
-        let header = StatusHeader { shard, generation, ..self.replies().status_header(None, Status::Ok) };
+        let age_ns = self.env.timing.iteration_start().boot_ns.saturating_sub(self.net.conns.opened_ns(reply_to.conn));
+        let log_time_ms = age_ns / 1_000_000 + 1;
+        let header = StatusHeader { shard, generation, log_time_ms, ..self.replies().status_header(None, Status::Ok) };
         let Answer { status, copies, quorum, results } = match answer {
             Ok(answer) => answer,
             Err(status) => return self.replies().reject_with(reply_to, StatusHeader { status, ..header }),

@@ -34,11 +34,6 @@ const JOB_OVERHEAD_BYTES: usize = 256;
 /// Interval at which queued writes check whether the WAL or the memtables have room again, ns.
 const POLL_NS: u64 = 1_000_000;
 
-/// A gap of this length between two iterations means that the process was paused, ns.
-const PAUSE_NS: u64 = 1_000_000_000;
-/// Time for which writes wait after a pause, so that the store first learns which clients have given up, ns.
-const AFTER_PAUSE_NS: u64 = 50_000_000;
-
 /// An input for one replica, or for the hints.
 pub(crate) struct Job {
     key: ReplicaKey,
@@ -79,21 +74,11 @@ pub(super) struct Queues {
     pub due_ns: u64,
     /// Writes wait for the group commit window, whose deadline wakes the event loop.
     is_held: bool,
-    /// Start of the last iteration, boot ns.
-    last_run_ns: u64,
 }
 
 impl Default for Queues {
     fn default() -> Queues {
-        Queues {
-            jobs: Default::default(),
-            bytes: 0,
-            loads: [0; 3],
-            resume_ns: 0,
-            due_ns: u64::MAX,
-            is_held: false,
-            last_run_ns: u64::MAX,
-        }
+        Queues { jobs: Default::default(), bytes: 0, loads: [0; 3], resume_ns: 0, due_ns: u64::MAX, is_held: false }
     }
 }
 
@@ -113,7 +98,8 @@ impl<H: Host> EventualHandler<'_, H> {
             _ if self.env.is_awaiting_reset() => Status::Starting,
             _ if header.deadline_ms == 0 => Status::Expired,
             Some(state) => {
-                let (key, input) = (state.key(), Input::Client(ClientRequest::new(token, request, now)));
+                let request = ClientRequest::new(token, request, now, self.net.conns.opened_ns(reply_to.conn));
+                let (key, input) = (state.key(), Input::Client(request));
                 return self.queue_job(Job { key, input, bytes });
             }
             None if self.shards.slot(header.shard).is_some() => Status::WrongMode,
@@ -192,9 +178,6 @@ impl<H: Host> EventualHandler<'_, H> {
 
     pub(super) fn run_queued_jobs(&mut self, now: Now) {
         let queues = &mut self.eventual.queues;
-        if now.boot_ns.saturating_sub(std::mem::replace(&mut queues.last_run_ns, now.boot_ns)) >= PAUSE_NS {
-            queues.resume_ns = queues.resume_ns.max(now.boot_ns + AFTER_PAUSE_NS);
-        }
         if now.boot_ns < queues.due_ns && !std::mem::take(&mut queues.is_held) {
             return;
         }

@@ -45,6 +45,8 @@ struct Conn {
     /// The remote store. Meaningful only if `role` is `Role::Store`.
     peer: StoreId,
     link: Link,
+    /// Time at which the store answered the hello, boot ns.
+    opened_ns: u64,
     /// Time at which bytes last arrived, boot ns.
     received_ns: u64,
     decoder: Decoder,
@@ -213,6 +215,11 @@ impl Conns {
     pub(crate) fn is_receiving_bulk(&self, now: Now, peer: StoreId) -> bool {
         let is_bulk = |open: &&Conn| open.role == Role::Store && open.peer == peer && open.link == Link::Bulk;
         self.open.values().filter(is_bulk).any(|open| open.is_receiving(now))
+    }
+
+    /// Returns the boot time at which the clock of `conn` started, or 0 if the connection has closed.
+    pub(crate) fn opened_ns(&self, conn: ConnId) -> u64 {
+        self.open.get(&conn).map_or(0, |open| open.opened_ns)
     }
 
     /// Returns the append and bulk links from peers that have delivered bytes after the boot time `since_ns`.

@@ -6,10 +6,10 @@ use ringkv_net::tls::Identity;
 use ringkv_pki::{Trust, now_s};
 use ringkv_testbed::TIMEOUT;
 use ringkv_wire::access::Token;
-use ringkv_wire::frame::{Kind, Message};
+use ringkv_wire::frame::{self, Decoder, Kind, Message};
 use ringkv_wire::hello::{HandshakeStatus, Hello, Role};
 use ringkv_wire::ids::{ClientId, StoreId};
-use ringkv_wire::msg::admin::Command;
+use ringkv_wire::msg::admin::{AdminReply, AdminRequest, Command, Ticket};
 use ringkv_wire::msg::node::{decode_map_reply, decode_status_reply};
 use ringkv_wire::ring::topology::ClusterMap;
 use ringkv_wire::status::Status;
@@ -106,6 +106,17 @@ fn state(secured: &Secured) -> String {
     format!("{:?} {keys:?} {cart:?} {terms:?} {counters:?}", secured.full_map())
 }
 
+fn with_ticket(frames: &[u8], ticket: Ticket) -> Vec<u8> {
+    let (mut decoder, mut renewed) = (Decoder::new(frames.len()), Vec::new());
+    decoder.feed(frames);
+    let message = decoder.next().ok().flatten().expect("the sample is a message");
+    let request = AdminRequest::decode(&message.body).expect("the sample is valid");
+    frame::encode_with(Kind::Admin, 1, &mut renewed, |out| {
+        AdminRequest { ticket: Some(ticket), ..request }.encode(out)
+    });
+    renewed
+}
+
 fn is_forbidden(reply: &Message) -> bool {
     let status = || decode_status_reply(reply.body.clone()).map(|(header, rest)| (header.status, rest));
     reply.kind == Kind::Refused && status() == Ok((Status::Forbidden, String::new()))
@@ -169,8 +180,12 @@ fn every_message_needs_its_grant_and_changes_nothing_without_it() {
     let (commands, others): (Vec<_>, Vec<_>) = samples.iter().partition(|sample| sample.kind == Kind::Admin);
     for sample in others.into_iter().chain(commands) {
         for &(grant, token) in tokens.iter().filter(|(grant, _)| sample.allowed.contains(grant)) {
-            let reply =
-                secured.attempt(&Transport::Tls, hello(&map, Role::Admin, Some(token)), &sample.frames).1.unwrap();
+            let send =
+                |frames: &[u8]| secured.attempt(&Transport::Tls, hello(&map, Role::Admin, Some(token)), frames).1;
+            let mut reply = send(&sample.frames).unwrap();
+            while let Ok(AdminReply::Renew(ticket)) = AdminReply::decode(&reply.body) {
+                reply = send(&with_ticket(&sample.frames, ticket)).unwrap();
+            }
             assert_ne!(reply.kind, Kind::Refused, "{} with {grant}: {reply:?}", sample.name);
         }
         if sample.name == "eventual update" {

@@ -154,7 +154,7 @@ fn eventual(map: &ClusterMap) -> Vec<(String, Vec<u8>, &'static str)> {
             Update(_) => ("eventual update", "write:carts admin:carts write admin"),
         };
         let (header, keyspace) = (header(map, "carts"), id(map, "carts"));
-        let request = request::Request { header, keyspace, quorum: None, is_strict: false, operations };
+        let request = request::Request { header, keyspace, quorum: None, is_strict: false, operations, attempts: None };
         (name.into(), encoded(|out| request.encode(out)), allowed)
     };
     let update = Update(vec![(KEY.into(), request::Update::Assign(Some("changed".into())))]);
@@ -180,7 +180,8 @@ fn between_stores(map: &ClusterMap, kind: Kind) -> Vec<(String, Vec<u8>, &'stati
         Kind::Meta => {
             let security = Some(Security::founding(Token::generate([6; 32]).hash()).into());
             let forged = MetaMessage::Map(ClusterMap { epoch: map.epoch + 1000, security, ..map.clone() }.into());
-            let request = AdminRequest { id: 1, command: Command::DropKeyspace { name: "orders".into() } };
+            let request =
+                AdminRequest { id: 1, command: Command::DropKeyspace { name: "orders".into() }, ticket: None };
             [forged, MetaMessage::Request(request, None)].map(|message| encoded(|out| message.encode(out))).into()
         }
         _ => vec![Vec::new()],
@@ -194,7 +195,11 @@ pub fn command_name(command: &Command) -> String {
 }
 
 fn admin_request((command, allowed): (Command, &'static str)) -> (String, Vec<u8>, &'static str) {
-    (command_name(&command), encoded(|out| AdminRequest { id: rand::random(), command }.encode(out)), allowed)
+    (
+        command_name(&command),
+        encoded(|out| AdminRequest { id: rand::random(), command, ticket: None }.encode(out)),
+        allowed,
+    )
 }
 
 /// Returns all admin commands, in an order in which the cluster survives them.
@@ -216,6 +221,7 @@ pub fn commands(map: &ClusterMap) -> Vec<(Command, &'static str)> {
         Command::RaiseVersions { first_index: 1 << 40 },
         Command::Compact,
         Command::Repair,
+        Command::AcceptClock { step_ms: 0 },
         Command::CreateToken { name: "backdoor".into(), hash, grants, ttl_ms: None },
         Command::RevokeToken { name: "victim".into(), force: true },
         Command::ListTokens,

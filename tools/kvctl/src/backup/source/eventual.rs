@@ -118,7 +118,7 @@ impl EventualScan {
         let (shard, generation, epoch, keyspace) = (info.id, info.generation, admin.map.epoch, self.keyspace);
         let header = RequestHeader { shard, generation, epoch, deadline_ms: u32::MAX, attempt: 0 };
         let operations = Operations::Scan(self.from.clone());
-        let request = &Request { header, keyspace, quorum: None, is_strict: false, operations };
+        let request = &Request { header, keyspace, quorum: None, is_strict: false, operations, attempts: None };
         let asked = join_all(info.replicas.iter().map(|&owner| {
             let is_skipped = may_skip && self.skipped_until.get(&owner.store).is_some_and(|&at| Instant::now() < at);
             let (is_lost, connection) = (admin.map.is_lost(&owner), self.connections.remove(&owner.store));
@@ -195,7 +195,8 @@ fn merge(pages: &[ObjectPage], end: Option<&Bytes>) -> Vec<Record> {
         let survives = |item: &&Item| {
             pages.iter().zip(&objects).all(|(page, object)| {
                 let holds = object.is_some_and(|it| it.items.binary_search_by_key(&item.dot, |it| it.dot).is_ok());
-                holds || !(page.seen.covers(item.dot) || object.is_some_and(|it| it.clock.covers(item.dot)))
+                let drops = |it: &Object| it.clock.covers(item.dot) || it.cancels(item.attempt);
+                holds || !(page.seen.covers(item.dot) || object.is_some_and(drops))
             })
         };
         let mut merged = Object::new(objects.iter().flatten().next()?.resolve);
@@ -226,10 +227,11 @@ mod tests {
     /// Returns an owner's page with the given `seen`, and with a set whose elements are named after their dots.
     fn page(seen: Dots, object: Option<(Dots, Dots)>) -> ObjectPage {
         let dot = |&(actor, counter): &(u64, u64)| Dot { actor: Actor(actor), counter };
-        let item = |it: &(u64, u64)| Item { dot: dot(it), timestamp: 0, value: Some(format!("{it:?}").into()) };
+        let item =
+            |it: &(u64, u64)| Item { dot: dot(it), timestamp: 0, value: Some(format!("{it:?}").into()), attempt: 0 };
         let objects = object.map(|(clock, items)| {
             let (clock, items) = (clock.iter().map(dot).collect(), items.iter().map(item).collect());
-            (ObjectKey::new(KeyspaceId(1), b"key"), Object { resolve: Resolve::Set, clock, items })
+            (ObjectKey::new(KeyspaceId(1), b"key"), Object { resolve: Resolve::Set, clock, items, markers: Vec::new() })
         });
         ObjectPage { seen: seen.iter().map(dot).collect(), objects: Vec::from_iter(objects), next: None }
     }

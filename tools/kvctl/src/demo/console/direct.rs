@@ -121,7 +121,8 @@ impl<'m> Target<'m> {
                 Kind::Read
             }
             Call::Eventual(operations, quorum) => {
-                eventual::Request { header, keyspace, quorum, is_strict: false, operations }.encode(&mut body);
+                eventual::Request { header, keyspace, quorum, is_strict: false, operations, attempts: None }
+                    .encode(&mut body);
                 Kind::Eventual
             }
         };

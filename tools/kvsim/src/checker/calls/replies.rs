@@ -219,6 +219,10 @@ impl Checker {
         if pending.is_command && lag_ms > 0 && !replies.has_wrong_clocks {
             return Err(format!("ran at index {index}, whose log time lags by {} ms", lag_ms + LOG_TIME_LAG_MS));
         }
+        let lead_ms = shard.log_time_ms(index).saturating_sub(true_wall_ms(self.exec.now_ns()));
+        if lead_ms > ringkv_core::clock::STEP_MS_MAX && !replies.has_wrong_clocks {
+            return Err(format!("ran at index {index}, whose log time is ahead by {lead_ms} ms"));
+        }
         model.publish(id, index, self.exec.now_ns());
         Ok(())
     }

@@ -130,7 +130,7 @@ impl Eventual {
             let has_left = self.actors.get(&dot.actor).is_some_and(|author| !is_listed(&self.map, author.replica));
             has_lost_replica && has_left && !logs().any(|log| covers(&log.state(LATEST).seen, *dot))
         };
-        let mut tombstones = logs().next()?.objects().filter(|(_, object)| is_tombstone(object));
+        let mut tombstones = logs().next()?.objects().filter(|(_, it)| is_tombstone(it) || !it.markers.is_empty());
         let (key, object) = tombstones.find(|(_, object)| !object.clock.dots().iter().any(is_orphaned))?;
         let seen: Vec<String> = logs().map(|log| format!("{} {}", log.dir.0, log.state(LATEST).seen)).collect();
         Some(format!(
@@ -175,6 +175,9 @@ impl Eventual {
         }
         if let Some(superseded) = history.find_superseded(&reflected, &held) {
             return Some(format!("Resurrection: {shard} {} ends with {superseded}", name(key)));
+        }
+        if let Some(n) = history.abandoned(&reflected, &held).first() {
+            return Some(format!("Late attempt: {shard} {} ends with {}", name(key), history.describe(n)));
         }
         let (low, high) = counter_range(history, &owed)?;
         let sum: i128 = object.into_iter().flat_map(|object| &object.items).map(|item| i128::from(item.total())).sum();

@@ -14,6 +14,8 @@ pub struct Write {
     pub item: Option<Item>,
     /// The earlier writes whose items this write replaces.
     pub supersedes: WriteSet,
+    /// The attempts that the write cancels. Their writes may be made later.
+    pub cancels: Vec<u64>,
     /// The epoch of the coordinator's map.
     pub epoch: u64,
     /// Whether a crash has taken the write back before it left its store. Its dot may then name another write.
@@ -74,6 +76,23 @@ impl KeyHistory {
         writes.iter().fold(WriteSet::default(), |all, n| all.union(&self.writes[n].supersedes))
     }
 
+    /// Returns the writes that any of `writes` cancels. An acknowledged write must not go this way, and is left out.
+    pub fn cancelled_by(&self, writes: &WriteSet) -> WriteSet {
+        let ids: Vec<u64> = writes.iter().flat_map(|n| &self.writes[n].cancels).copied().collect();
+        self.select(|write| write.ack.is_none() && write.item.as_ref().is_some_and(|item| ids.contains(&item.attempt)))
+    }
+
+    /// Returns the writes of `held` that a write of `reflected` cancels, or whose only call has another one's reply.
+    pub fn abandoned(&self, reflected: &WriteSet, held: &WriteSet) -> WriteSet {
+        let is_retried = |write: &Write| {
+            let is_retry = |n: usize| self.writes[n].ack.is_some() && self.writes[n].update == write.update;
+            let has_one_call = self.calls.iter().any(|calls| calls.update == write.update && calls.admitted == 1);
+            write.ack.is_none() && write.update.value().is_some() && has_one_call && reflected.iter().any(is_retry)
+        };
+        let cancelled = self.cancelled_by(reflected);
+        held.iter().filter(|&n| cancelled.contains(n) || is_retried(&self.writes[n])).collect()
+    }
+
     pub fn calls_with(&mut self, update: &Update) -> &mut Calls {
         let at = self.calls.iter().rposition(|calls| calls.update == *update).unwrap_or_else(|| {
             self.calls.push(Calls { update: update.clone(), admitted: 0, executed: 0 });
@@ -101,7 +120,9 @@ impl KeyHistory {
     /// Returns a write of `reflected` whose item is not `held`, although nothing of `reflected` supersedes it.
     pub fn find_dropped(&self, reflected: &WriteSet, held: &WriteSet) -> Option<usize> {
         let absent = reflected.clone().without(held).without(&self.purged).without(&self.superseded_by(reflected));
-        absent.iter().find(|&n| self.writes[n].item.is_some())
+        absent.iter().find(|&n| {
+            self.writes[n].item.is_some() && !self.cancelled_by(&reflected.clone().union(&self.purged)).contains(n)
+        })
     }
 
     /// Describes a write of `held` that a write of `reflected` supersedes.

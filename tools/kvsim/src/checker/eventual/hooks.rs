@@ -1,19 +1,17 @@
 //! Connects the checker of eventual keyspaces to the stores, the disks, the clients and the faults.
 
 use super::calls::PendingEventual;
-use super::writes::Coordinated;
 use super::{Dir, Eventual};
 use crate::checker::Checker;
 use crate::checker::excuses::Excuse;
 use bytes::Bytes;
+use ringkv_core::eventual::Coordinated;
 use ringkv_session::{Call, Command, Completion};
 use ringkv_storage::wal::HardState;
 use ringkv_storage::wal::durable_model::DurableLog;
 use ringkv_wire::entry::Entry;
-use ringkv_wire::eventual::clock::Dot;
 use ringkv_wire::eventual::log::{Changes, ReplicaState, TERM};
 use ringkv_wire::eventual::object::{Object, ObjectKey};
-use ringkv_wire::eventual::request::Update;
 use ringkv_wire::ids::{KeyspaceId, MemberId, NodeId, ShardId, StoreId};
 use ringkv_wire::ring::topology::ClusterMap;
 use std::sync::Arc;
@@ -112,13 +110,8 @@ impl Checker {
         });
     }
 
-    pub(in crate::checker) fn on_eventual_write(
-        &self,
-        replica: (ShardId, MemberId),
-        (key, update, dot): (&ObjectKey, &Update, Dot),
-        (before, after): (Option<&Object>, &Object),
-    ) {
-        self.with_eventual(|eventual| eventual.on_write(replica, &Coordinated { key, update, dot, before, after }));
+    pub(in crate::checker) fn on_eventual_write(&self, replica: (ShardId, MemberId), write: &Coordinated) {
+        self.with_eventual(|eventual| eventual.on_write(replica, write));
     }
 
     pub(in crate::checker) fn on_eventual_entry(&self, member: MemberId, entry: &Entry) {

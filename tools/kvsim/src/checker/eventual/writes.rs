@@ -6,43 +6,32 @@ use super::replica::LATEST;
 use super::write_set::WriteSet;
 use super::{Author, Eventual, ReplicaKey, is_listed, name};
 use bytes::Bytes;
+use ringkv_core::eventual::Coordinated;
 use ringkv_wire::eventual::clock::Dot;
 use ringkv_wire::eventual::object::{Item, Object, ObjectKey};
 use ringkv_wire::eventual::request::Update;
 use std::collections::BTreeMap;
 
-/// A write as its coordinator reports it.
-pub struct Coordinated<'a> {
-    pub key: &'a ObjectKey,
-    pub update: &'a Update,
-    pub dot: Dot,
-    pub before: Option<&'a Object>,
-    pub after: &'a Object,
-}
-
-impl Coordinated<'_> {
-    /// Returns whether the write only repeats a deletion that has won against a value, with the same timestamp. The
-    /// purge makes such a write without a call.
-    fn is_repeated_deletion(&self) -> bool {
-        let timestamp = |object: &Object| object.items.iter().map(|item| item.timestamp).max();
-        *self.update == Update::Assign(None)
-            && self.before.is_some_and(|before| {
-                is_tombstone(before) && has_value(before) && timestamp(before) == timestamp(self.after)
-            })
-    }
+/// Returns whether the write only repeats a deletion that has won against a value, with the same timestamp. The purge
+/// makes such a write without a call.
+fn is_repeated_deletion(made: &Coordinated) -> bool {
+    let timestamp = |object: &Object| object.items.iter().map(|item| item.timestamp).max();
+    let repeats =
+        |before: &Object| is_tombstone(before) && has_value(before) && timestamp(before) == timestamp(&made.after);
+    made.update == Update::Assign(None) && made.before.as_ref().is_some_and(repeats)
 }
 
 impl Eventual {
     /// Records a write that is not durable yet.
     pub(super) fn on_write(&mut self, replica: ReplicaKey, made: &Coordinated) {
-        let (&Coordinated { key, update, dot, .. }, (shard, member)) = (made, replica);
+        let (&Coordinated { ref key, ref update, dot, .. }, (shard, member)) = (made, replica);
         let epoch = self.map_of(member.store).epoch;
         let history = self.keys.entry(key.clone()).or_insert_with(|| KeyHistory::new(shard));
         let mut report = |property: &str, problem: String| {
             let write = format!("{dot} ({}) of {}", describe_update(update), name(key));
             self.violations.push(format!("{property}: {member} {shard}: the write {write} {problem}"));
         };
-        if made.is_repeated_deletion() {
+        if is_repeated_deletion(made) {
             self.counted.push("deletions_repeated");
         } else {
             let calls = history.calls_with(update);
@@ -82,8 +71,9 @@ impl Eventual {
 
 /// Derives a write from the client's update. Of the coordinator's result, it takes only the timestamp.
 fn derive(history: &KeyHistory, made: &Coordinated, epoch: u64) -> Write {
-    let Coordinated { update, dot, .. } = *made;
-    let is_local = |old: &Write| made.before.is_some_and(|object| object.items.iter().any(|item| item.dot == old.dot));
+    let Coordinated { ref update, dot, .. } = *made;
+    let is_local =
+        |old: &Write| made.before.as_ref().is_some_and(|object| object.items.iter().any(|item| item.dot == old.dot));
     let is_own = |old: &Write| old.dot.actor == dot.actor;
     let has = |old: &Write, element: &Bytes| old.update.value() == Some(element);
     let supersedes = history.select(|old| match update {
@@ -93,12 +83,12 @@ fn derive(history: &KeyHistory, made: &Coordinated, epoch: u64) -> Write {
         Update::Remove(element, context) => has(old, element) && covers(context.clock(), old.dot),
         Update::Increment(_) => is_own(old),
     });
-    let plain = |value: Bytes| Item { dot, timestamp: 0, value: Some(value) };
+    let plain = |value: Bytes| Item { dot, timestamp: 0, value: Some(value), attempt: made.attempt.id };
     let item = match update {
         Update::Replace(value, _) => value.clone().map(plain),
         Update::Assign(value) => {
             let timestamp = made.after.items.iter().find(|item| item.dot == dot).map_or(0, |item| item.timestamp);
-            Some(Item { dot, timestamp, value: value.clone() })
+            Some(Item { dot, timestamp, value: value.clone(), attempt: made.attempt.id })
         }
         Update::Add(element) => Some(plain(element.clone())),
         Update::Remove(..) => None,
@@ -108,13 +98,25 @@ fn derive(history: &KeyHistory, made: &Coordinated, epoch: u64) -> Write {
             Some(plain(Bytes::copy_from_slice(&total.to_le_bytes())))
         }
     };
-    Write { dot, update: update.clone(), item, supersedes, epoch, is_void: false, is_sent: false, ack: None }
+    Write {
+        dot,
+        update: update.clone(),
+        item,
+        supersedes,
+        cancels: made.attempt.cancels.clone(),
+        epoch,
+        is_void: false,
+        is_sent: false,
+        ack: None,
+    }
 }
 
 /// Compares the coordinator's result with `write`. The coordinator has reflected the writes `reflected` before.
 fn check_result(history: &KeyHistory, write: &Write, made: &Coordinated, reflected: &WriteSet) -> Result<(), String> {
-    let is_replaced = |item: &&Item| write.supersedes.iter().any(|n| history.writes[n].dot == item.dot);
-    let kept = made.before.into_iter().flat_map(|object| &object.items).filter(|item| !is_replaced(item));
+    let is_replaced = |item: &&Item| {
+        write.cancels.contains(&item.attempt) || write.supersedes.iter().any(|n| history.writes[n].dot == item.dot)
+    };
+    let kept = made.before.iter().flat_map(|object| &object.items).filter(|item| !is_replaced(item));
     let mut expected: Vec<&Item> = kept.chain(&write.item).collect();
     expected.sort();
     if !expected.iter().copied().eq(&made.after.items) {
@@ -125,11 +127,14 @@ fn check_result(history: &KeyHistory, write: &Write, made: &Coordinated, reflect
     if !covers(&made.after.clock, write.dot) {
         return Err(format!("is missing from the clock {}", made.after.clock));
     }
-    let (Update::Assign(_), Some(item), false) = (&write.update, &write.item, made.is_repeated_deletion()) else {
+    let (Update::Assign(_), Some(item), false) = (&write.update, &write.item, is_repeated_deletion(made)) else {
         return Ok(());
     };
     let is_later = |n: &usize| history.writes[*n].item.as_ref().is_some_and(|old| old.timestamp >= item.timestamp);
-    match reflected.clone().union(&write.supersedes).iter().find(is_later) {
+    // A cancelled write never wins again, and neither does a replaced one.
+    let cancelled = history.cancelled_by(reflected);
+    let rivals = reflected.clone().without(&history.superseded_by(reflected)).without(&cancelled);
+    match rivals.union(&write.supersedes).iter().find(is_later) {
         Some(old) => Err(format!("has no higher timestamp than the earlier {}", history.describe(old))),
         None => Ok(()),
     }

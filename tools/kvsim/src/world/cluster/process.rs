@@ -92,6 +92,9 @@ impl Cluster {
 
     fn serve(&self, n: usize, group: TaskGroup, id: NodeId, map: &Arc<ClusterMap>) {
         let node = &self.nodes[n];
+        if node.clock.is_wrong() {
+            self.checker.mark_clocks_wrong();
+        }
         let (context, profile) = (SimContext::start(self, n, group, id, map), node.profile.borrow().clone());
         let mut ports = Vec::new();
         for store in 0..profile.stores {

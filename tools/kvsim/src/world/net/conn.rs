@@ -128,6 +128,7 @@ pub struct State {
     /// The links on which a firewall drops one transport.
     pub blocked: BTreeSet<(Transport, Machine, Machine)>,
     pub filters: BTreeMap<(Machine, Machine), PacketFilter>,
+    pub holds: BTreeMap<(Machine, Machine), super::Hold>,
     /// The links whose filter has dropped data.
     pub filtered: BTreeSet<(Machine, Machine)>,
     pub qualities: BTreeMap<(Machine, Machine), LinkQuality>,
@@ -167,6 +168,7 @@ impl Net {
             cut: BTreeSet::new(),
             blocked: BTreeSet::new(),
             filters: BTreeMap::new(),
+            holds: BTreeMap::new(),
             filtered: BTreeSet::new(),
             qualities: BTreeMap::new(),
             default_quality,

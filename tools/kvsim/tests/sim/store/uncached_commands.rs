@@ -1,10 +1,10 @@
 //! Tests that replicas load the keys of commands concurrently, and keep their Raft group alive while they wait.
 
-use crate::harness::{CALL_MS, Harness, MS, Setup};
+use crate::harness::{CALL_MS, Harness, MS, SHARD, Setup};
 use bytes::Bytes;
-use futures_util::future::join_all;
+use futures_util::future::{join, join_all};
 use kvsim::world::cluster::KEYSPACE;
-use ringkv_session::{Command as SessionCommand, Completion};
+use ringkv_session::{Call, Command as SessionCommand, Completion, ReadLevel};
 use ringkv_shard::config::StoreLimits;
 use ringkv_wire::command::{Action, Check, Command, Condition, Step, TtlChange};
 
@@ -23,6 +23,12 @@ fn put_blocks(harness: &Harness, keys: &[Bytes]) -> Vec<u64> {
         other => panic!("{other:?}"),
     };
     keys.chunks(64).flat_map(|keys| call_all(harness, keys.iter().map(put).collect())).map(version).collect()
+}
+
+fn compare_and_set((key, version): (Bytes, u64)) -> SessionCommand {
+    let conditions = vec![Condition { key: key.clone(), check: Check::Version(version) }];
+    let steps = vec![Step { key, action: Action::Put("new".into()), ttl: TtlChange::Clear }];
+    SessionCommand::Atomic { keyspace: KEYSPACE, command: Command { conditions, steps } }
 }
 
 #[test]
@@ -67,11 +73,6 @@ fn uncached_compare_and_sets_finish_in_200_ms_without_an_election() {
     harness.sleep(2_000);
     cluster.nodes.iter().for_each(|node| node.latency.set_slow_reads(100, MS));
 
-    let compare_and_set = |(key, version): (Bytes, u64)| {
-        let conditions = vec![Condition { key: key.clone(), check: Check::Version(version) }];
-        let steps = vec![Step { key, action: Action::Put("new".into()), ttl: TtlChange::Clear }];
-        SessionCommand::Atomic { keyspace: KEYSPACE, command: Command { conditions, steps } }
-    };
     let reads = || cluster.nodes.iter().map(|node| node.latency.reads()).collect::<Vec<_>>();
     let (started_ns, elections, reads_before) = (cluster.exec.now_ns(), cluster.checker.elections(), reads());
     let completions = call_all(&harness, keys.into_iter().zip(versions).map(compare_and_set).collect());
@@ -85,4 +86,37 @@ fn uncached_compare_and_sets_finish_in_200_ms_without_an_election() {
     let reads: Vec<u64> = reads().iter().zip(reads_before).map(|(after, before)| after - before).collect();
     assert!(reads.iter().all(|&count| count >= KEYS as u64 - 64), "the nodes made {reads:?} disk reads");
     harness.verify();
+}
+
+#[test]
+fn deposed_leader_does_not_return_an_expired_key_to_a_read_that_waited_for_a_command() {
+    let limits = StoreLimits { memtable_bytes: 512 << 10, cache_bytes: 64 << 10, ..StoreLimits::default() };
+    let harness = Setup { limits, ..Setup::static_map() }.start();
+    let keys: Vec<Bytes> = (0..400).map(|n| Bytes::from(format!("key{n}"))).collect();
+    let versions = put_blocks(&harness, &keys);
+    harness.sleep(2_000);
+    let (leader, cluster) = (harness.leader(SHARD), harness.cluster.clone());
+    let client = harness.clients.new_caller(cluster.net.add_machine(), Some(10_000)).client;
+    let swap = compare_and_set((keys[100].clone(), versions[100]));
+    let (_, read) = harness.run(async move {
+        let put = SessionCommand::Put { keyspace: KEYSPACE, key: "lease".into(), value: "holder".into() };
+        client.submit(Call { ttl_ms: Some(100), ..Call::new(put) }).await;
+        cluster.nodes[leader].latency.set_slow_reads(100, 3_000 * MS);
+        let get = async {
+            cluster.exec.sleep(200 * MS).await;
+            client
+                .call(
+                    SessionCommand::Get { keyspace: KEYSPACE, key: "lease".into() },
+                    CALL_MS,
+                    Some(ReadLevel::ReadIndex),
+                )
+                .await
+        };
+        let isolate = async {
+            cluster.exec.sleep(220 * MS).await;
+            cluster.set_blocked(leader, kvsim::world::net::Transport::Tcp, true);
+        };
+        join(join(client.call(swap, CALL_MS, None), isolate), get).await
+    });
+    assert!(harness.leader(SHARD) != leader && matches!(read, Completion::Get(Ok(None))), "{read:?}");
 }

@@ -131,13 +131,13 @@ impl<H: Host> ReadHandler<'_, H> {
             }
             return;
         }
-        let (applied, now) = (replica.applied, self.env.host.now());
+        let (applied, now) = (replica.applied, self.env.now());
         let waiting = std::mem::take(&mut replica.reads.awaiting_apply);
         for (mut index, mut reads) in waiting {
             let replica = &self.shards[slot].replica;
-            // The entry that was to advance log time may never commit.
-            let is_in_vain = |read: &PendingRead| read.on_expired == OnExpired::Serve && !replica.is_leader();
-            if reads.first().is_some_and(is_in_vain) {
+            // Only a leader knows the log time that decides which keys have expired. An entry that was to advance it
+            // may never commit.
+            if !replica.is_leader() {
                 let header = self.replies().status_header(Some(slot), Status::NotLeader);
                 reads.into_iter().for_each(|read| self.replies().reject_with(read.reply_to, header));
                 continue;

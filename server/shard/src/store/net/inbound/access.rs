@@ -37,6 +37,7 @@ impl<H: Host> NetHandler<'_, H> {
             version,
             peer: hello.from,
             link: hello.link,
+            opened_ns: now.boot_ns,
             received_ns: 0,
             decoder: Decoder::new(PARTIAL_BYTES_MAX),
             partial_bytes: 0,

@@ -145,7 +145,7 @@ impl Raw {
             Operations::Scan(start) => start,
         };
         let ((keyspace, header), mut body) = (self.route(keyspace, key), Vec::new());
-        Request { header, keyspace, quorum, is_strict: false, operations }.encode(&mut body);
+        Request { header, keyspace, quorum, is_strict: false, operations, attempts: None }.encode(&mut body);
         self.send(Kind::Eventual, &body)
     }
 

@@ -104,7 +104,11 @@ fn nobody_on_the_network_can_found_or_capture_a_waiting_node() {
     let (plain, address) = (Dialer::new(TIMEOUT), cluster.address(1).parse().unwrap());
     let init = |dialer: Dialer| {
         let admin_token = Some(Token::generate([7; 32]).hash());
-        let request = AdminRequest { id: 1, command: Command::Init(InitOptions { admin_token, ..Default::default() }) };
+        let request = AdminRequest {
+            id: 1,
+            command: Command::Init(InitOptions { admin_token, ..Default::default() }),
+            ticket: None,
+        };
         block_on(admin::request(&dialer, &address, Default::default(), &request)).unwrap_err()
     };
     assert!(init(plain.clone()).to_string().contains("accepts only TLS"));

@@ -170,3 +170,16 @@ fn hint_deleted_without_a_delivery() {
         });
     });
 }
+
+#[test]
+fn retry_cancels_nothing() {
+    assert_caught("Late attempt", Setup::eventual, |stage| {
+        stage.plant_for_clients(|message| {
+            let (Kind::Eventual, Ok(request)) = (message.kind, Request::decode(message.body.clone())) else { return };
+            let mut body = Vec::new();
+            Request { attempts: None, ..request }.encode(&mut body);
+            message.body = body.into();
+        });
+        crate::late_requests::retry_behind_a_partition(stage, Resolve::Siblings);
+    });
+}

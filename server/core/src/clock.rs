@@ -1,0 +1,137 @@
+//! The steady clock: a store's wall clock without its large steps. See `docs/design/time.md`.
+//!
+//! Log time, write timestamps and the expiry of tokens use this clock, so a jump of the system clock expires nothing.
+
+use ringkv_wire::ids::{NodeId, Now};
+use std::collections::BTreeMap;
+
+/// The largest step of the system clock that is taken, and the largest distance between two clocks that agree.
+pub const STEP_MS_MAX: u64 = 2_000;
+const NS_PER_MS: u64 = 1_000_000;
+/// A peer's reading counts for this long, and only if its round trip was shorter.
+const READING_NS: u64 = 1_500 * NS_PER_MS;
+/// The time for which an accepted step outranks the peers. The operator confirms their steps meanwhile.
+const ACCEPTED_NS: u64 = 30_000 * NS_PER_MS;
+
+/// The system clock, less the steps that it has made against the boot clock.
+///
+/// ```
+/// use ringkv_core::clock::SteadyClock;
+/// use ringkv_wire::ids::Now;
+///
+/// let mut clock = SteadyClock::default();
+/// clock.read(Now { boot_ns: 0, wall_ms: 5_000 });
+/// assert_eq!(clock.read(Now { boot_ns: 1_000_000, wall_ms: 65_001 }).wall_ms, 5_001);
+/// assert_eq!(clock.step_ms(), 60_000);
+/// ```
+#[derive(Debug, Default)]
+pub struct SteadyClock {
+    /// The last reading of the boot clock and the system clock.
+    last: Option<Now>,
+    step_ms: i64,
+    /// How far the steady clock of each other node was ahead of this one, and the boot time of that reading.
+    peers: BTreeMap<NodeId, (i64, u64)>,
+    /// The boot time before which the peers are ignored.
+    accepted_until_ns: u64,
+}
+
+fn difference(a: u64, b: u64) -> i64 {
+    a.wrapping_sub(b).cast_signed()
+}
+
+impl SteadyClock {
+    /// Takes a reading of the machine's clocks, and returns it with the steady time. The first one is taken as it is.
+    #[inline]
+    pub fn read(&mut self, system: Now) -> Now {
+        let last = self.last.replace(system).unwrap_or(system);
+        let elapsed_ms = system.boot_ns.saturating_sub(last.boot_ns) / NS_PER_MS;
+        let new_ms = difference(system.wall_ms, last.wall_ms.wrapping_add(elapsed_ms));
+        let total_ms = self.step_ms.saturating_add(new_ms);
+        if total_ms.unsigned_abs() <= STEP_MS_MAX {
+            self.step_ms = 0;
+        } else if new_ms.unsigned_abs() > STEP_MS_MAX + elapsed_ms / 8 {
+            // The allowance covers the drift of the boot clock during a pause.
+            self.step_ms = total_ms;
+        }
+        Now { wall_ms: system.wall_ms.saturating_add_signed(self.step_ms.saturating_neg()), ..system }
+    }
+
+    /// Returns how far the system clock is ahead of this clock. It is 0, or beyond [`STEP_MS_MAX`].
+    pub fn step_ms(&self) -> i64 {
+        self.step_ms
+    }
+
+    /// Records the steady time of another node. `echo_ns` is the local boot time at which the round trip began, or 0.
+    pub fn on_peer_time(&mut self, now: Now, node: NodeId, wall_ms: u64, echo_ns: u64) {
+        // A reading that has waited in a socket looks like a clock that is behind.
+        if echo_ns > 0 && now.boot_ns.abs_diff(echo_ns) < READING_NS {
+            let transit_ms = now.boot_ns.saturating_sub(echo_ns) / 2 / NS_PER_MS;
+            self.peers.insert(node, (difference(wall_ms.saturating_add(transit_ms), now.wall_ms), now.boot_ns));
+        }
+    }
+
+    /// Takes the time of a majority that agrees, if that differs from this clock. `nodes` includes the own node.
+    pub fn follow_majority(&mut self, now_ns: u64, nodes: usize) {
+        self.peers.retain(|_, (_, at_ns)| now_ns < *at_ns + READING_NS && *at_ns >= self.accepted_until_ns);
+        let mut leads: Vec<i64> =
+            self.peers.values().map(|it| it.0).filter(|ms| ms.unsigned_abs() > STEP_MS_MAX).collect();
+        leads.sort_unstable();
+        let majority = nodes.max(self.peers.len() + 1) / 2 + 1;
+        if let Some(group) = leads.windows(majority).find(|it| it[0].abs_diff(it[majority - 1]) <= STEP_MS_MAX) {
+            let step_ms = self.step_ms.saturating_sub(group[(majority - 1) / 2]);
+            self.step_ms = if step_ms.unsigned_abs() > STEP_MS_MAX { step_ms } else { 0 };
+            self.peers.clear();
+        }
+    }
+
+    /// Takes the system clock's time, if that is about `step_ms` ahead. Returns whether both clocks now agree.
+    pub fn accept(&mut self, step_ms: i64) -> bool {
+        if self.step_ms.abs_diff(step_ms) <= STEP_MS_MAX {
+            (self.step_ms, self.accepted_until_ns) = (0, self.last.map_or(0, |last| last.boot_ns) + ACCEPTED_NS);
+        }
+        self.step_ms == 0
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const START_MS: u64 = 1 << 40;
+
+    /// Returns the error of the steady clock at `ms`, when the system clock has `error_ms`.
+    fn read(clock: &mut SteadyClock, ms: u64, error_ms: i64) -> i64 {
+        let system = Now { boot_ns: ms * NS_PER_MS, wall_ms: (START_MS + ms).saturating_add_signed(error_ms) };
+        difference(clock.read(system).wall_ms, START_MS + ms)
+    }
+
+    #[test]
+    fn small_steps_are_taken_and_large_ones_wait_for_their_confirmation() {
+        let mut clock = SteadyClock::default();
+        let errors = [0, 900, 1 << 35, -(1 << 35), 0, 60_000].map(|error_ms| read(&mut clock, 1, error_ms));
+        assert_eq!(errors, [0, 900, 900, 900, 0, 0]);
+        assert!(!clock.accept(1 << 35) && clock.accept(60_000));
+        assert_eq!(read(&mut clock, 2, 60_000), 60_000);
+    }
+
+    #[test]
+    fn pause_between_the_readings_of_the_two_clocks_leaves_no_step() {
+        let mut clock = SteadyClock::default();
+        assert_eq!([(0, 0), (1, 2_100), (2_102, 0)].map(|(ms, error_ms)| read(&mut clock, ms, error_ms)), [0; 3]);
+    }
+
+    #[test]
+    fn only_recent_readings_of_an_agreeing_majority_correct_a_wrong_start() {
+        for (peers, echo_ms, error_ms) in
+            [(&[0, 0][..], 5_000, 0), (&[0], 5_000, 60_000), (&[0, 9_000], 5_000, 60_000), (&[0, 0], 1, 60_000)]
+        {
+            let mut clock = SteadyClock::default();
+            let now = clock.read(Now { boot_ns: 5_000 * NS_PER_MS, wall_ms: START_MS + 65_000 });
+            for (node, ms) in (1..).zip(peers) {
+                clock.on_peer_time(now, NodeId(node), START_MS + 5_000 + ms, echo_ms * NS_PER_MS);
+            }
+            clock.follow_majority(now.boot_ns, 3);
+            assert_eq!(read(&mut clock, 5_001, 60_000), error_ms, "{peers:?}");
+        }
+    }
+}

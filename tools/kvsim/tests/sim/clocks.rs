@@ -1,0 +1,130 @@
+//! Jumps of the system clocks destroy nothing, are reported, and leave no trace.
+
+use crate::harness::{CALL_MS, Harness, MS, Setup};
+use kvsim::world::admin::AdminClient;
+use kvsim::world::clock::true_wall_ms;
+use kvsim::world::cluster::KEYSPACE;
+use kvsim::world::net::EventSink;
+use ringkv_session::{Call, Command, Completion};
+use ringkv_wire::eventual::Resolve;
+use ringkv_wire::eventual::request::Update;
+use ringkv_wire::msg::admin::{self, AdminReply, AdminRequest};
+
+const YEAR_MS: i64 = 365 * 86_400_000;
+
+/// Starts a cluster with the key "month", whose TTL is 30 days.
+fn start(nodes: usize) -> Harness {
+    let harness = Setup { nodes, owners: nodes as u8, resolve: Some(Resolve::Lww), ..Setup::eventual() }.start();
+    put(&harness, "month", 30 * 86_400_000);
+    harness
+}
+
+fn put(harness: &Harness, key: &'static str, ttl_ms: u64) {
+    let (client, put) =
+        (harness.caller.client.clone(), Command::Put { keyspace: KEYSPACE, key: key.into(), value: "v".into() });
+    let call = Call { ttl_ms: Some(ttl_ms), timeout_ms: Some(CALL_MS), ..Call::new(put) };
+    let result = harness.run(async move { client.submit(call).await });
+    assert!(matches!(result, Completion::Write(Ok(_))), "{result:?}");
+}
+
+fn exists(harness: &Harness, key: &'static str) -> bool {
+    let (client, get) = (harness.caller.client.clone(), Command::Get { keyspace: KEYSPACE, key: key.into() });
+    let Completion::Get(Ok(found)) = harness.run(async move { client.call(get, CALL_MS, None).await }) else {
+        panic!("the get failed")
+    };
+    found.is_some()
+}
+
+fn set_clocks(harness: &Harness, offset_ms: i64) {
+    harness.cluster.nodes.iter().for_each(|node| node.clock.set_wall_offset(offset_ms));
+    harness.sleep(3_000);
+}
+
+fn problems(harness: &Harness) -> String {
+    harness.survey().health.summary().unwrap_or_default()
+}
+
+/// Writes `key` through node `n`, and returns whether its timestamp is within 1 s of the true time.
+fn has_true_timestamp(harness: &Harness, n: usize, key: &str) -> bool {
+    let key = harness.key(key).via(harness.cluster.nodes[n].id().expect("the node has joined"));
+    harness.update(&key, Update::Assign(Some("v".into())));
+    let written_ms = harness.read(&key).object.winner().expect("the key exists").timestamp >> 16;
+    written_ms.abs_diff(true_wall_ms(harness.cluster.exec.now_ns())) < 1_000
+}
+
+#[track_caller]
+fn assert_ttl_keeps_its_length(harness: &Harness) {
+    put(harness, "short", 4_000);
+    let is_present_after = |ms| !harness.run_until(ms, || false) && exists(harness, "short");
+    assert_eq!([3_500, 1_000].map(is_present_after), [true, false]);
+}
+
+/// Sends the confirmation of a step to each store, and returns whether all have accepted it.
+fn accept(harness: &Harness, step_ms: i64) -> bool {
+    harness.cluster.map().nodes.iter().all(|node| {
+        let (own, node) = (harness.caller.client.host(), node.clone());
+        let admin = AdminClient::new(harness.cluster.tool_host(own.machine(), own.group()), Vec::new());
+        let request = AdminRequest { id: 1, command: admin::Command::AcceptClock { step_ms }, ticket: None };
+        harness.sleep(2_000);
+        let reply = harness.run(async move { admin.send((&node.address, node.store_ids().next()?), &request).await });
+        matches!(reply, Some(AdminReply::Done { .. }))
+    })
+}
+
+#[test]
+fn jump_of_all_clocks_expires_nothing_is_reported_and_leaves_no_trace() {
+    for (nodes, offset_ms) in [(3, YEAR_MS), (3, -YEAR_MS), (1, YEAR_MS)] {
+        let harness = start(nodes);
+        for offset_ms in [offset_ms, 0] {
+            set_clocks(&harness, offset_ms);
+            assert!(exists(&harness, "month") && has_true_timestamp(&harness, 0, "key"));
+            assert_ttl_keeps_its_length(&harness);
+            assert_eq!(problems(&harness).split(" (").next(), Some(if offset_ms == 0 { "" } else { "clock jump" }));
+        }
+        harness.verify();
+    }
+}
+
+#[test]
+fn nodes_that_restart_in_turn_during_a_jump_take_the_time_of_the_others() {
+    let harness = start(3);
+    set_clocks(&harness, YEAR_MS);
+    for n in 0..3 {
+        harness.restart(n, true);
+        harness.sleep(3_000);
+        assert!(exists(&harness, "month") && has_true_timestamp(&harness, n, "key"));
+    }
+    set_clocks(&harness, 0);
+    assert_eq!(problems(&harness), "");
+    harness.verify();
+}
+
+#[test]
+fn ttls_and_new_keys_are_right_after_a_wrong_time_was_confirmed_and_corrected() {
+    let harness = start(3);
+    harness.cluster.checker.mark_clocks_wrong();
+    set_clocks(&harness, YEAR_MS);
+    assert!(!accept(&harness, 60_000) && accept(&harness, YEAR_MS));
+    assert!(!exists(&harness, "month") && !has_true_timestamp(&harness, 0, "key"));
+    set_clocks(&harness, 0);
+    assert!(accept(&harness, -YEAR_MS));
+    assert_ttl_keeps_its_length(&harness);
+    assert!(has_true_timestamp(&harness, 0, "other"));
+    put(&harness, "minute", 60_000);
+    for _ in 0..2 {
+        (0..3).for_each(|n| harness.restart(n, true));
+        harness.sleep(38_000);
+    }
+    assert!(!exists(&harness, "minute"));
+    assert_eq!(problems(&harness), "");
+    harness.verify();
+}
+
+#[test]
+#[should_panic(expected = "log time is ahead")]
+fn canary_boot_clock_that_jumps_with_the_wall_clock_is_caught() {
+    let harness = start(3);
+    harness.cluster.nodes.iter().for_each(|node| node.clock.jump_monotonic(harness.cluster.exec.now_ns(), 30_000 * MS));
+    set_clocks(&harness, 30_000);
+    harness.write_all();
+}
