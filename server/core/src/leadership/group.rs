@@ -80,6 +80,8 @@ pub struct Group {
     followers: BTreeMap<MemberId, Follower>,
     /// The last time at which the links to a majority worked.
     linked_ns: u64,
+    /// The last time at which the replica had no reason to yield.
+    fit_ns: u64,
     attempts: u32,
     next_attempt_ns: u64,
 }
@@ -186,11 +188,15 @@ impl Group {
         is_staying: impl Fn(MemberId) -> bool,
     ) -> Option<Input> {
         let own = self.view.priority;
+        // On slow disks, a problem must last longer than the election would.
+        let patience_ns = (10 * self.view.delays.sync_ns.saturating_sub(SLOW_SYNC_NS)).min(PATIENCE_NS_MAX);
         if raft.role() != Role::Leader || own == Priority::Fit {
-            // On slow disks, a problem must last longer than the election would.
-            let patience_ns = (10 * self.view.delays.sync_ns.saturating_sub(SLOW_SYNC_NS)).min(PATIENCE_NS_MAX);
-            (self.attempts, self.next_attempt_ns) = (0, now_ns + patience_ns);
+            (self.attempts, self.fit_ns, self.next_attempt_ns) = (0, now_ns, now_ns + patience_ns);
             return None;
+        }
+        // The wait ends sooner if the disks recover.
+        if self.attempts == 0 {
+            self.next_attempt_ns = self.next_attempt_ns.min(self.fit_ns + patience_ns);
         }
         if now_ns < self.next_attempt_ns || (1..LINK_PATIENCE_NS).contains(&now_ns.saturating_sub(self.linked_ns)) {
             return None;

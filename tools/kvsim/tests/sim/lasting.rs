@@ -366,3 +366,16 @@ fn follower_that_lags_briefly_does_not_make_an_idle_wal_write_a_spare_segment() 
         assert!(!harness.poll(1_000, || wal_bytes() != before), "{before:?} became {:?}", wal_bytes());
     }
 }
+
+#[test]
+fn unable_leader_yields_soon_after_slow_disks_have_recovered() {
+    let harness = start(setup());
+    let end_ms = harness.cluster.exec.now_ns() / MS + 20_000;
+    (0..3).for_each(|n| inject(&harness, n, LastingFault::SlowDisk(2_500), 20_000));
+    assert_eq!(failed_puts(&harness, 10, 15_000), 0);
+    harness.sleep(end_ms - harness.cluster.exec.now_ns() / MS - 300);
+    inject(&harness, 0, LastingFault::FullDisk, 60_000);
+    harness.sleep(300);
+    assert!(leaders(&harness, 0) > 0);
+    assert_eq!(failed_puts(&harness, 10, 10_000), 0);
+}
