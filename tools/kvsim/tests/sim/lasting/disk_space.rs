@@ -188,3 +188,20 @@ fn shards_whose_new_leader_cannot_commit_are_reported_as_unavailable() {
     assert!((0..KEYS).any(|n| !harness.get(n, 1_000)));
     assert!(harness.survey().health.shards_in(ShardState::Unavailable).count() > 0, "{}", problems(&harness));
 }
+
+#[test]
+fn replicas_leave_a_store_whose_wal_has_no_room_for_a_record() {
+    let harness = Setup { nodes: 4, ..setup() }.start();
+    harness.disk(0).set_size(Some(4 * DISK_BYTES));
+    (0..400).for_each(|n| assert!(harness.put(&format!("large{n}"), VALUE_BYTES)));
+    // The votes of many elections use up the last segment.
+    for n in 0..40 {
+        harness.disk(0).set_size(Some(harness.disk(0).used()));
+        harness.restart(1 + n % 3, false);
+        harness.sleep(2_000);
+    }
+    assert!(harness.counter("disk_full") > 0);
+    harness.admin(Command::Drain(harness.cluster.nodes[0].id().unwrap()));
+    harness.wait_until("the tables are deleted", || harness.disk(0).used_by_prefix("store-0000/tables") == 0);
+    harness.check_history();
+}
