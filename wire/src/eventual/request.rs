@@ -91,7 +91,7 @@ pub struct Request {
     pub is_strict: bool,
     /// The operations.
     pub operations: Operations,
-    /// For updates, what keeps them from undoing later ones. A client that never retries may omit it.
+    /// The expiry and the attempt IDs of updates. Without them, a late update can undo a newer one.
     pub attempts: Option<Attempts>,
 }
 

@@ -142,7 +142,7 @@ pub struct Coordinated {
     pub key: ObjectKey,
     /// The client's update, or the deletion that the purge repeats.
     pub update: Update,
-    /// The client's name for the write, and what it cancels.
+    /// The attempt ID of the write, and the IDs of the attempts that it cancels.
     pub attempt: Attempt,
     /// The name of the write.
     pub dot: Dot,

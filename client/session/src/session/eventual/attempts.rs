@@ -32,7 +32,7 @@ impl ConnClock {
     }
 }
 
-/// What an update writes, as far as that decides which attempts it cancels. It outlives the call.
+/// The key, set element or sibling that an update writes. An update cancels the earlier attempts on its subject.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Subject {
     /// The hash of the key and, in a set, of the element.
