@@ -148,8 +148,8 @@ impl<D: Disk> Clone for Tree<D> {
     }
 }
 
-/// The health and skip scores of a version, and the compaction that was due with them.
-type DueCompaction = ((usize, u64), Option<CompactionKind>);
+/// The health and skip scores of a version, and the compaction that was due with them, with the space that it needs.
+type DueCompaction = ((usize, u64), Option<(CompactionKind, u64)>);
 
 /// An immutable memtable that awaits its flush.
 struct FrozenMemtable {
@@ -554,13 +554,28 @@ impl<D: Disk> Tree<D> {
     /// Returns the kind of the compaction that [`Tree::compact`] would run now. The result is cached until an input of
     /// the picker changes.
     pub fn due_compaction(&self) -> Option<CompactionKind> {
+        self.due_step().map(|(kind, _)| kind)
+    }
+
+    /// Returns the free bytes that the due compaction needs, or 0 if its inputs have dead data and it may free space.
+    pub fn due_compaction_bytes(&self) -> u64 {
+        self.due_step().map_or(0, |(_, bytes)| bytes)
+    }
+
+    fn due_step(&self) -> Option<(CompactionKind, u64)> {
         let version = self.state.version();
         let scores = (version.health_score(), version.skip_score());
         match self.state.compaction_due.get() {
             Some((cached, due)) if cached == scores => due,
             _ => {
                 let due = version.pick_compaction(&self.compaction_options());
-                let due = due.map(|compaction| CompactionKind::of(&compaction, &version));
+                let due = due.map(|compaction| {
+                    let mut inputs =
+                        version.table_metas().into_iter().filter(|it| compaction.inputs.contains(&it.number));
+                    let may_free = inputs.any(|it| it.tombstones + it.hidden_bytes > 0 || it.expiring.is_some());
+                    let bytes = if may_free || compaction.trivial_move { 0 } else { compaction.input_bytes };
+                    (CompactionKind::of(&compaction, &version), bytes)
+                });
                 self.state.compaction_due.set(Some((scores, due)));
                 due
             }

@@ -35,7 +35,7 @@ pub fn default_reserve_bytes(total_bytes: u64, working_bytes: u64) -> u64 {
 /// ```
 #[derive(Clone, Copy, Debug)]
 pub struct Space {
-    /// The free space, less what the flushes of all memtables will take.
+    /// The free space, less what the flushes of all memtables and the next WAL segments will take.
     pub free_bytes: u64,
     /// The reserve.
     pub reserve_bytes: u64,

@@ -50,6 +50,7 @@ impl<H: Host> BackgroundHandler<'_, H> {
         }
         let free =
             self.shards.trees().filter(|state| !state.maintenance.is_compacting() && self.may_compact(now, state));
+        let free = free.filter(|state| self.has_space_for(state, busy.len()));
         // The tree with the most sorted runs comes first. A fixed order would starve the others under sustained writes.
         let urgency = |state: &TreeState<H::Disk>| (state.tree.run_count(), Reverse(state.shard));
         let due: Vec<_> =
@@ -132,9 +133,18 @@ impl<H: Host> BackgroundHandler<'_, H> {
         let is_due = |state: &&TreeState<_>| {
             let ShardState { tree, maintenance, .. } = state;
             let is_idle = maintenance.activity.load() != Load::Heavy && !self.wal.is_congested(now);
-            is_idle && self.may_compact(now, state) && (maintenance.compacting_fully || tree.needs_full_compaction())
+            is_idle
+                && self.may_compact(now, state)
+                && (maintenance.compacting_fully || tree.needs_full_compaction())
+                && self.has_space_for(state, 0)
         };
         self.shards.trees().find(is_due).map(ShardState::key)
+    }
+
+    /// Returns whether the tree's due compaction fits beside `running` others. One that fills the disk would fail, and
+    /// make the store give up its ballast.
+    fn has_space_for(&self, state: &TreeState<H::Disk>, running: usize) -> bool {
+        state.tree.due_compaction_bytes() <= self.wal.compaction_bytes() / (1 + running as u64)
     }
 
     pub(super) fn may_compact(&self, now: Now, state: &TreeState<H::Disk>) -> bool {

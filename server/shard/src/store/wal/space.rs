@@ -76,6 +76,11 @@ impl<D: Disk> WalState<D> {
         Some(self.current_space(env)?.spare_bytes(env.config.limits.wal_retention_bytes))
     }
 
+    /// Returns the space for compactions that free none. They leave a quarter of the reserve to the WAL and to flushes.
+    pub(crate) fn compaction_bytes(&self) -> u64 {
+        self.space.measured.map_or(u64::MAX, |it| it.free_bytes.saturating_sub(it.reserve_bytes / 4))
+    }
+
     /// Returns the store's share of the space for new replicas, if it deleted `table_bytes` of tables.
     pub(crate) fn spare_bytes_without(&self, table_bytes: u64) -> Option<u64> {
         // Deleting tables cures no other cause of a failed write, such as a lack of inodes.
@@ -108,10 +113,14 @@ impl<D: Disk> WalState<D> {
         let (disk, limits, stores) = (env.host.disk(), &env.config.limits, u64::from(env.config.profile.stores.max(1)));
         let working_bytes = stores * (2 * limits.segment_bytes + limits.memtable_bytes as u64);
         let default_bytes = || Some(default_reserve_bytes(disk.total_bytes()?, working_bytes));
+        let reserve_bytes = limits.disk_reserve_bytes.or_else(default_bytes).unwrap_or(0);
+        let retained_bytes = self.storage.stats().segments.saturating_sub(1) * limits.segment_bytes;
+        // A WAL without an old segment to recycle takes a whole new one at once.
+        let segment_bytes = (stores * limits.segment_bytes.saturating_sub(retained_bytes)).min(reserve_bytes / 4);
         Some(Space {
-            free_bytes: disk.free_bytes()?.saturating_sub(stores * env.engine.memtable_bytes() as u64),
-            reserve_bytes: limits.disk_reserve_bytes.or_else(default_bytes).unwrap_or(0),
-            retained_bytes: self.storage.stats().segments.saturating_sub(1) * limits.segment_bytes,
+            free_bytes: disk.free_bytes()?.saturating_sub(stores * env.engine.memtable_bytes() as u64 + segment_bytes),
+            reserve_bytes,
+            retained_bytes,
             ballast_bytes: self.space.ballast_bytes.unwrap_or(0),
             stores,
         })
