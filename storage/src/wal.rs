@@ -189,6 +189,8 @@ pub struct Recovered {
     pub shards: Vec<RecoveredShard>,
     /// A summary of the recovery.
     pub report: RecoveryReport,
+    /// The highest batch number that recovery has found. [`Wal::durable_batch`] never exceeded it before.
+    pub last_batch: u64,
 }
 
 /// The recovered state and Raft log of one shard.
@@ -437,6 +439,11 @@ impl<D: Disk> Wal<D> {
         if let Some(log) = self.shared.state.borrow_mut().metadata.shards.get_mut(&shard) {
             log.state.flushed_index = log.state.flushed_index.max(index);
         }
+    }
+
+    /// Returns the number up to which all batches are durable. It also rises across restarts.
+    pub fn durable_batch(&self) -> u64 {
+        self.shared.state.borrow().durable
     }
 
     /// Returns the logical byte position of the next batch. The difference between two positions measures WAL growth.

@@ -112,11 +112,12 @@ groups:
           summary: >-
             {{ $value }} replicas on {{ $labels.instance }} are still corrupt.
           remedy: >-
-            Run `kvctl status`. A repair needs an intact peer; a strong shard with one replica needs `kvctl repair
-            --store`.
+            Run `kvctl status`. A repair needs an intact peer; a shard without one needs `kvctl repair --store`.
 
       - alert: RingkvConditionLasts
-        expr: ringkv_conditions{cause=~".* stalled|slow .*|unreliable|clock jump|no space to rebuild"} > 0
+        expr: >-
+          ringkv_conditions{cause=~".* stalled|slow .*|unreliable|clock jump|no space to rebuild"} > 0 or
+          ringkv_conditions{cause=~"conflicting history|writes may be lost|diverged|replicas differ"} > 0
         for: 2m
         labels: {severity: warning}
         annotations:

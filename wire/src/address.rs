@@ -84,6 +84,11 @@ impl Address {
     pub fn is_wildcard(&self) -> bool {
         self.socket_addr().is_some_and(|address| address.ip().to_canonical().is_unspecified())
     }
+
+    /// Returns the CRC-32C of the address's text with its lowest bit set. Handshakes compare addresses by it.
+    pub fn fingerprint(&self) -> u32 {
+        crate::checksum(self.to_string().as_bytes()) | 1
+    }
 }
 
 impl From<SocketAddr> for Address {

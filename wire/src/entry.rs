@@ -33,6 +33,8 @@ pub enum EntryKind {
     Objects = 7,
     /// An entry without a body that seals the shard for a split. No later entry changes the shard's state.
     Split = 8,
+    /// Makes each replica hash a range of its keys. The body is the first key after its big-endian keyspace, or empty.
+    Verify = 9,
 }
 
 impl EntryKind {
@@ -46,6 +48,7 @@ impl EntryKind {
             6 => Ok(EntryKind::Watch),
             7 => Ok(EntryKind::Objects),
             8 => Ok(EntryKind::Split),
+            9 => Ok(EntryKind::Verify),
             _ => Err(WireError::InvalidValue { what: "entry kind", got: u64::from(v) }),
         }
     }

@@ -72,12 +72,20 @@ pub enum Kind {
     Replication = 21,
     /// A store heartbeat on a control link, or a probe of another link.
     Heartbeat = 22,
+    /// The first message in each direction of a link between stores.
+    Greeting = 23,
 }
 
 impl Kind {
     /// Returns every kind that a decoder accepts, in numeric order.
     pub fn all() -> impl Iterator<Item = Kind> {
         (0..=u8::MAX).filter_map(|code| Kind::from_u8(code).ok())
+    }
+
+    /// Returns whether messages of this kind travel over the links between stores.
+    pub fn is_between_stores(self) -> bool {
+        use Kind::{Greeting, Heartbeat, Meta, Peer, Progress, Replication, Snapshot};
+        matches!(self, Peer | Snapshot | Progress | Meta | Replication | Heartbeat | Greeting)
     }
 
     fn from_u8(v: u8) -> Result<Kind, WireError> {
@@ -103,6 +111,7 @@ impl Kind {
             20 => Kind::EventualReply,
             21 => Kind::Replication,
             22 => Kind::Heartbeat,
+            23 => Kind::Greeting,
             got => return Err(WireError::InvalidValue { what: "message kind", got: u64::from(got) }),
         })
     }

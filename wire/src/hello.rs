@@ -1,10 +1,12 @@
 //! The connection handshake: each side first sends a 128-byte hello (PROTOCOL.md §2).
 
 use crate::access::Token;
+use crate::address::Address;
 use crate::codec::{WireError, check_zeros};
 use crate::entry::check_crc;
 use crate::ids::{ClientId, ClusterId, NodeId, StoreId};
 use crate::protocol::{SUPPORTED, Versions, negotiate};
+use crate::ring::topology::ClusterMap;
 use std::fmt;
 use zerocopy::little_endian::{U16, U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
@@ -151,6 +153,9 @@ pub struct Hello {
     pub epoch: u64,
     /// The token of a client or a tool. Only the hello of the connecting side carries it, so a reply never echoes it.
     pub token: Option<Token>,
+    /// In a store's reply: the [fingerprint](Address::fingerprint) of the address that the store
+    /// advertises, if its map has that address. Otherwise 0.
+    pub address: u32,
 }
 
 #[derive(Clone, Copy, FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned)]
@@ -171,7 +176,8 @@ struct HelloLayout {
     client: [u8; 16],
     epoch: U64,
     token: [u8; 32],
-    zero: [u8; 28],
+    address: U32,
+    zero: [u8; 24],
     crc: U32,
 }
 const _: () = assert!(size_of::<HelloLayout>() == HELLO_BYTES);
@@ -190,6 +196,7 @@ impl Hello {
             client,
             epoch: 0,
             token: None,
+            address: 0,
         }
     }
 
@@ -211,7 +218,8 @@ impl Hello {
             client: self.client.0,
             epoch: U64::new(self.epoch),
             token: self.token.filter(|_| self.status == HandshakeStatus::None).map_or([0; 32], Token::to_bytes),
-            zero: [0; 28],
+            address: U32::new(self.address),
+            zero: [0; 24],
             crc: U32::new(0),
         };
         layout.crc = U32::new(crc32c::crc32c(&layout.as_bytes()[..CRC_OFFSET]));
@@ -279,7 +287,26 @@ impl Hello {
             client: ClientId(layout.client),
             epoch: layout.epoch.get(),
             token: (layout.token != [0; 32]).then(|| Token::from_bytes(layout.token)),
+            address: layout.address.get(),
         })
+    }
+
+    /// Returns whether the store that has sent this reply says that it runs at another address than `map` has for it.
+    pub fn is_elsewhere_than(&self, map: &ClusterMap) -> bool {
+        self.address != 0 && map.address(self.from).is_some_and(|listed| listed.fingerprint() != self.address)
+    }
+
+    /// Returns whether `map` cannot belong to the cluster of the store that has sent this reply, if that store still
+    /// runs. Copies of data directories keep their cluster's ID, but their map says that the originals have moved.
+    pub fn contradicts(&self, map: &ClusterMap) -> bool {
+        self.cluster != map.cluster || (self.epoch <= map.epoch && self.is_elsewhere_than(map))
+    }
+
+    /// Explains to a user that this reply from `own` [contradicts](Hello::contradicts) the `map` from `other`.
+    pub fn describe_conflict(&self, own: &Address, map: &ClusterMap, other: &Address) -> String {
+        let theirs =
+            if self.cluster == map.cluster { "another copy of it".into() } else { format!("cluster {}", map.cluster) };
+        format!("{own} belongs to cluster {}, but {other} to {theirs}; give seeds of one cluster only", self.cluster)
     }
 
     /// Returns whether the sender's version range overlaps [`SUPPORTED`].

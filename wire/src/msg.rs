@@ -3,6 +3,7 @@
 pub mod admin;
 pub mod client;
 pub mod config;
+pub mod greeting;
 pub mod heartbeat;
 pub mod meta;
 pub mod node;

@@ -6,10 +6,9 @@ use futures_util::StreamExt;
 use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
 use ringkv_net::Dialer;
-use ringkv_net::admin::{await_map, fetch_map};
+use ringkv_net::admin::{await_map, identify};
 use ringkv_wire::address::Address;
-use ringkv_wire::ids::ClusterId;
-use tokio::time::{Instant, timeout};
+use tokio::time::Instant;
 
 use crate::wait::TIMEOUT_MAX;
 use crate::{Admin, AdminError, Credential};
@@ -53,8 +52,10 @@ impl Builder {
     ///
     /// # Errors
     /// [`AdminError::Denied`] if the credential is refused, [`AdminError::NoCluster`] if no cluster was founded yet,
-    /// and [`AdminError::Unreachable`] if a seed is invalid or none has answered in time.
+    /// and [`AdminError::Unreachable`] if a seed is invalid or none has answered in time. Also those of
+    /// [`Builder::check_one_cluster`].
     pub async fn connect(&self) -> Result<Admin, AdminError> {
+        self.check_one_cluster().await?;
         let (dialer, seeds) = (self.dialer(), self.addresses()?);
         let store_timeout = self.timeout.unwrap_or(Builder::STORE_TIMEOUT);
         let command_timeout = self.timeout.unwrap_or(Builder::COMMAND_TIMEOUT);
@@ -76,8 +77,8 @@ impl Builder {
         Err(no_cluster.unwrap_or(AdminError::Unreachable(causes.join("; "))))
     }
 
-    /// Checks that the seeds belong to one cluster. [`Builder::connect`] takes whichever answers first, so call this if
-    /// a person has typed the seeds. A seed that is down delays the call by up to 300 ms, and is no error.
+    /// Checks that the seeds belong to one cluster. [`Builder::connect`] does that too.
+    /// A seed that is down delays the call by up to 300 ms, and is no error.
     ///
     /// # Errors
     /// [`AdminError::Unavailable`] if two seeds differ, and [`AdminError::Unreachable`] if one is invalid.
@@ -86,17 +87,15 @@ impl Builder {
         if seeds.len() < 2 {
             return Ok(());
         }
-        let cluster_of = async |seed: Address| {
-            let map = timeout(SEED_CHECK_TIMEOUT, fetch_map(&dialer, &seed, ClusterId::default())).await;
-            Some((seed, map.ok()?.ok()?.cluster))
-        };
-        let found: Vec<_> = join_all(seeds.into_iter().map(cluster_of)).await.into_iter().flatten().collect();
-        match found.windows(2).find(|pair| pair[0].1 != pair[1].1) {
-            Some([(first, ours), (second, theirs)]) => Err(AdminError::Unavailable(format!(
-                "{first} belongs to cluster {ours}, but {second} to cluster {theirs}; give seeds of one cluster only"
-            ))),
-            _ => Ok(()),
+        let deadline = Instant::now() + SEED_CHECK_TIMEOUT;
+        let ask = async |seed: Address| Some((identify(&dialer, &seed, deadline).await.ok()?, seed));
+        let found: Vec<_> = join_all(seeds.into_iter().map(ask)).await.into_iter().flatten().collect();
+        for ((hello, _), first) in &found {
+            let Some(((_, map), second)) = found.iter().find(|((_, map), _)| hello.contradicts(map)) else { continue };
+            let conflict = hello.describe_conflict(first, map, second);
+            return Err(AdminError::Unavailable(conflict));
         }
+        Ok(())
     }
 
     /// Returns a dialer with the credential, for a caller that keeps connections of its own.

@@ -371,11 +371,14 @@ impl<'a> Replica<'a> {
         let id = info.store;
         let hosted = replies.get(&id).into_iter().flatten().flat_map(|store| &store.shards);
         let mut hosted = hosted.filter(|status| status.shard == shard.id && status.replica == info.id);
+        let mut conditions = replies.get(&id).into_iter().flatten().flat_map(|store| &store.conditions);
+        let diverged = conditions.find(|it| it.cause == Cause::Diverged && it.shards.contains(&shard.id));
+        let of_store = diverged.map(|condition| condition.cause).or_else(|| store_problem(map, id, replies));
         Replica {
             id,
             role: info.role,
             replaces_lost: shard.replicas.iter().any(|other| other.store == id && other.id < info.id),
-            outage: if map.is_lost(info) { Some(Cause::Lost) } else { store_problem(map, id, replies) },
+            outage: if map.is_lost(info) { Some(Cause::Lost) } else { of_store },
             status: hosted.next(),
         }
     }

@@ -17,6 +17,7 @@ mod compaction;
 mod moves;
 mod repair;
 mod split;
+mod verification;
 
 use std::future::{pending, poll_fn};
 use std::task::Poll;
@@ -30,6 +31,7 @@ pub use compaction::{Compaction, CompactionState, CompactionTotals, NodeCompacti
 pub use moves::{Delivery, Moves, Until};
 pub use repair::{Repair, RepairProgress};
 pub use split::{Split, SplitProgress, SplitTarget};
+pub use verification::Verification;
 
 /// A longer timeout is shortened to this one, so that a deadline cannot overflow.
 pub(crate) const TIMEOUT_MAX: Duration = Duration::from_secs(10 * 365 * 86_400);

@@ -13,7 +13,7 @@ use ringkv_wire::frame::{self, Decoder, Kind, Message};
 use ringkv_wire::hello::{ANY_STORE, HandshakeStatus, Hello, Role};
 use ringkv_wire::ids::{ClientId, ClusterId, StoreId};
 use ringkv_wire::limits::{ADMIN_REQUEST_BYTES_MAX, MESSAGE_BYTES_MAX};
-use ringkv_wire::msg::admin::{AdminReply, AdminRequest, Command, CompactionReport};
+use ringkv_wire::msg::admin::{AdminReply, AdminRequest, Command, CompactionReport, VerificationReport};
 use ringkv_wire::msg::client::StatusHeader;
 use ringkv_wire::msg::node::{decode_map_reply, decode_status_reply, encode_map_request};
 use ringkv_wire::ring::topology::ClusterMap;
@@ -177,6 +177,15 @@ pub async fn fetch_map(dialer: &Dialer, to: &Address, cluster: ClusterId) -> Res
     fetch_store_map(dialer, to, cluster, ANY).await
 }
 
+/// Returns the hello and the map of the node at `to`, whatever its cluster, in one attempt that ends at `deadline`.
+///
+/// # Errors
+/// Those of [`fetch_map`].
+pub async fn identify(dialer: &Dialer, to: &Address, deadline: Instant) -> Result<(Hello, ClusterMap), AdminError> {
+    let (socket, hello) = connect_to_store(dialer, to, ClusterId::default(), ANY, deadline).await?;
+    Ok((hello, request_map(socket, to, hello.cluster, deadline).await?))
+}
+
 /// Like [`fetch_map`] for any cluster, but tries until `deadline`, because a node that is unreachable may be starting.
 ///
 /// # Errors
@@ -204,7 +213,15 @@ pub async fn fetch_store_map(
     store: StoreId,
 ) -> Result<ClusterMap, AdminError> {
     let deadline = Instant::now() + ATTEMPT_TIMEOUT;
-    let mut socket = connect_to_store(dialer, to, cluster, store, deadline).await?;
+    request_map(connect_to_store(dialer, to, cluster, store, deadline).await?.0, to, cluster, deadline).await
+}
+
+async fn request_map(
+    mut socket: Stream,
+    to: &Address,
+    cluster: ClusterId,
+    deadline: Instant,
+) -> Result<ClusterMap, AdminError> {
     let mut body = Vec::new();
     encode_map_request(0, &mut body);
     let failed = |cause: String| AdminError::Unreachable(format!("{to}: {cause}"));
@@ -249,7 +266,7 @@ impl StatusConnection {
         store: StoreId,
         deadline: Instant,
     ) -> Result<StatusConnection, AdminError> {
-        Ok(StatusConnection { socket: connect_to_store(dialer, to, cluster, store, deadline).await?, to: to.clone() })
+        Ok(StatusConnection { socket: connect_to_store(dialer, to, cluster, store, deadline).await?.0, to: to.clone() })
     }
 
     /// Fetches the report as JSON text. Only a success returns the connection, so that a late reply is never taken for
@@ -320,6 +337,24 @@ pub async fn compact_store(
     }
 }
 
+/// Like [`compact_store`], for [`Command::Verify`].
+///
+/// # Errors
+/// Those of [`compact_store`].
+pub async fn verify_store(
+    dialer: &Dialer,
+    to: &Address,
+    cluster: ClusterId,
+    store: StoreId,
+    id: u64,
+) -> Result<VerificationReport, AdminError> {
+    match command_store(dialer, to, cluster, store, AdminRequest { id, command: Command::Verify, ticket: None }).await?
+    {
+        AdminReply::Verification(report) => Ok(report),
+        _ => Err(AdminError::Unreachable(format!("{to}: the store sent no verification report"))),
+    }
+}
+
 /// Sends [`Command::Repair`] or [`Command::AcceptClock`] to `store` of the node at `to`, in one attempt of up to 10 s.
 ///
 /// # Errors
@@ -344,7 +379,7 @@ async fn command_store(
     request: AdminRequest,
 ) -> Result<AdminReply, AdminError> {
     let deadline = Instant::now() + ATTEMPT_TIMEOUT;
-    let mut socket = connect_to_store(dialer, to, cluster, store, deadline).await?;
+    let (mut socket, _) = connect_to_store(dialer, to, cluster, store, deadline).await?;
     let mut body = Vec::new();
     request.encode(&mut body);
     let failed = |cause: String| AdminError::Unreachable(format!("{to}: {cause}"));
@@ -353,7 +388,7 @@ async fn command_store(
         return Err(refusal(to, reply));
     }
     match AdminReply::decode(&reply.body) {
-        Ok(reply @ (AdminReply::Compaction(_) | AdminReply::Done { .. })) => Ok(reply),
+        Ok(reply @ (AdminReply::Compaction(_) | AdminReply::Verification(_) | AdminReply::Done { .. })) => Ok(reply),
         Ok(AdminReply::Refused(reason)) => Err(AdminError::Refused(reason)),
         _ => Err(failed("the store did not accept the request".to_owned())),
     }
@@ -445,7 +480,7 @@ async fn connect_to_store(
     cluster: ClusterId,
     store: StoreId,
     deadline: Instant,
-) -> Result<Stream, AdminError> {
+) -> Result<(Stream, Hello), AdminError> {
     let patience = Instant::now() + STARTING_TIMEOUT;
     loop {
         let (socket, reply) = dial(dialer, to, cluster, store, deadline).await?;
@@ -456,7 +491,11 @@ async fn connect_to_store(
         }
         check_reply(to, cluster, &reply)?;
         // A node without a cluster accepts the admin role too, but has no store.
-        return if reply.cluster == ClusterId::default() { Err(AdminError::NoCluster(to.clone())) } else { Ok(socket) };
+        return if reply.cluster == ClusterId::default() {
+            Err(AdminError::NoCluster(to.clone()))
+        } else {
+            Ok((socket, reply))
+        };
     }
 }
 

@@ -8,7 +8,8 @@ use crate::coalesce::Coalescer;
 use crate::diagnosis::Endpoint;
 use crate::session::eventual::ConnClock;
 use ringkv_wire::frame::Decoder;
-use ringkv_wire::ids::{ClusterId, StoreId};
+use ringkv_wire::hello::Hello;
+use ringkv_wire::ids::StoreId;
 use ringkv_wire::limits;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -28,8 +29,8 @@ pub(crate) struct Conn {
     pub dialed: Endpoint,
     /// The store at the other end. For a seed, it is known only after the handshake.
     pub store: Option<StoreId>,
-    /// The store's cluster, known after the handshake.
-    pub cluster: ClusterId,
+    /// The store's reply in the handshake.
+    pub hello: Option<Box<Hello>>,
     /// Whether the connection was opened to fetch the cluster map, and has not joined its store's pool.
     pub is_seed: bool,
     pub open: bool,
@@ -174,7 +175,7 @@ impl Conns {
         let conn = Conn {
             dialed,
             store,
-            cluster: ClusterId::default(),
+            hello: None,
             is_seed: store.is_none(),
             open: false,
             dialed_ns: now_ns,

@@ -44,6 +44,8 @@ impl Diagnosis {
         self.named_leaders.retain(|_, leader| Some(*leader) != to.store);
         match self.map {
             Some(_) => self.errors.remove(to),
+            // A conflict between seeds shows again only with the next map.
+            None if matches!(self.errors.get(to), Some(ConnectionError::Unusable(_))) => None,
             None => self.errors.insert(to.clone(), ConnectionError::TimedOut),
         };
     }

@@ -280,7 +280,8 @@ impl Failure {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum ConnectionError {
-    /// The name does not resolve, or the other side uses another protocol or version. Holds the explanation.
+    /// The name does not resolve, the other side uses another protocol or version, or the seeds belong to different
+    /// clusters. Holds the explanation.
     #[error("{0}")]
     Unusable(Arc<str>),
     /// The connection was refused or has ended. Holds the explanation.

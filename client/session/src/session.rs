@@ -326,7 +326,7 @@ impl Session {
             return;
         }
         self.calls.diagnosis.on_open(&conn.dialed);
-        (conn.open, conn.last_received_ns, conn.cluster) = (true, now.boot_ns, hello.cluster);
+        (conn.open, conn.last_received_ns, conn.hello) = (true, now.boot_ns, Some(Box::new(*hello)));
         conn.clock.received_ns = now.boot_ns;
         let handshake_ns = now.boot_ns.saturating_sub(conn.dialed_ns);
         conn.timeout_ns =

@@ -118,7 +118,13 @@ pub fn authenticate(
 #[inline]
 pub fn authorize(map: &ClusterMap, sender: &Principal, role: Role, message: &Message) -> Result<(), Denial> {
     let check: fn(&ClusterMap, &TokenInfo, &Bytes) -> Result<(), Denial> = match message.kind {
-        Kind::Peer | Kind::Snapshot | Kind::Progress | Kind::Meta | Kind::Replication | Kind::Heartbeat => {
+        Kind::Peer
+        | Kind::Snapshot
+        | Kind::Progress
+        | Kind::Meta
+        | Kind::Replication
+        | Kind::Heartbeat
+        | Kind::Greeting => {
             return if role == Role::Store && sender.token().is_none() { Ok(()) } else { Err(Denial::WrongKind) };
         }
         Kind::WriteReply
@@ -163,6 +169,7 @@ pub fn required_grant(command: &Command) -> Grant {
         | Command::Configure(_)
         | Command::Compact
         | Command::Repair
+        | Command::Verify
         | Command::AcceptClock { .. }
         | Command::CreateToken { .. }
         | Command::RevokeToken { .. }

@@ -27,7 +27,8 @@ impl Conditions {
         let standing = problems.into_iter().filter_map(|((cause, peer), shards)| {
             debug_assert!(Cause::OF_CONDITIONS.contains(&cause), "the metrics must know each cause");
             let age_ns = now_ns.saturating_sub(*self.since_ns.entry((cause, peer)).or_insert(now_ns));
-            (age_ns >= GRACE_NS).then_some(Condition { cause, peer, shards, age_ms: age_ns / 1_000_000 })
+            let is_certain = matches!(cause, Cause::Conflict | Cause::LostWrites | Cause::Diverged | Cause::Mismatch);
+            (is_certain || age_ns >= GRACE_NS).then_some(Condition { cause, peer, shards, age_ms: age_ns / 1_000_000 })
         });
         let before = std::mem::replace(&mut self.standing, standing.collect());
         [(&self.standing, &before), (&before, &self.standing)].map(|(these, others)| {

@@ -68,8 +68,6 @@ pub struct Gossip {
     next_round_ns: u64,
     /// Rounds until this node next contacts a seed and a down node.
     rounds_to_reconnect: u32,
-    /// Whether another process has this node's ID. A clone ignores all input.
-    is_clone: bool,
     counters: Counters,
 }
 
@@ -94,7 +92,6 @@ impl Gossip {
             sequence: 0,
             next_round_ns: 0,
             rounds_to_reconnect: 0,
-            is_clone: false,
             counters: Counters::default(),
         })
     }
@@ -125,7 +122,7 @@ impl Gossip {
 
     /// Returns the value of [`Now::boot_ns`] at which [`Gossip::tick`] is due.
     pub fn next_deadline_ns(&self) -> u64 {
-        if self.is_clone { u64::MAX } else { self.next_round_ns }
+        self.next_round_ns
     }
 
     /// Returns this node's view of `node`, or `None` if `node` is not a member.
@@ -170,7 +167,6 @@ impl Gossip {
     fn send(&mut self, address: Address, datagram: &Datagram, out: &mut Output) {
         let bytes = datagram.encode();
         debug_assert!(bytes.len() <= DATAGRAM_BYTES_MAX, "a peer would drop a datagram of {} bytes", bytes.len());
-        debug_assert!(!self.is_clone, "a clone must stay silent");
         self.counters.datagrams_sent += 1;
         self.counters.bytes_sent += bytes.len() as u64;
         out.datagrams.push((address, bytes));

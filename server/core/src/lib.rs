@@ -6,6 +6,7 @@
 //! - [`change_log`] records the writes to watched keyspaces.
 //! - [`freshness`] bounds the staleness of a follower's state.
 //! - [`leadership`] decides which replica should lead, from the heartbeats between stores.
+//! - [`lineage`] finds copied and rolled-back data directories, and [`verifier`] replicas that differ.
 //! - [`clock`] hides the large steps of the system clock.
 //! - [`space`] divides the free disk space among the kinds of work.
 //! - [`conditions`] keeps the list of a store's problems.
@@ -29,9 +30,11 @@ pub mod eventual;
 pub mod freshness;
 pub mod gossip;
 pub mod leadership;
+pub mod lineage;
 pub mod meta;
 pub mod planner;
 pub mod raft;
 pub mod recovery;
 pub mod sessions;
 pub mod space;
+pub mod verifier;

@@ -51,6 +51,8 @@ const REQUESTS_MAX: usize = 1024;
 const ASSUMED_MAX: usize = 256;
 /// Maximum time for which a reply waits until all live stores have the new map, ns.
 const SPREAD_TIMEOUT_NS: u64 = 2_000_000_000;
+/// The epochs that are skipped after a rollback. Further stores may have slightly newer maps of the undone history.
+const EPOCH_GAP: u64 = 1_000;
 /// Minimum time between two epochs, ns. Changes within this time share an epoch.
 const EPOCH_INTERVAL_MIN_NS: u64 = 20_000_000;
 /// The time that each copy of one shard's map entry adds to the interval, ns. Every node needs a copy of every
@@ -224,6 +226,13 @@ impl Controller {
     }
 
     fn advance(&mut self, now: Now, is_down: &dyn Fn(NodeId) -> bool, out: &mut Output) {
+        let doubted = self.reports.doubted_epoch();
+        if (self.map.epoch..self.map.epoch.saturating_add(u32::MAX.into())).contains(&doubted) {
+            out.events.push("the map replaces those that a rollback has undone".to_owned());
+            out.propose = Some(ClusterMap { epoch: doubted + EPOCH_GAP, ..ClusterMap::clone(&self.map) });
+            self.proposing = true;
+            return;
+        }
         let shortages = room::Room::new(&self.reports).shortages(self.reports.sizes());
         let health = Health { shortages, ..self.reports.health(&self.map, now, is_down) };
         out.redundant = self.reports.confirm_redundancy(&self.map, &health);
@@ -235,6 +244,7 @@ impl Controller {
         repair::update_nodes(&mut next, &self.reports, &health, &mut out.events);
         repair::reset_stores(&mut next, &mut self.reports, &health, now, &mut out.events);
         repair::empty_full_stores(&mut next, &self.reports, &health, &mut out.events);
+        repair::remove_diverged(&mut next, &self.reports, &health, now, &mut out.moves);
         moves::reverse_failed(&mut next, &health, &mut out.events);
         eventual::advance(&mut next, &health, &self.reports, now, &mut out.moves);
         let differs = |next: &ClusterMap| *next != ClusterMap { epoch: next.epoch, ..ClusterMap::clone(&self.map) };

@@ -25,11 +25,13 @@ pub struct Survey {
     pub map: ClusterMap,
     /// The stores that cannot start, because their WAL, manifest or map is corrupt.
     pub corrupt_stores: Vec<StoreId>,
+    /// Whether the files may be an older copy, which lacks writes that the node has acknowledged.
+    pub is_outdated: bool,
     /// The replicas of the other stores.
     pub replicas: Vec<Replica>,
 }
 
-/// One replica. For an eventual replica, only the first four fields have a meaning.
+/// One replica. For an eventual replica, only the first five fields have a meaning.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Replica {
@@ -41,6 +43,8 @@ pub struct Replica {
     pub id: ReplicaId,
     /// Whether the survey has found unreadable records in the replica's tables.
     pub is_corrupt: bool,
+    /// Whether the replica no longer runs, because it has diverged from its shard.
+    pub is_stopped: bool,
     /// The term and the index of the last entry. Raft prefers the log with the greater pair (Raft §5.4.1).
     pub last: (u64, u64),
     /// The log time of the last entry, as Unix time in ms.
@@ -106,6 +110,8 @@ pub struct Plan {
     pub corrupt_shards: Vec<ShardId>,
     /// The fate of each shard that owns keys, and of the meta group.
     pub fates: BTreeMap<ShardId, Fate>,
+    /// Whether a survey [is outdated](Survey::is_outdated).
+    pub has_copies: bool,
     /// Whether any group has lost its majority. That may be the parent of a split, which has no fate.
     has_forced: bool,
 }
@@ -141,7 +147,8 @@ pub fn plan(surveys: &[Survey], cluster: ClusterId) -> Result<Plan, PlanError> {
     let mut map = ClusterMap { cluster, epoch, first_index, requests: Vec::new(), ..old.clone() };
     map.nodes.iter_mut().for_each(|node| update_node(node, &survivors, &corrupt_stores, epoch));
 
-    let mut planner = Planner::new(&map, &survivors, replicas());
+    let has_copies = surveys.iter().any(|survey| survey.is_outdated);
+    let mut planner = Planner { has_copies, ..Planner::new(&map, &survivors, replicas()) };
     let shards = planner.plan_shards();
     let corrupt_shards = shards.iter().filter(|shard| planner.is_corrupt(shard)).map(|shard| shard.id).collect();
     let Planner { fates, has_forced, .. } = planner;
@@ -152,7 +159,7 @@ pub fn plan(surveys: &[Survey], cluster: ClusterId) -> Result<Plan, PlanError> {
     let mut encoded = Vec::new();
     map.encode(&mut encoded);
     ClusterMap::decode(encoded.into()).map_err(PlanError::Contradiction)?;
-    Ok(Plan { old, map, survivors, corrupt_stores, corrupt_shards, fates, has_forced })
+    Ok(Plan { old, map, survivors, corrupt_stores, corrupt_shards, fates, has_copies, has_forced })
 }
 
 /// Returns the newest map of the `surveys`, which are sorted by node.
@@ -189,6 +196,7 @@ struct Planner<'a> {
     /// The number of replicas on each surviving store.
     loads: BTreeMap<StoreId, usize>,
     fates: BTreeMap<ShardId, Fate>,
+    has_copies: bool,
     has_forced: bool,
 }
 
@@ -201,7 +209,7 @@ impl<'a> Planner<'a> {
             surveyed.entry(replica.shard).or_default().push(replica);
             loads.entry(replica.store).and_modify(|load| *load += 1);
         }
-        Planner { map, survivors, surveyed, loads, fates: BTreeMap::new(), has_forced: false }
+        Planner { map, survivors, surveyed, loads, fates: BTreeMap::new(), has_copies: false, has_forced: false }
     }
 
     fn plan_shards(&mut self) -> Vec<ShardInfo> {
@@ -260,9 +268,10 @@ impl<'a> Planner<'a> {
 
     /// Returns whether a surviving replica can win an election with the votes of the survivors.
     fn can_elect(&self, shard: &ShardInfo) -> bool {
-        self.listed(shard).any(|candidate| {
+        let running = || self.listed(shard).filter(|replica| !replica.is_stopped);
+        running().any(|candidate| {
             let votes = |voter: &&(StoreId, ReplicaId)| {
-                self.listed(shard).any(|other| (other.store, other.id) == **voter && other.last <= candidate.last)
+                running().any(|other| (other.store, other.id) == **voter && other.last <= candidate.last)
             };
             let has_majority = |set: &Vec<_>| set.iter().filter(votes).count() > set.len() / 2;
             candidate.voters.first().is_some_and(|set| set.contains(&(candidate.store, candidate.id)))
@@ -275,7 +284,7 @@ impl<'a> Planner<'a> {
     fn best(&self, shard: &ShardInfo) -> Option<&'a Replica> {
         self.listed(shard)
             .filter(|replica| replica.last.1 > 0)
-            .max_by_key(|replica| (!replica.is_corrupt, replica.last))
+            .max_by_key(|replica| (!replica.is_corrupt, !replica.is_stopped, replica.last))
     }
 
     /// Returns whether `shard` has surviving replicas, and all of them are corrupt.
@@ -295,7 +304,10 @@ impl<'a> Planner<'a> {
             && shard.state == ShardState::Forming
             && parent.is_some_and(|parent| !is_forced(parent))
             && shard.replicas.iter().filter(|replica| self.survives(replica)).count() > shard.replicas.len() / 2;
-        if awaits_parent || self.can_elect(shard) {
+        let has_majority = self.can_elect(shard);
+        // Older copies could elect a leader that lacks an entry which a newer one has committed.
+        let is_uneven = self.has_copies && self.listed(shard).any(|it| best.is_some_and(|best| it.last != best.last));
+        if awaits_parent || (has_majority && !is_uneven) {
             // An earlier recovery may have got as far as restarting the group.
             shard
                 .replicas
@@ -312,7 +324,8 @@ impl<'a> Planner<'a> {
             _ => shard.state = ShardState::Moving,
         }
         self.force(shard, source);
-        source.map_or(Fate::Lost, |source| Fate::Salvaged { log_time_ms: Some(source.log_time_ms) })
+        let salvaged = |source: &Replica| Fate::Salvaged { log_time_ms: Some(source.log_time_ms) };
+        if has_majority { Fate::Intact } else { source.map_or(Fate::Lost, salvaged) }
     }
 
     fn plan_eventual(&mut self, shard: &mut ShardInfo) -> Fate {

@@ -73,18 +73,9 @@ pub enum Exclusion {
         /// The address of the original.
         address: ringkv_wire::address::Address,
     },
-    /// Gossip has heard of another process with the node's ID. The two could vote twice in one term.
-    #[error(
-        "another process has run as node {node} with the boot count {boot}, so this data directory or that of the \
-         other process is a copy or was restored from a backup; this may be the original, so stop the other \
-         process, find out which directory is the copy, and delete only that one"
-    )]
-    Cloned {
-        /// The node's ID.
-        node: NodeId,
-        /// The boot count of the other process.
-        boot: u32,
-    },
+    /// A peer knows another copy of the node's data directory. Holds the store's explanation.
+    #[error("{0}")]
+    Superseded(String),
     /// The data directory, or the file in it with this path, was deleted, renamed or replaced.
     #[error(
         "{0} was deleted, renamed or replaced while the node was running, so the node has stopped; move it back if it \

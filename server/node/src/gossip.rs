@@ -1,8 +1,7 @@
 //! The node's gossip task, which drives [`ringkv_core::gossip`] over UDP on the main thread's runtime.
 //!
 //! The task follows the members of the node's newest map. The stores add to its set of failed stores, and read its
-//! [`View`]. Serving does not depend on the task, so a failure of gossip is only logged. The node stops only if
-//! gossip shows that another process has its ID.
+//! [`View`]. Serving does not depend on the task, so a failure of gossip is only logged.
 //! `docs/design/gossip.md` explains the design.
 
 mod cipher;
@@ -14,7 +13,6 @@ pub use view::View;
 use crate::cluster::SharedMap;
 use crate::config::Config;
 use crate::data_dir::{DirError, Membership};
-use crate::error::Exclusion;
 use crate::sys::clock;
 use crate::tls::Tls;
 use cipher::{Cipher, OVERHEAD_BYTES, Rejection};
@@ -154,7 +152,7 @@ struct Task {
 }
 
 impl Task {
-    /// Runs until the runtime is dropped or a clone is detected.
+    /// Runs until the runtime is dropped.
     async fn run(mut self) {
         // The extra byte reveals an oversized datagram.
         let mut buffer = [0; DATAGRAM_BYTES_MAX + OVERHEAD_BYTES + 1];
@@ -190,9 +188,6 @@ impl Task {
                     Event::StateChanged(node, state) => self.log_state(node, state),
                     Event::DetailsChanged(node) => self.log_details(node),
                     Event::NewerEpoch(epoch) => self.map.report_epoch(epoch),
-                    Event::CloneDetected { boot } => {
-                        return self.map.exclude(Exclusion::Cloned { node: self.map.membership().node, boot });
-                    }
                 }
             }
         }

@@ -133,6 +133,19 @@ pub enum StoreError {
     /// The store's node does not support the active protocol version of the cluster.
     #[error(transparent)]
     Version(#[from] VersionMismatch),
+    /// Another copy of the node's data directory runs, or has gone further at another address.
+    #[error(
+        "node {witness} knows another copy of the data directory of node {}, which is running or has newer data; to \
+         make a separate cluster of copies, run `kvctl recover fork`; to add this machine to the cluster, start it \
+         with an empty directory",
+        .store.node
+    )]
+    Copy {
+        /// The store that has stopped.
+        store: StoreId,
+        /// The node that has refused it.
+        witness: ringkv_wire::ids::NodeId,
+    },
     /// The store's node was removed from the cluster.
     #[error("node {} was removed from the cluster; delete its data directory to join again as a new node", .store.node)]
     Removed {

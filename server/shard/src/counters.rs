@@ -145,8 +145,14 @@ counters! {
     failed,
     /// Newer cluster maps that the store has made durable.
     maps_installed,
-    /// 1 if a leader has shown that the store has lost entries that it had acknowledged. Otherwise 0.
+    /// 1 if a peer has shown that the store has lost writes that it had synced. Otherwise 0.
     rollbacks_detected,
+    /// Raft replicas stopped because they differ from the majority of their shard, or are an older copy.
+    replicas_diverged,
+    /// Key ranges hashed to compare replicas.
+    ranges_verified,
+    /// The time that this took, including waits for the disk and the CPU, µs.
+    verification_us,
     /// Replicas created.
     replicas_created,
     /// Replicas deleted while the store was running.

@@ -20,6 +20,8 @@ pub const MAP_FILE: &str = "map";
 pub const STORE_PREFIX: &str = "store-";
 /// The end of the name of the scratch directory that a store uses while it waits for a reset.
 pub const SCRATCH_SUFFIX: &str = ".reset";
+/// The end of the name of the folder in which a store keeps the files of its diverged replicas.
+pub const DIVERGED_SUFFIX: &str = ".diverged";
 /// The directory of the WAL, within a store's directory.
 pub const WAL_DIR: &str = "log";
 /// The keyspace of a tree that holds the store's own records, such as the session table. Clients cannot access it.

@@ -2,6 +2,7 @@
 
 use ringkv_storage::disk::Disk;
 use ringkv_storage::error::StorageError;
+use ringkv_storage::key::Value;
 use ringkv_storage::tree::Tree;
 use ringkv_wire::checksum;
 use ringkv_wire::ids::{KeyspaceId, ShardId};
@@ -53,18 +54,21 @@ pub(crate) fn digest<D: Disk>(tree: &Tree<D>, internal: KeyspaceId, meta: Digest
             let is_change = keyspace >= KeyspaceId::CHANGE_LOGS;
             keys += u64::from(!is_change);
             let hash = if is_change { &mut changes } else { &mut tree };
-            let name = u64::from(keyspace.0) << 32 | u64::from(checksum(&key));
-            let content = (key.len() as u64) << 32 | u64::from(checksum(&value.value));
-            for part in [name, content, value.value.len() as u64, value.version, value.expiry_ms] {
-                *hash = mix(*hash, part);
-            }
+            *hash = mix_row(*hash, keyspace, &key, &value);
         }
         Ok(Digest { index, log_time_ms, keys, tree, changes, sessions })
     })
 }
 
+/// Mixes a key with its value, version and expiry into `hash`.
+pub(crate) fn mix_row(hash: u64, keyspace: KeyspaceId, key: &[u8], value: &Value) -> u64 {
+    let name = u64::from(keyspace.0) << 32 | u64::from(checksum(key));
+    let content = (key.len() as u64) << 32 | u64::from(checksum(&value.value));
+    [name, content, value.value.len() as u64, value.version, value.expiry_ms].into_iter().fold(hash, mix)
+}
+
 /// Mixes `part` into `hash`, in an order-dependent way. The constants are from the finalizer of Appleby's MurmurHash3.
-fn mix(hash: u64, part: u64) -> u64 {
+pub(crate) fn mix(hash: u64, part: u64) -> u64 {
     let mixed = (hash.rotate_left(23) ^ part).wrapping_mul(0xff51_afd7_ed55_8ccd);
     (mixed ^ (mixed >> 33)).wrapping_mul(0xc4ce_b9fe_1a85_ec53)
 }

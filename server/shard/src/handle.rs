@@ -77,6 +77,8 @@ pub struct StoreView {
     pub map: Arc<ClusterMap>,
     /// Whether the store's files are corrupt, so that it hosts nothing until the meta leader resets it.
     pub awaiting_reset: bool,
+    /// Whether the store has stopped a replica as diverged, or keeps the files of one.
+    pub has_diverged: bool,
     /// Whether a fatal storage error has stopped the store from serving.
     pub failed: bool,
     /// Memory used by all memtables, bytes.

@@ -1,15 +1,15 @@
 //! The two files in which a store keeps its cluster map (FORMAT.md §4.3).
 //!
 //! A store must never go back to a map older than one that it has acted on. It therefore writes both copies before it
-//! acts, one after the other, and loads the newer valid one. The files are preallocated and overwritten in place, so a
-//! store with a full disk can still record the map that lets it delete replicas.
+//! acts, one after the other, and loads the newer valid one.
 
+use crate::file_pair::FilePair;
 use bytes::Bytes;
-use ringkv_storage::disk::{Disk, DiskBuf, OpenMode};
-use ringkv_storage::error::{DiskError, StorageError};
+use ringkv_storage::disk::Disk;
+use ringkv_storage::error::StorageError;
 use ringkv_wire::checksum;
 use ringkv_wire::codec::{Put, Reader, WireError};
-use ringkv_wire::limits::{MESSAGE_BYTES_MAX, VERSION};
+use ringkv_wire::limits::VERSION;
 use ringkv_wire::ring::topology::ClusterMap;
 use std::sync::Arc;
 
@@ -17,8 +17,6 @@ use std::sync::Arc;
 const MAGIC: [u8; 8] = *b"RKVMAP01";
 /// The same for the node's own copy of the map.
 const NODE_MAGIC: &[u8] = b"RKVNODE1";
-/// Minimum size of a file, bytes.
-const FILE_BYTES_MIN: u64 = 16 << 10;
 
 /// The state of the directory that belongs to the store's last reset in the stored map.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -27,9 +25,17 @@ pub enum DirectoryState {
     Unused,
     /// The directory holds the store's WAL. If the WAL is missing, the store has lost state.
     InUse,
-    /// Both map files were lost, or the directory was rolled back. The store trusts no directory until the reset with
-    /// this token is granted.
+    /// Both map files were lost. The store trusts no directory until the reset with this token is granted.
     Unknown(u64),
+    /// The directory is intact, but an older copy. Only an offline recovery may use it.
+    Outdated(u64),
+}
+
+impl DirectoryState {
+    /// Returns the token of the reset that the store waits for.
+    pub(crate) fn reset_token(self) -> Option<u64> {
+        if let DirectoryState::Unknown(token) | DirectoryState::Outdated(token) = self { Some(token) } else { None }
+    }
 }
 
 /// The contents of a map file.
@@ -43,21 +49,7 @@ pub struct StoredMap {
 
 /// The map files of one store.
 #[derive(Debug)]
-pub struct MapFiles {
-    /// The store's directory. The files are its siblings.
-    dir: String,
-    identity: [u8; 16],
-    /// The sequence number of the last save.
-    sequence: u64,
-    /// The copy that the next save overwrites first. The other copy is the most recent valid one.
-    first: usize,
-    names_are_durable: bool,
-}
-
-/// Returns the parent of a path on a [`Disk`], and the path's last component.
-pub(crate) fn split_path(path: &str) -> (&str, &str) {
-    path.rsplit_once('/').unwrap_or(("", path))
-}
+pub struct MapFiles(FilePair);
 
 impl MapFiles {
     /// Reads the map files of the store with the directory `dir` and the
@@ -72,24 +64,12 @@ impl MapFiles {
         dir: &str,
         identity: [u8; 16],
     ) -> Result<(MapFiles, Option<StoredMap>), StorageError> {
-        let mut files = MapFiles { dir: dir.into(), identity, sequence: 0, first: 0, names_are_durable: false };
-        let (mut newest, mut failure) = (None, None);
-        for copy in 0..2 {
-            match read(disk, &files.path(copy)).await.map(|bytes| files.decode(bytes)) {
-                Ok(Some((_, Err(WireError::UnsupportedVersion { got })))) => {
-                    let (path, known) = (files.path(copy), VERSION.into());
-                    return Err(StorageError::UnsupportedVersion { path, got: got.into(), known });
-                }
-                Ok(Some((sequence, Ok(stored)))) if sequence > files.sequence => {
-                    (files.sequence, files.first, newest) = (sequence, 1 - copy, Some(stored));
-                }
-                Ok(_) | Err(DiskError::NotFound { .. }) => {}
-                Err(error) => failure = Some(error),
+        let (files, record) = FilePair::load(disk, format!("{dir}.map"), MAGIC, identity).await?;
+        match record.map(decode) {
+            Some(Err(WireError::UnsupportedVersion { got })) => {
+                Err(StorageError::UnsupportedVersion { path: files.path(0), got: got.into(), known: VERSION.into() })
             }
-        }
-        match failure.filter(|_| newest.is_none()) {
-            Some(error) => Err(error.into()),
-            None => Ok((files, newest)),
+            stored => Ok((MapFiles(files), stored.and_then(Result::ok))),
         }
     }
 
@@ -99,56 +79,29 @@ impl MapFiles {
     /// # Errors
     /// Fails if a file cannot be written.
     pub async fn save<D: Disk>(&mut self, disk: &D, stored: &StoredMap) -> Result<(), StorageError> {
-        // The copy that could not be read at the load may be one save ahead.
-        self.sequence = self.sequence.saturating_add(2);
-        let bytes = self.encode(stored);
-        for _ in 0..2 {
-            write(disk, &self.path(self.first), &bytes).await?;
-            if !self.names_are_durable {
-                disk.sync_dir(split_path(&self.dir).0).await?;
-            }
-            self.first = 1 - self.first;
-        }
-        self.names_are_durable = true;
-        Ok(())
-    }
-
-    fn path(&self, copy: usize) -> String {
-        format!("{}.map.{copy}", self.dir)
-    }
-
-    fn encode(&self, stored: &StoredMap) -> Vec<u8> {
-        let (state, token) = match stored.directory {
-            DirectoryState::Unused => (1, 0),
-            DirectoryState::InUse => (2, 0),
-            DirectoryState::Unknown(token) => (3, token),
+        let state = match stored.directory {
+            DirectoryState::Unused => 1,
+            DirectoryState::InUse => 2,
+            DirectoryState::Unknown(_) => 3,
+            DirectoryState::Outdated(_) => 4,
         };
-        let mut body = self.identity.to_vec();
-        body.put_u64(self.sequence);
-        body.put_u8(state);
-        body.put_u64(token);
-        stored.map.encode(&mut body);
-        let mut bytes = MAGIC.to_vec();
-        bytes.put_u32(body.len() as u32);
-        bytes.put_u32(checksum(&body));
-        bytes.put(&body);
-        bytes
+        let mut record = vec![state];
+        record.put_u64(stored.directory.reset_token().unwrap_or(0));
+        stored.map.encode(&mut record);
+        Ok(self.0.save(disk, &record, 2).await?)
     }
+}
 
-    fn decode(&self, bytes: Bytes) -> Option<(u64, Result<StoredMap, WireError>)> {
-        let mut r = Reader::new(bytes);
-        let (magic, length, crc) = (r.layout::<[u8; 8]>().ok()?, r.u32().ok()?, r.u32().ok()?);
-        let mut r = Reader::new(r.take(length as usize).ok().filter(|body| magic == MAGIC && checksum(body) == crc)?);
-        r.layout::<[u8; 16]>().ok().filter(|identity| *identity == self.identity)?;
-        let sequence = r.u64().ok()?;
-        let directory = match (r.u8().ok()?, r.u64().ok()?) {
-            (1, 0) => DirectoryState::Unused,
-            (2, 0) => DirectoryState::InUse,
-            (3, token) => DirectoryState::Unknown(token),
-            _ => return None,
-        };
-        Some((sequence, ClusterMap::decode(r.into_remaining()).map(|map| StoredMap { map: Arc::new(map), directory })))
-    }
+fn decode(record: Bytes) -> Result<StoredMap, WireError> {
+    let mut r = Reader::new(record);
+    let directory = match (r.u8()?, r.u64()?) {
+        (1, 0) => DirectoryState::Unused,
+        (2, 0) => DirectoryState::InUse,
+        (3, token) => DirectoryState::Unknown(token),
+        (4, token) => DirectoryState::Outdated(token),
+        (got, _) => return Err(WireError::InvalidValue { what: "directory state", got: got.into() }),
+    };
+    Ok(StoredMap { map: Arc::new(ClusterMap::decode(r.into_remaining())?), directory })
 }
 
 /// Returns the content of the file in which a node keeps its own copy of `map` (FORMAT.md §4.2).
@@ -172,34 +125,6 @@ pub fn node_copy_version(bytes: &[u8]) -> Option<u16> {
 fn node_copy_body(bytes: &[u8]) -> Option<&[u8]> {
     let (content, _) = bytes.split_last_chunk().filter(|(content, crc)| checksum(content).to_le_bytes() == **crc)?;
     content.strip_prefix(NODE_MAGIC)
-}
-
-async fn read<D: Disk>(disk: &D, path: &str) -> Result<Bytes, DiskError> {
-    let file = disk.open(path, OpenMode::Read).await?;
-    let size = disk.size(&file).await?.min(MESSAGE_BYTES_MAX as u64);
-    if size == 0 {
-        return Ok(Bytes::new());
-    }
-    let (read, buf) = disk.read_at(&file, 0, DiskBuf::zeroed(size as usize)).await;
-    Ok(Bytes::copy_from_slice(&buf[..read?]))
-}
-
-async fn write<D: Disk>(disk: &D, path: &str, bytes: &[u8]) -> Result<(), DiskError> {
-    let file = match disk.open(path, OpenMode::Write).await {
-        Err(DiskError::NotFound { .. }) => disk.open(path, OpenMode::Create).await?,
-        opened => opened?,
-    };
-    let mut buf = DiskBuf::zeroed(bytes.len());
-    buf[..bytes.len()].copy_from_slice(bytes);
-    // The file grows early, so that a larger map still fits after the disk has filled up.
-    let (size, needed) = (disk.size(&file).await?, buf.len() as u64);
-    if size < 2 * needed {
-        match disk.allocate(&file, (4 * needed).max(FILE_BYTES_MIN)).await {
-            Err(DiskError::NoSpace { .. }) if size >= needed => {}
-            result => result?,
-        }
-    }
-    disk.write_durable(&file, 0, buf).await.0
 }
 
 #[cfg(test)]
@@ -251,7 +176,7 @@ mod tests {
                 let disk = disk.crash_power();
                 assert_eq!(MapFiles::load(&disk, "store", [2; 16]).await.unwrap().1, None, "another store's files");
                 for &copy in corrupt {
-                    write(&disk, &files.path(copy), &files.encode(&stored(9))[..40]).await.unwrap();
+                    assert!(disk.flip_bit(&files.0.path(copy), 40, 1));
                 }
                 let (_, loaded) = MapFiles::load(&disk, "store", [1; 16]).await.unwrap();
                 assert_eq!(loaded, (corrupt.len() == 1).then(|| stored(3)));

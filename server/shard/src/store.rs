@@ -13,6 +13,7 @@
 //! - `consensus`: Raft replication, client requests, snapshot transfer and corruption repair.
 //! - `eventual`: leaderless replication and hints.
 //! - `background`: compactions, scrubbing and cache warm-up.
+//! - `integrity`: finds copied directories and replicas that differ.
 //! - `cluster`: the cluster map, and the replicas that it creates and deletes.
 //! - `health`: store heartbeats, leader priorities, conditions and readiness.
 //! - `event_loop`: calls the handlers in order, and dispatches each `event` that they raise.
@@ -29,6 +30,7 @@ mod eventual;
 mod flush;
 mod handlers;
 mod health;
+pub(crate) mod integrity;
 mod meter;
 mod net;
 mod open;
@@ -48,6 +50,7 @@ use self::env::failures::Failures;
 use self::event::{Event, Exit};
 use self::eventual::Eventual;
 use self::health::Health;
+use self::integrity::Integrity;
 use self::meter::Meter;
 use self::net::Net;
 use self::shard_state::Shards;
@@ -78,6 +81,7 @@ struct Store<H: Host> {
     background: Background,
     cluster: Cluster,
     health: Health,
+    integrity: Integrity,
     counters: StoreCounters,
     meter: Meter,
     /// The events that the handlers have raised. It is empty between iterations.
@@ -105,6 +109,7 @@ pub async fn run<H: Host>(host: H, config: StoreConfig, handle: StoreHandle) -> 
             Some(Exit::Reopen) => handle.report(Transition::Reopening),
             Some(Exit::Displaced(source)) => return Err(StoreError::Storage { store: config.id, source }),
             Some(Exit::Version(mismatch)) => return Err(mismatch.into()),
+            Some(Exit::Copy(witness)) => return Err(StoreError::Copy { store: config.id, witness }),
             Some(Exit::Removed) => return Err(StoreError::Removed { store: config.id }),
         }
     }

@@ -50,6 +50,11 @@ impl<D: Disk> TableSet<D> {
         self.version.tables().map(offered).collect()
     }
 
+    /// Returns the names of the tables' files, including those that could not be opened.
+    pub fn file_names(&self) -> Vec<String> {
+        self.version.live_tables().map(|live| table_name(live.entry.file.number)).collect()
+    }
+
     /// Returns the first known corruption in the tables. A corrupt set must not be offered to a peer.
     pub fn corruption(&self) -> Option<StorageError> {
         self.version.corruption()

@@ -96,7 +96,7 @@ async fn start_new_segment<D: Disk>(
     analysis: Analysis<D::File>,
     mut stream: BatchStream,
 ) -> Result<(State<D>, Recovered), StorageError> {
-    let Analysis { mut scanner, scanned, mut report, .. } = analysis;
+    let Analysis { mut scanner, scanned, mut report, max_batch: last_batch, .. } = analysis;
     let newest = scanned.last().map_or(0, |scanned| scanned.handle.sequence);
     let point = choose_recovery_point(&scanner, &scanned, options.segment_bytes);
     stream.chain = point.chain;
@@ -137,7 +137,7 @@ async fn start_new_segment<D: Disk>(
     report.rewritten = to_rewrite.len() as u64;
     let recovered = build_recovered(&scanner.metadata, scanner.entries, report);
     let state = State::new(disk.clone(), options, scanner.metadata, segments, oldest, stream);
-    Ok((state, recovered))
+    Ok((state, Recovered { last_batch, ..recovered }))
 }
 
 /// The contents of the segment header that recovery writes.
@@ -226,5 +226,5 @@ fn build_recovered(
         let omitted = log.term_runs_up_to(log.last_index() - entries.len() as u64);
         RecoveredShard { state: log.state.clone(), omitted, entries }
     });
-    Recovered { shards: shards.collect(), report }
+    Recovered { shards: shards.collect(), report, last_batch: 0 }
 }

@@ -44,7 +44,7 @@ pub struct Target {
 }
 
 /// All targets.
-pub const TARGETS: [Target; 29] = [
+pub const TARGETS: [Target; 30] = [
     Target { name: "frame", run: wire::frame, seeds: seeds::frames },
     Target { name: "hello", run: wire::hello, seeds: seeds::hellos },
     Target { name: "request", run: wire::request, seeds: seeds::requests },
@@ -54,6 +54,7 @@ pub const TARGETS: [Target; 29] = [
     Target { name: "map", run: wire::map, seeds: seeds::maps },
     Target { name: "admin", run: wire::admin, seeds: seeds::cluster::admin },
     Target { name: "heartbeat", run: wire::heartbeat, seeds: seeds::cluster::heartbeat },
+    Target { name: "greeting", run: wire::greeting, seeds: seeds::cluster::greeting },
     Target { name: "meta", run: wire::meta, seeds: seeds::cluster::meta },
     Target { name: "gossip", run: gossip::gossip, seeds: gossip::seeds },
     Target { name: "object", run: eventual::object, seeds: eventual::object_seeds },

@@ -16,6 +16,7 @@ use ringkv_wire::msg::client::{
     ReadRequest, StatusHeader, WriteRequest, decode_read_reply, decode_write_reply, encode_write_reply, put_read_result,
 };
 use ringkv_wire::msg::config::Configuration;
+use ringkv_wire::msg::greeting::Greeting;
 use ringkv_wire::msg::heartbeat::StoreHeartbeat;
 use ringkv_wire::msg::meta::MetaMessage;
 use ringkv_wire::msg::node;
@@ -221,6 +222,14 @@ pub fn heartbeat(bytes: &[u8]) -> bool {
         monitor.tick(now_ns + 1, &peers, Default::default());
     }
     monitor.heartbeats(0, Vec::new(), &peers).count() == 1
+}
+
+/// Decodes a greeting, which must encode to the same bytes, and compares its histories.
+pub fn greeting(bytes: &[u8]) -> bool {
+    let Ok(greeting) = Greeting::decode(Bytes::copy_from_slice(bytes)) else { return false };
+    assert_eq!(encoded(|out| greeting.encode(out)), bytes);
+    greeting.seen.iter().for_each(|(_, seen)| assert_eq!(seen.fork(&greeting.history), greeting.history.fork(seen)));
+    true
 }
 
 /// Decodes a meta message. The round trip must keep its value.

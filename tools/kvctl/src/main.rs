@@ -30,7 +30,7 @@ use ringkv_wire::status::Status;
 
 use cluster_args::ClusterArgs;
 use data::{inspect, kv, scan, watch};
-use manage::{cluster, compact, keyspace, moves, node, plan, repair, split};
+use manage::{cluster, compact, keyspace, moves, node, plan, repair, split, verify};
 use monitor::{dashboard, doctor, ring, status};
 use security::{tls, token};
 
@@ -157,6 +157,12 @@ enum Command {
     /// up to all data. An idle cluster returns most of the space by itself within a minute.
     #[command(after_long_help = compact::EXIT_CODES)]
     Compact(compact::CompactArgs),
+    /// Check now that the replicas of every shard hold the same data.
+    ///
+    /// Each store reads all its data, while it keeps serving. The cluster also does this slowly by itself, and replaces
+    /// a replica that differs from the majority.
+    #[command(after_long_help = verify::EXIT_CODES)]
+    Verify(verify::VerifyArgs),
     #[command(flatten)]
     Scan(scan::ScanCommand),
     /// Back up a running cluster to a directory or to S3, and restore a backup into a new cluster.
@@ -219,6 +225,7 @@ impl Command {
             Command::Plan(args) => Some(&args.cluster),
             Command::Moves(args) => Some(&args.cluster),
             Command::Compact(args) => Some(&args.cluster),
+            Command::Verify(args) => Some(&args.cluster),
             Command::Watch(args) => Some(&args.target.cluster),
             Command::Inspect(args) => Some(&args.target.cluster),
             Command::Repair(args) => args.cluster_args(),
@@ -294,6 +301,7 @@ async fn run(command: Command) -> anyhow::Result<ExitCode> {
         Command::Plan(args) => plan::run(args).await,
         Command::Moves(args) => moves::run(args).await,
         Command::Compact(args) => compact::run(args).await,
+        Command::Verify(args) => verify::run(args).await,
         Command::Watch(args) => watch::run(args).await,
         Command::Backup(Group { command, cluster }) => backup::run(command, &cluster).await,
         Command::Wal(command) => offline::wal::run(command).await,

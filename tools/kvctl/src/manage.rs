@@ -8,4 +8,5 @@ pub mod node;
 pub mod plan;
 pub mod repair;
 pub mod split;
+pub mod verify;
 pub mod wait;

@@ -98,6 +98,8 @@ pub struct Plan {
     /// Whether an address fault accompanies 1 in 6 faults. This holds for every fourth seed, unless the options list
     /// the kinds. Address faults have their own RNG streams, so they change neither the kinds nor the times of others.
     pub address_faults: bool,
+    /// Whether the run ends with an [accident](crate::sim::accidents).
+    pub has_accident: bool,
     /// Whether slow disk reads accompany 1 in 6 faults. This holds for three of four seeds that have commands, unless
     /// the options list the kinds. Like address faults, they have their own RNG streams.
     pub slow_reads: bool,
@@ -162,6 +164,7 @@ impl Plan {
             workload,
             eventual: None,
             faults: choose_faults(options, &rng),
+            has_accident: options.faults.is_none() && !options.no_faults && !options.static_map,
             address_faults: seed % 4 == 3 && options.faults.is_none(),
             slow_reads: seed % 4 != 1 && options.faults.is_none() && !options.registers_only,
             membership_faults: Vec::new(),

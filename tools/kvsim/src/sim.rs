@@ -4,6 +4,7 @@
 //! and the cluster must become available, settle and converge. Finally the client history is checked for lost writes
 //! and linearizability. A violation ends the first two phases early.
 
+pub mod accidents;
 mod eventual;
 mod lasting;
 mod recovery;
@@ -172,7 +173,7 @@ impl Simulation {
                 self.cluster.check_stores();
                 self.history.check_sessions();
                 let seconds = exec.now_ns() / CHECK_INTERVAL_NS;
-                if seconds % DIGEST_INTERVAL_S == DIGEST_INTERVAL_S - 1 {
+                if seconds % DIGEST_INTERVAL_S == DIGEST_INTERVAL_S - 1 && self.cluster.is_observed() {
                     self.start_digests(None);
                 }
             }

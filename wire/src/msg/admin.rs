@@ -1,7 +1,7 @@
 //! Commands that change or inspect a cluster, and their replies (PROTOCOL.md §6.7).
 //!
 //! The bodies are JSON. Any store accepts a request and forwards it to the leader of the meta group, except
-//! [`Command::Compact`], [`Command::Repair`] and [`Command::AcceptClock`].
+//! [`Command::Compact`], [`Command::Repair`], [`Command::Verify`] and [`Command::AcceptClock`].
 
 use crate::access::{Grant, TokenHash, TokenInfo, Trust};
 use crate::codec::{WireError, decode_json, encode_json};
@@ -12,6 +12,7 @@ use crate::limits::ADMIN_REQUEST_BYTES_MAX;
 use crate::ring::hash::Routing;
 use crate::ring::topology::NodeProfile;
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
 
 /// The body of a [`Kind::Admin`](crate::frame::Kind::Admin) message.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -124,6 +125,9 @@ pub enum Command {
     /// Makes each eventual replica of the receiving store pull from all other owners now. The store replies at once.
     /// [`ReplicaStatus::agreed_ms`](crate::eventual::status::ReplicaStatus::agreed_ms) shows the progress.
     Repair,
+    /// Makes the receiving store compare the replicas of the shards that it leads, and check its eventual replicas.
+    /// The store replies at once. It works at full speed while the sender repeats the request at least every 10 s.
+    Verify,
     /// Makes the receiving store follow its system clock again, after a step that it has not taken.
     AcceptClock {
         /// The store's [`clock_step_ms`](crate::store_status::StoreStatus::clock_step_ms). The store refuses another
@@ -159,8 +163,8 @@ pub enum Command {
 impl Command {
     /// Returns whether the meta leader applies the command only with a current [`Ticket`].
     pub fn needs_ticket(&self) -> bool {
-        use Command::{AcceptClock, Compact, Init, ListTokens, Plan, ReadTrust, Repair};
-        !matches!(self, Init(_) | Plan(_) | ListTokens | ReadTrust | Compact | Repair | AcceptClock { .. })
+        use Command::{AcceptClock, Compact, Init, ListTokens, Plan, ReadTrust, Repair, Verify};
+        !matches!(self, Init(_) | Plan(_) | ListTokens | ReadTrust | Compact | Repair | Verify | AcceptClock { .. })
     }
 }
 
@@ -206,6 +210,8 @@ pub enum AdminReply {
     Plan(PlanReport),
     /// The result of [`Command::Compact`].
     Compaction(CompactionReport),
+    /// The result of [`Command::Verify`].
+    Verification(VerificationReport),
     /// The result of [`Command::ListTokens`], sorted by name.
     Tokens(Vec<TokenInfo>),
     /// The result of [`Command::ReadTrust`].
@@ -235,6 +241,28 @@ pub struct CompactionReport {
     pub bytes: u64,
     /// The replicas that could not be compacted, each with its shard, the cause and a remedy.
     pub skipped: Vec<String>,
+}
+
+/// The progress of [`Command::Verify`] on one store.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct VerificationReport {
+    /// Whether the store is at work on a shard.
+    pub is_running: bool,
+    /// The shards that the store has verified since it first received the request.
+    pub shards: Vec<ShardVerification>,
+}
+
+/// The result of one pass over a shard.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ShardVerification {
+    /// The shard.
+    pub shard: ShardId,
+    /// The number of keys.
+    pub keys: u64,
+    /// The stores whose replicas differ from the majority, or from each other if there is no majority.
+    pub differing: BTreeSet<StoreId>,
+    /// The stores whose replicas have not taken part in the whole pass.
+    pub unchecked: BTreeSet<StoreId>,
 }
 
 /// The replica moves of a cluster.

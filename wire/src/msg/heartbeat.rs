@@ -63,6 +63,8 @@ pub struct StoreHeartbeat {
     pub echo_ns: u64,
     /// The sender's steady clock, in ms since the Unix epoch.
     pub wall_ms: u64,
+    /// The sender's [durable position](super::greeting::History::position), or 0 until its boot has served.
+    pub position: u64,
     /// A link from the receiver to the sender has stalled. The receiver must pad its probes.
     pub is_link_stalled: bool,
     /// A voter on the receiver is not current in a shard that the sender leads.
@@ -81,6 +83,7 @@ impl StoreHeartbeat {
         out.put(&flags.map(u8::from));
         put_list(&state.unable, out, |shard, out| out.put_u32(shard.0));
         out.put_u64(self.wall_ms);
+        out.put_u64(self.position);
     }
 
     /// Decodes a heartbeat, which must take up all of `body`.
@@ -97,9 +100,9 @@ impl StoreHeartbeat {
         let (is_demoted, is_low_on_space, retains_log) = (flag()?, flag()?, flag()?);
         let unable = decode_list(&mut r, "unable shards", 4, |r| r.u32().map(ShardId))?;
         check_limit("unable shards", unable.len(), UNABLE_SHARDS_MAX)?;
-        let wall_ms = r.u64()?;
+        let (wall_ms, position) = (r.u64()?, r.u64()?);
         r.finish()?;
         let state = StoreState { sync_ns, delay_ns, priority, is_demoted, is_low_on_space, retains_log, unable };
-        Ok(StoreHeartbeat { sent_ns, echo_ns, wall_ms, is_link_stalled, is_behind, state })
+        Ok(StoreHeartbeat { sent_ns, echo_ns, wall_ms, position, is_link_stalled, is_behind, state })
     }
 }

@@ -34,6 +34,21 @@ pub enum MetaMessage {
     Reply(u64, AdminReply),
     /// The reply to [`StoreReport::awaits_redundancy`]: no shard lacks a replica that another node could take.
     Redundant,
+    /// The sender's result for an [`EntryKind::Verify`](crate::entry::EntryKind::Verify) entry.
+    Digest(RangeDigest),
+}
+
+/// The hash of a range of a replica's keys at one log index.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RangeDigest {
+    /// The shard.
+    pub shard: ShardId,
+    /// The log index.
+    pub index: u64,
+    /// The number of dropped keyspaces, which the hash omits. Only digests with the same number can be compared.
+    pub dropped: u32,
+    /// The hash of each key with its version, value and expiry.
+    pub hash: u64,
 }
 
 /// The state of one store. Reports are not logged: a new meta leader collects them again.
@@ -52,7 +67,7 @@ pub struct StoreReport {
     pub sizes: Vec<(ShardId, u64)>,
     /// The bytes received so far of each snapshot that the store is fetching, and the snapshot's size.
     pub incoming: Vec<(ShardId, u64, u64)>,
-    /// The eventual replicas that are damaged and ask to be replaced.
+    /// The replicas that are damaged or have diverged, and ask to be replaced.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub damaged: Vec<(ShardId, ReplicaId)>,
     /// Whether the store holds hints, or eventual replicas that its map no longer lists.
@@ -73,6 +88,9 @@ pub struct StoreReport {
     /// If a full disk keeps the store behind: its space for new replicas once it has deleted the replaceable ones.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub bytes_if_emptied: Option<u64>,
+    /// Whether the store's map may belong to a history that a rollback has undone. It then needs a higher epoch.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub doubts_map: bool,
 }
 
 impl MetaMessage {

@@ -13,6 +13,8 @@ pub enum Cause {
     Replaced,
     Failed,
     AwaitingReset,
+    Conflict,
+    LostWrites,
     DiskFull,
     DiskStalled,
     FlushStalled,
@@ -27,6 +29,8 @@ pub enum Cause {
     Missing,
     Corrupt,
     Damaged,
+    Diverged,
+    Mismatch,
     Rebuilding,
     ApplyStalled,
     StaleLeader,
@@ -77,9 +81,11 @@ impl Explanation {
 
 impl Cause {
     /// The causes that a store notices itself. The others follow from a comparison of the stores' reports.
-    pub const OF_CONDITIONS: [Cause; 18] = [
+    pub const OF_CONDITIONS: [Cause; 22] = [
         Cause::Failed,
         Cause::AwaitingReset,
+        Cause::Conflict,
+        Cause::LostWrites,
         Cause::DiskFull,
         Cause::DiskStalled,
         Cause::FlushStalled,
@@ -92,6 +98,8 @@ impl Cause {
         Cause::SlowNetwork,
         Cause::Corrupt,
         Cause::Damaged,
+        Cause::Diverged,
+        Cause::Mismatch,
         Cause::ApplyStalled,
         Cause::Behind,
         Cause::NoSpace,
@@ -136,7 +144,23 @@ const EXPLANATIONS: [(Cause, &str, &str, &str); Cause::Unknown as usize + 1] = [
         Cause::AwaitingReset,
         "awaiting reset",
         "A store's WAL or manifest is corrupt, missing or an older copy. It has asked to start again empty.",
-        "Check the disk. The cluster resets the store once each of its shards has a live majority elsewhere.",
+        "Check the disk. The cluster resets the store once each of its shards has a live majority elsewhere. If most \
+         nodes were restored from snapshots, stop all of them and see `kvctl recover --help`.",
+    ),
+    (
+        Cause::Conflict,
+        "conflicting history",
+        "A store refuses a peer, because a copy of a data directory runs or has run. The log names the copied node.",
+        "Stop the copies, or start the copied node if it is down. `kvctl recover fork` makes a separate cluster of \
+         copies. If the copied node is gone, see docs/protect/recovery.md.",
+    ),
+    (
+        Cause::LostWrites,
+        "writes may be lost",
+        "A replica has differed from the majority of its shard, so it may have held acknowledged writes that the \
+         cluster lacks. Its files were kept.",
+        "Examine the `.diverged` folder in the node's data directory, and then move or delete it. \
+         docs/protect/recovery.md describes its files.",
     ),
     (
         Cause::DiskFull,
@@ -224,6 +248,19 @@ const EXPLANATIONS: [(Cause, &str, &str, &str); Cause::Unknown as usize + 1] = [
         "damaged",
         "A replica of an eventual shard has corrupt tables or has lost writes.",
         "Check the disk. The cluster builds a new replica; `kvctl moves` shows the progress, or why it cannot.",
+    ),
+    (
+        Cause::Diverged,
+        "diverged",
+        "A replica has stopped, because it differs from the majority of its shard or is an older copy.",
+        "Wait for `kvctl moves`. The cluster builds a new replica once the shard has a majority and moves are not paused.",
+    ),
+    (
+        Cause::Mismatch,
+        "replicas differ",
+        "The replicas of a shard hold different data, and no majority of them agrees.",
+        "Start the replicas that are down, so that a majority decides. Otherwise stop all nodes, and run \
+         `kvctl recover apply --fork` without the nodes that you distrust.",
     ),
     (
         Cause::Rebuilding,
@@ -327,7 +364,8 @@ const EXPLANATIONS: [(Cause, &str, &str, &str); Cause::Unknown as usize + 1] = [
         Cause::NoIntactReplica,
         "no intact replica",
         "Some keys of a shard may be unreadable, because none of its connected replicas is intact.",
-        "Bring back an intact replica. If the shard has only one, stop its node and run `kvctl repair --store DIR`.",
+        "Bring back an intact replica. If there is none, stop the node of one replica, and run \
+         `kvctl repair --store DIR --shard SHARD` on it.",
     ),
     (
         Cause::Unknown,

@@ -29,7 +29,7 @@ pub(super) fn add(replies: &Replies, health: &mut Health) {
                 let most = stalled[&store.node].len().max(stalled[&peer.node].len());
                 [store, peer].into_iter().filter(|end| stalled[&end.node].len() == most).collect()
             }
-            (Cause::NoSpace | Cause::CommitStalled, _) => Vec::new(),
+            (Cause::NoSpace | Cause::CommitStalled | Cause::Mismatch, _) => Vec::new(),
             _ => vec![peer.unwrap_or(store)],
         };
         // The advice to wait would be wrong for a replica whose disk keeps it behind.
@@ -40,7 +40,10 @@ pub(super) fn add(replies: &Replies, health: &mut Health) {
         let problem = health.problems.entry(cause).or_default();
         problem.stores.extend(&subjects);
         let about = peer.map(|peer| format!(" about {peer}")).unwrap_or_default();
-        problem.details.push(format!("{store} has reported this{about} for {} s", age_ms / 1_000));
+        problem.details.push(match cause {
+            Cause::LostWrites => format!("node {} keeps them in store-{:04}.diverged", store.node, store.store),
+            _ => format!("{store} has reported this{about} for {} s", age_ms / 1_000),
+        });
         if let (Cause::ClockJump, Some(Ok(status))) = (cause, replies.get(&store)) {
             problem.details.push(format!("the system clock of {store} is {:+} s off", status.clock_step_ms / 1_000));
         }
@@ -62,9 +65,19 @@ pub(super) fn add(replies: &Replies, health: &mut Health) {
 fn degrade(shard: &mut ShardHealth, cause: Cause, stores: &[StoreId]) {
     if matches!(
         cause,
-        Cause::SlowCpu | Cause::SlowDisk | Cause::SlowNetwork | Cause::Unreliable | Cause::NoSpace | Cause::ClockJump
+        Cause::SlowCpu
+            | Cause::SlowDisk
+            | Cause::SlowNetwork
+            | Cause::Unreliable
+            | Cause::NoSpace
+            | Cause::ClockJump
+            | Cause::Conflict
+            | Cause::LostWrites
     ) {
         return;
+    }
+    if cause == Cause::Mismatch {
+        return shard.state = ShardState::Unavailable;
     }
     for replica in shard.replicas.iter_mut().filter(|replica| stores.contains(&replica.store)) {
         replica.problem.get_or_insert(cause);

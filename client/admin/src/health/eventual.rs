@@ -49,6 +49,9 @@ pub(super) fn assess_shard(
     let wanted = map.pool(shard.id.pool()).map_or(1, |pool| map.wanted_replicas(pool));
     let is_sound = replicas.iter().all(|replica| replica.problem.is_none());
     let (mut state, cause) = match serving().count() {
+        0 if replicas.iter().any(|it| it.problem == Some(Cause::Damaged)) => {
+            (ShardState::Unavailable, Some(Cause::NoIntactReplica))
+        }
         0 => (ShardState::Unavailable, Some(Cause::NoServingReplica)),
         count if count < read_quorum.unwrap_or(1).into() => (ShardState::Unavailable, Some(Cause::NoReadQuorum)),
         _ if serving().all(|replica| replica.problem.is_some()) => (ShardState::RefusingWrites, None),

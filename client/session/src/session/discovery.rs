@@ -5,6 +5,9 @@
 //!
 //! The session dials the seeds and the nodes of its map if no connection is open. It also dials one of them if a
 //! refresh brings nothing new, because the stores to which it is connected may be cut off from the cluster.
+//!
+//! The order of replies never decides between two clusters, or two copies of one. The first map must agree with all
+//! seeds that answer, and a later one with all stores that still answer.
 
 use super::Session;
 use super::requests::{Request, RequestKind};
@@ -26,6 +29,10 @@ use std::sync::Arc;
 
 /// Maximum number of seeds contacted in parallel.
 const CONCURRENT_SEEDS: usize = 3;
+/// The same before the first map, when the seeds are compared.
+const COMPARED_SEEDS: usize = 16;
+/// The time for which the first map request waits for the other seeds, after one has answered.
+const SEED_WAIT_NS: u64 = 100_000_000;
 /// Minimum interval between two dials that follow a refresh without a newer map.
 const PROBE_INTERVAL_NS: u64 = 2_000_000_000;
 /// Minimum time since the last map request if only a higher epoch in a reply asks for a refresh. A rebalancing cluster
@@ -57,6 +64,8 @@ pub(crate) struct MapState {
     wanted_ns: u64,
     /// The highest epoch that a store has announced since the last map request, and the connection to that store.
     announced: Option<(u64, ConnKey)>,
+    /// The connections to the stores that a rejected map has listed elsewhere. The next map request tests the first.
+    incumbents: Vec<ConnKey>,
     /// The time of the last map request.
     requested_ns: u64,
     /// The number of map requests sent so far, and the number of the last one that succeeded.
@@ -77,6 +86,7 @@ impl MapState {
             current: None,
             wanted_ns: now.boot_ns,
             announced: None,
+            incumbents: Vec::new(),
             requested_ns: 0,
             requests: 0,
             answered: 0,
@@ -167,9 +177,20 @@ impl Session {
         if self.map.due_ns() > now.boot_ns {
             return;
         }
+        let conns = || self.conns.table.values();
+        if self.map.current.is_none()
+            && conns().any(|conn| !conn.open)
+            && let Some(first_ns) = conns().filter(|conn| conn.open).map(|conn| conn.last_received_ns).min()
+            && now.boot_ns < first_ns + SEED_WAIT_NS
+        {
+            return self.map.retry_ns = first_ns + SEED_WAIT_NS;
+        }
+        self.map.incumbents.retain(|key| self.conns.table.contains_key(key));
         // Another store may not have the announced map yet.
         let announcer = self.map.announced.map(|(_, conn)| conn).filter(|conn| self.conns.table.contains_key(conn));
-        if let Some(conn) = announcer.or_else(|| self.conns.any_open(self.rng.next_u64())) {
+        if let Some(conn) =
+            self.map.incumbents.first().copied().or(announcer).or_else(|| self.conns.any_open(self.rng.next_u64()))
+        {
             let mut body = Vec::new();
             node::encode_map_request(self.map.epoch(), &mut body);
             (self.map.in_flight, self.map.requested_ns) = (true, now.boot_ns);
@@ -185,7 +206,8 @@ impl Session {
             return;
         }
         let in_flight = self.conns.table.values().filter(|c| c.is_seed).count();
-        let limit = CONCURRENT_SEEDS.min(self.config.seeds.len()) + usize::from(self.map.current.is_some());
+        let seeds_max = if self.map.current.is_some() { CONCURRENT_SEEDS } else { COMPARED_SEEDS };
+        let limit = seeds_max.min(self.config.seeds.len()) + usize::from(self.map.current.is_some());
         (in_flight..limit).for_each(|_| self.dial_seed(now));
         // This is only a fallback: a seed that connects or fails resets the retry time.
         self.map.retry_ns = now.boot_ns + self.config.attempt_timeout_ms * 1_000_000;
@@ -204,6 +226,29 @@ impl Session {
     pub(super) fn on_map_failure(&mut self, now: Now) {
         (self.map.in_flight, self.map.wanted_ns) = (false, now.boot_ns);
         self.map.back_off(now, self.rng.next_u64());
+        std::mem::take(&mut self.map.incumbents).into_iter().for_each(|key| self.close_conn(now, key, Cause::TimedOut));
+    }
+
+    /// Returns whether `map`, which has arrived on `source`, agrees with the stores on the other connections.
+    fn check_identity(&mut self, now: Now, source: ConnKey, map: &ClusterMap) -> bool {
+        let hellos = self.conns.table.iter().filter_map(|(&key, conn)| Some((key, conn.hello.as_ref()?, &conn.dialed)));
+        let contradicting = Vec::from_iter(hellos.filter(|(_, hello, _)| hello.contradicts(map)));
+        let keys = Vec::from_iter(contradicting.iter().map(|it| it.0));
+        // A store that has returned to an earlier address contradicts its own map for a moment.
+        let from = self.conns.table.get(&source).filter(|_| !keys.contains(&source));
+        let Some(((_, hello, dialed), from)) = contradicting.first().zip(from) else { return true };
+        if self.map.current.is_some() {
+            self.map.incumbents = keys;
+            self.map.refresh(Refresh::Urgent);
+            return false;
+        }
+        let conflict =
+            ConnectionError::Unusable(hello.describe_conflict(&dialed.address, map, &from.dialed.address).into());
+        for key in Vec::from_iter(self.conns.table.keys().copied()) {
+            self.record_conn_error(key, conflict.clone());
+            self.close_conn(now, key, Cause::Disconnected);
+        }
+        false
     }
 
     /// Handles a map reply. Installs the map if it is the first one, or a newer map of the same cluster.
@@ -216,9 +261,18 @@ impl Session {
             self.on_map_failure(now);
             return Ok(());
         }
-        (self.map.in_flight, self.map.failures, self.map.answered) = (false, 0, self.map.requests);
+        self.map.incumbents.clear();
         let current = self.map.current.as_ref();
         let newer = map.filter(|map| current.is_none_or(|old| map.cluster == old.cluster && map.epoch > old.epoch));
+        let newer = newer.filter(|map| self.check_identity(now, key, map));
+        if newer.is_none() && self.map.current.is_none() {
+            self.on_map_failure(now);
+            return Ok(());
+        }
+        (self.map.in_flight, self.map.failures) = (false, 0);
+        if self.map.incumbents.is_empty() {
+            self.map.answered = self.map.requests;
+        }
         let is_new = newer.is_some();
         if let Some(map) = newer {
             self.install_map(now, map);
@@ -290,8 +344,8 @@ impl Session {
     pub(super) fn keep_or_close_seed(&mut self, key: ConnKey) {
         let Some(map) = &self.map.current else { return };
         let Some(conn) = self.conns.table.get_mut(&key) else { return };
-        let known =
-            conn.store.filter(|&store| conn.open && conn.cluster == map.cluster && map.address(store).is_some());
+        let is_ours = conn.hello.as_ref().is_some_and(|it| it.cluster == map.cluster && !it.is_elsewhere_than(map));
+        let known = conn.store.filter(|&store| is_ours && map.address(store).is_some());
         if let Some(store) = known {
             let reach = self.conns.stores.entry(store).or_default();
             if reach.primary.is_none() || reach.primary == Some(key) {

@@ -4,10 +4,12 @@
 //! - `markers` refuses late updates, and decides when a cancellation can be forgotten.
 //! - `scan` returns all objects to a client, page by page.
 //! - `objects` stores and merges objects.
+//! - `damage` finds and records lost data, and salvages what is left.
 //! - `pull` is anti-entropy, and `source` is its other side.
 //! - `membership` follows the cluster map, and takes a replica through a move.
 //! - `purge` removes tombstones and the objects of dropped keyspaces.
 
+mod damage;
 mod markers;
 mod membership;
 mod objects;
@@ -139,6 +141,8 @@ pub struct Replica<T> {
     merkle: MerkleTree,
     /// Whether the tree has a table that is known to be corrupt.
     is_corrupt: bool,
+    /// Whether the replica has made a dot since its recovery.
+    has_written: bool,
     membership: Membership,
     /// The requests that wait for other nodes, by the ID of their messages.
     writes: BTreeMap<u64, PendingWrite<T>>,
@@ -181,6 +185,7 @@ impl<T> Replica<T> {
             journal: Journal::new(checkpoint.state, index),
             merkle,
             is_corrupt: false,
+            has_written: false,
             membership: Membership::default(),
             writes: BTreeMap::new(),
             reads: BTreeMap::new(),

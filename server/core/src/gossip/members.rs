@@ -130,6 +130,11 @@ impl Members {
         }
     }
 
+    /// Gives this node's record a higher boot count, so that it replaces all earlier ones.
+    pub fn raise_boot(&mut self, boot: u32) {
+        self.table.entry(self.own).and_modify(|own| own.record.boot = boot);
+    }
+
     /// Returns whether a datagram of the member's current boot is new, and remembers it.
     pub fn accept_sequence(&mut self, node: NodeId, sequence: u64) -> bool {
         self.table.get_mut(&node).is_some_and(|member| member.window.accept(sequence))

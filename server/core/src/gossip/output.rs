@@ -25,12 +25,6 @@ pub enum Event {
     DetailsChanged(NodeId),
     /// A cluster map with this epoch exists, and the caller should fetch it. Each epoch is reported at most once.
     NewerEpoch(u64),
-    /// Another process has run with this node's ID, so one data directory is a copy of the other. Gossip has stopped.
-    /// Datagrams are not authenticated, so the evidence may be forged.
-    CloneDetected {
-        /// The boot count of the other process.
-        boot: u32,
-    },
 }
 
 /// One node's view of a member.

@@ -12,15 +12,11 @@ impl Gossip {
     /// The caller's receive buffer must exceed 1,200 bytes, so that an oversized datagram is recognized. Replies go to
     /// the address that the sender announces, so the source address is not needed.
     pub fn receive(&mut self, now: Now, bytes: &[u8], out: &mut Output) {
-        if self.is_clone {
-            return;
-        }
         self.detect_pause(now);
         let Some(datagram) = self.decode(bytes) else { return };
         let Datagram { kind, ref sender, .. } = datagram;
         if sender.node == self.members.own().node {
-            // A node may be its own seed. Its own datagrams matter only if they come from a clone.
-            self.merge_own(sender, out);
+            // A node may be its own seed.
             return;
         }
         // A sender that this node does not know yet may be in the newer map.
@@ -34,9 +30,6 @@ impl Gossip {
         let version = self.members.own().version;
         for record in &datagram.records {
             self.merge(now, record, kind, out);
-            if self.is_clone {
-                return;
-            }
         }
         if kind == Kind::Heartbeat
             && let Some(monitor) = self.monitors.get_mut(&sender.node)
@@ -80,7 +73,7 @@ impl Gossip {
         if sender.boot < known.boot {
             self.counters.dropped_stale += 1;
             if datagram.kind != Kind::Heartbeat {
-                // If the sender still runs, it is a clone, and nobody else sends to its address.
+                // If the sender still runs, it must raise its boot count, and nobody else sends to its address.
                 let records = vec![known.clone()];
                 let reply = Datagram { records, ..self.datagram(Kind::Heartbeat, sender.node) };
                 self.send(sender.details.address.clone(), &reply, out);
@@ -96,7 +89,7 @@ impl Gossip {
 
     fn merge(&mut self, now: Now, record: &Record, kind: Kind, out: &mut Output) {
         if record.node == self.members.own().node {
-            return self.merge_own(record, out);
+            return self.merge_own(record);
         }
         let Some(previous) = self.members.merge(record, out) else { return };
         // A node that has just started learns all records by sync. They are not changes, so it does not push them.
@@ -110,12 +103,12 @@ impl Gossip {
         }
     }
 
-    fn merge_own(&mut self, record: &Record, out: &mut Output) {
+    fn merge_own(&mut self, record: &Record) {
         let own = self.members.own();
-        if (record.boot, record.version) > (own.boot, own.version) {
-            // Only this node increments these numbers, and it never reached them.
-            self.is_clone = true;
-            out.events.push(Event::CloneDetected { boot: record.boot });
+        let is_foreign = (record.boot, record.version) == (own.boot, own.version) && record.details != own.details;
+        if is_foreign || (record.boot, record.version) > (own.boot, own.version) {
+            // A copy of the data directory has run. Only the stores can tell which of the two may stay.
+            self.members.raise_boot(record.boot.saturating_add(1));
         } else if record.rank() > own.rank() {
             self.counters.suspicions_refuted += 1;
             self.members.announce(own.details.clone());

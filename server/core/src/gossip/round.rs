@@ -24,7 +24,7 @@ impl Gossip {
     /// A round sends 3 heartbeats and `fanout` pushes. After failures it also sends at most 36 pings and 1 datagram
     /// to a seed.
     pub fn tick(&mut self, now: Now, random: u64, out: &mut Output) {
-        if self.is_clone || now.boot_ns < self.next_round_ns {
+        if now.boot_ns < self.next_round_ns {
             return;
         }
         self.detect_pause(now);

@@ -128,7 +128,7 @@ fn a_suspicion_is_refuted_once() {
 }
 
 #[test]
-fn a_clone_is_told_and_stops() {
+fn a_node_behind_a_copy_is_told_and_raises_its_boot_count() {
     let mut original = node(2);
     receive(&mut original, 0, &heartbeat(1, vec![]));
     let identity = Identity { cluster: CLUSTER, node: NodeId(2), boot: 1 };
@@ -138,8 +138,8 @@ fn a_clone_is_told_and_stops() {
     let to_seed = sent(&tick(&mut clone, 0)).into_iter().find(|datagram| datagram.to == ANY_NODE).unwrap();
     let reply = receive(&mut original, 0, &to_seed);
     assert_eq!(reply.datagrams[0].0, address(9));
-    assert_eq!(receive(&mut clone, 0, &sent(&reply)[0]).events.last(), Some(&Event::CloneDetected { boot: 2 }));
-    assert_eq!((sent(&tick(&mut clone, 500)), clone.next_deadline_ns()), (vec![], u64::MAX));
+    receive(&mut clone, 0, &sent(&reply)[0]);
+    assert_eq!(sent(&tick(&mut clone, 500))[0].sender.boot, 3);
 }
 
 #[test]

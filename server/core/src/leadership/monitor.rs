@@ -263,6 +263,7 @@ impl Monitor {
             let heartbeat = StoreHeartbeat {
                 sent_ns: ticked_ns,
                 wall_ms,
+                position: 0,
                 echo_ns: peer.last.as_ref().filter(|_| peer.silent_ticks[0] == 1).map_or(0, held),
                 is_link_stalled: peer.is_unproven.contains(&true),
                 is_behind: behind.contains(&store),

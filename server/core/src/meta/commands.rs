@@ -103,7 +103,9 @@ pub(super) fn apply(
         }
         Command::RevokeToken { name, force } => tokens::revoke(map, name, *force, wall_ms),
         Command::ReplaceTrust(trust) => tokens::replace_trust(map, trust),
-        Command::ListTokens | Command::ReadTrust => refuse("a plan cannot assume a command that changes nothing"),
+        Command::ListTokens | Command::ReadTrust | Command::Verify => {
+            refuse("a plan cannot assume a command that changes nothing")
+        }
         Command::AcceptClock { .. } => refuse("a plan cannot assume a change of the clock, which moves no replicas"),
         Command::Repair => refuse("a plan cannot assume a repair, which moves no replicas"),
         Command::Plan(_) => refuse("a plan cannot assume another plan"),

@@ -94,12 +94,13 @@ fn owners(map: &ClusterMap, pool: &PoolInfo, old: u8) -> u8 {
 
 /// Describes the damaged replicas that `map` still lists, if there are any.
 pub(super) fn damage_obstacle(map: &ClusterMap, health: &Health) -> Option<String> {
-    let replicas = map.shards.iter().flat_map(|shard| shard.previous().map(move |replica| (shard, replica)));
+    let shards = map.shards.iter().filter(|shard| map.eventual_pool(shard.id).is_some());
+    let replicas = shards.flat_map(|shard| shard.previous().map(move |replica| (shard, replica)));
     let mut damaged = replicas.filter(|(shard, replica)| health.is_damaged(shard, replica));
     let (shard, replica) = damaged.next()?;
     Some(format!(
         "{} damaged replicas, such as that of shard {} on {}, have no intact peer to copy from; restart the nodes \
-         that are down, or else copy the readable keys to another keyspace and drop the keyspaces of that pool",
+         that are down, or else stop that node and run `kvctl repair --store DIR --shard SHARD`",
         damaged.count() + 1,
         shard.id,
         replica.store

@@ -32,7 +32,7 @@ pub(super) struct Health {
     pub failed: BTreeSet<StoreId>,
     /// The draining nodes that are silent and that gossip calls down. The operator does not want to wait for them.
     pub abandoned: BTreeSet<NodeId>,
-    /// The eventual replicas that their stores report as damaged.
+    /// The replicas that their stores report as damaged or diverged.
     pub damaged: BTreeSet<(ShardId, MemberId)>,
     /// The nodes that hold no undelivered eventual writes, and can receive none.
     pub delivered: BTreeSet<NodeId>,
@@ -53,6 +53,8 @@ struct NodeRecord {
     heard_ns: u64,
     /// The time since which the node has been reporting without a gap. Its stores need time to open after a restart.
     up_since_ns: u64,
+    /// The time until which the node is taken to run at the address in the map.
+    listed_until_ns: u64,
     /// The highest epoch that the node has reported.
     epoch: u64,
     /// The node's profile, if its last report said that the map's is outdated.
@@ -125,6 +127,12 @@ impl Reports {
 
     pub fn record(&mut self, map: &ClusterMap, now: Now, from: StoreId, mut report: StoreReport) {
         let Some(node) = self.nodes.get_mut(&from.node).filter(|_| map.address(from).is_some()) else { return };
+        // A node cannot move while it still reports from its address. The sender must be a copy.
+        if report.profile.as_ref().is_none_or(|profile| Some(&profile.address) == map.address(from)) {
+            node.listed_until_ns = now.boot_ns + self.timeout_ns / 2;
+        } else if now.boot_ns < node.listed_until_ns {
+            return;
+        }
         if now.boot_ns > node.heard_ns + self.timeout_ns {
             node.up_since_ns = now.boot_ns;
         }
@@ -134,7 +142,7 @@ impl Reports {
         report.settled.retain(is_current);
         // A leader speaks for its Raft group. An eventual replica speaks only for itself, so its entry stays here.
         self.settled.extend(report.settled.extract_if(.., |(shard, _)| map.eventual_pool(*shard).is_none()));
-        report.damaged.retain(|&(shard, _)| map.eventual_pool(shard).is_some());
+        report.damaged.retain(|&(shard, _)| map.shard(shard).is_some());
         report.incoming.retain(|&(shard, ..)| map.shard(shard).is_some());
         report.rewriting.retain(|&shard| map.shard(shard).is_some());
         let store = self.stores.entry(from).or_default();
@@ -235,6 +243,11 @@ impl Reports {
         let is_empty = |report: &StoreReport| !report.has_undelivered && report.reset_token.is_none();
         let report = |store| self.stores.get(&store).map(|record| &record.report);
         info.store_ids().all(|store| report(store).is_some_and(|report| report.epoch >= epoch && is_empty(report)))
+    }
+
+    /// Returns the highest epoch of a map that its store doubts, or 0.
+    pub fn doubted_epoch(&self) -> u64 {
+        self.stores.values().filter(|it| it.report.doubts_map).map(|it| it.report.epoch).max().unwrap_or(0)
     }
 
     /// Returns an epoch that all reporting stores have reached.

@@ -159,7 +159,7 @@ pub(super) fn reverse_failed(map: &mut ClusterMap, health: &Health, events: &mut
         if shard.state != ShardState::Moving || map.eventual_pool(shard.id).is_some() {
             continue;
         }
-        let is_usable = |replica: &ReplicaInfo| !has_failed(map, health, replica);
+        let is_usable = |it: &ReplicaInfo| !has_failed(map, health, it) && !health.is_damaged(shard, it);
         // Draining the destination is the operator's way to end a move that is stuck, for example on a full disk. A
         // move that was reversed once returns to the source, which is often draining itself.
         let is_unwanted = |joining: &ReplicaInfo| {

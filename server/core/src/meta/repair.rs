@@ -92,16 +92,17 @@ fn may_reset(map: &ClusterMap, reports: &Reports, health: &Health, now: Now, sto
         return false;
     }
     // The other stores must have served after the request arrived, or they may be corrupt too.
-    let is_intact = |replica: &ReplicaInfo| {
-        !map.is_lost(replica) && reports.is_serving(replica.store, now, record.reset_requested_ns + 1)
-    };
+    let has_served = |it: &ReplicaInfo| reports.is_serving(it.store, now, record.reset_requested_ns + 1);
     // A shard that can never do without the store must not keep the others from their repair.
     let mut repairable = map.shards_on(store).filter(|shard| map.tolerates_loss(shard)).peekable();
     let has_gain = repairable.peek().is_some() || map.shards_on(store).next().is_none();
     has_gain
-        && repairable.all(|shard| match map.eventual_pool(shard.id) {
-            Some(_) => shard.previous().any(|replica| is_intact(replica) && !health.is_damaged(shard, replica)),
-            None => has_majority(shard.previous(), is_intact) && has_majority(shard.wanted(), is_intact),
+        && repairable.all(|shard| {
+            let is_intact = |it: &ReplicaInfo| !map.is_lost(it) && !health.is_damaged(shard, it) && has_served(it);
+            match map.eventual_pool(shard.id) {
+                Some(_) => shard.previous().any(is_intact),
+                None => has_majority(shard.previous(), is_intact) && has_majority(shard.wanted(), is_intact),
+            }
         })
 }
 
@@ -131,5 +132,30 @@ pub(super) fn empty_full_stores(map: &mut ClusterMap, reports: &Reports, health:
             shard.replicas.iter_mut().filter(|it| it.store == store).for_each(|it| it.role = ReplicaRole::Leaving);
         }
         events.push(format!("store {store} is too full to catch up; its outdated replicas are deleted and rebuilt"));
+    }
+}
+
+/// Takes the diverged replicas out of each Raft group that has a working majority without them. The planner then adds
+/// new ones, possibly on the same stores.
+pub(super) fn remove_diverged(
+    map: &mut ClusterMap,
+    reports: &Reports,
+    health: &Health,
+    now: Now,
+    events: &mut Vec<String>,
+) {
+    for &(id, member) in health.damaged.iter().filter(|_| health.is_complete) {
+        let Some(at) = map.shard_index(id).filter(|_| map.eventual_pool(id).is_none()) else { continue };
+        let shard = &map.shards[at];
+        let works = |it: &ReplicaInfo| {
+            !map.is_lost(it) && !health.is_damaged(shard, it) && reports.is_serving(it.store, now, 0)
+        };
+        let may_leave = shard.state == ShardState::Settled && has_majority(shard.previous(), works);
+        let leaver = shard.replicas.iter().position(|replica| replica.member() == member);
+        let Some(leaver) = leaver.filter(|_| may_leave && !map.settings.paused) else { continue };
+        let shard = &mut map.shards[at];
+        (shard.state, shard.revision) = (ShardState::Moving, map.epoch);
+        shard.replicas[leaver].role = ReplicaRole::Leaving;
+        events.push(format!("the diverged replica of shard {id} on {} leaves", member.store));
     }
 }

@@ -81,6 +81,13 @@ impl Raft {
         out.after_persist.push((from, Outgoing::control(self.term, body)));
     }
 
+    /// Returns whether the leader of `term`, whose log has `entry` (index and term), lacks an entry that this replica
+    /// has committed. Raft rules that out (Leader Completeness, §5.4), unless a voter has lost durable state.
+    pub fn is_contradicted_by(&self, term: u64, (index, entry_term): (u64, u64)) -> bool {
+        let differs = || self.log.term_at(index).map_or(entry_term > self.log.compacted().1, |own| own != entry_term);
+        term >= self.term && index <= self.commit && differs()
+    }
+
     fn reject(&self, round: u64, (index, term): (u64, u64)) -> PeerBody {
         PeerBody::AppendReply { round, accepted: false, index, term, wall_ms: self.now.wall_ms }
     }

@@ -31,7 +31,14 @@ fn survey(map: &ClusterMap, node: u32, last: (u64, u64)) -> Survey {
     let voters = vec![members(&Vec::from_iter(1..=map.nodes.len() as u32))];
     let (store, id) = (StoreId::new(node, 0), ReplicaId(1));
     let replicas = vec![Replica { shard: SHARD, store, id, last, log_time_ms: 5, voters, ..Replica::default() }];
-    Survey { node: NodeId(node), time_us: NOW_US, map: map.clone(), corrupt_stores: Vec::new(), replicas }
+    Survey {
+        is_outdated: false,
+        node: NodeId(node),
+        time_us: NOW_US,
+        map: map.clone(),
+        corrupt_stores: Vec::new(),
+        replicas,
+    }
 }
 
 /// Returns the state, the nodes and the first role of each shard.

@@ -134,6 +134,7 @@ impl StoreFactory for NodeStoreFactory {
                 Ok(()) => {}
                 // The supervisor reports the removal once, for all stores.
                 Err(StoreError::Removed { store }) => context.map.exclude(Exclusion::Removed(store.node)),
+                Err(error @ StoreError::Copy { .. }) => context.map.exclude(Exclusion::Superseded(error.to_string())),
                 Err(StoreError::Version(mismatch)) => context.map.exclude(Exclusion::Version(mismatch)),
                 Err(StoreError::Storage { ref source, .. }) if let Some(path) = source.displaced_path() => {
                     context.map.exclude(Exclusion::Displaced(path.to_owned()));

@@ -61,8 +61,16 @@ async fn follow_seeds(seeds: Seeds, advertised: Address, map: SharedMap) {
             tracing::error!("{mistake}");
         }
         logged = mistake;
+        let address_in = |it: &ClusterMap| it.node(map.membership().node).map(|node| node.address.clone());
+        let is_listed = address_in(&map.get()).as_ref() == Some(&advertised);
         if let Some(newer) = seeds.fetch_newer(&probes, cluster, map.get().epoch).await {
-            map.offer(&Arc::new(newer));
+            match address_in(&newer).filter(|other| is_listed && *other != advertised) {
+                Some(other) => tracing::error!(
+                    "ignored the map of a seed, which lists this node at {other}; if that is a copy of the cluster, \
+                     correct --seeds"
+                ),
+                None => map.offer(&Arc::new(newer)),
+            }
         }
         let stores_stay_behind = async {
             while heard_epochs.changed().await.is_ok() {

@@ -92,7 +92,7 @@ impl<H: Host> ClusterHandler<'_, H> {
         self.net.links.refill_map_budget();
         self.ping_random_peer(now);
         self.net.links.close_idle(now, &self.env.host);
-        self.net().close_outdated_links();
+        self.net().close_outdated_links(now);
     }
 
     /// Sends a message to any store of the cluster, including this one. The message may be lost.
@@ -118,6 +118,8 @@ impl<H: Host> ClusterHandler<'_, H> {
                     self.cluster.wake();
                 }
             }
+            // The event loop passes digests to the verifier.
+            MetaMessage::Digest(_) => {}
             MetaMessage::Redundant => self.cluster.reporter.is_redundant = true,
             MetaMessage::Reply(id, reply) => self.on_admin_reply(id, &reply),
         }

@@ -1,7 +1,8 @@
 //! The events through which a handler asks for work that lies outside the state that it borrows.
 
+use crate::store::shard_state::ReplicaKey;
 use ringkv_storage::error::StorageError;
-use ringkv_wire::ids::ShardId;
+use ringkv_wire::ids::{NodeId, ShardId, StoreId};
 use ringkv_wire::protocol::VersionMismatch;
 use ringkv_wire::ring::topology::ClusterMap;
 use std::sync::Arc;
@@ -10,8 +11,10 @@ use std::sync::Arc;
 pub(super) enum Event {
     /// A storage error has occurred after which the store must not serve.
     Failed(StorageError),
-    /// The store lacks the entry `index` of `shard`, although it has acknowledged that entry.
-    RolledBack { shard: ShardId, index: u64 },
+    /// This peer has shown that the store has lost writes that it had synced.
+    RolledBack(StoreId),
+    /// A leader lacks an entry that this replica has committed.
+    Diverged(ReplicaKey),
     /// The event loop must end.
     Exit(Exit),
     /// The meta replica has applied this map.
@@ -22,7 +25,7 @@ pub(super) enum Event {
     GroupSettled { shard: ShardId, revision: u64 },
     /// The eventual `shard` has finished the move of `revision`.
     EventualSettled { shard: ShardId, revision: u64 },
-    /// An eventual replica is damaged, so the meta leader must replace it.
+    /// A replica is damaged or has diverged, so the meta leader must replace it.
     ReplicaDamaged,
     /// The hint tree is damaged, so the store must create a new one.
     HintsDamaged,
@@ -39,6 +42,8 @@ pub(super) enum Exit {
     Reopen,
     /// The store's node was removed from the cluster.
     Removed,
+    /// This node knows another copy of the store's directory.
+    Copy(NodeId),
     /// The cluster has activated a protocol version that the store's node does not support.
     Version(VersionMismatch),
     /// A file of the store was deleted, renamed or replaced.

@@ -119,11 +119,12 @@ impl<H: Host> Store<H> {
     fn on_event(&mut self, now: Now, event: Event) {
         match event {
             Event::Failed(error) => self.fail(now, error),
-            Event::RolledBack { shard, index } => {
+            Event::RolledBack(witness) => {
                 self.raft().stop_replicas(now);
                 self.eventual().stop_eventual(now);
-                self.cluster().on_rollback(shard, index);
+                self.cluster().on_rollback(witness);
             }
+            Event::Diverged(key) => self.integrity().on_diverged(now, key, "its leader lacks a committed entry"),
             Event::Exit(exit) => self.exit = Some(exit),
             Event::MapApplied(map) => self.cluster().on_map_applied(now, map),
             Event::Sealed => self.cluster.wake(),
@@ -191,6 +192,7 @@ impl<H: Host> Store<H> {
         self.background().follow_dropped_keyspaces();
         self.eventual().start_recovered_eventual(now);
         self.replication().restore_commits(now);
+        self.integrity().start_lineage(now);
         let map = self.env.config.map.clone();
         self.cluster().offer_map(map);
         self.dispatch_events(now);

@@ -61,7 +61,7 @@ impl Leaderless {
         }
     }
 
-    fn replica(&self) -> Option<&Replica<Token>> {
+    pub(super) fn replica(&self) -> Option<&Replica<Token>> {
         if let Machine::Replica(replica) = &self.machine { Some(replica) } else { None }
     }
 

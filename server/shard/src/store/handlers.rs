@@ -19,6 +19,7 @@ use crate::store::env::Env;
 use crate::store::event::Event;
 use crate::store::eventual::Eventual;
 use crate::store::health::Health;
+use crate::store::integrity::Integrity;
 use crate::store::meter::Meter;
 use crate::store::net::Net;
 use crate::store::shard_state::Shards;
@@ -41,6 +42,7 @@ macro_rules! part {
     (background) => { Background };
     (cluster) => { Cluster };
     (health) => { Health };
+    (integrity) => { Integrity };
     (counters) => { StoreCounters };
     (meter) => { Meter };
     (events) => { Vec<Event> };
@@ -92,7 +94,7 @@ handlers! {
     net() -> NetHandler {
         reads env, shards;
         changes net, counters, meter, events;
-    } callers [ClusterHandler]
+    } callers [IntegrityHandler, ClusterHandler]
 
     /// Picks, starts and ends memtable flushes.
     flushes() -> FlushHandler {
@@ -106,7 +108,7 @@ handlers! {
         changes shards, consensus, counters;
     } callers [
         WriteHandler, ApplyHandler, QueryHandler, ReadHandler, SnapshotHandler, MembershipHandler, ReplicationHandler,
-        ClusterHandler, HealthHandler
+        IntegrityHandler, ClusterHandler, HealthHandler
     ]
 
     /// Validates and proposes the writes of clients.
@@ -155,7 +157,13 @@ handlers! {
     eventual() -> EventualHandler {
         reads env;
         changes shards, wal, net, throttle, eventual, counters, meter, events;
-    } callers [ReconcileHandler]
+    } callers [IntegrityHandler, ReconcileHandler]
+
+    /// Checks the histories of peers, compares replicas, and stops those that have diverged.
+    integrity() -> IntegrityHandler {
+        reads env;
+        changes shards, wal, net, throttle, consensus, eventual, integrity, counters, meter, events;
+    } callers []
 
     /// Schedules compactions, scrubbing and cache warm-up.
     background() -> BackgroundHandler {
@@ -165,14 +173,14 @@ handlers! {
 
     /// Installs maps, reports to the meta leader, forwards admin requests, and leads the meta group.
     cluster() -> ClusterHandler {
-        reads wal, snapshots, health;
+        reads wal, snapshots, health, integrity;
         changes env, shards, net, consensus, cluster, counters, meter, events;
     } callers []
 
     /// Exchanges store heartbeats, moves leaders, and keeps the conditions and the readiness.
     health() -> HealthHandler {
         reads env, cluster;
-        changes shards, wal, net, consensus, disk_reads, health, counters;
+        changes shards, wal, net, consensus, disk_reads, health, integrity, counters;
     } callers []
 
     /// Creates and deletes replicas as the map says.

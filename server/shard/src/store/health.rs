@@ -4,6 +4,7 @@
 
 use crate::host::Host;
 use crate::store::handlers::HealthHandler;
+use crate::store::integrity::Integrity;
 use crate::store::shard_state::TreeWriter;
 use bytes::Bytes;
 use ringkv_core::conditions::{Conditions, Problems};
@@ -39,6 +40,9 @@ pub(super) struct Health {
     log_needed_ns: u64,
     /// The last tick at which the memtables had room or a flush had ended, and the number of flushes until then.
     flushed: (u64, u64),
+    /// The position in the heartbeats, and the number of disk probes since. Probes alone do not advance it, or idle
+    /// peers would keep saving it.
+    announced: (u64, u64),
 }
 
 impl Health {
@@ -52,6 +56,7 @@ impl Health {
             ticked_ns: now.boot_ns,
             log_needed_ns: now.boot_ns,
             flushed: (now.boot_ns, 0),
+            announced: (0, 0),
         }
     }
 
@@ -66,18 +71,20 @@ impl Health {
 }
 
 impl<H: Host> HealthHandler<'_, H> {
-    /// Handles a heartbeat, or the probe of another link than the control link.
-    pub(super) fn on_heartbeat(&mut self, now: Now, from: StoreId, link: Link, body: Bytes) -> Result<(), WireError> {
+    /// Handles a heartbeat, or the probe of another link than the control link. Returns whether the sender may stay
+    /// connected.
+    pub(super) fn on_heartbeat(&mut self, now: Now, from: StoreId, link: Link, body: Bytes) -> Result<bool, WireError> {
         if link != Link::Control {
             self.health.monitor.on_link_data(from, link, body.len() >= PADDED_PROBE_BYTES);
-            return Ok(());
+            return Ok(true);
         }
         let heartbeat = StoreHeartbeat::decode(body)?;
         if from.node != self.env.config.id.node {
             self.env.clock.borrow_mut().on_peer_time(now, from.node, heartbeat.wall_ms, heartbeat.echo_ns);
         }
+        let StoreHeartbeat { echo_ns, position, .. } = heartbeat;
         self.health.monitor.on_heartbeat(now.boot_ns, from, heartbeat);
-        Ok(())
+        Ok(self.integrity.lineage.on_heartbeat(now.boot_ns, from, echo_ns, position))
     }
 
     /// Runs about 8 times per second, also in a failed store. `lag_ns` is the longest loop lag since the last tick.
@@ -125,6 +132,7 @@ impl<H: Host> HealthHandler<'_, H> {
     fn probe_idle_disk(&mut self) {
         if self.health.monitor.is_disk_probe_due() && self.wal.is_idle() && !self.wal.is_disk_full() {
             let state = self.shards.iter().find(|state| !state.replica.is_stopped());
+            self.health.announced.1 += u64::from(state.is_some());
             self.wal.queue_records(state.map(|state| Record::Committed { shard: state.shard, index: 0 }));
         }
     }
@@ -147,12 +155,17 @@ impl<H: Host> HealthHandler<'_, H> {
     fn send_heartbeats(&mut self, now: Now) {
         let unable = self.shards.iter().filter(|state| state.replica.group_view().priority == Priority::Unable);
         let behind = self.shards.iter().flat_map(|state| &state.replica.group_view().behind).map(|it| it.0).collect();
+        let (durable, announced) = (self.wal.storage.durable_batch(), &mut self.health.announced);
+        if durable > announced.0 + announced.1 {
+            *announced = (durable, 0);
+        }
+        let position = if self.integrity.lineage.has_served() { announced.0 } else { 0 };
         let (links, mut body) = (&mut self.net.links, Vec::new());
         for (peer, heartbeat, probe) in
             self.health.monitor.heartbeats(now.wall_ms, unable.map(|it| it.shard).collect(), &behind)
         {
             body.clear();
-            heartbeat.encode(&mut body);
+            StoreHeartbeat { position, ..heartbeat }.encode(&mut body);
             links.send_heartbeat(peer, Link::Control, &body);
             for link in [Link::Append, Link::Bulk] {
                 match probe {
@@ -187,8 +200,10 @@ impl<H: Host> HealthHandler<'_, H> {
             (Cause::ClockJump, self.env.clock.borrow().step_ms() != 0),
         ];
         let of_store = of_store.into_iter().filter_map(|(cause, holds)| holds.then_some((cause, None)));
+        let Integrity { lineage, verifier, kept, .. } = &*self.integrity;
+        let conflicts = lineage.conflicts().map(|peer| (Cause::Conflict, Some(peer)));
         let mut problems: Problems =
-            of_store.chain(self.health.monitor.problems()).map(|it| (it, Vec::new())).collect();
+            of_store.chain(conflicts).chain(self.health.monitor.problems()).map(|it| (it, Vec::new())).collect();
         let mut add = |cause, peer, shard| problems.entry((cause, peer)).or_default().push(shard);
         for state in self.shards.iter().filter(|state| !state.replica.is_stopped()) {
             let view = state.replica.group_view();
@@ -202,6 +217,9 @@ impl<H: Host> HealthHandler<'_, H> {
         }
         let damaged = self.shards.eventual.values().filter(|state| state.maintenance.recheck.is_some());
         damaged.for_each(|state| add(Cause::Damaged, None, state.shard));
+        lineage.record().stopped().for_each(|(shard, _)| add(Cause::Diverged, None, shard));
+        verifier.mismatches().for_each(|shard| add(Cause::Mismatch, None, shard));
+        kept.iter().for_each(|&shard| add(Cause::LostWrites, None, shard));
         self.cluster.shards_without_space().iter().for_each(|&shard| add(Cause::NoSpace, None, shard));
         problems
     }

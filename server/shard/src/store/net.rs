@@ -79,6 +79,16 @@ impl Net {
         }
     }
 
+    /// Returns the time at which this store has dialed or answered `conn`, boot ns.
+    pub(super) fn began_ns(&mut self, conn: ConnId) -> u64 {
+        self.links.dialed_ns(conn).unwrap_or_else(|| self.conns.opened_ns(conn))
+    }
+
+    /// Records that the greeting on `conn`, from a peer with a map of `epoch`, is accepted.
+    pub(super) fn accept(&mut self, conn: ConnId, epoch: u64) {
+        if self.conns.is_open(conn) { self.conns.accept(conn) } else { self.links.accept(conn, epoch) }
+    }
+
     /// Closes all connections.
     pub(super) fn close<H: Host>(&mut self, host: &H) {
         self.conns.close_all(host);

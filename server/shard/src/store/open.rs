@@ -19,6 +19,7 @@ use crate::store::env::loop_timing::LoopTiming;
 use crate::store::env::mailbox::Mailbox;
 use crate::store::eventual::{self, Eventual, Leaderless};
 use crate::store::health::Health;
+use crate::store::integrity::Integrity;
 use crate::store::meter::Meter;
 use crate::store::net::Net;
 use crate::store::shard_state::{Maintenance, ReplicaKey, ShardState, Shards, TreeWriter};
@@ -109,6 +110,7 @@ struct Contents<D: Disk> {
     /// The replicas that the WAL holds and that the map no longer lists.
     unlisted: Vec<(ShardId, ReplicaId)>,
     counters: StoreCounters,
+    integrity: Integrity,
 }
 
 /// Makes one attempt to open the store. The store neither serves nor votes before this returns.
@@ -138,14 +140,14 @@ async fn try_open<H: Host>(
                 "store {id} does not serve, because the store is corrupt: {error}; check the disk; the cluster resets \
                  the store once its shards can do without it"
             );
-            let token = if let DirectoryState::Unknown(token) = stored.directory { token } else { host.random() };
+            let token = stored.directory.reset_token().unwrap_or_else(|| host.random());
             (open_scratch(&host, &config).await.map_err(storage_error)?, Some(token))
         }
         Err(error) => return Err(storage_error(error)),
     };
     // The loaded map may not be durable yet, and the store is about to act on it.
     files.save(&disk, &stored).await.map_err(storage_error)?;
-    let Contents { engine, wal, mut states, eventual, unlisted, counters } = contents;
+    let Contents { engine, wal, mut states, eventual, unlisted, counters, integrity } = contents;
     if let Some(observer) = handle.observer() {
         observer.on_map(&stored.map);
         unlisted.iter().for_each(|&(shard, replica)| observer.on_delete(shard, replica));
@@ -178,13 +180,20 @@ async fn try_open<H: Host>(
         config,
     };
     let cluster = Cluster::new(files, stored.directory, orphans);
-    let mut store = Store { counters, ..Store::new(env, handle, shards, wal, cluster) };
+    let mut store = Store { counters, ..Store::new(env, handle, shards, wal, cluster, integrity) };
     store.start(now);
     Ok(store)
 }
 
 impl<H: Host> Store<H> {
-    fn new(env: Env<H>, handle: StoreHandle, shards: Shards<H::Disk>, wal: Wal<H::Disk>, cluster: Cluster) -> Store<H> {
+    fn new(
+        env: Env<H>,
+        handle: StoreHandle,
+        shards: Shards<H::Disk>,
+        wal: Wal<H::Disk>,
+        cluster: Cluster,
+        integrity: Integrity,
+    ) -> Store<H> {
         let now = env.timing.iteration_start();
         Store {
             wal: WalState::new(wal, now),
@@ -205,6 +214,7 @@ impl<H: Host> Store<H> {
             handle,
             shards,
             cluster,
+            integrity,
         }
     }
 }
@@ -257,6 +267,7 @@ async fn check_nothing_is_lost<D: Disk>(
     match state {
         DirectoryState::Unused => Ok(()),
         DirectoryState::Unknown(_) => Err(lost(format!("{}.map.0", config.dir), "a map file that vouches for the WAL")),
+        DirectoryState::Outdated(_) => Err(lost(wal_dir, "the later writes that its peers have seen")),
         DirectoryState::InUse => match disk.list(&wal_dir).await {
             Ok(names) if !names.is_empty() => Ok(()),
             Ok(_) | Err(DiskError::NotFound { .. }) => Err(lost(wal_dir, "the WAL of an initialized store")),
@@ -312,7 +323,8 @@ async fn recover<H: Host>(
     if !records.is_empty() {
         wal.append(records).await?;
     }
-    Ok(Contents { engine, wal, states, eventual, unlisted, counters })
+    let integrity = Integrity::open(host, config, (dir, map), recovered.last_batch).await?;
+    Ok(Contents { engine, wal, states, eventual, unlisted, counters, integrity })
 }
 
 fn engine_options(config: &StoreConfig, seed: u64) -> EngineOptions {

@@ -39,6 +39,7 @@ impl<H: Host> Store<H> {
             id: self.env.config.id,
             map: self.env.map.clone(),
             awaiting_reset: self.env.is_awaiting_reset(),
+            has_diverged: self.integrity.lineage.record().stopped().next().is_some() || !self.integrity.kept.is_empty(),
             failed: self.env.failed.is_some(),
             memtable_bytes: self.env.engine.memtable_bytes(),
             queues: self.queue_depths(),

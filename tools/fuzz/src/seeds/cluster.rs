@@ -4,6 +4,7 @@ use crate::seeds::encoded;
 use ringkv_wire::eventual::{EventualPool, EventualSetting, Resolve};
 use ringkv_wire::ids::{ClusterId, KeyspaceId, NodeId, ReplicaId, ShardId, StoreId};
 use ringkv_wire::msg::admin::{AdminReply, AdminRequest, Command, InitOptions, MoveReport, PlanReport, SettingsChange};
+use ringkv_wire::msg::greeting::{Boot, Greeting, History, Rollback};
 use ringkv_wire::msg::heartbeat::{StoreHeartbeat, StoreState};
 use ringkv_wire::msg::meta::{MetaMessage, StoreReport};
 use ringkv_wire::ring::hash::Routing;
@@ -91,6 +92,7 @@ pub fn admin() -> Vec<Vec<u8>> {
 pub fn meta() -> Vec<Vec<u8>> {
     let shard = ShardId::META;
     let report = StoreReport {
+        doubts_map: true,
         epoch: 3,
         profile: Some(node(1).profile()),
         reset_token: Some(5),
@@ -118,6 +120,22 @@ pub fn meta() -> Vec<Vec<u8>> {
 
 pub fn heartbeat() -> Vec<Vec<u8>> {
     let state = StoreState { sync_ns: 3, delay_ns: 4, unable: vec![ShardId::META], ..StoreState::default() };
-    let full = StoreHeartbeat { sent_ns: 1, echo_ns: 2, wall_ms: 3, is_link_stalled: true, is_behind: true, state };
+    let full = StoreHeartbeat {
+        position: 4,
+        sent_ns: 1,
+        echo_ns: 2,
+        wall_ms: 3,
+        is_link_stalled: true,
+        is_behind: true,
+        state,
+    };
     [StoreHeartbeat::default(), full].map(|heartbeat| encoded(|out| heartbeat.encode(out))).into()
+}
+
+pub fn greeting() -> Vec<Vec<u8>> {
+    let history =
+        History { reset_epoch: 2, boots: vec![Boot { id: 7, start: 1 }, Boot { id: 9, start: 40 }], position: 90 };
+    let rollback = Some(Rollback { position: 40, continued: vec![(ShardId::META, ReplicaId::INITIAL)] });
+    let full = Greeting { seen: vec![(StoreId::new(2, 0), history.clone())], history, rollback, ..Greeting::default() };
+    [Greeting::default(), full].map(|greeting| encoded(|out| greeting.encode(out))).into()
 }

@@ -28,7 +28,7 @@ Exit codes:
   130  the wait was interrupted with Ctrl-C; the stores go on";
 
 const ONLINE_FLAGS: [&str; 4] = ["keyspace", "timeout", "seeds", "timeout_ms"];
-const OFFLINE: &str = "Offline repair of a strong shard with one replica";
+const OFFLINE: &str = "Offline repair of a shard without an intact replica";
 
 /// The arguments of `kvctl repair`.
 #[derive(Debug, Args)]
@@ -45,6 +45,10 @@ pub struct RepairArgs {
     /// Its node must be stopped.
     #[arg(long, value_name = "STORE_DIR", conflicts_with_all = ONLINE_FLAGS, help_heading = OFFLINE)]
     store: Option<PathBuf>,
+    /// Salvage this shard, e.g. `s2.0`, although it has other replicas or is eventual. Use it on one replica, and only
+    /// if `kvctl status` finds no intact one. Repeat it or use commas for several.
+    #[arg(long = "shard", value_name = "SHARD", value_delimiter = ',', requires = "store", help_heading = OFFLINE)]
+    shards: Vec<ringkv_admin::ShardId>,
     /// Rebuild the store's corrupt trees from their readable blocks. Without this flag, no file is changed.
     #[arg(long, requires = "store", conflicts_with_all = ONLINE_FLAGS, help_heading = OFFLINE)]
     accept_loss: bool,
@@ -60,7 +64,7 @@ impl RepairArgs {
 /// Runs `kvctl repair`.
 pub async fn run(args: RepairArgs) -> anyhow::Result<ExitCode> {
     if let Some(store) = args.store {
-        return crate::offline::repair::run(store, args.accept_loss, args.cluster.json).await;
+        return crate::offline::repair::run(store, &args.shards, args.accept_loss, args.cluster.json).await;
     }
     let admin = args.cluster.connect().await?;
     let pool = args.keyspace.as_deref().map(|name| eventual_pool(&admin.map, name)).transpose()?;

@@ -105,7 +105,7 @@ async fn fork(data_dirs: &[PathBuf], accept_loss: bool, as_json: bool) -> anyhow
     for files in &nodes {
         surveys.push(SurveyFile::take(files, true).await?);
     }
-    let plan = survey::plan(&surveys)?;
+    let plan = survey::plan(&surveys, true)?;
     let state = if plan.is_needed() && !accept_loss { report::State::Proposed } else { report::State::Applied };
     for files in nodes.iter().filter(|_| state == report::State::Applied) {
         files.apply(&plan).await.context("the fork is incomplete; remove the cause, and make new copies")?;
@@ -142,7 +142,7 @@ async fn apply(
     let (node, dir) = (files.node, data_dir.display());
     let own = surveys.iter().find(|survey| survey.node == node);
     let own = own.with_context(|| format!("none of the surveys is that of node {node} in {dir}; add its survey"))?;
-    let plan = survey::plan(&surveys)?;
+    let plan = survey::plan(&surveys, is_fork)?;
     let is_applied = files.cluster == plan.map.cluster;
     if !is_applied {
         if files.cluster != plan.old.cluster {
@@ -153,7 +153,7 @@ async fn apply(
             "node {node} has run since its survey, so nothing was changed; stop all survivors, and survey them again"
         );
     }
-    let state = match (is_applied, plan.is_needed() || is_fork, accept_loss) {
+    let state = match (is_applied, plan.is_needed() || plan.has_copies, accept_loss) {
         (true, ..) => report::State::Applied,
         (false, false, _) => report::State::NotNeeded,
         (false, true, false) => report::State::Proposed,

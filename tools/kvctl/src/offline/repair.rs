@@ -1,6 +1,6 @@
-//! `kvctl repair --store`: salvages the corrupt LSM tree of a shard that has only one replica.
+//! `kvctl repair --store`: salvages the corrupt LSM tree of a shard that has no intact replica.
 //!
-//! A replicated shard needs no offline repair: its peers replace a corrupt tree while the node runs. A single replica
+//! An intact replica replaces a corrupt tree while the node runs. Without one, a replica
 //! keeps serving its readable keys, and fails reads of the others with a corruption error. Discarding those keys is the
 //! operator's decision, so this command reports the loss and changes files only with `--accept-loss`:
 //!
@@ -16,12 +16,12 @@
 //!
 //! Repair is refused where it could do more harm than good:
 //!
-//! - The shard has other replicas. This replica would silently diverge from them.
-//! - The tree is eventual. Its version vector would still cover the lost writes, so anti-entropy would never restore
-//!   them.
 //! - The session table and its copy may be lost. A retried write could then be applied twice.
-//! - A table exists but cannot be opened. Its blocks may all be intact.
-//! - A table's blocks have valid checksums but are inconsistent.
+//! - The shard has other replicas or is eventual, and `--shard` does not name it. One of them may be intact.
+//! - A table cannot be opened or is inconsistent, and `--shard` does not name its tree. Its blocks may be intact.
+//!
+//! The other replicas of a strong shard then copy the salvaged tree. A salvaged eventual replica first takes what is
+//! readable from the other owners.
 //!
 //! A table with only a corrupt index or filter has lost no records. This command rewrites it, and so does a running
 //! node.
@@ -47,14 +47,21 @@ use super::tables::list_store_tables;
 use assess::{TableHealth, TreeAssessment};
 
 /// Assesses the directory `store`, and repairs it if `accept_loss`. Returns exit code 4 if a tree stays corrupt.
-pub async fn run(store: PathBuf, accept_loss: bool, as_json: bool) -> anyhow::Result<ExitCode> {
+///
+/// `shards` are those of which the operator knows that they have no intact replica.
+pub async fn run(store: PathBuf, shards: &[ShardId], accept_loss: bool, as_json: bool) -> anyhow::Result<ExitCode> {
     let mode = if accept_loss { LockMode::Exclusive } else { LockMode::Shared };
     let dir = StoreDir::find(&StoreArgs::from_path(store), mode)?;
-    let trees = assess(&dir).await?;
+    let trees = assess(&dir, shards).await?;
+    if let Some(shard) = shards.iter().find(|shard| trees.iter().all(|tree| tree.shard != **shard)) {
+        bail!("{} has no tables of shard {shard}; `kvctl status --shards` shows its stores", dir.path.display());
+    }
     let print = |line: serde_json::Value, text: String| {
         if as_json { crate::print_best_effort(line) } else { crate::print_best_effort(text) }
     };
-    let corrupt: Vec<TreeAssessment> = trees.into_iter().filter(|tree| !tree.is_intact()).collect();
+    // An eventual replica can have lost data without a corrupt table.
+    let needs_repair = |it: &TreeAssessment| !it.is_intact() || (it.is_eventual() && shards.contains(&it.shard));
+    let corrupt: Vec<TreeAssessment> = trees.into_iter().filter(needs_repair).collect();
     for tree in &corrupt {
         tree.print(as_json);
     }
@@ -63,7 +70,7 @@ pub async fn run(store: PathBuf, accept_loss: bool, as_json: bool) -> anyhow::Re
         return Ok(ExitCode::SUCCESS);
     }
     let repairable: Vec<&TreeAssessment> = corrupt.iter().filter(|tree| tree.refusal.is_none()).collect();
-    if !as_json && repairable.iter().any(|tree| tree.records_lost() != Some(0)) {
+    if !as_json && repairable.iter().any(|tree| tree.records_lost() != Some(0) && !tree.is_eventual()) {
         crate::print_best_effort(
             "a recent atomic command that read a lost key may have another outcome after the repair; if a keyspace \
              has a watch retention, turn it off and on again afterwards, so that watchers notice the gap",
@@ -71,7 +78,8 @@ pub async fn run(store: PathBuf, accept_loss: bool, as_json: bool) -> anyhow::Re
     }
     if !accept_loss {
         if !as_json && !repairable.is_empty() {
-            let command = format!("kvctl repair --store {} --accept-loss", dir.path.display());
+            let named = String::from_iter(shards.iter().map(|shard| format!(" --shard {shard}")));
+            let command = format!("kvctl repair --store {}{named} --accept-loss", dir.path.display());
             crate::print_best_effort(format_args!(
                 "nothing was changed; to discard the lost records and keep the rest, run: {command}"
             ));
@@ -82,7 +90,7 @@ pub async fn run(store: PathBuf, accept_loss: bool, as_json: bool) -> anyhow::Re
         rewrite::rewrite(&dir, &repairable).await?;
     }
     // Read everything again, so that success is reported only for trees that now verify.
-    let after = assess(&dir).await?;
+    let after = assess(&dir, shards).await?;
     for tree in repairable {
         let now = after.iter().find(|now| now.shard == tree.shard);
         if !now.is_some_and(TreeAssessment::is_intact) {
@@ -99,7 +107,7 @@ pub async fn run(store: PathBuf, accept_loss: bool, as_json: bool) -> anyhow::Re
 }
 
 /// Reads all tables that the manifest lists, and returns an assessment of each tree.
-async fn assess(dir: &StoreDir) -> anyhow::Result<Vec<TreeAssessment>> {
+async fn assess(dir: &StoreDir, named: &[ShardId]) -> anyhow::Result<Vec<TreeAssessment>> {
     let listing = list_store_tables(&dir.path).await?;
     if let Some(error) = listing.error {
         bail!("cannot repair a store without a readable manifest: {error}");
@@ -118,7 +126,7 @@ async fn assess(dir: &StoreDir) -> anyhow::Result<Vec<TreeAssessment>> {
     }
     let sole = sole_replicas(dir).await?;
     for tree in &mut trees {
-        tree.refusal = tree.refusal_reason(dir.id, sole.contains(&tree.shard)).await;
+        tree.refusal = tree.refusal_reason(dir.id, sole.contains(&tree.shard), named.contains(&tree.shard)).await;
     }
     Ok(trees)
 }

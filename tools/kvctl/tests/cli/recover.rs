@@ -1,5 +1,8 @@
 //! Recovery from a permanently lost majority, on real processes.
 
+mod copies;
+mod salvage;
+
 use std::fs;
 
 use ringkv::{Error, KeyRange, ScanError};
@@ -218,33 +221,4 @@ fn recovery_changes_nothing_if_it_is_not_needed_or_the_survey_is_outdated() {
     cluster.fails(&apply_line(&cluster, 1, &[2]), 2, &["none of the surveys"]);
     fs::write(survey_file(&cluster, 1), "{").unwrap();
     cluster.fails(&apply_line(&cluster, 1, &[1]), 2, &["no complete file"]);
-}
-
-#[test]
-fn copies_of_running_nodes_are_refused_until_they_are_forked() {
-    let (mut production, mut staging) = (Cluster::founded(3, ""), Cluster::new(3, 1));
-    production.put_keys();
-    (1..=3).for_each(|node| production.kill(node));
-    for node in 1..=3 {
-        ringkv_testbed::copy_dir(&production.data_dir(node), &staging.data_dir(node));
-        production.start(node);
-    }
-    production.wait("status", 0, |_| true);
-    let cloned = ["--advertise", &production.address(1)];
-    for (node, flags) in [(1, &[][..]), (1, &cloned), (2, &[]), (3, &[])] {
-        staging.start_with(node, flags);
-        assert_eq!(staging.wait_for_exit(node), Some(3));
-        assert!(staging.log(node).lines().last().unwrap().contains("kvctl recover fork"), "{}", staging.log(node));
-    }
-
-    let dirs = [1, 2, 3].map(|node| staging.data_dir(node).display().to_string());
-    assert_eq!(staging.run(&format!("recover fork {}", dirs[0])).code, 1);
-    staging.ok(&format!("recover fork {}", dirs.join(" ")));
-    (1..=3).for_each(|node| staging.start(node));
-    for (cluster, name) in [(&production, "production"), (&staging, "staging")] {
-        cluster.wait("status", 0, |_| true);
-        cluster.check_keys();
-        cluster.ok(&format!("put name {name}"));
-    }
-    assert_eq!([production.ok("get name"), staging.ok("get name")], ["production", "staging"]);
 }

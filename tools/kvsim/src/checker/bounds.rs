@@ -110,6 +110,7 @@ mod tests {
         let (id, queues) = (StoreId::new(1, 0), StoreQueues::default());
         let map = ClusterMap::from_members(ClusterId::default(), &[], &[], &[]).into();
         StoreView {
+            has_diverged: false,
             id,
             map,
             awaiting_reset: false,

@@ -27,17 +27,12 @@ impl Checker {
     }
 
     pub fn check_event(&mut self, nodes: &[Node], observer: usize, event: Event) {
-        match event {
-            Event::StateChanged(node, State::Down) => {
-                let index = node_index(node);
-                let separated = self.sides.get(index) != self.sides.get(observer);
-                if nodes[index].gossip.is_some() && !separated && !self.unreachable.contains(&index) {
-                    self.false_deaths += 1;
-                    self.report(format!("false death: {} declared the running {node} down", node_id(observer)));
-                }
-            }
-            Event::CloneDetected { .. } => self.report(format!("false clone: {} stopped", node_id(observer))),
-            _ => {}
+        let Event::StateChanged(node, State::Down) = event else { return };
+        let index = node_index(node);
+        let separated = self.sides.get(index) != self.sides.get(observer);
+        if nodes[index].gossip.is_some() && !separated && !self.unreachable.contains(&index) {
+            self.false_deaths += 1;
+            self.report(format!("false death: {} declared the running {node} down", node_id(observer)));
         }
     }
 
@@ -60,8 +55,8 @@ pub fn view_error(nodes: &[Node], observer: usize, now: Now) -> Option<String> {
             State::Down if !reachable => return None,
             _ if !reachable => "undetected death",
             State::Down | State::Unknown => "undetected live node",
-            _ if view.boot != node.boot => "outdated boot count",
             _ if *view.details != node.details => "outdated address",
+            _ if view.boot != node.boot => "outdated boot count",
             _ => return None,
         };
         let (observer, address) = (node_id(observer), &view.details.address);

@@ -15,6 +15,13 @@ use std::sync::LazyLock;
 
 /// The counters that the simulator itself maintains.
 const OWN: &[&str] = &[
+    "accident_copies",
+    "accident_forks",
+    "accident_losses_reported",
+    "accident_partitioned_copies",
+    "accident_recoveries",
+    "accident_rollbacks",
+    "accident_unwitnessed_rollbacks",
     "crashes_after_flushing",
     "crashes_after_linking",
     "crashes_after_listing",

@@ -47,7 +47,8 @@ impl Simulation {
             && (cluster.map().epoch == epoch || self.check_availability())
             && self.check_watches()
             && self.check_eventual()
-            && self.check_convergence();
+            && self.check_convergence()
+            && (!cluster.plan.has_accident || self.check_accident());
     }
 
     /// Adds a read of every key to the history. Outside the fault model a shard need not answer, but it must be right.

@@ -2,6 +2,7 @@
 
 mod addresses;
 mod context;
+mod copies;
 mod damage;
 mod disks;
 mod node;
@@ -17,6 +18,7 @@ use crate::world::flaw::run_store;
 use crate::world::host::{HostParts, VirtualHost};
 use crate::world::net::{Machine, Net};
 use crate::world::rng::{SimRng, Stream};
+pub use copies::Image;
 pub use disks::DiskLatency;
 pub use node::{Node, parse_store_path, store_dir};
 use process::RunningStore;
@@ -72,6 +74,10 @@ pub struct Cluster {
     pub disk_errors_expected: Cell<bool>,
     /// The number of pools that may have fewer than 3 replicas because of the operator. Such a pool survives no damage.
     pub fragile_pools: Cell<usize>,
+    /// Whether the checker follows the stores. It knows only one history, and so cannot follow a rollback.
+    is_observed: Cell<bool>,
+    /// Further seeds, which belong to another cluster.
+    foreign_seeds: RefCell<Vec<Address>>,
     /// Store counters, summed over the process lifetimes that have ended.
     counters: RefCell<BTreeMap<&'static str, u64>>,
     runner: StoreRunner,
@@ -108,8 +114,14 @@ impl Cluster {
     pub fn new(exec: Executor, plan: Plan, runner: StoreRunner) -> Rc<Cluster> {
         let net = Net::new(exec.clone(), plan.seed, plan.lan);
         net.set_bandwidth(plan.bandwidth);
+        Cluster::on_net(exec, net, plan, runner, 0)
+    }
+
+    /// Like [`Cluster::new`], with machines whose names and addresses are numbered from `first`.
+    fn on_net(exec: Executor, net: Net, plan: Plan, runner: StoreRunner, first: usize) -> Rc<Cluster> {
         let rng = SimRng::new(plan.seed, Stream::Plan, 1);
-        let nodes: Vec<Node> = (0..plan.nodes + plan.spares).map(|n| Node::new(&exec, &net, &plan, &rng, n)).collect();
+        let nodes: Vec<Node> =
+            (0..plan.nodes + plan.spares).map(|n| Node::new(&exec, &net, &plan, &rng, first + n)).collect();
         let (map, events) = (Arc::new(first_map(&plan, &nodes[..plan.nodes])), Rc::new(Events::new(exec.clone())));
         let cluster = Rc::new_cyclic(|this| Cluster {
             checker: Rc::new(Checker::new(exec.clone(), events.clone(), &map, plan.ignored_violations)),
@@ -122,6 +134,8 @@ impl Cluster {
             runner,
             disk_errors_expected: Cell::new(false),
             fragile_pools: Cell::new(0),
+            is_observed: Cell::new(true),
+            foreign_seeds: RefCell::default(),
             counters: RefCell::default(),
             address_changes: Cell::new(0),
             tool_hosts: Cell::new(0),
@@ -138,7 +152,8 @@ impl Cluster {
 
     /// Returns the newest committed map.
     pub fn map(&self) -> Arc<ClusterMap> {
-        self.checker.newest_map()
+        let views = if self.is_observed() { Vec::new() } else { self.views() };
+        views.into_iter().map(|view| view.map).max_by_key(|map| map.epoch).unwrap_or_else(|| self.checker.newest_map())
     }
 
     /// Returns the index of the machine whose data directory has the node ID `id`.
@@ -148,7 +163,7 @@ impl Cluster {
 
     /// Returns the seed name of every machine.
     pub fn seeds(&self) -> Vec<Address> {
-        self.nodes.iter().map(|node| node.seed.clone()).collect()
+        self.nodes.iter().map(|node| node.seed.clone()).chain(self.foreign_seeds.borrow().clone()).collect()
     }
 
     fn tool_rng(&self) -> SimRng {
@@ -174,6 +189,9 @@ impl Cluster {
 
     /// Runs the periodic checks on every open store.
     pub fn check_stores(&self) {
+        if !self.is_observed() {
+            return;
+        }
         let mut views = Vec::new();
         for running in self.running_stores() {
             let Some(view) = running.handle.observe() else { continue };
@@ -182,6 +200,9 @@ impl Cluster {
             }
             if view.awaiting_reset && !self.is_corrupt(view.id) {
                 self.checker.report_violation(format!("{} asks for a reset without a silent fault", view.id));
+            }
+            if view.has_diverged {
+                self.checker.report_violation(format!("{} has given up a replica as diverged", view.id));
             }
             self.checker.check_store(running.run, &view, &self.plan.limits);
             self.events.check_failed(&view);

@@ -23,6 +23,6 @@ mod list;
 mod raft;
 mod scan;
 mod stress;
-mod table_editor;
+pub mod table_editor;
 mod toy;
 mod wal_editor;

@@ -119,16 +119,20 @@ fn canary_seeds_are_not_contacted() {
 }
 
 #[test]
-fn canary_relayed_addresses_are_wrong() {
+fn canary_announced_details_are_wrong() {
     assert_caught(Scenario::Restart, "outdated address", |datagram| {
-        datagram.records.iter_mut().for_each(|record| record.details = datagram.sender.details.clone());
+        // A node that heard its wrong record would correct it.
+        datagram.records.retain(|record| record.boot != 2 || ![record.node, ANY_NODE].contains(&datagram.to));
+        for record in datagram.records.iter_mut().chain([&mut datagram.sender]).filter(|record| record.boot == 2) {
+            record.details.client_address = Some(record.details.address.clone());
+        }
         true
     });
 }
 
 #[test]
 fn canary_relayed_boot_counts_are_raised() {
-    assert_caught(Scenario::Restart, "false clone", |datagram| {
+    assert_caught(Scenario::Restart, "outdated boot count", |datagram| {
         datagram.records.iter_mut().filter(|record| record.boot == 2).for_each(|record| record.boot = 3);
         true
     });

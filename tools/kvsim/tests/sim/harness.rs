@@ -134,9 +134,7 @@ impl Setup {
 
     /// Starts the cluster, and waits until it serves. With a meta group, it then has all keys and a spare machine.
     pub fn start(self) -> Harness {
-        if env_number("SCRIPT_LOG", 0) > 0 {
-            let _already_set = tracing_subscriber::fmt().without_time().with_test_writer().try_init();
-        }
+        start_log();
         let plan = self.plan();
         let cluster = Cluster::new(Executor::new(plan.seed), plan, self.runner);
         let history = Rc::new(History::new(cluster.exec.clone(), cluster.checker.clone()));
@@ -341,5 +339,12 @@ impl Harness {
             self.run(audit(self.cluster.clone()));
         }
         self.check_history();
+    }
+}
+
+/// Prints the log if `SCRIPT_LOG` asks for it.
+pub fn start_log() {
+    if env_number("SCRIPT_LOG", 0) > 0 {
+        let _already_set = tracing_subscriber::fmt().without_time().with_test_writer().try_init();
     }
 }

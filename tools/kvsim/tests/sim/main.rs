@@ -1,5 +1,6 @@
 //! Tests that run the simulator: on scripts, on seeds, and with planted bugs.
 
+mod accidents;
 mod canaries;
 mod clocks;
 mod eventual;

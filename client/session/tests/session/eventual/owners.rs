@@ -81,7 +81,10 @@ fn client_that_reaches_one_node_waits_for_the_others_only_once() {
         w.serve(&request, (1, 2));
         assert_eq!(w.result(call).unwrap().store.node, NodeId(2));
     }
-    assert!(w.now.boot_ns - start_ns <= 400_000_000, "100 ms for each of 4 stores");
+    assert!(
+        w.now.boot_ns - start_ns <= 500_000_000,
+        "100 ms for the comparison of the seeds, and for each of 4 stores"
+    );
 
     w.advance_ms(1_000);
     for i in 0..20 {

@@ -1,10 +1,9 @@
-//! Stores objects in the tree, and merges those of other replicas. Also detects that the replica has lost data.
+//! Stores objects in the tree, and merges those of other replicas.
 
 use super::Replica;
 use crate::eventual::object::merge;
 use crate::eventual::step::{Local, Step};
 use bytes::Bytes;
-use ringkv_wire::eventual::clock::Dot;
 use ringkv_wire::eventual::log::{Change, Phase};
 use ringkv_wire::eventual::object::{Object, ObjectKey};
 use ringkv_wire::eventual::peer::{Body, Objects};
@@ -12,6 +11,17 @@ use ringkv_wire::ids::MemberId;
 use ringkv_wire::limits::VALUE_BYTES_MAX;
 use ringkv_wire::status::Status;
 use std::collections::BTreeMap;
+
+/// Where the objects of a merge come from.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Origin {
+    /// A write, a read repair or a hint.
+    Replication,
+    /// A pull from an intact replica.
+    Pull,
+    /// A pull from a damaged replica. An object that `seen` covers is not merged, but must be readable here.
+    Salvage,
+}
 
 /// An object with its encoding.
 #[derive(Clone, Debug)]
@@ -98,9 +108,18 @@ impl<T> Replica<T> {
     }
 
     /// Takes one object out of `objects` for each of `locals`, and merges it. Returns whether all could be merged.
-    pub(super) fn merge_objects(&mut self, cx: &mut Step<'_, T>, objects: &mut Objects, locals: Vec<Local>) -> bool {
+    ///
+    /// Only a pull may change the value of a known dot. A read repair could otherwise spread a corrupt value, whereas
+    /// such a value leaves its Merkle leaf unchanged and is not pulled.
+    pub(super) fn merge_objects(
+        &mut self,
+        cx: &mut Step<'_, T>,
+        objects: &mut Objects,
+        locals: Vec<Local>,
+        origin: Origin,
+    ) -> bool {
         let (mut written, mut is_complete) = (Written::default(), true);
-        for ((key, incoming), local) in objects.drain(..locals.len().min(objects.len())).zip(locals) {
+        for ((key, mut incoming), local) in objects.drain(..locals.len().min(objects.len())).zip(locals) {
             // A keyspace that the map does not know *yet* is merged, or `seen` could cover what the replica lacks.
             if cx.map.is_dropped(key.keyspace()) || self.merkle.leaf_of(key.as_bytes()).is_none() {
                 continue;
@@ -110,7 +129,15 @@ impl<T> Replica<T> {
                 is_complete = false;
                 continue;
             };
+            if origin == Origin::Salvage && self.state().seen.covers_all(&incoming.clock) {
+                continue;
+            }
             let old_object = old.as_ref().map(|old| &old.object);
+            for own in old_object.iter().filter(|_| origin != Origin::Pull).flat_map(|old| &old.items) {
+                if let Ok(at) = incoming.items.binary_search_by_key(&own.dot, |item| item.dot) {
+                    incoming.items[at].clone_from(own);
+                }
+            }
             let (merged, dropped) = merge(old_object, &incoming, &self.state().seen);
             cx.out.counters.items_dropped_by_seen += dropped;
             let Some(merged) = merged.filter(|merged| Some(merged) != old_object) else { continue };
@@ -138,7 +165,7 @@ impl<T> Replica<T> {
     ) -> bool {
         // During the copy `seen` is empty, so the replica would keep an old value whose tombstone is purged.
         let accepts = matches!(self.state().phase, Phase::CatchingUp | Phase::Established);
-        if !accepts || !self.merge_objects(cx, objects, locals) {
+        if !accepts || !self.merge_objects(cx, objects, locals, Origin::Replication) {
             self.refuse(cx, from);
             return false;
         }
@@ -146,38 +173,5 @@ impl<T> Replica<T> {
             self.send_after_sync(cx, from, Body::Stored { counts: self.check_serving().is_ok() });
         }
         !objects.is_empty()
-    }
-
-    /// Detects that the replica was restored from an older copy: another replica knows a write that it has forgotten.
-    ///
-    /// `dot` must come from an item or from a `seen`. A client can put any dot into a clock.
-    pub(super) fn check_own_dot(&mut self, cx: &mut Step<'_, T>, dot: Dot) {
-        if dot.actor == self.state().actor && !self.state().seen.covers(dot) {
-            self.on_data_lost(cx);
-            self.journal.state_mut().actor.0 = cx.random;
-        }
-    }
-
-    /// Records that the replica lacks objects that its `seen` or its Merkle tree claims.
-    pub fn on_data_lost(&mut self, cx: &mut Step<'_, T>) {
-        cx.out.counters.eventual_replicas_damaged += u64::from(!self.is_damaged());
-        self.journal.state_mut().has_lost_data = true;
-    }
-
-    /// Records whether the tree has a corrupt table.
-    pub fn set_corrupt(&mut self, cx: &mut Step<'_, T>, is_corrupt: bool) {
-        cx.out.counters.eventual_replicas_damaged += u64::from(is_corrupt && !self.is_damaged());
-        self.is_corrupt = is_corrupt;
-    }
-
-    /// Returns whether the replica should be replaced. It cannot be repaired in place, because its `seen` would reject
-    /// the lost objects as outdated.
-    pub fn is_damaged(&self) -> bool {
-        self.is_corrupt || self.state().has_lost_data
-    }
-
-    /// Returns whether a merge could mistake a lost item for a replaced one, and spread that mistake to other owners.
-    pub(super) fn has_untrusted_state(&self) -> bool {
-        self.state().has_lost_data && !self.is_sole_owner()
     }
 }

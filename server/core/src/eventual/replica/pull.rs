@@ -9,6 +9,7 @@
 //! objects that it has merged, and leaves `seen` alone.
 
 use super::Replica;
+use super::objects::Origin;
 use crate::eventual::merkle::leaves_below;
 use crate::eventual::step::{Local, Step};
 use bytes::Bytes;
@@ -251,7 +252,9 @@ impl<T> Replica<T> {
         if inner != 0 && !takes_all {
             return self.request_next(cx, pull, Body::GetLeaves { revision: self.membership.revision, inner }, 0);
         }
-        pull.filtered.extend(leaves_below(if takes_all { u64::MAX } else { 0 }));
+        // Without the filter, this replica reads its own copy of each object. It thus finds its own corruption before
+        // the source deletes what may be the last readable copy.
+        pull.unfiltered.extend(leaves_below(if takes_all { u64::MAX } else { 0 }));
         self.fetch_next(cx, pull, Bytes::new(), 0);
     }
 
@@ -322,7 +325,8 @@ impl<T> Replica<T> {
             },
             _ => None,
         };
-        let is_merged = self.state().phase != Phase::Stopped && self.merge_objects(cx, objects, locals);
+        let origin = if pull.summary.as_ref().is_some_and(|it| it.is_damaged) { Origin::Salvage } else { Origin::Pull };
+        let is_merged = self.state().phase != Phase::Stopped && self.merge_objects(cx, objects, locals, origin);
         let Some(fetched) = fetched.filter(|_| is_merged) else {
             self.fail_pull(cx, pull);
             return None;

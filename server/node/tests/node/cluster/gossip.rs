@@ -115,12 +115,12 @@ fn taken_udp_port_delays_only_gossip() {
 }
 
 #[test]
-fn node_exits_on_evidence_of_a_clone() {
-    let mut cluster = Cluster::start(spec(2));
+fn node_outlasts_the_record_of_a_copy() {
+    let cluster = Cluster::start(spec(2));
     wait_for_states(&cluster, &[1], &[(Alive, 1); 2]);
-    send_to_node_1(&cluster, &Datagram { sender: record(&cluster, 1, 77), ..heartbeat(&cluster, 1) }.encode());
-    assert_eq!(cluster.wait_for_exit(1), Some(3));
-    assert!(cluster.log(1).contains("with the boot count 77, so this data directory"));
+    send_to_node_1(&cluster, &Datagram { records: vec![record(&cluster, 1, 77)], ..heartbeat(&cluster, 2) }.encode());
+    wait_for(&cluster, 2, |view| view.nodes.first().is_some_and(|seen| (seen.state, seen.boot) == (Alive, 78)));
+    assert_serves(&cluster);
 }
 
 #[test]

@@ -22,6 +22,8 @@ const TIMEOUT_NS: u64 = 4_000_000_000;
 pub(crate) enum StoreCommand {
     /// Compact all trees. The sender repeats the request's `id` to learn the progress.
     Compact { id: u64 },
+    /// Compare the replicas, likewise.
+    Verify { id: u64 },
     /// Let all eventual replicas pull from their owners.
     Repair,
 }
@@ -38,8 +40,8 @@ struct Forward {
 #[derive(Default)]
 pub(super) struct Forwards {
     waiting: Vec<Forward>,
-    /// The ID of the last compaction request. Its sender repeats it to learn the progress.
-    compaction_id: Option<u64>,
+    /// The ID of the last request to compact or verify. Its sender repeats it to learn the progress.
+    repeated_id: Option<u64>,
 }
 
 impl Forwards {
@@ -82,11 +84,16 @@ impl<H: Host> ClusterHandler<'_, H> {
             }
         };
         let sender = self.net.conns.principal(reply_to.conn)?.clone();
-        if request.command == Command::Compact {
-            if self.cluster.forwards.compaction_id.replace(request.id) != Some(request.id) {
+        if matches!(request.command, Command::Compact | Command::Verify) {
+            if self.cluster.forwards.repeated_id.replace(request.id) != Some(request.id) {
                 self.audit_request(&sender, reply_to, &request);
             }
-            return Some(StoreCommand::Compact { id: request.id });
+            let AdminRequest { id, command, .. } = request;
+            return Some(if command == Command::Compact {
+                StoreCommand::Compact { id }
+            } else {
+                StoreCommand::Verify { id }
+            });
         }
         if request.command == Command::Repair {
             self.audit_request(&sender, reply_to, &request);

@@ -6,7 +6,7 @@ use crate::store::env::mailbox::TaskResult;
 use crate::store::event::{Event, Exit};
 use crate::store::handlers::ClusterHandler;
 use ringkv_storage::error::StorageError;
-use ringkv_wire::ids::{Now, ShardId, StoreId};
+use ringkv_wire::ids::{Now, StoreId};
 use ringkv_wire::msg::meta::MetaMessage;
 use ringkv_wire::protocol::check_member;
 use ringkv_wire::ring::topology::{ClusterMap, NodeInfo, ShardInfo};
@@ -53,31 +53,34 @@ impl<H: Host> ClusterHandler<'_, H> {
         }
     }
 
-    /// Asks for a reset, because the store lacks the entry `index` of `shard` although it has acknowledged that entry.
-    /// Its votes may be lost too, so the caller has stopped all replicas.
-    pub(crate) fn on_rollback(&mut self, shard: ShardId, index: u64) {
+    /// Asks for a reset, because `witness` knows of writes that the store lacks. Its votes may be lost too, so the
+    /// caller has stopped all replicas.
+    pub(crate) fn on_rollback(&mut self, witness: StoreId) {
         tracing::error!(
-            "store {} has lost acknowledged entries (index {index} of shard {shard}): its directory is an older copy, \
-             or its disk has dropped writes; check the disk, and wait for the cluster to reset the store",
-            self.env.config.id
+            "store {} has lost acknowledged entries, as {} shows: its directory is an older copy, or its disk has \
+             dropped writes; put the right directory back, or wait for the cluster to reset the store",
+            self.env.config.id,
+            self.env.node_name(witness.node)
         );
         self.counters.rollbacks_detected += 1;
         let token = self.env.host.random();
         self.env.reset_token = Some(token);
         // The map is saved again, so that a restart does not trust the directory either.
         (self.cluster.maps.directory, self.env.pending_map) =
-            (DirectoryState::Unknown(token), Some(self.env.newest_map()));
+            (DirectoryState::Outdated(token), Some(self.env.newest_map()));
         self.cluster.wake();
     }
 
     pub(super) fn save_pending_map(&mut self, now: Now) {
         let maps = &mut self.cluster.maps;
         let Some(map) = self.env.pending_map.clone().filter(|_| now.boot_ns >= maps.save_from_ns) else { return };
-        let Some(mut files) = maps.files.take() else { return };
+        let Some(mut files) = maps.files.take_if(|_| !self.integrity.holds_map()) else { return };
         let reset = map.last_reset(self.env.config.id);
         let directory = match maps.directory {
             // The store may have used the directory of any reset other than the one that it has just asked for.
-            DirectoryState::Unknown(token) if reset.is_none_or(|reset| reset.token != token) => maps.directory,
+            awaiting if awaiting.reset_token().is_some_and(|it| reset.is_none_or(|reset| reset.token != it)) => {
+                awaiting
+            }
             _ if reset != self.env.map.last_reset(self.env.config.id) => DirectoryState::Unused,
             unchanged => unchanged,
         };
@@ -143,7 +146,8 @@ impl<H: Host> ClusterHandler<'_, H> {
         if peer == self.env.config.id || self.env.failed.is_some() {
             return;
         }
-        if epoch < self.env.map.epoch {
+        if epoch < self.env.map.epoch && !self.integrity.doubts(&self.env.map) && !self.integrity.lineage.is_starting()
+        {
             self.net.send_map(peer);
         } else if epoch > self.env.newest_map().epoch {
             self.send_meta(peer, MetaMessage::Epoch(self.env.map.epoch));

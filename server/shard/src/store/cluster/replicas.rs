@@ -4,8 +4,8 @@
 //! the tree second, so a crash leaves at most an *orphan*: a tree without a record. A shard's next replica is created
 //! only after the tree of the previous one is gone.
 
+use crate::file_pair::split_path;
 use crate::host::Host;
-use crate::map_file::split_path;
 use crate::store::consensus::recover::ReplicaBuilder;
 use crate::store::env::mailbox::TaskResult;
 use crate::store::event::Event;

@@ -108,7 +108,8 @@ impl<H: Host> ClusterHandler<'_, H> {
                 .map(|state| (state.shard, state.tree.table_bytes() + state.tree.memtable_bytes() as u64))
                 .collect(),
             incoming: incoming.collect(),
-            damaged: Vec::new(),
+            damaged: self.integrity.lineage.record().stopped().collect(),
+            doubts_map: self.integrity.doubts(map),
             has_undelivered: false,
             free_bytes: self.wal.spare_bytes(self.env),
             awaits_redundancy: !self.cluster.reporter.is_redundant,

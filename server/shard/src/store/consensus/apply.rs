@@ -124,6 +124,10 @@ impl<H: Host> ApplyHandler<'_, H> {
                 // Copy the body, because it may share the buffer of a whole frame or WAL batch.
                 self.shards[slot].replica.applied_config = (entry.index, Bytes::copy_from_slice(&entry.body));
             }
+            EntryKind::Verify => {
+                self.advance_applied(slot, entry);
+                self.hash_range(slot, entry);
+            }
             EntryKind::Empty | EntryKind::AdvanceTime | EntryKind::Objects => self.advance_applied(slot, entry),
         }
         self.report_applied(slot, entry, &[]);

@@ -47,9 +47,11 @@ impl<H: Host> RaftHandler<'_, H> {
 
     /// Stops all replicas permanently. They no longer vote, lead or acknowledge entries.
     pub(crate) fn stop_replicas(&mut self, now: Now) {
-        for slot in self.shards.slots() {
-            self.step(slot, now, Input::Stop);
-        }
+        self.shards.slots().for_each(|slot| self.stop_replica(now, slot));
+    }
+
+    pub(crate) fn stop_replica(&mut self, now: Now, slot: Slot) {
+        self.step(slot, now, Input::Stop);
     }
 
     /// Proposes an entry for which no client waits. Returns whether the leader has appended it.

@@ -72,9 +72,13 @@ impl<H: Host> ReplicationHandler<'_, H> {
             && message.to == replica.id()
             && !replica.is_stopped()
         {
-            return self.events.push(Event::RolledBack { shard: message.shard, index: commit });
+            return self.events.push(Event::RolledBack(from));
         }
-        if let PeerBody::Append { entries, .. } = &message.body {
+        if let PeerBody::Append { entries, prev_index, prev_term, .. } = &message.body {
+            let mut named = entries.iter().map(|entry| (entry.index, entry.term)).chain([(*prev_index, *prev_term)]);
+            if message.to == replica.id() && named.any(|entry| replica.raft.is_contradicted_by(message.term, entry)) {
+                return self.events.push(Event::Diverged(self.shards[slot].key()));
+            }
             let bytes = entries.iter().map(Entry::encoded_bytes).sum();
             self.wal.add_unsubmitted(bytes);
             self.wal.space.overdrawn_bytes += bytes as u64;

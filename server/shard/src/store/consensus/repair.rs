@@ -39,7 +39,7 @@ impl<H: Host> SnapshotHandler<'_, H> {
             if !self.shards[slot].replica.repair.is_corrupt() || !self.shards[slot].replica.has_peers() {
                 continue;
             }
-            if running < REPAIRS_MAX && self.request_repair(now, slot) {
+            if running < REPAIRS_MAX && !self.shards[slot].replica.is_stopped() && self.request_repair(now, slot) {
                 running += 1;
             }
         }

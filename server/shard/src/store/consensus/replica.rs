@@ -460,7 +460,8 @@ impl<D: Disk> Shards<D> {
         if self[slot].generation != generation || self[slot].replica.has_handed_over() {
             return Err((Some(slot), Status::Moved));
         }
-        Ok(slot)
+        // A diverged replica must not even serve stale reads.
+        if self[slot].replica.is_stopped() { Err((Some(slot), Status::NotLeader)) } else { Ok(slot) }
     }
 
     /// Like [`Shards::replica_slot`], but the replica must also lead the shard and be able to serve it.

@@ -9,6 +9,7 @@ use crate::store::consensus::requests::query::scan::ScanTaskResult;
 use crate::store::consensus::requests::query::watch::RecordsRead;
 use crate::store::consensus::snapshot::SnapshotTaskResult;
 use crate::store::eventual::EventualTaskResult;
+use crate::store::integrity::IntegrityTaskResult;
 use crate::store::shard_state::ReplicaKey;
 use bytes::Bytes;
 use futures_util::FutureExt;
@@ -40,6 +41,7 @@ pub(crate) enum TaskResult {
     Scrubbed { key: ReplicaKey, next: Option<ScrubCursor>, bytes: u64 },
     Rechecked { key: ReplicaKey, result: Result<(), StorageError> },
     BallastChanged { bytes: Option<u64> },
+    Integrity(Box<IntegrityTaskResult>),
     WalClosed,
     Warmed { key: ReplicaKey, bytes: u64 },
     ReplayRead { key: ReplicaKey, result: Result<Vec<Entry>, StorageError> },

@@ -33,6 +33,8 @@ impl<H: Host> Store<H> {
         }
         if now.boot_ns >= self.health.next_tick_ns {
             let lag_ns = self.env.timing.take_peak_lag_ns();
+            self.integrity().integrity_tick(now);
+            self.use_accepted_links(now);
             self.health().health_tick(now, lag_ns);
         }
         if self.handle.is_stopping() {
@@ -82,6 +84,7 @@ impl<H: Host> Store<H> {
         self.shards.slots().for_each(|slot| self.raft().propose_watch_settings(now, slot));
         self.record_commits();
 
+        self.integrity().integrity_periodic_tick(now);
         self.cluster().cluster_periodic_tick(now);
         self.reconciler().delete_unused_files();
         if let Err(error) = self.wal.storage.check_files().and_then(|()| self.env.engine.check_files()) {

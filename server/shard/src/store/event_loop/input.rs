@@ -1,11 +1,12 @@
 //! Dispatches network input: the events of connections, decoded messages, and the writes that leave the write queue.
 
-use crate::host::{Host, NetEvent};
+use crate::host::{ConnId, Host, NetEvent};
 use crate::store::Store;
 use crate::store::cluster::StoreCommand;
 use crate::store::event::Event;
 use crate::store::net::{Inbound, ReplyTo};
 use crate::store::wal::WriteInput;
+use bytes::Bytes;
 use ringkv_wire::eventual::peer::Message;
 use ringkv_wire::frame::Kind;
 use ringkv_wire::ids::{Now, StoreId};
@@ -34,16 +35,16 @@ impl<H: Host> Store<H> {
 
     fn on_net_event(&mut self, now: Now, event: NetEvent) {
         match event {
-            NetEvent::Opened { conn, hello, inbound: true } => {
-                if let Some(peer) = self.net().on_handshake(now, conn, &hello) {
-                    self.cluster().compare_epochs(peer, hello.epoch);
-                }
+            NetEvent::Opened { conn, hello, inbound } => {
+                let peer = match inbound {
+                    true => self.net().on_handshake(now, conn, &hello),
+                    false => self.net().on_link_opened(now, conn, &hello),
+                };
+                peer.into_iter().for_each(|peer| self.integrity().greet(now, conn, peer));
             }
-            NetEvent::Opened { conn, hello, inbound: false } => {
-                if let Some(peer) = self.net().on_link_opened(now, conn, &hello) {
-                    self.snapshots.on_link_up(now, peer);
-                    self.eventual().pull_soon(now, Some(peer));
-                    self.cluster().compare_epochs(peer, hello.epoch);
+            NetEvent::Received { conn, bytes } if self.net.links.awaits_greeting(conn) => {
+                if let Some((peer, body)) = self.net().take_greeting(now, conn, bytes) {
+                    self.on_greeting(now, conn, peer, body);
                 }
             }
             NetEvent::Received { conn, bytes } => {
@@ -55,13 +56,46 @@ impl<H: Host> Store<H> {
                     self.dispatch_events(now);
                 }
             }
-            NetEvent::Closed { conn } => self.net().on_closed(now, conn),
+            NetEvent::Closed { conn } => {
+                self.net.conns.accepted_peer(conn).inspect(|&peer| self.integrity.lineage.on_disconnected(peer));
+                if let Some(peer) = self.net.links.dialed_at_listed_address(conn) {
+                    self.integrity.lineage.on_unreachable(peer);
+                    self.use_accepted_links(now);
+                }
+                self.net().on_closed(now, conn);
+            }
+        }
+    }
+
+    fn on_greeting(&mut self, now: Now, conn: ConnId, peer: StoreId, body: Bytes) {
+        let epoch = self.integrity().on_greeting(now, conn, peer, body);
+        // A store that has found its rollback must stop its replicas before it sends anything.
+        self.dispatch_events(now);
+        self.use_accepted_links(now);
+        if let Some(epoch) = epoch.filter(|_| self.net.conns.is_open(conn)) {
+            self.cluster().compare_epochs(peer, epoch);
+        }
+    }
+
+    /// Starts to send over the links whose greetings are accepted, unless the store still waits for a peer.
+    pub(super) fn use_accepted_links(&mut self, now: Now) {
+        while !self.integrity.lineage.is_starting()
+            && let Some((peer, epoch)) = self.net.links.establish_next()
+        {
+            self.snapshots.on_link_up(now, peer);
+            self.eventual().pull_soon(now, Some(peer));
+            self.cluster().compare_epochs(peer, epoch);
+            self.cluster.wake();
         }
     }
 
     fn on_message(&mut self, now: Now, Inbound { kind, body, reply_to, peer, link }: Inbound) {
         let (conn, bytes) = (reply_to.conn, body.len());
         match kind {
+            Kind::Write | Kind::Read | Kind::Query | Kind::Eventual if self.integrity.lineage.is_starting() => {
+                self.replies().reject(reply_to, Status::Starting);
+            }
+            Kind::Greeting => self.on_greeting(now, conn, peer, body),
             Kind::Write => self.writes().on_write_request(reply_to, body),
             Kind::Read => self.reads().on_read_request(now, reply_to, body),
             Kind::Query => self.reads().on_query_request(now, reply_to, body),
@@ -70,11 +104,11 @@ impl<H: Host> Store<H> {
             Kind::Admin => self.run_admin_request(now, reply_to, &body),
             Kind::Status => self.on_status_request(reply_to),
             Kind::Progress => self.events.push(Event::LargeInput(reply_to.id)),
-            Kind::Heartbeat => {
-                if let Err(error) = self.health().on_heartbeat(now, peer, link, body) {
-                    self.net().close_malformed(conn, peer, "heartbeat", error);
-                }
-            }
+            Kind::Heartbeat => match self.health().on_heartbeat(now, peer, link, body) {
+                Ok(true) => {}
+                Ok(false) => self.net().disconnect(now, peer),
+                Err(error) => self.net().close_malformed(conn, peer, "heartbeat", error),
+            },
             Kind::Peer => match PeerMessage::decode_all(body) {
                 Ok(messages) => self.on_peer_messages(now, peer, messages),
                 Err(error) => self.net().close_malformed(conn, peer, "Raft", error),
@@ -84,6 +118,7 @@ impl<H: Host> Store<H> {
                 Err(error) => self.net().close_malformed(conn, peer, "snapshot", error),
             },
             Kind::Meta => match MetaMessage::decode(body) {
+                Ok(MetaMessage::Digest(digest)) => self.integrity().on_digest(now, peer, digest),
                 Ok(message) => self.cluster().receive_meta_message(now, peer, message),
                 Err(error) => self.net().close_malformed(conn, peer, "meta", error),
             },
@@ -107,6 +142,7 @@ impl<H: Host> Store<H> {
         let reply = match self.cluster().on_admin_request(reply_to, body) {
             None => return,
             Some(StoreCommand::Compact { id }) => self.background().on_compact_request(id),
+            Some(StoreCommand::Verify { id }) => self.integrity().on_verify_request(now, id),
             Some(StoreCommand::Repair) => {
                 self.eventual().pull_soon(now, None);
                 AdminReply::Done { epoch: self.env.map.epoch }

@@ -50,6 +50,7 @@ impl<H: Host> Store<H> {
                 }
                 TaskResult::Rechecked { key, result } => self.background().on_rechecked(now, key, result),
                 TaskResult::BallastChanged { bytes } => self.wal.on_ballast_changed(now, bytes),
+                TaskResult::Integrity(task) => self.integrity().on_integrity_task_result(now, *task),
                 TaskResult::WalClosed => {}
                 TaskResult::ReplayRead { key, result } => self.apply().on_replay_read(key, result),
             }

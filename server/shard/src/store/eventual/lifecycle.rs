@@ -9,6 +9,7 @@ use crate::store::shard_state::{INTERNAL_KEYSPACE, Maintenance, ReplicaKey, Shar
 use ringkv_core::eventual::{Hints, Replica};
 use ringkv_storage::disk::Disk;
 use ringkv_storage::error::StorageError;
+use ringkv_storage::key::{Direction, KeyRange};
 use ringkv_storage::tree::Tree;
 use ringkv_storage::wal::{HardState, RecoveredShard, ShardState as ShardRecord, Wal};
 use ringkv_wire::eventual::clock::Actor;
@@ -119,6 +120,18 @@ pub(crate) async fn recover<D: Disk>(
             }
         }
     }
+    // `kvctl repair` leaves a new actor in this otherwise unused field, where it stays until the next flush.
+    let salvaged_as = state.tree.flushed().map_or(0, |at| at.config_index);
+    if let (Machine::Replica(replica), 1..) = (&mut state.replica.machine, salvaged_as) {
+        replica.restart_salvaged(Actor(salvaged_as));
+        let mut objects = state.tree.range(KeyRange::prefix(OBJECTS, &[]), Direction::Forward);
+        // New corruption marks the tree, and so makes the replica damaged again.
+        while let Some((_, key, found)) =
+            objects.next().await.or_else(|it| if it.is_corruption() { Ok(None) } else { Err(it) })?
+        {
+            replica.recount(key, found.value);
+        }
+    }
     Ok(state)
 }
 
@@ -195,6 +208,15 @@ impl<H: Host> EventualHandler<'_, H> {
         self.refuse_queued_jobs(Status::StoreFailed);
     }
 
+    /// Makes the replica of `shard` ask for its replacement. One that `has_diverged` delivers nothing first.
+    pub(crate) fn give_up_eventual(&mut self, now: Now, shard: ShardId, has_diverged: bool) {
+        self.step_replica(now, shard, |replica, cx| match has_diverged {
+            true => replica.on_diverged(cx),
+            false if replica.journal().state().has_lost_data => {}
+            false => replica.on_data_lost(cx),
+        });
+    }
+
     /// Tells the replicas of the corruption that their trees have found, and logs new damage.
     pub(crate) fn check_eventual_damage(&mut self, now: Now) {
         for shard in self.eventual_shards() {
@@ -230,7 +252,7 @@ impl<H: Host> EventualHandler<'_, H> {
 impl<D: Disk> ShardState<D, Leaderless> {
     /// Returns the reason why the replica should be replaced.
     pub(super) fn damage(&self) -> Option<String> {
-        let lost = "it has lost writes, because its checkpoint is unreadable or its files are an older copy";
+        let lost = "its checkpoint is unreadable, its objects have changed, or an owner has run from an older copy";
         let has_lost_data = self.replica.journal().state().has_lost_data;
         self.tree.corruption().map(|error| error.to_string()).or_else(|| has_lost_data.then(|| lost.into()))
     }

@@ -45,6 +45,8 @@ struct Conn {
     /// The remote store. Meaningful only if `role` is `Role::Store`.
     peer: StoreId,
     link: Link,
+    /// Whether the remote store's greeting was accepted.
+    is_accepted: bool,
     /// Time at which the store answered the hello, boot ns.
     opened_ns: u64,
     /// Time at which bytes last arrived, boot ns.
@@ -239,6 +241,15 @@ impl Conns {
         }
     }
 
+    /// Returns the remote store of `conn` if its greeting was accepted.
+    pub(crate) fn accepted_peer(&self, conn: ConnId) -> Option<StoreId> {
+        self.open.get(&conn).filter(|open| open.is_accepted).map(|open| open.peer)
+    }
+
+    pub(super) fn accept(&mut self, conn: ConnId) {
+        self.open.entry(conn).and_modify(|open| open.is_accepted = true);
+    }
+
     /// Returns whether the remote side is a store.
     pub(super) fn is_peer(&self, conn: ConnId) -> bool {
         self.open.get(&conn).is_some_and(|open| open.role == Role::Store)
@@ -338,10 +349,13 @@ impl<H: Host> NetHandler<'_, H> {
             return None;
         }
         // The messages of peers get no reply on this connection, so they are not in flight.
-        if !matches!(
-            message.kind,
-            Kind::Peer | Kind::Snapshot | Kind::Progress | Kind::Meta | Kind::Replication | Kind::Heartbeat
-        ) {
+        if message.kind.is_between_stores() {
+            if open.is_accepted == (message.kind == Kind::Greeting) {
+                let (peer, got) = (open.peer, message.kind as u64);
+                self.close_malformed(conn, peer, "greeting", WireError::InvalidValue { what: "message kind", got });
+                return None;
+            }
+        } else {
             open.in_flight += 1;
             if open.in_flight > self.env.config.limits.in_flight_requests
                 || self.env.host.backlog_bytes(conn) + open.buffered_bytes() > BACKLOG_BUSY_BYTES
@@ -362,6 +376,20 @@ impl<H: Host> NetHandler<'_, H> {
         );
         self.counters.bad_frames += 1;
         self.env.host.close(conn);
+    }
+
+    /// Closes a connection or a link, and ignores whatever has already arrived on it.
+    pub(crate) fn close(&mut self, now: Now, conn: ConnId) {
+        self.env.host.close(conn);
+        self.on_closed(now, conn);
+    }
+
+    /// Closes all connections and links on which a greeting of `peer` was accepted.
+    pub(crate) fn disconnect(&mut self, now: Now, peer: StoreId) {
+        let inbound = self.net.conns.open.iter().filter(|(_, open)| open.is_accepted && open.peer == peer);
+        let conns = Vec::from_iter(inbound.map(|(&conn, _)| conn).chain(self.net.links.accepted_conns(peer)));
+        conns.into_iter().for_each(|conn| self.close(now, conn));
+        self.net.links.retry_now(peer);
     }
 
     pub(crate) fn on_closed(&mut self, now: Now, conn: ConnId) {

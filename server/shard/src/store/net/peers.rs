@@ -1,7 +1,7 @@
 //! Outbound links to other stores.
 //!
 //! A store has three links to each peer (see [`Link`]), so that payload never delays a heartbeat or a vote, and large
-//! transfers do not delay small appends. After the handshake, a link carries data in one direction; the peer replies
+//! transfers do not delay small appends. After the greetings, a link carries data in one direction; the peer replies
 //! over its own links. A link that is down drops messages, and the senders retry.
 //!
 //! The links to the stores that share a shard with this one are always kept. Any other link is opened by its first
@@ -13,8 +13,9 @@ use crate::store::event::{Event, Exit};
 use crate::store::handlers::NetHandler;
 use crate::store::net::link_output::LinkOutput;
 use crate::store::shard_state::ReplicaKey;
+use bytes::Bytes;
 use ringkv_wire::address::Address;
-use ringkv_wire::frame::Kind;
+use ringkv_wire::frame::{Decoder, Kind};
 use ringkv_wire::hello::{HandshakeStatus, Hello, Link, Role};
 use ringkv_wire::ids::{Now, StoreId};
 use ringkv_wire::msg::peer::PeerMessage;
@@ -30,6 +31,10 @@ const RETRY_MIN_NS: u64 = 20_000_000;
 const RETRY_MAX_NS: u64 = 500_000_000;
 /// Interval at which a link with queued messages checks whether the host's backlog has shrunk, ns.
 const QUEUE_POLL_NS: u64 = 2_000_000;
+/// The time from a dial within which the peer's greeting must follow its hello, ns.
+const GREETING_TIMEOUT_NS: u64 = 15_000_000_000;
+/// The largest greeting that a store reads.
+const GREETING_BYTES_MAX: usize = 1 << 20;
 /// The links to each peer.
 const LINKS: [Link; 3] = [Link::Control, Link::Append, Link::Bulk];
 /// A link that is not kept is closed after one to two such periods without a message, ns.
@@ -58,6 +63,8 @@ enum LinkState {
 struct PeerLink {
     state: LinkState,
     failures: u32,
+    /// The time of the last connection attempt, boot ns.
+    dialed_ns: u64,
     output: LinkOutput,
     /// A message was offered to the link in the current idle period.
     is_used: bool,
@@ -72,6 +79,10 @@ struct PeerLink {
 /// The links to all peers.
 pub(crate) struct PeerLinks {
     by_peer: BTreeMap<(StoreId, Link), PeerLink>,
+    /// The opening links that await the peer's greeting, each with its peer.
+    greetings: BTreeMap<ConnId, (StoreId, Decoder)>,
+    /// The opening links whose greeting is accepted, with the peer's epoch. A starting store does not use them yet.
+    accepted: BTreeMap<ConnId, u64>,
     /// Time of the next connection attempt, boot ns.
     next_connect_ns: u64,
     /// Time of the next attempt to send queued messages, boot ns.
@@ -87,9 +98,11 @@ pub(crate) struct PeerLinks {
 
 impl PeerLinks {
     pub(super) fn new(map: Arc<ClusterMap>) -> PeerLinks {
-        let (by_peer, peers) = Default::default();
+        let (by_peer, greetings, accepted, peers) = Default::default();
         PeerLinks {
             by_peer,
+            greetings,
+            accepted,
             next_connect_ns: 0,
             next_send_ns: u64::MAX,
             idle_check_ns: 0,
@@ -222,8 +235,44 @@ impl PeerLinks {
             let (cluster, epoch, to_peer) = (self.map.cluster, self.map.epoch, Hello::client(Default::default(), peer));
             let hello = Hello { versions, cluster, role: Role::Store, link, from: me, epoch, ..to_peer };
             peer_link.state = LinkState::Opening { conn: host.connect(&address, hello) };
-            peer_link.address = Some(address);
+            (peer_link.address, peer_link.dialed_ns) = (Some(address), now.boot_ns);
         }
+    }
+
+    #[inline]
+    pub(crate) fn awaits_greeting(&self, conn: ConnId) -> bool {
+        self.greetings.contains_key(&conn)
+    }
+
+    pub(super) fn dialed_ns(&mut self, conn: ConnId) -> Option<u64> {
+        self.find_by_conn(conn).map(|(_, peer_link)| peer_link.dialed_ns)
+    }
+
+    pub(super) fn accept(&mut self, conn: ConnId, epoch: u64) {
+        self.accepted.insert(conn, epoch);
+    }
+
+    /// Establishes a link whose greeting is accepted. Returns its peer and that peer's epoch.
+    pub(crate) fn establish_next(&mut self) -> Option<(StoreId, u64)> {
+        let (conn, epoch) = self.accepted.pop_first()?;
+        let (peer, peer_link) = self.find_by_conn(conn)?;
+        (peer_link.state, peer_link.failures) = (LinkState::Up { conn }, 0);
+        self.retry_now(peer);
+        Some((peer, epoch))
+    }
+
+    pub(super) fn accepted_conns(&self, peer: StoreId) -> impl Iterator<Item = ConnId> {
+        LINKS.into_iter().filter_map(move |link| match self.by_peer.get(&(peer, link))?.state {
+            LinkState::Up { conn } => Some(conn),
+            LinkState::Opening { conn } => self.accepted.contains_key(&conn).then_some(conn),
+            LinkState::New | LinkState::Down { .. } => None,
+        })
+    }
+
+    /// Returns the peer of the link `conn`, if that was dialed at the address in the map.
+    pub(crate) fn dialed_at_listed_address(&mut self, conn: ConnId) -> Option<StoreId> {
+        let (peer, address) = self.find_by_conn(conn).map(|(peer, peer_link)| (peer, peer_link.address.clone()))?;
+        (address.as_ref() == self.map.address(peer)).then_some(peer)
     }
 
     /// Returns whether `conn` is an outbound link.
@@ -244,6 +293,8 @@ impl PeerLinks {
 
     /// Schedules a reconnect with jittered exponential backoff, if the closed connection was a link.
     pub(super) fn on_closed(&mut self, now: Now, conn: ConnId, random: u64) {
+        self.greetings.remove(&conn);
+        self.accepted.remove(&conn);
         let Some((_, peer_link)) = self.find_by_conn(conn) else { return };
         let wait = (RETRY_MIN_NS << peer_link.failures.min(5)).min(RETRY_MAX_NS);
         peer_link.failures = peer_link.failures.saturating_add(1);
@@ -254,7 +305,7 @@ impl PeerLinks {
     }
 
     /// Ends the backoff of the links to `peer`, which has turned out to be reachable.
-    fn retry_now(&mut self, peer: StoreId) {
+    pub(super) fn retry_now(&mut self, peer: StoreId) {
         for link in LINKS {
             if let Some(PeerLink { state: LinkState::Down { retry_ns }, .. }) = self.by_peer.get_mut(&(peer, link)) {
                 (*retry_ns, self.next_connect_ns) = (0, 0);
@@ -347,7 +398,7 @@ impl<H: Host> NetHandler<'_, H> {
     /// Closes the connections to addresses that their nodes no longer advertise. Over such a connection, a node could
     /// lead shards although no client can reach it. Also abandons an attempt once gossip announces a new address,
     /// because it could take seconds to time out.
-    pub(crate) fn close_outdated_links(&self) {
+    pub(crate) fn close_outdated_links(&self, now: Now) {
         for (&(peer, _), peer_link) in &self.net.links.by_peer {
             let (announced, address) = (|| self.env.context.as_ref()?.announced_address(peer.node), &peer_link.address);
             let (conn, may_be_outdated) = match peer_link.state {
@@ -355,21 +406,22 @@ impl<H: Host> NetHandler<'_, H> {
                 LinkState::Opening { conn } => (conn, announced().is_some_and(|new| Some(new) != peer_link.announced)),
                 LinkState::New | LinkState::Down { .. } => continue,
             };
-            if peer.node != self.env.config.id.node && may_be_outdated && *address != announced() {
+            let is_overdue =
+                self.net.links.awaits_greeting(conn) && now.boot_ns > peer_link.dialed_ns + GREETING_TIMEOUT_NS;
+            if is_overdue || (peer.node != self.env.config.id.node && may_be_outdated && *address != announced()) {
                 self.env.host.close(conn);
             }
         }
     }
 
-    /// Handles the peer's reply to this store's hello. Returns the peer if the link is established.
+    /// Handles the peer's reply to this store's hello. Returns the peer if it has accepted the hello.
     pub(crate) fn on_link_opened(&mut self, now: Now, conn: ConnId, hello: &Hello) -> Option<StoreId> {
         let Some((peer, peer_link)) = self.net.links.find_by_conn(conn) else {
             self.env.host.close(conn);
             return None;
         };
         if hello.status == HandshakeStatus::Accepted && hello.from == peer {
-            (peer_link.state, peer_link.failures) = (LinkState::Up { conn }, 0);
-            self.net.links.retry_now(peer);
+            self.net.links.greetings.insert(conn, (peer, Decoder::new(GREETING_BYTES_MAX)));
             return Some(peer);
         }
         if hello.status == HandshakeStatus::Removed && hello.cluster == self.env.map.cluster {
@@ -390,8 +442,24 @@ impl<H: Host> NetHandler<'_, H> {
             self.env.log_failed_link(peer, hello);
         }
         self.env.host.close(conn);
-        self.net.links.on_closed(now, conn, self.env.host.random());
+        // The closing of any other link counts as a failed dial, after which a starting store no longer waits for it.
+        if hello.status == HandshakeStatus::Starting {
+            self.on_closed(now, conn);
+        }
         None
+    }
+
+    /// Takes the `bytes` that have arrived on a link. Returns the peer and its greeting once that is complete.
+    pub(crate) fn take_greeting(&mut self, now: Now, conn: ConnId, bytes: Bytes) -> Option<(StoreId, Bytes)> {
+        let (_, decoder) = self.net.links.greetings.get_mut(&conn)?;
+        decoder.feed(&bytes);
+        let message = decoder.next().transpose()?.ok().filter(|message| message.kind == Kind::Greeting);
+        let (peer, _) = self.net.links.greetings.remove(&conn)?;
+        if message.is_none() {
+            self.counters.bad_frames += 1;
+            self.close(now, conn);
+        }
+        Some((peer, message?.body))
     }
 
     /// Sends votes and acknowledgments whose state is durable.

@@ -9,6 +9,8 @@ use ringkv_wire::ids::Now;
 /// The flush and compaction state of one shard.
 #[derive(Default)]
 pub(crate) struct Maintenance {
+    /// A task is hashing a range of the tree.
+    pub(crate) is_hashing: bool,
     /// A flush is running or is waiting for a WAL sync.
     pub(crate) flushing: bool,
     /// The attempts to read the tree again, while it counts as corrupt.

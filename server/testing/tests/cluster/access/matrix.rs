@@ -146,11 +146,13 @@ fn every_message_without_a_valid_credential_is_refused_and_changes_nothing() {
 
     // The same forged map takes effect if it comes with a node's certificate.
     let forged = samples.iter().find(|sample| sample.kind == Kind::Meta).unwrap();
-    let map_request = samples.iter().find(|sample| sample.kind == Kind::Map).unwrap();
+    let greeting = samples.iter().find(|sample| sample.kind == Kind::Greeting).unwrap();
     let node = Transport::Certificate(secured.identity(&secured.trust));
-    let frames = [&forged.frames[..], &map_request.frames].concat();
+    let frames = [&greeting.frames[..], &forged.frames].concat();
     assert_eq!(secured.attempt(&node, hello(&map, Role::Store, None), &frames).0, Some(HandshakeStatus::Accepted));
-    assert!(secured.client(secured.admin_token(), "orders").is_err(), "the forged map has other tokens");
+    ringkv_testbed::wait_until("the forged map has replaced the tokens", || {
+        secured.client(secured.admin_token(), "orders").is_err()
+    });
 }
 
 #[test]

@@ -67,9 +67,13 @@ pub fn all(map: &ClusterMap) -> Vec<Sample> {
             Kind::Admin => commands(map).into_iter().map(admin_request).collect(),
             Kind::Map => vec![("map".into(), 0u64.to_le_bytes().into(), GRANTS)],
             Kind::Status => vec![("status".into(), Vec::new(), MONITOR)],
-            Kind::Peer | Kind::Snapshot | Kind::Meta | Kind::Replication | Kind::Heartbeat | Kind::Progress => {
-                between_stores(map, kind)
-            }
+            Kind::Peer
+            | Kind::Snapshot
+            | Kind::Meta
+            | Kind::Replication
+            | Kind::Heartbeat
+            | Kind::Greeting
+            | Kind::Progress => between_stores(map, kind),
             Kind::WriteReply
             | Kind::ReadReply
             | Kind::MapReply
@@ -173,6 +177,7 @@ fn between_stores(map: &ClusterMap, kind: Kind) -> Vec<(String, Vec<u8>, &'stati
             let body = SnapshotBody::Unavailable;
             vec![encoded(|out| SnapshotMessage { shard, generation, from, to, snapshot: 1, body }.encode(out))]
         }
+        Kind::Greeting => vec![encoded(|out| ringkv_wire::msg::greeting::Greeting::default().encode(out))],
         Kind::Heartbeat => vec![encoded(|out| ringkv_wire::msg::heartbeat::StoreHeartbeat::default().encode(out))],
         Kind::Replication => {
             vec![encoded(|out| peer::Message { shard, from, to, id: 1, body: peer::Body::Refused }.encode(out))]
@@ -221,6 +226,7 @@ pub fn commands(map: &ClusterMap) -> Vec<(Command, &'static str)> {
         Command::RaiseVersions { first_index: 1 << 40 },
         Command::Compact,
         Command::Repair,
+        Command::Verify,
         Command::AcceptClock { step_ms: 0 },
         Command::CreateToken { name: "backdoor".into(), hash, grants, ttl_ms: None },
         Command::RevokeToken { name: "victim".into(), force: true },

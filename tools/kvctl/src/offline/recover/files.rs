@@ -8,7 +8,8 @@ use std::sync::Arc;
 use anyhow::{Context, bail, ensure};
 use ringkv_core::recovery::Plan;
 use ringkv_shard::data_dir::{IDENTITY_FILE, Identity, MAP_FILE, Membership, store_dir};
-use ringkv_shard::map_file::{DirectoryState, MapFiles, StoredMap, encode_node_copy};
+use ringkv_shard::map_file::{MapFiles, StoredMap, encode_node_copy};
+use ringkv_shard::offline::install_map;
 use ringkv_storage::disk::posix::PosixDisk;
 use ringkv_storage::disk::private::replace_file;
 use ringkv_wire::ids::{ClusterId, NodeId, StoreId};
@@ -65,10 +66,7 @@ impl NodeFiles {
         );
         let (disk, map) = (PosixDisk::open(&self.path)?, Arc::new(plan.map.clone()));
         for store in self.stores() {
-            let (mut files, stored) = self.load_map(&disk, store).await?;
-            let unchanged = stored.filter(|stored| stored.map.reset_epoch(store) == map.reset_epoch(store));
-            let directory = unchanged.map_or(DirectoryState::Unused, |stored| stored.directory);
-            files.save(&disk, &StoredMap { map: map.clone(), directory }).await?;
+            install_map(&disk, store, self.load_map(&disk, store).await?, map.clone()).await?;
         }
         self.replace(MAP_FILE, &encode_node_copy(&map))?;
         let membership = Some(Membership { cluster: map.cluster, node: self.node });

@@ -11,16 +11,14 @@ use anyhow::{Context, ensure};
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use ringkv_core::recovery::{self, Plan, Replica, Survey};
+use ringkv_shard::data_dir::store_dir;
 use ringkv_shard::map_file::{DirectoryState, StoredMap, decode_node_copy, encode_node_copy};
+use ringkv_shard::offline::describe_replicas;
 use ringkv_storage::disk::files::Root;
 use ringkv_storage::disk::posix::PosixDisk;
 use ringkv_storage::disk::private::FILE_MODE;
 use ringkv_storage::engine::TABLES_DIR;
-use ringkv_storage::manifest::FlushPoint;
-use ringkv_storage::wal::RecoveredShard;
-use ringkv_wire::entry::EntryKind;
-use ringkv_wire::ids::{ClusterId, MemberId, NodeId, ShardId, StoreId};
-use ringkv_wire::msg::config::Configuration;
+use ringkv_wire::ids::{ClusterId, NodeId, ShardId, StoreId};
 use serde::{Deserialize, Serialize};
 
 use super::files::NodeFiles;
@@ -42,6 +40,8 @@ pub struct SurveyFile {
     pub map: String,
     /// The stores that cannot start, because their WAL, manifest or map is corrupt.
     pub corrupt_stores: Vec<StoreId>,
+    /// Whether a store has found that its directory is an older copy.
+    pub is_outdated: bool,
     pub replicas: Vec<Replica>,
 }
 
@@ -50,9 +50,11 @@ impl SurveyFile {
     pub async fn take(files: &NodeFiles, verify: bool) -> anyhow::Result<SurveyFile> {
         let (disk, dir) = (PosixDisk::with_root(Root::read_only(&files.path)?)?, files.path.display());
         let (mut maps, mut corrupt_stores, mut replicas) = (Vec::new(), Vec::new(), Vec::new());
+        let mut is_outdated = false;
         for store in files.stores() {
             let stored = files.load_map(&disk, store).await?.1;
-            match read_replicas(files, store, stored.as_ref(), verify).await? {
+            is_outdated |= matches!(stored, Some(StoredMap { directory: DirectoryState::Outdated(_), .. }));
+            match read_replicas((files, &disk), store, stored.as_ref(), verify).await? {
                 Some(found) => replicas.extend(found),
                 None => corrupt_stores.push(store),
             }
@@ -66,14 +68,14 @@ impl SurveyFile {
         let map = map.with_context(|| format!("no store in {dir} has a cluster map; leave this node out"))?;
         let time_us = SystemTime::UNIX_EPOCH.elapsed().map_or(0, |time| time.as_micros() as u64);
         let map = BASE64_STANDARD.encode(encode_node_copy(&map));
-        Ok(SurveyFile { node: files.node, boots: files.boots(), time_us, map, corrupt_stores, replicas })
+        Ok(SurveyFile { node: files.node, boots: files.boots(), time_us, map, corrupt_stores, is_outdated, replicas })
     }
 
     fn decode(&self) -> anyhow::Result<Survey> {
-        let SurveyFile { node, time_us, map, corrupt_stores, replicas, .. } = self.clone();
+        let SurveyFile { node, time_us, map, corrupt_stores, is_outdated, replicas, .. } = self.clone();
         let map = BASE64_STANDARD.decode(map).ok().and_then(|bytes| decode_node_copy(&bytes));
         let map = map.with_context(|| format!("the survey of node {node} is corrupt; copy it again"))?;
-        Ok(Survey { node, time_us, map, corrupt_stores, replicas })
+        Ok(Survey { node, time_us, map, corrupt_stores, is_outdated, replicas })
     }
 
     /// Creates the file `path`. An existing survey is kept, because other nodes may have applied it.
@@ -94,10 +96,14 @@ impl SurveyFile {
     }
 }
 
-/// Plans the recovery from the surveys of all survivors, in any order.
-pub fn plan(files: &[SurveyFile]) -> anyhow::Result<Plan> {
-    let surveys = files.iter().map(SurveyFile::decode).collect::<Result<Vec<_>, _>>()?;
-    Ok(recovery::plan(&surveys, new_cluster_id(files)?)?)
+/// Plans the recovery from the surveys of all survivors, in any order. The copies of a fork may differ in age.
+pub fn plan(files: &[SurveyFile], is_fork: bool) -> anyhow::Result<Plan> {
+    let mut surveys = files.iter().map(SurveyFile::decode).collect::<Result<Vec<_>, _>>()?;
+    surveys.iter_mut().for_each(|survey| survey.is_outdated |= is_fork);
+    let mut cluster = new_cluster_id(files)?;
+    // The flag changes the plan, so nodes that disagree on it must not talk to each other either.
+    cluster.0[0] ^= u8::from(is_fork);
+    Ok(recovery::plan(&surveys, cluster)?)
 }
 
 /// Hashes the surveys, so that survivors that were given different ones cannot talk to each other.
@@ -110,14 +116,16 @@ fn new_cluster_id(files: &[SurveyFile]) -> anyhow::Result<ClusterId> {
 
 /// Returns the replicas of `store`, or `None` if the store would find itself corrupt.
 async fn read_replicas(
-    files: &NodeFiles,
+    (files, disk): (&NodeFiles, &PosixDisk),
     store: StoreId,
     stored: Option<&StoredMap>,
     verify: bool,
 ) -> anyhow::Result<Option<Vec<Replica>>> {
     let dir = match stored {
         Some(StoredMap { directory: DirectoryState::Unused, .. }) => return Ok(Some(Vec::new())),
-        Some(StoredMap { directory: DirectoryState::InUse, map }) => files.store_dir(store, map.reset_epoch(store)),
+        Some(StoredMap { directory: DirectoryState::InUse | DirectoryState::Outdated(_), map }) => {
+            files.store_dir(store, map.reset_epoch(store))
+        }
         Some(StoredMap { directory: DirectoryState::Unknown(_), .. }) | None => return Ok(None),
     };
     if !dir.path.join(TABLES_DIR).try_exists().with_context(|| dir.path.display().to_string())? {
@@ -132,13 +140,12 @@ async fn read_replicas(
         None => {}
     }
     let corrupt = if verify { corrupt_shards(store, &tables.files).await } else { BTreeSet::new() };
-    let describe = |found: &RecoveredShard| {
-        let at = tables.trees.get(&found.state.shard).cloned().unwrap_or_default();
-        // The entries that the tables should cover may exist nowhere else.
-        (at.index >= found.state.compacted_index.max(found.state.flushed_index))
-            .then(|| Replica { is_corrupt: corrupt.contains(&found.state.shard), ..describe(store, found, &at) })
-    };
-    Ok(inspected.recovered.shards.iter().map(describe).collect())
+    let name = store_dir(store.store, stored.map_or(0, |stored| stored.map.reset_epoch(store)));
+    let flush_point = |shard| tables.trees.get(&shard).cloned();
+    let mut replicas =
+        describe_replicas(disk, (store, &name, dir.wal_identity), &inspected.recovered.shards, flush_point).await?;
+    replicas.iter_mut().flatten().for_each(|replica| replica.is_corrupt = corrupt.contains(&replica.shard));
+    Ok(replicas)
 }
 
 /// Verifies the `tables` of `store`, and returns the shards that have unreadable records.
@@ -157,29 +164,6 @@ async fn corrupt_shards(store: StoreId, tables: &[TableFile]) -> BTreeSet<ShardI
     corrupt
 }
 
-/// Describes a replica as its store would recover it from the WAL and from the tables, which end `at` a flush point.
-fn describe(store: StoreId, RecoveredShard { state, entries, .. }: &RecoveredShard, at: &FlushPoint) -> Replica {
-    // After a crash in a snapshot installation, the tables are ahead of the log and replace it.
-    let is_in_log = entries.iter().any(|entry| (entry.index, entry.term) == (at.index, at.term));
-    let entries = if at.index <= state.compacted_index || is_in_log { &entries[..] } else { &[] };
-    let logged = entries.iter().rfind(|entry| entry.kind == EntryKind::Configuration).map(|entry| &entry.body);
-    let config = logged.unwrap_or(if at.config_index > state.config_index { &at.config } else { &state.config });
-    let config = Configuration::decode(config.clone()).unwrap_or_default();
-    let ids = |members: Vec<MemberId>| members.into_iter().map(|member| (member.store, member.replica)).collect();
-    let (term, index, log_time_ms) =
-        entries.last().map_or((at.term, at.index, at.log_time_ms), |last| (last.term, last.index, last.log_time_ms));
-    Replica {
-        shard: state.shard,
-        store,
-        id: state.replica,
-        is_corrupt: false,
-        last: (term, index),
-        log_time_ms,
-        voters: [config.voters, config.outgoing].into_iter().filter(|set| !set.is_empty()).map(ids).collect(),
-        has_seal: entries.iter().any(|entry| entry.kind == EntryKind::Split),
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -188,7 +172,7 @@ mod tests {
     fn cluster_id_depends_on_the_surveys_but_not_on_their_order() {
         let file = |&node: &u32| {
             let (map, corrupt_stores, replicas) = Default::default();
-            SurveyFile { node: NodeId(node), boots: 1, time_us: 1, map, corrupt_stores, replicas }
+            SurveyFile { node: NodeId(node), boots: 1, time_us: 1, is_outdated: false, map, corrupt_stores, replicas }
         };
         let id = |nodes: &[u32]| new_cluster_id(&Vec::from_iter(nodes.iter().map(file))).unwrap();
         assert_eq!(id(&[1, 4]), id(&[4, 1]));

@@ -98,6 +98,11 @@ impl TreeAssessment {
         self.tables.iter().all(|(_, health)| matches!(health, TableHealth::Intact(_)))
     }
 
+    /// Returns whether the tree is that of an eventual replica, which is flushed without a Raft configuration.
+    pub fn is_eventual(&self) -> bool {
+        self.flush_point.config.is_empty() && self.shard != ShardId::HINTS
+    }
+
     /// Returns the number of lost records, or `None` if a whole table is lost and its record count is unknown.
     pub fn records_lost(&self) -> Option<u64> {
         let of = |health: &TableHealth| match health {
@@ -111,26 +116,26 @@ impl TreeAssessment {
     /// Returns the reason why the tree must not be rewritten, if any.
     ///
     /// `is_sole_in_map` tells that the cluster map lists no other replica. The tree's Raft configuration is that of its
-    /// last flush, so it may still name replicas that a recovery or a cancelled move has removed.
-    pub async fn refusal_reason(&self, store: StoreId, is_sole_in_map: bool) -> Option<String> {
+    /// last flush, so it may still name replicas that a recovery or a cancelled move has removed. `is_named` tells
+    /// that the operator has asked for this shard.
+    pub async fn refusal_reason(&self, store: StoreId, is_sole_in_map: bool, is_named: bool) -> Option<String> {
         if self.is_intact() {
             return None;
         }
         if self.shard == ShardId::HINTS {
             return Some("it holds hints, whose writes are also on a replica; start the node".to_owned());
         }
-        // Only the tree of an eventual replica is flushed without a Raft configuration.
-        if self.flush_point.config.is_empty() {
-            let advice = "start the node, and `kvctl moves` shows its replacement, or what to do if it has no peer";
-            return Some(format!("it belongs to an eventual shard, which is never repaired in place; {advice}"));
+        let otherwise = format!("if `kvctl status` finds no intact replica, add --shard {}", self.shard);
+        if self.is_eventual() {
+            return (!is_named).then(|| format!("it belongs to an eventual shard; start the node, or {otherwise}"));
         }
         match Configuration::decode(Bytes::clone(&self.flush_point.config)) {
             Err(error) => return Some(format!("its Raft configuration cannot be decoded: {error}")),
-            Ok(_) if is_sole_in_map => {}
+            Ok(_) if is_sole_in_map || is_named => {}
             Ok(Configuration { voters, learners, outgoing, .. }) => {
                 let sole_voter = voters.iter().map(|voter| voter.store).eq([store]);
                 if !sole_voter || !outgoing.is_empty() {
-                    return Some("it has other replicas; start the node and they will repair it".to_owned());
+                    return Some(format!("it has other replicas; start the node and they will repair it; {otherwise}"));
                 }
                 if let Some(node) = learners.first().map(|learner| learner.store.node) {
                     return Some(format!(
@@ -140,8 +145,10 @@ impl TreeAssessment {
                 }
             }
         }
-        if self.tables.iter().any(|(_, health)| matches!(health, TableHealth::Unreadable(_))) {
-            return Some("a table cannot be opened or is inconsistent, and its blocks may be intact".to_owned());
+        if !is_named && self.tables.iter().any(|(_, health)| matches!(health, TableHealth::Unreadable(_))) {
+            return Some(format!(
+                "a table cannot be opened or is inconsistent, and its blocks may be intact; {otherwise}"
+            ));
         }
         let lost = (0..self.tables.len()).any(|at| self.may_have_lost_sessions(at));
         let is_lost = lost && !self.has_session_copy().await;

@@ -39,8 +39,8 @@ pub async fn rewrite(store: &StoreDir, trees: &[&TreeAssessment]) -> anyhow::Res
     let folder = store.path.join(LOST_AND_FOUND);
     ringkv_storage::disk::private::create_dir_all(&folder).with_context(|| folder.display().to_string())?;
     for (file, health) in trees.iter().flat_map(|tree| &tree.tables) {
-        if let TableHealth::Partial { table, .. } = health {
-            preserve_link(Path::new(&file.display_path()), &folder.join(format!("{}.sst", table.id())))?;
+        if let (TableHealth::Partial { .. } | TableHealth::Unreadable(_), Some(listed)) = (health, file.listed()) {
+            preserve_link(Path::new(&file.display_path()), &folder.join(format!("{}.sst", listed.entry.file.id)))?;
         }
     }
     for dir in [&folder, &store.path] {
@@ -81,7 +81,12 @@ pub async fn rewrite(store: &StoreDir, trees: &[&TreeAssessment]) -> anyhow::Res
                 TableHealth::Missing(_) | TableHealth::Unreadable(_) => {}
             }
         }
-        receiver.install(tree.flush_point.clone(), &ids).await?;
+        let mut at = tree.flush_point.clone();
+        if tree.is_eventual() {
+            // The replica restarts as this actor (FORMAT.md §3.2).
+            at.config_index = rand::random::<u64>().max(1);
+        }
+        receiver.install(at, &ids).await?;
     }
     engine.purge_obsolete_files().await;
     Ok(())

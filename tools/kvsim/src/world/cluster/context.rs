@@ -39,7 +39,8 @@ impl SimContext {
     /// Starts the gossip task and the seed task of node `n` in the process `group`.
     pub fn start(cluster: &Cluster, n: usize, group: TaskGroup, id: NodeId, map: &Arc<ClusterMap>) -> Rc<SimContext> {
         let node = &cluster.nodes[n];
-        let identity = Identity { cluster: map.cluster, node: id, boot: node.starts.get() };
+        node.data_dir.borrow_mut().boots += 1;
+        let identity = Identity { cluster: map.cluster, node: id, boot: node.data_dir.borrow().boots };
         let details = Details::new(node.address());
         let mut gossip = Gossip::new(identity, details, Settings::default()).expect("the settings are valid");
         gossip.set_seeds(cluster.seeds());
@@ -95,7 +96,6 @@ impl SimContext {
             for event in out.events.drain(..) {
                 match event {
                     Event::NewerEpoch(epoch) => self.heard_epoch.set(epoch),
-                    Event::CloneDetected { boot } => panic!("gossip reports a clone with boot count {boot}"),
                     Event::StateChanged(..) | Event::DetailsChanged(_) => {}
                 }
             }
@@ -141,7 +141,7 @@ impl NodeContext for SimContext {
     }
 
     fn on_map(&self, map: &Arc<ClusterMap>) {
-        if map.epoch > self.newest_map.borrow().epoch {
+        if map.cluster == self.newest_map.borrow().cluster && map.epoch > self.newest_map.borrow().epoch {
             self.gossip.borrow_mut().set_members(map.epoch, members(map));
             self.newest_map.replace(map.clone());
         }

@@ -24,8 +24,10 @@ use std::sync::Arc;
 pub(super) const PORT: u16 = 7000;
 
 /// The files that the node itself keeps in its data directory. The simulator models them as always durable.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub(super) struct DataDir {
+    /// The boot count of gossip.
+    pub boots: u32,
     /// The node's ID, and the map in which the node found it.
     pub membership: Option<(NodeId, Arc<ClusterMap>)>,
     /// The stores that have opened before.

@@ -92,7 +92,7 @@ impl Cluster {
 
     fn serve(&self, n: usize, group: TaskGroup, id: NodeId, map: &Arc<ClusterMap>) {
         let node = &self.nodes[n];
-        if node.clock.is_wrong() {
+        if node.clock.is_wrong() && self.is_observed() {
             self.checker.mark_clocks_wrong();
         }
         let (context, profile) = (SimContext::start(self, n, group, id, map), node.profile.borrow().clone());
@@ -121,7 +121,11 @@ impl Cluster {
         let run = (store, self.nodes[n].starts.get());
         let (handle, settings) = (StoreHandle::new(), config.clone());
         handle.set_context(context.clone());
-        handle.set_observer(self.checker.on_store_start(run, &config));
+        if self.is_observed() {
+            let checker = self.checker.clone();
+            handle.set_observer(checker.on_store_start(run, &config));
+            host.set_send_hook(Rc::new(move |to, bytes| checker.on_send(store, to, bytes)));
+        }
         handle.on_transition(move |transition| match transition {
             Transition::Opened => {
                 cluster.nodes[n].data_dir.borrow_mut().initialized.insert(store.store);
@@ -131,8 +135,6 @@ impl Cluster {
             Transition::Failed => context.set_store_failed(store.store, true),
             Transition::Reopening => drop(cluster.checker.on_store_start(run, &settings)),
         });
-        let checker = self.checker.clone();
-        host.set_send_hook(Rc::new(move |to, bytes| checker.on_send(store, to, bytes)));
         let running = RunningStore { run, handle: handle.clone(), result: Rc::default() };
         let (cluster, ended) = (self.shared(), running.result.clone());
         let future = (self.runner)(host.clone(), config, handle);
@@ -151,6 +153,7 @@ impl Cluster {
     fn is_expected_exit(&self, error: &StoreError) -> bool {
         match error {
             StoreError::Storage { .. } | StoreError::Config { .. } => false,
+            StoreError::Copy { .. } => !self.is_observed(),
             StoreError::Version(mismatch) => mismatch.active == self.map().version,
             StoreError::Removed { store } => self.map().is_removed(store.node),
         }

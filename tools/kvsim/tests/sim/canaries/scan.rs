@@ -15,6 +15,7 @@ const SECONDS: u64 = 120;
 
 /// Runs one seed with the canary's flaw.
 pub fn run_canary(canary: &Canary, seed: u64, seconds: u64) -> Outcome {
+    crate::harness::start_log();
     // The model would often end the run before the checker under test has seen the bug.
     let ignored_violations: &[&str] = if canary.scope == Scope::Model { &[] } else { &[VIOLATION] };
     let options = Options { ignored_violations, ..canary.options(seconds) };

@@ -4,6 +4,7 @@
 
 use kvsim::world::flaw::StoreContext;
 use ringkv_shard::host::Host;
+use ringkv_storage::disk::fault::FaultDisk;
 use ringkv_storage::sst::TableId;
 
 const FOOTER_BYTES: usize = 128;
@@ -77,8 +78,13 @@ fn edit_block(block: &mut [u8], edit: &mut dyn FnMut(BlockEntry) -> bool) -> boo
 }
 
 /// Calls `edit` on every uncompressed entry in the store's tables. `edit` returns whether it changed the entry.
-pub fn edit(ctx: &StoreContext, mut edit: impl FnMut(BlockEntry) -> bool) {
-    let (disk, dir) = (ctx.host.disk(), format!("{}/tables/", ctx.config.dir));
+pub fn edit(ctx: &StoreContext, edit: impl FnMut(BlockEntry) -> bool) {
+    edit_dir(&ctx.host.disk(), &ctx.config.dir, edit);
+}
+
+/// Like [`edit`], for the store in `dir`.
+pub fn edit_dir(disk: &FaultDisk, dir: &str, mut edit: impl FnMut(BlockEntry) -> bool) {
+    let dir = format!("{dir}/tables/");
     for path in disk.paths().into_iter().filter(|path| path.starts_with(&dir)) {
         let mut bytes = disk.peek(&path).unwrap_or_default();
         let Some(footer) = bytes.len().checked_sub(FOOTER_BYTES).map(|at| bytes[at..].to_vec()) else { continue };

@@ -189,6 +189,7 @@ fn view(config: &StoreConfig, flaw: Flaw, term: u64) -> StoreView {
         is_corrupt: false,
     });
     StoreView {
+        has_diverged: false,
         eventual: Default::default(),
         id: config.id,
         map: config.map.clone(),

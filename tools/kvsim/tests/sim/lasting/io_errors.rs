@@ -17,6 +17,9 @@ pub fn break_tables(harness: &Harness) {
         let admin = harness.admin_of(n);
         assert_eq!(harness.run(async move { admin.call(Command::Compact).await }), Ok(()));
         harness.sleep(3_000);
+    }
+    // All break at once, or the last replica would repair the others.
+    for n in 0..harness.cluster.plan.nodes {
         harness.tables(n).iter().for_each(|path| assert!(harness.disk(n).set_bad_range(path, 0..u64::MAX)));
     }
 }

@@ -37,6 +37,7 @@ impl<H: Host> NetHandler<'_, H> {
             version,
             peer: hello.from,
             link: hello.link,
+            is_accepted: false,
             opened_ns: now.boot_ns,
             received_ns: 0,
             decoder: Decoder::new(PARTIAL_BYTES_MAX),
@@ -55,6 +56,7 @@ impl<H: Host> NetHandler<'_, H> {
 
     fn send_hello(&self, conn: ConnId, status: HandshakeStatus) {
         let (lowest, highest) = self.env.config.profile.versions;
+        let listed = self.env.map.address(self.env.config.id).filter(|it| **it == self.env.config.profile.address);
         let hello = Hello {
             versions: (
                 if status == HandshakeStatus::Outdated { self.env.newest_map().version } else { lowest },
@@ -65,6 +67,7 @@ impl<H: Host> NetHandler<'_, H> {
             status,
             from: self.env.config.id,
             epoch: self.env.map.epoch,
+            address: listed.map_or(0, |address| address.fingerprint()),
             ..Hello::client(Default::default(), Default::default())
         };
         self.env.host.send(conn, Bytes::copy_from_slice(&hello.encode()));

@@ -105,7 +105,7 @@ fn corrupt_offline(cluster: &mut Cluster) -> (String, Vec<u8>) {
     let intact = fs::read(&table).unwrap();
     fs::write(&table, [&intact[..20], b"corruption", &intact[30..]].concat()).unwrap();
     let output = cluster.run(&format!("repair --store {store} --accept-loss"));
-    assert!(output.code == 4 && output.stdout.contains("never repaired in place"), "{output:?}");
+    assert!(output.code == 4 && output.stdout.contains("it belongs to an eventual shard"), "{output:?}");
     (table, intact)
 }
 

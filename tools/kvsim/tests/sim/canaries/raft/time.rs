@@ -42,7 +42,8 @@ impl Flaw for LateReplies {
         let exec = self.ctx.host.exec();
         let due_ns = exec.now_ns() + REPLY_DELAY_NS;
         messages.retain(|message| {
-            let reply = matches!(message.body, PeerBody::HeartbeatReply { .. });
+            // A meta leader that never has a lease could not repair the run's accident.
+            let reply = matches!(message.body, PeerBody::HeartbeatReply { .. }) && message.shard != ShardId::META;
             if reply {
                 self.delayed.borrow_mut().push_back((due_ns, from, message.clone()));
                 let host = self.ctx.host.clone();

@@ -1,0 +1,244 @@
+//! Keeps copied and changed data out of the cluster. See `docs/design/copies.md`.
+//!
+//! This module runs [`ringkv_core::lineage`]: it exchanges the greetings, saves the record, and stops the replicas that
+//! the record lists. `keep` preserves their files, and `verify` compares replicas by digest.
+
+mod keep;
+mod verify;
+
+use crate::config::StoreConfig;
+use crate::file_pair::FilePair;
+use crate::host::{ConnId, Host};
+use crate::store::env::Env;
+use crate::store::env::mailbox::TaskResult;
+use crate::store::event::{Event, Exit};
+use crate::store::handlers::IntegrityHandler;
+use crate::store::shard_state::ReplicaKey;
+use crate::store::wal::WalState;
+use bytes::Bytes;
+use ringkv_core::lineage::{Lineage, Local, Record, ReplicaName, Verdict};
+use ringkv_core::verifier::{Hashed, Verifier};
+use ringkv_storage::disk::Disk;
+use ringkv_storage::error::{DiskError, StorageError};
+use ringkv_wire::frame::{self, Kind};
+use ringkv_wire::ids::{Now, ShardId, StoreId};
+use ringkv_wire::msg::greeting::Greeting;
+use ringkv_wire::ring::topology::ClusterMap;
+
+/// The magic number of the lineage files, which includes the format version.
+const MAGIC: [u8; 8] = *b"RKVLIN01";
+/// The shortest interval between two saves of new positions, ns.
+const SAVE_INTERVAL_NS: u64 = 250_000_000;
+/// That interval is also at least this many times the duration of a save, and this long for each byte.
+const SAVE_PAUSE: (u64, u64) = (50, 10_000);
+
+pub(super) struct Integrity {
+    pub(super) lineage: Lineage,
+    pub(super) verifier: Verifier,
+    /// `None` while a task is saving the record.
+    files: Option<FilePair>,
+    /// The earliest times of an urgent save and of any other, boot ns.
+    save_from_ns: (u64, u64),
+    /// The shards of which the store has kept a diverged replica's files.
+    pub(super) kept: Vec<ShardId>,
+    /// The earliest time of the next work on those files, boot ns. It is `u64::MAX` while a task runs.
+    keep_from_ns: u64,
+}
+
+/// The result of a task of this module.
+pub(super) enum IntegrityTaskResult {
+    Saved { files: FilePair, change: Result<u64, DiskError>, pause_ns: u64 },
+    Kept(Option<ReplicaName>, Result<Vec<ShardId>, StorageError>),
+    Hashed(ReplicaKey, Result<Hashed, StorageError>),
+}
+
+/// Reads the lineage record in the store directory `dir`. A lost record only weakens the checks, so it counts as empty.
+pub(crate) async fn load_record<D: Disk>(
+    disk: &D,
+    dir: &str,
+    identity: [u8; 16],
+) -> Result<(FilePair, Record), DiskError> {
+    let (files, bytes) = FilePair::load(disk, format!("{dir}/lineage"), MAGIC, identity).await?;
+    Ok((files, bytes.and_then(|bytes| serde_json::from_slice(&bytes).ok()).unwrap_or_default()))
+}
+
+impl Integrity {
+    /// Durably records a new boot in `dir`, whose WAL has ended at `last_batch`.
+    pub(super) async fn open<H: Host>(
+        host: &H,
+        config: &StoreConfig,
+        (dir, map): (&str, &ClusterMap),
+        last_batch: u64,
+    ) -> Result<Integrity, DiskError> {
+        let disk = host.disk();
+        let (mut files, mut record) = load_record(&disk, dir, config.wal_identity()).await?;
+        record.begin_boot(config.id, map, last_batch, host.random());
+        files.save(&disk, &serde_json::to_vec(&record).unwrap_or_default(), 2).await?;
+        let kept = keep::list(&disk, &config.dir).await?;
+        let (lineage, verifier) = (Lineage::new(config.id, &config.profile.address, record), Verifier::new(config.id));
+        Ok(Integrity { lineage, verifier, files: Some(files), save_from_ns: (0, 0), kept, keep_from_ns: 0 })
+    }
+
+    /// Returns whether the store must stay with its map, because a newer one could delete a replica with lost writes.
+    pub(super) fn holds_map(&self) -> bool {
+        self.lineage.is_starting() || !self.lineage.record().to_keep.is_empty()
+    }
+
+    /// Returns whether `map` may belong to a history that a rollback has undone.
+    pub(super) fn doubts(&self, map: &ClusterMap) -> bool {
+        map.epoch <= self.lineage.record().doubted_epoch
+    }
+}
+
+fn local<'a, H: Host>(now: Now, env: &'a Env<H>, wal: &WalState<H::Disk>) -> Local<'a> {
+    Local {
+        now_ns: now.boot_ns,
+        map: &env.map,
+        position: wal.storage.durable_batch(),
+        awaits_reset: env.is_awaiting_reset(),
+    }
+}
+
+impl<H: Host> IntegrityHandler<'_, H> {
+    /// Begins the wait for the peers, and stops the replicas that must not run.
+    pub(super) fn start_lineage(&mut self, now: Now) {
+        self.integrity.lineage.start(local(now, self.env, self.wal));
+        self.stop_listed_replicas(now);
+    }
+
+    /// Sends the greeting, which follows the hellos on a connection with `peer`.
+    pub(super) fn greet(&self, now: Now, conn: ConnId, peer: StoreId) {
+        let (greeting, mut bytes) = (self.integrity.lineage.greeting(local(now, self.env, self.wal), peer), Vec::new());
+        frame::encode_with(Kind::Greeting, 0, &mut bytes, |out| greeting.encode(out));
+        self.env.host.send(conn, bytes.into());
+    }
+
+    /// Accepts or closes a connection with `peer`. Returns the epoch of the peer's map if it is accepted.
+    pub(super) fn on_greeting(&mut self, now: Now, conn: ConnId, peer: StoreId, body: Bytes) -> Option<u64> {
+        let greeting =
+            Greeting::decode(body).map_err(|it| self.net().close_malformed(conn, peer, "greeting", it)).ok()?;
+        let (me, asked_ns) = (self.env.config.id, self.net.began_ns(conn));
+        let name = |store: StoreId| self.env.node_name(store.node);
+        match self.integrity.lineage.on_greeting(local(now, self.env, self.wal), peer, asked_ns, &greeting) {
+            Verdict::Accept { is_new_boot } => {
+                if is_new_boot {
+                    self.net().disconnect(now, peer);
+                }
+                self.net.accept(conn, greeting.epoch);
+                return Some(greeting.epoch);
+            }
+            Verdict::Wait => {}
+            Verdict::Conflict(copied) => tracing::warn!(
+                "refused a link with a process that runs as node {}, because two copies of the data directory of {} \
+                 have run; stop the copy, or start that node if it is down",
+                peer.node,
+                name(copied)
+            ),
+            Verdict::Copy => self.events.push(Event::Exit(Exit::Copy(peer.node))),
+            Verdict::RolledBack => self.events.push(Event::RolledBack(peer)),
+            Verdict::Resolved(copied) => {
+                tracing::error!(
+                    "store {me} has found that {} has served from an older copy of its data directory, so \
+                     acknowledged writes may be lost; `kvctl status` names the files that hold them",
+                    name(copied)
+                );
+                self.counters.rollbacks_detected += u64::from(copied == me);
+                self.follow_record(now);
+            }
+        }
+        self.net().close(now, conn);
+        None
+    }
+
+    /// Gives up the replica `key`, which differs from the majority of its shard as `reason` says.
+    pub(super) fn on_diverged(&mut self, now: Now, key: ReplicaKey, reason: &str) {
+        if self.integrity.lineage.on_diverged((key.shard, key.id)) {
+            tracing::error!(
+                "the replica of shard {} on store {} has diverged: {reason}; check the disk and the memory; the \
+                 cluster replaces the replica, and keeps its files",
+                key.shard,
+                self.env.config.id
+            );
+        }
+        self.follow_record(now);
+    }
+
+    /// Runs with each health tick.
+    pub(super) fn integrity_tick(&mut self, now: Now) {
+        let led =
+            self.shards.iter().filter(|state| state.replica.leader_hint().is_some() && !state.replica.is_stopped());
+        let eventual =
+            self.shards.eventual.values().filter_map(|it| Some((it.key(), it.replica.replica()?.has_written())));
+        let replicas = led.map(|state| (state.key(), true)).chain(eventual).filter(|_| self.env.is_serving());
+        let replicas = replicas.map(|(key, has_written)| ((key.shard, key.id), has_written));
+        self.integrity.lineage.tick(local(now, self.env, self.wal), replicas);
+        self.follow_record(now);
+        self.verify_tick(now);
+    }
+
+    /// Forgets the peers and the replicas that are gone.
+    pub(super) fn integrity_periodic_tick(&mut self, now: Now) {
+        let is_hosted = |&(shard, id): &ReplicaName| self.shards.contains(ReplicaKey { shard, id });
+        self.integrity.lineage.retain(&self.env.map, self.net.links.peers(), is_hosted);
+        self.follow_replicas(now);
+    }
+
+    fn follow_record(&mut self, now: Now) {
+        if self.env.failed.is_none() {
+            self.stop_listed_replicas(now);
+            self.save_record(now);
+            self.keep_files(now);
+        }
+    }
+
+    fn stop_listed_replicas(&mut self, now: Now) {
+        for name @ (shard, id) in Vec::from_iter(self.integrity.lineage.record().stopped()) {
+            let (key, has_diverged) =
+                (ReplicaKey { shard, id }, self.integrity.lineage.record().diverged.contains(&name));
+            match self.shards.slot_of(key) {
+                // Raft must learn the outcome of a snapshot installation.
+                Some(slot) if self.shards[slot].replica.is_stopped() || self.shards[slot].replica.is_busy() => {}
+                Some(slot) => {
+                    self.counters.replicas_diverged += 1;
+                    self.raft().stop_replica(now, slot);
+                    self.events.push(Event::ReplicaDamaged);
+                }
+                None if self.shards.contains(key) => self.eventual().give_up_eventual(now, shard, has_diverged),
+                None => {}
+            }
+        }
+    }
+
+    fn save_record(&mut self, now: Now) {
+        let Integrity { lineage, files, save_from_ns, .. } = &mut *self.integrity;
+        let Some((change, is_urgent)) = lineage.unsaved_change() else { return };
+        let is_due = is_urgent || (now.boot_ns >= save_from_ns.1 && !self.wal.is_congested(now));
+        let Some(mut files) = files.take_if(|_| is_due && now.boot_ns >= save_from_ns.0) else { return };
+        let (host, bytes) = (self.env.host.clone(), serde_json::to_vec(lineage.record()).unwrap_or_default());
+        self.env.spawn(async move {
+            let change = files.save(&host.disk(), &bytes, 1).await.map(|()| change);
+            let elapsed_ns = host.now().boot_ns.saturating_sub(now.boot_ns).min(SAVE_INTERVAL_NS);
+            let pause_ns = SAVE_INTERVAL_NS.max(SAVE_PAUSE.0 * elapsed_ns).max(SAVE_PAUSE.1 * bytes.len() as u64);
+            TaskResult::Integrity(Box::new(IntegrityTaskResult::Saved { files, change, pause_ns }))
+        });
+    }
+
+    pub(super) fn on_integrity_task_result(&mut self, now: Now, task: IntegrityTaskResult) {
+        match task {
+            IntegrityTaskResult::Saved { files, change, pause_ns } => {
+                let retry_ns = if change.is_ok() { 0 } else { now.boot_ns + pause_ns };
+                (self.integrity.files, self.integrity.save_from_ns) = (Some(files), (retry_ns, now.boot_ns + pause_ns));
+                match change {
+                    Ok(change) => self.integrity.lineage.on_saved(change),
+                    Err(error) => tracing::warn!(
+                        "store {} cannot save the positions of its peers, and will try again: {error}; if this lasts, \
+                         check the disk",
+                        self.env.config.id
+                    ),
+                }
+            }
+            IntegrityTaskResult::Kept(name, result) => self.on_kept(now, name, result),
+            IntegrityTaskResult::Hashed(key, result) => self.on_hashed(now, key, result),
+        }
+    }
+}

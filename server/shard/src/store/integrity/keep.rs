@@ -1,0 +1,163 @@
+//! Keeps the files of a diverged replica for the operator (FORMAT.md §4.5): its tables as hard links, and the later
+//! writes in its log as text.
+
+use super::IntegrityTaskResult;
+use crate::data_dir::{DIVERGED_SUFFIX, after_reset};
+use crate::file_pair::split_path;
+use crate::host::Host;
+use crate::store::env::mailbox::TaskResult;
+use crate::store::handlers::IntegrityHandler;
+use ringkv_core::lineage::{HINTS_REPLICA, ReplicaName};
+use ringkv_storage::disk::{Disk, DiskBuf, OpenMode, remove_dir_all};
+use ringkv_storage::engine::TABLES_DIR;
+use ringkv_storage::error::{DiskError, StorageError};
+use ringkv_storage::tree::TableSet;
+use ringkv_storage::wal::Wal;
+use ringkv_wire::codec::Reader;
+use ringkv_wire::entry::{Entry, EntryKind, OpKind, Operations};
+use ringkv_wire::eventual::log::{Change, Changes};
+use ringkv_wire::eventual::object::{Object, ObjectKey};
+use ringkv_wire::eventual::peer::get_objects;
+use ringkv_wire::ids::{KeyspaceId, Now, ShardId};
+use serde_json::json;
+
+/// The interval at which a store retries, and looks whether the operator has removed the files, ns.
+const INTERVAL_NS: u64 = 1_000_000_000;
+/// The bytes of entries per read, and of text per write.
+const BATCH_BYTES: usize = 1 << 20;
+
+/// Returns the shards of which the store with the first directory `dir` has kept files.
+pub(super) async fn list<D: Disk>(disk: &D, dir: &str) -> Result<Vec<ShardId>, DiskError> {
+    match disk.list(&format!("{dir}{DIVERGED_SUFFIX}")).await {
+        Err(DiskError::NotFound { .. }) => Ok(Vec::new()),
+        names => Ok(names?.iter().filter_map(|name| name.split_once('-')?.0.parse().ok()).collect()),
+    }
+}
+
+impl<H: Host> IntegrityHandler<'_, H> {
+    /// Starts to keep the files of the next replica, or to list those that are kept.
+    pub(super) fn keep_files(&mut self, now: Now) {
+        let name = self.integrity.lineage.record().to_keep.first().copied();
+        if now.boot_ns < self.integrity.keep_from_ns || (name.is_none() && self.integrity.kept.is_empty()) {
+            return;
+        }
+        self.integrity.keep_from_ns = u64::MAX;
+        let (disk, wal, dir) = (self.env.host.disk(), self.wal.storage.clone(), self.env.config.dir.clone());
+        let from = after_reset(&dir, self.env.map.reset_epoch(self.env.config.id));
+        let source =
+            name.and_then(|(shard, id)| self.shards.tree(if id == HINTS_REPLICA { ShardId::HINTS } else { shard }));
+        let tables = source.map(|state| (state.shard, state.tree.tables()));
+        let task = async move {
+            if let Some(((shard, id), (source, tables))) = name.zip(tables) {
+                let to = format!("{dir}{DIVERGED_SUFFIX}/{shard}-{}", id.0);
+                link_tables(&disk, &tables, &from, &to).await?;
+                write_log(&disk, &wal, (source, tables.flush_point().index + 1), &to).await?;
+                for folder in [&to, split_path(&to).0, split_path(&dir).0] {
+                    disk.sync_dir(folder).await?;
+                }
+            }
+            Ok(list(&disk, &dir).await?)
+        };
+        self.env.spawn(async move { TaskResult::Integrity(Box::new(IntegrityTaskResult::Kept(name, task.await))) });
+    }
+
+    pub(super) fn on_kept(&mut self, now: Now, name: Option<ReplicaName>, result: Result<Vec<ShardId>, StorageError>) {
+        self.integrity.keep_from_ns = now.boot_ns + INTERVAL_NS;
+        match result {
+            Ok(kept) => self.integrity.kept = kept,
+            Err(error) => {
+                return tracing::warn!(
+                    "store {} cannot keep the files of a diverged replica, and will try again: {error}; if this \
+                     lasts, check the disk",
+                    self.env.config.id
+                );
+            }
+        }
+        if let Some(name) = name {
+            self.integrity.keep_from_ns = 0;
+            self.integrity.lineage.on_kept(name);
+            self.follow_record(now);
+        }
+    }
+}
+
+async fn link_tables<D: Disk>(disk: &D, tables: &TableSet<D>, from: &str, to: &str) -> Result<(), DiskError> {
+    // An earlier attempt may have been interrupted.
+    remove_dir_all(disk, to).await?;
+    disk.create_dir(to).await?;
+    for name in tables.file_names() {
+        match disk.link(&format!("{from}/{TABLES_DIR}/{name}"), &format!("{to}/{name}")).await {
+            Err(DiskError::NotFound { .. }) => {}
+            linked => linked?,
+        }
+    }
+    Ok(())
+}
+
+/// Writes the entries of `shard` from `index` on, as far as they are readable.
+async fn write_log<D: Disk>(
+    disk: &D,
+    wal: &Wal<D>,
+    (shard, mut index): (ShardId, u64),
+    to: &str,
+) -> Result<(), StorageError> {
+    let file = disk.open(&format!("{to}/writes.jsonl"), OpenMode::Create).await?;
+    let (mut text, mut offset) = (String::new(), 0);
+    loop {
+        let entries = match wal.read_entries(shard, index, BATCH_BYTES).await {
+            Err(error) if error.is_corruption() => Vec::new(),
+            entries => entries?,
+        };
+        index += entries.len() as u64;
+        entries.iter().for_each(|entry| describe(shard, entry, &mut text));
+        if text.len() >= BATCH_BYTES || (entries.is_empty() && !text.is_empty()) {
+            // Direct I/O writes whole pages, so spaces lengthen the last line.
+            let mut buf = DiskBuf::zeroed(text.len());
+            let length = buf.len();
+            buf.fill(b' ');
+            buf[..text.len()].copy_from_slice(text.as_bytes());
+            buf.swap(std::mem::take(&mut text).len() - 1, length - 1);
+            disk.write_at(&file, offset, buf).await.0?;
+            offset += length as u64;
+        }
+        if entries.is_empty() {
+            return Ok(disk.sync(&file).await?);
+        }
+    }
+}
+
+/// Appends one line for each write in `entry`.
+fn describe(shard: ShardId, entry: &Entry, text: &mut String) {
+    let mut add = |kind: &str, keyspace: KeyspaceId, key: &[u8], value: &[u8]| {
+        let [key, value] = [key, value].map(|bytes| bytes.escape_ascii().to_string());
+        let (index, time_ms, keyspace) = (entry.index, entry.log_time_ms, keyspace.0);
+        let line =
+            json!({"index": index, "time_ms": time_ms, "kind": kind, "keyspace": keyspace, "key": key, "value": value});
+        *text += &format!("{line}\n");
+    };
+    if entry.kind == EntryKind::Operations {
+        for op in Operations::decode_all(&entry.body).into_iter().flatten().flat_map(|request| request.ops) {
+            let kind = match op.kind {
+                OpKind::Put => "put",
+                OpKind::Delete => "delete",
+                OpKind::Command => "command",
+            };
+            add(kind, op.keyspace, &op.key, &op.value);
+        }
+    } else if entry.kind == EntryKind::Objects {
+        for change in Changes::decode(entry.body.clone()).into_iter().flat_map(|changes| changes.changes) {
+            let Some((key, object)) = decode_object(shard, change) else { continue };
+            match object.is_tombstone() {
+                true => add("delete", key.keyspace(), key.key(), &[]),
+                false => object.values().iter().for_each(|value| add("item", key.keyspace(), key.key(), value)),
+            }
+        }
+    }
+}
+
+fn decode_object(shard: ShardId, change: Change) -> Option<(ObjectKey, Object)> {
+    match shard {
+        ShardId::HINTS => get_objects(&mut Reader::new(change.value?)).ok()?.pop(),
+        _ => ObjectKey::from_bytes(change.key).ok().zip(Object::decode(change.value?).ok()),
+    }
+}

@@ -1,0 +1,118 @@
+//! The acknowledged writes of the last phase. Each has a key of its own, which is also its value.
+
+use crate::workload::client::{Client, LONG_ATTEMPT_TIMEOUT_MS};
+use crate::world::cluster::{Cluster, KEYSPACE};
+use bytes::Bytes;
+use futures_util::future::join_all;
+use ringkv_session::{Address, Command, Completion, EventualCall, EventualOp};
+use ringkv_wire::eventual::Resolve;
+use ringkv_wire::eventual::request::Update;
+use ringkv_wire::ids::{KeyspaceId, ShardId};
+use std::cell::{Cell, RefCell};
+use std::rc::Rc;
+
+/// The writes per keyspace and round.
+const ROUND_KEYS: usize = 8;
+/// The time within which a shard with a majority must serve a call.
+const CALL_MS: u64 = 15_000;
+
+/// One write.
+#[derive(Clone, Debug)]
+pub struct Write {
+    /// The number of earlier rounds.
+    pub round: usize,
+    /// The key's shard.
+    pub shard: ShardId,
+    keyspace: KeyspaceId,
+    key: Bytes,
+}
+
+/// Writes to the default keyspace and to a last-writer-wins one, through one client.
+pub struct Ledger {
+    cluster: Rc<Cluster>,
+    client: Client,
+    rounds: Cell<usize>,
+    acknowledged: RefCell<Vec<Write>>,
+}
+
+fn client(cluster: &Cluster, seeds: Vec<Address>) -> Client {
+    let host = cluster.tool_host(cluster.net.add_machine(), cluster.exec.new_group());
+    Client::new(host, seeds, Some(LONG_ATTEMPT_TIMEOUT_MS))
+}
+
+impl Write {
+    fn eventual(&self, op: EventualOp) -> Command {
+        Command::Eventual(Box::new(EventualCall::new(self.keyspace, self.key.clone(), op)))
+    }
+}
+
+impl Ledger {
+    /// Starts a client of `cluster` with `seeds`.
+    pub fn new(cluster: &Rc<Cluster>, seeds: Vec<Address>) -> Ledger {
+        let (rounds, acknowledged) = Default::default();
+        Ledger { cluster: cluster.clone(), client: client(cluster, seeds), rounds, acknowledged }
+    }
+
+    /// Returns the number of rounds so far.
+    pub fn rounds(&self) -> usize {
+        self.rounds.get()
+    }
+
+    /// Makes the client ask for a newer map, which also makes it try a seed.
+    pub async fn refresh_map(&self) {
+        self.client.call(Command::RefreshMap { min_epoch: 0 }, CALL_MS, None).await;
+    }
+
+    /// Makes one round of writes.
+    ///
+    /// # Errors
+    /// Describes a write that has failed.
+    pub async fn write_all(&self) -> Result<(), String> {
+        self.write_some(CALL_MS).await.pop().map_or(Ok(()), Err)
+    }
+
+    /// Makes one round of writes, and describes those that have failed.
+    pub async fn write_some(&self, timeout_ms: u64) -> Vec<String> {
+        let (map, round) = (self.cluster.map(), self.rounds.replace(self.rounds() + 1));
+        let lww = map.keyspaces.iter().find(|it| it.eventual.is_some_and(|it| it.resolve == Resolve::Lww));
+        let keys =
+            lww.map(|it| it.id).into_iter().chain([KEYSPACE]).flat_map(|id| (0..ROUND_KEYS).map(move |n| (id, n)));
+        let put = async |(keyspace, n)| {
+            let key = Bytes::from(format!("accident-{round}-{n}"));
+            let write = Write { round, shard: map.shard_of(keyspace, &key)?.id, keyspace, key: key.clone() };
+            let command = match keyspace {
+                KEYSPACE => Command::Put { keyspace, key: key.clone(), value: key },
+                _ => write.eventual(EventualOp::Update(Update::Assign(Some(key)))),
+            };
+            match self.client.call(command, timeout_ms, None).await {
+                Completion::Eventual(Ok(reply)) if reply.copies < reply.quorum => {}
+                Completion::Write(Ok(_)) | Completion::Eventual(Ok(_)) => self.acknowledged.borrow_mut().push(write),
+                failed => return Some(format!("{write:?} fails: {failed:?}")),
+            }
+            None
+        };
+        join_all(keys.map(put)).await.into_iter().flatten().collect()
+    }
+
+    /// Returns the acknowledged writes that a new client does not find in `cluster`.
+    ///
+    /// # Errors
+    /// Describes a read that has failed.
+    pub async fn lost_in(&self, cluster: &Cluster) -> Result<Vec<Write>, String> {
+        let reader = client(cluster, cluster.seeds()[..cluster.nodes.len()].to_vec());
+        let (writes, mut lost) = (self.acknowledged.borrow().clone(), Vec::new());
+        for write in writes {
+            let command = match write.keyspace {
+                KEYSPACE => Command::Get { keyspace: KEYSPACE, key: write.key.clone() },
+                _ => write.eventual(EventualOp::Get),
+            };
+            let value = match reader.call(command, CALL_MS, None).await {
+                Completion::Get(Ok(found)) => found.map(|found| found.value),
+                Completion::Eventual(Ok(reply)) => reply.object.and_then(|object| object.winner()?.value.clone()),
+                failed => return Err(format!("the read of {write:?} fails: {failed:?}")),
+            };
+            lost.extend((value.as_ref() != Some(&write.key)).then_some(write));
+        }
+        Ok(lost)
+    }
+}

@@ -1,0 +1,157 @@
+//! Tests of copied disks, offline recovery, and values that change under a valid checksum.
+
+use crate::canaries::table_editor::edit_dir;
+use crate::harness::{Harness, SHARD, Setup};
+use kvsim::sim::accidents::{Accident, Scene, settle};
+use kvsim::world::flaw::{Flaw, always, flawed_runner};
+use kvsim::world::rng::{SimRng, Stream};
+use ringkv_admin::health::{Cause, Verdict};
+use ringkv_core::raft::Role;
+use ringkv_shard::config::StoreLimits;
+use ringkv_storage::sst::block::compression::Compression;
+use ringkv_wire::eventual::Resolve;
+use ringkv_wire::msg::admin::Command;
+use ringkv_wire::msg::heartbeat::StoreHeartbeat;
+use std::rc::Rc;
+
+fn setup(nodes: usize) -> Setup {
+    Setup { nodes, shards: 4, resolve: Some(Resolve::Lww), ..Setup::default() }
+}
+
+fn run(setup: Setup, accident: Accident, variant: u64) -> Result<usize, String> {
+    let harness = setup.start();
+    let rng = SimRng::new(harness.cluster.plan.seed, Stream::Plan, 100 + variant);
+    let result = harness.run(accident.run(harness.cluster.clone(), rng));
+    harness.cluster.clear();
+    result
+}
+
+/// Runs some variants of `accident`, and returns the number of lost writes.
+fn losses(accident: Accident) -> usize {
+    let variants = [3, 3, 3, 5].into_iter().zip(0..);
+    variants.map(|(nodes, variant)| run(setup(nodes), accident, variant).expect("the guarantees must hold")).sum()
+}
+
+#[test]
+fn copies_are_refused_and_the_originals_keep_serving() {
+    assert_eq!(losses(Accident::Copies), 0);
+}
+
+#[test]
+fn copies_that_have_formed_a_cluster_attract_neither_nodes_nor_clients() {
+    assert_eq!(losses(Accident::PartitionedCopies), 0);
+}
+
+#[test]
+fn older_copy_loses_nothing_if_a_witness_answers() {
+    assert_eq!(losses(Accident::Rollback), 0);
+}
+
+#[test]
+fn writes_lost_to_an_older_copy_are_reported_and_the_replicas_converge() {
+    assert!(losses(Accident::UnwitnessedRollback) > 0);
+}
+
+#[test]
+fn recovery_loses_only_what_its_plan_admits() {
+    assert!(losses(Accident::Recovery) > 0);
+}
+
+#[test]
+fn copies_from_different_moments_become_a_healthy_cluster() {
+    assert_eq!(losses(Accident::Fork), 0);
+}
+
+struct ZeroPositions;
+
+impl Flaw for ZeroPositions {
+    fn on_heartbeat(&self, heartbeat: &mut StoreHeartbeat) {
+        heartbeat.position = 0;
+    }
+}
+
+#[test]
+fn canary_without_positions_is_caught() {
+    let flawed = || Setup { runner: flawed_runner(always(|| ZeroPositions)), ..setup(3) };
+    assert!((0..3).any(|variant| run(flawed(), Accident::UnwitnessedRollback, variant).is_err()));
+}
+
+/// Starts a cluster whose last writes are in uncompressed tables.
+fn start_flushed(resolve: Option<Resolve>) -> (Harness, Rc<Scene>) {
+    let limits = StoreLimits {
+        cache_bytes: 0,
+        compression: Compression::None,
+        memtable_bytes: 1 << 20,
+        segment_bytes: 1 << 20,
+        ..StoreLimits::default()
+    };
+    let harness = Setup { resolve, limits, ..Setup::default() }.start();
+    let scene = harness.run(Scene::start(harness.cluster.clone(), SimRng::new(1, Stream::Plan, 100)));
+    for admin in (0..3).map(|n| harness.admin_of(n)) {
+        assert_eq!(harness.run(async move { admin.call(Command::Compact).await }), Ok(()));
+    }
+    harness.sleep(60_000);
+    (harness, Rc::new(scene.expect("the cluster must restart")))
+}
+
+/// Changes one value of the ledger in the tables of node `n`, in the eventual keyspace or in the strong one.
+fn change_value(harness: &Harness, n: usize, is_eventual: bool) {
+    const KEY: &[u8] = b"accident-0-0";
+    let mut changes = 0;
+    edit_dir(&harness.disk(n), "store-0000", |entry| {
+        let is_wanted = entry.key.ends_with(KEY) && (entry.key != KEY) == is_eventual;
+        let at = entry.value.windows(KEY.len()).position(|part| part == KEY).filter(|_| is_wanted);
+        changes += usize::from(at.is_some());
+        at.map(|at| entry.value[at] = b'x' + n as u8).is_some()
+    });
+    assert_eq!(changes, 1);
+}
+
+fn lost_writes(harness: &Harness, scene: &Rc<Scene>) -> usize {
+    let (cluster, scene) = (harness.cluster.clone(), scene.clone());
+    harness.run(async move { scene.ledger.lost_in(&cluster).await }).expect("the reads must succeed").len()
+}
+
+#[test]
+fn changed_value_on_a_leader_or_a_follower_is_found_and_repaired() {
+    for role in [Role::Leader, Role::Follower] {
+        let (harness, scene) = start_flushed(None);
+        let n = (0..3).find(|&n| harness.shard_view(n, SHARD).unwrap().role == role).unwrap();
+        change_value(&harness, n, false);
+        assert!(harness.poll(610_000, || harness.view(n).unwrap().has_diverged));
+        let cluster = harness.cluster.clone();
+        let health =
+            harness.run(async move { settle(&cluster, |it| it.problems.keys().eq([&Cause::LostWrites])).await });
+        assert_eq!(health.unwrap().verdict(), Verdict::Degraded);
+        assert_eq!((harness.counter("replicas_diverged"), lost_writes(&harness, &scene)), (1, 0));
+        assert!(harness.tables(n).iter().any(|path| path.starts_with("store-0000.diverged/s1.0-1/")));
+    }
+}
+
+#[test]
+fn replicas_that_all_differ_are_reported_and_kept() {
+    let (harness, _) = start_flushed(None);
+    for n in 0..2 {
+        change_value(&harness, n, false);
+        harness.restart(n, false);
+    }
+    harness.sleep(30_000);
+    let health = harness.survey().health;
+    assert!(health.problems.contains_key(&Cause::Mismatch) && health.verdict() == Verdict::Failing, "{health:?}");
+    assert_eq!(harness.counter("replicas_diverged"), 0);
+}
+
+#[test]
+fn changed_eventual_value_does_not_spread_and_is_repaired() {
+    for n in 0..3 {
+        let (harness, scene) = start_flushed(Some(Resolve::Lww));
+        change_value(&harness, n, true);
+        harness.restart(n, false);
+        harness.sleep(2_000);
+        (0..10).for_each(|_| _ = lost_writes(&harness, &scene));
+        harness.wait_until("the replica is replaced", || harness.cluster.running_counter("replicas_created") == 1);
+        let cluster = harness.cluster.clone();
+        harness.run(async move { settle(&cluster, |it| it.problems.is_empty()).await }).unwrap();
+        assert_eq!(lost_writes(&harness, &scene), 0);
+    }
+}
