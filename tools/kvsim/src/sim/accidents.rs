@@ -25,7 +25,7 @@ use std::rc::Rc;
 /// The time that the cluster has for each repair, in seconds.
 const REPAIR_S: u64 = 90;
 
-/// What the operator does.
+/// An operator's action on the disks of a cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Accident {
     /// Copies of one or all disks start on other machines.
@@ -111,7 +111,7 @@ fn admin(cluster: &Cluster) -> AdminClient {
 /// Waits until the status is `expected`, no replica moves, and all replicas of each shard are equal.
 ///
 /// # Errors
-/// Describes what is still wrong after 90 s.
+/// Describes the problem that remains after 90 s.
 pub async fn settle(cluster: &Cluster, expected: impl Fn(&Health) -> bool) -> Result<Health, String> {
     let (admin, deadline_ns) = (admin(cluster), cluster.exec.now_ns() + REPAIR_S * 1_000 * MS);
     loop {

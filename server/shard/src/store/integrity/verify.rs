@@ -23,7 +23,7 @@ use std::ops::Bound;
 
 /// The size of one step. All replicas must use the same. It is large, because each step sorts the memtables.
 const STEP_BYTES: u64 = 32 << 20;
-/// What each key of a Raft shard adds to that size.
+/// The bytes that each key of a Raft shard adds to the size of a step.
 const KEY_OVERHEAD_BYTES: u64 = 64;
 
 /// Returns the stores whose digests of `shard` count.
@@ -49,7 +49,7 @@ impl<H: Host> ApplyHandler<'_, H> {
     /// Starts to hash the range that the `Verify` entry names, which the replica has just applied.
     pub(crate) fn hash_range(&mut self, slot: Slot, entry: &Entry) {
         let (map, state) = (self.env.map.clone(), &mut self.shards[slot]);
-        // Nobody waits for the digest of an entry that is replayed.
+        // No leader waits for the digest of an entry that is replayed.
         let replica = &state.replica;
         let is_current = entry.term == replica.term() && replica.leader_hint().is_some() && !replica.is_rebuilding();
         if !is_current || state.maintenance.is_hashing {

@@ -71,7 +71,7 @@ impl Cluster {
         staging
     }
 
-    /// Does to the stopped `survivors` what `kvctl recover` does, or with `is_fork` what `kvctl recover fork` does.
+    /// Runs the steps of `kvctl recover` on the stopped `survivors`, or those of `kvctl recover fork` if `is_fork`.
     ///
     /// # Errors
     /// Describes why the surveys cannot be taken, or allow no plan.
