@@ -39,6 +39,7 @@ pub use crate::key::{Direction, KeyRange, PageEnd, PageLimits};
 pub use crate::manifest::FlushPoint;
 pub use crate::tree::iter::TreeIter;
 pub use compact::{CompactionKind, FullCompaction};
+pub use drop_keyspace::KeyspaceSet;
 pub use hold::CompactionHold;
 pub use page::Page;
 pub use scrub::ScrubCursor;

@@ -18,6 +18,7 @@ pub mod status;
 mod varint;
 
 use crate::codec::{Reader, WireError};
+use crate::ring::topology::{ReplicaRole, ShardInfo};
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
@@ -83,6 +84,21 @@ impl EventualPool {
     /// Returns the default of R and W.
     pub fn majority(&self) -> u8 {
         self.owners / 2 + 1
+    }
+
+    /// Returns the default of R and W for `shard`, which may have more owners than the pool while N changes. The
+    /// staying owners alone must be able to reach that majority.
+    pub fn majority_of(&self, shard: &ShardInfo) -> u8 {
+        let staying = shard.replicas.iter().filter(|replica| replica.role == ReplicaRole::Staying).count();
+        self.majority().max(staying.min(shard.previous().count() / 2 + 1) as u8)
+    }
+
+    /// Returns the R of a read that names none. A cluster with fewer nodes than the keyspace's R reads from all owners.
+    pub fn read_quorum(&self, setting: EventualSetting, shard: &ShardInfo) -> u8 {
+        match setting.read_quorum {
+            Some(quorum) => quorum.min(self.owners.max(shard.previous().count() as u8)),
+            None => self.majority_of(shard),
+        }
     }
 }
 

@@ -18,8 +18,10 @@ use rustls::server::{ParsedCertificate, ServerConfig};
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::version::TLS13;
 use rustls::{ClientConfig, DigitallySignedStruct, DistinguishedName, Error, RootCertStore, SignatureScheme};
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Arc, LazyLock};
+use std::time::Duration;
 use std::{fmt, io};
 use tokio::net::TcpStream;
 use tokio_rustls::{TlsAcceptor, TlsConnector};
@@ -68,6 +70,27 @@ pub fn verify_node(chain: &[CertificateDer<'_>], pins: &[Pin], now: UnixTime) ->
     verify_server_name(&leaf, &node_name()?)
 }
 
+/// The steady clock of a node in seconds since the Unix epoch, or 0 in other programs.
+static STEADY_S: AtomicU64 = AtomicU64::new(0);
+
+/// Makes this process also accept the certificates that are valid at `unix_s`. A node passes its steady clock, because
+/// it cannot know whether a jump has made its system clock wrong or right.
+pub fn set_steady_time(unix_s: u64) {
+    STEADY_S.store(unix_s, Relaxed);
+}
+
+/// Returns the last argument of [`set_steady_time`].
+pub fn steady_time() -> Option<u64> {
+    Some(STEADY_S.load(Relaxed)).filter(|unix_s| *unix_s > 0)
+}
+
+/// Like [`verify_node`], at `now` or at the steady time.
+fn verify_peer(chain: &[CertificateDer<'_>], pins: &[Pin], now: UnixTime) -> Result<(), Error> {
+    verify_node(chain, pins, now).or_else(|error| {
+        verify_node(chain, pins, UnixTime::since_unix_epoch(Duration::from_secs(steady_time().ok_or(error)?)))
+    })
+}
+
 fn node_name() -> Result<ServerName<'static>, Error> {
     ServerName::try_from(NODE_NAME).map_err(|e| Error::General(e.to_string()))
 }
@@ -97,7 +120,7 @@ impl Identity {
     pub async fn accept(&self, socket: TcpStream) -> io::Result<(Stream, bool)> {
         let stream = TlsAcceptor::from(server_config(self.key.clone(), true)?).accept(socket).await?;
         let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();
-        let is_node = verify_node(chain, &self.pins, UnixTime::now()).is_ok();
+        let is_node = verify_peer(chain, &self.pins, UnixTime::now()).is_ok();
         Ok((Stream::tls(stream.into(), is_node.then(|| self.is_retired.clone())), is_node))
     }
 
@@ -197,7 +220,7 @@ impl ServerCertVerifier for Verifier {
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
         let chain: Vec<_> = std::iter::once(leaf).chain(issuers).cloned().collect();
-        verify_node(&chain, &self.0, now).map(|()| ServerCertVerified::assertion())
+        verify_peer(&chain, &self.0, now).map(|()| ServerCertVerified::assertion())
     }
 
     verify_signatures!();

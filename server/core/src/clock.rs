@@ -3,6 +3,7 @@
 //! Log time, write timestamps and the expiry of tokens use this clock, so a jump of the system clock expires nothing.
 
 use ringkv_wire::ids::{NodeId, Now};
+use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
 /// The largest step of the system clock that is taken, and the largest distance between two clocks that agree.
@@ -12,6 +13,17 @@ const NS_PER_MS: u64 = 1_000_000;
 const READING_NS: u64 = 1_500 * NS_PER_MS;
 /// The time for which an accepted step outranks the peers. The operator confirms their steps meanwhile.
 const ACCEPTED_NS: u64 = 30_000 * NS_PER_MS;
+
+/// The smallest jump that outlasts a restart. A shorter one is too easy to confuse with downtime.
+const JUMP_MS_MIN: u64 = 600_000;
+
+/// A forward jump of the system clock that a store is ignoring.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Jump {
+    step_ms: u64,
+    /// A recent reading of the system clock, rounded down to a minute.
+    system_ms: u64,
+}
 
 /// The system clock, less the steps that it has made against the boot clock.
 ///
@@ -59,6 +71,20 @@ impl SteadyClock {
     /// Returns how far the system clock is ahead of this clock. It is 0, or beyond [`STEP_MS_MAX`].
     pub fn step_ms(&self) -> i64 {
         self.step_ms
+    }
+
+    /// Returns the jump that the store should save for [`SteadyClock::resume`].
+    pub fn jump(&self) -> Option<Jump> {
+        let step_ms = u64::try_from(self.step_ms).ok().filter(|ms| *ms >= JUMP_MS_MIN)?;
+        Some(Jump { step_ms, system_ms: self.last?.wall_ms / 60_000 * 60_000 })
+    }
+
+    /// Goes on ignoring the `jump` of an earlier process, if the system clock has continued from there.
+    pub fn resume(&mut self, jump: Jump) {
+        let has_continued = self.last.is_some_and(|last| last.wall_ms.abs_diff(jump.system_ms) < jump.step_ms / 2);
+        if has_continued && self.step_ms == 0 && self.accepted_until_ns == 0 {
+            self.step_ms = jump.step_ms.cast_signed();
+        }
     }
 
     /// Records the steady time of another node. `echo_ns` is the local boot time at which the round trip began, or 0.

@@ -7,10 +7,12 @@ mod record;
 #[cfg(test)]
 mod tests;
 
-pub use record::{HINTS_REPLICA, Record, ReplicaName};
+pub use record::{Record, ReplicaName};
 
+use crate::clock::Jump;
+use crate::meta::report_interval_ns;
 use ringkv_wire::address::Address;
-use ringkv_wire::ids::StoreId;
+use ringkv_wire::ids::{ShardId, StoreId};
 use ringkv_wire::msg::greeting::{Greeting, History, Rollback};
 use ringkv_wire::ring::topology::{ClusterMap, ShardInfo};
 use std::collections::{BTreeMap, BTreeSet};
@@ -64,6 +66,8 @@ struct Contact {
     history: History,
     /// The time until which the boot counts as running, boot ns.
     running_until_ns: u64,
+    /// The arrival of its greeting or of its last message about the map, boot ns.
+    heard_ns: u64,
 }
 
 /// What one boot of a store knows about its own history and those of its peers.
@@ -88,6 +92,8 @@ pub struct Lineage {
     /// The peers that the start waits for, and the end of that wait.
     awaited: BTreeSet<StoreId>,
     wait_until_ns: u64,
+    /// The peers that could still show that this boot began from an older copy.
+    unheard: BTreeSet<StoreId>,
     /// The first and the last of the recent refusals of each peer, boot ns.
     refusals: BTreeMap<StoreId, (u64, u64)>,
 }
@@ -103,6 +109,7 @@ impl Lineage {
         let may_be_copy = !local.awaits_reset && self.record.history.position > 1;
         let peers = local.map.shards_on(self.me).flat_map(ShardInfo::stores);
         self.awaited = peers.filter(|peer| may_be_copy && peer.node != self.me.node).collect();
+        self.unheard = self.awaited.clone();
         (self.started_ns, self.wait_until_ns) = (local.now_ns, local.now_ns + START_WAIT_NS);
     }
 
@@ -133,6 +140,24 @@ impl Lineage {
         !self.awaited.is_empty()
     }
 
+    /// Returns whether the directory is known to be no older copy, because all peers have agreed with its history.
+    #[inline]
+    pub fn is_confirmed(&self) -> bool {
+        self.unheard.is_empty() && !self.record.follows_recovery
+    }
+
+    /// Returns whether a history that a rollback has undone may have used IDs which the map shows as unused.
+    pub fn doubts_ids(&self) -> bool {
+        !self.unheard.is_empty() || self.record.rollback.is_some() || self.record.doubted_epoch > 0
+    }
+
+    /// Records the jump of the system clock that the store ignores.
+    pub fn set_clock_jump(&mut self, jump: Option<Jump>) {
+        if self.record.clock_jump != jump {
+            self.change_urgently().clock_jump = jump;
+        }
+    }
+
     /// Records that nothing answers at the address that the map has for `peer`.
     pub fn on_unreachable(&mut self, peer: StoreId) {
         self.awaited.remove(&peer);
@@ -141,6 +166,11 @@ impl Lineage {
     /// Records that a connection from `peer` has closed, so that its next boot need not wait.
     pub fn on_disconnected(&mut self, peer: StoreId) {
         self.contacts.entry(peer).and_modify(|contact| contact.running_until_ns = 0);
+    }
+
+    /// Records that a report or another message about the map has arrived from `peer`.
+    pub fn on_meta_message(&mut self, now_ns: u64, peer: StoreId) {
+        self.contacts.entry(peer).and_modify(|contact| contact.heard_ns = now_ns);
     }
 
     /// Returns the ID of the last accepted boot of `peer`, or 0.
@@ -196,25 +226,30 @@ impl Lineage {
             .or_else(|| self.check_addresses(local, peer, is_listed, greeting));
         match objection {
             None if self.blocking_change > self.saved_change => Verdict::Wait,
-            // Without heartbeats, only the reports to the meta leader tell whether the listed process still runs.
-            None if !is_listed && self.boot_of(peer) != 0 && self.shared(local.map, peer).next().is_none() => {
-                Verdict::Accept { is_new_boot: false }
-            }
             None => self.accept(local, peer, asked_ns, greeting),
             Some(verdict) => {
                 if matches!(verdict, Verdict::Conflict(_)) && local.map.address(peer).is_some() {
-                    self.refusals.entry(peer).or_insert((local.now_ns, 0)).1 = local.now_ns;
+                    self.refuse(local.now_ns, peer);
                 }
                 verdict
             }
         }
     }
 
+    /// Records a refusal of `peer`. Returns how long its refusals have lasted, ns.
+    fn refuse(&mut self, now_ns: u64, peer: StoreId) -> u64 {
+        let (first_ns, last_ns) = self.refusals.entry(peer).or_insert((now_ns, 0));
+        *last_ns = now_ns;
+        now_ns - *first_ns
+    }
+
     /// Checks that the peer continues the history that this store has seen.
     fn check_peer(&mut self, local: Local<'_>, peer: StoreId, is_listed: bool, greeting: &Greeting) -> Option<Verdict> {
         let history = &greeting.history;
         if self.running(local.now_ns, peer).is_some_and(|running| running.boot() != history.boot()) {
-            return Some(if is_listed { Verdict::Wait } else { Verdict::Conflict(peer) });
+            // A node that has just moved looks the same for a moment.
+            let is_lasting = !is_listed && self.refuse(local.now_ns, peer) >= 2 * RUNNING_NS;
+            return Some(if is_lasting { Verdict::Conflict(peer) } else { Verdict::Wait });
         }
         let seen = self.record.seen.get(&peer).filter(|_| !greeting.awaits_reset)?;
         // A heartbeat on another link may have overtaken the greeting.
@@ -233,22 +268,20 @@ impl Lineage {
 
     /// Gives up the replicas whose shards have gone on from the older copy of `peer`.
     fn yield_to(&mut self, map: &ClusterMap, peer: StoreId, history: &History, rollback: &Rollback) {
+        // The next map may then lack a whole shard, if that was created after the copy.
+        let is_map_undone = rollback.continued.iter().any(|(shard, _)| *shard == ShardId::META);
         for shard in self.shared(map, peer) {
             let name_on = |store| map.replica_on(shard, store).map(|replica| (shard.id, replica.id));
             let Some(own) = name_on(self.me).filter(|own| !self.active.contains(own)) else { continue };
-            // The next map may lack the whole shard, if that was created after the copy.
-            self.record.to_keep.insert(own);
-            if name_on(peer).is_some_and(|theirs| rollback.continued.contains(&theirs)) {
-                self.record.diverged.insert(own);
-            }
+            let has_diverged = name_on(peer).is_some_and(|theirs| rollback.continued.contains(&theirs));
+            self.record.to_keep.extend((has_diverged || is_map_undone).then_some(own));
+            self.record.diverged.extend(has_diverged.then_some(own));
         }
-        // The lost writes of other eventual shards may be among this store's hints.
-        let is_foreign = |id| map.shard(id).is_some_and(|shard| map.replica_on(shard, self.me).is_none());
-        let hinted = rollback.continued.iter().filter(|(id, _)| map.eventual_pool(*id).is_some() && is_foreign(*id));
-        self.record.to_keep.extend(hinted.map(|&(shard, _)| (shard, HINTS_REPLICA)));
         let record = self.change_urgently();
         record.seen.insert(peer, history.clone());
-        record.doubted_epoch = map.epoch;
+        if !rollback.continued.is_empty() {
+            record.doubted_epoch = map.epoch;
+        }
         self.blocking_change = self.changes;
     }
 
@@ -270,7 +303,7 @@ impl Lineage {
         let has_moved = listed != self.address;
         let position = fork.or(self.record.history.boots.last().map(|boot| boot.start)).unwrap_or(0);
         let served = self.record.served.iter().filter(|(_, last)| **last >= position);
-        let continued: Vec<ReplicaName> = served.map(|(name, _)| *name).collect();
+        let mut continued: Vec<ReplicaName> = served.map(|(name, _)| *name).collect();
         if !is_listed || (!continued.is_empty() && (has_moved || is_duplicate)) {
             return Some(if fork.is_some() { Verdict::Conflict(self.me) } else { Verdict::Wait });
         }
@@ -282,7 +315,9 @@ impl Lineage {
             self.wait_until_ns = local.now_ns + START_WAIT_NS;
             return Some(Verdict::Wait);
         }
-        if continued.is_empty() {
+        // A reset would also discard the only replica of a shard.
+        let has_sole = position != u64::MAX && local.map.shards_on(self.me).any(|shard| shard.replicas.len() == 1);
+        if continued.is_empty() && !has_sole {
             self.awaited.clear();
             return Some(Verdict::RolledBack);
         }
@@ -290,12 +325,34 @@ impl Lineage {
             return Some(Verdict::Conflict(self.me));
         }
         let (map, me) = (local.map, self.me);
-        let replicated = map.shards_on(me).filter(|shard| shard.replicas.len() > 1);
-        let hosted = replicated.filter_map(|shard| Some((shard.id, map.replica_on(shard, me)?.id)));
-        self.record.outdated.extend(hosted.filter(|name| !continued.contains(name)));
+        // An eventual replica has written under a new actor, so the other owners can merge its writes.
+        continued.retain(|(shard, _)| map.eventual_pool(*shard).is_none());
+        let epoch = if continued.is_empty() { greeting.epoch.max(map.epoch) } else { map.epoch };
+        self.record.unjudged = Some((epoch, continued.iter().copied().collect()));
+        self.judge_replicas(map, |_| true);
         self.change_urgently().rollback = Some(Rollback { position, continued });
         self.blocking_change = self.changes;
         Some(Verdict::Resolved(me))
+    }
+
+    /// After an admitted rollback, gives up each hosted replica that may have lost writes. The only replica of a shard
+    /// goes on, and its kept files report the loss. Call this before a new replica takes a step, because the directory
+    /// that the copy has replaced may have had that replica.
+    pub fn judge_replicas(&mut self, map: &ClusterMap, is_hosted: impl Fn(&ReplicaName) -> bool) {
+        let Some((epoch, mut judged)) = self.record.unjudged.take() else { return };
+        let (mut is_complete, before) = (map.epoch >= epoch, judged.len());
+        for shard in map.shards_on(self.me) {
+            let Some(replica) = map.replica_on(shard, self.me).filter(|it| it.id.0 <= epoch) else { continue };
+            let (name, Record { to_keep, outdated, .. }) = ((shard.id, replica.id), &mut self.record);
+            is_complete &= is_hosted(&name);
+            if is_hosted(&name) && judged.insert(name) {
+                if shard.replicas.len() == 1 { to_keep } else { outdated }.insert(name);
+            }
+        }
+        if is_complete || judged.len() > before {
+            self.change_urgently();
+        }
+        self.record.unjudged = (!is_complete).then_some((epoch, judged));
     }
 
     /// Checks that both sides know the same copy of each store with which they share a shard. Their logs could
@@ -320,14 +377,22 @@ impl Lineage {
         if (!is_listed && self.awaited.contains(&peer)) || (!lists_me && greeting.is_waiting) {
             return Some(Verdict::Wait);
         }
+        if is_listed || self.shared(local.map, peer).next().is_some() {
+            return None;
+        }
         // Stores without a common shard know no history of each other, but a copied cluster has its own addresses.
         let are_settled = greeting.is_listed && listed_address(local.map, self.me) == self.address;
-        let are_apart = are_settled && !is_listed && !lists_me && local.map.address(peer).is_some();
-        (are_apart && self.shared(local.map, peer).next().is_none()).then_some(Verdict::Conflict(peer))
+        if are_settled && !lists_me && local.map.address(peer).is_some() {
+            return Some(Verdict::Conflict(peer));
+        }
+        // They exchange no heartbeats either, so only the reports tell whether the listed process still runs.
+        let other = self.contacts.get(&peer).filter(|contact| contact.history.boot() != greeting.history.boot())?;
+        (local.now_ns < other.heard_ns + 3 * report_interval_ns(local.map)).then_some(Verdict::Wait)
     }
 
     fn accept(&mut self, local: Local<'_>, peer: StoreId, asked_ns: u64, greeting: &Greeting) -> Verdict {
         self.awaited.remove(&peer);
+        self.unheard.remove(&peer);
         // A store that was away thus also refuses a copy that was made meanwhile.
         let others = self.third_parties(local.map, peer);
         for (store, history) in greeting.seen.iter().filter(|(store, _)| others.contains(store)) {
@@ -339,7 +404,8 @@ impl Lineage {
         let known_ns = self.contacts.get(&peer).map_or(0, |contact| contact.running_until_ns);
         let running_until_ns = if greeting.awaits_reset { 0 } else { known_ns.max(asked_ns + RUNNING_NS) };
         if local.map.address(peer).is_some() || self.contacts.len() < usize::from(u16::MAX) {
-            self.contacts.insert(peer, Contact { history: greeting.history.clone(), running_until_ns });
+            self.contacts
+                .insert(peer, Contact { history: greeting.history.clone(), running_until_ns, heard_ns: local.now_ns });
         }
         Verdict::Accept { is_new_boot }
     }
@@ -388,10 +454,11 @@ impl Lineage {
             let Some(shard) = local.map.shard(name.0).filter(|_| !self.is_starting()) else { continue };
             let peers = shard.previous().filter(|it| self.running(local.now_ns, it.store).is_some()).count();
             let own = usize::from(shard.previous().any(|it| it.store == self.me));
-            if peers == 0 || peers + own <= shard.previous().count() / 2 {
+            if peers > 0 && peers + own > shard.previous().count() / 2 {
+                self.active.insert(name);
+            } else if local.map.eventual_pool(shard.id).is_none() || shard.replicas.len() == 1 {
                 continue;
             }
-            self.active.insert(name);
             let start = self.record.history.boots.last().map_or(0, |boot| boot.start);
             if has_written && self.record.served.insert(name, local.position).is_none_or(|last| last < start) {
                 self.change_urgently();

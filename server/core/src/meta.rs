@@ -15,7 +15,7 @@
 //! - `refusal` and `replicas` have what these modules share, and `invariants` checks each proposed map.
 
 mod commands;
-mod eventual;
+pub(crate) mod eventual;
 mod health;
 mod invariants;
 mod keyspaces;

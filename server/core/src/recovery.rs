@@ -3,6 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use crate::meta::eventual::{keep_owners, owners};
 use ringkv_wire::codec::WireError;
 use ringkv_wire::ids::{ClusterId, NodeId, ReplicaId, ShardId, StoreId};
 use ringkv_wire::ring::topology::{
@@ -62,7 +63,7 @@ pub enum PlanError {
     #[error("there is no survey")]
     NoSurvey,
     /// The maps have different cluster IDs.
-    #[error("the surveys belong to two clusters, {0} and {1}")]
+    #[error("the nodes belong to two clusters, {0} and {1}; pass those of one, or make new copies to repeat a fork")]
     TwoClusters(ClusterId, ClusterId),
     /// A node occurs twice.
     #[error("node {0} has two surveys; pass only its latest")]
@@ -153,6 +154,11 @@ pub fn plan(surveys: &[Survey], cluster: ClusterId) -> Result<Plan, PlanError> {
     let corrupt_shards = shards.iter().filter(|shard| planner.is_corrupt(shard)).map(|shard| shard.id).collect();
     let Planner { fates, has_forced, .. } = planner;
     map.shards = shards;
+    // The default quorums must not wait for the lost owners.
+    for at in 0..map.pools.len() {
+        let owners = owners(&map, &map.pools[at], 1);
+        map.pools[at].eventual.iter_mut().for_each(|pool| pool.owners = owners);
+    }
     // A lost node stays listed until the controller has moved its replicas of the intact shards.
     let hosts: BTreeSet<NodeId> = map.shards.iter().flat_map(ShardInfo::stores).map(|store| store.node).collect();
     map.nodes.retain(|node| survivors.contains(&node.id) || hosts.contains(&node.id));
@@ -331,6 +337,8 @@ impl<'a> Planner<'a> {
     fn plan_eventual(&mut self, shard: &mut ShardInfo) -> Fate {
         let is_here = |info: &ReplicaInfo| self.listed(shard).any(|it| (it.store, it.id) == (info.store, info.id));
         if shard.previous().any(is_here) {
+            let kept = shard.replicas.iter().copied().filter(|replica| self.survives(replica)).collect();
+            keep_owners(shard, kept, self.map.epoch);
             return Fate::Intact;
         }
         let joining = self.listed(shard).min_by_key(|replica| replica.is_corrupt);

@@ -240,3 +240,30 @@ impl Verifier {
         self.shards.iter().filter(|(_, passes)| passes.has_mismatch).map(|(&shard, _)| shard)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use ringkv_wire::ids::NodeId;
+
+    #[test]
+    fn mismatch_lasts_until_a_whole_pass_agrees() {
+        let (shard, stores) = (ShardId::META, [1, 2, 3].map(|node| StoreId { node: NodeId(node), store: 0 }));
+        let (mut verifier, voters, mut index) = (Verifier::new(stores[0]), BTreeSet::from(stores), 0);
+        verifier.follow(0, BTreeMap::from([(shard, 0)]));
+        // The shard has two ranges.
+        let step = |hashes: [u64; 3]| {
+            index += 1;
+            let (now_ns, digest) = (index * PASS_INTERVAL_NS, |hash| RangeDigest { shard, index, dropped: 0, hash });
+            let next = verifier.next_step(now_ns, |_, _| true).unwrap().1.is_empty().then(|| vec![1]);
+            verifier.on_started(shard, index, voters.clone());
+            verifier
+                .on_hashed(now_ns, Hashed { digest: digest(hashes[0]), expected: None, keys: 1, next, elapsed_ns: 0 });
+            stores.iter().zip(hashes).for_each(|(&from, hash)| _ = verifier.on_digest(from, digest(hash), &voters));
+            verifier.poll(now_ns, |_| true);
+            verifier.mismatches().count()
+        };
+        let (equal, different) = ([1; 3], [1, 2, 3]);
+        assert_eq!([equal, different, different, equal, equal].map(step), [0, 0, 1, 1, 0]);
+    }
+}

@@ -50,7 +50,17 @@ struct State {
     bundle: Bundle,
     loaded: Loaded,
     /// The time at which `bundle` was issued or read.
-    obtained_s: u64,
+    obtained: Times,
+}
+
+/// The earlier and the later of the system clock and the steady clock, in seconds since the Unix epoch.
+type Times = [u64; 2];
+
+fn now() -> Times {
+    // The steady reading is a moment old.
+    let (system_s, steady_s) = (now_s(), ringkv_net::tls::steady_time());
+    let steady_s = steady_s.filter(|steady_s| steady_s.abs_diff(system_s) > 60).unwrap_or(system_s);
+    [system_s.min(steady_s), system_s.max(steady_s)]
 }
 
 /// Counts the input that the node has rejected.
@@ -72,9 +82,9 @@ pub struct Report {
 }
 
 impl Source {
-    fn obtain(&self, trust: &Trust, now_s: u64) -> Result<Bundle, Error> {
+    fn obtain(&self, trust: &Trust, now: Times) -> Result<Bundle, Error> {
         match self {
-            Source::Authority(hosts) => trust.issue(hosts, now_s, NODE_LIFETIME_S),
+            Source::Authority(hosts) => trust.issue_for_clocks(hosts, now, NODE_LIFETIME_S),
             Source::Files(dir) => Bundle::read(dir),
         }
     }
@@ -91,10 +101,10 @@ impl Tls {
                 Some(dir) => (Source::Files(dir.clone()), Trust::without_authority()),
                 None => (Source::Authority(hosts(config)), Trust::with_authority(now_s)?),
             };
-            let bundle = source.obtain(&trust, now_s)?;
+            let bundle = source.obtain(&trust, [now_s; 2])?;
             let loaded = bundle.load(now_s)?;
             let identity = watch::Sender::new(loaded.identity.clone());
-            let state = Mutex::new(State { trust, bundle, loaded, obtained_s: now_s });
+            let state = Mutex::new(State { trust, bundle, loaded, obtained: [now_s; 2] });
             Ok(Tls(Arc::new(Shared { source, state, identity, failures: Failures::default() })))
         };
         config.tls.as_ref().map(|settings| create(settings, now_s())).transpose().map_err(|Error(e)| ConfigError(e))
@@ -183,7 +193,7 @@ impl Tls {
         }
         if trust != state.trust {
             if let Source::Authority(_) = self.0.source {
-                self.replace(&mut state, self.0.source.obtain(&trust, now_s())?, now_s())?;
+                self.replace(&mut state, self.0.source.obtain(&trust, now())?, now())?;
             }
             state.trust = trust;
         }
@@ -196,7 +206,7 @@ impl Tls {
         runtime.spawn(async move {
             loop {
                 tokio::time::sleep(REFRESH_INTERVAL).await;
-                match tls.refresh(now_s()) {
+                match tls.refresh(now()) {
                     Ok(true) => tracing::info!("new connections use a new certificate or new CAs"),
                     Ok(false) => {}
                     Err(e) => tracing::warn!("the node keeps its earlier certificate: {e}"),
@@ -219,25 +229,26 @@ impl Tls {
     }
 
     /// Replaces the certificate if it is due for renewal, or if the files have changed. Returns whether it has.
-    fn refresh(&self, now_s: u64) -> Result<bool, Error> {
+    fn refresh(&self, now: Times) -> Result<bool, Error> {
         let mut state = self.state();
         // A certificate from the future was issued while the clock was wrong.
-        let is_fresh = (state.obtained_s..state.obtained_s.saturating_add(RENEW_AFTER_S)).contains(&now_s);
+        let is_fresh =
+            state.obtained.iter().zip(now).all(|(&from_s, now_s)| (from_s..from_s + RENEW_AFTER_S).contains(&now_s));
         if is_fresh && matches!(self.0.source, Source::Authority(_)) {
             return Ok(false);
         }
-        let bundle = self.0.source.obtain(&state.trust, now_s)?;
-        if bundle == state.bundle && now_s > state.loaded.node_expiry_s {
+        let bundle = self.0.source.obtain(&state.trust, now)?;
+        if bundle == state.bundle && now[0] > state.loaded.node_expiry_s {
             return Err(Error("it has expired, so new connections fail; put a valid one into --tls-dir".into()));
         }
         if bundle == state.bundle {
             return Ok(false);
         }
-        self.replace(&mut state, bundle, now_s).map(|()| true)
+        self.replace(&mut state, bundle, now).map(|()| true)
     }
 
-    fn replace(&self, state: &mut State, bundle: Bundle, now_s: u64) -> Result<(), Error> {
-        let (mut loaded, old) = (bundle.load(now_s)?, state.loaded.identity.clone());
+    fn replace(&self, state: &mut State, bundle: Bundle, now: Times) -> Result<(), Error> {
+        let (mut loaded, old) = (bundle.load(now[0]).or_else(|_| bundle.load(now[1]))?, state.loaded.identity.clone());
         let keeps_all_authorities = old.pins.iter().all(|pin| loaded.identity.pins.contains(pin));
         if keeps_all_authorities {
             loaded.identity.is_retired = old.is_retired.clone();
@@ -245,7 +256,7 @@ impl Tls {
         self.0.identity.send_replace(loaded.identity.clone());
         // The links to other nodes end only now, so that their replacements use the new identity.
         old.is_retired.store(!keeps_all_authorities, Relaxed);
-        (state.bundle, state.loaded, state.obtained_s) = (bundle, loaded, now_s);
+        (state.bundle, state.loaded, state.obtained) = (bundle, loaded, now);
         Ok(())
     }
 
@@ -281,12 +292,12 @@ mod tests {
     #[test]
     fn own_certificate_is_renewed_after_a_third_of_its_lifetime() {
         let tls = tls(Flags { tls: true, ..Flags::default() });
-        let (issued_s, first) = (tls.state().obtained_s, tls.identity().borrow().clone());
-        assert_eq!(tls.refresh(issued_s + RENEW_AFTER_S - 1), Ok(false));
-        assert_eq!(tls.refresh(issued_s + RENEW_AFTER_S), Ok(true));
+        let (issued_s, first) = (tls.state().obtained[0], tls.identity().borrow().clone());
+        assert_eq!(tls.refresh([issued_s + RENEW_AFTER_S - 1; 2]), Ok(false));
+        assert_eq!(tls.refresh([issued_s + RENEW_AFTER_S; 2]), Ok(true));
         assert_eq!(tls.report().expiry_s[0], issued_s + RENEW_AFTER_S + NODE_LIFETIME_S);
         assert!(tls.identity().borrow().key.cert[0] != first.key.cert[0] && !first.is_retired.load(Relaxed));
-        assert_eq!(tls.refresh(issued_s), Ok(true), "the clock was set back");
+        assert_eq!(tls.refresh([issued_s; 2]), Ok(true), "the clock was set back");
     }
 
     #[test]
@@ -296,12 +307,12 @@ mod tests {
         write().unwrap();
         let tls = tls(Flags { tls_dir: Some(dir.path().into()), ..Flags::default() });
         let first = tls.identity().borrow().clone();
-        assert_eq!(tls.refresh(now_s()), Ok(false));
-        assert!(tls.refresh(now_s() + 100).unwrap_err().0.contains("expired"));
+        assert_eq!(tls.refresh(now()), Ok(false));
+        assert!(tls.refresh([now_s() + 100; 2]).unwrap_err().0.contains("expired"));
         std::fs::write(dir.path().join("tls.key"), "half written").unwrap();
-        assert!(tls.refresh(now_s()).is_err() && tls.identity().borrow().pins == first.pins);
+        assert!(tls.refresh(now()).is_err() && tls.identity().borrow().pins == first.pins);
         write().unwrap();
-        assert_eq!(tls.refresh(now_s()), Ok(true));
+        assert_eq!(tls.refresh(now()), Ok(true));
         assert!(first.is_retired.load(Relaxed) && !tls.identity().borrow().is_retired.load(Relaxed));
     }
 }

@@ -137,9 +137,19 @@ impl Trust {
     /// # Errors
     /// Fails if the cluster has no CA of its own, or if that is unusable.
     pub fn issue(&self, hosts: &[String], now_s: u64, lifetime_s: u64) -> Result<Bundle, Error> {
+        self.issue_for_clocks(hosts, [now_s; 2], lifetime_s)
+    }
+
+    /// Like [`Trust::issue`], for a node that does not know which of two times is right. The validity begins at the
+    /// earlier one, and the lifetime counts from the later one.
+    ///
+    /// # Errors
+    /// Those of [`Trust::issue`].
+    pub fn issue_for_clocks(&self, hosts: &[String], [a_s, b_s]: [u64; 2], lifetime_s: u64) -> Result<Bundle, Error> {
         let missing = || Error("this cluster uses its operator's certificates; pass --tls-dir".into());
         let issuer = self.current.authority.as_ref().ok_or_else(missing)?.issuer()?;
-        let mut params = params("ringkv node", now_s, lifetime_s.min(CA_LIFETIME_S));
+        let mut params =
+            params("ringkv node", a_s.min(b_s), a_s.abs_diff(b_s).saturating_add(lifetime_s.min(CA_LIFETIME_S)));
         for host in std::iter::once(NODE_NAME).chain(hosts.iter().map(String::as_str)) {
             params
                 .subject_alt_names

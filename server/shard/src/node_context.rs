@@ -40,6 +40,9 @@ pub trait NodeContext {
     /// Called with the store's map when the store opens, and with each newer map once that map is durable.
     fn on_map(&self, map: &Arc<ClusterMap>);
 
+    /// Called several times per second with the store's steady clock, as Unix time in ms.
+    fn on_steady_time(&self, _wall_ms: u64) {}
+
     /// Returns whether the node has recently been unable to accept a connection, so that new clients cannot reach it.
     fn lacks_descriptors(&self) -> bool {
         false

@@ -9,7 +9,49 @@ use crate::tree::Tree;
 use crate::tree::run::{LiveTable, Run, RunIter};
 use ringkv_wire::ids::KeyspaceId;
 use std::collections::BTreeSet;
+use std::ops::RangeInclusive;
 use std::sync::Arc;
+
+/// A set of keyspaces. Collect it from IDs or from ranges of IDs, in any order.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct KeyspaceSet(Vec<(u32, u32)>);
+
+impl KeyspaceSet {
+    /// Returns whether the set has no keyspace.
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    /// Returns whether the set has `keyspace`.
+    pub fn contains(&self, keyspace: KeyspaceId) -> bool {
+        self.first_run(keyspace, keyspace).is_some()
+    }
+
+    /// Returns the bounds of the first run of members between `from` and `to`, inclusive.
+    fn first_run(&self, from: KeyspaceId, to: KeyspaceId) -> Option<(KeyspaceId, KeyspaceId)> {
+        let &(first, last) = self.0.get(self.0.partition_point(|run| run.1 < from.0))?;
+        Some((KeyspaceId(first).max(from), KeyspaceId(last).min(to))).filter(|run| run.0 <= run.1)
+    }
+}
+
+impl FromIterator<RangeInclusive<u32>> for KeyspaceSet {
+    fn from_iter<I: IntoIterator<Item = RangeInclusive<u32>>>(ranges: I) -> KeyspaceSet {
+        let mut runs = Vec::from_iter(ranges.into_iter().filter(|it| !it.is_empty()).map(RangeInclusive::into_inner));
+        runs.sort_unstable();
+        runs.dedup_by(|next, run| {
+            let touches = next.0 <= run.1.saturating_add(1);
+            run.1 = run.1.max(if touches { next.1 } else { 0 });
+            touches
+        });
+        KeyspaceSet(runs)
+    }
+}
+
+impl<'a> FromIterator<&'a KeyspaceId> for KeyspaceSet {
+    fn from_iter<I: IntoIterator<Item = &'a KeyspaceId>>(ids: I) -> KeyspaceSet {
+        ids.into_iter().map(|id| id.0..=id.0).collect()
+    }
+}
 
 impl<D: Disk> Tree<D> {
     /// Deletes the tables that hold only `dropped` keyspaces, even corrupt ones, and rewrites tables that also hold
@@ -23,7 +65,7 @@ impl<D: Disk> Tree<D> {
     ///
     /// # Errors
     /// Fails on a disk error or on newly found corruption. Retrying is safe.
-    pub async fn drop_keyspaces(&self, dropped: &BTreeSet<KeyspaceId>) -> Result<bool, StorageError> {
+    pub async fn drop_keyspaces(&self, dropped: &KeyspaceSet) -> Result<bool, StorageError> {
         if !self.may_hold_keyspaces(dropped) {
             return Ok(false);
         }
@@ -37,11 +79,11 @@ impl<D: Disk> Tree<D> {
 
     /// Whether the key range of any table includes one of `keyspaces`. The check does no I/O, so it may be true for a
     /// table that has only keys of lower and higher keyspaces.
-    pub fn may_hold_keyspaces(&self, keyspaces: &BTreeSet<KeyspaceId>) -> bool {
+    pub fn may_hold_keyspaces(&self, keyspaces: &KeyspaceSet) -> bool {
         self.state.version().live_tables().any(|live| may_hold_dropped(live, keyspaces))
     }
 
-    async fn drop_keyspaces_locked(&self, dropped: &BTreeSet<KeyspaceId>) -> Result<bool, StorageError> {
+    async fn drop_keyspaces_locked(&self, dropped: &KeyspaceSet) -> Result<bool, StorageError> {
         let mut changed = self.drop_covered_tables(dropped).await?;
         let mixed: Vec<LiveTable<D>> = {
             let version = self.state.version();
@@ -60,7 +102,7 @@ impl<D: Disk> Tree<D> {
         Ok(changed)
     }
 
-    async fn drop_covered_tables(&self, dropped: &BTreeSet<KeyspaceId>) -> Result<bool, StorageError> {
+    async fn drop_covered_tables(&self, dropped: &KeyspaceSet) -> Result<bool, StorageError> {
         let edit = self.engine.manifest.edit().await;
         let current = self.state.version();
         let covered = current.live_tables().filter(|live| is_fully_dropped(live, dropped));
@@ -93,28 +135,28 @@ impl<D: Disk> Tree<D> {
 }
 
 /// Whether all keyspaces within the table's bounds are dropped.
-fn is_fully_dropped<D: Disk>(live: &LiveTable<D>, dropped: &BTreeSet<KeyspaceId>) -> bool {
+fn is_fully_dropped<D: Disk>(live: &LiveTable<D>, dropped: &KeyspaceSet) -> bool {
     let (least, greatest) = (live.entry.bounds.smallest().0, live.entry.bounds.largest().0);
-    (least.0..=greatest.0).all(|keyspace| dropped.contains(&KeyspaceId(keyspace)))
+    dropped.first_run(least, greatest) == Some((least, greatest))
 }
 
 /// Whether any keyspace within the table's bounds is dropped.
-fn may_hold_dropped<D: Disk>(live: &LiveTable<D>, dropped: &BTreeSet<KeyspaceId>) -> bool {
-    dropped.range(live.entry.bounds.smallest().0..=live.entry.bounds.largest().0).next().is_some()
+fn may_hold_dropped<D: Disk>(live: &LiveTable<D>, dropped: &KeyspaceSet) -> bool {
+    dropped.first_run(live.entry.bounds.smallest().0, live.entry.bounds.largest().0).is_some()
 }
 
 /// Whether the table has a key of a dropped keyspace.
 ///
 /// Each seek finds the next keyspace that the table really has. That skips most dropped keyspaces, which it never held.
-async fn holds_dropped<D: Disk>(live: &LiveTable<D>, dropped: &BTreeSet<KeyspaceId>) -> Result<bool, StorageError> {
+async fn holds_dropped<D: Disk>(live: &LiveTable<D>, dropped: &KeyspaceSet) -> Result<bool, StorageError> {
     let run = Arc::new(Run::new(vec![live.clone()]));
     let (mut from, last) = (live.entry.bounds.smallest().0, live.entry.bounds.largest().0);
-    while let Some(&next) = dropped.range(from..=last).next() {
+    while let Some((next, _)) = dropped.first_run(from, last) {
         let range = KeyRange { end: None, ..KeyRange::prefix(next, b"") };
         let mut iter: RunIter<D> = RunIter::new(run.clone(), Arc::new(range), Direction::Forward);
         let found = if iter.next().await? { iter.current().map(|entry| entry.key.0) } else { None };
         match found {
-            Some(found) if found == next => return Ok(true),
+            Some(found) if dropped.contains(found) => return Ok(true),
             Some(found) => from = found,
             None => return Ok(false),
         }

@@ -35,7 +35,7 @@ pub struct History {
 pub struct Rollback {
     /// The first position that the copy lacked.
     pub position: u64,
-    /// The store's replicas that have been part of a working majority since then.
+    /// The store's Raft replicas that have been part of a working majority since then.
     pub continued: Vec<(ShardId, ReplicaId)>,
 }
 

@@ -91,6 +91,9 @@ pub struct StoreReport {
     /// Whether the store's map may belong to a history that a rollback has undone. It then needs a higher epoch.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub doubts_map: bool,
+    /// Whether such a history may exist, and may have used the next keyspace IDs.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub doubts_ids: bool,
 }
 
 impl MetaMessage {

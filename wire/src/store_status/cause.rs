@@ -132,7 +132,7 @@ const EXPLANATIONS: [(Cause, &str, &str, &str); Cause::Unknown as usize + 1] = [
         "replaced",
         "A new node has taken the name or address of a node that still has replicas.",
         "Wait for `kvctl moves`. The cluster rebuilds each replica whose shard has a majority, and then removes the \
-         old node.",
+         old node. For the other shards, run `kvctl recover`, or drop their keyspaces.",
     ),
     (
         Cause::Failed,
@@ -157,8 +157,8 @@ const EXPLANATIONS: [(Cause, &str, &str, &str); Cause::Unknown as usize + 1] = [
     (
         Cause::LostWrites,
         "writes may be lost",
-        "A replica has differed from the majority of its shard, so it may have held acknowledged writes that the \
-         cluster lacks. Its files were kept.",
+        "A replica has differed from the majority of its shard, or is an older copy, so acknowledged writes may be \
+         lost. Its files were kept.",
         "Examine the `.diverged` folder in the node's data directory, and then move or delete it. \
          docs/protect/recovery.md describes its files.",
     ),
@@ -229,7 +229,8 @@ const EXPLANATIONS: [(Cause, &str, &str, &str); Cause::Unknown as usize + 1] = [
         Cause::Lost,
         "lost",
         "A replica was lost when its store was reset.",
-        "Wait for `kvctl moves`. If its shard has no majority left, drop the keyspace or run `kvctl recover`.",
+        "If its shard is unavailable, run `kvctl recover`, which keeps the other shards, or drop the keyspace. \
+         Otherwise wait for `kvctl moves`.",
     ),
     (
         Cause::Missing,
@@ -327,7 +328,8 @@ const EXPLANATIONS: [(Cause, &str, &str, &str); Cause::Unknown as usize + 1] = [
         Cause::NoQuorum,
         "no quorum",
         "A shard has no working leader, because no majority of its replicas is running and connected.",
-        "Bring back the stores of its replicas, and check the network between the nodes.",
+        "Bring back the stores of its replicas, and check the network between the nodes. If their data is lost, see \
+         `kvctl recover --help`.",
     ),
     (
         Cause::NoLeader,

@@ -19,17 +19,22 @@ impl Admin {
     /// Returns the steps that the answering stores have not taken.
     ///
     /// # Errors
-    /// Those of [`Admin::survey`]. [`AdminError::Refused`] if no more than half of the nodes that answer have a step.
-    /// They would return to the others' time, after expiring the keys that only they hold.
+    /// Those of [`Admin::survey`]. [`AdminError::Refused`] if no more than half of the nodes that answer have a step,
+    /// and their system clocks differ from the others. They would return to the others' time, after expiring the keys
+    /// that only they hold.
     pub async fn clock_steps(&mut self) -> Result<ClockSteps, AdminError> {
         let survey = self.survey().await?;
         let statuses = || survey.replies.values().flatten();
         let steps: ClockSteps = statuses().map(|it| (it.store, it.clock_step_ms)).filter(|it| it.1 != 0).collect();
         let nodes: BTreeMap<_, _> = statuses().map(|it| (it.node, it.clock_step_ms != 0)).collect();
-        if !steps.is_empty() && 2 * nodes.values().filter(|has_step| **has_step).count() <= nodes.len() {
+        // A node that has started with a wrong clock takes the correction for a jump.
+        let times = || statuses().filter_map(|it| Some(it.host.as_ref()?.clock.wall_ms));
+        let spread_ms = times().max().zip(times().min()).map_or(u64::MAX, |(latest, earliest)| latest - earliest);
+        let are_corrections = steps.values().all(|step_ms| spread_ms < step_ms.unsigned_abs() / 2);
+        if !are_corrections && 2 * nodes.values().filter(|has_step| **has_step).count() <= nodes.len() {
             let stores = crate::text::names(&steps.keys().collect::<std::collections::BTreeSet<_>>());
             return Err(AdminError::Refused(format!(
-                "only the clocks of {stores} have jumped; correct them, or restart their nodes if they are right"
+                "only the clocks of {stores} have jumped; correct them, or set the other nodes' clocks if those are wrong"
             )));
         }
         Ok(steps)

@@ -40,13 +40,16 @@ pub(super) fn add(replies: &Replies, health: &mut Health) {
         let problem = health.problems.entry(cause).or_default();
         problem.stores.extend(&subjects);
         let about = peer.map(|peer| format!(" about {peer}")).unwrap_or_default();
-        problem.details.push(match cause {
-            Cause::LostWrites => format!("node {} keeps them in store-{:04}.diverged", store.node, store.store),
+        problem.details.push(match (cause, replies.get(&store)) {
+            (Cause::LostWrites, _) => format!("node {} keeps them in store-{:04}.diverged", store.node, store.store),
+            (Cause::ClockJump, Some(Ok(status))) => {
+                let step =
+                    std::time::Duration::from_secs(status.clock_step_ms.unsigned_abs().saturating_add(500) / 1_000);
+                let direction = if status.clock_step_ms < 0 { "behind" } else { "ahead" };
+                format!("the system clock of {store} is {} {direction}", humantime::format_duration(step))
+            }
             _ => format!("{store} has reported this{about} for {} s", age_ms / 1_000),
         });
-        if let (Cause::ClockJump, Some(Ok(status))) = (cause, replies.get(&store)) {
-            problem.details.push(format!("the system clock of {store} is {:+} s off", status.clock_step_ms / 1_000));
-        }
         let shards = BTreeSet::from_iter(shards);
         for shard in health.meta.iter_mut().chain(&mut health.shards) {
             let is_hosted = || shard.replicas.iter().any(|replica| subjects.contains(&replica.store));

@@ -45,7 +45,7 @@ pub(super) fn assess_shard(
     let serving = || in_phase(Phase::Established).filter(|r| matches!(r.problem, None | Some(Cause::DiskFull)));
     // A leaving replica stops before its successor serves. Its copy is still intact.
     let intact = in_phase(Phase::Established).chain(in_phase(Phase::Stopped)).filter(|r| r.problem.is_none()).count();
-    let read_quorum = settings(map, shard.id.pool()).map(|s| s.read_quorum.unwrap_or(pool.majority())).max();
+    let read_quorum = settings(map, shard.id.pool()).map(|setting| pool.read_quorum(setting, shard)).max();
     let wanted = map.pool(shard.id.pool()).map_or(1, |pool| map.wanted_replicas(pool));
     let is_sound = replicas.iter().all(|replica| replica.problem.is_none());
     let (mut state, cause) = match serving().count() {

@@ -102,7 +102,7 @@ impl Goal for Verification<'_> {
             self.last_work = Instant::now();
         }
         if done < all && self.last_work.elapsed() < STUCK_AFTER {
-            return Ok(Step::Pending(format!("{done} of {all} shards verified")));
+            return Ok(Step::Pending(format!("{done} of {all} shards read")));
         }
         Ok(Step::Done(self.shards().iter().all(|shard| shard.differing.is_empty() && shard.unchecked.is_empty())))
     }

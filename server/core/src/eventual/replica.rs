@@ -141,8 +141,8 @@ pub struct Replica<T> {
     merkle: MerkleTree,
     /// Whether the tree has a table that is known to be corrupt.
     is_corrupt: bool,
-    /// Whether the replica has made a dot since its recovery.
-    has_written: bool,
+    /// The actor with which the replica was recovered. It is `None` until the replica has made a dot.
+    first_actor: Option<Actor>,
     membership: Membership,
     /// The requests that wait for other nodes, by the ID of their messages.
     writes: BTreeMap<u64, PendingWrite<T>>,
@@ -185,7 +185,7 @@ impl<T> Replica<T> {
             journal: Journal::new(checkpoint.state, index),
             merkle,
             is_corrupt: false,
-            has_written: false,
+            first_actor: None,
             membership: Membership::default(),
             writes: BTreeMap::new(),
             reads: BTreeMap::new(),

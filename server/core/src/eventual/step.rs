@@ -34,6 +34,8 @@ pub struct Step<'a, T> {
     pub transfers: usize,
     /// Whether the store has the disk space and the memory for more writes.
     pub has_room: bool,
+    /// Whether the store's directory [is known to be no older copy](crate::lineage::Lineage::is_confirmed).
+    pub is_confirmed: bool,
     /// The output.
     pub out: &'a mut Effects<T>,
 }

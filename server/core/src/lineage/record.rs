@@ -1,5 +1,6 @@
 //! The durable part of a store's lineage (FORMAT.md §4.4).
 
+use crate::clock::Jump;
 use ringkv_wire::ids::{ReplicaId, ShardId, StoreId};
 use ringkv_wire::msg::greeting::{BOOTS_MAX, Boot, History, Rollback};
 use ringkv_wire::ring::topology::{ClusterMap, ReplicaRole};
@@ -8,9 +9,6 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// A replica of one store.
 pub type ReplicaName = (ShardId, ReplicaId);
-
-/// The replica ID that stands for the store's hints in [`Record::to_keep`].
-pub const HINTS_REPLICA: ReplicaId = ReplicaId(0);
 
 /// What a store remembers of its own history and of its peers. The default belongs to a new directory.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -21,10 +19,14 @@ pub struct Record {
     /// The history of each peer, up to the last boot that has served.
     #[serde(with = "pairs")]
     pub(super) seen: BTreeMap<StoreId, History>,
-    /// The last position at which each replica was part of a working majority.
+    /// The last position at which each replica may have accepted a write.
     #[serde(with = "pairs")]
     pub(super) served: BTreeMap<ReplicaName, u64>,
     pub(super) rollback: Option<Rollback>,
+    /// Until the store has all replicas of the witness's map: that map's epoch, and the replicas that are judged.
+    pub(super) unjudged: Option<(u64, BTreeSet<ReplicaName>)>,
+    /// The jump of the system clock that the next boot should ignore too.
+    pub clock_jump: Option<Jump>,
     /// The replicas that differ from the majority of their shard. They must not run.
     pub diverged: BTreeSet<ReplicaName>,
     /// The replicas that have lost writes in a rollback of this store. They must not run either.
@@ -33,14 +35,18 @@ pub struct Record {
     pub to_keep: BTreeSet<ReplicaName>,
     /// The epoch of a map that may belong to an undone history, or 0. The store must not pass that map on.
     pub doubted_epoch: u64,
+    /// Whether this boot is the first after an offline recovery, whose directories may be copies of different ages.
+    #[serde(skip)]
+    pub(super) follows_recovery: bool,
 }
 
 impl Record {
     /// Adds a boot of `store`, whose WAL has ended at `last_batch`. The record must be saved before any greeting.
     pub fn begin_boot(&mut self, store: StoreId, map: &ClusterMap, last_batch: u64, random: u64) {
+        self.follows_recovery = ![[0; 16], map.cluster.0].contains(&self.cluster);
         // An offline recovery has chosen among the histories.
         if std::mem::replace(&mut self.cluster, map.cluster.0) != map.cluster.0 {
-            (self.seen, self.served, self.rollback, self.doubted_epoch) = Default::default();
+            (self.seen, self.served, self.rollback, self.unjudged, self.doubted_epoch) = Default::default();
             let role = |shard| map.replica_on(map.shard(shard)?, store).map(|replica| replica.role);
             for stopped in [&mut self.diverged, &mut self.outdated] {
                 stopped.retain(|name| role(name.0) != Some(ReplicaRole::Survivor));

@@ -1,7 +1,7 @@
 //! An exhaustive search over the restarts, rollbacks and contacts of three stores that share one shard.
 
 use super::*;
-use ringkv_wire::ids::{ClusterId, NodeId, ReplicaId, ShardId};
+use ringkv_wire::ids::{ClusterId, NodeId, ReplicaId};
 use ringkv_wire::msg::admin::InitOptions;
 use ringkv_wire::ring::topology::NodeInfo;
 
@@ -84,11 +84,34 @@ impl World {
     }
 }
 
-#[test]
-fn conflicting_logs_never_meet_and_a_majority_remains() {
+fn founded() -> ClusterMap {
     let nodes = [1, 2, 3].map(|n| NodeInfo::new(NodeId(n), format!("kv-{n}:7400").parse().unwrap(), 1).profile());
     let options = InitOptions { shards: Some(1), ..InitOptions::default() };
-    let (map, mut verdicts) = (crate::meta::found(ClusterId([7; 16]), &nodes, &options).unwrap(), Vec::new());
+    crate::meta::found(ClusterId([7; 16]), &nodes, &options).expect("the options are valid")
+}
+
+#[test]
+fn store_without_replicas_moves_only_after_its_reports_have_ended() {
+    let mut map = founded();
+    map.shards.iter_mut().for_each(|shard| shard.replicas.retain(|replica| replica.store != id(1)));
+    let at = |second: u64| Local { now_ns: second * SECOND_NS, map: &map, position: 9, awaits_reset: false };
+    let mut record = Record::default();
+    let [first, second] = [(1, "kv-2:7400"), (2, "other:7400")].map(|(boot, address)| {
+        record.begin_boot(id(1), &map, boot, boot);
+        Lineage::new(id(1), &address.parse().unwrap(), record.clone()).greeting(at(0), id(0))
+    });
+    let mut leader = Lineage::new(id(0), &map.nodes[0].address, Record::default());
+    assert_eq!(leader.on_greeting(at(0), id(1), 0, &first), Verdict::Accept { is_new_boot: false });
+    leader.on_meta_message(10 * SECOND_NS, id(1));
+    assert_eq!(leader.on_greeting(at(12), id(1), 0, &second), Verdict::Wait);
+    assert_eq!(leader.on_greeting(at(14), id(1), 0, &second), Verdict::Accept { is_new_boot: true });
+    // Positions that were credited to the first boot would make the moved directory look like an older copy.
+    assert_eq!(leader.boot_of(id(1)), 2);
+}
+
+#[test]
+fn conflicting_logs_never_meet_and_a_majority_remains() {
+    let (map, mut verdicts) = (founded(), Vec::new());
     World::default().search(&map, 8, &mut verdicts);
     for verdict in [Verdict::RolledBack, Verdict::Resolved(id(0)), Verdict::Conflict(id(0))] {
         assert!(verdicts.contains(&verdict), "{verdict:?}");

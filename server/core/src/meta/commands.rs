@@ -84,7 +84,12 @@ pub(super) fn apply(
         Command::Remove(node) => remove(map, *node, Some(health)),
         Command::ForceRemove(node) => remove(map, *node, None),
         Command::CreateKeyspace { name, routing, replicas, shards, watch_ms, eventual } => {
+            let before = (map.next_keyspace, map.last_pool);
+            if reports.stores.values().any(|store| store.report.doubts_ids) {
+                keyspaces::skip_ids(map, wall_ms);
+            }
             keyspaces::create(map, name, (*routing, *watch_ms, *eventual), (*replicas, *shards), health)
+                .inspect_err(|_| (map.next_keyspace, map.last_pool) = before)
         }
         Command::SetQuorums { name, read_quorum, write_quorum } => {
             keyspaces::set_quorums(map, name, *read_quorum, *write_quorum)

@@ -27,13 +27,7 @@ pub(super) fn advance(map: &mut ClusterMap, health: &Health, reports: &Reports, 
             }
         }
         let shard = &mut map.shards[at];
-        if kept.len() < shard.replicas.len() {
-            (shard.replicas, shard.revision) = (kept, map.epoch);
-            // Without a successor, the shard needs its leaving replica again. The planner removes any surplus later.
-            if with_role(shard, ReplicaRole::Joining).is_none() {
-                shard.replicas.iter_mut().for_each(|replica| replica.role = ReplicaRole::Staying);
-            }
-        }
+        keep_owners(shard, kept, map.epoch);
         if shard.state != ShardState::Settled && is_finished(reports, shard) {
             finish_move(shard);
         }
@@ -42,6 +36,17 @@ pub(super) fn advance(map: &mut ClusterMap, health: &Health, reports: &Reports, 
         let pool = map.pools[at];
         map.pools[at].eventual =
             pool.eventual.map(|old| EventualPool { owners: owners(map, &pool, old.owners), ..old });
+    }
+}
+
+/// Unlists the replicas of `shard` that are not among `kept`, in the map of `epoch`.
+pub(crate) fn keep_owners(shard: &mut ShardInfo, kept: Vec<ReplicaInfo>, epoch: u64) {
+    if kept.len() < shard.replicas.len() {
+        (shard.replicas, shard.revision) = (kept, epoch);
+        // Without a successor, the shard needs its leaving replica again. The planner removes any surplus later.
+        if with_role(shard, ReplicaRole::Joining).is_none() {
+            shard.replicas.iter_mut().for_each(|replica| replica.role = ReplicaRole::Staying);
+        }
     }
 }
 
@@ -86,7 +91,7 @@ fn is_finished(reports: &Reports, shard: &ShardInfo) -> bool {
 
 /// Returns the next value of [`EventualPool::owners`]. A failure must not lower it, or the default quorums would shrink
 /// and no longer overlap with earlier ones.
-fn owners(map: &ClusterMap, pool: &PoolInfo, old: u8) -> u8 {
+pub(crate) fn owners(map: &ClusterMap, pool: &PoolInfo, old: u8) -> u8 {
     let staying = |shard: &ShardInfo| shard.replicas.iter().filter(|r| r.role == ReplicaRole::Staying).count() as u8;
     let fewest = map.shards.iter().filter(|shard| shard.id.pool() == pool.id).map(staying).min();
     old.max(fewest.unwrap_or(0)).clamp(1, map.wanted_replicas(pool))

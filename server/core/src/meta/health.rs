@@ -119,7 +119,9 @@ impl Reports {
         let hosts: BTreeSet<NodeId> = map.shards.iter().flat_map(ShardInfo::stores).map(|store| store.node).collect();
         for node in &map.nodes {
             let expected = NodeRecord { heard_ns: now.boot_ns, up_since_ns: now.boot_ns, ..NodeRecord::default() };
-            let record = self.nodes.entry(node.id).or_insert(expected);
+            // No peer refuses the copy of a node without replicas, so the original gets time to report first.
+            let listed_until_ns = if hosts.contains(&node.id) { 0 } else { now.boot_ns + self.timeout_ns };
+            let record = self.nodes.entry(node.id).or_insert(NodeRecord { listed_until_ns, ..expected });
             let is_retired = node.state != NodeState::Active && !hosts.contains(&node.id);
             record.retired_epoch = is_retired.then(|| record.retired_epoch.unwrap_or(map.epoch));
         }

@@ -84,6 +84,15 @@ fn find(map: &ClusterMap, name: &str) -> Result<KeyspaceInfo, Refusal> {
     map.keyspace(name).cloned().map_or_else(missing, Ok)
 }
 
+/// Skips the keyspace and pool IDs that a history which a rollback has undone may have used. Its data would otherwise
+/// appear in the next keyspace. That history is earlier, so the time gives a higher ID.
+pub(super) fn skip_ids(map: &mut ClusterMap, wall_ms: u64) {
+    // The remainder leaves half of the IDs, whatever the clock says. It wraps every 34 years.
+    let seconds = (wall_ms / 1_000).wrapping_sub(1_600_000_000) as u32 % (KeyspaceId::CHANGE_LOGS.0 / 2);
+    map.next_keyspace = map.next_keyspace.max(KeyspaceId(seconds));
+    map.last_pool = map.last_pool.wrapping_add(16 + (seconds % 223) as u8);
+}
+
 pub(super) fn create(
     map: &mut ClusterMap,
     name: &str,

@@ -57,6 +57,10 @@ impl NodeContext for StoreContext {
         self.gossip.view().announced_address(node).cloned()
     }
 
+    fn on_steady_time(&self, wall_ms: u64) {
+        ringkv_net::tls::set_steady_time(wall_ms / 1_000);
+    }
+
     fn is_down(&self, node: NodeId) -> bool {
         self.gossip.view().is_down(node, self.map.get().node(node).map_or(0, |info| info.stores))
     }

@@ -155,7 +155,7 @@ handlers! {
 
     /// Runs the eventual replicas and the hints.
     eventual() -> EventualHandler {
-        reads env;
+        reads env, integrity;
         changes shards, wal, net, throttle, eventual, counters, meter, events;
     } callers [IntegrityHandler, ReconcileHandler]
 
@@ -185,7 +185,7 @@ handlers! {
 
     /// Creates and deletes replicas as the map says.
     reconciler() -> ReconcileHandler {
-        reads env, background;
+        reads env, background, integrity;
         changes shards, wal, net, throttle, consensus, snapshots, eventual, cluster, counters, meter, events;
     } callers []
 }

@@ -119,6 +119,7 @@ impl<H: Host> HealthHandler<'_, H> {
         self.send_heartbeats(now);
         let nodes = BTreeSet::from_iter(self.net.links.peers().iter().chain([&self.env.config.id]).map(|it| it.node));
         self.env.clock.borrow_mut().follow_majority(now.boot_ns, nodes.len());
+        self.env.context.iter().for_each(|context| context.on_steady_time(now.wall_ms));
         if self.health.monitor.should_retain_log() || self.shards.iter().any(|it| it.replica.leader_hint().is_none()) {
             self.health.log_needed_ns = now.boot_ns;
         }

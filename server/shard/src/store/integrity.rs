@@ -117,6 +117,10 @@ impl<H: Host> IntegrityHandler<'_, H> {
     pub(super) fn on_greeting(&mut self, now: Now, conn: ConnId, peer: StoreId, body: Bytes) -> Option<u64> {
         let greeting =
             Greeting::decode(body).map_err(|it| self.net().close_malformed(conn, peer, "greeting", it)).ok()?;
+        // A reset would discard the writes since the last tick.
+        if !self.integrity.lineage.has_served() && !self.integrity.lineage.is_starting() {
+            self.record_service(now);
+        }
         let (me, asked_ns) = (self.env.config.id, self.net.began_ns(conn));
         let name = |store: StoreId| self.env.node_name(store.node);
         match self.integrity.lineage.on_greeting(local(now, self.env, self.wal), peer, asked_ns, &greeting) {
@@ -138,8 +142,8 @@ impl<H: Host> IntegrityHandler<'_, H> {
             Verdict::RolledBack => self.events.push(Event::RolledBack(peer)),
             Verdict::Resolved(copied) => {
                 tracing::error!(
-                    "store {me} has found that {} has served from an older copy of its data directory, so \
-                     acknowledged writes may be lost; `kvctl status` names the files that hold them",
+                    "store {me} has found that {} has started from an older copy of its data directory, so \
+                     acknowledged writes may be lost; if so, `kvctl status` names the files that hold them",
                     name(copied)
                 );
                 self.counters.rollbacks_detected += u64::from(copied == me);
@@ -165,6 +169,14 @@ impl<H: Host> IntegrityHandler<'_, H> {
 
     /// Runs with each health tick.
     pub(super) fn integrity_tick(&mut self, now: Now) {
+        self.record_service(now);
+        self.integrity.lineage.set_clock_jump(self.env.clock.borrow().jump());
+        self.follow_record(now);
+        self.verify_tick(now);
+    }
+
+    /// Tells the lineage which replicas may have accepted writes.
+    fn record_service(&mut self, now: Now) {
         let led =
             self.shards.iter().filter(|state| state.replica.leader_hint().is_some() && !state.replica.is_stopped());
         let eventual =
@@ -172,8 +184,6 @@ impl<H: Host> IntegrityHandler<'_, H> {
         let replicas = led.map(|state| (state.key(), true)).chain(eventual).filter(|_| self.env.is_serving());
         let replicas = replicas.map(|(key, has_written)| ((key.shard, key.id), has_written));
         self.integrity.lineage.tick(local(now, self.env, self.wal), replicas);
-        self.follow_record(now);
-        self.verify_tick(now);
     }
 
     /// Forgets the peers and the replicas that are gone.
@@ -183,8 +193,11 @@ impl<H: Host> IntegrityHandler<'_, H> {
         self.follow_replicas(now);
     }
 
-    fn follow_record(&mut self, now: Now) {
+    /// Stops the replicas that the record lists, saves it, and keeps files.
+    pub(super) fn follow_record(&mut self, now: Now) {
         if self.env.failed.is_none() {
+            let is_hosted = |&(shard, id): &ReplicaName| self.shards.contains(ReplicaKey { shard, id });
+            self.integrity.lineage.judge_replicas(&self.env.map, is_hosted);
             self.stop_listed_replicas(now);
             self.save_record(now);
             self.keep_files(now);
@@ -192,9 +205,8 @@ impl<H: Host> IntegrityHandler<'_, H> {
     }
 
     fn stop_listed_replicas(&mut self, now: Now) {
-        for name @ (shard, id) in Vec::from_iter(self.integrity.lineage.record().stopped()) {
-            let (key, has_diverged) =
-                (ReplicaKey { shard, id }, self.integrity.lineage.record().diverged.contains(&name));
+        for (shard, id) in Vec::from_iter(self.integrity.lineage.record().stopped()) {
+            let key = ReplicaKey { shard, id };
             match self.shards.slot_of(key) {
                 // Raft must learn the outcome of a snapshot installation.
                 Some(slot) if self.shards[slot].replica.is_stopped() || self.shards[slot].replica.is_busy() => {}
@@ -203,7 +215,7 @@ impl<H: Host> IntegrityHandler<'_, H> {
                     self.raft().stop_replica(now, slot);
                     self.events.push(Event::ReplicaDamaged);
                 }
-                None if self.shards.contains(key) => self.eventual().give_up_eventual(now, shard, has_diverged),
+                None if self.shards.contains(key) => self.eventual().give_up_eventual(now, shard),
                 None => {}
             }
         }

@@ -157,6 +157,7 @@ async fn try_open<H: Host>(
         let records = unlisted.iter().map(|&(shard, _)| Record::ShardRemoved(shard)).collect();
         wal.append(records).await.map_err(storage_error)?;
     }
+    integrity.lineage.record().clock_jump.inspect(|&jump| clock.borrow_mut().resume(jump));
     let now = clock.borrow_mut().read(host.now());
     // Count each tree's idle time from the end of recovery, which may have taken long.
     states.iter_mut().for_each(|state| state.maintenance = Maintenance::new(now));

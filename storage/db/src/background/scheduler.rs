@@ -294,7 +294,7 @@ impl<D: Disk<File = FileHandle>> Scheduler<D> {
         let repin_now = !self.is_dropping && std::mem::take(&mut self.needs_repin);
         let (tree, dropped, table_writer) = (self.tree.clone(), self.dropped.clone(), self.compaction_writer());
         let work: JobFuture = if self.is_dropping {
-            Box::pin(async move { tree.drop_keyspaces(&dropped).await.map(drop) })
+            Box::pin(async move { tree.drop_keyspaces(&dropped.iter().collect()).await.map(drop) })
         } else if repin_now {
             let repin = self.engine.repin();
             Box::pin(async move {

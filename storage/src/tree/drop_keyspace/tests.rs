@@ -61,7 +61,7 @@ fn check(tree: &Tree<FaultDisk>, all: bool) {
 /// Whether any table has a key of `keyspace`.
 fn has_keyspace(tree: &Tree<FaultDisk>, keyspace: KeyspaceId) -> bool {
     let version = tree.state.version();
-    version.live_tables().any(|live| block_on(holds_dropped(live, &BTreeSet::from([keyspace]))).expect("read"))
+    version.live_tables().any(|live| block_on(holds_dropped(live, &[keyspace].iter().collect())).expect("read"))
 }
 
 #[test]
@@ -72,13 +72,13 @@ fn only_dropped_keyspaces_are_removed() {
     check(&tree, true);
     let before = tree.table_count();
     let dropped = restrict_keys(&tree);
-    block_on(tree.drop_keyspaces(&dropped)).expect("dropped");
+    block_on(tree.drop_keyspaces(&dropped.iter().collect())).expect("dropped");
     check(&tree, false);
     assert_eq!(KEYSPACES.filter(|id| has_keyspace(&tree, KeyspaceId(*id))).collect::<Vec<_>>(), [1, 3, 7]);
     assert_eq!(tree.table_count(), before - 2, "two tables held only dropped keyspaces");
     // A second call rewrites nothing.
     let written = engine.stats().compacted_bytes;
-    block_on(tree.drop_keyspaces(&dropped)).expect("dropped");
+    block_on(tree.drop_keyspaces(&dropped.iter().collect())).expect("dropped");
     assert_eq!(engine.stats().compacted_bytes, written);
     drop((engine, tree));
     let (_engine, tree) = open(&disk.crash_power(), 2).expect("opened");
@@ -96,13 +96,13 @@ fn crash_at_any_write_keeps_remaining_keyspaces() {
             fill(&tree);
             let dropped = restrict_keys(&tree);
             disk.crash_after_writes(changes);
-            let done = block_on(tree.drop_keyspaces(&dropped)).is_ok();
+            let done = block_on(tree.drop_keyspaces(&dropped.iter().collect())).is_ok();
             drop((engine, tree));
             let disk = if power { disk.crash_power() } else { disk.crash_process() };
             let (_engine, tree) = open(&disk, 2).expect("recovers");
             restrict_keys(&tree);
             check(&tree, false);
-            block_on(tree.drop_keyspaces(&dropped)).expect("dropped");
+            block_on(tree.drop_keyspaces(&dropped.iter().collect())).expect("dropped");
             check(&tree, false);
             assert!(DROPPED.iter().all(|id| !has_keyspace(&tree, *id)), "after {changes} changes");
             if done {
@@ -124,7 +124,7 @@ fn corrupt_tables_do_not_block_dropping_keyspaces() {
         let (version, dropped) = (tree.state.version(), BTreeSet::from(DROPPED));
         version
             .live_tables()
-            .map(|m| (tree.engine.table_path(m.entry.file.number), is_fully_dropped(m, &dropped)))
+            .map(|m| (tree.engine.table_path(m.entry.file.number), is_fully_dropped(m, &dropped.iter().collect())))
             .collect()
     };
     assert!(paths.iter().any(|(_, whole)| *whole));
@@ -135,6 +135,6 @@ fn corrupt_tables_do_not_block_dropping_keyspaces() {
     let (_engine, tree) = open(&disk.crash_process(), 2).expect("opened");
     assert!(tree.corruption().is_some());
     let dropped = restrict_keys(&tree);
-    block_on(tree.drop_keyspaces(&dropped)).expect("dropped");
+    block_on(tree.drop_keyspaces(&dropped.iter().collect())).expect("dropped");
     assert_eq!(tree.table_count(), paths.iter().filter(|(_, whole)| !whole).count());
 }

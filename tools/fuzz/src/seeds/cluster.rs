@@ -93,6 +93,7 @@ pub fn meta() -> Vec<Vec<u8>> {
     let shard = ShardId::META;
     let report = StoreReport {
         doubts_map: true,
+        doubts_ids: false,
         epoch: 3,
         profile: Some(node(1).profile()),
         reset_token: Some(5),

@@ -56,7 +56,9 @@ fn print(args: &ClusterArgs, shards: &[ShardVerification]) {
     }
     let keys = shards.iter().map(|shard| shard.keys).fold(0, u64::saturating_add);
     let (all, rows) = (count(shards.len(), "shard"), rows.trim_fmt());
-    let text = match (shards.iter().filter(|shard| !shard.differing.is_empty()).count(), problems.len()) {
+    let differing = shards.iter().filter(|shard| !shard.differing.is_empty()).count();
+    let agree = (problems.is_empty() || differing > 0).then_some(differing == 0);
+    let text = match (differing, problems.len()) {
         (_, 0) => format!("Verified {all} with {}. All replicas agree.", count(keys as usize, "key")),
         (0, open) => format!("{rows}\nINCOMPLETE: {open} of {all} could not be checked in full. See `kvctl status`."),
         (differing, _) => format!(
@@ -64,9 +66,5 @@ fn print(args: &ClusterArgs, shards: &[ShardVerification]) {
              majority contradicts. See `kvctl status`."
         ),
     };
-    print_result(
-        args,
-        json!({"agree": problems.is_empty(), "shards": shards.len(), "keys": keys, "problems": problems}),
-        text,
-    );
+    print_result(args, json!({"agree": agree, "shards": shards.len(), "keys": keys, "problems": problems}), text);
 }

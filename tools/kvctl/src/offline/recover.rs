@@ -75,7 +75,7 @@ pub enum RecoverCommand {
         /// The copies: one data directory for each node.
         #[arg(required = true, value_name = "DIR")]
         data_dirs: Vec<PathBuf>,
-        /// Go on although the copies lack the majority of a shard.
+        /// Go on although the copy of a node is missing, or a shard has no majority.
         #[arg(long)]
         accept_loss: bool,
         /// Print JSON instead of text.
@@ -106,12 +106,24 @@ async fn fork(data_dirs: &[PathBuf], accept_loss: bool, as_json: bool) -> anyhow
         surveys.push(SurveyFile::take(files, true).await?);
     }
     let plan = survey::plan(&surveys, true)?;
-    let state = if plan.is_needed() && !accept_loss { report::State::Proposed } else { report::State::Applied };
+    let missing =
+        Vec::from_iter(plan.old.nodes.iter().filter(|it| !plan.survivors.contains(&it.id)).map(|it| &*it.name));
+    let state = if (plan.is_needed() || !missing.is_empty()) && !accept_loss {
+        report::State::Proposed
+    } else {
+        report::State::Applied
+    };
     for files in nodes.iter().filter(|_| state == report::State::Applied) {
         files.apply(&plan).await.context("the fork is incomplete; remove the cause, and make new copies")?;
     }
     crate::print_best_effort(match state {
         _ if as_json => format!("{:#}", report::json(&plan, state)),
+        report::State::Proposed if !missing.is_empty() => format!(
+            "{}\n\nNothing was changed, because no copy of {} was given. Pass all copies, or add --accept-loss and \
+             delete the others.",
+            report::losses(&plan),
+            missing.join(", ")
+        ),
         report::State::Proposed => report::text(&plan, state),
         _ => format!("The copies are now cluster {}. Start them with their own addresses and seeds.", plan.map.cluster),
     });

@@ -7,6 +7,7 @@ mod ledger;
 
 pub use ledger::Ledger;
 
+use self::ledger::Write;
 use super::{MS, Simulation};
 use crate::world::admin::AdminClient;
 use crate::world::cluster::Cluster;
@@ -34,7 +35,7 @@ pub enum Accident {
     PartitionedCopies,
     /// A node restarts from an older copy, while the others run or restart.
     Rollback,
-    /// The same, but only a node that has missed the later writes is running. The others return afterwards.
+    /// The same, but at most a node that has missed the later writes is running. The others return afterwards.
     UnwitnessedRollback,
     /// Some nodes are lost, and the others go through an offline recovery.
     Recovery,
@@ -144,6 +145,9 @@ async fn find_difference(cluster: &Cluster) -> Option<String> {
         if view.map != map {
             return Some(format!("{} has another map, of epoch {}", view.id, view.map.epoch));
         }
+        if view.eventual.hints > 0 {
+            return Some(format!("{} has not delivered its hints", view.id));
+        }
         if let Some(replica) = view.eventual.replicas.iter().find(|it| differs(it.shard, (0, it.root))) {
             return Some(format!("the objects of {} differ", replica.shard));
         }
@@ -191,6 +195,23 @@ impl Scene {
             self.cluster.start(n);
             self.pause(0, 500).await;
         }
+    }
+
+    async fn create(&self, name: &str, replicas: Option<u8>, shards: Option<u32>) -> Result<(), String> {
+        let (name, routing) = (name.into(), Routing::Whole);
+        let command = Command::CreateKeyspace { name, routing, replicas, shards, watch_ms: None, eventual: None };
+        admin(&self.cluster).call(command).await
+    }
+
+    /// Waits until lost writes are the only problem, and ends their report. Returns the status from before.
+    async fn remove_kept_files(&self) -> Result<Health, String> {
+        let cluster = &self.cluster;
+        let health = settle(cluster, |health| health.problems.keys().all(|cause| *cause == Cause::LostWrites)).await?;
+        for (node, store) in cluster.nodes.iter().flat_map(|node| (0..cluster.plan.stores).map(move |it| (node, it))) {
+            let folder = store_dir(store as u16, 0) + DIVERGED_SUFFIX;
+            remove_dir_all(&node.disk(), &folder).await.map_err(|error| error.to_string())?;
+        }
+        Ok(health)
     }
 
     async fn expect_no_loss(&self, cluster: &Rc<Cluster>) -> Result<usize, String> {
@@ -242,7 +263,16 @@ impl Scene {
 
     async fn rollback(&self) -> Result<usize, String> {
         let (n, others) = (self.members[0], &self.members[1..]);
+        // A store that has the only replica of a shard is not reset, and reports that shard.
+        let has_cache = self.rng.ratio(1, 3);
+        if has_cache {
+            self.create("cache", Some(1), Some(4)).await?;
+            settle(&self.cluster, is_healthy).await?;
+        }
         let image = self.cluster.image(n);
+        if self.rng.ratio(1, 2) {
+            self.create("later", Some(3), Some(2)).await?;
+        }
         self.ledger.write_all().await?;
         self.pause(1_000, 2_000).await;
         // Only the saved positions can show the rollback then, because each shard gets a new leader.
@@ -250,6 +280,9 @@ impl Scene {
         self.cluster.restore(n, image);
         self.start_each(&[others, &[n]].concat()).await;
         self.ledger.write_all().await?;
+        if has_cache {
+            self.remove_kept_files().await?;
+        }
         self.expect_no_loss(&self.cluster).await
     }
 
@@ -258,32 +291,27 @@ impl Scene {
         self.kill(&pair[1..]);
         let (image, first_round) = (cluster.image(pair[0]), self.ledger.rounds());
         if self.rng.ratio(1, 2) {
-            let (name, routing, (replicas, shards, watch_ms, eventual)) =
-                ("undone".into(), Routing::Whole, Default::default());
-            admin(cluster)
-                .call(Command::CreateKeyspace { name, routing, replicas, shards, watch_ms, eventual })
-                .await?;
+            self.create("undone", None, None).await?;
         }
         self.ledger.write_all().await?;
         self.pause(1_000, 1_500).await;
         self.kill(&self.members);
         cluster.restore(pair[0], image);
-        self.start_each(pair).await;
+        self.start_each(if self.rng.ratio(1, 4) { &pair[..1] } else { pair }).await;
         self.ledger.write_some(5_000).await;
         self.pause(1_000, 1_500).await;
         self.kill(&pair[..self.rng.below(3) as usize]);
         self.start_each(&[witnesses, &pair[1..]].concat()).await;
         self.pause(0, 4_000).await;
         cluster.start(pair[0]);
-        let health = settle(cluster, |health| health.problems.keys().all(|cause| *cause == Cause::LostWrites)).await?;
+        let health = self.remove_kept_files().await?;
         let lost = self.ledger.lost_in(cluster).await?;
         let is_reported = |shard| health.problems.values().any(|problem| problem.shards.contains(&shard));
-        if let Some(write) = lost.iter().find(|write| write.round != first_round || !is_reported(write.shard)) {
+        // Eventual replicas can merge both histories.
+        let is_unavoidable =
+            |write: &Write| write.round == first_round && cluster.map().eventual_pool(write.shard).is_none();
+        if let Some(write) = lost.iter().find(|write| !is_unavoidable(write) || !is_reported(write.shard)) {
             return Err(format!("{write:?} is lost; the status is {:?}", health.summary()));
-        }
-        for (node, store) in cluster.nodes.iter().flat_map(|node| (0..cluster.plan.stores).map(move |it| (node, it))) {
-            let folder = store_dir(store as u16, 0) + DIVERGED_SUFFIX;
-            remove_dir_all(&node.disk(), &folder).await.map_err(|error| error.to_string())?;
         }
         settle(cluster, is_healthy).await.map(|_| lost.len())
     }
@@ -300,9 +328,7 @@ impl Scene {
         // Crashes interrupt the restart of the groups.
         self.kill(&survivors[..1]);
         self.start_each(survivors).await;
-        // The recovery ends with the removal of the lost nodes.
-        let is_complete = || self.cluster.map().nodes.len() == survivors.len();
-        settle(&self.cluster, |health| health.verdict() != Verdict::Failing && is_complete()).await?;
+        settle(&self.cluster, |health| health.verdict() != Verdict::Failing).await?;
         let lost = self.ledger.lost_in(&self.cluster).await?;
         let unreported = lost.iter().find(|write| match plan.fates.get(&write.shard) {
             Some(Fate::Lost) => false,

@@ -19,7 +19,10 @@ fn setup(nodes: usize) -> Setup {
 }
 
 fn run(setup: Setup, accident: Accident, variant: u64) -> Result<usize, String> {
-    let harness = setup.start();
+    run_on(&setup.start(), accident, variant)
+}
+
+fn run_on(harness: &Harness, accident: Accident, variant: u64) -> Result<usize, String> {
     let rng = SimRng::new(harness.cluster.plan.seed, Stream::Plan, 100 + variant);
     let result = harness.run(accident.run(harness.cluster.clone(), rng));
     harness.cluster.clear();
@@ -60,6 +63,55 @@ fn recovery_loses_only_what_its_plan_admits() {
 #[test]
 fn copies_from_different_moments_become_a_healthy_cluster() {
     assert_eq!(losses(Accident::Fork), 0);
+}
+
+#[test]
+fn copy_of_a_node_without_replicas_does_not_displace_it() {
+    for variant in 0..4 {
+        let harness = Setup { nodes: 9, ..Setup::default() }.start();
+        let map = harness.cluster.map();
+        assert!(map.nodes.iter().any(|node| map.replica_count(node.id) == 0));
+        assert_eq!(run_on(&harness, Accident::Copies, variant), Ok(0));
+    }
+}
+
+/// Starts 3 nodes whose eventual keyspace has R = 3 and W = 1.
+fn start_with_quorums() -> Harness {
+    let harness = setup(3).start();
+    let name = harness.cluster.map().keyspaces.last().map(|it| it.name.clone()).unwrap_or_default();
+    harness.admin(Command::SetQuorums { name, read_quorum: Some(3), write_quorum: Some(1) });
+    harness
+}
+
+#[test]
+fn recovered_cluster_with_fewer_nodes_than_r_serves_reads() {
+    run_on(&start_with_quorums(), Accident::Recovery, 0).unwrap();
+}
+
+#[test]
+fn eventual_writes_before_and_after_the_rollback_of_a_lone_node_are_all_kept() {
+    let harness = start_with_quorums();
+    let cluster = harness.cluster.clone();
+    let outcome = harness.run(async move {
+        let ledger = Scene::start(cluster.clone(), SimRng::new(1, Stream::Plan, 100)).await?.ledger;
+        let image = cluster.image(0);
+        // The first node coordinates these writes, and the others pull them.
+        (1..3).for_each(|n| cluster.kill(n, false));
+        for _ in 0..8 {
+            ledger.write_some(500).await;
+        }
+        (1..3).for_each(|n| cluster.start(n));
+        cluster.exec.sleep(3_000_000_000).await;
+        (0..3).for_each(|n| cluster.kill(n, false));
+        cluster.restore(0, image);
+        cluster.start(0);
+        let failed = ledger.write_some(8_000).await.len();
+        (1..3).for_each(|n| cluster.start(n));
+        settle(&cluster, |health| health.problems.is_empty()).await?;
+        Ok::<_, String>((failed, ledger.lost_in(&cluster).await?.len()))
+    });
+    // Only the 8 strong writes fail.
+    assert_eq!(outcome, Ok((8, 0)));
 }
 
 struct ZeroPositions;

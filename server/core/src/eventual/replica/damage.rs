@@ -15,10 +15,26 @@ impl<T> Replica<T> {
     ///
     /// `dot` must come from an item or from a `seen`. A client can put any dot into a clock.
     pub(super) fn check_own_dot(&mut self, cx: &mut Step<'_, T>, dot: Dot) {
-        if dot.actor == self.state().actor && !self.state().seen.covers(dot) {
+        let is_own = dot.actor == self.state().actor || Some(dot.actor) == self.first_actor;
+        if is_own && !self.state().seen.covers(dot) {
             self.on_data_lost(cx);
-            self.journal.state_mut().actor.0 = cx.random;
+            if dot.actor == self.state().actor {
+                self.journal.state_mut().actor.0 = cx.random;
+            }
         }
+    }
+
+    /// Returns the dot of the next write. A replica that may be an older copy first takes a new actor, because its old
+    /// one may have made that dot already.
+    pub(super) fn next_dot(&mut self, cx: &mut Step<'_, T>) -> Dot {
+        let counter = self.journal.reserve(cx.out);
+        if self.first_actor.is_none() {
+            self.first_actor = Some(self.state().actor);
+            if !cx.is_confirmed && !self.membership.owners.is_empty() {
+                self.journal.state_mut().actor.0 = cx.random;
+            }
+        }
+        Dot { actor: self.state().actor, counter }
     }
 
     /// Records that the replica lacks objects that its `seen` or its Merkle tree claims.
@@ -46,16 +62,7 @@ impl<T> Replica<T> {
 
     /// Returns whether the replica has made a dot since its recovery.
     pub fn has_written(&self) -> bool {
-        self.has_written
-    }
-
-    /// Ends a replica that holds dots which another owner has made again after a rollback. It must not deliver its
-    /// objects, because their clocks would cover newer writes.
-    pub fn on_diverged(&mut self, cx: &mut Step<'_, T>) {
-        if !self.state().has_lost_data || self.state().phase != Phase::Copying {
-            self.on_data_lost(cx);
-            self.journal.state_mut().phase = Phase::Copying;
-        }
+        self.first_actor.is_some()
     }
 
     /// Returns the end of a key range of about `bytes` bytes from `start`, and the XOR of the hashes that its objects

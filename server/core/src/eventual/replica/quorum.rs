@@ -76,22 +76,15 @@ impl<T> Replica<T> {
         if request.quorum.is_some_and(|quorum| quorum > replicas) {
             return Err(Status::BadQuorum);
         }
+        let shard = map.shard(self.shard).ok_or(Status::Moved)?;
         let default = match request.operations {
             Operations::Inspect(_) => return Ok((setting.resolve, 1)),
-            Operations::Scan(_) => Some(1),
-            Operations::Get(_) => setting.read_quorum,
-            Operations::Update(_) => setting.write_quorum,
+            Operations::Scan(_) => 1,
+            Operations::Get(_) => eventual.read_quorum(setting, shard),
+            Operations::Update(_) => setting.write_quorum.unwrap_or_else(|| eventual.majority_of(shard)),
         };
         self.check_serving()?;
-        Ok((setting.resolve, request.quorum.or(default).unwrap_or_else(|| eventual.majority().max(self.majority()))))
-    }
-
-    /// Returns a majority of this shard's established owners, which may be more than the pool's while N changes. The
-    /// staying owners alone must be able to reach it.
-    fn majority(&self) -> u8 {
-        let roles = self.membership.owners.iter().map(|owner| owner.role).chain(self.membership.role);
-        let staying = count(roles.clone().filter(|&role| role == ReplicaRole::Staying));
-        staying.min(count(roles.filter(|&role| role != ReplicaRole::Joining)) / 2 + 1)
+        Ok((setting.resolve, request.quorum.unwrap_or(default)))
     }
 
     /// Returns this replica's role and the other owners. A request keeps them, even if the map changes meanwhile.

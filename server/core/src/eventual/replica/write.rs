@@ -144,8 +144,7 @@ impl<T> Replica<T> {
         (update, attempt, timestamp): (Update, Attempt, u64),
     ) -> Result<(Dot, Stored), Status> {
         debug_assert_eq!(self.check_serving(), Ok(()), "only an established owner may make a write");
-        let dot = Dot { actor: self.state().actor, counter: self.journal.reserve(cx.out) };
-        self.has_written = true;
+        let dot = self.next_dot(cx);
         let empty = Object::new(update.resolve());
         let before = old.as_ref().map_or(&empty, |old| &old.object);
         let new = Stored::new(self.without_settled_markers(apply(

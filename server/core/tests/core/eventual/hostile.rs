@@ -123,8 +123,17 @@ fn run(seed: u64, map: &ClusterMap) {
     let mut hints = Hints::recover(me.store.node, ReplicaState::default(), 0, seed);
     for turn in 0..200 {
         let now = Now { boot_ns: turn * 50_000_000, wall_ms: random.number() };
-        let mut cx =
-            Step { now, random: random.0.random(), map, peers: &AllUp, replicas: 1, transfers: 0, has_room: true, out };
+        let mut cx = Step {
+            now,
+            random: random.0.random(),
+            map,
+            peers: &AllUp,
+            replicas: 1,
+            transfers: 0,
+            has_room: true,
+            is_confirmed: true,
+            out,
+        };
         replica.follow_map(&mut cx);
         replica.tick(&mut cx);
         let (store, id) =

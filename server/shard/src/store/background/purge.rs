@@ -7,18 +7,14 @@ use crate::host::Host;
 use crate::store::handlers::BackgroundHandler;
 use crate::store::shard_state::ReplicaKey;
 use ringkv_storage::disk::Disk;
-use ringkv_storage::tree::Tree;
+use ringkv_storage::tree::{KeyspaceSet, Tree};
 use ringkv_wire::ids::{KeyspaceId, Now};
-use std::collections::BTreeSet;
 use std::sync::Arc;
-
-/// Maximum number of dropped keyspaces that are purged, the most recently created first.
-const DROPPED_MAX: usize = 1 << 16;
 
 /// The keyspaces that the store's map shows as dropped, and their change logs.
 #[derive(Default)]
 pub(crate) struct DroppedKeyspaces {
-    pub(super) ids: Arc<BTreeSet<KeyspaceId>>,
+    pub(super) ids: Arc<KeyspaceSet>,
     /// The number of times that `ids` has changed.
     changes: u64,
 }
@@ -28,16 +24,20 @@ impl DroppedKeyspaces {
     pub(crate) fn restrict<D: Disk>(&self, tree: &Tree<D>) {
         if !self.ids.is_empty() {
             let ids = self.ids.clone();
-            tree.restrict_keys(move |keyspace, _| !ids.contains(&keyspace));
+            tree.restrict_keys(move |keyspace, _| !ids.contains(keyspace));
         }
     }
 }
 
 impl<H: Host> BackgroundHandler<'_, H> {
     pub(crate) fn follow_dropped_keyspaces(&mut self) {
-        let all = (1..self.env.map.next_keyspace.0).rev().map(KeyspaceId);
-        let ids = all.filter(|&id| self.env.map.is_dropped(id)).take(DROPPED_MAX);
-        let ids: BTreeSet<_> = ids.flat_map(|id| [id, id.change_log()]).collect();
+        let (map, mut from) = (&self.env.map, 1);
+        let gaps = map.keyspaces.iter().map(|it| it.id).chain([map.next_keyspace]).flat_map(|id| {
+            let end = id.min(KeyspaceId::CHANGE_LOGS).0;
+            let (first, last) = (std::mem::replace(&mut from, end + 1), end.saturating_sub(1));
+            [0, KeyspaceId::CHANGE_LOGS.0].map(|offset| first.saturating_add(offset)..=last + offset)
+        });
+        let ids = KeyspaceSet::from_iter(gaps);
         let dropped = &mut self.background.dropped;
         if ids != *dropped.ids {
             (dropped.ids, dropped.changes) = (Arc::new(ids), dropped.changes + 1);

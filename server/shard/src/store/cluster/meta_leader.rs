@@ -19,6 +19,8 @@ use std::sync::Arc;
 
 /// Delay before a leader checks again whether it can start its controller, ns.
 const START_RETRY_NS: u64 = 20_000_000;
+/// The shortest time for which the controller runs after a lease has ended, ns. Its replies wait for the next lease.
+const LEASE_GRACE_NS: u64 = 500_000_000;
 /// A new leader announces itself to all stores only if there are at most this many, because each needs a connection.
 /// Otherwise it tells the meta replicas, which the other stores ask when a report gets no reply.
 const ANNOUNCEMENTS_MAX: usize = 256;
@@ -59,7 +61,7 @@ impl<H: Host> ClusterHandler<'_, H> {
         self.send_confirmed_replies(slot);
         let replica = &self.shards[slot].replica;
         // On a slow network, each lease has ended by the time that a majority confirms it.
-        let boot_ns = now.boot_ns.saturating_sub(2 * replica.group_view().delays.round_trip_ns);
+        let boot_ns = now.boot_ns.saturating_sub(LEASE_GRACE_NS.max(2 * replica.group_view().delays.round_trip_ns));
         // The controller must start from the newest committed map. Only a confirmed leader that has applied its whole
         // log has that map in its tree.
         if !replica.has_lease(Now { boot_ns, ..now }) || replica.is_rebuilding() {

@@ -110,6 +110,7 @@ impl<H: Host> ClusterHandler<'_, H> {
             incoming: incoming.collect(),
             damaged: self.integrity.lineage.record().stopped().collect(),
             doubts_map: self.integrity.doubts(map),
+            doubts_ids: self.integrity.lineage.doubts_ids(),
             has_undelivered: false,
             free_bytes: self.wal.spare_bytes(self.env),
             awaits_redundancy: !self.cluster.reporter.is_redundant,

@@ -119,7 +119,10 @@ impl<H: Host> Store<H> {
             },
             Kind::Meta => match MetaMessage::decode(body) {
                 Ok(MetaMessage::Digest(digest)) => self.integrity().on_digest(now, peer, digest),
-                Ok(message) => self.cluster().receive_meta_message(now, peer, message),
+                Ok(message) => {
+                    self.integrity.lineage.on_meta_message(now.boot_ns, peer);
+                    self.cluster().receive_meta_message(now, peer, message);
+                }
                 Err(error) => self.net().close_malformed(conn, peer, "meta", error),
             },
             Kind::Replication => match Message::decode(body) {

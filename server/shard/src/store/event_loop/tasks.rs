@@ -34,7 +34,10 @@ impl<H: Host> Store<H> {
                 }
                 TaskResult::MetaLoaded { term, result } => self.cluster().on_meta_loaded(now, term, result),
                 TaskResult::RecordsRead(read) => self.queries().on_records_read(now, *read),
-                TaskResult::Replica(task) => self.reconciler().on_replica_task_result(now, task),
+                TaskResult::Replica(task) => {
+                    self.reconciler().on_replica_task_result(now, task);
+                    self.integrity().follow_record(now);
+                }
                 TaskResult::Snapshot(task) => self.snapshots().on_snapshot_task_result(now, task),
                 TaskResult::Scan(task) => self.queries().on_scan_task_result(now, task),
                 TaskResult::Eventual(task) => self.eventual().on_eventual_task_result(now, *task),

@@ -53,7 +53,8 @@ impl<H: Host> EventualHandler<'_, H> {
         let (key, leaderless) = (state.key(), &mut state.replica);
         let peers = PeerView { links: &self.net.links, context: self.env.context.as_deref() };
         let (random, transfers, out) = (self.env.host.random(), eventual.transfers, &mut eventual.effects);
-        let mut cx = Step { now, random, map: &self.env.map, peers: &peers, replicas, transfers, has_room, out };
+        let (map, is_confirmed) = (&*self.env.map, self.integrity.lineage.is_confirmed());
+        let mut cx = Step { now, random, map, peers: &peers, replicas, transfers, has_room, is_confirmed, out };
         eventual.transfers -= usize::from(leaderless.replica().is_some_and(Replica::is_transferring));
         let result = step(&mut leaderless.machine, &mut cx);
         eventual.transfers += usize::from(leaderless.replica().is_some_and(Replica::is_transferring));

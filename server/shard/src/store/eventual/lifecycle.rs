@@ -208,12 +208,12 @@ impl<H: Host> EventualHandler<'_, H> {
         self.refuse_queued_jobs(Status::StoreFailed);
     }
 
-    /// Makes the replica of `shard` ask for its replacement. One that `has_diverged` delivers nothing first.
-    pub(crate) fn give_up_eventual(&mut self, now: Now, shard: ShardId, has_diverged: bool) {
-        self.step_replica(now, shard, |replica, cx| match has_diverged {
-            true => replica.on_diverged(cx),
-            false if replica.journal().state().has_lost_data => {}
-            false => replica.on_data_lost(cx),
+    /// Makes the replica of `shard` ask for its replacement.
+    pub(crate) fn give_up_eventual(&mut self, now: Now, shard: ShardId) {
+        self.step_replica(now, shard, |replica, cx| {
+            if !replica.journal().state().has_lost_data {
+                replica.on_data_lost(cx);
+            }
         });
     }
 

@@ -7,19 +7,21 @@ use crate::file_pair::split_path;
 use crate::host::Host;
 use crate::store::env::mailbox::TaskResult;
 use crate::store::handlers::IntegrityHandler;
-use ringkv_core::lineage::{HINTS_REPLICA, ReplicaName};
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use ringkv_core::lineage::ReplicaName;
 use ringkv_storage::disk::{Disk, DiskBuf, OpenMode, remove_dir_all};
 use ringkv_storage::engine::TABLES_DIR;
 use ringkv_storage::error::{DiskError, StorageError};
 use ringkv_storage::tree::TableSet;
 use ringkv_storage::wal::Wal;
-use ringkv_wire::codec::Reader;
+use ringkv_wire::command::{Action, Command, Step};
 use ringkv_wire::entry::{Entry, EntryKind, OpKind, Operations};
 use ringkv_wire::eventual::log::{Change, Changes};
 use ringkv_wire::eventual::object::{Object, ObjectKey};
-use ringkv_wire::eventual::peer::get_objects;
 use ringkv_wire::ids::{KeyspaceId, Now, ShardId};
-use serde_json::json;
+use ringkv_wire::ring::topology::ClusterMap;
+use serde_json::{Value, json};
 
 /// The interval at which a store retries, and looks whether the operator has removed the files, ns.
 const INTERVAL_NS: u64 = 1_000_000_000;
@@ -44,14 +46,13 @@ impl<H: Host> IntegrityHandler<'_, H> {
         self.integrity.keep_from_ns = u64::MAX;
         let (disk, wal, dir) = (self.env.host.disk(), self.wal.storage.clone(), self.env.config.dir.clone());
         let from = after_reset(&dir, self.env.map.reset_epoch(self.env.config.id));
-        let source =
-            name.and_then(|(shard, id)| self.shards.tree(if id == HINTS_REPLICA { ShardId::HINTS } else { shard }));
-        let tables = source.map(|state| (state.shard, state.tree.tables()));
+        let tables = name.and_then(|(shard, _)| self.shards.tree(shard)).map(|state| state.tree.tables());
+        let map = self.env.map.clone();
         let task = async move {
-            if let Some(((shard, id), (source, tables))) = name.zip(tables) {
+            if let Some(((shard, id), tables)) = name.zip(tables) {
                 let to = format!("{dir}{DIVERGED_SUFFIX}/{shard}-{}", id.0);
                 link_tables(&disk, &tables, &from, &to).await?;
-                write_log(&disk, &wal, (source, tables.flush_point().index + 1), &to).await?;
+                write_log(&disk, &wal, &map, (shard, tables.flush_point().index + 1), &to).await?;
                 for folder in [&to, split_path(&to).0, split_path(&dir).0] {
                     disk.sync_dir(folder).await?;
                 }
@@ -98,18 +99,22 @@ async fn link_tables<D: Disk>(disk: &D, tables: &TableSet<D>, from: &str, to: &s
 async fn write_log<D: Disk>(
     disk: &D,
     wal: &Wal<D>,
+    map: &ClusterMap,
     (shard, mut index): (ShardId, u64),
     to: &str,
 ) -> Result<(), StorageError> {
     let file = disk.open(&format!("{to}/writes.jsonl"), OpenMode::Create).await?;
-    let (mut text, mut offset) = (String::new(), 0);
+    // The tables have only the IDs, which the cluster may use again if a rollback has undone this map.
+    let keyspaces = map.keyspaces.iter().filter(|keyspace| keyspace.pool == shard.pool());
+    let lines = keyspaces.map(|it| format!("{}\n", json!({"kind": "keyspace", "keyspace": it.name, "id": it.id.0})));
+    let (mut text, mut offset) = (String::from_iter(lines), 0);
     loop {
         let entries = match wal.read_entries(shard, index, BATCH_BYTES).await {
             Err(error) if error.is_corruption() => Vec::new(),
             entries => entries?,
         };
         index += entries.len() as u64;
-        entries.iter().for_each(|entry| describe(shard, entry, &mut text));
+        entries.iter().for_each(|entry| describe(map, entry, &mut text));
         if text.len() >= BATCH_BYTES || (entries.is_empty() && !text.is_empty()) {
             // Direct I/O writes whole pages, so spaces lengthen the last line.
             let mut buf = DiskBuf::zeroed(text.len());
@@ -126,38 +131,66 @@ async fn write_log<D: Disk>(
     }
 }
 
-/// Appends one line for each write in `entry`.
-fn describe(shard: ShardId, entry: &Entry, text: &mut String) {
-    let mut add = |kind: &str, keyspace: KeyspaceId, key: &[u8], value: &[u8]| {
-        let [key, value] = [key, value].map(|bytes| bytes.escape_ascii().to_string());
-        let (index, time_ms, keyspace) = (entry.index, entry.log_time_ms, keyspace.0);
-        let line =
-            json!({"index": index, "time_ms": time_ms, "kind": kind, "keyspace": keyspace, "key": key, "value": value});
-        *text += &format!("{line}\n");
+/// Returns a key and a value in the form that `kvctl import` reads.
+fn row(key: &[u8], value: Option<&[u8]>, ttl_ms: Option<u64>) -> Value {
+    let field = |name: &str, bytes: &[u8]| match str::from_utf8(bytes) {
+        Ok(text) => (name.to_owned(), json!(text)),
+        Err(_) => (format!("{name}_base64"), json!(STANDARD.encode(bytes))),
+    };
+    let optional = [value.map(|value| field("value", value)), ttl_ms.map(|ms| ("ttl_ms".into(), json!(ms)))];
+    optional.into_iter().flatten().chain([field("key", key)]).collect()
+}
+
+/// Returns the kind and the row of a command's step, unless that only reads.
+fn describe_step(step: &Step) -> Option<(&'static str, Value)> {
+    let (kind, value) = match &step.action {
+        Action::Get => return None,
+        Action::Put(value) => ("put", Some(value.clone())),
+        Action::Delete => ("delete", None),
+        Action::Increment(amount) => ("increment", Some(amount.to_string().into())),
+        Action::Append(suffix) => ("append", Some(suffix.clone())),
+        Action::Touch => ("expire", None),
+    };
+    Some((kind, row(&step.key, value.as_deref(), step.ttl.ttl_ms())))
+}
+
+/// Appends one line for each write in `entry`, except for those to dropped keyspaces.
+fn describe(map: &ClusterMap, entry: &Entry, text: &mut String) {
+    let mut add = |id: KeyspaceId, (kind, row): (&str, Value), is_conditional: bool| {
+        let name = map.keyspaces.iter().find(|keyspace| keyspace.id == id).map(|keyspace| &keyspace.name);
+        let line = json!({
+            "index": entry.index, "time_ms": entry.log_time_ms, "kind": kind, "keyspace": name, "row": row,
+            "conditional": is_conditional,
+        });
+        text.extend((!map.is_dropped(id)).then(|| format!("{line}\n")));
     };
     if entry.kind == EntryKind::Operations {
         for op in Operations::decode_all(&entry.body).into_iter().flatten().flat_map(|request| request.ops) {
-            let kind = match op.kind {
-                OpKind::Put => "put",
-                OpKind::Delete => "delete",
-                OpKind::Command => "command",
-            };
-            add(kind, op.keyspace, &op.key, &op.value);
+            match op.kind {
+                OpKind::Put => add(op.keyspace, ("put", row(&op.key, Some(&op.value), None)), false),
+                OpKind::Delete => add(op.keyspace, ("delete", row(&op.key, None, None)), false),
+                OpKind::Command => {
+                    let Ok(command) = Command::decode(&op.key, op.value) else { continue };
+                    for write in command.steps.iter().filter_map(describe_step) {
+                        add(op.keyspace, write, !command.conditions.is_empty());
+                    }
+                }
+            }
         }
     } else if entry.kind == EntryKind::Objects {
         for change in Changes::decode(entry.body.clone()).into_iter().flat_map(|changes| changes.changes) {
-            let Some((key, object)) = decode_object(shard, change) else { continue };
-            match object.is_tombstone() {
-                true => add("delete", key.keyspace(), key.key(), &[]),
-                false => object.values().iter().for_each(|value| add("item", key.keyspace(), key.key(), value)),
+            let Some((key, object)) = decode_object(change) else { continue };
+            if object.is_tombstone() {
+                add(key.keyspace(), ("delete", row(key.key(), None, None)), false);
+                continue;
+            }
+            for value in object.values() {
+                add(key.keyspace(), ("item", row(key.key(), Some(&value), None)), false);
             }
         }
     }
 }
 
-fn decode_object(shard: ShardId, change: Change) -> Option<(ObjectKey, Object)> {
-    match shard {
-        ShardId::HINTS => get_objects(&mut Reader::new(change.value?)).ok()?.pop(),
-        _ => ObjectKey::from_bytes(change.key).ok().zip(Object::decode(change.value?).ok()),
-    }
+fn decode_object(change: Change) -> Option<(ObjectKey, Object)> {
+    ObjectKey::from_bytes(change.key).ok().zip(Object::decode(change.value?).ok())
 }

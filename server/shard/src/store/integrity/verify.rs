@@ -103,7 +103,7 @@ impl<H: Host> IntegrityHandler<'_, H> {
             is_hashing(shard) || leader(shard).is_some_and(|replica| replica.applied() < index)
         });
         if let Some(damaged) = verifier.poll(now.boot_ns, |store| self.net.links.is_up(store)) {
-            return self.eventual().give_up_eventual(now, damaged, false);
+            return self.eventual().give_up_eventual(now, damaged);
         }
         let has_resources =
             self.env.config.limits.scrub_bytes_per_s > 0 && !self.wal.is_congested(now) && !self.wal.is_low_on_space();

@@ -69,9 +69,9 @@ pub fn summary(map: &ClusterMap, health: &Health, replies: &Replies) -> Vec<Stri
     for pool in pools(map, health) {
         let PoolSummary { pool: id, objects, tombstones, clock_skew_ms, .. } = pool;
         let agreed = match (pool.agreed_ms.map(ago), count(pool.shards_not_agreed, "shard")) {
-            (None, _) => "not since a start or a move".to_owned(),
+            (None, _) => "not yet compared".to_owned(),
             (Some(ago), _) if pool.shards_not_agreed == 0 => format!("at most {ago}"),
-            (Some(ago), shards) => format!("at most {ago}; in {shards}, not since a start or a move"),
+            (Some(ago), shards) => format!("at most {ago}; {shards} not yet compared"),
         };
         let [objects, tombstones] = [(objects, "object"), (tombstones, "tombstone")].map(|(n, s)| count(n as usize, s));
         let (keyspaces, shards) = (names(&pool.keyspaces), count(pool.shards, "shard"));

@@ -56,8 +56,12 @@ pub fn summary(map: &ClusterMap, health: &Health, replies: &Replies) -> String {
     lines.extend(eventual::summary(map, health, replies));
     for (cause, problem) in health.worst_first() {
         lines.push(format!("\n{}", cause.explain().description));
-        let fields = [("stores", names(&problem.stores)), ("shards", names(&problem.shards))];
+        let affected = map.keyspaces.iter().filter(|it| problem.shards.iter().any(|shard| shard.pool() == it.pool));
+        let keyspaces = names(affected.map(|keyspace| &keyspace.name));
+        let fields = [("stores", names(&problem.stores)), ("shards", names(&problem.shards)), ("affects", keyspaces)];
+        let omitted = problem.details.len().saturating_sub(DETAILS_MAX);
         let details = problem.details.iter().take(DETAILS_MAX).map(|detail| ("error", detail.clone()));
+        let details = details.chain((omitted > 0).then(|| ("", format!("and {omitted} more; --json has all"))));
         let fields = fields.into_iter().chain(details).chain([("remedy", cause.explain().remedy.to_owned())]);
         lines.extend(fields.filter(|(_, text)| !text.is_empty()).map(|(name, text)| format!("  {name:<7} {text}")));
     }

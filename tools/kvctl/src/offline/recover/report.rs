@@ -92,6 +92,19 @@ pub fn text(plan: &Plan, state: State) -> String {
         return "The cluster needs no recovery, because every shard can repair itself. Start the surviving nodes."
             .into();
     }
+    let ending = match state {
+        State::Applied => format!(
+            "This node now belongs to cluster {}. Apply the same surveys to every other survivor, start the \
+             nodes, and restart all clients.",
+            plan.map.cluster
+        ),
+        _ => "Nothing was changed. Make sure that the lost nodes stay stopped, then add --accept-loss.".into(),
+    };
+    [losses(plan), ending].join("\n\n")
+}
+
+/// Describes the nodes, and what the plan may lose.
+pub fn losses(plan: &Plan) -> String {
     let list = |survives| {
         let all = Vec::from_iter(nodes(plan, survives).map(|node| format!("{} ({})", node.id, node.name)));
         or_dash((!all.is_empty()).then(|| all.join(", ")))
@@ -108,15 +121,7 @@ pub fn text(plan: &Plan, state: State) -> String {
         list(true),
         list(false)
     );
-    let ending = match state {
-        State::Applied => format!(
-            "This node now belongs to cluster {}. Apply the same surveys to every other survivor, start the \
-             nodes, and restart all clients.",
-            plan.map.cluster
-        ),
-        _ => "Nothing was changed. Make sure that the lost nodes stay stopped, then add --accept-loss.".into(),
-    };
-    [head, keyspaces.trim_fmt(), warnings(plan).join("\n"), ending].join("\n\n")
+    [head, keyspaces.trim_fmt(), warnings(plan).join("\n")].join("\n\n")
 }
 
 fn warnings(plan: &Plan) -> Vec<String> {

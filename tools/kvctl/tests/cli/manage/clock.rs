@@ -2,23 +2,32 @@
 
 use std::fs;
 
+use ringkv_testbed::wait_until;
+
 use crate::harness::{Cluster, column};
 
-#[test]
-fn jump_expires_keys_only_once_it_is_confirmed() {
+/// Returns a cluster that has kept a key with a TTL through jumps and restarts, and whose clocks are a year ahead.
+fn jumped(is_secured: bool) -> Option<Cluster> {
     let library = format!("/usr/lib/{}-linux-gnu/faketime/libfaketimeMT.so.1", std::env::consts::ARCH);
-    if !fs::exists(&library).unwrap() {
-        return ringkv_testbed::skip("this test needs libfaketime");
+    if !fs::exists(&library).unwrap_or(false) {
+        ringkv_testbed::skip("this test needs libfaketime");
+        return None;
     }
     let mut cluster = Cluster::new(3, 1);
     let (file, next) = (cluster.path("offset"), cluster.path("next"));
-    let set_offset = |text| fs::write(&next, text).and_then(|()| fs::rename(&next, &file)).unwrap();
+    let set_offset = |text| fs::write(&next, text).and_then(|()| fs::rename(&next, &file)).expect("writable");
     set_offset("+0");
     let (preload, source) = (format!("LD_PRELOAD={library}"), format!("FAKETIME_TIMESTAMP_FILE={file}"));
-    let (wrapper, seeds) =
-        ([&preload, &source, "FAKETIME_NO_CACHE=1", "FAKETIME_DONT_FAKE_MONOTONIC=1"], cluster.seeds());
-    (1..=3).for_each(|node| cluster.start_under(&wrapper, node, &["--seeds", &seeds]));
-    cluster.ok("cluster init --nodes 3 --shards 2");
+    let wrapper = [&preload, &source, "FAKETIME_NO_CACHE=1", "FAKETIME_DONT_FAKE_MONOTONIC=1"];
+    let flags = ["--seeds", &cluster.seeds(), "--tls", "--join-token-file", &cluster.path("token")];
+    let flags = if is_secured { &flags[..] } else { &flags[..2] };
+    (1..=3).for_each(|node| cluster.start_under(&wrapper, node, flags));
+    if is_secured {
+        cluster.init_secured();
+        cluster.wait_until_grown(3);
+    } else {
+        cluster.ok("cluster init --nodes 3 --shards 2");
+    }
     cluster.ok("put month 1 --ttl 30d");
 
     for offset in ["+1y", "+0", "+1y"] {
@@ -29,6 +38,26 @@ fn jump_expires_keys_only_once_it_is_confirmed() {
         });
         assert_eq!(cluster.ok("get month"), "1");
     }
+    // No peer has the steady time after this, as for a shard with one replica.
+    let has_saved = |path| String::from_utf8_lossy(&fs::read(path).unwrap_or_default()).contains("step_ms");
+    let records =
+        (1..=3).flat_map(|node| [0, 1].map(|n| cluster.data_dir(node).join(format!("store-0000/lineage.{n}"))));
+    wait_until("the jump is saved", || cluster.run("put other 1").code == 0 && records.clone().all(has_saved));
+    (1..=3).for_each(|node| cluster.kill(node));
+    (1..=3).for_each(|node| cluster.start_under(&wrapper, node, flags));
+    cluster.wait("status", 1, |status| column(&status["problems"], "cause") == ["clock_jump"]);
+    assert_eq!(cluster.ok("get month"), "1");
+    Some(cluster)
+}
+
+#[test]
+fn secured_cluster_accepts_new_connections_during_a_jump() {
+    jumped(true).inspect(|cluster| cluster.put_keys());
+}
+
+#[test]
+fn jump_expires_keys_only_once_it_is_confirmed() {
+    let Some(cluster) = jumped(false) else { return };
     assert!(cluster.run("doctor").stdout.contains("accept-clock"));
     cluster.fails("cluster accept-clock", 1, &["forward by", "--yes"]);
     assert_eq!(cluster.json("cluster accept-clock --yes")["stores"], 3);

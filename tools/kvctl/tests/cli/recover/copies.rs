@@ -6,7 +6,7 @@ use std::time::Duration;
 use ringkv_testbed::{copy_dir, files_under, wait_until};
 use serde_json::{Value, json};
 
-use crate::harness::{Cluster, column};
+use crate::harness::{Cluster, column, json_lines};
 
 #[test]
 fn copies_of_running_nodes_are_refused_until_they_are_forked() {
@@ -26,7 +26,7 @@ fn copies_of_running_nodes_are_refused_until_they_are_forked() {
     }
 
     let dirs = [1, 2, 3].map(|node| staging.data_dir(node).display().to_string());
-    assert_eq!(staging.run(&format!("recover fork {}", dirs[0])).code, 1);
+    assert_eq!(staging.run(&format!("recover fork {} {}", dirs[0], dirs[1])).code, 1);
     staging.ok(&format!("recover fork {}", dirs.join(" ")));
     (1..=3).for_each(|node| staging.start(node));
     for (cluster, name) in [(&production, "production"), (&staging, "staging")] {
@@ -105,19 +105,28 @@ fn no_client_or_tool_picks_one_of_two_running_copies_of_a_cluster() {
 fn writes_lost_to_an_older_copy_are_reported_and_kept() {
     let (mut cluster, copies) = stopped_with_copies();
     serve(&mut cluster, &[1, 3], "undone");
-    cluster.ok("keyspace create undone");
+    cluster.ok("keyspace create undone --mode eventual --resolve lww");
+    cluster.ok("put stray 1 --keyspace undone");
+    cluster.ok("put café open --ttl 1h");
     [1, 3].into_iter().for_each(|node| cluster.kill(node));
     put_back(&cluster, &copies, 3);
     serve(&mut cluster, &[2, 3], "newer");
+    cluster.ok("keyspace create newer --mode eventual --resolve lww");
     cluster.start(1);
     cluster.wait("status", 1, |status| causes(status) == json!(["lost_writes"]));
-    cluster.wait("verify", 0, |report| report["agree"] == true && report["shards"] == 8);
+    cluster.wait("verify", 0, |report| report["agree"] == true && report["shards"].as_u64() > Some(8));
+    cluster.fails("get stray --keyspace newer -r 3", 1, &["not found"]);
     assert_eq!(cluster.ok("get name"), "newer");
     assert!(!cluster.ok(&format!("keyspace list --seeds {}", cluster.address(1))).contains("undone"));
 
     let kept = cluster.data_dir(1).join("store-0000.diverged");
-    let has_value = |bytes: Vec<u8>| bytes.windows(6).any(|part| part == b"undone");
-    assert!(files_under(&kept).keys().any(|path| has_value(fs::read(path).unwrap())));
+    let logs = files_under(&kept).into_keys().filter(|path| path.ends_with("writes.jsonl"));
+    let mut writes = logs.flat_map(|path| json_lines(&fs::read_to_string(path).unwrap()));
+    let write = writes.find(|it| it["keyspace"] == "default" && it["row"]["ttl_ms"] == 3_600_000).unwrap();
+    fs::write(cluster.path("lost"), write["row"].to_string()).unwrap();
+    cluster.fails("get café", 1, &["not found"]);
+    cluster.ok(&format!("import {}", cluster.path("lost")));
+    assert_eq!(cluster.ok("get café"), "open");
     fs::remove_dir_all(kept).unwrap();
     cluster.wait("status", 0, |_| true);
     cluster.check_keys();
@@ -148,4 +157,24 @@ fn majority_of_older_copies_stops_and_is_recovered_without_loss() {
     cluster.wait("status", 0, |_| true);
     assert_eq!(cluster.ok("get name"), "newer");
     cluster.check_keys();
+}
+
+#[test]
+fn only_replicas_on_an_older_copy_keep_their_keys_and_report_the_loss() {
+    let (mut cluster, copies) = (Cluster::founded(3, ""), Cluster::new(3, 1));
+    cluster.ok("keyspace create cache --replicas 1 --shards 4");
+    (0..16).for_each(|key| _ = cluster.ok(&format!("put {key} old --keyspace cache")));
+    cluster.kill(3);
+    copy_dir(&cluster.data_dir(3), &copies.data_dir(3));
+    (1..=2).for_each(|node| cluster.kill(node));
+    serve(&mut cluster, &[1, 3], "newer");
+    cluster.start(2);
+    cluster.ok("keyspace create later --shards 2");
+    cluster.wait("status", 0, |_| true);
+    cluster.kill(3);
+    put_back(&cluster, &copies, 3);
+    cluster.start(3);
+    cluster.wait("status", 1, |status| causes(status) == json!(["lost_writes"]));
+    (0..16).for_each(|key| assert_eq!(cluster.ok(&format!("get {key} --keyspace cache")), "old"));
+    assert_eq!(cluster.ok("get name"), "newer");
 }

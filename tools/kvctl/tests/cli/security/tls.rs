@@ -47,7 +47,7 @@ impl Cluster {
     }
 
     /// Waits until each shard and the meta group have a replica on each of the `nodes`.
-    fn wait_until_grown(&self, nodes: u32) {
+    pub fn wait_until_grown(&self, nodes: u32) {
         self.wait("status", 0, |status| {
             let stores = status["stores"].as_array().unwrap();
             let is_full = |store: &serde_json::Value| store["shards"].as_array().is_some_and(|all| all.len() == 5);

@@ -18,7 +18,8 @@ impl Eventual {
     pub(super) fn on_entry(&mut self, replica: ReplicaKey, index: u64, entry: Changes) {
         let Some(log) = self.replicas.get_mut(&replica) else { return };
         let (previous, old) = (log.last_index(), log.state(LATEST).clone());
-        let has_seen_more = !foreign(&old.seen, old.actor).eq(foreign(&entry.state.seen, old.actor));
+        let actor = entry.state.actor;
+        let has_seen_more = !foreign(&old.seen, actor).eq(foreign(&entry.state.seen, actor));
         let phases = (old.phase, entry.state.phase);
         let has_new_loss = entry.state.has_lost_data && !old.has_lost_data;
         log.push_state(index, entry.state);
@@ -34,8 +35,10 @@ impl Eventual {
         }
         findings.extend(keys.iter().filter_map(|key| self.check_key(replica, key, previous)));
         let counters = version::new(index, 0)..version::new(index + 1, 0);
-        let has_write =
-            self.actors.get(&old.actor).is_some_and(|author| author.writes.range(counters).next().is_some());
+        let has_write = [old.actor, actor]
+            .iter()
+            .filter_map(|it| self.actors.get(it))
+            .any(|author| author.writes.range(counters.clone()).next().is_some());
         if has_write && ![phases.0, phases.1].contains(&Phase::Established) {
             findings.push(("Stopped replica", format!("coordinates a write in the phase {:?}", phases.1)));
         }

@@ -4,6 +4,7 @@ use super::entries::Finding;
 use super::replica::{Fate, LATEST, ReplicaLog};
 use super::write_set::WriteSet;
 use super::{Author, Dir, Eventual, ReplicaKey, is_listed, name};
+use ringkv_wire::eventual::clock::Actor;
 use ringkv_wire::eventual::log::{Phase, ReplicaState};
 use ringkv_wire::ids::MemberId;
 use ringkv_wire::ring::topology::{ClusterMap, ReplicaInfo, ReplicaRole, ShardInfo};
@@ -93,7 +94,8 @@ impl Eventual {
         if state.has_lost_data {
             log.push_state(index, state.clone());
         }
-        self.take_back_writes(&logged, index);
+        let actors = self.actors.iter().filter(|(_, author)| author.replica == replica).map(|(actor, _)| *actor);
+        Vec::from_iter(actors).into_iter().for_each(|actor| self.take_back_writes(actor, index));
         let author = self.actors.entry(state.actor).or_insert(Author { replica, writes: BTreeMap::new() });
         if author.replica != replica {
             findings.push(("Dot reused", format!("has the actor {} of {}", state.actor, author.replica.1)));
@@ -101,9 +103,9 @@ impl Eventual {
         self.report(replica, findings);
     }
 
-    /// Voids the writes of a replica after `index`, up to the last one that has left the store.
-    fn take_back_writes(&mut self, state: &ReplicaState, index: u64) {
-        let Some(author) = self.actors.get_mut(&state.actor) else { return };
+    /// Voids the writes of `actor` after `index`, up to the last one that has left the store.
+    fn take_back_writes(&mut self, actor: Actor, index: u64) {
+        let Some(author) = self.actors.get_mut(&actor) else { return };
         while let Some(last) = author.writes.last_entry().filter(|last| index_of(*last.key()) > index) {
             let (key, n) = last.get();
             let write = &mut self.keys.get_mut(key).expect("the key has a history").writes[*n];

@@ -41,7 +41,7 @@ impl Eventual {
             }
         }
         let log = self.replicas.get_mut(&replica).expect("the replica is open");
-        // A replica that has lost data takes a new actor.
+        // A replica that may have lost data takes a new actor.
         let author = self.actors.entry(dot.actor).or_insert(Author { replica, writes: BTreeMap::new() });
         match author.writes.last_key_value() {
             _ if author.replica != replica => report("Dot reused", format!("has the actor of {}", author.replica.1)),

@@ -42,8 +42,7 @@ impl Flaw for LateReplies {
         let exec = self.ctx.host.exec();
         let due_ns = exec.now_ns() + REPLY_DELAY_NS;
         messages.retain(|message| {
-            // A meta leader that never has a lease could not repair the run's accident.
-            let reply = matches!(message.body, PeerBody::HeartbeatReply { .. }) && message.shard != ShardId::META;
+            let reply = matches!(message.body, PeerBody::HeartbeatReply { .. });
             if reply {
                 self.delayed.borrow_mut().push_back((due_ns, from, message.clone()));
                 let host = self.ctx.host.clone();
