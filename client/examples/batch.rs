@@ -3,27 +3,28 @@
 //! Run with `cargo run -p ringkv --example batch`, which starts a test cluster.
 //! To use your own cluster, append `-- HOST:PORT`.
 
-use ringkv::{Advice, CallOptions, Client};
+use ringkv::{Advice, Client};
 use ringkv_testing::TestCluster;
 use std::time::Duration;
 
 /// Writes the keys in one call, and reads them in another.
 pub async fn run(client: &Client) -> Result<(), Box<dyn std::error::Error>> {
-    // The client sends one request per shard. It returns one result per pair, in input order.
+    // The client sends one request per shard. Its error has one result per pair, in input order.
     let pairs = (0..1_000).map(|i| (format!("user:{i}"), format!("name {i}")));
-    let options = CallOptions::new().timeout(Duration::from_secs(30));
-    for (i, result) in client.put_many_with(pairs, &options).await.into_iter().enumerate() {
-        let Err(error) = result else { continue };
-        match error.advice() {
-            Advice::Proceed => {}
-            Advice::Retry => println!("user:{i} was not written and can be retried: {error}"),
-            Advice::VerifyByRead => println!("user:{i} may have been written; read it to check: {error}"),
-            Advice::FixRequest => return Err(error.into()),
+    if let Err(failed) = client.put_many(pairs).timeout(Duration::from_secs(30)).await {
+        for (i, result) in failed.into_results().into_iter().enumerate() {
+            let Err(error) = result else { continue };
+            match error.advice() {
+                Advice::Proceed => {}
+                Advice::Retry => println!("user:{i} was not written and can be retried: {error}"),
+                Advice::VerifyByRead => println!("user:{i} may have been written; read it to check: {error}"),
+                _ => return Err(error.into()),
+            }
         }
     }
 
-    let found = client.get_many((0..1_000).map(|i| format!("user:{i}"))).await;
-    let found = found.iter().filter(|result| matches!(result, Ok(Some(_)))).count();
+    let found = client.get_many((0..1_000).map(|i| format!("user:{i}"))).await?;
+    let found = found.iter().flatten().count();
     println!("found {found} of 1000 keys");
     assert_eq!(found, 1_000);
 

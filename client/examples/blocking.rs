@@ -13,7 +13,7 @@ pub fn run(client: &Client) -> Result<(), Box<dyn std::error::Error>> {
             let client = client.clone();
             scope.spawn(move || {
                 for i in 0..25 {
-                    if let Err(error) = client.put(format!("{thread}/{i}"), "value") {
+                    if let Err(error) = client.put(format!("{thread}/{i}"), "value").wait() {
                         println!("{thread}/{i}: {error}");
                     }
                 }
@@ -21,7 +21,7 @@ pub fn run(client: &Client) -> Result<(), Box<dyn std::error::Error>> {
         }
     });
 
-    let last = client.get("3/24")?.ok_or("the last key was not written")?;
+    let last = client.get("3/24").wait()?.ok_or("the last key was not written")?;
     println!("the last key has the version {}", last.version);
     Ok(())
 }
@@ -30,5 +30,5 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let mut seeds: Vec<String> = std::env::args().skip(1).collect();
     let test_cluster = seeds.is_empty().then(|| TestCluster::start(3)).transpose()?;
     seeds.extend(test_cluster.iter().flat_map(TestCluster::seeds));
-    run(&Client::connect(ringkv::Client::builder().seeds(seeds))?)
+    run(&ringkv::Client::builder().seeds(seeds).connect_blocking()?)
 }

@@ -4,7 +4,8 @@
 //! Run with `cargo run -p ringkv --example cart`, which starts a test cluster.
 //! To use your own cluster, append `-- HOST:PORT`.
 
-use ringkv::{Advice, Client, Error, Resolve, Siblings, Status, Versioned};
+use ringkv::eventual::{Resolve, Siblings, Versioned};
+use ringkv::{Advice, Client, Error, ErrorKind};
 use ringkv_testing::TestCluster;
 use std::collections::BTreeSet;
 use std::time::{Duration, SystemTime};
@@ -33,16 +34,14 @@ async fn save(carts: &Siblings, key: &str, seen: &Versioned, more: &[&str]) -> R
 /// Reads from R replicas, or from one if the others do not answer.
 async fn load(carts: &Siblings, key: &str) -> Result<Versioned, Error> {
     match carts.get(key).await {
-        Err(error) if error.status() == Some(Status::NoQuorum) => carts.r(1).get(key).await,
+        Err(error) if matches!(error.kind(), ErrorKind::Unavailable | ErrorKind::Timeout) => carts.r(1).get(key).await,
         result => result,
     }
 }
 
 /// Writes one cart from two devices, and merges the siblings.
 pub async fn run(client: &Client) -> Result<(), Box<dyn std::error::Error>> {
-    if client.refresh_map().await?.keyspace(KEYSPACE).is_none() {
-        client.create_eventual_keyspace(KEYSPACE, Resolve::Siblings).await?;
-    }
+    client.create_keyspace(KEYSPACE).eventual(Resolve::Siblings).if_absent().await?;
     let carts = client.siblings(KEYSPACE).await?;
     let key = format!("cart:{}", SystemTime::UNIX_EPOCH.elapsed()?.as_micros());
 

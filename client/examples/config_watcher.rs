@@ -4,7 +4,8 @@
 //! To use your own cluster, append `-- HOST:PORT`.
 
 use futures_util::TryStreamExt;
-use ringkv::{Bytes, Client, Error, KeyRange, Watch};
+use ringkv::watch::Watch;
+use ringkv::{Bytes, Client, Error, ErrorKind};
 use ringkv_testing::TestCluster;
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -20,8 +21,8 @@ struct Config {
 impl Config {
     /// Starts the watch before the scan, so that no write falls between them.
     async fn load(client: &Client) -> Result<Config, Error> {
-        let watch = client.watch(KeyRange::prefix(PREFIX)).await?;
-        let rows = client.scan(KeyRange::prefix(PREFIX)).map_ok(|row| (row.key, (row.version, row.value)));
+        let watch = client.watch(PREFIX).await?;
+        let rows = client.scan(PREFIX).map_ok(|row| (row.key, (row.version, row.value)));
         Ok(Config { settings: rows.try_collect().await?, watch })
     }
 
@@ -29,7 +30,9 @@ impl Config {
     async fn update(&mut self, client: &Client) -> Result<(), Error> {
         let batch = match self.watch.next_batch().await {
             // The copy has fallen behind by more than the retention, so it starts again.
-            Err(Error::Compacted { .. }) => return Config::load(client).await.map(|config| *self = config),
+            Err(error) if error.kind() == ErrorKind::Compacted => {
+                return Config::load(client).await.map(|config| *self = config);
+            }
             other => other?,
         };
         for event in batch.events {

@@ -3,7 +3,7 @@
 //! Run with `cargo run -p ringkv --example leader_election`, which starts a test cluster.
 //! To use your own cluster, append `-- HOST:PORT`.
 
-use ringkv::{CallOptions, Client, Error, Lock};
+use ringkv::{Client, Error, ErrorKind, Lock};
 use ringkv_testing::TestCluster;
 use std::time::Duration;
 
@@ -30,12 +30,12 @@ impl Printer {
 
 /// Waits until this process is the leader.
 async fn campaign(client: &Client, ttl: Duration) -> Result<Lock, Error> {
-    client.lock_with(LOCK, ttl, &CallOptions::new().timeout(Duration::MAX)).await
+    client.lock(LOCK, ttl).timeout(Duration::MAX).await
 }
 
 /// Writes the plan, if `leader` still holds the lock when the cluster applies the command.
 async fn publish(client: &Client, leader: &Lock, plan: &str) -> Result<(), Error> {
-    client.atomic().condition(leader.condition()).put(PLAN, plan).commit().await.map(drop)
+    client.atomic().if_held(leader).put(PLAN, plan).await.map(drop)
 }
 
 /// Elects a leader that stalls, and then its successor.
@@ -50,13 +50,13 @@ pub async fn run(client: &Client) -> Result<(), Box<dyn std::error::Error>> {
     printer.print(new.token(), "the second leader is elected")?;
     tokio::select! {
         result = publish(client, &new, "new plan") => result?,
-        error = new.keep_alive() => return Err(error.into()),
+        Err(error) = new.keep_alive() => return Err(error.into()),
     }
 
     // The first leader wakes up and believes that it still leads.
     assert!(printer.print(old.token(), "old plan").is_err());
     assert!(publish(client, &old, "old plan").await.is_err_and(|error| error.is_condition_failed()));
-    assert_eq!(old.renew().await, Err(Error::LockLost));
+    assert_eq!(old.renew().await.map_err(|error| error.kind()), Err(ErrorKind::LockLost));
     assert_eq!(client.get(PLAN).await?.as_deref(), Some(&b"new plan"[..]));
     Ok(new.release().await?)
 }

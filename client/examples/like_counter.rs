@@ -4,7 +4,8 @@
 //! To use your own cluster, append `-- HOST:PORT`.
 
 use futures_util::future::join_all;
-use ringkv::{Client, Outcome, Resolve};
+use ringkv::eventual::Resolve;
+use ringkv::{Client, Outcome};
 use ringkv_testing::TestCluster;
 use std::time::{Duration, SystemTime};
 
@@ -12,9 +13,7 @@ const KEYSPACE: &str = "example-likes";
 
 /// Sends 100 likes at once, and reads the count.
 pub async fn run(client: &Client) -> Result<(), Box<dyn std::error::Error>> {
-    if client.refresh_map().await?.keyspace(KEYSPACE).is_none() {
-        client.create_eventual_keyspace(KEYSPACE, Resolve::Counter).await?;
-    }
+    client.create_keyspace(KEYSPACE).eventual(Resolve::Counter).if_absent().await?;
     // One node is enough for a write and for a read. The replicas exchange their totals in the background.
     let likes = client.counter(KEYSPACE).await?.w(1).r(1);
     let post = format!("post:{}", SystemTime::UNIX_EPOCH.elapsed()?.as_micros());

@@ -16,9 +16,7 @@ const WINDOW: Duration = Duration::from_secs(3600);
 /// The first request of a window creates the counter and its TTL in one command, so no crash can leave a counter that
 /// never expires. Later requests keep the TTL.
 async fn allow(client: &Client, caller: &str) -> Result<bool, Error> {
-    let key = format!("rate:{caller}");
-    let commit = client.atomic().increment(&key, 1).expire_if_none(&key, WINDOW).commit().await?;
-    Ok(commit.number(0).is_some_and(|count| count <= REQUESTS_PER_WINDOW))
+    Ok(client.increment(format!("rate:{caller}"), 1).ttl(WINDOW).await? <= REQUESTS_PER_WINDOW)
 }
 
 /// Makes 25 requests at once, of which exactly 10 pass.

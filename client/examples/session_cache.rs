@@ -3,7 +3,7 @@
 //! Run with `cargo run -p ringkv --example session_cache`, which starts a test cluster.
 //! To use your own cluster, append `-- HOST:PORT`.
 
-use ringkv::{Bytes, CallOptions, Client, Error};
+use ringkv::{Bytes, Client, Error};
 use ringkv_testing::TestCluster;
 use std::time::Duration;
 
@@ -16,13 +16,13 @@ impl Sessions<'_> {
     /// Creates a session and returns its ID.
     async fn log_in(&self, user: &str) -> Result<String, Error> {
         let id = format!("session:{:032x}", rand::random::<u128>());
-        self.client.put_with(&id, user, &CallOptions::new().ttl(self.idle_limit)).await?;
+        self.client.put(&id, user).ttl(self.idle_limit).await?;
         Ok(id)
     }
 
     /// Returns the session's user and restarts its TTL, in one round trip. `expire` does not create an absent key.
     async fn user(&self, id: &str) -> Result<Option<Bytes>, Error> {
-        let commit = self.client.atomic().get(id).expire(id, self.idle_limit).commit().await?;
+        let commit = self.client.atomic().get(id).expire(id, self.idle_limit).await?;
         Ok(commit.value(0).map(|found| found.value.clone()))
     }
 

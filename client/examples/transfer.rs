@@ -24,11 +24,11 @@ async fn transfer(client: &Client, from: &str, to: &str, amount: i64) -> Result<
             return Ok(false);
         }
         let checked = client.atomic().if_version(from, source.version).if_present(to);
-        match checked.increment(from, -amount).increment(to, amount).commit().await {
+        match checked.increment(from, -amount).increment(to, amount).await {
             Ok(_) => return Ok(true),
             // Another transfer has changed the source since the read. If the destination is the cause, give up.
-            Err(ringkv::Error::Aborted(abort)) if abort.reason == ringkv::AbortReason::ConditionFailed => {
-                if abort.at != 0 {
+            Err(error) if let Some(failed) = error.failed_condition() => {
+                if failed.index != 0 {
                     return Err("the destination does not exist".into());
                 }
             }
@@ -40,12 +40,12 @@ async fn transfer(client: &Client, from: &str, to: &str, amount: i64) -> Result<
 
 /// Starts 5 transfers of 30 at once from a balance of 100, of which exactly 3 succeed.
 pub async fn run(client: &Client) -> Result<(), Box<dyn Error>> {
-    client.atomic().put(CHECKING, "100").put(SAVINGS, "0").commit().await?;
+    client.atomic().put(CHECKING, "100").put(SAVINGS, "0").await?;
     let results = try_join_all((0..5).map(|_| transfer(client, CHECKING, SAVINGS, 30))).await?;
     assert_eq!(results.iter().filter(|&&is_done| is_done).count(), 3);
 
     // The gets of one command see the same state, unlike those of `get_many`.
-    let both = client.atomic().get(CHECKING).get(SAVINGS).commit().await?;
+    let both = client.atomic().get(CHECKING).get(SAVINGS).await?;
     let (checking, savings) = (balance(both.value(0))?, balance(both.value(1))?);
     assert_eq!((checking, savings), (10, 90));
     println!("checking {checking}, savings {savings}");

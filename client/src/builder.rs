@@ -1,22 +1,36 @@
 //! Client configuration and the initial connection to the cluster.
 
-use crate::call_queue::CallSender;
+mod url;
+
+#[cfg(doc)]
+use crate::ErrorKind;
 use crate::call_queue::watchdog::Watchdog;
 use crate::client::{Client, TimeLimit};
 use crate::driver::{self, IoSettings};
-use crate::{ClusterMap, Credential};
+use crate::internal::{Detail, ErrorExt};
+use crate::request::{Async, to_ms};
+use crate::{Credential, Error};
 use ringkv_session::{
-    Address, ClientId, Command, ConnectionError, Error, HandshakeStatus, KeyspaceId, ReadLevel, SessionConfig,
+    Address, ClientId, Command, ConnectionError, HandshakeStatus, KeyspaceId, ReadLevel, SessionConfig,
 };
-use ringkv_wire::ring::topology::DEFAULT_KEYSPACE;
+use ringkv_wire::ring::topology::{ClusterMap, DEFAULT_KEYSPACE};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::runtime::Handle;
+use url::redact;
 
 /// Maximum number of seeds.
 const SEEDS_MAX: usize = 1024;
 /// The ID that [`DEFAULT_KEYSPACE`] has in a new cluster.
 const FIRST_KEYSPACE: KeyspaceId = KeyspaceId(1);
+
+/// Connects to the cluster at `url`, such as `ringkv://db1,db2/shop`. [`Builder::from_url`] describes the form.
+///
+/// # Errors
+/// The errors of [`Builder::from_url`] and [`Builder::connect`].
+pub async fn connect(url: impl AsRef<str>) -> Result<Client, Error> {
+    Builder::from_url(url)?.connect().await
+}
 
 /// Configures and connects a [`Client`]. Only [`Builder::seeds`] is required.
 ///
@@ -77,7 +91,7 @@ impl Builder {
     pub fn seeds<S: ToString>(mut self, seeds: impl IntoIterator<Item = S>) -> Builder {
         // One seed above the limit is enough for `connect` to fail, and the iterator may be endless.
         let room = (SEEDS_MAX + 1).saturating_sub(self.seeds.len());
-        self.seeds.extend(seeds.into_iter().take(room).map(|s| s.to_string()));
+        self.seeds.extend(seeds.into_iter().take(room).map(|seed| redact(seed.to_string())));
         self
     }
 
@@ -98,9 +112,9 @@ impl Builder {
     /// Sets the keyspace. The default is `"default"`.
     ///
     /// If this method is not called, the client connects even if `"default"` was dropped. Its reads and writes then
-    /// fail with [`Error::KeyspaceDropped`], but it can look up and create other keyspaces.
+    /// fail with [`ErrorKind::NoKeyspace`], but it can look up and create other keyspaces.
     pub fn keyspace(self, name: impl Into<String>) -> Builder {
-        Builder { keyspace: Some(name.into()), ..self }
+        Builder { keyspace: Some(redact(name.into())), ..self }
     }
 
     /// Sets how long [`Builder::connect`] may take to resolve the seeds and fetch the cluster map. The default is 10 s.
@@ -111,7 +125,7 @@ impl Builder {
     /// Sets how long a call may take, including retries, whatever its size.
     ///
     /// The default is 10 s, plus 0.42 s for each MiB that the call writes, which is enough for a link of 100 Mbit/s.
-    /// [`crate::CallOptions::timeout`] overrides this for one call.
+    /// [`Request::timeout`](crate::request::Request::timeout) overrides this for one call.
     pub fn call_timeout(self, timeout: Duration) -> Builder {
         Builder { call_timeout: Some(timeout), ..self }
     }
@@ -137,7 +151,7 @@ impl Builder {
     /// Reads at [`ReadLevel::Bounded`] and [`ReadLevel::Any`] then go to a replica in this rack while one can serve
     /// them. An empty or unknown name has no effect. All other calls go to the leader, wherever it is.
     pub fn rack(self, rack: impl Into<String>) -> Builder {
-        Builder { rack: rack.into(), ..self }
+        Builder { rack: redact(rack.into()), ..self }
     }
 
     /// Sets the maximum number of connections per store, 1 to 16. The default is 4.
@@ -162,44 +176,44 @@ impl Builder {
     /// The client spawns a task on the current tokio runtime. The task ends when the client's last clone is dropped.
     ///
     /// # Errors
-    /// - [`Error::Seed`] at once if no seed or more than 1,024 were given, or a seed is malformed. After the connect
-    ///   timeout if every seed has a name that does not resolve, speaks another protocol, or fails the TLS
+    /// - [`ErrorKind::InvalidInput`] at once if no seed or more than 1,024 were given, or a seed is malformed. After
+    ///   the connect timeout if every seed has a name that does not resolve, speaks another protocol, or fails the TLS
     ///   handshake.
-    /// - [`Error::NoCluster`] after the connect timeout if the seeds still wait for `kvctl cluster init`.
-    /// - [`Error::Deadline`] if no seed provides the cluster map within the connect timeout for another reason.
-    ///   [`crate::Failure::unreachable`] has the last reason of each seed.
-    /// - [`Error::NoKeyspace`] if the keyspace that [`Builder::keyspace`] has set does not exist.
-    /// - [`Error::Runtime`] outside a tokio runtime, or on a runtime without I/O and timers.
+    /// - [`ErrorKind::Unavailable`] after the connect timeout if the seeds still wait for `kvctl cluster init`.
+    /// - [`ErrorKind::Timeout`] if no seed provides the cluster map within the connect timeout for another reason.
+    ///   The message has the last reason of each seed.
+    /// - [`ErrorKind::NoKeyspace`] if the keyspace that [`Builder::keyspace`] has set does not exist.
+    /// - [`ErrorKind::InvalidInput`] outside a tokio runtime, or on a runtime without I/O and timers.
     pub async fn connect(self) -> Result<Client, Error> {
         let config = self.config()?;
-        let outside = |_| Error::Runtime("it is outside a tokio runtime; use one, or the blocking client".into());
+        let outside = |_| Detail::Runtime("it is outside a tokio runtime; use one, or the blocking client".into());
         let calls =
             driver::spawn(&Handle::try_current().map_err(outside)?, config, self.io.clone(), Some(Watchdog::get()?));
-        Ok(self.open(calls).await?.0)
+        Ok(self.open(Async(calls)).await?.0)
     }
 
     /// Waits for the first map of a new driver. Returns the client for the builder's keyspace, and the map.
-    pub(crate) async fn open(&self, calls: CallSender) -> Result<(Client, Arc<ClusterMap>), Error> {
-        let (mut client, limit) = (Client::new(calls, FIRST_KEYSPACE), TimeLimit::start(self.connect_timeout));
+    pub(crate) async fn open(&self, mode: Async) -> Result<(Client, Arc<ClusterMap>), Error> {
+        let (mut client, limit) = (Client { mode, keyspace: FIRST_KEYSPACE }, TimeLimit::start(self.connect_timeout));
         let map = client.map_within(Command::Map, limit).await.map_err(classify)?;
         client.keyspace = map.keyspace(DEFAULT_KEYSPACE).map_or(FIRST_KEYSPACE, |keyspace| keyspace.id);
         match &self.keyspace {
-            Some(name) => Ok((client.keyspace_within(name, limit).await?, map)),
+            Some(name) => Ok((client.find(name, limit, |_| true).await?, map)),
             None => Ok((client, map)),
         }
     }
 
     /// Returns the session's settings, without its client ID.
-    pub(crate) fn config(&self) -> Result<SessionConfig, Error> {
+    pub(crate) fn config(&self) -> Result<SessionConfig, Detail> {
         if self.seeds.is_empty() {
-            return Err(Error::Seed("none was given; specify the host:port of at least one node".into()));
+            return Err(Detail::Seed("none was given; specify the host:port of at least one node".into()));
         }
         if self.seeds.len() > SEEDS_MAX {
-            return Err(Error::Seed(format!("more than {SEEDS_MAX} were given; a few nodes are enough")));
+            return Err(Detail::Seed(format!("more than {SEEDS_MAX} were given; a few nodes are enough")));
         }
         let seeds: Result<Vec<Address>, _> = self.seeds.iter().map(|seed| seed.parse()).collect();
-        let seeds = seeds.map_err(|error| Error::Seed(error.to_string()))?;
-        let ms = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX).max(1);
+        let seeds = seeds.map_err(|error| Detail::Seed(error.to_string()))?;
+        let ms = |time: Duration| to_ms(time).max(1);
         let defaults = SessionConfig::new(seeds, ClientId::default());
         Ok(SessionConfig {
             call_timeout_ms: self.call_timeout.map_or(defaults.call_timeout_ms, ms),
@@ -218,10 +232,10 @@ fn classify(error: Error) -> Error {
     let Some(failure) = error.failure().filter(|failure| !failure.unreachable.is_empty()) else { return error };
     let mut reasons = failure.unreachable.iter().map(|(_, reason)| reason);
     if reasons.clone().any(|reason| *reason == ConnectionError::Rejected(HandshakeStatus::NoCluster)) {
-        return Error::NoCluster(failure.describe_unreachable());
+        return Detail::NoCluster(failure.describe_unreachable()).into();
     }
     if reasons.all(|reason| matches!(reason, ConnectionError::Unusable(_))) {
-        return Error::Seed(failure.describe_unreachable());
+        return Detail::Seed(failure.describe_unreachable()).into();
     }
     error
 }

@@ -1,71 +1,65 @@
 //! Conversion of keys and values into [`Bytes`].
 
+use crate::{KeyRange, Value};
 use bytes::Bytes;
+use std::borrow::Cow;
+use std::sync::Arc;
 
-/// A type that can be passed as a key or value: a string, byte slice, byte array, vector or [`Bytes`].
+/// A type that can be passed as a key or value: text, bytes, a [`Value`] that was read, an integer, or a tuple.
 ///
-/// `String`, `Vec<u8>`, `Bytes` and `&Bytes` are converted without copying. Other types are copied once.
-pub trait IntoBytes {
+/// `String`, `Vec<u8>`, [`Bytes`] and [`Value`] are converted without copying. An integer becomes decimal text, which
+/// is what [`Client::increment`](crate::Client::increment) expects. For numbers that sort, use a [tuple](crate::key).
+pub trait IntoBytes: Sized {
     /// Converts `self` into [`Bytes`].
     fn into_bytes(self) -> Bytes;
-}
 
-impl IntoBytes for Bytes {
-    fn into_bytes(self) -> Bytes {
-        self
+    /// Returns the same bytes if `self` holds them, which saves a batch an allocation per key.
+    #[doc(hidden)]
+    fn borrowed_bytes(&self) -> Option<&[u8]> {
+        None
+    }
+
+    /// Returns the keys that have `self` as their prefix.
+    #[doc(hidden)]
+    fn into_prefix(self) -> KeyRange {
+        KeyRange::prefix(self.into_bytes())
     }
 }
 
-impl IntoBytes for &Bytes {
-    fn into_bytes(self) -> Bytes {
-        self.clone()
-    }
+macro_rules! into_bytes {
+    (|$value:ident| $convert:expr; $($type:ty $(where $length:ident)?),*) => {$(
+        impl$(<const $length: usize>)? IntoBytes for $type {
+            #[inline]
+            fn into_bytes(self) -> Bytes {
+                let $value = self;
+                $convert
+            }
+
+            #[inline]
+            fn borrowed_bytes(&self) -> Option<&[u8]> {
+                Some(self[..].as_ref())
+            }
+        }
+    )*};
 }
 
-impl IntoBytes for Vec<u8> {
-    fn into_bytes(self) -> Bytes {
-        self.into()
-    }
+into_bytes!(|bytes| bytes; Bytes);
+into_bytes!(|bytes| Bytes::clone(bytes); &Bytes, &&Bytes);
+into_bytes!(|found| found.value; Value);
+into_bytes!(|found| found.value.clone(); &Value);
+into_bytes!(|owned| owned.into(); String, Vec<u8>, Box<[u8]>);
+into_bytes!(|cow| cow.into_owned().into(); Cow<'_, str>, Cow<'_, [u8]>);
+into_bytes!(|text| Bytes::copy_from_slice(text.as_bytes()); &str, &&str, &String, &&String, Box<str>, Arc<str>);
+into_bytes!(|bytes| Bytes::copy_from_slice(&bytes[..]); &[u8], &&[u8], &Vec<u8>, [u8; N] where N, &[u8; N] where N);
+
+macro_rules! decimal {
+    ($($type:ty),*) => {$(
+        impl IntoBytes for $type {
+            fn into_bytes(self) -> Bytes {
+                self.to_string().into()
+            }
+        }
+    )*};
 }
 
-impl IntoBytes for &Vec<u8> {
-    fn into_bytes(self) -> Bytes {
-        Bytes::copy_from_slice(self)
-    }
-}
-
-impl IntoBytes for String {
-    fn into_bytes(self) -> Bytes {
-        self.into()
-    }
-}
-
-impl IntoBytes for &String {
-    fn into_bytes(self) -> Bytes {
-        Bytes::copy_from_slice(self.as_bytes())
-    }
-}
-
-impl IntoBytes for &str {
-    fn into_bytes(self) -> Bytes {
-        Bytes::copy_from_slice(self.as_bytes())
-    }
-}
-
-impl IntoBytes for &[u8] {
-    fn into_bytes(self) -> Bytes {
-        Bytes::copy_from_slice(self)
-    }
-}
-
-impl<const N: usize> IntoBytes for &[u8; N] {
-    fn into_bytes(self) -> Bytes {
-        Bytes::copy_from_slice(self)
-    }
-}
-
-impl<const N: usize> IntoBytes for [u8; N] {
-    fn into_bytes(self) -> Bytes {
-        Bytes::copy_from_slice(&self)
-    }
-}
+decimal!(i32, u32, i64, u64, usize);

@@ -10,14 +10,13 @@ pub(crate) mod watchdog;
 use crate::clock;
 use crate::fork::Process;
 use ringkv_net::{Credential, DialError, Stream};
-use ringkv_session::{Call, CallId, Completion, ConnKey, SessionConfig};
+use ringkv_session::{Call, CallId, Command, Completion, ConnKey, SessionConfig};
 use ringkv_wire::hello::Hello;
 use ringkv_wire::prefetch::{prefetch, prefetch_all_lines};
 use span::{CallSpan, KeyspaceNames};
 use std::collections::VecDeque;
 use std::future::poll_fn;
 use std::mem;
-use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, Wake, Waker};
@@ -41,7 +40,7 @@ pub(crate) struct Interrupted {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Reason {
-    /// The driver was dropped with its runtime.
+    /// The client was closed, or the driver was dropped with its runtime.
     Closed,
     /// The driver has exited, because its runtime has no I/O or no timers.
     UnfitRuntime,
@@ -53,7 +52,7 @@ pub(crate) enum Reason {
 
 /// The callers' end of the queue. The driver exits when the last clone is dropped.
 #[derive(Clone, Debug)]
-pub(crate) struct CallSender(Arc<SenderGuard>);
+pub struct CallSender(Arc<SenderGuard>);
 
 #[derive(Debug)]
 struct SenderGuard(Arc<CallQueue>);
@@ -98,7 +97,11 @@ impl CallQueue {
         if let Some(reason) = inner.closed {
             return Err(reason);
         }
-        let slot = inner.allocate_slot(SlotState::Waiting { waker, deadline_ns });
+        if inner.is_closing && !matches!(call.command, Command::Sleep) {
+            return Err(Reason::Closed);
+        }
+        let delays_close = !matches!(call.command, Command::Sleep | Command::Query(_));
+        let slot = inner.allocate_slot(SlotState::Waiting { waker, deadline_ns, delays_close });
         inner.events.calls.push_back((call, SlotId(slot), now_ns));
         let (driver, was_watched) = (inner.driver.take(), mem::replace(&mut inner.is_watched, true));
         drop(inner);
@@ -185,6 +188,8 @@ struct QueueState {
     driver: Option<Waker>,
     /// True once the last [`CallSender`] has been dropped.
     senders_dropped: bool,
+    /// True once [`CallSender::close`] has been called.
+    is_closing: bool,
     /// Set once the [`CallReceiver`] has been dropped.
     closed: Option<Reason>,
     /// Whether the watchdog checks this queue.
@@ -200,6 +205,7 @@ enum SlotState {
     Waiting {
         waker: Waker,
         deadline_ns: u64,
+        delays_close: bool,
     },
     Done(Completion),
     /// The caller has been woken to give up. A completion that arrives before it does still takes precedence.
@@ -222,6 +228,12 @@ impl SlotState {
 }
 
 impl QueueState {
+    /// Returns whether the driver should exit.
+    fn is_finished(&self) -> bool {
+        let delays_close = |slot: &SlotState| matches!(slot, SlotState::Waiting { delays_close: true, .. });
+        self.senders_dropped || (self.is_closing && !self.slots.iter().any(delays_close))
+    }
+
     fn allocate_slot(&mut self, waiting: SlotState) -> usize {
         if let Some(slot) = self.free.pop() {
             self.slots[slot] = waiting;
@@ -257,8 +269,21 @@ impl QueueState {
 
 impl CallSender {
     /// Returns a future that submits `call` to the driver. Dropping the future cancels the call.
-    pub fn submit<C>(&self, call: C) -> CallFuture<'_, C> {
-        CallFuture { queue: &self.0.0, call: Some(call), slot: None, span: None }
+    pub(crate) fn submit(&self, call: Call) -> impl Future<Output = Reply> {
+        let (mut slot, mut call) = (self.slot(), Some(call));
+        poll_fn(move |cx| slot.poll(call.take(), cx))
+    }
+
+    #[inline]
+    pub(crate) fn slot(&self) -> CallSlot<'_> {
+        CallSlot { queue: &self.0.0, slot: None, span: None }
+    }
+
+    /// Refuses all further calls except sleeps. The driver exits once no read or write is pending.
+    pub fn close(&self) {
+        if self.0.0.process.is_current() {
+            self.0.0.lock().is_closing = true;
+        }
     }
 
     /// Returns the settings with which the session was created.
@@ -272,38 +297,31 @@ impl CallSender {
     }
 }
 
-/// The future of one call. It submits the call on its first poll.
-///
-/// It is written by hand to stay small. Each nested `async fn` would hold its own copy of the call, and thousands of
-/// such futures would not fit in the CPU caches.
-pub(crate) struct CallFuture<'a, C = Call> {
+/// The caller's side of one call. It does not hold the call itself, which keeps a request small.
+pub(crate) struct CallSlot<'a> {
     queue: &'a Arc<CallQueue>,
-    call: Option<C>,
     slot: Option<usize>,
     span: Option<Box<CallSpan>>,
 }
 
-impl<C: Into<Call> + Unpin> Future for CallFuture<'_, C> {
-    type Output = Reply;
-
-    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Reply> {
-        let reply = std::task::ready!(self.poll_reply(cx));
+impl CallSlot<'_> {
+    /// Submits `call`, which only the first poll passes. Later polls look for the reply.
+    #[inline]
+    pub fn poll(&mut self, call: Option<Call>, cx: &mut Context<'_>) -> Poll<Reply> {
+        let reply = std::task::ready!(self.poll_reply(call, cx));
         self.queue.names.learn(&reply);
         if let Some(span) = self.span.take() {
             span.finish(&reply);
         }
         Poll::Ready(reply)
     }
-}
 
-impl<C: Into<Call>> CallFuture<'_, C> {
     #[inline]
-    fn poll_reply(&mut self, cx: &mut Context<'_>) -> Poll<Reply> {
+    fn poll_reply(&mut self, call: Option<Call>, cx: &mut Context<'_>) -> Poll<Reply> {
         if !self.queue.process.is_current() {
-            return Poll::Ready(Err(Interrupted { reason: Reason::Forked, maybe_sent: self.call.is_none() }));
+            return Poll::Ready(Err(Interrupted { reason: Reason::Forked, maybe_sent: call.is_none() }));
         }
-        if let Some(call) = self.call.take() {
-            let call: Call = call.into();
+        if let Some(call) = call {
             self.span = CallSpan::open(&call.command, &self.queue.names);
             let submitted = self.queue.submit(call, cx.waker().clone());
             self.slot = Some(submitted.map_err(|reason| Interrupted { reason, maybe_sent: false })?);
@@ -328,7 +346,7 @@ impl<C: Into<Call>> CallFuture<'_, C> {
     }
 }
 
-impl<C> Drop for CallFuture<'_, C> {
+impl Drop for CallSlot<'_> {
     fn drop(&mut self) {
         if let Some(span) = &self.span {
             span.cancel();
@@ -409,7 +427,7 @@ pub(crate) fn channel(
 pub(crate) struct SlotId(usize);
 
 impl CallReceiver {
-    /// Waits for events and appends them to `events`. Returns false if there are none and all senders are dropped.
+    /// Waits for events and appends them to `events`. Returns false if there are none and the driver should exit.
     /// Also returns when the watchdog asks for a sign of the driver.
     pub async fn recv(&self, events: &mut Events) -> bool {
         poll_fn(|cx| {
@@ -418,7 +436,7 @@ impl CallReceiver {
                 events.append(&mut inner.events);
                 return Poll::Ready(true);
             }
-            if inner.senders_dropped {
+            if inner.is_finished() {
                 return Poll::Ready(false);
             }
             inner.driver = Some(cx.waker().clone());
@@ -442,7 +460,7 @@ impl CallReceiver {
     /// Returns true if [`CallReceiver::recv`] would wait.
     pub fn is_idle(&self) -> bool {
         let inner = self.queue.lock();
-        inner.events.is_empty() && !inner.senders_dropped && inner.silent_ticks < WAKE_TICKS
+        inner.events.is_empty() && !inner.is_finished() && inner.silent_ticks < WAKE_TICKS
     }
 
     /// Associates the ID that the session assigned to a call with the call's queue slot.
@@ -523,8 +541,8 @@ impl Drop for CallReceiver {
 #[cfg(test)]
 pub(crate) mod tests {
     use super::*;
-    use ringkv_session::{ClientId, Command, Session};
-    use std::pin::pin;
+    use ringkv_session::{ClientId, Session};
+    use std::pin::{Pin, pin};
 
     fn poll<T>(future: Pin<&mut impl Future<Output = T>>) -> Poll<T> {
         future.poll(&mut Context::from_waker(Waker::noop()))

@@ -145,7 +145,7 @@ impl Driver {
             sliced_ns = now.boot_ns;
             self.poll_session(now);
         }
-        tracing::debug!("last client handle dropped; stopping the driver");
+        tracing::debug!("client closed or dropped; stopping the driver");
         self.session.close();
         self.poll_session(clock::now());
     }

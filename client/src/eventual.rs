@@ -2,15 +2,19 @@
 
 mod types;
 
+pub use ringkv_session::{Context, Resolve};
 pub use types::{Counter, Lww, Set, Siblings};
 
+#[cfg(doc)]
+use crate::ErrorKind;
+use crate::call_queue::Reply;
 use crate::client::results;
-use crate::{Bytes, CallOptions, Client, Context, Error, IntoBytes, NodeId, Object, ReplicaRole, Resolve, StoreId};
-use futures_util::future::join_all;
-use ringkv_session::{Command, EventualCall, EventualOp, EventualReply, Update};
-use ringkv_wire::ring::topology::{ClusterMap, KeyspaceInfo};
-use std::sync::Arc;
-use std::time::Duration;
+use crate::request::sealed::Operation;
+use crate::request::{Mode, Plain, Request, Task};
+use crate::{Bytes, Client, IntoBytes, Result};
+use ringkv_session::{
+    Call, Command, Error as Detail, EventualCall, EventualOp, EventualReply, KeyspaceId, NodeId, Object, Update,
+};
 
 /// The siblings of a key or the elements of a set, with the context that a later write needs to replace them.
 ///
@@ -30,95 +34,88 @@ pub struct Stored {
     pub copies: u8,
 }
 
-/// What one replica holds for a key. See [`Client::inspect`].
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ReplicaObject {
-    /// The store of the replica.
-    pub store: StoreId,
-    /// The replica's part in a move.
-    pub role: ReplicaRole,
-    /// The object, which may be a tombstone; `None` if the replica has none; or the reason that it did not tell.
-    pub object: Result<Option<Object>, Error>,
+/// The operation of a [`Request`] to an eventual keyspace.
+#[derive(Debug)]
+pub struct Eventual(pub(crate) Box<EventualCall>);
+
+impl Operation for Eventual {
+    fn into_call(self, _: KeyspaceId) -> Call {
+        Call::new(Command::Eventual(self.0))
+    }
 }
 
-/// The settings of a handle.
-#[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Settings {
-    pub read_quorum: Option<u8>,
-    pub write_quorum: Option<u8>,
-    pub is_strict: bool,
-    pub via: Option<NodeId>,
-    pub timeout: Option<Duration>,
+/// The client and the settings of a handle.
+#[derive(Clone, Debug)]
+struct Handle<M> {
+    client: Client<M>,
+    read_quorum: Option<u8>,
+    write_quorum: Option<u8>,
+    is_strict: bool,
+    via: Option<NodeId>,
 }
 
-/// Defines the methods that return a handle with one setting changed. The handle has `client` and `settings` fields.
+/// Defines the methods that return a handle with one setting changed.
 macro_rules! settings_methods {
     ($($handle:ident),*) => {$(
-        impl $handle {
+        impl<M: Mode> $handle<M> {
             /// Returns a handle whose reads merge the objects of `replicas` replicas (R), from 1 to the keyspace's
             /// replica count. The default is the keyspace's setting, or else a majority.
-            pub fn r(&self, replicas: u8) -> $handle {
-                self.with(Settings { read_quorum: Some(replicas), ..self.settings })
+            pub fn r(&self, replicas: u8) -> Self {
+                $handle(Handle { read_quorum: Some(replicas), ..self.0.clone() })
             }
 
             /// Returns a handle whose writes succeed once they are durable on `nodes` nodes (W), from 1 to the
             /// keyspace's replica count. The default is the keyspace's setting, or else a majority.
-            pub fn w(&self, nodes: u8) -> $handle {
-                self.with(Settings { write_quorum: Some(nodes), ..self.settings })
+            pub fn w(&self, nodes: u8) -> Self {
+                $handle(Handle { write_quorum: Some(nodes), ..self.0.clone() })
             }
 
             /// Returns a handle for whose writes only replicas count toward W. By default a node that stores a hint
             /// for an unreachable replica counts too, although reads do not see the hint.
-            pub fn strict(&self) -> $handle {
-                self.with(Settings { is_strict: true, ..self.settings })
+            pub fn strict(&self) -> Self {
+                $handle(Handle { is_strict: true, ..self.0.clone() })
             }
 
-            /// Returns a handle whose calls only the replica on `node` coordinates. They do not fail over, and fail
-            /// with [`Error::NoReplica`] for a key of which the node has no replica.
-            pub fn via(&self, node: NodeId) -> $handle {
-                self.with(Settings { via: Some(node), ..self.settings })
-            }
-
-            /// Returns a handle whose calls time out after `timeout`, including retries. The default is
-            /// [`Builder::call_timeout`](crate::Builder::call_timeout).
-            pub fn timeout(&self, timeout: std::time::Duration) -> $handle {
-                self.with(Settings { timeout: Some(timeout), ..self.settings })
-            }
-
-            fn with(&self, settings: Settings) -> $handle {
-                $handle { client: self.client.clone(), settings }
+            /// Returns a handle whose calls only the replica on the node with the ID `node` coordinates. They do not
+            /// fail over, and fail with [`ErrorKind::InvalidInput`] for a key of which the node has no replica.
+            pub fn via(&self, node: u32) -> Self {
+                $handle(Handle { via: Some(NodeId(node)), ..self.0.clone() })
             }
         }
     )*};
 }
-pub(crate) use settings_methods;
 
-impl Settings {
-    async fn call(&self, client: &Client, key: Bytes, op: EventualOp) -> Result<Box<EventualReply>, Error> {
-        let is_write = matches!(op, EventualOp::Update(_));
-        let quorum = if is_write { self.write_quorum } else { self.read_quorum };
-        let call =
-            EventualCall { keyspace: client.keyspace, key, op, quorum, is_strict: self.is_strict, via: self.via };
-        let options = CallOptions { timeout: self.timeout, ..CallOptions::DEFAULT };
-        results::eventual(client.submit(Command::Eventual(Box::new(call)), &options).await, is_write)
+settings_methods!(Siblings, Lww, Set, Counter);
+
+impl<M: Mode> Handle<M> {
+    fn call<T>(
+        &self,
+        key: impl IntoBytes,
+        op: EventualOp,
+        finish: fn(Reply) -> Result<T>,
+    ) -> Request<'_, T, Eventual, M> {
+        let quorum = if matches!(op, EventualOp::Update(_)) { self.write_quorum } else { self.read_quorum };
+        let (keyspace, key) = (self.client.keyspace, key.into_bytes());
+        let call = EventualCall { keyspace, key, op, quorum, is_strict: self.is_strict, via: self.via };
+        Request::new(&self.client, Eventual(Box::new(call)), finish)
     }
 
-    async fn read_object(&self, client: &Client, key: Bytes) -> Result<Option<Object>, Error> {
-        Ok(self.call(client, key, EventualOp::Get).await?.object)
+    fn read_values(&self, key: impl IntoBytes) -> Request<'_, Versioned, Eventual, M> {
+        self.call(key, EventualOp::Get, |reply| {
+            let EventualReply { object, context, .. } = *results::eventual(reply, false)?;
+            Ok(Versioned { values: object.as_ref().map(Object::values).unwrap_or_default(), context })
+        })
     }
 
-    async fn read_values(&self, client: &Client, key: Bytes) -> Result<Versioned, Error> {
-        let reply = self.call(client, key, EventualOp::Get).await?;
-        Ok(Versioned { values: reply.object.as_ref().map(Object::values).unwrap_or_default(), context: reply.context })
-    }
-
-    async fn write(&self, client: &Client, key: Bytes, update: Update) -> Result<Stored, Error> {
-        let EventualReply { copies, quorum, .. } = *self.call(client, key, EventualOp::Update(update)).await?;
-        if copies < quorum { Err(Error::Underreplicated { copies, wanted: quorum }) } else { Ok(Stored { copies }) }
+    fn write(&self, key: impl IntoBytes, update: Update) -> Request<'_, Stored, Eventual, M> {
+        self.call(key, EventualOp::Update(update), |reply| {
+            let EventualReply { copies, quorum: wanted, .. } = *results::eventual(reply, true)?;
+            if copies < wanted { Err(Detail::Underreplicated { copies, wanted }.into()) } else { Ok(Stored { copies }) }
+        })
     }
 }
 
-impl Client {
+impl<M: Mode> Client<M> {
     /// Returns a handle for the eventual keyspace `name` of the type [`Resolve::Siblings`]. See [`Siblings`] for an
     /// example.
     ///
@@ -126,88 +123,40 @@ impl Client {
     /// connections, and stays bound to the keyspace that it found, like [`Client::keyspace`].
     ///
     /// # Errors
-    /// - [`Error::NoKeyspace`] if the cluster has no keyspace with this name.
-    /// - [`Error::WrongMode`] if the keyspace is strong or has another type.
-    /// - The errors of [`Client::refresh_map`].
-    pub async fn siblings(&self, name: &str) -> Result<Siblings, Error> {
-        Ok(Siblings { client: self.typed(name, Resolve::Siblings).await?, settings: Settings::default() })
+    /// - [`ErrorKind::NoKeyspace`] if the cluster has no keyspace with this name.
+    /// - [`ErrorKind::InvalidInput`] if the keyspace is strong or has another type.
+    /// - [`ErrorKind::Timeout`] if no store replies.
+    pub fn siblings(&self, name: &str) -> Task<'static, Siblings<M>, Plain, M> {
+        self.handle(name, Resolve::Siblings, Siblings)
     }
 
     /// Like [`Client::siblings`], for a keyspace of the type [`Resolve::Lww`].
-    pub async fn lww(&self, name: &str) -> Result<Lww, Error> {
-        Ok(Lww { client: self.typed(name, Resolve::Lww).await?, settings: Settings::default() })
+    pub fn lww(&self, name: &str) -> Task<'static, Lww<M>, Plain, M> {
+        self.handle(name, Resolve::Lww, Lww)
     }
 
     /// Like [`Client::siblings`], for a keyspace of the type [`Resolve::Set`].
-    pub async fn set(&self, name: &str) -> Result<Set, Error> {
-        Ok(Set { client: self.typed(name, Resolve::Set).await?, settings: Settings::default() })
+    pub fn set(&self, name: &str) -> Task<'static, Set<M>, Plain, M> {
+        self.handle(name, Resolve::Set, Set)
     }
 
     /// Like [`Client::siblings`], for a keyspace of the type [`Resolve::Counter`].
-    pub async fn counter(&self, name: &str) -> Result<Counter, Error> {
-        Ok(Counter { client: self.typed(name, Resolve::Counter).await?, settings: Settings::default() })
+    pub fn counter(&self, name: &str) -> Task<'static, Counter<M>, Plain, M> {
+        self.handle(name, Resolve::Counter, Counter)
     }
 
-    /// Returns what each replica holds for `key` in the eventual keyspace `keyspace`, in the order of the cluster map.
-    ///
-    /// The call merges and repairs nothing. A replica that does not answer has an error of its own, within about two
-    /// attempt timeouts.
-    ///
-    /// ```
-    /// # ringkv_testing::with_client(async |client| {
-    /// # client.create_eventual_keyspace("carts", ringkv::Resolve::Siblings).await?;
-    /// client.siblings("carts").await?.put("alice", "milk", &ringkv::Context::none()).await?;
-    /// for replica in client.inspect("carts", "alice").await? {
-    ///     match replica.object {
-    ///         Ok(Some(object)) => assert_eq!(object.values(), ["milk"]),
-    ///         Ok(None) => println!("{}: the write has not arrived yet", replica.store),
-    ///         Err(error) => println!("{}: {error}", replica.store),
-    ///     }
-    /// }
-    /// # Ok(()) });
-    /// ```
-    ///
-    /// # Errors
-    /// [`Error::EventualKeySize`] unless the key is 1 to 65,527 bytes long, and the errors of [`Client::siblings`].
-    pub async fn inspect(&self, keyspace: &str, key: impl IntoBytes) -> Result<Vec<ReplicaObject>, Error> {
-        let key = key.into_bytes();
-        // A cached map could list replicas that have moved. If no store answers, each replica's error tells why.
-        let attempt = CallOptions::new().timeout(Duration::from_millis(self.calls.config().attempt_timeout_ms));
-        let _ = self.submit(Command::RefreshMap { min_epoch: 0 }, &attempt).await;
-        let (client, map) = self.find_eventual(keyspace, |info| info.eventual.is_some()).await?;
-        let replicas = map.shard_of(client.keyspace, &key).map_or(&[][..], |shard| &shard.replicas);
-        let (settings, mut objects) = (Settings::default(), Vec::new());
-        let asked =
-            replicas.iter().map(|replica| settings.call(&client, key.clone(), EventualOp::Inspect(replica.store)));
-        for (replica, reply) in replicas.iter().zip(join_all(asked).await) {
-            if let Err(error @ (Error::EventualKeySize { .. } | Error::KeyspaceDropped { .. })) = reply {
-                return Err(error);
-            }
-            objects.push(ReplicaObject { store: replica.store, role: replica.role, object: reply.map(|r| r.object) });
-        }
-        Ok(objects)
-    }
-
-    /// Returns a client for the eventual keyspace `name`, which must have the type `resolve`.
-    pub(crate) async fn typed(&self, name: &str, resolve: Resolve) -> Result<Client, Error> {
-        Ok(self.find_eventual(name, |info| info.eventual.is_some_and(|setting| setting.resolve == resolve)).await?.0)
-    }
-
-    /// Returns a client for the keyspace `name` if that `fits`, and the map that lists the keyspace.
-    async fn find_eventual(
+    fn handle<H: Send + 'static>(
         &self,
         name: &str,
-        fits: impl Fn(&KeyspaceInfo) -> bool,
-    ) -> Result<(Client, Arc<ClusterMap>), Error> {
-        let mut map = self.map().await?;
-        // The name may also belong to a new keyspace of another type by now.
-        if !map.keyspace(name).is_some_and(&fits) {
-            map = self.refresh_map().await?;
-        }
-        match map.keyspace(name) {
-            Some(info) if fits(info) => Ok((Client { keyspace: info.id, ..self.clone() }, map)),
-            Some(info) => Err(Error::wrong_mode(info)),
-            None => Err(Error::NoKeyspace(name.into())),
-        }
+        resolve: Resolve,
+        wrap: fn(Handle<M>) -> H,
+    ) -> Task<'static, H, Plain, M> {
+        let name = name.to_owned();
+        self.task(move |client, options, _| async move {
+            let limit = client.time_limit(options)?;
+            let client =
+                client.find(&name, limit, |info| info.eventual.is_some_and(|own| own.resolve == resolve)).await?;
+            Ok(wrap(Handle { client, read_quorum: None, write_quorum: None, is_strict: false, via: None }))
+        })
     }
 }

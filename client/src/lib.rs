@@ -4,17 +4,36 @@
 //! # #[tokio::main(flavor = "current_thread")]
 //! # async fn main() -> Result<(), Box<dyn std::error::Error>> {
 //! # let cluster = ringkv_testing::TestCluster::start(1)?;
-//! # let seeds = cluster.seeds();
-//! // `seeds` has the addresses of some nodes, such as ["127.0.0.1:7400"].
-//! let client = ringkv::Client::builder().seeds(seeds).connect().await?;
-//! client.put("key", "10").await?;
-//! let found = client.get("key").await?;
-//! assert_eq!(found.as_deref(), Some(&b"10"[..]));
+//! # let url = format!("ringkv://{}", cluster.seeds().join(","));
+//! use ringkv::Change;
+//! use std::time::Duration;
+//!
+//! let kv = ringkv::connect(url).await?; // Such as "ringkv://db1,db2/shop".
+//!
+//! // Options are methods on the call.
+//! kv.put("session:ada", "token").ttl(Duration::from_secs(1800)).if_absent().await?;
+//! let session = kv.get("session:ada").await?.ok_or("logged out")?;
+//! assert_eq!(session.value, "token");
+//! kv.delete("session:ada").if_version(session.version).await?;
+//!
+//! // A tuple is a key that sorts by its parts, and a typed handle stores any serde type.
+//! let scores = kv.typed::<u32>();
+//! scores.put_many([(("score", 10), &5), (("score", 9), &7)]).await?;
+//! scores.update(("score", 9), |old| Ok(Change::Put(old.unwrap_or(0) + 1))).await?;
+//! let first = scores.scan(("score",)).limit(1).collect().await?;
+//! assert_eq!(first[0].1, 8);
+//!
+//! // The lock is renewed while the closure runs.
+//! let ttl = Duration::from_secs(60);
+//! let deleted = kv.with_lock("cleanup", ttl, async |_lock| kv.delete_range(("score",)).await).await?;
+//! assert_eq!(deleted, 2);
+//! kv.close().await?;
 //! # Ok(()) }
 //! ```
 //!
-//! [`Client`] is the async client and runs on tokio. [`blocking::Client`] has the same methods for synchronous code.
-//! Both are cheap to clone, and clones share their connections.
+//! [`Client`] runs on tokio. It is cheap to clone, and clones share their connections. [`Builder`] has its settings,
+//! and reads them from a [URL](Builder::from_url) or from the [environment](Builder::from_env). Synchronous programs
+//! use a [`blocking`] client, and write `.wait()` in place of `.await`.
 //!
 //! A cluster divides its keys into *shards*. Each shard is a Raft group whose replicas live in *stores*, and a node
 //! runs one or more stores. The client caches the cluster map, hashes each key, and sends it directly to the store that
@@ -24,17 +43,14 @@
 //! same shard. The tag is the text between the first `{` and the next `}`. Keys that all have the same tag, such as
 //! JSON objects that start alike, therefore load one shard. Give them a keyspace that hashes the whole key.
 //!
-//! # Conditions, counters, TTLs and locks
-//! [`Client::atomic`] checks conditions and changes several keys with one hash tag, all or nothing.
-//! [`Client::compare_and_set`], [`Client::increment`] and [`Client::update`] are built on it, as is [`Client::lock`].
-//! [`CallOptions::ttl`] lets a written key expire, and [`Client::expire`] an existing one.
+//! # Conditions and atomic commands
+//! [`Client::atomic`] checks conditions and changes several keys with one hash tag, all or nothing. A condition that
+//! does not hold is an error of the kind [`ErrorKind::ConditionFailed`], as on a single put or delete.
 //!
 //! ```
-//! # ringkv_testing::with_client(async |client| {
-//! let minute = std::time::Duration::from_secs(60);
-//! client.put_with("{ada}:cart", "tea", &ringkv::CallOptions::new().ttl(minute)).await?;
-//! let checkout = client.atomic().if_present("{ada}:cart").delete("{ada}:cart").increment("{ada}:orders", 1);
-//! match checkout.commit().await {
+//! # ringkv_testing::with_client(async |kv| {
+//! kv.put("{ada}:cart", "tea").await?;
+//! match kv.atomic().if_present("{ada}:cart").delete("{ada}:cart").increment("{ada}:orders", 1).await {
 //!     Ok(commit) => assert_eq!(commit.number(1), Some(1), "this is Ada's first order"),
 //!     Err(error) if error.is_condition_failed() => println!("the cart has expired"),
 //!     Err(error) => return Err(error.into()),
@@ -67,7 +83,7 @@
 //!         Advice::Proceed => println!("the write was applied"),
 //!         Advice::Retry => println!("the write was not applied and is safe to retry"),
 //!         Advice::VerifyByRead => println!("outcome unknown; the key is now {:?}", client.get("key").await?),
-//!         Advice::FixRequest => return Err(error.into()),
+//!         _ => return Err(error.into()),
 //!     }
 //! }
 //! # assert!(client.get("key").await?.is_some());
@@ -76,28 +92,29 @@
 //!
 //! # Timeouts and cancellation
 //! A call times out after 10 s by default, and a large write later; see [`Builder::call_timeout`] and
-//! [`CallOptions::timeout`]. The error names the addresses that the client has tried, and the last reason for each.
+//! [`timeout`](request::Request::timeout). The error names the addresses that the client has tried, and the last reason
+//! for each.
 //!
 //! [`Client`] does its I/O in a task on the runtime on which it was connected. Any executor can await its calls. If
-//! that runtime is blocked or no longer driven, a watchdog thread ends the calls with [`Cause::DriverStalled`], about
+//! that runtime is blocked or no longer driven, a watchdog thread ends the calls with [`ErrorKind::Timeout`], about
 //! 30 ms after their deadline. The watchdog needs 200 ms to recognize the stall.
 //!
 //! A call does nothing until its future is first polled. Dropping the future stops the retries, but a write that was
 //! already sent may still be applied.
 //!
 //! # Watches
-//! [`Client::watch`] reports the writes to a key or a range without gaps, and [`Client::watch_from`] resumes from a
-//! [`Cursor`]. The keyspace must record its changes; see [`Client::set_watch_retention`].
+//! [`Client::watch`] reports the writes to a key or a range without gaps, and can resume from a
+//! [`Cursor`](watch::Cursor). The keyspace must record its changes; see [`Client::set_watch_retention`].
 //!
 //! # Eventual keyspaces
 //! All of the above describes *strong* keyspaces. An *eventual* keyspace has no leaders. Any replica accepts a write,
-//! even during a partition, and the keyspace's data type merges concurrent writes. Each type has a handle:
-//! [`Siblings`], [`Lww`], [`Set`] and [`Counter`]. Their retries have no tokens, so their writes state their own rules.
-//! A call for the other mode or another type fails with [`Error::WrongMode`].
+//! even during a partition, and the keyspace's data type merges concurrent writes. Each type has a handle
+//! in the module [`eventual`]. Their retries have no tokens, so their writes state their own rules.
+//! A call for the other mode or another type fails with [`ErrorKind::InvalidInput`].
 //!
 //! ```
 //! # ringkv_testing::with_client(async |client| {
-//! # client.create_eventual_keyspace("carts", ringkv::Resolve::Set).await?;
+//! # client.create_keyspace("carts").eventual(ringkv::eventual::Resolve::Set).await?;
 //! let carts = client.set("carts").await?;
 //! carts.add("alice", "milk").await?;
 //! assert_eq!(carts.members("alice").await?.values, ["milk"]);
@@ -112,19 +129,19 @@
 //!
 //! | Field | Value |
 //! |---|---|
-//! | `operation` | The [name](CallKind::name) of the call's kind, such as `get` or `eventual_write` |
+//! | `operation` | The [name](stats::CallKind::name) of the call's kind, such as `get` or `eventual_write` |
 //! | `keyspace`, `keys` | The keyspace's name, and the number of keys that the call names |
 //! | `outcome` | `ok`, `cancelled`, or the [`Error::outcome`]: `applied`, `not_applied` or `unknown` |
 //! | `error` | `deadline`, `rejected`, `aborted`, `overloaded`, `underreplicated`, `closed`, `invalid` or `other` |
-//! | `shard`, `store`, `attempts` | The fields of the error's [`Failure`], if it has one |
+//! | `shard`, `store`, `attempts` | The last target of a failed call, and the number of its attempts |
 //!
 //! A method that makes several calls, such as [`Client::update`] or a scan, has a span for each. Admin commands have
 //! none.
 //!
 //! # Forks and cloned machines
 //! After `fork`, a [`blocking::Client`] in the child connects again by itself. A [`Client`] fails there with
-//! [`Error::Forked`], because a tokio runtime does not survive a fork: the child must build a new runtime and connect
-//! on it. The child may drop either client, and the parent goes on undisturbed.
+//! [`ErrorKind::Closed`], because a tokio runtime does not survive a fork: the child must build a new runtime and
+//! connect on it. The child may drop either client, and the parent goes on undisturbed.
 //!
 //! The copies of a client in a cloned virtual machine share an ID. The stores notice that, and never acknowledge one
 //! copy's write in place of another's. The client then takes a new ID.
@@ -135,50 +152,48 @@
 //!
 //! # Limits
 //! - Keys are 1 to 65,535 bytes, and values are at most 16 MiB. The client checks both before it sends anything.
-//! - The pending calls of a client and its clones hold at most 256 MiB. Further calls fail with [`Error::Overloaded`].
-//!   A single larger call is accepted if no other call is pending.
+//! - The pending calls of a client and its clones hold at most 256 MiB. Further calls fail with
+//!   [`ErrorKind::Unavailable`]. A single larger call is accepted if no other call is pending.
 //! - One multi-key call holds at most 1 GiB, counting keys, values and 128 bytes per key. The client stops reading the
-//!   iterator of a larger call, sends nothing, and returns only [`Error::CallSize`] results, maybe fewer than keys.
+//!   iterator of a larger call, sends nothing, and fails with [`ErrorKind::InvalidInput`].
 //! - In an eventual keyspace, keys are 1 to 65,527 bytes, and a key holds at most 1 MiB and 64 siblings.
-//! - A TTL is 1 ms to 100 years. [`Atomic`] states the limits of a command.
+//! - A TTL is 1 ms to 100 years. [`Client::atomic`] states the limits of a command.
 //! - The cluster does not yet support transactions across hash tags.
 
 pub mod blocking;
 mod builder;
 mod bytes;
 mod call_queue;
-pub mod cli;
 mod client;
 mod clock;
 mod driver;
-mod eventual;
+mod error;
+pub mod eventual;
 mod fork;
+#[doc(hidden)]
+pub mod internal;
+pub mod key;
 mod lock;
-mod options;
+pub mod request;
+pub mod scan;
 mod socket;
-mod watch;
+pub mod watch;
+
+/// The results of [`Client::stats`].
+pub mod stats {
+    pub use ringkv_session::{CallCounts, CallKind, CallStats, ErrorCounts, LatencyBreakdown, LatencyHistogram};
+    pub use ringkv_session::{QueueDepths, SessionStats};
+}
 
 pub use crate::bytes::IntoBytes;
 pub use ::bytes::Bytes;
-pub use builder::Builder;
+pub use builder::{Builder, connect};
 pub use client::Client;
-pub use client::atomic::{Atomic, Mismatch};
-pub use client::scan::Scan;
+pub use client::batch::BatchError;
 pub use client::ttl::Ttl;
-pub use eventual::{Counter, Lww, ReplicaObject, Set, Siblings, Stored, Versioned};
+pub use client::typed::Typed;
+pub use client::update::Change;
+pub use error::{Advice, Error, ErrorKind, FailedCondition, Result};
 pub use lock::Lock;
-pub use options::CallOptions;
-pub use ringkv_net::admin::AdminError;
-pub use ringkv_net::{Credential, CredentialError};
-pub use ringkv_session::scan::{Page, Row, ScanError, ScanToken};
-pub use ringkv_session::watch::{Batch, Cursor, Event};
-pub use ringkv_session::{Abort, AbortReason, Action, Check, Commit, Condition, KeyRange, Step, StepResult, TtlChange};
-pub use ringkv_session::{Actor, Context, Dot, Item, Object, ParseContextError, Resolve, VersionVector};
-pub use ringkv_session::{
-    Address, Advice, Cause, ConnectionError, Error, Failure, HandshakeStatus, KeyspaceId, LatencyBreakdown,
-    MultiGetResults, NodeId, Outcome, ReadLevel, ReadSource, SessionStats, ShardId, Status, StoreId, Value, ValueRef,
-    WriteAck,
-};
-pub use ringkv_session::{CallCounts, CallKind, CallStats, ErrorCounts, LatencyHistogram, QueueDepths};
-pub use ringkv_wire::ring::topology::{ClusterMap, ReplicaRole};
-pub use watch::Watch;
+pub use ringkv_net::Credential;
+pub use ringkv_session::{KeyRange, Outcome, ReadLevel, Value, WriteAck};

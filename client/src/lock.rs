@@ -1,15 +1,21 @@
 //! A lock with a TTL and a fencing token. [`ringkv_session::lock`] has its commands.
 
+#[cfg(doc)]
+use crate::ErrorKind;
 use crate::client::attempts::Attempts;
 use crate::fork::Process;
-use crate::{Advice, Bytes, CallOptions, Client, Condition, Error, IntoBytes, Outcome, clock};
+use crate::internal::{ClientExt, Detail};
+use crate::request::{Async, Mode, Options, Plain, Task};
+use crate::{Advice, Bytes, Client, Error, IntoBytes, Outcome, Result, clock};
+use futures_util::future::{Either, select};
 use ringkv_net::unique_id;
 use ringkv_session::lock::LockRecipe;
 use ringkv_wire::command::Command;
 use ringkv_wire::value::ttl_to_ms;
+use std::convert::Infallible;
+use std::pin::pin;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
-use tokio::runtime::Handle;
 
 /// The delay after a renewal that has failed before its timeout.
 const RENEW_RETRY_DELAY: Duration = Duration::from_millis(100);
@@ -19,26 +25,27 @@ const FIRST_RENEWAL_TIMEOUT: Duration = Duration::from_secs(1);
 /// A held lock, from [`Client::lock`] or [`Client::try_lock`].
 ///
 /// The lock expires unless its holder renews it within the TTL. **A holder that is paused or cut off can lose the lock
-/// without noticing**, so the protected resource must do the final check. A write to ringkv adds [`Lock::condition`].
-/// Any other resource receives [`Lock::token`], and rejects a token below the highest that it has seen (Kleppmann,
-/// "Designing Data-Intensive Applications", chapter 8).
+/// without noticing**, so the protected resource must do the final check. A write to ringkv adds
+/// [`if_held`](crate::request::Request::if_held). Any other resource receives [`Lock::token`], and rejects a token
+/// below the highest that it has seen (Kleppmann, "Designing Data-Intensive Applications", chapter 8).
 ///
 /// Dropping the lock releases it in a task on the current tokio runtime. Without a runtime, or if the program exits
-/// first, the lock stays until its TTL ends. [`Lock::release`] waits for the result.
+/// first, the lock stays until its TTL ends. [`Lock::release`] waits for the result. With a blocking client, the drop
+/// blocks for at most 2 s. A forked child can neither renew nor release the lock.
 ///
 /// ```
 /// # ringkv_testing::with_client(async |client| {
 /// let lock = client.lock("{report}:lock", std::time::Duration::from_secs(60)).await?;
-/// client.atomic().condition(lock.condition()).put("{report}:text", "all is well").commit().await?;
+/// client.atomic().if_held(&lock).put("{report}:text", "all is well").await?;
 /// lock.release().await?;
 /// assert_eq!(client.get("{report}:lock").await?, None);
 /// # Ok(()) });
 /// ```
 #[derive(Debug)]
 #[must_use = "dropping the lock releases it"]
-pub struct Lock {
-    client: Client,
-    recipe: LockRecipe,
+pub struct Lock<M: Mode = Async> {
+    pub(crate) client: Client<M>,
+    pub(crate) recipe: LockRecipe,
     token: u64,
     ttl: Duration,
     /// The boot time at which the newest successful acquire or renewal began. The cluster started the TTL later.
@@ -49,48 +56,66 @@ pub struct Lock {
 }
 
 impl Client {
+    /// Acquires the lock at `key` like [`Client::lock`], and then runs `work` like [`Lock::hold`]: renews the lock
+    /// while `work` runs, and releases it afterwards. Call those two to wait for the lock with another timeout.
+    ///
+    /// ```
+    /// # ringkv_testing::with_client(async |client| {
+    /// let ttl = std::time::Duration::from_secs(60);
+    /// client.with_lock("{job}:lock", ttl, async |lock| client.atomic().if_held(lock).put("{job}:done", 1).await).await?;
+    /// assert_eq!(client.get("{job}:lock").await?, None);
+    /// # Ok(()) });
+    /// ```
+    ///
+    /// # Errors
+    /// The errors of [`Client::lock`] and [`Lock::hold`].
+    pub async fn with_lock<T, E: From<Error>>(
+        &self,
+        key: impl IntoBytes,
+        ttl: Duration,
+        work: impl AsyncFnOnce(&Lock) -> Result<T, E>,
+    ) -> Result<T, E> {
+        self.lock(key, ttl).await?.hold(work).await
+    }
+}
+
+impl<M: Mode> Client<M> {
     /// Acquires the lock at `key` for `ttl`, and waits for it while another owner holds it.
     ///
-    /// The wait ends at the client's call timeout, 10 s by default; [`Client::lock_with`] sets another. Waiters poll at
-    /// random intervals of at most 256 ms, and are not served in order. The lock is not reentrant. `ttl` is 1 ms to 100
-    /// years. The key must have no other use.
+    /// The wait ends at the timeout, 10 s by default, and outlasts failovers. [`Duration::MAX`] waits without a limit.
+    /// Waiters poll at random intervals of at most 256 ms, and are not served in order. The lock is not reentrant.
+    /// `ttl` is 1 ms to 100 years. The key must have no other use.
     ///
     /// If the future is dropped or an attempt has an unknown outcome, the client releases in the background what it may
     /// have acquired. If that fails too, the lock has no holder until its TTL ends. See [`Lock`] for an example.
     ///
     /// # Errors
-    /// - [`Error::LockHeld`] if another owner held the lock until the timeout.
-    /// - [`Error::Ttl`] if `ttl` is out of range, and the errors of [`Client::put`]. After any error, the caller does
-    ///   not hold the lock and may call again.
-    pub async fn lock(&self, key: impl IntoBytes, ttl: Duration) -> Result<Lock, Error> {
-        self.lock_with(key, ttl, &CallOptions::DEFAULT).await
-    }
-
-    /// Like [`Client::lock`], and waits for the timeout of `options`. [`Duration::MAX`] waits without a limit.
-    ///
-    /// The wait outlasts failovers and outages. The last attempt may exceed the timeout by the attempt timeout.
-    pub async fn lock_with(&self, key: impl IntoBytes, ttl: Duration, options: &CallOptions) -> Result<Lock, Error> {
-        let (key, mut attempts) = (key.into_bytes(), Attempts::start(self, options));
-        let mut looks_free = true;
-        loop {
-            let options = attempts.options();
-            // A waiter polls with reads, because even a failed command takes a log entry.
-            let attempt = if looks_free || self.get_with(&key, &options).await?.is_none() {
-                self.try_lock_with(&key, ttl, &attempts.options()).await
-            } else {
-                Ok(None)
-            };
-            let error = match attempt {
-                Ok(Some(lock)) => return Ok(lock),
-                Ok(None) => Error::LockHeld,
-                Err(error) if error.outcome() != Outcome::NotApplied => error,
-                Err(error) => return Err(error),
-            };
-            looks_free = false;
-            if !attempts.back_off(self).await? {
-                return Err(error);
+    /// - [`ErrorKind::Contended`] if another owner held the lock until the timeout.
+    /// - [`ErrorKind::InvalidInput`] if `ttl` is out of range, and the errors of [`Client::put`]. After any error, the
+    ///   caller does not hold the lock and may call again.
+    pub fn lock(&self, key: impl IntoBytes, ttl: Duration) -> Task<'static, Lock<M>, Plain, M> {
+        let key = key.into_bytes();
+        self.task(move |client, options, _| async move {
+            let (mut attempts, mut looks_free) = (Attempts::start(&client, options)?, true);
+            loop {
+                // A waiter polls with reads, because even a failed command takes a log entry.
+                let attempt = if looks_free || client.read(&key, attempts.options()).await?.is_none() {
+                    client.acquire(key.clone(), ttl, attempts.options()).await
+                } else {
+                    Ok(None)
+                };
+                let error = match attempt {
+                    Ok(Some(lock)) => return Ok(lock),
+                    Ok(None) => Detail::LockHeld.into(),
+                    Err(error) if error.outcome() != Outcome::NotApplied => error,
+                    Err(error) => return Err(error),
+                };
+                looks_free = false;
+                if !attempts.back_off(&client).await? {
+                    return Err(error);
+                }
             }
-        }
+        })
     }
 
     /// Acquires the lock at `key` for `ttl`, or returns `None` at once if it is held. See [`Client::lock`].
@@ -105,35 +130,30 @@ impl Client {
     /// ```
     ///
     /// # Errors
-    /// The errors of [`Client::lock`], except [`Error::LockHeld`].
-    pub async fn try_lock(&self, key: impl IntoBytes, ttl: Duration) -> Result<Option<Lock>, Error> {
-        self.try_lock_with(key, ttl, &CallOptions::DEFAULT).await
+    /// The errors of [`Client::lock`], except [`ErrorKind::Contended`].
+    pub fn try_lock(&self, key: impl IntoBytes, ttl: Duration) -> Task<'static, Option<Lock<M>>, Plain, M> {
+        let key = key.into_bytes();
+        self.task(move |client, options, _| async move { client.acquire(key, ttl, options).await })
     }
 
-    /// Like [`Client::try_lock`], with a per-call timeout.
-    pub async fn try_lock_with(
-        &self,
-        key: impl IntoBytes,
-        ttl: Duration,
-        options: &CallOptions,
-    ) -> Result<Option<Lock>, Error> {
+    async fn acquire(&self, key: Bytes, ttl: Duration, options: Options) -> Result<Option<Lock<M>>> {
         let random = u128::from(unique_id()) << 64 | u128::from(unique_id());
         // The lock exists before its command is sent, so that its destructor covers cancellation and unknown outcomes.
         let mut lock = Lock {
             client: self.clone(),
-            recipe: LockRecipe::new(key.into_bytes(), ttl_to_ms(ttl), random),
+            recipe: LockRecipe::new(key, ttl_to_ms(ttl), random),
             token: 0,
             ttl,
             renewed_ns: AtomicU64::new(clock::now().boot_ns),
             is_over: AtomicBool::new(false),
             process: Process::current(),
         };
-        match self.run_command(lock.recipe.acquire(), options).await {
+        match self.command(lock.recipe.acquire()).timeout_or_default(options.timeout).run().await {
             Ok(commit) => {
                 lock.token = commit.version;
                 // After a slow acquire, such as one during a failover, the start of the TTL is too uncertain.
                 if lock.remaining() < ttl / 2 {
-                    let _ = lock.renew_with(&CallOptions::new().timeout(ttl.min(FIRST_RENEWAL_TIMEOUT))).await;
+                    let _ = lock.renew().run(Options::within(ttl.min(FIRST_RENEWAL_TIMEOUT))).await;
                 }
                 Ok(Some(lock))
             }
@@ -146,6 +166,24 @@ impl Client {
 }
 
 impl Lock {
+    /// Runs `work` while it renews the lock, and then releases the lock. If the lock is lost, `work` is cancelled at
+    /// its next `await`. `work` must not block its thread, because the renewals share its task.
+    ///
+    /// # Errors
+    /// The error of `work`, that of [`Lock::keep_alive`], or [`ErrorKind::LockLost`] if the release finds the lock
+    /// lost. The outcome of an error about the lock says nothing about the writes of `work`. If `work` ends within the
+    /// TTL and the release fails for another reason, the call succeeds, and the TTL frees the lock.
+    pub async fn hold<T, E: From<Error>>(self, work: impl AsyncFnOnce(&Lock) -> Result<T, E>) -> Result<T, E> {
+        let result = match select(pin!(work(&self)), self.keep_alive()).await {
+            Either::Left((result, _)) => result,
+            Either::Right((Err(error), _)) => return Err(error.into()),
+        };
+        let released = self.finish().await;
+        result.and_then(|output| Ok(released.map(|()| output)?))
+    }
+}
+
+impl<M: Mode> Lock<M> {
     /// Returns the fencing token. It is higher than that of every earlier holder of this key, and a renewal keeps it.
     pub fn token(&self) -> u64 {
         self.token
@@ -154,13 +192,6 @@ impl Lock {
     /// Returns the owner ID, which is the value of the lock's key: 32 hexadecimal digits.
     pub fn owner(&self) -> &Bytes {
         self.recipe.owner()
-    }
-
-    /// Returns the condition that makes a command fail unless this lock is still held.
-    ///
-    /// The command's keys need the routed part of the lock's key, such as its hash tag. See [`Lock`] for an example.
-    pub fn condition(&self) -> Condition {
-        self.recipe.condition()
     }
 
     /// Estimates the time until the lock expires, by this machine's clock. Returns zero once the lock is known to be
@@ -174,24 +205,21 @@ impl Lock {
     /// Restarts the TTL. The token stays the same.
     ///
     /// # Errors
-    /// - [`Error::LockLost`] if the lock has expired, or its key was deleted or overwritten. The loss is final.
+    /// - [`ErrorKind::LockLost`] if the lock has expired, or its key was deleted or overwritten. The loss is final.
     /// - The errors of [`Client::put`]. The lock may then still be held, and the caller may renew again.
-    pub async fn renew(&self) -> Result<(), Error> {
-        self.renew_with(&CallOptions::DEFAULT).await
-    }
-
-    /// Like [`Lock::renew`], with a per-call timeout.
-    pub async fn renew_with(&self, options: &CallOptions) -> Result<(), Error> {
-        let start_ns = clock::now().boot_ns;
-        self.send(self.recipe.renew(), options).await?;
-        self.renewed_ns.fetch_max(start_ns, Ordering::Relaxed);
-        Ok(())
+    pub fn renew(&self) -> Task<'_, (), Plain, M> {
+        self.client.task(move |_, options, _| async move {
+            let start_ns = clock::now().boot_ns;
+            self.send(self.recipe.renew(), options).await?;
+            self.renewed_ns.fetch_max(start_ns, Ordering::Relaxed);
+            Ok(())
+        })
     }
 
     /// Renews the lock whenever a third of its TTL has passed, and returns only when the holder must stop its work.
     ///
-    /// The result is [`Error::LockLost`], or the error of the last renewal if none succeeded within the TTL. Dropping
-    /// the future stops the renewals, and keeps the lock.
+    /// A timeout applies to each renewal. The error is [`ErrorKind::LockLost`], or the error of the last renewal if
+    /// none succeeded within the TTL. Dropping the future stops the renewals, and keeps the lock.
     ///
     /// ```
     /// # ringkv_testing::with_client(async |client| {
@@ -199,62 +227,64 @@ impl Lock {
     /// let lock = client.lock("backup", std::time::Duration::from_secs(60)).await?;
     /// tokio::select! {
     ///     () = work(lock.token()) => {}
-    ///     error = lock.keep_alive() => return Err(error.into()),
+    ///     Err(error) = lock.keep_alive() => return Err(error.into()),
     /// }
     /// lock.release().await?;
     /// # assert_eq!(client.get("backup").await?, None);
     /// # Ok(()) });
     /// ```
-    pub async fn keep_alive(&self) -> Error {
-        let mut failure = None;
-        loop {
-            let until_due = self.remaining().saturating_sub(self.ttl - self.ttl / 3);
-            let delay = if failure.is_some() { RENEW_RETRY_DELAY.min(self.remaining() / 2) } else { until_due };
-            if let Err(error) = self.client.sleep(delay).await {
-                return error;
+    pub fn keep_alive(&self) -> Task<'_, Infallible, Plain, M> {
+        self.client.task(move |client, options, _| async move {
+            let mut failure = None;
+            loop {
+                let until_due = self.remaining().saturating_sub(self.ttl - self.ttl / 3);
+                let delay = if failure.is_some() { RENEW_RETRY_DELAY.min(self.remaining() / 2) } else { until_due };
+                client.sleep(delay).await?;
+                let remaining = self.remaining();
+                if remaining.is_zero() {
+                    return Err(failure.unwrap_or_else(|| Detail::LockLost.into()));
+                }
+                let timeout = options.timeout.unwrap_or(remaining).min(remaining);
+                failure = match self.renew().run(Options::within(timeout)).await {
+                    Err(error) if !matches!(error.advice(), Advice::Retry | Advice::VerifyByRead) => return Err(error),
+                    result => result.err(),
+                };
             }
-            let remaining = self.remaining();
-            if remaining.is_zero() {
-                return failure.unwrap_or(Error::LockLost);
-            }
-            failure = match self.renew_with(&CallOptions::new().timeout(remaining)).await {
-                Err(error) if error == Error::LockLost || error.advice() == Advice::FixRequest => return error,
-                result => result.err(),
-            };
-        }
+        })
     }
 
     /// Frees the lock for the next owner.
     ///
     /// # Errors
-    /// - [`Error::LockLost`] if the lock was lost before. Another owner's lock is never released.
-    /// - The errors of [`Client::put`]. The client then tries once more in the background, as after a drop.
-    pub async fn release(self) -> Result<(), Error> {
-        self.release_with(&CallOptions::DEFAULT).await
+    /// - [`ErrorKind::LockLost`] if the lock was lost before. Another owner's lock is never released.
+    /// - The errors of [`Client::put`]. The client then tries once more, as after a drop.
+    pub fn release(self) -> Task<'static, (), Plain, M> {
+        self.client.clone().task(|_, options, _| async move {
+            self.send(self.recipe.release(), options).await?;
+            self.is_over.store(true, Ordering::Relaxed);
+            Ok(())
+        })
     }
 
-    /// Like [`Lock::release`], with a per-call timeout.
-    pub async fn release_with(self, options: &CallOptions) -> Result<(), Error> {
-        self.send_release(options).await
-    }
-
-    pub(crate) async fn send_release(&self, options: &CallOptions) -> Result<(), Error> {
-        self.send(self.recipe.release(), options).await?;
-        self.is_over.store(true, Ordering::Relaxed);
-        Ok(())
-    }
-
-    /// Returns whether a destructor should release the lock, and true at most once. The lock of a parent process stays.
-    pub(crate) fn take_release_duty(&mut self) -> bool {
-        !std::mem::replace(self.is_over.get_mut(), true) && self.process.is_current()
+    /// Releases the lock after its work. Fails only if the lock may not have covered all of that work.
+    pub(crate) async fn finish(self) -> Result<()> {
+        let is_in_time = !self.remaining().is_zero();
+        match self.release().run(Options::default()).await {
+            Err(error) if is_in_time && error.advice() != Advice::StartOver => Ok(()),
+            result => result,
+        }
     }
 
     /// Sends a command that has the lock's condition.
-    async fn send(&self, command: Command, options: &CallOptions) -> Result<(), Error> {
-        match self.client.run_command(command, options).await {
+    async fn send(&self, command: Command, options: Options) -> Result<()> {
+        // A blocking client works in a forked child, but its locks stay with the parent.
+        if !self.process.is_current() {
+            return Err(Detail::Forked { outcome: Outcome::NotApplied }.into());
+        }
+        match self.client.command(command).timeout_or_default(options.timeout).run().await {
             Err(error) if error.is_condition_failed() => {
                 self.is_over.store(true, Ordering::Relaxed);
-                Err(Error::LockLost)
+                Err(Detail::LockLost.into())
             }
             Err(error) if error.outcome() != Outcome::Applied => Err(error),
             _ => Ok(()),
@@ -262,14 +292,12 @@ impl Lock {
     }
 }
 
-impl Drop for Lock {
+impl<M: Mode> Drop for Lock<M> {
     fn drop(&mut self) {
-        if self.take_release_duty()
-            && let Ok(runtime) = Handle::try_current()
-        {
+        if !*self.is_over.get_mut() && self.process.is_current() {
             let (client, release) = (self.client.clone(), self.recipe.release());
             // If the release fails, the TTL frees the lock.
-            runtime.spawn(async move { client.run_command(release, &CallOptions::DEFAULT).await.is_ok() });
+            self.client.mode.clean_up(Box::pin(async move { _ = client.command(release).run().await }));
         }
     }
 }

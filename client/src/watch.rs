@@ -1,17 +1,23 @@
-//! The async watch, which drives a [`Watcher`] with the client's calls.
+//! Watches, which report the writes to a range of keys. [`Client::watch`] starts one.
+
+pub use ringkv_session::watch::{Cursor, Event};
 
 use crate::client::results;
-use crate::{Batch, Bytes, Client, Cursor, Error, Event, KeyRange, ShardId, clock};
-use futures_util::future::{BoxFuture, Either, select};
+use crate::fork::Process;
+use crate::internal::{ClientExt, Detail};
+use crate::key::IntoRange;
+use crate::request::{Async, Mode, Plain, Subscribe, Task};
+use crate::{Bytes, Client, Error, ErrorKind, Result, clock};
+use futures_util::future::BoxFuture;
 use futures_util::stream::{FusedStream, FuturesUnordered, Stream, StreamExt};
+use ringkv_session::ShardId;
 use ringkv_session::watch::Watcher;
 use std::fmt;
 use std::future::poll_fn;
-use std::pin::{Pin, pin};
+use std::pin::Pin;
 use std::task::{Context, Poll, ready};
-use std::time::Duration;
 
-/// The writes to a range of keys, from [`Client::watch`] or [`Client::watch_from`].
+/// The writes to a range of keys, from [`Client::watch`]. The watch of a blocking client is an [`Iterator`].
 ///
 /// Each write is reported once, in version order within its shard, also across failovers. Writes to different shards
 /// have no order. The expiry of a key is not a write. Read the watch with [`Watch::next_batch`], or as a [`Stream`] of
@@ -32,17 +38,30 @@ use std::time::Duration;
 /// # Ok(()) });
 /// ```
 #[must_use = "a watch reports nothing unless it is read"]
-pub struct Watch {
-    client: Client,
+pub struct Watch<M = Async> {
+    pub(crate) client: Client<M>,
     watcher: Watcher,
     /// The open polls outlive a dropped [`Watch::next_batch`], so no reply is lost.
-    polls: FuturesUnordered<BoxFuture<'static, (ShardId, Result<Bytes, Error>)>>,
+    polls: FuturesUnordered<BoxFuture<'static, (ShardId, Result<Bytes, Detail>)>>,
+    /// The process that has opened the polls.
+    process: Process,
     /// Whether the stream has returned its last error.
     is_terminated: bool,
 }
 
-impl Client {
-    /// Starts to watch `range`. The watch reports every write that begins after this call has returned.
+/// Consecutive events of a watch. A batch never ends inside an atomic command.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Batch {
+    /// The events, in version order within each shard. The list may be empty.
+    pub events: Vec<Event>,
+    /// The position after the events. Save it once they are handled.
+    pub cursor: Cursor,
+}
+
+impl<M: Mode> Client<M> {
+    /// Starts to watch a prefix or a [range](IntoRange). The watch reports every write that begins after this call has
+    /// returned.
     ///
     /// The keyspace must record its changes: run `kvctl keyspace alter NAME --watch 1h`, or call
     /// [`Client::set_watch_retention`].
@@ -50,7 +69,7 @@ impl Client {
     /// ```
     /// # ringkv_testing::with_client(async |client| {
     /// # client.set_watch_retention("default", Some(std::time::Duration::from_secs(3600))).await?;
-    /// let mut watch = client.watch(ringkv::KeyRange::prefix("job/")).await?;
+    /// let mut watch = client.watch("job/").await?;
     /// client.put("job/7", "queued").await?;
     /// let mut changed = Vec::new();
     /// while changed.is_empty() {
@@ -63,73 +82,57 @@ impl Client {
     /// ```
     ///
     /// # Errors
-    /// - [`Error::WatchDisabled`] if the keyspace does not record its changes.
-    /// - [`Error::InvertedRange`] if the range ends before it starts.
-    /// - [`Error::Deadline`] if a shard of the range has no leader, and the other errors of [`Client::get`].
-    pub async fn watch(&self, range: KeyRange) -> Result<Watch, Error> {
-        let mut watch = Watch::new(self, Watcher::new(&*self.map().await?, self.keyspace, range)?);
-        let started = |watcher: &mut Watcher| watcher.take_error().map(Err).or(watcher.is_started().then_some(Ok(())));
-        poll_fn(|cx| watch.poll_until(cx, started)).await?;
-        Ok(watch)
-    }
-
-    /// Resumes a watch of `range` after `cursor`, which may come from another client or process.
-    ///
-    /// The call does not contact the cluster. The first read of the watch tells whether the changes are still kept.
-    ///
-    /// ```
-    /// # ringkv_testing::with_client(async |client| {
-    /// # client.set_watch_retention("default", Some(std::time::Duration::from_secs(3600))).await?;
-    /// use futures_util::TryStreamExt;
-    /// use ringkv::KeyRange;
-    ///
-    /// let saved = client.watch(KeyRange::prefix("job/")).await?.cursor().to_string();
-    /// // No watch runs during this write.
-    /// client.put("job/7", "queued").await?;
-    /// let mut watch = client.watch_from(KeyRange::prefix("job/"), &saved.parse()?).await?;
-    /// assert_eq!(watch.try_next().await?.map(|missed| missed.key), Some("job/7".into()));
-    /// # Ok(()) });
-    /// ```
-    ///
-    /// # Errors
-    /// - [`Error::WatchCursor`] if the cursor belongs to another cluster, keyspace or range.
-    /// - [`Error::InvertedRange`] if the range ends before it starts.
-    /// - [`Error::KeyspaceDropped`] if the keyspace was dropped.
-    pub async fn watch_from(&self, range: KeyRange, cursor: &Cursor) -> Result<Watch, Error> {
-        Ok(Watch::new(self, Watcher::resume(&*self.map().await?, self.keyspace, range, cursor)?))
+    /// - [`ErrorKind::InvalidInput`] if the keyspace does not record its changes, the range ends before it starts, or
+    ///   the cursor of [`resume`](Task::resume) belongs to another watch.
+    /// - [`ErrorKind::Timeout`] if a shard of the range has no leader, and the other errors of [`Client::get`].
+    pub fn watch(&self, range: impl IntoRange) -> Task<'static, Watch<M>, Subscribe, M> {
+        let range = range.into_range();
+        self.task(|client, options, Subscribe(cursor)| async move {
+            let map = client.map().run(options).await?;
+            if let Some(cursor) = cursor {
+                return Ok(Watch::new(&client, Watcher::resume(&map, client.keyspace, range, &cursor)?));
+            }
+            let mut watch = Watch::new(&client, Watcher::new(&map, client.keyspace, range)?);
+            let started =
+                |watcher: &mut Watcher| watcher.take_error().map(Err).or(watcher.is_started().then_some(Ok(())));
+            let late =
+                || Error::new(ErrorKind::Timeout, "the watch did not start in time; retry, or raise the timeout");
+            watch.take_within(options.timeout, started).await?.ok_or_else(late)?;
+            Ok(watch)
+        })
     }
 }
 
-impl Watch {
-    fn new(client: &Client, watcher: Watcher) -> Watch {
-        Watch { client: client.clone(), watcher, polls: FuturesUnordered::new(), is_terminated: false }
+/// Takes an output from a watcher, if it has one.
+type Take<T> = fn(&mut Watcher) -> Option<Result<T, Detail>>;
+
+impl<M: Mode> Watch<M> {
+    fn new(client: &Client<M>, watcher: Watcher) -> Self {
+        let (polls, process) = (FuturesUnordered::new(), Process::current());
+        Watch { client: client.clone(), watcher, polls, process, is_terminated: false }
     }
 
-    /// Waits for the next events, without a time limit. A batch never ends inside an atomic command.
+    /// Waits for the next events, by default without a time limit. At a timeout, it returns a batch without events.
     ///
     /// If only other keys of the keyspace are written, the call returns a batch without events after a quarter of the
     /// retention. Its cursor replaces the saved one, which would otherwise fall out of the retention.
     ///
     /// # Errors
     /// After an error with [`Advice::Retry`](crate::Advice::Retry), the same watch continues without a gap. That is
-    /// [`Error::Deadline`] if a shard had no leader for the call timeout. The following errors end the watch, and every
-    /// later call repeats them:
+    /// [`ErrorKind::Timeout`] if a shard had no leader for the call timeout. The following errors end the watch, and
+    /// every later call repeats them:
     ///
-    /// - [`Error::Compacted`] if the next changes are no longer kept.
-    /// - [`Error::WatchDisabled`] if the keyspace no longer records its changes.
-    /// - [`Error::WatchCursor`] if the cluster has never had the position of the cursor.
-    /// - [`Error::KeyspaceDropped`], [`Error::Closed`] and [`Error::Forked`].
-    pub async fn next_batch(&mut self) -> Result<Batch, Error> {
-        poll_fn(|cx| self.poll_until(cx, |watcher| watcher.next_batch(clock::now()))).await
-    }
-
-    /// Like [`Watch::next_batch`], but returns `None` if no batch arrives within `timeout`.
-    pub async fn next_batch_timeout(&mut self, timeout: Duration) -> Result<Option<Batch>, Error> {
-        let client = self.client.clone();
-        match select(pin!(self.next_batch()), pin!(client.sleep(timeout))).await {
-            Either::Left((batch, _)) => batch.map(Some),
-            Either::Right((slept, _)) => slept.map(|()| None),
-        }
+    /// - [`ErrorKind::Compacted`] if the next changes are no longer kept.
+    /// - [`ErrorKind::InvalidInput`] if the keyspace no longer records its changes, or the cluster has never had the
+    ///   position of the cursor.
+    /// - [`ErrorKind::NoKeyspace`] and [`ErrorKind::Closed`].
+    pub fn next_batch(&mut self) -> Task<'_, Batch, Plain, M> {
+        self.client.clone().task(move |_, options, _| async move {
+            Ok(match self.take_within(options.timeout, |watcher| watcher.next_batch(clock::now())).await? {
+                Some(batch) => Batch { events: batch.events, cursor: batch.cursor },
+                None => Batch { events: Vec::new(), cursor: self.cursor() },
+            })
+        })
     }
 
     /// Returns the position after the last event that this watch has returned, in a batch or from the stream.
@@ -137,20 +140,38 @@ impl Watch {
         self.watcher.cursor().clone()
     }
 
-    /// Continues on `client`, which has the same keyspace.
-    pub(crate) fn move_to(&mut self, client: Client) {
-        (self.client, self.polls) = (client, FuturesUnordered::new());
-        self.watcher.on_polls_cancelled();
+    async fn take_within<T>(&mut self, timeout: Option<std::time::Duration>, take: Take<T>) -> Result<Option<T>> {
+        let (client, output) = (self.client.clone(), poll_fn(|cx| self.poll_until(cx, take)));
+        match timeout {
+            Some(timeout) => client.wait_for(output, timeout).await?.transpose(),
+            None => output.await.map(Some),
+        }
+    }
+
+    pub(crate) fn poll_event(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Event>>> {
+        if self.is_terminated {
+            return Poll::Ready(None);
+        }
+        let item = ready!(self.poll_until(cx, Watcher::next_event));
+        self.is_terminated = item.is_err() && self.watcher.has_ended();
+        Poll::Ready(Some(item))
     }
 
     /// Polls the shards until `take` returns the watcher's output.
-    fn poll_until<T>(&mut self, cx: &mut Context<'_>, take: impl Fn(&mut Watcher) -> Option<T>) -> Poll<T> {
+    fn poll_until<T>(&mut self, cx: &mut Context<'_>, take: Take<T>) -> Poll<Result<T>> {
+        // Otherwise the open polls would time out while the application handles a batch.
+        self.client.mode.keep_driving()?;
+        let calls = self.client.mode.calls()?;
+        if !self.process.is_current() {
+            (self.process, self.polls) = (Process::current(), FuturesUnordered::new());
+            self.watcher.on_polls_cancelled();
+        }
         loop {
             if let Some(output) = take(&mut self.watcher) {
-                return Poll::Ready(output);
+                return Poll::Ready(Ok(output?));
             }
             while let Some((shard, call)) = self.watcher.next_poll() {
-                let calls = self.client.calls.clone();
+                let calls = calls.clone();
                 let poll = async move { (shard, results::query(calls.submit(call).await).map(|reply| reply.payload)) };
                 self.polls.push(Box::pin(poll));
             }
@@ -167,15 +188,10 @@ impl Watch {
 }
 
 impl Stream for Watch {
-    type Item = Result<Event, Error>;
+    type Item = Result<Event>;
 
-    fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
-        if self.is_terminated {
-            return Poll::Ready(None);
-        }
-        let item = ready!(self.poll_until(cx, Watcher::next_event));
-        self.is_terminated = item.is_err() && self.watcher.has_ended();
-        Poll::Ready(Some(item))
+    fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        self.get_mut().poll_event(cx)
     }
 }
 
@@ -185,7 +201,7 @@ impl FusedStream for Watch {
     }
 }
 
-impl fmt::Debug for Watch {
+impl<M: Mode> fmt::Debug for Watch<M> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Watch").field("cursor", &format_args!("{}", self.watcher.cursor())).finish_non_exhaustive()
     }

@@ -9,7 +9,8 @@
 mod fake;
 
 use fake::FakeCluster;
-use ringkv::{Builder, Client, Error, Outcome, blocking};
+use ringkv::internal::Detail;
+use ringkv::{Builder, Client, Outcome, blocking};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Duration;
 use tokio::runtime::Runtime;
@@ -44,11 +45,11 @@ fn runtime() -> Runtime {
 
 /// Puts the same bytes in every process, which a store cannot tell from retries unless the client IDs differ.
 fn put_all(client: &blocking::Client) {
-    (0..PUTS).for_each(|n| _ = client.put(format!("k{n}"), "v").expect("put"));
+    (0..PUTS).for_each(|n| _ = client.put(format!("k{n}"), "v").wait().expect("put"));
 }
 
 fn blocking_client_connects_again(fake: &FakeCluster, builder: &Builder) {
-    let mut client = Some(blocking::Client::connect(builder.clone().keyspace("other")).expect("connect"));
+    let mut client = Some(builder.clone().keyspace("other").connect_blocking().expect("connect"));
     let before = fake.state().applied_count;
     client.iter().for_each(put_all);
     let child = || {
@@ -56,7 +57,7 @@ fn blocking_client_connects_again(fake: &FakeCluster, builder: &Builder) {
         put_all(client);
         join(fork(|| put_all(client)));
         // A new client must not repeat its sibling's random ID either.
-        put_all(&blocking::Client::connect(builder.clone()).expect("connect"));
+        put_all(&builder.clone().connect_blocking().expect("connect"));
     };
     let children = [fork(child), fork(child)];
     client.iter().for_each(put_all);
@@ -65,7 +66,7 @@ fn blocking_client_connects_again(fake: &FakeCluster, builder: &Builder) {
     let client = client.expect("only the child has dropped it");
     put_all(&client);
     assert_eq!(fake.state().applied_count - before, 9 * PUTS);
-    assert_eq!(client.stats().expect("stats").lost, 0, "the children have disturbed the parent's connections");
+    assert_eq!(client.stats().wait().expect("stats").lost, 0, "the children have disturbed the parent's connections");
 }
 
 fn async_client_fails_as_not_applied(builder: &Builder) {
@@ -75,7 +76,7 @@ fn async_client_fails_as_not_applied(builder: &Builder) {
     let mut inherited = Some((client, parent));
     join(fork(|| {
         let ((client, parent), own) = (inherited.take().expect("inherited"), runtime());
-        assert_eq!(own.block_on(client.put("key", "2")), Err(Error::Forked { outcome: Outcome::NotApplied }));
+        assert_eq!(own.block_on(client.put("key", "2")), Err(Detail::Forked { outcome: Outcome::NotApplied }.into()));
         assert!(own.block_on(client.create_keyspace("new")).is_err_and(|error| error.to_string().contains("forked")));
         drop((client, parent));
         let client = own.block_on(builder.clone().connect()).expect("connect");
@@ -97,7 +98,6 @@ fn forked_clients_lose_no_write_and_leave_the_parent_alone() {
     // A starting thread holds a lock of the standard library. The watchdog has started once it has ended a call.
     let abandoned = runtime();
     let stalled = abandoned.block_on(builder.clone().connect()).expect("connect");
-    let hasty = ringkv::CallOptions::new().timeout(Duration::ZERO);
-    runtime().block_on(stalled.get_with("key", &hasty)).expect_err("the driver does not run");
+    runtime().block_on(stalled.get("key").timeout(Duration::ZERO)).expect_err("the driver does not run");
     async_client_fails_as_not_applied(&builder);
 }

@@ -68,6 +68,7 @@ impl KeyRange {
     }
 
     /// Appends the range to `out`: the start as a u32 length and bytes, a flag, and the end in the same form if any.
+    #[doc(hidden)]
     pub fn encode(&self, out: &mut Vec<u8>) {
         let put = |bound: &Bytes, out: &mut Vec<u8>| {
             let bound = &bound[..bound.len().min(BOUND_BYTES_MAX)];
@@ -83,6 +84,7 @@ impl KeyRange {
     ///
     /// # Errors
     /// Fails on truncated input, a bound above 65,536 bytes, or an inverted range.
+    #[doc(hidden)]
     pub fn decode(r: &mut Reader) -> Result<KeyRange, WireError> {
         let take = |r: &mut Reader| {
             let bytes = r.u32()? as usize;

@@ -154,6 +154,7 @@ impl Command {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ReadSource {
     /// The store that served the read.
+    #[doc(hidden)]
     pub store: StoreId,
     /// The result reflects every write that was acknowledged this long before the call began.
     ///
@@ -175,6 +176,7 @@ pub struct Commit {
     /// The new version of all keys that the command has written.
     pub version: u64,
     /// One result per step, in order.
+    #[doc(hidden)]
     pub results: Vec<StepResult>,
 }
 

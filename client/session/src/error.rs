@@ -210,9 +210,9 @@ pub enum Error {
         /// Not applied, except for a write that was pending at the fork: the parent process goes on with it.
         outcome: Outcome,
     },
-    /// The tokio runtime on which the client was connected has shut down.
+    /// The client was closed, or the tokio runtime on which it was connected has shut down.
     #[error(
-        "client is closed, because its tokio runtime has shut down ({}); connect a new client",
+        "client is closed, by `close` or because its tokio runtime has shut down ({}); connect a new client",
         outcome_text(*outcome)
     )]
     Closed {

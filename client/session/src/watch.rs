@@ -47,6 +47,7 @@ pub struct Event {
     /// The time for which the value lives, counted from the write. `None` if it does not expire.
     pub ttl: Option<Duration>,
     /// The key's shard. Versions are comparable only within a shard, or for one key.
+    #[doc(hidden)]
     pub shard: ShardId,
 }
 

@@ -1,13 +1,15 @@
 //! The runtime and the driver behind a blocking client. Each process has its own.
 
-use crate::Error;
 use crate::call_queue::CallSender;
 use crate::driver::{self, IoSettings};
-use ringkv_session::SessionConfig;
+use ringkv_session::{Error, SessionConfig};
+use std::cell::Cell;
+use std::pin::pin;
 use std::sync::{Arc, Mutex, PoisonError};
+use std::task::{Context, Poll, Wake, Waker};
 use std::thread;
 use tokio::runtime::{Handle, Runtime};
-use tokio::sync::oneshot;
+use tokio::sync::{Notify, oneshot};
 use tokio::task::unconstrained;
 
 /// A driver, and the single-threaded tokio runtime that hosts it and its sockets.
@@ -72,13 +74,39 @@ impl Connection {
     }
 }
 
+/// The waker of a blocked thread.
+#[derive(Default)]
+struct Signal(Notify);
+
+impl Wake for Signal {
+    fn wake(self: Arc<Self>) {
+        self.0.notify_one();
+    }
+}
+
+thread_local! {
+    /// The signal of this thread's previous call, which saves the next one an allocation.
+    static SPARE_SIGNAL: Cell<Option<Arc<Signal>>> = const { Cell::new(None) };
+}
+
 impl Waiter<'_> {
     /// Blocks the thread until `call` completes.
+    ///
+    /// The call is polled outside the runtime, because it may run the application's code, such as the closure of an
+    /// update. Inside, that code would stall the driver for all threads, and could not use the client itself.
     pub fn block_on<T>(self, call: impl Future<Output = T>) -> T {
-        match self.0 {
-            Some(runtime) => runtime.block_on(call),
-            // The calling task cannot yield here, so its tokio budget must not apply.
-            None => pollster::block_on(unconstrained(call)),
+        // A calling task cannot yield here, so its tokio budget must not apply.
+        let Some(runtime) = self.0 else { return pollster::block_on(unconstrained(call)) };
+        let signal = SPARE_SIGNAL.try_with(Cell::take).ok().flatten().unwrap_or_default();
+        let (mut call, waker) = (pin!(call), Waker::from(signal.clone()));
+        loop {
+            if let Poll::Ready(output) = call.as_mut().poll(&mut Context::from_waker(&waker)) {
+                // A signal that another thread still holds could be locked at a fork.
+                drop(waker);
+                let _ = SPARE_SIGNAL.try_with(|spare| spare.set(Some(signal).filter(|s| Arc::strong_count(s) == 1)));
+                return output;
+            }
+            runtime.block_on(signal.0.notified());
         }
     }
 }

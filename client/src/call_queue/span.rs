@@ -2,8 +2,8 @@
 
 use super::Reply;
 use crate::client::results;
-use crate::{Advice, ClusterMap, Error, KeyspaceId, Outcome};
-use ringkv_session::{CallKind, Command, Completion};
+use ringkv_session::{Advice, CallKind, Command, Completion, Error, KeyspaceId, Outcome};
+use ringkv_wire::ring::topology::ClusterMap;
 use std::sync::{Arc, Mutex, PoisonError};
 use tracing::Span;
 use tracing::field::{Empty, display};

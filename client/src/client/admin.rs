@@ -1,15 +1,20 @@
 //! The client's calls that create, configure and drop keyspaces.
 
-use crate::{Address, AdminError, Client};
-use ringkv_net::{Dialer, admin, unique_id};
-use ringkv_session::Command as ClientCommand;
-use ringkv_wire::eventual::{EventualSetting, Resolve};
+use super::TimeLimit;
+use super::attempts::Attempts;
+use crate::internal::ErrorExt;
+use crate::request::{Create, Mode, Plain, Task, to_ms};
+use crate::{Client, ErrorKind, Result};
+use ringkv_net::admin::{self, AdminError};
+use ringkv_net::{Dialer, unique_id};
+use ringkv_session::{Address, Command as ClientCommand};
+use ringkv_wire::eventual::EventualSetting;
 use ringkv_wire::msg::admin::{AdminReply, AdminRequest, Command};
 use ringkv_wire::ring::hash::Routing;
 use std::time::Duration;
 use tokio::sync::oneshot;
 
-impl Client {
+impl<M: Mode> Client<M> {
     /// Creates an empty keyspace with the default replica count and routing. `kvctl keyspace create` has more options.
     ///
     /// A name has 1 to 255 ASCII letters, digits, `_`, `-` and `.`.
@@ -19,37 +24,45 @@ impl Client {
     /// client.create_keyspace("users").await?;
     /// client.keyspace("users").await?.put("42", "Ada").await?;
     /// assert!(client.create_keyspace("users").await.is_err(), "the name is in use");
+    /// client.create_keyspace("users").if_absent().await?;
+    /// client.create_keyspace("carts").eventual(ringkv::eventual::Resolve::Set).await?;
     /// # Ok(()) });
     /// ```
     ///
     /// # Errors
-    /// - [`AdminError::Refused`] if the name is invalid or in use.
-    /// - [`AdminError::OutcomeUnknown`] if no definite reply arrived within the call timeout.
-    /// - Another variant if no node of the cluster received the command.
-    pub async fn create_keyspace(&self, name: &str) -> Result<(), AdminError> {
-        self.create(name, Routing::default(), None).await
+    /// - [`ErrorKind::InvalidInput`] if the name is invalid or in use.
+    /// - [`ErrorKind::Timeout`] if no definite reply arrived in time.
+    /// - [`ErrorKind::Unavailable`] if no node of the cluster received the command.
+    /// - [`ErrorKind::AccessDenied`] if the token lacks the right.
+    pub fn create_keyspace(&self, name: &str) -> Task<'static, (), Create, M> {
+        let name = name.to_owned();
+        self.task(|client, options, create| async move {
+            client.create(&name, create, Attempts::start(&client, options)?).await
+        })
     }
 
-    /// Creates an empty eventual keyspace of the data type `resolve`. N is the default replica count, and R and W are a
-    /// majority of it. `kvctl keyspace create --mode eventual` has more options.
-    ///
-    /// ```
-    /// # ringkv_testing::with_client(async |client| {
-    /// client.create_eventual_keyspace("carts", ringkv::Resolve::Siblings).await?;
-    /// assert!(client.siblings("carts").await?.get("alice").await?.values.is_empty());
-    /// # Ok(()) });
-    /// ```
-    ///
-    /// # Errors
-    /// Those of [`Client::create_keyspace`].
-    pub async fn create_eventual_keyspace(&self, name: &str, resolve: Resolve) -> Result<(), AdminError> {
-        let setting = EventualSetting { resolve, read_quorum: None, write_quorum: None };
-        self.create(name, Routing::Whole, Some(setting)).await
-    }
-
-    async fn create(&self, name: &str, routing: Routing, eventual: Option<EventualSetting>) -> Result<(), AdminError> {
-        let (name, replicas, shards) = (name.into(), None, None);
-        self.administer(Command::CreateKeyspace { name, routing, replicas, shards, watch_ms: None, eventual }).await
+    async fn create(&self, name: &str, Create { resolve, may_exist }: Create, mut attempts: Attempts) -> Result<()> {
+        let eventual = resolve.map(|resolve| EventualSetting { resolve, read_quorum: None, write_quorum: None });
+        let (routing, limit) = (resolve.map_or(Routing::default(), |_| Routing::Whole), attempts.limit);
+        loop {
+            // Looking first lets a token without the right to create a keyspace pass. The cached map could still list
+            // a keyspace that was dropped.
+            if may_exist {
+                self.map_within(ClientCommand::RefreshMap { min_epoch: 0 }, limit).await?;
+                match self.find(name, limit, |info| info.eventual.map(|setting| setting.resolve) == resolve).await {
+                    Err(error) if error.kind() == ErrorKind::NoKeyspace => {}
+                    found => return found.map(drop),
+                }
+            }
+            let (name, replicas, shards) = (name.into(), None, None);
+            let command = Command::CreateKeyspace { name, routing, replicas, shards, watch_ms: None, eventual };
+            let Err(error) = self.administer(command, limit).await else { return Ok(()) };
+            // Another client was faster. A refusal has only a text, and the new map may take a moment to spread.
+            let exists = matches!(error.admin(), Some(AdminError::Refused(text)) if text.contains("exists already"));
+            if !(may_exist && exists && attempts.back_off(self).await?) {
+                return Err(error);
+            }
+        }
     }
 
     /// Makes a keyspace record its changes for `retention`, from 1 s to 365 days, so that clients can
@@ -58,43 +71,44 @@ impl Client {
     /// ```
     /// # ringkv_testing::with_client(async |client| {
     /// client.set_watch_retention("default", Some(std::time::Duration::from_secs(3600))).await?;
-    /// assert!(client.watch(ringkv::KeyRange::prefix("job/")).await.is_ok());
+    /// assert!(client.watch("job/").await.is_ok());
     /// # Ok(()) });
     /// ```
     ///
     /// # Errors
-    /// [`AdminError::Refused`] if the keyspace does not exist or is eventual, or the retention is out of range, and the
-    /// other errors of [`Client::create_keyspace`].
-    pub async fn set_watch_retention(&self, name: &str, retention: Option<Duration>) -> Result<(), AdminError> {
-        let retention_ms = retention.map(|retention| u64::try_from(retention.as_millis()).unwrap_or(u64::MAX));
-        self.administer(Command::WatchKeyspace { name: name.into(), retention_ms }).await
+    /// [`ErrorKind::InvalidInput`] if the keyspace does not exist or is eventual, or the retention is out of range, and
+    /// the other errors of [`Client::create_keyspace`].
+    pub fn set_watch_retention(&self, name: &str, retention: Option<Duration>) -> Task<'static, (), Plain, M> {
+        self.admin_task(Command::WatchKeyspace { name: name.into(), retention_ms: retention.map(to_ms) })
     }
 
-    /// Drops a keyspace and deletes its data for good. Its handles then fail with [`crate::Error::KeyspaceDropped`].
+    /// Drops a keyspace and deletes its data for good. Its handles then fail with [`crate::ErrorKind::NoKeyspace`].
     ///
     /// ```
     /// # ringkv_testing::with_client(async |client| {
     /// # client.create_keyspace("users").await?;
     /// client.drop_keyspace("users").await?;
-    /// assert!(matches!(client.keyspace("users").await, Err(ringkv::Error::NoKeyspace(_))));
+    /// assert_eq!(client.keyspace("users").await.unwrap_err().kind(), ringkv::ErrorKind::NoKeyspace);
     /// # Ok(()) });
     /// ```
     ///
     /// # Errors
-    /// [`AdminError::Refused`] if the keyspace does not exist, and the other errors of [`Client::create_keyspace`].
-    pub async fn drop_keyspace(&self, name: &str) -> Result<(), AdminError> {
-        self.administer(Command::DropKeyspace { name: name.into() }).await
+    /// [`ErrorKind::InvalidInput`] if the keyspace does not exist, and the other errors of [`Client::create_keyspace`].
+    pub fn drop_keyspace(&self, name: &str) -> Task<'static, (), Plain, M> {
+        self.admin_task(Command::DropKeyspace { name: name.into() })
+    }
+
+    fn admin_task(&self, command: Command) -> Task<'static, (), Plain, M> {
+        self.task(|client, options, _| async move { client.administer(command, client.time_limit(options)?).await })
     }
 
     /// Sends `command`, and waits until the cached map reflects it.
-    async fn administer(&self, command: Command) -> Result<(), AdminError> {
-        let (limit, config) = (self.time_limit(), self.calls.config());
-        let map = self.map_within(ClientCommand::Map, limit).await;
-        let map = map.map_err(|error| AdminError::Unreachable(format!("the cluster: {error}")))?;
+    async fn administer(&self, command: Command, limit: TimeLimit) -> Result<()> {
+        let (calls, map) = (self.mode.calls()?, self.map_within(ClientCommand::Map, limit).await?);
+        let config = calls.config();
         let nodes = map.nodes.iter().map(|node| node.client_address.as_ref().unwrap_or(&node.address));
         let addresses: Vec<Address> = nodes.chain(&config.seeds).cloned().collect();
-        let dialer =
-            Dialer::new(Duration::from_millis(config.attempt_timeout_ms)).with_credential(self.calls.credential());
+        let dialer = Dialer::new(Duration::from_millis(config.attempt_timeout_ms)).with_credential(calls.credential());
         let request = AdminRequest { id: unique_id(), command, ticket: None };
         let call = async move { admin::call_cluster(&dialer, &addresses, map.cluster, &request, limit.left()).await };
         if let AdminReply::Done { epoch } = run_on_own_thread(call).await? {

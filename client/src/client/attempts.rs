@@ -1,15 +1,24 @@
 //! The time limit and the backoff of a method that repeats its calls while other clients contend for a key.
 
 use super::{TimeLimit, results};
-use crate::{CallOptions, Client, Error, ReadLevel};
-use ringkv_session::Command;
+use crate::request::{Mode, Options};
+use crate::{Client, ErrorKind, ReadLevel, Result};
+use futures_util::future::{Either, select};
 use ringkv_session::lock::poll_delay_ms;
+use ringkv_session::{Command, SessionConfig};
+use std::pin::pin;
 use std::time::Duration;
+
+/// Returns the level for a read on which a write depends. A stale read would only fail the condition that follows it,
+/// or miss a key that exists.
+pub(crate) fn strong_level(config: &SessionConfig) -> ReadLevel {
+    if config.read_level == ReadLevel::ReadIndex { ReadLevel::ReadIndex } else { ReadLevel::Linearizable }
+}
 
 /// The progress of one such method.
 pub(crate) struct Attempts {
-    options: CallOptions,
-    limit: TimeLimit,
+    options: Options,
+    pub limit: TimeLimit,
     /// The least timeout of a call. A call that is cut shorter would often end with an unknown outcome.
     call_timeout_min: Duration,
     failures: u32,
@@ -17,30 +26,24 @@ pub(crate) struct Attempts {
 
 impl Attempts {
     /// Starts the time limit, which is the timeout of `options` or else the client's call timeout.
-    pub fn start(client: &Client, options: &CallOptions) -> Attempts {
-        let config = client.calls.config();
-        // A stale read would only fail the condition that follows it, or miss a key that exists.
-        let level = match options.level.unwrap_or(config.read_level) {
-            ReadLevel::ReadIndex => ReadLevel::ReadIndex,
-            _ => ReadLevel::Linearizable,
-        };
-        Attempts {
-            options: options.read_level(level),
-            limit: options.timeout.map_or_else(|| client.time_limit(), TimeLimit::start),
+    pub fn start(client: &Client<impl Mode>, options: Options) -> Result<Attempts> {
+        let config = client.mode.calls()?.config();
+        Ok(Attempts {
+            options: Options { level: Some(strong_level(config)), ttl_ms: None, ..options },
+            limit: client.time_limit(options)?,
             call_timeout_min: Duration::from_millis(config.attempt_timeout_ms),
             failures: 0,
-        }
+        })
     }
 
     /// Returns the options for the next call. Without a timeout from the caller, each call has the default timeout,
     /// which grows with its size.
-    pub fn options(&self) -> CallOptions {
-        let timeout = self.options.timeout.map(|_| self.limit.left().max(self.call_timeout_min));
-        CallOptions { timeout, ttl_ms: None, ..self.options }
+    pub fn options(&self) -> Options {
+        Options { timeout: self.options.timeout.map(|_| self.limit.left().max(self.call_timeout_min)), ..self.options }
     }
 
     /// Waits before the next attempt. Returns false at once if the time limit has passed.
-    pub async fn back_off(&mut self, client: &Client) -> Result<bool, Error> {
+    pub async fn back_off(&mut self, client: &Client<impl Mode>) -> Result<bool> {
         let left = self.limit.left();
         if left.is_zero() {
             return Ok(false);
@@ -51,13 +54,21 @@ impl Attempts {
     }
 }
 
-impl Client {
+impl<M: Mode> Client<M> {
     /// Waits for `duration`. The driver keeps the time, because the caller's executor may have no timers.
-    pub(crate) async fn sleep(&self, duration: Duration) -> Result<(), Error> {
-        let options = CallOptions::new().timeout(duration.max(Duration::from_millis(1)));
-        match results::map(self.submit(Command::Sleep, &options).await) {
-            Ok(_) | Err(Error::Deadline(_)) => Ok(()),
-            Err(error) => Err(error),
+    pub(crate) async fn sleep(&self, duration: Duration) -> Result<()> {
+        let options = Options::within(duration.max(Duration::from_millis(1)));
+        match results::map(self.submit(Command::Sleep, options).await?) {
+            Err(error) if error.kind() != ErrorKind::Timeout => Err(error),
+            _ => Ok(()),
+        }
+    }
+
+    /// Returns the output of `future`, or `None` if it has none within `timeout`.
+    pub(crate) async fn wait_for<F: Future>(&self, future: F, timeout: Duration) -> Result<Option<F::Output>> {
+        match select(pin!(future), pin!(self.sleep(timeout))).await {
+            Either::Left((output, _)) => Ok(Some(output)),
+            Either::Right((slept, _)) => slept.map(|()| None),
         }
     }
 }

@@ -1,26 +1,257 @@
-//! The size limit of multi-key calls, which is enforced while the caller's iterator is read. The iterator may be
-//! endless.
+//! Calls on many keys. Their size limit is enforced while the caller's iterator is read, because it may be endless.
 
-use crate::bytes::IntoBytes;
-use bytes::Bytes;
-use ringkv_session::{CALL_BYTES_MAX, KEY_OVERHEAD_BYTES, Keys};
+use super::attempts::strong_level;
+use super::results;
+#[cfg(doc)]
+use crate::ErrorKind;
+use crate::call_queue::CallSender;
+use crate::key::IntoRange;
+use crate::request::{Batch, Mode, Options, Plain, Read, Task, Write};
+use crate::{Bytes, Client, Error, IntoBytes, KeyRange, Outcome, Result, Value, WriteAck};
+use futures_util::stream::{self, StreamExt};
+use ringkv_session::{
+    CALL_BYTES_MAX, Call, Command, Error as Detail, KEY_OVERHEAD_BYTES, Keys, KeyspaceId, MultiGetResults,
+};
+use std::fmt;
 
 const KEYS_MAX: usize = CALL_BYTES_MAX / KEY_OVERHEAD_BYTES;
+/// The most deletes that one call has in flight. The session batches them by shard.
+const DELETES_IN_FLIGHT: usize = 1024;
+
+/// The failure of one or more keys of a batch. It has the result of each key, and `?` converts it to an [`Error`].
+///
+/// ```
+/// # ringkv_testing::with_client(async |client| {
+/// let failed = client.put_many([("a", "1"), ("", "2")]).await.unwrap_err();
+/// assert_eq!(failed.error().completed_keys(), 1);
+/// assert!(matches!(failed.into_results()[..], [Ok(_), Err(_)]));
+/// # Ok(()) });
+/// ```
+#[derive(Clone, PartialEq, Eq)]
+pub struct BatchError<T> {
+    error: Error,
+    results: Vec<Result<T>>,
+}
+
+impl<T> BatchError<T> {
+    /// Returns the error of the whole call. It has the kind of the first failed key, and the outcome of all keys.
+    pub fn error(&self) -> &Error {
+        &self.error
+    }
+
+    /// Returns one result per key, in input order. They may be fewer if the call was refused as a whole, such as one
+    /// above the [size limit](crate#limits).
+    pub fn into_results(self) -> Vec<Result<T>> {
+        self.results
+    }
+
+    fn too_large(count: usize) -> BatchError<T> {
+        let error = Error::from(Detail::CallSize);
+        BatchError { results: (0..count).map(|_| Err(error.clone())).collect(), error }
+    }
+}
+
+impl<T> From<BatchError<T>> for Error {
+    fn from(failed: BatchError<T>) -> Error {
+        failed.error
+    }
+}
+
+impl<T> From<Error> for BatchError<T> {
+    fn from(error: Error) -> BatchError<T> {
+        BatchError { results: vec![Err(error.clone())], error }
+    }
+}
+
+impl<T> fmt::Display for BatchError<T> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Display::fmt(&self.error, f)
+    }
+}
+
+impl<T> fmt::Debug for BatchError<T> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Debug::fmt(&self.error, f)
+    }
+}
+
+impl<T> std::error::Error for BatchError<T> {}
+
+/// Combines the results of a batch, in which a successful key has the outcome `success`.
+pub(crate) fn combine<T>(results: Vec<Result<T>>, success: Outcome) -> Result<Vec<T>, BatchError<T>> {
+    let Some(first) = results.iter().find_map(|result| result.as_ref().err()) else {
+        return Ok(results.into_iter().collect::<Result<_>>()?);
+    };
+    let mut outcomes = results.iter().map(|result| result.as_ref().err().map_or(success, Error::outcome));
+    let outcome = if outcomes.all(|outcome| outcome == first.outcome()) { first.outcome() } else { Outcome::Unknown };
+    Err(BatchError { error: first.clone().after(results.iter().flatten().count() as u64, outcome), results })
+}
+
+impl<M: Mode> Client<M> {
+    /// Reads several keys and returns their values in input order, with `None` for an absent key.
+    ///
+    /// By default each key is read linearizably, but the results are not a snapshot across keys.
+    ///
+    /// ```
+    /// # ringkv_testing::with_client(async |client| {
+    /// client.put("a", "123").await?;
+    /// assert!(matches!(client.get_many(["a", "b"]).await?[..], [Some(_), None]));
+    /// # Ok(()) });
+    /// ```
+    ///
+    /// # Errors
+    /// Each key can fail on its own, with the errors of [`Client::get`]. A call above the [size limit](crate#limits)
+    /// fails as a whole.
+    pub fn get_many(&self, keys: impl IntoIterator<Item: IntoBytes>) -> Batch<Option<Value>, Read, M> {
+        self.get_decoded(keys, Ok)
+    }
+
+    pub(crate) fn get_decoded<T: Send + 'static>(
+        &self,
+        keys: impl IntoIterator<Item: IntoBytes>,
+        decode: fn(Option<Value>) -> Result<T>,
+    ) -> Batch<T, Read, M> {
+        let keys = pack(keys.into_iter().map(KeyView::new));
+        self.task(move |client, options, _| async move {
+            let found = get_packed(client.mode.calls()?, client.keyspace, keys, options, None).await;
+            combine(found.into_iter().map(|found| decode(found?)).collect(), Outcome::NotApplied)
+        })
+    }
+
+    /// Sets several keys, not atomically, and returns their versions in input order. If a key appears twice, either
+    /// value may win.
+    ///
+    /// ```
+    /// # ringkv_testing::with_client(async |client| {
+    /// client.put_many([("a", "1"), ("b", "2")]).await?;
+    /// assert_eq!(client.get("b").await?.as_deref(), Some(&b"2"[..]));
+    /// # Ok(()) });
+    /// ```
+    ///
+    /// # Errors
+    /// Each pair can fail on its own, with the errors of [`Client::put`]. A call above the [size limit](crate#limits)
+    /// fails as a whole.
+    pub fn put_many(
+        &self,
+        pairs: impl IntoIterator<Item = (impl IntoBytes, impl IntoBytes)>,
+    ) -> Batch<WriteAck, Write, M> {
+        let pairs = pairs.into_iter().map(|(key, value)| (key.into_bytes(), value.into_bytes()));
+        let pairs: Collected<Vec<_>> = collect(pairs, |(key, value)| key.len() + value.len());
+        self.task(|client, options, _| async move {
+            combine(client.put_pairs(pairs.map_err(BatchError::too_large)?, options).await?, Outcome::Applied)
+        })
+    }
+
+    async fn put_pairs(&self, pairs: Vec<(Bytes, Bytes)>, options: Options) -> Result<Vec<Result<WriteAck>>> {
+        let (count, command) = (pairs.len(), Command::PutMany { keyspace: self.keyspace, pairs });
+        Ok(results::write_many(self.submit(command, options).await?, count))
+    }
+
+    /// Deletes several keys, not atomically. An absent key succeeds too.
+    ///
+    /// ```
+    /// # ringkv_testing::with_client(async |client| {
+    /// client.put("a", "1").await?;
+    /// client.delete_many(["a", "b"]).await?;
+    /// assert_eq!(client.get("a").await?, None);
+    /// # Ok(()) });
+    /// ```
+    ///
+    /// # Errors
+    /// The errors of [`Client::put_many`].
+    pub fn delete_many(&self, keys: impl IntoIterator<Item: IntoBytes>) -> Batch<WriteAck, Plain, M> {
+        let keys: Collected<Vec<_>> = collect(keys.into_iter().map(IntoBytes::into_bytes), Bytes::len);
+        self.task(|client, options, _| async move {
+            let (keys, limit) = (keys.map_err(BatchError::too_large)?, client.time_limit(options)?);
+            let deletes = stream::iter(keys).map(|key| client.delete(key).timeout(limit.left()).run());
+            combine(deletes.buffered(DELETES_IN_FLIGHT).collect().await, Outcome::Applied)
+        })
+    }
+
+    /// Deletes the keys with a prefix or in a [range](IntoRange), and returns their number.
+    ///
+    /// The call scans the range in ascending order and deletes one page of keys at a time, so it is not atomic. A key
+    /// that is written meanwhile may stay. The timeout applies to each page. After an error, repeat the call to go on.
+    ///
+    /// ```
+    /// # ringkv_testing::with_client(async |client| {
+    /// client.put_many([("tmp/a", ""), ("tmp/b", ""), ("user/1", "")]).await?;
+    /// assert_eq!(client.delete_range("tmp/").await?, 2);
+    /// # Ok(()) });
+    /// ```
+    ///
+    /// # Errors
+    /// - [`ErrorKind::InvalidInput`] for an empty prefix or a range without bounds, which would delete every key.
+    /// - The errors of [`Client::scan`] and [`Client::delete`]. [`Error::completed_keys`] tells how far the call got.
+    pub fn delete_range(&self, range: impl IntoRange) -> Task<'static, u64, Plain, M> {
+        let range = range.into_range();
+        self.task(|client, options, _| async move {
+            if range == KeyRange::all() {
+                return Err(Error::invalid("an empty prefix would delete every key; give one, or drop the keyspace"));
+            }
+            let level = strong_level(client.mode.calls()?.config());
+            let (mut scan, mut deleted) = (client.scan(range).keys_only().read_level(level), 0);
+            let result: Result<()> = async {
+                while let Some(page) = scan.next_page().run(options).await? {
+                    let deletes = client.delete_many(page.rows.into_iter().map(|row| row.key));
+                    deleted += deletes.run(options).await?.len() as u64;
+                }
+                Ok(())
+            }
+            .await;
+            result.map(|()| deleted).map_err(|error| match (deleted + error.completed_keys(), error.outcome()) {
+                (0, Outcome::NotApplied) => error,
+                (done, _) => error.after(done, Outcome::Unknown),
+            })
+        })
+    }
+}
+
+pub(crate) async fn get_packed(
+    calls: &CallSender,
+    keyspace: KeyspaceId,
+    keys: Collected<Keys>,
+    options: Options,
+    max_result_bytes: Option<u32>,
+) -> MultiGetResults {
+    let keys = match keys {
+        Ok(keys) => keys,
+        Err(count) => return MultiGetResults::failed(count, &Detail::CallSize),
+    };
+    let (count, command) = (keys.len(), Command::GetMany { keyspace, keys });
+    results::get_many(calls.submit(Call { max_result_bytes, ..options.call(command) }).await, count)
+}
+
+/// A key on its way into the packed buffer of a read.
+enum KeyView<K> {
+    Borrowed(K),
+    Converted(Bytes),
+}
+
+impl<K: IntoBytes> KeyView<K> {
+    fn new(key: K) -> KeyView<K> {
+        if key.borrowed_bytes().is_some() { KeyView::Borrowed(key) } else { KeyView::Converted(key.into_bytes()) }
+    }
+}
+
+impl<K: IntoBytes> AsRef<[u8]> for KeyView<K> {
+    fn as_ref(&self) -> &[u8] {
+        match self {
+            KeyView::Borrowed(key) => key.borrowed_bytes().unwrap_or_default(),
+            KeyView::Converted(key) => key,
+        }
+    }
+}
 
 /// The contents of a call, or the number of errors to report for one that exceeds [`CALL_BYTES_MAX`]. That is the
 /// larger of the items read and the items that the iterator announces, or 1 if it announces more than [`KEYS_MAX`].
-pub(crate) type Batch<C> = Result<C, usize>;
+type Collected<C> = Result<C, usize>;
 
-pub(crate) fn keys<K: AsRef<[u8]>>(keys: impl IntoIterator<Item = K>) -> Batch<Keys> {
-    collect(keys.into_iter(), |key| key.as_ref().len())
+pub(crate) fn pack(keys: impl Iterator<Item: AsRef<[u8]>>) -> Collected<Keys> {
+    collect(keys, |key| key.as_ref().len())
 }
 
-pub(crate) fn pairs<K: IntoBytes, V: IntoBytes>(pairs: impl IntoIterator<Item = (K, V)>) -> Batch<Vec<(Bytes, Bytes)>> {
-    let pairs = pairs.into_iter().map(|(key, value)| (key.into_bytes(), value.into_bytes()));
-    collect(pairs, |(key, value)| key.len() + value.len())
-}
-
-fn collect<T, C: FromIterator<T>>(items: impl Iterator<Item = T>, bytes_of: impl Fn(&T) -> usize) -> Batch<C> {
+fn collect<T, C: FromIterator<T>>(items: impl Iterator<Item = T>, bytes_of: impl Fn(&T) -> usize) -> Collected<C> {
     let at_least = items.size_hint().0;
     if at_least > KEYS_MAX {
         return Err(1);

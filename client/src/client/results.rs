@@ -1,63 +1,68 @@
 //! Extracts the result of each client method from the driver's reply.
 
 use crate::call_queue::{Interrupted, Reason, Reply};
-use crate::{Cause, ClusterMap, Error, Failure, MultiGetResults, Outcome, ReadSource, SessionStats, Value, WriteAck};
-use ringkv_session::{Commit, Completion, EventualReply};
+use crate::{Error, Outcome, Result, Value, WriteAck};
+use ringkv_session::{
+    Cause, Commit, Completion, Error as Detail, EventualReply, Failure, MultiGetResults, Object, ReadSource,
+    SessionStats, Status,
+};
 use ringkv_wire::msg::query::QueryReply;
+use ringkv_wire::ring::topology::ClusterMap;
 use std::sync::Arc;
 
 /// Returns the error for a reply that is not the expected completion.
 #[cold]
-pub(crate) fn error(reply: Reply, is_write: bool) -> Error {
+pub(crate) fn error(reply: Reply, is_write: bool) -> Detail {
     let Interrupted { reason, maybe_sent } =
         reply.err().unwrap_or(Interrupted { reason: Reason::Closed, maybe_sent: true });
     let outcome = if is_write && maybe_sent { Outcome::Unknown } else { Outcome::NotApplied };
     match reason {
-        Reason::Closed => Error::Closed { outcome },
-        Reason::Forked => Error::Forked { outcome },
-        Reason::Stalled => Error::Deadline(Box::new(Failure::new(outcome, Cause::DriverStalled))),
+        Reason::Closed => Detail::Closed { outcome },
+        Reason::Forked => Detail::Forked { outcome },
+        Reason::Stalled => Detail::Deadline(Box::new(Failure::new(outcome, Cause::DriverStalled))),
         Reason::UnfitRuntime => {
-            Error::Runtime("its tokio runtime has no timers or no I/O; build the runtime with `enable_all`".into())
+            Detail::Runtime("its tokio runtime has no timers or no I/O; build the runtime with `enable_all`".into())
         }
     }
 }
 
-pub(crate) fn get(reply: Reply) -> Result<Option<Value>, Error> {
+pub(crate) fn get(reply: Reply) -> Result<Option<Value>> {
     match reply {
-        Ok(Completion::Get(result)) => result,
-        other => Err(error(other, false)),
+        Ok(Completion::Get(result)) => Ok(result?),
+        other => Err(error(other, false).into()),
     }
 }
 
-pub(crate) fn get_with_source(reply: Reply) -> Result<(Option<Value>, ReadSource), Error> {
+pub(crate) fn get_with_source(reply: Reply) -> Result<(Option<Value>, ReadSource)> {
     let results = get_many(reply, 1);
     let source = results.source(0);
     let value = results.into_iter().next().transpose()?;
-    value.zip(source).ok_or(Error::Closed { outcome: Outcome::NotApplied })
+    Ok(value.zip(source).ok_or(Detail::Closed { outcome: Outcome::NotApplied })?)
 }
 
-pub(crate) fn write(reply: Reply) -> Result<WriteAck, Error> {
+pub(crate) fn write(reply: Reply) -> Result<WriteAck> {
     match reply {
-        Ok(Completion::Write(result)) => result,
-        other => Err(error(other, true)),
+        Ok(Completion::Write(result)) => Ok(result?),
+        Ok(Completion::Atomic(result)) => Ok(WriteAck { version: result?.version }),
+        other => Err(error(other, true).into()),
     }
 }
 
-pub(crate) fn atomic(reply: Reply) -> Result<Commit, Error> {
+pub(crate) fn atomic(reply: Reply) -> Result<Commit> {
     match reply {
-        Ok(Completion::Atomic(result)) => result,
-        other => Err(error(other, true)),
+        Ok(Completion::Atomic(result)) => Ok(result?),
+        other => Err(error(other, true).into()),
     }
 }
 
-pub(crate) fn eventual(reply: Reply, is_write: bool) -> Result<Box<EventualReply>, Error> {
+pub(crate) fn eventual(reply: Reply, is_write: bool) -> Result<Box<EventualReply>> {
     match reply {
-        Ok(Completion::Eventual(result)) => result,
-        other => Err(error(other, is_write)),
+        Ok(Completion::Eventual(result)) => Ok(result?),
+        other => Err(error(other, is_write).into()),
     }
 }
 
-pub(crate) fn query(reply: Reply) -> Result<QueryReply, Error> {
+pub(crate) fn query(reply: Reply) -> Result<QueryReply, Detail> {
     match reply {
         Ok(Completion::Query(result)) => result.map(|reply| *reply),
         other => Err(error(other, false)),
@@ -71,30 +76,39 @@ pub(crate) fn get_many(reply: Reply, count: usize) -> MultiGetResults {
     }
 }
 
-pub(crate) fn write_many(reply: Reply, count: usize) -> Vec<Result<WriteAck, Error>> {
+pub(crate) fn write_many(reply: Reply, count: usize) -> Vec<Result<WriteAck>> {
     match reply {
-        Ok(Completion::WriteMany(result)) => result,
-        other => vec![Err(error(other, true)); count],
+        Ok(Completion::WriteMany(results)) => results.into_iter().map(|result| Ok(result?)).collect(),
+        other => vec![Err(error(other, true).into()); count],
     }
 }
 
-pub(crate) fn map(reply: Reply) -> Result<Arc<ClusterMap>, Error> {
+pub(crate) fn map(reply: Reply) -> Result<Arc<ClusterMap>> {
     match reply {
-        Ok(Completion::Map(result)) => result,
-        other => Err(error(other, false)),
+        Ok(Completion::Map(result)) => Ok(result?),
+        other => Err(error(other, false).into()),
     }
 }
 
-pub(crate) fn stats(reply: Reply) -> Result<SessionStats, Error> {
+pub(crate) fn stats(reply: Reply) -> Result<SessionStats> {
     match reply {
-        Ok(Completion::Stats(result)) => result.map(|stats| *stats),
-        other => Err(error(other, false)),
+        Ok(Completion::Stats(result)) => Ok(*result?),
+        other => Err(error(other, false).into()),
     }
 }
 
-pub(crate) fn status(reply: Reply) -> Result<String, Error> {
+pub(crate) fn status(reply: Reply) -> Result<String> {
     match reply {
-        Ok(Completion::Status(result)) => result,
-        other => Err(error(other, false)),
+        Ok(Completion::Status(result)) => Ok(result?),
+        other => Err(error(other, false).into()),
     }
+}
+
+pub(crate) fn object(reply: Reply) -> Result<Option<Object>> {
+    Ok(eventual(reply, false)?.object)
+}
+
+/// Returns the error for a command that was applied, but whose reply lacks the expected result.
+pub(crate) fn missing_result() -> Error {
+    Detail::ResultEvicted(Box::new(Failure::new(Outcome::Applied, Cause::Replied(Status::ResultEvicted)))).into()
 }

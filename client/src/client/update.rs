@@ -1,104 +1,144 @@
-//! Read-modify-write by optimistic concurrency control, and `append`, which falls back to it for large values.
+//! Calls that compute a key's new value from its old one: in the cluster, or by optimistic concurrency control.
 
-use super::atomic::missing_result;
 use super::attempts::Attempts;
-use crate::{AbortReason, Bytes, CallOptions, Client, Error, IntoBytes, Value, WriteAck};
-use ringkv_wire::command::{Action, Check, Command, Condition, Step, TtlChange};
+use super::results::{self, missing_result};
+use crate::error::BoxError;
+use crate::internal::ErrorExt;
+use crate::request::{Commit, Mode, Options, Task, Write, guarded};
+use crate::{Bytes, Client, Error, ErrorKind, IntoBytes, Result, Value, WriteAck};
+use ringkv_session::{AbortReason, Action, Command, Error as Detail, Step, TtlChange};
 
-/// A read-modify-write of one key. Its halves are separate, so that the blocking client can run the application's
-/// closure outside its runtime.
-pub(crate) struct Update<'c> {
-    client: &'c Client,
-    key: Bytes,
-    ttl: TtlChange,
-    attempts: Attempts,
+/// What the closure of [`Client::update`] does with its key.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Change<V> {
+    /// Writes nothing.
+    Keep,
+    /// Sets the key to this value.
+    Put(V),
+    /// Deletes the key.
+    Delete,
 }
 
-impl Update<'_> {
-    /// Starts an update that keeps the key's TTL, unless `options` has one.
-    pub fn start<'c>(client: &'c Client, key: Bytes, options: &CallOptions) -> Update<'c> {
-        let ttl = options.ttl_ms.map_or(TtlChange::Keep, TtlChange::Set);
-        Update { client, key, ttl, attempts: Attempts::start(client, options) }
-    }
-
-    pub fn with_ttl(self, ttl: TtlChange) -> Self {
-        Update { ttl, ..self }
-    }
-
-    pub async fn read(&self) -> Result<Option<Value>, Error> {
-        self.client.get_with(&self.key, &self.attempts.options()).await
-    }
-
-    /// Writes `new` if the key is still as `old`. Otherwise backs off and returns `None`, and the caller reads again.
-    pub async fn write(&mut self, old: Option<Value>, new: Bytes) -> Result<Option<WriteAck>, Error> {
-        let check = old.map_or(Check::Absent, |old| Check::Version(old.version));
-        let command = Command {
-            conditions: vec![Condition { key: self.key.clone(), check }],
-            steps: vec![Step { key: self.key.clone(), action: Action::Put(new), ttl: self.ttl }],
-        };
-        match self.client.run_command(command, &self.attempts.options()).await {
-            Ok(commit) => Ok(Some(WriteAck { version: commit.version })),
-            Err(error) if !error.is_condition_failed() => Err(error),
-            Err(_) => self.attempts.back_off(self.client).await?.then_some(None).ok_or(Error::Contended),
-        }
-    }
-
-    /// Repeats the read and the write until one succeeds, or `change` returns `None`.
-    pub async fn run(
-        mut self,
-        mut change: impl FnMut(Option<&Value>) -> Option<Bytes>,
-    ) -> Result<Option<WriteAck>, Error> {
-        loop {
-            let old = self.read().await?;
-            let Some(new) = change(old.as_ref()) else { return Ok(None) };
-            if let Some(ack) = self.write(old, new).await? {
-                return Ok(Some(ack));
-            }
-        }
-    }
+/// Converts the result of an application's closure into the write to make, if any.
+pub(super) fn action_of<V>(
+    change: Result<Change<V>, BoxError>,
+    encode: fn(V) -> Result<Bytes>,
+) -> Result<Option<Action>> {
+    Ok(match change.map_err(|error| Error::new(ErrorKind::Application, error))? {
+        Change::Keep => None,
+        Change::Put(value) => Some(Action::Put(encode(value)?)),
+        Change::Delete => Some(Action::Delete),
+    })
 }
 
-/// Returns whether a step was aborted for the size of its value, so that the caller must fall back to an [`Update`].
-pub(super) fn is_too_large(error: &Error) -> bool {
-    matches!(error, Error::Aborted(abort) if abort.reason == AbortReason::ValueTooLarge)
-}
-
-impl Client {
-    /// Replaces the value of `key` by the result of `change`, without losing a concurrent write.
+impl<M: Mode> Client<M> {
+    /// Changes `key` as `change` decides, without losing a concurrent write. Returns `None` after [`Change::Keep`].
     ///
-    /// `change` receives the current value, or `None` if the key is absent. If it returns `None`, nothing is written
-    /// and the call returns `None`. If another write comes between the read and the write, the client backs off and
-    /// calls `change` again, so `change` should have no side effects. The key keeps its TTL.
+    /// `change` receives the current value, or `None` if the key is absent. If another write comes between the read
+    /// and the write, the client backs off and calls `change` again, so `change` should have no side effects.
+    ///
+    /// The key keeps its TTL unless the call sets one. The last attempt may exceed the timeout.
     ///
     /// ```
     /// # ringkv_testing::with_client(async |client| {
-    /// client.put("motto", "keep calm").await?;
-    /// client.update("motto", |old| Some(old?.to_ascii_uppercase())).await?;
-    /// assert_eq!(client.get("motto").await?.as_deref(), Some(&b"KEEP CALM"[..]));
+    /// use ringkv::Change;
+    ///
+    /// client.put("stock", 2).await?;
+    /// let sale = client.update("stock", |old| match str::from_utf8(&old.ok_or("sold out")?)?.parse::<i64>()? {
+    ///     1 => Ok(Change::Delete),
+    ///     count => Ok(Change::Put(count - 1)),
+    /// });
+    /// sale.await?;
+    /// assert_eq!(client.get("stock").await?.as_deref(), Some(&b"1"[..]));
     /// # Ok(()) });
     /// ```
     ///
     /// # Errors
-    /// [`Error::Contended`] if other writes kept changing the key until the timeout, and the errors of
-    /// [`Client::get`] and [`Client::put`].
-    pub async fn update<V: IntoBytes>(
+    /// - [`ErrorKind::Application`] if `change` fails. Nothing was written.
+    /// - [`ErrorKind::Contended`] if other writes kept changing the key until the timeout.
+    /// - The errors of [`Client::get`] and [`Client::put`].
+    pub fn update<'a, V: IntoBytes>(
         &self,
         key: impl IntoBytes,
-        change: impl FnMut(Option<&Value>) -> Option<V>,
-    ) -> Result<Option<WriteAck>, Error> {
-        self.update_with(key, change, &CallOptions::DEFAULT).await
+        mut change: impl FnMut(Option<Value>) -> Result<Change<V>, BoxError> + Send + 'a,
+    ) -> Task<'a, Option<WriteAck>, Write, M> {
+        self.update_task(key.into_bytes(), move |old| action_of(change(old), |new| Ok(new.into_bytes())))
     }
 
-    /// Like [`Client::update`], with a timeout for all attempts together, or a new TTL for the key.
-    ///
-    /// The last attempt may exceed the timeout, by the attempt timeout for its read and again for its write.
-    pub async fn update_with<V: IntoBytes>(
+    pub(super) fn update_task<'a>(
         &self,
-        key: impl IntoBytes,
-        mut change: impl FnMut(Option<&Value>) -> Option<V>,
-        options: &CallOptions,
-    ) -> Result<Option<WriteAck>, Error> {
-        Update::start(self, key.into_bytes(), options).run(move |old| change(old).map(IntoBytes::into_bytes)).await
+        key: Bytes,
+        change: impl FnMut(Option<Value>) -> Result<Option<Action>> + Send + 'a,
+    ) -> Task<'a, Option<WriteAck>, Write, M> {
+        self.task(|client, options, _| async move {
+            let ttl = options.ttl_ms.map_or(TtlChange::Keep, TtlChange::Set);
+            client.rewrite(key, ttl, Attempts::start(&client, options)?, change).await
+        })
+    }
+
+    /// Repeats a read and a conditional write until the write succeeds, or `change` returns no action.
+    pub(super) async fn rewrite(
+        &self,
+        key: Bytes,
+        ttl: TtlChange,
+        mut attempts: Attempts,
+        mut change: impl FnMut(Option<Value>) -> Result<Option<Action>>,
+    ) -> Result<Option<WriteAck>> {
+        loop {
+            let old = self.read(&key, attempts.options()).await?;
+            let version = old.as_ref().map(|old| old.version);
+            let Some(action) = change(old)? else { return Ok(None) };
+            let write = guarded(self.keyspace, version, Step { key: key.clone(), action, ttl });
+            match results::write(self.submit(write, attempts.options()).await?) {
+                Err(error) if error.is_condition_failed() => {}
+                result => return result.map(Some),
+            }
+            if !attempts.back_off(self).await? {
+                return Err(Detail::Contended.into());
+            }
+        }
+    }
+
+    pub(crate) async fn read(&self, key: &Bytes, options: Options) -> Result<Option<Value>> {
+        results::get(self.submit(Command::Get { keyspace: self.keyspace, key: key.clone() }, options).await?)
+    }
+
+    /// Runs one step in the cluster. Returns `None` if the value is too large for that, and needs [`Client::rewrite`].
+    pub(super) async fn try_step(
+        &self,
+        key: &Bytes,
+        action: Action,
+        ttl: TtlChange,
+        options: Options,
+    ) -> Result<Option<Commit>> {
+        let result = self.atomic().act(key, action, ttl).timeout_or_default(options.timeout).run().await;
+        match result.as_ref().err().and_then(Error::detail) {
+            Some(Detail::Aborted(abort)) if abort.reason == AbortReason::ValueTooLarge => Ok(None),
+            _ => result.map(Some),
+        }
+    }
+
+    /// Adds `delta` to the number in `key`, and returns the sum. An absent key counts as 0, and the TTL stays.
+    ///
+    /// The value is an `i64` as decimal text, such as `-12`. Internal retries never add twice.
+    ///
+    /// ```
+    /// # ringkv_testing::with_client(async |client| {
+    /// assert_eq!(client.increment("visits", 1).await?, 1);
+    /// assert_eq!(client.increment("visits", 10).await?, 11);
+    /// # Ok(()) });
+    /// ```
+    ///
+    /// # Errors
+    /// [`ErrorKind::InvalidData`] if the value is no number or the sum overflows, after which the value is
+    /// unchanged, and the errors of [`Client::put`].
+    pub fn increment(&self, key: impl IntoBytes, delta: i64) -> Task<'static, i64, Write, M> {
+        let key = key.into_bytes();
+        self.task(move |client, options, _| async move {
+            let ttl = options.ttl_ms.map_or(TtlChange::Keep, TtlChange::SetIfNone);
+            let command = client.atomic().act(key, Action::Increment(delta), ttl).timeout_or_default(options.timeout);
+            command.run().await?.number(0).ok_or_else(missing_result)
+        })
     }
 
     /// Appends `suffix` to the value of `key`, and returns the new length in bytes. An absent key counts as empty.
@@ -114,32 +154,22 @@ impl Client {
     /// ```
     ///
     /// # Errors
-    /// [`Error::ValueSize`] if the value would exceed 16 MiB, and the errors of [`Client::update`].
-    pub async fn append(&self, key: impl IntoBytes, suffix: impl IntoBytes) -> Result<usize, Error> {
-        self.append_with(key, suffix, &CallOptions::DEFAULT).await
-    }
-
-    /// Like [`Client::append`], with a per-call timeout, or a TTL for a key that has none yet.
-    pub async fn append_with(
-        &self,
-        key: impl IntoBytes,
-        suffix: impl IntoBytes,
-        options: &CallOptions,
-    ) -> Result<usize, Error> {
+    /// [`ErrorKind::InvalidInput`] if the value would exceed 16 MiB, and the errors of [`Client::update`].
+    pub fn append(&self, key: impl IntoBytes, suffix: impl IntoBytes) -> Task<'static, usize, Write, M> {
         let (key, suffix) = (key.into_bytes(), suffix.into_bytes());
-        let ttl = options.ttl_ms.map_or(TtlChange::Keep, TtlChange::SetIfNone);
-        let fallback = Update::start(self, key.clone(), options).with_ttl(ttl);
-        match self.atomic().step(Step { key, action: Action::Append(suffix.clone()), ttl }).commit_with(options).await {
-            Err(error) if is_too_large(&error) => {}
-            result => return result?.number(0).map(|length| length as usize).ok_or_else(missing_result),
-        }
-        let mut length = 0;
-        let append = |old: Option<&Value>| {
-            let new = [old.map_or(&[][..], |old| old), &suffix].concat();
-            length = new.len();
-            Some(new.into())
-        };
-        fallback.run(append).await?;
-        Ok(length)
+        self.task(|client, options, _| async move {
+            let ttl = options.ttl_ms.map_or(TtlChange::Keep, TtlChange::SetIfNone);
+            let (attempts, mut length) = (Attempts::start(&client, options)?, 0);
+            if let Some(commit) = client.try_step(&key, Action::Append(suffix.clone()), ttl, options).await? {
+                return commit.number(0).map(|length| length as usize).ok_or_else(missing_result);
+            }
+            let append = |old: Option<Value>| {
+                let new = [old.as_deref().unwrap_or_default(), &suffix].concat();
+                length = new.len();
+                Ok(Some(Action::Put(new.into())))
+            };
+            client.rewrite(key, ttl, attempts, append).await?;
+            Ok(length)
+        })
     }
 }

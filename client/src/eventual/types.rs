@@ -1,8 +1,12 @@
 //! One handle for each data type of eventual keyspaces.
 
-use super::{Settings, Stored, Versioned, settings_methods};
-use crate::{Bytes, Client, Context, Error, IntoBytes, NodeId};
-use ringkv_session::Update;
+use super::{Context, Eventual, Handle, Stored, Versioned};
+use crate::client::results;
+use crate::request::{Async, Mode, Plain, Request, Task};
+use crate::{Bytes, IntoBytes};
+#[cfg(doc)]
+use crate::{Client, Error, ErrorKind};
+use ringkv_session::{Error as Detail, EventualOp, Update};
 
 /// A handle for an eventual keyspace that keeps concurrent values side by side, from [`Client::siblings`].
 ///
@@ -11,8 +15,8 @@ use ringkv_session::Update;
 ///
 /// ```
 /// # ringkv_testing::with_client(async |client| {
-/// # client.create_eventual_keyspace("carts", ringkv::Resolve::Siblings).await?;
-/// use ringkv::Context;
+/// # client.create_keyspace("carts").eventual(ringkv::eventual::Resolve::Siblings).await?;
+/// use ringkv::eventual::Context;
 ///
 /// let carts = client.siblings("carts").await?;
 /// carts.put("alice", "milk", &Context::none()).await?;
@@ -24,10 +28,7 @@ use ringkv_session::Update;
 /// # Ok(()) });
 /// ```
 #[derive(Clone, Debug)]
-pub struct Siblings {
-    pub(crate) client: Client,
-    pub(crate) settings: Settings,
-}
+pub struct Siblings<M = Async>(pub(super) Handle<M>);
 
 /// A handle for an eventual keyspace in which the last writer wins, from [`Client::lww`].
 ///
@@ -36,7 +37,7 @@ pub struct Siblings {
 ///
 /// ```
 /// # ringkv_testing::with_client(async |client| {
-/// # client.create_eventual_keyspace("cache", ringkv::Resolve::Lww).await?;
+/// # client.create_keyspace("cache").eventual(ringkv::eventual::Resolve::Lww).await?;
 /// let cache = client.lww("cache").await?;
 /// cache.put("page:home", "old").await?;
 /// cache.put("page:home", "new").await?;
@@ -44,10 +45,7 @@ pub struct Siblings {
 /// # Ok(()) });
 /// ```
 #[derive(Clone, Debug)]
-pub struct Lww {
-    pub(crate) client: Client,
-    pub(crate) settings: Settings,
-}
+pub struct Lww<M = Async>(pub(super) Handle<M>);
 
 /// A handle for an eventual keyspace whose keys are sets of byte strings, from [`Client::set`].
 ///
@@ -56,7 +54,7 @@ pub struct Lww {
 ///
 /// ```
 /// # ringkv_testing::with_client(async |client| {
-/// # client.create_eventual_keyspace("tags", ringkv::Resolve::Set).await?;
+/// # client.create_keyspace("tags").eventual(ringkv::eventual::Resolve::Set).await?;
 /// let tags = client.set("tags").await?;
 /// tags.add("post1", "rust").await?;
 /// let seen = tags.members("post1").await?;
@@ -66,10 +64,7 @@ pub struct Lww {
 /// # Ok(()) });
 /// ```
 #[derive(Clone, Debug)]
-pub struct Set {
-    pub(crate) client: Client,
-    pub(crate) settings: Settings,
-}
+pub struct Set<M = Async>(pub(super) Handle<M>);
 
 /// A handle for an eventual keyspace whose keys are signed 64-bit counters, from [`Client::counter`].
 ///
@@ -78,33 +73,27 @@ pub struct Set {
 ///
 /// ```
 /// # ringkv_testing::with_client(async |client| {
-/// # client.create_eventual_keyspace("likes", ringkv::Resolve::Counter).await?;
+/// # client.create_keyspace("likes").eventual(ringkv::eventual::Resolve::Counter).await?;
 /// let likes = client.counter("likes").await?;
 /// likes.add("post1", 1).await?;
 /// assert_eq!(likes.get("post1").await?, 1);
 /// # Ok(()) });
 /// ```
 #[derive(Clone, Debug)]
-pub struct Counter {
-    pub(crate) client: Client,
-    pub(crate) settings: Settings,
-}
+pub struct Counter<M = Async>(pub(super) Handle<M>);
 
-settings_methods!(Siblings, Lww, Set, Counter);
-
-impl Siblings {
+impl<M: Mode> Siblings<M> {
     /// Reads the values of `key` from R replicas, and repairs those of them that are behind.
     ///
     /// # Errors
-    /// - [`Error::EventualKeySize`] unless the key is 1 to 65,527 bytes long.
-    /// - [`Error::BadQuorum`] if R is 0 or above the keyspace's replica count.
-    /// - [`Error::Rejected`] with the [status](Error::status) [`NoQuorum`](crate::Status::NoQuorum) if no coordinator
+    /// - [`ErrorKind::InvalidInput`] unless the key is 1 to 65,527 bytes long, and R is from 1 to the keyspace's
+    ///   replica count.
+    /// - [`ErrorKind::Unavailable`] if no coordinator
     ///   reached R replicas.
-    /// - [`Error::Deadline`] if no replica answered before the timeout.
-    /// - [`Error::NoReplica`], [`Error::KeyspaceDropped`], [`Error::Overloaded`], [`Error::Closed`] and
-    ///   [`Error::Forked`].
-    pub async fn get(&self, key: impl IntoBytes) -> Result<Versioned, Error> {
-        self.settings.read_values(&self.client, key.into_bytes()).await
+    /// - [`ErrorKind::Timeout`] if no replica answered before the timeout.
+    /// - [`ErrorKind::NoKeyspace`] and [`ErrorKind::Closed`], as for [`Client::get`].
+    pub fn get(&self, key: impl IntoBytes) -> Request<'_, Versioned, Eventual, M> {
+        self.0.read_values(key)
     }
 
     /// Adds `value` to `key`, and removes the values that the read of `context` has seen. With [`Context::none`], the
@@ -116,19 +105,21 @@ impl Siblings {
     /// # Errors
     /// A write that returns an error may still have been applied. Check [`Error::outcome`] or [`Error::advice`].
     ///
-    /// - [`Error::Underreplicated`] if the write is stored, but on fewer than W nodes. Do not repeat it.
-    /// - [`Error::EventualKeySize`] unless the key is 1 to 65,527 bytes long.
-    /// - [`Error::EventualValueSize`] if the value is longer than 1 MiB.
-    /// - [`Error::BadQuorum`] if W is 0 or above the keyspace's replica count.
-    /// - [`Error::BadContext`] if the context is damaged or belongs to another key.
-    /// - [`Error::Rejected`] with the [status](Error::status) [`ObjectFull`](crate::Status::ObjectFull) if the key
+    /// - [`ErrorKind::Incomplete`] if the write is stored, but on fewer than W nodes. Do not repeat it.
+    /// - [`ErrorKind::InvalidInput`] unless the key is 1 to 65,527 bytes long, the value is at most 1 MiB, W is from 1
+    ///   to the keyspace's replica count, and the context is from a read of this key.
+    /// - [`ErrorKind::InvalidData`] if the key
     ///   would have more than 64 siblings or 1 MiB. Read the key, and write with the context.
-    /// - [`Error::Deadline`] if no replica acknowledged the write before the timeout.
-    /// - [`Error::NoReplica`], [`Error::KeyspaceDropped`], [`Error::Overloaded`], [`Error::Closed`] and
-    ///   [`Error::Forked`].
-    pub async fn put(&self, key: impl IntoBytes, value: impl IntoBytes, context: &Context) -> Result<Stored, Error> {
+    /// - [`ErrorKind::Timeout`] if no replica acknowledged the write before the timeout.
+    /// - [`ErrorKind::NoKeyspace`] and [`ErrorKind::Closed`], as for [`Client::get`].
+    pub fn put(
+        &self,
+        key: impl IntoBytes,
+        value: impl IntoBytes,
+        context: &Context,
+    ) -> Request<'_, Stored, Eventual, M> {
         let update = Update::Replace(Some(value.into_bytes()), context.clone());
-        self.settings.write(&self.client, key.into_bytes(), update).await
+        self.0.write(key, update)
     }
 
     /// Removes the values of `key` that the read of `context` has seen. Concurrent values stay, and with
@@ -136,19 +127,20 @@ impl Siblings {
     ///
     /// # Errors
     /// The errors of [`Siblings::put`].
-    pub async fn delete(&self, key: impl IntoBytes, context: &Context) -> Result<Stored, Error> {
-        self.settings.write(&self.client, key.into_bytes(), Update::Replace(None, context.clone())).await
+    pub fn delete(&self, key: impl IntoBytes, context: &Context) -> Request<'_, Stored, Eventual, M> {
+        self.0.write(key, Update::Replace(None, context.clone()))
     }
 }
 
-impl Lww {
+impl<M: Mode> Lww<M> {
     /// Reads the latest value of `key` that R replicas hold. Returns `None` if the key is absent or deleted.
     ///
     /// # Errors
     /// The errors of [`Siblings::get`].
-    pub async fn get(&self, key: impl IntoBytes) -> Result<Option<Bytes>, Error> {
-        let object = self.settings.read_object(&self.client, key.into_bytes()).await?;
-        Ok(object.and_then(|object| object.winner()?.value.clone()))
+    pub fn get(&self, key: impl IntoBytes) -> Request<'_, Option<Bytes>, Eventual, M> {
+        self.0.call(key, EventualOp::Get, |reply| {
+            Ok(results::object(reply)?.and_then(|object| object.winner()?.value.clone()))
+        })
     }
 
     /// Sets `key` to `value`, which has at most 1 MiB.
@@ -157,52 +149,52 @@ impl Lww {
     ///
     /// # Errors
     /// The errors of [`Siblings::put`], except those of contexts and siblings.
-    pub async fn put(&self, key: impl IntoBytes, value: impl IntoBytes) -> Result<Stored, Error> {
-        self.settings.write(&self.client, key.into_bytes(), Update::Assign(Some(value.into_bytes()))).await
+    pub fn put(&self, key: impl IntoBytes, value: impl IntoBytes) -> Request<'_, Stored, Eventual, M> {
+        self.0.write(key, Update::Assign(Some(value.into_bytes())))
     }
 
     /// Deletes `key`. Succeeds even if the key is absent. A delete competes with concurrent puts like a value.
     ///
     /// # Errors
     /// The errors of [`Lww::put`].
-    pub async fn delete(&self, key: impl IntoBytes) -> Result<Stored, Error> {
-        self.settings.write(&self.client, key.into_bytes(), Update::Assign(None)).await
+    pub fn delete(&self, key: impl IntoBytes) -> Request<'_, Stored, Eventual, M> {
+        self.0.write(key, Update::Assign(None))
     }
 }
 
-impl Set {
+impl<M: Mode> Set<M> {
     /// Reads the elements of the set `key` from R replicas. An absent key is an empty set.
     ///
     /// # Errors
     /// The errors of [`Siblings::get`].
-    pub async fn members(&self, key: impl IntoBytes) -> Result<Versioned, Error> {
-        self.settings.read_values(&self.client, key.into_bytes()).await
+    pub fn members(&self, key: impl IntoBytes) -> Request<'_, Versioned, Eventual, M> {
+        self.0.read_values(key)
     }
 
     /// Adds `element` to the set `key`. Succeeds even if the set has the element.
     ///
     /// # Errors
-    /// The errors of [`Siblings::put`]. [`ObjectFull`](crate::Status::ObjectFull) means that the set would exceed
+    /// The errors of [`Siblings::put`]. [`ErrorKind::InvalidData`] means that the set would exceed
     /// 1 MiB.
-    pub async fn add(&self, key: impl IntoBytes, element: impl IntoBytes) -> Result<Stored, Error> {
-        self.settings.write(&self.client, key.into_bytes(), Update::Add(element.into_bytes())).await
+    pub fn add(&self, key: impl IntoBytes, element: impl IntoBytes) -> Request<'_, Stored, Eventual, M> {
+        self.0.write(key, Update::Add(element.into_bytes()))
     }
 
     /// Undoes the additions of `element` that the read of `context` has seen. After any other addition, the element
     /// stays. One context serves for any number of removals from its set.
     ///
     /// # Errors
-    /// - [`Error::Rejected`] with the [status](Error::status) [`ContextAhead`](crate::Status::ContextAhead) if no
+    /// - [`ErrorKind::Unavailable`] if no
     ///   reachable replica has the additions that the context covers.
     /// - The errors of [`Siblings::put`].
-    pub async fn remove(
+    pub fn remove(
         &self,
         key: impl IntoBytes,
         element: impl IntoBytes,
         context: &Context,
-    ) -> Result<Stored, Error> {
+    ) -> Request<'_, Stored, Eventual, M> {
         let update = Update::Remove(element.into_bytes(), context.clone());
-        self.settings.write(&self.client, key.into_bytes(), update).await
+        self.0.write(key, update)
     }
 
     /// Reads the set `key`, and removes `element` with the context of that read. Returns whether the read has found the
@@ -210,7 +202,7 @@ impl Set {
     ///
     /// ```
     /// # ringkv_testing::with_client(async |client| {
-    /// # client.create_eventual_keyspace("tags", ringkv::Resolve::Set).await?;
+    /// # client.create_keyspace("tags").eventual(ringkv::eventual::Resolve::Set).await?;
     /// # let tags = client.set("tags").await?;
     /// tags.add("post1", "draft").await?;
     /// assert!(tags.discard("post1", "draft").await?);
@@ -220,25 +212,29 @@ impl Set {
     ///
     /// # Errors
     /// The errors of [`Set::members`] and [`Set::remove`].
-    pub async fn discard(&self, key: impl IntoBytes, element: impl IntoBytes) -> Result<bool, Error> {
+    pub fn discard(&self, key: impl IntoBytes, element: impl IntoBytes) -> Task<'_, bool, Plain, M> {
         let (key, element) = (key.into_bytes(), element.into_bytes());
-        let seen = self.members(&key).await?;
-        if seen.values.binary_search(&element).is_err() {
-            return Ok(false);
-        }
-        self.remove(key, element, &seen.context).await.map(|_| true)
+        self.0.client.task(move |_, options, _| async move {
+            let seen = self.members(&key).timeout_or_default(options.timeout).run().await?;
+            if seen.values.binary_search(&element).is_err() {
+                return Ok(false);
+            }
+            self.remove(key, element, &seen.context).timeout_or_default(options.timeout).run().await.map(|_| true)
+        })
     }
 }
 
-impl Counter {
+impl<M: Mode> Counter<M> {
     /// Reads the counter `key` from R replicas. An absent key counts as 0.
     ///
     /// # Errors
-    /// [`Error::CounterRange`] if concurrent increments have carried the sum beyond the range of an `i64`, and the
+    /// [`ErrorKind::InvalidData`] if concurrent increments have carried the sum beyond the range of an `i64`, and the
     /// errors of [`Siblings::get`].
-    pub async fn get(&self, key: impl IntoBytes) -> Result<i64, Error> {
-        let sum = self.settings.read_object(&self.client, key.into_bytes()).await?.map_or(0, |object| object.sum());
-        i64::try_from(sum).map_err(|_| Error::CounterRange { sum: sum.to_string() })
+    pub fn get(&self, key: impl IntoBytes) -> Request<'_, i64, Eventual, M> {
+        self.0.call(key, EventualOp::Get, |reply| {
+            let sum = results::object(reply)?.map_or(0, |object| object.sum());
+            i64::try_from(sum).map_err(|_| Detail::CounterRange { sum: sum.to_string() }.into())
+        })
     }
 
     /// Adds `amount`, which may be negative, to the counter `key`.
@@ -247,11 +243,11 @@ impl Counter {
     /// is lost, the call fails with an unknown [outcome](Error::outcome), and a repetition may count twice.
     ///
     /// # Errors
-    /// - [`Error::Rejected`] with the [status](Error::status) [`Overflow`](crate::Status::Overflow) if the counter
+    /// - [`ErrorKind::InvalidData`] if the counter
     ///   would leave the range of an `i64`.
-    /// - [`Error::Rejected`] with an unknown outcome if the connection failed before the reply.
+    /// - [`ErrorKind::Unavailable`] with an unknown outcome if the connection failed before the reply.
     /// - The errors of [`Lww::put`].
-    pub async fn add(&self, key: impl IntoBytes, amount: i64) -> Result<Stored, Error> {
-        self.settings.write(&self.client, key.into_bytes(), Update::Increment(amount)).await
+    pub fn add(&self, key: impl IntoBytes, amount: i64) -> Request<'_, Stored, Eventual, M> {
+        self.0.write(key, Update::Increment(amount))
     }
 }

@@ -5,9 +5,12 @@ mod misuse;
 mod telemetry;
 
 use fake::{Behavior, FakeCluster};
-use ringkv::{Advice, Bytes, CallOptions, Client, Error, NodeId, Outcome, Status, StoreId};
+use ringkv::internal::{ClientExt, Detail, ErrorExt, per_key};
+use ringkv::{Advice, Bytes, Client, Error, Outcome};
 use ringkv_wire::frame::Kind;
 use ringkv_wire::hello::{HandshakeStatus, Hello};
+use ringkv_wire::ids::StoreId;
+use ringkv_wire::status::Status;
 use std::time::Duration;
 use tokio::io::AsyncWriteExt;
 
@@ -53,10 +56,10 @@ async fn keyspaces_are_isolated() {
     let other = client.keyspace("other").await.expect("keyspace exists");
     other.put("key", "1").await.expect("put");
     assert_eq!(client.get("key").await, Ok(None));
-    assert_eq!(client.keyspace("nowhere").await.err(), Some(Error::NoKeyspace("nowhere".into())));
+    assert_eq!(client.keyspace("nowhere").await.err(), Some(Detail::NoKeyspace("nowhere".into()).into()));
     assert_eq!(client.stats().await.expect("stats").map_refetches, 1, "only an unknown name refreshes the map");
     let named = Client::builder().seeds(fake.seeds()).keyspace("nowhere").connect().await;
-    assert_eq!(named.err(), Some(Error::NoKeyspace("nowhere".into())));
+    assert_eq!(named.err(), Some(Detail::NoKeyspace("nowhere".into()).into()));
 }
 
 #[tokio::test]
@@ -76,7 +79,7 @@ async fn every_key_goes_to_its_leader_without_a_second_hop() {
 #[tokio::test]
 async fn redirects_are_followed_and_remembered() {
     let (fake, client) = connected().await;
-    let shard = fake.map.shard_of(ringkv::KeyspaceId(1), b"key").expect("key has a shard");
+    let shard = fake.map.shard_of(ringkv_wire::ids::KeyspaceId(1), b"key").expect("key has a shard");
     let leader = shard.replicas[2].store;
     fake.state().leaders.insert(shard.id, leader);
     client.put("key", "10").await.expect("put");
@@ -107,16 +110,15 @@ async fn a_retry_keeps_its_token_and_applies_once() {
 #[tokio::test]
 async fn deadline_outcome_is_unknown_if_sent_and_not_applied_if_rejected() {
     let (fake, client) = connected().await;
-    let options = CallOptions::new().timeout(Duration::from_millis(300));
     fake.set_behavior(|_| Behavior::Ignore);
-    let error = client.put_with("key", "10", &options).await.expect_err("no store replies");
+    let error = client.put("key", "10").timeout(Duration::from_millis(300)).await.expect_err("no store replies");
     assert_eq!((error.outcome(), error.advice()), (Outcome::Unknown, Advice::VerifyByRead), "{error}");
     assert!(error.failure().is_some_and(|f| f.attempts >= 1 && f.shard.is_some() && f.store.is_some()));
-    let error = client.get_with("key", &options).await.expect_err("no store replies");
+    let error = client.get("key").timeout(Duration::from_millis(300)).await.expect_err("no store replies");
     assert_eq!((error.outcome(), error.advice()), (Outcome::NotApplied, Advice::Retry));
     fake.set_behavior(|_| Behavior::Reject(Status::Busy));
     // Use a key of another shard, because the first shard may still be backing off.
-    let error = client.put_with("other key", "10", &options).await.expect_err("rejected");
+    let error = client.put("other key", "10").timeout(Duration::from_millis(300)).await.expect_err("rejected");
     assert_eq!((error.outcome(), error.advice()), (Outcome::NotApplied, Advice::Retry), "{error}");
 }
 
@@ -158,19 +160,19 @@ async fn batch_calls_return_per_key_results_in_order() {
     let pairs: Vec<(String, String)> = (0..5_000).map(|i| (format!("k{i}"), format!("v{i}"))).collect();
     let mut all = pairs.clone();
     all.insert(10, (String::new(), "no key".into()));
-    let written = client.put_many(all).await;
+    let written = per_key(client.put_many(all).await);
     assert_eq!(written.len(), 5_001);
     for (i, result) in written.iter().enumerate() {
-        assert_eq!(result.as_ref().err(), (i == 10).then_some(&Error::KeySize { bytes: 0 }));
+        assert_eq!(result.as_ref().err(), (i == 10).then_some(&Error::from(Detail::KeySize { bytes: 0 })));
     }
-    let found = client.get_many(pairs.iter().map(|(k, _)| k).chain([&"absent".to_string()])).await;
+    let found = per_key(client.get_many(pairs.iter().map(|(k, _)| k).chain([&"absent".to_string()])).await);
     assert_eq!(found.len(), 5_001);
     for ((_, value), found) in pairs.iter().zip(&found) {
-        assert_eq!(found.expect("get").as_deref(), Some(value.as_bytes()));
+        assert_eq!(found.as_ref().expect("get").as_deref(), Some(value.as_bytes()));
     }
     assert!(found.get(5_000).is_some_and(|absent| matches!(absent, Ok(None))));
     assert!(fake.state().requests.iter().all(|s| s.keys <= 1_024));
-    assert!(client.get_many(Vec::<String>::new()).await.is_empty());
+    assert!(per_key(client.get_many(Vec::<String>::new()).await).is_empty());
 }
 
 #[tokio::test]
@@ -178,8 +180,8 @@ async fn large_values_are_sent_in_chunks() {
     let (_fake, client) = connected().await;
     let large: Vec<u8> = (0..16 << 20).map(|i: u32| (i % 251) as u8).collect();
     let pairs: Vec<(String, Vec<u8>)> = (0..4).map(|i| (format!("large{i}"), large.clone())).collect();
-    assert!(client.put_many(pairs).await.iter().all(Result::is_ok));
-    for found in &client.get_many((0..4).map(|i| format!("large{i}"))).await {
+    client.put_many(pairs).await.expect("put");
+    for found in per_key(client.get_many((0..4).map(|i| format!("large{i}"))).await) {
         assert!(found.expect("get").as_deref() == Some(&large[..]));
     }
 }
@@ -187,10 +189,10 @@ async fn large_values_are_sent_in_chunks() {
 #[tokio::test]
 async fn oversized_keys_and_values_are_not_sent() {
     let (fake, client) = connected().await;
-    assert_eq!(client.get("").await, Err(Error::KeySize { bytes: 0 }));
-    assert_eq!(client.put(vec![0; 65_536], "v").await, Err(Error::KeySize { bytes: 65_536 }));
+    assert_eq!(client.get("").await, Err(Detail::KeySize { bytes: 0 }.into()));
+    assert_eq!(client.put(vec![0; 65_536], "v").await, Err(Detail::KeySize { bytes: 65_536 }.into()));
     let error = client.put("k", vec![0; (16 << 20) + 1]).await.expect_err("value is too long");
-    assert_eq!(error, Error::ValueSize { bytes: (16 << 20) + 1 });
+    assert_eq!(error, Error::from(Detail::ValueSize { bytes: (16 << 20) + 1 }));
     assert_eq!((error.outcome(), error.advice()), (Outcome::NotApplied, Advice::FixRequest));
     assert!(fake.state().requests.is_empty());
     client.put(vec![0; 65_535], "v").await.expect("key of maximum length");
@@ -199,7 +201,7 @@ async fn oversized_keys_and_values_are_not_sent() {
 #[tokio::test]
 async fn client_fails_over_when_a_store_is_down() {
     let (fake, client) = connected().await;
-    let shard = fake.map.shard_of(ringkv::KeyspaceId(1), b"key").expect("key has a shard").clone();
+    let shard = fake.map.shard_of(ringkv_wire::ids::KeyspaceId(1), b"key").expect("key has a shard").clone();
     let (failed, next) = (shard.replicas[0].store, shard.replicas[1].store);
     client.put("key", "1").await.expect("put");
     {
@@ -224,8 +226,8 @@ async fn client_fails_over_when_a_store_is_down() {
 #[tokio::test]
 async fn status_and_map() {
     let (fake, client) = connected().await;
-    assert_eq!(client.status(NodeId(2)).await, Ok("{\"store\":\"n2/0\"}".into()));
-    assert!(client.status(NodeId(9)).await.is_err());
+    assert_eq!(client.store_status(StoreId::new(2, 0)).await, Ok("{\"store\":\"n2/0\"}".into()));
+    assert!(client.store_status(StoreId::new(9, 0)).await.is_err());
     assert_eq!(*client.map().await.expect("map"), *fake.map);
 }
 
@@ -243,7 +245,10 @@ async fn connect_fails_without_a_reachable_seed() {
 #[tokio::test]
 async fn malformed_seed_is_rejected() {
     let error = Client::builder().seeds(["127.0.0.1:1", "db1"]).connect().await.expect_err("db1 has no port");
-    assert!(matches!(&error, Error::Seed(text) if text.contains("\"db1\": the port is missing")), "{error}");
+    assert!(
+        matches!(error.detail(), Some(Detail::Seed(text)) if text.contains("\"db1\": the port is missing")),
+        "{error}"
+    );
 }
 
 #[tokio::test]
@@ -292,43 +297,43 @@ async fn dropping_the_last_clone_closes_connections() {
 #[test]
 fn blocking_client_works_across_threads() {
     let (_server, fake, builder) = misuse::cluster();
-    let client = ringkv::blocking::Client::connect(builder).expect("connect");
+    let client = builder.connect_blocking().expect("connect");
     let threads: Vec<_> = (0..8)
         .map(|t| {
             let client = client.clone();
             std::thread::spawn(move || {
                 for i in 0..50 {
-                    client.put(format!("{t}/{i}"), format!("{i}")).expect("put");
+                    client.put(format!("{t}/{i}"), format!("{i}")).wait().expect("put");
                 }
             })
         })
         .collect();
     threads.into_iter().for_each(|t| t.join().expect("thread does not panic"));
-    assert_eq!(client.get("3/7").expect("get").as_deref(), Some(&b"7"[..]));
-    client.delete("3/7").expect("delete");
-    assert!(client.put_many([("a", "1"), ("b", "2")]).iter().all(Result::is_ok));
-    assert!(client.get_many(["a", "3/7"]).get(1).is_some_and(|absent| matches!(absent, Ok(None))));
-    assert_eq!(client.keyspace("other").expect("exists").get("a"), Ok(None));
-    assert_eq!(client.status(NodeId(1)), Ok("{\"store\":\"n1/0\"}".into()));
+    assert_eq!(client.get("3/7").wait().expect("get").as_deref(), Some(&b"7"[..]));
+    client.delete("3/7").wait().expect("delete");
+    client.put_many([("a", "1"), ("b", "2")]).wait().expect("put");
+    assert!(per_key(client.get_many(["a", "3/7"]).wait()).get(1).is_some_and(|absent| matches!(absent, Ok(None))));
+    assert_eq!(client.keyspace("other").wait().expect("exists").get("a").wait(), Ok(None));
+    assert_eq!(client.store_status(StoreId::new(1, 0)).wait(), Ok("{\"store\":\"n1/0\"}".into()));
     assert_eq!(fake.state().requests.iter().filter(|s| s.kind == Kind::Write).map(|s| s.keys).sum::<usize>(), 403);
-    assert!(ringkv::blocking::Client::connect(Client::builder()).is_err());
+    assert!(Client::builder().connect_blocking().is_err());
 }
 
 /// Submits `calls` reads of 64 keys each, all before the driver runs again.
-fn burst(client: &Client, calls: usize) -> impl Future<Output = Vec<ringkv::MultiGetResults>> {
+fn burst(client: &Client, calls: usize) -> impl Future<Output = Vec<Vec<Option<ringkv::Value>>>> {
     // Poll each future by hand, because `join_all` may yield after polling only some of them.
     let mut calls_in_flight: Vec<_> =
         (0..calls).map(|_| Box::pin(client.get_many((0..64u8).map(|key| [key])))).collect();
     let mut cx = std::task::Context::from_waker(std::task::Waker::noop());
     assert!(calls_in_flight.iter_mut().all(|call| call.as_mut().poll(&mut cx).is_pending()));
-    futures_util::future::join_all(calls_in_flight)
+    async { futures_util::future::try_join_all(calls_in_flight).await.expect("get") }
 }
 
 /// Returns how many keys of a burst had completed when the call queued after the burst was submitted.
 async fn keys_done_before_last_call(client: &Client) -> u64 {
     let before = client.stats().await.expect("stats").stages.keys;
     let (results, last) = tokio::join!(burst(client, 400), client.stats());
-    assert!(results.iter().flatten().all(|found| found == Ok(None)));
+    assert!(results.iter().flatten().all(Option::is_none));
     last.expect("stats").stages.keys - before
 }
 
@@ -367,7 +372,7 @@ async fn busy_runtime_submits_more_than_one_slice_per_poll() {
 #[tokio::test]
 async fn seed_without_a_cluster_names_the_remedy() {
     let error = refusal_of(|hello| Hello { status: HandshakeStatus::NoCluster, ..hello }).await;
-    assert!(matches!(&error, Error::NoCluster(text) if text.starts_with("127.0.0.1:")), "{error}");
+    assert!(matches!(error.detail(), Some(Detail::NoCluster(text)) if text.starts_with("127.0.0.1:")), "{error}");
     assert_eq!(error.advice(), Advice::Retry);
     assert!(error.to_string().contains("kvctl cluster init"), "{error}");
 }

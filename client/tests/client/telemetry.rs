@@ -1,7 +1,9 @@
 //! The client's statistics and spans.
 
 use crate::fake::Behavior;
-use ringkv::{CallKind, CallOptions, ErrorCounts, Status, blocking};
+use ringkv::internal::ErrorExt;
+use ringkv::stats::{CallKind, ErrorCounts};
+use ringkv_wire::status::Status;
 use std::cell::RefCell;
 use std::fmt::{Debug, Write};
 use std::sync::Once;
@@ -82,8 +84,8 @@ async fn each_call_has_a_span_under_its_caller_without_keys_or_values() {
     take_spans();
     let calls = async {
         client.put("secret", "secret").await.expect("put");
-        other.get_many(["secret1", "secret2"]).await;
-        client.atomic().delete("secret1").delete("secret2").commit().await.expect_err("the keys have no common tag");
+        other.get_many(["secret1", "secret2"]).await.expect("get");
+        client.atomic().delete("secret1").delete("secret2").await.expect_err("the keys have no common tag");
         fake.set_behavior(|_| Behavior::Ignore);
         assert!(futures_util::poll!(Box::pin(client.get("secret"))).is_pending());
     };
@@ -96,8 +98,7 @@ async fn each_call_has_a_span_under_its_caller_without_keys_or_values() {
     ];
     assert_eq!(take_spans(), expected);
 
-    let short = CallOptions::new().timeout(Duration::from_millis(20));
-    let error = client.get_with("secret", &short).await.expect_err("no store replies");
+    let error = client.get("secret").timeout(Duration::from_millis(20)).await.expect_err("no store replies");
     let [span] = &take_spans()[..] else { panic!("one call has one span") };
     assert!(span.contains("outcome=not_applied error=deadline"), "{span}");
     assert!(span.ends_with(&format!("attempts={}", error.failure().expect("a deadline has one").attempts)), "{span}");
@@ -106,11 +107,11 @@ async fn each_call_has_a_span_under_its_caller_without_keys_or_values() {
 #[test]
 fn blocking_client_has_spans_and_statistics() {
     let (_server, _fake, builder) = crate::misuse::cluster();
-    let client = blocking::Client::connect(builder).expect("connect");
+    let client = builder.connect_blocking().expect("connect");
     take_spans();
-    tracing::info_span!("caller").in_scope(|| client.delete("key")).expect("delete");
+    tracing::info_span!("caller").in_scope(|| client.delete("key").wait()).expect("delete");
     assert_eq!(take_spans(), ["caller>ringkv operation=delete keyspace=default keys=1 outcome=ok"]);
-    assert_eq!(client.stats().expect("stats").calls.completed.of(CallKind::Delete), 1);
+    assert_eq!(client.stats().wait().expect("stats").calls.completed.of(CallKind::Delete), 1);
 }
 
 #[tokio::test]
@@ -122,11 +123,10 @@ async fn statistics_count_calls_errors_reconnects_and_pending_calls() {
     client.get("key").await.expect("get");
     client.get("").await.expect_err("the key is empty");
     fake.set_behavior(|_| Behavior::Reject(Status::Malformed));
-    client.put_many([("a", "1"), ("b", "2")]).await;
+    client.put_many([("a", "1"), ("b", "2")]).await.expect_err("the stores refuse writes");
 
     fake.set_behavior(|_| Behavior::Ignore);
-    let endless = CallOptions::new().timeout(Duration::MAX);
-    let mut pending = Box::pin(client.get_with("key", &endless));
+    let mut pending = Box::pin(client.get("key").timeout(Duration::MAX));
     assert!(futures_util::poll!(&mut pending).is_pending());
     let stats = client.stats().await.expect("stats");
     let counts: Vec<_> = stats.calls.completed.iter().filter(|(_, count)| *count > 0).collect();

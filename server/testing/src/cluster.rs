@@ -5,12 +5,15 @@ use crate::descriptors::Share;
 use crate::node::Node;
 use crate::survey::{self, Checked, Obstacle, Targets};
 use kvnode::boot::embedded::{self, EmbeddedNode};
-use ringkv::{Address, Builder, Client, Credential, NodeId, Resolve, blocking};
+use ringkv::eventual::Resolve;
+use ringkv::{Builder, Client, Credential, blocking};
 use ringkv_admin::wait::{Wait, WaitError};
 use ringkv_admin::{Admin, KeyspaceOptions, ShardId, Survey};
 use ringkv_pki::{Trust, now_s};
 use ringkv_wire::access::Token;
+use ringkv_wire::address::Address;
 use ringkv_wire::eventual::EventualSetting;
+use ringkv_wire::ids::NodeId;
 use ringkv_wire::msg::admin::{InitOptions, SettingsChange};
 use ringkv_wire::ring::topology::DEFAULT_KEYSPACE;
 use std::time::{Duration, Instant};
@@ -50,7 +53,7 @@ impl TestCluster {
     ///
     /// ```
     /// let cluster = ringkv_testing::TestCluster::start(1)?;
-    /// assert_eq!(cluster.blocking_client()?.get("key")?, None);
+    /// assert_eq!(cluster.blocking_client()?.get("key").wait()?, None);
     /// # Ok::<(), ringkv_testing::Error>(())
     /// ```
     ///
@@ -66,7 +69,7 @@ impl TestCluster {
     /// ```
     /// let cluster = ringkv_testing::TestCluster::start_secured(1)?;
     /// let builder = ringkv::Client::builder().seeds(cluster.seeds()).credential(cluster.credential());
-    /// assert_eq!(ringkv::blocking::Client::connect(builder)?.get("key")?, None);
+    /// assert_eq!(builder.connect_blocking()?.get("key").wait()?, None);
     /// # Ok::<(), ringkv_testing::Error>(())
     /// ```
     ///
@@ -134,7 +137,7 @@ impl TestCluster {
     /// Those of [`TestCluster::client`].
     pub fn blocking_client(&self) -> Result<blocking::Client, Error> {
         self.running()?;
-        Ok(blocking::Client::connect(self.builder())?)
+        Ok(self.builder().connect_blocking()?)
     }
 
     /// Connects a new handle for administration, on the current tokio runtime. Its calls time out after 60 s.

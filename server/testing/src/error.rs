@@ -1,7 +1,8 @@
 //! The errors of a test cluster.
 
 use crate::cluster::{NODES_MAX, WAIT_LIMIT};
-use ringkv::{AdminError, NodeId};
+use ringkv_admin::AdminError;
+use ringkv_wire::ids::NodeId;
 use std::{fmt, io};
 
 /// The reason why a call of a [`TestCluster`](crate::TestCluster) failed.

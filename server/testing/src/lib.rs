@@ -9,8 +9,10 @@ mod survey;
 
 pub use cluster::TestCluster;
 pub use error::Error;
-pub use ringkv::{self, NodeId, Resolve};
+pub use ringkv;
+pub use ringkv::eventual::Resolve;
 pub use ringkv_admin;
+pub use ringkv_wire::ids::NodeId;
 
 use std::pin::Pin;
 

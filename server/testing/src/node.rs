@@ -4,7 +4,7 @@ use crate::Error;
 use kvnode::boot::embedded::{self, EmbeddedNode};
 use kvnode::config::{Config, TlsSettings};
 use kvnode::error::NodeError;
-use ringkv::NodeId;
+use ringkv_wire::ids::NodeId;
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
 use std::path::Path;

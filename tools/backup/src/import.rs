@@ -7,7 +7,7 @@ use std::io::{BufRead, BufReader, Read};
 use anyhow::Context;
 use futures_util::future::join_all;
 use indicatif::ProgressBar;
-use ringkv::{Bytes, CallOptions, Client, Outcome};
+use ringkv::{Bytes, Client, Outcome};
 
 use crate::Work;
 use crate::line::{self, LINE_BYTES_MAX, Put};
@@ -94,8 +94,7 @@ impl Import {
     /// Writes concurrently, and returns the error of the first line that failed.
     async fn write_batch(&mut self, client: &Client, batch: HashMap<Bytes, (u64, Put)>) -> anyhow::Result<()> {
         let write = async |(number, put): (u64, Put)| {
-            let options = put.ttl.map_or(CallOptions::new(), |ttl| CallOptions::new().ttl(ttl));
-            let error = client.put_with(put.key, put.value, &options).await.err();
+            let error = client.put(put.key, put.value).ttl(put.ttl).await.err();
             (number, error.filter(|error| error.outcome() != Outcome::Applied))
         };
         let results = join_all(batch.into_values().map(write)).await;

@@ -7,14 +7,16 @@ use std::time::Duration;
 use anyhow::{anyhow, bail, ensure};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use ringkv::{Bytes, Error, Row};
+use ringkv::Bytes;
+use ringkv::internal::Detail;
+use ringkv::scan::Row;
 use ringkv_wire::limits::{KEY_BYTES_MAX, TTL_MS_MAX, VALUE_BYTES_MAX};
 use serde::{Deserialize, Serialize};
 
 /// The longest valid line without spaces, in bytes. JSON needs 6 bytes for a control character.
 pub const LINE_BYTES_MAX: usize = 6 * (KEY_BYTES_MAX + VALUE_BYTES_MAX) + 1024;
 
-/// A key and a value are text if they are UTF-8, and otherwise base64 (RFC 4648 §4).
+/// A key and a value are text if they are UTF-8, and otherwise base64 (RFC 4648 Error::from(Detail::4)).
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Line<'r> {
@@ -72,8 +74,8 @@ pub(crate) fn parse(text: &[u8]) -> anyhow::Result<Put> {
     let line: Line<'_> = serde_json::from_slice(text.trim_ascii_end())
         .map_err(|error| anyhow!("{:.300}", error.to_string().replace("at line 1 column", "at column")))?;
     let (key, value) = (decode("key", line.key, line.key_base64)?, decode("value", line.value, line.value_base64)?);
-    ensure!((1..=KEY_BYTES_MAX).contains(&key.len()), "{}", Error::KeySize { bytes: key.len() });
-    ensure!(value.len() <= VALUE_BYTES_MAX, "{}", Error::ValueSize { bytes: value.len() });
+    ensure!((1..=KEY_BYTES_MAX).contains(&key.len()), "{}", Detail::KeySize { bytes: key.len() });
+    ensure!(value.len() <= VALUE_BYTES_MAX, "{}", Detail::ValueSize { bytes: value.len() });
     ensure!(line.ttl_ms.is_none_or(|ms| (1..=TTL_MS_MAX).contains(&ms)), "`ttl_ms` must be 1 to {TTL_MS_MAX}");
     Ok(Put { key, value, ttl: line.ttl_ms.map(Duration::from_millis) })
 }

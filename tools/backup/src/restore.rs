@@ -6,10 +6,13 @@ use anyhow::Context as _;
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
 use indicatif::ProgressBar;
-use ringkv::{CallOptions, Client, Context, Counter, Error, Lww, Outcome, Resolve, Set, Siblings, Status};
+use ringkv::eventual::{Context, Counter, Lww, Resolve, Set, Siblings};
+use ringkv::internal::{ClientExt, Detail, ErrorExt};
+use ringkv::{Client, Error, Outcome};
 use ringkv_process::errln;
 use ringkv_process::machine::facts::wall_ms;
 use ringkv_wire::limits::TTL_MS_MAX;
+use ringkv_wire::status::Status;
 
 use crate::Work;
 use crate::layer::Merge;
@@ -97,7 +100,7 @@ impl Writer {
     /// Returns the writer of the keyspace `name`, to which `client` is bound.
     async fn new(client: Client, name: &str) -> anyhow::Result<Writer> {
         let map = client.map().await?;
-        let info = map.keyspace(name).ok_or_else(|| Error::NoKeyspace(name.to_owned()))?;
+        let info = map.keyspace(name).ok_or_else(|| Error::from(Detail::NoKeyspace(name.to_owned())))?;
         let Some(setting) = info.eventual else { return Ok(Writer::Strong(client)) };
         // A keyspace with W = 1 would otherwise count as restored while a single node has the data.
         let majority = map.pool(info.pool).and_then(|pool| pool.eventual).map_or(1, |pool| pool.majority());
@@ -144,12 +147,12 @@ impl Writer {
     async fn put(&self, key: Bytes, value: Bytes, expiry_ms: u64) -> Result<Written, Error> {
         let stored = match self {
             Writer::Strong(client) => {
-                let options = match expiry_ms.saturating_sub(wall_ms()).min(TTL_MS_MAX) {
-                    _ if expiry_ms == 0 => CallOptions::new(),
+                let ttl = match expiry_ms.saturating_sub(wall_ms()).min(TTL_MS_MAX) {
+                    _ if expiry_ms == 0 => None,
                     0 => return Ok(Written::Expired),
-                    ttl_ms => CallOptions::new().ttl(Duration::from_millis(ttl_ms)),
+                    ttl_ms => Some(Duration::from_millis(ttl_ms)),
                 };
-                let error = client.put_with(key, value, &options).await.err();
+                let error = client.put(key, value).ttl(ttl).await.err();
                 return error.filter(|error| error.outcome() != Outcome::Applied).map_or(Ok(Written::Stored), Err);
             }
             Writer::Siblings(siblings) => siblings.put(key.clone(), value.clone(), &Context::none()).await,
@@ -162,7 +165,9 @@ impl Writer {
             }
         };
         match (stored, self) {
-            (Err(Error::Underreplicated { wanted, .. }), _) => self.repair(key, wanted).await.map(|()| Written::Stored),
+            (Err(error), _) if let Some(&Detail::Underreplicated { wanted, .. }) = error.detail() => {
+                self.repair(key, wanted).await.map(|()| Written::Stored)
+            }
             (Err(error), _) if error.status() != Some(Status::ObjectFull) => Err(error),
             // The client may have repeated the write, and only the second copy did not fit.
             (Err(_), Writer::Siblings(all)) if all.get(key).await?.values.contains(&value) => Ok(Written::Stored),

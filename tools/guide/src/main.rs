@@ -9,6 +9,7 @@ type Outcome = Result<(), Box<dyn Error>>;
 
 #[expect(unused, reason = "an example names a result to explain it")]
 mod examples {
+    use ringkv::scan::Row;
     use ringkv::*;
     use std::time::Duration;
 
@@ -28,10 +29,5 @@ fn block_on(fragment: Pin<Box<dyn Future<Output = Outcome>>>) -> Outcome {
 }
 
 async fn connect() -> Result<ringkv::Client, Box<dyn Error>> {
-    let seeds = ringkv::cli::Seeds::from_flag_or_env(&[]);
-    let mut builder = ringkv::Client::builder().seeds(seeds.addresses());
-    if let Some(credential) = ringkv::Credential::from_env()? {
-        builder = builder.credential(credential);
-    }
-    Ok(builder.connect().await?)
+    Ok(ringkv::Builder::from_env()?.connect().await?)
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Context, anyhow};
 use kvbench::audit::{self, Call, Load, Promises};
-use ringkv::cli::Seeds;
+use ringkv::internal::Seeds;
 use ringkv::{Builder, Client, Credential};
 
 use crate::{HISTORY_CONNECT_TIMEOUT, output};

@@ -15,7 +15,7 @@ use kvbench::{
     Bench, Connector, NullConnector, Recorder, RedisConnector, Report, RunOptions, SecondReport, ThreadConfig, Watcher,
     Workload, thousands,
 };
-use ringkv::cli::Seeds;
+use ringkv::internal::{ClientExt, Seeds};
 use ringkv::{Client, Credential};
 use ringkv_process::{errln, log};
 use ringkv_wire::ring::topology::ClusterMap;
@@ -252,7 +252,7 @@ fn cluster_info(map: &ClusterMap, connections_per_store: usize) -> BTreeMap<Stri
     let counts = [
         ("nodes", map.nodes.len()),
         ("stores", stores),
-        ("shards", map.serving_shards().filter(|shard| shard.id != ringkv::ShardId::META).count()),
+        ("shards", map.serving_shards().filter(|shard| shard.id != ringkv_wire::ids::ShardId::META).count()),
         ("connections_at_most", connections_per_store * stores),
     ];
     counts.map(|(name, count)| (name.to_owned(), Value::from(count))).into()

@@ -2,7 +2,8 @@
 
 use anyhow::ensure;
 use kvbench::EventualConnector;
-use ringkv::{Builder, ClusterMap};
+use ringkv::Builder;
+use ringkv_wire::ring::topology::ClusterMap;
 use serde_json::Value;
 
 use crate::args::Args;

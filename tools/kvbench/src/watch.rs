@@ -5,7 +5,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::Context;
-use ringkv::{Advice, Client, Cursor, Error, KeyRange};
+use ringkv::watch::Cursor;
+use ringkv::{Advice, Client, Error, KeyRange};
 use tokio::time::{sleep, timeout};
 
 use crate::history::Recorder;
@@ -89,7 +90,7 @@ impl Watcher {
         cursor: &Cursor,
         is_done: &impl Fn(&BTreeMap<String, u64>) -> bool,
     ) -> Result<(), Error> {
-        let mut watch = self.client.watch_from(self.range.clone(), cursor).await?;
+        let mut watch = self.client.watch(self.range.clone()).resume(cursor).await?;
         while !is_done(&self.versions) {
             let batch = match watch.next_batch().await {
                 Err(error) if error.advice() == Advice::Retry => {

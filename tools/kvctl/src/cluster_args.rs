@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::anyhow;
 use clap::Args;
-use ringkv::cli::Seeds;
+use ringkv::internal::Seeds;
 use ringkv_admin::{Admin, AdminError, Builder, Credential};
 use ringkv_net::Dialer;
 use ringkv_wire::address::Address;

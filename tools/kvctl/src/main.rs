@@ -24,6 +24,7 @@ use std::process::ExitCode;
 
 use clap::{Args, Parser, Subcommand};
 use ringkv::Outcome;
+use ringkv::internal::{Detail, ErrorExt};
 use ringkv_net::admin::AdminError;
 use ringkv_process::{errln, log};
 use ringkv_wire::status::Status;
@@ -270,10 +271,10 @@ fn exit_code(error: &anyhow::Error) -> u8 {
         (Some(AdminError::Denied(_)), _) => EXIT_DENIED,
         (Some(AdminError::OutcomeUnknown(_)), _) => EXIT_UNKNOWN,
         (_, Some(error)) if error.is_condition_failed() => EXIT_CONDITION_FAILED,
-        (_, Some(ringkv::Error::Aborted(_) | ringkv::Error::Contended)) => EXIT_REFUSED,
+        (_, Some(error)) if matches!(error.detail(), Some(Detail::Aborted(_) | Detail::Contended)) => EXIT_REFUSED,
         (_, Some(error)) if matches!(error.status(), Some(Status::ObjectFull | Status::Overflow)) => EXIT_REFUSED,
         (_, Some(error)) if error.outcome() != Outcome::NotApplied => EXIT_UNKNOWN,
-        (_, Some(error)) if error.is_access_denied() => EXIT_DENIED,
+        (_, Some(error)) if error.kind() == ringkv::ErrorKind::AccessDenied => EXIT_DENIED,
         _ => EXIT_FAILED,
     }
 }

@@ -4,9 +4,9 @@ use std::fmt::Display;
 
 use comfy_table::{Row, Table, TableStyle};
 use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
-use ringkv::ReplicaRole;
 pub use ringkv_admin::text::{count, names};
 pub use ringkv_backup::line::{escaped, write_escaped};
+use ringkv_wire::ring::topology::ReplicaRole;
 use serde_json::json;
 
 use crate::ClusterArgs;

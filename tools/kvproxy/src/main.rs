@@ -18,7 +18,7 @@ use kvproxy::ring::{OnServerDown, Router, servers, show};
 use kvproxy::scrape;
 use kvproxy::tls::Acceptor;
 use kvproxy::workers::Worker;
-use ringkv::cli::Seeds;
+use ringkv::internal::Seeds;
 use ringkv_process::signals::{self, ShutdownSignals};
 use ringkv_process::{errln, log, stream};
 use tokio::net::TcpListener;

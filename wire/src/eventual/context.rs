@@ -42,6 +42,7 @@ impl Context {
     }
 
     /// Returns the context for the `clock` of an object that was read.
+    #[doc(hidden)]
     pub fn new(cluster: ClusterId, keyspace: KeyspaceId, key: &[u8], clock: VersionVector) -> Context {
         Context { checksum: checksum(cluster, keyspace, key, &clock), clock }
     }
@@ -52,11 +53,13 @@ impl Context {
     }
 
     /// Returns whether the context is intact and belongs to this key.
+    #[doc(hidden)]
     pub fn belongs_to(&self, cluster: ClusterId, keyspace: KeyspaceId, key: &[u8]) -> bool {
         self.checksum == checksum(cluster, keyspace, key, &self.clock)
     }
 
     /// Returns the writes that the context covers.
+    #[doc(hidden)]
     pub fn clock(&self) -> &VersionVector {
         &self.clock
     }

@@ -4,18 +4,20 @@ mod sandbox;
 
 use crate::cluster::nodes::{assert_keys, put_keys};
 use ringkv::blocking::Client;
+use ringkv::internal::ClientExt;
 use ringkv_testbed::{Process, TIMEOUT, admin_call, wait_for};
 use ringkv_wire::msg::admin::{Command, InitOptions};
 use sandbox::{Sandbox, forward, listening_ports};
 use std::time::Duration;
 
 fn connect(seed: &str) -> Client {
-    Client::connect(ringkv::Client::builder().seeds([seed]).connect_timeout(TIMEOUT).call_timeout(TIMEOUT)).unwrap()
+    ringkv::Client::builder().seeds([seed]).connect_timeout(TIMEOUT).call_timeout(TIMEOUT).connect_blocking().unwrap()
 }
 
 /// Waits until the map that a new client gets from `seed` has exactly the `expected` addresses.
 fn wait_for_addresses(seed: &str, expected: &[&str]) {
-    let addresses = || Vec::from_iter(connect(seed).map().unwrap().nodes.iter().map(|node| node.address.to_string()));
+    let addresses =
+        || Vec::from_iter(connect(seed).map().wait().unwrap().nodes.iter().map(|node| node.address.to_string()));
     wait_for(addresses, |found| found == expected);
 }
 
@@ -160,7 +162,7 @@ fn names_that_do_not_resolve_at_boot_are_retried() {
         let patient = std::thread::spawn(|| connect("db2:7400"));
         nodes.iter().for_each(|node| node.wait_for_log("seed db1:7400 is unreachable (cannot resolve the name"));
         let hasty = ringkv::Client::builder().seeds(["db2:7400"]).connect_timeout(Duration::from_secs(2));
-        let error = Client::connect(hasty).unwrap_err().to_string();
+        let error = hasty.connect_blocking().unwrap_err().to_string();
         assert!(error.contains("db2:7400: cannot resolve the name"), "{error}");
         sandbox.set_hosts("127.0.0.1 db1\n127.0.0.2 db2");
         init("db2:7400", 2);

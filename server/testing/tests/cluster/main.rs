@@ -13,7 +13,7 @@ use std::time::Duration;
 
 /// Returns a client whose calls outlast any election on a slow machine.
 fn patient_client(cluster: &TestCluster) -> Client {
-    Client::connect(cluster.builder().connect_timeout(TIMEOUT).call_timeout(TIMEOUT)).expect("the cluster serves")
+    cluster.builder().connect_timeout(TIMEOUT).call_timeout(TIMEOUT).connect_blocking().expect("the cluster serves")
 }
 
 #[track_caller]
@@ -31,7 +31,7 @@ fn acknowledged_writes_survive_kills_stops_and_restarts() {
             let mut counted = 0;
             while counted == 0 || !is_done.load(Ordering::Relaxed) {
                 counted += 1;
-                assert_eq!(client.increment("count", 1), Ok(counted));
+                assert_eq!(client.increment("count", 1).wait(), Ok(counted));
                 std::thread::sleep(Duration::from_millis(10));
             }
             counted
@@ -61,8 +61,8 @@ fn acknowledged_writes_survive_kills_stops_and_restarts() {
     cluster.nodes().into_iter().try_for_each(|node| cluster.kill(node)).unwrap();
     cluster.nodes().into_iter().try_for_each(|node| cluster.restart(node)).unwrap();
     cluster.wait_until_healthy().unwrap();
-    assert_eq!(client.increment("count", 0), Ok(counted));
-    assert_eq!(client.counter("likes").unwrap().get("post"), Ok(0));
+    assert_eq!(client.increment("count", 0).wait(), Ok(counted));
+    assert_eq!(client.counter("likes").wait().unwrap().get("post").wait(), Ok(0));
 }
 
 #[test]
@@ -80,7 +80,7 @@ fn one_node_keeps_a_value_of_the_maximum_size_and_explains_misuse() {
     assert_eq!(cluster.leader("").unwrap(), node);
 
     let (client, value) = (patient_client(&cluster), vec![7; 16 << 20]);
-    client.put("large", value.clone()).unwrap();
+    client.put("large", value.clone()).wait().unwrap();
     cluster.kill(node).unwrap();
     assert_fails(cluster.stop(node), "node n1 is stopped already");
     assert_fails(cluster.blocking_client(), "no node is running");
@@ -88,5 +88,5 @@ fn one_node_keeps_a_value_of_the_maximum_size_and_explains_misuse() {
     cluster.restart(node).unwrap();
     // The second call restarts a running node.
     cluster.restart(node).unwrap();
-    assert!(client.get("large").unwrap().is_some_and(|found| *found == *value));
+    assert!(client.get("large").wait().unwrap().is_some_and(|found| *found == *value));
 }

@@ -30,7 +30,7 @@ fn run_cycles(cycles: usize) {
     let (resources_before, settings_before) = (resources(), settings());
     for cycle in 0..cycles {
         let cluster = TestCluster::start(if cycle.is_multiple_of(6) { 3 } else { 1 }).expect("the cluster starts");
-        patient_client(&cluster).put("key", "value").expect("the cluster serves");
+        patient_client(&cluster).put("key", "value").wait().expect("the cluster serves");
         assert_eq!(settings(), settings_before);
         end(cluster, cycle);
         assert_eq!(entries(std::env::temp_dir()), 0, "cycle {cycle} left its data");
@@ -45,7 +45,7 @@ fn clusters_share_few_descriptors() {
     assert_fails(TestCluster::start(3), "but the limit is 200; raise `ulimit -n`");
     let test = || {
         let cluster = TestCluster::start(1).expect("the cluster starts");
-        assert_eq!(patient_client(&cluster).increment("count", 1), Ok(1), "the clusters share no data");
+        assert_eq!(patient_client(&cluster).increment("count", 1).wait(), Ok(1), "the clusters share no data");
         assert!(entries(std::env::temp_dir()) <= 2);
     };
     std::thread::scope(|scope| (0..3).for_each(|_| drop(scope.spawn(test))));

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use ringkv::Resolve;
+use ringkv::eventual::Resolve;
 use ringkv_wire::eventual::EventualSetting;
 use ringkv_wire::ring::hash::Routing;
 use serde_json::Value;

@@ -55,8 +55,8 @@ fn reference_lists_every_flag_of_kvnode() {
 
 #[test]
 fn reference_lists_every_error_of_the_client() {
-    let source = read("client/session/src/error.rs");
-    let body = source.lines().skip_while(|line| *line != "pub enum Error {").take_while(|line| *line != "}");
+    let source = read("client/src/error.rs");
+    let body = source.lines().skip_while(|line| *line != "pub enum ErrorKind {").take_while(|line| *line != "}");
     let variants =
         body.filter_map(|line| line.strip_prefix("    ")).filter(|line| line.starts_with(char::is_uppercase));
     let names = variants.filter_map(|line| line.split(|c: char| !c.is_alphanumeric()).next());

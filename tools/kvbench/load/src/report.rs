@@ -7,7 +7,7 @@ pub(crate) mod environment;
 use std::fmt;
 
 use comfy_table::{CellAlignment, Table, TableStyle};
-use ringkv::LatencyBreakdown;
+use ringkv::stats::LatencyBreakdown;
 use serde::{Deserialize, Serialize};
 
 use crate::history::HistorySummary;

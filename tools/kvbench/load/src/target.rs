@@ -5,7 +5,7 @@ use std::future::Future;
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use ::ringkv::SessionStats;
+use ::ringkv::stats::SessionStats;
 use bytes::Bytes;
 
 use crate::workload::PhaseKind;

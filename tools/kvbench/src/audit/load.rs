@@ -13,7 +13,11 @@ use futures_util::future::try_join_all;
 use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
-use ringkv::{Builder, Client, Context, Counter, Error, NodeId, Object, Resolve, Set, Stored, Versioned};
+use ringkv::eventual::{Context, Counter, Resolve, Set, Stored, Versioned};
+use ringkv::internal::{ClientExt, Detail, ErrorExt};
+use ringkv::{Builder, Client, Error};
+use ringkv_wire::eventual::object::Object;
+use ringkv_wire::ids::NodeId;
 
 use super::{Call, Op, Outcome, State, Write};
 
@@ -53,8 +57,8 @@ pub async fn record(builder: &Builder, load: &Load) -> anyhow::Result<Vec<Call>>
     let started = Instant::now();
     let run = async |number| {
         let client = builder.clone().connect().await?;
-        let sets = client.set(&load.sets).await?.timeout(CALL_TIMEOUT);
-        let counters = client.counter(&load.counters).await?.timeout(CALL_TIMEOUT);
+        let sets = client.set(&load.sets).await?;
+        let counters = client.counter(&load.counters).await?;
         let mut rng = ChaCha8Rng::seed_from_u64(load.seed);
         rng.set_stream(number);
         let mut caller = Caller { load, number, client, sets, counters, rng, started, calls: Vec::new() };
@@ -97,7 +101,7 @@ fn text(element: &Bytes) -> String {
     String::from_utf8_lossy(element).into_owned()
 }
 
-fn set_state(elements: &[Bytes], clock: &ringkv::VersionVector) -> State {
+fn set_state(elements: &[Bytes], clock: &ringkv_wire::eventual::clock::VersionVector) -> State {
     let clock = clock.dots().iter().map(|dot| (format!("{:x}", dot.actor.0), dot.counter)).collect();
     State::Set { elements: elements.iter().map(text).collect(), clock }
 }
@@ -117,7 +121,7 @@ macro_rules! configured {
     ($handle:expr, $turn:expr) => {{
         let handle = $handle.r($turn.read_quorum).w($turn.write_quorum);
         let handle = if $turn.is_strict { handle.strict() } else { handle };
-        $turn.via.iter().fold(handle, |handle, node| handle.via(*node))
+        $turn.via.iter().fold(handle, |handle, node| handle.via(node.0))
     }};
 }
 
@@ -164,10 +168,10 @@ impl<'a> Caller<'a> {
         let (counter, start_us) = (configured!(self.counters, turn), self.now_us());
         if self.rng.random_ratio(2, 3) {
             let amount = self.rng.random_range(1..=9);
-            let add = async || counter.add(turn.key.clone(), i64::from(amount)).await;
+            let add = async || counter.add(turn.key.clone(), i64::from(amount)).timeout(CALL_TIMEOUT).await;
             return self.write(turn, add, |write| Op::Increment { amount, write }).await;
         }
-        if let Ok(value) = counter.get(turn.key.clone()).await {
+        if let Ok(value) = counter.get(turn.key.clone()).timeout(CALL_TIMEOUT).await {
             self.push(turn, start_us, Op::Read { quorum: turn.read_quorum, state: State::Counter(value) });
         }
         Ok(())
@@ -179,11 +183,13 @@ impl<'a> Caller<'a> {
             return self.add(turn, &set).await.map(drop);
         }
         let start_us = self.now_us();
-        let Ok(Versioned { values, context, .. }) = set.members(turn.key.clone()).await else { return Ok(()) };
+        let Ok(Versioned { values, context, .. }) = set.members(turn.key.clone()).timeout(CALL_TIMEOUT).await else {
+            return Ok(());
+        };
         self.push(turn, start_us, Op::Read { quorum: turn.read_quorum, state: set_state(&values, context.clock()) });
         if !empties_set && self.rng.random_ratio(1, 4) {
             let element = self.add(turn, &set).await?;
-            let remove = async || set.remove(turn.key.clone(), element.clone(), &context).await;
+            let remove = async || set.remove(turn.key.clone(), element.clone(), &context).timeout(CALL_TIMEOUT).await;
             return self.write(turn, remove, |_| Op::StaleRemove { element: element.clone() }).await;
         }
         let count = if empties_set { values.len() } else { self.rng.random_range(0..=1) };
@@ -199,13 +205,13 @@ impl<'a> Caller<'a> {
     /// Adds a new element, and returns it.
     async fn add(&mut self, turn: &Turn<'_>, set: &Set) -> anyhow::Result<String> {
         let element = format!("{}.{}", self.number, self.calls.len());
-        let add = async || set.add(turn.key.clone(), element.clone()).await;
+        let add = async || set.add(turn.key.clone(), element.clone()).timeout(CALL_TIMEOUT).await;
         self.write(turn, add, |write| Op::Add { element: element.clone(), write }).await?;
         Ok(element)
     }
 
     async fn remove(&mut self, turn: &Turn<'_>, set: &Set, element: &Bytes, context: &Context) -> anyhow::Result<()> {
-        let remove = async || set.remove(turn.key.clone(), element.clone(), context).await;
+        let remove = async || set.remove(turn.key.clone(), element.clone(), context).timeout(CALL_TIMEOUT).await;
         self.write(turn, remove, |write| Op::Remove { element: text(element), write }).await
     }
 
@@ -219,7 +225,9 @@ impl<'a> Caller<'a> {
         let (retries, start_us) = (self.client.stats().await?.retries, self.now_us());
         let (outcome, copies) = match call().await {
             Ok(stored) => (Outcome::Acknowledged, stored.copies),
-            Err(Error::Underreplicated { copies, .. }) => (Outcome::Underreplicated, copies),
+            Err(error) if let Some(&Detail::Underreplicated { copies, .. }) = error.detail() => {
+                (Outcome::Underreplicated, copies)
+            }
             Err(error) if error.outcome() == ringkv::Outcome::NotApplied => (Outcome::Failed, 0),
             Err(_) => (Outcome::Unknown, 0),
         };

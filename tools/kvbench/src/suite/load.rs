@@ -6,7 +6,8 @@ use anyhow::{Context, ensure};
 use kvbench::{
     Bench, EventualConnector, Phase, PhaseKind, PhaseReport, RedisConnector, RunOptions, ThreadConfig, Workload,
 };
-use ringkv::{Credential, Resolve};
+use ringkv::Credential;
+use ringkv::eventual::Resolve;
 use ringkv_admin::wait::repeat;
 use ringkv_testbed::Process;
 

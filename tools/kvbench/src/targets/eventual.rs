@@ -15,7 +15,9 @@ use futures_util::future::join_all;
 use kvload::{
     CasResult, Connector, Expected, Failure, Key, PhaseKind, ReadResult, Target, VersionedValue, Workload, Ycsb,
 };
-use ringkv::{Builder, Client, Counter, Error, Lww, Resolve, SessionStats, Set, Siblings, Stored};
+use ringkv::eventual::{Counter, Lww, Resolve, Set, Siblings, Stored};
+use ringkv::stats::SessionStats;
+use ringkv::{Builder, Client, Error};
 use ringkv_wire::limits::OBJECT_BYTES_MAX;
 
 /// Creates clients of an eventual keyspace.

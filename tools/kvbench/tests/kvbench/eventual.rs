@@ -36,7 +36,7 @@ impl Cluster {
     fn wait_for_keyspace(&self, name: &str) {
         for seed in self.0.addresses() {
             let builder = ringkv::Client::builder().seeds([seed.to_string()]).keyspace(name);
-            eventually(|| ringkv::blocking::Client::connect(builder.clone()));
+            eventually(|| builder.clone().connect_blocking());
         }
     }
 

@@ -8,7 +8,8 @@ use std::time::Duration;
 use anyhow::{Context, bail};
 use bytes::Bytes;
 use indicatif::ProgressBar;
-use ringkv::{Client, ClusterMap, KeyRange, Resolve};
+use ringkv::eventual::Resolve;
+use ringkv::{Client, KeyRange};
 use ringkv_admin::Admin;
 use ringkv_admin::wait::repeat;
 use ringkv_backup::layer::Merge;
@@ -19,7 +20,7 @@ use ringkv_process::errln;
 use ringkv_wire::eventual::EventualSetting;
 use ringkv_wire::msg::admin::Command;
 use ringkv_wire::ring::hash::Routing;
-use ringkv_wire::ring::topology::{DEFAULT_KEYSPACE, DEFAULT_POOL, NodeState, ShardState};
+use ringkv_wire::ring::topology::{ClusterMap, DEFAULT_KEYSPACE, DEFAULT_POOL, NodeState, ShardState};
 use ringkv_wire::version;
 
 use super::source::fetch_newest_map;
@@ -104,7 +105,7 @@ impl Restore<'_> {
         };
         tokio::select! {
             restored = keyspaces => restored?,
-            error = lock.keep_alive() => return Err(error).context("the restore has lost its lock"),
+            Err(error) = lock.keep_alive() => return Err(error).context("the restore has lost its lock"),
         }
         if self.admin.map.keyspace(DEFAULT_KEYSPACE).is_none() {
             self.apply(create_plain(DEFAULT_KEYSPACE)).await?;

@@ -7,13 +7,15 @@ use std::time::{Duration, Instant};
 use anyhow::ensure;
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
-use ringkv::{Advice, Client, ClusterMap, KeyRange, Row, Scan};
+use ringkv::internal::ClientExt;
+use ringkv::scan::{Row, Scan};
+use ringkv::{Advice, Client, KeyRange};
 use ringkv_admin::Admin;
 use ringkv_backup::create::Source;
 use ringkv_backup::manifest::{Gap, Settings};
 use ringkv_backup::record::Record;
 use ringkv_wire::ids::KeyspaceId;
-use ringkv_wire::ring::topology::{DEFAULT_POOL, KeyspaceInfo, NodeState};
+use ringkv_wire::ring::topology::{ClusterMap, DEFAULT_POOL, KeyspaceInfo, NodeState};
 use ringkv_wire::value::ttl_to_ms;
 
 use super::{connect, wall_ms};
@@ -128,7 +130,7 @@ impl StrongScan {
                     self.scan = Some((scan, began));
                     break page;
                 }
-                Err(error) if error.advice() == Advice::FixRequest || started.elapsed() >= OUTAGE_MAX => {
+                Err(error) if error.advice() != Advice::Retry || started.elapsed() >= OUTAGE_MAX => {
                     return Err(error.into());
                 }
                 Err(_) => tokio::time::sleep(RETRY_INTERVAL).await,

@@ -6,11 +6,12 @@ use std::collections::BTreeMap;
 use std::process::ExitCode;
 use std::time::{Duration, UNIX_EPOCH};
 
-use ringkv::{ClusterMap, ReplicaObject, StoreId};
+use ringkv::internal::{ClientExt, Detail, ErrorExt, ReplicaObject};
 use ringkv_wire::eventual::Resolve;
 use ringkv_wire::eventual::clock::{Actor, Dot};
 use ringkv_wire::eventual::object::{Item, Object};
-use ringkv_wire::ring::topology::ShardInfo;
+use ringkv_wire::ids::StoreId;
+use ringkv_wire::ring::topology::{ClusterMap, ShardInfo};
 use serde_json::{Value, json};
 
 use crate::data::kv::KeyArgs;
@@ -39,7 +40,7 @@ pub async fn run(KeyArgs { key, mut target }: KeyArgs) -> anyhow::Result<ExitCod
     let (client, admin) = tokio::try_join!(target.connect(), target.cluster.connect())?;
     let (map, name) = (client.map().await?, &target.keyspace);
     let found = map.keyspace(name).and_then(|info| Some((info, map.shard_of(info.id, key.as_bytes())?)));
-    let (info, shard) = found.ok_or_else(|| ringkv::Error::NoKeyspace(name.clone()))?;
+    let (info, shard) = found.ok_or_else(|| ringkv::Error::from(Detail::NoKeyspace(name.clone())))?;
     let (mut report, mode) = match info.eventual {
         Some(setting) => {
             let (replicas, replies) =
@@ -88,7 +89,7 @@ fn state(replica: &ReplicaObject) -> &'static str {
         Ok(None) => "absent",
         Ok(Some(object)) if object.is_tombstone() => "tombstone",
         Ok(Some(_)) => "present",
-        Err(error) if error.failure().is_some_and(|f| matches!(f.cause, ringkv::Cause::Replied(_))) => "error",
+        Err(error) if error.failure().is_some_and(|f| matches!(f.cause, ringkv_session::Cause::Replied(_))) => "error",
         Err(_) => "unreachable",
     }
 }

@@ -12,8 +12,8 @@ use std::time::Duration;
 
 use anyhow::{Context, anyhow, ensure};
 use clap::{Args, Subcommand};
-use ringkv::cli::Seeds;
-use ringkv::{Bytes, CallOptions, Client, IntoBytes, Value};
+use ringkv::internal::{ClientExt, Seeds};
+use ringkv::{Bytes, Client, IntoBytes, Value};
 use ringkv_wire::command::{Action, Check, Command, Condition, Step, TtlChange};
 use ringkv_wire::limits::VALUE_BYTES_MAX;
 use ringkv_wire::ring::topology::DEFAULT_KEYSPACE;
@@ -265,7 +265,9 @@ impl KeyspaceArgs {
             builder = builder.call_timeout(Duration::from_millis(timeout_ms.into()));
         }
         let client = builder.connect().await;
-        client.map_err(|error| if error.is_access_denied() { error.into() } else { anyhow!(seeds.explain(&error)) })
+        client.map_err(|error| {
+            if error.kind() == ringkv::ErrorKind::AccessDenied { error.into() } else { anyhow!(seeds.explain(&error)) }
+        })
     }
 }
 
@@ -324,8 +326,7 @@ async fn put(args: PutArgs) -> anyhow::Result<ExitCode> {
     let mut conditions = args.conditions.of(&key);
     conditions.extend(args.if_absent.then(|| Condition { key: key.clone().into(), check: Check::Absent }));
     let version = if conditions.is_empty() {
-        let options = args.ttl.map_or(CallOptions::new(), |ttl| CallOptions::new().ttl(ttl));
-        client.put_with(key, value, &options).await?.version
+        client.put(key, value).ttl(args.ttl).await?.version
     } else {
         let ttl = args.ttl.map_or(TtlChange::Clear, |ttl| TtlChange::Set(ttl_to_ms(ttl)));
         let steps = vec![Step { key: key.into(), action: Action::Put(value), ttl }];

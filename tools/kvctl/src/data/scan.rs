@@ -10,7 +10,8 @@ use std::process::ExitCode;
 
 use clap::{Args, Subcommand};
 use indicatif::ProgressBar;
-use ringkv::{CallOptions, KeyRange, ReadLevel, Row, Scan, ScanToken};
+use ringkv::scan::{Row, Scan, ScanToken};
+use ringkv::{KeyRange, ReadLevel};
 use ringkv_backup::line::Line;
 use ringkv_process::errln;
 use serde_json::json;
@@ -124,7 +125,7 @@ impl Bounds {
 impl RangeArgs {
     async fn start_scan(&self, command: &str) -> anyhow::Result<Scan> {
         let client = self.target.connect_strong(command).await?;
-        let scan = client.scan(self.bounds.range()).options(&CallOptions::new().read_level(self.level));
+        let scan = client.scan(self.bounds.range()).read_level(self.level);
         Ok(if self.unordered { scan.unordered() } else { scan })
     }
 }

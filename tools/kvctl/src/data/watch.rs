@@ -9,7 +9,9 @@ use std::time::Duration;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use futures_util::TryStreamExt;
-use ringkv::{Advice, Client, Cursor, Error, Event, KeyRange, Watch};
+use ringkv::internal::{Detail, ErrorExt};
+use ringkv::watch::{Cursor, Event, Watch};
+use ringkv::{Advice, Client, Error, ErrorKind, KeyRange};
 use ringkv_process::errln;
 use ringkv_wire::limits::KEY_BYTES_MAX;
 use serde_json::{Value, json};
@@ -55,7 +57,7 @@ impl WatchArgs {
     fn range(&self) -> Result<KeyRange, Error> {
         match self.key.as_deref().map(OsStr::as_bytes) {
             Some(key) if (1..=KEY_BYTES_MAX).contains(&key.len()) => Ok(KeyRange::key(key)),
-            Some(key) => Err(Error::KeySize { bytes: key.len() }),
+            Some(key) => Err(Detail::KeySize { bytes: key.len() }.into()),
             None => Ok(self.bounds.range()),
         }
     }
@@ -65,8 +67,8 @@ impl WatchArgs {
 pub async fn run(args: WatchArgs) -> anyhow::Result<ExitCode> {
     let (code, error) = match watch(&args.target.connect_strong("watch").await?, &args).await {
         Ok(()) => return Ok(ExitCode::SUCCESS),
-        Err(error @ Error::Compacted { .. }) => (EXIT_COMPACTED, error),
-        Err(error @ Error::WatchDisabled(_)) => (EXIT_REFUSED, error),
+        Err(error) if error.kind() == ErrorKind::Compacted => (EXIT_COMPACTED, error),
+        Err(error) if let Some(Detail::WatchDisabled(_)) = error.detail() => (EXIT_REFUSED, error),
         Err(error) => return Err(error.into()),
     };
     errln!("kvctl: {error}");
@@ -75,7 +77,7 @@ pub async fn run(args: WatchArgs) -> anyhow::Result<ExitCode> {
 
 async fn watch(client: &Client, args: &WatchArgs) -> Result<(), Error> {
     let mut watch = match &args.cursor {
-        Some(cursor) => client.watch_from(args.range()?, cursor).await?,
+        Some(cursor) => client.watch(args.range()?).resume(cursor).await?,
         None => client.watch(args.range()?).await?,
     };
     print(&[], &watch.cursor());

@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::join_all;
+use ringkv::internal::{Detail, ErrorExt, per_key};
 use ringkv::{Client, Error, Outcome};
 use tokio::time::sleep;
 
@@ -104,7 +105,7 @@ impl Checker {
             |(key, value): Pair| async move { self.strong.set(SET_KEYSPACE).await?.add(key, value).await.map(drop) };
         let replies: Vec<Result<(), Error>> = match kind {
             Kind::Strong => {
-                self.strong.put_many(pairs.clone()).await.into_iter().map(|reply| reply.map(drop)).collect()
+                per_key(self.strong.put_many(pairs.clone()).await).into_iter().map(|reply| reply.map(drop)).collect()
             }
             Kind::Set => join_all(pairs.iter().cloned().map(add)).await,
         };
@@ -123,13 +124,15 @@ impl Checker {
     async fn find(&self, kind: Kind, pairs: &[Pair]) -> Vec<Option<bool>> {
         let judge = |read: Result<Option<bool>, Error>| match read {
             // The client's map has listed the keyspace before, and never returns to an older epoch.
-            Err(Error::KeyspaceDropped { .. } | Error::NoKeyspace(_)) => Some(false),
+            Err(error) if let Some(Detail::KeyspaceDropped { .. } | Detail::NoKeyspace(_)) = error.detail() => {
+                Some(false)
+            }
             read => read.ok().flatten(),
         };
         if let Kind::Set = kind {
             return join_all(pairs.iter().map(|pair| self.find_element(pair))).await.into_iter().map(judge).collect();
         }
-        let replies = self.strong.get_many(pairs.iter().map(|(key, _)| key)).await.into_iter().zip(pairs);
+        let replies = per_key(self.strong.get_many(pairs.iter().map(|(key, _)| key)).await).into_iter().zip(pairs);
         let reads = replies.map(|(reply, (_, value))| Ok(Some(reply?.is_some_and(|found| found.value == *value))));
         reads.map(judge).collect()
     }

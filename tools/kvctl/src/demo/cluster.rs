@@ -9,7 +9,8 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use anyhow::{Context, bail};
-use ringkv::{Client, Resolve};
+use ringkv::Client;
+use ringkv::eventual::Resolve;
 use ringkv_admin::health::{Verdict, answers};
 use ringkv_admin::{Admin, KeyspaceOptions, Survey};
 use ringkv_wire::eventual::EventualSetting;

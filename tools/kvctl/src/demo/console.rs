@@ -10,8 +10,9 @@ mod route;
 mod strong;
 
 use anyhow::ensure;
-use ringkv::{NodeId, Outcome};
+use ringkv::Outcome;
 use ringkv_admin::Survey;
+use ringkv_wire::ids::NodeId;
 use ringkv_wire::ring::hash::{key_hash, position};
 use serde::Serialize;
 

@@ -7,10 +7,10 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
-use ringkv::{ClusterMap, NodeId, ShardId};
 use ringkv_admin::Survey;
 use ringkv_admin::wait::{Moves, Until, Wait};
-use ringkv_wire::ring::topology::{NodeInfo, NodeState};
+use ringkv_wire::ids::{NodeId, ShardId};
+use ringkv_wire::ring::topology::{ClusterMap, NodeInfo, NodeState};
 use tokio::time::sleep;
 
 use super::cluster::{Action, Demo};

@@ -7,13 +7,12 @@ use anyhow::bail;
 use bytesize::ByteSize;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
-use ringkv::ClusterMap;
 use ringkv_admin::Admin;
 use ringkv_admin::wait::repeat;
 use ringkv_net::Dialer;
 use ringkv_net::admin::AdminError;
 use ringkv_wire::msg::admin::{Command, InitOptions, SettingsChange};
-use ringkv_wire::ring::topology::{DEFAULT_POOL, ShardState};
+use ringkv_wire::ring::topology::{ClusterMap, DEFAULT_POOL, ShardState};
 use serde_json::{Value, json};
 use tokio::time::Instant;
 

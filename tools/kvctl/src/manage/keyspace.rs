@@ -7,14 +7,13 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::bail;
-use ringkv::ClusterMap;
 use ringkv_admin::{Admin, KeyspaceOptions};
 use ringkv_wire::eventual::Resolve;
 use ringkv_wire::limits::REPLICAS_MAX;
 use ringkv_wire::msg::admin::Command;
 use ringkv_wire::msg::watch::RETENTION_MS;
 use ringkv_wire::ring::hash::Routing;
-use ringkv_wire::ring::topology::KeyspaceInfo;
+use ringkv_wire::ring::topology::{ClusterMap, KeyspaceInfo};
 use serde::Serialize;
 use serde_json::json;
 

@@ -4,10 +4,9 @@ use std::collections::BTreeMap;
 use std::process::ExitCode;
 
 use bytesize::ByteSize;
-use ringkv::{ClusterMap, NodeId};
-use ringkv_wire::ids::Incarnation;
+use ringkv_wire::ids::{Incarnation, NodeId};
 use ringkv_wire::msg::admin::{Command, PlanReport};
-use ringkv_wire::ring::topology::{NodeInfo, NodeProfile};
+use ringkv_wire::ring::topology::{ClusterMap, NodeInfo, NodeProfile};
 use serde::Serialize;
 use serde_json::json;
 

@@ -10,9 +10,10 @@ use std::time::{Duration, Instant};
 use anyhow::bail;
 use bytesize::ByteSize;
 use clap::Args;
-use ringkv::ClusterMap;
+use ringkv::internal::Detail;
 use ringkv_admin::wait::{Repair, RepairProgress};
 use ringkv_process::errln;
+use ringkv_wire::ring::topology::ClusterMap;
 use serde_json::json;
 
 use super::wait::{self, Progress};
@@ -84,7 +85,7 @@ fn eventual_pool(map: &ClusterMap, name: &str) -> anyhow::Result<u8> {
             "{name} is a strong keyspace, whose replicas Raft keeps equal; only an eventual keyspace needs \
              anti-entropy, and `kvctl repair --store DIR` salvages a corrupt shard that has one replica"
         ),
-        None => Err(ringkv::Error::NoKeyspace(name.to_owned()).into()),
+        None => Err(ringkv::Error::from(Detail::NoKeyspace(name.to_owned())).into()),
     }
 }
 

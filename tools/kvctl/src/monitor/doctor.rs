@@ -59,7 +59,9 @@ pub async fn run(args: DoctorArgs) -> anyhow::Result<ExitCode> {
     if let Some(cluster) = args.cluster_args() {
         match cluster.connect().await {
             Ok(mut admin) => report = admin.diagnose().await?,
-            Err(error) if matches!(error.downcast_ref(), Some(ringkv::AdminError::Denied(_))) => return Err(error),
+            Err(error) if matches!(error.downcast_ref(), Some(ringkv_net::admin::AdminError::Denied(_))) => {
+                return Err(error);
+            }
             Err(error) => report = Report::unreachable(&format!("{error:#}")),
         }
     }

@@ -6,10 +6,9 @@ use std::io::IsTerminal;
 use std::process::ExitCode;
 
 use comfy_table::Table;
-use ringkv::ClusterMap;
 use ringkv_admin::Survey;
 use ringkv_admin::health::Health;
-use ringkv_wire::ring::topology::{META_POOL, NodeInfo, PoolInfo, ReplicaRole};
+use ringkv_wire::ring::topology::{ClusterMap, META_POOL, NodeInfo, PoolInfo, ReplicaRole};
 use serde::Serialize;
 
 use crate::ClusterArgs;
@@ -145,7 +144,7 @@ impl PoolRing {
 mod tests {
     use super::*;
     use crate::scene::Scene;
-    use ringkv::StoreId;
+    use ringkv_wire::ids::StoreId;
 
     pub(super) fn ring(scene: &Scene) -> PoolRing {
         PoolRing::new(&scene.map, &scene.map.pools[0], &scene.survey().health)

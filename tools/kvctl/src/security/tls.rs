@@ -11,7 +11,7 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use anyhow::{Context, anyhow, bail};
 use futures_util::future::join_all;
-use ringkv::{ClusterMap, Credential, StoreId};
+use ringkv::Credential;
 use ringkv_admin::Admin;
 use ringkv_net::tls::pin;
 use ringkv_net::{Dialer, Stream};
@@ -19,7 +19,8 @@ use ringkv_pki::{Summary, Trust, issuer_of, now_s, pins_of, to_pem, write_privat
 use ringkv_wire::access::Token;
 use ringkv_wire::address::Address;
 use ringkv_wire::hello::{ANY_STORE, Hello, Role};
-use ringkv_wire::ring::topology::NodeInfo;
+use ringkv_wire::ids::StoreId;
+use ringkv_wire::ring::topology::{ClusterMap, NodeInfo};
 use rustls::pki_types::CertificateDer;
 use serde_json::json;
 

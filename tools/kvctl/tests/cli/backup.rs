@@ -9,8 +9,9 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use futures_util::{StreamExt, stream};
-use ringkv::blocking::Client;
-use ringkv::{Context, Error, Ttl};
+use ringkv::Ttl;
+use ringkv::eventual::Context;
+use ringkv::internal::{ClientExt, Detail, ErrorExt};
 use ringkv_testbed::{block_on, copy_dir, eventually, wait_until};
 use serde_json::json;
 
@@ -29,7 +30,7 @@ fn fill_counters(cluster: &Cluster, name: &str, keys: i64) {
         let counters = cluster.client_builder().connect().await.unwrap().counter(name).await.unwrap();
         let mut writes = stream::iter(0..keys).map(|key| counters.add(key.to_string(), key)).buffered(CALLS_MAX);
         while let Some(written) = writes.next().await {
-            assert!(matches!(written, Ok(_) | Err(Error::Underreplicated { .. })), "{written:?}");
+            assert!(written.is_ok() || matches!(written.detail(), Some(Detail::Underreplicated { .. })), "{written:?}");
         }
     });
 }
@@ -70,12 +71,12 @@ fn restore_refuses_damage_and_existing_data_and_loads_the_frozen_format() {
     let client = cluster.client();
     let rows = client.scan(ringkv::KeyRange::all()).map(|row| row.map(|row| [row.key, row.value]).unwrap());
     assert_eq!(Vec::from_iter(rows), [["changed", "new"], ["empty", ""], ["session", "ada"]]);
-    assert!(matches!(client.ttl("session").unwrap(), Ttl::Remaining(_)));
-    assert_eq!(client.siblings("siblings").unwrap().get("alice").unwrap().values, ["eggs", "milk"]);
-    assert_eq!(client.lww("lww").unwrap().get("page").unwrap().unwrap(), "new");
-    assert_eq!(client.set("set").unwrap().members("post").unwrap().values, ["", "rust"]);
-    assert_eq!(client.counter("counter").unwrap().get("likes"), Ok(-7));
-    let map = client.map().unwrap();
+    assert!(matches!(client.ttl("session").wait().unwrap(), Ttl::Remaining(_)));
+    assert_eq!(client.siblings("siblings").wait().unwrap().get("alice").wait().unwrap().values, ["eggs", "milk"]);
+    assert_eq!(client.lww("lww").wait().unwrap().get("page").wait().unwrap().unwrap(), "new");
+    assert_eq!(client.set("set").wait().unwrap().members("post").wait().unwrap().values, ["", "rust"]);
+    assert_eq!(client.counter("counter").wait().unwrap().get("likes").wait(), Ok(-7));
+    let map = client.map().wait().unwrap();
     let default = map.keyspace("default").unwrap();
     assert_eq!(default.routing, ringkv_wire::ring::hash::Routing::Prefix(b'/'));
     assert_eq!((default.watch.unwrap().retention_ms, map.keyspaces.len()), (60_000, 6));
@@ -88,7 +89,7 @@ fn killed_restore_resumes_and_the_cluster_then_grows_splits_and_restarts() {
     let (old, dir) = (Cluster::founded(1, ""), tempfile::tempdir().unwrap());
     let location = dir.path().display();
     let keys = || (0..KEYS).map(|key| (format!("{key:05}"), "value"));
-    old.client().put_many(keys()).into_iter().for_each(|written| _ = written.unwrap());
+    old.client().put_many(keys()).wait().unwrap();
     fill_counters(&old, "likes", KEYS);
     let first = old.json(&format!("backup create {location}"))["id"].as_str().unwrap().to_owned();
     old.ok("put later 1");
@@ -99,21 +100,21 @@ fn killed_restore_resumes_and_the_cluster_then_grows_splits_and_restarts() {
     for keyspace in ["default", "likes"] {
         let mut running = new.command(&restore).stdout(Stdio::null()).spawn().unwrap();
         let progress =
-            eventually(|| Client::connect(new.client_builder().keyspace(PROGRESS).connect_timeout(ONE_ATTEMPT)));
-        let state = || progress.get(format!("keyspace/{keyspace}")).unwrap().map(|state| state.value);
+            eventually(|| new.client_builder().keyspace(PROGRESS).connect_timeout(ONE_ATTEMPT).connect_blocking());
+        let state = || progress.get(format!("keyspace/{keyspace}")).wait().unwrap().map(|state| state.value);
         wait_until("a batch is written", || state().is_some_and(|state| state.len() > 1));
         running.kill().unwrap();
         running.wait().unwrap();
         assert!(state().unwrap().starts_with(b"+"), "the keyspace was finished before the kill");
         // This saves the wait for the lock's TTL.
-        progress.delete("lock").unwrap();
+        progress.delete("lock").wait().unwrap();
     }
     new.fails(&format!("backup restore {location}"), 1, &["unfinished restore", &first]);
     new.fails(&format!("backup create {location}"), 1, &["unfinished restore"]);
     new.ok(&restore);
     assert_eq!(column(&new.json("keyspace list")["keyspaces"], "name"), ["default", "likes"]);
 
-    let version = new.client().put("00000", "value").unwrap().version;
+    let version = new.client().put("00000", "value").wait().unwrap().version;
     new.ok("shard split s1.0");
     new.start(2);
     new.wait("node list", 0, |list| list["nodes"][1]["replicas"].as_u64() > Some(0));
@@ -122,7 +123,7 @@ fn killed_restore_resumes_and_the_cluster_then_grows_splits_and_restarts() {
     (1..=2).for_each(|node| new.start(node));
     let client = new.client();
     assert!(client.scan(ringkv::KeyRange::all()).map(|row| row.unwrap().key).eq(keys().map(|(key, _)| key)));
-    assert!(client.put("00000", "value").unwrap().version > version);
+    assert!(client.put("00000", "value").wait().unwrap().version > version);
     check_counters(&new, "likes", KEYS);
 }
 
@@ -132,13 +133,13 @@ fn eventual_backup_merges_owners_that_differ_and_follows_moves() {
     let create = format!("backup create {}", dir.path().display());
     cluster.ok("keyspace drop default --yes");
     cluster.ok("keyspace create carts --mode eventual --resolve siblings --shards 2 -r 1 -w 1");
-    let client = Client::connect(cluster.client_builder().keyspace("carts")).unwrap();
-    let carts = client.siblings("carts").unwrap();
+    let client = cluster.client_builder().keyspace("carts").connect_blocking().unwrap();
+    let carts = client.siblings("carts").wait().unwrap();
     // Each node takes writes while the other is down. The backup follows before anti-entropy is certain to have run.
     for (up, down) in [(1, 2), (2, 1)] {
         cluster.kill(down);
-        let via = carts.via(ringkv::NodeId(up));
-        (0..20).for_each(|key| _ = via.put(format!("{up}-{key}"), "milk", &Context::none()).unwrap());
+        let via = carts.via(up);
+        (0..20).for_each(|key| _ = via.put(format!("{up}-{key}"), "milk", &Context::none()).wait().unwrap());
         cluster.kill(up);
         cluster.start(down);
         if up == 1 {
@@ -172,7 +173,7 @@ fn secured_backup_needs_the_right_to_read_and_keeps_the_largest_key_and_value() 
     let (mut old, dir) = (Cluster::secured(1, |address| address), tempfile::tempdir().unwrap());
     let [create, restore] = ["create", "restore"].map(|command| format!("backup {command} {}", dir.path().display()));
     let (key, value) = (vec![0xff; 65_535], vec![7; 16 << 20]);
-    old.client().put(key.clone(), value.clone()).unwrap();
+    old.client().put(key.clone(), value.clone()).wait().unwrap();
     fill_counters(&old, "likes", 3);
     let [strong, eventual, all] = ["read:default", "read:likes", "read"].map(|grant| create_token(&old, grant));
     for (token, unreadable) in [(strong, "keyspace likes"), (eventual, "keyspace default")] {
@@ -184,7 +185,7 @@ fn secured_backup_needs_the_right_to_read_and_keeps_the_largest_key_and_value() 
 
     let new = Cluster::secured(1, |address| address);
     new.ok(&restore);
-    assert!(new.client().get(key).unwrap().unwrap().value == value);
+    assert!(new.client().get(key).wait().unwrap().unwrap().value == value);
     check_counters(&new, "likes", 3);
 }
 

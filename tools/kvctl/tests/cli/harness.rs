@@ -120,7 +120,7 @@ impl Cluster {
     }
 
     pub fn client(&self) -> Client {
-        Client::connect(self.client_builder()).unwrap()
+        self.client_builder().connect_blocking().unwrap()
     }
 
     /// Returns the path of `name` in the cluster's temporary directory.

@@ -5,7 +5,9 @@ mod salvage;
 
 use std::fs;
 
-use ringkv::{Error, KeyRange, ScanError};
+use ringkv::KeyRange;
+use ringkv::internal::{ClientExt, Detail};
+use ringkv_session::scan::ScanError;
 use ringkv_testbed::wait_until;
 use serde_json::{Value, json};
 
@@ -54,8 +56,9 @@ fn last_of_three_nodes_serves_with_higher_versions_and_grows_back() {
     // The survivor never learns of these writes, nor of their versions.
     cluster.kill(1);
     let client = cluster.client();
-    let lost_version = (0..20).map(|_| client.put("late", "lost").unwrap().version).max().unwrap();
-    let old_scan = client.scan(KeyRange::all()).page_size(1).next_page().unwrap().unwrap().resume_token().unwrap();
+    let lost_version = (0..20).map(|_| client.put("late", "lost").wait().unwrap().version).max().unwrap();
+    let old_scan =
+        client.scan(KeyRange::all()).page_size(1).next_page().wait().unwrap().unwrap().resume_token().unwrap();
     drop(client);
     (2..=3).for_each(|node| cluster.kill(node));
     fs::remove_dir_all(cluster.data_dir(2)).unwrap();
@@ -79,10 +82,13 @@ fn last_of_three_nodes_serves_with_higher_versions_and_grows_back() {
     cluster.wait("status", 0, |_| true);
     cluster.check_keys();
     let client = cluster.client();
-    assert_eq!(client.get("late").unwrap(), None);
-    assert!(client.put("late", "again").unwrap().version > lost_version);
-    assert_eq!(client.scan(KeyRange::all()).resume(old_scan).next_page(), Err(Error::Scan(ScanError::ForeignToken)));
-    assert!(matches!(client.ttl("session").unwrap(), ringkv::Ttl::Remaining(_)));
+    assert_eq!(client.get("late").wait().unwrap(), None);
+    assert!(client.put("late", "again").wait().unwrap().version > lost_version);
+    assert_eq!(
+        client.scan(KeyRange::all()).resume(old_scan).next_page().wait(),
+        Err(Detail::Scan(ScanError::ForeignToken).into())
+    );
+    assert!(matches!(client.ttl("session").wait().unwrap(), ringkv::Ttl::Remaining(_)));
     assert!(cluster.ok("get cart --keyspace carts").starts_with("value\tfull\n"));
 
     // A lost node that returns with its data stays outside.
@@ -106,7 +112,7 @@ fn two_of_five_nodes_keep_intact_shards_salvage_others_and_report_the_lost_ones(
     cluster.put_keys();
     wait_until_replicas_agree(&cluster, test_keys());
     let client = cluster.client();
-    let ring = client.map().unwrap();
+    let ring = client.map().wait().unwrap();
     let default = ring.keyspace("default").unwrap().id;
     let shards = Vec::from_iter(test_keys().map(|key| ring.shard_of(default, key.as_bytes()).unwrap().id.to_string()));
     drop(client);
@@ -135,7 +141,7 @@ fn corrupt_survivor() -> Cluster {
     let client = cluster.client();
     for key in test_keys() {
         // Each value fills a block, and does not compress.
-        client.put(key, Vec::from_iter((0..20_000).map(|_| rand::random::<u8>()))).unwrap();
+        client.put(key, Vec::from_iter((0..20_000).map(|_| rand::random::<u8>()))).wait().unwrap();
     }
     wait_until_replicas_agree(&cluster, test_keys());
     cluster.wait("compact --node db1", 0, |_| true);
@@ -155,7 +161,7 @@ fn repair_line(cluster: &Cluster) -> String {
 
 fn absent_keys(cluster: &Cluster) -> usize {
     let client = cluster.client();
-    test_keys().filter(|key| client.get(key).unwrap().is_none()).count()
+    test_keys().filter(|key| client.get(key).wait().unwrap().is_none()).count()
 }
 
 #[test]

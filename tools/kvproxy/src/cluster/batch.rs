@@ -19,7 +19,9 @@ use crate::resp::write;
 use bytes::Bytes;
 use foldhash::fast::RandomState;
 use futures_util::future::join_all;
-use ringkv::{Error, Outcome, StepResult};
+use ringkv::internal::{Detail, ErrorExt, per_key};
+use ringkv::{Error, Outcome};
+use ringkv_wire::command::StepResult;
 use ringkv_wire::limits::READ_VALUE_BYTES_MAX;
 use std::collections::HashMap;
 
@@ -196,7 +198,8 @@ async fn put(caller: Caller<'_>, database: &Database, mut pairs: Vec<(Bytes, Byt
         let rest = pairs.split_off(pairs.len().min(KEYS_PER_CALL_MAX));
         match &database.lww {
             Some(lww) => written.extend(Box::pin(eventual::put_many(lww, pairs)).await),
-            None => written.extend(database.client.put_many(pairs).await.into_iter().map(|result| result.map(drop))),
+            None => written
+                .extend(per_key(database.client.put_many(pairs).await).into_iter().map(|result| result.map(drop))),
         }
         pairs = rest;
     }
@@ -206,7 +209,7 @@ async fn put(caller: Caller<'_>, database: &Database, mut pairs: Vec<(Bytes, Byt
 /// Deletes `keys`, and returns for each key whether it existed.
 async fn remove(database: &Database, keys: Vec<Bytes>) -> Vec<Result<bool, Error>> {
     let remove_one = async |key: &Bytes| {
-        let commit = database.client.atomic().delete(key).commit().await?;
+        let commit = database.client.atomic().delete(key).await?;
         Ok(commit.results.first() == Some(&StepResult::Changed(true)))
     };
     let mut removed = Vec::with_capacity(keys.len());
@@ -234,7 +237,7 @@ pub struct WriteResults<'a> {
 impl WriteResults<'_> {
     /// Returns whether any key failed because the keyspace was dropped.
     pub fn found_keyspace_dropped(&self) -> bool {
-        self.write_errors().flatten().any(|error| matches!(error, Error::KeyspaceDropped { .. }))
+        self.write_errors().flatten().any(|error| matches!(error.detail(), Some(Detail::KeyspaceDropped { .. })))
             || self.blocks.iter().any(|(_, progress)| progress.as_ref().is_err_and(Failure::is_keyspace_dropped))
     }
 
@@ -321,7 +324,8 @@ impl WriteResults<'_> {
 fn check_write_errors<'e>(keys: usize, errors: impl Iterator<Item = &'e Error>) -> Result<(), String> {
     let (applied, errors): (Vec<&Error>, Vec<&Error>) = errors.partition(|error| error.outcome() == Outcome::Applied);
     let Some(first) = errors.first() else {
-        let underreplicated = applied.into_iter().find(|error| matches!(error, Error::Underreplicated { .. }));
+        let underreplicated =
+            applied.into_iter().find(|error| matches!(error.detail(), Some(Detail::Underreplicated { .. })));
         return underreplicated.map_or(Ok(()), |error| Err(error_text(error)));
     };
     let unknown = errors.iter().find(|error| error.outcome() == Outcome::Unknown);

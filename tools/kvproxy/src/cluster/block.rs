@@ -15,8 +15,9 @@ use crate::commands::{Op, Update};
 use crate::limits::SMALL_BYTES;
 use crate::outbox::ReplySlot;
 use bytes::Bytes;
-use ringkv::{CallOptions, Error, Outcome, StepResult, Value};
-use ringkv_wire::command::{AbortReason, Check, Command, Condition};
+use ringkv::internal::{ClientExt, Detail, ErrorExt, get_in_place};
+use ringkv::{Error, Outcome, Value};
+use ringkv_wire::command::{Check, Command, Condition, StepResult};
 use ringkv_wire::limits::{OPERATIONS_MAX, VALUE_BYTES_MAX};
 use std::collections::{BTreeSet, HashMap};
 use std::rc::Rc;
@@ -102,8 +103,8 @@ impl Block<'_> {
             }
             match commit(caller, database, command).await {
                 Ok(results) => return done(&results),
-                Err(Error::Aborted(abort)) if abort.reason == AbortReason::ConditionFailed => {
-                    let guess = usize::from(abort.at).checked_sub(watched.len()).and_then(|at| conditions.get(at));
+                Err(error) if let Some(failed) = error.failed_condition() => {
+                    let guess = failed.index.checked_sub(watched.len()).and_then(|at| conditions.get(at));
                     let Some(Condition { key, check }) = guess else { return Ok(Progress::Done(None)) };
                     let exists = *check == Check::Absent;
                     hints.insert(key.clone(), exists);
@@ -111,7 +112,7 @@ impl Block<'_> {
                     proven = Some(Condition { key: key.clone(), check }).filter(|_| watched.is_empty());
                 }
                 // A value is too large for a step, or one command fails and the others must still run.
-                Err(Error::Aborted(_)) => break,
+                Err(error) if let Some(Detail::Aborted(_)) = error.detail() => break,
                 Err(error) if error.outcome() == Outcome::Applied && !answers.iter().any(|a| a.needs_results()) => {
                     return done(&[]);
                 }
@@ -193,7 +194,9 @@ impl Block<'_> {
         let command = Command { conditions: [watched, &conditions].concat(), steps };
         let _charge = Charge::new(caller.outbox, command.value_bytes() + replies.iter().map(Vec::len).sum::<usize>());
         match commit(caller, database, command).await {
-            Err(Error::Aborted(abort)) => Ok((usize::from(abort.at) < watched.len()).then_some(None)),
+            Err(error) if let Some(&Detail::Aborted(abort)) = error.detail() => {
+                Ok((usize::from(abort.at) < watched.len()).then_some(None))
+            }
             Err(error) if error.outcome() != Outcome::Applied => Err(error.into()),
             _ => Ok(Some(Some(replies))),
         }
@@ -201,19 +204,17 @@ impl Block<'_> {
 }
 
 async fn read(caller: Caller<'_>, database: &Database, keys: &[&Bytes]) -> Result<Vec<Option<Value>>, Failure> {
-    let options = CallOptions::new().max_result_bytes(caller.cluster.max_reply_bytes.try_into().unwrap_or(u32::MAX));
-    let values: Result<_, _> = database.client.get_many_with(keys, &options).await.into_iter().collect();
+    let max_bytes = caller.cluster.max_reply_bytes.try_into().unwrap_or(u32::MAX);
+    let values: Result<_, _> = get_in_place(&database.client, keys, None, Some(max_bytes)).await.into_iter().collect();
     values.map_err(|error| match error {
-        Error::ResultLimit => "ERR the values of the transaction's keys exceed --output-buffer-mib; split it".into(),
-        other => other.into(),
+        Detail::ResultLimit => "ERR the values of the transaction's keys exceed --output-buffer-mib; split it".into(),
+        other => Failure::Call(other.into()),
     })
 }
 
 async fn commit(caller: Caller<'_>, database: &Database, command: Command) -> Result<Vec<StepResult>, Error> {
     let _permit = caller.cluster.admit_write(command.value_bytes()).await;
-    let atomic = command.conditions.into_iter().fold(database.client.atomic(), |atomic, next| atomic.condition(next));
-    let atomic = command.steps.into_iter().fold(atomic, |atomic, next| atomic.step(next));
-    Ok(atomic.commit().await?.results)
+    Ok(database.client.command(command).await?.results)
 }
 
 /// Lets the proxy's clients take turns with the fallback on one key. Of concurrent attempts, only one could succeed.

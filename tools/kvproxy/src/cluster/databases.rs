@@ -3,7 +3,11 @@
 use super::failure::Failure;
 use super::{Job, eventual};
 use bytes::Bytes;
-use ringkv::{AdminError, Client, Error, KeyspaceId, Lww, Resolve};
+use ringkv::eventual::{Lww, Resolve};
+use ringkv::internal::{ClientExt, Detail, ErrorExt};
+use ringkv::{Client, Error, ErrorKind};
+use ringkv_net::admin::AdminError;
+use ringkv_wire::ids::KeyspaceId;
 use ringkv_wire::ring::hash::Routing;
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -121,12 +125,12 @@ impl Databases {
     pub async fn reopen(&self, number: u8) -> Result<Rc<Database>, Failure> {
         let name = self.name(number);
         let client = match self.client.keyspace(&name).await {
-            Err(Error::NoKeyspace(_)) if number == 0 => return Err(Failure::DROPPED),
-            Err(Error::NoKeyspace(_)) => self.create(&name).await?,
+            Err(error) if error.kind() == ErrorKind::NoKeyspace && number == 0 => return Err(Failure::DROPPED),
+            Err(error) if error.kind() == ErrorKind::NoKeyspace => self.create(&name).await?,
             found => found?,
         };
         let map = client.map().await?;
-        let info = map.keyspace(&name).ok_or_else(|| Error::NoKeyspace(name.clone()))?;
+        let info = map.keyspace(&name).ok_or_else(|| Error::from(Detail::NoKeyspace(name.clone())))?;
         let resolve = info.eventual.map(|setting| setting.resolve);
         let lww = if resolve == Some(Resolve::Lww) { Some(client.lww(&name).await?) } else { None };
         let database = Rc::new(Database { client, id: info.id, lww, name, resolve, routing: info.routing });
@@ -145,8 +149,8 @@ impl Databases {
         let created = if exists { Ok(()) } else { self.client.create_keyspace(name).await };
         // Another proxy may have created the keyspace in the meantime.
         match (self.client.keyspace(name).await, created) {
-            (Err(_), Err(error @ AdminError::Refused(_))) => Err(failure("ERR", &error)),
-            (Err(_), Err(error @ AdminError::Denied(_))) => Err(failure("NOPERM", &error)),
+            (Err(_), Err(error)) if let Some(AdminError::Refused(_)) = error.admin() => Err(failure("ERR", &error)),
+            (Err(_), Err(error)) if let Some(AdminError::Denied(_)) = error.admin() => Err(failure("NOPERM", &error)),
             (Err(_), Err(error)) => Err(failure("NOTAPPLIED", &error)),
             (found, _) => Ok(found?),
         }

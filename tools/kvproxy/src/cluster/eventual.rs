@@ -8,7 +8,9 @@ use crate::commands::Op;
 use bytes::Bytes;
 use futures_util::future::join_all;
 use futures_util::{StreamExt, stream};
-use ringkv::{Error, Lww, Resolve, Value};
+use ringkv::eventual::{Lww, Resolve};
+use ringkv::internal::Detail;
+use ringkv::{Error, Value};
 use ringkv_wire::limits::{EVENTUAL_KEY_BYTES_MAX, OBJECT_BYTES_MAX};
 use std::time::Duration;
 
@@ -42,17 +44,17 @@ pub fn check(job: &Job, name: &str, resolve: Resolve) -> Result<(), Failure> {
         _ => return Err(refusal(name, resolve)),
     };
     if let Some(bytes) = op.keys().map(Bytes::len).find(|bytes| *bytes > EVENTUAL_KEY_BYTES_MAX) {
-        return Err(Error::EventualKeySize { bytes }.into());
+        return Err(Error::from(Detail::EventualKeySize { bytes }).into());
     }
     let too_long = op.values().map(Bytes::len).find(|bytes| *bytes > OBJECT_BYTES_MAX);
-    too_long.map_or(Ok(()), |bytes| Err(Error::EventualValueSize { bytes }.into()))
+    too_long.map_or(Ok(()), |bytes| Err(Error::from(Detail::EventualValueSize { bytes }).into()))
 }
 
 /// Reads `keys`, and returns one result for each. Once the values exceed `max_bytes`, the remaining keys get
-/// [`Error::ResultLimit`].
+/// [`Detail::ResultLimit`].
 pub async fn get_many(lww: &Lww, keys: &[&Bytes], max_bytes: usize) -> Vec<Result<Option<Value>, Error>> {
     let mut replies = stream::iter(keys).map(|key| lww.get(Bytes::clone(key))).buffered(GETS_MAX);
-    let (mut results, mut bytes, mut rest) = (Vec::with_capacity(keys.len()), 0, Error::ResultLimit);
+    let (mut results, mut bytes, mut rest) = (Vec::with_capacity(keys.len()), 0, Error::from(Detail::ResultLimit));
     while bytes <= max_bytes
         && let Some(reply) = replies.next().await
     {
@@ -78,8 +80,8 @@ pub async fn put_many(lww: &Lww, pairs: Vec<(Bytes, Bytes)>) -> Vec<Result<(), E
 ///
 /// The proxy deletes an absent key too, because the replicas that it has read may lack the newest write.
 pub async fn remove_many(lww: &Lww, keys: &[Bytes]) -> Vec<Result<bool, Error>> {
-    let (reader, mut existed) = (lww.timeout(OPTIONAL_CALL_TIMEOUT), Vec::with_capacity(keys.len()));
-    let exists = async |key: &Bytes| reader.get(key.clone()).await.map(|value| value.is_some());
+    let mut existed = Vec::with_capacity(keys.len());
+    let exists = async |key: &Bytes| lww.get(key).timeout(OPTIONAL_CALL_TIMEOUT).await.map(|value| value.is_some());
     let mut reads = std::pin::pin!(stream::iter(keys).map(exists).buffered(GETS_MAX));
     while let Some(Ok(exists)) = reads.next().await {
         existed.push(exists);

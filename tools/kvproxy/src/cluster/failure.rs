@@ -1,6 +1,8 @@
 //! The errors of cluster mode, and their replies.
 
-use ringkv::{Advice, Error, Outcome};
+use ringkv::internal::{Detail, ErrorExt};
+use ringkv::{Error, Outcome};
+use ringkv_session::Advice;
 use std::borrow::Cow;
 
 /// The reason for an error reply.
@@ -35,7 +37,7 @@ impl Failure {
 
     /// Returns whether a call found its keyspace dropped.
     pub fn is_keyspace_dropped(&self) -> bool {
-        matches!(self, Failure::Call(Error::KeyspaceDropped { .. }))
+        matches!(self, Failure::Call(error) if matches!(error.detail(), Some(Detail::KeyspaceDropped { .. })))
     }
 
     /// Returns whether the command has definitely written nothing.
@@ -58,11 +60,13 @@ impl Failure {
 /// Formats `error` with the Redis error code that gives its outcome: `ERR`, `NOAUTH`, `NOPERM`, `NOTAPPLIED`,
 /// `UNKNOWN` or `UNDERREPLICATED`.
 pub fn error_text(error: &Error) -> String {
-    match (error.advice(), error.outcome()) {
-        (Advice::FixRequest, _) if matches!(error, Error::KeyspaceDropped { .. }) => DROPPED.into(),
-        _ if matches!(error, Error::Underreplicated { .. }) => format!("UNDERREPLICATED {error}"),
-        (Advice::FixRequest, _) if matches!(error, Error::Unauthenticated { .. }) => format!("NOAUTH {error}"),
-        (Advice::FixRequest, _) if error.is_access_denied() => format!("NOPERM {error}"),
+    match (error.detail().map_or(Advice::FixRequest, Detail::advice), error.outcome()) {
+        (Advice::FixRequest, _) if matches!(error.detail(), Some(Detail::KeyspaceDropped { .. })) => DROPPED.into(),
+        _ if matches!(error.detail(), Some(Detail::Underreplicated { .. })) => format!("UNDERREPLICATED {error}"),
+        (Advice::FixRequest, _) if matches!(error.detail(), Some(Detail::Unauthenticated { .. })) => {
+            format!("NOAUTH {error}")
+        }
+        (Advice::FixRequest, _) if error.kind() == ringkv::ErrorKind::AccessDenied => format!("NOPERM {error}"),
         (Advice::FixRequest, _) => format!("ERR {error}"),
         (_, Outcome::NotApplied) => format!("NOTAPPLIED {error}"),
         (_, Outcome::Applied) => format!("UNKNOWN the command was applied, but its reply is lost: {error}"),

@@ -11,7 +11,8 @@ use crate::limits::{SMALL_BYTES, WINDOW_BYTES};
 use crate::outbox::{Outbox, ReplySlot};
 use crate::resp::{Version, write};
 use bytes::Bytes;
-use ringkv::{CallOptions, Error, Value};
+use ringkv::internal::{Detail, ErrorExt, get_in_place};
+use ringkv::{Error, Value};
 use std::time::Duration;
 
 /// Size at which one call ends early, because its values are much larger than their estimate.
@@ -90,7 +91,7 @@ impl<'a> Reader<'a> {
 
     /// Returns whether a key of the last call failed because the keyspace was dropped.
     pub fn found_keyspace_dropped(&self) -> bool {
-        self.results.iter().any(|result| matches!(result, Some(Err(Error::KeyspaceDropped { .. }))))
+        self.results.iter().flatten().any(|result| matches!(result.detail(), Some(Detail::KeyspaceDropped { .. })))
     }
 
     /// Fetches the next window of values, unless the next value is at hand or there is none.
@@ -150,7 +151,7 @@ impl<'a> Reader<'a> {
             return;
         }
         for (at, result) in self.window.iter().zip(values) {
-            self.results[*at] = Some(result).filter(|result| !matches!(result, Err(Error::ResultLimit)));
+            self.results[*at] = Some(result).filter(|result| !matches!(result.detail(), Some(Detail::ResultLimit)));
         }
         // The copies of a repeated key are not charged in advance, so they need a budget that has plenty of room.
         self.credit_bytes = if self.outbox.pressure() == Pressure::Low { bytes + WINDOW_BYTES } else { bytes.max(1) };
@@ -163,8 +164,8 @@ impl<'a> Reader<'a> {
         if let Some(lww) = &self.database.lww {
             return Box::pin(eventual::get_many(lww, &keys.collect::<Vec<_>>(), CALL_BYTES_MAX as usize)).await;
         }
-        let options = CallOptions::new().max_result_bytes(CALL_BYTES_MAX);
-        self.database.client.get_many_with(keys, &options).await.into_iter().collect()
+        let found = get_in_place(&self.database.client, keys, None, Some(CALL_BYTES_MAX)).await;
+        found.into_iter().map(|found| Ok(found?)).collect()
     }
 
     /// Writes the reply to `op`, the batch's next read command, into the empty buffer `out`.

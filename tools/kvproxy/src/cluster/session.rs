@@ -8,7 +8,7 @@ use crate::commands::{Op, Request};
 use crate::limits::COMMAND_BYTES_MAX;
 use crate::ring::{printable, wrong_arguments};
 use bytes::Bytes;
-use ringkv::KeyspaceId;
+use ringkv_wire::ids::KeyspaceId;
 use std::cell::Cell;
 use std::rc::Rc;
 

@@ -3,6 +3,7 @@
 //! The proxy checks no rights itself. It sends each client's commands under that client's token, and the stores decide.
 
 use super::Cluster;
+use ringkv::internal::ClientExt;
 use ringkv::{Builder, Credential, Error};
 use ringkv_wire::access::{Token, TokenHash};
 use std::cell::RefCell;
@@ -42,7 +43,7 @@ impl Users {
     /// Has the cluster check `token`, and returns a backend like `own` that uses the token.
     ///
     /// # Errors
-    /// [`Error::Unauthenticated`] if the cluster refuses the token, and another error if it does not answer.
+    /// [`ringkv::ErrorKind::AccessDenied`] if the cluster refuses the token, and another error if it does not answer.
     pub async fn log_in(&self, own: &Cluster, token: Token) -> Result<Rc<Cluster>, Error> {
         let hash = token.hash();
         let known = || self.backends.borrow().get(&hash).cloned();

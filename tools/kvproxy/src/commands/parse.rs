@@ -6,7 +6,7 @@ use super::{ExpireFlags, Expiry, NOT_AN_INTEGER, Op, Request, SetReply, Sweep, U
 use crate::resp::write;
 use crate::ring::{key_specs, printable, wrong_arguments};
 use bytes::Bytes;
-use ringkv::Error;
+use ringkv::internal::Detail;
 use ringkv_wire::limits::{KEY_BYTES_MAX, TTL_MS_MAX, VALUE_BYTES_MAX};
 use std::cmp::Ordering;
 
@@ -259,7 +259,7 @@ fn parse_scan(cursor: &[u8], options: &[&[u8]]) -> Result<Sweep, String> {
 fn check_sizes(op: &Op) -> Result<(), String> {
     op.keys().try_for_each(|key| check_key(key))?;
     let too_long = op.values().find(|value| value.len() > VALUE_BYTES_MAX);
-    too_long.map_or(Ok(()), |value| Err(format!("ERR {}", Error::ValueSize { bytes: value.len() })))
+    too_long.map_or(Ok(()), |value| Err(format!("ERR {}", Detail::ValueSize { bytes: value.len() })))
 }
 
 /// Checks that ringkv can store `key`.
@@ -269,7 +269,7 @@ fn check_sizes(op: &Op) -> Result<(), String> {
 pub fn check_key(key: &[u8]) -> Result<(), String> {
     match key.len() {
         1..=KEY_BYTES_MAX => Ok(()),
-        bytes => Err(format!("ERR {}", Error::KeySize { bytes })),
+        bytes => Err(format!("ERR {}", Detail::KeySize { bytes })),
     }
 }
 

@@ -7,8 +7,7 @@ use super::view::View;
 use super::{Context, ExpireFlags, Expiry, Op, SetReply, Update};
 use crate::resp::write;
 use bytes::Bytes;
-use ringkv::StepResult;
-use ringkv_wire::command::{Action, Check, Condition, Step, TtlChange};
+use ringkv_wire::command::{Action, Check, Condition, Step, StepResult, TtlChange};
 use std::collections::HashMap;
 use std::ops::Range;
 

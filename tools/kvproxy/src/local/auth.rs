@@ -10,6 +10,7 @@ use crate::cluster::failure::error_text;
 use crate::resp::requests::Command;
 use crate::resp::write;
 use crate::ring::wrong_arguments;
+use ringkv::internal::{Detail, ErrorExt};
 use ringkv_wire::access::Token;
 use std::fmt;
 use std::rc::Rc;
@@ -109,9 +110,9 @@ impl ConnState {
 
     async fn log_in(&mut self, own: &Cluster, out: &mut Vec<u8>) -> Result<(), String> {
         let ((token, hello), users) = self.auth.login.take().zip(own.users.as_ref()).ok_or(NO_AUTH)?;
-        let backend = users.log_in(own, token).await.map_err(|error| match error {
-            ringkv::Error::Unauthenticated { reason, .. } => format!("WRONGPASS {reason}"),
-            error => error_text(&error),
+        let backend = users.log_in(own, token).await.map_err(|error| match error.detail() {
+            Some(Detail::Unauthenticated { reason, .. }) => format!("WRONGPASS {reason}"),
+            _ => error_text(&error),
         })?;
         (self.auth.backend, self.auth.is_locked) = (Some(backend), false);
         match hello {

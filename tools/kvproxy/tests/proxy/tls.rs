@@ -34,7 +34,7 @@ async fn exchange(mut stream: Stream, request: &str) -> String {
 fn listener_serves_only_tls_and_follows_its_files() {
     let (cluster, dir) = (Cluster::shared(), tempfile::tempdir().unwrap());
     let first = install(dir.path());
-    cluster.client().create_keyspace("tls").unwrap();
+    cluster.client().create_keyspace("tls").wait().unwrap();
     cluster.wait_for_keyspace("tls");
     let (seeds, tls_dir) = (cluster.seeds.join(","), dir.path().to_str().unwrap());
     let proxy = Proxy::start(&["--seeds", &seeds, "--keyspace", "tls", "--tls-dir", tls_dir]);

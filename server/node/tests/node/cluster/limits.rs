@@ -3,6 +3,7 @@
 use super::memory::{incompressible, status};
 use super::nodes::{Cluster, ClusterSpec};
 use super::raw::{RawClient, bytes_until_close, decode_read};
+use ringkv::internal::per_key;
 use ringkv_testbed::{RawConn, TIMEOUT, eventually};
 use ringkv_wire::frame::{self, Kind};
 use ringkv_wire::hello::{HandshakeStatus, Hello};
@@ -101,7 +102,7 @@ fn node_serves_more_tables_than_it_has_descriptors() {
     let (client, mut count) = (cluster.client(), 0);
     let value = |n: usize| format!("{n:08}").repeat(500).into_bytes();
     while tables(&cluster.data_dir(1)).len() <= OPEN_FILES as usize {
-        let results = client.put_many((count..count + 50).map(|n| (format!("k{n}"), value(n))));
+        let results = per_key(client.put_many((count..count + 50).map(|n| (format!("k{n}"), value(n)))).wait());
         assert!(results.iter().all(Result::is_ok), "{results:?}");
         count += 50;
     }
@@ -110,9 +111,9 @@ fn node_serves_more_tables_than_it_has_descriptors() {
         cluster.boot_with(1, &["--io-backend", io_backend]);
         let client = cluster.client();
         for n in (0..count).step_by(3) {
-            assert!(client.get(format!("k{n}")).unwrap().as_deref() == Some(&value(n)[..]), "k{n}");
+            assert!(client.get(format!("k{n}")).wait().unwrap().as_deref() == Some(&value(n)[..]), "k{n}");
         }
-        client.put("after", "restart").unwrap();
+        client.put("after", "restart").wait().unwrap();
     }
 }
 
@@ -122,7 +123,7 @@ fn corrupt_table_returns_errors_never_wrong_data() {
     let value = |n: usize| incompressible(n, 2_000);
     let (client, count, damaged) = (cluster.client(), 2_000, 54);
     for first in (0..count).step_by(100) {
-        let results = client.put_many((first..first + 100).map(|n| (format!("k{n}"), value(n))));
+        let results = per_key(client.put_many((first..first + 100).map(|n| (format!("k{n}"), value(n)))).wait());
         assert!(results.iter().all(Result::is_ok), "{results:?}");
     }
     // The first flush covers the first batch.

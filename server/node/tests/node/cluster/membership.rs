@@ -134,8 +134,8 @@ fn data_is_served_and_nodes_restart_without_a_meta_quorum() {
     let keys: Vec<String> = (0..100).map(|n| format!("k{n}")).filter(is_up).collect();
     assert!(keys.len() > 20, "{keys:?}");
     for key in keys {
-        assert_eq!(client.get(key.clone()).unwrap().as_deref(), Some(&key.as_bytes()[1..]));
-        client.put(key, "new").unwrap();
+        assert_eq!(client.get(key.clone()).wait().unwrap().as_deref(), Some(&key.as_bytes()[1..]));
+        client.put(key, "new").wait().unwrap();
     }
     assert_eq!(cluster.map().epoch, map.epoch);
 }

@@ -3,6 +3,7 @@
 use super::nodes::{Cluster, ClusterSpec};
 use super::raw::RawClient;
 use ringkv::blocking::Client;
+use ringkv::internal::per_key;
 use ringkv::{KeyRange, ReadLevel};
 use ringkv_testbed::{eventually, wait_for};
 use ringkv_wire::frame::{self, Kind};
@@ -32,7 +33,7 @@ fn load(client: &Client, keys: usize, value_bytes: usize) {
     let values: Vec<_> = (0..7).map(|n| incompressible(n, value_bytes)).collect();
     for first in (0..keys).step_by(50) {
         let pairs = || (first..first + 50).map(|n| (format!("k{n}"), values[n % 7].clone()));
-        eventually(|| client.put_many(pairs()).into_iter().try_for_each(|result| result.map(drop)));
+        eventually(|| client.put_many(pairs()).wait().map(drop));
     }
 }
 
@@ -49,8 +50,8 @@ fn node_stays_within_its_budget_under_more_data_and_the_largest_values() {
         for key in (0..4).map(|n| format!("large{n}")) {
             let (client, value) = (cluster.client(), &value);
             scope.spawn(move || {
-                eventually(|| client.put(key.clone(), value.clone()));
-                assert!(eventually(|| client.get(key.clone())).is_some_and(|found| found[..] == value[..]));
+                eventually(|| client.put(key.clone(), value.clone()).wait());
+                assert!(eventually(|| client.get(key.clone()).wait()).is_some_and(|found| found[..] == value[..]));
             });
         }
     });
@@ -69,7 +70,7 @@ fn stalled_sender_does_not_block_large_writes_for_good() {
     let mut stalled = eventually(|| RawClient::new(&cluster).connect(StoreId::new(1, 0)));
     stalled.stream.write_all(&message[..2 * FRAME_BYTES_MAX]).unwrap();
     let client = cluster.client();
-    eventually(|| client.put("large", value.clone()));
+    eventually(|| client.put("large", value.clone()).wait());
     let closed = || status(&cluster, 1).counters["stalled_clients_closed"];
     eventually(|| if closed() > 0 { Ok(()) } else { Err("the stalled connection is open") });
 }
@@ -79,10 +80,10 @@ fn watcher_that_never_reads_gets_few_replies() {
     const POLLS: u64 = 2_000;
     let cluster = small_node("256MiB");
     let client = cluster.client();
-    client.set_watch_retention("default", Some(Duration::from_secs(3600))).unwrap();
-    let mut watch = client.watch(KeyRange::key("key")).unwrap();
+    client.set_watch_retention("default", Some(Duration::from_secs(3600))).wait().unwrap();
+    let mut watch = client.watch(KeyRange::key("key")).wait().unwrap();
     for _ in 0..4 {
-        client.put("key", vec![7; 1 << 20]).unwrap();
+        client.put("key", vec![7; 1 << 20]).wait().unwrap();
     }
 
     // This connection asks for 2 GiB, and reads nothing.
@@ -101,7 +102,7 @@ fn watcher_that_never_reads_gets_few_replies() {
     assert!(counter("watch_polls") < 100, "only the socket buffers and one backlog may hold replies");
 
     // A watch that was not read in the meantime has fetched nothing ahead, and has lost nothing.
-    (0..4).for_each(|_| assert_eq!(watch.next_batch().unwrap().events.len(), 1));
+    (0..4).for_each(|_| assert_eq!(watch.next_batch().wait().unwrap().events.len(), 1));
 }
 
 #[test]
@@ -123,7 +124,9 @@ fn gets_need_no_disk_after_a_load_a_failover_and_a_restart() {
     cluster.kill(1);
     let names = || (0..keys).map(|n| format!("k{n}"));
     eventually(|| {
-        client.get_many(names()).into_iter().try_for_each(|result| result.map(|found| assert!(found.is_some())))
+        per_key(client.get_many(names()).wait())
+            .into_iter()
+            .try_for_each(|result| result.map(|found| assert!(found.is_some())))
     });
     let survivors = [2, 3].map(|node| status(&cluster, node));
     let sum = |name: &str| survivors.iter().map(|status| status.counters[name]).sum::<u64>();

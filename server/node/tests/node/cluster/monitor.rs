@@ -53,12 +53,12 @@ fn check_measurements(cluster: &Cluster) {
     let client = cluster.client();
     put_keys(&client, "key");
     assert_keys(&client, "key");
-    client.increment("count", 1).unwrap();
-    client.scan(KeyRange::prefix("key")).next_page().unwrap();
-    client.create_eventual_keyspace("lww", Resolve::Lww).unwrap();
-    let lww = client.lww("lww").unwrap();
-    eventually(|| lww.put("key", "value"));
-    eventually(|| lww.get("key"));
+    client.increment("count", 1).wait().unwrap();
+    client.scan(KeyRange::prefix("key")).next_page().wait().unwrap();
+    client.create_keyspace("lww").eventual(Resolve::Lww).wait().unwrap();
+    let lww = client.lww("lww").wait().unwrap();
+    eventually(|| lww.put("key", "value").wait());
+    eventually(|| lww.get("key").wait());
 
     let pages = [1, 2, 3].map(|node| scrape(cluster, node));
     let sum = |name: &str, op: &str| pages.iter().map(|page| page[&format!("{name}{{op=\"{op}\"}}")]).sum::<f64>();
@@ -74,7 +74,7 @@ fn check_measurements(cluster: &Cluster) {
     wait_for_sum(cluster, &[1, 2, 3], "ringkv_leader_keys", |keys| (195.0..=207.0).contains(&keys));
 
     eventually(|| {
-        client.get_many([b"<hot>\xff"; 100]);
+        _ = client.get_many([b"<hot>\xff"; 100]).wait();
         let mut statuses = [1, 2, 3].into_iter().filter_map(|node| cluster.status(node));
         let status = statuses.find(|status| status.hot_keys.first().is_some_and(|key| key.key_hex == "3c686f743eff"));
         let status = status.ok_or("not hot yet")?;
@@ -148,7 +148,7 @@ fn odd_and_slow_http_clients_keep_no_client_or_probe_out() {
     };
     let _slow: Vec<TcpStream> = (0..300).map(hold).collect();
     wait_for(&cluster, 1, "/readyz", 200, "ok");
-    cluster.client().put("key", "value").unwrap();
+    cluster.client().put("key", "value").wait().unwrap();
     wait_for_sum(&cluster, &[1], "ringkv_stores{state=\"serving\"}", |stores| stores == 2.0);
     let log = cluster.log(1);
     assert!(!log.contains("forged") && !log.contains("cannot accept"), "{log}");

@@ -4,6 +4,7 @@
 
 use super::raw::connect;
 use ringkv::blocking::Client;
+use ringkv::internal::per_key;
 use ringkv_net::admin::AdminError;
 use ringkv_testbed::{Node, TIMEOUT, eventually, wait_for};
 use ringkv_wire::frame::Kind;
@@ -166,7 +167,7 @@ impl Cluster {
     /// Connects the real client through the running nodes.
     pub fn client(&self) -> Client {
         let builder = ringkv::Client::builder().seeds(self.running().map(|node| node.address));
-        Client::connect(builder.connect_timeout(TIMEOUT).call_timeout(TIMEOUT)).unwrap()
+        builder.connect_timeout(TIMEOUT).call_timeout(TIMEOUT).connect_blocking().unwrap()
     }
 }
 
@@ -180,7 +181,7 @@ pub fn refusal(result: Result<AdminReply, AdminError>) -> String {
 
 /// Writes keys that start with `prefix`, enough of them to reach every shard.
 pub fn put_keys(client: &Client, prefix: &str) {
-    for result in client.put_many((0..KEYS).map(|n| (format!("{prefix}{n}"), n.to_string()))) {
+    for result in per_key(client.put_many((0..KEYS).map(|n| (format!("{prefix}{n}"), n.to_string()))).wait()) {
         result.unwrap();
     }
 }
@@ -188,7 +189,11 @@ pub fn put_keys(client: &Client, prefix: &str) {
 /// Checks that every key of [`put_keys`] has its value.
 pub fn assert_keys(client: &Client, prefix: &str) {
     for n in 0..KEYS {
-        assert_eq!(client.get(format!("{prefix}{n}")).unwrap().as_deref(), Some(n.to_string().as_bytes()), "{n}");
+        assert_eq!(
+            client.get(format!("{prefix}{n}")).wait().unwrap().as_deref(),
+            Some(n.to_string().as_bytes()),
+            "{n}"
+        );
     }
 }
 

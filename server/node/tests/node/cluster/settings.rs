@@ -30,16 +30,16 @@ fn keyspace_that_is_dropped_and_created_again_is_empty() {
         cluster.admin(create.clone()).unwrap();
         refusal(cluster.admin(create.clone()));
         assert_eq!(cluster.map().pools.len(), pools);
-        let old = cluster.client().keyspace(name).unwrap();
+        let old = cluster.client().keyspace(name).wait().unwrap();
         put_keys(&old, "own");
         assert_keys(&old, "own");
-        assert_eq!(old.get("k1").unwrap(), None);
+        assert_eq!(old.get("k1").wait().unwrap(), None);
 
         cluster.admin(Command::DropKeyspace { name: name.into() }).unwrap();
         assert_eq!(cluster.map().pools.len(), 2);
-        old.get("own1").unwrap_err();
+        old.get("own1").wait().unwrap_err();
         cluster.admin(create).unwrap();
-        assert_eq!(cluster.client().keyspace(name).unwrap().get("own1").unwrap(), None);
+        assert_eq!(cluster.client().keyspace(name).wait().unwrap().get("own1").wait().unwrap(), None);
     }
     assert_keys(&cluster.client(), "k");
 }

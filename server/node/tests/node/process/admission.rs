@@ -29,7 +29,7 @@ fn administration_gets_in_when_clients_and_idle_sockets_have_used_up_the_connect
     block_on(admin::call(&dialer, &[address], 1, Command::Plan(Vec::new()), TIMEOUT)).unwrap();
 
     let builder = ringkv::Client::builder().seeds([env.address()]).connect_timeout(Duration::from_millis(500));
-    eventually(|| match ringkv::blocking::Client::connect(builder.clone()) {
+    eventually(|| match builder.clone().connect_blocking() {
         Err(error) if error.to_string().contains(&format!("{}: the node has too many clients", env.address())) => {
             Ok(())
         }

@@ -45,10 +45,9 @@ fn no_write_is_acknowledged_after_its_wal_segment_is_displaced() {
         let env = NodeEnv::new(1);
         let node = spawn(&env, ":", io_backend).wait_ready(&env);
         let client = env.client();
-        client.put("before", "value").unwrap();
+        client.put("before", "value").wait().unwrap();
         change(&env.data_dir());
-        let options = ringkv::CallOptions::new().timeout(Duration::from_secs(1));
-        assert!(client.put_with("after", "value", &options).is_err(), "{what}");
+        assert!(client.put("after", "value").timeout(Duration::from_secs(1)).wait().is_err(), "{what}");
         assert_stops(node, what);
     }
 }
@@ -81,7 +80,7 @@ fn hangup_and_user_signals_are_logged_and_survived() {
         node.signal(signal);
         node.wait_for_log(&format!("ignored {name}"));
     }
-    env.client().put("key", "value").unwrap();
+    env.client().put("key", "value").wait().unwrap();
     node.terminate();
 }
 

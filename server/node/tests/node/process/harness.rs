@@ -32,7 +32,7 @@ impl NodeEnv {
 
     pub fn client(&self) -> Client {
         let builder = ringkv::Client::builder().seeds([self.address()]);
-        Client::connect(builder.connect_timeout(TIMEOUT).call_timeout(TIMEOUT)).unwrap()
+        builder.connect_timeout(TIMEOUT).call_timeout(TIMEOUT).connect_blocking().unwrap()
     }
 
     pub fn data_dir(&self) -> PathBuf {

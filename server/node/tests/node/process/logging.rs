@@ -1,6 +1,7 @@
 //! Tests of the log: blocked and closed streams, the rate limit, the formats and the levels.
 
 use super::harness::{IO_BACKENDS, Node, NodeEnv};
+use ringkv::internal::ClientExt;
 use ringkv_testbed::{RawConn, TIMEOUT, eventually};
 use ringkv_wire::frame::Kind;
 use ringkv_wire::hello::Hello;
@@ -46,7 +47,7 @@ fn full_stderr_blocks_neither_a_store_nor_the_shutdown() {
     let env = NodeEnv::new(1);
     let (node, _pipe) = start_with_full_pipe(&env, "", &["--io-backend", IO_BACKENDS[1]]);
     send(&env, &hello_of_another_cluster());
-    env.client().put("key", "value").unwrap();
+    env.client().put("key", "value").wait().unwrap();
     node.terminate();
 }
 
@@ -68,7 +69,7 @@ fn closed_or_failing_streams_do_not_stop_the_node() {
     for setup in ["exec <&- >&- 2>&-", "exec >/dev/full 2>&1"] {
         let env = NodeEnv::new(1);
         let node = Node::spawn_in_shell(&env, setup, &[]).wait_ready(&env);
-        env.client().put("key", "value").unwrap();
+        env.client().put("key", "value").wait().unwrap();
         node.terminate();
     }
 }
@@ -127,7 +128,7 @@ fn clients_that_close_right_after_their_hello_cause_no_warning() {
         let node = Node::start(&env, &["--io-backend", backend]);
         let hello = Hello::client(Default::default(), StoreId::new(1, 0)).encode();
         (0..200).for_each(|_| TcpStream::connect(env.address()).unwrap().write_all(&hello).unwrap());
-        env.client().map().unwrap();
+        env.client().map().wait().unwrap();
         let log = node.terminate();
         assert!(!log.contains("credential"), "{log}");
     }

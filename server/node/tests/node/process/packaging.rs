@@ -31,7 +31,7 @@ fn node_extends_its_start_then_reports_ready_and_stopping() {
     assert!(reports[0].starts_with("EXTEND_TIMEOUT_USEC=60000000\n"), "{reports:?}");
     let identity = std::fs::read_to_string(env.data_dir().join("identity")).unwrap();
     assert!(identity.contains("initialized = true"), "the node reported READY before its stores were open");
-    env.client().put("key", "value").unwrap();
+    env.client().put("key", "value").wait().unwrap();
     node.terminate();
     assert_eq!(reports_until(&socket, "STOPPING=1\n").len(), 1);
 }

@@ -2,8 +2,10 @@
 
 use super::harness::{Node, NodeEnv};
 use kvnode::data_dir::{read_identity, saved_map, write_identity};
+use ringkv::KeyRange;
 use ringkv::blocking::Client;
-use ringkv::{CallOptions, KeyRange, Resolve};
+use ringkv::eventual::Resolve;
+use ringkv::internal::ClientExt;
 use ringkv_testbed::{TIMEOUT, block_on, wait_until};
 use ringkv_wire::hello::Hello;
 use ringkv_wire::ids::StoreId;
@@ -30,29 +32,29 @@ fn tar(option: &str, dir: &Path) {
 /// Writes every kind of record under `prefix`.
 fn write_keys(client: &Client, prefix: &str) {
     let key = |name| format!("{prefix}/{name}");
-    client.put(key("plain"), "value").unwrap();
-    client.put_with(key("ttl"), "value", &CallOptions::new().ttl(Duration::from_secs(3_000_000_000))).unwrap();
-    client.put(key("deleted"), "value").and_then(|_| client.delete(key("deleted"))).unwrap();
-    client.increment(key("number"), 42).unwrap();
-    client.siblings("siblings").unwrap().put(key("key"), "value", &Default::default()).unwrap();
-    client.lww("lww").unwrap().put(key("key"), "value").unwrap();
-    client.set("set").unwrap().add(key("key"), "value").unwrap();
-    client.counter("counter").unwrap().add(key("key"), 42).unwrap();
+    client.put(key("plain"), "value").wait().unwrap();
+    client.put(key("ttl"), "value").ttl(Duration::from_secs(3_000_000_000)).wait().unwrap();
+    client.put(key("deleted"), "value").wait().and_then(|_| client.delete(key("deleted")).wait()).unwrap();
+    client.increment(key("number"), 42).wait().unwrap();
+    client.siblings("siblings").wait().unwrap().put(key("key"), "value", &Default::default()).wait().unwrap();
+    client.lww("lww").wait().unwrap().put(key("key"), "value").wait().unwrap();
+    client.set("set").wait().unwrap().add(key("key"), "value").wait().unwrap();
+    client.counter("counter").wait().unwrap().add(key("key"), 42).wait().unwrap();
 }
 
 fn check_keys(client: &Client, prefix: &str) {
     let key = |name| format!("{prefix}/{name}");
     let rows = client.scan(KeyRange::prefix(key(""))).map(Result::unwrap).map(|row| row.key);
     assert_eq!(rows.collect::<Vec<_>>(), ["number", "plain", "ttl"].map(key));
-    let [plain, ttl, number] = ["plain", "ttl", "number"].map(|name| client.get(key(name)).unwrap().unwrap());
+    let [plain, ttl, number] = ["plain", "ttl", "number"].map(|name| client.get(key(name)).wait().unwrap().unwrap());
     assert_eq!(
         (&plain.value[..], plain.ttl, ttl.ttl.is_some(), &number.value[..]),
         (&b"value"[..], None, true, &b"42"[..])
     );
-    assert_eq!(client.siblings("siblings").unwrap().get(key("key")).unwrap().values, ["value"]);
-    assert_eq!(client.lww("lww").unwrap().get(key("key")).unwrap().unwrap(), "value");
-    assert_eq!(client.set("set").unwrap().members(key("key")).unwrap().values, ["value"]);
-    assert_eq!(client.counter("counter").unwrap().get(key("key")), Ok(42));
+    assert_eq!(client.siblings("siblings").wait().unwrap().get(key("key")).wait().unwrap().values, ["value"]);
+    assert_eq!(client.lww("lww").wait().unwrap().get(key("key")).wait().unwrap().unwrap(), "value");
+    assert_eq!(client.set("set").wait().unwrap().members(key("key")).wait().unwrap().values, ["value"]);
+    assert_eq!(client.counter("counter").wait().unwrap().get(key("key")).wait(), Ok(42));
 }
 
 /// Creates the fixture with this build.
@@ -62,9 +64,9 @@ fn record() {
     std::fs::write(&config, "[store]\nsegment_mib = 4\n").unwrap();
     let node = Node::start(&env, &["--config", config.to_str().unwrap()]);
     let client = env.client();
-    client.set_watch_retention("default", Some(Duration::from_secs(365 * 86_400))).unwrap();
+    client.set_watch_retention("default", Some(Duration::from_secs(365 * 86_400))).wait().unwrap();
     for resolve in [Resolve::Siblings, Resolve::Lww, Resolve::Set, Resolve::Counter] {
-        client.create_eventual_keyspace(&resolve.to_string(), resolve).unwrap();
+        client.create_keyspace(&resolve.to_string()).eventual(resolve).wait().unwrap();
     }
     write_keys(&client, PREFIXES[0]);
     let (dialer, to, store) = (ringkv_net::Dialer::new(TIMEOUT), env.address().into(), StoreId::new(1, 0));
@@ -101,9 +103,9 @@ fn data_directory_of_release_0_1_is_served_and_its_files_are_written_alike() {
     let node = Node::start(&env, &[]);
     let client = env.client();
     let has_new_address = |map: &ClusterMap| map.nodes[0].address == env.address().into();
-    wait_until("the map has the node's new address", || has_new_address(&client.refresh_map().unwrap()));
+    wait_until("the map has the node's new address", || has_new_address(&client.refresh_map().wait().unwrap()));
     PREFIXES.into_iter().for_each(|prefix| check_keys(&client, prefix));
-    let mut watch = client.watch(KeyRange::prefix("new/plain")).unwrap();
+    let mut watch = client.watch(KeyRange::prefix("new/plain")).wait().unwrap();
     write_keys(&client, "new");
     check_keys(&client, "new");
     assert_eq!(watch.next().unwrap().unwrap().key, "new/plain");
@@ -130,13 +132,13 @@ fn limit_holds_the_version_back_and_cannot_lower_it_again() {
     let (env, old) = (NodeEnv::new(1), VERSION_MIN.to_string());
     let limited = ["--max-protocol-version", &old];
     let node = Node::start(&env, &limited);
-    assert_eq!(env.client().map().unwrap().version, VERSION_MIN);
+    assert_eq!(env.client().map().wait().unwrap().version, VERSION_MIN);
     node.terminate();
 
     let node = Node::start(&env, &[]);
     let client = env.client();
-    wait_until("the version has risen", || client.refresh_map().unwrap().version == VERSION);
-    client.put("key", "value").unwrap();
+    wait_until("the version has risen", || client.refresh_map().wait().unwrap().version == VERSION);
+    client.put("key", "value").wait().unwrap();
     node.terminate();
 
     let (code, log) = Node::spawn(&env, &limited).wait();
@@ -144,7 +146,7 @@ fn limit_holds_the_version_back_and_cannot_lower_it_again() {
     assert!(code == 3 && log.contains(expected), "{code}: {log}");
     Node::spawn(&env, &["--max-protocol-version", "99"]).assert_exits(2, "must be 10 to 11");
     let _node = Node::start(&env, &[]);
-    assert!(env.client().get("key").unwrap().is_some());
+    assert!(env.client().get("key").wait().unwrap().is_some());
 }
 
 #[test]

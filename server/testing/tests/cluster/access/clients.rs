@@ -1,14 +1,16 @@
 //! What an application sees of access control: its errors, and the end of its connections.
 
 use super::harness::{Secured, Transport, next_message};
-use ringkv::{AdminError, Advice, Error, KeyRange, Outcome};
+use ringkv::internal::{ClientExt, Detail, ErrorExt};
+use ringkv::{Advice, Error, KeyRange, Outcome};
+use ringkv_net::admin::AdminError;
 use ringkv_testbed::TIMEOUT;
 use ringkv_wire::access::{Grant, Right, Token};
 use ringkv_wire::hello::{ANY_STORE, HandshakeStatus, Hello};
 use ringkv_wire::ids::{ClientId, StoreId};
 
 fn unauthenticated(reason: HandshakeStatus) -> Error {
-    Error::Unauthenticated { reason, outcome: Outcome::NotApplied }
+    Error::from(Detail::Unauthenticated { reason, outcome: Outcome::NotApplied })
 }
 
 #[test]
@@ -17,19 +19,22 @@ fn new_token_works_at_once_on_every_node_and_only_within_its_grants() {
     let token = secured.create_token("app", "write:orders,read:carts", None);
     for seed in secured.cluster.seeds() {
         let builder = ringkv::Client::builder().seeds([seed]).credential(Some(secured.credential(token)));
-        ringkv::blocking::Client::connect(builder.connect_timeout(TIMEOUT)).unwrap();
+        builder.connect_timeout(TIMEOUT).connect_blocking().unwrap();
     }
     let (orders, default) = (secured.client(token, "orders").unwrap(), secured.client(token, "default").unwrap());
-    let forbidden = |right, name| Some(Error::Forbidden(Box::new(Grant::keyspace(right, name))));
-    assert_eq!(default.get("key").err(), forbidden(Right::Read, "default"));
+    let forbidden = |right, name| Some(Detail::Forbidden(Box::new(Grant::keyspace(right, name))).into());
+    assert_eq!(default.get("key").wait().err(), forbidden(Right::Read, "default"));
     assert_eq!(default.scan(KeyRange::all()).next().and_then(Result::err), forbidden(Right::Read, "default"));
-    let carts = orders.lww("carts").unwrap();
-    assert_eq!((carts.get("key").is_ok(), carts.put("key", "v").err()), (true, forbidden(Right::Write, "carts")));
-    let error = default.put("key", "v").unwrap_err();
+    let carts = orders.lww("carts").wait().unwrap();
+    assert_eq!(
+        (carts.get("key").wait().is_ok(), carts.put("key", "v").wait().err()),
+        (true, forbidden(Right::Write, "carts"))
+    );
+    let error = default.put("key", "v").wait().unwrap_err();
     assert_eq!((error.outcome(), error.advice()), (Outcome::NotApplied, Advice::FixRequest));
     assert!(error.to_string().contains("(not applied): the token lacks the grant write:default"), "{error}");
-    assert!(matches!(orders.drop_keyspace("orders"), Err(AdminError::Denied(_))));
-    assert!(orders.store_status(StoreId::new(1, 0)).unwrap_err().is_access_denied());
+    assert!(matches!(orders.drop_keyspace("orders").wait().admin(), Some(AdminError::Denied(_))));
+    assert!(orders.store_status(StoreId::new(1, 0)).wait().unwrap_err().kind() == ringkv::ErrorKind::AccessDenied);
 
     // Calls that share a client, and thus its requests, do not share a refusal.
     secured.runtime.block_on(async {
@@ -60,17 +65,17 @@ fn revocation_ends_calls_and_watches_on_all_nodes() {
     let secured = Secured::start(3);
     let client = secured.client(secured.create_token("app", "write:orders", None), "orders").unwrap();
     let bystander = secured.client(secured.create_token("other", "write:orders", None), "orders").unwrap();
-    let mut watch = client.watch(KeyRange::all()).unwrap();
+    let mut watch = client.watch(KeyRange::all()).wait().unwrap();
     let keys = || (0..30).map(|n| format!("key{n}"));
-    keys().for_each(|key| assert!(client.put(key, "before").is_ok()));
+    keys().for_each(|key| assert!(client.put(key, "before").wait().is_ok()));
     assert_eq!(watch.by_ref().take(30).filter(Result::is_ok).count(), 30);
 
     secured.revoke("app");
-    keys().for_each(|key| assert!(bystander.put(key, "after").is_ok()));
+    keys().for_each(|key| assert!(bystander.put(key, "after").wait().is_ok()));
     assert_eq!(watch.next().unwrap().unwrap_err(), unauthenticated(HandshakeStatus::BadToken));
-    assert_eq!(client.get("key0"), Err(unauthenticated(HandshakeStatus::BadToken)));
-    assert_eq!(client.put("key0", "revoked"), Err(unauthenticated(HandshakeStatus::BadToken)));
-    assert_eq!(bystander.get("key0").unwrap().unwrap().value, "after");
+    assert_eq!(client.get("key0").wait(), Err(unauthenticated(HandshakeStatus::BadToken)));
+    assert_eq!(client.put("key0", "revoked").wait(), Err(unauthenticated(HandshakeStatus::BadToken)));
+    assert_eq!(bystander.get("key0").wait().unwrap().unwrap().value, "after");
 }
 
 #[test]
@@ -85,7 +90,7 @@ fn expiry_closes_idle_connections_and_ends_watches() {
             stream.send(&hello.encode()).await.ok()?;
             (ringkv_net::read_hello(&mut stream).await.ok()?.status == HandshakeStatus::Accepted).then_some(stream)
         });
-        idle.zip(secured.client(token, "orders").and_then(|client| client.watch(KeyRange::all())).ok())
+        idle.zip(secured.client(token, "orders").and_then(|client| client.watch(KeyRange::all()).wait()).ok())
     };
     let (mut idle, mut watch) = (0..6).find_map(|attempt| connect(1000 << attempt)).unwrap();
     let closed = secured.runtime.block_on(async { tokio::time::timeout(TIMEOUT, next_message(&mut idle)).await });

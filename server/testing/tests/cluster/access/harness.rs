@@ -1,13 +1,15 @@
 //! A secured cluster, its tokens, and raw connections with any identity.
 
 use futures_util::StreamExt;
-use ringkv::{Address, Credential, Resolve, blocking};
+use ringkv::eventual::Resolve;
+use ringkv::{Credential, blocking};
 use ringkv_net::tls::{self, Identity};
 use ringkv_net::{Dialer, Stream, admin, unique_id};
 use ringkv_pki::{Trust, now_s};
 use ringkv_testbed::TIMEOUT;
 use ringkv_testing::TestCluster;
 use ringkv_wire::access::Token;
+use ringkv_wire::address::Address;
 use ringkv_wire::frame::{Decoder, Message};
 use ringkv_wire::hello::{HELLO_BYTES, HandshakeStatus, Hello};
 use ringkv_wire::limits::MESSAGE_BYTES_MAX;
@@ -98,7 +100,7 @@ impl Secured {
     /// Connects a client to `keyspace`, whose calls would take minutes if they were retried.
     pub fn client(&self, token: Token, keyspace: &str) -> Result<blocking::Client, ringkv::Error> {
         let builder = self.cluster.builder().credential(Some(self.credential(token))).keyspace(keyspace);
-        blocking::Client::connect(builder.connect_timeout(TIMEOUT).call_timeout(TIMEOUT))
+        builder.connect_timeout(TIMEOUT).call_timeout(TIMEOUT).connect_blocking()
     }
 
     /// Returns a node's identity from the CA of `trust`. It accepts the nodes of this cluster in any case.

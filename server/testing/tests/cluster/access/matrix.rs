@@ -2,6 +2,7 @@
 
 use super::harness::{Secured, Transport};
 use super::requests::{self, GRANTS, KEY};
+use ringkv::internal::ClientExt;
 use ringkv_net::tls::Identity;
 use ringkv_pki::{Trust, now_s};
 use ringkv_testbed::TIMEOUT;
@@ -87,8 +88,12 @@ fn start() -> Secured {
     let secured = Secured::start(1);
     secured.create_token("victim", "read", None);
     let client = secured.client(secured.admin_token(), "orders").expect("the administrator may connect");
-    client.put(KEY, "original").expect("the administrator may write");
-    client.lww("carts").and_then(|carts| carts.put(KEY, "original")).expect("the administrator may write");
+    client.put(KEY, "original").wait().expect("the administrator may write");
+    client
+        .lww("carts")
+        .wait()
+        .and_then(|carts| carts.put(KEY, "original").wait())
+        .expect("the administrator may write");
     secured.cluster.wait_until_healthy().expect("the shards must settle");
     secured
 }
@@ -96,9 +101,10 @@ fn start() -> Secured {
 /// Describes everything that a sample would change: the map, the keys with their versions, and the store's activity.
 fn state(secured: &Secured) -> String {
     let client = |keyspace| secured.client(secured.admin_token(), keyspace).expect("the administrator may connect");
-    let keys = ["orders", "default"].map(|keyspace| client(keyspace).get(KEY).expect("the keyspace must serve"));
-    let cart = client("orders").lww("carts").and_then(|carts| carts.get(KEY)).expect("the keyspace must serve");
-    let status = client("orders").store_status(StoreId::new(1, 0)).expect("the administrator may ask");
+    let keys = ["orders", "default"].map(|keyspace| client(keyspace).get(KEY).wait().expect("the keyspace must serve"));
+    let cart =
+        client("orders").lww("carts").wait().and_then(|carts| carts.get(KEY).wait()).expect("the keyspace must serve");
+    let status = client("orders").store_status(StoreId::new(1, 0)).wait().expect("the administrator may ask");
     let status = ringkv_admin::parse_status(&status).expect("the status is complete");
     let terms: Vec<_> = status.shards.iter().map(|shard| shard.term).collect();
     let counters = ["writes", "scan_pages", "watch_polls", "bad_frames"].map(|name| status.counters[name]);
@@ -231,7 +237,7 @@ fn replies_contain_no_secret_and_no_key_beyond_the_grants() {
     let (client, since) = (secured.client(secured.admin_token(), "orders").unwrap(), std::time::Instant::now());
     while !hot_keys("read") {
         assert!(since.elapsed() < TIMEOUT, "the key must become hot");
-        (0..20).for_each(|_| drop(client.get(KEY)));
+        (0..20).for_each(|_| drop(client.get(KEY).wait()));
     }
     assert!(!hot_keys("monitor"));
 }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use ringkv::LatencyBreakdown;
+use ringkv::stats::LatencyBreakdown;
 use serde::{Deserialize, Serialize};
 
 use crate::measure::latency::Latencies;

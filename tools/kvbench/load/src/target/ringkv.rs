@@ -4,14 +4,17 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures_util::FutureExt;
-use ringkv::{Client, Commit, Error, KeyRange, Outcome, SessionStats, StepResult, WriteAck};
+use ringkv::internal::{Detail, ErrorExt, get_in_place, per_key};
+use ringkv::stats::SessionStats;
+use ringkv::{Client, Error, ErrorKind, KeyRange, Outcome, WriteAck};
+use ringkv_wire::command::StepResult;
 
 use super::{CasResult, Connector, Expected, Failure, HeldLock, ReadResult, Rows, Target, VersionedValue};
 use crate::workload::keys::Key;
 
 impl From<&Error> for Failure {
     fn from(error: &Error) -> Failure {
-        if matches!(error, Error::Underreplicated { .. }) {
+        if matches!(error.detail(), Some(Detail::Underreplicated { .. })) {
             return Failure::Underreplicated;
         }
         super::record_error(error);
@@ -27,10 +30,10 @@ fn version(reply: Result<WriteAck, Error>) -> Result<u64, Failure> {
     reply.map(|written| written.version).map_err(|error| Failure::from(&error))
 }
 
-fn cas_result(reply: Result<Commit, Error>) -> CasResult {
+fn cas_result(reply: Result<u64, Error>) -> CasResult {
     match reply {
-        Ok(commit) => Ok(Ok(commit.version)),
-        Err(Error::Aborted(abort)) => Ok(Err(abort.current_version)),
+        Ok(version) => Ok(Ok(version)),
+        Err(error) if let Some(failed) = error.failed_condition() => Ok(Err(failed.current_version)),
         Err(error) => Err(Failure::from(&error)),
     }
 }
@@ -60,18 +63,18 @@ impl Target for Client {
         keys: impl ExactSizeIterator<Item = Key>,
         mut on_result: impl FnMut(Instant, ReadResult<'_>),
     ) -> Instant {
-        let replies = Client::get_many(self, keys).await;
+        let replies = get_in_place(self, keys, None, None).await;
         let completed = Instant::now();
         for reply in &replies {
             let found =
                 reply.map(|found| found.map(|found| VersionedValue { bytes: found.value(), version: found.version() }));
-            on_result(completed, found.map_err(Failure::from));
+            on_result(completed, found.map_err(|error| Failure::from(&Error::from(error.clone()))));
         }
         completed
     }
 
     async fn put_many(&self, pairs: Vec<(Key, Bytes)>) -> impl Iterator<Item = Result<u64, Failure>> {
-        Client::put_many(self, pairs).await.into_iter().map(version)
+        per_key(Client::put_many(self, pairs).await).into_iter().map(version)
     }
 
     async fn compare_and_set(&self, key: Key, expected: &Expected, value: Bytes) -> CasResult {
@@ -79,16 +82,17 @@ impl Target for Client {
             Expected::Absent => None,
             Expected::Version(version) => Some(*version),
             Expected::Value(old) => {
-                return cas_result(self.atomic().if_value(key, old.clone()).put(key, value).commit().await);
+                return cas_result(
+                    self.atomic().if_value(key, old.clone()).put(key, value).await.map(|commit| commit.version),
+                );
             }
         };
-        let reply = Client::compare_and_set(self, key, version, value).await.map_err(|error| Failure::from(&error))?;
-        Ok(reply.map(|written| written.version).map_err(|mismatch| mismatch.current_version))
+        cas_result(Client::put(self, key, value).if_version(version).await.map(|written| written.version))
     }
 
     async fn increment(&self, key: Key) -> Result<(i64, u64), Failure> {
         // `Client::increment` sends the same command, but does not return the version.
-        let commit = self.atomic().increment(key, 1).commit().await.map_err(|error| Failure::from(&error))?;
+        let commit = self.atomic().increment(key, 1).await.map_err(|error| Failure::from(&error))?;
         match commit.results[..] {
             [StepResult::Number(sum)] => Ok((sum, commit.version)),
             _ => Err(Failure::Applied),
@@ -110,11 +114,11 @@ impl Target for Client {
         let (token, acquired) = (lock.token(), Instant::now());
         // The hash tag gives the protected key the routed part of the lock's key.
         let protected = [b"{", &key[..], b"}"].concat();
-        let write = self.atomic().condition(lock.condition()).put(protected, token.to_string());
-        let (write, written) = (cas_result(write.commit().await), Instant::now());
+        let write = self.atomic().if_held(&lock).put(protected, token.to_string());
+        let (write, written) = (cas_result(write.await.map(|commit| commit.version)), Instant::now());
         let release = match lock.release().await {
             Ok(()) => Ok(Ok(0)),
-            Err(Error::LockLost) => Ok(Err(None)),
+            Err(error) if error.kind() == ErrorKind::LockLost => Ok(Err(None)),
             Err(error) => Err(Failure::from(&error)),
         };
         Ok(Some(HeldLock { token, acquired, write, written, release }))

@@ -6,16 +6,17 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, bail};
 use bytes::Bytes;
 use futures_util::future::join_all;
-use ringkv::{ClusterMap, NodeId, ReplicaRole, Resolve, Status, StoreId};
+use ringkv::eventual::Resolve;
 use ringkv_admin::Admin;
 use ringkv_backup::manifest::Gap;
 use ringkv_backup::record::{Record, pack};
 use ringkv_net::admin::StatusConnection;
 use ringkv_wire::eventual::object::{Item, Object, ObjectKey};
 use ringkv_wire::eventual::request::{ObjectPage, Operations, Request};
-use ringkv_wire::ids::{KeyspaceId, ShardId};
+use ringkv_wire::ids::{KeyspaceId, NodeId, ShardId, StoreId};
 use ringkv_wire::msg::client::RequestHeader;
-use ringkv_wire::ring::topology::{ReplicaInfo, ShardInfo};
+use ringkv_wire::ring::topology::{ClusterMap, ReplicaInfo, ReplicaRole, ShardInfo};
+use ringkv_wire::status::Status;
 
 use super::{OUTAGE_MAX, RETRY_INTERVAL, fetch_newest_map};
 

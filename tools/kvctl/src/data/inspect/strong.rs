@@ -1,7 +1,9 @@
 //! The inspection of a key in a strong keyspace. The replicas apply one log, so their positions show what they hold.
 
-use ringkv::{Client, Error, ShardId};
+use ringkv::Client;
+use ringkv::internal::{Detail, ErrorExt};
 use ringkv_admin::{Admin, Survey};
+use ringkv_wire::ids::ShardId;
 use serde_json::{Value, json};
 
 use super::{Report, shorten};
@@ -11,7 +13,7 @@ use crate::output::{move_label, or_dash, table};
 /// Reads `key` from its leader, and compares the write's log index with the index that each replica has applied.
 pub(super) async fn report(client: &Client, admin: &Admin, shard: ShardId, key: &str) -> anyhow::Result<Report> {
     let read = match client.get(key).await {
-        Err(error @ Error::KeySize { .. }) => return Err(error.into()),
+        Err(error) if let Some(Detail::KeySize { .. }) = error.detail() => return Err(error.into()),
         read => read,
     };
     let Survey { map, replies, health } = Survey::take(admin).await;

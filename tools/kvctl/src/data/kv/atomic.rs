@@ -4,8 +4,10 @@ use std::process::ExitCode;
 
 use anyhow::{Context, anyhow, bail};
 use clap::Args;
-use ringkv::{Abort, AbortReason, Bytes, Client, Commit, Error, StepResult};
-use ringkv_wire::command::{Action, Check, Command, Condition, Step, TtlChange};
+use ringkv::internal::{ClientExt, Detail, ErrorExt};
+use ringkv::request::Commit;
+use ringkv::{Bytes, Client};
+use ringkv_wire::command::{Abort, AbortReason, Action, Check, Command, Condition, Step, StepResult, TtlChange};
 use ringkv_wire::value::ttl_to_ms;
 use serde_json::json;
 
@@ -57,9 +59,8 @@ pub async fn run(args: AtomicArgs) -> anyhow::Result<ExitCode> {
 
 /// Applies `command`. If it is aborted, the error names the key, and `--json` also prints the reason.
 pub async fn commit(client: &Client, command: &Command, cluster: &ClusterArgs) -> anyhow::Result<Commit> {
-    let atomic = command.conditions.iter().cloned().fold(client.atomic(), |atomic, next| atomic.condition(next));
-    let result = command.steps.iter().cloned().fold(atomic, |atomic, next| atomic.step(next)).commit().await;
-    let Err(Error::Aborted(Abort { reason, at, current_version, .. })) = result else { return Ok(result?) };
+    let result = client.command(command.clone()).await;
+    let Some(&Detail::Aborted(Abort { reason, at, current_version, .. })) = result.detail() else { return Ok(result?) };
     let failed = match reason {
         AbortReason::ConditionFailed => command.conditions.get(usize::from(at)).map(|c| (check_name(&c.check), &c.key)),
         _ => command.steps.get(usize::from(at)).map(|step| (verb(step), &step.key)),

@@ -7,9 +7,12 @@ use std::process::ExitCode;
 
 use anyhow::{Context as _, bail};
 use clap::Args;
-use ringkv::{Bytes, Client, NodeId, Versioned};
+use ringkv::eventual::Versioned;
+use ringkv::internal::ClientExt;
+use ringkv::{Bytes, Client};
 use ringkv_wire::eventual::Resolve;
 use ringkv_wire::eventual::context::Context;
+use ringkv_wire::ids::NodeId;
 use ringkv_wire::limits::REPLICAS_MAX;
 use serde_json::json;
 
@@ -133,7 +136,7 @@ macro_rules! handle {
         let mut handle = client.$kind(name).await?;
         handle = flags.read.read_quorum.into_iter().fold(handle, |handle, r| handle.r(r));
         handle = flags.write.write_quorum.into_iter().fold(handle, |handle, w| handle.w(w));
-        handle = via.iter().fold(handle, |handle, &node| handle.via(node));
+        handle = via.iter().fold(handle, |handle, &node| handle.via(node.0));
         if flags.write.strict { handle.strict() } else { handle }
     }};
 }

@@ -4,7 +4,8 @@ use std::io::{self, IsTerminal, Write};
 use std::process::ExitCode;
 
 use clap::Args;
-use ringkv::{CallOptions, ReadLevel};
+use ringkv::ReadLevel;
+use ringkv::internal::ClientExt;
 use ringkv_wire::value::ttl_to_ms;
 use serde_json::json;
 
@@ -44,7 +45,7 @@ pub(super) async fn run(args: GetArgs) -> anyhow::Result<ExitCode> {
     if let Some(rack) = rack.filter(|rack| map.nodes.iter().all(|node| node.rack != *rack)) {
         ringkv_process::errln!("kvctl: no node is in rack {rack:?}, so --rack has no effect; see `kvctl node list`");
     }
-    let (found, source) = client.get_with_source(key, &CallOptions::new().read_level(level)).await?;
+    let (found, source) = client.get(key).read_level(level).with_source().await?;
     // The source of a stale read matters for an absent key too.
     if target.cluster.json && (found.is_some() || level.allows_stale()) {
         let mut object = found.as_ref().map_or_else(|| json!({ "value": null }), value_json);

@@ -13,7 +13,8 @@ use std::time::Duration;
 
 use anyhow::Context;
 use clap::Args;
-use ringkv::{CallOptions, Client, Error, Lock};
+use ringkv::internal::Detail;
+use ringkv::{Client, Error, ErrorKind, Lock};
 use ringkv_process::errln;
 use rustix::process::{Pid, Signal, kill_process, kill_process_group, set_parent_process_death_signal};
 use serde_json::json;
@@ -134,7 +135,11 @@ pub async fn run(args: LockArgs) -> anyhow::Result<ExitCode> {
         Ok(lock) => lock,
         Err(error) => {
             errln!("kvctl: cannot lock {key}: {error}");
-            return Ok(ExitCode::from(if error == Error::LockHeld { EXIT_CONDITION_FAILED } else { EXIT_FAILED }));
+            return Ok(ExitCode::from(if error.kind() == ErrorKind::Contended {
+                EXIT_CONDITION_FAILED
+            } else {
+                EXIT_FAILED
+            }));
         }
     };
     if lock.remaining().is_zero() {
@@ -158,7 +163,7 @@ pub async fn run(args: LockArgs) -> anyhow::Result<ExitCode> {
     };
     match lock.release().await {
         Ok(()) => {}
-        Err(Error::LockLost) => {
+        Err(error) if error.kind() == ErrorKind::LockLost => {
             errln!("kvctl: lost the lock {key} before the program ended with code {code}");
             return Ok(ExitCode::from(EXIT_LOCK_LOST));
         }
@@ -173,12 +178,12 @@ async fn acquire(client: &Client, args: &LockArgs) -> Result<Lock, Error> {
         return Ok(lock);
     }
     if args.wait == Some(Duration::ZERO) {
-        return Err(Error::LockHeld);
+        return Err(Detail::LockHeld.into());
     }
     if !args.key.target.cluster.json {
         errln!("kvctl: waiting for the lock {}", args.key.key);
     }
-    client.lock_with(&args.key.key, args.ttl, &CallOptions::new().timeout(args.wait.unwrap_or(Duration::MAX))).await
+    client.lock(&args.key.key, args.ttl).timeout(args.wait.unwrap_or(Duration::MAX)).await
 }
 
 /// Renews the lock until the program ends. Returns `None` after it has stopped the program, because the lock is lost.
@@ -193,7 +198,7 @@ async fn supervise(
         tokio::select! {
             status = program.child.wait() => return status.map(Some),
             signal = signals.next() => program.signal(signal),
-            error = &mut renewals => {
+            Err(error) = &mut renewals => {
                 // The message comes second, because a write to standard error can block.
                 program.stop().await;
                 errln!("kvctl: stopped the program, because renewing {key} failed: {error}");

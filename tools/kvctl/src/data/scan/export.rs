@@ -9,7 +9,7 @@ use anyhow::Context;
 use bytesize::ByteSize;
 use clap::Args;
 use indicatif::ProgressBar;
-use ringkv::Scan;
+use ringkv::scan::Scan;
 use ringkv_backup::line::Line;
 use ringkv_process::errln;
 use serde_json::json;

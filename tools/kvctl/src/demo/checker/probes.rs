@@ -5,7 +5,9 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
-use ringkv::{Client, ClusterMap, ShardId};
+use ringkv::Client;
+use ringkv_wire::ids::ShardId;
+use ringkv_wire::ring::topology::ClusterMap;
 
 /// The most candidate keys that [`Probes::new`] tries.
 const KEY_ATTEMPTS_MAX: usize = 1_000_000;

@@ -4,8 +4,9 @@ use std::future::ready;
 use std::time::Duration;
 
 use anyhow::ensure;
-use ringkv::{AdminError, NodeId};
+use ringkv_net::admin::AdminError;
 use ringkv_net::{Dialer, admin, unique_id};
+use ringkv_wire::ids::NodeId;
 use ringkv_wire::msg::admin::{AdminReply, Command};
 use ringkv_wire::ring::topology::NodeState;
 use serde::Deserialize;

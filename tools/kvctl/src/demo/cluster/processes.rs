@@ -6,9 +6,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail, ensure};
-use ringkv::{Address, NodeId};
 use ringkv_admin::{Survey, health};
 use ringkv_testbed::{Cluster, Node, Relays, SpawnOptions};
+use ringkv_wire::address::Address;
+use ringkv_wire::ids::NodeId;
 use rustix::process::Signal;
 use serde_json::{Value, json};
 

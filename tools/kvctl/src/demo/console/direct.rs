@@ -4,19 +4,22 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context, bail, ensure};
 use bytes::Bytes;
-use ringkv::{ClusterMap, Dot, Object, ReadLevel, Status, StoreId};
+use ringkv::ReadLevel;
 use ringkv_net::Dialer;
 use ringkv_wire::codec::Reader;
 use ringkv_wire::entry::{OpKind, Operation, Operations};
+use ringkv_wire::eventual::clock::Dot;
+use ringkv_wire::eventual::object::Object;
 use ringkv_wire::eventual::request as eventual;
 use ringkv_wire::frame::{self, Decoder, Kind, Message};
 use ringkv_wire::hello::{HandshakeStatus, Hello};
-use ringkv_wire::ids::ClientId;
+use ringkv_wire::ids::{ClientId, StoreId};
 use ringkv_wire::limits::{EVENTUAL_KEY_BYTES_MAX, EXPIRY_DEFAULT_MS, KEY_BYTES_MAX, MESSAGE_BYTES_MAX};
 use ringkv_wire::msg::client::{
     ReadRequest, ReadResult, RequestHeader, StatusHeader, WriteRequest, decode_read_reply, decode_write_reply,
 };
-use ringkv_wire::ring::topology::{KeyspaceInfo, ShardInfo};
+use ringkv_wire::ring::topology::{ClusterMap, KeyspaceInfo, ShardInfo};
+use ringkv_wire::status::Status;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::timeout;

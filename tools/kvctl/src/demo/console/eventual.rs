@@ -5,9 +5,13 @@ use std::time::Duration;
 use anyhow::{Context as _, bail, ensure};
 use bytes::Bytes;
 use futures_util::future::join_all;
-use ringkv::{Context, Object, Resolve, Status, StoreId};
+use ringkv::eventual::{Context, Resolve};
+use ringkv::internal::Detail;
+use ringkv_wire::eventual::object::Object;
 use ringkv_wire::eventual::request::{Operations, Update};
+use ringkv_wire::ids::StoreId;
 use ringkv_wire::limits::OPERATIONS_MAX;
+use ringkv_wire::status::Status;
 
 use super::direct::{Call, Reply};
 use super::{Console, Kind, Op, Source, State};
@@ -82,7 +86,7 @@ impl Console<'_> {
         let Some(text) = self.request.context().filter(|_| self.request.op != Op::Get) else { return Ok(None) };
         let context: Context = text.parse()?;
         let fits = context.belongs_to(self.survey.map.cluster, self.target.keyspace.id, &self.target.key);
-        ensure!(fits, ringkv::Error::BadContext);
+        ensure!(fits, ringkv::Error::from(Detail::BadContext));
         Ok(Some(context))
     }
 

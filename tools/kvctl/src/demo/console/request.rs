@@ -4,7 +4,9 @@ use std::fmt::Write;
 use std::time::Duration;
 
 use bytes::Bytes;
-use ringkv::{NodeId, ReadLevel, Resolve};
+use ringkv::ReadLevel;
+use ringkv::eventual::Resolve;
+use ringkv_wire::ids::NodeId;
 use serde::Deserialize;
 
 use super::direct::Target;

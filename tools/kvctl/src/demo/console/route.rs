@@ -2,7 +2,9 @@
 
 use std::time::{Duration, Instant};
 
-use ringkv::{Outcome, Status, StoreId};
+use ringkv::Outcome;
+use ringkv_wire::ids::StoreId;
+use ringkv_wire::status::Status;
 use tokio::time::sleep;
 
 use super::direct::{Call, NoReply, Reply};

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use anyhow::ensure;
-use ringkv::StoreId;
+use ringkv_wire::ids::StoreId;
 use ringkv_wire::msg::client::ReadBasis;
 use ringkv_wire::store_status::ShardStatus;
 use tokio::time::timeout;

@@ -1,5 +1,5 @@
 //! Both sides of a network partition write to one shopping cart, and no write is lost (DeCandia et al., "Dynamo", 2007,
-//! §4.4).
+//! ringkv::Error::from(Detail::4).4).
 //!
 //! The page shows the cart as siblings. `kvctl demo cart` also compares it with a set and a strong key. That needs the
 //! replicas of all three on the same nodes, which only a cluster of three nodes ensures.
@@ -7,8 +7,10 @@
 use std::time::Duration;
 
 use anyhow::{bail, ensure};
-use ringkv::{NodeId, Resolve, Status, StoreId};
+use ringkv::eventual::Resolve;
 use ringkv_wire::eventual::request::Operations;
+use ringkv_wire::ids::{NodeId, StoreId};
+use ringkv_wire::status::Status;
 use serde_json::json;
 
 use crate::demo::Ending;

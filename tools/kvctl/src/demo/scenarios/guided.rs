@@ -1,7 +1,7 @@
 //! The five guided scenarios. Each starts and ends with a healthy cluster.
 
 use anyhow::Context;
-use ringkv::NodeId;
+use ringkv_wire::ids::NodeId;
 use serde::{Deserialize, Serialize};
 
 use super::cart;

@@ -13,8 +13,10 @@ use anyhow::{Context, ensure};
 use bytes::Bytes;
 use futures_util::future::join_all;
 use kvload::{Distribution, Phase, PhaseKind, RunOptions, Workload, thousands};
-use ringkv::{NodeId, Outcome, ShardId};
+use ringkv::Outcome;
+use ringkv::internal::per_key;
 use ringkv_admin::health::Verdict;
+use ringkv_wire::ids::{NodeId, ShardId};
 use ringkv_wire::msg::admin::{Command, SettingsChange};
 use ringkv_wire::store_status::{Role, StoreStatus};
 use tokio::time::sleep;
@@ -93,7 +95,7 @@ impl<'a> Tour<'a> {
         let (demo, nodes, replicas) = (run.demo, args.nodes, args.replicas);
         run.out.line(&format!("\n  ringkv: {nodes} nodes on this machine, {replicas} replicas per shard\n"));
         let probes = Probes::new(&demo.survey().map)?;
-        for reply in demo.client.put_many(probes.keys.values().map(|key| (key.clone(), "0"))).await {
+        for reply in per_key(demo.client.put_many(probes.keys.values().map(|key| (key.clone(), "0"))).await) {
             reply.context("the first write to a shard failed")?;
         }
         let cluster = &demo.processes().cluster;
@@ -332,7 +334,7 @@ impl<'a> Tour<'a> {
     async fn count_failed(&self, outcome: Outcome) -> (u64, u64) {
         let keys: Vec<Bytes> =
             self.failed.borrow().iter().filter(|(_, its)| *its == outcome).map(|(key, _)| key.clone()).collect();
-        let replies = self.run.demo.client.get_many(&keys).await;
+        let replies = per_key(self.run.demo.client.get_many(&keys).await);
         (keys.len() as u64, replies.into_iter().filter(|reply| matches!(reply, Ok(Some(_)))).count() as u64)
     }
 

@@ -2,10 +2,10 @@
 
 use anyhow::bail;
 use clap::builder::{PossibleValue, PossibleValuesParser, TypedValueParser};
-use ringkv::ClusterMap;
 use ringkv_wire::eventual::{EventualSetting, Resolve};
 use ringkv_wire::limits::REPLICAS_MAX;
 use ringkv_wire::msg::admin::Command;
+use ringkv_wire::ring::topology::ClusterMap;
 use serde::Serialize;
 
 use super::parse_replicas;

@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 use std::process::ExitCode;
 
 use comfy_table::Table;
-use ringkv::{ClusterMap, NodeId, ShardId};
 use ringkv_admin::health::{Health, node_note};
 use ringkv_admin::{Replies, Survey};
-use ringkv_wire::ring::topology::{NodeInfo, NodeState};
+use ringkv_wire::ids::{NodeId, ShardId};
+use ringkv_wire::ring::topology::{ClusterMap, NodeInfo, NodeState};
 use ringkv_wire::store_status::{GossipState, GossipView};
 use serde::Serialize;
 

@@ -14,9 +14,10 @@ mod view;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use ringkv::{ClusterMap, NodeId, StoreId};
 use ringkv_admin::{NoStatus, Replies, Survey};
 use ringkv_wire::address::Address;
+use ringkv_wire::ids::{NodeId, StoreId};
+use ringkv_wire::ring::topology::ClusterMap;
 
 use super::snapshot::{EventKind, Severity, Snapshot};
 use crate::output::count;

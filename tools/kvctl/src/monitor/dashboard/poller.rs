@@ -11,13 +11,13 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use ringkv::{ClusterMap, StoreId};
 use ringkv_admin::NoStatus;
 use ringkv_net::Dialer;
 use ringkv_net::admin::{AdminError, fetch_map, fetch_store_map};
 use ringkv_process::machine::facts::wall_ms;
 use ringkv_wire::address::Address;
-use ringkv_wire::ids::ClusterId;
+use ringkv_wire::ids::{ClusterId, StoreId};
+use ringkv_wire::ring::topology::ClusterMap;
 use tokio::sync::{Notify, mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until, timeout};

@@ -4,10 +4,10 @@ use std::time::Duration;
 
 use bytesize::ByteSize;
 use comfy_table::Table;
-use ringkv::ClusterMap;
 use ringkv_admin::Replies;
 use ringkv_admin::health::{Health, ShardHealth, undelivered};
 use ringkv_wire::eventual::status::ReplicaStatus;
+use ringkv_wire::ring::topology::ClusterMap;
 use serde::Serialize;
 use serde_json::{Value, json};
 

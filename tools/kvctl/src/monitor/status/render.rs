@@ -5,10 +5,11 @@ use std::fmt::Display;
 
 use bytesize::ByteSize;
 use comfy_table::Table;
-use ringkv::{ClusterMap, StoreId};
 use ringkv_admin::Replies;
 use ringkv_admin::health::{Cause, Health, ShardHealth, ShardState, Verdict, answers, notes, store_problem};
+use ringkv_wire::ids::StoreId;
 use ringkv_wire::ring::topology;
+use ringkv_wire::ring::topology::ClusterMap;
 use ringkv_wire::store_status::StoreStatus;
 use serde_json::{Value, json};
 

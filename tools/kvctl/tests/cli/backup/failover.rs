@@ -8,7 +8,12 @@ use std::time::{Duration, Instant};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use ringkv::blocking::Client;
-use ringkv::{Bytes, CallOptions, Context, Cursor, Error, KeyRange, ScanError, ScanToken, Ttl};
+use ringkv::eventual::Context;
+use ringkv::internal::{Detail, per_key};
+use ringkv::scan::ScanToken;
+use ringkv::watch::Cursor;
+use ringkv::{Bytes, Error, KeyRange, Ttl};
+use ringkv_session::scan::ScanError;
 use ringkv_testbed::{TIMEOUT, wait_until};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
@@ -45,7 +50,7 @@ impl Size {
 
     fn write(self, client: &Client, keys: impl Iterator<Item = usize>, round: u64) {
         for keys in Vec::from_iter(keys).chunks(4096) {
-            client.put_many(keys.iter().map(|&key| self.pair(key, round))).into_iter().for_each(|ack| _ = ack.unwrap());
+            client.put_many(keys.iter().map(|&key| self.pair(key, round))).wait().unwrap();
         }
     }
 }
@@ -87,8 +92,8 @@ struct Issued {
 fn fill(cluster: &Cluster, size: Size) {
     let client = cluster.client();
     size.write(&client, 0..size.0, 0);
-    client.put("deleted", "1").unwrap();
-    client.delete("deleted").unwrap();
+    client.put("deleted", "1").wait().unwrap();
+    client.delete("deleted").wait().unwrap();
     cluster.ok("keyspace create sessions --watch 1h");
     cluster.ok("keyspace create gone");
     cluster.ok("keyspace create gone-too --mode eventual --resolve lww --shards 2");
@@ -96,16 +101,16 @@ fn fill(cluster: &Cluster, size: Size) {
     for (name, resolve) in [("carts", "siblings"), ("pages", "lww"), ("tags", "set")] {
         cluster.ok(&format!("keyspace create {name} --mode eventual --resolve {resolve}"));
     }
-    let (carts, pages) = (client.siblings("carts").unwrap(), client.lww("pages").unwrap());
-    let tags = client.set("tags").unwrap();
+    let (carts, pages) = (client.siblings("carts").wait().unwrap(), client.lww("pages").wait().unwrap());
+    let tags = client.set("tags").wait().unwrap();
     for value in ["a", "b", "c"] {
-        carts.put("alice", value, &Context::none()).unwrap();
-        pages.put("home", value).unwrap();
-        pages.put(value, "gone").unwrap();
-        pages.delete(value).unwrap();
-        tags.add("post", value).unwrap();
+        carts.put("alice", value, &Context::none()).wait().unwrap();
+        pages.put("home", value).wait().unwrap();
+        pages.put(value, "gone").wait().unwrap();
+        pages.delete(value).wait().unwrap();
+        tags.add("post", value).wait().unwrap();
     }
-    assert!(tags.discard("post", "b").unwrap());
+    assert!(tags.discard("post", "b").wait().unwrap());
 }
 
 /// Pauses a backup after its first segment, splits a shard, drops keyspaces, kills a node, and resumes the backup.
@@ -128,14 +133,14 @@ fn back_up_with_faults(cluster: &mut Cluster, location: &Location) -> Value {
 
 fn issue(cluster: &Cluster) -> Issued {
     let client = cluster.client();
-    let (sessions, carts) = (client.keyspace("sessions").unwrap(), client.siblings("carts").unwrap());
-    let acks = client.put_many((0..HOT_KEYS).map(|key| (format!("late{key}"), "1")));
-    let token = client.lock("leader", HOUR).unwrap().token();
+    let (sessions, carts) = (client.keyspace("sessions").wait().unwrap(), client.siblings("carts").wait().unwrap());
+    let acks = per_key(client.put_many((0..HOT_KEYS).map(|key| (format!("late{key}"), "1"))).wait());
+    let token = client.lock("leader", HOUR).wait().unwrap().token();
     Issued {
         version: acks.into_iter().map(|ack| ack.unwrap().version).fold(token, u64::max),
-        scan: client.scan(KeyRange::all()).page_size(1).next_page().unwrap().unwrap().resume_token().unwrap(),
-        watch: sessions.watch(KeyRange::all()).unwrap().cursor(),
-        context: carts.get("alice").unwrap().context,
+        scan: client.scan(KeyRange::all()).page_size(1).next_page().wait().unwrap().unwrap().resume_token().unwrap(),
+        watch: sessions.watch(KeyRange::all()).wait().unwrap().cursor(),
+        context: carts.get("alice").wait().unwrap().context,
     }
 }
 
@@ -151,29 +156,29 @@ fn check(cluster: &Cluster, size: Size, rounds: std::ops::RangeInclusive<u64>, o
     }
     assert_eq!(keys, size.0);
     check_counters(cluster, "likes", COUNTERS);
-    let (carts, pages) = (client.siblings("carts").unwrap(), client.lww("pages").unwrap());
-    assert_eq!(carts.get("alice").unwrap().values, ["a", "b", "c"]);
-    assert_eq!((pages.get("home"), pages.get("a")), (Ok(Some(Bytes::from("c"))), Ok(None)));
-    assert_eq!(client.set("tags").unwrap().members("post").unwrap().values, ["a", "c"]);
+    let (carts, pages) = (client.siblings("carts").wait().unwrap(), client.lww("pages").wait().unwrap());
+    assert_eq!(carts.get("alice").wait().unwrap().values, ["a", "b", "c"]);
+    assert_eq!((pages.get("home").wait(), pages.get("a").wait()), (Ok(Some(Bytes::from("c"))), Ok(None)));
+    assert_eq!(client.set("tags").wait().unwrap().members("post").wait().unwrap().values, ["a", "c"]);
 
     // A pool that is created after the restore starts above the old versions too.
     cluster.ok("keyspace create later --shards 1");
-    for client in [&client, &client.keyspace("later").unwrap()] {
-        assert!(client.lock("leader", HOUR).unwrap().token() > old.version);
+    for client in [&client, &client.keyspace("later").wait().unwrap()] {
+        assert!(client.lock("leader", HOUR).wait().unwrap().token() > old.version);
     }
-    let resumed = client.scan(KeyRange::all()).resume(old.scan).next_page();
-    assert_eq!(resumed, Err(Error::Scan(ScanError::ForeignToken)));
-    let resumed = client.keyspace("sessions").unwrap().watch_from(KeyRange::all(), &old.watch);
-    assert_eq!(resumed.err(), Some(Error::WatchCursor("it belongs to another cluster")));
-    assert_eq!(carts.put("alice", "d", &old.context), Err(Error::BadContext));
+    let resumed = client.scan(KeyRange::all()).resume(old.scan).next_page().wait();
+    assert_eq!(resumed, Err(Detail::Scan(ScanError::ForeignToken).into()));
+    let resumed = client.keyspace("sessions").wait().unwrap().watch(KeyRange::all()).resume(&old.watch);
+    assert_eq!(resumed.err(), Some(Detail::WatchCursor("it belongs to another cluster").into()));
+    assert_eq!(carts.put("alice", "d", &old.context).wait(), Err(Detail::BadContext.into()));
 }
 
 fn back_up_and_restore(size: Size, location: &Location) {
     let mut old = Cluster::founded(3, "");
     fill(&old, size);
     let (client, written, is_over) = (old.client(), AtomicU64::new(0), AtomicBool::new(false));
-    let sessions = client.keyspace("sessions").unwrap();
-    sessions.put_with("ada", "1", &CallOptions::new().ttl(HOUR)).unwrap();
+    let sessions = client.keyspace("sessions").wait().unwrap();
+    sessions.put("ada", "1").ttl(HOUR).wait().unwrap();
     let expiry = Instant::now() + HOUR;
     let (first_round, backup) = std::thread::scope(|scope| {
         scope.spawn(|| {
@@ -199,7 +204,9 @@ fn back_up_and_restore(size: Size, location: &Location) {
     let new = Cluster::founded(5, "");
     assert_eq!(location.json(&new, "restore")["id"], backup["id"]);
     let latest = expiry.saturating_duration_since(Instant::now());
-    let Ttl::Remaining(left) = new.client().keyspace("sessions").unwrap().ttl("ada").unwrap() else { panic!("no TTL") };
+    let Ttl::Remaining(left) = new.client().keyspace("sessions").wait().unwrap().ttl("ada").wait().unwrap() else {
+        panic!("no TTL")
+    };
     // A TTL that restarted at the restore would be longer by at least the backup's wait of 5 s for the killed node.
     assert!(
         left < latest + Duration::from_secs(4) && left > latest - Duration::from_secs(60),

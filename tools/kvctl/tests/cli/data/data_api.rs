@@ -8,7 +8,6 @@ mod locks;
 
 use std::time::Duration;
 
-use ringkv::CallOptions;
 use ringkv_testbed::{block_on, wait_until};
 
 use crate::harness::{Cluster, column, table_bytes};
@@ -17,10 +16,6 @@ use crate::harness::{Cluster, column, table_bytes};
 const HOUR: Duration = Duration::from_secs(3600);
 /// A TTL whose end a test waits for.
 const MOMENT: Duration = Duration::from_millis(50);
-
-fn with_ttl(ttl: Duration) -> CallOptions {
-    CallOptions::new().ttl(ttl)
-}
 
 #[test]
 fn commands_ttls_and_locks_work_on_three_nodes() {
@@ -59,14 +54,14 @@ fn commands_ttls_and_locks_work_on_three_nodes() {
 fn node_with_expired_tables() -> Cluster {
     let cluster = Cluster::founded(1, "--replicas 1");
     let client = cluster.client();
-    client.put("lasting", "1").unwrap();
+    client.put("lasting", "1").wait().unwrap();
     // On a slow machine the values may expire before they are flushed, so each try has a longer TTL.
     let mut ttl = Duration::from_secs(1);
     wait_until("the tables hold the values", || {
         ttl *= 2;
         let value = || std::iter::repeat_with(rand::random::<[u8; 32]>).take(1_250).flatten().collect::<Vec<u8>>();
         let pairs: Vec<_> = (0..100).map(|key| (format!("{{expiring}}{key}"), value())).collect();
-        assert!(client.put_many_with(pairs, &with_ttl(ttl)).iter().all(Result::is_ok));
+        client.put_many(pairs).ttl(ttl).wait().expect("put");
         cluster.ok("compact");
         table_bytes(&cluster.data_dir(1)) > 3_000_000
     });

@@ -5,7 +5,10 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use futures_util::{FutureExt, StreamExt, TryStreamExt};
-use ringkv::{Bytes, CallOptions, Client, Error, KeyRange, Row, ScanError};
+use ringkv::internal::{ClientExt, Detail, ErrorExt};
+use ringkv::scan::Row;
+use ringkv::{Bytes, Client, KeyRange};
+use ringkv_session::scan::ScanError;
 use ringkv_testbed::{TIMEOUT, block_on};
 use serde_json::json;
 
@@ -28,7 +31,7 @@ fn keys_are_imported_scanned_and_exported_across_a_failover() {
     let rows = blocking.scan(KeyRange::prefix("key")).page_size(700).keys_only();
     assert!(rows.map(|row| row.unwrap().key).eq((0..KEYS).map(key)));
     let errors: Vec<_> = blocking.scan(KeyRange::new("b", "a")).collect();
-    assert_eq!(errors, [Err(Error::InvertedRange)]);
+    assert_eq!(errors, [Err(Detail::InvertedRange.into())]);
 
     block_on(async {
         let client = cluster.client_builder().connect().await.unwrap();
@@ -125,7 +128,7 @@ async fn largest_rows(cluster: &Cluster, client: &Client) {
 }
 
 async fn expired_keys_are_hidden_on_idle_shards(client: &Client) {
-    client.put_with("short", "", &CallOptions::new().ttl(Duration::from_millis(50))).await.unwrap();
+    client.put("short", "").ttl(Duration::from_millis(50)).await.unwrap();
     let hidden = async { while client.scan(KeyRange::key("short")).try_next().await.unwrap().is_some() {} };
     tokio::time::timeout(TIMEOUT, hidden).await.expect("the key must expire");
 }
@@ -134,11 +137,11 @@ async fn dropped_keyspace(client: &Client) {
     let mut scan = client.keyspace("copy").await.unwrap().scan(KeyRange::all()).page_size(10);
     let token = scan.next_page().await.unwrap().unwrap().resume_token().unwrap();
     let foreign = client.scan(KeyRange::all()).resume(token).next_page().await;
-    assert_eq!(foreign, Err(Error::Scan(ScanError::ForeignToken)));
+    assert_eq!(foreign, Err(Detail::Scan(ScanError::ForeignToken).into()));
     client.drop_keyspace("copy").await.unwrap();
     while client.refresh_map().await.unwrap().keyspace("copy").is_some() {}
-    let rest: Vec<_> = scan.collect().await;
-    assert!(matches!(rest.last(), Some(Err(Error::KeyspaceDropped { .. }))), "{:?}", rest.last());
+    let rest: Vec<_> = StreamExt::collect(scan).await;
+    assert!(matches!(rest.last().unwrap().detail(), Some(Detail::KeyspaceDropped { .. })), "{:?}", rest.last());
 }
 
 /// One scan is cancelled, loses its quorum and changes leaders, and mixes pages with single rows.
@@ -150,15 +153,15 @@ async fn interruptions(cluster: &mut Cluster, client: &Client) {
     }
     rows.push(scan.try_next().await.unwrap().unwrap());
     (1..=3).for_each(|node| cluster.kill(node));
-    scan = scan.options(&CallOptions::new().timeout(Duration::from_millis(50)));
+    scan = scan.timeout(Duration::from_millis(50));
     let error = loop {
         match scan.next_page().await {
             Ok(page) => rows.extend(page.unwrap().rows),
             Err(error) => break error,
         }
     };
-    assert!(matches!(error, Error::Deadline(_)), "{error}");
+    assert!(matches!(error.detail(), Some(Detail::Deadline(_))), "{error}");
     (2..=3).for_each(|node| cluster.start(node));
-    rows.extend(scan.options(&CallOptions::new()).try_collect::<Vec<_>>().await.unwrap());
+    rows.extend(scan.try_collect::<Vec<_>>().await.unwrap());
     assert!(rows.into_iter().map(|row| row.key).eq((0..KEYS).map(key)));
 }

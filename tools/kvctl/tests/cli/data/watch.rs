@@ -4,7 +4,9 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures_util::{FutureExt, StreamExt};
-use ringkv::{Bytes, Client, Error, Event, KeyRange, Watch};
+use ringkv::internal::{Detail, ErrorExt, per_key};
+use ringkv::watch::{Event, Watch};
+use ringkv::{Bytes, Client, KeyRange};
 use ringkv_testbed::{TIMEOUT, wait_until};
 use ringkv_wire::limits::{KEY_BYTES_MAX, VALUE_BYTES_MAX};
 use serde_json::{Value, json};
@@ -15,7 +17,9 @@ use crate::harness::{Cluster, column, json_lines};
 async fn take(watch: &mut Watch, count: usize) -> Vec<Event> {
     let mut events = Vec::new();
     while events.len() < count {
-        events.extend(watch.next_batch_timeout(TIMEOUT).await.unwrap().expect("events are missing").events);
+        let (before, batch) = (watch.cursor(), watch.next_batch().timeout(TIMEOUT).await.unwrap());
+        assert!(!batch.events.is_empty() || batch.cursor != before, "events are missing");
+        events.extend(batch.events);
     }
     events
 }
@@ -25,7 +29,7 @@ async fn write_and_check(client: &Client, watch: &mut Watch) {
     let (mut written, mut seen) = (BTreeMap::<Bytes, Vec<u64>>::new(), BTreeMap::<Bytes, Vec<u64>>::new());
     for round in 0..5 {
         let keys = (0..20).map(|n| Bytes::from(format!("k{n}")));
-        let acks = client.put_many(keys.clone().map(|key| (key, round.to_string()))).await;
+        let acks = per_key(client.put_many(keys.clone().map(|key| (key, round.to_string()))).await);
         keys.zip(acks).for_each(|(key, ack)| written.entry(key).or_default().push(ack.unwrap().version));
     }
     take(watch, 100).await.into_iter().for_each(|event| seen.entry(event.key).or_default().push(event.version));
@@ -55,11 +59,11 @@ async fn watch_has_no_gap_or_duplicate_across_kills_and_restarts() {
     (1..=3).for_each(|node| cluster.kill(node));
     (1..=3).for_each(|node| cluster.start(node));
     write_and_check(&client, &mut watch).await;
-    let mut replay = client.watch_from(KeyRange::prefix("k"), &first).await.unwrap();
+    let mut replay = client.watch(KeyRange::prefix("k")).resume(&first).await.unwrap();
     assert_eq!(take(&mut replay, 400).await.len(), 400);
 
     client.drop_keyspace("default").await.unwrap();
-    assert!(matches!(watch.next().await, Some(Err(Error::KeyspaceDropped { .. }))));
+    assert!(matches!(watch.next().await.unwrap().detail(), Some(Detail::KeyspaceDropped { .. })));
     assert!(watch.next().await.is_none());
 }
 
@@ -74,7 +78,7 @@ fn watch_works_from_kvctl_and_the_blocking_client() {
     cluster.ok("keyspace alter default --watch 1h");
     assert_eq!(column(&cluster.json("keyspace list")["keyspaces"], "watch_ms"), [3_600_000, 7_200_000]);
     check_kvctl(&cluster);
-    check_commands_and_large_writes(&cluster.client().keyspace("jobs").unwrap());
+    check_commands_and_large_writes(&cluster.client().keyspace("jobs").wait().unwrap());
 }
 
 fn check_kvctl(cluster: &Cluster) {
@@ -107,19 +111,19 @@ fn check_kvctl(cluster: &Cluster) {
 }
 
 fn check_commands_and_large_writes(client: &ringkv::blocking::Client) {
-    let mut watch = client.watch(KeyRange::all()).unwrap();
-    assert_eq!(watch.next_batch_timeout(Duration::ZERO), Ok(None));
+    let mut watch = client.watch(KeyRange::all()).wait().unwrap();
+    assert_eq!(watch.next_batch().timeout(Duration::ZERO).wait().unwrap().events, []);
     // The command needs several replies.
     let command = (0..40).fold(client.atomic(), |command, n| command.put(format!("{{t}}{n}"), vec![n; 30_000]));
-    let version = command.increment("{t}count", 7).expire("{t}count", TIMEOUT).commit().unwrap().version;
-    client.atomic().if_absent("{t}0").delete("{t}0").commit().unwrap_err();
-    let events = watch.next_batch().unwrap().events;
+    let version = command.increment("{t}count", 7).expire("{t}count", TIMEOUT).wait().unwrap().version;
+    client.atomic().if_absent("{t}0").delete("{t}0").wait().unwrap_err();
+    let events = watch.next_batch().wait().unwrap().events;
     assert!(events.len() == 41 && events.iter().all(|event| event.version == version));
     let count = events.iter().find(|event| event.key == "{t}count").unwrap();
     assert_eq!((count.value.as_deref(), count.ttl), (Some(&b"7"[..]), Some(TIMEOUT)));
 
     let (key, value) = (Bytes::from(vec![b'k'; KEY_BYTES_MAX]), Bytes::from(vec![7; VALUE_BYTES_MAX]));
-    client.put(key.clone(), value.clone()).unwrap();
+    client.put(key.clone(), value.clone()).wait().unwrap();
     let event = watch.next().unwrap().unwrap();
     assert!(event.key == key && event.value == Some(value));
 }

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use ringkv::blocking::Client;
+use ringkv::internal::per_key;
 use ringkv::{Bytes, KeyRange, Ttl};
 use ringkv_testbed::{TIMEOUT, wait_until};
 use serde_json::{Value, json};
@@ -25,10 +26,10 @@ fn check_keys(client: &Client, round: usize) {
     let rows = client.scan(KeyRange::prefix("k")).map(|row| row.unwrap().key);
     assert!(rows.eq((0..KEYS).map(key)));
     for number in 0..KEYS {
-        assert_eq!(client.get(key(number)).unwrap().unwrap().value, round.to_string());
+        assert_eq!(client.get(key(number)).wait().unwrap().unwrap().value, round.to_string());
     }
-    assert!(matches!(client.ttl("session").unwrap(), Ttl::Remaining(_)));
-    assert_eq!(client.get("deleted").unwrap(), None);
+    assert!(matches!(client.ttl("session").wait().unwrap(), Ttl::Remaining(_)));
+    assert_eq!(client.get("deleted").wait().unwrap(), None);
 }
 
 #[test]
@@ -37,10 +38,10 @@ fn keys_scans_watches_and_ttls_survive_splits_under_load_and_a_restart() {
     cluster.ok("keyspace alter default --watch 1h");
     wait_until("every leader has the map", || cluster.run("watch --limit 0").code == 0);
     let client = cluster.client();
-    let mut watch = client.watch(KeyRange::prefix("k")).unwrap();
+    let mut watch = client.watch(KeyRange::prefix("k")).wait().unwrap();
     let mut written = BTreeMap::<Bytes, Vec<u64>>::new();
     let mut write = |round: usize| {
-        let acks = client.put_many((0..KEYS).map(|number| (key(number), round.to_string())));
+        let acks = per_key(client.put_many((0..KEYS).map(|number| (key(number), round.to_string()))).wait());
         (0..KEYS).zip(acks).for_each(|(n, ack)| written.entry(key(n)).or_default().push(ack.unwrap().version));
     };
     write(0);
@@ -57,18 +58,19 @@ fn keys_scans_watches_and_ttls_survive_splits_under_load_and_a_restart() {
         while !split.is_finished() {
             round += 1;
             write(round);
-            client.increment("rounds", 1).unwrap();
+            client.increment("rounds", 1).wait().unwrap();
             std::thread::sleep(Duration::from_millis(20));
         }
         let report = split.join().unwrap();
         assert_eq!((&report["complete"], &report["pools"]), (&json!(true), &json!([{"pool": 1, "shards": 8}])));
     });
-    assert_eq!(client.increment("rounds", 0), Ok(round as i64));
+    assert_eq!(client.increment("rounds", 0).wait(), Ok(round as i64));
     assert!(scan.eq((1..KEYS).map(key)));
     let mut seen = BTreeMap::<Bytes, Vec<u64>>::new();
     while seen.values().map(Vec::len).sum::<usize>() < KEYS * (round + 1) {
-        let events = watch.next_batch_timeout(TIMEOUT).unwrap().expect("events are missing").events;
-        events.into_iter().for_each(|event| seen.entry(event.key).or_default().push(event.version));
+        let (before, batch) = (watch.cursor(), watch.next_batch().timeout(TIMEOUT).wait().unwrap());
+        assert!(!batch.events.is_empty() || batch.cursor != before, "events are missing");
+        batch.events.into_iter().for_each(|event| seen.entry(event.key).or_default().push(event.version));
     }
     assert_eq!(seen, written);
     check_keys(&client, round);

@@ -50,7 +50,7 @@ fn heat_keys(cluster: &Cluster, dashboard: &Dashboard) -> Value {
     let binary = json!({"text": r"\xff\x00a", "is_binary": true, "bytes": 3});
     dashboard.wait(|state| {
         for key in [html["text"].as_str().unwrap().as_bytes(), b"\xff\0a"].repeat(10) {
-            client.put(key, "value").unwrap();
+            client.put(key, "value").wait().unwrap();
         }
         let keys = column(&state["hot_keys"], "key");
         keys.contains(&html)

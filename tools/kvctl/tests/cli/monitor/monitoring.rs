@@ -79,13 +79,14 @@ fn check_guide(metrics: &str) {
 /// Reads and writes both kinds of keyspace, until Prometheus has seen each latency histogram grow.
 fn load_until_counted(cluster: &Cluster, server: &Prometheus) {
     let client = cluster.client();
-    let cache = client.lww("cache").unwrap();
+    let cache = client.lww("cache").wait().unwrap();
     let growing = r#"count(sum by (op) (
         rate(ringkv_request_duration_seconds_count{op=~"(eventual_)?(read|write)"}[10m])) > 0)"#;
     wait_until("Prometheus has seen all four operations", || {
         let key = format!("key{}", rand::random::<u8>());
         // A call may fail on a slow machine. The next round repeats it.
-        let _results = (client.put(&*key, "value"), client.get(&*key), cache.put(&*key, "value"), cache.get(&*key));
+        let _results =
+            (client.put(&*key, "value").wait(), client.get(&*key).wait(), cache.put(&*key, "value"), cache.get(&*key));
         server.values(growing) == [4.0]
     });
 }

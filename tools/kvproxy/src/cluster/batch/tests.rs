@@ -88,7 +88,7 @@ fn reply_text(done: &WriteResults<'_>, op: &Op) -> String {
 }
 
 fn closed<T>(outcome: Outcome) -> Result<T, Error> {
-    Err(Error::Closed { outcome })
+    Err(Detail::Closed { outcome }.into())
 }
 
 #[test]
@@ -113,10 +113,14 @@ fn write_errors_report_the_outcome() {
         ["+OK"; 3],
         "an applied write succeeds even if its result is lost"
     );
-    let one_copy = || Err(Error::Underreplicated { copies: 1, wanted: 2 });
+    let one_copy = || Err(Detail::Underreplicated { copies: 1, wanted: 2 }.into());
     assert_eq!(replies([written(), one_copy()]), ["+OK", "-UNDERREPLICATED", "-UNDERREPLICATED"]);
     assert_eq!(replies([one_copy(), closed(Outcome::NotApplied)]), ["-UNDERREPLICATED", "-NOTAPPLIED", "-UNKNOWN"]);
-    assert_eq!(replies([Err(Error::KeySize { bytes: 0 }), written()])[0], "-ERR", "an invalid request is a plain ERR");
+    assert_eq!(
+        replies([Err(Detail::KeySize { bytes: 0 }.into()), written()])[0],
+        "-ERR",
+        "an invalid request is a plain ERR"
+    );
 }
 
 #[test]

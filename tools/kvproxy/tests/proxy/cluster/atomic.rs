@@ -17,8 +17,8 @@ fn transactions_cursors_and_databases_keep_their_promises() {
     client.assert_reply("SELECT 2\r\nSET brief 1 PX 1\r\nSET a 1", "+OK\r\n+OK\r\n+OK\r\n");
     wait_until("the key expires", || client.request("EXISTS brief") == ":0");
     let admin = cluster.client();
-    assert_eq!(admin.keyspace("atomic.db2").unwrap().get("a").unwrap().as_deref(), Some(&b"1"[..]));
-    admin.drop_keyspace("atomic.db2").unwrap();
+    assert_eq!(admin.keyspace("atomic.db2").wait().unwrap().get("a").wait().unwrap().as_deref(), Some(&b"1"[..]));
+    admin.drop_keyspace("atomic.db2").wait().unwrap();
     wait_until("the database is empty", || client.request("RENAME a a") == "-ERR no such key");
     client.assert_reply("INCR a", ":1\r\n");
 }

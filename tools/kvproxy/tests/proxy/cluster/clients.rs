@@ -43,7 +43,7 @@ fn works_with_django_and_flask_session() {
     let cluster = Cluster::shared();
     let proxy = cluster.proxy(&[]);
     check_script("/usr/bin/python3", "frameworks.py", &proxy, &peer("python"));
-    assert!(cluster.client().keyspace("db1").is_ok(), "database 1 of the default keyspace is `db1`");
+    assert!(cluster.client().keyspace("db1").wait().is_ok(), "database 1 of the default keyspace is `db1`");
 }
 
 #[test]

@@ -2,6 +2,7 @@
 
 use crate::harness::cluster::Cluster;
 use crate::harness::{Client, command};
+use ringkv::internal::{Detail, ErrorExt};
 use ringkv_testbed::wait_until;
 
 #[test]
@@ -140,17 +141,20 @@ fn proxy_follows_a_keyspace_that_is_dropped_and_created_again() {
     let cluster = Cluster::start();
     let proxy = cluster.proxy(&[]);
     let mut client = proxy.connect();
-    let connect = || ringkv::blocking::Client::connect(ringkv::Client::builder().seeds(&cluster.seeds)).unwrap();
+    let connect = || ringkv::Client::builder().seeds(&cluster.seeds).connect_blocking().unwrap();
     let old = connect();
     client.assert_reply("SET a 1", "+OK\r\n");
-    old.drop_keyspace("default").unwrap();
-    assert!(matches!(old.drop_keyspace("default"), Err(ringkv::AdminError::Refused(_))));
+    old.drop_keyspace("default").wait().unwrap();
+    assert!(matches!(old.drop_keyspace("default").wait().admin(), Some(ringkv_net::admin::AdminError::Refused(_))));
     wait_until("the keyspace is gone", || {
         client.request("SET a 2").starts_with("-ERR the proxy's keyspace was dropped")
     });
-    connect().create_keyspace("default").unwrap();
+    connect().create_keyspace("default").wait().unwrap();
     wait_until("the keyspace is back", || client.request("SET b 3") == "+OK");
     client.assert_reply("MGET a b", "*2\r\n$-1\r\n$1\r\n3\r\n");
-    assert!(matches!(old.get("b"), Err(ringkv::Error::KeyspaceDropped { .. })), "a handle must keep its keyspace");
-    assert_eq!(old.keyspace("default").unwrap().get("b").unwrap().as_deref(), Some(&b"3"[..]));
+    assert!(
+        matches!(old.get("b").wait().detail(), Some(Detail::KeyspaceDropped { .. })),
+        "a handle must keep its keyspace"
+    );
+    assert_eq!(old.keyspace("default").wait().unwrap().get("b").wait().unwrap().as_deref(), Some(&b"3"[..]));
 }

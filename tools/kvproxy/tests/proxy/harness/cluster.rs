@@ -33,7 +33,7 @@ impl Cluster {
 
     pub fn client(&self) -> ringkv::blocking::Client {
         let builder = ringkv::Client::builder().seeds(&self.seeds).connect_timeout(TIMEOUT).call_timeout(TIMEOUT);
-        ringkv::blocking::Client::connect(builder).unwrap()
+        builder.connect_blocking().unwrap()
     }
 
     /// Like [`Cluster::proxy`], with a new keyspace, which keeps a test apart from the others on a shared cluster.
@@ -44,9 +44,8 @@ impl Cluster {
 
     /// Waits until all nodes know the keyspace. The proxy looks for it in the map of the first seed that answers.
     pub fn wait_for_keyspace(&self, name: &str) {
-        let knows_keyspace = |seed: &String| {
-            ringkv::blocking::Client::connect(ringkv::Client::builder().seeds([seed]).keyspace(name)).is_ok()
-        };
+        let knows_keyspace =
+            |seed: &String| ringkv::Client::builder().seeds([seed]).keyspace(name).connect_blocking().is_ok();
         wait_until("all nodes know the keyspace", || self.seeds.iter().all(knows_keyspace));
     }
 

@@ -4,7 +4,9 @@ use std::process::ExitCode;
 
 use anyhow::ensure;
 use futures_util::{StreamExt, stream};
-use ringkv::{Bytes, Error, Stored};
+use ringkv::eventual::Stored;
+use ringkv::internal::{Detail, ErrorExt};
+use ringkv::{Bytes, Error};
 use ringkv_process::errln;
 use ringkv_wire::eventual::Resolve;
 use ringkv_wire::eventual::context::Context;
@@ -103,7 +105,7 @@ impl Keyspace<'_> {
         for result in results {
             match result {
                 Ok(Stored { copies, .. }) => stored.push(copies),
-                Err(Error::Underreplicated { copies, wanted, .. }) => {
+                Err(error) if let Some(&Detail::Underreplicated { copies, wanted, .. }) = error.detail() => {
                     stored.push(copies);
                     shortfall = Some(wanted);
                 }

@@ -2,9 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use ringkv::{NodeId, ShardId};
 use ringkv_admin::Survey;
 use ringkv_admin::health::answers;
+use ringkv_wire::ids::{NodeId, ShardId};
 use ringkv_wire::ring::topology::{NodeInfo, NodeState};
 
 use crate::monitor::dashboard::snapshot::EventKind::{Cluster, NodeDown, NodeJoined, NodeLeft, NodeUp};

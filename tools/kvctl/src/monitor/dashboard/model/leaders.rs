@@ -2,9 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use ringkv::{NodeId, ShardId, StoreId};
 use ringkv_admin::Survey;
 use ringkv_admin::health::{FORMING_MS_MAX, ShardHealth};
+use ringkv_wire::ids::{NodeId, ShardId, StoreId};
 use ringkv_wire::ring::topology::ReplicaInfo;
 use ringkv_wire::store_status::ShardStatus;
 

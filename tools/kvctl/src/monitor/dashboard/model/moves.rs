@@ -5,8 +5,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use ringkv::{ClusterMap, NodeId, ShardId};
-use ringkv_wire::ring::topology::{ReplicaInfo, ReplicaRole, ShardInfo};
+use ringkv_wire::ids::{NodeId, ShardId};
+use ringkv_wire::ring::topology::{ClusterMap, ReplicaInfo, ReplicaRole, ShardInfo};
 
 use super::events::{EventLog, describe_shards};
 use crate::monitor::dashboard::snapshot::{EventKind, Move, Severity};

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::mem::take;
 
-use ringkv::{NodeId, ShardId};
+use ringkv_wire::ids::{NodeId, ShardId};
 use ringkv_wire::store_status::{GossipMember, GossipState, HotKey, LatencyCounts, ReplicaLoad, StoreStatus};
 
 use super::series::Histogram;

@@ -1,7 +1,6 @@
 mod large;
 
-use ringkv::ShardId;
-use ringkv_wire::ids::{ClusterId, KeyspaceId};
+use ringkv_wire::ids::{ClusterId, KeyspaceId, ShardId};
 use ringkv_wire::ring::hash::Routing;
 use ringkv_wire::ring::topology::{KeyspaceInfo, NodeState, ReplicaRole};
 use ringkv_wire::store_status::{FollowerStatus, HotKey, ReplicaLoad, Role, StoreStatus, named_counters};

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use ringkv::{ShardId, StoreId};
+use ringkv_wire::ids::{ShardId, StoreId};
 use ringkv_wire::store_status::ReplicaLoad;
 
 use super::report::Measured;

@@ -2,10 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use ringkv::{ClusterMap, NodeId, ShardId};
 use ringkv_admin::Survey;
 use ringkv_admin::health::{ReplicaHealth, ShardHealth, ShardState, answers, notes, store_problem};
-use ringkv_wire::ring::topology::{META_POOL, NodeInfo, PoolInfo, ReplicaInfo, ShardInfo};
+use ringkv_wire::ids::{NodeId, ShardId};
+use ringkv_wire::ring::topology::{ClusterMap, META_POOL, NodeInfo, PoolInfo, ReplicaInfo, ShardInfo};
 use ringkv_wire::store_status::{self, Role, ShardStatus, StoreStatus};
 
 use super::leaders::{LeaderTracker, replica_status};

@@ -3,12 +3,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use ringkv::StoreId;
 use ringkv_admin::{NoStatus, parse_status};
 use ringkv_net::Dialer;
 use ringkv_net::admin::{AdminError, StatusConnection};
 use ringkv_wire::address::Address;
-use ringkv_wire::ids::ClusterId;
+use ringkv_wire::ids::{ClusterId, StoreId};
 use tokio::sync::{Notify, mpsc};
 use tokio::task::AbortHandle;
 use tokio::time::Instant;

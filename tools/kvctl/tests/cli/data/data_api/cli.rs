@@ -60,21 +60,21 @@ pub fn lock_runs_a_program(cluster: &Cluster, client: &Client) {
     cluster.fails("lock job --ttl 1h -- /no/such/program", 127, &["/no/such/program"]);
 
     let (child, token) = start_lock(cluster, "job --ttl 1h --wait 0s", WAITING_SCRIPT);
-    assert_eq!(client.get("job").unwrap().unwrap().version.to_string(), token);
+    assert_eq!(client.get("job").wait().unwrap().unwrap().version.to_string(), token);
     cluster.fails("lock job --wait 0s -- true", 4, &["cannot lock job"]);
     kill_process(Pid::from_child(&child), Signal::TERM).unwrap();
     assert_eq!(child.wait_with_output().unwrap().status.code(), Some(128 + 15));
-    assert!(client.try_lock("job", HOUR).unwrap().is_some());
+    assert!(client.try_lock("job", HOUR).wait().unwrap().is_some());
 }
 
 pub fn lock_is_renewed_and_its_loss_stops_the_program(cluster: &Cluster, client: &Client) {
     // A slow machine may lose the lock before the first renewal.
     wait_until("a renewal is seen", || {
         let (child, token) = start_lock(cluster, "renewed --ttl 1s", WAITING_SCRIPT);
-        let version = || client.get("renewed").unwrap().map(|found| found.version.to_string());
+        let version = || client.get("renewed").wait().unwrap().map(|found| found.version.to_string());
         wait_until("the key changes", || version().as_ref() != Some(&token));
         let is_renewed = version().is_some();
-        client.delete("renewed").unwrap();
+        client.delete("renewed").wait().unwrap();
         let output = child.wait_with_output().unwrap();
         assert_eq!(output.status.code(), Some(6), "{output:?}");
         is_renewed

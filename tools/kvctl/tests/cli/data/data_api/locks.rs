@@ -4,7 +4,8 @@ use std::cell::{Cell, RefCell};
 use std::pin::pin;
 
 use futures_util::future::{join_all, poll_immediate};
-use ringkv::{CallOptions, Client, Error, blocking};
+use ringkv::internal::Detail;
+use ringkv::{Client, Error, blocking};
 use ringkv_testbed::wait_until;
 
 use super::{HOUR, MOMENT};
@@ -15,7 +16,7 @@ pub async fn holders_exclude_each_other(client: &Client) {
         let lock = client.lock("{mutex}lock", HOUR).await.unwrap();
         assert!(!is_held.replace(true));
         tokens.borrow_mut().push(lock.token());
-        client.atomic().condition(lock.condition()).increment("{mutex}count", 1).commit().await.unwrap();
+        client.atomic().if_held(&lock).increment("{mutex}count", 1).await.unwrap();
         is_held.set(false);
         lock.release().await.unwrap();
     };
@@ -36,36 +37,38 @@ pub async fn dropped_and_cancelled_locks_are_released(client: &Client) {
 
     fn assert_send(_: impl Send) {}
     assert_send(async { client.lock("key", HOUR).await.unwrap().keep_alive().await });
-    assert_send(async { (client.update("key", |_| Some("1")).await, client.append("key", "1").await) });
+    assert_send(async {
+        (client.update("key", |_| Ok(ringkv::Change::Put("1"))).await, client.append("key", "1").await)
+    });
 }
 
 pub fn blocking_lock_is_renewed_released_and_lost(client: &blocking::Client) {
     let key = "{blocking}lock";
-    let first = client.lock(key, HOUR).unwrap();
-    first.renew().unwrap();
-    let stored = client.get(key).unwrap().unwrap();
+    let first = client.lock(key, HOUR).wait().unwrap();
+    first.renew().wait().unwrap();
+    let stored = client.get(key).wait().unwrap().unwrap();
     assert!(stored.value == first.owner() && stored.version > first.token() && stored.ttl.is_some());
-    assert!(client.try_lock(key, HOUR).unwrap().is_none());
+    assert!(client.try_lock(key, HOUR).wait().unwrap().is_none());
     wait_until("the wait times out", || {
-        client.lock_with(key, HOUR, &CallOptions::new().timeout(MOMENT)).unwrap_err() == Error::LockHeld
+        client.lock(key, HOUR).timeout(MOMENT).wait().unwrap_err() == Error::from(Detail::LockHeld)
     });
-    first.release().unwrap();
+    first.release().wait().unwrap();
     // On a slow machine, the release of a dropped lock may time out.
     wait_until("a dropped lock is released", || {
-        client.delete("dropped").unwrap();
-        drop(client.lock("dropped", HOUR).unwrap());
-        client.get("dropped").unwrap().is_none()
+        client.delete("dropped").wait().unwrap();
+        drop(client.lock("dropped", HOUR).wait().unwrap());
+        client.get("dropped").wait().unwrap().is_none()
     });
 
-    let expired = client.lock(key, MOMENT).unwrap();
-    let current = client.lock(key, HOUR).unwrap();
+    let expired = client.lock(key, MOMENT).wait().unwrap();
+    let current = client.lock(key, HOUR).wait().unwrap();
     assert!(current.token() > expired.token());
-    let guarded = |lock: &blocking::Lock| client.atomic().condition(lock.condition()).put("{blocking}a", "1").commit();
+    let guarded = |lock: &ringkv::Lock<_>| client.atomic().if_held(lock).put("{blocking}a", "1").wait();
     assert!(guarded(&expired).unwrap_err().is_condition_failed());
-    assert_eq!(expired.renew(), Err(Error::LockLost));
+    assert_eq!(expired.renew().wait(), Err(Detail::LockLost.into()));
     assert!(expired.remaining().is_zero() && !current.remaining().is_zero());
-    assert_eq!(expired.release(), Err(Error::LockLost));
+    assert_eq!(expired.release().wait(), Err(Detail::LockLost.into()));
     guarded(&current).unwrap();
-    current.release().unwrap();
-    assert_eq!(client.get(key), Ok(None));
+    current.release().wait().unwrap();
+    assert_eq!(client.get(key).wait(), Ok(None));
 }

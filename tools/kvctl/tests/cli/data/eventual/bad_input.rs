@@ -1,7 +1,7 @@
 //! Bad input gets a clear error and writes nothing, both through kvctl and in frames that no client would send.
 
 use bytes::Bytes;
-use ringkv::ClusterMap;
+use ringkv::internal::ClientExt;
 use ringkv_testbed::{RawConn, TIMEOUT};
 use ringkv_wire::codec::Reader;
 use ringkv_wire::entry::{self, OpKind, Operation};
@@ -12,6 +12,7 @@ use ringkv_wire::hello::Hello;
 use ringkv_wire::ids::{ClientId, KeyspaceId, StoreId};
 use ringkv_wire::limits::SIBLINGS_MAX;
 use ringkv_wire::msg::client::{ReadKeys, ReadLevel, ReadRequest, RequestHeader, StatusHeader, WriteRequest};
+use ringkv_wire::ring::topology::ClusterMap;
 use ringkv_wire::status::Status;
 
 use super::{of_replicas, read, settle, write};
@@ -129,7 +130,7 @@ impl Raw {
 
     fn connect(cluster: &Cluster) -> Raw {
         let conn = RawConn::connect(cluster.address(1), Hello::client(Raw::ID, StoreId::new(1, 0)), TIMEOUT).unwrap();
-        Raw { conn, map: ClusterMap::clone(&cluster.client().map().unwrap()) }
+        Raw { conn, map: ClusterMap::clone(&cluster.client().map().wait().unwrap()) }
     }
 
     fn route(&self, keyspace: &str, key: &[u8]) -> (KeyspaceId, RequestHeader) {

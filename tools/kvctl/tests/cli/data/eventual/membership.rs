@@ -3,7 +3,8 @@
 use std::fs;
 
 use futures_util::future::join_all;
-use ringkv::{Client, Error};
+use ringkv::Client;
+use ringkv::internal::{ClientExt, Detail, ErrorExt};
 use ringkv_testbed::block_on;
 use serde_json::{Value, json};
 
@@ -59,7 +60,7 @@ fn add_to_all(cluster: &Cluster) {
     with_client(cluster, async |client| {
         let likes = client.counter("likes").await.unwrap().w(3);
         for result in join_all((0..KEYS).map(|key| likes.add(key.to_string(), 1))).await {
-            assert!(matches!(result, Ok(_) | Err(Error::Underreplicated { .. })), "{result:?}");
+            assert!(result.is_ok() || matches!(result.detail(), Some(Detail::Underreplicated { .. })), "{result:?}");
         }
     });
 }

@@ -2,6 +2,7 @@
 
 use futures_util::future::join_all;
 use ringkv::Error;
+use ringkv::internal::{Detail, ErrorExt};
 use ringkv_testbed::block_on;
 use ringkv_wire::status::Status;
 use serde_json::{Value, json};
@@ -39,7 +40,8 @@ fn one_node_down(cluster: &mut Cluster) {
             let Some(error) = join_all((0..KEYS).map(write_and_read)).await.into_iter().find_map(Result::err) else {
                 break;
             };
-            let is_late = matches!(error, Error::Underreplicated { .. }) || error.status() == Some(Status::NoQuorum);
+            let is_late = matches!(error.detail(), Some(Detail::Underreplicated { .. }))
+                || error.status() == Some(Status::NoQuorum);
             assert!(is_late && attempt < ATTEMPTS, "{error}");
         }
     });

@@ -5,12 +5,13 @@ use std::net::{TcpListener, TcpStream, UdpSocket};
 use std::sync::{Arc, Mutex};
 use std::thread::spawn;
 
-use ringkv::{NodeId, StoreId};
+use ringkv::internal::ClientExt;
 use ringkv_testbed::{Port, TIMEOUT, forward, wait_until};
 use ringkv_wire::access::Token;
 use ringkv_wire::frame::{self, Decoder, Kind};
 use ringkv_wire::gossip::{self, Datagram, Details, Record};
 use ringkv_wire::hello::{HandshakeStatus, Hello};
+use ringkv_wire::ids::{NodeId, StoreId};
 use tokio::io::AsyncReadExt;
 
 use super::block_on;
@@ -48,12 +49,12 @@ impl Capture {
     fn findings(&self, cluster: &Cluster) -> [bool; 3] {
         let client = cluster.client();
         for number in 0..20 {
-            client.put(format!("secret-key-{number}"), "secret-value").unwrap();
-            assert!(client.get(format!("secret-key-{number}")).unwrap().is_some());
+            client.put(format!("secret-key-{number}"), "secret-value").wait().unwrap();
+            assert!(client.get(format!("secret-key-{number}")).wait().unwrap().is_some());
         }
         wait_until("the nodes gossip", || self.datagrams.lock().unwrap().len() >= 10);
         let has = |bytes: &[u8], part: &[u8]| bytes.windows(part.len()).any(|window| window == part);
-        let id = client.map().unwrap().cluster.0;
+        let id = client.map().wait().unwrap().cluster.0;
         let (streams, datagrams) = (self.streams.lock().unwrap(), self.datagrams.lock().unwrap());
         assert!(cluster.credential.is_none() || !has(&streams, &cluster.admin().token()[..16]));
         [has(&streams, b"secret-key"), has(&streams, b"secret-value"), datagrams.iter().any(|(_, it)| has(it, &id))]
@@ -84,7 +85,7 @@ fn forged_and_replayed_gossip_is_ignored() {
         let details = Details::new("127.0.0.1:1".parse().unwrap());
         Record { node: NodeId(node), boot, version: 0, suspect: false, details }
     };
-    let (id, kind) = (cluster.client().map().unwrap().cluster, gossip::Kind::Heartbeat);
+    let (id, kind) = (cluster.client().map().wait().unwrap().cluster, gossip::Kind::Heartbeat);
     let (sender, records) = (record(2, 99), vec![record(1, 99)]);
     let forged = Datagram { kind, cluster: id, to: NodeId(1), sequence: 1, epoch: 1, sender, records }.encode();
     let recorded = capture.datagrams.lock().unwrap().iter().rfind(|(to, _)| *to == cluster.address(1)).cloned();
@@ -135,7 +136,7 @@ fn stalled_handshakes_and_junk_cost_only_their_own_connection() {
     };
     // These are more than the node lets wait at a time.
     let stalled: Vec<_> = (0..300).map(|number| stall(&[0x16, 3, 1, 2, 0, 1][..number % 7])).collect();
-    client.put("key", "value").unwrap();
+    client.put("key", "value").wait().unwrap();
     assert_eq!(cluster.ok(&format!("get key --seeds {}", cluster.address(1))), "value");
     for mut socket in stalled {
         socket.set_read_timeout(Some(TIMEOUT)).unwrap();
@@ -151,7 +152,7 @@ fn stalled_handshakes_and_junk_cost_only_their_own_connection() {
         block_on(async { tokio::time::timeout(TIMEOUT, pipeline_and_forge(&cluster, node)).await.unwrap() });
     }
     assert!(
-        client.get("key").unwrap().is_some()
+        client.get("key").wait().unwrap().is_some()
             && cluster.metric(1, "ringkv_tls_failures_total{kind=\"handshake\"}") > 0.0
     );
     cluster.wait("status", 0, |_| true);

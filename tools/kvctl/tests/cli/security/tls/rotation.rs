@@ -6,13 +6,13 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::thread::{JoinHandle, spawn};
 
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair};
-use ringkv::blocking::Client;
-use ringkv::{Credential, StoreId};
+use ringkv::Credential;
 use ringkv_net::tls::{Identity, NODE_NAME};
 use ringkv_net::{Dialer, Stream};
 use ringkv_pki::{Bundle, ServerFiles, Trust, now_s, write_private};
 use ringkv_testbed::{TIMEOUT, wait_until};
 use ringkv_wire::hello::{HandshakeStatus, Hello, Role};
+use ringkv_wire::ids::StoreId;
 use ringkv_wire::msg::admin::{AdminReply, Command};
 use tokio::io::AsyncReadExt;
 
@@ -36,8 +36,8 @@ impl Load {
                 // A large value spans several batches of TLS records.
                 let (key, value) =
                     (format!("key{}", number % 16), vec![number as u8; if number % 50 == 0 { 300_000 } else { 9 }]);
-                client.put(&key, value.clone()).unwrap();
-                assert!(client.get(&key).unwrap().unwrap().value == value);
+                client.put(&key, value.clone()).wait().unwrap();
+                assert!(client.get(&key).wait().unwrap().unwrap().value == value);
                 std::thread::sleep(std::time::Duration::from_millis(2));
             }
         });
@@ -119,7 +119,7 @@ fn ca_rotation_and_rolling_restart_under_load_fail_no_call() {
     cluster.wait("node list", 0, |_| true);
     cluster.ok(&format!("tls repin {}", cluster.path("admin")));
     assert!(cluster.admin().pins() != old_credential.pins() && authorities(&cluster) != second);
-    Client::connect(cluster.client_builder().credential(old_credential)).unwrap();
+    cluster.client_builder().credential(old_credential).connect_blocking().unwrap();
     load.finish();
 }
 

@@ -1,19 +1,7 @@
 //! The choice of seeds that ringkv's command-line tools share: `--seeds`, then `RINGKV_SEEDS`, then a local node.
-//!
-//! ```
-//! # #[tokio::main(flavor = "current_thread")]
-//! # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-//! # let cluster = ringkv_testing::TestCluster::start(1)?;
-//! # let seeds = cluster.seeds();
-//! # let flag = seeds;
-//! let seeds = ringkv::cli::Seeds::from_flag_or_env(&flag);
-//! let client = ringkv::Client::builder().seeds(seeds.addresses()).connect().await;
-//! let client = client.map_err(|error| seeds.explain(&error))?;
-//! assert_eq!(seeds.addresses(), flag);
-//! # Ok(()) }
-//! ```
 
-use ringkv_session::Error;
+use super::{Detail, ErrorExt};
+use crate::Error;
 
 /// The environment variable that holds the seeds, separated by commas.
 pub const SEEDS_VARIABLE: &str = "RINGKV_SEEDS";
@@ -61,13 +49,13 @@ impl Seeds {
     /// source and a remedy.
     pub fn explain(&self, error: &Error) -> String {
         let (source, remedy) = self.source_and_remedy();
-        let reason = match error {
-            Error::Deadline(failure) if !failure.unreachable.is_empty() => {
+        let reason = match error.detail() {
+            Some(Detail::Deadline(failure)) if !failure.unreachable.is_empty() => {
                 return self.explain_cause(&failure.describe_unreachable());
             }
-            Error::Unauthenticated { .. } => return error.to_string(),
-            Error::NoKeyspace(_) => return format!("{error}; choose another with --keyspace, or {remedy}"),
-            Error::NoCluster(_) => format!("{error}, or {remedy}"),
+            Some(Detail::Unauthenticated { .. }) => return error.to_string(),
+            Some(Detail::NoKeyspace(_)) => return format!("{error}; choose another with --keyspace, or {remedy}"),
+            Some(Detail::NoCluster(_)) => format!("{error}, or {remedy}"),
             _ => format!("{error}; {remedy}"),
         };
         format!("cannot connect to {} ({source}): {reason}", self.addresses.join(", "))
@@ -96,7 +84,7 @@ mod tests {
 
     #[test]
     fn flag_overrides_variable_overrides_default() {
-        let explain = |seeds: Seeds| seeds.explain(&Error::Seed(String::new()));
+        let explain = |seeds: Seeds| seeds.explain(&Detail::Seed(String::new()).into());
         assert!(explain(Seeds::choose(&["a:1".to_owned()], "b:2")).contains("to a:1 (from --seeds)"));
         assert!(explain(Seeds::choose(&[], "b:2, c:3,")).contains("to b:2, c:3 (from RINGKV_SEEDS)"));
         for empty in ["", " , "] {

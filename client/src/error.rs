@@ -1,0 +1,260 @@
+//! The client's only error type. It classifies the detailed errors of the session and of admin commands.
+
+use crate::Outcome;
+use ringkv_net::CredentialError;
+use ringkv_net::admin::AdminError;
+use ringkv_session::{AbortReason, Error as Detail, ParseContextError, Status};
+use std::fmt;
+use std::sync::Arc;
+
+/// The result of a call.
+pub type Result<T, E = Error> = std::result::Result<T, E>;
+
+pub(crate) type BoxError = Box<dyn std::error::Error + Send + Sync>;
+
+/// The reason that a call did not succeed. Its message names the cause and a remedy, and never shows a credential.
+///
+/// **A write that returns an error may still have been applied.** Check [`Error::outcome`] or [`Error::advice`].
+///
+/// ```
+/// # ringkv_testing::with_client(async |client| {
+/// use ringkv::{ErrorKind, Outcome};
+///
+/// let error = client.put("", "a key cannot be empty").await.unwrap_err();
+/// assert_eq!((error.kind(), error.outcome()), (ErrorKind::InvalidInput, Outcome::NotApplied));
+/// # Ok(()) });
+/// ```
+#[derive(Clone, PartialEq, Eq)]
+pub struct Error(Arc<Repr>);
+
+#[derive(PartialEq, Eq)]
+pub(crate) enum Repr {
+    Call(Detail),
+    Admin(AdminError),
+    /// An error that the client has found before it wrote anything.
+    Local(ErrorKind, Source),
+    /// The failure of a call on many keys, after it has completed `done` of them.
+    Partial {
+        cause: Error,
+        outcome: Outcome,
+        done: u64,
+    },
+}
+
+/// A foreign error, which is compared by its message.
+pub(crate) struct Source(BoxError);
+
+impl PartialEq for Source {
+    fn eq(&self, other: &Source) -> bool {
+        self.0.to_string() == other.0.to_string()
+    }
+}
+
+impl Eq for Source {}
+
+/// The class of an [`Error`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[non_exhaustive]
+pub enum ErrorKind {
+    /// An argument or a setting is invalid, or the keyspace does not offer the call.
+    InvalidInput,
+    /// The stored value does not fit the call: it does not decode, is no number, or would exceed its limits.
+    InvalidData,
+    /// A condition does not hold, so nothing was written. See [`Error::failed_condition`].
+    ConditionFailed,
+    /// The keyspace does not exist, or was dropped.
+    NoKeyspace,
+    /// The cluster has refused the credential, or its token lacks a grant.
+    AccessDenied,
+    /// The call got no definite reply before its timeout.
+    Timeout,
+    /// The cluster cannot serve the call now, or the client's pending calls exceed its memory limit.
+    Unavailable,
+    /// Others held the lock, or kept changing the key, until the timeout.
+    Contended,
+    /// The lock has expired, or its key was changed. Another owner may hold it now.
+    LockLost,
+    /// The next changes of a watch are no longer kept.
+    Compacted,
+    /// The write was applied, but it is on fewer than W nodes so far, or its result was lost.
+    Incomplete,
+    /// The client was closed, its runtime has shut down, or it belongs to the parent of this process.
+    Closed,
+    /// The closure of an update has failed. [`Error::downcast_ref`] returns its error.
+    Application,
+}
+
+/// The action that an application should take after an [`Error`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Advice {
+    /// The write was applied. Treat the call as successful.
+    Proceed,
+    /// The call had no effect. It is safe to retry after a delay.
+    Retry,
+    /// The write may have been applied, or may still be applied later. Read the key before deciding to retry.
+    VerifyByRead,
+    /// The call relied on a state that has changed. Read the keys, acquire the lock or start the watch again.
+    StartOver,
+    /// The call had no effect, and this client cannot make further calls. Connect a new one.
+    Reconnect,
+    /// The same call will fail again. Correct its arguments, the stored data or the client's settings.
+    FixRequest,
+}
+
+/// The first condition of a call that did not hold.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct FailedCondition {
+    /// The position among the call's conditions, from 0.
+    pub index: usize,
+    /// The version that the condition's key had, or `None` if it was absent.
+    pub current_version: Option<u64>,
+}
+
+impl Error {
+    pub(crate) fn new(kind: ErrorKind, source: impl Into<BoxError>) -> Error {
+        Error(Arc::new(Repr::Local(kind, Source(source.into()))))
+    }
+
+    pub(crate) fn invalid(source: impl Into<BoxError>) -> Error {
+        Error::new(ErrorKind::InvalidInput, source)
+    }
+
+    /// Turns the error of one key into that of a call that has completed `done` other keys.
+    pub(crate) fn after(self, done: u64, outcome: Outcome) -> Error {
+        let cause = if let Repr::Partial { cause, .. } = &*self.0 { cause.clone() } else { self };
+        Error(Arc::new(Repr::Partial { cause, outcome, done }))
+    }
+
+    /// Returns the underlying error, which is never partial.
+    pub(crate) fn root(&self) -> &Repr {
+        if let Repr::Partial { cause, .. } = &*self.0 { &cause.0 } else { &self.0 }
+    }
+
+    /// Returns the class of the error.
+    pub fn kind(&self) -> ErrorKind {
+        match &*self.0 {
+            Repr::Call(detail) => kind_of(detail),
+            Repr::Admin(AdminError::Refused(_) | AdminError::WrongCluster(_)) => ErrorKind::InvalidInput,
+            Repr::Admin(AdminError::Denied(_)) => ErrorKind::AccessDenied,
+            Repr::Admin(AdminError::OutcomeUnknown(_)) => ErrorKind::Timeout,
+            Repr::Admin(_) => ErrorKind::Unavailable,
+            Repr::Local(kind, _) => *kind,
+            Repr::Partial { cause, .. } => cause.kind(),
+        }
+    }
+
+    /// Returns whether the write was applied. Reads are never applied. A call that has written only some of its keys
+    /// has an unknown outcome.
+    pub fn outcome(&self) -> Outcome {
+        match &*self.0 {
+            Repr::Call(detail) => detail.outcome(),
+            Repr::Admin(AdminError::OutcomeUnknown(_)) => Outcome::Unknown,
+            Repr::Admin(_) | Repr::Local(..) => Outcome::NotApplied,
+            Repr::Partial { outcome, .. } => *outcome,
+        }
+    }
+
+    /// Returns the action that the application should take. It follows from the outcome and the kind.
+    pub fn advice(&self) -> Advice {
+        match (self.outcome(), self.kind()) {
+            (Outcome::Applied, _) => Advice::Proceed,
+            (Outcome::Unknown, _) => Advice::VerifyByRead,
+            (_, ErrorKind::Timeout | ErrorKind::Unavailable | ErrorKind::Contended) => Advice::Retry,
+            (_, ErrorKind::ConditionFailed | ErrorKind::LockLost | ErrorKind::Compacted) => Advice::StartOver,
+            (_, ErrorKind::Closed) => Advice::Reconnect,
+            _ => Advice::FixRequest,
+        }
+    }
+
+    /// Returns whether the kind is [`ErrorKind::ConditionFailed`].
+    pub fn is_condition_failed(&self) -> bool {
+        self.kind() == ErrorKind::ConditionFailed
+    }
+
+    /// Returns the condition that did not hold, if the kind is [`ErrorKind::ConditionFailed`].
+    pub fn failed_condition(&self) -> Option<FailedCondition> {
+        let Repr::Call(Detail::Aborted(abort)) = self.root() else { return None };
+        let failed = FailedCondition { index: abort.at.into(), current_version: abort.current_version };
+        self.is_condition_failed().then_some(failed)
+    }
+
+    /// Returns the number of keys that a batch or a range delete is known to have completed. It is 0 for other calls.
+    pub fn completed_keys(&self) -> u64 {
+        if let Repr::Partial { done, .. } = *self.0 { done } else { 0 }
+    }
+
+    /// Returns the error with which the closure of an update has failed, if it has the type `E`.
+    pub fn downcast_ref<E: std::error::Error + 'static>(&self) -> Option<&E> {
+        if let Repr::Local(_, source) = self.root() { source.0.downcast_ref() } else { None }
+    }
+}
+
+fn kind_of(detail: &Detail) -> ErrorKind {
+    match detail {
+        _ if detail.is_access_denied() => ErrorKind::AccessDenied,
+        Detail::Aborted(abort) if abort.reason == AbortReason::ConditionFailed => ErrorKind::ConditionFailed,
+        Detail::Aborted(_) | Detail::CounterRange { .. } => ErrorKind::InvalidData,
+        Detail::Rejected(_) if matches!(detail.status(), Some(Status::ObjectFull | Status::Overflow)) => {
+            ErrorKind::InvalidData
+        }
+        Detail::NoKeyspace(_) | Detail::KeyspaceDropped { .. } => ErrorKind::NoKeyspace,
+        Detail::Deadline(_) => ErrorKind::Timeout,
+        Detail::Contended | Detail::LockHeld => ErrorKind::Contended,
+        Detail::LockLost => ErrorKind::LockLost,
+        Detail::Compacted { .. } => ErrorKind::Compacted,
+        Detail::Underreplicated { .. } | Detail::ResultEvicted(_) => ErrorKind::Incomplete,
+        Detail::Closed { .. } | Detail::Forked { .. } => ErrorKind::Closed,
+        Detail::Runtime(_) => ErrorKind::InvalidInput,
+        _ if detail.advice() == ringkv_session::Advice::FixRequest => ErrorKind::InvalidInput,
+        _ => ErrorKind::Unavailable,
+    }
+}
+
+impl fmt::Display for Error {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match &*self.0 {
+            Repr::Call(detail) => detail.fmt(f),
+            Repr::Admin(error) => error.fmt(f),
+            Repr::Local(_, source) => source.0.fmt(f),
+            Repr::Partial { cause, done: 0, .. } => cause.fmt(f),
+            Repr::Partial { cause, done, .. } => write!(f, "the call has completed only {done} of its keys: {cause}"),
+        }
+    }
+}
+
+/// Includes the message, because `unwrap` and `main` report an error through `Debug`.
+impl fmt::Debug for Error {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:?} ({:?}): {self}", self.kind(), self.outcome())
+    }
+}
+
+impl std::error::Error for Error {}
+
+#[doc(hidden)]
+impl From<Detail> for Error {
+    #[cold]
+    fn from(detail: Detail) -> Error {
+        Error(Arc::new(Repr::Call(detail)))
+    }
+}
+
+impl From<AdminError> for Error {
+    fn from(error: AdminError) -> Error {
+        Error(Arc::new(Repr::Admin(error)))
+    }
+}
+
+impl From<CredentialError> for Error {
+    fn from(error: CredentialError) -> Error {
+        Error::invalid(error)
+    }
+}
+
+impl From<ParseContextError> for Error {
+    fn from(error: ParseContextError) -> Error {
+        Error::invalid(error)
+    }
+}

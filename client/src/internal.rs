@@ -1,0 +1,157 @@
+//! What the project's own tools need beyond the public API: the cluster map, raw commands, and the details of errors.
+//! Any release may change this module.
+
+mod seeds;
+
+pub use ringkv_session::Error as Detail;
+pub use seeds::{DEFAULT_SEED, SEEDS_VARIABLE, Seeds};
+
+use crate::client::{batch, results};
+use crate::error::Repr;
+use crate::eventual::Eventual;
+use crate::request::{Atomic, Commit, Mode, Options, Plain, Request, Task};
+use crate::{BatchError, Client, Error, IntoBytes, ReadLevel, Result};
+use futures_util::future::join_all;
+use ringkv_net::admin::AdminError;
+use ringkv_session::{Command, EventualCall, EventualOp, Failure, MultiGetResults, Object, Status, StoreId};
+use ringkv_wire::command;
+use ringkv_wire::ring::topology::{ClusterMap, ReplicaRole};
+use std::sync::Arc;
+use std::time::Duration;
+
+/// The details of an [`Error`].
+pub trait ErrorExt {
+    /// Returns the session's error, if that is the cause.
+    fn detail(&self) -> Option<&Detail>;
+
+    /// Returns the error of an admin command, if that is the cause.
+    fn admin(&self) -> Option<&AdminError>;
+
+    /// Returns the shard, the address and the last cause, if the error has them.
+    fn failure(&self) -> Option<&Failure> {
+        self.detail()?.failure()
+    }
+
+    /// Returns the status with which a store last refused the call.
+    fn status(&self) -> Option<Status> {
+        self.detail()?.status()
+    }
+}
+
+impl ErrorExt for Error {
+    fn detail(&self) -> Option<&Detail> {
+        if let Repr::Call(detail) = self.root() { Some(detail) } else { None }
+    }
+
+    fn admin(&self) -> Option<&AdminError> {
+        if let Repr::Admin(error) = self.root() { Some(error) } else { None }
+    }
+}
+
+/// A successful result has no details.
+impl<T> ErrorExt for Result<T> {
+    fn detail(&self) -> Option<&Detail> {
+        self.as_ref().err()?.detail()
+    }
+
+    fn admin(&self) -> Option<&AdminError> {
+        self.as_ref().err()?.admin()
+    }
+}
+
+/// Returns the result of each key of a batch, whether or not any has failed.
+pub fn per_key<T>(batch: Result<Vec<T>, BatchError<T>>) -> Vec<Result<T>> {
+    batch.map_or_else(BatchError::into_results, |all| all.into_iter().map(Ok).collect())
+}
+
+/// Like [`Client::get_many`], but leaves the values in the buffers of their replies. The call ends with the value that
+/// takes the total above `max_bytes`. The keys without a result then fail with [`Detail::ResultLimit`].
+pub fn get_in_place(
+    client: &Client,
+    keys: impl IntoIterator<Item: AsRef<[u8]>>,
+    level: Option<ReadLevel>,
+    max_bytes: Option<u32>,
+) -> impl Future<Output = MultiGetResults> {
+    batch::get_packed(
+        &client.mode.0,
+        client.keyspace,
+        batch::pack(keys.into_iter()),
+        Options { level, ..Options::default() },
+        max_bytes,
+    )
+}
+
+/// What one replica holds for a key. See [`ClientExt::inspect`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ReplicaObject {
+    /// The store of the replica.
+    pub store: StoreId,
+    /// The replica's part in a move.
+    pub role: ReplicaRole,
+    /// The object, which may be a tombstone; `None` if the replica has none; or the reason that it did not tell.
+    pub object: Result<Option<Object>, Error>,
+}
+
+/// The calls of a [`Client`] that take or return types of the protocol.
+pub trait ClientExt<M> {
+    /// Returns the cached cluster map, without contacting the cluster.
+    fn map(&self) -> Task<'static, Arc<ClusterMap>, Plain, M>;
+
+    /// Asks a store for its cluster map, and returns the newer of that map and the cached one.
+    fn refresh_map(&self) -> Task<'static, Arc<ClusterMap>, Plain, M>;
+
+    /// Fetches the status report of `store`, as JSON text.
+    fn store_status(&self, store: StoreId) -> Task<'static, String, Plain, M>;
+
+    /// Like [`Client::atomic`], with the conditions and steps of `command`.
+    fn command(&self, command: command::Command) -> Request<'_, Commit, Atomic, M>;
+
+    /// Returns what each replica holds for `key` in the eventual keyspace `keyspace`, in the order of the cluster map.
+    /// It merges and repairs nothing. A replica that does not answer has an error of its own.
+    fn inspect(&self, keyspace: &str, key: impl IntoBytes) -> Task<'static, Vec<ReplicaObject>, Plain, M>;
+}
+
+impl<M: Mode> ClientExt<M> for Client<M> {
+    fn map(&self) -> Task<'static, Arc<ClusterMap>, Plain, M> {
+        self.task(|client, options, _| async move { results::map(client.submit(Command::Map, options).await?) })
+    }
+
+    fn refresh_map(&self) -> Task<'static, Arc<ClusterMap>, Plain, M> {
+        let command = Command::RefreshMap { min_epoch: 0 };
+        self.task(|client, options, _| async move { results::map(client.submit(command, options).await?) })
+    }
+
+    fn store_status(&self, store: StoreId) -> Task<'static, String, Plain, M> {
+        let command = Command::Status { store };
+        self.task(|client, options, _| async move { results::status(client.submit(command, options).await?) })
+    }
+
+    fn command(&self, command: command::Command) -> Request<'_, Commit, Atomic, M> {
+        Request::new(self, Atomic(command), results::atomic)
+    }
+
+    fn inspect(&self, keyspace: &str, key: impl IntoBytes) -> Task<'static, Vec<ReplicaObject>, Plain, M> {
+        let (name, key) = (keyspace.to_owned(), key.into_bytes());
+        self.task(|client, options, _| async move {
+            // A cached map could list replicas that have moved. If no store answers, each replica's error tells why.
+            let attempt = Duration::from_millis(client.mode.calls()?.config().attempt_timeout_ms);
+            let _ = client.refresh_map().run(Options::within(attempt)).await;
+            let client = client.find(&name, client.time_limit(options)?, |info| info.eventual.is_some()).await?;
+            let map = client.map().run(options).await?;
+            let replicas = map.shard_of(client.keyspace, &key).map_or(&[][..], |shard| &shard.replicas);
+            let asked = join_all(replicas.iter().map(|replica| {
+                let call = EventualCall::new(client.keyspace, key.clone(), EventualOp::Inspect(replica.store));
+                Request::new(&client, Eventual(Box::new(call)), results::object)
+                    .timeout_or_default(options.timeout)
+                    .run()
+            }));
+            let objects = asked.await.into_iter().zip(replicas).map(|(object, replica)| match object.detail() {
+                Some(all @ (Detail::EventualKeySize { .. } | Detail::KeyspaceDropped { .. })) => {
+                    Err(all.clone().into())
+                }
+                _ => Ok(ReplicaObject { store: replica.store, role: replica.role, object }),
+            });
+            objects.collect()
+        })
+    }
+}

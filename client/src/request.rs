@@ -1,0 +1,169 @@
+//! The values that the client's methods return. An application rarely names these types.
+//!
+//! A [`Request`] is one operation of the cluster, and a [`Task`] may consist of several. Both have their options as
+//! methods, and do nothing until they are awaited. With a [blocking](crate::blocking) client, `wait` runs them. An
+//! option that is set after the first poll has no effect.
+
+mod atomic;
+mod single;
+mod task;
+
+pub use atomic::Atomic;
+pub use ringkv_session::{Commit, ReadSource};
+pub(crate) use single::guarded;
+pub use single::{Delete, Get, Put};
+pub(crate) use task::Options;
+pub use task::{Batch, Create, Plain, Read, Subscribe, Task, Write};
+
+use crate::call_queue::{CallSender, CallSlot, Interrupted, Reason, Reply};
+use crate::{Client, Error, Result};
+use futures_util::FutureExt;
+use futures_util::future::BoxFuture;
+use ringkv_session::{Call, KeyspaceId};
+use std::pin::Pin;
+use std::task::{Context, Poll};
+use std::time::Duration;
+use std::{fmt, mem};
+
+/// The way in which a client's calls are run: [`Async`] or [`Blocking`](crate::blocking::Blocking).
+pub trait Mode: sealed::Link + Clone + fmt::Debug + Send + Sync + Unpin + 'static {}
+
+pub(crate) mod sealed {
+    use super::*;
+
+    /// A client's access to its driver.
+    pub trait Link {
+        /// Returns the queue to the driver.
+        fn calls(&self) -> Result<&CallSender>;
+
+        /// Runs the work of a destructor.
+        fn clean_up(&self, work: BoxFuture<'static, ()>);
+
+        /// Makes the driver run between calls too.
+        fn keep_driving(&self) -> Result<()> {
+            Ok(())
+        }
+    }
+
+    /// The arguments and options of a [`Request`].
+    pub trait Operation: Unpin {
+        /// Returns the call for the session, without a timeout.
+        fn into_call(self, keyspace: KeyspaceId) -> Call;
+    }
+}
+
+/// The mode of a client whose calls are awaited.
+#[derive(Clone, Debug)]
+pub struct Async(pub(crate) CallSender);
+
+impl Mode for Async {}
+
+impl sealed::Link for Async {
+    #[inline]
+    fn calls(&self) -> Result<&CallSender> {
+        Ok(&self.0)
+    }
+
+    fn clean_up(&self, mut work: BoxFuture<'static, ()>) {
+        // The first poll submits the call, so that a `close` right afterwards waits for it.
+        if let Ok(runtime) = tokio::runtime::Handle::try_current()
+            && (&mut work).now_or_never().is_none()
+        {
+            runtime.spawn(work);
+        }
+    }
+}
+
+/// One operation `O` with the result `T`. Set its options, and then await it.
+///
+/// It borrows its client and is not boxed, so that thousands of pending requests fit in the CPU caches.
+#[must_use = "a request does nothing without `.await`, or `.wait()` on a blocking client"]
+pub struct Request<'a, T, O, M = Async> {
+    pub(crate) client: &'a Client<M>,
+    state: State<'a, O>,
+    finish: fn(Reply) -> Result<T>,
+}
+
+enum State<'a, O> {
+    New(O, Option<Duration>),
+    Invalid(Error),
+    Submitted(CallSlot<'a>),
+    Done,
+}
+
+impl<'a, T, O: sealed::Operation, M: Mode> Request<'a, T, O, M> {
+    pub(crate) fn new(client: &'a Client<M>, operation: O, finish: fn(Reply) -> Result<T>) -> Self {
+        Request { client, state: State::New(operation, None), finish }
+    }
+
+    /// Sets the timeout, including retries. The default is [`Builder::call_timeout`](crate::Builder::call_timeout).
+    pub fn timeout(self, timeout: Duration) -> Self {
+        self.timeout_or_default(Some(timeout))
+    }
+
+    pub(crate) fn timeout_or_default(mut self, timeout: Option<Duration>) -> Self {
+        if let State::New(_, slot) = &mut self.state {
+            *slot = timeout;
+        }
+        self
+    }
+
+    fn edit(mut self, edit: impl FnOnce(&mut O)) -> Self {
+        if let State::New(operation, _) = &mut self.state {
+            edit(operation);
+        }
+        self
+    }
+
+    /// Makes a request that has not been submitted fail with `error`.
+    pub(crate) fn refuse(self, error: Error) -> Self {
+        if matches!(self.state, State::New(..)) { Request { state: State::Invalid(error), ..self } } else { self }
+    }
+
+    pub(crate) fn finish_with<U>(self, finish: fn(Reply) -> Result<U>) -> Request<'a, U, O, M> {
+        Request { client: self.client, state: self.state, finish }
+    }
+
+    /// Returns the request as a future, in either mode.
+    pub(crate) fn run(mut self) -> impl Future<Output = Result<T>> {
+        std::future::poll_fn(move |cx| self.poll_result(cx))
+    }
+
+    #[inline]
+    fn poll_result(&mut self, cx: &mut Context<'_>) -> Poll<Result<T>> {
+        if let State::Submitted(slot) = &mut self.state {
+            return slot.poll(None, cx).map(self.finish);
+        }
+        match mem::replace(&mut self.state, State::Done) {
+            State::New(operation, timeout) => {
+                let mut slot = self.client.mode.calls()?.slot();
+                let mut call = operation.into_call(self.client.keyspace);
+                call.timeout_ms = timeout.map(to_ms);
+                let reply = slot.poll(Some(call), cx);
+                self.state = State::Submitted(slot);
+                reply.map(self.finish)
+            }
+            State::Invalid(error) => Poll::Ready(Err(error)),
+            _ => Poll::Ready((self.finish)(Err(Interrupted { reason: Reason::Closed, maybe_sent: false }))),
+        }
+    }
+}
+
+impl<T, O: sealed::Operation> Future for Request<'_, T, O> {
+    type Output = Result<T>;
+
+    #[inline]
+    fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Result<T>> {
+        self.get_mut().poll_result(cx)
+    }
+}
+
+impl<T, O, M> fmt::Debug for Request<'_, T, O, M> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Request").finish_non_exhaustive()
+    }
+}
+
+pub(crate) fn to_ms(time: Duration) -> u64 {
+    u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
+}

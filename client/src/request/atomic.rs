@@ -1,0 +1,143 @@
+//! Atomic commands.
+
+use super::sealed::Operation;
+use super::{Commit, Mode, Request};
+#[cfg(doc)]
+use crate::ErrorKind;
+use crate::client::results;
+use crate::{Client, Error, IntoBytes, Lock};
+use ringkv_session::{Call, KeyspaceId};
+use ringkv_wire::command::{Action, Check, Command, Condition, Step, TtlChange};
+use ringkv_wire::value::ttl_to_ms;
+use std::time::Duration;
+
+/// The operation of [`Client::atomic`].
+#[derive(Debug)]
+pub struct Atomic(pub(crate) Command);
+
+impl Operation for Atomic {
+    fn into_call(self, keyspace: KeyspaceId) -> Call {
+        Call::new(ringkv_session::Command::Atomic { keyspace, command: self.0 })
+    }
+}
+
+impl<M: Mode> Client<M> {
+    /// Starts a command whose conditions and steps take effect together or not at all. Awaiting it returns the new
+    /// version of the written keys, and the results of the steps.
+    ///
+    /// All conditions are checked first, wherever they appear in the chain. The steps then run in order, and each sees the
+    /// earlier ones. A command has at most 1,024 conditions and steps, of which at most 256 get, append or change a TTL.
+    ///
+    /// The command is linearizable. It is applied at most once, even if the client retries it internally (Raft
+    /// dissertation §6.3).
+    ///
+    /// ```
+    /// # ringkv_testing::with_client(async |client| {
+    /// let version = client.put("{ada}cart", "tea").await?.version;
+    /// let command = client.atomic().if_version("{ada}cart", version);
+    /// let commit = command.delete("{ada}cart").increment("{ada}orders", 1).await?;
+    /// assert_eq!(commit.number(1), Some(1));
+    /// # Ok(()) });
+    /// ```
+    ///
+    /// # Errors
+    /// - [`ErrorKind::ConditionFailed`] if a condition does not hold, and [`ErrorKind::InvalidData`] if a step fails.
+    ///   Nothing was written.
+    /// - [`ErrorKind::InvalidInput`] if the command is empty or too large, or if its keys differ in their hash tag or
+    ///   routed prefix.
+    /// - [`ErrorKind::Incomplete`] if the command was applied, its reply was lost, and its results exceed 1 KiB.
+    /// - The errors of [`Client::put`].
+    pub fn atomic(&self) -> Request<'_, Commit, Atomic, M> {
+        Request::new(self, Atomic(Command::default()), results::atomic)
+    }
+}
+
+impl<M: Mode> Request<'_, Commit, Atomic, M> {
+    /// Requires that `key` exists and has this `version`.
+    pub fn if_version(self, key: impl IntoBytes, version: u64) -> Self {
+        self.check(key, Check::Version(version))
+    }
+
+    /// Requires that `key` exists and has this `value`, which is at most 64 KiB long.
+    pub fn if_value(self, key: impl IntoBytes, value: impl IntoBytes) -> Self {
+        self.check(key, Check::Value(value.into_bytes()))
+    }
+
+    /// Requires that `key` does not exist. An expired key does not exist.
+    pub fn if_absent(self, key: impl IntoBytes) -> Self {
+        self.check(key, Check::Absent)
+    }
+
+    /// Requires that `key` exists.
+    pub fn if_present(self, key: impl IntoBytes) -> Self {
+        self.check(key, Check::Present)
+    }
+
+    /// Requires that `lock` is still held. Its key needs the same hash tag as the others. [`Lock`] has an example.
+    pub fn if_held(self, lock: &Lock<M>) -> Self {
+        self.edit(|atomic| atomic.0.conditions.push(lock.recipe.condition()))
+    }
+
+    /// Reads `key`, whose value must be at most 64 KiB long. [`Commit::value`] returns it.
+    pub fn get(self, key: impl IntoBytes) -> Self {
+        self.act(key, Action::Get, TtlChange::Keep)
+    }
+
+    /// Sets `key` to `value`, and removes its TTL.
+    pub fn put(self, key: impl IntoBytes, value: impl IntoBytes) -> Self {
+        self.act(key, Action::Put(value.into_bytes()), TtlChange::Clear)
+    }
+
+    /// Lets the key of the preceding put, increment or append expire after `ttl`, which is 1 ms to 100 years. An
+    /// increment or an append sets it only if the key has no TTL yet. After any other step, the command is invalid.
+    pub fn ttl(self, ttl: Duration) -> Self {
+        let (ms, mut is_valid) = (ttl_to_ms(ttl), true);
+        let edited = self.edit(|atomic| match atomic.0.steps.last_mut() {
+            Some(Step { action: Action::Put(_), ttl, .. }) => *ttl = TtlChange::Set(ms),
+            Some(Step { action: Action::Increment(_) | Action::Append(_), ttl, .. }) => *ttl = TtlChange::SetIfNone(ms),
+            _ => is_valid = false,
+        });
+        if is_valid { edited } else { edited.refuse(Error::invalid("`ttl` must follow a put, increment or append")) }
+    }
+
+    /// Deletes `key`. [`Commit::changed`] tells whether the key existed.
+    pub fn delete(self, key: impl IntoBytes) -> Self {
+        self.act(key, Action::Delete, TtlChange::Keep)
+    }
+
+    /// Adds `delta` to `key`, as [`Client::increment`] does. [`Commit::number`] returns the sum.
+    pub fn increment(self, key: impl IntoBytes, delta: i64) -> Self {
+        self.act(key, Action::Increment(delta), TtlChange::Keep)
+    }
+
+    /// Appends to the value of `key`, which must be at most 64 KiB long before. An absent key counts as empty, and the
+    /// TTL stays. [`Commit::number`] returns the new length in bytes.
+    pub fn append(self, key: impl IntoBytes, suffix: impl IntoBytes) -> Self {
+        self.act(key, Action::Append(suffix.into_bytes()), TtlChange::Keep)
+    }
+
+    /// Lets `key` expire after `ttl`, and gives it a new version. Its value must be at most 64 KiB long.
+    /// [`Commit::changed`] tells whether the key exists.
+    pub fn expire(self, key: impl IntoBytes, ttl: Duration) -> Self {
+        self.act(key, Action::Touch, TtlChange::Set(ttl_to_ms(ttl)))
+    }
+
+    /// Like [`Self::expire`], but a key that already has a TTL keeps it, and its result is false.
+    pub fn expire_if_none(self, key: impl IntoBytes, ttl: Duration) -> Self {
+        self.act(key, Action::Touch, TtlChange::SetIfNone(ttl_to_ms(ttl)))
+    }
+
+    /// Removes the TTL of `key`, whose value must be at most 64 KiB long. [`Commit::changed`]
+    /// tells whether the key had a TTL.
+    pub fn persist(self, key: impl IntoBytes) -> Self {
+        self.act(key, Action::Touch, TtlChange::Clear)
+    }
+
+    fn check(self, key: impl IntoBytes, check: Check) -> Self {
+        self.edit(|atomic| atomic.0.conditions.push(Condition { key: key.into_bytes(), check }))
+    }
+
+    pub(crate) fn act(self, key: impl IntoBytes, action: Action, ttl: TtlChange) -> Self {
+        self.edit(|atomic| atomic.0.steps.push(Step { key: key.into_bytes(), action, ttl }))
+    }
+}

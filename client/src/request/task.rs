@@ -1,0 +1,177 @@
+//! Calls that may consist of several operations, and their options.
+
+use super::{Async, Mode, to_ms};
+use crate::eventual::Resolve;
+use crate::watch::Cursor;
+use crate::{BatchError, Client, Error, ReadLevel};
+use futures_util::FutureExt;
+use futures_util::future::{BoxFuture, pending};
+use ringkv_session::{Call, Command};
+use ringkv_wire::value::ttl_to_ms;
+use std::fmt;
+use std::pin::Pin;
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+/// A call that may consist of several operations, with the result `T` and the options `O`. Set those, then await it.
+#[must_use = "a call does nothing without `.await`, or `.wait()` on a blocking client"]
+pub struct Task<'a, T, O = Plain, M = Async, E = Error> {
+    pub(crate) client: Client<M>,
+    options: Options,
+    start: Option<(O, Start<'a, O, M, Result<T, E>>)>,
+    running: BoxFuture<'a, Result<T, E>>,
+}
+
+type Start<'a, O, M, R> = Box<dyn FnOnce(Client<M>, Options, O) -> BoxFuture<'a, R> + Send + 'a>;
+
+/// A call on several keys. It returns one `T` per key in input order, or a [`BatchError`] if any key has failed.
+pub type Batch<T, O, M = Async> = Task<'static, Vec<T>, O, M, BatchError<T>>;
+
+/// Marks a [`Task`] whose only option is the timeout.
+#[derive(Debug, Default)]
+pub struct Plain;
+
+/// Marks a [`Task`] that has a read level.
+#[derive(Debug, Default)]
+pub struct Read;
+
+/// Marks a [`Task`] that can set a TTL.
+#[derive(Debug, Default)]
+pub struct Write;
+
+/// The options of [`Client::create_keyspace`].
+#[derive(Debug, Default)]
+pub struct Create {
+    pub(crate) resolve: Option<Resolve>,
+    pub(crate) may_exist: bool,
+}
+
+/// The options of [`Client::watch`].
+#[derive(Debug, Default)]
+pub struct Subscribe(pub(crate) Option<Cursor>);
+
+/// The options that a task passes on to its operations.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Options {
+    pub timeout: Option<Duration>,
+    pub level: Option<ReadLevel>,
+    pub ttl_ms: Option<u64>,
+}
+
+impl Options {
+    pub fn within(timeout: Duration) -> Options {
+        Options { timeout: Some(timeout), ..Options::default() }
+    }
+
+    pub fn call(self, command: Command) -> Call {
+        Call { timeout_ms: self.timeout.map(to_ms), level: self.level, ttl_ms: self.ttl_ms, ..Call::new(command) }
+    }
+}
+
+impl<M: Mode> Client<M> {
+    /// Returns a task that calls `start` at its first poll, with a clone of this client and the caller's options.
+    pub(crate) fn task<'a, T: Send + 'a, O: Default, E: Send + 'a, F: Future<Output = Result<T, E>> + Send + 'a>(
+        &self,
+        start: impl FnOnce(Client<M>, Options, O) -> F + Send + 'a,
+    ) -> Task<'a, T, O, M, E> {
+        let start: Start<'a, O, M, _> = Box::new(|client, options, own| start(client, options, own).fuse().boxed());
+        let start = Some((O::default(), start));
+        Task { client: self.clone(), options: Options::default(), start, running: pending().boxed() }
+    }
+}
+
+impl<T, O, M: Mode, E> Task<'_, T, O, M, E> {
+    /// Sets the timeout, including retries. Unless the call states otherwise, the timeout covers all its operations,
+    /// and the default is [`Builder::call_timeout`](crate::Builder::call_timeout).
+    pub fn timeout(mut self, timeout: Duration) -> Self {
+        self.options.timeout = Some(timeout);
+        self
+    }
+
+    fn edit(mut self, edit: impl FnOnce(&mut O)) -> Self {
+        if let Some((own, _)) = &mut self.start {
+            edit(own);
+        }
+        self
+    }
+
+    /// Returns the task as a future in either mode, for another task that has `options`.
+    pub(crate) fn run(mut self, options: Options) -> impl Future<Output = Result<T, E>> {
+        self.options = options;
+        std::future::poll_fn(move |cx| self.poll_result(cx))
+    }
+
+    pub(crate) fn poll_result(&mut self, cx: &mut Context<'_>) -> Poll<Result<T, E>> {
+        if let Some((own, start)) = self.start.take() {
+            self.running = start(self.client.clone(), self.options, own);
+        }
+        self.running.as_mut().poll(cx)
+    }
+}
+
+impl<T, M, E> Task<'_, T, Read, M, E> {
+    /// Sets the consistency level. The default is [`Builder::read_level`](crate::Builder::read_level).
+    pub fn read_level(mut self, level: ReadLevel) -> Self {
+        self.options.level = Some(level);
+        self
+    }
+}
+
+impl<T, M, E> Task<'_, T, Write, M, E> {
+    /// Lets the written keys expire after `ttl`, which is 1 ms to 100 years and is rounded up to milliseconds.
+    ///
+    /// An increment or an append sets it only if the key has no TTL yet, so a counter expires a fixed time after its
+    /// first increment.
+    pub fn ttl(mut self, ttl: Duration) -> Self {
+        self.options.ttl_ms = Some(ttl_to_ms(ttl));
+        self
+    }
+}
+
+impl<T, M: Mode> Task<'_, T, Create, M> {
+    /// Makes the keyspace [eventual](crate::eventual), with the data type `resolve`. R and W are a majority.
+    pub fn eventual(self, resolve: Resolve) -> Self {
+        self.edit(|create| create.resolve = Some(resolve))
+    }
+
+    /// Lets the call succeed if the keyspace exists with the same mode and data type. Any number of processes can
+    /// then make the call when they start.
+    pub fn if_absent(self) -> Self {
+        self.edit(|create| create.may_exist = true)
+    }
+}
+
+impl<T, M: Mode> Task<'_, T, Subscribe, M> {
+    /// Resumes after `cursor`, which may come from another client or process. It must belong to the same cluster,
+    /// keyspace and range. The first read of the watch tells whether the changes are still kept.
+    ///
+    /// ```
+    /// # ringkv_testing::with_client(async |client| {
+    /// # client.set_watch_retention("default", Some(std::time::Duration::from_secs(3600))).await?;
+    /// use futures_util::TryStreamExt;
+    ///
+    /// let saved = client.watch("job/").await?.cursor().to_string();
+    /// // No watch runs during this write.
+    /// client.put("job/7", "queued").await?;
+    /// let mut watch = client.watch("job/").resume(&saved.parse()?).await?;
+    /// assert_eq!(watch.try_next().await?.map(|missed| missed.key), Some("job/7".into()));
+    /// # Ok(()) });
+    /// ```
+    pub fn resume(self, cursor: &Cursor) -> Self {
+        self.edit(|subscribe| subscribe.0 = Some(cursor.clone()))
+    }
+}
+
+impl<T, O: Unpin, E> Future for Task<'_, T, O, Async, E> {
+    type Output = Result<T, E>;
+
+    fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Result<T, E>> {
+        self.get_mut().poll_result(cx)
+    }
+}
+
+impl<T, O, M, E> fmt::Debug for Task<'_, T, O, M, E> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Task").field("options", &self.options).finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,239 @@
+//! Range and prefix scans, which [`Client::scan`] starts.
+
+pub use ringkv_session::scan::{Page, Row, ScanToken};
+
+#[cfg(doc)]
+use crate::ErrorKind;
+use crate::client::results;
+use crate::internal::{ClientExt, Detail, ErrorExt};
+use crate::key::IntoRange;
+use crate::request::{Async, Mode, Options, Plain, Task};
+use crate::{Client, KeyRange, ReadLevel, Result};
+use futures_util::future::BoxFuture;
+use futures_util::stream::{FuturesUnordered, Stream, StreamExt, TryStreamExt};
+use ringkv_session::scan::{ScanMerge, ScanSpec, ScanStep};
+use std::future::poll_fn;
+use std::pin::Pin;
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+use std::{fmt, mem, vec};
+
+type PageResult = Result<Option<Page>>;
+
+impl<M: Mode> Client<M> {
+    /// Reads the keys with a prefix or in a [range](IntoRange), and their values, in ascending bytewise order across
+    /// all shards.
+    ///
+    /// The scan returns each key at most once. It returns every key that exists from its start to its end, with a value
+    /// that the key had in that time. It is not a snapshot: it may or may not show concurrent writes. The stores keep
+    /// no state for it, so it survives failovers and can pause for any time. It holds about 50 MiB at most.
+    ///
+    /// A range whose keys all have one hash tag or routed prefix is read from one shard. Any other range needs all
+    /// shards of the keyspace.
+    ///
+    /// ```
+    /// # ringkv_testing::with_client(async |client| {
+    /// client.put_many([("user/2", "Grace"), ("user/1", "Ada")]).await?;
+    /// let users = client.scan("user/").limit(10).collect().await?;
+    /// assert!(users.iter().map(|row| &row.value).eq(["Ada", "Grace"]));
+    /// # Ok(()) });
+    /// ```
+    ///
+    /// # Errors
+    /// Nothing is checked or sent before the first page is requested. See [`Scan::next_page`].
+    pub fn scan(&self, range: impl IntoRange) -> Scan<M> {
+        Scan::new(self, range.into_range(), Ok)
+    }
+}
+
+/// A scan of a key range, from [`Client::scan`]. Read it with [`Scan::collect`], with [`Scan::next_page`], or as a
+/// [`Stream`] of rows. The scan of a blocking client is an [`Iterator`].
+///
+/// Set its parameters before the first read. Only the timeout and the read level have an effect later.
+///
+/// After a timeout or an overload of the client, the stream goes on where it was. It ends after any other error.
+#[must_use = "a scan does nothing until it is read"]
+pub struct Scan<M = Async, T = Row> {
+    pub(crate) client: Client<M>,
+    spec: ScanSpec,
+    options: Options,
+    merge: Merge,
+    decode: fn(Row) -> Result<T>,
+    /// The page that is being returned row by row: its remaining rows, and the page without rows.
+    current: Option<(vec::IntoIter<Row>, Page)>,
+    /// Whether the rows have ended with an error.
+    has_failed: bool,
+    /// The read of the next page, which owns the merge. It outlives a cancelled call, so no reply is lost.
+    reading: Option<BoxFuture<'static, (Merge, PageResult)>>,
+}
+
+/// The merge of a scan, which is created with the cluster map at the first read.
+struct Merge(Option<Box<ScanMerge>>);
+
+impl Merge {
+    /// Reads the next page. An error leaves the merge ready for another attempt.
+    async fn next_page(&mut self, client: &Client<impl Mode>, spec: ScanSpec, options: Options) -> PageResult {
+        let merge = match &mut self.0 {
+            Some(merge) => merge,
+            None => self.0.insert(Box::new(ScanMerge::new(&*client.map().run(options).await?, client.keyspace, spec)?)),
+        };
+        loop {
+            let fetches = match merge.step() {
+                ScanStep::Fetch(fetches) => fetches,
+                ScanStep::Page(page) => return Ok(Some(page)),
+                ScanStep::Done => return Ok(None),
+            };
+            let mut replies = FuturesUnordered::new();
+            for fetch in fetches {
+                replies.push(async move { (client.submit(fetch.command(), options).await, fetch) });
+            }
+            while let Some((reply, fetch)) = replies.next().await {
+                merge.on_reply(&fetch, results::query(reply?)?.payload)?;
+            }
+        }
+    }
+}
+
+impl<M: Mode, T> Scan<M, T> {
+    pub(crate) fn new(client: &Client<M>, range: KeyRange, decode: fn(Row) -> Result<T>) -> Self {
+        let (client, spec, options) = (client.clone(), ScanSpec::new(range), Options::default());
+        Scan { client, spec, options, merge: Merge(None), decode, current: None, has_failed: false, reading: None }
+    }
+
+    /// Sets the number of rows in a page, at least 1. Default: 1,000. A page also ends once it holds 4 MiB.
+    pub fn page_size(mut self, rows: usize) -> Self {
+        self.spec.page_size = rows;
+        self
+    }
+
+    /// Ends the scan after `rows` rows. The stores then read little more than that, so prefer it to dropping the scan.
+    pub fn limit(mut self, rows: u64) -> Self {
+        self.spec.limit = rows;
+        self
+    }
+
+    /// Reads one shard after the other, so that the keys ascend only within each shard. All other guarantees hold.
+    ///
+    /// A page then needs one request instead of one per shard, which is cheaper if the keyspace has many shards.
+    pub fn unordered(mut self) -> Self {
+        self.spec.unordered = true;
+        self
+    }
+
+    /// Starts after the page that returned `token` from [`Page::resume_token`].
+    ///
+    /// The cluster, the keyspace, the range and [`Scan::unordered`] must be those of that page's scan. The other
+    /// parameters may differ, and a limit counts from here.
+    pub fn resume(mut self, token: ScanToken) -> Self {
+        self.spec.resume = Some(token);
+        self
+    }
+
+    /// Sets the timeout of each request to a shard. The scan as a whole has no timeout.
+    pub fn timeout(mut self, timeout: Duration) -> Self {
+        self.options.timeout = Some(timeout);
+        self
+    }
+
+    /// Sets the consistency level. The default is [`Builder::read_level`](crate::Builder::read_level).
+    pub fn read_level(mut self, level: ReadLevel) -> Self {
+        self.options.level = Some(level);
+        self
+    }
+
+    fn poll_page(&mut self, cx: &mut Context<'_>, options: Options) -> Poll<PageResult> {
+        let reading = self.reading.get_or_insert_with(|| {
+            let (client, spec, mut merge) = (self.client.clone(), self.spec.clone(), Merge(self.merge.0.take()));
+            Box::pin(async move {
+                let page = merge.next_page(&client, spec, options).await;
+                (merge, page)
+            })
+        });
+        let (merge, page) = ready!(reading.as_mut().poll(cx));
+        (self.merge, self.reading) = (merge, None);
+        Poll::Ready(page)
+    }
+
+    pub(crate) fn poll_row(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<T>>> {
+        while !self.has_failed {
+            if let Some(row) = self.current.as_mut().and_then(|(rows, _)| rows.next()) {
+                return Poll::Ready(Some((self.decode)(row)));
+            }
+            match ready!(self.poll_page(cx, self.options)) {
+                Ok(Some(mut page)) => self.current = Some((mem::take(&mut page.rows).into_iter(), page)),
+                Ok(None) => break,
+                Err(error) => {
+                    self.has_failed = !matches!(error.detail(), Some(Detail::Deadline(_) | Detail::Overloaded { .. }));
+                    return Poll::Ready(Some(Err(error)));
+                }
+            }
+        }
+        Poll::Ready(None)
+    }
+}
+
+impl<M: Mode> Scan<M> {
+    /// Leaves the values on the stores. The rows have empty values, and their usual versions and TTLs.
+    pub fn keys_only(mut self) -> Self {
+        self.spec.keys_only = true;
+        self
+    }
+
+    /// Returns the next page, which has at least one row, or `None` at the end of the scan.
+    ///
+    /// The call is cancellation-safe, and can be repeated after an error. In both cases the scan goes on without a gap
+    /// or a duplicate.
+    ///
+    /// ```
+    /// # ringkv_testing::with_client(async |client| {
+    /// # for name in ["ada", "edsger", "grace", "tony"] { client.put(name, "").await?; }
+    /// let (mut scan, mut keys) = (client.scan("a".."n").page_size(2), Vec::new());
+    /// while let Some(page) = scan.next_page().await? {
+    ///     println!("another scan can continue from {:?}", page.resume_token());
+    ///     keys.extend(page.rows.into_iter().map(|row| row.key));
+    /// }
+    /// assert_eq!(keys, ["ada", "edsger", "grace"]);
+    /// # Ok(()) });
+    /// ```
+    ///
+    /// # Errors
+    /// - [`ErrorKind::InvalidInput`] if the range ends before its start, the page size is 0, or the token belongs to
+    ///   another scan.
+    /// - The errors of [`Client::get`]. A shard that is unavailable or unreadable fails the
+    ///   page, so a scan never leaves out its keys silently.
+    pub fn next_page(&mut self) -> Task<'_, Option<Page>, Plain, M> {
+        self.client.clone().task(move |_, options, _| async move {
+            // The stream may have returned only a part of its page.
+            if let Some((rows, mut page)) = self.current.take().filter(|(rows, _)| rows.len() > 0) {
+                page.rows = rows.collect();
+                return Ok(Some(page));
+            }
+            let options = Options { timeout: options.timeout.or(self.options.timeout), ..self.options };
+            poll_fn(|cx| self.poll_page(cx, options)).await
+        })
+    }
+}
+
+impl<T> Scan<Async, T> {
+    /// Reads all remaining rows into memory. Set a [limit](Scan::limit) unless the range is known to be small.
+    ///
+    /// # Errors
+    /// The first error of [`Scan::next_page`].
+    pub async fn collect(self) -> Result<Vec<T>> {
+        self.try_collect().await
+    }
+}
+
+impl<T> Stream for Scan<Async, T> {
+    type Item = Result<T>;
+
+    fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<T>>> {
+        self.get_mut().poll_row(cx)
+    }
+}
+
+impl<M, T> fmt::Debug for Scan<M, T> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Scan").field("spec", &self.spec).finish_non_exhaustive()
+    }
+}
