@@ -58,3 +58,19 @@ jobs:
             target/llvm-cov/html
             target/chaos
           if-no-files-found: ignore
+
+  client:
+    name: client on ${{ matrix.os }}
+    strategy:
+      fail-fast: false
+      matrix:
+        os: [macos-latest, windows-latest]
+    runs-on: ${{ matrix.os }}
+    timeout-minutes: 20
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - run: rustup toolchain install
+      # The client's tests start a node, which needs Linux.
+      - run: cargo build -p ringkv --locked

@@ -50,7 +50,8 @@ into_bytes!(|found| found.value.clone(); &Value);
 into_bytes!(|owned| owned.into(); String, Vec<u8>, Box<[u8]>);
 into_bytes!(|cow| cow.into_owned().into(); Cow<'_, str>, Cow<'_, [u8]>);
 into_bytes!(|text| Bytes::copy_from_slice(text.as_bytes()); &str, &&str, &String, &&String, Box<str>, Arc<str>);
-into_bytes!(|bytes| Bytes::copy_from_slice(&bytes[..]); &[u8], &&[u8], &Vec<u8>, [u8; N] where N, &[u8; N] where N);
+into_bytes!(|bytes| Bytes::copy_from_slice(bytes); &[u8], &&[u8], &Vec<u8>, &[u8; N] where N);
+into_bytes!(|array| Bytes::copy_from_slice(&array); [u8; N] where N);
 
 macro_rules! decimal {
     ($($type:ty),*) => {$(

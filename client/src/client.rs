@@ -5,6 +5,7 @@ pub(crate) mod attempts;
 pub(crate) mod batch;
 pub(crate) mod results;
 pub(crate) mod ttl;
+#[cfg(feature = "serde")]
 pub(crate) mod typed;
 pub(crate) mod update;
 

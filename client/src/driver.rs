@@ -9,14 +9,17 @@ use crate::clock;
 use crate::fork::ProcessLocal;
 use crate::socket::Socket;
 use bytes::Bytes;
+use futures_util::future::{Either, select};
 use ringkv_net::{Credential, DialError, Dialer, unique_id};
 use ringkv_session::{Actions, ClientId, ConnKey, ConnectionError, Now, Session, SessionConfig};
+use socket2::{Domain, Type};
 use std::collections::BTreeMap;
 use std::future::poll_fn;
+use std::hash::{BuildHasher, RandomState};
 use std::pin::pin;
 use std::task::Poll;
 use std::time::Duration;
-use tokio::net::UnixDatagram;
+use tokio::net::UdpSocket;
 use tokio::runtime::Handle;
 use tokio::time::Instant;
 
@@ -63,7 +66,11 @@ pub(crate) fn spawn(runtime: &Handle, config: SessionConfig, io: IoSettings, wat
 
 /// Returns whether the current runtime has timers and I/O. Tokio tells that only by panicking.
 fn is_runtime_fit() -> bool {
-    std::panic::catch_unwind(|| drop((tokio::time::sleep(Duration::ZERO), UnixDatagram::unbound()))).is_ok()
+    let register = || {
+        let socket = socket2::Socket::new(Domain::IPV4, Type::DGRAM, None)?;
+        socket.set_nonblocking(true).and_then(|()| UdpSocket::from_std(socket.into()))
+    };
+    std::panic::catch_unwind(|| drop((tokio::time::sleep(Duration::ZERO), register()))).is_ok()
 }
 
 /// Yields to the tasks that are ready to run. Unlike `tokio::task::yield_now`, this does not make the runtime poll for
@@ -122,10 +129,8 @@ impl Driver {
                     timer.as_mut().reset(Instant::now() + wait);
                     timer_ns = due_ns;
                 }
-                tokio::select! {
-                    biased;
-                    alive = self.receiver.recv(&mut events) => if !alive { break },
-                    () = &mut timer => {}
+                if let Either::Left((false, _)) = select(pin!(self.receiver.recv(&mut events)), &mut timer).await {
+                    break;
                 }
             }
             if events.has_network_events() {
@@ -233,7 +238,8 @@ impl Driver {
             self.session.cancel(call);
         }
         let mut actions = std::mem::take(&mut self.actions);
-        self.session.poll(now, rand::random(), &mut actions);
+        let jitter = RandomState::new().hash_one(now.boot_ns);
+        self.session.poll(now, jitter, &mut actions);
         for (key, address, hello) in actions.connect.drain(..) {
             tracing::debug!(conn = key.0, %address, "connecting");
             self.sockets

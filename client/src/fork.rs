@@ -9,7 +9,7 @@
 use std::mem::ManuallyDrop;
 use std::pin::Pin;
 use std::sync::OnceLock;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::{Context, Poll};
 
 /// Rises in the child at every `fork`. Unlike a process ID, it takes no system call to read and is never reused.
@@ -21,6 +21,15 @@ pub(crate) struct Process(u64);
 
 impl Process {
     pub fn current() -> Process {
+        #[cfg(unix)]
+        Process::count_forks();
+        Process(FORKS.load(Ordering::Relaxed))
+    }
+
+    #[cfg(unix)]
+    fn count_forks() {
+        use std::sync::atomic::AtomicBool;
+
         extern "C" fn count_fork() {
             FORKS.fetch_add(1, Ordering::Relaxed);
         }
@@ -31,7 +40,6 @@ impl Process {
             let status = unsafe { libc::pthread_atfork(None, None, Some(count_fork)) };
             IS_REGISTERED.store(status == 0, Ordering::Release);
         }
-        Process(FORKS.load(Ordering::Relaxed))
     }
 
     /// Returns false in a descendant of this process.

@@ -150,6 +150,15 @@
 //! The crate `ringkv-testing` starts a cluster inside an application's tests; see `docs/use/test-cluster.md`. The
 //! examples in this documentation run on it.
 //!
+//! # Cargo features
+//! All features are on by default. The client is tested on Linux, and only compiled for macOS and Windows.
+//!
+//! | Feature | Adds |
+//! |---|---|
+//! | `tls` | Connections to a secured cluster, with rustls. It needs a C compiler. |
+//! | `serde` | Typed values |
+//! | `blocking` | The blocking client |
+//!
 //! # Limits
 //! - Keys are 1 to 65,535 bytes, and values are at most 16 MiB. The client checks both before it sends anything.
 //! - The pending calls of a client and its clones hold at most 256 MiB. Further calls fail with
@@ -160,6 +169,7 @@
 //! - A TTL is 1 ms to 100 years. [`Client::atomic`] states the limits of a command.
 //! - The cluster does not yet support transactions across hash tags.
 
+#[cfg(feature = "blocking")]
 pub mod blocking;
 mod builder;
 mod bytes;
@@ -191,6 +201,7 @@ pub use builder::{Builder, connect};
 pub use client::Client;
 pub use client::batch::BatchError;
 pub use client::ttl::Ttl;
+#[cfg(feature = "serde")]
 pub use client::typed::Typed;
 pub use client::update::Change;
 pub use error::{Advice, Error, ErrorKind, FailedCondition, Result};

@@ -10,10 +10,10 @@ use ringkv_net::tls::Session;
 use ringkv_net::{Dialer, Stream};
 use ringkv_wire::address::Address;
 use ringkv_wire::hello::Hello;
-use rustix::net::sockopt::set_tcp_user_timeout;
-use rustix::net::{Shutdown, shutdown};
+use socket2::SockRef;
 use std::collections::VecDeque;
 use std::io;
+use std::net::Shutdown;
 use std::pin::pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker, ready};
@@ -29,8 +29,9 @@ const READ_BYTES_MIN: usize = 8 << 10;
 /// Timed-out requests leave the window but stay in the backlog, so they could otherwise delay new requests forever.
 const BACKLOG_MAX_BYTES: usize = 64 << 20;
 /// `TCP_USER_TIMEOUT`: the kernel closes the connection if sent bytes stay unacknowledged for this long. The stores use
-/// the same value.
-const USER_TIMEOUT_MS: u32 = 5_000;
+/// the same value. On other systems, only attempt timeouts detect a dead store.
+#[cfg(target_os = "linux")]
+const USER_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(5);
 
 /// A connection that is open or still connecting. Dropping it closes the connection.
 pub(crate) struct Socket {
@@ -51,7 +52,7 @@ impl Drop for Socket {
     fn drop(&mut self) {
         self.connecting.abort();
         // A forked child keeps the descriptor open, so closing it would not end the connection.
-        let _ = self.stream.as_ref().map(|stream| shutdown(stream, Shutdown::Both));
+        let _ = self.stream.as_ref().map(|stream| SockRef::from(stream).shutdown(Shutdown::Both));
     }
 }
 
@@ -151,7 +152,8 @@ impl Socket {
 
 async fn open(dialer: &Dialer, to: &Address, hello: Hello) -> ConnectResult {
     let (stream, reply) = dialer.dial(to, hello).await?;
-    if let Err(error) = set_tcp_user_timeout(stream.socket(), USER_TIMEOUT_MS) {
+    #[cfg(target_os = "linux")]
+    if let Err(error) = SockRef::from(stream.socket()).set_tcp_user_timeout(Some(USER_TIMEOUT)) {
         tracing::debug!(%to, %error, "cannot set TCP_USER_TIMEOUT; only attempt timeouts will detect a dead store");
     }
     Ok((reply, stream))

@@ -10,6 +10,7 @@ mod token;
 pub use grant::{Grant, Right};
 pub use token::{InvalidToken, Token, TokenHash};
 
+#[cfg(feature = "authenticate")]
 use crate::hello::HandshakeStatus;
 use serde::{Deserialize, Serialize};
 use std::fmt;
@@ -86,6 +87,7 @@ impl Security {
     /// # Errors
     /// [`HandshakeStatus::NewToken`] if only a later map can list the token, so that a retry may succeed. Otherwise
     /// [`HandshakeStatus::BadToken`] or [`HandshakeStatus::ExpiredToken`].
+    #[cfg(feature = "authenticate")]
     pub fn authenticate(&self, token: &Token, epoch: u64, wall_ms: u64) -> Result<&TokenInfo, HandshakeStatus> {
         match self.token(&token.hash()) {
             Some(info) if info.has_expired(wall_ms) => Err(HandshakeStatus::ExpiredToken),

@@ -1,10 +1,12 @@
 //! The [`Credential`] with which a client connects to a secured cluster.
 
-use crate::tls::Pin;
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD as BASE64;
 use std::fs::File;
-use std::io::{self, Read, Write};
+use std::io::Read;
+#[cfg(unix)]
+use std::io::{self, Write};
+#[cfg(unix)]
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 use std::str::FromStr;
@@ -19,6 +21,9 @@ const FILE_BYTES_MAX: u64 = 16 << 10;
 const FILE_VARIABLE: &str = "RINGKV_CREDENTIAL_FILE";
 /// The environment variable that holds a credential.
 const VARIABLE: &str = "RINGKV_CREDENTIAL";
+
+/// The SHA-256 fingerprint of a CA's certificate.
+pub type Pin = [u8; 32];
 
 /// The reason why a credential cannot be loaded. The message never contains the credential.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -117,6 +122,7 @@ impl Credential {
     ///
     /// # Errors
     /// Fails if the file exists or cannot be written.
+    #[cfg(unix)]
     pub fn write_new(&self, path: impl AsRef<Path>) -> io::Result<()> {
         let mut file = File::options().write(true).create_new(true).mode(0o600).open(path)?;
         file.write_all((self.expose() + "\n").as_bytes())?;

@@ -1,15 +1,16 @@
 //! The [`Dialer`], which resolves an address and races its results, as in Happy Eyeballs (RFC 8305 §5).
 
 use crate::resolver::Resolver;
-use crate::tls::{self, Identity};
-use crate::{Credential, Stream};
+#[cfg(feature = "tls")]
+use crate::tls::Identity;
+use crate::{Credential, Stream, tls, unique_id};
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
-use rand::seq::SliceRandom;
 use ringkv_wire::access::Token;
 use ringkv_wire::address::Address;
 use ringkv_wire::codec::WireError;
 use ringkv_wire::hello::{HELLO_BYTES, HandshakeStatus, Hello};
+#[cfg(feature = "tls")]
 use rustls::CertificateError;
 use std::collections::BTreeMap;
 use std::mem::discriminant;
@@ -19,8 +20,11 @@ use std::time::Duration;
 use std::{fmt, io};
 use tokio::io::{AsyncRead, AsyncReadExt};
 use tokio::net::TcpStream;
+#[cfg(feature = "tls")]
 use tokio::sync::watch;
 
+/// The TLS alert `protocol_version`, with which a secured node answers a hello in plaintext (RFC 8446 §6).
+pub const REQUIRED_ALERT: [u8; 7] = [0x15, 0x03, 0x03, 0x00, 0x02, 0x02, 0x46];
 /// How long an attempt runs before the dialer also tries the name's next result (RFC 8305 §5).
 const ATTEMPT_DELAY: Duration = Duration::from_millis(250);
 /// Maximum number of addresses whose last error is kept.
@@ -44,6 +48,12 @@ pub enum DialError {
 }
 
 impl From<io::Error> for DialError {
+    #[cfg(not(feature = "tls"))]
+    fn from(error: io::Error) -> DialError {
+        DialError::Io(error.to_string())
+    }
+
+    #[cfg(feature = "tls")]
     fn from(error: io::Error) -> DialError {
         let Some(cause) = error.get_ref().and_then(|cause| cause.downcast_ref::<rustls::Error>()) else {
             return DialError::Io(error.to_string());
@@ -68,6 +78,7 @@ impl From<io::Error> for DialError {
 enum Security {
     None,
     Credential(Credential),
+    #[cfg(feature = "tls")]
     Node(watch::Receiver<Identity>),
 }
 
@@ -106,6 +117,7 @@ impl Dialer {
     }
 
     /// Makes the dialer connect as a node, by mutual TLS with the value that `identity` has at each dial.
+    #[cfg(feature = "tls")]
     pub fn with_identity(self, identity: watch::Receiver<Identity>) -> Dialer {
         Dialer { security: Security::Node(identity), ..self }
     }
@@ -128,15 +140,12 @@ impl Dialer {
 
     async fn race(&self, mut candidates: Vec<SocketAddr>, hello: Hello) -> Result<(Stream, Hello), DialError> {
         // A caller may give up before the last candidate starts. In random order, its retries still reach them all.
-        candidates.shuffle(&mut rand::rng());
+        candidates.sort_by_cached_key(|_| unique_id());
         let mut attempts = FuturesUnordered::new();
         let mut outcome = Err(DialError::Lookup("the name has no IP address".into()));
         loop {
             attempts.extend(candidates.pop().map(|to| tokio::time::timeout(self.timeout, self.handshake(to, hello))));
-            let finished = tokio::select! {
-                finished = attempts.next() => finished,
-                () = tokio::time::sleep(ATTEMPT_DELAY), if !candidates.is_empty() => continue,
-            };
+            let Ok(finished) = tokio::time::timeout(ATTEMPT_DELAY, attempts.next()).await else { continue };
             let Some(finished) = finished else { return outcome };
             match finished.unwrap_or_else(|_| Err(DialError::Io("the connection timed out".into()))) {
                 Ok((stream, reply)) if reply.status == HandshakeStatus::Accepted => return Ok((stream, reply)),
@@ -158,6 +167,7 @@ impl Dialer {
                 hello.token = Some(Token::from_bytes(credential.token()));
                 tls::connect_as_client(socket, &credential).await?
             }
+            #[cfg(feature = "tls")]
             Security::Node(identity) => {
                 let identity = identity.borrow().clone();
                 identity.connect(socket).await?
@@ -208,7 +218,7 @@ pub async fn read_hello(stream: &mut (impl AsyncRead + Unpin)) -> Result<Hello, 
             Err(e) => return Err(ended(e.to_string())),
         }
         match Hello::decode(&bytes) {
-            _ if bytes.starts_with(&tls::REQUIRED_ALERT[..2]) => {
+            _ if bytes.starts_with(&REQUIRED_ALERT[..2]) => {
                 return Err(DialError::Tls(
                     "the node accepts only TLS; pass a credential with --credential-file or RINGKV_CREDENTIAL_FILE. \
                      Another node needs --tls instead, and `kvctl cluster init` needs --data-dir or --tls-dir"

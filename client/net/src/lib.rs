@@ -8,6 +8,10 @@ mod credential;
 mod dialer;
 mod resolver;
 mod stream;
+#[cfg(feature = "tls")]
+pub mod tls;
+#[cfg(not(feature = "tls"))]
+#[path = "tls/disabled.rs"]
 pub mod tls;
 mod unique;
 

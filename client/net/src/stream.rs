@@ -1,15 +1,18 @@
 //! The [`Stream`]: a TCP connection with or without TLS.
 
 use crate::tls::Session;
-use rustls::pki_types::CertificateDer;
 use std::io::{self, IoSlice};
 use std::pin::Pin;
-use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
 use std::task::{Context, Poll};
-use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncWrite, AsyncWriteExt, ReadBuf};
+use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt, ReadBuf};
 use tokio::net::TcpStream;
-use tokio_rustls::TlsStream;
+#[cfg(feature = "tls")]
+use {
+    rustls::pki_types::CertificateDer,
+    std::sync::{Arc, atomic::AtomicBool},
+    tokio::io::AsyncBufReadExt,
+    tokio_rustls::TlsStream,
+};
 
 /// A TCP connection with or without TLS. TLS buffers its output, so a writer must flush; see [`Stream::send`].
 #[derive(Debug)]
@@ -18,6 +21,7 @@ pub struct Stream(Inner);
 #[derive(Debug)]
 enum Inner {
     Plain(TcpStream),
+    #[cfg(feature = "tls")]
     Tls(Box<TlsStream<TcpStream>>, Option<Arc<AtomicBool>>),
 }
 
@@ -28,6 +32,7 @@ impl From<TcpStream> for Stream {
 }
 
 impl Stream {
+    #[cfg(feature = "tls")]
     pub(crate) fn tls(stream: TlsStream<TcpStream>, is_retired: Option<Arc<AtomicBool>>) -> Stream {
         Stream(Inner::Tls(Box::new(stream), is_retired))
     }
@@ -36,11 +41,13 @@ impl Stream {
     pub fn socket(&self) -> &TcpStream {
         match &self.0 {
             Inner::Plain(socket) => socket,
+            #[cfg(feature = "tls")]
             Inner::Tls(stream, _) => stream.get_ref().0,
         }
     }
 
     /// Returns the certificates that the other side has sent, its own first. The list is empty without TLS.
+    #[cfg(feature = "tls")]
     pub fn peer_certificates(&self) -> &[CertificateDer<'static>] {
         match &self.0 {
             Inner::Plain(_) => &[],
@@ -55,6 +62,7 @@ impl Stream {
     pub async fn peek(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         match &mut self.0 {
             Inner::Plain(socket) => socket.peek(buffer).await,
+            #[cfg(feature = "tls")]
             Inner::Tls(stream, _) => io::Read::read(&mut stream.fill_buf().await?, buffer),
         }
     }
@@ -70,21 +78,23 @@ impl Stream {
 
     /// Returns the socket and its TLS state, for a caller that does its own I/O. The stream must be flushed.
     pub fn into_parts(self) -> (TcpStream, Option<Box<Session>>) {
-        let (stream, is_retired) = match self.0 {
-            Inner::Plain(socket) => return (socket, None),
-            Inner::Tls(stream, is_retired) => (*stream, is_retired),
-        };
-        let (socket, connection) = match stream {
-            TlsStream::Client(stream) => {
-                let (socket, connection) = stream.into_inner();
-                (socket, connection.into())
+        match self.0 {
+            Inner::Plain(socket) => (socket, None),
+            #[cfg(feature = "tls")]
+            Inner::Tls(stream, is_retired) => {
+                let (socket, connection) = match *stream {
+                    TlsStream::Client(stream) => {
+                        let (socket, connection) = stream.into_inner();
+                        (socket, connection.into())
+                    }
+                    TlsStream::Server(stream) => {
+                        let (socket, connection) = stream.into_inner();
+                        (socket, connection.into())
+                    }
+                };
+                (socket, Some(Box::new(Session::new(connection, is_retired))))
             }
-            TlsStream::Server(stream) => {
-                let (socket, connection) = stream.into_inner();
-                (socket, connection.into())
-            }
-        };
-        (socket, Some(Box::new(Session::new(connection, is_retired))))
+        }
     }
 }
 
@@ -93,6 +103,7 @@ macro_rules! forward {
     ($stream:expr, $method:ident($($argument:expr),*)) => {
         match &mut $stream.get_mut().0 {
             Inner::Plain(socket) => Pin::new(socket).$method($($argument),*),
+            #[cfg(feature = "tls")]
             Inner::Tls(stream, _) => Pin::new(stream).$method($($argument),*),
         }
     };

@@ -6,6 +6,8 @@
 
 mod session;
 
+pub use crate::credential::Pin;
+pub use crate::dialer::REQUIRED_ALERT;
 pub use session::Session;
 
 use crate::{Credential, Stream};
@@ -28,12 +30,6 @@ use tokio_rustls::{TlsAcceptor, TlsConnector};
 
 /// The DNS name that makes a certificate of the cluster's CA the certificate of a node. It is never resolved.
 pub const NODE_NAME: &str = "node.ringkv.internal";
-
-/// The TLS alert `protocol_version`, with which a secured node answers a hello in plaintext (RFC 8446 §6).
-pub const REQUIRED_ALERT: [u8; 7] = [0x15, 0x03, 0x03, 0x00, 0x02, 0x02, 0x46];
-
-/// The SHA-256 fingerprint of a CA's certificate.
-pub type Pin = [u8; 32];
 
 #[expect(deprecated, reason = "ring has no post-quantum key exchange, but builds with only a C compiler")]
 static PROVIDER: LazyLock<Arc<CryptoProvider>> = LazyLock::new(|| {

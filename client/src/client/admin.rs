@@ -5,12 +5,14 @@ use super::attempts::Attempts;
 use crate::internal::ErrorExt;
 use crate::request::{Create, Mode, Plain, Task, to_ms};
 use crate::{Client, ErrorKind, Result};
+use futures_util::future::{Either, select};
 use ringkv_net::admin::{self, AdminError};
 use ringkv_net::{Dialer, unique_id};
 use ringkv_session::{Address, Command as ClientCommand};
 use ringkv_wire::eventual::EventualSetting;
 use ringkv_wire::msg::admin::{AdminReply, AdminRequest, Command};
 use ringkv_wire::ring::hash::Routing;
+use std::pin::pin;
 use std::time::Duration;
 use tokio::sync::oneshot;
 
@@ -128,17 +130,13 @@ async fn run_on_own_thread(
     let (mut sender, receiver) = oneshot::channel();
     let run = move || {
         let result = match tokio::runtime::Builder::new_current_thread().enable_io().enable_time().build() {
-            Ok(runtime) => runtime.block_on(async {
-                tokio::select! {
-                    result = call => Some(result),
-                    () = sender.closed() => None,
-                }
-            }),
-            Err(error) => Some(Err(cannot_start(error))),
+            Ok(runtime) => match runtime.block_on(select(pin!(call), pin!(sender.closed()))) {
+                Either::Left((result, _)) => result,
+                Either::Right(_) => return,
+            },
+            Err(error) => Err(cannot_start(error)),
         };
-        if let Some(result) = result {
-            let _ = sender.send(result);
-        }
+        let _ = sender.send(result);
     };
     std::thread::Builder::new().name("ringkv-admin".into()).spawn(run).map_err(cannot_start)?;
     receiver.await.unwrap_or_else(|_| Err(AdminError::OutcomeUnknown("the command's thread has exited".into())))

@@ -48,7 +48,7 @@ impl Attempts {
         if left.is_zero() {
             return Ok(false);
         }
-        let delay = Duration::from_millis(poll_delay_ms(self.failures, rand::random()));
+        let delay = Duration::from_millis(poll_delay_ms(self.failures, ringkv_net::unique_id()));
         self.failures = self.failures.saturating_add(1);
         client.sleep(delay.min(left)).await.map(|()| true)
     }

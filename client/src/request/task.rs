@@ -18,11 +18,11 @@ use std::time::Duration;
 pub struct Task<'a, T, O = Plain, M = Async, E = Error> {
     pub(crate) client: Client<M>,
     options: Options,
-    start: Option<(O, Start<'a, O, M, Result<T, E>>)>,
+    start: Option<(O, Start<'a, T, O, M, E>)>,
     running: BoxFuture<'a, Result<T, E>>,
 }
 
-type Start<'a, O, M, R> = Box<dyn FnOnce(Client<M>, Options, O) -> BoxFuture<'a, R> + Send + 'a>;
+type Start<'a, T, O, M, E> = Box<dyn FnOnce(Client<M>, Options, O) -> BoxFuture<'a, Result<T, E>> + Send + 'a>;
 
 /// A call on several keys. It returns one `T` per key in input order, or a [`BatchError`] if any key has failed.
 pub type Batch<T, O, M = Async> = Task<'static, Vec<T>, O, M, BatchError<T>>;
@@ -74,7 +74,7 @@ impl<M: Mode> Client<M> {
         &self,
         start: impl FnOnce(Client<M>, Options, O) -> F + Send + 'a,
     ) -> Task<'a, T, O, M, E> {
-        let start: Start<'a, O, M, _> = Box::new(|client, options, own| start(client, options, own).fuse().boxed());
+        let start: Start<'a, T, O, M, E> = Box::new(|client, options, own| start(client, options, own).fuse().boxed());
         let start = Some((O::default(), start));
         Task { client: self.clone(), options: Options::default(), start, running: pending().boxed() }
     }

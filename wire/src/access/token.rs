@@ -3,6 +3,7 @@
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use serde::{Deserialize, Serialize};
+#[cfg(feature = "authenticate")]
 use sha2::{Digest, Sha256};
 use std::fmt;
 use std::str::FromStr;
@@ -39,6 +40,7 @@ impl Token {
         self
     }
 
+    #[cfg(feature = "authenticate")]
     pub(super) fn epoch(&self) -> u64 {
         let [.., a, b, c, d] = self.0;
         u32::from_le_bytes([a, b, c, d]).into()
@@ -55,6 +57,7 @@ impl Token {
     }
 
     /// Returns the hash under which the cluster stores the token.
+    #[cfg(feature = "authenticate")]
     pub fn hash(&self) -> TokenHash {
         TokenHash(Sha256::digest(&self.0[..SECRET_BYTES]).into())
     }
