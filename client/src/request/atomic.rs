@@ -25,8 +25,9 @@ impl<M: Mode> Client<M> {
     /// Starts a command whose conditions and steps take effect together or not at all. Awaiting it returns the new
     /// version of the written keys, and the results of the steps.
     ///
-    /// All conditions are checked first, wherever they appear in the chain. The steps then run in order, and each sees the
-    /// earlier ones. A command has at most 1,024 conditions and steps, of which at most 256 get, append or change a TTL.
+    /// All conditions are checked first, wherever they appear in the chain. The steps then run in order, and each sees
+    /// the earlier ones. A command has at most 1,024 conditions and steps, of which at most 256 get, append or change a
+    /// TTL.
     ///
     /// The command is linearizable. It is applied at most once, even if the client retries it internally (Raft
     /// dissertation §6.3).

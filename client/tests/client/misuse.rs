@@ -2,7 +2,7 @@
 
 use crate::fake::{Behavior, FakeCluster};
 use ringkv::internal::{ClientExt, Detail, ErrorExt, per_key};
-use ringkv::{Builder, Bytes, Client, Error, Outcome, blocking};
+use ringkv::{Builder, Bytes, Client, Error, Outcome};
 use ringkv_session::{Cause, MultiGetResults};
 use ringkv_wire::ids::StoreId;
 use ringkv_wire::status::Status;

@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 /// The longest valid line without spaces, in bytes. JSON needs 6 bytes for a control character.
 pub const LINE_BYTES_MAX: usize = 6 * (KEY_BYTES_MAX + VALUE_BYTES_MAX) + 1024;
 
-/// A key and a value are text if they are UTF-8, and otherwise base64 (RFC 4648 Error::from(Detail::4)).
+/// A key and a value are text if they are UTF-8, and otherwise base64 (RFC 4648 §4).
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Line<'r> {

@@ -1,5 +1,5 @@
 //! Both sides of a network partition write to one shopping cart, and no write is lost (DeCandia et al., "Dynamo", 2007,
-//! ringkv::Error::from(Detail::4).4).
+//! §4.4).
 //!
 //! The page shows the cart as siblings. `kvctl demo cart` also compares it with a set and a strong key. That needs the
 //! replicas of all three on the same nodes, which only a cluster of three nodes ensures.

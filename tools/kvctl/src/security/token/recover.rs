@@ -64,7 +64,7 @@ fn node_certificate(tls_dir: Option<&Path>, map: Option<&ClusterMap>) -> anyhow:
     Ok((trust.issue(&[], now_s(), CERTIFICATE_LIFETIME_S)?, trust.pin().into_iter().collect()))
 }
 
-/// Reads the node's copy of the cluster map (`storage/FORMAT.md` ringkv::Error::from(Detail::4).2). The node replaces the file atomically.
+/// Reads the node's copy of the cluster map (`storage/FORMAT.md` §4.2). The node replaces the file atomically.
 fn read_map(data_dir: &Path) -> anyhow::Result<ClusterMap> {
     let path = data_dir.join(ringkv_shard::data_dir::MAP_FILE);
     let bytes = std::fs::read(&path).with_context(|| {

@@ -12,7 +12,7 @@ use ringkv::eventual::Context;
 use ringkv::internal::{Detail, per_key};
 use ringkv::scan::ScanToken;
 use ringkv::watch::Cursor;
-use ringkv::{Bytes, Error, KeyRange, Ttl};
+use ringkv::{Bytes, KeyRange, Ttl};
 use ringkv_session::scan::ScanError;
 use ringkv_testbed::{TIMEOUT, wait_until};
 use rustix::process::{Pid, Signal, kill_process};
@@ -168,7 +168,7 @@ fn check(cluster: &Cluster, size: Size, rounds: std::ops::RangeInclusive<u64>, o
     }
     let resumed = client.scan(KeyRange::all()).resume(old.scan).next_page().wait();
     assert_eq!(resumed, Err(Detail::Scan(ScanError::ForeignToken).into()));
-    let resumed = client.keyspace("sessions").wait().unwrap().watch(KeyRange::all()).resume(&old.watch);
+    let resumed = client.keyspace("sessions").wait().unwrap().watch(KeyRange::all()).resume(&old.watch).wait();
     assert_eq!(resumed.err(), Some(Detail::WatchCursor("it belongs to another cluster").into()));
     assert_eq!(carts.put("alice", "d", &old.context).wait(), Err(Detail::BadContext.into()));
 }

@@ -162,6 +162,6 @@ async fn interruptions(cluster: &mut Cluster, client: &Client) {
     };
     assert!(matches!(error.detail(), Some(Detail::Deadline(_))), "{error}");
     (2..=3).for_each(|node| cluster.start(node));
-    rows.extend(scan.try_collect::<Vec<_>>().await.unwrap());
+    rows.extend(scan.timeout(TIMEOUT).collect().await.unwrap());
     assert!(rows.into_iter().map(|row| row.key).eq((0..KEYS).map(key)));
 }
