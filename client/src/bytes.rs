@@ -1,8 +1,9 @@
-//! Conversion of keys and values into [`Bytes`].
+//! Conversion of keys and values into [`Bytes`], and the copying of small results.
 
 use crate::{KeyRange, Value};
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 use std::borrow::Cow;
+use std::cell::RefCell;
 use std::sync::Arc;
 
 /// A type that can be passed as a key or value: text, bytes, a [`Value`] that was read, an integer, or a tuple.
@@ -64,3 +65,32 @@ macro_rules! decimal {
 }
 
 decimal!(i32, u32, i64, u64, usize);
+
+/// Results up to this size are copied out of the buffer of their reply.
+const SMALL_BYTES_MAX: usize = 512;
+const ARENA_BYTES: usize = 4 << 10;
+
+/// Copies a small result, which would otherwise keep a receive buffer of 64 KiB or more alive.
+///
+/// The copies of a thread share an arena, so a call does not allocate. A full arena is reused if no result holds it.
+pub(crate) fn detach(bytes: Bytes) -> Bytes {
+    thread_local! {
+        static ARENA: RefCell<BytesMut> = RefCell::default();
+    }
+    if bytes.len() > SMALL_BYTES_MAX {
+        return bytes;
+    }
+    let copy = ARENA.try_with(|arena| {
+        let mut arena = arena.borrow_mut();
+        if !arena.try_reclaim(bytes.len()) {
+            *arena = BytesMut::with_capacity(ARENA_BYTES);
+        }
+        arena.extend_from_slice(&bytes);
+        arena.split().freeze()
+    });
+    copy.unwrap_or(bytes)
+}
+
+pub(crate) fn detach_value(found: Value) -> Value {
+    Value { value: detach(found.value), ..found }
+}

@@ -7,10 +7,11 @@
 mod span;
 pub(crate) mod watchdog;
 
+use crate::client::Admission;
 use crate::clock;
 use crate::fork::Process;
 use ringkv_net::{Credential, DialError, Stream};
-use ringkv_session::{Call, CallId, Command, Completion, ConnKey, SessionConfig};
+use ringkv_session::{Call, CallId, Command, Completion, ConnKey, Error, Outcome, SessionConfig};
 use ringkv_wire::hello::Hello;
 use ringkv_wire::prefetch::{prefetch, prefetch_all_lines};
 use span::{CallSpan, KeyspaceNames};
@@ -81,6 +82,7 @@ struct CallQueue {
     /// True if `QueueState::abandoned` may be non-empty. The driver checks this without taking the lock.
     any_abandoned: AtomicBool,
     names: KeyspaceNames,
+    admission: Admission,
 }
 
 impl CallQueue {
@@ -286,6 +288,16 @@ impl CallSender {
         }
     }
 
+    /// Fails in a forked child, where the parent's threads would never pass their turns on.
+    pub(crate) fn admission(&self) -> Result<&Admission, Error> {
+        self.0
+            .0
+            .process
+            .is_current()
+            .then_some(&self.0.0.admission)
+            .ok_or(Error::Forked { outcome: Outcome::NotApplied })
+    }
+
     /// Returns the settings with which the session was created.
     pub fn config(&self) -> &SessionConfig {
         &self.0.0.config
@@ -409,6 +421,7 @@ pub(crate) fn channel(
         state,
         any_abandoned,
         names: KeyspaceNames::default(),
+        admission: Admission::default(),
     });
     (
         CallSender(Arc::new(SenderGuard(queue.clone()))),

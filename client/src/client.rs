@@ -5,6 +5,7 @@ pub(crate) mod attempts;
 pub(crate) mod batch;
 pub(crate) mod results;
 pub(crate) mod ttl;
+pub(crate) mod turns;
 #[cfg(feature = "serde")]
 pub(crate) mod typed;
 pub(crate) mod update;
@@ -16,6 +17,7 @@ use ringkv_session::{Command, Error as Detail, KeyspaceId, SessionStats};
 use ringkv_wire::ring::topology::{ClusterMap, KeyspaceInfo};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
+use tokio::sync::Semaphore;
 
 /// A client for one keyspace of a ringkv cluster. Create one with [`connect`](crate::connect) or [`Client::builder`].
 ///
@@ -29,6 +31,19 @@ use std::time::{Duration, Instant};
 pub struct Client<M = Async> {
     pub(crate) mode: M,
     pub(crate) keyspace: KeyspaceId,
+}
+
+/// What the calls of a client and its clones wait for before they are submitted.
+pub(crate) struct Admission {
+    turns: turns::Turns,
+    /// One permit for each byte that large batches may have in flight.
+    batch_bytes: Semaphore,
+}
+
+impl Default for Admission {
+    fn default() -> Admission {
+        Admission { turns: turns::Turns::default(), batch_bytes: Semaphore::new(batch::WINDOW_BYTES) }
+    }
 }
 
 impl Client {

@@ -7,6 +7,7 @@ pub use types::{Counter, Lww, Set, Siblings};
 
 #[cfg(doc)]
 use crate::ErrorKind;
+use crate::bytes::detach;
 use crate::call_queue::Reply;
 use crate::client::results;
 use crate::request::sealed::Operation;
@@ -17,8 +18,6 @@ use ringkv_session::{
 };
 
 /// The siblings of a key or the elements of a set, with the context that a later write needs to replace them.
-///
-/// The values share the buffer of a reply. Copy them to keep a few small values for a long time.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Versioned {
     /// The distinct values, in ascending order. The list is empty if the key is absent or deleted.
@@ -103,7 +102,7 @@ impl<M: Mode> Handle<M> {
     fn read_values(&self, key: impl IntoBytes) -> Request<'_, Versioned, Eventual, M> {
         self.call(key, EventualOp::Get, |reply| {
             let EventualReply { object, context, .. } = *results::eventual(reply, false)?;
-            Ok(Versioned { values: object.as_ref().map(Object::values).unwrap_or_default(), context })
+            Ok(Versioned { values: object.iter().flat_map(Object::values).map(detach).collect(), context })
         })
     }
 

@@ -1,12 +1,10 @@
 //! A lock with a TTL and a fencing token. [`ringkv_session::lock`] has its commands.
 
-#[cfg(doc)]
-use crate::ErrorKind;
 use crate::client::attempts::Attempts;
 use crate::fork::Process;
 use crate::internal::{ClientExt, Detail};
 use crate::request::{Async, Mode, Options, Plain, Task};
-use crate::{Advice, Bytes, Client, Error, IntoBytes, Outcome, Result, clock};
+use crate::{Advice, Bytes, Client, Error, ErrorKind, IntoBytes, Outcome, Result, clock};
 use futures_util::future::{Either, select};
 use ringkv_net::unique_id;
 use ringkv_session::lock::LockRecipe;
@@ -21,6 +19,8 @@ use std::time::Duration;
 const RENEW_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// The longest time for which an acquire tries to renew a lock that it has taken slowly.
 const FIRST_RENEWAL_TIMEOUT: Duration = Duration::from_secs(1);
+/// How often a waiter tries again after its lock has expired during the acquire. A TTL may be too short for any try.
+const EARLY_LOSSES_MAX: u32 = 16;
 
 /// A held lock, from [`Client::lock`] or [`Client::try_lock`].
 ///
@@ -91,12 +91,13 @@ impl<M: Mode> Client<M> {
     ///
     /// # Errors
     /// - [`ErrorKind::Contended`] if another owner held the lock until the timeout.
+    /// - [`ErrorKind::LockLost`] if the TTL ended before the call could return. `lock` first tries up to 16 more times.
     /// - [`ErrorKind::InvalidInput`] if `ttl` is out of range, and the errors of [`Client::put`]. After any error, the
     ///   caller does not hold the lock and may call again.
     pub fn lock(&self, key: impl IntoBytes, ttl: Duration) -> Task<'static, Lock<M>, Plain, M> {
         let key = key.into_bytes();
         self.task(move |client, options, _| async move {
-            let (mut attempts, mut looks_free) = (Attempts::start(&client, options)?, true);
+            let (mut attempts, mut looks_free, mut losses) = (Attempts::start(&client, options)?, true, 0);
             loop {
                 // A waiter polls with reads, because even a failed command takes a log entry.
                 let attempt = if looks_free || client.read(&key, attempts.options()).await?.is_none() {
@@ -107,6 +108,10 @@ impl<M: Mode> Client<M> {
                 let error = match attempt {
                     Ok(Some(lock)) => return Ok(lock),
                     Ok(None) => Detail::LockHeld.into(),
+                    Err(error) if error.kind() == ErrorKind::LockLost && losses < EARLY_LOSSES_MAX => {
+                        losses += 1;
+                        error
+                    }
                     Err(error) if error.outcome() != Outcome::NotApplied => error,
                     Err(error) => return Err(error),
                 };
@@ -153,7 +158,12 @@ impl<M: Mode> Client<M> {
                 lock.token = commit.version;
                 // After a slow acquire, such as one during a failover, the start of the TTL is too uncertain.
                 if lock.remaining() < ttl / 2 {
-                    let _ = lock.renew().run(Options::within(ttl.min(FIRST_RENEWAL_TIMEOUT))).await;
+                    let renewed = lock.renew().run(Options::within(ttl.min(FIRST_RENEWAL_TIMEOUT))).await;
+                    // The lock outlasts a renewal that times out, but only for the rest of its TTL.
+                    if lock.remaining().is_zero() {
+                        tracing::debug!(is_renewed = renewed.is_ok(), "the lock has expired during its acquire");
+                        return Err(Detail::LockLost.into());
+                    }
                 }
                 Ok(Some(lock))
             }

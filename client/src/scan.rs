@@ -4,6 +4,7 @@ pub use ringkv_session::scan::{Page, Row, ScanToken};
 
 #[cfg(doc)]
 use crate::ErrorKind;
+use crate::bytes::detach;
 use crate::client::results;
 use crate::internal::{ClientExt, Detail, ErrorExt};
 use crate::key::IntoRange;
@@ -157,7 +158,7 @@ impl<M: Mode, T> Scan<M, T> {
     pub(crate) fn poll_row(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<T>>> {
         while !self.has_failed {
             if let Some(row) = self.current.as_mut().and_then(|(rows, _)| rows.next()) {
-                return Poll::Ready(Some((self.decode)(row)));
+                return Poll::Ready(Some((self.decode)(Row { key: detach(row.key), value: detach(row.value), ..row })));
             }
             match ready!(self.poll_page(cx, self.options)) {
                 Ok(Some(mut page)) => self.current = Some((mem::take(&mut page.rows).into_iter(), page)),
@@ -180,6 +181,8 @@ impl<M: Mode> Scan<M> {
     }
 
     /// Returns the next page, which has at least one row, or `None` at the end of the scan.
+    ///
+    /// The rows of a page share the buffers of their replies, whereas the stream copies small rows.
     ///
     /// The call is cancellation-safe, and can be repeated after an error. In both cases the scan goes on without a gap
     /// or a duplicate.

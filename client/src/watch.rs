@@ -2,6 +2,7 @@
 
 pub use ringkv_session::watch::{Cursor, Event};
 
+use crate::bytes::detach;
 use crate::client::results;
 use crate::fork::Process;
 use crate::internal::{ClientExt, Detail};
@@ -103,6 +104,11 @@ impl<M: Mode> Client<M> {
     }
 }
 
+fn detach_event(mut event: Event) -> Event {
+    (event.key, event.value) = (detach(event.key), event.value.map(detach));
+    event
+}
+
 /// Takes an output from a watcher, if it has one.
 type Take<T> = fn(&mut Watcher) -> Option<Result<T, Detail>>;
 
@@ -129,7 +135,9 @@ impl<M: Mode> Watch<M> {
     pub fn next_batch(&mut self) -> Task<'_, Batch, Plain, M> {
         self.client.clone().task(move |_, options, _| async move {
             Ok(match self.take_within(options.timeout, |watcher| watcher.next_batch(clock::now())).await? {
-                Some(batch) => Batch { events: batch.events, cursor: batch.cursor },
+                Some(batch) => {
+                    Batch { events: batch.events.into_iter().map(detach_event).collect(), cursor: batch.cursor }
+                }
                 None => Batch { events: Vec::new(), cursor: self.cursor() },
             })
         })
@@ -154,7 +162,7 @@ impl<M: Mode> Watch<M> {
         }
         let item = ready!(self.poll_until(cx, Watcher::next_event));
         self.is_terminated = item.is_err() && self.watcher.has_ended();
-        Poll::Ready(Some(item))
+        Poll::Ready(Some(item.map(detach_event)))
     }
 
     /// Polls the shards until `take` returns the watcher's output.

@@ -1,22 +1,33 @@
 //! Calls on many keys. Their size limit is enforced while the caller's iterator is read, because it may be endless.
 
 use super::attempts::strong_level;
-use super::results;
+use super::{TimeLimit, results};
 #[cfg(doc)]
 use crate::ErrorKind;
+use crate::bytes::detach_value;
 use crate::call_queue::CallSender;
 use crate::key::IntoRange;
 use crate::request::{Batch, Mode, Options, Plain, Read, Task, Write};
 use crate::{Bytes, Client, Error, IntoBytes, KeyRange, Outcome, Result, Value, WriteAck};
 use futures_util::stream::{self, StreamExt};
 use ringkv_session::{
-    CALL_BYTES_MAX, Call, Command, Error as Detail, KEY_OVERHEAD_BYTES, Keys, KeyspaceId, MultiGetResults,
+    CALL_BYTES_MAX, Call, Cause, Command, Error as Detail, Failure, KEY_OVERHEAD_BYTES, Keys, KeyspaceId,
+    MultiGetResults,
 };
 use std::fmt;
+use std::time::Duration;
 
 const KEYS_MAX: usize = CALL_BYTES_MAX / KEY_OVERHEAD_BYTES;
 /// The most deletes that one call has in flight. The session batches them by shard.
 const DELETES_IN_FLIGHT: usize = 1024;
+/// A batch of puts up to this size is one call of the session.
+const UNSLICED_BYTES_MAX: usize = 16 << 20;
+/// The size at which a slice of a larger batch ends.
+const SLICE_BYTES: usize = 4 << 20;
+/// The most bytes that the slices of all batches have in flight. It is half of the default windows to one store.
+pub(super) const WINDOW_BYTES: usize = 32 << 20;
+
+type Pair = (Bytes, Bytes);
 
 /// The failure of one or more keys of a batch. It has the result of each key, and `?` converts it to an [`Error`].
 ///
@@ -114,12 +125,12 @@ impl<M: Mode> Client<M> {
         let keys = pack(keys.into_iter().map(KeyView::new));
         self.task(move |client, options, _| async move {
             let found = get_packed(client.mode.calls()?, client.keyspace, keys, options, None).await;
-            combine(found.into_iter().map(|found| decode(found?)).collect(), Outcome::NotApplied)
+            combine(found.into_iter().map(|found| decode(found?.map(detach_value))).collect(), Outcome::NotApplied)
         })
     }
 
     /// Sets several keys, not atomically, and returns their versions in input order. If a key appears twice, either
-    /// value may win.
+    /// value may win. A batch above 16 MiB is sent in slices with backpressure, so other calls go on meanwhile.
     ///
     /// ```
     /// # ringkv_testing::with_client(async |client| {
@@ -142,7 +153,29 @@ impl<M: Mode> Client<M> {
         })
     }
 
-    async fn put_pairs(&self, pairs: Vec<(Bytes, Bytes)>, options: Options) -> Result<Vec<Result<WriteAck>>> {
+    /// Writes `pairs`. A large batch goes in slices, so that it fills neither the session's memory nor its queues.
+    async fn put_pairs(&self, pairs: Vec<Pair>, options: Options) -> Result<Vec<Result<WriteAck>>> {
+        let (calls, bytes) = (self.mode.calls()?, pairs.iter().map(pair_bytes).sum::<usize>());
+        if bytes <= UNSLICED_BYTES_MAX {
+            return self.put_slice(pairs, options).await;
+        }
+        let config = calls.config();
+        let default_ms = config.call_timeout_ms.saturating_add(config.call_timeout_ms_per_mib * (bytes as u64 >> 20));
+        let limit = TimeLimit::start(options.timeout.unwrap_or(Duration::from_millis(default_ms)));
+        let writes = stream::iter(slices(pairs)).map(|(slice, bytes)| async move {
+            let count = slice.len();
+            let write = async {
+                let permits = calls.admission()?.batch_bytes.acquire_many(bytes.min(WINDOW_BYTES) as u32);
+                let late = || Detail::Deadline(Box::new(Failure::new(Outcome::NotApplied, Cause::NotSent)));
+                let _permits = self.wait_for(permits, limit.left()).await?.ok_or_else(late)?;
+                self.put_slice(slice, Options { timeout: Some(limit.left()), ..options }).await
+            };
+            write.await.unwrap_or_else(|error| vec![Err(error); count])
+        });
+        Ok(writes.buffered(WINDOW_BYTES / SLICE_BYTES).concat().await)
+    }
+
+    async fn put_slice(&self, pairs: Vec<Pair>, options: Options) -> Result<Vec<Result<WriteAck>>> {
         let (count, command) = (pairs.len(), Command::PutMany { keyspace: self.keyspace, pairs });
         Ok(results::write_many(self.submit(command, options).await?, count))
     }
@@ -220,6 +253,25 @@ pub(crate) async fn get_packed(
     };
     let (count, command) = (keys.len(), Command::GetMany { keyspace, keys });
     results::get_many(calls.submit(Call { max_result_bytes, ..options.call(command) }).await, count)
+}
+
+fn pair_bytes((key, value): &Pair) -> usize {
+    key.len() + value.len() + KEY_OVERHEAD_BYTES
+}
+
+/// Returns the slices of a batch, each with its size.
+fn slices(pairs: Vec<Pair>) -> impl Iterator<Item = (Vec<Pair>, usize)> {
+    let mut pairs = pairs.into_iter();
+    std::iter::from_fn(move || {
+        let (mut slice, mut bytes) = (Vec::new(), 0);
+        while bytes < SLICE_BYTES
+            && let Some(pair) = pairs.next()
+        {
+            bytes += pair_bytes(&pair);
+            slice.push(pair);
+        }
+        (bytes > 0).then_some((slice, bytes))
+    })
 }
 
 /// A key on its way into the packed buffer of a read.

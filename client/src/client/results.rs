@@ -1,10 +1,11 @@
 //! Extracts the result of each client method from the driver's reply.
 
+use crate::bytes::detach_value;
 use crate::call_queue::{Interrupted, Reason, Reply};
 use crate::{Error, Outcome, Result, Value, WriteAck};
 use ringkv_session::{
     Cause, Commit, Completion, Error as Detail, EventualReply, Failure, MultiGetResults, Object, ReadSource,
-    SessionStats, Status,
+    SessionStats, Status, StepResult,
 };
 use ringkv_wire::msg::query::QueryReply;
 use ringkv_wire::ring::topology::ClusterMap;
@@ -28,7 +29,7 @@ pub(crate) fn error(reply: Reply, is_write: bool) -> Detail {
 
 pub(crate) fn get(reply: Reply) -> Result<Option<Value>> {
     match reply {
-        Ok(Completion::Get(result)) => Ok(result?),
+        Ok(Completion::Get(result)) => Ok(result?.map(detach_value)),
         other => Err(error(other, false).into()),
     }
 }
@@ -36,7 +37,7 @@ pub(crate) fn get(reply: Reply) -> Result<Option<Value>> {
 pub(crate) fn get_with_source(reply: Reply) -> Result<(Option<Value>, ReadSource)> {
     let results = get_many(reply, 1);
     let source = results.source(0);
-    let value = results.into_iter().next().transpose()?;
+    let value = results.into_iter().next().transpose()?.map(|found| found.map(detach_value));
     Ok(value.zip(source).ok_or(Detail::Closed { outcome: Outcome::NotApplied })?)
 }
 
@@ -50,7 +51,15 @@ pub(crate) fn write(reply: Reply) -> Result<WriteAck> {
 
 pub(crate) fn atomic(reply: Reply) -> Result<Commit> {
     match reply {
-        Ok(Completion::Atomic(result)) => Ok(result?),
+        Ok(Completion::Atomic(result)) => {
+            let mut commit = result?;
+            for result in &mut commit.results {
+                if let StepResult::Value(found) = result {
+                    *found = found.take().map(detach_value);
+                }
+            }
+            Ok(commit)
+        }
         other => Err(error(other, true).into()),
     }
 }

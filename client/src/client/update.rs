@@ -35,7 +35,8 @@ impl<M: Mode> Client<M> {
     /// Changes `key` as `change` decides, without losing a concurrent write. Returns `None` after [`Change::Keep`].
     ///
     /// `change` receives the current value, or `None` if the key is absent. If another write comes between the read
-    /// and the write, the client backs off and calls `change` again, so `change` should have no side effects.
+    /// and the write, the client backs off and calls `change` again, so `change` should have no side effects. The
+    /// updates of one key by a client and its clones take turns in order, so `change` must not update `key` itself.
     ///
     /// The key keeps its TTL unless the call sets one. The last attempt may exceed the timeout.
     ///
@@ -84,6 +85,8 @@ impl<M: Mode> Client<M> {
         mut attempts: Attempts,
         mut change: impl FnMut(Option<Value>) -> Result<Option<Action>>,
     ) -> Result<Option<WriteAck>> {
+        let ticket = self.mode.calls()?.admission()?.turns.join((self.keyspace, key.clone()));
+        let _turn = self.wait_for(ticket.turn(), attempts.limit.left()).await?.ok_or(Detail::Contended)?;
         loop {
             let old = self.read(&key, attempts.options()).await?;
             let version = old.as_ref().map(|old| old.version);

@@ -1,6 +1,7 @@
 //! One handle for each data type of eventual keyspaces.
 
 use super::{Context, Eventual, Handle, Stored, Versioned};
+use crate::bytes::detach;
 use crate::client::results;
 use crate::request::{Async, Mode, Plain, Request, Task};
 use crate::{Bytes, IntoBytes};
@@ -139,7 +140,7 @@ impl<M: Mode> Lww<M> {
     /// The errors of [`Siblings::get`].
     pub fn get(&self, key: impl IntoBytes) -> Request<'_, Option<Bytes>, Eventual, M> {
         self.0.call(key, EventualOp::Get, |reply| {
-            Ok(results::object(reply)?.and_then(|object| object.winner()?.value.clone()))
+            Ok(results::object(reply)?.and_then(|object| object.winner()?.value.clone()).map(detach))
         })
     }
 

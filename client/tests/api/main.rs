@@ -1,5 +1,6 @@
 //! Tests of the public API against a real node.
 
+mod coordination;
 mod settings;
 
 use futures_util::future::{join_all, poll_immediate, try_join_all};

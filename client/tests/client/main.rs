@@ -376,3 +376,15 @@ async fn seed_without_a_cluster_names_the_remedy() {
     assert_eq!(error.advice(), Advice::Retry);
     assert!(error.to_string().contains("kvctl cluster init"), "{error}");
 }
+
+#[tokio::test]
+async fn sliced_batch_keeps_the_order_of_its_results_and_its_timeout() {
+    let ((fake, client), mib) = (connected().await, Bytes::from(vec![7; 1 << 20]));
+    let pairs = || (0..40).map(|n| (if n == 37 { String::new() } else { n.to_string() }, &mib));
+    let written = per_key(client.put_many(pairs()).timeout(Duration::MAX).await);
+    assert!(written.iter().map(Result::is_ok).eq((0..40).map(|n| n != 37)));
+    assert_eq!(fake.state().applied_count, 39);
+    fake.set_behavior(|_| Behavior::Ignore);
+    let late = per_key(client.put_many(pairs()).timeout(Duration::from_millis(50)).await);
+    assert!(late.len() == 40 && late.iter().all(Result::is_err));
+}

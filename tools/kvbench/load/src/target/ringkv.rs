@@ -110,7 +110,11 @@ impl Target for Client {
     }
 
     async fn write_under_lock(&self, key: Key, ttl: Duration) -> Result<Option<HeldLock>, Failure> {
-        let Some(lock) = self.try_lock(key, ttl).await.map_err(|error| Failure::from(&error))? else { return Ok(None) };
+        let lock = match self.try_lock(key, ttl).await {
+            Ok(Some(lock)) => lock,
+            Err(error) if error.kind() != ErrorKind::LockLost => return Err(Failure::from(&error)),
+            _ => return Ok(None),
+        };
         let (token, acquired) = (lock.token(), Instant::now());
         // The hash tag gives the protected key the routed part of the lock's key.
         let protected = [b"{", &key[..], b"}"].concat();

@@ -133,6 +133,10 @@ pub async fn run(args: LockArgs) -> anyhow::Result<ExitCode> {
     let (client, key) = (args.key.target.connect_strong("lock").await?, &args.key.key);
     let lock = match acquire(&client, &args).await {
         Ok(lock) => lock,
+        Err(error) if error.kind() == ErrorKind::LockLost => {
+            errln!("kvctl: lost the lock {key} before the program could start; raise --ttl");
+            return Ok(ExitCode::from(EXIT_LOCK_LOST));
+        }
         Err(error) => {
             errln!("kvctl: cannot lock {key}: {error}");
             return Ok(ExitCode::from(if error.kind() == ErrorKind::Contended {
@@ -142,10 +146,6 @@ pub async fn run(args: LockArgs) -> anyhow::Result<ExitCode> {
             }));
         }
     };
-    if lock.remaining().is_zero() {
-        errln!("kvctl: lost the lock {key} before the program could start; raise --ttl");
-        return Ok(ExitCode::from(EXIT_LOCK_LOST));
-    }
     let signals = Signals::listen().context("cannot install signal handlers")?;
     if args.key.target.cluster.json {
         // Standard output belongs to the program.

@@ -1,0 +1,77 @@
+//! Calls that compete for a key, or for the client's memory.
+
+use crate::HOUR;
+use futures_util::future::{TryFutureExt, poll_immediate, try_join_all};
+use ringkv::{Bytes, Change};
+use ringkv_testing::with_client;
+use std::sync::Mutex;
+use std::time::Duration;
+
+#[test]
+fn delayed_acquire_does_not_return_the_lock_of_another_owner() {
+    with_client(async |kv| {
+        let mut delayed = kv.try_lock("lock", Duration::from_millis(50));
+        assert!(poll_immediate(&mut delayed).await.is_none());
+        // The acquire succeeds, but its task sees that only after the lock has expired and has a new owner.
+        while kv.stats().await?.calls.completed.total() == 0 {}
+        let _owner = kv.lock("lock", HOUR).timeout(HOUR).await?;
+        assert_eq!(crate::kind(delayed.await), Some(ringkv::ErrorKind::LockLost));
+        Ok(())
+    });
+}
+
+#[test]
+fn small_calls_go_on_during_a_large_batch() {
+    with_client(async |kv| {
+        let (lock, mib) = (kv.lock("lock", HOUR).await?, Bytes::from(vec![7; 1 << 20]));
+        let mut batch = kv.put_many((0..300).map(|key| (key, &mib)));
+        assert!(poll_immediate(&mut batch).await.is_none());
+        tokio::try_join!(
+            kv.get("lock").timeout(HOUR),
+            lock.renew().timeout(HOUR),
+            kv.put_many([(1, 1)]).timeout(HOUR).err_into()
+        )?;
+        Ok(())
+    });
+}
+
+#[test]
+fn updates_of_one_client_take_turns_in_order() {
+    with_client(async |kv| {
+        let (counters, runs) = (kv.typed::<u32>(), &Mutex::new(Vec::new()));
+        let update = |task| {
+            counters.update("k", move |old| {
+                runs.lock().unwrap().push(task);
+                Ok(Change::Put(old.unwrap_or(0) + 1))
+            })
+        };
+        try_join_all((0..32).map(|task| update(task).timeout(HOUR))).await?;
+        assert_eq!(*runs.lock().unwrap(), Vec::from_iter(0..32));
+        // An update that waits for its turn has a timeout, and a cancelled one passes its turn on.
+        let mut stalled = update(0);
+        assert!(poll_immediate(&mut stalled).await.is_none());
+        assert_eq!(crate::kind(update(0).timeout(Duration::ZERO).await), Some(ringkv::ErrorKind::Contended));
+        drop(stalled);
+        update(0).await?;
+        assert_eq!(counters.get("k").await?, Some(33));
+        Ok(())
+    });
+}
+
+#[test]
+fn small_values_do_not_hold_the_buffers_of_large_ones() {
+    with_client(async |kv| {
+        kv.put_many([("{a}small", vec![1]), ("{a}large", vec![2; 32 << 10])]).await?;
+        let mut kept = Vec::new();
+        for _ in 0..100 {
+            kept.extend(kv.get("{a}small").await?.map(|found| found.value));
+            kept.extend(kv.get_many(["{a}large", "{a}small"]).await?.remove(1).map(|found| found.value));
+            kept.push(kv.scan("{a}").collect().await?.remove(1).value);
+        }
+        // The last owner of each buffer can reclaim it, which reveals its size.
+        let buffers = kept.into_iter().filter_map(|value| value.try_into_mut().ok());
+        let large = buffers.filter_map(|mut buffer| buffer.try_reclaim(16 << 10).then_some(()));
+        assert_eq!(large.count(), 0);
+        Ok(())
+    });
+}
