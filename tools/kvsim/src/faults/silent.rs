@@ -83,6 +83,7 @@ impl Fault {
 
     fn inject_silent_io(&self, n: usize, fault: DiskFault) {
         let path = (*self.rng.pick(&["/tables/", "/tables/", "MANIFEST"])).to_owned();
+        tracing::info!(target: "kvsim", "{fault:?} awaits {path} on machine {n}");
         self.cluster().mark_unreliable(n, path == "MANIFEST");
         self.nodes()[n].disk().inject(Injection { path, skip: self.rng.below(5), fault });
     }

@@ -90,7 +90,7 @@ impl Eventual {
             *log = ReplicaLog::new(dir, state.clone(), log.fate);
         }
         log.truncate_after(index);
-        log.durable = index;
+        (log.durable, log.was_opened_corrupt) = (index, is_corrupt);
         if state.has_lost_data {
             log.push_state(index, state.clone());
         }

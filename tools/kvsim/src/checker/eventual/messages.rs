@@ -47,6 +47,11 @@ impl Eventual {
                 let ahead = seen.dots().iter().find(|dot| !covers(&log.state(log.durable).seen, **dot));
                 self.report(replica, ahead.map(|dot| ("Seen ahead", format!("reports {dot} before its disk does"))));
             }
+            // A manifest that has lost a compaction's edit names tables which are deleted.
+            Body::Summary(_) => {
+                let log = self.replicas.entry((message.shard, MemberId { store, replica: message.from }));
+                log.and_modify(|log| log.fate.is_damaged |= log.was_opened_corrupt);
+            }
             Body::Begin { seen, .. } | Body::Fetch { seen, .. } => self.on_dots_sent(store, seen.dots()),
             _ => {}
         }

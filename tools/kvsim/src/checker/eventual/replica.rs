@@ -47,6 +47,8 @@ pub struct ReplicaLog {
     pub is_discharged: bool,
     /// Whether the replica has coordinated a write after the newest map had unlisted it.
     pub has_written_unlisted: bool,
+    /// Whether a fault had hit the store's WAL or manifest when the replica was last opened.
+    pub was_opened_corrupt: bool,
 }
 
 impl ReplicaLog {
@@ -61,6 +63,7 @@ impl ReplicaLog {
             fate,
             is_discharged: false,
             has_written_unlisted: false,
+            was_opened_corrupt: false,
         }
     }
 
