@@ -76,9 +76,14 @@ impl<D: Disk> WalState<D> {
         Some(self.current_space(env)?.spare_bytes(env.config.limits.wal_retention_bytes))
     }
 
-    /// Returns the space for compactions that free none. They leave a quarter of the reserve to the WAL and to flushes.
+    /// Returns the quarter of the reserve that compactions and transfers leave to the WAL and to flushes.
+    pub(crate) fn floor_bytes(&self) -> Option<u64> {
+        self.space.measured.map(|it| it.reserve_bytes / 4)
+    }
+
+    /// Returns the space for compactions that free none.
     pub(crate) fn compaction_bytes(&self) -> u64 {
-        self.space.measured.map_or(u64::MAX, |it| it.free_bytes.saturating_sub(it.reserve_bytes / 4))
+        self.space.measured.zip(self.floor_bytes()).map_or(u64::MAX, |(it, floor)| it.free_bytes.saturating_sub(floor))
     }
 
     /// Returns the store's share of the space for new replicas, if it deleted `table_bytes` of tables.

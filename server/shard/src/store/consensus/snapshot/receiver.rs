@@ -10,6 +10,7 @@ use crate::store::shard_state::{ReplicaKey, Slot};
 use bytes::Bytes;
 use ringkv_core::space::Level;
 use ringkv_storage::disk::Disk;
+use ringkv_storage::error::DiskError;
 use ringkv_storage::tree::{CompactionHold, FlushPoint, SnapshotReceiver};
 use ringkv_wire::ids::{MemberId, Now, ShardId};
 use ringkv_wire::msg::snapshot::{OfferedTable, SnapshotBody};
@@ -277,6 +278,8 @@ impl<H: Host> SnapshotHandler<'_, H> {
     }
 
     fn write_chunks(&mut self, key: ReplicaKey) {
+        let (disk, dir) = (self.env.host.disk(), self.env.config.dir.clone());
+        let floor_bytes = self.wal.floor_bytes().filter(|_| key.shard != ShardId::META);
         let incoming = self.snapshots.incoming.get_mut(&key);
         let Some(incoming) = incoming.filter(|incoming| !incoming.is_writing()) else { return };
         let chunks = incoming.window.take_ready();
@@ -286,6 +289,11 @@ impl<H: Host> SnapshotHandler<'_, H> {
         let (receiver, snapshot) = (incoming.receiver.clone(), incoming.snapshot);
         let write = async move {
             for chunk in chunks {
+                // A fast transfer could fill the disk between two measurements.
+                let needed_bytes = floor_bytes.map(|bytes| bytes + chunk.data.len() as u64);
+                if needed_bytes.zip(disk.free_bytes()).is_some_and(|(needed, free)| free < needed) {
+                    return Err(DiskError::NoSpace { path: dir }.into());
+                }
                 receiver.write(chunk.table.id, chunk.table.bytes, chunk.offset, &chunk.data).await?;
                 if chunk.ends_table() {
                     receiver.finish(chunk.table.id).await?;
