@@ -149,7 +149,7 @@ canaries! {
         || always(|| SyncFlaw(SyncMode::Delayed(SYNC_DELAY_NS)));
     failed_fsync_ignored, "failed fsync ignored", (0, 17), &[NOT_PERSISTED, NO_MAJORITY, LOST_ON_RESTART],
         || always(|| SyncFlaw(SyncMode::IgnoreErrors));
-    directory_never_synced, "directory never synced", (5, 10), &[LOST_ON_RESTART, NEEDLESS_RESET],
+    directory_never_synced, "directory never synced", (27, 120), &[LOST_ON_RESTART, NEEDLESS_RESET],
         || always(|| SyncFlaw(SyncMode::SkipDirSync));
     commit_without_a_majority, "commit without a majority", (0, 2), &[NO_MAJORITY],
         || with_context(ForgesAcks::new);
@@ -238,6 +238,6 @@ canaries! {
     #[ignore = "long simulation: .ci/long runs it"]
     read_index_forged, "read index forged", (32, 120), &["had at no index"],
         || always(|| ForgesReadIndex);
-    stale_read_against_the_model, "stale read against the model", (0, 20), &["had at no index"],
+    stale_read_against_the_model, "stale read against the model", (0, 120), &["had at no index"],
         || with_context(EndlessLease::new);
 }

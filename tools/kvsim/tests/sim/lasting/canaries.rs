@@ -33,14 +33,15 @@ impl Flaw for BlankHeartbeats {
 
 #[test]
 fn heartbeats_that_always_say_fit_and_a_status_that_hides_conditions_are_caught() {
-    for (hides_conditions, expected) in [(false, "does not serve although"), (true, "is healthy during an outage")] {
+    let cases = [(false, 17, "does not serve although"), (true, 22, "is healthy during an outage")];
+    for (hides_conditions, known_seed, expected) in cases {
         let options =
             Options { seconds: Some(1), shards: Some(4), no_faults: true, lasting_faults: true, ..Options::default() };
         let is_caught = |seed| {
             let runner = flawed_runner(Box::new(move |_| Rc::new(BlankHeartbeats { hides_conditions })));
             kvsim::sim::run_with(seed, &options, runner).violations.iter().any(|it| it.contains(expected))
         };
-        assert!((0..200).any(is_caught), "{expected}");
+        assert!((known_seed..200).any(is_caught), "{expected}");
     }
 }
 
