@@ -85,8 +85,8 @@ fn load_until_counted(cluster: &Cluster, server: &Prometheus) {
     wait_until("Prometheus has seen all four operations", || {
         let key = format!("key{}", rand::random::<u8>());
         // A call may fail on a slow machine. The next round repeats it.
-        let _results =
-            (client.put(&*key, "value").wait(), client.get(&*key).wait(), cache.put(&*key, "value"), cache.get(&*key));
+        let _strong = (client.put(&key, "value").wait(), client.get(&key).wait());
+        let _eventual = (cache.put(&key, "value").wait(), cache.get(&key).wait());
         server.values(growing) == [4.0]
     });
 }
