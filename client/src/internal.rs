@@ -1,4 +1,4 @@
-//! What the project's own tools need beyond the public API: the cluster map, raw commands, and the details of errors.
+//! The internal API for the project's own tools: the cluster map, raw commands, and the details of errors.
 //! Any release may change this module.
 
 mod seeds;
@@ -81,7 +81,7 @@ pub fn get_in_place(
     )
 }
 
-/// What one replica holds for a key. See [`ClientExt::inspect`].
+/// One replica's object for a key. See [`ClientExt::inspect`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ReplicaObject {
     /// The store of the replica.
@@ -106,7 +106,7 @@ pub trait ClientExt<M> {
     /// Like [`Client::atomic`], with the conditions and steps of `command`.
     fn command(&self, command: command::Command) -> Request<'_, Commit, Atomic, M>;
 
-    /// Returns what each replica holds for `key` in the eventual keyspace `keyspace`, in the order of the cluster map.
+    /// Returns each replica's object for `key` in the eventual keyspace `keyspace`, in the order of the cluster map.
     /// It merges and repairs nothing. A replica that does not answer has an error of its own.
     fn inspect(&self, keyspace: &str, key: impl IntoBytes) -> Task<'static, Vec<ReplicaObject>, Plain, M>;
 }

@@ -8,7 +8,7 @@ use crate::request::{Commit, Mode, Options, Task, Write, guarded};
 use crate::{Bytes, Client, Error, ErrorKind, IntoBytes, Result, Value, WriteAck};
 use ringkv_session::{AbortReason, Action, Command, Error as Detail, Step, TtlChange};
 
-/// What the closure of [`Client::update`] does with its key.
+/// The change that the closure of [`Client::update`] makes to its key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Change<V> {
     /// Writes nothing.

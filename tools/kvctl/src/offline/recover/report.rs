@@ -103,7 +103,7 @@ pub fn text(plan: &Plan, state: State) -> String {
     [losses(plan), ending].join("\n\n")
 }
 
-/// Describes the nodes, and what the plan may lose.
+/// Describes the nodes and the possible losses of the plan.
 pub fn losses(plan: &Plan) -> String {
     let list = |survives| {
         let all = Vec::from_iter(nodes(plan, survives).map(|node| format!("{} ({})", node.id, node.name)));
