@@ -1,8 +1,8 @@
 //! Log time: a monotonic per-shard clock that the leader stamps on every entry (`wire/PROTOCOL.md` §8).
 //!
-//! The leader stamps `max(previous, C)`, where `C` is the lower median of the active voters' wall clocks. Until a
-//! quorum has reported its clocks in this term, and whenever `C` lags, log time advances at half the rate of the
-//! leader's boot clock. A single wrong clock can therefore neither push log time forward nor stop it.
+//! The leader stamps `max(previous, C)`, where `C` is the latest time that the wall clocks of a quorum have reached.
+//! Until a quorum has reported its clocks in this term, and whenever `C` lags, log time advances at half the rate of
+//! the leader's boot clock. The clocks of a minority can therefore neither push log time forward nor stop it.
 //!
 //! Log time that is over 10 s ahead of `C` runs at the full rate. It stays ahead, but TTLs keep their lengths.
 
@@ -115,7 +115,8 @@ impl LogTime {
         if self.is_ahead { NS_PER_MS } else { 2 * NS_PER_MS }
     }
 
-    /// Returns the lower median of the known wall clocks, each extrapolated to `now`, or `None` without a quorum.
+    /// Returns the lower median of the voters' wall clocks, each extrapolated to `now`, or `None` without a quorum.
+    /// An unknown clock counts as the lowest, or a minority could be the larger part of the known ones.
     fn median(&self, me: MemberId, config: &Configuration, now: Now) -> Option<u64> {
         let clock = |member: MemberId| {
             if member == me {
@@ -124,7 +125,8 @@ impl LogTime {
             let sample = self.peer_clocks.get(&member)?;
             Some(sample.wall_ms.saturating_add(now.boot_ns.saturating_sub(sample.boot_ns) / NS_PER_MS))
         };
-        quorum::lower_median(config, clock)
+        let has_quorum = quorum::has_majority(config, |member| clock(member).is_some());
+        has_quorum.then(|| quorum::quorum_value(config, |member| clock(member).unwrap_or(0)))
     }
 }
 
@@ -154,6 +156,15 @@ mod tests {
             900_150,
             "expected the lower of the two clocks, plus the elapsed time"
         );
+    }
+
+    #[test]
+    fn fast_clocks_of_a_minority_do_not_advance_log_time_while_other_voters_are_silent() {
+        let voters = [1, 2, 3, 4, 5].map(|node| MemberId::initial(StoreId::new(node, 0)));
+        let mut time = LogTime::default();
+        time.start_term(5_000, now(0, 5_000));
+        voters[1..3].iter().for_each(|&voter| time.record_peer_clock(voter, 9_000_000, now(0, 5_000)));
+        assert_eq!(time.stamp(ME, &Configuration::from_voters(&voters), now(10, 5_010)), 5_010);
     }
 
     #[test]

@@ -55,24 +55,6 @@ pub(crate) fn quorum_value(config: &Configuration, value: impl Fn(MemberId) -> u
     voter_sets(config).map(of).min().unwrap_or(0)
 }
 
-/// Returns the lower median of the known values, or `None` unless a quorum has a value. In a joint configuration,
-/// returns the smaller of the two medians.
-pub(super) fn lower_median(config: &Configuration, value: impl Fn(MemberId) -> Option<u64>) -> Option<u64> {
-    if config.voters.is_empty() {
-        return None;
-    }
-    let mut min = u64::MAX;
-    for set in voter_sets(config) {
-        let mut values: SmallVec<[u64; 8]> = set.iter().filter_map(|&voter| value(voter)).collect();
-        if values.len() <= set.len() / 2 {
-            return None;
-        }
-        values.sort_unstable();
-        min = min.min(values[(values.len() - 1) / 2]);
-    }
-    Some(min)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
