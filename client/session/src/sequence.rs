@@ -98,6 +98,11 @@ impl LogClock {
         }
     }
 
+    /// Returns whether a reply has shown the log time.
+    pub fn is_known(&self) -> bool {
+        self.last_sample.is_some()
+    }
+
     /// Returns the expiry time for a write that is first sent now: 60 s after the estimated log time.
     ///
     /// The estimate is the last sample plus the boot time elapsed since. Without a sample, it is the local wall clock.

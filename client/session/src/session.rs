@@ -98,6 +98,8 @@ pub struct Session {
     /// True if the queues may hold keys of cancelled or expired calls.
     needs_purge: bool,
     next_purge_ns: u64,
+    /// Whether a shard's log time has been far from the wall clock, which is then no estimate for other shards.
+    doubts_wall_clock: bool,
     retry_budget: RetryBudget,
     /// Seeded by the driver, so that simulations are deterministic.
     rng: SplitMix64,
@@ -134,6 +136,7 @@ impl Session {
             queries: Queries::default(),
             eventual: Eventual::default(),
             needs_purge: false,
+            doubts_wall_clock: false,
             next_purge_ns: 0,
             retry_budget: RetryBudget::new(config.retries_per_s),
             rng: SplitMix64(random),

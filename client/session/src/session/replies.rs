@@ -13,6 +13,7 @@ use ringkv_wire::codec::WireError;
 use ringkv_wire::command::Abort;
 use ringkv_wire::frame::{Kind, Message};
 use ringkv_wire::ids::{Now, StoreId};
+use ringkv_wire::limits::EXPIRY_DEFAULT_MS;
 use ringkv_wire::msg::client::{
     ReadBasis, ReadResults, ReadStatus, StatusHeader, WriteResult, decode_read_reply, decode_write_reply,
 };
@@ -175,6 +176,11 @@ impl Session {
                 self.calls.fail_applied(item.call, item.index);
                 return None;
             }
+            // No attempt with the expiry 0 is ever applied.
+            Status::ExpiryWindow if self.has_expired(&item, 0) => {
+                item.maybe_applied = false;
+                RetryDecision::NewExpiry
+            }
             // A write that may have been applied must keep its token. If the token has expired, the outcome stays
             // unknown. Otherwise the token is ahead of a new leader's log time, which soon catches up.
             Status::ExpiryWindow if item.maybe_applied && self.has_expired(&item, log_time_ms) => RetryDecision::GiveUp,
@@ -321,7 +327,9 @@ impl Session {
         }
         // Only the leader's log time is current. A follower reports the time of its last entry, which may be old.
         if !matches!(meta.header.status, Status::NotLeader | Status::Moved | Status::UnknownKeyspace) {
-            shard.clock.observe(meta.header.log_time_ms, now);
+            let log_time_ms = meta.header.log_time_ms;
+            shard.clock.observe(log_time_ms, now);
+            self.doubts_wall_clock |= log_time_ms != 0 && log_time_ms.abs_diff(now.wall_ms) > EXPIRY_DEFAULT_MS / 2;
         }
         if meta.header.status == Status::Ok {
             (shard.failures, shard.redirects) = (0, 0);

@@ -448,7 +448,9 @@ impl Session {
     /// Returns the writes, their latest deadline (ns) and their total queueing time (ns).
     fn batch_writes(&mut self, now: Now, s: usize) -> (Vec<QueuedKey>, u64, u64) {
         let shard = &mut self.shards[s];
-        let (target, expiry_ms) = (shard.target, shard.clock.expiry_ms(now));
+        // The expiry 0 only fetches the log time. A wrong guess whose reply is lost would leave the outcome unknown.
+        let has_estimate = shard.clock.is_known() || !self.doubts_wall_clock;
+        let (target, expiry_ms) = (shard.target, if has_estimate { shard.clock.expiry_ms(now) } else { 0 });
         let queue = &mut shard.writes.queue;
         let mut items = Vec::with_capacity(queue.len().min(limits::OPERATIONS_MAX));
         let (mut latest_ns, mut queued_ns, mut bytes, mut weight) = (0, 0, 0, Weight::default());

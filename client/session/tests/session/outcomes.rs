@@ -85,6 +85,27 @@ fn write_with_no_reachable_store_is_not_applied() {
 }
 
 #[test]
+fn first_write_to_a_shard_outlasts_a_lost_reply_once_the_wall_clock_has_proved_wrong() {
+    let mut w = World::ready();
+    let [first, second] = w.keys_with_same_leader();
+    w.log_time_lead_ms = 3_600_000;
+    w.put(&first, "1");
+    let request = w.poll_request();
+    w.reply_write(&request, &[Status::ExpiryWindow]);
+    let request = w.poll_request();
+    w.accept(&request);
+    let call = w.put(&second, "2");
+    let request = w.poll_request();
+    w.disconnect(request.conn);
+    w.poll();
+    let request = w.request_after_ms(200);
+    w.reply_write(&request, &[Status::ExpiryWindow]);
+    let request = w.poll_request();
+    assert!(request.write().1.ops[0].expiry_ms > w.now.wall_ms + w.log_time_lead_ms);
+    w.complete_write(&request, call);
+}
+
+#[test]
 fn expiry_is_renewed_only_if_all_attempts_were_rejected() {
     let mut w = World::ready();
     let (call, request) = w.send_put();

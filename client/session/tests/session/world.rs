@@ -56,6 +56,8 @@ impl SentRequest {
 pub struct World {
     pub session: Session,
     pub now: Now,
+    /// How far the shards' log time is ahead of the client's wall clock.
+    pub log_time_lead_ms: u64,
     pub map: ClusterMap,
     pub open: BTreeMap<ConnKey, (StoreId, Decoder)>,
     pub requests: VecDeque<SentRequest>,
@@ -111,6 +113,7 @@ impl World {
             auto_map_replies: false,
             stale_maps: BTreeMap::new(),
             random: 0,
+            log_time_lead_ms: 0,
         }
     }
 
@@ -291,7 +294,7 @@ impl World {
             basis: ReadBasis::Lease,
             leader: None,
             epoch: self.map.epoch,
-            log_time_ms: self.now.wall_ms,
+            log_time_ms: self.now.wall_ms + self.log_time_lead_ms,
             index: 5,
             store_us: 2_000,
         }
