@@ -214,6 +214,7 @@ pub fn snapshots() -> Vec<Vec<u8>> {
             log_time_ms: 5,
             config_index: 1,
             config: configuration(),
+            dropped: 1,
             tables: vec![OfferedTable { id: [4; 16], bytes: 8_192 }],
         },
         SnapshotBody::Fetch { table: [4; 16], offset: 4_096, bytes: 1_024 },

@@ -55,6 +55,8 @@ pub enum SnapshotBody {
         log_time_ms: u64,
         /// Log index of `config`.
         config_index: u64,
+        /// The number of dropped keyspaces in the sender's map. The tables may lack their keys.
+        dropped: u32,
         /// The configuration in effect at `index`.
         config: Configuration,
         /// The tables, grouped by sorted run with the newest run first, and in key order within each run.
@@ -111,10 +113,11 @@ impl SnapshotMessage {
         out.put_u64(self.from.0);
         out.put_u64(self.to.0);
         match &self.body {
-            SnapshotBody::Offer { term, index, index_term, log_time_ms, config_index, config, tables } => {
+            SnapshotBody::Offer { term, index, index_term, log_time_ms, config_index, dropped, config, tables } => {
                 for v in [*term, *index, *index_term, *log_time_ms, *config_index] {
                     out.put_u64(v);
                 }
+                out.put_u32(*dropped);
                 let mut bytes = Vec::new();
                 config.encode(&mut bytes);
                 out.put_u32(bytes.len() as u32);
@@ -168,7 +171,7 @@ impl SnapshotMessage {
 
 fn decode_offer(r: &mut Reader) -> Result<SnapshotBody, WireError> {
     let (term, index, index_term, log_time_ms, config_index) = (r.u64()?, r.u64()?, r.u64()?, r.u64()?, r.u64()?);
-    let config_bytes = r.u32()? as usize;
+    let (dropped, config_bytes) = (r.u32()?, r.u32()? as usize);
     let config = Configuration::decode(r.take(config_bytes)?)?;
     let count = r.count("tables", 24)?;
     check_limit("tables", count, TABLES_MAX)?;
@@ -176,5 +179,5 @@ fn decode_offer(r: &mut Reader) -> Result<SnapshotBody, WireError> {
     for _ in 0..count {
         tables.push(OfferedTable { id: r.layout()?, bytes: r.u64()? });
     }
-    Ok(SnapshotBody::Offer { term, index, index_term, log_time_ms, config_index, config, tables })
+    Ok(SnapshotBody::Offer { term, index, index_term, log_time_ms, config_index, dropped, config, tables })
 }

@@ -234,6 +234,11 @@ impl ClusterMap {
         node.0 != 0 && node < self.next_node && self.node(node).is_none()
     }
 
+    /// Returns the number of dropped keyspaces, which never falls from one map to the next.
+    pub fn dropped_count(&self) -> u32 {
+        self.next_keyspace.0.saturating_sub(self.keyspaces.len() as u32 + 1)
+    }
+
     /// Returns whether `keyspace` existed and has been dropped.
     pub fn is_dropped(&self, keyspace: KeyspaceId) -> bool {
         let is_listed = || self.keyspaces.binary_search_by_key(&keyspace, |info| info.id).is_ok();

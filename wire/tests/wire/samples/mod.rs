@@ -416,6 +416,7 @@ fn snapshot() -> Vec<Sample> {
         index_term: 2,
         log_time_ms: 0x18c0_ffee,
         config_index: 1,
+        dropped: 2,
         config: Configuration {
             voters: vec![MemberId { store: StoreId::new(1, 0), replica: FROM }],
             ..Configuration::default()

@@ -18,7 +18,7 @@ use ringkv_storage::error::{DiskError, StorageError};
 use ringkv_storage::wal::{Record, ShardState as ShardRecord};
 use ringkv_wire::ids::{Now, ShardId, StoreId};
 use ringkv_wire::ring::topology::ClusterMap;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// Delay before a failed deletion of a tree is retried, ns.
 const DROP_RETRY_NS: u64 = 1_000_000_000;
@@ -27,9 +27,9 @@ const DROP_RETRY_NS: u64 = 1_000_000_000;
 pub(super) struct ReplicaChanges {
     /// The shards for which a task is running.
     running: BTreeSet<ShardId>,
-    orphans: BTreeSet<ShardId>,
-    /// Earliest time at which an orphan is dropped, boot ns.
-    drop_from_ns: u64,
+    /// The earliest time at which each orphan is dropped, boot ns. The first attempt never waits for another orphan's
+    /// retry, because even a failed one frees the memtables and the table files.
+    orphans: BTreeMap<ShardId, u64>,
     /// The last epoch whose replicas the store had exactly.
     pub(super) reconciled_epoch: u64,
     /// A task is deleting unused files.
@@ -41,7 +41,8 @@ pub(super) struct ReplicaChanges {
 impl ReplicaChanges {
     pub(super) fn new(orphans: BTreeSet<ShardId>) -> ReplicaChanges {
         let (running, deleting_files, old_dirs_deleted) = Default::default();
-        ReplicaChanges { running, orphans, drop_from_ns: 0, reconciled_epoch: 0, deleting_files, old_dirs_deleted }
+        let orphans = orphans.into_iter().map(|shard| (shard, 0)).collect();
+        ReplicaChanges { running, orphans, reconciled_epoch: 0, deleting_files, old_dirs_deleted }
     }
 }
 
@@ -77,8 +78,8 @@ impl<H: Host> ReconcileHandler<'_, H> {
         obsolete.into_iter().for_each(|key| self.remove_record(key));
         // A tree is dropped only after its record is gone, so recovery never finds a log without its tables.
         let changes = &self.cluster.changes;
-        let due = changes.orphans.difference(&changes.running).filter(|_| now.boot_ns >= changes.drop_from_ns);
-        for shard in due.copied().collect::<Vec<_>>() {
+        let due = changes.orphans.iter().filter(|(shard, ns)| now.boot_ns >= **ns && !changes.running.contains(shard));
+        for shard in Vec::from_iter(due.map(|(shard, _)| *shard)) {
             let drop_tree = self.env.engine.drop_tree(shard);
             self.spawn_change(shard, async move { ReplicaTaskResult::TreeDropped(shard, drop_tree.await) });
         }
@@ -88,7 +89,7 @@ impl<H: Host> ReconcileHandler<'_, H> {
         let missing: Vec<ShardId> = shards.filter(|&shard| self.shards.tree(shard).is_none()).collect();
         for &shard in &missing {
             let changes = &self.cluster.changes;
-            let must_wait = changes.running.contains(&shard) || changes.orphans.contains(&shard);
+            let must_wait = changes.running.contains(&shard) || changes.orphans.contains_key(&shard);
             let of_raft = || ReplicaBuilder::new(&self.env.config, &map, shard).map(|builder| builder.first_record());
             let record = eventual::first_record(&map, self.env.config.id, shard).or_else(of_raft);
             let Some(record) = record.filter(|_| !must_wait && !self.wal.is_disk_full()) else { continue };
@@ -142,14 +143,14 @@ impl<H: Host> ReconcileHandler<'_, H> {
             }
             ReplicaTaskResult::RecordRemoved(shard, Ok(())) => {
                 changes.running.remove(&shard);
-                changes.orphans.insert(shard);
+                changes.orphans.insert(shard, 0);
             }
             ReplicaTaskResult::TreeDropped(shard, result) => {
                 changes.running.remove(&shard);
                 match result {
                     Ok(()) => _ = changes.orphans.remove(&shard),
                     Err(error) => {
-                        changes.drop_from_ns = now.boot_ns + DROP_RETRY_NS;
+                        changes.orphans.insert(shard, now.boot_ns + DROP_RETRY_NS);
                         tracing::warn!(
                             "store {} cannot delete its former replica of shard {shard}, and will try again: {error}; \
                              if this lasts, check the disk",

@@ -72,8 +72,16 @@ fn messages_for_another_replica_are_ignored() {
         harness.deliver(&PeerMessage { to, ..harness.next_append(EntryKind::Empty, Vec::new(), true) });
         assert_eq!(harness.shard().replica.raft.last_index(), accepted);
         let (config, tables) = (initial(), vec![OfferedTable { id: [1; 16], bytes: 4096 }]);
-        let body =
-            SnapshotBody::Offer { term: 1, index: 9, index_term: 1, log_time_ms: 0, config_index: 0, config, tables };
+        let body = SnapshotBody::Offer {
+            term: 1,
+            index: 9,
+            index_term: 1,
+            log_time_ms: 0,
+            config_index: 0,
+            dropped: 0,
+            config,
+            tables,
+        };
         let (generation, from, now) = (Generation(1), ReplicaId::INITIAL, harness.store.env.host.now());
         let message = SnapshotMessage { shard: SHARD, generation, from, to, snapshot: 1, body };
         harness.store.snapshots().on_snapshot_message(now, STORES[1], message);

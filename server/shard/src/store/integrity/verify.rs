@@ -55,7 +55,7 @@ impl<H: Host> ApplyHandler<'_, H> {
         if !is_current || state.maintenance.is_hashing {
             return;
         }
-        let dropped = map.next_keyspace.0.saturating_sub(map.keyspaces.len() as u32 + 1);
+        let dropped = map.dropped_count();
         let mut digest = RangeDigest { shard: state.shard, index: entry.index, dropped, hash: 0 };
         let mut rows = state.tree.range(KeyRange { start: entry.body.to_vec(), end: None }, Direction::Forward);
         spawn_hashing((self.env, self.throttle), state, async move {

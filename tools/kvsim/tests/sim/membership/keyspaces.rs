@@ -1,8 +1,10 @@
 //! Tests of creating and dropping keyspaces.
 
-use crate::harness::{Harness, Setup, TIMEOUT_MS};
+use crate::harness::{Harness, SHARD, Setup, TIMEOUT_MS};
 use bytes::Bytes;
 use ringkv_session::{Command as Call, Completion};
+use ringkv_storage::disk::fault::{Fault, Faults};
+use ringkv_wire::ids::NodeId;
 use ringkv_wire::msg::admin::Command;
 use ringkv_wire::ring::hash::Routing;
 
@@ -52,5 +54,53 @@ fn dropped_keyspaces_leave_no_keys_and_free_their_space() {
     let is_freed = harness.run_until(30_000, || table_bytes(&harness) * 10 < peak);
     assert!(is_freed && peak > baseline, "{} of {peak} bytes remain", table_bytes(&harness));
     harness.settle();
+    harness.cluster.clear();
+}
+
+#[test]
+fn store_takes_purged_tables_only_once_its_map_has_the_drop() {
+    let harness = Setup::default().start();
+    harness.cluster.disk_errors_expected.set(true);
+    let (name, routing, late) = ("other".into(), Routing::Whole, harness.follower());
+    harness.admin(Command::CreateKeyspace {
+        name,
+        routing,
+        replicas: None,
+        shards: None,
+        watch_ms: None,
+        eventual: None,
+    });
+    harness.sleep(1_000);
+    harness.cluster.kill(late, false);
+    (0..8).for_each(|_| harness.fill(2_000));
+    harness.admin(Command::DropKeyspace { name: "default".into() });
+    harness.sleep(10_000);
+    harness.cut(harness.cluster.nodes[late].machine, 0..3, true);
+    harness.cluster.start(late);
+    harness.sleep(500);
+    harness.disk(late).set_faults(Faults { path: "store-0000.map".into(), rates: vec![(Fault::Eio, 1.0)] });
+    harness.cut(harness.cluster.nodes[late].machine, 0..3, false);
+    harness.sleep(8_000);
+    let has_caught_up = || harness.applied(late, SHARD) == harness.applied(harness.leader(SHARD), SHARD);
+    // With those tables, the store would answer that the keys of a keyspace in its map are absent.
+    assert!(harness.view(late).is_some_and(|view| view.map.keyspace("default").is_some()) && !has_caught_up());
+    harness.disk(late).heal();
+    harness.wait_until("the store has caught up", has_caught_up);
+    assert!(harness.counter("snapshots_installed") > 0);
+    harness.cluster.clear();
+}
+
+#[test]
+fn each_deleted_replica_frees_its_memory_although_the_manifest_has_no_space() {
+    let harness = Setup { shards: 4, ..Setup::default() }.start();
+    harness.cluster.disk_errors_expected.set(true);
+    harness.join();
+    harness.settle();
+    harness.write_all();
+    harness.disk(0).set_faults(Faults { path: "store-0000/MANIFEST".into(), rates: vec![(Fault::NoSpace, 1.0)] });
+    harness.admin(Command::Drain(NodeId(1)));
+    assert!(harness.run_until(30_000, || harness.view(0).is_some_and(|view| view.shards.is_empty())));
+    harness.sleep(100);
+    assert_eq!(harness.view(0).map(|view| view.memtable_bytes), Some(0));
     harness.cluster.clear();
 }

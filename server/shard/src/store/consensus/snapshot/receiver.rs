@@ -95,7 +95,8 @@ impl<D: Disk> IncomingSnapshot<D> {
 impl<H: Host> SnapshotHandler<'_, H> {
     /// Starts fetching an offered snapshot if Raft or a repair needs it, and the store can take it now.
     pub(super) fn on_offer(&mut self, now: Now, slot: Slot, from: MemberId, snapshot: u64, body: SnapshotBody) {
-        let SnapshotBody::Offer { index, index_term, log_time_ms, config_index, config, tables, .. } = body else {
+        let SnapshotBody::Offer { index, index_term, log_time_ms, config_index, dropped, config, tables, .. } = body
+        else {
             return;
         };
         let (key, replica) = (self.shards[slot].key(), &self.shards[slot].replica);
@@ -111,7 +112,10 @@ impl<H: Host> SnapshotHandler<'_, H> {
             self.abort_snapshot(now, key);
         }
         let is_move = self.is_joining(slot);
+        // The replica would report the purged keys of a keyspace in its map as absent.
+        let lacks_drop = key.shard != ShardId::META && dropped > self.env.map.dropped_count();
         if self.awaits_parent(now, slot)
+            || lacks_drop
             || !self.can_receive(key, is_move)
             || !self.has_space_for_tables(key, is_move)
             || (is_move && self.ask_previous_source(now, key, from, index))

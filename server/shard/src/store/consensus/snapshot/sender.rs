@@ -285,6 +285,7 @@ impl<H: Host> SnapshotHandler<'_, H> {
             index_term: at.term,
             log_time_ms: at.log_time_ms,
             config_index: at.config_index,
+            dropped: self.env.map.dropped_count(),
             config,
             tables: list,
         };
