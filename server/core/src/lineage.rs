@@ -64,6 +64,8 @@ pub enum Verdict {
 #[derive(Debug)]
 struct Contact {
     history: History,
+    /// The fingerprint of its advertised address.
+    address: u32,
     /// The time until which the boot counts as running, boot ns.
     running_until_ns: u64,
     /// The arrival of its greeting or of its last message about the map, boot ns.
@@ -176,6 +178,14 @@ impl Lineage {
     /// Returns the ID of the last accepted boot of `peer`, or 0.
     pub fn boot_of(&self, peer: StoreId) -> u32 {
         self.contacts.get(&peer).map_or(0, |contact| contact.history.boot())
+    }
+
+    /// Returns whether `peer` may belong to a copy of the cluster although its greeting was accepted. That is so if
+    /// only this store is at its listed address, and the two know no history of each other.
+    pub fn is_unverified(&self, map: &ClusterMap, peer: StoreId) -> bool {
+        self.contacts.get(&peer).is_some_and(|contact| contact.address != listed_address(map, peer))
+            && listed_address(map, self.me) == self.address
+            && self.shared(map, peer).next().is_none()
     }
 
     fn running(&self, now_ns: u64, peer: StoreId) -> Option<&History> {
@@ -377,8 +387,16 @@ impl Lineage {
         if (!is_listed && self.awaited.contains(&peer)) || (!lists_me && greeting.is_waiting) {
             return Some(Verdict::Wait);
         }
-        if is_listed || self.shared(local.map, peer).next().is_some() {
+        if is_listed {
             return None;
+        }
+        if self.shared(local.map, peer).next().is_some() {
+            // The copies of idle stores continue their histories, but a boot that still runs has no successor.
+            let follows_running = |(store, it): &(StoreId, History)| {
+                let running = self.running(local.now_ns, *store).map(History::boot);
+                it.boots.iter().rev().skip(1).any(|boot| Some(boot.id) == running)
+            };
+            return greeting.seen.iter().any(follows_running).then_some(Verdict::Wait);
         }
         // Stores without a common shard know no history of each other, but a copied cluster has its own addresses.
         let are_settled = greeting.is_listed && listed_address(local.map, self.me) == self.address;
@@ -404,8 +422,8 @@ impl Lineage {
         let known_ns = self.contacts.get(&peer).map_or(0, |contact| contact.running_until_ns);
         let running_until_ns = if greeting.awaits_reset { 0 } else { known_ns.max(asked_ns + RUNNING_NS) };
         if local.map.address(peer).is_some() || self.contacts.len() < usize::from(u16::MAX) {
-            self.contacts
-                .insert(peer, Contact { history: greeting.history.clone(), running_until_ns, heard_ns: local.now_ns });
+            let (history, address) = (greeting.history.clone(), greeting.address);
+            self.contacts.insert(peer, Contact { history, address, running_until_ns, heard_ns: local.now_ns });
         }
         Verdict::Accept { is_new_boot }
     }

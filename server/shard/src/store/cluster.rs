@@ -148,7 +148,11 @@ impl<H: Host> ClusterHandler<'_, H> {
 
     /// Handles a message from the network. A failed store takes no part in the cluster's changes.
     pub(super) fn receive_meta_message(&mut self, now: Now, from: StoreId, message: MetaMessage) {
-        if self.env.failed.is_none() && from != self.env.config.id {
+        // A copy of the cluster has its own maps and its own leader. The real leader announces every real move.
+        let may_mislead = matches!(message, MetaMessage::Map(_) | MetaMessage::Leader(_))
+            && self.cluster.reporter.has_other_leader(from)
+            && self.integrity.lineage.is_unverified(&self.env.map, from);
+        if self.env.failed.is_none() && from != self.env.config.id && !may_mislead {
             self.on_meta_message(now, from, message);
         }
     }

@@ -31,7 +31,7 @@ const REPAIR_S: u64 = 90;
 pub enum Accident {
     /// Copies of one or all disks start on other machines.
     Copies,
-    /// Copies of all disks form a cluster behind a partition, which then heals.
+    /// Copies of all disks, or of all but one, form a cluster behind a partition, which then heals.
     PartitionedCopies,
     /// A node restarts from an older copy, while the others run or restart.
     Rollback,
@@ -221,13 +221,10 @@ impl Scene {
 
     async fn copies(&self, is_partitioned: bool) -> Result<usize, String> {
         let (cluster, staging, before) = (&self.cluster, &self.staging, self.cluster.map());
-        let copied = if is_partitioned || self.rng.ratio(1, 2) { &self.members[..] } else { &self.members[..1] };
-        let set_cut = |is_cut| {
-            for (a, b) in cluster.nodes.iter().flat_map(|a| staging.nodes.iter().map(|b| (a.machine, b.machine))) {
-                cluster.net.set_cut(a, b, is_cut);
-                cluster.net.set_cut(b, a, is_cut);
-            }
-        };
+        // A cluster of copies keeps dialing the original of a node that it lacks.
+        let fewest = if is_partitioned { self.members.len() - 1 } else { 1 };
+        let copied = &self.members[..if self.rng.ratio(1, 2) { self.members.len() } else { fewest }];
+        let set_cut = |is_cut| cluster.set_cut_from(staging.nodes.iter().map(|node| node.machine), is_cut);
         set_cut(is_partitioned);
         copied.iter().for_each(|&n| staging.restore(n, cluster.image(n)));
         let gap_ms = *self.rng.pick(&[0, 300, 4_000]);

@@ -3,6 +3,7 @@
 use crate::canaries::table_editor::edit_dir;
 use crate::harness::{Harness, SHARD, Setup};
 use kvsim::sim::accidents::{Accident, Scene, settle};
+use kvsim::world::admin::AdminClient;
 use kvsim::world::flaw::{Flaw, always, flawed_runner};
 use kvsim::world::rng::{SimRng, Stream};
 use ringkv_admin::health::{Cause, Verdict};
@@ -10,6 +11,7 @@ use ringkv_core::raft::Role;
 use ringkv_shard::config::StoreLimits;
 use ringkv_storage::sst::block::compression::Compression;
 use ringkv_wire::eventual::Resolve;
+use ringkv_wire::ids::NodeId;
 use ringkv_wire::msg::admin::Command;
 use ringkv_wire::msg::heartbeat::StoreHeartbeat;
 use std::rc::Rc;
@@ -73,6 +75,37 @@ fn copy_of_a_node_without_replicas_does_not_displace_it() {
         assert!(map.nodes.iter().any(|node| map.replica_count(node.id) == 0));
         assert_eq!(run_on(&harness, Accident::Copies, variant), Ok(0));
     }
+}
+
+#[test]
+fn cluster_of_copies_does_not_pass_its_map_to_the_node_that_it_lacks() {
+    for variant in [0, 4, 6] {
+        assert_eq!(run(Setup { nodes: 6, ..Setup::default() }, Accident::PartitionedCopies, variant), Ok(0));
+    }
+}
+
+#[test]
+fn node_that_a_cluster_of_copies_has_removed_keeps_running() {
+    let harness = Setup { nodes: 4, shards: 4, ..Setup::default() }.start();
+    let cluster = harness.cluster.clone();
+    let outcome = harness.run(async move {
+        Scene::start(cluster.clone(), SimRng::new(1, Stream::Plan, 100)).await?;
+        let (staging, tool) = (cluster.staging(true), cluster.net.add_machine());
+        cluster.set_cut_from(staging.nodes.iter().map(|node| node.machine).chain([tool]), true);
+        (1..4).for_each(|n| staging.restore(n, cluster.image(n)));
+        (1..4).for_each(|n| staging.start(n));
+        let admin = AdminClient::new(staging.tool_host(tool, cluster.exec.new_group()), staging.seeds()[1..4].into());
+        for command in [Command::Drain(NodeId(1)), Command::ForceRemove(NodeId(1))] {
+            cluster.exec.sleep(15_000_000_000).await;
+            admin.call(command).await?;
+            cluster.set_cut_from(staging.nodes.iter().map(|node| node.machine), false);
+        }
+        // Gossip now sends the first node to the copy of the second.
+        cluster.kill(1, false);
+        cluster.exec.sleep(5_000_000_000).await;
+        Ok::<_, String>((staging.map().is_removed(NodeId(1)), cluster.is_exiting(0)))
+    });
+    assert_eq!(outcome, Ok((true, false)));
 }
 
 /// Starts 3 nodes whose eventual keyspace has R = 3 and W = 1.

@@ -15,6 +15,8 @@ use std::collections::BTreeMap;
 const EMPTY_AFTER_MS: u64 = 30_000;
 /// Time after which an unconfirmed report is repeated, ns.
 const RETRY_NS: u64 = 500_000_000;
+/// The number of unconfirmed reports after which the meta leader may have moved without the store's knowledge.
+const LOST_AFTER_MISSES: usize = 10;
 
 #[derive(Default)]
 pub(crate) struct Reporter {
@@ -37,6 +39,11 @@ pub(crate) struct Reporter {
 impl Reporter {
     pub(super) fn leader(&self) -> Option<StoreId> {
         self.leader
+    }
+
+    /// Returns whether the store can expect new maps from a meta leader other than `peer`.
+    pub(super) fn has_other_leader(&self, peer: StoreId) -> bool {
+        self.leader != Some(peer) && self.misses <= LOST_AFTER_MISSES
     }
 
     pub(crate) fn report_now(&mut self) {

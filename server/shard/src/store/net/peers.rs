@@ -269,6 +269,12 @@ impl PeerLinks {
         })
     }
 
+    /// Returns whether a link from `me` to another node is established at the address in the map.
+    fn has_listed_peer(&self, me: StoreId) -> bool {
+        let mut up = self.by_peer.iter().filter(|(_, peer_link)| matches!(peer_link.state, LinkState::Up { .. }));
+        up.any(|((peer, _), peer_link)| peer.node != me.node && peer_link.address.as_ref() == self.map.address(*peer))
+    }
+
     /// Returns the peer of the link `conn`, if that was dialed at the address in the map.
     pub(crate) fn dialed_at_listed_address(&mut self, conn: ConnId) -> Option<StoreId> {
         let (peer, address) = self.find_by_conn(conn).map(|(peer, peer_link)| (peer, peer_link.address.clone()))?;
@@ -424,11 +430,15 @@ impl<H: Host> NetHandler<'_, H> {
             self.net.links.greetings.insert(conn, (peer, Decoder::new(GREETING_BYTES_MAX)));
             return Some(peer);
         }
-        if hello.status == HandshakeStatus::Removed && hello.cluster == self.env.map.cluster {
+        let (failures, is_listed) = (peer_link.failures, peer_link.address.as_ref() == self.env.map.address(peer));
+        // Gossip may have led to a copy of the cluster. A node that is really excluded loses its other links too.
+        let is_binding = hello.cluster == self.env.map.cluster
+            && (is_listed || (failures > 0 && !self.net.links.has_listed_peer(self.env.config.id)));
+        if hello.status == HandshakeStatus::Removed && is_binding {
             self.events.push(Event::Exit(Exit::Removed));
         }
         if hello.status == HandshakeStatus::Outdated
-            && hello.cluster == self.env.map.cluster
+            && is_binding
             && let Err(mismatch) = check_member(self.env.config.profile.versions, hello.versions.0)
         {
             self.events.push(Event::Exit(Exit::Version(mismatch)));
@@ -437,7 +447,7 @@ impl<H: Host> NetHandler<'_, H> {
         }
         // A new node is expected at the address of a replaced one, and a founder waits a few seconds for its cluster.
         let is_expected = self.env.map.node(peer.node).is_some_and(|node| node.state == NodeState::Replaced)
-            || (hello.status == HandshakeStatus::NoCluster && peer_link.failures < 16);
+            || (hello.status == HandshakeStatus::NoCluster && failures < 16);
         if !is_expected {
             self.env.log_failed_link(peer, hello);
         }

@@ -4,6 +4,7 @@ use super::node::DataDir;
 use super::{Cluster, store_dir};
 use crate::plan::Plan;
 use crate::world::flaw::FlawedDisk;
+use crate::world::net::Machine;
 use ringkv_core::recovery::{self, Replica, Survey};
 use ringkv_shard::data_dir::WAL_DIR;
 use ringkv_shard::map_file::{DirectoryState, MapFiles, StoredMap};
@@ -69,6 +70,14 @@ impl Cluster {
             copy.profile.borrow_mut().versions = node.profile.borrow().versions;
         }
         staging
+    }
+
+    /// Cuts or restores the links between all nodes and `others`.
+    pub fn set_cut_from(&self, others: impl Iterator<Item = Machine>, is_cut: bool) {
+        for (a, b) in others.flat_map(|other| self.nodes.iter().map(move |node| (node.machine, other))) {
+            self.net.set_cut(a, b, is_cut);
+            self.net.set_cut(b, a, is_cut);
+        }
     }
 
     /// Runs the steps of `kvctl recover` on the stopped `survivors`, or those of `kvctl recover fork` if `is_fork`.
