@@ -1,13 +1,14 @@
 //! A lock with a TTL and a fencing token. [`ringkv_session::lock`] has its commands.
 
 use crate::client::attempts::Attempts;
+use crate::client::results;
 use crate::fork::Process;
 use crate::internal::{ClientExt, Detail};
 use crate::request::{Async, Mode, Options, Plain, Task};
 use crate::{Advice, Bytes, Client, Error, ErrorKind, IntoBytes, Outcome, Result, clock};
 use futures_util::future::{Either, select};
 use ringkv_net::unique_id;
-use ringkv_session::lock::LockRecipe;
+use ringkv_session::lock::{LockRecipe, Place};
 use ringkv_wire::command::Command;
 use ringkv_wire::value::ttl_to_ms;
 use std::convert::Infallible;
@@ -50,7 +51,7 @@ pub struct Lock<M: Mode = Async> {
     ttl: Duration,
     /// The boot time at which the newest successful acquire or renewal began. The cluster started the TTL later.
     renewed_ns: AtomicU64,
-    /// True once the key is known not to have this owner.
+    /// True while neither the key nor its queue can have this owner.
     is_over: AtomicBool,
     process: Process,
 }
@@ -83,8 +84,8 @@ impl<M: Mode> Client<M> {
     /// Acquires the lock at `key` for `ttl`, and waits for it while another owner holds it.
     ///
     /// The wait ends at the timeout, 10 s by default, and outlasts failovers. [`Duration::MAX`] waits without a limit.
-    /// Waiters poll at random intervals of at most 256 ms, and are not served in order. The lock is not reentrant.
-    /// `ttl` is 1 ms to 100 years. The key must have no other use.
+    /// The waiters of all clients take turns in the order of their arrival, and dead ones delay the others by at most
+    /// 4 s. The lock is not reentrant. `ttl` is 1 ms to 100 years. The key must have no other use.
     ///
     /// If the future is dropped or an attempt has an unknown outcome, the client releases in the background what it may
     /// have acquired. If that fails too, the lock has no holder until its TTL ends. See [`Lock`] for an example.
@@ -97,17 +98,10 @@ impl<M: Mode> Client<M> {
     pub fn lock(&self, key: impl IntoBytes, ttl: Duration) -> Task<'static, Lock<M>, Plain, M> {
         let key = key.into_bytes();
         self.task(move |client, options, _| async move {
-            let (mut attempts, mut looks_free, mut losses) = (Attempts::start(&client, options)?, true, 0);
+            let (mut attempts, mut place, mut losses) = (Attempts::start(&client, options)?, Place::default(), 0);
             loop {
-                // A waiter polls with reads, because even a failed command takes a log entry.
-                let attempt = if looks_free || client.read(&key, attempts.options()).await?.is_none() {
-                    client.acquire(key.clone(), ttl, attempts.options()).await
-                } else {
-                    Ok(None)
-                };
-                let error = match attempt {
-                    Ok(Some(lock)) => return Ok(lock),
-                    Ok(None) => Detail::LockHeld.into(),
+                let error = match Lock::new(&client, key.clone(), ttl).acquire_in_turn(&mut place, &attempts).await {
+                    Ok(lock) => return Ok(lock),
                     Err(error) if error.kind() == ErrorKind::LockLost && losses < EARLY_LOSSES_MAX => {
                         losses += 1;
                         error
@@ -115,7 +109,6 @@ impl<M: Mode> Client<M> {
                     Err(error) if error.outcome() != Outcome::NotApplied => error,
                     Err(error) => return Err(error),
                 };
-                looks_free = false;
                 if !attempts.back_off(&client).await? {
                     return Err(error);
                 }
@@ -124,6 +117,8 @@ impl<M: Mode> Client<M> {
     }
 
     /// Acquires the lock at `key` for `ttl`, or returns `None` at once if it is held. See [`Client::lock`].
+    ///
+    /// The call does not queue, so it can take a lock that has just become free before the first waiter does.
     ///
     /// ```
     /// # ringkv_testing::with_client(async |client| {
@@ -138,40 +133,10 @@ impl<M: Mode> Client<M> {
     /// The errors of [`Client::lock`], except [`ErrorKind::Contended`].
     pub fn try_lock(&self, key: impl IntoBytes, ttl: Duration) -> Task<'static, Option<Lock<M>>, Plain, M> {
         let key = key.into_bytes();
-        self.task(move |client, options, _| async move { client.acquire(key, ttl, options).await })
-    }
-
-    async fn acquire(&self, key: Bytes, ttl: Duration, options: Options) -> Result<Option<Lock<M>>> {
-        let random = u128::from(unique_id()) << 64 | u128::from(unique_id());
-        // The lock exists before its command is sent, so that its destructor covers cancellation and unknown outcomes.
-        let mut lock = Lock {
-            client: self.clone(),
-            recipe: LockRecipe::new(key, ttl_to_ms(ttl), random),
-            token: 0,
-            ttl,
-            renewed_ns: AtomicU64::new(clock::now().boot_ns),
-            is_over: AtomicBool::new(false),
-            process: Process::current(),
-        };
-        match self.command(lock.recipe.acquire()).timeout_or_default(options.timeout).run().await {
-            Ok(commit) => {
-                lock.token = commit.version;
-                // After a slow acquire, such as one during a failover, the start of the TTL is too uncertain.
-                if lock.remaining() < ttl / 2 {
-                    let renewed = lock.renew().run(Options::within(ttl.min(FIRST_RENEWAL_TIMEOUT))).await;
-                    // The lock outlasts a renewal that times out, but only for the rest of its TTL.
-                    if lock.remaining().is_zero() {
-                        tracing::debug!(is_renewed = renewed.is_ok(), "the lock has expired during its acquire");
-                        return Err(Detail::LockLost.into());
-                    }
-                }
-                Ok(Some(lock))
-            }
-            Err(error) => {
-                *lock.is_over.get_mut() = error.outcome() == Outcome::NotApplied;
-                if error.is_condition_failed() { Ok(None) } else { Err(error) }
-            }
-        }
+        self.task(move |client, options, _| async move {
+            let mut lock = Lock::new(&client, key, ttl);
+            Ok(lock.acquire(options).await?.then_some(lock))
+        })
     }
 }
 
@@ -194,6 +159,56 @@ impl Lock {
 }
 
 impl<M: Mode> Lock<M> {
+    /// The lock exists before anything is sent, so that its destructor covers cancellation and unknown outcomes.
+    fn new(client: &Client<M>, key: Bytes, ttl: Duration) -> Lock<M> {
+        let recipe = LockRecipe::new(key, ttl_to_ms(ttl), u128::from(unique_id()) << 64 | u128::from(unique_id()));
+        let (renewed_ns, is_over) = (AtomicU64::new(0), AtomicBool::new(true));
+        Lock { client: client.clone(), recipe, token: 0, ttl, renewed_ns, is_over, process: Process::current() }
+    }
+
+    /// Waits in the leader's queue, and tries to take the lock at each turn.
+    async fn acquire_in_turn(mut self, place: &mut Place, attempts: &Attempts) -> Result<Lock<M>> {
+        loop {
+            let (map, mut options) = (self.client.map().run(attempts.options()).await?, attempts.options());
+            let query = place.query(&map, self.client.keyspace, &self.recipe, ttl_to_ms(attempts.limit.left()))?;
+            // The last query is answered at the end of the time limit, and must not time out just before.
+            let margin = Duration::from_millis(if *place == Place::default() { 0 } else { query.kind.wait_ms() });
+            options.timeout = options.timeout.map(|timeout| timeout.saturating_add(margin));
+            *self.is_over.get_mut() = false;
+            let reply = results::query(self.client.submit(ringkv_session::Command::Query(query), options).await?)?;
+            let Some(is_turn) = place.on_reply(reply.header.shard, reply.payload)? else { continue };
+            if is_turn && self.acquire(attempts.options()).await? {
+                return Ok(self);
+            }
+            if attempts.limit.left().is_zero() {
+                return Err(Detail::LockHeld.into());
+            }
+        }
+    }
+
+    /// Takes the lock, or returns false if another owner holds it.
+    async fn acquire(&mut self, options: Options) -> Result<bool> {
+        let is_queued = !std::mem::take(self.is_over.get_mut());
+        *self.renewed_ns.get_mut() = clock::now().boot_ns;
+        match self.client.command(self.recipe.acquire()).timeout_or_default(options.timeout).run().await {
+            Ok(commit) => self.token = commit.version,
+            Err(error) => {
+                *self.is_over.get_mut() = !is_queued && error.outcome() == Outcome::NotApplied;
+                return if error.is_condition_failed() { Ok(false) } else { Err(error) };
+            }
+        }
+        // After a slow acquire, such as one during a failover, the start of the TTL is too uncertain.
+        if self.remaining() < self.ttl / 2 {
+            let renewed = self.renew().run(Options::within(self.ttl.min(FIRST_RENEWAL_TIMEOUT))).await;
+            // The lock outlasts a renewal that times out, but only for the rest of its TTL.
+            if self.remaining().is_zero() {
+                tracing::debug!(is_renewed = renewed.is_ok(), "the lock has expired during its acquire");
+                return Err(Detail::LockLost.into());
+            }
+        }
+        Ok(true)
+    }
+
     /// Returns the fencing token. It is higher than that of every earlier holder of this key, and a renewal keeps it.
     pub fn token(&self) -> u64 {
         self.token

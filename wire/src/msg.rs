@@ -5,6 +5,7 @@ pub mod client;
 pub mod config;
 pub mod greeting;
 pub mod heartbeat;
+pub mod lock;
 pub mod meta;
 pub mod node;
 pub mod peer;

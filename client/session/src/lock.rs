@@ -2,19 +2,21 @@
 //!
 //! A lock is a key whose value is a random owner ID. The *fencing token* is the version of the write that created the
 //! key, so each holder has a higher token than all earlier ones (Burrows, "The Chubby lock service", §2.4).
+//! A waiter first asks the shard's leader for its turn, with a [`Place`].
 
+use crate::scope::RingScope;
+use crate::watch::malformed;
+use crate::{Error, KeyRange, KeyspaceId, ShardId};
 use bytes::Bytes;
 use ringkv_wire::command::{Action, Check, Command, Condition, Step, TtlChange};
-
-/// The ceiling of the first delay between two polls, in milliseconds.
-const POLL_MIN_MS: u64 = 4;
-/// The number of times that the ceiling doubles, which takes it to 256 ms.
-const POLL_DOUBLINGS_MAX: u32 = 6;
+use ringkv_wire::msg::lock::{TurnReply, TurnRequest};
+use ringkv_wire::msg::query::{Query, QueryKind};
+use ringkv_wire::ring::topology::ClusterMap;
 
 /// The commands for one attempt to acquire a lock, and for holding it if the attempt succeeds.
 ///
-/// Each attempt needs a new recipe. An attempt of unknown outcome may be applied late. With a shared owner ID, it would
-/// make a later attempt's lost lock appear held again, under a token that is outdated.
+/// The attempt after one of unknown outcome needs a new recipe. The first may be applied late, and with a shared owner
+/// ID it would make the later attempt's lost lock appear held again, under a token that is outdated.
 ///
 /// ```
 /// use ringkv_session::lock::LockRecipe;
@@ -57,7 +59,7 @@ impl LockRecipe {
         self.command(self.condition(), Action::Touch, TtlChange::Set(self.ttl_ms))
     }
 
-    /// Returns the command that frees the lock. Its condition fails if the lock is lost.
+    /// Returns the command that frees the lock, or leaves its queue. Its condition fails unless the lock is held.
     pub fn release(&self) -> Command {
         self.command(self.condition(), Action::Delete, TtlChange::Keep)
     }
@@ -73,23 +75,42 @@ impl LockRecipe {
     }
 }
 
-/// Returns the delay in milliseconds before a caller looks at a contended key again, after `failures` earlier delays.
-///
-/// The ceiling doubles from 4 ms to 256 ms. The delay is a random 25% to 100% of it, so that waiters spread out.
-pub fn poll_delay_ms(failures: u32, random: u64) -> u64 {
-    let max_ms = POLL_MIN_MS << failures.min(POLL_DOUBLINGS_MAX);
-    max_ms - random % (max_ms - max_ms / 4 + 1)
-}
+/// A waiter's place in the queue of a lock. It outlasts a change of the leader, a split, and a change of the recipe.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Place(u64);
 
-#[cfg(test)]
-mod tests {
-    use super::*;
+impl Place {
+    /// Returns a query that waits for the turn of `recipe`, for at most `wait_ms` and 2 s. The first query does not
+    /// wait, so that the waiter knows its place before a leader fails.
+    ///
+    /// # Errors
+    /// Fails if the key or the TTL is invalid, or if `map` has no such strong keyspace.
+    pub fn query(
+        self,
+        map: &ClusterMap,
+        keyspace: KeyspaceId,
+        recipe: &LockRecipe,
+        wait_ms: u64,
+    ) -> Result<Query, Error> {
+        recipe.acquire().validate()?;
+        let shard = RingScope::new(map, keyspace, &KeyRange::key(&recipe.key))?.shards(map).pop().unwrap_or_default();
+        let wait_ms = if self.0 == 0 { 0 } else { wait_ms.min(QueryKind::Lock.wait_ms()) as u16 };
+        let owner = recipe.owner[..].try_into().unwrap_or_default();
+        let payload = TurnRequest { place: self.0, wait_ms, owner, key: recipe.key.clone() }.encode().into();
+        Ok(Query { shard, keyspace, kind: QueryKind::Lock, payload })
+    }
 
-    #[test]
-    fn poll_delay_is_jittered_and_bounded() {
-        for (failures, expected) in [(0, (1, 4)), (3, (8, 32)), (u32::MAX, (64, 256))] {
-            let delays = || (0..1_000).map(|random| poll_delay_ms(failures, random));
-            assert_eq!(delays().min().zip(delays().max()), Some(expected));
+    /// Takes the reply to a query, and returns whether the waiter must send [`LockRecipe::acquire`] now. Returns `None`
+    /// if the shard has split. Until it has the lock, the waiter sends the next query at once.
+    ///
+    /// # Errors
+    /// Fails if the reply is malformed.
+    pub fn on_reply(&mut self, shard: ShardId, payload: Bytes) -> Result<Option<bool>, Error> {
+        if payload.is_empty() {
+            return Ok(None);
         }
+        let TurnReply { place, is_turn } = TurnReply::decode(payload).map_err(|_| malformed(shard))?;
+        self.0 = place;
+        Ok(Some(is_turn))
     }
 }

@@ -344,7 +344,7 @@ fn is_final(error: &Error) -> bool {
     error.advice() != Advice::Retry || matches!(error, Error::Closed { .. })
 }
 
-fn malformed(shard: ShardId) -> Error {
+pub(crate) fn malformed(shard: ShardId) -> Error {
     let failure = Failure::new(Outcome::NotApplied, Cause::Replied(Status::Malformed));
     Error::Rejected(Box::new(Failure { shard: Some(shard), ..failure }))
 }

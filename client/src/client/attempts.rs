@@ -4,10 +4,14 @@ use super::{TimeLimit, results};
 use crate::request::{Mode, Options};
 use crate::{Client, ErrorKind, ReadLevel, Result};
 use futures_util::future::{Either, select};
-use ringkv_session::lock::poll_delay_ms;
 use ringkv_session::{Command, SessionConfig};
 use std::pin::pin;
 use std::time::Duration;
+
+/// The ceiling of the first backoff, in milliseconds.
+const BACKOFF_MIN_MS: u64 = 4;
+/// The number of times that the ceiling doubles, which takes it to 256 ms.
+const BACKOFF_DOUBLINGS_MAX: u32 = 6;
 
 /// Returns the level for a read on which a write depends. A stale read would only fail the condition that follows it,
 /// or miss a key that exists.
@@ -48,7 +52,7 @@ impl Attempts {
         if left.is_zero() {
             return Ok(false);
         }
-        let delay = Duration::from_millis(poll_delay_ms(self.failures, ringkv_net::unique_id()));
+        let delay = Duration::from_millis(backoff_ms(self.failures, ringkv_net::unique_id()));
         self.failures = self.failures.saturating_add(1);
         client.sleep(delay.min(left)).await.map(|()| true)
     }
@@ -69,6 +73,25 @@ impl<M: Mode> Client<M> {
         match select(pin!(future), pin!(self.sleep(timeout))).await {
             Either::Left((output, _)) => Ok(Some(output)),
             Either::Right((slept, _)) => slept.map(|()| None),
+        }
+    }
+}
+
+/// Returns the delay after `failures` earlier ones: a random 25% to 100% of the ceiling, so that callers spread out.
+fn backoff_ms(failures: u32, random: u64) -> u64 {
+    let max_ms = BACKOFF_MIN_MS << failures.min(BACKOFF_DOUBLINGS_MAX);
+    max_ms - random % (max_ms - max_ms / 4 + 1)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn backoff_is_jittered_and_bounded() {
+        for (failures, expected) in [(0, (1, 4)), (3, (8, 32)), (u32::MAX, (64, 256))] {
+            let delays = || (0..1_000).map(|random| backoff_ms(failures, random));
+            assert_eq!(delays().min().zip(delays().max()), Some(expected));
         }
     }
 }

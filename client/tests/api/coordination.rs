@@ -1,9 +1,10 @@
 //! Calls that compete for a key, or for the client's memory.
 
-use crate::HOUR;
+use crate::{HOUR, TestResult};
 use futures_util::future::{TryFutureExt, poll_immediate, try_join_all};
-use ringkv::{Bytes, Change};
-use ringkv_testing::with_client;
+use ringkv::stats::CallKind;
+use ringkv::{Bytes, Change, Client};
+use ringkv_testing::{TestCluster, with_client};
 use std::sync::Mutex;
 use std::time::Duration;
 
@@ -16,6 +17,52 @@ fn delayed_acquire_does_not_return_the_lock_of_another_owner() {
         while kv.stats().await?.calls.completed.total() == 0 {}
         let _owner = kv.lock("lock", HOUR).timeout(HOUR).await?;
         assert_eq!(crate::kind(delayed.await), Some(ringkv::ErrorKind::LockLost));
+        Ok(())
+    });
+}
+
+async fn lock_waits(kv: &Client) -> ringkv::Result<u64> {
+    Ok(kv.stats().await?.calls.completed.get(CallKind::LockWait))
+}
+
+#[tokio::test]
+async fn contenders_of_four_clients_get_equal_turns_without_polling() -> TestResult {
+    let (cluster, tokens) = (TestCluster::start(1)?, Mutex::new(Vec::new()));
+    let clients = try_join_all((0..4).map(|_| cluster.client())).await?;
+    let contend = async |kv: &Client| -> ringkv::Result<u64> {
+        let mut turns = 0;
+        while tokens.lock().unwrap().len() < 120 {
+            let lock = kv.lock("lock", HOUR).timeout(HOUR).await?;
+            tokens.lock().unwrap().push(lock.token());
+            lock.release().await?;
+            turns += 1;
+        }
+        // A turn takes two waits, the acquire and the release.
+        assert!(kv.stats().await?.calls.completed.total() <= 4 * turns + 10);
+        Ok(turns)
+    };
+    // Each client connects to the lock's store first.
+    try_join_all(clients.iter().map(|kv| kv.get("lock"))).await?;
+    let turns = try_join_all(clients.iter().map(&contend)).await?;
+    assert!(turns.iter().max().unwrap() * 10 <= turns.iter().min().unwrap() * 11, "{turns:?}");
+    assert!(tokens.lock().unwrap().is_sorted_by(|a, b| a < b));
+    Ok(())
+}
+
+#[test]
+fn cancelled_and_timed_out_waiters_leave_the_queue() {
+    with_client(async |kv| {
+        let (holder, mut cancelled) = (kv.try_lock("lock", HOUR).await?.unwrap(), kv.lock("lock", HOUR));
+        while lock_waits(&kv).await? == 0 {
+            assert!(poll_immediate(&mut cancelled).await.is_none());
+        }
+        let late = kv.lock("lock", HOUR).timeout(Duration::from_millis(20));
+        assert_eq!(crate::kind(late.await), Some(ringkv::ErrorKind::Contended));
+        drop(cancelled);
+        holder.release().await?;
+        let before = lock_waits(&kv).await?;
+        let _next = kv.lock("lock", HOUR).await?;
+        assert_eq!(lock_waits(&kv).await?, before + 1);
         Ok(())
     });
 }

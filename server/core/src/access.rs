@@ -232,10 +232,7 @@ fn check_write(map: &ClusterMap, token: &TokenInfo, body: &Bytes) -> Result<(), 
 
 fn check_query(map: &ClusterMap, token: &TokenInfo, body: &Bytes) -> Result<(), Denial> {
     let query = QueryRequest::decode(body.clone()).map_err(malformed)?.query;
-    let right = match query.kind {
-        QueryKind::Scan | QueryKind::Watch => Right::Read,
-    };
-    require_on(map, token, right, [query.keyspace])
+    require_on(map, token, query.kind.right(), [query.keyspace])
 }
 
 fn check_eventual(map: &ClusterMap, token: &TokenInfo, body: &Bytes) -> Result<(), Denial> {

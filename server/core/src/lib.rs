@@ -4,6 +4,7 @@
 //! - [`effects`] defines the work that a Raft step asks its caller to perform.
 //! - [`sessions`] deduplicates retried writes.
 //! - [`change_log`] records the writes to watched keyspaces.
+//! - [`lock_queue`] orders the waiters of locks.
 //! - [`freshness`] bounds the staleness of a follower's state.
 //! - [`leadership`] decides which replica should lead, from the heartbeats between stores.
 //! - [`lineage`] finds copied and rolled-back data directories, and [`verifier`] replicas that differ.
@@ -31,6 +32,7 @@ pub mod freshness;
 pub mod gossip;
 pub mod leadership;
 pub mod lineage;
+pub mod lock_queue;
 pub mod meta;
 pub mod planner;
 pub mod raft;

@@ -67,6 +67,8 @@ counters! {
     watch_polls_compacted,
     /// Tasks that read change records from disk for a poll.
     watch_disk_reads,
+    /// Requests of lock waiters that were answered.
+    lock_waits,
     /// The part of `reads` that a follower served.
     follower_reads,
     /// Bounded reads of one shard that a follower held until it had proven its freshness, or had given up.

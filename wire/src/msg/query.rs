@@ -1,7 +1,8 @@
 //! Queries: reads of one shard that do not name single keys (PROTOCOL.md §6.10).
 //!
-//! Scan pages and watch polls share this envelope, and with it the routing, the retries and the confirmation of reads.
+//! Scan pages and long polls share this envelope, and with it the routing, the retries and the confirmation of reads.
 
+use crate::access::Right;
 use crate::codec::{Put, Reader, WireError};
 use crate::ids::{KeyspaceId, ShardId};
 use crate::msg::client::{ReadLevel, RequestHeader, StatusHeader};
@@ -15,12 +16,24 @@ pub enum QueryKind {
     Scan = 1,
     /// One poll of a watch.
     Watch = 2,
+    /// One wait for a turn at a lock.
+    Lock = 3,
 }
 
 impl QueryKind {
     /// Returns the longest time for which a store holds such a query on purpose, ms.
     pub fn wait_ms(self) -> u64 {
-        if self == QueryKind::Watch { super::watch::POLL_WAIT_MS } else { 0 }
+        if self.is_long_poll() { super::watch::POLL_WAIT_MS } else { 0 }
+    }
+
+    /// Returns whether such a query waits for a write. Only the leader serves it, whatever its read level.
+    pub fn is_long_poll(self) -> bool {
+        matches!(self, QueryKind::Watch | QueryKind::Lock)
+    }
+
+    /// Returns the right that such a query needs on its keyspace. A waiter for a lock can delay writers.
+    pub fn right(self) -> Right {
+        if self == QueryKind::Lock { Right::Write } else { Right::Read }
     }
 }
 
@@ -42,7 +55,7 @@ pub struct Query {
 pub struct QueryRequest {
     /// The deadline, and the shard of `query` with its generation.
     pub header: RequestHeader,
-    /// The required consistency. A store serves a watch only as the leader, whatever the level.
+    /// The required consistency. A store serves a long poll only as the leader, whatever the level.
     pub level: ReadLevel,
     /// The highest index of the shard that the client has seen. Only a bounded read carries it; otherwise it is 0.
     pub min_index: u64,
@@ -71,6 +84,7 @@ impl QueryRequest {
         let kind = match r.u8()? {
             1 => QueryKind::Scan,
             2 => QueryKind::Watch,
+            3 => QueryKind::Lock,
             got => return Err(WireError::InvalidValue { what: "query kind", got: u64::from(got) }),
         };
         let keyspace = KeyspaceId(r.u32()?);

@@ -16,11 +16,10 @@ use crate::call::{CallId, Completion, KEY_OVERHEAD_BYTES};
 use crate::error::{Cause, Error};
 use crate::retry::{RetryDecision, backoff_ns, retry_decision};
 use bytes::Bytes;
-use ringkv_wire::access::Right;
 use ringkv_wire::frame::Kind;
 use ringkv_wire::ids::{Now, StoreId};
 use ringkv_wire::msg::client::{ReadLevel, StatusHeader};
-use ringkv_wire::msg::query::{Query, QueryKind, QueryReply, QueryRequest};
+use ringkv_wire::msg::query::{Query, QueryReply, QueryRequest};
 use ringkv_wire::status::Status;
 
 /// Maximum number of queries in flight per connection. With the parts of reads, it stays below a store's limit.
@@ -72,8 +71,7 @@ impl Session {
         let (results, bytes) = (Completion::Query(Err(Error::PLACEHOLDER)), query.payload.len() + KEY_OVERHEAD_BYTES);
         let call = self.calls.open(Payload::Other, results, bytes, times, self.initial_cause());
         self.calls.progress(call, 0).into_iter().for_each(|progress| progress.shard = query.shard);
-        let level =
-            if query.kind == QueryKind::Watch && level.allows_stale() { ReadLevel::Linearizable } else { level };
+        let level = if query.kind.is_long_poll() && level.allows_stale() { ReadLevel::Linearizable } else { level };
         let pending = PendingQuery { call, query, level, deadline_ns: times.deadline_ns, failures: 0, ready_ns: 0 };
         match self.check_capacity(bytes) {
             Ok(()) => self.queries.waiting.push(pending),
@@ -98,7 +96,7 @@ impl Session {
         if !map.keyspaces.iter().any(|info| info.id == *keyspace && info.eventual.is_none()) {
             return self.calls.fail(call, 0, not_strong(&mut self.map, *keyspace));
         }
-        if let Err(error) = self.map.check_right(*keyspace, Right::Read) {
+        if let Err(error) = self.map.check_right(*keyspace, pending.query.kind.right()) {
             return self.calls.fail(call, 0, error);
         }
         let Some(s) = self.shard_of_id.get(shard).copied().filter(|&s| !self.shards[s].removed) else {

@@ -27,6 +27,8 @@ pub enum CallKind {
     Scan,
     /// One poll of a watch at one shard.
     Watch,
+    /// One wait of up to 2 s for a turn at a lock.
+    LockWait,
     /// A read of an eventual keyspace, or the inspection of one replica.
     EventualRead,
     /// A write to an eventual keyspace.
@@ -47,6 +49,7 @@ const KIND_NAMES: [&str; CallKind::Status as usize + 1] = [
     "atomic",
     "scan",
     "watch",
+    "lock_wait",
     "eventual_read",
     "eventual_write",
     "refresh_map",
@@ -64,6 +67,7 @@ impl CallKind {
             Command::Delete { .. } => CallKind::Delete,
             Command::Atomic { .. } => CallKind::Atomic,
             Command::Query(query) if query.kind == QueryKind::Watch => CallKind::Watch,
+            Command::Query(query) if query.kind == QueryKind::Lock => CallKind::LockWait,
             Command::Query(_) => CallKind::Scan,
             Command::Eventual(call) if call.update().is_some() => CallKind::EventualWrite,
             Command::Eventual(_) => CallKind::EventualRead,

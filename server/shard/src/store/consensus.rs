@@ -31,7 +31,11 @@ mod split;
 #[cfg(test)]
 mod tests;
 
+use crate::store::net::ReplyTo;
+use ringkv_core::lock_queue::LockQueues;
 use ringkv_wire::command::Weight;
+use ringkv_wire::ids::{Generation, ShardId};
+use std::collections::BTreeMap;
 
 /// The replication state that all Raft replicas of a store share.
 pub(super) struct Consensus {
@@ -43,11 +47,14 @@ pub(super) struct Consensus {
     last_token: u64,
     /// No held read must be refused before this time, boot ns.
     hold_ends_ns: u64,
+    /// The lock waiters of each shard that has some.
+    lock_queues: BTreeMap<(ShardId, Generation), LockQueues<ReplyTo>>,
 }
 
 impl Consensus {
     pub(super) fn new() -> Consensus {
-        Consensus { proposed_bytes: 0, pending_weight: Weight::default(), last_token: 1, hold_ends_ns: u64::MAX }
+        let (pending_weight, lock_queues) = Default::default();
+        Consensus { proposed_bytes: 0, pending_weight, last_token: 1, hold_ends_ns: u64::MAX, lock_queues }
     }
 
     /// Returns a unique token that matches a proposal or a read with its outcome. It is never 0, which means "none".
@@ -56,9 +63,9 @@ impl Consensus {
         self.last_token
     }
 
-    /// Returns the time of the next timeout of a held read, boot ns.
+    /// Returns the time of the next timeout of a held read or a lock queue, boot ns.
     pub(super) fn next_deadline_ns(&self) -> u64 {
-        self.hold_ends_ns
+        self.lock_queues.values().map(LockQueues::next_deadline_ns).fold(self.hold_ends_ns, u64::min)
     }
 
     /// Returns the number of write operations that are proposed and not answered.

@@ -123,7 +123,7 @@ handlers! {
         changes shards, wal, net, throttle, consensus, counters, meter, events;
     } callers [SnapshotHandler, ReplicationHandler]
 
-    /// Serves confirmed scans and watches.
+    /// Serves confirmed scans, watches and waits for locks.
     queries() -> QueryHandler {
         reads env, wal;
         changes shards, net, consensus, queries, counters, meter;

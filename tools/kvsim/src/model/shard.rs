@@ -32,6 +32,7 @@ pub fn fingerprint(keyspace: KeyspaceId, kind: OpKind, key: &[u8], value: &[u8])
 
 #[derive(Clone)]
 struct AppliedEntry {
+    term: u64,
     log_time_ms: u64,
     /// The virtual time at which the first replica applied the entry.
     applied_ns: u64,
@@ -66,6 +67,11 @@ impl ShardModel {
     /// Returns the log time of the entry at `index`, in ms, or 0 if there is no such entry.
     pub fn log_time_ms(&self, index: u64) -> u64 {
         self.entry(index).map_or(0, |entry| entry.log_time_ms)
+    }
+
+    /// Returns the term of the entry at `index`, if there is one.
+    pub fn term(&self, index: u64) -> Option<u64> {
+        self.entry(index).map(|entry| entry.term)
     }
 
     /// Returns the record of `key` after the entry at `index`. A key that has expired at that entry's log time is
@@ -151,7 +157,8 @@ impl ShardModel {
     /// Fails if the entry's body is invalid.
     pub(crate) fn append(&mut self, entry: &Entry, now_ns: u64) -> Result<(), WireError> {
         assert_eq!(entry.index, self.last_index() + 1, "the model must get the entries in order");
-        self.entries.push(AppliedEntry { log_time_ms: entry.log_time_ms, applied_ns: now_ns, results: Vec::new() });
+        let Entry { term, log_time_ms, .. } = *entry;
+        self.entries.push(AppliedEntry { term, log_time_ms, applied_ns: now_ns, results: Vec::new() });
         if entry.kind == EntryKind::Watch {
             let watched = WatchedKeyspaces::decode_entry(entry.body.clone())?;
             if self.watched.values().all(|earlier| earlier.epoch < watched.epoch) {

@@ -3,11 +3,15 @@
 //! Every command of a holder that succeeds is recorded with the holder's fencing token. In the order of the versions,
 //! the tokens must never fall: once the next holder has the lock, no renewal, guarded write or release of an earlier
 //! one may succeed. This check is independent of the model.
+//!
+//! Most contenders queue. None may get its turn while the same leader must still have an earlier one in its queue.
 
 use super::mix::{Turn, step};
+use crate::world::cluster::KEYSPACE;
 use bytes::Bytes;
-use ringkv_session::lock::{LockRecipe, poll_delay_ms};
-use ringkv_session::{Error, Outcome};
+use ringkv_core::lock_queue::GRACE_NS;
+use ringkv_session::lock::{LockRecipe, Place};
+use ringkv_session::{Command as SessionCommand, Completion, Error, ShardId};
 use ringkv_wire::command::{Action, Command};
 use std::collections::BTreeMap;
 
@@ -15,10 +19,24 @@ const LOCK: Bytes = Bytes::from_static(b"{lock}");
 /// The key that the lock guards.
 const RESOURCE: Bytes = Bytes::from_static(b"{lock}resource");
 /// The number of attempts after which a contender gives up.
-const ACQUIRE_ATTEMPTS: u32 = 2;
+const ACQUIRE_ATTEMPTS: u32 = 3;
+/// The longest wait for a turn in one attempt.
+const WAIT_MS: u64 = 200;
 
 /// The holder's token for each version at which a command of a holder has succeeded.
 pub(super) type Tokens = BTreeMap<u64, u64>;
+
+/// The contenders that were told to wait and have not given up, by owner ID.
+pub(super) type Waiters = BTreeMap<Bytes, Waiter>;
+
+/// The last answered query of a contender.
+pub(super) struct Waiter {
+    place: Place,
+    /// The shard and the term of the leader that has answered.
+    leader: (ShardId, u64),
+    sent_ns: u64,
+    answered_ns: u64,
+}
 
 /// Tries to take the lock, renews it and writes under it a few times, and usually releases it.
 pub(super) async fn hold(turn: &Turn) {
@@ -44,9 +62,14 @@ pub(super) async fn hold(turn: &Turn) {
 
 /// Returns the recipe and the fencing token, or `None` if the lock stays held or the cluster does not answer.
 async fn acquire(turn: &Turn, ttl_ms: u64) -> Option<(LockRecipe, u64)> {
-    for failures in 0..ACQUIRE_ATTEMPTS {
-        let owner = u128::from(turn.rng.next_u64()) << 64 | u128::from(turn.rng.next_u64());
-        let recipe = LockRecipe::new(LOCK, ttl_ms, owner);
+    let recipe = LockRecipe::new(LOCK, ttl_ms, u128::from(turn.rng.next_u64()) << 64 | u128::from(turn.rng.next_u64()));
+    let (queues, mut place) = (turn.rng.ratio(2, 3), Place::default());
+    for _ in 0..ACQUIRE_ATTEMPTS {
+        match if queues { wait_for_turn(turn, &recipe, &mut place).await } else { Some(true) } {
+            Some(true) => {}
+            Some(false) => continue,
+            None => break,
+        }
         let highest = turn.caller.history.ledgers.tokens.borrow().values().next_back().copied();
         match turn.atomic(recipe.acquire()).await {
             Ok(commit) => {
@@ -57,16 +80,36 @@ async fn acquire(turn: &Turn, ttl_ms: u64) -> Option<(LockRecipe, u64)> {
                 record(turn, token, token);
                 return Some((recipe, token));
             }
-            Err(Error::Aborted(_)) => turn.sleep_ms(poll_delay_ms(failures + 4, turn.rng.next_u64())).await,
-            Err(error) => {
-                if error.outcome() != Outcome::NotApplied {
-                    drop(turn.atomic(recipe.release()).await);
-                }
-                return None;
-            }
+            Err(Error::Aborted(_)) if queues => {}
+            Err(Error::Aborted(_)) => return None,
+            Err(_) => break,
         }
     }
+    turn.caller.history.ledgers.waiters.borrow_mut().remove(recipe.owner());
+    drop(turn.atomic(recipe.release()).await);
     None
+}
+
+/// Sends one query, and checks its reply against the other waiters. Returns `None` if it has no answer.
+async fn wait_for_turn(turn: &Turn, recipe: &LockRecipe, place: &mut Place) -> Option<bool> {
+    let (checker, exec) = (turn.checker(), turn.caller.client.host().exec());
+    let query = place.query(&checker.newest_map(), KEYSPACE, recipe, WAIT_MS).expect("the lock is valid");
+    let (shard, sent_ns) = (query.shard, exec.now_ns());
+    let Completion::Query(Ok(reply)) = turn.submit(turn.new_call(SessionCommand::Query(query))).await else {
+        return None;
+    };
+    let is_turn = place.on_reply(shard, reply.payload).expect("the store must send a valid reply")?;
+    let (leader, now_ns) = ((shard, checker.model().shard(shard).term(reply.header.index)?), exec.now_ns());
+    let mut waiters = turn.caller.history.ledgers.waiters.borrow_mut();
+    // The leader's clock may run 9% fast.
+    waiters.retain(|owner, other| owner != recipe.owner() && now_ns < other.sent_ns + GRACE_NS / 10 * 9);
+    let is_ahead = |other: &&Waiter| other.leader == leader && other.answered_ns < sent_ns && other.place < *place;
+    if !is_turn {
+        waiters.insert(recipe.owner().clone(), Waiter { place: *place, leader, sent_ns, answered_ns: now_ns });
+    } else if let Some(other) = waiters.values().find(is_ahead).filter(|_| !checker.has_wrong_clocks()) {
+        turn.report_violation(format!("Lock order: {place:?} of {shard} has its turn before {:?}", other.place));
+    }
+    Some(is_turn)
 }
 
 fn record(turn: &Turn, version: u64, token: u64) {

@@ -3,6 +3,7 @@
 
 mod crashes;
 mod keyspaces;
+mod locks;
 mod moves;
 mod read_levels;
 mod repair;

@@ -6,6 +6,7 @@ use super::{GENERATION, SHARD, Sample, encoded, unchecksummed};
 use ringkv_wire::command::*;
 use ringkv_wire::ids::KeyspaceId;
 use ringkv_wire::msg::client::{ReadLevel, RequestHeader};
+use ringkv_wire::msg::lock::{TurnReply, TurnRequest};
 use ringkv_wire::msg::query::{Query, QueryKind, QueryRequest};
 use ringkv_wire::msg::scan::{ScanNext, ScanReply, ScanRequest, ScanRow};
 use ringkv_wire::msg::watch::{Change, Changes, PollReply, PollRequest, WatchedKeyspaces};
@@ -17,7 +18,7 @@ use std::time::Duration;
 const SETTING: WatchSetting = WatchSetting { since_epoch: 4, retention_ms: 1000 };
 
 pub fn samples() -> Vec<Sample> {
-    commands().into_iter().chain(scans()).chain(watches()).collect()
+    commands().into_iter().chain(scans()).chain(watches()).chain(locks()).collect()
 }
 
 fn commands() -> [Sample; 3] {
@@ -75,6 +76,16 @@ fn scans() -> [Sample; 3] {
             Ok(ScanRequest::decode(b)?.encode().into())
         }),
         unchecksummed("scan page", rows, page.encode().into(), |b| Ok(ScanReply::decode(b)?.encode().into())),
+    ]
+}
+
+fn locks() -> [Sample; 2] {
+    let request = TurnRequest { place: 9, wait_ms: 2, owner: [0x30; 32], key: "k".into() };
+    let wait = "0900000000000000 0200 3030303030303030 3030303030303030 3030303030303030 3030303030303030 6b";
+    let reply = TurnReply { place: 9, is_turn: true };
+    [
+        unchecksummed("wait for a turn", wait, request.encode(), |b| Ok(TurnRequest::decode(b)?.encode())),
+        unchecksummed("turn", "0900000000000000 01", reply.encode(), |b| Ok(TurnReply::decode(b)?.encode())),
     ]
 }
 

@@ -45,6 +45,7 @@ impl<H: Host> Store<H> {
             self.health().transfer_all_leaderships(now);
         }
         self.queries().run_watch_polls(now);
+        self.queries().answer_lock_waiters(now);
         self.dispatch_events(now);
         // The calls above may have stepped replicas. Their effects must not wait for the next input.
         if !self.shards.dirty_slots().is_empty() {

@@ -12,6 +12,7 @@ use ringkv_wire::frame::{self, Kind};
 use ringkv_wire::ids::{ClientId, Generation, KeyspaceId, NodeId, ReplicaId, ShardId};
 use ringkv_wire::msg::admin::{AdminRequest, Command, InitOptions, SettingsChange};
 use ringkv_wire::msg::client::{ReadLevel, ReadRequest, RequestHeader, WriteRequest};
+use ringkv_wire::msg::lock::TurnRequest;
 use ringkv_wire::msg::meta::MetaMessage;
 use ringkv_wire::msg::peer::{PeerBody, PeerMessage};
 use ringkv_wire::msg::query::{Query, QueryKind, QueryRequest};
@@ -136,6 +137,7 @@ fn queries(map: &ClusterMap) -> Vec<(String, Vec<u8>, &'static str)> {
             QueryKind::Scan => {
                 ScanRequest { range, rows: 9, bytes: 999, keys_only: false, oversized_start: false }.encode()
             }
+            QueryKind::Lock => TurnRequest { place: 0, wait_ms: 0, owner: [0; 32], key: "k".into() }.encode().into(),
             QueryKind::Watch => {
                 encoded(|out| PollRequest { since_epoch: 0, from: 0, may_wait: false, range }.encode(out)).into()
             }
@@ -143,9 +145,13 @@ fn queries(map: &ClusterMap) -> Vec<(String, Vec<u8>, &'static str)> {
         let header = header(map, "orders");
         let query = Query { shard: header.shard, keyspace: id(map, "orders"), kind, payload };
         let request = QueryRequest { header, level: ReadLevel::Linearizable, min_index: 0, query };
-        (format!("{kind:?}"), encoded(|out| request.encode(out)), READ_ORDERS)
+        (
+            format!("{kind:?}"),
+            encoded(|out| request.encode(out)),
+            if kind == QueryKind::Lock { WRITE_ORDERS } else { READ_ORDERS },
+        )
     };
-    [QueryKind::Scan, QueryKind::Watch].map(sample).into()
+    [QueryKind::Scan, QueryKind::Watch, QueryKind::Lock].map(sample).into()
 }
 
 fn eventual(map: &ClusterMap) -> Vec<(String, Vec<u8>, &'static str)> {

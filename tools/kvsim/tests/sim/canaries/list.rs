@@ -210,6 +210,8 @@ canaries! {
     #[ignore = "long simulation: .ci/long runs it"]
     transfer_without_its_conditions, "transfer without its conditions", (7, 120), &["Exact sum"],
         || always(|| StripsConditions(|_| true));
+    turn_given_to_a_new_waiter, "turn given to a new waiter", (0, 5), &["Lock order"],
+        || edit_queries(Edit::Turn(|request, reply| reply.is_turn |= request.place == 0));
     resume_key_moved_on, "resume key moved on", (0, 5), &["which existed throughout"],
         || edit_queries(Edit::Page(queries::move_resume_key));
     change_record_dropped, "change record dropped", (0, 5), &["skipped the write"],

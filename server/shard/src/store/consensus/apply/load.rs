@@ -60,6 +60,10 @@ impl Inputs {
         self.states[self.position(keyspace, key)?].as_ref()
     }
 
+    pub(super) fn iter(&self) -> impl Iterator<Item = (KeyspaceId, &Bytes, &Option<Stored>)> {
+        self.keys.iter().zip(&self.states).map(|(wanted, stored)| (wanted.keyspace, &wanted.key, stored))
+    }
+
     /// Records a write, if a command of the entry reads its key.
     pub(super) fn update(&mut self, keyspace: KeyspaceId, key: &[u8], stored: Option<&Stored>) {
         if let Some(at) = self.position(keyspace, key) {

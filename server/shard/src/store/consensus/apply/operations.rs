@@ -8,9 +8,10 @@ use crate::store::handlers::ApplyHandler;
 use crate::store::shard_state::{ShardState, Slot};
 use bytes::Bytes;
 use ringkv_core::command::{Stored, evaluate};
+use ringkv_core::lock_queue::LockQueues;
 use ringkv_core::sessions::{ApplyDecision, Sessions};
 use ringkv_storage::tree::{LookupKey, Write};
-use ringkv_wire::command::{Command, encode_results};
+use ringkv_wire::command::{Check, Command, Condition, encode_results};
 use ringkv_wire::entry::{Entry, EntryRequest, OpKind, Operation};
 use ringkv_wire::ids::{ClientId, KeyspaceId};
 use ringkv_wire::msg::client::WriteResult;
@@ -28,13 +29,16 @@ impl<H: Host> ApplyHandler<'_, H> {
         batch: &Batch<'_>,
         inputs: Inputs,
     ) -> (Vec<WriteResult>, usize) {
-        let ShardState { tree, replica, generation, .. } = &mut self.shards[slot];
+        let ShardState { shard, tree, replica, generation, .. } = &mut self.shards[slot];
         let (requests, ops) = (&batch.operations.requests[..], &batch.operations.ops);
         if entry.generation != *generation {
             return (vec![WriteResult::new(Status::Moved, 0); ops.len()], 0);
         }
         let logs = &replica.sessions.change_logs;
         let is_watched = !logs.is_empty() && ops.iter().any(|op| logs.get(op.keyspace).is_some());
+        let queues = self.consensus.lock_queues.get_mut(&(*shard, *generation));
+        let is_awaited =
+            queues.as_ref().is_some_and(|queues| ops.iter().any(|op| queues.contains(op.keyspace, op.key)));
         let mut admission = Admission {
             sessions: &mut replica.sessions,
             requests,
@@ -42,7 +46,7 @@ impl<H: Host> ApplyHandler<'_, H> {
             entry,
             results: Vec::with_capacity(ops.len()),
         };
-        if batch.commands.is_empty() && !is_watched {
+        if batch.commands.is_empty() && !is_watched && !is_awaited {
             // The iterator is lazy: `write_batch` drives it, which also fills the results.
             let writes = ops.iter().filter_map(|op| {
                 let version = admission.admit(op)?;
@@ -73,6 +77,9 @@ impl<H: Host> ApplyHandler<'_, H> {
         tree.write_batch(entry.index, &entry.body, writes.clone());
         if is_watched {
             record_changes(tree, &mut admission.sessions.change_logs, entry, writes);
+        }
+        if let Some(queues) = queues {
+            state.update_lock_queues(queues, batch, entry.log_time_ms, self.env.timing.iteration_start().boot_ns);
         }
         (admission.results, written_bytes)
     }
@@ -154,6 +161,22 @@ impl EntryState {
                 WriteResult { status: Status::Ok, version, output: encode_results(&evaluation.results) }
             }
             Err(abort) => WriteResult { status: Status::Aborted, version, output: abort.encode() },
+        }
+    }
+
+    /// Tells `queues` the state of each key that the entry has read or written, and the waiters that have left.
+    fn update_lock_queues<R>(&self, queues: &mut LockQueues<R>, batch: &Batch<'_>, log_time_ms: u64, now_ns: u64) {
+        let writes = self.writes.iter().map(|write| (write.keyspace, &write.key, &write.stored));
+        for (keyspace, key, stored) in self.inputs.iter().chain(writes) {
+            let left_ms = stored.as_ref().map_or(0, |stored| stored.expiry_ms.saturating_sub(log_time_ms));
+            queues.set_held(keyspace, key, now_ns.saturating_add(left_ms.saturating_mul(1_000_000)));
+            stored.iter().flat_map(|stored| &stored.value).for_each(|owner| queues.leave(keyspace, key, owner));
+        }
+        // A waiter gives up by sending the release, whose condition names it.
+        for (keyspace, command) in batch.commands() {
+            if let [Condition { key, check: Check::Value(owner) }] = &command.conditions[..] {
+                queues.leave(keyspace, key, owner);
+            }
         }
     }
 

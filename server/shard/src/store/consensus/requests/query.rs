@@ -1,5 +1,6 @@
 //! Serves queries, after the replication layer has confirmed them like any other read.
 
+mod lock;
 pub(crate) mod scan;
 pub(crate) mod watch;
 
@@ -27,6 +28,11 @@ impl<H: Host> QueryHandler<'_, H> {
         match query.kind {
             QueryKind::Scan => self.serve_scan(slot, read, header, query),
             QueryKind::Watch => self.serve_watch(slot, read, header, query),
+            QueryKind::Lock => {
+                if let Err(status) = self.queue_waiter(slot, &read, query) {
+                    self.replies().reject_with(read.reply_to, StatusHeader { status, ..header });
+                }
+            }
         }
     }
 }

@@ -43,8 +43,7 @@ impl<H: Host> ReadHandler<'_, H> {
             return self.replies().reject(reply_to, Status::Malformed);
         };
         let store_us = reply_to.elapsed_us(self.env.host.now());
-        let level =
-            if query.kind == QueryKind::Watch && level.allows_stale() { ReadLevel::Linearizable } else { level };
+        let level = if query.kind.is_long_poll() && level.allows_stale() { ReadLevel::Linearizable } else { level };
         let op = if query.kind == QueryKind::Scan { Operation::Scan } else { Operation::Other };
         let read = PendingRead::new(ReplyTo { op, ..reply_to }, &header, ReadTarget::Query(query));
         self.confirm_read(now, read, &header, (level, min_index), store_us);

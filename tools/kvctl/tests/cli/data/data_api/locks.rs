@@ -29,7 +29,7 @@ pub async fn dropped_and_cancelled_locks_are_released(client: &Client) {
     client.lock("dropped", HOUR).await.unwrap().release().await.unwrap();
     {
         // The acquire is applied, but its future never sees the reply.
-        let mut acquire = pin!(client.lock("cancelled", HOUR));
+        let mut acquire = pin!(client.try_lock("cancelled", HOUR));
         assert!(poll_immediate(&mut acquire).await.is_none());
         while client.get("cancelled").await.unwrap().is_none() {}
     }

@@ -1,9 +1,10 @@
-//! Flaws in the replies to scans and watches.
+//! Flaws in the replies to scans, watches and lock waiters.
 
 use bytes::Bytes;
 use kvsim::world::flaw::Flaw;
 use ringkv_wire::frame::{Kind, Message};
 use ringkv_wire::ids::ShardId;
+use ringkv_wire::msg::lock::{TurnReply, TurnRequest};
 use ringkv_wire::msg::query::{Query, QueryKind, QueryReply, QueryRequest};
 use ringkv_wire::msg::scan::ScanReply;
 use ringkv_wire::msg::watch::{Change, Changes, PollReply, PollRequest};
@@ -19,6 +20,8 @@ pub enum Edit {
     Page(fn(&mut ScanReply)),
     /// Edits the reply to a poll.
     Poll(fn(&PollRequest, &mut PollReply)),
+    /// Edits the reply to a lock waiter.
+    Turn(fn(&TurnRequest, &mut TurnReply)),
 }
 
 /// Applies an [`Edit`] to the replies of its kind.
@@ -61,6 +64,11 @@ impl Flaw for EditsQueries {
                 let mut reply = PollReply::decode(payload).expect("the store must send a valid reply to a poll");
                 edit(&PollRequest::decode(query.payload).expect("the client must send a valid poll"), &mut reply);
                 reply.encode(&mut body);
+            }
+            (Edit::Turn(edit), QueryKind::Lock) => {
+                let mut reply = TurnReply::decode(payload).expect("the store must send a valid reply to a waiter");
+                edit(&TurnRequest::decode(query.payload).expect("the client must send a valid request"), &mut reply);
+                body.extend(reply.encode());
             }
             _ => return,
         }

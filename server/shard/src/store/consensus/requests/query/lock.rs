@@ -1,0 +1,54 @@
+//! Holds the requests of lock waiters in the [queues](ringkv_core::lock_queue) of the shards that the store leads.
+
+use crate::host::Host;
+use crate::store::consensus::requests::lookup::PendingRead;
+use crate::store::handlers::QueryHandler;
+use crate::store::shard_state::Slot;
+use ringkv_core::lock_queue::LockQueues;
+use ringkv_storage::tree::LookupKey;
+use ringkv_wire::ids::Now;
+use ringkv_wire::msg::lock::TurnRequest;
+use ringkv_wire::msg::query::Query;
+use ringkv_wire::status::Status;
+
+/// Maximum number of waiters in a store. Further ones are rejected as busy.
+const WAITERS_MAX: usize = 32_768;
+
+impl<H: Host> QueryHandler<'_, H> {
+    /// Accepts a confirmed request, or returns the status for its rejection.
+    pub(super) fn queue_waiter(&mut self, slot: Slot, read: &PendingRead, query: Query) -> Result<(), Status> {
+        let (state, request) = (&self.shards[slot], TurnRequest::decode(query.payload).map_err(|_| Status::Malformed)?);
+        let key = LookupKey::new(query.keyspace, &request.key);
+        state.check_ownership(&self.env.map, read.epoch, key).map_or(Ok(()), Err)?;
+        let has_room = self.consensus.lock_queues.values().map(LockQueues::waiters).sum::<usize>() < WAITERS_MAX;
+        let queues = self.consensus.lock_queues.entry((state.shard, state.generation)).or_default();
+        let (reply_to, applied) = (read.reply_to, state.replica.applied());
+        if !queues.wait(reply_to.received_ns, (query.keyspace, &request), reply_to, applied, has_room) {
+            return Err(Status::Busy);
+        }
+        // Waiters have their own limit, so that they cannot make the connection's other requests fail as busy.
+        self.net.conns.remove_in_flight(reply_to.conn);
+        Ok(())
+    }
+
+    /// Answers the waiters whose turn has come or whose wait has ended, and those of shards with another leader.
+    pub(crate) fn answer_lock_waiters(&mut self, now: Now) {
+        let mut all = std::mem::take(&mut self.consensus.lock_queues);
+        all.retain(|&(shard, generation), queues| {
+            match self.shards.leader_slot(self.env, shard, generation) {
+                Ok(slot) => queues.take_replies(now.boot_ns).into_iter().for_each(|(reply_to, reply)| {
+                    self.counters.lock_waits += 1;
+                    self.net.conns.add_in_flight(reply_to.conn, 1);
+                    let header = self.replies().status_header(Some(slot), Status::Ok);
+                    self.replies().send_query_reply(reply_to, header, &reply.encode());
+                }),
+                Err((slot, status)) => std::mem::take(queues).into_requests().for_each(|reply_to| {
+                    self.net.conns.add_in_flight(reply_to.conn, 1);
+                    self.replies().reject_for(slot, reply_to, status);
+                }),
+            }
+            queues.waiters() > 0
+        });
+        self.consensus.lock_queues = all;
+    }
+}
