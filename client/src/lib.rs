@@ -103,7 +103,7 @@
 //! already sent may still be applied.
 //!
 //! # Watches
-//! [`Client::watch`] reports the writes to a key or a range without gaps, and can resume from a
+//! [`Client::watch`] reports the writes and expiries of a key or a range without gaps, and can resume from a
 //! [`Cursor`](watch::Cursor). The keyspace must record its changes; see [`Client::set_watch_retention`].
 //!
 //! # Eventual keyspaces

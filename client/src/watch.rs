@@ -8,11 +8,11 @@ use crate::fork::Process;
 use crate::internal::{ClientExt, Detail};
 use crate::key::IntoRange;
 use crate::request::{Async, Mode, Plain, Subscribe, Task};
-use crate::{Bytes, Client, Error, ErrorKind, Result, clock};
+use crate::{Client, Error, ErrorKind, Result, clock};
 use futures_util::future::BoxFuture;
 use futures_util::stream::{FusedStream, FuturesUnordered, Stream, StreamExt};
-use ringkv_session::ShardId;
 use ringkv_session::watch::Watcher;
+use ringkv_session::{QueryReply, ShardId};
 use std::fmt;
 use std::future::poll_fn;
 use std::pin::Pin;
@@ -21,8 +21,10 @@ use std::task::{Context, Poll, ready};
 /// The writes to a range of keys, from [`Client::watch`]. The watch of a blocking client is an [`Iterator`].
 ///
 /// Each write is reported once, in version order within its shard, also across failovers. Writes to different shards
-/// have no order. The expiry of a key is not a write. Read the watch with [`Watch::next_batch`], or as a [`Stream`] of
-/// single events. The stream ends after the first error that a retry cannot cure. Both ways are cancellation-safe.
+/// have no order. The [expiry](Event::is_expiry) of a key is reported too, about 0.5 s after its TTL has ended.
+///
+/// Read the watch with [`Watch::next_batch`], or as a [`Stream`] of single events. The stream ends after the first
+/// error that a retry cannot cure. Both ways are cancellation-safe.
 ///
 /// A watch that is not read stops polling. It then holds at most one reply per shard, which is about 256 KiB plus one
 /// value or one command. Dropping the watch ends it.
@@ -43,7 +45,7 @@ pub struct Watch<M = Async> {
     pub(crate) client: Client<M>,
     watcher: Watcher,
     /// The open polls outlive a dropped [`Watch::next_batch`], so no reply is lost.
-    polls: FuturesUnordered<BoxFuture<'static, (ShardId, Result<Bytes, Detail>)>>,
+    polls: FuturesUnordered<BoxFuture<'static, (ShardId, Result<QueryReply, Detail>)>>,
     /// The process that has opened the polls.
     process: Process,
     /// Whether the stream has returned its last error.
@@ -160,7 +162,7 @@ impl<M: Mode> Watch<M> {
         if self.is_terminated {
             return Poll::Ready(None);
         }
-        let item = ready!(self.poll_until(cx, Watcher::next_event));
+        let item = ready!(self.poll_until(cx, |watcher| watcher.next_event(clock::now())));
         self.is_terminated = item.is_err() && self.watcher.has_ended();
         Poll::Ready(Some(item.map(detach_event)))
     }
@@ -180,12 +182,12 @@ impl<M: Mode> Watch<M> {
             }
             while let Some((shard, call)) = self.watcher.next_poll() {
                 let calls = calls.clone();
-                let poll = async move { (shard, results::query(calls.submit(call).await).map(|reply| reply.payload)) };
+                let poll = async move { (shard, results::query(calls.submit(call).await)) };
                 self.polls.push(Box::pin(poll));
             }
             let mut has_replies = false;
-            while let Poll::Ready(Some((shard, payload))) = self.polls.poll_next_unpin(cx) {
-                self.watcher.on_reply(shard, payload);
+            while let Poll::Ready(Some((shard, reply))) = self.polls.poll_next_unpin(cx) {
+                self.watcher.on_reply(shard, reply);
                 has_replies = true;
             }
             if !has_replies {

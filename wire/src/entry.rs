@@ -35,6 +35,8 @@ pub enum EntryKind {
     Split = 8,
     /// Makes each replica hash a range of its keys. The body is the first key after its big-endian keyspace, or empty.
     Verify = 9,
+    /// Reports the end of TTLs to watchers; see [`DueTimers`](crate::msg::watch::DueTimers).
+    Expire = 10,
 }
 
 impl EntryKind {
@@ -49,6 +51,7 @@ impl EntryKind {
             7 => Ok(EntryKind::Objects),
             8 => Ok(EntryKind::Split),
             9 => Ok(EntryKind::Verify),
+            10 => Ok(EntryKind::Expire),
             _ => Err(WireError::InvalidValue { what: "entry kind", got: u64::from(v) }),
         }
     }

@@ -15,7 +15,8 @@ use bytes::Bytes;
 use ringkv_wire::command::{self, StepResult};
 use ringkv_wire::ids::{KeyspaceId, StoreId};
 use ringkv_wire::msg::client::ReadLevel;
-use ringkv_wire::msg::query::{Query, QueryReply};
+use ringkv_wire::msg::client::StatusHeader;
+use ringkv_wire::msg::query::Query;
 use ringkv_wire::ring::topology::ClusterMap;
 use ringkv_wire::value::Value;
 use std::sync::Arc;
@@ -197,6 +198,17 @@ impl Commit {
     pub fn changed(&self, step: usize) -> Option<bool> {
         if let StepResult::Changed(changed) = self.results.get(step)? { Some(*changed) } else { None }
     }
+}
+
+/// The reply to a [`Command::Query`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct QueryReply {
+    /// The status, and the applied index that the payload reflects.
+    pub header: StatusHeader,
+    /// The result. It is empty if the shard has split.
+    pub payload: Bytes,
+    /// The time at which the session received the reply, boot ns. The caller may take it much later.
+    pub received_ns: u64,
 }
 
 /// The result of a call. The variant corresponds to the call's [`Command`].

@@ -14,7 +14,7 @@ mod tests;
 
 pub use cursor::Cursor;
 
-use crate::call::{Call, Command};
+use crate::call::{Call, Command, QueryReply};
 use crate::error::{Advice, Cause, Error, Failure};
 use crate::scope::RingScope;
 use bytes::Bytes;
@@ -34,17 +34,20 @@ use std::time::Duration;
 /// A watcher without events reports a moved cursor this many times per retention.
 const PROGRESS_REPORTS_PER_RETENTION: u64 = 4;
 
-/// One write to a watched key.
+/// One write to a watched key, or its expiry.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Event {
-    /// The key. Like the value, it keeps the buffer of a whole reply alive, so copy what you retain for long.
+    /// The key.
     pub key: Bytes,
-    /// The new value, or `None` for a delete.
+    /// The new value, or `None` for a delete or an expiry.
     pub value: Option<Bytes>,
-    /// The version of the write. The writes of one atomic command share it.
+    /// Whether the key is absent because its TTL has ended.
+    pub is_expiry: bool,
+    /// The version of the write. The writes of one atomic command share it. An expiry has a version of its own.
     pub version: u64,
-    /// The time for which the value lives, counted from the write. `None` if it does not expire.
+    /// The time that the value had left when the watch returned the event, or `None` if it has no TTL. Zero means that
+    /// the TTL has ended, and a later event of the key follows.
     pub ttl: Option<Duration>,
     /// The key's shard. Versions are comparable only within a shard, or for one key.
     #[doc(hidden)]
@@ -94,8 +97,22 @@ struct ShardWatch {
     /// The position after `events`, from which the next poll reads. `None` until the shard has told its end.
     received: Option<Position>,
     /// `None` stands for a change of an ancestor to a key that another shard owns now. Positions count it too.
-    events: VecDeque<Option<Event>>,
+    events: VecDeque<Option<Buffered>>,
     is_polling: bool,
+}
+
+/// An event that the application has not taken.
+#[derive(Debug)]
+struct Buffered {
+    event: Event,
+    received_ns: u64,
+}
+
+impl Buffered {
+    fn take(self, now: Now) -> Event {
+        let age = Duration::from_millis(now.boot_ns.saturating_sub(self.received_ns) / 1_000_000);
+        Event { ttl: self.event.ttl.map(|ttl| ttl.saturating_sub(age)), ..self.event }
+    }
 }
 
 impl ShardWatch {
@@ -204,18 +221,19 @@ impl Watcher {
         }
     }
 
-    /// Takes the result of the poll of `shard`: the payload of the reply, or the error of the call. An empty payload
-    /// says that the shard has split.
-    pub fn on_reply(&mut self, shard: ShardId, payload: Result<Bytes, Error>) {
+    /// Takes the result of the poll of `shard`. An empty payload says that the shard has split.
+    pub fn on_reply(&mut self, shard: ShardId, reply: Result<QueryReply, Error>) {
         let Some(&at) = self.indexes.get(&shard) else { return };
         if !std::mem::take(&mut self.shards[at].is_polling) {
             return;
         }
-        if payload.as_ref().is_ok_and(Bytes::is_empty) && !self.ring.children(shard).is_empty() {
+        if reply.as_ref().is_ok_and(|reply| reply.payload.is_empty()) && !self.ring.children(shard).is_empty() {
             return self.on_split(at);
         }
-        let result = payload.and_then(|payload| match PollReply::decode(payload).map_err(|_| malformed(shard))? {
-            PollReply::Changes(changes) => self.on_changes(at, &changes).map_err(|_| malformed(shard)),
+        let result = reply.and_then(|reply| match PollReply::decode(reply.payload).map_err(|_| malformed(shard))? {
+            PollReply::Changes(changes) => {
+                self.on_changes(at, &changes, reply.received_ns).map_err(|_| malformed(shard))
+            }
             PollReply::Disabled => Err(Error::WatchDisabled(self.keyspace_name.clone())),
             PollReply::Compacted => Err(Error::Compacted { shard }),
             PollReply::UnknownPosition => Err(Error::WatchCursor("the cluster has never had its position")),
@@ -247,7 +265,7 @@ impl Watcher {
         }
     }
 
-    fn on_changes(&mut self, at: usize, changes: &Changes) -> Result<(), WireError> {
+    fn on_changes(&mut self, at: usize, changes: &Changes, received_ns: u64) -> Result<(), WireError> {
         self.retention_ms = changes.setting.retention_ms;
         let shard = &mut self.shards[at];
         let Some(received) = &mut shard.received else {
@@ -257,7 +275,7 @@ impl Watcher {
         let events = decode_events(shard.id, &changes.encoded)?;
         let repeated = received.delivered.min(events.len() as u64);
         *received = Position { record: changes.next, delivered: received.delivered - repeated };
-        let own = |event: Event| self.ring.owns(event.shard, &event.key).then_some(event);
+        let own = |event: Event| self.ring.owns(event.shard, &event.key).then_some(Buffered { event, received_ns });
         shard.events.extend(events.into_iter().skip(repeated as usize).map(own));
         match (changes.is_partial, !shard.has_events()) {
             (true, _) => self.due.push(at),
@@ -301,7 +319,7 @@ impl Watcher {
     }
 
     /// Returns the next event or [error](Watcher::take_error), or `None` if the driver must wait for a reply.
-    pub fn next_event(&mut self) -> Option<Result<Event, Error>> {
+    pub fn next_event(&mut self, now: Now) -> Option<Result<Event, Error>> {
         if let Some(error) = self.take_error() {
             return Some(Err(error));
         }
@@ -312,7 +330,7 @@ impl Watcher {
             self.ready.pop_front();
             self.on_events_taken(at);
         }
-        Some(Ok(event))
+        Some(Ok(event.take(now)))
     }
 
     /// Returns all events that have arrived or an [error](Watcher::take_error), or `None` if the driver must wait for a
@@ -331,7 +349,7 @@ impl Watcher {
         }
         let mut events = Vec::new();
         while let Some(at) = self.ready.pop_front() {
-            events.extend(self.shards[at].events.drain(..).flatten());
+            events.extend(self.shards[at].events.drain(..).flatten().map(|event| event.take(now)));
             self.on_events_taken(at);
         }
         (self.has_moved, self.reported_ns) = (false, Some(now.boot_ns));
@@ -355,7 +373,7 @@ fn decode_events(shard: ShardId, encoded: &Bytes) -> Result<Vec<Event>, WireErro
         let change = Change::decode(&mut rest)?;
         let value = change.take_value(&mut rest)?.map(|value| encoded.slice_ref(value));
         let (key, ttl) = (encoded.slice_ref(change.key), change.ttl_ms.map(Duration::from_millis));
-        events.push(Event { key, value, version: change.version, ttl, shard });
+        events.push(Event { key, value, is_expiry: change.is_expiry, version: change.version, ttl, shard });
     }
     Ok(events)
 }

@@ -4,10 +4,9 @@ use crate::bytes::detach_value;
 use crate::call_queue::{Interrupted, Reason, Reply};
 use crate::{Error, Outcome, Result, Value, WriteAck};
 use ringkv_session::{
-    Cause, Commit, Completion, Error as Detail, EventualReply, Failure, MultiGetResults, Object, ReadSource,
-    SessionStats, Status, StepResult,
+    Cause, Commit, Completion, Error as Detail, EventualReply, Failure, MultiGetResults, Object, QueryReply,
+    ReadSource, SessionStats, Status, StepResult,
 };
-use ringkv_wire::msg::query::QueryReply;
 use ringkv_wire::ring::topology::ClusterMap;
 use std::sync::Arc;
 

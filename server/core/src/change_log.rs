@@ -5,9 +5,11 @@
 //! depend only on the applied entries, so they are identical on every replica.
 //!
 //! [`Recorder`] turns writes into records, and [`Collector`] turns records into the reply to a poll.
+//! [`timers`] finds the keys whose expiry a log must report.
 
 mod collector;
 mod recorder;
+pub mod timers;
 
 #[cfg(test)]
 mod tests;
@@ -25,6 +27,8 @@ use ringkv_wire::ring::topology::{ClusterMap, WatchSetting};
 const CONTINUES: u8 = 1;
 /// A flag in a record's first byte: the value of the last change is stored under a key of its own.
 const VALUE_APART: u8 = 2;
+/// A flag in a record's first byte: the log time of its entry follows, from which the TTLs count.
+const HAS_TIME: u8 = 4;
 
 /// The key of a record, or of a value that is stored apart, in [`KeyspaceId::change_log`].
 pub type RecordKey = [u8; 17];
@@ -69,6 +73,7 @@ pub struct ChangeLogs {
     epoch: u64,
     /// Sorted by keyspace.
     logs: Vec<ChangeLog>,
+    has_timers: bool,
 }
 
 impl ChangeLogs {
@@ -82,6 +87,11 @@ impl ChangeLogs {
         self.epoch
     }
 
+    /// Returns whether the shard keeps [`timers`] for its watched keyspaces.
+    pub fn has_timers(&self) -> bool {
+        self.has_timers
+    }
+
     /// Returns the log of `keyspace`, if it is watched.
     pub fn get(&self, keyspace: KeyspaceId) -> Option<ChangeLog> {
         self.position(keyspace).map(|at| self.logs[at])
@@ -91,20 +101,24 @@ impl ChangeLogs {
         self.logs.binary_search_by_key(&keyspace, |log| log.keyspace).ok()
     }
 
-    fn settings(&self) -> impl Iterator<Item = (KeyspaceId, WatchSetting)> {
+    /// Returns the watched keyspaces with their settings.
+    pub fn settings(&self) -> impl Iterator<Item = (KeyspaceId, WatchSetting)> {
         self.logs.iter().map(|log| (log.keyspace, log.setting))
     }
 
-    /// Returns the entry that the leader of a shard of `pool` must propose, if `map` has newer settings.
+    /// Returns the entry that the leader of a shard of `pool` must propose, if `map` has newer settings or the
+    /// logs lack timers.
     pub fn pending_settings(&self, map: &ClusterMap, pool: u8) -> Option<WatchedKeyspaces> {
         let in_pool = map.keyspaces.iter().filter(|info| info.pool == pool);
         let wanted = in_pool.filter_map(|info| Some((info.id, info.watch?)));
         let differs = map.epoch > self.epoch && !wanted.clone().eq(self.settings());
-        differs.then(|| WatchedKeyspaces { epoch: map.epoch, keyspaces: wanted.collect() })
+        let is_due = differs || !(self.has_timers || self.is_empty());
+        is_due.then(|| WatchedKeyspaces { epoch: map.epoch, keyspaces: wanted.collect(), has_timers: true })
     }
 
-    /// Applies an entry with new settings. An entry of a leader with an older map changes nothing.
+    /// Applies an entry with new settings. An entry of a leader with an older map changes no log.
     pub fn apply(&mut self, watched: &WatchedKeyspaces) {
+        self.has_timers |= watched.has_timers;
         if watched.epoch <= self.epoch {
             return;
         }
@@ -112,7 +126,7 @@ impl ChangeLogs {
             let same = self.get(keyspace).filter(|log| log.setting.since_epoch == setting.since_epoch);
             ChangeLog { keyspace, setting, end: same.map_or(0, |log| log.end) }
         };
-        *self = ChangeLogs { epoch: watched.epoch, logs: watched.keyspaces.iter().map(log).collect() };
+        (self.epoch, self.logs) = (watched.epoch, watched.keyspaces.iter().map(log).collect());
     }
 
     /// Appends the logs to `out`, or nothing if the shard has never had one.
@@ -120,7 +134,8 @@ impl ChangeLogs {
         if self.epoch == 0 {
             return;
         }
-        WatchedKeyspaces { epoch: self.epoch, keyspaces: self.settings().collect() }.encode(out);
+        WatchedKeyspaces { epoch: self.epoch, keyspaces: self.settings().collect(), has_timers: self.has_timers }
+            .encode(out);
         self.logs.iter().for_each(|log| out.put_u64(log.end));
     }
 
@@ -129,8 +144,8 @@ impl ChangeLogs {
         if r.remaining() == 0 {
             return Ok(ChangeLogs::default());
         }
-        let WatchedKeyspaces { epoch, keyspaces } = WatchedKeyspaces::decode(r)?;
+        let WatchedKeyspaces { epoch, keyspaces, has_timers } = WatchedKeyspaces::decode(r)?;
         let logs = keyspaces.into_iter().map(|(keyspace, setting)| Ok(ChangeLog { keyspace, setting, end: r.u64()? }));
-        Ok(ChangeLogs { epoch, logs: logs.collect::<Result<_, WireError>>()? })
+        Ok(ChangeLogs { epoch, logs: logs.collect::<Result<_, WireError>>()?, has_timers })
     }
 }

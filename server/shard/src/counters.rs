@@ -67,6 +67,8 @@ counters! {
     watch_polls_compacted,
     /// Tasks that read change records from disk for a poll.
     watch_disk_reads,
+    /// Expiries of keys that replicas have added to change logs.
+    expiries_recorded,
     /// Requests of lock waiters that were answered.
     lock_waits,
     /// The part of `reads` that a follower served.

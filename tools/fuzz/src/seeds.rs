@@ -151,7 +151,8 @@ pub fn replies() -> Vec<Vec<u8>> {
     let found = ReadResult::Found(Value { value: Bytes::from_static(b"10"), version: 9, ttl: None });
     let read = [found, ReadResult::Absent, ReadResult::Retry, ReadResult::Unreadable];
     let rows = vec![ScanRow { key: "a".into(), value: "10".into(), version: 9, ttl_ms: 500 }];
-    let deletion = encoded(|out| Change { version: 9, ttl_ms: None, key: b"a", value_bytes: None }.encode(out));
+    let deletion =
+        encoded(|out| Change { version: 9, ttl_ms: None, key: b"a", value_bytes: None, is_expiry: false }.encode(out));
     let setting = WatchSetting { since_epoch: 4, retention_ms: 60_000 };
     let changes = Changes { setting, next: 10, is_partial: false, encoded: deletion.into() };
     vec![

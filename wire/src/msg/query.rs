@@ -103,7 +103,7 @@ impl QueryRequest {
 pub struct QueryReply {
     /// The status, and the applied index that the payload reflects.
     pub header: StatusHeader,
-    /// The result. It is empty in a rejection. A client session returns an empty result if the shard has split.
+    /// The result. It is empty in a rejection.
     pub payload: Bytes,
 }
 

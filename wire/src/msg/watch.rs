@@ -1,4 +1,4 @@
-//! The payloads of a watch poll, and the entry that turns a shard's change logs on and off (PROTOCOL.md §6.12).
+//! The payloads of a watch poll, and the entries that maintain a shard's change logs (PROTOCOL.md §6.12).
 //!
 //! A shard numbers the change records of each watched keyspace from 0, without gaps. A poll asks for the changes of a
 //! key range from one record on, and the leader holds it until there are some.
@@ -6,6 +6,7 @@
 use crate::codec::{Put, Reader, WireError};
 use crate::entry::check_limit;
 use crate::ids::KeyspaceId;
+use crate::limits::OPERATIONS_MAX;
 use crate::range::KeyRange;
 use crate::ring::topology::WatchSetting;
 use bytes::Bytes;
@@ -60,12 +61,14 @@ pub struct Changes {
 pub struct Change<'a> {
     /// The version of the write.
     pub version: u64,
-    /// The time for which the value lives from the write on, ms. `None` if it does not expire.
+    /// The rest of the TTL in ms, which may be 0: as of the write in a record, and as of the poll in a reply.
     pub ttl_ms: Option<u64>,
     /// The key, 1 to 65,535 bytes.
     pub key: &'a [u8],
-    /// The length of the value, or `None` for a delete.
+    /// The length of the value, or `None` for a delete or an expiry.
     pub value_bytes: Option<u32>,
+    /// Whether the key is absent because its TTL has ended.
+    pub is_expiry: bool,
 }
 
 /// The body of an [`EntryKind::Watch`](crate::entry::EntryKind::Watch) entry.
@@ -75,10 +78,68 @@ pub struct WatchedKeyspaces {
     pub epoch: u64,
     /// All watched keyspaces of the shard's pool, sorted by ID.
     pub keyspaces: Vec<(KeyspaceId, WatchSetting)>,
+    /// Whether the shard keeps a [`Timer`] for each TTL from now on. It is false in the entries of earlier builds, so
+    /// that a replica which replays them ends with the same tree as one that has flushed them.
+    pub has_timers: bool,
+}
+
+/// The end of the TTL of a write to a watched keyspace. A later write may have replaced the value.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Timer {
+    /// The log time at which the TTL ends, ms.
+    pub expiry_ms: u64,
+    /// The key, 1 to 65,535 bytes.
+    pub key: Bytes,
+}
+
+/// The body of an [`EntryKind::Expire`](crate::entry::EntryKind::Expire) entry.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct DueTimers {
+    /// The keyspace of the keys.
+    pub keyspace: KeyspaceId,
+    /// At most 1,024 different timers.
+    pub timers: Vec<Timer>,
 }
 
 /// The value length that marks a delete.
 const DELETED: u32 = u32::MAX;
+/// The value length that marks an expiry.
+const EXPIRED: u32 = u32::MAX - 1;
+/// The encoding of a TTL that has ended, because 0 stands for none.
+const TTL_ENDED: u64 = u64::MAX;
+
+/// Returns the XXH3-128 hash that stands for `key` where the key itself may be too long (FORMAT.md §5.1).
+pub fn key_digest(key: &[u8]) -> [u8; 16] {
+    xxhash_rust::xxh3::xxh3_128(key).to_be_bytes()
+}
+
+impl DueTimers {
+    /// Returns the body of the entry.
+    pub fn encode(&self) -> Vec<u8> {
+        let mut out = Vec::new();
+        out.put_u32(self.keyspace.0);
+        out.put_u32(self.timers.len() as u32);
+        for Timer { expiry_ms, key } in &self.timers {
+            out.put_u64(*expiry_ms);
+            out.put_u16(key.len() as u16);
+            out.put(key);
+        }
+        out
+    }
+
+    /// Decodes the body of an entry.
+    pub fn decode(body: Bytes) -> Result<DueTimers, WireError> {
+        let mut r = Reader::new(body);
+        let (keyspace, count) = (KeyspaceId(r.u32()?), r.count("timers", 10)?);
+        check_limit("timers", count, OPERATIONS_MAX)?;
+        let timers = (0..count).map(|_| {
+            let (expiry_ms, key_bytes) = (r.u64()?, r.u16()?);
+            Ok(Timer { expiry_ms, key: r.take(key_bytes.into())? })
+        });
+        let timers = timers.collect::<Result<_, WireError>>()?;
+        r.finish().map(|()| DueTimers { keyspace, timers })
+    }
+}
 
 impl PollRequest {
     /// Appends the encoded request to `out`.
@@ -137,8 +198,8 @@ impl<'a> Change<'a> {
     /// Appends the change without its value to `out`. The value follows it.
     pub fn encode(&self, out: &mut Vec<u8>) {
         out.put_u64(self.version);
-        out.put_u64(self.ttl_ms.unwrap_or(0));
-        out.put_u32(self.value_bytes.unwrap_or(DELETED));
+        out.put_u64(self.ttl_ms.map_or(0, |ms| if ms == 0 { TTL_ENDED } else { ms }));
+        out.put_u32(self.value_bytes.unwrap_or(if self.is_expiry { EXPIRED } else { DELETED }));
         out.put_u16(self.key.len() as u16);
         out.put(self.key);
     }
@@ -147,9 +208,11 @@ impl<'a> Change<'a> {
     pub fn decode(bytes: &mut &'a [u8]) -> Result<Change<'a>, WireError> {
         let version = u64::from_le_bytes(take_array(bytes)?);
         let ttl_ms = Some(u64::from_le_bytes(take_array(bytes)?)).filter(|&ms| ms != 0);
-        let value_bytes = Some(u32::from_le_bytes(take_array(bytes)?)).filter(|&length| length != DELETED);
+        let ttl_ms = ttl_ms.map(|ms| if ms == TTL_ENDED { 0 } else { ms });
+        let length = u32::from_le_bytes(take_array(bytes)?);
+        let (value_bytes, is_expiry) = ((length < EXPIRED).then_some(length), length == EXPIRED);
         let key_bytes = u16::from_le_bytes(take_array(bytes)?);
-        Ok(Change { version, ttl_ms, key: take(bytes, key_bytes.into())?, value_bytes })
+        Ok(Change { version, ttl_ms, key: take(bytes, key_bytes.into())?, value_bytes, is_expiry })
     }
 
     /// Takes the change's value from the start of `bytes`. Returns `None` for a delete.
@@ -162,7 +225,8 @@ impl WatchedKeyspaces {
     /// Appends the encoded list to `out`.
     pub fn encode(&self, out: &mut Vec<u8>) {
         out.put_u64(self.epoch);
-        out.put_u32(self.keyspaces.len() as u32);
+        out.put_u16(self.keyspaces.len() as u16);
+        out.put_u16(self.has_timers.into());
         for (keyspace, setting) in &self.keyspaces {
             out.put_u32(keyspace.0);
             setting.encode(out);
@@ -178,13 +242,14 @@ impl WatchedKeyspaces {
 
     /// Decodes a list, and checks its epoch and its order.
     pub fn decode(r: &mut Reader) -> Result<WatchedKeyspaces, WireError> {
-        let (epoch, count) = (r.u64()?, r.count("watched keyspaces", 20)?);
+        let (epoch, count, flags) = (r.u64()?, r.u16()?, r.u16()?);
+        check_limit("flags of watch settings", flags.into(), 1)?;
         let keyspaces = (0..count).map(|_| Ok((KeyspaceId(r.u32()?), WatchSetting::decode(r)?)));
         let keyspaces: Vec<_> = keyspaces.collect::<Result<_, WireError>>()?;
         if epoch == 0 || !keyspaces.is_sorted_by(|a, b| a.0 < b.0) {
             return Err(WireError::InvalidValue { what: "list of watched keyspaces of epoch", got: epoch });
         }
-        Ok(WatchedKeyspaces { epoch, keyspaces })
+        Ok(WatchedKeyspaces { epoch, keyspaces, has_timers: flags == 1 })
     }
 }
 

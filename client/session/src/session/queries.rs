@@ -12,14 +12,14 @@ use super::requests::{Request, RequestKind};
 use super::routing::not_strong;
 use crate::call::queued_key::Lane;
 use crate::call::table::{CallTimes, Payload};
-use crate::call::{CallId, Completion, KEY_OVERHEAD_BYTES};
+use crate::call::{CallId, Completion, KEY_OVERHEAD_BYTES, QueryReply};
 use crate::error::{Cause, Error};
 use crate::retry::{RetryDecision, backoff_ns, retry_decision};
 use bytes::Bytes;
 use ringkv_wire::frame::Kind;
 use ringkv_wire::ids::{Now, StoreId};
 use ringkv_wire::msg::client::{ReadLevel, StatusHeader};
-use ringkv_wire::msg::query::{Query, QueryReply, QueryRequest};
+use ringkv_wire::msg::query::{Query, QueryRequest};
 use ringkv_wire::status::Status;
 
 /// Maximum number of queries in flight per connection. With the parts of reads, it stays below a store's limit.
@@ -133,7 +133,7 @@ impl Session {
         let is_valid = shard.is_valid(map.shard_bits(shard)) && map.pool(shard.pool()).is_some();
         if is_valid && map.has_split(shard) {
             let header = StatusHeader { shard, epoch: map.epoch, ..StatusHeader::new(Status::Moved) };
-            let reply = QueryReply { header, payload: Bytes::new() };
+            let reply = QueryReply { header, payload: Bytes::new(), received_ns: now.boot_ns };
             return self.calls.complete(call, Completion::Query(Ok(Box::new(reply))));
         }
         self.record_attempt(call, 0, Cause::Replied(Status::Moved), false);
@@ -151,7 +151,8 @@ impl Session {
         let (call, header, lane) = (pending.call, meta.header, Lane::of_read(pending.level));
         self.apply_reply_header(now, s, lane, meta);
         if header.status == Status::Ok {
-            return self.calls.complete(call, Completion::Query(Ok(Box::new(QueryReply { header, payload }))));
+            let reply = QueryReply { header, payload, received_ns: now.boot_ns };
+            return self.calls.complete(call, Completion::Query(Ok(Box::new(reply))));
         }
         self.record_attempt(call, 0, Cause::Replied(header.status), false);
         let decision = retry_decision(header.status);

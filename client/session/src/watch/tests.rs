@@ -1,5 +1,6 @@
 use super::*;
 use ringkv_wire::ids::{ClusterId, NodeId};
+use ringkv_wire::msg::client::StatusHeader;
 use ringkv_wire::ring::hash::Routing;
 use ringkv_wire::ring::topology::{KeyspaceInfo, NodeInfo, PoolInfo, WatchSetting};
 
@@ -24,7 +25,7 @@ fn map() -> ClusterMap {
 fn changes(since_epoch: u64, next: u64, is_partial: bool, versions: &[u64]) -> PollReply {
     let mut encoded = Vec::new();
     for &version in versions {
-        Change { version, ttl_ms: None, key: b"k", value_bytes: None }.encode(&mut encoded);
+        Change { version, ttl_ms: Some(2_000), key: b"k", value_bytes: Some(0), is_expiry: false }.encode(&mut encoded);
     }
     let setting = WatchSetting { since_epoch, retention_ms: RETENTION_MS };
     PollReply::Changes(Changes { setting, next, is_partial, encoded: encoded.into() })
@@ -36,7 +37,8 @@ fn answer(watcher: &mut Watcher, reply: PollReply) -> (u64, u64) {
     let Command::Query(query) = call.command else { panic!("{call:?}") };
     let mut payload = Vec::new();
     reply.encode(&mut payload);
-    watcher.on_reply(shard, Ok(payload.into()));
+    let header = StatusHeader::new(Status::Ok);
+    watcher.on_reply(shard, Ok(QueryReply { header, payload: payload.into(), received_ns: 0 }));
     PollRequest::decode(query.payload).map(|request| (request.since_epoch, request.from)).unwrap()
 }
 
@@ -81,7 +83,7 @@ fn shard_is_not_polled_until_its_events_are_taken() {
     assert_eq!(answer(&mut watcher, changes(2, 7, false, &[1, 2])), (2, 5));
     for _ in 0..2 {
         assert!(watcher.next_poll().is_none());
-        watcher.next_event().unwrap().unwrap();
+        watcher.next_event(Now::default()).unwrap().unwrap();
     }
     assert_eq!(answer(&mut watcher, changes(2, 7, false, &[])), (2, 7));
 }
@@ -90,7 +92,7 @@ fn shard_is_not_polled_until_its_events_are_taken() {
 fn cursor_is_exact_after_each_event_even_if_replies_are_cut_differently() {
     let mut watcher = started();
     answer(&mut watcher, changes(2, 8, false, &[1, 2, 3]));
-    (0..2).for_each(|_| drop(watcher.next_event()));
+    (0..2).for_each(|_| drop(watcher.next_event(Now::default())));
     let cursor = watcher.cursor().to_string().parse().unwrap();
     let mut watcher = Watcher::resume(&map(), KEYSPACE, KeyRange::key("k"), &cursor).unwrap();
     assert_eq!(answer(&mut watcher, changes(2, 6, false, &[1])), (2, 5));
@@ -136,4 +138,12 @@ fn shards_start_in_the_same_log_and_a_final_error_follows_the_events() {
         assert!(matches!(versions_at(&mut watcher, 0), Some(Err(Error::Compacted { .. }))));
     }
     assert!(watcher.next_poll().is_none());
+}
+
+#[test]
+fn ttl_runs_on_while_an_event_waits_for_the_application() {
+    let (mut watcher, at) = (started(), |ms: u64| Now { boot_ns: ms * 1_000_000, wall_ms: 0 });
+    answer(&mut watcher, changes(2, 6, false, &[1, 2]));
+    assert_eq!(watcher.next_event(at(500)).unwrap().unwrap().ttl, Some(Duration::from_millis(1_500)));
+    assert_eq!(watcher.next_batch(at(9_000)).unwrap().unwrap().events[0].ttl, Some(Duration::ZERO));
 }

@@ -1,6 +1,6 @@
 //! Builds the reply to a poll from consecutive change records.
 
-use super::{CONTINUES, ChangeLog, RecordKey, VALUE_APART};
+use super::{CONTINUES, ChangeLog, HAS_TIME, RecordKey, VALUE_APART};
 use ringkv_wire::msg::watch::{Change, Changes, PollReply};
 use ringkv_wire::range::KeyRange;
 
@@ -16,6 +16,7 @@ pub struct Collector {
     log: ChangeLog,
     range: KeyRange,
     from: u64,
+    now_ms: u64,
     encoded: Vec<u8>,
     /// The point after the last record that was read completely.
     read: Point,
@@ -34,10 +35,21 @@ struct Point {
 }
 
 impl Collector {
-    /// Starts at the record `from`, which must not be above `log.end`.
-    pub fn new(log: ChangeLog, range: KeyRange, from: u64) -> Collector {
+    /// Starts at the record `from`, which must not be above `log.end`. TTLs are reported as of log time `now_ms`.
+    pub fn new(log: ChangeLog, range: KeyRange, from: u64, now_ms: u64) -> Collector {
         let (read, encoded) = (Point { next: from, encoded_bytes: 0 }, Vec::new());
-        Collector { log, range, from, encoded, read, whole: read, awaits_value: None, cost_bytes: 0, is_missing: false }
+        Collector {
+            log,
+            range,
+            from,
+            now_ms,
+            encoded,
+            read,
+            whole: read,
+            awaits_value: None,
+            cost_bytes: 0,
+            is_missing: false,
+        }
     }
 
     /// Returns the key to look up in the keyspace of the change log, or `None` if the reply is complete.
@@ -64,10 +76,11 @@ impl Collector {
 
     fn push_record(&mut self, record: &[u8]) -> Option<()> {
         let mut last_matches = false;
-        let flags = for_each_change(record, |key, encoded| {
-            last_matches = self.range.contains(key);
+        let flags = for_each_change(record, self.now_ms, |change, value| {
+            last_matches = self.range.contains(change.key);
             if last_matches {
-                self.encoded.extend_from_slice(encoded);
+                change.encode(&mut self.encoded);
+                self.encoded.extend_from_slice(value);
             }
         })?;
         if last_matches && flags & VALUE_APART != 0 {
@@ -105,20 +118,23 @@ impl Collector {
 
 /// Passes each key that `record` changes to `on_key`. Returns `false` if the record is malformed.
 pub fn changed_keys(record: &[u8], mut on_key: impl FnMut(&[u8])) -> bool {
-    for_each_change(record, |key, _| on_key(key)).is_some()
+    for_each_change(record, 0, |change, _| on_key(change.key)).is_some()
 }
 
-/// Passes the key and the stored bytes of each change to `on_change`. Returns the flags, unless the record is
-/// malformed.
-fn for_each_change(record: &[u8], mut on_change: impl FnMut(&[u8], &[u8])) -> Option<u8> {
-    let (&flags, mut rest) = record.split_first()?;
+/// Passes each change to `on_change`, with its TTL as of `now_ms`, and with its value if the record has that. Returns
+/// the flags, unless the record is malformed.
+fn for_each_change(record: &[u8], now_ms: u64, mut on_change: impl FnMut(Change<'_>, &[u8])) -> Option<u8> {
+    let ((&flags, mut rest), mut age_ms) = (record.split_first()?, 0);
+    if flags & HAS_TIME != 0 {
+        let (written_ms, changes) = rest.split_first_chunk()?;
+        (age_ms, rest) = (now_ms.saturating_sub(u64::from_le_bytes(*written_ms)), changes);
+    }
     while !rest.is_empty() {
-        let start = rest;
         let change = Change::decode(&mut rest).ok()?;
-        if !rest.is_empty() || flags & VALUE_APART == 0 {
-            change.take_value(&mut rest).ok()?;
-        }
-        on_change(change.key, &start[..start.len() - rest.len()]);
+        let is_apart = rest.is_empty() && flags & VALUE_APART != 0;
+        let value = if is_apart { None } else { change.take_value(&mut rest).ok()? };
+        let ttl_ms = change.ttl_ms.map(|ttl_ms| ttl_ms.saturating_sub(age_ms));
+        on_change(Change { ttl_ms, ..change }, value.unwrap_or_default());
     }
     Some(flags)
 }

@@ -1,6 +1,6 @@
 //! Packs the writes of one applied entry into change records.
 
-use super::{CONTINUES, ChangeLogs, RecordKey, VALUE_APART};
+use super::{CONTINUES, ChangeLogs, HAS_TIME, RecordKey, VALUE_APART};
 use bytes::Bytes;
 use ringkv_wire::ids::KeyspaceId;
 use ringkv_wire::msg::watch::Change;
@@ -38,7 +38,7 @@ pub struct Recorder<'a> {
 
 #[derive(Debug)]
 struct OpenRecord {
-    /// A byte for the flags, and the changes.
+    /// A byte for the flags, the log time if a change has a TTL, and the changes.
     bytes: Vec<u8>,
     last_version: u64,
     value_apart: Option<Bytes>,
@@ -52,18 +52,30 @@ impl<'a> Recorder<'a> {
 
     /// Records a write, unless its keyspace is not watched. `value` is `None` for a delete.
     pub fn push(&mut self, keyspace: KeyspaceId, key: &[u8], value: Option<&[u8]>, version: u64, ttl_ms: Option<u64>) {
+        let value_bytes = value.map(|value| value.len() as u32);
+        self.push_change(keyspace, Change { version, ttl_ms, key, value_bytes, is_expiry: false }, value);
+    }
+
+    /// Records that the TTL of `key` has ended.
+    pub fn push_expiry(&mut self, keyspace: KeyspaceId, key: &[u8], version: u64) {
+        self.push_change(keyspace, Change { version, ttl_ms: None, key, value_bytes: None, is_expiry: true }, None);
+    }
+
+    fn push_change(&mut self, keyspace: KeyspaceId, change: Change<'_>, value: Option<&[u8]>) {
         let Some(at) = self.logs.position(keyspace) else { return };
         if self.open.get(&at).is_some_and(|open| open.bytes.len() >= RECORD_BYTES || open.value_apart.is_some())
             && let Some(full) = self.open.remove(&at)
         {
-            let continues = full.last_version == version;
+            let continues = full.last_version == change.version;
             self.close(at, full, continues);
         }
         let new = || OpenRecord { bytes: vec![0], last_version: 0, value_apart: None };
         let open = self.open.entry(at).or_insert_with(new);
-        open.last_version = version;
-        let value_bytes = value.map(|value| value.len() as u32);
-        Change { version, ttl_ms, key, value_bytes }.encode(&mut open.bytes);
+        open.last_version = change.version;
+        if change.ttl_ms.is_some() && self.logs.has_timers && open.bytes[0] == 0 {
+            open.bytes.splice(..1, [HAS_TIME].into_iter().chain(self.log_time_ms.to_le_bytes()));
+        }
+        change.encode(&mut open.bytes);
         match value {
             Some(value) if value.len() <= INLINE_VALUE_BYTES_MAX => open.bytes.extend_from_slice(value),
             Some(value) if self.body.as_ptr_range().contains(&value.as_ptr()) => {
@@ -85,7 +97,7 @@ impl<'a> Recorder<'a> {
         let log = &mut self.logs.logs[at];
         let keyspace = log.keyspace.change_log();
         let expiry_ms = self.log_time_ms.saturating_add(log.setting.retention_ms);
-        bytes[0] = if continues { CONTINUES } else { 0 } | if value_apart.is_some() { VALUE_APART } else { 0 };
+        bytes[0] |= if continues { CONTINUES } else { 0 } | if value_apart.is_some() { VALUE_APART } else { 0 };
         // The memtable keeps a large buffer, and does not count its spare capacity.
         let record = Bytes::from(bytes.into_boxed_slice());
         self.stored.push(StoredRecord { keyspace, key: log.record_key(log.end), value: record, expiry_ms });

@@ -7,7 +7,8 @@ use std::collections::BTreeMap;
 const WATCHED: KeyspaceId = KeyspaceId(1);
 
 fn watched(epoch: u64, since_epoch: u64) -> WatchedKeyspaces {
-    WatchedKeyspaces { epoch, keyspaces: vec![(WATCHED, WatchSetting { since_epoch, retention_ms: 1_000 })] }
+    let keyspaces = vec![(WATCHED, WatchSetting { since_epoch, retention_ms: 1_000 })];
+    WatchedKeyspaces { epoch, keyspaces, has_timers: true }
 }
 
 /// A shard whose tree is a map.
@@ -38,7 +39,7 @@ impl Shard {
     }
 
     fn poll(&self, range: KeyRange, from: u64) -> PollReply {
-        let mut collector = Collector::new(self.logs.get(WATCHED).unwrap(), range, from);
+        let mut collector = Collector::new(self.logs.get(WATCHED).unwrap(), range, from, 0);
         while let Some(key) = collector.next_key() {
             collector.push(self.tree.get(&key).map(|value| &value[..]));
         }
@@ -101,5 +102,21 @@ fn log_continues_only_under_the_same_since_epoch_and_ignores_older_maps() {
     assert_eq!(state_after(watched(3, 2)), Some((2, 1)));
     assert_eq!(state_after(watched(5, 5)), Some((5, 0)));
     assert_eq!(state_after(watched(3, 2)), Some((5, 0)));
-    assert_eq!(state_after(WatchedKeyspaces { epoch: 6, keyspaces: Vec::new() }), None);
+    assert_eq!(state_after(WatchedKeyspaces { epoch: 6, keyspaces: Vec::new(), has_timers: true }), None);
+}
+
+#[test]
+fn log_of_an_earlier_build_keeps_its_format_until_an_entry_adds_timers() {
+    let (mut logs, body) = (ChangeLogs::default(), Bytes::new());
+    logs.apply(&WatchedKeyspaces { has_timers: false, ..watched(2, 2) });
+    let flags = |logs: &mut ChangeLogs| {
+        let mut recorder = Recorder::new(logs, &body, 0);
+        recorder.push(WATCHED, b"k", Some(b"v"), 1, Some(5));
+        recorder.finish()[0].value[0]
+    };
+    assert_eq!(flags(&mut logs), 0);
+    let older_map = ClusterMap::from_members(Default::default(), &[], &[], &[]);
+    logs.apply(&logs.pending_settings(&older_map, 1).unwrap());
+    assert_eq!((flags(&mut logs), logs.pending_settings(&older_map, 1)), (HAS_TIME, None));
+    assert_eq!(logs.get(WATCHED).unwrap().end, 2);
 }

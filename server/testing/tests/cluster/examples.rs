@@ -18,6 +18,8 @@ mod leader_election;
 mod like_counter;
 #[path = "../../../../client/examples/rate_limiter.rs"]
 mod rate_limiter;
+#[path = "../../../../client/examples/service_discovery.rs"]
+mod service_discovery;
 #[path = "../../../../client/examples/session_cache.rs"]
 mod session_cache;
 #[path = "../../../../client/examples/transfer.rs"]
@@ -35,6 +37,7 @@ async fn examples_run_on_three_nodes() {
     session_cache::run(client).await.unwrap();
     transfer::run(client).await.unwrap();
     config_watcher::run(client).await.unwrap();
+    service_discovery::run(client).await.unwrap();
     cart::run(client).await.unwrap();
     like_counter::run(client).await.unwrap();
 }

@@ -119,7 +119,8 @@ fn print(events: &[Event], cursor: &Cursor) {
 }
 
 fn event_json(event: &Event) -> Value {
-    let kind = if event.value.is_some() { "put" } else { "delete" };
+    let removal = if event.is_expiry { "expire" } else { "delete" };
+    let kind = if event.value.is_some() { "put" } else { removal };
     let mut line = json!({"type": kind, "version": event.version, "shard": event.shard.to_string()});
     for (name, bytes) in [("key", Some(&event.key)), ("value", event.value.as_ref())] {
         match bytes.map(|bytes| (str::from_utf8(bytes), bytes)) {

@@ -41,8 +41,10 @@ pub struct Write {
     pub key: Bytes,
     /// The version of the operation.
     pub version: u64,
-    /// The key's new state, or `None` for a deletion.
+    /// The key's new state, or `None` for a deletion or an expiry.
     pub record: Option<Record>,
+    /// Whether the change only reports that the key's TTL has ended.
+    pub is_expiry: bool,
 }
 
 /// The writes of a keyspace, in the order of the log and by key.
@@ -51,10 +53,16 @@ pub(super) struct KeyspaceHistory {
     pub(super) writes: Vec<Write>,
     /// The ascending positions in `writes` of each key's writes.
     by_key: BTreeMap<Bytes, Vec<usize>>,
+    /// The expiry of each key whose last write has a TTL and is in the current change log.
+    pub(super) unreported: BTreeMap<Bytes, u64>,
 }
 
 impl KeyspaceHistory {
-    pub(super) fn push(&mut self, write: Write) {
+    pub(super) fn push(&mut self, write: Write, is_watched: bool) {
+        match write.record.as_ref().and_then(|record| record.expiry_ms).filter(|_| is_watched) {
+            Some(expiry_ms) => self.unreported.insert(write.key.clone(), expiry_ms),
+            None => self.unreported.remove(&write.key),
+        };
         self.by_key.entry(write.key.clone()).or_default().push(self.writes.len());
         self.writes.push(write);
     }

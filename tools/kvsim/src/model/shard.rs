@@ -9,7 +9,7 @@ use ringkv_wire::command::{Command, encode_results};
 use ringkv_wire::entry::{Entry, EntryKind, OpKind, Operation, Operations};
 use ringkv_wire::ids::{ClientId, KeyspaceId};
 use ringkv_wire::msg::client::WriteResult;
-use ringkv_wire::msg::watch::WatchedKeyspaces;
+use ringkv_wire::msg::watch::{DueTimers, Timer, WatchedKeyspaces};
 use ringkv_wire::range::KeyRange;
 use ringkv_wire::status::Status;
 use ringkv_wire::version;
@@ -97,7 +97,13 @@ impl ShardModel {
         self.keyspaces.keys().copied()
     }
 
-    /// Returns all writes to `keyspace`, sorted by version and then by key. Expiry is not a write. A plain delete is a
+    /// Returns the keys that have expired at the last index, and whose expiry the change log must still report.
+    pub fn unreported_expiries(&self, keyspace: KeyspaceId) -> impl Iterator<Item = &Bytes> {
+        let all = self.keyspaces.get(&keyspace).into_iter().flat_map(|history| &history.unreported);
+        all.filter(|(_, expiry_ms)| **expiry_ms <= self.log_time_ms(self.last_index())).map(|(key, _)| key)
+    }
+
+    /// Returns all writes and reported expiries of `keyspace`, sorted by version and then by key. A plain delete is a
     /// write even if the key is absent, but a command's delete is not. Like a change log, the list of a child starts
     /// with all writes of its parent, including those to the sibling's keys.
     pub fn writes(&self, keyspace: KeyspaceId) -> &[Write] {
@@ -162,7 +168,26 @@ impl ShardModel {
         if entry.kind == EntryKind::Watch {
             let watched = WatchedKeyspaces::decode_entry(entry.body.clone())?;
             if self.watched.values().all(|earlier| earlier.epoch < watched.epoch) {
+                let previous = self.watched.values().next_back();
+                for (keyspace, history) in &mut self.keyspaces {
+                    let log = |of: &WatchedKeyspaces| {
+                        of.keyspaces.iter().find(|it| it.0 == *keyspace).map(|it| it.1.since_epoch)
+                    };
+                    if previous.and_then(log) != log(&watched) {
+                        history.unreported.clear();
+                    }
+                }
                 self.watched.insert(entry.index, watched);
+            }
+        }
+        if entry.kind == EntryKind::Expire {
+            let DueTimers { keyspace, timers } = DueTimers::decode(entry.body.clone())?;
+            let history = self.keyspaces.entry(keyspace).or_default();
+            for (position, Timer { expiry_ms, key }) in timers.into_iter().enumerate() {
+                if expiry_ms <= log_time_ms && history.unreported.get(&key) == Some(&expiry_ms) {
+                    let version = version::new(entry.index, position);
+                    history.push(Write { key, version, record: None, is_expiry: true }, true);
+                }
             }
         }
         if entry.kind != EntryKind::Operations {
@@ -207,8 +232,10 @@ impl ShardModel {
                 }
             }
         }
+        let is_watched = self.retention_ms(op.keyspace, index).is_some();
         for (key, record) in changes {
-            self.keyspaces.entry(op.keyspace).or_default().push(Write { key, version, record });
+            let write = Write { key, version, record, is_expiry: false };
+            self.keyspaces.entry(op.keyspace).or_default().push(write, is_watched);
         }
         let fingerprint = fingerprint(op.keyspace, op.kind, &op.key, &op.value);
         self.executions.insert(version, Execution { fingerprint, result: result.clone() });

@@ -104,6 +104,7 @@ const PROBES: &[Probe] = &[
     ("scan resumed from a token", "scans_resumed", 90),
     ("scan continued after an error", "scan_pages_after_errors", 60),
     ("lock waiter answered", "lock_waits", 80),
+    ("expiry recorded for watchers", "expiries_recorded", 55),
     ("watch read records from disk", "watch_disk_reads", 55),
     ("watch resumed from a cursor", "watches_resumed", 55),
     ("watch continued after an error", "watches_continued_after_errors", 55),

@@ -10,12 +10,11 @@ use crate::checker::watches::{WatchLedger, is_watched};
 use crate::world::admin::AdminClient;
 use crate::world::cluster::{Cluster, KEYSPACE};
 use crate::world::rng::SimRng;
-use bytes::Bytes;
 use futures_util::future::LocalBoxFuture;
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
 use ringkv_session::watch::{Cursor, Watcher};
-use ringkv_session::{Call, Command, Completion, Error, ReadLevel};
+use ringkv_session::{Call, Command, Completion, Error, QueryReply, ReadLevel};
 use ringkv_shard::host::Host;
 use ringkv_wire::command::{self, Action, Step, TtlChange};
 use ringkv_wire::ids::ShardId;
@@ -141,7 +140,7 @@ struct Subscription<'s> {
     calm_ns: u64,
 }
 
-type Polls = FuturesUnordered<LocalBoxFuture<'static, (ShardId, Result<Bytes, Error>)>>;
+type Polls = FuturesUnordered<LocalBoxFuture<'static, (ShardId, Result<QueryReply, Error>)>>;
 
 impl Subscription<'_> {
     fn checker(&self) -> &Checker {
@@ -172,8 +171,9 @@ impl Subscription<'_> {
     async fn open(&self) -> Result<(Watcher, WatchLedger), String> {
         let (checker, range) = (self.checker(), self.subscriber.plan.range.clone());
         let failed = |error: Error| format!("cannot open its watch: {error}");
-        if let Some((cursor, ledger)) = self.subscriber.saved.borrow().clone() {
+        if let Some((cursor, mut ledger)) = self.subscriber.saved.borrow().clone() {
             checker.count("watches_resumed");
+            ledger.opened_ns = self.caller.client.host().exec().now_ns();
             let cursor = cursor.to_string().parse().map_err(failed)?;
             return Ok((Watcher::resume(&checker.newest_map(), KEYSPACE, range, &cursor).map_err(failed)?, ledger));
         }
@@ -207,7 +207,9 @@ impl Subscription<'_> {
             // A single event can leave the cursor inside a reply or a command.
             let takes_one = self.misbehaves(8);
             let output = match takes_one {
-                true => watcher.next_event().map(|event| event.map(|event| (vec![event], watcher.cursor().clone()))),
+                true => watcher
+                    .next_event(host.now())
+                    .map(|event| event.map(|event| (vec![event], watcher.cursor().clone()))),
                 false => watcher.next_batch(host.now()).map(|batch| batch.map(|batch| (batch.events, batch.cursor))),
             };
             match output {
@@ -252,7 +254,7 @@ impl Subscription<'_> {
                 let Completion::Query(result) = client.submit(call).await else {
                     unreachable!("a query must complete with its own result")
                 };
-                (shard, result.map(|reply| reply.payload))
+                (shard, result.map(|reply| *reply))
             }));
         }
     }

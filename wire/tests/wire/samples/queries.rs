@@ -9,7 +9,7 @@ use ringkv_wire::msg::client::{ReadLevel, RequestHeader};
 use ringkv_wire::msg::lock::{TurnReply, TurnRequest};
 use ringkv_wire::msg::query::{Query, QueryKind, QueryRequest};
 use ringkv_wire::msg::scan::{ScanNext, ScanReply, ScanRequest, ScanRow};
-use ringkv_wire::msg::watch::{Change, Changes, PollReply, PollRequest, WatchedKeyspaces};
+use ringkv_wire::msg::watch::{Change, Changes, DueTimers, PollReply, PollRequest, Timer, WatchedKeyspaces};
 use ringkv_wire::range::KeyRange;
 use ringkv_wire::ring::topology::WatchSetting;
 use ringkv_wire::value::Value;
@@ -18,7 +18,7 @@ use std::time::Duration;
 const SETTING: WatchSetting = WatchSetting { since_epoch: 4, retention_ms: 1000 };
 
 pub fn samples() -> Vec<Sample> {
-    commands().into_iter().chain(scans()).chain(watches()).chain(locks()).collect()
+    commands().into_iter().chain(scans()).chain(watches()).chain(expiries()).chain(locks()).collect()
 }
 
 fn commands() -> [Sample; 3] {
@@ -91,10 +91,10 @@ fn locks() -> [Sample; 2] {
 
 fn watches() -> [Sample; 3] {
     let poll = PollRequest { since_epoch: 4, from: 9, may_wait: true, range: KeyRange::all() };
-    let delete = Change { version: 7, ttl_ms: None, key: b"k", value_bytes: None };
+    let delete = Change { version: 7, ttl_ms: None, key: b"k", value_bytes: None, is_expiry: false };
     let changes =
         Changes { setting: SETTING, next: 10, is_partial: false, encoded: encoded(|out| delete.encode(out)).into() };
-    let watched = WatchedKeyspaces { epoch: 5, keyspaces: vec![(KeyspaceId(3), SETTING)] };
+    let watched = WatchedKeyspaces { epoch: 5, keyspaces: vec![(KeyspaceId(3), SETTING)], has_timers: false };
     let reply = "00 0400000000000000 e803000000000000 0a00000000000000
         0700000000000000 0000000000000000 ffffffff 0100 6b";
     let entry = "0500000000000000 01000000 03000000 0400000000000000 e803000000000000";
@@ -110,6 +110,30 @@ fn watches() -> [Sample; 3] {
         }),
         unchecksummed("watch settings", entry, encoded(|out| watched.encode(out)), |b| {
             WatchedKeyspaces::decode_entry(b).map(|watched| encoded(|out| watched.encode(out)))
+        }),
+    ]
+}
+
+fn expiries() -> [Sample; 3] {
+    let watched = WatchedKeyspaces { epoch: 5, keyspaces: Vec::new(), has_timers: true };
+    let due = DueTimers { keyspace: KeyspaceId(3), timers: vec![Timer { expiry_ms: 9, key: "k".into() }] };
+    let put = Change { version: 7, ttl_ms: Some(0), key: b"k", value_bytes: Some(0), is_expiry: false };
+    let expiry = Change { version: 8, ttl_ms: None, value_bytes: None, is_expiry: true, ..put };
+    let changes = "0700000000000000 ffffffffffffffff 00000000 0100 6b
+        0800000000000000 0000000000000000 feffffff 0100 6b";
+    fn encode(changes: [Change<'_>; 2]) -> Vec<u8> {
+        encoded(|out| changes.iter().for_each(|change| change.encode(out)))
+    }
+    [
+        unchecksummed("settings with timers", "0500000000000000 0000 0100", encoded(|out| watched.encode(out)), |b| {
+            WatchedKeyspaces::decode_entry(b).map(|watched| encoded(|out| watched.encode(out)))
+        }),
+        unchecksummed("due timers", "03000000 01000000 0900000000000000 0100 6b", due.encode(), |b| {
+            Ok(DueTimers::decode(b)?.encode())
+        }),
+        unchecksummed("expired put", changes, encode([put, expiry]), |b| {
+            let mut rest = &b[..];
+            Ok(encode([Change::decode(&mut rest)?, Change::decode(&mut rest)?]))
         }),
     ]
 }

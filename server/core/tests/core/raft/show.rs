@@ -22,6 +22,7 @@ pub fn entry(entry: &Entry) -> String {
         EntryKind::Configuration => "config".into(),
         EntryKind::AdvanceTime => "advance-time".into(),
         EntryKind::Map => "map".into(),
+        EntryKind::Expire => "expire".into(),
         EntryKind::Verify => "verify".into(),
         EntryKind::Watch => "watch".into(),
         EntryKind::Objects => "objects".into(),

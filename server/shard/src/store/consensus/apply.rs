@@ -6,10 +6,12 @@
 //!
 //! - `queue` holds the entries that wait for a disk read, and `load` fetches the keys that commands need.
 //! - `operations` executes the operations of one entry.
+//! - `expiry` reports the end of TTLs to the change logs.
 //! - `replay` applies entries again after a repair.
 //! - `preflight` keeps a sole replica from committing a command that it could never apply.
 
 pub(super) mod change_logs;
+mod expiry;
 mod load;
 mod operations;
 mod preflight;
@@ -17,6 +19,8 @@ mod queue;
 mod replay;
 pub(super) mod session_table;
 
+pub(super) use expiry::Expiries;
+pub(crate) use expiry::TimersRead;
 pub(crate) use load::LoadResult;
 pub(super) use preflight::Preflight;
 pub(crate) use preflight::PreflightResult;
@@ -119,6 +123,7 @@ impl<H: Host> ApplyHandler<'_, H> {
                 self.advance_applied(slot, entry);
                 self.shards[slot].replica.sessions.change_logs.apply(&watched);
             }
+            EntryKind::Expire => self.try_apply_timers(slot, entry)?,
             EntryKind::Configuration => {
                 self.advance_applied(slot, entry);
                 // Copy the body, because it may share the buffer of a whole frame or WAL batch.

@@ -6,7 +6,7 @@ use crate::digest::DigestMeta;
 use crate::host::Host;
 use crate::observer::StoreObserver;
 use crate::store::consensus::apply::session_table::session_records;
-use crate::store::consensus::apply::{ApplyQueue, Preflight};
+use crate::store::consensus::apply::{ApplyQueue, Expiries, Preflight};
 use crate::store::consensus::requests::lookup::PendingRead;
 use crate::store::consensus::requests::stale_read::StaleReads;
 use crate::store::consensus::requests::write::OpenEntry;
@@ -63,6 +63,7 @@ pub(crate) struct RaftReplica {
     pub(super) reads: Reads,
     pub(super) leader_timers: LeaderTimers,
     pub(super) split: SplitState,
+    pub(super) expiries: Expiries,
     /// The commit index that recovery found in the WAL.
     pub(super) recovered_commit: u64,
     /// The commit index that was last written to the WAL.
@@ -157,6 +158,7 @@ impl RaftReplica {
             reads: Reads::default(),
             leader_timers: LeaderTimers::default(),
             split: SplitState::default(),
+            expiries: Expiries::default(),
             recovered_commit: 0,
             recorded_commit: 0,
         }
@@ -330,6 +332,7 @@ impl RaftReplica {
     /// Resets the applied state to match a tree whose tables were replaced with tables flushed at `at`.
     pub(super) fn reset_applied(&mut self, at: &FlushPoint, sessions: Sessions) {
         self.sessions = sessions;
+        self.expiries = Expiries::default();
         (self.applied, self.applied_term, self.log_time_ms) = (at.index, at.term, at.log_time_ms);
         self.applied_config = (at.config_index, at.config.clone());
         self.max_applied = self.max_applied.max(at.index);

@@ -3,7 +3,7 @@
 use crate::host::Host;
 use crate::map_file::{MapFiles, StoredMap};
 use crate::store::cluster::ReplicaTaskResult;
-use crate::store::consensus::apply::{LoadResult, PreflightResult};
+use crate::store::consensus::apply::{LoadResult, PreflightResult, TimersRead};
 use crate::store::consensus::requests::lookup::DiskRead;
 use crate::store::consensus::requests::query::scan::ScanTaskResult;
 use crate::store::consensus::requests::query::watch::RecordsRead;
@@ -34,6 +34,7 @@ pub(crate) enum TaskResult {
     MapSaved { files: MapFiles, result: Result<StoredMap, StorageError> },
     MetaLoaded { term: u64, result: Result<Option<Bytes>, StorageError> },
     RecordsRead(Box<RecordsRead>),
+    TimersRead(Box<TimersRead>),
     Replica(ReplicaTaskResult),
     Snapshot(SnapshotTaskResult),
     Scan(ScanTaskResult),

@@ -83,6 +83,7 @@ impl<H: Host> Store<H> {
         self.health().balance_leaders(now);
         self.raft().propose_time_advances(now);
         self.shards.slots().for_each(|slot| self.raft().propose_watch_settings(now, slot));
+        self.shards.slots().for_each(|slot| self.raft().read_due_timers(now, slot));
         self.record_commits();
 
         self.integrity().integrity_periodic_tick(now);

@@ -34,6 +34,7 @@ impl<H: Host> Store<H> {
                 }
                 TaskResult::MetaLoaded { term, result } => self.cluster().on_meta_loaded(now, term, result),
                 TaskResult::RecordsRead(read) => self.queries().on_records_read(now, *read),
+                TaskResult::TimersRead(read) => self.raft().on_timers_read(now, *read),
                 TaskResult::Replica(task) => {
                     self.reconciler().on_replica_task_result(now, task);
                     self.integrity().follow_record(now);

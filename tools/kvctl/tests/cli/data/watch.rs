@@ -103,6 +103,8 @@ fn check_kvctl(cluster: &Cluster) {
     cluster.fails(&format!("watch --prefix b {end}"), 2, &["another key range"]);
     cluster.fails(&format!("watch --prefix {{a}} --keyspace jobs {end}"), 2, &["another keyspace"]);
     cluster.fails(&format!("watch --prefix {{a}} {}", &end[..end.len() - 1]), 2, &["truncated"]);
+    cluster.ok("put {a}lease up --ttl 1ms");
+    assert!(cluster.ok(&format!("watch --prefix {{a}} {end} --limit 2")).contains(r#""type":"expire""#));
     cluster.fails("watch --start b --end a", 2, &["range"]);
     cluster.ok("keyspace alter default --watch off");
     cluster.fails(&format!("watch --prefix {{a}} {end}"), 1, &["--watch"]);
@@ -120,7 +122,7 @@ fn check_commands_and_large_writes(client: &ringkv::blocking::Client) {
     let events = watch.next_batch().wait().unwrap().events;
     assert!(events.len() == 41 && events.iter().all(|event| event.version == version));
     let count = events.iter().find(|event| event.key == "{t}count").unwrap();
-    assert_eq!((count.value.as_deref(), count.ttl), (Some(&b"7"[..]), Some(TIMEOUT)));
+    assert!(count.value == Some("7".into()) && count.ttl.is_some_and(|ttl| ttl <= TIMEOUT));
 
     let (key, value) = (Bytes::from(vec![b'k'; KEY_BYTES_MAX]), Bytes::from(vec![7; VALUE_BYTES_MAX]));
     client.put(key.clone(), value.clone()).wait().unwrap();

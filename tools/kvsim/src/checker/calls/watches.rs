@@ -24,6 +24,8 @@ pub struct WatchLedger {
     /// A map that the client had before the start, and in which the keyspace was watched.
     map: Arc<ClusterMap>,
     shards: BTreeMap<HashRange, Progress>,
+    /// The time at which the watch was started or resumed. Its events have at most the TTL that was left then.
+    pub opened_ns: u64,
 }
 
 /// The progress in one shard. Its positions refer to [`ShardModel::writes`].
@@ -59,7 +61,7 @@ impl WatchLedger {
             (owner, Progress { next, rest_of_command: Vec::new(), optional_end: 0, first_needed: next })
         };
         let shards = model.pool_owners(map, DEFAULT_POOL).into_iter().map(progress).collect();
-        WatchLedger { range, map: map.clone(), shards }
+        WatchLedger { range, map: map.clone(), shards, opened_ns: checker.exec.now_ns() }
     }
 
     fn locate(&self, key: &[u8]) -> Location {
@@ -119,11 +121,14 @@ impl WatchLedger {
             let problem = if due.version < event.version { "skipped" } else { "got a repeated or wrong event before" };
             return Err(format!("{problem} {} of {id}; the event is {}", describe(due), got()));
         };
-        let Write { record, version, .. } = &writes[rest.remove(found)];
-        let log_time_ms = shard.log_time_ms(index_of(*version));
-        let ttl_ms = record.as_ref().and_then(|record| Some(record.expiry_ms?.saturating_sub(log_time_ms)));
-        if event.value.as_ref() != record.as_ref().map(|record| &record.value) || event.ttl.map(ttl_to_ms) != ttl_ms {
-            return Err(format!("got {} of {id} with another value or TTL than the write", got()));
+        let Write { record, version, is_expiry, .. } = &writes[rest.remove(found)];
+        if event.value.as_ref() != record.as_ref().map(|record| &record.value) || event.is_expiry != *is_expiry {
+            return Err(format!("got {} of {id} with another value than the write", got()));
+        }
+        let read_ms = shard.log_time_ms(index_of(*version).max(shard.index_at(self.opened_ns)));
+        let left_ms = record.as_ref().and_then(|record| Some(record.expiry_ms?.saturating_sub(read_ms)));
+        if event.ttl.is_some() != left_ms.is_some() || event.ttl.map(ttl_to_ms) > left_ms {
+            return Err(format!("got {} of {id} with the TTL {:?}, but {left_ms:?} ms were left", got(), event.ttl));
         }
         self.shards.insert(owner, progress);
         Ok(())
@@ -163,9 +168,13 @@ impl WatchLedger {
         })
     }
 
-    /// Describes a write that the watch must still report.
+    /// Describes a write or an expiry that the watch must still report.
     pub fn find_unreported(&self, model: &Model) -> Option<String> {
         self.current_shards(model).into_iter().find_map(|(owner, progress)| {
+            let mut expired = model.shard(owner.shard()).unreported_expiries(KEYSPACE);
+            if let Some(key) = expired.find(|key| self.range.contains(key)) {
+                return Some(format!("the expiry of {key:?}, which {} has not recorded", owner.shard()));
+            }
             let writes = model.shard(owner.shard()).writes(KEYSPACE);
             let due =
                 progress.rest_of_command.iter().copied().chain(progress.next.max(progress.optional_end)..writes.len());
@@ -176,5 +185,5 @@ impl WatchLedger {
 }
 
 fn describe(write: &Write) -> String {
-    format!("the write of {:?} at version {}", write.key, write.version)
+    format!("the {} of {:?} at version {}", if write.is_expiry { "expiry" } else { "write" }, write.key, write.version)
 }

@@ -1,15 +1,17 @@
 //! Tests of watches that need virtual time: idle and absent watchers, thousands of polls, and rebuilt replicas.
 
-use crate::harness::{Harness, Setup, TIMEOUT_MS};
+use crate::harness::{Harness, SHARD, Setup, TIMEOUT_MS};
+use bytes::Bytes;
 use futures_util::future::join_all;
 use kvsim::workload::client::Client;
 use kvsim::world::net::EventSink;
-use ringkv_session::watch::{Batch, Cursor, Watcher};
+use ringkv_session::watch::{Batch, Cursor, Event, Watcher};
 use ringkv_session::{Call, Completion, Error, KeyRange, KeyspaceId};
 use ringkv_shard::host::Host;
 use ringkv_wire::msg::admin::Command;
 use std::cell::Cell;
 use std::rc::Rc;
+use std::time::Duration;
 
 const KEYSPACE: KeyspaceId = KeyspaceId(1);
 /// The key that the tests watch. [`Harness::write_all`] writes other keys.
@@ -26,7 +28,7 @@ async fn poll_all(client: &Client, watcher: &mut Watcher) {
     let poll = async |(shard, call): (_, Call)| (shard, client.call(call.command, TIMEOUT_MS / 2, call.level).await);
     for (shard, completion) in join_all(polls.into_iter().map(&poll)).await {
         let Completion::Query(reply) = completion else { panic!("a query must complete with a query result") };
-        watcher.on_reply(shard, reply.map(|reply| reply.payload));
+        watcher.on_reply(shard, reply.map(|reply| *reply));
     }
 }
 
@@ -161,7 +163,7 @@ fn watch_and_its_cursor_continue_across_two_splits() {
         harness.run(async move {
             let mut events = Vec::new();
             while !watcher.is_started() || events.len() < count {
-                match watcher.next_event() {
+                match watcher.next_event(client.host().now()) {
                     Some(event) => events.push(event.map(|it| (it.key, it.version)).expect("the watch must go on")),
                     None => poll_all(&client, &mut watcher).await,
                 }
@@ -185,4 +187,85 @@ fn watch_and_its_cursor_continue_across_two_splits() {
         assert!(events.chunk_by(|a, b| a.0 == b.0).all(is_complete), "{events:?}");
     }
     harness.verify();
+}
+
+fn put_with_ttl(harness: &Harness, keys: impl IntoIterator<Item: Into<Bytes>>, ttl_ms: u64) {
+    let pairs = keys.into_iter().map(|key| (key.into(), "up".into())).collect();
+    let call =
+        Call { ttl_ms: Some(ttl_ms), ..Call::new(ringkv_session::Command::PutMany { keyspace: KEYSPACE, pairs }) };
+    let client = harness.caller.client.clone();
+    let done = harness.run(async move { client.submit(call).await });
+    assert!(matches!(done, Completion::WriteMany(all) if all.iter().all(Result::is_ok)));
+}
+
+/// Returns the next events after `cursor`, and moves it on.
+fn next_events(harness: &Harness, cursor: &mut Cursor) -> Vec<Event> {
+    let batch = harness.run(resume(harness, cursor)).expect("the watch must go on");
+    *cursor = batch.cursor;
+    batch.events
+}
+
+#[test]
+fn idle_shard_reports_an_expiry_once_after_a_failover_a_restart_a_split_or_a_clock_jump() {
+    let harness = Setup::default().start();
+    set_retention(&harness, Some(3_600_000));
+    let (mut cursor, nodes) = (start(&harness), &harness.cluster.nodes);
+    let disruptions: [&dyn Fn(); 5] = [
+        &|| (),
+        &|| harness.restart(harness.leader(SHARD), true),
+        &|| {
+            // The writes push the timer into a table.
+            harness.write_all();
+            (0..3).for_each(|n| harness.restart(n, true));
+        },
+        &|| harness.split(SHARD),
+        &|| nodes.iter().for_each(|node| node.clock.set_wall_offset(86_400_000)),
+    ];
+    for disrupt in disruptions {
+        put_with_ttl(&harness, [KEY], 15_000);
+        let (mut late, start_ns) = (cursor.clone(), harness.cluster.exec.now_ns());
+        let elapsed_ms = || (harness.cluster.exec.now_ns() - start_ns) / 1_000_000;
+        assert!(next_events(&harness, &mut cursor)[0].ttl > Some(Duration::from_secs(14)));
+        disrupt();
+        assert!(elapsed_ms() < 14_000, "the key must outlast the disruption");
+        assert!(matches!(next_events(&harness, &mut cursor)[..], [Event { is_expiry: true, value: None, .. }]));
+        assert!((14_500..16_000).contains(&elapsed_ms()), "{} ms of virtual time", elapsed_ms());
+        let seen: Vec<_> = next_events(&harness, &mut late).iter().map(|it| (it.ttl, it.is_expiry)).collect();
+        assert_eq!(seen, [(Some(Duration::ZERO), false), (None, true)]);
+    }
+    harness.check_digests();
+    harness.cluster.clear();
+}
+
+#[test]
+fn only_current_ttls_are_reported_and_no_timer_stays() {
+    let limits = Setup::eventual().limits;
+    let harness = Setup { nodes: 1, limits, ..Setup::default() }.start();
+    set_retention(&harness, Some(1_000));
+    start(&harness);
+    put_with_ttl(&harness, ["replaced unrecorded"], 5_000);
+    set_retention(&harness, None);
+    harness.sleep(1_000);
+    put(&harness, "replaced unrecorded");
+    set_retention(&harness, Some(1_000));
+    start(&harness);
+    put_with_ttl(&harness, ["replaced", "deleted", "renewed", "shortened"], 1_000);
+    put(&harness, "replaced");
+    assert!(harness.delete("deleted"));
+    put_with_ttl(&harness, ["renewed"], 3_000);
+    put_with_ttl(&harness, ["shortened"], 1);
+    // These need several entries, which must not wait for a tick each.
+    put_with_ttl(&harness, (0..3_000).map(|n| n.to_string()).chain(["k".repeat(65_535)]), 1_000);
+    harness.sleep(1_800);
+    assert_eq!(harness.counter("expiries_recorded"), 3_002);
+    harness.sleep(4_000);
+    assert_eq!(harness.counter("expiries_recorded"), 3_003);
+
+    put_with_ttl(&harness, ["unwatched"], 3_000);
+    set_retention(&harness, None);
+    harness.restart(0, true);
+    harness.sleep(5_000);
+    let (_, digest) = harness.cluster.digest(harness.cluster.views()[0].id, SHARD).unwrap();
+    assert_eq!(harness.run(digest).unwrap().changes, 0);
+    harness.cluster.clear();
 }

@@ -44,6 +44,10 @@ pub(in crate::store::consensus) fn record_changes<'w, D: Disk>(
         let ttl_ms = (expiry_ms != NEVER_MS).then(|| expiry_ms.saturating_sub(entry.log_time_ms).max(1));
         recorder.push(key.keyspace, key.key, value, version, ttl_ms);
     }
+    write_records(tree, recorder, last_version);
+}
+
+pub(super) fn write_records<D: Disk>(tree: &Tree<D>, recorder: Recorder<'_>, last_version: u64) {
     for StoredRecord { keyspace, key, value, expiry_ms } in recorder.finish() {
         tree.put_with_expiry(last_version, keyspace, &key, value, expiry_ms);
     }

@@ -23,8 +23,8 @@ pub(super) const CONCURRENT_GETS_MAX: usize = 16;
 
 /// A key that commands read, with the length up to which they need its value.
 pub(super) struct Wanted {
-    keyspace: KeyspaceId,
-    key: Bytes,
+    pub(super) keyspace: KeyspaceId,
+    pub(super) key: Bytes,
     pub(super) bytes: usize,
 }
 
@@ -123,8 +123,13 @@ impl<H: Host> ApplyHandler<'_, H> {
         if batch.commands.is_empty() {
             return Some(Inputs::default());
         }
+        self.gather_keys(slot, wanted_keys(batch))
+    }
+
+    /// Like [`Self::gather_inputs`], for `keys` that are sorted and have no duplicates.
+    pub(super) fn gather_keys(&self, slot: Slot, keys: Vec<Wanted>) -> Option<Inputs> {
         let ShardState { tree, replica, .. } = &self.shards[slot];
-        let (keys, flushed) = (wanted_keys(batch), tree.flushed_index());
+        let flushed = tree.flushed_index();
         let (mut states, mut is_complete) = (Vec::with_capacity(keys.len()), true);
         tree.multi_get_cached(keys.iter().map(Wanted::lookup_key), |found| {
             let wanted = &keys[states.len()];

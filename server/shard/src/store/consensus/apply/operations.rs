@@ -76,6 +76,7 @@ impl<H: Host> ApplyHandler<'_, H> {
         let written_bytes = writes.clone().filter_map(|write| write.value).map(<[u8]>::len).sum();
         tree.write_batch(entry.index, &entry.body, writes.clone());
         if is_watched {
+            replica.expiries.set_timers(tree, &admission.sessions.change_logs, writes.clone());
             record_changes(tree, &mut admission.sessions.change_logs, entry, writes);
         }
         if let Some(queues) = queues {

@@ -2,6 +2,7 @@
 //!
 //! Only this shard's applying waits. Raft, reads and the other shards go on.
 
+use super::expiry::current_timers;
 use super::load::{LoadResult, LoadedKeys, sort_and_merge, wanted_keys};
 use super::{Batch, Blocked};
 use crate::host::Host;
@@ -9,6 +10,7 @@ use crate::store::handlers::ApplyHandler;
 use crate::store::shard_state::{ReplicaKey, Slot};
 use ringkv_storage::error::StorageError;
 use ringkv_wire::entry::{Entry, EntryKind};
+use ringkv_wire::msg::watch::DueTimers;
 use ringkv_wire::status::Status;
 use std::collections::VecDeque;
 
@@ -88,9 +90,13 @@ impl<H: Host> ApplyHandler<'_, H> {
         }
         let (mut wanted, mut bytes) = (Vec::new(), 0);
         let entries = replica.apply_queue.entries.iter().take(LOOKAHEAD_KEYS).map(|(entry, _)| entry);
-        for entry in entries.filter(|entry| entry.kind == EntryKind::Operations) {
-            let Ok(batch) = Batch::decode(&entry.body) else { break };
-            let keys = wanted_keys(&batch);
+        for entry in entries {
+            let keys = match entry.kind {
+                EntryKind::Operations => Batch::decode(&entry.body).map(|batch| wanted_keys(&batch)),
+                EntryKind::Expire => DueTimers::decode(entry.body.clone()).map(|due| current_timers(&due)),
+                _ => continue,
+            };
+            let Ok(keys) = keys else { break };
             bytes += keys.iter().map(|key| key.bytes).sum::<usize>();
             if !wanted.is_empty() && (wanted.len() + keys.len() > LOOKAHEAD_KEYS || bytes > LOOKAHEAD_BYTES) {
                 break;

@@ -123,3 +123,30 @@ pub fn lose_record(request: &PollRequest, reply: &mut PollReply) {
         *reply = PollReply::Compacted;
     }
 }
+
+/// Edits the changes of a reply, and removes those for which `keep` returns false.
+fn retain_changes(reply: &mut PollReply, keep: fn(&mut Change<'_>) -> bool) {
+    let PollReply::Changes(Changes { encoded, .. }) = reply else { return };
+    let (mut rest, mut kept) = (&encoded[..], Vec::new());
+    while let Ok(mut change) = Change::decode(&mut rest) {
+        let value = change.take_value(&mut rest).expect("the store must send whole values");
+        if keep(&mut change) {
+            change.encode(&mut kept);
+            kept.extend(value.unwrap_or_default());
+        }
+    }
+    *encoded = kept.into();
+}
+
+/// Removes all expiries.
+pub fn drop_expiries(_: &PollRequest, reply: &mut PollReply) {
+    retain_changes(reply, |change| !change.is_expiry);
+}
+
+/// Reports 2 s for each TTL that has ended.
+pub fn restart_ended_ttls(_: &PollRequest, reply: &mut PollReply) {
+    retain_changes(reply, |change| {
+        change.ttl_ms = change.ttl_ms.map(|ttl_ms| if ttl_ms == 0 { 2_000 } else { ttl_ms });
+        true
+    });
+}

@@ -197,7 +197,8 @@ impl<H: Host> QueryHandler<'_, H> {
             return 0;
         }
         let tree = self.shards[slot].tree.clone();
-        let mut collector = Collector::new(log, poll.request.range.clone(), poll.request.from);
+        let now_ms = self.shards[slot].replica.log_time_now(now);
+        let mut collector = Collector::new(log, poll.request.range.clone(), poll.request.from, now_ms);
         while let Some(key) = collector.next_key()
             && get_cached(&tree, log.keyspace, &key, |stored| collector.push(stored))
         {}
