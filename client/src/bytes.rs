@@ -66,19 +66,21 @@ macro_rules! decimal {
 
 decimal!(i32, u32, i64, u64, usize);
 
-/// Results up to this size are copied out of the buffer of their reply.
+/// A result of this size stays in the buffer of its reply. It is at least as large as a receive buffer.
+const SHARED_BYTES_MIN: usize = 64 << 10;
+/// Results up to this size are copied into an arena.
 const SMALL_BYTES_MAX: usize = 512;
 const ARENA_BYTES: usize = 4 << 10;
 
 /// Copies a small result, which would otherwise keep a receive buffer of 64 KiB or more alive.
 ///
-/// The copies of a thread share an arena, so a call does not allocate. A full arena is reused if no result holds it.
+/// The smallest copies of a thread share an arena, and need no allocation. A full arena is reused once it is free.
 pub(crate) fn detach(bytes: Bytes) -> Bytes {
     thread_local! {
         static ARENA: RefCell<BytesMut> = RefCell::default();
     }
     if bytes.len() > SMALL_BYTES_MAX {
-        return bytes;
+        return if bytes.len() < SHARED_BYTES_MIN { Bytes::copy_from_slice(&bytes) } else { bytes };
     }
     let copy = ARENA.try_with(|arena| {
         let mut arena = arena.borrow_mut();

@@ -2,7 +2,7 @@
 
 mod types;
 
-pub use ringkv_session::{Context, Resolve};
+pub use ringkv_session::{Context, ParseContextError, Resolve};
 pub use types::{Counter, Lww, Set, Siblings};
 
 #[cfg(doc)]

@@ -165,7 +165,7 @@
 //!   [`ErrorKind::Unavailable`]. A single larger call is accepted if no other call is pending.
 //! - One multi-key call holds at most 1 GiB, counting keys, values and 128 bytes per key. The client stops reading the
 //!   iterator of a larger call, sends nothing, and fails with [`ErrorKind::InvalidInput`].
-//! - A retained result of up to 512 bytes holds at most 4 KiB. Larger ones, and scan pages, share their reply's buffer.
+//! - A retained result below 64 KiB holds only its own bytes, or at most 4 KiB. A larger one shares its reply's buffer.
 //! - In an eventual keyspace, keys are 1 to 65,527 bytes, and a key holds at most 1 MiB and 64 siblings.
 //! - A TTL is 1 ms to 100 years. [`Client::atomic`] states the limits of a command.
 //! - The cluster does not yet support transactions across hash tags.

@@ -150,15 +150,18 @@ impl<M: Mode, T> Scan<M, T> {
                 (merge, page)
             })
         });
-        let (merge, page) = ready!(reading.as_mut().poll(cx));
+        let (merge, mut page) = ready!(reading.as_mut().poll(cx));
         (self.merge, self.reading) = (merge, None);
+        for row in page.iter_mut().flatten().flat_map(|page| &mut page.rows) {
+            (row.key, row.value) = (detach(mem::take(&mut row.key)), detach(mem::take(&mut row.value)));
+        }
         Poll::Ready(page)
     }
 
     pub(crate) fn poll_row(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<T>>> {
         while !self.has_failed {
             if let Some(row) = self.current.as_mut().and_then(|(rows, _)| rows.next()) {
-                return Poll::Ready(Some((self.decode)(Row { key: detach(row.key), value: detach(row.value), ..row })));
+                return Poll::Ready(Some((self.decode)(row)));
             }
             match ready!(self.poll_page(cx, self.options)) {
                 Ok(Some(mut page)) => self.current = Some((mem::take(&mut page.rows).into_iter(), page)),
@@ -181,8 +184,6 @@ impl<M: Mode> Scan<M> {
     }
 
     /// Returns the next page, which has at least one row, or `None` at the end of the scan.
-    ///
-    /// The rows of a page share the buffers of their replies, whereas the stream copies small rows.
     ///
     /// The call is cancellation-safe, and can be repeated after an error. In both cases the scan goes on without a gap
     /// or a duplicate.

@@ -25,25 +25,33 @@ use std::fmt;
 /// The data type of an eventual keyspace, which decides what becomes of concurrent writes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-#[repr(u8)]
 pub enum Resolve {
     /// All concurrent values are kept, and a read returns them.
-    Siblings = 1,
+    Siblings,
     /// Last writer wins: the write with the highest timestamp is the value.
-    Lww = 2,
+    Lww,
     /// A set of byte strings, in which an addition wins over a concurrent removal.
-    Set = 3,
+    Set,
     /// A signed 64-bit counter, to which all increments contribute.
-    Counter = 4,
+    Counter,
 }
 
 impl Resolve {
     /// All types.
     pub const ALL: [Resolve; 4] = [Resolve::Siblings, Resolve::Lww, Resolve::Set, Resolve::Counter];
 
+    pub(crate) fn code(self) -> u8 {
+        match self {
+            Resolve::Siblings => 1,
+            Resolve::Lww => 2,
+            Resolve::Set => 3,
+            Resolve::Counter => 4,
+        }
+    }
+
     pub(crate) fn decode(r: &mut Reader) -> Result<Resolve, WireError> {
         let got = r.u8()?;
-        let found = Resolve::ALL.into_iter().find(|&resolve| resolve as u8 == got);
+        let found = Resolve::ALL.into_iter().find(|&resolve| resolve.code() == got);
         found.ok_or(WireError::InvalidValue { what: "data type", got: got.into() })
     }
 }

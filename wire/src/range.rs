@@ -12,8 +12,7 @@ const BOUND_BYTES_MAX: usize = KEY_BYTES_MAX + 1;
 /// A range of keys within one keyspace. Keys sort bytewise.
 ///
 /// ```
-/// use ringkv_wire::range::KeyRange;
-///
+/// # use ringkv_wire::range::KeyRange;
 /// assert!(KeyRange::prefix("user/").contains(b"user/42"));
 /// assert!(!KeyRange::new("a", "c").contains(b"c"));
 /// ```

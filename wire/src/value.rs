@@ -6,7 +6,7 @@ use std::time::Duration;
 /// A value returned by a read, with its version and TTL. Dereferences to `[u8]`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Value {
-    /// The value's bytes. Above 512 bytes they keep the whole reply alive, so copy values that you retain for long.
+    /// The value's bytes. From 64 KiB on they may share a buffer with other results, and keep it alive.
     pub value: Bytes,
     /// Identifies the write that stored this value. A later write to the key has a higher version.
     pub version: u64,

@@ -1,8 +1,6 @@
 //! The client's calls that create, configure and drop keyspaces.
 
 use super::TimeLimit;
-use super::attempts::Attempts;
-use crate::internal::ErrorExt;
 use crate::request::{Create, Mode, Plain, Task, to_ms};
 use crate::{Client, ErrorKind, Result};
 use futures_util::future::{Either, select};
@@ -38,33 +36,30 @@ impl<M: Mode> Client<M> {
     /// - [`ErrorKind::AccessDenied`] if the token lacks the right.
     pub fn create_keyspace(&self, name: &str) -> Task<'static, (), Create, M> {
         let name = name.to_owned();
-        self.task(|client, options, create| async move {
-            client.create(&name, create, Attempts::start(&client, options)?).await
-        })
+        self.task(
+            |client, options, create| async move { client.create(&name, create, client.time_limit(options)?).await },
+        )
     }
 
-    async fn create(&self, name: &str, Create { resolve, may_exist }: Create, mut attempts: Attempts) -> Result<()> {
+    async fn create(&self, name: &str, Create { resolve, may_exist }: Create, limit: TimeLimit) -> Result<()> {
         let eventual = resolve.map(|resolve| EventualSetting { resolve, read_quorum: None, write_quorum: None });
-        let (routing, limit) = (resolve.map_or(Routing::default(), |_| Routing::Whole), attempts.limit);
-        loop {
-            // Looking first lets a token without the right to create a keyspace pass. The cached map could still list
-            // a keyspace that was dropped.
-            if may_exist {
-                self.map_within(ClientCommand::RefreshMap { min_epoch: 0 }, limit).await?;
-                match self.find(name, limit, |info| info.eventual.map(|setting| setting.resolve) == resolve).await {
-                    Err(error) if error.kind() == ErrorKind::NoKeyspace => {}
-                    found => return found.map(drop),
-                }
-            }
+        let routing = resolve.map_or(Routing::default(), |_| Routing::Whole);
+        if !may_exist {
             let (name, replicas, shards) = (name.into(), None, None);
             let command = Command::CreateKeyspace { name, routing, replicas, shards, watch_ms: None, eventual };
-            let Err(error) = self.administer(command, limit).await else { return Ok(()) };
-            // Another client was faster. A refusal has only a text, and the new map may take a moment to spread.
-            let exists = matches!(error.admin(), Some(AdminError::Refused(text)) if text.contains("exists already"));
-            if !(may_exist && exists && attempts.back_off(self).await?) {
-                return Err(error);
-            }
+            return self.administer(command, limit).await;
         }
+        let find = || self.find(name, limit, |info| info.eventual.map(|setting| setting.resolve) == resolve);
+        // Looking first lets a token without the right to create a keyspace pass. The cached map could still list a
+        // keyspace that was dropped.
+        self.map_within(ClientCommand::RefreshMap { min_epoch: 0 }, limit).await?;
+        match find().await {
+            Err(error) if error.kind() == ErrorKind::NoKeyspace => {}
+            found => return found.map(drop),
+        }
+        self.administer(Command::EnsureKeyspace { name: name.into(), routing, eventual }, limit).await?;
+        // Another client may have been faster, with another type. The command is applied even if no map arrives.
+        find().await.err().filter(|error| error.kind() == ErrorKind::InvalidInput).map_or(Ok(()), Err)
     }
 
     /// Makes a keyspace record its changes for `retention`, from 1 s to 365 days, so that clients can

@@ -15,13 +15,19 @@ use ringkv_session::{
     MultiGetResults,
 };
 use std::fmt;
+use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 const KEYS_MAX: usize = CALL_BYTES_MAX / KEY_OVERHEAD_BYTES;
 /// The most deletes that one call has in flight. The session batches them by shard.
 const DELETES_IN_FLIGHT: usize = 1024;
-/// A batch of puts up to this size is one call of the session.
+/// A batch up to this size is one call of the session.
 const UNSLICED_BYTES_MAX: usize = 16 << 20;
+/// The same limit for the keys of a read, whose values have unknown sizes.
+const UNSLICED_KEYS_MAX: usize = 1024;
+/// The expected size of a value until the first slice of a read has returned.
+const VALUE_BYTES_ASSUMED: usize = 16 << 10;
 /// The size at which a slice of a larger batch ends.
 const SLICE_BYTES: usize = 4 << 20;
 /// The most bytes that the slices of all batches have in flight. It is half of the default windows to one store.
@@ -101,7 +107,8 @@ pub(crate) fn combine<T>(results: Vec<Result<T>>, success: Outcome) -> Result<Ve
 impl<M: Mode> Client<M> {
     /// Reads several keys and returns their values in input order, with `None` for an absent key.
     ///
-    /// By default each key is read linearizably, but the results are not a snapshot across keys.
+    /// By default each key is read linearizably, but the results are not a snapshot across keys. A batch above 1,024
+    /// keys is sent in slices with backpressure, so other calls go on meanwhile.
     ///
     /// ```
     /// # ringkv_testing::with_client(async |client| {
@@ -124,9 +131,30 @@ impl<M: Mode> Client<M> {
     ) -> Batch<T, Read, M> {
         let keys = pack(keys.into_iter().map(KeyView::new));
         self.task(move |client, options, _| async move {
-            let found = get_packed(client.mode.calls()?, client.keyspace, keys, options, None).await;
-            combine(found.into_iter().map(|found| decode(found?.map(detach_value))).collect(), Outcome::NotApplied)
+            let found = client.get_keys(keys.map_err(BatchError::too_large)?, options).await?;
+            combine(found.into_iter().map(|found| decode(found?)).collect(), Outcome::NotApplied)
         })
+    }
+
+    /// Reads `keys`. The slices of a large batch also count the values that they are expected to return.
+    async fn get_keys(&self, keys: Keys, options: Options) -> Result<Vec<Result<Option<Value>>>> {
+        if keys.len() <= UNSLICED_KEYS_MAX && keys.bytes() <= UNSLICED_BYTES_MAX {
+            return self.get_slice(keys, options).await;
+        }
+        let (key, value_bytes) = (|at: usize| keys.get(at).unwrap_or_default(), &AtomicUsize::new(VALUE_BYTES_ASSUMED));
+        let sized = (0..keys.len()).map(|at| (at, key(at).len() + KEY_OVERHEAD_BYTES + value_bytes.load(Relaxed)));
+        let read = |slice: Vec<usize>, options| async move {
+            let found = self.get_slice(slice.into_iter().map(key).collect(), options).await?;
+            let bytes: usize = found.iter().flatten().flatten().map(|value| value.len()).sum();
+            value_bytes.store(bytes / found.len().max(1), Relaxed);
+            Ok(found)
+        };
+        self.send_slices(sized, keys.bytes() + keys.len() * KEY_OVERHEAD_BYTES, options, read).await
+    }
+
+    async fn get_slice(&self, keys: Keys, options: Options) -> Result<Vec<Result<Option<Value>>>> {
+        let found = get_packed(self.mode.calls()?, self.keyspace, Ok(keys), options, None).await;
+        Ok(found.into_iter().map(|found| Ok(found?.map(detach_value))).collect())
     }
 
     /// Sets several keys, not atomically, and returns their versions in input order. If a key appears twice, either
@@ -155,24 +183,40 @@ impl<M: Mode> Client<M> {
 
     /// Writes `pairs`. A large batch goes in slices, so that it fills neither the session's memory nor its queues.
     async fn put_pairs(&self, pairs: Vec<Pair>, options: Options) -> Result<Vec<Result<WriteAck>>> {
-        let (calls, bytes) = (self.mode.calls()?, pairs.iter().map(pair_bytes).sum::<usize>());
+        let bytes = pairs.iter().map(pair_bytes).sum::<usize>();
         if bytes <= UNSLICED_BYTES_MAX {
             return self.put_slice(pairs, options).await;
         }
+        let sized = pairs.into_iter().map(|pair| {
+            let bytes = pair_bytes(&pair);
+            (pair, bytes)
+        });
+        self.send_slices(sized, bytes, options, |slice, options| self.put_slice(slice, options)).await
+    }
+
+    /// Passes the `items` of a batch of `bytes`, each with its size, to `send` in slices, as the window allows.
+    async fn send_slices<I, T: Clone, F: Future<Output = Result<Vec<Result<T>>>>>(
+        &self,
+        items: impl Iterator<Item = (I, usize)>,
+        bytes: usize,
+        options: Options,
+        send: impl Fn(Vec<I>, Options) -> F,
+    ) -> Result<Vec<Result<T>>> {
+        let (calls, send) = (self.mode.calls()?, &send);
         let config = calls.config();
         let default_ms = config.call_timeout_ms.saturating_add(config.call_timeout_ms_per_mib * (bytes as u64 >> 20));
         let limit = TimeLimit::start(options.timeout.unwrap_or(Duration::from_millis(default_ms)));
-        let writes = stream::iter(slices(pairs)).map(|(slice, bytes)| async move {
+        let results = stream::iter(slices(items)).map(|(slice, bytes)| async move {
             let count = slice.len();
-            let write = async {
+            let call = async {
                 let permits = calls.admission()?.batch_bytes.acquire_many(bytes.min(WINDOW_BYTES) as u32);
                 let late = || Detail::Deadline(Box::new(Failure::new(Outcome::NotApplied, Cause::NotSent)));
                 let _permits = self.wait_for(permits, limit.left()).await?.ok_or_else(late)?;
-                self.put_slice(slice, Options { timeout: Some(limit.left()), ..options }).await
+                send(slice, Options { timeout: Some(limit.left()), ..options }).await
             };
-            write.await.unwrap_or_else(|error| vec![Err(error); count])
+            call.await.unwrap_or_else(|error| vec![Err(error); count])
         });
-        Ok(writes.buffered(WINDOW_BYTES / SLICE_BYTES).concat().await)
+        Ok(results.buffered(WINDOW_BYTES / SLICE_BYTES).concat().await)
     }
 
     async fn put_slice(&self, pairs: Vec<Pair>, options: Options) -> Result<Vec<Result<WriteAck>>> {
@@ -260,15 +304,14 @@ fn pair_bytes((key, value): &Pair) -> usize {
 }
 
 /// Returns the slices of a batch, each with its size.
-fn slices(pairs: Vec<Pair>) -> impl Iterator<Item = (Vec<Pair>, usize)> {
-    let mut pairs = pairs.into_iter();
+fn slices<I>(mut items: impl Iterator<Item = (I, usize)>) -> impl Iterator<Item = (Vec<I>, usize)> {
     std::iter::from_fn(move || {
         let (mut slice, mut bytes) = (Vec::new(), 0);
         while bytes < SLICE_BYTES
-            && let Some(pair) = pairs.next()
+            && let Some((item, item_bytes)) = items.next()
         {
-            bytes += pair_bytes(&pair);
-            slice.push(pair);
+            bytes += item_bytes;
+            slice.push(item);
         }
         (bytes > 0).then_some((slice, bytes))
     })

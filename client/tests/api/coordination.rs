@@ -83,6 +83,22 @@ fn small_calls_go_on_during_a_large_batch() {
 }
 
 #[test]
+fn small_calls_go_on_during_a_large_read() {
+    with_client(async |kv| {
+        kv.put_many([0, 1_500, 2_999].map(|key| (key, key))).await?;
+        let found = kv.get_many(0..3_000).await?.into_iter().enumerate();
+        let found: Vec<_> = found.filter_map(|(at, found)| Some((at, found?.value))).collect();
+        assert_eq!(found, [(0, "0".into()), (1_500, "1500".into()), (2_999, "2999".into())]);
+
+        let (lock, key) = (kv.lock("lock", HOUR).await?, Bytes::from(vec![7; 60 << 10]));
+        let mut batch = kv.get_many(std::iter::repeat_n(&key, 4_500));
+        assert!(poll_immediate(&mut batch).await.is_none());
+        tokio::try_join!(kv.get("lock").timeout(HOUR), lock.renew().timeout(HOUR))?;
+        Ok(())
+    });
+}
+
+#[test]
 fn updates_of_one_client_take_turns_in_order() {
     with_client(async |kv| {
         let (counters, runs) = (kv.typed::<u32>(), &Mutex::new(Vec::new()));
@@ -108,9 +124,12 @@ fn updates_of_one_client_take_turns_in_order() {
 #[test]
 fn small_values_do_not_hold_the_buffers_of_large_ones() {
     with_client(async |kv| {
-        kv.put_many([("{a}small", vec![1]), ("{a}large", vec![2; 32 << 10])]).await?;
-        let mut kept = Vec::new();
-        for _ in 0..100 {
+        kv.set_watch_retention("default", Some(HOUR)).await?;
+        let (mut watch, mut kept) = (kv.watch("{a}").await?, Vec::new());
+        for bytes in [1, 513, 5_000].repeat(10) {
+            kv.atomic().put("{a}small", vec![1; bytes]).put("{a}large", vec![2; 32 << 10]).await?;
+            kept.extend(watch.next_batch().await?.events.remove(1).value);
+            kept.extend(kv.scan("{a}").next_page().await?.into_iter().flat_map(|page| page.rows).map(|row| row.key));
             kept.extend(kv.get("{a}small").await?.map(|found| found.value));
             kept.extend(kv.get_many(["{a}large", "{a}small"]).await?.remove(1).map(|found| found.value));
             kept.push(kv.scan("{a}").collect().await?.remove(1).value);

@@ -1,7 +1,7 @@
 //! Connection URLs, the environment, and the secrecy of credentials.
 
 use crate::{TestResult, kind};
-use ringkv::{Builder, Client, ErrorKind};
+use ringkv::{Builder, Client, Credential, ErrorKind};
 use ringkv_testing::TestCluster;
 use std::time::Duration;
 
@@ -41,6 +41,12 @@ async fn no_error_or_debug_output_shows_a_credential() -> TestResult {
     let url = format!("ringkv://{text}@{seed}");
     let kv = ringkv::connect(&url).await?;
     let mut shown = format!("{:?}", (Builder::from_url(&url), &kv, kv.get("k"), kv.stats(), kv.typed::<u8>()));
+    shown += &format!("{:?}", (cluster.credential(), kv.scan(..), kv.lock("lock", crate::HOUR).await?));
+    // An admin command is refused, a credential is damaged, and no node answers.
+    let unreachable = ringkv::connect(format!("ringkv://{text}@127.0.0.1:1?call_timeout_ms=20")).await.unwrap_err();
+    let (refused, damaged) =
+        (kv.drop_keyspace("none").await.unwrap_err(), text[1..].parse::<Credential>().unwrap_err());
+    shown += &format!("{refused} {damaged} {unreachable} {refused:?} {damaged:?} {unreachable:?}");
     for bad in ["$", "$@", "$x@a", "u:$@a", "a/$", "a?$", "a?credential_file=./$", "a?rack=$", "$@a:x"] {
         let error = Builder::from_url(format!("ringkv://{}", bad.replace('$', &text))).unwrap_err();
         shown += &format!("{error} {error:?}");

@@ -153,6 +153,7 @@ pub fn required_grant(command: &Command) -> Grant {
         Command::Join(_) => Grant::cluster(Right::Join),
         Command::Plan(_) => Grant::cluster(Right::Monitor),
         Command::CreateKeyspace { name, .. }
+        | Command::EnsureKeyspace { name, .. }
         | Command::SetQuorums { name, .. }
         | Command::WatchKeyspace { name, .. }
         | Command::AlterKeyspace { name, whole_pool: false, .. }

@@ -331,7 +331,7 @@ impl Controller {
         let (weight_max, stores_max) = nodes.iter().fold((100, 8), |(w, s), it| (it.weight.max(w), it.stores.max(s)));
         let is_costly = |command: &Command| match command {
             Command::Join(profile) => profile.weight / 8 > weight_max || profile.stores / 8 > stores_max,
-            Command::CreateKeyspace { .. } | Command::RaiseVersions { .. } => true,
+            Command::CreateKeyspace { .. } | Command::EnsureKeyspace { .. } | Command::RaiseVersions { .. } => true,
             _ => false,
         };
         if assumed.len() > ASSUMED_MAX || assumed.iter().any(is_costly) {

@@ -17,14 +17,13 @@ use xxhash_rust::xxh3::xxh3_64;
 /// mistakes, but it is not a signature: do not accept contexts from people who may not delete the key.
 ///
 /// ```
-/// use ringkv_wire::eventual::context::Context;
-///
+/// # use ringkv_wire::eventual::context::Context;
 /// let text = Context::none().to_string();
 /// assert_eq!(text.parse::<Context>()?, Context::none());
 /// assert!("a typo".parse::<Context>().is_err());
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Default, PartialEq, Eq)]
 pub struct Context {
     clock: VersionVector,
     checksum: u64,
@@ -86,6 +85,12 @@ fn checksum(cluster: ClusterId, keyspace: KeyspaceId, key: &[u8], clock: &Versio
     clock.encode(&mut bytes);
     bytes.put(key);
     xxh3_64(&bytes)
+}
+
+impl fmt::Debug for Context {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "Context({self})")
+    }
 }
 
 impl fmt::Display for Context {

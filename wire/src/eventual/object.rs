@@ -145,7 +145,7 @@ impl Object {
         if self.has_attempts() {
             out.put_u8(WITH_ATTEMPTS);
         }
-        out.put_u8(self.resolve as u8);
+        out.put_u8(self.resolve.code());
         self.clock.encode(out);
         varint::put_list(&self.items, out, |item, out| {
             debug_assert!(self.clock.covers(item.dot), "the clock of an object covers its items");

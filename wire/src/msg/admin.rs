@@ -76,6 +76,16 @@ pub enum Command {
         #[serde(skip_serializing_if = "Option::is_none")]
         eventual: Option<EventualSetting>,
     },
+    /// Like [`Command::CreateKeyspace`] with the default counts, but succeeds if any keyspace has the name.
+    EnsureKeyspace {
+        /// The keyspace.
+        name: String,
+        /// The routing of a new keyspace.
+        routing: Routing,
+        /// Makes a new keyspace eventual.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        eventual: Option<EventualSetting>,
+    },
     /// Changes the default R and W of an eventual keyspace.
     SetQuorums {
         /// The keyspace.

@@ -79,6 +79,7 @@ impl ReadLevel {
     }
 
     /// Returns the level as a store receives it, with the bound rounded and limited.
+    #[doc(hidden)]
     pub fn normalized(self) -> ReadLevel {
         let (code, bound_ms) = self.to_wire();
         ReadLevel::from_wire(code, bound_ms).unwrap_or_default()

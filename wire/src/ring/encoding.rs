@@ -218,7 +218,7 @@ fn put_keyspace(keyspace: &KeyspaceInfo, out: &mut Vec<u8>) {
     put_text(&keyspace.name, out);
     keyspace.watch.iter().for_each(|setting| setting.encode(out));
     if let Some(EventualSetting { resolve, read_quorum, write_quorum }) = keyspace.eventual {
-        out.put(&[resolve as u8, read_quorum.unwrap_or(0), write_quorum.unwrap_or(0)]);
+        out.put(&[resolve.code(), read_quorum.unwrap_or(0), write_quorum.unwrap_or(0)]);
     }
 }
 

@@ -57,6 +57,10 @@ fn commands() -> Vec<(Command, &'static str)> {
             Command::WatchKeyspace { name: "k".into(), retention_ms: Some(1000) },
             r#"{"watch_keyspace":{"name":"k","retention_ms":1000}}"#,
         ),
+        (
+            Command::EnsureKeyspace { name: "k".into(), routing: Routing::Whole, eventual: None },
+            r#"{"ensure_keyspace":{"name":"k","routing":"whole"}}"#,
+        ),
         (Command::DropKeyspace { name: "k".into() }, r#"{"drop_keyspace":{"name":"k"}}"#),
         (
             Command::Configure(SettingsChange { paused: Some(true), ..SettingsChange::default() }),

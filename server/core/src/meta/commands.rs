@@ -91,6 +91,12 @@ pub(super) fn apply(
             keyspaces::create(map, name, (*routing, *watch_ms, *eventual), (*replicas, *shards), health)
                 .inspect_err(|_| (map.next_keyspace, map.last_pool) = before)
         }
+        Command::EnsureKeyspace { name, .. } if map.keyspace(name).is_some() => Ok(format!("keyspace {name:?} exists")),
+        &Command::EnsureKeyspace { ref name, routing, eventual } => {
+            let (name, replicas, shards) = (name.clone(), None, None);
+            let create = Command::CreateKeyspace { name, routing, replicas, shards, watch_ms: None, eventual };
+            apply(map, &create, health, reports, wall_ms)
+        }
         Command::SetQuorums { name, read_quorum, write_quorum } => {
             keyspaces::set_quorums(map, name, *read_quorum, *write_quorum)
         }

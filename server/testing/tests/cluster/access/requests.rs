@@ -247,6 +247,7 @@ pub fn commands(map: &ClusterMap) -> Vec<(Command, &'static str)> {
             Command::CreateKeyspace { name: "new".into(), routing, replicas, shards, watch_ms, eventual },
             "admin:new admin",
         ),
+        (Command::EnsureKeyspace { name: orders(), routing, eventual }, "admin:orders admin"),
         (Command::SetQuorums { name: "carts".into(), read_quorum: Some(1), write_quorum: None }, "admin:carts admin"),
         (Command::WatchKeyspace { name: orders(), retention_ms: Some(60_000) }, "admin:orders admin"),
         (Command::AlterKeyspace { name: orders(), replicas: 1, whole_pool: false }, "admin:orders admin"),
