@@ -22,7 +22,7 @@ fn delayed_acquire_does_not_return_the_lock_of_another_owner() {
 }
 
 async fn lock_waits(kv: &Client) -> ringkv::Result<u64> {
-    Ok(kv.stats().await?.calls.completed.get(CallKind::LockWait))
+    Ok(kv.stats().await?.calls.completed.of(CallKind::LockWait))
 }
 
 #[tokio::test]

@@ -13,7 +13,7 @@ use ringkv_wire::hello::{HandshakeStatus, Hello, Role};
 use ringkv_wire::ids::KeyspaceId;
 use ringkv_wire::msg::admin::{AdminRequest, Command};
 use ringkv_wire::msg::client::{ReadRequest, WriteRequest};
-use ringkv_wire::msg::query::{QueryKind, QueryRequest};
+use ringkv_wire::msg::query::QueryRequest;
 use ringkv_wire::ring::topology::ClusterMap;
 use ringkv_wire::status::Status;
 use std::fmt;

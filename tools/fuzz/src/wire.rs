@@ -18,6 +18,7 @@ use ringkv_wire::msg::client::{
 use ringkv_wire::msg::config::Configuration;
 use ringkv_wire::msg::greeting::Greeting;
 use ringkv_wire::msg::heartbeat::StoreHeartbeat;
+use ringkv_wire::msg::lock::TurnRequest;
 use ringkv_wire::msg::meta::MetaMessage;
 use ringkv_wire::msg::node;
 use ringkv_wire::msg::peer::PeerMessage;
@@ -97,7 +98,7 @@ pub fn hello(bytes: &[u8]) -> bool {
     check(bytes) | check(&fixed)
 }
 
-/// Decodes the input as each client request: a write with its operations, a read, a scan, a poll and a map request.
+/// Decodes the input as each client request: a write with its operations, a read, a scan, long polls and a map request.
 pub fn request(bytes: &[u8]) -> bool {
     let body = Bytes::copy_from_slice(bytes);
     let write = WriteRequest::decode_all(body.clone()).map(|parts| {
@@ -108,6 +109,7 @@ pub fn request(bytes: &[u8]) -> bool {
             }
         })
     });
+    let turn = TurnRequest::decode(body.clone()).map(|request| request.encode());
     let poll = PollRequest::decode(body.clone()).map(|poll| encoded(|out| poll.encode(out)));
     let scan = ScanRequest::decode(body.clone()).map(|request| request.encode().to_vec());
     let read = ReadRequest::decode_all(body.clone());
@@ -115,7 +117,7 @@ pub fn request(bytes: &[u8]) -> bool {
     let map = node::decode_map_request(body).map(|epoch| encoded(|out| node::encode_map_request(epoch, out)));
     // A map request is only a number, so it does not count as accepted.
     assert_round_trip(bytes, map);
-    [write, poll, scan, read].map(|reencoded| assert_round_trip(bytes, reencoded)).contains(&true)
+    [write, turn, poll, scan, read].map(|reencoded| assert_round_trip(bytes, reencoded)).contains(&true)
 }
 
 /// Decodes the input as each kind of reply.

@@ -223,7 +223,8 @@ canaries! {
     compacted_turned_into_an_empty_reply, "compacted turned into an empty reply", (2, 10), &["skipped the"],
         || edit_queries(Edit::Poll(queries::hide_compacted::<1>));
     #[ignore = "long simulation: .ci/long runs it"]
-    watch_stuck_at_a_compacted_record, "watch stuck at a compacted record", (2, 10), &["lacks the write", "lacks the expiry"],
+    watch_stuck_at_a_compacted_record, "watch stuck at a compacted record", (2, 10),
+        &["lacks the write", "lacks the expiry"],
         || edit_queries(Edit::Poll(queries::hide_compacted::<0>));
     compacted_within_the_retention, "compacted within the retention", (0, 5), &["without a cause"],
         || edit_queries(Edit::Poll(queries::lose_record));
