@@ -43,7 +43,7 @@ async fn no_error_or_debug_output_shows_a_credential() -> TestResult {
     let mut shown = format!("{:?}", (Builder::from_url(&url), &kv, kv.get("k"), kv.stats(), kv.typed::<u8>()));
     shown += &format!("{:?}", (cluster.credential(), kv.scan(..), kv.lock("lock", crate::HOUR).await?));
     // An admin command is refused, a credential is damaged, and no node answers.
-    let unreachable = ringkv::connect(format!("ringkv://{text}@127.0.0.1:1?call_timeout_ms=20")).await.unwrap_err();
+    let unreachable = ringkv::connect(format!("ringkv://{text}@127.0.0.1:1?connect_timeout_ms=20")).await.unwrap_err();
     let (refused, damaged) =
         (kv.drop_keyspace("none").await.unwrap_err(), text[1..].parse::<Credential>().unwrap_err());
     shown += &format!("{refused} {damaged} {unreachable} {refused:?} {damaged:?} {unreachable:?}");

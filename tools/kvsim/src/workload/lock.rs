@@ -9,6 +9,7 @@
 use super::mix::{Turn, step};
 use crate::world::cluster::KEYSPACE;
 use bytes::Bytes;
+use futures_util::future::join_all;
 use ringkv_core::lock_queue::GRACE_NS;
 use ringkv_session::lock::{LockRecipe, Place};
 use ringkv_session::{Command as SessionCommand, Completion, Error, ShardId};
@@ -38,8 +39,17 @@ pub(super) struct Waiter {
     answered_ns: u64,
 }
 
+/// Runs one contender, or three that arrive together. Those of different turns rarely form a queue.
+pub(super) async fn contend(turn: &Turn) {
+    let contender = async |number: u64| {
+        turn.sleep_ms(number * 15).await;
+        hold(turn).await;
+    };
+    join_all((0..*turn.rng.pick(&[1, 3])).map(&contender)).await;
+}
+
 /// Tries to take the lock, renews it and writes under it a few times, and usually releases it.
-pub(super) async fn hold(turn: &Turn) {
+async fn hold(turn: &Turn) {
     let (rng, ttl_ms) = (&turn.rng, *turn.rng.pick(&[50, 200, 400]));
     let Some((recipe, token)) = acquire(turn, ttl_ms).await else { return };
     for _ in 0..rng.between(1, 3) {

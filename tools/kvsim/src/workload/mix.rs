@@ -32,7 +32,7 @@ const MIX: &[Row] = &[
     Row { weight: 14, operations: 1, play: |turn| Box::pin(counters::increment(turn)) },
     Row { weight: 6, operations: 3, play: |turn| Box::pin(counters::transfer(turn)) },
     Row { weight: 8, operations: 3, play: |turn| Box::pin(ttl::read_around_expiry(turn)) },
-    Row { weight: 6, operations: 4, play: |turn| Box::pin(lock::hold(turn)) },
+    Row { weight: 4, operations: 8, play: |turn| Box::pin(lock::contend(turn)) },
     Row { weight: 3, operations: 7, play: |turn| Box::pin(scan::scan(turn)) },
     Row { weight: 1, operations: 0, play: |turn| Box::pin(watch::write_large_command(turn)) },
     Row { weight: 25, operations: 1, play: |turn| Box::pin(stale_reads::read(turn)) },
