@@ -137,7 +137,7 @@ fn queries(map: &ClusterMap) -> Vec<(String, Vec<u8>, &'static str)> {
             QueryKind::Scan => {
                 ScanRequest { range, rows: 9, bytes: 999, keys_only: false, oversized_start: false }.encode()
             }
-            QueryKind::Lock => TurnRequest { place: 0, wait_ms: 0, owner: [0; 32], key: "k".into() }.encode().into(),
+            QueryKind::Lock => TurnRequest { place: 0, wait_ms: 0, owner: [0; 32], key: KEY.into() }.encode().into(),
             QueryKind::Watch => {
                 encoded(|out| PollRequest { since_epoch: 0, from: 0, may_wait: false, range }.encode(out)).into()
             }

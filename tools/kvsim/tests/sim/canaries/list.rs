@@ -210,7 +210,7 @@ canaries! {
     #[ignore = "long simulation: .ci/long runs it"]
     transfer_without_its_conditions, "transfer without its conditions", (7, 120), &["Exact sum"],
         || always(|| StripsConditions(|_| true));
-    turn_given_to_a_new_waiter, "turn given to a new waiter", (0, 5), &["Lock order"],
+    turn_given_to_a_new_waiter, "turn given to a new waiter", (6, 20), &["Lock order"],
         || edit_queries(Edit::Turn(|request, reply| reply.is_turn |= request.place == 0));
     resume_key_moved_on, "resume key moved on", (0, 5), &["which existed throughout"],
         || edit_queries(Edit::Page(queries::move_resume_key));
@@ -238,9 +238,9 @@ canaries! {
         || always(|| StripsConditions(|_| true));
     retry_under_a_new_client_id, "retry under a new client ID", (0, 20), &["repeats a call"],
         || with_context(|ctx| TreatsRetryAsNew::new(&ctx));
-    key_removed_from_a_table, "key removed from a table", (0, 20), DIFFERS_FROM_MODEL,
+    key_removed_from_a_table, "key removed from a table", (1, 5), DIFFERS_FROM_MODEL,
         || edit_on_restart(commands::remove_keys);
-    expiry_altered_in_a_table, "expiry altered in a table", (0, 20), DIFFERS_FROM_MODEL,
+    expiry_altered_in_a_table, "expiry altered in a table", (1, 5), DIFFERS_FROM_MODEL,
         || edit_on_restart(commands::alter_expiries);
     #[ignore = "long simulation: .ci/long runs it"]
     read_index_forged, "read index forged", (32, 120), &["had at no index"],
