@@ -20,8 +20,8 @@
 //! let scores = kv.typed::<u32>();
 //! scores.put_many([(("score", 10), &5), (("score", 9), &7)]).await?;
 //! scores.update(("score", 9), |old| Ok(Change::Put(old.unwrap_or(0) + 1))).await?;
-//! let first = scores.scan(("score",)).limit(1).collect().await?;
-//! assert_eq!(first[0].1, 8);
+//! let last = scores.scan(("score",)).reverse().limit(1).collect().await?;
+//! assert_eq!(last[0].1, 5);
 //!
 //! // The lock is renewed while the closure runs.
 //! let ttl = Duration::from_secs(60);

@@ -113,7 +113,21 @@ impl<M: Mode, T> Scan<M, T> {
         self
     }
 
-    /// Reads one shard after the other, so that the keys ascend only within each shard. All other guarantees hold.
+    /// Reads the keys in descending order, from the end of the range. A page costs about as much as an ascending one.
+    ///
+    /// ```
+    /// # ringkv_testing::with_client(async |client| {
+    /// client.put_many([(("order", 9), "tea"), (("order", 10), "milk")]).await?;
+    /// let newest = client.scan(("order",)).reverse().limit(1).collect().await?;
+    /// assert_eq!(newest[0].value, "milk");
+    /// # Ok(()) });
+    /// ```
+    pub fn reverse(mut self) -> Self {
+        self.spec.reverse = true;
+        self
+    }
+
+    /// Reads one shard after the other, so that the keys are in order only within each shard. All other guarantees hold.
     ///
     /// A page then needs one request instead of one per shard, which is cheaper if the keyspace has many shards.
     pub fn unordered(mut self) -> Self {
@@ -123,7 +137,7 @@ impl<M: Mode, T> Scan<M, T> {
 
     /// Starts after the page that returned `token` from [`Page::resume_token`].
     ///
-    /// The cluster, the keyspace, the range and [`Scan::unordered`] must be those of that page's scan. The other
+    /// The cluster, the keyspace, the range and the order must be those of that page's scan. The other
     /// parameters may differ, and a limit counts from here.
     pub fn resume(mut self, token: ScanToken) -> Self {
         self.spec.resume = Some(token);

@@ -214,11 +214,17 @@ pub struct PageLimits {
     pub records: usize,
     /// Whether the rows leave out their values.
     pub keys_only: bool,
-    /// Whether a row whose key is the start of the range may exceed `bytes`. The page then always makes progress.
+    /// Whether the row of the first possible key may exceed `bytes`, so that a page from a [`PageEnd`] makes progress.
     pub oversized_start: bool,
+    /// Whether the page starts at the end of the range, and its keys descend.
+    pub reverse: bool,
 }
 
 impl PageLimits {
+    pub(crate) fn direction(&self) -> Direction {
+        if self.reverse { Direction::Reverse } else { Direction::Forward }
+    }
+
     /// Returns the bytes that a key counts toward [`PageLimits::bytes`]: 0 if it has no value.
     pub(crate) fn row_bytes(&self, key: &[u8], value: Option<&[u8]>) -> usize {
         value.map_or(0, |value| key.len() + if self.keys_only { 0 } else { value.len() })

@@ -12,7 +12,7 @@ pub use token::ScanToken;
 use crate::scope::RingScope;
 use crate::{Command, Error};
 use bytes::Bytes;
-use cursor::Cursor;
+use cursor::{Cursor, Rank, near_bound, rest_of, successor};
 use ringkv_wire::ids::{KeyspaceId, ShardId};
 use ringkv_wire::msg::query::{Query, QueryKind};
 use ringkv_wire::msg::scan::{SCAN_BYTES_MAX, SCAN_ROWS_MAX, ScanReply, ScanRequest};
@@ -43,6 +43,8 @@ pub struct ScanSpec {
     pub keys_only: bool,
     /// Whether the scan reads one shard after the other, instead of merging them.
     pub unordered: bool,
+    /// Whether the keys descend.
+    pub reverse: bool,
     /// The token of the page after which the scan starts.
     pub resume: Option<ScanToken>,
 }
@@ -50,7 +52,15 @@ pub struct ScanSpec {
 impl ScanSpec {
     /// Returns an ordered scan of all keys and values in `range`.
     pub fn new(range: KeyRange) -> ScanSpec {
-        ScanSpec { range, page_size: 1000, limit: u64::MAX, keys_only: false, unordered: false, resume: None }
+        ScanSpec {
+            range,
+            page_size: 1000,
+            limit: u64::MAX,
+            keys_only: false,
+            unordered: false,
+            reverse: false,
+            resume: None,
+        }
     }
 }
 
@@ -172,12 +182,15 @@ impl ScanMerge {
         }
         let scope = token::scope(map.cluster, keyspace, &spec);
         let ring = RingScope::new(map, keyspace, &spec.range)?;
-        let from_start = |shard| Cursor::new(shard, spec.range.start.clone());
+        let from_start = |shard| Cursor::new(shard, near_bound(&spec.range, spec.reverse));
         let mut cursors: Vec<_> = ring.shards(map).into_iter().map(from_start).collect();
         cursors.retain(|_| spec.range.end.as_ref() != Some(&spec.range.start));
         if let Some(token) = &spec.resume {
             let (unit, last) = token.position(scope, &spec.range).map_err(Error::Scan)?;
-            let after = Some(Bytes::from([last, &[0]].concat())).filter(|after| spec.range.contains(after));
+            let after = match spec.reverse {
+                true => Some(Bytes::copy_from_slice(last)).filter(|end| *end > spec.range.start),
+                false => Some(successor(last)).filter(|start| spec.range.contains(start)),
+            };
             let mut begun = cursors.len();
             if spec.unordered {
                 if !ring.includes(unit) {
@@ -231,16 +244,17 @@ impl ScanMerge {
     /// [`Error::Rejected`] if the reply is malformed. The scan is then unchanged.
     pub fn on_reply(&mut self, fetch: &Fetch, payload: Bytes) -> Result<(), Error> {
         let found = self.cursors.binary_search_by_key(&self.ring.start(fetch.shard), |it| self.ring.start(it.shard));
-        let is_awaited = |it: &Cursor| it.shard == fetch.shard && it.next.as_ref() == Some(&fetch.request.range.start);
+        let bound = near_bound(&fetch.request.range, self.spec.reverse);
+        let is_awaited = |it: &Cursor| it.shard == fetch.shard && it.next.as_ref() == Some(&bound);
         let at = found.ok().filter(|&at| is_awaited(&self.cursors[at]));
         if payload.is_empty() && !self.ring.children(fetch.shard).is_empty() {
-            at.into_iter().for_each(|at| self.split_cursor(at, &fetch.request.range.start));
+            at.into_iter().for_each(|at| self.split_cursor(at, &bound));
             return Ok(());
         }
         let reply = ScanReply::decode(payload).ok().filter(|reply| cursor::is_valid(reply, &fetch.request));
         let reply = reply.ok_or_else(|| cursor::malformed_reply(fetch.shard))?;
         if let Some(at) = at {
-            self.cursors[at].extend(reply, self.pages);
+            self.cursors[at].extend(reply, self.pages, self.spec.reverse);
         }
         Ok(())
     }
@@ -273,9 +287,11 @@ impl ScanMerge {
         self.rows.len() >= self.page_rows() || self.page_bytes >= PAGE_BYTES
     }
 
-    /// Moves rows to the page, until it is full or a shard must be asked whether it has a smaller key.
+    /// Moves rows to the page, until it is full or a shard must be asked whether it has an earlier key.
     fn merge(&mut self) {
-        let head = |cursor: &Cursor, at: usize| Some(Reverse((cursor.head()?.clone(), cursor.rows.is_empty(), at)));
+        let reverse = self.spec.reverse;
+        let head =
+            |cursor: &Cursor, at: usize| Some(Reverse((Rank::of(cursor.head()?, reverse), cursor.rows.is_empty(), at)));
         let mut heads: BinaryHeap<_> = (0..self.active()).filter_map(|at| head(&self.cursors[at], at)).collect();
         while !self.is_page_full()
             && let Some(mut smallest) = heads.peek_mut()
@@ -302,15 +318,16 @@ impl ScanMerge {
         let share_bytes = READAHEAD_BYTES / cursors.len();
         let free_bytes = READAHEAD_BYTES.saturating_sub(cursors.iter().map(|cursor| cursor.bytes).sum());
         let mut waiting: Vec<_> = cursors.iter().filter_map(|cursor| Some((cursor.next.as_ref()?, cursor))).collect();
-        waiting.sort_by_key(|(next, cursor)| (*next, !cursor.rows.is_empty()));
+        let ScanSpec { keys_only, reverse, .. } = self.spec;
+        waiting.sort_by_cached_key(|(next, cursor)| (Rank::of(next, reverse), !cursor.rows.is_empty()));
         let fetch = |(position, (next, cursor)): (usize, (&Bytes, &Cursor))| {
             // Only the blocking shard may exceed its share. Its row at the start goes to the page at once.
             let is_blocking = position == 0;
             let rows = share_rows.saturating_mul(cursor.boost).min(max_rows).min(SCAN_ROWS_MAX as usize);
             let bytes = share_bytes.max(if is_blocking { free_bytes / 2 } else { 0 }).min(SCAN_BYTES_MAX as usize);
-            let range = KeyRange { start: next.clone(), end: self.spec.range.end.clone() };
-            let (keys_only, oversized_start) = (self.spec.keys_only, is_blocking);
-            let request = ScanRequest { range, rows: rows as u32, bytes: bytes as u32, keys_only, oversized_start };
+            let (range, oversized_start) = (rest_of(&self.spec.range, next.clone(), reverse), is_blocking);
+            let request =
+                ScanRequest { range, rows: rows as u32, bytes: bytes as u32, keys_only, oversized_start, reverse };
             let fetch = Fetch { keyspace: self.keyspace, shard: cursor.shard, request };
             (is_blocking || cursor.has_room(rows, bytes)).then_some(fetch)
         };

@@ -8,12 +8,13 @@ use super::arena::RecordKind;
 use crate::key::{CurrentEntry, KeyRange, PageEnd, PageLimits, Record, TreeKey};
 use bytes::Bytes;
 use ringkv_wire::ids::KeyspaceId;
+use std::cmp::Reverse;
 use std::ops::Range;
 
 /// An excerpt ends once the keys of its tombstones and expired values take this many bytes.
 const DEAD_KEY_BYTES_MAX: usize = 1 << 20;
 
-/// The copied records in key order, and a position among them that starts before the first.
+/// The copied records in the order of the page, and a position among them that starts before the first.
 #[derive(Default)]
 pub(crate) struct Excerpt {
     /// The keys and the small values.
@@ -52,14 +53,18 @@ impl Excerpt {
             memtable.extend_order(usize::MAX);
         }
         let orders: Vec<_> = memtables.iter().map(|memtable| memtable.order.borrow()).collect();
-        let mut cursors: Vec<_> =
-            memtables.iter().zip(&orders).map(|(memtable, order)| memtable.ordered(order, range).peekable()).collect();
+        let mut cursors: Vec<_> = memtables
+            .iter()
+            .zip(&orders)
+            .map(|(memtable, order)| memtable.ordered(order, range, limits.direction()).peekable())
+            .collect();
         let (mut excerpt, mut rows, mut row_bytes, mut dead_bytes) = (Excerpt::default(), 0, 0, 0);
         loop {
             // Among equal keys, the lowest number belongs to the newest memtable.
             let heads = cursors.iter_mut().enumerate();
             let heads = heads.filter_map(|(number, cursor)| cursor.peek().map(|&(key, offset)| (key, number, offset)));
-            let Some((key, number, offset)) = heads.min() else { return (excerpt, None) };
+            let first = if limits.reverse { heads.min_by_key(|head| Reverse(head.0)) } else { heads.min() };
+            let Some((key, number, offset)) = first else { return (excerpt, None) };
             let record = memtables[number].record_at(offset).as_of(log_time_ms);
             let bytes = limits.row_bytes(key.1, record.value);
             let is_full = rows >= limits.rows || row_bytes >= limits.bytes || dead_bytes >= DEAD_KEY_BYTES_MAX;

@@ -5,7 +5,7 @@
 
 use super::Memtable;
 use super::arena::{Arena, RecordKind};
-use crate::key::{KeyRange, TreeKey};
+use crate::key::{Direction, KeyRange, TreeKey};
 
 /// A leaf is split when it has this many offsets. An insertion moves half a leaf on average.
 const LEAF_OFFSETS_MAX: usize = 256;
@@ -40,11 +40,15 @@ impl KeyOrder {
         }
     }
 
-    /// Returns the offsets from the first key for which `is_before` is false.
-    fn offsets_from(&self, is_before: impl Fn(&u32) -> bool) -> impl Iterator<Item = u32> + Clone {
+    /// Returns the offsets from the first key for which `is_before` is false. With `reverse`, returns those before that
+    /// key, in descending order.
+    fn offsets_from(&self, is_before: impl Fn(&u32) -> bool, reverse: bool) -> impl Iterator<Item = u32> + Clone {
         let number = self.leaves.partition_point(|leaf| is_before(&leaf[0])).saturating_sub(1);
-        let first = self.leaves.get(number).map_or(&[][..], |leaf| &leaf[leaf.partition_point(is_before)..]);
-        first.iter().chain(self.leaves.get(number + 1..).unwrap_or_default().iter().flatten()).copied()
+        let leaf = self.leaves.get(number).map_or(&[][..], Vec::as_slice);
+        let (lower, upper) = leaf.split_at(leaf.partition_point(is_before));
+        let mut before = self.leaves[..number].iter().flatten().chain(lower);
+        let mut after = upper.iter().chain(self.leaves.get(number + 1..).unwrap_or_default().iter().flatten());
+        std::iter::from_fn(move || if reverse { before.next_back() } else { after.next() }).copied()
     }
 }
 
@@ -71,19 +75,24 @@ impl Memtable {
         units
     }
 
-    /// Returns the keys of `range` in ascending order, each with the offset of its record. `order` must be this
+    /// Returns the keys of `range` in `direction`, each with the offset of its record. `order` must be this
     /// memtable's, and complete.
     pub(super) fn ordered<'m>(
         &'m self,
         order: &'m KeyOrder,
         range: &'m KeyRange,
+        direction: Direction,
     ) -> impl Iterator<Item = (TreeKey<'m>, u32)> {
-        let offsets = order.offsets_from(|offset| range.starts_after(self.arena.at(*offset).key()));
+        let is_before = move |offset: &u32| match direction {
+            Direction::Forward => range.starts_after(self.arena.at(*offset).key()),
+            Direction::Reverse => range.is_below_end(self.arena.at(*offset).key()),
+        };
+        let offsets = order.offsets_from(is_before, direction == Direction::Reverse);
         let mut ahead = offsets.clone().skip(PREFETCH_DISTANCE);
         let with_key = move |offset| {
             ahead.next().into_iter().for_each(|upcoming| self.arena.prefetch(upcoming));
             (self.arena.at(offset).key(), offset)
         };
-        offsets.map(with_key).take_while(|(key, _)| range.is_below_end(*key))
+        offsets.map(with_key).take_while(move |(key, _)| range.continues_at(*key, direction))
     }
 }

@@ -7,7 +7,7 @@ use crate::cache::{BlockSlots, BlockSource, IterCache};
 use crate::disk::Disk;
 use crate::engine::EngineState;
 use crate::error::StorageError;
-use crate::key::{CurrentEntry, Direction, KeyFilter, KeyRange, PageEnd, PageLimits, Record};
+use crate::key::{CurrentEntry, KeyFilter, KeyRange, PageEnd, PageLimits, Record};
 use crate::memtable::{Excerpt, Memtable};
 use crate::sst::block::Block;
 use crate::sst::iter::readahead::AsyncReadahead;
@@ -29,7 +29,8 @@ const EXAMINED_BYTES_MAX: usize = 8 << 20;
 /// A page that is ready to be read. Later writes, flushes and compactions do not affect it. See [`Tree::page`].
 pub struct Page<D: Disk> {
     merge: MergeIter<D, Excerpt>,
-    start: Vec<u8>,
+    /// The first key that the range allows in the order of the page, if its bound names one.
+    first_key: Option<Vec<u8>>,
     /// The first memtable key that the page has not copied. The merge ends before it.
     excerpt_end: Option<PageEnd>,
     limits: PageLimits,
@@ -99,21 +100,25 @@ impl<D: Disk> Tree<D> {
         limits: PageLimits,
         is_used: impl Fn(usize) -> bool,
     ) -> Page<D> {
-        let range_to = |end: Option<&[u8]>| {
-            KeyRange::of(keyspace, Bound::Included(start), end.map_or(Bound::Unbounded, Bound::Excluded))
-        };
+        let first_key = if limits.reverse { end.and_then(|end| end.strip_suffix(&[0])) } else { Some(start) };
+        let (from, to) = (Bound::Included(start), end.map_or(Bound::Unbounded, Bound::Excluded));
+        let whole = KeyRange::of(keyspace, from, to);
         let (version, log_time_ms) = (self.state.version(), self.state.log_time_ms());
         let (excerpt, excerpt_end) =
-            self.with_memtables(|memtables| Excerpt::copy(memtables, &range_to(end), &limits, log_time_ms));
-        let range = Arc::new(range_to(excerpt_end.as_ref().map(|end| &end.next_key[..]).or(end)));
+            self.with_memtables(|memtables| Excerpt::copy(memtables, &whole, &limits, log_time_ms));
+        let range = Arc::new(match excerpt_end.as_ref().map(|end| Bound::Excluded(&end.next_key[..])) {
+            Some(uncopied) if limits.reverse => KeyRange::of(keyspace, uncopied, to),
+            Some(uncopied) => KeyRange::of(keyspace, from, uncopied),
+            None => whole,
+        });
         let cache: Rc<dyn IterCache> = self.engine.clone();
-        let runs = version.runs.iter().map(|run| RunIter::new(run.clone(), range.clone(), Direction::Forward));
+        let runs = version.runs.iter().map(|run| RunIter::new(run.clone(), range.clone(), limits.direction()));
         let runs = runs.map(|run: RunIter<D>| Source::Run(Box::new(run.with_cache(cache.clone()))));
         let sources = [Source::Memtable(excerpt)].into_iter().chain(runs).enumerate();
         let sources = sources.filter_map(|(at, source)| is_used(at).then_some(source)).collect();
         Page {
-            merge: MergeIter::from_sources(sources, range, Direction::Forward),
-            start: start.to_vec(),
+            merge: MergeIter::from_sources(sources, range, limits.direction()),
+            first_key: first_key.map(<[u8]>::to_vec),
             excerpt_end,
             limits,
             key_filter: self.state.key_filter(),
@@ -124,7 +129,7 @@ impl<D: Disk> Tree<D> {
 }
 
 impl<D: Disk> Page<D> {
-    /// Calls `on_row` with each key that has a value and has not expired, in ascending order, and yields regularly.
+    /// Calls `on_row` with each key that has a value and has not expired, in the page's order, and yields regularly.
     /// With [`PageLimits::keys_only`], the values are empty.
     ///
     /// Returns where the next page starts, or `None` at the end of the range. A page can end early without any row.
@@ -145,7 +150,8 @@ impl<D: Disk> Page<D> {
             let is_owned = self.key_filter.as_ref().is_none_or(|key_filter| key_filter(key));
             let value = record.as_of(self.log_time_ms).value.filter(|_| is_owned);
             let bytes = limits.row_bytes(key.1, value);
-            let fits = row_bytes + bytes <= limits.bytes || (limits.oversized_start && key.1 == self.start);
+            let fits = row_bytes + bytes <= limits.bytes
+                || (limits.oversized_start && Some(key.1) == self.first_key.as_deref());
             let is_spent = rows >= limits.rows || examined >= limits.records || examined_bytes >= EXAMINED_BYTES_MAX;
             if !fits || is_spent {
                 end = Some(PageEnd { next_key: key.1.to_vec(), next_row_bytes: bytes });

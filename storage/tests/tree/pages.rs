@@ -13,7 +13,8 @@ use std::task::{Context, Waker};
 
 const KEYSPACE: KeyspaceId = KeyspaceId(2);
 const LIMITS: PageLimits =
-    PageLimits { rows: 10, bytes: 1 << 20, records: 1000, keys_only: false, oversized_start: true };
+    PageLimits { rows: 10, bytes: 1 << 20, records: 1000, keys_only: false, oversized_start: true, reverse: false };
+const REVERSE: PageLimits = PageLimits { reverse: true, ..LIMITS };
 
 type Rows = Vec<(Bytes, Value)>;
 
@@ -45,13 +46,14 @@ enum Step {
 fn step() -> impl Strategy<Value = Step> {
     let key = |min| prop::collection::vec(prop::sample::select(vec![0_u8, 1, 255]), min..4);
     let bytes = prop::option::weighted(0.7, prop_oneof![50 => 0..40_usize, 1 => Just(70_000)]);
-    let limits = (1..12_usize, 0..300_usize, 1..20_usize, any::<(bool, bool)>()).prop_map(
-        |(rows, bytes, records, (keys_only, oversized_start))| PageLimits {
+    let limits = (1..12_usize, 0..300_usize, 1..20_usize, any::<(bool, bool, bool)>()).prop_map(
+        |(rows, bytes, records, (keys_only, oversized_start, reverse))| PageLimits {
             rows,
             bytes,
             records,
             keys_only,
             oversized_start,
+            reverse,
         },
     );
     prop_oneof![
@@ -65,14 +67,21 @@ fn step() -> impl Strategy<Value = Step> {
 }
 
 /// Asserts that a page has exactly the `expected` rows before its end, keeps its limits, and makes progress.
+/// `start` is the first key that its range allows, or empty.
 fn check(page: Page<FaultDisk>, start: &[u8], limits: PageLimits, mut expected: Rows) {
+    if limits.reverse {
+        expected.reverse();
+    }
     let (rows, end) = read(page).expect("no faults are injected");
     expected.iter_mut().filter(|_| limits.keys_only).for_each(|(_, value)| value.value.clear());
     let bytes = |(key, value): &(Bytes, Value)| key.len() + value.value.len();
     if let Some(PageEnd { next_key, next_row_bytes }) = &end {
         assert_eq!(*next_row_bytes, expected.iter().find(|(key, _)| key == next_key).map_or(0, bytes));
-        assert!(&next_key[..] > start || (!limits.oversized_start && *next_row_bytes > limits.bytes));
-        expected.retain(|(key, _)| key < next_key);
+        assert!(
+            (if limits.reverse { next_key != start } else { &next_key[..] > start })
+                || (!limits.oversized_start && *next_row_bytes > limits.bytes)
+        );
+        expected.retain(|(key, _)| if limits.reverse { key > next_key } else { key < next_key });
     }
     assert_eq!(rows, expected);
     let is_oversized = limits.oversized_start && rows.len() == 1 && rows[0].0 == start;
@@ -101,6 +110,8 @@ proptest! {
                     let in_range = |(key, _): &(Bytes, Value)| *key >= start && end.as_ref().is_none_or(|end| key < end);
                     let expected = all.map(|((_, key), value)| (key, value)).filter(in_range).collect();
                     let page = replica.tree.page(KEYSPACE, &start, end.as_deref(), limits);
+                    let last = end.as_ref().and_then(|end| end.strip_suffix(&[0])).unwrap_or_default();
+                    let start = if limits.reverse { last.to_vec() } else { start };
                     if let Some((page, start, limits, expected)) = taken.replace((page, start, limits, expected)) {
                         check(page, &start, limits, expected);
                     }
@@ -127,6 +138,8 @@ fn ten_thousand_pages_under_writes_freeze_no_memtable() {
         assert!(!replica.tree.needs_ordering());
         let (rows, _) = first_page(&replica, &start, LIMITS);
         assert!(rows.iter().map(|(key, _)| &key[..]).eq(keys.range(start..).take(10).map(|key| &key[..])));
+        let (rows, _) = read(replica.tree.page(KEYSPACE, b"", Some(&start), REVERSE)).unwrap();
+        assert!(rows.iter().map(|(key, _)| &key[..]).eq(keys.range(..start).rev().take(10).map(|key| &key[..])));
     }
     assert!(replica.tree.memtable_bytes() > 1 << 20);
     assert_eq!(replica.tree.frozen_count(), 0);
@@ -187,4 +200,16 @@ fn corrupt_block_fails_the_page_and_marks_the_tree() {
     assert!(replica.tree.corruption().is_none());
     let error = read(replica.tree.page(KEYSPACE, b"", None, PageLimits { rows: 200, ..LIMITS })).expect_err("no page");
     assert!(error.is_corruption() && replica.tree.corruption().is_some(), "{error}");
+}
+
+#[test]
+fn descending_page_reads_only_the_end_of_its_range() {
+    let mut replica = Replica::with_options(FaultDisk::new(1), EngineOptions::default());
+    (0..20_000_u64).for_each(|number| replica.write(KEYSPACE.0, &number.to_be_bytes(), Some(&scattered(number))));
+    replica.flush().unwrap();
+    replica.reopen(replica.disk.crash_process()).unwrap();
+    assert!(table_files(&replica.disk).iter().all(|file| replica.disk.set_bad_range(file, 0..100_000)));
+    let (rows, end) = first_page(&replica, b"", REVERSE);
+    assert_eq!((rows.len(), end.unwrap().next_key), (10, 19_989_u64.to_be_bytes().into()));
+    assert!(read(replica.tree.page(KEYSPACE, b"", None, LIMITS)).is_err());
 }

@@ -120,7 +120,14 @@ pub fn requests() -> Vec<Vec<u8>> {
     let keys = ReadKeys::new([(KeyspaceId(1), b"key".as_slice()), (KeyspaceId(2), b"k")].into_iter());
     let read = ReadRequest { header: header(), level: ReadLevel::ReadIndex, min_index: 0, keys };
     let range = KeyRange::new("a", "n");
-    let scan = ScanRequest { range: range.clone(), rows: 100, bytes: 4096, keys_only: false, oversized_start: false };
+    let scan = ScanRequest {
+        range: range.clone(),
+        rows: 100,
+        bytes: 4096,
+        keys_only: false,
+        oversized_start: false,
+        reverse: false,
+    };
     vec![
         scan.encode().into(),
         encoded(|out| PollRequest { since_epoch: 4, from: 77, may_wait: true, range }.encode(out)),

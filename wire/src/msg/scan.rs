@@ -13,6 +13,7 @@ pub const SCAN_BYTES_MAX: u32 = 1 << 20;
 
 const KEYS_ONLY: u8 = 1;
 const OVERSIZED_START: u8 = 2;
+const REVERSE: u8 = 4;
 /// The encoded size of a row without its key and value.
 const ROW_HEADER_BYTES: usize = 22;
 
@@ -27,17 +28,31 @@ pub struct ScanRequest {
     pub bytes: u32,
     /// Whether the rows have empty values.
     pub keys_only: bool,
-    /// Whether a row whose key is the start of `range` may exceed `bytes`.
+    /// Whether the row of the key at which the page [starts](ScanRequest::starts_at) may exceed `bytes`.
     pub oversized_start: bool,
+    /// Whether the page starts at the end of `range`, and its keys descend.
+    pub reverse: bool,
 }
 
 impl ScanRequest {
+    /// Returns whether the range allows no key before `key`, in the order of the page.
+    pub fn starts_at(&self, key: &[u8]) -> bool {
+        match self.reverse {
+            true => self.range.end.as_ref().is_some_and(|end| end.strip_suffix(&[0]) == Some(key)),
+            false => self.range.start == key,
+        }
+    }
+
     /// Returns the payload of the query.
     pub fn encode(&self) -> Bytes {
         let mut out = Vec::new();
         out.put_u32(self.rows);
         out.put_u32(self.bytes);
-        out.put_u8(u8::from(self.keys_only) * KEYS_ONLY + u8::from(self.oversized_start) * OVERSIZED_START);
+        out.put_u8(
+            u8::from(self.keys_only) * KEYS_ONLY
+                + u8::from(self.oversized_start) * OVERSIZED_START
+                + u8::from(self.reverse) * REVERSE,
+        );
         self.range.encode(&mut out);
         out.into()
     }
@@ -54,11 +69,11 @@ impl ScanRequest {
         if rows == 0 {
             return Err(WireError::InvalidValue { what: "number of rows", got: 0 });
         }
-        if flags & !(KEYS_ONLY | OVERSIZED_START) != 0 {
+        if flags & !(KEYS_ONLY | OVERSIZED_START | REVERSE) != 0 {
             return Err(WireError::InvalidValue { what: "scan flags", got: flags.into() });
         }
         let (keys_only, oversized_start) = (flags & KEYS_ONLY != 0, flags & OVERSIZED_START != 0);
-        Ok(ScanRequest { range, rows, bytes, keys_only, oversized_start })
+        Ok(ScanRequest { range, rows, bytes, keys_only, oversized_start, reverse: flags & REVERSE != 0 })
     }
 }
 
@@ -114,7 +129,7 @@ impl ScanNext {
 /// One page of one shard.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ScanReply {
-    /// All keys that the shard has from the start of the range to before `next`, in ascending order. May be empty.
+    /// All keys that the shard has in the range before `next`, in the requested order. May be empty.
     pub rows: Vec<ScanRow>,
     /// Where the next page starts, or `None` if the shard has no further keys in the range.
     pub next: Option<ScanNext>,
@@ -158,7 +173,7 @@ mod tests {
     #[test]
     fn payloads_round_trip_and_truncations_are_refused() {
         let range = KeyRange::prefix("a");
-        let request = ScanRequest { range, rows: 7, bytes: 9, keys_only: true, oversized_start: false };
+        let request = ScanRequest { range, rows: 7, bytes: 9, keys_only: true, oversized_start: false, reverse: true };
         let row = ScanRow { key: Bytes::from("ab"), value: Bytes::from("c"), version: 3, ttl_ms: 4 };
         let reply = ScanReply { rows: vec![row], next: Some(ScanNext { key: "ac".into(), row_bytes: 5 }) };
         let (asked, answered) = (request.encode(), reply.encode());

@@ -5,6 +5,8 @@ use crate::{Cause, Error, Failure, Outcome, Status};
 use bytes::Bytes;
 use ringkv_wire::ids::ShardId;
 use ringkv_wire::msg::scan::{SCAN_ROWS_MAX, ScanReply, ScanRequest, ScanRow};
+use ringkv_wire::range::KeyRange;
+use std::cmp::Reverse;
 use std::collections::VecDeque;
 use std::time::Duration;
 
@@ -16,7 +18,7 @@ pub(super) struct Cursor {
     /// The rows that no page has taken yet, and the bytes of their keys and values.
     pub rows: VecDeque<Row>,
     pub bytes: usize,
-    /// The key at which the shard's next query starts, or `None` if the shard has no further keys.
+    /// The [bound](near_bound) at which the shard's next query starts, or `None` if the shard has no further keys.
     pub next: Option<Bytes>,
     /// The size of the row at `next` in bytes, or 0 if it is unknown.
     next_row_bytes: usize,
@@ -32,7 +34,7 @@ impl Cursor {
         Cursor { shard, unit: shard, rows, bytes: 0, next, next_row_bytes: 0, boost: 1, replied_in_page: None }
     }
 
-    /// Returns a lower bound of the shard's remaining keys, or `None` if there are none.
+    /// Returns the near bound of the shard's remaining keys, or `None` if there are none.
     pub fn head(&self) -> Option<&Bytes> {
         self.rows.front().map(|row| &row.key).or(self.next.as_ref())
     }
@@ -47,7 +49,7 @@ impl Cursor {
     }
 
     /// Adds a reply that arrived while the scan was filling page number `page`.
-    pub fn extend(&mut self, reply: ScanReply, page: u64) {
+    pub fn extend(&mut self, reply: ScanReply, page: u64, reverse: bool) {
         // A shard that is asked twice for one page has more than its share of this part of the range.
         if !reply.rows.is_empty() && self.replied_in_page.replace(page) == Some(page) {
             self.boost = (2 * self.boost).min(SCAN_ROWS_MAX as usize);
@@ -58,18 +60,56 @@ impl Cursor {
             self.rows.push_back(row);
         }
         self.next_row_bytes = reply.next.as_ref().map_or(0, |next| next.row_bytes as usize);
-        self.next = reply.next.map(|next| next.key);
+        self.next = reply.next.map(|next| if reverse { successor(&next.key) } else { next.key });
     }
 }
 
-/// Whether the keys of `reply` ascend within the requested range, and the reply makes the progress that it must.
+/// The place of a key or a bound in the order of a scan.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Rank {
+    First,
+    Ascending(Bytes),
+    Descending(Reverse<Bytes>),
+}
+
+impl Rank {
+    pub fn of(bound: &Bytes, reverse: bool) -> Rank {
+        match reverse {
+            _ if bound.is_empty() => Rank::First,
+            true => Rank::Descending(Reverse(bound.clone())),
+            false => Rank::Ascending(bound.clone()),
+        }
+    }
+}
+
+/// Returns the inclusive start of `range`, or with `reverse` its exclusive end. An open side is empty.
+pub(super) fn near_bound(range: &KeyRange, reverse: bool) -> Bytes {
+    if reverse { range.end.clone().unwrap_or_default() } else { range.start.clone() }
+}
+
+/// Returns `range` with another [near bound](near_bound).
+pub(super) fn rest_of(range: &KeyRange, bound: Bytes, reverse: bool) -> KeyRange {
+    match reverse {
+        true => KeyRange { start: range.start.clone(), end: (!bound.is_empty()).then_some(bound) },
+        false => KeyRange { start: bound, end: range.end.clone() },
+    }
+}
+
+/// Returns the smallest bound above `key`.
+pub(super) fn successor(key: &[u8]) -> Bytes {
+    [key, &[0]].concat().into()
+}
+
+/// Whether the keys of `reply` are in order within the requested range, and the reply makes the progress that it must.
 pub(super) fn is_valid(reply: &ScanReply, request: &ScanRequest) -> bool {
     let next = reply.next.as_ref();
     let keys = reply.rows.iter().map(|row| &row.key).chain(next.map(|next| &next.key));
     let is_stuck = next.is_some_and(|next| {
-        next.key == request.range.start && (request.oversized_start || next.row_bytes <= request.bytes)
+        request.starts_at(&next.key) && (request.oversized_start || next.row_bytes <= request.bytes)
     });
-    keys.clone().is_sorted_by(|a, b| a < b) && keys.clone().all(|key| request.range.contains(key)) && !is_stuck
+    keys.clone().is_sorted_by(|a, b| if request.reverse { a > b } else { a < b })
+        && keys.clone().all(|key| request.range.contains(key))
+        && !is_stuck
 }
 
 pub(super) fn malformed_reply(shard: ShardId) -> Error {

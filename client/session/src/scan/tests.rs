@@ -5,6 +5,7 @@ use ringkv_wire::msg::scan::{ScanNext, ScanRow};
 use ringkv_wire::ring::hash::Routing;
 use ringkv_wire::ring::topology::{KeyspaceInfo, NodeInfo, PoolInfo, ShardInfo};
 use std::collections::BTreeMap;
+use std::ops::Bound::{Excluded, Included, Unbounded};
 
 const KEYSPACE: KeyspaceId = KeyspaceId(1);
 
@@ -66,12 +67,14 @@ impl Shards {
         }
         let request = ScanRequest::decode(fetch.request.encode()).unwrap();
         let (mut reply, mut bytes) = (ScanReply::default(), 0);
-        let records = self.data[&fetch.shard].range(request.range.start.clone()..);
-        for (examined, (key, value)) in records.take_while(|(key, _)| request.range.contains(key)).enumerate() {
+        let KeyRange { start, end } = request.range.clone();
+        let mut records = self.data[&fetch.shard].range((Included(start), end.map_or(Unbounded, Excluded)));
+        let ordered = std::iter::from_fn(|| if request.reverse { records.next_back() } else { records.next() });
+        for (examined, (key, value)) in ordered.enumerate() {
             let value = value.clone().map(|value| if request.keys_only { Bytes::new() } else { value });
             let row_bytes = value.as_ref().map_or(0, |value| key.len() + value.len()) as u32;
             bytes += row_bytes;
-            let fits = bytes <= request.bytes || (request.oversized_start && *key == request.range.start);
+            let fits = bytes <= request.bytes || (request.oversized_start && request.starts_at(key));
             if !fits || reply.rows.len() == request.rows as usize || examined == self.records {
                 reply.next = Some(ScanNext { key: key.clone(), row_bytes });
                 break;
@@ -130,16 +133,19 @@ proptest! {
     fn scan_matches_an_ordered_map(
         data in prop::collection::btree_map(key(), prop::option::of(key()), 0..120),
         (range, page_size, limit) in (range(), 1..20_usize, prop_oneof![Just(u64::MAX), 0..40_u64]),
-        (keys_only, unordered, resumes) in any::<(bool, bool, u64)>(),
+        (keys_only, unordered, reverse, resumes) in any::<(bool, bool, bool, u64)>(),
         (shard_bits, records, copies) in (0..5_u8, 1..9_usize, prop::collection::vec(0..3_usize, 0..30)),
     ) {
         let mut shards = Shards { records, ..Shards::new(shard_bits, data.clone()) };
         let mut expected: Vec<_> = data.into_iter().filter(|(key, _)| range.contains(key)).collect();
+        if reverse {
+            expected.reverse();
+        }
         expected.sort_by_key(|(key, _)| unordered.then(|| shards.map.shard_of(KEYSPACE, key).unwrap().id));
         let live = |(key, value): (Bytes, Option<Bytes>)| Some((key, value?.slice(..if keys_only { 0 } else { 1 })));
         let expected: Vec<_> = expected.into_iter().filter_map(live).collect();
 
-        let spec = ScanSpec { range, page_size, limit, keys_only, unordered, resume: None };
+        let spec = ScanSpec { range, page_size, limit, keys_only, unordered, reverse, resume: None };
         let (mut merge, mut found, mut copies) = (shards.start(spec.clone())?, Vec::new(), copies.into_iter());
         while let Some(page) = shards.page_with(&mut merge, || copies.next().unwrap_or(1)) {
             let left = expected.len().min(limit as usize) - found.len();
@@ -159,14 +165,14 @@ proptest! {
 #[test]
 fn pages_of_1000_over_16_shards_fetch_at_most_3_rows_per_row() {
     // The keys of the second layout have one hash tag, so one shard has all of them.
-    for prefix in ["key", "{hot}"] {
+    for (prefix, reverse) in [("key", false), ("key", true), ("{hot}", false), ("{hot}", true)] {
         let mut shards = Shards::numbered(4, prefix, 20_000, &Bytes::from("value"));
         assert_eq!(shards.count(ScanSpec::new(KeyRange::all())), 20_000);
         assert!(shards.fetched_rows == 20_000 && shards.rounds <= 40, "{} rounds", shards.rounds);
         // Each page comes from a new scan, which discards the rows that it has read ahead.
         let (mut resume, mut most) = (None, 0);
         for _ in 0..20 {
-            let mut merge = shards.start(ScanSpec { resume, ..ScanSpec::new(KeyRange::all()) }).unwrap();
+            let mut merge = shards.start(ScanSpec { resume, reverse, ..ScanSpec::new(KeyRange::all()) }).unwrap();
             shards.fetched_rows = 0;
             let page = shards.page(&mut merge).unwrap();
             assert_eq!(page.rows.len(), 1000);
@@ -220,6 +226,7 @@ fn bad_arguments_and_tokens_get_typed_errors() {
     let resumed = ScanSpec { resume: Some(token), ..spec };
     let outside = ScanToken::new(merge.scope, ShardId::default(), b"other");
     for foreign in [
+        shards.start(ScanSpec { reverse: true, ..resumed.clone() }),
         shards.start(ScanSpec { unordered: true, ..resumed.clone() }),
         shards.start(ScanSpec { range: KeyRange::all(), ..resumed.clone() }),
         shards.start(ScanSpec { resume: Some(outside), ..resumed.clone() }),
@@ -247,10 +254,10 @@ fn reply_that_is_out_of_order_or_makes_no_progress_is_refused() {
 /// A resumed scan may have the first map, and thus an older one than its token.
 #[test]
 fn scan_and_its_tokens_deliver_each_key_once_across_splits() {
-    for (unordered, resumes, is_map_old) in (0..8).map(|bits| (bits & 1 > 0, bits & 2 > 0, bits & 4 > 0)) {
+    for [unordered, resumes, is_map_old, reverse] in (0..16).map(|bits| [1, 2, 4, 8].map(|bit| bits & bit > 0)) {
         let mut shards = Shards::numbered(1, "k", 400, &Bytes::new());
         let (first_map, spec) =
-            (shards.map.clone(), ScanSpec { page_size: 7, unordered, ..ScanSpec::new(KeyRange::all()) });
+            (shards.map.clone(), ScanSpec { page_size: 7, unordered, reverse, ..ScanSpec::new(KeyRange::all()) });
         let (mut merge, mut keys) = (shards.start(spec.clone()).unwrap(), Vec::new());
         while let Some(page) = shards.page_with(&mut merge, || 1) {
             keys.extend(page.rows.iter().map(|row| row.key.clone()));
@@ -265,6 +272,8 @@ fn scan_and_its_tokens_deliver_each_key_once_across_splits() {
         }
         if unordered {
             keys.sort();
+        } else if reverse {
+            keys.reverse();
         }
         assert_eq!(keys, (0..400).map(|n| Bytes::from(format!("k{n:06}"))).collect::<Vec<_>>());
     }

@@ -31,7 +31,7 @@ pub struct ScanToken(Bytes);
 /// Returns a hash of all that must be equal in a scan and the scan that resumes it.
 pub(super) fn scope(cluster: ClusterId, keyspace: KeyspaceId, spec: &ScanSpec) -> u64 {
     let mut bytes = cluster.0.to_vec();
-    bytes.push(spec.unordered.into());
+    bytes.push(u8::from(spec.unordered) + 2 * u8::from(spec.reverse));
     spec.range.encode(&mut bytes);
     key_hash(keyspace, &bytes)
 }

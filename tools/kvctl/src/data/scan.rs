@@ -79,6 +79,9 @@ pub struct ScanArgs {
     /// Continue an earlier scan with the same keyspace, range and order.
     #[arg(long, value_name = "TOKEN")]
     resume: Option<ScanToken>,
+    /// Print the keys in descending order.
+    #[arg(long)]
+    reverse: bool,
     /// Leave out the values.
     #[arg(long)]
     keys_only: bool,
@@ -135,6 +138,9 @@ async fn scan(args: ScanArgs) -> anyhow::Result<ExitCode> {
     let mut scan = args.range.start_scan("scan").await?.limit(args.limit.unwrap_or(u64::MAX));
     if args.keys_only || args.count {
         scan = scan.keys_only();
+    }
+    if args.reverse {
+        scan = scan.reverse();
     }
     if let Some(token) = token.take() {
         scan = scan.resume(token);

@@ -31,11 +31,13 @@ struct Scan<'t> {
 /// Scans a random range.
 pub(super) async fn scan(turn: &Turn) {
     let rng = &turn.rng;
+    let order = rng.below(6);
     let spec = ScanSpec {
         page_size: *rng.pick(&[1, 2, 3, 7, 20, 100, 1_000]),
         limit: if rng.ratio(1, 4) { rng.below(30) } else { u64::MAX },
         keys_only: rng.ratio(1, 4),
-        unordered: rng.ratio(1, 3),
+        unordered: order < 2,
+        reverse: order % 2 == 1,
         ..ScanSpec::new(random_range(turn))
     };
     let level = match rng.below(8) {

@@ -59,8 +59,14 @@ fn commands() -> [Sample; 3] {
 }
 
 fn scans() -> [Sample; 3] {
-    let scan =
-        ScanRequest { range: KeyRange::new("a", "c"), rows: 7, bytes: 9, keys_only: true, oversized_start: false };
+    let scan = ScanRequest {
+        range: KeyRange::new("a", "c"),
+        rows: 7,
+        bytes: 9,
+        keys_only: true,
+        oversized_start: false,
+        reverse: false,
+    };
     let header = RequestHeader { shard: SHARD, generation: GENERATION, epoch: 4, deadline_ms: 1500, attempt: 1 };
     let query = Query { shard: SHARD, keyspace: KeyspaceId(3), kind: QueryKind::Scan, payload: "p".into() };
     let request = QueryRequest { header, level: ReadLevel::Linearizable, min_index: 0, query };

@@ -31,7 +31,14 @@ impl<H: Host> EventualHandler<'_, H> {
 }
 
 fn limits(rows: usize, bytes: usize) -> PageLimits {
-    PageLimits { rows: rows.max(1), bytes, records: 4 * ROWS_MAX, keys_only: false, oversized_start: true }
+    PageLimits {
+        rows: rows.max(1),
+        bytes,
+        records: 4 * ROWS_MAX,
+        keys_only: false,
+        oversized_start: true,
+        reverse: false,
+    }
 }
 
 async fn scan<D: Disk>(tree: &Tree<D>, ranges: &[Range], is_salvage: bool) -> Result<Rows, StorageError> {

@@ -135,7 +135,8 @@ fn queries(map: &ClusterMap) -> Vec<(String, Vec<u8>, &'static str)> {
         let range = KeyRange::all();
         let payload = match kind {
             QueryKind::Scan => {
-                ScanRequest { range, rows: 9, bytes: 999, keys_only: false, oversized_start: false }.encode()
+                ScanRequest { range, rows: 9, bytes: 999, keys_only: false, oversized_start: false, reverse: false }
+                    .encode()
             }
             QueryKind::Lock => TurnRequest { place: 0, wait_ms: 0, owner: [0; 32], key: KEY.into() }.encode().into(),
             QueryKind::Watch => {

@@ -79,10 +79,17 @@ fn compare_page(shard: &ShardModel, fetch: &Fetch, oldest: Freshness, reply: &Qu
     if exceeds_limits(&page.rows, request) {
         return Err(format!("exceeds its limits with {} rows", page.rows.len()));
     }
-    let covered = |key: &Bytes| page.next.as_ref().is_none_or(|next| *key < next.key);
+    let covered = |key: &Bytes| page.next.as_ref().is_none_or(|next| precedes(key, &next.key, request.reverse));
     let mut rows = page.rows.iter().peekable();
-    for (key, record) in shard.range(fetch.keyspace, &request.range, index).take_while(|(key, _)| covered(key)) {
-        let row = rows.next_if(|row| row.key <= key).ok_or_else(|| format!("lacks the key {key:?}"))?;
+    let mut records: Vec<_> =
+        shard.range(fetch.keyspace, &request.range, index).filter(|(key, _)| covered(key)).collect();
+    if request.reverse {
+        records.reverse();
+    }
+    for (key, record) in records {
+        let row = rows
+            .next_if(|row| !precedes(key, &row.key, request.reverse))
+            .ok_or_else(|| format!("lacks the key {key:?}"))?;
         if row.key != key {
             return Err(format!("has the extra key {:?}", row.key));
         }
@@ -104,9 +111,13 @@ fn compare_page(shard: &ShardModel, fetch: &Fetch, oldest: Freshness, reply: &Qu
     rows.next().map_or(Ok(()), |row| Err(format!("has the extra key {:?}", row.key)))
 }
 
+fn precedes(a: &Bytes, b: &Bytes, reverse: bool) -> bool {
+    if reverse { a > b } else { a < b }
+}
+
 fn exceeds_limits(rows: &[ScanRow], request: &ScanRequest) -> bool {
     let bytes: usize = rows.iter().map(|row| row.key.len() + row.value.len()).sum();
-    let may_be_oversized = request.oversized_start && matches!(rows, [row] if row.key == request.range.start);
+    let may_be_oversized = request.oversized_start && matches!(rows, [row] if request.starts_at(&row.key));
     rows.len() > request.rows as usize || (bytes > request.bytes as usize && !may_be_oversized)
 }
 
@@ -122,6 +133,7 @@ pub struct ScanLedger {
     range: KeyRange,
     keys_only: bool,
     unordered: bool,
+    reverse: bool,
     /// The oldest index that the scan may see, for each shard at its start. It holds for the shard's descendants too.
     oldest: Vec<(HashRange, u64)>,
     /// The keys in the order of their arrival.
@@ -134,8 +146,8 @@ impl ScanLedger {
         let map = checker.newest_map();
         let shards = checker.model().pool_owners(&map, DEFAULT_POOL).into_iter();
         let oldest = shards.map(|range| (range, checker.freshness(range.shard(), level).index)).collect();
-        let ScanSpec { keys_only, unordered, .. } = *spec;
-        ScanLedger { map, range: spec.range.clone(), keys_only, unordered, oldest, seen: Vec::new() }
+        let ScanSpec { keys_only, unordered, reverse, .. } = *spec;
+        ScanLedger { map, range: spec.range.clone(), keys_only, unordered, reverse, oldest, seen: Vec::new() }
     }
 
     /// Returns whether the order of the scan puts `key` of the shard `owner` no later than a row that has arrived.
@@ -144,7 +156,7 @@ impl ScanLedger {
             return true;
         }
         let last = self.seen.iter().rfind(|(location, _)| !self.unordered || owner.contains(*location));
-        last.is_some_and(|(_, last)| key <= last)
+        last.is_some_and(|(_, last)| !precedes(last, key, self.reverse))
     }
 
     /// Checks that `row` follows the earlier rows, and that its key had its value during the scan.
@@ -181,7 +193,7 @@ impl ScanLedger {
                 let shard = model.shard(owner.shard());
                 let keys = shard.range(KEYSPACE, &self.range, oldest).map(|(key, _)| key);
                 let missing = keys.filter(|key| !seen.contains(key));
-                for key in missing.take_while(|key| is_complete || self.has_passed(owner, key)) {
+                for key in missing.filter(|key| is_complete || self.has_passed(owner, key)) {
                     if (oldest..=shard.last_index()).all(|index| shard.get(KEYSPACE, key, index).is_some()) {
                         return Err(format!("missed {key:?} of {}, which existed throughout", owner.shard()));
                     }

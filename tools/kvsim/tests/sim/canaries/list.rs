@@ -232,6 +232,8 @@ canaries! {
     [Model]
     row_dropped_from_a_page, "row dropped from a page", (0, 5), &["lacks the key"],
         || edit_queries(Edit::Page(queries::drop_row));
+    descending_page_started_too_low, "descending page started too low", (0, 5), &["lacks the key"],
+        || edit_queries(Edit::Page(queries::drop_highest_row));
     version_of_another_write, "version of another write", (0, 2), WRONG_VERSION,
         || always(|| SharesVersions);
     condition_stripped, "condition stripped", (0, 2), WRONG_VERSION,

@@ -6,7 +6,7 @@ use ringkv_wire::frame::{Kind, Message};
 use ringkv_wire::ids::ShardId;
 use ringkv_wire::msg::lock::{TurnReply, TurnRequest};
 use ringkv_wire::msg::query::{Query, QueryKind, QueryReply, QueryRequest};
-use ringkv_wire::msg::scan::ScanReply;
+use ringkv_wire::msg::scan::{ScanReply, ScanRequest};
 use ringkv_wire::msg::watch::{Change, Changes, PollReply, PollRequest};
 use ringkv_wire::ring::topology::WatchSetting;
 use ringkv_wire::status::Status;
@@ -17,7 +17,7 @@ use std::collections::BTreeMap;
 #[derive(Clone, Copy)]
 pub enum Edit {
     /// Edits a scan page.
-    Page(fn(&mut ScanReply)),
+    Page(fn(&ScanRequest, &mut ScanReply)),
     /// Edits the reply to a poll.
     Poll(fn(&PollRequest, &mut PollReply)),
     /// Edits the reply to a lock waiter.
@@ -57,7 +57,7 @@ impl Flaw for EditsQueries {
         match (self.edit, query.kind) {
             (Edit::Page(edit), QueryKind::Scan) => {
                 let mut page = ScanReply::decode(payload).expect("the store must send a valid page");
-                edit(&mut page);
+                edit(&ScanRequest::decode(query.payload).expect("the client must send a valid scan"), &mut page);
                 body.extend(page.encode());
             }
             (Edit::Poll(edit), QueryKind::Watch) => {
@@ -77,15 +77,22 @@ impl Flaw for EditsQueries {
 }
 
 /// Removes the second row of a page.
-pub fn drop_row(page: &mut ScanReply) {
+pub fn drop_row(_: &ScanRequest, page: &mut ScanReply) {
     if page.rows.len() > 1 {
         page.rows.remove(1);
     }
 }
 
-/// Makes the next page start after the first key that this one has not examined.
-pub fn move_resume_key(page: &mut ScanReply) {
-    if let Some(next) = &mut page.next {
+/// Removes the highest key from a descending page, as if the store had started one key too low.
+pub fn drop_highest_row(request: &ScanRequest, page: &mut ScanReply) {
+    if request.reverse && !page.rows.is_empty() {
+        page.rows.remove(0);
+    }
+}
+
+/// Makes the next ascending page start after the first key that this one has not examined.
+pub fn move_resume_key(request: &ScanRequest, page: &mut ScanReply) {
+    if let Some(next) = page.next.as_mut().filter(|_| !request.reverse) {
         next.key = [&next.key[..], &[0]].concat().into();
     }
 }

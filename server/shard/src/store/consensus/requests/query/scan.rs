@@ -127,9 +127,9 @@ impl<H: Host> QueryHandler<'_, H> {
             });
         }
         pending.header.index = state.replica.applied();
-        let ScanRequest { ref range, rows, bytes, keys_only, oversized_start } = pending.request;
+        let ScanRequest { ref range, rows, bytes, keys_only, oversized_start, reverse } = pending.request;
         let (rows, bytes) = (rows.min(SCAN_ROWS_MAX) as usize, bytes.min(SCAN_BYTES_MAX) as usize);
-        let limits = PageLimits { rows, bytes, records: RECORDS_MAX, keys_only, oversized_start };
+        let limits = PageLimits { rows, bytes, records: RECORDS_MAX, keys_only, oversized_start, reverse };
         let page = state.tree.page(pending.keyspace, &range.start, range.end.as_deref(), limits);
         let now_ms = self.shards.read_time_ms(slot, &pending.header);
         self.env.spawn(async move {
