@@ -1,8 +1,14 @@
 //! The handles of eventual keyspaces, which accept writes at any replica (DeCandia et al., "Dynamo", 2007).
 
+mod batch;
+mod scan;
+#[cfg(feature = "serde")]
+mod typed;
 mod types;
 
 pub use ringkv_session::{Context, ParseContextError, Resolve};
+#[cfg(feature = "serde")]
+pub use typed::TypedLww;
 pub use types::{Counter, Lww, Set, Siblings};
 
 #[cfg(doc)]
@@ -16,6 +22,8 @@ use crate::{Bytes, Client, IntoBytes, Result};
 use ringkv_session::{
     Call, Command, Error as Detail, EventualCall, EventualOp, EventualReply, KeyspaceId, NodeId, Object, Update,
 };
+use ringkv_wire::value::ttl_to_ms;
+use std::time::Duration;
 
 /// The siblings of a key or the elements of a set, with the context that a later write needs to replace them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -43,10 +51,37 @@ impl Operation for Eventual {
     }
 }
 
+/// The operation of [`Lww::put`], which is the only eventual write that can have a TTL.
+#[derive(Debug)]
+pub struct Assign {
+    call: Box<EventualCall>,
+    ttl: Option<Duration>,
+}
+
+impl Operation for Assign {
+    fn into_call(mut self, _: KeyspaceId) -> Call {
+        if let Some((ttl, value)) = self.ttl.zip(self.call.update().and_then(Update::value)) {
+            self.call.op = EventualOp::Update(Update::AssignWithTtl(value.clone(), ttl_to_ms(ttl)));
+        }
+        Call::new(Command::Eventual(self.call))
+    }
+}
+
+impl<M: Mode> Request<'_, Stored, Assign, M> {
+    /// Lets the value expire after `ttl`, which is 1 ms to 100 years and is rounded up to milliseconds. A put with the
+    /// default, `None`, removes the key's TTL. See [`Lww::ttl`] for an example.
+    ///
+    /// The expired value counts as a delete at the time of the put, so it never uncovers an older value. The
+    /// coordinators of the put and of each read use their own clocks, so the expiry is as exact as those agree.
+    pub fn ttl(self, ttl: impl Into<Option<Duration>>) -> Self {
+        self.edit(|assign| assign.ttl = ttl.into())
+    }
+}
+
 /// The client and the settings of a handle.
 #[derive(Clone, Debug)]
-struct Handle<M> {
-    client: Client<M>,
+pub(crate) struct Handle<M> {
+    pub client: Client<M>,
     read_quorum: Option<u8>,
     write_quorum: Option<u8>,
     is_strict: bool,
@@ -87,16 +122,23 @@ macro_rules! settings_methods {
 settings_methods!(Siblings, Lww, Set, Counter);
 
 impl<M: Mode> Handle<M> {
+    pub(crate) fn new(client: Client<M>) -> Self {
+        Handle { client, read_quorum: None, write_quorum: None, is_strict: false, via: None }
+    }
+
     fn call<T>(
         &self,
         key: impl IntoBytes,
         op: EventualOp,
         finish: fn(Reply) -> Result<T>,
     ) -> Request<'_, T, Eventual, M> {
+        Request::new(&self.client, Eventual(self.describe(key, op)), finish)
+    }
+
+    fn describe(&self, key: impl IntoBytes, op: EventualOp) -> Box<EventualCall> {
         let quorum = if matches!(op, EventualOp::Update(_)) { self.write_quorum } else { self.read_quorum };
         let (keyspace, key) = (self.client.keyspace, key.into_bytes());
-        let call = EventualCall { keyspace, key, op, quorum, is_strict: self.is_strict, via: self.via };
-        Request::new(&self.client, Eventual(Box::new(call)), finish)
+        Box::new(EventualCall { keyspace, key, op, quorum, is_strict: self.is_strict, via: self.via })
     }
 
     fn read_values(&self, key: impl IntoBytes) -> Request<'_, Versioned, Eventual, M> {
@@ -107,11 +149,19 @@ impl<M: Mode> Handle<M> {
     }
 
     fn write(&self, key: impl IntoBytes, update: Update) -> Request<'_, Stored, Eventual, M> {
-        self.call(key, EventualOp::Update(update), |reply| {
-            let EventualReply { copies, quorum: wanted, .. } = *results::eventual(reply, true)?;
-            if copies < wanted { Err(Detail::Underreplicated { copies, wanted }.into()) } else { Ok(Stored { copies }) }
-        })
+        self.call(key, EventualOp::Update(update), stored)
     }
+}
+
+fn stored(reply: Reply) -> Result<Stored> {
+    let EventualReply { copies, quorum: wanted, .. } = *results::eventual(reply, true)?;
+    if copies < wanted { Err(Detail::Underreplicated { copies, wanted }.into()) } else { Ok(Stored { copies }) }
+}
+
+/// Returns the last writer's value and its TTL, unless the key is absent, deleted or expired.
+fn last_write(reply: Reply) -> Result<Option<(Bytes, Option<Duration>)>> {
+    let EventualReply { object, now_ms, .. } = *results::eventual(reply, false)?;
+    Ok(object.filter(|it| it.is_live(now_ms)).and_then(|it| Some((it.winner()?.value.clone()?, it.ttl(now_ms)))))
 }
 
 impl<M: Mode> Client<M> {
@@ -155,7 +205,7 @@ impl<M: Mode> Client<M> {
             let limit = client.time_limit(options)?;
             let client =
                 client.find(&name, limit, |info| info.eventual.is_some_and(|own| own.resolve == resolve)).await?;
-            Ok(wrap(Handle { client, read_quorum: None, write_quorum: None, is_strict: false, via: None }))
+            Ok(wrap(Handle::new(client)))
         })
     }
 }

@@ -8,9 +8,10 @@ pub use seeds::{DEFAULT_SEED, SEEDS_VARIABLE, Seeds};
 
 use crate::client::{batch, results};
 use crate::error::Repr;
-use crate::eventual::Eventual;
+use crate::eventual::{Eventual, Handle};
 use crate::request::{Atomic, Commit, Mode, Options, Plain, Request, Task};
-use crate::{BatchError, Client, Error, IntoBytes, ReadLevel, Result};
+use crate::scan::Scan;
+use crate::{BatchError, Client, Error, IntoBytes, KeyRange, ReadLevel, Result};
 use futures_util::future::join_all;
 use ringkv_net::admin::AdminError;
 use ringkv_session::{Command, EventualCall, EventualOp, Failure, MultiGetResults, Object, Status, StoreId};
@@ -79,6 +80,12 @@ pub fn get_in_place(
         Options { level, ..Options::default() },
         max_bytes,
     )
+}
+
+/// Starts a scan of the client's keyspace, whatever its mode and its data type are.
+pub async fn scan_any_mode(client: &Client, range: KeyRange) -> Result<Scan> {
+    let is_eventual = client.map().await?.keyspaces.iter().any(|it| it.id == client.keyspace && it.eventual.is_some());
+    Ok(if is_eventual { Scan::eventual(&Handle::new(client.clone()), range, Ok) } else { client.scan(range) })
 }
 
 /// One replica's object for a key. See [`ClientExt::inspect`].

@@ -110,6 +110,7 @@
 //! All of the above describes *strong* keyspaces. An *eventual* keyspace has no leaders. Any replica accepts a write,
 //! even during a partition, and the keyspace's data type merges concurrent writes. Each type has a handle
 //! in the module [`eventual`]. Their retries have no tokens, so their writes state their own rules.
+//! The handles also have batch calls and unordered scans, and last-writer-wins values can have a TTL.
 //! A call for the other mode or another type fails with [`ErrorKind::InvalidInput`].
 //!
 //! ```

@@ -108,7 +108,7 @@ impl<'a, T, O: sealed::Operation, M: Mode> Request<'a, T, O, M> {
         self
     }
 
-    fn edit(mut self, edit: impl FnOnce(&mut O)) -> Self {
+    pub(crate) fn edit(mut self, edit: impl FnOnce(&mut O)) -> Self {
         if let State::New(operation, _) = &mut self.state {
             edit(operation);
         }

@@ -6,13 +6,14 @@ pub use ringkv_session::scan::{Page, Row, ScanToken};
 use crate::ErrorKind;
 use crate::bytes::detach;
 use crate::client::results;
+use crate::eventual::Handle;
 use crate::internal::{ClientExt, Detail, ErrorExt};
 use crate::key::IntoRange;
 use crate::request::{Async, Mode, Options, Plain, Task};
 use crate::{Client, KeyRange, ReadLevel, Result};
 use futures_util::future::BoxFuture;
 use futures_util::stream::{FuturesUnordered, Stream, StreamExt, TryStreamExt};
-use ringkv_session::scan::{ScanMerge, ScanSpec, ScanStep};
+use ringkv_session::scan::{EventualScan, ScanMerge, ScanSpec, ScanStep};
 use std::future::poll_fn;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
@@ -50,33 +51,41 @@ impl<M: Mode> Client<M> {
 /// A scan of a key range, from [`Client::scan`]. Read it with [`Scan::collect`], with [`Scan::next_page`], or as a
 /// [`Stream`] of rows. The scan of a blocking client is an [`Iterator`].
 ///
+/// The scan of an eventual keyspace has no key order; see [`Lww::scan`](crate::eventual::Lww::scan).
+///
 /// Set its parameters before the first read. Only the timeout and the read level have an effect later.
 ///
 /// After a timeout or an overload of the client, the stream goes on where it was. It ends after any other error.
 #[must_use = "a scan does nothing until it is read"]
 pub struct Scan<M = Async, T = Row> {
     pub(crate) client: Client<M>,
-    spec: ScanSpec,
+    pub(crate) spec: ScanSpec,
     options: Options,
-    merge: Merge,
+    merge: Merge<M>,
     decode: fn(Row) -> Result<T>,
     /// The page that is being returned row by row: its remaining rows, and the page without rows.
     current: Option<(vec::IntoIter<Row>, Page)>,
     /// Whether the rows have ended with an error.
     has_failed: bool,
     /// The read of the next page, which owns the merge. It outlives a cancelled call, so no reply is lost.
-    reading: Option<BoxFuture<'static, (Merge, PageResult)>>,
+    reading: Option<BoxFuture<'static, (Merge<M>, PageResult)>>,
 }
 
-/// The merge of a scan, which is created with the cluster map at the first read.
-struct Merge(Option<Box<ScanMerge>>);
+/// The state machine of a scan, which is created with the cluster map at the first read.
+enum Merge<M> {
+    Strong(Option<Box<ScanMerge>>),
+    Eventual(Handle<M>, Option<Box<EventualScan>>),
+}
 
-impl Merge {
+impl<M: Mode> Merge<M> {
     /// Reads the next page. An error leaves the merge ready for another attempt.
-    async fn next_page(&mut self, client: &Client<impl Mode>, spec: ScanSpec, options: Options) -> PageResult {
-        let merge = match &mut self.0 {
-            Some(merge) => merge,
-            None => self.0.insert(Box::new(ScanMerge::new(&*client.map().run(options).await?, client.keyspace, spec)?)),
+    async fn next_page(&mut self, client: &Client<M>, spec: ScanSpec, options: Options) -> PageResult {
+        let merge = match self {
+            Merge::Eventual(handle, scan) => return handle.next_page(scan, spec, options).await,
+            Merge::Strong(Some(merge)) => merge,
+            Merge::Strong(merge) => {
+                merge.insert(Box::new(ScanMerge::new(&*client.map().run(options).await?, client.keyspace, spec)?))
+            }
         };
         loop {
             let fetches = match merge.step() {
@@ -98,7 +107,20 @@ impl Merge {
 impl<M: Mode, T> Scan<M, T> {
     pub(crate) fn new(client: &Client<M>, range: KeyRange, decode: fn(Row) -> Result<T>) -> Self {
         let (client, spec, options) = (client.clone(), ScanSpec::new(range), Options::default());
-        Scan { client, spec, options, merge: Merge(None), decode, current: None, has_failed: false, reading: None }
+        Scan {
+            client,
+            spec,
+            options,
+            merge: Merge::Strong(None),
+            decode,
+            current: None,
+            has_failed: false,
+            reading: None,
+        }
+    }
+
+    pub(crate) fn eventual(handle: &Handle<M>, range: KeyRange, decode: fn(Row) -> Result<T>) -> Self {
+        Scan { merge: Merge::Eventual(handle.clone(), None), ..Scan::new(&handle.client, range, decode) }
     }
 
     /// Sets the number of rows in a page, at least 1. Default: 1,000. A page also ends once it holds 4 MiB.
@@ -158,7 +180,8 @@ impl<M: Mode, T> Scan<M, T> {
 
     fn poll_page(&mut self, cx: &mut Context<'_>, options: Options) -> Poll<PageResult> {
         let reading = self.reading.get_or_insert_with(|| {
-            let (client, spec, mut merge) = (self.client.clone(), self.spec.clone(), Merge(self.merge.0.take()));
+            let (client, spec) = (self.client.clone(), self.spec.clone());
+            let mut merge = mem::replace(&mut self.merge, Merge::Strong(None));
             Box::pin(async move {
                 let page = merge.next_page(&client, spec, options).await;
                 (merge, page)

@@ -3,6 +3,7 @@
 //! - [`clock`] has dots and version vectors, and [`object`] the replicated state of one key.
 //! - [`context`] is the token with which a write names the values that it replaces.
 //! - [`request`] has the messages between a client and a replica, and [`peer`] those between replicas.
+//! - [`page`] is one replica's part of a scan.
 //! - [`log`] is the body of a replica's log entries, and [`status`] its part of a status reply.
 //!
 //! The design follows DeCandia et al., "Dynamo" (2007), §4, with the dotted version vectors of Preguiça et al.,
@@ -12,6 +13,7 @@ pub mod clock;
 pub mod context;
 pub mod log;
 pub mod object;
+pub mod page;
 pub mod peer;
 pub mod request;
 pub mod status;

@@ -8,7 +8,8 @@
 use crate::{Dialer, Stream};
 use ringkv_wire::address::Address;
 use ringkv_wire::codec::{Reader, WireError};
-use ringkv_wire::eventual::request::{ObjectPage, OpResult, Reply, Request};
+use ringkv_wire::eventual::page::ObjectPage;
+use ringkv_wire::eventual::request::{OpResult, Reply, Request};
 use ringkv_wire::frame::{self, Decoder, Kind, Message};
 use ringkv_wire::hello::{ANY_STORE, HandshakeStatus, Hello, Role};
 use ringkv_wire::ids::{ClientId, ClusterId, StoreId};

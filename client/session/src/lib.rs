@@ -44,7 +44,7 @@ mod slab;
 mod stats;
 pub mod watch;
 
-pub use call::eventual::{EventualCall, EventualOp, EventualReply};
+pub use call::eventual::{EventualCall, EventualOp, EventualReply, PageRead};
 pub use call::keys::Keys;
 pub use call::multi_get::{Iter, MultiGetResults, ValueRef};
 pub use call::{CALL_BYTES_MAX, Call, CallId, Command, Commit, Completion, KEY_OVERHEAD_BYTES};

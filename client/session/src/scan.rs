@@ -5,8 +5,12 @@
 //! needs no report: the next step asks for it again.
 
 mod cursor;
+mod eventual;
+mod merged_page;
 mod token;
 
+pub use eventual::{EventualScan, EventualStep};
+pub use merged_page::MergedPage;
 pub use token::ScanToken;
 
 use crate::scope::RingScope;
@@ -80,6 +84,9 @@ pub enum ScanError {
          the first scan"
     )]
     ForeignToken,
+    /// A descending scan was asked of an eventual keyspace.
+    #[error("an eventual keyspace has no key order to reverse; sort the rows, or use a strong keyspace")]
+    NoKeyOrder,
 }
 
 /// A key that a scan has found.
@@ -91,7 +98,7 @@ pub struct Row {
     pub key: Bytes,
     /// The value. It is empty in a keys-only scan.
     pub value: Bytes,
-    /// The version of the write that stored the value.
+    /// The version of the write that stored the value, or 0 in an eventual keyspace.
     pub version: u64,
     /// The remaining time to live when the store read the row, or `None` if the key does not expire.
     pub ttl: Option<Duration>,
@@ -112,6 +119,11 @@ pub struct Page {
 }
 
 impl Page {
+    /// Returns the number of keys. Only siblings and sets have several rows for a key.
+    pub fn key_count(&self) -> usize {
+        self.rows.chunk_by(|a, b| a.key == b.key).count()
+    }
+
     /// Returns the token with which another scan continues after this page, or `None` if the range is known to have no
     /// further keys. The scan that a token starts may still find none.
     pub fn resume_token(&self) -> Option<ScanToken> {

@@ -4,7 +4,7 @@ use crate::{Error, Outcome};
 use ringkv_wire::ids::{KeyspaceId, Position, ShardId};
 use ringkv_wire::range::KeyRange;
 use ringkv_wire::ring::hash::{Routing, key_hash, position};
-use ringkv_wire::ring::topology::ClusterMap;
+use ringkv_wire::ring::topology::{ClusterMap, KeyspaceInfo};
 
 /// The part of the ring that can have keys of one range of one keyspace.
 #[derive(Clone, Copy, Debug)]
@@ -17,17 +17,27 @@ pub(crate) struct RingScope {
     only: Option<Position>,
 }
 
+/// Returns the keyspace of a scan or a watch, if it exists and `range` is valid.
+pub(crate) fn find_keyspace<'m>(
+    map: &'m ClusterMap,
+    keyspace: KeyspaceId,
+    range: &KeyRange,
+) -> Result<&'m KeyspaceInfo, Error> {
+    if range.is_inverted() {
+        return Err(Error::InvertedRange);
+    }
+    let Some(info) = map.keyspaces.iter().find(|info| info.id == keyspace) else {
+        return Err(match map.is_dropped(keyspace) {
+            true => Error::KeyspaceDropped { keyspace, outcome: Outcome::NotApplied },
+            false => Error::NoKeyspace(keyspace.0.to_string()),
+        });
+    };
+    Ok(info)
+}
+
 impl RingScope {
     pub fn new(map: &ClusterMap, keyspace: KeyspaceId, range: &KeyRange) -> Result<RingScope, Error> {
-        if range.is_inverted() {
-            return Err(Error::InvertedRange);
-        }
-        let Some(info) = map.keyspaces.iter().find(|info| info.id == keyspace) else {
-            return Err(match map.is_dropped(keyspace) {
-                true => Error::KeyspaceDropped { keyspace, outcome: Outcome::NotApplied },
-                false => Error::NoKeyspace(keyspace.0.to_string()),
-            });
-        };
+        let info = find_keyspace(map, keyspace, range)?;
         if info.eventual.is_some() {
             return Err(Error::wrong_mode(info));
         }

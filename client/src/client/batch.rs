@@ -8,6 +8,7 @@ use crate::bytes::detach_value;
 use crate::call_queue::CallSender;
 use crate::key::IntoRange;
 use crate::request::{Batch, Mode, Options, Plain, Read, Task, Write};
+use crate::scan::Scan;
 use crate::{Bytes, Client, Error, IntoBytes, KeyRange, Outcome, Result, Value, WriteAck};
 use futures_util::stream::{self, StreamExt};
 use ringkv_session::{
@@ -202,16 +203,11 @@ impl<M: Mode> Client<M> {
         options: Options,
         send: impl Fn(Vec<I>, Options) -> F,
     ) -> Result<Vec<Result<T>>> {
-        let (calls, send) = (self.mode.calls()?, &send);
-        let config = calls.config();
-        let default_ms = config.call_timeout_ms.saturating_add(config.call_timeout_ms_per_mib * (bytes as u64 >> 20));
-        let limit = TimeLimit::start(options.timeout.unwrap_or(Duration::from_millis(default_ms)));
+        let (limit, send) = (self.batch_limit(bytes, options)?, &send);
         let results = stream::iter(slices(items)).map(|(slice, bytes)| async move {
             let count = slice.len();
             let call = async {
-                let permits = calls.admission()?.batch_bytes.acquire_many(bytes.min(WINDOW_BYTES) as u32);
-                let late = || Detail::Deadline(Box::new(Failure::new(Outcome::NotApplied, Cause::NotSent)));
-                let _permits = self.wait_for(permits, limit.left()).await?.ok_or_else(late)?;
+                let _permits = self.reserve(bytes, limit).await?;
                 send(slice, Options { timeout: Some(limit.left()), ..options }).await
             };
             call.await.unwrap_or_else(|error| vec![Err(error); count])
@@ -237,12 +233,47 @@ impl<M: Mode> Client<M> {
     /// # Errors
     /// The errors of [`Client::put_many`].
     pub fn delete_many(&self, keys: impl IntoIterator<Item: IntoBytes>) -> Batch<WriteAck, Plain, M> {
-        let keys: Collected<Vec<_>> = collect(keys.into_iter().map(IntoBytes::into_bytes), Bytes::len);
-        self.task(|client, options, _| async move {
-            let (keys, limit) = (keys.map_err(BatchError::too_large)?, client.time_limit(options)?);
-            let deletes = stream::iter(keys).map(|key| client.delete(key).timeout(limit.left()).run());
-            combine(deletes.buffered(DELETES_IN_FLIGHT).collect().await, Outcome::Applied)
+        let (client, keys) = (self.clone(), keys.into_iter().map(IntoBytes::into_bytes));
+        self.for_each(keys, Bytes::len, (Outcome::Applied, DELETES_IN_FLIGHT), move |key, options| {
+            let client = client.clone();
+            async move { client.delete(key).timeout_or_default(options.timeout).run().await }
         })
+    }
+
+    /// Returns a batch that makes one `call` per item, up to `in_flight` at a time and with backpressure for large
+    /// items. Each call gets the time that is left. One that succeeds has the outcome `success`.
+    pub(crate) fn for_each<I: Send + 'static, T: Send + 'static, O: Default, F: Future<Output = Result<T>> + Send>(
+        &self,
+        items: impl Iterator<Item = I>,
+        bytes_of: fn(&I) -> usize,
+        (success, in_flight): (Outcome, usize),
+        call: impl Fn(I, Options) -> F + Send + Sync + 'static,
+    ) -> Batch<T, O, M> {
+        let items: Collected<Vec<_>> = collect(items.map(|item| (bytes_of(&item), item)), |(bytes, _)| *bytes);
+        self.task(move |client, options, _| async move {
+            let (items, client, call) = (items.map_err(BatchError::too_large)?, &client, &call);
+            let limit = client.batch_limit(items.iter().map(|(bytes, _)| bytes + KEY_OVERHEAD_BYTES).sum(), options)?;
+            let calls = stream::iter(items).map(|(bytes, item)| async move {
+                let _permits =
+                    if bytes * in_flight > SLICE_BYTES { Some(client.reserve(bytes, limit).await?) } else { None };
+                call(item, Options { timeout: Some(limit.left()), ..options }).await
+            });
+            combine(calls.buffered(in_flight).collect().await, success)
+        })
+    }
+
+    /// Starts the timeout of a batch of `bytes`.
+    fn batch_limit(&self, bytes: usize, options: Options) -> Result<TimeLimit> {
+        let config = self.mode.calls()?.config();
+        let default_ms = config.call_timeout_ms.saturating_add(config.call_timeout_ms_per_mib * (bytes as u64 >> 20));
+        Ok(TimeLimit::start(options.timeout.unwrap_or(Duration::from_millis(default_ms))))
+    }
+
+    /// Waits until the batches in flight leave room for `bytes`.
+    async fn reserve(&self, bytes: usize, limit: TimeLimit) -> Result<impl Send> {
+        let permits = self.mode.calls()?.admission()?.batch_bytes.acquire_many(bytes.min(WINDOW_BYTES) as u32);
+        let late = || Detail::Deadline(Box::new(Failure::new(Outcome::NotApplied, Cause::NotSent)));
+        Ok(self.wait_for(permits, limit.left()).await?.ok_or_else(late)?)
     }
 
     /// Deletes the keys with a prefix or in a [range](IntoRange), and returns their number.
@@ -263,25 +294,34 @@ impl<M: Mode> Client<M> {
     pub fn delete_range(&self, range: impl IntoRange) -> Task<'static, u64, Plain, M> {
         let range = range.into_range();
         self.task(|client, options, _| async move {
-            if range == KeyRange::all() {
-                return Err(Error::invalid("an empty prefix would delete every key; give one, or drop the keyspace"));
-            }
-            let level = strong_level(client.mode.calls()?.config());
-            let (mut scan, mut deleted) = (client.scan(range).keys_only().read_level(level), 0);
-            let result: Result<()> = async {
-                while let Some(page) = scan.next_page().run(options).await? {
-                    let deletes = client.delete_many(page.rows.into_iter().map(|row| row.key));
-                    deleted += deletes.run(options).await?.len() as u64;
-                }
-                Ok(())
-            }
-            .await;
-            result.map(|()| deleted).map_err(|error| match (deleted + error.completed_keys(), error.outcome()) {
-                (0, Outcome::NotApplied) => error,
-                (done, _) => error.after(done, Outcome::Unknown),
-            })
+            let scan = client.scan(range).read_level(strong_level(client.mode.calls()?.config()));
+            delete_scanned(scan, options, |keys| client.delete_many(keys)).await
         })
     }
+}
+
+/// Passes the keys of each page of `scan` to `delete`, and returns their number.
+pub(crate) async fn delete_scanned<T, M: Mode>(
+    scan: Scan<M>,
+    options: Options,
+    delete: impl Fn(Vec<Bytes>) -> Batch<T, Plain, M>,
+) -> Result<u64> {
+    if scan.spec.range == KeyRange::all() {
+        return Err(Error::invalid("an empty prefix would delete every key; give one, or drop the keyspace"));
+    }
+    let (mut scan, mut deleted) = (scan.keys_only(), 0);
+    let result: Result<()> = async {
+        while let Some(page) = scan.next_page().run(options).await? {
+            let deletes = delete(page.rows.into_iter().map(|row| row.key).collect());
+            deleted += deletes.run(options).await?.len() as u64;
+        }
+        Ok(())
+    }
+    .await;
+    result.map(|()| deleted).map_err(|error| match (deleted + error.completed_keys(), error.outcome()) {
+        (0, Outcome::NotApplied) => error,
+        (done, _) => error.after(done, Outcome::Unknown),
+    })
 }
 
 pub(crate) async fn get_packed(

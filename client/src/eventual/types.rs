@@ -1,10 +1,10 @@
 //! One handle for each data type of eventual keyspaces.
 
-use super::{Context, Eventual, Handle, Stored, Versioned};
+use super::{Assign, Context, Eventual, Handle, Stored, Versioned, last_write, stored};
 use crate::bytes::detach;
 use crate::client::results;
 use crate::request::{Async, Mode, Plain, Request, Task};
-use crate::{Bytes, IntoBytes};
+use crate::{Bytes, IntoBytes, Ttl};
 #[cfg(doc)]
 use crate::{Client, Error, ErrorKind};
 use ringkv_session::{Error as Detail, EventualOp, Update};
@@ -134,24 +134,39 @@ impl<M: Mode> Siblings<M> {
 }
 
 impl<M: Mode> Lww<M> {
-    /// Reads the latest value of `key` that R replicas hold. Returns `None` if the key is absent or deleted.
+    /// Reads the latest value of `key` that R replicas hold. Returns `None` if the key is absent, deleted or expired.
     ///
     /// # Errors
     /// The errors of [`Siblings::get`].
     pub fn get(&self, key: impl IntoBytes) -> Request<'_, Option<Bytes>, Eventual, M> {
+        self.0.call(key, EventualOp::Get, |reply| Ok(last_write(reply)?.map(|(value, _)| detach(value))))
+    }
+
+    /// Returns the time until `key` expires. The call costs as much as [`Lww::get`], and has its errors.
+    ///
+    /// ```
+    /// # ringkv_testing::with_client(async |client| {
+    /// # client.create_keyspace("cache").eventual(ringkv::eventual::Resolve::Lww).await?;
+    /// # let cache = client.lww("cache").await?;
+    /// cache.put("page:home", "<html>").ttl(std::time::Duration::from_secs(600)).await?;
+    /// assert!(matches!(cache.ttl("page:home").await?, ringkv::Ttl::Remaining(_)));
+    /// # Ok(()) });
+    /// ```
+    pub fn ttl(&self, key: impl IntoBytes) -> Request<'_, Ttl, Eventual, M> {
         self.0.call(key, EventualOp::Get, |reply| {
-            Ok(results::object(reply)?.and_then(|object| object.winner()?.value.clone()).map(detach))
+            Ok(last_write(reply)?.map_or(Ttl::Absent, |(_, ttl)| ttl.map_or(Ttl::Never, Ttl::Remaining)))
         })
     }
 
-    /// Sets `key` to `value`, which has at most 1 MiB.
+    /// Sets `key` to `value`, which has at most 1 MiB. With `.ttl(time)`, the value expires.
     ///
     /// The client repeats the write at another replica if a reply is lost. The retry cancels the earlier attempt.
     ///
     /// # Errors
     /// The errors of [`Siblings::put`], except those of contexts and siblings.
-    pub fn put(&self, key: impl IntoBytes, value: impl IntoBytes) -> Request<'_, Stored, Eventual, M> {
-        self.0.write(key, Update::Assign(Some(value.into_bytes())))
+    pub fn put(&self, key: impl IntoBytes, value: impl IntoBytes) -> Request<'_, Stored, Assign, M> {
+        let call = self.0.describe(key, EventualOp::Update(Update::Assign(Some(value.into_bytes()))));
+        Request::new(&self.0.client, Assign { call, ttl: None }, stored)
     }
 
     /// Deletes `key`. Succeeds even if the key is absent. A delete competes with concurrent puts like a value.

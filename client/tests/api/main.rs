@@ -1,6 +1,7 @@
 //! Tests of the public API against a real node.
 
 mod coordination;
+mod eventual;
 mod settings;
 
 use futures_util::future::{join_all, poll_immediate, try_join_all};
@@ -105,6 +106,8 @@ fn tuples_sort_and_match_by_whole_parts() {
         numbers.put_many(sorted.map(|number| (("a", number), number))).await?;
         numbers.put_many([(("a\0", 1), 1), (("ab", 1), 1)]).await?;
         assert!(numbers.scan(("a",)).collect().await?.iter().map(|row| row.1).eq(sorted));
+        let last = numbers.scan(("a", -1)..("a", 256)).reverse().page_size(2).limit(3).collect().await?;
+        assert!(last.iter().map(|row| row.1).eq([10, 9, 0]));
         assert_eq!(numbers.get(("a", 9u32)).await?, Some(9));
         assert_eq!(kv.delete_range(("a", -1)..=("a", 10)).await?, 4);
         Ok(())

@@ -75,6 +75,8 @@ pub struct StoreView {
     pub id: StoreId,
     /// The store's cluster map.
     pub map: Arc<ClusterMap>,
+    /// The store's steady time in Unix ms, as of its last iteration.
+    pub wall_ms: u64,
     /// Whether the store's files are corrupt, so that it hosts nothing until the meta leader resets it.
     pub awaiting_reset: bool,
     /// Whether the store has stopped a replica as diverged, or keeps the files of one.

@@ -1,16 +1,20 @@
-//! Reads the lines of an export, and writes them to a strong keyspace.
+//! Reads the lines of an export, and writes them to a keyspace of any type.
 
 use std::collections::HashMap;
 use std::fs::File;
 use std::io::{BufRead, BufReader, Read};
 
-use anyhow::Context;
-use futures_util::future::join_all;
+use anyhow::{Context, anyhow, ensure};
+use futures_util::{StreamExt, stream};
 use indicatif::ProgressBar;
-use ringkv::{Bytes, Client, Outcome};
+use ringkv::eventual::Resolve;
+use ringkv::internal::Detail;
+use ringkv::{Advice, Bytes, Client, Error, Outcome};
+use ringkv_wire::limits::{EVENTUAL_KEY_BYTES_MAX, OBJECT_BYTES_MAX};
 
 use crate::Work;
 use crate::line::{self, LINE_BYTES_MAX, Put};
+use crate::restore::{Writer, Written};
 
 /// A batch of concurrent writes ends with this many keys, or this many bytes.
 const BATCH_KEYS: usize = 4096;
@@ -22,12 +26,14 @@ pub struct Lines<'f> {
     /// The number of the last line that was read, starting at 1.
     number: u64,
     bar: ProgressBar,
+    resolve: Option<Resolve>,
 }
 
 impl<'f> Lines<'f> {
-    /// Reads `file` from its current position, and counts its bytes in `bar`.
-    pub fn new(file: &'f File, bar: ProgressBar) -> Lines<'f> {
-        Lines { input: BufReader::new(file), number: 0, bar }
+    /// Reads `file` from its current position, and counts its bytes in `bar`. The lines must fit an eventual keyspace
+    /// of the type `resolve`, or else a strong one.
+    pub fn new(file: &'f File, resolve: Option<Resolve>, bar: ProgressBar) -> Lines<'f> {
+        Lines { input: BufReader::new(file), number: 0, bar, resolve }
     }
 
     /// Reads all lines, and returns the error of the first bad one.
@@ -47,8 +53,34 @@ impl<'f> Lines<'f> {
             self.number += 1;
             self.bar.inc(text.len() as u64);
         }
-        line::parse(&text).map(Some).with_context(|| format!("line {}", self.number))
+        let fit = |put| if let Some(resolve) = self.resolve { check_eventual(put, resolve) } else { Ok(put) };
+        line::parse(&text).and_then(fit).map(Some).with_context(|| format!("line {}", self.number))
     }
+}
+
+fn check_eventual(put: Put, resolve: Resolve) -> anyhow::Result<Put> {
+    ensure!(put.key.len() <= EVENTUAL_KEY_BYTES_MAX, "{}", Detail::EventualKeySize { bytes: put.key.len() });
+    ensure!(put.value.len() <= OBJECT_BYTES_MAX, "{}", Detail::EventualValueSize { bytes: put.value.len() });
+    ensure!(put.ttl.is_none() || resolve == Resolve::Lww, "the type {resolve} has no TTLs; remove `ttl_ms`");
+    ensure!(resolve != Resolve::Counter || number(&put.value).is_some(), "a counter must be a signed 64-bit number");
+    Ok(put)
+}
+
+fn number(value: &[u8]) -> Option<i64> {
+    str::from_utf8(value).ok()?.parse().ok()
+}
+
+/// Writes a line so that its repetition changes nothing: a sibling is added once, and a counter gets the difference.
+async fn write_line(writer: &Writer, Put { key, mut value, ttl }: Put) -> Result<Written, Error> {
+    match writer {
+        Writer::Siblings(all) if all.get(&key).await?.values.contains(&value) => return Ok(Written::Stored),
+        Writer::Counter(counter) => {
+            let difference = i128::from(number(&value).unwrap_or(0)) - i128::from(counter.get(&key).await?);
+            value = Bytes::copy_from_slice(&difference.to_le_bytes());
+        }
+        _ => {}
+    }
+    writer.put(key, value, ttl).await
 }
 
 /// The state of an import.
@@ -63,19 +95,22 @@ pub struct Import {
 }
 
 impl Import {
-    /// Writes one batch after the other, so that the last line of a key wins.
-    pub fn write_all<'a>(&'a mut self, client: &'a Client, lines: Lines<'a>) -> Work<'a, ()> {
-        Box::pin(self.write_batches(client, lines))
+    /// Writes one batch after the other, so that the last line of a key wins. Siblings and sets get all lines.
+    /// `client` must be bound to the keyspace `name`.
+    pub fn write_all<'a>(&'a mut self, client: &'a Client, name: &'a str, lines: Lines<'a>) -> Work<'a, ()> {
+        Box::pin(self.write_batches(client, name, lines))
     }
 
-    async fn write_batches(&mut self, client: &Client, mut lines: Lines<'_>) -> anyhow::Result<()> {
+    async fn write_batches(&mut self, client: &Client, name: &str, mut lines: Lines<'_>) -> anyhow::Result<()> {
+        let writer = Writer::new(client.clone(), name).await?;
+        let keeps_all = matches!(writer, Writer::Siblings(_) | Writer::Set(_));
         loop {
             let (mut batch, mut puts, mut bytes, mut last_line) = (HashMap::new(), 0, 0, self.last_line);
             let has_more = loop {
                 match lines.next() {
                     Ok(Some(put)) => {
                         (puts, bytes, last_line) = (puts + 1, bytes + put.key.len() + put.value.len(), lines.number);
-                        batch.insert(put.key.clone(), (lines.number, put));
+                        batch.insert((put.key.clone(), keeps_all.then(|| put.value.clone())), (lines.number, put));
                     }
                     ended => break ended.map(|_| false),
                 }
@@ -83,7 +118,7 @@ impl Import {
                     break Ok(true);
                 }
             };
-            self.write_batch(client, batch).await?;
+            self.write_batch(&writer, batch.into_values()).await?;
             (self.written, self.last_line) = (self.written + puts, last_line);
             if !has_more? {
                 return Ok(());
@@ -92,15 +127,19 @@ impl Import {
     }
 
     /// Writes concurrently, and returns the error of the first line that failed.
-    async fn write_batch(&mut self, client: &Client, batch: HashMap<Bytes, (u64, Put)>) -> anyhow::Result<()> {
-        let write = async |(number, put): (u64, Put)| {
-            let error = client.put(put.key, put.value).ttl(put.ttl).await.err();
-            (number, error.filter(|error| error.outcome() != Outcome::Applied))
+    async fn write_batch(&mut self, writer: &Writer, batch: impl Iterator<Item = (u64, Put)>) -> anyhow::Result<()> {
+        let write = async |(number, put): (u64, Put)| (number, write_line(writer, put).await);
+        let results: Vec<_> = stream::iter(batch).map(write).buffer_unordered(writer.writes_max()).collect().await;
+        // An eventual write can also fail in the read that spreads it.
+        let is_refused = |error: &Error| {
+            error.outcome() == Outcome::NotApplied
+                && (matches!(writer, Writer::Strong(_)) || error.advice() == Advice::FixRequest)
         };
-        let results = join_all(batch.into_values().map(write)).await;
-        self.may_have_written |=
-            results.iter().any(|(_, error)| error.as_ref().is_none_or(|error| error.outcome() == Outcome::Unknown));
-        let failures = results.into_iter().filter_map(|(number, error)| Some((number, error?)));
+        self.may_have_written |= results.iter().any(|(_, result)| !result.as_ref().is_err_and(is_refused));
+        let failures = results.into_iter().filter_map(|(number, result)| match result {
+            Ok(Written::Omitted) => Some((number, anyhow!("the key would exceed its limits; remove values from it"))),
+            result => Some((number, result.err()?.into())),
+        });
         match failures.min_by_key(|(number, _)| *number) {
             Some((number, error)) => Err(error).with_context(|| format!("cannot write line {number}")),
             None => Ok(()),

@@ -18,7 +18,7 @@ pub struct Record {
     pub key: Bytes,
     /// `None` deletes the key. In an eventual keyspace, the value is a [list](pack).
     pub value: Option<Bytes>,
-    /// The version in the old cluster, or 0 in an eventual keyspace.
+    /// The version in the old cluster. An eventual key has its stored expiry here, or 0, so a delta sees a new TTL.
     pub version: u64,
     /// The time at which the key expires in Unix ms, or 0 if it has no TTL.
     pub expiry_ms: u64,

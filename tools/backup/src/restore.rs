@@ -82,7 +82,8 @@ pub fn write_records<'a>(
     })
 }
 
-enum Writer {
+/// Writes values to a keyspace of any type, for a restore or an import.
+pub(crate) enum Writer {
     Strong(Client),
     Siblings(Siblings),
     Lww(Lww),
@@ -90,7 +91,7 @@ enum Writer {
     Counter(Counter),
 }
 
-enum Written {
+pub(crate) enum Written {
     Stored,
     Expired,
     Omitted,
@@ -98,7 +99,7 @@ enum Written {
 
 impl Writer {
     /// Returns the writer of the keyspace `name`, to which `client` is bound.
-    async fn new(client: Client, name: &str) -> anyhow::Result<Writer> {
+    pub async fn new(client: Client, name: &str) -> anyhow::Result<Writer> {
         let map = client.map().await?;
         let info = map.keyspace(name).ok_or_else(|| Error::from(Detail::NoKeyspace(name.to_owned())))?;
         let Some(setting) = info.eventual else { return Ok(Writer::Strong(client)) };
@@ -106,10 +107,10 @@ impl Writer {
         let majority = map.pool(info.pool).and_then(|pool| pool.eventual).map_or(1, |pool| pool.majority());
         let copies = majority.max(setting.write_quorum.unwrap_or(1));
         Ok(match setting.resolve {
-            Resolve::Siblings => Writer::Siblings(client.siblings(name).await?.strict().w(copies)),
+            Resolve::Siblings => Writer::Siblings(client.siblings(name).await?.strict().r(majority).w(copies)),
             Resolve::Lww => Writer::Lww(client.lww(name).await?.strict().w(copies)),
             Resolve::Set => Writer::Set(client.set(name).await?.strict().w(copies)),
-            Resolve::Counter => Writer::Counter(client.counter(name).await?.strict().w(copies)),
+            Resolve::Counter => Writer::Counter(client.counter(name).await?.strict().r(majority).w(copies)),
         })
     }
 
@@ -122,13 +123,18 @@ impl Writer {
                 writes.push((key.clone(), value, *expiry_ms));
             } else {
                 let values = unpack(value).filter(|_| key.len() > POSITION_BYTES).context("a record is malformed")?;
-                writes.extend(values.into_iter().map(|value| (key.slice(POSITION_BYTES..), value, 0)));
+                writes.extend(values.into_iter().map(|value| (key.slice(POSITION_BYTES..), value, *expiry_ms)));
             }
         }
-        let write =
-            async |(key, value, expiry_ms): (Bytes, Bytes, u64)| (key.clone(), self.put(key, value, expiry_ms).await);
-        let writes_max = if let Writer::Strong(_) = self { STRONG_WRITES_MAX } else { EVENTUAL_WRITES_MAX };
-        let mut results = stream::iter(writes).map(write).buffer_unordered(writes_max);
+        let write = async |(key, value, expiry_ms): (Bytes, Bytes, u64)| {
+            let ttl = match expiry_ms.saturating_sub(wall_ms()).min(TTL_MS_MAX) {
+                _ if expiry_ms == 0 => None,
+                0 => return (key, Ok(Written::Expired)),
+                ttl_ms => Some(Duration::from_millis(ttl_ms)),
+            };
+            (key.clone(), self.put(key, value, ttl).await)
+        };
+        let mut results = stream::iter(writes).map(write).buffer_unordered(self.writes_max());
         while let Some((key, written)) = results.next().await {
             match written.with_context(|| format!("cannot write the key {}", escaped(&key)))? {
                 Written::Stored => {}
@@ -144,19 +150,19 @@ impl Writer {
         Ok(())
     }
 
-    async fn put(&self, key: Bytes, value: Bytes, expiry_ms: u64) -> Result<Written, Error> {
+    pub fn writes_max(&self) -> usize {
+        if let Writer::Strong(_) = self { STRONG_WRITES_MAX } else { EVENTUAL_WRITES_MAX }
+    }
+
+    /// Writes one value. That of a counter is the amount to add, as an `i128`.
+    pub async fn put(&self, key: Bytes, value: Bytes, ttl: Option<Duration>) -> Result<Written, Error> {
         let stored = match self {
             Writer::Strong(client) => {
-                let ttl = match expiry_ms.saturating_sub(wall_ms()).min(TTL_MS_MAX) {
-                    _ if expiry_ms == 0 => None,
-                    0 => return Ok(Written::Expired),
-                    ttl_ms => Some(Duration::from_millis(ttl_ms)),
-                };
                 let error = client.put(key, value).ttl(ttl).await.err();
                 return error.filter(|error| error.outcome() != Outcome::Applied).map_or(Ok(Written::Stored), Err);
             }
             Writer::Siblings(siblings) => siblings.put(key.clone(), value.clone(), &Context::none()).await,
-            Writer::Lww(lww) => lww.put(key.clone(), value.clone()).await,
+            Writer::Lww(lww) => lww.put(key.clone(), value.clone()).ttl(ttl).await,
             Writer::Set(set) => set.add(key.clone(), value.clone()).await,
             Writer::Counter(counter) => {
                 let sum = value[..].try_into().ok().and_then(|sum| i128::from_le_bytes(sum).try_into().ok());

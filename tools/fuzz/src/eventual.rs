@@ -87,6 +87,7 @@ fn objects() -> Objects {
             timestamp: u64::from(resolve == Resolve::Lww),
             value: Some("12345678".into()),
             attempt: 0,
+            expiry_ms: u64::from(resolve == Resolve::Lww).try_into().ok(),
         };
         (key(), Object { resolve, clock: clock(), items: DOTS.map(item).into(), markers: Vec::new() })
     };
@@ -94,7 +95,7 @@ fn objects() -> Objects {
 }
 
 pub fn object_seeds() -> Vec<Vec<u8>> {
-    let marker = Item { dot: DOTS[0], timestamp: 5, value: None, attempt: 0 };
+    let marker = Item { dot: DOTS[0], timestamp: 5, value: None, attempt: 0, expiry_ms: None };
     let deleted = Object {
         resolve: Resolve::Lww,
         clock: clock(),
@@ -115,6 +116,7 @@ pub fn request_seeds() -> Vec<Vec<u8>> {
         Update::Replace(None, Context::none()),
         Update::Assign(Some("v".into())),
         Update::Assign(None),
+        Update::AssignWithTtl("v".into(), 9),
         Update::Add("x".into()),
         Update::Remove("x".into(), sample_context()),
         Update::Increment(-2),
@@ -122,7 +124,7 @@ pub fn request_seeds() -> Vec<Vec<u8>> {
     let operations = [
         Operations::Get(vec!["a".into(), "b".into()]),
         Operations::Inspect(vec!["a".into()]),
-        Operations::Scan("a".into()),
+        Operations::Scan(Box::default()),
         Operations::Update(updates.map(|update| ("key".into(), update)).into()),
     ];
     let requests = operations.map(|operations| {
@@ -138,7 +140,7 @@ pub fn request_seeds() -> Vec<Vec<u8>> {
     });
     let found = OpResult::Found(objects()[0].1.to_bytes());
     let results = vec![OpResult::Absent, found, OpResult::Written(DOTS[0]), OpResult::Failed(Status::BadContext)];
-    let reply = Reply { header: status_header(), copies: 2, quorum: 2, results };
+    let reply = Reply { header: status_header(), copies: 2, quorum: 2, now_ms: 1, results };
     requests.into_iter().chain([encoded(|out| reply.encode(out))]).collect()
 }
 

@@ -65,7 +65,7 @@ pub struct Change {
     pub value: Option<Bytes>,
     /// The XOR of the old and the new hash of the key, which is also the change of its Merkle leaf.
     pub hash_change: u64,
-    /// Whether the value is a tombstone or has markers, so that the purge must visit it.
+    /// Whether the value is a tombstone, has markers or expires, so that the purge must visit it.
     pub is_tombstone: bool,
 }
 
@@ -83,7 +83,7 @@ pub struct Changes {
 pub struct Checkpoint {
     /// The state.
     pub state: ReplicaState,
-    /// Each Merkle leaf that is not empty: its number, its hash, and whether it may hold a tombstone.
+    /// Each Merkle leaf that is not empty: its number, its hash, and whether the purge must visit it.
     pub leaves: Vec<(u16, u64, bool)>,
 }
 

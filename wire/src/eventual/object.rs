@@ -8,11 +8,14 @@ use crate::ids::{KeyspaceId, Position};
 use crate::limits::{EVENTUAL_KEY_BYTES_MAX, VALUE_BYTES_MAX};
 use crate::ring::hash::{key_hash, position};
 use bytes::Bytes;
+use std::num::NonZeroU64;
+use std::time::Duration;
 
 /// Size of the position and the keyspace at the start of an [`ObjectKey`], bytes.
 const PREFIX_BYTES: usize = 8;
-/// The byte before an object that ends with attempt IDs and markers.
+/// The flags in the optional byte before an object: it has attempt IDs and markers, or it has expiries.
 const WITH_ATTEMPTS: u8 = 0x80;
+const WITH_EXPIRIES: u8 = 0x40;
 
 /// A key with its ring position and its keyspace in front, both big-endian. Keys thus sort by position.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -78,6 +81,8 @@ pub struct Item {
     pub value: Option<Bytes>,
     /// The [ID](super::request::Attempt::id) with which the client can cancel the write, or 0.
     pub attempt: u64,
+    /// The time from which a value of [`Resolve::Lww`] counts as a deletion, in Unix ms of the stores' steady clocks.
+    pub expiry_ms: Option<NonZeroU64>,
 }
 
 /// The record that a client has cancelled an attempt whose reply it did not get.
@@ -121,6 +126,21 @@ impl Object {
         self.items.iter().max_by_key(|item| (item.timestamp, item.dot))
     }
 
+    /// Returns the expiry of the last writer's item, in Unix ms.
+    pub fn expiry_ms(&self) -> Option<u64> {
+        self.winner()?.expiry_ms.map(NonZeroU64::get)
+    }
+
+    /// Returns whether the key has a value at the steady time `now_ms`. An expired winner still hides the other items.
+    pub fn is_live(&self, now_ms: u64) -> bool {
+        !self.is_tombstone() && self.expiry_ms().is_none_or(|expiry_ms| now_ms < expiry_ms)
+    }
+
+    /// Returns the TTL that is left at the steady time `now_ms`, or `None` if the key does not expire.
+    pub fn ttl(&self, now_ms: u64) -> Option<Duration> {
+        self.expiry_ms().map(|expiry_ms| Duration::from_millis(expiry_ms.saturating_sub(now_ms)))
+    }
+
     /// Returns the value of a counter. Concurrent increments can carry it beyond the range of an `i64`.
     pub fn sum(&self) -> i128 {
         self.items.iter().map(|item| i128::from(item.total())).sum()
@@ -136,14 +156,17 @@ impl Object {
         self.markers.binary_search_by_key(&attempt, |marker| marker.attempt).is_ok()
     }
 
-    fn has_attempts(&self) -> bool {
-        !self.markers.is_empty() || self.items.iter().any(|item| item.attempt != 0)
+    fn flags(&self) -> u8 {
+        let has_attempts = !self.markers.is_empty() || self.items.iter().any(|item| item.attempt != 0);
+        let has_expiries = self.items.iter().any(|item| item.expiry_ms.is_some());
+        u8::from(has_attempts) * WITH_ATTEMPTS + u8::from(has_expiries) * WITH_EXPIRIES
     }
 
     /// Appends the object to `out`. Equal objects give equal bytes.
     pub fn encode(&self, out: &mut Vec<u8>) {
-        if self.has_attempts() {
-            out.put_u8(WITH_ATTEMPTS);
+        let flags = self.flags();
+        if flags != 0 {
+            out.put_u8(flags);
         }
         out.put_u8(self.resolve.code());
         self.clock.encode(out);
@@ -157,7 +180,10 @@ impl Object {
             varint::put(item.value.as_ref().map_or(0, |value| value.len() as u64 + 1), out);
             out.put(item.value.as_deref().unwrap_or_default());
         });
-        if self.has_attempts() {
+        if flags & WITH_EXPIRIES != 0 {
+            self.items.iter().for_each(|item| varint::put(item.expiry_ms.map_or(0, NonZeroU64::get), out));
+        }
+        if flags & WITH_ATTEMPTS != 0 {
             self.items.iter().for_each(|item| out.put_u64(item.attempt));
             varint::put_list(&self.markers, out, |marker, out| {
                 out.put_u64(marker.attempt);
@@ -180,13 +206,19 @@ impl Object {
     /// Fails on truncated input, more than 16 MiB, unsorted or uncovered items, or a value that does not fit the type.
     pub fn decode(bytes: Bytes) -> Result<Object, WireError> {
         check_limit("object bytes", bytes.len(), VALUE_BYTES_MAX)?;
-        let has_attempts = bytes.first() == Some(&WITH_ATTEMPTS);
+        let flags = bytes.first().copied().filter(|&byte| byte >= WITH_EXPIRIES).unwrap_or(0);
         let mut r = Reader::new(bytes);
-        r.take(has_attempts.into())?;
+        r.take((flags != 0).into())?;
         let (resolve, clock) = (Resolve::decode(&mut r)?, VersionVector::decode(&mut r)?);
         let mut items = varint::get_list(&mut r, ("items", usize::MAX), |r| Item::decode(r, resolve, &clock))?;
+        for item in items.iter_mut().filter(|_| flags & WITH_EXPIRIES != 0) {
+            item.expiry_ms = NonZeroU64::new(varint::get(&mut r)?);
+            if let Some(expiry_ms) = item.expiry_ms.filter(|_| resolve != Resolve::Lww || item.value.is_none()) {
+                return Err(WireError::InvalidValue { what: "expiry of an item", got: expiry_ms.get() });
+            }
+        }
         let mut markers = Vec::new();
-        if has_attempts {
+        if flags & WITH_ATTEMPTS != 0 {
             items.iter_mut().try_for_each(|item| r.u64().map(|id| item.attempt = id))?;
             let marker = |r: &mut Reader| Ok(Marker { attempt: r.u64()?, dot: Dot::decode(r)? });
             markers = varint::get_list(&mut r, ("markers", usize::MAX), marker)?;
@@ -198,10 +230,7 @@ impl Object {
         let is_valid =
             markers.is_sorted_by(|a, b| a < b) && markers.iter().all(|it| it.attempt != 0 && clock.covers(it.dot));
         let object = Object { resolve, clock, items, markers };
-        if !is_valid
-            || object.has_attempts() != has_attempts
-            || object.items.iter().any(|it| object.cancels(it.attempt))
-        {
+        if !is_valid || object.flags() != flags || object.items.iter().any(|it| object.cancels(it.attempt)) {
             return Err(WireError::InvalidValue { what: "markers", got: object.markers.len() as u64 });
         }
         Ok(object)
@@ -229,6 +258,12 @@ impl Item {
             return Err(WireError::InvalidValue { what: "length of an item", got: length.unwrap_or(0) });
         }
         let value = length.map(|length| r.take(length as usize)).transpose()?;
-        Ok(Item { dot: Dot { counter: newest.counter - age, ..*newest }, timestamp, value, attempt: 0 })
+        Ok(Item {
+            dot: Dot { counter: newest.counter - age, ..*newest },
+            timestamp,
+            value,
+            attempt: 0,
+            expiry_ms: None,
+        })
     }
 }

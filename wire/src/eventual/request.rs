@@ -3,14 +3,14 @@
 //! The replica that receives a request is its *coordinator*. A request is answered once, by a [`Reply`] or by a
 //! [`Kind::Refused`](crate::frame::Kind::Refused) message.
 
-use super::clock::{Dot, VersionVector};
+use super::clock::Dot;
 use super::context::Context;
-use super::peer::{Objects, get_objects, put_objects};
+use super::page::PageRequest;
 use super::{Resolve, decode_flag, varint};
 use crate::codec::{Put, Reader, WireError};
 use crate::entry::check_limit;
 use crate::ids::KeyspaceId;
-use crate::limits::{CANCELS_MAX, EVENTUAL_KEY_BYTES_MAX, OBJECT_BYTES_MAX, OPERATIONS_MAX};
+use crate::limits::{CANCELS_MAX, EVENTUAL_KEY_BYTES_MAX, OBJECT_BYTES_MAX, OPERATIONS_MAX, TTL_MS_MAX};
 use crate::msg::client::{RequestHeader, StatusHeader};
 use crate::status::Status;
 use bytes::Bytes;
@@ -22,6 +22,8 @@ pub enum Update {
     Replace(Option<Bytes>, Context),
     /// For [`Resolve::Lww`]: sets the value, or deletes the key.
     Assign(Option<Bytes>),
+    /// For [`Resolve::Lww`]: sets the value, with a TTL of 1 to [`TTL_MS_MAX`] ms.
+    AssignWithTtl(Bytes, u64),
     /// For [`Resolve::Set`]: adds an element.
     Add(Bytes),
     /// For [`Resolve::Set`]: undoes the additions of an element that the context covers.
@@ -40,42 +42,9 @@ pub enum Operations {
     Inspect(Vec<Bytes>),
     /// Applies the updates in order. Each one succeeds or fails by itself.
     Update(Vec<(Bytes, Update)>),
-    /// Returns the objects of this one replica from a place in its tree on, which is empty or an [`ObjectPage::next`].
-    /// The only result is [`OpResult::Found`] with an encoded [`ObjectPage`].
-    Scan(Bytes),
-}
-
-/// The objects that one replica has of one keyspace, in a range of its tree.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct ObjectPage {
-    /// The objects reflect all these writes. A covered write that they do not hold was therefore replaced or deleted.
-    pub seen: VersionVector,
-    /// The objects in ascending order, including tombstones. There may be none, although the scan has not ended.
-    pub objects: Objects,
-    /// The start of the next page, or `None` if the replica has no further objects.
-    pub next: Option<Bytes>,
-}
-
-impl ObjectPage {
-    /// Returns the encoded page.
-    pub fn to_bytes(&self) -> Bytes {
-        let mut out = Vec::new();
-        self.seen.encode(&mut out);
-        put_objects(&self.objects, &mut out);
-        varint::put_bytes(self.next.as_deref().unwrap_or_default(), &mut out);
-        out.into()
-    }
-
-    /// Decodes a page that takes up all of `bytes`.
-    ///
-    /// # Errors
-    /// Fails on malformed input, or more than 4,096 objects.
-    pub fn decode(bytes: Bytes) -> Result<ObjectPage, WireError> {
-        let mut r = Reader::new(bytes);
-        let (seen, objects, next) = (VersionVector::decode(&mut r)?, get_objects(&mut r)?, varint::get_bytes(&mut r)?);
-        r.finish()?;
-        Ok(ObjectPage { seen, objects, next: (!next.is_empty()).then_some(next) })
-    }
+    /// Returns a page of the objects of this one replica.
+    /// The only result is [`OpResult::Found`] with an encoded [`ObjectPage`](super::page::ObjectPage).
+    Scan(Box<PageRequest>),
 }
 
 /// The body of a [`Kind::Eventual`](crate::frame::Kind::Eventual) message.
@@ -156,6 +125,8 @@ pub struct Reply {
     pub copies: u8,
     /// R or W, as the coordinator applied it.
     pub quorum: u8,
+    /// The coordinator's steady time in Unix ms, by which the client judges the expiry of the objects.
+    pub now_ms: u64,
     /// One result per operation.
     pub results: Vec<OpResult>,
 }
@@ -165,7 +136,7 @@ impl Update {
     pub fn resolve(&self) -> Resolve {
         match self {
             Update::Replace(..) => Resolve::Siblings,
-            Update::Assign(_) => Resolve::Lww,
+            Update::Assign(_) | Update::AssignWithTtl(..) => Resolve::Lww,
             Update::Add(_) | Update::Remove(..) => Resolve::Set,
             Update::Increment(_) => Resolve::Counter,
         }
@@ -175,9 +146,14 @@ impl Update {
     pub fn value(&self) -> Option<&Bytes> {
         match self {
             Update::Replace(value, _) | Update::Assign(value) => value.as_ref(),
-            Update::Add(element) | Update::Remove(element, _) => Some(element),
+            Update::AssignWithTtl(value, _) | Update::Add(value) | Update::Remove(value, _) => Some(value),
             Update::Increment(_) => None,
         }
+    }
+
+    /// Returns the TTL in ms, if the update has one.
+    pub fn ttl_ms(&self) -> Option<u64> {
+        if let Update::AssignWithTtl(_, ttl_ms) = self { Some(*ttl_ms) } else { None }
     }
 
     /// Returns the context, if the update has one.
@@ -194,9 +170,11 @@ impl Update {
             Update::Add(_) => 5,
             Update::Remove(..) => 6,
             Update::Increment(_) => 7,
+            Update::AssignWithTtl(..) => 8,
         });
         self.value().into_iter().for_each(|value| varint::put_bytes(value, out));
         self.context().into_iter().for_each(|context| context.encode(out));
+        self.ttl_ms().into_iter().for_each(|ttl_ms| varint::put(ttl_ms, out));
         if let Update::Increment(amount) = self {
             out.put(&amount.to_le_bytes());
         }
@@ -211,6 +189,10 @@ impl Update {
             5 => Update::Add(varint::get_bytes(r)?),
             6 => Update::Remove(varint::get_bytes(r)?, Context::decode(r)?),
             7 => Update::Increment(r.u64()? as i64),
+            8 => match (varint::get_bytes(r)?, varint::get(r)?) {
+                (value, ttl_ms @ 1..=TTL_MS_MAX) => Update::AssignWithTtl(value, ttl_ms),
+                (_, got) => return Err(WireError::InvalidValue { what: "TTL", got }),
+            },
             got => return Err(WireError::InvalidValue { what: "update", got: got.into() }),
         };
         check_limit("value bytes", update.value().map_or(0, Bytes::len), OBJECT_BYTES_MAX)?;
@@ -241,7 +223,7 @@ impl Request {
                 varint::put_bytes(key, out);
                 update.encode(out);
             }),
-            Operations::Scan(start) => varint::put_bytes(start, out),
+            Operations::Scan(page) => page.encode(out),
         }
         self.attempts.iter().filter(|_| kind == 5).for_each(|attempts| attempts.encode(out));
     }
@@ -258,7 +240,7 @@ impl Request {
             1 => Operations::Get(decode_operations(&mut r, decode_key)?),
             2 => Operations::Inspect(decode_operations(&mut r, decode_key)?),
             3 | 5 => Operations::Update(decode_operations(&mut r, |r| Ok((decode_key(r)?, Update::decode(r)?)))?),
-            4 => Operations::Scan(varint::get_bytes(&mut r)?),
+            4 => Operations::Scan(Box::new(PageRequest::decode(&mut r)?)),
             got => return Err(WireError::InvalidValue { what: "kind of request", got: got.into() }),
         };
         let attempts = match &operations {
@@ -291,6 +273,7 @@ impl Reply {
     pub fn encode(&self, out: &mut Vec<u8>) {
         self.header.encode(self.results.len() as u32, out);
         out.put(&[self.copies, self.quorum]);
+        out.put_u64(self.now_ms);
         for result in &self.results {
             match result {
                 OpResult::Absent => out.put_u8(1),
@@ -315,7 +298,7 @@ impl Reply {
         let mut r = Reader::new(body);
         let (header, count) = StatusHeader::decode(&mut r)?;
         check_limit("results", count, OPERATIONS_MAX)?;
-        let (copies, quorum) = (r.u8()?, r.u8()?);
+        let (copies, quorum, now_ms) = (r.u8()?, r.u8()?, r.u64()?);
         let result = |_| {
             Ok(match r.u8()? {
                 1 => OpResult::Absent,
@@ -327,6 +310,6 @@ impl Reply {
         };
         let results = (0..count).map(result).collect::<Result<_, _>>()?;
         r.finish()?;
-        Ok(Reply { header, copies, quorum, results })
+        Ok(Reply { header, copies, quorum, now_ms, results })
     }
 }

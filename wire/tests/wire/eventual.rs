@@ -156,7 +156,13 @@ fn objects() -> impl Strategy<Value = Object> {
                 Resolve::Counter => (0, Some(number.to_le_bytes().into())),
                 Resolve::Siblings | Resolve::Set => (0, Some(value?)),
             };
-            Some(Item { dot: dot(actor, counter), timestamp, value: value.map(Bytes::from), attempt: 0 })
+            Some(Item {
+                dot: dot(actor, counter),
+                timestamp,
+                value: value.map(Bytes::from),
+                attempt: 0,
+                expiry_ms: None,
+            })
         });
         Object { resolve, clock, items: items.collect(), markers: Vec::new() }
     })

@@ -6,9 +6,10 @@ use bytes::Bytes;
 use ringkv_wire::eventual::clock::Dot;
 use ringkv_wire::eventual::context::Context;
 use ringkv_wire::eventual::object::Object;
+use ringkv_wire::eventual::page::{ObjectPage, PageRequest};
 use ringkv_wire::eventual::request::Update;
-use ringkv_wire::ids::{KeyspaceId, NodeId, StoreId};
-use ringkv_wire::limits::{CONTEXT_ACTORS_MAX, EVENTUAL_KEY_BYTES_MAX, OBJECT_BYTES_MAX};
+use ringkv_wire::ids::{KeyspaceId, NodeId, ShardId, StoreId};
+use ringkv_wire::limits::{CONTEXT_ACTORS_MAX, EVENTUAL_KEY_BYTES_MAX, OBJECT_BYTES_MAX, TTL_MS_MAX};
 use ringkv_wire::ring::topology::{ClusterMap, KeyspaceInfo};
 
 /// One operation on one key of an eventual keyspace.
@@ -16,7 +17,7 @@ use ringkv_wire::ring::topology::{ClusterMap, KeyspaceInfo};
 pub struct EventualCall {
     /// The keyspace.
     pub keyspace: KeyspaceId,
-    /// The key, 1 to 65,527 bytes.
+    /// The key, 1 to 65,527 bytes. A scan has none.
     pub key: Bytes,
     /// The operation.
     pub op: EventualOp,
@@ -37,6 +38,19 @@ pub enum EventualOp {
     Inspect(StoreId),
     /// Changes the key. The update must fit the keyspace's data type.
     Update(Update),
+    /// Reads a page of one replica, for an [`EventualScan`](crate::scan::EventualScan).
+    Scan(Box<PageRead>),
+}
+
+/// The read of one page from any further replica of a shard.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct PageRead {
+    /// The shard.
+    pub shard: ShardId,
+    /// The stores that have returned the page already.
+    pub except: Vec<StoreId>,
+    /// The page.
+    pub request: PageRequest,
 }
 
 /// The result of an [`EventualCall`].
@@ -56,6 +70,10 @@ pub struct EventualReply {
     pub context: Context,
     /// The dot under which the coordinator has stored an update.
     pub dot: Option<Dot>,
+    /// The page of a scan.
+    pub page: Option<Box<ObjectPage>>,
+    /// The coordinator's steady time in Unix ms, for [`Object::is_live`].
+    pub now_ms: u64,
 }
 
 impl EventualCall {
@@ -85,11 +103,14 @@ impl EventualCall {
         if resolve.is_none() || self.update().is_some_and(|update| Some(update.resolve()) != resolve) {
             return Err(Error::wrong_mode(info));
         }
-        if !(1..=EVENTUAL_KEY_BYTES_MAX).contains(&self.key.len()) {
+        if !(1..=EVENTUAL_KEY_BYTES_MAX).contains(&self.key.len()) && !matches!(self.op, EventualOp::Scan(_)) {
             return Err(Error::EventualKeySize { bytes: self.key.len() });
         }
         if self.value_bytes() > OBJECT_BYTES_MAX {
             return Err(Error::EventualValueSize { bytes: self.value_bytes() });
+        }
+        if let Some(ms) = self.update().and_then(Update::ttl_ms).filter(|ms| !(1..=TTL_MS_MAX).contains(ms)) {
+            return Err(Error::Ttl { ms });
         }
         let replicas = map.pool(info.pool).map_or(0, |pool| pool.replicas);
         if let Some(wanted) = self.quorum.filter(|wanted| !(1..=replicas).contains(wanted)) {

@@ -25,7 +25,7 @@ use queue::{Queue, QueuedOp};
 pub(super) use requests::EventualBatch;
 use ringkv_wire::access::Right;
 use ringkv_wire::ids::ShardId;
-use ringkv_wire::status::Outcome;
+use ringkv_wire::status::{Outcome, Status};
 use std::collections::BTreeMap;
 
 /// The state of the calls to eventual keyspaces.
@@ -71,6 +71,9 @@ impl Session {
     pub(super) fn submit_eventual(&mut self, request: Box<EventualCall>, times: CallTimes) -> CallId {
         let route = match (&request.op, request.via) {
             (EventualOp::Inspect(store), _) => Route::Store(*store),
+            (EventualOp::Scan(read), via) if via.is_none() || !read.except.is_empty() => {
+                Route::Others(read.except.clone())
+            }
             (_, Some(node)) => Route::Node(node),
             (_, None) => Route::Any,
         };
@@ -90,7 +93,10 @@ impl Session {
         let Some(map) = &self.map.current else { return self.eventual.unrouted.push((op, route)) };
         let Some((_, progress, request)) = self.calls.pending_eventual(op.call) else { return };
         let info = map.keyspaces.iter().find(|info| info.id == request.keyspace);
-        let shard = self.finder.find(request.keyspace, &request.key).and_then(|at| map.shards.get(at));
+        let shard = match &request.op {
+            EventualOp::Scan(read) => map.shard(read.shard),
+            _ => self.finder.find(request.keyspace, &request.key).and_then(|at| map.shards.get(at)),
+        };
         let Some((info, shard)) = info.zip(shard) else {
             let error = unknown_keyspace(&mut self.map, request.keyspace);
             return self.fail_eventual(op.call, error);
@@ -106,6 +112,10 @@ impl Session {
         progress.shard = shard.id;
         if progress.cause == Cause::NoMap {
             progress.cause = Cause::NotSent;
+        }
+        // If no further owner becomes reachable, the error of the scan names the quorum.
+        if progress.cause == Cause::NotSent && matches!(&route, Route::Others(read) if !read.is_empty()) {
+            progress.cause = Cause::Replied(Status::NoQuorum);
         }
         self.eventual.queues.entry((shard.id, route)).or_default().insert(op);
     }

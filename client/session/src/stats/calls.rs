@@ -70,6 +70,7 @@ impl CallKind {
             Command::Query(query) if query.kind == QueryKind::Lock => CallKind::LockWait,
             Command::Query(_) => CallKind::Scan,
             Command::Eventual(call) if call.update().is_some() => CallKind::EventualWrite,
+            Command::Eventual(call) if matches!(call.op, crate::EventualOp::Scan(_)) => CallKind::Scan,
             Command::Eventual(_) => CallKind::EventualRead,
             Command::RefreshMap { .. } => CallKind::RefreshMap,
             Command::Status { .. } => CallKind::Status,
@@ -250,7 +251,17 @@ mod tests {
         let results = vec![Ok(WriteAck { version: 1 }), Err(Error::KeySize { bytes: 0 }), Err(unknown)];
         stats.record(CallKind::PutMany, &Completion::WriteMany(results), 0);
         let (store, context) = (StoreId::new(1, 0), Context::none());
-        let reply = EventualReply { store, attempts: 1, copies: 1, quorum: 2, object: None, context, dot: None };
+        let reply = EventualReply {
+            store,
+            attempts: 1,
+            copies: 1,
+            quorum: 2,
+            object: None,
+            context,
+            dot: None,
+            page: None,
+            now_ms: 0,
+        };
         stats.record(CallKind::EventualWrite, &Completion::Eventual(Ok(Box::new(reply))), 0);
         assert_eq!(stats.errors, ErrorCounts { applied: 1, not_applied: 0, unknown: 1 });
         assert_eq!((stats.completed.total(), stats.write_latency.count()), (2, 2));

@@ -29,7 +29,8 @@ const ITEM_OVERHEAD_BYTES: usize = 16;
 /// let cart = |actor, value: &'static str| {
 ///     let (dot, update) = (Dot { actor: Actor(actor), counter: 1 }, Update::Replace(Some(value.into()),
 /// Context::none()));
-///     apply(&Object::new(Resolve::Siblings), (&update, &Default::default()), (dot, 0), &VersionVector::EMPTY).unwrap()
+///     let empty = Object::new(Resolve::Siblings);
+///     apply(&empty, (&update, &Default::default()), (dot, 0, 0), &VersionVector::EMPTY).unwrap()
 /// };
 /// let (merged, _) = merge(Some(&cart(1, "milk")), &cart(2, "eggs"), &VersionVector::EMPTY);
 /// assert_eq!(merged.unwrap().values(), ["eggs", "milk"]);
@@ -79,7 +80,7 @@ fn add_markers(object: &mut Object, markers: impl Iterator<Item = Marker>) {
 
 /// Returns `object` after `update`, as the write `dot` with `timestamp`, on a replica that reflects `seen`.
 ///
-/// The update must fit the object's type, and `dot` must be the next one of its actor.
+/// The update must fit the object's type, and `dot` must be the next one of its actor. A TTL counts from `now_ms`.
 ///
 /// # Errors
 /// - [`Status::Expired`] if the client has cancelled the attempt.
@@ -90,7 +91,7 @@ fn add_markers(object: &mut Object, markers: impl Iterator<Item = Marker>) {
 pub fn apply(
     object: &Object,
     (update, attempt): (&Update, &Attempt),
-    (dot, timestamp): (Dot, u64),
+    (dot, timestamp, now_ms): (Dot, u64, u64),
     seen: &VersionVector,
 ) -> Result<Object, Status> {
     let mut next = object.clone();
@@ -102,16 +103,18 @@ pub fn apply(
     if next.cancels(attempt.id) {
         return Err(Status::Expired);
     }
-    let item = |value: &Bytes| Item { dot, timestamp: 0, value: Some(value.clone()), attempt: attempt.id };
+    let item =
+        |value: &Bytes| Item { dot, timestamp: 0, value: Some(value.clone()), attempt: attempt.id, expiry_ms: None };
     let added = match update {
         Update::Replace(value, context) => {
             next.items.retain(|item| !context.clock().covers(item.dot));
             next.clock.merge(context.clock());
             value.as_ref().map(item)
         }
-        Update::Assign(value) => {
+        Update::Assign(_) | Update::AssignWithTtl(..) => {
             next.items.clear();
-            Some(Item { dot, timestamp, value: value.clone(), attempt: attempt.id })
+            let expiry_ms = update.ttl_ms().and_then(|ttl_ms| now_ms.saturating_add(ttl_ms).try_into().ok());
+            Some(Item { dot, timestamp, value: update.value().cloned(), attempt: attempt.id, expiry_ms })
         }
         Update::Add(element) => {
             next.items.retain(|item| item.value.as_ref() != Some(element));

@@ -7,9 +7,10 @@
 //! - `damage` finds and records lost data, and salvages what is left.
 //! - `pull` is anti-entropy, and `source` is its other side.
 //! - `membership` follows the cluster map, and takes a replica through a move.
-//! - `purge` removes tombstones and the objects of dropped keyspaces.
+//! - `purge` removes tombstones and the objects of dropped keyspaces, and `expiry` tells it when values expire.
 
 mod damage;
+mod expiry;
 mod markers;
 mod membership;
 mod objects;
@@ -21,6 +22,7 @@ mod scan;
 mod source;
 mod write;
 
+use self::expiry::Expiries;
 use self::markers::Markers;
 use self::membership::Membership;
 use self::pull::Puller;
@@ -157,6 +159,7 @@ pub struct Replica<T> {
     source: Source,
     purge: Purge,
     markers: Markers,
+    expiries: Expiries,
 }
 
 impl<T> Replica<T> {
@@ -196,6 +199,7 @@ impl<T> Replica<T> {
             source: Source::default(),
             purge,
             markers: Markers::default(),
+            expiries: Expiries::default(),
         }
     }
 
@@ -207,7 +211,8 @@ impl<T> Replica<T> {
 
     /// Returns the record that a flush at the journal's last index must write.
     pub fn checkpoint(&self) -> Checkpoint {
-        let leaves = (0..MERKLE_LEAVES as u16).map(|leaf| (leaf, self.merkle.leaf(leaf), self.purge.is_marked(leaf)));
+        let is_marked = |leaf| self.purge.is_marked(leaf) || self.expiries.has(leaf);
+        let leaves = (0..MERKLE_LEAVES as u16).map(|leaf| (leaf, self.merkle.leaf(leaf), is_marked(leaf)));
         let leaves = leaves.filter(|&(_, hash, is_marked)| hash != 0 || is_marked).collect();
         Checkpoint { state: self.state().clone(), leaves }
     }
@@ -250,10 +255,7 @@ impl<T> Replica<T> {
             Err(status) => return cx.out.actions.push(Action::Reply(client.token, Err(status))),
         };
         match client.request.operations {
-            Operations::Scan(ref start) => {
-                let start = start.clone();
-                self.start_page(cx, client, start);
-            }
+            Operations::Scan(page) => self.start_page(cx, client.token, *page, (client.request.keyspace, quorum)),
             Operations::Update(_) => self.start_write(cx, client, locals, (resolve, quorum)),
             _ => self.start_read(cx, client, locals, (resolve, quorum)),
         }

@@ -37,6 +37,7 @@ impl<H: Host> Store<H> {
         });
         StoreView {
             id: self.env.config.id,
+            wall_ms: self.env.timing.iteration_start().wall_ms,
             map: self.env.map.clone(),
             awaiting_reset: self.env.is_awaiting_reset(),
             has_diverged: self.integrity.lineage.record().stopped().next().is_some() || !self.integrity.kept.is_empty(),

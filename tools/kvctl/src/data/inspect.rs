@@ -196,9 +196,11 @@ fn item_text(object: &Object, item: &Item) -> String {
         Resolve::Siblings | Resolve::Set => value,
         Resolve::Counter => format!("{:+}", item.total()),
         Resolve::Lww => {
-            let time = UNIX_EPOCH + Duration::from_millis(timestamp_ms(item).min(TIME_MS_MAX));
+            let time =
+                |ms: u64| humantime::format_rfc3339_millis(UNIX_EPOCH + Duration::from_millis(ms.min(TIME_MS_MAX)));
+            let until = item.expiry_ms.map(|ms| format!(" until {}", time(ms.get()))).unwrap_or_default();
             let loses = if object.winner() == Some(item) { "" } else { ", loses" };
-            format!("{value} at {}{loses}", humantime::format_rfc3339_millis(time))
+            format!("{value} at {}{until}{loses}", time(timestamp_ms(item)))
         }
     }
 }

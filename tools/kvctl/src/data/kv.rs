@@ -319,9 +319,9 @@ async fn put(args: PutArgs) -> anyhow::Result<ExitCode> {
     let (KeyArgs { key, target }, value) = (args.key, read_value(args.value)?);
     let client = target.connect().await?;
     let flags = Flags { context: args.context, write: args.write, via: args.via, ..Flags::default() };
-    let strong_flag = first_set([("--ttl", args.ttl.is_some()), ("--if-absent", args.if_absent)]);
+    let strong_flag = first_set([("--if-absent", args.if_absent)]);
     if let Some(keyspace) = Keyspace::find(&client, &target, flags, strong_flag.or(args.conditions.any())).await? {
-        return keyspace.put(&key, value).await;
+        return keyspace.put(&key, value, args.ttl).await;
     }
     let mut conditions = args.conditions.of(&key);
     conditions.extend(args.if_absent.then(|| Condition { key: key.clone().into(), check: Check::Absent }));

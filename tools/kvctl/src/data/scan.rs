@@ -27,6 +27,7 @@ pub enum ScanCommand {
     ///
     /// Each line has a key, a tab and the value. Backslashes, control characters and bytes that are not UTF-8 are
     /// escaped. With --json, each line is an object that also has the version and the TTL. The scan is not a snapshot.
+    /// An eventual keyspace has no key order, and a line for each sibling or element.
     ///
     /// Exit code: 0 even if no key matches, 2 if the arguments are invalid or the scan failed.
     Scan(ScanArgs),
@@ -126,16 +127,16 @@ impl Bounds {
 }
 
 impl RangeArgs {
-    async fn start_scan(&self, command: &str) -> anyhow::Result<Scan> {
-        let client = self.target.connect_strong(command).await?;
-        let scan = client.scan(self.bounds.range()).read_level(self.level);
+    async fn start_scan(&self) -> anyhow::Result<Scan> {
+        let scan = ringkv::internal::scan_any_mode(&self.target.connect().await?, self.bounds.range()).await?;
+        let scan = if self.level == ReadLevel::default() { scan } else { scan.read_level(self.level) };
         Ok(if self.unordered { scan.unordered() } else { scan })
     }
 }
 
 async fn scan(args: ScanArgs) -> anyhow::Result<ExitCode> {
     let (is_json, mut token) = (args.range.target.cluster.json, args.resume.clone());
-    let mut scan = args.range.start_scan("scan").await?.limit(args.limit.unwrap_or(u64::MAX));
+    let mut scan = args.range.start_scan().await?.limit(args.limit.unwrap_or(u64::MAX));
     if args.keys_only || args.count {
         scan = scan.keys_only();
     }
@@ -156,7 +157,7 @@ async fn scan(args: ScanArgs) -> anyhow::Result<ExitCode> {
             let written = page.rows.iter().try_for_each(|row| write_row(row, args.keys_only, is_json, &mut out));
             exit_unless_written(written.and_then(|()| out.flush()));
         }
-        (keys, token) = (keys + page.rows.len() as u64, page.resume_token());
+        (keys, token) = (keys + page.key_count() as u64, page.resume_token());
         bar.set_position(keys);
     };
     drop(bar);

@@ -3,6 +3,7 @@
 mod failover;
 mod s3;
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
@@ -81,6 +82,38 @@ fn restore_refuses_damage_and_existing_data_and_loads_the_frozen_format() {
     assert_eq!(default.routing, ringkv_wire::ring::hash::Routing::Prefix(b'/'));
     assert_eq!((default.watch.unwrap().retention_ms, map.keyspaces.len()), (60_000, 6));
     cluster.fails(&restore, 1, &["never overwrites data"]);
+    check_eventual_export(&cluster, dir.path());
+    check_eventual_ttls(&cluster, &dir.path().join("ttls"));
+}
+
+/// Copies each restored eventual keyspace twice. The second import must change nothing.
+fn check_eventual_export(cluster: &Cluster, dir: &Path) {
+    let file = dir.join("export").display().to_string();
+    let lines =
+        |name: &str| BTreeSet::from_iter(cluster.ok(&format!("scan --keyspace {name}")).lines().map(String::from));
+    cluster.ok("put page new --keyspace lww --ttl 1h");
+    for name in ["siblings", "set", "counter", "lww"] {
+        cluster.ok(&format!("keyspace create {name}2 --mode eventual --resolve {name}"));
+        cluster.ok(&format!("export {file} --keyspace {name}"));
+        for _ in 0..2 {
+            cluster.ok(&format!("import {file} --keyspace {name}2"));
+        }
+        assert!(!lines(name).is_empty() && lines(name) == lines(&format!("{name}2")), "{name}");
+    }
+    assert!(cluster.json("scan --keyspace lww2")["ttl_ms"].is_u64());
+    cluster.fails(&format!("import {file} --keyspace set"), 2, &["line 1", "has no TTLs", "nothing was written"]);
+    assert_eq!(cluster.ok("scan --reverse --keys-only --limit 1").trim(), "session");
+}
+
+/// Restores a delta in which only the TTL of a value has changed.
+fn check_eventual_ttls(cluster: &Cluster, dir: &Path) {
+    for put in ["put brief v --ttl 1ms", "put page new --ttl 9h"] {
+        cluster.ok(&format!("{put} --keyspace lww"));
+        cluster.ok(&format!("backup create {}", dir.display()));
+    }
+    let new = Cluster::founded(1, "");
+    new.ok(&format!("backup restore {}", dir.display()));
+    assert_eq!(new.json("scan --keyspace lww")["ttl_ms"].as_u64().map(|ms| ms / 3_600_000), Some(8));
 }
 
 #[test]

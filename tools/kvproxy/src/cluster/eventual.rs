@@ -1,6 +1,6 @@
 //! Databases whose keyspace is eventual. The proxy serves the last-writer-wins type, whose keys have one value.
 //!
-//! Such a keyspace has no conditions, expiry, transactions or scans, so only reads, plain sets and deletes run.
+//! Such a keyspace has no conditions, transactions or key order. Only reads, plain sets and deletes run.
 
 use super::Job;
 use super::failure::Failure;

@@ -113,6 +113,7 @@ mod tests {
             has_diverged: false,
             id,
             map,
+            wall_ms: 0,
             awaiting_reset: false,
             failed: false,
             memtable_bytes: 0,

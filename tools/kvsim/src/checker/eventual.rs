@@ -22,6 +22,8 @@
 //! | `Dot before sync` | every message and reply | A dot leaves its store only after the disk has synced it. |
 //! | `Missing copies` | every reply | The disks of as many nodes have held the write as the reply says. Hints count unless the write is strict. |
 //! | `Quorum overlap` | every read | If R + W > N, the read reflects each earlier strict write, unless a replica was unlisted without a hand-over since either coordinator's map. |
+//! | `Wrong expiry` | every write and read | A TTL starts, is judged and leads to a deletion by the true time, unless a node has taken a wrong one. |
+//! | `Eventual scan` | every scan | Each key passes the checks of a read, and the rows are exactly the live values of those reads. |
 //! | `Premature purge` | every purge | The durable `seen` of every owner covers the tombstone. |
 //! | `Undelivered hint` | every removal of a hint | The owner durably reflects the hint, or another replica does if the owner has left. |
 //! | `Stopped replica`, `Early hand-over` | every log entry | Only an established replica coordinates. A newcomer serves only after the leaver has stopped, and with all its writes. |
@@ -29,7 +31,7 @@
 //! | `Durability after restart`, `Data loss` | every restart and log entry | A replica recovers its durable log and state, and finds damage only after a fault. |
 //! | `Eventual divergence`, `Merkle mismatch`, `Stored object` | at the end | Without any read, all owners get equal objects and roots, which match their trees and logs. No hint, unlisted replica or object of a dropped keyspace remains. |
 //! | `Lost write`, `Counter out of range` | at the end | The owners reflect every acknowledged or durable write. A counter lies between its acknowledged increments and those plus the unknown ones. |
-//! | `Tombstone kept` | at the end | Every tombstone is purged, unless no `seen` covers one of its dots because a replica was lost. |
+//! | `Tombstone kept` | at the end | Every tombstone and expired value is purged, unless no `seen` covers one of its dots because a replica was lost. |
 //! | `Eventual unavailability` | at the end | Reads and writes then succeed with R = W = N, or with R = W = 1 while a disk is still corrupt. |
 
 mod audit;
@@ -45,7 +47,7 @@ mod write_set;
 mod writes;
 
 pub use audit::{audit, find_divergence};
-pub(super) use calls::PendingEventual;
+pub(crate) use calls::PendingEventual;
 
 use hints::HintLog;
 use history::KeyHistory;
@@ -82,6 +84,8 @@ pub(super) struct Eventual {
     /// The number of events so far. It orders the stops and the ends of replicas.
     now: u64,
     now_ns: u64,
+    /// The true time in Unix ms, unless a node may have taken a wrong one.
+    wall_ms: Option<u64>,
     /// The violations and the coverage events that the [`Checker`](super::Checker) has not taken yet.
     violations: Vec<String>,
     counted: Vec<&'static str>,
@@ -103,6 +107,7 @@ impl Eventual {
             store_maps,
             replaced_maps,
             now_ns,
+            wall_ms: None,
             keys,
             replicas,
             hints,

@@ -32,6 +32,8 @@ const OWN: &[&str] = &[
     "disk_failed_sync",
     "eventual_evacuations_delivered",
     "eventual_handovers",
+    "eventual_scans_completed",
+    "eventual_values_expired",
     "eventual_rebuilds",
     "eventual_writes_taken_back",
     "keys_recreated_after_purge",

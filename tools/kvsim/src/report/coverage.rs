@@ -122,6 +122,8 @@ const EVENTUAL_PROBES: &[Probe] = &[
     ("late request refused", "late_requests_refused", 20),
     ("attempt cancelled", "attempts_cancelled", 50),
     ("tombstone purged", "tombstones_purged", 90),
+    ("eventual scan completed", "eventual_scans_completed", 80),
+    ("expired eventual value deleted", "eventual_values_expired", 50),
     ("key recreated after a purge", "keys_recreated_after_purge", 80),
     ("pull interrupted", "pulls_interrupted", 10),
     ("replica handed over", "eventual_handovers", 15),

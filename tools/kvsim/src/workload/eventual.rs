@@ -4,6 +4,7 @@
 //! read it. In the quiet period the owners purge its tombstone, and no later write hides a value that returns.
 
 mod key;
+mod scan;
 
 pub use key::{EventualKey, Read, Written};
 
@@ -139,6 +140,7 @@ impl Caller {
             replicas: map.pool(keyspace.pool)?.replicas,
             nodes: map.shard_of(keyspace.id, name.as_bytes())?.stores().map(|store| store.node).collect(),
             progress,
+            keys: plan.keys,
             rng,
         })
     }
@@ -153,12 +155,17 @@ struct Turn {
     nodes: Vec<NodeId>,
     /// The key's position in its cycle, in percent.
     progress: u64,
+    /// The number of keys in the keyspace.
+    keys: u64,
     rng: SimRng,
 }
 
 impl Turn {
     async fn play(&self) {
         let rng = &self.rng;
+        if rng.ratio(1, 25) {
+            return drop(self.with_options().scan(self.keys, scan::random_spec(rng), rng).await);
+        }
         if self.progress >= PERIOD_ENDS.1 || rng.ratio(1, 5) {
             return drop(self.with_options().get().await);
         }
@@ -170,6 +177,11 @@ impl Turn {
             Resolve::Siblings => {
                 let read = self.read_and_wait().await;
                 Vec::from_iter(read.map(|read| Update::Replace((!deletes).then(|| self.value()), read.context)))
+            }
+            // A short TTL also takes the place of a delete, so that values expire in the quiet period.
+            Resolve::Lww if rng.ratio(1, 3) => {
+                let ttl_ms_max = if deletes { 500 } else { *rng.pick(&[50, 2_000, 1 << 32]) };
+                vec![Update::AssignWithTtl(self.value(), rng.between(1, ttl_ms_max))]
             }
             Resolve::Lww => vec![Update::Assign((!deletes).then(|| self.value()))],
             Resolve::Set if deletes => {

@@ -2,5 +2,7 @@
 
 mod anti_entropy;
 mod availability;
+mod expiry;
 mod owners;
 mod purge;
+mod scans;

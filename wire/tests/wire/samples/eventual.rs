@@ -7,6 +7,7 @@ use ringkv_wire::eventual::clock::{Actor, Dot, VersionVector};
 use ringkv_wire::eventual::context::Context;
 use ringkv_wire::eventual::log::{Change, Changes, Checkpoint, Phase, ReplicaState};
 use ringkv_wire::eventual::object::{Item, Marker, Object, ObjectKey};
+use ringkv_wire::eventual::page::PageRequest;
 use ringkv_wire::eventual::peer::{Body, Message, Summary};
 use ringkv_wire::eventual::request::{Attempt, Attempts, OpResult, Operations, Reply, Request, Update};
 use ringkv_wire::eventual::{EventualPool, EventualSetting, Resolve};
@@ -56,7 +57,7 @@ pub fn context() -> Context {
 }
 
 fn item(dot: Dot, timestamp: u64, value: Option<&[u8]>) -> Item {
-    Item { dot, timestamp, value: value.map(Bytes::copy_from_slice), attempt: 0 }
+    Item { dot, timestamp, value: value.map(Bytes::copy_from_slice), attempt: 0, expiry_ms: None }
 }
 
 pub fn siblings() -> Object {
@@ -107,7 +108,13 @@ fn objects() -> impl Iterator<Item = Sample> {
     let total = item(dot(0xa, 300), 0, Some(&(-2i64).to_le_bytes()));
     let retry = Item { attempt: 7, ..item(dot(0xb, 5), 0, Some(b"x")) };
     let markers = vec![Marker { attempt: 6, dot: retry.dot }];
+    let expiring = Item { expiry_ms: 300.try_into().ok(), ..retry.clone() };
     let objects = [
+        (
+            "expiry",
+            "c0 02 CLOCK 01 01 00 0000000000000000 02 78 ac02 0700000000000000 00",
+            object(Resolve::Lww, vec![expiring]),
+        ),
         (
             "marker",
             "80 03 CLOCK 01 01 00 02 78 0700000000000000 01 0600000000000000 0b00000000000000 05",
@@ -136,11 +143,14 @@ fn requests() -> impl Iterator<Item = Sample> {
     let update = request(Operations::Update(updates.map(|update| ("a".into(), update)).into()));
     let attempts = Some(Attempts { sent_ms: 1, expiry_ms: 2, each: vec![Attempt { id: 7, cancels: vec![6] }] });
     let retry = Request { attempts, ..request(Operations::Update(vec![("a".into(), Update::Assign(None))])) };
+    let page = PageRequest { start: "ab".into(), limit: 7.try_into().ok(), owners_version: 9, ..Default::default() };
+    let with_ttl = Update::AssignWithTtl("v".into(), 300);
     let requests = [
         ("retry", "REQUEST 05 00 00 01 0161 04 01 02 0700000000000000 01 0600000000000000", retry),
         ("get", "REQUEST 01 00 00 02 01 61 02 6263", request(Operations::Get(vec!["a".into(), "bc".into()]))),
         ("inspect", "REQUEST 02 00 00 01 01 61", request(Operations::Inspect(vec!["a".into()]))),
-        ("scan", "REQUEST 04 00 00 02 6162", request(Operations::Scan("ab".into()))),
+        ("scan", "REQUEST 04 00 00 02 6162 00000000 00 0700 09", request(Operations::Scan(Box::new(page)))),
+        ("ttl", "REQUEST 03 00 00 01 0161 08 0176 ac02", request(Operations::Update(vec![("a".into(), with_ttl)]))),
         (
             "update",
             "REQUEST 03 02 01 07 0161 01 0176 CONTEXT 0161 02 00 0161 03 00 0161 04 0161 05 0178 0161 06 0178 CONTEXT
@@ -159,10 +169,16 @@ fn reply() -> Sample {
         OpResult::Written(dot(0xa, 300)),
         OpResult::Failed(Status::ObjectFull),
     ];
-    let reply = Reply { header: status(Status::Underreplicated, ReadBasis::None, None), copies: 1, quorum: 2, results };
+    let reply = Reply {
+        header: status(Status::Underreplicated, ReadBasis::None, None),
+        copies: 1,
+        quorum: 2,
+        now_ms: 9,
+        results,
+    };
     let text = "
         05000001 02000000 16 00 ffff 00000000 0400000000000000 eeffc01800000000 4d00000000000000 04000000 00000000
-        01 02 01 02 24 SIBLINGS 03 0a00000000000000 ac02 04 15";
+        01 02 0900000000000000 01 02 24 SIBLINGS 03 0a00000000000000 ac02 04 15";
     let round_trip: RoundTrip = |b| Reply::decode(b).map(|reply| encoded(|out| reply.encode(out)));
     sample("eventual reply", text, encoded(|out| reply.encode(out)), round_trip)
 }

@@ -52,7 +52,7 @@ impl Subject {
         let (hash, sibling) = match update {
             Update::Increment(_) => return None,
             Update::Add(element) | Update::Remove(element, _) => (combine(key, hash(element)), None),
-            Update::Assign(_) | Update::Replace(None, _) => (key, None),
+            Update::Assign(_) | Update::AssignWithTtl(..) | Update::Replace(None, _) => (key, None),
             Update::Replace(Some(value), context) => {
                 let dots = context.clock().dots().iter();
                 (key, Some(dots.flat_map(|dot| [dot.actor.0, dot.counter]).fold(hash(value), combine)))

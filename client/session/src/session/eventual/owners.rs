@@ -20,6 +20,8 @@ const CONNECT_WAIT_NS: u64 = 100_000_000;
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Route {
     Any,
+    /// Any owner but these, whose pages a scan has already.
+    Others(Vec<StoreId>),
     /// The replica on this node.
     Node(NodeId),
     /// This store, which is inspected.
@@ -80,7 +82,7 @@ impl Owners {
             Route::Any => true,
             Route::Node(node) => store.node == *node,
             Route::Store(inspected) => store == *inspected,
-            Route::Except(tried, _) => !tried.contains(&store),
+            Route::Others(tried) | Route::Except(tried, _) => !tried.contains(&store),
         };
         let listed = map.shard(shard).into_iter().flat_map(|info| &info.replicas);
         let mut replicas: Vec<&ReplicaInfo> =
@@ -107,7 +109,7 @@ impl Session {
             return Choice::Send(store, key);
         }
         let ranked = self.map.current.as_ref().map(|map| owners.rank(now, map, shard, route)).unwrap_or_default();
-        let (mut wake_ns, mut should_wait) = (u64::MAX, *route == Route::Any);
+        let (mut wake_ns, mut should_wait) = (u64::MAX, matches!(route, Route::Any | Route::Others(_)));
         for store in ranked {
             let state = self.ensure_connected(now, store);
             let is_promising = state == ConnState::Connecting && !self.has_failed_lately(now, store.node);
@@ -127,7 +129,7 @@ impl Session {
                 ConnState::Down(until_ns) => wake_ns = wake_ns.min(until_ns),
             }
             should_wait |= match route {
-                Route::Any | Route::Node(_) => true,
+                Route::Any | Route::Others(_) | Route::Node(_) => true,
                 // The first failure may be the loss of an old connection, so an inspection waits for another dial.
                 Route::Store(_) => {
                     state == ConnState::Connecting || self.conns.stores.get(&store).is_some_and(|s| s.failures < 2)

@@ -34,10 +34,12 @@ pub(super) enum OpKind {
     Update,
     /// An update that must be applied at most once.
     Increment,
+    /// The read of a page, which shares no request.
+    Scan,
 }
 
 impl OpKind {
-    pub const ALL: [OpKind; 4] = [OpKind::Get, OpKind::Inspect, OpKind::Update, OpKind::Increment];
+    pub const ALL: [OpKind; 5] = [OpKind::Get, OpKind::Inspect, OpKind::Update, OpKind::Increment, OpKind::Scan];
 
     pub fn is_write(self) -> bool {
         matches!(self, OpKind::Update | OpKind::Increment)
@@ -72,6 +74,7 @@ impl QueuedOp {
         let kind = match request.op {
             EventualOp::Get => OpKind::Get,
             EventualOp::Inspect(_) => OpKind::Inspect,
+            EventualOp::Scan(_) => OpKind::Scan,
             EventualOp::Update(Update::Increment(_)) => OpKind::Increment,
             EventualOp::Update(_) => OpKind::Update,
         };
@@ -152,8 +155,10 @@ impl Queue {
         let (mut batch, mut bytes) = (Vec::<QueuedOp>::new(), 0);
         let (mut overtaken_keys, mut overtaken, mut visited) = (None::<KeySet>, 0, 0);
         while let Some(&op) = self.ops.get(visited).filter(|_| overtaken < OVERTAKEN_MAX) {
-            let matches =
-                batch.first().map_or_else(|| is_ready(op.settings.kind), |first| first.settings == op.settings);
+            let matches = batch.first().map_or_else(
+                || is_ready(op.settings.kind),
+                |first| first.settings == op.settings && op.settings.kind != OpKind::Scan,
+            );
             if !matches || overtaken_keys.as_ref().unwrap_or(&self.updating).contains(&op) {
                 if op.bit.is_some() {
                     overtaken_keys.get_or_insert_with(|| self.updating.clone()).set(&op, true);

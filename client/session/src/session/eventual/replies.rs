@@ -20,14 +20,21 @@ use ringkv_wire::eventual::Resolve;
 use ringkv_wire::eventual::clock::Dot;
 use ringkv_wire::eventual::context::Context;
 use ringkv_wire::eventual::object::Object;
+use ringkv_wire::eventual::page::ObjectPage;
 use ringkv_wire::eventual::request::{OpResult, Reply};
 use ringkv_wire::frame::{Kind, Message};
 use ringkv_wire::ids::{Now, StoreId};
 use ringkv_wire::msg::client::StatusHeader;
 use ringkv_wire::status::{Outcome, Status};
 
-/// The result of one operation: the object of a read or the dot of an update, or else the reason for the refusal.
-type Decoded = Result<(Option<Object>, Option<Dot>), Status>;
+/// The refusals after which a scan leaves a busy owner. A replica reads only 2 pages at a time, and a short wait for
+/// those should not move the shard's writes to another coordinator.
+const BUSY_SCANS_MAX: u32 = 6;
+
+/// The object of a read, the dot of an update, or the page of a scan.
+type Served = (Option<Object>, Option<Dot>, Option<Box<ObjectPage>>);
+/// The result of one operation, or else the reason for its refusal.
+type Decoded = Result<Served, Status>;
 
 /// Decodes the reply to `batch`. Returns it without its results, and one result per operation.
 fn decode(message: Message, batch: &EventualBatch) -> Result<(Reply, Vec<Decoded>), WireError> {
@@ -35,7 +42,7 @@ fn decode(message: Message, batch: &EventualBatch) -> Result<(Reply, Vec<Decoded
         Kind::EventualReply => Reply::decode(message.body)?,
         _ => {
             let (header, _) = StatusHeader::decode(&mut Reader::new(message.body))?;
-            Reply { header, copies: 0, quorum: 0, results: Vec::new() }
+            Reply { header, copies: 0, quorum: 0, now_ms: 0, results: Vec::new() }
         }
     };
     let (status, results) = (reply.header.status, std::mem::take(&mut reply.results));
@@ -46,9 +53,12 @@ fn decode(message: Message, batch: &EventualBatch) -> Result<(Reply, Vec<Decoded
         return Err(WireError::InvalidValue { what: "result count", got: results.len() as u64 });
     }
     let decode_result = |result| match (result, batch.is_write()) {
-        (OpResult::Absent, false) => Ok(Ok((None, None))),
-        (OpResult::Found(bytes), false) => Ok(Ok((Some(Object::decode(bytes)?), None))),
-        (OpResult::Written(dot), true) => Ok(Ok((None, Some(dot)))),
+        (OpResult::Absent, false) => Ok(Ok((None, None, None))),
+        (OpResult::Found(bytes), _) if batch.settings.kind == OpKind::Scan => {
+            Ok(Ok((None, None, Some(Box::new(ObjectPage::decode(bytes)?)))))
+        }
+        (OpResult::Found(bytes), false) => Ok(Ok((Some(Object::decode(bytes)?), None, None))),
+        (OpResult::Written(dot), true) => Ok(Ok((None, Some(dot), None))),
         (OpResult::Failed(status), _) if status.outcome() != Outcome::Applied => Ok(Err(status)),
         _ => Err(WireError::InvalidValue { what: "kind of result", got: 0 }),
     };
@@ -97,7 +107,7 @@ impl Session {
             self.map.refresh(Refresh::Urgent);
         }
         if has_failed {
-            self.on_owner_failed(now, &batch, (sent_ns, store));
+            self.on_owner_failed(now, &batch, (sent_ns, store), reply.header.status == Status::Busy);
         }
         Ok(())
     }
@@ -115,7 +125,7 @@ impl Session {
             self.remember_unanswered(now, batch, op);
             self.retry_eventual(op, &batch.queue.1, store, cause);
         }
-        self.on_owner_failed(now, batch, (sent_ns, store));
+        self.on_owner_failed(now, batch, (sent_ns, store), false);
     }
 
     fn remember_unanswered(&mut self, now: Now, batch: &EventualBatch, op: QueuedOp) {
@@ -134,8 +144,8 @@ impl Session {
         &mut self,
         op: QueuedOp,
         store: StoreId,
-        &Reply { copies, quorum, .. }: &Reply,
-        (object, dot): (Option<Object>, Option<Dot>),
+        &Reply { copies, quorum, now_ms, .. }: &Reply,
+        (object, dot, page): Served,
     ) {
         let (Some(map), Some((_, progress, call))) = (&self.map.current, self.calls.pending_eventual(op.call)) else {
             return;
@@ -146,7 +156,8 @@ impl Session {
             }
             _ => Context::none(),
         };
-        let reply = EventualReply { store, attempts: progress.attempts, copies, quorum, object, context, dot };
+        let reply =
+            EventualReply { store, attempts: progress.attempts, copies, quorum, object, context, dot, page, now_ms };
         self.calls.complete(op.call, Completion::Eventual(Ok(Box::new(reply))));
     }
 
@@ -164,6 +175,9 @@ impl Session {
             (_, Route::Store(_), Some(status)) if status != Status::Busy => None,
             (_, Route::Except(tried, first), _) => Some(Route::Except([&tried[..], &[store]].concat(), *first)),
             (Failover::EachOwnerOnce, Route::Any, Some(status)) => Some(Route::Except(vec![store], status)),
+            (Failover::EachOwnerOnce, Route::Others(read), Some(status)) => {
+                Some(Route::Except([&[store], &read[..]].concat(), status))
+            }
             (Failover::EachOwnerOnce, ..) => None,
             (Failover::NextOwner, ..) => Some(route.clone()),
         };
@@ -182,6 +196,8 @@ impl Session {
         }
         let majority = || self.map.current.as_ref()?.eventual_pool(*shard).map(|pool| pool.majority());
         match route {
+            // The client collects the quorum of a scan, so one copy is no sign of a partition.
+            _ if batch.settings.kind == OpKind::Scan => {}
             Route::Any if reply.copies < reply.quorum && Some(reply.copies) < majority() => {
                 owners.avoid_node(now, store.node)
             }
@@ -195,9 +211,12 @@ impl Session {
     }
 
     /// Moves the shard on to its next owner. The queue backs off once all owners have had a turn.
-    fn on_owner_failed(&mut self, now: Now, batch: &EventualBatch, (sent_ns, store): (u64, StoreId)) {
+    fn on_owner_failed(&mut self, now: Now, batch: &EventualBatch, (sent_ns, store): (u64, StoreId), is_busy: bool) {
         let (shard, route) = &batch.queue;
-        self.eventual.owners.avoid_replica(now, *shard, store);
+        let failures = self.eventual.queues.get_mut(&batch.queue).map(|it| it.backoff(batch.settings.kind).failures);
+        if !is_busy || batch.settings.kind != OpKind::Scan || failures >= Some(BUSY_SCANS_MAX) {
+            self.eventual.owners.avoid_replica(now, *shard, store);
+        }
         let Some(queue) = self.eventual.queues.get_mut(&batch.queue) else { return };
         let backoff = queue.backoff(batch.settings.kind);
         if sent_ns < backoff.failed_ns {

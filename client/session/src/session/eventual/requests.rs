@@ -2,6 +2,7 @@
 
 use super::owners::{Choice, Route};
 use super::queue::{OpKind, Queue, QueuedOp, Settings};
+use crate::call::eventual::EventualOp;
 use crate::conns::ConnKey;
 use crate::error::{Cause, Error};
 use crate::session::Session;
@@ -135,7 +136,7 @@ impl Session {
         (store, key): (StoreId, ConnKey),
     ) -> Option<()> {
         let (settings, generation) = (ops.first()?.settings, self.map.current.as_ref()?.shard(id.0)?.generation);
-        let (mut keys, mut updates) = (Vec::new(), Vec::new());
+        let (mut keys, mut updates, mut page) = (Vec::new(), Vec::new(), None);
         let (mut latest_ns, mut queued_ns, mut attempt) = (0, 0, 0);
         ops.retain(|op| {
             let Some((times, progress, call)) = self.calls.pending_eventual(op.call) else { return false };
@@ -143,9 +144,10 @@ impl Session {
             self.stats.retries += u64::from(earlier_attempts > 0);
             (latest_ns, attempt) = (latest_ns.max(times.deadline_ns), attempt.max(earlier_attempts));
             queued_ns += now.boot_ns - times.start_ns;
-            match call.update() {
-                Some(update) => updates.push((call.key.clone(), update.clone())),
-                None => keys.push(call.key.clone()),
+            match &call.op {
+                EventualOp::Scan(read) => page = Some(Box::new(read.request.clone())),
+                EventualOp::Update(update) => updates.push((call.key.clone(), update.clone())),
+                EventualOp::Get | EventualOp::Inspect(_) => keys.push(call.key.clone()),
             }
             true
         });
@@ -157,6 +159,7 @@ impl Session {
         let (operations, wait_ms) = match settings.kind {
             OpKind::Get => (Operations::Get(keys), attempt_ms),
             OpKind::Inspect => (Operations::Inspect(keys), 0),
+            OpKind::Scan => (Operations::Scan(page?), attempt_ms),
             OpKind::Update => (Operations::Update(updates), attempt_ms),
             // A timeout could only make the outcome unknown.
             OpKind::Increment => (Operations::Update(updates), left_ms.min(INCREMENT_WAIT_MAX_MS)),
@@ -188,7 +191,7 @@ impl Session {
     fn fail_without_owner(&mut self, op: QueuedOp, (shard, route): &(ShardId, Route)) {
         let Some(progress) = self.calls.progress(op.call, 0) else { return };
         match route {
-            Route::Any => {}
+            Route::Any | Route::Others(_) => {}
             &Route::Node(node) => {
                 self.map.refresh(Refresh::Urgent);
                 return self.fail_eventual(op.call, Error::NoReplica { node, shard: *shard });

@@ -98,6 +98,7 @@ impl<T> Replica<T> {
         if let Err(at) = state.keyspaces.binary_search(&name.keyspace()) {
             state.keyspaces.insert(at, name.keyspace());
         }
+        self.schedule_expiry(&name, &stored.object);
         let (hash_change, is_tombstone) = (name.hash_with(&stored.bytes), stored.awaits_purge());
         self.index_change(&Change { key, value: None, hash_change, is_tombstone });
     }

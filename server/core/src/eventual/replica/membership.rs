@@ -23,6 +23,8 @@ pub(super) struct Owner {
     pub role: ReplicaRole,
     /// The owner's durable `seen` in the last complete pull from it, and the time at which that pull began, boot ns.
     pub report: Option<(VersionVector, u64)>,
+    /// The owner's steady time in that report in Unix ms, or 0.
+    pub report_wall_ms: u64,
     /// The time of the next pull from the owner, boot ns.
     pub pull_due_ns: u64,
     /// The leaves that differed in the last pull, each with the XOR of the two hashes.
@@ -75,7 +77,15 @@ impl<T> Replica<T> {
             Some(at) => Owner { role: info.role, ..known.swap_remove(at) },
             None => {
                 let (member, differences) = (info.member(), BTreeMap::new());
-                Owner { member, role: info.role, report: None, pull_due_ns: 0, differences, clock_skew_ms: 0 }
+                Owner {
+                    member,
+                    role: info.role,
+                    report: None,
+                    report_wall_ms: 0,
+                    pull_due_ns: 0,
+                    differences,
+                    clock_skew_ms: 0,
+                }
             }
         };
         membership.owners = others.map(owner).collect();

@@ -91,7 +91,8 @@ impl<T> Replica<T> {
         };
         self.index_change(&change);
         new.iter().filter(|_| change.is_tombstone).for_each(|new| self.purge.on_tombstone(&new.object.clock));
-        self.journal.push(change, cx.out);
+        let expires = new.is_some_and(|new| self.schedule_expiry(key, &new.object));
+        self.journal.push(Change { is_tombstone: change.is_tombstone || expires, ..change }, cx.out);
     }
 
     fn is_purgeable(&self, object: &Object) -> bool {

@@ -374,7 +374,7 @@ impl<T> Replica<T> {
             }
             let is_leaver = self.leaver_to_relieve() == Some(source);
             if let Some(owner) = self.membership.owner_mut(source) {
-                owner.report = Some((summary.seen, began_ns));
+                (owner.report, owner.report_wall_ms) = (Some((summary.seen, began_ns)), summary.wall_ms);
                 let cost = read_bytes.saturating_mul(cx.replicas as u64);
                 let pause_ns = cost.saturating_mul(1_000_000_000 / ROUTINE_BYTES_PER_S).min(INTERVAL_MAX_NS);
                 let is_urgent = owner.pull_due_ns == 0 || (is_leaver && !hand_over);

@@ -77,6 +77,11 @@ impl Purge {
         self.marked.contains(leaf)
     }
 
+    pub fn mark(&mut self, leaf: u16) {
+        self.marked.insert(leaf);
+        self.searched_with = None;
+    }
+
     fn mark_all(&mut self) {
         (self.marked, self.searched_with) = (LeafSet::ALL, None);
     }
@@ -149,6 +154,7 @@ impl<T> Replica<T> {
 
     /// Returns a new pass, unless it could remove nothing more than the last one.
     fn begin_pass(&mut self, cx: &Step<'_, T>) -> Option<Pass> {
+        self.mark_expired_leaves(cx);
         let dropped: Vec<_> = self.state().keyspaces.iter().copied().filter(|&id| cx.map.is_dropped(id)).collect();
         let (seen_by_all, has_lost_data) = (self.seen_by_all(), self.state().has_lost_data);
         if has_lost_data && self.purge.unverified.is_none() {
@@ -219,7 +225,9 @@ impl<T> Replica<T> {
         }
         let (awaits_purge, has_markers) = (stored.awaits_purge(), !stored.object.markers.is_empty());
         self.purge.has_left_markers |= has_markers;
-        let is_due = stored.object.is_tombstone()
+        // An expired value is a tombstone that still holds a value, so its deletion is repeated too.
+        let has_expired = self.check_expiry(cx, &key, &stored.object);
+        let is_due = (stored.object.is_tombstone() || has_expired)
             && !has_markers
             && seen_by_all.is_some_and(|seen| seen.covers_all(&stored.object.clock));
         let is_purged = is_due && stored.object.items.iter().all(|item| item.value.is_none());
@@ -230,7 +238,7 @@ impl<T> Replica<T> {
         }
         let repeated = is_due.then(|| self.repeat_deletion(cx, &key, &stored)).flatten();
         remains.hash ^= key.hash_with(&repeated.unwrap_or(stored).bytes);
-        remains.has_tombstone |= awaits_purge;
+        remains.has_tombstone |= awaits_purge || has_expired;
     }
 
     /// Replaces a last-writer-wins tombstone that holds a losing value by a new deletion, and returns that.

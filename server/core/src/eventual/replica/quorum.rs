@@ -79,8 +79,7 @@ impl<T> Replica<T> {
         let shard = map.shard(self.shard).ok_or(Status::Moved)?;
         let default = match request.operations {
             Operations::Inspect(_) => return Ok((setting.resolve, 1)),
-            Operations::Scan(_) => 1,
-            Operations::Get(_) => eventual.read_quorum(setting, shard),
+            Operations::Get(_) | Operations::Scan(_) => eventual.read_quorum(setting, shard),
             Operations::Update(_) => setting.write_quorum.unwrap_or_else(|| eventual.majority_of(shard)),
         };
         self.check_serving()?;

@@ -1,12 +1,13 @@
-//! Serves a client's scan of this one replica, page by page. A backup merges the pages of all owners.
+//! Serves a client's scan of this one replica, page by page. The client merges the pages of R owners.
 
-use super::{ClientRequest, Replica};
+use super::Replica;
 use crate::eventual::step::{Action, Answer, Rows, Scan, ScanPurpose, Step};
 use bytes::Bytes;
-use ringkv_wire::eventual::clock::VersionVector;
 use ringkv_wire::eventual::object::{Object, ObjectKey};
-use ringkv_wire::eventual::request::{ObjectPage, OpResult};
+use ringkv_wire::eventual::page::{ObjectPage, PageRequest};
+use ringkv_wire::eventual::request::OpResult;
 use ringkv_wire::ids::KeyspaceId;
+use ringkv_wire::ring::topology::{ReplicaRole, ShardState};
 use ringkv_wire::status::Status;
 
 /// Maximum number of pages that a replica reads for clients at a time.
@@ -17,8 +18,10 @@ const PAGES_MAX: usize = 2;
 pub(super) struct PendingPage<T> {
     pub token: T,
     keyspace: KeyspaceId,
-    /// `seen` when the read began. A later one could cover a write that the page lacks.
-    seen: VersionVector,
+    quorum: u8,
+    request: PageRequest,
+    /// The page without objects, as of the start of the read. A later `seen` could cover a write that the page lacks.
+    page: ObjectPage,
 }
 
 /// Returns the start of the next page without the key of another keyspace, which the client may have no right to read.
@@ -32,29 +35,48 @@ fn hide_foreign_key(next: Bytes, keyspace: KeyspaceId) -> Bytes {
 }
 
 impl<T> Replica<T> {
-    pub(super) fn start_page(&mut self, cx: &mut Step<'_, T>, client: ClientRequest<T>, start: Bytes) {
-        if self.pages.len() >= PAGES_MAX {
-            return cx.out.actions.push(Action::Reply(client.token, Err(Status::Busy)));
+    pub(super) fn start_page(
+        &mut self,
+        cx: &mut Step<'_, T>,
+        token: T,
+        request: PageRequest,
+        (keyspace, quorum): (KeyspaceId, u8),
+    ) {
+        // The end of a move changes the roles, but keeps the revision.
+        let is_settled = cx.map.shard(self.shard).is_some_and(|info| info.state != ShardState::Moving);
+        let owners_version = self.membership.revision << 1 | u64::from(is_settled);
+        if self.pages.len() >= PAGES_MAX || owners_version < request.owners_version {
+            return cx.out.actions.push(Action::Reply(token, Err(Status::Busy)));
         }
-        let (id, keyspace, seen) = (self.new_id(), client.request.keyspace, self.state().seen.clone());
-        self.pages.insert(id, PendingPage { token: client.token, keyspace, seen });
-        let purpose = ScanPurpose::Client(id);
-        cx.out.actions.push(Action::Scan(Scan { ranges: vec![(start, None)], is_salvage: false, purpose }));
+        let (seen, is_moving) = (self.state().seen.clone(), self.membership.role != Some(ReplicaRole::Staying));
+        let page = ObjectPage { seen, now_ms: cx.now.wall_ms, owners_version, is_moving, ..ObjectPage::default() };
+        let (id, ranges) = (self.new_id(), vec![(request.start.clone(), None)]);
+        self.pages.insert(id, PendingPage { token, keyspace, quorum, request, page });
+        cx.out.actions.push(Action::Scan(Scan { ranges, is_salvage: false, purpose: ScanPurpose::Client(id) }));
     }
 
     pub(super) fn finish_page(&mut self, cx: &mut Step<'_, T>, id: u64, rows: Option<Rows>) {
-        let Some(PendingPage { token, keyspace, seen }) = self.pages.remove(&id) else { return };
+        let Some(PendingPage { token, keyspace, quorum, request, mut page }) = self.pages.remove(&id) else { return };
         let page = rows.and_then(|Rows { rows, next, .. }| {
-            let decode = |(key, value)| Some((ObjectKey::from_bytes(key).ok()?, Object::decode(value).ok()?));
-            let mut objects = rows.into_iter().map(decode).collect::<Option<Vec<_>>>()?;
-            objects.retain(|(key, _)| key.keyspace() == keyspace);
-            Some(ObjectPage { seen, objects, next: next.map(|next| hide_foreign_key(next, keyspace)) })
+            let mut room = request.limit.map_or(u16::MAX, u16::from);
+            for (key, value) in rows {
+                let key = ObjectKey::from_bytes(key).ok()?;
+                if key.keyspace() == keyspace && request.range.contains(key.key()) {
+                    if room == 0 {
+                        return Some(ObjectPage { next: Some(key.as_bytes().clone()), ..page });
+                    }
+                    let object = Object::decode(value).ok()?;
+                    room -= u16::from(object.is_live(page.now_ms));
+                    page.objects.push((key, object));
+                }
+            }
+            Some(ObjectPage { next: next.map(|next| hide_foreign_key(next, keyspace)), ..page })
         });
         // The client would take an object that this replica has lost for a deleted one.
         let page = page.filter(|_| !self.has_untrusted_state()).ok_or(Status::Unreadable);
         let answer = page.map(|page| {
             let results = vec![OpResult::Found(page.to_bytes())];
-            Answer { status: Status::Ok, copies: 1, quorum: 1, results }
+            Answer { status: Status::Ok, copies: 1, quorum, results }
         });
         self.journal.after_sync(Action::Reply(token, answer), cx.out);
     }

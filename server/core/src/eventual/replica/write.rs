@@ -150,7 +150,7 @@ impl<T> Replica<T> {
         let new = Stored::new(self.without_settled_markers(apply(
             before,
             (&update, &attempt),
-            (dot, timestamp),
+            (dot, timestamp, cx.now.wall_ms),
             &self.state().seen,
         )?));
         cx.out.counters.attempts_cancelled +=

@@ -62,7 +62,11 @@ impl Generator {
 
     fn object(&mut self) -> (ObjectKey, Object) {
         let (clock, timestamp, value) = (self.clock(), self.number(), self.pick(&[None, Some(Bytes::new())]));
-        let items = clock.dots().iter().map(|&dot| Item { dot, timestamp, value: value.clone(), attempt: 0 }).collect();
+        let items = clock
+            .dots()
+            .iter()
+            .map(|&dot| Item { dot, timestamp, value: value.clone(), attempt: 0, expiry_ms: None })
+            .collect();
         let key = ObjectKey::new(KeyspaceId(self.pick(&[0, 1, 1, 1, 9])), self.pick(&[b"a", b"b"]));
         (key, Object { resolve: Resolve::Lww, clock, items, markers: Vec::new() })
     }

@@ -63,7 +63,8 @@ impl State {
         let may_cancel = choice > 200 && self.object.resolve != Resolve::Counter;
         let cancels = Vec::from_iter(may_cancel.then_some(1 + u64::from(choice) % (dot.counter + 3)));
         let attempt = Attempt { id: dot.counter, cancels };
-        let Ok(object) = apply(&self.object, (&update, &attempt), (dot, choice.into()), &VersionVector::EMPTY) else {
+        let Ok(object) = apply(&self.object, (&update, &attempt), (dot, choice.into(), 0), &VersionVector::EMPTY)
+        else {
             return;
         };
         self.object = object;

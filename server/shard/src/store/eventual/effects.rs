@@ -181,7 +181,7 @@ impl<H: Host> EventualHandler<'_, H> {
         self.meter.count_keys(reply_to.op, results.len());
         let header = StatusHeader { status, store_us: reply_to.elapsed_us(self.env.host.now()), ..header };
         if let Some(out) = self.net.conns.reply_buffer(reply_to.conn) {
-            let reply = Reply { header, copies, quorum, results };
+            let reply = Reply { header, copies, quorum, now_ms: self.env.timing.iteration_start().wall_ms, results };
             frame::encode_with(Kind::EventualReply, reply_to.id, out, |out| reply.encode(out));
             self.net.conns.count_reply_bytes(read_bytes);
         }

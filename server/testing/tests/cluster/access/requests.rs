@@ -169,7 +169,8 @@ fn eventual(map: &ClusterMap) -> Vec<(String, Vec<u8>, &'static str)> {
         (name.into(), encoded(|out| request.encode(out)), allowed)
     };
     let update = Update(vec![(KEY.into(), request::Update::Assign(Some("changed".into())))]);
-    [Get(vec![KEY.into()]), Inspect(vec![KEY.into()]), Scan(Bytes::new()), update].map(sample).into()
+    let with_ttl = Update(vec![(KEY.into(), request::Update::AssignWithTtl("changed".into(), 1 << 30))]);
+    [Get(vec![KEY.into()]), Inspect(vec![KEY.into()]), Scan(Box::default()), update, with_ttl].map(sample).into()
 }
 
 /// Returns the messages of `kind` with which a store could take over or damage the cluster.

@@ -11,14 +11,17 @@ use ringkv_admin::Admin;
 use ringkv_backup::manifest::Gap;
 use ringkv_backup::record::{Record, pack};
 use ringkv_net::admin::StatusConnection;
-use ringkv_wire::eventual::object::{Item, Object, ObjectKey};
-use ringkv_wire::eventual::request::{ObjectPage, Operations, Request};
+use ringkv_session::scan::MergedPage;
+use ringkv_wire::eventual::object::{Object, ObjectKey};
+use ringkv_wire::eventual::page::{ObjectPage, PageRequest};
+use ringkv_wire::eventual::request::{Operations, Request};
 use ringkv_wire::ids::{KeyspaceId, NodeId, ShardId, StoreId};
 use ringkv_wire::msg::client::RequestHeader;
 use ringkv_wire::ring::topology::{ClusterMap, ReplicaInfo, ReplicaRole, ShardInfo};
 use ringkv_wire::status::Status;
+use ringkv_wire::value::ttl_to_ms;
 
-use super::{OUTAGE_MAX, RETRY_INTERVAL, fetch_newest_map};
+use super::{OUTAGE_MAX, RETRY_INTERVAL, fetch_newest_map, wall_ms};
 
 /// The time for which a page waits for an owner before it goes on with the others. It covers the end of a move.
 const GRACE: Duration = Duration::from_secs(5);
@@ -62,11 +65,11 @@ impl EventualScan {
     pub async fn next_page(&mut self, admin: &mut Admin) -> anyhow::Result<Option<Vec<Record>>> {
         let Some(&shard) = self.shards.last() else { return Ok(None) };
         let pages = self.read_owners(admin, shard).await?;
-        let end = pages.iter().filter_map(|page| page.next.clone()).min();
+        let MergedPage { objects, next: end, now_ms } = MergedPage::new(&pages);
         if end.as_ref().is_some_and(|end| *end <= self.from) {
             bail!("an owner of shard {shard} returned a page without progress; use the kvctl of the nodes' release");
         }
-        let records = merge(&pages, end.as_ref());
+        let records = objects.iter().filter_map(|object| record(object, now_ms)).collect();
         if end.is_none() {
             self.shards.pop();
             self.connections.clear();
@@ -118,7 +121,7 @@ impl EventualScan {
     async fn ask_all(&mut self, admin: &Admin, info: &ShardInfo, may_skip: bool) -> (Replies, Option<(u64, StoreId)>) {
         let (shard, generation, epoch, keyspace) = (info.id, info.generation, admin.map.epoch, self.keyspace);
         let header = RequestHeader { shard, generation, epoch, deadline_ms: u32::MAX, attempt: 0 };
-        let operations = Operations::Scan(self.from.clone());
+        let operations = Operations::Scan(Box::new(PageRequest { start: self.from.clone(), ..PageRequest::default() }));
         let request = &Request { header, keyspace, quorum: None, is_strict: false, operations, attempts: None };
         let asked = join_all(info.replicas.iter().map(|&owner| {
             let is_skipped = may_skip && self.skipped_until.get(&owner.store).is_some_and(|&at| Instant::now() < at);
@@ -184,77 +187,23 @@ fn count_owners(replies: &Replies) -> (u8, u8) {
     (staying.0 + u8::from(moving.0), staying.1 + u8::from(moving.1))
 }
 
-/// Merges the objects before `end`. An item survives unless an owner reflects its write and does not hold it.
-fn merge(pages: &[ObjectPage], end: Option<&Bytes>) -> Vec<Record> {
-    let mut keys = BTreeMap::<&ObjectKey, Vec<Option<&Object>>>::new();
-    for (at, page) in pages.iter().enumerate() {
-        for (key, object) in page.objects.iter().filter(|(key, _)| end.is_none_or(|end| key.as_bytes() < end)) {
-            keys.entry(key).or_insert_with(|| vec![None; pages.len()])[at] = Some(object);
-        }
-    }
-    let record = |(key, objects): (&ObjectKey, Vec<Option<&Object>>)| {
-        let survives = |item: &&Item| {
-            pages.iter().zip(&objects).all(|(page, object)| {
-                let holds = object.is_some_and(|it| it.items.binary_search_by_key(&item.dot, |it| it.dot).is_ok());
-                let drops = |it: &Object| it.clock.covers(item.dot) || it.cancels(item.attempt);
-                holds || !(page.seen.covers(item.dot) || object.is_some_and(drops))
-            })
-        };
-        let mut merged = Object::new(objects.iter().flatten().next()?.resolve);
-        merged.items.extend(objects.iter().flatten().flat_map(|object| &object.items).filter(survives).cloned());
-        merged.items.sort();
-        merged.items.dedup_by_key(|item| item.dot);
-        let values = match merged.resolve {
-            _ if merged.is_tombstone() => return None,
-            Resolve::Siblings | Resolve::Set => merged.values(),
-            Resolve::Lww => vec![merged.winner()?.value.clone()?],
-            Resolve::Counter => vec![Bytes::copy_from_slice(&merged.sum().to_le_bytes())],
-        };
-        let key = [&key.position().0.to_be_bytes(), key.key()].concat().into();
-        Some(Record { key, value: Some(pack(&values)), version: 0, expiry_ms: 0 })
+/// Returns the record of a key, unless it has no value at the owners' time `now_ms`.
+fn record((key, object): &(ObjectKey, Object), now_ms: u64) -> Option<Record> {
+    let values = match object.resolve {
+        _ if !object.is_live(now_ms) => return None,
+        Resolve::Siblings | Resolve::Set => object.values(),
+        Resolve::Lww => vec![object.winner()?.value.clone()?],
+        Resolve::Counter => vec![Bytes::copy_from_slice(&object.sum().to_le_bytes())],
     };
-    keys.into_iter().filter_map(record).collect()
+    let key = [&key.position().0.to_be_bytes(), key.key()].concat().into();
+    let expiry_ms = object.ttl(now_ms).map_or(0, |ttl| wall_ms().saturating_add(ttl_to_ms(ttl)));
+    Some(Record { key, value: Some(pack(&values)), version: object.expiry_ms().unwrap_or(0), expiry_ms })
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use ringkv_backup::record::unpack;
-    use ringkv_wire::eventual::clock::{Actor, Dot};
     use ringkv_wire::ids::ReplicaId;
-
-    type Dots<'a> = &'a [(u64, u64)];
-
-    /// Returns an owner's page with the given `seen`, and with a set whose elements are named after their dots.
-    fn page(seen: Dots, object: Option<(Dots, Dots)>) -> ObjectPage {
-        let dot = |&(actor, counter): &(u64, u64)| Dot { actor: Actor(actor), counter };
-        let item =
-            |it: &(u64, u64)| Item { dot: dot(it), timestamp: 0, value: Some(format!("{it:?}").into()), attempt: 0 };
-        let objects = object.map(|(clock, items)| {
-            let (clock, items) = (clock.iter().map(dot).collect(), items.iter().map(item).collect());
-            (ObjectKey::new(KeyspaceId(1), b"key"), Object { resolve: Resolve::Set, clock, items, markers: Vec::new() })
-        });
-        ObjectPage { seen: seen.iter().map(dot).collect(), objects: Vec::from_iter(objects), next: None }
-    }
-
-    fn merged(pages: &[ObjectPage]) -> Vec<Bytes> {
-        merge(pages, None).into_iter().filter_map(|record| unpack(record.value?)).flatten().collect()
-    }
-
-    #[test]
-    fn merge_keeps_concurrent_writes_and_drops_replaced_ones() {
-        let old = page(&[], Some((&[(1, 1)], &[(1, 1)])));
-        assert_eq!(merged(&[old.clone(), page(&[], None), old.clone()]), ["(1, 1)"]);
-        assert_eq!(merged(&[old.clone(), page(&[], Some((&[(2, 1)], &[(2, 1)])))]), ["(1, 1)", "(2, 1)"]);
-        assert_eq!(merged(&[old.clone(), page(&[], Some((&[(1, 1), (2, 1)], &[(2, 1)])))]), ["(2, 1)"]);
-        assert_eq!(merge(&[old.clone(), page(&[], Some((&[(1, 2)], &[])))], None), []);
-        assert_eq!(merge(&[old.clone(), page(&[(1, 2)], None)], None), [], "the second owner has purged the tombstone");
-        assert_eq!(
-            merge(std::slice::from_ref(&old), Some(old.objects[0].0.as_bytes())),
-            [],
-            "the key is on the next page"
-        );
-    }
 
     #[test]
     fn replicas_of_a_move_count_as_one_owner() {

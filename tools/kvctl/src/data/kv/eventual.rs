@@ -113,7 +113,8 @@ pub fn needs_strong(feature: &str, name: &str, resolve: Resolve) -> anyhow::Erro
 
 fn offers(resolve: Resolve) -> &'static str {
     match resolve {
-        Resolve::Siblings | Resolve::Lww => "use `kvctl get`, `put` or `del`, without conditions or a TTL",
+        Resolve::Lww => "use `kvctl get`, `put`, `put --ttl` or `del`, without conditions",
+        Resolve::Siblings => "use `kvctl get`, `put` or `del`, without conditions or a TTL",
         Resolve::Set => "use `kvctl add`, `remove`, `members`, `get` or `del`",
         Resolve::Counter => "use `kvctl increment` or `get`",
     }

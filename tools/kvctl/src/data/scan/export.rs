@@ -34,7 +34,7 @@ struct Totals {
 }
 
 pub async fn run(args: ExportArgs) -> anyhow::Result<ExitCode> {
-    let (scan, cluster) = (args.range.start_scan("export").await?, &args.range.target.cluster);
+    let (scan, cluster) = (args.range.start_scan().await?, &args.range.target.cluster);
     // The file behind a symbolic link is replaced, unless the link names an open descriptor, as /dev/stdout does.
     let is_descriptor = ["/dev/stdout", "/dev/stderr", "/dev/fd", "/proc"].iter().any(|dir| args.file.starts_with(dir));
     let path = fs::canonicalize(&args.file).ok().filter(|_| !is_descriptor).unwrap_or_else(|| args.file.clone());
@@ -97,7 +97,7 @@ async fn export(mut scan: Scan, out: impl Write, bar: ProgressBar) -> anyhow::Re
             Line::new(row, false).write(&mut out)?;
             totals.bytes += (row.key.len() + row.value.len()) as u64;
         }
-        totals.keys += page.rows.len();
+        totals.keys += page.key_count();
         bar.set_message(count(totals.keys, "key"));
         bar.set_position(totals.bytes);
     }

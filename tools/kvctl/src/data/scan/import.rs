@@ -7,6 +7,8 @@ use std::process::ExitCode;
 
 use anyhow::Context;
 use clap::Args;
+use ringkv::eventual::Resolve;
+use ringkv::internal::ClientExt;
 use ringkv_backup::import::{Import, Lines};
 use ringkv_process::errln;
 use serde_json::json;
@@ -16,7 +18,7 @@ use crate::data::kv::KeyspaceArgs;
 use crate::output::{count, print_result};
 
 pub const HELP: &str = r#"Each line is an object such as {"key":"a","value":"b","ttl_ms":60000}. Binary data goes into key_base64 or
-value_base64, and ttl_ms is optional. If a key has several lines, the last one wins.
+value_base64, and ttl_ms is optional. If a key has several lines, the last one wins. Siblings and sets get them all.
 
 A file is checked completely before the first write. A pipe is written up to its first bad line.
 
@@ -40,10 +42,11 @@ pub async fn run(args: ImportArgs) -> anyhow::Result<ExitCode> {
     let name = if is_stdin { "standard input".to_owned() } else { args.file.display().to_string() };
     let unchanged = || format!("cannot import {name}, and nothing was written");
     let file = open(&args.file, is_stdin).with_context(unchanged)?;
-    let client = args.target.connect_strong("import").await?;
-    let bytes = check(&file).with_context(unchanged)?;
+    let client = args.target.connect().await?;
+    let resolve = client.map().await?.keyspace(&args.target.keyspace).and_then(|info| Some(info.eventual?.resolve));
+    let bytes = check(&file, resolve).with_context(unchanged)?;
     let mut import = Import::default();
-    match import.write_all(&client, lines(&file, "importing", bytes)).await {
+    match import.write_all(&client, &args.target.keyspace, lines(&file, resolve, "importing", bytes)).await {
         Ok(()) => {
             let text = format!("imported {}", count(import.written, "key"));
             print_result(&args.target.cluster, json!({ "keys": import.written }), text);
@@ -65,19 +68,19 @@ fn open(path: &Path, is_stdin: bool) -> io::Result<File> {
 }
 
 /// Parses all of a regular file, seeks back, and returns its size. Returns `None` for input that can be read only once.
-fn check(mut file: &File) -> anyhow::Result<Option<u64>> {
+fn check(mut file: &File, resolve: Option<Resolve>) -> anyhow::Result<Option<u64>> {
     let metadata = file.metadata()?;
     if !metadata.is_file() {
         return Ok(None);
     }
     let start = file.stream_position()?;
     let bytes = Some(metadata.len().saturating_sub(start));
-    lines(file, "checking", bytes).check()?;
+    lines(file, resolve, "checking", bytes).check()?;
     file.seek(io::SeekFrom::Start(start))?;
     Ok(bytes)
 }
 
-fn lines<'f>(file: &'f File, verb: &str, bytes: Option<u64>) -> Lines<'f> {
+fn lines<'f>(file: &'f File, resolve: Option<Resolve>, verb: &str, bytes: Option<u64>) -> Lines<'f> {
     let shape = if bytes.is_some() { "{bar:24} {bytes} of {total_bytes}, {eta} left" } else { "{spinner} {bytes}" };
-    Lines::new(file, progress_bar(bytes, &format!("{verb} {shape}")))
+    Lines::new(file, resolve, progress_bar(bytes, &format!("{verb} {shape}")))
 }

@@ -1,6 +1,6 @@
 //! The checks after the last fault: the owners must converge, and their objects must account for every write.
 
-use super::entries::{Finding, describe_object, is_tombstone};
+use super::entries::{Finding, describe_object, expiry_ms, is_tombstone};
 use super::history::{KeyHistory, covers};
 use super::replica::{LATEST, ReplicaLog};
 use super::write_set::WriteSet;
@@ -15,6 +15,9 @@ use ringkv_wire::eventual::status::ReplicaStatus;
 use ringkv_wire::ids::{MemberId, ShardId};
 use ringkv_wire::ring::topology::ClusterMap;
 use std::rc::Rc;
+
+/// A value that expires within this time must go first, because its deletion would be a write during the audit.
+const EXPIRY_HORIZON_MS: u64 = 3_000;
 
 /// Describes the first reason why the eventual keyspaces have not converged, without any I/O.
 ///
@@ -33,7 +36,7 @@ pub fn find_divergence(cluster: &Cluster) -> Option<String> {
     }
     let shards = || eventual_shards(&eventual.map);
     let found = shards().find_map(|shard| eventual.compare_owners(shard, &views).err());
-    found.or_else(|| shards().find_map(|shard| eventual.find_kept_tombstone(shard)))
+    found.or_else(|| shards().find_map(|shard| eventual.find_kept_tombstone(shard, &views)))
 }
 
 /// Reads the trees of all owners, compares them with their logs and Merkle roots, and checks that no write is lost.
@@ -123,14 +126,17 @@ impl Eventual {
     }
 
     /// Describes a tombstone that the owners keep, unless it names a write that no `seen` can cover any more.
-    fn find_kept_tombstone(&self, shard: ShardId) -> Option<String> {
+    fn find_kept_tombstone(&self, shard: ShardId, views: &[StoreView]) -> Option<String> {
         let logs = || owners(&self.map, shard).filter_map(|member| self.replicas.get(&(shard, member)));
         let has_lost_replica = self.replicas_of(shard).any(|(_, log)| log.fate.is_damaged);
         let is_orphaned = |dot: &Dot| {
             let has_left = self.actors.get(&dot.actor).is_some_and(|author| !is_listed(&self.map, author.replica));
             has_lost_replica && has_left && !logs().any(|log| covers(&log.state(LATEST).seen, *dot))
         };
-        let mut tombstones = logs().next()?.objects().filter(|(_, it)| is_tombstone(it) || !it.markers.is_empty());
+        let owner_views = views.iter().filter(|view| owners(&self.map, shard).any(|it| it.store == view.id));
+        let soon_ms = owner_views.map(|view| view.wall_ms).min()? + EXPIRY_HORIZON_MS;
+        let is_dead = |it: &Object| is_tombstone(it) || expiry_ms(it).is_some_and(|ms| ms <= soon_ms);
+        let mut tombstones = logs().next()?.objects().filter(|(_, it)| is_dead(it) || !it.markers.is_empty());
         let (key, object) = tombstones.find(|(_, object)| !object.clock.dots().iter().any(is_orphaned))?;
         let seen: Vec<String> = logs().map(|log| format!("{} {}", log.dir.0, log.state(LATEST).seen)).collect();
         Some(format!(

@@ -4,6 +4,7 @@ use super::entries::Finding;
 use super::history::{Ack, KeyHistory, describe_update};
 use super::write_set::WriteSet;
 use super::{Eventual, name, owners};
+use ringkv_core::clock::STEP_MS_MAX;
 use ringkv_session::{Error, EventualCall, EventualOp, EventualReply, Outcome};
 use ringkv_wire::eventual::object::ObjectKey;
 use ringkv_wire::eventual::request::Update;
@@ -17,6 +18,7 @@ pub struct PendingEventual {
     is_strict: bool,
     /// The number of the checker's event.
     started_at: u64,
+    started_ms: Option<u64>,
     /// The epoch of each store's map at the start.
     epochs: BTreeMap<StoreId, u64>,
     /// The writes that had been purged at the start.
@@ -26,6 +28,10 @@ pub struct PendingEventual {
 impl Eventual {
     /// Records the start of a call. Returns `None` if its keyspace has never been an eventual one.
     pub(super) fn begin_call(&mut self, call: &EventualCall) -> Option<PendingEventual> {
+        // The workload reports a scan as one read of each key.
+        if matches!(call.op, EventualOp::Scan(_)) {
+            return None;
+        }
         // A store with an older map still serves a dropped keyspace.
         let mut maps = std::iter::once(&self.map).chain(self.store_maps.values());
         let shard = maps.find_map(|map| map.shard_of(call.keyspace, &call.key))?.id;
@@ -36,7 +42,7 @@ impl Eventual {
         }
         let (op, is_strict, purged) = (call.op.clone(), call.is_strict, history.purged.clone());
         let epochs = self.store_maps.iter().map(|(store, map)| (*store, map.epoch)).collect();
-        Some(PendingEventual { key, op, is_strict, started_at: self.now, epochs, purged })
+        Some(PendingEventual { key, op, is_strict, started_at: self.now, started_ms: self.wall_ms, epochs, purged })
     }
 
     /// Checks the result of a call.
@@ -90,6 +96,11 @@ impl Eventual {
         if let Some(object) = &reply.object {
             held = history.held(object).map_err(|problem| ("Unwritten value", format!("returns {problem}")))?;
             covered = history.covered(&object.clock);
+        }
+        if let Some((from_ms, to_ms)) = call.started_ms.zip(self.wall_ms)
+            && !(from_ms - STEP_MS_MAX..to_ms + STEP_MS_MAX).contains(&reply.now_ms)
+        {
+            return Err(("Wrong expiry", format!("judges TTLs at {} ms, and not {from_ms} to {to_ms}", reply.now_ms)));
         }
         if reply.copies < reply.quorum {
             return Err(("Missing copies", format!("reads {} replicas with R = {}", reply.copies, reply.quorum)));

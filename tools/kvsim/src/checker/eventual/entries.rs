@@ -148,6 +148,11 @@ pub fn is_tombstone(object: &Object) -> bool {
     last.is_none_or(|item| item.value.is_none())
 }
 
+/// Returns the time from which a read of `object` finds no value, in Unix ms.
+pub fn expiry_ms(object: &Object) -> Option<u64> {
+    object.items.iter().max_by_key(|item| (item.timestamp, item.dot))?.expiry_ms.map(u64::from)
+}
+
 /// Returns whether `object` holds a value, even if that loses against a deletion.
 pub fn has_value(object: &Object) -> bool {
     object.items.iter().any(|item| item.value.is_some())

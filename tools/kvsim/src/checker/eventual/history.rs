@@ -145,6 +145,7 @@ pub fn describe_update(update: &Update) -> String {
         Update::Replace(Some(_), context) => format!("put {value} after {}", context.clock()),
         Update::Replace(None, context) => format!("delete after {}", context.clock()),
         Update::Assign(Some(_)) => format!("put {value}"),
+        Update::AssignWithTtl(_, ttl_ms) => format!("put {value} for {ttl_ms} ms"),
         Update::Assign(None) => "delete".to_owned(),
         Update::Add(_) => format!("add {value}"),
         Update::Remove(_, context) => format!("remove {value} after {}", context.clock()),

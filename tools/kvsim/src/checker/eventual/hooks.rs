@@ -4,6 +4,7 @@ use super::calls::PendingEventual;
 use super::{Dir, Eventual};
 use crate::checker::Checker;
 use crate::checker::excuses::Excuse;
+use crate::world::clock::true_wall_ms;
 use bytes::Bytes;
 use ringkv_core::eventual::Coordinated;
 use ringkv_session::{Call, Command, Completion};
@@ -21,6 +22,7 @@ impl Checker {
     pub(super) fn with_eventual<T>(&self, action: impl FnOnce(&mut Eventual) -> T) -> T {
         let mut eventual = self.eventual.borrow_mut();
         (eventual.now, eventual.now_ns) = (eventual.now + 1, self.exec.now_ns());
+        eventual.wall_ms = (!self.has_wrong_clocks()).then(|| true_wall_ms(self.exec.now_ns()));
         let result = action(&mut eventual);
         eventual.counted.drain(..).for_each(|name| self.count(name));
         self.report_violations(std::mem::take(&mut eventual.violations));
@@ -143,12 +145,12 @@ impl Checker {
         });
     }
 
-    pub(in crate::checker) fn begin_eventual_call(&self, call: &Call) -> Option<PendingEventual> {
+    pub(crate) fn begin_eventual_call(&self, call: &Call) -> Option<PendingEventual> {
         let Command::Eventual(call) = &call.command else { return None };
         self.with_eventual(|eventual| eventual.begin_call(call))
     }
 
-    pub(in crate::checker) fn end_eventual_call(&self, call: &PendingEventual, completion: &Completion) {
+    pub(crate) fn end_eventual_call(&self, call: &PendingEventual, completion: &Completion) {
         if let Completion::Eventual(result) = completion {
             self.with_eventual(|eventual| eventual.end_call(call, result.as_deref()));
         }

@@ -1,11 +1,12 @@
 //! Records the writes that coordinators make, and derives what each one must add and what it supersedes.
 
-use super::entries::{has_value, is_tombstone};
+use super::entries::{expiry_ms, has_value, is_tombstone};
 use super::history::{KeyHistory, Write, covers, describe_update};
 use super::replica::LATEST;
 use super::write_set::WriteSet;
 use super::{Author, Eventual, ReplicaKey, is_listed, name};
 use bytes::Bytes;
+use ringkv_core::clock::STEP_MS_MAX;
 use ringkv_core::eventual::Coordinated;
 use ringkv_wire::eventual::clock::Dot;
 use ringkv_wire::eventual::object::{Item, Object, ObjectKey};
@@ -13,11 +14,14 @@ use ringkv_wire::eventual::request::Update;
 use std::collections::BTreeMap;
 
 /// Returns whether the write only repeats a deletion that has won against a value, with the same timestamp. The purge
-/// makes such a write without a call.
+/// makes such a write without a call, also in place of an expired value.
 fn is_repeated_deletion(made: &Coordinated) -> bool {
     let timestamp = |object: &Object| object.items.iter().map(|item| item.timestamp).max();
-    let repeats =
-        |before: &Object| is_tombstone(before) && has_value(before) && timestamp(before) == timestamp(&made.after);
+    let repeats = |before: &Object| {
+        (is_tombstone(before) || expiry_ms(before).is_some())
+            && has_value(before)
+            && timestamp(before) == timestamp(&made.after)
+    };
     made.update == Update::Assign(None) && made.before.as_ref().is_some_and(repeats)
 }
 
@@ -32,13 +36,25 @@ impl Eventual {
             self.violations.push(format!("{property}: {member} {shard}: the write {write} {problem}"));
         };
         if is_repeated_deletion(made) {
-            self.counted.push("deletions_repeated");
+            let expiry_ms = made.before.as_ref().and_then(expiry_ms);
+            self.counted.push(if expiry_ms.is_some() { "eventual_values_expired" } else { "deletions_repeated" });
+            if let Some((expiry_ms, now_ms)) = expiry_ms.zip(self.wall_ms)
+                && expiry_ms > now_ms + STEP_MS_MAX
+            {
+                report("Wrong expiry", format!("deletes a value {} ms before its expiry", expiry_ms - now_ms));
+            }
         } else {
             let calls = history.calls_with(update);
             calls.executed += 1;
             if calls.admitted == 0 || (matches!(update, Update::Increment(_)) && calls.executed > calls.admitted) {
                 report("Extra write", format!("is number {} for {} such calls", calls.executed, calls.admitted));
             }
+        }
+        match (update.ttl_ms(), expiry_ms(&made.after)) {
+            (None, None) => {}
+            (Some(ttl_ms), Some(at_ms)) if self.wall_ms.is_none_or(|ms| at_ms.abs_diff(ms + ttl_ms) <= STEP_MS_MAX) => {
+            }
+            (_, found) => report("Wrong expiry", format!("has the expiry {found:?} at {:?}", self.wall_ms)),
         }
         let log = self.replicas.get_mut(&replica).expect("the replica is open");
         // A replica that may have lost data takes a new actor.
@@ -69,7 +85,7 @@ impl Eventual {
     }
 }
 
-/// Derives a write from the client's update. Of the coordinator's result, it takes only the timestamp.
+/// Derives a write from the client's update. Of the coordinator's result, it takes only the times.
 fn derive(history: &KeyHistory, made: &Coordinated, epoch: u64) -> Write {
     let Coordinated { ref update, dot, .. } = *made;
     let is_local =
@@ -78,17 +94,19 @@ fn derive(history: &KeyHistory, made: &Coordinated, epoch: u64) -> Write {
     let has = |old: &Write, element: &Bytes| old.update.value() == Some(element);
     let supersedes = history.select(|old| match update {
         Update::Replace(_, context) => covers(context.clock(), old.dot),
-        Update::Assign(_) => is_local(old),
+        Update::Assign(_) | Update::AssignWithTtl(..) => is_local(old),
         Update::Add(element) => has(old, element) && is_local(old),
         Update::Remove(element, context) => has(old, element) && covers(context.clock(), old.dot),
         Update::Increment(_) => is_own(old),
     });
-    let plain = |value: Bytes| Item { dot, timestamp: 0, value: Some(value), attempt: made.attempt.id };
+    let plain =
+        |value: Bytes| Item { dot, timestamp: 0, value: Some(value), attempt: made.attempt.id, expiry_ms: None };
     let item = match update {
         Update::Replace(value, _) => value.clone().map(plain),
-        Update::Assign(value) => {
-            let timestamp = made.after.items.iter().find(|item| item.dot == dot).map_or(0, |item| item.timestamp);
-            Some(Item { dot, timestamp, value: value.clone(), attempt: made.attempt.id })
+        Update::Assign(_) | Update::AssignWithTtl(..) => {
+            let own = made.after.items.iter().find(|item| item.dot == dot);
+            let (timestamp, expiry_ms) = own.map_or((0, None), |item| (item.timestamp, item.expiry_ms));
+            Some(Item { dot, timestamp, value: update.value().cloned(), attempt: made.attempt.id, expiry_ms })
         }
         Update::Add(element) => Some(plain(element.clone())),
         Update::Remove(..) => None,
@@ -127,7 +145,9 @@ fn check_result(history: &KeyHistory, write: &Write, made: &Coordinated, reflect
     if !covers(&made.after.clock, write.dot) {
         return Err(format!("is missing from the clock {}", made.after.clock));
     }
-    let (Update::Assign(_), Some(item), false) = (&write.update, &write.item, is_repeated_deletion(made)) else {
+    let (Update::Assign(_) | Update::AssignWithTtl(..), Some(item), false) =
+        (&write.update, &write.item, is_repeated_deletion(made))
+    else {
         return Ok(());
     };
     let is_later = |n: &usize| history.writes[*n].item.as_ref().is_some_and(|old| old.timestamp >= item.timestamp);

@@ -17,9 +17,9 @@ const TIMEOUT_MS: u64 = 10_000;
 #[derive(Clone)]
 pub struct EventualKey {
     pub(super) caller: Caller,
-    keyspace: KeyspaceId,
+    pub(super) keyspace: KeyspaceId,
     key: Bytes,
-    read_quorum: Option<u8>,
+    pub(super) read_quorum: Option<u8>,
     write_quorum: Option<u8>,
     is_strict: bool,
     via: Option<NodeId>,
@@ -96,7 +96,7 @@ impl EventualKey {
         Ok(Written { dot: reply.dot.expect("an acknowledged update has a dot"), copies: reply.copies })
     }
 
-    async fn call(&self, op: EventualOp, quorum: Option<u8>) -> Result<EventualReply, Error> {
+    pub(super) async fn call(&self, op: EventualOp, quorum: Option<u8>) -> Result<EventualReply, Error> {
         let (history, &EventualKey { keyspace, is_strict, via, .. }) = (&self.caller.history, self);
         let call = EventualCall { keyspace, key: self.key.clone(), op, quorum, is_strict, via };
         let op_index = history.begin_other();

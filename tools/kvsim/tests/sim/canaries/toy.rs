@@ -193,6 +193,7 @@ fn view(config: &StoreConfig, flaw: Flaw, term: u64) -> StoreView {
         eventual: Default::default(),
         id: config.id,
         map: config.map.clone(),
+        wall_ms: 0,
         awaiting_reset: false,
         failed: false,
         memtable_bytes: 0,

@@ -7,7 +7,9 @@ use kvsim::checker::eventual::find_divergence;
 use kvsim::workload::Caller;
 use kvsim::workload::eventual::{EventualKey, Read, create_keyspace};
 use kvsim::world::net::Machine;
-use ringkv_session::Command as Call;
+use kvsim::world::rng::{SimRng, Stream};
+use ringkv_session::scan::ScanSpec;
+use ringkv_session::{Command as Call, KeyRange};
 use ringkv_wire::eventual::Resolve;
 use ringkv_wire::eventual::context::Context;
 use ringkv_wire::eventual::log::Phase;
@@ -69,6 +71,13 @@ impl Harness {
     #[track_caller]
     pub fn values(&self, key: &EventualKey) -> Vec<Bytes> {
         self.read(key).object.values()
+    }
+
+    /// Scans the keys `k0` to `k99` with the options of `key`. Returns their values, or `None` if the scan fails.
+    pub fn scan(&self, key: &EventualKey) -> Option<Vec<Bytes>> {
+        let (key, spec) = (key.clone(), ScanSpec { page_size: 7, ..ScanSpec::new(KeyRange::all()) });
+        let rows = self.run(async move { key.scan(100, spec, &SimRng::new(1, Stream::Eventual, 0)).await })?;
+        Some(rows.into_iter().map(|row| row.value).collect())
     }
 
     /// Applies `update`, and returns the number of its copies.

@@ -1,6 +1,7 @@
 //! The writes to eventual keyspaces, and the report of how many nodes have stored them.
 
 use std::process::ExitCode;
+use std::time::Duration;
 
 use anyhow::ensure;
 use futures_util::{StreamExt, stream};
@@ -21,12 +22,13 @@ const WRITES_MAX: usize = 1024;
 
 impl Keyspace<'_> {
     /// Runs `kvctl put`.
-    pub async fn put(&self, key: &str, value: Bytes) -> anyhow::Result<ExitCode> {
+    pub async fn put(&self, key: &str, value: Bytes, ttl: Option<Duration>) -> anyhow::Result<ExitCode> {
         let result = match (self.resolve, &self.flags.context.context) {
+            (Resolve::Siblings, _) if ttl.is_some() => return Err(self.lacks("--ttl")),
             (Resolve::Siblings, context) => {
                 handle!(self, siblings).put(key, value, &context.clone().unwrap_or_default()).await
             }
-            (Resolve::Lww, None) => handle!(self, lww).put(key, value).await,
+            (Resolve::Lww, None) => handle!(self, lww).put(key, value).ttl(ttl).await,
             (Resolve::Lww, Some(_)) => return Err(self.lacks_flag("--context")),
             (Resolve::Set | Resolve::Counter, _) => return Err(self.lacks("`kvctl put`")),
         };

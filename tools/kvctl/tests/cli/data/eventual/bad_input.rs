@@ -28,6 +28,10 @@ const INVALID: &[(&str, &str)] = &[
     ("put k v --keyspace carts --via db9", "db1"),
     ("put k v --keyspace cache --context 00", "last writer wins"),
     ("put k v --keyspace tags", "kvctl add"),
+    ("put k v --keyspace carts --ttl 1s", "--ttl does not apply"),
+    ("increment k --keyspace likes --ttl 1s", "--ttl needs a strong keyspace"),
+    ("scan --keyspace cache --reverse", "no key order"),
+    ("scan --keyspace cache --level any", "no read levels"),
     ("add k 1 --keyspace likes", "kvctl increment"),
     ("del k --keyspace likes", "does not apply"),
     ("increment k --keyspace carts", "does not apply"),
@@ -43,15 +47,11 @@ const INVALID: &[(&str, &str)] = &[
 /// Command lines that need a strong keyspace.
 const STRONG_ONLY: &[&str] = &[
     "get k --level linearizable",
-    "put k v --ttl 1s",
     "put k v --if-absent",
     "del k --if-version 1",
     "append k v",
     "expire k 1s",
     "atomic put k v",
-    "scan",
-    "export",
-    "import",
     "watch",
 ];
 
@@ -102,6 +102,8 @@ fn raw_frames(raw: &mut Raw, context: Context, damaged: Context) {
         ("carts", None, put("full", &none), Status::ObjectFull),
         ("likes", None, update("k", Update::Increment(1)), Status::Overflow),
         ("carts", None, update("k", Update::Increment(1)), Status::WrongMode),
+        ("carts", None, update("k", Update::AssignWithTtl("v".into(), 1)), Status::WrongMode),
+        ("cache", None, update("k", Update::AssignWithTtl("v".into(), 0)), Status::Malformed),
         ("likes", None, put("k", &none), Status::WrongMode),
         ("default", None, put("k", &none), Status::WrongMode),
         ("default", None, get, Status::WrongMode),
@@ -143,7 +145,7 @@ impl Raw {
         let key: &Bytes = match &operations {
             Operations::Get(keys) | Operations::Inspect(keys) => &keys[0],
             Operations::Update(updates) => &updates[0].0,
-            Operations::Scan(start) => start,
+            Operations::Scan(page) => &page.start,
         };
         let ((keyspace, header), mut body) = (self.route(keyspace, key), Vec::new());
         Request { header, keyspace, quorum, is_strict: false, operations, attempts: None }.encode(&mut body);

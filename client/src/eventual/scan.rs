@@ -1,0 +1,111 @@
+//! Scans and range deletes in eventual keyspaces.
+
+use super::{Counter, Handle, Lww, Set, Siblings};
+use crate::client::batch::delete_scanned;
+use crate::client::results;
+use crate::internal::ClientExt;
+use crate::key::IntoRange;
+use crate::request::{Mode, Options, Plain, Task};
+use crate::scan::{Page, Scan};
+#[cfg(doc)]
+use crate::{Client, ErrorKind};
+use crate::{Error, Result};
+use ringkv_session::EventualOp;
+use ringkv_session::scan::{EventualScan, EventualStep, ScanSpec};
+
+impl<M: Mode> Handle<M> {
+    /// Reads the next page of `scan`, which the first call starts with `spec`.
+    pub(crate) async fn next_page(
+        &self,
+        scan: &mut Option<Box<EventualScan>>,
+        spec: ScanSpec,
+        options: Options,
+    ) -> Result<Option<Page>> {
+        if options.level.is_some() {
+            return Err(Error::invalid(
+                "an eventual keyspace has no read levels, and reads from R replicas; leave the level out",
+            ));
+        }
+        let client = &self.client;
+        let scan = match scan {
+            Some(scan) => scan,
+            None => {
+                scan.insert(Box::new(EventualScan::new(&*client.map().run(options).await?, client.keyspace, spec)?))
+            }
+        };
+        loop {
+            let read = match scan.step() {
+                EventualStep::Read(read) => self.call("", EventualOp::Scan(read), |it| results::eventual(it, false)),
+                EventualStep::Page(page) => return Ok(page),
+            };
+            scan.on_reply(*read.timeout_or_default(options.timeout).run().await?)?;
+        }
+    }
+}
+
+impl<M: Mode> Lww<M> {
+    /// Reads the keys with a prefix or in a [range](IntoRange), with their values and TTLs, **in no key order**.
+    ///
+    /// Each key appears at most once, as a get from R replicas would have returned it during the scan. The scan is not
+    /// a snapshot, and repairs nothing. Replicas store keys by their hash, so they read all keys of the keyspace's pool
+    /// even for a short range.
+    ///
+    /// ```
+    /// # ringkv_testing::with_client(async |client| {
+    /// # client.create_keyspace("cache").eventual(ringkv::eventual::Resolve::Lww).await?;
+    /// # let cache = client.lww("cache").await?;
+    /// cache.put_many([("page:home", "a"), ("page:help", "b"), ("user:1", "c")]).await?;
+    /// assert_eq!(cache.scan("page:").collect().await?.len(), 2);
+    /// assert_eq!(cache.delete_range("page:").await?, 2);
+    /// # Ok(()) });
+    /// ```
+    ///
+    /// # Errors
+    /// Those of [`Scan::next_page`], with [`ErrorKind::Timeout`] if the client reaches fewer than R replicas of a
+    /// shard, and [`ErrorKind::InvalidInput`] after [`Scan::reverse`] or [`Scan::read_level`].
+    pub fn scan(&self, range: impl IntoRange) -> Scan<M> {
+        Scan::eventual(&self.0, range.into_range(), Ok)
+    }
+
+    /// Deletes the keys that [`Lww::scan`] finds, and returns their number. It has the rules and the errors of
+    /// [`Client::delete_range`].
+    pub fn delete_range(&self, range: impl IntoRange) -> Task<'static, u64, Plain, M> {
+        let (scan, handle) = (self.scan(range), self.clone());
+        self.0.client.task(|_, options, _| delete_scanned(scan, options, move |keys| handle.delete_many(keys)))
+    }
+}
+
+impl<M: Mode> Siblings<M> {
+    /// Like [`Lww::scan`], with one row for each sibling. The rows of a key are adjacent and in one page. The page size
+    /// and the limit count keys, and a keys-only scan has one row for each key.
+    pub fn scan(&self, range: impl IntoRange) -> Scan<M> {
+        Scan::eventual(&self.0, range.into_range(), Ok)
+    }
+
+    /// Like [`Lww::delete_range`], with the deletes of [`Siblings::delete_many`].
+    pub fn delete_range(&self, range: impl IntoRange) -> Task<'static, u64, Plain, M> {
+        let (scan, handle) = (self.scan(range), self.clone());
+        self.0.client.task(|_, options, _| delete_scanned(scan, options, move |keys| handle.delete_many(keys)))
+    }
+}
+
+impl<M: Mode> Set<M> {
+    /// Like [`Lww::scan`], with one row for each element. The rows of a key are adjacent and in one page. The page size
+    /// and the limit count keys, and a keys-only scan has one row for each key.
+    pub fn scan(&self, range: impl IntoRange) -> Scan<M> {
+        Scan::eventual(&self.0, range.into_range(), Ok)
+    }
+
+    /// Like [`Lww::delete_range`], with the deletes of [`Set::delete_many`].
+    pub fn delete_range(&self, range: impl IntoRange) -> Task<'static, u64, Plain, M> {
+        let (scan, handle) = (self.scan(range), self.clone());
+        self.0.client.task(|_, options, _| delete_scanned(scan, options, move |keys| handle.delete_many(keys)))
+    }
+}
+
+impl<M: Mode> Counter<M> {
+    /// Like [`Lww::scan`]. The value of a row is the sum in decimal, as for the counters of a strong keyspace.
+    pub fn scan(&self, range: impl IntoRange) -> Scan<M> {
+        Scan::eventual(&self.0, range.into_range(), Ok)
+    }
+}
