@@ -149,7 +149,7 @@ impl<M: Mode, T> Scan<M, T> {
         self
     }
 
-    /// Reads one shard after the other, so that the keys are in order only within each shard. All other guarantees hold.
+    /// Reads one shard after the other, so that the keys are sorted only within each shard. All other guarantees hold.
     ///
     /// A page then needs one request instead of one per shard, which is cheaper if the keyspace has many shards.
     pub fn unordered(mut self) -> Self {
