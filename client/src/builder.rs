@@ -1,6 +1,6 @@
 //! Client configuration and the initial connection to the cluster.
 
-mod url;
+pub(crate) mod url;
 
 #[cfg(doc)]
 use crate::ErrorKind;
@@ -19,6 +19,7 @@ use std::time::Duration;
 use tokio::runtime::Handle;
 use url::redact;
 
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum number of seeds.
 const SEEDS_MAX: usize = 1024;
 /// The ID that [`DEFAULT_KEYSPACE`] has in a new cluster.
@@ -53,10 +54,10 @@ pub async fn connect(url: impl AsRef<str>) -> Result<Client, Error> {
 /// ```
 #[derive(Clone, Debug)]
 pub struct Builder {
-    seeds: Vec<String>,
-    keyspace: Option<String>,
-    connect_timeout: Duration,
-    call_timeout: Option<Duration>,
+    pub(crate) seeds: Vec<String>,
+    pub(crate) keyspace: Option<String>,
+    pub(crate) connect_timeout: Option<Duration>,
+    pub(crate) call_timeout: Option<Duration>,
     attempt_timeout: Duration,
     read_level: ReadLevel,
     rack: String,
@@ -69,7 +70,7 @@ impl Default for Builder {
         Builder {
             seeds: Vec::new(),
             keyspace: None,
-            connect_timeout: Duration::from_secs(10),
+            connect_timeout: None,
             call_timeout: None,
             attempt_timeout: Duration::from_secs(1),
             read_level: ReadLevel::Linearizable,
@@ -119,7 +120,7 @@ impl Builder {
 
     /// Sets how long [`Builder::connect`] may take to resolve the seeds and fetch the cluster map. The default is 10 s.
     pub fn connect_timeout(self, timeout: Duration) -> Builder {
-        Builder { connect_timeout: timeout, ..self }
+        Builder { connect_timeout: Some(timeout), ..self }
     }
 
     /// Sets how long a call may take, including retries, whatever its size.
@@ -194,7 +195,8 @@ impl Builder {
 
     /// Waits for the first map of a new driver. Returns the client for the builder's keyspace, and the map.
     pub(crate) async fn open(&self, mode: Async) -> Result<(Client, Arc<ClusterMap>), Error> {
-        let (mut client, limit) = (Client { mode, keyspace: FIRST_KEYSPACE }, TimeLimit::start(self.connect_timeout));
+        let mut client = Client { mode, keyspace: FIRST_KEYSPACE };
+        let limit = TimeLimit::start(self.connect_timeout.unwrap_or(CONNECT_TIMEOUT));
         let map = client.map_within(Command::Map, limit).await.map_err(classify)?;
         client.keyspace = map.keyspace(DEFAULT_KEYSPACE).map_or(FIRST_KEYSPACE, |keyspace| keyspace.id);
         match &self.keyspace {

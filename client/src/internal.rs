@@ -1,10 +1,11 @@
 //! The internal API for the project's own tools: the cluster map, raw commands, and the details of errors.
 //! Any release may change this module.
 
-mod seeds;
+mod endpoint;
 
+pub use crate::builder::url::has_credential;
+pub use endpoint::Endpoint;
 pub use ringkv_session::Error as Detail;
-pub use seeds::{DEFAULT_SEED, SEEDS_VARIABLE, Seeds};
 
 use crate::client::{batch, results};
 use crate::error::Repr;

@@ -43,6 +43,32 @@ impl Admin {
         self.change(Command::CreateKeyspace { name: name.into(), routing, replicas, shards, watch_ms, eventual }).await
     }
 
+    /// Like [`Admin::create_keyspace`], but returns `None` if the keyspace exists. It then keeps its options.
+    ///
+    /// # Errors
+    /// Also [`AdminError::Refused`] if the keyspace exists with another mode or data type.
+    pub async fn create_keyspace_if_absent(
+        &mut self,
+        name: &str,
+        options: KeyspaceOptions,
+    ) -> Result<Option<u64>, AdminError> {
+        let mode = |it: Option<EventualSetting>| it.map_or("strong".into(), |it| format!("eventual ({})", it.resolve));
+        loop {
+            // Looking first lets a token without the right to create a keyspace pass.
+            if let Some(found) = self.map.keyspace(name).map(|info| mode(info.eventual)) {
+                let differs = format!("keyspace {name} exists, but is {found}; choose another name, or drop it");
+                return if found == mode(options.eventual) { Ok(None) } else { Err(AdminError::Refused(differs)) };
+            }
+            match self.create_keyspace(name, options).await {
+                // Another caller was faster.
+                Err(AdminError::Refused(text)) if text.contains("exists already") => {
+                    self.refresh(self.map.epoch + 1).await?;
+                }
+                created => return created.map(Some),
+            }
+        }
+    }
+
     /// Sets the replica count of a keyspace, from 1 to 9. The cluster adds or removes replicas in the background.
     ///
     /// The count belongs to the keyspace's pool, so the cluster refuses the command if the pool has other keyspaces.

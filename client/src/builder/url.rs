@@ -4,12 +4,11 @@
 
 #[cfg(doc)]
 use crate::ErrorKind;
-use crate::internal::Seeds;
+use crate::internal::Endpoint;
 use crate::{Builder, Credential, Error, Result};
 use ringkv_session::Address;
 use std::time::Duration;
 
-const URL_VARIABLE: &str = "RINGKV_URL";
 const DEFAULT_PORT: u16 = 7400;
 /// The length of a token in base64url. The pins of a credential are at least as long.
 const TOKEN_CHARS: usize = 43;
@@ -77,12 +76,8 @@ impl Builder {
     /// # Errors
     /// The errors of [`Builder::from_url`].
     pub fn from_env() -> Result<Builder> {
-        let builder = match std::env::var_os(URL_VARIABLE).filter(|url| !url.is_empty()) {
-            Some(url) => Builder::from_url(url.to_string_lossy()),
-            None => Ok(Builder::default().seeds(Seeds::from_flag_or_env(&[]).addresses())),
-        };
-        let builder = builder.map_err(|error| Error::invalid(format!("cannot use {URL_VARIABLE}: {error}")))?;
-        Ok(if builder.io.credential.is_some() { builder } else { builder.credential(Credential::from_env()?) })
+        let endpoint = Endpoint::choose(None, &[])?;
+        Ok(Builder { keyspace: endpoint.keyspace.clone(), ..endpoint.builder(endpoint.credential(None)?) })
     }
 }
 
@@ -91,7 +86,7 @@ fn malformed(problem: &str) -> Error {
 }
 
 /// Returns whether `text` contains a credential. A host name such as `ringkv1.example.com` has no part that long.
-fn has_credential(text: &str) -> bool {
+pub fn has_credential(text: &str) -> bool {
     let is_base64 = |c: &char| c.is_ascii_alphanumeric() || "-_".contains(*c);
     text.split("ringkv1.").skip(1).any(|rest| rest.chars().take_while(is_base64).count() >= TOKEN_CHARS)
 }

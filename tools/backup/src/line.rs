@@ -1,5 +1,7 @@
 //! The line of one key: the JSON that `scan --json` and `export` write and `import` reads, or escaped text.
 
+pub mod key;
+
 use std::borrow::Cow;
 use std::io::{self, Write};
 use std::time::Duration;
@@ -13,8 +15,9 @@ use ringkv::scan::Row;
 use ringkv_wire::limits::{KEY_BYTES_MAX, TTL_MS_MAX, VALUE_BYTES_MAX};
 use serde::{Deserialize, Serialize};
 
-/// The longest valid line without spaces, in bytes. JSON needs 6 bytes for a control character.
-pub const LINE_BYTES_MAX: usize = 6 * (KEY_BYTES_MAX + VALUE_BYTES_MAX) + 1024;
+/// The longest valid line without spaces, in bytes. JSON needs 6 bytes for a control character, and `key_text`
+/// less than twice that.
+pub const LINE_BYTES_MAX: usize = 6 * (3 * KEY_BYTES_MAX + VALUE_BYTES_MAX) + 1024;
 
 /// A key and a value are text if they are UTF-8, and otherwise base64 (RFC 4648 §4).
 #[derive(Serialize, Deserialize)]
@@ -24,6 +27,9 @@ pub struct Line<'r> {
     key: Option<Cow<'r, str>>,
     #[serde(skip_serializing_if = "Option::is_none")]
     key_base64: Option<String>,
+    /// The key as an argument of kvctl, if that differs from `key`. An import ignores it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    key_text: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     value: Option<Cow<'r, str>>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -51,12 +57,25 @@ impl<'r> Line<'r> {
         };
         let (key, key_base64) = encode(&row.key);
         let (value, value_base64) = if keys_only { (None, None) } else { encode(&row.value) };
-        Line { key, key_base64, value, value_base64, version: None, ttl_ms: row.ttl.map(|ttl| ttl.as_millis() as u64) }
+        Line {
+            key,
+            key_base64,
+            key_text: None,
+            value,
+            value_base64,
+            version: None,
+            ttl_ms: row.ttl.map(|ttl| ttl.as_millis() as u64),
+        }
     }
 
     /// Adds the key's version.
     pub fn with_version(self, version: u64) -> Line<'r> {
         Line { version: Some(version), ..self }
+    }
+
+    /// Adds the [text form](mod@key) of the key.
+    pub fn with_key_text(self, key: &[u8]) -> Line<'r> {
+        Line { key_text: key::key_text_field(key), ..self }
     }
 
     /// Writes the JSON and a newline.

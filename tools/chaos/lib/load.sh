@@ -15,7 +15,7 @@ recorded_loads=(hot cold cas counter lock)
 # bench NAME ARGUMENT..: runs kvbench in the client's namespace, on the keys of one load.
 bench() {
     local name=$1; shift
-    in_net client timeout --kill-after=5 $((seconds + 600)) "$bin/kvbench" "$@" --seeds "$(seeds)" \
+    in_net client timeout --kill-after=5 $((seconds + 600)) "$bin/kvbench" "$@" --url "ringkv://$(seeds)/default" \
         --prefix "${key_prefix:-}$name" --seed "$round_seed" --probe-dir "$dir" --json "$dir/$name.json" \
         >"$dir/$name.log" 2>&1 3>&-
 }

@@ -33,7 +33,7 @@ put_random() { head -c "$1" /dev/urandom | kvctl put "large$1" -; }
 
 # load_values COUNT BYTES CALLERS
 load_values() {
-    in_net client "$bin/kvbench" --seeds "$(seeds)" --keys "$1" --value-bytes "$2" --tasks "$3" load 3>&-
+    in_net client "$bin/kvbench" --url "ringkv://$(seeds)/default" --keys "$1" --value-bytes "$2" --tasks "$3" load 3>&-
 }
 
 run_slow_links() {

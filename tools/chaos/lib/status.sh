@@ -6,7 +6,7 @@ settle_seconds() { echo $((seconds + 60)); }
 seeds() { seq -f "h%g:7400" -s , 1 "$hosts"; }
 
 # kvctl ARGUMENT..: runs kvctl in the client's namespace.
-kvctl() { RINGKV_SEEDS=$(seeds) in_net client timeout 90 "$bin/kvctl" "$@" 3>&-; }
+kvctl() { RINGKV_URL=ringkv://$(seeds) in_net client timeout 90 "$bin/kvctl" "$@" 3>&-; }
 
 # cluster_status [TIMEOUT_MS]: prints the JSON of `kvctl status`. Fails unless the cluster is healthy.
 cluster_status() { kvctl status --json --timeout-ms "${1:-1000}" 2>/dev/null; }

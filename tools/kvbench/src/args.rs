@@ -25,6 +25,9 @@ pub struct Args {
     /// [default: $RINGKV_SEEDS, or else 127.0.0.1:7400].
     #[arg(long, value_delimiter = ',', value_name = "HOST:PORT")]
     pub seeds: Vec<String>,
+    /// The cluster as a URL, such as `ringkv://db1,db2/shop` [default: $RINGKV_URL, which overrides $RINGKV_SEEDS].
+    #[arg(long, conflicts_with_all = ["seeds", "target", "with"])]
+    pub url: Option<String>,
     /// File with the credential for a secured cluster [default: $RINGKV_CREDENTIAL_FILE, or else the credential in
     /// $RINGKV_CREDENTIAL].
     #[arg(long, value_name = "FILE", conflicts_with = "target")]
@@ -33,9 +36,10 @@ pub struct Args {
     /// which measures the overhead of kvbench itself.
     #[arg(long, conflicts_with = "seeds", value_name = "URL")]
     pub target: Option<String>,
-    /// Name of the ringkv keyspace to use. It may be strong or eventual.
-    #[arg(long, default_value = "default")]
-    pub keyspace: String,
+    /// An existing keyspace, strong or eventual, in which the run may overwrite keys [default: that of --url, or else
+    /// `kvbench`, which is created if it is absent].
+    #[arg(long)]
+    pub keyspace: Option<String>,
 
     /// Number of distinct keys. Each key has 16 bytes.
     #[arg(long, default_value_t = 100_000, help_heading = "Workload")]

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use anyhow::{Context, anyhow};
 use kvbench::audit::{self, Call, Load, Promises};
-use ringkv::internal::Seeds;
-use ringkv::{Builder, Client, Credential};
+use ringkv::internal::Endpoint;
+use ringkv::{Builder, Client};
 
 use crate::{HISTORY_CONNECT_TIMEOUT, output};
 
@@ -59,6 +59,9 @@ pub struct Common {
     /// Comma-separated addresses of one or more nodes [default: $RINGKV_SEEDS, or else 127.0.0.1:7400].
     #[arg(long, value_delimiter = ',', value_name = "HOST:PORT")]
     seeds: Vec<String>,
+    /// The cluster as a URL, such as `ringkv://db1,db2/shop` [default: $RINGKV_URL, which overrides $RINGKV_SEEDS].
+    #[arg(long, conflicts_with = "seeds")]
+    url: Option<String>,
     /// File with the credential for a secured cluster [default: $RINGKV_CREDENTIAL_FILE, or else the credential in
     /// $RINGKV_CREDENTIAL].
     #[arg(long, value_name = "FILE")]
@@ -70,10 +73,10 @@ pub struct Common {
 
 impl Common {
     async fn connect(&self) -> anyhow::Result<(Builder, Client)> {
-        let seeds = Seeds::from_flag_or_env(&self.seeds);
-        let builder = Client::builder().seeds(seeds.addresses()).connect_timeout(HISTORY_CONNECT_TIMEOUT);
-        let builder = builder.credential(Credential::from_file_or_env(self.credential_file.as_deref())?);
-        let client = builder.clone().connect().await.map_err(|error| anyhow!(seeds.explain(&error)))?;
+        let endpoint = Endpoint::choose(self.url.as_deref(), &self.seeds)?;
+        let builder = endpoint.builder(endpoint.credential(self.credential_file.as_deref())?);
+        let builder = builder.connect_timeout(endpoint.connect_timeout.unwrap_or(HISTORY_CONNECT_TIMEOUT));
+        let client = builder.clone().connect().await.map_err(|error| anyhow!(endpoint.explain(&error)))?;
         Ok((builder, client))
     }
 }

@@ -9,14 +9,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail};
-use clap::Parser;
 use indicatif::{ProgressBar, ProgressStyle};
 use kvbench::{
     Bench, Connector, NullConnector, Recorder, RedisConnector, Report, RunOptions, SecondReport, ThreadConfig, Watcher,
     Workload, thousands,
 };
-use ringkv::internal::{ClientExt, Seeds};
-use ringkv::{Client, Credential};
+use ringkv::Client;
+use ringkv::internal::{ClientExt, Endpoint};
 use ringkv_process::{errln, log};
 use ringkv_wire::ring::topology::ClusterMap;
 use serde_json::Value;
@@ -33,6 +32,10 @@ use args::{Args, Command};
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 /// `mi_option_purge_delay` from mimalloc.h. The Rust bindings have no constant for it.
 const PURGE_DELAY: libmimalloc_sys::mi_option_t = 15;
+/// The keyspace of a run that names none.
+const OWN_KEYSPACE: &str = "kvbench";
+/// The shortest time limit for creating it.
+const CREATE_TIMEOUT: Duration = Duration::from_secs(15);
 /// The shortest connect timeout of a run with `--history`.
 const HISTORY_CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -44,7 +47,7 @@ fn main() -> ExitCode {
     unsafe { libmimalloc_sys::mi_option_set_default(PURGE_DELAY, -1) };
     let _flush_on_exit = log::start(log::Settings::default(), log::Settings::default(), log::Level::Warn);
     ringkv_process::raise_open_files_limit();
-    match run_command(&Args::parse()) {
+    match run_command(&ringkv_process::arguments::parse()) {
         Ok(has_passed) => ExitCode::from(u8::from(!has_passed)),
         Err(error) => {
             errln!("kvbench: {error:#}");
@@ -147,24 +150,41 @@ async fn etcd(_url: &str, _spec: &RunSpec<'_>) -> anyhow::Result<TargetReport> {
     )
 }
 
-async fn run_ringkv(spec: &RunSpec<'_>) -> anyhow::Result<Report> {
-    let (keyspace, timeout) = (spec.args.keyspace.as_str(), spec.args.timeout());
-    let seeds = Seeds::from_flag_or_env(&spec.args.seeds);
-    let credential = Credential::from_file_or_env(spec.args.credential_file.as_deref())?;
-    let builder = Client::builder().seeds(seeds.addresses()).keyspace(keyspace).credential(credential);
+/// Connects to the run's keyspace. Returns its name, the builder for the workers' clients, and one client.
+async fn connect(args: &Args) -> anyhow::Result<(String, ringkv::Builder, Client)> {
+    let endpoint = Endpoint::choose(args.url.as_deref(), &args.seeds)?;
+    let timeout = endpoint.call_timeout.filter(|_| args.timeout_ms.is_none()).unwrap_or(args.timeout());
     // A history is recorded to test faults, and the first fault can come before the clients have connected.
-    let connect_timeout = if spec.recorder.is_some() { timeout.max(HISTORY_CONNECT_TIMEOUT) } else { timeout };
-    let builder =
-        builder.connect_timeout(connect_timeout).call_timeout(timeout).connections(spec.args.connections.into());
+    let connect_timeout = if args.history.is_some() { timeout.max(HISTORY_CONNECT_TIMEOUT) } else { timeout };
+    let builder = endpoint
+        .builder(endpoint.credential(args.credential_file.as_deref())?)
+        .connect_timeout(endpoint.connect_timeout.unwrap_or(connect_timeout))
+        .call_timeout(timeout)
+        .connections(args.connections.into())
+        .spin(Duration::from_micros(args.spin_us))
+        .read_level(args.read_level.unwrap_or_default());
+    let builder = args.rack.iter().fold(builder, ringkv::Builder::rack);
+    let explain = |error| anyhow!(endpoint.explain(&error));
+    // The keyspace of RINGKV_URL belongs to an application, so only a flag can choose it.
+    let chosen = args.keyspace.as_deref().or(args.url.as_ref().and(endpoint.keyspace.as_deref()));
+    if chosen.is_none() {
+        let client = builder.clone().connect().await.map_err(explain)?;
+        let created = client.create_keyspace(OWN_KEYSPACE).if_absent().timeout(timeout.max(CREATE_TIMEOUT)).await;
+        created.with_context(|| format!("cannot create the keyspace {OWN_KEYSPACE} (--keyspace selects another)"))?;
+    }
+    let keyspace = chosen.unwrap_or(OWN_KEYSPACE);
+    let builder = builder.keyspace(keyspace);
+    Ok((keyspace.to_owned(), builder.clone(), builder.connect().await.map_err(explain)?))
+}
+
+async fn run_ringkv(spec: &RunSpec<'_>) -> anyhow::Result<Report> {
     let level = spec.args.read_level.unwrap_or_default();
-    let builder = builder.rack(spec.args.rack.clone().unwrap_or_default());
     if level.allows_stale() && spec.recorder.is_some() {
         anyhow::bail!("a history of reads at level {level} is not linearizable; omit --history or --read-level");
     }
-    let builder = builder.spin(Duration::from_micros(spec.args.spin_us)).read_level(level);
-    let client = builder.clone().connect().await.map_err(|error| anyhow!(seeds.explain(&error)))?;
+    let (keyspace, builder, client) = connect(spec.args).await?;
     let map = client.map().await.context("fetching the cluster map")?;
-    let eventual = quorums::eventual_connector(spec.args, &map, &builder)?;
+    let eventual = quorums::eventual_connector(spec.args, keyspace.clone(), &map, &builder)?;
     let mut report = match (&eventual, &spec.recorder) {
         (Some(connector), _) => {
             drop(client);
@@ -183,12 +203,12 @@ async fn run_ringkv(spec: &RunSpec<'_>) -> anyhow::Result<Report> {
         None => drop(report.conditions.extra.insert("read_level".to_owned(), Value::from(level.to_string()))),
     }
     report.conditions.extra.insert("spin_us".to_owned(), Value::from(spec.args.spin_us));
-    report.conditions.extra.insert("keyspace".to_owned(), Value::from(keyspace));
+    report.conditions.extra.insert("keyspace".to_owned(), Value::from(keyspace.as_str()));
     if let Some(recorder) = &spec.recorder {
         // The versions of two keys are comparable only if no split has separated them, so the shards are those at the
         // end of the run. Without that map, the history names no shards.
         if let Ok(map) = async { builder.connect().await?.map().await }.await {
-            let keyspace = map.keyspace(keyspace).map(|keyspace| keyspace.id);
+            let keyspace = map.keyspace(&keyspace).map(|keyspace| keyspace.id);
             recorder.assign_shards(|key| Some(u64::from(map.shard_of(keyspace?, key)?.id.0)));
         }
         report.history = Some(recorder.summary());

@@ -8,16 +8,16 @@ use serde_json::Value;
 
 use crate::args::Args;
 
-/// Returns the connector for the keyspace of `args`, or `None` if that keyspace is strong.
+/// Returns the connector for `keyspace`, or `None` if that keyspace is strong.
 ///
 /// # Errors
 /// Fails if a flag belongs to the other mode, or if R or W is not between 1 and N.
 pub fn eventual_connector(
     args: &Args,
+    keyspace: String,
     map: &ClusterMap,
     builder: &Builder,
 ) -> anyhow::Result<Option<EventualConnector>> {
-    let keyspace = args.keyspace.clone();
     let eventual = map.keyspace(&keyspace).and_then(|info| {
         let pool = map.pool(info.pool)?;
         Some((info.eventual?, pool.replicas, pool.eventual?.majority()))

@@ -22,7 +22,6 @@ use ringkv_process::errln;
 use ringkv_process::machine::facts::wall_ms;
 use serde_json::{Value, json};
 
-use crate::data::kv::KeyspaceArgs;
 use crate::output::{count, names, print_result, progress_bar, table};
 use crate::{ClusterArgs, EXIT_UNDERREPLICATED, EXIT_UNFINISHED, refused};
 use restore::{PROGRESS, Restore};
@@ -296,7 +295,7 @@ fn warn_of_gaps(manifest: &Manifest) {
 /// Connects a client to `keyspace`.
 async fn connect(args: &ClusterArgs, keyspace: &str) -> anyhow::Result<Client> {
     let cluster = ClusterArgs { timeout_ms: args.timeout_ms.or(Some(CALL_TIMEOUT_MS)), ..args.clone() };
-    KeyspaceArgs { keyspace: keyspace.to_owned(), cluster }.connect().await
+    cluster.client(keyspace, None).await
 }
 
 #[cfg(test)]

@@ -2,5 +2,6 @@
 
 pub mod inspect;
 pub mod kv;
+pub mod notation;
 pub mod scan;
 pub mod watch;

@@ -5,6 +5,7 @@
 #![cfg_attr(not(test), deny(clippy::print_stdout, clippy::print_stderr))]
 
 mod backup;
+mod cli;
 mod cluster_args;
 mod data;
 mod demo;
@@ -29,6 +30,7 @@ use ringkv_net::admin::AdminError;
 use ringkv_process::{errln, log};
 use ringkv_wire::status::Status;
 
+use cli::{context, shell};
 use cluster_args::ClusterArgs;
 use data::{inspect, kv, scan, watch};
 use manage::{cluster, compact, keyspace, moves, node, plan, repair, split, verify};
@@ -67,6 +69,7 @@ Exit codes, unless a command's help says otherwise:
 /// Command-line client, administration tool, demo and offline inspection tool for ringkv.
 #[derive(Debug, Parser)]
 #[command(version, subcommand_required = true, arg_required_else_help = true, after_long_help = EXIT_CODES)]
+#[command(args = cli::global_options(), help_template = cli::help_template())]
 struct Cli {
     #[command(subcommand)]
     command: Command,
@@ -86,6 +89,13 @@ enum Command {
     /// `kvctl demo --ui` serves a live page with a console, fault buttons and guided scenarios, until Ctrl-C. It exits
     /// with 1 if an acknowledged write was lost.
     Demo(demo::DemoArgs),
+    /// Run commands over one connection, with history and completion.
+    #[command(after_help = shell::HELP)]
+    Shell(kv::KeyspaceArgs),
+    /// Save the URLs of clusters under names, and choose the one that commands use by default.
+    ///
+    /// The contexts are in $XDG_CONFIG_HOME/ringkv/contexts.toml, or else in ~/.config/ringkv/contexts.toml.
+    Context(context::ContextArgs),
     #[command(flatten)]
     Key(kv::KeyCommand),
     /// Show what each replica holds for a key, with its version vector, and whether the replicas agree.
@@ -223,6 +233,7 @@ impl Command {
             | Command::Node(Group { cluster, .. }) => Some(cluster),
             Command::Scan(command) => Some(command.cluster_args()),
             Command::Dashboard(args) => Some(&args.cluster),
+            Command::Shell(args) => Some(&args.cluster),
             Command::Plan(args) => Some(&args.cluster),
             Command::Moves(args) => Some(&args.cluster),
             Command::Compact(args) => Some(&args.cluster),
@@ -232,7 +243,7 @@ impl Command {
             Command::Repair(args) => args.cluster_args(),
             Command::Doctor(args) => args.cluster_args(),
             Command::Backup(Group { command, cluster }) => command.needs_cluster().then_some(cluster),
-            Command::Demo(_) | Command::Wal(_) | Command::Sst(_) | Command::Recover(_) => None,
+            Command::Context(_) | Command::Demo(_) | Command::Wal(_) | Command::Sst(_) | Command::Recover(_) => None,
         }
     }
 }
@@ -240,7 +251,9 @@ impl Command {
 fn main() -> ExitCode {
     let _flush_on_exit = log::start(log::Settings::default(), log::Settings::default(), log::Level::Error);
     ringkv_process::raise_open_files_limit();
-    let cli: Cli = ringkv_process::arguments::parse();
+    // The first pass refuses secrets, and handles the options that need no command.
+    let _: Cli = ringkv_process::arguments::parse();
+    let command = cli::parse(std::env::args_os().skip(1)).unwrap_or_else(|error| error.exit());
     let runtime = match tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build() {
         Ok(runtime) => runtime,
         Err(error) => {
@@ -248,9 +261,14 @@ fn main() -> ExitCode {
             return ExitCode::from(EXIT_FAILED);
         }
     };
-    let result = runtime.block_on(run(cli.command));
+    let result = runtime.block_on(run(command));
     // A name lookup that is still running must not delay the exit.
     runtime.shutdown_background();
+    report(result)
+}
+
+/// Prints the error of a command, if it has failed, and returns its exit code.
+fn report(result: anyhow::Result<ExitCode>) -> ExitCode {
     result.unwrap_or_else(|error| {
         errln!("kvctl: {error:#}");
         ExitCode::from(exit_code(&error))
@@ -281,11 +299,14 @@ fn exit_code(error: &anyhow::Error) -> u8 {
 
 async fn run(command: Command) -> anyhow::Result<ExitCode> {
     if let Some(args) = command.cluster_args() {
-        args.check_one_cluster().await?;
+        // A bad URL or credential file is an error of the arguments, also for a command that reports on the cluster.
+        args.credential()?;
     }
     match command {
         // The demo has its own exit codes, so its error must not keep the type that `exit_code` looks for.
         Command::Demo(args) => demo::run(args).await.map_err(|error| anyhow::anyhow!("{error:#}")),
+        Command::Shell(args) => Box::pin(shell::run(args)).await,
+        Command::Context(args) => context::run(args),
         Command::Key(command) => command.run().await,
         Command::Status { cluster, sections } => status::show(&cluster, &sections).await,
         Command::Dashboard(args) => dashboard::run(args).await,
@@ -355,8 +376,8 @@ mod tests {
     use super::*;
     use clap::CommandFactory;
 
-    fn parsed(line: &str) -> Result<Cli, clap::Error> {
-        Cli::try_parse_from(std::iter::once("kvctl").chain(line.split_whitespace()))
+    fn parsed(line: &str) -> Result<Command, clap::Error> {
+        cli::parse(line.split_whitespace())
     }
 
     #[test]
@@ -409,6 +430,12 @@ mod tests {
             "get key -w 1",
             "put key 1 -r 1",
             "add key",
+            "del",
+            "del key --prefix a",
+            "--seeds a:1 doctor --local",
+            "--keyspace a status",
+            "-c a get key --url ringkv://a",
+            "--seeds",
             "wal verify dir --incarnation 12",
         ] {
             assert!(parsed(bad).is_err(), "{bad}");
@@ -420,6 +447,10 @@ mod tests {
         for good in [
             "get key",
             "status",
+            "--json --keyspace=get -c get put -- -key -value",
+            "-cprod --timeout-ms 5 keyspace list",
+            "--json demo cart",
+            "del --start a --end b",
             "ring --json",
             "cluster init --nodes 3 --shards 16 --replace-after 1h30m --move-rate 64MiB/s --seeds a:1 --json",
             "cluster settings --move-rate unlimited --auto-split off --split-size 8GiB",

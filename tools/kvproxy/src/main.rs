@@ -18,7 +18,7 @@ use kvproxy::ring::{OnServerDown, Router, servers, show};
 use kvproxy::scrape;
 use kvproxy::tls::Acceptor;
 use kvproxy::workers::Worker;
-use ringkv::internal::Seeds;
+use ringkv::internal::Endpoint;
 use ringkv_process::signals::{self, ShutdownSignals};
 use ringkv_process::{errln, log, stream};
 use tokio::net::TcpListener;
@@ -60,6 +60,9 @@ struct ServeArgs {
     /// [default: $RINGKV_SEEDS, or else 127.0.0.1:7400].
     #[arg(long, value_delimiter = ',', value_name = "HOST:PORT")]
     seeds: Vec<String>,
+    /// The cluster as a URL, such as `ringkv://db1,db2/shop` [default: $RINGKV_URL, which overrides $RINGKV_SEEDS].
+    #[arg(long, conflicts_with_all = ["seeds", "redis"])]
+    url: Option<String>,
     /// File with the credential for a secured cluster [default: $RINGKV_CREDENTIAL_FILE, or else the credential in
     /// $RINGKV_CREDENTIAL].
     #[arg(long, value_name = "FILE", conflicts_with = "redis")]
@@ -67,9 +70,10 @@ struct ServeArgs {
     /// In front of a secured cluster, give the rights of the proxy's own credential to clients that send no AUTH.
     #[arg(long, conflicts_with = "redis")]
     allow_anonymous: bool,
-    /// Keyspace of database 0. Database N is the keyspace `dbN` if this is `default`, and otherwise `KEYSPACE.dbN`.
-    #[arg(long, default_value = "default", conflicts_with = "redis")]
-    keyspace: String,
+    /// Keyspace of database 0. Database N is the keyspace `dbN` if this is `default`, and otherwise `KEYSPACE.dbN`
+    /// [default: that of the URL, or else `default`].
+    #[arg(long, conflicts_with = "redis")]
+    keyspace: Option<String>,
     /// Timeout for one call to the cluster, in milliseconds [default: 10000, plus 420 per MiB written].
     #[arg(long, value_name = "MS", conflicts_with = "redis")]
     timeout_ms: Option<u64>,
@@ -156,10 +160,23 @@ fn print_ring(args: RingArgs) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// The cluster behind the proxy.
+struct Target {
+    endpoint: Endpoint,
+    credential: Option<ringkv::Credential>,
+}
+
+impl Target {
+    fn choose(args: &ServeArgs) -> ringkv::Result<Target> {
+        let endpoint = Endpoint::choose(args.url.as_deref(), &args.seeds)?;
+        Ok(Target { credential: endpoint.credential(args.credential_file.as_deref())?, endpoint })
+    }
+}
+
 fn serve(args: ServeArgs) -> anyhow::Result<()> {
+    let cluster = args.redis.is_empty().then(|| Target::choose(&args)).transpose()?;
     // Only the tokens of a secured cluster can authenticate clients.
-    let has_tokens =
-        args.redis.is_empty() && (args.credential_file.is_some() || ringkv::Credential::from_env()?.is_some());
+    let has_tokens = cluster.as_ref().is_some_and(|cluster| cluster.credential.is_some());
     let unprotected = Some(args.listen).filter(|_| args.tls_dir.is_none() || !has_tokens || args.allow_anonymous);
     for address in [unprotected, args.metrics].into_iter().flatten() {
         let safe = address.ip().is_loopback() || args.insecure;
@@ -172,14 +189,14 @@ fn serve(args: ServeArgs) -> anyhow::Result<()> {
     let args = ServeArgs { max_connections: fit_file_limit(args.max_connections, args.threads.unwrap_or(1)), ..args };
     let runtime =
         tokio::runtime::Builder::new_current_thread().enable_all().build().context("cannot start the async runtime")?;
-    let result = LocalSet::new().block_on(&runtime, run_until_signal(args));
+    let result = LocalSet::new().block_on(&runtime, run_until_signal(args, cluster));
     // A name lookup that is still running must not delay the exit.
     runtime.shutdown_background();
     result
 }
 
 /// Runs the proxy. The first signal starts a graceful shutdown, and the second one ends it.
-async fn run_until_signal(args: ServeArgs) -> anyhow::Result<()> {
+async fn run_until_signal(args: ServeArgs, cluster: Option<Target>) -> anyhow::Result<()> {
     let mut signals = ShutdownSignals::listen(false).context("cannot install the signal handlers")?;
     let stop = Notify::new();
     let second_signal = async {
@@ -188,7 +205,7 @@ async fn run_until_signal(args: ServeArgs) -> anyhow::Result<()> {
         signals.next().await
     };
     tokio::select! {
-        result = run(args, stop.notified()) => result,
+        result = run(args, cluster, stop.notified()) => result,
         signal = second_signal => {
             tracing::warn!("{signal} during shutdown; exiting immediately, so clients may miss their replies");
             Ok(())
@@ -196,7 +213,7 @@ async fn run_until_signal(args: ServeArgs) -> anyhow::Result<()> {
     }
 }
 
-async fn run(args: ServeArgs, stop: impl Future<Output = ()>) -> anyhow::Result<()> {
+async fn run(args: ServeArgs, cluster: Option<Target>, stop: impl Future<Output = ()>) -> anyhow::Result<()> {
     let mib = |mib: u32| mib as usize * (1 << 20);
     let limits = Limits {
         max_connections: args.max_connections,
@@ -208,12 +225,12 @@ async fn run(args: ServeArgs, stop: impl Future<Output = ()>) -> anyhow::Result<
     let (metrics, registry) = Metrics::new();
     let global = Global::new(limits, metrics.clone(), args.tls_dir.clone().map(Acceptor::new).transpose()?);
     // Ring mode has one thread, so that all clients agree on which servers are up and therefore on where a key lives.
-    let workers = if !args.redis.is_empty() {
+    let workers = if let Some(cluster) = cluster {
+        start_cluster_workers(&args, cluster, limits, &metrics, &global).await?
+    } else {
         let servers = args.credentials.apply(servers::parse_list(&args.redis.join(","))?)?;
         let router = Router::start(&servers, args.on_server_down, &metrics).await?;
         vec![Worker::local(Backend::Ring(router), global.clone())]
-    } else {
-        start_cluster_workers(&args, limits, &metrics, &global).await?
     };
     let mut addresses = String::new();
     if let Some(address) = args.metrics {
@@ -230,23 +247,22 @@ async fn run(args: ServeArgs, stop: impl Future<Output = ()>) -> anyhow::Result<
 /// Starts the workers of cluster mode, each with its own client.
 async fn start_cluster_workers(
     args: &ServeArgs,
+    Target { endpoint, credential }: Target,
     limits: Limits,
     metrics: &Metrics,
     global: &Arc<Global>,
 ) -> anyhow::Result<Vec<Worker>> {
-    let (seeds, keyspace, timeout_ms) = (args.seeds.clone(), args.keyspace.clone(), args.timeout_ms);
+    let keyspace = args.keyspace.as_deref().or(endpoint.keyspace.as_deref()).unwrap_or("default").to_owned();
+    let timeout = args.timeout_ms.map(Duration::from_millis).or(endpoint.call_timeout);
     let (metrics, coordination, allow_anonymous) = (metrics.clone(), Coordination::new(), args.allow_anonymous);
-    let credential = ringkv::Credential::from_file_or_env(args.credential_file.as_deref())?;
     let connect = async move || {
-        let seeds = Seeds::from_flag_or_env(&seeds);
-        let mut builder =
-            ringkv::Client::builder().seeds(seeds.addresses()).keyspace(&keyspace).credential(credential.clone());
-        if let Some(timeout_ms) = timeout_ms {
-            builder = builder.call_timeout(Duration::from_millis(timeout_ms));
+        let mut builder = endpoint.builder(credential.clone()).keyspace(&keyspace);
+        if let Some(timeout) = timeout {
+            builder = builder.call_timeout(timeout);
         }
         let users = credential.map(|credential| Users::new(builder.clone(), credential, allow_anonymous));
-        let client = builder.connect().await.map_err(|error| anyhow!(seeds.explain(&error)))?;
-        let timeout = Duration::from_millis(timeout_ms.unwrap_or(10_000));
+        let client = builder.connect().await.map_err(|error| anyhow!(endpoint.explain(&error)))?;
+        let timeout = timeout.unwrap_or(Duration::from_secs(10));
         Ok(Backend::Cluster(Cluster::new(client, keyspace, limits.output_bytes, timeout, metrics, coordination, users)))
     };
     let has_spare_cpus = std::thread::available_parallelism().is_ok_and(|cpus| cpus.get() >= 4);

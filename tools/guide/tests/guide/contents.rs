@@ -37,8 +37,8 @@ fn blocks_are_left_out_only_for_an_accepted_reason() {
 #[test]
 fn reference_lists_every_command_of_kvctl() {
     let help = help("kvctl");
-    let list = help.lines().skip_while(|line| *line != "Commands:").skip(1).take_while(|line| !line.is_empty());
-    let names = list.filter_map(|line| line.strip_prefix("  ")?.split(' ').next());
+    let list = help.lines().take_while(|line| !line.starts_with("Options"));
+    let names = list.filter_map(|line| line.strip_prefix("  ")?.split("  ").next()).flat_map(|row| row.split(", "));
     assert_mentions(
         "docs/reference/commands.md",
         names.filter(|name| !["", "help"].contains(name)).map(|name| format!("`{name}")),

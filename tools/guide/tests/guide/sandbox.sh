@@ -6,7 +6,7 @@ set -e
 dir=$1 bin=$2 root=$(realpath "$(dirname "$0")/../../../..")
 shift 2
 export PATH=$bin:$PATH:/usr/sbin:/sbin HOME=$dir/work TMPDIR=$dir/tmp USER=root NO_COLOR=1
-unset RUST_LOG RINGKV_SEEDS RINGKV_CREDENTIAL RINGKV_CREDENTIAL_FILE RINGKV_JOIN_TOKEN "${!http@}" "${!HTTP@}"
+unset RUST_LOG "${!RINGKV_@}" "${!XDG_@}" "${!http@}" "${!HTTP@}"
 
 ip link set lo up
 echo '127.0.0.1 localhost' >"$dir/hosts"

@@ -25,7 +25,7 @@ impl Cluster {
         let (tool, args) = line.split_once(' ').unwrap();
         let mut command = Command::new(fresh_program(tool, KVBENCH));
         let seed = self.0.node(1).address.to_string();
-        command.args(args.split(' ')).env("RINGKV_SEEDS", seed).current_dir(self.0.dir());
+        command.args(args.split(' ')).env("RINGKV_URL", format!("ringkv://{seed}/default")).current_dir(self.0.dir());
         let output = command.output().unwrap();
         let text = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
         assert_eq!(output.status.code(), Some(code), "{line}: {text}");
@@ -64,16 +64,25 @@ fn eventual_keyspaces_of_every_type_run_the_phases_that_fit() {
         let text = cluster.run(&format!("kvbench --keyspace {name} verify --keys 20 --timeout-ms 60000"), 1);
         assert!(text.contains("operations on 1 keys failed"), "one key must be absent: {text}");
     }
+    only_a_flag_selects_the_keyspace_of_an_application(&cluster);
     flags_that_do_not_fit_are_refused(&cluster);
     cluster.0.kill(2);
     let report = cluster.bench("--keyspace lww load --batch 20 -w 2");
     assert_eq!(report["phases"][0]["underreplicated"], 20, "{report}");
 }
 
+fn only_a_flag_selects_the_keyspace_of_an_application(cluster: &Cluster) {
+    let keys = |keyspace| cluster.run(&format!("kvctl scan --count --keyspace {keyspace} --timeout-ms 60000"), 0);
+    cluster.bench("load");
+    assert_eq!(["default", "kvbench"].map(keys), ["0\n", "20\n"]);
+    cluster.bench(&format!("load --url ringkv://{}/default", cluster.0.node(1).address));
+    assert_eq!(keys("default"), "20\n");
+}
+
 fn flags_that_do_not_fit_are_refused(cluster: &Cluster) {
     for (args, expected) in [
-        ("-r 1", "keyspace default is strong"),
-        ("--strict", "keyspace default is strong"),
+        ("-r 1", "keyspace kvbench is strong"),
+        ("--strict", "keyspace kvbench is strong"),
         ("--keyspace lww -w 0", "-w must be between 1 and 2"),
         ("--keyspace lww -r 3", "-r must be between 1 and 2"),
         ("--keyspace lww --read-level linearizable", "--read-level does not apply"),

@@ -37,10 +37,10 @@ const TIME_MS_MAX: u64 = 253_402_300_799_000;
 pub async fn run(KeyArgs { key, mut target }: KeyArgs) -> anyhow::Result<ExitCode> {
     // A replica that is down must not delay the answer for the long default timeout of a key.
     target.cluster.timeout_ms = Some(target.cluster.timeout().as_millis() as u32);
-    let (client, admin) = tokio::try_join!(target.connect(), target.cluster.connect())?;
-    let (map, name) = (client.map().await?, &target.keyspace);
+    let (admin, client) = (target.cluster.connect().await?, target.connect().await?);
+    let (map, name) = (client.map().await?, target.name()?);
     let found = map.keyspace(name).and_then(|info| Some((info, map.shard_of(info.id, key.as_bytes())?)));
-    let (info, shard) = found.ok_or_else(|| ringkv::Error::from(Detail::NoKeyspace(name.clone())))?;
+    let (info, shard) = found.ok_or_else(|| ringkv::Error::from(Detail::NoKeyspace(name.into())))?;
     let (mut report, mode) = match info.eventual {
         Some(setting) => {
             let (replicas, replies) =
@@ -51,10 +51,10 @@ pub async fn run(KeyArgs { key, mut target }: KeyArgs) -> anyhow::Result<ExitCod
             (report.json["mode"], report.json["resolve"]) = (json!("eventual"), json!(setting.resolve));
             (report, format!("eventual, {}", setting.resolve))
         }
-        None => (strong::report(&client, &admin, shard.id, &key).await?, "strong".to_owned()),
+        None => (strong::report(&client, &admin, shard.id, key.as_bytes()).await?, "strong".to_owned()),
     };
     let json = &mut report.json;
-    (json["key"], json["keyspace"], json["shard"]) = (json!(key), json!(name), json!(shard.id.to_string()));
+    (json["key"], json["keyspace"], json["shard"]) = (json!(key.to_string()), json!(name), json!(shard.id.to_string()));
     json["agree"] = json!(report.agree);
     let title = format!("Key {} of keyspace {name} ({mode}), in shard {}", shorten(key.as_bytes()), shard.id);
     print_result(&target.cluster, report.json, format_args!("{title}\n\n{}", report.text));

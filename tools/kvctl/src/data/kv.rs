@@ -1,25 +1,24 @@
 //! The subcommands that read and write single keys, and the arguments that they share with `atomic` and `lock`.
 
 mod atomic;
+mod delete;
 mod eventual;
 mod get;
 mod lock;
 mod ttl;
 
-use std::io::{self, Read};
 use std::process::ExitCode;
 use std::time::Duration;
 
-use anyhow::{Context, anyhow, ensure};
+use anyhow::Context;
 use clap::{Args, Subcommand};
-use ringkv::internal::{ClientExt, Seeds};
-use ringkv::{Bytes, Client, IntoBytes, Value};
+use ringkv::internal::ClientExt;
+use ringkv::{Client, IntoBytes, Value};
 use ringkv_wire::command::{Action, Check, Command, Condition, Step, TtlChange};
-use ringkv_wire::limits::VALUE_BYTES_MAX;
-use ringkv_wire::ring::topology::DEFAULT_KEYSPACE;
 use ringkv_wire::value::ttl_to_ms;
 use serde_json::json;
 
+use crate::data::notation::{Key, ValueFormat, key_parser};
 use crate::output::{bytes_json, print_result};
 use crate::{ClusterArgs, EXIT_REFUSED};
 use eventual::{ContextFlag, ElementArgs, Flags, Keyspace, ReadFlags, ViaFlag, WriteFlags, first_set};
@@ -48,19 +47,14 @@ pub enum KeyCommand {
     /// nothing and becomes another sibling.
     #[command(after_long_help = WRITE_EXIT_CODES)]
     Put(PutArgs),
-    /// Delete a key. Exits with 4 if a condition fails, and with 5 if the write may or may not have been applied.
+    /// Delete keys, or all keys with a prefix or in a range. Exits with 1 if there was nothing to delete.
+    ///
+    /// Several keys are not deleted atomically, and a key that is written meanwhile may stay.
     ///
     /// For siblings and sets, the command reads the key and deletes what it has read, or else what --context covers.
     /// Concurrent writes survive. An eventual counter cannot be deleted.
-    #[command(visible_alias = "delete", after_long_help = WRITE_EXIT_CODES)]
-    Del {
-        #[command(flatten)]
-        key: KeyArgs,
-        #[command(flatten)]
-        conditions: Conditions,
-        #[command(flatten)]
-        flags: Flags,
-    },
+    #[command(visible_alias = "delete", after_long_help = delete::EXIT_CODES)]
+    Del(delete::DeleteArgs),
     /// Add to a counter, and print the sum. Exits with 1 if the value is not a number, or the sum overflows.
     ///
     /// A counter is a signed 64-bit number in decimal. An absent key counts as 0. In an eventual keyspace of
@@ -77,7 +71,7 @@ pub enum KeyCommand {
         #[command(flatten)]
         via: ViaFlag,
     },
-    /// Remove elements from a set in an eventual keyspace.
+    /// Remove elements from a set in an eventual keyspace. Exits with 1 if it has none of them.
     ///
     /// The command reads the set and undoes the additions that it has read, or else those that --context covers. A
     /// concurrent addition survives.
@@ -104,6 +98,8 @@ pub enum KeyCommand {
         /// Bytes to append; `-` reads them from standard input.
         #[arg(allow_negative_numbers = true)]
         value: String,
+        #[command(flatten)]
+        format: ValueFormat,
     },
     /// Set the TTL of a key. Exits with 1 if the key is absent.
     Expire {
@@ -132,9 +128,9 @@ pub enum KeyCommand {
 /// The arguments that select a keyspace of a cluster.
 #[derive(Debug, Args)]
 pub struct KeyspaceArgs {
-    /// The keyspace to use.
-    #[arg(long, default_value = DEFAULT_KEYSPACE, value_name = "NAME")]
-    pub keyspace: String,
+    /// The keyspace to use [default: that of the URL, or else `default`].
+    #[arg(long, value_name = "NAME", display_order = 100)]
+    pub keyspace: Option<String>,
     #[command(flatten)]
     pub(crate) cluster: ClusterArgs,
 }
@@ -142,8 +138,9 @@ pub struct KeyspaceArgs {
 /// The arguments that select a key.
 #[derive(Debug, Args)]
 pub struct KeyArgs {
-    /// The key.
-    pub key: String,
+    /// The key, as `scan` prints it: text with escapes such as \xff, or a tuple such as ("user", 42).
+    #[arg(value_parser = key_parser())]
+    pub key: Key,
     #[command(flatten)]
     pub target: KeyspaceArgs,
 }
@@ -167,6 +164,8 @@ pub struct PutArgs {
     /// Value to store; `-` reads it from standard input.
     #[arg(allow_negative_numbers = true)]
     value: String,
+    #[command(flatten)]
+    format: ValueFormat,
     /// Time until the key expires, for example 500ms, 30s or 7d [default: never, even if the key had a TTL].
     #[arg(long, value_name = "DURATION", allow_hyphen_values = true, value_parser = ttl::parse)]
     ttl: Option<Duration>,
@@ -205,7 +204,6 @@ impl KeyCommand {
         match self {
             KeyCommand::Get(get::GetArgs { key, .. })
             | KeyCommand::Put(PutArgs { key, .. })
-            | KeyCommand::Del { key, .. }
             | KeyCommand::Increment(IncrementArgs { key, .. })
             | KeyCommand::Add { args: ElementArgs { key, .. }, .. }
             | KeyCommand::Remove { args: ElementArgs { key, .. }, .. }
@@ -215,6 +213,7 @@ impl KeyCommand {
             | KeyCommand::Persist(key)
             | KeyCommand::Ttl(key)
             | KeyCommand::Lock(lock::LockArgs { key, .. }) => &key.target,
+            KeyCommand::Del(args) => &args.target,
             KeyCommand::Atomic(args) => &args.target,
         }
     }
@@ -223,14 +222,14 @@ impl KeyCommand {
         match self {
             KeyCommand::Get(args) => get::run(args).await,
             KeyCommand::Put(args) => put(args).await,
-            KeyCommand::Del { key, conditions, flags } => delete(key, conditions, flags).await,
+            KeyCommand::Del(args) => delete::run(args).await,
             KeyCommand::Increment(args) => increment(args).await,
             KeyCommand::Add { args, write, via } => args.add(Flags { write, via, ..Flags::default() }).await,
             KeyCommand::Remove { args, flags } => args.remove(flags).await,
             KeyCommand::Members { key, read, via } => {
                 eventual::members(key, Flags { read, via, ..Flags::default() }).await
             }
-            KeyCommand::Append { key, value } => append(key, value).await,
+            KeyCommand::Append { key, value, format } => append(key, format.read(value)?).await,
             KeyCommand::Expire { key, ttl } => ttl::expire(key, ttl).await,
             KeyCommand::Persist(key) => ttl::persist(key).await,
             KeyCommand::Ttl(key) => ttl::show(key).await,
@@ -241,33 +240,22 @@ impl KeyCommand {
 }
 
 impl KeyspaceArgs {
+    /// Returns the name of the keyspace.
+    pub fn name(&self) -> anyhow::Result<&str> {
+        Ok(self.keyspace.as_deref().unwrap_or(self.cluster.connection()?.keyspace()))
+    }
+
     pub async fn connect(&self) -> anyhow::Result<Client> {
-        self.connect_in("").await
+        self.cluster.client(self.name()?, None).await
     }
 
     /// Connects a client for the subcommand `command`, which eventual keyspaces do not offer.
     pub async fn connect_strong(&self, command: &str) -> anyhow::Result<Client> {
         let client = self.connect().await?;
-        match client.map().await?.keyspace(&self.keyspace).and_then(|info| info.eventual) {
-            Some(setting) => {
-                Err(eventual::needs_strong(&format!("`kvctl {command}`"), &self.keyspace, setting.resolve))
-            }
+        match client.map().await?.keyspace(self.name()?).and_then(|info| info.eventual) {
+            Some(setting) => Err(eventual::needs_strong(&format!("`kvctl {command}`"), self.name()?, setting.resolve)),
             None => Ok(client),
         }
-    }
-
-    /// Connects a client that runs in `rack`, or in none if that is empty.
-    async fn connect_in(&self, rack: &str) -> anyhow::Result<Client> {
-        let seeds = Seeds::from_flag_or_env(&self.cluster.seeds);
-        let builder = Client::builder().seeds(seeds.addresses()).keyspace(self.keyspace.as_str()).rack(rack);
-        let mut builder = builder.connect_timeout(self.cluster.timeout()).credential(self.cluster.credential()?);
-        if let Some(timeout_ms) = self.cluster.timeout_ms {
-            builder = builder.call_timeout(Duration::from_millis(timeout_ms.into()));
-        }
-        let client = builder.connect().await;
-        client.map_err(|error| {
-            if error.kind() == ringkv::ErrorKind::AccessDenied { error.into() } else { anyhow!(seeds.explain(&error)) }
-        })
     }
 }
 
@@ -277,9 +265,10 @@ impl Conditions {
         first_set([("--if-version", self.if_version.is_some()), ("--if-value", self.if_value.is_some())])
     }
 
-    fn of(self, key: &str) -> Vec<Condition> {
-        let checks = [self.if_version.map(Check::Version), self.if_value.map(|value| Check::Value(value.into()))];
-        checks.into_iter().flatten().map(|check| Condition { key: IntoBytes::into_bytes(key), check }).collect()
+    fn of(self, key: &Key, format: ValueFormat) -> anyhow::Result<Vec<Condition>> {
+        let value = self.if_value.map(|value| format.decode(value.into())).transpose()?;
+        let checks = [self.if_version.map(Check::Version), value.map(Check::Value)];
+        Ok(checks.into_iter().flatten().map(|check| Condition { key: key.into_bytes(), check }).collect())
     }
 }
 
@@ -289,20 +278,6 @@ fn parse_version(text: &str) -> Result<u64, String> {
 
 fn parse_amount(text: &str) -> Result<i64, String> {
     text.parse().map_err(|_| format!("expected a whole number from {} to {}", i64::MIN, i64::MAX))
-}
-
-/// Returns the bytes of a value argument. The value `-` is read from standard input.
-fn read_value(argument: String) -> anyhow::Result<Bytes> {
-    if argument != "-" {
-        return Ok(argument.into());
-    }
-    let (mut input, mut bytes) = (io::stdin().lock().take(VALUE_BYTES_MAX as u64 + 1), Vec::new());
-    input.read_to_end(&mut bytes).context("cannot read the value from standard input")?;
-    ensure!(
-        bytes.len() <= VALUE_BYTES_MAX,
-        "standard input is too long; values must be at most {VALUE_BYTES_MAX} bytes"
-    );
-    Ok(bytes.into())
 }
 
 fn not_found() -> ExitCode {
@@ -316,14 +291,14 @@ pub fn value_json(value: &Value) -> serde_json::Value {
 }
 
 async fn put(args: PutArgs) -> anyhow::Result<ExitCode> {
-    let (KeyArgs { key, target }, value) = (args.key, read_value(args.value)?);
+    let (KeyArgs { key, target }, value) = (args.key, args.format.read(args.value)?);
     let client = target.connect().await?;
     let flags = Flags { context: args.context, write: args.write, via: args.via, ..Flags::default() };
     let strong_flag = first_set([("--if-absent", args.if_absent)]);
     if let Some(keyspace) = Keyspace::find(&client, &target, flags, strong_flag.or(args.conditions.any())).await? {
         return keyspace.put(&key, value, args.ttl).await;
     }
-    let mut conditions = args.conditions.of(&key);
+    let mut conditions = args.conditions.of(&key, args.format)?;
     conditions.extend(args.if_absent.then(|| Condition { key: key.clone().into(), check: Check::Absent }));
     let version = if conditions.is_empty() {
         client.put(key, value).ttl(args.ttl).await?.version
@@ -333,22 +308,6 @@ async fn put(args: PutArgs) -> anyhow::Result<ExitCode> {
         atomic::commit(&client, &Command { conditions, steps }, &target.cluster).await?.version
     };
     print_result(&target.cluster, json!({ "version": version }), format!("written, version {version}"));
-    Ok(ExitCode::SUCCESS)
-}
-
-async fn delete(KeyArgs { key, target }: KeyArgs, conditions: Conditions, flags: Flags) -> anyhow::Result<ExitCode> {
-    let client = target.connect().await?;
-    if let Some(keyspace) = Keyspace::find(&client, &target, flags, conditions.any()).await? {
-        return keyspace.delete(&key).await;
-    }
-    let conditions = conditions.of(&key);
-    let version = if conditions.is_empty() {
-        client.delete(key).await?.version
-    } else {
-        let steps = vec![Step { key: key.into(), action: Action::Delete, ttl: TtlChange::Keep }];
-        atomic::commit(&client, &Command { conditions, steps }, &target.cluster).await?.version
-    };
-    print_result(&target.cluster, json!({ "version": version }), format!("deleted, version {version}"));
     Ok(ExitCode::SUCCESS)
 }
 
@@ -367,8 +326,7 @@ async fn increment(args: IncrementArgs) -> anyhow::Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-async fn append(KeyArgs { key, target }: KeyArgs, value: String) -> anyhow::Result<ExitCode> {
-    let value = read_value(value)?;
+async fn append(KeyArgs { key, target }: KeyArgs, value: ringkv::Bytes) -> anyhow::Result<ExitCode> {
     let length = target.connect_strong("append").await?.append(key, value).await?;
     print_result(&target.cluster, json!({ "length": length }), format!("appended, length {length}"));
     Ok(ExitCode::SUCCESS)

@@ -3,9 +3,7 @@
 mod export;
 mod import;
 
-use std::ffi::OsString;
 use std::io::{self, BufWriter, Write};
-use std::os::unix::ffi::OsStrExt;
 use std::process::ExitCode;
 
 use clap::{Args, Subcommand};
@@ -17,6 +15,7 @@ use ringkv_process::errln;
 use serde_json::json;
 
 use crate::data::kv::KeyspaceArgs;
+use crate::data::notation::{Key, key_parser, write_key};
 use crate::output::{progress_bar, write_escaped};
 use crate::{ClusterArgs, exit_unless_written};
 
@@ -28,6 +27,8 @@ pub enum ScanCommand {
     /// Each line has a key, a tab and the value. Backslashes, control characters and bytes that are not UTF-8 are
     /// escaped. With --json, each line is an object that also has the version and the TTL. The scan is not a snapshot.
     /// An eventual keyspace has no key order, and a line for each sibling or element.
+    ///
+    /// All commands accept a key as it is printed here, and `put --format escaped` accepts the value.
     ///
     /// Exit code: 0 even if no key matches, 2 if the arguments are invalid or the scan failed.
     Scan(ScanArgs),
@@ -45,15 +46,15 @@ pub enum ScanCommand {
 /// The arguments that bound a range of keys.
 #[derive(Debug, Args)]
 pub struct Bounds {
-    /// Only the keys that start with this text.
-    #[arg(long, conflicts_with_all = ["start", "end"])]
-    prefix: Option<OsString>,
+    /// Only the keys that start with this text, or with the parts of this tuple.
+    #[arg(long, conflicts_with_all = ["start", "end"], value_parser = key_parser())]
+    prefix: Option<Key>,
     /// Only the keys from this one on.
-    #[arg(long, value_name = "KEY")]
-    start: Option<OsString>,
+    #[arg(long, value_name = "KEY", value_parser = key_parser())]
+    start: Option<Key>,
     /// Only the keys before this one.
-    #[arg(long, value_name = "KEY")]
-    end: Option<OsString>,
+    #[arg(long, value_name = "KEY", value_parser = key_parser())]
+    end: Option<Key>,
 }
 
 /// The arguments that select the keys of a scan.
@@ -119,7 +120,7 @@ impl Bounds {
     pub fn range(&self) -> KeyRange {
         let start = self.start.as_ref().map_or(&[][..], |start| start.as_bytes());
         match (&self.prefix, &self.end) {
-            (Some(prefix), _) => KeyRange::prefix(prefix.as_bytes()),
+            (Some(prefix), _) => prefix.as_prefix(),
             (None, Some(end)) => KeyRange::new(start, end.as_bytes()),
             (None, None) => KeyRange::starting_at(start),
         }
@@ -175,9 +176,9 @@ async fn scan(args: ScanArgs) -> anyhow::Result<ExitCode> {
 
 fn write_row(row: &Row, keys_only: bool, is_json: bool, out: &mut impl Write) -> io::Result<()> {
     if is_json {
-        return Line::new(row, keys_only).with_version(row.version).write(out);
+        return Line::new(row, keys_only).with_version(row.version).with_key_text(&row.key).write(out);
     }
-    write_escaped(&row.key, out)?;
+    write_key(&row.key, out)?;
     if !keys_only {
         out.write_all(b"\t")?;
         write_escaped(&row.value, out)?;

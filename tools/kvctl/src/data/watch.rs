@@ -1,8 +1,6 @@
 //! `kvctl watch`: prints the writes to a key, a prefix or a range as JSON lines.
 
-use std::ffi::{OsStr, OsString};
 use std::io::{self, Write};
-use std::os::unix::ffi::OsStrExt;
 use std::process::ExitCode;
 use std::time::Duration;
 
@@ -18,6 +16,7 @@ use serde_json::{Value, json};
 
 use crate::EXIT_REFUSED;
 use crate::data::kv::KeyspaceArgs;
+use crate::data::notation::{Key, key_parser, key_text_field};
 use crate::data::scan::Bounds;
 
 /// Exit code of a watch whose next changes are no longer kept.
@@ -36,8 +35,8 @@ Exit codes:
 #[derive(Debug, clap::Args)]
 pub struct WatchArgs {
     /// The key to watch [default: all keys].
-    #[arg(conflicts_with_all = ["prefix", "start", "end"])]
-    key: Option<OsString>,
+    #[arg(conflicts_with_all = ["prefix", "start", "end"], value_parser = key_parser())]
+    key: Option<Key>,
     #[command(flatten)]
     bounds: Bounds,
     /// Resume after a cursor that a watch of the same keys has printed [default: start now].
@@ -55,7 +54,7 @@ pub struct WatchArgs {
 
 impl WatchArgs {
     fn range(&self) -> Result<KeyRange, Error> {
-        match self.key.as_deref().map(OsStr::as_bytes) {
+        match self.key.as_ref().map(Key::as_bytes) {
             Some(key) if (1..=KEY_BYTES_MAX).contains(&key.len()) => Ok(KeyRange::key(key)),
             Some(key) => Err(Detail::KeySize { bytes: key.len() }.into()),
             None => Ok(self.bounds.range()),
@@ -131,6 +130,9 @@ fn event_json(event: &Event) -> Value {
     }
     if let Some(ttl) = event.ttl {
         line["ttl_ms"] = json!(ttl.as_millis() as u64);
+    }
+    if let Some(text) = key_text_field(&event.key) {
+        line["key_text"] = json!(text);
     }
     line
 }

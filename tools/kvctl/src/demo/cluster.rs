@@ -53,7 +53,7 @@ impl Demo {
         let seeds = lock(&processes).cluster.addresses().iter().map(ToString::to_string).collect();
         let timeout_ms = Some(STEP_TIMEOUT.as_millis() as u32);
         // The demo's cluster is unsecured, whatever credential the environment has.
-        let target = ClusterArgs { seeds, timeout_ms, json: false, credential_file: None, credential: None.into() };
+        let target = ClusterArgs { seeds, timeout_ms, credential: None.into(), ..ClusterArgs::default() };
         // A script in the terminal follows the same shards from its start to its end.
         let settings = SettingsChange { auto_split: (!args.ui).then_some(false), ..SettingsChange::default() };
         let (nodes, replicas, shards) = (Some(args.nodes.into()), Some(args.replicas), setup.shards);

@@ -239,7 +239,7 @@ pub async fn found_with(dialer: &Dialer, args: &ClusterArgs, options: InitOption
     // Only one node ever receives the command. After an unknown outcome, a second node would found a second cluster.
     seeds.truncate(1);
     ringkv_net::admin::call(dialer, &seeds, ringkv_net::unique_id(), Command::Init(options), INIT_TIMEOUT).await?;
-    Ok(ClusterArgs { seeds: seeds.iter().map(ToString::to_string).collect(), ..args.clone() })
+    Ok(args.at(&seeds[0]))
 }
 
 /// Waits until every shard of a new cluster has settled.

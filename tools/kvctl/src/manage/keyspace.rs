@@ -35,6 +35,9 @@ pub enum KeyspaceCommand {
     Create {
         /// 1 to 255 ASCII letters, digits, `_`, `-` and `.`.
         name: String,
+        /// Succeed if the keyspace exists with this mode and data type. Its other settings stay as they are.
+        #[arg(long)]
+        if_absent: bool,
         #[command(flatten)]
         mode: ModeArgs,
         /// Replicas per shard, from 1 to 9 [default: as in the cluster's first pool].
@@ -230,13 +233,20 @@ pub async fn run(command: KeyspaceCommand, args: &ClusterArgs) -> anyhow::Result
             let rows: Vec<Row> = admin.map.keyspaces.iter().map(|keyspace| Row::new(&admin.map, keyspace)).collect();
             print_result(args, json!({"epoch": admin.map.epoch, "keyspaces": rows}), rows_table(&rows));
         }
-        KeyspaceCommand::Create { name, replicas, shards, routing, watch: Retention(watch_ms), .. } => {
+        KeyspaceCommand::Create { name, if_absent, replicas, shards, routing, watch: Retention(watch_ms), .. } => {
             let options =
                 KeyspaceOptions { replicas, shards, routing, watch: watch_ms.map(Duration::from_millis), eventual };
-            let epoch = admin.create_keyspace(&name, options).await?;
+            let created = match if_absent {
+                true => admin.create_keyspace_if_absent(&name, options).await?,
+                false => Some(admin.create_keyspace(&name, options).await?),
+            };
+            let (epoch, title) = match created {
+                Some(epoch) => (epoch, format!("Created keyspace {name}.")),
+                None => (admin.map.epoch, format!("Keyspace {name} exists already.")),
+            };
             let row = admin.map.keyspace(&name).map(|keyspace| Row::new(&admin.map, keyspace));
-            let text = format!("Created keyspace {name}.\n\n{}", rows_table(row.as_slice()));
-            print_result(args, json!({"epoch": epoch, "keyspace": row}), text);
+            let text = format!("{title}\n\n{}", rows_table(row.as_slice()));
+            print_result(args, json!({"epoch": epoch, "created": created.is_some(), "keyspace": row}), text);
         }
         KeyspaceCommand::Alter { name, watch: Some(Retention(retention_ms)), .. } => {
             let epoch = admin.set_watch_retention(&name, retention_ms.map(Duration::from_millis)).await?;

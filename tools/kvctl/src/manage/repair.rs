@@ -28,7 +28,7 @@ Exit codes:
   4    some replicas could not take part; with --store, a tree is still corrupt
   130  the wait was interrupted with Ctrl-C; the stores go on";
 
-const ONLINE_FLAGS: [&str; 4] = ["keyspace", "timeout", "seeds", "timeout_ms"];
+const ONLINE_FLAGS: [&str; 6] = ["keyspace", "timeout", "seeds", "url", "use_context", "timeout_ms"];
 const OFFLINE: &str = "Offline repair of a shard without an intact replica";
 
 /// The arguments of `kvctl repair`.

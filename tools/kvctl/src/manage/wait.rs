@@ -32,6 +32,11 @@ pub struct Unfinished {
     message: String,
 }
 
+/// Returns the error of work that Ctrl-C has ended.
+pub fn interrupted() -> anyhow::Error {
+    Unfinished { exit_code: crate::EXIT_INTERRUPTED, message: "interrupted".to_owned() }.into()
+}
+
 /// Converts the error of a wait. After a timeout or Ctrl-C, the message ends with `advice`.
 pub fn explain(error: WaitError, advice: &str) -> anyhow::Error {
     let (exit_code, why, state) = match error {

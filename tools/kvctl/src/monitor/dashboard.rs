@@ -51,6 +51,7 @@ pub struct DashboardArgs {
 
 /// Runs `kvctl dashboard` until SIGINT or SIGTERM.
 pub async fn run(args: DashboardArgs) -> anyhow::Result<ExitCode> {
+    args.cluster.check_one_cluster().await?;
     let dialer = args.cluster.dialer()?;
     let DashboardArgs { listen, insecure, cluster } = args;
     if !insecure && !listen.ip().is_loopback() {

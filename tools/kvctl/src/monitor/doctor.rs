@@ -36,7 +36,7 @@ const LOCAL_TIMEOUT: Duration = Duration::from_secs(60);
 #[derive(Debug, clap::Args)]
 pub struct DoctorArgs {
     /// Check only this machine, as a node that is started from this shell would find it.
-    #[arg(long, conflicts_with = "seeds")]
+    #[arg(long, conflicts_with_all = ["seeds", "url", "use_context"])]
     local: bool,
     /// The data directory on this machine. It need not exist. Without --local, both the cluster and this machine are
     /// checked [default: ringkv-data].

@@ -35,6 +35,15 @@ fn invalid_arguments_exit_with_2_and_an_explanation() {
         (vec!["keyspace", "alter", "a", "-w", "-1"], "from 1 to the replica count"),
         (vec!["keyspace", "alter", "a", "-r", "1", "--watch", "1h"], "cannot be used with"),
         (vec!["keyspace", "alter", "a", "-r", "1", "--whole-pool"], "--replicas"),
+        (vec!["--url", "redis://a", "status"], "cannot use --url"),
+        (vec!["node", "--url", "ringkv://a", "list", "--seeds", "a:1"], "only one of"),
+        (vec!["del", "--prefix", ""], "would delete every key"),
+        (vec!["del", "--start", ""], "would delete every key"),
+        (vec!["del", "--prefix", "()"], "expected a tuple"),
+        (vec!["del", "a", ""], "0 bytes"),
+        (vec!["del", "--prefix", "a", "--if-version", "1"], "exactly one key"),
+        (vec!["get", r"C:\dir"], r"write a backslash as \\"),
+        (vec!["put", "key", "{name: 1}", "--format", "json"], "nothing was written"),
         (vec!["fly"], "unrecognized subcommand"),
     ] {
         let output = kvctl(&args);

@@ -147,6 +147,7 @@ impl Cluster {
     pub fn command(&self, line: &str) -> Command {
         let mut command = Command::new(env!("CARGO_BIN_EXE_kvctl"));
         command.env("RINGKV_SEEDS", self.seeds()).args(line.split_whitespace()).stdin(Stdio::null());
+        command.env_remove("RINGKV_URL").env("XDG_CONFIG_HOME", self.dir()).env("XDG_STATE_HOME", self.dir());
         command.envs(self.credential.iter().map(|path| ("RINGKV_CREDENTIAL_FILE", path)));
         command
     }

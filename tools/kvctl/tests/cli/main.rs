@@ -5,6 +5,7 @@
 mod arguments;
 mod backup;
 mod compatibility;
+mod daily;
 mod data;
 mod demo;
 mod harness;

@@ -11,7 +11,7 @@ use crate::data::kv::value_json;
 use crate::output::{move_label, or_dash, table};
 
 /// Reads `key` from its leader, and compares the write's log index with the index that each replica has applied.
-pub(super) async fn report(client: &Client, admin: &Admin, shard: ShardId, key: &str) -> anyhow::Result<Report> {
+pub(super) async fn report(client: &Client, admin: &Admin, shard: ShardId, key: &[u8]) -> anyhow::Result<Report> {
     let read = match client.get(key).await {
         Err(error) if let Some(Detail::KeySize { .. }) = error.detail() => return Err(error.into()),
         read => read,

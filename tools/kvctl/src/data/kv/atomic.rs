@@ -12,6 +12,7 @@ use ringkv_wire::value::ttl_to_ms;
 use serde_json::json;
 
 use super::{KeyspaceArgs, parse_amount, parse_version, ttl, value_json};
+use crate::data::notation::{Key, key_text};
 use crate::output::print_result;
 use crate::{ClusterArgs, print_best_effort};
 
@@ -50,8 +51,8 @@ pub async fn run(args: AtomicArgs) -> anyhow::Result<ExitCode> {
     let (mut text, mut results) = (format!("applied, version {}", commit.version), Vec::new());
     for (step, result) in command.steps.iter().zip(&commit.results) {
         let (shown, json) = describe_result(result);
-        text += &format!("\n{} {}: {shown}", verb(step), show(&step.key));
-        results.push(json!({"step": verb(step), "key": show(&step.key), "result": json}));
+        text += &format!("\n{} {}: {shown}", verb(step), key_text(&step.key));
+        results.push(json!({"step": verb(step), "key": key_text(&step.key), "result": json}));
     }
     print_result(&args.target.cluster, json!({"version": commit.version, "results": results}), text);
     Ok(ExitCode::SUCCESS)
@@ -65,7 +66,7 @@ pub async fn commit(client: &Client, command: &Command, cluster: &ClusterArgs) -
         AbortReason::ConditionFailed => command.conditions.get(usize::from(at)).map(|c| (check_name(&c.check), &c.key)),
         _ => command.steps.get(usize::from(at)).map(|step| (verb(step), &step.key)),
     };
-    let (name, key) = failed.map_or(("command", String::new()), |(name, key)| (name, show(key)));
+    let (name, key) = failed.map_or(("command", String::new()), |(name, key)| (name, key_text(key)));
     if cluster.json {
         let reason = match reason {
             AbortReason::ConditionFailed => "condition_failed",
@@ -89,7 +90,7 @@ fn parse(words: &[String]) -> anyhow::Result<Command> {
         let version = |text: &String| parse_version(text).map_err(|error| invalid(text, error));
         let amount = |text: &String| parse_amount(text).map_err(|error| invalid(text, error));
         let unknown = || format!("`{name}` is not a condition or a step; see `kvctl atomic --help`");
-        let key = next("key").map(bytes);
+        let key = next("key").and_then(|text| Key::parse(text.as_bytes())).map(Bytes::from);
         if let Some(check) = name.strip_prefix("if-") {
             let check = match check {
                 "version" => Check::Version(version(next("version")?)?),

@@ -17,7 +17,7 @@ use ringkv_wire::limits::REPLICAS_MAX;
 use serde_json::json;
 
 use super::get::print_value;
-use super::{KeyArgs, KeyspaceArgs, not_found};
+use super::{Key, KeyArgs, KeyspaceArgs, ValueFormat, not_found};
 use crate::output::{bytes_json, escaped};
 use crate::{ClusterArgs, exit_unless_written, print_or_exit};
 
@@ -60,6 +60,12 @@ pub struct ContextFlag {
     context: Option<Context>,
 }
 
+impl ContextFlag {
+    pub fn is_given(&self) -> bool {
+        self.context.is_some()
+    }
+}
+
 /// All flags that apply only to eventual keyspaces. Each subcommand offers some of them.
 #[derive(Debug, Default, Args)]
 pub struct Flags {
@@ -81,6 +87,8 @@ pub struct ElementArgs {
     /// The elements; a single `-` reads one element from standard input.
     #[arg(required = true, allow_negative_numbers = true, value_name = "ELEMENT")]
     elements: Vec<String>,
+    #[command(flatten)]
+    format: ValueFormat,
 }
 
 fn parse_quorum(text: &str) -> Result<u8, String> {
@@ -154,7 +162,7 @@ impl<'a> Keyspace<'a> {
         flags: Flags,
         strong_flag: Option<&str>,
     ) -> anyhow::Result<Option<Keyspace<'a>>> {
-        let (map, name) = (client.map().await?, target.keyspace.as_str());
+        let (map, name) = (client.map().await?, target.name()?);
         let Some((setting, pool)) = map.keyspace(name).and_then(|info| info.eventual.zip(map.pool(info.pool))) else {
             return flags.any().map_or(Ok(None), |flag| Err(needs_eventual(flag, name, "siblings|lww|set|counter")));
         };
@@ -183,7 +191,7 @@ impl<'a> Keyspace<'a> {
         match Keyspace::find(client, target, flags, None).await? {
             Some(keyspace) if keyspace.resolve == Resolve::Set => Ok(keyspace),
             Some(keyspace) => Err(keyspace.lacks(command)),
-            None => Err(needs_eventual(command, &target.keyspace, "set")),
+            None => Err(needs_eventual(command, target.name()?, "set")),
         }
     }
 
@@ -194,7 +202,7 @@ impl<'a> Keyspace<'a> {
     }
 
     /// Reads the siblings or the elements of `key`.
-    async fn read(&self, key: &str) -> Result<Versioned, ringkv::Error> {
+    async fn read(&self, key: &Key) -> Result<Versioned, ringkv::Error> {
         match self.resolve {
             Resolve::Set => handle!(self, set).members(key).await,
             _ => handle!(self, siblings).get(key).await,
@@ -202,12 +210,12 @@ impl<'a> Keyspace<'a> {
     }
 
     /// Reads what a removal without `--context` removes.
-    async fn read_before_removal(&self, key: &str) -> anyhow::Result<Versioned> {
+    async fn read_before_removal(&self, key: &Key) -> anyhow::Result<Versioned> {
         self.read(key).await.context("nothing was removed, because the read that precedes the removal failed")
     }
 
     /// Runs `kvctl get`.
-    pub async fn get(&self, key: &str) -> anyhow::Result<ExitCode> {
+    pub async fn get(&self, key: &Key) -> anyhow::Result<ExitCode> {
         match self.resolve {
             Resolve::Siblings | Resolve::Set => {
                 let read = self.read(key).await?;
@@ -224,7 +232,7 @@ impl<'a> Keyspace<'a> {
             Resolve::Lww => match handle!(self, lww).get(key).await? {
                 None => return Ok(not_found()),
                 Some(value) if self.cluster.json => print_or_exit(json!({ "value": bytes_json(&value) })),
-                Some(value) => print_value(&value),
+                Some(value) => print_value(&value, self.cluster),
             },
             Resolve::Counter => {
                 let sum = handle!(self, counter).get(key).await?;
@@ -261,7 +269,7 @@ impl ElementArgs {
             bail!("`-` reads one element from standard input, and must be the only element");
         }
         let distinct: std::collections::BTreeSet<&String> = self.elements.iter().collect();
-        distinct.into_iter().cloned().map(super::read_value).collect()
+        distinct.into_iter().cloned().map(|element| self.format.read(element)).collect()
     }
 
     /// Runs `kvctl add`.

@@ -34,7 +34,7 @@ pub struct GetArgs {
 /// Runs `kvctl get`.
 pub(super) async fn run(args: GetArgs) -> anyhow::Result<ExitCode> {
     let GetArgs { key: KeyArgs { key, target }, level, rack, read, via } = args;
-    let client = target.connect_in(rack.as_deref().unwrap_or_default()).await?;
+    let client = target.cluster.client(target.name()?, rack.as_deref()).await?;
     let strong_flag = first_set([("--level", level.is_some()), ("--rack", rack.is_some())]);
     if let Some(keyspace) =
         Keyspace::find(&client, &target, Flags { read, via, ..Flags::default() }, strong_flag).await?
@@ -57,14 +57,14 @@ pub(super) async fn run(args: GetArgs) -> anyhow::Result<ExitCode> {
     }
     let Some(value) = found else { return Ok(not_found()) };
     if !target.cluster.json {
-        print_value(&value);
+        print_value(&value, &target.cluster);
     }
     Ok(ExitCode::SUCCESS)
 }
 
-/// Prints the bytes of a value. A newline is added only on a terminal.
-pub(super) fn print_value(value: &[u8]) {
+/// Prints the bytes of a value. A newline is added only on a terminal and in the shell.
+pub(super) fn print_value(value: &[u8], cluster: &crate::ClusterArgs) {
     let mut out = io::stdout().lock();
-    let end: &[u8] = if out.is_terminal() { b"\n" } else { b"" };
+    let end: &[u8] = if out.is_terminal() || cluster.is_in_shell() { b"\n" } else { b"" };
     crate::exit_unless_written(out.write_all(value).and_then(|()| out.write_all(end)).and_then(|()| out.flush()));
 }

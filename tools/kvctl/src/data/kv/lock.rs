@@ -21,7 +21,7 @@ use serde_json::json;
 use tokio::process::{Child, Command};
 use tokio::signal::unix::{self, SignalKind};
 
-use super::{KeyArgs, ttl};
+use super::{Key, KeyArgs, ttl};
 use crate::{EXIT_CONDITION_FAILED, EXIT_FAILED};
 
 const EXIT_LOCK_LOST: u8 = 6;
@@ -149,7 +149,10 @@ pub async fn run(args: LockArgs) -> anyhow::Result<ExitCode> {
     let signals = Signals::listen().context("cannot install signal handlers")?;
     if args.key.target.cluster.json {
         // Standard output belongs to the program.
-        errln!("{}", json!({"key": key, "token": lock.token(), "owner": String::from_utf8_lossy(lock.owner())}));
+        errln!(
+            "{}",
+            json!({"key": key.to_string(), "token": lock.token(), "owner": String::from_utf8_lossy(lock.owner())})
+        );
     }
     let code = match Program::start(&args.command, &lock) {
         Ok(program) => match supervise(program, &lock, signals, key).await? {
@@ -191,7 +194,7 @@ async fn supervise(
     mut program: Program,
     lock: &Lock,
     mut signals: Signals,
-    key: &str,
+    key: &Key,
 ) -> io::Result<Option<ExitStatus>> {
     let mut renewals = pin!(lock.keep_alive());
     loop {

@@ -87,7 +87,7 @@ async fn replace_file(scan: Scan, path: &Path, bar: ProgressBar) -> anyhow::Resu
         Ok(()) = tokio::signal::ctrl_c() => None,
     };
     let _renamed_on_success = fs::remove_file(&partial);
-    replaced.unwrap_or_else(|| std::process::exit(crate::EXIT_INTERRUPTED.into()))
+    replaced.unwrap_or_else(|| Err(crate::manage::wait::interrupted()))
 }
 
 async fn export(mut scan: Scan, out: impl Write, bar: ProgressBar) -> anyhow::Result<Totals> {

@@ -43,10 +43,10 @@ pub async fn run(args: ImportArgs) -> anyhow::Result<ExitCode> {
     let unchanged = || format!("cannot import {name}, and nothing was written");
     let file = open(&args.file, is_stdin).with_context(unchanged)?;
     let client = args.target.connect().await?;
-    let resolve = client.map().await?.keyspace(&args.target.keyspace).and_then(|info| Some(info.eventual?.resolve));
+    let resolve = client.map().await?.keyspace(args.target.name()?).and_then(|info| Some(info.eventual?.resolve));
     let bytes = check(&file, resolve).with_context(unchanged)?;
     let mut import = Import::default();
-    match import.write_all(&client, &args.target.keyspace, lines(&file, resolve, "importing", bytes)).await {
+    match import.write_all(&client, args.target.name()?, lines(&file, resolve, "importing", bytes)).await {
         Ok(()) => {
             let text = format!("imported {}", count(import.written, "key"));
             print_result(&args.target.cluster, json!({ "keys": import.written }), text);

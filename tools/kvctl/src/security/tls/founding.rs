@@ -54,8 +54,7 @@ impl SecurityArgs {
         let (identity, args, options) = match (&self.data_dir, &self.tls_dir) {
             (Some(dir), _) => {
                 let (identity, address) = await_waiting_node(dir, args).await?;
-                let args = ClusterArgs { seeds: vec![address.to_string()], ..args.clone() };
-                (identity, args, InitOptions { nodes: Some(1), ..options })
+                (identity, args.at(address), InitOptions { nodes: Some(1), ..options })
             }
             (None, dir) => (load(dir.as_ref().context("expected --tls-dir")?)?, args.clone(), options),
         };

@@ -39,9 +39,9 @@ pub async fn run(recover: RecoverArgs, args: &ClusterArgs) -> anyhow::Result<()>
     let (bundle, pins) = node_certificate(recover.tls_dir.as_deref(), map.as_ref())?;
     let dialer = Dialer::new(ringkv_admin::Builder::DIAL_TIMEOUT)
         .with_identity(watch::channel(bundle.load(now_s())?.identity).1);
-    let seeds = match map.filter(|_| args.seeds.is_empty()) {
+    let seeds = match map.filter(|_| !args.names_cluster()) {
         Some(map) => map.nodes.into_iter().map(|node| node.address).collect(),
-        None => args.seed_addresses()?,
+        None => args.check_one_cluster().await.and_then(|()| args.seed_addresses())?,
     };
     let name = recover.name.unwrap_or_else(|| format!("recovered-{:08x}", rand::random::<u32>()));
     let apply = async |command| match admin::call(&dialer, &seeds, unique_id(), command, args.meta_timeout()).await? {

@@ -81,7 +81,7 @@ fn a_pool_can_have_exactly_one_replica_per_store() {
 fn seeds_of_two_clusters_are_refused() {
     let clusters = [Cluster::single(), Cluster::single()];
     let seeds = format!("--seeds {},{}", clusters[0].address(1), clusters[1].address(1));
-    for command in ["put key 1", "keyspace drop default --yes", "status"] {
+    for command in ["put key 1", "keyspace drop default --yes", "status", "inspect key", "dashboard", "shell"] {
         clusters[0].fails(&format!("{command} {seeds}"), 2, &["one cluster only"]);
     }
     clusters.iter().for_each(|cluster| cluster.fails("get key", 1, &["not found"]));

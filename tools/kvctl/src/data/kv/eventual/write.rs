@@ -13,16 +13,16 @@ use ringkv_wire::eventual::Resolve;
 use ringkv_wire::eventual::context::Context;
 use serde_json::json;
 
-use super::{Keyspace, handle};
-use crate::output::{count, print_result};
-use crate::{EXIT_UNDERREPLICATED, EXIT_UNFINISHED};
+use super::{Key, Keyspace, handle};
+use crate::output::{count, escaped, print_result};
+use crate::{EXIT_REFUSED, EXIT_UNDERREPLICATED, EXIT_UNFINISHED};
 
 /// The most writes to elements that are in flight.
 const WRITES_MAX: usize = 1024;
 
 impl Keyspace<'_> {
     /// Runs `kvctl put`.
-    pub async fn put(&self, key: &str, value: Bytes, ttl: Option<Duration>) -> anyhow::Result<ExitCode> {
+    pub async fn put(&self, key: &Key, value: Bytes, ttl: Option<Duration>) -> anyhow::Result<ExitCode> {
         let result = match (self.resolve, &self.flags.context.context) {
             (Resolve::Siblings, _) if ttl.is_some() => return Err(self.lacks("--ttl")),
             (Resolve::Siblings, context) => {
@@ -36,13 +36,13 @@ impl Keyspace<'_> {
     }
 
     /// Runs `kvctl del`. In a set, it removes each element that a read returns.
-    pub async fn delete(&self, key: &str) -> anyhow::Result<ExitCode> {
+    pub async fn delete(&self, key: &Key) -> anyhow::Result<ExitCode> {
         let given = &self.flags.context.context;
         let results = match self.resolve {
-            Resolve::Siblings => {
-                let context = self.context_to_remove(key).await?;
-                vec![handle!(self, siblings).delete(key, &context).await]
-            }
+            Resolve::Siblings => match self.context_to_remove(key).await? {
+                (_, Some(values)) if values.is_empty() => Vec::new(),
+                (context, _) => vec![handle!(self, siblings).delete(key, &context).await],
+            },
             Resolve::Lww if given.is_some() => return Err(self.lacks_flag("--context")),
             Resolve::Lww if self.flags.read.read_quorum.is_some() => return Err(self.lacks_flag("-r")),
             Resolve::Lww => vec![handle!(self, lww).delete(key).await],
@@ -52,31 +52,49 @@ impl Keyspace<'_> {
             }
             Resolve::Counter => return Err(self.lacks("`kvctl del`")),
         };
-        self.report("deleted", results)
+        if results.is_empty() {
+            return Ok(crate::data::kv::delete::report_absent(key));
+        }
+        self.report(self.removal_verb("deleted"), results)
     }
 
     /// Runs `kvctl increment`.
-    pub async fn increment(&self, key: &str, amount: i64) -> anyhow::Result<ExitCode> {
+    pub async fn increment(&self, key: &Key, amount: i64) -> anyhow::Result<ExitCode> {
         if self.resolve != Resolve::Counter {
             return Err(self.lacks("`kvctl increment`"));
         }
         self.report(&format!("added {amount}"), vec![handle!(self, counter).add(key, amount).await])
     }
 
-    pub(super) async fn add(&self, key: &str, elements: Vec<Bytes>) -> anyhow::Result<ExitCode> {
+    pub(super) async fn add(&self, key: &Key, elements: Vec<Bytes>) -> anyhow::Result<ExitCode> {
         let set = handle!(self, set);
         let writes = stream::iter(elements).map(|element| set.add(key, element));
         self.report("added", writes.buffered(WRITES_MAX).collect().await)
     }
 
-    pub(super) async fn remove(&self, key: &str, elements: Vec<Bytes>) -> anyhow::Result<ExitCode> {
-        let context = self.context_to_remove(key).await?;
-        self.report("removed", self.remove_each(key, elements, &context).await?)
+    pub(super) async fn remove(&self, key: &Key, elements: Vec<Bytes>) -> anyhow::Result<ExitCode> {
+        let (context, read) = self.context_to_remove(key).await?;
+        let (present, absent): (Vec<_>, _) =
+            elements.into_iter().partition(|element| read.as_ref().is_none_or(|read| read.contains(element)));
+        absent.iter().for_each(|element| errln!("kvctl: element not found: {}", escaped(element)));
+        if present.is_empty() {
+            return Ok(ExitCode::from(EXIT_REFUSED));
+        }
+        self.report(self.removal_verb("removed"), self.remove_each(key, present, &context).await?)
+    }
+
+    /// Returns `verb` only if a read has shown that there is something to remove.
+    fn removal_verb(&self, verb: &'static str) -> &'static str {
+        match self.resolve {
+            Resolve::Lww => "marked as absent without a check that the key existed",
+            _ if self.flags.context.context.is_some() => "marked for removal if the context covers a value",
+            _ => verb,
+        }
     }
 
     async fn remove_each(
         &self,
-        key: &str,
+        key: &Key,
         elements: Vec<Bytes>,
         context: &Context,
     ) -> Result<Vec<Result<Stored, Error>>, Error> {
@@ -85,13 +103,13 @@ impl Keyspace<'_> {
         Ok(writes.buffered(WRITES_MAX).collect().await)
     }
 
-    /// Returns the context of `--context`, or else that of a read.
-    async fn context_to_remove(&self, key: &str) -> anyhow::Result<Context> {
+    /// Returns the context of `--context`, or else the context and the values of a read.
+    async fn context_to_remove(&self, key: &Key) -> anyhow::Result<(Context, Option<Vec<Bytes>>)> {
         let Some(context) = &self.flags.context.context else {
-            return Ok(self.read_before_removal(key).await?.context);
+            return self.read_before_removal(key).await.map(|read| (read.context, Some(read.values)));
         };
         ensure!(self.flags.read.read_quorum.is_none(), "-r does not apply, because --context replaces the read");
-        Ok(context.clone())
+        Ok((context.clone(), None))
     }
 
     fn lacks_flag(&self, flag: &str) -> anyhow::Error {
@@ -125,7 +143,7 @@ impl Keyspace<'_> {
         }
         let copies = stored.into_iter().min();
         let nodes = count(copies.unwrap_or(0).into(), "node");
-        let text = if copies.is_some() { format!("{verb}, stored on {nodes}") } else { "the set is empty".to_owned() };
+        let text = format!("{verb}, stored on {nodes}");
         print_result(self.cluster, json!({"copies": copies, "underreplicated": shortfall.is_some()}), text);
         let Some(wanted) = shortfall else { return Ok(ExitCode::SUCCESS) };
         errln!(

@@ -26,6 +26,12 @@ pub fn check(cluster: &Cluster) {
     assert_eq!(column(&report["replicas"], "has_value"), [true; 3]);
 }
 
+#[track_caller]
+fn nothing_to_remove(cluster: &Cluster, line: &str) {
+    let output = call(cluster, line);
+    assert!(output.code == 1 && output.stdout.is_empty() && output.stderr.contains("not found"), "{output:?}");
+}
+
 fn siblings(cluster: &Cluster) {
     let key = "alice --keyspace carts";
     assert_eq!(call(cluster, &format!("get {key}")).code, 1);
@@ -50,6 +56,7 @@ fn siblings(cluster: &Cluster) {
     assert_eq!(read(cluster, &format!("get {key} -r 3 --json")).json()["values"], json!(["eggs,milk", "tea"]));
     write(cluster, &format!("delete {key}"));
     wait_for_copies(cluster, key, json!([]));
+    nothing_to_remove(cluster, &format!("del bob {key}"));
 }
 
 fn last_writer_wins_and_counters(cluster: &Cluster) {
@@ -59,6 +66,7 @@ fn last_writer_wins_and_counters(cluster: &Cluster) {
     assert_eq!(read(cluster, &format!("get {key} -r 3")).stdout, "new");
     write(cluster, &format!("del {key} --via 1"));
     assert_eq!(call(cluster, &format!("get {key} -r 3")).code, 1);
+    assert!(call(cluster, &format!("del {key}")).stdout.contains("without a check that the key existed"));
 
     let key = "post --keyspace likes";
     assert_eq!(read(cluster, &format!("get {key}")).stdout, "0\n");
@@ -79,6 +87,8 @@ fn sets(cluster: &Cluster) {
     assert_eq!(read(cluster, &format!("members {key} -r 3")).stdout, "lsm\nrust\n");
     write(cluster, &format!("remove {key} rust"));
     wait_for_copies(cluster, key, json!(["lsm"]));
-    write(cluster, &format!("del {key}"));
+    nothing_to_remove(cluster, &format!("remove {key} rust"));
+    nothing_to_remove(cluster, "del absent --keyspace tags");
+    write(cluster, &format!("del absent {key}"));
     assert_eq!(read(cluster, &format!("members {key} -r 3")).stdout, "");
 }

@@ -1,0 +1,72 @@
+//! Splits a line of the shell into words.
+//!
+//! POSIX rules would remove the backslashes and quotes of a key that is pasted from `scan`, and those of a JSON value.
+
+/// A word without its quotes.
+#[derive(Debug, Default)]
+pub struct Word {
+    pub text: String,
+    /// The byte offsets of the word in the line, with its quotes.
+    pub span: std::ops::Range<usize>,
+    /// Whether the closing quote or bracket is missing.
+    pub is_open: bool,
+}
+
+/// Returns the words of `line`. A quote or a bracket counts only at the start of a word, or after `--option=`.
+pub fn split(line: &str) -> Vec<Word> {
+    let (mut words, mut rest) = (Vec::new(), line.trim_start());
+    let plain_length = |text: &str| text.find(char::is_whitespace).unwrap_or(text.len());
+    while !rest.is_empty() {
+        let equals = rest[..plain_length(rest)].find('=').filter(|_| rest.starts_with("--"));
+        let (option, body) = rest.split_at(equals.map_or(0, |at| at + 1));
+        let (body, closed) = match body.chars().next() {
+            Some(quote @ ('\'' | '"')) => (&body[1..], body[1..].split_once(quote)),
+            Some('(' | '[' | '{') => (body, bracket_length(body).map(|length| body.split_at(length))),
+            _ => (body, Some(("", body))),
+        };
+        let (enclosed, after) = closed.unwrap_or((body, ""));
+        let (tail, after) = after.split_at(plain_length(after));
+        let span = line.len() - rest.len()..line.len() - after.len();
+        words.push(Word { text: [option, enclosed, tail].concat(), span, is_open: closed.is_none() });
+        rest = after.trim_start();
+    }
+    words
+}
+
+/// Returns the length of `text` up to the bracket that closes its first. Those in JSON strings do not count.
+fn bracket_length(text: &str) -> Option<usize> {
+    let (mut bytes, mut depth, mut is_in_string) = (text.bytes().enumerate(), 0usize, false);
+    while let Some((at, byte)) = bytes.next() {
+        match byte {
+            b'\\' => _ = bytes.next(),
+            b'"' => is_in_string = !is_in_string,
+            _ if is_in_string => {}
+            b'(' | b'[' | b'{' => depth += 1,
+            b')' | b']' | b'}' if depth <= 1 => return Some(at + 1),
+            b')' | b']' | b'}' => depth -= 1,
+            _ => {}
+        }
+    }
+    None
+}
+
+/// Returns the text form of a key as one word.
+pub fn quote_key(key: String) -> String {
+    let is_word = matches!(&split(&key)[..], [word] if word.text == key && !word.is_open);
+    if is_word { key } else { format!("'{}'", key.replace('\'', r"\x27")) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn escapes_tuples_and_json_stay_as_they_are() {
+        let texts = |line: &str| Vec::from_iter(split(line).into_iter().map(|word| word.text));
+        let words = [r"é\xff", r#"("a\") b", 1)"#, r#"{"a": [1, 2]}"#, "{tag}:it's", r#"--prefix=("a", 1)"#];
+        assert_eq!(texts(&words.join("  ")), words);
+        assert_eq!(texts(r#" 'a "b"' "it's é" '' --end='a b'"#), [r#"a "b""#, "it's é", "", "--end=a b"]);
+        assert!(["'", "(1, 2", "{\"}", "(\\"].iter().all(|line| split(line)[0].is_open));
+        assert_eq!(["(1, 2)", "it's a", "{"].map(|key| quote_key(key.into())), ["(1, 2)", r"'it\x27s a'", "'{'"]);
+    }
+}
