@@ -7,6 +7,7 @@
 mod checker;
 mod cluster;
 mod console;
+mod pace;
 mod runner;
 mod scenarios;
 mod transcript;

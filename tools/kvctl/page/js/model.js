@@ -21,6 +21,8 @@ export function extend(state, previous) {
   for (const node of state.nodes) {
     node.process = processes.get(node.id);
     node.status = statusOf(node);
+    // The page calls a node by its ID. Its card also has the name from `kvnode --name`, if that says anything more.
+    if (node.name === node.id || node.name === node.address) node.name = null;
   }
   for (const shard of state.shards) {
     const before = previous?.shardsById.get(shard.id);

@@ -148,11 +148,6 @@ impl Console<'_> {
         }
     }
 
-    /// Returns the ID and the name of a node.
-    fn label(&self, node: NodeId) -> String {
-        self.survey.map.node(node).map_or(node.to_string(), ringkv_wire::ring::topology::NodeInfo::label)
-    }
-
     /// Adds the steps from the key to its shard.
     fn locate(&mut self) {
         let Target { keyspace, shard, ref key, .. } = self.target;
@@ -162,7 +157,7 @@ impl Console<'_> {
         (self.report.shard, self.report.pool) = (Some(shard.id.to_string()), Some(keyspace.pool));
         let text = format!("The key hashes to {hash:016x}, which is at {:.1}% of the ring.", fraction * 100.0);
         self.step((Kind::Hash, State::Ok, Source::Computed), None, text);
-        let nodes: Vec<_> = shard.stores().map(|store| self.label(store.node)).collect();
+        let nodes: Vec<_> = shard.stores().map(|store| store.node.to_string()).collect();
         let text = format!("Shard {} owns that position. Its replicas are on {}.", shard.id, nodes.join(", "));
         self.step((Kind::Shard, State::Ok, Source::Map), None, text);
     }

@@ -10,7 +10,7 @@ use anyhow::{Context, ensure};
 use ringkv_admin::Survey;
 use ringkv_admin::wait::{Moves, Until, Wait};
 use ringkv_wire::ids::{NodeId, ShardId};
-use ringkv_wire::ring::topology::{ClusterMap, NodeInfo, NodeState};
+use ringkv_wire::ring::topology::{ClusterMap, NodeState};
 use tokio::time::sleep;
 
 use super::cluster::{Action, Demo};
@@ -20,8 +20,6 @@ use super::transcript::{Answer, Step, Transcript};
 use crate::monitor::dashboard::Text;
 use crate::output::count;
 
-/// The time for which a visitor of the page can read a step before the next one starts.
-const READING_TIME: Duration = Duration::from_millis(1_400);
 /// The time after which a step gives up. It only matters on a very slow machine, or if the cluster is at fault.
 pub const STEP_TIMEOUT: Duration = Duration::from_secs(120);
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
@@ -67,16 +65,12 @@ impl Runner<'_> {
         Request { op: Op::Put, value: Some(value.to_owned()), ..self.get() }
     }
 
-    /// Returns the ID and the name of a node.
-    pub fn label(&self, node: NodeId) -> String {
-        self.demo.survey().map.node(node).map_or(node.to_string(), NodeInfo::label)
-    }
-
     /// Shows a step, and on the page leaves time to read it. Fails if its answer is wrong.
     pub async fn show(&self, step: Step) -> anyhow::Result<()> {
+        let words = step.text.split(' ').count();
         self.out.push(step);
         if !self.out.is_for_terminal() {
-            sleep(READING_TIME).await;
+            self.out.pace.wait_for_reader(words).await;
         }
         ensure!(self.out.has_passed(), "the last request had a wrong result");
         Ok(())
@@ -187,8 +181,8 @@ impl Runner<'_> {
         let started = self.demo.act(Action::Add).await?;
         if !self.out.is_for_terminal() {
             self.say("A new node starts with an empty disk, and asks a seed to let it join.", started.command).await;
-            let label = self.wait("the new node", |survey| survey.map.node(new).map(NodeInfo::label)).await?;
-            let text = format!("{label} has joined. The cluster moves replicas to it, while the shards keep serving.");
+            self.wait("the new node", |survey| survey.map.node(new).map(|_| ())).await?;
+            let text = format!("{new} has joined. The cluster moves replicas to it, while the shards keep serving.");
             self.say(text, Some("kvctl moves --watch".to_owned())).await;
         }
         self.wait("a move to the new node", |survey| (data_replicas(&survey.map, new) > 0).then_some(())).await?;

@@ -9,6 +9,7 @@ use serde_json::{Value, json};
 
 use super::console::Report;
 use super::lock;
+use super::pace::Pace;
 
 /// One step of a scenario.
 #[derive(Debug, Default)]
@@ -36,6 +37,7 @@ pub struct Answer {
 #[derive(Default)]
 pub struct Transcript {
     steps: Mutex<Vec<Step>>,
+    pub pace: Pace,
     /// Exists if the steps go to the terminal.
     spinner: Option<ProgressBar>,
     to_stderr: bool,
@@ -46,7 +48,7 @@ impl Transcript {
     pub fn for_terminal(to_stderr: bool) -> Transcript {
         let spinner = crate::output::progress_bar(None, "  {spinner} {msg}");
         spinner.enable_steady_tick(Duration::from_millis(100));
-        Transcript { steps: Mutex::default(), spinner: Some(spinner), to_stderr }
+        Transcript { spinner: Some(spinner), to_stderr, ..Transcript::default() }
     }
 
     pub fn is_for_terminal(&self) -> bool {

@@ -78,7 +78,7 @@ pub async fn run(
     write_json(args, &json!({"url": url, "token": token, "seeds": demo.seeds, "data_dir": dir}).to_string(), false)?;
     out.line(&format!(
         "\n  ringkv: {} nodes run on this machine, under a light load. Open this page to use and break them:\n\n    \
-         {url}\n\n  For kvctl in another terminal: export RINGKV_SEEDS={}\n  Ctrl-C stops the nodes.",
+         {url}\n\n  For kvctl in another terminal: export RINGKV_URL=ringkv://{}\n  Ctrl-C stops the nodes.",
         args.nodes,
         demo.seeds.join(",")
     ));
@@ -139,7 +139,7 @@ impl Controls for Page {
         Box::pin(async move {
             Ok(match route {
                 Route::Action => self.act(parse(&body)?).await,
-                Route::Scenario => self.scenarios.start(parse(&body)?),
+                Route::Scenario => self.scenarios.post(parse(&body)?),
                 Route::Request => json!(console::run(&self.demo.survey(), &parse(&body)?).await),
             })
         })

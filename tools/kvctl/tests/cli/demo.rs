@@ -38,7 +38,7 @@ fn cart_demo_passes_and_cleans_up_also_after_ctrl_c() {
     let report: Value = serde_json::from_slice(&output.stdout).unwrap();
     assert_eq!(report["passed"], true);
     let results = column(&report["steps"], "result");
-    for expected in ["refused: A", "2 siblings: eggs, milk", "2 elements: eggs, milk", "A has 1 value: eggs+milk"] {
+    for expected in ["refused: n1", "2 siblings: eggs, milk", "2 elements: eggs, milk", "n1 has 1 value: eggs+milk"] {
         assert!(results.iter().any(|result| result.as_str().unwrap().starts_with(expected)), "{expected}: {report:#}");
     }
 

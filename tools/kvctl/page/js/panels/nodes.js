@@ -41,7 +41,7 @@ function card(node, isCompact) {
     h('header',
       button(chip(node.id, isOut ? 'is-out' : ''), select,
         { class: 'bare', title: `Show ${node.id} on the ring`, 'aria-pressed': app.node === node.id }),
-      h('span.name', { title: name }, isCompact ? node.name : name), status(tone, word)),
+      h('span.name', { title: name }, isCompact ? node.name ?? node.address : name), status(tone, word)),
     h('p', { title: node.error }, node.is_up && !node.error ? figures.filter(Boolean).join(' · ') : reason),
     hasControls() && node.process && h('div.actions', actions(node)));
 }

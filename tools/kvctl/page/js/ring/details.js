@@ -64,7 +64,8 @@ function nodeDetails(node) {
     h('p', status(node.status.tone, node.status.word)),
     node.error ? h('p.hint', node.error) : null,
     facts([
-      ['Name', node.name], ['Address', node.address], ['Rack', node.rack || 'none'], ['Stores', count(node.stores)],
+      ...node.name ? [['Name', node.name]] : [],
+      ['Address', node.address], ['Rack', node.rack || 'none'], ['Stores', count(node.stores)],
       ['Leads', count(node.leaders)], ['Replicas', count(node.replicas)], ['Data', bytes(node.bytes)],
       ['Hints', count(node.hints)],
     ]),

@@ -75,23 +75,23 @@ impl Demo {
     }
 
     async fn drain(&self, node: &str) -> anyhow::Result<Done> {
-        let (id, label) = self.processes().member(node)?;
+        let (id, name) = self.processes().member(node)?;
         let is_draining = self.survey().map.node(id).is_some_and(|node| node.state == NodeState::Draining);
         // The node is recorded first, because a command with an unknown outcome may still start the drain.
         let is_new = self.processes().draining.insert(id);
-        ensure!(is_new || !is_draining, "{label} is already draining.");
+        ensure!(is_new || !is_draining, "{name} is already draining.");
         match self.administer(Command::Drain(id)).await {
             Ok(_) => {}
             Err(AdminError::OutcomeUnknown(_)) => anyhow::bail!(
-                "The drain of {label} may or may not have started, because the meta group does not answer. Heal the \
+                "The drain of {name} may or may not have started, because the meta group does not answer. Heal the \
                  cluster, and try again."
             ),
             Err(error) => {
                 self.processes().draining.retain(|&node| !is_new || node != id);
-                anyhow::bail!("The drain of {label} has not started: {error}.");
+                anyhow::bail!("The drain of {name} has not started: {error}.");
             }
         }
-        let message = format!("Draining {label}. It is removed once it is empty, if it runs and is reachable then.");
+        let message = format!("Draining {name}. It is removed once it is empty, if it runs and is reachable then.");
         Ok(Done::new(message, format!("kvctl node drain {id} && kvctl node remove {id}")))
     }
 
@@ -127,7 +127,7 @@ impl Demo {
                     && survey.map.replica_count(node.id) == 0
                     && self.administer(Command::Remove(node.id)).await.is_ok()
                 {
-                    let message = format!("Removed and stopped the drained node {}.", node.label());
+                    let message = format!("Removed and stopped the drained node {}.", node.id);
                     self.record(&Done::new(message, format!("kvctl node remove {}", node.id)), Some(node.id));
                 }
             }

@@ -14,15 +14,10 @@ use rustix::process::Signal;
 use serde_json::{Value, json};
 
 use crate::demo::DemoArgs;
-use crate::output::count;
+use crate::output::{count, names};
 
 /// The most nodes that the page runs at a time.
 pub const NODES_MAX: usize = 9;
-/// The names of the nodes. A new node takes the next name that is not in use.
-const NAMES: [&str; 26] = [
-    "A", "B", "C", "D", "E", "F", "G", "H", "I", "J", "K", "L", "M", "N", "O", "P", "Q", "R", "S", "T", "U", "V", "W",
-    "X", "Y", "Z",
-];
 
 /// The effect of an action.
 #[derive(Debug)]
@@ -37,10 +32,12 @@ pub struct Done {
 pub struct Processes {
     pub cluster: Cluster,
     relays: Relays,
-    /// Whether the nodes have [`NAMES`], and links that can be cut. Relays would distort a measurement.
+    /// Whether the nodes have links that can be cut. Relays would distort a measurement.
     has_relays: bool,
     /// The node ID of each process that the map has listed, by number.
     ids: BTreeMap<u32, NodeId>,
+    /// The ID that the cluster gives to the next node.
+    next_id: NodeId,
     /// The numbers of the new nodes that have not reported as members yet.
     joining: BTreeSet<u32>,
     /// The nodes that the demo removes once they are drained.
@@ -65,21 +62,20 @@ impl Processes {
             SpawnOptions { ignores_terminal: args.keep || args.ui, outlives_parent: args.keep, cpu: None };
         let (relays, ids, joining, draining) = Default::default();
         let has_relays = args.ui || args.scenario.is_some();
-        let mut processes = Processes { cluster, relays, has_relays, ids, joining, draining, is_stopped: false };
-        for (number, name) in (1..=args.nodes).zip(NAMES) {
-            processes.launch(number.into(), name)?;
-        }
+        let next_id = NodeId(u32::from(args.nodes) + 1);
+        let mut processes =
+            Processes { cluster, relays, has_relays, ids, next_id, joining, draining, is_stopped: false };
+        // The founding assigns the IDs in the order of the names.
+        (1..next_id.0).try_for_each(|number| processes.launch(number, NodeId(number)))?;
         Ok(processes)
     }
 
-    /// Starts a node for the first time. Its directory is named after its port, because its number could be mistaken
-    /// for its ID, which the cluster assigns.
-    fn launch(&mut self, number: u32, name: &str) -> anyhow::Result<()> {
+    /// Starts a node for the first time. Its name is the `id` that it will get, so that it has only one.
+    fn launch(&mut self, number: u32, id: NodeId) -> anyhow::Result<()> {
         let node = self.cluster.node_mut(number);
-        node.name = format!("node-{}", node.address.port());
+        node.name = id.to_string();
         node.data_dir.set_file_name(&node.name);
         if self.has_relays {
-            node.name = name.to_owned();
             self.cluster.route_through(&mut self.relays)?;
         }
         self.cluster.start(number)
@@ -88,6 +84,7 @@ impl Processes {
     /// Learns the IDs of new nodes, and deletes the removed ones.
     pub(super) fn update(&mut self, Survey { map, replies, .. }: &Survey) {
         self.relays.identify(map);
+        self.next_id = map.next_node;
         let numbers: Vec<_> = self.cluster.nodes().iter().map(|node| (node.number, node.address, node.relay)).collect();
         for (number, address, relay) in numbers {
             if let Some(info) = map.nodes.iter().find(|info| info.address.socket_addr() == relay.or(Some(address))) {
@@ -112,9 +109,8 @@ impl Processes {
             let (_, status) = exits.iter().find(|(number, _)| *number == node.number)?;
             // A node exits by itself when it is removed.
             let is_expected = self.id(node).is_some_and(|id| self.draining.contains(&id));
-            let (label, log) = (self.label(node), node.log_path());
-            (!is_expected)
-                .then(|| format!("The process of {label} has ended ({status}). Its log is {}.", log.display()))
+            let (name, log) = (node.name.clone(), node.log_path());
+            (!is_expected).then(|| format!("The process of {name} has ended ({status}). Its log is {}.", log.display()))
         };
         self.cluster.nodes().iter().filter_map(describe).collect()
     }
@@ -156,37 +152,32 @@ impl Processes {
         self.ids.get(&node.number).copied()
     }
 
-    fn label(&self, node: &Node) -> String {
-        self.id(node).map_or(node.name.clone(), |id| format!("{id} ({})", node.name))
-    }
-
-    /// Returns the node whose ID or name is `text`.
+    /// Returns the node whose name is `text`.
     pub fn find(&self, text: &str) -> anyhow::Result<&Node> {
         let nodes = self.cluster.nodes();
-        let found =
-            nodes.iter().find(|node| node.name == text || self.id(node).is_some_and(|id| id.to_string() == text));
-        let labels = || nodes.iter().map(|node| self.label(node)).collect::<Vec<_>>().join(", ");
-        found.with_context(|| format!("No node has this ID or name. The nodes are {}.", labels()))
+        let unknown =
+            || format!("No node has this name. The nodes are {}.", names(nodes.iter().map(|node| &node.name)));
+        nodes.iter().find(|node| node.name == text).with_context(unknown)
     }
 
-    /// Returns the ID and the label of the node `text`, which must have joined.
+    /// Returns the ID and the name of the node `text`, which must have joined.
     pub fn member(&self, text: &str) -> anyhow::Result<(NodeId, String)> {
         let node = self.find(text)?;
         let id = self.id(node).with_context(|| format!("{} has not joined yet. Try again once it has.", node.name))?;
-        Ok((id, self.label(node)))
+        Ok((id, node.name.clone()))
     }
 
-    /// Returns the number, the PID and the label of the node `text`, which must not be stopped.
+    /// Returns the number, the PID and the name of the node `text`, which must not be stopped.
     fn started(&self, text: &str) -> anyhow::Result<(u32, u32, String)> {
         let node = self.find(text)?;
-        let pid = node.pid().with_context(|| format!("{} is stopped. Restart it first.", self.label(node)))?;
-        Ok((node.number, pid, self.label(node)))
+        let pid = node.pid().with_context(|| format!("{} is stopped. Restart it first.", node.name))?;
+        Ok((node.number, pid, node.name.clone()))
     }
 
     pub fn kill(&mut self, text: &str) -> anyhow::Result<Done> {
-        let (number, pid, label) = self.started(text)?;
+        let (number, pid, name) = self.started(text)?;
         self.cluster.kill(number);
-        Ok(Done::new(format!("Killed {label}."), format!("kill -9 {pid}")))
+        Ok(Done::new(format!("Killed {name}."), format!("kill -9 {pid}")))
     }
 
     /// Kills a node for good, and deletes its data.
@@ -196,21 +187,21 @@ impl Processes {
 
     pub fn restart(&mut self, text: &str) -> anyhow::Result<Done> {
         let node = self.find(text)?;
-        let (number, label) = (node.number, self.label(node));
-        ensure!(node.pid().is_none(), "{label} is {}. Only a stopped node can be restarted.", state(node));
+        let (number, name) = (node.number, node.name.clone());
+        ensure!(node.pid().is_none(), "{name} is {}. Only a stopped node can be restarted.", state(node));
         ensure!(!self.is_stopped, "The demo has ended.");
         self.cluster.start(number)?;
-        Ok(Done::new(format!("Restarted {label} with its data."), self.start_command(self.find(text)?)))
+        Ok(Done::new(format!("Restarted {name} with its data."), self.start_command(self.find(text)?)))
     }
 
     /// Pauses or resumes a node.
     pub fn set_paused(&self, text: &str, is_paused: bool) -> anyhow::Result<Done> {
-        let ((_, pid, label), node) = (self.started(text)?, self.find(text)?);
-        ensure!(node.is_paused() != is_paused, "{label} is already {}.", state(node));
-        let (signal, name, verb) =
+        let ((_, pid, name), node) = (self.started(text)?, self.find(text)?);
+        ensure!(node.is_paused() != is_paused, "{name} is already {}.", state(node));
+        let (signal, flag, verb) =
             if is_paused { (Signal::STOP, "STOP", "Paused") } else { (Signal::CONT, "CONT", "Resumed") };
         node.signal(signal);
-        Ok(Done::new(format!("{verb} {label}."), format!("kill -{name} {pid}")))
+        Ok(Done::new(format!("{verb} {name}."), format!("kill -{flag} {pid}")))
     }
 
     pub fn add(&mut self) -> anyhow::Result<Done> {
@@ -219,9 +210,9 @@ impl Processes {
             "The demo runs at most {NODES_MAX} nodes. Drain one first."
         );
         ensure!(!self.is_stopped, "The demo has ended.");
-        let newest = self.cluster.nodes().last().and_then(|node| NAMES.iter().position(|name| *name == node.name));
-        let mut names = NAMES.into_iter().cycle().skip(newest.unwrap_or(0)).take(NAMES.len());
-        let name = names.find(|name| self.find(name).is_err()).context("All names are in use.")?;
+        let name = self.next_id;
+        // Two nodes could join in either order, and swap their IDs.
+        ensure!(self.find(&name.to_string()).is_err(), "{name} has not joined yet. Add the next node once it has.");
         let number = self.cluster.add()?;
         self.launch(number, name)?;
         self.joining.insert(number);
@@ -238,28 +229,28 @@ impl Processes {
 
     /// Cuts a node off from all others, or reconnects it.
     pub fn set_isolated(&self, text: &str, is_isolated: bool) -> anyhow::Result<Done> {
-        let ((id, label), was_isolated) = (self.member(text)?, |id| self.relays.is_isolated(id));
+        let ((id, name), was_isolated) = (self.member(text)?, |id| self.relays.is_isolated(id));
         if is_isolated {
-            ensure!(!was_isolated(id), "{label} is already isolated.");
+            ensure!(!was_isolated(id), "{name} is already isolated.");
             let command = self.change_links(Some(id), |relays| relays.isolate(id));
-            return Ok(Done::new(format!("Cut {label} off from the other nodes. Clients still reach it."), command));
+            return Ok(Done::new(format!("Cut {name} off from the other nodes. Clients still reach it."), command));
         }
         let was_isolated = was_isolated(id);
         let command = self.change_links(Some(id), |relays| relays.rejoin(id));
-        ensure!(was_isolated || !command.is_empty(), "{label} is not isolated.");
-        Ok(Done::new(format!("Reconnected {label} to all nodes that are not isolated."), command))
+        ensure!(was_isolated || !command.is_empty(), "{name} is not isolated.");
+        Ok(Done::new(format!("Reconnected {name} to all nodes that are not isolated."), command))
     }
 
     /// Cuts or restores the link between two nodes.
     pub fn set_cut(&self, node: &str, peer: &str, is_cut: bool) -> anyhow::Result<Done> {
-        let ((a, a_label), (b, b_label)) = (self.member(node)?, self.member(peer)?);
+        let ((a, a_name), (b, b_name)) = (self.member(node)?, self.member(peer)?);
         ensure!(a != b, "A link needs two different nodes.");
         let command = self.change_links(Some(a), |relays| if is_cut { relays.cut(a, b) } else { relays.restore(a, b) });
         let (verb, state) = if is_cut { ("Cut", "cut") } else { ("Restored", "intact") };
         if command.is_empty() {
-            bail!("The link between {a_label} and {b_label} is already {state}.");
+            bail!("The link between {a_name} and {b_name} is already {state}.");
         }
-        Ok(Done::new(format!("{verb} the link between {a_label} and {b_label}."), command))
+        Ok(Done::new(format!("{verb} the link between {a_name} and {b_name}."), command))
     }
 
     /// Restores all links, and resumes or restarts all nodes.

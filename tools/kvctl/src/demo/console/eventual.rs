@@ -103,7 +103,7 @@ impl Console<'_> {
         resolve: Resolve,
         context: Option<Context>,
     ) -> anyhow::Result<Vec<Update>> {
-        let (node, found) = (self.label(store.node), values(read.object.as_ref()));
+        let (node, found) = (store.node, values(read.object.as_ref()));
         let text = format!("A delete removes only what a read has seen. {node} reads {}.", count(found.len(), "value"));
         self.step((Kind::Coordinator, State::Ok, Source::Reply), Some(store.node), text);
         let (context, element) = (context.unwrap_or_else(|| self.context_of(read)), self.request.value());
@@ -116,7 +116,7 @@ impl Console<'_> {
     }
 
     async fn explain_get(&mut self, store: StoreId, reply: &Reply, resolve: Resolve) {
-        let (node, replicas) = (self.label(store.node), count(reply.copies.into(), "replica"));
+        let (node, replicas) = (store.node, count(reply.copies.into(), "replica"));
         let text = format!("{node} coordinates the read, and merges {replicas} (R = {}).", reply.quorum);
         self.step((Kind::Coordinator, State::Ok, Source::Reply), Some(store.node), text);
         let found = values(reply.object.as_ref());
@@ -143,7 +143,7 @@ impl Console<'_> {
     }
 
     async fn explain_update(&mut self, store: StoreId, reply: &Reply) {
-        let (node, nodes, w) = (self.label(store.node), count(reply.copies.into(), "node"), reply.quorum);
+        let (node, nodes, w) = (store.node, count(reply.copies.into(), "node"), reply.quorum);
         let text = format!("{node} coordinates the write, and waits for W = {w}.");
         self.step((Kind::Coordinator, State::Ok, Source::Reply), Some(store.node), text);
         let is_delete = self.request.op == Op::Delete;
@@ -175,7 +175,7 @@ impl Console<'_> {
                 _ => (State::Failed, "does not say what it holds".to_owned()),
             };
             good += usize::from(state == State::Ok);
-            let text = format!("After the reply, {} {finding}.", self.label(store.node));
+            let text = format!("After the reply, {} {finding}.", store.node);
             self.step((Kind::Replica, state, Source::Status), Some(store.node), text);
         }
         good

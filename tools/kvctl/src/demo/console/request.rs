@@ -102,13 +102,12 @@ impl Request {
             Some(value) if is_argument(value) && value != "-" => (String::new(), format!(" {}", quote(value))),
             Some(value) => (format!("printf '%b' '{}' | ", escape(value)), " -".to_owned()),
         };
-        let arguments = format!("{}{last}", quote(&target.key));
-        let line = match target.key.starts_with(b"-") || value.is_some_and(|value| value.starts_with(b"-")) {
+        let arguments = format!("{}{last}", quote(crate::data::notation::key_text(&target.key).as_bytes()));
+        let line = match value.is_some_and(|value| value.starts_with(b"-")) {
             true => format!("{input}kvctl {verb}{options} -- {arguments}"),
             false => format!("{input}kvctl {verb} {arguments}{options}"),
         };
         match via.filter(|_| !is_eventual) {
-            _ if !is_argument(&target.key) => format!("{line}  # kvctl cannot take this binary key, but a client can"),
             Some(node) => format!("{line}  # sent to {node}; kvctl chooses the node itself"),
             None => line,
         }

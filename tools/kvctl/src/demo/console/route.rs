@@ -93,13 +93,13 @@ impl Console<'_> {
         result: Result<Status, NoReply>,
         leader: Option<StoreId>,
     ) -> String {
-        let node = self.label(store.node);
+        let node = store.node;
         let is_stale_read = matches!(call, Call::Read(level) if level.allows_stale());
         let text = match (result, leader) {
             (Ok(Status::NotLeader), None) if is_stale_read => {
                 format!("{node} cannot serve this level from its own copy, and knows no leader.")
             }
-            (_, Some(leader)) => format!("{node} does not lead the shard, and names {}.", self.label(leader.node)),
+            (_, Some(leader)) => format!("{node} does not lead the shard, and names {}.", leader.node),
             (Ok(Status::NotLeader), _) => format!("{node} does not lead the shard, and knows no leader."),
             (Ok(Status::Moved), _) => format!("{node} has no replica of the shard."),
             (Ok(status), _) => format!("{node} answers: {status}."),

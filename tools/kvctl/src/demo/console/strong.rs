@@ -36,7 +36,7 @@ impl Console<'_> {
     }
 
     fn explain_read(&mut self, store: StoreId, reply: &Reply) {
-        let (node, index) = (self.label(store.node), reply.header.index);
+        let (node, index) = (store.node, reply.header.index);
         let (kind, how) = match reply.header.basis {
             ReadBasis::Lease => {
                 (Kind::Leader, "leads the shard and holds its lease, so it asks no other replica".into())
@@ -55,12 +55,12 @@ impl Console<'_> {
 
     /// A reply does not name the followers that made the majority. The leader's next report tells who has the entry.
     async fn explain_write(&mut self, store: StoreId, reply: &Reply) {
-        let (node, index) = (self.label(store.node), ringkv_wire::version::index_of(reply.version));
+        let (node, index) = (store.node, ringkv_wire::version::index_of(reply.version));
         let text = format!("{node} leads the shard, and has the write in its log at index {index}.");
         self.step((Kind::Leader, State::Ok, Source::Reply), Some(store.node), text);
         let followers = self.shard_status(store).await.map(|status| status.followers).unwrap_or_default();
         for follower in self.target.shard.stores().filter(|&follower| follower != store) {
-            let node = self.label(follower.node);
+            let node = follower.node;
             let matched = followers.iter().find(|status| status.store == follower).map(|s| s.matched);
             let (state, text) = match matched {
                 Some(matched) if matched >= index => {

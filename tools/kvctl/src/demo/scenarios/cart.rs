@@ -52,7 +52,7 @@ pub async fn run(run: &Runner<'_>) -> anyhow::Result<Ending> {
 pub async fn conflict(run: &Runner<'_>) -> anyhow::Result<&'static str> {
     let cart = Cart { run, replicas: run.replicas("carts")?, compares: run.out.is_for_terminal() };
     let (alone, other, nodes) =
-        (cart.name(cart.replicas[0]), cart.name(cart.replicas[1]), run.demo.processes().count());
+        (cart.replicas[0].to_string(), cart.replicas[1].to_string(), run.demo.processes().count());
     if cart.compares {
         cart.introduce().await?;
     }
@@ -94,20 +94,16 @@ struct Cart<'a> {
 }
 
 impl Cart<'_> {
-    fn name(&self, node: NodeId) -> String {
-        self.run.demo.survey().map.node(node).map_or(node.to_string(), |node| node.name.clone())
-    }
-
     /// Shows the keyspaces that the founding has created, and that they are empty.
     async fn introduce(&self) -> anyhow::Result<()> {
-        let text = "Three nodes, A, B and C, run on this machine. They reach each other through the demo's relays.";
+        let text = "Three nodes, n1, n2 and n3, run on this machine. They reach each other through the demo's relays.";
         self.run.say(text, None).await;
         for (name, resolve) in SETUP.keyspaces {
             let mode = resolve.map_or("strong".to_owned(), |resolve| format!("eventual --resolve {resolve}"));
             let created = Answer { result: "created".into(), passed: true };
             self.show("", &format!("keyspace create {name} --mode {mode}"), created).await?;
         }
-        self.read("", Some(self.name(self.replicas[0])), &[]).await.map(drop)
+        self.read("", Some(self.replicas[0].to_string()), &[]).await.map(drop)
     }
 
     /// Adds an item, on a side of the partition that has `reachable` nodes.
@@ -138,23 +134,23 @@ impl Cart<'_> {
 
     async fn write_strong(&self) -> anyhow::Result<()> {
         let text = "The strong keyspace accepts writes only on the side of the majority.";
-        let committed = |report: &Report| Answer { result: "committed by B and C".into(), passed: report.ok };
+        let committed = |report: &Report| Answer { result: "committed by n2 and n3".into(), passed: report.ok };
         self.run.check(text, Request { keyspace: "orders".into(), ..self.run.put("milk") }, committed).await?;
         let put = || async {
             let reply = self.ask(self.replicas[0], "orders", Call::Write(Some("eggs".into()))).await?.header;
             let (result, passed) = match (reply.status, reply.leader) {
-                (Status::NotLeader, None) => ("refused: A has no leader, and cannot elect one alone", true),
-                (Status::Ok, _) => ("accepted by A", false),
-                // A has not noticed the cut yet. B and C have committed a later entry, so this write cannot commit.
-                (status, _) => bail!("A still knows a leader, and answers: {status}"),
+                (Status::NotLeader, None) => ("refused: n1 has no leader, and cannot elect one alone", true),
+                (Status::Ok, _) => ("accepted by n1", false),
+                // n1 has not noticed the cut yet. n2 and n3 have committed a later entry, so this write cannot commit.
+                (status, _) => bail!("n1 still knows a leader, and answers: {status}"),
             };
             Ok(Answer { result: result.into(), passed })
         };
-        let text = "A client that reaches only A is refused.";
+        let text = "A client that reaches only n1 is refused.";
         self.show(text, "put cart eggs --keyspace orders", answer_of(put).await).await
     }
 
-    /// Waits until A, B and C each hold one value of the cart, and it is the `expected` one.
+    /// Waits until n1, n2 and n3 each hold one value of the cart, and it is the `expected` one.
     async fn inspect(&self, expected: [&str; 3]) -> anyhow::Result<()> {
         let inspect = || async {
             let (mut lines, mut passed) = (Vec::new(), true);
@@ -163,7 +159,7 @@ impl Cart<'_> {
                     self.ask(node, "carts", Call::Eventual(Operations::Inspect(vec![KEY.into()]), None)).await?;
                 let values = reply.object.iter().flat_map(|object| object.values()).map(|value| Text::new(&value));
                 let answer = compare(&values.collect::<Vec<_>>(), "value", &[expected]);
-                lines.push(format!("{} has {}", self.name(node), answer.result));
+                lines.push(format!("{node} has {}", answer.result));
                 passed &= answer.passed;
             }
             ensure!(passed, "{}", lines.join("\n"));

@@ -55,33 +55,33 @@ fn only_at(node: NodeId, request: Request) -> Request {
 async fn leader_dies(run: &Runner<'_>) -> anyhow::Result<&'static str> {
     run.expect("A client writes \"paid\". The leader replies once a majority has it.", run.put("paid"), &[]).await?;
     let old = run.leader(None).await?;
-    let (node, label) = (old.to_string(), run.label(old));
-    run.act(format!("{label} leads the key's shard, and is killed."), Action::Kill { node: node.clone() }).await?;
-    let new = run.label(run.leader(Some(old)).await?);
+    let node = old.to_string();
+    run.act(format!("{old} leads the key's shard, and is killed."), Action::Kill { node: node.clone() }).await?;
+    let new = run.leader(Some(old)).await?;
     run.say(format!("The followers have missed its heartbeats, and have elected {new}."), None).await;
     run.expect("The new leader has the value.", run.get(), &["paid"]).await?;
     run.expect("The remaining majority also accepts writes.", run.put("shipped"), &[]).await?;
-    run.act(format!("{label} restarts, and catches up from the leader's log."), Action::Restart { node }).await?;
+    run.act(format!("{old} restarts, and catches up from the leader's log."), Action::Restart { node }).await?;
     Ok("An acknowledged write survives the death of its leader.")
 }
 
 async fn minority_leader(run: &Runner<'_>) -> anyhow::Result<&'static str> {
     run.expect("A client writes \"open\".", run.put("open"), &[]).await?;
     let old = run.leader(None).await?;
-    let (node, label) = (old.to_string(), run.label(old));
-    let text = format!("{label} leads the key's shard, and is cut off from the other nodes.");
+    let node = old.to_string();
+    let text = format!("{old} leads the key's shard, and is cut off from the other nodes.");
     let (cut, put) = (run.demo.act(Action::Isolate { node: node.clone() }).await?, only_at(old, run.put("cancelled")));
     // The write follows the cut at once, before the leader has noticed it.
     let ((), report) = tokio::join!(run.say(text, cut.command), run.send(&put));
-    let text = format!("A client that reaches only {label} tries to write. Without a majority, nothing commits.");
+    let text = format!("A client that reaches only {old} tries to write. Without a majority, nothing commits.");
     run.expect_refusal(text, report).await?;
-    let new = run.label(run.leader(Some(old)).await?);
+    let new = run.leader(Some(old)).await?;
     run.expect(format!("The majority has elected {new}, and accepts \"paid\"."), run.put("paid"), &[]).await?;
-    let text = format!("{label} still has \"open\". Its lease has expired, so it does not serve that old value.");
+    let text = format!("{old} still has \"open\". Its lease has expired, so it does not serve that old value.");
     run.expect_refusal(text, run.send(&only_at(old, run.get())).await).await?;
-    run.act(format!("{label} is reconnected, and learns of the newer term."), Action::Rejoin { node }).await?;
+    run.act(format!("{old} is reconnected, and learns of the newer term."), Action::Rejoin { node }).await?;
     let request = Request { via: Some(old.to_string()), ..run.get() };
-    run.expect(format!("A read that is sent to {label} now returns the majority's value."), request, &["paid"]).await?;
+    run.expect(format!("A read that is sent to {old} now returns the majority's value."), request, &["paid"]).await?;
     Ok("Only the side with the majority serves a strong keyspace.")
 }
 
@@ -90,37 +90,38 @@ async fn stale_read(run: &Runner<'_>) -> anyhow::Result<&'static str> {
     let leader = run.leader(None).await?;
     let follower =
         run.replicas("default")?.into_iter().rfind(|&node| node != leader).context("the key has no follower")?;
-    let (node, label) = (follower.to_string(), run.label(follower));
+    let node = follower.to_string();
     let read = |level: &str| only_at(follower, Request { level: Some(level.to_owned()), ..run.get() });
     run.wait_for_value(&read("any"), "old").await?;
-    let text = format!("The follower {label} has the value, and is cut off from the other nodes.");
+    let text = format!("The follower {follower} has the value, and is cut off from the other nodes.");
     run.act(text, Action::Isolate { node: node.clone() }).await?;
     run.expect("The majority replaces the value by \"new\".", run.put("new"), &[]).await?;
-    run.expect(format!("At level any, {label} answers from its own copy: a stale read."), read("any"), &["old"])
+    run.expect(format!("At level any, {follower} answers from its own copy: a stale read."), read("any"), &["old"])
         .await?;
-    let text = format!("With a bound of 200 ms, {label} refuses: it cannot prove that its copy is that recent.");
+    // A visitor can step faster than the copy ages.
+    tokio::time::sleep(std::time::Duration::from_millis(400)).await;
+    let text = format!("With a bound of 200 ms, {follower} refuses: it cannot prove that its copy is that recent.");
     run.expect_refusal(text, run.send(&read("bounded:200ms")).await).await?;
     run.expect("A linearizable read goes to the leader, and is never stale.", run.get(), &["new"]).await?;
-    run.act(format!("{label} is reconnected."), Action::Rejoin { node }).await?;
+    run.act(format!("{follower} is reconnected."), Action::Rejoin { node }).await?;
     run.wait_for_value(&read("any"), "new").await?;
-    run.expect(format!("{label} has caught up."), read("any"), &["new"]).await?;
+    run.expect(format!("{follower} has caught up."), read("any"), &["new"]).await?;
     Ok("Level any stays available in a partition, at the price of old values.")
 }
 
 async fn join(run: &Runner<'_>) -> anyhow::Result<&'static str> {
     if run.demo.processes().count() >= NODES_MAX {
         let node = run.demo.survey().map.nodes.last().context("the cluster has no nodes")?.id;
-        let text = format!("The demo runs at most {NODES_MAX} nodes, so {} leaves first.", run.label(node));
+        let text = format!("The demo runs at most {NODES_MAX} nodes, so {node} leaves first.");
         run.act(text, Action::Drain { node: node.to_string() }).await?;
         run.wait("the drain", |_| (run.demo.processes().count() < NODES_MAX).then_some(())).await?;
         run.settle().await?;
     }
     run.expect("A client writes \"paid\".", run.put("paid"), &[]).await?;
     let new = run.join().await?;
-    let label = run.label(new);
     let map = &run.demo.survey().map;
     let all: usize = map.shards.iter().map(|shard| shard.replicas.len()).sum();
-    let text = format!("{label} now has {} of the cluster's {all} replicas.", map.replica_count(new));
+    let text = format!("{new} now has {} of the cluster's {all} replicas.", map.replica_count(new));
     run.say(text, Some("kvctl node list".to_owned())).await;
     run.expect("The value is still there.", run.get(), &["paid"]).await?;
     Ok("The new node stays until you drain it.")

@@ -105,7 +105,8 @@ impl<'a> Tour<'a> {
         let word = log.split("; I/O backend ").nth(1).and_then(|rest| rest.split([' ', '\n', ';']).next());
         let (io_backend, shards) = (word.unwrap_or("unknown").to_owned(), probes.keys.len());
         let message = format!(
-            "ports {first}-{last}, I/O backend {io_backend}; all {shards} shards have a leader after {:.1} s",
+            "n1 to n{nodes} on ports {first}-{last}, with {}; all {shards} shards have a leader after {:.1} s",
+            io_backend.replace("glommio", "io_uring"),
             run.out.elapsed_secs()
         );
         run.out.result(true, "started", &message);
@@ -152,12 +153,12 @@ impl<'a> Tour<'a> {
         }
         summary.input_keys = input.pairs.len() as u64;
         let (keys, elapsed) = (thousands(summary.input_keys as f64), started.elapsed().as_secs_f64());
-        self.run.out.result(true, "loaded", &format!("{keys} keys in {elapsed:.1} s: {}, plus key=10", input.title));
+        self.run.out.result(true, "loaded", &format!("{keys} keys in {elapsed:.2} s: {}", input.title));
 
         let (mismatches, elapsed) = self.read_back().await;
         summary.input_mismatches = mismatches;
         let message = match mismatches {
-            0 => format!("{keys} keys in {elapsed:.1} s; all match the input"),
+            0 => format!("{keys} keys in {elapsed:.2} s; all match the input"),
             _ => format!("{mismatches} of {keys} keys do not match the input"),
         };
         self.run.out.result(mismatches == 0, "read back", &message);
@@ -211,7 +212,7 @@ impl<'a> Tour<'a> {
             "measured",
             &format!("{BATCH} keys per call, 100-byte values, all nodes and the client on one machine:"),
         );
-        self.run.out.details(&report.to_string());
+        self.run.out.details(&summary::bench_table(&report));
         summary.bench = Some(report);
         Ok(())
     }
@@ -237,10 +238,9 @@ impl<'a> Tour<'a> {
         sleep(WRITE_DURATION).await;
 
         let FailoverTimes { median, max, unrecovered, .. } = &summary.failover_ms;
-        let marker = summary.key.as_deref().unwrap_or("no value");
         let message = match unrecovered.len() {
             0 => {
-                format!("its shards accept writes again: median {median:.0} ms, max {max:.0} ms; `key` holds {marker}")
+                format!("its shards have new leaders; time until each accepted writes again (median {median:.0} ms):")
             }
             shards => format!("{shards} shards elected no new leader"),
         };
@@ -248,7 +248,7 @@ impl<'a> Tour<'a> {
         for (shard, time) in times.into_iter().filter(|(shard, _)| led.contains(shard)) {
             let (shard, ms) = (shard.to_string(), millis(time));
             let width = (ms / max.max(1.0) * 30.0).round() as usize;
-            out.details(&format!("{shard:<6} {} {ms:.0} ms", "\u{2588}".repeat(width.max(1))));
+            out.details(&format!("shard {shard:<6} {} {ms:.0} ms", "\u{2588}".repeat(width.max(1))));
         }
         Ok(victim)
     }
@@ -315,9 +315,9 @@ impl<'a> Tour<'a> {
         summary.stale_reads = self.probes.stale_reads.get();
         let keys = format!("{} acknowledged keys", thousands(summary.acknowledged as f64));
         let message = match (lost, unknown + rejected) {
-            (0, 0) => format!("{keys} in {elapsed:.1} s: none lost; every write was acknowledged"),
+            (0, 0) => format!("{keys} in {elapsed:.2} s: none lost; every write was acknowledged"),
             (0, _) => format!(
-                "{keys} in {elapsed:.1} s: none lost; {unknown} writes had an unknown outcome ({unknown_applied} of \
+                "{keys} in {elapsed:.2} s: none lost; {unknown} writes had an unknown outcome ({unknown_applied} of \
                  them were applied), {rejected} were rejected"
             ),
             _ => {
@@ -374,12 +374,14 @@ impl<'a> Tour<'a> {
         summary.heal_ms = millis(elapsed);
         admin.apply(Command::Remove(victim)).await.context("cannot remove the destroyed node")?;
         let message = format!(
-            "all {} shards have {} replicas again after {:.1} s (with --replace-after {REPLACE_AFTER:?}; default: 10m)",
+            "all {} shards have {} replicas again after {:.1} s",
             summary.shards,
             summary.replicas,
             elapsed.as_secs_f64(),
         );
         run.out.result(true, "healed", &message);
+        let wait = REPLACE_AFTER.as_secs();
+        run.out.details(&format!("The cluster first waited {wait} s for the node. By default, it waits 10 minutes."));
         Ok(())
     }
 }

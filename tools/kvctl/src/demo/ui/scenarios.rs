@@ -8,18 +8,21 @@ use tokio::sync::watch;
 
 use crate::demo::cluster::{Action, Demo};
 use crate::demo::lock;
+use crate::demo::pace::Control;
 use crate::demo::runner::Runner;
 use crate::demo::scenarios::guided::{self, CATALOG, Id};
 use crate::demo::transcript::{Step, Transcript};
 use crate::monitor::dashboard::{EventKind, Severity};
 
 /// The reason for refusing an action or a second scenario.
-pub const BUSY: &str = "A scenario is running. Wait for it, or end it with Heal.";
+pub const BUSY: &str = "A scenario is running. Let it finish, or end it with Heal.";
 
 /// The body of a request.
 #[derive(Debug, Deserialize)]
-pub struct Start {
-    id: Id,
+#[serde(untagged, expecting = "expected the `id` of a scenario, or a `control`: pause, resume or step")]
+pub enum Body {
+    Start { id: Id },
+    Control { control: Control },
 }
 
 /// One run of a scenario.
@@ -52,12 +55,18 @@ pub fn catalog() -> Value {
 }
 
 impl Scenarios {
-    /// Starts a scenario unless one is running, and returns the body of the reply.
-    pub fn start(&self, Start { id }: Start) -> Value {
+    /// Starts a scenario or controls the one that is running, and returns the body of the reply.
+    pub fn post(&self, body: Body) -> Value {
         let mut latest = lock(&self.latest);
-        if latest.as_ref().is_some_and(|run| run.state == State::Running) {
-            return json!({"ok": false, "message": BUSY});
-        }
+        let id = match (body, latest.as_ref().filter(|run| run.state == State::Running)) {
+            (Body::Start { id }, None) => id,
+            (Body::Start { .. }, Some(_)) => return json!({"ok": false, "message": BUSY}),
+            (Body::Control { .. }, None) => return json!({"ok": false, "message": "No scenario is running."}),
+            (Body::Control { control }, Some(run)) => {
+                run.steps.pace.control(control);
+                return json!({"ok": true, "message": "Changed the pace of the scenario."});
+            }
+        };
         *latest = Some(Run { id, state: State::Running, steps: Arc::default() });
         self.wanted.send_replace(Some(id));
         json!({"ok": true, "message": format!("Started the scenario \"{}\".", CATALOG[id as usize].1)})
@@ -74,7 +83,10 @@ impl Scenarios {
 
     /// Returns the `scenario` of the page's state.
     pub fn latest(&self) -> Value {
-        let shown = |run: &Run| json!({"id": run.id, "state": run.state, "steps": run.steps.to_page()});
+        let shown = |Run { id, state, steps }: &Run| {
+            // The pace is read first, so a scenario that waits already has the step at which it waits.
+            json!({"id": id, "state": state, "pace": steps.pace.state(), "steps": steps.to_page()})
+        };
         lock(&self.latest).as_ref().map_or(Value::Null, shown)
     }
 

@@ -90,10 +90,20 @@ impl Page {
         wait_for(|| self.state()["demo"].take(), is_done)
     }
 
-    /// Waits until the scenario has ended, and returns its steps. It must have succeeded, and repaired its faults.
+    /// Steps through the scenario, and returns its steps. It must have succeeded, and repaired its faults.
     #[track_caller]
     pub fn wait_for_scenario(&self) -> Value {
-        let mut demo = self.wait(|demo| demo["scenario"]["state"] != "running");
+        let press = |control: &str| {
+            self.post("scenario", &json!({ "control": control }));
+            self.wait(|demo| demo["scenario"]["state"] != "running" || demo["scenario"]["pace"]["is_waiting"] == true)
+        };
+        let shown = |demo: &Value| column(&demo["scenario"]["steps"], "text").len();
+        let mut demo = press("pause");
+        while demo["scenario"]["state"] == "running" {
+            let before = shown(&demo);
+            demo = press("step");
+            assert_eq!(shown(&demo), before + usize::from(demo["scenario"]["state"] != "done"), "{demo:#}");
+        }
         assert_eq!(demo["scenario"]["state"], "done", "{:#}", demo["scenario"]);
         assert!(column(&demo["nodes"], "process").iter().all(|process| process == "running"), "{demo}");
         assert_eq!((&demo["cut_links"], &demo["verdict"]["lost"]), (&json!([]), &json!(0)));
@@ -103,7 +113,7 @@ impl Page {
     /// Runs kvctl on the demo's cluster, and returns whether it has succeeded.
     pub fn kvctl(&self, line: &str) -> bool {
         let mut command = Command::new(env!("CARGO_BIN_EXE_kvctl"));
-        command.env("RINGKV_SEEDS", &self.seeds).args(line.split(' ')).output().unwrap().status.success()
+        command.args(["--seeds", &self.seeds]).args(line.split(' ')).output().unwrap().status.success()
     }
 
     /// Sends `signal` to the demo, and waits until all its nodes have exited. Returns the demo's exit code.

@@ -24,10 +24,11 @@ fn page_controls_a_cluster_and_its_checker_catches_a_canary() {
     console_works_on_each_eventual_type(&page);
     strong_key_survives_its_leader(&page);
     links_are_cut_and_restored(&page);
+    assert_eq!(column(&page.state()["nodes"], "name"), column(&page.state()["nodes"], "id"));
 
     // The scenario starts from a cluster without a running node.
-    ["kill A", "pause B", "kill C"].iter().for_each(|words| drop(page.action(words)));
-    assert_eq!(page.try_action("drain A")["ok"], false);
+    ["kill n1", "pause n2", "kill n3"].iter().for_each(|words| drop(page.action(words)));
+    assert_eq!(page.try_action("drain n1")["ok"], false);
     assert_eq!(page.post("scenario", &json!({"id": "cart"}))["ok"], true);
     let results = Value::from(column(&page.wait_for_scenario(), "result"));
     assert!(results.as_array().unwrap().iter().any(|result| texts(result) == ["eggs", "milk"]), "{results:#}");
@@ -41,7 +42,7 @@ fn page_controls_a_cluster_and_its_checker_catches_a_canary() {
     };
     let verdict = wait_for(discard, |verdict| verdict["state"] == "lost");
     assert!(verdict["detail"].as_str().unwrap().contains("write/"), "{verdict}");
-    page.action("pause A");
+    page.action("pause n1");
     assert_eq!(page.stop(Signal::INT), Some(1));
     assert_eq!(page.last_verdict()["state"], "lost");
 }
@@ -65,7 +66,8 @@ fn invalid_requests_are_explained(page: &Page) {
     for (route, body) in [("action", r#"{"action": "kill"}"#), ("scenario", r#"{"id": "x"}"#), ("request", "[")] {
         assert_eq!(page.http(&format!("POST /api/{route}"), &page.credentials(), body).0, 400);
     }
-    for words in ["kill n9", "restart A", "resume A", "rejoin A", "cut A A", "restore A B", "drain A"] {
+    assert_eq!(page.post("scenario", &json!({"control": "step"}))["ok"], false);
+    for words in ["kill n9", "restart n1", "resume n1", "rejoin n1", "cut n1 n1", "restore n1 n2", "drain n1"] {
         assert_eq!(page.try_action(words)["ok"], false, "{words}");
     }
     for (keyspace, field, value, cause) in [
@@ -113,7 +115,8 @@ fn console_works_on_each_eventual_type(page: &Page) {
 fn strong_key_survives_its_leader(page: &Page) {
     let request = |op, key, value| page.request(json!({"op": op, "keyspace": "default", "key": key, "value": value}));
     let (key, html) = ("<img src=x onerror=alert(1)>", "</script><b>\"é\"</b>");
-    request("put", r"\x00\xff", r"\xfe<\x1b");
+    let command = request("put", r"\x00\xff", r"\xfe<\x1b")["command"].take();
+    assert!(command.as_str().unwrap().ends_with(r"kvctl put '\x00\xff' -"), "{command}");
     let binary = json!([{"text": r"\xfe<\x1b", "is_binary": true, "bytes": 3}]);
     assert_eq!(request("get", r"\x00\xFF", "")["values"], binary);
     request("delete", r"\x00\xff", "");
@@ -134,25 +137,25 @@ fn strong_key_survives_its_leader(page: &Page) {
 }
 
 fn links_are_cut_and_restored(page: &Page) {
-    assert!(page.action("cut n1 n2").contains("iptables -I INPUT -s B"));
-    page.action("isolate C");
+    assert!(page.action("cut n1 n2").contains("iptables -I INPUT -s n2"));
+    page.action("isolate n3");
     assert_eq!(page.state()["demo"]["cut_links"], json!([["n1", "n2"], ["n1", "n3"], ["n2", "n3"]]));
-    let put = json!({"op": "put", "keyspace": "sessions", "key": "alone", "via": "C", "w": 2});
+    let put = json!({"op": "put", "keyspace": "sessions", "key": "alone", "via": "n3", "w": 2});
     let report = wait_for(|| page.post("request", &put), |report| report["outcome"] == "applied");
     assert!(
         report["ok"] == false && steps(&report, "replica", "ok").iter().all(|step| step["node"] == "n3"),
         "{report}"
     );
-    ["rejoin C", "restore B A", "pause A", "resume A"].iter().for_each(|words| drop(page.action(words)));
+    ["rejoin n3", "restore n2 n1", "pause n1", "resume n1"].iter().for_each(|words| drop(page.action(words)));
     assert_eq!(page.state()["demo"]["cut_links"], json!([]));
 }
 
 #[test]
-#[ignore = "takes about a minute, because each scenario leaves time to read its steps"]
+#[ignore = "runs all scenarios, which takes up to a minute"]
 fn scenarios_and_membership_changes_lose_nothing() {
     let mut page = Page::start();
     // A node joins although every node has a cut link, and the isolated node stays isolated.
-    page.action("isolate A");
+    page.action("isolate n1");
     page.action("add");
     page.wait(|demo| demo["cut_links"] == json!([["n1", "n2"], ["n1", "n3"], ["n1", "n4"]]));
     for id in ["leader-dies", "minority-leader", "stale-read", "cart", "join"] {
@@ -161,12 +164,13 @@ fn scenarios_and_membership_changes_lose_nothing() {
     }
     assert_eq!(page.post("scenario", &json!({"id": "stale-read"}))["ok"], true);
     assert_eq!(page.post("scenario", &json!({"id": "cart"}))["ok"], false);
-    assert_eq!(page.try_action("kill A")["ok"], false);
+    assert_eq!(page.try_action("kill n1")["ok"], false);
     page.action("heal");
     page.wait(|demo| demo["scenario"]["state"] == "failed");
 
-    wait_for(|| page.try_action("drain A"), |reply| reply["ok"] == true);
-    let demo = page.wait(|demo| column(&demo["nodes"], "name") == ["B", "C", "D", "E"]);
+    wait_for(|| page.try_action("drain n1"), |reply| reply["ok"] == true);
+    let demo = page.wait(|demo| column(&demo["nodes"], "name") == ["n2", "n3", "n4", "n5"]);
+    assert_eq!(column(&demo["nodes"], "id"), column(&demo["nodes"], "name"));
     assert_eq!(demo["verdict"]["state"], "ok");
 
     // The canary of the sets.
@@ -175,6 +179,6 @@ fn scenarios_and_membership_changes_lose_nothing() {
         page.state()["demo"]["verdict"].take()
     };
     wait_for(discard, |verdict| verdict["detail"].as_str().is_some_and(|detail| detail.contains("set/")));
-    page.action("pause B");
+    page.action("pause n2");
     assert_eq!(page.stop(Signal::KILL), None);
 }

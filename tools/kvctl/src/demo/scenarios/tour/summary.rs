@@ -78,6 +78,18 @@ pub fn millis(duration: Duration) -> f64 {
     (duration.as_secs_f64() * 10_000.0).round() / 10.0
 }
 
+/// Returns the benchmark's throughput and latency. Its probes of the machine are only in the JSON.
+pub fn bench_table(report: &kvload::Report) -> String {
+    let mut table = crate::output::table(["", "keys/s", "median call", "99% of calls within", "errors"]);
+    for phase in &report.phases {
+        let [median, p99] = [phase.latency_us.p50, phase.latency_us.p99].map(kvload::micros);
+        let (rate, errors) = (kvload::thousands(phase.keys_per_s), phase.errors.total().to_string());
+        table.add_row([phase.phase.clone(), rate, median, p99, errors]);
+    }
+    table.column_iter_mut().skip(1).for_each(|column| column.set_cell_alignment(comfy_table::CellAlignment::Right));
+    table.trim_fmt()
+}
+
 impl FailoverTimes {
     /// Summarizes per-shard times. `None` marks a shard that did not recover.
     pub fn new(times: impl IntoIterator<Item = (String, Option<Duration>)>) -> FailoverTimes {
@@ -171,6 +183,14 @@ mod tests {
             assert!(!failure.passed(), "{failure:?}");
             assert!(failure.verdict().contains("FAILED"), "{failure:?}");
         }
+    }
+
+    #[test]
+    fn benchmark_has_one_row_per_phase() {
+        let report = include_str!("../../../../../kvbench/src/report/stored-report.json");
+        let report: kvload::Report = serde_json::from_str(report).unwrap();
+        assert!(report.to_string().contains("hiccups"));
+        assert_eq!(bench_table(&report).lines().count(), 1 + report.phases.len());
     }
 
     #[test]

@@ -80,7 +80,7 @@ impl NodeTracker {
             let mut add = |class, text: &str| events.add(now_ms, class, format!("{id} {text}"), Some(id), &[]);
             let (state, was_up) = before.remove(&id).unwrap_or_else(|| {
                 if !is_first {
-                    add((NodeJoined, Info), &format!("({}) has joined the cluster.", node.name));
+                    add((NodeJoined, Info), "has joined the cluster.");
                 }
                 (node.state, is_first.then_some(is_up))
             });

@@ -44,10 +44,21 @@ async function cartShowsBothSiblings(page) {
     await healthy(page);
     const [reply] = await Promise.all([page.waitForResponse('**/api/scenario'), page.click('[data-scenario=cart]')]);
     if (!(await reply.json()).ok) return false;
-    // The second snapshot was requested after the reply, and the page has rendered it when the third arrives.
-    for (let i = 0; i < 3; i++) await page.waitForResponse('**/api/state');
-    await page.waitForSelector('.progress:not([data-state=running])');
-    return page.locator('#scenario-steps .values:has(.data:text-is("eggs")):has(.data:text-is("milk"))').count();
+    const pressAndWait = async (label) => {
+      const target = `#scenario-controls button:text-is("${label}")`;
+      await Promise.all([page.waitForResponse('**/api/scenario'), page.click(target)]);
+      // The second snapshot was requested after the reply, and the page has rendered it when the third arrives.
+      for (let i = 0; i < 3; i++) await page.waitForResponse('**/api/state');
+      return page.getAttribute('.progress:not([data-state=running])', 'data-state');
+    };
+    let state = await pressAndWait('Pause');
+    assert.ok((await page.locator('#scenario-steps').boundingBox()).width > page.viewportSize().width / 3);
+    while (state === 'paused') state = await pressAndWait('Next step');
+    const both = '#scenario-steps .values:has(.data:text-is("eggs")):has(.data:text-is("milk")):visible';
+    const count = await page.locator(both).count();
+    await page.click('#scenario-controls button:text-is("Close")');
+    await page.waitForSelector('#console');
+    return count;
   });
 }
 
