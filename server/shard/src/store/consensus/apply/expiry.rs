@@ -24,8 +24,14 @@ use ringkv_wire::version;
 use std::collections::BTreeMap;
 
 /// The limits of the timers of one entry.
-const PAGE: PageLimits =
-    PageLimits { rows: OPERATIONS_MAX, bytes: 64 << 10, records: 8192, keys_only: false, oversized_start: true };
+const PAGE: PageLimits = PageLimits {
+    rows: OPERATIONS_MAX,
+    bytes: 64 << 10,
+    records: 8192,
+    keys_only: false,
+    oversized_start: true,
+    reverse: false,
+};
 
 /// A leader's progress through the timers of its shard.
 #[derive(Default)]
