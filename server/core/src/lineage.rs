@@ -96,6 +96,9 @@ pub struct Lineage {
     wait_until_ns: u64,
     /// The peers that could still show that this boot began from an older copy.
     unheard: BTreeSet<StoreId>,
+    /// The last known boots of the peers, until one of them proves to have run since. While all were down, a node that
+    /// is no peer may have taken hints with writes that this directory lacks. Without such a node, this is `None`.
+    witness_boots: Option<BTreeSet<(StoreId, u32)>>,
     /// The first and the last of the recent refusals of each peer, boot ns.
     refusals: BTreeMap<StoreId, (u64, u64)>,
 }
@@ -112,6 +115,9 @@ impl Lineage {
         let peers = local.map.shards_on(self.me).flat_map(ShardInfo::stores);
         self.awaited = peers.filter(|peer| may_be_copy && peer.node != self.me.node).collect();
         self.unheard = self.awaited.clone();
+        let peer_nodes = BTreeSet::from_iter(self.awaited.iter().map(|peer| peer.node)).len();
+        let boots = self.record.seen.iter().filter(|it| self.awaited.contains(it.0)).map(|it| (*it.0, it.1.boot()));
+        self.witness_boots = (peer_nodes > 0 && peer_nodes + 1 < local.map.nodes.len()).then(|| boots.collect());
         (self.started_ns, self.wait_until_ns) = (local.now_ns, local.now_ns + START_WAIT_NS);
     }
 
@@ -145,7 +151,7 @@ impl Lineage {
     /// Returns whether the directory is known to be no older copy, because all peers have agreed with its history.
     #[inline]
     pub fn is_confirmed(&self) -> bool {
-        self.unheard.is_empty() && !self.record.follows_recovery
+        self.unheard.is_empty() && self.witness_boots.is_none() && !self.record.follows_recovery
     }
 
     /// Returns whether a history that a rollback has undone may have used IDs which the map shows as unused.
@@ -411,6 +417,7 @@ impl Lineage {
     fn accept(&mut self, local: Local<'_>, peer: StoreId, asked_ns: u64, greeting: &Greeting) -> Verdict {
         self.awaited.remove(&peer);
         self.unheard.remove(&peer);
+        self.witness_boots.take_if(|boots| boots.contains(&(peer, greeting.history.boot())));
         // A store that was away thus also refuses a copy that was made meanwhile.
         let others = self.third_parties(local.map, peer);
         for (store, history) in greeting.seen.iter().filter(|(store, _)| others.contains(store)) {

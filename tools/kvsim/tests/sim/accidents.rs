@@ -147,6 +147,31 @@ fn eventual_writes_before_and_after_the_rollback_of_a_lone_node_are_all_kept() {
     assert_eq!(outcome, Ok((8, 0)));
 }
 
+#[test]
+fn hinted_writes_outlast_a_rollback_that_no_owner_has_witnessed() {
+    let harness = Setup { shards: 1, owners: 2, ..setup(9) }.start();
+    let (cluster, owners) = (harness.cluster.clone(), harness.owners::<2>());
+    let lone = owners.iter().position(|&node| harness.shards_on(node).len() == 1).expect("an owner has no other shard");
+    let [copied, other] = [lone, 1 - lone].map(|at| harness.machine(owners[at]));
+    let lost = harness.run(async move {
+        let ledger = Scene::start(cluster.clone(), SimRng::new(1, Stream::Plan, 100)).await?.ledger;
+        cluster.kill(other, false);
+        let image = cluster.image(copied);
+        ledger.write_all().await?;
+        (0..9).for_each(|n| cluster.kill(n, false));
+        cluster.restore(copied, image);
+        [copied, other].into_iter().for_each(|n| cluster.start(n));
+        cluster.exec.sleep(3_000_000_000).await;
+        for _ in 0..4 {
+            ledger.write_some(1_000).await;
+        }
+        (0..9).for_each(|n| cluster.start(n));
+        settle(&cluster, |health| health.problems.is_empty()).await?;
+        Ok::<_, String>(ledger.lost_in(&cluster).await?.len())
+    });
+    assert_eq!(lost, Ok(0));
+}
+
 struct ZeroPositions;
 
 impl Flaw for ZeroPositions {
