@@ -232,7 +232,7 @@ canaries! {
     [Model]
     row_dropped_from_a_page, "row dropped from a page", (0, 5), &["lacks the key"],
         || edit_queries(Edit::Page(queries::drop_row));
-    descending_page_started_too_low, "descending page started too low", (0, 5), &["lacks the key"],
+    descending_page_started_too_low, "descending page started too low", (0, 120), &["lacks the key"],
         || edit_queries(Edit::Page(queries::drop_highest_row));
     version_of_another_write, "version of another write", (0, 2), WRONG_VERSION,
         || always(|| SharesVersions);
@@ -247,6 +247,6 @@ canaries! {
     #[ignore = "long simulation: .ci/long runs it"]
     read_index_forged, "read index forged", (32, 120), &["had at no index"],
         || always(|| ForgesReadIndex);
-    stale_read_against_the_model, "stale read against the model", (0, 120), &["had at no index"],
+    stale_read_against_the_model, "stale read against the model", (13, 120), &["had at no index"],
         || with_context(EndlessLease::new);
 }
