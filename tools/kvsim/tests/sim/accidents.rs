@@ -10,10 +10,11 @@ use ringkv_admin::health::{Cause, Verdict};
 use ringkv_core::raft::Role;
 use ringkv_shard::config::StoreLimits;
 use ringkv_storage::sst::block::compression::Compression;
-use ringkv_wire::eventual::Resolve;
+use ringkv_wire::eventual::{EventualSetting, Resolve};
 use ringkv_wire::ids::NodeId;
 use ringkv_wire::msg::admin::Command;
 use ringkv_wire::msg::heartbeat::StoreHeartbeat;
+use ringkv_wire::ring::hash::Routing;
 use std::rc::Rc;
 
 fn setup(nodes: usize) -> Setup {
@@ -149,15 +150,29 @@ fn eventual_writes_before_and_after_the_rollback_of_a_lone_node_are_all_kept() {
 
 #[test]
 fn hinted_writes_outlast_a_rollback_that_no_owner_has_witnessed() {
-    let harness = Setup { shards: 1, owners: 2, ..setup(9) }.start();
-    let (cluster, owners) = (harness.cluster.clone(), harness.owners::<2>());
-    let lone = owners.iter().position(|&node| harness.shards_on(node).len() == 1).expect("an owner has no other shard");
-    let [copied, other] = [lone, 1 - lone].map(|at| harness.machine(owners[at]));
+    let harness = Setup { nodes: 9, ..Setup::default() }.start();
+    let (name, routing) = ("lww".into(), Routing::Whole);
+    let eventual = Some(EventualSetting { resolve: Resolve::Lww, read_quorum: None, write_quorum: None });
+    harness.admin(Command::CreateKeyspace {
+        name,
+        routing,
+        replicas: Some(2),
+        shards: Some(4),
+        watch_ms: None,
+        eventual,
+    });
+    harness.settle();
+    let (cluster, map) = (harness.cluster.clone(), harness.cluster.map());
+    let pairs = map.shards.iter().filter(|shard| shard.replicas.len() == 2);
+    let mut pairs = pairs.flat_map(|shard| [[0, 1], [1, 0]].map(|order| order.map(|at| shard.replicas[at].store)));
+    let pair = pairs.find(|pair| map.shards_on(pair[0]).count() == 1).expect("an owner has no other shard");
+    let [copied, other] = pair.map(|store| harness.machine(store.node));
     let lost = harness.run(async move {
         let ledger = Scene::start(cluster.clone(), SimRng::new(1, Stream::Plan, 100)).await?.ledger;
         cluster.kill(other, false);
         let image = cluster.image(copied);
         ledger.write_all().await?;
+        assert!(cluster.views().iter().any(|view| view.eventual.hints > 0));
         (0..9).for_each(|n| cluster.kill(n, false));
         cluster.restore(copied, image);
         [copied, other].into_iter().for_each(|n| cluster.start(n));
@@ -167,9 +182,9 @@ fn hinted_writes_outlast_a_rollback_that_no_owner_has_witnessed() {
         }
         (0..9).for_each(|n| cluster.start(n));
         settle(&cluster, |health| health.problems.is_empty()).await?;
-        Ok::<_, String>(ledger.lost_in(&cluster).await?.len())
+        ledger.lost_in(&cluster).await
     });
-    assert_eq!(lost, Ok(0));
+    assert!(lost.as_ref().is_ok_and(Vec::is_empty), "the rollback of machine {copied} has lost {lost:?}");
 }
 
 struct ZeroPositions;
