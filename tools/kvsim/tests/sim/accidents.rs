@@ -177,9 +177,13 @@ fn hinted_writes_outlast_a_rollback_that_no_owner_has_witnessed() {
         cluster.restore(copied, image);
         [copied, other].into_iter().for_each(|n| cluster.start(n));
         cluster.exec.sleep(3_000_000_000).await;
-        for _ in 0..4 {
+        // The older copy coordinates these writes, and the other owner pulls them before the hints arrive.
+        cluster.kill(other, false);
+        for _ in 0..12 {
             ledger.write_some(1_000).await;
         }
+        cluster.start(other);
+        cluster.exec.sleep(5_000_000_000).await;
         (0..9).for_each(|n| cluster.start(n));
         settle(&cluster, |health| health.problems.is_empty()).await?;
         ledger.lost_in(&cluster).await
