@@ -22,14 +22,14 @@ pub struct Completion {
     pub keyspace: String,
 }
 
-/// What may stand at the cursor.
+/// The possible completions at the cursor.
 enum Expected {
     Words(Vec<String>),
     Keyspace,
     Key,
 }
 
-/// Returns what follows the words `before`, if it starts with `typed`.
+/// Returns the completions of `typed` after the words `before`.
 fn expected(before: &[&str], typed: &str) -> Expected {
     let own = [Command::new("use").arg(Arg::new("keyspace")), Command::new("exit")];
     let mut root = crate::Cli::command().subcommands(own);

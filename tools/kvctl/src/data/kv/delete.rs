@@ -1,4 +1,4 @@
-//! `kvctl del`: deletes keys, a prefix or a range, and reports what has existed.
+//! `kvctl del`: deletes keys, a prefix or a range, and reports the number of deleted keys.
 
 use std::process::ExitCode;
 

@@ -81,7 +81,7 @@ impl Expiries {
                 self.add(keyspace, expiry_ms);
                 continue;
             }
-            // The filters spare most writes a tombstone. The visible rows do not depend on what is cached.
+            // The filters spare most writes a tombstone. The visible rows do not depend on the cache.
             let mut may_exist = false;
             tree.multi_get_cached([LookupKey::new(rows, &current)], |found| may_exist = found != Lookup::Absent);
             if may_exist {
