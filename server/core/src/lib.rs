@@ -22,21 +22,15 @@
 //! runs the same code as the server, deterministically.
 
 pub mod access;
-pub mod change_log;
-pub mod clock;
-pub mod command;
+mod cluster;
 pub mod conditions;
 pub mod effects;
 pub mod eventual;
-pub mod freshness;
-pub mod gossip;
-pub mod leadership;
-pub mod lineage;
-pub mod lock_queue;
-pub mod meta;
-pub mod planner;
+mod integrity;
 pub mod raft;
-pub mod recovery;
-pub mod sessions;
+mod replica;
 pub mod space;
-pub mod verifier;
+
+pub use cluster::{gossip, leadership, meta, planner, recovery};
+pub use integrity::{clock, lineage, verifier};
+pub use replica::{change_log, command, freshness, lock_queue, sessions};

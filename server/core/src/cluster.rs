@@ -1,0 +1,7 @@
+//! Membership, placement and leadership: the decisions that concern several nodes.
+
+pub mod gossip;
+pub mod leadership;
+pub mod meta;
+pub mod planner;
+pub mod recovery;

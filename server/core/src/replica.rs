@@ -1,0 +1,7 @@
+//! The state that a replica keeps beside its Raft log, and the evaluation of its commands.
+
+pub mod change_log;
+pub mod command;
+pub mod freshness;
+pub mod lock_queue;
+pub mod sessions;

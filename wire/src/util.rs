@@ -1,0 +1,5 @@
+//! Helpers for decoding, prefetching and hashing.
+
+pub mod codec;
+pub mod prefetch;
+pub mod splitmix;
