@@ -1,12 +1,12 @@
 //! Checks that the format documents agree with the code.
 //!
-//! `wire/PROTOCOL.md` must state every constant of `wire/src/limits.rs`. Every magic string in `wire/PROTOCOL.md` and
-//! `storage/FORMAT.md` must occur in the source of the same crate.
+//! `wire/PROTOCOL.md` must state every constant of `wire/src/types/limits.rs`. Every magic string in
+//! `wire/PROTOCOL.md` and `storage/FORMAT.md` must occur in the source of the same crate.
 
 use crate::tree::File;
 use crate::{Finding, Tree};
 
-const LIMITS: &str = "wire/src/limits.rs";
+const LIMITS: &str = "wire/src/types/limits.rs";
 const PROTOCOL: &str = "wire/PROTOCOL.md";
 const FORMAT: &str = "storage/FORMAT.md";
 
