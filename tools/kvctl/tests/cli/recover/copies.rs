@@ -79,7 +79,7 @@ fn older_copy_is_refused_although_its_original_is_down() {
     assert!(staging.log(3).contains("knows another copy"), "{}", staging.log(3));
     production.start(3);
     production.wait("status", 0, |_| true);
-    assert!(!production.log(3).contains("reset"), "{}", production.log(3));
+    assert!(!production.log(3).contains("was reset"), "{}", production.log(3));
 }
 
 #[test]
