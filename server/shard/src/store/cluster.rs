@@ -150,7 +150,7 @@ impl<H: Host> ClusterHandler<'_, H> {
     pub(super) fn receive_meta_message(&mut self, now: Now, from: StoreId, message: MetaMessage) {
         // A copy of the cluster has its own maps and its own leader. The real leader announces every real move.
         let may_mislead = matches!(message, MetaMessage::Map(_) | MetaMessage::Leader(_))
-            && self.cluster.reporter.has_other_leader(from)
+            && self.cluster.reporter.has_leader()
             && self.integrity.lineage.is_unverified(&self.env.map, from);
         if self.env.failed.is_none() && from != self.env.config.id && !may_mislead {
             self.on_meta_message(now, from, message);

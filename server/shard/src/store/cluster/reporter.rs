@@ -41,9 +41,9 @@ impl Reporter {
         self.leader
     }
 
-    /// Returns whether the store can expect new maps from a meta leader other than `peer`.
-    pub(super) fn has_other_leader(&self, peer: StoreId) -> bool {
-        self.leader != Some(peer) && self.misses <= LOST_AFTER_MISSES
+    /// Returns whether the store can expect new maps from its meta leader.
+    pub(super) fn has_leader(&self) -> bool {
+        self.misses <= LOST_AFTER_MISSES
     }
 
     pub(crate) fn report_now(&mut self) {
