@@ -51,6 +51,8 @@ pub struct Greeting {
     pub receiver_address: u32,
     /// The boot of the receiver's store that answers the sender now, or 0.
     pub running_boot: u32,
+    /// The last boot of the receiver's store that the sender has accepted since its own start, or 0.
+    pub accepted_boot: u32,
     /// Whether the sender's map has the address that the sender advertises.
     pub is_listed: bool,
     /// Whether the sender is starting, and still waits for an answer from `receiver_address`.
@@ -114,7 +116,9 @@ impl Greeting {
     /// Appends the encoded greeting to `out`.
     pub fn encode(&self, out: &mut Vec<u8>) {
         out.put_u64(self.epoch);
-        [self.address, self.receiver_address, self.running_boot].into_iter().for_each(|field| out.put_u32(field));
+        [self.address, self.receiver_address, self.running_boot, self.accepted_boot]
+            .into_iter()
+            .for_each(|field| out.put_u32(field));
         out.put(&[self.is_listed, self.is_waiting, self.awaits_reset, self.rollback.is_some()].map(u8::from));
         self.history.encode(out);
         put_list(&self.seen, out, |(store, history), out| {
@@ -138,6 +142,7 @@ impl Greeting {
     pub fn decode(body: Bytes) -> Result<Greeting, WireError> {
         let mut r = Reader::new(body);
         let (epoch, address, receiver_address, running_boot) = (r.u64()?, r.u32()?, r.u32()?, r.u32()?);
+        let accepted_boot = r.u32()?;
         let mut flag = || decode_variant(&mut r, "greeting flag", [false, true], u8::from);
         let (is_listed, is_waiting, awaits_reset, has_rollback) = (flag()?, flag()?, flag()?, flag()?);
         let history = History::decode(&mut r)?;
@@ -154,6 +159,7 @@ impl Greeting {
             address,
             receiver_address,
             running_boot,
+            accepted_boot,
             is_listed,
             is_waiting,
             awaits_reset,

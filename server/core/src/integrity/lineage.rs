@@ -96,9 +96,9 @@ pub struct Lineage {
     wait_until_ns: u64,
     /// The peers that could still show that this boot began from an older copy.
     unheard: BTreeSet<StoreId>,
-    /// The last known boots of the peers, until one of them proves to have run since. While all were down, a node that
-    /// is no peer may have taken hints with writes that this directory lacks. Without such a node, this is `None`.
-    witness_boots: Option<BTreeSet<(StoreId, u32)>>,
+    /// Whether a node that is no peer may hold hints with writes that this directory lacks. That is ruled out if the
+    /// directory's last boot has shut down, and a peer has seen no boot after it.
+    may_lack_hinted_writes: bool,
     /// The first and the last of the recent refusals of each peer, boot ns.
     refusals: BTreeMap<StoreId, (u64, u64)>,
 }
@@ -116,8 +116,7 @@ impl Lineage {
         self.awaited = peers.filter(|peer| may_be_copy && peer.node != self.me.node).collect();
         self.unheard = self.awaited.clone();
         let peer_nodes = BTreeSet::from_iter(self.awaited.iter().map(|peer| peer.node)).len();
-        let boots = self.record.seen.iter().filter(|it| self.awaited.contains(it.0)).map(|it| (*it.0, it.1.boot()));
-        self.witness_boots = (peer_nodes > 0 && peer_nodes + 1 < local.map.nodes.len()).then(|| boots.collect());
+        self.may_lack_hinted_writes = peer_nodes > 0 && peer_nodes + 1 < local.map.nodes.len();
         (self.started_ns, self.wait_until_ns) = (local.now_ns, local.now_ns + START_WAIT_NS);
     }
 
@@ -151,12 +150,17 @@ impl Lineage {
     /// Returns whether the directory is known to be no older copy, because all peers have agreed with its history.
     #[inline]
     pub fn is_confirmed(&self) -> bool {
-        self.unheard.is_empty() && self.witness_boots.is_none() && !self.record.follows_recovery
+        self.unheard.is_empty() && !self.may_lack_hinted_writes && !self.record.follows_recovery
     }
 
     /// Returns whether a history that a rollback has undone may have used IDs which the map shows as unused.
     pub fn doubts_ids(&self) -> bool {
         !self.unheard.is_empty() || self.record.rollback.is_some() || self.record.doubted_epoch > 0
+    }
+
+    /// Records that the store shuts down at `position`, so that the next boot can keep its actors.
+    pub fn on_shutdown(&mut self, position: u64) {
+        self.change_urgently().shutdown_position = Some(position);
     }
 
     /// Records the jump of the system clock that the store ignores.
@@ -187,11 +191,10 @@ impl Lineage {
     }
 
     /// Returns whether `peer` may belong to a copy of the cluster although its greeting was accepted. That is so if
-    /// only this store is at its listed address, and the two know no history of each other.
+    /// only this store is at its listed address.
     pub fn is_unverified(&self, map: &ClusterMap, peer: StoreId) -> bool {
         self.contacts.get(&peer).is_some_and(|contact| contact.address != listed_address(map, peer))
             && listed_address(map, self.me) == self.address
-            && self.shared(map, peer).next().is_none()
     }
 
     fn running(&self, now_ns: u64, peer: StoreId) -> Option<&History> {
@@ -222,6 +225,7 @@ impl Lineage {
             address: self.address,
             receiver_address: listed_address(local.map, peer),
             running_boot: self.running(local.now_ns, peer).map_or(0, History::boot),
+            accepted_boot: self.boot_of(peer),
             is_listed: listed_address(local.map, self.me) == self.address,
             is_waiting: self.awaited.contains(&peer),
             awaits_reset: local.awaits_reset,
@@ -416,8 +420,9 @@ impl Lineage {
 
     fn accept(&mut self, local: Local<'_>, peer: StoreId, asked_ns: u64, greeting: &Greeting) -> Verdict {
         self.awaited.remove(&peer);
-        self.unheard.remove(&peer);
-        self.witness_boots.take_if(|boots| boots.contains(&(peer, greeting.history.boot())));
+        if self.unheard.remove(&peer) && self.record.complete_boot == Some(greeting.accepted_boot) {
+            self.may_lack_hinted_writes = false;
+        }
         // A store that was away thus also refuses a copy that was made meanwhile.
         let others = self.third_parties(local.map, peer);
         for (store, history) in greeting.seen.iter().filter(|(store, _)| others.contains(store)) {

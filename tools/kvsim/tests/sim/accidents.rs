@@ -86,6 +86,36 @@ fn cluster_of_copies_does_not_pass_its_map_to_the_node_that_it_lacks() {
 }
 
 #[test]
+fn copies_that_have_evacuated_the_missing_node_do_not_pass_their_map_to_it() {
+    for killed in 1..4 {
+        let harness = Setup { nodes: 4, shards: 4, replace_after_ms: 3_000, ..Setup::default() }.start();
+        let cluster = harness.cluster.clone();
+        harness.run(async move {
+            Scene::start(cluster.clone(), SimRng::new(1, Stream::Plan, 100)).await.unwrap();
+            // Only the copy of an idle store continues the history that the peers know.
+            cluster.exec.sleep(30_000_000_000).await;
+            let (staging, before) = (cluster.staging(true), cluster.map());
+            let set_cut = |is_cut| cluster.set_cut_from(staging.nodes.iter().map(|node| node.machine), is_cut);
+            set_cut(true);
+            (1..4).for_each(|n| staging.restore(n, cluster.image(n)));
+            (1..4).for_each(|n| staging.start(n));
+            cluster.exec.sleep(15_000_000_000).await;
+            assert_eq!(staging.map().replica_count(NodeId(1)), 0);
+            set_cut(false);
+            cluster.exec.sleep(4_000_000_000).await;
+            cluster.kill(killed, false);
+            cluster.exec.sleep(8_000_000_000).await;
+            for view in cluster.views() {
+                assert!(view.map.nodes.iter().zip(&before.nodes).all(|(a, b)| a.address == b.address), "{killed}");
+            }
+            cluster.start(killed);
+            (1..4).for_each(|n| staging.kill(n, false));
+            settle(&cluster, |health| health.problems.is_empty()).await.unwrap();
+        });
+    }
+}
+
+#[test]
 fn node_that_a_cluster_of_copies_has_removed_keeps_running() {
     let harness = Setup { nodes: 4, shards: 4, ..Setup::default() }.start();
     let cluster = harness.cluster.clone();
@@ -148,8 +178,8 @@ fn eventual_writes_before_and_after_the_rollback_of_a_lone_node_are_all_kept() {
     assert_eq!(outcome, Ok((8, 0)));
 }
 
-#[test]
-fn hinted_writes_outlast_a_rollback_that_no_owner_has_witnessed() {
+/// Rolls back an owner that has made hinted writes while it was cut off from its only peer.
+fn roll_back_hinted_writes(does_peer_restart: bool) {
     let harness = Setup { nodes: 9, ..Setup::default() }.start();
     let (name, routing) = ("lww".into(), Routing::Whole);
     let eventual = Some(EventualSetting { resolve: Resolve::Lww, read_quorum: None, write_quorum: None });
@@ -169,11 +199,22 @@ fn hinted_writes_outlast_a_rollback_that_no_owner_has_witnessed() {
     let [copied, other] = pair.map(|store| harness.machine(store.node));
     let lost = harness.run(async move {
         let ledger = Scene::start(cluster.clone(), SimRng::new(1, Stream::Plan, 100)).await?.ledger;
-        cluster.kill(other, false);
+        let set_cut = |is_cut| {
+            cluster.set_cut_from([cluster.nodes[other].machine].into_iter(), is_cut);
+            // The client must not reach the peer either.
+            cluster.pause(other, is_cut);
+        };
+        cluster.shutdown(copied).await;
+        cluster.exec.sleep(20_000_000_000).await;
         let image = cluster.image(copied);
+        cluster.start(copied);
+        cluster.exec.sleep(500_000_000).await;
+        set_cut(true);
         ledger.write_all().await?;
         assert!(cluster.views().iter().any(|view| view.eventual.hints > 0));
-        (0..9).for_each(|n| cluster.kill(n, false));
+        (0..9).filter(|&n| n != other || does_peer_restart).for_each(|n| cluster.kill(n, true));
+        cluster.exec.sleep(20_000_000_000).await;
+        set_cut(false);
         cluster.restore(copied, image);
         [copied, other].into_iter().for_each(|n| cluster.start(n));
         cluster.exec.sleep(3_000_000_000).await;
@@ -189,6 +230,16 @@ fn hinted_writes_outlast_a_rollback_that_no_owner_has_witnessed() {
         ledger.lost_in(&cluster).await
     });
     assert!(lost.as_ref().is_ok_and(Vec::is_empty), "the rollback of machine {copied} has lost {lost:?}");
+}
+
+#[test]
+fn hinted_writes_outlast_a_rollback_that_no_owner_has_witnessed() {
+    roll_back_hinted_writes(true);
+}
+
+#[test]
+fn hinted_writes_outlast_a_rollback_while_the_other_owner_was_cut_off() {
+    roll_back_hinted_writes(false);
 }
 
 struct ZeroPositions;

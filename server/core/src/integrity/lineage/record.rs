@@ -35,6 +35,11 @@ pub struct Record {
     pub to_keep: BTreeSet<ReplicaName>,
     /// The epoch of a map that may belong to an undone history, or 0. The store must not pass that map on.
     pub doubted_epoch: u64,
+    /// The position at which the last boot began a requested shutdown.
+    pub(super) shutdown_position: Option<u64>,
+    /// The ID of the previous boot, if the directory holds its writes up to its shutdown.
+    #[serde(skip)]
+    pub(super) complete_boot: Option<u32>,
     /// Whether this boot is the first after an offline recovery, whose directories may be copies of different ages.
     #[serde(skip)]
     pub(super) follows_recovery: bool,
@@ -44,6 +49,7 @@ impl Record {
     /// Adds a boot of `store`, whose WAL has ended at `last_batch`. The record must be saved before any greeting.
     pub fn begin_boot(&mut self, store: StoreId, map: &ClusterMap, last_batch: u64, random: u64) {
         self.follows_recovery = ![[0; 16], map.cluster.0].contains(&self.cluster);
+        self.complete_boot = self.shutdown_position.take().filter(|it| *it <= last_batch).map(|_| self.history.boot());
         // An offline recovery has chosen among the histories.
         if std::mem::replace(&mut self.cluster, map.cluster.0) != map.cluster.0 {
             (self.seen, self.served, self.rollback, self.unjudged, self.doubted_epoch) = Default::default();

@@ -117,3 +117,23 @@ fn conflicting_logs_never_meet_and_a_majority_remains() {
         assert!(verdicts.contains(&verdict), "{verdict:?}");
     }
 }
+
+#[test]
+fn actors_are_kept_only_after_a_shutdown_that_no_other_boot_has_followed() {
+    let mut map = founded();
+    map.shards.iter_mut().for_each(|shard| shard.replicas.retain(|replica| replica.store != id(2)));
+    let local = Local { now_ns: 0, map: &map, position: 9, awaits_reset: false };
+    let peer = Lineage::new(id(1), &map.nodes[1].address, Record::default()).greeting(local, id(0));
+    let is_confirmed = |(shutdown_position, accepted_boot)| {
+        let mut record = Record::default();
+        record.begin_boot(id(0), &map, 0, 71);
+        record.shutdown_position = shutdown_position;
+        record.begin_boot(id(0), &map, 8, 72);
+        let mut store = Lineage::new(id(0), &map.nodes[0].address, record);
+        store.start(local);
+        store.on_greeting(local, id(1), 0, &Greeting { accepted_boot, ..peer.clone() });
+        store.is_confirmed()
+    };
+    assert!(is_confirmed((Some(8), 71)));
+    assert_eq!([(None, 71), (Some(9), 71), (Some(8), 0), (Some(8), 99)].map(is_confirmed), [false; 4]);
+}

@@ -41,6 +41,8 @@ impl<H: Host> Store<H> {
             if self.env.stop_by_ns.is_none() {
                 self.env.stop_by_ns = Some(now.boot_ns + HANDOVER_NS);
                 self.record_commits();
+                self.integrity.lineage.on_shutdown(self.wal.storage.durable_batch());
+                self.integrity().follow_record(now);
             }
             self.health().transfer_all_leaderships(now);
         }
