@@ -134,9 +134,9 @@ impl NodeInfo {
         NodeProfile { name, incarnation, address, client_address, weight, rack, stores, versions }
     }
 
-    /// Returns the node's ID and name for a message, as in `n4 (db4)`.
+    /// Returns the node's ID and name for a message, as in `n4 (db4)`, or only one of them if they are equal.
     pub fn label(&self) -> String {
-        format!("{} ({})", self.id, self.name)
+        if self.name == self.id.to_string() { self.name.clone() } else { format!("{} ({})", self.id, self.name) }
     }
 
     /// Returns the address at which clients reach the node.

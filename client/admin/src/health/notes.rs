@@ -58,7 +58,7 @@ pub fn node_note(map: &ClusterMap, node: &NodeInfo, answers: bool) -> Option<Str
         }
         _ => return None,
     };
-    Some(format!("{} {text}", if node.name == id.to_string() { id.to_string() } else { node.label() }))
+    Some(format!("{} {text}", node.label()))
 }
 
 #[cfg(test)]
