@@ -23,6 +23,7 @@ use crate::checker::excuses::Excuse;
 use crate::model::Model;
 use crate::report::counters::assert_known;
 use crate::report::events::Events;
+use crate::world::clock::{NODE_OFFSET_MS_MAX, true_wall_ms};
 use crate::world::executor::Executor;
 use bytes::Bytes;
 pub use calls::replies::PendingCall;
@@ -36,6 +37,7 @@ use raft::durability::DiskStates;
 use raft::group::RaftGroup;
 use raft::persist_before_send;
 pub use raft::splits::{SplitStage, SplitWatcher};
+use ringkv_core::clock::STEP_MS_MAX;
 use ringkv_core::eventual::Coordinated;
 use ringkv_core::raft::{Raft, Role};
 use ringkv_session::QueueDepths;
@@ -52,6 +54,7 @@ use ringkv_wire::msg::peer::PeerMessage;
 use ringkv_wire::ring::topology::ClusterMap;
 use std::cell::{Ref, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::RangeInclusive;
 use std::rc::Rc;
 use std::sync::Arc;
 
@@ -131,6 +134,18 @@ impl Checker {
     pub fn mark_clocks_wrong(&self) {
         self.excuse(Excuse::WrongClocks);
         self.replies.borrow_mut().has_wrong_clocks = true;
+    }
+
+    /// Records that a fault changes a clock, so that a store may take a small step of it.
+    pub fn on_clock_fault(&self) {
+        self.replies.borrow_mut().has_clock_faults = true;
+    }
+
+    /// Returns the Unix times that a store's steady clock can show now, unless a node may have taken a wrong time.
+    pub(crate) fn steady_times_ms(&self) -> Option<RangeInclusive<u64>> {
+        let error_ms = if self.replies.borrow().has_clock_faults { STEP_MS_MAX } else { NODE_OFFSET_MS_MAX };
+        let now_ms = true_wall_ms(self.exec.now_ns());
+        (!self.has_wrong_clocks()).then(|| now_ms - error_ms..=now_ms + error_ms)
     }
 
     /// Returns whether [`Checker::mark_clocks_wrong`] was called.

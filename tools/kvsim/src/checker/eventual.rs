@@ -84,8 +84,8 @@ pub(super) struct Eventual {
     /// The number of events so far. It orders the stops and the ends of replicas.
     now: u64,
     now_ns: u64,
-    /// The true time in Unix ms, unless a node may have taken a wrong one.
-    wall_ms: Option<u64>,
+    /// The earliest and the latest steady time of a store, in Unix ms, unless a node may have taken a wrong one.
+    wall_ms: Option<(u64, u64)>,
     /// The violations and the coverage events that the [`Checker`](super::Checker) has not taken yet.
     violations: Vec<String>,
     counted: Vec<&'static str>,

@@ -97,10 +97,11 @@ impl ShardModel {
         self.keyspaces.keys().copied()
     }
 
-    /// Returns the keys that have expired at the last index, and whose expiry the change log must still report.
-    pub fn unreported_expiries(&self, keyspace: KeyspaceId) -> impl Iterator<Item = &Bytes> {
+    /// Returns the keys that have expired at the last index or at `now_ms`, and whose expiry the change log lacks.
+    pub fn unreported_expiries(&self, keyspace: KeyspaceId, now_ms: u64) -> impl Iterator<Item = &Bytes> {
         let all = self.keyspaces.get(&keyspace).into_iter().flat_map(|history| &history.unreported);
-        all.filter(|(_, expiry_ms)| **expiry_ms <= self.log_time_ms(self.last_index())).map(|(key, _)| key)
+        let now_ms = now_ms.max(self.log_time_ms(self.last_index()));
+        all.filter(move |(_, expiry_ms)| **expiry_ms <= now_ms).map(|(key, _)| key)
     }
 
     /// Returns all writes and reported expiries of `keyspace`, sorted by version and then by key. A plain delete is a

@@ -180,7 +180,7 @@ impl Turn {
             }
             // A short TTL also takes the place of a delete, so that values expire in the quiet period.
             Resolve::Lww if rng.ratio(1, 3) => {
-                let ttl_ms_max = if deletes { 500 } else { *rng.pick(&[50, 2_000, 1 << 32]) };
+                let ttl_ms_max = if deletes { 500 } else { *rng.pick(&[50, 2_000, 10_000, 1 << 32]) };
                 vec![Update::AssignWithTtl(self.value(), rng.between(1, ttl_ms_max))]
             }
             Resolve::Lww => vec![Update::Assign((!deletes).then(|| self.value()))],

@@ -113,7 +113,7 @@ impl Subscriber {
     /// Describes a write that the subscriber lacks, or its failure to start.
     pub fn find_lag(&self, checker: &Checker) -> Option<String> {
         let lag = match &*self.saved.borrow() {
-            Some((_, ledger)) => format!("lacks {}", ledger.find_unreported(&checker.model())?),
+            Some((_, ledger)) => format!("lacks {}", ledger.find_unreported(checker)?),
             None => "is not established".to_owned(),
         };
         Some(format!("Watch: the watch of {:?} {lag} after all faults ended", self.plan.range))
@@ -173,7 +173,7 @@ impl Subscription<'_> {
         let failed = |error: Error| format!("cannot open its watch: {error}");
         if let Some((cursor, mut ledger)) = self.subscriber.saved.borrow().clone() {
             checker.count("watches_resumed");
-            ledger.opened_ns = self.caller.client.host().exec().now_ns();
+            ledger.polls = Default::default();
             let cursor = cursor.to_string().parse().map_err(failed)?;
             return Ok((Watcher::resume(&checker.newest_map(), KEYSPACE, range, &cursor).map_err(failed)?, ledger));
         }
@@ -195,10 +195,10 @@ impl Subscription<'_> {
         let (checker, host, saved) = (self.checker(), self.caller.client.host(), &self.subscriber.saved);
         let mut has_failed = false;
         loop {
-            self.submit_polls(&mut watcher, polls);
+            self.submit_polls(&mut watcher, &ledger, polls);
             while let Some(Some((shard, result))) = polls.next().now_or_never() {
                 watcher.on_reply(shard, result);
-                self.submit_polls(&mut watcher, polls);
+                self.submit_polls(&mut watcher, &ledger, polls);
             }
             if watcher.is_started() && saved.borrow().is_none() {
                 ledger.on_established(&checker.model());
@@ -226,8 +226,8 @@ impl Subscription<'_> {
                     let (number, count) = (self.caller.number, events.len());
                     tracing::info!(target: "kvsim", "client {number} has {count} events up to {cursor}");
                     match takes_one {
-                        true => ledger.on_event(&checker.model(), &events[0])?,
-                        false => ledger.on_batch(&checker.model(), &events)?,
+                        true => ledger.on_event(checker, &events[0])?,
+                        false => ledger.on_batch(checker, &events)?,
                     }
                     if !events.is_empty() && std::mem::take(&mut has_failed) {
                         checker.count("watches_continued_after_errors");
@@ -246,14 +246,16 @@ impl Subscription<'_> {
         }
     }
 
-    fn submit_polls(&self, watcher: &mut Watcher, polls: &Polls) {
+    fn submit_polls(&self, watcher: &mut Watcher, ledger: &WatchLedger, polls: &Polls) {
         while let Some((shard, call)) = watcher.next_poll() {
             let (client, timeout_ms) = (self.caller.client.clone(), *self.rng.pick(&[2_500, 10_000]));
             let call = Call { timeout_ms: Some(timeout_ms), level: Some(self.level), ..call };
+            let (times, sent_ns) = (ledger.polls.clone(), client.host().exec().now_ns());
             polls.push(Box::pin(async move {
                 let Completion::Query(result) = client.submit(call).await else {
                     unreachable!("a query must complete with its own result")
                 };
+                result.iter().for_each(|reply| times.on_reply(shard, sent_ns, reply.payload.clone()));
                 (shard, result.map(|reply| *reply))
             }));
         }

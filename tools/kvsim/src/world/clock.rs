@@ -5,6 +5,8 @@ use std::cell::Cell;
 
 /// Unix time at virtual time 0. The date is arbitrary.
 const EPOCH_MS: u64 = 1_700_000_000_000;
+/// The largest error of a node's wall clock without a clock fault.
+pub const NODE_OFFSET_MS_MAX: u64 = 200;
 
 /// Returns the true Unix time, in ms, at the virtual time `at_ns`.
 pub fn true_wall_ms(at_ns: u64) -> u64 {

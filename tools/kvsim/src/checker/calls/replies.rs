@@ -35,6 +35,8 @@ pub(in crate::checker) struct Replies {
     reported: BTreeSet<(ShardId, u64)>,
     /// Whether a fault has set a clock wrong, so that log time may be far from real time.
     pub(in crate::checker) has_wrong_clocks: bool,
+    /// Whether a fault has changed a clock.
+    pub(in crate::checker) has_clock_faults: bool,
 }
 
 impl Replies {

@@ -8,13 +8,17 @@
 use crate::checker::Checker;
 use crate::model::{HashRange, Location, Model, ShardModel, Write};
 use crate::world::cluster::KEYSPACE;
+use bytes::Bytes;
 use ringkv_session::watch::Event;
 use ringkv_wire::ids::ShardId;
+use ringkv_wire::msg::watch::{Change, PollReply};
 use ringkv_wire::range::KeyRange;
 use ringkv_wire::ring::topology::{ClusterMap, DEFAULT_POOL};
 use ringkv_wire::value::ttl_to_ms;
 use ringkv_wire::version::index_of;
+use std::cell::RefCell;
 use std::collections::BTreeMap;
+use std::rc::Rc;
 use std::sync::Arc;
 
 /// The progress of one watch of the workload's keyspace. A copy that is saved with a cursor checks the resumed watch.
@@ -24,8 +28,25 @@ pub struct WatchLedger {
     /// A map that the client had before the start, and in which the keyspace was watched.
     map: Arc<ClusterMap>,
     shards: BTreeMap<HashRange, Progress>,
-    /// The time at which the watch was started or resumed. Its events have at most the TTL that was left then.
-    pub opened_ns: u64,
+    /// The polls since the start or the resumption of the watch.
+    pub polls: PollTimes,
+}
+
+/// The time at which the client sent the first poll that has returned each version of each shard.
+#[derive(Clone, Default)]
+pub struct PollTimes(Rc<RefCell<BTreeMap<(ShardId, u64), u64>>>);
+
+impl PollTimes {
+    /// Records the `payload` of the reply to a poll that was sent at `sent_ns`.
+    pub fn on_reply(&self, shard: ShardId, sent_ns: u64, payload: Bytes) {
+        let Ok(PollReply::Changes(changes)) = PollReply::decode(payload) else { return };
+        let mut rest = &changes.encoded[..];
+        while let Ok(change) = Change::decode(&mut rest)
+            && change.take_value(&mut rest).is_ok()
+        {
+            self.0.borrow_mut().entry((shard, change.version)).or_insert(sent_ns);
+        }
+    }
 }
 
 /// The progress in one shard. Its positions refer to [`ShardModel::writes`].
@@ -61,7 +82,7 @@ impl WatchLedger {
             (owner, Progress { next, rest_of_command: Vec::new(), optional_end: 0, first_needed: next })
         };
         let shards = model.pool_owners(map, DEFAULT_POOL).into_iter().map(progress).collect();
-        WatchLedger { range, map: map.clone(), shards, opened_ns: checker.exec.now_ns() }
+        WatchLedger { range, map: map.clone(), shards, polls: PollTimes::default() }
     }
 
     fn locate(&self, key: &[u8]) -> Location {
@@ -93,7 +114,8 @@ impl WatchLedger {
     }
 
     /// Checks that `event` is the next write of its key's current shard.
-    pub fn on_event(&mut self, model: &Model, event: &Event) -> Result<(), String> {
+    pub fn on_event(&mut self, checker: &Checker, event: &Event) -> Result<(), String> {
+        let model = &*checker.model();
         let (id, location) = (event.shard, self.locate(&event.key));
         if !HashRange::of(&self.map, id).is_some_and(|range| range.contains(location)) {
             return Err(format!("got an event of {:?} from the foreign shard {id}", event.key));
@@ -125,9 +147,14 @@ impl WatchLedger {
         if event.value.as_ref() != record.as_ref().map(|record| &record.value) || event.is_expiry != *is_expiry {
             return Err(format!("got {} of {id} with another value than the write", got()));
         }
-        let read_ms = shard.log_time_ms(index_of(*version).max(shard.index_at(self.opened_ns)));
-        let left_ms = record.as_ref().and_then(|record| Some(record.expiry_ms?.saturating_sub(read_ms)));
-        if event.ttl.is_some() != left_ms.is_some() || event.ttl.map(ttl_to_ms) > left_ms {
+        let polled_ns = *self.polls.0.borrow().get(&(id, *version)).ok_or("got an event that no poll has returned")?;
+        let read_ms = shard.log_time_ms(index_of(*version).max(shard.index_at(polled_ns)));
+        // The client counts the TTL down with a clock that may drift.
+        let drift_ms = (checker.exec.now_ns() - polled_ns) / 8_000_000;
+        let latest_ms = checker.steady_times_ms().map_or(u64::MAX, |times| times.end() + drift_ms);
+        let expiry_ms = record.as_ref().and_then(|record| record.expiry_ms);
+        let left_ms = expiry_ms.map(|ms| ms.saturating_sub(latest_ms))..=expiry_ms.map(|ms| ms.saturating_sub(read_ms));
+        if !left_ms.contains(&event.ttl.map(ttl_to_ms)) {
             return Err(format!("got {} of {id} with the TTL {:?}, but {left_ms:?} ms were left", got(), event.ttl));
         }
         self.shards.insert(owner, progress);
@@ -135,8 +162,9 @@ impl WatchLedger {
     }
 
     /// Checks the events of a batch, and that it does not end inside a command.
-    pub fn on_batch(&mut self, model: &Model, events: &[Event]) -> Result<(), String> {
-        events.iter().try_for_each(|event| self.on_event(model, event))?;
+    pub fn on_batch(&mut self, checker: &Checker, events: &[Event]) -> Result<(), String> {
+        events.iter().try_for_each(|event| self.on_event(checker, event))?;
+        let model = checker.model();
         for event in events {
             let owner = model.owner(self.locate(&event.key));
             let progress = self.shards.get_mut(&owner).expect("the event was checked");
@@ -169,17 +197,21 @@ impl WatchLedger {
     }
 
     /// Describes a write or an expiry that the watch must still report.
-    pub fn find_unreported(&self, model: &Model) -> Option<String> {
-        self.current_shards(model).into_iter().find_map(|(owner, progress)| {
-            let mut expired = model.shard(owner.shard()).unreported_expiries(KEYSPACE);
-            if let Some(key) = expired.find(|key| self.range.contains(key)) {
-                return Some(format!("the expiry of {key:?}, which {} has not recorded", owner.shard()));
-            }
+    pub fn find_unreported(&self, checker: &Checker) -> Option<String> {
+        let (model, now_ms) = (&*checker.model(), checker.steady_times_ms().map_or(0, |times| *times.start()));
+        let shards = self.current_shards(model);
+        let due = shards.iter().flat_map(|(&owner, progress)| {
             let writes = model.shard(owner.shard()).writes(KEYSPACE);
             let due =
                 progress.rest_of_command.iter().copied().chain(progress.next.max(progress.optional_end)..writes.len());
-            let write = due.map(|at| &writes[at]).find(|write| self.is_reported(owner, write))?;
-            Some(format!("{} of {}", describe(write), owner.shard()))
+            due.map(move |at| (owner, &writes[at])).filter(|(owner, write)| self.is_reported(*owner, write))
+        });
+        if let Some((owner, write)) = due.min_by_key(|(_, write)| write.is_expiry) {
+            return Some(format!("{} of {}", describe(write), owner.shard()));
+        }
+        shards.keys().map(|owner| owner.shard()).find_map(|id| {
+            let key = model.shard(id).unreported_expiries(KEYSPACE, now_ms).find(|key| self.range.contains(key))?;
+            Some(format!("the expiry of {key:?}, which {id} has not recorded"))
         })
     }
 }

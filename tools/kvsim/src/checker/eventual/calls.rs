@@ -4,7 +4,6 @@ use super::entries::Finding;
 use super::history::{Ack, KeyHistory, describe_update};
 use super::write_set::WriteSet;
 use super::{Eventual, name, owners};
-use ringkv_core::clock::STEP_MS_MAX;
 use ringkv_session::{Error, EventualCall, EventualOp, EventualReply, Outcome};
 use ringkv_wire::eventual::object::ObjectKey;
 use ringkv_wire::eventual::request::Update;
@@ -18,7 +17,7 @@ pub struct PendingEventual {
     is_strict: bool,
     /// The number of the checker's event.
     started_at: u64,
-    started_ms: Option<u64>,
+    started_ms: Option<(u64, u64)>,
     /// The epoch of each store's map at the start.
     epochs: BTreeMap<StoreId, u64>,
     /// The writes that had been purged at the start.
@@ -97,8 +96,8 @@ impl Eventual {
             held = history.held(object).map_err(|problem| ("Unwritten value", format!("returns {problem}")))?;
             covered = history.covered(&object.clock);
         }
-        if let Some((from_ms, to_ms)) = call.started_ms.zip(self.wall_ms)
-            && !(from_ms - STEP_MS_MAX..to_ms + STEP_MS_MAX).contains(&reply.now_ms)
+        if let Some(((from_ms, _), (_, to_ms))) = call.started_ms.zip(self.wall_ms)
+            && !(from_ms..=to_ms).contains(&reply.now_ms)
         {
             return Err(("Wrong expiry", format!("judges TTLs at {} ms, and not {from_ms} to {to_ms}", reply.now_ms)));
         }

@@ -4,7 +4,6 @@ use super::calls::PendingEventual;
 use super::{Dir, Eventual};
 use crate::checker::Checker;
 use crate::checker::excuses::Excuse;
-use crate::world::clock::true_wall_ms;
 use bytes::Bytes;
 use ringkv_core::eventual::Coordinated;
 use ringkv_session::{Call, Command, Completion};
@@ -22,7 +21,7 @@ impl Checker {
     pub(super) fn with_eventual<T>(&self, action: impl FnOnce(&mut Eventual) -> T) -> T {
         let mut eventual = self.eventual.borrow_mut();
         (eventual.now, eventual.now_ns) = (eventual.now + 1, self.exec.now_ns());
-        eventual.wall_ms = (!self.has_wrong_clocks()).then(|| true_wall_ms(self.exec.now_ns()));
+        eventual.wall_ms = self.steady_times_ms().map(|times| times.into_inner());
         let result = action(&mut eventual);
         eventual.counted.drain(..).for_each(|name| self.count(name));
         self.report_violations(std::mem::take(&mut eventual.violations));

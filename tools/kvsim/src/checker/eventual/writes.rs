@@ -6,7 +6,6 @@ use super::replica::LATEST;
 use super::write_set::WriteSet;
 use super::{Author, Eventual, ReplicaKey, is_listed, name};
 use bytes::Bytes;
-use ringkv_core::clock::STEP_MS_MAX;
 use ringkv_core::eventual::Coordinated;
 use ringkv_wire::eventual::clock::Dot;
 use ringkv_wire::eventual::object::{Item, Object, ObjectKey};
@@ -38,8 +37,8 @@ impl Eventual {
         if is_repeated_deletion(made) {
             let expiry_ms = made.before.as_ref().and_then(expiry_ms);
             self.counted.push(if expiry_ms.is_some() { "eventual_values_expired" } else { "deletions_repeated" });
-            if let Some((expiry_ms, now_ms)) = expiry_ms.zip(self.wall_ms)
-                && expiry_ms > now_ms + STEP_MS_MAX
+            if let Some((expiry_ms, (_, now_ms))) = expiry_ms.zip(self.wall_ms)
+                && expiry_ms > now_ms
             {
                 report("Wrong expiry", format!("deletes a value {} ms before its expiry", expiry_ms - now_ms));
             }
@@ -52,8 +51,8 @@ impl Eventual {
         }
         match (update.ttl_ms(), expiry_ms(&made.after)) {
             (None, None) => {}
-            (Some(ttl_ms), Some(at_ms)) if self.wall_ms.is_none_or(|ms| at_ms.abs_diff(ms + ttl_ms) <= STEP_MS_MAX) => {
-            }
+            (Some(ttl_ms), Some(at_ms))
+                if self.wall_ms.is_none_or(|ms| (ms.0 + ttl_ms..=ms.1 + ttl_ms).contains(&at_ms)) => {}
             (_, found) => report("Wrong expiry", format!("has the expiry {found:?} at {:?}", self.wall_ms)),
         }
         let log = self.replicas.get_mut(&replica).expect("the replica is open");

@@ -13,7 +13,7 @@ use ringkv_session::{Call, Command, Completion, EventualCall, EventualOp, Eventu
 use ringkv_wire::eventual::Resolve;
 use ringkv_wire::eventual::object::{Object, ObjectKey};
 use ringkv_wire::ids::ShardId;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 /// A scan is abandoned after this many failed reads.
@@ -51,6 +51,7 @@ impl EventualKey {
         let names = (0..keys).map(|n| Bytes::from(format!("k{n}"))).filter(|key| spec.range.contains(key));
         let mut reads: BTreeMap<_, _> = names.map(begin).collect::<Option<_>>()?;
         let (mut scan, mut rows, mut failures) = (EventualScan::new(&map, keyspace, spec.clone()).ok()?, Vec::new(), 0);
+        let mut stores = BTreeSet::new();
         while failures < FAILURES_MAX {
             match scan.step() {
                 EventualStep::Read(mut read) => {
@@ -60,8 +61,10 @@ impl EventualKey {
                         failures += 1;
                         continue;
                     };
+                    stores.insert(reply.store);
                     if let Some(page) = scan.on_reply(reply.clone()).expect("a store must send a valid page") {
-                        let reply = EventualReply { copies: reply.quorum, now_ms: page.now_ms, page: None, ..reply };
+                        let copies = std::mem::take(&mut stores).len() as u8;
+                        let reply = EventualReply { copies, now_ms: page.now_ms, page: None, ..reply };
                         end_reads(checker, &mut reads, (&read, &page, &reply), spec.keys_only);
                     }
                 }

@@ -4,7 +4,7 @@ use super::DiskLatency;
 use super::damage::Damage;
 use super::process::RunningStore;
 use crate::plan::Plan;
-use crate::world::clock::MachineClock;
+use crate::world::clock::{MachineClock, NODE_OFFSET_MS_MAX};
 use crate::world::executor::{Executor, TaskGroup};
 use crate::world::net::{Machine, Net};
 use crate::world::rng::{SimRng, Stream};
@@ -61,7 +61,8 @@ pub struct Node {
 impl Node {
     pub(super) fn new(exec: &Executor, net: &Net, plan: &Plan, rng: &SimRng, n: usize) -> Node {
         let drift = rng.between(0, plan.drift_ppm) as i64 * if rng.ratio(1, 2) { 1 } else { -1 };
-        let clock = MachineClock::new(rng.between(0, 1 << 50), drift, rng.between(0, 400) as i64 - 200);
+        let (uptime_ns, offset_ms) = (rng.between(0, 1 << 50), rng.between(0, 2 * NODE_OFFSET_MS_MAX));
+        let clock = MachineClock::new(uptime_ns, drift, offset_ms as i64 - NODE_OFFSET_MS_MAX as i64);
         let latency = Rc::new(DiskLatency::new(exec.clone(), SimRng::new(plan.seed, Stream::Disk, 2 * n as u64)));
         let disk = FaultDisk::new(SimRng::new(plan.seed, Stream::Disk, 2 * n as u64 + 1).next_u64());
         disk.set_latency_model(latency.latency_model());

@@ -214,17 +214,18 @@ canaries! {
         || edit_queries(Edit::Turn(|request, reply| reply.is_turn |= request.place == 0));
     resume_key_moved_on, "resume key moved on", (0, 5), &["which existed throughout"],
         || edit_queries(Edit::Page(queries::move_resume_key));
-    change_record_dropped, "change record dropped", (0, 5), &["skipped the"],
+    change_record_dropped, "change record dropped", (0, 5), &["skipped the write"],
         || edit_queries(Edit::Poll(queries::drop_record));
     expiry_dropped, "expiry dropped", (0, 5), &["skipped the expiry", "lacks the expiry"],
         || edit_queries(Edit::Poll(queries::drop_expiries));
     ended_ttl_restarted, "ended TTL restarted", (0, 5), &["ms were left"],
         || edit_queries(Edit::Poll(queries::restart_ended_ttls));
-    compacted_turned_into_an_empty_reply, "compacted turned into an empty reply", (2, 10), &["skipped the"],
+    ttl_halved, "TTL halved", (0, 5), &["ms were left"],
+        || edit_queries(Edit::Poll(queries::halve_ttls));
+    compacted_turned_into_an_empty_reply, "compacted turned into an empty reply", (2, 10), &["skipped the write"],
         || edit_queries(Edit::Poll(queries::hide_compacted::<1>));
     #[ignore = "long simulation: .ci/long runs it"]
-    watch_stuck_at_a_compacted_record, "watch stuck at a compacted record", (2, 10),
-        &["lacks the write", "lacks the expiry"],
+    watch_stuck_at_a_compacted_record, "watch stuck at a compacted record", (2, 10), &["lacks the write"],
         || edit_queries(Edit::Poll(queries::hide_compacted::<0>));
     compacted_within_the_retention, "compacted within the retention", (0, 5), &["without a cause"],
         || edit_queries(Edit::Poll(queries::lose_record));
@@ -247,6 +248,7 @@ canaries! {
     #[ignore = "long simulation: .ci/long runs it"]
     read_index_forged, "read index forged", (32, 120), &["had at no index"],
         || always(|| ForgesReadIndex);
+    #[ignore = "long simulation: .ci/long runs it"]
     stale_read_against_the_model, "stale read against the model", (13, 120), &["had at no index"],
         || with_context(EndlessLease::new);
 }

@@ -111,3 +111,12 @@ fn canary_early_expiry_is_caught() {
     }
     harness.sleep(10_000);
 }
+
+#[test]
+#[should_panic(expected = "has the expiry")]
+fn canary_expiry_that_is_300_ms_early_is_caught() {
+    let harness = setup().start();
+    harness.cluster.nodes.iter().for_each(|node| node.clock.set_wall_offset(-300));
+    harness.update(&harness.key("k0"), put(1_000));
+    harness.verify();
+}

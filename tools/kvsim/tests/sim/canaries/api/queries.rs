@@ -97,7 +97,7 @@ pub fn move_resume_key(request: &ScanRequest, page: &mut ScanReply) {
     }
 }
 
-/// Removes the changes of the last operation from a reply that also has an earlier one.
+/// Removes the writes of the last operation from a reply that also has an earlier one.
 pub fn drop_record(_: &PollRequest, reply: &mut PollReply) {
     let PollReply::Changes(Changes { encoded, .. }) = reply else { return };
     let (mut rest, mut last_version, mut kept_bytes) = (&encoded[..], 0, 0);
@@ -106,7 +106,7 @@ pub fn drop_record(_: &PollRequest, reply: &mut PollReply) {
         let change = Change::decode(&mut rest).expect("the store must send valid changes");
         change.take_value(&mut rest).expect("the store must send whole values");
         if std::mem::replace(&mut last_version, change.version) != change.version {
-            kept_bytes = offset;
+            kept_bytes = if change.is_expiry { 0 } else { offset };
         }
     }
     if kept_bytes > 0 {
@@ -154,6 +154,14 @@ pub fn drop_expiries(_: &PollRequest, reply: &mut PollReply) {
 pub fn restart_ended_ttls(_: &PollRequest, reply: &mut PollReply) {
     retain_changes(reply, |change| {
         change.ttl_ms = change.ttl_ms.map(|ttl_ms| if ttl_ms == 0 { 2_000 } else { ttl_ms });
+        true
+    });
+}
+
+/// Reports half of each TTL.
+pub fn halve_ttls(_: &PollRequest, reply: &mut PollReply) {
+    retain_changes(reply, |change| {
+        change.ttl_ms = change.ttl_ms.map(|ttl_ms| ttl_ms / 2);
         true
     });
 }
