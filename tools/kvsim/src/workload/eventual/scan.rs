@@ -63,7 +63,8 @@ impl EventualKey {
                     };
                     stores.insert(reply.store);
                     if let Some(page) = scan.on_reply(reply.clone()).expect("a store must send a valid page") {
-                        let copies = std::mem::take(&mut stores).len() as u8;
+                        // The scan discards the pages that precede a failed read, so only R of them are promised.
+                        let copies = reply.quorum.min(std::mem::take(&mut stores).len() as u8);
                         let reply = EventualReply { copies, now_ms: page.now_ms, page: None, ..reply };
                         end_reads(checker, &mut reads, (&read, &page, &reply), spec.keys_only);
                     }
