@@ -56,7 +56,7 @@ impl Config {
 /// Loads two settings, and then follows a change and a delete.
 pub async fn run(client: &Client) -> Result<(), Box<dyn std::error::Error>> {
     // An operator does this once, with `kvctl keyspace alter default --watch 1h`.
-    client.set_watch_retention("default", Some(Duration::from_secs(3600))).await?;
+    client.set_watch_retention("default", Duration::from_secs(3600)).await?;
     client.put("config/log_level", "info").await?;
     client.put("config/banner", "maintenance at noon").await?;
 

@@ -3,7 +3,6 @@
 //! Run with `cargo run -p ringkv --example service_discovery`, which starts a test cluster.
 //! To use your own cluster, append `-- HOST:PORT`. `config_watcher.rs` shows how to load the keys that exist already.
 
-use futures_util::TryStreamExt;
 use ringkv::{Client, Error};
 use ringkv_testing::TestCluster;
 use std::collections::BTreeMap;
@@ -19,14 +18,14 @@ async fn register(client: &Client, name: &str, address: &str, ttl: Duration) -> 
 /// Follows two instances, of which one dies without a word.
 pub async fn run(client: &Client) -> Result<(), Box<dyn std::error::Error>> {
     // An operator does this once, with `kvctl keyspace alter default --watch 1h`.
-    client.set_watch_retention("default", Some(Duration::from_secs(3600))).await?;
+    client.set_watch_retention("default", Duration::from_secs(3600)).await?;
     let mut watch = client.watch(PREFIX).await?;
     register(client, "a", "10.0.0.1:80", Duration::from_secs(600)).await?;
     register(client, "b", "10.0.0.2:80", Duration::from_millis(200)).await?;
 
     let (mut instances, mut deaths) = (BTreeMap::new(), 0);
     while deaths == 0 || instances.is_empty() {
-        let event = watch.try_next().await?.ok_or("the watch has ended")?;
+        let event = watch.next().await.ok_or("the watch has ended")??;
         if event.is_expiry {
             println!("{:?} has died", event.key);
             deaths += 1;

@@ -23,7 +23,7 @@ impl Sessions<'_> {
     /// Returns the session's user and restarts its TTL, in one round trip. `expire` does not create an absent key.
     async fn user(&self, id: &str) -> Result<Option<Bytes>, Error> {
         let commit = self.client.atomic().get(id).expire(id, self.idle_limit).await?;
-        Ok(commit.value(0).map(|found| found.value.clone()))
+        Ok(commit.value(0).map(|found| found.value))
     }
 
     async fn log_out(&self, id: &str) -> Result<(), Error> {

@@ -12,15 +12,15 @@ use std::error::Error;
 const CHECKING: &str = "{customer:42}:checking";
 const SAVINGS: &str = "{customer:42}:savings";
 
-fn balance(account: Option<&Value>) -> Result<i64, Box<dyn Error>> {
-    Ok(str::from_utf8(account.ok_or("the account does not exist")?)?.parse()?)
+fn balance(account: Option<Value>) -> Result<i64, Box<dyn Error>> {
+    Ok(account.ok_or("the account does not exist")?.parse()?)
 }
 
 /// Moves `amount`, or returns false if `from` has less.
 async fn transfer(client: &Client, from: &str, to: &str, amount: i64) -> Result<bool, Box<dyn Error>> {
     loop {
         let source = client.get(from).await?.ok_or("the account does not exist")?;
-        if balance(Some(&source))? < amount {
+        if source.parse::<i64>()? < amount {
             return Ok(false);
         }
         let checked = client.atomic().if_version(from, source.version).if_present(to);

@@ -1,7 +1,7 @@
 //! A blocking client for programs that do not use async code.
 //!
 //! It has the calls and options of [`crate::Client`], with `.wait()` in place of `.await`. Its scans and watches are
-//! iterators.
+//! iterators. Their `next`, the connect, `with_lock` and `hold` have no options, and block without `.wait()`.
 //!
 //! ```
 //! # let cluster = ringkv_testing::TestCluster::start(1)?;
@@ -173,7 +173,8 @@ impl Lock<Blocking> {
     /// should stop once [`Lock::remaining`] is zero.
     ///
     /// # Errors
-    /// The error of `work`, or else that of the release if the lock may not have lasted until the end of `work`.
+    /// The error of `work`, or else [`LockLost`](crate::ErrorKind::LockLost) with an unknown outcome if the lock may
+    /// have ended before `work`.
     pub fn hold<T, E: From<Error>>(self, work: impl FnOnce(&Self) -> Result<T, E>) -> Result<T, E> {
         let mode = self.client.mode.clone();
         let output = thread::scope(|scope| {

@@ -1,6 +1,6 @@
 //! Client configuration and the initial connection to the cluster.
 
-pub(crate) mod url;
+mod url;
 
 #[cfg(doc)]
 use crate::ErrorKind;
@@ -10,6 +10,7 @@ use crate::driver::{self, IoSettings};
 use crate::internal::{Detail, ErrorExt};
 use crate::request::{Async, to_ms};
 use crate::{Credential, Error};
+use ringkv_net::redact;
 use ringkv_session::{
     Address, ClientId, Command, ConnectionError, HandshakeStatus, KeyspaceId, ReadLevel, SessionConfig,
 };
@@ -17,7 +18,6 @@ use ringkv_wire::ring::topology::{ClusterMap, DEFAULT_KEYSPACE};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::runtime::Handle;
-use url::redact;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum number of seeds.
@@ -126,6 +126,7 @@ impl Builder {
     /// Sets how long a call may take, including retries, whatever its size.
     ///
     /// The default is 10 s, plus 0.42 s for each MiB that the call writes, which is enough for a link of 100 Mbit/s.
+    /// A large `get_many` or `put_many` then also goes on until the client's batches have made no progress for 10 s.
     /// [`Request::timeout`](crate::request::Request::timeout) overrides this for one call.
     pub fn call_timeout(self, timeout: Duration) -> Builder {
         Builder { call_timeout: Some(timeout), ..self }

@@ -1,5 +1,6 @@
 //! Conversion of keys and values into [`Bytes`], and the copying of small results.
 
+use crate::key::Bound;
 use crate::{KeyRange, Value};
 use bytes::{Bytes, BytesMut};
 use std::borrow::Cow;
@@ -29,6 +30,8 @@ pub trait IntoBytes: Sized {
 
 macro_rules! into_bytes {
     (|$value:ident| $convert:expr; $($type:ty $(where $length:ident)?),*) => {$(
+        impl$(<const $length: usize>)? Bound for $type {}
+
         impl$(<const $length: usize>)? IntoBytes for $type {
             #[inline]
             fn into_bytes(self) -> Bytes {
@@ -66,6 +69,35 @@ macro_rules! decimal {
 
 decimal!(i32, u32, i64, u64, usize);
 
+/// A key and its value in a batch: a tuple, or a reference to a tuple, which is cloned.
+pub trait IntoPair {
+    /// The type of the key.
+    type Key: IntoBytes;
+    /// The type of the value.
+    type Value;
+
+    /// Returns the key and the value.
+    fn into_pair(self) -> (Self::Key, Self::Value);
+}
+
+impl<K: IntoBytes, V> IntoPair for (K, V) {
+    type Key = K;
+    type Value = V;
+
+    fn into_pair(self) -> (K, V) {
+        self
+    }
+}
+
+impl<K: IntoBytes + Clone, V: Clone> IntoPair for &(K, V) {
+    type Key = K;
+    type Value = V;
+
+    fn into_pair(self) -> (K, V) {
+        self.clone()
+    }
+}
+
 /// A result of this size stays in the buffer of its reply. It is at least as large as a receive buffer.
 const SHARED_BYTES_MIN: usize = 64 << 10;
 /// Results up to this size are copied into an arena.
@@ -93,6 +125,6 @@ pub(crate) fn detach(bytes: Bytes) -> Bytes {
     copy.unwrap_or(bytes)
 }
 
-pub(crate) fn detach_value(found: Value) -> Value {
-    Value { value: detach(found.value), ..found }
+pub(crate) fn detach_value(found: ringkv_session::Value) -> Value {
+    Value { value: detach(found.value), version: found.version, ttl: found.ttl }
 }

@@ -4,11 +4,13 @@ mod admin;
 pub(crate) mod attempts;
 pub(crate) mod batch;
 pub(crate) mod results;
+mod slices;
 pub(crate) mod ttl;
 pub(crate) mod turns;
 #[cfg(feature = "serde")]
 pub(crate) mod typed;
 pub(crate) mod update;
+pub(crate) mod value;
 
 use crate::call_queue::Reply;
 use crate::request::{Async, Mode, Options, Plain, Task};
@@ -17,7 +19,6 @@ use ringkv_session::{Command, Error as Detail, KeyspaceId, SessionStats};
 use ringkv_wire::ring::topology::{ClusterMap, KeyspaceInfo};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-use tokio::sync::Semaphore;
 
 /// A client for one keyspace of a ringkv cluster. Create one with [`connect`](crate::connect) or [`Client::builder`].
 ///
@@ -33,17 +34,11 @@ pub struct Client<M = Async> {
     pub(crate) keyspace: KeyspaceId,
 }
 
-/// What the calls of a client and its clones wait for before they are submitted.
+/// The queues in which the calls of a client and its clones wait before they are submitted.
+#[derive(Default)]
 pub(crate) struct Admission {
     turns: turns::Turns,
-    /// One permit for each byte that large batches may have in flight.
-    batch_bytes: Semaphore,
-}
-
-impl Default for Admission {
-    fn default() -> Admission {
-        Admission { turns: turns::Turns::default(), batch_bytes: Semaphore::new(batch::WINDOW_BYTES) }
-    }
+    windows: slices::Windows,
 }
 
 impl Client {
@@ -92,7 +87,7 @@ impl<M: Mode> Client<M> {
         match map.keyspace(name) {
             Some(info) if fits(info) => Ok(Client { keyspace: info.id, ..self.clone() }),
             Some(info) => Err(Detail::wrong_mode(info).into()),
-            None => Err(Detail::NoKeyspace(name.into()).into()),
+            None => Err(Detail::NoKeyspace(ringkv_net::redact(name.into())).into()),
         }
     }
 

@@ -3,7 +3,7 @@
 use crate::Outcome;
 use ringkv_net::CredentialError;
 use ringkv_net::admin::AdminError;
-use ringkv_session::{AbortReason, Error as Detail, ParseContextError, Status};
+use ringkv_session::{AbortReason, Cause, Error as Detail, ParseContextError, Status};
 use std::fmt;
 use std::sync::Arc;
 
@@ -58,7 +58,7 @@ impl Eq for Source {}
 pub enum ErrorKind {
     /// An argument or a setting is invalid, or the keyspace does not offer the call.
     InvalidInput,
-    /// The stored value does not fit the call: it does not decode, is no number, or would exceed its limits.
+    /// The stored value does not fit the call: it does not decode, is no number or lock, or would exceed its limits.
     InvalidData,
     /// A condition does not hold, so nothing was written. See [`Error::failed_condition`].
     ConditionFailed,
@@ -215,6 +215,12 @@ fn kind_of(detail: &Detail) -> ErrorKind {
 impl fmt::Display for Error {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &*self.0 {
+            Repr::Call(Detail::Deadline(failure)) if failure.cause == Cause::NoMap => {
+                write!(f, "cannot reach the cluster: {failure}")
+            }
+            Repr::Call(detail @ Detail::CrossShard(keys)) if keys.iter().flatten().any(u8::is_ascii_control) => {
+                write!(f, r#"{detail}; in a tuple, the tag must be the first part, as in ("{{user1}}", 7)"#)
+            }
             Repr::Call(detail) => detail.fmt(f),
             Repr::Admin(error) => error.fmt(f),
             Repr::Local(_, source) => source.0.fmt(f),

@@ -3,8 +3,8 @@
 
 mod endpoint;
 
-pub use crate::builder::url::has_credential;
 pub use endpoint::Endpoint;
+pub use ringkv_net::has_credential;
 pub use ringkv_session::Error as Detail;
 
 use crate::client::{batch, results};

@@ -13,7 +13,8 @@
 //! # Ok(()) });
 //! ```
 //!
-//! Put a hash tag before any number or byte string, whose encoding may contain the bytes `{` and `}`.
+//! Make a hash tag the first part, because the encoding of a number may contain the bytes `{` and `}`. All integers
+//! sort before all floats.
 
 use crate::{Bytes, Error, ErrorKind, IntoBytes, KeyRange, Result};
 use foundationdb_tuple::{TuplePack, TupleUnpack};
@@ -38,6 +39,8 @@ macro_rules! tuples {
         tuples!($($rest)*);
     };
     (@impl $tuple:ty, $($part:ident)*) => {
+        impl<$($part: TuplePack),*> Bound for $tuple {}
+
         impl<$($part: TuplePack),*> IntoBytes for $tuple {
             fn into_bytes(self) -> Bytes {
                 let mut key = Vec::new();
@@ -56,6 +59,18 @@ macro_rules! tuples {
 
 tuples!(A B C D E F);
 
+/// A key that can be a prefix or the bound of a range: any [`IntoBytes`] type of this crate except an integer.
+///
+/// An integer is stored as decimal text, so `1..3` would include 10 and 200. Use tuples as the keys and the bounds.
+///
+/// ```compile_fail,E0277
+/// # async fn example(client: ringkv::Client) -> ringkv::Result<u64> {
+/// client.delete_range(1..3).await
+/// # }
+/// ```
+#[diagnostic::on_unimplemented(note = "an integer key sorts as text; use tuples, as in `(\"id\", 1)..(\"id\", 3)`")]
+pub trait Bound: IntoBytes {}
+
 /// The keys of a scan, a watch or a range delete.
 ///
 /// | Argument | Keys |
@@ -64,6 +79,10 @@ tuples!(A B C D E F);
 /// | `("user", 42)` | This tuple, and the tuples that start with its parts |
 /// | `"a".."n"`, `"a"..="n"`, `"a"..`, `.."n"`, `..` | Those within the bounds, in bytewise order |
 /// | [`KeyRange::key`] | One key |
+///
+/// A tuple precedes the longer tuples that start with it. `("a", 1)..=("a", 2)` therefore ends before `("a", 2, "x")`,
+/// and `("a", 1)..("a", 3)` includes that key.
+#[diagnostic::on_unimplemented(note = "an integer key sorts as text; use tuples, as in `(\"id\", 1)..(\"id\", 3)`")]
 pub trait IntoRange {
     /// Converts `self` into a [`KeyRange`].
     fn into_range(self) -> KeyRange;
@@ -71,7 +90,7 @@ pub trait IntoRange {
 
 macro_rules! into_range {
     ($($type:ty $(where $key:ident)?: |$range:pat_param| $convert:expr;)*) => {$(
-        impl$(<$key: IntoBytes>)? IntoRange for $type {
+        impl$(<$key: Bound>)? IntoRange for $type {
             fn into_range(self) -> KeyRange {
                 let $range = self;
                 $convert

@@ -13,19 +13,32 @@
 //! // Options are methods on the call.
 //! kv.put("session:ada", "token").ttl(Duration::from_secs(1800)).if_absent().await?;
 //! let session = kv.get("session:ada").await?.ok_or("logged out")?;
-//! assert_eq!(session.value, "token");
+//! assert_eq!(session.text()?, "token");
 //! kv.delete("session:ada").if_version(session.version).await?;
+//!
+//! // An integer is stored as decimal text.
+//! kv.put("stock", 42).await?;
+//! assert_eq!(kv.get("stock").await?.ok_or("sold out")?.parse::<i64>()?, 42);
+//! kv.delete("stock").await?; // Succeeds for an absent key too, unless you add `.if_present()`.
 //!
 //! // A tuple is a key that sorts by its parts, and a typed handle stores any serde type.
 //! let scores = kv.typed::<u32>();
 //! scores.put_many([(("score", 10), &5), (("score", 9), &7)]).await?;
 //! scores.update(("score", 9), |old| Ok(Change::Put(old.unwrap_or(0) + 1))).await?;
+//! assert_eq!(scores.get(("score", 9)).await?, Some(8));
 //! let last = scores.scan(("score",)).reverse().limit(1).collect().await?;
-//! assert_eq!(last[0].1, 5);
+//! assert_eq!(last[0].1, 5); // A typed scan returns pairs of a key and a value.
 //!
-//! // The lock is renewed while the closure runs.
+//! // A scan takes a prefix or a range. Without a type, it returns rows.
+//! let mut rows = kv.scan(("score", 0)..("score", 10));
+//! while let Some(row) = rows.next().await {
+//!     let (_, player): (String, u64) = ringkv::key::decode(&row?.key)?;
+//!     assert_eq!(player, 9);
+//! }
+//!
+//! // A lock is a key too, so it needs a name that no data has. It is renewed while the closure runs.
 //! let ttl = Duration::from_secs(60);
-//! let deleted = kv.with_lock("cleanup", ttl, async |_lock| kv.delete_range(("score",)).await).await?;
+//! let deleted = kv.with_lock("lock:cleanup", ttl, async |_lock| kv.delete_range(("score",)).await).await?;
 //! assert_eq!(deleted, 2);
 //! kv.close().await?;
 //! # Ok(()) }
@@ -33,7 +46,8 @@
 //!
 //! [`Client`] runs on tokio. It is cheap to clone, and clones share their connections. [`Builder`] has its settings,
 //! and reads them from a [URL](Builder::from_url) or from the [environment](Builder::from_env). Synchronous programs
-//! use a [`blocking`] client, and write `.wait()` in place of `.await`.
+//! get a [`blocking`] client from `ringkv::blocking::connect(url)?`, and end its calls with `.wait()` in place of
+//! `.await`. Its scans and watches are iterators.
 //!
 //! A cluster divides its keys into *shards*. Each shard is a Raft group whose replicas live in *stores*, and a node
 //! runs one or more stores. The client caches the cluster map, hashes each key, and sends it directly to the store that
@@ -42,6 +56,7 @@
 //! By default, only the *hash tag* of a key is hashed if it has one: `{user:42}.name` and `{user:42}.mail` are in the
 //! same shard. The tag is the text between the first `{` and the next `}`. Keys that all have the same tag, such as
 //! JSON objects that start alike, therefore load one shard. Give them a keyspace that hashes the whole key.
+//! In a tuple, the tag must be the first part, as in `("{user:42}", "order", 7)`.
 //!
 //! # Conditions and atomic commands
 //! [`Client::atomic`] checks conditions and changes several keys with one hash tag, all or nothing. A condition that
@@ -91,7 +106,7 @@
 //! ```
 //!
 //! # Timeouts and cancellation
-//! A call times out after 10 s by default, and a large write later; see [`Builder::call_timeout`] and
+//! A call times out after 10 s by default, and a large write or batch later; see [`Builder::call_timeout`] and
 //! [`timeout`](request::Request::timeout). The error names the addresses that the client has tried, and the last reason
 //! for each.
 //!
@@ -103,8 +118,20 @@
 //! already sent may still be applied.
 //!
 //! # Watches
-//! [`Client::watch`] reports the writes and expiries of a key or a range without gaps, and can resume from a
+//! [`Client::watch`] reports the writes and expiries of a prefix or a range without gaps, and can resume from a
 //! [`Cursor`](watch::Cursor). The keyspace must record its changes; see [`Client::set_watch_retention`].
+//!
+//! ```
+//! # ringkv_testing::with_client(async |kv| {
+//! kv.set_watch_retention("default", std::time::Duration::from_secs(3600)).await?;
+//! let mut watch = kv.watch(ringkv::KeyRange::key("job")).await?; // `watch("job")` would also report "jobs".
+//! kv.put("job", "queued").await?;
+//! while let Some(event) = watch.next().await {
+//!     println!("the job is now {:?}", event?.value);
+//! #   break;
+//! }
+//! # Ok(()) });
+//! ```
 //!
 //! # Eventual keyspaces
 //! All of the above describes *strong* keyspaces. An *eventual* keyspace has no leaders. Any replica accepts a write,
@@ -164,6 +191,7 @@
 //! - Keys are 1 to 65,535 bytes, and values are at most 16 MiB. The client checks both before it sends anything.
 //! - The pending calls of a client and its clones hold at most 256 MiB. Further calls fail with
 //!   [`ErrorKind::Unavailable`]. A single larger call is accepted if no other call is pending.
+//!   Large batches wait for each other instead, so use them for bulk data.
 //! - One multi-key call holds at most 1 GiB, counting keys, values and 128 bytes per key. The client stops reading the
 //!   iterator of a larger call, sends nothing, and fails with [`ErrorKind::InvalidInput`].
 //! - A retained result below 64 KiB holds only its own bytes, or at most 4 KiB. A larger one shares its reply's buffer.
@@ -206,7 +234,8 @@ pub use client::ttl::Ttl;
 #[cfg(feature = "serde")]
 pub use client::typed::Typed;
 pub use client::update::Change;
+pub use client::value::Value;
 pub use error::{Advice, Error, ErrorKind, FailedCondition, Result};
 pub use lock::Lock;
 pub use ringkv_net::Credential;
-pub use ringkv_session::{KeyRange, Outcome, ReadLevel, Value, WriteAck};
+pub use ringkv_session::{KeyRange, Outcome, ReadLevel, WriteAck};

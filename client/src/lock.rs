@@ -5,7 +5,7 @@ use crate::client::results;
 use crate::fork::Process;
 use crate::internal::{ClientExt, Detail};
 use crate::request::{Async, Mode, Options, Plain, Task};
-use crate::{Advice, Bytes, Client, Error, ErrorKind, IntoBytes, Outcome, Result, clock};
+use crate::{Advice, Bytes, Client, Error, ErrorKind, IntoBytes, Outcome, Result, Value, clock};
 use futures_util::future::{Either, select};
 use ringkv_net::unique_id;
 use ringkv_session::lock::{LockRecipe, Place};
@@ -20,6 +20,8 @@ use std::time::Duration;
 const RENEW_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// The longest time for which an acquire tries to renew a lock that it has taken slowly.
 const FIRST_RENEWAL_TIMEOUT: Duration = Duration::from_secs(1);
+/// The timeout of a waiter's read of the key. The leader keeps the waiter's place for only 2 s.
+const CHECK_TIMEOUT: Duration = Duration::from_millis(500);
 /// How often a waiter tries again after its lock has expired during the acquire. A TTL may be too short for any try.
 const EARLY_LOSSES_MAX: u32 = 16;
 
@@ -92,6 +94,7 @@ impl<M: Mode> Client<M> {
     ///
     /// # Errors
     /// - [`ErrorKind::Contended`] if another owner held the lock until the timeout.
+    /// - [`ErrorKind::InvalidData`] if the key has a value without a TTL, which is not a lock.
     /// - [`ErrorKind::LockLost`] if the TTL ended before the call could return. `lock` first tries up to 16 more times.
     /// - [`ErrorKind::InvalidInput`] if `ttl` is out of range, and the errors of [`Client::put`]. After any error, the
     ///   caller does not hold the lock and may call again.
@@ -130,7 +133,7 @@ impl<M: Mode> Client<M> {
     /// ```
     ///
     /// # Errors
-    /// The errors of [`Client::lock`], except [`ErrorKind::Contended`].
+    /// The errors of [`Client::lock`], except [`ErrorKind::Contended`] and [`ErrorKind::InvalidData`].
     pub fn try_lock(&self, key: impl IntoBytes, ttl: Duration) -> Task<'static, Option<Lock<M>>, Plain, M> {
         let key = key.into_bytes();
         self.task(move |client, options, _| async move {
@@ -145,17 +148,27 @@ impl Lock {
     /// its next `await`. `work` must not block its thread, because the renewals share its task.
     ///
     /// # Errors
-    /// The error of `work`, that of [`Lock::keep_alive`], or [`ErrorKind::LockLost`] if the release finds the lock
-    /// lost. The outcome of an error about the lock says nothing about the writes of `work`. If `work` ends within the
-    /// TTL and the release fails for another reason, the call succeeds, and the TTL frees the lock.
+    /// - [`ErrorKind::LockLost`] with an unknown [outcome](Error::outcome) if the lock may have ended before `work`,
+    ///   which may have written. If `work` ends within the TTL and the release only times out, the call succeeds, and
+    ///   the TTL frees the lock.
+    /// - The error of `work`, unchanged. Its outcome is that of one call, and not of the earlier calls of `work`.
     pub async fn hold<T, E: From<Error>>(self, work: impl AsyncFnOnce(&Lock) -> Result<T, E>) -> Result<T, E> {
         let result = match select(pin!(work(&self)), self.keep_alive()).await {
             Either::Left((result, _)) => result,
-            Either::Right((Err(error), _)) => return Err(error.into()),
+            Either::Right((Err(error), _)) => return Err(lost_during_work(error).into()),
         };
         let released = self.finish().await;
         result.and_then(|output| Ok(released.map(|()| output)?))
     }
+}
+
+/// Replaces the error of a renewal or a release, whose outcome would invite the caller to repeat the work.
+fn lost_during_work(cause: Error) -> Error {
+    let text = format!(
+        "the lock may have ended before its work (outcome unknown); check the writes of the work before you repeat \
+         it; the cause was: {cause}"
+    );
+    Error::new(ErrorKind::LockLost, text).after(0, Outcome::Unknown)
 }
 
 impl<M: Mode> Lock<M> {
@@ -180,9 +193,25 @@ impl<M: Mode> Lock<M> {
             if is_turn && self.acquire(attempts.options()).await? {
                 return Ok(self);
             }
-            if attempts.limit.left().is_zero() {
+            let is_late = attempts.limit.left().is_zero();
+            // A waiter that has only just taken its place behind others needs no read.
+            if is_turn || is_late || !margin.is_zero() {
+                self.check_expires(attempts.options()).await?;
+            }
+            if is_late {
                 return Err(Detail::LockHeld.into());
             }
+        }
+    }
+
+    /// Fails if the key has no TTL, so that a wait would never end. A failed read is left to the next check.
+    async fn check_expires(&self, options: Options) -> Result<()> {
+        let found = self.client.read(self.recipe.key(), Options { timeout: Some(CHECK_TIMEOUT), ..options }).await;
+        let text = "the lock's key has a value without a TTL, which is not a lock; give the lock a key of its own";
+        if matches!(found, Ok(Some(Value { ttl: None, .. }))) {
+            Err(Error::new(ErrorKind::InvalidData, text))
+        } else {
+            Ok(())
         }
     }
 
@@ -296,7 +325,7 @@ impl<M: Mode> Lock<M> {
         let is_in_time = !self.remaining().is_zero();
         match self.release().run(Options::default()).await {
             Err(error) if is_in_time && error.advice() != Advice::StartOver => Ok(()),
-            result => result,
+            result => result.map_err(lost_during_work),
         }
     }
 

@@ -8,12 +8,13 @@ mod atomic;
 mod single;
 mod task;
 
-pub use atomic::Atomic;
-pub use ringkv_session::{Commit, ReadSource};
+pub use crate::bytes::IntoPair;
+pub use atomic::{Atomic, Commit};
+pub use ringkv_session::ReadSource;
 pub(crate) use single::guarded;
 pub use single::{Delete, Get, Put};
 pub(crate) use task::Options;
-pub use task::{Batch, Create, Plain, Read, Subscribe, Task, Write};
+pub use task::{Batch, Create, DeleteRange, Plain, Read, Subscribe, Task, Write};
 
 use crate::call_queue::{CallSender, CallSlot, Interrupted, Reason, Reply};
 use crate::{Client, Error, Result};

@@ -48,8 +48,8 @@ impl<M: Mode> Client<M> {
     }
 }
 
-/// A scan of a key range, from [`Client::scan`]. Read it with [`Scan::collect`], with [`Scan::next_page`], or as a
-/// [`Stream`] of rows. The scan of a blocking client is an [`Iterator`].
+/// A scan of a key range, from [`Client::scan`]. Read it with [`Scan::collect`], [`Scan::next`] or
+/// [`Scan::next_page`], or as a [`Stream`] of rows. The scan of a blocking client is an [`Iterator`].
 ///
 /// The scan of an eventual keyspace has no key order; see [`Lww::scan`](crate::eventual::Lww::scan).
 ///
@@ -255,13 +255,39 @@ impl<M: Mode> Scan<M> {
     }
 }
 
-impl<T> Scan<Async, T> {
+impl<M: Mode, T: Send + 'static> Scan<M, T> {
     /// Reads all remaining rows into memory. Set a [limit](Scan::limit) unless the range is known to be small.
     ///
     /// # Errors
     /// The first error of [`Scan::next_page`].
-    pub async fn collect(self) -> Result<Vec<T>> {
-        self.try_collect().await
+    pub fn collect(mut self) -> Task<'static, Vec<T>, Plain, M> {
+        self.client.clone().task(|_, options, _| {
+            self.options.timeout = options.timeout.or(self.options.timeout);
+            futures_util::stream::poll_fn(move |cx| self.poll_row(cx)).try_collect()
+        })
+    }
+
+    /// Counts the remaining keys. It transfers each key, but no values.
+    ///
+    /// # Errors
+    /// The first error of [`Scan::next_page`].
+    pub fn count(mut self) -> Task<'static, u64, Plain, M> {
+        self.spec.keys_only = true;
+        self.client.clone().task(|_, options, _| async move {
+            let options = Options { timeout: options.timeout.or(self.options.timeout), ..self.options };
+            let mut keys = self.current.take().map_or(0, |(rows, _)| rows.len() as u64);
+            while let Some(page) = poll_fn(|cx| self.poll_page(cx, options)).await? {
+                keys += page.key_count() as u64;
+            }
+            Ok(keys)
+        })
+    }
+}
+
+impl<T> Scan<Async, T> {
+    /// Returns the next row or an error of [`Scan::next_page`], and `None` at the end. The call is cancellation-safe.
+    pub async fn next(&mut self) -> Option<Result<T>> {
+        poll_fn(|cx| self.poll_row(cx)).await
     }
 }
 

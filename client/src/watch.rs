@@ -23,20 +23,18 @@ use std::task::{Context, Poll, ready};
 /// Each write is reported once, in version order within its shard, also across failovers. Writes to different shards
 /// have no order. The [expiry](Event::is_expiry) of a key is reported too, about 0.5 s after its TTL has ended.
 ///
-/// Read the watch with [`Watch::next_batch`], or as a [`Stream`] of single events. The stream ends after the first
-/// error that a retry cannot cure. Both ways are cancellation-safe.
+/// Read the watch with [`Watch::next_batch`], [`Watch::next`], or as a [`Stream`] of single events. The stream ends
+/// after the first error that a retry cannot cure. All ways are cancellation-safe.
 ///
 /// A watch that is not read stops polling. It then holds at most one reply per shard, which is about 256 KiB plus one
 /// value or one command. Dropping the watch ends it.
 ///
 /// ```
 /// # ringkv_testing::with_client(async |client| {
-/// # client.set_watch_retention("default", Some(std::time::Duration::from_secs(3600))).await?;
-/// use futures_util::TryStreamExt;
-///
+/// # client.set_watch_retention("default", std::time::Duration::from_secs(3600)).await?;
 /// let mut watch = client.watch(ringkv::KeyRange::key("leader")).await?;
 /// client.put("leader", "ada").await?;
-/// let event = watch.try_next().await?.ok_or("the watch has ended")?;
+/// let event = watch.next().await.ok_or("the watch has ended")??;
 /// assert_eq!(event.value, Some("ada".into()));
 /// # Ok(()) });
 /// ```
@@ -64,14 +62,14 @@ pub struct Batch {
 
 impl<M: Mode> Client<M> {
     /// Starts to watch a prefix or a [range](IntoRange). The watch reports every write that begins after this call has
-    /// returned.
+    /// returned. For a single key, pass [`KeyRange::key`](crate::KeyRange::key).
     ///
     /// The keyspace must record its changes: run `kvctl keyspace alter NAME --watch 1h`, or call
     /// [`Client::set_watch_retention`].
     ///
     /// ```
     /// # ringkv_testing::with_client(async |client| {
-    /// # client.set_watch_retention("default", Some(std::time::Duration::from_secs(3600))).await?;
+    /// # client.set_watch_retention("default", std::time::Duration::from_secs(3600)).await?;
     /// let mut watch = client.watch("job/").await?;
     /// client.put("job/7", "queued").await?;
     /// let mut changed = Vec::new();
@@ -194,6 +192,13 @@ impl<M: Mode> Watch<M> {
                 return Poll::Pending;
             }
         }
+    }
+}
+
+impl Watch {
+    /// Waits for the next event or an error of [`Watch::next_batch`]. Returns `None` once the watch has ended.
+    pub async fn next(&mut self) -> Option<Result<Event>> {
+        poll_fn(|cx| self.poll_event(cx)).await
     }
 }
 

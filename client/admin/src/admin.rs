@@ -93,6 +93,16 @@ impl Admin {
         Ok(())
     }
 
+    /// Takes the contact's map, if that arrives in time and is newer.
+    pub(crate) async fn try_refresh(&mut self) {
+        let fetch = admin::fetch_map(&self.dialer, &self.contact, self.map.cluster);
+        if let Ok(Ok(map)) = timeout(self.store_timeout, fetch).await
+            && map.epoch > self.map.epoch
+        {
+            self.map = map;
+        }
+    }
+
     /// Returns the moves that would follow the `assumed` commands, and fetches the map on which they are based. Without
     /// commands, these are the moves that the cluster needs as it is. Nothing changes.
     ///

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use ringkv_net::redact;
 use ringkv_wire::address::Address;
 use ringkv_wire::eventual::EventualSetting;
 use ringkv_wire::msg::admin::Command;
@@ -9,6 +10,9 @@ use ringkv_wire::ring::hash::Routing;
 use ringkv_wire::ring::topology::NodeInfo;
 
 use crate::{Admin, AdminError, ClusterMap, NodeId};
+
+/// The longest wait for a map with the keyspace that a concurrent caller may have created.
+const RACE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The options of a new keyspace. The default is a strong keyspace in the cluster's first pool.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -25,6 +29,12 @@ pub struct KeyspaceOptions {
     pub eventual: Option<EventualSetting>,
 }
 
+impl KeyspaceOptions {
+    fn routing(&self) -> Routing {
+        self.routing.unwrap_or(if self.eventual.is_some() { Routing::Whole } else { Routing::HashTag })
+    }
+}
+
 /// Each command returns the epoch of a map that reflects it, and has the errors of [`Admin::apply`]. It also tries to
 /// fetch that map into [`Admin::map`].
 impl Admin {
@@ -37,13 +47,13 @@ impl Admin {
     /// # Ok(()) }
     /// ```
     pub async fn create_keyspace(&mut self, name: &str, options: KeyspaceOptions) -> Result<u64, AdminError> {
-        let KeyspaceOptions { replicas, shards, routing, watch, eventual } = options;
-        let routing = routing.unwrap_or(if eventual.is_some() { Routing::Whole } else { Routing::HashTag });
-        let watch_ms = watch.map(millis);
-        self.change(Command::CreateKeyspace { name: name.into(), routing, replicas, shards, watch_ms, eventual }).await
+        let KeyspaceOptions { replicas, shards, watch, eventual, .. } = options;
+        let (name, routing, watch_ms) = (redact(name.into()), options.routing(), watch.map(millis));
+        self.change(Command::CreateKeyspace { name, routing, replicas, shards, watch_ms, eventual }).await
     }
 
     /// Like [`Admin::create_keyspace`], but returns `None` if the keyspace exists. It then keeps its options.
+    /// Several concurrent callers may all get an epoch.
     ///
     /// # Errors
     /// Also [`AdminError::Refused`] if the keyspace exists with another mode or data type.
@@ -53,19 +63,32 @@ impl Admin {
         options: KeyspaceOptions,
     ) -> Result<Option<u64>, AdminError> {
         let mode = |it: Option<EventualSetting>| it.map_or("strong".into(), |it| format!("eventual ({})", it.resolve));
-        loop {
-            // Looking first lets a token without the right to create a keyspace pass.
-            if let Some(found) = self.map.keyspace(name).map(|info| mode(info.eventual)) {
-                let differs = format!("keyspace {name} exists, but is {found}; choose another name, or drop it");
-                return if found == mode(options.eventual) { Ok(None) } else { Err(AdminError::Refused(differs)) };
+        // Looking first lets a token without the right to create a keyspace pass.
+        self.try_refresh().await;
+        let epoch = if self.map.keyspace(name).is_some() { None } else { self.ensure_keyspace(name, options).await? };
+        match self.map.keyspace(name).map(|info| mode(info.eventual)).filter(|found| *found != mode(options.eventual)) {
+            Some(found) => Err(AdminError::Refused(format!(
+                "keyspace {name} exists, but is {found}; choose another name, or drop it"
+            ))),
+            None => Ok(epoch),
+        }
+    }
+
+    async fn ensure_keyspace(&mut self, name: &str, options: KeyspaceOptions) -> Result<Option<u64>, AdminError> {
+        if let KeyspaceOptions { replicas: None, shards: None, watch: None, eventual, .. } = options {
+            let command = Command::EnsureKeyspace { name: redact(name.into()), routing: options.routing(), eventual };
+            return self.change(command).await.map(Some);
+        }
+        // `EnsureKeyspace` lacks the other options, so the map tells whether another caller was faster.
+        match self.create_keyspace(name, options).await {
+            Err(refusal @ AdminError::Refused(_)) => {
+                let appears = async {
+                    while self.map.keyspace(name).is_none() && self.refresh(self.map.epoch + 1).await.is_ok() {}
+                };
+                let _may_time_out = tokio::time::timeout(RACE_TIMEOUT, appears).await;
+                self.map.keyspace(name).map(|_| None).ok_or(refusal)
             }
-            match self.create_keyspace(name, options).await {
-                // Another caller was faster.
-                Err(AdminError::Refused(text)) if text.contains("exists already") => {
-                    self.refresh(self.map.epoch + 1).await?;
-                }
-                created => return created.map(Some),
-            }
+            created => created.map(Some),
         }
     }
 
@@ -74,17 +97,17 @@ impl Admin {
     /// The count belongs to the keyspace's pool, so the cluster refuses the command if the pool has other keyspaces.
     /// [`Command::AlterKeyspace`] can change them all.
     pub async fn set_replicas(&mut self, keyspace: &str, replicas: u8) -> Result<u64, AdminError> {
-        self.change(Command::AlterKeyspace { name: keyspace.into(), replicas, whole_pool: false }).await
+        self.change(Command::AlterKeyspace { name: redact(keyspace.into()), replicas, whole_pool: false }).await
     }
 
     /// Sets [`KeyspaceOptions::watch`]. `None` ends all watches of the keyspace, and invalidates their cursors.
     pub async fn set_watch_retention(&mut self, keyspace: &str, time: Option<Duration>) -> Result<u64, AdminError> {
-        self.change(Command::WatchKeyspace { name: keyspace.into(), retention_ms: time.map(millis) }).await
+        self.change(Command::WatchKeyspace { name: redact(keyspace.into()), retention_ms: time.map(millis) }).await
     }
 
     /// Deletes a keyspace and all its keys for good.
     pub async fn drop_keyspace(&mut self, name: &str) -> Result<u64, AdminError> {
-        self.change(Command::DropKeyspace { name: name.into() }).await
+        self.change(Command::DropKeyspace { name: redact(name.into()) }).await
     }
 
     /// Starts to move all replicas off `node`. The cluster refuses if fewer nodes would remain than a keyspace has

@@ -15,6 +15,8 @@ use std::{env, fmt};
 
 /// The start of every credential. It includes the format version.
 const PREFIX: &str = "ringkv1.";
+/// The length of a token in base64url. The pins of a credential are at least as long.
+const TOKEN_CHARS: usize = 43;
 /// The most bytes that are read from a credential file.
 const FILE_BYTES_MAX: u64 = 16 << 10;
 /// The environment variable that names a credential file.
@@ -61,7 +63,7 @@ impl Credential {
     /// Fails if the file cannot be read, or holds no credential.
     pub fn from_file(path: impl AsRef<Path>) -> Result<Credential, CredentialError> {
         let (path, mut text) = (path.as_ref(), String::new());
-        if path.to_string_lossy().starts_with(PREFIX) {
+        if path.to_string_lossy().starts_with(PREFIX) || has_credential(&path.to_string_lossy()) {
             return Err(CredentialError(format!("expected a file name, but got a credential; put it in {VARIABLE}")));
         }
         let failed = |cause: &dyn fmt::Display| {
@@ -162,6 +164,17 @@ impl fmt::Debug for Credential {
     }
 }
 
+/// Returns whether `text` contains a credential. A host name such as `ringkv1.example.com` has no part that long.
+pub fn has_credential(text: &str) -> bool {
+    let is_base64 = |c: &char| c.is_ascii_alphanumeric() || "-_".contains(*c);
+    text.split(PREFIX).skip(1).any(|rest| rest.chars().take_while(is_base64).count() >= TOKEN_CHARS)
+}
+
+/// Replaces a setting that contains a credential, such as a URL that was passed as a seed, before a message quotes it.
+pub fn redact(setting: String) -> String {
+    if has_credential(&setting) { "<text with a credential>".into() } else { setting }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -176,7 +189,9 @@ mod tests {
             assert!(!text[..end].parse::<Credential>().unwrap_err().to_string().contains(&secret));
         }
         assert!(Credential::new(Vec::new(), [77; 32]).expose().parse::<Credential>().is_err());
-        assert!(!Credential::from_file(&text).unwrap_err().to_string().contains(&secret));
+        for path in [format!(" {text}"), format!("ringkv://{text}@db1"), text] {
+            assert!(!Credential::from_file(path).unwrap_err().to_string().contains(&secret));
+        }
         assert_eq!(format!("{credential:?}"), "Credential { file: None, .. }");
     }
 }

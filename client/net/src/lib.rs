@@ -15,7 +15,7 @@ pub mod tls;
 pub mod tls;
 mod unique;
 
-pub use credential::{Credential, CredentialError};
+pub use credential::{Credential, CredentialError, has_credential, redact};
 pub use dialer::{DialError, Dialer, read_hello};
 pub use resolver::Resolver;
 pub use stream::Stream;

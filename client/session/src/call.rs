@@ -177,27 +177,7 @@ pub struct Commit {
     /// The new version of all keys that the command has written.
     pub version: u64,
     /// One result per step, in order.
-    #[doc(hidden)]
     pub results: Vec<StepResult>,
-}
-
-impl Commit {
-    /// Returns the value that the get at position `step` has read. Steps are numbered from 0, without the conditions.
-    ///
-    /// Returns `None` if the key was absent, or if that step is not a get.
-    pub fn value(&self, step: usize) -> Option<&Value> {
-        if let StepResult::Value(value) = self.results.get(step)? { value.as_ref() } else { None }
-    }
-
-    /// Returns the sum of the increment or the new length of the append at position `step`, and `None` for other steps.
-    pub fn number(&self, step: usize) -> Option<i64> {
-        if let StepResult::Number(number) = self.results.get(step)? { Some(*number) } else { None }
-    }
-
-    /// Returns whether the delete or the change of a TTL at position `step` had an effect, and `None` for other steps.
-    pub fn changed(&self, step: usize) -> Option<bool> {
-        if let StepResult::Changed(changed) = self.results.get(step)? { Some(*changed) } else { None }
-    }
 }
 
 /// The reply to a [`Command::Query`].

@@ -6,12 +6,11 @@
 use crate::ErrorKind;
 use crate::internal::Endpoint;
 use crate::{Builder, Credential, Error, Result};
+use ringkv_net::has_credential;
 use ringkv_session::Address;
 use std::time::Duration;
 
 const DEFAULT_PORT: u16 = 7400;
-/// The length of a token in base64url. The pins of a credential are at least as long.
-const TOKEN_CHARS: usize = 43;
 
 impl Builder {
     /// Returns the settings of a URL of the form `ringkv://[CREDENTIAL@]HOST[:PORT],...[/KEYSPACE][?NAME=VALUE&...]`.
@@ -83,15 +82,4 @@ impl Builder {
 
 fn malformed(problem: &str) -> Error {
     Error::invalid(format!("the URL is invalid, because {problem}; write it like ringkv://db1,db2:7400/keyspace"))
-}
-
-/// Returns whether `text` contains a credential. A host name such as `ringkv1.example.com` has no part that long.
-pub fn has_credential(text: &str) -> bool {
-    let is_base64 = |c: &char| c.is_ascii_alphanumeric() || "-_".contains(*c);
-    text.split("ringkv1.").skip(1).any(|rest| rest.chars().take_while(is_base64).count() >= TOKEN_CHARS)
-}
-
-/// Replaces a setting that contains a credential, such as a URL that was passed as a seed, before a message quotes it.
-pub(super) fn redact(setting: String) -> String {
-    if has_credential(&setting) { "<text with a credential>".into() } else { setting }
 }

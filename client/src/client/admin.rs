@@ -2,10 +2,10 @@
 
 use super::TimeLimit;
 use crate::request::{Create, Mode, Plain, Task, to_ms};
-use crate::{Client, ErrorKind, Result};
-use futures_util::future::{Either, select};
+use crate::{Client, Error, ErrorKind, Result};
+use futures_util::future::{Either, TryFutureExt, select};
 use ringkv_net::admin::{self, AdminError};
-use ringkv_net::{Dialer, unique_id};
+use ringkv_net::{Dialer, redact, unique_id};
 use ringkv_session::{Address, Command as ClientCommand};
 use ringkv_wire::eventual::EventualSetting;
 use ringkv_wire::msg::admin::{AdminReply, AdminRequest, Command};
@@ -35,7 +35,7 @@ impl<M: Mode> Client<M> {
     /// - [`ErrorKind::Unavailable`] if no node of the cluster received the command.
     /// - [`ErrorKind::AccessDenied`] if the token lacks the right.
     pub fn create_keyspace(&self, name: &str) -> Task<'static, (), Create, M> {
-        let name = name.to_owned();
+        let name = redact(name.into());
         self.task(
             |client, options, create| async move { client.create(&name, create, client.time_limit(options)?).await },
         )
@@ -49,7 +49,13 @@ impl<M: Mode> Client<M> {
             let command = Command::CreateKeyspace { name, routing, replicas, shards, watch_ms: None, eventual };
             return self.administer(command, limit).await;
         }
-        let find = || self.find(name, limit, |info| info.eventual.map(|setting| setting.resolve) == resolve);
+        let differs = |error: Error| match error.kind() {
+            ErrorKind::InvalidInput => Error::invalid(format!(
+                "keyspace {name} exists with another mode or data type; choose another name, or drop it"
+            )),
+            _ => error,
+        };
+        let find = || self.find(name, limit, |info| info.eventual.map(|it| it.resolve) == resolve).map_err(differs);
         // Looking first lets a token without the right to create a keyspace pass. The cached map could still list a
         // keyspace that was dropped.
         self.map_within(ClientCommand::RefreshMap { min_epoch: 0 }, limit).await?;
@@ -67,7 +73,7 @@ impl<M: Mode> Client<M> {
     ///
     /// ```
     /// # ringkv_testing::with_client(async |client| {
-    /// client.set_watch_retention("default", Some(std::time::Duration::from_secs(3600))).await?;
+    /// client.set_watch_retention("default", std::time::Duration::from_secs(3600)).await?;
     /// assert!(client.watch("job/").await.is_ok());
     /// # Ok(()) });
     /// ```
@@ -75,8 +81,12 @@ impl<M: Mode> Client<M> {
     /// # Errors
     /// [`ErrorKind::InvalidInput`] if the keyspace does not exist or is eventual, or the retention is out of range, and
     /// the other errors of [`Client::create_keyspace`].
-    pub fn set_watch_retention(&self, name: &str, retention: Option<Duration>) -> Task<'static, (), Plain, M> {
-        self.admin_task(Command::WatchKeyspace { name: name.into(), retention_ms: retention.map(to_ms) })
+    pub fn set_watch_retention(
+        &self,
+        name: &str,
+        retention: impl Into<Option<Duration>>,
+    ) -> Task<'static, (), Plain, M> {
+        self.admin_task(Command::WatchKeyspace { name: redact(name.into()), retention_ms: retention.into().map(to_ms) })
     }
 
     /// Drops a keyspace and deletes its data for good. Its handles then fail with [`crate::ErrorKind::NoKeyspace`].
@@ -92,7 +102,7 @@ impl<M: Mode> Client<M> {
     /// # Errors
     /// [`ErrorKind::InvalidInput`] if the keyspace does not exist, and the other errors of [`Client::create_keyspace`].
     pub fn drop_keyspace(&self, name: &str) -> Task<'static, (), Plain, M> {
-        self.admin_task(Command::DropKeyspace { name: name.into() })
+        self.admin_task(Command::DropKeyspace { name: redact(name.into()) })
     }
 
     fn admin_task(&self, command: Command) -> Task<'static, (), Plain, M> {

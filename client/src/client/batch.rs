@@ -1,40 +1,24 @@
 //! Calls on many keys. Their size limit is enforced while the caller's iterator is read, because it may be endless.
 
 use super::attempts::strong_level;
-use super::{TimeLimit, results};
+use super::results;
+use super::slices::SLICE_BYTES;
 #[cfg(doc)]
 use crate::ErrorKind;
-use crate::bytes::detach_value;
 use crate::call_queue::CallSender;
 use crate::key::IntoRange;
-use crate::request::{Batch, Mode, Options, Plain, Read, Task, Write};
+use crate::request::{Batch, DeleteRange, IntoPair, Mode, Options, Plain, Read, Task, Write};
 use crate::scan::Scan;
 use crate::{Bytes, Client, Error, IntoBytes, KeyRange, Outcome, Result, Value, WriteAck};
 use futures_util::stream::{self, StreamExt};
 use ringkv_session::{
-    CALL_BYTES_MAX, Call, Cause, Command, Error as Detail, Failure, KEY_OVERHEAD_BYTES, Keys, KeyspaceId,
-    MultiGetResults,
+    CALL_BYTES_MAX, Call, Command, Error as Detail, KEY_OVERHEAD_BYTES, Keys, KeyspaceId, MultiGetResults,
 };
 use std::fmt;
-use std::sync::atomic::AtomicUsize;
-use std::sync::atomic::Ordering::Relaxed;
-use std::time::Duration;
 
 const KEYS_MAX: usize = CALL_BYTES_MAX / KEY_OVERHEAD_BYTES;
 /// The most deletes that one call has in flight. The session batches them by shard.
 const DELETES_IN_FLIGHT: usize = 1024;
-/// A batch up to this size is one call of the session.
-const UNSLICED_BYTES_MAX: usize = 16 << 20;
-/// The same limit for the keys of a read, whose values have unknown sizes.
-const UNSLICED_KEYS_MAX: usize = 1024;
-/// The expected size of a value until the first slice of a read has returned.
-const VALUE_BYTES_ASSUMED: usize = 16 << 10;
-/// The size at which a slice of a larger batch ends.
-const SLICE_BYTES: usize = 4 << 20;
-/// The most bytes that the slices of all batches have in flight. It is half of the default windows to one store.
-pub(super) const WINDOW_BYTES: usize = 32 << 20;
-
-type Pair = (Bytes, Bytes);
 
 /// The failure of one or more keys of a batch. It has the result of each key, and `?` converts it to an [`Error`].
 ///
@@ -108,7 +92,7 @@ pub(crate) fn combine<T>(results: Vec<Result<T>>, success: Outcome) -> Result<Ve
 impl<M: Mode> Client<M> {
     /// Reads several keys and returns their values in input order, with `None` for an absent key.
     ///
-    /// By default each key is read linearizably, but the results are not a snapshot across keys. A batch above 1,024
+    /// By default each key is read linearizably, but the results are not a snapshot across keys. A batch above 16
     /// keys is sent in slices with backpressure, so other calls go on meanwhile.
     ///
     /// ```
@@ -137,29 +121,8 @@ impl<M: Mode> Client<M> {
         })
     }
 
-    /// Reads `keys`. The slices of a large batch also count the values that they are expected to return.
-    async fn get_keys(&self, keys: Keys, options: Options) -> Result<Vec<Result<Option<Value>>>> {
-        if keys.len() <= UNSLICED_KEYS_MAX && keys.bytes() <= UNSLICED_BYTES_MAX {
-            return self.get_slice(keys, options).await;
-        }
-        let (key, value_bytes) = (|at: usize| keys.get(at).unwrap_or_default(), &AtomicUsize::new(VALUE_BYTES_ASSUMED));
-        let sized = (0..keys.len()).map(|at| (at, key(at).len() + KEY_OVERHEAD_BYTES + value_bytes.load(Relaxed)));
-        let read = |slice: Vec<usize>, options| async move {
-            let found = self.get_slice(slice.into_iter().map(key).collect(), options).await?;
-            let bytes: usize = found.iter().flatten().flatten().map(|value| value.len()).sum();
-            value_bytes.store(bytes / found.len().max(1), Relaxed);
-            Ok(found)
-        };
-        self.send_slices(sized, keys.bytes() + keys.len() * KEY_OVERHEAD_BYTES, options, read).await
-    }
-
-    async fn get_slice(&self, keys: Keys, options: Options) -> Result<Vec<Result<Option<Value>>>> {
-        let found = get_packed(self.mode.calls()?, self.keyspace, Ok(keys), options, None).await;
-        Ok(found.into_iter().map(|found| Ok(found?.map(detach_value))).collect())
-    }
-
     /// Sets several keys, not atomically, and returns their versions in input order. If a key appears twice, either
-    /// value may win. A batch above 16 MiB is sent in slices with backpressure, so other calls go on meanwhile.
+    /// value may win. A batch above 64 KiB is sent in slices with backpressure, so other calls go on meanwhile.
     ///
     /// ```
     /// # ringkv_testing::with_client(async |client| {
@@ -171,53 +134,13 @@ impl<M: Mode> Client<M> {
     /// # Errors
     /// Each pair can fail on its own, with the errors of [`Client::put`]. A call above the [size limit](crate#limits)
     /// fails as a whole.
-    pub fn put_many(
-        &self,
-        pairs: impl IntoIterator<Item = (impl IntoBytes, impl IntoBytes)>,
-    ) -> Batch<WriteAck, Write, M> {
-        let pairs = pairs.into_iter().map(|(key, value)| (key.into_bytes(), value.into_bytes()));
+    pub fn put_many(&self, pairs: impl IntoIterator<Item: IntoPair<Value: IntoBytes>>) -> Batch<WriteAck, Write, M> {
+        let pairs =
+            pairs.into_iter().map(IntoPair::into_pair).map(|(key, value)| (key.into_bytes(), value.into_bytes()));
         let pairs: Collected<Vec<_>> = collect(pairs, |(key, value)| key.len() + value.len());
         self.task(|client, options, _| async move {
             combine(client.put_pairs(pairs.map_err(BatchError::too_large)?, options).await?, Outcome::Applied)
         })
-    }
-
-    /// Writes `pairs`. A large batch goes in slices, so that it fills neither the session's memory nor its queues.
-    async fn put_pairs(&self, pairs: Vec<Pair>, options: Options) -> Result<Vec<Result<WriteAck>>> {
-        let bytes = pairs.iter().map(pair_bytes).sum::<usize>();
-        if bytes <= UNSLICED_BYTES_MAX {
-            return self.put_slice(pairs, options).await;
-        }
-        let sized = pairs.into_iter().map(|pair| {
-            let bytes = pair_bytes(&pair);
-            (pair, bytes)
-        });
-        self.send_slices(sized, bytes, options, |slice, options| self.put_slice(slice, options)).await
-    }
-
-    /// Passes the `items` of a batch of `bytes`, each with its size, to `send` in slices, as the window allows.
-    async fn send_slices<I, T: Clone, F: Future<Output = Result<Vec<Result<T>>>>>(
-        &self,
-        items: impl Iterator<Item = (I, usize)>,
-        bytes: usize,
-        options: Options,
-        send: impl Fn(Vec<I>, Options) -> F,
-    ) -> Result<Vec<Result<T>>> {
-        let (limit, send) = (self.batch_limit(bytes, options)?, &send);
-        let results = stream::iter(slices(items)).map(|(slice, bytes)| async move {
-            let count = slice.len();
-            let call = async {
-                let _permits = self.reserve(bytes, limit).await?;
-                send(slice, Options { timeout: Some(limit.left()), ..options }).await
-            };
-            call.await.unwrap_or_else(|error| vec![Err(error); count])
-        });
-        Ok(results.buffered(WINDOW_BYTES / SLICE_BYTES).concat().await)
-    }
-
-    async fn put_slice(&self, pairs: Vec<Pair>, options: Options) -> Result<Vec<Result<WriteAck>>> {
-        let (count, command) = (pairs.len(), Command::PutMany { keyspace: self.keyspace, pairs });
-        Ok(results::write_many(self.submit(command, options).await?, count))
     }
 
     /// Deletes several keys, not atomically. An absent key succeeds too.
@@ -252,28 +175,14 @@ impl<M: Mode> Client<M> {
         let items: Collected<Vec<_>> = collect(items.map(|item| (bytes_of(&item), item)), |(bytes, _)| *bytes);
         self.task(move |client, options, _| async move {
             let (items, client, call) = (items.map_err(BatchError::too_large)?, &client, &call);
-            let limit = client.batch_limit(items.iter().map(|(bytes, _)| bytes + KEY_OVERHEAD_BYTES).sum(), options)?;
+            let bytes = items.iter().map(|(bytes, _)| bytes + KEY_OVERHEAD_BYTES).sum();
+            let flow = &client.flow(&client.windows()?.writes, bytes, options)?.without_extension();
             let calls = stream::iter(items).map(|(bytes, item)| async move {
-                let _permits =
-                    if bytes * in_flight > SLICE_BYTES { Some(client.reserve(bytes, limit).await?) } else { None };
-                call(item, Options { timeout: Some(limit.left()), ..options }).await
+                let _permits = if bytes * in_flight > SLICE_BYTES { Some(flow.reserve(bytes).await?) } else { None };
+                call(item, flow.options()).await
             });
             combine(calls.buffered(in_flight).collect().await, success)
         })
-    }
-
-    /// Starts the timeout of a batch of `bytes`.
-    fn batch_limit(&self, bytes: usize, options: Options) -> Result<TimeLimit> {
-        let config = self.mode.calls()?.config();
-        let default_ms = config.call_timeout_ms.saturating_add(config.call_timeout_ms_per_mib * (bytes as u64 >> 20));
-        Ok(TimeLimit::start(options.timeout.unwrap_or(Duration::from_millis(default_ms))))
-    }
-
-    /// Waits until the batches in flight leave room for `bytes`.
-    async fn reserve(&self, bytes: usize, limit: TimeLimit) -> Result<impl Send> {
-        let permits = self.mode.calls()?.admission()?.batch_bytes.acquire_many(bytes.min(WINDOW_BYTES) as u32);
-        let late = || Detail::Deadline(Box::new(Failure::new(Outcome::NotApplied, Cause::NotSent)));
-        Ok(self.wait_for(permits, limit.left()).await?.ok_or_else(late)?)
     }
 
     /// Deletes the keys with a prefix or in a [range](IntoRange), and returns their number.
@@ -291,11 +200,11 @@ impl<M: Mode> Client<M> {
     /// # Errors
     /// - [`ErrorKind::InvalidInput`] for an empty prefix or a range without bounds, which would delete every key.
     /// - The errors of [`Client::scan`] and [`Client::delete`]. [`Error::completed_keys`] tells how far the call got.
-    pub fn delete_range(&self, range: impl IntoRange) -> Task<'static, u64, Plain, M> {
+    pub fn delete_range(&self, range: impl IntoRange) -> Task<'static, u64, DeleteRange, M> {
         let range = range.into_range();
-        self.task(|client, options, _| async move {
+        self.task(|client, options, own| async move {
             let scan = client.scan(range).read_level(strong_level(client.mode.calls()?.config()));
-            delete_scanned(scan, options, |keys| client.delete_many(keys)).await
+            delete_scanned(scan, options, own, |keys| client.delete_many(keys)).await
         })
     }
 }
@@ -304,6 +213,7 @@ impl<M: Mode> Client<M> {
 pub(crate) async fn delete_scanned<T, M: Mode>(
     scan: Scan<M>,
     options: Options,
+    DeleteRange(mut report): DeleteRange,
     delete: impl Fn(Vec<Bytes>) -> Batch<T, Plain, M>,
 ) -> Result<u64> {
     if scan.spec.range == KeyRange::all() {
@@ -313,12 +223,15 @@ pub(crate) async fn delete_scanned<T, M: Mode>(
     let result: Result<()> = async {
         while let Some(page) = scan.next_page().run(options).await? {
             let deletes = delete(page.rows.into_iter().map(|row| row.key).collect());
-            deleted += deletes.run(options).await?.len() as u64;
+            let result = deletes.run(options).await;
+            deleted += result.as_ref().map_or_else(|failed| failed.error.completed_keys(), |all| all.len() as u64);
+            report.iter_mut().for_each(|report| report(deleted));
+            result?;
         }
         Ok(())
     }
     .await;
-    result.map(|()| deleted).map_err(|error| match (deleted + error.completed_keys(), error.outcome()) {
+    result.map(|()| deleted).map_err(|error| match (deleted, error.outcome()) {
         (0, Outcome::NotApplied) => error,
         (done, _) => error.after(done, Outcome::Unknown),
     })
@@ -337,24 +250,6 @@ pub(crate) async fn get_packed(
     };
     let (count, command) = (keys.len(), Command::GetMany { keyspace, keys });
     results::get_many(calls.submit(Call { max_result_bytes, ..options.call(command) }).await, count)
-}
-
-fn pair_bytes((key, value): &Pair) -> usize {
-    key.len() + value.len() + KEY_OVERHEAD_BYTES
-}
-
-/// Returns the slices of a batch, each with its size.
-fn slices<I>(mut items: impl Iterator<Item = (I, usize)>) -> impl Iterator<Item = (Vec<I>, usize)> {
-    std::iter::from_fn(move || {
-        let (mut slice, mut bytes) = (Vec::new(), 0);
-        while bytes < SLICE_BYTES
-            && let Some((item, item_bytes)) = items.next()
-        {
-            bytes += item_bytes;
-            slice.push(item);
-        }
-        (bytes > 0).then_some((slice, bytes))
-    })
 }
 
 /// A key on its way into the packed buffer of a read.

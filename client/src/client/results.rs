@@ -1,11 +1,12 @@
 //! Extracts the result of each client method from the driver's reply.
 
-use crate::bytes::detach_value;
+use crate::bytes::{detach, detach_value};
 use crate::call_queue::{Interrupted, Reason, Reply};
+use crate::request::Commit;
 use crate::{Error, Outcome, Result, Value, WriteAck};
 use ringkv_session::{
-    Cause, Commit, Completion, Error as Detail, EventualReply, Failure, MultiGetResults, Object, QueryReply,
-    ReadSource, SessionStats, Status, StepResult,
+    Cause, Completion, Error as Detail, EventualReply, Failure, MultiGetResults, Object, QueryReply, ReadSource,
+    SessionStats, Status, StepResult,
 };
 use ringkv_wire::ring::topology::ClusterMap;
 use std::sync::Arc;
@@ -53,11 +54,11 @@ pub(crate) fn atomic(reply: Reply) -> Result<Commit> {
         Ok(Completion::Atomic(result)) => {
             let mut commit = result?;
             for result in &mut commit.results {
-                if let StepResult::Value(found) = result {
-                    *found = found.take().map(detach_value);
+                if let StepResult::Value(Some(found)) = result {
+                    found.value = detach(std::mem::take(&mut found.value));
                 }
             }
-            Ok(commit)
+            Ok(Commit { version: commit.version, results: commit.results })
         }
         other => Err(error(other, true).into()),
     }

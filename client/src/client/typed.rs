@@ -4,8 +4,8 @@ use super::results;
 use super::update::action_of;
 use crate::error::BoxError;
 use crate::key::IntoRange;
-use crate::request::{Async, Batch, Delete, Get, Mode, Put, Read, Request, Task, Write};
-use crate::scan::Scan;
+use crate::request::{Async, Batch, Delete, Get, IntoPair, Mode, Put, Read, Request, Task, Write};
+use crate::scan::{Row, Scan};
 use crate::{Bytes, Change, Client, Error, ErrorKind, IntoBytes, Result, Value, WriteAck};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -18,7 +18,8 @@ use std::marker::PhantomData;
 ///
 /// Its calls have the options, limits and errors of the client's. In addition, they fail with
 /// [`ErrorKind::InvalidData`] if a stored value is no `T`, and with [`ErrorKind::InvalidInput`] if a `T` has no JSON
-/// form. Nothing is written in either case. JSON has no NaN or infinity, so such a float is stored as `null`.
+/// form. Nothing is written in either case. JSON has no NaN or infinity, so such a float is refused, except that it
+/// turns an `Option` into `None`. Other floats keep their exact value.
 ///
 /// ```
 /// # ringkv_testing::with_client(async |client| {
@@ -64,13 +65,10 @@ impl<T: Serialize + DeserializeOwned + Send + 'static, M: Mode> Typed<T, M> {
     }
 
     /// Sets several keys, like [`Client::put_many`].
-    pub fn put_many(
-        &self,
-        pairs: impl IntoIterator<Item = (impl IntoBytes, impl Borrow<T>)>,
-    ) -> Batch<WriteAck, Write, M> {
+    pub fn put_many(&self, pairs: impl IntoIterator<Item: IntoPair<Value: Borrow<T>>>) -> Batch<WriteAck, Write, M> {
         let mut failure = None;
         let encode = |(key, value)| Some((key, Self::encode(value).map_err(|error| failure = Some(error)).ok()?));
-        let batch = self.client.put_many(pairs.into_iter().map_while(encode));
+        let batch = self.client.put_many(pairs.into_iter().map(IntoPair::into_pair).map_while(encode));
         failure.map_or(batch, |error| self.client.task(|_, _, _| async { Err(error.into()) }))
     }
 
@@ -91,22 +89,39 @@ impl<T: Serialize + DeserializeOwned + Send + 'static, M: Mode> Typed<T, M> {
     /// Reads the keys of `range` with their values, like [`Client::scan`]. The stream goes on after a value that does
     /// not decode.
     pub fn scan(&self, range: impl IntoRange) -> Scan<M, (Bytes, T)> {
-        Scan::new(&self.client, range.into_range(), |row| Ok((row.key, Self::decode(&row.value)?)))
+        Scan::new(&self.client, range.into_range(), Self::decode_row)
     }
 
     /// Returns the stored form of `value`, for an atomic command or an eventual keyspace.
     pub fn encode(value: impl Borrow<T>) -> Result<Bytes> {
         let failed = |error| Error::invalid(format!("cannot store a {} as JSON: {error}", type_name::<T>()));
-        serde_json::to_vec(value.borrow()).map(Bytes::from).map_err(failed)
+        let json = serde_json::to_string(value.borrow()).map_err(|error| failed(error.to_string()))?;
+        // serde_json writes `null` for a float that is not finite.
+        if json.contains("null") && serde_json::from_str::<T>(&json).is_err() {
+            return Err(failed("it could not be read back; check it for NaN and infinity".into()));
+        }
+        Ok(json.into())
     }
 
     /// Reverses [`Typed::encode`], for the value of a watch event or an atomic command.
     pub fn decode(bytes: &[u8]) -> Result<T> {
         serde_json::from_slice(bytes).map_err(|error| {
+            // Serde's other messages about data may quote the value, which can be a secret.
+            let cause = match error.to_string() {
+                text if !error.is_data() || text.starts_with("missing field") => text,
+                _ => format!("unexpected data at line {} column {}", error.line(), error.column()),
+            };
             let text =
-                format!("the value is not the JSON of a {}: {error}; check the key and the type", type_name::<T>());
+                format!("the value is not the JSON of a {}: {cause}; check the key and the type", type_name::<T>());
             Error::new(ErrorKind::InvalidData, text)
         })
+    }
+
+    pub(crate) fn decode_row(Row { key, value, .. }: Row) -> Result<(Bytes, T)> {
+        match Self::decode(&value) {
+            Ok(value) => Ok((key, value)),
+            Err(error) => Err(Error::new(error.kind(), format!("key \"{}\": {error}", key.escape_ascii()))),
+        }
     }
 
     fn decode_found(found: Option<Value>) -> Result<Option<T>> {

@@ -6,7 +6,7 @@ use crate::error::BoxError;
 use crate::internal::ErrorExt;
 use crate::request::{Commit, Mode, Options, Task, Write, guarded};
 use crate::{Bytes, Client, Error, ErrorKind, IntoBytes, Result, Value, WriteAck};
-use ringkv_session::{AbortReason, Action, Command, Error as Detail, Step, TtlChange};
+use ringkv_session::{AbortReason, Action, Check, Command, Error as Detail, Step, TtlChange};
 
 /// The change that the closure of [`Client::update`] makes to its key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -31,12 +31,20 @@ pub(super) fn action_of<V>(
     })
 }
 
+fn still_queued() -> Error {
+    let text = "this client's earlier updates of the key did not finish before the timeout (not applied); check \
+                `kvctl status`, or raise the timeout";
+    Error::new(ErrorKind::Timeout, text)
+}
+
 impl<M: Mode> Client<M> {
     /// Changes `key` as `change` decides, without losing a concurrent write. Returns `None` after [`Change::Keep`].
     ///
     /// `change` receives the current value, or `None` if the key is absent. If another write comes between the read
     /// and the write, the client backs off and calls `change` again, so `change` should have no side effects. The
     /// updates of one key by a client and its clones take turns in order, so `change` must not update `key` itself.
+    /// Different clients do not take turns, so a slow `change` can lose to a busy client until the timeout. If that
+    /// matters, let all writers of the key use [`Client::with_lock`].
     ///
     /// The key keeps its TTL unless the call sets one. The last attempt may exceed the timeout.
     ///
@@ -45,7 +53,7 @@ impl<M: Mode> Client<M> {
     /// use ringkv::Change;
     ///
     /// client.put("stock", 2).await?;
-    /// let sale = client.update("stock", |old| match str::from_utf8(&old.ok_or("sold out")?)?.parse::<i64>()? {
+    /// let sale = client.update("stock", |old| match old.ok_or("sold out")?.parse::<i64>()? {
     ///     1 => Ok(Change::Delete),
     ///     count => Ok(Change::Put(count - 1)),
     /// });
@@ -57,6 +65,7 @@ impl<M: Mode> Client<M> {
     /// # Errors
     /// - [`ErrorKind::Application`] if `change` fails. Nothing was written.
     /// - [`ErrorKind::Contended`] if other writes kept changing the key until the timeout.
+    /// - [`ErrorKind::Timeout`] if this client's earlier updates of the key lasted until the timeout.
     /// - The errors of [`Client::get`] and [`Client::put`].
     pub fn update<'a, V: IntoBytes>(
         &self,
@@ -86,12 +95,12 @@ impl<M: Mode> Client<M> {
         mut change: impl FnMut(Option<Value>) -> Result<Option<Action>>,
     ) -> Result<Option<WriteAck>> {
         let ticket = self.mode.calls()?.admission()?.turns.join((self.keyspace, key.clone()));
-        let _turn = self.wait_for(ticket.turn(), attempts.limit.left()).await?.ok_or(Detail::Contended)?;
+        let _turn = self.wait_for(ticket.turn(), attempts.limit.left()).await?.ok_or_else(still_queued)?;
         loop {
             let old = self.read(&key, attempts.options()).await?;
-            let version = old.as_ref().map(|old| old.version);
+            let check = old.as_ref().map_or(Check::Absent, |old| Check::Version(old.version));
             let Some(action) = change(old)? else { return Ok(None) };
-            let write = guarded(self.keyspace, version, Step { key: key.clone(), action, ttl });
+            let write = guarded(self.keyspace, [check], Step { key: key.clone(), action, ttl });
             match results::write(self.submit(write, attempts.options()).await?) {
                 Err(error) if error.is_condition_failed() => {}
                 result => return result.map(Some),

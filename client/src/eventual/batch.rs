@@ -2,7 +2,7 @@
 
 use super::{Context, Counter, Handle, Lww, Set, Siblings, Stored, Versioned};
 use crate::client::batch::combine;
-use crate::request::{Batch, Mode, Options, Plain, Write};
+use crate::request::{Batch, IntoPair, Mode, Options, Plain, Write};
 use crate::{Bytes, IntoBytes, Outcome, Result};
 use futures_util::stream::{self, StreamExt};
 use ringkv_session::Update;
@@ -62,11 +62,13 @@ impl<M: Mode> Lww<M> {
 
     /// Runs [`Lww::put`] for each pair, not atomically. If a key appears twice, either value may win. Large values are
     /// sent with backpressure. See [`Lww::get_many`] for an example and for the errors of a batch.
-    pub fn put_many(
-        &self,
-        pairs: impl IntoIterator<Item = (impl IntoBytes, impl IntoBytes)>,
-    ) -> Batch<Stored, Write, M> {
-        self.0.write_many(pairs.into_iter().map(|(key, value)| (key, Update::Assign(Some(value.into_bytes())))))
+    pub fn put_many(&self, pairs: impl IntoIterator<Item: IntoPair<Value: IntoBytes>>) -> Batch<Stored, Write, M> {
+        self.0.write_many(
+            pairs
+                .into_iter()
+                .map(IntoPair::into_pair)
+                .map(|(key, value)| (key, Update::Assign(Some(value.into_bytes())))),
+        )
     }
 
     /// Runs [`Lww::delete`] for each key, like [`Lww::put_many`].
@@ -112,11 +114,10 @@ impl<M: Mode> Set<M> {
     }
 
     /// Runs [`Set::add`] for each key and element, like [`Lww::put_many`].
-    pub fn add_many(
-        &self,
-        pairs: impl IntoIterator<Item = (impl IntoBytes, impl IntoBytes)>,
-    ) -> Batch<Stored, Plain, M> {
-        self.0.write_many(pairs.into_iter().map(|(key, element)| (key, Update::Add(element.into_bytes()))))
+    pub fn add_many(&self, pairs: impl IntoIterator<Item: IntoPair<Value: IntoBytes>>) -> Batch<Stored, Plain, M> {
+        self.0.write_many(
+            pairs.into_iter().map(IntoPair::into_pair).map(|(key, element)| (key, Update::Add(element.into_bytes()))),
+        )
     }
 
     /// Reads each set, removes the elements that it has read one by one, and returns their number. Concurrent additions
@@ -144,7 +145,9 @@ impl<M: Mode> Counter<M> {
 
     /// Runs [`Counter::add`] for each key and amount, like [`Lww::put_many`]. After an error, repeat only the
     /// increments whose [results](crate::BatchError::into_results) say that they were not applied.
-    pub fn add_many(&self, pairs: impl IntoIterator<Item = (impl IntoBytes, i64)>) -> Batch<Stored, Plain, M> {
-        self.0.write_many(pairs.into_iter().map(|(key, amount)| (key, Update::Increment(amount))))
+    pub fn add_many(&self, pairs: impl IntoIterator<Item: IntoPair<Value = i64>>) -> Batch<Stored, Plain, M> {
+        self.0.write_many(
+            pairs.into_iter().map(IntoPair::into_pair).map(|(key, amount)| (key, Update::Increment(amount))),
+        )
     }
 }

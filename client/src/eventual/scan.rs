@@ -5,7 +5,7 @@ use crate::client::batch::delete_scanned;
 use crate::client::results;
 use crate::internal::ClientExt;
 use crate::key::IntoRange;
-use crate::request::{Mode, Options, Plain, Task};
+use crate::request::{DeleteRange, Mode, Options, Task};
 use crate::scan::{Page, Scan};
 #[cfg(doc)]
 use crate::{Client, ErrorKind};
@@ -69,9 +69,9 @@ impl<M: Mode> Lww<M> {
 
     /// Deletes the keys that [`Lww::scan`] finds, and returns their number. It has the rules and the errors of
     /// [`Client::delete_range`].
-    pub fn delete_range(&self, range: impl IntoRange) -> Task<'static, u64, Plain, M> {
+    pub fn delete_range(&self, range: impl IntoRange) -> Task<'static, u64, DeleteRange, M> {
         let (scan, handle) = (self.scan(range), self.clone());
-        self.0.client.task(|_, options, _| delete_scanned(scan, options, move |keys| handle.delete_many(keys)))
+        self.0.client.task(|_, options, own| delete_scanned(scan, options, own, move |keys| handle.delete_many(keys)))
     }
 }
 
@@ -83,9 +83,9 @@ impl<M: Mode> Siblings<M> {
     }
 
     /// Like [`Lww::delete_range`], with the deletes of [`Siblings::delete_many`].
-    pub fn delete_range(&self, range: impl IntoRange) -> Task<'static, u64, Plain, M> {
+    pub fn delete_range(&self, range: impl IntoRange) -> Task<'static, u64, DeleteRange, M> {
         let (scan, handle) = (self.scan(range), self.clone());
-        self.0.client.task(|_, options, _| delete_scanned(scan, options, move |keys| handle.delete_many(keys)))
+        self.0.client.task(|_, options, own| delete_scanned(scan, options, own, move |keys| handle.delete_many(keys)))
     }
 }
 
@@ -97,9 +97,9 @@ impl<M: Mode> Set<M> {
     }
 
     /// Like [`Lww::delete_range`], with the deletes of [`Set::delete_many`].
-    pub fn delete_range(&self, range: impl IntoRange) -> Task<'static, u64, Plain, M> {
+    pub fn delete_range(&self, range: impl IntoRange) -> Task<'static, u64, DeleteRange, M> {
         let (scan, handle) = (self.scan(range), self.clone());
-        self.0.client.task(|_, options, _| delete_scanned(scan, options, move |keys| handle.delete_many(keys)))
+        self.0.client.task(|_, options, own| delete_scanned(scan, options, own, move |keys| handle.delete_many(keys)))
     }
 }
 

@@ -2,7 +2,7 @@
 
 use super::{Assign, Eventual, Lww, Stored, last_write};
 use crate::key::IntoRange;
-use crate::request::{Async, Batch, Mode, Plain, Request, Write};
+use crate::request::{Async, Batch, IntoPair, Mode, Plain, Request, Write};
 use crate::scan::Scan;
 use crate::{Bytes, IntoBytes, Outcome, Typed};
 use serde::Serialize;
@@ -55,13 +55,10 @@ impl<T: Serialize + DeserializeOwned + Send + 'static, M: Mode> TypedLww<T, M> {
     }
 
     /// Sets several keys, like [`Lww::put_many`].
-    pub fn put_many(
-        &self,
-        pairs: impl IntoIterator<Item = (impl IntoBytes, impl Borrow<T>)>,
-    ) -> Batch<Stored, Write, M> {
+    pub fn put_many(&self, pairs: impl IntoIterator<Item: IntoPair<Value: Borrow<T>>>) -> Batch<Stored, Write, M> {
         let mut failure = None;
         let encode = |(key, value)| Some((key, Typed::<T>::encode(value).map_err(|error| failure = Some(error)).ok()?));
-        let batch = self.0.put_many(pairs.into_iter().map_while(encode));
+        let batch = self.0.put_many(pairs.into_iter().map(IntoPair::into_pair).map_while(encode));
         failure.map_or(batch, |error| self.0.0.client.task(|_, _, _| async { Err(error.into()) }))
     }
 
@@ -72,7 +69,7 @@ impl<T: Serialize + DeserializeOwned + Send + 'static, M: Mode> TypedLww<T, M> {
 
     /// Reads the keys of `range` with their values, like [`Lww::scan`].
     pub fn scan(&self, range: impl IntoRange) -> Scan<M, (Bytes, T)> {
-        Scan::eventual(&self.0.0, range.into_range(), |row| Ok((row.key, Typed::<T>::decode(&row.value)?)))
+        Scan::eventual(&self.0.0, range.into_range(), Typed::<T>::decode_row)
     }
 }
 

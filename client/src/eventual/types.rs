@@ -8,6 +8,7 @@ use crate::{Bytes, IntoBytes, Ttl};
 #[cfg(doc)]
 use crate::{Client, Error, ErrorKind};
 use ringkv_session::{Error as Detail, EventualOp, Update};
+use std::time::Duration;
 
 /// A handle for an eventual keyspace that keeps concurrent values side by side, from [`Client::siblings`].
 ///
@@ -140,6 +141,12 @@ impl<M: Mode> Lww<M> {
     /// The errors of [`Siblings::get`].
     pub fn get(&self, key: impl IntoBytes) -> Request<'_, Option<Bytes>, Eventual, M> {
         self.0.call(key, EventualOp::Get, |reply| Ok(last_write(reply)?.map(|(value, _)| detach(value))))
+    }
+
+    /// Returns the value of `key` and its TTL from one read, for kvctl.
+    #[doc(hidden)]
+    pub fn get_with_ttl(&self, key: impl IntoBytes) -> Request<'_, Option<(Bytes, Option<Duration>)>, Eventual, M> {
+        self.0.call(key, EventualOp::Get, last_write)
     }
 
     /// Returns the time until `key` expires. The call costs as much as [`Lww::get`], and has its errors.

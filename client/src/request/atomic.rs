@@ -1,13 +1,13 @@
 //! Atomic commands.
 
 use super::sealed::Operation;
-use super::{Commit, Mode, Request};
+use super::{Mode, Request};
 #[cfg(doc)]
 use crate::ErrorKind;
 use crate::client::results;
-use crate::{Client, Error, IntoBytes, Lock};
+use crate::{Client, Error, IntoBytes, Lock, Value};
 use ringkv_session::{Call, KeyspaceId};
-use ringkv_wire::command::{Action, Check, Command, Condition, Step, TtlChange};
+use ringkv_wire::command::{Action, Check, Command, Condition, Step, StepResult, TtlChange};
 use ringkv_wire::value::ttl_to_ms;
 use std::time::Duration;
 
@@ -18,6 +18,35 @@ pub struct Atomic(pub(crate) Command);
 impl Operation for Atomic {
     fn into_call(self, keyspace: KeyspaceId) -> Call {
         Call::new(ringkv_session::Command::Atomic { keyspace, command: self.0 })
+    }
+}
+
+/// The result of an atomic command that did not abort.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Commit {
+    /// The new version of all keys that the command has written.
+    pub version: u64,
+    /// One result per step, in order.
+    #[doc(hidden)]
+    pub results: Vec<StepResult>,
+}
+
+impl Commit {
+    /// Returns the value that the get at position `step` has read. Steps are numbered from 0, without the conditions.
+    ///
+    /// Returns `None` if the key was absent, or if that step is not a get.
+    pub fn value(&self, step: usize) -> Option<Value> {
+        if let StepResult::Value(value) = self.results.get(step)? { value.clone().map(Value::from) } else { None }
+    }
+
+    /// Returns the sum of the increment or the new length of the append at position `step`, and `None` for other steps.
+    pub fn number(&self, step: usize) -> Option<i64> {
+        if let StepResult::Number(number) = self.results.get(step)? { Some(*number) } else { None }
+    }
+
+    /// Returns whether the delete or the change of a TTL at position `step` had an effect, and `None` for other steps.
+    pub fn changed(&self, step: usize) -> Option<bool> {
+        if let StepResult::Changed(changed) = self.results.get(step)? { Some(*changed) } else { None }
     }
 }
 

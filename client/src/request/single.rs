@@ -24,16 +24,18 @@ pub struct Put {
     key: Bytes,
     value: Bytes,
     ttl: Option<Duration>,
-    /// The version that the key must have. `Some(None)` means that it must be absent.
-    expected: Option<Option<u64>>,
+    checks: Checks,
 }
 
 /// The operation of [`Client::delete`].
 #[derive(Debug)]
 pub struct Delete {
     key: Bytes,
-    expected: Option<u64>,
+    checks: Checks,
 }
+
+/// The conditions of a write. A `Vec` would make each request larger.
+type Checks = Box<[Check]>;
 
 impl<M: Mode> Client<M> {
     /// Reads the value of `key`. Returns `None` if the key is absent.
@@ -77,15 +79,15 @@ impl<M: Mode> Client<M> {
     /// A write that returns an error may still have been applied. Check [`Error::outcome`] or [`Error::advice`].
     ///
     /// - [`ErrorKind::InvalidInput`] if the value is longer than 16 MiB, or the TTL is out of range.
-    /// - [`ErrorKind::ConditionFailed`] if the condition of `if_absent` or `if_version` does not hold.
+    /// - [`ErrorKind::ConditionFailed`] if a condition such as `if_absent` does not hold.
     /// - [`ErrorKind::Timeout`] if no leader acknowledged the write before the timeout.
     /// - The other errors of [`Client::get`].
     pub fn put(&self, key: impl IntoBytes, value: impl IntoBytes) -> Request<'_, WriteAck, Put, M> {
-        let put = Put { key: key.into_bytes(), value: value.into_bytes(), ttl: None, expected: None };
+        let put = Put { key: key.into_bytes(), value: value.into_bytes(), ttl: None, checks: Checks::default() };
         Request::new(self, put, results::write)
     }
 
-    /// Deletes `key`. Succeeds even if the key is absent.
+    /// Deletes `key`. Succeeds even if the key is absent; add `if_present` to learn whether it has existed.
     ///
     /// A delete has the same durability and at-most-once guarantees as [`Client::put`].
     ///
@@ -100,7 +102,7 @@ impl<M: Mode> Client<M> {
     /// # Errors
     /// The errors of [`Client::put`].
     pub fn delete(&self, key: impl IntoBytes) -> Request<'_, WriteAck, Delete, M> {
-        Request::new(self, Delete { key: key.into_bytes(), expected: None }, results::write)
+        Request::new(self, Delete { key: key.into_bytes(), checks: Checks::default() }, results::write)
     }
 }
 
@@ -139,7 +141,7 @@ impl<M: Mode> Request<'_, WriteAck, Put, M> {
     }
 
     /// Writes only if the key has this `version`, and otherwise fails with [`ErrorKind::ConditionFailed`]. With `None`,
-    /// the key must be absent. A put has one condition, so this replaces an earlier one.
+    /// the key must be absent. If a write has several conditions, all must hold.
     ///
     /// ```
     /// # ringkv_testing::with_client(async |client| {
@@ -151,16 +153,40 @@ impl<M: Mode> Request<'_, WriteAck, Put, M> {
     /// # Ok(()) });
     /// ```
     pub fn if_version(self, version: impl Into<Option<u64>>) -> Self {
-        self.edit(|put| put.expected = Some(version.into()))
+        self.check(version.into().map_or(Check::Absent, Check::Version))
     }
 }
 
 impl<M: Mode> Request<'_, WriteAck, Delete, M> {
     /// Deletes only if the key has this `version`, and otherwise fails with [`ErrorKind::ConditionFailed`].
     pub fn if_version(self, version: u64) -> Self {
-        self.edit(|delete| delete.expected = Some(version))
+        self.check(Check::Version(version))
     }
 }
+
+/// Defines the conditions that a put and a delete share.
+macro_rules! conditions {
+    ($($operation:ty),*) => {$(
+        impl<M: Mode> Request<'_, WriteAck, $operation, M> {
+            /// Writes only if the key exists, and otherwise fails with [`ErrorKind::ConditionFailed`].
+            pub fn if_present(self) -> Self {
+                self.check(Check::Present)
+            }
+
+            /// Writes only if the key has this `value` of at most 64 KiB, and otherwise fails with
+            /// [`ErrorKind::ConditionFailed`].
+            pub fn if_value(self, value: impl IntoBytes) -> Self {
+                self.check(Check::Value(value.into_bytes()))
+            }
+
+            fn check(self, check: Check) -> Self {
+                self.edit(|write| write.checks = write.checks.iter().cloned().chain([check]).collect())
+            }
+        }
+    )*};
+}
+
+conditions!(Put, Delete);
 
 impl Operation for Get {
     #[inline]
@@ -176,12 +202,10 @@ impl Operation for Get {
 impl Operation for Put {
     #[inline]
     fn into_call(self, keyspace: KeyspaceId) -> Call {
-        let Put { key, value, ttl, expected } = self;
-        let command = match expected {
-            None => Command::Put { keyspace, key, value },
-            Some(version) => {
-                guarded(keyspace, version, Step { key, action: Action::Put(value), ttl: TtlChange::Clear })
-            }
+        let Put { key, value, ttl, checks } = self;
+        let command = match checks.is_empty() {
+            true => Command::Put { keyspace, key, value },
+            false => guarded(keyspace, checks, Step { key, action: Action::Put(value), ttl: TtlChange::Clear }),
         };
         Call { ttl_ms: ttl.map(ttl_to_ms), ..Call::new(command) }
     }
@@ -190,15 +214,16 @@ impl Operation for Put {
 impl Operation for Delete {
     #[inline]
     fn into_call(self, keyspace: KeyspaceId) -> Call {
-        Call::new(match self.expected {
-            None => Command::Delete { keyspace, key: self.key },
-            version => guarded(keyspace, version, Step { key: self.key, action: Action::Delete, ttl: TtlChange::Keep }),
+        let Delete { key, checks } = self;
+        Call::new(match checks.is_empty() {
+            true => Command::Delete { keyspace, key },
+            false => guarded(keyspace, checks, Step { key, action: Action::Delete, ttl: TtlChange::Keep }),
         })
     }
 }
 
-/// Returns the command that runs `step` if its key has `version`, or is absent for `None`.
-pub(crate) fn guarded(keyspace: KeyspaceId, version: Option<u64>, step: Step) -> Command {
-    let conditions = vec![Condition { key: step.key.clone(), check: version.map_or(Check::Absent, Check::Version) }];
+/// Returns the command that runs `step` if its key passes all `checks`.
+pub(crate) fn guarded(keyspace: KeyspaceId, checks: impl IntoIterator<Item = Check>, step: Step) -> Command {
+    let conditions = checks.into_iter().map(|check| Condition { key: step.key.clone(), check }).collect();
     Command::Atomic { keyspace, command: ringkv_wire::command::Command { conditions, steps: vec![step] } }
 }

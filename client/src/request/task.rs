@@ -50,6 +50,16 @@ pub struct Create {
 #[derive(Debug, Default)]
 pub struct Subscribe(pub(crate) Option<Cursor>);
 
+/// The options of [`Client::delete_range`].
+#[derive(Default)]
+pub struct DeleteRange(pub(crate) Option<Box<dyn FnMut(u64) + Send>>);
+
+impl fmt::Debug for DeleteRange {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("DeleteRange").finish_non_exhaustive()
+    }
+}
+
 /// The options that a task passes on to its operations.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Options {
@@ -141,20 +151,26 @@ impl<T, M: Mode> Task<'_, T, Create, M> {
     }
 }
 
+impl<M: Mode> Task<'_, u64, DeleteRange, M> {
+    /// Calls `report` after each page, with the number of keys that are deleted so far. A caller that cancels the call
+    /// thus knows how far it got.
+    pub fn on_progress(self, report: impl FnMut(u64) + Send + 'static) -> Self {
+        self.edit(|delete| delete.0 = Some(Box::new(report)))
+    }
+}
+
 impl<T, M: Mode> Task<'_, T, Subscribe, M> {
     /// Resumes after `cursor`, which may come from another client or process. It must belong to the same cluster,
     /// keyspace and range. The first read of the watch tells whether the changes are still kept.
     ///
     /// ```
     /// # ringkv_testing::with_client(async |client| {
-    /// # client.set_watch_retention("default", Some(std::time::Duration::from_secs(3600))).await?;
-    /// use futures_util::TryStreamExt;
-    ///
+    /// # client.set_watch_retention("default", std::time::Duration::from_secs(3600)).await?;
     /// let saved = client.watch("job/").await?.cursor().to_string();
     /// // No watch runs during this write.
     /// client.put("job/7", "queued").await?;
     /// let mut watch = client.watch("job/").resume(&saved.parse()?).await?;
-    /// assert_eq!(watch.try_next().await?.map(|missed| missed.key), Some("job/7".into()));
+    /// assert_eq!(watch.next().await.transpose()?.map(|missed| missed.key), Some("job/7".into()));
     /// # Ok(()) });
     /// ```
     pub fn resume(self, cursor: &Cursor) -> Self {

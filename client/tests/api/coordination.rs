@@ -68,16 +68,23 @@ fn cancelled_and_timed_out_waiters_leave_the_queue() {
 }
 
 #[test]
-fn small_calls_go_on_during_a_large_batch() {
+fn small_calls_go_on_during_large_batches() {
     with_client(async |kv| {
         let (lock, mib) = (kv.lock("lock", HOUR).await?, Bytes::from(vec![7; 1 << 20]));
-        let mut batch = kv.put_many((0..300).map(|key| (key, &mib)));
-        assert!(poll_immediate(&mut batch).await.is_none());
+        // Unsent calls hold memory too. The first batch exceeds the limit alone, and the others do so together.
+        let sizes = [300].into_iter().chain([1; 300]);
+        let mut batches = Vec::from_iter(sizes.map(|keys| kv.put_many((0..keys).map(|key| (key, &mib)))));
+        for batch in &mut batches {
+            assert!(poll_immediate(batch).await.is_none());
+        }
         tokio::try_join!(
             kv.get("lock").timeout(HOUR),
             lock.renew().timeout(HOUR),
             kv.put_many([(1, 1)]).timeout(HOUR).err_into()
         )?;
+        for batch in &mut batches {
+            assert!(!matches!(poll_immediate(batch).await, Some(Err(_))), "a batch is refused");
+        }
         Ok(())
     });
 }
@@ -99,6 +106,33 @@ fn small_calls_go_on_during_a_large_read() {
 }
 
 #[test]
+fn read_of_large_values_is_sliced_by_their_measured_size() {
+    with_client(async |kv| {
+        kv.put_many([("large", vec![7; 1 << 20]), ("small", vec![7])]).await?;
+        // The first read knows no size, and the last one expects small values.
+        for (key, bytes, calls) in
+            [("large", 1 << 20, 5..30), ("small", 1, 1..30), ("small", 1, 1..2), ("large", 1 << 20, 10..30)]
+        {
+            let before = kv.stats().await?.calls.completed.total();
+            let found = kv.get_many([key; 70]).timeout(HOUR).await?;
+            assert_eq!(found.iter().flatten().filter(|value| value.len() == bytes).count(), 70);
+            let made = kv.stats().await?.calls.completed.total() - before;
+            assert!(calls.contains(&made), "{made} calls for {key}");
+        }
+        Ok(())
+    });
+}
+
+#[test]
+fn lock_does_not_wait_for_a_key_without_a_ttl() {
+    with_client(async |kv| {
+        kv.put("data", 1).await?;
+        assert_eq!(crate::kind(kv.lock("data", HOUR).await), Some(ringkv::ErrorKind::InvalidData));
+        Ok(())
+    });
+}
+
+#[test]
 fn updates_of_one_client_take_turns_in_order() {
     with_client(async |kv| {
         let (counters, runs) = (kv.typed::<u32>(), &Mutex::new(Vec::new()));
@@ -113,7 +147,7 @@ fn updates_of_one_client_take_turns_in_order() {
         // An update that waits for its turn has a timeout, and a cancelled one passes its turn on.
         let mut stalled = update(0);
         assert!(poll_immediate(&mut stalled).await.is_none());
-        assert_eq!(crate::kind(update(0).timeout(Duration::ZERO).await), Some(ringkv::ErrorKind::Contended));
+        assert_eq!(crate::kind(update(0).timeout(Duration::ZERO).await), Some(ringkv::ErrorKind::Timeout));
         drop(stalled);
         update(0).await?;
         assert_eq!(counters.get("k").await?, Some(33));

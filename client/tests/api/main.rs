@@ -33,6 +33,13 @@ fn ordinary_use_compiles_inside_a_spawned_task() {
             kv.put("copy", a).await?;
             kv.update("copy", |old| Ok(old.map_or(Change::Keep, Change::Put))).await?;
             kv.with_lock("lock", HOUR, async |lock| kv.put("token", lock.token()).await).await?;
+            let pairs = vec![("a".to_owned(), 7.to_string())];
+            kv.put_many(&pairs).await?;
+            assert_eq!(kv.get(&pairs[0].0).await?.expect("written").parse::<u8>()?, 7);
+            kv.put("a", 8).if_value(7).if_present().await?;
+            assert_eq!(kv.scan("a").next().await.expect("written")?.value, "8");
+            assert_eq!(kv.scan("a"..="b").page_size(1).count().await?, 2);
+            assert_eq!(kind(kv.scan("z".."a").count().await), Some(ErrorKind::InvalidInput));
             kv.delete_many(&keys).await?;
             assert_eq!(kv.get_many(&keys).await?, [None, None]);
             kv.scan(..).collect().await
@@ -50,12 +57,15 @@ fn failed_condition_has_one_shape() {
             kv.put("k", "2").if_absent().await.err(),
             kv.put("k", "2").if_version(version + 1).await.err(),
             kv.delete("k").if_version(version + 1).await.err(),
+            kv.put("k", "2").if_value("0").if_present().await.err(),
+            kv.delete("k").if_value("0").await.err(),
             kv.atomic().if_absent("k").delete("k").await.err(),
         ];
         for error in errors.map(Option::unwrap) {
             assert_eq!((error.outcome(), error.advice()), (Outcome::NotApplied, Advice::StartOver));
             assert_eq!(error.failed_condition().map(|f| (f.index, f.current_version)), Some((0, Some(version))));
         }
+        assert_eq!(kind(kv.delete("absent").if_present().await), Some(ErrorKind::ConditionFailed));
         assert_eq!(kind(kv.atomic().delete("k").ttl(HOUR).await), Some(ErrorKind::InvalidInput));
         assert!(matches!(kv.ttl("k").await?, Ttl::Remaining(_)));
         Ok(())
@@ -95,6 +105,23 @@ fn bad_values_and_failed_closures_change_nothing() {
         assert_eq!(kv.get("k").await?.unwrap().version, version);
         kv.update("k", |_| Ok(Change::<&str>::Delete)).ttl(HOUR).await?;
         assert_eq!(kv.get("k").await?, None);
+        Ok(())
+    });
+}
+
+#[test]
+fn typed_values_round_trip_and_errors_name_the_key_but_not_the_value() {
+    with_client(async |kv| {
+        let (floats, exact) = (kv.typed::<Vec<f64>>(), Vec::from_iter((0..1_000).map(|n| f64::from(n) / 7.0 * 0.1)));
+        floats.put("k", &exact).await?;
+        for bad in [f64::NAN, f64::INFINITY] {
+            assert_eq!(kind(floats.put("k", vec![bad]).await), Some(ErrorKind::InvalidInput));
+        }
+        assert_eq!(floats.get("k").await?, Some(exact));
+        kv.typed::<Option<f64>>().put("none", None).await?;
+        kv.put("token", "\"secret\"").await?;
+        let text = floats.scan("t").collect().await.unwrap_err().to_string();
+        assert!(text.contains("token") && !text.contains("secret"), "{text}");
         Ok(())
     });
 }
@@ -149,13 +176,13 @@ fn racing_clients_all_create_a_keyspace_if_absent() {
 async fn close_finishes_writes_and_ends_watches() -> TestResult {
     let cluster = TestCluster::start(1)?;
     let kv = cluster.client().await?;
-    kv.set_watch_retention("default", Some(HOUR)).await?;
+    kv.set_watch_retention("default", HOUR).await?;
     let mut watch = kv.watch("quiet").await?;
     assert_eq!(watch.next_batch().timeout(Duration::ZERO).await?.events, []);
     drop(kv.lock("lock", HOUR).await?);
     tokio::try_join!(biased; kv.put("k", "1"), kv.close())?;
     assert_eq!(kv.put("k", "2").await.unwrap_err().advice(), Advice::Reconnect);
-    assert_eq!(kind(futures_util::TryStreamExt::try_next(&mut watch).await), Some(ErrorKind::Closed));
+    assert_eq!(kind(watch.next().await.unwrap()), Some(ErrorKind::Closed));
     kv.close().await?;
     let found = cluster.client().await?.get_many(["k", "lock"]).await?;
     assert!(matches!(&found[..], [Some(found), None] if found.value == "1"));
@@ -168,12 +195,20 @@ fn with_lock_releases_after_an_error_and_cancels_after_a_loss() {
         assert_eq!(kind(kv.with_lock("lock", HOUR, async |_| kv.get("").await).await), Some(ErrorKind::InvalidInput));
         assert_eq!(kv.get("lock").await?, None);
         let lost = kv.with_lock("lock", HOUR, async |_| kv.delete("lock").await);
-        assert_eq!(kind(lost.await), Some(ErrorKind::LockLost));
+        let lost = lost.await.unwrap_err();
         let endless = kv.with_lock("lock", Duration::from_secs(6), async |_| {
             kv.delete("lock").await?;
             std::future::pending::<Result<()>>().await
         });
-        assert_eq!(kind(endless.await), Some(ErrorKind::LockLost));
+        let endless = endless.await.unwrap_err();
+        // The renewals fail for a reason other than a loss.
+        let closed = kv.with_lock("lock", HOUR, async |_| {
+            kv.close().await?;
+            std::future::pending::<Result<()>>().await
+        });
+        for error in [lost, endless, closed.await.unwrap_err()] {
+            assert_eq!((error.kind(), error.outcome()), (ErrorKind::LockLost, Outcome::Unknown));
+        }
         Ok(())
     });
 }
@@ -190,7 +225,10 @@ fn blocking_closures_may_use_the_client() -> TestResult {
         }
         Ok(())
     })?;
-    assert_eq!(kv.typed::<i64>().scan(..).collect::<Result<Vec<_>>>()?, [("k".into(), 7), ("other".into(), 7)]);
+    assert_eq!(kv.typed::<i64>().scan(..).collect().wait()?, [("k".into(), 7), ("other".into(), 7)]);
+    assert_eq!(kv.scan(..).count().wait()?, 2);
+    let lost = kv.with_lock("lock", HOUR, |_| kv.delete("lock").wait());
+    assert_eq!(lost.unwrap_err().outcome(), Outcome::Unknown);
     kv.set_watch_retention("default", Some(HOUR)).wait()?;
     let mut watch = kv.watch("k").wait()?;
     assert_eq!(kv.delete_range("k").wait()?, 1);

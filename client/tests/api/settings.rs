@@ -54,6 +54,8 @@ async fn no_error_or_debug_output_shows_a_credential() -> TestResult {
     for misplaced in [Client::builder().seeds([&url]), cluster.builder().keyspace(&text)] {
         shown += &format!("{misplaced:?} {:?}", misplaced.clone().connect().await.unwrap_err());
     }
+    shown += &format!("{:?}", (kv.keyspace(&url).await, kv.lww(&url).await, kv.create_keyspace(&url).await));
+    shown += &format!("{:?}", (kv.drop_keyspace(&url).await, kv.set_watch_retention(&url, None).await));
     assert!(!shown.contains(&text.rsplit('.').next().unwrap()[..16]), "{shown}");
     Ok(())
 }

@@ -353,6 +353,7 @@ async fn early_calls_of_a_burst_complete_before_the_last_start() {
 #[tokio::test]
 async fn busy_runtime_submits_more_than_one_slice_per_poll() {
     let (_fake, client) = connected().await;
+    burst(&client, 1).await;
     let (_burst, last) = (burst(&client, 400), client.stats());
     let mut polls = 0;
     let busy = async {

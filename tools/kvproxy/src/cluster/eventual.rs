@@ -8,10 +8,11 @@ use crate::commands::Op;
 use bytes::Bytes;
 use futures_util::future::join_all;
 use futures_util::{StreamExt, stream};
+use ringkv::Error;
 use ringkv::eventual::{Lww, Resolve};
 use ringkv::internal::Detail;
-use ringkv::{Error, Value};
 use ringkv_wire::limits::{EVENTUAL_KEY_BYTES_MAX, OBJECT_BYTES_MAX};
+use ringkv_wire::value::Value;
 use std::time::Duration;
 
 /// Maximum number of concurrent gets of one batch. The size of their values is unknown, up to 1 MiB each.

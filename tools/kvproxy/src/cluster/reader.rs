@@ -11,8 +11,9 @@ use crate::limits::{SMALL_BYTES, WINDOW_BYTES};
 use crate::outbox::{Outbox, ReplySlot};
 use crate::resp::{Version, write};
 use bytes::Bytes;
+use ringkv::Error;
 use ringkv::internal::{Detail, ErrorExt, get_in_place};
-use ringkv::{Error, Value};
+use ringkv_wire::value::Value;
 use std::time::Duration;
 
 /// Size at which one call ends early, because its values are much larger than their estimate.

@@ -7,9 +7,9 @@ use super::view::View;
 use super::{Context, ExpireFlags, Expiry, NOT_AN_INTEGER, Op, REPLY_TOO_LARGE, SetReply, Update, float, integer};
 use crate::resp::write;
 use bytes::Bytes;
-use ringkv::Value;
 use ringkv_wire::command::{Action, Check, Condition, Step, TtlChange};
 use ringkv_wire::limits::VALUE_BYTES_MAX;
+use ringkv_wire::value::Value;
 use std::collections::BTreeMap;
 use std::time::Duration;
 

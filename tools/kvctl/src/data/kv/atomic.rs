@@ -152,7 +152,7 @@ fn describe_result(result: &StepResult) -> (String, serde_json::Value) {
         StepResult::Changed(changed) => ((if *changed { "done" } else { "no change" }).to_owned(), json!(changed)),
         StepResult::Number(number) => (number.to_string(), json!(number)),
         StepResult::Value(None) => ("not found".to_owned(), json!(null)),
-        StepResult::Value(Some(value)) => (format!("{:?}", show(value)), value_json(value)),
+        StepResult::Value(Some(value)) => (format!("{:?}", show(value)), value_json(&value.clone().into())),
     }
 }
 

@@ -30,7 +30,7 @@ fn keys_are_imported_scanned_and_exported_across_a_failover() {
     let blocking = cluster.client();
     let rows = blocking.scan(KeyRange::prefix("key")).page_size(700).keys_only();
     assert!(rows.map(|row| row.unwrap().key).eq((0..KEYS).map(key)));
-    let errors: Vec<_> = blocking.scan(KeyRange::new("b", "a")).collect();
+    let errors = Vec::from_iter(blocking.scan(KeyRange::new("b", "a")));
     assert_eq!(errors, [Err(Detail::InvertedRange.into())]);
 
     block_on(async {

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use futures_util::{FutureExt, StreamExt};
+use futures_util::FutureExt;
 use ringkv::internal::{Detail, ErrorExt, per_key};
 use ringkv::watch::{Event, Watch};
 use ringkv::{Bytes, Client, KeyRange};
