@@ -90,6 +90,10 @@ fn measure(args: &Args, runtime: &tokio::runtime::Runtime) -> anyhow::Result<u64
         .extra
         .extend(args.conditions.iter().map(|(name, text)| (name.clone(), Value::from(text.as_str()))));
     output::write_results(args, &report, spec.recorder.as_deref(), old)?;
+    let absent: u64 = report.phases.iter().map(|phase| phase.errors.absent).sum();
+    if absent > 0 {
+        errln!("kvbench: {absent} reads found no key; run the phase `load` first, with the same --keys and --keyspace");
+    }
     Ok(report.errors())
 }
 

@@ -3,7 +3,7 @@
 mod complete;
 pub mod context;
 pub mod shell;
-mod words;
+pub mod words;
 
 use std::ffi::OsString;
 use std::path::PathBuf;

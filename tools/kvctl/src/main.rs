@@ -430,6 +430,7 @@ mod tests {
             "get key -w 1",
             "put key 1 -r 1",
             "add key",
+            "put key 1 --ttl 1M",
             "del",
             "del key --prefix a",
             "--seeds a:1 doctor --local",

@@ -63,6 +63,7 @@ fn eventual_keyspaces_of_every_type_run_the_phases_that_fit() {
         cluster.bench(&format!("--keyspace {name} delete --distribution hotspot --hot-keys 0.05 --hot-calls 0.999999"));
         let text = cluster.run(&format!("kvbench --keyspace {name} verify --keys 20 --timeout-ms 60000"), 1);
         assert!(text.contains("operations on 1 keys failed"), "one key must be absent: {text}");
+        assert!(text.contains("run the phase `load` first"), "{text}");
     }
     only_a_flag_selects_the_keyspace_of_an_application(&cluster);
     flags_that_do_not_fit_are_refused(&cluster);

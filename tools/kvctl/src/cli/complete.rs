@@ -3,13 +3,13 @@
 use std::time::Duration;
 
 use clap::{Arg, Command, CommandFactory};
-use ringkv::Client;
 use ringkv::internal::ClientExt;
+use ringkv::{Client, KeyRange};
 use rustyline::completion::{Completer, Pair};
 use tokio::runtime::Handle;
 
 use super::{expects_value, words};
-use crate::data::notation::{Key, key_text};
+use crate::data::notation::Key;
 
 /// The most keys that one completion lists.
 const KEYS_MAX: usize = 100;
@@ -75,12 +75,15 @@ impl Completion {
     async fn keys(&self, keyspace: &str, typed: &str) -> anyhow::Result<Vec<String>> {
         // An open tuple stands for its parts so far.
         let end = if typed.starts_with('(') && !typed.ends_with(')') { ")" } else { "" };
-        let range = Key::parse([typed, end].concat().as_bytes())?.as_prefix();
+        let parse = |end| Key::parse([typed, end].concat().as_bytes());
+        // An open string stands for the strings that start with it, so its terminator is left out.
+        let unterminated = |key: Key| KeyRange::prefix(key.as_bytes().strip_suffix(&[0]).unwrap_or(key.as_bytes()));
+        let range = parse(end).map(|key| key.as_prefix()).or_else(|_| parse("\")").map(unterminated))?;
         let rows =
             self.client.keyspace(keyspace).await?.scan(range).keys_only().limit(KEYS_MAX as u64).collect().await?;
         // The last entry also keeps the editor from inserting a prefix that only the listed keys share.
         let more = (rows.len() == KEYS_MAX).then(|| format!("{typed}..."));
-        Ok(rows.iter().map(|row| words::quote_key(key_text(&row.key))).chain(more).collect())
+        Ok(rows.iter().map(|row| words::key_word(&row.key)).chain(more).collect())
     }
 }
 

@@ -29,6 +29,7 @@ In the shell:
 
 Tab completes commands, options, keyspaces and keys. Ctrl-R searches the history, and Ctrl-C ends a
 command. Quote a word that has spaces. Tuples, JSON objects and backslashes need no quotes.
+A word that starts with # begins a comment.
 A line that starts with a space or contains a credential stays out of the history.
 Without a terminal, the shell stops at the first command that fails, and exits with its code.";
 
@@ -109,12 +110,15 @@ impl Shell {
     async fn execute(&mut self, line: &str) -> anyhow::Result<ExitCode> {
         // An error of the parser would repeat it.
         ensure!(!has_credential(line), "the line contains a credential; start the shell with --credential-file");
-        let words = if line.trim_start().starts_with('#') { Vec::new() } else { words::split(line) };
-        ensure!(words.iter().all(|word| !word.is_open), "a quote or a bracket is not closed; close it, or quote it");
+        let words = words::split(line);
+        ensure!(
+            words.iter().all(|word| !word.is_open),
+            "a quote or a bracket is not closed at the end of its word; close it, or put the word in the other quotes"
+        );
         let words: Vec<&str> = words.iter().map(|word| word.text.as_str()).collect();
         match words.strip_prefix(&["kvctl"]).unwrap_or(&words) {
             [] => {}
-            ["help"] => print_best_effort(format!("{}\n\n{HELP}", super::COMMANDS)),
+            ["help"] | ["help", "use" | "exit"] => print_best_effort(format!("{}\n\n{HELP}", super::COMMANDS)),
             ["use", name] => {
                 self.cluster.client(name, None).await?;
                 self.keyspace = (*name).to_owned();
@@ -151,7 +155,7 @@ impl Shell {
 }
 
 fn is_exit(line: &str) -> bool {
-    matches!(line.trim(), "exit" | "quit")
+    matches!(&words::split(line)[..], [word] if word.text == "exit" || word.text == "quit")
 }
 
 async fn until_ctrl_c(work: impl Future<Output = anyhow::Result<ExitCode>>) -> anyhow::Result<ExitCode> {

@@ -229,7 +229,7 @@ impl KeyCommand {
             KeyCommand::Members { key, read, via } => {
                 eventual::members(key, Flags { read, via, ..Flags::default() }).await
             }
-            KeyCommand::Append { key, value, format } => append(key, format.read(value)?).await,
+            KeyCommand::Append { key, value, format } => append(format.read(value, &key.target.cluster)?, key).await,
             KeyCommand::Expire { key, ttl } => ttl::expire(key, ttl).await,
             KeyCommand::Persist(key) => ttl::persist(key).await,
             KeyCommand::Ttl(key) => ttl::show(key).await,
@@ -291,7 +291,8 @@ pub fn value_json(value: &Value) -> serde_json::Value {
 }
 
 async fn put(args: PutArgs) -> anyhow::Result<ExitCode> {
-    let (KeyArgs { key, target }, value) = (args.key, args.format.read(args.value)?);
+    let KeyArgs { key, target } = args.key;
+    let value = args.format.read(args.value, &target.cluster)?;
     let client = target.connect().await?;
     let flags = Flags { context: args.context, write: args.write, via: args.via, ..Flags::default() };
     let strong_flag = first_set([("--if-absent", args.if_absent)]);
@@ -326,7 +327,7 @@ async fn increment(args: IncrementArgs) -> anyhow::Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-async fn append(KeyArgs { key, target }: KeyArgs, value: ringkv::Bytes) -> anyhow::Result<ExitCode> {
+async fn append(value: ringkv::Bytes, KeyArgs { key, target }: KeyArgs) -> anyhow::Result<ExitCode> {
     let length = target.connect_strong("append").await?.append(key, value).await?;
     print_result(&target.cluster, json!({ "length": length }), format!("appended, length {length}"));
     Ok(ExitCode::SUCCESS)

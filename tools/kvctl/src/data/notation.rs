@@ -9,9 +9,11 @@ use base64::engine::general_purpose::STANDARD;
 use clap::builder::{OsStringValueParser, TypedValueParser};
 use ringkv::Bytes;
 use ringkv_backup::line::key::unescape;
-pub use ringkv_backup::line::key::{Key, key_text, key_text_field, write_key};
+pub use ringkv_backup::line::key::{Key, key_text, key_text_field};
 use ringkv_wire::limits::VALUE_BYTES_MAX;
 use serde::de::IgnoredAny;
+
+use crate::ClusterArgs;
 
 /// Returns the parser of a key argument, which need not be UTF-8.
 pub fn key_parser() -> impl TypedValueParser<Value = Key> {
@@ -40,10 +42,14 @@ enum Format {
 
 impl ValueFormat {
     /// Returns the bytes of a value argument. The value `-` is read from standard input.
-    pub fn read(self, argument: String) -> anyhow::Result<Bytes> {
+    pub fn read(self, argument: String, cluster: &ClusterArgs) -> anyhow::Result<Bytes> {
         if argument != "-" {
             return self.decode(argument.into());
         }
+        ensure!(
+            !cluster.is_in_shell(),
+            "`-` does not work in the shell, whose commands are on standard input; give the value itself"
+        );
         let limit = VALUE_BYTES_MAX * if let Format::Raw | Format::Json = self.format { 1 } else { 5 };
         let (mut input, mut bytes) = (io::stdin().lock().take(limit as u64 + 1), Vec::new());
         input.read_to_end(&mut bytes).context("cannot read the value from standard input")?;

@@ -14,8 +14,9 @@ use ringkv_backup::line::Line;
 use ringkv_process::errln;
 use serde_json::json;
 
+use crate::cli::words::key_word;
 use crate::data::kv::KeyspaceArgs;
-use crate::data::notation::{Key, key_parser, write_key};
+use crate::data::notation::{Key, key_parser};
 use crate::output::{progress_bar, write_escaped};
 use crate::{ClusterArgs, exit_unless_written};
 
@@ -48,7 +49,7 @@ pub enum ScanCommand {
 pub struct Bounds {
     /// Only the keys that start with this text, or with the parts of this tuple.
     #[arg(long, conflicts_with_all = ["start", "end"], value_parser = key_parser())]
-    prefix: Option<Key>,
+    pub prefix: Option<Key>,
     /// Only the keys from this one on.
     #[arg(long, value_name = "KEY", value_parser = key_parser())]
     start: Option<Key>,
@@ -178,7 +179,7 @@ fn write_row(row: &Row, keys_only: bool, is_json: bool, out: &mut impl Write) ->
     if is_json {
         return Line::new(row, keys_only).with_version(row.version).with_key_text(&row.key).write(out);
     }
-    write_key(&row.key, out)?;
+    out.write_all(key_word(&row.key).as_bytes())?;
     if !keys_only {
         out.write_all(b"\t")?;
         write_escaped(&row.value, out)?;

@@ -21,6 +21,7 @@ fn command_line_serves_daily_use() {
     contexts_hold_no_secret(&cluster);
     printed_keys_are_accepted(&cluster, &client);
     deletes_report_what_existed(&cluster, &client);
+    last_writer_wins_keyspace_has_ttls_and_prefix_deletes(&cluster);
     stopped_delete_tells_how_far_it_got(&cluster, &client);
     shell::script_stops_at_its_first_failure(&cluster);
     shell::terminal_has_completion_history_and_one_connection(&cluster);
@@ -40,6 +41,15 @@ fn keyspace_is_created_once(cluster: &Cluster) {
         assert_eq!(late.create_keyspace_if_absent("shop", Default::default()).await.unwrap(), None);
     });
     cluster.fails("keyspace create shop --if-absent --mode eventual", 1, &["but is strong"]);
+    block_on(async {
+        let create = async |name, replicas| {
+            let mut admin = ringkv_admin::Admin::builder().seeds([cluster.seeds()]).connect().await?;
+            admin
+                .create_keyspace_if_absent(name, ringkv_admin::KeyspaceOptions { replicas, ..Default::default() })
+                .await
+        };
+        tokio::try_join!(create("a", None), create("a", None), create("b", Some(1)), create("b", Some(1))).unwrap();
+    });
 }
 
 fn option_overrides_variables_and_context(cluster: &Cluster) {
@@ -92,7 +102,8 @@ fn printed_keys_are_accepted(cluster: &Cluster, client: &Client) {
     assert!(printed.starts_with("(\"user\", 42)\n") && printed.lines().count() == keys.len(), "{printed}");
     let events = cluster.run(&format!("watch --limit 5 --cursor {}", cursor.as_str().unwrap()));
     for output in [events, cluster.run("scan --json")] {
-        assert!(output.objects().iter().filter_map(|line| line["key_text"].as_str()).eq(printed.lines()), "{output:?}");
+        let word = |line: Value| Some(line["key_text"].as_str()?.replace(" é", r"\x20é"));
+        assert!(output.objects().into_iter().filter_map(word).eq(printed.lines()), "{output:?}");
     }
     for (text, key) in printed.lines().zip(&keys) {
         assert_eq!(run(&["get", text]), "old", "{text}");
@@ -108,6 +119,8 @@ fn printed_keys_are_accepted(cluster: &Cluster, client: &Client) {
 fn deletes_report_what_existed(cluster: &Cluster, client: &Client) {
     client.put_many(["a", "b", "c", "pkg/1", "pkg/2", "pkg0"].map(|key| (key, ""))).wait().unwrap();
     cluster.fails("del pkg/*", 1, &["not found", "--prefix"]);
+    cluster.fails("del --prefix pkg/*", 1, &["no wildcard"]);
+    cluster.fails("lock a -- true", 2, &["without a TTL"]);
     for (line, code, text) in [
         ("del pkg/*", 1, ""),
         ("del x y", 1, ""),
@@ -120,6 +133,16 @@ fn deletes_report_what_existed(cluster: &Cluster, client: &Client) {
         let output = cluster.run(line);
         assert_eq!((output.code, &*output.stdout), (code, text), "{line}: {output:?}");
     }
+}
+
+fn last_writer_wins_keyspace_has_ttls_and_prefix_deletes(cluster: &Cluster) {
+    cluster.ok("keyspace create cache --mode eventual --resolve lww --replicas 1 --shards 1");
+    let json = |line: &str| cluster.json(&format!("{line} --keyspace cache"));
+    ["p1", "p2", "q"].iter().for_each(|key| drop(json(&format!("put {key} 1 --ttl 1h"))));
+    assert!(json("ttl p1")["ttl_ms"].is_u64() && json("get p1")["ttl_ms"].is_u64());
+    cluster.fails("del p* --keyspace cache", 0, &["no wildcard"]);
+    assert_eq!(json("del --prefix p")["deleted"], 2);
+    assert_eq!(json("scan --count")["keys"], 1);
 }
 
 fn stopped_delete_tells_how_far_it_got(cluster: &Cluster, client: &Client) {

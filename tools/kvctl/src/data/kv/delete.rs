@@ -65,13 +65,21 @@ pub async fn run(args: DeleteArgs) -> anyhow::Result<ExitCode> {
         ensure!((1..=KEY_BYTES_MAX).contains(&bytes), ringkv::Error::from(Detail::KeySize { bytes }));
     }
     let (client, cluster) = (target.connect().await?, &target.cluster);
-    let strong_flag = conditions.any().or(keys.is_empty().then_some("deleting a prefix or a range"));
-    if let Some(keyspace) = Keyspace::find(&client, &target, flags, strong_flag).await? {
-        return delete_eventual(&keyspace, &keys).await;
-    }
-    match &keys[..] {
-        [] => with_progress(cluster, async |deleted| delete_range(&client, bounds.range(), deleted).await).await,
-        [key] => {
+    let eventual = Keyspace::find(&client, &target, flags, conditions.any()).await?;
+    match (&keys[..], eventual) {
+        ([], eventual) => {
+            let delete = match eventual {
+                Some(keyspace) => keyspace.delete_range(bounds.range()).await?,
+                None => client.delete_range(bounds.range()),
+            };
+            let work = async |bar: &ProgressBar| {
+                let bar = bar.clone();
+                delete.on_progress(move |deleted| bar.set_position(deleted)).await.map(drop)
+            };
+            with_progress(cluster, bounds.prefix.as_ref().map_or("", wildcard_hint), work).await
+        }
+        (_, Some(keyspace)) => delete_eventual(&keyspace, &keys).await,
+        ([key], None) => {
             let commit = atomic::commit(&client, &command(key, conditions.of(key, format)?), cluster).await?;
             if !has_deleted(&commit) {
                 print_count(cluster, 0, true);
@@ -82,7 +90,7 @@ pub async fn run(args: DeleteArgs) -> anyhow::Result<ExitCode> {
             print_result(cluster, json, format!("deleted, version {version}"));
             Ok(ExitCode::SUCCESS)
         }
-        _ => with_progress(cluster, async |deleted| delete_keys(&client, &keys, deleted).await).await,
+        _ => with_progress(cluster, "", async |deleted| delete_keys(&client, &keys, deleted).await).await,
     }
 }
 
@@ -95,10 +103,14 @@ fn has_deleted(commit: &Commit) -> bool {
     commit.results.contains(&StepResult::Changed(true))
 }
 
+/// Returns the end of a message about `key`, which is empty unless the key looks like a pattern.
+pub fn wildcard_hint(key: &Key) -> &'static str {
+    if key.to_string().contains('*') { "; `*` is no wildcard, so use --prefix without it" } else { "" }
+}
+
 /// Says that `key` is absent, and returns the exit code for that.
 pub fn report_absent(key: &Key) -> ExitCode {
-    let hint = if key.as_bytes().contains(&b'*') { "; `*` is no wildcard, so use --prefix" } else { "" };
-    errln!("kvctl: key not found: {key}{hint}");
+    errln!("kvctl: key not found: {key}{}", wildcard_hint(key));
     ExitCode::from(EXIT_REFUSED)
 }
 
@@ -116,19 +128,11 @@ async fn delete_keys(client: &Client, keys: &[Key], deleted: &ProgressBar) -> ri
     errors.into_iter().min_by_key(|error| error.outcome() == ringkv::Outcome::NotApplied).map_or(Ok(()), Err)
 }
 
-/// Like [`Client::delete_range`], which has no count until it ends.
-async fn delete_range(client: &Client, range: KeyRange, deleted: &ProgressBar) -> ringkv::Result<()> {
-    let mut scan = client.scan(range).keys_only();
-    while let Some(page) = scan.next_page().await? {
-        let result = client.delete_many(page.rows.into_iter().map(|row| row.key)).await;
-        deleted.inc(result.inspect_err(|failed| deleted.inc(failed.error().completed_keys()))?.len() as u64);
-    }
-    Ok(())
-}
-
-/// Runs `work`, which counts its deleted keys on the bar, and reports that count however it ends.
+/// Runs `work`, which counts its deleted keys on the bar, and reports that count however it ends. If there was no key,
+/// the message ends with `hint`.
 async fn with_progress(
     cluster: &ClusterArgs,
+    hint: &str,
     work: impl AsyncFnOnce(&ProgressBar) -> ringkv::Result<()>,
 ) -> anyhow::Result<ExitCode> {
     let bar = progress_bar(None, "{spinner} deleted {human_pos} keys");
@@ -141,7 +145,7 @@ async fn with_progress(
     drop(bar);
     print_count(cluster, deleted, result.is_ok());
     match result {
-        Ok(()) if deleted == 0 => Err(crate::refused("there is no such key, so nothing has changed".to_owned())),
+        Ok(()) if deleted == 0 => Err(crate::refused(format!("there is no such key, so nothing has changed{hint}"))),
         Ok(()) => Ok(ExitCode::SUCCESS),
         Err(error) => stopped(error, deleted),
     }
@@ -169,7 +173,7 @@ fn stopped(error: anyhow::Error, deleted: usize) -> anyhow::Result<ExitCode> {
 async fn delete_eventual(keyspace: &Keyspace<'_>, keys: &[Key]) -> anyhow::Result<ExitCode> {
     let mut codes = Vec::new();
     for key in keys {
-        match keyspace.delete(key).await {
+        match keyspace.delete(key, keys.len() > 1).await {
             Ok(code) => codes.extend((code != ExitCode::from(EXIT_REFUSED)).then_some(code)),
             Err(error) => return stopped(error.context(format!("cannot delete {key}")), codes.len()),
         }

@@ -9,11 +9,12 @@ use anyhow::{Context as _, bail};
 use clap::Args;
 use ringkv::eventual::Versioned;
 use ringkv::internal::ClientExt;
-use ringkv::{Bytes, Client};
+use ringkv::{Bytes, Client, Ttl};
 use ringkv_wire::eventual::Resolve;
 use ringkv_wire::eventual::context::Context;
 use ringkv_wire::ids::NodeId;
 use ringkv_wire::limits::REPLICAS_MAX;
+use ringkv_wire::value::ttl_to_ms;
 use serde_json::json;
 
 use super::get::print_value;
@@ -56,7 +57,7 @@ pub struct ViaFlag {
 #[derive(Debug, Default, Args)]
 pub struct ContextFlag {
     /// Replace or remove only the values that `kvctl get` printed with this context.
-    #[arg(long, help_heading = HEADING)]
+    #[arg(long, help_heading = HEADING, value_parser = parse_context)]
     context: Option<Context>,
 }
 
@@ -91,6 +92,10 @@ pub struct ElementArgs {
     format: ValueFormat,
 }
 
+fn parse_context(text: &str) -> Result<Context, String> {
+    text.parse().map_err(|error| format!("{error}; to choose a cluster by its named context, use -c"))
+}
+
 fn parse_quorum(text: &str) -> Result<u8, String> {
     let quorum = text.parse().ok().filter(|quorum| (1..=REPLICAS_MAX).contains(quorum));
     quorum.ok_or_else(|| "R and W must be between 1 and the keyspace's replica count".to_owned())
@@ -121,10 +126,10 @@ pub fn needs_strong(feature: &str, name: &str, resolve: Resolve) -> anyhow::Erro
 
 fn offers(resolve: Resolve) -> &'static str {
     match resolve {
-        Resolve::Lww => "use `kvctl get`, `put`, `put --ttl` or `del`, without conditions",
-        Resolve::Siblings => "use `kvctl get`, `put` or `del`, without conditions or a TTL",
-        Resolve::Set => "use `kvctl add`, `remove`, `members`, `get` or `del`",
-        Resolve::Counter => "use `kvctl increment` or `get`",
+        Resolve::Lww => "use `kvctl get`, `put`, `put --ttl`, `ttl`, `scan` or `del`, without conditions",
+        Resolve::Siblings => "use `kvctl get`, `put`, `scan` or `del`, without conditions or a TTL",
+        Resolve::Set => "use `kvctl add`, `remove`, `members`, `get`, `scan` or `del`",
+        Resolve::Counter => "use `kvctl increment`, `get` or `scan`",
     }
 }
 
@@ -214,6 +219,14 @@ impl<'a> Keyspace<'a> {
         self.read(key).await.context("nothing was removed, because the read that precedes the removal failed")
     }
 
+    /// Returns the TTL of `key`.
+    pub async fn ttl(&self, key: &Key) -> anyhow::Result<Ttl> {
+        match self.resolve {
+            Resolve::Lww => Ok(handle!(self, lww).ttl(key).await?),
+            _ => Err(self.lacks("`kvctl ttl`")),
+        }
+    }
+
     /// Runs `kvctl get`.
     pub async fn get(&self, key: &Key) -> anyhow::Result<ExitCode> {
         match self.resolve {
@@ -229,10 +242,12 @@ impl<'a> Keyspace<'a> {
                     return Ok(not_found());
                 }
             }
-            Resolve::Lww => match handle!(self, lww).get(key).await? {
+            Resolve::Lww => match handle!(self, lww).get_with_ttl(key).await? {
                 None => return Ok(not_found()),
-                Some(value) if self.cluster.json => print_or_exit(json!({ "value": bytes_json(&value) })),
-                Some(value) => print_value(&value, self.cluster),
+                Some((value, ttl)) if self.cluster.json => {
+                    print_or_exit(json!({ "value": bytes_json(&value), "ttl_ms": ttl.map(ttl_to_ms) }))
+                }
+                Some((value, _)) => print_value(&value, self.cluster),
             },
             Resolve::Counter => {
                 let sum = handle!(self, counter).get(key).await?;
@@ -269,7 +284,7 @@ impl ElementArgs {
             bail!("`-` reads one element from standard input, and must be the only element");
         }
         let distinct: std::collections::BTreeSet<&String> = self.elements.iter().collect();
-        distinct.into_iter().cloned().map(|element| self.format.read(element)).collect()
+        distinct.into_iter().cloned().map(|element| self.format.read(element, &self.key.target.cluster)).collect()
     }
 
     /// Runs `kvctl add`.

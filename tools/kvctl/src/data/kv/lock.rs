@@ -176,14 +176,11 @@ pub async fn run(args: LockArgs) -> anyhow::Result<ExitCode> {
 }
 
 async fn acquire(client: &Client, args: &LockArgs) -> Result<Lock, Error> {
-    // The first attempt has the usual timeout, so that an unavailable shard is reported even without `--wait`.
-    if let Some(lock) = client.try_lock(&args.key.key, args.ttl).await? {
-        return Ok(lock);
-    }
     if args.wait == Some(Duration::ZERO) {
-        return Err(Detail::LockHeld.into());
+        return client.try_lock(&args.key.key, args.ttl).await?.ok_or_else(|| Detail::LockHeld.into());
     }
-    if !args.key.target.cluster.json {
+    // The read has the usual timeout, so that an unavailable shard is reported even without `--wait`.
+    if client.ttl(&args.key.key).await?.remaining().is_some() && !args.key.target.cluster.json {
         errln!("kvctl: waiting for the lock {}", args.key.key);
     }
     client.lock(&args.key.key, args.ttl).timeout(args.wait.unwrap_or(Duration::MAX)).await

@@ -9,6 +9,7 @@ use ringkv_wire::limits::TTL_MS_MAX;
 use ringkv_wire::value::ttl_to_ms;
 use serde_json::json;
 
+use super::eventual::{Flags, Keyspace};
 use super::{KeyArgs, not_found};
 use crate::output::print_result;
 
@@ -17,6 +18,9 @@ pub fn parse(text: &str) -> Result<Duration, String> {
     const RANGE: &str = "a TTL is 1ms to 100years";
     if text.starts_with('-') {
         return Err(format!("{RANGE}, and cannot be negative"));
+    }
+    if text.contains('M') {
+        return Err("the unit M is ambiguous; write m for minutes, or months".to_owned());
     }
     let ttl = humantime::parse_duration(text).map_err(|error| format!("{error}; {RANGE}, such as 30s or 7d"))?;
     let is_valid = (Duration::from_millis(1)..=Duration::from_millis(TTL_MS_MAX)).contains(&ttl);
@@ -43,7 +47,11 @@ pub async fn persist(KeyArgs { key, target }: KeyArgs) -> anyhow::Result<ExitCod
 }
 
 pub async fn show(KeyArgs { key, target }: KeyArgs) -> anyhow::Result<ExitCode> {
-    let ttl = target.connect_strong("ttl").await?.ttl(key).await?;
+    let client = target.connect().await?;
+    let ttl = match Keyspace::find(&client, &target, Flags::default(), None).await? {
+        Some(keyspace) => keyspace.ttl(&key).await?,
+        None => client.ttl(key).await?,
+    };
     if ttl == Ttl::Absent {
         return Ok(not_found());
     }

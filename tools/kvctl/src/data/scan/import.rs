@@ -5,7 +5,7 @@ use std::io::{self, Seek};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
-use anyhow::Context;
+use anyhow::{Context, ensure};
 use clap::Args;
 use ringkv::eventual::Resolve;
 use ringkv::internal::ClientExt;
@@ -39,6 +39,8 @@ pub struct ImportArgs {
 
 pub async fn run(args: ImportArgs) -> anyhow::Result<ExitCode> {
     let is_stdin = args.file == Path::new("-");
+    let is_taken = is_stdin && args.target.cluster.is_in_shell();
+    ensure!(!is_taken, "the shell reads its commands from standard input; give `import` a file");
     let name = if is_stdin { "standard input".to_owned() } else { args.file.display().to_string() };
     let unchanged = || format!("cannot import {name}, and nothing was written");
     let file = open(&args.file, is_stdin).with_context(unchanged)?;
@@ -48,7 +50,8 @@ pub async fn run(args: ImportArgs) -> anyhow::Result<ExitCode> {
     let mut import = Import::default();
     match import.write_all(&client, args.target.name()?, lines(&file, resolve, "importing", bytes)).await {
         Ok(()) => {
-            let text = format!("imported {}", count(import.written, "key"));
+            let noun = if matches!(resolve, Some(Resolve::Siblings | Resolve::Set)) { "value" } else { "key" };
+            let text = format!("imported {}", count(import.written, noun));
             print_result(&args.target.cluster, json!({ "keys": import.written }), text);
             Ok(ExitCode::SUCCESS)
         }

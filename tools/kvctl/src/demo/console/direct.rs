@@ -54,6 +54,8 @@ pub struct Reply {
     pub version: u64,
     /// The value of a strong read.
     pub value: Option<Bytes>,
+    /// The time until the value of a read expires. It is zero for an eventual object that has expired.
+    pub ttl: Option<Duration>,
     /// The nodes that have stored an eventual write, or the replicas that an eventual read reflects.
     pub copies: u8,
     /// R or W, as the coordinator applied it.
@@ -70,6 +72,17 @@ pub struct NoReply {
     /// Whether the store may have received the request.
     pub was_sent: bool,
     pub cause: anyhow::Error,
+}
+
+impl Reply {
+    /// Returns a sentence about the TTL, to follow another one. It is empty if the value has no TTL.
+    pub fn expiry_text(&self) -> String {
+        match self.ttl {
+            None => String::new(),
+            Some(Duration::ZERO) => " Its value has expired.".to_owned(),
+            Some(ttl) => format!(" It expires in {}.", humantime::format_duration(ttl)),
+        }
+    }
 }
 
 impl Call {
@@ -152,7 +165,7 @@ async fn exchange(mut socket: TcpStream, request: Vec<u8>) -> anyhow::Result<Mes
 
 fn decode(Message { kind, body, .. }: Message) -> anyhow::Result<Reply> {
     let (header, _) = StatusHeader::decode(&mut Reader::new(body.clone()))?;
-    let mut reply = Reply { header, version: 0, value: None, copies: 0, quorum: 0, object: None, dot: None };
+    let mut reply = Reply { header, version: 0, value: None, ttl: None, copies: 0, quorum: 0, object: None, dot: None };
     match kind {
         Kind::WriteReply => {
             if let Some(result) = decode_write_reply(body)?.first().and_then(|(_, results)| results.first()) {
@@ -160,12 +173,12 @@ fn decode(Message { kind, body, .. }: Message) -> anyhow::Result<Reply> {
             }
         }
         Kind::ReadReply => match decode_read_reply(body)?.first().and_then(|(_, results)| results.iter().next()) {
-            Some(ReadResult::Found(found)) => reply.value = Some(found.value),
+            Some(ReadResult::Found(found)) => (reply.value, reply.ttl) = (Some(found.value), found.ttl),
             Some(ReadResult::Retry | ReadResult::Unreadable) => reply.header.status = Status::Unreadable,
             Some(ReadResult::Absent) | None => {}
         },
         Kind::EventualReply => {
-            let eventual::Reply { copies, quorum, results, .. } = eventual::Reply::decode(body)?;
+            let eventual::Reply { copies, quorum, results, now_ms, .. } = eventual::Reply::decode(body)?;
             (reply.copies, reply.quorum) = (copies, quorum);
             for result in results {
                 match result {
@@ -175,6 +188,7 @@ fn decode(Message { kind, body, .. }: Message) -> anyhow::Result<Reply> {
                     eventual::OpResult::Failed(status) => reply.header.status = status,
                 }
             }
+            reply.ttl = reply.object.as_ref().and_then(|object| object.ttl(now_ms));
         }
         _ => {}
     }

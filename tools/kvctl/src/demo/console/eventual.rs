@@ -125,6 +125,7 @@ impl Console<'_> {
             held => (State::Missing, format!("differs from the result, with {}", count(held.len(), "value"))),
         })
         .await;
+        let found = if reply.ttl == Some(Duration::ZERO) { Vec::new() } else { found };
         self.report.values = found.iter().take(VALUES_MAX).map(|value| Text::new(value)).collect();
         if matches!(resolve, Resolve::Siblings | Resolve::Set) {
             self.report.context = Some(self.context_of(reply).to_string());
@@ -139,7 +140,7 @@ impl Console<'_> {
             (1, _) => "Found the value.".to_owned(),
             (all, _) => format!("Found {all} siblings. A put with the context of this read replaces them."),
         };
-        self.finish(true, Some(store.node), message);
+        self.finish(true, Some(store.node), message + &reply.expiry_text());
     }
 
     async fn explain_update(&mut self, store: StoreId, reply: &Reply) {

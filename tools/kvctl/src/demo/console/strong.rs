@@ -50,7 +50,7 @@ impl Console<'_> {
         self.step((kind, State::Ok, Source::Reply), Some(store.node), format!("{node} {how}."));
         self.report.values.extend(reply.value.as_deref().map(Text::new));
         let result = if reply.value.is_some() { "Found the value" } else { "The key is absent" };
-        self.finish(true, Some(store.node), format!("{result}, as of log index {index}."));
+        self.finish(true, Some(store.node), format!("{result}, as of log index {index}.{}", reply.expiry_text()));
     }
 
     /// A reply does not name the followers that made the majority. The leader's next report tells who has the entry.

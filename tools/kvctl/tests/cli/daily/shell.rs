@@ -23,6 +23,8 @@ pub fn script_stops_at_its_first_failure(cluster: &Cluster) {
         keyspace drop again --yes
         keyspace create again
         put ("user", 1) {"name": "A\\B"}
+        put x 1
+        del x # but keep ("user", 1)
         get ("user", 1)
         get where --keyspace shop
         get where
@@ -30,7 +32,7 @@ pub fn script_stops_at_its_first_failure(cluster: &Cluster) {
     let output = run("shell", script);
     assert!(output.code == 1 && output.stdout.ends_with("{\"name\": \"A\\\\B\"}\nshop\n"), "{output:?}");
     assert_eq!(run("--json --keyspace shop shell", "get where\nexit\nfly").json()["value"], "shop");
-    for line in ["get c --seeds a:1", "lock c -- true", "get 'c", "use nothing", "fly"] {
+    for line in ["get c --seeds a:1", "lock c -- true", "get 'c", "use nothing", "fly", "put x -\nput y 1", "import"] {
         assert_eq!(run("shell", line).code, 2, "{line}");
     }
 }
@@ -74,6 +76,7 @@ pub fn terminal_has_completion_history_and_one_connection(cluster: &Cluster) {
         let targets = files.unwrap().filter_map(|file| fs::read_link(file.ok()?.path()).ok());
         targets.filter(|target| target.to_string_lossy().starts_with("socket:")).collect()
     };
+    terminal.send(" get --keyspace again (\"us\t\r", "name", "> ");
     terminal.send("get absent\r", "not found", "> ");
     let idle = sockets();
     terminal.send("watch\r", "cursor", "\n");

@@ -105,6 +105,15 @@ fn console_works_on_each_eventual_type(page: &Page) {
     assert!(texts(&send("get", "carts", "", &Value::Null)).contains(&json!("c")));
     check("carts", &[("delete", "")], &[]);
     check("sessions", &[("put", "a"), ("put", "b")], &["b"]);
+    for (keyspace, ttl, values, text) in
+        [("default", "1h", 1, "expires in"), ("sessions", "1h", 1, "expires in"), ("sessions", "1ms", 0, "has expired")]
+    {
+        let read = || {
+            page.kvctl(&format!("put brief x --keyspace {keyspace} --ttl {ttl}"));
+            page.request(json!({"op": "get", "keyspace": keyspace, "key": "brief"}))
+        };
+        wait_for(read, |read| texts(read).len() == values && read["message"].as_str().unwrap().contains(text));
+    }
     check("sessions", &[("delete", "")], &[]);
     check("tags", &[("put", "a"), ("put", "b"), ("put", "c"), ("delete", "b")], &["a", "c"]);
     check("tags", &[("delete", "")], &[]);

@@ -7,13 +7,15 @@ use anyhow::ensure;
 use futures_util::{StreamExt, stream};
 use ringkv::eventual::Stored;
 use ringkv::internal::{Detail, ErrorExt};
-use ringkv::{Bytes, Error};
+use ringkv::request::{DeleteRange, Task};
+use ringkv::{Bytes, Error, KeyRange};
 use ringkv_process::errln;
 use ringkv_wire::eventual::Resolve;
 use ringkv_wire::eventual::context::Context;
 use serde_json::json;
 
 use super::{Key, Keyspace, handle};
+use crate::data::kv::delete::{report_absent, wildcard_hint};
 use crate::output::{count, escaped, print_result};
 use crate::{EXIT_REFUSED, EXIT_UNDERREPLICATED, EXIT_UNFINISHED};
 
@@ -36,7 +38,7 @@ impl Keyspace<'_> {
     }
 
     /// Runs `kvctl del`. In a set, it removes each element that a read returns.
-    pub async fn delete(&self, key: &Key) -> anyhow::Result<ExitCode> {
+    pub async fn delete(&self, key: &Key, names_key: bool) -> anyhow::Result<ExitCode> {
         let given = &self.flags.context.context;
         let results = match self.resolve {
             Resolve::Siblings => match self.context_to_remove(key).await? {
@@ -53,9 +55,23 @@ impl Keyspace<'_> {
             Resolve::Counter => return Err(self.lacks("`kvctl del`")),
         };
         if results.is_empty() {
-            return Ok(crate::data::kv::delete::report_absent(key));
+            return Ok(report_absent(key));
         }
-        self.report(self.removal_verb("deleted"), results)
+        if self.resolve == Resolve::Lww && !wildcard_hint(key).is_empty() {
+            errln!("kvctl: this deletes only the key {key}{}", wildcard_hint(key));
+        }
+        let verb = self.removal_verb("deleted");
+        self.report(&if names_key { format!("{verb} ({key})") } else { verb.to_owned() }, results)
+    }
+
+    /// Returns the call that deletes the keys of `range`.
+    pub async fn delete_range(&self, range: KeyRange) -> anyhow::Result<Task<'static, u64, DeleteRange>> {
+        Ok(match self.resolve {
+            Resolve::Lww => handle!(self, lww).delete_range(range),
+            Resolve::Siblings => handle!(self, siblings).delete_range(range),
+            Resolve::Set => handle!(self, set).delete_range(range),
+            Resolve::Counter => return Err(self.lacks("`kvctl del`")),
+        })
     }
 
     /// Runs `kvctl increment`.
