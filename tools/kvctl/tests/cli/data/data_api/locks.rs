@@ -60,7 +60,8 @@ pub fn blocking_lock_is_renewed_released_and_lost(client: &blocking::Client) {
         client.get("dropped").wait().unwrap().is_none()
     });
 
-    let expired = client.lock(key, MOMENT).wait().unwrap();
+    let expired = client.lock(key, HOUR).wait().unwrap();
+    assert!(client.expire(key, MOMENT).wait().unwrap());
     let current = client.lock(key, HOUR).wait().unwrap();
     assert!(current.token() > expired.token());
     let guarded = |lock: &ringkv::Lock<_>| client.atomic().if_held(lock).put("{blocking}a", "1").wait();
