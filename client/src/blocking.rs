@@ -43,7 +43,7 @@ const DROP_TIMEOUT: Duration = Duration::from_secs(2);
 ///
 /// Clones are cheap and share their connections. Concurrent calls from several threads are batched, and one of the
 /// waiting threads does the I/O for all of them. No I/O happens between calls, so the client notices a closed
-/// connection only during the next call. A [`Watch`] starts an I/O thread, which changes that.
+/// connection only during the next call. A [`Watch`] or a snapshot starts an I/O thread, which changes that.
 ///
 /// In a child process after `fork`, the first call opens new connections under a new client ID. The parent is not
 /// affected. The child keeps the inherited descriptors open until it exits or calls `exec`.

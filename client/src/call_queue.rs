@@ -9,7 +9,7 @@ pub(crate) mod watchdog;
 
 use crate::client::Admission;
 use crate::clock;
-use crate::fork::Process;
+use crate::fork::{Process, ProcessLocal};
 use ringkv_net::{Credential, DialError, Stream};
 use ringkv_session::{Call, CallId, Command, Completion, ConnKey, Error, Outcome, SessionConfig};
 use ringkv_wire::hello::Hello;
@@ -19,8 +19,9 @@ use std::collections::VecDeque;
 use std::future::poll_fn;
 use std::mem;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::task::{Context, Poll, Wake, Waker};
+use tokio::runtime::Handle;
 use watchdog::{WAKE_TICKS, Watchdog};
 
 /// When all slots are free, the slot table is deallocated if it has more entries than this.
@@ -83,6 +84,8 @@ struct CallQueue {
     any_abandoned: AtomicBool,
     names: KeyspaceNames,
     admission: Admission,
+    /// The driver's runtime.
+    runtime: OnceLock<Handle>,
 }
 
 impl CallQueue {
@@ -281,6 +284,17 @@ impl CallSender {
         CallSlot { queue: &self.0.0, slot: None, span: None }
     }
 
+    pub(crate) fn set_runtime(&self, runtime: &Handle) {
+        self.0.0.runtime.get_or_init(|| runtime.clone());
+    }
+
+    /// Runs `task` beside the driver. It does nothing in a forked child.
+    pub(crate) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
+        if let Some(runtime) = self.0.0.runtime.get().filter(|_| self.0.0.process.is_current()) {
+            runtime.spawn(ProcessLocal::new(Box::pin(task)));
+        }
+    }
+
     /// Refuses all further calls except sleeps. The driver exits once no read or write is pending.
     pub fn close(&self) {
         if self.0.0.process.is_current() {
@@ -422,6 +436,7 @@ pub(crate) fn channel(
         any_abandoned,
         names: KeyspaceNames::default(),
         admission: Admission::default(),
+        runtime: OnceLock::new(),
     });
     (
         CallSender(Arc::new(SenderGuard(queue.clone()))),

@@ -6,7 +6,6 @@
 use crate::call_queue::watchdog::Watchdog;
 use crate::call_queue::{self, CallReceiver, CallSender, ConnectResult, Events, Reason};
 use crate::clock;
-use crate::fork::ProcessLocal;
 use crate::socket::Socket;
 use bytes::Bytes;
 use futures_util::future::{Either, select};
@@ -60,7 +59,8 @@ pub(crate) fn spawn(runtime: &Handle, config: SessionConfig, io: IoSettings, wat
         actions: Actions::default(),
         spin,
     };
-    runtime.spawn(ProcessLocal::new(Box::pin(driver.run())));
+    calls.set_runtime(runtime);
+    calls.spawn(driver.run());
     calls
 }
 

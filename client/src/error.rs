@@ -76,6 +76,8 @@ pub enum ErrorKind {
     LockLost,
     /// The next changes of a watch are no longer kept.
     Compacted,
+    /// The cluster no longer keeps the snapshot.
+    SnapshotLost,
     /// The write was applied, but it is on fewer than W nodes so far, or its result was lost.
     Incomplete,
     /// The client was closed, its runtime has shut down, or it belongs to the parent of this process.
@@ -94,7 +96,7 @@ pub enum Advice {
     Retry,
     /// The write may have been applied, or may still be applied later. Read the key before deciding to retry.
     VerifyByRead,
-    /// The call relied on a state that has changed. Read the keys, acquire the lock or start the watch again.
+    /// The call relied on a state that has changed. Begin again with a new read, lock, watch or snapshot.
     StartOver,
     /// The call had no effect, and this client cannot make further calls. Connect a new one.
     Reconnect,
@@ -162,7 +164,9 @@ impl Error {
             (Outcome::Applied, _) => Advice::Proceed,
             (Outcome::Unknown, _) => Advice::VerifyByRead,
             (_, ErrorKind::Timeout | ErrorKind::Unavailable | ErrorKind::Contended) => Advice::Retry,
-            (_, ErrorKind::ConditionFailed | ErrorKind::LockLost | ErrorKind::Compacted) => Advice::StartOver,
+            (_, ErrorKind::ConditionFailed | ErrorKind::LockLost | ErrorKind::Compacted | ErrorKind::SnapshotLost) => {
+                Advice::StartOver
+            }
             (_, ErrorKind::Closed) => Advice::Reconnect,
             _ => Advice::FixRequest,
         }
@@ -202,6 +206,7 @@ fn kind_of(detail: &Detail) -> ErrorKind {
         Detail::NoKeyspace(_) | Detail::KeyspaceDropped { .. } => ErrorKind::NoKeyspace,
         Detail::Deadline(_) => ErrorKind::Timeout,
         Detail::Contended | Detail::LockHeld => ErrorKind::Contended,
+        Detail::SnapshotLost { .. } => ErrorKind::SnapshotLost,
         Detail::LockLost => ErrorKind::LockLost,
         Detail::Compacted { .. } => ErrorKind::Compacted,
         Detail::Underreplicated { .. } | Detail::ResultEvicted(_) => ErrorKind::Incomplete,

@@ -6,17 +6,20 @@ mod endpoint;
 pub use endpoint::Endpoint;
 pub use ringkv_net::has_credential;
 pub use ringkv_session::Error as Detail;
+pub use ringkv_session::snapshot::{PinLevel, PinSpec, PinnedShard, SnapshotFailure, SnapshotHandle};
 
 use crate::client::{batch, results};
 use crate::error::Repr;
 use crate::eventual::{Eventual, Handle};
 use crate::request::{Atomic, Commit, Mode, Options, Plain, Request, Task};
 use crate::scan::Scan;
+use crate::snapshot::Snapshot;
 use crate::{BatchError, Client, Error, IntoBytes, KeyRange, ReadLevel, Result};
 use futures_util::future::join_all;
 use ringkv_net::admin::AdminError;
 use ringkv_session::{Command, EventualCall, EventualOp, Failure, MultiGetResults, Object, Status, StoreId};
 use ringkv_wire::command;
+use ringkv_wire::ids::{KeyspaceId, ShardId};
 use ringkv_wire::ring::topology::{ClusterMap, ReplicaRole};
 use std::sync::Arc;
 use std::time::Duration;
@@ -111,6 +114,13 @@ pub trait ClientExt<M> {
     /// Fetches the status report of `store`, as JSON text.
     fn store_status(&self, store: StoreId) -> Task<'static, String, Plain, M>;
 
+    /// Like [`Client::snapshot`], for the shards and the level of `spec`. A failure has a [`Detail::Snapshot`].
+    fn pin(&self, spec: PinSpec) -> Task<'static, Snapshot<M>, Plain, M>;
+
+    /// Reads and renews a snapshot that any client has taken. Dropping the result does not release it. Only a read
+    /// tells whether the snapshot still exists.
+    fn open_snapshot(&self, handle: SnapshotHandle) -> Task<'static, Snapshot<M>, Plain, M>;
+
     /// Like [`Client::atomic`], with the conditions and steps of `command`.
     fn command(&self, command: command::Command) -> Request<'_, Commit, Atomic, M>;
 
@@ -119,7 +129,30 @@ pub trait ClientExt<M> {
     fn inspect(&self, keyspace: &str, key: impl IntoBytes) -> Task<'static, Vec<ReplicaObject>, Plain, M>;
 }
 
+/// The calls of a [`Snapshot`] that a backup needs. A *unit* is a pinned shard, or an ancestor of pinned shards.
+pub trait SnapshotExt<M> {
+    /// Returns the description for [`ClientExt::open_snapshot`].
+    fn handle(&self) -> &SnapshotHandle;
+
+    /// Lets the pins stay for their lease after the last clone is dropped.
+    fn keep_on_drop(&self);
+
+    /// Scans `keyspace` within the hash range of `unit`, in key order and in pages of 4 MiB.
+    fn scan_unit(&self, keyspace: KeyspaceId, unit: ShardId, range: KeyRange) -> Scan<M>;
+
+    /// Like [`Snapshot::release`], for the hash range of `unit`.
+    fn release_unit(&self, unit: ShardId) -> Task<'static, (), Plain, M>;
+}
+
 impl<M: Mode> ClientExt<M> for Client<M> {
+    fn pin(&self, spec: PinSpec) -> Task<'static, Snapshot<M>, Plain, M> {
+        self.task(|client, options, _| Snapshot::take(client, spec, options))
+    }
+
+    fn open_snapshot(&self, handle: SnapshotHandle) -> Task<'static, Snapshot<M>, Plain, M> {
+        self.task(|client, _, _| async move { Snapshot::open(client, handle, false) })
+    }
+
     fn map(&self) -> Task<'static, Arc<ClusterMap>, Plain, M> {
         self.task(|client, options, _| async move { results::map(client.submit(Command::Map, options).await?) })
     }

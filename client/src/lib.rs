@@ -117,6 +117,9 @@
 //! A call does nothing until its future is first polled. Dropping the future stops the retries, but a write that was
 //! already sent may still be applied.
 //!
+//! # Snapshots
+//! [`Client::snapshot`] returns gets and scans of one instant across all shards, for reports, audits and exports.
+//!
 //! # Watches
 //! [`Client::watch`] reports the writes and expiries of a prefix or a range without gaps, and can resume from a
 //! [`Cursor`](watch::Cursor). The keyspace must record its changes; see [`Client::set_watch_retention`].
@@ -216,6 +219,7 @@ pub mod key;
 mod lock;
 pub mod request;
 pub mod scan;
+pub mod snapshot;
 mod socket;
 pub mod watch;
 

@@ -10,6 +10,7 @@ use crate::eventual::Handle;
 use crate::internal::{ClientExt, Detail, ErrorExt};
 use crate::key::IntoRange;
 use crate::request::{Async, Mode, Options, Plain, Task};
+use crate::snapshot::Pinned;
 use crate::{Client, KeyRange, ReadLevel, Result};
 use futures_util::future::BoxFuture;
 use futures_util::stream::{FuturesUnordered, Stream, StreamExt, TryStreamExt};
@@ -27,8 +28,8 @@ impl<M: Mode> Client<M> {
     /// all shards.
     ///
     /// The scan returns each key at most once. It returns every key that exists from its start to its end, with a value
-    /// that the key had in that time. It is not a snapshot: it may or may not show concurrent writes. The stores keep
-    /// no state for it, so it survives failovers and can pause for any time. It holds about 50 MiB at most.
+    /// that the key had in that time. It may or may not show concurrent writes; see [`Client::snapshot`]. The stores
+    /// keep no state for it, so it survives failovers and can pause for any time. It holds about 50 MiB at most.
     ///
     /// A range whose keys all have one hash tag or routed prefix is read from one shard. Any other range needs all
     /// shards of the keyspace.
@@ -74,17 +75,25 @@ pub struct Scan<M = Async, T = Row> {
 /// The state machine of a scan, which is created with the cluster map at the first read.
 enum Merge<M> {
     Strong(Option<Box<ScanMerge>>),
+    Pinned(Pinned, Option<Box<ScanMerge>>),
     Eventual(Handle<M>, Option<Box<EventualScan>>),
 }
 
 impl<M: Mode> Merge<M> {
     /// Reads the next page. An error leaves the merge ready for another attempt.
     async fn next_page(&mut self, client: &Client<M>, spec: ScanSpec, options: Options) -> PageResult {
-        let merge = match self {
+        let (merge, pinned) = match self {
             Merge::Eventual(handle, scan) => return handle.next_page(scan, spec, options).await,
-            Merge::Strong(Some(merge)) => merge,
+            Merge::Strong(Some(merge)) => (merge, None),
+            Merge::Pinned(pinned, Some(merge)) => (merge, Some(pinned.handle())),
+            Merge::Pinned(pinned, merge) => {
+                let map = client.map().run(options).await?;
+                let new = ScanMerge::pinned(&map, client.keyspace, spec, pinned.handle(), pinned.unit)?;
+                (merge.insert(Box::new(new)), Some(pinned.handle()))
+            }
             Merge::Strong(merge) => {
-                merge.insert(Box::new(ScanMerge::new(&*client.map().run(options).await?, client.keyspace, spec)?))
+                let map = client.map().run(options).await?;
+                (merge.insert(Box::new(ScanMerge::new(&map, client.keyspace, spec)?)), None)
             }
         };
         loop {
@@ -95,7 +104,8 @@ impl<M: Mode> Merge<M> {
             };
             let mut replies = FuturesUnordered::new();
             for fetch in fetches {
-                replies.push(async move { (client.submit(fetch.command(), options).await, fetch) });
+                let command = pinned.map_or_else(|| fetch.command(), |handle| handle.command(&fetch));
+                replies.push(async move { (client.submit(command, options).await, fetch) });
             }
             while let Some((reply, fetch)) = replies.next().await {
                 merge.on_reply(&fetch, results::query(reply?)?.payload)?;
@@ -214,6 +224,10 @@ impl<M: Mode, T> Scan<M, T> {
 }
 
 impl<M: Mode> Scan<M> {
+    pub(crate) fn pinned(client: &Client<M>, range: KeyRange, pinned: Pinned) -> Self {
+        Scan { merge: Merge::Pinned(pinned, None), ..Scan::new(client, range, Ok) }
+    }
+
     /// Leaves the values on the stores. The rows have empty values, and their usual versions and TTLs.
     pub fn keys_only(mut self) -> Self {
         self.spec.keys_only = true;

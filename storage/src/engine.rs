@@ -26,6 +26,7 @@ use crate::throttle::{
 };
 use crate::tree::single_flight::InflightReads;
 use crate::tree::snapshot::ReceivedTables;
+use crate::tree::view::KeptMemtables;
 use crate::tree::{Tree, TreeState};
 use crate::util::pages::PagePool;
 use cache_size::CacheSize;
@@ -216,6 +217,7 @@ pub(crate) struct EngineState<D: Disk> {
     pub(crate) pool: Rc<PagePool>,
     pub(crate) manifest: Manifest<D>,
     pub(crate) memtable_bytes: Cell<usize>,
+    pub(crate) kept_memtables: KeptMemtables,
     /// State shared by all tables: the metadata budget and the list of obsolete files.
     pub(crate) context: TableContext,
     repin_state: Cell<RepinState>,
@@ -281,6 +283,7 @@ impl<D: Disk> Engine<D> {
             pool,
             manifest,
             memtable_bytes: Cell::new(0),
+            kept_memtables: KeptMemtables::default(),
             context,
             repin_state: Cell::default(),
             shares: Rc::default(),
@@ -333,6 +336,11 @@ impl<D: Disk> Engine<D> {
     /// Returns the memory used by all memtables, including those being flushed, in bytes.
     pub fn memtable_bytes(&self) -> usize {
         self.0.memtable_bytes.get()
+    }
+
+    /// Returns the bytes of the memtables that have left their trees, but that views or iterators still read.
+    pub fn kept_memtable_bytes(&self) -> usize {
+        self.0.kept_memtables.bytes()
     }
 
     /// Returns the write delay, in nanoseconds per key and value byte, that lets flush and compaction keep up.

@@ -33,6 +33,7 @@ pub(crate) mod single_flight;
 pub mod snapshot;
 pub mod table_output;
 pub(crate) mod version;
+pub(crate) mod view;
 
 pub use crate::key::Value;
 pub use crate::key::{Direction, KeyRange, PageEnd, PageLimits};
@@ -44,6 +45,7 @@ pub use hold::CompactionHold;
 pub use page::Page;
 pub use scrub::ScrubCursor;
 pub use snapshot::{SnapshotReceiver, TableSet};
+pub use view::TreeView;
 
 use crate::compaction::picker::Hold;
 use crate::compaction::picker::dead_data::dead_bytes;
@@ -153,6 +155,7 @@ impl<D: Disk> Clone for Tree<D> {
 type DueCompaction = ((usize, u64), Option<(CompactionKind, u64)>);
 
 /// An immutable memtable that awaits its flush.
+#[derive(Clone)]
 struct FrozenMemtable {
     number: u64,
     memtable: Rc<Memtable>,
@@ -209,10 +212,15 @@ impl<D: Disk> TreeState<D> {
     }
 
     fn from_version(engine: &EngineState<D>, shard: ShardId, version: Version<D>) -> Rc<TreeState<D>> {
-        let (seed, pool) = (engine.options.seed, engine.pool.clone());
         let sizes = version.level_sizes(&engine.compaction_options());
         engine.update_level_sizes(LevelSizes::default(), sizes);
-        Rc::new(TreeState {
+        Rc::new(TreeState { level_sizes: Cell::new(sizes), ..TreeState::uncounted(engine, shard, Rc::new(version)) })
+    }
+
+    /// Returns a state whose tables the engine's accounts do not include.
+    fn uncounted(engine: &EngineState<D>, shard: ShardId, version: Rc<Version<D>>) -> TreeState<D> {
+        let (seed, pool) = (engine.options.seed, engine.pool.clone());
+        TreeState {
             shard,
             seed,
             active: Memtable::new(shard.0, seed, &pool).into(),
@@ -222,7 +230,7 @@ impl<D: Disk> TreeState<D> {
             log_time_ms: Cell::new(version.flush_point.as_ref().map_or(0, |at| at.log_time_ms)),
             all_hit_memtable: Cell::default(),
             may_be_cold: Cell::new(true),
-            version: RefCell::new(Rc::new(version)),
+            version: RefCell::new(version),
             compaction_due: Cell::default(),
             dead_data: DeadDataState::default(),
             hold: Cell::default(),
@@ -230,10 +238,10 @@ impl<D: Disk> TreeState<D> {
             is_retired: Cell::default(),
             key_filter: RefCell::default(),
             inherited_filter: RefCell::default(),
-            level_sizes: Cell::new(sizes),
+            level_sizes: Cell::default(),
             flush_lock: AsyncMutex::default(),
             compaction_lock: AsyncMutex::default(),
-        })
+        }
     }
 
     pub(crate) fn version(&self) -> Rc<Version<D>> {
@@ -250,6 +258,7 @@ impl<D: Disk> TreeState<D> {
     /// Takes the tree out of the engine's accounts, and marks its tables obsolete. Old handles can still read it.
     pub(crate) fn retire(&self, engine: &EngineState<D>) {
         self.is_retired.set(true);
+        self.frozen.borrow().iter().for_each(|frozen| engine.kept_memtables.add_if_shared(&frozen.memtable));
         let frozen: usize = self.frozen.borrow().iter().map(|frozen| frozen.memtable.bytes()).sum();
         engine.count_memtable(-((self.active.borrow().bytes() + frozen) as isize));
         engine.update_level_sizes(self.level_sizes.take(), LevelSizes::default());

@@ -37,6 +37,8 @@ pub enum EntryKind {
     Verify = 9,
     /// Reports the end of TTLs to watchers; see [`DueTimers`](crate::msg::watch::DueTimers).
     Expire = 10,
+    /// Makes each replica pin its state for a read snapshot. The body is a [`PinId`](crate::msg::pin::PinId).
+    Cut = 11,
 }
 
 impl EntryKind {
@@ -52,6 +54,7 @@ impl EntryKind {
             8 => Ok(EntryKind::Split),
             9 => Ok(EntryKind::Verify),
             10 => Ok(EntryKind::Expire),
+            11 => Ok(EntryKind::Cut),
             _ => Err(WireError::InvalidValue { what: "entry kind", got: u64::from(v) }),
         }
     }

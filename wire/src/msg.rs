@@ -9,6 +9,7 @@ pub mod lock;
 pub mod meta;
 pub mod node;
 pub mod peer;
+pub mod pin;
 pub mod query;
 mod read_level;
 pub mod scan;

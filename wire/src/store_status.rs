@@ -23,6 +23,17 @@ use std::fmt;
 /// Statistics by name. The names may change between releases.
 pub type Counters = BTreeMap<String, u64>;
 
+/// The pins of a store, and the resources that their release would free.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PinUse {
+    /// The number of pins. A read snapshot has one on each replica.
+    pub count: u64,
+    /// The size of the flushed memtables that are still in use.
+    pub memory_bytes: u64,
+    /// The size of the obsolete tables that are still in use.
+    pub disk_bytes: u64,
+}
+
 /// What a store reports about itself, its replicas and its node.
 ///
 /// ```
@@ -62,6 +73,8 @@ pub struct StoreStatus {
     pub unlinked_peers: Vec<StoreId>,
     /// The size of all memtables.
     pub memtable_bytes: usize,
+    /// The pins of read snapshots and backups.
+    pub pins: PinUse,
     /// The store's share for memtables, indexes, filters and blocks.
     pub memory_budget_bytes: usize,
     /// The node's memory budget and its use. It is `None` in the simulator, like `gossip` and `host`.

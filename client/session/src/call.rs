@@ -107,6 +107,8 @@ pub enum Command {
     Eventual(Box<EventualCall>),
     /// Sends a scan page or a watch poll to one shard. A watch poll always goes to the leader.
     Query(Query),
+    /// Sends a query about a pin to given stores, whatever the map says about its shard. It completes like a query.
+    StoreQuery(Box<StoreQuery>),
     /// Returns the cached cluster map, waiting for the first map if necessary.
     Map,
     /// Asks a store for a newer map, and returns the cached map after the reply. Stores are asked at most every 50 ms.
@@ -126,6 +128,15 @@ pub enum Command {
     },
 }
 
+/// The arguments of a [`Command::StoreQuery`].
+#[derive(Clone, Debug)]
+pub struct StoreQuery {
+    /// The query.
+    pub query: Query,
+    /// The stores to try in turn, until one serves the query.
+    pub stores: Vec<StoreId>,
+}
+
 impl Call {
     /// Creates a call with the session's default timeout and read level.
     pub fn new(command: Command) -> Call {
@@ -143,6 +154,7 @@ impl Command {
             Command::Atomic { command, .. } => command.keys().count(),
             Command::Sleep
             | Command::Query(_)
+            | Command::StoreQuery(_)
             | Command::Map
             | Command::RefreshMap { .. }
             | Command::Stats

@@ -2,6 +2,7 @@
 
 use crate::call::CALL_BYTES_MAX;
 use crate::scan::ScanError;
+use crate::snapshot::SnapshotFailure;
 use bytes::Bytes;
 use ringkv_wire::access::Grant;
 use ringkv_wire::address::Address;
@@ -10,6 +11,7 @@ use ringkv_wire::eventual::Resolve;
 use ringkv_wire::hello::HandshakeStatus;
 use ringkv_wire::ids::{KeyspaceId, NodeId, ShardId, StoreId};
 use ringkv_wire::limits;
+use ringkv_wire::msg::pin::Refusal;
 use ringkv_wire::ring::topology::KeyspaceInfo;
 use ringkv_wire::status::{Outcome, Status};
 use std::fmt;
@@ -107,6 +109,27 @@ pub enum Error {
         /// The shard that has reported the gap.
         shard: ShardId,
     },
+    /// No snapshot could be taken in time.
+    #[error("cannot take a snapshot of shard {}: {}", .0.shard, .0.cause)]
+    Snapshot(Box<SnapshotFailure>),
+    /// A store has refused its part in a snapshot. This occurs only as the cause of [`Error::Snapshot`].
+    #[error("{0}")]
+    PinRefused(Refusal),
+    /// The cluster's active protocol version has no snapshots.
+    #[error("snapshots need a newer protocol version than the cluster uses; finish the upgrade of its nodes")]
+    SnapshotsInactive,
+    /// No store keeps the snapshot of a shard any longer.
+    #[error(
+        "the snapshot of shard {shard} is lost: it was released or not renewed, or its stores have restarted or lack \
+         memory or disk space; take a new snapshot, and read again from the start"
+    )]
+    SnapshotLost {
+        /// The shard.
+        shard: ShardId,
+    },
+    /// The call does not fit the snapshot. Nothing was sent. Holds the explanation.
+    #[error("cannot use the snapshot: {0}")]
+    SnapshotScope(&'static str),
     /// The keyspace's mode or data type does not offer the call. Nothing was sent.
     #[error("{}", wrong_mode_text(keyspace, *resolve))]
     WrongMode {
@@ -366,7 +389,7 @@ impl Error {
             (Error::Ttl { .. } | Error::CommandSize(_) | Error::CrossShard(_) | Error::Aborted(_), _) => {
                 Advice::FixRequest
             }
-            (Error::LockLost, _) => Advice::FixRequest,
+            (Error::LockLost | Error::SnapshotLost { .. } | Error::SnapshotScope(_), _) => Advice::FixRequest,
             _ if self.is_access_denied() => Advice::FixRequest,
             (Error::InvertedRange | Error::Scan(_), _) => Advice::FixRequest,
             (Error::WatchDisabled(_) | Error::WatchCursor(_) | Error::Compacted { .. }, _) => Advice::FixRequest,

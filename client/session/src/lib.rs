@@ -41,6 +41,7 @@ mod scope;
 mod sequence;
 mod session;
 mod slab;
+pub mod snapshot;
 mod stats;
 pub mod watch;
 
@@ -48,7 +49,7 @@ pub use call::eventual::{EventualCall, EventualOp, EventualReply, PageRead};
 pub use call::keys::Keys;
 pub use call::multi_get::{Iter, MultiGetResults, ValueRef};
 pub use call::{CALL_BYTES_MAX, Call, CallId, Command, Commit, Completion, KEY_OVERHEAD_BYTES};
-pub use call::{QueryReply, ReadSource, WriteAck};
+pub use call::{QueryReply, ReadSource, StoreQuery, WriteAck};
 pub use config::SessionConfig;
 pub use conns::ConnKey;
 pub use error::{Advice, Cause, ConnectionError, Error, Failure};

@@ -9,15 +9,18 @@ mod eventual;
 mod merged_page;
 mod token;
 
+pub(crate) use cursor::malformed_reply;
 pub use eventual::{EventualScan, EventualStep};
 pub use merged_page::MergedPage;
 pub use token::ScanToken;
 
-use crate::scope::RingScope;
+use crate::scope::{RingScope, find_keyspace};
+use crate::snapshot::SnapshotHandle;
 use crate::{Command, Error};
 use bytes::Bytes;
 use cursor::{Cursor, Rank, near_bound, rest_of, successor};
 use ringkv_wire::ids::{KeyspaceId, ShardId};
+use ringkv_wire::msg::pin::PinId;
 use ringkv_wire::msg::query::{Query, QueryKind};
 use ringkv_wire::msg::scan::{SCAN_BYTES_MAX, SCAN_ROWS_MAX, ScanReply, ScanRequest};
 use ringkv_wire::range::KeyRange;
@@ -80,8 +83,8 @@ pub enum ScanError {
     MalformedToken,
     /// The token was issued for another scan.
     #[error(
-        "the resume token belongs to a scan of another cluster, keyspace, range or order; resume with the arguments of \
-         the first scan"
+        "the resume token belongs to a scan of another cluster, keyspace, snapshot, range or order; resume with the \
+         arguments of the first scan"
     )]
     ForeignToken,
     /// A descending scan was asked of an eventual keyspace.
@@ -189,13 +192,41 @@ impl ScanMerge {
     /// [`Error::Scan`] for an invalid page size or token, [`Error::InvertedRange`], and [`Error::KeyspaceDropped`] or
     /// [`Error::NoKeyspace`] if `map` lacks the keyspace.
     pub fn new(map: &ClusterMap, keyspace: KeyspaceId, spec: ScanSpec) -> Result<ScanMerge, Error> {
+        ScanMerge::start(map, keyspace, spec, None)
+    }
+
+    /// Starts a scan of `keyspace` in `snapshot`, within the hash range of `unit` if that is given. The driver must run
+    /// each fetch with [`SnapshotHandle::command`].
+    ///
+    /// # Errors
+    /// Those of [`ScanMerge::new`], and [`Error::SnapshotScope`] if the snapshot lacks the keyspace's pool or `unit`.
+    pub fn pinned(
+        map: &ClusterMap,
+        keyspace: KeyspaceId,
+        spec: ScanSpec,
+        snapshot: &SnapshotHandle,
+        unit: Option<ShardId>,
+    ) -> Result<ScanMerge, Error> {
+        let shards = snapshot.shards_to_scan(map, find_keyspace(map, keyspace, &spec.range)?, unit)?;
+        ScanMerge::start(map, keyspace, spec, Some((snapshot.id, shards)))
+    }
+
+    fn start(
+        map: &ClusterMap,
+        keyspace: KeyspaceId,
+        spec: ScanSpec,
+        pinned: Option<(PinId, Vec<ShardId>)>,
+    ) -> Result<ScanMerge, Error> {
         if spec.page_size == 0 {
             return Err(Error::Scan(ScanError::PageSize));
         }
-        let scope = token::scope(map.cluster, keyspace, &spec);
+        let scope = token::scope(map.cluster, keyspace, &spec) ^ pinned.as_ref().map_or(0, |(id, _)| id.0);
         let ring = RingScope::new(map, keyspace, &spec.range)?;
         let from_start = |shard| Cursor::new(shard, near_bound(&spec.range, spec.reverse));
-        let mut cursors: Vec<_> = ring.shards(map).into_iter().map(from_start).collect();
+        let is_pinned = pinned.is_some();
+        let mut shards = pinned.map_or_else(|| ring.shards(map), |(_, shards)| shards);
+        shards.retain(|&shard| ring.includes(shard));
+        let mut cursors: Vec<_> = shards.iter().copied().map(from_start).collect();
         cursors.retain(|_| spec.range.end.as_ref() != Some(&spec.range.start));
         if let Some(token) = &spec.resume {
             let (unit, last) = token.position(scope, &spec.range).map_err(Error::Scan)?;
@@ -209,7 +240,9 @@ impl ScanMerge {
                     return Err(Error::Scan(ScanError::ForeignToken));
                 }
                 // The scan has finished the ranges before that of the token, and not begun the later ones.
-                cursors = [unit].into_iter().chain(ring.shards_after(map, unit)).map(from_start).collect();
+                shards.retain(|&shard| ring.start(shard) > ring.start(unit));
+                let later = if is_pinned { shards } else { ring.shards_after(map, unit) };
+                cursors = [unit].into_iter().chain(later).map(from_start).collect();
                 begun = 1;
             }
             cursors[..begun].iter_mut().for_each(|cursor| cursor.next = after.clone());

@@ -212,7 +212,8 @@ impl Session {
                 self.submit_writes(Completion::Atomic(Err(Error::PLACEHOLDER)), ops.into_iter(), times)
             }
             Command::Eventual(request) => self.submit_eventual(request, times),
-            Command::Query(query) => self.submit_query(query, level, times),
+            Command::Query(query) => self.submit_query(query, None, level, times),
+            Command::StoreQuery(call) => self.submit_query(call.query, Some(call.stores), ReadLevel::Any, times),
             Command::Map => self.submit_map_call(0, 0, times),
             Command::RefreshMap { min_epoch } => {
                 let request = self.map.refresh_for_call();

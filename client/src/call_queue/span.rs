@@ -101,6 +101,7 @@ fn keyspace_of(command: &Command) -> Option<KeyspaceId> {
         | Command::Delete { keyspace, .. }
         | Command::Atomic { keyspace, .. } => Some(*keyspace),
         Command::Eventual(call) => Some(call.keyspace),
+        Command::StoreQuery(call) => Some(call.query.keyspace),
         Command::Query(query) => Some(query.keyspace),
         Command::Map | Command::RefreshMap { .. } | Command::Sleep | Command::Stats | Command::Status { .. } => None,
     }

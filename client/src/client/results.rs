@@ -27,6 +27,10 @@ pub(crate) fn error(reply: Reply, is_write: bool) -> Detail {
     }
 }
 
+pub(crate) fn completion(reply: Reply) -> Result<Completion> {
+    reply.map_err(|interrupted| error(Err(interrupted), false).into())
+}
+
 pub(crate) fn get(reply: Reply) -> Result<Option<Value>> {
     match reply {
         Ok(Completion::Get(result)) => Ok(result?.map(detach_value)),

@@ -3,6 +3,7 @@
 mod coordination;
 mod eventual;
 mod settings;
+mod snapshot;
 
 use futures_util::future::{join_all, poll_immediate, try_join_all};
 use ringkv::eventual::Resolve;

@@ -13,7 +13,7 @@ use ringkv_wire::hello::{HandshakeStatus, Hello, Role};
 use ringkv_wire::ids::KeyspaceId;
 use ringkv_wire::msg::admin::{AdminRequest, Command};
 use ringkv_wire::msg::client::{ReadRequest, WriteRequest};
-use ringkv_wire::msg::query::QueryRequest;
+use ringkv_wire::msg::query::{QueryKind, QueryRequest};
 use ringkv_wire::ring::topology::ClusterMap;
 use ringkv_wire::status::Status;
 use std::fmt;
@@ -233,6 +233,9 @@ fn check_write(map: &ClusterMap, token: &TokenInfo, body: &Bytes) -> Result<(), 
 
 fn check_query(map: &ClusterMap, token: &TokenInfo, body: &Bytes) -> Result<(), Denial> {
     let query = QueryRequest::decode(body.clone()).map_err(malformed)?.query;
+    if query.kind == QueryKind::Pin && token.allows(Right::Read, None) {
+        return Ok(());
+    }
     require_on(map, token, query.kind.right(), [query.keyspace])
 }
 

@@ -71,6 +71,18 @@ counters! {
     expiries_recorded,
     /// Requests of lock waiters that were answered.
     lock_waits,
+    /// Times that a leader paused a shard's writes for a read snapshot.
+    holds,
+    /// The part of `holds` that ended by their timeout.
+    holds_expired,
+    /// Write requests that waited for the end of a hold.
+    writes_held,
+    /// Pins that replicas have taken.
+    pins_taken,
+    /// Pins whose lease has ended.
+    pins_expired,
+    /// Pins that were dropped within their lease, to free memory, disk space or a place for another pin.
+    pins_evicted,
     /// The part of `reads` that a follower served.
     follower_reads,
     /// Bounded reads of one shard that a follower held until it had proven its freshness, or had given up.

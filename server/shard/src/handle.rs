@@ -64,6 +64,10 @@ pub struct StoreQueues {
     pub wal_batches: usize,
     /// Snapshots being sent or received.
     pub snapshots: usize,
+    /// Pins of read snapshots.
+    pub pins: usize,
+    /// Shards whose writes are paused for a read snapshot.
+    pub holds: usize,
     /// Total size of the WAL's segment files, bytes.
     pub wal_bytes: u64,
 }

@@ -140,6 +140,12 @@ gauges! {
     disk_full: max,
     /// Memory of the memtables, including the part that is kept for reuse.
     memtable_bytes: saturating_add,
+    /// Pins of read snapshots.
+    pins: saturating_add,
+    /// Memory of the flushed memtables that pins keep.
+    pinned_memory_bytes: saturating_add,
+    /// Size of the obsolete tables that pins keep.
+    pinned_disk_bytes: saturating_add,
     /// Memory of the block cache.
     cache_bytes: saturating_add,
     /// Memory of the tables' indexes and filters.

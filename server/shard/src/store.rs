@@ -9,7 +9,7 @@
 //!
 //! - `env`, `shard_state` and `meter`: the environment, the state of each shard, and measurements.
 //! - `net`, `wal` and `throttle`: connections, group commit, and the pace of writes and jobs.
-//! - `flush`: memtable flushes.
+//! - `flush` and `pins`: memtable flushes, and the states that read snapshots keep.
 //! - `consensus`: Raft replication, client requests, snapshot transfer and corruption repair.
 //! - `eventual`: leaderless replication and hints.
 //! - `background`: compactions, scrubbing and cache warm-up.
@@ -34,6 +34,7 @@ pub(crate) mod integrity;
 mod meter;
 mod net;
 mod open;
+mod pins;
 mod shard_state;
 mod status;
 mod throttle;
@@ -53,6 +54,7 @@ use self::health::Health;
 use self::integrity::Integrity;
 use self::meter::Meter;
 use self::net::Net;
+use self::pins::Pins;
 use self::shard_state::Shards;
 use self::throttle::Throttle;
 use self::wal::WalState;
@@ -76,6 +78,7 @@ struct Store<H: Host> {
     consensus: Consensus,
     snapshots: SnapshotTransfers<H::Disk>,
     queries: Queries,
+    pins: Pins<H::Disk>,
     disk_reads: DiskReads,
     eventual: Eventual,
     background: Background,

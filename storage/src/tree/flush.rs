@@ -131,6 +131,7 @@ impl<D: Disk> Tree<D> {
         let bytes: usize = dropped.iter().map(|frozen| frozen.memtable.bytes()).sum();
         self.engine.count_memtable(-(bytes as isize));
         for frozen in dropped {
+            self.engine.kept_memtables.add_if_shared(&frozen.memtable);
             if let Ok(memtable) = Rc::try_unwrap(frozen.memtable) {
                 memtable.free(self.engine.memtable_bytes.get()).await;
             }

@@ -22,6 +22,7 @@ use ringkv_wire::msg::lock::TurnRequest;
 use ringkv_wire::msg::meta::MetaMessage;
 use ringkv_wire::msg::node;
 use ringkv_wire::msg::peer::PeerMessage;
+use ringkv_wire::msg::pin::{PinReply, PinRequest, PinnedScan};
 use ringkv_wire::msg::scan::{ScanReply, ScanRequest};
 use ringkv_wire::msg::snapshot::SnapshotMessage;
 use ringkv_wire::msg::watch::{PollReply, PollRequest};
@@ -98,7 +99,7 @@ pub fn hello(bytes: &[u8]) -> bool {
     check(bytes) | check(&fixed)
 }
 
-/// Decodes the input as each client request: a write with its operations, a read, a scan, long polls and a map request.
+/// Decodes the input as each client request: a write with its operations, a read, the queries and a map request.
 pub fn request(bytes: &[u8]) -> bool {
     let body = Bytes::copy_from_slice(bytes);
     let write = WriteRequest::decode_all(body.clone()).map(|parts| {
@@ -109,6 +110,8 @@ pub fn request(bytes: &[u8]) -> bool {
             }
         })
     });
+    let pin = PinRequest::decode(body.clone()).map(|request| request.encode().to_vec());
+    let pinned = PinnedScan::decode(body.clone()).map(|request| request.encode().to_vec());
     let turn = TurnRequest::decode(body.clone()).map(|request| request.encode());
     let poll = PollRequest::decode(body.clone()).map(|poll| encoded(|out| poll.encode(out)));
     let scan = ScanRequest::decode(body.clone()).map(|request| request.encode().to_vec());
@@ -117,7 +120,7 @@ pub fn request(bytes: &[u8]) -> bool {
     let map = node::decode_map_request(body).map(|epoch| encoded(|out| node::encode_map_request(epoch, out)));
     // A map request is only a number, so it does not count as accepted.
     assert_round_trip(bytes, map);
-    [write, turn, poll, scan, read].map(|reencoded| assert_round_trip(bytes, reencoded)).contains(&true)
+    [write, turn, poll, scan, pin, pinned, read].map(|reencoded| assert_round_trip(bytes, reencoded)).contains(&true)
 }
 
 /// Decodes the input as each kind of reply.
@@ -126,6 +129,7 @@ pub fn request(bytes: &[u8]) -> bool {
 pub fn reply(bytes: &[u8]) -> bool {
     let mut accepted =
         assert_stable_encoding(bytes, |body| PollReply::decode(body).map(|reply| encoded(|out| reply.encode(out))));
+    accepted |= assert_stable_encoding(bytes, |body| Ok(PinReply::decode(body)?.encode().to_vec()));
     accepted |= assert_stable_encoding(bytes, |body| Ok(ScanReply::decode(body)?.encode().to_vec()));
     accepted |= assert_stable_encoding(bytes, |body| {
         let parts = decode_write_reply(body)?;

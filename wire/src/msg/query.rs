@@ -18,6 +18,10 @@ pub enum QueryKind {
     Watch = 2,
     /// One wait for a turn at a lock.
     Lock = 3,
+    /// One step in taking, renewing or releasing a pin.
+    Pin = 4,
+    /// One page of a scan of a pin.
+    PinnedScan = 5,
 }
 
 impl QueryKind {
@@ -32,8 +36,14 @@ impl QueryKind {
     }
 
     /// Returns the right that such a query needs on its keyspace. A waiter for a lock can delay writers.
+    ///
+    /// A pin can delay the writers of other keyspaces too. The right to read all keyspaces also allows it.
     pub fn right(self) -> Right {
-        if self == QueryKind::Lock { Right::Write } else { Right::Read }
+        match self {
+            QueryKind::Scan | QueryKind::PinnedScan | QueryKind::Watch => Right::Read,
+            QueryKind::Lock => Right::Write,
+            QueryKind::Pin => Right::Admin,
+        }
     }
 }
 
@@ -85,6 +95,8 @@ impl QueryRequest {
             1 => QueryKind::Scan,
             2 => QueryKind::Watch,
             3 => QueryKind::Lock,
+            4 => QueryKind::Pin,
+            5 => QueryKind::PinnedScan,
             got => return Err(WireError::InvalidValue { what: "query kind", got: u64::from(got) }),
         };
         let keyspace = KeyspaceId(r.u32()?);

@@ -54,13 +54,15 @@ pub struct VersionMismatch {
 pub enum Feature {
     /// The eviction of a node's leaders, which adds a command and a flag in the cluster map.
     LeaderEviction,
+    /// Read snapshots, which add two queries and a kind of entry.
+    ReadSnapshots,
 }
 
 impl Feature {
     /// Returns the active version from which the cluster uses the feature.
     pub const fn version(self) -> u16 {
         match self {
-            Feature::LeaderEviction => 11,
+            Feature::LeaderEviction | Feature::ReadSnapshots => 11,
         }
     }
 }

@@ -60,6 +60,8 @@ pub enum Status {
     Overflow = 25,
     /// The connection's token lacks a right that the request needs.
     Forbidden = 26,
+    /// The store does not have the pin that a read names.
+    PinLost = 27,
 }
 
 /// Whether an operation took effect.
@@ -75,7 +77,7 @@ pub enum Outcome {
 
 impl Status {
     /// All status codes, in numeric order.
-    pub const ALL: [Status; 27] = [
+    pub const ALL: [Status; 28] = [
         Status::Ok,
         Status::NotLeader,
         Status::Moved,
@@ -103,6 +105,7 @@ impl Status {
         Status::ContextAhead,
         Status::Overflow,
         Status::Forbidden,
+        Status::PinLost,
     ];
 
     /// Returns the status with code `v`, or `None` if this build does not know it. Treat `None` as [`Status::Unknown`].
@@ -170,6 +173,7 @@ impl fmt::Display for Status {
             Status::NoQuorum => "fewer than R replicas answered; lower R, or check the cluster with `kvctl status`",
             Status::ContextAhead => "the replica lacks additions that the context covers; read the key again",
             Status::Overflow => "the counter would overflow a signed 64-bit integer",
+            Status::PinLost => "the store no longer keeps the snapshot; take a new one",
             Status::Forbidden => "the token lacks the right for this request; ask an administrator for another token",
         })
     }

@@ -24,11 +24,22 @@ pub fn notes(map: &ClusterMap, replies: &Replies) -> Vec<String> {
     let splitting = names(map.splitting_shards());
     notes.extend((!splitting.is_empty()).then(|| format!("a split of {splitting} is running.")));
     notes.extend(undelivered_note(replies));
+    notes.extend(pin_note(replies));
     if map.settings.paused {
         notes.push("moves are paused. `kvctl moves resume` continues them.".to_owned());
     }
     notes.extend(map.nodes.iter().filter_map(|node| node_note(map, node, answers(node, replies))));
     notes
+}
+
+/// Describes the resources that read snapshots keep, if they amount to 1 MiB.
+fn pin_note(replies: &Replies) -> Option<String> {
+    let pins = || replies.values().flatten().map(|status| status.pins).filter(|pins| pins.count > 0);
+    let memory_mib = pins().map(|it| it.memory_bytes).fold(0, u64::saturating_add) >> 20;
+    let disk_mib = pins().map(|it| it.disk_bytes).fold(0, u64::saturating_add) >> 20;
+    (memory_mib + disk_mib > 0).then(|| {
+        format!("snapshots and backups keep {memory_mib} MiB of memory and {disk_mib} MiB on disk until they end.")
+    })
 }
 
 /// Describes the unlisted replicas, if there are any.
@@ -65,6 +76,14 @@ pub fn node_note(map: &ClusterMap, node: &NodeInfo, answers: bool) -> Option<Str
 mod tests {
     use super::*;
     use crate::scene::Scene;
+
+    #[test]
+    fn pinned_bytes_of_all_stores_are_summed() {
+        let mut scene = Scene::new(3, 3, 0);
+        let pins = ringkv_wire::store_status::PinUse { count: 1, memory_bytes: 1 << 20, disk_bytes: 2 << 20 };
+        scene.replies.values_mut().flatten().take(2).for_each(|status| status.pins = pins);
+        assert!(notes(&scene.map, &scene.replies).concat().contains("2 MiB of memory and 4 MiB on disk"));
+    }
 
     #[test]
     fn a_single_node_has_one_copy() {

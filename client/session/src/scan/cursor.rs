@@ -112,7 +112,7 @@ pub(super) fn is_valid(reply: &ScanReply, request: &ScanRequest) -> bool {
         && !is_stuck
 }
 
-pub(super) fn malformed_reply(shard: ShardId) -> Error {
+pub(crate) fn malformed_reply(shard: ShardId) -> Error {
     let failure = Failure::new(Outcome::NotApplied, Cause::Replied(Status::Malformed));
     Error::Rejected(Box::new(Failure { shard: Some(shard), ..failure }))
 }

@@ -5,6 +5,8 @@
 //! store, so it counts in no window. The store limits the number of polls that it holds.
 //! A scan page that a follower may serve goes to the same replica as the shard's reads of that level.
 
+mod to_stores;
+
 use super::Session;
 use super::discovery::Refresh;
 use super::replies::ReplyMeta;
@@ -19,7 +21,7 @@ use bytes::Bytes;
 use ringkv_wire::frame::Kind;
 use ringkv_wire::ids::{Now, StoreId};
 use ringkv_wire::msg::client::{ReadLevel, StatusHeader};
-use ringkv_wire::msg::query::{Query, QueryRequest};
+use ringkv_wire::msg::query::{Query, QueryKind, QueryRequest};
 use ringkv_wire::status::Status;
 
 /// Maximum number of queries in flight per connection. With the parts of reads, it stays below a store's limit.
@@ -33,6 +35,8 @@ const UNREADABLE_ATTEMPTS: u32 = 3;
 pub(crate) struct PendingQuery {
     call: CallId,
     query: Query,
+    /// The stores that are left for a query that does not follow the map, the next one first.
+    stores: Option<Vec<StoreId>>,
     level: ReadLevel,
     deadline_ns: u64,
     failures: u32,
@@ -67,12 +71,19 @@ impl Queries {
 }
 
 impl Session {
-    pub(super) fn submit_query(&mut self, query: Query, level: ReadLevel, times: CallTimes) -> CallId {
+    pub(super) fn submit_query(
+        &mut self,
+        query: Query,
+        stores: Option<Vec<StoreId>>,
+        level: ReadLevel,
+        times: CallTimes,
+    ) -> CallId {
         let (results, bytes) = (Completion::Query(Err(Error::PLACEHOLDER)), query.payload.len() + KEY_OVERHEAD_BYTES);
         let call = self.calls.open(Payload::Other, results, bytes, times, self.initial_cause());
         self.calls.progress(call, 0).into_iter().for_each(|progress| progress.shard = query.shard);
         let level = if query.kind.is_long_poll() && level.allows_stale() { ReadLevel::Linearizable } else { level };
-        let pending = PendingQuery { call, query, level, deadline_ns: times.deadline_ns, failures: 0, ready_ns: 0 };
+        let pending =
+            PendingQuery { call, query, stores, level, deadline_ns: times.deadline_ns, failures: 0, ready_ns: 0 };
         match self.check_capacity(bytes) {
             Ok(()) => self.queries.waiting.push(pending),
             Err(error) => self.calls.fail(call, 0, error),
@@ -93,11 +104,20 @@ impl Session {
     fn send_query(&mut self, now: Now, pending: PendingQuery) {
         let Some(map) = self.map.current.as_ref() else { return self.queries.wait(pending, u64::MAX) };
         let (call, Query { shard, keyspace, .. }, ready_ns) = (pending.call, &pending.query, pending.ready_ns);
+        // A renewal covers all keyspaces of a pin, so it outlasts the one that it names.
+        let is_pin = pending.query.kind == QueryKind::Pin;
+        if is_pin && pending.stores.is_some() {
+            return self.send_to_stores(now, pending);
+        }
         if !map.keyspaces.iter().any(|info| info.id == *keyspace && info.eventual.is_none()) {
             return self.calls.fail(call, 0, not_strong(&mut self.map, *keyspace));
         }
-        if let Err(error) = self.map.check_right(*keyspace, pending.query.kind.right()) {
+        // Either of two rights allows a pin. The store decides.
+        if !is_pin && let Err(error) = self.map.check_right(*keyspace, pending.query.kind.right()) {
             return self.calls.fail(call, 0, error);
+        }
+        if pending.stores.is_some() {
+            return self.send_to_stores(now, pending);
         }
         let Some(s) = self.shard_of_id.get(shard).copied().filter(|&s| !self.shards[s].removed) else {
             return self.on_shard_missing(now, pending);
@@ -124,7 +144,12 @@ impl Session {
         let mut body = Vec::new();
         QueryRequest { header, level: pending.level, min_index: shard.seen_index, query: pending.query.clone() }
             .encode(&mut body);
-        self.send_request(now, Request::new(key, now, RequestKind::Query(s, Box::new(pending))), Kind::Query, &body);
+        self.send_request(
+            now,
+            Request::new(key, now, RequestKind::Query(Some(s), Box::new(pending))),
+            Kind::Query,
+            &body,
+        );
     }
 
     /// Handles a query for a shard that does not serve according to the session's map.
@@ -149,12 +174,16 @@ impl Session {
     pub(super) fn on_query_reply(&mut self, now: Now, id: u64, meta: &ReplyMeta, payload: Bytes) {
         let Some(RequestKind::Query(s, pending)) = self.finish_request(id).map(|request| request.kind) else { return };
         let (call, header, lane) = (pending.call, meta.header, Lane::of_read(pending.level));
-        self.apply_reply_header(now, s, lane, meta);
+        match s {
+            Some(s) => self.apply_reply_header(now, s, lane, meta),
+            None => _ = self.map.observe_epoch(header.epoch, meta.conn),
+        }
         if header.status == Status::Ok {
             let reply = QueryReply { header, payload, received_ns: now.boot_ns };
             return self.calls.complete(call, Completion::Query(Ok(Box::new(reply))));
         }
         self.record_attempt(call, 0, Cause::Replied(header.status), false);
+        let Some(s) = s else { return self.on_store_refusal(now, *pending, header.status) };
         let decision = retry_decision(header.status);
         let exhausted = header.status == Status::Unreadable && pending.failures + 1 >= UNREADABLE_ATTEMPTS;
         if exhausted || decision == RetryDecision::GiveUp {
@@ -185,12 +214,13 @@ impl Session {
     pub(super) fn fail_query(
         &mut self,
         now: Now,
-        s: usize,
+        s: Option<usize>,
         pending: PendingQuery,
         (sent_ns, store): (u64, StoreId),
         cause: Cause,
     ) {
         self.record_attempt(pending.call, 0, cause, false);
+        let Some(s) = s else { return self.try_next_store(now, pending) };
         let (shard, lane) = (&mut self.shards[s], Lane::of_read(pending.level));
         if lane.is_stale() {
             shard.stale_reads(lane).avoid(now, store);

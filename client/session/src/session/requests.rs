@@ -209,8 +209,8 @@ pub(crate) enum RequestKind {
     /// One part per shard of the target store. Each part is removed when its reply arrives.
     Read(VecDeque<ShardBatch>),
     Write(VecDeque<ShardBatch>),
-    /// A query, with the index of its shard.
-    Query(usize, Box<PendingQuery>),
+    /// A query, with the index of its shard unless it goes to given stores.
+    Query(Option<usize>, Box<PendingQuery>),
     Eventual(Box<EventualBatch>),
     /// A map request that only checks whether the connection works.
     Probe,

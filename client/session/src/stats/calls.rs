@@ -29,6 +29,8 @@ pub enum CallKind {
     Watch,
     /// One wait of up to 2 s for a turn at a lock.
     LockWait,
+    /// One request that takes, renews or releases a part of a snapshot.
+    Snapshot,
     /// A read of an eventual keyspace, or the inspection of one replica.
     EventualRead,
     /// A write to an eventual keyspace.
@@ -50,6 +52,7 @@ const KIND_NAMES: [&str; CallKind::Status as usize + 1] = [
     "scan",
     "watch",
     "lock_wait",
+    "snapshot",
     "eventual_read",
     "eventual_write",
     "refresh_map",
@@ -68,7 +71,9 @@ impl CallKind {
             Command::Atomic { .. } => CallKind::Atomic,
             Command::Query(query) if query.kind == QueryKind::Watch => CallKind::Watch,
             Command::Query(query) if query.kind == QueryKind::Lock => CallKind::LockWait,
-            Command::Query(_) => CallKind::Scan,
+            Command::Query(query) if query.kind == QueryKind::Pin => CallKind::Snapshot,
+            Command::StoreQuery(call) if call.query.kind == QueryKind::Pin => CallKind::Snapshot,
+            Command::Query(_) | Command::StoreQuery(_) => CallKind::Scan,
             Command::Eventual(call) if call.update().is_some() => CallKind::EventualWrite,
             Command::Eventual(call) if matches!(call.op, crate::EventualOp::Scan(_)) => CallKind::Scan,
             Command::Eventual(_) => CallKind::EventualRead,

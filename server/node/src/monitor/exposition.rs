@@ -205,11 +205,12 @@ fn storage(page: &mut Page<'_>, node: &Snapshot) -> Result {
     )
 }
 
-/// Writes the memory and the block cache.
+/// Writes the memory, the pins and the block cache.
 fn memory(page: &mut Page<'_>, node: &Snapshot) -> Result {
     let gauges = &node.gauges;
     let owners = [
         ("memtables", gauges.memtable_bytes),
+        ("pins", gauges.pinned_memory_bytes),
         ("block_cache", gauges.cache_bytes),
         ("table_indexes", gauges.index_bytes),
         ("raft_logs", gauges.raft_bytes),
@@ -228,6 +229,9 @@ fn memory(page: &mut Page<'_>, node: &Snapshot) -> Result {
         "1 while the node is close to its budget although it has shrunk its caches.",
         u64::from(node.process.is_short_of_memory),
     )?;
+    page.value("ringkv_pins", "States of replicas that are kept for read snapshots and backups.", gauges.pins)?;
+    page.value("ringkv_pinned_disk_bytes", "Obsolete tables that only pins keep.", gauges.pinned_disk_bytes)?;
+    page.value("ringkv_holds_total", "Pauses of a shard's writes for a read snapshot.", node.counter("holds"))?;
     page.value("ringkv_cache_hits_total", "Block cache hits.", node.counter("cache_hits"))?;
     page.value("ringkv_cache_misses_total", "Block cache misses.", node.counter("cache_misses"))
 }

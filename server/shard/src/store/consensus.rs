@@ -31,6 +31,7 @@ mod split;
 #[cfg(test)]
 mod tests;
 
+use self::requests::hold::Holds;
 use crate::store::net::ReplyTo;
 use ringkv_core::lock_queue::LockQueues;
 use ringkv_wire::command::Weight;
@@ -49,12 +50,13 @@ pub(super) struct Consensus {
     hold_ends_ns: u64,
     /// The lock waiters of each shard that has some.
     lock_queues: BTreeMap<(ShardId, Generation), LockQueues<ReplyTo>>,
+    pub(super) holds: Holds,
 }
 
 impl Consensus {
     pub(super) fn new() -> Consensus {
-        let (pending_weight, lock_queues) = Default::default();
-        Consensus { proposed_bytes: 0, pending_weight, last_token: 1, hold_ends_ns: u64::MAX, lock_queues }
+        let (pending_weight, lock_queues, holds) = Default::default();
+        Consensus { proposed_bytes: 0, pending_weight, last_token: 1, hold_ends_ns: u64::MAX, lock_queues, holds }
     }
 
     /// Returns a unique token that matches a proposal or a read with its outcome. It is never 0, which means "none".
@@ -63,9 +65,13 @@ impl Consensus {
         self.last_token
     }
 
-    /// Returns the time of the next timeout of a held read or a lock queue, boot ns.
+    /// Returns the time of the next timeout of a held read, a lock queue or a hold, boot ns.
     pub(super) fn next_deadline_ns(&self) -> u64 {
-        self.lock_queues.values().map(LockQueues::next_deadline_ns).fold(self.hold_ends_ns, u64::min)
+        self.lock_queues
+            .values()
+            .map(LockQueues::next_deadline_ns)
+            .fold(self.hold_ends_ns, u64::min)
+            .min(self.holds.next_deadline_ns())
     }
 
     /// Returns the number of write operations that are proposed and not answered.

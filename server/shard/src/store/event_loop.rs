@@ -32,6 +32,7 @@ impl<H: Host> Store<H> {
         // Feed all inputs to the replicas.
         self.process_net_events(now, events);
         self.on_task_results(now);
+        self.writes().end_due_holds(now);
         self.release_writes(now);
         self.tick(now);
         self.reads().submit_reads(now);
@@ -166,6 +167,7 @@ impl<H: Host> Store<H> {
         self.counters.failed += 1;
         self.env.failures.record(now.boot_ns);
         self.wal.close(&self.env);
+        self.pins.remove_if(|_| true);
         self.handle.report(Transition::Failed);
         self.raft().stop_replicas(now);
         self.eventual().stop_eventual(now);

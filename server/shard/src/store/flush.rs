@@ -17,6 +17,8 @@ use ringkv_wire::ids::{Now, ShardId};
 
 /// Maximum number of concurrent flushes per store.
 const FLUSHES_MAX: usize = 2;
+/// A tree with more frozen memtables is due for a flush. Each pin freezes one, and a lookup probes them all.
+const FROZEN_MAX: usize = 4;
 /// Delay before a tree's failed flush is retried, ns.
 const FLUSH_RETRY_NS: u64 = 1_000_000_000;
 
@@ -43,7 +45,8 @@ impl<H: Host> FlushHandler<'_, H> {
         let is_due = |state: &&TreeState<_>| {
             let ShardState { tree, maintenance, replica, .. } = state;
             let is_requested = maintenance.manual.is_some_and(|step| step.wants_flush(replica.applied()));
-            let is_useful = maintenance.activity.is_flush_due() || tree.needs_flush_for_scans();
+            let is_useful =
+                maintenance.activity.is_flush_due() || tree.needs_flush_for_scans() || tree.frozen_count() > FROZEN_MAX;
             (is_requested || (is_useful && !self.wal.is_congested(now))) && is_flushable(now, state)
         };
         self.shards.trees().find(is_due).map(ShardState::key)
@@ -53,9 +56,16 @@ impl<H: Host> FlushHandler<'_, H> {
     /// cannot start now, because the caller retries.
     pub(super) fn flush_for_peer(&mut self, now: Now, slot: Slot) {
         self.throttle.cpu.boost(self.env.timing.iteration_start());
-        if is_flushable(now, &self.shards[slot]) && self.can_start_flush() {
+        self.try_flush(now, slot);
+    }
+
+    /// Starts a flush at the applied index if that is possible now. Returns whether it was.
+    pub(super) fn try_flush(&mut self, now: Now, slot: Slot) -> bool {
+        let can_start = is_flushable(now, &self.shards[slot]) && self.can_start_flush();
+        if can_start {
             self.start_flush(self.shards[slot].key());
         }
+        can_start
     }
 
     fn can_start_flush(&self) -> bool {

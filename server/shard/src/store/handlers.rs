@@ -22,6 +22,7 @@ use crate::store::health::Health;
 use crate::store::integrity::Integrity;
 use crate::store::meter::Meter;
 use crate::store::net::Net;
+use crate::store::pins::Pins;
 use crate::store::shard_state::Shards;
 use crate::store::throttle::Throttle;
 use crate::store::wal::WalState;
@@ -31,6 +32,7 @@ use crate::store::wal::WalState;
 macro_rules! part {
     (env) => { Env<H> };
     (shards) => { Shards<H::Disk> };
+    (pins) => { Pins<H::Disk> };
     (wal) => { WalState<H::Disk> };
     (net) => { Net };
     (throttle) => { Throttle };
@@ -100,7 +102,7 @@ handlers! {
     flushes() -> FlushHandler {
         reads env;
         changes shards, wal, throttle, counters;
-    } callers [SnapshotHandler, MembershipHandler]
+    } callers [QueryHandler, SnapshotHandler, MembershipHandler]
 
     /// Steps Raft replicas. Their effects accumulate until the replication handler carries them out.
     raft() -> RaftHandler {
@@ -120,37 +122,37 @@ handlers! {
     /// Applies committed entries to the trees, and answers their writes.
     apply() -> ApplyHandler {
         reads env;
-        changes shards, wal, net, throttle, consensus, counters, meter, events;
+        changes shards, pins, wal, net, throttle, consensus, counters, meter, events;
     } callers [SnapshotHandler, ReplicationHandler]
 
-    /// Serves confirmed scans, watches and waits for locks.
+    /// Serves confirmed scans, watches, waits for locks and requests for pins.
     queries() -> QueryHandler {
-        reads env, wal;
-        changes shards, net, consensus, queries, counters, meter;
+        reads env;
+        changes shards, pins, wal, net, throttle, consensus, queries, counters, meter;
     } callers [ReadHandler]
 
     /// Confirms the reads of clients, and looks up their keys.
     reads() -> ReadHandler {
         reads env;
-        changes shards, wal, net, consensus, queries, disk_reads, counters, meter;
+        changes shards, pins, wal, net, throttle, consensus, queries, disk_reads, counters, meter;
     } callers [ReplicationHandler]
 
     /// Sends, receives and installs tables, for lagging replicas and for corruption repair.
     snapshots() -> SnapshotHandler {
         reads env;
-        changes shards, wal, net, throttle, consensus, snapshots, counters, meter, events;
+        changes shards, pins, wal, net, throttle, consensus, snapshots, counters, meter, events;
     } callers [MembershipHandler, ReplicationHandler]
 
     /// Changes Raft groups to match the map: their voters, their splits and their first snapshots.
     membership() -> MembershipHandler {
         reads env;
-        changes shards, wal, net, throttle, consensus, snapshots, counters, meter, events;
+        changes shards, pins, wal, net, throttle, consensus, snapshots, counters, meter, events;
     } callers [ReconcileHandler]
 
     /// Passes the messages of peers to Raft, and carries out its effects.
     replication() -> ReplicationHandler {
         reads env;
-        changes shards, wal, net, throttle, consensus, snapshots, queries, disk_reads, counters, meter, events;
+        changes shards, pins, wal, net, throttle, consensus, snapshots, queries, disk_reads, counters, meter, events;
     } callers []
 
     /// Runs the eventual replicas and the hints.
@@ -186,6 +188,6 @@ handlers! {
     /// Creates and deletes replicas as the map says.
     reconciler() -> ReconcileHandler {
         reads env, background, integrity;
-        changes shards, wal, net, throttle, consensus, snapshots, eventual, cluster, counters, meter, events;
+        changes shards, pins, wal, net, throttle, consensus, snapshots, eventual, cluster, counters, meter, events;
     } callers []
 }

@@ -203,6 +203,7 @@ impl<H: Host> Store<H> {
             consensus: Consensus::new(),
             snapshots: Default::default(),
             queries: Default::default(),
+            pins: super::Pins::new(),
             disk_reads: Default::default(),
             eventual: Eventual::new(env.observer.is_some()),
             background: Default::default(),

@@ -114,16 +114,27 @@ impl<D: Disk> ShardState<D> {
         epoch: u64,
         keyspace: KeyspaceId,
     ) -> Result<&'m KeyspaceInfo, Status> {
-        let Some(info) = map.keyspaces.iter().find(|info| info.id == keyspace && keyspace.0 != 0) else {
-            // `UnknownKeyspace` is final, so a store that has not heard of a new keyspace yet asks for a retry.
-            let is_behind = epoch > map.epoch && keyspace >= map.next_keyspace;
-            return Err(if is_behind { Status::Busy } else { Status::UnknownKeyspace });
-        };
-        match info.eventual {
-            _ if info.pool == self.shard.pool() => Ok(info),
-            Some(_) => Err(Status::WrongMode),
-            None => Err(Status::Moved),
-        }
+        check_keyspace(self.shard, map, epoch, keyspace)
+    }
+}
+
+/// Like [`ShardState::check_keyspace`], for a shard of which the store need not have a replica.
+#[inline]
+pub(super) fn check_keyspace(
+    shard: ShardId,
+    map: &ClusterMap,
+    epoch: u64,
+    keyspace: KeyspaceId,
+) -> Result<&KeyspaceInfo, Status> {
+    let Some(info) = map.keyspaces.iter().find(|info| info.id == keyspace && keyspace.0 != 0) else {
+        // `UnknownKeyspace` is final, so a store that has not heard of a new keyspace yet asks for a retry.
+        let is_behind = epoch > map.epoch && keyspace >= map.next_keyspace;
+        return Err(if is_behind { Status::Busy } else { Status::UnknownKeyspace });
+    };
+    match info.eventual {
+        _ if info.pool == shard.pool() => Ok(info),
+        Some(_) => Err(Status::WrongMode),
+        None => Err(Status::Moved),
     }
 }
 

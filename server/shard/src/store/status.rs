@@ -57,6 +57,8 @@ impl<H: Host> Store<H> {
             disk_reads: self.disk_reads.tasks,
             wal_batches: self.wal.batches_in_flight(),
             snapshots: self.snapshots.len(),
+            pins: self.pins.len(),
+            holds: self.consensus.holds.len(),
             wal_bytes: self.wal.storage.stats().bytes,
         }
     }
@@ -126,6 +128,7 @@ impl<H: Host> Store<H> {
             connections: self.net.conns.len(),
             unlinked_peers: self.net.links.unlinked_peers().collect(),
             memtable_bytes: engine.memtable_bytes,
+            pins: self.pins.usage(&self.env),
             memory_budget_bytes: self.env.config.limits.memory_bytes(),
             node_memory: self.env.context.as_ref().and_then(|context| context.memory_status()),
             wal: format!("{:?}", self.wal.storage.stats()),

@@ -26,7 +26,7 @@ pub enum ScanCommand {
     /// Print the keys of a range or with a prefix, in ascending order, with their values.
     ///
     /// Each line has a key, a tab and the value. Backslashes, control characters and bytes that are not UTF-8 are
-    /// escaped. With --json, each line is an object that also has the version and the TTL. The scan is not a snapshot.
+    /// escaped. With --json, each line is an object that also has the version and the TTL.
     /// An eventual keyspace has no key order, and a line for each sibling or element.
     ///
     /// All commands accept a key as it is printed here, and `put --format escaped` accepts the value.
@@ -82,6 +82,9 @@ pub struct ScanArgs {
     /// Continue an earlier scan with the same keyspace, range and order.
     #[arg(long, value_name = "TOKEN")]
     resume: Option<ScanToken>,
+    /// Read the keys of one instant. This pauses the writes of the keyspace's pool briefly.
+    #[arg(long, conflicts_with_all = ["resume", "level"])]
+    snapshot: bool,
     /// Print the keys in descending order.
     #[arg(long)]
     reverse: bool,
@@ -131,14 +134,32 @@ impl Bounds {
 impl RangeArgs {
     async fn start_scan(&self) -> anyhow::Result<Scan> {
         let scan = ringkv::internal::scan_any_mode(&self.target.connect().await?, self.bounds.range()).await?;
+        Ok(self.configure(scan))
+    }
+
+    fn configure(&self, scan: Scan) -> Scan {
         let scan = if self.level == ReadLevel::default() { scan } else { scan.read_level(self.level) };
-        Ok(if self.unordered { scan.unordered() } else { scan })
+        if self.unordered { scan.unordered() } else { scan }
     }
 }
 
 async fn scan(args: ScanArgs) -> anyhow::Result<ExitCode> {
+    let printed = if args.snapshot {
+        let snapshot = args.range.target.connect().await?.snapshot().await?;
+        let printed = print_rows(&args, args.range.configure(snapshot.scan(args.range.bounds.range()))).await;
+        snapshot.release().await?;
+        printed
+    } else {
+        print_rows(&args, args.range.start_scan().await?).await
+    };
+    exit_unless_written(printed?);
+    Ok(ExitCode::SUCCESS)
+}
+
+/// Prints the rows of `scan`. The inner error is that of standard output.
+async fn print_rows(args: &ScanArgs, scan: Scan) -> anyhow::Result<io::Result<()>> {
     let (is_json, mut token) = (args.range.target.cluster.json, args.resume.clone());
-    let mut scan = args.range.start_scan().await?.limit(args.limit.unwrap_or(u64::MAX));
+    let mut scan = scan.limit(args.limit.unwrap_or(u64::MAX));
     if args.keys_only || args.count {
         scan = scan.keys_only();
     }
@@ -157,7 +178,9 @@ async fn scan(args: ScanArgs) -> anyhow::Result<ExitCode> {
         };
         if !args.count {
             let written = page.rows.iter().try_for_each(|row| write_row(row, args.keys_only, is_json, &mut out));
-            exit_unless_written(written.and_then(|()| out.flush()));
+            if let Err(error) = written.and_then(|()| out.flush()) {
+                return Ok(Err(error));
+            }
         }
         (keys, token) = (keys + page.key_count() as u64, page.resume_token());
         bar.set_position(keys);
@@ -167,12 +190,14 @@ async fn scan(args: ScanArgs) -> anyhow::Result<ExitCode> {
         crate::print_or_exit(if is_json { json!({ "keys": keys }) } else { json!(keys) });
     }
     match token.filter(|_| Some(keys) == args.limit || (ended.is_err() && !args.count)) {
+        // The snapshot ends with this process.
+        Some(_) if args.snapshot => {}
         Some(token) if is_json => errln!("{}", json!({ "resume": token.to_string() })),
         Some(token) => errln!("kvctl: more keys may follow; continue with --resume {token}"),
         None => {}
     }
     ended?;
-    Ok(ExitCode::SUCCESS)
+    Ok(Ok(()))
 }
 
 fn write_row(row: &Row, keys_only: bool, is_json: bool, out: &mut impl Write) -> io::Result<()> {

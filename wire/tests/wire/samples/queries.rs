@@ -4,9 +4,10 @@
 
 use super::{GENERATION, SHARD, Sample, encoded, unchecksummed};
 use ringkv_wire::command::*;
-use ringkv_wire::ids::KeyspaceId;
+use ringkv_wire::ids::{KeyspaceId, StoreId};
 use ringkv_wire::msg::client::{ReadLevel, RequestHeader};
 use ringkv_wire::msg::lock::{TurnReply, TurnRequest};
+use ringkv_wire::msg::pin::{PinId, PinPoint, PinReply, PinRequest, PinStep, PinnedScan, Refusal};
 use ringkv_wire::msg::query::{Query, QueryKind, QueryRequest};
 use ringkv_wire::msg::scan::{ScanNext, ScanReply, ScanRequest, ScanRow};
 use ringkv_wire::msg::watch::{Change, Changes, DueTimers, PollReply, PollRequest, Timer, WatchedKeyspaces};
@@ -18,7 +19,7 @@ use std::time::Duration;
 const SETTING: WatchSetting = WatchSetting { since_epoch: 4, retention_ms: 1000 };
 
 pub fn samples() -> Vec<Sample> {
-    commands().into_iter().chain(scans()).chain(watches()).chain(expiries()).chain(locks()).collect()
+    commands().into_iter().chain(scans()).chain(watches()).chain(expiries()).chain(locks()).chain(pins()).collect()
 }
 
 fn commands() -> [Sample; 3] {
@@ -140,6 +141,32 @@ fn expiries() -> [Sample; 3] {
         unchecksummed("expired put", changes, encode([put, expiry]), |b| {
             let mut rest = &b[..];
             Ok(encode([Change::decode(&mut rest)?, Change::decode(&mut rest)?]))
+        }),
+    ]
+}
+
+fn pins() -> [Sample; 6] {
+    let at = PinPoint { id: PinId(9), index: 7, log_time_ms: 5 };
+    let step = |name, golden, step| {
+        unchecksummed(name, golden, PinRequest { id: at.id, step }.encode().into(), |b| {
+            Ok(PinRequest::decode(b)?.encode().into())
+        })
+    };
+    let reply = |name, golden, reply: PinReply| {
+        unchecksummed(name, golden, reply.encode().into(), |b| Ok(PinReply::decode(b)?.encode().into()))
+    };
+    let pinned = PinReply::Pinned { store: StoreId::new(2, 1), index: 7, log_time_ms: 5, wall_ms: 4 };
+    let range = KeyRange::all();
+    let request = ScanRequest { range, rows: 2, bytes: 3, keys_only: false, oversized_start: true, reverse: false };
+    let scan = "0900000000000000 0700000000000000 0500000000000000 02000000 03000000 02 00000000 00";
+    [
+        step("hold", "0900000000000000 02", PinStep::Hold),
+        step("renewal", "0900000000000000 06 e8030000", PinStep::Renew { lease_ms: 1000 }),
+        reply("pinned", "01 02000000 0100 0700000000000000 0500000000000000 0400000000000000", pinned),
+        reply("pin refused", "06", PinReply::Refused(Refusal::Interrupted)),
+        unchecksummed("cut", "0900000000000000", at.id.encode().into(), |b| Ok(PinId::decode(b)?.encode().into())),
+        unchecksummed("pinned scan", scan, PinnedScan { at, request }.encode().into(), |b| {
+            Ok(PinnedScan::decode(b)?.encode().into())
         }),
     ]
 }

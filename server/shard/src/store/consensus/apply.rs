@@ -33,6 +33,7 @@ use crate::store::event::Event;
 use crate::store::handlers::ApplyHandler;
 use crate::store::meter::Access;
 use crate::store::net::ReplyTo;
+use crate::store::pins::Pin;
 use crate::store::shard_state::{INTERNAL_KEYSPACE, ShardState, Slot};
 use crate::store::throttle::DelayedReply;
 use bytes::Bytes;
@@ -43,6 +44,7 @@ use ringkv_wire::command::Command;
 use ringkv_wire::entry::{Entry, EntryKind, EntryOperations, OpKind};
 use ringkv_wire::ids::KeyspaceId;
 use ringkv_wire::msg::client::WriteResult;
+use ringkv_wire::msg::pin::PinId;
 use ringkv_wire::msg::watch::WatchedKeyspaces;
 use ringkv_wire::ring::topology::ClusterMap;
 use ringkv_wire::status::Status;
@@ -128,6 +130,11 @@ impl<H: Host> ApplyHandler<'_, H> {
                 self.advance_applied(slot, entry);
                 // Copy the body, because it may share the buffer of a whole frame or WAL batch.
                 self.shards[slot].replica.applied_config = (entry.index, Bytes::copy_from_slice(&entry.body));
+            }
+            EntryKind::Cut => {
+                let id = PinId::decode(entry.body.clone()).map_err(Blocked::Undecodable)?;
+                self.advance_applied(slot, entry);
+                self.apply_cut(slot, entry, id);
             }
             EntryKind::Verify => {
                 self.advance_applied(slot, entry);
@@ -224,6 +231,19 @@ impl<H: Host> ApplyHandler<'_, H> {
         self.counters.writes_throttled += 1;
         let reply = DelayedReply { due_ns, shard: self.shards[slot].shard, reply_to, results: results.to_vec() };
         self.throttle.write.delay(reply);
+    }
+
+    /// Pins the replica's state, if the store has room. The snapshot of a replayed entry has most likely ended.
+    fn apply_cut(&mut self, slot: Slot, entry: &Entry, id: PinId) {
+        let state = &self.shards[slot];
+        if entry.index > state.replica.recovered_commit
+            && !state.replica.is_rebuilding()
+            && self.pins.find(state.shard, id).is_none()
+            && self.pins.make_room(self.env, state.shard, true, self.counters).is_ok()
+        {
+            let pin = Pin::new(self.env.timing.iteration_start(), state, id, entry.log_time_ms, Some(entry.term));
+            self.pins.insert(pin, self.counters);
+        }
     }
 
     fn apply_seal(&mut self, slot: Slot, entry: &Entry) {

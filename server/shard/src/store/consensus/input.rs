@@ -56,7 +56,10 @@ impl<H: Host> RaftHandler<'_, H> {
 
     /// Proposes an entry for which no client waits. Returns whether the leader has appended it.
     pub(crate) fn propose_internal(&mut self, now: Now, slot: Slot, kind: EntryKind, body: Bytes) -> bool {
-        if self.shards[slot].replica.has_handed_over() || !self.wal.has_room(&self.env.config.limits, body.len(), true)
+        let state = &self.shards[slot];
+        if state.replica.has_handed_over()
+            || self.consensus.holds.id_of(state.shard).is_some()
+            || !self.wal.has_room(&self.env.config.limits, body.len(), true)
         {
             return false;
         }

@@ -113,6 +113,8 @@ pub(super) struct LeaderTimers {
     pub(super) has_reported_lead: bool,
     /// Earliest time of the next `Watch` proposal, boot ns.
     pub(super) next_watch_proposal_ns: u64,
+    /// Earliest time of the next hold, boot ns.
+    pub(super) next_hold_ns: u64,
 }
 
 /// A copy of a replica's state, for status reports.

@@ -1,8 +1,9 @@
 //! Serves the reads and writes of clients on a Raft replica.
 //!
 //! `read` and `stale_read` decide when a read may proceed. `lookup` then reads its keys, or `query` serves a scan or a
-//! watch.
+//! watch. `hold` pauses writes for a read snapshot.
 
+pub(super) mod hold;
 pub(crate) mod lookup;
 pub(crate) mod query;
 pub(super) mod read;

@@ -40,6 +40,13 @@ impl<H: Host> Env<H> {
         self.config.limits.buffer_bytes.min(if self.memory.advice.is_short { SHORT_BUFFER_BYTES } else { usize::MAX })
     }
 
+    /// Returns the size of the flushed memtables above which the store drops the pins that keep them. Without a
+    /// shortage, it is the most that admitted pins can come to keep.
+    pub(crate) fn pinned_bytes_max(&self) -> usize {
+        let limits = &self.config.limits;
+        limits.memtable_bytes + if self.memory.advice.is_short { 0 } else { limits.memtable_bytes_max() }
+    }
+
     /// Returns whether the memtables exceed their hard limit. The store then accepts no entries until flushes catch up.
     /// While the node is short of memory, the hard limit is the budget.
     pub(crate) fn is_memory_full(&self) -> bool {

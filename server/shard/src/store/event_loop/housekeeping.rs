@@ -90,6 +90,10 @@ impl<H: Host> Store<H> {
 
         self.integrity().integrity_periodic_tick(now);
         self.cluster().cluster_periodic_tick(now);
+        for (shard, id) in self.integrity.lineage.record().stopped() {
+            self.pins.remove_if(|pin| pin.replica == ReplicaKey { shard, id });
+        }
+        self.pins.tick(&self.env, self.wal.lacks_space(&self.env), &mut self.counters);
         self.reconciler().delete_unused_files();
         if let Err(error) = self.wal.storage.check_files().and_then(|()| self.env.engine.check_files()) {
             self.fail(now, error);

@@ -90,6 +90,7 @@ impl<H: Host> Store<H> {
         if !self.shards.contains(key) {
             return;
         }
+        self.pins.on_flushed(key.shard);
         self.flushes().finish_flush(now, key, index, &result);
         if let Err(error) = result {
             return self.background().skip_manual_compaction(key, &format!("the flush failed: {error}"));

@@ -64,6 +64,7 @@ impl<H: Host> Store<H> {
             ("cache_misses", engine.cache_misses),
         ]);
         let peers = self.net.conns.peer_count();
+        let pins = self.pins.usage(&self.env);
         let of_store = Gauges {
             client_connections: (self.net.conns.len() - peers) as u64,
             peer_connections: peers as u64,
@@ -76,6 +77,9 @@ impl<H: Host> Store<H> {
             debt_bytes: engine.debt_bytes,
             disk_full: self.wal.lacks_space(&self.env).into(),
             memtable_bytes: (engine.memtable_bytes + engine.spare_bytes) as u64,
+            pins: pins.count,
+            pinned_memory_bytes: pins.memory_bytes,
+            pinned_disk_bytes: pins.disk_bytes,
             cache_bytes: engine.cache_bytes,
             index_bytes: engine.mapped_bytes,
             snapshots: self.snapshots.len() as u64,

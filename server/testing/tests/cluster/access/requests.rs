@@ -15,6 +15,7 @@ use ringkv_wire::msg::client::{ReadLevel, ReadRequest, RequestHeader, WriteReque
 use ringkv_wire::msg::lock::TurnRequest;
 use ringkv_wire::msg::meta::MetaMessage;
 use ringkv_wire::msg::peer::{PeerBody, PeerMessage};
+use ringkv_wire::msg::pin::{PinId, PinPoint, PinRequest, PinStep, PinnedScan};
 use ringkv_wire::msg::query::{Query, QueryKind, QueryRequest};
 use ringkv_wire::msg::scan::ScanRequest;
 use ringkv_wire::msg::snapshot::{SnapshotBody, SnapshotMessage};
@@ -133,11 +134,19 @@ fn writes(map: &ClusterMap) -> Vec<(String, Vec<u8>, &'static str)> {
 fn queries(map: &ClusterMap) -> Vec<(String, Vec<u8>, &'static str)> {
     let sample = |kind| {
         let range = KeyRange::all();
+        let request = ScanRequest {
+            range: range.clone(),
+            rows: 9,
+            bytes: 999,
+            keys_only: false,
+            oversized_start: false,
+            reverse: false,
+        };
+        let at = PinPoint { id: PinId(1), index: 1, log_time_ms: 1 };
         let payload = match kind {
-            QueryKind::Scan => {
-                ScanRequest { range, rows: 9, bytes: 999, keys_only: false, oversized_start: false, reverse: false }
-                    .encode()
-            }
+            QueryKind::Scan => request.encode(),
+            QueryKind::Pin => PinRequest { id: at.id, step: PinStep::Probe }.encode(),
+            QueryKind::PinnedScan => PinnedScan { at, request }.encode(),
             QueryKind::Lock => TurnRequest { place: 0, wait_ms: 0, owner: [0; 32], key: KEY.into() }.encode().into(),
             QueryKind::Watch => {
                 encoded(|out| PollRequest { since_epoch: 0, from: 0, may_wait: false, range }.encode(out)).into()
@@ -149,10 +158,14 @@ fn queries(map: &ClusterMap) -> Vec<(String, Vec<u8>, &'static str)> {
         (
             format!("{kind:?}"),
             encoded(|out| request.encode(out)),
-            if kind == QueryKind::Lock { WRITE_ORDERS } else { READ_ORDERS },
+            match kind {
+                QueryKind::Lock => WRITE_ORDERS,
+                QueryKind::Pin => "admin:orders read write admin",
+                _ => READ_ORDERS,
+            },
         )
     };
-    [QueryKind::Scan, QueryKind::Watch, QueryKind::Lock].map(sample).into()
+    [QueryKind::Scan, QueryKind::Watch, QueryKind::Lock, QueryKind::Pin, QueryKind::PinnedScan].map(sample).into()
 }
 
 fn eventual(map: &ClusterMap) -> Vec<(String, Vec<u8>, &'static str)> {

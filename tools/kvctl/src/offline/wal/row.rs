@@ -174,6 +174,7 @@ fn entry_details(entry: &Entry) -> Value {
     match entry.kind {
         EntryKind::Objects => objects::entry_details(&entry.body),
         EntryKind::Split => json!({ "entry": "split" }),
+        EntryKind::Cut => json!({ "entry": "cut" }),
         EntryKind::Verify => json!({ "entry": "verify" }),
         EntryKind::Empty => json!({ "entry": "empty" }),
         EntryKind::AdvanceTime => json!({ "entry": "tick", "log_time_ms": entry.log_time_ms }),

@@ -88,6 +88,7 @@ fn bad_imports(cluster: &Cluster) {
 fn scan_command(cluster: &Cluster) {
     assert_eq!(cluster.ok("scan --end key0001"), "a\\t\\\\é\t\\n\\x1b\nempty\t\nkey0000\t0\n");
     assert_eq!(cluster.ok("scan --start z"), "\\xff\\x00\t\\x80\n");
+    assert_eq!(cluster.ok("scan --snapshot"), cluster.ok("scan"));
     assert_eq!(cluster.ok("scan --prefix nothing"), "");
     assert_eq!(cluster.json("scan --prefix key --count --unordered"), json!({ "keys": KEYS }));
     let first = cluster.run("scan --prefix key --limit 1 --json");

@@ -1,6 +1,7 @@
 //! Serves queries, after the replication layer has confirmed them like any other read.
 
 mod lock;
+mod pin;
 pub(crate) mod scan;
 pub(crate) mod watch;
 
@@ -28,6 +29,8 @@ impl<H: Host> QueryHandler<'_, H> {
         match query.kind {
             QueryKind::Scan => self.serve_scan(slot, read, header, query),
             QueryKind::Watch => self.serve_watch(slot, read, header, query),
+            QueryKind::Pin => self.serve_pin_request(slot, read.reply_to, query),
+            QueryKind::PinnedScan => self.serve_pinned_scan(read, query),
             QueryKind::Lock => {
                 if let Err(status) = self.queue_waiter(slot, &read, query) {
                     self.replies().reject_with(read.reply_to, StatusHeader { status, ..header });

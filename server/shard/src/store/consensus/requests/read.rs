@@ -37,16 +37,28 @@ impl<H: Host> ReadHandler<'_, H> {
         }
     }
 
-    /// Handles a scan page or a watch poll.
+    /// Handles a query.
     pub(crate) fn on_query_request(&mut self, now: Now, reply_to: ReplyTo, body: Bytes) {
         let Ok(QueryRequest { header, level, min_index, query }) = QueryRequest::decode(body) else {
             return self.replies().reject(reply_to, Status::Malformed);
         };
         let store_us = reply_to.elapsed_us(self.env.host.now());
         let level = if query.kind.is_long_poll() && level.allows_stale() { ReadLevel::Linearizable } else { level };
-        let op = if query.kind == QueryKind::Scan { Operation::Scan } else { Operation::Other };
-        let read = PendingRead::new(ReplyTo { op, ..reply_to }, &header, ReadTarget::Query(query));
-        self.confirm_read(now, read, &header, (level, min_index), store_us);
+        let op = if matches!(query.kind, QueryKind::Scan | QueryKind::PinnedScan) {
+            Operation::Scan
+        } else {
+            Operation::Other
+        };
+        let read = PendingRead::new(ReplyTo { op, ..reply_to }, &header, ReadTarget::Query(query.clone()));
+        match query.kind {
+            QueryKind::PinnedScan => self.queries().serve_pinned_scan(read, query),
+            QueryKind::Pin => {
+                if let Some(read) = self.queries().on_pin_request(now, read, &header, query) {
+                    self.confirm_read(now, read, &header, (ReadLevel::ReadIndex, 0), store_us);
+                }
+            }
+            _ => self.confirm_read(now, read, &header, (level, min_index), store_us),
+        }
     }
 
     /// Serves a read of one shard immediately if the lease allows it, without a Raft step. Otherwise queues it for

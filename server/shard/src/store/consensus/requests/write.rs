@@ -108,6 +108,9 @@ impl<H: Host> WriteHandler<'_, H> {
         if !has_passed_preflight && self.needs_preflight(slot, &batch) {
             return self.start_preflight(slot, reply_to, request);
         }
+        if self.consensus.holds.id_of(header.shard).is_some() {
+            return self.hold_write(slot, reply_to, request);
+        }
         self.add_to_open_entry(now, slot, reply_to, request.body.clone(), (weight, ops.ops.len()));
     }
 

@@ -2,19 +2,22 @@
 //!
 //! A confirmed page waits for its turn in a queue, and then for the key order of the memtables if that lags. The event
 //! loop fixes the page's view of the tree, and a task reads it. A state later than the confirmed one is equally valid.
+//!
+//! The page of a pin shares the queue. It needs no confirmation and no replica.
 
 use crate::host::Host;
 use crate::metrics::Operation;
 use crate::store::consensus::requests::lookup::{OnExpired, PendingRead};
 use crate::store::env::mailbox::TaskResult;
 use crate::store::handlers::QueryHandler;
-use crate::store::shard_state::{ReplicaKey, Slot};
+use crate::store::shard_state::{ReplicaKey, Slot, check_keyspace};
 use ringkv_storage::disk::Disk;
 use ringkv_storage::error::StorageError;
 use ringkv_storage::tree::{Page, PageLimits};
 use ringkv_wire::ids::{KeyspaceId, Now};
 use ringkv_wire::limits::VALUE_BYTES_MAX;
 use ringkv_wire::msg::client::StatusHeader;
+use ringkv_wire::msg::pin::{PinPoint, PinnedScan};
 use ringkv_wire::msg::query::Query;
 use ringkv_wire::msg::scan::{SCAN_BYTES_MAX, SCAN_ROWS_MAX, ScanNext, ScanRequest, ScanRow};
 use ringkv_wire::status::Status;
@@ -44,6 +47,8 @@ pub(crate) struct Scans {
 
 pub(crate) struct PendingPage {
     replica: ReplicaKey,
+    /// The pin to read instead of the replica's tree.
+    pin: Option<PinPoint>,
     read: PendingRead,
     /// The header of a successful reply.
     header: StatusHeader,
@@ -76,12 +81,35 @@ impl<H: Host> QueryHandler<'_, H> {
         let Ok(request) = ScanRequest::decode(query.payload) else {
             return self.replies().reject_with(read.reply_to, StatusHeader { status: Status::Malformed, ..header });
         };
-        if self.queries.scans.waiting_bytes + bytes > WAITING_BYTES_MAX {
-            return self.replies().reject_with(read.reply_to, StatusHeader { status: Status::Busy, ..header });
-        }
         let (replica, keyspace, now) = (self.shards[slot].key(), query.keyspace, self.env.timing.iteration_start());
-        self.queries.scans.waiting_bytes += bytes;
-        let pending = PendingPage { replica, read, header, keyspace, request, bytes, queued_ns: now.boot_ns };
+        self.queue_page(
+            now,
+            PendingPage { replica, pin: None, read, header, keyspace, request, bytes, queued_ns: now.boot_ns },
+        );
+    }
+
+    /// Queues the page of a pin, or rejects it.
+    pub(in crate::store::consensus) fn serve_pinned_scan(&mut self, read: PendingRead, query: Query) {
+        let Query { shard, keyspace, payload, .. } = query;
+        let (bytes, now) = (payload.len() + WAITING_OVERHEAD_BYTES, self.env.timing.iteration_start());
+        let Ok(PinnedScan { at, request }) = PinnedScan::decode(payload) else {
+            return self.replies().reject(read.reply_to, Status::Malformed);
+        };
+        let Some(replica) = self.pins.find(shard, at.id).map(|pin| pin.replica) else {
+            // A follower may still apply the cut.
+            let is_behind = self.shards.slot(shard).is_some_and(|slot| self.shards[slot].replica.applied < at.index);
+            return self.replies().reject(read.reply_to, if is_behind { Status::Starting } else { Status::PinLost });
+        };
+        let header = StatusHeader { shard, index: at.index, ..self.replies().status_header(None, Status::Ok) };
+        let (pin, queued_ns) = (Some(at), now.boot_ns);
+        self.queue_page(now, PendingPage { replica, pin, read, header, keyspace, request, bytes, queued_ns });
+    }
+
+    fn queue_page(&mut self, now: Now, pending: PendingPage) {
+        if self.queries.scans.waiting_bytes + pending.bytes > WAITING_BYTES_MAX {
+            return self.reject_page(&pending, Status::Busy);
+        }
+        self.queries.scans.waiting_bytes += pending.bytes;
         self.queries.scans.waiting.push_back(Box::new(pending));
         self.start_waiting_pages(now);
     }
@@ -113,6 +141,9 @@ impl<H: Host> QueryHandler<'_, H> {
 
     /// Spawns the next task of a page, or rejects the page.
     fn start_page(&mut self, mut pending: Box<PendingPage>, is_ordered: bool) {
+        if let Some(at) = pending.pin {
+            return self.start_pinned_page(pending, at);
+        }
         let slot = match self.check_page(&pending) {
             Ok(slot) => slot,
             Err(status) => return self.reject_page(&pending, status),
@@ -127,14 +158,32 @@ impl<H: Host> QueryHandler<'_, H> {
             });
         }
         pending.header.index = state.replica.applied();
-        let ScanRequest { ref range, rows, bytes, keys_only, oversized_start, reverse } = pending.request;
-        let (rows, bytes) = (rows.min(SCAN_ROWS_MAX) as usize, bytes.min(SCAN_BYTES_MAX) as usize);
-        let limits = PageLimits { rows, bytes, records: RECORDS_MAX, keys_only, oversized_start, reverse };
+        let (range, limits) = (&pending.request.range, page_limits(&pending.request));
         let page = state.tree.page(pending.keyspace, &range.start, range.end.as_deref(), limits);
         let now_ms = self.shards.read_time_ms(slot, &pending.header);
         self.env.spawn(async move {
             let encoded = encode(page, now_ms).await;
             TaskResult::Scan(ScanTaskResult::Read(pending, encoded))
+        });
+    }
+
+    fn start_pinned_page(&mut self, pending: Box<PendingPage>, at: PinPoint) {
+        let shard = pending.replica.shard;
+        let Some(view) = self.pins.find(shard, at.id).filter(|pin| pin.at == at).map(|pin| pin.view.clone()) else {
+            return self.reject_page(&pending, Status::PinLost);
+        };
+        // The replica may have purged a part of a dropped keyspace before it took the pin.
+        if let Err(status) = check_keyspace(shard, &self.env.map, pending.read.epoch, pending.keyspace) {
+            return self.reject_page(&pending, status);
+        }
+        if self.net.conns.is_backlogged(&self.env.host, pending.read.reply_to.conn) {
+            return self.reject_page(&pending, Status::Busy);
+        }
+        self.queries.scans.running += 1;
+        self.env.spawn(async move {
+            let (range, limits) = (&pending.request.range, page_limits(&pending.request));
+            let page = view.page(pending.keyspace, &range.start, range.end.as_deref(), limits).await;
+            TaskResult::Scan(ScanTaskResult::Read(pending, encode(page, at.log_time_ms).await))
         });
     }
 
@@ -173,7 +222,14 @@ impl<H: Host> QueryHandler<'_, H> {
 
     fn fail_page(&mut self, pending: &PendingPage, error: &StorageError) {
         self.counters.unreadable += 1;
-        let Some(slot) = self.shards.slot_of(pending.replica) else { return self.reject_page(pending, Status::Moved) };
+        let slot = self.shards.slot_of(pending.replica);
+        // No repair reaches a pin, so the retry finds it lost. A new pin of a sole replica would be no better.
+        if let Some(at) = pending.pin
+            && slot.is_none_or(|slot| error.is_corruption() && self.shards[slot].replica.has_peers())
+        {
+            self.pins.remove_if(|pin| pin.replica == pending.replica && pin.at == at);
+        }
+        let Some(slot) = slot else { return self.reject_page(pending, Status::Moved) };
         self.raft().check_corruption(slot);
         // The client retries at the next leader or after the repair. `check_corruption` logs the error once.
         if error.is_corruption() && self.shards[slot].replica.has_peers() {
@@ -188,6 +244,12 @@ impl<H: Host> QueryHandler<'_, H> {
         let slot = self.shards.slot_of(pending.replica);
         self.replies().reject_for(slot, pending.read.reply_to, status);
     }
+}
+
+fn page_limits(request: &ScanRequest) -> PageLimits {
+    let ScanRequest { rows, bytes, keys_only, oversized_start, reverse, .. } = *request;
+    let (rows, bytes) = (rows.min(SCAN_ROWS_MAX) as usize, bytes.min(SCAN_BYTES_MAX) as usize);
+    PageLimits { rows, bytes, records: RECORDS_MAX, keys_only, oversized_start, reverse }
 }
 
 /// Reads a page, and returns the payload of its reply with the TTLs that remain at log time `now_ms`.

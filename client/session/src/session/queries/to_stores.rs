@@ -1,0 +1,80 @@
+//! Queries to given stores. A pin stays on its stores when its shard moves or splits, so the map cannot route to it.
+
+use super::{CONN_WINDOW, PendingQuery, RECONNECT_CHECK_NS, UNREADABLE_ATTEMPTS};
+use crate::conns::{ConnKey, ConnState};
+use crate::error::Error;
+use crate::retry::{RetryDecision, retry_decision};
+use crate::session::Session;
+use crate::session::discovery::Refresh;
+use crate::session::requests::{Request, RequestKind};
+use ringkv_wire::frame::Kind;
+use ringkv_wire::ids::{Now, StoreId};
+use ringkv_wire::msg::client::RequestHeader;
+use ringkv_wire::msg::query::{QueryKind, QueryRequest};
+use ringkv_wire::status::Status;
+
+impl Session {
+    /// Sends a query to the first of its stores that is reachable.
+    pub(super) fn send_to_stores(&mut self, now: Now, mut pending: PendingQuery) {
+        let (call, ready_ns, stores) = (pending.call, pending.ready_ns, pending.stores.get_or_insert_default());
+        stores.retain(|store| self.map.current.as_ref().is_none_or(|map| !map.is_removed(store.node)));
+        let Some(&first) = stores.first() else {
+            return self.calls.fail(call, 0, Error::SnapshotLost { shard: pending.query.shard });
+        };
+        if ready_ns > now.boot_ns {
+            return self.queries.wait(pending, ready_ns);
+        }
+        self.calls.progress(call, 0).into_iter().for_each(|progress| progress.set_store(first));
+        for _ in 0..stores.len() {
+            let store = stores[0];
+            match self.ensure_connected(now, store) {
+                ConnState::Open(key) => return self.send_to_store(now, pending, store, key),
+                ConnState::Connecting if !self.conns.is_failing(store) => break,
+                // The caller asks all stores at once, and does without those that are down.
+                ConnState::Down(_) if pending.query.kind == QueryKind::Pin => {
+                    return self.calls.fail_with(call, 0, Error::Rejected);
+                }
+                _ => stores.rotate_left(1),
+            }
+        }
+        self.queries.wait(pending, now.boot_ns + RECONNECT_CHECK_NS);
+    }
+
+    fn send_to_store(&mut self, now: Now, pending: PendingQuery, store: StoreId, key: ConnKey) {
+        if self.conns.table.get(&key).is_none_or(|conn| conn.queries >= CONN_WINDOW) {
+            return self.queries.wait(pending, u64::MAX);
+        }
+        let attempt = self.calls.progress(pending.call, 0).map_or(0, |progress| progress.begin_attempt(store));
+        self.stats.retries += u64::from(attempt > 0);
+        let (shard, deadline_ms) = (pending.query.shard, self.config.remaining_ms(now, pending.deadline_ns));
+        let generation = self.shard_of_id.get(&shard).map(|&s| self.shards[s].generation).unwrap_or_default();
+        let header = RequestHeader { shard, generation, epoch: self.map.epoch(), deadline_ms, attempt };
+        let mut body = Vec::new();
+        QueryRequest { header, level: pending.level, min_index: 0, query: pending.query.clone() }.encode(&mut body);
+        self.send_request(now, Request::new(key, now, RequestKind::Query(None, Box::new(pending))), Kind::Query, &body);
+    }
+
+    /// Handles the rejection of a query by the first of its stores.
+    pub(super) fn on_store_refusal(&mut self, now: Now, mut pending: PendingQuery, status: Status) {
+        let (stores, decision) = (pending.stores.get_or_insert_default(), retry_decision(status));
+        if status == Status::PinLost {
+            stores.remove(0);
+            return self.retry_query(now, pending, true);
+        }
+        let attempts_max = UNREADABLE_ATTEMPTS as usize * stores.len();
+        let is_exhausted = status == Status::Unreadable && pending.failures as usize + 1 >= attempts_max;
+        if is_exhausted || decision == RetryDecision::GiveUp {
+            return self.calls.fail_with(pending.call, 0, Error::Rejected);
+        }
+        if decision == RetryDecision::RefreshMap {
+            self.map.refresh(Refresh::Urgent);
+        }
+        self.try_next_store(now, pending);
+    }
+
+    /// Retries a query that has been sent, and that therefore has a store.
+    pub(super) fn try_next_store(&mut self, now: Now, mut pending: PendingQuery) {
+        pending.stores.iter_mut().for_each(|stores| stores.rotate_left(1));
+        self.retry_query(now, pending, false);
+    }
+}

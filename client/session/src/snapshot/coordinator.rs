@@ -1,0 +1,206 @@
+//! Takes the pins of a snapshot, in rounds. Each step of a round asks all shards at once, and waits for all replies.
+
+use super::{PinLevel, PinSpec, PinnedShard, SnapshotFailure, SnapshotHandle, pin_query, store_call};
+use crate::scan::malformed_reply;
+use crate::{Call, Command, Completion, Error, ReadLevel};
+use ringkv_wire::ids::{KeyspaceId, ShardId};
+use ringkv_wire::msg::pin::{FIRST_LEASE_MS, LEASE_MS_MAX, PinId, PinReply, PinRequest, PinStep, Refusal};
+use ringkv_wire::protocol::Feature;
+use ringkv_wire::ring::topology::{ClusterMap, ShardInfo};
+use ringkv_wire::splitmix::SplitMix64;
+use std::collections::BTreeMap;
+use std::ops::ControlFlow::{self, Break, Continue};
+
+/// The timeout of a step, ms. It outlasts an election, and the session's first attempt at a silent store.
+const STEP_TIMEOUT_MS: u64 = 3_000;
+/// The range of the ceiling of the random delay between rounds, which doubles with each round, ms.
+const DELAY_MS: (usize, usize) = (32, 1_024);
+
+/// Either the calls that the driver must run at the same time, or the result.
+type Next = ControlFlow<Result<SnapshotHandle, Error>, Vec<Call>>;
+
+#[derive(Debug)]
+enum State {
+    BetweenRounds,
+    Asking(SnapshotHandle, PinStep),
+    /// The last calls are running. Their results do not matter.
+    Ending(Result<SnapshotHandle, Error>),
+}
+
+/// Takes one snapshot. A driver calls [`Coordinator::step`] in a loop.
+///
+/// The driver may stop at any time, because holds and unrenewed pins end by themselves.
+#[derive(Debug)]
+pub struct Coordinator {
+    spec: PinSpec,
+    state: State,
+    rng: SplitMix64,
+    /// The keyspace that the requests to each pool name.
+    keyspaces: BTreeMap<u8, KeyspaceId>,
+    holds: u32,
+    delay_ms: usize,
+    has_refreshed: bool,
+    failure: Option<SnapshotFailure>,
+}
+
+impl Coordinator {
+    /// Creates a coordinator. `random` must differ from that of any other coordinator.
+    pub fn new(spec: PinSpec, random: u64) -> Coordinator {
+        let (state, rng, keyspaces) = (State::BetweenRounds, SplitMix64(random), BTreeMap::new());
+        Coordinator { spec, state, rng, keyspaces, holds: 0, delay_ms: DELAY_MS.0, has_refreshed: false, failure: None }
+    }
+
+    /// Returns the next calls, which the driver must run at the same time, or the result.
+    ///
+    /// `replies` are the completions of the previous calls in their order, and `map` is the session's current map.
+    /// `left_ms` is the rest of the caller's timeout. Releasing the pins of a failed round may exceed it by 1 s.
+    pub fn step(&mut self, map: &ClusterMap, left_ms: u64, replies: Vec<Completion>) -> Next {
+        match std::mem::replace(&mut self.state, State::BetweenRounds) {
+            State::Ending(result) => Break(result),
+            State::BetweenRounds => self.start_round(map, left_ms),
+            State::Asking(mut handle, step) => Continue(match (record(&mut handle, step, replies), step) {
+                (Err((shard, cause)), _) => self.fail_round(&handle, step, (shard, cause), left_ms),
+                (Ok(()), PinStep::Probe) => self.ask(handle, PinStep::Hold, left_ms),
+                (Ok(()), PinStep::Hold) => self.ask(handle, PinStep::Resume, left_ms),
+                (Ok(()), _) => self.finish(handle),
+            }),
+        }
+    }
+
+    fn start_round(&mut self, map: &ClusterMap, left_ms: u64) -> Next {
+        if let Some(failure) = self.failure.take_if(|_| left_ms == 0) {
+            return Break(Err(Error::Snapshot(Box::new(failure))));
+        }
+        let first = match self.spec.level {
+            PinLevel::Snapshot => PinStep::Probe,
+            PinLevel::Shard => PinStep::Take,
+            PinLevel::Stale => PinStep::TakeStale,
+        };
+        match self.plan(map) {
+            Ok(handle) => Continue(self.ask(handle, first, left_ms)),
+            Err(error) if std::mem::replace(&mut self.has_refreshed, true) => Break(Err(error)),
+            Err(_) => Continue(vec![timed(Command::RefreshMap { min_epoch: 0 }, left_ms)]),
+        }
+    }
+
+    /// Lists the shards of a round under a new ID, so that no late request of an earlier round counts in it.
+    fn plan(&mut self, map: &ClusterMap) -> Result<SnapshotHandle, Error> {
+        const UNKNOWN: Error = Error::SnapshotScope("the cluster lacks its shards; check `kvctl keyspace list`");
+        if !map.has_feature(Feature::ReadSnapshots) {
+            return Err(Error::SnapshotsInactive);
+        }
+        for &pool in &self.spec.pools {
+            let in_pool = map.keyspaces.iter().filter(|info| info.pool == pool);
+            let info = in_pool.min_by_key(|info| Some(info.id) != self.spec.keyspace).ok_or(UNKNOWN)?;
+            if info.eventual.is_some() {
+                return Err(Error::wrong_mode(info));
+            }
+            self.keyspaces.insert(pool, info.id);
+        }
+        let unpinned = |info: &ShardInfo| {
+            let stores = info.replicas.iter().filter(|it| !map.is_lost(it)).map(|it| it.store).collect();
+            let (shard, shard_bits) = (info.id, map.shard_bits(info.id));
+            PinnedShard { shard, index: 0, log_time_ms: 0, wall_ms: 0, stores, shard_bits }
+        };
+        let all = map.serving_shards().filter(|info| self.spec.pools.contains(&info.id.pool())).map(unpinned);
+        let mut shards: Vec<_> = all.filter(|it| self.spec.unit.is_none_or(|unit| it.is_within(unit))).collect();
+        shards.sort_by_key(|it| (it.shard.pool(), *it.shard.hash_range(it.shard_bits).start()));
+        let keyspace = self.keyspaces[&shards.first().ok_or(UNKNOWN)?.shard.pool()];
+        let lease_ms = self.spec.lease.as_millis().clamp(FIRST_LEASE_MS.into(), LEASE_MS_MAX.into()) as u32;
+        Ok(SnapshotHandle { shards, id: PinId(self.rng.next_u64()), cluster: map.cluster, keyspace, lease_ms })
+    }
+
+    fn ask(&mut self, handle: SnapshotHandle, step: PinStep, left_ms: u64) -> Vec<Call> {
+        let mut calls = Vec::new();
+        for PinnedShard { shard, stores, .. } in &handle.shards {
+            let query = pin_query(*shard, self.keyspaces[&shard.pool()], PinRequest { id: handle.id, step });
+            match step {
+                PinStep::TakeStale => calls.extend(stores.iter().map(|&store| store_call(store, query.clone()))),
+                _ => calls.push(Call { level: Some(ReadLevel::ReadIndex), ..timed(Command::Query(query), left_ms) }),
+            }
+        }
+        self.holds += u32::from(step == PinStep::Hold);
+        self.state = State::Asking(handle, step);
+        calls
+    }
+
+    /// Gives the confirmed pins their lease, and releases those of less advanced replicas.
+    fn finish(&mut self, mut handle: SnapshotHandle) -> Vec<Call> {
+        let mut calls = handle.set_leases(handle.lease_ms, 1);
+        if self.spec.level == PinLevel::Stale {
+            for PinnedShard { shard, stores, .. } in &handle.shards {
+                calls.extend(stores[1..].iter().map(|&store| handle.set_lease(store, *shard, 0)));
+            }
+        }
+        if self.spec.level != PinLevel::Snapshot {
+            handle.shards.iter_mut().for_each(|pinned| pinned.stores.truncate(1));
+        }
+        self.state = State::Ending(Ok(handle));
+        calls
+    }
+
+    /// Releases the holds and pins of a round, and either waits for the next round or gives up.
+    fn fail_round(
+        &mut self,
+        handle: &SnapshotHandle,
+        step: PinStep,
+        (shard, cause): (ShardId, Error),
+        left_ms: u64,
+    ) -> Vec<Call> {
+        let mut calls = if step == PinStep::Probe { Vec::new() } else { handle.releases(None) };
+        if cause.is_access_denied() || matches!(cause, Error::Closed { .. } | Error::Forked { .. }) {
+            self.state = State::Ending(Err(cause));
+            return calls;
+        }
+        // A round that the caller's timeout has cut short may blame a healthy shard.
+        let earlier = self.failure.take().filter(|_| left_ms == 0);
+        let in_probe = !matches!(step, PinStep::Hold | PinStep::Resume);
+        let failure = earlier.unwrap_or(SnapshotFailure { shard, in_probe, cause });
+        if left_ms == 0 || self.holds >= self.spec.holds_max.max(1) {
+            self.state = State::Ending(Err(Error::Snapshot(Box::new(failure))));
+            return calls;
+        }
+        let delay_ms = left_ms.min((self.delay_ms / 2 + self.rng.below(self.delay_ms / 2)) as u64);
+        (self.failure, self.delay_ms) = (Some(failure), DELAY_MS.1.min(2 * self.delay_ms));
+        calls.extend([Command::Sleep, Command::RefreshMap { min_epoch: 0 }].map(|command| timed(command, delay_ms)));
+        calls
+    }
+}
+
+fn timed(command: Command, left_ms: u64) -> Call {
+    Call { timeout_ms: Some(left_ms.clamp(1, STEP_TIMEOUT_MS)), ..Call::new(command) }
+}
+
+/// Enters the replies of a step into `handle`. Returns the first shard that has failed.
+fn record(handle: &mut SnapshotHandle, step: PinStep, replies: Vec<Completion>) -> Result<(), (ShardId, Error)> {
+    let mut replies = replies.into_iter();
+    for pinned in &mut handle.shards {
+        let (shard, asked) = (pinned.shard, if step == PinStep::TakeStale { pinned.stores.len() } else { 1 });
+        let own = replies.by_ref().take(asked).map(|reply| decode(shard, reply));
+        let best = own.max_by_key(|reply| if let Ok(PinReply::Pinned { index, .. }) = reply { *index } else { 0 });
+        match best.unwrap_or(Err(Error::SnapshotLost { shard })).map_err(|error| (shard, error))? {
+            PinReply::Done if step == PinStep::Probe => {}
+            PinReply::Done => return Err((shard, malformed_reply(shard))),
+            PinReply::Refused(refusal) => return Err((shard, Error::PinRefused(refusal))),
+            // A late copy of the hold has cut the shard again, perhaps after another shard had resumed.
+            PinReply::Pinned { index, .. } if step == PinStep::Resume && index != pinned.index => {
+                return Err((shard, Error::PinRefused(Refusal::Interrupted)));
+            }
+            PinReply::Pinned { store, index, log_time_ms, wall_ms } => {
+                (pinned.index, pinned.log_time_ms, pinned.wall_ms) = (index, log_time_ms, wall_ms);
+                pinned.stores.retain(|&other| other != store);
+                pinned.stores.insert(0, store);
+            }
+        }
+    }
+    Ok(())
+}
+
+fn decode(shard: ShardId, completion: Completion) -> Result<PinReply, Error> {
+    let Completion::Query(reply) = completion else { return Err(malformed_reply(shard)) };
+    match reply?.payload {
+        // The shard has split.
+        payload if payload.is_empty() => Ok(PinReply::Refused(Refusal::Interrupted)),
+        payload => PinReply::decode(payload).map_err(|_| malformed_reply(shard)),
+    }
+}

@@ -1,0 +1,107 @@
+//! Holds: short pauses of a shard's log, during which a client cuts the other shards of a read snapshot.
+//!
+//! A hold only makes a snapshot likely to succeed. Its correctness rests on the check that the log has not grown.
+
+use crate::host::Host;
+use crate::store::handlers::WriteHandler;
+use crate::store::net::ReplyTo;
+use crate::store::shard_state::Slot;
+use bytes::Bytes;
+use ringkv_wire::ids::{Now, ShardId};
+use ringkv_wire::limits::FRAME_BYTES_MAX;
+use ringkv_wire::msg::client::WriteRequest;
+use ringkv_wire::msg::pin::{ALL_SHARDS, HOLD_MS, PinId};
+use ringkv_wire::status::Status;
+use std::collections::BTreeMap;
+
+const HOLD_NS: u64 = HOLD_MS * 1_000_000;
+/// After a hold, a leader refuses the next for this multiple of its length. Holds thus take at most 10% of the time.
+const GAP_FACTOR: u64 = 9;
+
+struct Hold {
+    id: PinId,
+    /// Times in boot ns. The end is 0 once the client has asked for it.
+    start_ns: u64,
+    end_ns: u64,
+    /// The requests that have passed all checks, in their order of arrival.
+    writes: Vec<(ReplyTo, WriteRequest)>,
+}
+
+/// The holds of a store.
+#[derive(Default)]
+pub(crate) struct Holds {
+    by_shard: BTreeMap<ShardId, Hold>,
+    /// The size of all waiting writes.
+    bytes: usize,
+}
+
+impl Holds {
+    pub(crate) fn len(&self) -> usize {
+        self.by_shard.len()
+    }
+
+    /// Returns the snapshot for which `shard` is paused.
+    #[inline]
+    pub(crate) fn id_of(&self, shard: ShardId) -> Option<PinId> {
+        self.by_shard.get(&shard).map(|hold| hold.id)
+    }
+
+    /// Pauses a shard that has no hold.
+    pub(super) fn start(&mut self, now: Now, shard: ShardId, id: PinId) {
+        self.by_shard
+            .insert(shard, Hold { id, start_ns: now.boot_ns, end_ns: now.boot_ns + HOLD_NS, writes: Vec::new() });
+    }
+
+    /// Makes the hold `id` of `shard`, or of [`ALL_SHARDS`], due to end.
+    pub(super) fn end(&mut self, shard: ShardId, id: PinId) {
+        let last = if shard == ALL_SHARDS { ShardId(u32::MAX) } else { shard };
+        self.by_shard.range_mut(shard..=last).filter(|(_, hold)| hold.id == id).for_each(|(_, hold)| hold.end_ns = 0);
+    }
+
+    pub(crate) fn next_deadline_ns(&self) -> u64 {
+        self.by_shard.values().map(|hold| hold.end_ns).min().unwrap_or(u64::MAX)
+    }
+}
+
+fn memory_bytes(request: &WriteRequest) -> usize {
+    size_of::<(ReplyTo, WriteRequest)>() + request.body.len()
+}
+
+impl<H: Host> WriteHandler<'_, H> {
+    /// Keeps a request until the hold of its shard ends, or rejects it as busy.
+    #[cold]
+    pub(super) fn hold_write(&mut self, slot: Slot, reply_to: ReplyTo, mut request: WriteRequest) {
+        let Holds { by_shard, bytes } = &mut self.consensus.holds;
+        let Some(hold) = by_shard.get_mut(&request.header.shard).filter(|_| *bytes < self.env.buffer_bytes() / 2)
+        else {
+            return self.replies().reject_for(Some(slot), reply_to, Status::Busy);
+        };
+        // A small request would keep its whole receive buffer alive.
+        if request.body.len() <= FRAME_BYTES_MAX {
+            request.body = Bytes::copy_from_slice(&request.body);
+        }
+        *bytes += memory_bytes(&request);
+        hold.writes.push((reply_to, request));
+        self.counters.writes_held += 1;
+    }
+
+    /// Ends the holds that are due. Their writes pass all checks again.
+    pub(crate) fn end_due_holds(&mut self, now: Now) {
+        if self.consensus.holds.by_shard.is_empty() {
+            return;
+        }
+        let due = self.consensus.holds.by_shard.extract_if(.., |_, hold| hold.end_ns <= now.boot_ns);
+        for (shard, hold) in Vec::from_iter(due) {
+            self.counters.holds_expired += u64::from(hold.end_ns > 0);
+            if let Some(slot) = self.shards.slot(shard) {
+                let held_ns = now.boot_ns.saturating_sub(hold.start_ns).min(HOLD_NS);
+                self.shards[slot].replica.leader_timers.next_hold_ns = now.boot_ns + GAP_FACTOR * held_ns;
+            }
+            for (reply_to, request) in hold.writes {
+                self.consensus.holds.bytes -= memory_bytes(&request);
+                self.handle_write(now, reply_to, request, true);
+            }
+        }
+        self.propose_open_entries(now);
+    }
+}

@@ -1,0 +1,155 @@
+//! The pins of a store, with their leases and limits. See `docs/design/read-snapshots.md`.
+//!
+//! A pin belongs to the store and not to a replica, so it outlives moves and splits, and serves without a leader.
+
+use crate::counters::StoreCounters;
+use crate::host::Host;
+use crate::store::env::Env;
+use crate::store::shard_state::{ReplicaKey, ShardState};
+use ringkv_storage::disk::Disk;
+use ringkv_storage::tree::TreeView;
+use ringkv_wire::ids::{Now, ShardId};
+use ringkv_wire::msg::pin::{ALL_SHARDS, FIRST_LEASE_MS, PinId, PinPoint, Refusal};
+use ringkv_wire::store_status::PinUse;
+use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
+
+/// Maximum number of a shard's pins from `Cut` entries, and also of its other pins.
+const PINS_MAX: usize = 8;
+/// A pin that has not been renewed for this long gives way to a new one, ns. A running client renews every 3 s.
+const ABANDONED_NS: u64 = 30_000_000_000;
+
+/// One replica's state at one index.
+pub(super) struct Pin<D: Disk> {
+    pub(super) view: TreeView<D>,
+    pub(super) replica: ReplicaKey,
+    pub(super) at: PinPoint,
+    pub(super) taken: Now,
+    /// The term of the `Cut` entry, if the pin comes from one.
+    pub(super) cut_term: Option<u64>,
+    /// Whether this replica's log still ended at the cut when the client asked to resume the writes.
+    pub(super) was_last: bool,
+    /// The start of the lease, boot ns.
+    renewed_ns: u64,
+    lease_ms: u32,
+}
+
+impl<D: Disk> Pin<D> {
+    /// Pins the applied state of a replica, with the TTLs as of `log_time_ms`.
+    pub(super) fn new(now: Now, state: &ShardState<D>, id: PinId, log_time_ms: u64, cut_term: Option<u64>) -> Pin<D> {
+        Pin {
+            view: state.tree.view(log_time_ms),
+            replica: state.key(),
+            at: PinPoint { id, index: state.replica.applied(), log_time_ms },
+            taken: now,
+            cut_term,
+            was_last: false,
+            renewed_ns: now.boot_ns,
+            lease_ms: FIRST_LEASE_MS,
+        }
+    }
+}
+
+/// All pins of a store.
+pub(super) struct Pins<D: Disk>(BTreeMap<(ShardId, PinId), Pin<D>>);
+
+fn of_shard(shard: ShardId) -> RangeInclusive<(ShardId, PinId)> {
+    (shard, PinId(0))..=(shard, PinId(u64::MAX))
+}
+
+impl<D: Disk> Pins<D> {
+    pub(super) fn new() -> Pins<D> {
+        Pins(BTreeMap::new())
+    }
+
+    pub(super) fn len(&self) -> usize {
+        self.0.len()
+    }
+
+    pub(super) fn find(&mut self, shard: ShardId, id: PinId) -> Option<&mut Pin<D>> {
+        self.0.get_mut(&(shard, id))
+    }
+
+    /// Adds a pin, after [`Pins::make_room`].
+    pub(super) fn insert(&mut self, pin: Pin<D>, counters: &mut StoreCounters) {
+        counters.pins_taken += 1;
+        self.0.insert((pin.replica.shard, pin.at.id), pin);
+    }
+
+    /// Drops the pins for which `is_due` is true, and returns their number.
+    pub(super) fn remove_if(&mut self, is_due: impl Fn(&Pin<D>) -> bool) -> u64 {
+        self.0.extract_if(.., |_, pin| is_due(pin)).count() as u64
+    }
+
+    /// Drops the longest unrenewed pin among those that `may_go`. Returns whether there was one.
+    fn evict(&mut self, counters: &mut StoreCounters, may_go: impl Fn(&Pin<D>) -> bool) -> bool {
+        let oldest = self.0.iter().filter(|(_, pin)| may_go(pin)).min_by_key(|(_, pin)| pin.renewed_ns);
+        let Some((&key, _)) = oldest else { return false };
+        counters.pins_evicted += 1;
+        self.0.remove(&key).is_some()
+    }
+
+    /// Checks the limits for another pin of `shard`, and drops abandoned pins as far as that helps.
+    pub(super) fn make_room(
+        &mut self,
+        env: &Env<impl Host>,
+        shard: ShardId,
+        is_cut: bool,
+        counters: &mut StoreCounters,
+    ) -> Result<(), Refusal> {
+        let is_abandoned = |pin: &Pin<D>| env.timing.iteration_start().boot_ns >= pin.renewed_ns + ABANDONED_NS;
+        let is_alike = |pin: &Pin<D>| pin.replica.shard == shard && pin.cut_term.is_some() == is_cut;
+        let is_full = self.0.range(of_shard(shard)).filter(|(_, pin)| is_alike(pin)).count() >= PINS_MAX;
+        if is_full && !self.evict(counters, |pin| is_alike(pin) && is_abandoned(pin)) {
+            return Err(Refusal::TooMany);
+        }
+        while env.engine.kept_memtable_bytes() > env.config.limits.memtable_bytes {
+            if !self.evict(counters, |pin| is_abandoned(pin) && pin.view.keeps_memtables()) {
+                return Err(Refusal::NoMemory);
+            }
+        }
+        Ok(())
+    }
+
+    /// Restarts the lease of the pin `id` of `shard`, or of [`ALL_SHARDS`]. A lease of 0 drops the pins.
+    pub(super) fn renew(&mut self, now: Now, shard: ShardId, id: PinId, lease_ms: u32) {
+        let last = if shard == ALL_SHARDS { ShardId(u32::MAX) } else { shard };
+        let ended = self.0.extract_if((shard, id)..=(last, id), |_, pin| {
+            if pin.at.id == id {
+                (pin.renewed_ns, pin.lease_ms) = (now.boot_ns, lease_ms);
+            }
+            pin.lease_ms == 0
+        });
+        ended.for_each(drop);
+    }
+
+    /// Frees the memtables of the pins at whose index `shard` has just been flushed.
+    pub(super) fn on_flushed(&self, shard: ShardId) {
+        self.0.range(of_shard(shard)).for_each(|(_, pin)| pin.view.adopt_flush(pin.at.index));
+    }
+
+    /// Drops the pins whose lease has ended, and those whose memory or disk space the store needs.
+    pub(super) fn tick(&mut self, env: &Env<impl Host>, lacks_space: bool, counters: &mut StoreCounters) {
+        let now_ns = env.timing.iteration_start().boot_ns;
+        counters.pins_expired += self.remove_if(|pin| now_ns >= pin.renewed_ns + u64::from(pin.lease_ms) * 1_000_000);
+        let before = self.len();
+        counters.pins_evicted += self.remove_if(|pin| lacks_space && !pin.view.kept_tables().is_empty());
+        while env.engine.kept_memtable_bytes() > env.pinned_bytes_max()
+            && self.evict(counters, |pin| pin.view.keeps_memtables())
+        {}
+        if self.len() < before {
+            tracing::warn!(
+                "store {} has dropped its part of a read snapshot, because it lacks {}; if a backup or a scan fails, \
+                 give the node more",
+                env.config.id,
+                if lacks_space { "disk space" } else { "memory" }
+            );
+        }
+    }
+
+    pub(super) fn usage(&self, env: &Env<impl Host>) -> PinUse {
+        let tables: BTreeMap<u64, u64> = self.0.values().flat_map(|pin| pin.view.kept_tables()).collect();
+        let memory_bytes = env.engine.kept_memtable_bytes() as u64;
+        PinUse { count: self.len() as u64, memory_bytes, disk_bytes: tables.values().sum() }
+    }
+}
