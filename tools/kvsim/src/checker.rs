@@ -28,7 +28,7 @@ use crate::world::executor::Executor;
 use bytes::Bytes;
 pub use calls::replies::PendingCall;
 use calls::replies::Replies;
-pub use calls::{lost_writes, scans, watches};
+pub use calls::{lost_writes, scans, snapshots, watches};
 use eventual::Eventual;
 use maps::MapHistory;
 use raft::applied::AppliedLog;

@@ -14,6 +14,7 @@ mod lock;
 pub mod mix;
 pub mod processes;
 mod scan;
+pub mod snapshot;
 pub mod stale_read_probe;
 mod stale_reads;
 mod ttl;
@@ -65,6 +66,8 @@ pub struct Workload {
     pub large_values: bool,
     /// Sets of call timeouts in milliseconds. Client `n` picks each call's timeout from set `n % len`.
     pub timeouts_ms: Vec<[u64; 4]>,
+    /// Whether the clients take read [`snapshot`]s.
+    pub has_snapshots: bool,
     /// The watches.
     pub watch: WatchPlan,
 }
@@ -86,6 +89,7 @@ impl Workload {
             hot_key: rng.ratio(1, 4),
             no_lease: false,
             mix_percent: if is_plain { 0 } else { MIX_PERCENT },
+            has_snapshots: !is_plain && !options.no_snapshots,
             large_values: options.slow_links,
             timeouts_ms: (0..4).map(|_| *rng.pick(&kinds)).collect(),
             // Only the meta group can set a retention.

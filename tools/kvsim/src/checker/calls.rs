@@ -4,4 +4,5 @@ pub mod lost_writes;
 mod replica_state;
 pub(super) mod replies;
 pub mod scans;
+pub mod snapshots;
 pub mod watches;

@@ -24,6 +24,8 @@ const QUIET_NS: u64 = 2_500 * MS;
 const SETTLE_POLL_NS: u64 = 500 * MS;
 /// Time that the watches then have to report all writes. It allows for a poll that is lost with a half-open connection.
 const CATCH_UP_TIMEOUT_NS: u64 = 20_000 * MS;
+/// Time within which the last read snapshots must have ended, and their leases too.
+const PINS_TIMEOUT_NS: u64 = 30_000 * MS;
 /// Time that the replicas then have to converge to the same state.
 const CONVERGE_TIMEOUT_NS: u64 = 10_000 * MS;
 /// Interval between checks for convergence.
@@ -46,6 +48,7 @@ impl Simulation {
             // The moves since the first reads must not have lost a write either.
             && (cluster.map().epoch == epoch || self.check_availability())
             && self.check_watches()
+            && self.check_pins()
             && self.check_eventual()
             && self.check_convergence()
             && (!cluster.plan.has_accident || self.check_accident());
@@ -154,6 +157,15 @@ impl Simulation {
         });
         let find_problem = || if finished.get() { find_lag() } else { Some("the last writes timed out".to_owned()) };
         self.expect_by(exec.now_ns() + CATCH_UP_TIMEOUT_NS, CONVERGE_POLL_NS, find_problem)
+    }
+
+    /// Checks that no store keeps a hold or a pin.
+    fn check_pins(&self) -> bool {
+        let find_problem = || {
+            let view = self.cluster.views().into_iter().find(|view| view.queues.pins + view.queues.holds > 0)?;
+            Some(format!("{} still has {} pins and {} holds", view.id, view.queues.pins, view.queues.holds))
+        };
+        self.expect_by(self.cluster.exec.now_ns() + PINS_TIMEOUT_NS, SETTLE_POLL_NS, find_problem)
     }
 
     /// Checks that all replicas reach the same applied index, that the idle WALs shrink to their bound, and that the

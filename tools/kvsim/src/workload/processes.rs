@@ -2,6 +2,7 @@
 
 use crate::workload::client::Client;
 use crate::workload::history::History;
+use crate::workload::snapshot::SnapshotReader;
 use crate::workload::watch::Subscriber;
 use crate::workload::{Caller, Workload};
 use crate::world::clock::MachineClock;
@@ -88,6 +89,10 @@ impl Clients {
         let level = if self.workload.no_lease { ReadLevel::ReadIndex } else { ReadLevel::Linearizable };
         for subscriber in self.subscribers.iter().skip(n).step_by(self.slots.len()) {
             self.cluster.exec.spawn(group, subscriber.clone().run(caller.clone(), rng.fork(), level, plan.load_ns));
+        }
+        if self.workload.has_snapshots {
+            let reader = SnapshotReader::new(caller.clone(), rng.fork());
+            self.cluster.exec.spawn(group, reader.run(self.workload.clone(), plan.load_ns));
         }
         if let Some(eventual) = plan.eventual.clone() {
             let rng = SimRng::new(plan.seed, Stream::Eventual, caller.number);

@@ -6,6 +6,7 @@
 use super::mix::Turn;
 use crate::checker::scans::ScanLedger;
 use crate::world::cluster::KEYSPACE;
+use crate::world::rng::SimRng;
 use futures_util::future::join_all;
 use ringkv_session::scan::{Fetch, Page, ScanMerge, ScanSpec, ScanStep};
 use ringkv_session::{Call, Completion, ReadLevel};
@@ -38,7 +39,7 @@ pub(super) async fn scan(turn: &Turn) {
         keys_only: rng.ratio(1, 4),
         unordered: order < 2,
         reverse: order % 2 == 1,
-        ..ScanSpec::new(random_range(turn))
+        ..ScanSpec::new(random_range(rng, turn.workload.keys))
     };
     let level = match rng.below(8) {
         0 => ReadLevel::Any,
@@ -56,10 +57,9 @@ pub(super) async fn scan(turn: &Turn) {
     }
 }
 
-fn random_range(turn: &Turn) -> KeyRange {
-    let rng = &turn.rng;
+pub(super) fn random_range(rng: &SimRng, registers: u64) -> KeyRange {
     let key = || match rng.below(4) {
-        0 | 1 => format!("k{}", rng.below(turn.workload.keys)),
+        0 | 1 => format!("k{}", rng.below(registers)),
         2 => format!("{{cold{}}}{}", rng.below(80), rng.below(3)),
         _ => format!("{{hot{}}}{}", rng.below(3), rng.below(3)),
     };

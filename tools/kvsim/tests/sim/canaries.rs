@@ -17,7 +17,7 @@
 //! The scans read environment variables. `ONLY=lease` selects canaries by a substring of their name, and `SEEDS` limits
 //! the seeds. For `scan_all`, `SECONDS` sets the duration of a run and `ENOUGH` the number of detections.
 
-mod api;
+pub mod api;
 pub mod eventual;
 mod list;
 mod raft;

@@ -9,6 +9,7 @@ mod harness;
 mod lasting;
 mod late_requests;
 mod membership;
+mod read_snapshots;
 mod regressions;
 mod seeds;
 mod shrink;

@@ -2,7 +2,7 @@
 
 use crate::canaries::api::clients::{OmitsSnapshotTable, TreatsRetryAsNew};
 use crate::canaries::api::commands::{self, SharesVersions, StripsConditions};
-use crate::canaries::api::queries::{self, Edit, EditsQueries};
+use crate::canaries::api::queries::{self, Edit, EditsQueries, IgnoresExpiredHolds};
 use crate::canaries::raft::data_at_rest;
 use crate::canaries::raft::elections::{
     CommitsUnmatched, DuplicatesMessages, ForgesAcks, ReceivedMessages, ReplaysOldMessages, SwapsAdjacentEntries,
@@ -20,10 +20,12 @@ use std::rc::Rc;
 pub enum Scope {
     /// Only the plain registers, without the model. The known seed stays valid when other workloads change.
     Registers,
-    /// All workloads, without the model. The canary tests a workload's own check.
+    /// All workloads except read snapshots, without the model. The canary tests a workload's own check.
     Workloads,
-    /// All workloads and all checkers.
+    /// The same workloads, and all checkers.
     Model,
+    /// All workloads and all checkers.
+    Snapshots,
 }
 
 /// A store with a deliberately planted bug.
@@ -43,7 +45,8 @@ pub struct Canary {
 impl Canary {
     /// Returns the options of a run of `seconds` virtual seconds, in which all checkers report.
     pub fn options(&self, seconds: u64) -> Options {
-        Options { seconds: Some(seconds), registers_only: self.scope == Scope::Registers, ..Options::default() }
+        let (registers_only, no_snapshots) = (self.scope == Scope::Registers, self.scope != Scope::Snapshots);
+        Options { seconds: Some(seconds), registers_only, no_snapshots, ..Options::default() }
     }
 }
 
@@ -93,7 +96,7 @@ pub const BENIGN: &[Canary] = &[
 ];
 
 const fn benign(name: &'static str, factory: fn() -> FlawFactory) -> Canary {
-    Canary { name, scope: Scope::Model, known_seed: (0, 0), expected: &[], factory }
+    Canary { name, scope: Scope::Snapshots, known_seed: (0, 0), expected: &[], factory }
 }
 
 /// The violation for a vote or acknowledgement sent before its state was durable.
@@ -251,4 +254,11 @@ canaries! {
     #[ignore = "long simulation: .ci/long runs it"]
     stale_read_against_the_model, "stale read against the model", (13, 120), &["had at no index"],
         || with_context(EndlessLease::new);
+
+    [Snapshots]
+    #[ignore = "long simulation: .ci/long runs it"]
+    expired_hold_ignored, "expired hold ignored", (0, 120), &["of no single instant"],
+        || always(|| IgnoresExpiredHolds);
+    snapshot_reads_live_data, "snapshot reads live data", (0, 15), &["has the row"],
+        || always(|| queries::ReadsLiveData);
 }

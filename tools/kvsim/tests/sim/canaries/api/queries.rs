@@ -1,10 +1,11 @@
-//! Flaws in the replies to scans, watches and lock waiters.
+//! Flaws in the replies to scans, watches and lock waiters, and in read snapshots.
 
 use bytes::Bytes;
 use kvsim::world::flaw::Flaw;
 use ringkv_wire::frame::{Kind, Message};
 use ringkv_wire::ids::ShardId;
 use ringkv_wire::msg::lock::{TurnReply, TurnRequest};
+use ringkv_wire::msg::pin::{PinRequest, PinStep, PinnedScan};
 use ringkv_wire::msg::query::{Query, QueryKind, QueryReply, QueryRequest};
 use ringkv_wire::msg::scan::{ScanReply, ScanRequest};
 use ringkv_wire::msg::watch::{Change, Changes, PollReply, PollRequest};
@@ -73,6 +74,44 @@ impl Flaw for EditsQueries {
             _ => return,
         }
         message.body = Bytes::from(body);
+    }
+}
+
+/// Edits `message` if it is a query of `kind`.
+fn edit_query(message: &mut Message, kind: QueryKind, edit: impl FnOnce(&mut Query)) {
+    if message.kind == Kind::Query
+        && let Ok(mut request) = QueryRequest::decode(message.body.clone())
+        && request.query.kind == kind
+    {
+        edit(&mut request.query);
+        let mut body = Vec::new();
+        request.encode(&mut body);
+        message.body = body.into();
+    }
+}
+
+/// Confirms a cut although the log has gone on, by answering the request to resume as a repeated hold.
+pub struct IgnoresExpiredHolds;
+
+impl Flaw for IgnoresExpiredHolds {
+    fn on_request(&self, message: &mut Message) {
+        edit_query(message, QueryKind::Pin, |query| {
+            if let Ok(PinRequest { id, step: PinStep::Resume }) = PinRequest::decode(query.payload.clone()) {
+                query.payload = PinRequest { id, step: PinStep::Hold }.encode();
+            }
+        });
+    }
+}
+
+/// Serves the pages of a pin from the replica's current state.
+pub struct ReadsLiveData;
+
+impl Flaw for ReadsLiveData {
+    fn on_request(&self, message: &mut Message) {
+        edit_query(message, QueryKind::PinnedScan, |query| {
+            let scan = PinnedScan::decode(query.payload.clone()).expect("the client must send a valid scan");
+            (query.kind, query.payload) = (QueryKind::Scan, scan.request.encode());
+        });
     }
 }
 

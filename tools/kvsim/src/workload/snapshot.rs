@@ -1,0 +1,159 @@
+//! Read snapshots at all levels, which drive the client's [`Coordinator`]. The checker sees each pin and each row.
+
+use super::scan::random_range;
+use super::{Caller, Workload};
+use crate::checker::snapshots::{check_pins, check_rows};
+use crate::model::VIOLATION;
+use crate::world::cluster::KEYSPACE;
+use crate::world::rng::SimRng;
+use futures_util::future::join_all;
+use ringkv_session::scan::{Row, ScanMerge, ScanSpec, ScanStep};
+use ringkv_session::snapshot::{Coordinator, PinLevel, PinSpec, SnapshotHandle};
+use ringkv_session::{Call, Command, Completion, Error};
+use ringkv_wire::ring::topology::DEFAULT_POOL;
+use std::ops::ControlFlow;
+use std::rc::Rc;
+use std::time::Duration;
+
+const MS: u64 = 1_000_000;
+/// The timeout of taking a snapshot, and of each page, ms.
+const TIMEOUT_MS: u64 = 5_000;
+/// The lease of the pins. It is short, so that abandoned ones end within a run.
+pub const LEASE: Duration = Duration::from_secs(12);
+
+/// Takes and reads snapshots of the default pool through one client.
+pub struct SnapshotReader {
+    caller: Caller,
+    rng: SimRng,
+}
+
+impl SnapshotReader {
+    /// Creates a reader. No other reader may have the same random numbers.
+    pub fn new(caller: Caller, rng: SimRng) -> SnapshotReader {
+        SnapshotReader { caller, rng }
+    }
+
+    /// Takes a snapshot every few seconds until the virtual time `until_ns`, and reads it while faults happen.
+    pub(super) async fn run(self, workload: Rc<Workload>, until_ns: u64) {
+        let (rng, exec, checker) = (&self.rng, self.caller.client.host().exec(), self.caller.history.checker());
+        loop {
+            exec.sleep(rng.below(3_000 * workload.clients as u64) * MS).await;
+            if exec.now_ns() >= until_ns {
+                return;
+            }
+            let level = *rng.pick(&[PinLevel::Snapshot, PinLevel::Snapshot, PinLevel::Shard, PinLevel::Stale]);
+            // Uneven delays let writes fall between the cuts, and the long ones let holds expire.
+            let delay_ms = *rng.pick(&[0, 0, 0, 5, 30, 30, 30, 700]);
+            let delay = async |_: &Call| exec.sleep(rng.below(2) * delay_ms * MS).await;
+            let taken = self.take(level, delay).await;
+            if level == PinLevel::Snapshot {
+                checker.count(if taken.is_ok() { "read_snapshots" } else { "read_snapshots_failed" });
+            }
+            let Ok(handle) = taken else { continue };
+            while exec.now_ns() < until_ns {
+                self.run_all(handle.renewals()).await;
+                exec.sleep(*rng.pick(&[0, 300, 3_000, 3_000]) * MS).await;
+                let (page_size, unordered, reverse) = (*rng.pick(&[30, 1_000]), rng.ratio(1, 3), rng.ratio(1, 3));
+                let spec =
+                    ScanSpec { page_size, unordered, reverse, ..ScanSpec::new(random_range(rng, workload.keys)) };
+                self.count_read(&handle, &self.scan(&handle, spec).await);
+                if rng.ratio(1, 3) {
+                    break;
+                }
+            }
+            if rng.ratio(3, 4) {
+                self.run_all(handle.releases(None)).await;
+            }
+        }
+    }
+
+    fn count_read(&self, handle: &SnapshotHandle, result: &Result<Vec<Row>, Error>) {
+        let checker = self.caller.history.checker();
+        if let Err(Error::SnapshotLost { .. }) = result {
+            checker.count("pins_found_lost");
+        }
+        for pinned in handle.shards.iter().filter(|_| result.is_ok()) {
+            let model = checker.model();
+            let history = model.shard(pinned.shard);
+            if history.term(pinned.index) != history.term(history.last_index()) {
+                checker.count("pins_read_after_elections");
+            }
+            if model.split_index(pinned.shard).is_some() {
+                checker.count("pins_read_after_splits");
+            }
+        }
+    }
+
+    /// Runs `calls` at the same time.
+    pub async fn run_all(&self, calls: Vec<Call>) -> Vec<Completion> {
+        join_all(calls.into_iter().map(|call| self.caller.client.submit(call))).await
+    }
+
+    /// Takes and checks the pins of all shards. Each call of the coordinator first waits for `delay`.
+    pub async fn take(&self, level: PinLevel, delay: impl AsyncFn(&Call)) -> Result<SnapshotHandle, Error> {
+        let (client, exec) = (&self.caller.client, self.caller.client.host().exec());
+        let spec = PinSpec { lease: LEASE, ..PinSpec::pools(level, vec![DEFAULT_POOL]) };
+        let (mut coordinator, mut replies) = (Coordinator::new(spec, self.rng.below(u64::MAX)), Vec::new());
+        let submit = async |call: Call| {
+            delay(&call).await;
+            client.submit(call).await
+        };
+        let start_ns = exec.now_ns();
+        let handle = loop {
+            let Completion::Map(map) = client.call(Command::Map, TIMEOUT_MS, None).await else {
+                unreachable!("a map call must complete with a map result")
+            };
+            match coordinator.step(&*map?, TIMEOUT_MS.saturating_sub((exec.now_ns() - start_ns) / MS), replies) {
+                ControlFlow::Continue(calls) => replies = join_all(calls.into_iter().map(&submit)).await,
+                ControlFlow::Break(handle) => break handle?,
+            }
+        };
+        self.report(check_pins(&self.caller.history.checker().model(), &handle, level, start_ns));
+        Ok(handle)
+    }
+
+    /// Runs and checks a scan, which must have values and no limit.
+    pub async fn scan(&self, handle: &SnapshotHandle, spec: ScanSpec) -> Result<Vec<Row>, Error> {
+        let mut rows = Vec::new();
+        let result = self.read_pages(handle, &spec, &mut rows).await;
+        self.report(check_rows(&self.caller.history.checker().model(), handle, &spec, &rows, result.is_ok()));
+        if let Err(error @ (Error::SnapshotScope(_) | Error::Scan(_))) = &result {
+            self.report(Err(format!("refuses a valid scan: {error}")));
+        }
+        result.map(|()| rows)
+    }
+
+    async fn read_pages(&self, handle: &SnapshotHandle, spec: &ScanSpec, rows: &mut Vec<Row>) -> Result<(), Error> {
+        let map = self.caller.history.checker().newest_map();
+        let start = |resume| ScanMerge::pinned(&map, KEYSPACE, ScanSpec { resume, ..spec.clone() }, handle, None);
+        let mut merge = start(None)?;
+        loop {
+            match merge.step() {
+                ScanStep::Done => return Ok(()),
+                ScanStep::Page(page) => {
+                    if let Some(token) = page.resume_token().filter(|_| self.rng.ratio(1, 4)) {
+                        merge = start(Some(token))?;
+                    }
+                    rows.extend(page.rows);
+                }
+                ScanStep::Fetch(fetches) => {
+                    let calls =
+                        fetches.iter().map(|fetch| self.caller.client.call(handle.command(fetch), TIMEOUT_MS, None));
+                    for (fetch, completion) in fetches.iter().zip(join_all(calls).await) {
+                        let Completion::Query(reply) = completion else {
+                            unreachable!("a query must complete with its own result")
+                        };
+                        merge.on_reply(fetch, reply?.payload)?;
+                    }
+                }
+            }
+        }
+    }
+
+    fn report(&self, checked: Result<(), String>) {
+        if let Err(problem) = checked {
+            let message = format!("{VIOLATION} a snapshot of client {}: {problem}", self.caller.number);
+            self.caller.history.checker().report_violation(message);
+        }
+    }
+}

@@ -1,0 +1,305 @@
+//! Scripted tests of read snapshots. The checker compares every pin and every row with the model.
+
+use crate::canaries::api::queries::IgnoresExpiredHolds;
+use crate::harness::{CALL_MS, Harness, KEYS, MS, SHARD, Setup};
+use kvsim::workload::snapshot::{LEASE, SnapshotReader};
+use kvsim::workload::stale_read_probe::key_per_shard;
+use kvsim::world::flaw::{always, flawed_runner};
+use kvsim::world::net::EventSink;
+use kvsim::world::rng::{SimRng, Stream};
+use ringkv_session::scan::ScanSpec;
+use ringkv_session::snapshot::{PinLevel, RENEW_INTERVAL, SnapshotFailure, SnapshotHandle};
+use ringkv_session::{Call, Command, Error, KeyRange, ShardId};
+use ringkv_shard::config::StoreLimits;
+use ringkv_wire::msg::admin::Command as AdminCommand;
+use ringkv_wire::msg::pin::{FIRST_LEASE_MS, HOLD_MS, PinRequest, PinStep, Refusal};
+use ringkv_wire::store_status::PinUse;
+use std::cell::Cell;
+
+const OTHER: ShardId = ShardId::new(1, 1);
+
+/// Returns a cluster whose memtables have room for all keys.
+fn setup(shards: usize) -> Setup {
+    let limits = StoreLimits { memtable_bytes: 128 << 10, segment_bytes: 2 << 20, ..StoreLimits::default() };
+    Setup { shards, limits, ..Setup::default() }
+}
+
+fn is_step(call: &Call, shard: ShardId, step: PinStep) -> bool {
+    let Command::Query(query) = &call.command else { return false };
+    query.shard == shard && PinRequest::decode(query.payload.clone()).is_ok_and(|request| request.step == step)
+}
+
+impl Harness {
+    fn snapshot_reader(&self) -> SnapshotReader {
+        SnapshotReader::new(self.caller.clone(), SimRng::new(self.cluster.exec.now_ns(), Stream::Client, 0))
+    }
+
+    fn try_pin(&self, level: PinLevel) -> Result<SnapshotHandle, Error> {
+        let reader = self.snapshot_reader();
+        self.run(async move { reader.take(level, async |_| ()).await })
+    }
+
+    /// Takes pins, and renews them until the end of the test.
+    fn pin(&self, level: PinLevel) -> SnapshotHandle {
+        let handle = self.try_pin(level).expect("the cluster must take the pins");
+        let (reader, exec, renewals) = (self.snapshot_reader(), self.cluster.exec.clone(), handle.renewals());
+        self.cluster.exec.spawn(self.caller.client.host().group(), async move {
+            loop {
+                reader.run_all(renewals.clone()).await;
+                exec.sleep(RENEW_INTERVAL.as_nanos() as u64).await;
+            }
+        });
+        handle
+    }
+
+    fn pin_failure(&self, level: PinLevel) -> SnapshotFailure {
+        match self.try_pin(level) {
+            Err(Error::Snapshot(failure)) => *failure,
+            other => panic!("{other:?}"),
+        }
+    }
+
+    fn pinned_rows(&self, handle: &SnapshotHandle) -> Result<u64, Error> {
+        let (reader, handle) = (self.snapshot_reader(), handle.clone());
+        self.run(async move { Ok(reader.scan(&handle, ScanSpec::new(KeyRange::prefix("k"))).await?.len() as u64) })
+    }
+
+    fn run_calls(&self, calls: Vec<Call>) {
+        let reader = self.snapshot_reader();
+        self.run(async move { reader.run_all(calls).await });
+    }
+
+    fn pin_use(&self) -> Vec<PinUse> {
+        self.survey().replies.values().flatten().map(|status| status.pins).collect()
+    }
+
+    /// Overwrites all keys, and compacts the tables of all nodes.
+    fn replace_tables(&self) {
+        self.write_all();
+        for admin in (0..3).map(|n| self.admin_of(n)) {
+            assert_eq!(self.run(async move { admin.call(AdminCommand::Compact).await }), Ok(()));
+        }
+        self.sleep(3_000);
+    }
+}
+
+fn assert_one_entry_per_shard(shards: usize) {
+    let harness = Setup { has_meta_group: false, ..setup(shards) }.start();
+    harness.write_all();
+    harness.sleep(2_000);
+    let entries = || harness.serving_shards().iter().map(|&it| harness.cluster.checker.last_applied(it)).sum::<u64>();
+    let before = (entries(), harness.counter("flushes"));
+    let handle = harness.pin(PinLevel::Snapshot);
+    assert_eq!((entries() - shards as u64, harness.counter("flushes")), before);
+    harness.write_all();
+    assert_eq!(harness.pinned_rows(&handle), Ok(KEYS));
+    assert_eq!(["pins_taken", "holds_expired"].map(|name| harness.counter(name)), [3 * shards as u64, 0]);
+    harness.check_history();
+}
+
+#[test]
+fn snapshot_costs_one_entry_per_shard_and_no_flush() {
+    assert_one_entry_per_shard(8);
+}
+
+#[test]
+#[ignore = "long simulation: .ci/long runs it"]
+fn snapshot_of_1024_shards_costs_one_entry_per_shard_and_no_flush() {
+    assert_one_entry_per_shard(1_024);
+}
+
+#[test]
+fn snapshot_survives_a_killed_leader_a_move_and_a_split() {
+    let harness = setup(2).start();
+    harness.replace_tables();
+    harness.write_all();
+    let (handle, leader) = (harness.pin(PinLevel::Snapshot), harness.leader(SHARD));
+    harness.cluster.kill(leader, true);
+    assert_eq!(harness.pinned_rows(&handle), Ok(KEYS));
+    harness.cluster.start(leader);
+    harness.write_all();
+
+    let mut of_drained = handle.clone();
+    let store = handle.shards[0].stores[1];
+    of_drained.shards.iter_mut().for_each(|pinned| pinned.stores = vec![store]);
+    harness.join();
+    harness.admin(AdminCommand::Drain(store.node));
+    harness.wait_until("the node is drained", || harness.shards_on(store.node).is_empty());
+    harness.split(SHARD);
+    harness.write_all();
+    assert!(harness.shard_view(harness.machine(store.node), OTHER).is_none());
+    let of_children = harness.pin(PinLevel::Snapshot);
+    for handle in [&of_drained, &handle, &of_children] {
+        assert_eq!(harness.pinned_rows(handle), Ok(KEYS));
+    }
+    harness.run_calls([handle.releases(None), of_children.releases(None)].concat());
+    harness.verify();
+}
+
+#[test]
+fn abandoned_snapshot_frees_its_memory_and_its_tables() {
+    let harness = setup(1).start();
+    harness.replace_tables();
+    harness.write_all();
+    let (handle, tables) = (harness.try_pin(PinLevel::Snapshot).unwrap(), harness.tables(0));
+    harness.replace_tables();
+    let kept = harness.pin_use();
+    assert!(kept.iter().all(|it| it.count == 1 && it.memory_bytes > 40_000 && it.disk_bytes > 0), "{kept:?}");
+    assert_eq!(harness.pinned_rows(&handle), Ok(KEYS));
+    let old_files = || harness.tables(0).iter().filter(|path| tables.contains(path)).count();
+    let before = old_files();
+    harness.sleep(LEASE.as_millis() as u64);
+    assert_eq!(harness.pin_use(), [PinUse::default(); 3]);
+    assert!(old_files() < before);
+    assert_eq!(harness.pinned_rows(&handle), Err(Error::SnapshotLost { shard: SHARD }));
+    harness.verify();
+}
+
+#[test]
+fn full_disk_ends_a_snapshot_but_allows_a_shard_pin() {
+    let harness = setup(1).start();
+    harness.replace_tables();
+    let handle = harness.pin(PinLevel::Snapshot);
+    harness.replace_tables();
+    (0..3).for_each(|n| harness.disk(n).set_size(Some(harness.disk(n).used())));
+    harness.wait_until("the pins are dropped", || harness.counter("pins_evicted") == 3);
+    assert_eq!(harness.pinned_rows(&handle), Err(Error::SnapshotLost { shard: SHARD }));
+    assert_eq!(harness.pin_failure(PinLevel::Snapshot).cause, Error::PinRefused(Refusal::NoSpace));
+    assert_eq!(harness.pinned_rows(&harness.pin(PinLevel::Shard)), Ok(KEYS));
+    harness.check_history();
+}
+
+#[test]
+fn pin_is_lost_once_all_its_stores_have_restarted() {
+    let harness = setup(1).start();
+    let handle = harness.pin(PinLevel::Snapshot);
+    harness.replace_tables();
+    for n in 0..3 {
+        assert_eq!(harness.pinned_rows(&handle), Ok(KEYS));
+        harness.restart(n, false);
+    }
+    assert_eq!(harness.pinned_rows(&handle), Err(Error::SnapshotLost { shard: SHARD }));
+    harness.verify();
+}
+
+#[test]
+fn client_that_dies_during_a_hold_blocks_no_write_for_1_s() {
+    let harness = setup(1).start();
+    let (cluster, reader) = (&harness.cluster, harness.snapshot_reader());
+    let group = cluster.exec.new_group();
+    cluster.exec.spawn(group, async move { _ = reader.take(PinLevel::Snapshot, async |_| ()).await });
+    assert!(harness.run_until(CALL_MS, || harness.counter("holds") == 1));
+    cluster.exec.kill(group);
+    assert!(harness.get(0, 100), "reads go on");
+    assert!(harness.put_with_timeout("k0", 10, 700));
+    assert_eq!(["writes_held", "holds_expired"].map(|name| harness.counter(name)), [1, 1]);
+
+    let reader = harness.snapshot_reader();
+    let retry = async move { _ = reader.take(PinLevel::Snapshot, async |_| ()).await };
+    cluster.exec.spawn(cluster.exec.new_group(), retry);
+    harness.sleep(8 * HOLD_MS);
+    assert_eq!(harness.counter("holds"), 1, "holds take at most 10% of the time");
+    harness.sleep(2 * u64::from(FIRST_LEASE_MS));
+    assert_eq!(harness.pin_use(), [PinUse::default(); 3]);
+    harness.verify();
+}
+
+/// The hold of one shard expires. A put goes to that shard, and then one to the other shard, which is cut last.
+fn write_between_the_cuts(setup: Setup) {
+    let harness = setup.start();
+    let (reader, caller, keys) =
+        (harness.snapshot_reader(), harness.caller.clone(), key_per_shard(&harness.cluster.map(), "p"));
+    let is_first = Cell::new(true);
+    let delay = async move |call: &Call| {
+        if is_step(call, OTHER, PinStep::Hold) && is_first.take() {
+            caller.client.host().exec().sleep(100 * MS).await;
+            for (_, key) in &keys {
+                assert!(caller.put(key, 10, CALL_MS).await);
+            }
+        }
+    };
+    let taken = harness.run(async move { reader.take(PinLevel::Snapshot, delay).await });
+    assert_eq!(harness.counter("holds_expired"), 1);
+    assert!(taken.is_err() || harness.counter("holds") == 4, "the first round must fail");
+    harness.check_history();
+}
+
+#[test]
+fn expired_hold_fails_its_round() {
+    write_between_the_cuts(setup(2));
+}
+
+#[test]
+#[should_panic(expected = "of no single instant")]
+fn canary_that_ignores_an_expired_hold_is_caught() {
+    write_between_the_cuts(Setup { runner: flawed_runner(always(|| IgnoresExpiredHolds)), ..setup(2) });
+}
+
+#[test]
+fn failed_probe_pauses_no_write_and_abandoned_pins_give_way() {
+    let harness = setup(2).start();
+    for _ in 0..8 {
+        let handle = harness.try_pin(PinLevel::Snapshot).unwrap();
+        harness.run_calls(handle.releases(Some(SHARD)));
+        // The client of a backup dies with a long lease.
+        let mut renewals = handle.renewals();
+        for call in &mut renewals {
+            let Command::StoreQuery(call) = &mut call.command else { unreachable!() };
+            let request = PinRequest::decode(call.query.payload.clone()).unwrap();
+            call.query.payload = PinRequest { step: PinStep::Renew { lease_ms: 3_600_000 }, ..request }.encode();
+        }
+        harness.run_calls(renewals);
+    }
+    let expected = SnapshotFailure { shard: OTHER, in_probe: true, cause: Error::PinRefused(Refusal::TooMany) };
+    assert_eq!((harness.pin_failure(PinLevel::Snapshot), harness.counter("holds")), (expected, 16));
+    assert_eq!(harness.pinned_rows(&harness.pin(PinLevel::Shard)), Ok(KEYS));
+    harness.sleep(30_000);
+    assert_eq!(harness.pinned_rows(&harness.pin(PinLevel::Snapshot)), Ok(KEYS));
+    assert!(harness.counter("pins_evicted") > 0);
+    harness.check_history();
+}
+
+#[test]
+fn shard_pin_takes_only_tables_while_snapshots_fill_the_memory() {
+    let harness = setup(1).start();
+    for _ in 0..2 {
+        harness.fill(1_200);
+        harness.pin(PinLevel::Snapshot);
+        harness.replace_tables();
+    }
+    assert_eq!(harness.pin_failure(PinLevel::Snapshot).cause, Error::PinRefused(Refusal::NoMemory));
+    let memory_bytes = || harness.pin_use().iter().map(|it| it.memory_bytes).sum::<u64>();
+    let before = memory_bytes();
+    harness.write_all();
+    let handle = harness.pin(PinLevel::Shard);
+    harness.replace_tables();
+    assert_eq!((harness.pinned_rows(&handle), memory_bytes()), (Ok(KEYS), before));
+    harness.check_history();
+}
+
+#[test]
+fn stale_pin_reads_the_most_advanced_replica_without_a_leader() {
+    let harness = setup(1).start();
+    let (leader, behind) = (harness.leader(SHARD), harness.follower());
+    harness.cut(harness.cluster.nodes[behind].machine, 0..3, true);
+    assert!(harness.put("k-new", 10));
+    harness.sleep(1_000);
+    harness.cluster.kill(leader, true);
+    assert!(harness.pin_failure(PinLevel::Snapshot).in_probe);
+    assert_eq!((harness.pin_failure(PinLevel::Shard).shard, harness.counter("holds")), (SHARD, 0));
+    assert_eq!(harness.pinned_rows(&harness.pin(PinLevel::Stale)), Ok(KEYS + 1));
+    assert_eq!((harness.counter("pins_taken"), harness.view(behind).unwrap().queues.pins), (2, 0));
+    harness.check_history();
+}
+
+#[test]
+fn snapshots_wait_for_the_upgrade_of_all_nodes() {
+    let harness = Setup::old_release().start();
+    for n in 0..3 {
+        assert_eq!(harness.try_pin(PinLevel::Snapshot), Err(Error::SnapshotsInactive));
+        harness.restart_with(n, ringkv_wire::limits::VERSION);
+    }
+    harness.settle();
+    assert_eq!(harness.pinned_rows(&harness.pin(PinLevel::Snapshot)), Ok(KEYS));
+    harness.check_history();
+}
