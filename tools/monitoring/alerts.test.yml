@@ -308,6 +308,17 @@ tests:
         eval_time: 12m
         exp_samples: [{labels: '{instance="bad"}', value: 1}]
 
+  - name: RingkvBackupOverdue
+    interval: 1m
+    input_series:
+      - {series: 'ringkv_backup_age_seconds{job="bad", instance="a"}', values: '130000+60x70'}
+      - {series: 'ringkv_backup_age_seconds{job="good", instance="a"}', values: '86400+60x70'}
+      - {series: 'ringkv_backup_age_seconds{job="good", instance="cut-off"}', values: '172800+60x70'}
+    promql_expr_test:
+      - expr: count by (job) (ALERTS{alertname="RingkvBackupOverdue", alertstate="firing"})
+        eval_time: 62m
+        exp_samples: [{labels: '{job="bad"}', value: 1}]
+
   - name: RingkvHintsPilingUp
     interval: 1m
     input_series:

@@ -248,6 +248,14 @@ groups:
           summary: The {{ $labels.certificate }} certificate of {{ $labels.instance }} expires within 7 days.
           remedy: Replace the files in `--tls-dir`, or run `kvctl tls rotate` if the cluster has its own CA.
 
+      - alert: RingkvBackupOverdue
+        expr: min by (job) (ringkv_backup_age_seconds) > 36 * 3600
+        for: 1h
+        labels: {severity: warning}
+        annotations:
+          summary: The cluster {{ $labels.job }} has no complete backup from the last 36 hours.
+          remedy: Read the log of the scheduled `kvctl backup create`, or set one up.
+
       - alert: RingkvHintsPilingUp
         expr: ringkv_hints > 1000 and delta(ringkv_hints[10m]) >= 0
         for: 30m

@@ -1,8 +1,9 @@
-//! The checks of `kvctl doctor`: kernels, limits, disks, clocks, versions, balance and health.
+//! The checks of `kvctl doctor`: kernels, limits, disks, clocks, versions, balance, backups and health.
 //!
 //! Only [`Admin::diagnose`] does I/O. The checks are pure functions: `machine` checks one machine, whether it runs a
 //! node or not, `cluster`, `clocks` and `balance` compare the nodes, and `shards` judges the shard counts.
 
+mod backup;
 mod balance;
 mod clocks;
 mod cluster;
@@ -59,6 +60,7 @@ impl Report {
         cluster::check(survey, &subjects, findings);
         balance::check(survey, plan, &subjects, findings);
         shards::check(&survey.map, findings.of(Check::Shards));
+        backup::check(survey, findings.of(Check::Backup));
         subjects.iter().for_each(|subject| machine::check(subject, findings));
         self.subjects.extend(subjects);
     }

@@ -40,7 +40,7 @@ pub mod wait;
 extern crate self as ringkv_admin;
 
 pub use admin::Admin;
-pub use admin::clock::ClockSteps;
+pub use admin::clock::{ClockSteps, ClusterClock};
 pub use builder::Builder;
 pub use commands::{KeyspaceOptions, find_node};
 pub use ringkv_net::Credential;

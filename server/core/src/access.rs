@@ -152,6 +152,7 @@ pub fn required_grant(command: &Command) -> Grant {
     match command {
         Command::Join(_) => Grant::cluster(Right::Join),
         Command::Plan(_) => Grant::cluster(Right::Monitor),
+        Command::RecordBackup => Grant::cluster(Right::Read),
         Command::CreateKeyspace { name, .. }
         | Command::EnsureKeyspace { name, .. }
         | Command::SetQuorums { name, .. }

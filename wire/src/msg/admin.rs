@@ -122,6 +122,8 @@ pub enum Command {
         /// 1 to 2^52. The map keeps its own first index if that is higher.
         first_index: u64,
     },
+    /// Records that a complete backup has ended now. Refused within a minute of the recorded time.
+    RecordBackup,
     /// Starts to split a strong shard into two. The reply comes once the map lists the children, and does not wait
     /// for them to serve. The command changes nothing if the shard is splitting or has split.
     Split(ShardId),

@@ -28,6 +28,9 @@ const WATCHED: u8 = 0x80;
 const EVENTUAL: u8 = 0x40;
 /// A flag in a node's state byte: the node's leaders are evicted.
 const EVICTED: u8 = 0x80;
+/// Flags of the map: replica moves are paused, and the time of the last backup follows the first index.
+const PAUSED: u8 = 1;
+const HAS_BACKUP: u8 = 0x80;
 /// The highest valid epoch. The limit keeps epoch arithmetic from overflowing.
 const EPOCH_MAX: u64 = 1 << 60;
 /// Maximum number of listed replicas of one shard. A joint configuration of them fits a Raft configuration entry.
@@ -63,10 +66,12 @@ impl ClusterMap {
         out.put_u64(self.settings.replace_after_ms);
         out.put_u64(self.settings.move_bytes_per_s);
         out.put_u64(self.settings.split_bytes);
-        out.put(&[self.settings.paused.into(), self.settings.auto_split.into(), self.last_pool]);
+        let flags = if self.settings.paused { PAUSED } else { 0 } | self.last_backup_ms.map_or(0, |_| HAS_BACKUP);
+        out.put(&[flags, self.settings.auto_split.into(), self.last_pool]);
         out.put_u32(self.next_node.0);
         out.put_u32(self.next_keyspace.0);
         out.put_u64(self.first_index);
+        self.last_backup_ms.into_iter().for_each(|ms| out.put_u64(ms));
         put_list(&self.requests, out, |id, out| out.put_u64(*id));
         put_list(&self.nodes, out, put_node);
         put_list(&self.keyspaces, out, put_keyspace);
@@ -89,7 +94,8 @@ impl ClusterMap {
         }
         let (cluster, epoch, replace_after_ms, move_bytes_per_s, split_bytes) =
             (ClusterId(r.layout()?), r.u64()?, r.u64()?, r.u64()?, r.u64()?);
-        let paused = decode_variant(&mut r, "pause flag", [false, true], u8::from)?;
+        let flags = decode_variant(&mut r, "map flags", [0, PAUSED, HAS_BACKUP, PAUSED | HAS_BACKUP], |flags| flags)?;
+        let paused = flags & PAUSED != 0;
         let auto_split = decode_variant(&mut r, "split flag", [false, true], u8::from)?;
         let map = ClusterMap {
             version: version.max(VERSION_MIN),
@@ -100,6 +106,7 @@ impl ClusterMap {
             next_node: NodeId(r.u32()?),
             next_keyspace: KeyspaceId(r.u32()?),
             first_index: r.u64()?,
+            last_backup_ms: (flags & HAS_BACKUP != 0).then(|| r.u64()).transpose()?,
             requests: decode_list(&mut r, "requests", 8, Reader::u64)?,
             nodes: decode_list(&mut r, "nodes", NODE_BYTES_MIN, decode_node)?,
             keyspaces: decode_list(&mut r, "keyspaces", KEYSPACE_BYTES_MIN, decode_keyspace)?,

@@ -41,6 +41,8 @@ pub struct ClusterMap {
     pub last_pool: u8,
     /// The log of a new strong shard begins after this index. It is 0 unless the cluster was restored or recovered.
     pub first_index: u64,
+    /// The steady time at which the last complete backup ended, Unix ms.
+    pub last_backup_ms: Option<u64>,
     /// The IDs of the most recent admin requests that changed the map, oldest first. They make a retry harmless.
     pub requests: Vec<u64>,
     /// The nodes, sorted by ID.
@@ -192,6 +194,7 @@ impl ClusterMap {
             next_keyspace: KeyspaceId(keyspaces.last().map_or(0, |keyspace| keyspace.id.0).saturating_add(1)),
             last_pool: pools.last().map_or(META_POOL, |pool| pool.id),
             first_index: 0,
+            last_backup_ms: None,
             requests: Vec::new(),
             shards: pools.iter().flat_map(|pool| pool.place(&nodes, 1)).collect(),
             nodes,

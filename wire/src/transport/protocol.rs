@@ -52,6 +52,8 @@ pub struct VersionMismatch {
 /// A behavior that a cluster may use only once all of its nodes support it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Feature {
+    /// The time of the last backup, which adds a command and a field in the cluster map.
+    BackupTime,
     /// The eviction of a node's leaders, which adds a command and a flag in the cluster map.
     LeaderEviction,
     /// Read snapshots, which add two queries and a kind of entry.
@@ -62,7 +64,7 @@ impl Feature {
     /// Returns the active version from which the cluster uses the feature.
     pub const fn version(self) -> u16 {
         match self {
-            Feature::LeaderEviction | Feature::ReadSnapshots => 11,
+            Feature::BackupTime | Feature::LeaderEviction | Feature::ReadSnapshots => 11,
         }
     }
 }

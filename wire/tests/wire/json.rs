@@ -91,6 +91,7 @@ fn eventual_commands() -> Vec<(Command, &'static str)> {
             r#"{"set_quorums":{"name":"k","read_quorum":3,"write_quorum":null}}"#,
         ),
         (Command::ForceRemove(NodeId(2)), r#"{"force_remove":2}"#),
+        (Command::RecordBackup, r#""record_backup""#),
         (Command::RaiseVersions { first_index: 7 }, r#"{"raise_versions":{"first_index":7}}"#),
         (Command::AcceptClock { step_ms: -5 }, r#"{"accept_clock":{"step_ms":-5}}"#),
         (Command::Repair, r#""repair""#),

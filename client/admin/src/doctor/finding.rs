@@ -32,6 +32,7 @@ pub enum Check {
     Leaders,
     Bytes,
     Racks,
+    Backup,
 }
 
 /// How much a finding matters, from least to most.

@@ -241,3 +241,17 @@ fn lack_of_space_for_a_rebuild_is_reported_beforehand() {
         assert_eq!(found(&scene).contains(&(DiskSpace, Warning)), is_short);
     }
 }
+
+#[test]
+fn age_of_the_backup_follows_the_steady_clocks() {
+    const HOUR_MS: u64 = 3_600_000;
+    for (hours, step_hours, expected) in
+        [(None, 0, Some(Note)), (Some(30), 0, None), (Some(40), 0, Some(Warning)), (Some(40), 10, None)]
+    {
+        let (mut survey, mut findings) = (Scene::new(3, 3, 0).survey(), Findings::default());
+        survey.map.last_backup_ms = hours.map(|hours: u64| laptop().clock.wall_ms - hours * HOUR_MS);
+        survey.replies.values_mut().flatten().for_each(|status| status.clock_step_ms = step_hours * HOUR_MS as i64);
+        backup::check(&survey, findings.of(Backup));
+        assert_eq!(findings.worst(), expected, "{hours:?}");
+    }
+}

@@ -334,6 +334,12 @@ fn moves(page: &mut Page<'_>, node: &Snapshot) -> Result {
 fn membership(page: &mut Page<'_>, node: &Snapshot) -> Result {
     let (map, gossip) = node.member.as_ref().map(|(_, map, gossip)| (map, gossip)).unzip();
     page.value("ringkv_map_epoch", "The epoch of the node's cluster map.", map.map_or(0, |map| map.epoch))?;
+    let times = map.and_then(|map| map.last_backup_ms).zip(ringkv_net::tls::steady_time());
+    page.value(
+        "ringkv_backup_age_seconds",
+        "Time since the end of the cluster's last complete backup. Infinite if it has had none.",
+        times.map_or(f64::INFINITY, |(last_ms, now_s)| now_s.saturating_sub(last_ms / 1_000) as f64),
+    )?;
     let states = [
         ("active", NodeState::Active),
         ("draining", NodeState::Draining),

@@ -4,7 +4,7 @@ mod recover;
 
 use std::path::PathBuf;
 use std::process::ExitCode;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, UNIX_EPOCH};
 
 use anyhow::Context;
 use clap::{Args, Subcommand};
@@ -128,8 +128,8 @@ async fn create(
 }
 
 async fn list(args: &ClusterArgs) -> anyhow::Result<()> {
-    let tokens = args.connect().await?.tokens().await?;
-    let now_ms = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as u64;
+    let mut admin = args.connect().await?;
+    let (tokens, now_ms) = (admin.tokens().await?, admin.synchronize().await?.now_ms());
     let (mut rows, mut objects) = (table(["token", "grants", "created", "expires"]), Vec::new());
     for token @ TokenInfo { name, grants, created_ms, expires_ms, .. } in &tokens {
         let (expired, created_ms) = (token.has_expired(now_ms), Some(*created_ms).filter(|&ms| ms > 0));

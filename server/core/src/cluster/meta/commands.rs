@@ -104,6 +104,7 @@ pub(super) fn apply(
         Command::AlterKeyspace { name, replicas, whole_pool } => keyspaces::alter(map, name, *replicas, *whole_pool),
         Command::DropKeyspace { name } => keyspaces::drop(map, name),
         Command::RaiseVersions { first_index } => keyspaces::raise_versions(map, *first_index, health),
+        Command::RecordBackup => record_backup(map, wall_ms),
         Command::Split(shard) => splits::command(map, *shard, health, reports),
         Command::Configure(change) => {
             map.settings = changed_settings(map.settings, change)?;
@@ -122,6 +123,27 @@ pub(super) fn apply(
         Command::Plan(_) => refuse("a plan cannot assume another plan"),
         Command::Compact => refuse("a plan cannot assume a compaction, which moves no replicas"),
     }
+}
+
+fn require_feature(map: &ClusterMap, feature: Feature, action: &str) -> Result<(), Refusal> {
+    if map.has_feature(feature) {
+        return Ok(());
+    }
+    let (needed, active) = (feature.version(), map.version);
+    refuse(format!(
+        "{action} needs protocol version {needed}, but the cluster uses {active}; upgrade the nodes that `kvctl node \
+         list` shows with a lower version"
+    ))
+}
+
+fn record_backup(map: &mut ClusterMap, wall_ms: u64) -> Result<String, Refusal> {
+    require_feature(map, Feature::BackupTime, "recording a backup")?;
+    // The command needs only the right to read, which must not suffice to flood the cluster with new maps.
+    if map.last_backup_ms.is_some_and(|last_ms| last_ms.abs_diff(wall_ms) < 60_000) {
+        return refuse("a backup was recorded less than a minute ago, and that record stays");
+    }
+    map.last_backup_ms = Some(wall_ms);
+    Ok("a backup is complete".to_owned())
 }
 
 fn changed_settings(old: ClusterSettings, change: &SettingsChange) -> Result<ClusterSettings, Refusal> {
@@ -212,13 +234,7 @@ fn activate(map: &mut ClusterMap, id: NodeId) -> Result<String, Refusal> {
 
 fn evict_leaders(map: &mut ClusterMap, id: NodeId, evicted: bool) -> Result<String, Refusal> {
     let at = node_index(map, id)?;
-    if !map.has_feature(Feature::LeaderEviction) {
-        let (needed, active) = (Feature::LeaderEviction.version(), map.version);
-        return refuse(format!(
-            "evicting leaders needs protocol version {needed}, but the cluster uses {active}; upgrade the nodes that \
-             `kvctl node list` shows with a lower version"
-        ));
-    }
+    require_feature(map, Feature::LeaderEviction, "evicting leaders")?;
     map.nodes[at].leaders_evicted = evicted;
     Ok(format!("the leaders of node {id} are turned {}", if evicted { "off" } else { "on" }))
 }

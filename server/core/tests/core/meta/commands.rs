@@ -170,3 +170,14 @@ fn raising_versions_replaces_the_shards_only_of_a_cluster_without_keyspaces() {
     model.apply(raise(7));
     assert_eq!(model.map.first_index, 900);
 }
+
+#[test]
+fn backup_is_recorded_in_the_map_at_most_once_a_minute() {
+    let mut model = Model::new(3, 1, 4);
+    model.run(5);
+    model.apply(Command::RecordBackup);
+    let mut encoded = Vec::new();
+    model.map.encode(&mut encoded);
+    assert!(ringkv_wire::ring::topology::ClusterMap::decode(encoded.into()).unwrap().last_backup_ms.is_some());
+    assert!(matches!(model.command(Command::RecordBackup), AdminReply::Refused(reason) if reason.contains("minute")));
+}

@@ -257,6 +257,7 @@ pub fn commands(map: &ClusterMap) -> Vec<(Command, &'static str)> {
         Command::Split(header(map, "orders").shard),
     ];
     let others = [
+        (Command::RecordBackup, "read write admin"),
         (Command::Plan(vec![Command::Activate(node)]), MONITOR),
         (
             Command::CreateKeyspace { name: "new".into(), routing, replicas, shards, watch_ms, eventual },

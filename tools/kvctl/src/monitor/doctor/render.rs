@@ -129,6 +129,7 @@ mod tests {
             let kernel = if status.node.0 == 7 { "4.19\x1b[2J" } else { "5.4" };
             status.host.as_mut().unwrap().kernel = Some(kernel.to_owned());
         }
+        survey.map.last_backup_ms = Some(crate::scene::laptop().clock.wall_ms);
         report.check_cluster(&survey, None);
         let (text, json) = (text(&report), json(&report));
         assert!(
