@@ -1,11 +1,15 @@
 //! Calls that compute a key's new value from its old one: in the cluster, or by optimistic concurrency control.
 
+mod turn;
+
+use self::turn::UpdateTurn;
 use super::attempts::Attempts;
 use super::results::{self, missing_result};
 use crate::error::BoxError;
 use crate::internal::ErrorExt;
 use crate::request::{Commit, Mode, Options, Task, Write, guarded};
 use crate::{Bytes, Client, Error, ErrorKind, IntoBytes, Result, Value, WriteAck};
+use futures_util::future::join;
 use ringkv_session::{AbortReason, Action, Check, Command, Error as Detail, Step, TtlChange};
 
 /// The change that the closure of [`Client::update`] makes to its key.
@@ -43,8 +47,8 @@ impl<M: Mode> Client<M> {
     /// `change` receives the current value, or `None` if the key is absent. If another write comes between the read
     /// and the write, the client backs off and calls `change` again, so `change` should have no side effects. The
     /// updates of one key by a client and its clones take turns in order, so `change` must not update `key` itself.
-    /// Different clients do not take turns, so a slow `change` can lose to a busy client until the timeout. If that
-    /// matters, let all writers of the key use [`Client::with_lock`].
+    /// Different clients take turns as soon as one of them has had a conflict. A turn lasts at most 2 s for each call
+    /// of `change`, and does not delay other kinds of writes.
     ///
     /// The key keeps its TTL unless the call sets one. The last attempt may exceed the timeout.
     ///
@@ -96,19 +100,33 @@ impl<M: Mode> Client<M> {
     ) -> Result<Option<WriteAck>> {
         let ticket = self.mode.calls()?.admission()?.turns.join((self.keyspace, key.clone()));
         let _turn = self.wait_for(ticket.turn(), attempts.limit.left()).await?.ok_or_else(still_queued)?;
-        loop {
-            let old = self.read(&key, attempts.options()).await?;
+        let mut turn = UpdateTurn::new(self, key.clone());
+        // A client that always wins sees no conflict, so it must ask whether others wait.
+        let (old, has_waiters) = join(self.read(&key, attempts.options()), turn.end()).await;
+        let mut first_read = Some(old?).filter(|_| !has_waiters);
+        let result = loop {
+            let old = match first_read.take() {
+                Some(old) => old,
+                None => {
+                    turn.wait(&attempts).await?;
+                    self.read(&key, attempts.options()).await?
+                }
+            };
             let check = old.as_ref().map_or(Check::Absent, |old| Check::Version(old.version));
-            let Some(action) = change(old)? else { return Ok(None) };
+            let Some(action) = change(old)? else { break Ok(None) };
             let write = guarded(self.keyspace, [check], Step { key: key.clone(), action, ttl });
             match results::write(self.submit(write, attempts.options()).await?) {
                 Err(error) if error.is_condition_failed() => {}
-                result => return result.map(Some),
+                result => break result.map(Some),
             }
-            if !attempts.back_off(self).await? {
-                return Err(Detail::Contended.into());
+            if attempts.limit.left().is_zero() || (turn.is_queued && !attempts.back_off(self).await?) {
+                break Err(Detail::Contended.into());
             }
+        };
+        if turn.is_queued {
+            turn.end().await;
         }
+        result
     }
 
     pub(crate) async fn read(&self, key: &Bytes, options: Options) -> Result<Option<Value>> {

@@ -155,6 +155,29 @@ fn updates_of_one_client_take_turns_in_order() {
     });
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn slow_update_gets_its_turn_beside_a_busy_client() -> TestResult {
+    let cluster = TestCluster::start(1)?;
+    let (slow, busy) = (cluster.client().await?.typed::<u32>(), cluster.client().await?.typed::<u32>());
+    let (sender, finished) = std::sync::mpsc::channel();
+    tokio::spawn(async move {
+        while busy.update("k", |old| Ok(Change::Put(old.unwrap_or(0) + 1))).await.is_ok() && sender.send(()).is_ok() {}
+    });
+    let mut runs = 0;
+    let counted = &mut runs;
+    let update = slow.update("k", move |_| {
+        *counted += 1;
+        // The closure returns after 2 further updates of the other client, unless that client waits.
+        let patience = if *counted == 1 { HOUR } else { Duration::from_millis(300) };
+        finished.try_iter().count();
+        (0..2).for_each(|_| _ = finished.recv_timeout(patience));
+        if *counted > 10 { Err("the update starves".into()) } else { Ok(Change::Put(0)) }
+    });
+    update.timeout(HOUR).await?;
+    assert!(runs > 1, "the first attempt must have had a conflict");
+    Ok(())
+}
+
 #[test]
 fn small_values_do_not_hold_the_buffers_of_large_ones() {
     with_client(async |kv| {

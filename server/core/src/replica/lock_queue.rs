@@ -2,9 +2,11 @@
 //!
 //! A queue only tells a waiter when to send its put-if-absent, so mutual exclusion does not depend on it. It is not
 //! replicated and reads no key: it takes a lock for free until an applied entry shows otherwise. Times are boot ns.
+//!
+//! The clients whose updates of a key conflict have a separate queue, which ignores the state of the key.
 
 use ringkv_wire::ids::KeyspaceId;
-use ringkv_wire::msg::lock::{OwnerId, TurnReply, TurnRequest};
+use ringkv_wire::msg::lock::{OwnerId, TurnKind, TurnReply, TurnRequest};
 use ringkv_wire::ring::hash::key_hash;
 use ringkv_wire::version;
 use std::collections::{BTreeMap, BTreeSet};
@@ -14,8 +16,9 @@ pub const GRACE_NS: u64 = 2_000_000_000;
 /// Maximum number of waiters of one lock.
 const WAITERS_MAX: usize = 1024;
 
-/// A keyspace and the hash of a key, so that the memory of a queue does not depend on the key's length.
-type LockId = (KeyspaceId, u64);
+/// A keyspace and the hash of a key, so that the memory of a queue does not depend on the key's length. The flag
+/// marks a queue of updates.
+type LockId = (KeyspaceId, u64, bool);
 
 /// The queues of one shard. `R` is the destination of a reply.
 #[derive(Debug)]
@@ -70,7 +73,7 @@ impl<R> LockQueues<R> {
 
     /// Returns the time of the next [`LockQueues::take_replies`].
     pub fn next_deadline_ns(&self) -> u64 {
-        self.timers.first().map_or(u64::MAX, |timer| timer.0)
+        if self.replies.is_empty() { self.timers.first().map_or(u64::MAX, |timer| timer.0) } else { 0 }
     }
 
     /// Takes a request at the shard's `applied` index. Returns false if the waiter is new, and its queue is full or the
@@ -83,7 +86,13 @@ impl<R> LockQueues<R> {
         applied: u64,
         has_room: bool,
     ) -> bool {
-        let id = lock_id(keyspace, &request.key);
+        let id = (keyspace, key_hash(keyspace, &request.key), request.kind != TurnKind::Lock);
+        if request.kind == TurnKind::EndUpdate {
+            self.remove(id, &request.owner);
+            let is_turn = self.queues.get(&id).is_none_or(|queue| queue.waiters.is_empty());
+            self.replies.push((reply_to, TurnReply { place: 0, is_turn }));
+            return true;
+        }
         let queue = self.queues.entry(id).or_insert(Queue { waiters: Vec::new(), held_until_ns: 0, due_ns: 0 });
         queue.schedule(id, 0, &mut self.timers);
         let until_ns = now_ns + u64::from(request.wait_ms) * 1_000_000;
@@ -115,7 +124,10 @@ impl<R> LockQueues<R> {
 
     /// Removes the waiter `owner`, which has acquired the lock or has given up.
     pub fn leave(&mut self, keyspace: KeyspaceId, key: &[u8], owner: &[u8]) {
-        let id = lock_id(keyspace, key);
+        self.remove(lock_id(keyspace, key), owner);
+    }
+
+    fn remove(&mut self, id: LockId, owner: &[u8]) {
         if let Some(queue) = self.queues.get_mut(&id)
             && let Some(at) = queue.waiters.iter().position(|waiter| waiter.owner == owner)
         {
@@ -127,7 +139,7 @@ impl<R> LockQueues<R> {
 
     /// Removes the silent waiters, and returns the replies that are due.
     pub fn take_replies(&mut self, now_ns: u64) -> Vec<(R, TurnReply)> {
-        while self.next_deadline_ns() <= now_ns
+        while self.timers.first().is_some_and(|timer| timer.0 <= now_ns)
             && let Some((_, id)) = self.timers.pop_first()
             && let Some(queue) = self.queues.get_mut(&id)
         {
@@ -164,7 +176,7 @@ impl<R> Queue<R> {
 }
 
 fn lock_id(keyspace: KeyspaceId, key: &[u8]) -> LockId {
-    (keyspace, key_hash(keyspace, key))
+    (keyspace, key_hash(keyspace, key), false)
 }
 
 #[cfg(test)]
@@ -176,7 +188,7 @@ mod tests {
         let mut queues = LockQueues::default();
         let mut wait = |number: usize, has_room| {
             let owner = format!("{number:032}").into_bytes().try_into().unwrap();
-            let request = TurnRequest { place: 0, wait_ms: 1, owner, key: "lock".into() };
+            let request = TurnRequest { place: 0, wait_ms: 1, kind: TurnKind::Lock, owner, key: "lock".into() };
             queues.wait(0, (KeyspaceId(1), &request), number, 7, has_room)
         };
         assert!(!wait(0, false));
