@@ -194,7 +194,9 @@ fn every_message_needs_its_grant_and_changes_nothing_without_it() {
             while let Ok(AdminReply::Renew(ticket)) = AdminReply::decode(&reply.body) {
                 reply = send(&with_ticket(&sample.frames, ticket)).unwrap();
             }
-            assert_ne!(reply.kind, Kind::Refused, "{} with {grant}: {reply:?}", sample.name);
+            // The sample of a pinned scan names no existing pin.
+            let lacks_pin = decode_status_reply(reply.body.clone()).is_ok_and(|it| it.0.status == Status::PinLost);
+            assert!(reply.kind != Kind::Refused || lacks_pin, "{} with {grant}: {reply:?}", sample.name);
         }
         if sample.name == "eventual update" {
             let after = state(&secured);
