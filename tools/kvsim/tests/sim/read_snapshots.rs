@@ -83,8 +83,8 @@ impl Harness {
     }
 }
 
-fn assert_one_entry_per_shard(shards: usize) {
-    let harness = Setup { has_meta_group: false, ..setup(shards) }.start();
+fn assert_one_entry_per_shard(nodes: usize, shards: usize) {
+    let harness = Setup { nodes, has_meta_group: false, ..setup(shards) }.start();
     harness.write_all();
     harness.sleep(2_000);
     let entries = || harness.serving_shards().iter().map(|&it| harness.cluster.checker.last_applied(it)).sum::<u64>();
@@ -99,13 +99,26 @@ fn assert_one_entry_per_shard(shards: usize) {
 
 #[test]
 fn snapshot_costs_one_entry_per_shard_and_no_flush() {
-    assert_one_entry_per_shard(8);
+    assert_one_entry_per_shard(3, 8);
 }
 
 #[test]
 #[ignore = "long simulation: .ci/long runs it"]
 fn snapshot_of_1024_shards_costs_one_entry_per_shard_and_no_flush() {
-    assert_one_entry_per_shard(1_024);
+    assert_one_entry_per_shard(16, 1_024);
+}
+
+#[test]
+fn fifth_frozen_memtable_makes_a_flush_due() {
+    let harness = Setup { has_meta_group: false, ..setup(1) }.start();
+    for _ in 0..5 {
+        assert_eq!(harness.counter("flushes"), 0);
+        assert!(harness.put("k0", 10));
+        harness.pin(PinLevel::Snapshot);
+        harness.sleep(1_200);
+    }
+    assert_eq!(harness.counter("flushes"), 3);
+    harness.check_history();
 }
 
 #[test]

@@ -257,7 +257,7 @@ canaries! {
 
     [Snapshots]
     #[ignore = "long simulation: .ci/long runs it"]
-    expired_hold_ignored, "expired hold ignored", (0, 120), &["of no single instant"],
+    expired_hold_ignored, "expired hold ignored", (9, 120), &["of no single instant"],
         || always(|| IgnoresExpiredHolds);
     snapshot_reads_live_data, "snapshot reads live data", (0, 15), &["has the row"],
         || always(|| queries::ReadsLiveData);
