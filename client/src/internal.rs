@@ -92,6 +92,17 @@ pub async fn scan_any_mode(client: &Client, range: KeyRange) -> Result<Scan> {
     Ok(if is_eventual { Scan::eventual(&Handle::new(client.clone()), range, Ok) } else { client.scan(range) })
 }
 
+/// Reads one page of one replica of the eventual keyspace `keyspace`.
+pub async fn read_replica_page(
+    client: &Client,
+    keyspace: ringkv_session::KeyspaceId,
+    read: ringkv_session::PageRead,
+    timeout: Duration,
+) -> Result<Box<ringkv_session::EventualReply>> {
+    let call = EventualCall::new(keyspace, Default::default(), EventualOp::Scan(Box::new(read)));
+    results::eventual(client.submit(Command::Eventual(Box::new(call)), Options::within(timeout)).await?, false)
+}
+
 /// One replica's object for a key. See [`ClientExt::inspect`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ReplicaObject {

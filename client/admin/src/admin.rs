@@ -7,14 +7,11 @@ pub(crate) mod clock;
 
 use std::time::Duration;
 
-use ringkv_net::admin::{self, StatusConnection};
+use ringkv_net::admin;
 use ringkv_net::{Dialer, unique_id};
 use ringkv_wire::access::{Grant, Right, TokenInfo, Trust};
 use ringkv_wire::address::Address;
-use ringkv_wire::eventual::page::ObjectPage;
-use ringkv_wire::eventual::request::Request;
 use ringkv_wire::msg::admin::{AdminReply, AdminRequest, Command, PlanReport};
-use ringkv_wire::msg::client::StatusHeader;
 use ringkv_wire::ring::topology::{NodeInfo, NodeState};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
@@ -135,26 +132,6 @@ impl Admin {
     #[doc(hidden)]
     pub async fn store_map(&self, map: &ClusterMap, store: StoreId) -> Result<ClusterMap, String> {
         self.ask_store(map, store, |to| admin::fetch_store_map(&self.dialer, to, map.cluster, store)).await
-    }
-
-    /// Reads a page of an eventual replica for a backup, in one attempt on `connection` or on a new one. The error is
-    /// the cause.
-    #[doc(hidden)]
-    pub async fn scan_objects(
-        &self,
-        store: StoreId,
-        connection: Option<StatusConnection>,
-        request: &Request,
-    ) -> Result<(StatusHeader, Option<ObjectPage>, StatusConnection), String> {
-        let deadline = Instant::now() + self.store_timeout;
-        let ask = |to| async move {
-            let connection = match connection {
-                Some(connection) => connection,
-                None => StatusConnection::open(&self.dialer, to, self.map.cluster, store, deadline).await?,
-            };
-            connection.scan_objects(request, deadline).await
-        };
-        self.ask_store(&self.map, store, ask).await
     }
 
     /// Returns the addresses to try, in cyclic order from the contact. The seeds are among them, because the addresses

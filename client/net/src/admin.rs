@@ -7,15 +7,11 @@
 
 use crate::{Dialer, Stream};
 use ringkv_wire::address::Address;
-use ringkv_wire::codec::{Reader, WireError};
-use ringkv_wire::eventual::page::ObjectPage;
-use ringkv_wire::eventual::request::{OpResult, Reply, Request};
 use ringkv_wire::frame::{self, Decoder, Kind, Message};
 use ringkv_wire::hello::{ANY_STORE, HandshakeStatus, Hello, Role};
 use ringkv_wire::ids::{ClientId, ClusterId, StoreId};
 use ringkv_wire::limits::{ADMIN_REQUEST_BYTES_MAX, MESSAGE_BYTES_MAX};
 use ringkv_wire::msg::admin::{AdminReply, AdminRequest, Command, CompactionReport, VerificationReport};
-use ringkv_wire::msg::client::StatusHeader;
 use ringkv_wire::msg::node::{decode_map_reply, decode_status_reply, encode_map_request};
 use ringkv_wire::ring::topology::ClusterMap;
 use ringkv_wire::status::Status;
@@ -283,32 +279,6 @@ impl StatusConnection {
             (header, _) if header.status == Status::Forbidden => Err(AdminError::Denied(header.status.to_string())),
             (header, _) => Err(failed(header.status.to_string())),
         }
-    }
-
-    /// Sends `request`, an [`Operations::Scan`](ringkv_wire::eventual::request::Operations::Scan), and returns the
-    /// header of the reply. The page is `None` if the store has rejected the request.
-    ///
-    /// # Errors
-    /// [`AdminError::Unreachable`] if no valid reply has arrived by `deadline`.
-    pub async fn scan_objects(
-        mut self,
-        request: &Request,
-        deadline: Instant,
-    ) -> Result<(StatusHeader, Option<ObjectPage>, StatusConnection), AdminError> {
-        let mut body = Vec::new();
-        request.encode(&mut body);
-        let failed = |cause: String| AdminError::Unreachable(format!("{}: {cause}", self.to));
-        let reply = exchange(&mut self.socket, Kind::Eventual, &body, deadline).await;
-        let reply = reply.map_err(|e| failed(e.to_string()))?;
-        let decoded = match reply.kind {
-            Kind::EventualReply => Reply::decode(reply.body).and_then(|reply| match &reply.results[..] {
-                [OpResult::Found(page)] => Ok((reply.header, Some(ObjectPage::decode(page.clone())?))),
-                results => Err(WireError::InvalidValue { what: "results of a scan", got: results.len() as u64 }),
-            }),
-            _ => StatusHeader::decode(&mut Reader::new(reply.body)).map(|(header, _)| (header, None)),
-        };
-        let (header, page) = decoded.map_err(|e| failed(e.to_string()))?;
-        Ok((header, page, self))
     }
 
     /// Waits until the store closes the connection or sends something unasked. The caller must then drop it.

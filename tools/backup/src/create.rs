@@ -1,176 +1,187 @@
-//! Writes a backup: a merge join of each keyspace with the previous backup, which stores only the differences.
+//! Writes a backup in three steps: its plan, each of its units, and its manifest.
+//!
+//! Each step ends with a file, so any process can take the next one. That both resumes a backup and shares its work.
+
+mod unit;
+
+pub(crate) use unit::{Page, Source, Unavailable, View};
+
+use std::collections::BTreeMap;
+use std::str::FromStr;
+use std::sync::Arc;
 
 use anyhow::{bail, ensure};
-use futures_util::stream::{self, LocalBoxStream, StreamExt, TryStreamExt};
-use indicatif::ProgressBar;
+use ringkv_admin::text::count;
 use ringkv_process::errln;
+use serde::{Deserialize, Serialize};
 
-use crate::Work;
-use crate::layer::{LayerWriter, Merge};
-use crate::manifest::{BackupId, Content, FORMAT, Gap, Keyspace, LAYERS_MAX, Layer, Manifest, Pending, Settings};
-use crate::record::{Record, Summary};
+use crate::layer::DATA;
+use crate::manifest::{BackupId, FORMAT, Layer, Manifest, Unit};
+use crate::prune::is_abandoned;
 use crate::repository::{Damaged, Repository};
+use crate::{Jobs, refused};
+use unit::UnitWriter;
 
-/// The cluster that a backup reads.
-#[expect(async_fn_in_trait, reason = "a backup reads on one task, so its futures need not be `Send`")]
-pub trait Source {
-    /// Returns the cluster's ID, the replica count of its default pool, and its keyspaces.
-    fn describe(&self) -> (String, u8, Vec<Settings>);
-    /// Starts to read `keyspace` from its first key.
-    async fn start(&mut self, keyspace: &Settings) -> anyhow::Result<()>;
-    /// Returns the next records in ascending order, which may be none. Returns `None` at the end of the keyspace.
-    async fn next_page(&mut self) -> anyhow::Result<Option<Vec<Record>>>;
-    /// Returns the shards of the current keyspace that were read from fewer than all owners.
-    fn gaps(&self) -> Vec<Gap>;
-    /// Returns whether `keyspace` has been dropped.
-    async fn is_dropped(&mut self, keyspace: &Settings) -> bool;
+/// The content of a pending file.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub(crate) struct Plan {
+    /// The future manifest. Each unit has the level to try first, and the slices of the previous backup.
+    #[serde(flatten)]
+    pub draft: Manifest,
+    /// The handle of the snapshot.
+    pub snapshot: Option<String>,
+    /// Whether a unit fails instead of falling back to a lower level.
+    pub requires_snapshot: bool,
 }
 
-/// Returns the layers of the previous backup on which the next one builds.
-///
-/// Once the deltas reach half of the full layer, a new full layer replaces all. A chain that is merely long is replaced
-/// by one delta against the full layer. A restore thus reads at most [`LAYERS_MAX`] layers and little dead data.
-pub fn layers_to_keep(layers: &[Layer]) -> &[Layer] {
-    let Some((full, deltas)) = layers.split_first() else { return layers };
-    // Deletions are small, but leave dead records in the full layer.
-    let is_large = |size: fn(&Layer) -> u64| deltas.iter().map(size).fold(0, u64::saturating_add) > size(full) / 2;
-    match layers.len() {
-        _ if is_large(|layer| layer.bytes) || is_large(|layer| layer.records) => &[],
-        LAYERS_MAX.. => &layers[..1],
-        _ => layers,
-    }
+/// The share of the units that one process writes. Its text is `I/N`, where I counts from 1.
+#[derive(Clone, Copy, Debug)]
+pub struct Part {
+    index: usize,
+    count: usize,
 }
 
-/// Writes the backup `id`. Unless `is_full`, it builds on the newest backup, if that is of the same cluster.
-pub async fn create(
-    repository: &Repository,
-    source: &mut impl Source,
-    (id, is_full): (BackupId, bool),
-    bar: &ProgressBar,
-) -> anyhow::Result<Manifest> {
-    let (cluster, default_replicas, all) = source.describe();
-    let newest = if is_full { None } else { repository.catalog().await?.complete.pop_last() };
-    let base = begin(repository, id, newest, &cluster).await?;
-    let mut manifest = Manifest { format: FORMAT, cluster, default_replicas, written_bytes: 0, keyspaces: Vec::new() };
-    for settings in all {
-        let old = base.iter().find(|keyspace| keyspace.settings.id == settings.id);
-        let kept = old.map_or(&[][..], |keyspace| layers_to_keep(&keyspace.layers));
-        bar.set_message(settings.name.clone());
-        let mut written = write_keyspace(repository, source, (id, &settings), kept, bar).await;
-        if let Some(damage) = written.as_ref().err().and_then(|error| error.downcast_ref::<Damaged>()) {
-            errln!("kvctl: the previous backup is damaged: {damage}; writing keyspace {} in full", settings.name);
-            written = write_keyspace(repository, source, (id, &settings), &[], bar).await;
-        }
-        match written {
-            Ok(keyspace) => {
-                let added = keyspace.layers.iter().filter(|layer| !kept.contains(layer));
-                manifest.written_bytes += added.map(|layer| layer.bytes).sum::<u64>();
-                manifest.keyspaces.push(keyspace);
-            }
-            Err(_) if source.is_dropped(&settings).await => {
-                errln!("kvctl: keyspace {} was dropped during the backup, and is left out", settings.name);
-            }
-            Err(error) => {
-                let _left_to_prune = repository.delete(&id.pending_file()).await;
-                return Err(error.context(format!("cannot back up keyspace {}", settings.name)));
-            }
+impl Part {
+    /// All units.
+    pub const ALL: Part = Part { index: 0, count: 1 };
+}
+
+impl FromStr for Part {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<Part, &'static str> {
+        let numbers = text.split_once('/').and_then(|(number, count)| number.parse().ok().zip(count.parse().ok()));
+        match numbers {
+            Some((number @ 1.., count)) if number <= count => Ok(Part { index: number - 1, count }),
+            _ => Err("expected I/N with I from 1 to N, such as 2/4"),
         }
     }
-    commit(repository, id, &manifest).await?;
-    Ok(manifest)
 }
 
-/// Writes the pending file, and returns the keyspaces of `newest` if the new backup may build on them.
-async fn begin(
-    repository: &Repository,
-    id: BackupId,
-    newest: Option<BackupId>,
-    cluster: &str,
-) -> anyhow::Result<Vec<Keyspace>> {
-    let read = async || match newest {
-        Some(newest) => match repository.manifest(newest).await {
+/// The result of one process's work on a backup.
+#[derive(Debug)]
+pub struct Written {
+    /// The number of units that this process has read from the cluster.
+    pub units: usize,
+    /// The manifest, or `None` while other parts have units left.
+    pub manifest: Option<Manifest>,
+}
+
+/// Writes the pending file. Unless `is_full`, the backup builds on the newest one, if that is of the same cluster.
+pub(crate) async fn begin(repository: &Repository, id: BackupId, plan: &Plan, is_full: bool) -> anyhow::Result<()> {
+    if let Some(newest) = repository.catalog().await?.complete.pop_last().filter(|_| !is_full) {
+        match repository.manifest(newest).await {
+            Ok(Some(base)) if base.format == FORMAT && base.cluster == plan.draft.cluster => {
+                let mut slices =
+                    BTreeMap::from_iter(base.units.into_iter().map(|it| ((it.shard, it.range), it.slices)));
+                let mut plan = plan.clone();
+                for unit in &mut plan.draft.units {
+                    unit.slices = slices.remove(&(unit.shard, unit.range)).unwrap_or_default();
+                }
+                repository.put_json(&id.pending_file(), &plan).await?;
+                // A prune deletes a manifest before it reads the pending files. It sees this one, or the base is gone.
+                if repository.catalog().await?.complete.contains(&newest) {
+                    return Ok(());
+                }
+            }
+            Ok(_) => {}
             Err(error) if error.is::<Damaged>() => {
                 errln!("kvctl: the previous backup is damaged: {error}; writing a full backup");
-                Ok(None)
             }
-            found => found.map(|manifest| manifest.filter(|manifest| manifest.cluster == cluster)),
-        },
-        None => Ok(None),
-    };
-    let base = read().await?;
-    let layers = base.iter().flat_map(Manifest::layers).map(|layer| layer.name.clone()).collect();
-    repository.put_json(&id.pending_file(), &Pending { format: FORMAT, layers }).await?;
-    // A prune deletes a manifest before it reads the pending files. So either it sees this one, or the base is gone.
-    let base = if base.is_some() { read().await? } else { None };
-    Ok(base.map_or(Vec::new(), |manifest| manifest.keyspaces))
+            Err(error) => return Err(error),
+        }
+    }
+    repository.put_json(&id.pending_file(), plan).await
 }
 
-/// Publishes the manifest. After an error the pending file stays, because the manifest may still arrive.
+/// Returns the plan of the unfinished backup `id`.
+pub(crate) async fn read_plan(repository: &Repository, id: BackupId) -> anyhow::Result<Plan> {
+    let missing = || refused(format!("the location has no unfinished backup {id}; see `kvctl backup list`"));
+    repository.get_json(&id.pending_file()).await?.ok_or_else(missing)
+}
+
+/// Writes the units of `part` that have no file yet, and then the manifest if no unit is left.
+pub(crate) async fn write(
+    repository: &Repository,
+    (id, plan): (BackupId, Plan),
+    source: Arc<dyn Source>,
+    (part, jobs): (Part, &Jobs),
+) -> anyhow::Result<Written> {
+    let writer = Arc::new(UnitWriter::new(repository, (id, plan), source, &jobs.bar));
+    let draft = &writer.plan.draft;
+    let own = draft.units.iter().skip(part.index).step_by(part.count);
+    jobs.start_phase("backing up", own.len() as u64, "shards");
+    let writes = own.cloned().map(|planned| {
+        let (writer, repository, bar) = (writer.clone(), repository.clone(), jobs.bar.clone());
+        async move {
+            let name = unit_file(id, &planned);
+            let is_new = finished_unit(repository.clone(), name.clone()).await?.is_none();
+            if is_new {
+                match writer.write(&planned, &name).await {
+                    // The other units go on, so that a resumed backup has only this one left.
+                    Err(error) if error.is::<Unavailable>() && !writer.plan.requires_snapshot => return Ok(Err(error)),
+                    written => written?,
+                }
+            }
+            bar.inc(1);
+            Ok(Ok(is_new))
+        }
+    });
+    let results = jobs.run(writes).await?;
+    let unreadable = count(results.iter().filter(|result| result.is_err()).count(), "shard");
+    let units: anyhow::Result<usize> = results.into_iter().map(|is_new| is_new.map(usize::from)).sum();
+    let units = units.map_err(|error| error.context(format!("{unreadable} cannot be read")))?;
+
+    let finished = jobs.run(draft.units.iter().map(|it| finished_unit(repository.clone(), unit_file(id, it)))).await?;
+    let Some(finished) = finished.into_iter().collect() else {
+        ensure!(part.count > 1, "files of the running backup were deleted; run a new backup");
+        return Ok(Written { units, manifest: None });
+    };
+    let manifest = assemble(id, draft, finished);
+    ensure!(manifest.is_valid(), "the units do not cover the ring; run a new backup");
+    commit(repository, id, &manifest).await?;
+    Ok(Written { units, manifest: Some(manifest) })
+}
+
+fn unit_file(id: BackupId, unit: &Unit) -> String {
+    format!("{DATA}/{id}_units/{}", unit.shard)
+}
+
+/// Reads the file of a finished unit. A unit whose file is damaged counts as unfinished.
+async fn finished_unit(repository: Repository, name: String) -> anyhow::Result<Option<Unit>> {
+    repository.get_json(&name).await.or_else(|error| if error.is::<Damaged>() { Ok(None) } else { Err(error) })
+}
+
+fn assemble(id: BackupId, draft: &Manifest, mut units: Vec<Unit>) -> Manifest {
+    units.sort_by_key(|unit| (unit.shard.pool(), unit.range));
+    let mut manifest = Manifest { units: units.clone(), ..draft.clone() };
+    manifest.retain_keyspaces(|keyspace| {
+        let is_whole = units.iter().all(|unit| unit.shard.pool() != keyspace.pool || unit.slice(keyspace.id).is_some());
+        if !is_whole {
+            errln!("kvctl: keyspace {} was dropped during the backup, and is left out", keyspace.name);
+        }
+        is_whole
+    });
+    let added = manifest.layers().filter(|layer| Layer::writer(&layer.name) == Some(id));
+    Manifest { written_bytes: added.fold(0, |sum, layer| layer.bytes.saturating_add(sum)), ..manifest }
+}
+
+/// Publishes the manifest, unless another process has. After an error the pending file stays.
 async fn commit(repository: &Repository, id: BackupId, manifest: &Manifest) -> anyhow::Result<()> {
-    let is_protected = async || anyhow::Ok(repository.get(&id.pending_file()).await?.is_some());
-    if is_protected().await? {
+    repository.claim(&manifest.cluster).await?;
+    let before = repository.catalog().await?;
+    if before.complete.contains(&id) {
+        return Ok(());
+    }
+    if before.pending.contains(&id) {
         repository.put_json(&id.manifest_file(), manifest).await?;
-        if is_protected().await? {
+        // Another part that ends at the same time may have deleted the pending file too.
+        let after = repository.catalog().await?;
+        if after.pending.contains(&id) || !after.complete.last().is_some_and(|&newest| is_abandoned(id, newest)) {
             let _left_to_prune = repository.delete(&id.pending_file()).await;
             return Ok(());
         }
         repository.delete(&id.manifest_file()).await?;
     }
-    bail!("a prune has removed the backup as abandoned; check the clocks, and run the backup again")
-}
-
-/// Reads a keyspace, and writes the records in which it differs from the layers `kept`.
-async fn write_keyspace(
-    repository: &Repository,
-    source: &mut impl Source,
-    (id, settings): (BackupId, &Settings),
-    kept: &[Layer],
-    bar: &ProgressBar,
-) -> anyhow::Result<Keyspace> {
-    // The two names differ, so that a late upload of an abandoned delta cannot overwrite a part of the full layer.
-    let name = format!("{id}_{}_{}", settings.id, if kept.is_empty() { "full" } else { "delta" });
-    let (writer, base) = (LayerWriter::new(repository, name), Merge::open(repository, kept).await?);
-    source.start(settings).await?;
-    let pages =
-        stream::try_unfold(&mut *source, async |source| Ok(source.next_page().await?.map(|page| (page, source))));
-    let (added, content) = write_differences(pages.boxed_local(), base, writer, bar).await?;
-    let layers = kept.iter().cloned().chain(added).collect();
-    Ok(Keyspace { settings: settings.clone(), layers, content, gaps: source.gaps() })
-}
-
-/// Writes the records in which `pages` differ from `base`. Returns the new layer, and the summary of all records.
-fn write_differences<'a>(
-    mut pages: LocalBoxStream<'a, anyhow::Result<Vec<Record>>>,
-    mut base: Merge,
-    mut writer: LayerWriter,
-    bar: &'a ProgressBar,
-) -> Work<'a, (Option<Layer>, Content)> {
-    Box::pin(async move {
-        let (mut old, mut last_key, mut summary) = (base.next().await?, None, Summary::new());
-        while let Some(page) = pages.try_next().await? {
-            bar.inc(page.len() as u64);
-            for record in page {
-                let is_ascending = last_key.replace(record.key.clone()).is_none_or(|last| last < record.key);
-                ensure!(is_ascending, "the cluster returned keys out of order; use the kvctl of the nodes' release");
-                let mut unchanged = None;
-                while let Some(passed) = old.take_if(|old| old.key <= record.key) {
-                    if passed.key < record.key {
-                        writer.push(&Record::deletion(passed.key)).await?;
-                    } else if passed.is_same_write(&record) {
-                        unchanged = Some(passed);
-                    }
-                    old = base.next().await?;
-                }
-                summary.add(unchanged.as_ref().unwrap_or(&record));
-                if unchanged.is_none() {
-                    writer.push(&record).await?;
-                }
-            }
-        }
-        while let Some(passed) = old {
-            writer.push(&Record::deletion(passed.key)).await?;
-            old = base.next().await?;
-        }
-        Ok((writer.finish().await?, summary.finish()))
-    })
+    bail!("a prune has removed the backup as abandoned; run a new backup")
 }

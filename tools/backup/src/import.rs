@@ -14,11 +14,7 @@ use ringkv_wire::limits::{EVENTUAL_KEY_BYTES_MAX, OBJECT_BYTES_MAX};
 
 use crate::Work;
 use crate::line::{self, LINE_BYTES_MAX, Put};
-use crate::restore::{Writer, Written};
-
-/// A batch of concurrent writes ends with this many keys, or this many bytes.
-const BATCH_KEYS: usize = 4096;
-const BATCH_BYTES: usize = 4 << 20;
+use crate::restore::writer::{BATCH_BYTES, BATCH_KEYS, Writer, Written};
 
 /// Reads the writes of an input, and skips its blank lines.
 pub struct Lines<'f> {
@@ -70,17 +66,12 @@ fn number(value: &[u8]) -> Option<i64> {
     str::from_utf8(value).ok()?.parse().ok()
 }
 
-/// Writes a line so that its repetition changes nothing: a sibling is added once, and a counter gets the difference.
+/// Writes a line so that its repetition changes nothing.
 async fn write_line(writer: &Writer, Put { key, mut value, ttl }: Put) -> Result<Written, Error> {
-    match writer {
-        Writer::Siblings(all) if all.get(&key).await?.values.contains(&value) => return Ok(Written::Stored),
-        Writer::Counter(counter) => {
-            let difference = i128::from(number(&value).unwrap_or(0)) - i128::from(counter.get(&key).await?);
-            value = Bytes::copy_from_slice(&difference.to_le_bytes());
-        }
-        _ => {}
+    if let Writer::Counter(_) = writer {
+        value = Bytes::copy_from_slice(&i128::from(number(&value).unwrap_or(0)).to_le_bytes());
     }
-    writer.put(key, value, ttl).await
+    writer.put_once(key, value, ttl).await
 }
 
 /// The state of an import.
@@ -102,7 +93,7 @@ impl Import {
     }
 
     async fn write_batches(&mut self, client: &Client, name: &str, mut lines: Lines<'_>) -> anyhow::Result<()> {
-        let writer = Writer::new(client.clone(), name).await?;
+        let writer = Writer::new(client.clone(), name, false).await?;
         let keeps_all = matches!(writer, Writer::Siblings(_) | Writer::Set(_));
         loop {
             let (mut batch, mut puts, mut bytes, mut last_line) = (HashMap::new(), 0, 0, self.last_line);

@@ -2,16 +2,18 @@
 //!
 //! A writer or a reader holds two segments: the current one, and one that a task is transferring.
 
+pub mod record;
+
 use std::io::Read;
 
 use bytes::Bytes;
 use indicatif::ProgressBar;
 use tokio::task::JoinHandle;
 
-use crate::Work;
-use crate::manifest::{Layer, Manifest};
-use crate::record::{Record, Summary};
+use crate::layer::record::{Record, Summary};
+use crate::manifest::{Layer, Manifest, Slice};
 use crate::repository::{FILE_BYTES_MAX, Repository, damaged};
+use crate::{Jobs, Work};
 
 /// The folder of all layers.
 pub const DATA: &str = "data";
@@ -109,7 +111,7 @@ impl LayerReader {
     }
 }
 
-/// Merges the layers of a keyspace, and yields its keys in ascending order.
+/// Merges the layers of a slice, and yields its keys in ascending order.
 pub struct Merge(Vec<LayerReader>);
 
 impl Merge {
@@ -144,18 +146,23 @@ impl Merge {
 }
 
 /// Reads all of a backup, and checks that it yields exactly the records that the cluster returned.
-pub fn verify<'a>(repository: &'a Repository, manifest: &'a Manifest, bar: &'a ProgressBar) -> Work<'a, ()> {
-    Box::pin(async move {
-        for keyspace in &manifest.keyspaces {
-            let (mut records, mut summary) = (Merge::open(repository, &keyspace.layers).await?, Summary::new());
-            while let Some(record) = records.next().await? {
-                summary.add(&record);
-                bar.inc(1);
-            }
-            if summary.finish() != keyspace.content {
-                return Err(damaged(&format!("keyspace {}", keyspace.settings.name), "does not match its manifest"));
-            }
-        }
-        Ok(())
-    })
+pub fn verify<'a>(repository: &'a Repository, manifest: &'a Manifest, jobs: &'a Jobs) -> Work<'a, ()> {
+    jobs.start_phase("verifying", manifest.keys(), "keys");
+    let checks = manifest.slices().cloned().map(|slice| {
+        let (repository, bar) = (repository.clone(), jobs.bar.clone());
+        async move { verify_slice(&repository, &slice, &bar).await }
+    });
+    Box::pin(async move { jobs.run(checks).await.map(drop) })
+}
+
+pub(crate) async fn verify_slice(repository: &Repository, slice: &Slice, bar: &ProgressBar) -> anyhow::Result<()> {
+    let (mut records, mut summary) = (Merge::open(repository, &slice.layers).await?, Summary::new());
+    while let Some(record) = records.next().await? {
+        summary.add(&record);
+        bar.inc(1);
+    }
+    if summary.finish() != slice.content {
+        return Err(damaged(&format!("keyspace {}", slice.keyspace), "does not match its manifest"));
+    }
+    Ok(())
 }

@@ -1,95 +1,57 @@
-//! The files that describe backups: a *pending* file while one is written, and its *manifest* once it is complete.
+//! The manifest, which describes a complete backup.
 
-use std::collections::BTreeSet;
-use std::fmt;
-use std::str::FromStr;
-use std::time::{Duration, UNIX_EPOCH};
+pub(crate) mod format_1;
+mod id;
 
-use anyhow::{Context, anyhow, bail};
+pub use id::BackupId;
+
+use std::collections::BTreeMap;
+
+use ringkv_wire::access::TokenInfo;
 use ringkv_wire::eventual::EventualSetting;
+use ringkv_wire::ids::ShardId;
+use ringkv_wire::msg::admin::SettingsChange;
 use ringkv_wire::ring::hash::Routing;
-use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use crate::repository::{Repository, damaged};
-
-/// The version of the format that this build reads and writes.
-pub const FORMAT: u32 = 1;
+/// The version of the format that this build writes. It also reads format 1.
+pub const FORMAT: u32 = 2;
 /// The folder of the manifests and pending files.
 pub const BACKUPS: &str = "backups";
-/// The most layers of a keyspace. It bounds the memory of a reader.
+/// The most layers of a slice. It bounds the memory of a reader.
 pub const LAYERS_MAX: usize = 8;
-/// The last time that RFC 3339 can express, Unix ms.
-const TIME_MS_MAX: u64 = 253_402_300_799_999;
-
-/// The name of a backup, such as `20261227T110952.123Z-9f3a1c07`: the time at which it began, and a random number.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct BackupId {
-    /// Unix ms.
-    pub started_ms: u64,
-    /// Tells apart backups that began in the same millisecond.
-    pub random: u32,
-}
-
-impl BackupId {
-    /// Returns the name of the backup's manifest within its location.
-    pub fn manifest_file(self) -> String {
-        format!("{BACKUPS}/{self}.manifest")
-    }
-
-    pub(crate) fn pending_file(self) -> String {
-        format!("{BACKUPS}/{self}.pending")
-    }
-
-    /// Returns the time at which the backup began, in RFC 3339.
-    pub fn started(self) -> String {
-        let time = UNIX_EPOCH + Duration::from_millis(self.started_ms.min(TIME_MS_MAX));
-        humantime::format_rfc3339_millis(time).to_string()
-    }
-}
-
-impl fmt::Display for BackupId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}-{:08x}", self.started().replace(['-', ':'], ""), self.random)
-    }
-}
-
-impl FromStr for BackupId {
-    type Err = &'static str;
-
-    fn from_str(text: &str) -> Result<BackupId, &'static str> {
-        let parse = || {
-            let (time, random) = text.split_once('-')?;
-            let part = |from, to| time.get(from..to);
-            let (date, minute) = ([part(0, 4)?, part(4, 6)?, part(6, 11)?].join("-"), part(11, 13)?);
-            let time = humantime::parse_rfc3339(&format!("{date}:{minute}:{}", part(13, 20)?)).ok()?;
-            let started_ms = time.duration_since(UNIX_EPOCH).ok()?.as_millis() as u64;
-            Some(BackupId { started_ms, random: u32::from_str_radix(random, 16).ok()? })
-        };
-        parse().filter(|id| id.to_string() == text).ok_or("expected an ID as `kvctl backup list` shows it")
-    }
-}
 
 /// The description of a complete backup. It needs no other manifest.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Manifest {
     /// See [`FORMAT`].
     pub format: u32,
     /// The cluster's ID.
     pub cluster: String,
+    /// The cluster's time when the backup began, Unix ms.
+    pub started_ms: u64,
+    /// The cluster's settings. Format 1 has none of them.
+    pub settings: SettingsChange,
+    /// The hashes and the grants of the cluster's tokens, if the backup's credential could list them.
+    pub tokens: Option<Vec<TokenInfo>>,
     /// The replica count of the cluster's default pool.
     pub default_replicas: u8,
     /// The size of the segments that this backup has added.
     pub written_bytes: u64,
     /// All keyspaces of the cluster.
-    pub keyspaces: Vec<Keyspace>,
+    pub keyspaces: Vec<Settings>,
+    /// The units. Those with a slice of a keyspace cover the ring exactly once.
+    pub units: Vec<Unit>,
 }
 
-/// What a restore needs to create a keyspace.
+/// The settings with which a restore creates a keyspace.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Settings {
     /// The ID in the old cluster.
     pub id: u32,
+    /// The ID of its pool in the old cluster, or 0 in format 1.
+    #[serde(default)]
+    pub pool: u8,
     /// The keyspace's name.
     pub name: String,
     /// How keys map to the ring.
@@ -102,14 +64,45 @@ pub struct Settings {
     pub eventual: Option<EventualSetting>,
 }
 
-/// One keyspace of a backup.
+/// The consistency of a unit. A backup has the lowest level of its units.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Level {
+    /// An earlier state, from a replica without a leader or from the previous backup. It may lack acknowledged writes.
+    Stale,
+    /// A paged scan, which may have torn an atomic command. Only format 1 and live exports have this level.
+    Scan,
+    /// One instant of the shard during the backup.
+    Shard,
+    /// One instant that all units of this level share.
+    Snapshot,
+    /// The merge of the owners of an eventual shard. It sorts last, because it does not lower the level of a backup.
+    Eventual,
+}
+
+/// The hash range of one shard, which is read, resumed and restored on its own.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Keyspace {
-    /// The settings at the time of the backup.
-    pub settings: Settings,
-    /// The full layer, and then its deltas from the oldest to the newest. An empty keyspace has no layer.
+pub struct Unit {
+    /// The shard that owned the range when the backup began.
+    pub shard: ShardId,
+    /// The first and the last ring position.
+    pub range: (u32, u32),
+    /// The consistency of all its slices.
+    pub level: Level,
+    /// The reason why the level is not higher.
+    pub cause: Option<String>,
+    /// One slice for each keyspace of the shard's pool.
+    pub slices: Vec<Slice>,
+}
+
+/// The keys of one keyspace in one unit.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Slice {
+    /// The [ID](Settings::id) of the keyspace.
+    pub keyspace: u32,
+    /// The full layer, and then its deltas from the oldest to the newest. An empty slice has no layer.
     pub layers: Vec<Layer>,
-    /// What merging the layers must yield.
+    /// The result of merging the layers.
     pub content: Content,
     /// The shards that may lack writes.
     pub gaps: Vec<Gap>,
@@ -128,7 +121,7 @@ pub struct Layer {
     pub bytes: u64,
 }
 
-/// A summary of all records of a keyspace.
+/// A summary of all records of a slice.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Content {
     /// The number of keys.
@@ -150,22 +143,39 @@ pub struct Gap {
     pub owners: u8,
 }
 
-/// Keeps a prune away from the layers of a running backup: its own, and those that it builds on.
-#[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct Pending {
-    pub format: u32,
-    pub layers: Vec<String>,
+impl Unit {
+    /// Returns the unit's slice of `keyspace`.
+    pub fn slice(&self, keyspace: u32) -> Option<&Slice> {
+        self.slices.iter().find(|slice| slice.keyspace == keyspace)
+    }
+}
+
+impl Layer {
+    /// Returns the backup that has written the folder `name`.
+    pub(crate) fn writer(name: &str) -> Option<BackupId> {
+        name.split_once('_')?.0.parse().ok()
+    }
 }
 
 impl Manifest {
-    /// Returns the layers of all keyspaces.
+    /// Returns the slices of all units.
+    pub fn slices(&self) -> impl Iterator<Item = &Slice> {
+        self.units.iter().flat_map(|unit| &unit.slices)
+    }
+
+    /// Returns the slices of `keyspace`.
+    pub fn slices_of(&self, keyspace: u32) -> impl Iterator<Item = &Slice> {
+        self.units.iter().filter_map(move |unit| unit.slice(keyspace))
+    }
+
+    /// Returns the layers of all slices.
     pub fn layers(&self) -> impl Iterator<Item = &Layer> {
-        self.keyspaces.iter().flat_map(|keyspace| &keyspace.layers)
+        self.slices().flat_map(|slice| &slice.layers)
     }
 
     /// Returns the number of keys in all keyspaces.
     pub fn keys(&self) -> u64 {
-        self.keyspaces.iter().fold(0, |sum, keyspace| sum.saturating_add(keyspace.content.keys))
+        self.slices().fold(0, |sum, slice| sum.saturating_add(slice.content.keys))
     }
 
     /// Returns the size of all segments that a restore reads.
@@ -173,67 +183,35 @@ impl Manifest {
         self.layers().fold(0, |sum, layer| sum.saturating_add(layer.bytes))
     }
 
-    /// Returns whether each eventual shard was read from all its owners.
-    pub fn reached_all_owners(&self) -> bool {
-        self.keyspaces.iter().all(|keyspace| keyspace.gaps.is_empty())
-    }
-}
-
-/// The backups of a location, the oldest first.
-#[derive(Debug, PartialEq, Eq)]
-pub struct Catalog {
-    /// The backups that have a manifest.
-    pub complete: BTreeSet<BackupId>,
-    /// The backups that are running or were interrupted. One that has just ended is complete too.
-    pub pending: BTreeSet<BackupId>,
-}
-
-impl Repository {
-    /// Lists the backups.
-    pub async fn catalog(&self) -> anyhow::Result<Catalog> {
-        let names = self.list(BACKUPS).await?;
-        let ids = |suffix| names.iter().filter_map(|name| name.strip_suffix(suffix)?.parse().ok()).collect();
-        Ok(Catalog { complete: ids(".manifest"), pending: ids(".pending") })
+    /// Returns the lowest level of any unit, and its cause.
+    pub fn level(&self) -> (Level, Option<&str>) {
+        let lowest = self.units.iter().min_by_key(|unit| unit.level);
+        lowest.map_or((Level::Snapshot, None), |unit| (unit.level, unit.cause.as_deref()))
     }
 
-    /// Returns the manifest of `id`, or else of the newest backup.
-    pub async fn find(&self, id: Option<BackupId>) -> anyhow::Result<(BackupId, Manifest)> {
-        let catalog = self.catalog().await?;
-        let id = id.or(catalog.complete.last().copied());
-        let id = id.context("the location has no complete backup; check it with `kvctl backup list`")?;
-        match self.manifest(id).await? {
-            Some(manifest) => Ok((id, manifest)),
-            None if catalog.pending.contains(&id) => {
-                Err(damaged(&id.to_string(), "is incomplete: it is still running, or was interrupted"))
-            }
-            None => Err(anyhow!("the location has no backup {id}; `kvctl backup list` shows its backups")),
-        }
+    /// Returns whether the backup may lack writes that were acknowledged before it began.
+    pub fn is_degraded(&self) -> bool {
+        self.level().0 == Level::Stale || self.slices().any(|slice| !slice.gaps.is_empty())
     }
 
-    /// Returns the manifest of `id`, or `None` if it has none.
-    pub async fn manifest(&self, id: BackupId) -> anyhow::Result<Option<Manifest>> {
-        let manifest: Option<Manifest> = self.get_json(&id.manifest_file()).await?;
-        if manifest.iter().flat_map(|it| &it.keyspaces).any(|keyspace| keyspace.layers.len() > LAYERS_MAX) {
-            return Err(damaged(&id.manifest_file(), "lists too many layers"));
-        }
-        Ok(manifest)
+    /// Removes the other keyspaces with their slices.
+    pub(crate) fn retain_keyspaces(&mut self, keep: impl FnMut(&Settings) -> bool) {
+        self.keyspaces.retain(keep);
+        self.units.retain_mut(|unit| {
+            unit.slices.retain(|slice| self.keyspaces.iter().any(|keyspace| keyspace.id == slice.keyspace));
+            !unit.slices.is_empty()
+        });
     }
 
-    pub(crate) async fn put_json(&self, name: &str, content: &impl Serialize) -> anyhow::Result<()> {
-        self.put(name, serde_json::to_vec(content)?).await.map(drop)
-    }
-
-    pub(crate) async fn get_json<T: DeserializeOwned>(&self, name: &str) -> anyhow::Result<Option<T>> {
-        #[derive(Deserialize)]
-        struct Header {
-            format: u32,
-        }
-        let Some(body) = self.get(name).await? else { return Ok(None) };
-        let malformed = |error| damaged(name, format_args!("is malformed: {error}"));
-        let Header { format } = serde_json::from_slice(&body).map_err(malformed)?;
-        if format != FORMAT {
-            bail!("{name} has the format {format}, but this kvctl reads only format {FORMAT}; use a newer kvctl");
-        }
-        serde_json::from_slice(&body).map(Some).map_err(malformed)
+    /// Returns whether the slices of each keyspace cover the ring once and in order, each with few enough layers.
+    pub(crate) fn is_valid(&self) -> bool {
+        let mut ends = BTreeMap::from_iter(self.keyspaces.iter().map(|keyspace| (keyspace.id, 0)));
+        let are_adjacent = self.units.iter().all(|&Unit { range: (first, last), ref slices, .. }| {
+            let follows = |slice: &Slice| ends.insert(slice.keyspace, u64::from(last) + 1) == Some(first.into());
+            first <= last && slices.iter().all(follows)
+        });
+        are_adjacent
+            && ends.values().all(|&end| end == 1 << 32)
+            && self.slices().all(|slice| slice.layers.len() <= LAYERS_MAX)
     }
 }

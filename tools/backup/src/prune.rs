@@ -3,12 +3,15 @@
 use std::collections::BTreeSet;
 
 use anyhow::{Context, bail};
+use ringkv_process::errln;
+use serde::Deserialize;
 
-use crate::layer::DATA;
-use crate::manifest::{BackupId, Catalog, Pending};
-use crate::repository::Repository;
+use crate::layer::{DATA, verify};
+use crate::manifest::{BackupId, Layer, Unit};
+use crate::repository::{Catalog, Damaged, Repository};
+use crate::{Jobs, refused};
 
-/// A backup that has been pending for this long counts as abandoned once a newer one is complete, ms.
+/// An unfinished backup counts as abandoned once a complete one is this much newer, ms.
 pub const ABANDONED_MS: u64 = 7 * 86_400_000;
 /// The number of times that a prune tries to get a stable view of the backups.
 const ATTEMPTS: usize = 10;
@@ -18,7 +21,7 @@ const ATTEMPTS: usize = 10;
 pub struct Retention {
     /// The number of newest backups, at least 1.
     pub newest: usize,
-    /// The age below which all backups are kept, ms.
+    /// All backups that began less than this long before the newest one are kept, ms.
     pub within_ms: u64,
 }
 
@@ -28,23 +31,69 @@ pub struct Plan {
     pub kept: Vec<BackupId>,
     /// The complete backups to delete, the oldest first.
     pub expired: Vec<BackupId>,
+    /// A backup that stays, and whose data was read and found intact. It is `None` if no backup was due for deletion.
+    pub verified: Option<BackupId>,
     abandoned: Vec<BackupId>,
 }
 
-/// Decides what to delete at `now_ms`, and changes nothing. Fails if a backup that would stay has a damaged manifest.
-pub async fn plan(repository: &Repository, retention: Retention, now_ms: u64) -> anyhow::Result<Plan> {
+/// The layers to which a pending file refers: `layers` in format 1, and otherwise those of its `units`.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct References {
+    layers: Vec<String>,
+    units: Vec<Unit>,
+}
+
+pub(crate) fn is_abandoned(pending: BackupId, complete: BackupId) -> bool {
+    complete.started_ms.saturating_sub(pending.started_ms) >= ABANDONED_MS
+}
+
+/// Chooses the backups to delete, and changes nothing. Besides those of `retention`, the newest intact backup that is
+/// not degraded stays, or else the newest intact one.
+///
+/// # Errors
+/// Fails if no backup is intact, or one that would stay has a damaged manifest.
+pub async fn plan(repository: &Repository, retention: Retention, jobs: &Jobs) -> anyhow::Result<Plan> {
+    // A wrong key must not pass for damage.
+    repository.owner().await?;
     let Catalog { complete, pending } = repository.catalog().await?;
-    let age_ms = |id: &BackupId| now_ms.saturating_sub(id.started_ms);
-    let mut expired = Vec::from_iter(complete);
-    let old = expired.partition_point(|id| age_ms(id) >= retention.within_ms);
-    let kept = expired.split_off(old.min(expired.len().saturating_sub(retention.newest)));
-    for &id in &kept {
-        let advice = || format!("nothing was pruned; if backup {id} is damaged, delete its manifest first");
-        repository.manifest(id).await.with_context(advice)?;
+    let (mut kept, mut candidates, mut newest_ms) = (BTreeSet::new(), Vec::new(), None);
+    for (rank, &id) in complete.iter().rev().enumerate() {
+        let Some(manifest) = repository.manifest(id).await.transpose() else { continue };
+        let started_ms = manifest.as_ref().map_or(id.started_ms, |manifest| manifest.started_ms);
+        let age_ms = newest_ms.get_or_insert(started_ms).saturating_sub(started_ms);
+        let stays = rank < retention.newest || age_ms < retention.within_ms;
+        kept.extend(stays.then_some(id));
+        if stays || !manifest.as_ref().is_err_and(|error| error.is::<Damaged>()) {
+            let advice = || format!("nothing was pruned; if backup {id} is damaged, delete its manifest first");
+            candidates.push((!manifest.with_context(advice)?.is_degraded(), id));
+        }
     }
-    // A backup that is taken for abandoned withdraws, so it must never be the only one that another prune keeps.
-    let is_abandoned = |id: &BackupId| age_ms(id) >= ABANDONED_MS && Some(id) < kept.last();
-    Ok(Plan { abandoned: pending.into_iter().filter(is_abandoned).collect(), kept, expired })
+    candidates.sort_unstable();
+    let best = candidates.last().map(|&(_, id)| id);
+    let verified = if kept == complete { None } else { Some(last_intact(repository, candidates, jobs).await?) };
+    kept.extend(verified);
+    // A backup that is taken for abandoned withdraws, so it must never be the one on which another prune relies.
+    let abandoned = pending.into_iter().filter(|&id| verified.or(best).is_some_and(|best| is_abandoned(id, best)));
+    let expired = complete.difference(&kept).copied().collect();
+    Ok(Plan { abandoned: abandoned.collect(), kept: Vec::from_iter(kept), expired, verified })
+}
+
+async fn last_intact(
+    repository: &Repository,
+    candidates: Vec<(bool, BackupId)>,
+    jobs: &Jobs,
+) -> anyhow::Result<BackupId> {
+    for (_, id) in candidates.into_iter().rev() {
+        let Some(manifest) = repository.manifest(id).await? else { continue };
+        match verify(repository, &manifest, jobs).await {
+            // Another prune has deleted the backup meanwhile.
+            Err(_) if !repository.catalog().await?.complete.contains(&id) => {}
+            Err(error) if error.is::<Damaged>() => errln!("kvctl: backup {id} is damaged: {error}"),
+            verified => return verified.map(|()| id),
+        }
+    }
+    Err(refused("nothing was pruned, because no backup of the location is intact; run `kvctl backup create` first"))
 }
 
 /// Carries out `plan`, and returns the size of the deleted segments.
@@ -56,18 +105,18 @@ pub async fn prune(repository: &Repository, plan: &Plan) -> anyhow::Result<u64> 
     }
     // The layers are listed first, so the pending file of each one is older than the view below.
     let layers = repository.list(DATA).await?;
-    let (running, used) = mark(repository).await?;
+    let (listed, used) = mark(repository).await?;
     let mut freed_bytes = 0;
     for layer in layers.difference(&used) {
-        let writer = layer.split_once('_').and_then(|(id, _)| id.parse().ok());
-        if writer.is_some_and(|id| !running.contains(&id)) {
+        // The unused layers of a complete backup stay too, because a late process of that backup may still list them.
+        if Layer::writer(layer).is_some_and(|id| !listed.contains(&id)) {
             freed_bytes += repository.delete_folder(&format!("{DATA}/{layer}")).await?;
         }
     }
     Ok(freed_bytes)
 }
 
-/// Returns the pending backups, and the layers that any backup refers to.
+/// Returns all backups, and the layers that any of them refers to.
 ///
 /// A reference passes from a manifest to a pending file and on to the next manifest, and a listing is not atomic. The
 /// result therefore counts only if the listings before and after it are equal.
@@ -79,11 +128,12 @@ async fn mark(repository: &Repository) -> anyhow::Result<(BTreeSet<BackupId>, BT
             used.extend(manifest.iter().flat_map(|manifest| manifest.layers()).map(|layer| layer.name.clone()));
         }
         for &id in &catalog.pending {
-            let pending: Option<Pending> = repository.get_json(&id.pending_file()).await?;
-            used.extend(pending.into_iter().flat_map(|pending| pending.layers));
+            let References { layers, units } = repository.get_json(&id.pending_file()).await?.unwrap_or_default();
+            let slices = units.into_iter().flat_map(|unit| unit.slices);
+            used.extend(slices.flat_map(|slice| slice.layers).map(|layer| layer.name).chain(layers));
         }
         if repository.catalog().await? == catalog {
-            return Ok((catalog.pending, used));
+            return Ok((&catalog.pending | &catalog.complete, used));
         }
     }
     bail!("other commands keep changing the location, so no space was freed; run the prune again")

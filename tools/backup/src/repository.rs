@@ -1,4 +1,10 @@
-//! The checksummed files of a backup location.
+//! The checksummed or encrypted files of a backup location.
+
+mod catalog;
+mod encryption;
+
+pub use catalog::Catalog;
+pub use encryption::Key;
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -15,7 +21,7 @@ pub const FILE_BYTES_MAX: u64 = 256 << 20;
 /// A file ends with a newline, 64 hexadecimal digits and another newline.
 const TRAILER_BYTES: usize = 66;
 
-/// The error for a file that is missing, truncated or corrupt. Reading it again will not help.
+/// The error for a file that is missing, corrupt, or not of the given key. Reading it again will not help.
 #[derive(Debug)]
 pub struct Damaged(pub String);
 
@@ -52,19 +58,25 @@ fn trailer(name: &str, body: &[u8]) -> String {
 #[derive(Clone)]
 pub struct Repository {
     store: Arc<dyn Location>,
+    /// The key of all files. With a key, a file that is not encrypted counts as damaged.
+    pub key: Option<Key>,
     /// The size of the records at which a segment ends, before compression.
     pub segment_bytes: usize,
 }
 
 impl Repository {
     pub(crate) fn new(store: Arc<dyn Location>) -> Repository {
-        Repository { store, segment_bytes: 4 << 20 }
+        Repository { store, key: None, segment_bytes: 4 << 20 }
     }
 
     /// Writes a file atomically and durably, and returns its size.
     pub async fn put(&self, name: &str, mut body: Vec<u8>) -> anyhow::Result<u64> {
-        body.extend(trailer(name, &body).into_bytes());
+        match &self.key {
+            Some(key) => body = key.encrypt(name, &body)?,
+            None => body.extend(trailer(name, &body).into_bytes()),
+        }
         let bytes = body.len() as u64;
+        anyhow::ensure!(bytes <= FILE_BYTES_MAX, "{name} would exceed 256 MiB; `--full` gives the shortest manifest");
         self.store.put(name, body.into()).await?;
         Ok(bytes)
     }
@@ -72,6 +84,11 @@ impl Repository {
     /// Returns the verified content of a file, or `None` if there is no such file.
     pub async fn get(&self, name: &str) -> anyhow::Result<Option<Bytes>> {
         let Some(mut body) = self.store.get(name).await? else { return Ok(None) };
+        if let Some(key) = &self.key {
+            return key.decrypt(name, body).map(Some);
+        } else if body.starts_with(encryption::MAGIC) {
+            return Err(damaged(name, "is encrypted; pass its key with --key-file"));
+        }
         let end = body.split_off(body.len().saturating_sub(TRAILER_BYTES));
         if end != trailer(name, &body) {
             return Err(damaged(name, "is truncated or corrupt: its checksum does not match"));

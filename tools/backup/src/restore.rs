@@ -1,34 +1,68 @@
-//! Writes the records of a backup to a keyspace of any type.
+//! Restores a verified backup, or one of its keyspaces, through ordinary admin commands and writes.
+//!
+//! A *progress keyspace* exists from the first write to the last. It names the backup, holds a lock, and has a
+//! checkpoint for each slice. A restore writes only to a keyspace that is empty, or whose ID it has recorded there.
 
+mod commands;
+mod slice;
+pub(crate) mod writer;
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use anyhow::Context as _;
-use bytes::Bytes;
-use futures_util::{StreamExt, stream};
-use indicatif::ProgressBar;
-use ringkv::eventual::{Context, Counter, Lww, Resolve, Set, Siblings};
-use ringkv::internal::{ClientExt, Detail, ErrorExt};
-use ringkv::{Client, Error, Outcome};
+use anyhow::{Context, bail, ensure};
+use ringkv::internal::{ClientExt, scan_any_mode};
+use ringkv::{Client, KeyRange};
+use ringkv_admin::text::names;
+use ringkv_admin::wait::repeat;
 use ringkv_process::errln;
-use ringkv_process::machine::facts::wall_ms;
-use ringkv_wire::limits::TTL_MS_MAX;
-use ringkv_wire::status::Status;
+use ringkv_wire::access::{Grant, Right};
+use ringkv_wire::eventual::EventualSetting;
+use ringkv_wire::msg::admin::Command;
+use ringkv_wire::ring::topology::{DEFAULT_KEYSPACE, KeyspaceInfo, ShardState};
 
-use crate::Work;
-use crate::layer::Merge;
-use crate::line::escaped;
-use crate::record::{POSITION_BYTES, Record, unpack};
+use crate::cluster::Cluster;
+use crate::layer::verify;
+use crate::manifest::{BackupId, Manifest, Settings};
+use crate::repository::Repository;
+use crate::{Jobs, Work, refused};
+use commands::{create_like, create_plain, create_token, raise_versions};
+use slice::SliceLoader;
+use writer::Writer;
 
-/// A batch of concurrent writes ends with this many keys, or this many bytes.
-const BATCH_KEYS: usize = 4096;
-const BATCH_BYTES: usize = 4 << 20;
-/// The most writes in flight. A coordinator of eventual writes waits only 2 s for its peers, so it gets fewer.
-const STRONG_WRITES_MAX: usize = 2048;
-const EVENTUAL_WRITES_MAX: usize = 256;
-/// The number of omitted values whose keys are printed.
-const WARNINGS_MAX: u64 = 100;
+/// The progress keyspace of a full restore. That of one keyspace's restore adds a dot and the target's name.
+pub(crate) const PROGRESS: &str = "restore-in-progress";
+/// The key in the progress keyspace whose value is the arguments that select the restored data.
+const SOURCE_KEY: &str = "backup";
+/// A restore that was killed delays the next one by this time.
+const LOCK_TTL: Duration = Duration::from_secs(15);
+/// New shards get this long to settle.
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// What one run of a restore could not write.
+/// Returns the keyspace whose restore has the progress keyspace `name`.
+pub(crate) fn restored_keyspace(name: &str) -> Option<&str> {
+    name.strip_prefix(PROGRESS)?.strip_prefix('.')
+}
+
+/// The part of a backup that a restore loads.
+#[derive(Clone, Debug)]
+pub enum Scope {
+    /// All keyspaces and the cluster's settings, into a new cluster.
+    Cluster {
+        /// Whether the tokens are restored too.
+        has_tokens: bool,
+    },
+    /// One keyspace, into any cluster.
+    Keyspace {
+        /// The name in the backup.
+        name: String,
+        /// The name in the cluster. A keyspace of that name must be empty, and of the same type and routing.
+        target: String,
+    },
+}
+
+/// The data that one run of a restore has left out.
 #[derive(Default)]
 pub struct Totals {
     /// The keys whose TTL has run out since the backup.
@@ -37,159 +71,249 @@ pub struct Totals {
     pub omitted: u64,
 }
 
-/// The key in which a restore records how far it has come in one keyspace.
-pub struct Checkpoint<'a> {
-    /// A client of the keyspace that holds `key`.
-    pub client: &'a Client,
-    /// After each batch, its value is `+` and the last key of the batch.
-    pub key: &'a str,
-    /// The last key that an earlier run has written. It is empty if there is none.
-    pub written: Bytes,
+/// A restore that has passed all checks.
+pub struct Restore {
+    /// The backup.
+    pub id: BackupId,
+    /// The part of the backup that is restored, with the names that the keyspaces get.
+    pub manifest: Manifest,
+    cluster: Cluster,
+    repository: Repository,
+    scope: Scope,
+    jobs: Jobs,
 }
 
-/// Writes the `records` after the checkpoint to the keyspace `name`, to which `client` is bound.
-pub fn write_records<'a>(
-    client: Client,
-    name: &'a str,
-    mut records: Merge,
-    checkpoint: Checkpoint<'a>,
-    totals: &'a mut Totals,
-    bar: &'a ProgressBar,
-) -> Work<'a, ()> {
-    Box::pin(async move {
-        let writer = Writer::new(client, name).await?;
-        let (mut batch, mut bytes, mut has_more) = (Vec::new(), 0, true);
-        while has_more {
-            match records.next().await? {
-                Some(record) if record.key <= checkpoint.written => bar.inc(1),
-                Some(record) => {
-                    bytes += record.bytes();
-                    // Without the copy, each record could keep a whole segment of deleted keys in memory.
-                    let (key, value) = (Bytes::copy_from_slice(&record.key), record.value.as_deref());
-                    batch.push(Record { key, value: value.map(Bytes::copy_from_slice), ..record });
+impl Restore {
+    /// Checks the cluster, and verifies the data of `scope` in the backup `id` or else in the newest. Changes nothing.
+    ///
+    /// # Errors
+    /// [`Damaged`](crate::repository::Damaged) for a damaged backup or a wrong key, and
+    /// [`Refused`](ringkv_admin::AdminError::Refused) if the target has data or another unfinished restore.
+    pub async fn check(
+        cluster: Cluster,
+        repository: Repository,
+        (id, scope): (Option<BackupId>, Scope),
+        jobs: Jobs,
+    ) -> anyhow::Result<Restore> {
+        let (id, mut manifest) = repository.find(id).await?;
+        match &scope {
+            Scope::Keyspace { name, target } => {
+                let all = names(manifest.keyspaces.iter().map(|keyspace| &keyspace.name));
+                manifest.retain_keyspaces(|keyspace| keyspace.name == *name);
+                let missing =
+                    format!("backup {id} has no keyspace {name:?}, but only: {all}; name an older one with --backup");
+                manifest.keyspaces.first_mut().ok_or_else(|| refused(missing))?.name = target.clone();
+                if [target, &format!("{PROGRESS}.{target}")]
+                    .iter()
+                    .any(|it| Grant::keyspace(Right::Read, *it).validate().is_err())
+                {
+                    return Err(refused(
+                        "the target's name must have 1 to 235 ASCII letters, digits, `_`, `-` and `.`",
+                    ));
                 }
-                None => has_more = false,
             }
-            if let Some(last) = batch.last().filter(|_| !has_more || batch.len() >= BATCH_KEYS || bytes >= BATCH_BYTES)
-            {
-                writer.write(&batch, totals).await?;
-                checkpoint.client.put(checkpoint.key.to_owned(), [b"+", &last.key[..]].concat()).await?;
-                bar.inc(batch.len() as u64);
-                (batch, bytes) = (Vec::new(), 0);
+            Scope::Cluster { has_tokens: true } if manifest.tokens.is_none() => {
+                return Err(refused(format!(
+                    "backup {id} has no tokens, which only an administrator's backup stores; leave out --tokens"
+                )));
+            }
+            Scope::Cluster { has_tokens: true } => drop(cluster.admin.tokens().await?),
+            Scope::Cluster { has_tokens: false } => {}
+        }
+        let mut restore = Restore { id, manifest, cluster, repository, scope, jobs };
+        // The first check only saves the wait for the verification, which may take hours.
+        restore.check_target().await?;
+        verify(&restore.repository, &restore.manifest, &restore.jobs).await?;
+        restore.cluster.clock = restore.cluster.admin.synchronize().await?;
+        restore.check_target().await.map(|()| restore)
+    }
+
+    /// Returns the name of the progress keyspace, and the value of its [`SOURCE_KEY`].
+    fn identity(&self) -> (String, String) {
+        match &self.scope {
+            Scope::Cluster { .. } => (PROGRESS.to_owned(), self.id.to_string()),
+            Scope::Keyspace { name, target } => {
+                (format!("{PROGRESS}.{target}"), format!("{} --keyspace {name}", self.id))
+            }
+        }
+    }
+
+    async fn check_target(&self) -> anyhow::Result<()> {
+        let (map, (name, source)) = (&self.cluster.admin.map, self.identity());
+        let progress = if map.keyspace(&name).is_some() { Some(self.cluster.client(&name).await?) } else { None };
+        if let Some(progress) = &progress
+            && let Some(other) = progress.get(SOURCE_KEY).await?.filter(|other| other.value != source)
+        {
+            return Err(refused(format!(
+                "the cluster has another unfinished restore; finish it with `--backup {}`, or drop the keyspace {name} \
+                 and those that it has restored",
+                String::from_utf8_lossy(&other)
+            )));
+        }
+        let is_new_cluster = progress.is_none() && matches!(self.scope, Scope::Cluster { .. });
+        for info in &map.keyspaces {
+            match self.manifest.keyspaces.iter().find(|settings| settings.name == info.name) {
+                _ if is_new_cluster && info.name == DEFAULT_KEYSPACE && info.eventual.is_none() => {
+                    self.check_empty(info).await?
+                }
+                _ if is_new_cluster => return Err(occupied("already has", info)),
+                Some(settings) => self.check_keyspace(info, settings, progress.as_ref()).await?,
+                None => {}
             }
         }
         Ok(())
-    })
-}
+    }
 
-/// Writes values to a keyspace of any type, for a restore or an import.
-pub(crate) enum Writer {
-    Strong(Client),
-    Siblings(Siblings),
-    Lww(Lww),
-    Set(Set),
-    Counter(Counter),
-}
+    /// Fails unless this restore has begun to fill the keyspace `info`, or that is empty and fits `settings`.
+    async fn check_keyspace(
+        &self,
+        info: &KeyspaceInfo,
+        settings: &Settings,
+        progress: Option<&Client>,
+    ) -> anyhow::Result<()> {
+        if let Some(progress) = progress
+            && progress.get(claim_key(info)).await?.is_some()
+        {
+            return Ok(());
+        }
+        let resolve = |setting: Option<EventualSetting>| setting.map(|setting| setting.resolve);
+        if (info.routing, resolve(info.eventual)) != (settings.routing, resolve(settings.eventual)) {
+            return Err(occupied("has another type or routing for", info));
+        }
+        self.check_empty(info).await
+    }
 
-pub(crate) enum Written {
-    Stored,
-    Expired,
-    Omitted,
-}
+    async fn check_empty(&self, info: &KeyspaceInfo) -> anyhow::Result<()> {
+        let scan = scan_any_mode(&self.client_of(info).await?, KeyRange::all()).await?;
+        scan.keys_only().limit(1).next_page().await?.map_or(Ok(()), |_| Err(occupied("has keys in", info)))
+    }
 
-impl Writer {
-    /// Returns the writer of the keyspace `name`, to which `client` is bound.
-    pub async fn new(client: Client, name: &str) -> anyhow::Result<Writer> {
-        let map = client.map().await?;
-        let info = map.keyspace(name).ok_or_else(|| Error::from(Detail::NoKeyspace(name.to_owned())))?;
-        let Some(setting) = info.eventual else { return Ok(Writer::Strong(client)) };
-        // A keyspace with W = 1 would otherwise count as restored while a single node has the data.
-        let majority = map.pool(info.pool).and_then(|pool| pool.eventual).map_or(1, |pool| pool.majority());
-        let copies = majority.max(setting.write_quorum.unwrap_or(1));
-        Ok(match setting.resolve {
-            Resolve::Siblings => Writer::Siblings(client.siblings(name).await?.strict().r(majority).w(copies)),
-            Resolve::Lww => Writer::Lww(client.lww(name).await?.strict().w(copies)),
-            Resolve::Set => Writer::Set(client.set(name).await?.strict().w(copies)),
-            Resolve::Counter => Writer::Counter(client.counter(name).await?.strict().r(majority).w(copies)),
+    async fn client_of(&self, info: &KeyspaceInfo) -> anyhow::Result<Client> {
+        let client = self.cluster.client(&info.name).await?;
+        let is_same = client.map().await?.keyspace(&info.name).is_some_and(|found| found.id == info.id);
+        ensure!(is_same, "another keyspace has the name {} now", info.name);
+        Ok(client)
+    }
+
+    /// Restores the data, or the rest of it. After an error, another restore with the same arguments resumes.
+    pub fn run(&mut self) -> Work<'_, Totals> {
+        Box::pin(async move {
+            let (name, source) = self.identity();
+            if self.cluster.admin.map.keyspace(&name).is_none() {
+                if let Scope::Cluster { .. } = self.scope {
+                    self.replace_shards().await?;
+                }
+                self.apply(create_plain(&name)).await?;
+            }
+            let progress = self.cluster.client(&name).await?;
+            // Two restores at a time would add each counter twice.
+            let lock = progress.lock("lock", LOCK_TTL).await.context("another restore may be running")?;
+            self.cluster.clock = self.cluster.admin.synchronize().await?;
+            self.check_target().await?;
+            progress.put(SOURCE_KEY, source).await?;
+            let totals = tokio::select! {
+                totals = self.restore_all(&progress) => totals?,
+                Err(error) = lock.keep_alive() => return Err(error).context("the restore has lost its lock"),
+            };
+            self.apply(Command::DropKeyspace { name }).await.map(|()| totals)
         })
     }
 
-    /// Writes all values of `batch` concurrently.
-    async fn write(&self, batch: &[Record], totals: &mut Totals) -> anyhow::Result<()> {
-        let mut writes = Vec::with_capacity(batch.len());
-        for Record { key, value, expiry_ms, .. } in batch {
-            let value = value.clone().unwrap_or_default();
-            if let Writer::Strong(_) = self {
-                writes.push((key.clone(), value, *expiry_ms));
-            } else {
-                let values = unpack(value).filter(|_| key.len() > POSITION_BYTES).context("a record is malformed")?;
-                writes.extend(values.into_iter().map(|value| (key.slice(POSITION_BYTES..), value, *expiry_ms)));
-            }
+    async fn apply(&mut self, command: Command) -> anyhow::Result<()> {
+        let epoch = self.cluster.admin.apply(command).await?;
+        Ok(self.cluster.admin.refresh(epoch).await?)
+    }
+
+    /// Gives the empty cluster new shards, whose versions are above those of the old cluster.
+    async fn replace_shards(&mut self) -> anyhow::Result<()> {
+        if self.cluster.admin.map.keyspace(DEFAULT_KEYSPACE).is_some() {
+            self.apply(Command::DropKeyspace { name: DEFAULT_KEYSPACE.into() }).await?;
         }
-        let write = async |(key, value, expiry_ms): (Bytes, Bytes, u64)| {
-            let ttl = match expiry_ms.saturating_sub(wall_ms()).min(TTL_MS_MAX) {
-                _ if expiry_ms == 0 => None,
-                0 => return (key, Ok(Written::Expired)),
-                ttl_ms => Some(Duration::from_millis(ttl_ms)),
-            };
-            (key.clone(), self.put(key, value, ttl).await)
+        self.apply(raise_versions(&self.manifest, self.cluster.clock.now_ms())).await?;
+        // The new shards have the IDs of the old ones, so writes must wait until no old group can accept them.
+        let admin = &mut self.cluster.admin;
+        let has_settled = async || {
+            admin.synchronize().await.is_ok() && admin.map.shards.iter().all(|shard| shard.state != ShardState::New)
         };
-        let mut results = stream::iter(writes).map(write).buffer_unordered(self.writes_max());
-        while let Some((key, written)) = results.next().await {
-            match written.with_context(|| format!("cannot write the key {}", escaped(&key)))? {
-                Written::Stored => {}
-                Written::Expired => totals.expired += 1,
-                Written::Omitted => {
-                    totals.omitted += 1;
-                    if totals.omitted <= WARNINGS_MAX {
-                        errln!("kvctl: a value of the key {} exceeds the key's limits, and is left out", escaped(&key));
-                    }
-                }
-            }
+        if !repeat(SETTLE_TIMEOUT, Duration::from_millis(100), has_settled, |&all| all).await {
+            bail!("the new shards have not elected their leaders; check `kvctl status`");
         }
         Ok(())
     }
 
-    pub fn writes_max(&self) -> usize {
-        if let Writer::Strong(_) = self { STRONG_WRITES_MAX } else { EVENTUAL_WRITES_MAX }
+    async fn restore_all(&mut self, progress: &Client) -> anyhow::Result<Totals> {
+        self.jobs.start_phase("restoring", self.manifest.keys(), "keys");
+        let mut totals = Totals::default();
+        for settings in self.manifest.keyspaces.clone() {
+            let restored = self.restore_keyspace(&settings, progress, &mut totals).await;
+            restored.with_context(|| format!("in keyspace {}", settings.name))?;
+        }
+        let Scope::Cluster { has_tokens } = self.scope else { return Ok(totals) };
+        if self.cluster.admin.map.keyspace(DEFAULT_KEYSPACE).is_none() {
+            self.apply(create_plain(DEFAULT_KEYSPACE)).await?;
+        }
+        self.apply(Command::Configure(self.manifest.settings)).await?;
+        if self.manifest.settings.paused == Some(true) {
+            errln!("kvctl: replica moves are paused, as in the old cluster; see `kvctl cluster settings`");
+        }
+        // The tokens come last, so that no application connects to a cluster with a part of the data.
+        if let Some(tokens) = self.manifest.tokens.clone().filter(|_| has_tokens) {
+            let (present, clock) = (self.cluster.admin.tokens().await?, self.cluster.clock);
+            for command in tokens.iter().filter_map(|token| create_token(token, &present, clock.now_ms())) {
+                self.apply(command).await?;
+            }
+        }
+        Ok(totals)
     }
 
-    /// Writes one value. That of a counter is the amount to add, as an `i128`.
-    pub async fn put(&self, key: Bytes, value: Bytes, ttl: Option<Duration>) -> Result<Written, Error> {
-        let stored = match self {
-            Writer::Strong(client) => {
-                let error = client.put(key, value).ttl(ttl).await.err();
-                return error.filter(|error| error.outcome() != Outcome::Applied).map_or(Ok(Written::Stored), Err);
-            }
-            Writer::Siblings(siblings) => siblings.put(key.clone(), value.clone(), &Context::none()).await,
-            Writer::Lww(lww) => lww.put(key.clone(), value.clone()).ttl(ttl).await,
-            Writer::Set(set) => set.add(key.clone(), value.clone()).await,
-            Writer::Counter(counter) => {
-                let sum = value[..].try_into().ok().and_then(|sum| i128::from_le_bytes(sum).try_into().ok());
-                let Some(sum) = sum else { return Ok(Written::Omitted) };
-                counter.add(key.clone(), sum).await
-            }
-        };
-        match (stored, self) {
-            (Err(error), _) if let Some(&Detail::Underreplicated { wanted, .. }) = error.detail() => {
-                self.repair(key, wanted).await.map(|()| Written::Stored)
-            }
-            (Err(error), _) if error.status() != Some(Status::ObjectFull) => Err(error),
-            // The client may have repeated the write, and only the second copy did not fit.
-            (Err(_), Writer::Siblings(all)) if all.get(key).await?.values.contains(&value) => Ok(Written::Stored),
-            (Err(_), _) => Ok(Written::Omitted),
-            (Ok(_), _) => Ok(Written::Stored),
+    async fn restore_keyspace(
+        &mut self,
+        settings: &Settings,
+        progress: &Client,
+        totals: &mut Totals,
+    ) -> anyhow::Result<()> {
+        let (name, map) = (&settings.name, &self.cluster.admin.map);
+        match map.keyspace(name) {
+            Some(info) => self.check_keyspace(info, settings, Some(progress)).await?,
+            None => self.apply(create_like(settings, self.manifest.default_replicas, map)).await?,
         }
+        let info = self.cluster.admin.map.keyspace(name).context("another client has dropped it")?;
+        progress.put(claim_key(info), name.clone()).await?;
+        // A write of a killed run may have reached any single owner.
+        let writer = Writer::new(self.client_of(info).await?, name, true).await?;
+        let slices = Vec::from_iter(self.manifest.slices_of(settings.id).filter(|slice| slice.content.keys > 0));
+        let loader = Arc::new(SliceLoader {
+            repository: self.repository.clone(),
+            writes_max: writer.writes_max().div_ceil(self.jobs.limit.min(slices.len()).max(1)),
+            writer,
+            progress: progress.clone(),
+            clock: self.cluster.clock,
+            bar: self.jobs.bar.clone(),
+            expired: totals.expired.into(),
+            omitted: totals.omitted.into(),
+        });
+        let checkpoints = (0..).map(|number: usize| format!("slice/{name}/{}/{number}", info.id.0));
+        self.jobs
+            .run(slices.into_iter().zip(checkpoints).map(|(slice, key)| loader.clone().load(slice.clone(), key)))
+            .await?;
+        [totals.expired, totals.omitted] = [&loader.expired, &loader.omitted].map(|it| it.load(Ordering::Relaxed));
+        // The recording starts last, so that the change log holds no second copy of the data.
+        if settings.watch_ms.is_some() {
+            self.apply(Command::WatchKeyspace { name: name.clone(), retention_ms: settings.watch_ms }).await?;
+        }
+        Ok(())
     }
+}
 
-    /// Spreads a write that is stored on too few replicas, by read repair. Repeating it could apply it twice.
-    async fn repair(&self, key: Bytes, copies: u8) -> Result<(), Error> {
-        match self {
-            Writer::Strong(_) => Ok(()),
-            Writer::Siblings(siblings) => siblings.r(copies).get(key).await.map(drop),
-            Writer::Lww(lww) => lww.r(copies).get(key).await.map(drop),
-            Writer::Set(set) => set.r(copies).members(key).await.map(drop),
-            Writer::Counter(counter) => counter.r(copies).get(key).await.map(drop),
-        }
-    }
+/// Returns the key in the progress keyspace that lets the restore write to `info`. A keyspace ID is never reused.
+fn claim_key(info: &KeyspaceInfo) -> String {
+    format!("target/{}", info.id.0)
+}
+
+fn occupied(problem: &str, info: &KeyspaceInfo) -> anyhow::Error {
+    refused(format!(
+        "the cluster {problem} the keyspace {:?}, and a restore never overwrites data; restore into a new cluster, or \
+         under a new name with --keyspace and --as",
+        info.name
+    ))
 }

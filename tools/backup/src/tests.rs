@@ -2,6 +2,8 @@
 
 mod fixture;
 mod harness;
+mod safeguards;
+mod units;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -9,16 +11,21 @@ use std::sync::Arc;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
+use crate::create::Part;
 use crate::layer::DATA;
+use crate::layer::record::Record;
 use crate::manifest::{BackupId, LAYERS_MAX};
 use crate::prune::{ABANDONED_MS, Retention, plan};
-use crate::record::Record;
 use crate::repository::{Damaged, Repository};
-use harness::{Data, Fault, Store, back_up, id, prune, read};
+use harness::{Data, Fault, Store, back_up, id, jobs, prune, read, resume};
+
+/// Added to the number of a backup, it makes the unfinished earlier ones count as abandoned.
+const MUCH_LATER: u64 = 2 * ABANDONED_MS / 1000;
 
 /// Returns the states of a cluster at six backups, and a store with the first four. The third backup is full.
-async fn history() -> (Vec<Data>, Store) {
+async fn history(is_encrypted: bool) -> (Vec<Data>, Store) {
     let (mut data, mut states, store) = (Data::with_keys(24), Vec::new(), Store::default());
+    store.state().is_encrypted = is_encrypted;
     for number in 0..6 {
         data.put(number);
         data.delete(23 - number);
@@ -34,21 +41,25 @@ async fn history() -> (Vec<Data>, Store) {
 async fn intact_backups(store: &Store, states: &[Data]) -> Vec<u64> {
     let (repository, mut numbers) = (store.fork().repository(), Vec::new());
     for listed in repository.catalog().await.unwrap().complete {
-        let number = (0..).find(|&number| id(number) == listed).unwrap();
+        let number = (listed.started_ms - id(0).started_ms) / 1000 % MUCH_LATER;
         assert_eq!(read(&repository, listed).await.unwrap(), states[number as usize].records(), "backup {number}");
         numbers.push(number);
     }
     numbers
 }
 
-/// Checks that a later prune leaves only the files of the newest backup.
+/// Checks that a later prune leaves only the owner file and the files of the newest backup.
 async fn check_cleanup(store: &Store, states: &[Data]) {
     let store = store.fork();
     let repository = store.repository();
-    prune(&repository, 1, 2 * ABANDONED_MS).await.unwrap();
+    back_up(&repository, &states[5], MUCH_LATER + 5, false).await.unwrap();
+    prune(&repository, 1).await.unwrap();
     assert_eq!(intact_backups(&store, states).await.len(), 1);
     let (_, manifest) = repository.find(None).await.unwrap();
-    assert_eq!(store.names().len() as u64, 1 + manifest.layers().map(|layer| layer.segments).sum::<u64>());
+    assert_eq!(
+        store.names().len() as u64,
+        2 + manifest.units.len() as u64 + manifest.layers().map(|layer| layer.segments).sum::<u64>()
+    );
 }
 
 /// Runs `command` on copies of `store`, with each kind of fault at each of its requests.
@@ -92,7 +103,7 @@ async fn chains_stay_short_and_every_backup_keeps_its_data() {
         data.delete(random.random_range(0..120));
         lengths.push(back_up(&repository, &data, number, false).await.unwrap().layers().count());
         states.push(data.clone());
-        prune(&repository, 3, 0).await.unwrap();
+        prune(&repository, 3).await.unwrap();
         assert_eq!(intact_backups(&store, &states).await, Vec::from_iter(number.saturating_sub(2)..=number));
     }
     assert_eq!(lengths[..LAYERS_MAX + 1], [1, 2, 3, 4, 5, 6, 7, 8, 2]);
@@ -112,13 +123,22 @@ async fn expiry_that_was_measured_again_is_no_change() {
     data.insert(0, Record { version: 71, expiry_ms: 9000, ..session });
     back_up(&repository, &data, 2, false).await.unwrap();
     assert_eq!(read(&repository, id(2)).await.unwrap(), data.records());
+    // An earlier backup's wrong expiry must not be carried on.
+    data.keyspaces[0].1.values_mut().for_each(|record| record.expiry_ms *= 1000);
+    back_up(&repository, &data, 3, false).await.unwrap();
+    assert_eq!(read(&repository, id(3)).await.unwrap(), data.records());
 }
 
 #[tokio::test]
 async fn any_damage_to_any_file_is_detected_and_the_next_backup_is_intact() {
-    let (states, store) = history().await;
-    prune(&store.repository(), 1, 0).await.unwrap();
-    let names = store.names();
+    damage_each_file(history(false).await).await;
+    damage_each_file(history(true).await).await;
+}
+
+async fn damage_each_file((states, store): (Vec<Data>, Store)) {
+    prune(&store.repository(), 1).await.unwrap();
+    // A restore reads neither the owner file nor the files from which the manifest was assembled.
+    let names = Vec::from_iter(store.names().into_iter().filter(|it| !it.ends_with("owner") && !it.contains("_units")));
     assert!(names.len() >= 5, "{names:?}");
     for (at, name) in names.iter().enumerate() {
         let content = |name: &str| store.state().files[name].to_vec();
@@ -142,21 +162,23 @@ async fn any_damage_to_any_file_is_detected_and_the_next_backup_is_intact() {
 }
 
 #[tokio::test]
-async fn manifest_that_lacks_a_layer_or_a_segment_is_detected() {
-    let repository = history().await.1.repository();
+async fn manifest_that_lacks_a_range_a_layer_or_a_segment_is_detected() {
+    let repository = history(false).await.1.repository();
     let (newest, good) = repository.find(None).await.unwrap();
-    let (mut without_delta, mut shorter) = (good.clone(), good);
-    without_delta.keyspaces[0].layers.pop();
-    shorter.keyspaces[0].layers[0].segments -= 1;
-    for bad in [without_delta, shorter] {
+    let [mut without_delta, mut shorter, mut narrower, mut doubled] = [(); 4].map(|()| good.clone());
+    narrower.units[0].range.1 -= 1;
+    doubled.units.extend(good.units);
+    without_delta.units[0].slices[0].layers.pop();
+    shorter.units[0].slices[0].layers[0].segments -= 1;
+    for bad in [without_delta, shorter, narrower, doubled] {
         repository.put_json(&newest.manifest_file(), &bad).await.unwrap();
         assert!(read(&repository, newest).await.unwrap_err().is::<Damaged>());
     }
 }
 
 #[tokio::test]
-async fn backup_that_is_interrupted_anywhere_damages_nothing() {
-    let (states, store) = history().await;
+async fn backup_that_is_interrupted_anywhere_damages_nothing_and_resumes() {
+    let (states, store) = history(false).await;
     let mut incomplete = 0;
     for is_full in [false, true] {
         // Smaller segments give a full backup more points of interruption.
@@ -169,8 +191,12 @@ async fn backup_that_is_interrupted_anywhere_damages_nothing() {
             let (intact, store) = (intact_backups(&store, &states).await, store.fork());
             assert!(intact.starts_with(&[0, 1, 2, 3]) && (!is_done || intact.contains(&4)), "{intact:?}");
             let is_incomplete = |error: anyhow::Error| error.to_string().contains("is incomplete");
-            incomplete += usize::from(read(&store.repository(), id(4)).await.is_err_and(is_incomplete));
-            back_up(&store.repository(), &states[5], 5, false).await.unwrap();
+            if read(&store.repository(), id(4)).await.is_err_and(is_incomplete) {
+                let resumed = store.fork().repository();
+                resume(&resumed, &states[4], 4, Part::ALL).await.unwrap();
+                assert_eq!(read(&resumed, id(4)).await.unwrap(), states[4].records());
+                incomplete += 1;
+            }
             check_cleanup(&store, &states).await;
         }
     }
@@ -179,8 +205,8 @@ async fn backup_that_is_interrupted_anywhere_damages_nothing() {
 
 #[tokio::test]
 async fn prune_that_is_interrupted_anywhere_damages_nothing() {
-    let (states, store) = history().await;
-    for (store, is_done) in with_each_fault(&store, async |repository| prune(repository, 1, 0).await.is_ok()).await {
+    let (states, store) = history(false).await;
+    for (store, is_done) in with_each_fault(&store, async |repository| prune(repository, 1).await.is_ok()).await {
         let intact = intact_backups(&store, &states).await;
         assert!(intact.ends_with(&[3]) && (!is_done || intact.len() == 1), "{intact:?}");
         check_cleanup(&store, &states).await;
@@ -189,19 +215,20 @@ async fn prune_that_is_interrupted_anywhere_damages_nothing() {
 
 #[tokio::test]
 async fn concurrent_backups_and_prunes_leave_only_intact_backups() {
-    let (states, store) = history().await;
+    let (states, store) = history(false).await;
     let (mut lengths, mut withdrawn) = (BTreeSet::new(), 0);
     for seed in 0..1000 {
         let store = store.fork();
         store.state().pauses = Some(StdRng::seed_from_u64(seed));
         let repository = &store.repository();
-        // In some runs the prunes take the running backups for abandoned.
-        let age_ms = if seed % 4 == 0 { 2 * ABANDONED_MS } else { 0 };
-        let prune_twice = async || drop((prune(repository, 1, age_ms).await, prune(repository, 1, age_ms).await));
+        // In some runs the prunes take the first backup for abandoned.
+        let delay = if seed % 4 == 0 { MUCH_LATER } else { 0 };
+        let prune_twice = async || drop((prune(repository, 1).await, prune(repository, 1).await));
         // The full backup lets a prune delete the base of the incremental one.
-        let (first, second) = (back_up(repository, &states[4], 4, true), back_up(repository, &states[5], 5, false));
+        let (first, second) =
+            (back_up(repository, &states[4], 4, true), back_up(repository, &states[5], delay + 5, false));
         let (first, second, (), ()) = tokio::join!(first, second, prune_twice(), prune_twice());
-        assert!(intact_backups(&store, &states).await.contains(&5) && (age_ms > 0 || first.is_ok()), "seed {seed}");
+        assert!(intact_backups(&store, &states).await.contains(&5) && (delay > 0 || first.is_ok()), "seed {seed}");
         lengths.insert(second.unwrap().layers().count());
         withdrawn += usize::from(first.is_err());
     }
@@ -210,21 +237,21 @@ async fn concurrent_backups_and_prunes_leave_only_intact_backups() {
 
 #[tokio::test]
 async fn prune_keeps_young_backups_and_foreign_files_and_stops_at_a_damaged_manifest() {
-    let store = history().await.1;
+    let store = history(false).await.1;
     let repository = store.repository();
     let kept = async |newest, within_ms| {
-        plan(&repository, Retention { newest, within_ms }, id(4).started_ms).await.map(|plan| plan.kept)
+        plan(&repository, Retention { newest, within_ms }, &jobs()).await.map(|plan| plan.kept)
     };
-    assert_eq!(kept(1, 2500).await.unwrap(), [id(2), id(3)]);
+    assert_eq!(kept(1, 1500).await.unwrap(), [id(2), id(3)]);
     assert_eq!(kept(3, 1500).await.unwrap(), [id(1), id(2), id(3)]);
     assert_eq!(kept(9, 0).await.unwrap().len(), 4);
     for name in ["data/photos_2026/cat", "backups/notes", &id(2).manifest_file()] {
         store.state().files.insert(name.to_string(), "x".into());
     }
     let before = store.names();
-    assert!(prune(&repository, 2, 0).await.is_err());
+    assert!(prune(&repository, 2).await.is_err());
     assert_eq!(store.names(), before);
-    assert!(prune(&repository, 1, 0).await.unwrap() > 0);
+    assert!(prune(&repository, 1).await.unwrap() > 0);
     assert_eq!(store.names().iter().filter(|name| name.ends_with("cat") || name.ends_with("notes")).count(), 2);
 }
 

@@ -132,9 +132,7 @@ impl ClusterArgs {
     pub async fn client(&self, keyspace: &str, rack: Option<&str>) -> anyhow::Result<Client> {
         self.check_one_cluster().await?;
         let Connection { endpoint, client: shared, .. } = self.connection()?;
-        let connect_timeout = endpoint.connect_timeout.filter(|_| self.timeout_ms.is_none()).unwrap_or(self.timeout());
-        let builder = endpoint.builder(self.credential()?).keyspace(keyspace).connect_timeout(connect_timeout);
-        let builder = self.given_timeout().into_iter().fold(builder, ringkv::Builder::call_timeout);
+        let builder = self.client_builder()?.keyspace(keyspace);
         let builder = rack.into_iter().fold(builder, ringkv::Builder::rack);
         let client = match shared.get() {
             _ if rack.is_some() || self.timeout_ms.is_some() => builder.connect().await,
@@ -149,6 +147,14 @@ impl ClusterArgs {
             ringkv::ErrorKind::AccessDenied => error.into(),
             _ => anyhow!(endpoint.explain(&error)),
         })
+    }
+
+    /// Returns the settings of a client with connections of its own.
+    pub fn client_builder(&self) -> anyhow::Result<ringkv::Builder> {
+        let endpoint = &self.connection()?.endpoint;
+        let connect_timeout = endpoint.connect_timeout.filter(|_| self.timeout_ms.is_none()).unwrap_or(self.timeout());
+        let builder = endpoint.builder(self.credential()?).connect_timeout(connect_timeout);
+        Ok(self.given_timeout().into_iter().fold(builder, ringkv::Builder::call_timeout))
     }
 
     /// Fails if the seeds belong to different clusters. [`ClusterArgs::connect`] and [`ClusterArgs::client`] do so too.

@@ -176,7 +176,7 @@ enum Command {
     Verify(verify::VerifyArgs),
     #[command(flatten)]
     Scan(scan::ScanCommand),
-    /// Back up a running cluster to a directory or to S3, and restore a backup into a new cluster.
+    /// Back up a running cluster to a directory or to S3, and restore a whole cluster or one keyspace.
     #[command(after_long_help = backup::HELP)]
     Backup(Group<backup::BackupCommand>),
     /// Inspect the write-ahead log of a stopped node's store.
@@ -254,7 +254,8 @@ fn main() -> ExitCode {
     // The first pass refuses secrets, and handles the options that need no command.
     let _: Cli = ringkv_process::arguments::parse();
     let command = cli::parse(std::env::args_os().skip(1)).unwrap_or_else(|error| error.exit());
-    let runtime = match tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build() {
+    let threads = if let Command::Backup(group) = &command { group.command.threads() } else { 2 };
+    let runtime = match tokio::runtime::Builder::new_multi_thread().worker_threads(threads).enable_all().build() {
         Ok(runtime) => runtime,
         Err(error) => {
             errln!("kvctl: cannot start the async runtime: {error}");
@@ -419,6 +420,9 @@ mod tests {
             "moves --watch --wait",
             "status --keyspace a",
             "backup prune dir",
+            "backup create dir --part 1/2",
+            "backup create dir --no-snapshot --require-snapshot",
+            "backup restore dir --as copy",
             "backup prune dir --keep 0",
             "backup restore dir --backup yesterday",
             "wal dump",

@@ -49,6 +49,8 @@ pub struct PageRead {
     pub shard: ShardId,
     /// The stores that have returned the page already.
     pub except: Vec<StoreId>,
+    /// The only store to ask, which then fails as in an [inspection](EventualOp::Inspect).
+    pub only: Option<StoreId>,
     /// The page.
     pub request: PageRequest,
 }

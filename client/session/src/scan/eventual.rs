@@ -101,7 +101,12 @@ impl EventualScan {
                 limit: u16::try_from(self.spec.limit).ok().and_then(NonZeroU16::new),
                 owners_version: self.round.owners_version,
             };
-            return EventualStep::Read(Box::new(PageRead { shard, except: self.round.stores.clone(), request }));
+            return EventualStep::Read(Box::new(PageRead {
+                shard,
+                except: self.round.stores.clone(),
+                only: None,
+                request,
+            }));
         }
         let count = wanted.min(self.keys.len());
         let rows: Vec<Row> = self.keys.drain(..count).flatten().collect();

@@ -71,6 +71,7 @@ impl Session {
     pub(super) fn submit_eventual(&mut self, request: Box<EventualCall>, times: CallTimes) -> CallId {
         let route = match (&request.op, request.via) {
             (EventualOp::Inspect(store), _) => Route::Store(*store),
+            (EventualOp::Scan(read), _) if let Some(store) = read.only => Route::Store(store),
             (EventualOp::Scan(read), via) if via.is_none() || !read.except.is_empty() => {
                 Route::Others(read.except.clone())
             }

@@ -22,7 +22,7 @@ impl Directory {
         name: &str,
         job: impl FnOnce(&Path) -> io::Result<T> + Send + 'static,
     ) -> anyhow::Result<T> {
-        // The names of layers come from a manifest, which is not signed.
+        // The names of layers come from a manifest, which may be unauthenticated.
         if !Path::new(name).components().all(|part| matches!(part, Component::Normal(_))) {
             return Err(damaged(name, "is outside the location"));
         }

@@ -1,4 +1,4 @@
-//! Freezes format 1. The files in `tools/backup/tests/backup-format-1` must never change.
+//! Freezes the formats. The files in `tools/backup/tests` must never change.
 
 use std::collections::BTreeMap;
 
@@ -8,15 +8,15 @@ use ringkv_wire::eventual::EventualSetting;
 use ringkv_wire::ring::hash::Routing;
 use serde_json::Value;
 
-use super::harness::{Data, Store, back_up, id, read, settings};
+use super::harness::{Data, Store, back_up, id, prune, read, settings};
+use crate::layer::record::{Record, pack};
 use crate::location;
 use crate::manifest::{Gap, Settings};
-use crate::record::{Record, pack};
-use crate::repository::Repository;
+use crate::repository::{Key, Repository};
 
-const FIXTURE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/backup-format-1");
+const FIXTURES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/backup-format");
 
-/// Returns the cluster at the two backups of the fixture.
+/// Returns the cluster at the two backups of each fixture.
 fn states() -> [Data; 2] {
     let strong = |key: &'static str, value: &'static str, version, expiry_ms| Record {
         key: key.into(),
@@ -61,24 +61,47 @@ fn states() -> [Data; 2] {
     [first, second]
 }
 
-/// Returns a manifest as JSON, without the sizes, which depend on the release of the compressor.
+/// Returns a manifest as JSON, without the random names, and the sizes, which depend on the compressor's release.
 async fn manifest(repository: &Repository, number: u64) -> Value {
+    fn clear(value: &mut Value) {
+        if value.get("segments").is_some() {
+            (value["name"], value["bytes"]) = (Value::Null, Value::Null);
+        }
+        value.as_array_mut().into_iter().flatten().for_each(clear);
+        value.as_object_mut().into_iter().flat_map(|fields| fields.values_mut()).for_each(clear);
+    }
     let mut manifest: Value = repository.get_json(&id(number).manifest_file()).await.unwrap().unwrap();
     manifest["written_bytes"] = 0.into();
-    for keyspace in manifest["keyspaces"].as_array_mut().unwrap() {
-        keyspace["layers"].as_array_mut().unwrap().iter_mut().for_each(|layer| layer["bytes"] = 0.into());
-    }
+    clear(&mut manifest);
     manifest
 }
 
 #[tokio::test]
-async fn format_1_is_read_and_written_unchanged() {
-    let (frozen, fresh) = (location::open(FIXTURE, false).unwrap(), Store::default().repository());
-    for (number, data) in (0..).zip(states()) {
+async fn format_1_is_read_and_its_location_takes_new_backups() {
+    let (frozen, copy) = (location::open(&format!("{FIXTURES}-1"), false).unwrap(), Store::default().repository());
+    let layers = frozen.list("data").await.unwrap().into_iter().map(|layer| format!("data/{layer}/00000000"));
+    for name in layers.chain([0, 1].map(|number| id(number).manifest_file())) {
+        copy.put(&name, frozen.get(&name).await.unwrap().unwrap().into()).await.unwrap();
+    }
+    let [first, second] = states();
+    assert_eq!(read(&frozen, id(0)).await.unwrap(), first.records());
+    back_up(&copy, &first, 2, false).await.unwrap();
+    prune(&copy, 2).await.unwrap();
+    assert_eq!(read(&copy, id(1)).await.unwrap(), second.records());
+    assert_eq!(read(&copy, id(2)).await.unwrap(), first.records());
+}
+
+#[tokio::test]
+async fn encrypted_format_2_is_read_and_written_unchanged() {
+    let (mut frozen, fresh) = (location::open(&format!("{FIXTURES}-2"), false).unwrap(), Store::default().repository());
+    frozen.key = Key::new([7; 32]);
+    for (number, mut data) in (0..).zip(states()) {
+        data.shard_bits = 1;
+        data.keyspaces.truncate(2);
         assert_eq!(read(&frozen, id(number)).await.unwrap(), data.records());
         back_up(&fresh, &data, number, false).await.unwrap();
         assert_eq!(manifest(&fresh, number).await, manifest(&frozen, number).await);
     }
-    fresh.put(&id(2).manifest_file(), br#"{"format":2}"#.to_vec()).await.unwrap();
+    fresh.put(&id(2).manifest_file(), br#"{"format":3}"#.to_vec()).await.unwrap();
     assert!(fresh.find(None).await.unwrap_err().to_string().contains("use a newer kvctl"));
 }

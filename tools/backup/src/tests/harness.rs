@@ -1,33 +1,43 @@
 //! A cluster that is a map in memory, and a location that fails, pauses and counts.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use futures_util::stream::{self, BoxStream, StreamExt};
 use indicatif::ProgressBar;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
+use ringkv_wire::ids::ShardId;
 use ringkv_wire::ring::hash::Routing;
 
-use crate::create::{Source, create};
+use crate::Jobs;
+use crate::create::{self, Page, Part, Plan, Source, Unavailable, View, Written};
+use crate::layer::record::Record;
 use crate::layer::{Merge, verify};
 use crate::location::{Entry, Location, Reply};
-use crate::manifest::{BackupId, Gap, Manifest, Settings};
+use crate::manifest::{BackupId, FORMAT, Gap, Level, Manifest, Settings, Unit};
 use crate::prune::{self, Retention};
-use crate::record::Record;
-use crate::repository::Repository;
+use crate::repository::{Key, Repository};
 
 /// The keyspaces of a cluster, with their records.
 #[derive(Clone, Debug, Default)]
 pub struct Data {
     pub keyspaces: Vec<(Settings, BTreeMap<Bytes, Record>)>,
     pub gaps: Vec<Gap>,
-    unread: Option<Vec<Record>>,
+    /// The base-2 logarithm of the number of shards. The last byte of a key selects its shard.
+    pub shard_bits: u8,
+    /// The levels at which the first shard cannot be opened.
+    pub unavailable: Vec<Level>,
+    /// Whether the first shard's snapshot has other values, and is lost before the end of the last keyspace.
+    pub loses_snapshot: bool,
+    pub requires_snapshot: bool,
     version: u64,
 }
 
 pub fn settings(id: u32, name: &str) -> Settings {
-    Settings { id, name: name.into(), routing: Routing::HashTag, replicas: 3, watch_ms: None, eventual: None }
+    Settings { id, pool: 1, name: name.into(), routing: Routing::HashTag, replicas: 3, watch_ms: None, eventual: None }
 }
 
 impl Data {
@@ -64,26 +74,35 @@ fn name(key: usize) -> Bytes {
 }
 
 impl Source for Data {
-    fn describe(&self) -> (String, u8, Vec<Settings>) {
-        ("c1".repeat(16), 3, self.keyspaces.iter().map(|(settings, _)| settings.clone()).collect())
+    fn open<'a>(&'a self, unit: &'a Unit, level: Level) -> Reply<'a, Box<dyn View + 'a>> {
+        let shard = unit.shard.range_index() as u8;
+        Box::pin(async move {
+            anyhow::ensure!(shard > 0 || !self.unavailable.contains(&level), Unavailable(format!("no {level:?}")));
+            let is_lost = shard == 0 && level == Level::Snapshot && self.loses_snapshot;
+            Ok(Box::new(Shard { data: self, shard, is_lost }) as Box<dyn View>)
+        })
     }
 
-    async fn start(&mut self, keyspace: &Settings) -> anyhow::Result<()> {
-        let found = self.keyspaces.iter().find(|(settings, _)| settings == keyspace);
-        self.unread = found.map(|(_, records)| records.values().cloned().collect());
-        Ok(())
+    fn is_dropped(&self, _: u32) -> BoxFuture<'_, bool> {
+        Box::pin(async { false })
     }
+}
 
-    async fn next_page(&mut self) -> anyhow::Result<Option<Vec<Record>>> {
-        Ok(self.unread.take())
-    }
+struct Shard<'a> {
+    data: &'a Data,
+    shard: u8,
+    is_lost: bool,
+}
 
-    fn gaps(&self) -> Vec<Gap> {
-        self.gaps.clone()
-    }
-
-    async fn is_dropped(&mut self, _: &Settings) -> bool {
-        false
+impl View for Shard<'_> {
+    fn pages<'a>(&'a self, keyspace: &'a Settings) -> BoxStream<'a, anyhow::Result<Page>> {
+        let Shard { data, shard, is_lost } = *self;
+        let all = data.keyspaces.iter().filter(|it| it.0 == *keyspace).flat_map(|it| it.1.values().cloned());
+        let mut records = Vec::from_iter(all.filter(|it| it.key[it.key.len() - 1] % (1 << data.shard_bits) == shard));
+        records.iter_mut().filter(|_| is_lost).for_each(|record| record.value = Some("earlier".into()));
+        let loss = data.keyspaces.last().filter(|last| is_lost && last.0 == *keyspace);
+        let loss = loss.map(|_| Err(Unavailable("lost".into()).into()));
+        stream::iter([Ok((records, data.gaps.first().cloned()))].into_iter().chain(loss)).boxed()
     }
 }
 
@@ -103,8 +122,12 @@ pub struct State {
     pub requests: usize,
     pub written_bytes: usize,
     pub fault: Option<Fault>,
+    pub is_encrypted: bool,
     /// If set, each request first yields for a random time.
     pub pauses: Option<StdRng>,
+    /// The virtual time of the pauses, and the ends of those that are running.
+    now: u64,
+    pause_ends: BTreeSet<u64>,
 }
 
 #[derive(Clone, Debug, Default)]
@@ -119,13 +142,15 @@ impl Store {
 
     /// Returns a store with a copy of the files, and without faults.
     pub fn fork(&self) -> Store {
-        Store { state: Arc::new(Mutex::new(State { files: self.state().files.clone(), ..State::default() })) }
+        let State { ref files, is_encrypted, .. } = *self.state();
+        Store { state: Arc::new(Mutex::new(State { files: files.clone(), is_encrypted, ..State::default() })) }
     }
 
     /// Returns a repository whose segments hold about 8 records.
     pub fn repository(&self) -> Repository {
         let mut repository = Repository::new(Arc::new(self.clone()));
         repository.segment_bytes = 1000;
+        repository.key = Key::new([7; 32]).filter(|_| self.state().is_encrypted);
         repository
     }
 
@@ -137,8 +162,16 @@ impl Store {
         // Most pauses are short, and a few outlast a whole command.
         let pause =
             self.state().pauses.as_mut().map_or(0, |random| 1 << (random.random::<f64>().powi(5) * 12.0) as u32);
-        for _ in 0..pause {
+        let end = self.state().now + pause;
+        self.state().pause_ends.insert(end);
+        while self.state().now < end {
+            let before = self.state().now;
             tokio::task::yield_now().await;
+            // Once the other tasks have had a turn, the time skips to the next end of a pause.
+            let mut state = self.state();
+            if state.now == before {
+                state.now = state.pause_ends.pop_first().unwrap_or(end);
+            }
         }
         let (number, fault) = {
             let mut state = self.state();
@@ -182,25 +215,54 @@ pub fn id(number: u64) -> BackupId {
     BackupId { started_ms: 1_767_225_600_000 + number * 1000, random: 0xabcd_0000 + number as u32 }
 }
 
+pub fn jobs() -> Jobs {
+    Jobs { limit: 2, bar: ProgressBar::hidden() }
+}
+
+pub async fn begin(repository: &Repository, data: &Data, number: u64, is_full: bool) -> anyhow::Result<()> {
+    let units = (0..1 << data.shard_bits).map(|index| ShardId::new(1, index)).map(|shard| {
+        let (first, last) = shard.hash_range(data.shard_bits).into_inner();
+        Unit { shard, range: (first.0, last.0), level: Level::Snapshot, cause: None, slices: Vec::new() }
+    });
+    let draft = Manifest {
+        format: FORMAT,
+        cluster: "c1".repeat(16),
+        started_ms: id(number).started_ms,
+        default_replicas: 3,
+        keyspaces: data.keyspaces.iter().map(|(settings, _)| settings.clone()).collect(),
+        units: units.collect(),
+        ..Manifest::default()
+    };
+    repository.claim(&draft.cluster).await?;
+    let plan = Plan { draft, snapshot: None, requires_snapshot: data.requires_snapshot };
+    create::begin(repository, id(number), &plan, is_full).await
+}
+
+pub async fn resume(repository: &Repository, data: &Data, number: u64, part: Part) -> anyhow::Result<Written> {
+    let plan = create::read_plan(repository, id(number)).await?;
+    create::write(repository, (id(number), plan), Arc::new(data.clone()), (part, &jobs())).await
+}
+
 pub async fn back_up(repository: &Repository, data: &Data, number: u64, is_full: bool) -> anyhow::Result<Manifest> {
-    create(repository, &mut data.clone(), (id(number), is_full), &ProgressBar::hidden()).await
+    begin(repository, data, number, is_full).await?;
+    Ok(resume(repository, data, number, Part::ALL).await?.manifest.expect("no other part is left"))
 }
 
-/// Prunes all but the `newest` backups, `age_ms` after the first one began.
-pub async fn prune(repository: &Repository, newest: usize, age_ms: u64) -> anyhow::Result<u64> {
-    let plan = prune::plan(repository, Retention { newest, within_ms: 0 }, id(0).started_ms + age_ms).await?;
-    prune::prune(repository, &plan).await
+/// Prunes all but the `newest` backups.
+pub async fn prune(repository: &Repository, newest: usize) -> anyhow::Result<u64> {
+    prune::prune(repository, &prune::plan(repository, Retention { newest, within_ms: 0 }, &jobs()).await?).await
 }
 
-/// Verifies a backup, and returns its records.
+/// Verifies a backup, and returns its records in the order of [`Data::records`].
 pub async fn read(repository: &Repository, id: BackupId) -> anyhow::Result<Vec<Record>> {
     let ((_, manifest), mut records) = (repository.find(Some(id)).await?, Vec::new());
-    verify(repository, &manifest, &ProgressBar::hidden()).await?;
-    for keyspace in &manifest.keyspaces {
-        let mut merge = Merge::open(repository, &keyspace.layers).await?;
+    verify(repository, &manifest, &jobs()).await?;
+    for slice in manifest.slices() {
+        let mut merge = Merge::open(repository, &slice.layers).await?;
         while let Some(record) = merge.next().await? {
-            records.push(record);
+            records.push((slice.keyspace, record));
         }
     }
-    Ok(records)
+    records.sort_by(|a, b| (a.0, &a.1.key).cmp(&(b.0, &b.1.key)));
+    Ok(records.into_iter().map(|(_, record)| record).collect())
 }

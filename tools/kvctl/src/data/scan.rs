@@ -35,7 +35,8 @@ pub enum ScanCommand {
     Scan(ScanArgs),
     /// Write keys with their values and TTLs as JSON lines, which `import` reads.
     ///
-    /// The export is not a snapshot: it may or may not contain the writes that happen meanwhile.
+    /// A strong keyspace is read from a snapshot. If none can be taken, the command says so, and reads each shard at an
+    /// instant of its own.
     ///
     /// Exit code: 0 if the export is complete, 2 if it failed. A file is replaced only by a complete export.
     Export(export::ExportArgs),

@@ -1,7 +1,11 @@
-//! Backups and restores of real clusters. The unit tests of `kvctl` cover the backup files.
+//! Backups and restores of real clusters. The unit tests of `ringkv-backup` cover the backup files.
 
+mod accidents;
+mod consistency;
 mod failover;
+mod location;
 mod s3;
+mod scale;
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -118,8 +122,8 @@ fn check_eventual_ttls(cluster: &Cluster, dir: &Path) {
 
 #[test]
 fn killed_restore_resumes_and_the_cluster_then_grows_splits_and_restarts() {
-    const KEYS: i64 = 10_000;
-    let (old, dir) = (Cluster::founded(1, ""), tempfile::tempdir().unwrap());
+    const KEYS: i64 = 12_000;
+    let (old, dir) = (Cluster::founded(1, "--shards 1"), tempfile::tempdir().unwrap());
     let location = dir.path().display();
     let keys = || (0..KEYS).map(|key| (format!("{key:05}"), "value"));
     old.client().put_many(keys()).wait().unwrap();
@@ -129,16 +133,25 @@ fn killed_restore_resumes_and_the_cluster_then_grows_splits_and_restarts() {
     old.ok(&format!("backup create {location}"));
     drop(old);
 
-    let (mut new, restore) = (Cluster::founded(1, ""), format!("backup restore {location} --backup {first}"));
+    let (mut new, restore) = (Cluster::founded(1, ""), format!("backup restore {location} --backup {first} --jobs 1"));
     for keyspace in ["default", "likes"] {
         let mut running = new.command(&restore).stdout(Stdio::null()).spawn().unwrap();
         let progress =
             eventually(|| new.client_builder().keyspace(PROGRESS).connect_timeout(ONE_ATTEMPT).connect_blocking());
-        let state = || progress.get(format!("keyspace/{keyspace}")).wait().unwrap().map(|state| state.value);
-        wait_until("a batch is written", || state().is_some_and(|state| state.len() > 1));
+        let state = || {
+            let mut checkpoints = progress.scan(format!("slice/{keyspace}/")).map(|row| row.unwrap());
+            checkpoints.find(|row| row.value.starts_with(b"+"))
+        };
+        wait_until("a batch is written", || state().is_some_and(|row| row.value.len() > 1));
+        // Some counters must be written after the checkpoint, so that a blind repetition would add them twice.
+        if let Ok(likes) = progress.counter(keyspace).wait() {
+            wait_until("the next batch has begun", || {
+                likes.scan(ringkv::KeyRange::all()).count().wait().unwrap_or(0) > 4096
+            });
+        }
         running.kill().unwrap();
         running.wait().unwrap();
-        assert!(state().unwrap().starts_with(b"+"), "the keyspace was finished before the kill");
+        assert!(state().is_some(), "the keyspace was finished before the kill");
         // This saves the wait for the lock's TTL.
         progress.delete("lock").wait().unwrap();
     }
@@ -202,24 +215,38 @@ fn eventual_backup_merges_owners_that_differ_and_follows_moves() {
 }
 
 #[test]
-fn secured_backup_needs_the_right_to_read_and_keeps_the_largest_key_and_value() {
+fn secured_backup_needs_the_right_to_read_and_keeps_tokens_and_the_largest_key_and_value() {
     let (mut old, dir) = (Cluster::secured(1, |address| address), tempfile::tempdir().unwrap());
     let [create, restore] = ["create", "restore"].map(|command| format!("backup {command} {}", dir.path().display()));
     let (key, value) = (vec![0xff; 65_535], vec![7; 16 << 20]);
     old.client().put(key.clone(), value.clone()).wait().unwrap();
     fill_counters(&old, "likes", 3);
     let [strong, eventual, all] = ["read:default", "read:likes", "read"].map(|grant| create_token(&old, grant));
-    for (token, unreadable) in [(strong, "keyspace likes"), (eventual, "keyspace default")] {
-        old.credential = Some(token);
-        old.fails(&create, 2, &["the backup failed", unreadable]);
+    let admin = old.credential.take();
+    for token in [&strong, &eventual] {
+        old.credential = Some(token.clone());
+        old.fails(&create, 9, &["the backup failed", "grant"]);
     }
+    old.credential = Some(strong);
+    old.fails("export", 9, &["--live"]);
+    old.ok("export --live --prefix none");
     old.credential = Some(all);
     assert_eq!(old.json(&create)["keys"], 4);
 
-    let new = Cluster::secured(1, |address| address);
-    new.ok(&restore);
+    let (mut new, restore) = (Cluster::secured(1, |address| address), format!("{restore} --tokens"));
+    new.fails(&restore, 1, &["has no tokens"]);
+    old.credential = admin;
+    old.ok(&create);
+    new.fails(&restore, 0, &["token admin is not restored"]);
     assert!(new.client().get(key).wait().unwrap().unwrap().value == value);
     check_counters(&new, "likes", 3);
+
+    // The new cluster has another CA, so the old token needs the pins of a new credential.
+    let [pins, token] = [new.credential.as_ref().unwrap(), &eventual].map(|path| fs::read_to_string(path).unwrap());
+    fs::write(&eventual, [pins.rsplit_once('.').unwrap().0, token.rsplit_once('.').unwrap().1].join(".")).unwrap();
+    new.credential = Some(eventual);
+    assert_eq!(new.ok("get 2 --keyspace likes").trim(), "2");
+    new.fails("get 2", 9, &[]);
 }
 
 /// Creates a token with one grant, and returns its credential file.

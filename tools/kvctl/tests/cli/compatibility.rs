@@ -40,7 +40,6 @@ fn old_backup_verifies_and_restores() {
     let old = unpack();
     let backup = expected(&old, "backup");
     assert_eq!(column(&backup["keyspaces"], "layers"), [2; 6], "the backup is incremental");
-    // Without the ID, kvctl would refuse the backup on a machine whose clock is before its date.
     let selection = format!("{} --backup {}", old.path("backup"), backup["id"].as_str().unwrap());
     assert_includes(&old.json(&format!("backup verify {selection}")), &backup, &[]);
 

@@ -9,8 +9,11 @@ use anyhow::Context;
 use bytesize::ByteSize;
 use clap::Args;
 use indicatif::ProgressBar;
+use ringkv::ReadLevel;
 use ringkv::scan::Scan;
+use ringkv_backup::cluster::pin_for_export;
 use ringkv_backup::line::Line;
+use ringkv_backup::manifest::Level;
 use ringkv_process::errln;
 use serde_json::json;
 
@@ -23,6 +26,10 @@ pub struct ExportArgs {
     /// The file to write; `-` is standard output.
     #[arg(default_value = "-")]
     file: PathBuf,
+    /// Read the live data without a snapshot, which needs only the right to read the keyspace. So does any --level
+    /// but the default.
+    #[arg(long)]
+    live: bool,
     #[command(flatten)]
     pub(super) range: RangeArgs,
 }
@@ -34,7 +41,20 @@ struct Totals {
 }
 
 pub async fn run(args: ExportArgs) -> anyhow::Result<ExitCode> {
-    let (scan, cluster) = (args.range.start_scan().await?, &args.range.target.cluster);
+    let range = &args.range;
+    let pinned = match args.live || range.level != ReadLevel::default() {
+        true => None,
+        false => pin_for_export(&range.target.connect().await?, range.target.name()?).await?,
+    };
+    let Some((snapshot, level)) = pinned else { return write(&args, range.start_scan().await?, Level::Scan).await };
+    let scan = snapshot.scan(range.bounds.range());
+    let written = write(&args, range.configure(scan), level).await;
+    let _ends_with_its_lease = snapshot.release().await;
+    written
+}
+
+async fn write(args: &ExportArgs, scan: Scan, level: Level) -> anyhow::Result<ExitCode> {
+    let cluster = &args.range.target.cluster;
     // The file behind a symbolic link is replaced, unless the link names an open descriptor, as /dev/stdout does.
     let is_descriptor = ["/dev/stdout", "/dev/stderr", "/dev/fd", "/proc"].iter().any(|dir| args.file.starts_with(dir));
     let path = fs::canonicalize(&args.file).ok().filter(|_| !is_descriptor).unwrap_or_else(|| args.file.clone());
@@ -58,7 +78,7 @@ pub async fn run(args: ExportArgs) -> anyhow::Result<ExitCode> {
     }
     let name = if is_stdout { "standard output".to_owned() } else { args.file.display().to_string() };
     let Totals { keys, bytes } = exported.with_context(|| format!("cannot complete the export to {name}"))?;
-    let json = json!({ "keys": keys, "bytes": bytes });
+    let json = json!({ "keys": keys, "bytes": bytes, "level": level });
     let text = format!("exported {} with {}", count(keys, "key"), ByteSize(bytes));
     // Any target but a regular file may be standard output, which must have only the lines.
     match (is_file && !is_stdout, cluster.json) {

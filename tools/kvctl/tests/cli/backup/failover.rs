@@ -1,7 +1,5 @@
 //! A backup of three nodes under load, with a split and a killed node, restored into five nodes.
 
-use std::path::{Path, PathBuf};
-use std::process::{Command, Output, Stdio};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
 use std::time::{Duration, Instant};
 
@@ -18,6 +16,7 @@ use ringkv_testbed::{TIMEOUT, wait_until};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
+use super::location::{Location, parse};
 use super::s3::{ACCESS_KEY, Minio, SECRET_KEY};
 use super::{check_counters, fill_counters};
 use crate::harness::{Cluster, column};
@@ -55,32 +54,6 @@ impl Size {
     }
 }
 
-/// A backup location, with the folder in which its files appear.
-struct Location {
-    url: String,
-    dir: PathBuf,
-    environment: Vec<(&'static str, String)>,
-}
-
-impl Location {
-    fn command(&self, cluster: &Cluster, line: &str) -> Command {
-        let mut command = cluster.command(&format!("backup {line} {} --json", self.url));
-        command.envs(self.environment.clone()).stdout(Stdio::piped()).stderr(Stdio::piped());
-        command
-    }
-
-    #[track_caller]
-    fn json(&self, cluster: &Cluster, line: &str) -> Value {
-        parse(self.command(cluster, line).output().unwrap(), 0)
-    }
-}
-
-#[track_caller]
-fn parse(output: Output, code: i32) -> Value {
-    assert_eq!(output.status.code(), Some(code), "{}", String::from_utf8_lossy(&output.stderr));
-    serde_json::from_slice(&output.stdout).unwrap()
-}
-
 /// What the old cluster has issued after the backup.
 struct Issued {
     version: u64,
@@ -115,7 +88,7 @@ fn fill(cluster: &Cluster, size: Size) {
 
 /// Pauses a backup after its first segment, splits a shard, drops keyspaces, kills a node, and resumes the backup.
 fn back_up_with_faults(cluster: &mut Cluster, location: &Location) -> Value {
-    let (backup, start) = (location.command(cluster, "create").spawn().unwrap(), Instant::now());
+    let (backup, start) = (location.command(cluster, "create --jobs 1").spawn().unwrap(), Instant::now());
     while !location.dir.join("data").exists() {
         assert!(start.elapsed() < TIMEOUT, "the backup has written nothing");
         std::thread::sleep(Duration::from_millis(1));
@@ -217,6 +190,8 @@ fn back_up_and_restore(size: Size, location: &Location) {
 }
 
 fn check_increment_and_prune(cluster: &Cluster, size: Size, location: &Location) {
+    location.exits(cluster, "create", 1);
+    location.json(cluster, "adopt");
     let first = location.json(cluster, "create");
     size.write(
         &cluster.client(),
@@ -234,15 +209,12 @@ fn check_increment_and_prune(cluster: &Cluster, size: Size, location: &Location)
 
 fn from_directory(size: Size) {
     let parent = tempfile::tempdir().unwrap();
-    let dir = parent.path().join("new");
-    back_up_and_restore(size, &Location { url: dir.display().to_string(), dir, environment: Vec::new() });
+    back_up_and_restore(size, &Location::under(parent.path()));
 }
 
 fn from_s3(size: Size) {
     let Some(minio) = Minio::start() else { return };
-    let (url, dir) = ("s3://bucket/a/b".to_owned(), minio.bucket_dir().join(Path::new("a/b")));
-    let (location, no_cluster) = (Location { url, dir, environment: minio.environment() }, Cluster::new(1, 1));
-    wait_until("MinIO serves", || location.command(&no_cluster, "list").output().unwrap().status.success());
+    let (location, no_cluster) = (Location::on(&minio), Cluster::new(1, 1));
     for wrong in ["AWS_SECRET_ACCESS_KEY", "AWS_ACCESS_KEY_ID", "AWS_SESSION_TOKEN"] {
         for value in ["hunter2", "hunter2\n"] {
             let output = location.command(&no_cluster, "list").env(wrong, value).output().unwrap();

@@ -4,15 +4,11 @@ use std::fs;
 
 use ringkv_testbed::wait_until;
 
-use crate::harness::{Cluster, column};
+use crate::harness::{Cluster, column, libfaketime};
 
 /// Returns a cluster that has kept a key with a TTL through jumps and restarts, and whose clocks are a year ahead.
 fn jumped(is_secured: bool) -> Option<Cluster> {
-    let library = format!("/usr/lib/{}-linux-gnu/faketime/libfaketimeMT.so.1", std::env::consts::ARCH);
-    if !fs::exists(&library).unwrap_or(false) {
-        ringkv_testbed::skip("this test needs libfaketime");
-        return None;
-    }
+    let library = libfaketime()?;
     let mut cluster = Cluster::new(3, 1);
     let (file, next) = (cluster.path("offset"), cluster.path("next"));
     let set_offset = |text| fs::write(&next, text).and_then(|()| fs::rename(&next, &file)).expect("writable");

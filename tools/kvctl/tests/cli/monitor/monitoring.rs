@@ -22,6 +22,7 @@ fn prometheus_serves_the_dashboard_and_fires_the_alert_of_a_killed_node() {
     check_guide(&metrics);
     let Some(server) = server else { return };
 
+    cluster.ok(&format!("backup create {}", cluster.path("backups")));
     cluster.ok("keyspace create cache --mode eventual --resolve lww --shards 2");
     promtool("check metrics", &metrics);
     promtool("check config prometheus.yml", "");

@@ -8,6 +8,8 @@ use crate::repository::hex;
 
 /// The value length of a deletion.
 const DELETED: u32 = u32::MAX;
+/// A delta stores an expiry again if it has moved by more than this, ms.
+const EXPIRY_ERROR_MS: u64 = 2_000;
 /// In an eventual keyspace, a record's key starts with the key's ring position, because replicas store keys so.
 pub const POSITION_BYTES: usize = 4;
 
@@ -20,7 +22,7 @@ pub struct Record {
     pub value: Option<Bytes>,
     /// The version in the old cluster. An eventual key has its stored expiry here, or 0, so a delta sees a new TTL.
     pub version: u64,
-    /// The time at which the key expires in Unix ms, or 0 if it has no TTL.
+    /// The cluster's time at which the key expires in Unix ms, or 0 if it has no TTL.
     pub expiry_ms: u64,
 }
 
@@ -30,9 +32,11 @@ impl Record {
     }
 
     /// Returns whether both records of a key stem from the same write. Their expiries may differ slightly, because each
-    /// scan measures them anew. A change of a TTL always changes the version.
+    /// backup converts them from log time anew. A change of a TTL always changes the version.
     pub fn is_same_write(&self, other: &Record) -> bool {
-        self.version == other.version && self.value == other.value
+        self.version == other.version
+            && self.value == other.value
+            && self.expiry_ms.abs_diff(other.expiry_ms) <= EXPIRY_ERROR_MS
     }
 
     /// Returns the size of the key and the value.
@@ -86,7 +90,7 @@ pub fn unpack(mut list: Bytes) -> Option<Vec<Bytes>> {
     Some(values)
 }
 
-/// Computes the [`Content`] of a keyspace from its records.
+/// Computes the [`Content`] of a slice from its records.
 pub(crate) struct Summary {
     content: Content,
     digest: digest::Context,

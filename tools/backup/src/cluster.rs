@@ -1,0 +1,249 @@
+//! Backs up a running cluster: [`Cluster::begin_backup`] fixes a plan, and [`Cluster::write_backup`] carries it out.
+
+mod eventual;
+mod pins;
+mod source;
+
+pub use pins::pin_for_export;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::Context;
+use ringkv::Client;
+use ringkv::internal::{ClientExt, SnapshotExt};
+use ringkv::snapshot::Snapshot;
+use ringkv_admin::{Admin, AdminError, ClusterClock, ClusterMap};
+use ringkv_process::errln;
+use ringkv_wire::access::{Right, TokenInfo};
+use ringkv_wire::msg::admin::{Command, SettingsChange};
+use ringkv_wire::ring::topology::{DEFAULT_POOL, KeyspaceInfo};
+
+use crate::create::{self, Part, Plan, Unavailable, Written};
+use crate::manifest::{BackupId, FORMAT, Level, Manifest, Settings, Unit};
+use crate::repository::{Damaged, Repository};
+use crate::restore::{PROGRESS, restored_keyspace};
+use crate::{Jobs, Work, refused};
+use source::ClusterSource;
+
+/// [`Cluster::resumable_backup`] passes over an older backup, so that a daily job does not finish yesterday's, ms.
+const RESUME_AGE_MS_MAX: u64 = 12 * 3_600_000;
+
+/// Whether a backup reads from a snapshot.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum SnapshotUse {
+    /// The backup fails without a snapshot.
+    Required,
+    /// The backup falls back to lower [levels](Level).
+    Preferred,
+    /// The backup starts at [`Level::Shard`], and pauses no write.
+    Never,
+}
+
+/// A running cluster.
+pub struct Cluster {
+    pub(crate) admin: Admin,
+    pub(crate) clock: ClusterClock,
+    builder: ringkv::Builder,
+    /// The time for which a backup waits for a shard. It tries to take its snapshot for half as long. Default: 120 s.
+    pub wait: Duration,
+}
+
+impl Cluster {
+    /// Fetches the cluster's time and its newest map. The clients of `builder` must reach the cluster of `admin`.
+    pub async fn new(mut admin: Admin, builder: ringkv::Builder) -> anyhow::Result<Cluster> {
+        Ok(Cluster { clock: admin.synchronize().await?, admin, builder, wait: Duration::from_secs(120) })
+    }
+
+    pub(crate) async fn client(&self, keyspace: &str) -> anyhow::Result<Client> {
+        let client = self.builder.clone().keyspace(keyspace).connect().await?;
+        anyhow::ensure!(client.map().await?.cluster == self.admin.map.cluster, "the seeds lead to another cluster now");
+        Ok(client)
+    }
+
+    /// Returns a client of any keyspace, or `None` if the cluster has no keyspace.
+    async fn any_client(&self) -> anyhow::Result<Option<Client>> {
+        let Some(keyspace) = self.admin.map.keyspaces.first() else { return Ok(None) };
+        self.client(&keyspace.name).await.map(Some)
+    }
+
+    fn check_not_restoring(&self) -> anyhow::Result<()> {
+        let refusal = |_| Err(refused("the cluster has an unfinished restore; finish it with `kvctl backup restore`"));
+        self.admin.map.keyspace(PROGRESS).map_or(Ok(()), refusal)
+    }
+
+    /// Makes this cluster the owner of a location, and returns the ID of the previous owner.
+    ///
+    /// # Errors
+    /// Unless `is_forced`, refuses a cluster that was neither restored nor recovered. Its backups would displace those
+    /// that hold the data.
+    pub async fn adopt(&self, repository: &Repository, is_forced: bool) -> anyhow::Result<Option<String>> {
+        self.check_not_restoring()?;
+        let (map, previous) = (&self.admin.map, repository.owner().await?);
+        if map.first_index == 0 && !is_forced && previous.as_ref().is_some_and(|id| *id != map.cluster.to_string()) {
+            return Err(refused(
+                "this cluster was neither restored nor recovered, and its prunes would delete the other cluster's \
+                 backups; restore one of them first, or pass --force",
+            ));
+        }
+        repository.set_owner(&map.cluster.to_string()).await.map(|()| previous)
+    }
+
+    /// Returns the location's newest backup, if it is of this cluster, unfinished, and less than 12 hours old. If
+    /// `usage` requires a snapshot, that backup must do so too.
+    pub async fn resumable_backup(
+        &self,
+        repository: &Repository,
+        usage: SnapshotUse,
+    ) -> anyhow::Result<Option<BackupId>> {
+        let Some(id) = repository.catalog().await?.unfinished() else { return Ok(None) };
+        let fits = |Plan { draft, requires_snapshot, .. }: &Plan| {
+            (*requires_snapshot || usage != SnapshotUse::Required)
+                && draft.cluster == self.admin.map.cluster.to_string()
+                && draft.started_ms.abs_diff(self.clock.now_ms()) < RESUME_AGE_MS_MAX
+        };
+        match repository.get_json(&id.pending_file()).await {
+            Err(error) if error.is::<Damaged>() => Ok(None),
+            plan => Ok(plan?.filter(fits).map(|_| id)),
+        }
+    }
+
+    /// Takes the snapshot of a new backup, and stores its plan. Unless `is_full`, it builds on the newest backup. The
+    /// nodes keep the snapshot until the backup ends, or no process has worked on it for an hour.
+    ///
+    /// # Errors
+    /// Refuses a location of another cluster or another key, before it pauses any write.
+    pub async fn begin_backup(
+        &self,
+        repository: &Repository,
+        usage: SnapshotUse,
+        is_full: bool,
+    ) -> anyhow::Result<BackupId> {
+        self.check_not_restoring()?;
+        if self.own_token().is_some_and(|token| !token.allows(Right::Read, None)) {
+            return Err(AdminError::Denied("a backup needs the grant read on the whole cluster".into()).into());
+        }
+        let mut draft = describe(&self.admin.map, self.clock.now_ms());
+        repository.claim(&draft.cluster).await?;
+        let id = repository.catalog().await?.next_id(draft.started_ms);
+        if self.own_token().is_some_and(|token| token.allows(Right::Admin, None)) {
+            draft.tokens =
+                self.admin.tokens().await.inspect_err(|it| errln!("kvctl: the backup has no tokens: {it}")).ok();
+        }
+        let (snapshot, cause) = match self.any_client().await?.filter(|_| usage != SnapshotUse::Never) {
+            Some(client) => pins::take_snapshot(&client, &draft.keyspaces, usage, self.wait / 2).await?,
+            None => (None, Some("no snapshot was requested".to_owned())),
+        };
+        let handle = snapshot.as_ref().map(|snapshot| snapshot.handle().to_string());
+        draft.units = units(&self.admin.map, &draft.keyspaces, snapshot.as_ref(), cause);
+        let plan = Plan { draft, snapshot: handle, requires_snapshot: usage == SnapshotUse::Required };
+        let begun = create::begin(repository, id, &plan, is_full).await;
+        match snapshot {
+            Some(snapshot) if begun.is_ok() => snapshot.keep_on_drop(),
+            Some(snapshot) => drop(snapshot.release().await),
+            None => {}
+        }
+        begun.map(|()| id)
+    }
+
+    /// Writes the remaining units of `part` of the backup `id`. The process that finds all units finished writes the
+    /// manifest, and records a backup that is not degraded in the cluster.
+    ///
+    /// # Errors
+    /// After an error, another call resumes the backup. A backup that has lost its required snapshot is given up.
+    pub fn write_backup<'a>(
+        &'a self,
+        repository: &'a Repository,
+        id: BackupId,
+        part: Part,
+        jobs: &'a Jobs,
+    ) -> Work<'a, Written> {
+        Box::pin(async move {
+            let cluster = self.admin.map.cluster.to_string();
+            repository.claim(&cluster).await?;
+            let plan = create::read_plan(repository, id).await;
+            if let manifest @ Some(_) = repository.manifest(id).await? {
+                return Ok(Written { units: 0, manifest });
+            }
+            let plan = plan?;
+            if plan.draft.cluster != cluster {
+                return Err(refused(format!("backup {id} is of another cluster; run a new backup")));
+            }
+            let (source, is_required) = (Arc::new(ClusterSource::new(self, &plan).await?), plan.requires_snapshot);
+            let written = match create::write(repository, (id, plan), source.clone(), (part, jobs)).await {
+                Err(error) if is_required && error.is::<Unavailable>() => {
+                    source.close(true).await;
+                    repository.delete(&id.pending_file()).await?;
+                    return Err(error.context("the required snapshot cannot be read, so run a new backup"));
+                }
+                written => written,
+            };
+            source.close(written.as_ref().is_ok_and(|written| written.manifest.is_some())).await;
+            let written = written.with_context(|| format!("`--backup {id}` resumes it"))?;
+            if written.manifest.as_ref().is_some_and(|manifest| !manifest.is_degraded()) {
+                match self.admin.apply(Command::RecordBackup).await {
+                    Ok(_) | Err(AdminError::Refused(_)) => {}
+                    Err(error) => {
+                        errln!("kvctl: the backup is complete, but the cluster may not know its age: {error}")
+                    }
+                }
+            }
+            Ok(written)
+        })
+    }
+
+    /// Returns the token of the credential, in a secured cluster.
+    fn own_token(&self) -> Option<&TokenInfo> {
+        self.admin.map.security.as_ref()?.tokens.first()
+    }
+}
+
+/// Returns the manifest of `map`, without units and tokens.
+fn describe(map: &ClusterMap, started_ms: u64) -> Manifest {
+    let replicas = |pool| map.pool(pool).map_or(1, |pool| pool.replicas);
+    for name in map.keyspaces.iter().filter_map(|info| restored_keyspace(&info.name)) {
+        errln!("kvctl: the restore of keyspace {name} is unfinished, so the backup has only its present keys");
+    }
+    let settings = |info: &KeyspaceInfo| Settings {
+        id: info.id.0,
+        pool: info.pool,
+        name: info.name.clone(),
+        routing: info.routing,
+        replicas: replicas(info.pool),
+        watch_ms: info.watch.map(|watch| watch.retention_ms),
+        eventual: info.eventual,
+    };
+    Manifest {
+        format: FORMAT,
+        cluster: map.cluster.to_string(),
+        started_ms,
+        settings: SettingsChange {
+            replace_after_ms: Some(map.settings.replace_after_ms),
+            move_bytes_per_s: Some(map.settings.move_bytes_per_s),
+            paused: Some(map.settings.paused),
+            auto_split: Some(map.settings.auto_split),
+            split_bytes: Some(map.settings.split_bytes),
+        },
+        default_replicas: replicas(DEFAULT_POOL),
+        keyspaces: map.keyspaces.iter().filter(|info| restored_keyspace(&info.name).is_none()).map(settings).collect(),
+        ..Manifest::default()
+    }
+}
+
+/// Returns a unit for each shard. `cause` tells why `snapshot` lacks a strong pool.
+fn units(map: &ClusterMap, keyspaces: &[Settings], snapshot: Option<&Snapshot>, cause: Option<String>) -> Vec<Unit> {
+    let unit = |shard, level| {
+        let (range, cause) = (map.hash_range(shard), cause.clone().filter(|_| level == Level::Shard));
+        Unit { shard, range: (range.start().0, range.end().0), level, cause, slices: Vec::new() }
+    };
+    // A split may lie between the map and the snapshot, so the snapshot names its own shards.
+    let pinned = snapshot.map_or(&[][..], |snapshot| &snapshot.handle().shards);
+    let mut units = Vec::from_iter(pinned.iter().map(|pin| unit(pin.shard, Level::Snapshot)));
+    for pool in &map.pools {
+        if keyspaces.iter().any(|it| it.pool == pool.id) && pinned.iter().all(|pin| pin.shard.pool() != pool.id) {
+            let level = if pool.eventual.is_some() { Level::Eventual } else { Level::Shard };
+            units.extend(map.serving_shards().filter(|it| it.id.pool() == pool.id).map(|it| unit(it.id, level)));
+        }
+    }
+    units
+}

@@ -1,0 +1,133 @@
+//! The JSON files of a location: its owner, and the manifests and pending files of its backups.
+
+use std::collections::BTreeSet;
+
+use anyhow::{Context, anyhow, bail};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+
+use super::{Damaged, Repository, damaged};
+use crate::manifest::{BACKUPS, BackupId, FORMAT, Manifest, format_1};
+use crate::refused;
+
+/// The file that names the only cluster which may add backups.
+const OWNER: &str = "backups/owner";
+
+#[derive(Serialize, Deserialize)]
+struct Owner {
+    cluster: String,
+}
+
+/// The backups of a location, the oldest first.
+#[derive(Debug, PartialEq, Eq)]
+pub struct Catalog {
+    /// The backups that have a manifest.
+    pub complete: BTreeSet<BackupId>,
+    /// The backups that are running or were interrupted. One that has just ended is complete too.
+    pub pending: BTreeSet<BackupId>,
+}
+
+impl Catalog {
+    /// Returns the ID of a backup that begins at `now_ms`. It sorts last even if an earlier clock was ahead.
+    pub fn next_id(&self, now_ms: u64) -> BackupId {
+        let newest = self.complete.last().max(self.pending.last());
+        BackupId { started_ms: newest.map_or(0, |id| id.started_ms + 1).max(now_ms), random: rand::random() }
+    }
+
+    /// Returns the newest backup, if it has no manifest yet.
+    pub fn unfinished(&self) -> Option<BackupId> {
+        self.pending.last().filter(|&id| Some(id) > self.complete.last()).copied()
+    }
+}
+
+impl Repository {
+    /// Lists the backups.
+    pub async fn catalog(&self) -> anyhow::Result<Catalog> {
+        let names = self.list(BACKUPS).await?;
+        let ids = |suffix| names.iter().filter_map(|name| name.strip_suffix(suffix)?.parse().ok()).collect();
+        Ok(Catalog { complete: ids(".manifest"), pending: ids(".pending") })
+    }
+
+    /// Returns the manifest of `id`, or else of the newest backup.
+    pub async fn find(&self, id: Option<BackupId>) -> anyhow::Result<(BackupId, Manifest)> {
+        let catalog = self.catalog().await?;
+        let id = id.or(catalog.complete.last().copied());
+        let id = id.context("the location has no complete backup; check it with `kvctl backup list`")?;
+        match self.manifest(id).await? {
+            Some(manifest) => Ok((id, manifest)),
+            None if catalog.pending.contains(&id) => {
+                Err(damaged(&id.to_string(), "is incomplete: it is still running, or was interrupted"))
+            }
+            None => Err(anyhow!("the location has no backup {id}; `kvctl backup list` shows its backups")),
+        }
+    }
+
+    /// Returns the manifest of `id`, or `None` if it has none.
+    pub async fn manifest(&self, id: BackupId) -> anyhow::Result<Option<Manifest>> {
+        let name = &id.manifest_file();
+        let Some(body) = self.get(name).await? else { return Ok(None) };
+        let manifest = match format_of(name, &body)? {
+            1 => parse::<format_1::Manifest>(name, &body)?.upgrade(id),
+            _ => parse(name, &body)?,
+        };
+        if manifest.is_valid() { Ok(Some(manifest)) } else { Err(damaged(name, "lists invalid units or layers")) }
+    }
+
+    /// Returns the ID of the cluster that owns the location, or `None` for an unused location. Without an intact owner
+    /// file, as in format 1, that is the cluster of the newest intact manifest.
+    ///
+    /// # Errors
+    /// [`Damaged`] if none of these files can be read, which usually means that the key is wrong.
+    pub async fn owner(&self) -> anyhow::Result<Option<String>> {
+        let manifests = self.catalog().await?.complete.into_iter().rev().map(BackupId::manifest_file);
+        let mut damage = None;
+        for name in [OWNER.to_owned()].into_iter().chain(manifests) {
+            match self.get_json(&name).await {
+                Ok(Some(Owner { cluster })) => return Ok(Some(cluster)),
+                Err(error) if !error.is::<Damaged>() => return Err(error),
+                other => damage = damage.or(other.err()),
+            }
+        }
+        damage.map_or(Ok(None), Err)
+    }
+
+    pub(crate) async fn set_owner(&self, cluster: &str) -> anyhow::Result<()> {
+        self.put_json(OWNER, &Owner { cluster: cluster.to_owned() }).await
+    }
+
+    /// Makes `cluster` the owner of an unused location, and refuses one that another cluster owns.
+    pub(crate) async fn claim(&self, cluster: &str) -> anyhow::Result<()> {
+        match self.owner().await? {
+            None => self.set_owner(cluster).await,
+            Some(owner) if owner == cluster => Ok(()),
+            Some(owner) => Err(refused(format!(
+                "the location belongs to cluster {owner}, but this is cluster {cluster}; use another location, or run \
+                 `kvctl backup adopt` once this cluster is restored or recovered"
+            ))),
+        }
+    }
+
+    pub(crate) async fn put_json(&self, name: &str, content: &impl Serialize) -> anyhow::Result<()> {
+        self.put(name, serde_json::to_vec(content)?).await.map(drop)
+    }
+
+    pub(crate) async fn get_json<T: DeserializeOwned>(&self, name: &str) -> anyhow::Result<Option<T>> {
+        self.get(name).await?.map(|body| format_of(name, &body).and_then(|_| parse(name, &body))).transpose()
+    }
+}
+
+fn parse<T: DeserializeOwned>(name: &str, body: &[u8]) -> anyhow::Result<T> {
+    serde_json::from_slice(body).map_err(|error| damaged(name, format_args!("is malformed: {error}")))
+}
+
+/// Returns the format of a JSON file, and refuses a later one. Only manifests and pending files state theirs.
+fn format_of(name: &str, body: &[u8]) -> anyhow::Result<u32> {
+    #[derive(Deserialize)]
+    struct Header {
+        format: Option<u32>,
+    }
+    match parse::<Header>(name, body)?.format.unwrap_or(FORMAT) {
+        format @ 1..=FORMAT => Ok(format),
+        format => bail!("{name} has the format {format}, but this kvctl reads only 1 to {FORMAT}; use a newer kvctl"),
+    }
+}

@@ -1,0 +1,62 @@
+//! The admin commands of a restore, as pure functions of the backup and the target cluster.
+
+use ringkv_process::errln;
+use ringkv_wire::access::TokenInfo;
+use ringkv_wire::eventual::EventualSetting;
+use ringkv_wire::limits::TTL_MS_MAX;
+use ringkv_wire::msg::admin::Command;
+use ringkv_wire::ring::hash::Routing;
+use ringkv_wire::ring::topology::{ClusterMap, DEFAULT_POOL, NodeState};
+use ringkv_wire::version;
+
+use crate::manifest::{Manifest, Settings};
+
+/// Starts the logs at an index that the old cluster has not reached, also after the backup: the Unix time in µs.
+///
+/// A log starts at 0 or at the time of an earlier restore or recovery, and grows by less than 1 entry per µs. The other
+/// two terms matter only if the new cluster's clocks are behind.
+pub fn raise_versions(manifest: &Manifest, now_ms: u64) -> Command {
+    let saved = manifest.slices().map(|slice| version::index_of(slice.content.version_max) + 1);
+    Command::RaiseVersions { first_index: saved.fold(now_ms.max(manifest.started_ms).saturating_mul(1000), u64::max) }
+}
+
+/// Returns the command that creates `token`, unless it has expired or one of the `present` tokens takes its place.
+pub fn create_token(token: &TokenInfo, present: &[TokenInfo], now_ms: u64) -> Option<Command> {
+    let TokenInfo { name, hash, grants, expires_ms, .. } = token.clone();
+    if token.has_expired(now_ms) || present.iter().any(|other| other.hash == hash) {
+        return None;
+    }
+    if present.iter().any(|other| other.name == name) {
+        errln!("kvctl: token {name} is not restored, because the cluster has another token of that name");
+        return None;
+    }
+    Some(Command::CreateToken { name, hash, grants, ttl_ms: expires_ms.map(|ms| (ms - now_ms).min(TTL_MS_MAX)) })
+}
+
+pub fn create_plain(name: &str) -> Command {
+    let (name, routing) = (name.to_owned(), Routing::HashTag);
+    Command::CreateKeyspace { name, routing, replicas: None, shards: None, watch_ms: None, eventual: None }
+}
+
+/// Returns the command that creates a keyspace with `settings`, as far as the cluster of `map` can offer them.
+pub fn create_like(settings: &Settings, old_default: u8, map: &ClusterMap) -> Command {
+    let hosts = map.nodes.iter().filter(|node| node.state == NodeState::Active && node.weight > 0).count();
+    let hosts = u8::try_from(hosts).unwrap_or(u8::MAX);
+    // A keyspace that had the default replica count gets that of the new cluster.
+    let replicas = (settings.replicas != old_default).then(|| settings.replicas.min(hosts));
+    let copies = replicas.or(map.pool(DEFAULT_POOL).map(|pool| pool.replicas)).unwrap_or(1);
+    let lower = |quorum: Option<u8>| quorum.map(|quorum| quorum.min(copies).min(hosts));
+    let eventual = settings.eventual.map(|old| EventualSetting {
+        read_quorum: lower(old.read_quorum),
+        write_quorum: lower(old.write_quorum),
+        ..old
+    });
+    let (name, old) = (settings.name.clone(), settings.replicas);
+    if copies < old {
+        errln!("kvctl: keyspace {name} had {old} replicas, and gets {copies}; `kvctl keyspace alter` changes that");
+    }
+    if eventual != settings.eventual {
+        errln!("kvctl: keyspace {name} gets a lower R or W in this cluster; `kvctl keyspace alter` changes that");
+    }
+    Command::CreateKeyspace { name, routing: settings.routing, replicas, shards: None, watch_ms: None, eventual }
+}

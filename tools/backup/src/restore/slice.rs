@@ -1,0 +1,111 @@
+//! Writes the slices of one keyspace in batches, with a checkpoint after each batch.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::time::Duration;
+
+use anyhow::Context;
+use bytes::Bytes;
+use futures_util::{TryStreamExt, stream};
+use indicatif::ProgressBar;
+use ringkv::Client;
+use ringkv_admin::ClusterClock;
+use ringkv_process::errln;
+use ringkv_wire::limits::TTL_MS_MAX;
+
+use super::writer::{BATCH_BYTES, BATCH_KEYS, Writer, Written};
+use crate::layer::Merge;
+use crate::layer::record::{POSITION_BYTES, Record, unpack};
+use crate::line::escaped;
+use crate::manifest::Slice;
+use crate::repository::Repository;
+
+/// The checkpoint of a finished slice. That of a begun one is `+` and the last key that is known to be written.
+const DONE: &[u8] = b"done";
+/// The number of omitted values whose keys are printed.
+const WARNINGS_MAX: u64 = 100;
+
+/// The state that the slices of one keyspace share.
+pub struct SliceLoader {
+    pub repository: Repository,
+    pub writer: Writer,
+    /// The most writes of one slice in flight.
+    pub writes_max: usize,
+    /// A client of the keyspace with the checkpoints.
+    pub progress: Client,
+    pub clock: ClusterClock,
+    pub bar: ProgressBar,
+    pub expired: AtomicU64,
+    pub omitted: AtomicU64,
+}
+
+impl SliceLoader {
+    /// Writes the records of `slice` that come after its `checkpoint`.
+    pub async fn load(self: Arc<Self>, slice: Slice, checkpoint: String) -> anyhow::Result<()> {
+        let state = self.progress.get(checkpoint.clone()).await?.map(|found| found.value);
+        // An earlier run may have written any part of the batch after its checkpoint.
+        let (written, mut may_repeat) = match state {
+            Some(state) if state == DONE => {
+                self.bar.inc(slice.content.keys);
+                return Ok(());
+            }
+            Some(state) => (state.slice(state.len().min(1)..), true),
+            None => self.progress.put(checkpoint.clone(), "+").await.map(|_| (Bytes::new(), false))?,
+        };
+        let mut records = Merge::open(&self.repository, &slice.layers).await?;
+        let (mut batch, mut bytes) = (Vec::new(), 0);
+        while let Some(record) = records.next().await? {
+            if record.key <= written {
+                self.bar.inc(1);
+                continue;
+            }
+            bytes += record.bytes();
+            // Without the copy, each record could keep a whole segment of deleted keys in memory.
+            let value = record.value.as_deref().map(Bytes::copy_from_slice);
+            batch.push(Record { key: Bytes::copy_from_slice(&record.key), value, ..record });
+            if batch.len() >= BATCH_KEYS || bytes >= BATCH_BYTES {
+                self.write_batch(batch, may_repeat).await?;
+                self.progress.put(checkpoint.clone(), [b"+", &record.key[..]].concat()).await?;
+                (batch, bytes, may_repeat) = (Vec::new(), 0, false);
+            }
+        }
+        self.write_batch(batch, may_repeat).await?;
+        self.progress.put(checkpoint, DONE.to_vec()).await?;
+        Ok(())
+    }
+
+    /// Writes all values of `batch` concurrently.
+    async fn write_batch(&self, batch: Vec<Record>, may_repeat: bool) -> anyhow::Result<()> {
+        let (keys, mut writes) = (batch.len(), Vec::with_capacity(batch.len()));
+        for Record { key, value, expiry_ms, .. } in batch {
+            let value = value.unwrap_or_default();
+            if let Writer::Strong(_) = self.writer {
+                writes.push(Ok((key, value, expiry_ms)));
+            } else {
+                let values = unpack(value).filter(|_| key.len() > POSITION_BYTES).context("a record is malformed")?;
+                writes.extend(values.into_iter().map(|value| Ok((key.slice(POSITION_BYTES..), value, expiry_ms))));
+            }
+        }
+        stream::iter(writes).try_for_each_concurrent(self.writes_max, |write| self.write(write, may_repeat)).await?;
+        self.bar.inc(keys as u64);
+        Ok(())
+    }
+
+    async fn write(&self, (key, value, expiry_ms): (Bytes, Bytes, u64), may_repeat: bool) -> anyhow::Result<()> {
+        let left = || Duration::from_millis(expiry_ms.saturating_sub(self.clock.now_ms()).min(TTL_MS_MAX));
+        let written = match (expiry_ms != 0).then(left) {
+            Some(Duration::ZERO) => {
+                self.expired.fetch_add(1, Relaxed);
+                return Ok(());
+            }
+            ttl if may_repeat => Box::pin(self.writer.put_once(key.clone(), value, ttl)).await,
+            ttl => self.writer.put(key.clone(), value, ttl).await,
+        };
+        if let Written::Omitted = written.with_context(|| format!("cannot write the key {}", escaped(&key)))?
+            && self.omitted.fetch_add(1, Relaxed) < WARNINGS_MAX
+        {
+            errln!("kvctl: a value of the key {} exceeds the key's limits, and is left out", escaped(&key));
+        }
+        Ok(())
+    }
+}

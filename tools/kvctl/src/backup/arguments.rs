@@ -1,0 +1,169 @@
+//! The arguments of `kvctl backup`.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use clap::{Args, Subcommand};
+use ringkv_backup::create::Part;
+use ringkv_backup::manifest::BackupId;
+
+pub const HELP: &str = "\
+A LOCATION is a directory, or s3://BUCKET/PREFIX. S3 is configured by AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY,
+AWS_SESSION_TOKEN and AWS_REGION; another server also needs AWS_ENDPOINT, and AWS_ALLOW_HTTP=true if it has no TLS.
+
+Exit codes:
+  0  done
+  1  refused: a damaged backup, a wrong key, a target with data, or a location of another cluster
+  2  invalid arguments, or the cluster or the location failed; earlier backups are intact
+  3  the restore stopped halfway; run it again to resume
+  4  the restore has left out values that exceed the limits of their eventual key
+  8  the backup is written, but is degraded: it may lack acknowledged writes
+  9  the credential lacks a grant";
+
+/// The subcommands of `kvctl backup`.
+#[derive(Debug, Subcommand)]
+pub enum BackupCommand {
+    /// Back up all keyspaces while the cluster serves. Only the changes since the newest backup are stored.
+    ///
+    /// The strong keyspaces are read from a snapshot, which pauses writes for a moment. Without one, the backup falls
+    /// back to the level `shard` or `stale`, and says so. No level tears an atomic command.
+    #[command(after_long_help = HELP)]
+    Create(CreateArgs),
+    /// List the backups of a location, the oldest first. The command reads only their manifests.
+    #[command(after_long_help = HELP)]
+    List(Location),
+    /// Read a whole backup, and check that it is complete and intact. The command needs no cluster.
+    #[command(after_long_help = HELP)]
+    Verify(Selection),
+    /// Verify a backup, and load it into a new cluster of any size, or one of its keyspaces into a running cluster.
+    ///
+    /// The command never overwrites data. Run it again to resume it, and let the applications use the restored
+    /// keyspaces only after it has ended. Keys get new versions.
+    #[command(after_long_help = HELP)]
+    Restore(RestoreArgs),
+    /// Delete old backups, and the data that no other backup needs. A backup may run at the same time.
+    ///
+    /// The command first verifies the newest backup that is not degraded, and always keeps an intact one.
+    #[command(after_long_help = HELP)]
+    Prune(PruneArgs),
+    /// Pass a location to this cluster after a restore or a recovery. Only its owner can add backups to a location.
+    #[command(after_long_help = HELP)]
+    Adopt {
+        #[command(flatten)]
+        location: Location,
+        /// Accept a cluster that was neither restored nor recovered. Later prunes delete the old cluster's backups.
+        #[arg(long)]
+        force: bool,
+    },
+}
+
+/// The arguments that open a location.
+#[derive(Debug, Args)]
+pub struct Location {
+    /// A directory, or s3://BUCKET/PREFIX.
+    #[arg(value_name = "LOCATION")]
+    pub path: String,
+    /// The key of an encrypted location: a file with 32 random bytes in base64.
+    #[arg(long, value_name = "FILE")]
+    pub key_file: Option<PathBuf>,
+}
+
+/// The arguments of the commands that read or write a location's data.
+#[derive(Debug, Args)]
+pub struct Transfer {
+    #[command(flatten)]
+    pub location: Location,
+    /// The number of shards to work on at a time, up to 32. Each takes a thread and up to 100 MiB.
+    #[arg(long, value_name = "N", default_value_t = 4, value_parser = clap::value_parser!(u8).range(1..=32))]
+    pub jobs: u8,
+}
+
+/// The arguments that name one backup.
+#[derive(Debug, Args)]
+pub struct Selection {
+    #[command(flatten)]
+    pub transfer: Transfer,
+    /// The backup, as `kvctl backup list` shows it [default: the newest].
+    #[arg(long, value_name = "ID")]
+    pub backup: Option<BackupId>,
+}
+
+/// The arguments of `kvctl backup create`.
+#[derive(Debug, Args)]
+pub struct CreateArgs {
+    #[command(flatten)]
+    pub transfer: Transfer,
+    /// Store all data again, so that the backup shares no file with earlier ones.
+    #[arg(long)]
+    pub full: bool,
+    /// Fail instead of falling back to a lower level.
+    #[arg(long)]
+    pub require_snapshot: bool,
+    /// Pause no write, and read each shard at an instant of its own.
+    #[arg(long, conflicts_with = "require_snapshot")]
+    pub no_snapshot: bool,
+    /// The wait for a shard without a leader, before an older state is stored. A snapshot is tried for half as long.
+    #[arg(long, value_name = "DURATION", default_value = "2m", value_parser = humantime::parse_duration)]
+    pub wait: Duration,
+    /// Continue the newest backup if it is unfinished and less than 12 hours old, and otherwise start a new one.
+    #[arg(long)]
+    pub resume: bool,
+    /// Continue this unfinished backup, with the options with which it began.
+    #[arg(long, value_name = "ID", conflicts_with_all = ["resume", "full", "require_snapshot", "no_snapshot"])]
+    pub backup: Option<BackupId>,
+    /// Only take the snapshot, and print the ID for --backup.
+    #[arg(long, conflicts_with = "backup")]
+    pub begin_only: bool,
+    /// Write only the I-th of N shares of the shards. The part that ends last completes the backup.
+    #[arg(long, value_name = "I/N", requires = "backup")]
+    pub part: Option<Part>,
+}
+
+/// The arguments of `kvctl backup restore`.
+#[derive(Debug, Args)]
+pub struct RestoreArgs {
+    #[command(flatten)]
+    pub selection: Selection,
+    /// Restore only this keyspace. The cluster may have other keyspaces, and goes on serving them.
+    #[arg(long, value_name = "NAME")]
+    pub keyspace: Option<String>,
+    /// The name of the restored keyspace, which must be unused or empty [default: its old name].
+    #[arg(long = "as", value_name = "NAME", requires = "keyspace")]
+    pub target: Option<String>,
+    /// Also restore the tokens, including any that were revoked after the backup.
+    #[arg(long, conflicts_with = "keyspace")]
+    pub tokens: bool,
+}
+
+/// The arguments of `kvctl backup prune`.
+#[derive(Debug, Args)]
+pub struct PruneArgs {
+    #[command(flatten)]
+    pub transfer: Transfer,
+    /// The number of newest backups to keep, at least 1.
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
+    pub keep: u32,
+    /// Also keep all backups that began less than this long before the newest one, for example 30d.
+    #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
+    pub keep_within: Option<Duration>,
+    /// Show the backups that would be deleted, and change nothing.
+    #[arg(long)]
+    pub dry_run: bool,
+}
+
+impl BackupCommand {
+    pub fn needs_cluster(&self) -> bool {
+        matches!(self, BackupCommand::Create(_) | BackupCommand::Restore(_) | BackupCommand::Adopt { .. })
+    }
+
+    /// Returns the number of threads for the runtime: one for each job, and one for the client.
+    pub fn threads(&self) -> usize {
+        match self {
+            BackupCommand::Create(CreateArgs { transfer, .. })
+            | BackupCommand::Verify(Selection { transfer, .. })
+            | BackupCommand::Restore(RestoreArgs { selection: Selection { transfer, .. }, .. })
+            | BackupCommand::Prune(PruneArgs { transfer, .. }) => usize::from(transfer.jobs) + 1,
+            BackupCommand::List(_) | BackupCommand::Adopt { .. } => 1,
+        }
+    }
+}

@@ -1,0 +1,197 @@
+//! Backups under transfers within hash tags, and under ordered writes across shards.
+
+use std::collections::BTreeMap;
+use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
+use std::sync::atomic::{AtomicBool, AtomicI64, Ordering::SeqCst};
+use std::time::Duration;
+
+use ringkv::KeyRange;
+use ringkv_testbed::wait_until;
+use ringkv_wire::ids::ShardId;
+use ringkv_wire::msg::admin::{AdminReply, Command};
+use serde_json::Value;
+
+use super::location::{Location, parse};
+use super::s3::Minio;
+use crate::harness::{Cluster, column, json_lines};
+
+/// The keys between the two accounts of a tag. They fill more than a page.
+const FILLERS: usize = 6000;
+const TAGS: [&str; 2] = ["{t}", "{u}"];
+/// The keys that one writer increments in turn. They lie in different shards.
+const STEPS: i64 = 12;
+
+fn bank(nodes: u32, flags: &str) -> Cluster {
+    let cluster = Cluster::founded(nodes, flags);
+    let fillers = TAGS.iter().flat_map(|tag| (0..FILLERS).map(move |number| (format!("{tag}m{number}"), "0")));
+    cluster.client().put_many(fillers).wait().unwrap();
+    cluster
+}
+
+/// Runs `test` while the writers work. It gets the number of acknowledged increments.
+fn under_load(cluster: &mut Cluster, test: impl FnOnce(&mut Cluster, &AtomicI64)) {
+    let (client, steps, transfers, is_over) =
+        (&cluster.client(), AtomicI64::new(0), AtomicI64::new(0), AtomicBool::new(false));
+    std::thread::scope(|scope| {
+        scope.spawn(|| {
+            for tag in TAGS.iter().cycle().take_while(|_| !is_over.load(SeqCst)) {
+                client.atomic().increment(format!("{tag}a"), -1).increment(format!("{tag}z"), 1).wait().unwrap();
+                transfers.fetch_add(1, SeqCst);
+            }
+        });
+        scope.spawn(|| {
+            while !is_over.load(SeqCst) {
+                client.atomic().increment(format!("step{}", steps.load(SeqCst) % STEPS), 1).wait().unwrap();
+                steps.fetch_add(1, SeqCst);
+            }
+        });
+        let result = catch_unwind(AssertUnwindSafe(|| {
+            wait_until("all keys are written", || steps.load(SeqCst).min(transfers.load(SeqCst)) >= STEPS);
+            test(cluster, &steps);
+        }));
+        is_over.store(true, SeqCst);
+        result.unwrap_or_else(|panic| resume_unwind(panic));
+    });
+}
+
+/// Checks the guarantees of `level`. `acknowledged` increments had ended before the data was read.
+fn check(rows: impl Iterator<Item = [String; 2]>, level: &Value, acknowledged: i64) {
+    let numbers = BTreeMap::from_iter(rows.map(|[key, value]| (key, value.parse::<i64>().unwrap())));
+    assert_eq!(numbers.len(), TAGS.len() * (FILLERS + 2) + STEPS as usize);
+    for tag in TAGS {
+        assert_eq!(numbers[&format!("{tag}a")] + numbers[&format!("{tag}z")], 0, "{tag} is torn at level {level}");
+    }
+    let steps = Vec::from_iter((0..STEPS).map(|step| numbers[&format!("step{step}")]));
+    let after = |count: i64| (0..STEPS).map(move |step| (count + STEPS - 1 - step) / STEPS);
+    assert!(after(acknowledged).zip(&steps).all(|(least, found)| least <= *found), "{steps:?} of {acknowledged}");
+    assert!(level != "snapshot" || after(steps.iter().sum()).eq(steps.clone()), "{steps:?} is no prefix of the order");
+}
+
+/// Restores the newest backup into `target`, checks it, and returns its level.
+fn restore_and_check(location: &Location, target: &Cluster, acknowledged: i64) -> Value {
+    let level = location.json(target, "restore --keyspace default --as restored")["level"].clone();
+    let rows = target.client().keyspace("restored").wait().unwrap().scan(KeyRange::all()).map(Result::unwrap);
+    check(rows.map(|row| [row.key, row.value].map(|it| String::from_utf8(it.into()).unwrap())), &level, acknowledged);
+    target.ok("keyspace drop restored --yes");
+    level
+}
+
+fn rounds() -> u32 {
+    std::env::var("BACKUP_ROUNDS").map_or(30, |text| text.parse().unwrap())
+}
+
+#[test]
+fn backup_and_export_under_load_are_states_that_existed() {
+    under_load(&mut bank(1, "--shards 4"), |cluster, steps| {
+        let location = Location::under(cluster.dir());
+        for (flag, level) in [("--require-snapshot", "snapshot"), ("--no-snapshot", "shard")] {
+            let acknowledged = steps.load(SeqCst);
+            location.json(cluster, &format!("create {flag}"));
+            assert!(steps.load(SeqCst) > acknowledged);
+            assert_eq!(restore_and_check(&location, cluster, acknowledged), level);
+        }
+        let (acknowledged, lines) = (steps.load(SeqCst), json_lines(&cluster.ok("export")));
+        let rows = lines.iter().map(|line| ["key", "value"].map(|field| line[field].as_str().unwrap().to_owned()));
+        check(rows, &"snapshot".into(), acknowledged);
+    });
+}
+
+fn kills_and_splits(location: &Location) {
+    let (target, mut snapshots, mut overlaps) = (Cluster::founded(1, "--shards 1"), 0, 0);
+    under_load(&mut bank(3, "--shards 16"), |cluster, steps| {
+        for round in 0..rounds() {
+            let (acknowledged, node) = (steps.load(SeqCst), round % 3 + 1);
+            let mut backup = location.command(cluster, "create --jobs 1").spawn().unwrap();
+            std::thread::sleep(Duration::from_millis(rand::random_range(0..100)));
+            if round % 2 == 0 {
+                let reply = cluster.admin(Command::Split(ShardId::new(1, round / 2 % 16)));
+                assert!(matches!(reply, Ok(AdminReply::Done { .. })), "{reply:?}");
+            }
+            cluster.kill(node);
+            overlaps += u32::from(backup.try_wait().unwrap().is_none());
+            parse(backup.wait_with_output().unwrap(), 0);
+            cluster.start(node);
+            snapshots += u32::from(restore_and_check(location, &target, acknowledged) == "snapshot");
+            cluster.wait("status", 0, |_| true);
+            cluster.ok("moves --wait --timeout 60s");
+        }
+    });
+    println!("of {} backups, {snapshots} were snapshots, and {overlaps} were running at the kill", rounds());
+    assert!(snapshots * 3 >= rounds() * 2 && overlaps * 3 >= rounds());
+}
+
+#[test]
+#[ignore = "takes minutes; BACKUP_ROUNDS sets the number of backups"]
+fn backups_to_a_directory_survive_kills_and_splits() {
+    kills_and_splits(&Location::under(tempfile::tempdir().unwrap().path()));
+}
+
+#[test]
+#[ignore = "takes minutes; BACKUP_ROUNDS sets the number of backups"]
+fn backups_to_s3_survive_kills_and_splits() {
+    Minio::start().inspect(|minio| kills_and_splits(&Location::on(minio)));
+}
+
+#[test]
+#[ignore = "restarts three nodes"]
+fn backup_during_a_rolling_restart_falls_back_to_shard_pins() {
+    let target = Cluster::founded(1, "--shards 1");
+    let [spanning, strict, brief] = ["a", "b", "c"].map(|name| Location::under(&target.dir().join(name)));
+    under_load(&mut bank(3, ""), |cluster, steps| {
+        let acknowledged = steps.load(SeqCst);
+        let (create, required) = (spanning.begin(cluster, ""), strict.begin(cluster, "--require-snapshot"));
+        for node in 1..=3 {
+            let (before, line) = (steps.load(SeqCst), format!("{create} --part {node}/4"));
+            let running = [spanning.command(cluster, &line), brief.command(cluster, "create --no-snapshot --jobs 1")];
+            let running = running.map(|mut command| command.spawn().unwrap());
+            assert_eq!(cluster.stop(node), Some(0));
+            cluster.start(node);
+            let states = running.map(|backup| parse(backup.wait_with_output().unwrap(), 0)["state"].clone());
+            assert_eq!(states, ["unfinished", "complete"]);
+            assert_eq!(restore_and_check(&brief, &target, before), "shard");
+            cluster.wait("status", 0, |_| true);
+        }
+        // A node may pin the snapshot again when it replays its log, but not after a flush.
+        cluster.ok("compact");
+        for node in 1..=3 {
+            cluster.stop(node);
+            cluster.start(node);
+            cluster.wait("status", 0, |_| true);
+        }
+        let backup = spanning.json(cluster, "create --resume");
+        assert!(backup["read_shards"] == 2 && backup["cause"].is_string(), "{backup}");
+        assert_eq!(restore_and_check(&spanning, &target, acknowledged), "shard");
+        strict.exits(cluster, &required, 2);
+        assert!(column(&strict.json(cluster, "list")["backups"], "id").is_empty());
+    });
+}
+
+#[test]
+#[ignore = "waits for shards that are down"]
+fn backup_with_shards_down_is_stale_and_displaces_no_better_one() {
+    let (mut cluster, target) = (bank(3, "--shards 2"), Cluster::founded(1, "--shards 1"));
+    let [location, fresh] = ["a", "b"].map(|name| Location::under(&target.dir().join(name)));
+    cluster.ok("keyspace create single --replicas 1 --shards 4");
+    cluster.client().keyspace("single").wait().unwrap().put_many((0..100).map(|key| ((key,), "1"))).wait().unwrap();
+    let mut good = Value::Null;
+    under_load(&mut cluster, |cluster, steps| {
+        good = location.json(cluster, "create");
+        // A shard of `single` has no replica left, and the other pool still gets its snapshot.
+        cluster.kill(3);
+        let (acknowledged, backup) = (steps.load(SeqCst), location.exits(cluster, "create --wait 12s", 8));
+        assert!(backup["keys"] == good["keys"] && backup["cause"].to_string().contains("previous backup"), "{backup}");
+        assert_eq!(restore_and_check(&location, &target, acknowledged), "snapshot");
+        fresh.exits(cluster, "create --wait 1s --require-snapshot", 2);
+        fresh.exits(cluster, "create --wait 3s", 2);
+    });
+    cluster.kill(2);
+    wait_until("the last leader has stepped down", || cluster.run("get step0 --timeout-ms 2000").code == 2);
+    assert_eq!(location.exits(&cluster, "create --wait 1s", 8)["state"], "degraded");
+    assert_eq!(restore_and_check(&location, &target, 0), "stale");
+    let pruned = location.json(&cluster, "prune --keep 1");
+    assert!(pruned["verified"] == good["id"] && pruned["kept"][0] == good["id"], "{pruned}");
+
+    (2..=3).for_each(|node| cluster.start(node));
+    let resumed = fresh.json(&cluster, "create --resume");
+    assert!(resumed["keys"] == good["keys"] && resumed["read_shards"].as_u64() < Some(4), "{resumed}");
+}

@@ -1,0 +1,62 @@
+//! Backups of many shards, and by several processes.
+
+use ringkv::KeyRange;
+use ringkv_testbed::{http_get, wait_until};
+
+use super::location::{Location, parse};
+use crate::harness::Cluster;
+
+fn fill(cluster: &Cluster, keys: usize) {
+    let client = cluster.client();
+    for first in (0..keys).step_by(50_000) {
+        client.put_many((first..keys.min(first + 50_000)).map(|key| (format!("{key:06}"), "old"))).wait().unwrap();
+    }
+}
+
+#[test]
+fn killed_part_resumes_on_its_snapshot_across_a_split() {
+    const KEYS: usize = 500;
+    let cluster = Cluster::founded(1, "");
+    fill(&cluster, KEYS);
+    let location = Location::under(cluster.dir());
+    let create = location.begin(&cluster, "");
+    // The second part blocks when it looks for the file of its third unit, because that is a pipe.
+    let units = location.dir.join(format!("data/{}_units", create.rsplit(' ').next().unwrap()));
+    std::fs::create_dir_all(&units).unwrap();
+    rustix::fs::mkfifoat(rustix::fs::CWD, units.join("s1.5"), 0o600.into()).unwrap();
+    let start = |part| location.command(&cluster, &format!("{create} --jobs 1 --part {part}/2")).spawn().unwrap();
+    let mut second = start(2);
+    wait_until("two units are written", || units.join("s1.3").exists());
+    second.kill().unwrap();
+    second.wait().unwrap();
+    std::fs::remove_file(units.join("s1.5")).unwrap();
+
+    cluster.ok("shard split s1.5");
+    cluster.client().delete_range("0").wait().unwrap();
+    let parts = [1, 2].map(start).map(|part| parse(part.wait_with_output().unwrap(), 0)["read_shards"].clone());
+    assert_eq!(parts, [4, 2]);
+    assert_eq!(location.json(&cluster, "restore --keyspace default")["level"], "snapshot");
+    let keys = cluster.client().scan(KeyRange::all()).map(|row| row.unwrap().key);
+    assert!(keys.eq((0..KEYS).map(|key| format!("{key:06}"))));
+}
+
+#[test]
+#[ignore = "founds 1,024 shards"]
+fn backup_of_1024_shards_needs_one_scan_request_for_each() {
+    let mut cluster = Cluster::new(1, 4);
+    cluster.start(1);
+    cluster.ok("cluster init --nodes 1 --shards 1024");
+    cluster.wait("status", 0, |_| true);
+    fill(&cluster, 300_000);
+    let backup = Location::under(cluster.dir()).json(&cluster, "create");
+    assert_eq!(backup["keys"], 300_000);
+    // The snapshot adds 3 small queries per shard, which the stores do not count.
+    let scans = || {
+        let metrics = http_get(&cluster.address(1), "/metrics").unwrap();
+        let count = metrics.lines().find_map(|line| line.strip_prefix(r#"ringkv_requests_total{op="scan"} "#));
+        count.unwrap().parse::<u64>().unwrap()
+    };
+    wait_until("the metrics have the backup's requests", || scans() >= 1024);
+    println!("the backup of level {} needed {} scan requests", backup["level"], scans());
+    assert!(scans() <= 1100);
+}
