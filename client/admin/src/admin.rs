@@ -4,6 +4,7 @@
 //! does not list yet.
 
 pub(crate) mod clock;
+pub(crate) mod commands;
 
 use std::time::Duration;
 

@@ -24,7 +24,6 @@
 
 mod admin;
 mod builder;
-mod commands;
 pub mod doctor;
 pub mod health;
 #[cfg(test)]
@@ -41,8 +40,8 @@ extern crate self as ringkv_admin;
 
 pub use admin::Admin;
 pub use admin::clock::{ClockSteps, ClusterClock};
+pub use admin::commands::{KeyspaceOptions, find_node};
 pub use builder::Builder;
-pub use commands::{KeyspaceOptions, find_node};
 pub use ringkv_net::Credential;
 pub use ringkv_net::admin::AdminError;
 /// The protocol's types, such as the commands and the parts of a map or a status.

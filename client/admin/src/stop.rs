@@ -119,7 +119,7 @@ impl Survey {
     /// # Errors
     /// [`AdminError::Refused`] if the map does not list one of the nodes.
     pub fn can_stop(&self, nodes: &[NodeId]) -> Result<Answer, AdminError> {
-        crate::commands::check_members(&self.map, nodes)?;
+        crate::admin::commands::check_members(&self.map, nodes)?;
         Ok(assess(self, &nodes.iter().copied().collect()))
     }
 }

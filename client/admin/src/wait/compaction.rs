@@ -11,7 +11,7 @@ use serde::Serialize;
 use tokio::time::Instant;
 
 use super::{Goal, Step};
-use crate::commands::check_members;
+use crate::admin::commands::check_members;
 use crate::{Admin, AdminError, NodeId, StoreId};
 
 /// The most requests in flight to one node. A node reserves only a few connections for administration.
