@@ -125,7 +125,8 @@ fn output_files_are_written_to_the_given_paths() {
         printed
     };
     let short = ["--target", "null", "--keys", "1000", "--seconds", "0.1", "--warmup", "0"];
-    let run = [&short[..], &["get", "put", "get", "--hgrm", "a.hgrm", "--svg", "a.svg", "--json", "a.json"]].concat();
+    let counted = ["--target", "null", "--keys", "1000", "--ops", "1000", "--warmup", "0"];
+    let run = [&counted[..], &["get", "put", "get", "--hgrm", "a.hgrm", "--svg", "a.svg", "--json", "a.json"]].concat();
     kvbench(&run);
     let read = |name: &str| std::fs::read_to_string(dir.path().join(name)).unwrap_or_else(|_| panic!("no {name}"));
     for name in ["a-get.hgrm", "a-put.hgrm", "a-get-2.hgrm"] {

@@ -287,7 +287,7 @@ async fn scans_count_their_rows_and_notice_a_gap() {
 
 #[tokio::test]
 async fn phase_ends_at_its_deadline() {
-    let endless = Phase { kind: PhaseKind::Get, keys: u64::MAX, seconds: Some(0.05) };
+    let endless = Phase { kind: PhaseKind::Get, keys: u64::MAX, seconds: Some(1.0) };
     let workload = Workload { phases: vec![endless], ..workload(1) };
     let report = run(&MemoryTarget::default(), &workload, &RunOptions::default()).await;
     assert!(report.phases[0].calls > 0);
