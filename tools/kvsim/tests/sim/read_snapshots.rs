@@ -226,7 +226,7 @@ fn write_between_the_cuts(setup: Setup) {
     let delay = async move |call: &Call| {
         if is_step(call, OTHER, PinStep::Hold) && is_first.take() {
             caller.client.host().exec().sleep(100 * MS).await;
-            for (_, key) in &keys {
+            for key in keys.values() {
                 assert!(caller.put(key, 10, CALL_MS).await);
             }
         }

@@ -17,7 +17,7 @@ fn keyspace_returns_from_an_encrypted_backup_while_the_cluster_runs() {
     }
     cluster.ok("put a 1");
     fill_counters(&cluster, "likes", 5);
-    let has_no_backup = || http_get(&cluster.address(1), "/metrics").unwrap().contains("backup_age_seconds inf");
+    let has_no_backup = || http_get(cluster.address(1), "/metrics").unwrap().contains("backup_age_seconds inf");
     assert!(has_no_backup());
     assert_eq!(cluster.json(&format!("backup create {dir} --key-file {key}"))["level"], "snapshot");
     wait_until("the metric has the backup's age", || !has_no_backup());

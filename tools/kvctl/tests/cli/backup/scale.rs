@@ -52,7 +52,7 @@ fn backup_of_1024_shards_needs_one_scan_request_for_each() {
     assert_eq!(backup["keys"], 300_000);
     // The snapshot adds 3 small queries per shard, which the stores do not count.
     let scans = || {
-        let metrics = http_get(&cluster.address(1), "/metrics").unwrap();
+        let metrics = http_get(cluster.address(1), "/metrics").unwrap();
         let count = metrics.lines().find_map(|line| line.strip_prefix(r#"ringkv_requests_total{op="scan"} "#));
         count.unwrap().parse::<u64>().unwrap()
     };
