@@ -25,7 +25,7 @@ pub enum ReadLevel {
     /// The result also includes the client's own acknowledged writes, and is never older than its earlier results.
     ///
     /// The bound is rounded down to whole milliseconds, and is at most 2^32 - 1 ms (49 days). A bound below 1 ms means
-    /// [`ReadLevel::Linearizable`]. The proof needs clocks that run at no less than 80% of the true rate.
+    /// [`ReadLevel::ReadIndex`]. The proof needs clocks that run at no less than 80% of the true rate.
     Bounded(Duration),
     /// The state of any intact voter, even if the shard has no leader or no majority. The result was committed once,
     /// but it may be of any age, lack the client's own writes, be older than an earlier result, or have expired.
@@ -44,7 +44,8 @@ impl ReadLevel {
             ReadLevel::Linearizable => (1, 0),
             ReadLevel::ReadIndex => (2, 0),
             ReadLevel::Bounded(bound) => match u32::try_from(bound.as_millis()).unwrap_or(u32::MAX) {
-                0 => (1, 0),
+                // A lease read could lack a committed write that a follower has returned already.
+                0 => (2, 0),
                 bound_ms => (3, bound_ms),
             },
             ReadLevel::Any => (4, 0),
@@ -178,7 +179,7 @@ mod tests {
     fn bounds_are_rounded_down_and_limited() {
         let normalized = |bound| ReadLevel::Bounded(bound).normalized().to_string();
         let bounds = [Duration::ZERO, Duration::from_micros(999), Duration::from_micros(1_999), Duration::MAX];
-        assert_eq!(bounds.map(normalized), ["linearizable", "linearizable", "bounded:1ms", "bounded:4294967295ms"]);
+        assert_eq!(bounds.map(normalized), ["read-index", "read-index", "bounded:1ms", "bounded:4294967295ms"]);
         assert!([(0, 0), (1, 1), (3, 0), (4, 1), (5, 0)].iter().all(|&(c, ms)| ReadLevel::from_wire(c, ms).is_err()));
     }
 

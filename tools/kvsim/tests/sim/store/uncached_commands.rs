@@ -120,3 +120,37 @@ fn deposed_leader_does_not_return_an_expired_key_to_a_read_that_waited_for_a_com
     });
     assert!(harness.leader(SHARD) != leader && matches!(read, Completion::Get(Ok(None))), "{read:?}");
 }
+
+#[test]
+fn read_with_a_zero_bound_does_not_go_back_behind_a_follower_read() {
+    let limits = StoreLimits { memtable_bytes: 512 << 10, cache_bytes: 64 << 10, ..StoreLimits::default() };
+    let harness = Setup { limits, ..Setup::static_map() }.start();
+    let keys: Vec<Bytes> = (0..400).map(|n| Bytes::from(format!("key{n}"))).collect();
+    let versions = put_blocks(&harness, &keys);
+    harness.sleep(2_000);
+    let (leader, cluster) = (harness.leader(SHARD), harness.cluster.clone());
+    let client = harness.clients.new_caller(cluster.net.add_machine(), Some(10_000)).client;
+    let swap = compare_and_set((keys[100].clone(), versions[100]));
+    let readers = [(); 8].map(|()| harness.clients.new_caller(cluster.net.add_machine(), Some(10_000)).client);
+    let (_, reads) = harness.run(async move {
+        // The command delays the put on the leader only.
+        cluster.nodes[leader].latency.set_slow_reads(100, 1_000 * MS);
+        let put = async {
+            cluster.exec.sleep(50 * MS).await;
+            let put = SessionCommand::Put { keyspace: KEYSPACE, key: "new".into(), value: "value".into() };
+            client.call(put, CALL_MS, None).await
+        };
+        let reads = readers.iter().map(async |reader| {
+            let finds = async |bound_ms| {
+                let get = SessionCommand::Get { keyspace: KEYSPACE, key: "new".into() };
+                let level = ReadLevel::Bounded(std::time::Duration::from_millis(bound_ms));
+                matches!(reader.call(get, CALL_MS, Some(level)).await, Completion::Get(Ok(Some(_))))
+            };
+            cluster.exec.sleep(200 * MS).await;
+            (finds(1).await, finds(0).await)
+        });
+        join(join(client.call(swap, CALL_MS, None), put), futures_util::future::join_all(reads)).await
+    });
+    assert!(!reads.contains(&(true, false)), "{reads:?}");
+    assert!(reads.contains(&(true, true)) && reads.iter().any(|read| !read.0), "the leader must lag: {reads:?}");
+}
