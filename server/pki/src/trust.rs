@@ -105,6 +105,12 @@ impl Trust {
         pins_of(&self.current.authority.as_ref()?.certificate, "the CA").ok()?.pop()
     }
 
+    /// Returns whether a client with `pins` accepts the certificates of the newest CA. Without a CA, this is true.
+    pub fn is_accepted_by(&self, pins: &[Pin]) -> bool {
+        let former = self.former.iter().flat_map(|former| pins_of(&former.certificate, "the CA")).flatten();
+        !self.has_authority() || former.chain(self.pin()).any(|pin| pins.contains(&pin))
+    }
+
     /// Begins a rotation. The old CA signs the new one, so a side that knows only the old CA accepts new certificates.
     ///
     /// # Errors

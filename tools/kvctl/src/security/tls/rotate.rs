@@ -25,6 +25,11 @@ pub async fn run(args: &ClusterArgs, timeout: Duration) -> anyhow::Result<ExitCo
     let mut trust = Trust::decode(&bytes)?;
     if !trust.is_rotating() {
         trust = trust.rotate(now_s())?;
+        anyhow::ensure!(
+            trust.is_accepted_by(credential.pins()),
+            "nothing was changed, because this credential would not outlast another rotation; run `kvctl tls repin` on \
+             it first, and on all others of its age"
+        );
     }
     // A resumed rotation stores the value again, because only a fresh map is sure to list every node with the old keys.
     replace(&mut admin, &mut revision, &trust).await?;
@@ -57,8 +62,16 @@ pub async fn run(args: &ClusterArgs, timeout: Duration) -> anyhow::Result<ExitCo
 
 /// Stores `trust` unless someone else has changed it since `revision`, and fetches the map that has it.
 async fn replace(admin: &mut Admin, revision: &mut u64, trust: &Trust) -> anyhow::Result<()> {
-    let epoch =
-        admin.apply(Command::ReplaceTrust(access::Trust { revision: *revision, bytes: trust.encode() })).await?;
+    let command = Command::ReplaceTrust(access::Trust { revision: *revision, bytes: trust.encode() });
+    let epoch = match admin.apply(command).await {
+        Ok(epoch) => epoch,
+        Err(error) if trust.is_rotating() => return Err(error.into()),
+        // Retiring the keys closes the links that carry the reply, and a repeated command would begin a new rotation.
+        Err(error) => match admin.read_trust().await {
+            Ok(found) if found.revision == *revision + 1 && found.bytes == trust.encode() => admin.map.epoch + 1,
+            _ => return Err(error.into()),
+        },
+    };
     *revision += 1;
     Ok(admin.refresh(epoch).await?)
 }

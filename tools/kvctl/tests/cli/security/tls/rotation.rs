@@ -123,6 +123,16 @@ fn ca_rotation_and_rolling_restart_under_load_fail_no_call() {
     load.finish();
 }
 
+#[test]
+fn rotation_does_not_invalidate_its_own_credential() {
+    let cluster = Cluster::secured(1, |address| address);
+    (0..4).for_each(|_| drop(cluster.ok("tls rotate")));
+    let refusal = cluster.run("tls rotate");
+    assert!(refusal.code != 0 && refusal.stderr.contains("nothing was changed"), "{}", refusal.stderr);
+    cluster.ok(&format!("tls repin {}", cluster.path("admin")));
+    cluster.ok("tls rotate");
+}
+
 type Authority = CertifiedIssuer<'static, KeyPair>;
 
 fn authority(name: &str) -> Authority {
