@@ -177,7 +177,8 @@ async fn batch_calls_return_per_key_results_in_order() {
 
 #[tokio::test]
 async fn large_values_are_sent_in_chunks() {
-    let (_fake, client) = connected().await;
+    let fake = start_fake().await;
+    let client = Client::builder().seeds(fake.seeds()).attempt_timeout(Duration::MAX).connect().await.expect("connect");
     let large: Vec<u8> = (0..16 << 20).map(|i: u32| (i % 251) as u8).collect();
     let pairs: Vec<(String, Vec<u8>)> = (0..4).map(|i| (format!("large{i}"), large.clone())).collect();
     client.put_many(pairs).await.expect("put");
