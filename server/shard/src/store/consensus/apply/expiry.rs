@@ -1,6 +1,6 @@
 //! Reports the end of TTLs to the change logs (`docs/design/watch.md`).
 //!
-//! Every replica keeps the [timers](ringkv_core::change_log::timers) of its watched keyspaces in its tree. The leader
+//! Every replica keeps the [timers] of its watched keyspaces in its tree. The leader
 //! reads those that are due, and lists them in an `Expire` entry. That entry changes no key of a user.
 
 use super::Blocked;
