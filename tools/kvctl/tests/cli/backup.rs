@@ -10,22 +10,21 @@ mod scale;
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::process::Stdio;
+use std::process::{Child, Stdio};
 use std::time::Duration;
 
 use futures_util::{StreamExt, stream};
 use ringkv::Ttl;
 use ringkv::eventual::Context;
 use ringkv::internal::{ClientExt, Detail, ErrorExt};
-use ringkv_testbed::{block_on, copy_dir, eventually, wait_until};
+use ringkv_testbed::{block_on, copy_dir, wait_until};
+use rustix::process::{Pid, Signal, kill_process};
 use serde_json::json;
 
 use crate::harness::{Cluster, column};
 
 const FIXTURE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../backup/tests/backup-format-1");
 const PROGRESS: &str = "restore-in-progress";
-/// The connect timeout of a client that polls for a keyspace.
-const ONE_ATTEMPT: Duration = Duration::from_millis(100);
 const CALLS_MAX: usize = 256;
 
 /// Creates the counter keyspace `name`, and gives each of `keys` keys its number.
@@ -120,6 +119,17 @@ fn check_eventual_ttls(cluster: &Cluster, dir: &Path) {
     assert_eq!(new.json("scan --keyspace lww")["ttl_ms"].as_u64().map(|ms| ms / 3_600_000), Some(8));
 }
 
+/// Lets `client` run only while the one node of `cluster` is paused, and leaves it paused. However the processes are
+/// scheduled, it then gets no reply to its new requests before the next call.
+fn run_one_round_trip(client: &Child, cluster: &Cluster) {
+    let signal = |signal| kill_process(Pid::from_child(client), signal).expect("the process exists");
+    cluster.node(1).signal(Signal::STOP);
+    signal(Signal::CONT);
+    std::thread::sleep(Duration::from_millis(20));
+    signal(Signal::STOP);
+    cluster.node(1).signal(Signal::CONT);
+}
+
 #[test]
 fn killed_restore_resumes_and_the_cluster_then_grows_splits_and_restarts() {
     const KEYS: i64 = 12_000;
@@ -136,16 +146,24 @@ fn killed_restore_resumes_and_the_cluster_then_grows_splits_and_restarts() {
     let (mut new, restore) = (Cluster::founded(1, ""), format!("backup restore {location} --backup {first} --jobs 1"));
     for keyspace in ["default", "likes"] {
         let mut running = new.command(&restore).stdout(Stdio::null()).spawn().unwrap();
-        let progress =
-            eventually(|| new.client_builder().keyspace(PROGRESS).connect_timeout(ONE_ATTEMPT).connect_blocking());
+        let step = || run_one_round_trip(&running, &new);
+        wait_until("the restore has begun", || {
+            step();
+            new.ok("keyspace list").contains(PROGRESS)
+        });
+        let progress = new.client_builder().keyspace(PROGRESS).connect_blocking().unwrap();
         let state = || {
             let mut checkpoints = progress.scan(format!("slice/{keyspace}/")).map(|row| row.unwrap());
             checkpoints.find(|row| row.value.starts_with(b"+"))
         };
-        wait_until("a batch is written", || state().is_some_and(|row| row.value.len() > 1));
+        wait_until("a batch is written", || {
+            step();
+            state().is_some_and(|row| row.value.len() > 1)
+        });
         // Some counters must be written after the checkpoint, so that a blind repetition would add them twice.
         if let Ok(likes) = progress.counter(keyspace).wait() {
             wait_until("the next batch has begun", || {
+                step();
                 likes.scan(ringkv::KeyRange::all()).count().wait().unwrap_or(0) > 4096
             });
         }
