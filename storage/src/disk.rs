@@ -234,15 +234,22 @@ impl DiskBuf {
     ///
     /// Falls back to the heap if `bytes` exceeds 256 KiB or no such memory is free.
     pub fn for_writing(bytes: usize) -> DiskBuf {
+        let Some(mut buf) = DiskBuf::contiguous(bytes) else { return DiskBuf::zeroed(bytes) };
+        buf.fill(0);
+        buf
+    }
+    /// Like [`DiskBuf::for_writing`], for a caller that sets every byte. The buffer may hold stale data.
+    pub(crate) fn for_overwriting(bytes: usize) -> DiskBuf {
+        DiskBuf::contiguous(bytes).unwrap_or_else(|| DiskBuf::for_reading(bytes))
+    }
+    fn contiguous(bytes: usize) -> Option<DiskBuf> {
         let pages = bytes.div_ceil(ALIGN);
         // A single page is already contiguous. Only a request for a full-size buffer may grow the pool.
         let huge = (2..=HUGE_BUF_BYTES / ALIGN)
             .contains(&pages)
             .then(|| huge_buffers::take(bytes == HUGE_BUF_BYTES))
             .flatten();
-        let Some(huge) = huge else { return DiskBuf::zeroed(bytes) };
-        huge[..pages].as_mut_bytes().fill(0);
-        DiskBuf(Backing::Huge(huge, pages))
+        Some(DiskBuf(Backing::Huge(huge?, pages)))
     }
     /// Returns a buffer of `bytes`, rounded up to a multiple of [`ALIGN`], to read into.
     ///

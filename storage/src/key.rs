@@ -121,7 +121,7 @@ impl KeyRange {
     /// Returns the range of keys in `keyspace` between `from` and `to`. An unbounded side ends with the keyspace.
     pub fn of(keyspace: KeyspaceId, from: Bound<&[u8]>, to: Bound<&[u8]>) -> KeyRange {
         let encoded = |key: &[u8], after: bool| {
-            let mut encoded = Vec::new();
+            let mut encoded = Vec::with_capacity(KEYSPACE_BYTES + key.len() + 1);
             encode_key((keyspace, key), &mut encoded);
             // Appending a zero byte gives the smallest key that is greater than `key`.
             encoded.extend(after.then_some(0));

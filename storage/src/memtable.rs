@@ -28,9 +28,11 @@ use std::rc::Rc;
 
 /// Average index memory per entry, in bytes. A slot has 8 bytes, and the index is 25% to 50% full.
 const ENTRY_OVERHEAD_BYTES: usize = 24;
+/// A value of at least this size is stored outside the arena, so that a reply can share it.
+pub(crate) const LARGE_VALUE_BYTES: usize = 16 << 10;
 /// A value of at least this size keeps a reference to the buffer in which it arrived. A smaller value is copied, so
 /// that it does not keep its whole message alive.
-const LARGE_VALUE_BYTES: usize = 64 << 10;
+const UNCOPIED_VALUE_BYTES: usize = 64 << 10;
 
 /// Intermediate result of a pipelined lookup: the index has been searched, but no key has been compared.
 #[derive(Clone, Copy, Debug, Default)]
@@ -50,7 +52,7 @@ pub(crate) struct BorrowedValue<'v> {
 impl BorrowedValue<'_> {
     /// Shares the buffer if the value lies in it, and copies the value otherwise.
     fn to_bytes(self) -> Bytes {
-        match self.buffer.as_ptr_range().contains(&self.bytes.as_ptr()) {
+        match self.bytes.len() >= UNCOPIED_VALUE_BYTES && self.buffer.as_ptr_range().contains(&self.bytes.as_ptr()) {
             true => self.buffer.slice_ref(self.bytes),
             false => Bytes::copy_from_slice(self.bytes),
         }

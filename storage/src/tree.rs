@@ -121,6 +121,8 @@ pub enum Lookup<'t> {
         version: u64,
         /// The value, borrowed from a memtable or the block cache.
         value: &'t [u8],
+        /// For a value of at least 16 KiB, the buffer that contains it. The caller may share it instead of copying.
+        buffer: Option<&'t Bytes>,
         /// Log time in milliseconds at which the value expires, or [`NEVER_MS`].
         expiry_ms: u64,
     },
@@ -133,9 +135,11 @@ pub enum Lookup<'t> {
 impl<'t> Lookup<'t> {
     /// Converts a record into a result, and treats a value that has expired at `log_time_ms` as absent.
     #[inline]
-    pub(crate) fn of(record: Record<'t>, log_time_ms: u64) -> Lookup<'t> {
+    pub(crate) fn of(record: Record<'t>, log_time_ms: u64, buffer: impl FnOnce() -> Option<&'t Bytes>) -> Lookup<'t> {
         let Record { version, value, expiry_ms } = record.as_of(log_time_ms);
-        value.map_or(Lookup::Absent, |value| Lookup::Found { version, value, expiry_ms })
+        let Some(value) = value else { return Lookup::Absent };
+        let buffer = if value.len() >= crate::memtable::LARGE_VALUE_BYTES { buffer() } else { None };
+        Lookup::Found { version, value, buffer, expiry_ms }
     }
 }
 
@@ -318,6 +322,13 @@ fn get_from_frozen<'f>(frozen: &'f [FrozenMemtable], key: LookupKey<'_>) -> Opti
     frozen.iter().find_map(|frozen| frozen.memtable.get(key.tree_key(), key.hash))
 }
 
+/// Returns the newest value of `key` in the memtables, if it has a buffer of its own.
+#[cold]
+fn find_large_value<'m>(active: &'m Memtable, frozen: &'m [FrozenMemtable], key: &LookupKey<'_>) -> Option<&'m Bytes> {
+    let mut memtables = [active].into_iter().chain(frozen.iter().map(|frozen| &*frozen.memtable));
+    memtables.find_map(|memtable| memtable.large_value(key.tree_key(), key.hash))?
+}
+
 impl<D: Disk> Tree<D> {
     pub(crate) fn new(engine: Rc<EngineState<D>>, state: Rc<TreeState<D>>) -> Tree<D> {
         Tree { engine, state }
@@ -476,34 +487,28 @@ impl<D: Disk> Tree<D> {
                 missing += usize::from(slot.is_none());
             }
             self.state.all_hit_memtable.set(missing == 0 && frozen.is_empty() && key_filter.is_none());
+            let in_memory = |record, key| Lookup::of(record, log_time_ms, || find_large_value(&active, &frozen, key));
             if missing == 0 || version.runs.is_empty() {
-                slots[..count]
-                    .iter()
-                    .for_each(|slot| on_result(slot.map_or(Lookup::Absent, |slot| Lookup::of(slot, log_time_ms))));
+                for (slot, key) in slots.iter().zip(batch) {
+                    on_result(slot.map_or(Lookup::Absent, |record| in_memory(record, key)));
+                }
             } else {
-                self.multi_get_from_tables(&version, batch, &slots, &mut on_result);
+                let mut found = [SearchState::Pending; N];
+                for (found, _) in found.iter_mut().zip(&slots).filter(|(_, slot)| slot.is_some()) {
+                    *found = SearchState::InMemtable;
+                }
+                let cache = self.engine.cache.reader();
+                version.multi_get_cached(&cache, batch, &mut found);
+                for ((slot, found), key) in slots.iter().zip(&found).zip(batch) {
+                    on_result(match *slot {
+                        Some(record) => in_memory(record, key),
+                        None => found.lookup(log_time_ms),
+                    });
+                }
             }
             if count < N {
                 return;
             }
-        }
-    }
-
-    fn multi_get_from_tables<const N: usize>(
-        &self,
-        version: &Version<D>,
-        keys: &[LookupKey<'_>],
-        slots: &[Option<Record<'_>>; N],
-        on_result: &mut impl FnMut(Lookup<'_>),
-    ) {
-        let mut found = [SearchState::Pending; N];
-        for (found, _) in found.iter_mut().zip(slots).filter(|(_, slot)| slot.is_some()) {
-            *found = SearchState::InMemtable;
-        }
-        let (cache, log_time_ms) = (self.engine.cache.reader(), self.state.log_time_ms());
-        version.multi_get_cached(&cache, keys, &mut found);
-        for (slot, found) in slots.iter().zip(&found).take(keys.len()) {
-            on_result(slot.map_or_else(|| found.lookup(log_time_ms), |slot| Lookup::of(slot, log_time_ms)));
         }
     }
 

@@ -368,7 +368,7 @@ impl<D: Disk> Wal<D> {
     ///   is invalid, which is a bug in the caller. The records before it may be written, and the rest are rejected.
     /// - [`StorageError::Poisoned`] if a write or sync failed. The outcome is unknown, and the WAL rejects all later
     ///   appends.
-    pub fn append(&self, records: Vec<Record>) -> impl Future<Output = Result<(), StorageError>> + 'static {
+    pub fn append(&self, records: Vec<Record>) -> AppendFuture<D> {
         let handle = self.shared.state.borrow_mut().enqueue(records);
         AppendFuture { wal: self.clone(), handle }
     }
@@ -521,8 +521,8 @@ impl<D: Disk> Wal<D> {
         waiters.wake_all();
         // The writes have the waker that all appends share. No append has the ID 0.
         std::future::poll_fn(move |context| {
-            waiters.register(0, context.waker());
             waiters.take_woken();
+            waiters.register(0, context.waker());
             writes.as_mut().poll(&mut Context::from_waker(&waiters.clone().into()))
         })
     }
@@ -543,8 +543,9 @@ impl<D: Disk> Wal<D> {
     }
 }
 
-/// The future returned by [`Wal::append`].
-struct AppendFuture<D: Disk> {
+/// The future of [`Wal::append`].
+#[must_use = "the WAL writes only while one of its futures is polled"]
+pub struct AppendFuture<D: Disk> {
     wal: Wal<D>,
     handle: Rc<AppendHandle>,
 }
@@ -554,7 +555,6 @@ impl<D: Disk> Future for AppendFuture<D> {
 
     fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
         let shared = &self.wal.shared;
-        shared.waiters.register(self.handle.id, context.waker());
         let mut state = shared.state.borrow_mut();
         state.drive(&shared.waiters);
         let outcome = self.handle.status.borrow().clone();
@@ -563,10 +563,12 @@ impl<D: Disk> Future for AppendFuture<D> {
             AppendStatus::Failed(error) => Err(error),
             AppendStatus::Queued | AppendStatus::Batched(_) => match state.poison_error() {
                 Some(error) => Err(error),
-                None => return Poll::Pending,
+                None => {
+                    shared.waiters.register(self.handle.id, context.waker());
+                    return Poll::Pending;
+                }
             },
         };
-        shared.waiters.unregister(self.handle.id);
         Poll::Ready(result)
     }
 }

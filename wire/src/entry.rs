@@ -121,7 +121,7 @@ impl Entry {
             body_crc: U32::new(self.body_crc),
             header_crc: U32::new(0),
         };
-        header.header_crc = U32::new(crc32c::crc32c(&header.as_bytes()[..44]));
+        header.header_crc = U32::new(crate::checksum(&header.as_bytes()[..44]));
         zerocopy::transmute!(header)
     }
 
@@ -139,7 +139,7 @@ impl Entry {
         let bytes = r.take(ENTRY_HEADER_BYTES)?;
         let header = EntryHeader::read_from_bytes(&bytes)
             .map_err(|_| WireError::Truncated { wanted: ENTRY_HEADER_BYTES, left: bytes.len() })?;
-        check_crc("entry header", header.header_crc.get(), crc32c::crc32c(&bytes[..44]))?;
+        check_crc("entry header", header.header_crc.get(), crate::checksum(&bytes[..44]))?;
         zero("entry header", u32::from(header.zero.iter().any(|&b| b != 0)))?;
         let body_bytes = header.body_bytes.get() as usize;
         if body_bytes > limits::ENTRY_BODY_BYTES_MAX {
@@ -151,7 +151,7 @@ impl Entry {
         }
         check_zeros(&header.zero)?;
         let body = r.take(body_bytes)?;
-        check_crc("entry body", header.body_crc.get(), crc32c::crc32c(&body))?;
+        check_crc("entry body", header.body_crc.get(), crate::checksum(&body))?;
         Ok(Entry {
             shard: ShardId(header.shard.get()),
             generation: Generation(header.generation.get()),
@@ -365,7 +365,7 @@ impl<'b> EntryOperations<'b> {
     /// Fails on an out-of-range count or length, an unknown operation kind, keyspace 0, a nonzero reserved field, or
     /// truncated bytes. A request's sequence numbers must be nonzero, increasing, and at least its `first_open_seq`.
     pub fn decode(mut body: &'b [u8]) -> Result<EntryOperations<'b>, WireError> {
-        let mut entry = EntryOperations { requests: Vec::new(), ops: Vec::new() };
+        let mut entry = EntryOperations { requests: Vec::with_capacity(4), ops: Vec::with_capacity(4) };
         while entry.requests.is_empty() || !body.is_empty() {
             entry.read_request(&mut body)?;
         }

@@ -17,9 +17,5 @@ mod util;
 
 pub use transport::{frame, hello, protocol};
 pub use types::{address, ids, limits, range, status, value, version};
+pub use util::crc::{checksum, checksum_append};
 pub use util::{codec, prefetch, splitmix};
-
-/// Returns the CRC-32C of `bytes`, the checksum used on the network and on disk.
-pub fn checksum(bytes: &[u8]) -> u32 {
-    crc32c::crc32c(bytes)
-}

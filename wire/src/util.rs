@@ -1,5 +1,6 @@
 //! Helpers for decoding, prefetching and hashing.
 
 pub mod codec;
+pub mod crc;
 pub mod prefetch;
 pub mod splitmix;

@@ -19,6 +19,8 @@ static ALLOCATOR: Allocator = Allocator;
 
 /// Allocations of at least this size get a mapping.
 const MAPPED_BYTES_MIN: usize = 4 << 20;
+/// The alignment that every block of mimalloc has. Its calls with an explicit alignment cost three times as much.
+const WORD_BYTES: usize = size_of::<usize>();
 /// The alignment that every mapping has.
 const PAGE_BYTES: usize = 4096;
 /// The value of `mi_option_purge_delay` in `mimalloc.h`. The bindings have no constant for it.
@@ -62,7 +64,13 @@ unsafe impl GlobalAlloc for Allocator {
     #[inline]
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         // SAFETY: the caller's guarantees are passed on.
-        if is_mapped(layout) { map(layout.size()) } else { unsafe { MiMalloc.alloc(layout) } }
+        unsafe {
+            match () {
+                _ if is_mapped(layout) => map(layout.size()),
+                _ if layout.align() <= WORD_BYTES => libmimalloc_sys::mi_malloc(layout.size()).cast(),
+                _ => MiMalloc.alloc(layout),
+            }
+        }
     }
 
     #[inline]

@@ -103,6 +103,17 @@ impl NodeHost {
         }
     }
 
+    /// Lets `push` add to the outbox of an open connection, and closes the connection if its backlog is too long.
+    fn queue(&self, id: ConnId, push: impl FnOnce(&mut outbox::Outbox)) {
+        with_backend!(self, |backend| {
+            let Some(conn) = backend.table.get(id) else { return };
+            if conn.queue(push) > backend.table.limits.backlog_bytes_max {
+                socket::log_backlog_limit(self.remote_ip(id));
+                conn.kill();
+            }
+        });
+    }
+
     /// Waits up to 500 ms for queued bytes to be sent, and closes all connections.
     async fn shutdown(&self) {
         let deadline = Instant::now() + DRAIN_TIMEOUT;
@@ -127,6 +138,10 @@ impl Host for NodeHost {
         crate::sys::clock::now()
     }
 
+    fn boot_ns(&self) -> u64 {
+        crate::sys::clock::boot_ns()
+    }
+
     fn random(&self) -> u64 {
         rand::random()
     }
@@ -140,13 +155,11 @@ impl Host for NodeHost {
     }
 
     fn send(&self, id: ConnId, bytes: Bytes) {
-        with_backend!(self, |backend| {
-            let Some(conn) = backend.table.get(id) else { return };
-            if conn.queue(bytes) > backend.table.limits.backlog_bytes_max {
-                socket::log_backlog_limit(self.remote_ip(id));
-                conn.kill();
-            }
-        });
+        self.queue(id, |outbox| outbox.push(bytes));
+    }
+
+    fn send_copy(&self, id: ConnId, bytes: &[u8]) {
+        self.queue(id, |outbox| outbox.push_copy(bytes));
     }
 
     fn backlog_bytes(&self, id: ConnId) -> usize {

@@ -31,6 +31,8 @@ counters! {
     reads_from_disk,
     /// Keys that a disk read task looked up, after the lookup in memory.
     lookups_repeated,
+    /// Bytes of values that replies shared with a memtable or the block cache, instead of copying them.
+    reply_bytes_shared,
     /// Reads that waited for an entry to advance log time, because they found a key whose TTL had run out.
     reads_awaiting_expiry,
     /// Commands that this store evaluated, on all its replicas.

@@ -12,6 +12,10 @@ use ringkv_wire::ids::Now;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ConnId(pub u64);
 
+/// A map for IDs that each request looks up. Its order of iteration is arbitrary, but the same in every run.
+#[expect(clippy::disallowed_types, reason = "the hasher is fixed")]
+pub type IdMap<K, V> = std::collections::HashMap<K, V, foldhash::fast::FixedState>;
+
 /// A network event that the host reports to the store.
 #[derive(Clone, Debug)]
 pub enum NetEvent {
@@ -56,6 +60,10 @@ pub trait Host: Clone + 'static {
     fn disk(&self) -> Self::Disk;
     /// Returns the current time. The call is cheap. An iteration reads the time after [`Host::take_events`].
     fn now(&self) -> Now;
+    /// Returns the boot clock of [`Host::now`] alone.
+    fn boot_ns(&self) -> u64 {
+        self.now().boot_ns
+    }
     /// Returns 64 random bits.
     fn random(&self) -> u64;
     /// Spawns a task on this core. It runs interleaved with the store's event loop.
@@ -66,6 +74,10 @@ pub trait Host: Clone + 'static {
     /// Queues `bytes` without blocking. They are sent in order, coalesced with the iteration's other output. Does
     /// nothing if the connection is closed.
     fn send(&self, conn: ConnId, bytes: Bytes);
+    /// Like [`Host::send`], for a few bytes whose buffer the caller reuses.
+    fn send_copy(&self, conn: ConnId, bytes: &[u8]) {
+        self.send(conn, Bytes::copy_from_slice(bytes));
+    }
     /// Like [`Host::send`], for the concatenation of `parts`. A frame may span several parts.
     fn send_parts(&self, conn: ConnId, parts: Vec<Bytes>) {
         parts.into_iter().for_each(|part| self.send(conn, part));
@@ -84,7 +96,8 @@ pub trait Host: Clone + 'static {
     fn close(&self, conn: ConnId);
     /// Makes the current or the next [`Host::wait`] return.
     fn wake(&self);
-    /// Waits until there are events, [`Host::wake`] is called, or the boot clock reaches `until_boot_ns`.
+    /// Waits until there are events, [`Host::wake`] is called, or the boot clock reaches `until_boot_ns`. The store may
+    /// drop the future before that.
     async fn wait(&self, until_boot_ns: u64);
     /// Moves all pending events into `out`, oldest first.
     fn take_events(&self, out: &mut Vec<NetEvent>);

@@ -1,8 +1,8 @@
 //! One store: its state, and the function that runs it.
 //!
 //! Each iteration takes network events and task results, steps the replicas, carries out their effects, submits one WAL
-//! batch for all shards, and sends the output. An iteration never blocks. Disk I/O runs in spawned tasks, which report
-//! through a mailbox, so only the loop changes a replica's state.
+//! batch for all shards, and sends the output. An iteration never blocks. The loop writes the WAL while it waits. Other
+//! disk I/O runs in spawned tasks, which report through a mailbox, so only the loop changes a replica's state.
 //!
 //! The store's state is divided into parts. Work that needs several parts belongs to a *handler*, and `handlers` lists
 //! the parts that each may change. From the bottom up, the modules are:
@@ -63,7 +63,10 @@ use crate::counters::StoreCounters;
 use crate::handle::{StoreHandle, StoreView, Transition};
 use crate::host::Host;
 use std::cell::RefCell;
+use std::future::poll_fn;
+use std::pin::pin;
 use std::rc::Rc;
+use std::task::Poll;
 
 /// One store: a WAL, a storage engine, and the shard replicas that share them.
 ///
@@ -139,13 +142,17 @@ async fn serve<H: Host>(host: &H, store: Store<H>, handle: &StoreHandle) -> Opti
         store.shards.objects(shard).filter(|_| store.env.is_serving())
     }));
     handle.attach(Rc::new(move || waker.wake()), view);
+    let mut until_ns = host.boot_ns();
+    store.borrow_mut().env.timing.schedule_wake(until_ns);
     let exit = loop {
-        let now_ns = host.now().boot_ns;
-        store.borrow_mut().meter.end_iteration(now_ns);
-        let until = store.borrow_mut().next_deadline_ns(now_ns);
-        host.wait(until).await;
+        let mut wait = pin!(host.wait(until_ns));
+        poll_fn(|cx| {
+            let is_due = wait.as_mut().poll(cx).is_ready();
+            if store.borrow_mut().wal.poll_durable(cx) || is_due { Poll::Ready(()) } else { Poll::Pending }
+        })
+        .await;
         let mut store = store.borrow_mut();
-        store.run_once();
+        until_ns = store.run_once();
         if let Some(exit) = store.exit.clone() {
             store.net.close(host);
             break Some(exit);

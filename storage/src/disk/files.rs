@@ -299,20 +299,22 @@ impl OpenFile {
     /// [`OpenFile::zero_step`] until it returns at least `bytes`, then [`OpenFile::sync`]. After any error, call
     /// [`OpenFile::undo_allocation`].
     pub fn reserve(&self, bytes: u64) -> Result<u64, DiskError> {
+        let Some((from, length)) = self.prepare_extension(bytes)? else { return Ok(bytes) };
+        self.reserve_blocks(from, length).map(|()| from)
+    }
+
+    /// Aligns the size of a file that is shorter than `bytes`. Returns the offset and the length of the missing part.
+    pub(crate) fn prepare_extension(&self, bytes: u64) -> Result<Option<(u64, u64)>, DiskError> {
         let size = self.size()?;
         if size >= bytes {
-            return Ok(bytes);
+            return Ok(None);
         }
         let from = size.next_multiple_of(ALIGN as u64);
         if from > size {
             self.file.set_len(from).map_err(|e| self.error("allocate", e))?;
         }
         let length = bytes.next_multiple_of(ALIGN as u64).saturating_sub(from);
-        if length == 0 {
-            return Ok(bytes);
-        }
-        self.reserve_blocks(from, length)?;
-        Ok(from)
+        Ok((length > 0).then_some((from, length)))
     }
 
     /// Reserves blocks for `length` bytes at offset `from` with `fallocate`. The file's size and data do not change.

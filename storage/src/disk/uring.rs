@@ -182,7 +182,12 @@ impl UringDisk {
     }
 
     async fn zero_fill(&self, file: &UringFile, bytes: u64) -> Result<(), DiskError> {
-        let mut at = file.reserve(bytes)?;
+        let Some((mut at, length)) = file.prepare_extension(bytes)? else { return self.fsync(file).await };
+        // The system call would block the core for milliseconds. Not every file system supports it.
+        let reserve = opcode::Fallocate::new(fd(file), length).offset(at).mode(libc::FALLOC_FL_KEEP_SIZE);
+        if let Err(error @ DiskError::NoSpace { .. }) = self.run_file_op(file, "allocate", reserve.build()).await {
+            return Err(error);
+        }
         let mut zeros = DiskBuf::for_writing(bytes.saturating_sub(at).min(ZERO_STEP_BYTES) as usize);
         while at < bytes {
             let step = (bytes.next_multiple_of(ALIGN as u64) - at).min(ZERO_STEP_BYTES);

@@ -13,6 +13,8 @@ use std::ops::Range;
 
 /// An excerpt ends once the keys of its tombstones and expired values take this many bytes.
 const DEAD_KEY_BYTES_MAX: usize = 1 << 20;
+/// An excerpt begins with room for at most this number of rows.
+const RESERVED_ROWS_MAX: usize = 64;
 
 /// The copied records in the order of the page, and a position among them that starts before the first.
 #[derive(Default)]
@@ -71,6 +73,11 @@ impl Excerpt {
             if !excerpt.records.is_empty() && (is_full || excerpt.records.len() >= limits.records) {
                 return (excerpt, Some(PageEnd { next_key: key.1.to_vec(), next_row_bytes: bytes }));
             }
+            if excerpt.records.is_empty() {
+                let rows = limits.rows.min(RESERVED_ROWS_MAX);
+                (excerpt.records, excerpt.bytes) =
+                    (Vec::with_capacity(rows), Vec::with_capacity(rows * bytes.min(256)));
+            }
             let value = match record.value {
                 None => CopiedValue::Dead,
                 Some(_) if limits.keys_only => CopiedValue::Small(0..0),
@@ -120,6 +127,12 @@ impl Excerpt {
 }
 
 impl Memtable {
+    /// Returns `None` if the memtable lacks `key`, and otherwise the key's value if that is stored outside the arena.
+    pub(crate) fn large_value(&self, key: TreeKey<'_>, hash: u64) -> Option<Option<&Bytes>> {
+        let (_, offset) = self.index.find(self.index.tag(hash), |offset| self.arena.at(offset).key() == key)?;
+        Some(self.large_value_at(offset))
+    }
+
     /// Returns the value of the record at `offset`, if it is stored outside the arena.
     fn large_value_at(&self, offset: u32) -> Option<&Bytes> {
         let header = self.arena.at(offset).header;

@@ -88,7 +88,8 @@ impl Memtable {
             Direction::Reverse => range.is_below_end(self.arena.at(*offset).key()),
         };
         let offsets = order.offsets_from(is_before, direction == Direction::Reverse);
-        let mut ahead = offsets.clone().skip(PREFETCH_DISTANCE);
+        let mut ahead = offsets.clone();
+        ahead.by_ref().take(PREFETCH_DISTANCE).for_each(|upcoming| self.arena.prefetch(upcoming));
         let with_key = move |offset| {
             ahead.next().into_iter().for_each(|upcoming| self.arena.prefetch(upcoming));
             (self.arena.at(offset).key(), offset)

@@ -409,6 +409,10 @@ impl Block {
         &self.raw
     }
 
+    pub(crate) fn buffer(&self) -> &Bytes {
+        &self.raw
+    }
+
     /// Returns the prefix that all encoded keys of the block share.
     pub(crate) fn prefix(&self) -> &[u8] {
         &self.raw[..self.prefix_bytes]

@@ -12,8 +12,8 @@ use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
 /// Target number of keys per partition.
 ///
-/// Smaller partitions need more bits per key (10.4 at 4,096 keys, 9.8 at this size). Larger ones take longer to build.
-pub const PARTITION_KEYS: u64 = 32_768;
+/// Smaller partitions need more bits per key (10.4 at 4,096 keys, 9.8 at 32,768). Larger ones take longer to build.
+pub const PARTITION_KEYS: u64 = 8_192;
 /// Number of hashes that one build step distributes to the partitions.
 const CHUNK_KEYS: usize = 16_384;
 /// Size of a partition's descriptor in bytes.

@@ -157,7 +157,10 @@ mod tests {
             tree.multi_get_cached([LookupKey::new(KEYSPACE, &key.to_be_bytes())], |found| match found {
                 Lookup::NeedsIo => uncached += 1,
                 found => {
-                    assert_eq!(found, Lookup::Found { version: index, value: &value(key, index), expiry_ms: u64::MAX })
+                    assert_eq!(
+                        found,
+                        Lookup::Found { version: index, value: &value(key, index), buffer: None, expiry_ms: u64::MAX }
+                    )
                 }
             });
         }

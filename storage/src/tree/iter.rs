@@ -34,6 +34,10 @@ pub trait LocalIter {
     fn current(&self) -> Option<CurrentEntry<'_>>;
     /// Advances to the next record. Returns false at the end.
     fn next(&mut self) -> impl Future<Output = bool>;
+    /// Advances if the iterator can do that without yielding. Returns whether it has.
+    fn try_next(&mut self) -> bool {
+        false
+    }
 }
 
 impl LocalIter for MemtableIter {
@@ -263,7 +267,7 @@ impl<D: Disk, M: LocalIter> MergeIter<D, M> {
             return None;
         }
         let moved = match &mut self.sources[self.queue.first()?.source] {
-            Source::Memtable(_) => false,
+            Source::Memtable(iter) => iter.try_next(),
             Source::Concurrent(iter) => {
                 iter.next();
                 true

@@ -70,7 +70,7 @@ impl<D: Disk> Tree<D> {
                         on_result,
                     );
                 };
-                on_result(Lookup::of(record, log_time_ms));
+                on_result(Lookup::of(record, log_time_ms, || super::find_large_value(&active, &[], key)));
             }
             if groups[first].count + groups[second].count == 0 {
                 return;

@@ -185,6 +185,12 @@ impl LocalIter for Excerpt {
     async fn next(&mut self) -> bool {
         self.advance()
     }
+
+    #[inline]
+    fn try_next(&mut self) -> bool {
+        self.advance();
+        true
+    }
 }
 
 impl<D: Disk> IterCache for EngineState<D> {

@@ -51,8 +51,8 @@ pub(crate) enum SearchState<'c> {
     /// Not found in the runs searched so far.
     #[default]
     Pending,
-    /// Found in a cached block.
-    Found(Record<'c>),
+    /// Found in a cached block, with the block's buffer if it has one of its own.
+    Found(Record<'c>, Option<&'c bytes::Bytes>),
     /// The lookup needs a disk read, or must report an error.
     NeedsIo,
     /// Already found in a memtable, so the runs are not searched.
@@ -291,10 +291,11 @@ impl<D: Disk> Version<D> {
                 }
             }
             // Step 4: compare the full keys.
-            for ((key, found), entry) in keys.iter().zip(found.iter_mut()).zip(&entries) {
+            for (((key, found), entry), slot) in keys.iter().zip(found.iter_mut()).zip(&entries).zip(&slots) {
                 let Some((view, at)) = entry else { continue };
                 if let Some((_, entry)) = view.find_from(*at, key.tree_key(), key.hash) {
-                    *found = SearchState::Found(entry.record);
+                    let buffer = if let Some(SlotRef::Heap(block)) = *slot { Some(block.buffer()) } else { None };
+                    *found = SearchState::Found(entry.record, buffer);
                 }
             }
         }
@@ -499,7 +500,7 @@ impl SearchState<'_> {
     #[inline]
     pub(crate) fn lookup(&self, log_time_ms: u64) -> Lookup<'_> {
         match self {
-            SearchState::Found(record) => Lookup::of(*record, log_time_ms),
+            SearchState::Found(record, buffer) => Lookup::of(*record, log_time_ms, || *buffer),
             SearchState::NeedsIo => Lookup::NeedsIo,
             SearchState::Pending | SearchState::InMemtable => Lookup::Absent,
         }

@@ -21,9 +21,11 @@ pub(crate) struct Waiters {
 impl Waiters {
     pub(crate) fn register(&self, id: u64, waker: &Waker) {
         let mut wakers = self.wakers.lock().unwrap_or_else(PoisonError::into_inner);
-        match wakers.get_mut(&id) {
-            Some(old) => old.clone_from(waker),
-            None => drop(wakers.insert(id, waker.clone())),
+        wakers.entry(id).and_modify(|old| old.clone_from(waker)).or_insert_with(|| waker.clone());
+        drop(wakers);
+        // A write may have completed since the caller has polled it.
+        if self.woken.load(Ordering::Acquire) {
+            waker.wake_by_ref();
         }
     }
 
@@ -36,10 +38,10 @@ impl Waiters {
         self.woken.swap(false, Ordering::AcqRel)
     }
 
-    /// Wakes every waiting future.
+    /// Wakes every waiting future. One that must wait longer registers again.
     pub(crate) fn wake_all(&self) {
-        let wakers: Vec<Waker> = self.wakers.lock().unwrap_or_else(PoisonError::into_inner).values().cloned().collect();
-        wakers.into_iter().for_each(Waker::wake);
+        let next = || self.wakers.lock().unwrap_or_else(PoisonError::into_inner).pop_first();
+        std::iter::from_fn(next).for_each(|(_, waker)| waker.wake());
     }
 }
 

@@ -142,12 +142,12 @@ impl<D: Disk> State<D> {
 
     /// Returns the sequence number of the current segment.
     pub(crate) fn current_sequence(&self) -> u64 {
-        self.segments.keys().next_back().copied().unwrap_or_default()
+        self.segments.last_key_value().map_or(0, |(sequence, _)| *sequence)
     }
 
     /// Returns the free and total bytes of the current segment.
     pub(crate) fn segment_space(&self) -> (u64, u64) {
-        self.segments.values().next_back().map_or((0, 0), |s| (s.handle.bytes - s.end, s.handle.bytes))
+        self.segments.last_key_value().map_or((0, 0), |(_, s)| (s.handle.bytes - s.end, s.handle.bytes))
     }
 
     /// Returns whether the disk is full and the current segment is the reserve.
@@ -346,10 +346,10 @@ impl<D: Disk> State<D> {
         let reserved = self.reserved_bytes(self.queue.front().and_then(|append| append.items.front()));
         let mut builder = BatchBuilder::new(free_bytes.saturating_sub(reserved).min(max_bytes) as usize);
         builder.reserve(self.queued_bytes);
-        let (mut finished, mut failed) = (Vec::new(), false);
+        let mut failed = false;
         while let Some(mut append) = self.queue.pop_front() {
             match self.fill_from(&mut append, &mut builder) {
-                Ok(true) => finished.push(append.handle),
+                Ok(true) => append.handle.set(AppendStatus::Batched(self.stream.next_number)),
                 Ok(false) => {
                     self.queue.push_front(append);
                     break;
@@ -365,7 +365,6 @@ impl<D: Disk> State<D> {
                 }
             }
         }
-        finished.iter().for_each(|handle| handle.set(AppendStatus::Batched(self.stream.next_number)));
         if !builder.is_empty() {
             self.seal_batch(builder, 0);
         } else if !failed {
@@ -430,7 +429,7 @@ impl<D: Disk> State<D> {
 
     /// Returns the position of the next batch.
     pub(crate) fn next_position(&self) -> BatchPosition {
-        let offset = self.segments.values().next_back().map_or(0, |segment| segment.end);
+        let offset = self.segments.last_key_value().map_or(0, |(_, segment)| segment.end);
         BatchPosition { segment: self.current_sequence(), offset, number: self.stream.next_number }
     }
 

@@ -25,7 +25,11 @@ impl ObjectKey {
     /// Hashes the whole of `key`, which has 1 to [`EVENTUAL_KEY_BYTES_MAX`] bytes.
     pub fn new(keyspace: KeyspaceId, key: &[u8]) -> ObjectKey {
         let position = position(key_hash(keyspace, key));
-        ObjectKey([&position.0.to_be_bytes()[..], &keyspace.0.to_be_bytes(), key].concat().into())
+        let mut bytes = Vec::with_capacity(size_of_val(&position) + size_of_val(&keyspace) + key.len());
+        bytes.extend_from_slice(&position.0.to_be_bytes());
+        bytes.extend_from_slice(&keyspace.0.to_be_bytes());
+        bytes.extend_from_slice(key);
+        ObjectKey(bytes.into_boxed_slice().into())
     }
 
     /// Wraps the result of [`ObjectKey::as_bytes`].

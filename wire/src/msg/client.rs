@@ -70,7 +70,7 @@ impl WriteRequest {
     }
     /// Decodes the 1 to 1,024 parts of a write message. Their bodies are checked only for their length.
     pub fn decode_all(body: Bytes) -> Result<Vec<WriteRequest>, WireError> {
-        let (mut r, mut parts) = (Reader::new(body), Vec::new());
+        let (mut r, mut parts) = (Reader::new(body), Vec::with_capacity(1));
         while parts.is_empty() || r.remaining() > 0 {
             check_limit("parts", parts.len() + 1, limits::OPERATIONS_MAX)?;
             let header = RequestHeader::decode(&mut r)?;
@@ -442,6 +442,15 @@ pub fn put_found(version: u64, value: &[u8], ttl: Option<Duration>, out: &mut Ve
     out.put_u64(version);
     out.put(value);
     out.put_u64(ttl_to_ms(ttl));
+}
+
+/// Like [`put_found`], but leaves out the value of `value_bytes`. Returns the offset in `out` at which it belongs.
+pub fn put_found_without_value(version: u64, value_bytes: usize, ttl: Option<Duration>, out: &mut Vec<u8>) -> usize {
+    let start = out.len();
+    put_found(version, &[], ttl, out);
+    let length = value_bytes + ttl.map_or(0, |_| TTL_BYTES);
+    out[start + 4..start + 8].copy_from_slice(&(length as u32).to_le_bytes());
+    start + 16
 }
 
 fn put_item(status: u8, version: u64, value: &[u8], out: &mut Vec<u8>) {

@@ -161,7 +161,7 @@ impl PeerMessage {
     /// Decodes all Raft messages in the body of a [`Kind::Peer`](crate::frame::Kind::Peer) message.
     pub fn decode_all(body: Bytes) -> Result<Vec<PeerMessage>, WireError> {
         let mut r = Reader::new(body);
-        let mut messages = Vec::new();
+        let mut messages = Vec::with_capacity(4);
         while r.remaining() > 0 {
             messages.push(PeerMessage::decode(&mut r)?);
         }

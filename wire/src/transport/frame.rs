@@ -6,8 +6,9 @@
 use crate::codec::{Put, WireError, check_zeros};
 use crate::entry::{check_crc, check_limit};
 use crate::limits;
-use bytes::{Bytes, BytesMut};
+use bytes::{Buf, Bytes, BytesMut};
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Deref;
 use zerocopy::little_endian::{U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
@@ -166,22 +167,28 @@ pub fn encode(kind: Kind, id: u64, body: &[u8], out: &mut Vec<u8>) {
     }
 }
 
-/// Like [`encode`] for the body `head` followed by `tail`, but without a copy: appends frame headers and slices of the
-/// body to `parts`, for a vectored write.
+/// Like [`encode`] for the concatenation of `body`, but without a copy: appends frame headers and slices of the body to
+/// `parts`, for a vectored write.
 ///
 /// # Panics
 /// If the body is longer than [`limits::MESSAGE_BYTES_MAX`].
-pub fn encode_shared(kind: Kind, id: u64, (mut head, mut tail): (Bytes, Bytes), parts: &mut Vec<Bytes>) {
-    let message_bytes = head.len() + tail.len();
+pub fn encode_shared(kind: Kind, id: u64, mut body: &mut [Bytes], parts: &mut Vec<Bytes>) {
+    let message_bytes = body.iter().map(Bytes::len).sum::<usize>();
     assert!(message_bytes <= limits::MESSAGE_BYTES_MAX, "message too long: {message_bytes} bytes");
     let chunks = message_bytes.div_ceil(FRAME_BODY_BYTES_MAX).max(1);
     for chunk in 0..chunks {
-        let first = head.split_to(head.len().min(FRAME_BODY_BYTES_MAX));
-        let second = tail.split_to(tail.len().min(FRAME_BODY_BYTES_MAX - first.len()));
+        let (start, mut room) = (parts.len(), FRAME_BODY_BYTES_MAX);
+        while room > 0 && !body.is_empty() {
+            let part = body[0].split_to(body[0].len().min(room));
+            room -= part.len();
+            parts.extend(Some(part).filter(|part| !part.is_empty()));
+            if body[0].is_empty() {
+                body = &mut body[1..];
+            }
+        }
         let flags = chunk_flags(chunk == 0, chunk + 1 == chunks);
-        let header = build_header(kind, id, flags, &[&first, &second], message_bytes);
-        let frame = [Bytes::copy_from_slice(header.as_bytes()), first, second];
-        parts.extend(frame.into_iter().filter(|part| !part.is_empty()));
+        let header = build_header(kind, id, flags, &parts[start..], message_bytes);
+        parts.insert(start, Bytes::copy_from_slice(header.as_bytes()));
     }
 }
 
@@ -240,7 +247,13 @@ fn chunk_flags(is_first: bool, is_last: bool) -> u8 {
 
 /// Returns the header of a frame whose body is the concatenation of `chunk`.
 #[inline]
-fn build_header(kind: Kind, id: u64, flags: u8, chunk: &[&[u8]], message_bytes: usize) -> FrameHeader {
+fn build_header(
+    kind: Kind,
+    id: u64,
+    flags: u8,
+    chunk: &[impl Deref<Target = [u8]>],
+    message_bytes: usize,
+) -> FrameHeader {
     let mut layout = FrameHeader {
         magic: U32::new(MAGIC),
         version: LAYOUT,
@@ -250,10 +263,10 @@ fn build_header(kind: Kind, id: u64, flags: u8, chunk: &[&[u8]], message_bytes: 
         body_bytes: U32::new(chunk.iter().map(|part| part.len() as u32).sum()),
         message_bytes: U32::new(message_bytes as u32),
         id: U64::new(id),
-        body_crc: U32::new(chunk.iter().fold(0, |crc, part| crc32c::crc32c_append(crc, part))),
+        body_crc: U32::new(chunk.iter().fold(0, |crc, part| crate::checksum_append(crc, part))),
         header_crc: U32::new(0),
     };
-    layout.header_crc = U32::new(crc32c::crc32c(&layout.as_bytes()[..28]));
+    layout.header_crc = U32::new(crate::checksum(&layout.as_bytes()[..28]));
     layout
 }
 
@@ -338,7 +351,9 @@ impl Decoder {
     /// Like [`Decoder::feed`], but without the copy: decoded messages may share the memory of `bytes`.
     pub fn feed_shared(&mut self, bytes: Bytes) {
         let before = std::mem::replace(&mut self.latest, bytes);
-        self.buffered.extend_from_slice(&before);
+        if !before.is_empty() {
+            self.buffered.extend_from_slice(&before);
+        }
     }
 
     /// Returns the next complete message, or `None` if more input is needed.
@@ -362,6 +377,9 @@ impl Decoder {
         room_bytes: usize,
         mut on_refused: impl FnMut(Kind, u64),
     ) -> Result<Option<Message>, WireError> {
+        if self.latest.is_empty() && self.buffered.is_empty() {
+            return Ok(None);
+        }
         loop {
             if self.open_chunk.is_some() {
                 match self.continue_chunk()? {
@@ -390,8 +408,9 @@ impl Decoder {
                 return Ok(None);
             }
             self.awaited_frame = None;
-            let body = self.take_frame(&header, frame_bytes).split_off(FRAME_HEADER_BYTES);
-            check_crc("frame body", header.body_crc.get(), crc32c::crc32c(&body))?;
+            let mut body = self.take_frame(&header, frame_bytes);
+            body.advance(FRAME_HEADER_BYTES);
+            check_crc("frame body", header.body_crc.get(), crate::checksum(&body))?;
             let kind = Kind::from_u8(header.kind)?;
             if header.body_bytes != header.message_bytes {
                 return Err(WireError::InvalidValue { what: "message bytes", got: header.message_bytes.get().into() });
@@ -444,6 +463,7 @@ impl Decoder {
 
     /// Returns the next `wanted` bytes as one slice, or `None` if fewer have arrived. An incomplete remainder is
     /// copied, so that it does not keep a large receive buffer alive.
+    #[inline]
     fn peek_contiguous(&mut self, wanted: usize) -> Option<&[u8]> {
         if self.buffered.is_empty() && self.latest.len() >= wanted {
             return self.latest.get(..wanted);
@@ -498,7 +518,7 @@ impl Decoder {
             self.open_chunk = Some(chunk);
             return Ok(None);
         };
-        check_crc("frame body", chunk.crc, crc32c::crc32c(body))?;
+        check_crc("frame body", chunk.crc, crate::checksum(body))?;
         if chunk.range.end < partial.total_bytes {
             return Ok(None);
         }
@@ -514,7 +534,7 @@ fn decode_header(bytes: &[u8]) -> Result<FrameHeader, WireError> {
     if header.magic.get() != MAGIC {
         return Err(WireError::BadMagic { got: header.magic.get() });
     }
-    check_crc("frame header", header.header_crc.get(), crc32c::crc32c(&bytes[..28]))?;
+    check_crc("frame header", header.header_crc.get(), crate::checksum(&bytes[..28]))?;
     if header.version != LAYOUT {
         return Err(WireError::UnsupportedVersion { got: u16::from(header.version) });
     }
@@ -532,7 +552,7 @@ mod tests {
     fn large_message_is_sent_without_a_copy_and_received_with_one() {
         let (head, tail) = (Bytes::from_static(b"head"), (0..1 << 20).map(|n| (n % 251) as u8).collect::<Bytes>());
         let (body, mut parts, mut stream) = ([&head[..], &tail].concat(), Vec::new(), Vec::new());
-        encode_shared(Kind::Peer, 7, (head, tail.clone()), &mut parts);
+        encode_shared(Kind::Peer, 7, &mut [head, tail.clone()], &mut parts);
         encode(Kind::Peer, 7, &body, &mut stream);
         assert!(parts.concat() == stream);
         let shared = parts.iter().filter(|part| tail.as_ptr_range().contains(&part.as_ptr()));

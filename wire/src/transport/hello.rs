@@ -222,7 +222,7 @@ impl Hello {
             zero: [0; 24],
             crc: U32::new(0),
         };
-        layout.crc = U32::new(crc32c::crc32c(&layout.as_bytes()[..CRC_OFFSET]));
+        layout.crc = U32::new(crate::checksum(&layout.as_bytes()[..CRC_OFFSET]));
         zerocopy::transmute!(layout)
     }
 
@@ -236,7 +236,7 @@ impl Hello {
         if layout.magic.get() != MAGIC {
             return Err(WireError::BadMagic { got: layout.magic.get() });
         }
-        check_crc("hello", layout.crc.get(), crc32c::crc32c(&bytes[..CRC_OFFSET]))?;
+        check_crc("hello", layout.crc.get(), crate::checksum(&bytes[..CRC_OFFSET]))?;
         let versions = (layout.version_low.get(), layout.version_high.get());
         if negotiate(SUPPORTED, versions).is_none() {
             return Err(WireError::UnsupportedVersion { got: versions.1 });

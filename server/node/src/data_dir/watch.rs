@@ -26,21 +26,30 @@ pub struct Watch {
 impl Watch {
     /// Waits until a check fails, and returns [`Exclusion::Displaced`]. Cancel-safe.
     pub async fn displaced(&self) -> Exclusion {
+        let mut verified = None;
         loop {
             tokio::time::sleep(CHECK_INTERVAL).await;
-            if let Some(path) = self.find_displaced() {
+            if let Some(path) = self.find_displaced(&mut verified) {
                 return Exclusion::Displaced(path);
             }
         }
     }
 
-    fn find_displaced(&self) -> Option<PathBuf> {
+    /// `verified` has the contents of the identity file that were last found intact, which need no parsing.
+    fn find_displaced(&self, verified: &mut Option<(Vec<u8>, Incarnation)>) -> Option<PathBuf> {
         let lock = self.dir.join(LOCK_FILE);
         if is_displaced(&lock, Some(&self.lock.0)) {
             return Some(if is_displaced(&self.dir, None) { self.dir.clone() } else { lock });
         }
+        let current = std::fs::read(self.dir.join(IDENTITY_FILE)).ok().map(|bytes| (bytes, self.incarnation.get()));
+        if current.is_some() && current == *verified {
+            return None;
+        }
         let is_intact = match read_identity(&self.dir) {
-            Ok(found) => found.is_some_and(|found| found.incarnation == self.incarnation.get()),
+            Ok(found) => {
+                *verified = current;
+                found.is_some_and(|found| found.incarnation == self.incarnation.get())
+            }
             // A lack of file descriptors, for example, says nothing about the file.
             Err(error) => matches!(error, DirError::Io { .. }),
         };

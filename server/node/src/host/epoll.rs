@@ -125,7 +125,7 @@ impl EpollHost {
         // Sockets must be polled between any two store iterations. `yield_now` returns only after tokio has polled
         // epoll.
         let spin_until = (!self.spin.is_zero()).then(|| Instant::now() + self.spin);
-        let left = Duration::from_nanos(until_boot_ns.saturating_sub(clock::now().boot_ns));
+        let left = Duration::from_nanos(until_boot_ns.saturating_sub(clock::boot_ns()));
         loop {
             if self.table.take_ready() || left.is_zero() {
                 tokio::task::yield_now().await;
@@ -149,6 +149,8 @@ impl EpollHost {
 
     pub fn take_events(&self, out: &mut Vec<NetEvent>) {
         self.table.take_events(out);
-        self.paused.take().into_values().for_each(Waker::wake);
+        if !self.paused.borrow().is_empty() {
+            self.paused.take().into_values().for_each(Waker::wake);
+        }
     }
 }

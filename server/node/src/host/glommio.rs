@@ -145,7 +145,7 @@ async fn run_core<T: StoreFactory>(
     // After the stores exit, stop the driver and let it finish, so that the result always comes from the driver.
     let running = async {
         let stores = core_thread::run(hosts, factory, config.mailbox, config.messages, exit_tx);
-        reactor.remote_waker.run(&reactor.uring, stores).await;
+        reactor.clone().track(reactor.remote_waker.run(&reactor.uring, stores)).await;
         reactor.stop();
         std::future::pending::<()>().await;
     };
@@ -194,7 +194,7 @@ impl GlommioHost {
         match self.table.admit(&socket, transport, hello, |id, is_client| Conn::new(id, is_client, self.clone())) {
             Some(conn) => conn.start(socket, tls),
             None => {
-                glommio::spawn_local(dial::reject(self.clone(), socket, tls, hello, HandshakeStatus::Busy)).detach();
+                self.spawn(dial::reject(self.clone(), socket, tls, hello, HandshakeStatus::Busy));
             }
         }
         Ok(())
@@ -202,7 +202,7 @@ impl GlommioHost {
 
     pub fn connect(self: &Rc<Self>, to: &Address, hello: Hello) -> ConnId {
         let conn = self.table.add_outbound(|id| Conn::new(id, false, self.clone()));
-        glommio::spawn_local(dial::dial(self.clone(), conn.clone(), to.clone(), hello)).detach();
+        self.spawn(dial::dial(self.clone(), conn.clone(), to.clone(), hello));
         conn.id
     }
 
@@ -237,17 +237,7 @@ impl GlommioHost {
     }
 
     fn spawn_tracked(&self, task: impl Future<Output = ()> + 'static) {
-        let reactor = self.reactor.clone();
-        // Record every poll, so that the reactor does not park while the task may have more work.
-        let tracked = async move {
-            let mut task = std::pin::pin!(task);
-            poll_fn(|cx| {
-                reactor.made_progress.set(true);
-                task.as_mut().poll(cx)
-            })
-            .await;
-        };
-        glommio::spawn_local(tracked).detach();
+        glommio::spawn_local(self.reactor.clone().track(task)).detach();
     }
 
     pub async fn sleep(&self, duration: Duration) {
@@ -257,11 +247,12 @@ impl GlommioHost {
     pub async fn wait(&self, until_boot_ns: u64) {
         // The store has now queued its replies to the events that it took, so the backlogs show which connections may
         // deliver more.
-        let deferred = std::mem::take(&mut *self.deferred.borrow_mut());
-        deferred.values().for_each(Conn::resume_reading);
+        if !self.deferred.borrow().is_empty() {
+            self.deferred.take().values().for_each(Conn::resume_reading);
+        }
         let (mut waited, mut done) = (false, false);
         poll_fn(|cx| {
-            done = done || self.table.take_ready() || until_boot_ns <= clock::now().boot_ns;
+            done = done || self.table.take_ready() || until_boot_ns <= clock::boot_ns();
             if done && waited {
                 return Poll::Ready(());
             }

@@ -43,13 +43,18 @@ impl Outbox {
 
     /// Appends `bytes`.
     pub fn push(&mut self, bytes: Bytes) {
-        self.bytes += bytes.len();
         if bytes.len() < COPY_BYTES_MAX {
-            self.tail.extend_from_slice(&bytes);
-        } else {
-            self.seal();
-            self.queue.push_back(bytes);
+            return self.push_copy(&bytes);
         }
+        self.bytes += bytes.len();
+        self.seal();
+        self.queue.push_back(bytes);
+    }
+
+    /// Appends a copy of `bytes`.
+    pub fn push_copy(&mut self, bytes: &[u8]) {
+        self.bytes += bytes.len();
+        self.tail.extend_from_slice(bytes);
     }
 
     /// Returns the number of queued bytes.

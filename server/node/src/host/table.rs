@@ -1,10 +1,9 @@
 //! The connection table of one store, with its limits and the events that wait for the store.
 
 use crate::host::core_thread::ConnLimits;
-use ringkv_shard::host::{ConnId, NetEvent, Transport};
+use ringkv_shard::host::{ConnId, IdMap, NetEvent, Transport};
 use ringkv_wire::hello::{Hello, Role};
 use std::cell::{Cell, RefCell};
-use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::os::fd::AsFd;
 use std::rc::Rc;
@@ -13,7 +12,7 @@ use std::task::Waker;
 /// The state of a host that does not depend on its backend. `C` is the backend's connection.
 pub(super) struct ConnTable<C> {
     pub limits: ConnLimits,
-    conns: RefCell<BTreeMap<ConnId, Entry<C>>>,
+    conns: RefCell<IdMap<ConnId, Entry<C>>>,
     clients: Cell<usize>,
     next_id: Cell<u64>,
     events: RefCell<Vec<NetEvent>>,

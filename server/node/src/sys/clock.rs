@@ -5,8 +5,12 @@ use rustix::time::{ClockId, clock_gettime};
 
 /// Reads `CLOCK_BOOTTIME` and `CLOCK_REALTIME`. The boot clock includes suspended time, so leases expire during it.
 pub fn now() -> Now {
+    Now { boot_ns: boot_ns(), wall_ms: std::time::UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as u64 }
+}
+
+/// Reads `CLOCK_BOOTTIME`.
+#[inline]
+pub fn boot_ns() -> u64 {
     let boot = clock_gettime(ClockId::Boottime);
-    let wall = std::time::UNIX_EPOCH.elapsed().unwrap_or_default();
-    let unsigned = |n: i64| u64::try_from(n).unwrap_or(0);
-    Now { boot_ns: unsigned(boot.tv_sec) * 1_000_000_000 + unsigned(boot.tv_nsec), wall_ms: wall.as_millis() as u64 }
+    boot.tv_sec as u64 * 1_000_000_000 + boot.tv_nsec as u64
 }

@@ -16,8 +16,8 @@ use ringkv_storage::error::StorageError;
 use ringkv_wire::ids::Now;
 
 impl<H: Host> Store<H> {
-    /// Runs one iteration of the event loop.
-    pub(super) fn run_once(&mut self) {
+    /// Runs one iteration of the event loop. Returns the time at which the next one is due, boot ns.
+    pub(super) fn run_once(&mut self) -> u64 {
         // Read the clock after taking the events, so that `now` is not earlier than any request. Leases rely on this.
         let events = self.net.take_events(&self.env.host);
         let now = self.env.now();
@@ -25,13 +25,46 @@ impl<H: Host> Store<H> {
             self.shards.set_loop_lag(lag_ns);
         }
         self.wal.update_disk_full(&mut self.counters);
-        self.throttle.write.update_delay(&self.env);
         self.env.follow_memory_advice(now);
         self.net.conns.set_buffer_bytes(self.env.buffer_bytes());
 
+        // Reads under a lease change no replica and no deadline, so the other stages would find nothing to do.
+        let due_ns = self.env.timing.scheduled_wake_ns().min(self.throttle.next_deadline_ns());
+        let is_read_only = self.process_net_events(now, events)
+            && now.boot_ns < due_ns
+            && !self.has_work()
+            && !self.handle.is_stopping();
+        if !is_read_only {
+            self.run_stages(now);
+        }
+
+        // Send the output, and update the CPU share that applies until the next iteration.
+        self.net().send_due_refusals(now);
+        self.net.conns.send_buffered(&self.env.host);
+        let awaits_job = self.snapshots.awaits_job || self.wal.is_disk_full();
+        self.throttle.cpu.update_share(&self.env, self.counters.reads, awaits_job);
+        debug_assert!(self.events.is_empty(), "an event must be dispatched in its own iteration");
+
+        let end_ns = self.env.host.boot_ns();
+        self.meter.end_iteration(end_ns);
+        let until_ns = if is_read_only { due_ns.max(end_ns) } else { self.next_deadline_ns(end_ns) };
+        debug_assert!(!is_read_only || until_ns <= self.next_deadline_ns(end_ns), "a read must not advance a deadline");
+        self.env.timing.schedule_wake(until_ns);
+        until_ns
+    }
+
+    /// Runs the stages between the network input and the replies.
+    #[inline(never)]
+    fn run_stages(&mut self, now: Now) {
+        self.throttle.write.update_delay(&self.env);
+
         // Feed all inputs to the replicas.
-        self.process_net_events(now, events);
-        self.on_task_results(now);
+        if self.wal.has_finished_batch() {
+            self.on_wal_synced(now);
+        }
+        if !self.env.mailbox.is_empty() {
+            self.on_task_results(now);
+        }
         self.writes().end_due_holds(now);
         self.release_writes(now);
         self.tick(now);
@@ -42,20 +75,24 @@ impl<H: Host> Store<H> {
         self.carry_out_effects(now);
         self.housekeeping(now);
 
-        // Send the output, and update the CPU share that applies until the next iteration.
         while let Some(reply) = self.throttle.write.pop_due(now.boot_ns) {
             let slot = self.shards.slot(reply.shard);
             self.replies().send_write_reply(slot, reply.reply_to, &reply.results);
         }
-        self.net().send_due_refusals(now);
-        self.net.send_buffered(now, &self.env.host);
-        let awaits_job = self.snapshots.awaits_job || self.wal.is_disk_full();
-        self.throttle.cpu.update_share(&self.env, self.counters.reads, awaits_job);
-        debug_assert!(self.events.is_empty(), "an event must be dispatched in its own iteration");
+        self.net.links.send_buffered(now, &self.env.host);
+    }
+
+    /// Returns whether a stage has input that no deadline announces.
+    #[inline]
+    fn has_work(&self) -> bool {
+        !self.env.mailbox.is_empty()
+            || !self.shards.dirty_slots().is_empty()
+            || self.wal.has_finished_batch()
+            || self.net.has_deferred_input()
     }
 
     /// Returns the time at which the next iteration must run even if no event arrives, boot ns.
-    pub(super) fn next_deadline_ns(&mut self, now: u64) -> u64 {
+    fn next_deadline_ns(&mut self, now: u64) -> u64 {
         let tick = self.shards.next_tick_ns(now);
         let housekeeping =
             self.wal.next_maintenance_ns().min(self.env.timing.next_periodic_ns()).min(self.cluster.next_deadline_ns());
@@ -72,12 +109,7 @@ impl<H: Host> Store<H> {
             if self.env.failed.is_some() { u64::MAX } else { housekeeping },
             self.env.stop_by_ns.unwrap_or(u64::MAX),
         ];
-        let earliest = deadlines.into_iter().min().unwrap_or(now).max(now);
-        let has_work = !self.env.mailbox.is_empty() || !self.shards.dirty_slots().is_empty();
-        let is_idle = !has_work && !self.net.has_deferred_input();
-        let until = if is_idle { earliest } else { now };
-        self.env.timing.schedule_wake(until);
-        until
+        if self.has_work() { now } else { deadlines.into_iter().fold(u64::MAX, u64::min).max(now) }
     }
 
     /// Fires the timers that are due: reconnects, snapshot retries, held reads and Raft ticks.
@@ -101,6 +133,9 @@ impl<H: Host> Store<H> {
     /// Submits the records of all Raft and eventual replicas as one batch.
     fn submit_wal_batch(&mut self) {
         self.eventual().seal_eventual_entries();
+        if !self.wal.has_queued() {
+            return;
+        }
         match self.wal.submit(&self.env) {
             Submission::Started => self.throttle.cpu.mark_active(self.env.timing.iteration_start()),
             Submission::Empty(messages) => self.net().send_synced_messages(messages),
@@ -184,7 +219,7 @@ impl<H: Host> Store<H> {
             || self.integrity.lineage.unsaved_change().is_some_and(|(_, is_urgent)| is_urgent)
             || self.eventual.has_requests();
         let idle = self.wal.is_idle() && !leads && !busy && !self.throttle.write.has_delayed_replies();
-        idle || self.env.failed.is_some() || self.env.host.now().boot_ns >= deadline
+        idle || self.env.failed.is_some() || self.env.host.boot_ns() >= deadline
     }
 
     /// Lets the recovered replicas take their first steps.

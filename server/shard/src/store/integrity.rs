@@ -229,7 +229,7 @@ impl<H: Host> IntegrityHandler<'_, H> {
         let (host, bytes) = (self.env.host.clone(), serde_json::to_vec(lineage.record()).unwrap_or_default());
         self.env.spawn(async move {
             let change = files.save(&host.disk(), &bytes, 1).await.map(|()| change);
-            let elapsed_ns = host.now().boot_ns.saturating_sub(now.boot_ns).min(SAVE_INTERVAL_NS);
+            let elapsed_ns = host.boot_ns().saturating_sub(now.boot_ns).min(SAVE_INTERVAL_NS);
             let pause_ns = SAVE_INTERVAL_NS.max(SAVE_PAUSE.0 * elapsed_ns).max(SAVE_PAUSE.1 * bytes.len() as u64);
             TaskResult::Integrity(Box::new(IntegrityTaskResult::Saved { files, change, pause_ns }))
         });

@@ -16,13 +16,14 @@ mod shared_frames;
 
 pub(super) use self::inbound::Inbound;
 pub(super) use self::peers::PeerLinks;
+pub(super) use self::shared_frames::Insertions;
 
 use self::inbound::Conns;
 use self::ingress::Ingress;
 use crate::host::{ConnId, Host};
 use crate::metrics::Operation;
 use ringkv_wire::hello::Link;
-use ringkv_wire::ids::{Now, ShardId, StoreId};
+use ringkv_wire::ids::{ShardId, StoreId};
 use ringkv_wire::msg::meta::MetaMessage;
 use ringkv_wire::ring::topology::ClusterMap;
 use std::collections::BTreeSet;
@@ -94,12 +95,6 @@ impl Net {
         self.conns.close_all(host);
         self.links.close_where(host, |_, _| true);
     }
-
-    /// Passes the output of this iteration to the host, peer messages first.
-    pub(super) fn send_buffered<H: Host>(&mut self, now: Now, host: &H) {
-        self.links.send_buffered(now, host);
-        self.conns.send_buffered(host);
-    }
 }
 
 /// The destination of a reply.
@@ -118,7 +113,7 @@ pub(super) struct ReplyTo {
 
 impl ReplyTo {
     /// Returns the time that the request has spent in the store, microseconds.
-    pub(super) fn elapsed_us(&self, now: Now) -> u32 {
-        u32::try_from(now.boot_ns.saturating_sub(self.received_ns) / 1_000).unwrap_or(u32::MAX)
+    pub(super) fn elapsed_us(&self, now_ns: u64) -> u32 {
+        u32::try_from(now_ns.saturating_sub(self.received_ns) / 1_000).unwrap_or(u32::MAX)
     }
 }

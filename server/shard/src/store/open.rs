@@ -47,7 +47,7 @@ pub(super) async fn open<H: Host>(
     handle: &StoreHandle,
     kept: &(Rc<Failures>, Rc<RefCell<SteadyClock>>),
 ) -> Result<Option<Store<H>>, StoreError> {
-    let (first_ns, mut attempts) = (host.now().boot_ns, 0);
+    let (first_ns, mut attempts) = (host.boot_ns(), 0);
     loop {
         // The steady clock starts here, because a recovery may take minutes.
         let begun_ns = kept.1.borrow_mut().read(host.now()).boot_ns;
@@ -64,7 +64,7 @@ pub(super) async fn open<H: Host>(
         let remedy = if is_full { "free some space" } else { "check the disk" };
         handle.report(Transition::Failed);
         tracing::error!("store {} cannot open, and will try again: {error}; {remedy}", config.id);
-        close_connections_until(host, handle, host.now().boot_ns + backoff_ns(attempts) / 2).await;
+        close_connections_until(host, handle, host.boot_ns() + backoff_ns(attempts) / 2).await;
         if handle.is_stopping() {
             return Ok(None);
         }
@@ -85,8 +85,8 @@ fn may_pass(error: &StorageError) -> bool {
 /// Waits, and closes new connections meanwhile, so that their initiators try another store.
 async fn close_connections_until<H: Host>(host: &H, handle: &StoreHandle, until_ns: u64) {
     let mut events = Vec::new();
-    while host.now().boot_ns < until_ns && !handle.is_stopping() {
-        host.wait(until_ns.min(host.now().boot_ns + STOP_POLL_NS)).await;
+    while host.boot_ns() < until_ns && !handle.is_stopping() {
+        host.wait(until_ns.min(host.boot_ns() + STOP_POLL_NS)).await;
         host.take_events(&mut events);
         for event in events.drain(..) {
             if let NetEvent::Opened { conn, .. } = event {

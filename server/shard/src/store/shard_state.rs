@@ -144,7 +144,7 @@ pub(super) struct Shards<D: Disk> {
     states: Vec<ShardState<D>>,
     /// The eventual replicas and the hints.
     pub(super) eventual: BTreeMap<ShardId, ShardState<D, Leaderless>>,
-    by_shard: BTreeMap<ShardId, Slot>,
+    by_shard: crate::host::IdMap<ShardId, Slot>,
     timers: TickTimers,
     /// Shards with effects or new reads to process in this iteration, each listed once.
     dirty: Vec<Slot>,

@@ -82,7 +82,7 @@ impl<H: Host> Store<H> {
     }
 
     pub(super) fn on_status_request(&mut self, reply_to: ReplyTo) {
-        let now_ns = self.env.host.now().boot_ns;
+        let now_ns = self.env.host.boot_ns();
         let shows_keys = self.net.conns.principal(reply_to.conn).is_some_and(|sender| sender.has(Right::Read));
         let stores = |members: &[MemberId]| members.iter().map(|member| member.store).collect();
         let follower = |peer: PeerStatus| FollowerStatus {

@@ -26,7 +26,7 @@ use ringkv_wire::ids::Now;
 pub(super) struct WalState<D: Disk> {
     /// The WAL itself. Raft's records must be queued with `queue_records` instead of being appended directly.
     pub(super) storage: Wal<D>,
-    batches: WalBatches,
+    batches: WalBatches<D>,
     pub(super) writes: WriteQueue,
     /// The end of the WAL when the last flush of any shard started, bytes.
     pub(super) flush_position: u64,

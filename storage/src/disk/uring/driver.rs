@@ -415,13 +415,13 @@ impl Inner {
     fn drain(&self) -> usize {
         let mut total = 0;
         for _ in 0..64 {
+            let is_empty = |state: &mut State| state.rejected.is_empty() && state.uring.completion().is_empty();
+            if is_empty(&mut self.state.borrow_mut()) {
+                break;
+            }
             let mut batch = self.batch.take();
             batch.clear();
             self.collect(&mut batch);
-            if batch.is_empty() {
-                self.batch.set(batch);
-                return total;
-            }
             total += batch.len();
             for &(data, completion) in &batch {
                 // Release the borrow before calling the owner, which may push new entries.

@@ -75,13 +75,9 @@ fn capacity_of(bytes: usize) -> usize {
 impl BatchBuilder {
     /// Creates an empty batch that occupies at most `bytes` on disk.
     pub(crate) fn new(bytes: usize) -> BatchBuilder {
-        BatchBuilder {
-            payload: vec![0; HEADER_BYTES],
-            shared: Vec::new(),
-            shared_bytes: 0,
-            records: 0,
-            capacity: capacity_of(bytes),
-        }
+        let mut payload = Vec::with_capacity(SECTOR_BYTES);
+        payload.resize(HEADER_BYTES, 0);
+        BatchBuilder { payload, shared: Vec::new(), shared_bytes: 0, records: 0, capacity: capacity_of(bytes) }
     }
 
     /// Reserves memory for `bytes` of entries, up to the batch's capacity, to avoid copying on reallocation.
@@ -193,10 +189,10 @@ impl BatchStream {
             chain: U32::ZERO,
             zero: [0; 12],
         };
-        let mut chain = crc32c::crc32c(&header.as_bytes()[..CHAINED_BYTES]);
-        visit_records(&payload, &shared, |part| chain = crc32c::crc32c_append(chain, part));
+        let mut chain = ringkv_wire::checksum(&header.as_bytes()[..CHAINED_BYTES]);
+        visit_records(&payload, &shared, |part| chain = ringkv_wire::checksum_append(chain, part));
         header.chain = U32::new(chain);
-        let mut buf = DiskBuf::for_writing(sectors * SECTOR_BYTES);
+        let mut buf = DiskBuf::for_overwriting(sectors * SECTOR_BYTES);
         let first = (offset / SECTOR_BYTES as u64) as u32;
         let (all, _) = buf.as_chunks_mut::<SECTOR_BYTES>();
         all[0][..HEADER_BYTES].copy_from_slice(header.as_bytes());
@@ -210,6 +206,9 @@ impl BatchStream {
             }
         });
         for (at, sector) in all.iter_mut().enumerate() {
+            if filled < (at + 1) * PAYLOAD_BYTES {
+                sector[filled.saturating_sub(at * PAYLOAD_BYTES)..].fill(0);
+            }
             sector::seal(sector, self.next_number, first + at as u32, at == 0, self.seed);
         }
         self.next_number += 1;
@@ -300,7 +299,7 @@ pub(crate) fn decode(data: &[u8], offset: u64, segment: u64, seed: Seed) -> Deco
     let mut payload: Vec<u8> = Vec::with_capacity(sectors.len() * PAYLOAD_BYTES);
     sectors.iter().for_each(|sector| payload.extend_from_slice(&sector[..PAYLOAD_BYTES]));
     payload.truncate(HEADER_BYTES + header.record_bytes.get() as usize);
-    let got = crc32c::crc32c_append(crc32c::crc32c(&payload[..CHAINED_BYTES]), &payload[HEADER_BYTES..]);
+    let got = ringkv_wire::checksum_append(ringkv_wire::checksum(&payload[..CHAINED_BYTES]), &payload[HEADER_BYTES..]);
     let expected = header.chain.get();
     if expected != got {
         return Decoded::ChecksumMismatch { expected, got };

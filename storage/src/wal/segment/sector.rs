@@ -20,7 +20,7 @@ pub(crate) struct Seed(u32);
 
 impl Seed {
     pub(crate) fn new(store_identity: &[u8; 16]) -> Seed {
-        Seed(crc32c::crc32c(store_identity))
+        Seed(ringkv_wire::checksum(store_identity))
     }
 }
 
@@ -54,7 +54,7 @@ pub(crate) fn seal(sector: &mut [u8; SECTOR_BYTES], number: u64, index: u32, sta
     let index = if starts_batch { index | BATCH_START_BIT } else { index };
     sector[NUMBER_OFFSET..INDEX_OFFSET].copy_from_slice(&number.to_le_bytes());
     sector[INDEX_OFFSET..CRC_OFFSET].copy_from_slice(&index.to_le_bytes());
-    let crc = crc32c::crc32c_append(seed.0, &sector[..CRC_OFFSET]);
+    let crc = ringkv_wire::checksum_append(seed.0, &sector[..CRC_OFFSET]);
     sector[CRC_OFFSET..].copy_from_slice(&crc.to_le_bytes());
 }
 
@@ -64,7 +64,7 @@ pub(crate) fn classify(sector: &[u8; SECTOR_BYTES], index: u32, seed: Seed) -> S
         return SectorState::Zero;
     }
     let expected = u32_at(sector, CRC_OFFSET);
-    let got = crc32c::crc32c_append(seed.0, &sector[..CRC_OFFSET]);
+    let got = ringkv_wire::checksum_append(seed.0, &sector[..CRC_OFFSET]);
     let number = batch_number(sector);
     if expected != got || number == 0 {
         return SectorState::Corrupt { expected, got };

@@ -164,7 +164,8 @@ impl Host for VirtualHost {
 
     fn send(&self, conn: ConnId, bytes: Bytes) {
         if let Some(hook) = &*self.0.send_hook.borrow() {
-            hook(self.0.stores.borrow().get(&conn).copied(), &bytes);
+            // A hook decodes frames if it gets a peer, and a hello is no frame.
+            hook(self.0.stores.borrow().get(&conn).copied().filter(|_| !bytes.starts_with(b"RKVH")), &bytes);
         }
         self.0.parts.net.send(conn, bytes);
     }
@@ -220,6 +221,12 @@ impl Host for VirtualHost {
     }
 
     fn take_events(&self, out: &mut Vec<NetEvent>) {
+        // The checker must also see the replies that go back over a peer's link.
+        for event in self.0.inbox.borrow().iter() {
+            if let NetEvent::Opened { conn, hello: Hello { role: Role::Store, from, .. }, inbound: true } = event {
+                self.0.stores.borrow_mut().insert(*conn, *from);
+            }
+        }
         out.append(&mut self.0.inbox.borrow_mut());
     }
 }

@@ -50,13 +50,13 @@ impl Conn {
         Conn { id, is_client, state, out, task, delivered: Cell::default() }
     }
 
-    /// Queues `bytes` and returns the backlog in bytes. The connection's task sends them when the store yields.
-    pub fn queue(&self, bytes: Bytes) -> usize {
+    /// Lets `push` queue bytes, and returns the backlog. The connection's task sends them when the store yields.
+    pub fn queue(&self, push: impl FnOnce(&mut Outbox)) -> usize {
         let mut out = self.out.borrow_mut();
-        if self.state.get() != State::Open || bytes.is_empty() {
+        if self.state.get() != State::Open {
             return out.bytes();
         }
-        out.push(bytes);
+        push(&mut out);
         self.wake_task();
         out.bytes()
     }

@@ -135,13 +135,13 @@ impl Conn {
         .await;
     }
 
-    /// Queues `bytes` and returns the backlog in bytes. The reactor's next iteration sends them.
-    pub fn queue(self: &Rc<Self>, bytes: Bytes) -> usize {
+    /// Lets `push` queue bytes, and returns the backlog in bytes. The reactor's next iteration sends them.
+    pub fn queue(self: &Rc<Self>, push: impl FnOnce(&mut Outbox)) -> usize {
         let mut out = self.out.borrow_mut();
-        if self.state.get() != State::Open || bytes.is_empty() {
+        if self.state.get() != State::Open {
             return out.bytes();
         }
-        out.push(bytes);
+        push(&mut out);
         if !self.sending.get() && self.socket.get().is_some() && !self.dirty.replace(true) {
             self.host.reactor.mark_dirty(self.clone());
         }
@@ -200,15 +200,14 @@ impl Conn {
     /// Kills the connection if it is still in `state` after `timeout`.
     fn kill_after(self: &Rc<Self>, timeout: Duration, state: State) {
         let conn = Rc::downgrade(self);
-        glommio::spawn_local(async move {
+        self.host.spawn(async move {
             glommio::timer::sleep(timeout).await;
             if let Some(conn) = conn.upgrade()
                 && conn.state.get() == state
             {
                 conn.kill();
             }
-        })
-        .detach();
+        });
     }
 
     /// Submits a multishot receive, unless one is in flight or the connection is paused or dead.

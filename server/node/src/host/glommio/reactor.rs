@@ -33,12 +33,7 @@ const GUARD_PERIOD: Duration = Duration::from_millis(150);
 /// Parking takes one system call, and all events that the stores wait for arrive there. Meanwhile the executor's timers
 /// wait for its preemption timer, as on a busy core. The core sleeps in the executor only while a store starts or
 /// stops. That takes about 12 system calls and can oversleep (see `GUARD_TIMERS`).
-const PARK_MAX: Duration = Duration::from_millis(5);
-/// Consecutive idle iterations before the core parks. Each one runs the tasks that the previous one woke.
-///
-/// Dial, handshake and handover tasks do not set `made_progress`. Their chains of wake-ups are rarely more than 2 steps
-/// long.
-const IDLE_POLLS_BEFORE_PARK: u32 = 4;
+const PARK_MAX: Duration = Duration::from_millis(50);
 
 /// The I/O state shared by all stores of one core.
 pub(super) struct Reactor {
@@ -56,8 +51,8 @@ pub(super) struct Reactor {
     /// The time at which the sleeping driver wakes by itself, or 0 while it is awake.
     asleep_until_ns: Cell<u64>,
     stopped: Cell<bool>,
-    /// Whether a store or one of its tasks has run since the last iteration, and so may have more work.
-    pub made_progress: Cell<bool>,
+    /// Whether a task has run since the last iteration, and so may have more work.
+    made_progress: Cell<bool>,
     spin_ns: u64,
 }
 
@@ -80,6 +75,16 @@ impl Reactor {
 
     pub fn add_store(&self, store: &Rc<GlommioHost>) {
         self.stores.borrow_mut().push(Rc::downgrade(store));
+    }
+
+    /// Runs `task`, and records each poll, so that the core does not park while that task or one that it woke is ready.
+    pub async fn track<T>(self: Rc<Self>, task: impl Future<Output = T>) -> T {
+        let mut task = std::pin::pin!(task);
+        poll_fn(|cx| {
+            self.made_progress.set(true);
+            task.as_mut().poll(cx)
+        })
+        .await
     }
 
     /// Schedules the connection's queued bytes to be sent in the next iteration.
@@ -108,10 +113,8 @@ impl Reactor {
         }
     }
 
-    fn flush(&self) -> usize {
-        let dirty = std::mem::take(&mut *self.dirty.borrow_mut());
-        dirty.iter().for_each(Conn::flush);
-        dirty.len()
+    fn flush(&self) {
+        self.dirty.borrow_mut().drain(..).for_each(|conn| conn.flush());
     }
 
     /// Iterates over the stores that have not exited. Called several times per iteration, so it does not allocate.
@@ -139,7 +142,7 @@ impl Reactor {
     /// Sleeps in the executor until io_uring has completions, a task has new work, or a store's deadline passes.
     async fn sleep(&self, eventfd_waiter: &mut EventFdWaiter) {
         let until_ns = self.next_deadline_ns();
-        let left = until_ns.saturating_sub(clock::now().boot_ns);
+        let left = until_ns.saturating_sub(clock::boot_ns());
         let mut timer = (until_ns != u64::MAX).then(|| Timer::new(Duration::from_nanos(left)));
         if self.stopped.get() || !self.dirty.borrow().is_empty() {
             return;
@@ -168,41 +171,26 @@ pub(super) async fn drive(reactor: Rc<Reactor>) -> Result<(), UringError> {
         glommio::spawn_local(guard_timer(GUARD_PERIOD * guard / GUARD_TIMERS, Rc::downgrade(&reactor))).detach();
     }
     let executor = glommio::executor();
-    let (mut idle_since, mut idle_polls) = (None, 0);
+    let mut busy_ns = 0;
     while !reactor.stopped.get() {
-        let flushed = reactor.flush();
+        reactor.flush();
         let polled = reactor.uring.poll()?;
-        let now_ns = clock::now().boot_ns;
+        let now_ns = clock::boot_ns();
         let woken = reactor.wake_due(now_ns);
-        let made_progress = reactor.made_progress.take();
-        let busy = !polled.is_idle() || flushed > 0 || woken > 0 || made_progress;
-        if busy {
-            (idle_since, idle_polls) = (None, 0);
-        } else if let Some(since) = idle_since
-            && now_ns - since >= reactor.spin_ns
-        {
-            idle_polls += 1;
-            if idle_polls < IDLE_POLLS_BEFORE_PARK {
-                executor.yield_now().await;
-                continue;
-            }
-            // Usual case: all stores are waiting, so block the whole thread in io_uring.
+        // The executor runs tasks in the order of their wake-ups. If none has run since the last yield, none is ready.
+        if reactor.made_progress.take() || !polled.is_idle() || woken > 0 {
+            busy_ns = now_ns;
+        } else if now_ns - busy_ns >= reactor.spin_ns {
             if let Some(limit) = reactor.park_timeout(now_ns) {
+                // Usual case: all stores are waiting, so block the whole thread in io_uring.
                 reactor.uring.wait_timeout(limit)?;
-                (idle_since, idle_polls) = (None, 0);
-                executor.yield_now().await;
-                continue;
+            } else {
+                // Otherwise sleep in the executor, which keeps its timers and other tasks running.
+                if reactor.uring.arm()?.is_idle() {
+                    reactor.sleep(&mut eventfd_waiter).await;
+                }
+                reactor.uring.disarm();
             }
-            // Otherwise sleep in the executor, which keeps its timers and other tasks running.
-            if reactor.uring.arm()?.is_idle() {
-                reactor.sleep(&mut eventfd_waiter).await;
-            }
-            reactor.uring.disarm();
-            (idle_since, idle_polls) = (None, 0);
-            continue;
-        } else {
-            // First idle iteration, or still spinning. Tasks that were just woken have not run yet.
-            idle_since = idle_since.or(Some(now_ns));
         }
         executor.yield_now().await;
     }

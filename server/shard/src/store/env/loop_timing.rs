@@ -40,6 +40,10 @@ impl LoopTiming {
         self.iteration_start
     }
 
+    pub(crate) fn scheduled_wake_ns(&self) -> u64 {
+        self.scheduled_wake_ns
+    }
+
     /// Records the deadline of the next wait, against which the next iteration measures its lag.
     pub(crate) fn schedule_wake(&mut self, until_ns: u64) {
         self.scheduled_wake_ns = until_ns;

@@ -23,7 +23,6 @@ use std::rc::Rc;
 
 /// The result of a spawned task.
 pub(crate) enum TaskResult {
-    WalSynced { batch_seq: u64, result: Result<(), StorageError> },
     DiskRead(DiskRead),
     Loaded { key: ReplicaKey, result: LoadResult },
     Preflight { key: ReplicaKey, result: PreflightResult },
@@ -84,6 +83,10 @@ impl<H: Host> Mailbox<H> {
     /// Returns whether a task has yet to end. Each task holds a clone of the mailbox until then.
     pub(crate) fn has_tasks(&self) -> bool {
         Rc::strong_count(&self.queue) > 1
+    }
+
+    pub(crate) fn len(&self) -> usize {
+        self.queue.borrow().len()
     }
 
     pub(crate) fn is_empty(&self) -> bool {

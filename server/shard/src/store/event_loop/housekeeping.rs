@@ -14,7 +14,9 @@ impl<H: Host> Store<H> {
     pub(super) fn housekeeping(&mut self, now: Now) {
         self.cluster().check_credentials(now);
         if self.env.failed.is_none() {
-            self.cluster_tick(now);
+            if now.boot_ns >= self.cluster.next_deadline_ns() {
+                self.cluster_tick(now);
+            }
             if self.wal.maintain(&self.env, now, self.background.is_compacting_manually()) {
                 self.survey_replicas(now);
             }
@@ -55,12 +57,9 @@ impl<H: Host> Store<H> {
         }
     }
 
-    /// Runs the reconcilers and sends the meta messages, if that is due. No WAL record may be queued, because a
+    /// Runs the reconcilers and sends the meta messages. No WAL record may be queued, because a
     /// deletion must follow all records of its replica.
     fn cluster_tick(&mut self, now: Now) {
-        if now.boot_ns < self.cluster.next_deadline_ns() {
-            return;
-        }
         self.cluster().begin_tick(now);
         let is_changing = self.reconciler().reconcile_replicas(now) | self.membership().reconcile_groups(now);
         // The report of this tick includes the shards that have just settled.

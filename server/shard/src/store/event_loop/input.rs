@@ -17,9 +17,12 @@ use ringkv_wire::msg::snapshot::SnapshotMessage;
 use ringkv_wire::status::Status;
 
 impl<H: Host> Store<H> {
-    /// Processes all peer events, and as many client events as the ingress budget allows.
-    pub(super) fn process_net_events(&mut self, now: Now, mut events: Vec<NetEvent>) {
+    /// Processes all peer events, and as many client events as the ingress budget allows. Returns whether the input
+    /// consisted of reads that need no timer, as do the two functions that handle an event and a message.
+    pub(super) fn process_net_events(&mut self, now: Now, mut events: Vec<NetEvent>) -> bool {
+        let mut has_only_reads = !events.is_empty();
         if !self.net.fits_ingress_budget(&self.env, &events) {
+            has_only_reads = false;
             // A peer's handshake is processed before the next event is classified, which may be that peer's data.
             for event in events.drain(..) {
                 if let Some(of_peer) = self.net.defer_client_event(event) {
@@ -29,11 +32,12 @@ impl<H: Host> Store<H> {
             self.net.take_deferred(&self.env, &mut events);
             self.counters.ingress_deferred += u64::from(self.net.has_deferred_input());
         }
-        events.drain(..).for_each(|event| self.on_net_event(now, event));
+        events.drain(..).for_each(|event| has_only_reads &= self.on_net_event(now, event));
         self.net.recycle_events(events);
+        has_only_reads
     }
 
-    fn on_net_event(&mut self, now: Now, event: NetEvent) {
+    fn on_net_event(&mut self, now: Now, event: NetEvent) -> bool {
         match event {
             NetEvent::Opened { conn, hello, inbound } => {
                 let peer = match inbound {
@@ -47,14 +51,21 @@ impl<H: Host> Store<H> {
                     self.on_greeting(now, conn, peer, body);
                 }
             }
+            NetEvent::Received { conn, bytes } if self.net.links.is_established(conn) => {
+                if let Some((peer, replies)) = self.net().take_replies(now, conn, bytes) {
+                    self.on_peer_messages(now, peer, replies);
+                }
+            }
             NetEvent::Received { conn, bytes } => {
                 self.net().on_received(now, conn, bytes);
+                let mut has_only_reads = self.events.is_empty();
                 // Large input must lengthen the timeouts before any replica takes another step.
                 self.dispatch_events(now);
                 while let Some(message) = self.net().next_message(now, conn) {
-                    self.on_message(now, message);
+                    has_only_reads &= self.on_message(now, message) && self.events.is_empty();
                     self.dispatch_events(now);
                 }
+                return has_only_reads;
             }
             NetEvent::Closed { conn } => {
                 self.net.conns.accepted_peer(conn).inspect(|&peer| self.integrity.lineage.on_disconnected(peer));
@@ -65,6 +76,7 @@ impl<H: Host> Store<H> {
                 self.net().on_closed(now, conn);
             }
         }
+        false
     }
 
     fn on_greeting(&mut self, now: Now, conn: ConnId, peer: StoreId, body: Bytes) {
@@ -89,7 +101,7 @@ impl<H: Host> Store<H> {
         }
     }
 
-    fn on_message(&mut self, now: Now, Inbound { kind, body, reply_to, peer, link }: Inbound) {
+    fn on_message(&mut self, now: Now, Inbound { kind, body, reply_to, peer, link }: Inbound) -> bool {
         let (conn, bytes) = (reply_to.conn, body.len());
         match kind {
             Kind::Write | Kind::Read | Kind::Query | Kind::Eventual if self.integrity.lineage.is_starting() => {
@@ -97,7 +109,7 @@ impl<H: Host> Store<H> {
             }
             Kind::Greeting => self.on_greeting(now, conn, peer, body),
             Kind::Write => self.writes().on_write_request(reply_to, body),
-            Kind::Read => self.reads().on_read_request(now, reply_to, body),
+            Kind::Read => return self.reads().on_read_request(now, reply_to, body),
             Kind::Query => self.reads().on_query_request(now, reply_to, body),
             Kind::Eventual => self.eventual().on_eventual_request(now, reply_to, body),
             Kind::Map => self.replies().on_map_request(reply_to, body),
@@ -131,6 +143,7 @@ impl<H: Host> Store<H> {
             },
             _ => self.replies().reject(reply_to, Status::Malformed),
         }
+        false
     }
 
     pub(crate) fn on_peer_messages(&mut self, now: Now, from: StoreId, messages: Vec<PeerMessage>) {
@@ -157,7 +170,8 @@ impl<H: Host> Store<H> {
     /// Passes the writes that may leave the write queue to their replicas. Requests that leave together share entries.
     pub(crate) fn release_writes(&mut self, now: Now) {
         let keys_read = self.counters.reads + self.eventual.keys_read;
-        self.wal.writes.observe_load(now, keys_read, self.consensus.pending_operations() + self.eventual.open_writes);
+        let open_writes = self.consensus.pending_operations() + self.eventual.open_writes;
+        self.wal.writes.observe_load(now, keys_read, open_writes, self.wal.batches_in_flight() > 0);
         if self.wal.writes.try_release(now, &mut self.counters) {
             while let Some(input) = self.wal.next_released(&self.env, now) {
                 self.run_write(now, input);

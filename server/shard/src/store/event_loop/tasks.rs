@@ -7,15 +7,22 @@ use crate::store::shard_state::ReplicaKey;
 use ringkv_storage::error::StorageError;
 use ringkv_wire::ids::Now;
 
+/// The time after which an iteration leaves further results to the next one, ns. A host may start a task within
+/// `spawn`, so one result can cause the next, and a queue of scans would keep the store from its sockets.
+const RESULTS_NS_MAX: u64 = 250_000;
+
 impl<H: Host> Store<H> {
     pub(super) fn on_task_results(&mut self, now: Now) {
-        while let Some(task) = self.env.mailbox.pop() {
+        // The results that are already there are all taken, so that the mailbox cannot fall behind.
+        let (mut earlier, until_ns) = (0..self.env.mailbox.len(), now.boot_ns + RESULTS_NS_MAX);
+        while (earlier.next().is_some() || self.env.host.boot_ns() < until_ns)
+            && let Some(task) = self.env.mailbox.pop()
+        {
             // A fast disk could use up a small reserve between two health ticks.
             if matches!(task, TaskResult::Flushed { .. } | TaskResult::Snapshot(_)) && self.env.failed.is_none() {
                 self.wal.measure_space(&self.env, now);
             }
             match task {
-                TaskResult::WalSynced { batch_seq, result } => self.on_wal_synced(now, batch_seq, result),
                 TaskResult::DiskRead(done) => self.reads().on_disk_read(done),
                 TaskResult::Loaded { key, result } => self.apply().on_loaded(key, result),
                 TaskResult::Preflight { key, result } => self.writes().on_preflight(now, key, &result),
@@ -63,15 +70,13 @@ impl<H: Host> Store<H> {
         }
     }
 
-    /// Runs the follow-up actions of all batches up to `batch_seq`. A WAL error is fatal for the store.
-    fn on_wal_synced(&mut self, now: Now, batch_seq: u64, result: Result<(), StorageError>) {
-        if let Err(error) = result {
-            return self.fail(now, error);
-        }
-        if self.env.failed.is_some() {
-            return;
-        }
-        for batch in self.wal.take_durable(batch_seq) {
+    /// Runs the follow-up actions of the batches that have become durable. A WAL error is fatal for the store.
+    pub(super) fn on_wal_synced(&mut self, now: Now) {
+        while let Some(result) = self.wal.pop_finished() {
+            let batch = match result {
+                Ok(batch) => batch,
+                Err(error) => return self.fail(now, error),
+            };
             self.meter.count_wal_sync(*self.health.synced_ns.insert(now.boot_ns.saturating_sub(batch.submitted_ns)));
             self.net().send_synced_messages(batch.messages);
             for task in batch.tasks {
@@ -82,6 +87,7 @@ impl<H: Host> Store<H> {
                 self.raft().on_persisted(now, key, persist_seq);
                 self.eventual().on_eventual_durable(now, key, persist_seq);
             }
+            self.dispatch_events(now);
         }
     }
 

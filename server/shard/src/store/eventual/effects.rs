@@ -145,7 +145,7 @@ impl<H: Host> EventualHandler<'_, H> {
     }
 
     pub(super) fn send_replication(&mut self, to: StoreId, message: Message) {
-        let mut body = Vec::new();
+        let mut body = Vec::with_capacity(1024);
         message.encode(&mut body);
         if to == self.env.config.id {
             return self.queue_message(to, message, body.len());
@@ -179,7 +179,7 @@ impl<H: Host> EventualHandler<'_, H> {
         }
         self.meter.count_reply(reply_to);
         self.meter.count_keys(reply_to.op, results.len());
-        let header = StatusHeader { status, store_us: reply_to.elapsed_us(self.env.host.now()), ..header };
+        let header = StatusHeader { status, store_us: reply_to.elapsed_us(self.env.host.boot_ns()), ..header };
         if let Some(out) = self.net.conns.reply_buffer(reply_to.conn) {
             let reply = Reply { header, copies, quorum, now_ms: self.env.timing.iteration_start().wall_ms, results };
             frame::encode_with(Kind::EventualReply, reply_to.id, out, |out| reply.encode(out));

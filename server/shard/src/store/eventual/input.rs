@@ -279,12 +279,16 @@ fn size(local: &Local) -> usize {
 /// Returns the objects of the input's first keys, or `None` if a key is neither in memory nor in `loaded`.
 fn look_up<D: Disk>(tree: &Tree<D>, input: &Input<Token>, loaded: Vec<Local>) -> Option<Vec<Local>> {
     let count = if loaded.is_empty() { usize::MAX } else { loaded.len() };
-    let (mut locals, mut loaded, mut bytes, mut needs_disk) = (Vec::new(), loaded.into_iter(), 0, false);
+    let (mut locals, mut loaded, mut bytes, mut needs_disk) =
+        (Vec::with_capacity(LOOKUP_KEYS), loaded.into_iter(), 0, false);
     while bytes < STEP_BYTES && !needs_disk && locals.len() < count && input.key(locals.len()).is_some() {
         let keys = (locals.len()..count.min(locals.len() + LOOKUP_KEYS)).map_while(|position| input.key(position));
         tree.multi_get_cached(keys.map(|key| LookupKey::new(OBJECTS, key.as_bytes())), |found| {
             let local = match (found, loaded.next()) {
                 _ if bytes >= STEP_BYTES || needs_disk => return,
+                (Lookup::Found { version, value, buffer: Some(buffer), .. }, _) => {
+                    Local::Found(buffer.slice_ref(value), version)
+                }
                 (Lookup::Found { version, value, .. }, _) => Local::Found(Bytes::copy_from_slice(value), version),
                 (Lookup::Absent, _) => Local::Absent,
                 (Lookup::NeedsIo, Some(loaded)) => loaded,

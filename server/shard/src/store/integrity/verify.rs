@@ -40,7 +40,7 @@ fn spawn_hashing<H: Host>(
     let (host, key, began_ns) = (env.host.clone(), state.key(), env.timing.iteration_start().boot_ns);
     state.maintenance.is_hashing = true;
     env.host.spawn(throttle.cpu.throttled(env, async move {
-        let result = hash.await.map(|it| Hashed { elapsed_ns: host.now().boot_ns.saturating_sub(began_ns), ..it });
+        let result = hash.await.map(|it| Hashed { elapsed_ns: host.boot_ns().saturating_sub(began_ns), ..it });
         TaskResult::Integrity(Box::new(IntegrityTaskResult::Hashed(key, result)))
     }));
 }

@@ -9,8 +9,10 @@ use ringkv_wire::ids::{KeyspaceId, ShardId};
 use ringkv_wire::ring::hash::key_hash;
 use ringkv_wire::store_status::HotKey;
 
-/// The number of tracked keys. A key with more than 1 in 128 of the samples is never evicted.
-const CAPACITY: usize = 128;
+/// The hash of a key selects one of this number of sets, so that a sample examines few tracked keys.
+const SETS: usize = 32;
+/// The number of tracked keys per set. A key with more than 1 in 6 of its set's samples is never evicted.
+const SET_KEYS: usize = 6;
 /// Maximum number of keys in a report.
 const REPORTED_MAX: usize = 16;
 /// The part of a key that is kept, bytes.
@@ -65,7 +67,7 @@ pub(super) struct HotKeys {
     skip: usize,
     stride: usize,
     random: u64,
-    tracked: Vec<Tracked>,
+    sets: [Vec<Tracked>; SETS],
     period_start_ns: u64,
     /// The samples of this period, and the accesses for which they stand.
     period: (usize, usize),
@@ -75,8 +77,8 @@ pub(super) struct HotKeys {
 
 impl HotKeys {
     pub(super) fn new(now_ns: u64) -> HotKeys {
-        let (tracked, period) = Default::default();
-        HotKeys { skip: 0, stride: 1, random: 0, tracked, period_start_ns: now_ns, period, window_s: 0.0 }
+        let (sets, period) = Default::default();
+        HotKeys { skip: 0, stride: 1, random: 0, sets, period_start_ns: now_ns, period, window_s: 0.0 }
     }
 
     /// Counts one access to each of the `count` `keys`. Unless a sample is due, this is one subtraction.
@@ -99,11 +101,12 @@ impl HotKeys {
     #[inline(never)]
     fn sample(&mut self, shard: ShardId, access: Access, keyspace: KeyspaceId, key: &[u8]) {
         let hash = key_hash(keyspace, key);
-        let at = self.tracked.iter().position(|tracked| tracked.hash == hash).unwrap_or_else(|| {
-            let (inherited, mut prefix) = self.make_room();
+        let set = &mut self.sets[hash as usize % SETS];
+        let at = set.iter().position(|tracked| tracked.hash == hash).unwrap_or_else(|| {
+            let (inherited, mut prefix) = HotKeys::make_room(set);
             prefix.clear();
             prefix.extend_from_slice(&key[..key.len().min(PREFIX_BYTES)]);
-            self.tracked.push(Tracked {
+            set.push(Tracked {
                 hash,
                 keyspace,
                 shard,
@@ -115,9 +118,9 @@ impl HotKeys {
                 is_exact: self.stride == 1,
                 sampled_ns: 0,
             });
-            self.tracked.len() - 1
+            set.len() - 1
         });
-        let tracked = &mut self.tracked[at];
+        let tracked = &mut set[at];
         tracked.weights[access as usize] += self.stride as f64;
         tracked.samples += 1;
         tracked.sampled_ns = self.period_start_ns;
@@ -129,11 +132,11 @@ impl HotKeys {
         self.draw_skip();
     }
 
-    /// Evicts the key with the lowest count if the table is full. Returns that count, and a buffer for a prefix.
-    fn make_room(&mut self) -> (f64, Vec<u8>) {
-        let counts = self.tracked.iter().map(Tracked::count).enumerate();
+    /// Evicts the key with the lowest count if `set` is full. Returns that count, and a buffer for a prefix.
+    fn make_room(set: &mut Vec<Tracked>) -> (f64, Vec<u8>) {
+        let counts = set.iter().map(Tracked::count).enumerate();
         match counts.min_by(|a, b| a.1.total_cmp(&b.1)) {
-            Some((at, count)) if self.tracked.len() == CAPACITY => (count, self.tracked.swap_remove(at).prefix),
+            Some((at, count)) if set.len() == SET_KEYS => (count, set.swap_remove(at).prefix),
             _ => (0.0, Vec::new()),
         }
     }
@@ -151,11 +154,13 @@ impl HotKeys {
         }
         let window_s = self.window_s(now_ns);
         let factor = ((self.window_s - window_s) / DECAY_S).exp();
-        self.tracked.retain_mut(|tracked| {
-            tracked.inherited *= factor;
-            tracked.weights = tracked.weights.map(|weight| weight * factor);
-            now_ns < tracked.sampled_ns + IDLE_NS
-        });
+        for set in &mut self.sets {
+            set.retain_mut(|tracked| {
+                tracked.inherited *= factor;
+                tracked.weights = tracked.weights.map(|weight| weight * factor);
+                now_ns < tracked.sampled_ns + IDLE_NS
+            });
+        }
         self.stride = (self.period.1 / PERIOD_SAMPLES).max(1);
         (self.window_s, self.period_start_ns, self.period) = (window_s * factor, now_ns, (0, 0));
         self.draw_skip();
@@ -168,7 +173,7 @@ impl HotKeys {
     /// Returns the hottest keys, the hottest first. A key that was evicted for a while gets too low a rate.
     pub(super) fn report(&self, now_ns: u64) -> Vec<HotKey> {
         let is_hot = |key: &&Tracked| (key.is_exact || key.samples >= SAMPLES_MIN) && now_ns < key.sampled_ns + IDLE_NS;
-        let mut hot: Vec<&Tracked> = self.tracked.iter().filter(is_hot).collect();
+        let mut hot: Vec<&Tracked> = self.sets.iter().flatten().filter(is_hot).collect();
         hot.sort_by(|a, b| b.weight().total_cmp(&a.weight()));
         let window_s = self.window_s(now_ns).max(1.0);
         let rate = |weight: f64| (weight / window_s * 100.0).round() / 100.0;
@@ -204,7 +209,9 @@ mod tests {
     #[track_caller]
     fn assert_top(hot: &HotKeys, second: u64, expected: &[(u32, f64)]) {
         let report = hot.report(second * SECOND_NS);
-        assert!((expected.len()..=REPORTED_MAX).contains(&report.len()) && hot.tracked.len() <= CAPACITY);
+        assert!(
+            (expected.len()..=REPORTED_MAX).contains(&report.len()) && hot.sets.iter().all(|set| set.len() <= SET_KEYS)
+        );
         for (found, (key, rate)) in report.iter().zip(expected) {
             assert!(
                 found.key_hex == format!("{key:08x}") && (found.reads_per_s / rate - 1.0).abs() < 0.15,

@@ -54,7 +54,7 @@ impl<H: Host> Store<H> {
     }
 
     pub(crate) fn metrics(&self) -> StoreMetrics {
-        let (now_ns, engine, wal) = (self.env.host.now().boot_ns, self.env.engine.stats(), self.wal.storage.stats());
+        let (now_ns, engine, wal) = (self.env.host.boot_ns(), self.env.engine.stats(), self.wal.storage.stats());
         let mut counters = self.all_counters();
         counters.extend([
             ("wal_written_bytes", wal.written_bytes),

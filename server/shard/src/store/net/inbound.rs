@@ -8,11 +8,11 @@ mod access;
 mod buffers;
 mod replies;
 
-use crate::host::{ConnId, Host};
+use crate::host::{ConnId, Host, IdMap};
 use crate::metrics::Operation;
 use crate::store::handlers::NetHandler;
 use crate::store::net::ReplyTo;
-use crate::store::net::shared_frames::SharedFrames;
+use crate::store::net::shared_frames::{Insertions, SharedFrames};
 use bytes::Bytes;
 use ringkv_core::access::{Principal, authorize};
 use ringkv_wire::codec::WireError;
@@ -20,8 +20,8 @@ use ringkv_wire::frame::{self, Decoder, Kind, Message};
 use ringkv_wire::hello::{Link, Role};
 use ringkv_wire::ids::{Now, StoreId};
 use ringkv_wire::limits;
+use ringkv_wire::msg::peer::PeerMessage;
 use ringkv_wire::status::Status;
-use std::collections::BTreeMap;
 
 /// Maximum bytes of partially received messages on one connection.
 const PARTIAL_BYTES_MAX: usize = 2 * limits::MESSAGE_BYTES_MAX;
@@ -69,7 +69,9 @@ struct Conn {
 /// All inbound connections of a store.
 #[derive(Default)]
 pub(crate) struct Conns {
-    open: BTreeMap<ConnId, Conn>,
+    open: IdMap<ConnId, Conn>,
+    /// For each peer, the connection that has delivered its latest appends.
+    append_conns: IdMap<StoreId, ConnId>,
     /// Connections with output in this iteration.
     unsent: Vec<ConnId>,
     /// Upper bound on the unsent bytes of all connections. It is recomputed only above half of its limit.
@@ -125,7 +127,7 @@ impl Conn {
             return self.out.truncate(start);
         }
         if self.out.len() - start > limits::FRAME_BYTES_MAX {
-            return self.shared.finish((kind, id), start, &mut self.out, Bytes::new());
+            return self.shared.finish((kind, id), start, &mut self.out, Insertions::default());
         }
         frame::finish(kind, id, start, &mut self.out);
     }
@@ -145,6 +147,22 @@ impl Conns {
         self.part_reply_buffer(conn, Kind::ReadReply, id)
     }
 
+    /// Completes the message of the last [`Conns::read_reply_buffer`], which has left out `insertions`.
+    pub(crate) fn finish_reply_with(&mut self, conn: ConnId, insertions: Insertions) {
+        if let Some(open) = self.open.get_mut(&conn)
+            && let Some((kind, id, start)) = open.open_reply.take()
+        {
+            open.shared.finish((kind, id), start, &mut open.out, insertions);
+        }
+    }
+
+    /// Sends `message` back over the connection on which the appends of `peer` arrive. TCP's acknowledgments then share
+    /// the segments of both directions. Returns `false` if that connection has closed.
+    pub(super) fn send_append_reply(&mut self, peer: StoreId, message: &PeerMessage) -> bool {
+        let conn = self.append_conns.get(&peer).copied();
+        conn.and_then(|conn| self.part_reply_buffer(conn, Kind::Peer, 0)).map(|out| message.encode(out)).is_some()
+    }
+
     fn part_reply_buffer(&mut self, conn: ConnId, kind: Kind, id: u64) -> Option<&mut Vec<u8>> {
         let open = self.open.get_mut(&conn)?;
         open.in_flight = open.in_flight.saturating_sub(1);
@@ -159,8 +177,11 @@ impl Conns {
     }
 
     /// Counts `more` additional replies as outstanding, because a request has several parts or a reply was rolled back.
+    #[inline]
     pub(crate) fn add_in_flight(&mut self, conn: ConnId, more: usize) {
-        if let Some(open) = self.open.get_mut(&conn) {
+        if more > 0
+            && let Some(open) = self.open.get_mut(&conn)
+        {
             open.in_flight += more;
         }
     }
@@ -173,7 +194,7 @@ impl Conns {
     }
 
     /// Passes this iteration's output to the host. The host closes connections whose remote side stops reading.
-    pub(super) fn send_buffered<H: Host>(&mut self, host: &H) {
+    pub(crate) fn send_buffered<H: Host>(&mut self, host: &H) {
         self.iteration_reply_bytes = 0;
         for conn in self.unsent.drain(..) {
             let Some(open) = self.open.get_mut(&conn) else { continue };
@@ -274,7 +295,9 @@ impl Conns {
 
     fn remove(&mut self, conn: ConnId) {
         self.set_partial_bytes(conn, 0);
-        self.open.remove(&conn);
+        if self.open.remove(&conn).is_some_and(|open| open.role == Role::Store) {
+            self.append_conns.retain(|_, latest| *latest != conn);
+        }
         self.unsent.retain(|&c| c != conn);
     }
 }
@@ -306,6 +329,9 @@ impl<H: Host> NetHandler<'_, H> {
             };
             let room_bytes = if open.role == Role::Store { usize::MAX } else { client_room_bytes };
             match open.decoder.next_within(room_bytes, |_, id| conns.discarded.push(id)) {
+                Ok(None) if open.partial_bytes == open.decoder.reserved_bytes() && conns.discarded.is_empty() => {
+                    return None;
+                }
                 Ok(None) => break,
                 Ok(Some(message)) => {
                     if let Some(inbound) = self.admit(now, conn, message) {
@@ -348,12 +374,15 @@ impl<H: Host> NetHandler<'_, H> {
             self.deny(reply_to, message.kind, denial);
             return None;
         }
-        // The messages of peers get no reply on this connection, so they are not in flight.
+        // Raft's flow control limits the messages of peers, so they do not count as in flight.
         if message.kind.is_between_stores() {
             if open.is_accepted == (message.kind == Kind::Greeting) {
                 let (peer, got) = (open.peer, message.kind as u64);
                 self.close_malformed(conn, peer, "greeting", WireError::InvalidValue { what: "message kind", got });
                 return None;
+            }
+            if message.kind == Kind::Peer && open.link != Link::Control {
+                self.net.conns.append_conns.insert(open.peer, conn);
             }
         } else {
             open.in_flight += 1;

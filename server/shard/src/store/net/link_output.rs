@@ -5,7 +5,7 @@
 //! would make the follower reject all later ones, which would then cross the slow link twice.
 
 use crate::host::{ConnId, Host};
-use crate::store::net::shared_frames::SharedFrames;
+use crate::store::net::shared_frames::{Insertions, SharedFrames};
 use ringkv_wire::frame::{self, Kind};
 use ringkv_wire::limits;
 use ringkv_wire::msg::peer::PeerMessage;
@@ -65,6 +65,12 @@ impl LinkOutput {
         !self.queue.is_empty()
     }
 
+    /// Returns whether [`LinkOutput::send`] has nothing to do.
+    #[inline]
+    pub(super) fn is_idle(&self) -> bool {
+        self.backlog_bytes + self.shared.bytes() + self.frames.len() + self.queued_bytes == 0
+    }
+
     pub(super) fn push_raft(&mut self, message: PeerMessage) {
         if self.has_room() && !self.has_queue() {
             return self.encode_raft(&message);
@@ -114,7 +120,9 @@ impl LinkOutput {
             self.close_frame();
             let start = frame::begin(&mut self.frames);
             let tail = message.encode_head(&mut self.frames).cloned().unwrap_or_default();
-            return self.shared.finish((Kind::Peer, 0), start, &mut self.frames, tail);
+            let mut insertions = Insertions::default();
+            insertions.push(self.frames.len(), tail);
+            return self.shared.finish((Kind::Peer, 0), start, &mut self.frames, insertions);
         }
         if self.open_frame.is_some_and(|start| self.frames.len() - start + bytes > limits::FRAME_BYTES_MAX) {
             self.close_frame();

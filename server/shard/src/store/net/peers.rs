@@ -1,24 +1,25 @@
 //! Outbound links to other stores.
 //!
 //! A store has three links to each peer (see [`Link`]), so that payload never delays a heartbeat or a vote, and large
-//! transfers do not delay small appends. After the greetings, a link carries data in one direction; the peer replies
-//! over its own links. A link that is down drops messages, and the senders retry.
+//! transfers do not delay small appends. After the greetings, only the replies to appends come back over a link; the
+//! peer sends all else over its own links. A link that is down drops messages, and the senders retry.
 //!
 //! The links to the stores that share a shard with this one are always kept. Any other link is opened by its first
 //! message and closed when it has been idle.
 
 use crate::config::StoreConfig;
-use crate::host::{ConnId, Host};
+use crate::host::{ConnId, Host, IdMap};
 use crate::store::event::{Event, Exit};
 use crate::store::handlers::NetHandler;
 use crate::store::net::link_output::LinkOutput;
 use crate::store::shard_state::ReplicaKey;
 use bytes::Bytes;
 use ringkv_wire::address::Address;
+use ringkv_wire::codec::WireError;
 use ringkv_wire::frame::{Decoder, Kind};
 use ringkv_wire::hello::{HandshakeStatus, Hello, Link, Role};
 use ringkv_wire::ids::{Now, StoreId};
-use ringkv_wire::msg::peer::PeerMessage;
+use ringkv_wire::msg::peer::{PeerBody, PeerMessage};
 use ringkv_wire::protocol::check_member;
 use ringkv_wire::ring::topology::{ClusterMap, NodeState};
 use std::collections::btree_map::Entry;
@@ -83,6 +84,8 @@ pub(crate) struct PeerLinks {
     greetings: BTreeMap<ConnId, (StoreId, Decoder)>,
     /// The opening links whose greeting is accepted, with the peer's epoch. A starting store does not use them yet.
     accepted: BTreeMap<ConnId, u64>,
+    /// The established links, each with its peer and the decoder of its replies.
+    replies: IdMap<ConnId, (StoreId, Decoder)>,
     /// Time of the next connection attempt, boot ns.
     next_connect_ns: u64,
     /// Time of the next attempt to send queued messages, boot ns.
@@ -98,11 +101,12 @@ pub(crate) struct PeerLinks {
 
 impl PeerLinks {
     pub(super) fn new(map: Arc<ClusterMap>) -> PeerLinks {
-        let (by_peer, greetings, accepted, peers) = Default::default();
+        let (by_peer, greetings, accepted, replies, peers) = Default::default();
         PeerLinks {
             by_peer,
             greetings,
             accepted,
+            replies,
             next_connect_ns: 0,
             next_send_ns: u64::MAX,
             idle_check_ns: 0,
@@ -142,6 +146,7 @@ impl PeerLinks {
             let is_closed = should_close(peer, peer_link.is_used);
             if let (true, LinkState::Opening { conn } | LinkState::Up { conn }) = (is_closed, &peer_link.state) {
                 host.close(*conn);
+                self.replies.remove(conn);
             }
             !is_closed
         });
@@ -244,6 +249,11 @@ impl PeerLinks {
         self.greetings.contains_key(&conn)
     }
 
+    #[inline]
+    pub(crate) fn is_established(&self, conn: ConnId) -> bool {
+        self.replies.contains_key(&conn)
+    }
+
     pub(super) fn dialed_ns(&mut self, conn: ConnId) -> Option<u64> {
         self.find_by_conn(conn).map(|(_, peer_link)| peer_link.dialed_ns)
     }
@@ -257,6 +267,7 @@ impl PeerLinks {
         let (conn, epoch) = self.accepted.pop_first()?;
         let (peer, peer_link) = self.find_by_conn(conn)?;
         (peer_link.state, peer_link.failures) = (LinkState::Up { conn }, 0);
+        self.replies.insert(conn, (peer, Decoder::new(0)));
         self.retry_now(peer);
         Some((peer, epoch))
     }
@@ -301,6 +312,7 @@ impl PeerLinks {
     pub(super) fn on_closed(&mut self, now: Now, conn: ConnId, random: u64) {
         self.greetings.remove(&conn);
         self.accepted.remove(&conn);
+        self.replies.remove(&conn);
         let Some((_, peer_link)) = self.find_by_conn(conn) else { return };
         let wait = (RETRY_MIN_NS << peer_link.failures.min(5)).min(RETRY_MAX_NS);
         peer_link.failures = peer_link.failures.saturating_add(1);
@@ -381,9 +393,9 @@ impl PeerLinks {
     }
 
     /// Passes this iteration's output to the host.
-    pub(super) fn send_buffered<H: Host>(&mut self, now: Now, host: &H) {
+    pub(crate) fn send_buffered<H: Host>(&mut self, now: Now, host: &H) {
         self.next_send_ns = u64::MAX;
-        for peer_link in self.by_peer.values_mut() {
+        for peer_link in self.by_peer.values_mut().filter(|peer_link| !peer_link.output.is_idle()) {
             let LinkState::Up { conn } = peer_link.state else { continue };
             peer_link.output.send(host, conn);
             if peer_link.output.has_queue() {
@@ -472,12 +484,40 @@ impl<H: Host> NetHandler<'_, H> {
         Some((peer, message?.body))
     }
 
+    /// Takes the `bytes` that have arrived on an established link. Returns the peer and its complete replies.
+    pub(crate) fn take_replies(&mut self, now: Now, conn: ConnId, bytes: Bytes) -> Option<(StoreId, Vec<PeerMessage>)> {
+        let &mut (peer, ref mut decoder) = self.net.links.replies.get_mut(&conn)?;
+        decoder.feed_shared(bytes);
+        let mut all = Vec::new();
+        while let Some(frame) = decoder.next().transpose() {
+            let replies = frame.and_then(|frame| match frame.kind {
+                Kind::Peer => PeerMessage::decode_all(frame.body),
+                kind => Err(WireError::InvalidValue { what: "message kind", got: kind as u64 }),
+            });
+            match replies {
+                Ok(replies) if all.is_empty() => all = replies,
+                Ok(replies) => all.extend(replies),
+                Err(error) => {
+                    self.close_malformed(conn, peer, "Raft", error);
+                    self.on_closed(now, conn);
+                    break;
+                }
+            }
+        }
+        Some((peer, all))
+    }
+
     /// Sends votes and acknowledgments whose state is durable.
     ///
     /// A deleted replica sends nothing, because its deletion may have discarded the records that were still queued.
     pub(crate) fn send_synced_messages(&mut self, messages: Vec<(StoreId, PeerMessage)>) {
         for (to, message) in messages {
-            if self.shards.slot_of(ReplicaKey { shard: message.shard, id: message.from }).is_some() {
+            if self.shards.slot_of(ReplicaKey { shard: message.shard, id: message.from }).is_none() {
+                continue;
+            }
+            // A store whose own link is not established may still turn out to be a rolled-back copy.
+            let goes_back = matches!(message.body, PeerBody::AppendReply { .. }) && self.net.links.is_up(to);
+            if !(goes_back && self.net.conns.send_append_reply(to, &message)) {
                 self.net.links.send(to, Link::Control, message);
             }
         }

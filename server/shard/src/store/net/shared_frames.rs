@@ -4,6 +4,45 @@ use crate::host::{ConnId, Host};
 use bytes::Bytes;
 use ringkv_wire::frame::{self, Kind};
 
+/// An output buffer up to this capacity is kept for the next iteration, and the host copies its bytes.
+const KEPT_BYTES_MAX: usize = 1 << 10;
+
+/// The large values that an output buffer leaves out, each with the offset at which it belongs.
+#[derive(Default)]
+pub(crate) struct Insertions {
+    values: Vec<(usize, Bytes)>,
+    /// The total length of the values.
+    pub(crate) bytes: usize,
+}
+
+impl Insertions {
+    pub(crate) fn push(&mut self, offset: usize, value: Bytes) {
+        self.bytes += value.len();
+        self.values.push((offset, value));
+    }
+
+    /// Returns the parts of `buffer` from the offset `from` on, with the values between them.
+    fn merge(self, buffer: Bytes, mut from: usize) -> Vec<Bytes> {
+        let mut parts = Vec::with_capacity(2 * self.values.len() + 1);
+        for (offset, value) in self.values {
+            parts.extend([buffer.slice(std::mem::replace(&mut from, offset)..offset), value]);
+        }
+        parts.push(buffer.slice(from..));
+        parts
+    }
+
+    /// Returns a copy of `buffer` from the offset `from` on, with the values in their places.
+    pub(crate) fn copy(self, buffer: &[u8], mut from: usize) -> Vec<u8> {
+        let mut copy = Vec::with_capacity(buffer.len() - from + self.bytes);
+        for (offset, value) in self.values {
+            copy.extend_from_slice(&buffer[std::mem::replace(&mut from, offset)..offset]);
+            copy.extend_from_slice(&value);
+        }
+        copy.extend_from_slice(&buffer[from..]);
+        copy
+    }
+}
+
 /// The finished frames that precede a connection's output buffer. There are none unless a message was large.
 #[derive(Default)]
 pub(super) struct SharedFrames {
@@ -16,11 +55,16 @@ impl SharedFrames {
         self.bytes
     }
 
-    /// Like [`frame::finish`] for a message that continues with `tail`, but takes over all of `out` without a copy.
-    pub(super) fn finish(&mut self, (kind, id): (Kind, u64), start: usize, out: &mut Vec<u8>, tail: Bytes) {
+    /// Like [`frame::finish`] for a message that includes `insertions`, but takes over all of `out` without a copy.
+    pub(super) fn finish(&mut self, (kind, id): (Kind, u64), start: usize, out: &mut Vec<u8>, insertions: Insertions) {
         let (buffer, known) = (Bytes::from(std::mem::take(out)), self.parts.len());
         self.parts.push(buffer.slice(..start));
-        frame::encode_shared(kind, id, (buffer.slice(start + frame::FRAME_HEADER_BYTES..), tail), &mut self.parts);
+        frame::encode_shared(
+            kind,
+            id,
+            &mut insertions.merge(buffer, start + frame::FRAME_HEADER_BYTES),
+            &mut self.parts,
+        );
         self.bytes += self.parts[known..].iter().map(Bytes::len).sum::<usize>();
     }
 
@@ -29,8 +73,13 @@ impl SharedFrames {
         if self.bytes > 0 {
             host.send_parts(conn, std::mem::take(self).parts);
         }
-        if !out.is_empty() {
-            host.send(conn, Bytes::from(std::mem::take(out)));
+        if out.is_empty() {
+            return;
         }
+        if out.capacity() > KEPT_BYTES_MAX {
+            return host.send(conn, Bytes::from(std::mem::take(out)));
+        }
+        host.send_copy(conn, out);
+        out.clear();
     }
 }

@@ -76,6 +76,10 @@ impl CpuThrottle {
         if std::mem::replace(&mut self.reads_seen, reads) != reads {
             self.mark_active(now);
         }
+        // Each job holds a reference.
+        if Rc::strong_count(&self.shared) == 1 {
+            return;
+        }
         let is_urgent = awaits_job || now.boot_ns < self.boosted_until_ns || env.stop_by_ns.is_some();
         let is_idle = now.boot_ns > self.last_active_ns + IDLE_NS;
         let share = if is_urgent || is_idle { 1.0 } else { env.engine.background_cpu_share(self.flush_lag) };
@@ -89,7 +93,7 @@ impl CpuThrottle {
         job: J,
     ) -> impl Future<Output = ()> + use<H, J> {
         let (clock, host) = (env.host.clone(), env.host.clone());
-        self.wrap(env.mailbox.report(job), move || clock.now().boot_ns, move || host.wake())
+        self.wrap(env.mailbox.report(job), move || clock.boot_ns(), move || host.wake())
     }
 
     /// Sets each job's CPU share, above 0 and at most 1, and wakes the jobs that are due. A share of 1 wakes all jobs.

@@ -11,11 +11,13 @@ use crate::store::shard_state::ReplicaKey;
 use crate::store::wal::WalState;
 use futures_util::FutureExt;
 use ringkv_storage::disk::Disk;
-use ringkv_storage::wal::Record;
+use ringkv_storage::error::StorageError;
+use ringkv_storage::wal::{AppendFuture, Record};
 use ringkv_wire::ids::StoreId;
 use ringkv_wire::msg::peer::PeerMessage;
 use std::collections::VecDeque;
 use std::pin::Pin;
+use std::task::{Context, Poll};
 
 /// The most messages that join a batch in flight. Leaders repeat their probes for as long as a disk hangs.
 const WAITING_MESSAGES_MAX: usize = 16 << 10;
@@ -37,61 +39,29 @@ pub(crate) struct AfterSync {
 
 /// The outcome of [`WalState::submit`].
 pub(crate) enum Submission {
-    /// A task is writing the batch.
+    /// [`WalState::poll_durable`] writes the batch.
     Started,
     /// There was nothing to write. The caller sends these messages, because all that they promise is durable.
     Empty(Vec<(StoreId, PeerMessage)>),
 }
 
 /// The batch being built and the batches in flight.
-pub(super) struct WalBatches {
-    /// Batches in flight with their sequence numbers, oldest first.
-    pending: VecDeque<(u64, AfterSync)>,
+pub(super) struct WalBatches<D: Disk> {
+    /// Batches in flight, oldest first.
+    pending: VecDeque<(AppendFuture<D>, AfterSync)>,
+    /// The results of the first batches in `pending`.
+    results: VecDeque<Result<(), StorageError>>,
     /// Size of the entries in those batches.
     pending_bytes: usize,
     /// The records of the batch being built. `current` holds its follow-up actions.
     records: Vec<Record>,
     current: AfterSync,
-    next_seq: u64,
-    /// Sequence number of the last batch whose follow-up actions were released.
-    released_seq: u64,
 }
 
-impl WalBatches {
-    pub(super) fn new() -> WalBatches {
-        WalBatches {
-            pending: VecDeque::new(),
-            pending_bytes: 0,
-            records: Vec::new(),
-            current: AfterSync::default(),
-            next_seq: 1,
-            released_seq: 0,
-        }
-    }
-
-    /// Registers a submitted batch and returns its sequence number.
-    fn push(&mut self, after_sync: AfterSync) -> u64 {
-        let batch_seq = self.next_seq;
-        self.next_seq += 1;
-        self.pending_bytes += after_sync.bytes;
-        self.pending.push_back((batch_seq, after_sync));
-        batch_seq
-    }
-
-    /// Removes the batches up to `batch_seq` and returns their follow-up actions, oldest first.
-    ///
-    /// The WAL makes batches durable in order, but the tasks that report them may run in another order. A report
-    /// therefore covers all earlier batches, and a late report releases nothing.
-    fn release_up_to(&mut self, batch_seq: u64) -> Vec<AfterSync> {
-        assert!(batch_seq < self.next_seq, "a WAL batch was synced before it was submitted");
-        let count = self.pending.iter().take_while(|(seq, _)| *seq <= batch_seq).count();
-        let release = |(seq, after_sync): (u64, AfterSync)| {
-            assert_eq!(seq, self.released_seq + 1, "WAL batches must be released in submission order");
-            self.released_seq = seq;
-            self.pending_bytes -= after_sync.bytes;
-            after_sync
-        };
-        self.pending.drain(..count).map(release).collect()
+impl<D: Disk> WalBatches<D> {
+    pub(super) fn new() -> WalBatches<D> {
+        let (pending, results, records, current) = Default::default();
+        WalBatches { pending, results, pending_bytes: 0, records, current }
     }
 }
 
@@ -155,21 +125,48 @@ impl<D: Disk> WalState<D> {
             }
             return Submission::Empty(current.messages);
         }
-        let batch_seq = self.batches.push(AfterSync { submitted_ns: env.host.now().boot_ns, ..current });
-        let append = self.storage.append(records);
-        env.spawn(async move { TaskResult::WalSynced { batch_seq, result: append.await } });
+        current.submitted_ns = env.host.boot_ns();
+        self.batches.pending_bytes += bytes;
+        self.batches.pending.push_back((self.storage.append(records), current));
         Submission::Started
     }
 
-    /// Returns the follow-up actions of all batches up to `batch_seq`, which is durable, oldest first.
-    pub(crate) fn take_durable(&mut self, batch_seq: u64) -> Vec<AfterSync> {
+    /// Returns whether [`WalState::submit`] has anything to do.
+    #[inline]
+    pub(crate) fn has_queued(&self) -> bool {
+        let WalBatches { records, current, .. } = &self.batches;
+        records.len() + current.messages.len() + current.persist_seqs.len() + self.unsubmitted_bytes > 0
+    }
+
+    /// Advances the writes, and returns whether a batch has finished. The event loop calls this while it waits, which
+    /// saves a task per batch. A poll of the oldest append also starts the later ones.
+    #[inline]
+    pub(crate) fn poll_durable(&mut self, cx: &mut Context<'_>) -> bool {
+        let WalBatches { pending, results, .. } = &mut self.batches;
+        while let Some((append, _)) = pending.get_mut(results.len())
+            && let Poll::Ready(result) = append.poll_unpin(cx)
+        {
+            results.push_back(result);
+        }
+        self.has_finished_batch()
+    }
+
+    pub(crate) fn has_finished_batch(&self) -> bool {
+        !self.batches.results.is_empty()
+    }
+
+    /// Removes the oldest batch if it has finished. Returns its follow-up actions if it is durable.
+    pub(crate) fn pop_finished(&mut self) -> Option<Result<AfterSync, StorageError>> {
+        let (result, (_, batch)) = (self.batches.results.pop_front()?, self.batches.pending.pop_front()?);
+        self.batches.pending_bytes -= batch.bytes;
         self.request_maintenance();
-        self.batches.release_up_to(batch_seq)
+        Some(result.map(|()| batch))
     }
 
     /// Ends all writing, because the store has failed. The follow-up actions of the batches in flight are dropped.
     pub(crate) fn close(&mut self, env: &Env<impl Host>) {
         self.batches.pending.clear();
+        self.batches.results.clear();
         env.spawn(self.storage.close().map(|()| TaskResult::WalClosed));
     }
 }

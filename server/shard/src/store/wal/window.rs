@@ -28,6 +28,8 @@ pub(crate) struct Load {
     pub(crate) writes: usize,
     /// Keys that were read.
     pub(crate) reads: u64,
+    /// Whether a WAL batch is in flight.
+    pub(crate) is_syncing: bool,
 }
 
 /// The group commit window of one store.
@@ -39,11 +41,14 @@ pub(crate) struct CommitWindow {
     wanted_ns: u64,
     /// The time of the last release, boot ns.
     released_ns: u64,
+    /// Whether earlier writes are unanswered while a WAL batch is in flight. A lone writer has none.
+    is_syncing: bool,
 }
 
 impl CommitWindow {
     /// Records the load of the iteration that began at `now_ns`.
     pub(crate) fn observe(&mut self, now_ns: u64, load: Load) {
+        self.is_syncing = load.is_syncing && load.open_writes > 0;
         let period = now_ns / PERIOD_NS;
         if period > self.period {
             // The average keeps a closed loop from oscillating. Each idle period halves the window.
@@ -58,7 +63,9 @@ impl CommitWindow {
 
     /// Returns the time from which writes of `held_bytes` may be released, boot ns.
     pub(crate) fn closes_ns(&self, held_bytes: usize) -> u64 {
-        if held_bytes >= FULL_BYTES || self.window_ns < WINDOW_MIN_NS { 0 } else { self.released_ns + self.window_ns }
+        // The WAL would hold the writes until the end of its sync anyway. Here, they also share entries and messages.
+        let window_ns = if self.is_syncing && self.window_ns >= WRITE_NS { WINDOW_MAX_NS } else { self.window_ns };
+        if held_bytes >= FULL_BYTES || window_ns < WINDOW_MIN_NS { 0 } else { self.released_ns + window_ns }
     }
 
     /// Starts the next window.
@@ -74,7 +81,7 @@ mod tests {
     /// Returns the policy after 200 ms with `load` in every ms.
     fn under(open_writes: usize, writes: usize, reads: u64) -> CommitWindow {
         let mut window = CommitWindow::default();
-        (0..=200).for_each(|ms| window.observe(ms * 1_000_000, Load { open_writes, writes, reads }));
+        (0..=200).for_each(|ms| window.observe(ms * 1_000_000, Load { open_writes, writes, reads, is_syncing: false }));
         window
     }
 
@@ -86,11 +93,21 @@ mod tests {
     }
 
     #[test]
+    fn only_concurrent_writes_wait_for_a_running_sync() {
+        for (open_writes, wait_ns) in [(0, 0), (5, WINDOW_MAX_NS)] {
+            let mut window = under(open_writes, 2, 0);
+            assert_eq!(window.closes_ns(100), 0);
+            window.observe(200_000_001, Load { open_writes, writes: 1, reads: 0, is_syncing: true });
+            assert_eq!(window.closes_ns(100), wait_ns);
+        }
+    }
+
+    #[test]
     fn window_closes_when_full_and_vanishes_when_idle() {
         let mut window = under(50, 500, 0);
         window.on_release(200_000_000);
         assert_eq!([window.closes_ns(FULL_BYTES - 1), window.closes_ns(FULL_BYTES)], [202_000_000, 0]);
-        window.observe(250_000_000, Load { open_writes: 0, writes: 1, reads: 0 });
+        window.observe(250_000_000, Load { open_writes: 0, writes: 1, reads: 0, is_syncing: true });
         assert_eq!(window.closes_ns(1), 0);
     }
 }

@@ -124,11 +124,11 @@ impl WriteQueue {
 
     /// Measures this iteration's load. The store has read `keys_read` keys in total, and its replicas have
     /// `open_writes` unanswered operations.
-    pub(crate) fn observe_load(&mut self, now: Now, keys_read: u64, open_writes: usize) {
+    pub(crate) fn observe_load(&mut self, now: Now, keys_read: u64, open_writes: usize, is_syncing: bool) {
         let writes = std::mem::take(&mut self.new_writes);
         let open_writes = (self.operations + open_writes).saturating_sub(writes);
         let reads = keys_read - std::mem::replace(&mut self.reads, keys_read);
-        self.window.observe(now.boot_ns, Load { open_writes, writes, reads });
+        self.window.observe(now.boot_ns, Load { open_writes, writes, reads, is_syncing });
     }
 
     /// Returns whether the window has closed. The caller must then take all inputs from [`WalState::next_released`].

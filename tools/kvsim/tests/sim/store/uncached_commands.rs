@@ -56,6 +56,40 @@ fn read_with_one_miss_looks_up_the_other_keys_once() {
 }
 
 #[test]
+fn large_values_are_sent_without_a_copy_from_memtables_and_the_cache_also_beside_a_miss() {
+    const LENGTHS: [usize; 6] = [16 << 10, 3, 100_000, (16 << 10) - 1, 300_000, 20_000];
+    let value = |at: usize| Bytes::from_iter((0..LENGTHS[at]).map(|n| (n % 251 + at) as u8));
+    let key = |at: usize| Bytes::from(format!("large{at}"));
+    for (cache_bytes, has_misses) in [(64 << 20, false), (64 << 10, true)] {
+        let limits = StoreLimits { memtable_bytes: 1 << 20, cache_bytes, ..StoreLimits::default() };
+        let harness = Setup { limits, ..Setup::static_map() }.start();
+        let put = |at: usize| {
+            let ttl = if at < 3 { TtlChange::Set(3_600_000) } else { TtlChange::Clear };
+            let steps = vec![Step { key: key(at), action: Action::Put(value(at)), ttl }];
+            let command = Command { conditions: Vec::new(), steps };
+            call_all(&harness, vec![SessionCommand::Atomic { keyspace: KEYSPACE, command }]);
+        };
+        let read_all = || {
+            let before = harness.cluster.running_counter("reply_bytes_shared");
+            let gets = (0..6).map(|at| SessionCommand::Get { keyspace: KEYSPACE, key: key(at) }).collect();
+            for (at, completion) in call_all(&harness, gets).into_iter().enumerate() {
+                let Completion::Get(Ok(Some(found))) = completion else { panic!("{completion:?}") };
+                assert!(found.value == value(at) && found.ttl.is_some() == (at < 3), "key {at}");
+            }
+            harness.cluster.running_counter("reply_bytes_shared") - before
+        };
+        (0..6).for_each(put);
+        assert_eq!(read_all(), 436_384);
+        put_blocks(&harness, &Vec::from_iter((6..400).map(key)));
+        harness.sleep(2_000);
+        assert!(harness.cluster.running_counter("flushes") >= 3);
+        [0, 4].into_iter().for_each(put);
+        assert_eq!(read_all(), if has_misses { 0 } else { 436_384 });
+        assert_eq!(harness.cluster.running_counter("reads_from_disk") > 0, has_misses);
+    }
+}
+
+#[test]
 fn uncached_compare_and_sets_finish_in_200_ms_without_an_election() {
     // The cache has room for the tables' indexes, and for fewer than 64 of the 1,024 blocks.
     let limits = StoreLimits {

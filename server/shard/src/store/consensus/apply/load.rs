@@ -134,7 +134,7 @@ impl<H: Host> ApplyHandler<'_, H> {
         tree.multi_get_cached(keys.iter().map(Wanted::lookup_key), |found| {
             let wanted = &keys[states.len()];
             states.push(match found {
-                Lookup::Found { version, value, expiry_ms } => {
+                Lookup::Found { version, value, expiry_ms, .. } => {
                     Some(Stored::copy(version, expiry_ms, value, wanted.bytes))
                 }
                 Lookup::Absent => None,

@@ -9,21 +9,23 @@ use crate::metrics::Operation;
 use crate::store::env::mailbox::TaskResult;
 use crate::store::handlers::ReadHandler;
 use crate::store::meter::Access;
-use crate::store::net::ReplyTo;
+use crate::store::net::{Insertions, ReplyTo};
 use crate::store::shard_state::{ReplicaKey, ShardState, Slot};
+use bytes::Bytes;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use ringkv_storage::error::StorageError;
 use ringkv_storage::tree::{Lookup, LookupKey, Value};
 use ringkv_wire::limits;
 use ringkv_wire::msg::client::{
     RESULT_HEADER_BYTES, ReadBasis, ReadKeys, ReadResult, RequestHeader, STATUS_HEADER_BYTES, StatusHeader, put_found,
-    put_read_result,
+    put_found_without_value, put_read_result,
 };
 use ringkv_wire::msg::query::Query;
 use ringkv_wire::status::Status;
 use ringkv_wire::value::{self, ttl_left};
 use std::cell::Cell;
 use std::rc::Rc;
+use std::time::Duration;
 
 /// Maximum number of disk read tasks per store. Further reads that need the disk are rejected as busy. The engine
 /// limits the blocks in flight, so this bounds only the requests that wait.
@@ -191,7 +193,7 @@ impl<H: Host> ReadHandler<'_, H> {
             return CachedRead::Replied;
         };
         let start = out.len();
-        let mut rejected = None;
+        let (mut rejected, mut shared) = (None, Insertions::default());
         // `bytes` includes the values that are not copied because the read will be rejected.
         let (mut misses, mut looked_up, mut bytes) = (Vec::new(), 0, STATUS_HEADER_BYTES);
         header.encode(keys.len() as u32, out);
@@ -207,16 +209,16 @@ impl<H: Host> ReadHandler<'_, H> {
                     expired_ms = expired_ms.max(expiry_ms);
                     put_read_result(&ReadResult::Retry, out);
                 }
-                Lookup::Found { version, value, expiry_ms } if fits_in_reply(bytes, value.len()) => {
+                Lookup::Found { version, value, buffer, expiry_ms } if fits_in_reply(bytes, value.len()) => {
                     bytes += RESULT_HEADER_BYTES + value.len();
                     if bytes <= max_bytes {
-                        put_found(version, value, ttl_left(expiry_ms, now_ms), out);
+                        put_or_share((version, ttl_left(expiry_ms, now_ms)), (value, buffer), out, &mut shared);
                     }
                 }
                 Lookup::Found { .. } => put_read_result(&ReadResult::Retry, out),
                 Lookup::Absent => put_read_result(&ReadResult::Absent, out),
                 Lookup::NeedsIo => {
-                    let offset = out.len() - results_start;
+                    let offset = out.len() + shared.bytes - results_start;
                     misses.push(Miss { position: looked_up, offset, result: ReadResult::Retry });
                 }
             }
@@ -228,13 +230,17 @@ impl<H: Host> ReadHandler<'_, H> {
             None if awaits_expiry => CachedRead::AwaitsExpiry(expired_ms),
             None if bytes > max_bytes => CachedRead::Rejected(Status::Busy),
             None if misses.is_empty() => {
-                let encoded_bytes = out.len() - start;
+                let encoded_bytes = out.len() + shared.bytes - start;
+                if shared.bytes > 0 {
+                    self.counters.reply_bytes_shared += shared.bytes as u64;
+                    self.net.conns.finish_reply_with(read.reply_to.conn, shared);
+                }
                 self.net.conns.count_reply_bytes(encoded_bytes);
                 return CachedRead::Replied;
             }
             None => {
                 self.counters.reads_from_disk += misses.len() as u64;
-                let hits = out[results_start..].to_vec();
+                let hits = shared.copy(out, results_start);
                 CachedRead::NeedsIo(PartialReply { hits, misses, bytes, keys: looked_up })
             }
         };
@@ -319,7 +325,7 @@ impl<H: Host> ReadHandler<'_, H> {
         results: &DiskReadResults,
     ) {
         let reply_to = read.reply_to;
-        header.store_us = reply_to.elapsed_us(self.env.host.now());
+        header.store_us = reply_to.elapsed_us(self.env.host.boot_ns());
         let bytes = results.reply.bytes;
         let is_backlogged = self.net.conns.is_backlogged(&self.env.host, reply_to.conn);
         if is_backlogged || bytes > self.net.conns.max_reply_bytes() || !results.has_progress {
@@ -447,6 +453,20 @@ impl PartialReply {
             from = miss.offset;
         }
         out.extend_from_slice(&self.hits[from..]);
+    }
+}
+
+/// Appends a result to `out`. A value that has a `buffer` goes to `shared` instead of being copied.
+#[inline]
+fn put_or_share(
+    (version, ttl): (u64, Option<Duration>),
+    (value, buffer): (&[u8], Option<&Bytes>),
+    out: &mut Vec<u8>,
+    shared: &mut Insertions,
+) {
+    match buffer {
+        Some(buffer) => shared.push(put_found_without_value(version, value.len(), ttl, out), buffer.slice_ref(value)),
+        None => put_found(version, value, ttl, out),
     }
 }
 

@@ -22,19 +22,22 @@ use ringkv_wire::status::Status;
 const EXPIRY_WAIT_NS: u64 = 300_000_000;
 
 impl<H: Host> ReadHandler<'_, H> {
-    /// Handles a read request, which has one part per shard.
-    pub(crate) fn on_read_request(&mut self, now: Now, reply_to: ReplyTo, body: Bytes) {
+    /// Handles a read request, which has one part per shard. Returns `false` if a part may wait for a timer.
+    pub(crate) fn on_read_request(&mut self, now: Now, reply_to: ReplyTo, body: Bytes) -> bool {
         let Ok(parts) = ReadRequest::decode_all(body) else {
-            return self.replies().reject(reply_to, Status::Malformed);
+            self.replies().reject(reply_to, Status::Malformed);
+            return true;
         };
+        let may_wait = parts.iter().any(|part| part.level.allows_stale());
         self.net.conns.add_in_flight(reply_to.conn, parts.len() - 1);
         // Read the clock once for all parts.
-        let store_us = reply_to.elapsed_us(self.env.host.now());
+        let store_us = reply_to.elapsed_us(self.env.host.boot_ns());
         for ReadRequest { header, level, min_index, keys } in parts {
             let reply_to = ReplyTo { part: Some(header.shard), ..reply_to };
             let read = PendingRead::new(reply_to, &header, ReadTarget::Keys(keys));
             self.confirm_read(now, read, &header, (level, min_index), store_us);
         }
+        !may_wait
     }
 
     /// Handles a query.
@@ -42,7 +45,7 @@ impl<H: Host> ReadHandler<'_, H> {
         let Ok(QueryRequest { header, level, min_index, query }) = QueryRequest::decode(body) else {
             return self.replies().reject(reply_to, Status::Malformed);
         };
-        let store_us = reply_to.elapsed_us(self.env.host.now());
+        let store_us = reply_to.elapsed_us(self.env.host.boot_ns());
         let level = if query.kind.is_long_poll() && level.allows_stale() { ReadLevel::Linearizable } else { level };
         let op = if matches!(query.kind, QueryKind::Scan | QueryKind::PinnedScan) {
             Operation::Scan
@@ -99,10 +102,11 @@ impl<H: Host> ReadHandler<'_, H> {
         for at in 0..self.shards.dirty_slots().len() {
             let slot = self.shards.dirty_slots()[at];
             for class in 0..2 {
-                let reads = std::mem::take(&mut self.shards[slot].replica.reads.new[class]);
+                let reads = &mut self.shards[slot].replica.reads.new[class];
                 if reads.is_empty() {
                     continue;
                 }
+                let reads = std::mem::take(reads);
                 let token = self.consensus.new_token();
                 self.shards[slot].replica.reads.awaiting_quorum.insert(token, reads);
                 self.raft().step(slot, now, Input::Read { token, read_index: class == 1 });
@@ -165,7 +169,7 @@ impl<H: Host> ReadHandler<'_, H> {
                 continue;
             }
             for read in reads {
-                let store_us = read.reply_to.elapsed_us(now);
+                let store_us = read.reply_to.elapsed_us(now.boot_ns);
                 self.serve_read(slot, read, store_us);
             }
         }

@@ -180,7 +180,7 @@ impl<H: Host> ReadHandler<'_, H> {
             self.counters.reads += keys.len() as u64;
             self.counters.follower_reads += if self.shards[slot].replica.is_leader() { 0 } else { keys.len() as u64 };
         }
-        let store_us = read.reply_to.elapsed_us(self.env.host.now());
+        let store_us = read.reply_to.elapsed_us(self.env.host.boot_ns());
         self.serve_read(slot, PendingRead { basis, on_expired, ..read }, store_us);
     }
 

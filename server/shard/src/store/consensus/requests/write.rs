@@ -214,14 +214,19 @@ impl<H: Host> WriteHandler<'_, H> {
 
     fn propose_open_entry(&mut self, now: Now, slot: Slot) {
         let replica = &mut self.shards[slot].replica;
-        let OpenEntry { bodies, replies, weight, operations, .. } = std::mem::take(&mut replica.proposals.open_entry);
+        if replica.proposals.open_entry.bodies.is_empty() {
+            return;
+        }
+        let OpenEntry { mut bodies, replies, weight, operations, .. } =
+            std::mem::take(&mut replica.proposals.open_entry);
         // Copy the bodies. The Raft log and the memtable keep them for long, and must not pin the receive buffers.
         // A message of several frames already has a buffer of its own.
         let body = match &bodies[..] {
-            [] => return,
             [large] if large.len() > FRAME_BYTES_MAX => large.clone(),
             small => Bytes::from(small.concat()),
         };
+        bodies.clear();
+        replica.proposals.open_entry.bodies = bodies;
         let (token, body_crc) = (self.consensus.new_token(), ringkv_wire::checksum(&body));
         replica.proposals.pending.insert(token, (replies, Weight { keys: operations, ..weight }));
         self.counters.write_entries += 1;

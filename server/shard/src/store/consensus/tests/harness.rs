@@ -114,6 +114,7 @@ impl Harness {
         for _ in 0..50 {
             host.now_ns.set(host.now_ns.get() + 1_000_000);
             self.store.run_once();
+            self.store.wal.poll_durable(&mut Context::from_waker(Waker::noop()));
             let mut tasks = host.tasks.take();
             tasks.retain_mut(|task| task.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending());
             host.tasks.borrow_mut().append(&mut tasks);

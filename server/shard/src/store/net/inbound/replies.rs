@@ -21,7 +21,7 @@ impl<H: Host> ReplyHandler<'_, H> {
         self.counters.writes += results.len() as u64;
         self.meter.count_reply(reply_to);
         let mut header = self.status_header(slot, Status::Ok);
-        header.store_us = reply_to.elapsed_us(self.env.host.now());
+        header.store_us = reply_to.elapsed_us(self.env.host.boot_ns());
         header.shard = reply_to.part.unwrap_or(header.shard);
         if let Some(out) = self.net.conns.part_reply_buffer(reply_to.conn, Kind::WriteReply, reply_to.id) {
             encode_write_reply(&header, results, out);
@@ -95,7 +95,7 @@ impl<H: Host> ReplyHandler<'_, H> {
             return self.reject_with(reply_to, StatusHeader { status: Status::Busy, ..header });
         }
         self.meter.count_reply(reply_to);
-        header.store_us = reply_to.elapsed_us(self.env.host.now());
+        header.store_us = reply_to.elapsed_us(self.env.host.boot_ns());
         if let Some(out) = self.net.conns.reply_buffer(reply_to.conn) {
             frame::encode_with(Kind::QueryReply, reply_to.id, out, |out| {
                 header.encode(0, out);

@@ -33,6 +33,9 @@ impl<H: Host> QueryHandler<'_, H> {
 
     /// Answers the waiters whose turn has come or whose wait has ended, and those of shards with another leader.
     pub(crate) fn answer_lock_waiters(&mut self, now: Now) {
+        if self.consensus.lock_queues.is_empty() {
+            return;
+        }
         let mut all = std::mem::take(&mut self.consensus.lock_queues);
         all.retain(|&(shard, generation), queues| {
             match self.shards.leader_slot(self.env, shard, generation) {

@@ -161,10 +161,11 @@ impl<H: Host> QueryHandler<'_, H> {
         let (range, limits) = (&pending.request.range, page_limits(&pending.request));
         let page = state.tree.page(pending.keyspace, &range.start, range.end.as_deref(), limits);
         let now_ms = self.shards.read_time_ms(slot, &pending.header);
-        self.env.spawn(async move {
+        // The future has several KiB, which each wrapper of a task would copy.
+        self.env.spawn(Box::pin(async move {
             let encoded = encode(page, now_ms).await;
             TaskResult::Scan(ScanTaskResult::Read(pending, encoded))
-        });
+        }));
     }
 
     fn start_pinned_page(&mut self, pending: Box<PendingPage>, at: PinPoint) {
@@ -254,7 +255,7 @@ fn page_limits(request: &ScanRequest) -> PageLimits {
 
 /// Reads a page, and returns the payload of its reply with the TTLs that remain at log time `now_ms`.
 async fn encode<D: Disk>(page: Page<D>, now_ms: u64) -> Result<EncodedPage, StorageError> {
-    let mut encoded = EncodedPage { payload: Vec::new(), rows: 0, overdue_at_ms: None };
+    let mut encoded = EncodedPage { payload: Vec::with_capacity(2048), rows: 0, overdue_at_ms: None };
     let read = page.read(|key, record| {
         let ttl_ms = ttl_left(record.expiry_ms, now_ms).map_or(0, |ttl| ttl.as_millis() as u64);
         let value = record.value.unwrap_or_default();
